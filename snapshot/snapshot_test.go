@@ -43,7 +43,7 @@ func file(t testing.TB, secret string, shards, entries, size int) []byte {
 	timer := protocol.NewTimer(clocks{}, 0)
 	for n := range shards {
 		s := &snapfile.Shard{Number: n, Time: written, Marks: []version.Mark{{Stamper: 7, UpTo: 9}}}
-		s.Floors = protocol.SyncFloors{Gc: stamp(1), Clear: map[string]version.Version{"a": stamp(2)}}
+		s.Floors = protocol.SyncFloors{Gc: version.Floors{All: stamp(1)}, Clear: map[string]version.Version{"a": stamp(2)}}
 		for i := range entries {
 			value := make([]byte, size)
 			for k := range value {

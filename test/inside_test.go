@@ -162,9 +162,9 @@ func (n within) Filled() bool { return n.Shards.UnfilledCount() == 0 }
 func (n within) FlightsUnderWay() int { return n.Reader.LoadsUnderWay() }
 
 // ForgetOther does what the node does when it forgets a write that was made now, of
-// another key of a key's shard.
+// another key of a key's shard, and has no room for a floor of that key alone.
 func (n within) ForgetOther(cache, key string) {
-	n.Store.RaiseGC(ring.ShardOf(n.space(cache).Keyspace, key), n.Local.HLC.Next())
+	n.Store.RaiseGC(ring.ShardOf(n.space(cache).Keyspace, key), version.Floors{All: n.Local.HLC.Next()})
 }
 
 // Evict does what the node does when it makes room for others: it forgets what it holds of a key.
@@ -176,7 +176,7 @@ func (n within) Evict(cache, key string) {
 	}
 	shard := ring.ShardOf(sp.Keyspace, key)
 	n.Store.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool { return e.Space == sp.ID && string(e.Bytes) == key })
-	n.Store.RaiseGC(shard, e.Order.W)
+	n.Store.RaiseGC(shard, version.Floors{All: e.Order.W}) // the widest that it may leave
 }
 
 // Plant makes the node hold an entry that no other node knows of, with the value

@@ -212,16 +212,16 @@ func (w *writing) readPage(records []byte, at time.Time, part *snapfile.Shard) (
 		case rec.Kind == protocol.SyncEntry && w.wants(rec.Cache):
 			now.Add(rest[:len(rest)-r.Len()], &rec)
 		case rec.Kind == protocol.SyncEntry, rec.Kind == protocol.SyncOmitted:
-			now.Floors.Gc = version.Later(now.Floors.Gc, rec.Entry.Order.W) // as if it had been forgotten
+			now.Floors.Forget(&rec)
 		default:
-			rec.Floors.Gc = version.Later(rec.Floors.Gc, now.Floors.Gc)
+			rec.Floors.Gc.Merge(now.Floors.Gc, version.MaxFloors)
 			now.Floors = rec.Floors
 		}
 	}
 	if len(w.Caches) > 0 {
 		// What stands for all caches says nothing of some.
 		for _, s := range all {
-			s.Marks, s.Floors.Gc = nil, version.Version{}
+			s.Marks, s.Floors.Gc = nil, version.Floors{}
 			for name := range s.Floors.Clear {
 				if !w.wants(name) {
 					delete(s.Floors.Clear, name)

@@ -207,7 +207,7 @@ func (r *restoring) parts(s *snapfile.Shard, dropped map[string]int64) ([]protoc
 	t := protocol.NewTimer(&r.Local.Skew, 0)
 	var records []byte
 	var ends []int // of records, where one may be cut from the next
-	floors := protocol.SyncFloors{Gc: s.Floors.Gc, Clear: make(map[string]version.Version)}
+	floors := protocol.SyncFloors{Gc: s.Floors.Gc.Clone(), Clear: make(map[string]version.Version)}
 	for name, floor := range s.Floors.Clear {
 		if r.wants(name) {
 			floors.Clear[name] = floor
@@ -226,7 +226,7 @@ func (r *restoring) parts(s *snapfile.Shard, dropped map[string]int64) ([]protoc
 				continue
 			}
 			if reason := r.outdated(s, e); reason != "" {
-				floors.Gc = version.Later(floors.Gc, e.Order.W)
+				floors.Forget(rec)
 				dropped[reason]++
 				continue
 			}

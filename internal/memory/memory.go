@@ -80,7 +80,7 @@ func (m *Memory) Fit() {
 }
 
 // storeShare is what of MaxBytes is for the store; nearShare is for decoded
-// values and the caches themselves; the rest is for what is on its way.
+// values and the caches themselves; the rest is for floors and for what is on its way.
 func storeShare(maxBytes int64) int64 { return maxBytes / 16 * 13 }
 
 func nearShare(maxBytes int64) int64 { return maxBytes / 8 }

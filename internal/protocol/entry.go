@@ -95,12 +95,15 @@ func (t *Timer) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	case SyncOmitted:
 		rec.Cache, rec.Key = r.String(MaxCacheName), r.String(MaxKeyBytes)
 		rec.Entry = t.ReadEntry(r)
-	case syncTail:
-		rec.Shard, rec.Floors.Gc = readShard(r), ReadVersion(r)
+	case syncTail, syncLongTail:
+		rec.Shard, rec.Floors.Gc.All = readShard(r), ReadVersion(r)
 		rec.Floors.Clear = readCleared(r)
 		rec.Lacks = make([]uint64, r.Count(maxSyncHave, 8))
 		for i := range rec.Lacks {
 			rec.Lacks[i] = r.Uint64()
+		}
+		if rec.Kind == syncLongTail {
+			rec.Floors.Gc.Some = readFloors(r)
 		}
 	default:
 		r.Fail("record of a sync")

@@ -74,7 +74,9 @@ func goldenBodies() map[string][]byte {
 	page = AppendSyncWaits(page, 7, []uint64{9, 10})
 	page = t.AppendSyncEntry(page, "users", []byte("42"), 3, &value)
 	page = t.AppendSyncOmitted(page, "users", []byte("43"), fill)
-	bodies["sync page"] = AppendSyncTail(page, 7, SyncFloors{v(7), map[string]version.Version{"users": v(8)}}, []uint64{11})
+	bodies["sync page"] = AppendSyncTail(page, 7, SyncFloors{version.Floors{All: v(7)}, map[string]version.Version{"users": v(8)}}, []uint64{11})
+	ofKey := version.Floors{Some: []version.Floor{{Scope: ScopeOf("users", "42"), At: v(9)}}}
+	bodies["sync floors"] = AppendSyncTail(nil, 7, SyncFloors{Gc: ofKey}, nil)
 	bodies["compare"] = (&Compare{3, true, []ShardMarks{{7, 12, marks}}}).Append(nil)
 	bodies["verdicts"] = EncodeVerdicts([]Verdict{{YouLack | AskerUnseen, nil}, {ILack, []uint64{9, 10}}})
 	bodies["limits"] = EncodeLimits(map[string]int64{"users": 1 << 20})

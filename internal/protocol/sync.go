@@ -165,17 +165,18 @@ func readMarks(r *wire.Reader) []version.Mark {
 
 // Records of a page. The numbers are fixed for ever.
 const (
-	SyncHead    uint8 = iota + 1 // a shard begins: how far its source is
-	SyncEntry                    // an entry of it
-	syncTail                     // its floors, and what the source lacks
-	SyncOmitted                  // an entry of it without its value, which is too large
-	SyncWaits                    // members that its source has yet to hear itself
+	SyncHead     uint8 = iota + 1 // a shard begins: how far its source is
+	SyncEntry                     // an entry of it
+	syncTail                      // its floors, and what the source lacks
+	SyncOmitted                   // an entry of it without its value, which is too large
+	SyncWaits                     // members that its source has yet to hear itself
+	syncLongTail                  // syncTail, and then GC floors of caches and keys
 )
 
 // A SyncFloors is the bounds below which a shard refuses entries.
 type SyncFloors struct {
-	Gc    version.Version            // of all caches
-	Clear map[string]version.Version // when each was cleared last
+	Gc    version.Floors             // what was forgotten
+	Clear map[string]version.Version // when each cache was cleared last
 }
 
 // A SyncRecord is one part of a page of a sync.
@@ -205,15 +206,50 @@ func AppendSyncWaits(b []byte, shard int, waits []uint64) []byte {
 
 // AppendSyncTail ends a shard on a page of a sync.
 func AppendSyncTail(b []byte, shard int, f SyncFloors, lacks []uint64) []byte {
-	b = wire.AppendByte(b, syncTail)
+	kind := syncTail
+	if len(f.Gc.Some) > 0 {
+		kind = syncLongTail
+	}
+	b = wire.AppendByte(b, kind)
 	b = wire.AppendUint16(b, uint16(shard))
-	b = AppendVersion(b, f.Gc)
+	b = AppendVersion(b, f.Gc.All)
 	b = appendCleared(b, f.Clear)
 	b = wire.AppendUvarint(b, uint64(len(lacks)))
 	for _, f := range lacks {
 		b = wire.AppendUint64(b, f)
 	}
+	if kind == syncLongTail {
+		b = appendFloors(b, f.Gc.Some)
+	}
 	return b
+}
+
+func appendFloors(b []byte, floors []version.Floor) []byte {
+	b = wire.AppendUvarint(b, uint64(len(floors)))
+	for _, f := range floors {
+		b = AppendVersion(wire.AppendUint32(wire.AppendUint32(b, f.Cache), f.Key), f.At)
+	}
+	return b
+}
+
+func readFloors(r *wire.Reader) []version.Floor {
+	floors := make([]version.Floor, r.Count(version.MaxFloors, 24))
+	for i := range floors {
+		f := &floors[i]
+		f.Cache, f.Key, f.At = r.Uint32(), r.Uint32(), ReadVersion(r)
+	}
+	return floors
+}
+
+// Forget leaves a floor in place of an entry that is left out.
+func (f *SyncFloors) Forget(rec *SyncRecord) {
+	f.Gc.Raise(version.Floor{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.W}, version.MaxFloors)
+}
+
+// ScopeOf names a key to the floors of its shard.
+func ScopeOf(cache, key string) version.Scope {
+	keyspace := ring.Keyspace(cache)
+	return version.ScopeOf(keyspace, ring.Hash(keyspace, key))
 }
 
 // A ShardMarks is how far a holder of a shard is.

@@ -41,7 +41,7 @@ type shardFetch struct {
 
 	marks []version.Mark      // how far the source was before it sent anything
 	ahead bool                // the source had applied all that this node has
-	gc    version.Version     // the source's floor, after it sent everything
+	gc    version.Floors      // the source's floors, after it sent everything
 	had   []uint64            // fingerprints of what this node had when it asked
 	lacks []uint64            // of that, what the source did not have
 	waits []uint64            // members that the source had yet to hear itself
@@ -172,7 +172,7 @@ func (s *Shards) fetchPage(ctx context.Context, source ring.Member, shards []int
 	var asked []protocol.ShardHave
 	for size := 0; len(asked) < len(shards) && size < syncHave; {
 		shard := shards[len(asked)]
-		asked = append(asked, protocol.ShardHave{Shard: shard, Have: s.store.Fingerprints(shard), Cleared: s.store.SyncFloors(shard).Clear})
+		asked = append(asked, protocol.ShardHave{Shard: shard, Have: s.store.Fingerprints(shard), Cleared: s.store.ClearsByName(shard)})
 		size += len(asked[len(asked)-1].Have) + 4*len(asked[len(asked)-1].Cleared)
 	}
 	q := protocol.Sync{Term: s.local.Term.Load(), Shards: asked, After: after, Hot: hot}
@@ -288,7 +288,7 @@ func (s *Shards) isBare(shard int) bool {
 	if entries := s.store.LRU.Iterate(uint16(shard)); entries.Next() {
 		return false
 	}
-	return s.store.SyncFloors(shard).Gc.IsZero() // last: what leaves raises it
+	return s.store.GCFloors(shard).IsZero() // last: what leaves raises them
 }
 
 // readSync takes a page in.
@@ -383,9 +383,12 @@ func (s *Shards) takeOmitted(rec *protocol.SyncRecord, f *shardFetch) {
 
 // takeTail ends a page of a shard. A floor that no clock bears out is left out.
 func (s *Shards) takeTail(rec *protocol.SyncRecord, f *shardFetch) {
-	if gc := rec.Floors.Gc; s.local.HLC.ObserveStamp(gc.Time) {
-		f.gc = version.Later(f.gc, gc)
+	gc := rec.Floors.Gc
+	if !s.local.HLC.ObserveStamp(gc.All.Time) {
+		gc.All = version.Version{}
 	}
+	gc.Some = slices.DeleteFunc(gc.Some, func(floor version.Floor) bool { return !s.local.HLC.ObserveStamp(floor.At.Time) })
+	f.gc.Merge(gc, version.MaxFloors)
 	f.lacks = append(f.lacks, rec.Lacks...)
 	s.takeCleared(rec.Shard, rec.Floors.Clear)
 }
@@ -403,7 +406,7 @@ func (s *Shards) takeCleared(shard int, cleared map[string]version.Version) {
 // adoptShard ends the filling of a shard, of which all sources gave what they
 // had: this node is now as far as they were.
 //
-// What this node has and a source has not, at or below the source's floor, may
+// What this node has and a source has not, at or below the source's floor of the key, may
 // have been deleted there and the deletion forgotten. It is dropped; unless this
 // node has applied all that the source had, or another source has it that had
 // applied all that. A source that has something earlier of the key has not
@@ -420,10 +423,10 @@ func (s *Shards) adoptShard(shard int, heard []*shardFetch) {
 			holds[i] = f.holds()
 		}
 		s.store.DropIf(shard, func(e *bytestore.Entry) bool {
-			print, w := store.Fingerprint(e), store.OrderOf(e.Version).W
+			print, order, scope := store.Fingerprint(e), store.OrderOf(e.Version), s.store.Scope(&e.Key)
 			name := s.store.NameOf(e.Space, e.Bytes)
 			for i, f := range heard {
-				if _, earlier := f.keys[name]; earlier || w.Compare(f.gc) > 0 || version.Covers(mine, f.marks) || holds[i][print] {
+				if _, earlier := f.keys[name]; earlier || !order.Under(f.gc.Of(scope)) || version.Covers(mine, f.marks) || holds[i][print] {
 					continue
 				}
 				vouched := false

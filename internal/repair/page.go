@@ -53,7 +53,11 @@ func (s *Shards) appendShard(page []byte, t protocol.Timer, asked *protocol.Shar
 			}
 		}
 	}
-	return protocol.AppendSyncTail(b, asked.Shard, s.store.SyncFloors(asked.Shard), lacks), c.Limit, true
+	floors := protocol.SyncFloors{Clear: s.store.ClearsByName(asked.Shard)}
+	if !hot { // the asker adopts nothing before it has the rest
+		floors.Gc = s.store.GCFloors(asked.Shard)
+	}
+	return protocol.AppendSyncTail(b, asked.Shard, floors, lacks), c.Limit, true
 }
 
 // appendSynced appends the record of an entry. Of one that is too large for any

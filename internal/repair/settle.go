@@ -155,7 +155,7 @@ func (s *Shards) CopyFromCoOwners(ctx context.Context, sp *store.Space, key stri
 // Which of the owners has seen all, only the filling of the shard tells.
 func (s *Shards) doubtful(sp *store.Space, key string, floor version.Version) bool {
 	e, ok := s.store.Peek(sp, key)
-	return ok && !floor.IsZero() && e.Order.Compare(version.OfWrite(floor)) <= 0
+	return ok && e.Order.Under(floor)
 }
 
 // copyFromEach takes over what members hold of a key, and returns what came of each. Those that seem to be out of

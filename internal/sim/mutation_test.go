@@ -126,16 +126,19 @@ var table = []mutation{
 	}},
 	{name: "8 a delete leaves a tombstone", plan: "split", seeds: 300, edits: []edit{
 		{"internal/write/stamp.go", "wr.local.Clock.Elapsed() + store.TombstoneTime", "wr.local.Clock.Elapsed() + 1"},
-		{"internal/store/store.go", "!o.W.IsZero() {\n\t\ts.RaiseGC", "o.W.IsZero() {\n\t\ts.RaiseGC"}, // which does the same for a tombstone that is forgotten
+		{"internal/store/store.go", "\ts.Forget(&e.Key, o.W)\n", ""}, // which does the same for a tombstone that is forgotten
 	}},
 	{name: "8 a clear leaves a floor", plan: "split", seeds: 200, edits: []edit{
-		{"internal/store/floors.go", "\t\tf.clear[sp.ID] = floor\n", ""},
+		{"internal/store/clear.go", "\t\tafter[sp.ID] = to\n", ""},
 	}},
 	{name: "8 a clear goes to former owners", test: []string{"./test", "TestClearGoesToFormerOwners"}, edits: []edit{
 		{"internal/replication/floor.go", "for _, to := range v.Takers(shard, now) {", "_ = now\n\t\tfor _, to := range cluster.Keepers(v.Holders(shard)) {"},
 	}},
 	{name: "8 what is forgotten leaves a floor", plan: "tiny", seeds: 60, edits: []edit{
-		{"internal/store/store.go", "!o.W.IsZero() {\n\t\ts.RaiseGC", "o.W.IsZero() {\n\t\ts.RaiseGC"},
+		{"internal/store/store.go", "\ts.Forget(&e.Key, o.W)\n", ""},
+	}},
+	{name: "8 a floor is that of its key", test: []string{"./test", "TestSideThatForgot"}, edits: []edit{
+		{"internal/version/floors.go", "max(uint32(hash), 1)", "0"},
 	}},
 	{name: "8 who owns a shard again starts empty", test: []string{"./test", "TestWhoOwnsAShardAgain"}, edits: []edit{
 		{"internal/repair/lost.go", "; left && s.outdatedLocked(shard, l) {", "; left && s.outdatedLocked(shard, l) && false {"},

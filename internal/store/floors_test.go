@@ -22,12 +22,11 @@ func TestDroppedWrites(t *testing.T) {
 		held   protocol.Entry
 		drop   func(*Store, *Space)
 		before bool // comes back, until the fill of the shard raises its floor
-		other  bool // key of the shard comes
 	}{
-		"a value that may be deleted elsewhere": {later, dropUnder, true, true},
-		"an expired value":                      {expired, dropUnder, false, true},
-		"a deleted one":                         {deleted, dropUnder, false, true},
-		"a later one that is too large":         {later, func(s *Store, sp *Space) { s.Forgo(sp, "key", written(4)) }, false, false},
+		"a value that may be deleted elsewhere": {later, dropUnder, true},
+		"an expired value":                      {expired, dropUnder, false},
+		"a deleted one":                         {deleted, dropUnder, false},
+		"a later one that is too large":         {later, func(s *Store, sp *Space) { s.Forgo(sp, "key", written(4)) }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, _ := newTestStore()
@@ -49,7 +48,7 @@ func TestDroppedWrites(t *testing.T) {
 				if ring.ShardOf(sp.Keyspace, other) == ring.ShardOf(sp.Keyspace, "key") {
 					_, applied, err = s.Apply(sp, other, before, FromOther)
 					require.NoError(t, err)
-					require.Equal(t, c.other, applied)
+					require.True(t, applied)
 					break
 				}
 			}

@@ -20,7 +20,7 @@ const (
 	sweepAgain = time.Second // how often that is tried when there is no room
 	// What a space takes by itself beside its entries, and a cache of this process
 	// beside its space.
-	spaceBytes = int64(unsafe.Sizeof(Space{})) + 300
+	spaceBytes = int64(unsafe.Sizeof(Space{})) + 400
 	faceBytes  = 1792
 )
 
@@ -61,7 +61,8 @@ type spaces struct {
 	pay   func(bytes int64) // told what spaces take, with no lock held
 	told  func(*Space) bool // whether a member told a bound of it, which holds for what comes
 
-	times atomic.Pointer[map[uint32]*Times] // of caches of this process by id; replaced with mu held, never changed
+	times     atomic.Pointer[map[uint32]*Times] // of caches of this process by id; replaced with mu held, never changed
+	keyspaces sync.Map                          // of all spaces by id, for callers that cannot take mu
 
 	mu      sync.RWMutex
 	byName  map[string]*spaceSlot // guarded by mu
@@ -187,6 +188,7 @@ func (s *spaces) makeLocked(name string) (sp *Space, cost int64) {
 	}
 	s.lastID++
 	sp = &Space{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name)}
+	s.keyspaces.Store(sp.ID, sp.Keyspace)
 	sp.pay = s.pay
 	sp.Count.NearHits.Spend, sp.Count.OwnHits.Spend = sp.Spend, sp.Spend
 	slot := &spaceSlot{kept: sp, id: sp.ID}
@@ -200,7 +202,15 @@ func (s *spaces) forgetLocked(name string) {
 	slot := s.byName[name]
 	delete(s.byName, name)
 	delete(s.byID, slot.id)
+	s.keyspaces.Delete(slot.id)
 	s.store.LRU.ForgetSpace(slot.id)
+}
+
+// keyspace returns that of a space which is in use. It takes no lock.
+func (s *spaces) keyspace(id uint32) uint64 {
+	found, _ := s.keyspaces.Load(id)
+	keyspace, _ := found.(uint64)
+	return keyspace
 }
 
 // filled is called after something was put into a space.

@@ -19,23 +19,9 @@ import (
 const (
 	// TombstoneTime is how long a deleted key's version is kept: longer than
 	// any load, retry or sync that could bring the old value back. Memory
-	// permitting; after that the shard's floor stands for it.
+	// permitting; after that a GC floor stands for it.
 	TombstoneTime = 5 * time.Minute
 )
-
-// floors are the bounds below which a shard refuses entries. Immutable.
-type floors struct {
-	gc    version.Version            // of all spaces: the greatest version of a write that was forgotten, a delete mostly
-	clear map[uint32]version.Version // by space: when it was last cleared
-}
-
-// under returns the greater of the floors that hold for a space.
-func (f *floors) under(space uint32) version.Version {
-	if f == nil {
-		return version.Version{}
-	}
-	return version.Later(f.gc, f.clear[space])
-}
 
 // SizeOf returns how many bytes the value of a key has.
 func (s *Store) SizeOf(sp *Space, key string) (size int) {
@@ -53,8 +39,10 @@ type Store struct {
 	clock   *version.Clock
 	wrote   func(s *Space, key string) // called after a write was applied, before it is acknowledged
 	Used    func(hash uint64)          // called when get finds something
-	floors  [ring.Shards]atomic.Pointer[floors]
-	watch   *Watch // nil: the program asks for nothing
+	watch   *Watch                     // nil: the program asks for nothing
+
+	clears    [ring.Shards]atomic.Pointer[clearFloors] // nil: none
+	forgotten [ring.Shards]atomic.Pointer[forgotten]   // nil: nothing
 
 	Spaces spaces
 	// Linear has the caches that are linearizable on other members, by name, and for how long that is known. They say so
@@ -102,15 +90,7 @@ func (s *Store) Peek(sp *Space, key string) (protocol.Entry, bool) {
 
 // Base returns the version that a fill of the key follows: that of the last
 // write, kept or forgotten.
-func (s *Store) Base(sp *Space, key string) version.Version {
-	k := sp.Key(key)
-	floor := s.floors[k.Shard].Load().under(sp.ID)
-	old := s.LRU.Stat(k)
-	if !old.Exists {
-		return floor
-	}
-	return version.Later(floor, OrderOf(old.Version).W)
-}
+func (s *Store) Base(sp *Space, key string) version.Version { return s.Standing(sp, key).Order.W }
 
 // Apply takes an entry in unless something higher is held. It returns what
 // stands in the way, or the entry's own order.
@@ -131,26 +111,23 @@ func (s *Store) ApplyOn(sp *Space, key string, e protocol.Entry, from source, ba
 	k := sp.Key(key)
 	meta := MetaOf(&e)
 	verdict, err := s.LRU.Apply(k, &meta, e.Value, func(old bytestore.Old) bytestore.Verdict {
-		f := s.floors[k.Shard].Load()
 		if base != nil {
-			if now := s.presenceOf(f, sp.ID, old); now.Order != *base {
+			if now := s.presenceOf(&k, old); now.Order != *base {
 				held = now
 				return bytestore.Keep
 			}
 		}
-		if f != nil {
-			cleared := s.bars(f.clear[sp.ID], &e, from)
-			floor := cleared
-			// What this node lacks, at or below the floor, may have been deleted here
-			// and the deletion forgotten; unless it is of another holder that has seen
-			// all that this node has. Of a key that is here nothing later was forgotten.
-			if !old.Exists && from != FromAhead {
-				floor = version.Later(floor, s.bars(f.gc, &e, from))
-			}
-			if !floor.IsZero() && e.Order.Compare(version.OfWrite(floor)) <= 0 {
-				held = Standing{Order: version.OfWrite(floor), Floor: e.Order.Compare(version.OfWrite(cleared)) > 0}
-				return bytestore.Keep
-			}
+		cleared := s.bars(s.clearFloor(&k), &e, from)
+		floor := cleared
+		// What this node lacks, at or below the floor, may have been deleted here
+		// and the deletion forgotten; unless it is of another holder that has seen
+		// all that this node has. Of a key that is here nothing later was forgotten.
+		if !old.Exists && from != FromAhead {
+			floor = version.Later(floor, s.bars(s.gcFloor(&k), &e, from))
+		}
+		if e.Order.Under(floor) {
+			held = Standing{Order: version.OfWrite(floor), Floor: !e.Order.Under(cleared)}
+			return bytestore.Keep
 		}
 		if old.Exists {
 			o := OrderOf(old.Version)
@@ -197,7 +174,8 @@ func (s *Store) bars(held version.Version, e *protocol.Entry, from source) versi
 
 // Forgo drops what is held of a key, for something later that cannot be held.
 func (s *Store) Forgo(sp *Space, key string, o version.Order) {
-	s.RaiseGC(ring.ShardOf(sp.Keyspace, key), o.W)
+	k := sp.Key(key)
+	s.Forget(&k, o.W)
 	s.removeIf(sp, key, o.IsWrite(), func(old *bytestore.Old) bool { return OrderOf(old.Version).Compare(o) < 0 })
 }
 
@@ -225,20 +203,15 @@ func (s *Store) removeIf(sp *Space, key string, write bool, pick func(old *bytes
 	}
 }
 
-// Purge drops the expired entries of a shard. Their versions go into its floor,
+// Purge drops the expired entries of a shard. Their versions go into its floors,
 // as when they leave on their own.
 func (s *Store) Purge(shard int) {
 	now := s.now()
-	var floor version.Version
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		if e.Expires == 0 || e.Expires > now {
 			return false
 		}
-		// First the floor: a reader that looks in between sees both.
-		if w := OrderOf(e.Version).W; w.Compare(floor) > 0 {
-			floor = w
-			s.RaiseGC(shard, w)
-		}
+		s.Forget(&e.Key, OrderOf(e.Version).W)
 		if s.watch != nil && isValue(e.Flags) {
 			s.watch.gone(&e.Key, e.Version, Expired)
 		}
@@ -246,15 +219,10 @@ func (s *Store) Purge(shard int) {
 	})
 }
 
-// evicted is told by the bytestore.Store of each entry that it dropped. The write
-// that the entry was or followed leaves its version behind as the floor of its
-// shard: a holder that missed it, or a member that was away, must not bring back
-// what was before.
+// evicted is told by the bytestore.Store of each entry that it drops.
 func (s *Store) evicted(e bytestore.Entry, why bytestore.Reason) {
 	o := OrderOf(e.Version)
-	if !o.W.IsZero() {
-		s.RaiseGC(int(e.Shard), o.W)
-	}
+	s.Forget(&e.Key, o.W)
 	if t := (*s.Spaces.times.Load())[e.Space]; t != nil && why == bytestore.Evicted && e.Flags&protocol.FlagTombstone == 0 {
 		t.Evicted(s.clock.Age(o.V.Time))
 	}
@@ -270,30 +238,35 @@ func (s *Store) evicted(e bytestore.Entry, why bytestore.Reason) {
 // Drop empties a shard that this node owns no more, floors included.
 func (s *Store) Drop(shard int) {
 	s.LRU.DropShard(uint16(shard))
-	s.floors[shard].Store(nil)
+	s.clears[shard].Store(nil)
+	s.forgotten[shard].Store(nil)
 }
 
 // Standing returns what a new entry of a key has to be above: what is held,
 // expired or not, or the floor that stands for what is not.
 func (s *Store) Standing(sp *Space, key string) Standing {
 	k := sp.Key(key)
-	return stands(s.floors[k.Shard].Load(), sp.ID, s.LRU.Stat(k))
+	old := s.LRU.Stat(k)
+	floor := s.floor(&k)
+	if o := OrderOf(old.Version); old.Exists && !o.Under(floor) {
+		return Standing{Order: o, Entry: true}
+	}
+	return Standing{Order: version.OfWrite(floor)}
 }
 
 // Presence returns what a key's value, or that it has none, goes back to: the entry
 // that is held, expired or not, or the floor that stands for what is not. Other keys'
-// writes that were forgotten since raise the floor, and change nothing of an entry.
+// writes that were forgotten since may raise the floor, and change nothing of an entry.
 func (s *Store) Presence(sp *Space, key string) Standing {
 	k := sp.Key(key)
-	return s.presenceOf(s.floors[k.Shard].Load(), sp.ID, s.LRU.Stat(k))
+	return s.presenceOf(&k, s.LRU.Stat(k))
 }
 
-func (s *Store) presenceOf(f *floors, space uint32, old bytestore.Old) Standing {
-	if o := OrderOf(old.Version); old.Exists && !s.cleared(f, space, o) {
+func (s *Store) presenceOf(k *bytestore.Key, old bytestore.Old) Standing {
+	if o := OrderOf(old.Version); old.Exists && !s.cleared(k, o) {
 		return Standing{Order: o, Entry: true}
 	}
-	floor := f.under(space)
-	return Standing{Order: version.OfWrite(floor)}
+	return Standing{Order: version.OfWrite(s.floor(k))}
 }
 
 // Options are what a store needs of its node. Its functions are called with no lock
@@ -340,15 +313,4 @@ type Standing struct {
 	Order version.Order
 	Entry bool // of an entry that is held
 	Floor bool // or of the floor that stands for forgotten writes, and no clear floor is in the way
-}
-
-func stands(f *floors, space uint32, old bytestore.Old) Standing {
-	floor := f.under(space)
-	held := Standing{Order: version.OfWrite(floor)}
-	if old.Exists {
-		if o := OrderOf(old.Version); o.Compare(held.Order) > 0 {
-			return Standing{Order: o, Entry: true}
-		}
-	}
-	return held
 }

@@ -192,7 +192,7 @@ func (s *Survey) holder(cache, key string) *report.Holder {
 	}
 	sp := s.Store.Known([]byte(cache))
 	if sp == nil {
-		h.Written = s.Store.SyncFloors(shard).Gc.String()
+		h.Written = s.Store.GCFloors(shard).Of(protocol.ScopeOf(cache, key)).String()
 		return h
 	}
 	h.Written = s.Store.Presence(sp, key).Order.W.String()

@@ -102,6 +102,9 @@ func (o Order) Compare(p Order) int {
 	return o.V.Compare(p.V)
 }
 
+// Under reports whether a floor keeps an entry out. The zero floor keeps nothing out.
+func (o Order) Under(floor Version) bool { return !floor.IsZero() && o.Compare(OfWrite(floor)) <= 0 }
+
 // Latest returns the greater of the two times.
 func (o Order) Latest() uint64 { return max(o.W.Time, o.V.Time) }
 
