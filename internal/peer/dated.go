@@ -14,6 +14,9 @@ import (
 // maxPacketAge is how much longer than the quickest a packet may take.
 const maxPacketAge = 2 * time.Second
 
+// driftOneIn allows for clocks that run apart: by one part in so many.
+const driftOneIn = 20
+
 // datePacket puts the moment on the sender's clock before a packet.
 func datePacket(now time.Duration, packet []byte) []byte {
 	b := make([]byte, 0, 8+len(packet))
@@ -23,12 +26,13 @@ func datePacket(now time.Duration, packet []byte) []byte {
 
 // A packetAge judges the packets of one connection. The clocks of both ends
 // run on, and have nothing else in common: the quickest packet so far shows
-// what is between them. The zero packetAge is ready. It may be used
-// concurrently.
+// what is between them. That changes as they drift, so it counts for less as time
+// goes by. The zero packetAge is ready. It may be used concurrently.
 type packetAge struct {
 	mu    sync.Mutex
 	known bool          // guarded by mu
 	least time.Duration // guarded by mu; from the sender's moment to the receiver's
+	at    time.Duration // guarded by mu; when that packet came
 }
 
 // fresh returns what is in a dated packet, and whether it is to be believed.
@@ -39,8 +43,9 @@ func (a *packetAge) fresh(now time.Duration, dated []byte) (packet []byte, ok bo
 	took := now - time.Duration(binary.BigEndian.Uint64(dated))
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if !a.known || took < a.least {
-		a.known, a.least = true, took
+	least := a.least + (now-a.at)/driftOneIn
+	if !a.known || took < least {
+		a.known, a.least, a.at, least = true, took, now, took
 	}
-	return dated[8:], took-a.least <= maxPacketAge
+	return dated[8:], took-least <= maxPacketAge
 }
