@@ -223,15 +223,16 @@ func (r *replica) Keep(state []byte) {
 }
 
 func (r *replica) Status() agree.Status {
-	now := r.node.Status()
-	s := agree.Status{Term: now.GetTerm(), Leader: now.Lead, Changing: len(now.Config.Voters[1]) > 0}
-	for id := range now.Config.Voters[0] {
-		s.Voters = append(s.Voters, id)
+	now := r.node.BasicStatus() // Status copies what is under way to each replica, and this is called for every message
+	s := agree.Status{
+		Term: now.GetTerm(), Leader: now.Lead, Changing: len(r.conf.GetVotersOutgoing()) > 0,
+		Voters: slices.Clone(r.conf.GetVoters()), Learners: slices.Clone(r.conf.GetLearners()),
 	}
-	for id := range now.Config.Learners {
-		s.Learners = append(s.Learners, id)
-		if p := now.Progress[id]; p.Match > 0 && p.Match+keptEntries > r.applied {
-			s.Current = append(s.Current, id)
+	if len(s.Learners) > 0 {
+		for id, p := range r.node.Status().Progress {
+			if p.IsLearner && p.Match > 0 && p.Match+keptEntries > r.applied {
+				s.Current = append(s.Current, id)
+			}
 		}
 	}
 	slices.Sort(s.Voters)

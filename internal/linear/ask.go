@@ -48,10 +48,8 @@ type Got struct {
 // with others.
 func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got Got, err error) {
 	number := shardOf(n)
-	if p := l.plan.Load(); p != nil {
-		if held, ok := l.read(&l.shards[number], number, n, p.number(), loader != nil); ok {
-			return Got{held.out(l.Clock.Elapsed()), held.IsValue(), true, false}, nil
-		}
+	if held, ok := l.read(&l.shards[number], n, loader != nil); ok {
+		return Got{held.out(l.Clock.Elapsed()), held.IsValue(), true, false}, nil
 	}
 	q := protocol.Find{Name: n}
 	if loader != nil {

@@ -1,6 +1,7 @@
 package linear
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -12,9 +13,16 @@ import (
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
+	"github.com/peercache/peercache/internal/task"
 )
 
-const fillsAtOnce = 16 // requests
+// Shards are asked for in small groups that begin one after the other. All at once they keep the processors of both
+// members busy, and reads wait.
+const (
+	fillsAtOnce = 16                   // requests
+	fillShards  = 64                   // in one of them
+	fillGap     = 5 * time.Millisecond // between the beginnings of two groups
+)
 
 // awayTime is how soon members are asked again for what they have and others lack, when they did not answer.
 const awayTime = 2 * time.Second
@@ -84,7 +92,8 @@ type lack struct {
 	unheard []string // these are
 }
 
-// missing lists the shards that this member holds by a plan and lacks something of.
+// missing lists the shards that this member holds by a plan and lacks something of. Those of which it is the primary
+// come first: their writes wait.
 func (l *Caches) missing(p *plan) (missing []*lack) {
 	for number := range l.shards {
 		sh := &l.shards[number]
@@ -103,6 +112,8 @@ func (l *Caches) missing(p *plan) (missing []*lack) {
 			s.mayHave(l.Incarnation, m.Member)
 		}
 	}
+	rank := func(s *lack) uint { return uint(p.present().view.Place(l.Incarnation, s.Shard)) } // -1, no owner yet, is last
+	slices.SortStableFunc(missing, func(a, b *lack) int { return cmp.Compare(rank(a), rank(b)) })
 	return missing
 }
 
@@ -117,7 +128,7 @@ func (s *lack) mayHave(self uint64, members ...ring.Member) {
 // fillSome asks one member for each of some shards, and returns those that are still lacking and of which somebody is
 // left to be asked.
 func (l *Caches) fillSome(ctx context.Context, p *plan, lacks []*lack, silent map[uint64]bool) (rest []*lack) {
-	asked := cluster.Groups[ring.Member, *lack]{MaxItems: protocol.MaxWanted}
+	asked := cluster.Groups[ring.Member, *lack]{MaxItems: fillShards}
 	for _, s := range lacks {
 		if len(s.ask) == 0 {
 			l.giveUpShard(p, s)
@@ -135,6 +146,9 @@ func (l *Caches) fillSome(ctx context.Context, p *plan, lacks []*lack, silent ma
 		if silent[g.To.Incarnation] {
 			errs[i], unheard[i] = errSilent, g.Items
 			continue
+		}
+		if i > 0 {
+			task.Sleep(ctx, fillGap)
 		}
 		turns <- struct{}{}
 		asking.Go(func() {

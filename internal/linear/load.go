@@ -45,14 +45,14 @@ func (l *Caches) find(ctx context.Context, q *protocol.Find) protocol.Answer {
 	if q.Loads {
 		return l.goesOn(sh, q)
 	}
-	if c, ok := l.read(sh, number, q.Name, q.Epoch, q.Load != 0); ok {
+	if c, ok := l.read(sh, q.Name, q.Load != 0); ok {
 		return heldAnswer(q.Epoch, c, l.Clock.Elapsed())
 	}
 	for {
 		sh.mu.Lock()
 		_, ok := l.decides(sh, number, q.Epoch)
 		switch {
-		case !ok && !q.First && l.answers(sh, number, q.Epoch):
+		case !ok && !q.First && sh.epoch == q.Epoch && sh.answers():
 			sh.mu.Unlock()
 			return protocol.Answer{Kind: protocol.AnswerFirst, Epoch: q.Epoch}
 		case !ok:
@@ -201,14 +201,17 @@ var absent = &cell{Cell: protocol.Cell{Flags: protocol.FlagTombstone}}
 
 // read returns what this member holds of a key, if it may answer by it. That there is nothing is an answer for one that
 // would not load it.
-func (l *Caches) read(sh *shard, number int, n protocol.Name, epoch uint64, loads bool) (*cell, bool) {
+//
+// The asker's epoch does not matter: the one by which the shard goes here is not closed before this member has left it or
+// lost its lease. So reads do not wait while members hear of an epoch one after the other.
+func (l *Caches) read(sh *shard, n protocol.Name, loads bool) (*cell, bool) {
 	now := l.Clock.Elapsed()
 	if !l.Group.LeasedAt(now) {
 		return nil, false
 	}
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	if !l.answers(sh, number, epoch) {
+	if !sh.answers() {
 		return nil, false
 	}
 	c := sh.cells[n]
@@ -222,7 +225,4 @@ func (l *Caches) read(sh *shard, number int, n protocol.Name, epoch uint64, load
 }
 
 // answers reports whether this member is an owner of a shard that has all of it. The caller holds mu.
-func (l *Caches) answers(sh *shard, number int, epoch uint64) bool {
-	p := l.plan.Load()
-	return p != nil && sh.filled && sh.epoch == epoch && p.number() == epoch && p.present().view.Owns(l.Incarnation, number)
-}
+func (sh *shard) answers() bool { return sh.owned && sh.filled }

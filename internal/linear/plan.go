@@ -179,6 +179,7 @@ func (l *Caches) follow(sh *shard, number int, p *plan, last, went uint64) {
 		sh.ground()
 	}
 	sh.epoch, sh.generation, sh.away = p.number(), p.Generation, false
+	sh.owned = p.present().view.Owns(l.Incarnation, number)
 }
 
 // lose notes that a shard is held no more since an epoch. What it has is kept, as others may lack it. The

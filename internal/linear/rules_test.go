@@ -62,6 +62,17 @@ func TestAnEarlierEpochWritesNoMore(t *testing.T) {
 	})
 }
 
+// TestOwnerAnswersByItsOwnEpoch: a read does not wait until asker and owner have heard of the same epoch.
+func TestOwnerAnswersByItsOwnEpoch(t *testing.T) {
+	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
+		q := protocol.Find{Name: set("k", "").Name, Epoch: g.Present().Number + 1}
+		require.Equal(t, "1", string(l.find(t.Context(), &q).Cell.Value))
+		l.Adopt(next(g, other(g)))
+		q.Epoch = g.Present().Number
+		require.Equal(t, protocol.AnswerElsewhere, l.find(t.Context(), &q).Kind, "it is no owner any more")
+	})
+}
+
 // TestAnOperationIsOfOneEpoch: one that waited for its turn may have taken place elsewhere since.
 func TestAnOperationIsOfOneEpoch(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {

@@ -14,6 +14,7 @@ type shard struct {
 
 	epoch      uint64 // by which the member goes here
 	generation uint64
+	owned      bool // by that epoch
 
 	cells  map[protocol.Name]*cell
 	evicts bool     // something may be missing that others have, since it was evicted here or where a copy is from
