@@ -205,7 +205,8 @@ func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer
 }
 
 // TestLinearizableProcesses: what real processes read and wrote can be put in one order, that of the calls, while the
-// leader and another one are killed at once, some are stopped or cut off in one direction, nine come and nine go.
+// leader and another one are killed at once, some are stopped or cut off in one direction, all are restarted one
+// after the other, nine come and nine go.
 func TestLinearizableProcesses(t *testing.T) {
 	long.Test(t)
 	dir, lan := t.TempDir(), newLAN(t, historyPeers)
@@ -254,7 +255,7 @@ func TestLinearizableProcesses(t *testing.T) {
 	}
 	await("five may answer again")
 
-	for _, stopped := range []time.Duration{300 * time.Millisecond, 5 * time.Second} {
+	for _, stopped := range []time.Duration{300 * time.Millisecond, 10 * time.Second} {
 		_, _, voters := peers[0].status()
 		for i, p := range peers {
 			if fmt.Sprint(i) == voters[0] {
@@ -273,6 +274,12 @@ func TestLinearizableProcesses(t *testing.T) {
 		lan.heal(from, to...)
 	}
 	await("all links are whole")
+
+	for i := range 5 {
+		leave(i)
+		start(i)
+		await("a restarted one may answer")
+	}
 
 	leave(4)
 	leave(3)

@@ -212,6 +212,7 @@ func TestZones(t *testing.T) {
 
 // TestNobodyAnswersByAClosedEpoch kills, cuts off, pauses and starts members whose clocks run apart.
 func TestNobodyAnswersByAClosedEpoch(t *testing.T) {
+	const drift = 0.02 // each clock is that fast or that slow
 	seeds := uint64(30)
 	if !long.All() {
 		seeds = 2
@@ -220,7 +221,7 @@ func TestNobodyAnswersByAClosedEpoch(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 2))
 			w := grouptest.New(t, 0)
-			begin := func() { w.Start(&grouptest.Member{Rate: 0.99 + 0.02*r.Float64()}) }
+			begin := func() { w.Start(&grouptest.Member{Rate: 1 + drift*float64(1-2*r.IntN(2))}) }
 			for range 3 + r.IntN(4) {
 				begin()
 			}

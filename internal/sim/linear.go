@@ -12,8 +12,11 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// linearTime bounds the search for an order of a key's calls.
-const linearTime = 5 * time.Second
+// Bounds of the search for an order of a key's calls.
+const (
+	linearTime = 5 * time.Second
+	agreedTime = time.Minute // of a linearizable cache, where to find none is a failure
+)
 
 // checkLinear checks the calls of a key against a register, when all of them
 // that may have changed it are of one domain.
@@ -56,7 +59,7 @@ func (c *checker) checkLinear() {
 		history = append(history, porcupine.Operation{ClientId: len(history), Input: op, Call: op.Call.Seq, Output: op, Return: end})
 		if op.Kind == Clear {
 			// It may ask owners anew: what was written while it ran may be removed.
-			more := porcupine.Operation{Input: repeat{op}, Call: op.Call.Seq, Return: op.Return.Seq}
+			more := porcupine.Operation{Input: perhaps{op}, Call: op.Call.Seq, Return: op.Return.Seq}
 			if op.Outcome == Unknown {
 				more.Return = end
 			}
@@ -83,30 +86,69 @@ func (c *checker) checkLinear() {
 }
 
 // checkAgreed checks the calls of a key of a linearizable cache against a register, whatever happened meanwhile.
+//
+// A write of unknown outcome may take effect at any time after its call, or never. With many of them the search takes for
+// ever, so it first allows them less time: an order that it finds then is an order all the same.
 func (c *checker) checkAgreed() {
-	var history []porcupine.Operation
+	var result porcupine.CheckResult
+	for _, reads := range []int{0, 3, math.MaxInt} {
+		if result = porcupine.CheckOperationsTimeout(register, c.agreedHistory(reads), agreedTime); result == porcupine.Ok {
+			return
+		}
+	}
+	if result == porcupine.Illegal {
+		c.violate("not linearizable", "%d calls", len(c.ops))
+	} else {
+		c.violate("no order found", "%d calls, within %v", len(c.ops), agreedTime)
+	}
+}
+
+// agreedHistory returns the calls of a key. A write of unknown outcome whose value no call has seen takes effect before so
+// many reads have succeeded after it, or never.
+func (c *checker) agreedHistory(reads int) (history []porcupine.Operation) {
 	for _, op := range c.ops {
 		o := porcupine.Operation{ClientId: len(history), Input: op, Call: op.Call.Seq, Output: op, Return: op.Return.Seq}
 		switch {
 		case op.Outcome == Nothing && op.reads():
 			continue
-		case op.Outcome == Unknown && c.refused(op):
-			continue
-		case op.Outcome == Unknown:
+		case op.Outcome != Unknown:
+		case c.seen(op) || reads == math.MaxInt:
 			o.Return = math.MaxInt64
+		case reads > 0 && c.refused(op):
+			o.Input = perhaps{op}
+		default:
+			o.Input, o.Return = perhaps{op}, c.afterReads(op.Return.Seq, reads)
 		}
 		history = append(history, o)
 	}
-	// Where the outcome of many calls is not known the search may take for ever: it has found nothing by then.
-	if porcupine.CheckOperationsTimeout(register, history, 2*linearTime) == porcupine.Illegal {
-		c.violate("not linearizable", "%d calls", len(history))
-	}
+	return history
 }
 
-// refused reports whether a write failed in no more time than one question takes: it was refused.
+// seen reports whether a call has seen the value of a write.
+func (c *checker) seen(write *Op) bool {
+	return write.Value != "" && slices.ContainsFunc(c.ops, func(op *Op) bool {
+		return op.Old == write.Value || op.reads() && op.Value == write.Value
+	})
+}
+
+// afterReads returns when so many reads had succeeded, one after the other, from a moment on.
+func (c *checker) afterReads(from int64, reads int) int64 {
+	for range reads {
+		next := int64(math.MaxInt64)
+		for _, op := range c.ops {
+			if op.reads() && op.Outcome == Done && op.Call.Seq > from {
+				next = min(next, op.Return.Seq)
+			}
+		}
+		from = next
+	}
+	return from
+}
+
+// refused reports whether a write failed in no more time than one question takes: most likely it was refused.
 func (c *checker) refused(op *Op) bool {
 	s := c.result.Script
-	return errors.Is(op.Err, peercache.ErrUnavailable) && s.Delay > 0 && op.Return.At-op.Call.At < 2*s.Delay+time.Microsecond
+	return errors.Is(op.Err, peercache.ErrUnavailable) && op.Return.At-op.Call.At < 2*s.Delay+time.Microsecond
 }
 
 // decidedAfterLoss reports whether a conditional write was decided by what was
@@ -148,9 +190,8 @@ func underWayUntil(history []porcupine.Operation, write *Op) int64 {
 	return until
 }
 
-// A repeat is a Set, Delete or Clear that may have taken effect once more, or
-// not.
-type repeat struct{ op *Op }
+// A perhaps is a write that may have taken effect, or once more, or not.
+type perhaps struct{ op *Op }
 
 // again adds to a history that each Set and Delete may have taken effect a second time
 // before it returned. It tells one fault from others.
@@ -158,7 +199,7 @@ func again(history []porcupine.Operation) []porcupine.Operation {
 	more := slices.Clone(history)
 	for _, o := range history {
 		if op, ok := o.Input.(*Op); ok && !op.conditional() && op.writes() {
-			o.Input, o.ClientId = repeat{op}, len(more)
+			o.Input, o.ClientId = perhaps{op}, len(more)
 			more = append(more, o)
 		}
 	}
@@ -171,7 +212,10 @@ var register = (&porcupine.NondeterministicModel{
 	Init: func() []any { return []any{""} },
 	Step: func(state, input, _ any) []any {
 		held := state.(string)
-		if r, ok := input.(repeat); ok {
+		if r, ok := input.(perhaps); ok {
+			if r.op.conditional() && r.op.Old != held {
+				return []any{held}
+			}
 			return []any{held, r.op.Value}
 		}
 		op := input.(*Op)

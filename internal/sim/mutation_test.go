@@ -352,6 +352,15 @@ var table = []mutation{
 	{name: "linear: who has no lease does not answer", test: histories, edits: []edit{
 		{"internal/linear/load.go", "if !l.Group.LeasedAt(now) {\n\t\treturn nil, false\n\t}", ""},
 	}},
+	{name: "linear: the lease is looked at after the request came", test: histories, edits: []edit{
+		{"internal/linear/load.go", "l.Group.LeasedAt(now)", "l.Group.LeasedAt(now - time.Second)"},
+	}},
+	{name: "linear: expiry is the primary's to decide", test: []string{"./internal/linear", "TestExpiry"}, edits: []edit{
+		{"internal/linear/load.go", "if c == nil && !sh.evicts {", "if c == nil && !sh.evicts || c != nil && c.expired(now) {"},
+	}},
+	{name: "linear: no id of a member comes back", plan: "linear", seeds: 40, edits: []edit{
+		{"internal/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
+	}},
 	{name: "linear: a lease is over for its member first", test: leases, edits: []edit{
 		{"internal/epoch/epoch.go", "Lease * 105 / 100", "Lease * 60 / 100"},
 	}},
@@ -361,8 +370,8 @@ var table = []mutation{
 	{name: "linear: most voters confirm who grants", test: leases, edits: []edit{
 		{"internal/group/serve.go", "if g.lead.confirm(g) {\n\t\t\tg.follow()\n\t\t}", "waits.done <- true\n\t\tg.lead.waiting = nil"},
 	}},
-	{name: "linear: clocks run apart by no more than 2 %", test: leases, edits: []edit{
-		{"internal/group/group_test.go", "0.99 + 0.02*r.Float64()", "0.90 + 0.2*r.Float64()"},
+	{name: "linear: clocks drift by no more than 2 %", test: leases, edits: []edit{
+		{"internal/group/group_test.go", "drift = 0.02", "drift = 0.04"},
 	}},
 	{name: "linear: who may still answer has a write", test: []string{"./internal/linear", "TestWhoMayAnswer"}, edits: []edit{
 		{"internal/linear/plan.go", "if e.Closed {", "if e.Number != p.number() {"},

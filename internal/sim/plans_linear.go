@@ -40,7 +40,7 @@ func (g *generator) agreedChanges() {
 	g.step(Step{Action: Whole})
 }
 
-// agreedFaults stops members for longer than a lease, cuts them off, lets nobody hear them, kills them, shuts them down and
+// agreedFaults stops members for longer than a lease, cuts them or the leader off, lets nobody hear them, kills them, shuts them down and
 // starts them again, and lets clocks jump. Where there are three copies two members are killed at once, and a person founds
 // the group anew.
 func (g *generator) agreedFaults() {
@@ -49,7 +49,7 @@ func (g *generator) agreedFaults() {
 		g.step(Step{After: g.between(shortWait, longWait), Action: Wait})
 		one := g.some(s.Nodes)
 		length := g.between(100*time.Millisecond, 5*time.Second)
-		switch g.IntN(8) {
+		switch g.IntN(9) {
 		case 0, 1:
 			g.step(Step{Action: Pause, Node: one[0]})
 			if g.IntN(2) == 0 {
@@ -73,6 +73,9 @@ func (g *generator) agreedFaults() {
 		case 5:
 			g.step(Step{Action: Leave, Nodes: one[:1]})
 			g.step(Step{After: length, Action: Join, Nodes: one[:1]})
+		case 6:
+			g.step(Step{Action: Isolate})
+			g.step(Step{After: length, Action: Heal})
 		default:
 			g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: one[0]})
 			if s.Copies > 2 && g.IntN(2) == 0 {

@@ -26,6 +26,7 @@ const (
 	Cut       Action = "cut"        // between Node and Other
 	CutOneWay Action = "cut-oneway" // from Node to Other
 	Split     Action = "split"      // Nodes from all others
+	Isolate   Action = "isolate"    // the member that leads the group, from all others
 	Resets    Action = "resets"     // what the link between Node and Other answers, until all cuts are healed
 	Heal      Action = "heal"       // all cuts
 	Reset     Action = "reset"      // the connections between Node and Other
@@ -56,7 +57,7 @@ func (s Step) String() string {
 	switch s.Action {
 	case Join, Leave, Split:
 		return fmt.Sprint(b, " ", s.Nodes)
-	case Heal, Wait:
+	case Heal, Isolate, Wait:
 		return b
 	case Whole:
 		if s.Time > 0 {
@@ -246,7 +247,7 @@ func (s *Script) length() time.Duration {
 	return length
 }
 
-// agreed reports whether there is one cache, which is linearizable, and clocks run apart by 2 %.
+// agreed reports whether there is one cache, which is linearizable, and clocks run fast or slow by up to 2 %.
 func (s *Script) agreed() bool { return s.Plan == apart }
 
 // timeout is the heartbeat's.

@@ -47,6 +47,8 @@ func (w *World) step(s Step) {
 		w.net.Resets(one.host.Name(), other.host.Name(), true)
 	case Split:
 		w.split(s.Nodes)
+	case Isolate:
+		w.split(w.leaders())
 	case Heal:
 		w.healLinks()
 	case Reset:
@@ -85,6 +87,19 @@ func (w *World) refound(m *member) {
 	if running {
 		w.background.Go(func() { w.note("n%d founds the group anew: %v", m.number, node.ResetGroup(context.Background())) })
 	}
+}
+
+// leaders lists the nodes that take themselves for the leader of the group.
+func (w *World) leaders() (numbers []int) {
+	for _, m := range w.members {
+		w.mu.Lock()
+		node, running := m.node, m.running
+		w.mu.Unlock()
+		if running && node.Group().Leader.Incarnation == node.Self().Incarnation {
+			numbers = append(numbers, m.number)
+		}
+	}
+	return numbers
 }
 
 // healLinks ends all cuts and resets of links.

@@ -30,6 +30,11 @@ const (
 	largeTime  = time.Minute      // that, for large values
 
 	endlessTime = 2 * time.Minute // of a call without a deadline
+
+	// Some worlds rest in the end until the audit has read each write for the last time. That is more work than
+	// the rest of a script. The others have to be in order sooner.
+	restTime  = 75 * time.Second
+	restOneIn = 10
 )
 
 // A Result is what came of a script.
@@ -151,7 +156,7 @@ func Run(script *Script) *Result {
 	for i := range script.Nodes {
 		w.members = append(w.members, &member{number: i, host: w.net.Host(hostOf(i))})
 		if script.agreed() {
-			w.members[i].host.SetRate(0.99 + 0.02*float64(i)/float64(script.Nodes-1))
+			w.members[i].host.SetRate(0.98 + 0.04*float64(i)/float64(script.Nodes-1))
 		}
 	}
 	if script.Saved > 0 {
@@ -202,7 +207,10 @@ func (w *World) play() {
 		w.violate("agree", "the nodes do not agree within %v after all was healed:\n%s", wholeTime, w.describe())
 		return
 	}
-	time.Sleep(settleTime + 75*time.Second)
+	time.Sleep(settleTime)
+	if w.script.Seed%restOneIn == 0 {
+		time.Sleep(restTime)
+	}
 	if !w.waitWhole(wholeTime) {
 		w.violate("agree", "the nodes do not agree any more:\n%s", w.describe())
 		return
