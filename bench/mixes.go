@@ -42,6 +42,18 @@ func mixes() []mix {
 		scan("zipf 1.01 and scans", 1.01),
 		scan("zipf 1.1 and scans", 1.1),
 		scan("zipf 1.3 and scans", 1.3),
+		{"zipf and scans of many lengths", func(length int) (out []uint32) {
+			next, r, once := zipfOf(4, 1.05, mixKeys), rand.New(rand.NewPCG(4, 2)), uint32(mixOnce)
+			for len(out) < length {
+				out = append(out, fill(20_000, func(int) uint32 { return next() })...)
+				out = append(out, fill(int(math.Pow(10, 1+4*r.Float64())), func(int) uint32 { once++; return once })...)
+			}
+			return out[:length]
+		}},
+		{"sets that replace each other", func(length int) []uint32 {
+			next := zipfOf(6, 1.05, mixKeys/2)
+			return fill(length, func(i int) uint32 { return next() + uint32(i/100_000)*mixKeys/2 })
+		}},
 		{"zipf and a loop", func(length int) []uint32 {
 			next := zipfOf(9, 1.05, mixKeys/2)
 			return fill(length, func(i int) uint32 {

@@ -39,19 +39,21 @@ func measureRatio(contender string, s Settings) (Figures, error) {
 	f := Figures{}
 	play := func(kind, name string, trace []uint32) error {
 		keys, n := keysOf(trace)
-		percents := []int{1, 5, 10}
+		percents := []float64{1, 5, 10}
 		if s.Quick {
 			percents = percents[2:]
+		} else if kind == "mix" {
+			percents = []float64{0.5, 1, 5, 10, 20}
 		}
 		for _, percent := range percents {
-			r, ok, err := hitRatio(m, trace, keys, max(n*percent/100, 1))
+			r, ok, err := hitRatio(m, trace, keys, max(int(float64(n)*percent/100), 1))
 			if err != nil {
 				return err
 			}
 			if !ok {
 				continue
 			}
-			f[fmt.Sprintf("%s %s %2d%%", kind, name, percent)] = r
+			f[fmt.Sprintf("%s %s %4.1f%%", kind, name, percent)] = r
 		}
 		return nil
 	}
@@ -98,22 +100,24 @@ func hitRatio(m Maker, trace []uint32, keys []Key, capacity int) (ratio float64,
 		return 100 * float64(hits) / float64(len(trace)), true, err
 	}
 	// Bytes per entry differ with the capacity, by tables that grow in steps. The most entries that are held at a bound
-	// grow with it, nearly: so find it by halving.
+	// grow with it, nearly: so the first tries go by what the last one held, and the rest by halving.
 	low, high := int64(capacity)*(ratioValue+16), int64(capacity)*(ratioValue+16+200)+16<<10
-	best := -1
-	for range 10 {
-		mid := (low + high) / 2
-		hits, most, err := replay(m, Size{Bytes: mid, Exact: true}, trace, keys)
+	found, bound := -1, (low+high)/2
+	for try := range 12 {
+		hits, most, err := replay(m, Size{Bytes: bound, Exact: true}, trace, keys)
 		if err != nil {
 			return 0, false, err
 		}
-		if most <= capacity {
-			best, low = max(best, hits), mid
-		} else {
-			high = mid
+		if most > capacity {
+			high = bound
+		} else if found, low = hits, bound; most >= capacity-capacity/200 {
+			break
+		}
+		if bound = bound * int64(capacity-capacity/400) / int64(max(most, 1)); try > 2 || bound <= low || bound >= high {
+			bound = (low + high) / 2
 		}
 	}
-	return 100 * float64(best) / float64(len(trace)), best >= 0, nil
+	return 100 * float64(found) / float64(len(trace)), found >= 0, nil
 }
 
 // replay plays a trace and returns the hits and the most entries seen.

@@ -5,17 +5,38 @@ package bytestore
 // and are remembered by a ghost, which sends them to the main ring at once if they come back. In the main ring entries
 // that were read go round again.
 //
-// Two things differ from the paper. Reads that follow the arrival closely are taken for one use and do not count (as in
-// 2Q; Johnson, Shasha, VLDB 1994). And some entries go on that were not read: most of them until the main ring has its
+// Three things differ from the paper. Reads that follow the arrival closely are taken for one use and do not count (as in
+// 2Q; Johnson, Shasha, VLDB 1994). Some entries go on that were not read: most of them until the main ring has its
 // part of the memory for the first time, then one in 200. Else none of a loop that is longer than the ghost
 // remembers would ever get there, and each would be gone when its turn comes again. So a part of it stays, and is hit in
-// each round; and when the loop changes, or begins, that part does too.
+// each round; and when the loop changes, or begins, that part does too. And the rings trade memory: see adapt.
 const (
-	smallPart = 0.10 // of the memory, for the small ring
-	youngPart = 0.15 // of the small ring, in which reads do not count
+	smallPart = 0.10 // of the memory, for the small ring at first
+	youngPart = 0.15 // of that, in which reads do not count
 	dropOneIn = 10   // one in so many unread entries leaves before the main ring has its part
 	keepOneIn = 200  // one in so many goes on after that
 )
+
+// How the small ring's part of the memory moves.
+const (
+	leastSmall  = 0.05
+	mostSmall   = 0.80
+	stepEntries = 2    // how far at a time
+	mostStep    = 0.01 // where entries are few
+)
+
+// adapt is called when a key comes that is absent. If it has only just been evicted from a ring, a little more memory there
+// would have kept it, and the ring gets some from the other. So memory goes to where it brings more hits (hill climbing by
+// shadow queues; Cidon, Eisenman, Alizadeh, Katti: Cliffhanger, NSDI 2016). A large small ring acts as LRU does, which is
+// right when new keys replace the old ones for good.
+func (g *segment) adapt(tag uint32) {
+	step := min(stepEntries/float64(g.index.n), mostStep)
+	if g.ghost.remove(small, tag) {
+		g.traded = min(g.traded+step, mostSmall-smallPart)
+	} else if g.ghost.remove(main, tag) {
+		g.traded = max(g.traded-step, leastSmall-smallPart)
+	}
+}
 
 // largeShare makes an entry large that takes more than one part in so many of its segment's memory.
 const largeShare = 64
@@ -55,7 +76,7 @@ func (g *segment) choose(s *Store) int {
 	n := int64(len(s.segments))
 	sb := int64(g.rings[small].count)*g.shape.blockCost + s.external[small].Load()/n
 	mb := int64(g.rings[main].count)*g.shape.blockCost + s.external[main].Load()/n
-	if float64(sb) > smallPart*float64(sb+mb) {
+	if float64(sb) > (smallPart+g.traded)*float64(sb+mb) {
 		return small
 	}
 	g.settled = true
@@ -168,9 +189,7 @@ func (g *segment) drop(s *Store, rec record, ref uint32) (freed int64) {
 	} else {
 		counts.evictions++
 		g.pressed = true
-		if from == small {
-			g.ghost.add(tag)
-		}
+		g.ghost.add(from, tag)
 	}
 	if s.onEvict != nil {
 		s.onEvict(g.entry(rec, from), why)
@@ -214,7 +233,7 @@ func (g *segment) release(s *Store) (freed int64) {
 	for i := range g.rings {
 		g.rings[i].blocks = nil
 	}
-	g.pressed, g.settled = false, false
+	g.pressed, g.settled, g.traded = false, false, 0
 	return freed
 }
 

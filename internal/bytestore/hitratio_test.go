@@ -140,6 +140,18 @@ func TestHitRatio(t *testing.T) {
 	require.Greater(t, own, s3-1)
 }
 
+// When new keys replace the old ones for good, it is wrong to let them prove themselves first.
+func TestSetsThatReplaceEachOther(t *testing.T) {
+	z := rand.NewZipf(rand.New(rand.NewPCG(6, 1)), 1.05, 1, 10_000)
+	trace := make([]uint64, 200_000)
+	for i := range trace {
+		trace[i] = uint64(i/20_000)<<32 | z.Uint64()
+	}
+	s := New(Options{MaxBytes: 500_000})
+	own := ratio(&storeModel{s: s, value: make([]byte, 64)}, trace)
+	require.Greater(t, own, ratio(newLRUModel(s.Len()), trace)-1.5)
+}
+
 func distinct(trace []uint64) int {
 	m := map[uint64]struct{}{}
 	for _, k := range trace {

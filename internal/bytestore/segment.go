@@ -26,7 +26,8 @@ type segment struct {
 	rings   [2]ring
 	dead    [2]uint64   // units of dead records in each ring
 	heads   [2][]uint32 // low 31 bits of the position of the newest record of each chain, or noLink
-	ghost   ghost       // of entries evicted from the small ring
+	ghost   ghost       // of entries that were evicted
+	traded  float64     // the part of the memory that the small ring has won from the main one, or lost
 	young   uint32      // units behind the head of the small ring in which reads do not count
 	extents extents
 	spaces  spaceTable
@@ -184,7 +185,6 @@ type draft struct {
 
 	// What plan found.
 	to    int  // ring
-	back  bool // the ghost remembers the entry
 	apart bool // the record is external
 }
 
@@ -216,12 +216,11 @@ func (g *segment) plan(s *Store, d *draft) (need int64) {
 		most = recHeader + recExtra + extentRefBytes
 		need += heapBytes(d.klen+len(d.value)) + g.extents.room()
 	}
-	d.to, d.back = small, false
+	d.to = small
 	if d.slot >= 0 {
 		d.to = g.ringOf(d.slot)
 	} else {
-		d.back = g.ghost.has(d.tag)
-		if d.back || d.heat > maxFreq {
+		if g.ghost.has(small, d.tag) || d.heat > maxFreq {
 			d.to = main
 		}
 		if g.index.full() {
@@ -337,9 +336,7 @@ func (g *segment) store(s *Store, d *draft, data []byte, funds *int64) {
 		g.index.set(d.slot, ref)
 	} else {
 		g.index.add(d.tag, ref)
-		if d.back {
-			g.ghost.remove(d.tag)
-		}
+		g.adapt(d.tag)
 	}
 	counts.add(1, g.cost(rec))
 }

@@ -235,7 +235,9 @@ func (s *Store) Apply(k Key, m *Meta, value []byte, decide func(old Old) Verdict
 		}
 	}
 	defer func() {
-		s.used.Add(-funds)
+		if funds != 0 { // all writers share the count
+			s.used.Add(-funds)
+		}
 		unlock(g, also)
 	}()
 	verdict := Put
