@@ -490,7 +490,9 @@ func (c *Cache[V]) write(ctx context.Context, writes []*write.Write) {
 	}
 	c.keeper.Write(ctx, c.sp, writes)
 	for _, w := range writes {
-		c.near.Forget(w.Key)
+		if c.linear || w.Stamp().Incarnation != c.n.local.Incarnation { // else the store has done it
+			c.near.Forget(w.Key)
+		}
 	}
 }
 

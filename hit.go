@@ -25,7 +25,8 @@ const lookedHits = 16
 func (c *Cache[V]) nearHit(near uint64, key string) (v V, ok bool) {
 	var now clock.Moment
 	pauses := &c.n.local.Pauses
-	hit := c.sp.Count.NearHits.Next()
+	hits := c.sp.Count.NearHits.Cell()
+	hit := hits.Load() + 1
 	looked := c.linear || pauses.Span == 0 || hit%lookedHits == 0
 	if looked {
 		now = pauses.Moment()
@@ -41,7 +42,7 @@ func (c *Cache[V]) nearHit(near uint64, key string) (v V, ok bool) {
 	if err != nil {
 		return v, false // the long way tells it
 	}
-	c.sp.Count.NearHits.Inc()
+	hits.Add(1)
 	if hit%store.SampledHits == 0 {
 		c.sample(store.GotNear, now, e.Age(c.n.local.HLC.Read()))
 		c.sp.NoteRead(key, store.SampledHits)

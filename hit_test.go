@@ -15,6 +15,8 @@ import (
 
 	"github.com/peercache/peercache/internal/collide"
 	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/store"
+	"github.com/peercache/peercache/internal/tally"
 )
 
 // What calls cost: a near hit nothing, one in the own store the value itself, and a Set what it is known by on its way.
@@ -55,6 +57,33 @@ func TestAllocations(t *testing.T) {
 	after := bytes.Stats()
 	require.Equal(t, before.Gets+2, after.Gets)
 	require.Equal(t, before.Hits+2, after.Hits)
+}
+
+// Hits are sampled, and look for pauses, by a count whose place depends on the caller's stack.
+func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
+	node, err := Start(t.Context(), Config{})
+	require.NoError(t, err)
+	defer node.Close()
+	cache, err := New(node, "texts", Options[string]{})
+	require.NoError(t, err)
+	require.NoError(t, cache.Set(t.Context(), "k", "v"))
+	const hits = 20 * store.SampledHits
+	var read func(depth int)
+	read = func(depth int) {
+		if depth > 0 {
+			read(depth - 1)
+			return
+		}
+		for range hits {
+			_, _ = cache.Get(context.Background(), "k")
+		}
+	}
+	sampled := func() int64 { return tally.Read(&cache.sp.Times.Load().AtHit).Count }
+	for depth := range 100 {
+		before := sampled()
+		read(depth)
+		require.InDelta(t, hits, sampled()-before, hits/4, "depth %d", depth)
+	}
 }
 
 // A near value ends when it should, to the clock and not to the glance.

@@ -11,7 +11,7 @@ type Counters struct {
 	NearHits, OwnHits tally.Counter
 	Gets              atomic.Int64 // beside those that hit near copies or count as OwnHits
 
-	Hits, PeerLoads, PeerErrors, Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors, DecodeErrors, LoadsTooLarge, ServerRequests, Sets, Deletes atomic.Int64
+	Hits, PeerLoads, PeerErrors, Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors, DecodeErrors, LoadsTooLarge, ServerRequests atomic.Int64
 
 	LoadsQueued, LoadsWaiting atomic.Int64
 	Loading                   atomic.Int64 // keys that loaders are called for and have not returned

@@ -166,7 +166,7 @@ func (s *Store) ApplyOn(sp *Space, key string, e protocol.Entry, from source, ba
 // That write could not be above the one before for as long as the clock was
 // ahead. Only its stamp, which all members believe, counts.
 func (s *Store) bars(held version.Version, e *protocol.Entry, from source) version.Version {
-	if from == FromRequest && !s.clock.Believes(held.Time) && s.clock.Believes(e.Order.Latest()) {
+	if from == FromRequest && !held.IsZero() && !s.clock.Believes(held.Time) && s.clock.Believes(e.Order.Latest()) {
 		return version.Version{}
 	}
 	return held

@@ -64,6 +64,21 @@ func (t *Times) Misses() int64 {
 	return tally.Read(&t.requests[GotLoad], &t.requests[GotAbsent], &t.requests[GotError]).Count
 }
 
+// Sets returns how many keys callers of this process have set, or tried to.
+func (s *Space) Sets() int64 { return s.ended(SetOK, SetConflict, SetError) }
+
+// Deletes is the same for deletes.
+func (s *Space) Deletes() int64 { return s.ended(DeleteOK, DeleteConflict, DeleteError) }
+
+func (s *Space) ended(outcomes ...Outcome) (count int64) {
+	if t := s.Times.Load(); t != nil {
+		for _, o := range outcomes {
+			count += tally.Read(&t.requests[o]).Count
+		}
+	}
+	return count
+}
+
 // Requests are those that ended in one way.
 type Requests struct {
 	Op, Result string

@@ -54,7 +54,7 @@ func (s *Survey) watch() {
 func (s *Survey) cache(sp *store.Space, keys bool) report.Cache {
 	held := s.Store.StatsOf(sp)
 	c := report.Cache{
-		Name: sp.Name, Entries: held.Entries, Bytes: held.Bytes, Sets: sp.Count.Sets.Load(),
+		Name: sp.Name, Entries: held.Entries, Bytes: held.Bytes, Sets: sp.Sets(),
 		Reads: report.Reads{Served: sp.Count.ServerRequests.Load()},
 		Gone:  report.Gone{Evicted: int64(held.Evictions), Expired: int64(held.Expirations)},
 		Hot:   []report.Key{},

@@ -2,6 +2,7 @@
 package tally
 
 import (
+	"runtime"
 	"sync/atomic"
 	"unsafe"
 )
@@ -10,44 +11,46 @@ import (
 // over cache lines, of which each goroutine keeps to one for long. Until then it is small.
 type Counter struct {
 	few  atomic.Int64 // what was counted before there were cells
-	many atomic.Pointer[[1 << cellBits]counterCell]
+	many atomic.Pointer[[]counterCell]
 
 	Spend func(bytes int64) // told what the cells take, less than nothing when they go; may be nil
 }
 
 type counterCell struct {
 	atomic.Int64
-	_ [56]byte
+	_ [cellBytes - 8]byte
 }
 
 const (
-	cellBits    = 5
-	cellsBytes  = 64 << cellBits
+	cellBytes   = 64
+	cellsEach   = 16 // for each processor: so one running goroutine in 16 shares its cell
+	mostCells   = 512
 	countedHere = 256 // before there are cells, again after these were let go of
 )
 
 // Inc adds one and returns the sum of what was added where it was.
-func (c *Counter) Inc() int64 {
+func (c *Counter) Inc() int64 { return c.Cell().Add(1) }
+
+// Cell returns where the calling goroutine counts. A caller that looks at the count before it adds asks once: which
+// cell it gets depends on the depth of its stack.
+func (c *Counter) Cell() *atomic.Int64 {
 	cells := c.many.Load()
 	if cells == nil {
-		n := c.few.Add(1)
-		if n%countedHere == 0 && c.many.CompareAndSwap(nil, new([1 << cellBits]counterCell)) && c.Spend != nil {
-			c.Spend(cellsBytes)
-		}
-		return n
+		return c.first()
 	}
 	var here byte
-	return cells[place(unsafe.Pointer(&here))>>(64-cellBits)].Add(1)
+	return &(*cells)[place(unsafe.Pointer(&here))>>32*uint64(len(*cells))>>32].Int64
 }
 
-// Next returns what Inc is about to return, unless another goroutine is faster.
-func (c *Counter) Next() int64 {
-	cells := c.many.Load()
-	if cells == nil {
-		return c.few.Load() + 1
+// first is Cell while there are no cells, and makes them in time.
+func (c *Counter) first() *atomic.Int64 {
+	if (c.few.Load()+1)%countedHere == 0 {
+		cells := make([]counterCell, min(cellsEach*runtime.GOMAXPROCS(0), mostCells))
+		if c.many.CompareAndSwap(nil, &cells) && c.Spend != nil {
+			c.Spend(cellBytes * int64(len(cells)))
+		}
 	}
-	var here byte
-	return cells[place(unsafe.Pointer(&here))>>(64-cellBits)].Load() + 1
+	return &c.few
 }
 
 // place returns a number that is mostly the same for one goroutine and another one for others. here
@@ -61,11 +64,11 @@ func (c *Counter) Fold() {
 	if cells == nil {
 		return
 	}
-	for i := range cells {
-		c.few.Add(cells[i].Load())
+	for i := range *cells {
+		c.few.Add((*cells)[i].Load())
 	}
 	if c.Spend != nil {
-		c.Spend(-cellsBytes)
+		c.Spend(-cellBytes * int64(len(*cells)))
 	}
 }
 
@@ -73,8 +76,8 @@ func (c *Counter) Fold() {
 func (c *Counter) Sum() (n int64) {
 	n = c.few.Load()
 	if cells := c.many.Load(); cells != nil {
-		for i := range cells {
-			n += cells[i].Load()
+		for i := range *cells {
+			n += (*cells)[i].Load()
 		}
 	}
 	return n

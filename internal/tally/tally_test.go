@@ -71,7 +71,7 @@ func TestCounter(t *testing.T) {
 		require.Zero(t, spent)
 		require.EqualValues(t, i+1, c.Inc())
 	}
-	require.EqualValues(t, cellsBytes, spent)
+	require.EqualValues(t, cellBytes*len(*c.many.Load()), spent)
 	c.Inc()
 	require.EqualValues(t, countedHere+1, c.Sum())
 }

@@ -24,9 +24,11 @@ type Clock struct {
 	Now         func() time.Time
 	Bound       func() int64 // the greatest reading of now, in milliseconds, that is no wrong clock's; nil: none is wrong
 	Incarnation uint64
-	last        atomic.Uint64
 	seen        atomic.Uint64 // the greatest reading of the wall clock that was within bound
 	Refused     atomic.Int64  // readings of others that were not followed
+
+	_    [64]byte // each stamp writes last, and only reads the rest
+	last atomic.Uint64
 }
 
 // shows returns the wall clock's reading.
@@ -62,9 +64,9 @@ func (c *Clock) limit(most time.Duration) uint64 {
 // Next returns a version greater than all that this clock returned or was
 // shown.
 func (c *Clock) Next() Version {
-	for {
+	for wall := c.wall(); ; {
 		last := c.last.Load()
-		next := max(last+1, c.wall())
+		next := max(last+1, wall)
 		if c.last.CompareAndSwap(last, next) {
 			return Version{next, c.Incarnation}
 		}

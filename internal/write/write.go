@@ -173,12 +173,11 @@ func (wr *Writer) took(sp *store.Space, began clock.Moment, writes []*Write) {
 
 // Count counts writes that have an outcome, and took a time.
 func Count(sp *store.Space, took time.Duration, writes []*Write) {
-	t, deletes := sp.Times.Load(), 0
+	t := sp.Times.Load()
 	for _, w := range writes {
 		o := store.SetOK
 		if w.Flags&protocol.FlagTombstone != 0 {
 			o = store.DeleteOK
-			deletes++
 		}
 		switch {
 		case w.Err == nil:
@@ -189,8 +188,6 @@ func Count(sp *store.Space, took time.Duration, writes []*Write) {
 		}
 		t.Took(o, took, 1)
 	}
-	sp.Count.Deletes.Add(int64(deletes))
-	sp.Count.Sets.Add(int64(len(writes) - deletes))
 }
 
 func fail(writes []*Write, err error) {
