@@ -59,7 +59,8 @@ var (
 
 // A PartialWriteError says that a write was applied and can be read, but that
 // some owners which may be living have not confirmed it in time. They are told
-// further in the background.
+// further in the background. No other member holds the write in their place: until they have it,
+// or others own the key, it may have one copy only, and they may answer with the older value.
 type PartialWriteError struct {
 	Missing []Member // the owners that did not confirm
 	Err     error    // why the wait for them ended

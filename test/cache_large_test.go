@@ -63,3 +63,30 @@ func TestLargeValues(t *testing.T) {
 		require.Equal(t, len(keys), loads)
 	})
 }
+
+// While large values come from a member, a key that had one takes one round trip and not two. It may have none any more.
+func TestKeyThatWasLarge(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		const delay = time.Millisecond
+		c := peercachetest.NewCluster(t, 3)
+		all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
+		key, large := keysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
+		time.Sleep(2 * time.Second) // until writes go to the owners alone
+		c.Network.Delay(c.Host(2), c.Host(0), delay)
+		read := func(want string) time.Duration {
+			began := time.Now()
+			requireAll(t, key, want, all[2])
+			return time.Since(began)
+		}
+		for want, change := range map[string]func() error{
+			"small":  func() error { return all[0].Set(t.Context(), key, "small") },
+			"loaded": func() error { return all[0].Delete(t.Context(), key) },
+		} {
+			require.NoError(t, all[0].Set(t.Context(), key, large))
+			require.GreaterOrEqual(t, read(large), 2*delay)
+			require.Equal(t, delay, read(large))
+			require.NoError(t, change())
+			read(want)
+		}
+	})
+}

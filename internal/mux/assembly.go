@@ -33,7 +33,8 @@ func newAssembly(f *wire.Frame, now time.Duration, size int) *assembly {
 }
 
 const (
-	firstBody = 16 << 10 // room that is made for a body at first; then it grows eightfold
+	firstBody  = 16 << 10 // room that is made for a body at first; then it grows eightfold
+	firstReply = 1 << 20  // the same for a reply, which this side has asked for
 	// bodyStep is how much has to come for a body, or a frame, to have got on. One
 	// byte now and then is no progress.
 	bodyStep = 16 << 10
@@ -80,6 +81,9 @@ func (c *Conn) room(a *assembly, n int) ([]byte, error) {
 // refused.
 func (c *Conn) enlarge(a *assembly) error {
 	next := min(a.size, max(8*cap(a.body), firstBody))
+	if a.header.Kind == wire.KindReply {
+		next = min(a.size, max(next, firstReply))
+	}
 	if a.size-next < next/2 {
 		next = a.size // rather than to copy it once more for little
 	}

@@ -335,7 +335,8 @@ type Peer struct {
 	Calls       connector
 	Bulk        connector // what is large, so that it holds up no calls
 	gossip      connector
-	large       *semaphore.Weighted // bytes of large writes under way to it
+	large       *semaphore.Weighted       // bytes of large writes under way to it
+	largeKeys   atomic.Pointer[largeKeys] // nil until it has given a large value
 	Health      health
 	gone        atomic.Bool // its process was found not to be there
 	route       route

@@ -173,31 +173,41 @@ func (rd *Reader) ask(ctx context.Context, s *search, v *cluster.View, owner uin
 	}
 	o.r = r
 	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && s.sp.CanLoad(), Cache: s.sp.Name, Key: s.key}
-	buffer := requests.Get().(*[]byte)
-	*buffer = g.Append((*buffer)[:0])
 	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: s.sp.Name, Peer: m.Name, Key: s.key, Keys: 1})
-	req := mux.Request{Op: protocol.OpGet, Body: *buffer}
-	req.Fields.Clock, req.Fields.Digest = rd.local.HLC.Read(), v.Digest
-	req.Fields.Chain, req.Fields.Trace = peer.ChainOf(ctx).Encode(), rd.local.Carried(ctx)
 	s.sp.Count.PeerLoads.Add(1)
 	r.Health.Asked.Add(1)
-	reply, pending, err := conn.Try(ctx, req, r.Health.Patience())
-	requests.Put(buffer)
-	if !pending.IsZero() {
-		o.pending, o.get, o.end = pending, g, end
-		return o
+	if r.ExpectsLarge(ring.Hash(s.sp.Keyspace, s.key)) { // if it is gone, a load takes the usual way
+		o.got, o.err = rd.askBulk(ctx, r, protocol.Get{Mode: protocol.GetStored, Cache: g.Cache, Key: g.Key}, nil)
+		rd.peers.Count(ctx, r, o.err)
 	}
-	defer rd.peers.Leave(r)
-	rd.peers.Count(ctx, r, err)
-	if o.err = err; err == nil {
-		rd.peers.Answered(r, protocol.OpGet, &reply)
-		o.got, o.err = rd.takeGot(ctx, r, g, &reply, nil)
+	if o.err == nil && !o.got.Held {
+		reply, pending, err := rd.try(ctx, r, conn, &g, v.Digest)
+		if !pending.IsZero() {
+			return opening{r: r, pending: pending, get: g, end: end}
+		}
+		rd.peers.Count(ctx, r, err)
+		if o.err = err; err == nil {
+			rd.peers.Answered(r, protocol.OpGet, &reply)
+			o.got, o.err = rd.takeGot(ctx, r, g, &reply, nil)
+		}
 	}
+	rd.peers.Leave(r)
 	if o.err != nil && ctx.Err() == nil {
 		s.sp.Count.PeerErrors.Add(1)
 	}
 	end(o.err)
 	return o
+}
+
+// try sends a request for a key over the connection for calls, and waits for as long as the peer usually takes.
+func (rd *Reader) try(ctx context.Context, r *peer.Peer, conn *mux.Conn, g *protocol.Get, digest uint64) (mux.Reply, mux.Pending, error) {
+	buffer := requests.Get().(*[]byte)
+	defer requests.Put(buffer)
+	*buffer = g.Append((*buffer)[:0])
+	req := mux.Request{Op: protocol.OpGet, Body: *buffer}
+	req.Fields.Clock, req.Fields.Digest = rd.local.HLC.Read(), digest
+	req.Fields.Chain, req.Fields.Trace = peer.ChainOf(ctx).Encode(), rd.local.Carried(ctx)
+	return conn.Try(ctx, req, r.Health.Patience())
 }
 
 // takeGot reads an answer to OpGet. One that is too large for the connection for calls it fetches over that for bulk:
@@ -206,6 +216,12 @@ func (rd *Reader) takeGot(ctx context.Context, r *peer.Peer, g protocol.Get, rep
 	if reply.Code != protocol.ReplyBulk {
 		return rd.peers.ReadGot(r.Incarnation, reply)
 	}
+	return rd.askBulk(ctx, r, g, told)
+}
+
+// askBulk asks for a key over the connection for bulk.
+func (rd *Reader) askBulk(ctx context.Context, r *peer.Peer, g protocol.Get, told func(mux.Reply)) (got peer.Got, err error) {
+	defer func() { r.NoteSize(ring.Hash(ring.Keyspace(g.Cache), g.Key), len(got.Entry.Value)) }()
 	req := mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}
 	rd.peers.Stamp(ctx, &req)
 	large, err := rd.peers.CallBulk(ctx, r, req, told)

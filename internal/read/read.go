@@ -350,16 +350,18 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 		return mux.Reply{}, false // what is held here may be outdated
 	}
 	var e protocol.Entry
-	large := false
+	size := 0
 	value := req.Scratch
 	held := rd.store.LRU.View(key, func(v []byte, m bytestore.Meta) {
 		e = store.EntryOf(m, nil)
-		if large = len(v) > fastValue; !large {
+		if size = len(v); size <= fastValue {
 			value = append(value, v...)
 		}
 	})
 	switch held = held && e.Flags&protocol.FlagTombstone == 0; {
-	case large || !held && g.Mode == protocol.GetLoad:
+	case size > mux.MaxWhole:
+		return mux.Reply{Code: protocol.ReplyBulk}, true
+	case size > fastValue || !held && g.Mode == protocol.GetLoad:
 		return mux.Reply{}, false
 	case !held:
 		sp.Count.ServerRequests.Add(1)
