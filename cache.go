@@ -490,9 +490,7 @@ func (c *Cache[V]) write(ctx context.Context, writes []*write.Write) {
 	}
 	c.keeper.Write(ctx, c.sp, writes)
 	for _, w := range writes {
-		if c.linear || w.Stamp().Incarnation != c.n.local.Incarnation { // else the store has done it
-			c.near.Forget(w.Key)
-		}
+		c.near.Forget(w.Key)
 	}
 }
 

@@ -77,3 +77,14 @@ func TestValueThatLivesOnElsewhere(t *testing.T) {
 	require.False(t, shownAfter(FromRequest), "the write comes once more")
 	require.True(t, shownAfter(FromOther))
 }
+
+// A Clear that was stamped by a clock far ahead counts for no other member, so it cannot stand for later writes.
+func TestClearOfTheFutureStandsForNothing(t *testing.T) {
+	s, _ := newTestStore()
+	sp, err := s.Space("things")
+	require.NoError(t, err)
+	k, write := sp.Key("key"), s.clock.Next()
+	s.Clear(sp, int(k.Shard), version.Version{Time: version.After(write.Time, time.Hour)})
+	s.Forget(&k, write)
+	require.Equal(t, write, s.gcFloor(&k))
+}

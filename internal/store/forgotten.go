@@ -1,6 +1,7 @@
 package store
 
 import (
+	"math/bits"
 	"sync"
 	"unsafe"
 
@@ -9,10 +10,8 @@ import (
 	"github.com/peercache/peercache/internal/version"
 )
 
-const (
-	floorsShare = 128 // GC floors take about one part in so many of MaxBytes
-	leastFloors = 4   // of a shard, however small that part is
-)
+// floorsShare bounds the floors of caches and keys to one part in so many of MaxBytes.
+const floorsShare = 32
 
 // forgotten has the GC floors of a shard.
 type forgotten struct {
@@ -28,7 +27,7 @@ func (s *Store) Scope(k *bytestore.Key) version.Scope {
 // Forget leaves a floor in place of a write of a key, before the write is dropped: a holder that missed it, or a member
 // that was away, must not bring back what was before it.
 func (s *Store) Forget(k *bytestore.Key, write version.Version) {
-	if write.Compare(s.clearFloor(k)) <= 0 {
+	if write.IsZero() || s.cleared(k, version.OfWrite(write)) {
 		return
 	}
 	floor, f := version.Floor{Scope: s.Scope(k), At: write}, s.forgottenOf(int(k.Shard))
@@ -89,5 +88,5 @@ func (s *Store) forgottenOf(shard int) *forgotten {
 // floorsRoom returns how many floors of caches and keys a shard may have.
 func (s *Store) floorsRoom() int {
 	fit := s.Spaces.max() / floorsShare / ring.Shards / int64(unsafe.Sizeof(version.Floor{}))
-	return int(min(max(fit, leastFloors), version.MaxFloors))
+	return min(1<<bits.Len64(uint64(fit/2))-1, version.MaxFloors) // a slice grows by doubling, and one place stays free
 }

@@ -6,7 +6,7 @@ import (
 )
 
 // MaxFloors is how many floors of caches and keys a shard has at most.
-const MaxFloors = 32
+const MaxFloors = 31
 
 // A Scope is one key of a shard, or all keys of a cache in it. Both are named by hashes: keys that share one share a
 // floor, which is safe.
@@ -54,13 +54,15 @@ func (f Floors) Of(s Scope) Version {
 	return floor
 }
 
-// Raise adds a floor. Some keeps no more than room floors, which is at least 2.
+// Raise adds a floor. Some keeps no more than room floors, and has one more for a moment.
 func (f *Floors) Raise(to Floor, room int) {
-	for f.Of(to.Scope).Compare(to.At) < 0 {
-		if f.dropUnder(to); len(f.Some) < room {
-			f.Some = append(f.Some, to)
-			return
-		}
+	if room == 0 {
+		f.raiseAll(to.At)
+	} else if f.Of(to.Scope).Compare(to.At) < 0 {
+		f.dropUnder(to)
+		f.Some = append(f.Some, to)
+	}
+	for len(f.Some) > room {
 		f.widen()
 	}
 }

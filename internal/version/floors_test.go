@@ -15,7 +15,7 @@ func floorAt(cache, key uint32, time uint64) Floor {
 func TestFloorsAgainstAMap(t *testing.T) {
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 0))
-		room, caches, keys := 2+r.IntN(MaxFloors-1), 1+r.Uint32N(8), 1+r.Uint32N(12)
+		room, caches, keys := r.IntN(MaxFloors+1), 1+r.Uint32N(8), 1+r.Uint32N(12)
 		var sides [2]Floors
 		forgotten := make(map[Scope]Version)
 		for range r.IntN(200) {
