@@ -11,6 +11,9 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/store"
+	"github.com/peercache/peercache/internal/version"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -45,5 +48,25 @@ func TestAbsentKeysWhileAnOwnerIsStopped(t *testing.T) {
 		}
 		callers.Wait()
 		c.Resume(2)
+	})
+}
+
+// 1. A delete comes to a replica before the primary. 2. A caller there asks the primary, and gets the old value.
+// 3. The delete comes to the primary. Nothing tells the replica any more that what it got is old.
+func TestReplicaKeepsNothingNearThatItKnowsIsDeleted(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		all, key := plain(t, c), keysOf(c, 1, 0, 1)[0]
+		require.NoError(t, all[0].Set(t.Context(), key, "old"))
+		deleted := protocol.Entry{Flags: protocol.FlagTombstone, Order: version.OfWrite(inside(c.Nodes[1]).Local.HLC.Next())}
+		comes := func(n within) {
+			_, _, err := n.Store.Apply(n.space("plain"), key, deleted, store.FromRequest)
+			require.NoError(t, err)
+		}
+		comes(inside(c.Nodes[1]))
+		_, _ = all[1].Get(t.Context(), key)
+		comes(inside(c.Nodes[0]))
+		_, err := all[1].Get(t.Context(), key)
+		require.ErrorIs(t, err, peercache.ErrNotFound)
 	})
 }
