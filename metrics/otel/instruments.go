@@ -51,6 +51,8 @@ var observed = []struct {
 	{"peercache.audit.checked", counter, "{write}", "Writes of this process that were read again from all owners, so long after they were made"},
 	{"peercache.audit.disagreed", counter, "{write}", "Of these, the ones that an owner lacked"},
 	{"peercache.group.epoch", level, "{change}", "How often the members changed that have linearizable caches; 0: there are none"},
+	{"peercache.group.info", level, "1", "The group of members that have linearizable caches, and the name of its leader, which is empty while none is known"},
+	{"peercache.group.voters", level, "{member}", "Members of the group that vote; most of them have to live"},
 	{"peercache.group.lease", level, "1", "1: this process may answer for linearizable caches"},
 	{"peercache.group.shards_lost", counter, "{shard}", "Shards of linearizable caches of which all owners were gone at once"},
 }
@@ -179,6 +181,8 @@ func (s *sheet) addNode(node *peercache.Node) {
 		lease = 1
 	}
 	s.add("peercache.group.epoch", int64(g.Epoch))
+	s.add("peercache.group.info", 1, "generation", fmt.Sprintf("%016x", g.Generation), "leader", g.Leader.Name)
+	s.add("peercache.group.voters", int64(len(g.Voters)))
 	s.add("peercache.group.lease", lease)
 	s.add("peercache.group.shards_lost", g.ShardsLost)
 	for _, p := range n.Peers {

@@ -51,12 +51,14 @@ var (
 	auditChecked   = describe("audit_checked_total", "Writes of this process that were read again from all owners, so long after they were made.", "after")
 	auditDisagreed = describe("audit_disagreed_total", "Of these, the ones that an owner lacked.", "after")
 	groupEpoch     = describe("group_epoch", "How often the members changed that have linearizable caches. 0: there are none.")
+	groupInfo      = describe("group_info", "The group of members that have linearizable caches, and the name of its leader, which is empty while none is known.", "generation", "leader")
+	groupVoters    = describe("group_voters", "Members of the group that vote. Most of them have to live.")
 	groupLease     = describe("group_lease", "1: this process may answer for linearizable caches; 0: it is cut off from the majority, or there are none.")
 	groupLost      = describe("group_shards_lost_total", "Shards of linearizable caches of which all owners were gone at once.")
 	descriptions   = []*prometheus.Desc{
 		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight, entries, bytes, limit, evictions, expirations, ageAtHit, ageAtEviction,
 		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest, partialWrites, pauses, clockOffset, repairBytes,
-		auditChecked, auditDisagreed, groupEpoch, groupLease, groupLost,
+		auditChecked, auditDisagreed, groupEpoch, groupInfo, groupVoters, groupLease, groupLost,
 	}
 )
 
@@ -135,6 +137,8 @@ func (s *sheet) addGroup(g peercache.GroupStats) {
 		lease = 1
 	}
 	s.gauge(groupEpoch, float64(g.Epoch))
+	s.info(groupInfo, digestText(g.Generation), g.Leader.Name)
+	s.gauge(groupVoters, float64(len(g.Voters)))
 	s.gauge(groupLease, lease)
 	s.count(groupLost, g.ShardsLost)
 }

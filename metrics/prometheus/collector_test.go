@@ -48,6 +48,8 @@ var labelsOf = map[string]string{
 	"peercache_audit_checked_total":           "after",
 	"peercache_audit_disagreed_total":         "after",
 	"peercache_group_epoch":                   "",
+	"peercache_group_info":                    "generation leader",
+	"peercache_group_voters":                  "",
 	"peercache_group_lease":                   "",
 	"peercache_group_shards_lost_total":       "",
 }
