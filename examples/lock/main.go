@@ -1,7 +1,7 @@
 // Lock starts five peers, as processes of their own on this machine, that share a lock and get the same orders. The one that
 // has the lock writes into a book. It is killed with kill -9 once while it has the lock; another time it is cut off from the
 // others, does not notice, and goes on writing. The example prints who had the lock when, and checks that no two wrote at
-// a time and that no order was charged twice.
+// a time, that no order was charged twice, and that no more gifts went with orders than a quota allows.
 //
 // It ends by itself, with status 0 if all is as promised, and leaves nothing behind.
 //
@@ -57,6 +57,7 @@ type book struct {
 	since    time.Time // holder got the lock
 	entries  int
 	refused  int
+	gifts    int
 	charged  map[string]string // the worker by order
 	problems []error
 }
@@ -90,6 +91,8 @@ func (b *book) hear(name, line string) {
 			b.problems = append(b.problems, fmt.Errorf("order %s was charged by %s and by %s", rest, other, name))
 		}
 		b.charged[rest] = name
+	case "gift":
+		b.gifts++
 	default:
 		b.problems = append(b.problems, fmt.Errorf("%s: %s", name, line))
 	}
@@ -204,11 +207,14 @@ func (b *book) close(ctx context.Context) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	fmt.Printf("\n%d entries in the book, %d refused. %d of %d orders were charged, none of them twice.\n", b.entries, b.refused, len(b.charged), orders)
+	fmt.Printf("%d of them got a gift; there were %d.\n", b.gifts, gifts)
 	switch {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
 	case len(b.problems) > 0:
 		return errors.Join(b.problems...)
+	case b.gifts > gifts:
+		return errors.New("more gifts were given than there were")
 	case b.refused == 0:
 		return errors.New("nothing was refused: was nobody cut off?")
 	}

@@ -20,6 +20,7 @@ const (
 
 	lockTime = time.Second // after which the lock is free, if its holder is gone
 	holdTime = 400 * time.Millisecond
+	gifts    = 250 // the first orders get one
 )
 
 // work is what a process does with the lock and with orders.
@@ -50,6 +51,10 @@ func work(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
+	quotas, err := peercache.New(node, "quotas", peercache.Options[int]{Consistency: peercache.Linearizable})
+	if err != nil {
+		return err
+	}
 	if err := node.WaitReady(ctx); err != nil {
 		return err
 	}
@@ -69,7 +74,11 @@ func work(ctx context.Context, name string) error {
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
 		switch what, order, _ := strings.Cut(lines.Text(), " "); what {
 		case "order":
-			go charge(ctx, charged, order, name)
+			go func() {
+				if charge(ctx, charged, order, name) && takeGift(ctx, quotas) {
+					fmt.Println("gift")
+				}
+			}()
 		case "cut":
 			link.cut()
 		case "mend":
@@ -93,24 +102,36 @@ func write(token peercache.Version, link *cable) {
 	}
 }
 
-// charge charges an order unless another process does, or did.
-func charge(ctx context.Context, charged *peercache.Cache[string], order, name string) {
+// charge charges an order unless another process does, or did, and reports whether it was this one.
+func charge(ctx context.Context, charged *peercache.Cache[string], order, name string) bool {
 	for tried := false; ctx.Err() == nil; tried = true {
 		err := charged.Set(ctx, order, name, peercache.IfAbsent())
 		if errors.Is(err, peercache.ErrConflict) {
 			if !tried {
-				return
+				return false
 			}
 			// An earlier attempt failed, and may have been applied all the same: who has the order?
 			var by string
 			if by, err = charged.Get(ctx, order); err == nil && by != name {
-				return
+				return false
 			}
 		}
 		if err == nil {
 			fmt.Println("charged", order) // here the money moves
-			return
+			return true
 		}
 		time.Sleep(100 * time.Millisecond) // this process is cut off: it can know nothing of the order
 	}
+	return false
+}
+
+// takeGift takes one of the gifts, if one is left. After an error it may be counted and not given, never the other way round.
+func takeGift(ctx context.Context, quotas *peercache.Cache[int]) bool {
+	err := quotas.Update(ctx, "gifts", func(taken int, _ bool) (int, error) {
+		if taken == gifts {
+			return 0, errors.New("none is left")
+		}
+		return taken + 1, nil
+	})
+	return err == nil
 }
