@@ -5,7 +5,9 @@ import (
 	"go/parser"
 	"go/token"
 	"io/fs"
+	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -63,6 +65,25 @@ func TestWhatIsExportedIsDocumented(t *testing.T) {
 		}
 		return nil
 	}))
+}
+
+// TestProtocolNamesTestsThatExist keeps the table of races true.
+func TestProtocolNamesTestsThatExist(t *testing.T) {
+	var tests strings.Builder
+	for _, dir := range []string{"test", "internal/*"} {
+		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
+		require.NoError(t, err)
+		for _, name := range names {
+			text, err := os.ReadFile(name)
+			require.NoError(t, err)
+			tests.Write(text)
+		}
+	}
+	page, err := os.ReadFile(filepath.Join(root, "docs/PROTOCOL.md"))
+	require.NoError(t, err)
+	for _, name := range regexp.MustCompile(`\bTest[A-Z]\w+`).FindAllString(string(page), -1) {
+		assert.True(t, strings.Contains(tests.String(), "func "+name+"("), name)
+	}
 }
 
 // eachField calls f with the exported fields of a struct.

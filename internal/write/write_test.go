@@ -167,3 +167,18 @@ func TestStampedWriteIsNotRefusedForItsSize(t *testing.T) {
 	require.False(t, a.restamp(t.Context(), s))
 	require.NoError(t, s.write.Err)
 }
+
+// A member that sees itself alone decides no conditional write for a sender that sees others: these decide as well.
+func TestConditionIsDecidedByTheSendersTable(t *testing.T) {
+	a := newAttempt(t, true)
+	w := &Write{Write: protocol.Write{Key: "k", Op: 1, Value: []byte("v"), Cond: true}}
+	writtenBy := func(digest uint64) bool {
+		body := bodyOf(a.sp, w.Only(), version.After(a.local.HLC.Read(), time.Hour))
+		a.ServeWrite(t.Context(), mux.Request{Body: body, Fields: wire.Fields{Digest: digest}}, func(mux.Reply) bool { return true })
+		_, held := a.store.Peek(a.sp, "k")
+		return held
+	}
+	own := a.local.View.Load().Digest
+	require.False(t, writtenBy(own+1))
+	require.True(t, writtenBy(own))
+}
