@@ -98,7 +98,7 @@ func TestHistoryProcess(t *testing.T) {
 				call.Value = fmt.Sprint(os.Getpid(), "-", id)
 			}
 			note(file, &call)
-			call.make(ctx, cache)
+			call.make(t.Context(), cache)
 			call.Time, call.Ended = hostTime(), true
 			note(file, &call)
 		}
@@ -275,11 +275,14 @@ func TestLinearizableProcesses(t *testing.T) {
 	}
 	await("all links are whole")
 
+	time.Sleep(time.Second)
+	deployed := [2]int64{hostTime()}
 	for i := range 5 {
 		leave(i)
 		start(i)
 		await("a restarted one may answer")
 	}
+	deployed[1] = hostTime()
 
 	leave(4)
 	leave(3)
@@ -294,7 +297,7 @@ func TestLinearizableProcesses(t *testing.T) {
 	for i := range 3 {
 		leave(i)
 	}
-	judgeHistories(t, dir)
+	judgeHistories(t, dir, deployed)
 }
 
 // aroundFault lists the last calls for which there is an order, and the first for which there is none.
@@ -328,8 +331,9 @@ func aroundFault(ops []porcupine.Operation, info porcupine.LinearizationInfo) st
 	return text.String()
 }
 
-// judgeHistories reads what the processes noted, and looks for an order of each key's calls.
-func judgeHistories(t *testing.T, dir string) {
+// judgeHistories reads what the processes noted, and looks for an order of each key's calls. None may have
+// failed that began while the processes were deployed.
+func judgeHistories(t *testing.T, dir string, deployed [2]int64) {
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
 	calls := make([][]porcupine.Operation, historyKeys)
@@ -341,6 +345,9 @@ func judgeHistories(t *testing.T, dir string) {
 		add := func(c noted, end int64) {
 			if kinds[c.Kind]++; c.Failed {
 				failed++
+				if at := began[c.ID].Time; deployed[0] < at && at < deployed[1] {
+					t.Errorf("a call failed during the rolling restart: %+v", c)
+				}
 			}
 			if c.Kind == "get" && c.Failed {
 				return

@@ -20,7 +20,7 @@ const (
 	// Lease is for how long a member may go by its epoch, counted from before it asked.
 	Lease = time.Second
 	// Over is when the member that granted a lease takes it for over, counted from when it was asked
-	// for. Clocks may run apart by less than the difference, in each 100 parts 2.
+	// for. The difference allows for clocks that are each fast or slow by 2 %.
 	Over = Lease * 105 / 100
 	// Silent is for how long a voter may say nothing before another member votes in its place.
 	Silent = 5 * time.Second

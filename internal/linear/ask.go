@@ -48,15 +48,18 @@ type Got struct {
 // with others.
 func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got Got, err error) {
 	number := shardOf(n)
-	if held, ok := l.read(&l.shards[number], n, loader != nil); ok {
-		return Got{held.out(l.Clock.Elapsed()), held.IsValue(), true, false}, nil
-	}
 	q := protocol.Find{Name: n}
 	if loader != nil {
 		q.Load = newID()
 	}
+	if p := l.plan.Load(); p != nil {
+		q.Generation = p.Generation
+		if held, ok := l.read(&l.shards[number], &q); ok {
+			return Got{held.out(l.Clock.Elapsed()), held.IsValue(), true, false}, nil
+		}
+	}
 	err = l.ask(ctx, number, true, func(p *plan, to ring.Member, first bool) (protocol.Answer, error) {
-		q.Epoch, q.First = p.number(), first
+		q.Generation, q.Epoch, q.First = p.Generation, p.number(), first
 		if other, _ := l.owner(p, number, first, to.Incarnation); !first && other.Incarnation != to.Incarnation {
 			return l.findAtEither(ctx, to, other, &q)
 		}

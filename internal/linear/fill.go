@@ -147,7 +147,7 @@ func (l *Caches) fillSome(ctx context.Context, p *plan, lacks []*lack, silent ma
 			errs[i], unheard[i] = errSilent, g.Items
 			continue
 		}
-		if i > 0 {
+		if i > 0 && l.plan.Load() == p {
 			task.Sleep(ctx, fillGap)
 		}
 		turns <- struct{}{}

@@ -357,7 +357,7 @@ func trouble(cs *caches, r *rand.Rand) string {
 		}
 	case 1:
 		if len(living) < 7 {
-			return cs.Start(&grouptest.Member{Rate: 0.99 + 0.02*r.Float64()}).Name + " starts"
+			return cs.Start(&grouptest.Member{Rate: 0.98 + 0.04*r.Float64()}).Name + " starts"
 		}
 	case 2:
 		cs.Split(func(b *grouptest.Member) bool { return b == m })

@@ -45,7 +45,7 @@ func (l *Caches) find(ctx context.Context, q *protocol.Find) protocol.Answer {
 	if q.Loads {
 		return l.goesOn(sh, q)
 	}
-	if c, ok := l.read(sh, q.Name, q.Load != 0); ok {
+	if c, ok := l.read(sh, q); ok {
 		return heldAnswer(q.Epoch, c, l.Clock.Elapsed())
 	}
 	for {
@@ -202,23 +202,23 @@ var absent = &cell{Cell: protocol.Cell{Flags: protocol.FlagTombstone}}
 // read returns what this member holds of a key, if it may answer by it. That there is nothing is an answer for one that
 // would not load it.
 //
-// The asker's epoch does not matter: the one by which the shard goes here is not closed before this member has left it or
-// lost its lease. So reads do not wait while members hear of an epoch one after the other.
-func (l *Caches) read(sh *shard, n protocol.Name, loads bool) (*cell, bool) {
+// For a caller's read the asker's epoch does not matter: the one by which the shard goes here is not closed before this
+// member has left it or lost its lease. So reads do not wait while members hear of an epoch one after the other.
+func (l *Caches) read(sh *shard, q *protocol.Find) (*cell, bool) {
 	now := l.Clock.Elapsed()
 	if !l.Group.LeasedAt(now) {
 		return nil, false
 	}
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	if !sh.answers() {
+	if !sh.answers() || sh.epoch != q.Epoch && sh.generation != q.Generation {
 		return nil, false
 	}
-	c := sh.cells[n]
+	c := sh.cells[q.Name]
 	if c == nil && !sh.evicts {
 		c = absent
 	}
-	if c == nil || loads && c.Flags&protocol.FlagTombstone != 0 || c.pending() || c.expired(now) {
+	if c == nil || q.Load != 0 && c.Flags&protocol.FlagTombstone != 0 || c.pending() || c.expired(now) {
 		return nil, false
 	}
 	return c, true

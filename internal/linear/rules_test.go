@@ -66,6 +66,10 @@ func TestAnEarlierEpochWritesNoMore(t *testing.T) {
 func TestOwnerAnswersByItsOwnEpoch(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		q := protocol.Find{Name: set("k", "").Name, Epoch: g.Present().Number + 1}
+		require.Equal(t, protocol.AnswerElsewhere, l.find(t.Context(), &q).Kind, "an owner that resolves a pending cell asks so")
+		q.Generation = g.Generation + 1
+		require.Equal(t, protocol.AnswerElsewhere, l.find(t.Context(), &q).Kind, "another group")
+		q.Generation = g.Generation
 		require.Equal(t, "1", string(l.find(t.Context(), &q).Cell.Value))
 		l.Adopt(next(g, other(g)))
 		q.Epoch = g.Present().Number

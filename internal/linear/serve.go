@@ -73,7 +73,7 @@ func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 			a := l.goesOn(&l.shards[number], &q)
 			return mux.Reply{Body: a.Append(req.Scratch)}, true
 		}
-		c, ok := l.read(&l.shards[number], q.Name, q.Load != 0)
+		c, ok := l.read(&l.shards[number], &q)
 		if !ok || len(c.Value) > fastValue {
 			return reply, false
 		}

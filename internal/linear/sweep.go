@@ -118,7 +118,7 @@ func (l *Caches) sweep(ctx context.Context, sh *shard, number int) {
 }
 
 // resolve finds out what became of a cell. What the primary does not have was never acknowledged: all who
-// hold a key have what was.
+// hold a key have what was. Only an answer by this epoch counts: by an earlier one the primary may still take the cell.
 func (l *Caches) resolve(ctx context.Context, sh *shard, number int, p *plan, c *cell) {
 	if p == nil {
 		return

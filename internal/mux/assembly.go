@@ -9,7 +9,7 @@ import (
 )
 
 // assembly is a body being received in chunks. Its buffer grows with what comes:
-// what a peer says that it will send takes no memory.
+// what a peer says that it will send takes no memory, or about firstReply if it was asked for.
 type assembly struct {
 	header  wire.Header   // of the frame that announced it
 	arrived time.Duration // when that was, since Conn.start

@@ -40,12 +40,13 @@ const (
 	PurposeStream Purpose = 3 // bytes without frames, for gossip's state exchange
 	PurposeBulk   Purpose = 4 // sync and large values
 	PurposeProbe  Purpose = 5 // only to see which member is there: may be this one
-	purposeEnd    Purpose = 6
+	PurposeGroup  Purpose = 6 // leases and the log of linearizable caches
+	purposeEnd    Purpose = 7
 )
 
 // String returns p's name, for people.
 func (p Purpose) String() string {
-	names := [...]string{"", "calls", "gossip", "stream", "bulk", "probe"}
+	names := [...]string{"", "calls", "gossip", "stream", "bulk", "probe", "group"}
 	if p > 0 && p < purposeEnd {
 		return names[p]
 	}

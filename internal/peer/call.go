@@ -185,12 +185,21 @@ func watched(op uint8) bool {
 	}
 }
 
+// wayOf returns the connection that a request takes.
+func (r *Peer) wayOf(req *mux.Request) *connector {
+	switch op := req.Op; {
+	case answersInBulk(op) || TravelsAsBulk(len(req.Body)+len(req.Tail)):
+		return &r.Bulk
+	case (op == protocol.OpLease || op == protocol.OpAgree || op == protocol.OpEpoch) && r.group.want():
+		return &r.group // once it is there: an election does not wait for it
+	default:
+		return &r.Calls
+	}
+}
+
 // callDirect is call over the link to the member, whatever its route.
 func (p *Pool) callDirect(ctx context.Context, r *Peer, req mux.Request, told func(mux.Reply)) (mux.Reply, error) {
-	way := &r.Calls
-	if answersInBulk(req.Op) || TravelsAsBulk(len(req.Body)+len(req.Tail)) {
-		way = &r.Bulk
-	}
+	way := r.wayOf(&req)
 	for pause := BusyPause; ; pause = min(2*pause, MaxBusyPause) {
 		conn, err := way.get(ctx)
 		if err != nil {
@@ -221,7 +230,7 @@ func (p *Pool) callOn(ctx context.Context, conn *mux.Conn, r *Peer, req mux.Requ
 	return reply, err
 }
 
-// CallBulk repeats a request to which the answer is too large for the
+// CallBulk makes a request to which the answer is too large for the
 // connection for calls. It ends when nothing more comes; told, if not nil, hears at
 // once that the answer is on its way.
 func (p *Pool) CallBulk(ctx context.Context, r *Peer, req mux.Request, told func(mux.Reply)) (mux.Reply, error) {

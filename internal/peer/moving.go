@@ -17,7 +17,7 @@ import (
 // the request comes in (mux), and a large answer is such a sign itself.
 
 const (
-	// bulkSilence is how long a member that has said that its answer is large may
+	// bulkSilence is how long a member that is asked for something large may
 	// send nothing of it.
 	bulkSilence = 500 * time.Millisecond
 	// leastRate is what a link is taken to carry at least, in bytes a second, where

@@ -115,15 +115,12 @@ func (p *Pool) get(incarnation uint64, addr string) (*Peer, error) {
 
 func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
 	r := &Peer{Incarnation: incarnation, addr: addr, Gate: gate{most: MaxCallsPerPeer}, large: semaphore.NewWeighted(largeAtOnce)}
-	r.Calls.spawn = p.Go
-	r.Calls.dial = func(ctx context.Context) (*mux.Conn, error) {
-		conn, _, err := p.DialCalls(ctx, mux.PurposeCalls, incarnation, addr)
-		return conn, err
-	}
-	r.Bulk.spawn = p.Go
-	r.Bulk.dial = func(ctx context.Context) (*mux.Conn, error) {
-		conn, _, err := p.DialCalls(ctx, mux.PurposeBulk, incarnation, addr)
-		return conn, err
+	for purpose, c := range map[mux.Purpose]*connector{mux.PurposeCalls: &r.Calls, mux.PurposeBulk: &r.Bulk, mux.PurposeGroup: &r.group} {
+		c.spawn = p.Go
+		c.dial = func(ctx context.Context) (*mux.Conn, error) {
+			conn, _, err := p.DialCalls(ctx, purpose, incarnation, addr)
+			return conn, err
+		}
 	}
 	r.gossip.spawn, r.gossip.eager = p.Go, true
 	r.gossip.dial = func(ctx context.Context) (*mux.Conn, error) {
@@ -136,7 +133,7 @@ func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
 // which could not be made so far, are tried at once.
 func (p *Pool) reached(incarnation uint64) {
 	if r := p.Find(incarnation); r != nil {
-		for _, c := range []*connector{&r.Calls, &r.Bulk, &r.gossip} {
+		for _, c := range r.connectors() {
 			c.again()
 		}
 	}
@@ -163,9 +160,7 @@ func (p *Pool) Follow(before, v *cluster.View) {
 	}
 	for _, incarnation := range v.Lost(before) {
 		if r := p.Find(incarnation); r != nil {
-			r.gossip.drop()
-			r.Calls.drop()
-			r.Bulk.drop()
+			r.drop()
 		}
 	}
 }
@@ -222,9 +217,7 @@ func (p *Pool) All() []*Peer {
 // Disconnect breaks all connections; they are made anew when wanted.
 func (p *Pool) Disconnect() {
 	for _, r := range p.All() {
-		r.Calls.drop()
-		r.Bulk.drop()
-		r.gossip.drop()
+		r.drop()
 	}
 }
 
@@ -334,6 +327,7 @@ type Peer struct {
 	addr        string
 	Calls       connector
 	Bulk        connector // what is large, so that it holds up no calls
+	group       connector // leases and the log of linearizable caches, so that no values hold them up
 	gossip      connector
 	large       *semaphore.Weighted       // bytes of large writes under way to it
 	largeKeys   atomic.Pointer[largeKeys] // nil until it has given a large value
@@ -346,10 +340,19 @@ type Peer struct {
 	used        time.Duration // guarded by Pool.mu; when a caller wanted it last
 }
 
+func (r *Peer) connectors() []*connector { return []*connector{&r.gossip, &r.Calls, &r.Bulk, &r.group} }
+
+// drop breaks all connections; they are made anew when wanted.
+func (r *Peer) drop() {
+	for _, c := range r.connectors() {
+		c.drop()
+	}
+}
+
 func (r *Peer) close() {
-	r.Calls.close()
-	r.Bulk.close()
-	r.gossip.close()
+	for _, c := range r.connectors() {
+		c.close()
+	}
 }
 
 // Hooks connect a Pool to the parts of the node that deal with other members beside their

@@ -258,6 +258,7 @@ func (p *Pool) setThrough(m ring.Member, r *Peer, through *ring.Member) {
 	}
 	// What is under way is asked again.
 	r.Calls.drop()
+	r.group.drop()
 	if conn := r.Bulk.Live.Load(); conn == nil || conn.SinceHeard() >= p.Times.Silence {
 		r.Bulk.drop()
 	}

@@ -40,7 +40,7 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	if r == nil {
 		return s
 	}
-	for _, c := range []*connector{&r.Calls, &r.Bulk, &r.gossip} {
+	for _, c := range r.connectors() {
 		conn, err := c.state()
 		if err != nil {
 			s.Err = err

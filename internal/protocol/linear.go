@@ -141,11 +141,12 @@ func ReadHeld(body []byte) (a Held, err error) {
 // A Find is the body of OpFind: what is there of a key?
 type Find struct {
 	Name
-	Epoch uint64 // by which the asker goes
-	First bool   // the primary shall answer, since another owner could not
-	Load  uint64 // the asker can make the value if there is none, in a load of that number; 0: it cannot
-	Waits uint64 // the load for which the asker has waited so far; 0: for none
-	Loads bool   // the asker only says that its load still runs
+	Generation uint64 // of the asker's group, if an answer by any epoch of it will do; else 0
+	Epoch      uint64 // by which the asker goes
+	First      bool   // the primary shall answer, since another owner could not
+	Load       uint64 // the asker can make the value if there is none, in a load of that number; 0: it cannot
+	Waits      uint64 // the load for which the asker has waited so far; 0: for none
+	Loads      bool   // the asker only says that its load still runs
 
 	// Stamp is that of a cell of which the asker wants to know whether the primary has it. Zero: of none.
 	Stamp Stamp
@@ -157,13 +158,14 @@ func (q *Find) Append(b []byte) []byte {
 	b = wire.AppendUvarint(b, q.Epoch)
 	b = wire.AppendUint64(wire.AppendBool(b, q.First), q.Load)
 	b = wire.AppendBool(wire.AppendUint64(b, q.Waits), q.Loads)
-	return appendStamp(b, q.Stamp)
+	return wire.AppendUint64(appendStamp(b, q.Stamp), q.Generation)
 }
 
 // ReadFind reads it.
 func ReadFind(body []byte) (q Find, err error) {
 	r := wire.NewReader(body)
 	q = Find{Name: Name{r.String(MaxCacheName), r.String(MaxKeyBytes)}, Epoch: r.Uvarint(), First: r.Bool(), Load: r.Uint64(), Waits: r.Uint64(), Loads: r.Bool(), Stamp: readStamp(&r)}
+	q.Generation = r.Uint64()
 	return q, r.End()
 }
 

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -213,5 +214,22 @@ func TestStepsNameNodesThatExist(t *testing.T) {
 				require.Less(t, i, s.Nodes, "%v", s)
 			}
 		}
+	}
+}
+
+// A write of unknown outcome may take effect however late, and once.
+func TestCheckAgreed(t *testing.T) {
+	for reads, legal := range map[string]bool{"aaaaa": true, "aaaaab": true, "aaaaa-b": true, "ba": false, "-b-": false, "c": false} {
+		l := new(teller)
+		l.call(Set, "a")
+		l.call(Set, "b").Outcome = Unknown
+		l.call(Delete, "").Outcome = Unknown
+		for _, value := range reads {
+			l.call(Get, strings.Trim(string(value), "-"))
+		}
+		for _, op := range l.history.ops {
+			op.Cache = cacheAgreed
+		}
+		require.Equal(t, legal, len(l.kinds(nil)) == 0, reads)
 	}
 }

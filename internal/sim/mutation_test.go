@@ -113,6 +113,12 @@ var table = []mutation{
 	{name: "6 who has confirmed a conditional write decides after it", test: []string{"./internal/write", "TestConfirmedWrite"}, edits: []edit{
 		{"internal/write/conditional.go", "for wr.stages.open(key, w.Op) && ", "for false && wr.stages.open(key, w.Op) && "},
 	}},
+	{name: "6 a condition is decided by the sender's table", test: []string{"./internal/write", "TestConditionIsDecided"}, edits: []edit{
+		{"internal/write/write.go", "case w.Cond && req.Fields.Digest != v.Digest", "case w.Cond && v == nil"},
+	}},
+	{name: "1 no near copy is older than the store", test: []string{"./test", "TestReplicaKeepsNothingNear"}, edits: []edit{
+		{"cache.go", "if owned && !r.Own && ", "if false && "},
+	}},
 	{name: "7 a write waits for its owners", plan: "crash", seeds: 40, edits: []edit{
 		{"internal/replication/deliver.go", "if d.quiet && d.to.Former {", "if d.quiet || !d.quiet {"},
 		{"internal/replication/try.go", "return d.confirmed", "return d != nil"},
@@ -360,6 +366,12 @@ var table = []mutation{
 	}},
 	{name: "linear: no id of a member comes back", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
+	}},
+	{name: "linear: leases do not wait behind values", test: []string{"./test", "TestLeasesBeside"}, edits: []edit{
+		{"internal/peer/call.go", "return &r.group", "return &r.Calls"},
+	}},
+	{name: "linear: what is pending is resolved within one epoch", test: []string{"./internal/linear", "TestOwnerAnswersBy"}, edits: []edit{
+		{"internal/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
 	}},
 	{name: "linear: a lease is over for its member first", test: leases, edits: []edit{
 		{"internal/epoch/epoch.go", "Lease * 105 / 100", "Lease * 60 / 100"},

@@ -40,9 +40,9 @@ func (g *generator) agreedChanges() {
 	g.step(Step{Action: Whole})
 }
 
-// agreedFaults stops members for longer than a lease, cuts them or the leader off, lets nobody hear them, kills them, shuts them down and
-// starts them again, and lets clocks jump. Where there are three copies two members are killed at once, and a person founds
-// the group anew.
+// agreedFaults stops members for longer than a lease, cuts them or the leader off, lets nobody hear them, kills them,
+// shuts them down and starts them again, and lets clocks jump. Where there are three copies two members are killed at
+// once, any two or voters, and a person founds the group anew.
 func (g *generator) agreedFaults() {
 	s := g.script
 	for range 2 + g.IntN(3) {
@@ -76,6 +76,14 @@ func (g *generator) agreedFaults() {
 		case 6:
 			g.step(Step{Action: Isolate})
 			g.step(Step{After: length, Action: Heal})
+		case 7:
+			if s.Copies > 2 {
+				g.step(Step{Action: KillVoters, Node: one[0]})
+				g.step(Step{After: g.between(3*time.Second, 8*time.Second), Action: Found, Node: one[0]})
+				g.step(Step{After: length, Action: Join, Nodes: one})
+				break
+			}
+			fallthrough
 		default:
 			g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: one[0]})
 			if s.Copies > 2 && g.IntN(2) == 0 {

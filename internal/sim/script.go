@@ -15,29 +15,30 @@ type Action string
 // The actions. Those that are about one node take it from Step.Node; Join
 // starts and Leave ends several at once.
 const (
-	Kill      Action = "kill"       // as kill -9
-	Vanish    Action = "vanish"     // as a power loss
-	Start     Action = "start"      // again, if it is not running
-	Restart   Action = "restart"    // kill and start at once
-	Pause     Action = "pause"      // with its clock
-	Resume    Action = "resume"     //
-	Join      Action = "join"       // several at once
-	Leave     Action = "leave"      // several at once, in good order
-	Cut       Action = "cut"        // between Node and Other
-	CutOneWay Action = "cut-oneway" // from Node to Other
-	Split     Action = "split"      // Nodes from all others
-	Isolate   Action = "isolate"    // the member that leads the group, from all others
-	Resets    Action = "resets"     // what the link between Node and Other answers, until all cuts are healed
-	Heal      Action = "heal"       // all cuts
-	Reset     Action = "reset"      // the connections between Node and Other
-	Slow      Action = "slow"       // from Node to Other, by Time
-	Skew      Action = "skew"       // Node's clock, by Time
-	Lose      Action = "lose"       // so many of 100 packets of gossip
-	Whole     Action = "whole"      // wait until all agree, at most for Time, or half a minute
-	Backup    Action = "backup"     // of the whole cluster, written by Node
-	Restore   Action = "restore"    // the last backup, by Node
-	Found     Action = "found"      // anew the group of linearizable caches, by Node, if it has no majority
-	Wait      Action = "wait"       // nothing
+	Kill       Action = "kill"        // as kill -9
+	Vanish     Action = "vanish"      // as a power loss
+	Start      Action = "start"       // again, if it is not running
+	Restart    Action = "restart"     // kill and start at once
+	Pause      Action = "pause"       // with its clock
+	Resume     Action = "resume"      //
+	Join       Action = "join"        // several at once
+	Leave      Action = "leave"       // several at once, in good order
+	Cut        Action = "cut"         // between Node and Other
+	CutOneWay  Action = "cut-oneway"  // from Node to Other
+	Split      Action = "split"       // Nodes from all others
+	Isolate    Action = "isolate"     // the member that leads the group, from all others
+	KillVoters Action = "kill-voters" // most of those of the group, but not Node
+	Resets     Action = "resets"      // what the link between Node and Other answers, until all cuts are healed
+	Heal       Action = "heal"        // all cuts
+	Reset      Action = "reset"       // the connections between Node and Other
+	Slow       Action = "slow"        // from Node to Other, by Time
+	Skew       Action = "skew"        // Node's clock, by Time
+	Lose       Action = "lose"        // so many of 100 packets of gossip
+	Whole      Action = "whole"       // wait until all agree, at most for Time, or half a minute
+	Backup     Action = "backup"      // of the whole cluster, written by Node
+	Restore    Action = "restore"     // the last backup, by Node
+	Found      Action = "found"       // anew the group of linearizable caches, by Node, if it has no majority
+	Wait       Action = "wait"        // nothing
 )
 
 // A Step is something that happens some time after the step before.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -48,7 +49,9 @@ func (w *World) step(s Step) {
 	case Split:
 		w.split(s.Nodes)
 	case Isolate:
-		w.split(w.leaders())
+		w.split(w.inGroup(leader))
+	case KillVoters:
+		w.killVoters(one)
 	case Heal:
 		w.healLinks()
 	case Reset:
@@ -89,17 +92,29 @@ func (w *World) refound(m *member) {
 	}
 }
 
-// leaders lists the nodes that take themselves for the leader of the group.
-func (w *World) leaders() (numbers []int) {
+// inGroup lists the running nodes that take themselves for one of some members of the group.
+func (w *World) inGroup(some func(peercache.GroupStats) []peercache.Member) (numbers []int) {
 	for _, m := range w.members {
 		w.mu.Lock()
 		node, running := m.node, m.running
 		w.mu.Unlock()
-		if running && node.Group().Leader.Incarnation == node.Self().Incarnation {
+		if running && slices.ContainsFunc(some(node.Group()), func(o peercache.Member) bool { return o.Incarnation == node.Self().Incarnation }) {
 			numbers = append(numbers, m.number)
 		}
 	}
 	return numbers
+}
+
+func leader(g peercache.GroupStats) []peercache.Member { return []peercache.Member{g.Leader} }
+
+func voters(g peercache.GroupStats) []peercache.Member { return g.Voters }
+
+// killVoters kills two of the three voters, and spares one member.
+func (w *World) killVoters(spared *member) {
+	victims := slices.DeleteFunc(w.inGroup(voters), func(i int) bool { return i == spared.number })
+	for _, i := range victims[:min(2, len(victims))] {
+		w.kill(w.members[i], false)
+	}
 }
 
 // healLinks ends all cuts and resets of links.

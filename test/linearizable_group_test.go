@@ -1,0 +1,125 @@
+package test
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// What the group says does not wait behind values, so a burst of them costs no member its lease.
+func TestLeasesBesideFullLinks(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, agreeing)
+		newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
+		time.Sleep(2 * time.Second)
+		c.Network.RateAll(8_000_000)
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		var writers sync.WaitGroup
+		defer writers.Wait()
+		defer cancel()
+		value := strings.Repeat("v", 100_000)
+		for i, cache := range slices.Repeat(plain(t, c), 60) {
+			writers.Go(func() {
+				for ctx.Err() == nil {
+					_ = cache.Set(ctx, fmt.Sprint(i), value)
+				}
+			})
+		}
+		for ; ctx.Err() == nil; time.Sleep(20 * time.Millisecond) {
+			for _, n := range c.Nodes {
+				require.Positive(t, n.Group().LeaseLeft)
+			}
+		}
+	})
+}
+
+func TestResetGroupAfterALostMajority(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, agreeing, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
+		require.NoError(t, left.Set(t.Context(), "k", "before"))
+		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "nothing is missing")
+		c.Vanish(0)
+		c.Vanish(1)
+		time.Sleep(10 * time.Second)
+		began := time.Now()
+		require.ErrorIs(t, left.Set(t.Context(), "k", "refused"), peercache.ErrUnavailable)
+		require.Zero(t, time.Since(began))
+
+		require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
+		requireAll(t, "k", "before", left)
+		require.NoError(t, left.Set(t.Context(), "k", "after"))
+	})
+}
+
+func TestYoungerGroupIsToldThatItIsLost(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var lost [4]atomic.Uint64
+		c := peercachetest.NewCluster(t, 4, agreeing, func(i int, cfg *peercache.Config) {
+			cfg.Events = &peercache.Events{GroupLost: lost[i].Store}
+		})
+		c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3))
+		time.Sleep(5 * time.Second)
+		older := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[:3]...)[0]
+		younger := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[3])[0]
+		generation := c.Nodes[3].Group().Generation
+		require.NoError(t, older.Set(t.Context(), "k", "older"))
+		require.NoError(t, younger.Set(t.Context(), "k", "younger"))
+		c.Network.HealAll()
+		time.Sleep(15 * time.Second)
+		require.Equal(t, generation, lost[3].Load())
+		require.Zero(t, lost[0].Load())
+		requireAll(t, "k", "older", older, younger)
+	})
+}
+
+func TestLinearizableStoreIsFullAndLosesNothing(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, agreeing)
+		all := newLinear(t, "locks", peercache.Options[string]{MaxBytes: 256 << 10}, c.Nodes...)
+		value, taken := strings.Repeat("v", 10_000), 0
+		for ; ; taken++ {
+			require.Less(t, taken, 100)
+			if err := all[0].Set(t.Context(), fmt.Sprint(taken), value); err != nil {
+				require.ErrorIs(t, err, peercache.ErrFull)
+				break
+			}
+		}
+		c.Kill(2) // the others take over more than they have room for
+		time.Sleep(5 * time.Second)
+		for i := range taken {
+			requireAll(t, fmt.Sprint(i), value, all[:2]...)
+		}
+	})
+}
+
+func TestGroupOfMany(t *testing.T) {
+	long.Test(t)
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 20, agreeing)
+		all := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
+		for i, cache := range all {
+			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "before"))
+		}
+		group := c.Nodes[0].Group()
+		require.Len(t, group.Voters, 5)
+		leader := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Self().Incarnation == group.Leader.Incarnation })
+		c.Kill(leader)
+		cache := all[(leader+1)%len(all)]
+		for i := range all {
+			requireAll(t, fmt.Sprint(i), "before", cache)
+			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "after"))
+		}
+	})
+}
