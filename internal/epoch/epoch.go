@@ -92,7 +92,7 @@ func (l *Ledger) Next(g *protocol.Group, voters []uint64, now time.Duration) *pr
 	next := &protocol.Group{Generation: g.Generation, Serial: g.Serial + 1, Open: g.Open, Epochs: l.epochs(g, all, now)}
 	next.Forgot = !all && (g.Forgot || len(next.Epochs) < len(g.Epochs))
 	changed := !slices.EqualFunc(next.Epochs, g.Epochs, func(a, b protocol.Epoch) bool { return a.Number == b.Number && a.Closed == b.Closed })
-	if members := l.members(g, now); members != nil && len(next.Epochs) < protocol.MaxEpochs {
+	if members := l.members(g, voters, all, now); members != nil && len(next.Epochs) < protocol.MaxEpochs {
 		next.Epochs = append(next.Epochs, protocol.Epoch{Number: g.Present().Number + 1, Members: members})
 		changed = true
 	}
@@ -106,14 +106,18 @@ func (l *Ledger) Next(g *protocol.Group, voters []uint64, now time.Duration) *pr
 	return next
 }
 
-// members returns the members of another epoch, or nil when there are no others.
-func (l *Ledger) members(g *protocol.Group, now time.Duration) []protocol.GroupMember {
+// members returns the members of another epoch, or nil when there are no others. all: all members have what they hold.
+//
+// Only then do joiners become active and leavers go, which changes the owners. Else a shard could pass through
+// owners of which none had it, and nobody could tell that what the last one kept is all there is.
+func (l *Ledger) members(g *protocol.Group, voters []uint64, all bool, now time.Duration) []protocol.GroupMember {
 	present := g.Present()
 	var members []protocol.GroupMember
 	changed := false
 	for _, m := range present.Members {
 		r := l.records[m.Incarnation]
-		if !l.alive(m.Incarnation, Over, now) || r != nil && r.gone {
+		left := m.State == ring.Leaving && all && !slices.Contains(voters, m.Incarnation)
+		if left || !l.alive(m.Incarnation, Over, now) || r != nil && r.gone {
 			changed = true
 			continue
 		}
@@ -122,7 +126,7 @@ func (l *Ledger) members(g *protocol.Group, now time.Duration) []protocol.GroupM
 		case r == nil:
 		case r.member.State == ring.Leaving:
 			state = ring.Leaving
-		case m.State == ring.Joining && r.filled == present.Number:
+		case m.State == ring.Joining && all:
 			state = ring.Active
 		}
 		changed = changed || state != m.State
@@ -170,10 +174,4 @@ func (l *Ledger) filled(g *protocol.Group) bool {
 		r := l.records[m.Incarnation]
 		return m.State != ring.Leaving && (r == nil || r.filled != present.Number)
 	})
-}
-
-// Released reports whether a member that is leaving is needed no more.
-func (l *Ledger) Released(g *protocol.Group, voters []uint64, id uint64) bool {
-	m := g.Present().Find(id)
-	return m == nil || m.State == ring.Leaving && !slices.Contains(voters, id) && l.filled(g)
 }

@@ -97,6 +97,9 @@ func TestDeathAndClosing(t *testing.T) {
 	m := s.group.Present().Find(3)
 	require.Equal(t, ring.Joining, m.State)
 	require.Equal(t, s.group.Present().Number, m.Since, "it is not what it was")
+	s.renew(1, 3)
+	s.pass(0)
+	require.Equal(t, ring.Joining, s.group.Present().Find(3).State, "2 may lack something")
 	s.renew(1, 2, 3)
 	require.True(t, s.pass(0))
 	require.Equal(t, ring.Active, s.group.Present().Find(3).State)
@@ -125,12 +128,14 @@ func TestLeaving(t *testing.T) {
 	require.True(t, s.pass(0))
 	require.Equal(t, ring.Leaving, s.group.Present().Find(3).State)
 	require.Equal(t, []uint64{1, 2, 4}, s.Voters(s.group, 1, s.voters, s.now))
-	s.voters = []uint64{1, 2, 4}
-	require.False(t, s.Released(s.group, s.voters, 3), "the others lack what it has")
+	stays := func(voters ...uint64) bool {
+		next := s.Next(s.group, voters, s.now)
+		return next == nil || next.Present().Find(3) != nil
+	}
+	require.True(t, stays(1, 2, 4), "the others lack what it has")
 	s.renew(1, 2, 4)
-	require.True(t, s.Released(s.group, s.voters, 3))
-	require.False(t, s.Released(s.group, []uint64{3}, 3), "it votes")
-	s.Heard(&protocol.Renewal{Gone: true, Member: announcement(3, ring.Leaving)}, s.now)
+	require.True(t, stays(1, 2, 3), "it votes")
+	s.voters = []uint64{1, 2, 4}
 	require.True(t, s.pass(0))
 	require.Equal(t, []uint64{1, 2, 4}, s.members())
 }

@@ -74,7 +74,7 @@ func (g *Group) answer(ctx context.Context, q *protocol.Renewal) protocol.Lease 
 		a.Group = g.known.Append(nil)
 	}
 	if g.lead != nil && q.Member != nil && q.Member.State == ring.Leaving {
-		a.Released = g.lead.ledger.Released(g.agreed, g.voters, q.Member.Incarnation)
+		a.Released = g.agreed.Present().Find(q.Member.Incarnation) == nil
 	}
 	return a
 }

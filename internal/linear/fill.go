@@ -199,10 +199,10 @@ func (l *Caches) giveUpShard(p *plan, s *lack) {
 var errSilent = errors.New("peercache: it did not answer a moment ago")
 
 // isDead reports whether a member that is none of the group any more, and was asked in vain, is dead: nobody is at its
-// address, or another process is, or a person says so.
+// address, or another process is, be it this one, or a person says so.
 func (l *Caches) isDead(p *plan, id uint64, err error) bool {
 	var refusal *mux.HandshakeError
-	if errors.Is(err, syscall.ECONNREFUSED) || errors.As(err, &refusal) && refusal.Code == mux.RefusedIncarnation {
+	if errors.Is(err, syscall.ECONNREFUSED) || errors.As(err, &refusal) && (refusal.Code == mux.RefusedIncarnation || refusal.Code == mux.RefusedSelf) {
 		l.dead.Store(id, true)
 	}
 	_, is := l.dead.Load(id)

@@ -171,7 +171,7 @@ func (l *Caches) follow(sh *shard, number int, p *plan, last, went uint64) {
 			l.lose(sh, e.Number)
 		}
 	}
-	if sh.former != nil && p.epochs[0].Number >= sh.until {
+	if sh.until != 0 && p.epochs[0].Number >= sh.until {
 		l.free(sh.former)
 		sh.former, sh.until = nil, 0
 	}

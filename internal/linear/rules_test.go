@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/local"
+	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
 )
@@ -74,6 +75,24 @@ func TestOwnerAnswersByItsOwnEpoch(t *testing.T) {
 		l.Adopt(next(g, other(g)))
 		q.Epoch = g.Present().Number
 		require.Equal(t, protocol.AnswerElsewhere, l.find(t.Context(), &q).Kind, "it is no owner any more")
+	})
+}
+
+// TestFormerOwnerGivesAnEmptyShard: else it counts as lost.
+func TestFormerOwnerGivesAnEmptyShard(t *testing.T) {
+	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
+		l.Adopt(next(g, other(g)))
+		since := g.Present().Number + 1
+		page, _ := l.page(since, &protocol.WantedShard{Shard: shardOf(set("k", "").Name) ^ 1, Since: since}, pageBytes)
+		require.True(t, page.Has)
+	})
+}
+
+// TestProcessBeforeThisOneIsDead: else a restarted member waits for ever for what that one had.
+func TestProcessBeforeThisOneIsDead(t *testing.T) {
+	alone(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
+		require.False(t, l.isDead(l.plan.Load(), 7, errSilent))
+		require.True(t, l.isDead(l.plan.Load(), 7, &mux.HandshakeError{Code: mux.RefusedSelf}))
 	})
 }
 

@@ -185,7 +185,7 @@ func (l *Caches) page(epoch uint64, q *protocol.WantedShard, room int) (page pro
 	case sh.epoch < epoch:
 		return page, size
 	case sh.filled:
-	case sh.former != nil && q.Since <= sh.until:
+	case sh.until != 0 && q.Since <= sh.until:
 		cells = sh.former
 	default:
 		page.Since = sh.since

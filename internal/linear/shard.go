@@ -24,7 +24,7 @@ type shard struct {
 	silent []string // those members, as far as they are known
 
 	former map[protocol.Name]*cell // what was held until the epoch until, for those that lack it
-	until  uint64
+	until  uint64                  // 0: nothing is kept. That a shard was empty is kept, too
 
 	top     uint64 // the greatest version's time so far
 	done    map[uint64]*operation

@@ -26,6 +26,9 @@ func (w *World) inspect() {
 		}
 		defer p.close()
 		probes[m.node.Self().Incarnation] = p
+		if lost := m.node.Group().ShardsLost; lost > 0 {
+			w.violate("shards lost", "n%d has begun %d anew, though an owner of each lived", m.number, lost)
+		}
 		if s := m.node.Stats(); s.Bytes > s.MaxBytes {
 			w.violate("memory", "n%d holds %d bytes, at most %d are allowed", m.number, s.Bytes, s.MaxBytes)
 		}

@@ -373,6 +373,9 @@ var table = []mutation{
 	{name: "linear: what is pending is resolved within one epoch", test: []string{"./internal/linear", "TestOwnerAnswersBy"}, edits: []edit{
 		{"internal/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
 	}},
+	{name: "linear: owners change when all are filled", test: []string{"./internal/linear", "TestGrowsFaster", "-test.count=10"}, edits: []edit{
+		{"internal/epoch/epoch.go", "ring.Joining && all", "ring.Joining && r.filled == present.Number"},
+	}},
 	{name: "linear: a lease is over for its member first", test: leases, edits: []edit{
 		{"internal/epoch/epoch.go", "Lease * 105 / 100", "Lease * 60 / 100"},
 	}},
