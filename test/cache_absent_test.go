@@ -56,11 +56,11 @@ func TestAbsentKeysWhileAnOwnerIsStopped(t *testing.T) {
 func TestReplicaKeepsNothingNearThatItKnowsIsDeleted(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		all, key := plain(t, c), keysOf(c, 1, 0, 1)[0]
+		all, key := caches(t, c, peercache.Options[string]{}), keysOf(c, 1, 0, 1)[0]
 		require.NoError(t, all[0].Set(t.Context(), key, "old"))
 		deleted := protocol.Entry{Flags: protocol.FlagTombstone, Order: version.OfWrite(inside(c.Nodes[1]).Local.HLC.Next())}
 		comes := func(n within) {
-			_, _, err := n.Store.Apply(n.space("plain"), key, deleted, store.FromRequest)
+			_, _, err := n.Store.Apply(n.space("things"), key, deleted, store.FromRequest)
 			require.NoError(t, err)
 		}
 		comes(inside(c.Nodes[1]))

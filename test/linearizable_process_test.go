@@ -83,7 +83,10 @@ func TestHistoryProcess(t *testing.T) {
 	life.Go(func() {
 		for ; ctx.Err() == nil; time.Sleep(50 * time.Millisecond) {
 			g := n.Group()
-			fmt.Printf("\nstatus %v %d %s", g.LeaseLeft > 0, len(n.Members()), g.Leader.Name)
+			soon, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
+			ready := n.WaitReady(soon) == nil
+			cancel()
+			fmt.Printf("\nstatus %v %d %s", ready, len(n.Members()), g.Leader.Name)
 			for _, m := range g.Voters {
 				fmt.Print(" ", m.Name)
 			}
@@ -121,7 +124,7 @@ func note(file *os.File, call *noted) {
 
 // make makes the call, and sets what came of it.
 func (c *noted) make(ctx context.Context, cache *peercache.Cache[string]) {
-	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, 6*time.Second)
 	defer cancel()
 	key := fmt.Sprint(c.Key)
 	var err error

@@ -108,7 +108,7 @@ func (l *Ledger) Next(g *protocol.Group, voters []uint64, now time.Duration) *pr
 
 // members returns the members of another epoch, or nil when there are no others. all: all members have what they hold.
 //
-// Only then do joiners become active and leavers go, which changes the owners. Else a shard could pass through
+// Only then do joiners become owners, active or leaving, and do leavers go. Else a shard could pass through
 // owners of which none had it, and nobody could tell that what the last one kept is all there is.
 func (l *Ledger) members(g *protocol.Group, voters []uint64, all bool, now time.Duration) []protocol.GroupMember {
 	present := g.Present()
@@ -123,10 +123,10 @@ func (l *Ledger) members(g *protocol.Group, voters []uint64, all bool, now time.
 		}
 		state := m.State
 		switch {
-		case r == nil:
+		case r == nil, m.State == ring.Joining && !all:
 		case r.member.State == ring.Leaving:
 			state = ring.Leaving
-		case m.State == ring.Joining && all:
+		case m.State == ring.Joining:
 			state = ring.Active
 		}
 		changed = changed || state != m.State

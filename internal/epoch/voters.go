@@ -21,10 +21,13 @@ func wantedVoters(members int) int {
 	}
 }
 
-// candidates lists the members that may vote: those that neither join nor leave nor are silent.
+// candidates lists the members that may vote: those that neither leave nor are silent, nor have yet to be
+// filled for the first time. A joiner that only waits for others may: else the voters would shrink meanwhile.
 func (l *Ledger) candidates(g *protocol.Group, now time.Duration) (candidates []protocol.GroupMember) {
 	for _, m := range g.Present().Members {
-		if m.State == ring.Active && l.alive(m.Incarnation, Silent, now) {
+		r := l.records[m.Incarnation]
+		waits := m.State == ring.Joining && (r == nil || r.filled != 0 && r.member.State != ring.Leaving)
+		if (m.State == ring.Active || waits) && l.alive(m.Incarnation, Silent, now) {
 			candidates = append(candidates, m)
 		}
 	}

@@ -96,6 +96,23 @@ func TestProcessBeforeThisOneIsDead(t *testing.T) {
 	})
 }
 
+// TestNextPrimarySettlesBeforeItAnswers: other owners may lack what the primary before left pending.
+func TestNextPrimarySettlesBeforeItAnswers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newCaches(t, 2).all()
+		left := set("k", "left").Cell
+		p := all[0].plan.Load()
+		if !p.isPrimary(all[0].Incarnation, shardOf(left.Name)) {
+			slices.Reverse(all)
+		}
+		left.Flags, left.Stamp = protocol.FlagPending, protocol.Stamp{V: all[0].HLC.Next()}
+		all[0].hold(t.Context(), &protocol.Hold{Epoch: p.number(), Cells: []protocol.Cell{left}})
+		for _, l := range all {
+			require.Equal(t, "left", get(t, l, "k"))
+		}
+	})
+}
+
 // TestAnOperationIsOfOneEpoch: one that waited for its turn may have taken place elsewhere since.
 func TestAnOperationIsOfOneEpoch(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {

@@ -185,12 +185,17 @@ func watched(op uint8) bool {
 	}
 }
 
+// isOfGroup reports whether requests are for leases, or of the log of a group.
+func isOfGroup(op uint8) bool {
+	return op == protocol.OpLease || op == protocol.OpAgree || op == protocol.OpEpoch
+}
+
 // wayOf returns the connection that a request takes.
 func (r *Peer) wayOf(req *mux.Request) *connector {
 	switch op := req.Op; {
 	case answersInBulk(op) || TravelsAsBulk(len(req.Body)+len(req.Tail)):
 		return &r.Bulk
-	case (op == protocol.OpLease || op == protocol.OpAgree || op == protocol.OpEpoch) && r.group.want():
+	case isOfGroup(op) && r.group.want():
 		return &r.group // once it is there: an election does not wait for it
 	default:
 		return &r.Calls
@@ -206,6 +211,9 @@ func (p *Pool) callDirect(ctx context.Context, r *Peer, req mux.Request, told fu
 			return mux.Reply{}, &mux.CallError{Err: err}
 		}
 		reply, err := p.callOn(ctx, conn, r, req, told)
+		if way == &r.group && errors.Is(err, context.DeadlineExceeded) && conn.SinceHeard() >= p.Times.Silence {
+			conn.Abort(err) // checks of the link do not look at it, and a lease is over before it is found deaf
+		}
 		if !isBusy(err) || req.Op != protocol.OpGet && req.Op != protocol.OpGetMany {
 			return reply, err
 		}

@@ -30,6 +30,8 @@ func (p *Pool) callThrough(ctx context.Context, through ring.Member, f protocol.
 	way := &relay.Bulk // it holds up none of the calls that are meant for the other one
 	if f.Op == protocol.OpPing || f.Op == protocol.OpPacket {
 		way = &relay.Calls
+	} else if isOfGroup(f.Op) && relay.group.want() {
+		way = &relay.group
 	}
 	conn, err := way.get(ctx)
 	if err != nil {

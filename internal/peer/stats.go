@@ -42,7 +42,7 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	}
 	for _, c := range r.connectors() {
 		conn, err := c.state()
-		if err != nil {
+		if err != nil && c != &r.group { // that one may never be tried again
 			s.Err = err
 		}
 		if conn != nil {

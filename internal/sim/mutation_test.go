@@ -132,7 +132,7 @@ var table = []mutation{
 	}},
 	{name: "8 a delete leaves a tombstone", plan: "split", seeds: 300, edits: []edit{
 		{"internal/write/stamp.go", "wr.local.Clock.Elapsed() + store.TombstoneTime", "wr.local.Clock.Elapsed() + 1"},
-		{"internal/store/store.go", "\ts.Forget(&e.Key, o.W)\n", ""}, // which does the same for a tombstone that is forgotten
+		{"internal/store/forgotten.go", "if write.IsZero() || ", "if k != nil || "}, // which does the same for a tombstone that is forgotten
 	}},
 	{name: "8 a clear leaves a floor", plan: "split", seeds: 200, edits: []edit{
 		{"internal/store/clear.go", "\t\tafter[sp.ID] = to\n", ""},
@@ -374,7 +374,7 @@ var table = []mutation{
 		{"internal/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
 	}},
 	{name: "linear: owners change when all are filled", test: []string{"./internal/linear", "TestGrowsFaster", "-test.count=10"}, edits: []edit{
-		{"internal/epoch/epoch.go", "ring.Joining && all", "ring.Joining && r.filled == present.Number"},
+		{"internal/epoch/epoch.go", "ring.Joining && !all", "ring.Joining && r.filled != present.Number"},
 	}},
 	{name: "linear: a lease is over for its member first", test: leases, edits: []edit{
 		{"internal/epoch/epoch.go", "Lease * 105 / 100", "Lease * 60 / 100"},
@@ -412,7 +412,7 @@ var table = []mutation{
 	{name: "linear: only the primary knows that there is nothing", test: histories, edits: []edit{
 		{"internal/linear/load.go", "protocol.Answer{Kind: protocol.AnswerFirst, Epoch: q.Epoch}", "protocol.Answer{Kind: protocol.AnswerAbsent, Epoch: q.Epoch}"},
 	}},
-	{name: "linear: the next primary settles what it finds", test: histories, edits: []edit{
+	{name: "linear: the next primary settles what it finds", test: []string{"./internal/linear", "TestNextPrimarySettles"}, edits: []edit{
 		{"internal/linear/primary.go", "if c == nil || !c.pending() && !c.expired(now) {", "if c == nil || !c.expired(now) {"},
 		{"internal/linear/load.go", "if c != nil && (c.pending() || c.expired(now)) {", "if c != nil && c.expired(now) {"},
 	}},
