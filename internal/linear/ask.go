@@ -94,8 +94,7 @@ func (l *Caches) Change(ctx context.Context, q *protocol.Change) (v protocol.Sta
 	err = l.ask(ctx, shardOf(q.Name), false, func(p *plan, to ring.Member, _ bool) (protocol.Answer, error) {
 		q.Epoch = p.number()
 		if to.Incarnation == l.Incarnation {
-			own := *q
-			return l.change(ctx, &own), nil
+			return l.changeHere(ctx, *q), nil
 		}
 		return l.answerOf(ctx, to, protocol.OpChange, q.Append(nil))
 	}, func(a *protocol.Answer) error {

@@ -22,14 +22,14 @@ var (
 // bring has all members hold a cell that this one, the primary, has put in as pending, and notes then that
 // they do. The caller has the key's turn.
 func (l *Caches) bring(ctx context.Context, sh *shard, number int, c *cell) error {
-	have, epoch, pause := make(map[uint64]bool), uint64(0), againTime
+	have, epoch, pause := make(map[uint64]bool), c.Stamp.Epoch, againTime
 	for ctx.Err() == nil {
 		changed := l.Group.Changed()
 		p := l.plan.Load()
 		if p == nil || !p.isPrimary(l.Incarnation, number) {
 			return errMoved
 		}
-		if epoch != 0 && p.number() != epoch && !sh.has(c) {
+		if p.number() != epoch && !sh.has(c) {
 			return errMoved // another primary decided since
 		}
 		if p.number() != epoch { // one that had it in another epoch may have got another copy of the shard since
@@ -45,7 +45,6 @@ func (l *Caches) bring(ctx context.Context, sh *shard, number int, c *cell) erro
 				continue
 			}
 			if l.finish(sh, p, c) {
-				l.notes.add(p, number, protocol.Known{Name: c.Name, Stamp: c.Stamp}, l.Incarnation)
 				return nil
 			}
 			continue // what was agreed on is another by now
@@ -66,16 +65,19 @@ func (l *Caches) bring(ctx context.Context, sh *shard, number int, c *cell) erro
 }
 
 // finish notes that all hold a cell, if this member still goes by the plan by which it found out which these are.
+// They are told.
 func (l *Caches) finish(sh *shard, p *plan, c *cell) bool {
 	sh.mu.Lock()
-	defer sh.mu.Unlock()
 	if sh.epoch != p.number() || sh.generation != p.Generation {
+		sh.mu.Unlock()
 		return false
 	}
 	sh.settle(c.Name, c.Stamp)
 	if f := sh.flights[c.Name]; f != nil && f.id != c.Op { // its value is older than what was written
 		delete(sh.flights, c.Name)
 	}
+	sh.mu.Unlock()
+	l.notes.add(p, shardOf(c.Name), protocol.Known{Name: c.Name, Stamp: c.Stamp}, l.Incarnation)
 	return true
 }
 

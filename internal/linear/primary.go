@@ -34,14 +34,10 @@ func (l *Caches) change(ctx context.Context, q *protocol.Change) protocol.Answer
 		defer sh.mu.Unlock()
 		return l.elsewhereOr(sh, number, q.Epoch)
 	}
-	if sh.done == nil {
-		sh.done = make(map[uint64]*operation)
-	}
 	o := sh.done[q.Op]
 	if o == nil || o.ended == nil {
 		before := o
-		o = &operation{ended: make(chan struct{}), name: q.Name, at: l.Clock.Elapsed()}
-		sh.done[q.Op] = o
+		o = sh.begin(q, l.Clock.Elapsed())
 		if !l.Go(func(ctx context.Context) { l.run(ctx, sh, number, q, o, before) }) {
 			o.err = protocol.ErrClosed
 			close(o.ended)
@@ -95,6 +91,11 @@ func (p *plan) outcome(o *operation) protocol.Answer {
 // what another primary sent.
 func (l *Caches) run(ctx context.Context, sh *shard, number int, q *protocol.Change, o, before *operation) {
 	v, err := l.carryOut(ctx, sh, number, q, before)
+	l.end(sh, q, o, before, v, err)
+}
+
+// end gives an operation its outcome.
+func (l *Caches) end(sh *shard, q *protocol.Change, o, before *operation, v protocol.Stamp, err error) {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	o.v, o.err, o.at = v, err, l.Clock.Elapsed()
@@ -160,27 +161,36 @@ func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protoco
 		sh.mu.Unlock() // by others, while it is restored
 		return v, protocol.ErrConflict
 	}
-	full := !l.hasRoom(next, sh.cells[q.Name])
-	if !full {
-		l.stamp(sh, next, now)
-		l.put(sh, next)
+	if !l.hasRoom(next, sh.cells[q.Name]) {
+		sh.mu.Unlock()
+		return v, l.noRoom(sh, q, next)
 	}
+	l.stamp(sh, next, now)
+	l.put(sh, next)
 	sh.mu.Unlock()
-	if !full {
-		if err = l.bring(ctx, sh, number, next); errors.Is(err, errFull) {
-			err = l.undo(ctx, sh, number, next, now)
-			full = err == nil // else the next primary may bring it to all
+	return l.complete(ctx, sh, number, q, next, now)
+}
+
+// complete brings the cell of an operation, which is pending here, to all holders, or takes it back. The caller has the
+// key's turn.
+func (l *Caches) complete(ctx context.Context, sh *shard, number int, q *protocol.Change, c, before *cell) (protocol.Stamp, error) {
+	err := l.bring(ctx, sh, number, c)
+	if errors.Is(err, errFull) {
+		if err = l.undo(ctx, sh, number, c, before); err == nil { // else the next primary may bring it to all
+			return protocol.Stamp{}, l.noRoom(sh, q, c)
 		}
 	}
-	switch {
-	case full && q.Load != 0: // it is for the callers that wait alone
-		l.endLoad(sh, q, next, nil)
-		return v, nil
-	case full:
-		return v, fmt.Errorf("%w: cache %q", protocol.ErrFull, q.Cache)
+	l.endLoad(sh, q, c, err)
+	return c.Stamp, err
+}
+
+// noRoom returns the outcome of an operation whose cell cannot be kept. A loaded one is for the callers that wait alone.
+func (l *Caches) noRoom(sh *shard, q *protocol.Change, c *cell) error {
+	if q.Load == 0 {
+		return fmt.Errorf("%w: cache %q", protocol.ErrFull, q.Cache)
 	}
-	l.endLoad(sh, q, next, err)
-	return next.Stamp, err
+	l.endLoad(sh, q, c, nil)
+	return nil
 }
 
 // stamp gives a cell the next version of its shard. The caller holds mu.

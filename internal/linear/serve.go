@@ -60,7 +60,7 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 // hold up the requests behind.
 const fastValue = 32 << 10
 
-// ServeFast is Serve for what takes no waiting: a value that is here, and a write that there is room for.
+// ServeFast is Serve for what takes no waiting: a value that is here, a write that there is room for, and notes.
 func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 	switch req.Op {
 	case protocol.OpFind:
@@ -79,6 +79,12 @@ func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 		}
 		a := heldAnswer(q.Epoch, c, l.Clock.Elapsed())
 		return mux.Reply{Body: a.Append(req.Scratch)}, true
+	case protocol.OpKnown:
+		known, err := protocol.ReadKnown(req.Body)
+		if err == nil {
+			l.know(known)
+		}
+		return reply, err == nil
 	case protocol.OpHold:
 		q, err := protocol.ReadHold(req.Body)
 		p := l.plan.Load()

@@ -165,6 +165,16 @@ func (o *operation) runs() bool {
 	}
 }
 
+// begin notes that an operation is carried out here. The caller holds mu.
+func (sh *shard) begin(q *protocol.Change, now time.Duration) *operation {
+	if sh.done == nil {
+		sh.done = make(map[uint64]*operation)
+	}
+	o := &operation{ended: make(chan struct{}), name: q.Name, at: now}
+	sh.done[q.Op] = o
+	return o
+}
+
 // note remembers that an operation took place. The caller holds mu.
 func (sh *shard) note(op uint64, n protocol.Name, v protocol.Stamp, now time.Duration) {
 	if op == 0 {
@@ -199,6 +209,19 @@ type turn struct {
 // enter waits for the turn of a key. leave gives it to the next.
 func (sh *shard) enter(ctx context.Context, n protocol.Name) (leave func(), err error) {
 	sh.mu.Lock()
+	t := sh.queue(n)
+	sh.mu.Unlock()
+	select {
+	case <-t.free:
+		return func() { sh.pass(n, t) }, nil
+	case <-ctx.Done():
+		sh.unqueue(n, t)
+		return nil, ctx.Err()
+	}
+}
+
+// queue notes that one more goroutine wants the turn of a key. The caller holds mu.
+func (sh *shard) queue(n protocol.Name) *turn {
 	t := sh.turns[n]
 	if t == nil {
 		if sh.turns == nil {
@@ -209,19 +232,19 @@ func (sh *shard) enter(ctx context.Context, n protocol.Name) (leave func(), err 
 		sh.turns[n] = t
 	}
 	t.wants++
-	sh.mu.Unlock()
-	end := func() {
-		sh.mu.Lock()
-		defer sh.mu.Unlock()
-		if t.wants--; t.wants == 0 {
-			delete(sh.turns, n)
-		}
+	return t
+}
+
+func (sh *shard) unqueue(n protocol.Name, t *turn) {
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	if t.wants--; t.wants == 0 {
+		delete(sh.turns, n)
 	}
-	select {
-	case <-t.free:
-		return func() { t.free <- struct{}{}; end() }, nil
-	case <-ctx.Done():
-		end()
-		return nil, ctx.Err()
-	}
+}
+
+// pass gives the turn of a key to the next.
+func (sh *shard) pass(n protocol.Name, t *turn) {
+	t.free <- struct{}{}
+	sh.unqueue(n, t)
 }

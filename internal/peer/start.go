@@ -32,7 +32,7 @@ type Answer func(ctx context.Context) (mux.Reply, error)
 func (p *Pool) Start(m ring.Member, req mux.Request, patience time.Duration, then func(answer Answer, late bool)) bool {
 	r, conn := p.AtHand(m.Incarnation)
 	size := len(req.Body) + len(req.Tail)
-	if conn == nil || TravelsAsBulk(size) {
+	if conn == nil || r.route.through.Load() != nil || TravelsAsBulk(size) {
 		return false
 	}
 	p.Stamp(context.Background(), &req)

@@ -376,6 +376,9 @@ var table = []mutation{
 	{name: "linear: owners change when all are filled", test: []string{"./internal/linear", "TestGrowsFaster", "-test.count=10"}, edits: []edit{
 		{"internal/epoch/epoch.go", "ring.Joining && !all", "ring.Joining && r.filled != present.Number"},
 	}},
+	{name: "linear: a small write is there when all have it", plan: "linear", seeds: 100, edits: []edit{
+		{"internal/linear/fast.go", "if all && w.Group", "if w.Group"},
+	}},
 	{name: "linear: a lease is over for its member first", test: leases, edits: []edit{
 		{"internal/epoch/epoch.go", "Lease * 105 / 100", "Lease * 60 / 100"},
 	}},
