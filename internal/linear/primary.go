@@ -39,7 +39,7 @@ func (l *Caches) change(ctx context.Context, q *protocol.Change) protocol.Answer
 		before := o
 		o = sh.begin(q, l.Clock.Elapsed())
 		if !l.Go(func(ctx context.Context) { l.run(ctx, sh, number, q, o, before) }) {
-			o.err = protocol.ErrClosed
+			o.err = errMoved
 			close(o.ended)
 		}
 	}
@@ -96,6 +96,9 @@ func (l *Caches) run(ctx context.Context, sh *shard, number int, q *protocol.Cha
 
 // end gives an operation its outcome.
 func (l *Caches) end(sh *shard, q *protocol.Change, o, before *operation, v protocol.Stamp, err error) {
+	if l.Life.Err() != nil && (errors.Is(err, context.Canceled) || errors.Is(err, protocol.ErrClosed)) {
+		err = errMoved // this node is closed, not the caller's
+	}
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	o.v, o.err, o.at = v, err, l.Clock.Elapsed()

@@ -113,6 +113,18 @@ func TestNextPrimarySettlesBeforeItAnswers(t *testing.T) {
 	})
 }
 
+// TestClosedPrimaryLeavesWritesToTheNext: its end is no outcome for callers elsewhere.
+func TestClosedPrimaryLeavesWritesToTheNext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all, q := newCaches(t, 2).all(), set("k", "v")
+		for _, l := range all {
+			l.Tasks.End()
+			q.Epoch, q.Op = l.plan.Load().number(), newID()
+			require.Equal(t, protocol.AnswerElsewhere, l.changeHere(t.Context(), *q).Kind)
+		}
+	})
+}
+
 // TestAnOperationIsOfOneEpoch: one that waited for its turn may have taken place elsewhere since.
 func TestAnOperationIsOfOneEpoch(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
