@@ -107,3 +107,28 @@ func TestWriteThatWaitsOnAStoppedOwnerIsNotMadeTwice(t *testing.T) {
 		})
 	}
 }
+
+// The writer is the key's replica, and is stopped when its request is on the way. When it goes on its time for the
+// primary is over, and it is the next owner itself.
+func TestWriteOfAStoppedReplicaIsNotMadeTwice(t *testing.T) {
+	for _, stopped := range []time.Duration{2600 * time.Millisecond, 4 * time.Second} {
+		t.Run(stopped.String(), func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3)
+				c.Network.DelayAll(10 * time.Millisecond)
+				a := &attempted{Cluster: c, all: caches(t, c, peercache.Options[string]{}), key: keyOf(c, 0, 1), ended: make(chan error, 1)}
+				require.NoError(t, a.all[1].Set(t.Context(), a.key, "before"))
+				go func() { a.ended <- a.all[1].Set(context.Background(), a.key, "first") }()
+				time.Sleep(5 * time.Millisecond)
+				c.Pause(1)
+				over := time.After(stopped)
+				time.Sleep(time.Second)
+				requireAll(t, a.key, "first", a.all[0])
+				require.NoError(t, a.all[0].Set(t.Context(), a.key, "second"))
+				<-over
+				c.Resume(1)
+				a.requireSecond(t)
+			})
+		})
+	}
+}

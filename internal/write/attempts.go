@@ -28,9 +28,19 @@ func (wr *Writer) learnAttempts(ctx context.Context, sp *store.Space, writes []*
 			unknown = append(unknown, w)
 		}
 	}
-	if len(unknown) == 0 {
-		return
+	// Around a pause of this process no holder answers in time, which says nothing of the write.
+	for len(unknown) > 0 && ctx.Err() == nil {
+		pauses := wr.local.Pauses.Look()
+		wr.shards.Reunited(ctx)
+		wr.askHolders(ctx, sp, unknown)
+		if wr.local.Clock.Running(ctx) && wr.local.Pauses.Look() == pauses {
+			return
+		}
 	}
+}
+
+// askHolders asks the other holders of their keys what became of writes.
+func (wr *Writer) askHolders(ctx context.Context, sp *store.Space, unknown []*Write) {
 	v, now := wr.local.View.Load(), wr.local.Clock.Now()
 	var asked cluster.Groups[ring.Member, *Write]
 	for _, w := range unknown {
