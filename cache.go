@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/callback"
+	"github.com/peercache/peercache/internal/clock"
 	"github.com/peercache/peercache/internal/codec"
 	"github.com/peercache/peercache/internal/near"
 	"github.com/peercache/peercache/internal/prefix"
@@ -36,7 +37,8 @@ type Cache[V any] struct {
 	codec codec.Codec[V]
 	tag   uint16 // the codec's id
 	near  *near.Cache[V]
-	loads bool // Load or LoadMany is given
+	rush  clock.Rush // of near hits
+	loads bool       // Load or LoadMany is given
 
 	keeper strong.Keeper
 	linear bool // the keeper's are linearizable

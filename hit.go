@@ -18,6 +18,7 @@ import (
 
 // lookedHits is before how many near hits of a goroutine one looks whether this process was paused: to read the
 // processor's counter keeps it from overlapping one hit's way to memory with the next one's, and takes longer than the rest.
+// Each one looks unless there is a rush.
 const lookedHits = 16
 
 // nearHit returns the near value of a key. near is the key's hash in the near
@@ -27,9 +28,10 @@ func (c *Cache[V]) nearHit(near uint64, key string) (v V, ok bool) {
 	pauses := &c.n.local.Pauses
 	hits := c.sp.Count.NearHits.Cell()
 	hit := hits.Load() + 1
-	looked := c.linear || pauses.Span == 0 || hit%lookedHits == 0
+	looked := c.linear || pauses.Span == 0 || hit%lookedHits == 0 || !c.rush.On()
 	if looked {
 		now = pauses.Moment()
+		c.rush.Note(hit, now.Recent)
 	}
 	if c.linear && !c.n.strong.LeasedAt(now.Recent+clock.GlanceTime) {
 		return v, false // before it is looked for: what is found then was valid when the call began, or came since
