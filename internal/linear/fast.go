@@ -31,7 +31,7 @@ type fastWrite struct {
 }
 
 // ChangeFast serves OpChange from the goroutine that reads a connection. It returns false if it did nothing.
-func (l *Caches) ChangeFast(req *mux.Request, in *peer.Inbound) bool {
+func (l *Caches) ChangeFast(req *mux.Request, in *peer.Inbound) (taken bool) {
 	q, err := protocol.ReadChange(req.Body)
 	if err != nil || len(q.Value) > fastValue {
 		return false
@@ -40,6 +40,11 @@ func (l *Caches) ChangeFast(req *mux.Request, in *peer.Inbound) bool {
 	if !ok {
 		return true
 	}
+	defer func() {
+		if !taken { // it panicked
+			later.Close()
+		}
+	}()
 	q.Value = slices.Clone(q.Value) // it outlives the request
 	l.tryChange(&q, func(a *protocol.Answer) {
 		if a != nil {

@@ -187,7 +187,8 @@ func (l *Caches) complete(ctx context.Context, sh *shard, number int, q *protoco
 	return c.Stamp, err
 }
 
-// noRoom returns the outcome of an operation whose cell cannot be kept. A loaded one is for the callers that wait alone.
+// noRoom ends an operation whose cell does not fit. A write fails with ErrFull. A load succeeds: its callers get the
+// value, and it is not stored.
 func (l *Caches) noRoom(sh *shard, q *protocol.Change, c *cell) error {
 	if q.Load == 0 {
 		return fmt.Errorf("%w: cache %q", protocol.ErrFull, q.Cache)

@@ -80,7 +80,7 @@ func (c *checker) loads() bool { return c.key[0] == cacheMixed || c.key[0] == ca
 const expirySlack = 500e6
 
 func (c *checker) check() {
-	if c.key[0] == cacheAgreed {
+	if isAgreed(c.key[0]) {
 		c.checkAgreed()
 		return
 	}

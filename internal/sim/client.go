@@ -112,7 +112,7 @@ func (r *caller) do(ctx context.Context, id string) {
 		r.returned(op)
 	case IfAbsent:
 		op := r.op(IfAbsent, key)
-		op.Value = id
+		op.Value, op.TTL = id, r.call.TTL
 		op.wrote(r.cache.Set(ctx, key, r.w.pad(id), append(r.options(), peercache.IfAbsent())...))
 		r.returned(op)
 	case IfSame:
@@ -166,7 +166,7 @@ func (r *caller) ifSame(ctx context.Context, key, id string) {
 		return
 	}
 	op := r.op(IfSame, key)
-	op.Value, op.Old = id, unpad(e.Value)
+	op.Value, op.Old, op.TTL = id, unpad(e.Value), r.call.TTL
 	op.wrote(r.cache.Set(ctx, key, r.w.pad(id), append(r.options(), peercache.IfVersion(e.Version))...))
 	r.returned(op)
 }

@@ -40,7 +40,7 @@ func (w *World) inspect() {
 		}
 	}
 	for _, k := range w.script.keys() {
-		if k[0] != cacheAgreed { // a probe knows no leases
+		if !isAgreed(k[0]) { // a probe knows no leases
 			w.compare(ctx, k, probes)
 		}
 		for _, m := range w.members {

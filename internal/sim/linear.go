@@ -1,15 +1,12 @@
 package sim
 
 import (
-	"errors"
 	"math"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/anishathalye/porcupine"
-
-	"github.com/peercache/peercache"
 )
 
 // Bounds of the search for an order of a key's calls.
@@ -67,7 +64,7 @@ func (c *checker) checkLinear() {
 		}
 	}
 	all := slices.Clone(history)
-	history = slices.DeleteFunc(history, func(r porcupine.Operation) bool { return readsBesideWrite(all, r) })
+	history = slices.DeleteFunc(history, func(r porcupine.Operation) bool { return readsBesideWrite(all, r) || c.readsLostAttempt(r) })
 	if domain == 0 {
 		return
 	}
@@ -83,72 +80,6 @@ func (c *checker) checkLinear() {
 		kind = "written twice"
 	}
 	c.violate(kind, "%d calls of domain %d", len(history), domain)
-}
-
-// checkAgreed checks the calls of a key of a linearizable cache against a register, whatever happened meanwhile.
-//
-// A write of unknown outcome may take effect at any time after its call, or never. With many of them the search takes for
-// ever, so it first allows them less time: an order that it finds then is an order all the same.
-func (c *checker) checkAgreed() {
-	var result porcupine.CheckResult
-	for _, reads := range []int{0, 3, math.MaxInt} {
-		if result = porcupine.CheckOperationsTimeout(register, c.agreedHistory(reads), agreedTime); result == porcupine.Ok {
-			return
-		}
-	}
-	if result == porcupine.Illegal {
-		c.violate("not linearizable", "%d calls", len(c.ops))
-	} else {
-		c.violate("no order found", "%d calls, within %v", len(c.ops), agreedTime)
-	}
-}
-
-// agreedHistory returns the calls of a key. A write of unknown outcome whose value no call has seen takes effect before so
-// many reads have succeeded after it, or never.
-func (c *checker) agreedHistory(reads int) (history []porcupine.Operation) {
-	for _, op := range c.ops {
-		o := porcupine.Operation{ClientId: len(history), Input: op, Call: op.Call.Seq, Output: op, Return: op.Return.Seq}
-		switch {
-		case op.Outcome == Nothing && op.reads():
-			continue
-		case op.Outcome != Unknown:
-		case c.seen(op) || reads == math.MaxInt:
-			o.Return = math.MaxInt64
-		case reads > 0 && c.refused(op):
-			o.Input = perhaps{op}
-		default:
-			o.Input, o.Return = perhaps{op}, c.afterReads(op.Return.Seq, reads)
-		}
-		history = append(history, o)
-	}
-	return history
-}
-
-// seen reports whether a call has seen the value of a write.
-func (c *checker) seen(write *Op) bool {
-	return write.Value != "" && slices.ContainsFunc(c.ops, func(op *Op) bool {
-		return op.Old == write.Value || op.reads() && op.Value == write.Value
-	})
-}
-
-// afterReads returns when so many reads had succeeded, one after the other, from a moment on.
-func (c *checker) afterReads(from int64, reads int) int64 {
-	for range reads {
-		next := int64(math.MaxInt64)
-		for _, op := range c.ops {
-			if op.reads() && op.Outcome == Done && op.Call.Seq > from {
-				next = min(next, op.Return.Seq)
-			}
-		}
-		from = next
-	}
-	return from
-}
-
-// refused reports whether a write failed in no more time than one question takes: most likely it was refused.
-func (c *checker) refused(op *Op) bool {
-	s := c.result.Script
-	return errors.Is(op.Err, peercache.ErrUnavailable) && op.Return.At-op.Call.At < 2*s.Delay+time.Microsecond
 }
 
 // decidedAfterLoss reports whether a conditional write was decided by what was
@@ -172,6 +103,16 @@ func readsBesideWrite(history []porcupine.Operation, r porcupine.Operation) bool
 	return read.reads() && slices.ContainsFunc(history, func(w porcupine.Operation) bool {
 		write := w.Input.(*Op)
 		return write.writes() && w.Call < r.Return && r.Call < underWayUntil(history, write) && write.Value != read.Value
+	})
+}
+
+// readsLostAttempt reports whether an operation reads what a write under way writes, and a member comes or goes before
+// that write returns. The only owner that had it may have died then, and the next attempt takes effect later.
+func (c *checker) readsLostAttempt(r porcupine.Operation) bool {
+	read := r.Input.(*Op)
+	return read.reads() && slices.ContainsFunc(c.ops, func(w *Op) bool {
+		return w.writes() && w.Value == read.Value && w.Call.Seq < r.Return && r.Call < w.Return.Seq &&
+			slices.ContainsFunc(c.result.disturbed, func(at time.Duration) bool { return read.Call.At <= at && at <= w.Return.At })
 	})
 }
 
@@ -208,41 +149,47 @@ func again(history []porcupine.Operation) []porcupine.Operation {
 
 // register is a key as its callers see it: its value, "" for none. A value
 // that was loaded may vanish, and another load take its place.
-var register = (&porcupine.NondeterministicModel{
-	Init: func() []any { return []any{""} },
-	Step: func(state, input, _ any) []any {
-		held := state.(string)
-		if r, ok := input.(perhaps); ok {
-			if r.op.conditional() && r.op.Old != held {
-				return []any{held}
-			}
-			return []any{held, r.op.Value}
-		}
-		op := input.(*Op)
-		if op.Outcome == Nothing { // the condition did not hold
-			if op.Old == held {
-				return nil
-			}
+var register = modelOf(after)
+
+func modelOf(step func(held string, input any) []any) porcupine.Model {
+	return (&porcupine.NondeterministicModel{
+		Init:  func() []any { return []any{""} },
+		Step:  func(state, input, _ any) []any { return step(state.(string), input) },
+		Equal: func(a, b any) bool { return a == b },
+	}).ToModel()
+}
+
+// after returns what a register may hold after a call; nil: the call cannot come next.
+func after(held string, input any) []any {
+	if r, ok := input.(perhaps); ok {
+		if r.op.conditional() && r.op.Old != held {
 			return []any{held}
 		}
-		free := held == "" || isLoad(held)
-		matches := func(value string) bool { return value == held || free && (value == "" || isLoad(value)) }
-		switch {
-		case op.reads() && matches(op.Value):
-			return []any{op.Value}
-		case op.reads():
+		return []any{held, r.op.Value}
+	}
+	op := input.(*Op)
+	if op.Outcome == Nothing { // the condition did not hold
+		if op.Old == held {
 			return nil
-		case op.deletes():
-			return []any{""}
-		case op.conditional() && op.Outcome == Unknown && !matches(op.Old):
-			return []any{held} // it failed, or will
-		case op.conditional() && !matches(op.Old):
-			return nil
-		default:
-			return []any{op.Value}
 		}
-	},
-	Equal: func(a, b any) bool { return a == b },
-}).ToModel()
+		return []any{held}
+	}
+	free := held == "" || isLoad(held)
+	matches := func(value string) bool { return value == held || free && (value == "" || isLoad(value)) }
+	switch {
+	case op.reads() && matches(op.Value):
+		return []any{op.Value}
+	case op.reads():
+		return nil
+	case op.deletes():
+		return []any{""}
+	case op.conditional() && op.Outcome == Unknown && !matches(op.Old):
+		return []any{held} // it failed, or will
+	case op.conditional() && !matches(op.Old):
+		return nil
+	default:
+		return []any{op.Value}
+	}
+}
 
 func isLoad(value string) bool { return strings.HasPrefix(value, "L") }

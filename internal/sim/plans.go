@@ -42,9 +42,9 @@ var plans = map[string]func(*generator){
 // played only when they are asked for by name.
 var notYet = map[string]string{}
 
-// lengthy are the plans that take minutes of virtual time, and so more work than
+// lengthy are the plans that take minutes of virtual time or move gigabytes, and so more work than
 // others. Fewer seeds choose them.
-var lengthy = []string{"away", "backup", "deaf"}
+var lengthy = []string{"away", "backup", "deaf", "large"}
 
 // apart is the plan of a linearizable cache. A few seeds have it.
 const apart = "linear"

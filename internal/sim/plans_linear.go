@@ -5,10 +5,7 @@ import (
 	"time"
 )
 
-// voted is how long it takes until another member votes in the place of one that is gone.
-const voted = 6 * time.Second
-
-// planLinear has a linearizable cache, and everything that may happen to its members as long as an owner of each key
+// planLinear has linearizable caches, and everything that may happen to their members as long as an owner of each key
 // lives.
 func (g *generator) planLinear() {
 	s := g.script
@@ -93,14 +90,18 @@ func (g *generator) agreedFaults() {
 			}
 			g.step(Step{After: length, Action: Start, Node: one[0]})
 		}
-		g.step(Step{After: voted, Action: Whole})
+		g.step(Step{Action: Whole})
+		g.step(Step{Action: Voted})
 	}
 }
 
-// agreedClients calls a linearizable cache until the last step.
+// recovery is about how long the steps of a script wait for the cluster, in all.
+const recovery = 3 * time.Second
+
+// agreedClients calls the linearizable caches until the last step.
 func (g *generator) agreedClients() {
 	s := g.script
-	length := s.length()
+	length := s.length() + recovery
 	for range s.Nodes {
 		var client []Call
 		for at := time.Duration(0); at < length && len(client) < 300; {
@@ -109,11 +110,24 @@ func (g *generator) agreedClients() {
 				think /= 50 // bursts
 			}
 			at += think
-			client = append(client, Call{
-				Think: think, Cache: cacheAgreed, Keys: []string{keyName(cacheAgreed, 1+g.IntN(3))},
-				Kind: []Kind{Get, Get, Get, Lookup, Set, Set, Delete, Update, IfAbsent, IfSame}[g.IntN(10)],
-			})
+			client = append(client, g.agreedCall(think))
 		}
 		s.Clients = append(s.Clients, client)
 	}
+}
+
+// agreedCall makes one call of a linearizable cache.
+func (g *generator) agreedCall(think time.Duration) Call {
+	c := Call{Think: think, Cache: cacheAgreed}
+	kinds, keys := []Kind{Get, Get, Get, Lookup, Set, Set, Delete, Update, IfAbsent, IfSame}, 3
+	switch g.IntN(5) {
+	case 0:
+		c.Cache, c.TTL = cacheLocks, g.between(10*time.Millisecond, time.Second)
+		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, IfAbsent, IfAbsent, IfSame}, 1
+	case 1:
+		c.Cache = cacheThrough
+		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, Set, Delete, Delete}, 1
+	}
+	c.Kind, c.Keys = kinds[g.IntN(len(kinds))], []string{keyName(c.Cache, 1+g.IntN(keys))}
+	return c
 }

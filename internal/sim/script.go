@@ -35,6 +35,7 @@ const (
 	Skew       Action = "skew"        // Node's clock, by Time
 	Lose       Action = "lose"        // so many of 100 packets of gossip
 	Whole      Action = "whole"       // wait until all agree, at most for Time, or half a minute
+	Voted      Action = "voted"       // wait until the group has all members, and three voters among them
 	Backup     Action = "backup"      // of the whole cluster, written by Node
 	Restore    Action = "restore"     // the last backup, by Node
 	Found      Action = "found"       // anew the group of linearizable caches, by Node, if it has no majority
@@ -122,8 +123,16 @@ const (
 // cacheBrief is for values that expire.
 const cacheBrief = "brief"
 
-// cacheAgreed is linearizable. Only scripts that say so have it, and they have no other.
-const cacheAgreed = "agreed"
+// The linearizable caches. Only scripts that say so have them, and they have no others.
+const (
+	cacheAgreed  = "agreed"
+	cacheLocks   = "locks"   // its values expire
+	cacheThrough = "through" // it has a loader
+)
+
+var agreedNames = []string{cacheAgreed, cacheLocks, cacheThrough}
+
+func isAgreed(cache string) bool { return slices.Contains(agreedNames, cache) }
 
 var cacheNames = []string{cacheStore, cacheMixed, cacheLoads, cacheBrief}
 
@@ -248,7 +257,7 @@ func (s *Script) length() time.Duration {
 	return length
 }
 
-// agreed reports whether there is one cache, which is linearizable, and clocks run fast or slow by up to 2 %.
+// agreed reports whether the caches are linearizable, and clocks run fast or slow by up to 2 %.
 func (s *Script) agreed() bool { return s.Plan == apart }
 
 // timeout is the heartbeat's.

@@ -70,6 +70,8 @@ func (w *World) step(s Step) {
 		w.refound(one)
 	case Lose:
 		w.packets.lost.Store(uint64(s.Count))
+	case Voted:
+		w.awaitVoted()
 	case Whole:
 		most := s.Time
 		if most == 0 {
@@ -108,6 +110,32 @@ func (w *World) inGroup(some func(peercache.GroupStats) []peercache.Member) (num
 func leader(g peercache.GroupStats) []peercache.Member { return []peercache.Member{g.Leader} }
 
 func voters(g peercache.GroupStats) []peercache.Member { return g.Voters }
+
+// awaitVoted waits until the group would survive another death.
+func (w *World) awaitVoted() {
+	for began := time.Now(); !w.voted(); time.Sleep(watchEvery) {
+		if time.Since(began) > wholeTime {
+			w.violate("agree", "the group is not whole within %v:\n%s", wholeTime, w.describe())
+			return
+		}
+	}
+}
+
+// voted reports whether all nodes are ready in one epoch, and three of them are the voters.
+func (w *World) voted() bool {
+	var nodes []*peercache.Node
+	w.mu.Lock()
+	for _, m := range w.members {
+		nodes = append(nodes, m.node)
+	}
+	w.mu.Unlock()
+	first := nodes[0].Group()
+	differs := func(n *peercache.Node) bool {
+		g := n.Group()
+		return g.Generation != first.Generation || g.Epoch != first.Epoch || len(g.Voters) != 3
+	}
+	return !slices.ContainsFunc(nodes, differs) && len(w.inGroup(voters)) == 3 && agree(nodes)
+}
 
 // killVoters kills two of the three voters, and spares one member.
 func (w *World) killVoters(spared *member) {
@@ -214,14 +242,14 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 	}
 	names := cacheNames
 	if w.script.agreed() {
-		names = []string{cacheAgreed}
+		names = agreedNames
 	}
 	for _, name := range names {
 		var options peercache.Options[string]
-		if name == cacheAgreed {
-			options.Consistency = peercache.Linearizable
+		if isAgreed(name) {
+			options.Consistency, options.WhenCut = peercache.Linearizable, peercache.Fail
 		}
-		if name == cacheMixed || name == cacheLoads {
+		if name == cacheMixed || name == cacheLoads || name == cacheThrough {
 			options.Load = func(ctx context.Context, key string) (string, error) { return w.load(ctx, m, name, key) }
 		}
 		cache, err := peercache.New(node, name, options)

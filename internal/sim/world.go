@@ -208,7 +208,7 @@ func (w *World) play() {
 		return
 	}
 	time.Sleep(settleTime)
-	if w.script.Seed%restOneIn == 0 {
+	if w.script.Seed%restOneIn == 0 && !w.script.agreed() { // linearizable caches have no audit
 		time.Sleep(restTime)
 	}
 	if !w.waitWhole(wholeTime) {
