@@ -163,14 +163,14 @@ func (g *Group) tell(ctx context.Context, to ring.Member, q *protocol.Renewal) (
 func (g *Group) heed(a *protocol.Lease, from uint64, asked time.Duration) (granted, knows bool) {
 	g.with(func() {
 		g.join(a.Generation, a.Lives)
-		if a.Generation != g.generation || a.Leader != from {
-			g.deposed(from)
-		}
 		if a.Generation != g.generation || g.generation == 0 {
+			g.deposed(from, 0)
 			return
 		}
 		if a.Leader == from {
 			g.led = asked
+		} else {
+			g.deposed(from, a.Term)
 		}
 		if g.lead == nil && a.Leader != g.Incarnation && g.elected(a.Leader, a.Term) {
 			g.voters = a.Voters

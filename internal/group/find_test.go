@@ -24,6 +24,23 @@ func TestLeaderThatNobodyFinds(t *testing.T) {
 	require.False(t, knows)
 }
 
+// An answer from before a member's election must not make its term count as over.
+func TestAnswerFromBeforeTheElection(t *testing.T) {
+	l := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Clock: clock.NewSystem()})
+	defer l.Tasks.End()
+	l.View.Swap(cluster.Next(nil, nil, time.Now(), time.Second))
+	g := New(l, Config{})
+	g.generation, g.leader, g.term = 7, 5, 3
+	leads := &protocol.Lease{Generation: 7, Leader: 5, Term: 3}
+	g.heed(&protocol.Lease{Generation: 7, Term: 2}, 5, 0)
+	g.heed(leads, 5, 0)
+	require.EqualValues(t, 5, g.Stats().Leader)
+
+	g.heed(&protocol.Lease{Generation: 7, Term: 4}, 5, 0)
+	g.heed(leads, 6, 0)
+	require.Zero(t, g.Stats().Leader, "it has stepped down, and another member does not know yet")
+}
+
 // TestVoterThatNobodyFinds: one that voted and is gone keeps nobody from asking the others.
 func TestVoterThatNobodyFinds(t *testing.T) {
 	l := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Clock: clock.NewSystem()})

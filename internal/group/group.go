@@ -382,7 +382,7 @@ func (g *Group) followLeader(confirmed []uint64) bool {
 	s := g.replica.Status()
 	leads := s.Leader == g.Incarnation
 	if !leads {
-		g.deposed(g.Incarnation)
+		g.deposed(g.Incarnation, g.term+1)
 	}
 	if s.Leader != 0 && s.Term != g.named { // once: a replica that is no part of the log any more hears of no other
 		g.named = s.Term
@@ -419,11 +419,13 @@ func (g *Group) elected(leader, term uint64) bool {
 	return true
 }
 
-// deposed hears from a member that it does not lead. What others say of its election is old. The caller
-// holds mu.
-func (g *Group) deposed(id uint64) {
+// deposed hears from a member that it does not lead, and that all elections before a term are over. The caller holds mu.
+//
+// The term has to be that member's word: 1. It answers that it does not lead. 2. It is elected, and the log says so here.
+// 3. The answer arrives.
+func (g *Group) deposed(id, term uint64) {
 	if g.leader == id {
-		g.leader, g.term = 0, g.term+1
+		g.leader, g.term = 0, max(g.term, term)
 	}
 }
 
