@@ -178,7 +178,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.membership = membership.New(n.local, membership.Config{
 		Join: cfg.Join, Discover: cfg.Discover, Resolve: address.Resolver(listener, cfg.DialContext != nil),
 		Client: cfg.Client, Listens: cfg.listens(), Alone: cfg.alone(), Interval: cfg.Heartbeat.Interval,
-	}, membership.Hooks{Announcement: n.announcement, Wake: n.wake, Refreshed: n.refreshed})
+	}, membership.Hooks{Announcement: n.announcement, Wake: n.wake, Refreshed: n.refreshed, CalledDead: n.calledDead})
 	n.peers = peer.New(n.local, peer.Config{
 		Path: cfg.Path, Secret: cfg.Secret, AcceptSecrets: cfg.AcceptSecrets, Tls: cfg.TLS, Dial: cfg.DialContext,
 	}, peer.Hooks{

@@ -20,6 +20,12 @@ func (n *Node) follow(before, after *cluster.View) {
 	}
 }
 
+// calledDead is called when another member has had this node out of its tables.
+func (n *Node) calledDead() {
+	n.shards.CalledDead()
+	n.forgetNear()
+}
+
 // paused is called once after this node did not run for a while: the others may have taken it out of
 // their tables. All connections are closed, so that nothing they still hold is read, and the others asked anew.
 func (n *Node) paused(d time.Duration) {

@@ -321,3 +321,35 @@ func TestClearRightAfterAPause(t *testing.T) {
 		require.NotZero(t, failed)
 	})
 }
+
+// The others take a member for dead and write without it, while its own table does not change.
+func TestCalledDeadWithoutLosingTheOthers(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 3, func(i int, config *peercache.Config) {
+			if i == 0 {
+				config.Heartbeat.Timeout = time.Minute
+			}
+		})
+		all := caches(t, c, peercache.Options[string]{})
+		keys := keysOf(c, 20, 0)
+		for _, key := range keys {
+			require.NoError(t, all[0].Set(ctx, key, "before"))
+			_, err := all[0].Get(ctx, key) // so that it is near
+			require.NoError(t, err)
+		}
+		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
+		c.WaitAgreeAmong(c.Nodes[1:]...)
+		for _, key := range keys {
+			require.NoError(t, all[1].Set(ctx, key, "meanwhile"))
+		}
+		require.Len(t, c.Nodes[0].Members(), 3)
+		c.Network.HealAll()
+		c.WaitAgree()
+		for _, key := range keys {
+			got, err := all[0].Get(ctx, key)
+			require.NoError(t, err)
+			require.Equal(t, "meanwhile", got)
+		}
+	})
+}

@@ -26,6 +26,7 @@ const (
 // Memberlist's NodeStateType as it travels.
 const (
 	stateAlive = 0
+	stateDead  = 2
 	stateLeft  = 3
 )
 
@@ -42,6 +43,7 @@ type message struct {
 	node []byte // the member that it is about
 	from []byte // the member that says so, of a suspect or dead message
 	live bool   // it says that node is alive
+	dead bool   // it says that node was found dead
 	left bool   // it says that node left on purpose
 }
 
@@ -119,6 +121,7 @@ func checkMessage(b []byte, visit func(message)) error {
 	}
 	m.live = m.kind == kindAlive
 	m.left = m.kind == kindDead && string(m.node) == string(m.from)
+	m.dead = m.kind == kindDead && !m.left
 	if visit != nil {
 		visit(m)
 	}
@@ -164,6 +167,7 @@ func checkStream(b []byte, visit func(message)) error {
 				m.inc = v.n
 			case "State":
 				m.live = v.n == stateAlive
+				m.dead = v.n == stateDead
 				m.left = v.n == stateLeft
 			}
 		})

@@ -115,6 +115,9 @@ type Config struct {
 	// which may soon be dead. It is called again each Interval while that is so.
 	// May be nil.
 	Suspected func(name string)
+	// CalledDead tells that another member has taken this one for dead. It is
+	// called once for each death, before this member objects. May be nil.
+	CalledDead func()
 	// Meet is called before this member exchanges lists with one at an address,
 	// which may take it for dead or not know it. An error keeps it from that. It
 	// may block until ctx ends. May be nil.
@@ -146,6 +149,9 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	if c.Late == nil {
 		c.Late = func(time.Duration) time.Duration { return 0 }
+	}
+	if c.CalledDead == nil {
+		c.CalledDead = func() {}
 	}
 	if c.Suspected == nil {
 		c.Suspected = func(string) {}

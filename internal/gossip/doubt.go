@@ -3,6 +3,7 @@ package gossip
 import (
 	"encoding/binary"
 	"hash/crc32"
+	"sync"
 	"time"
 )
 
@@ -15,7 +16,7 @@ import (
 // would be lost to all others, until each has objected.
 func (g *Gossip) doubt(m *message) bool {
 	name := string(m.node)
-	if m.kind != kindDead || m.left || name == g.cfg.Name {
+	if !m.dead || name == g.cfg.Name {
 		return false
 	}
 	// Before a member is called dead, it has not answered a probe, and was
@@ -27,6 +28,27 @@ func (g *Gossip) doubt(m *message) bool {
 	m.kind = kindSuspect
 	m.raw[0] = kindSuspect
 	return true
+}
+
+// A death is the last time that this member was called dead.
+type death struct {
+	mu  sync.Mutex // held while Config.CalledDead runs, so that no other goroutine lets memberlist object before
+	inc uint64     // guarded by mu; memberlist's incarnation, which counts from 1
+}
+
+// learn takes note of a message that came, before memberlist gets it.
+func (g *Gossip) learn(m message) {
+	g.table.learn(m)
+	if !m.dead || string(m.node) != g.cfg.Name || !g.calls.enter() {
+		return
+	}
+	defer g.calls.leave()
+	g.death.mu.Lock()
+	defer g.death.mu.Unlock()
+	if m.inc > g.death.inc {
+		g.death.inc = m.inc
+		g.cfg.CalledDead()
+	}
 }
 
 // An objection is what memberlist has said to the latest accusation of this

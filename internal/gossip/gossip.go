@@ -27,6 +27,7 @@ type Gossip struct {
 	sweeper   sweeper
 	life      life
 	discarded discarded
+	death     death
 	inbox     chan packet
 	lost      chan string   // members heard of that are not in the list
 	changed   chan struct{} // room for one
@@ -329,7 +330,7 @@ func (g *Gossip) receive() {
 			if check(p.b, func(m message) {
 				relay = relay || m.kind == kindIndirectPing
 				doubted = g.doubt(&m) || doubted
-				g.table.learn(m)
+				g.learn(m)
 				g.relayed(m)
 				unheard = string(m.node) == g.cfg.Name && objection.unheard(m, p.at, g.pace) || unheard
 			}) != nil {

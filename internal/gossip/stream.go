@@ -40,7 +40,7 @@ func (s *stream) Read(p []byte) (int, error) {
 		s.in, s.err = readMessage(s.Conn)
 		if s.err == nil {
 			s.err = io.EOF
-			if err := checkStream(s.in, s.g.table.learn); err != nil {
+			if err := checkStream(s.in, s.g.learn); err != nil {
 				s.g.discarded.refused.Add(1)
 				s.in, s.err = nil, err
 			}

@@ -118,6 +118,7 @@ func (ms *Membership) announce() error {
 				ms.CompareClock(incarnation, offset, rtt)
 			}
 		},
+		CalledDead: ms.hooks.CalledDead,
 		Suspected:  ms.peers.Suspected,
 		SinceHeard: ms.peers.SinceHeard,
 		Late:       ms.local.Pauses.LateWithin,

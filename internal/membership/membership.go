@@ -56,6 +56,7 @@ type Hooks struct {
 	Announcement func() *protocol.Announcement // what this node tells others about itself at this moment
 	Wake         func()                        // the members may have changed
 	Refreshed    func(ctx context.Context)     // Wake, and waits until that has been looked at
+	CalledDead   func()                        // as in gossip.Config
 }
 
 // New returns the membership of a node that has yet to be connected.

@@ -30,6 +30,14 @@ func (s *Shards) Stale() (pause uint64) {
 	return s.pause.count
 }
 
+// CalledDead has all shards compared with their other holders, which may have gone on without this node.
+func (s *Shards) CalledDead() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.rule.CalledDead()
+	s.wakeUp()
+}
+
 // Reunited waits while the others are asked for after a pause.
 func (s *Shards) Reunited(ctx context.Context) {
 	for s.IsAway() {

@@ -51,7 +51,7 @@ const (
 )
 
 // A Round is the time in which answers about a shard count. Another one begins when this node comes
-// back, or comes to hold the shard, and when a member that it had yet to hear is gone.
+// back, is called dead or comes to hold the shard, and when a member that it had yet to hear is gone.
 type Round int
 
 // An Answer says that this node has all that another member had of a shard: the two have compared
@@ -98,8 +98,8 @@ type state struct {
 	heard []heard // in this round
 
 	// The members to hear are those that came after the view since; all others if any is set, since this
-	// node came back; and if all is set, since this node came to hold the shard, the holders, those in may, and
-	// the members for which they wait.
+	// node came back; and if all is set, since this node came to hold the shard or was called dead, the holders,
+	// those in may, and the members for which they wait.
 	since    int
 	any, all bool
 	may      []uint64
@@ -196,6 +196,21 @@ func (m *Machine) CameBack() {
 		m.addHolders(i)
 		m.judge(i)
 		s.fills = m.Phase(i) == Behind
+	}
+}
+
+// CalledDead notes that another member has taken this node for dead. Writes may have gone past it though its own view
+// did not change, so it hears the other holders again. Their answers count once they send it the writes again.
+func (m *Machine) CalledDead() {
+	for i := range m.shards {
+		if s := &m.shards[i]; s.held {
+			s.heard = slices.DeleteFunc(s.heard, func(h heard) bool { return !h.ahead })
+			s.all = true
+			s.round++
+			m.addHolders(i)
+			m.judge(i)
+			s.fills = m.Phase(i) == Behind
+		}
 	}
 }
 

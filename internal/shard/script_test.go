@@ -42,6 +42,8 @@ func TestScripts(t *testing.T) {
 			m.Follow(tableOf(strings.Split(strings.TrimPrefix(line, "view "), ":")))
 		case "back":
 			m.CameBack()
+		case "dead":
+			m.CalledDead()
 		case "ask":
 			asked = m.Round(0)
 		case "ahead":

@@ -50,6 +50,9 @@
 // each other may load a key each, calls may fail, and a write that has yet to
 // be acknowledged is read on one member and not on another.
 //
+// Linearizable caches are judged without domains: all calls of a key, whatever
+// happened, against a register whose value may expire or be loaded.
+//
 // # What is not modelled
 //
 // A process that is stopped finds what ran out meanwhile when it goes on. On a

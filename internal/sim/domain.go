@@ -429,6 +429,9 @@ func (w *World) describe() string {
 		for _, p := range m.node.Members() {
 			fmt.Fprintf(&b, " %s=%s", p.Name, p.State)
 		}
+		if g := m.node.Group(); g.Generation != 0 {
+			fmt.Fprintf(&b, ", epoch %d, leader %s, voters %v", g.Epoch, g.Leader.Name, g.Voters)
+		}
 		if err := m.node.WaitReady(ended); err != nil {
 			fmt.Fprintf(&b, ", %v", err)
 		}

@@ -46,6 +46,9 @@ var table = []mutation{
 	{name: "1 the higher version wins", plan: "calm", seeds: 20, edits: []edit{
 		{"internal/store/store.go", "o.Compare(e.Order) >= 0", "o == e.Order"},
 	}},
+	{name: "shard: a node that is called dead hears the holders again", test: []string{"./test", "TestCalledDead", "-test.count=5"}, edits: []edit{
+		{"replication.go", "\tn.shards.CalledDead()\n", ""},
+	}},
 	{name: "2 a late write is refused, and one that is known not taken again", test: []string{"./test", "TestLateWriteIsRefused"}, edits: []edit{
 		{"internal/write/write.go", "late := wr.local.HLC.Read() > until", "late := wr.local.HLC.Read() > until && false"},
 		{"internal/write/write.go", "w.until != 0 && now > w.until", "w.until != 0 && now > w.until && false"},
@@ -516,6 +519,7 @@ func TestMutations(t *testing.T) {
 			began := time.Now()
 			found, output := m.detect(t, overlay(t, m.apply(t)))
 			require.True(t, found, "the product without it passes:\n%s", output)
+			require.Regexp(t, `--- FAIL|panic: |fatal error: `, output, "no test has failed")
 			t.Logf("found in %v: %s", time.Since(began).Round(time.Second), firstOf(output))
 			key := fmt.Sprint(m.plan, m.seeds, m.test)
 			if !healthy[key] && !*trusted {

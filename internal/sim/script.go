@@ -59,7 +59,7 @@ func (s Step) String() string {
 	switch s.Action {
 	case Join, Leave, Split:
 		return fmt.Sprint(b, " ", s.Nodes)
-	case Heal, Isolate, Wait:
+	case Heal, Isolate, Voted, Wait:
 		return b
 	case Whole:
 		if s.Time > 0 {

@@ -121,7 +121,7 @@ func (w *World) awaitVoted() {
 	}
 }
 
-// voted reports whether all nodes are ready in one epoch, and three of them are the voters.
+// voted reports whether all nodes are ready in one epoch and know a leader, and three of them are the voters.
 func (w *World) voted() bool {
 	var nodes []*peercache.Node
 	w.mu.Lock()
@@ -132,7 +132,7 @@ func (w *World) voted() bool {
 	first := nodes[0].Group()
 	differs := func(n *peercache.Node) bool {
 		g := n.Group()
-		return g.Generation != first.Generation || g.Epoch != first.Epoch || len(g.Voters) != 3
+		return g.Generation != first.Generation || g.Epoch != first.Epoch || g.Leader.Name == "" || len(g.Voters) != 3
 	}
 	return !slices.ContainsFunc(nodes, differs) && len(w.inGroup(voters)) == 3 && agree(nodes)
 }
