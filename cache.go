@@ -92,6 +92,7 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 	c.sp = sp
 	c.life, c.end = context.WithCancel(c.n.local.Life)
 	c.near.Keyspace = sp.Keyspace
+	c.near.Raw = c.tag == codec.BytesID || c.tag == codec.StringID
 	f := &store.Face{
 		Life:      c.life,
 		Places:    callback.NewPlaces(c.opts.MaxLoads),
@@ -416,6 +417,7 @@ func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) 
 		return err
 	}
 	c.write(ctx, w.Only())
+	defer c.n.writer.Reuse(w)
 	o.report(w)
 	return c.errorOf(key, w.Err)
 }
@@ -474,7 +476,10 @@ func (c *Cache[V]) newWrite(key string, v V, o setOptions) (*write.Write, error)
 	if err != nil {
 		return nil, prefix.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
 	}
-	return &write.Write{Write: protocol.Write{Key: key, Op: write.NewOperation(), Tag: codec.IDOf(c.codec, c.tag, v), Value: value, Ttl: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keep, Cond: o.cond, Base: o.base}}, nil
+	w := c.n.writer.NewWrite()
+	w.Key, w.Op, w.Tag, w.Value = key, write.NewOperation(), codec.IDOf(c.codec, c.tag, v), value
+	w.Ttl, w.Idle, w.KeepTTL, w.Cond, w.Base = o.ttl, c.opts.IdleTTL, o.keep, o.cond, o.base
+	return w, nil
 }
 
 // encode returns the bytes of a value. Those of a []byte that is merely set are read until Set returns, and not kept.

@@ -16,9 +16,8 @@ import (
 // The way of a hit: the near tier, then the store of this node. Whatever is
 // not plain there goes the long way of [Cache.find].
 
-// lookedHits is before how many near hits of a goroutine one looks whether this process was paused: to read the
-// processor's counter keeps it from overlapping one hit's way to memory with the next one's, and takes longer than the rest.
-// Each one looks unless there is a rush.
+// Each near hit looks whether this process was paused; in a rush only one in lookedHits of a goroutine does. The look reads
+// the processor's counter, which keeps the cache misses of two hits from overlapping and takes longer than the rest.
 const lookedHits = 16
 
 // nearHit returns the near value of a key. near is the key's hash in the near
@@ -28,10 +27,12 @@ func (c *Cache[V]) nearHit(near uint64, key string) (v V, ok bool) {
 	pauses := &c.n.local.Pauses
 	hits := c.sp.Count.NearHits.Cell()
 	hit := hits.Load() + 1
-	looked := c.linear || pauses.Span == 0 || hit%lookedHits == 0 || !c.rush.On()
+	looked := c.linear || pauses.Span == 0 || hit%lookedHits == 0 || !c.rush.On(pauses.Beats())
 	if looked {
+		if !c.linear && !c.near.Holds(near) {
+			return v, false // the way past the near tier looks by itself
+		}
 		now = pauses.Moment()
-		c.rush.Note(hit, now.Recent)
 	}
 	if c.linear && !c.n.strong.LeasedAt(now.Recent+clock.GlanceTime) {
 		return v, false // before it is looked for: what is found then was valid when the call began, or came since
@@ -44,7 +45,9 @@ func (c *Cache[V]) nearHit(near uint64, key string) (v V, ok bool) {
 	if err != nil {
 		return v, false // the long way tells it
 	}
-	hits.Add(1)
+	if hits.Add(1)%lookedHits == 0 {
+		c.rush.Count(pauses.Beats(), lookedHits)
+	}
 	if hit%store.SampledHits == 0 {
 		c.sample(store.GotNear, now, e.Age(c.n.local.HLC.Read()))
 		c.sp.NoteRead(key, store.SampledHits)
@@ -91,14 +94,14 @@ func (c *Cache[V]) ownHit(near, hash uint64, key string) (v V, ok bool) {
 	var size int
 	if p, raw := any(&v).(*[]byte); raw && c.tag == codec.BytesID {
 		// What the store gives is a copy already.
-		if *p, meta, ok = n.store.LRU.Read(k, nil); *p == nil {
+		if *p, ok = n.store.LRU.ReadInto(&k, &meta, nil); *p == nil {
 			*p = []byte{}
 		}
 		*p = slices.Clip(*p) // it may be shared by callers that append to it
 		size = len(*p)
-		ok = ok && c.plain(meta)
+		ok = ok && c.plain(&meta)
 	} else {
-		v, meta, size, ok = c.readOwn(k)
+		v, size, ok = c.readOwn(&k, &meta)
 	}
 	if !ok {
 		var none V
@@ -130,23 +133,23 @@ func (n *Node) holdsAll(shard int) bool {
 }
 
 // plain tells whether an entry is a value of this cache's codec.
-func (c *Cache[V]) plain(m bytestore.Meta) bool {
+func (c *Cache[V]) plain(m *bytestore.Meta) bool {
 	return m.Tag == c.tag && m.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0
 }
 
 // readOwn reads and decodes what the store holds of a key.
-func (c *Cache[V]) readOwn(k bytestore.Key) (v V, meta bytestore.Meta, size int, ok bool) {
+func (c *Cache[V]) readOwn(k *bytestore.Key, meta *bytestore.Meta) (v V, size int, ok bool) {
 	buf, _ := c.n.buffers.Get().(*readBuffer)
 	if buf == nil {
 		buf = new(readBuffer)
 	}
 	defer c.n.buffers.Put(buf)
-	data, meta, ok := c.n.store.LRU.Read(k, buf[:0])
+	data, ok := c.n.store.LRU.ReadInto(k, meta, buf[:0])
 	if !ok || !c.plain(meta) {
-		return v, meta, 0, false
+		return v, 0, false
 	}
 	v, err := codec.Decode(c.codec, data)
-	return v, meta, len(data), err == nil
+	return v, len(data), err == nil
 }
 
 // A readBuffer holds an encoded value while it is decoded, unless it is large.

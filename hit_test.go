@@ -59,7 +59,7 @@ func TestAllocations(t *testing.T) {
 	require.Equal(t, before.Hits+2, after.Hits)
 }
 
-// Hits are sampled, and look for pauses, by a count whose place depends on the caller's stack.
+// The cell in which a hit is counted depends on the depth of the caller's stack. Sampling has to work at every depth.
 func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)

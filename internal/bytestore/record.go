@@ -181,12 +181,11 @@ func (r record) version() (v Version) {
 	return v
 }
 
-// meta returns what the record says of its entry, but for the part of Heat that its ring makes.
-func (r record) meta() Meta {
-	m := Meta{
-		Tag:   le.Uint16(r[recTag:]),
-		Flags: r[recFlags],
-		Heat:  r.freq(),
+// readMeta fills in a zero Meta for a record in the given ring.
+func (r record) readMeta(m *Meta, ring int) {
+	m.Tag, m.Flags, m.Heat = le.Uint16(r[recTag:]), r[recFlags], r.freq()
+	if ring == main {
+		m.Heat += maxFreq + 1
 	}
 	if k := r[recKind]; k&kindOptions != 0 {
 		if k&kindExpiry != 0 {
@@ -201,7 +200,6 @@ func (r record) meta() Meta {
 		}
 		m.Version = r.version()
 	}
-	return m
 }
 
 // optionsOf returns the kind bits that m asks for and the bytes they take.

@@ -20,6 +20,8 @@ const (
 type segment struct {
 	mu sync.Mutex // guards all below but the atomics
 
+	hits, misses uint64 // beside mu, so that a read writes one cache line
+
 	number  int // in the Store
 	shape   *shape
 	index   index
@@ -34,8 +36,6 @@ type segment struct {
 	pressed bool   // has evicted since it was empty, so a ghost is of use
 	settled bool   // the main ring has had its part of the memory since then
 	unread  uint32 // entries that were not read and came to the end of the small ring
-
-	hits, misses uint64
 
 	// What the segment holds; written under mu, read by any goroutine.
 	inline   atomic.Int64 // bytes of the blocks of both rings
@@ -136,11 +136,8 @@ func (g *segment) value(r record) []byte {
 }
 
 // meta returns the metadata of a record in the given ring.
-func (g *segment) meta(r record, ring int) Meta {
-	m := r.meta()
-	if ring == main {
-		m.Heat += maxFreq + 1
-	}
+func (g *segment) meta(r record, ring int) (m Meta) {
+	r.readMeta(&m, ring)
 	return m
 }
 

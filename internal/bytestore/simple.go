@@ -31,7 +31,7 @@ func (s *Store) SetTTL(name string, value []byte, ttl time.Duration) error {
 // Get returns a copy of the value under a name. An empty value is not nil.
 func (s *Store) Get(name string) ([]byte, bool) {
 	k := s.KeyOf(name)
-	v, _, ok := s.read(&k, nil, true)
+	v, ok := s.read(&k, new(Meta), nil, true)
 	if ok && v == nil {
 		v = []byte{}
 	}
@@ -41,7 +41,7 @@ func (s *Store) Get(name string) ([]byte, bool) {
 // Append appends the value under a name to dst. It allocates only to grow dst.
 func (s *Store) Append(dst []byte, name string) ([]byte, bool) {
 	k := s.KeyOf(name)
-	v, _, ok := s.read(&k, dst, true)
+	v, ok := s.read(&k, new(Meta), dst, true)
 	return v, ok
 }
 

@@ -82,26 +82,31 @@ func (s *Store) segment(h uint64) *segment { return &s.segments[h>>s.segShift] }
 
 // Read appends the value under k to dst and counts as a use. Without an entry it returns dst as it was. It allocates only
 // to grow dst.
-func (s *Store) Read(k Key, dst []byte) ([]byte, Meta, bool) {
-	return s.read(&k, dst, true)
+func (s *Store) Read(k Key, dst []byte) (value []byte, m Meta, ok bool) {
+	value, ok = s.read(&k, &m, dst, true)
+	return value, m, ok
 }
+
+// ReadInto is Read without copies of the key and the metadata. *m is zero when it is called.
+func (s *Store) ReadInto(k *Key, m *Meta, dst []byte) ([]byte, bool) { return s.read(k, m, dst, true) }
 
 // Peek is Read without counting as a use, nor as a hit or a miss.
-func (s *Store) Peek(k Key, dst []byte) ([]byte, Meta, bool) {
-	return s.read(&k, dst, false)
+func (s *Store) Peek(k Key, dst []byte) (value []byte, m Meta, ok bool) {
+	value, ok = s.read(&k, &m, dst, false)
+	return value, m, ok
 }
 
-func (s *Store) read(k *Key, dst []byte, use bool) ([]byte, Meta, bool) {
+func (s *Store) read(k *Key, m *Meta, dst []byte, use bool) ([]byte, bool) {
 	g, slot, r := s.lookup(k, use)
 	if slot < 0 {
 		g.mu.Unlock()
-		return dst, Meta{}, false
+		return dst, false
 	}
-	m := g.meta(r, g.ringOf(slot))
+	r.readMeta(m, g.ringOf(slot))
 	if r.external() {
 		v := g.extents.value(r.extent())
 		g.mu.Unlock()
-		return append(dst, v...), m, true
+		return append(dst, v...), true
 	}
 	_, v := r.inline()
 	if dst == nil {
@@ -111,7 +116,7 @@ func (s *Store) read(k *Key, dst []byte, use bool) ([]byte, Meta, bool) {
 		dst = append(dst, v...)
 	}
 	g.mu.Unlock()
-	return dst, m, true
+	return dst, true
 }
 
 // Share is Read for callers that change nothing of the value: it copies none that has an allocation of its own.
@@ -245,7 +250,8 @@ func (s *Store) Apply(k Key, m *Meta, value []byte, decide func(old Old) Verdict
 		var o Old
 		if d.slot >= 0 {
 			old := g.at(uint32(g.index.slots[d.slot]))
-			o = Old{Meta: g.meta(old, d.to), Value: g.value(old), Exists: true, Expired: old.expired(s.now)}
+			old.readMeta(&o.Meta, d.to)
+			o.Value, o.Exists, o.Expired = g.value(old), true, old.expired(s.now)
 		}
 		verdict = decide(o)
 	}

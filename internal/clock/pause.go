@@ -30,6 +30,7 @@ type Pauses struct {
 
 	beat  atomic.Int64  // clock.Elapsed at the last look
 	seen  atomic.Uint64 // cycles when a glance last led to a look
+	beats atomic.Uint64 // how often Run has looked
 	count atomic.Uint64 // pauses so far; a connection belongs to the count it began with
 
 	late lateness // of this process
@@ -56,6 +57,7 @@ func (p *Pauses) Run(ctx context.Context) {
 	for a := (AwakeClock{Beat: PauseBeat, looked: time.Now()}); ctx.Err() == nil; {
 		before, pauses := a.looked, p.count.Load()
 		task.Sleep(ctx, PauseBeat)
+		p.beats.Add(1)
 		p.Look()
 		counted := a.Look()
 		lost := a.looked.Sub(before) - counted
@@ -65,6 +67,9 @@ func (p *Pauses) Run(ctx context.Context) {
 		p.late.note(a.looked, lost)
 	}
 }
+
+// Beats returns a number that grows each [PauseBeat].
+func (p *Pauses) Beats() uint64 { return p.beats.Load() }
 
 // LateWithin returns for how much of the last time, some seconds at most, this
 // process was late without being paused.
@@ -106,22 +111,19 @@ func (p *Pauses) Moment() Moment {
 	return Moment{time.Duration(p.beat.Load()), now}
 }
 
-// Begin is Look for what is measured with [Pauses.Since].
-func (p *Pauses) Begin() Moment {
-	now := cycles()
-	p.Look()
-	return Moment{time.Duration(p.beat.Load()), now}
-}
-
 // Since returns about how long ago a moment was, to a few percent, and costs as little as a
-// glance. Beyond [GlanceTime] it may be too long by that.
+// glance. Beyond [GlanceTime] it reads the clock, and is off by no more than that.
 func (p *Pauses) Since(m Moment) time.Duration {
-	if p.Span != 0 {
-		if passed := cycles() - m.cycles; passed < p.Span {
-			return time.Duration(float64(passed) * p.length)
-		}
+	if p.Span == 0 {
+		return p.clock.Elapsed() - m.Recent
 	}
-	return p.clock.Elapsed() - m.Recent
+	passed := cycles() - m.cycles
+	counted := time.Duration(float64(passed) * p.length)
+	if passed < p.Span {
+		return counted
+	}
+	most := p.clock.Elapsed() - m.Recent
+	return max(min(counted, most), most-GlanceTime, 0)
 }
 
 // ended counts the pause that ended now, unless another looker was faster.

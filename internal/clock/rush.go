@@ -1,33 +1,33 @@
 package clock
 
-import (
-	"sync/atomic"
-	"time"
-)
+import "sync/atomic"
 
-// A rush begins with rushCalls calls within rushTime, some 200,000 a second.
-const (
-	rushCalls = 4096
-	rushTime  = 20 * time.Millisecond
-)
+// rushCalls is how many calls within one [PauseBeat] make a rush: 200,000 a second.
+const rushCalls = 10_000
 
-// A Rush tells whether calls come so fast that a glance at the clock for each of them is a cost. The zero value says
-// that they do not. It may be used concurrently.
+// A Rush tells whether calls come so fast that a glance at the clock for each of them is a cost. It counts the calls
+// of each beat, and a rush ends with its beat. The zero value is ready, and may be used concurrently.
 type Rush struct {
-	on   atomic.Bool
-	last atomic.Int64 // when a count last came to a multiple of rushCalls
+	until atomic.Uint64 // the rush lasts while fewer beats have passed
+
+	_     [64]byte      // all calls read until
+	beat  atomic.Uint64 // in which calls were counted
+	calls atomic.Int64
 }
 
-// On reports whether they do.
-func (r *Rush) On() bool { return r.on.Load() }
+// On reports whether there is a rush. beat is [Pauses.Beats].
+func (r *Rush) On(beat uint64) bool { return beat < r.until.Load() }
 
-// Note is told the count and the time of some calls, those whose count is a multiple of rushCalls among them.
-func (r *Rush) Note(count int64, now time.Duration) {
-	soon := now-time.Duration(r.last.Load()) <= rushTime
-	if count%rushCalls == 0 {
-		r.last.Store(int64(now))
-		r.on.Store(soon)
-	} else if !soon && r.on.Load() {
-		r.on.Store(false)
+// Count adds calls to those of a beat. During a rush it writes nothing.
+func (r *Rush) Count(beat uint64, calls int64) {
+	if r.On(beat) {
+		return
+	}
+	if r.beat.Load() != beat {
+		r.calls.Store(0) // first, so that no goroutine adds to the calls of an earlier beat
+		r.beat.Store(beat)
+	}
+	if r.calls.Add(calls) >= rushCalls {
+		r.until.Store(beat + 1)
 	}
 }

@@ -2,23 +2,17 @@ package clock
 
 import (
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 )
 
 func TestRush(t *testing.T) {
 	var r Rush
-	var count int64
-	var now time.Duration
-	after := func(calls int, apart time.Duration) bool {
-		for range calls {
-			count, now = count+1, now+apart
-			r.Note(count, now)
-		}
-		return r.On()
+	for beat := range uint64(3) {
+		r.Count(beat, rushCalls-1)
+		require.False(t, r.On(beat), "the calls of several beats make none")
 	}
-	require.False(t, after(3*rushCalls, 100*time.Microsecond))
-	require.True(t, after(2*rushCalls, time.Microsecond))
-	require.False(t, after(1, time.Second))
+	r.Count(2, 1)
+	require.True(t, r.On(2))
+	require.False(t, r.On(3), "it ends without another call")
 }

@@ -12,14 +12,14 @@ import (
 // counts such readers: one in voteSample of them has a vote, which finds the
 // same keys at a fraction of the cost.
 func (n *Cache[V]) Admits(hash uint64, size int, reads int64) bool {
-	limit := n.max.Load()
+	// Spread, lest keys that come in turn meet the same count each time.
+	limit, lot := n.max.Load(), mixHash(uint64(reads))
 	if cost := n.entryCost + int64(size); cost > limit/maxShare {
 		return false
 	} else if n.bytes.Load()+cost < limit-limit/maxShare {
-		return true
+		return lot <= math.MaxUint64/churnSample || !n.churns(hash, size)
 	}
-	// Spread, lest keys that come in turn meet the same count each time.
-	if mixHash(uint64(reads)) > math.MaxUint64/voteSample {
+	if lot > math.MaxUint64/voteSample {
 		return false
 	}
 	v := n.votes.Load()
@@ -30,6 +30,25 @@ func (n *Cache[V]) Admits(hash uint64, size int, reads int64) bool {
 		}
 	}
 	return v.wins(mixHash(hash))
+}
+
+// A put is wasted when its key is written before the entry was used maxUses times. Each put takes one from the churn of its
+// stripe, and a wasted one adds wastedPut: so churn grows when more than one put in so many is wasted.
+const (
+	wastedPut   = 3
+	mostChurn   = 64
+	churnSample = 32      // where writes churn, one read in so many puts, which shows when that is over
+	cheapCopy   = 1 << 10 // bytes that are copied in less time than a put takes
+)
+
+// churns reports whether it costs less to read a value from the store each time than to put it between writes.
+func (n *Cache[V]) churns(hash uint64, size int) bool {
+	s := n.stripes[mixHash(hash)>>58].Load()
+	return n.Raw && size <= cheapCopy && s != nil && s.churn.Load() > mostChurn/2
+}
+
+func (s *stripe[V]) addChurnLocked(by int32) {
+	s.churn.Store(min(max(s.churn.Load()+by, 0), mostChurn))
 }
 
 // voteTable tells keys that come often from those that do not. Keys share

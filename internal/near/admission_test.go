@@ -2,6 +2,7 @@ package near
 
 import (
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -58,4 +59,30 @@ func TestNearAdmission(t *testing.T) {
 	}
 	n.SetMaxBytes(1 << 20)
 	require.True(t, n.Admits(8, 100, 0), "there is room again")
+}
+
+// Raw values are seldom put while writes drop them unused, and again when the writes have ended.
+func TestChurn(t *testing.T) {
+	for _, raw := range []bool{true, false} {
+		n := New[string](1<<20, func() time.Duration { return 0 })
+		n.Raw = raw
+		hash, reads := n.Hash("key"), int64(0)
+		putsOf1000 := func(drop func()) (puts int) {
+			for range 1000 {
+				if reads++; n.Admits(hash, 5, reads) && n.Put(hash, "key", "value", 5, 0, n.Token(hash), 0) {
+					puts++
+				}
+				drop()
+			}
+			return puts
+		}
+		puts := putsOf1000(func() { n.Forget("key") })
+		if raw {
+			require.Less(t, puts, 100)
+		} else {
+			require.Equal(t, 1000, puts, "to decode costs more than to put")
+		}
+		putsOf1000(n.Clear)
+		require.Greater(t, putsOf1000(n.Clear), 900)
+	}
 }

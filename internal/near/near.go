@@ -60,6 +60,7 @@ type Cache[V any] struct {
 	entryCost int64 // of an entry beside its key and encoded value
 	seed      maphash.Seed
 	Keyspace  uint64 // of the cache
+	Raw       bool   // to decode a value is merely to copy it
 
 	tables    [stripeCount]atomic.Pointer[table[V]]  // nil: empty
 	stripes   [stripeCount]atomic.Pointer[stripe[V]] // nil until the first token: a near of few keys is small
@@ -75,6 +76,7 @@ type Cache[V any] struct {
 type stripe[V any] struct {
 	changes [changeWords]atomic.Uint64
 	entries atomic.Int64 // changed under mu
+	churn   atomic.Int32 // changed under mu; see wastedPut
 
 	mu     sync.Mutex     // guards the stripe's table against other changers, and the fields below; no lock is taken under it
 	queue  []queuedTicket // of the entries on probation, oldest first, and of some that are gone
@@ -278,6 +280,7 @@ func (n *Cache[V]) Put(hash uint64, key string, v V, size int, expires time.Dura
 		n.bytes.Add(-cost)
 		return false
 	}
+	s.addChurnLocked(-1)
 	ok := n.installLocked(s, t, mixed, key, e, now)
 	change.Add(^uint64(0)) // no longer installing
 	if !ok {
@@ -421,66 +424,6 @@ func (n *Cache[V]) removeLocked(s *stripe[V], b *bucket[V], way int) {
 	n.bytes.Add(-e.cost())
 }
 
-// reserve takes bytes and evicts entries until there are as many.
-func (n *Cache[V]) reserve(need int64, now time.Duration) bool {
-	ok := n.take(need)
-	for visits := 0; !ok && visits < evictVisits; visits++ {
-		n.evict(int(n.hand.Add(1)%stripeCount), need, now)
-		ok = n.take(need)
-	}
-	return ok
-}
-
-// take reserves bytes if there are as many.
-func (n *Cache[V]) take(need int64) bool {
-	for used := n.bytes.Load(); used+need <= n.max.Load(); used = n.bytes.Load() {
-		if n.bytes.CompareAndSwap(used, used+need) {
-			return true
-		}
-	}
-	return false
-}
-
-// evict evicts entries of a stripe until there is room, or all that it looks at
-// are to be kept.
-func (n *Cache[V]) evict(i int, need int64, now time.Duration) {
-	s := n.stripes[i].Load()
-	if s == nil {
-		return
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	t := n.tables[i].Load()
-	if t == nil {
-		return
-	}
-	for n.probation.Load() > n.max.Load()/probationShare && n.bytes.Load()+need > n.max.Load() {
-		e, b, way := n.dequeueLocked(s, t)
-		if e == nil {
-			return
-		} else if e.wanted(now) > 0 {
-			e.uses.Store(0)
-			continue
-		}
-		s.ghosts.add(mixHash(e.hash), len(t.buckets), int(s.entries.Load()))
-		n.removeLocked(s, b, way)
-	}
-	for range min(sweepWays, wayCount*len(t.buckets)) {
-		if n.bytes.Load()+need <= n.max.Load() {
-			return
-		}
-		s.hand = (s.hand + 1) % (wayCount * len(t.buckets))
-		b, way := &t.buckets[s.hand/wayCount], s.hand%wayCount
-		if e := b.ways[way].Load(); e == nil || e.ticket != 0 {
-			continue
-		} else if u := e.wanted(now); u > 0 {
-			e.uses.Store(u - 1)
-		} else {
-			n.removeLocked(s, b, way)
-		}
-	}
-}
-
 // drop removes a key at once: after it returned, no get returns a value that
 // was put with a token taken before.
 func (n *Cache[V]) drop(hash uint64, key string) {
@@ -494,7 +437,7 @@ func (n *Cache[V]) drop(hash uint64, key string) {
 	// waited for below. 3. One that had ended has its entry in the table that
 	// is read now or in one made from it, as the table is read after.
 	installing := s.change(mixed).Add(changeStep) & installingBit
-	if installing == 0 && !n.holds(hash) {
+	if installing == 0 && !n.Holds(hash) {
 		return
 	}
 	s.mu.Lock()
@@ -506,6 +449,9 @@ func (n *Cache[V]) drop(hash uint64, key string) {
 	b := t.bucket(mixed)
 	for way := range b.ways {
 		if e := b.ways[way].Load(); e != nil && e.hash == hash && e.is(key) {
+			if e.uses.Load() < maxUses {
+				s.addChurnLocked(wastedPut)
+			}
 			if e.ticket == 0 || e.uses.Load() > 0 { // a hot key that was written stays hot
 				s.ghosts.add(mixed, len(t.buckets), int(s.entries.Load()))
 			}
@@ -519,8 +465,8 @@ func (n *Cache[V]) Forget(key string) {
 	n.drop(n.Hash(key), key)
 }
 
-// holds tells whether there is an entry with the hash. It takes no lock.
-func (n *Cache[V]) holds(hash uint64) bool {
+// Holds tells whether there is an entry with the hash. It takes no lock.
+func (n *Cache[V]) Holds(hash uint64) bool {
 	mixed := mixHash(hash)
 	t := n.tables[mixed>>58].Load()
 	if t == nil {

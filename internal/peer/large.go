@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// largeLately is how long ago something must have come over the connection for bulk for a request to go there at once.
-// No other owner is asked beside such a request, so it takes as fresh a sign of life as the answer ReplyBulk is.
+// A request goes straight to the connection for bulk only if that received something within largeLately. Such a request
+// is not hedged, so the peer must be known to be alive.
 const largeLately = 10 * time.Millisecond
 
 // largeKeys are hashes of keys of which a peer gave large values. A key takes the slot of an earlier one.

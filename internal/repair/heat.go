@@ -30,7 +30,7 @@ const (
 // near, or else at the primary; the stores of the other holders see none of
 // them, and under pressure would let go of what matters most. Keys travel as
 // hashes, at most heatSlots of each kind at a time: of two that fall into one
-// slot the later is told.
+// slot the earlier is told.
 type Heat struct {
 	local  *local.Member
 	store  *store.Store
@@ -50,9 +50,8 @@ func (h *Heat) Note(hash uint64) { h.noteIn(&h.stored, hash) }
 func (h *Heat) NoteNear(hash uint64) { h.noteIn(&h.near, hash) }
 
 func (h *Heat) noteIn(slots *[heatSlots]atomic.Uint64, hash uint64) {
-	// Looked at first: a hot key is there already, and a cache line that is
-	// only read can be everywhere.
-	if slot := &slots[hash%heatSlots]; slot.Load() != hash {
+	// A slot is written once between two tellings: a cache line that is only read can be everywhere.
+	if slot := &slots[hash%heatSlots]; slot.Load() == 0 {
 		slot.Store(hash)
 		if !h.noted.Load() {
 			h.noted.Store(true)

@@ -21,15 +21,23 @@ type Vectors struct {
 	shards [ring.Shards]Vector
 }
 
-// Number gives a write that this node has applied its number.
+// Number gives a write that this node has applied its number. It takes no lock: the write is marked when the marks
+// are needed.
 func (vs *Vectors) Number(shard int) uint64 {
+	number := vs.shards[shard].last.Add(1)
+	vs.tell()
+	return number
+}
+
+// lock locks the vector of a shard, and marks the writes that were numbered since it was locked last.
+func (vs *Vectors) lock(shard int) *Vector {
 	v := &vs.shards[shard]
 	v.mu.Lock()
-	defer v.mu.Unlock()
-	v.last++
-	v.ofLocked(vs.self).Add(version.Span{First: v.last, Last: v.last})
-	vs.changed(v)
-	return v.last
+	if last := v.last.Load(); last > v.marked {
+		v.ofLocked(vs.self).Add(version.Span{First: v.marked + 1, Last: last})
+		v.marked = last
+	}
+	return v
 }
 
 // Dropped counts how often a shard was.
@@ -41,8 +49,7 @@ func (vs *Vectors) Saw(shard int, dropped uint32, stamper, number uint64) {
 	if number == 0 || stamper == vs.self {
 		return
 	}
-	v := &vs.shards[shard]
-	v.mu.Lock()
+	v := vs.lock(shard)
 	defer v.mu.Unlock()
 	if v.dropped.Load() == dropped {
 		v.ofLocked(stamper).Add(version.Span{First: number, Last: number})
@@ -52,8 +59,7 @@ func (vs *Vectors) Saw(shard int, dropped uint32, stamper, number uint64) {
 
 // Adopt notes that all that marks tell of was applied.
 func (vs *Vectors) Adopt(shard int, marks []version.Mark) {
-	v := &vs.shards[shard]
-	v.mu.Lock()
+	v := vs.lock(shard)
 	defer v.mu.Unlock()
 	for _, m := range marks {
 		mine := v.ofLocked(m.Stamper)
@@ -69,19 +75,25 @@ func (vs *Vectors) Adopt(shard int, marks []version.Mark) {
 
 // IsBare reports whether nothing was applied.
 func (vs *Vectors) IsBare(shard int) bool {
-	v := &vs.shards[shard]
-	v.mu.Lock()
+	v := vs.lock(shard)
 	defer v.mu.Unlock()
 	return len(v.stampers) == 0
 }
 
 // Marks returns how far this node is.
-func (vs *Vectors) Marks(shard int) []version.Mark { return vs.shards[shard].Marks() }
+func (vs *Vectors) Marks(shard int) []version.Mark {
+	v := vs.lock(shard)
+	defer v.mu.Unlock()
+	marks := slices.Clone(v.stampers)
+	for i := range marks {
+		marks[i].Beyond = slices.Clone(marks[i].Beyond)
+	}
+	return marks
+}
 
 // Drop forgets what was applied. It is called when the shard has been emptied.
 func (vs *Vectors) Drop(shard int) {
-	v := &vs.shards[shard]
-	v.mu.Lock()
+	v := vs.lock(shard)
 	defer v.mu.Unlock()
 	v.stampers = nil
 	v.dropped.Add(1)
@@ -92,9 +104,14 @@ func (vs *Vectors) Drop(shard int) {
 func (vs *Vectors) Touch(shard int) { vs.changed(&vs.shards[shard]) }
 
 // changed makes the others compare a shard. The shard's count goes first: a goroutine that is told of
-// news sees it too. What is news already is not written again, or all writes would share it.
+// news sees it too.
 func (vs *Vectors) changed(v *Vector) {
 	v.changes.Add(1)
+	vs.tell()
+}
+
+// tell notes that there is news. What is noted already is not written again, or all writes would share it.
+func (vs *Vectors) tell() {
 	if !vs.news.Load() {
 		vs.news.Store(true)
 	}
@@ -104,27 +121,20 @@ func (vs *Vectors) changed(v *Vector) {
 func (vs *Vectors) News() bool { return vs.news.Swap(false) }
 
 // Changes returns a number that is another one whenever the marks of a shard changed.
-func (vs *Vectors) Changes(shard int) uint32 { return vs.shards[shard].changes.Load() }
+func (vs *Vectors) Changes(shard int) uint32 {
+	v := &vs.shards[shard]
+	return v.changes.Load() + uint32(v.last.Load())
+}
 
 // A Vector is that of one shard. The zero vector holds nothing.
 type Vector struct {
-	changes atomic.Uint32 // counts what may have changed, for the goroutines that compare
+	last    atomic.Uint64 // the greatest number that this node gave, kept when the shard is dropped
+	changes atomic.Uint32 // counts what may have changed beside last, for the goroutines that compare
 	dropped atomic.Uint32 // counts how often it was dropped
 
 	mu       sync.Mutex
-	last     uint64         // guarded by mu; the greatest number that this node gave, kept when the shard is dropped
+	marked   uint64         // guarded by mu; up to which number these were marked
 	stampers []version.Mark // guarded by mu
-}
-
-// Marks returns how far this node is with each stamper.
-func (v *Vector) Marks() []version.Mark {
-	v.mu.Lock()
-	defer v.mu.Unlock()
-	marks := slices.Clone(v.stampers)
-	for i := range marks {
-		marks[i].Beyond = slices.Clone(marks[i].Beyond)
-	}
-	return marks
 }
 
 // ofLocked returns the mark of a stamper. When there are too many

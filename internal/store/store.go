@@ -100,6 +100,21 @@ func (s *Store) Apply(sp *Space, key string, e protocol.Entry, from source) (hel
 
 // ApplyOn is apply for an entry that replaces what presence says and nothing else.
 func (s *Store) ApplyOn(sp *Space, key string, e protocol.Entry, from source, base *version.Order) (held Standing, applied bool, err error) {
+	k := sp.Key(key)
+	return s.apply(sp, &k, &e, from, base)
+}
+
+// ApplyOwn is Apply for a write that this node has stamped. It returns the write's number, or 0 if it was not applied.
+func (s *Store) ApplyOwn(sp *Space, key string, e *protocol.Entry) (held Standing, number uint64, err error) {
+	k := sp.Key(key)
+	held, applied, err := s.apply(sp, &k, e, FromRequest, nil)
+	if applied { // only now: a member that copies the shard is told of the number first, and of the entry then
+		number = s.Vectors.Number(int(k.Shard))
+	}
+	return held, number, err
+}
+
+func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order) (held Standing, applied bool, err error) {
 	if e.Flags&protocol.FlagOmitted != 0 {
 		return held, false, fmt.Errorf("%w: more than is kept here", protocol.ErrTooLarge)
 	}
@@ -108,22 +123,21 @@ func (s *Store) ApplyOn(sp *Space, key string, e protocol.Entry, from source, ba
 	if !s.clock.ObserveStamp(e.Order.Latest()) && from == FromRequest {
 		return held, false, protocol.ErrClock
 	}
-	k := sp.Key(key)
-	meta := MetaOf(&e)
-	verdict, err := s.LRU.Apply(k, &meta, e.Value, func(old bytestore.Old) bytestore.Verdict {
+	key, meta := k.Name, MetaOf(e)
+	verdict, err := s.LRU.Apply(*k, &meta, e.Value, func(old bytestore.Old) bytestore.Verdict {
 		if base != nil {
-			if now := s.presenceOf(&k, old); now.Order != *base {
+			if now := s.presenceOf(k, old); now.Order != *base {
 				held = now
 				return bytestore.Keep
 			}
 		}
-		cleared := s.bars(s.clearFloor(&k), &e, from)
+		cleared := s.bars(s.clearFloor(k), e, from)
 		floor := cleared
 		// What this node lacks, at or below the floor, may have been deleted here
 		// and the deletion forgotten; unless it is of another holder that has seen
 		// all that this node has. Of a key that is here nothing later was forgotten.
 		if !old.Exists && from != FromAhead {
-			floor = version.Later(floor, s.bars(s.gcFloor(&k), &e, from))
+			floor = version.Later(floor, s.bars(s.gcFloor(k), e, from))
 		}
 		if e.Order.Under(floor) {
 			held = Standing{Order: version.OfWrite(floor), Floor: !e.Order.Under(cleared)}
@@ -133,14 +147,14 @@ func (s *Store) ApplyOn(sp *Space, key string, e protocol.Entry, from source, ba
 			o := OrderOf(old.Version)
 			// What is read at another holder lives on there, and may have expired here.
 			livesOn := o == e.Order && old.Expired && from != FromRequest && (e.Expires == 0 || e.Expires > s.now())
-			if !livesOn && o.Compare(e.Order) >= 0 && s.bars(o.W, &e, from) == o.W {
+			if !livesOn && o.Compare(e.Order) >= 0 && s.bars(o.W, e, from) == o.W {
 				held = Standing{Order: o, Entry: true}
 				return bytestore.Keep
 			}
 		}
 		sp.forget(key) // first, since a watcher reads as soon as it is told
 		if s.watch != nil {
-			s.watch.replaced(&k, &old, &e, from)
+			s.watch.replaced(k, &old, e, from)
 		}
 		return bytestore.Put
 	})

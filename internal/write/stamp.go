@@ -108,6 +108,7 @@ func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool
 	if w.Cond || w.Again || wr.local.View.Load().Place(wr.local.Incarnation, shard) != 0 || !wr.shards.Filled(shard) {
 		return false
 	}
+	w.here = true
 	s := stamping{w, replication.Item{Space: sp, Key: w.Key, Op: w.Op, Entry: wr.entryOfWrite(w)}}
 	if wr.stampOne(ctx, &s) && !wr.local.View.Load().Alone(wr.local.Incarnation) {
 		if begun, all := wr.bring(ctx, &s.item); !all {
@@ -299,13 +300,8 @@ func (wr *Writer) applyOwn(ctx context.Context, w *replication.Item) error {
 // applyNext stamps a write with the next stamp, and applies it here unless something later is held.
 func (wr *Writer) applyNext(w *replication.Item) (held store.Standing, applied bool, err error) {
 	w.Entry.Order = version.OfWrite(wr.local.HLC.Next())
-	held, applied, err = wr.store.Apply(w.Space, w.Key, w.Entry, store.FromRequest)
-	if err == nil && applied {
-		// After it was applied: a member that copies the shard is told of the number first
-		// and of the entry then.
-		w.Number = wr.store.Vectors.Number(ring.ShardOf(w.Space.Keyspace, w.Key))
-	}
-	return held, applied, err
+	held, w.Number, err = wr.store.ApplyOwn(w.Space, w.Key, &w.Entry)
+	return held, w.Number != 0, err
 }
 
 // ServeApply takes entries that another owner has stamped or loaded. The reply

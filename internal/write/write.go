@@ -53,6 +53,7 @@ type Writer struct {
 	passedOn   *operations // writes that were sent to this node and are not kept: told on once
 	stages     *stages
 	renewals   renewals
+	spare      sync.Pool // of *Write
 
 	// Confirmed is told of each write of this process that all owners have confirmed, if it is not nil, and how long
 	// the value lives at least. 0: until it is written again.
@@ -80,7 +81,24 @@ type Write struct {
 	early   bool             // it is asked for again after a pause: its owner has another view than this node
 	lates   int              // how often in a row an owner got it too late
 	tried   map[uint64]error // owners that cannot be asked for this write, by incarnation
+	here    bool             // its caller's goroutine has stamped it, and no other has seen it
 	only    [1]*Write
+}
+
+// NewWrite returns a zero Write, if possible one that was given to [Writer.Reuse].
+func (wr *Writer) NewWrite() *Write {
+	if w, ok := wr.spare.Get().(*Write); ok {
+		return w
+	}
+	return new(Write)
+}
+
+// Reuse takes a write that its caller needs no more.
+func (wr *Writer) Reuse(w *Write) {
+	if w.here {
+		*w = Write{}
+		wr.spare.Put(w)
+	}
 }
 
 // Only returns a list of this write alone, which takes no memory of its own.
@@ -110,7 +128,7 @@ func (wr *Writer) Write(ctx context.Context, sp *store.Space, writes []*Write) {
 	if len(writes) == 0 {
 		return
 	}
-	began := wr.local.Pauses.Begin()
+	began := wr.local.Pauses.Moment()
 	defer func() { wr.took(sp, began, writes) }()
 	defer wr.failClosed(writes)
 	if len(writes) == 1 && wr.stampHere(ctx, sp, writes[0]) {
@@ -151,11 +169,7 @@ func (wr *Writer) Write(ctx context.Context, sp *store.Space, writes []*Write) {
 
 // took counts writes that began at some time, and notes how long they took.
 func (wr *Writer) took(sp *store.Space, began clock.Moment, writes []*Write) {
-	d := wr.local.Pauses.Since(began)
-	if d >= time.Millisecond { // then it may be measured well
-		d = wr.local.Clock.Elapsed() - began.Recent
-	}
-	Count(sp, d, writes)
+	Count(sp, wr.local.Pauses.Since(began), writes)
 	if wr.Confirmed == nil {
 		return
 	}

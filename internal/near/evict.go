@@ -1,0 +1,63 @@
+package near
+
+import "time"
+
+// reserve takes bytes and evicts entries until there are as many.
+func (n *Cache[V]) reserve(need int64, now time.Duration) bool {
+	ok := n.take(need)
+	for visits := 0; !ok && visits < evictVisits; visits++ {
+		n.evict(int(n.hand.Add(1)%stripeCount), need, now)
+		ok = n.take(need)
+	}
+	return ok
+}
+
+// take reserves bytes if there are as many.
+func (n *Cache[V]) take(need int64) bool {
+	for used := n.bytes.Load(); used+need <= n.max.Load(); used = n.bytes.Load() {
+		if n.bytes.CompareAndSwap(used, used+need) {
+			return true
+		}
+	}
+	return false
+}
+
+// evict evicts entries of a stripe until there is room, or all that it looks at
+// are to be kept.
+func (n *Cache[V]) evict(i int, need int64, now time.Duration) {
+	s := n.stripes[i].Load()
+	if s == nil || s.entries.Load() == 0 {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	t := n.tables[i].Load()
+	if t == nil {
+		return
+	}
+	for n.probation.Load() > n.max.Load()/probationShare && n.bytes.Load()+need > n.max.Load() {
+		e, b, way := n.dequeueLocked(s, t)
+		if e == nil {
+			return
+		} else if e.wanted(now) > 0 {
+			e.uses.Store(0)
+			continue
+		}
+		s.ghosts.add(mixHash(e.hash), len(t.buckets), int(s.entries.Load()))
+		n.removeLocked(s, b, way)
+	}
+	for range min(sweepWays, wayCount*len(t.buckets)) {
+		if n.bytes.Load()+need <= n.max.Load() {
+			return
+		}
+		s.hand = (s.hand + 1) % (wayCount * len(t.buckets))
+		b, way := &t.buckets[s.hand/wayCount], s.hand%wayCount
+		if e := b.ways[way].Load(); e == nil || e.ticket != 0 {
+			continue
+		} else if u := e.wanted(now); u > 0 {
+			e.uses.Store(u - 1)
+		} else {
+			n.removeLocked(s, b, way)
+		}
+	}
+}
