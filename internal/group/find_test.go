@@ -39,6 +39,10 @@ func TestAnswerFromBeforeTheElection(t *testing.T) {
 	g.heed(&protocol.Lease{Generation: 7, Term: 4}, 5, 0)
 	g.heed(leads, 6, 0)
 	require.Zero(t, g.Stats().Leader, "it has stepped down, and another member does not know yet")
+
+	g.leader = g.Incarnation
+	g.heed(&protocol.Lease{Generation: 7, Term: 4}, g.Incarnation, 0)
+	require.Equal(t, g.Incarnation, g.Stats().Leader, "it asked itself")
 }
 
 // TestVoterThatNobodyFinds: one that voted and is gone keeps nobody from asking the others.

@@ -381,8 +381,8 @@ func (g *Group) follow() {
 func (g *Group) followLeader(confirmed []uint64) bool {
 	s := g.replica.Status()
 	leads := s.Leader == g.Incarnation
-	if !leads {
-		g.deposed(g.Incarnation, g.term+1)
+	if !leads && g.leader == g.Incarnation {
+		g.leader, g.term = 0, g.term+1
 	}
 	if s.Leader != 0 && s.Term != g.named { // once: a replica that is no part of the log any more hears of no other
 		g.named = s.Term
@@ -424,7 +424,7 @@ func (g *Group) elected(leader, term uint64) bool {
 // The term has to be that member's word: 1. It answers that it does not lead. 2. It is elected, and the log says so here.
 // 3. The answer arrives.
 func (g *Group) deposed(id, term uint64) {
-	if g.leader == id {
+	if g.leader == id && id != g.Incarnation { // of this member the log knows better
 		g.leader, g.term = 0, max(g.term, term)
 	}
 }

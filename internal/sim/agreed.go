@@ -16,7 +16,7 @@ import (
 // A write of unknown outcome may take effect at any time after its call, or never. With many of them the search takes for
 // ever, so it first allows them less time: an order that it finds then is an order all the same.
 func (c *checker) checkAgreed() {
-	c.checkFreshLoads()
+	c.checkAgreedReads()
 	model := c.expiring()
 	var result porcupine.CheckResult
 	for _, reads := range []int{0, 3, math.MaxInt} {
@@ -87,32 +87,46 @@ func (c *checker) expiring() porcupine.Model {
 			expires[op.Value] = op.Call.At + op.TTL*96/100 - time.Millisecond
 		}
 	}
-	return modelOf(func(held string, input any) []any {
-		at, mortal := expires[held]
-		if op, sure := input.(*Op); !mortal || sure && op.Outcome != Unknown && op.Return.At < at {
-			return after(held, input)
+	type state struct {
+		held string
+		now  time.Duration // at the earliest, by what has expired
+	}
+	return modelOf(func(s state, input any) (next []any) {
+		befores := []state{s}
+		if at, mortal := expires[s.held]; mortal {
+			befores = append(befores, state{"", max(s.now, at)})
 		}
-		return append(after(held, input), after("", input)...)
+		for _, before := range befores {
+			if op, sure := input.(*Op); sure && op.Outcome != Unknown && op.Return.At < before.now {
+				continue
+			}
+			for _, held := range after(before.held, input) {
+				next = append(next, state{held.(string), before.now})
+			}
+		}
+		return next
 	})
 }
 
-// checkFreshLoads checks that no read which begins after a write has returned sees a load that began before the write.
-func (c *checker) checkFreshLoads() {
-	loads := make(map[string]*Op) // by value
-	for _, op := range c.ops {
-		if op.Kind == Load {
-			loads[op.Value] = op
-		}
-	}
+// checkAgreedReads checks what the register leaves open: values do expire, keys are loaded, and no read that begins
+// after a write has returned sees a load that began before the write.
+func (c *checker) checkAgreedReads() {
+	writers := c.writers()
 	for _, r := range c.ops {
-		load := loads[r.Value]
-		if load == nil || !r.reads() {
-			continue
-		}
-		if i := slices.IndexFunc(c.ops, func(w *Op) bool {
-			return w.writes() && w.Outcome == Done && load.Call.Seq < w.Call.Seq && w.Return.Seq < r.Call.Seq
-		}); i >= 0 {
-			c.violate("older value", "%v\nloaded by %v\nbut later there was %v", r, load, c.ops[i])
+		switch made := writers[r.Value]; {
+		case !r.reads() || r.Outcome != Done:
+		case r.Value == "":
+			if r.Kind == Get && c.key[0] == cacheThrough {
+				c.violate("not loaded", "%v", r)
+			}
+		case made == nil:
+			c.violate("unknown value", "%v", r)
+		case made.Kind != Load:
+			c.checkExpiry(r, made)
+		case slices.ContainsFunc(c.ops, func(w *Op) bool {
+			return w.writes() && w.Outcome == Done && made.Call.Seq < w.Call.Seq && w.Return.Seq < r.Call.Seq
+		}):
+			c.violate("older value", "%v\nloaded by %v", r, made)
 		}
 	}
 }

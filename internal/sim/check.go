@@ -84,12 +84,7 @@ func (c *checker) check() {
 		c.checkAgreed()
 		return
 	}
-	writers := make(map[string]*Op) // by value
-	for _, op := range c.ops {
-		if !op.reads() && op.Value != "" {
-			writers[op.Value] = op
-		}
-	}
+	writers := c.writers()
 	for _, op := range c.ops {
 		if most := c.longest(); op.Client >= 0 && most > 0 && op.Return.At-op.Call.At > most {
 			c.violate("slow call", "%v", op)
@@ -114,6 +109,24 @@ func (c *checker) check() {
 	}
 	c.checkLoads()
 	c.checkLinear()
+}
+
+// writers returns the writes and loads by their values.
+func (c *checker) writers() map[string]*Op {
+	writers := make(map[string]*Op)
+	for _, op := range c.ops {
+		if !op.reads() && op.Value != "" {
+			writers[op.Value] = op
+		}
+	}
+	return writers
+}
+
+// checkExpiry checks that a read does not see a write after its time to live.
+func (c *checker) checkExpiry(r, writer *Op) {
+	if writer.TTL > 0 && writer.Outcome == Done && r.Call.At > writer.Return.At+writer.TTL+expirySlack {
+		c.violate("expired value", "%v\nwritten for %v by %v", r, writer.TTL, writer)
+	}
 }
 
 // longest returns how long a call may take that has no deadline; 0: any time.
@@ -161,9 +174,7 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 			c.violate("value of a write that failed", "%v\nby %v", r, writer)
 			return
 		}
-	}
-	if writer != nil && writer.TTL > 0 && writer.Outcome == Done && r.Call.At > writer.Return.At+writer.TTL+expirySlack {
-		c.violate("expired value", "%v\nwritten for %v by %v", r, writer.TTL, writer)
+		c.checkExpiry(r, writer)
 	}
 	if r.domain() == 0 && r.back() == 0 || r.Call.Weak || r.Return.Weak {
 		return

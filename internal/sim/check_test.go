@@ -233,3 +233,39 @@ func TestCheckAgreed(t *testing.T) {
 		require.Equal(t, legal, len(l.kinds(nil)) == 0, reads)
 	}
 }
+
+// Each moment of these histories takes a second.
+func TestCheckAgreedExpiryAndLoads(t *testing.T) {
+	for name, c := range map[string]struct {
+		tell func(l *teller)
+		want []string
+	}{
+		"a lock expires": {tell: func(l *teller) {
+			l.call(IfAbsent, "a").TTL = 4 * time.Second
+			l.call(Get, "a")
+			l.call(IfAbsent, "b")
+		}},
+		"too soon, beside a write without an answer": {want: []string{"not linearizable"}, tell: func(l *teller) {
+			write := l.call(IfSame, "x")
+			write.Old, write.Outcome = "y", Unknown
+			l.call(IfAbsent, "a").TTL = time.Minute
+			l.call(IfAbsent, "b")
+		}},
+		"too late": {want: []string{"expired value"}, tell: func(l *teller) {
+			l.call(IfAbsent, "a").TTL = time.Millisecond
+			l.call(Get, "a")
+		}},
+		"a load from before a Delete": {want: []string{"older value"}, tell: func(l *teller) {
+			l.call(Load, "L1")
+			l.call(Delete, "")
+			l.call(Get, "L1")
+		}},
+	} {
+		l := new(teller)
+		c.tell(l)
+		for _, op := range l.history.ops {
+			op.Cache = cacheAgreed
+		}
+		require.Equal(t, c.want, l.kinds(nil), name)
+	}
+}

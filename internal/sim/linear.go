@@ -106,13 +106,13 @@ func readsBesideWrite(history []porcupine.Operation, r porcupine.Operation) bool
 	})
 }
 
-// readsLostAttempt reports whether an operation reads what a write under way writes, and a member comes or goes before
-// that write returns. The only owner that had it may have died then, and the next attempt takes effect later.
+// readsLostAttempt reports whether an operation reads what a write under way writes, and a member is killed before
+// that write returns. It may have been the only owner that had the write, and the next attempt takes effect later.
 func (c *checker) readsLostAttempt(r porcupine.Operation) bool {
 	read := r.Input.(*Op)
 	return read.reads() && slices.ContainsFunc(c.ops, func(w *Op) bool {
 		return w.writes() && w.Value == read.Value && w.Call.Seq < r.Return && r.Call < w.Return.Seq &&
-			slices.ContainsFunc(c.result.disturbed, func(at time.Duration) bool { return read.Call.At <= at && at <= w.Return.At })
+			slices.ContainsFunc(c.result.killed, func(at time.Duration) bool { return read.Call.At <= at && at <= w.Return.At })
 	})
 }
 
@@ -151,10 +151,11 @@ func again(history []porcupine.Operation) []porcupine.Operation {
 // that was loaded may vanish, and another load take its place.
 var register = modelOf(after)
 
-func modelOf(step func(held string, input any) []any) porcupine.Model {
+// modelOf returns a model that begins with the zero state.
+func modelOf[S comparable](step func(state S, input any) []any) porcupine.Model {
 	return (&porcupine.NondeterministicModel{
-		Init:  func() []any { return []any{""} },
-		Step:  func(state, input, _ any) []any { return step(state.(string), input) },
+		Init:  func() []any { return []any{*new(S)} },
+		Step:  func(state, input, _ any) []any { return step(state.(S), input) },
 		Equal: func(a, b any) bool { return a == b },
 	}).ToModel()
 }

@@ -164,6 +164,7 @@ func (w *World) kill(m *member, silent bool) {
 		return
 	}
 	m.running, m.paused = false, false
+	w.unrest.killedAt = append(w.unrest.killedAt, time.Since(w.began))
 	w.outLocked(m)
 	w.changedLocked()
 	w.mu.Unlock()
@@ -344,7 +345,8 @@ func (w *World) shutdown(m *member) {
 	m.leaving = true
 	w.disturbLocked()
 	w.partLocked()
-	if !w.hasHeirLocked(m) {
+	// It may have been the last heir of another one that leaves.
+	if slices.ContainsFunc(w.members, func(m *member) bool { return m.running && m.leaving && !w.hasHeirLocked(m) }) {
 		w.lossLocked()
 	}
 	node := m.node

@@ -46,6 +46,7 @@ type Result struct {
 	ancestors  map[int]map[int]bool
 	disturbed  []time.Duration // when members came, went or stood still, and when all agreed again
 	cut        []time.Duration // when links were cut or healed
+	killed     []time.Duration // when members were
 	restores   []restored
 }
 
@@ -121,6 +122,7 @@ type unrest struct {
 	weak      bool
 	unsettled bool
 	disturbed []time.Duration // when something was done to the cluster, after World.began
+	killedAt  []time.Duration
 	cutAt     []time.Duration
 }
 
@@ -169,7 +171,7 @@ func Run(script *Script) *Result {
 	}
 	w.play()
 	w.end()
-	return &Result{Script: script, History: w.history, Violations: w.found.violations, Trace: w.found.trace, ancestors: w.domains.ancestors, disturbed: w.unrest.disturbed, cut: w.unrest.cutAt, restores: w.backups.restores}
+	return &Result{Script: script, History: w.history, Violations: w.found.violations, Trace: w.found.trace, ancestors: w.domains.ancestors, disturbed: w.unrest.disturbed, cut: w.unrest.cutAt, killed: w.unrest.killedAt, restores: w.backups.restores}
 }
 
 func (w *World) play() {
