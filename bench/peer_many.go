@@ -78,6 +78,9 @@ func measureMany(contender string, s Settings) (f Figures, err error) {
 	if err := cache.SetMany(ctx, values); err != nil {
 		return nil, err
 	}
+	if !s.Quick {
+		time.Sleep(2 * time.Second) // for a second after a join, writes go to former owners as well
+	}
 	var once func() error
 	switch _, what, _ := strings.Cut(contender, " "); what {
 	case "GetMany":

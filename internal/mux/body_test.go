@@ -58,14 +58,16 @@ func TestFastLarge(t *testing.T) {
 	wg.Wait()
 }
 
-// Chunks grow while the socket takes them at once, and are small again when it does not.
-func TestNextChunk(t *testing.T) {
+// Portions grow while the socket takes them at once, and are small again when it does not.
+func TestNextPortion(t *testing.T) {
+	c := &Conn{direct: new(direct)}
 	size := 64 << 10
-	for _, want := range []int{128 << 10, MaxWhole, MaxWhole} {
-		size = nextChunk(size, 0)
+	for _, want := range []int{128 << 10, MaxWhole, 2 * MaxWhole, 4 * MaxWhole, mostChunks * MaxWhole, mostChunks * MaxWhole} {
+		size = c.nextPortion(size, 0)
 		require.Equal(t, want, size)
 	}
-	require.Zero(t, nextChunk(size, 2*atOnce))
+	require.Zero(t, c.nextPortion(size, 2*mostChunks*atOnce))
+	require.Equal(t, MaxWhole, new(Conn).nextPortion(MaxWhole, 0), "without a socket")
 }
 
 // TestInterleaved: while large bodies are sent, small frames go between their
@@ -516,10 +518,10 @@ func TestLargeBodiesTakeTurns(t *testing.T) {
 	o.add(&stream{header: wire.Header{Call: 6}, size: most, body: make([]byte, most), done: make(chan struct{})})
 	greatest := 0
 	for {
-		s, _, _ := o.advance(size/3, maxActive(most))
-		if s == nil {
+		if o.announce(maxActive(most)); len(o.active) == 0 {
 			break
 		}
+		o.advance(new(batch), size/3)
 		sum := 0
 		for _, a := range o.active {
 			sum += a.size
@@ -532,4 +534,18 @@ func TestLargeBodiesTakeTurns(t *testing.T) {
 	require.Equal(t, 3, greatest)
 	require.Zero(t, o.sending)
 	require.Empty(t, o.queue)
+}
+
+// The first bytes of a reply take 1.5 MiB at most, whatever size it announces.
+func TestFirstRoomOfAReply(t *testing.T) {
+	cn, sn := tcpPair(t)
+	defer sn.Close()
+	c := New(cn, Options{})
+	defer c.Close()
+	for _, size := range []int{1 << 20, 3<<19 - 1, 3<<19 + 1, DefaultMaxBody} {
+		a := &assembly{header: wire.Header{Kind: wire.KindReply}, size: size}
+		require.NoError(t, c.enlarge(a))
+		require.Positive(t, cap(a.body))
+		require.LessOrEqual(t, cap(a.body), 3<<19)
+	}
 }

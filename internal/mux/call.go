@@ -247,7 +247,7 @@ func (c *Conn) appendCallLocked(cl *call, h *wire.Header, req *Request, m mark) 
 		c.out.add(cl.out)
 	}
 	c.listenLocked()
-	c.flushLocked(c.calls.used == 1)
+	c.flushLocked(c.calls.used <= 1+waitingCalls)
 }
 
 // patrolLocked sees to it that patrol runs at a time, if not before.

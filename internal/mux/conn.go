@@ -93,10 +93,10 @@ func New(nc net.Conn, opts Options) *Conn {
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
 	c.requests.calls, c.end.changed = make(map[uint64]*serving), make(chan struct{}, 1)
 	c.out.batch = 1 // 0 is none
-	c.direct = newDirect(nc)
+	c.direct = newDirect(socketOf(nc))
 	c.bodies.received = tab{budget: c.opts.Received, waiting: c.receiving, abort: func() { c.Abort(ErrStalled) }, start: c.start}
 	c.bodies.replies = tab{budget: c.opts.Replies, waiting: c.writingFor, abort: func() { c.Abort(ErrSlow) }, start: c.start, part: repliesPart}
-	c.in.frames = wire.NewFrameReader(nc, c.opts.MaxFrame)
+	c.in.frames = wire.NewFrameReader(c.source(), c.opts.MaxFrame)
 	c.spawn(c.write)
 	c.spawn(c.read)
 	return c

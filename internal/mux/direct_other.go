@@ -2,7 +2,10 @@
 
 package mux
 
-import "net"
+import (
+	"io"
+	"net"
+)
 
 // direct writes to a socket without waiting, which is not done here.
 type direct struct{}
@@ -10,3 +13,5 @@ type direct struct{}
 func newDirect(net.Conn) *direct { return nil }
 
 func (d *direct) write([]byte) int { return 0 }
+
+func (*direct) reader() io.Reader { return nil }

@@ -3,7 +3,9 @@
 package mux
 
 import (
+	"io"
 	"net"
+	"os"
 	"syscall"
 )
 
@@ -27,7 +29,7 @@ func newDirect(nc net.Conn) *direct {
 	}
 	d := &direct{raw: raw}
 	d.try = func(fd uintptr) bool {
-		d.n, _ = syscall.Write(int(fd), d.buf)
+		d.n, _ = sysWrite(int(fd), d.buf)
 		return true
 	}
 	return d
@@ -43,4 +45,40 @@ func (d *direct) write(b []byte) int {
 		return 0
 	}
 	return max(d.n, 0)
+}
+
+// A directReader reads from a socket as its net.Conn would, by [sysRead].
+type directReader struct {
+	raw syscall.RawConn
+	buf []byte
+	n   int
+	err error
+	try func(fd uintptr) bool
+}
+
+// reader returns a reader of the socket for one goroutine.
+func (d *direct) reader() io.Reader {
+	r := &directReader{raw: d.raw}
+	r.try = func(fd uintptr) bool {
+		for r.err = syscall.EINTR; r.err == syscall.EINTR; {
+			r.n, r.err = sysRead(int(fd), r.buf)
+		}
+		return r.err != syscall.EAGAIN
+	}
+	return r
+}
+
+func (r *directReader) Read(b []byte) (int, error) {
+	r.buf = b
+	err := r.raw.Read(r.try)
+	r.buf = nil
+	switch {
+	case err != nil:
+		return 0, err
+	case r.err != nil:
+		return 0, os.NewSyscallError("read", r.err)
+	case r.n == 0 && len(b) > 0:
+		return 0, io.EOF
+	}
+	return r.n, nil
 }

@@ -49,6 +49,17 @@ const (
 	minPiece = 8 << 10
 )
 
+// source returns what frames are read from.
+func (c *Conn) source() io.Reader {
+	if c.direct == nil {
+		return c.nc
+	}
+	if r, ok := c.nc.(*recordConn); ok {
+		return recordReader{&r.in, c.direct.reader()}
+	}
+	return c.direct.reader()
+}
+
 // read is the reading goroutine.
 func (c *Conn) read() {
 	err := errExit

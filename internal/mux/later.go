@@ -66,7 +66,7 @@ func (d Deferred) Answer(r Reply) {
 	}
 	c.servedLocked(s)
 	if c.err == nil && !c.out.empty() {
-		c.flushLocked(len(c.requests.calls) == 0)
+		c.flushLocked(len(c.requests.calls) <= waitingCalls)
 	}
 	c.mu.Unlock()
 }

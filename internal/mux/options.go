@@ -35,7 +35,7 @@ type Options struct {
 	// ChunkAbove is the largest body sent in one frame; beyond, it travels in
 	// chunks. Default and maximum: MaxWhole.
 	ChunkAbove int
-	// ChunkSize is the size of a chunk, which grows up to MaxWhole while the link takes them at once. Default 64 KiB,
+	// ChunkSize is how much of a large body is written at a time; more while the link takes it at once. Default 64 KiB,
 	// maximum MaxWhole.
 	ChunkSize int
 	// MaxInFlight bounds the peer's requests that are received or served at a

@@ -29,14 +29,14 @@ type outbox struct {
 	packets int    // packets in buf
 	frames  int64  // ever
 	idle    bool   // the writer waits for Conn.wake
-	rest    []byte // of a batch that was written in part
+	rest    []byte // of a batch that was written in part, as it goes to the socket
 	owed    int    // bytes of replies in buf
 	leaving int    // and in the batch that was taken and is not written yet
 	charged int    // bytes taken from Options.Replies for both
 	room    chan struct{}
 
-	chunk   int       // the size of the next chunk; 0: Options.ChunkSize
-	active  []*stream // being sent, a chunk of each in turn
+	portion int       // how much of a stream the next batch has; at least Options.ChunkSize
+	active  []*stream // being sent, a portion of each in turn
 	sending int       // bytes of their bodies
 	turn    int       // the index in active of the stream that is next
 	queue   []*stream // not announced yet
@@ -117,10 +117,8 @@ const largeBody = 32 << 20
 // one has at most so many.
 func maxActive(most int) int { return most + min(most, largeBody) }
 
-// advance announces streams that may begin, most bytes in all unless it is one
-// alone, and appends the head of a chunk. The stream that it is of is nil when
-// there is none.
-func (o *outbox) advance(chunk, most int) (s *stream, body, tail []byte) {
+// announce announces streams that may begin, most bytes in all unless it is one alone.
+func (o *outbox) announce(most int) {
 	for len(o.active) < maxStreams && len(o.queue) > 0 {
 		s := o.queue[0]
 		if len(o.active) > 0 && o.sending+s.size > most {
@@ -134,24 +132,29 @@ func (o *outbox) advance(chunk, most int) (s *stream, body, tail []byte) {
 		o.marked(&s.header, nil, nil, s.mark)
 		o.active = append(o.active, s)
 	}
-	if len(o.active) == 0 {
-		return nil, nil, nil
-	}
+}
+
+// advance gives a batch the chunks for a portion of the stream whose turn it is.
+func (o *outbox) advance(b *batch, portion int) {
 	o.turn %= len(o.active)
-	s = o.active[o.turn]
+	s := o.active[o.turn]
 	h := wire.Header{Kind: wire.KindChunk, Call: s.header.Call}
 	if s.call == nil {
 		h.Flags = wire.FlagReply
 	}
-	body, tail = s.next(chunk)
-	o.buf = wire.AppendHead(o.buf, &h, len(body)+len(tail))
-	o.frames++
+	b.of, b.heads = s, b.heads[:0]
+	for ; portion > 0 && s.at < s.size; portion -= MaxWhole {
+		body, tail := s.next(min(portion, MaxWhole))
+		head := len(b.heads)
+		b.heads = wire.AppendHead(b.heads, &h, len(body)+len(tail))
+		b.chunks = append(b.chunks, b.heads[head:], body, tail)
+		o.frames++
+	}
 	if s.at < s.size {
 		o.turn++
 	} else {
 		o.remove(s)
 	}
-	return s, body, tail
 }
 
 // next returns the next n bytes, or what is left.
@@ -232,14 +235,20 @@ func (c *Conn) refuse(call uint64, code wire.ErrorCode, text string) error {
 	return c.control(&wire.Header{Kind: wire.KindError, Code: uint8(code), Call: call}, []byte(clip(text)))
 }
 
-// A batch is what is written at a time: frames, and the body of the chunk that
-// they end with.
+// A batch is what is written at a time: frames, and after them chunks of one stream.
 type batch struct {
-	frames     []byte
-	body, tail []byte
-	of         *stream       // nil: there is no chunk
-	began      time.Duration // since Conn.start: when it was taken, if there is one
-	owed       bool          // there are replies in it
+	frames []byte
+	chunks [][]byte      // the head of each, and its bytes where they lie
+	heads  []byte        // room for the heads
+	of     *stream       // nil: there is no chunk
+	began  time.Duration // since Conn.start: when it was taken, if there is one
+	owed   bool          // there are replies in it
+	rest   bool          // frames is outbox.rest
+}
+
+func (b *batch) dropChunks() {
+	clear(b.chunks)
+	b.chunks = b.chunks[:0]
 }
 
 // take waits for something to write and puts it into b, with b's room reused.
@@ -272,19 +281,20 @@ func (c *Conn) take(b *batch) bool {
 	}
 	o := &c.out
 	o.idle = false
-	if len(o.rest) > 0 {
+	if b.rest = len(o.rest) > 0; b.rest {
 		b.frames, o.rest = o.rest, nil
 		b.owed = o.leaving > 0
 		return true
 	}
-	b.of, b.body, b.tail = o.advance(max(o.chunk, c.opts.ChunkSize), maxActive(c.opts.MaxBody()))
-	if b.of != nil && c.direct == nil {
-		// What is no socket takes one piece better than three.
-		o.buf = append(append(o.buf, b.body...), b.tail...)
-		b.body, b.tail = nil, nil
-	}
-	if b.of != nil {
+	if o.announce(maxActive(c.opts.MaxBody())); len(o.active) > 0 {
+		o.advance(b, max(o.portion, c.opts.ChunkSize))
 		b.of.writing, b.began = true, time.Since(c.start)
+	}
+	if c.direct == nil { // what is no socket takes one piece better than several
+		for _, part := range b.chunks {
+			o.buf = append(o.buf, part...)
+		}
+		b.dropChunks()
 	}
 	b.frames = c.takeLocked(b.frames[:0])
 	b.owed = o.leaving > 0
@@ -294,7 +304,7 @@ func (c *Conn) take(b *batch) bool {
 // written notes that a batch is on its way, or never will be.
 func (c *Conn) written(b *batch) {
 	s, owed := b.of, b.owed
-	b.of, b.body, b.tail, b.owed = nil, nil, nil, false
+	b.of, b.owed = nil, false
 	if s == nil && !owed {
 		return
 	}
@@ -307,7 +317,7 @@ func (c *Conn) written(b *batch) {
 		return
 	}
 	s.writing = false
-	c.out.chunk = nextChunk(max(c.out.chunk, c.opts.ChunkSize), time.Since(c.start)-b.began)
+	c.out.portion = c.nextPortion(max(c.out.portion, c.opts.ChunkSize), time.Since(c.start)-b.began)
 	if s.at == s.size {
 		close(s.done)
 	}
@@ -318,16 +328,22 @@ func (c *Conn) written(b *batch) {
 	}
 }
 
-// atOnce is how long it takes to write a chunk that the socket has room for.
-const atOnce = time.Millisecond
+const (
+	atOnce     = time.Millisecond // how long it takes to write a chunk that the socket has room for
+	mostChunks = 5                // of a batch: a value of 1 MiB with its head
+)
 
-// nextChunk is the size of the chunk after one of some size that took so long to write. Fewer and larger ones cost less: each
+// nextPortion is the size of the portion after one that took so long to write. Fewer and larger ones cost less: each
 // may wake the peer. Over a slow link small ones let what else is sent come in between.
-func nextChunk(size int, took time.Duration) int {
-	if took > atOnce {
+func (c *Conn) nextPortion(size int, took time.Duration) int {
+	switch {
+	case took > atOnce*time.Duration(max(size/MaxWhole, 1)):
 		return 0
+	case c.direct == nil: // it is copied first
+		return min(2*size, MaxWhole)
+	default:
+		return min(2*size, mostChunks*MaxWhole)
 	}
-	return min(2*size, MaxWhole)
 }
 
 // leaveLocked ends waiting for a stream. It returns what is to be called now
@@ -366,6 +382,10 @@ func (c *Conn) takeLocked(spare []byte) []byte {
 // maxDirect is the largest batch that is written by the goroutine that made it.
 const maxDirect = 16 << 10
 
+// waitingCalls is how many other calls may be under way beside one that counts as alone: a client always has one that
+// waits for the next view.
+const waitingCalls = 1
+
 // flushLocked makes sure that what has gathered is written. alone says that no
 // other goroutine has anything to send. When in addition the writer sleeps, it
 // need not be woken: flushLocked gives the bytes to the socket itself, if that
@@ -380,14 +400,14 @@ func (c *Conn) flushLocked(alone bool) {
 	o.idle = false
 	buf := c.takeLocked(nil)
 	c.mu.Unlock()
-	n := c.direct.write(buf)
-	c.traffic.bytesOut.Add(int64(n))
+	rest := c.writeNow(buf)
+	c.traffic.bytesOut.Add(int64(max(len(buf)-len(rest), 0)))
 	c.mu.Lock()
 	if c.err != nil {
 		return
 	}
-	if n < len(buf) {
-		o.rest = buf[n:]
+	if len(rest) > 0 {
+		o.rest = rest
 	} else {
 		if o.leaving > 0 {
 			c.paidLocked()
@@ -406,8 +426,21 @@ func (c *Conn) flushLocked(alone bool) {
 	}
 }
 
-// maxWrite is the most bytes of frames that are written at a time.
-const maxWrite = 128 << 10
+// writeNow gives frames to the socket without waiting, and returns what the socket has yet to get of them.
+func (c *Conn) writeNow(frames []byte) (rest []byte) {
+	r, ok := c.nc.(*recordConn)
+	if !ok {
+		return frames[c.direct.write(frames):]
+	}
+	records := sealed.Get().(*[]byte)
+	defer sealed.Put(records)
+	var err error
+	if *records, err = r.out.sealAll((*records)[:0], frames); err != nil {
+		c.Abort(fmt.Errorf("peercache: write: %w", err))
+		return nil
+	}
+	return slices.Clone((*records)[c.direct.write(*records):])
+}
 
 // writeParts writes parts at once where that can be done.
 func (c *Conn) writeParts(parts net.Buffers) (int64, error) {
@@ -418,10 +451,12 @@ func (c *Conn) writeParts(parts net.Buffers) (int64, error) {
 	return parts.WriteTo(c.nc)
 }
 
+// maxWrite is the most bytes of frames that are written at a time.
+const maxWrite = 128 << 10
+
 // write is the writing goroutine.
 func (c *Conn) write() {
 	var b batch
-	var parts [3][]byte
 	var limit time.Time // the write deadline that is set
 	for {
 		if cap(b.frames) > keepBuffer {
@@ -431,9 +466,13 @@ func (c *Conn) write() {
 		if !c.take(&b) {
 			return
 		}
+		to := c.nc
+		if b.rest {
+			to = socketOf(to)
+		}
 		var err error
 		// Of many frames a piece at a time: that some were taken is a sign of life.
-		for frames := b.frames; err == nil && len(frames)+len(b.body)+len(b.tail) > 0; {
+		for frames := b.frames; err == nil && len(frames)+len(b.chunks) > 0; {
 			// Setting a deadline costs: it is moved only when a quarter is gone.
 			now := time.Now()
 			c.traffic.writing.Store(max(int64(now.Sub(c.start)), 1))
@@ -444,14 +483,14 @@ func (c *Conn) write() {
 				}
 			}
 			var n int64
-			if len(frames) > maxWrite || len(b.body)+len(b.tail) == 0 {
+			if len(frames) > maxWrite || len(b.chunks) == 0 {
 				var short int
-				short, err = c.nc.Write(frames[:min(len(frames), maxWrite)])
+				short, err = to.Write(frames[:min(len(frames), maxWrite)])
 				n, frames = int64(short), frames[short:]
 			} else {
-				parts = [3][]byte{frames, b.body, b.tail}
-				n, err = c.writeParts(parts[:])
-				frames, b.body, b.tail = nil, nil, nil
+				b.chunks, frames = slices.Insert(b.chunks, 0, frames), nil
+				n, err = c.writeParts(b.chunks)
+				b.dropChunks()
 			}
 			c.traffic.bytesOut.Add(n)
 		}

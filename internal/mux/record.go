@@ -86,11 +86,27 @@ type recordConn struct {
 // NetConn returns the connection below, as [crypto/tls.Conn] does.
 func (c *recordConn) NetConn() net.Conn { return c.Conn }
 
+// socketOf returns the connection below the records of nc, or nc if it has none.
+func socketOf(nc net.Conn) net.Conn {
+	if r, ok := nc.(*recordConn); ok {
+		return r.Conn
+	}
+	return nc
+}
+
 // Read implements [net.Conn].
 func (c *recordConn) Read(p []byte) (int, error) { return c.in.read(c.Conn, p) }
 
 // Write implements [net.Conn]. After an error nothing more can be written.
 func (c *recordConn) Write(p []byte) (int, error) { return c.out.write(c.Conn, p) }
+
+// A recordReader reads the content of the records that come from a socket.
+type recordReader struct {
+	in   *opener
+	from io.Reader
+}
+
+func (r recordReader) Read(p []byte) (int, error) { return r.in.read(r.from, p) }
 
 // sealer makes records.
 type sealer struct {
@@ -131,6 +147,14 @@ func (s *sealer) write(to io.Writer, parts ...[]byte) (sent int, err error) {
 		flush()
 	}
 	return sent, s.err
+}
+
+// sealAll appends the records for some bytes. They have to be sent before anything else is written.
+func (s *sealer) sealAll(b, content []byte) ([]byte, error) {
+	for ; len(content) > 0 && s.err == nil; content = content[min(len(content), sealSize):] {
+		b, s.err = s.key.seal(b, content[:min(len(content), sealSize)])
+	}
+	return b, s.err
 }
 
 // seal appends a record.
