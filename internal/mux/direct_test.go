@@ -55,6 +55,28 @@ func TestPortionsOverASocket(t *testing.T) {
 	})
 }
 
+// A portion that the socket does not take at once goes on chunk by chunk.
+func TestPortionThatHasToWait(t *testing.T) {
+	overSockets(t, func(t *testing.T, cn, sn net.Conn) {
+		body := pattern(mostChunks * MaxWhole)
+		c := New(cn, Options{WriteTimeout: time.Hour, Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Tail: body} }})
+		defer c.Close()
+		c.mu.Lock()
+		c.out.portion = len(body)
+		c.mu.Unlock()
+		_, err := sn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 1}, nil, nil))
+		require.NoError(t, err)
+		require.Eventually(t, func() bool { return c.traffic.writing.Load() != 0 }, time.Minute, time.Millisecond)
+		var got []byte
+		for frames := wire.NewFrameReader(sn, MaxWhole+wire.MaxOverhead); len(got) < len(body); {
+			var f wire.Frame
+			require.NoError(t, frames.Read(&f))
+			got = append(got, f.Body...)
+		}
+		requireBytes(t, body, got)
+	})
+}
+
 // TestSocketTakesAPart: what a full socket does not take of an answer is
 // written by the writer, and nothing overtakes it.
 func TestSocketTakesAPart(t *testing.T) { overSockets(t, socketTakesAPart) }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"runtime"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -51,7 +52,8 @@ const (
 
 // source returns what frames are read from.
 func (c *Conn) source() io.Reader {
-	if c.direct == nil {
+	// A single processor needs the runtime's monitor awake: nothing else ends a loader's turn in time.
+	if c.direct == nil || runtime.GOMAXPROCS(0) == 1 {
 		return c.nc
 	}
 	if r, ok := c.nc.(*recordConn); ok {

@@ -2,8 +2,10 @@ package mux
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
+	"os"
 	"runtime"
 	"slices"
 	"sync"
@@ -246,10 +248,8 @@ type batch struct {
 	rest   bool          // frames is outbox.rest
 }
 
-func (b *batch) dropChunks() {
-	clear(b.chunks)
-	b.chunks = b.chunks[:0]
-}
+// chunkParts is how many parts a chunk has in a batch: head, body and tail.
+const chunkParts = 3
 
 // take waits for something to write and puts it into b, with b's room reused.
 // False: the connection has ended.
@@ -294,7 +294,7 @@ func (c *Conn) take(b *batch) bool {
 		for _, part := range b.chunks {
 			o.buf = append(o.buf, part...)
 		}
-		b.dropChunks()
+		b.chunks = slices.Delete(b.chunks, 0, len(b.chunks))
 	}
 	b.frames = c.takeLocked(b.frames[:0])
 	b.owed = o.leaving > 0
@@ -329,8 +329,9 @@ func (c *Conn) written(b *batch) {
 }
 
 const (
-	atOnce     = time.Millisecond // how long it takes to write a chunk that the socket has room for
-	mostChunks = 5                // of a batch: a value of 1 MiB with its head
+	atOnce     = time.Millisecond      // how long it takes to write a chunk that the socket has room for
+	mostChunks = 5                     // of a batch: a value of 1 MiB with its head
+	briefWrite = 50 * time.Millisecond // after that, the chunks of a batch are written one by one
 )
 
 // nextPortion is the size of the portion after one that took so long to write. Fewer and larger ones cost less: each
@@ -451,12 +452,30 @@ func (c *Conn) writeParts(parts net.Buffers) (int64, error) {
 	return parts.WriteTo(c.nc)
 }
 
+// writeBriefly writes as much of a batch as a fast link takes, by one system call if it can. The rest stays in b.chunks.
+func (c *Conn) writeBriefly(b *batch) error {
+	if err := c.nc.SetWriteDeadline(time.Now().Add(briefWrite)); err != nil {
+		return err
+	}
+	b.chunks = slices.Insert(b.chunks, 0, b.frames)
+	rest := net.Buffers(b.chunks)
+	n, err := rest.WriteTo(c.nc)
+	c.traffic.bytesOut.Add(n)
+	b.frames, b.chunks = b.frames[:0], slices.Delete(b.chunks, 0, len(b.chunks)-len(rest))
+	if errors.Is(err, os.ErrDeadlineExceeded) {
+		return nil
+	}
+	return err
+}
+
 // maxWrite is the most bytes of frames that are written at a time.
 const maxWrite = 128 << 10
 
 // write is the writing goroutine.
 func (c *Conn) write() {
+	_, records := c.nc.(*recordConn) // of which a write cannot be taken up again
 	var b batch
+	var parts [1 + chunkParts][]byte
 	var limit time.Time // the write deadline that is set
 	for {
 		if cap(b.frames) > keepBuffer {
@@ -471,6 +490,9 @@ func (c *Conn) write() {
 			to = socketOf(to)
 		}
 		var err error
+		if len(b.chunks) > chunkParts && len(b.frames) <= maxWrite && !records {
+			err, limit = c.writeBriefly(&b), time.Time{}
+		}
 		// Of many frames a piece at a time: that some were taken is a sign of life.
 		for frames := b.frames; err == nil && len(frames)+len(b.chunks) > 0; {
 			// Setting a deadline costs: it is moved only when a quarter is gone.
@@ -488,9 +510,10 @@ func (c *Conn) write() {
 				short, err = to.Write(frames[:min(len(frames), maxWrite)])
 				n, frames = int64(short), frames[short:]
 			} else {
-				b.chunks, frames = slices.Insert(b.chunks, 0, frames), nil
-				n, err = c.writeParts(b.chunks)
-				b.dropChunks()
+				next := min(len(b.chunks), chunkParts)
+				n, err = c.writeParts(append(append(parts[:0], frames), b.chunks[:next]...))
+				frames, b.chunks = nil, slices.Delete(b.chunks, 0, next)
+				clear(parts[:])
 			}
 			c.traffic.bytesOut.Add(n)
 		}

@@ -11,7 +11,8 @@ import (
 const maxRaw = 64 << 10
 
 // A process that waits for requests is idle in between, and its first ordinary system call then wakes the runtime's monitor
-// thread. That costs more than the call. So short calls are made without telling the scheduler.
+// thread. That costs more than the call. So short calls are made without telling the scheduler. The monitor
+// then wakes with the next timer; a node has one every 50 ms.
 
 func sysRead(fd int, b []byte) (int, error) {
 	if len(b) > maxRaw {
