@@ -126,15 +126,20 @@ func (l *Caches) call(ctx context.Context, to ring.Member, op uint8, body []byte
 func (c *cell) out(now time.Duration) protocol.Cell {
 	sent := c.Cell
 	if c.expires != 0 {
-		sent.Left = max(c.expires-now, 1)
+		sent.Left = max(c.expires-now, noTimeLeft)
 	}
 	return sent
 }
 
+// noTimeLeft is sent for a cell that has expired, since 0 means that it never does.
+const noTimeLeft = time.Nanosecond
+
 // in returns a cell that came.
 func in(c protocol.Cell, now time.Duration) *cell {
 	held := &cell{Cell: c, at: now}
-	if c.Left != 0 {
+	if c.Left == noTimeLeft {
+		held.expires = max(now, 1)
+	} else if c.Left != 0 {
 		held.expires = now + c.Left
 	}
 	return held

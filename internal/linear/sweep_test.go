@@ -56,3 +56,10 @@ func TestManyWritesOfOneKey(t *testing.T) {
 		cs.Await(5*time.Second, "all is filled", cs.isFilled)
 	})
 }
+
+// A copy of an expired cell is expired when it arrives, however coarse the clock is.
+func TestExpiredCellArrivesExpired(t *testing.T) {
+	c := &cell{expires: time.Second}
+	require.True(t, in(c.out(time.Minute), time.Hour).expired(time.Hour))
+	require.False(t, in(c.out(time.Millisecond), time.Hour).expired(time.Hour))
+}
