@@ -182,7 +182,7 @@ func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned 
 	if c.linear && !r.Own {
 		return
 	}
-	expires := nearUntil(e.Expires, e.Idle, began)
+	expires := c.near.Until(e.Expires, e.Idle, began)
 	if !owned && !c.linear {
 		if c.opts.NearTTL == 0 {
 			return
@@ -197,15 +197,6 @@ func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned 
 	if expires == 0 || expires > began { // else it is not to be kept
 		c.near.Put(near, key, v, len(e.Value), expires, token, e.Order.V.Time)
 	}
-}
-
-// nearUntil returns until when a near copy may live: where reads keep a value alive, its owner
-// must hear of them.
-func nearUntil(expires, idle, now time.Duration) time.Duration {
-	if idle == 0 {
-		return expires
-	}
-	return min(expires, now+idle/8)
 }
 
 // decode makes the value of an entry. It counts what cannot be decoded and warns of
@@ -547,7 +538,7 @@ func (c *Cache[V]) UpdateAndGet(ctx context.Context, key string, f func(old V, o
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
 			return none, c.errorOf(key, w.Err)
 		}
-		pauseAfter(ctx, round)
+		write.Backoff(ctx, round)
 	}
 }
 

@@ -10,7 +10,6 @@ import (
 	"github.com/peercache/peercache/internal/prefix"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/read"
-	"github.com/peercache/peercache/internal/task"
 	"github.com/peercache/peercache/internal/write"
 )
 
@@ -114,13 +113,8 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
 			return e, c.errorOf(key, w.Err)
 		}
-		pauseAfter(ctx, round)
+		write.Backoff(ctx, round)
 	}
-}
-
-// pauseAfter waits before a write that met another one is tried again.
-func pauseAfter(ctx context.Context, round int) {
-	task.Sleep(ctx, task.Jitter(min(time.Millisecond<<min(round, 6), 50*time.Millisecond)))
 }
 
 // DeleteVersion removes a key if its version is v, as [Cache.LookupEntry] gave it; else the

@@ -117,7 +117,7 @@ func (c *Cache[V]) ownHit(near, hash uint64, key string) (v V, ok bool) {
 		return v, true // it is the caller's alone
 	}
 	if now := n.local.Pauses.Glance(); meta.Expires == 0 || meta.Expires > now {
-		until := nearUntil(meta.Expires, time.Duration(meta.Idle)*time.Millisecond, now)
+		until := c.near.Until(meta.Expires, time.Duration(meta.Idle)*time.Millisecond, now)
 		c.near.Put(near, key, v, size, until, token, store.OrderOf(meta.Version).V.Time)
 	}
 	v, err := c.handOut(v)

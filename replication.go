@@ -15,6 +15,7 @@ import (
 func (n *Node) follow(before, after *cluster.View) {
 	lost := n.shards.Follow(before, after)
 	n.local.View.Swap(after)
+	after.SeenBy(n.local.Incarnation, n.local.Clock.Now)
 	if lost {
 		n.forgetNear() // writes to what this node owns no more are not told to it
 	}

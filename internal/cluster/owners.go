@@ -122,9 +122,17 @@ func Keepers(members []ring.Member) []Taker {
 	return takers
 }
 
-// Takers lists the members that get the writes to a shard: its holders, and for a while those that
+// Takers lists the members that get the writes to a shard: its holders, and until the former tables retire those that
 // owned it before, and those that are new.
 func (v *View) Takers(shard int, now time.Time) []Taker {
+	if v.retired(now) {
+		return Keepers(v.Holders(shard))
+	}
+	return v.RecentTakers(shard, now)
+}
+
+// RecentTakers is Takers for the whole grace: what these members began by a former table may still be under way.
+func (v *View) RecentTakers(shard int, now time.Time) []Taker {
 	members := v.Holders(shard)
 	holders := len(members)
 	for _, f := range v.Former {
@@ -169,7 +177,7 @@ func (v *View) MayLoad(shard int, now time.Time) (members []ring.Member) {
 	if !moved {
 		return nil
 	}
-	for _, t := range v.Takers(shard, now) {
+	for _, t := range v.RecentTakers(shard, now) {
 		members = append(members, t.Member)
 	}
 	for i := range v.Members { // one that joins may be active by now, and own the shard by a table of its own

@@ -3,6 +3,7 @@
 package cluster
 
 import (
+	"cmp"
 	"encoding/binary"
 	"slices"
 	"sync"
@@ -38,6 +39,8 @@ type View struct {
 	LeastValue, MostValue int // the greatest sizes of a value that all members keep, and that any does
 
 	differed atomic.Int64 // on the node's clock: since when another member sees other tables; 0: none does
+
+	evidence evidence
 
 	relay   sync.Once
 	relayed []byte // the members as they are relayed, made when wanted
@@ -85,20 +88,18 @@ func (v *View) Differs(now time.Duration) bool {
 
 // Find returns the member of an incarnation.
 func (v *View) Find(incarnation uint64) (protocol.Announcement, bool) {
-	i, ok := slices.BinarySearchFunc(v.Members, incarnation, func(m protocol.Announcement, inc uint64) int {
-		switch {
-		case m.Incarnation < inc:
-			return -1
-		case m.Incarnation > inc:
-			return 1
-		default:
-			return 0
-		}
-	})
+	i, ok := v.index(incarnation)
 	if !ok {
 		return protocol.Announcement{}, false
 	}
 	return v.Members[i], true
+}
+
+// index returns the place of an incarnation in Members.
+func (v *View) index(incarnation uint64) (int, bool) {
+	return slices.BinarySearchFunc(v.Members, incarnation, func(m protocol.Announcement, incarnation uint64) int {
+		return cmp.Compare(m.Incarnation, incarnation)
+	})
 }
 
 // A MemberChange is a member that came, announced something new, or is gone.
@@ -226,6 +227,7 @@ func Next(members []protocol.Announcement, before *View, now time.Time, grace ti
 		return before
 	}
 	v := &View{grace: grace, Members: members, Since: now, LeastValue: protocol.MaxValueBytes}
+	v.evidence.seen = make([]atomic.Bool, len(members))
 
 	algorithm, copies := uint8(ring.Algorithm), 1
 	var current, target []ring.Member

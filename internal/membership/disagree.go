@@ -15,11 +15,12 @@ import (
 // that disagrees for long it exchanges what both know of all members.
 func (ms *Membership) CompareTables(from mux.Identity, digest uint64) {
 	v := ms.local.View.Load()
-	if digest == 0 || digest == v.Digest {
+	if digest == v.Digest {
+		v.SeenBy(from.Incarnation, ms.local.Clock.Now)
 		return
 	}
 	m, listed := v.Find(from.Incarnation)
-	if !listed || !v.Differs(ms.local.Clock.Elapsed()) {
+	if !listed || digest == 0 || !v.Differs(ms.local.Clock.Elapsed()) {
 		return
 	}
 	ms.local.Go(func(ctx context.Context) {

@@ -46,9 +46,6 @@ var table = []mutation{
 	{name: "1 the higher version wins", plan: "calm", seeds: 20, edits: []edit{
 		{"internal/store/store.go", "o.Compare(e.Order) >= 0", "o == e.Order"},
 	}},
-	{name: "shard: a node that is called dead hears the holders again", test: []string{"./test", "TestCalledDead", "-test.count=5"}, edits: []edit{
-		{"replication.go", "\tn.shards.CalledDead()\n", ""},
-	}},
 	{name: "2 a late write is refused, and one that is known not taken again", test: []string{"./test", "TestLateWriteIsRefused"}, edits: []edit{
 		{"internal/write/write.go", "late := wr.local.HLC.Read() > until", "late := wr.local.HLC.Read() > until && false"},
 		{"internal/write/write.go", "w.until != 0 && now > w.until", "w.until != 0 && now > w.until && false"},
@@ -201,6 +198,12 @@ var table = []mutation{
 	}},
 	{name: "11 what a side had is found whose members the others did not miss", test: []string{"./test", "TestWritesOfASideThat|TestWhoOwnsAShardAgain"}, edits: []edit{
 		{"internal/repair/compare.go", "!c.owed[shard].Load() && ", ""},
+	}},
+	{name: "shard: a former table retires only when all were seen without it", test: []string{"./internal/cluster", "TestFormerTablesRetire"}, edits: []edit{
+		{"internal/cluster/retire.go", " == len(v.Members)", " > 0"},
+	}},
+	{name: "shard: a node that is called dead hears the holders again", test: []string{"./test", "TestCalledDead", "-test.count=5"}, edits: []edit{
+		{"replication.go", "\tn.shards.CalledDead()\n", ""},
 	}},
 	{name: "shard: who came back is heard", test: rule, edits: []edit{
 		{"internal/shard/machine.go", "if is.term > 0 || met {", "if met {"},

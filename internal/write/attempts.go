@@ -44,7 +44,7 @@ func (wr *Writer) askHolders(ctx context.Context, sp *store.Space, unknown []*Wr
 	v, now := wr.local.View.Load(), wr.local.Clock.Now()
 	var asked cluster.Groups[ring.Member, *Write]
 	for _, w := range unknown {
-		for _, to := range v.Takers(ring.ShardOf(sp.Keyspace, w.Key), now) {
+		for _, to := range v.RecentTakers(ring.ShardOf(sp.Keyspace, w.Key), now) {
 			if to.Incarnation != wr.local.Incarnation {
 				asked.Add(to.Member, w, 0)
 			}

@@ -384,3 +384,8 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 	}
 	return mux.Reply{}
 }
+
+// Backoff waits before a conditional write that met another one is tried again. round counts from 0.
+func Backoff(ctx context.Context, round int) {
+	task.Sleep(ctx, task.Jitter(min(time.Millisecond<<min(round, 6), 50*time.Millisecond)))
+}

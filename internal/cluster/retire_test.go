@@ -1,0 +1,36 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/ring"
+)
+
+func TestFormerTablesRetireByEvidence(t *testing.T) {
+	var members []protocol.Announcement
+	for id := range uint64(3) {
+		m := ring.Member{Incarnation: id + 1, Addr: fmt.Sprint("host:", id), State: ring.Active, Weight: 1}
+		members = append(members, protocol.Announcement{Member: m, Copies: 2, Algorithm: ring.Algorithm})
+	}
+	changed := time.Now()
+	v := Next(members, Next(slices.Clone(members[:2]), nil, changed.Add(-time.Hour), time.Second), changed, time.Second)
+	takersAfter := func(d time.Duration) int { return len(v.Takers(0, changed.Add(d))) }
+	seenBy := func(ids ...uint64) {
+		for _, id := range ids {
+			v.SeenBy(id, func() time.Time { return changed.Add(100 * time.Millisecond) })
+		}
+	}
+	seenBy(1, 2, 2, 99)
+	require.Equal(t, 3, takersAfter(900*time.Millisecond), "one may still go by the table before")
+	require.Equal(t, 2, takersAfter(time.Second), "time is the bound")
+	seenBy(3)
+	require.Equal(t, 3, takersAfter(600*time.Millisecond), "a former owner counts on being told")
+	require.Equal(t, 2, takersAfter(601*time.Millisecond))
+	require.Len(t, v.RecentTakers(0, changed.Add(900*time.Millisecond)), 3, "it may know of an earlier attempt")
+}
