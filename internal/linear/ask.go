@@ -67,7 +67,7 @@ func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got G
 	}, func(a *protocol.Answer) error {
 		switch a.Kind {
 		case protocol.AnswerLoad:
-			got.Cell, err = l.load(ctx, n, q.Load, loader)
+			got.Cell, err = l.load(ctx, n, a.Cell.Op, loader)
 			got.Found, got.Loaded = err == nil && got.IsValue(), true
 			return err
 		case protocol.AnswerCell:

@@ -69,6 +69,25 @@ func TestLoadBesideAFill(t *testing.T) {
 	})
 }
 
+// An earlier attempt of a Get arrives while its load runs, and after a Delete. The load is not kept for that.
+func TestLateQuestionBesideALoad(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, ps := t.Context(), partsOf(t, newCaches(t, 4))
+		q := &protocol.Find{Name: ps.name, Epoch: ps.primary.plan.Load().number(), First: true, Load: newID()}
+		a := ps.primary.find(ctx, q)
+		require.EqualValues(t, protocol.AnswerLoad, a.Kind)
+		_, err := ps.none.load(ctx, ps.name, a.Cell.Op, func(context.Context) (protocol.Cell, error) {
+			_, err := ps.replica.Change(ctx, &protocol.Change{Cell: protocol.Cell{Name: ps.name, Flags: protocol.FlagTombstone}})
+			ps.primary.find(ctx, q)
+			return protocol.Cell{Value: []byte("old")}, err
+		})
+		require.NoError(t, err)
+		got, err := ps.none.Get(ctx, ps.name, nil)
+		require.NoError(t, err)
+		require.False(t, got.Found)
+	})
+}
+
 // TestMissBesideASilentReplica: the primary has a key loaded at once, whichever owner says nothing.
 func TestMissBesideASilentReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -10,7 +10,11 @@ import (
 
 // A flight is the load of a key that has no value. One of those that ask for the key makes the value, and
 // the others wait for it.
+//
+// The primary gives the id. With the asker's: 1. A call asks twice, and loads. 2. The key is deleted, which ends the flight.
+// 3. The first question arrives and begins another flight, which would take the old value.
 type flight struct {
+	asker  uint64          // Find.Load of the call that makes the value
 	id     uint64          // of the load, and of the operation that stores the value
 	until  time.Duration   // then another member loads, unless the one that does says before that the load still runs
 	ended  chan struct{}   // closed when the rest is known
@@ -91,17 +95,17 @@ func (l *Caches) find(ctx context.Context, q *protocol.Find) protocol.Answer {
 			if f != nil {
 				f.giveUp()
 			}
-			f = &flight{id: q.Load, ended: make(chan struct{})}
+			f = &flight{asker: q.Load, id: newID(), ended: make(chan struct{})}
 			if sh.flights == nil {
 				sh.flights, sh.loads = make(map[protocol.Name]*flight), make(map[uint64]*flight)
 			}
 			sh.flights[q.Name], sh.loads[f.id] = f, f
 		}
-		if f.id == q.Load { // which did not hear of it before, if it was told
+		if f.asker == q.Load { // which did not hear of it before, if it was told
 			f.until = now + lentTime
 			sh.wake(f.until)
 			sh.mu.Unlock()
-			return protocol.Answer{Kind: protocol.AnswerLoad, Epoch: q.Epoch}
+			return protocol.Answer{Kind: protocol.AnswerLoad, Epoch: q.Epoch, Cell: protocol.Cell{Op: f.id}}
 		}
 		sh.mu.Unlock()
 		return awaitLoad(ctx, f, q.Epoch)

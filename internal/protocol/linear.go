@@ -144,7 +144,7 @@ type Find struct {
 	Generation uint64 // of the asker's group, if an answer by any epoch of it will do; else 0
 	Epoch      uint64 // by which the asker goes
 	First      bool   // the primary shall answer, since another owner could not
-	Load       uint64 // the asker can make the value if there is none, in a load of that number; 0: it cannot
+	Load       uint64 // names a call that can make the value if there is none, or with Loads its load; 0: it cannot
 	Waits      uint64 // the load for which the asker has waited so far; 0: for none
 	Loads      bool   // the asker only says that its load still runs
 
@@ -175,7 +175,7 @@ const (
 	AnswerFirst                  // only the primary can
 	AnswerCell                   // a cell follows
 	AnswerAbsent
-	AnswerLoad    // the asker shall load the value
+	AnswerLoad    // the asker shall load the value; Cell.Op is the number of the load
 	AnswerLoading // another member does, and the asker asks again: the number of the load is the operation of the cell
 	AnswerWorks   // it takes a moment: the asker asks again
 	AnswerFailed  // an error follows
@@ -195,7 +195,7 @@ type Answer struct {
 func (a *Answer) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendByte(b, a.Kind), a.Epoch)
 	switch a.Kind {
-	case AnswerCell, AnswerLoading, AnswerDone:
+	case AnswerCell, AnswerLoad, AnswerLoading, AnswerDone:
 		b = a.Cell.Append(b)
 	case AnswerFailed:
 		b = AppendError(b, a.Err)
@@ -210,7 +210,7 @@ func ReadAnswer(body []byte) (a Answer, err error) {
 	switch {
 	case a.Kind >= answers:
 		r.Fail("answer")
-	case slices.Contains([]uint8{AnswerCell, AnswerLoading, AnswerDone}, a.Kind):
+	case slices.Contains([]uint8{AnswerCell, AnswerLoad, AnswerLoading, AnswerDone}, a.Kind):
 		a.Cell = readCell(&r)
 	case a.Kind == AnswerFailed:
 		if a.Err = ReadError(&r); a.Err == nil {
