@@ -205,26 +205,38 @@ func TestGoneWhileTwoOwnersOfThreeAreFrozen(t *testing.T) {
 // All that a node knew are replaced while it is stopped: it goes on with a table
 // of members that are gone, and none of them contradicts it.
 func TestOthersAreReplacedWhileOneIsFrozen(t *testing.T) {
+	t.Run("alone", func(t *testing.T) { replacedWhileFrozen(t, 1) })
+	t.Run("beside another one", func(t *testing.T) { replacedWhileFrozen(t, 2) })
+}
+
+func replacedWhileFrozen(t *testing.T, frozen int) {
 	bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3)
+		c := peercachetest.NewCluster(t, frozen+2)
 		all := caches(t, c, peercache.Options[string]{})
 		keys := append(keysOf(c, 10, 0), keysOf(c, 10, 1, 0)...)
 		for _, key := range keys {
 			require.NoError(t, all[1].Set(ctx, key, "before"))
 		}
-		c.Pause(0)
-		waitTables(c, deathKnown, c.Nodes[1:]...)
-		for i := 1; i < 3; i++ {
+		for i := range frozen {
+			c.Pause(i)
+		}
+		waitTables(c, deathKnown, c.Nodes[frozen:]...)
+		for i := frozen; i < len(c.Nodes); i++ {
 			c.Shutdown(i)
 			c.Start(i)
-			waitTables(c, deathKnown, c.Nodes[1:]...)
+			waitTables(c, deathKnown, c.Nodes[frozen:]...)
 		}
-		fresh := newCache(t, c.Nodes[1], peercache.Options[string]{})
+		fresh := newCache(t, c.Nodes[frozen], peercache.Options[string]{})
 		for _, key := range keys {
 			require.NoError(t, fresh.Set(ctx, key, "after"))
 		}
-		c.Resume(0)
+		for i := range frozen {
+			for j := frozen; j < len(c.Nodes); j++ {
+				c.Network.Delay(c.Host(j), c.Host(i), 30*time.Millisecond) // to find them takes longer than to ask each other
+			}
+			c.Resume(i)
+		}
 		for i, began := 0, time.Now(); time.Since(began) < 6*time.Second; i++ {
 			v, _, err := all[0].Lookup(ctx, keys[i%len(keys)])
 			require.NoError(t, err)

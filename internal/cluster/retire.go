@@ -3,13 +3,29 @@ package cluster
 import (
 	"sync/atomic"
 	"time"
+
+	"github.com/peercache/peercache/internal/ring"
 )
 
 // evidence is which members were seen to go by a view. When all were, none of them reads by a former table any more.
 type evidence struct {
-	seen    []atomic.Bool // by the index in View.Members
+	seen    []atomic.Bool // by the index in View.Members; nil: only time counts
 	count   atomic.Int32  // of those
 	retires atomic.Pointer[time.Time]
+}
+
+// gatherEvidence lets a new view take evidence, unless a member returns with it. Then an earlier view had the same
+// digest, and what was sent by that one may still arrive.
+func (v *View) gatherEvidence(before *View) {
+	if before == nil {
+		return
+	}
+	for _, m := range v.Members {
+		if was, known := before.Find(m.Incarnation); !known && m.State != ring.Joining || was.Outside && !m.Outside {
+			return
+		}
+	}
+	v.evidence.seen = make([]atomic.Bool, len(v.Members))
 }
 
 // SeenBy notes that a member goes by this view: it is this node, or has sent something with the view's digest.
@@ -18,7 +34,7 @@ type evidence struct {
 // shard for current, in case it gets the shard back.
 func (v *View) SeenBy(incarnation uint64, now func() time.Time) {
 	e := &v.evidence
-	if e.retires.Load() != nil {
+	if e.seen == nil || e.retires.Load() != nil {
 		return
 	}
 	i, ok := v.index(incarnation)

@@ -19,7 +19,12 @@ func TestFormerTablesRetireByEvidence(t *testing.T) {
 		members = append(members, protocol.Announcement{Member: m, Copies: 2, Algorithm: ring.Algorithm})
 	}
 	changed := time.Now()
-	v := Next(members, Next(slices.Clone(members[:2]), nil, changed.Add(-time.Hour), time.Second), changed, time.Second)
+	joining := slices.Clone(members)
+	joining[2].State = ring.Joining
+	after := func(before []protocol.Announcement) *View {
+		return Next(members, Next(before, nil, changed.Add(-time.Hour), time.Second), changed, time.Second)
+	}
+	v := after(joining)
 	takersAfter := func(d time.Duration) int { return len(v.Takers(0, changed.Add(d))) }
 	seenBy := func(ids ...uint64) {
 		for _, id := range ids {
@@ -33,4 +38,8 @@ func TestFormerTablesRetireByEvidence(t *testing.T) {
 	require.Equal(t, 3, takersAfter(600*time.Millisecond), "a former owner counts on being told")
 	require.Equal(t, 2, takersAfter(601*time.Millisecond))
 	require.Len(t, v.RecentTakers(0, changed.Add(900*time.Millisecond)), 3, "it may know of an earlier attempt")
+
+	v = after(joining[:2])
+	seenBy(1, 2, 3)
+	require.Equal(t, 3, takersAfter(900*time.Millisecond), "a member returns, and with it an old digest")
 }

@@ -227,7 +227,6 @@ func Next(members []protocol.Announcement, before *View, now time.Time, grace ti
 		return before
 	}
 	v := &View{grace: grace, Members: members, Since: now, LeastValue: protocol.MaxValueBytes}
-	v.evidence.seen = make([]atomic.Bool, len(members))
 
 	algorithm, copies := uint8(ring.Algorithm), 1
 	var current, target []ring.Member
@@ -254,6 +253,7 @@ func Next(members []protocol.Announcement, before *View, now time.Time, grace ti
 		v.Target = tableLike(before, algorithm, copies, target)
 	}
 	v.Former, v.fresh = formerTables(before, v.Current, now, grace), freshMembers(before, v.Members, now, grace)
+	v.gatherEvidence(before)
 	v.left = leftMembers(before, v, now)
 	var both [16]byte
 	binary.BigEndian.PutUint64(both[:8], v.Current.Digest())

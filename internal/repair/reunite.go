@@ -108,8 +108,8 @@ func (s *Shards) agree(ctx context.Context) bool {
 	for ctx.Err() == nil {
 		changed := s.local.View.Changed()
 		v := s.local.View.Load()
-		others, agreed := s.agreed(ctx, v)
-		if others && agreed {
+		others, agreed := s.agreed(ctx, v, unasked == nil)
+		if others && agreed && s.local.View.Load() == v {
 			return true
 		}
 		if !others && unasked == nil && s.Hooks.Met() == met {
@@ -129,13 +129,13 @@ func (s *Shards) agree(ctx context.Context) bool {
 }
 
 // agreed reports whether there are other members in a view, and whether all of them see its
-// table. Those that are gone have no say.
+// table. Those that are gone have no say once the seeds were searched for their successors.
 //
-//  1. This process is stopped. 2. All others are replaced, one by one. 3. It goes on, and has a
-//     table of members that are gone.
+//  1. This process is stopped, perhaps with another one. 2. All others are replaced, one by one. 3. It goes on, and has a
+//     table of members that are gone, or know no more than it does.
 //
 // No member disagrees then, and the members that know better are still to be found.
-func (s *Shards) agreed(ctx context.Context, v *cluster.View) (others, agreed bool) {
+func (s *Shards) agreed(ctx context.Context, v *cluster.View, searched bool) (others, agreed bool) {
 	ctx, cancel := context.WithTimeout(ctx, s.local.Times.Silence)
 	defer cancel()
 	var differ, living atomic.Bool
@@ -146,7 +146,7 @@ func (s *Shards) agreed(ctx context.Context, v *cluster.View) (others, agreed bo
 		}
 		wait.Go(func() {
 			reply, err := s.peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpPing}, nil)
-			if peer.IsGone(err) {
+			if peer.IsGone(err) && searched {
 				return
 			}
 			living.Store(true)

@@ -238,8 +238,8 @@ func (n *node) runs() bool { return !n.stopped && !n.dead }
 
 func (n *node) bit() uint64 { return 1 << n.id }
 
-// learn takes what another member knows. A member that hears of its own death comes back. (In the product it does not
-// hear of it, and the next comparison with a holder tells it.)
+// learn takes what another member knows. A member that hears of its own death comes back. (In the product it keeps its term and
+// hears only the holders, see [Machine.CalledDead]; docs/PROTOCOL.md says what that leaves to the next comparison.)
 func (n *node) learn(o *picture) {
 	if n.view.knows(o) {
 		return

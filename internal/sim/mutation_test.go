@@ -257,8 +257,12 @@ var table = []mutation{
 	{name: "14 after a pause nothing is served before the others are found", plan: "stop", seeds: 400, edits: []edit{
 		{"internal/repair/reunite.go", "s.pause.stage.Store(away)", "s.pause.stage.Store(present)"},
 	}},
+	{name: "14 after a pause who is gone may have a successor", test: []string{"./test", "TestOthersAreReplaced", "-test.count=10"}, edits: []edit{
+		{"internal/repair/reunite.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
+	}},
 	{name: "14 after a pause who lives at the seeds is asked again", plan: "stop", seeds: 250, edits: []edit{
-		{"internal/repair/reunite.go", "if others && agreed {", "if others = len(v.Members) > 1; others && agreed {"},
+		{"internal/repair/reunite.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
+		{"internal/repair/reunite.go", "if others && agreed ", "if others = len(v.Members) > 1; others && agreed "},
 		{"internal/membership/discovery.go", " && !d.ms.shards.IsAway() {", " {"},
 	}},
 	{name: "14 what all who were stopped hold is in doubt", test: []string{"./test", "TestGoneWhileTwoOwners"}, edits: []edit{
@@ -369,6 +373,9 @@ var table = []mutation{
 	}},
 	{name: "linear: expiry is the primary's to decide", test: []string{"./internal/linear", "TestExpiry"}, edits: []edit{
 		{"internal/linear/load.go", "if c == nil && !sh.evicts {", "if c == nil && !sh.evicts || c != nil && c.expired(now) {"},
+	}},
+	{name: "linear: the primary numbers the loads", test: []string{"./internal/linear", "TestLateQuestion"}, edits: []edit{
+		{"internal/linear/load.go", "id: newID(),", "id: q.Load,"},
 	}},
 	{name: "linear: no id of a member comes back", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
