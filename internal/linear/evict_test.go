@@ -73,3 +73,29 @@ func TestClearOfNothing(t *testing.T) {
 		}
 	})
 }
+
+// What arrives late does not take the place of a later value that was evicted.
+func TestLateCellAfterAnEviction(t *testing.T) {
+	for name, arrive := range map[string]func(l *Caches, sh *shard, c protocol.Cell){
+		"a write that comes again": func(l *Caches, _ *shard, c protocol.Cell) {
+			l.hold(context.Background(), &protocol.Hold{Epoch: c.Stamp.Epoch, Cells: []protocol.Cell{c}})
+		},
+		"a page of a copy": func(l *Caches, sh *shard, c protocol.Cell) {
+			l.take(sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Cells: []protocol.Cell{c}})
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			_, primary, other := newEvicted(t, "a")
+			q := set("a", "2")
+			q.Flags = protocol.FlagEvictable
+			old, err := other.Get(t.Context(), q.Name, nil)
+			require.NoError(t, err)
+			_, err = primary.Change(t.Context(), q)
+			require.NoError(t, err)
+			time.Sleep(time.Second)
+			other.evictShards(&protocol.List{Epoch: old.Stamp.Epoch, Scan: protocol.Scan{Cache: "c"}})
+			arrive(other, &other.shards[shardOf(q.Name)], old.Cell)
+			require.Equal(t, "2", get(t, other, "a"), name)
+		})
+	}
+}

@@ -295,8 +295,7 @@ func (l *Caches) take(sh *shard, page *protocol.ShardPage) {
 	for _, sent := range page.Cells {
 		c := in(sent, now)
 		c.Value = slices.Clone(c.Value)
-		l.put(sh, c)
-		sh.note(c.Op, c.Name, c.Stamp, now) // of one that is under way there is nothing else
+		l.receive(sh, c)
 	}
 	for _, d := range page.Done {
 		sh.note(d.Op, protocol.Name{}, protocol.Stamp{V: d.V}, now)

@@ -126,15 +126,15 @@ func (l *Caches) Count(ctx context.Context, cache string) (count int, err error)
 // clearsAtOnce is how many keys are deleted at a time.
 const clearsAtOnce = 64
 
-// evictShards drops what other members decide about and can be loaded again of a cache. It returns the shards that this
-// one has yet to get, or holds by another epoch than the asker's.
+// evictShards drops what can be loaded again of a cache. It returns the shards that this
+// member has yet to get, or holds by another epoch than the asker's.
 func (l *Caches) evictShards(q *protocol.List) (refused []int) {
 	for number := range l.shards {
 		sh := &l.shards[number]
 		sh.mu.Lock()
 		if sh.epoch != q.Epoch || sh.since != 0 && !sh.filled {
 			refused = append(refused, number)
-		} else if _, ok := l.decides(sh, number, q.Epoch); !ok {
+		} else {
 			for n, c := range sh.cells {
 				if n.Cache == q.Cache && c.Flags&protocol.FlagEvictable != 0 && !c.pending() {
 					l.evict(sh, c)
@@ -175,9 +175,6 @@ func (l *Caches) evictAll(ctx context.Context, cache string) error {
 
 // Clear deletes all keys that a cache has now, and has nothing kept that is being loaded.
 func (l *Caches) Clear(ctx context.Context, cache string) error {
-	if err := l.evictAll(ctx, cache); err != nil {
-		return err
-	}
 	q := protocol.List{Scan: protocol.Scan{Cache: cache, Most: protocol.MaxScanned}, Ground: true}
 	for more := true; more; {
 		var mu sync.Mutex
@@ -208,7 +205,7 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 			return fmt.Errorf("%w (of %d keys)", errs[slices.IndexFunc(errs, func(err error) bool { return err != nil })], len(names))
 		}
 	}
-	return nil
+	return l.evictAll(ctx, cache) // last, when no load from before is kept any more
 }
 
 // askAll asks the primary of each shard about a cache. heed is called for each answer, by several goroutines.

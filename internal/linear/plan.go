@@ -212,7 +212,7 @@ func (l *Caches) Forget() {
 		l.free(sh.former)
 		sh.ground()
 		sh.cells, sh.former, sh.since, sh.filled, sh.until, sh.epoch, sh.done = nil, nil, 0, false, 0, 0, nil
-		sh.owned, sh.away = false, false
+		sh.owned, sh.away, sh.floor = false, false, protocol.Stamp{}
 		sh.mu.Unlock()
 	}
 	l.accounts.Range(func(_, a any) bool { a.(*Account).used.Store(false); return true })

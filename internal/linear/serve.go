@@ -138,8 +138,7 @@ func (l *Caches) hold(ctx context.Context, q *protocol.Hold) (a protocol.Held) {
 			if was != nil && was.pending() && c.Op == 0 {
 				sh.forget(was.Op)
 			}
-			l.put(sh, c)
-			sh.note(c.Op, c.Name, c.Stamp, c.at)
+			l.receive(sh, c)
 		}
 		sh.mu.Unlock()
 	}

@@ -17,11 +17,12 @@ type shard struct {
 	owned      bool // by that epoch
 
 	cells  map[protocol.Name]*cell
-	evicts bool     // something may be missing that others have, since it was evicted here or where a copy is from
-	since  uint64   // from which epoch on all writes have come here; 0: it is not held
-	filled bool     // those before are here as well
-	away   bool     // they are not, and the members that have them may live and do not answer
-	silent []string // those members, as far as they are known
+	evicts bool           // something may be missing that others have, since it was evicted here or where a copy is from
+	floor  protocol.Stamp // the latest that was evicted here
+	since  uint64         // from which epoch on all writes have come here; 0: it is not held
+	filled bool           // those before are here as well
+	away   bool           // they are not, and the members that have them may live and do not answer
+	silent []string       // those members, as far as they are known
 
 	former map[protocol.Name]*cell // what was held until the epoch until, for those that lack it
 	until  uint64                  // 0: nothing is kept. That a shard was empty is kept, too
@@ -109,7 +110,21 @@ func (sh *shard) knows(n protocol.Name) bool {
 // evict drops a cell of which others may have a copy. The caller holds mu.
 func (l *Caches) evict(sh *shard, c *cell) {
 	sh.evicts = true
+	if c.Stamp.Compare(sh.floor) > 0 {
+		sh.floor = c.Stamp
+	}
 	l.drop(sh, c)
+	l.Wrote(c.Name) // a Clear would not find its near copy
+}
+
+// receive puts in a cell that another member has sent, unless a later one of its key may have been evicted here. Then it
+// counts as evicted, too. The caller holds mu.
+func (l *Caches) receive(sh *shard, c *cell) {
+	if c.Flags&protocol.FlagEvictable != 0 && sh.cells[c.Name] == nil && c.Stamp.Compare(sh.floor) <= 0 {
+		return
+	}
+	l.put(sh, c)
+	sh.note(c.Op, c.Name, c.Stamp, c.at)
 }
 
 // drop removes a cell. The caller holds mu.

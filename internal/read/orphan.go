@@ -24,7 +24,6 @@ func (rd *Reader) loadOrphan(ctx context.Context, sp *store.Space, key string) R
 		return Result{Err: errDropped}
 	}
 	f := rd.orphans.join(flightKey{sp, key}, func(*flight) {})
-	defer rd.orphans.leave(ctx, f)
 	select {
 	case <-f.turn:
 		rd.local.Go(func(context.Context) {
@@ -40,11 +39,17 @@ func (rd *Reader) loadOrphan(ctx context.Context, sp *store.Space, key string) R
 		})
 	default:
 	}
+	if r := rd.awaitOrphan(ctx, f); r.Err != errDropped {
+		return r
+	}
+	return rd.loadOrphan(ctx, sp, key) // the cache may have been made again
+}
+
+// awaitOrphan waits for a flight that the caller has joined, and leaves it.
+func (rd *Reader) awaitOrphan(ctx context.Context, f *flight) Result {
+	defer rd.orphans.leave(ctx, f)
 	select {
 	case <-f.done:
-		if f.result.Err == errDropped {
-			return rd.loadOrphan(ctx, sp, key) // the cache may have been made again
-		}
 		return f.result
 	case <-ctx.Done():
 		return Result{Err: ctx.Err()}
@@ -55,7 +60,19 @@ func (rd *Reader) loadOrphan(ctx context.Context, sp *store.Space, key string) R
 
 // LoadAgain loads a key in this process, in place of what was found, for a call that has
 // waited for loads already. Nothing of it is kept.
+//
+// No write ends such a load, so a caller shares none that began before it came: it waits for that, and shares the next.
 func (rd *Reader) LoadAgain(ctx context.Context, sp *store.Space, key string, spent time.Duration) Result {
 	defer peer.ChainOf(ctx).Waits()()
-	return rd.loadAlone(ctx, &search{sp: sp, key: key, spent: spent})
+	return rd.within(ctx, sp, spent, func(ctx context.Context) Result {
+		if peer.ChainOf(ctx).Has(sp.Keyspace, key) {
+			return Result{Err: protocol.ErrLoadCycle}
+		}
+		if f := rd.orphans.find(flightKey{sp, key}); f != nil {
+			if rd.awaitOrphan(ctx, f); ctx.Err() != nil {
+				return Result{Err: ctx.Err()}
+			}
+		}
+		return rd.loadOrphan(ctx, sp, key)
+	})
 }

@@ -88,3 +88,14 @@ func TestClearOfTheFutureStandsForNothing(t *testing.T) {
 	s.Forget(&k, write)
 	require.Equal(t, write, s.gcFloor(&k))
 }
+
+// A write that is too large to be held ends the loads of its key all the same.
+func TestForgoneWriteIsTold(t *testing.T) {
+	s, _ := newTestStore()
+	sp, err := s.Space("things")
+	require.NoError(t, err)
+	var told []string
+	s.wrote = func(_ *Space, key string) { told = append(told, key) }
+	s.Forgo(sp, "key", version.OfWrite(s.clock.Next()))
+	require.Equal(t, []string{"key"}, told)
+}

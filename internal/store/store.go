@@ -190,31 +190,31 @@ func (s *Store) bars(held version.Version, e *protocol.Entry, from source) versi
 func (s *Store) Forgo(sp *Space, key string, o version.Order) {
 	k := sp.Key(key)
 	s.Forget(&k, o.W)
-	s.removeIf(sp, key, o.IsWrite(), func(old *bytestore.Old) bool { return OrderOf(old.Version).Compare(o) < 0 })
+	s.removeIf(sp, key, func(old *bytestore.Old) bool { return OrderOf(old.Version).Compare(o) < 0 })
+	if o.IsWrite() { // also when nothing was held: the key may be being loaded
+		s.wrote(sp, key)
+	}
 }
 
 // DropUnder drops the value of a key if it follows a write at or below floor. A tombstone, and a value that has
 // expired, show nothing: they stay, and keep out what was before them.
 func (s *Store) DropUnder(sp *Space, key string, floor version.Version) {
 	if !floor.IsZero() {
-		s.removeIf(sp, key, false, func(old *bytestore.Old) bool {
+		s.removeIf(sp, key, func(old *bytestore.Old) bool {
 			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 && OrderOf(old.Version).W.Compare(floor) <= 0
 		})
 	}
 }
 
-func (s *Store) removeIf(sp *Space, key string, write bool, pick func(old *bytestore.Old) bool) {
+func (s *Store) removeIf(sp *Space, key string, pick func(old *bytestore.Old) bool) {
 	k := sp.Key(key)
-	verdict, err := s.LRU.Apply(k, new(bytestore.Meta), nil, func(old bytestore.Old) bytestore.Verdict {
+	_, _ = s.LRU.Apply(k, new(bytestore.Meta), nil, func(old bytestore.Old) bytestore.Verdict {
 		if old.Exists && pick(&old) {
 			sp.forget(key)
 			return bytestore.Remove
 		}
 		return bytestore.Keep
 	})
-	if err == nil && verdict == bytestore.Remove && write {
-		s.wrote(sp, key)
-	}
 }
 
 // Purge drops the expired entries of a shard. Their versions go into its floors,
