@@ -17,6 +17,9 @@ import (
 // ever, so it first allows them less time: an order that it finds then is an order all the same.
 func (c *checker) checkAgreed() {
 	c.checkAgreedReads()
+	if c.key[0] == cacheTight {
+		return // one owner may have evicted what another one shows
+	}
 	model := c.expiring()
 	var result porcupine.CheckResult
 	for _, reads := range []int{0, 3, math.MaxInt} {
@@ -109,24 +112,33 @@ func (c *checker) expiring() porcupine.Model {
 }
 
 // checkAgreedReads checks what the register leaves open: values do expire, keys are loaded, and no read that begins
-// after a write has returned sees a load that began before the write.
+// after a write has returned sees what that has replaced.
 func (c *checker) checkAgreedReads() {
 	writers := c.writers()
 	for _, r := range c.ops {
 		switch made := writers[r.Value]; {
 		case !r.reads() || r.Outcome != Done:
 		case r.Value == "":
-			if r.Kind == Get && c.key[0] == cacheThrough {
+			if r.Kind == Get && hasLoader(c.key[0]) {
 				c.violate("not loaded", "%v", r)
 			}
 		case made == nil:
 			c.violate("unknown value", "%v", r)
-		case made.Kind != Load:
+		case slices.ContainsFunc(c.ops, func(w *Op) bool { return w.Return.Seq < r.Call.Seq && w.replaces(made) }):
+			c.violate("older value", "%v\nmade by %v", r, made)
+		default:
 			c.checkExpiry(r, made)
-		case slices.ContainsFunc(c.ops, func(w *Op) bool {
-			return w.writes() && w.Outcome == Done && made.Call.Seq < w.Call.Seq && w.Return.Seq < r.Call.Seq
-		}):
-			c.violate("older value", "%v\nloaded by %v", r, made)
 		}
 	}
+}
+
+// replaces reports whether a call is an acknowledged write that began after a load had begun, or after a write had succeeded.
+func (op *Op) replaces(made *Op) bool {
+	if !op.writes() || op.Outcome != Done {
+		return false
+	}
+	if made.Kind == Load {
+		return made.Call.Seq < op.Call.Seq
+	}
+	return made.Outcome == Done && made.Return.Seq < op.Call.Seq
 }

@@ -73,9 +73,6 @@ func (c *checker) violate(kind, format string, args ...any) {
 // evicts reports whether entries may vanish.
 func (c *checker) evicts() bool { return c.result.Script.Pieces > 0 || c.key[0] == cacheBrief }
 
-// loads reports whether the key has a loader on each node that has its cache.
-func (c *checker) loads() bool { return c.key[0] == cacheMixed || c.key[0] == cacheLoads }
-
 // expirySlack is what clocks that differ may add to a time to live.
 const expirySlack = 500e6
 
@@ -89,7 +86,7 @@ func (c *checker) check() {
 		if most := c.longest(); op.Client >= 0 && most > 0 && op.Return.At-op.Call.At > most {
 			c.violate("slow call", "%v", op)
 		}
-		if c.loads() && (op.Kind == Get || op.Kind == GetMany) && op.Outcome == Done && op.Value == "" {
+		if hasLoader(c.key[0]) && (op.Kind == Get || op.Kind == GetMany) && op.Outcome == Done && op.Value == "" {
 			c.violate("not loaded", "%v", op)
 		}
 		switch {

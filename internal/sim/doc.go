@@ -51,7 +51,8 @@
 // be acknowledged is read on one member and not on another.
 //
 // Linearizable caches are judged without domains: all calls of a key, whatever
-// happened, against a register whose value may expire or be loaded.
+// happened, against a register whose value may expire or be loaded. Where values
+// are evicted, no read may show what an acknowledged write has replaced.
 //
 // # What is not modelled
 //

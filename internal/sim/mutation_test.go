@@ -377,6 +377,9 @@ var table = []mutation{
 	{name: "linear: the primary numbers the loads", test: []string{"./internal/linear", "TestLateQuestion"}, edits: []edit{
 		{"internal/linear/load.go", "id: newID(),", "id: q.Load,"},
 	}},
+	{name: "linear: an evicted value is near no more", plan: "linear", seeds: 100, edits: []edit{
+		{"internal/linear/shard.go", "\tl.Wrote(c.Name) //", "\t//"},
+	}},
 	{name: "linear: no id of a member comes back", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
 	}},

@@ -120,13 +120,23 @@ func (g *generator) agreedClients() {
 func (g *generator) agreedCall(think time.Duration) Call {
 	c := Call{Think: think, Cache: cacheAgreed}
 	kinds, keys := []Kind{Get, Get, Get, Lookup, Set, Set, Delete, Update, IfAbsent, IfSame}, 3
-	switch g.IntN(5) {
+	switch g.IntN(6) {
 	case 0:
 		c.Cache, c.TTL = cacheLocks, g.between(10*time.Millisecond, time.Second)
 		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, IfAbsent, IfAbsent, IfSame}, 1
 	case 1:
 		c.Cache = cacheThrough
 		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, Set, Delete, Delete}, 1
+	case 2:
+		c.Cache = cacheTight
+		kinds, keys = []Kind{Get, Get, Get, Get, Get, Lookup, Lookup, Set, Set}, 6
+		if g.IntN(60) == 0 {
+			for i := range keys {
+				c.Keys = append(c.Keys, keyName(c.Cache, 1+i))
+			}
+			c.Kind = Clear
+			return c
+		}
 	}
 	c.Kind, c.Keys = kinds[g.IntN(len(kinds))], []string{keyName(c.Cache, 1+g.IntN(keys))}
 	return c

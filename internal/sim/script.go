@@ -128,9 +128,17 @@ const (
 	cacheAgreed  = "agreed"
 	cacheLocks   = "locks"   // its values expire
 	cacheThrough = "through" // it has a loader
+	cacheTight   = "tight"   // the same, is cleared, and has room for two values on each member
 )
 
-var agreedNames = []string{cacheAgreed, cacheLocks, cacheThrough}
+const tightBytes = 700
+
+var agreedNames = []string{cacheAgreed, cacheLocks, cacheThrough, cacheTight}
+
+// hasLoader reports whether a cache has one on each node that has the cache.
+func hasLoader(cache string) bool {
+	return slices.Contains([]string{cacheMixed, cacheLoads, cacheThrough, cacheTight}, cache)
+}
 
 func isAgreed(cache string) bool { return slices.Contains(agreedNames, cache) }
 

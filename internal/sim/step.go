@@ -250,7 +250,10 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 		if isAgreed(name) {
 			options.Consistency, options.WhenCut = peercache.Linearizable, peercache.Fail
 		}
-		if name == cacheMixed || name == cacheLoads || name == cacheThrough {
+		if name == cacheTight {
+			options.MaxBytes = tightBytes
+		}
+		if hasLoader(name) {
 			options.Load = func(ctx context.Context, key string) (string, error) { return w.load(ctx, m, name, key) }
 		}
 		cache, err := peercache.New(node, name, options)
