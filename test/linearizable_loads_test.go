@@ -62,3 +62,27 @@ func TestLinearizableLoadsWhenCutOff(t *testing.T) {
 		}
 	})
 }
+
+// Such a caller waits no longer than LoadTimeout for both loads.
+func TestLinearizableLoadTimeoutWhenCutOff(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, agreeing)
+		all := newLinear(t, "c", peercache.Options[string]{LoadTimeout: time.Second, Load: func(ctx context.Context, _ string) (string, error) {
+			<-ctx.Done()
+			return "", ctx.Err()
+		}}, c.Nodes...)
+		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2))
+		time.Sleep(5 * time.Second)
+		var gets sync.WaitGroup
+		defer gets.Wait()
+		for range 2 {
+			gets.Go(func() {
+				began := time.Now()
+				_, err := all[2].Get(t.Context(), "a")
+				assert.ErrorIs(t, err, peercache.ErrLoad)
+				assert.Less(t, time.Since(began), 1500*time.Millisecond)
+			})
+			time.Sleep(100 * time.Millisecond)
+		}
+	})
+}

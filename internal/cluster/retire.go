@@ -43,7 +43,7 @@ func (v *View) SeenBy(incarnation uint64, now func() time.Time) {
 	}
 }
 
-// retired reports whether the former tables are, by evidence. Without any, each retires when its grace is over.
+// retired reports whether evidence has retired the former tables. Without it, each retires when its grace is over.
 func (v *View) retired(now time.Time) bool {
 	at := v.evidence.retires.Load()
 	return at != nil && now.After(*at)

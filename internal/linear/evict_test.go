@@ -99,3 +99,24 @@ func TestLateCellAfterAnEviction(t *testing.T) {
 		})
 	}
 }
+
+// A new primary knows of a write that counted as evicted when it came. Another owner never got it, and must not go on
+// showing the value before.
+func TestRetryOfAnEvictedWrite(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, primary, other := newEvicted(t, "a")
+		q := set("a", "2")
+		q.Flags, q.Op = protocol.FlagEvictable, newID()
+		c := &cell{Cell: q.Cell, at: primary.Clock.Elapsed()}
+		sh := &primary.shards[shardOf(q.Name)]
+		sh.mu.Lock()
+		primary.stamp(sh, c, nil)
+		sh.floor = c.Stamp
+		primary.receive(sh, c)
+		sh.mu.Unlock()
+		v, err := other.Change(t.Context(), q)
+		require.NoError(t, err)
+		require.Equal(t, c.Stamp, v, "it takes place once")
+		require.Empty(t, get(t, other, "a"))
+	})
+}

@@ -47,7 +47,7 @@ type Config struct {
 	Room  func() int64
 	Limit func(cache string) int64
 	Spent func(bytes int64)
-	// Wrote hears of each key that is evicted or written, before the write is acknowledged, and Moved when keys may have gone
+	// Wrote hears of each key that is evicted, and of each write before it is acknowledged; Moved when keys may have gone
 	// elsewhere: copies of their values that others have made are old then. Neither may call the caches.
 	Wrote func(protocol.Name)
 	Moved func()

@@ -22,8 +22,10 @@ func PlaceOf(n protocol.Name) protocol.Place {
 // list answers a member that goes through a cache, or through all: then it names none.
 func (l *Caches) list(q *protocol.List) protocol.Listed {
 	a := protocol.Listed{Epoch: l.elsewhere().Epoch}
+	if q.Ground {
+		l.Account(q.Cache).used.Store(true) // which ends a restore
+	}
 	if q.Ground && q.Most == 0 {
-		l.Account(q.Cache).used.Store(true)
 		a.Refused = l.evictShards(q)
 		return a
 	}

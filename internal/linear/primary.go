@@ -130,13 +130,12 @@ func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protoco
 		return v, err
 	}
 	if before != nil {
-		return before.v, nil // and whatever came after it
+		return before.v, l.evictEverywhere(ctx, sh, number, q.Name) // and whatever came after it
 	}
 	next, err := l.next(q, now)
 	if err != nil {
-		if errors.Is(err, protocol.ErrConflict) && !sh.knows(q.Name) {
-			// Others may have what was evicted here, and show it again.
-			if failed := l.undo(ctx, sh, number, &cell{Cell: protocol.Cell{Name: q.Name}}, nil); failed != nil {
+		if errors.Is(err, protocol.ErrConflict) {
+			if failed := l.evictEverywhere(ctx, sh, number, q.Name); failed != nil {
 				return v, failed
 			}
 		}
@@ -172,6 +171,15 @@ func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protoco
 	l.put(sh, next)
 	sh.mu.Unlock()
 	return l.complete(ctx, sh, number, q, next, now)
+}
+
+// evictEverywhere deletes a key of which nothing is held here. It may have been evicted, and other holders must not show
+// what contradicts an answer of this one. The caller has the key's turn.
+func (l *Caches) evictEverywhere(ctx context.Context, sh *shard, number int, n protocol.Name) error {
+	if sh.knows(n) {
+		return nil
+	}
+	return l.undo(ctx, sh, number, &cell{Cell: protocol.Cell{Name: n}}, nil)
 }
 
 // complete brings the cell of an operation, which is pending here, to all holders, or takes it back. The caller has the

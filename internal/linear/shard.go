@@ -120,10 +120,9 @@ func (l *Caches) evict(sh *shard, c *cell) {
 // receive puts in a cell that another member has sent, unless a later one of its key may have been evicted here. Then it
 // counts as evicted, too. The caller holds mu.
 func (l *Caches) receive(sh *shard, c *cell) {
-	if c.Flags&protocol.FlagEvictable != 0 && sh.cells[c.Name] == nil && c.Stamp.Compare(sh.floor) <= 0 {
-		return
+	if c.Flags&protocol.FlagEvictable == 0 || sh.cells[c.Name] != nil || c.Stamp.Compare(sh.floor) > 0 {
+		l.put(sh, c)
 	}
-	l.put(sh, c)
 	sh.note(c.Op, c.Name, c.Stamp, c.at)
 }
 

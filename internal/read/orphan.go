@@ -64,6 +64,7 @@ func (rd *Reader) awaitOrphan(ctx context.Context, f *flight) Result {
 // No write ends such a load, so a caller shares none that began before it came: it waits for that, and shares the next.
 func (rd *Reader) LoadAgain(ctx context.Context, sp *store.Space, key string, spent time.Duration) Result {
 	defer peer.ChainOf(ctx).Waits()()
+	spent = max(spent, 1) // so that one limit holds for both loads
 	return rd.within(ctx, sp, spent, func(ctx context.Context) Result {
 		if peer.ChainOf(ctx).Has(sp.Keyspace, key) {
 			return Result{Err: protocol.ErrLoadCycle}
