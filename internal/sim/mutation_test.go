@@ -88,7 +88,7 @@ var table = []mutation{
 	{name: "4 who is late counts that as nobody's silence", test: []string{"./internal/gossip", "TestLate$"}, edits: []edit{
 		{"internal/gossip/delegate.go", "late >= d.g.pace.interval/2", "late < 0"},
 	}},
-	{name: "5 a load is lent to who has the loader", plan: "bare", seeds: 20, edits: []edit{
+	{name: "5 a load is lent to who has the loader", plan: "bare", seeds: 400, edits: []edit{
 		{"internal/read/load.go", "if to.lend(f.id) {", "if f.id == 0 {"},
 	}},
 	{name: "4 a new owner waits for a load of the one before it", test: []string{"./test", "TestOwnersChangeUnderALoad"}, edits: []edit{
