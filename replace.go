@@ -11,9 +11,8 @@ import (
 	"github.com/peercache/peercache/internal/write"
 )
 
-// replace deals with an entry that V cannot be made of any more. With a loader
-// it is a miss: the value is loaded and takes the entry's place if that is
-// still there. spent is what the call has waited for loads before.
+// replace deals with an entry that V cannot be made of any more. With a loader it is a miss: the value is loaded and
+// takes the entry's place if that is still there. spent is what the call has waited for loads before.
 func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, load bool, spent time.Duration, why error) (v V, ok bool, err error) {
 	if !c.loads {
 		return v, false, why
@@ -34,8 +33,8 @@ func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, l
 		return c.ownCopy(v) // it cannot take its place
 	}
 	w := &write.Write{Write: protocol.Write{Key: key, Op: write.NewOperation(), Tag: r.Entry.Tag, Value: r.Entry.Value, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()}}
-	if r.Entry.Expires != 0 {
-		w.Ttl = max(r.Entry.Expires-c.n.local.Clock.Elapsed(), time.Millisecond)
+	if r.TTL != 0 {
+		w.Ttl = max(r.TTL, time.Millisecond)
 	}
 	c.keeper.Write(ctx, c.sp, w.Only()) // a write that was faster is as good
 	return c.ownCopy(v)

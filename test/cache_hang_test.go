@@ -426,3 +426,22 @@ func TestUndecodableEntriesAreLoadedTogether(t *testing.T) {
 		require.LessOrEqual(t, h.calls.Load(), int64(len(keys)))
 	})
 }
+
+func TestWhatReplacesAnUndecodableEntryLivesForItsTTL(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		numbers, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})
+		require.NoError(t, err)
+		require.NoError(t, numbers.Set(t.Context(), "k", 1))
+		load := func(context.Context, string) (string, error) { return "v", nil }
+		cache := newCache(t, c.Nodes[1], peercache.Options[string]{TTL: 10 * time.Second, Load: load})
+		_, err = cache.Get(t.Context(), "k")
+		require.NoError(t, err)
+		for _, lives := range []bool{true, false} {
+			time.Sleep(7 * time.Second)
+			_, ok, err := cache.Lookup(t.Context(), "k")
+			require.NoError(t, err)
+			require.Equal(t, lives, ok)
+		}
+	})
+}

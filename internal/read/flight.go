@@ -27,10 +27,11 @@ import (
 // A Result is what a flight ends with.
 type Result struct {
 	Entry   protocol.Entry
-	Found   bool // entry is a value; else the key is absent
-	Own     bool // this node held it
-	Loaded  bool // no member held it
-	Decoded any  // the value, when this process loaded it
+	Found   bool          // entry is a value; else the key is absent
+	Own     bool          // this node held it
+	Loaded  bool          // no member held it
+	Decoded any           // the value, when this process loaded it
+	TTL     time.Duration // that its loader gave it then, as in [protocol.Loaded]
 	Err     error
 	Spent   time.Duration // on loads that came to nothing; see loadClock
 }

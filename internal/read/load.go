@@ -206,6 +206,6 @@ func (rd *Reader) finishLoad(sp *store.Space, key string, f *flight, l protocol.
 		e.Expires = max(rd.local.Clock.Elapsed(), 1) // no other member keeps it either
 	}
 	r := resultOf(e)
-	r.Decoded, r.Loaded = l.Decoded, true
+	r.Decoded, r.TTL, r.Loaded = l.Decoded, l.Ttl, true
 	return r
 }
