@@ -29,10 +29,11 @@ type System struct {
 	suspend func() time.Duration // how long the machine has been suspended since it was started
 
 	suspended atomic.Int64 // what suspend gave when last asked, relative to the first answer
+	lead      atomic.Int64 // of the wall clock over the monotonic one, at that time
 	first     time.Duration
 }
 
-// suspendHint is how far the wall clock may run ahead of the monotonic one
+// suspendHint is how far the wall clock may move against the monotonic one
 // before the system is asked whether the machine slept.
 const suspendHint = 50 * time.Millisecond
 
@@ -49,18 +50,19 @@ func (c *System) Running(context.Context) bool { return true }
 
 // Elapsed implements [clock]. Go's monotonic clock stands still while the
 // machine is suspended; the wall clock does not, so that a wall clock which
-// ran ahead is the sign to ask the system how long it slept. A wall clock
+// jumped is the sign to ask the system how long it slept. A wall clock
 // that was merely set changes nothing.
 func (c *System) Elapsed() time.Duration {
 	now := time.Now()
 	monotonic := now.Sub(c.origin)
-	wall := now.Round(0).Sub(c.origin.Round(0))
-	known := time.Duration(c.suspended.Load())
-	if wall-monotonic > known+suspendHint {
-		if slept := c.suspend() - c.first; slept > known {
-			c.suspended.CompareAndSwap(int64(known), int64(slept))
-			known = slept
-		}
+	return c.elapsed(monotonic, now.Round(0).Sub(c.origin.Round(0)))
+}
+
+func (c *System) elapsed(monotonic, wall time.Duration) time.Duration {
+	if lead := wall - monotonic; (lead - time.Duration(c.lead.Load())).Abs() > suspendHint {
+		known := c.suspended.Load()
+		c.suspended.CompareAndSwap(known, max(known, int64(c.suspend()-c.first)))
+		c.lead.Store(int64(lead))
 	}
-	return monotonic + known
+	return monotonic + time.Duration(c.suspended.Load())
 }
