@@ -1,6 +1,6 @@
 // Lock starts five peers, as processes of their own on this machine, that share a lock and get the same orders. The one that
 // has the lock writes into a book. It is killed with kill -9 once while it has the lock; another time it is cut off from the
-// others, does not notice, and goes on writing. The example prints who had the lock when, and checks that no two wrote at
+// others, does not notice, and goes on writing. The example prints who had the lock when, and checks that no two had it at
 // a time, that no order was charged twice, and that no more gifts went with orders than a quota allows.
 //
 // It ends by itself, with status 0 if all is as promised, and leaves nothing behind.
@@ -55,11 +55,19 @@ type book struct {
 	latest   peercache.Version // guarded by mu, as all below
 	holder   string
 	since    time.Time // holder got the lock
+	holds    []hold
 	entries  int
 	refused  int
 	gifts    int
 	charged  map[string]string // the worker by order
 	problems []error
+}
+
+// A hold is a time in which a worker surely had the lock, in Unix nanoseconds: from when it heard so, until it gave the lock
+// back or that could expire.
+type hold struct {
+	name        string
+	from, until int64
 }
 
 // hear takes a line that a worker printed.
@@ -73,6 +81,17 @@ func (b *book) hear(name, line string) {
 	case "has":
 		b.holder, b.since = name, time.Now()
 		b.say("%s has the lock", name)
+	case "held":
+		h := hold{name: name}
+		if _, err := fmt.Sscan(rest, &h.from, &h.until); err != nil {
+			b.problems = append(b.problems, err)
+		}
+		for _, other := range b.holds {
+			if max(h.from, other.from) < min(h.until, other.until) {
+				b.problems = append(b.problems, fmt.Errorf("%s and %s had the lock at the same time", other.name, name))
+			}
+		}
+		b.holds = append(b.holds, h)
 	case "writes":
 		var token peercache.Version
 		if err := token.UnmarshalText([]byte(rest)); err != nil {
@@ -174,11 +193,18 @@ func show(ctx context.Context) error {
 		}
 	}()
 	time.Sleep(calmTime)
-	if err := workers[b.surprise("is killed")].cmd.Process.Kill(); err != nil {
+	holder, err := b.surprise(ctx, "is killed")
+	if err != nil {
+		return err
+	}
+	if err := workers[holder].cmd.Process.Kill(); err != nil {
 		return err
 	}
 	time.Sleep(2 * calmTime)
-	lost := workers[b.surprise("is cut off from the others, and does not notice")]
+	if holder, err = b.surprise(ctx, "is cut off from the others, and does not notice"); err != nil {
+		return err
+	}
+	lost := workers[holder]
 	lost.tell("cut")
 	time.Sleep(cutTime)
 	b.mu.Lock()
@@ -190,16 +216,17 @@ func show(ctx context.Context) error {
 }
 
 // surprise waits until a worker has just got the lock, and says what happens to it.
-func (b *book) surprise(what string) (holder string) {
-	for ; ; time.Sleep(10 * time.Millisecond) {
+func (b *book) surprise(ctx context.Context, what string) (holder string, err error) {
+	for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
 		b.mu.Lock()
 		if time.Since(b.since) < holdTime/2 {
 			defer b.mu.Unlock()
 			b.say("%s %s", b.holder, what)
-			return b.holder
+			return b.holder, nil
 		}
 		b.mu.Unlock()
 	}
+	return "", context.Cause(ctx)
 }
 
 // close says what came of all that.
@@ -218,6 +245,7 @@ func (b *book) close(ctx context.Context) error {
 	case b.refused == 0:
 		return errors.New("nothing was refused: was nobody cut off?")
 	}
+	fmt.Println("No two had the lock at the same time.")
 	return b.missing()
 }
 

@@ -62,9 +62,12 @@ func work(ctx context.Context, name string) error {
 
 	go func() {
 		for ctx.Err() == nil {
+			expires := time.Now().Add(lockTime) // at the earliest
 			if token, ok := take(ctx, locks, name); ok {
 				fmt.Println("has")
+				got := time.Now()
 				write(token, link)
+				fmt.Println("held", got.UnixNano(), min(time.Now().UnixNano(), expires.UnixNano()))
 				// If the lock is another's by now, this does nothing.
 				_ = locks.DeleteVersion(ctx, "book", token)
 			}
