@@ -167,11 +167,18 @@ func (l *Ledger) epochs(g *protocol.Group, all bool, now time.Duration) []protoc
 	})
 }
 
-// filled reports whether all members have what they hold in the present epoch.
-func (l *Ledger) filled(g *protocol.Group) bool {
+// filled reports whether all members have what they hold in the present epoch. It is false while all of them leave:
+// those that are about to join have nothing yet.
+func (l *Ledger) filled(g *protocol.Group) (all bool) {
 	present := g.Present()
-	return !slices.ContainsFunc(present.Members, func(m protocol.GroupMember) bool {
-		r := l.records[m.Incarnation]
-		return m.State != ring.Leaving && (r == nil || r.filled != present.Number)
-	})
+	for _, m := range present.Members {
+		if m.State == ring.Leaving {
+			continue
+		}
+		if r := l.records[m.Incarnation]; r == nil || r.filled != present.Number {
+			return false
+		}
+		all = true
+	}
+	return all
 }

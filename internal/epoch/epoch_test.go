@@ -172,3 +172,14 @@ func TestVoters(t *testing.T) {
 		require.Equal(t, c.want, s.Voters(s.group, c.now[len(c.now)-1], c.now, 0), c.zones)
 	}
 }
+
+// Their heirs may be about to join.
+func TestNobodyGoesWhileAllLeave(t *testing.T) {
+	s := found(1, 2, 3)
+	for _, id := range s.members() {
+		s.Heard(&protocol.Renewal{Epoch: 1, Filled: 1, Member: announcement(id, ring.Leaving)}, s.now)
+	}
+	s.pass(0)
+	s.pass(0)
+	require.Equal(t, []uint64{1, 2, 3}, s.members())
+}

@@ -34,7 +34,12 @@ func (f *finder) step(ctx context.Context) time.Duration {
 	}
 	asked := f.Clock.Elapsed()
 	answer, err := f.ask(ctx, to)
-	f.vain.CompareAndSwap(0, int64(asked))
+	client := f.Announcement == nil || f.ended
+	if err == nil && answer.Lives && (client || f.State.Load() == uint32(ring.Leaving)) {
+		f.vain.Store(0) // its callers ask others
+	} else {
+		f.vain.CompareAndSwap(0, int64(asked))
+	}
 	if err != nil {
 		f.next++
 		f.missed(to.Incarnation)
@@ -43,7 +48,7 @@ func (f *finder) step(ctx context.Context) time.Duration {
 	leads := answer.Leader == to.Incarnation
 	granted, knows := f.heed(&answer, to.Incarnation, asked)
 	switch {
-	case (f.Announcement == nil || f.ended) && leads:
+	case client && leads:
 		return renew
 	case granted:
 		f.next = 0
@@ -62,6 +67,7 @@ func (f *finder) hasGroup() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.generation != 0 && !f.holds && f.isLost() {
+		f.shelved = shelved{f.generation, f.part, f.known}
 		f.drop()
 		f.generation = 0
 	}
@@ -285,6 +291,7 @@ func (g *Group) begin(first *protocol.Group) {
 		panic(err)
 	}
 	g.replica, g.agreed, g.led = replica, first, g.Clock.Elapsed()
+	g.vain.Store(0)
 	g.adopt(first)
 	for range 100 { // no other one could be elected
 		if g.lead != nil {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/agree"
 	"github.com/peercache/peercache/internal/clock"
 	"github.com/peercache/peercache/internal/cluster"
 	"github.com/peercache/peercache/internal/local"
@@ -61,4 +62,17 @@ func TestVoterThatNobodyFinds(t *testing.T) {
 		require.True(t, ok)
 		require.EqualValues(t, 5, m.Incarnation)
 	}
+}
+
+// A voter may be cut off before its first lease.
+func TestForgottenGroupComesBackWithItsLog(t *testing.T) {
+	l := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Clock: clock.NewSystem()})
+	defer l.Tasks.End()
+	f, replica := finder{Group: New(l, Config{})}, new(struct{ agree.Replica })
+	f.generation, f.replica, f.led = 7, replica, -time.Minute
+	require.False(t, f.hasGroup())
+	f.Group.step(7, nil)
+	require.False(t, f.hasGroup(), "another voter asks for a vote")
+	f.join(7, false)
+	require.Same(t, replica, f.replica)
 }

@@ -68,13 +68,27 @@ type Group struct {
 	holds      bool            // this member had a lease in the group, and so may hold something of it
 	met        meeting         // with another group that lives
 	released   bool            // this member is leaving, and needed no more
-	replica    agree.Replica   // nil: this member has no part of the log
-	named      uint64          // the last term whose leader the replica has named
-	agreed     *protocol.Group // what the log has led to here; nil: nothing
-	lead       *lead           // nil: another member leads
-	token      uint64          // of the last question to the log whether this member leads
-	broken     error           // why this member is in no group any more
-	under      map[uint64]int  // messages of the log on their way, by the member that gets them
+	part
+	lead    *lead          // nil: another member leads
+	shelved shelved        // of the group that was forgotten last
+	token   uint64         // of the last question to the log whether this member leads
+	broken  error          // why this member is in no group any more
+	under   map[uint64]int // messages of the log on their way, by the member that gets them
+}
+
+// A part is this member's in the log.
+type part struct {
+	replica agree.Replica   // nil: it has none
+	named   uint64          // the last term whose leader the replica has named
+	agreed  *protocol.Group // what the log has led to here; nil: nothing
+}
+
+// A shelved is a member's part in a group that it has forgotten. If that group lives after all, the member goes on with the
+// same log: Raft allows no voter to lose its entries or its vote.
+type shelved struct {
+	generation uint64
+	part       part
+	known      *protocol.Group
 }
 
 // An election is what a member knows of one.
@@ -108,14 +122,18 @@ func (g *Group) LeasedAt(at time.Duration) bool {
 	return l != nil && at < l.Until
 }
 
-// IsCut reports whether this member had a lease and has asked in vain for another one for a while: it is cut off
-// from the majority, or that is gone. One that was paused has yet to ask.
+// IsCut reports whether this member has asked in vain for a lease for a while: it is cut off from the majority, or that is
+// gone. One that was paused has yet to ask. A client is cut off when it finds no member that has a lease.
 func (g *Group) IsCut() bool {
 	l, vain := g.lease.Load(), time.Duration(g.vain.Load())
-	if l == nil || vain == 0 {
+	switch {
+	case vain == 0:
 		return false
+	case l == nil: // the first one takes longer
+		return g.Clock.Elapsed() > vain+epoch.Silent
+	default:
+		return g.Clock.Elapsed() > max(l.Until, vain)+cutTime
 	}
-	return g.Clock.Elapsed() > max(l.Until, vain)+cutTime
 }
 
 // Agreed returns the latest that the group is known to have agreed on. Nil: nothing.
@@ -285,8 +303,8 @@ func (g *Group) drop() {
 	if g.lead != nil {
 		g.lead.resign()
 	}
-	g.lead, g.replica, g.agreed, g.known, g.voters = nil, nil, nil, nil, nil
-	g.leader, g.term, g.named = 0, 0, 0
+	g.lead, g.part, g.known, g.voters = nil, part{}, nil, nil
+	g.leader, g.term = 0, 0
 	g.lease.Store(nil)
 	g.changed.Fire()
 }
@@ -309,6 +327,11 @@ func (g *Group) join(generation uint64, lives bool) {
 	g.holds = g.holds && reset
 	g.drop()
 	g.generation, g.led = generation, g.Clock.Elapsed()
+	if s := g.shelved; before == 0 && s.generation == generation && g.broken == nil {
+		g.part, g.known = s.part, s.known
+	} else {
+		g.vain.Store(0)
+	}
 	g.Renew()
 	if before != 0 && !reset {
 		g.Warn("another group of members with linearizable caches goes on: what this one held is void", "generation", generation)

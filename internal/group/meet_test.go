@@ -270,3 +270,52 @@ func TestResetIsHeardOf(t *testing.T) {
 		require.False(t, left[1].Group.Leased() || left[2].Group.Leased())
 	})
 }
+
+func TestNoResetWhileAnotherMemberHasALease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		leader, one := leaderOf(w), w.Start(&grouptest.Member{})
+		w.Await(5*time.Second, "it has a lease", grouptest.Leased(one))
+		w.CutLinks(func(from, to *grouptest.Member) bool { return from == one && to == leader })
+		time.Sleep(3 * time.Second)
+		require.False(t, one.Group.Leased())
+		require.ErrorContains(t, one.Group.Reset(t.Context()), "majority")
+	})
+}
+
+// Else each of its callers waits for seconds, for as long as the outage lasts.
+func TestNewcomerWithoutAMajorityIsCut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		w.Kill(w.Members[0])
+		w.Kill(w.Members[1])
+		one := w.Start(&grouptest.Member{})
+		w.Await(6*time.Second, "it is cut off", one.Group.IsCut)
+		require.NoError(t, w.Members[2].Group.Reset(t.Context()))
+		require.False(t, w.Members[2].Group.IsCut(), "calls wait for the first lease")
+		w.Await(5*time.Second, "it has a lease", grouptest.Leased(one))
+		require.False(t, one.Group.IsCut())
+	})
+}
+
+// A leaver that was left out for its silence may have the only copy of a shard.
+func TestSilentLeaverWaitsUntilAllAreFilled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 0)
+		for range 3 {
+			w.Start(&grouptest.Member{Filled: func() uint64 { return 1 }})
+		}
+		w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		one := w.Members[2]
+		one.State.Store(uint32(ring.Leaving))
+		w.Split(func(m *grouptest.Member) bool { return m == one })
+		time.Sleep(3 * time.Second)
+		w.Heal()
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		require.ErrorIs(t, one.Group.Leave(ctx), context.DeadlineExceeded)
+		require.False(t, one.Group.IsCut(), "its callers go on")
+	})
+}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/peercache/peercache/internal/epoch"
 	"github.com/peercache/peercache/internal/prefix"
@@ -34,11 +35,11 @@ func (g *Group) Reset(ctx context.Context) error {
 	if ctx.Err() != nil {
 		return prefix.Errorf("reset: %w", ctx.Err())
 	}
-	g.learn(ctx)
+	lives := g.learn(ctx, before)
 	err := ErrNone
 	g.with(func() {
 		switch {
-		case g.Leased():
+		case lives || g.Leased():
 			err = errMajority
 			return
 		case g.generation != before && g.generation != 0: // another person was faster, or this member has found others that go on
@@ -60,7 +61,8 @@ func (g *Group) Reset(ctx context.Context) error {
 				present.Members = append(present.Members, m)
 			}
 		}
-		epochs := slices.Clone(last.Epochs[max(0, len(last.Epochs)-protocol.MaxEpochs/2):])
+		// Members of the first epoch may have what all others lack.
+		epochs := slices.Concat(last.Epochs[:1], last.Epochs[max(1, len(last.Epochs)-protocol.MaxEpochs/2):])
 		for i := range epochs {
 			epochs[i].Closed = true
 		}
@@ -74,8 +76,9 @@ func (g *Group) Reset(ctx context.Context) error {
 }
 
 // learn asks the members that this one sees for the latest that the group has agreed on: what they have written by
-// an epoch that this member does not know would be void.
-func (g *Group) learn(ctx context.Context) {
+// an epoch that this member does not know would be void. It reports whether one of them has a lease in a generation.
+func (g *Group) learn(ctx context.Context, generation uint64) bool {
+	var lives atomic.Bool
 	q := g.renewal()
 	q.Member = nil
 	var asking sync.WaitGroup
@@ -87,8 +90,12 @@ func (g *Group) learn(ctx context.Context) {
 			asked := g.Clock.Elapsed()
 			if a, err := g.tell(ctx, m.Member, q); err == nil {
 				g.heed(&a, m.Incarnation, asked)
+				if a.Lives && a.Generation == generation {
+					lives.Store(true)
+				}
 			}
 		})
 	}
 	asking.Wait()
+	return lives.Load()
 }

@@ -2,6 +2,7 @@ package group
 
 import (
 	"context"
+	"slices"
 
 	"github.com/peercache/peercache/internal/agree"
 	"github.com/peercache/peercache/internal/mux"
@@ -74,7 +75,8 @@ func (g *Group) answer(ctx context.Context, q *protocol.Renewal) protocol.Lease 
 		a.Group = g.known.Append(nil)
 	}
 	if g.lead != nil && q.Member != nil && q.Member.State == ring.Leaving {
-		a.Released = g.agreed.Present().Find(q.Member.Incarnation) == nil
+		// An epoch is listed until all are filled: one that was left out for its silence may have the only copy.
+		a.Released = !slices.ContainsFunc(g.agreed.Epochs, func(e protocol.Epoch) bool { return e.Find(q.Member.Incarnation) != nil })
 	}
 	return a
 }
@@ -82,7 +84,9 @@ func (g *Group) answer(ctx context.Context, q *protocol.Renewal) protocol.Lease 
 // step takes a message of the log. The first one makes this member a part of it.
 func (g *Group) step(generation uint64, message []byte) {
 	g.with(func() {
-		g.join(generation, false)
+		if generation != g.shelved.generation { // else voters without a majority would remind each other of it for ever
+			g.join(generation, false)
+		}
 		if generation != g.generation || g.broken != nil {
 			return
 		}

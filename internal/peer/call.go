@@ -204,7 +204,11 @@ func (r *Peer) wayOf(req *mux.Request) *connector {
 
 // callDirect is call over the link to the member, whatever its route.
 func (p *Pool) callDirect(ctx context.Context, r *Peer, req mux.Request, told func(mux.Reply)) (mux.Reply, error) {
-	way := r.wayOf(&req)
+	return p.callOver(ctx, r, r.wayOf(&req), req, told)
+}
+
+// callOver is callDirect over one of the connections.
+func (p *Pool) callOver(ctx context.Context, r *Peer, way *connector, req mux.Request, told func(mux.Reply)) (mux.Reply, error) {
 	for pause := BusyPause; ; pause = min(2*pause, MaxBusyPause) {
 		conn, err := way.get(ctx)
 		if err != nil {

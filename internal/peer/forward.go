@@ -147,19 +147,21 @@ func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, b
 // out which members reach one.
 func (p *Pool) forwardDirect(ctx context.Context, m ring.Member, r *Peer, f protocol.Forward, body []byte, told func(mux.Reply)) (mux.Reply, error) {
 	req := mux.Request{Op: protocol.OpForward, Body: append(f.Append(make([]byte, 0, 128+len(body))), body...)}
-	patience := p.Times.Silence
+	way, patience := r.wayOf(&req), p.Times.Silence
 	switch {
 	case f.Op == protocol.OpPing:
 		patience = linkPatience
 		p.CheckLink(m)
 	case TravelsAsBulk(len(body)):
 		patience = bulkPatience
+	case isOfGroup(f.Op) && r.group.want():
+		way = &r.group
 	}
 	defer p.watchLinkFrom(m, patience)()
 	asked := time.Now()
-	reply, err := p.callDirect(ctx, r, req, told)
+	reply, err := p.callOver(ctx, r, way, req, told)
 	if f.Op == protocol.OpPing && IsGone(err) && !r.Calls.refuses(ctx, asked) {
-		reply, err = p.callDirect(ctx, r, req, told)
+		reply, err = p.callOver(ctx, r, way, req, told)
 	}
 	switch {
 	case IsGone(err) && p.Inbound.hears(ctx, m.Incarnation):

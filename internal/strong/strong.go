@@ -221,15 +221,16 @@ func (s *Caches) Report() *report.Group {
 // group anew if that has no majority without them, and has what they held begun anew if no other member has it.
 func (s *Caches) Reset(ctx context.Context) error {
 	l := s.held.Load()
-	switch {
-	case l == nil:
+	if l == nil {
 		return group.ErrNone
-	case !l.Group.Leased():
+	}
+	agreed := l.Group.Agreed()
+	if agreed == nil || !l.Group.Leased() {
 		return l.Group.Reset(ctx)
 	}
 	var given atomic.Int64
 	var asking sync.WaitGroup
-	for _, m := range l.Group.Agreed().Present().Members {
+	for _, m := range agreed.Present().Members {
 		asking.Go(func() {
 			if m.Incarnation == s.Local.Incarnation {
 				given.Add(int64(l.GiveUp()))
