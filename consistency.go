@@ -24,7 +24,8 @@ const (
 	// For locks, quotas and idempotency keys. A value is lost only when all owners of its key die within seconds;
 	// while they live and are cut off, it is [ErrUnavailable]. A cache without a loader that is full says
 	// [ErrFull] and drops nothing. All members need a [Config].Consensus. Those that do not reach the majority of
-	// the cluster take no writes, and read as [Options].WhenCut says. See [Node.Group].
+	// the cluster take no writes, and read as [Options].WhenCut says. See [Node.Group]. Call [Node.WaitMembers] before New: a
+	// process that finds no other is a cluster of its own.
 	Linearizable
 )
 
@@ -36,7 +37,7 @@ type WhenCut uint8
 
 // What such a cache does. Without a loader it fails with [ErrUnavailable] at once.
 const (
-	LoadDirect WhenCut = iota // Get returns what the loader gives, and keeps nothing
+	LoadDirect WhenCut = iota // Get returns what the loader gives, and keeps nothing. It first waits for a load under way; LoadTimeout covers both
 	Fail                      // Get fails with ErrUnavailable
 )
 

@@ -17,7 +17,7 @@ import (
 const leaveTime = time.Second
 
 // Shutdown leaves the cluster: it waits until the members that will own what
-// this node owns hold it, for as long as they copy it and 30 seconds more at most,
+// this node owns hold it, for as long as they copy it and 30 seconds more at most (for Linearizable caches 30 in all),
 // takes the node out of every table, finishes the requests under way, closes it, and
 // writes the last file of [Config].SnapshotDir, as long as the disk takes it. The error says which members did not take over in time. When ctx ends first
 // the node is closed at once and ctx's error returned; a Close meanwhile does the

@@ -34,9 +34,9 @@ func (w *writing) writeLinear(ctx context.Context) error {
 			if !w.wants(c.Cache) {
 				continue
 			}
-			e := protocol.Entry{Order: version.Order{V: c.Stamp.V}, Tag: c.Tag, Value: c.Value}
+			e := protocol.Entry{Order: version.Order{V: c.Version()}, Tag: c.Tag, Value: c.Value}
 			if c.Flags&protocol.FlagEvictable == 0 {
-				e.Order.W = c.Stamp.V // it cannot be loaded again
+				e.Order.W = c.Version() // it cannot be loaded again
 			}
 			if c.Left != 0 {
 				e.Expires = began + c.Left

@@ -1,6 +1,7 @@
 package linear
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -91,8 +92,10 @@ func (l *Caches) Change(ctx context.Context, q *protocol.Change) (v protocol.Sta
 	if q.Op == 0 {
 		q.Op = newID()
 	}
+	var first uint64 // the epoch of the first attempt
 	err = l.ask(ctx, shardOf(q.Name), false, func(p *plan, to ring.Member, _ bool) (protocol.Answer, error) {
-		q.Epoch = p.number()
+		first = cmp.Or(first, p.number())
+		q.Epoch, q.Again = p.number(), first != p.number()
 		if to.Incarnation == l.Incarnation {
 			return l.changeHere(ctx, *q), nil
 		}

@@ -14,27 +14,22 @@ import (
 )
 
 var (
-	// errMoved says that another member decides about the key by now.
+	// errMoved says that the epoch is over in which this member decided about the key.
 	errMoved = errors.New("peercache: another member decides about the key")
 	errFull  = errors.New("peercache: no room")
 )
 
 // bring has all members hold a cell that this one, the primary, has put in as pending, and notes then that
 // they do. The caller has the key's turn.
+//
+// It ends with the cell's epoch, since other primaries may decide after that. [Caches.settled] goes on with what is left.
 func (l *Caches) bring(ctx context.Context, sh *shard, number int, c *cell) error {
-	have, epoch, pause := make(map[uint64]bool), c.Stamp.Epoch, againTime
+	have, pause := make(map[uint64]bool), againTime
 	for ctx.Err() == nil {
 		changed := l.Group.Changed()
 		p := l.plan.Load()
-		if p == nil || !p.isPrimary(l.Incarnation, number) {
+		if p == nil || p.number() != c.Stamp.Epoch || !p.isPrimary(l.Incarnation, number) {
 			return errMoved
-		}
-		if p.number() != epoch && !sh.has(c) {
-			return errMoved // another primary decided since
-		}
-		if p.number() != epoch { // one that had it in another epoch may have got another copy of the shard since
-			clear(have)
-			epoch = p.number()
 		}
 		missing := slices.DeleteFunc(p.holders(number), func(m ring.Member) bool {
 			return m.Incarnation == l.Incarnation || have[m.Incarnation]
@@ -68,7 +63,7 @@ func (l *Caches) bring(ctx context.Context, sh *shard, number int, c *cell) erro
 // They are told.
 func (l *Caches) finish(sh *shard, p *plan, c *cell) bool {
 	sh.mu.Lock()
-	if sh.epoch != p.number() || sh.generation != p.Generation {
+	if sh.epochIn(p.Generation) != p.number() {
 		sh.mu.Unlock()
 		return false
 	}
@@ -81,9 +76,14 @@ func (l *Caches) finish(sh *shard, p *plan, c *cell) bool {
 	return true
 }
 
+// holdOf returns the request that brings a cell to a holder.
+func (l *Caches) holdOf(p *plan, c *cell) protocol.Hold {
+	return protocol.Hold{Generation: p.Generation, Epoch: p.number(), Final: c.final, Cell: c.out(l.Clock.Elapsed())}
+}
+
 // send sends a cell to members, and returns those that have it now.
 func (l *Caches) send(ctx context.Context, p *plan, to []ring.Member, c *cell) (got []ring.Member, full bool) {
-	q := protocol.Hold{Epoch: p.number(), Cells: []protocol.Cell{c.out(l.Clock.Elapsed())}}
+	q := l.holdOf(p, c)
 	body := q.Append(nil)
 	var mu sync.Mutex
 	ask := func(m ring.Member) {

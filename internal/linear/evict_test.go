@@ -2,6 +2,8 @@ package linear
 
 import (
 	"context"
+	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -36,7 +38,7 @@ func TestUpdateOfEvicted(t *testing.T) {
 			c, failed := other.Get(t.Context(), protocol.Name{Cache: "c", Key: "a"}, nil)
 			require.NoError(t, failed)
 			q := set("a", "2")
-			q.Cond, q.Base = true, c.Stamp.V
+			q.Cond, q.Base = true, c.Version()
 			_, err = other.Change(t.Context(), q)
 		}
 		require.NoError(t, err)
@@ -78,10 +80,10 @@ func TestClearOfNothing(t *testing.T) {
 func TestLateCellAfterAnEviction(t *testing.T) {
 	for name, arrive := range map[string]func(l *Caches, sh *shard, c protocol.Cell){
 		"a write that comes again": func(l *Caches, _ *shard, c protocol.Cell) {
-			l.hold(context.Background(), &protocol.Hold{Epoch: c.Stamp.Epoch, Cells: []protocol.Cell{c}})
+			deliver(l, c)
 		},
 		"a page of a copy": func(l *Caches, sh *shard, c protocol.Cell) {
-			l.take(sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Cells: []protocol.Cell{c}})
+			l.take(l.plan.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Cells: []protocol.Cell{c}})
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -100,23 +102,64 @@ func TestLateCellAfterAnEviction(t *testing.T) {
 	}
 }
 
-// A new primary knows of a write that counted as evicted when it came. Another owner never got it, and must not go on
-// showing the value before.
-func TestRetryOfAnEvictedWrite(t *testing.T) {
+// The note that all have a value comes after the primary has evicted it, and after a Clear.
+func TestClearOfPendingCopy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, primary, other := newEvicted(t, "a")
-		q := set("a", "2")
-		q.Flags, q.Op = protocol.FlagEvictable, newID()
-		c := &cell{Cell: q.Cell, at: primary.Clock.Elapsed()}
-		sh := &primary.shards[shardOf(q.Name)]
-		sh.mu.Lock()
-		primary.stamp(sh, c, nil)
-		sh.floor = c.Stamp
-		primary.receive(sh, c)
-		sh.mu.Unlock()
-		v, err := other.Change(t.Context(), q)
-		require.NoError(t, err)
-		require.Equal(t, c.Stamp, v, "it takes place once")
+		c := decided(primary, set("a", "2"))
+		c.Flags |= protocol.FlagEvictable
+		deliver(other, c)
+		require.NoError(t, primary.Clear(t.Context(), "c"))
+		other.know([]protocol.Known{{Name: c.Name, Stamp: c.Stamp}})
 		require.Empty(t, get(t, other, "a"))
+	})
+}
+
+// The owner that still has a value becomes the primary between the two steps of a Clear.
+func TestClearAcrossEpochs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs, primary, other := newEvicted(t, "a")
+		var lists atomic.Int64
+		cs.delay.Store(new(func(_, to uint64, op uint8) time.Duration {
+			if op == protocol.OpList && to == other.Incarnation && lists.Add(1) > 1 && other.plan.Load().present().Find(primary.Incarnation) != nil {
+				return time.Hour
+			}
+			return 0
+		}))
+		third := slices.DeleteFunc(cs.all(), func(l *Caches) bool { return l == primary || l == other })[0]
+		cleared := make(chan error)
+		go func() { cleared <- third.Clear(t.Context(), "c") }()
+		time.Sleep(100 * time.Millisecond)
+		_, err := third.Change(t.Context(), set("lock", "mine"))
+		require.NoError(t, err)
+		cs.kill(primary)
+		require.NoError(t, <-cleared)
+		require.Empty(t, get(t, other, "a"))
+		require.Equal(t, "mine", get(t, other, "lock"), "a Clear takes effect once")
+	})
+}
+
+// A write that is being decided shows the value before it to readers, so a Clear has to find that.
+func TestNoEvictionDuringATurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, _, l := newEvicted(t, "a")
+		c := &cell{Cell: set("a", "2").Cell}
+		sh := &l.shards[shardOf(c.Name)]
+		leave, err := sh.enter(t.Context(), c.Name)
+		require.NoError(t, err)
+		l.makeRoom(c, l.Room())
+		require.True(t, sh.knows(c.Name))
+		leave()
+		l.makeRoom(c, l.Room())
+		require.False(t, sh.knows(c.Name))
+	})
+}
+
+// Else a restore under way could write a key between the two steps of a Clear.
+func TestClearEndsARestoreFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newCaches(t, 3).all()[0]
+		require.NoError(t, l.deleteAll(t.Context(), "c", false))
+		require.ErrorIs(t, l.restore(t.Context(), set("a", "1").Cell, false), errInUse)
 	})
 }

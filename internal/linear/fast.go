@@ -11,6 +11,7 @@ import (
 	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
+	"github.com/peercache/peercache/internal/version"
 )
 
 // To start and wake goroutines is much of what a small write costs. So one that need not wait for anything is decided by
@@ -23,7 +24,7 @@ const fastPatience = 20 * time.Millisecond
 type fastWrite struct {
 	*Caches
 	q            *protocol.Change
-	op           *operation
+	attempt      *attempt
 	by           *plan
 	number       int // of the shard
 	cell, before *cell
@@ -97,7 +98,8 @@ func (l *Caches) decideFast(q *protocol.Change) *fastWrite {
 	defer sh.mu.Unlock()
 	p, ok := l.decides(sh, number, q.Epoch)
 	held := sh.cells[q.Name]
-	if !ok || sh.done[q.Op] != nil || sh.turns[q.Name] != nil || held != nil && (held.pending() || held.expired(now)) {
+	_, traced := sh.traces[q.Op]
+	if !ok || traced || sh.attempts[q.Op] != nil || sh.turns[q.Name] != nil || held != nil && (held.pending() || held.expired(now)) {
 		return nil
 	}
 	next, err := l.next(q, visible(held))
@@ -109,7 +111,7 @@ func (l *Caches) decideFast(q *protocol.Change) *fastWrite {
 	l.stamp(sh, next, visible(held))
 	l.put(sh, next)
 	return &fastWrite{
-		Caches: l, q: q, op: sh.begin(q, now), by: p, number: number, cell: next, before: visible(held),
+		Caches: l, q: q, attempt: sh.begin(q), by: p, number: number, cell: next, before: visible(held),
 		leave: func() { sh.pass(q.Name, t) },
 	}
 }
@@ -117,7 +119,7 @@ func (l *Caches) decideFast(q *protocol.Change) *fastWrite {
 // spread sends the cell to the other holders once. It calls late when one takes its time, and ended in the end.
 func (w *fastWrite) spread(late func(), ended func(all bool)) {
 	others := slices.DeleteFunc(w.by.holders(w.number), func(m ring.Member) bool { return m.Incarnation == w.Incarnation })
-	hold := protocol.Hold{Epoch: w.by.number(), Cells: []protocol.Cell{w.cell.out(w.Clock.Elapsed())}}
+	hold := w.holdOf(w.by, w.cell)
 	req := mux.Request{Op: protocol.OpHold, Body: hold.Append(nil)}
 	var answers, confirmed atomic.Int64
 	count := func(has bool) {
@@ -155,13 +157,13 @@ func (w *fastWrite) spread(late func(), ended func(all bool)) {
 // conclude ends the write if all holders have it. Else it leaves the write to a goroutine, and returns nil.
 func (w *fastWrite) conclude(all bool) *protocol.Answer {
 	sh := &w.shards[w.number]
-	end := func(v protocol.Stamp, err error) {
+	end := func(v version.Version, err error) {
 		w.leave()
-		w.end(sh, w.q, w.op, nil, v, err)
+		w.end(sh, w.q, w.attempt, v, err)
 	}
 	if all && w.Group.Leased() && w.finish(sh, w.by, w.cell) {
-		end(w.cell.Stamp, nil)
-		return new(w.by.outcome(w.op))
+		end(w.cell.Stamp.V, nil)
+		return new(w.by.outcome(w.attempt.v, nil))
 	}
 	w.goOrCall(func(ctx context.Context) { end(w.complete(ctx, sh, w.number, w.q, w.cell, w.before)) })
 	return nil

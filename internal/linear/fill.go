@@ -74,6 +74,7 @@ func (l *Caches) fillAll(ctx context.Context) (lacks, away int) {
 	if away == 0 {
 		news = news || l.Filled() != p.number()
 		l.filled.Store(p)
+		l.dead.Clear() // a person's word does not hold for the next outage
 	}
 	if news {
 		l.Group.News() // others wait for it
@@ -234,7 +235,7 @@ func (l *Caches) GiveUp() int {
 // those for which it did not answer.
 func (l *Caches) copyFrom(ctx context.Context, p *plan, lacks []*lack, from ring.Member) (lacking, unheard []*lack, err error) {
 	for len(lacks) > 0 && ctx.Err() == nil && l.plan.Load() == p {
-		q := protocol.Want{Epoch: p.number()}
+		q := protocol.Want{Generation: p.Generation, Epoch: p.number()}
 		for _, s := range lacks {
 			q.Shards = append(q.Shards, s.WantedShard)
 		}
@@ -253,7 +254,7 @@ func (l *Caches) copyFrom(ctx context.Context, p *plan, lacks []*lack, from ring
 			page, s := &pages[i], lacks[0]
 			given := page.Has && page.Epoch == p.number()
 			if given {
-				l.take(&l.shards[s.Shard], page)
+				l.take(p, &l.shards[s.Shard], page)
 			}
 			if given && page.More {
 				if next := page.Cells[len(page.Cells)-1].Name; compareNames(next, s.After) > 0 {
@@ -281,11 +282,11 @@ func (l *Caches) copyFrom(ctx context.Context, p *plan, lacks []*lack, from ring
 //
 //  1. This member asks for a shard. 2. By the next epochs it does not hold that, and then does again: it has nothing
 //     of it. 3. The answer comes. What is on it may have been deleted since, and no member remembers that.
-func (l *Caches) take(sh *shard, page *protocol.ShardPage) {
+func (l *Caches) take(p *plan, sh *shard, page *protocol.ShardPage) {
 	now := l.Clock.Elapsed()
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	if sh.since == 0 || sh.epoch != page.Epoch {
+	if sh.since == 0 || sh.epochIn(p.Generation) != page.Epoch {
 		return
 	}
 	sh.evicts = sh.evicts || page.Evicted
@@ -295,10 +296,10 @@ func (l *Caches) take(sh *shard, page *protocol.ShardPage) {
 	for _, sent := range page.Cells {
 		c := in(sent, now)
 		c.Value = slices.Clone(c.Value)
-		l.receive(sh, c)
+		l.put(sh, c)
 	}
-	for _, d := range page.Done {
-		sh.note(d.Op, protocol.Name{}, protocol.Stamp{V: d.V}, now)
+	for _, t := range page.Traces {
+		sh.remember(t.Op, trace{v: t.V, done: t.Done, at: now})
 	}
 }
 
@@ -307,7 +308,7 @@ func (l *Caches) isFilled(p *plan, number int) bool {
 	sh := &l.shards[number]
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	if sh.since == 0 || sh.epoch != p.number() || sh.generation != p.Generation {
+	if sh.since == 0 || sh.epochIn(p.Generation) != p.number() {
 		return false
 	}
 	sh.filled, sh.away = true, false

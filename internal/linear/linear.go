@@ -28,7 +28,7 @@ const (
 	mostAgainTime = 80 * time.Millisecond
 	// rememberTime is for how long deletes are remembered: longer than anything else of a key may be on its way.
 	rememberTime = time.Minute
-	// operationTime is the same for operations that took place: longer than their callers try.
+	// operationTime is the same for operations: longer than their callers try.
 	operationTime = 15 * time.Second
 )
 

@@ -52,6 +52,16 @@ func (cs *caches) some(r *rand.Rand) *Caches {
 	return cs.of[living[r.IntN(len(living))]]
 }
 
+// kill ends the member that has some caches.
+func (cs *caches) kill(l *Caches) {
+	for _, m := range cs.Living() {
+		if m.Incarnation == l.Incarnation {
+			cs.Kill(m)
+		}
+	}
+	cs.See()
+}
+
 func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *caches {
 	cs := &caches{World: grouptest.New(t, 0), of: make(map[*grouptest.Member]*Caches)}
 	for _, f := range change {
@@ -236,7 +246,7 @@ func illegal(ops []porcupine.Operation) string {
 		last := part[min(end, len(part)-1)].Return
 		var b strings.Builder
 		for _, o := range part {
-			if o.Return > last-2e9 && o.Call < last || o.Return == math.MaxInt64 && o.Call < last {
+			if o.Return > last-2e9 && o.Call <= last || o.Return == math.MaxInt64 && o.Call <= last {
 				fmt.Fprintf(&b, "%9.4f %9.4f client %d %+v %+v\n", float64(o.Call)/1e9, float64(min(o.Return, 99e9))/1e9, o.ClientId, o.Input, o.Output)
 			}
 		}
@@ -331,7 +341,7 @@ func act(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out result) {
 		}
 		q.Cond = true
 		if c.Found {
-			in.old, q.Base = string(c.Value), c.Stamp.V
+			in.old, q.Base = string(c.Value), c.Version()
 		}
 	default:
 		in.kind = "get"

@@ -2,11 +2,9 @@ package linear
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
@@ -44,7 +42,7 @@ func (l *Caches) list(q *protocol.List) protocol.Listed {
 			continue
 		}
 		for n, c := range sh.cells {
-			if c.pending() && c.own && !q.Ground {
+			if c.pending() && c.own && (!q.Ground || c.before != nil) {
 				c = c.before // until all have the new one
 			}
 			if c == nil || q.Cache != "" && n.Cache != q.Cache || PlaceOf(n).Compare(q.From) < 0 {
@@ -95,8 +93,12 @@ func (l *Caches) list(q *protocol.List) protocol.Listed {
 // Scan returns keys of a cache that have a value, in their order from a place on, and the place to go on from;
 // zero: that was all. Of each member come most at most.
 func (l *Caches) Scan(ctx context.Context, cache string, from protocol.Place, most int, values bool) (found []protocol.Cell, next protocol.Place, err error) {
+	return l.scan(ctx, protocol.List{Scan: protocol.Scan{Cache: cache, From: from, Most: min(most, protocol.MaxScanned), Values: values}})
+}
+
+func (l *Caches) scan(ctx context.Context, q protocol.List) (found []protocol.Cell, next protocol.Place, err error) {
 	var mu sync.Mutex
-	err = l.askAll(ctx, protocol.List{Scan: protocol.Scan{Cache: cache, From: from, Most: min(most, protocol.MaxScanned), Values: values}}, func(a *protocol.Listed) {
+	err = l.askAll(ctx, q, func(a *protocol.Listed) {
 		mu.Lock()
 		defer mu.Unlock()
 		found = append(found, a.Cells...)
@@ -123,91 +125,6 @@ func (l *Caches) Count(ctx context.Context, cache string) (count int, err error)
 		count += a.Count
 	})
 	return count, err
-}
-
-// clearsAtOnce is how many keys are deleted at a time.
-const clearsAtOnce = 64
-
-// evictShards drops what can be loaded again of a cache. It returns the shards that this
-// member has yet to get, or holds by another epoch than the asker's.
-func (l *Caches) evictShards(q *protocol.List) (refused []int) {
-	for number := range l.shards {
-		sh := &l.shards[number]
-		sh.mu.Lock()
-		if sh.epoch != q.Epoch || sh.since != 0 && !sh.filled {
-			refused = append(refused, number)
-		} else {
-			for n, c := range sh.cells {
-				if n.Cache == q.Cache && c.Flags&protocol.FlagEvictable != 0 && !c.pending() {
-					l.evict(sh, c)
-				}
-			}
-		}
-		sh.mu.Unlock()
-	}
-	return refused
-}
-
-// evictAll has all members that may answer drop what they can of a cache: a primary that has evicted a value does not
-// know any more that others have it.
-func (l *Caches) evictAll(ctx context.Context, cache string) error {
-	for began := l.Clock.Elapsed(); ; {
-		changed := l.Group.Changed()
-		if err := l.stopped(ctx, began); err != nil {
-			return err
-		}
-		if p := l.plan.Load(); p != nil {
-			var open atomic.Bool
-			var asking sync.WaitGroup
-			for _, m := range p.answering() {
-				asking.Go(func() {
-					a, err := l.listAt(ctx, m, &protocol.List{Epoch: p.number(), Scan: protocol.Scan{Cache: cache}, Ground: true})
-					if err != nil || len(a.Refused) > 0 {
-						open.Store(true)
-					}
-				})
-			}
-			if asking.Wait(); !open.Load() {
-				return nil
-			}
-		}
-		wait(ctx, changed, againTime)
-	}
-}
-
-// Clear deletes all keys that a cache has now, and has nothing kept that is being loaded.
-func (l *Caches) Clear(ctx context.Context, cache string) error {
-	q := protocol.List{Scan: protocol.Scan{Cache: cache, Most: protocol.MaxScanned}, Ground: true}
-	for more := true; more; {
-		var mu sync.Mutex
-		var names []protocol.Name
-		more = false
-		if err := l.askAll(ctx, q, func(a *protocol.Listed) {
-			mu.Lock()
-			defer mu.Unlock()
-			more = more || a.Next != protocol.Place{}
-			for _, c := range a.Cells {
-				names = append(names, c.Name)
-			}
-		}); err != nil {
-			return err
-		}
-		errs := make([]error, len(names))
-		turns := make(chan struct{}, clearsAtOnce)
-		var deleting sync.WaitGroup
-		for i, n := range names {
-			turns <- struct{}{}
-			deleting.Go(func() {
-				defer func() { <-turns }()
-				_, errs[i] = l.Change(ctx, &protocol.Change{Cell: protocol.Cell{Name: n, Flags: protocol.FlagTombstone}})
-			})
-		}
-		deleting.Wait()
-		if err := errors.Join(errs...); err != nil {
-			return fmt.Errorf("%w (of %d keys)", errs[slices.IndexFunc(errs, func(err error) bool { return err != nil })], len(names))
-		}
-	}
-	return l.evictAll(ctx, cache) // last, when no load from before is kept any more
 }
 
 // askAll asks the primary of each shard about a cache. heed is called for each answer, by several goroutines.

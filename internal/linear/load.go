@@ -191,8 +191,8 @@ func (l *Caches) endLoad(sh *shard, q *protocol.Change, c *cell, err error) {
 	}
 	f.until = l.Clock.Elapsed() + 2*callTime // by then all that wait have asked again
 	sh.wake(f.until)
-	if (errors.Is(err, protocol.ErrClosed) || errors.Is(err, protocol.ErrUnavailable)) && !errors.Is(err, protocol.ErrLoad) {
-		f.giveUp() // its cache was closed here, and others have one
+	if errors.Is(err, errMoved) || (errors.Is(err, protocol.ErrClosed) || errors.Is(err, protocol.ErrUnavailable)) && !errors.Is(err, protocol.ErrLoad) {
+		f.giveUp() // another primary decides; or its cache was closed here, and others have one
 	} else if err != nil {
 		f.end(protocol.Answer{Kind: protocol.AnswerFailed, Err: err})
 	} else {

@@ -175,7 +175,7 @@ func (l *Caches) follow(sh *shard, number int, p *plan, last, went uint64) {
 		l.free(sh.former)
 		sh.former, sh.until = nil, 0
 	}
-	if sh.epoch != p.number() || sh.generation != p.Generation {
+	if sh.epochIn(p.Generation) != p.number() {
 		sh.ground()
 	}
 	sh.epoch, sh.generation, sh.away = p.number(), p.Generation, false
@@ -211,7 +211,7 @@ func (l *Caches) Forget() {
 		l.free(sh.cells)
 		l.free(sh.former)
 		sh.ground()
-		sh.cells, sh.former, sh.since, sh.filled, sh.until, sh.epoch, sh.done = nil, nil, 0, false, 0, 0, nil
+		sh.cells, sh.former, sh.since, sh.filled, sh.until, sh.epoch, sh.traces = nil, nil, 0, false, 0, 0, nil
 		sh.owned, sh.away, sh.floor = false, false, protocol.Stamp{}
 		sh.mu.Unlock()
 	}

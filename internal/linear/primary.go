@@ -1,6 +1,7 @@
 package linear
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -34,21 +35,29 @@ func (l *Caches) change(ctx context.Context, q *protocol.Change) protocol.Answer
 		defer sh.mu.Unlock()
 		return l.elsewhereOr(sh, number, q.Epoch)
 	}
-	o := sh.done[q.Op]
-	if o == nil || o.ended == nil {
-		before := o
-		o = sh.begin(q, l.Clock.Elapsed())
-		if !l.Go(func(ctx context.Context) { l.run(ctx, sh, number, q, o, before) }) {
-			o.err = errMoved
-			close(o.ended)
+	if t := sh.traces[q.Op]; t.done {
+		sh.mu.Unlock()
+		return p.outcome(t.v, nil)
+	}
+	a := sh.attempts[q.Op]
+	if a == nil || !a.runs() && a.epoch != q.Epoch { // it may have taken place at another primary since
+		a = sh.begin(q)
+		if !l.Go(func(ctx context.Context) {
+			v, err := l.carryOut(ctx, sh, number, q)
+			l.end(sh, q, a, v, err)
+		}) {
+			a.err = errMoved
+			close(a.ended)
 		}
 	}
 	sh.mu.Unlock()
 	timer := time.NewTimer(workTime)
 	defer timer.Stop()
 	select {
-	case <-o.ended:
-		return p.outcome(o)
+	case <-a.ended:
+		if a.epoch == q.Epoch {
+			return p.outcome(a.v, a.err)
+		}
 	case <-timer.C:
 	case <-ctx.Done():
 	}
@@ -76,50 +85,38 @@ func (l *Caches) elsewhere() protocol.Answer {
 	return a
 }
 
-func (p *plan) outcome(o *operation) protocol.Answer {
+func (p *plan) outcome(v version.Version, err error) protocol.Answer {
 	switch {
-	case errors.Is(o.err, errMoved):
+	case errors.Is(err, errMoved):
 		return protocol.Answer{Kind: protocol.AnswerElsewhere, Epoch: p.number()}
-	case o.err != nil:
-		return protocol.Answer{Kind: protocol.AnswerFailed, Epoch: p.number(), Err: o.err}
+	case err != nil:
+		return protocol.Answer{Kind: protocol.AnswerFailed, Epoch: p.number(), Err: err}
 	default:
-		return protocol.Answer{Kind: protocol.AnswerDone, Epoch: p.number(), Cell: protocol.Cell{Name: o.name, Stamp: o.v}}
+		return protocol.Answer{Kind: protocol.AnswerDone, Epoch: p.number(), Cell: protocol.Cell{Stamp: protocol.Stamp{V: v}}}
 	}
 }
 
-// run carries an operation out, whichever caller waits for it. before is what was known of it: it took place, by
-// what another primary sent.
-func (l *Caches) run(ctx context.Context, sh *shard, number int, q *protocol.Change, o, before *operation) {
-	v, err := l.carryOut(ctx, sh, number, q, before)
-	l.end(sh, q, o, before, v, err)
-}
-
-// end gives an operation its outcome.
-func (l *Caches) end(sh *shard, q *protocol.Change, o, before *operation, v protocol.Stamp, err error) {
+// end gives an attempt its outcome.
+func (l *Caches) end(sh *shard, q *protocol.Change, a *attempt, v version.Version, err error) {
 	if l.Life.Err() != nil && (errors.Is(err, context.Canceled) || errors.Is(err, protocol.ErrClosed)) {
 		err = errMoved // this node is closed, not the caller's
 	}
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	o.v, o.err, o.at = v, err, l.Clock.Elapsed()
-	if errors.Is(err, errMoved) { // the next primary finds out what became of it, as this one may be
-		delete(sh.done, q.Op)
-		if before != nil {
-			sh.done[q.Op] = before
-		} else if o.elsewhere != (protocol.Stamp{}) {
-			sh.note(q.Op, q.Name, o.elsewhere, o.at)
-		} else if c := sh.cells[q.Name]; c != nil && c.Op == q.Op {
-			sh.note(c.Op, c.Name, c.Stamp, o.at)
-		}
+	a.v, a.err, a.at = v, err, l.Clock.Elapsed()
+	if err == nil || errors.Is(err, errMoved) { // the next attempt goes by the trace
+		delete(sh.attempts, q.Op)
+	} else {
+		sh.wake(a.at + operationTime)
 	}
-	close(o.ended)
+	close(a.ended)
 }
 
 // carryOut decides an operation in the epoch by which it came, or not at all.
 //
 //  1. An operation waits for its turn. 2. In the next epoch another member is the primary, and another attempt takes
 //     place there. 3. By the epoch after that this member is the primary again.
-func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protocol.Change, before *operation) (v protocol.Stamp, err error) {
+func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protocol.Change) (v version.Version, err error) {
 	leave, err := sh.enter(ctx, q.Name)
 	if err != nil {
 		return v, protocol.ErrClosed
@@ -129,16 +126,21 @@ func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protoco
 	if err != nil {
 		return v, err
 	}
-	if before != nil {
-		return before.v, l.evictEverywhere(ctx, sh, number, q.Name) // and whatever came after it
+	if t, traced := sh.traceOf(q.Op); t.done {
+		return t.v, nil
+	} else if traced {
+		return v, errInDoubt
+	}
+	refuse := func(why error) error {
+		if q.Again || errors.Is(why, protocol.ErrConflict) && !sh.knows(q.Name) {
+			return cmp.Or(l.undo(ctx, sh, number, q, now), why)
+		}
+		return why
 	}
 	next, err := l.next(q, now)
-	if err != nil {
-		if errors.Is(err, protocol.ErrConflict) {
-			if failed := l.evictEverywhere(ctx, sh, number, q.Name); failed != nil {
-				return v, failed
-			}
-		}
+	if errors.Is(err, protocol.ErrConflict) {
+		return v, refuse(err)
+	} else if err != nil {
 		l.endLoad(sh, q, nil, err)
 		return v, err
 	}
@@ -161,11 +163,11 @@ func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protoco
 	}
 	if q.Flags&protocol.FlagRestored != 0 && l.Account(q.Cache).used.Load() {
 		sh.mu.Unlock() // by others, while it is restored
-		return v, protocol.ErrConflict
+		return v, refuse(protocol.ErrConflict)
 	}
 	if !l.hasRoom(next, sh.cells[q.Name]) {
 		sh.mu.Unlock()
-		return v, l.noRoom(sh, q, next)
+		return v, refuse(l.noRoom(sh, q, next))
 	}
 	l.stamp(sh, next, now)
 	l.put(sh, next)
@@ -173,26 +175,17 @@ func (l *Caches) carryOut(ctx context.Context, sh *shard, number int, q *protoco
 	return l.complete(ctx, sh, number, q, next, now)
 }
 
-// evictEverywhere deletes a key of which nothing is held here. It may have been evicted, and other holders must not show
-// what contradicts an answer of this one. The caller has the key's turn.
-func (l *Caches) evictEverywhere(ctx context.Context, sh *shard, number int, n protocol.Name) error {
-	if sh.knows(n) {
-		return nil
-	}
-	return l.undo(ctx, sh, number, &cell{Cell: protocol.Cell{Name: n}}, nil)
-}
-
 // complete brings the cell of an operation, which is pending here, to all holders, or takes it back. The caller has the
 // key's turn.
-func (l *Caches) complete(ctx context.Context, sh *shard, number int, q *protocol.Change, c, before *cell) (protocol.Stamp, error) {
+func (l *Caches) complete(ctx context.Context, sh *shard, number int, q *protocol.Change, c, before *cell) (version.Version, error) {
 	err := l.bring(ctx, sh, number, c)
 	if errors.Is(err, errFull) {
-		if err = l.undo(ctx, sh, number, c, before); err == nil { // else the next primary may bring it to all
-			return protocol.Stamp{}, l.noRoom(sh, q, c)
+		if err = l.undo(ctx, sh, number, q, before); err == nil { // else the next primary may bring it to all
+			return version.Version{}, l.noRoom(sh, q, c)
 		}
 	}
 	l.endLoad(sh, q, c, err)
-	return c.Stamp, err
+	return c.Stamp.V, err
 }
 
 // noRoom ends an operation whose cell does not fit. A write fails with ErrFull. A load succeeds: its callers get the
@@ -222,7 +215,7 @@ func (l *Caches) next(q *protocol.Change, now *cell) (*cell, error) {
 	if q.Cond {
 		is := version.Version{}
 		if has {
-			is = now.Stamp.V
+			is = now.Version()
 		}
 		if is != q.Base {
 			return nil, protocol.ErrConflict
@@ -242,7 +235,7 @@ func (l *Caches) next(q *protocol.Change, now *cell) (*cell, error) {
 	return c, nil
 }
 
-// settled returns what there is of a key, after all that hold it have that. What a primary before this one
+// settled returns what there is of a key, after all that hold it have that. What an earlier epoch
 // left is brought to them, and what has expired is deleted. The caller has the key's turn, and goes by an epoch.
 func (l *Caches) settled(ctx context.Context, sh *shard, number int, n protocol.Name, epoch uint64) (*cell, error) {
 	sh.mu.Lock()
@@ -257,8 +250,7 @@ func (l *Caches) settled(ctx context.Context, sh *shard, number int, n protocol.
 		return visible(c), nil
 	}
 	next := *c
-	next.at = now
-	next.before, next.own = nil, false // another member may have answered by it already
+	next.at, next.final = now, true // it may have been acknowledged
 	next.Flags |= protocol.FlagPending
 	if c.pending() {
 		next.Stamp.Epoch = sh.epoch // above what others may have of the primary before, and this one has not
@@ -268,13 +260,8 @@ func (l *Caches) settled(ctx context.Context, sh *shard, number int, n protocol.
 		next.own = false
 	}
 	l.put(sh, &next)
-	if next.Stamp == c.Stamp {
-		next = *c
-	}
 	sh.mu.Unlock()
-	if err := l.bring(ctx, sh, number, &next); errors.Is(err, errFull) {
-		return nil, errMoved // the caller asks again: a member that is about to get the shard has room for it then
-	} else if err != nil {
+	if err := l.bring(ctx, sh, number, &next); err != nil {
 		return nil, err
 	}
 	if next.expired(l.Clock.Elapsed()) {
@@ -293,22 +280,22 @@ func visible(c *cell) *cell {
 	return c
 }
 
-// undo puts back what there was before a write for which another member has no room.
-func (l *Caches) undo(ctx context.Context, sh *shard, number int, c, before *cell) error {
-	back := &cell{Cell: protocol.Cell{Name: c.Name, Flags: c.Flags&protocol.FlagRestored | protocol.FlagTombstone}, at: l.Clock.Elapsed()}
+// undo gives all holders what there was before an operation that is refused. They may have something else: the cell of
+// this attempt, that of an attempt in another epoch, or a value that was evicted here. The caller has the key's turn.
+func (l *Caches) undo(ctx context.Context, sh *shard, number int, q *protocol.Change, before *cell) error {
+	back := &cell{at: l.Clock.Elapsed(), final: true}
+	back.Name, back.Flags = q.Name, q.Flags&protocol.FlagRestored|protocol.FlagTombstone
+	if before != nil {
+		back.Cell, back.expires = before.Cell, before.expires
+		back.Op, back.Kept = 0, before.Version()
+	}
+	back.Flags |= protocol.FlagBack
 	sh.mu.Lock()
-	if _, ok := l.decides(sh, number, sh.epoch); !ok {
+	if _, ok := l.decides(sh, number, q.Epoch); !ok {
 		sh.mu.Unlock()
 		return errMoved
 	}
-	if before == nil {
-		l.stamp(sh, back, nil)
-	} else { // with its version, by which its writer knows it
-		*back = *before
-		back.Op, back.Stamp.Epoch = 0, sh.epoch
-		back.Flags |= protocol.FlagPending | protocol.FlagBack
-		back.own, back.before = true, before
-	}
+	l.stamp(sh, back, before)
 	l.put(sh, back)
 	sh.mu.Unlock()
 	return l.bring(ctx, sh, number, back)

@@ -32,7 +32,7 @@ func (l *Caches) count(c *cell, by int64) {
 	a.Entries.Add(by)
 	a.Bytes.Add(by * c.size())
 	l.bytes.Add(by * c.size())
-	if c.Flags&protocol.FlagEvictable != 0 {
+	if c.evictable() {
 		a.evictable.Add(by)
 		l.evictable.Add(by)
 	}
@@ -67,7 +67,7 @@ func (l *Caches) hasRoom(c, was *cell) bool {
 }
 
 // makeRoom drops values that can be loaded again until there are so many more bytes for a cell, or no such
-// value is left.
+// value is left. One that a write is being decided on stays: that write may show it again, so a Clear has to find it.
 func (l *Caches) makeRoom(c *cell, more int64) {
 	first := shardOf(c.Name) + 1
 	for number := range l.shards {
@@ -78,7 +78,7 @@ func (l *Caches) makeRoom(c *cell, more int64) {
 		sh := &l.shards[(first+number)%len(l.shards)]
 		sh.mu.Lock()
 		for _, held := range sh.cells {
-			if held.Flags&protocol.FlagEvictable != 0 && !held.pending() && held != c && (all || held.Cache == c.Cache) {
+			if held.evictable() && !held.pending() && sh.turns[held.Name] == nil && (all || held.Cache == c.Cache) {
 				l.evict(sh, held)
 				l.Account(held.Cache).Evictions.Add(1)
 			}

@@ -7,27 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/version"
 )
-
-// TestUndoneWriteTookNoPlace: a write that an owner had no room for, and that was put back, took place on none: one that comes
-// to decide about the key does not take another attempt for done.
-func TestUndoneWriteTookNoPlace(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 3)
-		_, other := cs.owners("a")
-		epoch := other.plan.Load().number()
-		write := protocol.Cell{Name: protocol.Name{Cache: "c", Key: "a"}, Op: 7, Flags: protocol.FlagPending, Value: []byte("1")}
-		write.Stamp = protocol.Stamp{Epoch: epoch, V: version.Version{Time: 1}}
-		back := protocol.Cell{Name: write.Name, Flags: protocol.FlagPending | protocol.FlagTombstone}
-		back.Stamp = protocol.Stamp{Epoch: epoch, V: version.Version{Time: 2}}
-		for _, c := range []protocol.Cell{write, back} {
-			a := other.hold(t.Context(), &protocol.Hold{Epoch: epoch, Cells: []protocol.Cell{c}})
-			require.Equal(t, protocol.Held{Epoch: epoch}, a)
-		}
-		require.NotContains(t, other.shards[shardOf(write.Name)].done, write.Op)
-	})
-}
 
 // TestFullStoreIsNotSearched: a write looks for what can be dropped only when there is something.
 func TestFullStoreIsNotSearched(t *testing.T) {
@@ -71,5 +51,29 @@ func TestFullKeepsVersion(t *testing.T) {
 		release.Cond, release.Base = true, v.V
 		_, err = primary.Change(t.Context(), release)
 		require.NoError(t, err)
+	})
+}
+
+// The cell that undid a write comes once more, when the next write is pending.
+func TestLateUndo(t *testing.T) {
+	alone(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
+		back := decided(l, set("k", "1"))
+		back.Flags |= protocol.FlagBack
+		for _, c := range []protocol.Cell{back, decided(l, set("k", "2")), back} {
+			deliver(l, c)
+		}
+		require.Equal(t, "2", get(t, l, "k"))
+	})
+}
+
+// What a dead primary left may have been acknowledged. A holder that is full takes it, or the key would be stuck.
+func TestReplayNeedsNoRoom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		primary, other := newCaches(t, 3).owners("a")
+		other.Room = func() int64 { return 0 }
+		left := decided(primary, set("a", "left"))
+		left.Op = newID()
+		deliver(primary, left)
+		require.Equal(t, "left", get(t, primary, "a"))
 	})
 }

@@ -57,7 +57,7 @@ func TestAnEarlierEpochWritesNoMore(t *testing.T) {
 		l.Adopt(next(g, g.Present().Members[0]))
 		late := set("k", "late").Cell
 		late.Stamp = protocol.Stamp{Epoch: 99}
-		a := l.hold(t.Context(), &protocol.Hold{Epoch: g.Present().Number, Cells: []protocol.Cell{late}})
+		a := l.hold(t.Context(), &protocol.Hold{Generation: g.Generation, Epoch: g.Present().Number, Cell: late})
 		require.Equal(t, g.Present().Number+1, a.Epoch)
 		require.Equal(t, "1", string(l.shards[shardOf(late.Name)].cells[late.Name].Value))
 	})
@@ -83,7 +83,7 @@ func TestFormerOwnerGivesAnEmptyShard(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		l.Adopt(next(g, other(g)))
 		since := g.Present().Number + 1
-		page, _ := l.page(since, &protocol.WantedShard{Shard: shardOf(set("k", "").Name) ^ 1, Since: since}, pageBytes)
+		page, _ := l.page(&protocol.Want{Generation: g.Generation, Epoch: since}, &protocol.WantedShard{Shard: shardOf(set("k", "").Name) ^ 1, Since: since}, pageBytes)
 		require.True(t, page.Has)
 	})
 }
@@ -106,7 +106,7 @@ func TestNextPrimarySettlesBeforeItAnswers(t *testing.T) {
 			slices.Reverse(all)
 		}
 		left.Flags, left.Stamp = protocol.FlagPending, protocol.Stamp{V: all[0].HLC.Next()}
-		all[0].hold(t.Context(), &protocol.Hold{Epoch: p.number(), Cells: []protocol.Cell{left}})
+		deliver(all[0], left)
 		for _, l := range all {
 			require.Equal(t, "left", get(t, l, "k"))
 		}
@@ -132,28 +132,19 @@ func TestAnOperationIsOfOneEpoch(t *testing.T) {
 		number := shardOf(q.Name)
 		q.Epoch = g.Present().Number
 		l.Adopt(next(g, g.Present().Members[0]))
-		_, err := l.carryOut(t.Context(), &l.shards[number], number, q, nil)
+		_, err := l.carryOut(t.Context(), &l.shards[number], number, q)
 		require.ErrorIs(t, err, errMoved)
 	})
 }
 
-// TestAnOperationIsTakenBack: another primary carried it out while it waited for its turn here, and had no room for it.
-func TestAnOperationIsTakenBack(t *testing.T) {
+// Two groups that are about to meet may have epochs of the same number.
+func TestAnotherGroupNeitherWritesNorCopies(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
-		for _, back := range []bool{false, true} {
-			q := set("k", "late")
-			q.Op, q.Epoch = 1, g.Present().Number-1
-			number := shardOf(q.Name)
-			sh := &l.shards[number]
-			o := &operation{ended: make(chan struct{})}
-			sh.done = map[uint64]*operation{q.Op: o}
-			sh.note(q.Op, q.Name, protocol.Stamp{Epoch: g.Present().Number}, 0)
-			if back {
-				sh.forget(q.Op)
-			}
-			l.run(t.Context(), sh, number, q, o, nil)
-			require.Equal(t, !back, sh.done[q.Op] != nil)
-		}
+		c, foreign := decided(l, set("k", "foreign")), g.Generation+1<<32
+		require.Zero(t, l.hold(t.Context(), &protocol.Hold{Generation: foreign, Epoch: c.Stamp.Epoch, Cell: c}))
+		require.Equal(t, "1", get(t, l, "k"))
+		page, _ := l.page(&protocol.Want{Generation: foreign, Epoch: c.Stamp.Epoch}, &protocol.WantedShard{Shard: shardOf(c.Name)}, pageBytes)
+		require.False(t, page.Has)
 	})
 }
 
@@ -161,11 +152,11 @@ func TestAnOperationIsTakenBack(t *testing.T) {
 // earlier one afterwards.
 func TestWhoGivesACopy(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
-		q := &protocol.Want{Epoch: g.Present().Number, Shards: []protocol.WantedShard{{Shard: shardOf(set("k", "").Name), Since: g.Present().Number}}}
+		q := &protocol.Want{Generation: g.Generation, Epoch: g.Present().Number, Shards: []protocol.WantedShard{{Shard: shardOf(set("k", "").Name), Since: g.Present().Number}}}
 		require.True(t, l.give(t.Context(), q)[0].Has)
 		lacking := (q.Shards[0].Shard + 1) % ring.Shards
 		l.shards[lacking].filled = false
-		pages := l.give(t.Context(), &protocol.Want{Epoch: q.Epoch, Shards: []protocol.WantedShard{{Shard: lacking, Since: q.Epoch}, q.Shards[0]}})
+		pages := l.give(t.Context(), &protocol.Want{Generation: g.Generation, Epoch: q.Epoch, Shards: []protocol.WantedShard{{Shard: lacking, Since: q.Epoch}, q.Shards[0]}})
 		require.False(t, pages[0].Has)
 		require.NotEmpty(t, pages[1].Used, "what the asker takes in says which caches are in use")
 		q.Epoch++
@@ -192,7 +183,7 @@ func TestWhoIsLeftOutKnowsSinceWhen(t *testing.T) {
 		own := g.Present().Members[0]
 		after := next(next(next(g, own), own, other(g)), other(g))
 		l.Adopt(after)
-		page := l.give(t.Context(), &protocol.Want{Epoch: after.Present().Number, Shards: []protocol.WantedShard{
+		page := l.give(t.Context(), &protocol.Want{Generation: g.Generation, Epoch: after.Present().Number, Shards: []protocol.WantedShard{
 			{Shard: shardOf(set("k", "").Name), Since: after.Present().Number - 1},
 		}})[0]
 		require.True(t, page.Has)

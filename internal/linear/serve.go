@@ -88,10 +88,10 @@ func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 	case protocol.OpHold:
 		q, err := protocol.ReadHold(req.Body)
 		p := l.plan.Load()
-		if err != nil || p == nil || p.number() < q.Epoch || len(q.Cells) != 1 {
+		if err != nil || p == nil || p.number() < q.Epoch {
 			return reply, false
 		}
-		if all, own := l.isFull(q.Cells[0].Cache, int64(cellBytes+len(req.Body))); all || own {
+		if all, own := l.isFull(q.Cell.Cache, int64(cellBytes+len(req.Body))); all || own {
 			return reply, false
 		}
 		a := l.hold(context.Background(), &q) // it does not wait for a later epoch
@@ -112,37 +112,27 @@ func (l *Caches) await(ctx context.Context, epoch uint64) {
 	}
 }
 
-// hold takes cells that a primary sends. It takes none of a primary that goes by an earlier epoch: other
+// hold takes a cell that a primary sends. It takes none of a primary that goes by an earlier epoch: other
 // members may have got their copies from this one by now.
 func (l *Caches) hold(ctx context.Context, q *protocol.Hold) (a protocol.Held) {
 	l.await(ctx, q.Epoch)
-	for i := range q.Cells {
-		number := shardOf(q.Cells[i].Name)
-		sh := &l.shards[number]
-		c := in(q.Cells[i], l.Clock.Elapsed())
-		c.Value = slices.Clone(c.Value)
-		if c.Flags&protocol.FlagTombstone == 0 {
-			l.makeRoom(c, c.size())
-		}
-		sh.mu.Lock()
-		if sh.epoch != q.Epoch {
-			a.Epoch = sh.epoch
-			sh.mu.Unlock()
-			return a
-		}
-		switch was := sh.cells[c.Name]; {
-		case sh.since == 0: // it answers by this epoch, in which it does not hold the shard
-		case c.Op != 0 && !l.hasRoom(c, was): // what puts something back has none, and comes in any case
-			a.Full = true
-		default:
-			if was != nil && was.pending() && c.Op == 0 {
-				sh.forget(was.Op)
-			}
-			l.receive(sh, c)
-		}
-		sh.mu.Unlock()
+	c := in(q.Cell, l.Clock.Elapsed())
+	c.Value = slices.Clone(c.Value)
+	if c.Flags&protocol.FlagTombstone == 0 {
+		l.makeRoom(c, c.size())
 	}
-	a.Epoch = q.Epoch
+	sh := &l.shards[shardOf(c.Name)]
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	a.Epoch = sh.epochIn(q.Generation)
+	switch {
+	case a.Epoch != q.Epoch:
+	case sh.since == 0: // it answers by this epoch, in which it does not hold the shard
+	case !q.Final && !l.hasRoom(c, sh.cells[c.Name]):
+		a.Full = true
+	default:
+		l.put(sh, c)
+	}
 	return a
 }
 
@@ -164,7 +154,7 @@ func (l *Caches) give(ctx context.Context, q *protocol.Want) (pages []protocol.S
 	l.await(ctx, q.Epoch)
 	told := false
 	for size, i := 0, 0; i < len(q.Shards) && size < pageBytes; i++ {
-		page, bytes := l.page(q.Epoch, &q.Shards[i], pageBytes-size)
+		page, bytes := l.page(q, &q.Shards[i], pageBytes-size)
 		if page.Has && !told {
 			page.Used, told = l.usedCaches(), true
 		}
@@ -179,15 +169,15 @@ const pageHead = 16
 
 // page returns what a member lacks of one shard, with cells of as many bytes as there is room for, or one, and about
 // how many bytes it has.
-func (l *Caches) page(epoch uint64, q *protocol.WantedShard, room int) (page protocol.ShardPage, size int) {
+func (l *Caches) page(want *protocol.Want, q *protocol.WantedShard, room int) (page protocol.ShardPage, size int) {
 	size = pageHead
 	sh := &l.shards[q.Shard]
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	page = protocol.ShardPage{Epoch: sh.epoch, Evicted: sh.evicts}
+	page = protocol.ShardPage{Epoch: sh.epochIn(want.Generation), Evicted: sh.evicts}
 	cells := sh.cells
 	switch {
-	case sh.epoch < epoch:
+	case page.Epoch < want.Epoch:
 		return page, size
 	case sh.filled:
 	case sh.until != 0 && q.Since <= sh.until:
@@ -212,20 +202,8 @@ func (l *Caches) page(epoch uint64, q *protocol.WantedShard, room int) (page pro
 		}
 		page.Cells = append(page.Cells, c.out(now))
 	}
-	var done []uint64
-	for op, o := range sh.done {
-		if o.err == nil && o.v != (protocol.Stamp{}) {
-			done = append(done, op)
-		}
-	}
-	if len(done) > protocol.MaxBatchItems { // the latest are those that may be tried again
-		slices.SortFunc(done, func(a, b uint64) int { return cmp.Compare(sh.done[b].at, sh.done[a].at) })
-		done = done[:protocol.MaxBatchItems]
-	}
-	for _, op := range done {
-		page.Done = append(page.Done, protocol.Done{Op: op, V: sh.done[op].v.V})
-	}
-	return page, size + pageHead*len(done)
+	page.Traces = sh.latestTraces()
+	return page, size + pageHead*len(page.Traces)
 }
 
 func compareNames(a, b protocol.Name) int {

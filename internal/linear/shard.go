@@ -27,8 +27,8 @@ type shard struct {
 	former map[protocol.Name]*cell // what was held until the epoch until, for those that lack it
 	until  uint64                  // 0: nothing is kept. That a shard was empty is kept, too
 
-	top     uint64 // the greatest version's time so far
-	done    map[uint64]*operation
+	top uint64 // the greatest version's time so far
+	operations
 	flights map[protocol.Name]*flight // loads of keys that have no value, where this member is the primary
 	loads   map[uint64]*flight        // the same by number, with those of keys that were written since
 	turns   map[protocol.Name]*turn
@@ -46,9 +46,12 @@ type cell struct {
 	// there is until all have the new one. Nil: nothing.
 	before *cell
 	own    bool
+	final  bool // it cannot be undone
 }
 
 func (c *cell) pending() bool { return c.Flags&protocol.FlagPending != 0 }
+
+func (c *cell) evictable() bool { return c.Flags&protocol.FlagEvictable != 0 }
 
 func (c *cell) expired(now time.Duration) bool { return c.expires != 0 && now >= c.expires }
 
@@ -57,12 +60,24 @@ const cellBytes = 250
 
 func (c *cell) size() int64 { return int64(cellBytes + len(c.Key) + len(c.Value)) }
 
-// put puts a cell in the place of what is held of its key, unless that is later, and reports whether it
-// did. The caller holds mu.
-func (l *Caches) put(sh *shard, c *cell) bool {
+// epochIn returns the epoch by which the member goes here; 0: it is of another generation. The caller holds mu.
+func (sh *shard) epochIn(generation uint64) uint64 {
+	if sh.generation != generation {
+		return 0
+	}
+	return sh.epoch
+}
+
+// put puts a cell in the place of what is held of its key, unless that is later. If a later one may have been evicted
+// here, this one counts as evicted, too. The caller holds mu.
+func (l *Caches) put(sh *shard, c *cell) {
+	sh.remember(c.Op, trace{v: c.Stamp.V, done: !c.pending(), at: c.at})
 	was := sh.cells[c.Name]
-	if was != nil && was.Stamp.Compare(c.Stamp) >= 0 && (c.Flags&protocol.FlagBack == 0 || !was.pending()) {
-		return false
+	if was != nil && c.Stamp.Compare(was.Stamp) <= 0 || was == nil && c.evictable() && c.Stamp.Compare(sh.floor) <= 0 {
+		return
+	}
+	if was != nil && was.pending() && c.confirms(was) {
+		sh.remember(was.Op, trace{v: was.Stamp.V, done: true, at: c.at})
 	}
 	if sh.cells == nil {
 		sh.cells = make(map[protocol.Name]*cell)
@@ -75,7 +90,6 @@ func (l *Caches) put(sh *shard, c *cell) bool {
 	}
 	sh.plan(c)
 	l.Wrote(c.Name)
-	return true
 }
 
 // plan has the sweeper look at a cell when its time comes.
@@ -117,29 +131,12 @@ func (l *Caches) evict(sh *shard, c *cell) {
 	l.Wrote(c.Name) // a Clear would not find its near copy
 }
 
-// receive puts in a cell that another member has sent, unless a later one of its key may have been evicted here. Then it
-// counts as evicted, too. The caller holds mu.
-func (l *Caches) receive(sh *shard, c *cell) {
-	if c.Flags&protocol.FlagEvictable == 0 || sh.cells[c.Name] != nil || c.Stamp.Compare(sh.floor) > 0 {
-		l.put(sh, c)
-	}
-	sh.note(c.Op, c.Name, c.Stamp, c.at)
-}
-
 // drop removes a cell. The caller holds mu.
 func (l *Caches) drop(sh *shard, c *cell) {
 	if sh.cells[c.Name] == c {
 		delete(sh.cells, c.Name)
 		l.count(c, -1)
 	}
-}
-
-// has reports whether a cell is held still, and nothing later.
-func (sh *shard) has(c *cell) bool {
-	sh.mu.RLock()
-	defer sh.mu.RUnlock()
-	held := sh.cells[c.Name]
-	return held != nil && held.Stamp == c.Stamp
 }
 
 // settle notes that all that hold a key have a cell. The caller holds mu.
@@ -149,69 +146,11 @@ func (sh *shard) settle(n protocol.Name, s protocol.Stamp) {
 		return
 	}
 	known := *c
-	known.Flags &^= protocol.FlagPending | protocol.FlagBack
+	known.Flags &^= protocol.FlagPending
 	known.before, known.own = nil, false
 	sh.cells[n] = &known
 	sh.plan(&known)
-}
-
-// An operation is a write that a caller asked for, once or more.
-type operation struct {
-	ended chan struct{} // closed when the rest is known; nil: it took place at another primary
-	v     protocol.Stamp
-	err   error
-	name  protocol.Name
-	at    time.Duration
-
-	elsewhere protocol.Stamp // by another primary, as far as was heard while it was carried out here
-}
-
-// runs reports whether it is being carried out.
-func (o *operation) runs() bool {
-	if o.ended == nil {
-		return false
-	}
-	select {
-	case <-o.ended:
-		return false
-	default:
-		return true
-	}
-}
-
-// begin notes that an operation is carried out here. The caller holds mu.
-func (sh *shard) begin(q *protocol.Change, now time.Duration) *operation {
-	if sh.done == nil {
-		sh.done = make(map[uint64]*operation)
-	}
-	o := &operation{ended: make(chan struct{}), name: q.Name, at: now}
-	sh.done[q.Op] = o
-	return o
-}
-
-// note remembers that an operation took place. The caller holds mu.
-func (sh *shard) note(op uint64, n protocol.Name, v protocol.Stamp, now time.Duration) {
-	if op == 0 {
-		return
-	}
-	if sh.done == nil {
-		sh.done = make(map[uint64]*operation)
-	}
-	if o := sh.done[op]; o != nil && o.runs() {
-		o.elsewhere = v
-	} else {
-		sh.done[op] = &operation{name: n, v: v, at: now}
-	}
-	sh.wake(now + operationTime)
-}
-
-// forget takes back that an operation took place. The caller holds mu.
-func (sh *shard) forget(op uint64) {
-	if o := sh.done[op]; o != nil && o.runs() {
-		o.elsewhere = protocol.Stamp{}
-	} else {
-		delete(sh.done, op)
-	}
+	sh.remember(c.Op, trace{v: s.V, done: true, at: c.at})
 }
 
 // A turn lets one at a time decide what becomes of a key.

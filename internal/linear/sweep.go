@@ -88,13 +88,7 @@ func (l *Caches) sweep(ctx context.Context, sh *shard, number int) {
 		}
 		sh.plan(c)
 	}
-	for op, o := range sh.done {
-		if now >= o.at+operationTime && !o.runs() {
-			delete(sh.done, op)
-		} else {
-			sh.wake(o.at + operationTime)
-		}
-	}
+	sh.sweepOperations(now)
 	for id, f := range sh.loads {
 		if now >= f.until {
 			f.giveUp()
@@ -117,8 +111,8 @@ func (l *Caches) sweep(ctx context.Context, sh *shard, number int) {
 	}
 }
 
-// resolve finds out what became of a cell. What the primary does not have was never acknowledged: all who
-// hold a key have what was. Only an answer by this epoch counts: by an earlier one the primary may still take the cell.
+// resolve finds out what became of a cell. What the primary does not have was evicted, or never acknowledged.
+// Only an answer by this epoch counts: by an earlier one the primary may still take the cell.
 func (l *Caches) resolve(ctx context.Context, sh *shard, number int, p *plan, c *cell) {
 	if p == nil {
 		return
@@ -151,9 +145,13 @@ func (l *Caches) resolve(ctx context.Context, sh *shard, number int, p *plan, c 
 		sh.settle(c.Name, c.Stamp)
 		return
 	}
-	sh.forget(c.Op)
-	l.drop(sh, c)
-	if a.Kind == protocol.AnswerCell {
-		l.put(sh, in(a.Cell, l.Clock.Elapsed()))
+	held := in(a.Cell, l.Clock.Elapsed())
+	if c.evictable() || held.evictable() {
+		l.evict(sh, c)
+	} else {
+		l.drop(sh, c)
+	}
+	if a.Kind == protocol.AnswerCell && !held.evictable() { // else the answer may be from before an eviction and a Clear
+		l.put(sh, held)
 	}
 }

@@ -30,7 +30,8 @@ func TestLoadsLeaveNothing(t *testing.T) {
 		for i := range l.shards {
 			sh := &l.shards[i]
 			sh.mu.RLock()
-			require.Empty(t, sh.done)
+			require.Empty(t, sh.attempts)
+			require.Empty(t, sh.traces)
 			require.Empty(t, sh.flights)
 			require.Empty(t, sh.loads)
 			require.Zero(t, sh.due)
@@ -49,7 +50,7 @@ func TestManyWritesOfOneKey(t *testing.T) {
 		sh := &l.shards[shardOf(protocol.Name{Cache: "c", Key: "a"})]
 		sh.mu.Lock()
 		for range protocol.MaxBatchItems {
-			sh.note(newID(), protocol.Name{}, protocol.Stamp{Epoch: 1}, l.Clock.Elapsed())
+			sh.remember(newID(), trace{at: l.Clock.Elapsed()})
 		}
 		sh.mu.Unlock()
 		cs.Start(&grouptest.Member{})

@@ -34,7 +34,7 @@ const (
 	FlagEvictable = 1 << 4 // it can be loaded again: it may be dropped to make room
 	FlagPending   = 1 << 5 // it is not known that all holders of the key have it
 	FlagPassing   = 1 << 6 // it was loaded for callers that wait, and is not to be kept
-	FlagBack      = 1 << 7 // it takes the place of a later one that is pending, for which there was no room
+	FlagBack      = 1 << 7 // it puts back what there was before a write that is refused
 )
 
 // A Cell is what is held of a key.
@@ -46,6 +46,16 @@ type Cell struct {
 	Tag   uint16
 	Left  time.Duration // until it expires; 0: it does not
 	Value []byte
+
+	Kept version.Version // with FlagBack: that of the value that it puts back
+}
+
+// Version returns the version by which callers know the value.
+func (c *Cell) Version() version.Version {
+	if c.Flags&FlagBack != 0 {
+		return c.Kept
+	}
+	return c.Stamp.V
 }
 
 // IsValue reports whether the key has a value by the cell.
@@ -58,7 +68,11 @@ func (c *Cell) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, c.Op)
 	b = wire.AppendUint16(wire.AppendByte(b, c.Flags), c.Tag)
 	b = wire.AppendDuration(b, c.Left)
-	return wire.AppendBytes(b, c.Value)
+	b = wire.AppendBytes(b, c.Value)
+	if c.Flags&FlagBack != 0 {
+		b = AppendVersion(b, c.Kept)
+	}
+	return b
 }
 
 // leastCell is how many bytes a cell has at least.
@@ -66,63 +80,62 @@ const leastCell = 32
 
 // readCell reads a cell. Its value is a part of what is read.
 func readCell(r *wire.Reader) Cell {
-	return Cell{
+	c := Cell{
 		Name:  Name{r.String(MaxCacheName), r.String(MaxKeyBytes)},
 		Stamp: readStamp(r), Op: r.Uint64(), Flags: r.Byte(), Tag: r.Uint16(),
 		Left: min(max(r.Duration(), 0), MaxTTL), Value: r.Bytes(MaxValueBytes),
 	}
+	if c.Flags&FlagBack != 0 {
+		c.Kept = ReadVersion(r)
+	}
+	return c
 }
 
-// A Done is an operation that took place.
-type Done struct {
-	Op uint64
-	V  version.Version // that it gave the key
+// A Trace is an operation whose cell a member has got.
+type Trace struct {
+	Op   uint64
+	V    version.Version // of the cell
+	Done bool            // it is known that all holders got it
 }
 
-func appendDone(b []byte, done []Done) []byte {
-	b = wire.AppendUvarint(b, uint64(len(done)))
-	for _, d := range done {
-		b = AppendVersion(wire.AppendUint64(b, d.Op), d.V)
+func appendTraces(b []byte, traces []Trace) []byte {
+	b = wire.AppendUvarint(b, uint64(len(traces)))
+	for _, t := range traces {
+		b = wire.AppendBool(AppendVersion(wire.AppendUint64(b, t.Op), t.V), t.Done)
 	}
 	return b
 }
 
-func readDone(r *wire.Reader) []Done {
-	var done []Done
-	for range r.Count(MaxBatchItems, 24) {
-		done = append(done, Done{r.Uint64(), ReadVersion(r)})
+func readTraces(r *wire.Reader) (traces []Trace) {
+	for range r.Count(MaxBatchItems, 25) {
+		traces = append(traces, Trace{r.Uint64(), ReadVersion(r), r.Bool()})
 	}
-	return done
+	return traces
 }
 
-// A Hold is the body of OpHold: what a primary sends to all holders of its keys.
+// A Hold is the body of OpHold: what a primary sends to all holders of a key.
 type Hold struct {
-	Epoch uint64 // the primary goes by it
-	Cells []Cell
+	Generation, Epoch uint64 // the primary goes by them
+	Final             bool   // the cell cannot be undone, so it is taken also where there is no room
+	Cell              Cell
 }
 
 // Append appends the body.
 func (q *Hold) Append(b []byte) []byte {
-	b = wire.AppendUvarint(wire.AppendUvarint(b, q.Epoch), uint64(len(q.Cells)))
-	for i := range q.Cells {
-		b = q.Cells[i].Append(b)
-	}
-	return b
+	b = wire.AppendUvarint(wire.AppendUint64(b, q.Generation), q.Epoch)
+	return q.Cell.Append(wire.AppendBool(b, q.Final))
 }
 
-// ReadHold reads it. Values are parts of the body.
+// ReadHold reads it. The value is a part of the body.
 func ReadHold(body []byte) (q Hold, err error) {
 	r := wire.NewReader(body)
-	q.Epoch = r.Uvarint()
-	for range r.Count(MaxBatchItems, leastCell) {
-		q.Cells = append(q.Cells, readCell(&r))
-	}
+	q = Hold{Generation: r.Uint64(), Epoch: r.Uvarint(), Final: r.Bool(), Cell: readCell(&r)}
 	return q, r.End()
 }
 
 // A Held is the reply to OpHold.
 type Held struct {
-	Epoch uint64 // by which the receiver goes
+	Epoch uint64 // by which the receiver goes; 0: by one of another generation
 	Full  bool   // it has no room
 }
 
@@ -225,6 +238,7 @@ type Change struct {
 	Epoch uint64 // by which the asker goes
 	Cell         // without a stamp. Left is from when the primary decides
 
+	Again   bool            // it was tried in another epoch before
 	Cond    bool            // only if the key's version is Base
 	Base    version.Version // zero: only if there is no value
 	KeepTTL bool            // it expires when the value before does
@@ -236,7 +250,7 @@ type Change struct {
 func (q *Change) Append(b []byte) []byte {
 	b = wire.AppendUvarint(b, q.Epoch)
 	b = q.Cell.Append(b)
-	b = wire.AppendBool(b, q.Cond)
+	b = wire.AppendBool(wire.AppendBool(b, q.Again), q.Cond)
 	b = AppendVersion(b, q.Base)
 	b = wire.AppendBool(b, q.KeepTTL)
 	return AppendError(wire.AppendUint64(b, q.Load), q.Failed)
@@ -245,7 +259,7 @@ func (q *Change) Append(b []byte) []byte {
 // ReadChange reads it. The value is a part of the body.
 func ReadChange(body []byte) (q Change, err error) {
 	r := wire.NewReader(body)
-	q = Change{Epoch: r.Uvarint(), Cell: readCell(&r), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), Load: r.Uint64()}
+	q = Change{Epoch: r.Uvarint(), Cell: readCell(&r), Again: r.Bool(), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), Load: r.Uint64()}
 	q.Failed = ReadError(&r)
 	return q, r.End()
 }
@@ -278,11 +292,11 @@ func ReadKnown(body []byte) ([]Known, error) {
 
 // A ShardPage is what one member gives another of a shard that this one comes to hold.
 type ShardPage struct {
-	Epoch uint64 // by which the sender goes
-	Has   bool   // it has all that the asker lacks; else there are no cells
-	Since uint64 // if it lacks something itself, from which epoch on it has all writes; else 0
-	Cells []Cell
-	Done  []Done // in the last page
+	Epoch  uint64 // by which the sender goes; 0: by one of another generation
+	Has    bool   // it has all that the asker lacks; else there are no cells
+	Since  uint64 // if it lacks something itself, from which epoch on it has all writes; else 0
+	Cells  []Cell
+	Traces []Trace // in the last page
 
 	Evicted bool // something was evicted that others may have
 	More    bool // the asker goes on after the last cell
@@ -296,7 +310,7 @@ func (p *ShardPage) append(b []byte) []byte {
 	for i := range p.Cells {
 		b = p.Cells[i].Append(b)
 	}
-	b = wire.AppendBool(wire.AppendBool(appendDone(b, p.Done), p.More), p.Evicted)
+	b = wire.AppendBool(wire.AppendBool(appendTraces(b, p.Traces), p.More), p.Evicted)
 	b = wire.AppendUvarint(b, uint64(len(p.Used)))
 	for _, cache := range p.Used {
 		b = wire.AppendString(b, cache)
@@ -309,7 +323,7 @@ func readShardPage(r *wire.Reader) (p ShardPage) {
 	for range r.Count(MaxBatchItems, leastCell) {
 		p.Cells = append(p.Cells, readCell(r))
 	}
-	p.Done, p.More, p.Evicted = readDone(r), r.Bool(), r.Bool()
+	p.Traces, p.More, p.Evicted = readTraces(r), r.Bool(), r.Bool()
 	if p.More && len(p.Cells) == 0 {
 		r.Fail("page of a shard")
 	}
@@ -345,8 +359,8 @@ func ReadShardPages(body []byte, asked int) (pages []ShardPage, err error) {
 
 // A Want is the body of OpWant: shards that the asker holds, and of which it lacks something.
 type Want struct {
-	Epoch  uint64 // by which the asker goes
-	Shards []WantedShard
+	Generation, Epoch uint64 // by which the asker goes
+	Shards            []WantedShard
 }
 
 // MaxWanted is how many shards one request may ask for.
@@ -361,6 +375,7 @@ type WantedShard struct {
 
 // Append appends the body.
 func (q *Want) Append(b []byte) []byte {
+	b = wire.AppendUint64(b, q.Generation)
 	b = wire.AppendUvarint(wire.AppendUvarint(b, q.Epoch), uint64(len(q.Shards)))
 	for _, w := range q.Shards {
 		b = wire.AppendUvarint(wire.AppendUint16(b, uint16(w.Shard)), w.Since)
@@ -372,7 +387,7 @@ func (q *Want) Append(b []byte) []byte {
 // ReadWant reads it.
 func ReadWant(body []byte) (q Want, err error) {
 	r := wire.NewReader(body)
-	q.Epoch = r.Uvarint()
+	q.Generation, q.Epoch = r.Uint64(), r.Uvarint()
 	for range r.Count(MaxWanted, 5) {
 		q.Shards = append(q.Shards, WantedShard{readShard(&r), r.Uvarint(), Name{r.String(MaxCacheName), r.String(MaxKeyBytes)}})
 	}

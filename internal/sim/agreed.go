@@ -40,7 +40,7 @@ func (c *checker) agreedHistory(reads int) (history []porcupine.Operation) {
 	for _, op := range c.ops {
 		o := porcupine.Operation{ClientId: len(history), Input: op, Call: op.Call.Seq, Output: op, Return: op.Return.Seq}
 		switch {
-		case op.Kind == Load, op.Outcome == Nothing && op.reads():
+		case op.Kind == Load, op.Outcome == Nothing && op.reads(), errors.Is(op.Err, peercache.ErrFull):
 			continue
 		case op.Outcome != Unknown:
 		case c.seen(op) || reads == math.MaxInt:

@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/anishathalye/porcupine"
 	"github.com/stretchr/testify/require"
 )
 
@@ -268,4 +269,20 @@ func TestCheckAgreedExpiryAndLoads(t *testing.T) {
 		}
 		require.Equal(t, c.want, l.kinds(nil), name)
 	}
+}
+
+// A read of a write under way is excused only by the death of one of its key's owners, before that write returns.
+func TestReadsLostAttempt(t *testing.T) {
+	l := new(teller)
+	write, read := l.call(Set, "a"), l.call(Get, "a")
+	write.Return = l.mark()
+	key := [2]string{read.Cache, read.Key}
+	excuses := func(killed [2]string, at time.Duration) bool {
+		c := checker{result: &Result{killed: map[[2]string][]time.Duration{killed: {at}}}, key: key, ops: l.history.ops}
+		return c.readsLostAttempt(porcupine.Operation{Input: read, Call: read.Call.Seq, Return: read.Return.Seq})
+	}
+	require.True(t, excuses(key, read.Return.At))
+	require.False(t, excuses([2]string{read.Cache, "other"}, read.Return.At))
+	require.False(t, excuses(key, write.Call.At))
+	require.False(t, excuses(key, l.mark().At))
 }

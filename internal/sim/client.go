@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/peercache/peercache"
@@ -85,7 +86,7 @@ func (r *caller) do(ctx context.Context, id string) {
 	case Set:
 		op := r.op(Set, key)
 		op.Value, op.TTL = id, r.call.TTL
-		op.wrote(r.cache.Set(ctx, key, r.w.pad(id), r.options()...))
+		op.wrote(r.cache.Set(ctx, key, r.pad(id), r.options()...))
 		r.returned(op)
 	case SetMany:
 		r.setMany(ctx, id)
@@ -107,17 +108,25 @@ func (r *caller) do(ctx context.Context, id string) {
 		op.Value = id
 		op.wrote(r.cache.Update(ctx, key, func(old string, _ bool) (string, error) {
 			op.Old = unpad(old)
-			return r.w.pad(id), nil
+			return r.pad(id), nil
 		}))
 		r.returned(op)
 	case IfAbsent:
 		op := r.op(IfAbsent, key)
 		op.Value, op.TTL = id, r.call.TTL
-		op.wrote(r.cache.Set(ctx, key, r.w.pad(id), append(r.options(), peercache.IfAbsent())...))
+		op.wrote(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfAbsent())...))
 		r.returned(op)
 	case IfSame:
 		r.ifSame(ctx, key, id)
 	}
+}
+
+// pad makes a value as long as the script wants it in the cache of the call.
+func (r *caller) pad(value string) string {
+	if r.call.Cache == cacheFull {
+		return value + "|" + strings.Repeat(".", int(shardOf("", value)%8)*100)
+	}
+	return r.w.pad(value)
 }
 
 func (r *caller) options() []peercache.SetOption {
@@ -143,7 +152,7 @@ func (r *caller) getMany(ctx context.Context) {
 func (r *caller) setMany(ctx context.Context, id string) {
 	values := make(map[string]string)
 	for _, k := range r.call.Keys {
-		values[k] = r.w.pad(id + "." + k)
+		values[k] = r.pad(id + "." + k)
 	}
 	errs := perKey(r.cache.SetMany(ctx, values, r.options()...), r.call.Keys)
 	var ops []*Op
@@ -167,7 +176,7 @@ func (r *caller) ifSame(ctx context.Context, key, id string) {
 	}
 	op := r.op(IfSame, key)
 	op.Value, op.Old, op.TTL = id, unpad(e.Value), r.call.TTL
-	op.wrote(r.cache.Set(ctx, key, r.w.pad(id), append(r.options(), peercache.IfVersion(e.Version))...))
+	op.wrote(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfVersion(e.Version))...))
 	r.returned(op)
 }
 
@@ -200,7 +209,7 @@ func (op *Op) wrote(err error) {
 	op.Err = err
 	switch {
 	case err == nil:
-	case errors.Is(err, peercache.ErrConflict), errors.Is(err, peercache.ErrTooLarge):
+	case errors.Is(err, peercache.ErrConflict), errors.Is(err, peercache.ErrTooLarge), errors.Is(err, peercache.ErrFull):
 		op.Outcome = Nothing
 	default:
 		op.Outcome = Unknown

@@ -150,7 +150,7 @@ func (w *World) readLast(ctx context.Context, m *member, k [2]string) {
 func leftover() string {
 	time.Sleep(time.Minute)
 	synctest.Wait()
-	buf := make([]byte, 1<<20)
+	buf := make([]byte, 32<<10)
 	n := runtime.Stack(buf, false)
 	_, bubble, ok := strings.Cut(string(buf[:n]), "synctest bubble ")
 	if !ok {

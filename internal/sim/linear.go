@@ -106,13 +106,13 @@ func readsBesideWrite(history []porcupine.Operation, r porcupine.Operation) bool
 	})
 }
 
-// readsLostAttempt reports whether an operation reads what a write under way writes, and a member is killed before
+// readsLostAttempt reports whether an operation reads what a write under way writes, and an owner is killed before
 // that write returns. It may have been the only owner that had the write, and the next attempt takes effect later.
 func (c *checker) readsLostAttempt(r porcupine.Operation) bool {
 	read := r.Input.(*Op)
 	return read.reads() && slices.ContainsFunc(c.ops, func(w *Op) bool {
 		return w.writes() && w.Value == read.Value && w.Call.Seq < r.Return && r.Call < w.Return.Seq &&
-			slices.ContainsFunc(c.result.killed, func(at time.Duration) bool { return read.Call.At <= at && at <= w.Return.At })
+			slices.ContainsFunc(c.result.killed[c.key], func(at time.Duration) bool { return read.Call.At <= at && at <= w.Return.At })
 	})
 }
 

@@ -417,13 +417,19 @@ var table = []mutation{
 		{"internal/linear/load.go", "|| c.pending() || c.expired(now)", "|| c.expired(now)"},
 	}},
 	{name: "linear: an earlier epoch writes no more", test: []string{"./internal/linear", "TestAnEarlierEpoch"}, edits: []edit{
-		{"internal/linear/serve.go", "if sh.epoch != q.Epoch {", "if false {"},
+		{"internal/linear/serve.go", "case a.Epoch != q.Epoch:", "case false:"},
 	}},
 	{name: "linear: an operation has one outcome", test: histories, edits: []edit{
-		{"internal/linear/primary.go", "o := sh.done[q.Op]", "o := sh.done[0]"},
+		{"internal/linear/operation.go", "sh.traces[op] = t", ""},
+	}},
+	{name: "linear: a trace is no proof", test: []string{"./internal/linear", "TestRetryAt"}, edits: []edit{
+		{"internal/linear/shard.go", "done: !c.pending()", "done: true"},
+	}},
+	{name: "linear: a write without room is undone", plan: "linear", seeds: 40, edits: []edit{
+		{"internal/linear/primary.go", "l.undo(ctx, sh, number, q, before)", "nil"},
 	}},
 	{name: "linear: a copy is of the same epoch", test: []string{"./internal/linear", "TestWhoGives"}, edits: []edit{
-		{"internal/linear/serve.go", "case sh.epoch < epoch:", "case false:"},
+		{"internal/linear/serve.go", "case page.Epoch < want.Epoch:", "case false:"},
 	}},
 	{name: "linear: who lacks something gives no copy", test: []string{"./internal/linear", "TestWhoGives"}, edits: []edit{
 		{"internal/linear/serve.go", "case sh.filled:", "case true:"},

@@ -120,7 +120,7 @@ func (g *generator) agreedClients() {
 func (g *generator) agreedCall(think time.Duration) Call {
 	c := Call{Think: think, Cache: cacheAgreed}
 	kinds, keys := []Kind{Get, Get, Get, Lookup, Set, Set, Delete, Update, IfAbsent, IfSame}, 3
-	switch g.IntN(6) {
+	switch g.IntN(7) {
 	case 0:
 		c.Cache, c.TTL = cacheLocks, g.between(10*time.Millisecond, time.Second)
 		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, IfAbsent, IfAbsent, IfSame}, 1
@@ -128,6 +128,8 @@ func (g *generator) agreedCall(think time.Duration) Call {
 		c.Cache = cacheThrough
 		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, Set, Delete, Delete}, 1
 	case 2:
+		c.Cache = cacheFull
+	case 3:
 		c.Cache = cacheTight
 		kinds, keys = []Kind{Get, Get, Get, Get, Get, Lookup, Lookup, Set, Set}, 6
 		if g.IntN(60) == 0 {

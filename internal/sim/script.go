@@ -129,11 +129,16 @@ const (
 	cacheLocks   = "locks"   // its values expire
 	cacheThrough = "through" // it has a loader
 	cacheTight   = "tight"   // the same, is cleared, and has room for two values on each member
+	cacheFull    = "full"    // it has no loader, and values of many lengths, of which not all fit
 )
 
-const tightBytes = 700
+// Options.MaxBytes of those.
+const (
+	tightBytes = 700
+	fullBytes  = 1500
+)
 
-var agreedNames = []string{cacheAgreed, cacheLocks, cacheThrough, cacheTight}
+var agreedNames = []string{cacheAgreed, cacheLocks, cacheThrough, cacheTight, cacheFull}
 
 // hasLoader reports whether a cache has one on each node that has the cache.
 func hasLoader(cache string) bool {

@@ -156,6 +156,21 @@ func (w *World) healLinks() {
 	}
 }
 
+// killedLocked notes which keys lose an owner with a member.
+func (w *World) killedLocked(m *member) {
+	keys := make(map[[2]string]bool)
+	for _, call := range slices.Concat(w.script.Clients...) {
+		for _, key := range call.Keys {
+			keys[[2]string{call.Cache, key}] = true
+		}
+	}
+	for k := range keys {
+		if slices.ContainsFunc(m.node.Owners(k[0], k[1]), func(o peercache.Member) bool { return o.Addr == addrOf(m.number) }) {
+			w.unrest.killedAt[k] = append(w.unrest.killedAt[k], time.Since(w.began))
+		}
+	}
+}
+
 // kill ends a node's process. With silent no other is told.
 func (w *World) kill(m *member, silent bool) {
 	w.mu.Lock()
@@ -164,7 +179,7 @@ func (w *World) kill(m *member, silent bool) {
 		return
 	}
 	m.running, m.paused = false, false
-	w.unrest.killedAt = append(w.unrest.killedAt, time.Since(w.began))
+	w.killedLocked(m)
 	w.outLocked(m)
 	w.changedLocked()
 	w.mu.Unlock()
@@ -250,8 +265,11 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 		if isAgreed(name) {
 			options.Consistency, options.WhenCut = peercache.Linearizable, peercache.Fail
 		}
-		if name == cacheTight {
+		switch name {
+		case cacheTight:
 			options.MaxBytes = tightBytes
+		case cacheFull:
+			options.MaxBytes = fullBytes
 		}
 		if hasLoader(name) {
 			options.Load = func(ctx context.Context, key string) (string, error) { return w.load(ctx, m, name, key) }

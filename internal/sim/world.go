@@ -31,8 +31,8 @@ const (
 
 	endlessTime = 2 * time.Minute // of a call without a deadline
 
-	// Some worlds rest in the end until the audit has read each write for the last time. That is more work than
-	// the rest of a script. The others have to be in order sooner.
+	// Some worlds rest in the end until the audit has read each write for the last time, and tombstones have gone.
+	// That is more work than the rest of a script. The others have to be in order sooner.
 	restTime  = 75 * time.Second
 	restOneIn = 10
 )
@@ -44,9 +44,9 @@ type Result struct {
 	Violations []Violation // found while the world ran
 	Trace      []string    // what happened to nodes, links and members
 	ancestors  map[int]map[int]bool
-	disturbed  []time.Duration // when members came, went or stood still, and when all agreed again
-	cut        []time.Duration // when links were cut or healed
-	killed     []time.Duration // when members were
+	disturbed  []time.Duration               // when members came, went or stood still, and when all agreed again
+	cut        []time.Duration               // when links were cut or healed
+	killed     map[[2]string][]time.Duration // when owners of a key were
 	restores   []restored
 }
 
@@ -122,7 +122,7 @@ type unrest struct {
 	weak      bool
 	unsettled bool
 	disturbed []time.Duration // when something was done to the cluster, after World.began
-	killedAt  []time.Duration
+	killedAt  map[[2]string][]time.Duration
 	cutAt     []time.Duration
 }
 
@@ -152,6 +152,7 @@ func Run(script *Script) *Result {
 	w.links.cuts = make(map[[2]int]bool)
 	w.links.slowed, w.links.relinked = make(map[[2]int]time.Duration), make(map[[2]int]time.Duration)
 	w.domains.ancestors = make(map[int]map[int]bool)
+	w.unrest.killedAt = make(map[[2]string][]time.Duration)
 	w.net.DelayAll(script.Delay)
 	w.net.RateAll(script.Rate)
 	w.net.JitterAll(script.Jitter, script.Seed)
@@ -210,7 +211,7 @@ func (w *World) play() {
 		return
 	}
 	time.Sleep(settleTime)
-	if w.script.Seed%restOneIn == 0 && !w.script.agreed() { // linearizable caches have no audit
+	if w.script.Seed%restOneIn == 0 {
 		time.Sleep(restTime)
 	}
 	if !w.waitWhole(wholeTime) {

@@ -138,7 +138,7 @@ func (s *Caches) cellOf(sp *store.Space, key string, l *protocol.Loaded) (c prot
 }
 
 func (s *Caches) entryOf(c *protocol.Cell) protocol.Entry {
-	e := protocol.Entry{Order: version.Order{V: c.Stamp.V, W: c.Stamp.V}, Flags: c.Flags & protocol.FlagNegative, Tag: c.Tag, Value: c.Value}
+	e := protocol.Entry{Order: version.Order{V: c.Version(), W: c.Version()}, Flags: c.Flags & protocol.FlagNegative, Tag: c.Tag, Value: c.Value}
 	if c.Left != 0 {
 		e.Expires = s.Local.Clock.Elapsed() + c.Left
 	}
