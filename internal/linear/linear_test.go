@@ -158,6 +158,7 @@ type op struct {
 type result struct {
 	value   string // of a get; "": none
 	failed  bool   // a swap found something else
+	instant bool   // it took no time
 	unknown bool   // it may have taken place, or may yet
 }
 
@@ -218,16 +219,41 @@ func TestHistories(t *testing.T) {
 	}
 }
 
-// checkTime bounds the check of one key's history, which takes some milliseconds. With many calls of unknown outcome it can
-// take hours: such a history passes.
+// checkTime bounds one search for an order of a key's history, which mostly takes some milliseconds.
 const checkTime = 10 * time.Second
+
+// check searches an order of one key's history. With many writes of unknown outcome that can take hours, so it first allows
+// them less: an order that it finds then is an order all the same.
+func check(history []porcupine.Operation) porcupine.CheckResult {
+	seen := make(map[string]bool)
+	for _, o := range history {
+		seen[o.Input.(op).old], seen[o.Output.(result).value] = true, true
+	}
+	delete(seen, "")
+	for _, keeps := range []func(result) bool{
+		func(result) bool { return false },
+		func(out result) bool { return !out.instant },
+	} {
+		fewer := slices.DeleteFunc(slices.Clone(history), func(o porcupine.Operation) bool {
+			out := o.Output.(result)
+			return out.unknown && !seen[o.Input.(op).new] && !keeps(out)
+		})
+		if porcupine.CheckOperationsTimeout(register, fewer, checkTime) == porcupine.Ok {
+			return porcupine.Ok
+		}
+	}
+	return porcupine.CheckOperationsTimeout(register, history, checkTime)
+}
 
 // illegal returns the first operation on a key that one copy could not have shown, with what came before
 // it; empty: there is none.
 func illegal(ops []porcupine.Operation) string {
 	for _, part := range register.Partition(ops) {
-		if porcupine.CheckOperationsTimeout(register, part, checkTime) != porcupine.Illegal {
+		switch check(part) {
+		case porcupine.Ok:
 			continue
+		case porcupine.Unknown:
+			return fmt.Sprintf("no order of %d calls was found within %v", len(part), checkTime)
 		}
 		slices.SortFunc(part, func(a, b porcupine.Operation) int { return cmp.Compare(a.Return, b.Return) })
 		end, _ := slices.BinarySearchFunc(part, true, func(o porcupine.Operation, _ bool) int {
@@ -274,6 +300,7 @@ func history(t *testing.T, seed uint64, events io.Writer) []porcupine.Operation 
 				in := op{key: fmt.Sprint(own.IntN(3)), new: fmt.Sprint(values.Add(1))}
 				at := time.Since(began)
 				out := act(ctx, cs.some(own), own, &in)
+				out.instant = time.Since(began) == at
 				o := porcupine.Operation{ClientId: id, Input: in, Call: int64(at), Output: out, Return: int64(time.Since(began))}
 				if out.unknown {
 					if in.kind == "get" {
