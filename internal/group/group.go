@@ -76,7 +76,7 @@ type Group struct {
 	under   map[uint64]int // messages of the log on their way, by the member that gets them
 }
 
-// A part is this member's in the log.
+// A part is what this member has of the log.
 type part struct {
 	replica agree.Replica   // nil: it has none
 	named   uint64          // the last term whose leader the replica has named
