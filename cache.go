@@ -34,6 +34,7 @@ type Cache[V any] struct {
 	n     *Node
 	sp    *store.Space
 	opts  Options[V]
+	usual setOptions // of a write that is given none; constant
 	codec codec.Codec[V]
 	tag   uint16 // the codec's id
 	near  *near.Cache[V]
@@ -72,7 +73,7 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		return nil, ErrClosed
 	}
 	opts.Errors = slices.Clone(opts.Errors)
-	c := &Cache[V]{n: n, opts: opts, codec: codes, tag: tag, loads: opts.Load != nil || opts.LoadMany != nil}
+	c := &Cache[V]{n: n, opts: opts, usual: setOptions{ttl: opts.TTL}, codec: codes, tag: tag, loads: opts.Load != nil || opts.LoadMany != nil}
 	c.near = near.New[V](0, n.local.Clock.Elapsed)
 	if err := n.store.Spaces.Claim(name, c.show); err != nil {
 		return nil, err
@@ -439,13 +440,13 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 	return keysError(failed)
 }
 
-func (c *Cache[V]) setOptions(opts []SetOption) (setOptions, error) {
+func (c *Cache[V]) setOptions(opts []SetOption) (*setOptions, error) {
 	if len(opts) == 0 {
-		return setOptions{ttl: c.opts.TTL}, nil
+		return &c.usual, nil
 	}
-	o := setOptions{ttl: c.opts.TTL} // options get its address
+	o := new(c.usual)
 	for _, opt := range opts {
-		opt(&o)
+		opt(o)
 	}
 	if o.ttl < 0 {
 		return o, fmt.Errorf("peercache: WithTTL: %v is negative", o.ttl)
@@ -453,7 +454,7 @@ func (c *Cache[V]) setOptions(opts []SetOption) (setOptions, error) {
 	return o, nil
 }
 
-func (c *Cache[V]) newWrite(key string, v V, o setOptions) (*write.Write, error) {
+func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*write.Write, error) {
 	if err := checkKey(key); err != nil {
 		return nil, err
 	}
@@ -474,7 +475,7 @@ func (c *Cache[V]) newWrite(key string, v V, o setOptions) (*write.Write, error)
 }
 
 // encode returns the bytes of a value. Those of a []byte that is merely set are read until Set returns, and not kept.
-func (c *Cache[V]) encode(v V, o setOptions) ([]byte, error) {
+func (c *Cache[V]) encode(v V, o *setOptions) ([]byte, error) {
 	if raw, ok := any(&v).(*[]byte); ok && c.tag == codec.BytesID && !c.linear && !o.cond {
 		return *raw, nil
 	}
@@ -523,9 +524,9 @@ func (c *Cache[V]) UpdateAndGet(ctx context.Context, key string, f func(old V, o
 		if err != nil {
 			return none, err
 		}
-		now := o
+		now := *o
 		now.cond, now.base = true, old.Version.stamp
-		w, err := c.newWrite(key, v, now)
+		w, err := c.newWrite(key, v, &now)
 		if err != nil {
 			return none, err
 		}

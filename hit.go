@@ -89,19 +89,17 @@ func (c *Cache[V]) ownHit(near, hash uint64, key string) (v V, ok bool) {
 	if c.linear || c.life.Err() != nil || !n.holdsAll(shard) {
 		return v, false
 	}
-	k := bytestore.Key{Hash: hash, Space: c.sp.ID, Shard: uint16(shard), Name: key}
+	k := &bytestore.Key{Hash: hash, Space: c.sp.ID, Shard: uint16(shard), Name: key}
 	var meta bytestore.Meta
 	var size int
 	if p, raw := any(&v).(*[]byte); raw && c.tag == codec.BytesID {
 		// What the store gives is a copy already.
-		if *p, ok = n.store.LRU.ReadInto(&k, &meta, nil); *p == nil {
-			*p = []byte{}
-		}
+		*p, ok = n.store.LRU.ReadInto(k, &meta, nil)
 		*p = slices.Clip(*p) // it may be shared by callers that append to it
 		size = len(*p)
 		ok = ok && c.plain(&meta)
 	} else {
-		v, size, ok = c.readOwn(&k, &meta)
+		v, size, ok = c.readOwn(k, &meta)
 	}
 	if !ok {
 		var none V

@@ -21,7 +21,7 @@ func TestManyLargeValuesAtOnce(t *testing.T) {
 		for i := range errs {
 			wait.Go(func() {
 				for range 20 {
-					if _, err := s.Apply(Key{Name: fmt.Sprint(i), Hash: uint64(i) << 57}, &Meta{}, value, nil); err != nil {
+					if _, err := s.Apply(&Key{Name: fmt.Sprint(i), Hash: uint64(i) << 57}, &Meta{}, value, nil); err != nil {
 						errs[i] = err
 					}
 				}
@@ -44,13 +44,13 @@ func TestTooLargeBesideOthers(t *testing.T) {
 		wait.Go(func() {
 			for n := 0; !ended.Load(); n++ {
 				k := Key{Name: fmt.Sprint(i, n), Hash: uint64(n*4+i) * 0x9e3779b97f4a7c15}
-				_, err := s.Apply(k, &Meta{}, make([]byte, 3000), nil)
+				_, err := s.Apply(&k, &Meta{}, make([]byte, 3000), nil)
 				assert.NoError(t, err)
 			}
 		})
 	}
 	for range 20 {
-		_, err := s.Apply(Key{Name: strings.Repeat("k", MaxKeyBytes)}, &Meta{}, make([]byte, 20<<10), nil)
+		_, err := s.Apply(&Key{Name: strings.Repeat("k", MaxKeyBytes)}, &Meta{}, make([]byte, 20<<10), nil)
 		assert.ErrorIs(t, err, ErrTooLarge)
 	}
 	ended.Store(true)

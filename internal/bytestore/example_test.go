@@ -37,7 +37,7 @@ func ExampleStore_Apply() {
 	k := key(1, "counter")
 	value := []byte{0}
 	for range 3 {
-		_, _ = store.Apply(k, &bytestore.Meta{}, value, func(old bytestore.Old) bytestore.Verdict {
+		_, _ = store.Apply(&k, &bytestore.Meta{}, value, func(old bytestore.Old) bytestore.Verdict {
 			if old.Exists {
 				value[0] = old.Value[0] + 1
 			}

@@ -190,7 +190,7 @@ func (m *oracle) step(rng *rand.Rand) {
 		changed := meta
 		changed.Flags, changed.Version.V[3] = 77, 9
 		calls := 0
-		got, err := s.Apply(k, &meta, v, func(old Old) Verdict {
+		got, err := s.Apply(&k, &meta, v, func(old Old) Verdict {
 			calls++
 			h := m.held[id(k)]
 			require.Equal(t, h != nil, old.Exists)

@@ -146,7 +146,7 @@ func TestApplyIsAtomic(t *testing.T) {
 		wg.Go(func() {
 			for range 2000 {
 				var v [8]byte
-				_, err := s.Apply(k, &Meta{}, v[:], func(old Old) Verdict {
+				_, err := s.Apply(&k, &Meta{}, v[:], func(old Old) Verdict {
 					if old.Exists {
 						binary.LittleEndian.PutUint64(v[:], binary.LittleEndian.Uint64(old.Value)+1)
 					}

@@ -164,10 +164,11 @@ func millis(d time.Duration) uint64 {
 	return min((uint64(d)+uint64(time.Millisecond)-1)/uint64(time.Millisecond), maxExpiry)
 }
 
-func (r record) version() (v Version) {
+// readVersion fills in a zero Version.
+func (r record) readVersion(v *Version) {
 	k := r[recKind]
 	if k&kindW == 0 {
-		return v
+		return
 	}
 	n := recHeader
 	if k&kindExpiry != 0 {
@@ -178,7 +179,6 @@ func (r record) version() (v Version) {
 	if k&kindV != 0 {
 		v.V = Stamp(r[n+stampBytes : n+2*stampBytes])
 	}
-	return v
 }
 
 // readMeta fills in a zero Meta for a record in the given ring.
@@ -198,7 +198,7 @@ func (r record) readMeta(m *Meta, ring int) {
 				m.Idle, m.Last = idle, time.Duration(last)*time.Millisecond
 			}
 		}
-		m.Version = r.version()
+		r.readVersion(&m.Version)
 	}
 }
 

@@ -31,11 +31,7 @@ func (s *Store) SetTTL(name string, value []byte, ttl time.Duration) error {
 // Get returns a copy of the value under a name. An empty value is not nil.
 func (s *Store) Get(name string) ([]byte, bool) {
 	k := s.KeyOf(name)
-	v, ok := s.read(&k, new(Meta), nil, true)
-	if ok && v == nil {
-		v = []byte{}
-	}
-	return v, ok
+	return s.read(&k, new(Meta), nil, true)
 }
 
 // Append appends the value under a name to dst. It allocates only to grow dst.

@@ -81,7 +81,7 @@ func (s *Store) shard(n uint16) uint16 {
 func (s *Store) segment(h uint64) *segment { return &s.segments[h>>s.segShift] }
 
 // Read appends the value under k to dst and counts as a use. Without an entry it returns dst as it was. It allocates only
-// to grow dst.
+// to grow dst. A value that is found is not nil.
 func (s *Store) Read(k Key, dst []byte) (value []byte, m Meta, ok bool) {
 	value, ok = s.read(&k, &m, dst, true)
 	return value, m, ok
@@ -106,6 +106,9 @@ func (s *Store) read(k *Key, m *Meta, dst []byte, use bool) ([]byte, bool) {
 	if r.external() {
 		v := g.extents.value(r.extent())
 		g.mu.Unlock()
+		if dst == nil {
+			dst = []byte{}
+		}
 		return append(dst, v...), true
 	}
 	_, v := r.inline()
@@ -171,14 +174,14 @@ func (s *Store) Touch(k Key) bool {
 
 // Put stores a value under k, whatever was there.
 func (s *Store) Put(k Key, m Meta, value []byte) error {
-	_, err := s.Apply(k, &m, value, nil)
+	_, err := s.Apply(&k, &m, value, nil)
 	return err
 }
 
 // PutNewer stores a value under k if there is no entry or one with a lesser version, expired or not. It returns whether
 // it did, and the version it found: the one that stands if it did not.
 func (s *Store) PutNewer(k Key, m Meta, value []byte) (found Version, stored bool, err error) {
-	v, err := s.Apply(k, &m, value, func(old Old) Verdict {
+	v, err := s.Apply(&k, &m, value, func(old Old) Verdict {
 		found = old.Version
 		if old.Exists && old.Version.Compare(m.Version) >= 0 {
 			return Keep
@@ -191,11 +194,11 @@ func (s *Store) PutNewer(k Key, m Meta, value []byte) (found Version, stored boo
 // Apply calls decide with what is stored under k and does what it says, all in one step that no other call for the key
 // sees the middle of. With verdict Put it stores value and *m, which decide may change before it returns. decide
 // is called once, unless there is an error; nil means Put. It runs with a lock held: it must be quick and must not
-// call the Store. The Store keeps nothing of m and value.
+// call the Store. The Store keeps nothing of k, m and value. It brings k.Shard into range.
 //
 // An entry that is overwritten keeps its Heat if that is greater than m's; a Put is not a use.
-func (s *Store) Apply(k Key, m *Meta, value []byte, decide func(old Old) Verdict) (Verdict, error) {
-	d := draft{key: &k, meta: m, value: value, klen: k.len(), heat: min(m.Heat, MaxHeat)}
+func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Old) Verdict) (Verdict, error) {
+	d := &draft{key: k, meta: m, value: value, klen: k.len(), heat: min(m.Heat, MaxHeat)}
 	if d.klen > MaxKeyBytes || int64(len(value)) > s.maxBytes.Load()/3 {
 		return Keep, ErrTooLarge
 	}
@@ -212,7 +215,7 @@ func (s *Store) Apply(k Key, m *Meta, value []byte, decide func(old Old) Verdict
 	defer charge.end()
 	for {
 		g, also = d.lock(s)
-		need := g.plan(s, &d)
+		need := g.plan(s, d)
 		if need <= funds && (data != nil || !d.apart) {
 			break
 		}
@@ -257,7 +260,7 @@ func (s *Store) Apply(k Key, m *Meta, value []byte, decide func(old Old) Verdict
 	}
 	switch verdict {
 	case Put:
-		g.store(s, &d, data, &funds)
+		g.store(s, d, data, &funds)
 	case Remove:
 		if d.slot >= 0 {
 			funds += g.remove(s, d.slot, g.at(uint32(g.index.slots[d.slot])))

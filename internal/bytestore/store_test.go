@@ -381,7 +381,7 @@ func TestAllocations(t *testing.T) {
 		"Put":       func() { _ = s.Put(next(), Meta{}, value) },
 		"Append":    func() { buf, _ = s.Append(buf[:0], "no such name") },
 		"PutNewer":  func() { _, _, _ = s.PutNewer(next(), meta, value) },
-		"Apply":     func() { _, _ = s.Apply(next(), &meta, value, func(Old) Verdict { return Keep }) },
+		"Apply":     func() { _, _ = s.Apply(new(next()), &meta, value, func(Old) Verdict { return Keep }) },
 		"PutRemove": func() { k := next(); _ = s.Put(k, Meta{}, value); s.Remove(k) },
 	} {
 		require.Zero(t, testing.AllocsPerRun(1000, f), name)
@@ -395,7 +395,7 @@ func TestPanics(t *testing.T) {
 	s := New(Options{Segments: 1})
 	k := Key{Name: "k"}
 	require.NoError(t, s.Put(k, Meta{}, []byte("v")))
-	require.Panics(t, func() { _, _ = s.Apply(k, &Meta{}, make([]byte, 1<<20), func(Old) Verdict { panic("x") }) })
+	require.Panics(t, func() { _, _ = s.Apply(&k, &Meta{}, make([]byte, 1<<20), func(Old) Verdict { panic("x") }) })
 	require.Panics(t, func() { s.View(k, func([]byte, Meta) { panic("x") }) })
 	require.Panics(t, func() { s.RemoveIf(0, func(Entry) bool { panic("x") }) })
 	v, ok := s.Append(nil, "x")

@@ -63,3 +63,16 @@ func (f fakeElapsed) Running(context.Context) bool { return true }
 
 func (f fakeElapsed) Now() time.Time         { return time.Unix(0, 0).Add(*f.at) }
 func (f fakeElapsed) Elapsed() time.Duration { return *f.at }
+
+func TestSinceAMoment(t *testing.T) {
+	c := NewSystem()
+	var p Pauses
+	p.Init(c, time.Hour, nil)
+	before := c.Elapsed()
+	m := p.Moment()
+	c.suspended.Add(int64(time.Minute)) // which no cycles count
+	m.cycles -= p.Span
+	took := p.Since(m)
+	require.GreaterOrEqual(t, took, time.Minute-GlanceTime)
+	require.LessOrEqual(t, took, c.Elapsed()-before+GlanceTime)
+}

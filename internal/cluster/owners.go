@@ -19,7 +19,11 @@ func (v *View) Owners(shard int) []ring.Member {
 
 // Holders lists the members that hold a shard, or are about to.
 func (v *View) Holders(shard int) []ring.Member {
-	holders := v.Owners(shard)
+	return v.holdersIn(make([]ring.Member, 0, v.copies), shard)
+}
+
+func (v *View) holdersIn(room []ring.Member, shard int) []ring.Member {
+	holders := v.AppendMembers(room[:0], v.Current, shard)
 	if v.Target != v.Current {
 		holders = v.AppendMembers(holders, v.Target, shard)
 	}
@@ -126,7 +130,8 @@ func Keepers(members []ring.Member) []Taker {
 // owned it before, and those that are new.
 func (v *View) Takers(shard int, now time.Time) []Taker {
 	if v.retired(now) {
-		return Keepers(v.Holders(shard))
+		var room [4]ring.Member
+		return Keepers(v.holdersIn(room[:], shard))
 	}
 	return v.RecentTakers(shard, now)
 }

@@ -22,6 +22,9 @@ func DecodeOf[V any](c Codec[V], own, id uint16, data []byte) (v V, err error) {
 
 // IDOf returns the id under which a codec is to write a value. own is the codec's.
 func IDOf[V any](c Codec[V], own uint16, v V) uint16 {
+	if own < GivenID { // none of the built-in ones is an Any
+		return own
+	}
 	if all, ok := c.(Any[V]); ok {
 		if id := all.IDOf(v); id != 0 {
 			return id

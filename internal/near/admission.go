@@ -10,16 +10,16 @@ import (
 // What is near has to be decoded and copied once more and pushes something
 // else out, and a miss of it costs little as long as the store has it. reads
 // counts such readers: one in voteSample of them has a vote, which finds the
-// same keys at a fraction of the cost.
+// same keys at a fraction of the cost; of cheap values one in cheapSample.
 func (n *Cache[V]) Admits(hash uint64, size int, reads int64) bool {
 	// Spread, lest keys that come in turn meet the same count each time.
 	limit, lot := n.max.Load(), mixHash(uint64(reads))
 	if cost := n.entryCost + int64(size); cost > limit/maxShare {
 		return false
 	} else if n.bytes.Load()+cost < limit-limit/maxShare {
-		return lot <= math.MaxUint64/churnSample || !n.churns(hash, size)
+		return lot <= math.MaxUint64/cheapSample || !n.churns(hash, size)
 	}
-	if lot > math.MaxUint64/voteSample {
+	if lot > math.MaxUint64/voteSample || lot > math.MaxUint64/cheapSample && n.isCheap(size) {
 		return false
 	}
 	v := n.votes.Load()
@@ -37,14 +37,17 @@ func (n *Cache[V]) Admits(hash uint64, size int, reads int64) bool {
 const (
 	wastedPut   = 3
 	mostChurn   = 64
-	churnSample = 32      // where writes churn, one read in so many puts, which shows when that is over
+	cheapSample = 32      // of cheap values one read in so many has a vote; or puts where writes churn, which shows when that is over
 	cheapCopy   = 1 << 10 // bytes that are copied in less time than a put takes
 )
+
+// isCheap reports whether a value of some size costs little more from the store than from here.
+func (n *Cache[V]) isCheap(size int) bool { return n.Raw && size <= cheapCopy }
 
 // churns reports whether it costs less to read a value from the store each time than to put it between writes.
 func (n *Cache[V]) churns(hash uint64, size int) bool {
 	s := n.stripes[mixHash(hash)>>58].Load()
-	return n.Raw && size <= cheapCopy && s != nil && s.churn.Load() > mostChurn/2
+	return n.isCheap(size) && s != nil && s.churn.Load() > mostChurn/2
 }
 
 func (s *stripe[V]) addChurnLocked(by int32) {

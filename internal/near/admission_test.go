@@ -86,3 +86,21 @@ func TestChurn(t *testing.T) {
 		require.Greater(t, putsOf1000(n.Clear), 900)
 	}
 }
+
+// A full cache is slower to change for values that are cheap to read from the store.
+func TestCheapValuesVoteSeldom(t *testing.T) {
+	winsOf := func(raw bool, size int) (wins int) {
+		n := New[string](1<<20, func() time.Duration { return 0 })
+		n.Raw = raw
+		n.bytes.Store(1 << 20)
+		for reads := range int64(100 * votesWin * cheapSample) {
+			if n.Admits(7, size, reads) {
+				wins++
+			}
+		}
+		return wins
+	}
+	require.InDelta(t, 100, winsOf(true, cheapCopy), 5)
+	require.InDelta(t, 100*cheapSample/voteSample, winsOf(true, cheapCopy+1), 5)
+	require.InDelta(t, 100*cheapSample/voteSample, winsOf(false, 1), 5)
+}

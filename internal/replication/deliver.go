@@ -57,7 +57,7 @@ type Item struct {
 func (r *Replicator) Spread(ctx context.Context, items []Item, begun *Begun) *Outcome {
 	outcome := new(Outcome)
 	if begun == nil {
-		begun = &Begun{sent: make(sentTo)}
+		begun = &Begun{sent: make(sentTo, len(items))}
 	}
 	for {
 		r.shards.Reunited(ctx) // this process may have been stopped, and be in no table
@@ -68,6 +68,7 @@ func (r *Replicator) Spread(ctx context.Context, items []Item, begun *Begun) *Ou
 			return outcome
 		}
 		begun.deliveries = nil
+		begun.sent.noteAll(deliveries)
 		r.deliver(ctx, deliveries, outcome)
 		if ctx.Err() != nil {
 			r.partial.Add(int64(len(outcome.missing)))
@@ -86,20 +87,27 @@ func (r *Replicator) PassOn(ctx context.Context, items []Item, from uint64) {
 	r.deliver(ctx, r.deliveriesFor(items, sent), new(Outcome))
 }
 
-// A sentTo notes, by incarnation, which items a member was sent: true if to
-// keep them, false if as a former owner of their shards.
-type sentTo map[uint64]map[int]bool
+// A sentTo notes which items a member was sent: true if to keep them, false if as a former owner of their shards.
+type sentTo map[sentItem]bool
 
-func (s sentTo) note(incarnation uint64, item int, kept bool) {
-	if s[incarnation] == nil {
-		s[incarnation] = make(map[int]bool)
+type sentItem struct {
+	to   uint64 // incarnation
+	item int
+}
+
+func (s sentTo) note(incarnation uint64, item int, kept bool) { s[sentItem{incarnation, item}] = kept }
+
+func (s sentTo) noteAll(deliveries []*delivery) {
+	for _, d := range deliveries {
+		for _, i := range d.items {
+			s.note(d.to.Incarnation, i, !d.to.Former)
+		}
 	}
-	s[incarnation][item] = kept
 }
 
 // lacks reports whether a taker is still to be sent an item.
 func (s sentTo) lacks(t cluster.Taker, item int) bool {
-	kept, sent := s[t.Incarnation][item]
+	kept, sent := s[sentItem{t.Incarnation, item}]
 	return !sent || !kept && !t.Former
 }
 
@@ -116,7 +124,7 @@ type delivery struct {
 	grace time.Duration      // how long attempts go on then, set by start
 	quiet bool               // it has made no progress for a while
 	end   context.CancelFunc // ends the attempts, set by start
-	done  chan struct{}
+	done  chan struct{}      // set by start
 
 	first     peer.Answer // to the attempt that Try has made; nil: none
 	confirmed bool        // by that
@@ -125,7 +133,7 @@ type delivery struct {
 	err   error       // nil: confirmed; or it is known not to be there
 }
 
-// deliveriesFor lists what has to be sent beyond what was sent, and to which members.
+// deliveriesFor lists what has to be sent beyond what was sent, and to which members. nil: nothing was.
 func (r *Replicator) deliveriesFor(items []Item, sent sentTo) []*delivery {
 	v := r.local.View.Load()
 	if v.Alone(r.local.Incarnation) {
@@ -138,13 +146,12 @@ func (r *Replicator) deliveriesFor(items []Item, sent sentTo) []*delivery {
 			if to.Incarnation == r.local.Incarnation || !sent.lacks(to, i) {
 				continue
 			}
-			sent.note(to.Incarnation, i, !to.Former)
 			groups.Add(to, i, items[i].size())
 		}
 	}
 	deliveries := make([]*delivery, len(groups.All))
 	for k, g := range groups.All {
-		d := &delivery{to: g.To, op: protocol.OpApply, items: g.Items, done: make(chan struct{})}
+		d := &delivery{to: g.To, op: protocol.OpApply, items: g.Items}
 		deliveries[k] = d
 		for _, i := range d.items {
 			d.stamp = max(d.stamp, items[i].Entry.Order.Latest())
@@ -255,7 +262,7 @@ func (r *Replicator) lookQuiet(deliveries []*delivery) (again time.Duration) {
 // start begins to bring a delivery to its owner.
 func (r *Replicator) start(d *delivery) {
 	ctx, end := context.WithCancel(r.local.Life)
-	d.end, d.grace = end, r.local.Times.Delivery
+	d.end, d.grace, d.done = end, r.local.Times.Delivery, make(chan struct{})
 	if !r.local.Go(func(context.Context) { r.runDelivery(ctx, d) }) {
 		d.err = protocol.ErrClosed
 		close(d.done)

@@ -62,7 +62,7 @@ func (f *fills) drain(ctx context.Context) error {
 // ctx ended.
 func (f *fills) bring(ctx context.Context, items []Item) {
 	var wait sync.WaitGroup
-	for _, d := range f.r.deliveriesFor(items, make(sentTo)) {
+	for _, d := range f.r.deliveriesFor(items, nil) {
 		if f.r.peers.Healthy(d.to.Member) {
 			wait.Go(func() { f.send(ctx, items, d) })
 		} else {
@@ -86,7 +86,7 @@ func (f *fills) take() (sends []func(ctx context.Context)) {
 		}
 		batch := items[:i]
 		items = items[i:]
-		for _, d := range f.r.deliveriesFor(batch, make(sentTo)) {
+		for _, d := range f.r.deliveriesFor(batch, nil) {
 			sends = append(sends, func(ctx context.Context) { f.send(ctx, batch, d) })
 		}
 	}

@@ -41,7 +41,7 @@ func (r *Replicator) PassOnFloor(ctx context.Context, sp *store.Space, floor ver
 func (r *Replicator) bringFloor(ctx context.Context, sp *store.Space, floor version.Version, groups takerGroups) (missing []ring.Member, cause error) {
 	deliveries := make([]*delivery, 0, len(groups))
 	for _, g := range groups {
-		d := &delivery{to: g.To, op: protocol.OpFloor, body: protocol.EncodeShards(sp.Name, floor, g.Items), stamp: floor.Time, done: make(chan struct{})}
+		d := &delivery{to: g.To, op: protocol.OpFloor, body: protocol.EncodeShards(sp.Name, floor, g.Items), stamp: floor.Time}
 		deliveries = append(deliveries, d)
 		r.start(d)
 		defer d.leave()

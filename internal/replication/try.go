@@ -20,15 +20,20 @@ type Begun struct {
 	deliveries []*delivery // those that are not confirmed
 }
 
+func begunWith(deliveries []*delivery) *Begun {
+	sent := make(sentTo)
+	sent.noteAll(deliveries)
+	return &Begun{sent, slices.DeleteFunc(deliveries, func(d *delivery) bool { return d.confirmed })}
+}
+
 // Try brings a small write to all other members that hold it, as [Replicator.Spread] does, but no goroutine waits for them.
 // done is called once, perhaps before Try returns, by a goroutine that must not wait. It gets nil when all have confirmed the
 // write, as they mostly have. Else another goroutine goes on with Spread.
 func (r *Replicator) Try(it *Item, done func(begun *Begun)) {
 	v := r.local.View.Load()
-	sent := make(sentTo)
-	deliveries := r.deliveriesFor([]Item{*it}, sent)
+	deliveries := r.deliveriesFor([]Item{*it}, nil)
 	if slices.ContainsFunc(deliveries, func(d *delivery) bool { return !r.peers.IsAtHand(d.to.Incarnation) }) {
-		done(&Begun{sent, deliveries}) // so that the others do not get it first
+		done(begunWith(deliveries)) // so that the others do not get it first
 		return
 	}
 	var left atomic.Int64
@@ -37,13 +42,13 @@ func (r *Replicator) Try(it *Item, done func(begun *Begun)) {
 		if left.Add(-1) > 0 {
 			return
 		}
-		rest := slices.DeleteFunc(deliveries, func(d *delivery) bool { return d.confirmed })
+		open := slices.ContainsFunc(deliveries, func(d *delivery) bool { return !d.confirmed })
 		// As for Spread: this process may have been stopped, and an owner may have appeared that none has told.
-		if len(rest) == 0 && !r.shards.IsAway() && r.local.View.Load() == v {
+		if !open && !r.shards.IsAway() && r.local.View.Load() == v {
 			done(nil)
 			return
 		}
-		done(&Begun{sent, rest})
+		done(begunWith(deliveries))
 	}
 	for _, d := range deliveries {
 		if !r.peers.Start(d.to.Member, mux.Request{Op: d.op, Body: d.body}, Patience, func(answer peer.Answer, late bool) {

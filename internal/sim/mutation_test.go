@@ -49,13 +49,13 @@ var table = []mutation{
 	{name: "2 a late write is refused, and one that is known not taken again", test: []string{"./test", "TestLateWriteIsRefused"}, edits: []edit{
 		{"internal/write/write.go", "late := wr.local.HLC.Read() > until", "late := wr.local.HLC.Read() > until && false"},
 		{"internal/write/write.go", "w.until != 0 && now > w.until", "w.until != 0 && now > w.until && false"},
-		{"internal/write/operation.go", "if o.byID[id] != nil {\n\t\treturn nil\n\t}", "if o.byID[id] != nil && !o.byID[id].copied {\n\t\treturn nil\n\t}"},
+		{"internal/write/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if o.findLocked(id) != nil && !o.byID[id].copied {\n\t\treturn nil\n\t}"},
 	}},
 	{name: "2 a clear that comes late is refused", test: []string{"./test", "TestClearThatComesLate"}, edits: []edit{
 		{"internal/write/clear.go", "floor.Time > until.Time", "floor.Time == 0"},
 	}},
 	{name: "2 an operation has one id", plan: "links", seeds: 300, edits: []edit{
-		{"internal/write/operation.go", "if o.byID[id] != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},
+		{"internal/write/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},
 	}},
 	{name: "2 a later attempt asks who knows of the first", test: []string{"./test", "TestWriteThatADeadOwner"}, edits: []edit{
 		{"internal/write/stamp.go", "wr.learnAttempts(ctx, sp, writes)", ""},

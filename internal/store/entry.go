@@ -14,9 +14,16 @@ func OrderOf(v bytestore.Version) version.Order {
 }
 
 // MetaOf returns what the LRU keeps of an entry beside its value.
-func MetaOf(e *protocol.Entry) bytestore.Meta {
-	return bytestore.Meta{Version: bytestore.Version{W: e.Order.W.Bytes(), V: e.Order.V.Bytes()}, Expires: e.Expires,
-		Idle: uint32(min(e.Idle, protocol.MaxIdle) / time.Millisecond), Last: e.Last, Tag: e.Tag, Flags: e.Flags, Heat: e.Heat}
+func MetaOf(e *protocol.Entry) (m bytestore.Meta) {
+	setMeta(&m, e)
+	return m
+}
+
+func setMeta(m *bytestore.Meta, e *protocol.Entry) {
+	e.Order.W.Put(m.Version.W[:])
+	e.Order.V.Put(m.Version.V[:])
+	m.Expires, m.Idle, m.Last = e.Expires, uint32(min(e.Idle, protocol.MaxIdle)/time.Millisecond), e.Last
+	m.Tag, m.Flags, m.Heat = e.Tag, e.Flags, e.Heat
 }
 
 // EntryOf undoes MetaOf.

@@ -101,33 +101,38 @@ func (s *Store) Apply(sp *Space, key string, e protocol.Entry, from source) (hel
 // ApplyOn is apply for an entry that replaces what presence says and nothing else.
 func (s *Store) ApplyOn(sp *Space, key string, e protocol.Entry, from source, base *version.Order) (held Standing, applied bool, err error) {
 	k := sp.Key(key)
-	return s.apply(sp, &k, &e, from, base)
+	applied, err = s.apply(sp, &k, &e, from, base, &held)
+	return held, applied, err
 }
 
-// ApplyOwn is Apply for a write that this node has stamped. It returns the write's number, or 0 if it was not applied.
-func (s *Store) ApplyOwn(sp *Space, key string, e *protocol.Entry) (held Standing, number uint64, err error) {
-	k := sp.Key(key)
-	held, applied, err := s.apply(sp, &k, e, FromRequest, nil)
+// ApplyOwn is Apply for a write that this node has stamped. It returns the write's number; or 0, and the latest stamp of
+// what is in the way.
+func (s *Store) ApplyOwn(sp *Space, k *bytestore.Key, e *protocol.Entry) (number uint64, above version.Version, err error) {
+	var held Standing
+	applied, err := s.apply(sp, k, e, FromRequest, nil, &held)
 	if applied { // only now: a member that copies the shard is told of the number first, and of the entry then
 		number = s.Vectors.Number(int(k.Shard))
 	}
-	return held, number, err
+	return number, version.Later(held.Order.W, held.Order.V), err
 }
 
-func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order) (held Standing, applied bool, err error) {
+// apply sets *held, which is zero, to what Apply returns.
+func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order, held *Standing) (applied bool, err error) {
 	if e.Flags&protocol.FlagOmitted != 0 {
-		return held, false, fmt.Errorf("%w: more than is kept here", protocol.ErrTooLarge)
+		return false, fmt.Errorf("%w: more than is kept here", protocol.ErrTooLarge)
 	}
 	// What another holds with a stamp beyond belief is taken in, for its value,
 	// and does not move the clock.
 	if !s.clock.ObserveStamp(e.Order.Latest()) && from == FromRequest {
-		return held, false, protocol.ErrClock
+		return false, protocol.ErrClock
 	}
-	key, meta := k.Name, MetaOf(e)
-	verdict, err := s.LRU.Apply(*k, &meta, e.Value, func(old bytestore.Old) bytestore.Verdict {
+	var meta bytestore.Meta
+	setMeta(&meta, e)
+	key := k.Name
+	verdict, err := s.LRU.Apply(k, &meta, e.Value, func(old bytestore.Old) bytestore.Verdict {
 		if base != nil {
 			if now := s.presenceOf(k, old); now.Order != *base {
-				held = now
+				*held = now
 				return bytestore.Keep
 			}
 		}
@@ -140,7 +145,7 @@ func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from sourc
 			floor = version.Later(floor, s.bars(s.gcFloor(k), e, from))
 		}
 		if e.Order.Under(floor) {
-			held = Standing{Order: version.OfWrite(floor), Floor: !e.Order.Under(cleared)}
+			*held = Standing{Order: version.OfWrite(floor), Floor: !e.Order.Under(cleared)}
 			return bytestore.Keep
 		}
 		if old.Exists {
@@ -148,7 +153,7 @@ func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from sourc
 			// What is read at another holder lives on there, and may have expired here.
 			livesOn := o == e.Order && old.Expired && from != FromRequest && (e.Expires == 0 || e.Expires > s.now())
 			if !livesOn && o.Compare(e.Order) >= 0 && s.bars(o.W, e, from) == o.W {
-				held = Standing{Order: o, Entry: true}
+				*held = Standing{Order: o, Entry: true}
 				return bytestore.Keep
 			}
 		}
@@ -159,16 +164,17 @@ func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from sourc
 		return bytestore.Put
 	})
 	if err != nil {
-		return held, false, fmt.Errorf("%w: key and value of %d bytes", protocol.ErrTooLarge, len(key)+len(e.Value))
+		return false, fmt.Errorf("%w: key and value of %d bytes", protocol.ErrTooLarge, len(key)+len(e.Value))
 	}
 	if verdict != bytestore.Put {
-		return held, held.Entry && held.Order == e.Order, nil // what is held already was applied already
+		return held.Entry && held.Order == e.Order, nil // what is held already was applied already
 	}
 	s.Spaces.filled(sp)
 	if e.Order.IsWrite() {
 		s.wrote(sp, key)
 	}
-	return Standing{Order: e.Order, Entry: true}, true, nil
+	held.Order, held.Entry = e.Order, true
+	return true, nil
 }
 
 // bars returns a version that is held, or the zero Version when what is to be
@@ -208,7 +214,7 @@ func (s *Store) DropUnder(sp *Space, key string, floor version.Version) {
 
 func (s *Store) removeIf(sp *Space, key string, pick func(old *bytestore.Old) bool) {
 	k := sp.Key(key)
-	_, _ = s.LRU.Apply(k, new(bytestore.Meta), nil, func(old bytestore.Old) bytestore.Verdict {
+	_, _ = s.LRU.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Old) bytestore.Verdict {
 		if old.Exists && pick(&old) {
 			sp.forget(key)
 			return bytestore.Remove

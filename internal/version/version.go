@@ -66,9 +66,14 @@ func (v *Version) UnmarshalText(text []byte) error {
 
 // Bytes returns the version as bytes that compare as versions do.
 func (v Version) Bytes() (b [16]byte) {
-	binary.BigEndian.PutUint64(b[:8], v.Time)
-	binary.BigEndian.PutUint64(b[8:], v.Incarnation)
+	v.Put(b[:])
 	return b
+}
+
+// Put writes the 16 bytes that Bytes returns.
+func (v Version) Put(b []byte) {
+	binary.BigEndian.PutUint64(b, v.Time)
+	binary.BigEndian.PutUint64(b[8:], v.Incarnation)
 }
 
 var errBadVersion = errors.New("peercache: a version has 32 hexadecimal digits")

@@ -98,7 +98,8 @@ func (wr *Writer) takeAttempt(sp *store.Space, w *Write, stamp version.Version) 
 // that keeps the expiry of what it replaced stays away if that is not here: as if it
 // had been evicted.
 func (wr *Writer) restore(sp *store.Space, w *Write, stamp version.Version) bool {
-	e := wr.entryOfWrite(w)
+	var e protocol.Entry
+	wr.fillEntry(&e, w)
 	e.Order = version.OfWrite(stamp)
 	if w.KeepTTL {
 		base, ok := wr.store.Peek(sp, w.Key)
@@ -148,6 +149,6 @@ func (o *operations) versionOf(ctx context.Context, id uint64) version.Version {
 func (o *operations) took(id uint64) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	op := o.byID[id]
+	op := o.findLocked(id)
 	return op != nil && op.ended && !op.version.IsZero()
 }

@@ -236,7 +236,8 @@ func (wr *Writer) decide(ctx context.Context, sp *store.Space, w *Write, pauses 
 // decideOnce is decide for what this node holds of the key at the moment. base
 // is the order of that.
 func (wr *Writer) decideOnce(ctx context.Context, sp *store.Space, w *Write, pauses uint64) (base version.Order, err error) {
-	e := wr.entryOfWrite(w)
+	var e protocol.Entry
+	wr.fillEntry(&e, w)
 	base, ok := wr.meetsCondition(sp, w, &e)
 	if !ok && w.Base.Compare(base.V) > 0 {
 		return base, errBehind

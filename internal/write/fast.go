@@ -8,7 +8,6 @@ import (
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/replication"
-	"github.com/peercache/peercache/internal/ring"
 )
 
 // To hand a small write to another goroutine, and to wake that for each answer, takes longer than all the rest. So the
@@ -37,9 +36,10 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 		return false
 	}
 	w := &Write{Write: requests[0], until: until}
-	shard := ring.ShardOf(sp.Keyspace, w.Key)
-	if w.Cond || w.Again || wr.local.HLC.Read() > until || v.Place(wr.local.Incarnation, shard) != 0 || !wr.shards.Filled(shard) ||
-		wr.check(w.Value) != nil || wr.operations.knows(w.Op) {
+	w.Value = bytes.Clone(w.Value) // it outlives the request
+	s := new(stamping)
+	wr.fillStamping(s, sp, w)
+	if !wr.isPlainHere(v, s) || wr.local.HLC.Read() > until || wr.check(w.Value) != nil || wr.operations.knows(w.Op) {
 		return false
 	}
 	later, ok := wr.peers.Inbound.Defer(req)
@@ -52,7 +52,6 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 		}
 	}()
 	sp.Count.ServerRequests.Add(1)
-	w.Value = bytes.Clone(w.Value) // it outlives the request
 	size := len(req.Body)
 	serve := func(finish func(ctx context.Context)) {
 		later.Serve(func(ctx context.Context, progress func(mux.Reply) bool) mux.Reply {
@@ -68,8 +67,7 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 		serve(func(ctx context.Context) { wr.stamp(ctx, sp, w.Only()) })
 		return true
 	}
-	s := &stamping{w, replication.Item{Space: sp, Key: w.Key, Op: w.Op, Entry: wr.entryOfWrite(w)}}
-	if _, applied, err := wr.applyNext(&s.item); err != nil || !applied {
+	if _, applied, err := wr.applyNext(s); err != nil || !applied {
 		serve(func(ctx context.Context) {
 			defer wr.operations.end(w.begun, w)
 			wr.stampPlain(ctx, sp, w.Only())

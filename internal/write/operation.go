@@ -23,9 +23,10 @@ const (
 type operations struct {
 	now func() time.Duration
 
-	mu    sync.Mutex
-	byID  map[uint64]*operation // guarded by mu
-	queue []begun               // guarded by mu; the oldest first
+	mu      sync.Mutex
+	byID    map[uint64]*operation // guarded by mu
+	settled map[uint64]settled    // guarded by mu; none of them is in byID
+	queue   []begun               // guarded by mu; the oldest first
 }
 
 // A begun names an operation and says when it began here.
@@ -34,8 +35,14 @@ type begun struct {
 	at time.Duration
 }
 
+// A settled operation has ended well, and nothing has asked about it since: so it is with nearly all. It has no pointer,
+// or the program's collector would follow maxOperations of them in each cycle.
+type settled struct {
+	version version.Version
+	copied  bool
+}
+
 type operation struct {
-	began   time.Duration
 	copied  bool            // it came from its stamper
 	copy    version.Version // guarded by operations.mu; of what came from another stamper while it was stamped here
 	waiting atomic.Int64    // attempts that wait for the outcome of the first
@@ -46,7 +53,21 @@ type operation struct {
 }
 
 func newOperations(now func() time.Duration) *operations {
-	return &operations{now: now, byID: make(map[uint64]*operation)}
+	return &operations{now: now, byID: make(map[uint64]*operation), settled: make(map[uint64]settled)}
+}
+
+// findLocked returns an operation that has begun here, or nil.
+func (o *operations) findLocked(id uint64) *operation {
+	if s, ok := o.settled[id]; ok {
+		delete(o.settled, id)
+		o.byID[id] = &operation{copied: s.copied, ended: true, version: s.version}
+	}
+	return o.byID[id]
+}
+
+func (o *operations) settleLocked(id uint64, s settled) {
+	delete(o.byID, id)
+	o.settled[id] = s
 }
 
 // begin returns an operation that is new here, which the caller then ends, or
@@ -54,11 +75,12 @@ func newOperations(now func() time.Duration) *operations {
 func (o *operations) begin(id uint64) *operation {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.byID[id] != nil {
+	if o.findLocked(id) != nil {
 		return nil
 	}
-	op := &operation{began: o.now()}
-	o.addLocked(id, op)
+	op := new(operation)
+	o.byID[id] = op
+	o.queueLocked(id)
 	return op
 }
 
@@ -66,22 +88,22 @@ func (o *operations) begin(id uint64) *operation {
 func (o *operations) knows(id uint64) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	return o.byID[id] != nil
+	return o.findLocked(id) != nil
 }
 
-// addLocked remembers an operation and forgets those that are too old or too
-// many.
-func (o *operations) addLocked(id uint64, op *operation) {
-	o.byID[id] = op
-	o.queue = append(o.queue, begun{id, op.began})
-	for len(o.queue) > maxOperations || op.began-o.queue[0].at > operationTime {
+// queueLocked notes when a new operation began, and forgets those that are too old or too many.
+func (o *operations) queueLocked(id uint64) {
+	now := o.now()
+	o.queue = append(o.queue, begun{id, now})
+	for len(o.queue) > maxOperations || now-o.queue[0].at > operationTime {
 		oldest := o.queue[0]
 		o.queue = o.queue[1:]
 		if old := o.byID[oldest.id]; old != nil && !old.ended && len(o.queue) < maxOperations {
-			o.queue = append(o.queue, begun{oldest.id, op.began}) // it is large, or waits for a silent owner
+			o.queue = append(o.queue, begun{oldest.id, now}) // it is large, or waits for a silent owner
 			continue
 		}
 		delete(o.byID, oldest.id)
+		delete(o.settled, oldest.id)
 	}
 }
 
@@ -94,14 +116,17 @@ func (o *operations) end(op *operation, w *Write) {
 	if op.done != nil {
 		close(op.done)
 	}
-	if w.Err != protocol.ErrLate && w.Err != protocol.ErrElsewhere && w.Err != protocol.ErrEarly {
-		return
-	}
 	if o.byID[w.Op] != op {
 		return
 	}
+	if w.Err == nil && op.copy.IsZero() {
+		o.settleLocked(w.Op, settled{version: op.version})
+	}
+	if w.Err != protocol.ErrLate && w.Err != protocol.ErrElsewhere && w.Err != protocol.ErrEarly {
+		return
+	}
 	if !op.copy.IsZero() {
-		o.byID[w.Op] = copyOf(op.began, op.copy)
+		o.settleLocked(w.Op, copyOf(op.copy))
 		return
 	}
 	for i := len(o.queue) - 1; i >= 0; i-- { // it is one of the last
@@ -114,22 +139,21 @@ func (o *operations) end(op *operation, w *Write) {
 }
 
 // copyOf is an operation that came from its stamper.
-func copyOf(began time.Duration, v version.Version) *operation {
-	return &operation{began: began, copied: true, ended: true, version: v}
-}
+func copyOf(v version.Version) settled { return settled{version: v, copied: true} }
 
 // applied notes that a write came from its stamper, and reports whether it is
 // new here.
 func (o *operations) applied(id uint64, v version.Version) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	op := o.byID[id]
+	op := o.findLocked(id)
 	switch {
 	case op == nil:
-		o.addLocked(id, copyOf(o.now(), v))
+		o.settleLocked(id, copyOf(v))
+		o.queueLocked(id)
 		return true
 	case op.copied && op.version.Compare(v) < 0: // its stamper moved past something
-		o.byID[id] = copyOf(op.began, v)
+		o.settleLocked(id, copyOf(v))
 		return true
 	case !op.copied && op.copy.Compare(v) < 0: // this node may not stamp it after all
 		op.copy = v
@@ -144,7 +168,7 @@ func (o *operations) applied(id uint64, v version.Version) bool {
 func (o *operations) waitFor(id uint64) (*operation, <-chan struct{}) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	op := o.byID[id]
+	op := o.findLocked(id)
 	if op == nil {
 		return nil, nil
 	}

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/bytestore"
+	"github.com/peercache/peercache/internal/cluster"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/peer"
@@ -97,6 +99,7 @@ func (wr *Writer) finishForStamper(ctx context.Context, sp *store.Space, w *Writ
 // A stamping is a plain write that this node stamps.
 type stamping struct {
 	write *Write
+	key   bytestore.Key
 	item  replication.Item
 }
 
@@ -104,12 +107,11 @@ type stamping struct {
 // shard. It returns false when it did nothing. There is no second attempt of such a write that another
 // member could ask about, so it is not remembered as an operation.
 func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool {
-	shard := ring.ShardOf(sp.Keyspace, w.Key)
-	if w.Cond || w.Again || wr.local.View.Load().Place(wr.local.Incarnation, shard) != 0 || !wr.shards.Filled(shard) {
+	var s stamping
+	if wr.fillStamping(&s, sp, w); !wr.isPlainHere(wr.local.View.Load(), &s) {
 		return false
 	}
 	w.here = true
-	s := stamping{w, replication.Item{Space: sp, Key: w.Key, Op: w.Op, Entry: wr.entryOfWrite(w)}}
 	if wr.stampOne(ctx, &s) && !wr.local.View.Load().Alone(wr.local.Incarnation) {
 		if begun, all := wr.bring(ctx, &s.item); !all {
 			wr.confirm(ctx, []stamping{s}, begun)
@@ -118,14 +120,23 @@ func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool
 	return true
 }
 
+// isPlainHere reports whether this node can stamp a write without asking another: it has no condition and no earlier
+// attempt, and this node is the first owner of its key and has all of its shard.
+func (wr *Writer) isPlainHere(v *cluster.View, s *stamping) bool {
+	shard := int(s.key.Shard)
+	return !s.write.Cond && !s.write.Again && v.Place(wr.local.Incarnation, shard) == 0 && wr.shards.Filled(shard)
+}
+
 // stampPlain stamps writes whatever is there.
 func (wr *Writer) stampPlain(ctx context.Context, sp *store.Space, writes []*Write) {
 	wr.settleEach(ctx, sp, writes)
 	v := wr.local.View.Load()
 	pending := make([]stamping, 0, len(writes))
 	for _, w := range writes {
+		var s stamping
+		wr.fillStamping(&s, sp, w)
 		// To settle a key may have taken a while.
-		shard := ring.ShardOf(sp.Keyspace, w.Key)
+		shard := int(s.key.Shard)
 		if ctx.Err() != nil && !wr.shards.Filled(shard) {
 			w.Err = ctx.Err()
 			continue
@@ -138,7 +149,6 @@ func (wr *Writer) stampPlain(ctx context.Context, sp *store.Space, writes []*Wri
 			w.Err = protocol.ErrLate
 			continue
 		}
-		s := stamping{w, replication.Item{Space: sp, Key: w.Key, Op: w.Op, Entry: wr.entryOfWrite(w)}}
 		if wr.stampOne(ctx, &s) {
 			pending = append(pending, s)
 		}
@@ -191,7 +201,7 @@ func (wr *Writer) confirm(ctx context.Context, pending []stamping, begun *replic
 // stampOne stamps a write and applies it here. It returns false when that
 // failed.
 func (wr *Writer) stampOne(ctx context.Context, s *stamping) bool {
-	if s.write.Err = wr.applyOwn(ctx, &s.item); s.write.Err != nil {
+	if s.write.Err = wr.applyOwn(ctx, s); s.write.Err != nil {
 		return false
 	}
 	s.write.version = s.item.Entry.Order.W
@@ -266,8 +276,16 @@ func (wr *Writer) followed(ctx context.Context, it *replication.Item, above []re
 	return true
 }
 
-func (wr *Writer) entryOfWrite(w *Write) protocol.Entry {
-	e := protocol.Entry{Flags: w.Flags, Tag: w.Tag, Value: w.Value}
+// fillStamping fills in a zero stamping where it is: to copy one that was just written stalls the processor.
+func (wr *Writer) fillStamping(s *stamping, sp *store.Space, w *Write) {
+	s.write, s.item.Space, s.item.Key, s.item.Op = w, sp, w.Key, w.Op
+	sp.FillKey(&s.key, w.Key)
+	wr.fillEntry(&s.item.Entry, w)
+}
+
+// fillEntry makes a zero entry that of a write, but for its order.
+func (wr *Writer) fillEntry(e *protocol.Entry, w *Write) {
+	e.Flags, e.Tag, e.Value = w.Flags, w.Tag, w.Value
 	switch {
 	case w.Flags&protocol.FlagTombstone != 0:
 		e.Expires = wr.local.Clock.Elapsed() + store.TombstoneTime
@@ -278,30 +296,30 @@ func (wr *Writer) entryOfWrite(w *Write) protocol.Entry {
 		}
 		e.Lives(now, end, w.Idle)
 	}
-	return e
 }
 
 // applyOwn stamps a write and applies it here, past all that this node holds.
-func (wr *Writer) applyOwn(ctx context.Context, w *replication.Item) error {
+func (wr *Writer) applyOwn(ctx context.Context, s *stamping) error {
 	for {
-		held, applied, err := wr.applyNext(w)
+		above, applied, err := wr.applyNext(s)
 		if errors.Is(err, protocol.ErrClock) {
 			continue // the clock has been set back since
 		}
 		if err != nil || applied {
 			return err
 		}
-		if !wr.local.AcceptSoon(ctx, held.Order.Latest()) {
-			return wr.local.ClockFault(wr.local.StamperOf(held.Order), held.Order.Latest())
+		if !wr.local.AcceptSoon(ctx, above.Time) {
+			return wr.local.ClockFault(wr.local.StamperOf(version.OfWrite(above)), above.Time)
 		}
 	}
 }
 
 // applyNext stamps a write with the next stamp, and applies it here unless something later is held.
-func (wr *Writer) applyNext(w *replication.Item) (held store.Standing, applied bool, err error) {
-	w.Entry.Order = version.OfWrite(wr.local.HLC.Next())
-	held, w.Number, err = wr.store.ApplyOwn(w.Space, w.Key, &w.Entry)
-	return held, w.Number != 0, err
+func (wr *Writer) applyNext(s *stamping) (above version.Version, applied bool, err error) {
+	it := &s.item
+	it.Entry.Order = version.OfWrite(wr.local.HLC.Next())
+	it.Number, above, err = wr.store.ApplyOwn(it.Space, &s.key, &it.Entry)
+	return above, it.Number != 0, err
 }
 
 // ServeApply takes entries that another owner has stamped or loaded. The reply

@@ -160,7 +160,8 @@ func TestLaterWriteOnASlowLinkStands(t *testing.T) {
 // A write that was there and may have been read, and for which there is no room when it is stamped anew, was not refused: it was evicted.
 func TestStampedWriteIsNotRefusedForItsSize(t *testing.T) {
 	a := newAttempt(t, true)
-	s := &stamping{&Write{}, replication.Item{Space: a.sp, Key: "k", Op: 1, Entry: protocol.Entry{Value: make([]byte, 2<<20)}}}
+	s := new(stamping)
+	a.fillStamping(s, a.sp, &Write{Write: protocol.Write{Key: "k", Op: 1, Value: make([]byte, 2<<20)}})
 	require.False(t, a.stampOne(t.Context(), s))
 	require.ErrorIs(t, s.write.Err, protocol.ErrTooLarge)
 	s.write.Err = nil
