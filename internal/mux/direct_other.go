@@ -14,4 +14,6 @@ func newDirect(net.Conn) *direct { return nil }
 
 func (d *direct) write([]byte) int { return 0 }
 
+func (*direct) writeParts([][]byte) int { return 0 }
+
 func (*direct) reader() io.Reader { return nil }

@@ -47,6 +47,15 @@ func (d *direct) write(b []byte) int {
 	return max(d.n, 0)
 }
 
+// writeParts is write for bytes that lie in several places.
+func (d *direct) writeParts(parts [][]byte) (n int) {
+	_ = d.raw.Write(func(fd uintptr) bool {
+		n = sysWritev(int(fd), parts)
+		return true
+	})
+	return n
+}
+
 // A directReader reads from a socket as its net.Conn would, by [sysRead].
 type directReader struct {
 	raw syscall.RawConn

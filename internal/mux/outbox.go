@@ -2,10 +2,8 @@ package mux
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
-	"os"
 	"runtime"
 	"slices"
 	"sync"
@@ -329,9 +327,8 @@ func (c *Conn) written(b *batch) {
 }
 
 const (
-	atOnce     = time.Millisecond      // how long it takes to write a chunk that the socket has room for
-	mostChunks = 5                     // of a batch: a value of 1 MiB with its head
-	briefWrite = 50 * time.Millisecond // after that, the chunks of a batch are written one by one
+	atOnce     = time.Millisecond // how long it takes to write a chunk that the socket has room for
+	mostChunks = 5                // of a batch: a value of 1 MiB with its head
 )
 
 // nextPortion is the size of the portion after one that took so long to write. Fewer and larger ones cost less: each
@@ -452,20 +449,17 @@ func (c *Conn) writeParts(parts net.Buffers) (int64, error) {
 	return parts.WriteTo(c.nc)
 }
 
-// writeBriefly writes as much of a batch as a fast link takes, by one system call if it can. The rest stays in b.chunks.
-func (c *Conn) writeBriefly(b *batch) error {
-	if err := c.nc.SetWriteDeadline(time.Now().Add(briefWrite)); err != nil {
-		return err
+// writeAtOnce writes as much of a batch as the socket has room for, by one system call. The rest stays in b.chunks.
+func (c *Conn) writeAtOnce(b *batch) {
+	b.frames, b.chunks = b.frames[:0], slices.Insert(b.chunks, 0, b.frames)
+	n, whole := c.direct.writeParts(b.chunks), 0
+	c.traffic.bytesOut.Add(int64(n))
+	for ; whole < len(b.chunks) && n >= len(b.chunks[whole]); whole++ {
+		n -= len(b.chunks[whole])
 	}
-	b.chunks = slices.Insert(b.chunks, 0, b.frames)
-	rest := net.Buffers(b.chunks)
-	n, err := rest.WriteTo(c.nc)
-	c.traffic.bytesOut.Add(n)
-	b.frames, b.chunks = b.frames[:0], slices.Delete(b.chunks, 0, len(b.chunks)-len(rest))
-	if errors.Is(err, os.ErrDeadlineExceeded) {
-		return nil
+	if b.chunks = slices.Delete(b.chunks, 0, whole); n > 0 {
+		b.chunks[0] = b.chunks[0][n:]
 	}
-	return err
 }
 
 // maxWrite is the most bytes of frames that are written at a time.
@@ -491,7 +485,7 @@ func (c *Conn) write() {
 		}
 		var err error
 		if len(b.chunks) > chunkParts && len(b.frames) <= maxWrite && !records {
-			err, limit = c.writeBriefly(&b), time.Time{}
+			c.writeAtOnce(&b)
 		}
 		// Of many frames a piece at a time: that some were taken is a sign of life.
 		for frames := b.frames; err == nil && len(frames)+len(b.chunks) > 0; {

@@ -7,15 +7,13 @@ import (
 	"unsafe"
 )
 
-// maxRaw is how many bytes a socket that never blocks copies in some microseconds.
-const maxRaw = 64 << 10
-
 // A process that waits for requests is idle in between, and its first ordinary system call then wakes the runtime's monitor
-// thread. That costs more than the call. So short calls are made without telling the scheduler. The monitor
-// then wakes with the next timer; a node has one every 50 ms.
+// thread. That costs more than the call. So calls are made without telling the scheduler. The monitor
+// then wakes with the next timer; a node has one every 50 ms. The socket never blocks, so a call holds up the collector only
+// while it copies: one chunk when it reads, one batch when it writes.
 
 func sysRead(fd int, b []byte) (int, error) {
-	if len(b) > maxRaw {
+	if len(b) > MaxWhole {
 		return syscall.Read(fd, b)
 	}
 	return rawCall(syscall.SYS_READ, fd, b)
@@ -23,7 +21,19 @@ func sysRead(fd int, b []byte) (int, error) {
 
 func sysWrite(fd int, b []byte) (int, error) { return rawCall(syscall.SYS_WRITE, fd, b) }
 
-func rawCall(trap uintptr, fd int, b []byte) (int, error) {
+// sysWritev returns how many bytes of parts the socket took.
+func sysWritev(fd int, parts [][]byte) int {
+	vectors := make([]syscall.Iovec, 0, 1+mostChunks*chunkParts)
+	for _, part := range parts {
+		v := syscall.Iovec{Base: unsafe.SliceData(part)}
+		v.SetLen(len(part))
+		vectors = append(vectors, v)
+	}
+	n, _ := rawCall(syscall.SYS_WRITEV, fd, vectors)
+	return n
+}
+
+func rawCall[T byte | syscall.Iovec](trap uintptr, fd int, b []T) (int, error) {
 	n, _, errno := syscall.RawSyscall(trap, uintptr(fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
 	if errno != 0 {
 		return 0, errno
