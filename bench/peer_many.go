@@ -15,6 +15,7 @@ import (
 const (
 	manyPeers = 3
 	manyKeys  = 1000
+	manyValue = 128 // bytes
 )
 
 // manySection measures reading and writing many keys, one by one and at once.
@@ -27,7 +28,9 @@ func manySection() *Section {
 			"peercache Get, one by one", "peercache GetMany", "peercache Set, one by one", "peercache SetMany",
 		},
 		Columns: []Column{{Figure: "ms", Head: "ms for 1,000 keys", Digits: 2, Plain: true}},
-		Measure: measureMany,
+		Measure: func(contender string, s Settings) (Figures, error) {
+			return withMembers(manyPeers, s, func(g *ownGetter, d Data) (Figures, error) { return measureMany(contender, g.cache, d, 2*s.Time) })
+		},
 		Serve: func(_ string, join []string) error {
 			node, err := peercache.Start(context.Background(), peercache.Config{Listen: "127.0.0.1:0", Join: join, Secret: peerSecret})
 			if err != nil {
@@ -41,10 +44,11 @@ func manySection() *Section {
 	}
 }
 
-func measureMany(contender string, s Settings) (f Figures, err error) {
+// withMembers starts members, fills their cache, and calls measure with a client of it.
+func withMembers(members int, s Settings, measure func(*ownGetter, Data) (Figures, error)) (f Figures, err error) {
 	var join []string
-	for range manyPeers {
-		srv, err2 := startServer("many", contender, nil, join...)
+	for range members {
+		srv, err2 := startServer("many", "member", nil, join...)
 		if err2 != nil {
 			return nil, err2
 		}
@@ -59,7 +63,7 @@ func measureMany(contender string, s Settings) (f Figures, err error) {
 		return nil, err
 	}
 	defer node.Close()
-	for len(activeOf(node)) < manyPeers {
+	for len(activeOf(node)) < members {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
@@ -69,18 +73,29 @@ func measureMany(contender string, s Settings) (f Figures, err error) {
 	if err != nil {
 		return nil, err
 	}
-	values := make(map[string][]byte)
-	var keys []string
-	for i := range manyKeys {
-		keys = append(keys, numberedKey(i).Name)
-		values[keys[i]] = make([]byte, 128)
-	}
-	if err := cache.SetMany(ctx, values); err != nil {
+	d := newData(manyValue)
+	d.Keys = d.Keys[:manyKeys]
+	if err := cache.SetMany(ctx, d.values()); err != nil {
 		return nil, err
 	}
 	if !s.Quick {
 		time.Sleep(2 * time.Second) // for a second after a join, writes go to former owners as well
 	}
+	return measure(&ownGetter{node, cache}, d)
+}
+
+func (d Data) values() map[string][]byte {
+	values := make(map[string][]byte)
+	for _, key := range d.Keys {
+		values[key] = d.value()
+	}
+	return values
+}
+
+func measureMany(contender string, cache *peercache.Cache[[]byte], d Data, length time.Duration) (Figures, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), length+time.Minute)
+	defer cancel()
+	keys, values := d.Keys, d.values()
 	var once func() error
 	switch _, what, _ := strings.Cut(contender, " "); what {
 	case "GetMany":
@@ -113,7 +128,7 @@ func measureMany(contender string, s Settings) (f Figures, err error) {
 		}
 	}
 	var took []time.Duration
-	for start := time.Now(); len(took) == 0 || time.Since(start) < 2*s.Time; {
+	for start := time.Now(); len(took) == 0 || time.Since(start) < length; {
 		began := time.Now()
 		if err := once(); err != nil {
 			return nil, err

@@ -64,7 +64,7 @@ func sections() []*Section {
 		setSection(),
 		ratioSection(),
 		memorySection(),
-	}, peerSections(), []*Section{besideSection(), manySection(), stampedeSection(), failoverSection(), frontSection(), snapshotSection(), restartSection()})
+	}, peerSections(), []*Section{besideSection(), manySection(), turnsSection(), stampedeSection(), failoverSection(), frontSection(), snapshotSection(), restartSection()})
 }
 
 func sectionOf(name string) (*Section, error) {
