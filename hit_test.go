@@ -3,7 +3,9 @@ package peercache
 import (
 	"context"
 	"fmt"
+	"math"
 	"math/rand/v2"
+	"net"
 	"runtime"
 	"strconv"
 	"sync/atomic"
@@ -83,6 +85,30 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 		before := sampled()
 		read(depth)
 		require.InDelta(t, hits, sampled()-before, hits/4, "depth %d", depth)
+	}
+}
+
+// In a rush a pause is noticed within lookedHits near hits, and else by the first.
+func TestNearHitsNoticeAPause(t *testing.T) {
+	for before, most := range map[int64]int{0: 1, math.MaxInt32: lookedHits} {
+		node, err := prepare(t.Context(), Config{}, new(net.Listener)) // none of its goroutines runs, as in a pause
+		require.NoError(t, err)
+		node.refresh()
+		defer node.Close()
+		c, err := New(node, "c", Options[string]{})
+		require.NoError(t, err)
+		hash := c.near.Hash("k")
+		require.True(t, c.near.Put(hash, "k", "v", 1, 0, c.near.Token(hash), 0))
+		c.rush.Count(node.local.Pauses.Beats(), before)
+
+		const limit = time.Millisecond
+		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration) { c.near.Clear() })
+		time.Sleep(2 * limit) // the processor's counter knows no virtual time
+		hit := true
+		for range most {
+			_, hit = c.nearHit(hash, "k")
+		}
+		require.False(t, hit)
 	}
 }
 

@@ -152,6 +152,25 @@ func TestSetsThatReplaceEachOther(t *testing.T) {
 	require.Greater(t, own, ratio(newLRUModel(s.Len()), trace)-1.5)
 }
 
+// LRU has lost each key of a loop when its turn comes again. A part has to stay.
+func TestLoops(t *testing.T) {
+	long.Test(t)
+	fresh := func() *storeModel { return &storeModel{s: New(Options{MaxBytes: 500_000}), value: make([]byte, 64)} }
+	loop := func(keys, rounds int) (trace []uint64) {
+		for i := range keys * rounds {
+			trace = append(trace, uint64(i%keys))
+		}
+		return trace
+	}
+	full := fresh()
+	ratio(full, loop(20_000, 1))
+	for _, times := range []int{2, 3, 5, 10} {
+		hits := ratio(fresh(), loop(times*full.s.Len(), 10))
+		t.Logf("%d times the capacity: %.1f %%", times, hits)
+		require.GreaterOrEqual(t, hits, 7.0)
+	}
+}
+
 func distinct(trace []uint64) int {
 	m := map[uint64]struct{}{}
 	for _, k := range trace {

@@ -14,6 +14,6 @@ func newDirect(net.Conn) *direct { return nil }
 
 func (d *direct) write([]byte) int { return 0 }
 
-func (*direct) writeParts([][]byte) int { return 0 }
+func (*direct) writeParts([][]byte) (int, error) { return 0, nil }
 
 func (*direct) reader() io.Reader { return nil }

@@ -47,13 +47,16 @@ func (d *direct) write(b []byte) int {
 	return max(d.n, 0)
 }
 
-// writeParts is write for bytes that lie in several places.
-func (d *direct) writeParts(parts [][]byte) (n int) {
+// writeParts returns how many bytes of parts the socket took. A full socket is no error, nor is a deadline of earlier writes.
+func (d *direct) writeParts(parts [][]byte) (n int, err error) {
 	_ = d.raw.Write(func(fd uintptr) bool {
-		n = sysWritev(int(fd), parts)
+		n, err = sysWritev(int(fd), parts)
 		return true
 	})
-	return n
+	if err == syscall.EAGAIN || err == syscall.EINTR {
+		return 0, nil
+	}
+	return n, os.NewSyscallError("writev", err)
 }
 
 // A directReader reads from a socket as its net.Conn would, by [sysRead].

@@ -50,10 +50,13 @@ const (
 	minPiece = 8 << 10
 )
 
+// callsRaw reports whether reads and large writes may pass the scheduler by. A single processor needs the runtime's monitor
+// awake: nothing else ends the turn of a loader, or of the writer, in time.
+func (c *Conn) callsRaw() bool { return c.direct != nil && runtime.GOMAXPROCS(0) > 1 }
+
 // source returns what frames are read from.
 func (c *Conn) source() io.Reader {
-	// A single processor needs the runtime's monitor awake: nothing else ends a loader's turn in time.
-	if c.direct == nil || runtime.GOMAXPROCS(0) == 1 {
+	if !c.callsRaw() {
 		return c.nc
 	}
 	if r, ok := c.nc.(*recordConn); ok {

@@ -449,17 +449,19 @@ func (c *Conn) writeParts(parts net.Buffers) (int64, error) {
 	return parts.WriteTo(c.nc)
 }
 
-// writeAtOnce writes as much of a batch as the socket has room for, by one system call. The rest stays in b.chunks.
-func (c *Conn) writeAtOnce(b *batch) {
+// writeAtOnce writes what the socket takes of a batch without waiting. The rest stays in b.chunks.
+func (c *Conn) writeAtOnce(b *batch) error {
 	b.frames, b.chunks = b.frames[:0], slices.Insert(b.chunks, 0, b.frames)
-	n, whole := c.direct.writeParts(b.chunks), 0
+	n, err := c.direct.writeParts(b.chunks)
 	c.traffic.bytesOut.Add(int64(n))
+	whole := 0
 	for ; whole < len(b.chunks) && n >= len(b.chunks[whole]); whole++ {
 		n -= len(b.chunks[whole])
 	}
 	if b.chunks = slices.Delete(b.chunks, 0, whole); n > 0 {
 		b.chunks[0] = b.chunks[0][n:]
 	}
+	return err
 }
 
 // maxWrite is the most bytes of frames that are written at a time.
@@ -484,8 +486,8 @@ func (c *Conn) write() {
 			to = socketOf(to)
 		}
 		var err error
-		if len(b.chunks) > chunkParts && len(b.frames) <= maxWrite && !records {
-			c.writeAtOnce(&b)
+		if len(b.chunks) > chunkParts && len(b.frames) <= maxWrite && !records && c.callsRaw() {
+			err = c.writeAtOnce(&b)
 		}
 		// Of many frames a piece at a time: that some were taken is a sign of life.
 		for frames := b.frames; err == nil && len(frames)+len(b.chunks) > 0; {

@@ -21,16 +21,14 @@ func sysRead(fd int, b []byte) (int, error) {
 
 func sysWrite(fd int, b []byte) (int, error) { return rawCall(syscall.SYS_WRITE, fd, b) }
 
-// sysWritev returns how many bytes of parts the socket took.
-func sysWritev(fd int, parts [][]byte) int {
+func sysWritev(fd int, parts [][]byte) (int, error) {
 	vectors := make([]syscall.Iovec, 0, 1+mostChunks*chunkParts)
 	for _, part := range parts {
 		v := syscall.Iovec{Base: unsafe.SliceData(part)}
 		v.SetLen(len(part))
 		vectors = append(vectors, v)
 	}
-	n, _ := rawCall(syscall.SYS_WRITEV, fd, vectors)
-	return n
+	return rawCall(syscall.SYS_WRITEV, fd, vectors)
 }
 
 func rawCall[T byte | syscall.Iovec](trap uintptr, fd int, b []T) (int, error) {

@@ -9,16 +9,5 @@ import "syscall"
 func sysRead(fd int, b []byte) (int, error)  { return syscall.Read(fd, b) }
 func sysWrite(fd int, b []byte) (int, error) { return syscall.Write(fd, b) }
 
-// sysWritev returns how many bytes of parts the socket took.
-func sysWritev(fd int, parts [][]byte) (took int) {
-	for _, part := range parts {
-		if len(part) == 0 {
-			continue
-		}
-		n, _ := syscall.Write(fd, part)
-		if took += max(n, 0); n < len(part) {
-			break
-		}
-	}
-	return took
-}
+// sysWritev writes nothing here: package syscall has no such call, and package net makes one for each chunk.
+func sysWritev(int, [][]byte) (int, error) { return 0, nil }

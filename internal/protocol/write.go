@@ -34,7 +34,7 @@ const (
 // EncodeWrites is the body of OpWrite: until when so many writes may be stamped, and
 // these.
 func EncodeWrites(cache string, until uint64, size, count int, writes func(yield func(*Write) bool)) []byte {
-	b := wire.AppendString(make([]byte, 0, 64+size), cache)
+	b := wire.AppendString(wire.Room(64+size), cache)
 	b = wire.AppendUint64(b, until)
 	b = wire.AppendUvarint(b, uint64(count))
 	for w := range writes {

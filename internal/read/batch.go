@@ -518,7 +518,7 @@ func (rd *Reader) look(sp *store.Space, q *inquiry, able bool, room *replyRoom) 
 			}
 		}
 		if large && !full {
-			if e, ok := rd.store.Get(sp, name); ok && e.Flags&protocol.FlagTombstone == 0 {
+			if e, ok := rd.store.Share(sp, name); ok && e.Flags&protocol.FlagTombstone == 0 {
 				q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), &e)
 			}
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/store"
 	"github.com/peercache/peercache/internal/task"
+	"github.com/peercache/peercache/internal/wire"
 )
 
 // deliveryPause is between two attempts.
@@ -133,7 +134,7 @@ type delivery struct {
 	err   error       // nil: confirmed; or it is known not to be there
 }
 
-// deliveriesFor lists what has to be sent beyond what was sent, and to which members. nil: nothing was.
+// deliveriesFor lists what has to be sent beyond what was sent, and to which members. sent may be nil.
 func (r *Replicator) deliveriesFor(items []Item, sent sentTo) []*delivery {
 	v := r.local.View.Load()
 	if v.Alone(r.local.Incarnation) {
@@ -338,7 +339,7 @@ func (r *Replicator) encodeApply(items []Item, d *delivery, most int) []byte {
 		size += items[i].size()
 	}
 	t := protocol.NewTimer(&r.local.Skew, 0)
-	b := protocol.AppendApply(make([]byte, 0, size), d.to.Former, len(d.items))
+	b := protocol.AppendApply(wire.Room(size), d.to.Former, len(d.items))
 	for _, i := range d.items {
 		it := &items[i]
 		e := protocol.Omitted(it.Entry, most)

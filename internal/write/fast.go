@@ -36,7 +36,6 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 		return false
 	}
 	w := &Write{Write: requests[0], until: until}
-	w.Value = bytes.Clone(w.Value) // it outlives the request
 	s := new(stamping)
 	wr.fillStamping(s, sp, w)
 	if !wr.isPlainHere(v, s) || wr.local.HLC.Read() > until || wr.check(w.Value) != nil || wr.operations.knows(w.Op) {
@@ -52,6 +51,8 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 		}
 	}()
 	sp.Count.ServerRequests.Add(1)
+	w.Value = bytes.Clone(w.Value) // it outlives the request
+	s.item.Entry.Value = w.Value
 	size := len(req.Body)
 	serve := func(finish func(ctx context.Context)) {
 		later.Serve(func(ctx context.Context, progress func(mux.Reply) bool) mux.Reply {
