@@ -79,3 +79,16 @@ func TestSummarize(t *testing.T) {
 		t.Fatal(s)
 	}
 }
+
+func TestWriteSectionKeepsTheRest(t *testing.T) {
+	file := filepath.Join(t.TempDir(), "page.md")
+	for _, section := range []string{"## A\n\nold\n\n### By hand\n\n", "## B\n\nb\n\n", "## A\n\nnew\n\n"} {
+		if err := writeSection(file, section); err != nil {
+			t.Fatal(err)
+		}
+	}
+	got, err := os.ReadFile(file)
+	if want := pageHead + "## A\n\nnew\n\n### By hand\n\n## B\n\nb\n"; err != nil || string(got) != want {
+		t.Fatalf("got %q, %v; want %q", got, err, want)
+	}
+}

@@ -10,12 +10,12 @@ import (
 
 func ownMakers() []Maker {
 	return []Maker{
-		{Name: "peercache Get, near hit", InBytes: true, Make: func(s Size) (Cache, error) { return newNode(s.Bytes, 1) }},
-		{Name: "peercache Get, past the near tier", InBytes: true, Make: func(s Size) (Cache, error) { return newNode(s.Bytes, 4000) }},
-		{Name: "peercache lru.Get", InBytes: true, Make: func(s Size) (Cache, error) {
+		{Name: "peercache Cache", InBytes: true, Make: func(s Size) (Cache, error) { return newNode(s.Bytes, 1) }},
+		{Name: "peercache Cache, past the near tier", InBytes: true, Make: func(s Size) (Cache, error) { return newNode(s.Bytes, 4000) }},
+		{Name: "peercache lru", InBytes: true, Make: func(s Size) (Cache, error) {
 			return ownStore{lru.New(lru.Options{MaxBytes: s.Bytes})}, nil
 		}},
-		{Name: "peercache lru.Append", InBytes: true, Make: func(s Size) (Cache, error) {
+		{Name: "peercache lru, buffer", InBytes: true, Make: func(s Size) (Cache, error) {
 			return ownStoreAppend{ownStore{lru.New(lru.Options{MaxBytes: s.Bytes})}}, nil
 		}},
 	}

@@ -21,8 +21,8 @@ func hitSection() *Section {
 	return &Section{
 		Name:  "hit",
 		Title: "Local hit",
-		Text: "100,000 keys of 16 bytes with values of 128 bytes, all of which fit, drawn by zipf 1.01. \"peercache Get\" is the whole path of " +
-			"`Cache[[]byte].Get`; past the near tier it reads the node's own store. CPU is the processor time of the whole process, background work included, for one operation. What has \"Append\" or \"buffer\" in its name, and fastcache, copy into a buffer of the caller's.",
+		Text: "100,000 keys of 16 bytes with values of 128 bytes, all of which fit, drawn by zipf 1.01. \"peercache Cache\" is the whole path of " +
+			"`Cache[[]byte].Get`; past the near tier it reads the node's own store. CPU is the processor time of the whole process, background work included, for one operation. All cores: two goroutines for each. What has \"buffer\" in its name, and fastcache, copy into a buffer of the caller's.",
 		Contenders: names(),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
@@ -51,7 +51,7 @@ func setSection() *Section {
 		Name:       "set",
 		Title:      "Local Set",
 		Text:       "As above, with Sets only: each replaces a value.",
-		Contenders: names("groupcache Get"),
+		Contenders: names("groupcache Get", "peercache lru, buffer", "freecache, buffer"),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
 			return measureLocal(contender, s, 1)
@@ -63,8 +63,8 @@ func localColumns() []Column {
 	return []Column{
 		{Figure: "ns", Head: "1 goroutine, ns"},
 		{Figure: "cpu", Head: "CPU, ns"},
-		{Figure: "mops", Head: "4 goroutines, Mops/s", Digits: 1, More: true},
-		{Figure: "cpu4", Head: "CPU, ns"},
+		{Figure: "mops", Head: "all cores, Mops/s", Digits: 1, More: true},
+		{Figure: "cpuAll", Head: "CPU, ns"},
 		{Figure: "allocs", Head: "allocs", Digits: 2, Plain: true},
 		{Figure: "bytes", Head: "B/op", Plain: true},
 	}
@@ -131,10 +131,10 @@ func measureLocal(contender string, s Settings, writes int) (Figures, error) {
 	f["ns"] = float64(took.Nanoseconds()) / float64(ops)
 	f["allocs"] = float64(after.Mallocs-before.Mallocs) / float64(ops)
 	f["bytes"] = float64(after.TotalAlloc-before.TotalAlloc) / float64(ops)
-	if misses > ops/1000 {
+	if misses > ops/1000 && (writes == 0 || misses > ops/100) { // a ring of bytes pushes out what is not written again
 		return nil, fmt.Errorf("%d of %d missed", misses, ops)
 	}
-	ops, took, _ = l.timed(f, "cpu4", 4, s.Time)
+	ops, took, _ = l.timed(f, "cpuAll", 2*runtime.GOMAXPROCS(0), s.Time)
 	f["mops"] = float64(ops) / 1e6 / took.Seconds()
 	return f, nil
 }

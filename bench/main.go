@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"flag"
@@ -35,7 +34,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	only := flags.String("only", "", "comma-separated sections, of "+strings.Join(names, ", ")+"; empty: all")
 	against := flags.String("against", "", "comma-separated parts of competitors' names; empty: all")
 	rounds := flags.Int("rounds", 5, "rounds, in each of which every contender is measured once")
-	write := flags.String("write", "", "file that the tables are written to")
+	write := flags.String("write", "", "file that the tables are written to; its first lines and other sections stay")
 	var set Settings
 	flags.DurationVar(&set.Time, "time", 500*time.Millisecond, "length of one timed loop")
 	flags.StringVar(&set.Traces, "traces", "", "folder with traces for the hit ratios: *.trace, 4 byte big-endian keys; *.arc, *.lis, ARC's text; each also as .gz or .xz (for which xz must be installed)")
@@ -65,10 +64,11 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 			return err
 		}
 	}
-	var text bytes.Buffer
-	fmt.Fprintf(&text, "# Results\n\nMade by `go run . %s` on %s, with %s, %s/%s, %d cores.\n", spoken(flags), time.Now().Format(time.DateOnly),
+	made := fmt.Sprintf("Made by `go run . %s` on %s, with %s, %s/%s, %d cores.\n\n", spoken(flags), time.Now().Format(time.DateOnly),
 		runtime.Version(), runtime.GOOS, runtime.GOARCH, runtime.NumCPU())
-	fmt.Fprintf(&text, "Medians of the rounds, their range in parentheses; ×: ratio to the best competitor in the column.\n\n")
+	if *write == "" {
+		fmt.Fprint(out, pageHead)
+	}
 	for _, s := range sections() {
 		if !slices.Contains(wanted, s.Name) {
 			continue
@@ -81,17 +81,36 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		if err != nil {
 			return err
 		}
+		var text strings.Builder
 		r.print(&text)
-		if *write == "" {
-			if _, err := text.WriteTo(out); err != nil {
-				return err
-			}
+		if text.WriteString(made); *write == "" {
+			_, err = io.WriteString(out, text.String())
+		} else {
+			err = writeSection(*write, text.String())
+		}
+		if err != nil {
+			return err
 		}
 	}
-	if *write != "" {
-		return os.WriteFile(*write, text.Bytes(), 0o666)
-	}
 	return nil
+}
+
+const pageHead = "# Results\n\nMedians of the rounds, their range in parentheses; ×: ratio to the best competitor in the column.\n\n"
+
+// writeSection puts a section into a file: in place of the one with its title, up to the next heading, or else at the end.
+func writeSection(file, section string) error {
+	page, err := os.ReadFile(file)
+	if errors.Is(err, os.ErrNotExist) {
+		page = []byte(pageHead)
+	} else if err != nil {
+		return err
+	}
+	title, _, _ := strings.Cut(section, "\n")
+	before, old, _ := strings.Cut(string(page), "\n"+title+"\n")
+	if _, after, ok := strings.Cut(old, "\n#"); ok {
+		section += "#" + after
+	}
+	return os.WriteFile(file, []byte(strings.TrimSpace(before)+"\n\n"+strings.TrimSpace(section)+"\n"), 0o666)
 }
 
 // spoken is the command line without the names of folders and files, which say nothing elsewhere.

@@ -12,7 +12,7 @@ func memorySection() *Section {
 		Title: "Memory and GC",
 		Text: "5 million entries with keys of 16 bytes and values of 100 bytes, all different and kept by nobody else. Overhead is what the process grew by, beyond keys and values: its heap, " +
 			"and its resident memory after freed pages were given back (fastcache takes memory beside the heap). GC is the best of five full cycles of the collector.",
-		Contenders: names("peercache Get, past the near tier", "peercache lru.Append", "freecache, buffer", "groupcache Get"),
+		Contenders: names("peercache Cache, past the near tier", "peercache lru, buffer", "freecache, buffer", "groupcache Get"),
 		Rounds:     3,
 		Columns: []Column{
 			{Figure: "heap", Head: "heap overhead, B/entry"},
