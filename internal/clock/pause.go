@@ -93,6 +93,12 @@ func (p *Pauses) Look() uint64 {
 // It returns a time on the clock that is not yet [GlanceTime] ago.
 func (p *Pauses) Glance() time.Duration { return p.Moment().Recent }
 
+// Count is Look at the cost of a glance.
+func (p *Pauses) Count() uint64 {
+	p.Glance()
+	return p.count.Load()
+}
+
 // A Moment is when something short began.
 type Moment struct {
 	Recent time.Duration // on the clock, not yet [GlanceTime] ago

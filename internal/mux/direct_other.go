@@ -16,4 +16,4 @@ func (d *direct) write([]byte) int { return 0 }
 
 func (*direct) writeParts([][]byte) (int, error) { return 0, nil }
 
-func (*direct) reader() io.Reader { return nil }
+func (*direct) socket() io.ReadWriter { return nil }

@@ -59,38 +59,48 @@ func (d *direct) writeParts(parts [][]byte) (n int, err error) {
 	return n, os.NewSyscallError("writev", err)
 }
 
-// A directReader reads from a socket as its net.Conn would, by [sysRead].
-type directReader struct {
-	raw syscall.RawConn
-	buf []byte
-	n   int
-	err error
-	try func(fd uintptr) bool
+// A directSocket reads or writes as its net.Conn would, by [sysRead] or [sysWrite]. One goroutine uses it.
+type directSocket struct {
+	raw  syscall.RawConn
+	call func(fd int, b []byte) (int, error)
+	buf  []byte
+	n    int
+	err  error
+	try  func(fd uintptr) bool
 }
 
-// reader returns a reader of the socket for one goroutine.
-func (d *direct) reader() io.Reader {
-	r := &directReader{raw: d.raw}
-	r.try = func(fd uintptr) bool {
-		for r.err = syscall.EINTR; r.err == syscall.EINTR; {
-			r.n, r.err = sysRead(int(fd), r.buf)
+func (d *direct) socket() io.ReadWriter {
+	s := &directSocket{raw: d.raw}
+	s.try = func(fd uintptr) bool {
+		for s.err = syscall.EINTR; s.err == syscall.EINTR; {
+			s.n, s.err = s.call(int(fd), s.buf)
 		}
-		return r.err != syscall.EAGAIN
+		return s.err != syscall.EAGAIN
 	}
-	return r
+	return s
 }
 
-func (r *directReader) Read(b []byte) (int, error) {
-	r.buf = b
-	err := r.raw.Read(r.try)
-	r.buf = nil
-	switch {
-	case err != nil:
-		return 0, err
-	case r.err != nil:
-		return 0, os.NewSyscallError("read", r.err)
-	case r.n == 0 && len(b) > 0:
+func (s *directSocket) Read(b []byte) (int, error) {
+	s.call, s.buf = sysRead, b
+	n, err := s.result("read", s.raw.Read(s.try))
+	if n == 0 && err == nil && len(b) > 0 {
 		return 0, io.EOF
 	}
-	return r.n, nil
+	return n, err
+}
+
+func (s *directSocket) Write(b []byte) (written int, err error) {
+	for n := 0; written < len(b) && err == nil; written += n {
+		s.call, s.buf = sysWrite, b[written:]
+		n, err = s.result("write", s.raw.Write(s.try))
+	}
+	return written, err
+}
+
+// result returns what came of a call. waited is the error of waiting for the socket.
+func (s *directSocket) result(call string, waited error) (int, error) {
+	if s.buf = nil; waited != nil {
+		return 0, waited
+	}
+	return max(s.n, 0), os.NewSyscallError(call, s.err)
 }

@@ -50,19 +50,24 @@ const (
 	minPiece = 8 << 10
 )
 
-// callsRaw reports whether reads and large writes may pass the scheduler by. A single processor needs the runtime's monitor
+// callsRaw reports whether the reader and the writer may pass the scheduler by. A single processor needs the runtime's monitor
 // awake: nothing else ends the turn of a loader, or of the writer, in time.
 func (c *Conn) callsRaw() bool { return c.direct != nil && runtime.GOMAXPROCS(0) > 1 }
 
+// socket returns the connection below any records, for one goroutine.
+func (c *Conn) socket() io.ReadWriter {
+	if c.callsRaw() {
+		return c.direct.socket()
+	}
+	return socketOf(c.nc)
+}
+
 // source returns what frames are read from.
 func (c *Conn) source() io.Reader {
-	if !c.callsRaw() {
-		return c.nc
-	}
 	if r, ok := c.nc.(*recordConn); ok {
-		return recordReader{&r.in, c.direct.reader()}
+		return recordReader{&r.in, c.socket()}
 	}
-	return c.direct.reader()
+	return c.socket()
 }
 
 // read is the reading goroutine.
@@ -214,7 +219,7 @@ func (c *Conn) handleAll() error {
 		c.in.framed = size
 	}
 	if c.err == nil && !c.out.empty() {
-		c.flushLocked(frames == 1) // fast answers have gathered
+		c.flushLocked(true) // fast answers have gathered, and no more are about to
 	}
 	c.mu.Unlock()
 	return nil

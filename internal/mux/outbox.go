@@ -3,6 +3,7 @@ package mux
 import (
 	"context"
 	"fmt"
+	"io"
 	"net"
 	"runtime"
 	"slices"
@@ -378,19 +379,19 @@ func (c *Conn) takeLocked(spare []byte) []byte {
 }
 
 // maxDirect is the largest batch that is written by the goroutine that made it.
-const maxDirect = 16 << 10
+const maxDirect = 64 << 10
 
 // waitingCalls is how many other calls may be under way beside one that counts as alone: a client always has one that
 // waits for the next view.
 const waitingCalls = 1
 
-// flushLocked makes sure that what has gathered is written. alone says that no
-// other goroutine has anything to send. When in addition the writer sleeps, it
+// flushLocked makes sure that what has gathered is written. complete says that
+// nothing more is about to gather. When in addition the writer sleeps, it
 // need not be woken: flushLocked gives the bytes to the socket itself, if that
 // takes them without waiting. It unlocks Conn.mu meanwhile.
-func (c *Conn) flushLocked(alone bool) {
+func (c *Conn) flushLocked(complete bool) {
 	o := &c.out
-	if !alone || c.direct == nil || !o.idle || len(o.buf) > maxDirect || len(o.active) > 0 || len(o.queue) > 0 {
+	if !complete || c.direct == nil || !o.idle || len(o.buf) > maxDirect || len(o.active) > 0 || len(o.queue) > 0 {
 		c.kickLocked()
 		return
 	}
@@ -440,13 +441,17 @@ func (c *Conn) writeNow(frames []byte) (rest []byte) {
 	return slices.Clone((*records)[c.direct.write(*records):])
 }
 
-// writeParts writes parts at once where that can be done.
-func (c *Conn) writeParts(parts net.Buffers) (int64, error) {
+// writeParts writes parts to the socket, at once where that can be done.
+func (c *Conn) writeParts(socket io.Writer, parts ...[]byte) (int, error) {
 	if r, ok := c.nc.(*recordConn); ok {
-		n, err := r.out.write(r.Conn, parts...)
-		return int64(n), err
+		return r.out.write(socket, parts...)
 	}
-	return parts.WriteTo(c.nc)
+	if len(parts) == 1 {
+		return socket.Write(parts[0])
+	}
+	all := net.Buffers(parts)
+	n, err := all.WriteTo(c.nc)
+	return int(n), err
 }
 
 // writeAtOnce writes what the socket takes of a batch without waiting. The rest stays in b.chunks.
@@ -470,6 +475,7 @@ const maxWrite = 128 << 10
 // write is the writing goroutine.
 func (c *Conn) write() {
 	_, records := c.nc.(*recordConn) // of which a write cannot be taken up again
+	socket := c.socket()
 	var b batch
 	var parts [1 + chunkParts][]byte
 	var limit time.Time // the write deadline that is set
@@ -480,10 +486,6 @@ func (c *Conn) write() {
 		}
 		if !c.take(&b) {
 			return
-		}
-		to := c.nc
-		if b.rest {
-			to = socketOf(to)
 		}
 		var err error
 		if len(b.chunks) > chunkParts && len(b.frames) <= maxWrite && !records && c.callsRaw() {
@@ -500,18 +502,20 @@ func (c *Conn) write() {
 					break
 				}
 			}
-			var n int64
-			if len(frames) > maxWrite || len(b.chunks) == 0 {
-				var short int
-				short, err = to.Write(frames[:min(len(frames), maxWrite)])
-				n, frames = int64(short), frames[short:]
-			} else {
+			piece := append(parts[:0], frames[:min(len(frames), maxWrite)])
+			if frames = frames[len(piece[0]):]; len(frames) == 0 {
 				next := min(len(b.chunks), chunkParts)
-				n, err = c.writeParts(append(append(parts[:0], frames), b.chunks[:next]...))
-				frames, b.chunks = nil, slices.Delete(b.chunks, 0, next)
-				clear(parts[:])
+				piece = append(piece, b.chunks[:next]...)
+				b.chunks = slices.Delete(b.chunks, 0, next)
 			}
-			c.traffic.bytesOut.Add(n)
+			var n int
+			if b.rest { // sealed already, and without chunks
+				n, err = socket.Write(piece[0])
+			} else {
+				n, err = c.writeParts(socket, piece...)
+			}
+			clear(parts[:])
+			c.traffic.bytesOut.Add(int64(n))
 		}
 		c.traffic.writing.Store(0)
 		c.written(&b)

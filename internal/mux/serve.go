@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/peercache/peercache/internal/wire"
@@ -113,35 +114,38 @@ func (c *Conn) fast(f *wire.Frame) (taken bool, err error) {
 	if !taken || c.in.req.refused {
 		return taken, c.in.req.failed
 	}
-	size := len(reply.Body) + len(reply.Tail)
 	c.mu.Lock()
 	if c.appendLocked(f.Call, &reply) {
-		if len(c.out.buf) >= kickAt {
-			c.kickLocked()
+		if c.err == nil && len(c.out.buf) >= flushAt {
+			c.flushLocked(true)
 		}
 		c.mu.Unlock()
 		return true, nil
 	}
 	c.mu.Unlock()
-	// It has to wait, which this goroutine must not.
+	return true, c.answerLater(f, reply)
+}
+
+// answerLater sends a fast answer that has to wait, which the reading goroutine must not.
+func (c *Conn) answerLater(f *wire.Frame, reply Reply) error {
+	size := len(reply.Body) + len(reply.Tail)
 	if !c.bodies.replies.take(size, 0) {
-		return true, c.refuse(f.Call, wire.CodeBusy, "")
+		return c.refuse(f.Call, wire.CodeBusy, "")
 	}
 	s, err := c.admit(f.Call, 0, nil)
 	if s == nil {
 		c.bodies.replies.force(-size)
-		return true, err
+		return err
 	}
 	c.made(s, size)
 	ctx, cancel := c.context(f.Fields.Deadline)
 	s.cancel = cancel
-	body := make([]byte, 0, size)
-	reply.Body, reply.Tail = append(append(body, reply.Body...), reply.Tail...), nil
+	reply.Body, reply.Tail = slices.Concat(reply.Body, reply.Tail), nil
 	c.spawn(func() {
 		defer cancel()
 		c.answer(ctx, s, reply, nil)
 	})
-	return true, nil
+	return nil
 }
 
 // askFast calls Options.Fast with c.in.req; a panic becomes an error.
@@ -157,9 +161,9 @@ func (c *Conn) askFast() (reply Reply, taken bool, err error) {
 	return reply, taken, nil
 }
 
-// kickAt is how many bytes of fast answers may gather while the frames of one
+// flushAt is how many bytes of fast answers may gather while the frames of one
 // read are handled.
-const kickAt = 16 << 10
+const flushAt = 16 << 10
 
 // context returns the context of a handler, which ends with the connection and
 // after the time that was left, if not 0.

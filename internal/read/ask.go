@@ -40,7 +40,7 @@ func (rd *Reader) askOwners(ctx context.Context, s search) Result {
 				return r
 			} else if !first.pending.IsZero() {
 				first.beside = true
-				return rd.askOn(ctx, &s, v.Owners(s.shard), first)
+				return rd.askOn(ctx, new(s), v.Owners(s.shard), first)
 			}
 			// It may not have what the primary has loaded just now.
 		}
@@ -52,7 +52,7 @@ func (rd *Reader) askOwners(ctx context.Context, s search) Result {
 			return r
 		}
 	}
-	return rd.askOn(ctx, &s, v.Owners(s.shard), first)
+	return rd.askOn(ctx, new(s), v.Owners(s.shard), first)
 }
 
 // askHeirs asks the members that are about to own a key what they hold of it, when no present

@@ -25,7 +25,7 @@ import (
 // request to each owner. Keys that no owner was asked for in vain are asked for
 // one by one.
 func (rd *Reader) FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []Result {
-	began := rd.local.Clock.Elapsed()
+	began := rd.local.Pauses.Moment()
 	results := rd.findMany(ctx, sp, keys, load)
 	rd.Took(sp, began, results...)
 	for _, key := range keys {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache/internal/bytestore"
 	"github.com/peercache/peercache/internal/callback"
+	"github.com/peercache/peercache/internal/clock"
 	"github.com/peercache/peercache/internal/cluster"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/mux"
@@ -81,7 +82,7 @@ func (rd *Reader) LoadsUnderWay() int {
 // Find returns what the cluster holds of a key, for a caller of this process. With load set, the
 // primary loads a key that no member holds.
 func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bool) Result {
-	began := rd.local.Clock.Elapsed()
+	began := rd.local.Pauses.Moment()
 	r := rd.findWithin(ctx, sp, key, load, 0)
 	rd.Took(sp, began, r)
 	sp.NoteRead(key, 1)
@@ -89,9 +90,9 @@ func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bo
 }
 
 // Took counts a request for keys that began at some time, and notes how long it took.
-func (rd *Reader) Took(sp *store.Space, began time.Duration, results ...Result) {
+func (rd *Reader) Took(sp *store.Space, began clock.Moment, results ...Result) {
 	sp.Count.Gets.Add(int64(len(results)))
-	t, d := sp.Times.Load(), rd.local.Clock.Elapsed()-began
+	t, d := sp.Times.Load(), rd.local.Pauses.Since(began)
 	for i := range results {
 		t.Took(results[i].outcome(), d, 1)
 	}
@@ -136,7 +137,7 @@ func (rd *Reader) findByView(ctx context.Context, sp *store.Space, key string, l
 	case load && !sp.CanLoad():
 		return Result{Err: errDropped}
 	}
-	rd.local.Pauses.Look()
+	rd.local.Pauses.Glance()
 	shard := ring.ShardOf(sp.Keyspace, key)
 	v := rd.local.View.Load()
 	if v.Place(rd.local.Incarnation, shard) >= 0 {
@@ -253,11 +254,11 @@ func (s *search) mode() uint8 {
 // node alone. Where this node cannot load, the owners are asked again until those that died are
 // in no table any more.
 func (rd *Reader) fetch(ctx context.Context, s search) Result {
-	for began := rd.local.Clock.Elapsed(); ; {
-		v, pauses, away := rd.local.View.Load(), rd.local.Pauses.Look(), rd.shards.IsAway()
+	for began := rd.local.Pauses.Glance(); ; {
+		v, pauses, away := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsAway()
 		r := rd.fetchOnce(ctx, s)
 		if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v && rd.local.Pauses.Look() == pauses && !away {
-			r = rd.askHeirs(ctx, &s, v)
+			r = rd.askHeirs(ctx, new(s), v)
 		}
 		s.spent = max(s.spent, r.Spent)
 		r.Spent = s.spent
@@ -282,7 +283,7 @@ func (rd *Reader) fetch(ctx context.Context, s search) Result {
 			rd.shards.Reunited(ctx)
 			continue
 		case s.load && s.sp.CanLoad():
-			return rd.loadAlone(ctx, &s)
+			return rd.loadAlone(ctx, new(s))
 		case rd.local.Clock.Elapsed()-began > rd.local.Times.Owners || len(v.Target.Members) == 0:
 			r.Err = rd.unreached(v.Owners(s.shard))
 			return r

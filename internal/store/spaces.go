@@ -39,15 +39,9 @@ type Space struct {
 }
 
 // Key names a key to the bytestore.Store.
-func (s *Space) Key(key string) (k bytestore.Key) {
-	s.FillKey(&k, key)
-	return k
-}
-
-// FillKey is Key into a zero one, which spares a copy.
-func (s *Space) FillKey(k *bytestore.Key, key string) {
-	k.Hash = ring.Hash(s.Keyspace, key)
-	k.Space, k.Shard, k.Name = s.ID, uint16(ring.ShardOfHash(k.Hash)), key
+func (s *Space) Key(key string) bytestore.Key {
+	hash := ring.Hash(s.Keyspace, key)
+	return bytestore.Key{Hash: hash, Space: s.ID, Shard: uint16(ring.ShardOfHash(hash)), Name: key}
 }
 
 // spaces are the caches of a node by name.

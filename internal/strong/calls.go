@@ -48,7 +48,7 @@ type loader func(ctx context.Context, key string) protocol.Loaded
 // Find returns what the cluster holds of a key. With load set, one of those that ask for it loads a key that has no
 // value.
 func (s *Caches) Find(ctx context.Context, sp *store.Space, key string, load bool) read.Result {
-	began := s.Local.Clock.Elapsed()
+	began := s.Local.Pauses.Moment()
 	r := s.find(ctx, sp, key, load, func(ctx context.Context, key string) protocol.Loaded {
 		return s.Reader.LoadEach(ctx, sp, []string{key})[key]
 	})
@@ -59,7 +59,7 @@ func (s *Caches) Find(ctx context.Context, sp *store.Space, key string, load boo
 
 // FindMany is Find for several keys. The loader gets those together that have no value.
 func (s *Caches) FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []read.Result {
-	began := s.Local.Clock.Elapsed()
+	began := s.Local.Pauses.Moment()
 	results := make([]read.Result, len(keys))
 	loads := context.WithoutCancel(ctx)
 	b := &batch{open: len(keys), wanted: make(map[string]chan protocol.Loaded), load: func(keys []string) map[string]protocol.Loaded {

@@ -279,7 +279,7 @@ func (wr *Writer) followed(ctx context.Context, it *replication.Item, above []re
 // fillStamping fills in a zero stamping where it is: to copy one that was just written stalls the processor.
 func (wr *Writer) fillStamping(s *stamping, sp *store.Space, w *Write) {
 	s.write, s.item.Space, s.item.Key, s.item.Op = w, sp, w.Key, w.Op
-	sp.FillKey(&s.key, w.Key)
+	s.key = sp.Key(w.Key)
 	wr.fillEntry(&s.item.Entry, w)
 }
 
