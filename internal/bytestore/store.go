@@ -122,8 +122,9 @@ func (s *Store) read(k *Key, m *Meta, dst []byte, use bool) ([]byte, bool) {
 	return dst, true
 }
 
-// Share is Read for callers that change nothing of the value: it copies none that has an allocation of its own.
-func (s *Store) Share(k Key) ([]byte, Meta, bool) {
+// Share is Read for callers that change nothing of the value: it copies none that has an allocation of its own. Others
+// go into room, which is empty.
+func (s *Store) Share(k Key, room []byte) ([]byte, Meta, bool) {
 	g, slot, r := s.lookup(&k, true)
 	defer g.mu.Unlock()
 	if slot < 0 {
@@ -131,7 +132,7 @@ func (s *Store) Share(k Key) ([]byte, Meta, bool) {
 	}
 	v := g.value(r)
 	if !r.external() {
-		v = bytes.Clone(v)
+		v = append(room, v...)
 	}
 	return v, g.meta(r, g.ringOf(slot)), true
 }

@@ -58,15 +58,15 @@ func TestSimple(t *testing.T) {
 func TestShare(t *testing.T) {
 	s := New(Options{Now: func() time.Duration { return 0 }})
 	k := Key{Hash: 1, Name: "k"}
-	_, _, ok := s.Share(k)
+	_, _, ok := s.Share(k, nil)
 	require.False(t, ok)
 	for _, size := range []int{0, 10, 1 << 20} {
 		value := bytes.Repeat([]byte("v"), size)
 		require.NoError(t, s.Put(k, Meta{Heat: 2}, value))
-		one, m, ok := s.Share(k)
+		one, m, ok := s.Share(k, nil)
 		require.True(t, ok)
 		require.Positive(t, m.Heat)
-		other, _, _ := s.Share(k)
+		other, _, _ := s.Share(k, nil)
 		if size > 0 {
 			require.Equal(t, size > 1000, &one[0] == &other[0], "only a large one is shared")
 			require.True(t, size < 1000 || cap(one) == size, "nobody appends to it")

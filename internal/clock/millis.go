@@ -7,8 +7,9 @@ import (
 )
 
 // Millis returns a function that tells the wall clock to a millisecond. Of the system's clock it reads each millisecond
-// about once: the processor's counter, which costs a fifth as much, tells that this one is not over. It lags by a
-// millisecond at most when the clock is set, or where the counters of cores differ. The function may be called concurrently.
+// about once: the processor's counter, which costs a fifth as much, tells that this one is not over. A jump of the
+// clock shows when the machine has run for a millisecond. Where the counters of cores differ, it lags that long at most.
+// The function may be called concurrently.
 func Millis(c Clock) func() time.Time {
 	if _, ok := c.(*System); ok {
 		if span := cyclesIn(time.Millisecond); span != 0 {

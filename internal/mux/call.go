@@ -3,6 +3,7 @@ package mux
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/peercache/peercache/internal/wire"
@@ -447,8 +448,7 @@ func (c *Conn) onReply(f *wire.Frame, bad error) error {
 func makeReply(f *wire.Frame) Reply {
 	r := Reply{Code: f.Code, Fields: f.Fields}
 	if len(f.Body) > 0 {
-		r.Body = make([]byte, len(f.Body))
-		copy(r.Body, f.Body)
+		r.Body = slices.Clip(slices.Clone(f.Body)) // which clears no memory before the copy
 	}
 	return r
 }

@@ -219,7 +219,7 @@ func (c *Conn) handleAll() error {
 		c.in.framed = size
 	}
 	if c.err == nil && !c.out.empty() {
-		c.flushLocked(true) // fast answers have gathered, and no more are about to
+		c.flushLocked(true) // fast answers have gathered for all that was read
 	}
 	c.mu.Unlock()
 	return nil

@@ -16,11 +16,11 @@ import (
 // keepBuffer is the largest write buffer that a connection keeps for its next batch.
 const keepBuffer = 128 << 10
 
-// largeBuffers are write buffers beyond that, for any connection that has none: one that writes much would make and fill a
-// larger one again and again.
-var largeBuffers sync.Pool
+// spareBuffers are write buffers that a connection does not keep, for any that has none: one that writes much would make
+// and fill a larger one again and again.
+var spareBuffers sync.Pool
 
-func giveBack(buf []byte) { largeBuffers.Put(&buf) }
+func giveBack(buf []byte) { spareBuffers.Put(&buf) }
 
 // outbox gathers what is to be written. Guarded by Conn.mu.
 type outbox struct {
@@ -75,7 +75,7 @@ func (o *outbox) clear() {
 // frame appends a frame to the next batch.
 func (o *outbox) frame(h *wire.Header, body, tail []byte) {
 	if o.buf == nil {
-		if spare, ok := largeBuffers.Get().(*[]byte); ok {
+		if spare, ok := spareBuffers.Get().(*[]byte); ok {
 			o.buf = (*spare)[:0]
 		}
 	}
@@ -171,6 +171,18 @@ func (s *stream) next(n int) (body, tail []byte) {
 // maxYield is among how many calls the writer waits for others to add to a
 // batch.
 const maxYield = 256
+
+// yield lets other goroutines run. An idle processor takes up one that yields at once, before they have: so it yields a
+// few times, but only once where that takes long.
+func yield() {
+	const times, long = 4, 20 * time.Microsecond
+	began := time.Now()
+	for range times {
+		if runtime.Gosched(); time.Since(began) > long {
+			return
+		}
+	}
+}
 
 // kickLocked wakes the writer if it sleeps.
 func (c *Conn) kickLocked() {
@@ -269,7 +281,7 @@ func (c *Conn) take(b *batch) bool {
 			// Goroutines that are about to send get to add to the batch: with
 			// many calls that halves their cost. Alone it would only delay.
 			if crowded {
-				runtime.Gosched()
+				yield()
 			}
 		case <-c.broken:
 		}
@@ -411,9 +423,9 @@ func (c *Conn) flushLocked(complete bool) {
 		if o.leaving > 0 {
 			c.paidLocked()
 		}
-		if cap(buf) > keepBuffer {
+		if cap(buf) > keepBuffer || o.buf != nil {
 			giveBack(buf)
-		} else if o.buf == nil {
+		} else {
 			o.buf = buf[:0]
 		}
 	}

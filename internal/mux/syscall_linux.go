@@ -10,7 +10,7 @@ import (
 // A process that waits for requests is idle in between, and its first ordinary system call then wakes the runtime's monitor
 // thread. That costs more than the call. So calls are made without telling the scheduler. The monitor
 // then wakes with the next timer; a node has one every 50 ms. The socket never blocks, so a call holds up the collector only
-// while it copies: one chunk when it reads, one batch when it writes.
+// while it copies: at most one chunk when it reads, and one batch when it writes.
 
 func sysRead(fd int, b []byte) (int, error) {
 	if len(b) > MaxWhole {

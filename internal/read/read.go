@@ -9,7 +9,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/peercache/peercache/internal/bytestore"
 	"github.com/peercache/peercache/internal/callback"
 	"github.com/peercache/peercache/internal/clock"
 	"github.com/peercache/peercache/internal/cluster"
@@ -333,6 +332,9 @@ var errSilent = errors.New("no answer")
 // reads a connection: larger ones would hold up the requests behind.
 const fastValue = 32 << 10
 
+// headRoom is enough for what comes before a value in a reply.
+const headRoom = 128
+
 // GetFast is ServeGet for keys that are held, and for those that are not but
 // need not be loaded.
 func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
@@ -350,15 +352,10 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	if v.Place(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard) {
 		return mux.Reply{}, false // what is held here may be outdated
 	}
-	var e protocol.Entry
-	size := 0
-	value := req.Scratch
-	held := rd.store.LRU.View(key, func(v []byte, m bytestore.Meta) {
-		e = store.EntryOf(m, nil)
-		if size = len(v); size <= fastValue {
-			value = append(value, v...)
-		}
-	})
+	scratch := slices.Grow(req.Scratch, headRoom)
+	head, room := scratch[:0:headRoom], scratch[headRoom:headRoom]
+	value, meta, held := rd.store.LRU.Share(key, room)
+	e, size := store.EntryOf(meta, nil), len(value)
 	switch held = held && e.Flags&protocol.FlagTombstone == 0; {
 	case size > mux.MaxWhole:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
@@ -370,8 +367,7 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	}
 	sp.Count.ServerRequests.Add(1)
 	rd.store.Used(key.Hash)
-	both := rd.appendEntryHead(value, &e, len(value))
-	return mux.Reply{Code: protocol.ReplyEntry, Body: both[len(value):], Tail: both[:len(value)]}, true
+	return mux.Reply{Code: protocol.ReplyEntry, Body: rd.appendEntryHead(head, &e, size), Tail: value}, true
 }
 
 // ServeGet answers a peer that asks for a key.

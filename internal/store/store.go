@@ -67,7 +67,7 @@ func (s *Store) Get(sp *Space, key string) (protocol.Entry, bool) {
 // Share is Get for callers that change nothing of the value: a large one is not copied.
 func (s *Store) Share(sp *Space, key string) (protocol.Entry, bool) {
 	k := sp.Key(key)
-	value, meta, ok := s.LRU.Share(k)
+	value, meta, ok := s.LRU.Share(k, []byte{})
 	return s.got(k.Hash, value, meta, ok)
 }
 
