@@ -20,8 +20,8 @@ const (
 type segment struct {
 	mu sync.Mutex // guards all below but the atomics
 
-	hits, misses uint64 // beside mu, so that a read writes one cache line
-	_ [64]byte // and all cores keep the others that it reads
+	hits, misses uint64   // beside mu, so that a read writes one cache line
+	_            [64]byte // and all cores keep the others that it reads
 
 	number  int // in the Store
 	shape   *shape
