@@ -20,8 +20,7 @@ const (
 type segment struct {
 	mu sync.Mutex // guards all below but the atomics
 
-	hits, misses uint64   // beside mu, so that a read writes one cache line
-	_            [64]byte // and all cores keep the others that it reads
+	readCounts // beside mu, so that a read writes one cache line
 
 	number  int // in the Store
 	shape   *shape
@@ -43,6 +42,12 @@ type segment struct {
 	external atomic.Int64 // bytes of extents
 
 	_ [64]byte
+}
+
+// readCounts are what each read of a segment writes. They keep what it only reads off their cache line.
+type readCounts struct {
+	hits, misses uint64
+	_            [64]byte
 }
 
 // at returns the record that a ref names.
