@@ -195,15 +195,18 @@ func (s *Store) PutNewer(k Key, m Meta, value []byte) (found Version, stored boo
 // Apply calls decide with what is stored under k and does what it says, all in one step that no other call for the key
 // sees the middle of. With verdict Put it stores value and *m, which decide may change before it returns. decide
 // is called once, unless there is an error; nil means Put. It runs with a lock held: it must be quick and must not
-// call the Store. The Store keeps nothing of k, m and value. It brings k.Shard into range.
+// call the Store. The Store keeps nothing of k, m and value.
 //
 // An entry that is overwritten keeps its Heat if that is greater than m's; a Put is not a use.
 func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Old) Verdict) (Verdict, error) {
+	if shard := s.shard(k.Shard); shard != k.Shard {
+		own := *k // the caller may share it
+		own.Shard, k = shard, &own
+	}
 	d := &draft{key: k, meta: m, value: value, klen: k.len(), heat: min(m.Heat, MaxHeat)}
 	if d.klen > MaxKeyBytes || int64(len(value)) > s.maxBytes.Load()/3 {
 		return Keep, ErrTooLarge
 	}
-	k.Shard = s.shard(k.Shard)
 	if l := s.limitOf(k.Space); l != nil {
 		if err := s.makeRoom(k.Space, l, s.segment(s.mix(k.Hash)), entryCost(d.klen+len(value))); err != nil {
 			return Keep, err
