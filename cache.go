@@ -461,7 +461,7 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*write.Write, error
 	if o.keep && !o.cond {
 		return nil, errors.New("peercache: KeepTTL without IfVersion")
 	}
-	value, err := c.encode(v, o)
+	value, borrowed, err := c.encode(v, o)
 	if err == nil {
 		err = c.n.memory.CheckWrite(value)
 	}
@@ -469,17 +469,18 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*write.Write, error
 		return nil, prefix.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
 	}
 	w := c.n.writer.NewWrite()
-	w.Key, w.Op, w.Tag, w.Value = key, write.NewOperation(), codec.IDOf(c.codec, c.tag, v), value
+	w.Key, w.Op, w.Tag, w.Value, w.Borrowed = key, write.NewOperation(), codec.IDOf(c.codec, c.tag, v), value, borrowed
 	w.Ttl, w.Idle, w.KeepTTL, w.Cond, w.Base = o.ttl, c.opts.IdleTTL, o.keep, o.cond, o.base
 	return w, nil
 }
 
-// encode returns the bytes of a value. Those of a []byte that is merely set are read until Set returns, and not kept.
-func (c *Cache[V]) encode(v V, o *setOptions) ([]byte, error) {
+// encode returns the bytes of a value. Those of a []byte that is merely set are borrowed until Set returns.
+func (c *Cache[V]) encode(v V, o *setOptions) (value []byte, borrowed bool, err error) {
 	if raw, ok := any(&v).(*[]byte); ok && c.tag == codec.BytesID && !c.linear && !o.cond {
-		return *raw, nil
+		return *raw, true, nil
 	}
-	return codec.Encode(c.codec, nil, v)
+	value, err = codec.Encode(c.codec, nil, v)
+	return value, false, err
 }
 
 // write runs writes, and drops the near copies of their keys, with what was read while they were under way.

@@ -41,7 +41,7 @@ func FuzzServe(f *testing.F) {
 		protocol.OpGet:      get.Append(nil),
 		protocol.OpLent:     lent.Encode(),
 		protocol.OpGetMany:  many,
-		protocol.OpWrite:    protocol.EncodeWrites(sp.Name, 1<<62, 0, 1, func(yield func(*protocol.Write) bool) { yield(w) }),
+		protocol.OpWrite:    w.Append(protocol.AppendWrites(nil, sp.Name, 1<<62, 1)),
 		protocol.OpApply:    {},
 		protocol.OpPrepare:  protocol.EncodePrepare(protocol.Prepare{Cache: sp.Name, Key: w.Key, Op: w.Op, Base: version.Order{}, Stamp: version.Version{Time: 1, Incarnation: 2}}),
 		protocol.OpClear:    protocol.EncodeShards("c", version.Version{}, []int{3}),

@@ -1,6 +1,7 @@
 package test
 
 import (
+	"bytes"
 	"context"
 	"strings"
 	"testing"
@@ -88,5 +89,25 @@ func TestKeyThatWasLarge(t *testing.T) {
 			require.NoError(t, change())
 			read(want)
 		}
+	})
+}
+
+// A write goes on when its caller has given up. The caller may reuse its bytes by then.
+func TestBytesAreTheCallersWhenSetHasReturned(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		all := caches(t, c, peercache.Options[[]byte]{})
+		key, value := keyOf(c, 0, 1), bytes.Repeat([]byte("v"), 4<<20)
+		c.Network.Rate(c.Host(0), c.Host(1), 10<<20)
+		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+		defer cancel()
+		require.ErrorIs(t, all[0].Set(ctx, key, value), peercache.ErrPartialWrite)
+		clear(value)
+
+		time.Sleep(time.Second)
+		c.Kill(0)
+		got, err := all[1].Get(t.Context(), key)
+		require.NoError(t, err)
+		require.Equal(t, len(value), bytes.Count(got, []byte("v")))
 	})
 }

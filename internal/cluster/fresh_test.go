@@ -26,7 +26,7 @@ func TestWritesGoToMembersThatAreNew(t *testing.T) {
 	both := Next([]protocol.Announcement{member(1, ring.Active), member(2, ring.Active), member(3, ring.Active)}, joining, at, grace)
 	one := Next([]protocol.Announcement{member(1, ring.Active), member(2, ring.Active), member(3, ring.Joining)}, joining, at, grace)
 	taker := func(v *View, shard int, incarnation uint64, at time.Time) (taken, former bool) {
-		takers := v.Takers(shard, at)
+		takers := v.AppendTakers(nil, shard, at)
 		i := slices.IndexFunc(takers, func(t Taker) bool { return t.Incarnation == incarnation })
 		return i >= 0, i >= 0 && takers[i].Former
 	}

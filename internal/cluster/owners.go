@@ -126,17 +126,20 @@ func Keepers(members []ring.Member) []Taker {
 	return takers
 }
 
-// Takers lists the members that get the writes to a shard: its holders, and until the former tables retire those that
+// AppendTakers appends the members that get the writes to a shard: its holders, and until the former tables retire those that
 // owned it before, and those that are new.
-func (v *View) Takers(shard int, now time.Time) []Taker {
-	if v.retired(now) {
-		var room [4]ring.Member
-		return Keepers(v.holdersIn(room[:], shard))
+func (v *View) AppendTakers(dst []Taker, shard int, now time.Time) []Taker {
+	if now.Sub(v.Since) < v.grace && !v.retired(now) {
+		return append(dst, v.RecentTakers(shard, now)...)
 	}
-	return v.RecentTakers(shard, now)
+	var room [4]ring.Member
+	for _, m := range v.holdersIn(room[:], shard) {
+		dst = append(dst, Taker{Member: m})
+	}
+	return dst
 }
 
-// RecentTakers is Takers for the whole grace: what these members began by a former table may still be under way.
+// RecentTakers lists the takers for the whole grace: what these members began by a former table may still be under way.
 func (v *View) RecentTakers(shard int, now time.Time) []Taker {
 	members := v.Holders(shard)
 	holders := len(members)

@@ -25,7 +25,7 @@ func TestFormerTablesRetireByEvidence(t *testing.T) {
 		return Next(members, Next(before, nil, changed.Add(-time.Hour), time.Second), changed, time.Second)
 	}
 	v := after(joining)
-	takersAfter := func(d time.Duration) int { return len(v.Takers(0, changed.Add(d))) }
+	takersAfter := func(d time.Duration) int { return len(v.AppendTakers(nil, 0, changed.Add(d))) }
 	seenBy := func(ids ...uint64) {
 		for _, id := range ids {
 			v.SeenBy(id, func() time.Time { return changed.Add(100 * time.Millisecond) })

@@ -130,22 +130,21 @@ func (w *fastWrite) spread(late func(), ended func(all bool)) {
 			ended(confirmed.Load() == holders)
 		}
 	}
-	hear := func(ctx context.Context, answer peer.Answer) {
-		reply, err := answer(ctx)
+	hear := func(reply mux.Reply, err error) {
 		held, malformed := protocol.ReadHeld(reply.Body)
 		count(err == nil && reply.Code == protocol.ReplyOK && malformed == nil && held == protocol.Held{Epoch: hold.Epoch})
 	}
 	for _, m := range others {
-		if !w.Start(m, req, fastPatience, func(answer peer.Answer, slow bool) {
-			if !slow {
-				hear(w.Life, answer)
+		if !w.Start(m, req, fastPatience, func(reply mux.Reply, rest peer.Answer, err error) {
+			if rest == nil {
+				hear(reply, err)
 				return
 			}
 			late()
 			w.goOrCall(func(ctx context.Context) {
 				ctx, cancel := context.WithTimeout(ctx, callTime)
 				defer cancel()
-				hear(ctx, answer)
+				hear(rest(ctx, nil))
 			})
 		}) {
 			count(false)

@@ -37,7 +37,7 @@ type Config struct {
 	// Call asks a member something.
 	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
 	// Start is Call without waiting, as [peer.Pool.Start].
-	Start func(to ring.Member, req mux.Request, patience time.Duration, then func(answer peer.Answer, late bool)) bool
+	Start func(to ring.Member, req mux.Request, patience time.Duration, then func(mux.Reply, peer.Answer, error)) bool
 	// Healthy reports whether a member answers, as far as is known.
 	Healthy func(ring.Member) bool
 	// Overdue returns how long to wait before another member is asked what one was asked at a time. 0: it is late.

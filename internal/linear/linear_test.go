@@ -75,7 +75,7 @@ func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *cac
 				}
 				return cs.Call(ctx, m, to, req)
 			},
-			Start: func(ring.Member, mux.Request, time.Duration, func(peer.Answer, bool)) bool { return false }, // it takes connections
+			Start: func(ring.Member, mux.Request, time.Duration, func(mux.Reply, peer.Answer, error)) bool { return false }, // it takes connections
 			Overdue: func(_ ring.Member, asked time.Time) time.Duration {
 				if overdue := cs.overdue.Load(); overdue != nil {
 					return (*overdue)(asked)

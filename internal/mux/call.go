@@ -121,7 +121,7 @@ func (t *callTable) takeAll(o *outbox) []*call {
 // The error is a *RemoteError when the peer refused or failed, else a
 // *CallError, which tells whether the request may have reached the peer.
 func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (Reply, error) {
-	cl, err := c.ask(ctx, &req, 0, onProgress != nil)
+	cl, err := c.ask(ctx, &req, asking{listen: onProgress != nil, waits: true})
 	if err != nil {
 		return Reply{}, err
 	}
@@ -133,7 +133,16 @@ func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (R
 // the call, and the caller waits for its answer with Wait, once; as with Call,
 // Body and Tail must not change until Wait has returned. Else pending is zero.
 func (c *Conn) Try(ctx context.Context, req Request, patience time.Duration) (reply Reply, pending Pending, err error) {
-	cl, err := c.ask(ctx, &req, max(patience, 1), true)
+	return c.try(ctx, &req, asking{patience: max(patience, 1), listen: true, waits: true})
+}
+
+// Offer is Try that does not wait for room either: the error is [ErrFull] then. So it returns within patience.
+func (c *Conn) Offer(ctx context.Context, req Request, patience time.Duration) (reply Reply, pending Pending, err error) {
+	return c.try(ctx, &req, asking{patience: max(patience, 1), listen: true})
+}
+
+func (c *Conn) try(ctx context.Context, req *Request, how asking) (reply Reply, pending Pending, err error) {
+	cl, err := c.ask(ctx, req, how)
 	if err != nil {
 		return Reply{}, Pending{}, err
 	}
@@ -185,10 +194,15 @@ func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error
 	}
 }
 
-// ask hands a request over for writing. listen says that the caller wants
-// interim replies; patience, if not 0, that it wants to be told when the call
-// has taken so long.
-func (c *Conn) ask(ctx context.Context, req *Request, patience time.Duration, listen bool) (*call, error) {
+// asking is how a caller asks.
+type asking struct {
+	patience time.Duration // it is told when the call has taken so long; 0: it is not
+	listen   bool          // it wants interim replies
+	waits    bool          // for room
+}
+
+// ask hands a request over for writing.
+func (c *Conn) ask(ctx context.Context, req *Request, how asking) (*call, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, &CallError{Err: err}
 	}
@@ -214,7 +228,11 @@ func (c *Conn) ask(ctx context.Context, req *Request, patience time.Duration, li
 	if whole {
 		queued = size
 	}
-	err := c.roomLocked(ctx, wire.Size(&h, queued))
+	queued = wire.Size(&h, queued)
+	if !how.waits && !c.hasRoomLocked(queued) {
+		return nil, &CallError{Err: ErrFull}
+	}
+	err := c.roomLocked(ctx, queued)
 	if err == nil && c.end.heard {
 		err = ErrGoingAway
 	}
@@ -225,9 +243,9 @@ func (c *Conn) ask(ctx context.Context, req *Request, patience time.Duration, li
 	if cl == nil {
 		return nil, &CallError{Err: errCalls}
 	}
-	cl.listen, cl.began = listen, now
-	if patience > 0 {
-		cl.overdue = now + patience
+	cl.listen, cl.began = how.listen, now
+	if how.patience > 0 {
+		cl.overdue = now + how.patience
 		c.patrolLocked(now, cl.overdue)
 	}
 	if !whole {

@@ -389,6 +389,10 @@ func TestQueueIsBounded(t *testing.T) {
 		require.Equal(t, time.Second, time.Since(begin))
 		require.LessOrEqual(t, len(c.out.buf), 1000)
 
+		_, _, err = c.Offer(t.Context(), Request{Body: make([]byte, 900)}, time.Hour)
+		requireSent(t, false, err, ErrFull)
+		require.Equal(t, time.Second, time.Since(begin), "an offer does not wait")
+
 		call(t.Context(), 900, &errs[2]) // finds room when the second is written
 		require.Len(t, r.next(wire.KindRequest).Body, 10)
 		require.Len(t, r.next(wire.KindRequest).Body, 900)

@@ -18,6 +18,8 @@ var (
 	ErrGoingAway = errors.New("peercache: peer is going away")
 	// ErrTooLarge: a body is beyond MaxBody.
 	ErrTooLarge = errors.New("peercache: body too large")
+	// ErrFull: too much waits to be written, and the caller does not wait for room.
+	ErrFull = errors.New("peercache: no room for the request")
 	// ErrProtocol: the peer sent what the protocol does not allow.
 	ErrProtocol = errors.New("peercache: protocol violated")
 	// ErrSlow: the peer does not read what it asked for.

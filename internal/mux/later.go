@@ -1,8 +1,8 @@
 package mux
 
 import (
-	"bytes"
 	"context"
+	"slices"
 	"time"
 
 	"github.com/peercache/peercache/internal/wire"
@@ -60,8 +60,8 @@ func (d Deferred) Answer(r Reply) {
 	defer c.wg.Done()
 	if c.err == nil && !s.canceled && !c.appendLocked(s.id, &r) {
 		c.mu.Unlock()
-		r.Body, r.Tail = append(bytes.Clone(r.Body), r.Tail...), nil
-		d.run(func(context.Context, func(Reply) bool) (Reply, error) { return r, nil })
+		own := Reply{Code: r.Code, Fields: r.Fields, Body: slices.Concat(r.Body, r.Tail)}
+		d.run(func(context.Context, func(Reply) bool) (Reply, error) { return own, nil })
 		return
 	}
 	c.servedLocked(s)

@@ -71,8 +71,8 @@ type Options struct {
 
 	// Serve answers a request, in a goroutine of its own. Its ctx ends at the
 	// request's deadline, when the caller leaves, and with the connection.
-	// Request.Body is valid until Serve returns and the reply's body may be
-	// part of it. The reply's body must not change after Serve has returned.
+	// Request.Body never changes, and counts against Received until Serve returns; the
+	// reply's body may be part of it. The reply's body must not change after Serve has returned.
 	// progress sends an interim reply; it never blocks, may be called by any
 	// goroutine, and returns false when the reply was not taken: the queue is
 	// full, the body is beyond 64 KiB, or the call has ended.

@@ -195,6 +195,11 @@ func (c *Conn) kickLocked() {
 	}
 }
 
+// hasRoomLocked reports whether a frame of size bytes may be appended.
+func (c *Conn) hasRoomLocked(size int) bool {
+	return len(c.out.buf) == 0 || len(c.out.buf)+size <= c.opts.MaxQueue
+}
+
 // roomLocked waits until a frame of size bytes may be appended. It unlocks
 // Conn.mu while it waits.
 func (c *Conn) roomLocked(ctx context.Context, size int) error {
@@ -202,7 +207,7 @@ func (c *Conn) roomLocked(ctx context.Context, size int) error {
 		if c.err != nil {
 			return c.err
 		}
-		if len(c.out.buf) == 0 || len(c.out.buf)+size <= c.opts.MaxQueue {
+		if c.hasRoomLocked(size) {
 			return nil
 		}
 		if c.out.room == nil {

@@ -54,19 +54,11 @@ func OverCalls(ctx context.Context) bool { return ctx.Value(nestedKey{}) == mux.
 
 // Enter waits until a request to r may be made. The caller leaves in the end.
 func (p *Pool) Enter(ctx context.Context, r *Peer, op uint8) error {
-	if p.gate.wait.Load() == 0 && p.gate.try() {
-		if r.Gate.wait.Load() == 0 && r.Gate.try() {
-			return nil
-		}
-		p.gate.leave()
+	if p.tryEnter(r) {
+		return nil
 	}
-	return p.enterSlowly(ctx, r, op)
-}
-
-func (p *Pool) enterSlowly(ctx context.Context, r *Peer, op uint8) error {
 	if !mayWait(op) || ctx.Value(nestedKey{}) != nil {
-		r.Gate.force()
-		p.gate.force()
+		p.force(r)
 		return nil
 	}
 	if err := r.Gate.enter(ctx); err == ErrTurnedAway {
@@ -83,6 +75,23 @@ func (p *Pool) enterSlowly(ctx context.Context, r *Peer, op uint8) error {
 		return fmt.Errorf("%w: %d requests to others are under way: %w", protocol.ErrUnavailable, maxCallsPerNode, err)
 	}
 	return nil
+}
+
+// tryEnter is Enter if that need not wait.
+func (p *Pool) tryEnter(r *Peer) bool {
+	if p.gate.wait.Load() == 0 && p.gate.try() {
+		if r.Gate.wait.Load() == 0 && r.Gate.try() {
+			return true
+		}
+		p.gate.leave()
+	}
+	return false
+}
+
+// force is Enter beyond the bounds.
+func (p *Pool) force(r *Peer) {
+	r.Gate.force()
+	p.gate.force()
 }
 
 // Leave ends a call that was let in.

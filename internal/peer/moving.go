@@ -171,7 +171,7 @@ func (p *Pool) QuietLeft(asked uint64, large bool, bound time.Duration) func() t
 // CallWithin is call for a request that may take so long without a sign of life.
 func (p *Pool) CallWithin(ctx context.Context, bound time.Duration, m ring.Member, req mux.Request) (mux.Reply, error) {
 	large := answersInBulk(req.Op) || TravelsAsBulk(len(req.Body)+len(req.Tail))
-	return p.Within(ctx, bound, m.Incarnation, large, func(ctx context.Context) (mux.Reply, error) { return p.Call(ctx, m, req, nil) })
+	return p.Within(ctx, bound, m.Incarnation, large, p.Calling(m, req))
 }
 
 // Within waits for an answer of a member, which may take so long without a sign of life. large says that it, or the request, is.
@@ -180,7 +180,7 @@ func (p *Pool) Within(ctx context.Context, bound time.Duration, incarnation uint
 	defer cancel()
 	quiet := NewQuietTimer(bound, p.QuietLeft(incarnation, large, bound), cancel)
 	defer quiet.Stop()
-	return answer(ctx)
+	return answer(ctx, nil)
 }
 
 // Brief returns a context that ends after a bound, unless told hears that an answer is large

@@ -2,6 +2,7 @@ package peer
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/peercache/peercache/internal/mux"
@@ -19,46 +20,97 @@ func (p *Pool) AtHand(incarnation uint64) (*Peer, *mux.Conn) {
 
 // IsAtHand reports whether a member is reached at once and directly.
 func (p *Pool) IsAtHand(incarnation uint64) bool {
-	r, conn := p.AtHand(incarnation)
-	return conn != nil && r.route.through.Load() == nil
+	_, conn := p.directWay(incarnation, 0)
+	return conn != nil
 }
 
-// An Answer waits for the answer to a request that was made already.
-type Answer func(ctx context.Context) (mux.Reply, error)
-
-// Start is [Pool.Call] for a small request for which no goroutine waits, see [mux.Conn.Start]. then is called once, and is to
-// call answer: here, unless it is late and another goroutine has to wait for it. Start returns false, and does nothing, when
-// the member is not at hand.
-func (p *Pool) Start(m ring.Member, req mux.Request, patience time.Duration, then func(answer Answer, late bool)) bool {
-	r, conn := p.AtHand(m.Incarnation)
-	size := len(req.Body) + len(req.Tail)
+// directWay is AtHand for a request of some size that goes through no other member, and is not large.
+func (p *Pool) directWay(incarnation uint64, size int) (*Peer, *mux.Conn) {
+	r, conn := p.AtHand(incarnation)
 	if conn == nil || r.route.through.Load() != nil || TravelsAsBulk(size) {
+		return nil, nil
+	}
+	return r, conn
+}
+
+// An Answer is the rest of a [Pool.Call] that has begun: it waits, and returns what that would. It is called once.
+type Answer func(ctx context.Context, told func(mux.Reply)) (mux.Reply, error)
+
+// Given returns an Answer that has come already.
+func Given(reply mux.Reply, err error) Answer {
+	return func(context.Context, func(mux.Reply)) (mux.Reply, error) { return reply, err }
+}
+
+// Calling returns the Answer to a request that is yet to be made.
+func (p *Pool) Calling(m ring.Member, req mux.Request) Answer {
+	return func(ctx context.Context, told func(mux.Reply)) (mux.Reply, error) { return p.Call(ctx, m, req, told) }
+}
+
+// Try is [Pool.Call] for a request with a small answer, as far as it gets within patience. Most are answered by then, and
+// have needed no timer and no context of their own. Else rest is not nil, and the caller calls it.
+func (p *Pool) Try(ctx context.Context, m ring.Member, req mux.Request, patience time.Duration) (reply mux.Reply, rest Answer) {
+	r, conn := p.directWay(m.Incarnation, len(req.Body)+len(req.Tail))
+	if conn == nil || !p.tryEnter(r) {
+		return reply, p.Calling(m, req)
+	}
+	defer p.Leave(r)
+	p.Stamp(ctx, &req)
+	reply, pending, err := conn.Offer(ctx, req, patience)
+	switch {
+	case !pending.IsZero():
+		return reply, p.waitFor(m, r, req.Op, pending)
+	case errors.Is(err, mux.ErrFull):
+		return reply, p.Calling(m, req)
+	}
+	if p.ended(ctx, r, req.Op, &reply, err); err != nil {
+		return reply, Given(reply, err)
+	}
+	return reply, nil
+}
+
+// Start is [Pool.Call] for a small request for which no goroutine waits, see [mux.Conn.Start]. then is called once: with the
+// outcome, or after patience with rest, which another goroutine may call. Start returns false, and does nothing, when the
+// member is not at hand.
+func (p *Pool) Start(m ring.Member, req mux.Request, patience time.Duration, then func(reply mux.Reply, rest Answer, err error)) bool {
+	r, conn := p.directWay(m.Incarnation, len(req.Body)+len(req.Tail))
+	if conn == nil {
 		return false
 	}
 	p.Stamp(context.Background(), &req)
-	r.Gate.force()
-	p.gate.force()
+	p.force(r)
+	op := req.Op
 	started := conn.Start(req, patience, func(reply mux.Reply, pending mux.Pending, err error) {
 		p.Leave(r)
-		then(func(ctx context.Context) (mux.Reply, error) {
-			if !pending.IsZero() {
-				r.Gate.force()
-				p.gate.force()
-				defer p.Leave(r)
-				defer p.watchLink(m, size)()
-				reply, err = pending.Wait(ctx, nil)
-			}
-			p.Count(ctx, r, err)
-			if err == nil {
-				p.Answered(r, req.Op, &reply)
-			}
-			return reply, err
-		}, !pending.IsZero())
+		if !pending.IsZero() {
+			then(reply, p.waitFor(m, r, op, pending), nil)
+			return
+		}
+		p.ended(context.Background(), r, op, &reply, err)
+		then(reply, nil, err)
 	})
 	if !started {
 		p.Leave(r)
 	}
 	return started
+}
+
+// waitFor returns the Answer to a small request that takes its time.
+func (p *Pool) waitFor(m ring.Member, r *Peer, op uint8, pending mux.Pending) Answer {
+	return func(ctx context.Context, told func(mux.Reply)) (mux.Reply, error) {
+		p.force(r)
+		defer p.Leave(r)
+		defer p.watchLink(m, 0)()
+		reply, err := pending.Wait(ctx, told)
+		p.ended(ctx, r, op, &reply, err)
+		return reply, err
+	}
+}
+
+// ended notes how a request ended.
+func (p *Pool) ended(ctx context.Context, r *Peer, op uint8, reply *mux.Reply, err error) {
+	if p.Count(ctx, r, err); err == nil {
+		p.Answered(r, op, reply)
+	}
 }
 
 // A Later is a request of a peer's that is answered later: by Answer or by Serve.

@@ -40,9 +40,9 @@ type Refused struct {
 	By    version.Order
 }
 
-// EncodeRefused returns the reply to an OpApply or OpFloor.
-func EncodeRefused(refused []Refused) []byte {
-	b := wire.AppendUvarint(nil, uint64(len(refused)))
+// AppendRefused appends the reply to an OpApply or OpFloor.
+func AppendRefused(b []byte, refused []Refused) []byte {
+	b = wire.AppendUvarint(b, uint64(len(refused)))
 	for _, f := range refused {
 		b = wire.AppendUvarint(b, uint64(f.Item))
 		b = wire.AppendByte(b, f.Above)

@@ -113,11 +113,16 @@ func (t *Timer) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 
 // AppendItem appends one item of an OpApply.
 func (t *Timer) AppendItem(b []byte, it *Item) []byte {
+	return append(t.AppendItemHead(b, it), it.Entry.Value...)
+}
+
+// AppendItemHead is AppendItem but for the bytes of the value, which come last.
+func (t *Timer) AppendItemHead(b []byte, it *Item) []byte {
 	b = wire.AppendString(b, it.Cache)
 	b = wire.AppendString(b, it.Key)
 	b = wire.AppendUint64(b, it.Op)
 	b = wire.AppendUvarint(b, it.Number)
-	return t.AppendEntry(b, &it.Entry)
+	return t.AppendEntryHead(b, &it.Entry)
 }
 
 // ReadItem reads one item of an OpApply.
@@ -182,6 +187,11 @@ func readIdle(r *wire.Reader) time.Duration { return min(max(r.Duration(), 0), M
 
 // AppendEntry appends an entry. Its expiry travels as the time that is left.
 func (t *Timer) AppendEntry(b []byte, e *Entry) []byte {
+	return append(t.AppendEntryHead(b, e), e.Value...)
+}
+
+// AppendEntryHead is AppendEntry but for the bytes of the value, which come last.
+func (t *Timer) AppendEntryHead(b []byte, e *Entry) []byte {
 	flags := e.Flags
 	if e.Idle != 0 {
 		flags |= flagIdle
@@ -193,7 +203,7 @@ func (t *Timer) AppendEntry(b []byte, e *Entry) []byte {
 	if e.Idle != 0 {
 		b = t.append(wire.AppendDuration(b, e.Idle), e.Last)
 	}
-	return wire.AppendBytes(b, e.Value)
+	return wire.AppendUvarint(b, uint64(len(e.Value)))
 }
 
 // ReadEntry reads an entry. Its value is a part of what is read, not a copy.

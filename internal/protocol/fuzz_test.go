@@ -52,7 +52,7 @@ func FuzzBodies(f *testing.F) {
 		again(t, b, ReadAttempts, EncodeAttempts)
 		again(t, b, ReadText, EncodeText)
 		again(t, b, ReadDigest, EncodeDigest)
-		again(t, b, func(b []byte) ([]Refused, error) { return ReadRefused(b, 8) }, EncodeRefused)
+		again(t, b, func(b []byte) ([]Refused, error) { return ReadRefused(b, 8) }, func(r []Refused) []byte { return AppendRefused(nil, r) })
 		again(t, b, func(b []byte) ([]Announcement, error) { return DecodeMembers(b, checkAddr) }, EncodeMembers)
 		again(t, b, func(b []byte) (*Group, error) { return ReadGroup(b, checkAddr) }, func(g *Group) []byte { return g.Append(nil) })
 		again(t, b, func(b []byte) (Renewal, error) { return ReadLeaseRenewal(b, checkAddr) }, func(q Renewal) []byte { return q.Append(nil) })
@@ -66,16 +66,7 @@ func FuzzBodies(f *testing.F) {
 		again(t, b, ReadArchive, func(q Archive) []byte { return q.Append(nil) })
 		again(t, b, ReadListed, func(a Listed) []byte { return a.Append(nil) })
 		again(t, b, ReadLease, func(a Lease) []byte { return a.Append(nil) })
-		if cache, until, writes, err := ReadWrites(b); err == nil {
-			body := EncodeWrites(cache, until, 0, len(writes), func(yield func(*Write) bool) {
-				for i := range writes {
-					yield(&writes[i])
-				}
-			})
-			_, _, back, err := ReadWrites(body)
-			require.NoError(t, err)
-			require.Equal(t, writes, back)
-		}
+		again(t, b, readAllWrites, func(writes []Write) []byte { return bodyOfWrites("users", 99, writes...) })
 		if load, cache, keys, err := ReadGetMany(b); err == nil {
 			_, _, back, err := ReadGetMany(AppendGetMany(nil, load, cache, len(keys), slices.Values(keys)))
 			require.NoError(t, err)
@@ -113,4 +104,13 @@ func FuzzBodies(f *testing.F) {
 // TestLeastCell: a body with as many cells as fit can be read.
 func TestLeastCell(t *testing.T) {
 	require.Len(t, (&Cell{}).Append(nil), leastCell)
+}
+
+func readAllWrites(body []byte) ([]Write, error) {
+	r, _, _, count := ReadWrites(body)
+	writes := make([]Write, count)
+	for i := range writes {
+		writes[i].Read(&r)
+	}
+	return writes, r.End()
 }

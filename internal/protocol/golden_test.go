@@ -48,10 +48,9 @@ func goldenBodies() map[string][]byte {
 		"lend":         AppendLend(nil, 77),
 		"lent value":   (&Lent{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), Tag: 5, Ttl: time.Minute}}).Encode(),
 		"lent absent":  (&Lent{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Absent: true, Ttl: -1}}).Encode(),
-		"write": EncodeWrites("users", 99, 0, 2, func(yield func(*Write) bool) {
-			yield(&Write{Key: "42", Op: 5, Tag: 5, Value: []byte("v"), Ttl: time.Minute})
-			yield(&Write{Key: "43", Op: 6, Flags: FlagTombstone, Cond: true, Base: v(1), Again: true, KeepTTL: true})
-		}),
+		"write": bodyOfWrites("users", 99,
+			Write{Key: "42", Op: 5, Tag: 5, Value: []byte("v"), Ttl: time.Minute},
+			Write{Key: "43", Op: 6, Flags: FlagTombstone, Cond: true, Base: v(1), Again: true, KeepTTL: true}),
 		"shards":        EncodeShards("users", v(5), []int{0, 7, ring.Shards - 1}),
 		"prepare":       EncodePrepare(Prepare{"users", "42", 5, fill, v(6)}),
 		"apply":         t.AppendItem(AppendApply(nil, true, 1), &Item{"users", "42", 5, 3, Entry{Order: fill, Tag: 1, Value: []byte("v")}}),
@@ -66,10 +65,10 @@ func goldenBodies() map[string][]byte {
 	idle.Lives(5*time.Second, 3*time.Hour, time.Minute)
 	bodies["entry idle"] = t.AppendEntry(nil, &idle)
 	bodies["lent idle"] = (&Lent{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), Idle: time.Minute}}).Encode()
-	bodies["write idle"] = EncodeWrites("users", 99, 0, 1, slices.Values([]*Write{{Key: "42", Op: 5, Value: []byte("v"), Idle: time.Minute}}))
+	bodies["write idle"] = bodyOfWrites("users", 99, Write{Key: "42", Op: 5, Value: []byte("v"), Idle: time.Minute})
 	bodies["get many"] = AppendGetMany(nil, true, "users", 2, slices.Values([]string{"42", "43"}))
 	bodies["get many reply"] = t.AppendEntry(wire.AppendByte(wire.AppendByte(wire.AppendByte(nil, ReplyAbsent), ReplyNotOwner), ReplyEntry), &value)
-	bodies["apply reply"] = EncodeRefused([]Refused{{3, AboveAfterIt, fill}})
+	bodies["apply reply"] = AppendRefused(nil, []Refused{{3, AboveAfterIt, fill}})
 	page := AppendSyncHead(wire.AppendUint64(wire.AppendUvarint(nil, 1), 0), 7, marks)
 	page = AppendSyncWaits(page, 7, []uint64{9, 10})
 	page = t.AppendSyncEntry(page, "users", []byte("42"), 3, &value)
@@ -161,4 +160,12 @@ func TestGoldenBodies(t *testing.T) {
 	golden, err := os.ReadFile(goldenFile)
 	require.NoError(t, err)
 	require.Equal(t, string(golden), now)
+}
+
+func bodyOfWrites(cache string, until uint64, writes ...Write) []byte {
+	b := AppendWrites(nil, cache, until, len(writes))
+	for i := range writes {
+		b = writes[i].Append(b)
+	}
+	return b
 }

@@ -31,61 +31,63 @@ const (
 	writeIdle
 )
 
-// EncodeWrites is the body of OpWrite: until when so many writes may be stamped, and
-// these.
-func EncodeWrites(cache string, until uint64, size, count int, writes func(yield func(*Write) bool)) []byte {
-	b := wire.AppendString(wire.Room(64+size), cache)
-	b = wire.AppendUint64(b, until)
-	b = wire.AppendUvarint(b, uint64(count))
-	for w := range writes {
-		var options uint8
-		if w.KeepTTL {
-			options |= writeKeepTTL
-		}
-		if w.Cond {
-			options |= writeConditional
-		}
-		if w.Again {
-			options |= writeAgain
-		}
-		if w.Idle != 0 {
-			options |= writeIdle
-		}
-		b = wire.AppendByte(b, options)
-		b = wire.AppendUint64(b, w.Op)
-		b = wire.AppendString(b, w.Key)
-		b = wire.AppendByte(b, w.Flags)
-		b = wire.AppendUint16(b, w.Tag)
-		b = wire.AppendDuration(b, w.Ttl)
-		if w.Idle != 0 {
-			b = wire.AppendDuration(b, w.Idle)
-		}
-		if w.Cond {
-			b = AppendVersion(b, w.Base)
-		}
-		b = wire.AppendBytes(b, w.Value)
-	}
-	return b
+// AppendWrites begins the body of OpWrite: until when so many writes may be stamped. These follow.
+func AppendWrites(b []byte, cache string, until uint64, count int) []byte {
+	return wire.AppendUvarint(wire.AppendUint64(wire.AppendString(b, cache), until), uint64(count))
 }
 
-// ReadWrites reads the body of OpWrite. Values are parts of it.
-func ReadWrites(body []byte) (cache string, until uint64, writes []Write, err error) {
-	r := wire.NewReader(body)
-	cache, until = r.String(MaxCacheName), r.Uint64()
-	writes = make([]Write, r.Count(MaxBatchItems, 14))
-	for i := range writes {
-		w, options := &writes[i], r.Byte()
-		w.KeepTTL, w.Cond, w.Again = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeAgain != 0
-		w.Op, w.Key, w.Flags, w.Tag, w.Ttl = r.Uint64(), r.String(MaxKeyBytes), r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
-		if options&writeIdle != 0 {
-			w.Idle = readIdle(&r)
-		}
-		if w.Cond {
-			w.Base = ReadVersion(&r)
-		}
-		w.Value = r.Bytes(MaxValueBytes)
+// Append appends a write to the body of OpWrite.
+func (w *Write) Append(b []byte) []byte { return append(w.AppendHead(b), w.Value...) }
+
+// AppendHead is Append but for the bytes of the value, which come last.
+func (w *Write) AppendHead(b []byte) []byte {
+	var options uint8
+	if w.KeepTTL {
+		options |= writeKeepTTL
 	}
-	return cache, until, writes, r.End()
+	if w.Cond {
+		options |= writeConditional
+	}
+	if w.Again {
+		options |= writeAgain
+	}
+	if w.Idle != 0 {
+		options |= writeIdle
+	}
+	b = wire.AppendByte(b, options)
+	b = wire.AppendUint64(b, w.Op)
+	b = wire.AppendString(b, w.Key)
+	b = wire.AppendByte(b, w.Flags)
+	b = wire.AppendUint16(b, w.Tag)
+	b = wire.AppendDuration(b, w.Ttl)
+	if w.Idle != 0 {
+		b = wire.AppendDuration(b, w.Idle)
+	}
+	if w.Cond {
+		b = AppendVersion(b, w.Base)
+	}
+	return wire.AppendUvarint(b, uint64(len(w.Value)))
+}
+
+// ReadWrites begins to read the body of OpWrite, and returns a reader of its writes. cache is a part of the body.
+func ReadWrites(body []byte) (r wire.Reader, cache []byte, until uint64, count int) {
+	r = wire.NewReader(body)
+	cache, until, count = r.Bytes(MaxCacheName), r.Uint64(), r.Count(MaxBatchItems, 14)
+	return r, cache, until, count
+}
+
+// Read reads the next write into a zero one. Its value is a part of what is read.
+func (w *Write) Read(r *wire.Reader) {
+	options := r.Byte()
+	w.KeepTTL, w.Cond, w.Again = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeAgain != 0
+	w.Op, w.Key, w.Flags, w.Tag, w.Ttl = r.Uint64(), r.String(MaxKeyBytes), r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
+	if options&writeIdle != 0 {
+		w.Idle = readIdle(r)
+	}
+	if w.Cond {
+		w.Base = ReadVersion(r)
+	}
+	w.Value = r.Bytes(MaxValueBytes)
 }
 
 // Outcomes of one write in the reply to OpWrite. The numbers are fixed for
@@ -108,11 +110,10 @@ type WriteOutcome struct {
 
 // OutcomeOf returns the kind of outcome that an error is.
 func OutcomeOf(err error) uint8 {
-	var partial *PartialWriteError
-	switch {
+	switch _, partial := errors.AsType[*PartialWriteError](err); {
 	case err == nil:
 		return outcomeDone
-	case errors.As(err, &partial):
+	case partial:
 		return outcomePartial
 	case errors.Is(err, ErrLate):
 		return OutcomeLate
@@ -127,7 +128,7 @@ func OutcomeOf(err error) uint8 {
 
 // EncodeOutcomes returns the reply to an OpWrite.
 func EncodeOutcomes(outcomes []WriteOutcome) []byte {
-	b := wire.AppendUvarint(nil, uint64(len(outcomes)))
+	b := wire.AppendUvarint(make([]byte, 0, 8+24*len(outcomes)), uint64(len(outcomes)))
 	for _, o := range outcomes {
 		b = wire.AppendByte(b, o.Kind)
 		switch o.Kind {

@@ -355,7 +355,7 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	scratch := slices.Grow(req.Scratch, headRoom)
 	head, room := scratch[:0:headRoom], scratch[headRoom:headRoom]
 	value, meta, held := rd.store.LRU.Share(key, room)
-	e, size := store.EntryOf(meta, nil), len(value)
+	e, size := store.EntryOf(meta, value), len(value)
 	switch held = held && e.Flags&protocol.FlagTombstone == 0; {
 	case size > mux.MaxWhole:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
@@ -367,7 +367,7 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	}
 	sp.Count.ServerRequests.Add(1)
 	rd.store.Used(key.Hash)
-	return mux.Reply{Code: protocol.ReplyEntry, Body: rd.appendEntryHead(head, &e, size), Tail: value}, true
+	return rd.entryReplyIn(head, &e), true
 }
 
 // ServeGet answers a peer that asks for a key.

@@ -5,22 +5,17 @@ import (
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/wire"
 )
 
 // entryReply carries an entry. Its value is not copied.
 func (rd *Reader) entryReply(e *protocol.Entry) mux.Reply {
-	return mux.Reply{Code: protocol.ReplyEntry, Body: rd.appendEntryHead(make([]byte, 0, 64), e, len(e.Value)), Tail: e.Value}
+	return rd.entryReplyIn(make([]byte, 0, 64), e)
 }
 
-// appendEntryHead appends what an entry with a value of some size is on the
-// wire, but for the value, which comes after it.
-func (rd *Reader) appendEntryHead(b []byte, e *protocol.Entry, size int) []byte {
-	head := *e
-	head.Value = nil
+// entryReplyIn is entryReply with room for what comes before the value.
+func (rd *Reader) entryReplyIn(head []byte, e *protocol.Entry) mux.Reply {
 	t := protocol.NewTimer(&rd.local.Skew, 0)
-	b = t.AppendEntry(b, &head)
-	return wire.AppendUvarint(b[:len(b)-1], uint64(size)) // in place of the length of no value
+	return mux.Reply{Code: protocol.ReplyEntry, Body: t.AppendEntryHead(head, e), Tail: e.Value}
 }
 
 func (rd *Reader) resultReply(r Result) mux.Reply {

@@ -4,6 +4,7 @@ package replication
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -49,6 +50,8 @@ type Item struct {
 	Op     uint64 // 0: not a write
 	Number uint64 // which of its stamper's writes and fills of the shard it is; 0: not known
 	Entry  protocol.Entry
+
+	Borrowed bool // the value may change when the write's caller has returned; any other never does
 }
 
 // Spread brings entries to all other owners in the current and target tables,
@@ -116,11 +119,13 @@ func (s sentTo) lacks(t cluster.Taker, item int) bool {
 type delivery struct {
 	to    cluster.Taker
 	op    uint8
-	items []int // which of the entries
-	about []int // the shards of those, if they are large
+	of    []Item // the entries, while the body has values of them
+	items []int  // which of the entries
+	about []int  // the shards of those, if they are large
 	body  []byte
-	stamp uint64             // the greatest of theirs
-	omit  func() []byte      // the body without the values, for a member that does not take them; nil: there is none
+	tail  []byte // of the body: the last value, where it lies
+	stamp uint64 // the greatest of theirs
+
 	left  atomic.Bool        // no caller waits: there is no further attempt
 	grace time.Duration      // how long attempts go on then, set by start
 	quiet bool               // it has made no progress for a while
@@ -134,38 +139,49 @@ type delivery struct {
 	err   error       // nil: confirmed; or it is known not to be there
 }
 
+func (d *delivery) request() mux.Request { return mux.Request{Op: d.op, Body: d.body, Tail: d.tail} }
+
+func (d *delivery) isLarge() bool { return peer.TravelsAsBulk(len(d.body) + len(d.tail)) }
+
 // deliveriesFor lists what has to be sent beyond what was sent, and to which members. sent may be nil.
 func (r *Replicator) deliveriesFor(items []Item, sent sentTo) []*delivery {
-	v := r.local.View.Load()
-	if v.Alone(r.local.Incarnation) {
-		return nil
-	}
-	now := r.local.Clock.Now()
+	v, now := r.local.View.Load(), r.local.Clock.Now()
 	groups := cluster.Groups[cluster.Taker, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
+	var room [4]cluster.Taker
 	for i := range items {
-		for _, to := range v.Takers(ring.ShardOf(items[i].Space.Keyspace, items[i].Key), now) {
-			if to.Incarnation == r.local.Incarnation || !sent.lacks(to, i) {
-				continue
+		for _, to := range r.otherTakers(room[:], v, &items[i], now) {
+			if sent.lacks(to, i) {
+				groups.Add(to, i, items[i].size())
 			}
-			groups.Add(to, i, items[i].size())
 		}
 	}
 	deliveries := make([]*delivery, len(groups.All))
 	for k, g := range groups.All {
-		d := &delivery{to: g.To, op: protocol.OpApply, items: g.Items}
-		deliveries[k] = d
-		for _, i := range d.items {
-			d.stamp = max(d.stamp, items[i].Entry.Order.Latest())
-		}
-		d.body = r.encodeApply(items, d, v.Takes(d.to.Incarnation))
-		if peer.TravelsAsBulk(len(d.body)) {
-			for _, i := range d.items {
-				d.about = append(d.about, ring.ShardOf(items[i].Space.Keyspace, items[i].Key))
-			}
-		}
-		d.omit = func() []byte { return r.encodeApply(items, d, 0) }
+		deliveries[k] = r.newDelivery(v, g.To, items, g.Items)
 	}
 	return deliveries
+}
+
+// otherTakers lists the other members that get an item, in room if that is enough.
+func (r *Replicator) otherTakers(room []cluster.Taker, v *cluster.View, it *Item, now time.Time) []cluster.Taker {
+	if v.Alone(r.local.Incarnation) {
+		return nil
+	}
+	takers := v.AppendTakers(room[:0], ring.ShardOf(it.Space.Keyspace, it.Key), now)
+	return slices.DeleteFunc(takers, func(t cluster.Taker) bool { return t.Incarnation == r.local.Incarnation })
+}
+
+// newDelivery returns the delivery of some of the items to a member.
+func (r *Replicator) newDelivery(v *cluster.View, to cluster.Taker, items []Item, some []int) *delivery {
+	d := &delivery{to: to, op: protocol.OpApply, of: items, items: some}
+	r.encodeApply(d, v.Takes(to.Incarnation))
+	for _, i := range some {
+		d.stamp = max(d.stamp, items[i].Entry.Order.Latest())
+		if d.isLarge() {
+			d.about = append(d.about, ring.ShardOf(items[i].Space.Keyspace, items[i].Key))
+		}
+	}
+	return d
 }
 
 // size is about how much of a body the entry takes.
@@ -251,7 +267,7 @@ func (r *Replicator) lookQuiet(deliveries []*delivery) (again time.Duration) {
 		if d.quiet {
 			continue
 		}
-		if rest := r.peers.QuietLeft(d.to.Incarnation, peer.TravelsAsBulk(len(d.body)), r.local.Times.Silence)(); rest > 0 {
+		if rest := r.peers.QuietLeft(d.to.Incarnation, d.isLarge(), r.local.Times.Silence)(); rest > 0 {
 			again = min(again, rest)
 			continue
 		}
@@ -306,9 +322,10 @@ func (r *Replicator) runDelivery(life context.Context, d *delivery) {
 			if !errors.Is(d.err, protocol.ErrClock) || !outside && !r.local.MayBelieve(d.stamp, reply.Fields.Clock, began) {
 				return
 			}
-		case peer.IsTooLarge(err) && d.omit != nil:
+		case peer.IsTooLarge(err) && d.of != nil:
 			// It keeps less than this node knows.
-			d.body, d.omit = d.omit(), nil
+			r.encodeApply(d, 0)
+			d.of = nil
 			continue
 		case peer.IsFinal(err):
 			d.err = peer.FinalError(d.to.Member, err)
@@ -327,25 +344,30 @@ func (r *Replicator) bring(ctx context.Context, d *delivery) (mux.Reply, error) 
 		d.first = nil
 		return r.peers.Within(ctx, r.local.Times.Delivery, d.to.Incarnation, false, first)
 	}
-	return r.peers.CallWithin(ctx, r.local.Times.Delivery, d.to.Member, mux.Request{Op: d.op, Body: d.body})
+	return r.peers.CallWithin(ctx, r.local.Times.Delivery, d.to.Member, d.request())
 }
 
-// encodeApply is the body of OpApply: whether they go to a former owner, and
-// entries of any caches, without those values of which there are more bytes than
-// most.
-func (r *Replicator) encodeApply(items []Item, d *delivery, most int) []byte {
-	size := 16
+// encodeApply makes the body of a delivery of entries, without those values of which there are more bytes than most.
+func (r *Replicator) encodeApply(d *delivery, most int) {
+	size, last := 16, &d.of[d.items[len(d.items)-1]]
 	for _, i := range d.items {
-		size += items[i].size()
+		size += d.of[i].size()
+	}
+	if !last.Borrowed {
+		size -= len(last.Entry.Value)
 	}
 	t := protocol.NewTimer(&r.local.Skew, 0)
 	b := protocol.AppendApply(wire.Room(size), d.to.Former, len(d.items))
+	var value []byte // whose head is the end of b
 	for _, i := range d.items {
-		it := &items[i]
-		e := protocol.Omitted(it.Entry, most)
-		b = t.AppendItem(b, &protocol.Item{Cache: it.Space.Name, Key: it.Key, Op: it.Op, Number: it.Number, Entry: e})
+		it := &d.of[i]
+		sent := protocol.Item{Cache: it.Space.Name, Key: it.Key, Op: it.Op, Number: it.Number, Entry: protocol.Omitted(it.Entry, most)}
+		b, value = t.AppendItemHead(append(b, value...), &sent), sent.Entry.Value
 	}
-	return b
+	if last.Borrowed {
+		b, value = append(b, value...), nil
+	}
+	d.body, d.tail = b, value
 }
 
 // readApplied reads the reply to OpApply and moves the clock past what the

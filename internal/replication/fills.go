@@ -100,12 +100,11 @@ func (f *fills) send(ctx context.Context, items []Item, d *delivery) {
 	if len(again) == 0 {
 		return
 	}
-	second := &delivery{to: d.to, op: protocol.OpApply, about: d.about, items: make([]int, len(again))}
-	for i := range second.items {
-		second.items[i] = i
+	all := make([]int, len(again))
+	for i := range all {
+		all[i] = i
 	}
-	second.body = f.r.encodeApply(again, second, f.r.local.View.Load().Takes(d.to.Incarnation))
-	f.deliver(ctx, second)
+	f.deliver(ctx, f.r.newDelivery(f.r.local.View.Load(), d.to, again, all))
 }
 
 // deliver brings fills to one owner, and returns those that it did not take.

@@ -100,7 +100,7 @@ func (r *Replicator) takersOfShards(shards []int, sent sentTo) takerGroups {
 	var groups cluster.Groups[cluster.Taker, int]
 	v, now := r.local.View.Load(), r.local.Clock.Now()
 	for _, shard := range shards {
-		for _, to := range v.Takers(shard, now) {
+		for _, to := range v.AppendTakers(nil, shard, now) {
 			if to.Incarnation == r.local.Incarnation || !sent.lacks(to, shard) {
 				continue
 			}

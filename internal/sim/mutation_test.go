@@ -125,7 +125,7 @@ var table = []mutation{
 	}},
 	{name: "7 the tables are read again before a write is acknowledged", test: []string{"./test", "TestAcknowledgedWriteIsWhere"}, edits: []edit{
 		{"internal/replication/deliver.go", "deliveries, outcome)\n\t\tif ctx.Err() != nil {", "deliveries, outcome)\n\t\tif ctx != nil {"},
-		{"internal/replication/try.go", "r.local.View.Load() == v", "v != nil"},
+		{"internal/replication/try.go", "t.r.local.View.Load() == t.view", "t.view != nil"},
 	}},
 	{name: "7 what no owner takes waits for the next ones", test: []string{"./test", "TestAllOwnersOfAKeyDie"}, edits: []edit{
 		{"internal/write/write.go", "wr.local.Clock.Elapsed()-ownersLost <= wr.local.Times.Owners", "wr.local.Clock.Elapsed() < 0"},
@@ -138,7 +138,7 @@ var table = []mutation{
 		{"internal/store/clear.go", "\t\tafter[sp.ID] = to\n", ""},
 	}},
 	{name: "8 a clear goes to former owners", test: []string{"./test", "TestClearGoesToFormerOwners"}, edits: []edit{
-		{"internal/replication/floor.go", "for _, to := range v.Takers(shard, now) {", "_ = now\n\t\tfor _, to := range cluster.Keepers(v.Holders(shard)) {"},
+		{"internal/replication/floor.go", "for _, to := range v.AppendTakers(nil, shard, now) {", "_ = now\n\t\tfor _, to := range cluster.Keepers(v.Holders(shard)) {"},
 	}},
 	{name: "8 what is forgotten leaves a floor", plan: "tiny", seeds: 60, edits: []edit{
 		{"internal/store/store.go", "\ts.Forget(&e.Key, o.W)\n", ""},
@@ -157,7 +157,7 @@ var table = []mutation{
 	}},
 	{name: "9 who sees other tables sends a write on", test: []string{"./test", "TestWriteGoesOnToOwners"}, edits: []edit{
 		{"internal/write/stamp.go", "len(news) > 0 && req.Fields.Digest != ", "len(news) < 0 && req.Fields.Digest != "},
-		{"internal/write/fast.go", "if len(news) == 0 || ", "if len(news) >= 0 || "},
+		{"internal/write/fast.go", "case !isNew || ", "case isNew || !isNew || "},
 	}},
 	{name: "9 who sees other tables sends a clear on", test: []string{"./test", "TestClearGoesOnToOwners"}, edits: []edit{
 		{"internal/write/clear.go", "len(news) > 0 && req.Fields.Digest != ", "len(news) < 0 && req.Fields.Digest != "},

@@ -202,5 +202,5 @@ func (wr *Writer) ServeFloor(ctx context.Context, from mux.Identity, req mux.Req
 	if len(news) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
 		wr.replicator.PassOnFloor(ctx, sp, floor, news, from.Incarnation)
 	}
-	return mux.Reply{Body: protocol.EncodeRefused(nil)}
+	return mux.Reply{Body: protocol.AppendRefused(nil, nil)}
 }

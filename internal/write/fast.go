@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/mux"
+	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/replication"
 )
@@ -27,68 +28,81 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 	if left := req.Fields.Deadline; len(req.Body) > fastBody || req.Fields.Digest != v.Digest || left != 0 && left < fastLeft {
 		return false
 	}
-	cache, until, requests, err := protocol.ReadWrites(req.Body)
-	if err != nil || len(requests) != 1 {
+	r, cache, until, count := protocol.ReadWrites(req.Body)
+	sp := wr.store.Known(cache)
+	if count != 1 || sp == nil || wr.store.IsLinear(sp) || !wr.store.LRU.IsCheap(sp.ID, len(req.Body)) {
 		return false
 	}
-	sp := wr.store.Known([]byte(cache))
-	if sp == nil || wr.store.IsLinear(sp) || !wr.store.LRU.IsCheap(sp.ID, len(req.Body)) {
+	f := &fastWrite{wr: wr, size: len(req.Body)}
+	w := &f.write
+	if w.Read(&r); r.End() != nil {
 		return false
 	}
-	w := &Write{Write: requests[0], until: until}
-	s := new(stamping)
-	wr.fillStamping(s, sp, w)
-	if !wr.isPlainHere(v, s) || wr.local.HLC.Read() > until || wr.check(w.Value) != nil || wr.operations.knows(w.Op) {
+	w.Value, w.until = bytes.Clone(w.Value), until // it outlives the request
+	wr.fillStamping(&f.stamping, sp, w)
+	if !wr.isPlainHere(v, &f.stamping) || wr.local.HLC.Read() > until || wr.check(w.Value) != nil || wr.operations.knows(w.Op) {
 		return false
 	}
-	later, ok := wr.peers.Inbound.Defer(req)
-	if !ok {
+	var ok bool
+	if f.later, ok = wr.peers.Inbound.Defer(req); !ok {
 		return true
 	}
 	defer func() {
 		if !taken { // it panicked
-			later.Close()
+			f.later.Close()
 		}
 	}()
 	sp.Count.ServerRequests.Add(1)
-	w.Value = bytes.Clone(w.Value) // it outlives the request
-	s.item.Entry.Value = w.Value
-	size := len(req.Body)
-	serve := func(finish func(ctx context.Context)) {
-		later.Serve(func(ctx context.Context, progress func(mux.Reply) bool) mux.Reply {
-			defer tellSoon(progress)()
-			w.left = func() bool { return ctx.Err() != nil }
-			stamping, cancel := wr.stamping(ctx, size)
-			defer cancel()
-			finish(stamping)
-			return writeReply(w.Only())
-		})
-	}
 	if w.begun = wr.operations.begin(w.Op); w.begun == nil { // another attempt of it came just now
-		serve(func(ctx context.Context) { wr.stamp(ctx, sp, w.Only()) })
+		f.serve(func(ctx context.Context) { wr.stamp(ctx, sp, w.Only()) })
 		return true
 	}
-	if _, applied, err := wr.applyNext(s); err != nil || !applied {
-		serve(func(ctx context.Context) {
+	if _, applied, err := wr.applyNext(&f.stamping); err != nil || !applied {
+		f.serve(func(ctx context.Context) {
 			defer wr.operations.end(w.begun, w)
 			wr.stampPlain(ctx, sp, w.Only())
 		})
 		return true
 	}
-	w.version = s.item.Entry.Order.W
-	wr.replicator.Try(&s.item, func(begun *replication.Begun) {
-		defer later.Close()
-		if begun == nil {
-			wr.operations.end(w.begun, w)
-			later.Answer(writeReply(w.Only()))
-			return
-		}
-		serve(func(ctx context.Context) {
-			defer wr.operations.end(w.begun, w)
-			wr.confirm(ctx, []stamping{*s}, begun)
-		})
-	})
+	w.version = f.stamping.item.Entry.Order.W
+	wr.replicator.Try(&f.stamping.item, f.tried)
 	return true
+}
+
+// A fastWrite is a peer's write that WriteFast has taken.
+type fastWrite struct {
+	wr       *Writer
+	write    Write
+	stamping stamping
+	later    peer.Later
+	size     int // of the request
+}
+
+// tried answers when all other owners have confirmed the write, and else goes on with what was begun.
+func (f *fastWrite) tried(begun *replication.Begun) {
+	wr, w := f.wr, &f.write
+	defer f.later.Close()
+	if begun == nil {
+		wr.operations.end(w.begun, w)
+		f.later.Answer(writeReply(w.Only()))
+		return
+	}
+	f.serve(func(ctx context.Context) {
+		defer wr.operations.end(w.begun, w)
+		wr.confirm(ctx, []stamping{f.stamping}, begun)
+	})
+}
+
+// serve has a goroutine finish the write, and answer.
+func (f *fastWrite) serve(finish func(ctx context.Context)) {
+	f.later.Serve(func(ctx context.Context, progress func(mux.Reply) bool) mux.Reply {
+		defer tellSoon(progress)()
+		f.write.left = func() bool { return ctx.Err() != nil }
+		stamping, cancel := f.wr.stamping(ctx, f.size)
+		defer cancel()
+		finish(stamping)
+		return writeReply(f.write.Only())
+	})
 }
 
 // bring brings a small write of this process to its other owners. all says that they have confirmed it; else begun is what
@@ -108,29 +122,36 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 	if len(req.Body) > fastBody || req.Fields.Digest != wr.local.View.Load().Digest {
 		return reply, false
 	}
-	got, former, ok := wr.readApply(from, req.Body)
+	var room [1]protocol.Item
+	got, former, ok := wr.readApply(room[:], from, req.Body)
 	if !ok || former || len(got) != 1 || !wr.local.HLC.Believes(got[0].Entry.Order.Latest()) {
 		return reply, false
 	}
 	if sp := wr.store.Known([]byte(got[0].Cache)); sp == nil || !wr.store.LRU.IsCheap(sp.ID, len(req.Body)) {
 		return reply, false
 	}
-	reply, news := wr.takeApplied(from, got, former)
-	if len(news) == 0 || req.Fields.Digest == wr.local.View.Load().Digest {
-		return reply, true
+	var it replication.Item
+	refused, isNew, err := wr.takeApplied(&it, from, &got[0], former)
+	switch {
+	case err != nil:
+		return peer.ErrorReply(err), true
+	case refused != nil:
+		return mux.Reply{Body: protocol.AppendRefused(req.Scratch, []protocol.Refused{*refused})}, true
+	case !isNew || req.Fields.Digest == wr.local.View.Load().Digest:
+		return mux.Reply{Body: protocol.AppendRefused(req.Scratch, nil)}, true
 	}
 	// The tables have changed meanwhile.
-	news[0].Entry.Value = bytes.Clone(news[0].Entry.Value)
+	it.Entry.Value = bytes.Clone(it.Entry.Value)
+	news := []replication.Item{it}
 	passOn := func(ctx context.Context) { wr.replicator.PassOn(ctx, news, from.Incarnation) }
 	later, ok := wr.peers.Inbound.Defer(req)
 	if !ok { // too many requests are served: the sender asks again
 		wr.local.Go(passOn)
 		return reply, true
 	}
-	answer := reply
 	later.Serve(func(ctx context.Context, _ func(mux.Reply) bool) mux.Reply {
 		passOn(ctx)
-		return answer
+		return mux.Reply{Body: protocol.AppendRefused(nil, nil)}
 	})
 	return reply, true
 }

@@ -111,7 +111,6 @@ func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool
 	if wr.fillStamping(&s, sp, w); !wr.isPlainHere(wr.local.View.Load(), &s) {
 		return false
 	}
-	w.here = true
 	if wr.stampOne(ctx, &s) && !wr.local.View.Load().Alone(wr.local.Incarnation) {
 		if begun, all := wr.bring(ctx, &s.item); !all {
 			wr.confirm(ctx, []stamping{s}, begun)
@@ -278,7 +277,7 @@ func (wr *Writer) followed(ctx context.Context, it *replication.Item, above []re
 
 // fillStamping fills in a zero stamping where it is: to copy one that was just written stalls the processor.
 func (wr *Writer) fillStamping(s *stamping, sp *store.Space, w *Write) {
-	s.write, s.item.Space, s.item.Key, s.item.Op = w, sp, w.Key, w.Op
+	s.write, s.item.Space, s.item.Key, s.item.Op, s.item.Borrowed = w, sp, w.Key, w.Op, w.Borrowed
 	s.key = sp.Key(w.Key)
 	wr.fillEntry(&s.item.Entry, w)
 }
@@ -327,53 +326,62 @@ func (wr *Writer) applyNext(s *stamping) (above version.Version, applied bool, e
 // other tables, writes go on to those owners that it may not know of yet: this
 // node may have given them their copy before the write.
 func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
-	got, former, ok := wr.readApply(&from, req.Body)
+	got, former, ok := wr.readApply(nil, &from, req.Body)
 	if !ok {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	reply, news := wr.takeApplied(&from, got, former)
+	var refused []protocol.Refused
+	var news []replication.Item
+	for i := range got {
+		var it replication.Item
+		above, isNew, err := wr.takeApplied(&it, &from, &got[i], former)
+		if err != nil {
+			return peer.ErrorReply(err)
+		}
+		if isNew {
+			news = append(news, it)
+		}
+		if above != nil {
+			above.Item = i
+			refused = append(refused, *above)
+		}
+	}
 	if len(news) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
 		wr.replicator.PassOn(ctx, news, from.Incarnation)
 	}
-	return reply
+	return mux.Reply{Body: protocol.AppendRefused(nil, refused)}
 }
 
-// readApply reads the body of OpApply. Values are parts of it.
-func (wr *Writer) readApply(from *mux.Identity, body []byte) (got []protocol.Item, former, ok bool) {
+// readApply reads the body of OpApply, into room if that is enough. Values are parts of the body.
+func (wr *Writer) readApply(room []protocol.Item, from *mux.Identity, body []byte) (got []protocol.Item, former, ok bool) {
 	t := protocol.NewTimer(&wr.local.Skew, from.Incarnation)
 	r, former, count := protocol.ReadApply(body)
-	got = make([]protocol.Item, count)
+	got = slices.Grow(room[:0], count)[:count]
 	for i := range got {
 		got[i] = t.ReadItem(&r)
 	}
 	return got, former, r.End() == nil
 }
 
-// takeApplied applies what another owner has sent, and returns the writes of it that this node had not heard of.
-func (wr *Writer) takeApplied(from *mux.Identity, all []protocol.Item, former bool) (reply mux.Reply, news []replication.Item) {
-	var refused []protocol.Refused
-	for i, got := range all {
-		it := replication.Item{Key: got.Key, Op: got.Op, Number: got.Number, Entry: got.Entry}
-		var err error
-		if it.Space, err = wr.store.Space(got.Cache); err != nil {
-			return peer.ErrorReply(err), nil
-		}
-		if !wr.local.HLC.ObserveStamp(it.Entry.Order.Latest()) {
-			return peer.ErrorReply(wr.local.ClockFault(local.MemberOf(*from), it.Entry.Order.Latest())), nil
-		}
-		came := wr.operations
-		if shard := ring.ShardOf(it.Space.Keyspace, it.Key); !wr.shards.KeepForAWhile(shard, former) {
-			came = wr.passedOn // the write took place at the members that keep it, and not here
-		}
-		held, applied := wr.applyFrom(&it)
-		if applied && it.Op != 0 && came.applied(it.Op, it.Entry.Order.W) {
-			news = append(news, it)
-		}
-		if !applied && (it.Op != 0 || held.Floor) {
-			refused = append(refused, protocol.Refused{Item: i, Above: outranks(held.Entry, wr.operations.took(it.Op)), By: held.Order})
-		}
+// takeApplied applies what another owner has sent, and fills in a zero item with it. refused is what the sender is told if
+// it is not applied; isNew says that it is a write of which this node had not heard.
+func (wr *Writer) takeApplied(it *replication.Item, from *mux.Identity, got *protocol.Item, former bool) (refused *protocol.Refused, isNew bool, err error) {
+	it.Key, it.Op, it.Number, it.Entry = got.Key, got.Op, got.Number, got.Entry
+	if it.Space, err = wr.store.Space(got.Cache); err != nil {
+		return nil, false, err
 	}
-	return mux.Reply{Body: protocol.EncodeRefused(refused)}, news
+	if !wr.local.HLC.ObserveStamp(it.Entry.Order.Latest()) {
+		return nil, false, wr.local.ClockFault(local.MemberOf(*from), it.Entry.Order.Latest())
+	}
+	came := wr.operations
+	if shard := ring.ShardOf(it.Space.Keyspace, it.Key); !wr.shards.KeepForAWhile(shard, former) {
+		came = wr.passedOn // the write took place at the members that keep it, and not here
+	}
+	held, applied := wr.applyFrom(it)
+	if !applied && (it.Op != 0 || held.Floor) {
+		refused = &protocol.Refused{Above: outranks(held.Entry, wr.operations.took(it.Op)), By: held.Order}
+	}
+	return refused, applied && it.Op != 0 && came.applied(it.Op, it.Entry.Order.W), nil
 }
 
 // applyFrom applies an entry that was sent by the member that stamped or loaded it.

@@ -10,7 +10,6 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/cluster"
@@ -24,7 +23,6 @@ import (
 	"github.com/peercache/peercache/internal/store"
 	"github.com/peercache/peercache/internal/task"
 	"github.com/peercache/peercache/internal/version"
-	"github.com/peercache/peercache/tracing"
 )
 
 const (
@@ -71,6 +69,8 @@ func New(member *local.Member, held *store.Store, peers *peer.Pool, shards *repa
 // A Write is one key's Set or Delete on its way to an owner.
 type Write struct {
 	protocol.Write
+	Borrowed bool // Value may change when the write has ended; any other never does
+
 	until uint64      // the clock until which an owner may stamp it for another node; 0: it is this node's
 	left  func() bool // tells whether that node waits no more
 	begun *operation  // while it is stamped here
@@ -80,7 +80,6 @@ type Write struct {
 	early   bool             // it is asked for again after a pause: its owner has another view than this node
 	lates   int              // how often in a row an owner got it too late
 	tried   map[uint64]error // owners that cannot be asked for this write, by incarnation
-	here    bool             // its caller's goroutine has stamped it, and no other has seen it
 	only    [1]*Write
 }
 
@@ -92,12 +91,10 @@ func (wr *Writer) NewWrite() *Write {
 	return new(Write)
 }
 
-// Reuse takes a write that its caller needs no more.
+// Reuse takes a write that its caller needs no more. Nothing keeps a write when [Writer.Write] has returned.
 func (wr *Writer) Reuse(w *Write) {
-	if w.here {
-		*w = Write{}
-		wr.spare.Put(w)
-	}
+	*w = Write{}
+	wr.spare.Put(w)
 }
 
 // Only returns a list of this write alone, which takes no memory of its own.
@@ -347,161 +344,18 @@ func sizeOf(writes []*Write) (size int) {
 	return size
 }
 
-// attempt asks one owner to stamp writes until it answered, or provably has
-// not and will not.
-func (wr *Writer) attempt(ctx context.Context, sp *store.Space, owner ring.Member, writes []*Write) (again []*Write) {
-	size := sizeOf(writes)
-	large := peer.TravelsAsBulk(size)
-	if large {
-		done, err := wr.peers.Turn(ctx, owner, size)
-		if err != nil {
-			fail(writes, err)
-			return nil
-		}
-		defer done()
-	}
-	budget := wr.local.Times.Attempt
-	if deadline, ok := ctx.Deadline(); ok {
-		budget = min(budget, time.Until(deadline))
-	}
-	// The budget bounds the silence of the owner, and when it may apply the
-	// writes; once it said that it is at it, it is waited for. It is not silent
-	// while large writes arrive there.
-	ended, cancel := context.WithCancel(ctx)
-	defer cancel()
-	silent := peer.NewQuietTimer(budget, wr.peers.QuietLeft(owner.Incarnation, large, budget), cancel)
-	defer silent.Stop()
-	body := bodyOf(sp, writes, wr.peers.UntilAt(owner, budget))
-	var given atomic.Int64 // clock.Elapsed when the owner may apply them no more
-	given.Store(int64(wr.local.Clock.Elapsed() + budget))
-	maybeSent := false
-	var heard atomic.Bool
-	for pause := peer.BusyPause; ; pause = min(2*pause, peer.MaxBusyPause) {
-		traced, end := wr.local.Trace(ended, tracing.Span{Op: "write", Cache: sp.Name, Peer: owner.Name, Key: writes[0].Key, Keys: len(writes)})
-		reply, err := wr.peers.Call(traced, owner, mux.Request{Op: protocol.OpWrite, Body: body}, func(r mux.Reply) {
-			if r.Code == protocol.ProgressLate {
-				// No other owner is asked before the time that it is given now.
-				wr.local.HLC.ObserveReading(r.Fields.Clock)
-				until := wr.peers.UntilAt(owner, budget)
-				given.Store(int64(wr.local.Clock.Elapsed() + budget))
-				silent.Again(budget)
-				wr.local.Go(func(context.Context) { wr.renew(ended, owner, writes[0].Op, until) })
-				return
-			}
-			heard.Store(true)
-			silent.Stop()
-		})
-		end(err)
-		var call *mux.CallError
-		var remote *mux.RemoteError
-		switch {
-		case err == nil:
-			return wr.takeOutcomes(owner, writes, reply)
-		case wr.local.Life.Err() != nil:
-			fail(writes, protocol.ErrClosed)
-			return nil
-		case errors.As(err, &remote) && !remote.Refused() || peer.IsTooLarge(err):
-			fail(writes, peer.FinalError(owner, err))
-			return nil
-		case errors.As(err, &call) && call.Sent:
-			// It may have been read. Only the owner can tell: it is asked
-			// again, and knows the operation by its id.
-			maybeSent = true
-		}
-		_, living := wr.local.View.Load().Find(owner.Incarnation)
-		gone := peer.IsGone(err) || peer.IsFinal(err) || writes[0].Cond && !living // another owner may know the operation
-		// Only the first owner decides a conditional write: there is no other
-		// to ask, and a connection that failed is made again.
-		if (gone || !maybeSent && remote == nil && !writes[0].Cond) && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
-			for _, w := range writes {
-				if w.Cond && maybeSent {
-					w.Err = fmt.Errorf("%w: %s died with the write; whether it was applied is not known", protocol.ErrUnavailable, owner)
-					continue
-				}
-				w.Again = w.Again || maybeSent
-				w.avoid(owner, err)
-				again = append(again, w)
-			}
-			return again
-		}
-		if ended.Err() != nil {
-			if ctx.Err() == nil {
-				wr.peers.Suspect(owner)
-			}
-			for _, w := range writes {
-				if w.Cond {
-					w.Err = fmt.Errorf("%w: %s is silent", protocol.ErrUnavailable, owner)
-					continue
-				}
-				w.Again = w.Again || maybeSent
-				w.avoid(owner, fmt.Errorf("%w for %v", errSilent, budget))
-				again = append(again, w)
-			}
-			return again
-		}
-		switch {
-		case !living: // the writer waits for it no longer than it may apply them
-			silent.Again(max(time.Duration(given.Load())-wr.local.Clock.Elapsed(), 0))
-		case heard.Swap(false):
-			silent.Again(budget) // what it said before is of no use any more
-		}
-		task.Sleep(ended, pause)
-	}
-}
-
-// takeOutcomes sets what an owner answered.
-func (wr *Writer) takeOutcomes(owner ring.Member, writes []*Write, reply mux.Reply) (again []*Write) {
-	outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, len(writes))
-	if err != nil {
-		fail(writes, peer.FinalError(owner, err))
-		return nil
-	}
-	for i, w := range writes {
-		w.early = false
-		lates := w.lates
-		w.lates = 0
-		w.version, w.Err = outcomes[i].Version, outcomes[i].Err
-		switch outcomes[i].Kind {
-		case protocol.OutcomeElsewhere:
-			w.avoid(owner, protocol.ErrElsewhere)
-			again = append(again, w)
-		case protocol.OutcomeLate:
-			again = append(again, w)
-			if clock := reply.Fields.Clock; !wr.local.IsClock(clock) {
-				w.avoid(owner, wr.local.ClockFault(owner, clock))
-				continue
-			}
-			w.lates = lates + 1
-			w.early = lates > 0 // the first time it was because of its clock, which is known now
-		case protocol.OutcomeEarly:
-			w.early = true
-			again = append(again, w)
-		}
-	}
-	return again
-}
-
-// bodyOf is the body of a request that lets an owner stamp writes.
-func bodyOf(sp *store.Space, writes []*Write, until uint64) []byte {
-	return protocol.EncodeWrites(sp.Name, until, sizeOf(writes), len(writes), func(yield func(*protocol.Write) bool) {
-		for _, w := range writes {
-			yield(&w.Write)
-		}
-	})
-}
-
 // ServeWrite stamps writes for a peer.
 func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
-	cache, until, requests, err := protocol.ReadWrites(req.Body)
-	if err != nil {
-		return mux.Reply{Code: protocol.ReplyMalformed}
-	}
-	all, writes := make([]Write, len(requests)), make([]*Write, len(requests))
-	for i := range requests {
-		all[i].Write = requests[i]
+	r, cache, until, count := protocol.ReadWrites(req.Body)
+	all, writes := make([]Write, count), make([]*Write, count)
+	for i := range all {
+		all[i].Read(&r)
 		writes[i] = &all[i]
 	}
-	sp, err := wr.store.SpaceAsked(cache)
+	if r.End() != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	sp, err := wr.store.SpaceAsked(string(cache))
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -562,9 +416,9 @@ func (wr *Writer) stamping(ctx context.Context, size int) (context.Context, cont
 }
 
 func writeReply(writes []*Write) mux.Reply {
-	outcomes := make([]protocol.WriteOutcome, len(writes))
-	for i, w := range writes {
-		outcomes[i] = protocol.WriteOutcome{Kind: protocol.OutcomeOf(w.Err), Version: w.version, Err: w.Err}
+	outcomes := make([]protocol.WriteOutcome, 0, 1)
+	for _, w := range writes {
+		outcomes = append(outcomes, protocol.WriteOutcome{Kind: protocol.OutcomeOf(w.Err), Version: w.version, Err: w.Err})
 	}
 	return mux.Reply{Body: protocol.EncodeOutcomes(outcomes)}
 }

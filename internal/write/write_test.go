@@ -174,7 +174,7 @@ func TestConditionIsDecidedByTheSendersTable(t *testing.T) {
 	a := newAttempt(t, true)
 	w := &Write{Write: protocol.Write{Key: "k", Op: 1, Value: []byte("v"), Cond: true}}
 	writtenBy := func(digest uint64) bool {
-		body := bodyOf(a.sp, w.Only(), version.After(a.local.HLC.Read(), time.Hour))
+		body := w.Append(protocol.AppendWrites(nil, a.sp.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
 		a.ServeWrite(t.Context(), mux.Request{Body: body, Fields: wire.Fields{Digest: digest}}, func(mux.Reply) bool { return true })
 		_, held := a.store.Peek(a.sp, "k")
 		return held
