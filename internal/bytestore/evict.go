@@ -5,37 +5,27 @@ package bytestore
 // and are remembered by a ghost, which sends them to the main ring at once if they come back. In the main ring entries
 // that were read go round again.
 //
-// Three things differ from the paper. Reads that follow the arrival closely are taken for one use and do not count (as in
-// 2Q; Johnson, Shasha, VLDB 1994). Some entries go on that were not read: most of them until the main ring has its
+// Four things differ from the paper. Reads that follow the arrival closely are taken for one use and do not count (as in
+// 2Q; Johnson, Shasha, VLDB 1994). An entry takes its reads but one along to the main ring, or it would leave before
+// those that were hot long ago. Some entries go on that were not read: most of them until the main ring has its
 // part of the memory for the first time, then one in 200. Else none of a loop that is longer than the ghost
 // remembers would ever get there, and each would be gone when its turn comes again. So a part of it stays, and is hit in
-// each round; and when the loop changes, or begins, that part does too. And the rings trade memory: see adapt.
+// each round; and when the loop changes, or begins, that part does too. And the rings trade memory: see split.
 const (
-	smallPart = 0.10 // of the memory, for the small ring at first
-	youngPart = 0.15 // of that, in which reads do not count
+	youngPart = 0.07 // of the memory, in which reads do not count
 	dropOneIn = 10   // one in so many unread entries leaves before the main ring has its part
 	keepOneIn = 200  // one in so many goes on after that
 )
 
-// How the small ring's part of the memory moves.
-const (
-	leastSmall  = 0.05
-	mostSmall   = 0.80
-	stepEntries = 2    // how far at a time
-	mostStep    = 0.01 // where entries are few
-)
-
-// adapt is called when a key comes that is absent. If it has only just been evicted from a ring, a little more memory there
-// would have kept it, and the ring gets some from the other. So memory goes to where it brings more hits (hill climbing by
-// shadow queues; Cidon, Eisenman, Alizadeh, Katti: Cliffhanger, NSDI 2016). A large small ring acts as LRU does, which is
-// right when new keys replace the old ones for good.
+// adapt is called when a key comes that was absent.
 func (g *segment) adapt(tag uint32) {
-	step := min(stepEntries/float64(g.index.n), mostStep)
+	left := -1
 	if g.ghost.remove(small, tag) {
-		g.traded = min(g.traded+step, mostSmall-smallPart)
+		left = small
 	} else if g.ghost.remove(main, tag) {
-		g.traded = max(g.traded-step, leastSmall-smallPart)
+		left = main
 	}
+	g.split.came(left, g.index.n)
 }
 
 // largeShare makes an entry large that takes more than one part in so many of its segment's memory.
@@ -54,10 +44,12 @@ func (g *segment) goesOn(s *Store, r record) bool {
 	return g.unread%dropOneIn != 0
 }
 
-// age sets how far behind the head of the small ring reads begin to count.
+// age sets how far behind the head of the small ring reads begin to count. In its last quarter they always do, so that an
+// entry that is read all the time stays.
 func (g *segment) age() {
-	blocks := float64(g.rings[small].count + g.rings[main].count)
-	g.young = uint32(youngPart * smallPart * blocks * float64(g.shape.blockMask+1))
+	r := &g.rings[small]
+	units := float64(r.count+g.rings[main].count) * float64(g.shape.blockMask+1)
+	g.young = uint32(min(uint64(youngPart*units), (r.head-r.tail)*3/4))
 }
 
 // choose returns the ring to evict from, -1 if both are empty. What extents hold is averaged over the segments, lest one
@@ -76,7 +68,7 @@ func (g *segment) choose(s *Store) int {
 	n := int64(len(s.segments))
 	sb := int64(g.rings[small].count)*g.shape.blockCost + s.external[small].Load()/n
 	mb := int64(g.rings[main].count)*g.shape.blockCost + s.external[main].Load()/n
-	if float64(sb) > (smallPart+g.traded)*float64(sb+mb) {
+	if float64(sb) > g.split.part*float64(sb+mb) {
 		return small
 	}
 	g.settled = true
@@ -136,7 +128,7 @@ func (g *segment) step(s *Store, from int, compact bool) (freed int64) {
 		case compact:
 			freed += g.move(s, rec, ref, from, f)
 		case from == small && (f > 0 || g.goesOn(s, rec)):
-			freed += g.move(s, rec, ref, main, 0)
+			freed += g.move(s, rec, ref, main, max(f, 1)-1)
 		case from == main && f > 0:
 			freed += g.move(s, rec, ref, main, f-1)
 		default:
@@ -233,7 +225,7 @@ func (g *segment) release(s *Store) (freed int64) {
 	for i := range g.rings {
 		g.rings[i].blocks = nil
 	}
-	g.pressed, g.settled, g.traded = false, false, 0
+	g.pressed, g.settled, g.split = false, false, newSplit()
 	return freed
 }
 

@@ -10,7 +10,7 @@ type ghost struct {
 
 const (
 	ghostWays     = 16
-	shadowWays    = 2 // the queue of the main ring, and as much of that of the small one: what has only just left
+	shadowWays    = 1 // the queue of the main ring, and as much of that of the small one: what has only just left
 	ghostTagBytes = 4
 )
 

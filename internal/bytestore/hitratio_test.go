@@ -149,7 +149,7 @@ func TestSetsThatReplaceEachOther(t *testing.T) {
 	}
 	s := New(Options{MaxBytes: 500_000})
 	own := ratio(&storeModel{s: s, value: make([]byte, 64)}, trace)
-	require.Greater(t, own, ratio(newLRUModel(s.Len()), trace)-1.5)
+	require.Greater(t, own, ratio(newLRUModel(s.Len()), trace)-1)
 }
 
 // LRU has lost each key of a loop when its turn comes again. A part has to stay.

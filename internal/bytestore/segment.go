@@ -29,7 +29,7 @@ type segment struct {
 	dead    [2]uint64   // units of dead records in each ring
 	heads   [2][]uint32 // low 31 bits of the position of the newest record of each chain, or noLink
 	ghost   ghost       // of entries that were evicted
-	traded  float64     // the part of the memory that the small ring has won from the main one, or lost
+	split   split       // of the memory between the rings
 	young   uint32      // units behind the head of the small ring in which reads do not count
 	extents extents
 	spaces  spaceTable

@@ -60,6 +60,7 @@ func New(o Options) *Store {
 	for i := range s.segments {
 		s.segments[i].number = i
 		s.segments[i].shape = sh
+		s.segments[i].split = newSplit()
 	}
 	return s
 }
