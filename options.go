@@ -214,8 +214,8 @@ func (o *Options[V]) check(n *Node) error {
 // version of a program writes other bytes, give the type another name, and old
 // entries are misses instead of being misread.
 type Codec[V any] interface {
-	// Append appends the encoded value to dst and returns the extended
-	// slice. It does not change v, and keeps neither dst nor the result.
+	// Append appends the encoded value to dst and returns the extended slice, which
+	// shares no memory with v. It does not change v, and keeps neither dst nor the result.
 	Append(dst []byte, v V) ([]byte, error)
 	// Decode returns the value that data encodes. It keeps nothing of data,
 	// which is used again after it returned, and does not change it. An

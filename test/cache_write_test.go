@@ -10,11 +10,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/replication"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -559,3 +562,39 @@ type text struct{}
 
 func (text) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
 func (text) Decode(data []byte) (string, error)          { return string(data), nil }
+
+// A connection that has just broken says nothing of its owner: the next request makes a new one.
+func TestSetJustAfterAConnectionBroke(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		client := c.StartClient()
+		cache := newCache(t, client, peercache.Options[string]{})
+		for range 10 {
+			require.NoError(t, cache.Set(t.Context(), "k", "before"))
+			time.Sleep(time.Second)
+			inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Calls.Live.Load().Abort(nil)
+			began := time.Now()
+			require.NoError(t, cache.Set(t.Context(), "k", "after"))
+			require.Zero(t, time.Since(began))
+		}
+	})
+}
+
+// Writes to an owner that is silent keep their places among the requests under way.
+func TestWritesUnderWayAreBounded(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1)
+		client := c.StartClient()
+		cache := newCache(t, client, peercache.Options[string]{})
+		require.NoError(t, cache.Set(t.Context(), "k", "v"))
+		c.Pause(0)
+		var wg sync.WaitGroup
+		for i := range 2 * peer.MaxCallsPerPeer {
+			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v")) })
+		}
+		time.Sleep(2 * replication.Patience)
+		require.EqualValues(t, peer.MaxCallsPerPeer, inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Gate.Inside())
+		c.Resume(0)
+		wg.Wait()
+	})
+}

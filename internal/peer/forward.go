@@ -157,7 +157,7 @@ func (p *Pool) forwardDirect(ctx context.Context, m ring.Member, r *Peer, f prot
 	case isOfGroup(f.Op) && r.group.want():
 		way = &r.group
 	}
-	defer p.watchLinkFrom(m, patience)()
+	defer p.watchLinkFrom(m, patience, 0)()
 	asked := time.Now()
 	reply, err := p.callOver(ctx, r, way, req, told)
 	if f.Op == protocol.OpPing && IsGone(err) && !r.Calls.refuses(ctx, asked) {

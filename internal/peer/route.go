@@ -271,16 +271,16 @@ func (p *Pool) watchLink(m ring.Member, size int) (stop func()) {
 	if TravelsAsBulk(size) {
 		patience = bulkPatience
 	}
-	return p.watchLinkFrom(m, patience)
+	return p.watchLinkFrom(m, patience, 0)
 }
 
 // watchLinkFrom is watchLink for a request that may take so long before the link is
-// checked.
-func (p *Pool) watchLinkFrom(m ring.Member, patience time.Duration) (stop func()) {
+// checked, and has taken some of that.
+func (p *Pool) watchLinkFrom(m ring.Member, patience, taken time.Duration) (stop func()) {
 	w := &linkWatch{p: p, m: m, every: min(patience, p.Times.Silence)}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.timer = time.AfterFunc(patience, w.check)
+	w.timer = time.AfterFunc(patience-taken, w.check)
 	return w.stop
 }
 

@@ -15,7 +15,7 @@ func (p *Pool) AtHand(incarnation uint64) (*Peer, *mux.Conn) {
 	if r == nil || r.Health.Silent.Load() || r.IsStuck() {
 		return nil, nil
 	}
-	return r, r.Calls.Live.Load()
+	return r, r.Calls.live()
 }
 
 // IsAtHand reports whether a member is reached at once and directly.
@@ -53,13 +53,12 @@ func (p *Pool) Try(ctx context.Context, m ring.Member, req mux.Request, patience
 	if conn == nil || !p.tryEnter(r) {
 		return reply, p.Calling(m, req)
 	}
-	defer p.Leave(r)
 	p.Stamp(ctx, &req)
 	reply, pending, err := conn.Offer(ctx, req, patience)
-	switch {
-	case !pending.IsZero():
-		return reply, p.waitFor(m, r, req.Op, pending)
-	case errors.Is(err, mux.ErrFull):
+	if !pending.IsZero() {
+		return reply, p.waitFor(m, r, req.Op, pending, true)
+	}
+	if p.Leave(r); errors.Is(err, mux.ErrFull) {
 		return reply, p.Calling(m, req)
 	}
 	if p.ended(ctx, r, req.Op, &reply, err); err != nil {
@@ -82,7 +81,7 @@ func (p *Pool) Start(m ring.Member, req mux.Request, patience time.Duration, the
 	started := conn.Start(req, patience, func(reply mux.Reply, pending mux.Pending, err error) {
 		p.Leave(r)
 		if !pending.IsZero() {
-			then(reply, p.waitFor(m, r, op, pending), nil)
+			then(reply, p.waitFor(m, r, op, pending, false), nil)
 			return
 		}
 		p.ended(context.Background(), r, op, &reply, err)
@@ -94,12 +93,16 @@ func (p *Pool) Start(m ring.Member, req mux.Request, patience time.Duration, the
 	return started
 }
 
-// waitFor returns the Answer to a small request that takes its time.
-func (p *Pool) waitFor(m ring.Member, r *Peer, op uint8, pending mux.Pending) Answer {
+// waitFor returns the Answer to a small request that takes its time. entered says that the request still has its place
+// among those under way.
+func (p *Pool) waitFor(m ring.Member, r *Peer, op uint8, pending mux.Pending, entered bool) Answer {
 	return func(ctx context.Context, told func(mux.Reply)) (mux.Reply, error) {
-		p.force(r)
+		if !entered {
+			p.force(r)
+		}
 		defer p.Leave(r)
-		defer p.watchLink(m, 0)()
+		stop := p.watchLinkFrom(m, p.Times.Silence, time.Since(pending.Began()))
+		defer stop()
 		reply, err := pending.Wait(ctx, told)
 		p.ended(ctx, r, op, &reply, err)
 		return reply, err

@@ -124,6 +124,7 @@ type delivery struct {
 	about []int  // the shards of those, if they are large
 	body  []byte
 	tail  []byte // of the body: the last value, where it lies
+	large bool   // the body as it was at first
 	stamp uint64 // the greatest of theirs
 
 	left  atomic.Bool        // no caller waits: there is no further attempt
@@ -140,8 +141,6 @@ type delivery struct {
 }
 
 func (d *delivery) request() mux.Request { return mux.Request{Op: d.op, Body: d.body, Tail: d.tail} }
-
-func (d *delivery) isLarge() bool { return peer.TravelsAsBulk(len(d.body) + len(d.tail)) }
 
 // deliveriesFor lists what has to be sent beyond what was sent, and to which members. sent may be nil.
 func (r *Replicator) deliveriesFor(items []Item, sent sentTo) []*delivery {
@@ -175,9 +174,10 @@ func (r *Replicator) otherTakers(room []cluster.Taker, v *cluster.View, it *Item
 func (r *Replicator) newDelivery(v *cluster.View, to cluster.Taker, items []Item, some []int) *delivery {
 	d := &delivery{to: to, op: protocol.OpApply, of: items, items: some}
 	r.encodeApply(d, v.Takes(to.Incarnation))
+	d.large = peer.TravelsAsBulk(len(d.body) + len(d.tail))
 	for _, i := range some {
 		d.stamp = max(d.stamp, items[i].Entry.Order.Latest())
-		if d.isLarge() {
+		if d.large {
 			d.about = append(d.about, ring.ShardOf(items[i].Space.Keyspace, items[i].Key))
 		}
 	}
@@ -267,7 +267,7 @@ func (r *Replicator) lookQuiet(deliveries []*delivery) (again time.Duration) {
 		if d.quiet {
 			continue
 		}
-		if rest := r.peers.QuietLeft(d.to.Incarnation, d.isLarge(), r.local.Times.Silence)(); rest > 0 {
+		if rest := r.peers.QuietLeft(d.to.Incarnation, d.large, r.local.Times.Silence)(); rest > 0 {
 			again = min(again, rest)
 			continue
 		}

@@ -38,7 +38,6 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 	if w.Read(&r); r.End() != nil {
 		return false
 	}
-	w.Value, w.until = bytes.Clone(w.Value), until // it outlives the request
 	wr.fillStamping(&f.stamping, sp, w)
 	if !wr.isPlainHere(v, &f.stamping) || wr.local.HLC.Read() > until || wr.check(w.Value) != nil || wr.operations.knows(w.Op) {
 		return false
@@ -53,6 +52,8 @@ func (wr *Writer) WriteFast(req *mux.Request) (taken bool) {
 		}
 	}()
 	sp.Count.ServerRequests.Add(1)
+	w.Value, w.until = bytes.Clone(w.Value), until // it outlives the request
+	f.stamping.item.Entry.Value = w.Value
 	if w.begun = wr.operations.begin(w.Op); w.begun == nil { // another attempt of it came just now
 		f.serve(func(ctx context.Context) { wr.stamp(ctx, sp, w.Only()) })
 		return true
