@@ -82,9 +82,9 @@ func (c *Cache[V]) getPast(ctx context.Context, near uint64, key string) (V, Sou
 // up where there is more to do than to read it.
 func (c *Cache[V]) ownHit(near, hash uint64, key string) (v V, ok bool) {
 	n, shard := c.n, ring.ShardOfHash(hash)
+	n.store.LRU.Prefetch(hash)
 	now := n.local.Pauses.Moment() // a pause makes shards stale
-	// The token before the view: when a shard is lost, near values are dropped
-	// after the view has changed.
+	// The token before the view: when a shard is lost, near values are dropped after the view has changed.
 	token := c.near.Token(near)
 	if c.linear || c.life.Err() != nil || !n.holdsAll(shard) {
 		return v, false

@@ -59,7 +59,7 @@ func (g *segment) reshape(s *Store, sh *shape) (freed int64) {
 	g.dead = [2]uint64{}
 	// The new index takes the place of the old one, since refs into the old rings and into the new may be alike.
 	slots := g.index.slots
-	g.index = index{slots: make([]uint64, len(slots))}
+	g.index.use(make([]uint64, len(slots)))
 	for i := range rings {
 		for r := &rings[i]; !r.empty(); {
 			rec := r.at(old, r.tail)

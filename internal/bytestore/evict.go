@@ -220,7 +220,7 @@ func (g *segment) release(s *Store) (freed int64) {
 	g.ghost = ghost{}
 	freed += g.extents.places()
 	g.heads = [2][]uint32{}
-	g.index = index{}
+	g.index.use(nil)
 	g.extents = extents{}
 	for i := range g.rings {
 		g.rings[i].blocks = nil

@@ -6,6 +6,7 @@ package bytestore
 type index struct {
 	slots []uint64
 	n     int
+	where whereabouts // of slots
 }
 
 const (
@@ -13,8 +14,14 @@ const (
 	slotBytes = 8
 )
 
-func (x *index) home(tag uint32) int {
-	return int(uint64(tag) * uint64(len(x.slots)) >> 32)
+func (x *index) home(tag uint32) int { return homeOf(tag, len(x.slots)) }
+
+func homeOf(tag uint32, slots int) int { return int(uint64(tag) * uint64(slots) >> 32) }
+
+// use makes it an empty index with these slots, which are zero.
+func (x *index) use(slots []uint64) {
+	x.slots, x.n = slots, 0
+	x.where.set(slots)
 }
 
 // full says whether the next add needs a larger table.
@@ -37,8 +44,7 @@ func (x *index) grown() int {
 // resize moves the index to a table of the given length, which suffices.
 func (x *index) resize(length int) {
 	old := x.slots
-	x.slots = make([]uint64, length)
-	x.n = 0
+	x.use(make([]uint64, length))
 	for _, s := range old {
 		if s != 0 {
 			x.add(uint32(s>>32), uint32(s))

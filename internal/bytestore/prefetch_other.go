@@ -1,0 +1,6 @@
+//go:build !amd64 && !arm64
+
+package bytestore
+
+// prefetch does nothing here.
+func prefetch(uintptr) {}

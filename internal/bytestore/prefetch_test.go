@@ -1,0 +1,29 @@
+package bytestore
+
+import (
+	"testing"
+	"unsafe"
+
+	"github.com/stretchr/testify/require"
+)
+
+// What is prefetched is where the search begins, while an index grows and shrinks. An empty Store has no such place.
+func TestPrefetch(t *testing.T) {
+	m := &storeModel{s: New(Options{MaxBytes: 1 << 20}), value: make([]byte, 64)}
+	m.s.Prefetch(1)
+	check := func(hash uint64) {
+		m.s.Prefetch(hash)
+		h := m.s.mix(hash)
+		x := &m.s.segment(h).index
+		require.Equal(t, uintptr(unsafe.Pointer(&x.slots[x.home(tagOf(h))])), x.where.home(tagOf(h)))
+	}
+	for key := range uint64(5000) {
+		m.access(key)
+		check(key)
+	}
+	for _, maxBytes := range []int64{64 << 20, 64 << 10} {
+		m.s.SetMaxBytes(maxBytes)
+		m.access(1)
+		check(1)
+	}
+}
