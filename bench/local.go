@@ -1,9 +1,11 @@
 package main
 
 import (
+	"bytes"
 	"fmt"
 	"math/rand/v2"
 	"runtime"
+	"runtime/debug"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -82,8 +84,9 @@ func zipf(seed uint64, n, draws int, s float64) []uint32 {
 	return out
 }
 
-// measureLocal times operations of which each writes-th is a write; 0: none.
-func measureLocal(contender string, s Settings, writes int) (Figures, error) {
+// newLoop returns a loop over a contender that holds all keys, in which each writes-th operation is a write; 0: none. The
+// caller closes its cache.
+func newLoop(contender string, s Settings, writes int) (*loop, error) {
 	m, err := makerOf(contender)
 	if err != nil {
 		return nil, err
@@ -96,7 +99,6 @@ func measureLocal(contender string, s Settings, writes int) (Figures, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer c.Close()
 	keys := numberedKeys(n)
 	value := make([]byte, localValue)
 	for i := range value {
@@ -121,7 +123,19 @@ func measureLocal(contender string, s Settings, writes int) (Figures, error) {
 			}
 		}
 	}
-	runtime.GC()
+	return l, nil
+}
+
+// measureLocal times the loop over a contender.
+func measureLocal(contender string, s Settings, writes int) (Figures, error) {
+	l, err := newLoop(contender, s, writes)
+	if err != nil {
+		return nil, err
+	}
+	defer l.c.Close()
+	if !s.Quick {
+		growHeap()
+	}
 
 	f := Figures{}
 	var before, after runtime.MemStats
@@ -131,12 +145,27 @@ func measureLocal(contender string, s Settings, writes int) (Figures, error) {
 	f["ns"] = float64(took.Nanoseconds()) / float64(ops)
 	f["allocs"] = float64(after.Mallocs-before.Mallocs) / float64(ops)
 	f["bytes"] = float64(after.TotalAlloc-before.TotalAlloc) / float64(ops)
-	if misses > ops/1000 && (writes == 0 || misses > ops/100) { // a ring of bytes pushes out what is not written again
-		return nil, fmt.Errorf("%d of %d missed", misses, ops)
+	if err := l.check(ops, misses); err != nil {
+		return nil, err
 	}
 	ops, took, _ = l.timed(f, "cpuAll", 2*runtime.GOMAXPROCS(0), s.Time)
 	f["mops"] = float64(ops) / 1e6 / took.Seconds()
 	return f, nil
+}
+
+// garbage is what growHeap made last.
+var garbage []byte
+
+// growHeap lets the heap grow to where the collector keeps it in a program that runs for long. Else a contender with a
+// large heap would be timed while it touches new pages, and never again.
+func growHeap() {
+	runtime.GC()
+	var before, now debug.GCStats
+	debug.ReadGCStats(&before)
+	for i := 0; i < 2*localBytes>>20 && now.NumGC <= before.NumGC; i++ {
+		garbage = bytes.Repeat([]byte{1}, 1<<20)
+		debug.ReadGCStats(&now)
+	}
 }
 
 // loop is one timed loop.
@@ -160,6 +189,14 @@ func (l *loop) once(ops, from int) (misses int) {
 		}
 	}
 	return misses
+}
+
+// check fails when so many operations missed that their time says nothing of hits.
+func (l *loop) check(ops, misses int) error {
+	if misses > ops/1000 && (l.writes == 0 || misses > ops/100) { // a ring of bytes pushes out what is not written again
+		return fmt.Errorf("%d of %d missed", misses, ops)
+	}
+	return nil
 }
 
 // timed is run that also notes, where the system tells, the processor time that the whole process took for an operation:

@@ -45,6 +45,11 @@ type Fetch struct {
 	Dial func(d Data, addr string) (Getter, error)
 }
 
+func (f Fetch) isInstalled() bool {
+	_, err := exec.LookPath(f.Needs)
+	return f.Needs == "" || err == nil
+}
+
 // Data are the values of a measurement.
 type Data struct {
 	Size int // of each value
@@ -99,11 +104,9 @@ func peerSection(name, title string, size int) *Section {
 		"All calls share one context with a deadline; \"bare frames\" is what one multiplexed connection without contexts, bounds and errors does, \"HTTP/1.1\" an exchange of net/http for each value."
 	var contenders []string
 	for _, f := range fetches() {
-		if f.Needs != "" {
-			if _, err := exec.LookPath(f.Needs); err != nil {
-				text += fmt.Sprintf(" %s is left out: %s is not installed.", f.Name, f.Needs)
-				continue
-			}
+		if !f.isInstalled() {
+			text += fmt.Sprintf(" %s is left out: %s is not installed.", f.Name, f.Needs)
+			continue
 		}
 		contenders = append(contenders, f.Name)
 	}
@@ -134,30 +137,56 @@ func peerSection(name, title string, size int) *Section {
 // untilTold waits until the measuring process wants the server to end.
 func untilTold() { _, _ = io.Copy(io.Discard, os.Stdin) }
 
-func measureFetch(section, contender string, size int, s Settings) (f Figures, err error) {
+// A fetcher is a client of a contender, and the process that it fetches from.
+type fetcher struct {
+	Getter
+	data Data
+	srv  *server
+	pid  int // of the process that serves
+}
+
+// newFetcher starts the server of a contender, and connects to it.
+func newFetcher(section, contender string, size int, s Settings) (_ *fetcher, err error) {
 	way, err := fetchOf(contender)
 	if err != nil {
 		return nil, err
 	}
-	srv, err := startServer(section, contender, nil)
+	f := &fetcher{data: newData(size)}
+	if f.srv, err = startServer(section, contender, nil); err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, f.stop())
+		}
+	}()
+	addr, number, _ := strings.Cut(f.srv.line, " ")
+	if f.pid, err = strconv.Atoi(number); err != nil {
+		return nil, err
+	}
+	if f.Getter, err = way.Dial(f.data, addr); err != nil {
+		return nil, err
+	}
+	if _, err = fetchLoop(f, f.data, peerManyCall, s.Time/4); err != nil { // so that connections are there
+		return nil, err
+	}
+	return f, nil
+}
+
+func (f *fetcher) stop() error {
+	if f.Getter != nil {
+		f.Close()
+	}
+	return f.srv.stop()
+}
+
+func measureFetch(section, contender string, size int, s Settings) (f Figures, err error) {
+	client, err := newFetcher(section, contender, size, s)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, srv.stop()) }()
-	addr, number, _ := strings.Cut(srv.line, " ")
-	pid, err := strconv.Atoi(number)
-	if err != nil {
-		return nil, err
-	}
-	d := newData(size)
-	g, err := way.Dial(d, addr)
-	if err != nil {
-		return nil, err
-	}
-	defer g.Close()
-	if _, err := fetchLoop(g, d, peerManyCall, s.Time/4); err != nil { // so that connections are there
-		return nil, err
-	}
+	defer func() { err = errors.Join(err, client.stop()) }()
+	g, d, pid := client.Getter, client.data, client.pid
 
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)

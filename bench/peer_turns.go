@@ -11,9 +11,6 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// turn is how long one of two ways is timed before the other is. A machine that is shared changes its speed within seconds.
-const turn = 50 * time.Millisecond
-
 // A way is one kind of call for a key.
 type way func(ctx context.Context, g *ownGetter, key string) error
 
@@ -78,19 +75,10 @@ func turnsSection() *Section {
 }
 
 func (c comparison) measure(g *ownGetter, d Data, length time.Duration) (Figures, error) {
-	var bases, others, costs []float64
-	for start := time.Now(); len(costs) == 0 || time.Since(start) < length; {
-		base, err := c.rate(c.base, g, d)
-		if err != nil {
-			return nil, err
-		}
-		other, err := c.rate(c.other, g, d)
-		if err != nil {
-			return nil, err
-		}
-		bases, others, costs = append(bases, base), append(others, other), append(costs, base/other)
-	}
-	return Figures{"base": summarize(bases).median, "other": summarize(others).median, "cost": summarize(costs).median}, nil
+	base, other, cost, err := inTurns(length,
+		func() (float64, error) { return c.rate(c.base, g, d) },
+		func() (float64, error) { return c.rate(c.other, g, d) })
+	return Figures{"base": base, "other": other, "cost": cost}, err
 }
 
 // rate returns how many calls a second are made in one turn.

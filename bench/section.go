@@ -59,6 +59,7 @@ func ours(contender string) bool {
 // sections are all there are, in the order in which they are printed.
 func sections() []*Section {
 	return slices.Concat([]*Section{
+		duelSection(),
 		hitSection(),
 		mixedSection(),
 		setSection(),
