@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 )
 
@@ -69,20 +70,18 @@ func duelSection() *Section {
 }
 
 func (d duel) measure(s Settings) (_ Figures, err error) {
-	we, err := d.start(d.ours, s)
-	if err != nil {
-		return nil, err
+	// What starts first gets other pages of memory, and has been some percent slower for it.
+	var sides [2]duellist
+	for _, i := range rand.Perm(len(sides)) {
+		if sides[i], err = d.start([]string{d.ours, d.other}[i], s); err != nil {
+			return nil, err
+		}
+		defer func() { err = errors.Join(err, sides[i].stop()) }()
 	}
-	defer func() { err = errors.Join(err, we.stop()) }()
-	they, err := d.start(d.other, s)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, they.stop()) }()
 	if !s.Quick {
 		growHeap()
 	}
-	other, ours, speed, err := inTurns(8*s.Time, they.turn, we.turn)
+	other, ours, speed, err := inTurns(8*s.Time, sides[1].turn, sides[0].turn)
 	return Figures{"ours": ours, "other": other, "speed": speed}, err
 }
 

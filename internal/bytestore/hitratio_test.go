@@ -132,7 +132,7 @@ func TestHitRatio(t *testing.T) {
 				}
 			}
 			t.Logf("%-14s %2d%%: LRU %5.2f, S3-FIFO %5.2f, Store %5.2f", name, percent, l, f, o)
-			require.Greater(t, o, l-1, "%s at %d%%", name, percent)
+			require.Greater(t, o, max(l, f)-1, "%s at %d%%", name, percent)
 			own, lru, s3 = own+o, lru+l, s3+f
 		}
 	}
