@@ -12,7 +12,7 @@ package bytestore
 // remembers would ever get there, and each would be gone when its turn comes again. So a part of it stays, and is hit in
 // each round; and when the loop changes, or begins, that part does too. And the rings trade memory: see split.
 const (
-	youngPart = 0.07 // of the memory, in which reads do not count
+	youngPart = 0.05 // of the memory, in which reads do not count
 	dropOneIn = 10   // one in so many unread entries leaves before the main ring has its part
 	keepOneIn = 200  // one in so many goes on after that
 )

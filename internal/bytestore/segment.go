@@ -93,22 +93,25 @@ func (s *Store) lookup(k *Key, use bool) (g *segment, i int, r record) {
 			g.misses++
 		} else {
 			g.hits++
-			g.use(s, i, r)
+			g.use(i, r)
 		}
 	}
 	return g, i, r
 }
 
-// useCopy counts a use of the record at a slot that was made elsewhere.
-func (g *segment) useCopy(s *Store, slot int, r record) {
+// useCopy counts a use of a record that was made elsewhere. It counts for a young record too: such uses are told
+// late, and many as one, so the next may come too late.
+func (s *Store) useCopy(r record) {
 	if r.kind()&kindExpiry != 0 && r.idles() {
 		r.renew(s.now(), math.MaxUint32)
 	}
-	g.use(s, slot, r)
+	if f := r.freq(); f < maxFreq {
+		r.setFreq(f + 1)
+	}
 }
 
-// use counts a use of the record at a slot.
-func (g *segment) use(s *Store, slot int, r record) {
+// use counts a read of the record at a slot, unless that is young.
+func (g *segment) use(slot int, r record) {
 	f := r.freq()
 	if f == maxFreq {
 		return

@@ -44,3 +44,19 @@ func TestNewEntryThatIsReadAllTheTimeStays(t *testing.T) {
 		}
 	}
 }
+
+// Reads of a copy are told now and then, so that one telling may be all that a new entry gets.
+func TestUseOfACopyCountsAtOnce(t *testing.T) {
+	m := &storeModel{s: New(Options{MaxBytes: 1 << 20}), value: make([]byte, 64)}
+	key := uint64(1)
+	for ; key < 30_000; key++ {
+		m.access(key)
+	}
+	m.access(0)
+	require.True(t, m.s.TouchHash(0))
+	for range m.s.Len() {
+		m.access(key)
+		key++
+	}
+	require.True(t, m.access(0))
+}

@@ -170,7 +170,7 @@ func (s *Store) Touch(k Key) bool {
 	if slot < 0 || r.expired(s.now) {
 		return false
 	}
-	g.useCopy(s, slot, r)
+	s.useCopy(r)
 	return true
 }
 

@@ -16,7 +16,7 @@ func (s *Store) TouchHash(hash uint64) (found bool) {
 	for i := x.home(tag); x.slots[i] != 0; {
 		if slot := x.slots[i]; uint32(slot>>32) == tag {
 			if r := g.at(uint32(slot)); r.hash() == hash && !r.expired(s.now) {
-				g.useCopy(s, i, r)
+				s.useCopy(r)
 				found = true
 			}
 		}
