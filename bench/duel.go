@@ -105,7 +105,7 @@ func remotely(section string, size, goroutines int) func(string, Settings) (duel
 		f, err := newFetcher(section, contender, size, s)
 		return duellist{
 			turn: func() (float64, error) {
-				got, err := fetchLoop(f.Getter, f.data, goroutines, turn)
+				got, err := fetchLoop(f.Getter, f.data, f.room[:goroutines], turn)
 				switch {
 				case err != nil:
 					return 0, err

@@ -24,7 +24,7 @@ func hitSection() *Section {
 		Name:  "hit",
 		Title: "Local hit",
 		Text: "100,000 keys of 16 bytes with values of 128 bytes, all of which fit, drawn by zipf 1.01. \"peercache Cache\" is the whole path of " +
-			"`Cache[[]byte].Get`; past the near tier it reads the node's own store. CPU is the processor time of the whole process, background work included, for one operation. All cores: two goroutines for each. What has \"buffer\" in its name, and fastcache, copy into a buffer of the caller's.",
+			"`Cache[[]byte].Get`; past the near tier that holds some 30 keys, and four reads in five go to the node's own store. CPU is the processor time of the whole process, background work included, for one operation. All cores: two goroutines for each. What has \"buffer\" in its name, and fastcache, copy into a buffer of the caller's.",
 		Contenders: names(),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {

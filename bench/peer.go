@@ -143,6 +143,8 @@ type fetcher struct {
 	data Data
 	srv  *server
 	pid  int // of the process that serves
+
+	room [][]time.Duration // for the times of each goroutine
 }
 
 // newFetcher starts the server of a contender, and connects to it.
@@ -151,7 +153,7 @@ func newFetcher(section, contender string, size int, s Settings) (_ *fetcher, er
 	if err != nil {
 		return nil, err
 	}
-	f := &fetcher{data: newData(size)}
+	f := &fetcher{data: newData(size), room: roomForTimes(peerManyCall)}
 	if f.srv, err = startServer(section, contender, nil); err != nil {
 		return nil, err
 	}
@@ -167,7 +169,7 @@ func newFetcher(section, contender string, size int, s Settings) (_ *fetcher, er
 	if f.Getter, err = way.Dial(f.data, addr); err != nil {
 		return nil, err
 	}
-	if _, err = fetchLoop(f, f.data, peerManyCall, s.Time/4); err != nil { // so that connections are there
+	if _, err = fetchLoop(f, f.data, f.room, s.Time/4); err != nil { // so that connections are there
 		return nil, err
 	}
 	return f, nil
@@ -190,7 +192,7 @@ func measureFetch(section, contender string, size int, s Settings) (f Figures, e
 
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
-	one, err := fetchLoop(g, d, 1, s.Time)
+	one, err := fetchLoop(g, d, client.room[:1], s.Time)
 	if err != nil {
 		return nil, err
 	}
@@ -201,7 +203,7 @@ func measureFetch(section, contender string, size int, s Settings) (f Figures, e
 		"allocs": float64(after.Mallocs-before.Mallocs) / float64(len(one.times)),
 	}
 	spent, known := cpuTime(os.Getpid(), pid)
-	many, err := fetchLoop(g, d, peerManyCall, s.Time)
+	many, err := fetchLoop(g, d, client.room, s.Time)
 	if err != nil {
 		return nil, err
 	}
@@ -221,20 +223,26 @@ type fetched struct {
 
 func (f *fetched) at(share float64) time.Duration { return f.times[int(share*float64(len(f.times)-1))] }
 
-// fetchLoop gets keys at random from several goroutines for a while.
-func fetchLoop(g Getter, d Data, goroutines int, length time.Duration) (*fetched, error) {
+// roomForTimes returns room for what some goroutines note, so that they allocate as little as can be while they are timed.
+func roomForTimes(goroutines int) [][]time.Duration {
+	room := make([][]time.Duration, goroutines)
+	for i := range room {
+		room[i] = make([]time.Duration, 0, 1<<16)
+	}
+	return room
+}
+
+// fetchLoop gets keys at random for a while, from as many goroutines as there is room for.
+func fetchLoop(g Getter, d Data, room [][]time.Duration, length time.Duration) (*fetched, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), length+30*time.Second)
 	defer cancel()
 	var mu sync.Mutex
 	all := new(fetched)
 	var failed error
 	var wg sync.WaitGroup
-	times := make([][]time.Duration, goroutines)
-	for i := range times {
-		times[i] = make([]time.Duration, 0, 1<<16) // grown as little as can be while it is timed
-	}
+	times := slices.Clone(room)
 	start := time.Now()
-	for i := range goroutines {
+	for i := range times {
 		wg.Go(func() {
 			draw := rand.New(rand.NewPCG(uint64(i), 7))
 			for now := time.Now(); len(times[i]) == 0 || now.Sub(start) < length; {

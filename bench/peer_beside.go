@@ -82,7 +82,7 @@ func measureBeside(contender string, s Settings) (f Figures, err error) {
 		}
 	}
 	began := time.Now()
-	small, err := fetchLoop(g, d, 1, max(4*s.Time, 10*time.Millisecond))
+	small, err := fetchLoop(g, d, roomForTimes(1), max(4*s.Time, 10*time.Millisecond))
 	if err != nil {
 		return nil, err
 	}
