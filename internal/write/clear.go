@@ -157,7 +157,7 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	case errors.As(err, &partial):
 		return mux.Reply{Body: protocol.EncodeCleared(partial)}
 	case err != nil:
-		return peer.ErrorReply(err)
+		return peer.ErrorReply(wr.forSender(err))
 	default:
 		return mux.Reply{Body: protocol.EncodeCleared(nil)}
 	}

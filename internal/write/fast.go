@@ -85,7 +85,7 @@ func (f *fastWrite) tried(begun *replication.Begun) {
 	defer f.later.Close()
 	if begun == nil {
 		wr.operations.end(w.begun, w)
-		f.later.Answer(writeReply(w.Only()))
+		f.later.Answer(wr.writeReply(w.Only()))
 		return
 	}
 	f.serve(func(ctx context.Context) {
@@ -102,7 +102,7 @@ func (f *fastWrite) serve(finish func(ctx context.Context)) {
 		stamping, cancel := f.wr.stamping(ctx, f.size)
 		defer cancel()
 		finish(stamping)
-		return writeReply(f.write.Only())
+		return f.wr.writeReply(f.write.Only())
 	})
 }
 

@@ -392,7 +392,7 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	stamping, cancel := wr.stamping(ctx, len(req.Body))
 	defer cancel()
 	wr.stamp(stamping, sp, mine)
-	return writeReply(writes)
+	return wr.writeReply(writes)
 }
 
 // late reports whether the node that sent a write may have asked another owner
@@ -415,10 +415,18 @@ func (wr *Writer) stamping(ctx context.Context, size int) (context.Context, cont
 	}
 }
 
-func writeReply(writes []*Write) mux.Reply {
+// forSender returns an error as another member is told it. The time that ended here is not that of its caller, which still waits.
+func (wr *Writer) forSender(err error) error {
+	if err == context.DeadlineExceeded || err == context.Canceled {
+		return fmt.Errorf("%w: %s was not done in time: %w", protocol.ErrUnavailable, wr.local.Name, err)
+	}
+	return err
+}
+
+func (wr *Writer) writeReply(writes []*Write) mux.Reply {
 	outcomes := make([]protocol.WriteOutcome, 0, 1)
 	for _, w := range writes {
-		outcomes = append(outcomes, protocol.WriteOutcome{Kind: protocol.OutcomeOf(w.Err), Version: w.version, Err: w.Err})
+		outcomes = append(outcomes, protocol.WriteOutcome{Kind: protocol.OutcomeOf(w.Err), Version: w.version, Err: wr.forSender(w.Err)})
 	}
 	return mux.Reply{Body: protocol.EncodeOutcomes(outcomes)}
 }

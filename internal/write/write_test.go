@@ -1,6 +1,7 @@
 package write
 
 import (
+	"context"
 	"log/slog"
 	"testing"
 	"testing/synctest"
@@ -182,4 +183,20 @@ func TestConditionIsDecidedByTheSendersTable(t *testing.T) {
 	own := a.local.View.Load().Digest
 	require.False(t, writtenBy(own+1))
 	require.True(t, writtenBy(own))
+}
+
+// An owner gives up a little before the sender's caller would. What it says then is an error that callers know.
+func TestOwnerThatIsNotDoneInTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := newAttempt(t, true)
+		w := protocol.Write{Key: "k", Op: 1, Value: []byte("v")}
+		require.NotNil(t, a.operations.begin(w.Op), "an earlier attempt, which does not end")
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		body := w.Append(protocol.AppendWrites(nil, a.sp.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
+		reply := a.ServeWrite(ctx, mux.Request{Body: body}, func(mux.Reply) bool { return true })
+		outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, 1)
+		require.NoError(t, err)
+		require.ErrorIs(t, outcomes[0].Err, protocol.ErrUnavailable)
+	})
 }
