@@ -11,7 +11,7 @@ func (s *Store) Prefetch(hash uint64) {
 	h := s.mix(hash)
 	g := s.segment(h)
 	prefetch(g.index.where.home(tagOf(h)))
-	prefetch(uintptr(unsafe.Pointer(&g.mu)))
+	prefetchToWrite(uintptr(unsafe.Pointer(&g.mu)))
 }
 
 // A whereabouts tells where the slots of an index lie, to goroutines that do not hold its lock. It may be out of date, so

@@ -4,3 +4,6 @@ package bytestore
 
 // prefetch does nothing here.
 func prefetch(uintptr) {}
+
+// prefetchToWrite does nothing here.
+func prefetchToWrite(uintptr) {}
