@@ -57,7 +57,7 @@ func TestHeat(t *testing.T) {
 	}
 	require.Greater(t, hot, 95)
 	for range 10 {
-		s.Touch(numbered(5))
+		s.TouchHash(numbered(5).Hash)
 	}
 	require.EqualValues(t, MaxHeat, s.Stat(numbered(5)).Heat)
 	check(t, s)
@@ -82,7 +82,7 @@ func TestIterateUnderWrites(t *testing.T) {
 				}
 				_ = s.Put(inShard(uint16(i%2), 10_000+w*1_000_000+i), Meta{}, make([]byte, 100))
 				for j := range 3 { // keep them hot, so that they move and none leaves
-					s.Touch(inShard(1, (i*3+j)%stay))
+					s.TouchHash(inShard(1, (i*3+j)%stay).Hash)
 				}
 			}
 		})

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -237,8 +238,10 @@ func (m *oracle) step(rng *rand.Rand) {
 		if h != nil {
 			require.Equal(t, m.expired(h), old.Expired)
 		}
-		require.Equal(t, h != nil && !m.expired(h), s.Touch(k))
-		m.read(k, 0)
+		if m.mask == math.MaxUint64 { // or others would be touched too
+			require.Equal(t, h != nil && !m.expired(h), s.TouchHash(k.Hash))
+			m.read(k, 0)
+		}
 	case op < 93:
 		h := m.held[id(k)]
 		require.Equal(t, h != nil && !m.expired(h), s.Remove(k))

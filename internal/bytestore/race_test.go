@@ -94,7 +94,7 @@ func TestConcurrent(t *testing.T) {
 						}
 					})
 				case op == 17:
-					s.Touch(k)
+					s.TouchHash(k.Hash)
 					s.Stat(k)
 				case op == 18:
 					if rng.IntN(4) == 0 {

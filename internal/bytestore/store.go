@@ -162,18 +162,6 @@ func (s *Store) Stat(k Key) Old {
 	return Old{Meta: g.meta(r, g.ringOf(slot)), Exists: true, Expired: r.expired(s.now)}
 }
 
-// Touch counts as a use of the entry under k: for a copy of an entry that was read elsewhere. It
-// returns whether there is one.
-func (s *Store) Touch(k Key) bool {
-	g, slot, r := s.locate(&k)
-	defer g.mu.Unlock()
-	if slot < 0 || r.expired(s.now) {
-		return false
-	}
-	s.useCopy(r)
-	return true
-}
-
 // Put stores a value under k, whatever was there.
 func (s *Store) Put(k Key, m Meta, value []byte) error {
 	_, err := s.Apply(&k, &m, value, nil)

@@ -321,13 +321,14 @@ func TestYoungReads(t *testing.T) {
 	}
 	k := Key{Name: "k", Hash: 1}
 	require.NoError(t, s.Put(k, Meta{}, nil))
+	read := func() bool { return s.View(k, func([]byte, Meta) {}) }
 	for range 5 {
-		require.True(t, s.Touch(k))
+		require.True(t, read())
 	}
 	require.Zero(t, s.Stat(k).Heat)
 	for i := 5000; s.Stat(k).Heat == 0; i++ {
 		require.NoError(t, s.Put(numbered(i), Meta{}, make([]byte, 50)))
-		require.True(t, s.Touch(k), "it left before a read counted")
+		require.True(t, read(), "it left before a read counted")
 	}
 	for i := range 5000 {
 		require.NoError(t, s.Put(numbered(10_000+i), Meta{}, make([]byte, 50)))
