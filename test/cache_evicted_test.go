@@ -21,18 +21,20 @@ func TestChangeOfWhatTheFirstOwnerEvicted(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.MaxBytes = []int64{1 << 20, 64 << 20}[i] })
 		all := caches(t, c, peercache.Options[string]{})
-		for changed := 0; changed < 20; changed++ {
-			key := ""
-			for i := 0; key == ""; i++ {
-				if name := fmt.Sprint(changed, " ", i); c.Nodes[0].Owners("things", name)[0].Name == c.Nodes[0].Self().Name {
-					key = name
-				}
+		for n, changed := 0, 0; changed < 20; n++ {
+			require.Less(t, n, 1000, "too few keys are evicted")
+			key := fmt.Sprint(n)
+			if c.Nodes[0].Owners("things", key)[0].Name != c.Nodes[0].Self().Name {
+				continue
 			}
 			require.NoError(t, all[0].Set(t.Context(), key, "1", peercache.WithTTL(time.Hour)))
-			holds := func() bool { return c.Nodes[1].Holders(t.Context(), "things", key)[0].State == "value" }
-			for i := 0; i%20 != 0 || holds(); i++ {
-				require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("other ", i%10_000), strings.Repeat("v", 10_000)))
+			for i := range 120 { // more than the first node holds; the second has room for all
+				require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("other ", (n*120+i)%3000), strings.Repeat("v", 10_000)))
 			}
+			if c.Nodes[1].Holders(t.Context(), "things", key)[0].State == "value" {
+				continue // some entries stay though nobody reads them
+			}
+			changed++
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			switch changed % 3 {
 			case 0:
