@@ -92,7 +92,6 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 func (c *Cache[V]) show(sp *store.Space) *store.Face {
 	c.sp = sp
 	c.life, c.end = context.WithCancel(c.n.local.Life)
-	c.near.Keyspace = sp.Keyspace
 	c.near.Raw = c.tag == codec.BytesID || c.tag == codec.StringID
 	f := &store.Face{
 		Life:      c.life,
@@ -105,7 +104,7 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 
 		ReadReplicas: c.opts.ReadReplicas, Cache: c, Options: c.opts, Codec: codec.NameOf(c.tag),
 	}
-	c.near.Spend = f.Spend
+	c.near.Keyspace, c.near.Spend = sp.Keyspace, f.Spend
 	if c.loads {
 		f.Load = c.load
 	}
@@ -132,12 +131,11 @@ func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
 // holds one. It never loads.
 func (c *Cache[V]) Lookup(ctx context.Context, key string) (V, bool, error) {
 	near := c.near.Hash(key)
-	v, ok := c.nearHit(near, key)
-	if ok {
+	if v, ok := c.nearHit(near, key); ok {
 		return v, true, nil
 	}
 	hash := ring.Hash(c.sp.Keyspace, key)
-	if v, ok = c.ownHit(near, hash, key); ok {
+	if v, ok := c.ownHit(near, hash, key); ok {
 		return v, true, nil
 	}
 	v, from, err := c.find(ctx, near, hash, key, false)
@@ -458,6 +456,8 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*write.Write, error
 	if err := checkKey(key); err != nil {
 		return nil, err
 	}
+	c.near.Prefetch(key)
+	c.n.store.PrefetchWrite(c.sp, key)
 	if o.keep && !o.cond {
 		return nil, errors.New("peercache: KeepTTL without IfVersion")
 	}

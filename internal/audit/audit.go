@@ -35,7 +35,7 @@ const (
 type Auditor struct {
 	Parts
 	counts [len(after)]struct{ checked, disagreed atomic.Int64 }
-	writes atomic.Int64 // of this process
+	writes atomic.Int64 // of this process, roughly
 	next   atomic.Int64 // the one of writes to be read again; changed with mu held
 	wake   chan struct{}
 	warned clock.Rarely
@@ -86,7 +86,9 @@ func (w *write) bytes() int64 { return writeBytes + int64(len(w.key)) }
 // Wrote is told of each write that all owners have confirmed, and how long its value lives at least. 0: until it is
 // written again.
 func (a *Auditor) Wrote(cache, key string, v version.Version, lives time.Duration) {
-	if a.writes.Add(1) < a.next.Load() {
+	// All cores write the count, so where it need not be exact one write in some counts for them all.
+	step := min(max(int64(a.OneIn)/64, 1), 16)
+	if rand.Int64N(step) != 0 || a.writes.Add(step) < a.next.Load() {
 		return
 	}
 	now := a.Local.Clock.Elapsed()

@@ -3,6 +3,8 @@ package bytestore
 import (
 	"sync/atomic"
 	"unsafe"
+
+	"github.com/peercache/peercache/internal/prefetch"
 )
 
 // Prefetch tells the Store that a key with this hash is about to be looked for. Most of that time is spent waiting for
@@ -10,8 +12,8 @@ import (
 func (s *Store) Prefetch(hash uint64) {
 	h := s.mix(hash)
 	g := s.segment(h)
-	prefetch(g.index.where.home(tagOf(h)))
-	prefetchToWrite(uintptr(unsafe.Pointer(&g.mu)))
+	prefetch.ToRead(g.index.where.home(tagOf(h)))
+	prefetch.ToWrite(uintptr(unsafe.Pointer(&g.mu)))
 }
 
 // A whereabouts tells where the slots of an index lie, to goroutines that do not hold its lock. It may be out of date, so

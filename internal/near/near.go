@@ -104,18 +104,18 @@ type bucket[V any] struct {
 	ways [wayCount]atomic.Pointer[Entry[V]]
 }
 
-// A Entry holds a short key in itself, which spares a reader the way to
-// it.
+// An Entry holds a short key in itself, which spares a reader the way to it. All that a hit reads comes first: with
+// a []byte as its value that is 64 bytes.
 type Entry[V any] struct {
-	hash    uint64        // here
-	Told    uint64        // the key's hash as all members have it, for heat
 	expires time.Duration // 0: never
 	uses    atomic.Uint32
 	ticket  uint32 // guarded by the stripe's mutex: in the queue; 0: kept
-	length  uint8  // of the key, if it is short
-	short   [shortKey]byte
 	Value   V
+	length  uint8 // of the key; longKey if it is not short
+	short   [shortKey]byte
 	long    string // the key, if it is not short
+	hash    uint64 // here
+	Told    uint64 // the key's hash as all members have it, for heat
 	units   uint32 // of costUnit bytes that it takes
 	born    uint32 // when the value was stamped, in ageUnits since 1970, as far as there is room
 }
@@ -125,16 +125,17 @@ const costUnit = 16
 
 func (e *Entry[V]) cost() int64 { return int64(e.units) * costUnit }
 
-// shortKey is the greatest length of a short key: with its length it takes
-// three words.
-const shortKey = 23
+const (
+	shortKey = 23 // the greatest length of a short key: with its length it takes three words
+	longKey  = shortKey + 1
+)
 
 // newEntry returns an entry that keeps nothing of key, which may be a
 // piece of something large.
 func newEntry[V any](hash uint64, key string, v V) *Entry[V] {
-	e := &Entry[V]{hash: hash, Value: v}
+	e := &Entry[V]{hash: hash, Value: v, length: uint8(min(len(key), longKey))}
 	if len(key) <= shortKey {
-		e.length = uint8(copy(e.short[:], key))
+		copy(e.short[:], key)
 	} else {
 		e.long = strings.Clone(key)
 	}
@@ -146,7 +147,7 @@ func (e *Entry[V]) is(key string) bool {
 	if len(key) > shortKey {
 		return e.long == key
 	}
-	return e.long == "" && string(e.short[:e.length%(shortKey+1)]) == key
+	return int(e.length) == len(key) && string(e.short[:len(key)]) == key
 }
 
 // wanted returns the uses of an entry, 0 if it has expired.
@@ -182,7 +183,7 @@ func (n *Cache[V]) Find(hash uint64, key string) (e *Entry[V], counted bool) {
 	b := t.bucket(mixed)
 	for m := matches(b.tags.Load(), tagOf(mixed)); m != 0; m &= m - 1 {
 		e := b.ways[bits.TrailingZeros64(m)/8].Load()
-		if e == nil || e.hash != hash || !e.is(key) {
+		if e == nil || !e.is(key) {
 			continue
 		}
 		// Most uses of a hot entry find the count at its maximum and write

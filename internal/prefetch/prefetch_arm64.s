@@ -1,0 +1,13 @@
+#include "textflag.h"
+
+// func ToRead(address uintptr)
+TEXT ·ToRead(SB), NOSPLIT, $0-8
+	MOVD address+0(FP), R0
+	PRFM (R0), PLDL1KEEP
+	RET
+
+// func toWrite(address uintptr)
+TEXT ·toWrite(SB), NOSPLIT, $0-8
+	MOVD address+0(FP), R0
+	PRFM (R0), PSTL1KEEP
+	RET

@@ -1,0 +1,9 @@
+//go:build !amd64 && !arm64
+
+package prefetch
+
+// ToRead does nothing here.
+func ToRead(uintptr) {}
+
+// ToWrite does nothing here.
+func ToWrite(uintptr) {}
