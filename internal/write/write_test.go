@@ -198,5 +198,9 @@ func TestOwnerThatIsNotDoneInTime(t *testing.T) {
 		outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, 1)
 		require.NoError(t, err)
 		require.ErrorIs(t, outcomes[0].Err, protocol.ErrUnavailable)
+
+		<-ctx.Done()
+		reply = a.ServeClear(ctx, mux.Request{Body: protocol.EncodeShards(a.sp.Name, version.Version{}, []int{a.shard})})
+		require.ErrorIs(t, peer.ReplyFailure(reply), protocol.ErrUnavailable, "of a Clear too")
 	})
 }
