@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"fmt"
 	"slices"
 )
@@ -17,7 +16,7 @@ type Cache interface {
 	// Get returns the value of a key, in the way in which the contender's users get it: shared with others, in memory of
 	// its own, or in dst, which is the caller's to reuse.
 	Get(k *Key, dst []byte) ([]byte, bool)
-	// Set stores a value, which is the caller's to reuse.
+	// Set stores a value or a copy of it, as the contender does for its users. The caller does not change it afterwards.
 	Set(k *Key, value []byte)
 	Len() int
 	Close()
@@ -75,6 +74,3 @@ func numberedKeys(n int) []Key {
 	}
 	return keys
 }
-
-// own returns a copy of a value for a cache that keeps what it is given.
-func own(value []byte) []byte { return bytes.Clone(value) }

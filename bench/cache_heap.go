@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"strings"
 	"sync"
 
 	theine "github.com/Yiling-J/theine-go"
@@ -13,8 +12,8 @@ import (
 	"github.com/maypok86/otter/v2"
 )
 
-// heapMakers are the contenders whose entries are objects of the heap. They are bounded by entries, and hand out what
-// they hold.
+// heapMakers are the contenders whose entries are objects of the heap. They are bounded by entries, keep the key and
+// the value that they are given, and hand out what they hold.
 func heapMakers() []Maker {
 	return []Maker{
 		{Name: "otter", Make: newOtter},
@@ -40,7 +39,7 @@ func newOtter(s Size) (Cache, error) {
 }
 
 func (c otterCache) Get(k *Key, _ []byte) ([]byte, bool) { return c.c.GetIfPresent(k.Name) }
-func (c otterCache) Set(k *Key, value []byte)            { c.c.Set(strings.Clone(k.Name), own(value)) }
+func (c otterCache) Set(k *Key, value []byte)            { c.c.Set(k.Name, value) }
 func (c otterCache) Len() int                            { c.c.CleanUp(); return c.c.EstimatedSize() }
 func (c otterCache) Close()                              { c.c.StopAllGoroutines() }
 
@@ -56,7 +55,7 @@ func newTheine(s Size) (Cache, error) {
 
 func (c theineCache) Get(k *Key, _ []byte) ([]byte, bool) { return c.c.Get(k.Name) }
 func (c theineCache) Set(k *Key, value []byte) {
-	c.c.Set(strings.Clone(k.Name), own(value), 1)
+	c.c.Set(k.Name, value, 1)
 	if c.exact {
 		c.c.Wait()
 	}
@@ -78,7 +77,7 @@ func newRistretto(s Size) (Cache, error) {
 
 func (c ristrettoCache) Get(k *Key, _ []byte) ([]byte, bool) { return c.c.Get(k.Name) }
 func (c ristrettoCache) Set(k *Key, value []byte) {
-	c.c.Set(strings.Clone(k.Name), own(value), 1)
+	c.c.Set(k.Name, value, 1)
 	if c.exact {
 		c.c.Wait()
 	}
@@ -99,7 +98,7 @@ func newHashi(s Size) (Cache, error) {
 }
 
 func (c hashiCache) Get(k *Key, _ []byte) ([]byte, bool) { return c.c.Get(k.Name) }
-func (c hashiCache) Set(k *Key, value []byte)            { c.c.Add(strings.Clone(k.Name), own(value)) }
+func (c hashiCache) Set(k *Key, value []byte)            { c.c.Add(k.Name, value) }
 func (c hashiCache) Len() int                            { return c.c.Len() }
 func (c hashiCache) Close()                              {}
 
@@ -124,7 +123,7 @@ func (c *groupLRU) Get(k *Key, _ []byte) ([]byte, bool) {
 func (c *groupLRU) Set(k *Key, value []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.c.Add(strings.Clone(k.Name), own(value))
+	c.c.Add(k.Name, value)
 }
 
 func (c *groupLRU) Len() int { c.mu.Lock(); defer c.mu.Unlock(); return c.c.Len() }
@@ -166,7 +165,7 @@ func (c *group) Get(k *Key, _ []byte) ([]byte, bool) {
 
 func (c *group) Set(k *Key, value []byte) {
 	c.mu.Lock()
-	c.value, c.load = own(value), true
+	c.value, c.load = value, true
 	c.mu.Unlock()
 	var v groupcache.ByteView
 	_ = c.g.Get(c.ctx, k.Name, groupcache.ByteViewSink(&v))
@@ -188,7 +187,7 @@ func (c *syncMap) Get(k *Key, _ []byte) ([]byte, bool) {
 	}
 	return v.([]byte), true
 }
-func (c *syncMap) Set(k *Key, value []byte) { c.m.Store(strings.Clone(k.Name), own(value)) }
+func (c *syncMap) Set(k *Key, value []byte) { c.m.Store(k.Name, value) }
 func (c *syncMap) Len() int {
 	n := 0
 	c.m.Range(func(any, any) bool { n++; return true })
@@ -209,7 +208,7 @@ func (c *mutexMap) Get(k *Key, _ []byte) ([]byte, bool) {
 }
 func (c *mutexMap) Set(k *Key, value []byte) {
 	c.mu.Lock()
-	c.m[strings.Clone(k.Name)] = own(value)
+	c.m[k.Name] = value
 	c.mu.Unlock()
 }
 func (c *mutexMap) Len() int { c.mu.Lock(); defer c.mu.Unlock(); return len(c.m) }

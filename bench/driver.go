@@ -30,7 +30,7 @@ func run(ctx context.Context, s *Section, rounds int, only []string, set Setting
 	for round := range rounds {
 		for i := range s.Contenders {
 			c := s.Contenders[(i+round)%len(s.Contenders)]
-			if len(only) > 0 && !ours(c) && !contains(only, c) || r.Failed[c] != nil {
+			if len(only) > 0 && (!ours(c) || s.Pairs) && !contains(only, c) || r.Failed[c] != nil {
 				continue
 			}
 			fmt.Fprintf(progress, "%s %d/%d: %s\n", s.Name, round+1, rounds, c)

@@ -22,6 +22,7 @@ type duellist struct {
 
 func (d duel) name() string { return fmt.Sprintf("peercache, %s: %s", d.work, d.other) }
 
+// duels are those whose competitor is installed.
 func duels() []duel {
 	const node, past = "peercache Cache", "peercache Cache, past the near tier"
 	const memcached = "memcached, gomemcache"
@@ -52,8 +53,10 @@ func duelSection() *Section {
 		Name:  "duel",
 		Title: "In turns with a competitor",
 		Text: "The work of the sections below. We and the competitor take turns of 50 ms in one process, with one heap; servers have processes of their own. " +
+			"The competitor is not always the fastest one of its section. Past the near tier one read in five is a near hit all the same. " +
 			"Times are for one operation, of all goroutines together. The last column is the median over the pairs of turns: above 1 we are faster.",
 		Contenders: names,
+		Pairs:      true,
 		Columns: []Column{
 			{Figure: "ours", Head: "ours, ns", Plain: true},
 			{Figure: "other", Head: "theirs, ns", Plain: true},

@@ -24,7 +24,8 @@ func hitSection() *Section {
 		Name:  "hit",
 		Title: "Local hit",
 		Text: "100,000 keys of 16 bytes with values of 128 bytes, all of which fit, drawn by zipf 1.01. \"peercache Cache\" is the whole path of " +
-			"`Cache[[]byte].Get`; past the near tier that holds some 30 keys, and four reads in five go to the node's own store. CPU is the processor time of the whole process, background work included, for one operation. All cores: two goroutines for each. What has \"buffer\" in its name, and fastcache, copy into a buffer of the caller's.",
+			"`Cache[[]byte].Get`; past the near tier that holds some 30 keys, and four reads in five go to the node's own store. CPU is the processor time of the whole process, background work included, for one operation. All cores: two goroutines for each. What has \"buffer\" in its name, and fastcache, copy into a buffer of the caller's. " +
+			"Caches of objects on the heap, such as otter, keep the key and the value that they are given; the others copy both.",
 		Contenders: names(),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
@@ -153,9 +154,6 @@ func measureLocal(contender string, s Settings, writes int) (Figures, error) {
 	return f, nil
 }
 
-// garbage is what growHeap made last.
-var garbage []byte
-
 // growHeap lets the heap grow to where the collector keeps it in a program that runs for long. Else a contender with a
 // large heap would be timed while it touches new pages, and never again.
 func growHeap() {
@@ -163,7 +161,7 @@ func growHeap() {
 	var before, now debug.GCStats
 	debug.ReadGCStats(&before)
 	for i := 0; i < 2*localBytes>>20 && now.NumGC <= before.NumGC; i++ {
-		garbage = bytes.Repeat([]byte{1}, 1<<20)
+		runtime.KeepAlive(bytes.Repeat([]byte{1}, 1<<20))
 		debug.ReadGCStats(&now)
 	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"runtime"
 	"time"
 )
@@ -41,12 +42,10 @@ func measureMemory(contender string, s Settings) (Figures, error) {
 		return nil, err
 	}
 	defer c.Close()
-	value := make([]byte, valueLen)
 	start := time.Now()
 	for i := range entries {
 		k := numberedKey(i)
-		value[i%valueLen]++
-		c.Set(&k, value)
+		c.Set(&k, bytes.Repeat([]byte{byte(i)}, valueLen))
 	}
 	took := time.Since(start)
 	n := c.Len()

@@ -100,7 +100,7 @@ func peerSections() []*Section {
 }
 
 func peerSection(name, title string, size int) *Section {
-	text := "Two processes on loopback, every Get crosses. Allocations are the client's, CPU is that of both processes. \"Secret\" encrypts and authenticates what is sent. " +
+	text := "Two processes on loopback, every Get crosses. Allocations are the client's, CPU is that of both processes. Every client holds 32 MiB for the times, so its collector runs as in a small service. \"Secret\" encrypts and authenticates what is sent. " +
 		"All calls share one context with a deadline; \"bare frames\" is what one multiplexed connection without contexts, bounds and errors does, \"HTTP/1.1\" an exchange of net/http for each value."
 	var contenders []string
 	for _, f := range fetches() {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"container/list"
-	"strings"
 
 	hashilru "github.com/hashicorp/golang-lru/v2"
 )
@@ -37,7 +36,7 @@ type twoQueues struct {
 }
 
 func (c twoQueues) Get(k *Key, _ []byte) ([]byte, bool) { return c.c.Get(k.Name) }
-func (c twoQueues) Set(k *Key, value []byte)            { c.c.Add(strings.Clone(k.Name), own(value)) }
+func (c twoQueues) Set(k *Key, value []byte)            { c.c.Add(k.Name, value) }
 func (c twoQueues) Len() int                            { return c.c.Len() }
 func (c twoQueues) Close()                              {}
 

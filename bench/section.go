@@ -26,6 +26,7 @@ type Section struct {
 	Columns    []Column
 	Rounds     int  // measurements of each contender at most; 0: as many as the command line says
 	Turned     bool // contenders are columns, and each figure is a row in the order of the figures' names
+	Pairs      bool // each contender is one of ours and a competitor
 	Means      []Mean
 
 	// Measure makes one measurement of a contender. It runs in a process of its own.
