@@ -68,6 +68,7 @@ func (g *segment) find(tag uint32, k *Key) (int, record) {
 		}
 		if uint32(slot>>32) == tag {
 			r := g.at(uint32(slot))
+			r.prefetch()
 			if r.space() == k.Space && k.is(g.key(r)) {
 				return i, r
 			}

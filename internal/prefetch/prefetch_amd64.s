@@ -11,3 +11,11 @@ TEXT ·toWrite(SB), NOSPLIT, $0-8
 	MOVQ address+0(FP), AX
 	BYTE $0x0F; BYTE $0x0D; BYTE $0x08 // PREFETCHW (AX)
 	RET
+
+// func After(address uintptr)
+TEXT ·After(SB), NOSPLIT, $0-8
+	MOVQ       address+0(FP), AX
+	PREFETCHT0 64(AX)
+	PREFETCHT0 128(AX)
+	PREFETCHT0 192(AX)
+	RET

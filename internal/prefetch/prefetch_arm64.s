@@ -11,3 +11,11 @@ TEXT ·toWrite(SB), NOSPLIT, $0-8
 	MOVD address+0(FP), R0
 	PRFM (R0), PSTL1KEEP
 	RET
+
+// func After(address uintptr)
+TEXT ·After(SB), NOSPLIT, $0-8
+	MOVD address+0(FP), R0
+	PRFM 64(R0), PLDL1KEEP
+	PRFM 128(R0), PLDL1KEEP
+	PRFM 192(R0), PLDL1KEEP
+	RET

@@ -5,5 +5,8 @@ package prefetch
 // ToRead does nothing here.
 func ToRead(uintptr) {}
 
+// After does nothing here.
+func After(uintptr) {}
+
 // ToWrite does nothing here.
 func ToWrite(uintptr) {}
