@@ -1,0 +1,39 @@
+package test
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+)
+
+// A call whose context has already ended starts no load. A load would win only a rare race, so there are many calls.
+func TestEndedContextStartsNoLoad(t *testing.T) {
+	for name, config := range map[string]peercache.Config{
+		"an owner":                 {},
+		"a client without members": {Client: true, Join: []string{"127.0.0.1:1"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var loads atomic.Int64
+			cache := newCache(t, startNode(t, config), peercache.Options[string]{
+				LoadMany: func(context.Context, []string) (map[string]string, error) {
+					loads.Add(1)
+					return nil, nil
+				},
+			})
+			ended, cancel := context.WithCancel(t.Context())
+			cancel()
+			for i := range 5000 {
+				_, err := cache.Get(ended, fmt.Sprint(i))
+				require.ErrorIs(t, err, context.Canceled)
+				_, err = cache.GetMany(ended, []string{fmt.Sprint("a", i), fmt.Sprint("b", i)})
+				require.ErrorIs(t, err, context.Canceled)
+			}
+			require.Zero(t, loads.Load())
+		})
+	}
+}
