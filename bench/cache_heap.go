@@ -12,8 +12,8 @@ import (
 	"github.com/maypok86/otter/v2"
 )
 
-// heapMakers are the contenders whose entries are objects of the heap. They are bounded by entries, keep the key and
-// the value that they are given, and hand out what they hold.
+// heapMakers returns the caches that store entries as heap objects. Their bound is a number of entries. They copy
+// neither keys nor values.
 func heapMakers() []Maker {
 	return []Maker{
 		{Name: "otter", Make: newOtter},

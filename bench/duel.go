@@ -22,7 +22,7 @@ type duellist struct {
 
 func (d duel) name() string { return fmt.Sprintf("peercache, %s: %s", d.work, d.other) }
 
-// duels are those whose competitor is installed.
+// duels returns all duels. It leaves out a duel if its server program is not installed.
 func duels() []duel {
 	const node, past = "peercache Cache", "peercache Cache, past the near tier"
 	const memcached = "memcached, gomemcache"

@@ -86,7 +86,7 @@ func (w *write) bytes() int64 { return writeBytes + int64(len(w.key)) }
 // Wrote is told of each write that all owners have confirmed, and how long its value lives at least. 0: until it is
 // written again.
 func (a *Auditor) Wrote(cache, key string, v version.Version, lives time.Duration) {
-	// All cores write the count, so where it need not be exact one write in some counts for them all.
+	// The counter is shared by all cores. To write it less often, one random write in step adds step to it.
 	step := min(max(int64(a.OneIn)/64, 1), 16)
 	if rand.Int64N(step) != 0 || a.writes.Add(step) < a.next.Load() {
 		return

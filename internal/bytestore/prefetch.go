@@ -16,7 +16,7 @@ func (s *Store) Prefetch(hash uint64) {
 	prefetch.ToWrite(uintptr(unsafe.Pointer(&g.mu)))
 }
 
-// prefetch asks for the key and the value of a small record together with its head, which alone tells where they are.
+// prefetch loads the cache lines after the head of a record. They hold the key and the value of a small record.
 func (r record) prefetch() { prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceData(r)))) }
 
 // A whereabouts tells where the slots of an index lie, to goroutines that do not hold its lock. It may be out of date, so

@@ -104,8 +104,8 @@ type bucket[V any] struct {
 	ways [wayCount]atomic.Pointer[Entry[V]]
 }
 
-// An Entry holds a short key in itself, which spares a reader the way to it. All that a hit reads comes first: with
-// a []byte as its value that is 64 bytes.
+// An Entry holds a short key inline, which saves a cache miss. The fields that a hit reads come first; with a []byte
+// value they take 64 bytes.
 type Entry[V any] struct {
 	expires time.Duration // 0: never
 	uses    atomic.Uint32

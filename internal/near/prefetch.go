@@ -6,7 +6,7 @@ import (
 	"github.com/peercache/peercache/internal/prefetch"
 )
 
-// Prefetch tells that a key is about to be forgotten, so that the wait for its bucket and its change counter is over by then.
+// Prefetch starts to load the bucket and the change counter of a key. A write calls it early, since Forget needs both.
 func (n *Cache[V]) Prefetch(key string) {
 	mixed := mixHash(n.Hash(key))
 	if t := n.tables[mixed>>58].Load(); t != nil {

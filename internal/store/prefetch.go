@@ -6,7 +6,8 @@ import (
 	"github.com/peercache/peercache/internal/prefetch"
 )
 
-// PrefetchWrite tells that a key is about to be written, so that the waits for what a write changes overlap.
+// PrefetchWrite starts to load the memory that a write of a key needs: its index slot, its segment's lock and its shard's
+// write number. The cache misses then overlap.
 func (s *Store) PrefetchWrite(sp *Space, key string) {
 	k := sp.Key(key)
 	s.LRU.Prefetch(k.Hash)
