@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/clock"
 	"github.com/peercache/peercache/internal/codec"
 	"github.com/peercache/peercache/internal/near"
 	"github.com/peercache/peercache/internal/prefix"
@@ -38,8 +37,8 @@ type Cache[V any] struct {
 	codec codec.Codec[V]
 	tag   uint16 // the codec's id
 	near  *near.Cache[V]
-	rush  clock.Rush // of near hits
-	loads bool       // Load or LoadMany is given
+	hits  *read.Hits
+	loads bool // Load or LoadMany is given
 
 	keeper strong.Keeper
 	linear bool // the keeper's are linearizable
@@ -111,7 +110,10 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 	if c.opts.LoadMany != nil {
 		f.LoadMany, f.MostKeys = c.loadMany, c.opts.LoadManyMax
 	}
-	return c.kept(f)
+	hits := read.HitOptions{Space: sp, Index: &c.near.Index, Codec: c.tag, Life: c.life}
+	c.keepBy(f, &hits)
+	c.hits = c.n.reader.NewHits(hits)
+	return f
 }
 
 // Get returns the value of a key: what the cluster holds, or else what the
@@ -119,38 +121,41 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 // when the loader failed, [ErrUnavailable] when no member that could answer was
 // reached, ctx's when that ended first, or [ErrClosed].
 func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
-	near := c.near.Hash(key)
-	if v, ok := c.nearHit(near, key); ok {
-		return v, nil
+	e, near := c.hits.Near(key)
+	switch {
+	case e == nil:
+		v, from, err := c.getPast(ctx, near, key, c.loads)
+		return v, orNotFound(from, err)
+	case c.opts.Clone == nil:
+		return c.near.Value(e), nil // most calls end here, where each further call shows
 	}
-	v, _, err := c.getPast(ctx, near, key)
-	return v, err
+	return c.handOut(c.near.Value(e))
 }
 
 // Lookup returns the value that the cluster holds of a key, and whether it
 // holds one. It never loads.
 func (c *Cache[V]) Lookup(ctx context.Context, key string) (V, bool, error) {
-	near := c.near.Hash(key)
-	if v, ok := c.nearHit(near, key); ok {
-		return v, true, nil
-	}
-	hash := ring.Hash(c.sp.Keyspace, key)
-	if v, ok := c.ownHit(near, hash, key); ok {
-		return v, true, nil
-	}
-	v, from, err := c.find(ctx, near, hash, key, false)
+	v, from, err := c.get(ctx, key, false)
 	return v, from != SourceNone, err
 }
 
-// find is Get and Lookup past the near tier.
-func (c *Cache[V]) find(ctx context.Context, near, hash uint64, key string, load bool) (v V, from Source, err error) {
+// orNotFound returns the error of a Get.
+func orNotFound(from Source, err error) error {
+	if err == nil && from == SourceNone {
+		return ErrNotFound
+	}
+	return err
+}
+
+// find is Get and Lookup where there was no hit.
+func (c *Cache[V]) find(ctx context.Context, near uint64, key string, load bool) (v V, from Source, err error) {
 	if err := checkKey(key); err != nil {
 		return v, SourceNone, err
 	}
 	// The token comes before all else: what is read after a write that came
 	// since then must not be kept near.
 	token := c.near.Token(near)
-	owned := c.n.holdsAll(ring.ShardOfHash(hash))
+	owned := c.n.shards.HoldsAll(ring.ShardOf(c.sp.Keyspace, key))
 	began := c.n.local.Clock.Elapsed()
 	r := c.ask(ctx, key, load)
 	if r.Err != nil {
@@ -169,10 +174,7 @@ func (c *Cache[V]) find(ctx context.Context, near, hash uint64, key string, load
 		}
 	}
 	c.keepNear(near, key, v, &r, owned, began, token)
-	if v, err = c.handOut(v); err != nil {
-		return v, SourceNone, err
-	}
-	return v, Source(r.Source()), nil
+	return c.handOutFrom(Source(r.Source()), v)
 }
 
 // keepNear installs a value in the near tier where it may be.
@@ -342,11 +344,18 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	var rest []string
 	var about []missing // each of rest
 	failed := make(map[string]error)
+	give := func(key string, shared V) {
+		if v, err := c.handOut(shared); err != nil {
+			failed[key] = err
+		} else {
+			values[key] = v
+		}
+	}
 	c.n.local.Pauses.Glance()
 	for _, key := range keys {
-		near := c.near.Hash(key)
-		if v, ok := c.nearHit(near, key); ok {
-			values[key] = v
+		e, near := c.hits.Near(key)
+		if e != nil {
+			give(key, c.near.Value(e))
 			continue
 		}
 		if err := checkKey(key); err != nil {
@@ -355,7 +364,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		}
 		token := c.near.Token(near)
 		rest = append(rest, key)
-		about = append(about, missing{near, token, c.n.holdsAll(ring.ShardOf(c.sp.Keyspace, key))})
+		about = append(about, missing{near, token, c.n.shards.HoldsAll(ring.ShardOf(c.sp.Keyspace, key))})
 	}
 	began := c.n.local.Clock.Elapsed()
 	var spent time.Duration // for loads, where some took too long
@@ -382,12 +391,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		}
 		m := &about[i]
 		c.keepNear(m.near, key, value, &r, m.owned, began, m.token)
-		value, err := c.handOut(value)
-		if err != nil {
-			failed[key] = err
-			continue
-		}
-		values[key] = value
+		give(key, value)
 	}
 	c.replaceMany(ctx, odd, load, spent, values, failed)
 	return values, keysError(failed)

@@ -7,6 +7,7 @@ import (
 	"github.com/peercache/peercache/internal/agree"
 	"github.com/peercache/peercache/internal/bytestore"
 	"github.com/peercache/peercache/internal/check"
+	"github.com/peercache/peercache/internal/read"
 	"github.com/peercache/peercache/internal/store"
 	"github.com/peercache/peercache/internal/strong"
 )
@@ -81,13 +82,13 @@ func (o *Options[V]) checkConsistency(n *Node, f *check.Faults) {
 	f.If(o.ReadReplicas, "ReadReplicas", "given for a Linearizable cache, of which all owners answer")
 }
 
-// kept returns what goes on with a cache's face, by its consistency.
-func (c *Cache[V]) kept(f *store.Face) *store.Face {
+// keepBy sets all that depends on the cache's consistency.
+func (c *Cache[V]) keepBy(f *store.Face, hits *read.HitOptions) {
 	c.keeper = strong.Available{Reader: c.n.reader, Writer: c.n.writer}
 	if c.opts.Consistency == Linearizable {
 		c.keeper, c.linear = c.n.strong, true
 		f.Linear, f.Direct = true, c.opts.WhenCut == LoadDirect
 		f.Held = func() bytestore.SpaceStats { return c.n.strong.Held(c.sp.Name) }
+		hits.Leased = c.n.strong.LeasedAt
 	}
-	return f
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/peercache/peercache/internal/collide"
 	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/read"
 	"github.com/peercache/peercache/internal/store"
 	"github.com/peercache/peercache/internal/tally"
 )
@@ -88,9 +89,9 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 	}
 }
 
-// In a rush a pause is noticed within lookedHits near hits, and else by the first.
+// In a rush a pause is noticed within read.LookedHits near hits, and else by the first.
 func TestNearHitsNoticeAPause(t *testing.T) {
-	for before, most := range map[int64]int{0: 1, math.MaxInt32: lookedHits} {
+	for before, most := range map[int64]int{0: 1, math.MaxInt32: read.LookedHits} {
 		node, err := prepare(t.Context(), Config{}, new(net.Listener)) // none of its goroutines runs, as in a pause
 		require.NoError(t, err)
 		node.refresh()
@@ -99,16 +100,16 @@ func TestNearHitsNoticeAPause(t *testing.T) {
 		require.NoError(t, err)
 		hash := c.near.Hash("k")
 		require.True(t, c.near.Put(hash, "k", "v", 1, 0, c.near.Token(hash), 0))
-		c.rush.Count(node.local.Pauses.Beats(), before)
+		c.hits.Rush.Count(node.local.Pauses.Beats(), before)
 
 		const limit = time.Millisecond
 		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration) { c.near.Clear() })
 		time.Sleep(2 * limit) // the processor's counter knows no virtual time
-		hit := true
-		for range most {
-			_, hit = c.nearHit(hash, "k")
+		for range most - 1 {
+			c.hits.Near("k")
 		}
-		require.False(t, hit)
+		hit, _ := c.hits.Near("k")
+		require.Nil(t, hit)
 	}
 }
 

@@ -42,9 +42,6 @@ func (s *Source) UnmarshalText(text []byte) error {
 // counters and headers such as X-Cache. Beside an error the Source is
 // SourceNone.
 func (c *Cache[V]) GetFrom(ctx context.Context, key string) (V, Source, error) {
-	near := c.near.Hash(key)
-	if v, ok := c.nearHit(near, key); ok {
-		return v, SourceNear, nil
-	}
-	return c.getPast(ctx, near, key)
+	v, from, err := c.get(ctx, key, c.loads)
+	return v, from, orNotFound(from, err)
 }

@@ -16,7 +16,7 @@ import (
 func looks(s *Store, k Key) (slots, records int) {
 	h := s.mix(k.Hash)
 	places := []uint64{h}
-	if s.crowds.has(h) {
+	if s.segment(h).crowds.has(h) {
 		places = []uint64{s.mixKey(&k), h}
 	}
 	for _, h := range places {

@@ -4,9 +4,9 @@ package bytestore
 // the ref of the record in the lower half. A slot's home follows from its tag alone, so that
 // growing and deleting touch no record. Empty slots are 0, for which reason tags are not.
 type index struct {
+	where whereabouts // of slots
 	slots []uint64
 	n     int
-	where whereabouts // of slots
 }
 
 const (

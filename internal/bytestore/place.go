@@ -50,22 +50,12 @@ func (s *seeds) mixKey(k *Key) uint64 {
 	return s.mix(h + uint64(k.Space)*0x9e3779b97f4a7c15)
 }
 
-// crowds tells of which hashes keys may be at their second places: some bits for each segment of first places, of which
-// one belongs to a hash. They are set with the segment's lock held, for good, and may be read without.
-type crowds struct {
-	words    []atomic.Uint64
-	segShift uint
-}
-
-// crowdWords is how many words of bits there are for a segment.
-const crowdWords = 4
-
-func newCrowds(g *geometry) crowds {
-	return crowds{make([]atomic.Uint64, crowdWords*g.segments), g.segShift}
-}
+// crowds tells of which hashes of a segment keys may be at their second places: one of its bits belongs to a hash. They are
+// set with the segment's lock held, for good, and may be read without.
+type crowds [4]atomic.Uint64
 
 func (c *crowds) place(h uint64) (word *atomic.Uint64, bit uint64) {
-	return &c.words[h>>c.segShift*crowdWords+h>>38%crowdWords], h >> 32 % 64
+	return &c[h>>38%uint64(len(c))], h >> 32 % 64
 }
 
 func (c *crowds) has(h uint64) bool {
@@ -82,10 +72,10 @@ func (c *crowds) set(h uint64) {
 func (s *Store) locate(k *Key) (*segment, int, record) {
 	h := s.mix(k.Hash)
 	g := s.segment(h)
-	if !s.crowds.has(h) {
+	if !g.crowds.has(h) {
 		g.mu.Lock()
 		slot, r := g.find(tagOf(h), k)
-		if slot >= 0 || !s.crowds.has(h) {
+		if slot >= 0 || !g.crowds.has(h) {
 			return g, slot, r
 		}
 		g.mu.Unlock()
@@ -108,14 +98,14 @@ func (s *Store) locate(k *Key) (*segment, int, record) {
 func (d *draft) lock(s *Store) (in, also *segment) {
 	h := s.mix(d.key.Hash)
 	g := s.segment(h)
-	if !s.crowds.has(h) {
+	if !g.crowds.has(h) {
 		g.mu.Lock()
-		if !s.crowds.has(h) {
+		if !g.crowds.has(h) {
 			d.tag, d.twice = tagOf(h), false
 			if d.slot, _ = g.find(d.tag, d.key); d.slot >= 0 || g.index.count(d.tag) < sameTag {
 				return g, nil
 			}
-			s.crowds.set(h)
+			g.crowds.set(h)
 		}
 		g.mu.Unlock()
 	}

@@ -19,6 +19,14 @@ func (s *Store) Prefetch(hash uint64) {
 // prefetch loads the cache lines after the head of a record. They hold the key and the value of a small record.
 func (r record) prefetch() { prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceData(r)))) }
 
+// prefetchNext loads the memory after a small value that was just allocated. The allocator is likely to give it to the next
+// value of that size, and the release of a lock waits until the copy has reached the processor's cache.
+func prefetchNext(value []byte) {
+	next := uintptr(unsafe.Pointer(unsafe.SliceData(value))) + uintptr(len(value))
+	prefetch.ToWrite(next)
+	prefetch.ToWrite(next + 64)
+}
+
 // A whereabouts tells where the slots of an index lie, to goroutines that do not hold its lock. It may be out of date, so
 // its addresses are only prefetched.
 type whereabouts struct {

@@ -22,15 +22,18 @@ type segment struct {
 
 	readCounts // beside mu, so that a read writes one cache line
 
-	number  int // in the Store
-	shape   *shape
-	index   index
-	rings   [2]ring
+	// What each read needs, in few cache lines.
+	crowds crowds
+	shape  *shape
+	young  uint32 // units behind the head of the small ring in which reads do not count
+	index  index
+	rings  [2]ring
+
+	number  int         // in the Store
 	dead    [2]uint64   // units of dead records in each ring
 	heads   [2][]uint32 // low 31 bits of the position of the newest record of each chain, or noLink
 	ghost   ghost       // of entries that were evicted
 	split   split       // of the memory between the rings
-	young   uint32      // units behind the head of the small ring in which reads do not count
 	extents extents
 	spaces  spaceTable
 	pressed bool   // has evicted since it was empty, so a ghost is of use
@@ -41,13 +44,13 @@ type segment struct {
 	inline   atomic.Int64 // bytes of the blocks of both rings
 	external atomic.Int64 // bytes of extents
 
-	_ [64]byte
+	_ [72]byte // to whole cache lines, and an odd number of them: else all locks fall into few sets of the cache
 }
 
 // readCounts are what each read of a segment writes. They keep what it only reads off their cache line.
 type readCounts struct {
 	hits, misses uint64
-	_            [64]byte
+	_            [40]byte
 }
 
 // at returns the record that a ref names.

@@ -15,7 +15,6 @@ type Store struct {
 	onEvict  func(Entry, Reason)
 	onRenew  func(hash uint64)
 	segments []segment
-	crowds   crowds
 	presence presence
 
 	maxBytes atomic.Int64
@@ -51,7 +50,6 @@ func New(o Options) *Store {
 		s.now = func() time.Duration { return time.Since(start) }
 	}
 	s.segments = make([]segment, s.geometry.segments)
-	s.crowds = newCrowds(&s.geometry)
 	s.presence = newPresence(&s.geometry)
 	n := s.bound(o.MaxBytes)
 	sh := newShape(&s.geometry, n)
@@ -113,13 +111,15 @@ func (s *Store) read(k *Key, m *Meta, dst []byte, use bool) ([]byte, bool) {
 		return append(dst, v...), true
 	}
 	_, v := r.inline()
-	if dst == nil {
-		dst = make([]byte, len(v)) // faster than append
-		copy(dst, v)
-	} else {
+	if dst != nil {
 		dst = append(dst, v...)
+		g.mu.Unlock()
+		return dst, true
 	}
+	dst = make([]byte, len(v)) // faster than append
+	copy(dst, v)
 	g.mu.Unlock()
+	prefetchNext(dst)
 	return dst, true
 }
 

@@ -11,7 +11,7 @@ import (
 // else out, and a miss of it costs little as long as the store has it. reads
 // counts such readers: one in voteSample of them has a vote, which finds the
 // same keys at a fraction of the cost; of cheap values one in cheapSample.
-func (n *Cache[V]) Admits(hash uint64, size int, reads int64) bool {
+func (n *Index) Admits(hash uint64, size int, reads int64) bool {
 	// Spread, lest keys that come in turn meet the same count each time.
 	limit, lot := n.max.Load(), mixHash(uint64(reads))
 	if cost := n.entryCost + int64(size); cost > limit/maxShare {
@@ -42,15 +42,15 @@ const (
 )
 
 // isCheap reports whether a value of some size costs little more from the store than from here.
-func (n *Cache[V]) isCheap(size int) bool { return n.Raw && size <= cheapCopy }
+func (n *Index) isCheap(size int) bool { return n.Raw && size <= cheapCopy }
 
 // churns reports whether it costs less to read a value from the store each time than to put it between writes.
-func (n *Cache[V]) churns(hash uint64, size int) bool {
+func (n *Index) churns(hash uint64, size int) bool {
 	s := n.stripes[mixHash(hash)>>58].Load()
 	return n.isCheap(size) && s != nil && s.churn.Load() > mostChurn/2
 }
 
-func (s *stripe[V]) addChurnLocked(by int32) {
+func (s *stripe) addChurnLocked(by int32) {
 	s.churn.Store(min(max(s.churn.Load()+by, 0), mostChurn))
 }
 

@@ -14,12 +14,12 @@ func bornAt(stamp uint64) uint32 {
 }
 
 // Age returns how old the value is at a reading of the clock that stamps values.
-func (e *Entry[V]) Age(now uint64) time.Duration {
+func (e *Entry) Age(now uint64) time.Duration {
 	return time.Duration(max(int32(bornAt(now)-e.born), 0)) * ageUnit
 }
 
 // Until returns until when a copy may live: where reads keep a value alive, its owner must hear of them.
-func (n *Cache[V]) Until(expires, idle, now time.Duration) time.Duration {
+func (n *Index) Until(expires, idle, now time.Duration) time.Duration {
 	if idle == 0 {
 		return expires
 	}

@@ -3,7 +3,7 @@ package near
 import "time"
 
 // reserve takes bytes and evicts entries until there are as many.
-func (n *Cache[V]) reserve(need int64, now time.Duration) bool {
+func (n *Index) reserve(need int64, now time.Duration) bool {
 	ok := n.take(need)
 	for visits := 0; !ok && visits < evictVisits; visits++ {
 		n.evict(int(n.hand.Add(1)%stripeCount), need, now)
@@ -13,7 +13,7 @@ func (n *Cache[V]) reserve(need int64, now time.Duration) bool {
 }
 
 // take reserves bytes if there are as many.
-func (n *Cache[V]) take(need int64) bool {
+func (n *Index) take(need int64) bool {
 	for used := n.bytes.Load(); used+need <= n.max.Load(); used = n.bytes.Load() {
 		if n.bytes.CompareAndSwap(used, used+need) {
 			return true
@@ -24,7 +24,7 @@ func (n *Cache[V]) take(need int64) bool {
 
 // evict evicts entries of a stripe until there is room, or all that it looks at
 // are to be kept.
-func (n *Cache[V]) evict(i int, need int64, now time.Duration) {
+func (n *Index) evict(i int, need int64, now time.Duration) {
 	s := n.stripes[i].Load()
 	if s == nil || s.entries.Load() == 0 {
 		return

@@ -7,7 +7,7 @@ import (
 // Hash returns the hash of a key that the other methods take. It is not the one
 // that places keys: for that one an attacker can make keys that collide, and
 // they would share one bucket here.
-func (n *Cache[V]) Hash(key string) uint64 { return maphash.String(n.seed, key) }
+func (n *Index) Hash(key string) uint64 { return maphash.String(n.seed, key) }
 
 // mixHash spreads a key's hash (Knuth, The Art of Computer Programming 3, 6.4).
 // From the top there are 6 bits for the stripe, 5 for the change counter, 7 for

@@ -20,7 +20,7 @@ import (
 // get is find for those who want the value.
 func (n *Cache[V]) get(hash uint64, key string, recent time.Duration) (v V, ok bool) {
 	if e, _ := n.Find(hash, key); e != nil && !n.Expired(e, recent) {
-		return e.Value, true
+		return n.Value(e), true
 	}
 	return v, false
 }
@@ -534,7 +534,8 @@ func TestNearHoldsNothingThatIsGone(t *testing.T) {
 	runtime.KeepAlive(n)
 
 	large := fmt.Sprintf("%01000d", 7)
-	e := newEntry(1, large[:100], 1)
+	var e Entry
+	e.setKey(1, large[:100])
 	require.NotSame(t, unsafe.StringData(large), unsafe.StringData(e.long))
 }
 

@@ -7,7 +7,7 @@ import (
 )
 
 // Prefetch starts to load the bucket and the change counter of a key. A write calls it early, since Forget needs both.
-func (n *Cache[V]) Prefetch(key string) {
+func (n *Index) Prefetch(key string) {
 	mixed := mixHash(n.Hash(key))
 	if t := n.tables[mixed>>58].Load(); t != nil {
 		prefetch.ToRead(uintptr(unsafe.Pointer(t.bucket(mixed))))

@@ -215,6 +215,12 @@ func (s *Shards) holds(number int) bool { return s.rule.Phase(number) != shard.F
 // Filled reports whether this node holds all of a shard that it should.
 func (s *Shards) Filled(number int) bool { return s.rule.Phase(number) != shard.Behind }
 
+// HoldsAll reports whether this node owns a shard and has all of it: then every write of it comes here.
+func (s *Shards) HoldsAll(shard int) bool {
+	// The view before the shard's state: a shard is marked before the view in which it has to be filled is there to see.
+	return s.local.View.Load().Owns(s.local.Incarnation, shard) && s.Filled(shard)
+}
+
 // Missing lists the shards that this node owns by a view and of which it does not hold all yet.
 func (s *Shards) Missing(v *cluster.View) []int {
 	missing := []int{}

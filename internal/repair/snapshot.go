@@ -288,11 +288,6 @@ func (s *Shards) ServeCopy(ctx context.Context, req mux.Request, progress func(m
 	})
 }
 
-// HoldsAll reports whether this node is an owner of a shard and holds all of it.
-func (s *Shards) HoldsAll(shard int) bool {
-	return s.local.View.Load().Owns(s.local.Incarnation, shard) && s.Filled(shard)
-}
-
 // Held lists the shards that this node holds, be it not all of them wholly.
 func (s *Shards) Held() (held []int) {
 	for shard := range ring.Shards {

@@ -119,6 +119,12 @@ var table = []mutation{
 	{name: "1 no near copy is older than the store", test: []string{"./test", "TestReplicaKeepsNothingNear"}, edits: []edit{
 		{"cache.go", "if owned && !r.Own && ", "if false && "},
 	}},
+	{name: "1 no near copy is of a value that has changed", test: []string{"./test", "TestValueThatChangedWhile"}, edits: []edit{
+		{"internal/read/hits.go", " && held.Version == o.meta.Version", ""},
+	}},
+	{name: "1 no near copy is of a shard that was lost", test: []string{"./test", "TestValueOfAShardThatWasLost"}, edits: []edit{
+		{"internal/read/hits.go", "if !h.shards.HoldsAll(int(o.key.Shard)) {", "if o == nil {"},
+	}},
 	{name: "7 a write waits for its owners", plan: "crash", seeds: 40, edits: []edit{
 		{"internal/replication/deliver.go", "if d.quiet && d.to.Former {", "if d.quiet || !d.quiet {"},
 		{"internal/replication/try.go", "return d.confirmed", "return d != nil"},

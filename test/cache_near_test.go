@@ -1,0 +1,89 @@
+package test
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// A gatedCodec decodes the value "old" only once its gate is closed.
+type gatedCodec struct{ gate chan struct{} }
+
+func (gatedCodec) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
+
+func (c gatedCodec) Decode(data []byte) (string, error) {
+	if string(data) == "old" {
+		<-c.gate
+	}
+	return string(data), nil
+}
+
+// whileDecoding sets keys to "old", and calls meanwhile when a Get of each has read it and not yet decoded it.
+func (c gatedCodec) whileDecoding(t *testing.T, cache *peercache.Cache[string], keys []string, meanwhile func()) {
+	var gets sync.WaitGroup
+	for _, key := range keys {
+		require.NoError(t, cache.Set(t.Context(), key, "old"))
+		gets.Go(func() { _, _ = cache.Get(t.Context(), key) })
+	}
+	synctest.Wait()
+	meanwhile()
+	close(c.gate)
+	gets.Wait()
+}
+
+func TestValueThatChangedWhileItWasDecodedIsNotKeptNear(t *testing.T) {
+	for _, change := range []string{"Set", "Delete", "Clear", "Touch"} {
+		t.Run(change, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				ctx, codec := t.Context(), gatedCodec{make(chan struct{})}
+				cache := newCache(t, startNode(t, peercache.Config{}), peercache.Options[string]{Codec: codec})
+				codec.whileDecoding(t, cache, []string{"k"}, func() {
+					require.NoError(t, map[string]func() error{
+						"Set":    func() error { return cache.Set(ctx, "k", "new") },
+						"Delete": func() error { return cache.Delete(ctx, "k") },
+						"Clear":  func() error { return cache.Clear(ctx) },
+						"Touch":  func() error { return cache.Touch(ctx, "k", time.Second) },
+					}[change]())
+				})
+				time.Sleep(2 * time.Second)
+				v, _, err := cache.Lookup(ctx, "k")
+				require.NoError(t, err)
+				require.NotEqual(t, "old", v)
+			})
+		})
+	}
+}
+
+// 1. An owner reads a value. 2. The shard goes to another member; the store keeps it for a while. 3. The value is decoded.
+// Nothing would tell a near copy of later writes.
+func TestValueOfAShardThatWasLostWhileItWasDecodedIsNotKeptNear(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		codec := gatedCodec{make(chan struct{})}
+		opts := peercache.Options[string]{Codec: codec}
+		first := newCache(t, c.Nodes[0], opts)
+		var keys []string
+		for i := range 40 {
+			keys = append(keys, fmt.Sprint(i))
+		}
+		codec.whileDecoding(t, first, keys, func() {
+			c.Start(1)
+			c.WaitAgree()
+		})
+		time.Sleep(time.Minute)
+		second := newCache(t, c.Nodes[1], opts)
+		for _, key := range keys {
+			require.NoError(t, second.Set(t.Context(), key, "new"))
+			v, err := first.Get(t.Context(), key)
+			require.NoError(t, err)
+			require.Equal(t, "new", v, key)
+		}
+	})
+}
