@@ -95,7 +95,7 @@ func (g *segment) adopt(s *Store, rec record, to int) (freed int64) {
 		g.index.add(tag, ref)
 		return freed
 	}
-	key, value := rec.inline()
+	key, value := rec.inlineKey(), rec.inlineValue()
 	data := append(append(make([]byte, 0, len(key)+len(value)), key...), value...)
 	body := rec.body()
 	counts := g.spaces.of(s, rec.space())

@@ -22,9 +22,7 @@ func (r record) prefetch() { prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceD
 // prefetchNext loads the memory after a small value that was just allocated. The allocator is likely to give it to the next
 // value of that size, and the release of a lock waits until the copy has reached the processor's cache.
 func prefetchNext(value []byte) {
-	next := uintptr(unsafe.Pointer(unsafe.SliceData(value))) + uintptr(len(value))
-	prefetch.ToWrite(next)
-	prefetch.ToWrite(next + 64)
+	prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceData(value))) + uintptr(len(value)) - 1)
 }
 
 // A whereabouts tells where the slots of an index lie, to goroutines that do not hold its lock. It may be out of date, so

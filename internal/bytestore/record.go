@@ -80,29 +80,25 @@ func (r record) setLink(l uint32) { le.PutUint32(r[recLink:], l) }
 // body is the offset of the key, or of the extent's number.
 func (r record) body() int {
 	k := r[recKind]
-	n := recHeader
-	if k&kindOptions != 0 {
-		if k&kindExpiry != 0 {
-			n += r.expiryBytes()
-		}
-		if k&kindW != 0 {
-			n += stampBytes
-		}
-		if k&kindV != 0 {
-			n += stampBytes
-		}
+	n := recHeader + int(k/kindW&1+k/kindV&1)*stampBytes
+	if k&kindExpiry != 0 {
+		n += r.expiryBytes()
 	}
 	return n
 }
 
 func (r record) extent() uint32 { return le.Uint32(r[r.body():]) }
 
-// inline returns key and value of a record that is not external.
-func (r record) inline() (key, value []byte) {
-	b := r.body()
-	k := b + int(le.Uint16(r[recKeyLen:]))
-	v := k + int(le.Uint16(r[recValLen:]))
-	return r[b:k:k], r[k:v:v]
+// inlineKey returns the key of a record that is not external.
+func (r record) inlineKey() []byte {
+	n := le.Uint16(r[recKeyLen:])
+	return r[r.body():][:n:n]
+}
+
+// inlineValue returns the value of a record that is not external.
+func (r record) inlineValue() []byte {
+	n := le.Uint16(r[recValLen:])
+	return r[r.body()+int(le.Uint16(r[recKeyLen:])):][:n:n]
 }
 
 // expires returns the moment of expiry in milliseconds; the record has kindExpiry.
@@ -199,6 +195,14 @@ func (r record) readMeta(m *Meta, ring int) {
 			}
 		}
 		r.readVersion(&m.Version)
+	}
+}
+
+// readBrief fills in a zero Brief.
+func (r record) readBrief(b *Brief) {
+	b.Tag, b.Flags = le.Uint16(r[recTag:]), r[recFlags]
+	if r[recKind]&kindW != 0 {
+		b.V = Stamp(r[r.body()-stampBytes:]) // the last stamp
 	}
 }
 

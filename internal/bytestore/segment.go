@@ -136,16 +136,37 @@ func (g *segment) key(r record) []byte {
 	if r.external() {
 		return g.extents.key(r.extent())
 	}
-	k, _ := r.inline()
-	return k
+	return r.inlineKey()
 }
 
 func (g *segment) value(r record) []byte {
 	if r.external() {
 		return g.extents.value(r.extent())
 	}
-	_, v := r.inline()
-	return v
+	return r.inlineValue()
+}
+
+// copyAndUnlock appends the value of a record to dst, and releases the segment's lock. The result is not nil.
+func (g *segment) copyAndUnlock(r record, dst []byte) []byte {
+	if r.external() {
+		v := g.extents.value(r.extent())
+		g.mu.Unlock() // an extent does not change
+		if dst == nil {
+			dst = []byte{}
+		}
+		return append(dst, v...)
+	}
+	v := r.inlineValue()
+	if dst != nil {
+		dst = append(dst, v...)
+		g.mu.Unlock()
+		return dst
+	}
+	dst = make([]byte, len(v)) // faster than append
+	copy(dst, v)
+	g.mu.Unlock()
+	prefetchNext(dst)
+	return dst
 }
 
 // meta returns the metadata of a record in the given ring.

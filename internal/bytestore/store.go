@@ -81,46 +81,39 @@ func (s *Store) segment(h uint64) *segment { return &s.segments[h>>s.segShift] }
 
 // Read appends the value under k to dst and counts as a use. Without an entry it returns dst as it was. It allocates only
 // to grow dst. A value that is found is not nil.
-func (s *Store) Read(k Key, dst []byte) (value []byte, m Meta, ok bool) {
-	value, ok = s.read(&k, &m, dst, true)
-	return value, m, ok
-}
-
-// ReadInto is Read without copies of the key and the metadata. *m is zero when it is called.
-func (s *Store) ReadInto(k *Key, m *Meta, dst []byte) ([]byte, bool) { return s.read(k, m, dst, true) }
+func (s *Store) Read(k Key, dst []byte) (value []byte, m Meta, ok bool) { return s.read(&k, dst, true) }
 
 // Peek is Read without counting as a use, nor as a hit or a miss.
 func (s *Store) Peek(k Key, dst []byte) (value []byte, m Meta, ok bool) {
-	value, ok = s.read(&k, &m, dst, false)
-	return value, m, ok
+	return s.read(&k, dst, false)
 }
 
-func (s *Store) read(k *Key, m *Meta, dst []byte, use bool) ([]byte, bool) {
+func (s *Store) read(k *Key, dst []byte, use bool) (_ []byte, m Meta, _ bool) {
 	g, slot, r := s.lookup(k, use)
+	if slot < 0 {
+		g.mu.Unlock()
+		return dst, m, false
+	}
+	r.readMeta(&m, g.ringOf(slot))
+	return g.copyAndUnlock(r, dst), m, true
+}
+
+// A Brief is the part of a [Meta] that a hit needs.
+type Brief struct {
+	V     Stamp // of the Version
+	Tag   uint16
+	Flags uint8
+}
+
+// ReadBrief is Read for callers that need no more than a Brief. *b is zero when it is called.
+func (s *Store) ReadBrief(k *Key, b *Brief, dst []byte) ([]byte, bool) {
+	g, slot, r := s.lookup(k, true)
 	if slot < 0 {
 		g.mu.Unlock()
 		return dst, false
 	}
-	r.readMeta(m, g.ringOf(slot))
-	if r.external() {
-		v := g.extents.value(r.extent())
-		g.mu.Unlock()
-		if dst == nil {
-			dst = []byte{}
-		}
-		return append(dst, v...), true
-	}
-	_, v := r.inline()
-	if dst != nil {
-		dst = append(dst, v...)
-		g.mu.Unlock()
-		return dst, true
-	}
-	dst = make([]byte, len(v)) // faster than append
-	copy(dst, v)
-	g.mu.Unlock()
-	prefetchNext(dst)
-	return dst, true
+	r.readBrief(b)
+	return g.copyAndUnlock(r, dst), true
 }
 
 // Share is Read for callers that change nothing of the value: it copies none that has an allocation of its own. Others

@@ -12,6 +12,7 @@ import (
 	"github.com/peercache/peercache/internal/repair"
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/store"
+	"github.com/peercache/peercache/internal/version"
 )
 
 // Each near hit looks whether this process was paused; in a rush only one in LookedHits of a goroutine does. The look reads
@@ -93,7 +94,7 @@ func (h *Hits) sample(key string, o store.Outcome, began clock.Moment, age time.
 // An OwnHit is a read of the own store.
 type OwnHit struct {
 	key   bytestore.Key
-	meta  bytestore.Meta
+	brief bytestore.Brief
 	began clock.Moment
 }
 
@@ -108,8 +109,8 @@ func (h *Hits) Own(o *OwnHit, key string, room []byte) (value []byte, ok bool) {
 		return nil, false
 	}
 	o.key.Hash, o.key.Space, o.key.Shard, o.key.Name = hash, h.Space.ID, uint16(shard), key
-	value, ok = h.lru.ReadInto(&o.key, &o.meta, room)
-	return value, ok && o.meta.Tag == h.Codec && o.meta.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0
+	value, ok = h.lru.ReadBrief(&o.key, &o.brief, room)
+	return value, ok && o.brief.Tag == h.Codec && o.brief.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0
 }
 
 // Count counts a hit whose value has been decoded, and reports whether the near tier admits it. hash is the one that
@@ -124,7 +125,7 @@ func (h *Hits) Count(o *OwnHit, hash uint64, size int) (admitted bool) {
 }
 
 // Stamp returns when the value was made.
-func (o *OwnHit) Stamp() uint64 { return store.OrderOf(o.meta.Version).V.Time }
+func (o *OwnHit) Stamp() uint64 { return version.FromBytes(o.brief.V).Time }
 
 // Token returns the token with which the value of a hit may be put near, and until when; ok is false if the value is out
 // of date. Most hits are not put near, and to take a token costs a cache miss. So it is taken only now, and what the hit
@@ -138,5 +139,5 @@ func (h *Hits) Token(o *OwnHit, hash uint64) (token uint64, until time.Duration,
 	}
 	held := h.lru.Stat(o.key)
 	until = h.Index.Until(held.Expires, time.Duration(held.Idle)*time.Millisecond, now)
-	return token, until, held.Exists && !held.Expired && held.Version == o.meta.Version
+	return token, until, held.Exists && !held.Expired && held.Version.V == o.brief.V
 }

@@ -120,7 +120,7 @@ var table = []mutation{
 		{"cache.go", "if owned && !r.Own && ", "if false && "},
 	}},
 	{name: "1 no near copy is of a value that has changed", test: []string{"./test", "TestValueThatChangedWhile"}, edits: []edit{
-		{"internal/read/hits.go", " && held.Version == o.meta.Version", ""},
+		{"internal/read/hits.go", " && held.Version.V == o.brief.V", ""},
 	}},
 	{name: "1 no near copy is of a shard that was lost", test: []string{"./test", "TestValueOfAShardThatWasLost"}, edits: []edit{
 		{"internal/read/hits.go", "if !h.shards.HoldsAll(int(o.key.Shard)) {", "if o == nil {"},
