@@ -28,17 +28,17 @@ func (c *Cache[V]) getPast(ctx context.Context, near uint64, key string, load bo
 	var ok bool
 	if p, raw := any(&v).(*[]byte); raw && c.tag == codec.BytesID {
 		// What the store gives is a copy already.
-		*p, ok = c.hits.Own(&hit, key, nil)
+		*p, ok = c.hits.Own(&hit, near, key, nil)
 		*p = slices.Clip(*p) // it may be shared by callers that append to it
 		size = len(*p)
 	} else {
-		v, size, ok = c.decodeOwn(&hit, key)
+		v, size, ok = c.decodeOwn(&hit, near, key)
 	}
 	if !ok {
 		return c.find(ctx, near, key, load)
 	}
-	if c.hits.Count(&hit, near, size) {
-		if token, until, ok := c.hits.Token(&hit, near); ok {
+	if c.hits.Count(&hit, size) {
+		if token, until, ok := c.hits.Token(&hit); ok {
 			c.near.Put(near, key, v, size, until, token, hit.Stamp())
 			return c.handOutFrom(SourceStore, v)
 		}
@@ -47,13 +47,13 @@ func (c *Cache[V]) getPast(ctx context.Context, near uint64, key string, load bo
 }
 
 // decodeOwn reads and decodes what the store holds of a key.
-func (c *Cache[V]) decodeOwn(hit *read.OwnHit, key string) (v V, size int, ok bool) {
+func (c *Cache[V]) decodeOwn(hit *read.OwnHit, near uint64, key string) (v V, size int, ok bool) {
 	buf, _ := c.n.buffers.Get().(*readBuffer)
 	if buf == nil {
 		buf = new(readBuffer)
 	}
 	defer c.n.buffers.Put(buf)
-	data, ok := c.hits.Own(hit, key, buf[:0])
+	data, ok := c.hits.Own(hit, near, key, buf[:0])
 	if !ok {
 		return v, 0, false
 	}

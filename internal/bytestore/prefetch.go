@@ -11,9 +11,7 @@ import (
 // memory, and a part of the wait is then over while the caller does something else. It takes no lock and changes nothing.
 func (s *Store) Prefetch(hash uint64) {
 	h := s.mix(hash)
-	g := s.segment(h)
-	prefetch.ToRead(g.index.where.home(tagOf(h)))
-	prefetch.ToWrite(uintptr(unsafe.Pointer(&g.mu)))
+	prefetch.ToRead(s.segment(h).index.where.home(tagOf(h)))
 }
 
 // prefetch loads the cache lines after the head of a record. They hold the key and the value of a small record.

@@ -5,21 +5,46 @@ import (
 	"sync/atomic"
 )
 
+// A Lot is what a read of the own store has drawn: not each read of a key gets its value near.
+type Lot struct {
+	number uint64
+	least  int // size of a value that may be admitted
+}
+
+// Draw returns the lot of a read. reads counts such readers. It needs no value, so it can run while that is on its way
+// from memory.
+func (n *Index) Draw(hash uint64, reads int64) Lot {
+	lot := Lot{number: mixHash(uint64(reads))} // spread, lest keys that come in turn meet the same count each time
+	if n.Raw && lot.number > math.MaxUint64/cheapSample && (!n.spares(n.entryCost) || n.churns(hash)) {
+		lot.least = cheapCopy + 1
+	}
+	return lot
+}
+
+// spares reports whether there is room to spare for so many bytes.
+func (n *Index) spares(bytes int64) bool {
+	limit := n.max.Load()
+	return n.bytes.Load()+bytes < limit-limit/maxShare
+}
+
 // Admits tells whether a value that its reader found in this node's own store
 // is worth a put: there is room to spare, or the key is one that comes often.
 // What is near has to be decoded and copied once more and pushes something
-// else out, and a miss of it costs little as long as the store has it. reads
-// counts such readers: one in voteSample of them has a vote, which finds the
-// same keys at a fraction of the cost; of cheap values one in cheapSample.
-func (n *Index) Admits(hash uint64, size int, reads int64) bool {
-	// Spread, lest keys that come in turn meet the same count each time.
-	limit, lot := n.max.Load(), mixHash(uint64(reads))
-	if cost := n.entryCost + int64(size); cost > limit/maxShare {
+// else out, and a miss of it costs little as long as the store has it. One
+// reader in voteSample has a vote, which finds the same keys at a fraction of
+// the cost; of cheap values one in cheapSample.
+func (n *Index) Admits(hash uint64, size int, lot Lot) bool {
+	return size >= lot.least && n.admits(hash, size, lot.number)
+}
+
+func (n *Index) admits(hash uint64, size int, lot uint64) bool {
+	limit := n.max.Load()
+	switch cost := n.entryCost + int64(size); {
+	case cost > limit/maxShare:
 		return false
-	} else if n.bytes.Load()+cost < limit-limit/maxShare {
-		return lot <= math.MaxUint64/cheapSample || !n.churns(hash, size)
-	}
-	if lot > math.MaxUint64/voteSample || lot > math.MaxUint64/cheapSample && n.isCheap(size) {
+	case n.spares(cost):
+		return true
+	case lot > math.MaxUint64/voteSample:
 		return false
 	}
 	v := n.votes.Load()
@@ -38,16 +63,13 @@ const (
 	wastedPut   = 3
 	mostChurn   = 64
 	cheapSample = 32      // of cheap values one read in so many has a vote; or puts where writes churn, which shows when that is over
-	cheapCopy   = 1 << 10 // bytes that are copied in less time than a put takes
+	cheapCopy   = 1 << 10 // a raw value of up to so many bytes is cheap: it is copied in less time than a put takes
 )
 
-// isCheap reports whether a value of some size costs little more from the store than from here.
-func (n *Index) isCheap(size int) bool { return n.Raw && size <= cheapCopy }
-
-// churns reports whether it costs less to read a value from the store each time than to put it between writes.
-func (n *Index) churns(hash uint64, size int) bool {
+// churns reports whether it costs less to read a cheap value from the store each time than to put it between writes.
+func (n *Index) churns(hash uint64) bool {
 	s := n.stripes[mixHash(hash)>>58].Load()
-	return n.isCheap(size) && s != nil && s.churn.Load() > mostChurn/2
+	return s != nil && s.churn.Load() > mostChurn/2
 }
 
 func (s *stripe) addChurnLocked(by int32) {

@@ -32,25 +32,25 @@ func TestNearVotes(t *testing.T) {
 // A scan of what the store holds leaves a full near tier as it is.
 func TestNearAdmission(t *testing.T) {
 	n := New[[]byte](64<<10, stoppedClock)
-	require.True(t, n.Admits(1, 100, 0), "there is room")
-	require.False(t, n.Admits(1, 9<<10, 0), "more than its share")
+	require.True(t, n.wants(1, 100, 0), "there is room")
+	require.False(t, n.wants(1, 9<<10, 0), "more than its share")
 	for i := range uint64(2000) {
 		n.add(i*0xd6e8feb86659fd93, "a key", nil, 100)
 	}
 	admitted := 0
 	for i := range uint64(10_000) {
-		if n.Admits((i+1<<40)*0xd6e8feb86659fd93, 100, 0) {
+		if n.wants((i+1<<40)*0xd6e8feb86659fd93, 100, 0) {
 			admitted++
 		}
 	}
 	require.Zero(t, admitted)
 	for i := range 3 {
-		require.Equal(t, i == 2, n.Admits(7, 100, 0))
+		require.Equal(t, i == 2, n.wants(7, 100, 0))
 	}
 	// Keys that come in turn all get their votes, each a quarter of its reads.
 	wins := make(map[uint64]int)
 	for reads := range int64(4 * 120) {
-		if key := uint64(reads % 4); n.Admits((key+9)*0xd6e8feb86659fd93, 100, reads) {
+		if key := uint64(reads % 4); n.wants((key+9)*0xd6e8feb86659fd93, 100, reads) {
 			wins[key]++
 		}
 	}
@@ -58,7 +58,7 @@ func TestNearAdmission(t *testing.T) {
 		require.InDelta(t, 120/voteSample/votesWin, wins[key], 1)
 	}
 	n.SetMaxBytes(1 << 20)
-	require.True(t, n.Admits(8, 100, 0), "there is room again")
+	require.True(t, n.wants(8, 100, 0), "there is room again")
 }
 
 // Raw values are seldom put while writes drop them unused, and again when the writes have ended.
@@ -69,7 +69,7 @@ func TestChurn(t *testing.T) {
 		hash, reads := n.Hash("key"), int64(0)
 		putsOf1000 := func(drop func()) (puts int) {
 			for range 1000 {
-				if reads++; n.Admits(hash, 5, reads) && n.Put(hash, "key", "value", 5, 0, n.Token(hash), 0) {
+				if reads++; n.wants(hash, 5, reads) && n.Put(hash, "key", "value", 5, 0, n.Token(hash), 0) {
 					puts++
 				}
 				drop()
@@ -94,7 +94,7 @@ func TestCheapValuesVoteSeldom(t *testing.T) {
 		n.Raw = raw
 		n.bytes.Store(1 << 20)
 		for reads := range int64(100 * votesWin * cheapSample) {
-			if n.Admits(7, size, reads) {
+			if n.wants(7, size, reads) {
 				wins++
 			}
 		}
@@ -103,4 +103,9 @@ func TestCheapValuesVoteSeldom(t *testing.T) {
 	require.InDelta(t, 100, winsOf(true, cheapCopy), 5)
 	require.InDelta(t, 100*cheapSample/voteSample, winsOf(true, cheapCopy+1), 5)
 	require.InDelta(t, 100*cheapSample/voteSample, winsOf(false, 1), 5)
+}
+
+// wants is Admits for a reader who draws its lot only now.
+func (n *Index) wants(hash uint64, size int, reads int64) bool {
+	return n.Admits(hash, size, n.Draw(hash, reads))
 }

@@ -2,6 +2,7 @@ package read
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/bytestore"
@@ -94,34 +95,38 @@ func (h *Hits) sample(key string, o store.Outcome, began clock.Moment, age time.
 // An OwnHit is a read of the own store.
 type OwnHit struct {
 	key   bytestore.Key
+	near  uint64 // the key's hash in the near tier
 	brief bytestore.Brief
 	began clock.Moment
+	reads *atomic.Int64 // where it is counted
+	lot   near.Lot
 }
 
 // Own appends to room the value that this node holds as an owner of a key, and fills in a zero OwnHit. It gives up where
-// there is more to do than to read the value.
-func (h *Hits) Own(o *OwnHit, key string, room []byte) (value []byte, ok bool) {
+// there is more to do than to read the value. nearHash is what [Hits.Near] returned.
+func (h *Hits) Own(o *OwnHit, nearHash uint64, key string, room []byte) (value []byte, ok bool) {
 	hash := ring.Hash(h.Space.Keyspace, key)
 	shard := ring.ShardOfHash(hash)
-	h.lru.Prefetch(hash)
+	h.lru.Prefetch(hash)              // all that needs no value is done while the store's index comes from memory
 	o.began = h.local.Pauses.Moment() // a pause makes shards stale
 	if h.Leased != nil || h.Life.Err() != nil || !h.shards.HoldsAll(shard) {
 		return nil, false
 	}
+	o.near, o.reads = nearHash, h.Space.Count.OwnHits.Cell()
+	o.lot = h.Index.Draw(nearHash, o.reads.Load()+1)
 	o.key.Hash, o.key.Space, o.key.Shard, o.key.Name = hash, h.Space.ID, uint16(shard), key
 	value, ok = h.lru.ReadBrief(&o.key, &o.brief, room)
 	return value, ok && o.brief.Tag == h.Codec && o.brief.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0
 }
 
-// Count counts a hit whose value has been decoded, and reports whether the near tier admits it. hash is the one that
-// [Hits.Near] returned, size that of the encoded value.
-func (h *Hits) Count(o *OwnHit, hash uint64, size int) (admitted bool) {
-	reads := h.Space.Count.OwnHits.Inc()
-	if reads%store.SampledHits == 0 {
+// Count counts a hit whose value has been decoded, and reports whether the near tier admits it. size is that of the
+// encoded value.
+func (h *Hits) Count(o *OwnHit, size int) (admitted bool) {
+	if o.reads.Add(1)%store.SampledHits == 0 {
 		h.sample(o.key.Name, store.GotHere, o.began, h.local.HLC.Age(o.Stamp()))
 	}
 	h.shards.Heat.Note(o.key.Hash)
-	return h.Index.Admits(hash, size, reads)
+	return h.Index.Admits(o.near, size, o.lot)
 }
 
 // Stamp returns when the value was made.
@@ -130,9 +135,9 @@ func (o *OwnHit) Stamp() uint64 { return version.FromBytes(o.brief.V).Time }
 // Token returns the token with which the value of a hit may be put near, and until when; ok is false if the value is out
 // of date. Most hits are not put near, and to take a token costs a cache miss. So it is taken only now, and what the hit
 // went by is looked at again.
-func (h *Hits) Token(o *OwnHit, hash uint64) (token uint64, until time.Duration, ok bool) {
+func (h *Hits) Token(o *OwnHit) (token uint64, until time.Duration, ok bool) {
 	// The token before the view: when a shard is lost, near values are dropped after the view has changed.
-	token = h.Index.Token(hash)
+	token = h.Index.Token(o.near)
 	now := h.local.Pauses.Glance()
 	if !h.shards.HoldsAll(int(o.key.Shard)) {
 		return 0, 0, false

@@ -28,9 +28,6 @@ const (
 	countedHere = 256 // before there are cells, again after these were let go of
 )
 
-// Inc adds one and returns the sum of what was added where it was.
-func (c *Counter) Inc() int64 { return c.Cell().Add(1) }
-
 // Cell returns where the calling goroutine counts. A caller that looks at the count before it adds asks once: which
 // cell it gets depends on the depth of its stack.
 func (c *Counter) Cell() *atomic.Int64 {

@@ -69,10 +69,10 @@ func TestCounter(t *testing.T) {
 	c := Counter{Spend: func(bytes int64) { spent += bytes }}
 	for i := range countedHere {
 		require.Zero(t, spent)
-		require.EqualValues(t, i+1, c.Inc())
+		require.EqualValues(t, i+1, c.Cell().Add(1))
 	}
 	require.EqualValues(t, cellBytes*len(*c.many.Load()), spent)
-	c.Inc()
+	c.Cell().Add(1)
 	require.EqualValues(t, countedHere+1, c.Sum())
 }
 
