@@ -113,6 +113,22 @@ func TestNearHitsNoticeAPause(t *testing.T) {
 	}
 }
 
+// A write just before an own hit takes its token keeps the value out of the near tier.
+func TestWriteBeforeTheTokenOfAHit(t *testing.T) {
+	node, err := Start(t.Context(), Config{})
+	require.NoError(t, err)
+	defer node.Close()
+	c, err := New(node, "c", Options[string]{})
+	require.NoError(t, err)
+	require.NoError(t, c.Set(t.Context(), "k", "old"))
+	c.near.Spend = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) } // the first token calls it
+	for _, want := range []string{"old", "new"} {
+		v, err := c.Get(t.Context(), "k")
+		require.NoError(t, err)
+		require.Equal(t, want, v)
+	}
+}
+
 // A near value ends when it should, to the clock and not to the glance.
 func TestNearHitExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

@@ -27,3 +27,10 @@ func TestPrefetch(t *testing.T) {
 		check(1)
 	}
 }
+
+func TestSegmentTakesAnOddNumberOfCacheLines(t *testing.T) {
+	if unsafe.Sizeof(uintptr(0)) != 8 {
+		t.Skip("the padding is for 64 bits")
+	}
+	require.EqualValues(t, 64, unsafe.Sizeof(segment{})%128)
+}

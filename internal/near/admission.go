@@ -11,8 +11,8 @@ type Lot struct {
 	least  int // size of a value that may be admitted
 }
 
-// Draw returns the lot of a read. reads counts such readers. It needs no value, so it can run while that is on its way
-// from memory.
+// Draw returns the lot of a read; reads is how many there were. While the tier is full, or writes churn, only one read in
+// cheapSample may admit a cheap value. Draw needs no value, so it can run while that is on its way from memory.
 func (n *Index) Draw(hash uint64, reads int64) Lot {
 	lot := Lot{number: mixHash(uint64(reads))} // spread, lest keys that come in turn meet the same count each time
 	if n.Raw && lot.number > math.MaxUint64/cheapSample && (!n.spares(n.entryCost) || n.churns(hash)) {
@@ -32,7 +32,7 @@ func (n *Index) spares(bytes int64) bool {
 // What is near has to be decoded and copied once more and pushes something
 // else out, and a miss of it costs little as long as the store has it. One
 // reader in voteSample has a vote, which finds the same keys at a fraction of
-// the cost; of cheap values one in cheapSample.
+// the cost.
 func (n *Index) Admits(hash uint64, size int, lot Lot) bool {
 	return size >= lot.least && n.admits(hash, size, lot.number)
 }

@@ -37,7 +37,7 @@ const (
 // changes a stripe holds its mutex.
 //
 // What keeps an old value out: a value is put with a token that was taken
-// before it was read. A token is a change counter that the key shares with
+// before it was last seen to be current. A token is a change counter that the key shares with
 // some others; drop and clear move it on. A put marks the counter while it
 // installs, which succeeds only if it still equals the token. So a drop either
 // moved the counter first, and the put is refused, or it sees the mark or the
@@ -172,7 +172,7 @@ func (n *Index) Expired(e *Entry, recent time.Duration) bool {
 func (t *table) bucket(mixed uint64) *bucket { return &t.buckets[mixed>>20&t.mask] }
 
 // Token returns what put wants to know: the state of the changes to the key.
-// It is taken before the value is read from the store or asked of a peer.
+// It is taken before the value is asked of a peer, or looked at in the store for the last time.
 func (n *Index) Token(hash uint64) uint64 {
 	if n.max.Load() == 0 {
 		return 0

@@ -9,7 +9,7 @@ import (
 
 // Cache keeps the decoded values of one cache's hot keys. All methods may be called concurrently.
 //
-// Little of it is generic. Go compiles generic code in the program's package, and there it inlines no function of ours.
+// Little of it is generic. Go compiles generic code in the program's package, where our small functions are not inlined.
 type Cache[V any] struct{ Index }
 
 // An item is an entry with its value. Each entry of a Cache[V] is part of an item[V].

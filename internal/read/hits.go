@@ -16,8 +16,9 @@ import (
 	"github.com/peercache/peercache/internal/version"
 )
 
-// Each near hit looks whether this process was paused; in a rush only one in LookedHits of a goroutine does. The look reads
-// the processor's counter, which keeps the cache misses of two hits from overlapping and takes longer than the rest.
+// LookedHits is of how many near hits of a goroutine one looks whether this process was paused, in a rush; else each does.
+// The look reads the processor's counter, which keeps the cache misses of two hits from overlapping and takes longer than
+// the rest. It divides [store.SampledHits]: a hit that is sampled needs the time.
 const LookedHits = 16
 
 // Hits finds and counts the hits of one cache: in its near tier, and in the store of this node. It does all of a hit that
@@ -54,8 +55,8 @@ func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
 	hash = h.Index.Hash(key)
 	var now clock.Moment
 	pauses := &h.local.Pauses
-	hits := h.Space.Count.NearHits.Cell()
-	hit := hits.Load() + 1
+	cell := h.Space.Count.NearHits.Cell()
+	hit := cell.Load() + 1
 	looked := h.Leased != nil || pauses.Span == 0 || hit%LookedHits == 0 || !h.Rush.On(pauses.Beats())
 	if looked {
 		if !h.Index.MayHold(hash) {
@@ -70,11 +71,11 @@ func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
 	if e == nil || e.Expires() && h.Index.Expired(e, pauses.Glance()) {
 		return nil, hash
 	}
-	added := hits.Add(1) // hit, unless another goroutine counts in the same cell
+	sum := cell.Add(1) // more than hit if another goroutine has counted in this cell
 	if !looked && !counted {
-		return e, hash
+		return e, hash // there is a rush already, and this hit is no sample
 	}
-	if added%LookedHits == 0 {
+	if sum%LookedHits == 0 {
 		h.Rush.Count(pauses.Beats(), LookedHits)
 	}
 	if hit%store.SampledHits == 0 {
@@ -132,11 +133,11 @@ func (h *Hits) Count(o *OwnHit, size int) (admitted bool) {
 // Stamp returns when the value was made.
 func (o *OwnHit) Stamp() uint64 { return version.FromBytes(o.brief.V).Time }
 
-// Token returns the token with which the value of a hit may be put near, and until when; ok is false if the value is out
-// of date. Most hits are not put near, and to take a token costs a cache miss. So it is taken only now, and what the hit
-// went by is looked at again.
+// Token returns the token with which the value of a hit may be put near, and until when. ok is false if the store no
+// longer has that value, or this node may no longer serve it. Most hits are not put near, and a token costs a cache miss.
+// So it is taken only now, and the shard and the store are looked at again.
 func (h *Hits) Token(o *OwnHit) (token uint64, until time.Duration, ok bool) {
-	// The token before the view: when a shard is lost, near values are dropped after the view has changed.
+	// The token first. A write or the loss of the shard then either shows below, or comes later and voids the token.
 	token = h.Index.Token(o.near)
 	now := h.local.Pauses.Glance()
 	if !h.shards.HoldsAll(int(o.key.Shard)) {
@@ -144,5 +145,6 @@ func (h *Hits) Token(o *OwnHit) (token uint64, until time.Duration, ok bool) {
 	}
 	held := h.lru.Stat(o.key)
 	until = h.Index.Until(held.Expires, time.Duration(held.Idle)*time.Millisecond, now)
+	// Each write and each load of a key has a V of its own.
 	return token, until, held.Exists && !held.Expired && held.Version.V == o.brief.V
 }

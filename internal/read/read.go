@@ -1,4 +1,4 @@
-// Package read finds keys: in the own store, at their owners, or by loading them, once for all callers.
+// Package read finds keys: near, in the own store, at their owners, or by loading them, once for all callers.
 package read
 
 import (

@@ -122,6 +122,10 @@ var table = []mutation{
 	{name: "1 no near copy is of a value that has changed", test: []string{"./test", "TestValueThatChangedWhile"}, edits: []edit{
 		{"internal/read/hits.go", " && held.Version.V == o.brief.V", ""},
 	}},
+	{name: "1 no near copy has a token from after the last look", test: []string{".", "TestWriteBeforeTheToken"}, edits: []edit{
+		{"internal/read/hits.go", "token = h.Index.Token(o.near)", ""},
+		{"internal/read/hits.go", "return token, until,", "return h.Index.Token(o.near), until,"},
+	}},
 	{name: "1 no near copy is of a shard that was lost", test: []string{"./test", "TestValueOfAShardThatWasLost"}, edits: []edit{
 		{"internal/read/hits.go", "if !h.shards.HoldsAll(int(o.key.Shard)) {", "if o == nil {"},
 	}},
