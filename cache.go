@@ -119,7 +119,8 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 // Get returns the value of a key: what the cluster holds, or else what the
 // loader gives. The error is [ErrNotFound] when there is none, a [*LoadError]
 // when the loader failed, [ErrUnavailable] when no member that could answer was
-// reached, ctx's when that ended first, or [ErrClosed].
+// reached, ctx's when that ended first, or [ErrClosed]. A value that this
+// process holds may be returned though ctx has ended.
 func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
 	e, near := c.hits.Near(key)
 	switch {

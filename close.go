@@ -62,18 +62,26 @@ func (c *Cache[V]) Close() error {
 	return nil
 }
 
-// ask has the reader find a key, unless the cache is closed.
+// ask has the reader find a key, unless the cache is closed or ctx has ended.
 func (c *Cache[V]) ask(ctx context.Context, key string, load bool) (r read.Result) {
-	if c.life.Err() == nil {
+	switch {
+	case c.life.Err() != nil:
+	case ctx.Err() != nil: // else a request or a load would begin, and could end before the wait sees the context
+		r = c.n.reader.Refuse(c.sp, 1, ctx.Err())[0]
+	default:
 		r = c.keeper.Find(ctx, c.sp, key, load)
 	}
 	return c.unlessClosed(r)
 }
 
 // askMany is ask for several keys.
-func (c *Cache[V]) askMany(ctx context.Context, keys []string, load bool) []read.Result {
-	results := make([]read.Result, len(keys))
-	if c.life.Err() == nil {
+func (c *Cache[V]) askMany(ctx context.Context, keys []string, load bool) (results []read.Result) {
+	switch {
+	case c.life.Err() != nil:
+		results = make([]read.Result, len(keys))
+	case ctx.Err() != nil:
+		results = c.n.reader.Refuse(c.sp, len(keys), ctx.Err())
+	default:
 		results = c.keeper.FindMany(ctx, c.sp, keys, load)
 	}
 	for i := range results {

@@ -5,10 +5,12 @@ import (
 	"fmt"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/peercachetest"
 )
 
 // A call whose context has already ended starts no load. A load would win only a rare race, so there are many calls.
@@ -34,6 +36,38 @@ func TestEndedContextStartsNoLoad(t *testing.T) {
 				require.ErrorIs(t, err, context.Canceled)
 			}
 			require.Zero(t, loads.Load())
+		})
+	}
+}
+
+// The same holds for keys of other members, whatever the consistency.
+func TestEndedContextStartsNoLoadInACluster(t *testing.T) {
+	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
+		t.Run(fmt.Sprint(consistency), func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				var loads atomic.Int64
+				c := peercachetest.NewCluster(t, 3, agreeing)
+				all := caches(t, c, peercache.Options[string]{
+					Consistency: consistency,
+					Load: func(context.Context, string) (string, error) {
+						loads.Add(1)
+						return "v", nil
+					},
+				})
+				for i := range 20 { // so that all connections are there
+					require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("set", i), "v"))
+				}
+				ended, cancel := context.WithCancel(t.Context())
+				cancel()
+				for i := range 1000 {
+					_, err := all[0].Get(ended, fmt.Sprint(i))
+					require.ErrorIs(t, err, context.Canceled)
+					_, err = all[0].GetMany(ended, []string{fmt.Sprint("a", i), fmt.Sprint("b", i)})
+					require.ErrorIs(t, err, context.Canceled)
+				}
+				time.Sleep(time.Second)
+				require.Zero(t, loads.Load())
+			})
 		})
 	}
 }

@@ -201,12 +201,7 @@ func (rd *Reader) findOwn(ctx context.Context, sp *store.Space, keys []string, p
 func (rd *Reader) loadTogether(ctx context.Context, face *store.Face, sp *store.Space, keys []string) map[string]Result {
 	all := make(map[string]*flight, len(keys))
 	mine := make(map[string]*flight)
-	results := make(map[string]Result, len(keys))
 	for _, key := range keys {
-		if err := ctx.Err(); err != nil {
-			results[key] = Result{Err: err}
-			continue
-		}
 		f := rd.flights.join(flightKey{sp, key}, func(f *flight) {
 			f.base, f.v, f.keep = rd.store.Base(sp, key), rd.local.HLC.Next(), true
 		})
@@ -228,6 +223,7 @@ func (rd *Reader) loadTogether(ctx context.Context, face *store.Face, sp *store.
 			rd.flights.end(f, Result{Err: protocol.ErrClosed})
 		}
 	}
+	results := make(map[string]Result, len(keys))
 	for key, f := range all {
 		select {
 		case <-f.done:

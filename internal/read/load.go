@@ -36,9 +36,6 @@ func (rd *Reader) loadHere(ctx context.Context, sp *store.Space, key string, fro
 }
 
 func (rd *Reader) loadOnce(ctx context.Context, sp *store.Space, key string, from *borrower) Result {
-	if err := ctx.Err(); err != nil && from == nil {
-		return Result{Err: err} // a fast loader could otherwise finish before the wait sees the context
-	}
 	f := rd.flights.join(flightKey{sp, key}, func(f *flight) {
 		f.base, f.v, f.keep = rd.store.Base(sp, key), rd.local.HLC.Next(), true
 	})

@@ -19,9 +19,6 @@ func (rd *Reader) loadOrphan(ctx context.Context, sp *store.Space, key string) R
 	if peer.ChainOf(ctx).Has(sp.Keyspace, key) {
 		return Result{Err: protocol.ErrLoadCycle}
 	}
-	if err := ctx.Err(); err != nil {
-		return Result{Err: err}
-	}
 	face := sp.Loader()
 	if face == nil {
 		return Result{Err: errDropped}

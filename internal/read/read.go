@@ -88,6 +88,13 @@ func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bo
 	return r
 }
 
+// Refuse counts a request for so many keys that fails at once, and returns its results.
+func (rd *Reader) Refuse(sp *store.Space, keys int, err error) []Result {
+	results := slices.Repeat([]Result{{Err: err}}, keys)
+	rd.Took(sp, rd.local.Pauses.Moment(), results...)
+	return results
+}
+
 // Took counts a request for keys that began at some time, and notes how long it took.
 func (rd *Reader) Took(sp *store.Space, began clock.Moment, results ...Result) {
 	sp.Count.Gets.Add(int64(len(results)))
