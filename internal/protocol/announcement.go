@@ -163,6 +163,10 @@ func DecodeAnnouncement(incarnation uint64, b []byte, checkAddr func(string) err
 	if checkAddr(a.Addr) != nil || a.State < ring.Joining || a.State > ring.Leaving {
 		return a, errBadAnnouncement
 	}
+	// It is relayed with the fields that it left out. Were it too long then, the whole list of members would be refused.
+	if len(a.Encode()) > MaxAnnouncement {
+		return a, errBadAnnouncement
+	}
 	return a, nil
 }
 
