@@ -201,16 +201,15 @@ func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned 
 	}
 }
 
-// decode makes the value of an entry. It counts what cannot be decoded and warns of
-// the first: members then use the cache with types that do not fit each other, and
-// where there is a loader nothing else shows it.
+// decode decodes an entry. It counts failures and logs the first failure of the
+// cache, because a cache with a loader treats them as misses and hides them.
 func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
 	if v, err = codec.DecodeOf(c.codec, c.tag, e.Tag, e.Value); err == nil {
 		return v, nil
 	}
 	c.sp.Count.DecodeErrors.Add(1)
 	if !c.warned.Swap(true) {
-		c.n.local.Warn("a value in the cache cannot be decoded; it seems that members give the cache different types or codecs",
+		c.n.local.Warn("a value in the cache cannot be decoded",
 			"cache", c.sp.Name, "type", reflect.TypeFor[V]().String(), "peer", c.n.local.StamperOf(e.Order).String(), "err", err)
 	}
 	return v, prefix.Errorf("cache %q: %w", c.sp.Name, err)

@@ -10,7 +10,7 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A gobCodec keeps what JSON has no form for: here numbers of all types in an any.
+// A gobCodec preserves the concrete type of a number in an interface value.
 type gobCodec[V any] struct{}
 
 func (gobCodec[V]) Append(dst []byte, v V) ([]byte, error) {
@@ -24,7 +24,7 @@ func (gobCodec[V]) Decode(data []byte) (v V, err error) {
 	return v, err
 }
 
-// Without a Codec values go as JSON. What would not come back the same is an error.
+// The default codec is JSON. It refuses types and values that it would change.
 func ExampleCodec() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -59,7 +59,7 @@ func ExampleCodec() {
 
 	// Output:
 	// [new] peercache: New "accounts": values of type peercache_test.Account need Options.Codec: JSON would lose its unexported field notes; export it, tag it `json:"-"` if it need not be kept, or give the type methods MarshalBinary and UnmarshalBinary
-	// peercache: cache "rows": key "1": encode peercache_test.Row: Row.Columns[1]: an any that holds a value of type int64, which JSON does not bring back as that: only nil, bool, float64, string, []any and map[string]any come back; give the field that type, or use Options.Codec
+	// peercache: cache "rows": key "1": encode peercache_test.Row: Row.Columns[1]: JSON would change the value: an interface that holds int64 is decoded as float64; use a concrete type
 	// <nil>
 	// 1152921504606846976 <nil>
 }

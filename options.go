@@ -132,33 +132,36 @@ type Options[V any] struct {
 	// keeps nothing of the cache.
 	MaxBytes int64
 
-	// Codec translates values to bytes. Nil: []byte and string as they are,
-	// values that implement encoding.BinaryMarshaler and BinaryUnmarshaler so,
-	// all others as JSON.
+	// Codec converts values to bytes and back. If it is nil, []byte and string
+	// values are stored as they are, types that implement
+	// encoding.BinaryMarshaler and encoding.BinaryUnmarshaler use these methods,
+	// and all other types are stored as JSON. Packages codec/protocodec and
+	// codec/cborcodec provide codecs for protobuf and CBOR.
 	//
-	// What is encoded without an error comes back as the same value. New refuses
-	// a type of which JSON would lose a part: one with an unexported field, one
-	// with two fields of one name, an interface, a chan or a func. Set, and a load,
-	// fail with the path to the part that is at fault when a value has text that is
-	// not UTF-8, NaN or an infinity, a pointer to nil, two keys of a map that marshal
-	// themselves to one text, or an any that holds something else than nil, bool,
-	// float64, string, []any or map[string]any.
+	// With any of these codecs, a value that encodes without an error decodes to
+	// the same value. New refuses a type that JSON cannot preserve, such as a
+	// struct with an unexported field. Set and loads refuse a value that would
+	// change or could not be decoded, with an error that names the field. To
+	// find out, a value that contains a type with marshal methods is decoded
+	// again and compared with the original.
 	//
-	// The same value is one that [reflect.DeepEqual] takes for the same, with these
-	// exceptions. A nil []byte comes back empty. A field tagged "-" is not kept, and
-	// an empty slice or map tagged omitempty comes back nil. A time.Time is the same
-	// instant at the same offset, without the zone's name and the monotonic reading.
-	// Pointers that are equal come back as pointers to copies. A type with methods
-	// to marshal itself comes back as these have it: a json.RawMessage without the
-	// spaces in it, for one.
+	// "The same" means [reflect.DeepEqual], with these exceptions:
+	//   - A field tagged `json:"-"` is not kept.
+	//   - A nil []byte comes back empty, and an empty slice or map may come back
+	//     nil if it is tagged omitempty or belongs to a type with marshal methods.
+	//   - A time.Time comes back as the same instant, without its zone name and
+	//     monotonic reading. It keeps its offset, unless the offset is not a whole
+	//     number of minutes; then it may come back in UTC.
+	//   - Two pointers to one variable come back as pointers to two copies.
+	//   - A type with marshal methods is compared by its Equal, Cmp or Compare
+	//     method if it has one, and a json.RawMessage loses its white space.
+	//     Kubernetes timestamps have the precision that their API defines.
 	//
-	// Members should give a cache one type and one codec (package raw reads all). What one of them cannot
-	// decode of what the cluster holds is a miss there when it has a loader, and is
-	// loaded again and replaced; without one it is an error. It counts in
-	// [CacheStats].DecodeErrors, and the first of a cache is logged as a warning
-	// with the member that stamped it. A value of JSON is decoded while types grow:
-	// a field more on one side is no fault. An object with none of V's fields cannot
-	// be decoded. Types that differ and still decode are not noticed.
+	// All members should use the same type and codec for a cache. A struct may
+	// gain or lose fields between two versions of a program. A value that cannot
+	// be decoded is loaded again and replaced if the cache has a loader, and is an
+	// error otherwise; it counts in [CacheStats].DecodeErrors, and the first such
+	// value is logged. docs/CODECS.md has the details.
 	Codec Codec[V]
 
 	// Clone copies a value. With it every caller gets a value of its own, as

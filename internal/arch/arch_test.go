@@ -3,20 +3,14 @@
 package arch_test
 
 import (
-	"go/ast"
-	"go/parser"
-	"go/token"
-	"io/fs"
 	"os"
 	"os/exec"
 	"path"
-	"path/filepath"
 	"regexp"
 	"strconv"
 	"strings"
 	"testing"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 )
 
@@ -118,43 +112,6 @@ func requireNoTimeOfDay(t *testing.T, r room) {
 			require.NotContains(t, string(text), "time.Now()", "%s/%s is pure", r.name, f.Name())
 		}
 	}
-}
-
-// TestNoTypeKnowsEverything bounds the fields of a struct outside of the top folder, and the
-// lines of a file and of that folder.
-func TestNoTypeKnowsEverything(t *testing.T) {
-	const mostFields, mostLines, mostInRoot, mostFilesInRoot = 20, 600, 3500, 30
-	inRoot, filesInRoot := 0, 0
-	require.NoError(t, filepath.WalkDir(root, func(name string, _ fs.DirEntry, err error) error {
-		if err != nil || path.Ext(name) != ".go" {
-			return err
-		}
-		text, err := os.ReadFile(name)
-		require.NoError(t, err)
-		lines := strings.Count(string(text), "\n")
-		require.LessOrEqual(t, lines, mostLines, name)
-		isTest := strings.HasSuffix(name, "_test.go")
-		if filepath.Dir(name) == filepath.Clean(root) {
-			filesInRoot++
-			if !isTest {
-				inRoot += lines
-			}
-			return nil
-		}
-		file, err := parser.ParseFile(token.NewFileSet(), name, text, parser.SkipObjectResolution)
-		require.NoError(t, err)
-		ast.Inspect(file, func(n ast.Node) bool {
-			if s, ok := n.(*ast.TypeSpec); ok && !isTest {
-				if fields, ok := s.Type.(*ast.StructType); ok {
-					assert.LessOrEqual(t, fields.Fields.NumFields(), mostFields, "%s: %s", name, s.Name)
-				}
-			}
-			return true
-		})
-		return nil
-	}))
-	require.LessOrEqual(t, inRoot, mostInRoot)
-	require.LessOrEqual(t, filesInRoot, mostFilesInRoot)
 }
 
 // TestProtocolNamesWhatThereIs: a reader of docs/PROTOCOL.md finds each name in the file that

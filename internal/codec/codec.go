@@ -1,14 +1,12 @@
-// Package codec turns the values of caches into bytes and back: as they are, by their own
-// methods, or as JSON, of which it refuses what would not come back the same.
+// Package codec converts the values of a cache to bytes and back. Its default
+// codecs refuse any value that would not decode to the same value.
 package codec
 
 import (
 	"encoding"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"reflect"
-	"runtime"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -41,16 +39,16 @@ const (
 	GivenID         uint16 = 256
 )
 
-// For returns the codec of a cache and the number that its entries carry.
+// For returns the codec of a cache and the ID that its entries carry.
 //
-// With none given it is for []byte, string and types made from them their
-// bytes as they are (a nil slice comes back as an empty one); for a type that
-// has encoding.BinaryMarshaler and BinaryUnmarshaler what these make of it;
-// for all others JSON. Types of which JSON would lose a part, or which it cannot
-// read back, are refused; what depends on the value is refused by jsonCodec.
+// If given is nil, For picks the default codec: byte slices and strings are
+// stored as they are, types with MarshalBinary and UnmarshalBinary use these
+// methods, and all other types use JSON. It returns an error for a type that the
+// default codec cannot preserve. Problems that depend on the value are reported
+// by the codec's Append.
 //
-// The number tells one way of encoding from another, not one V from another: a
-// struct with a field more is still read.
+// The ID identifies the encoding and not the type V, so that entries remain
+// readable when a struct gains a field.
 func For[V any](given Codec[V]) (codec Codec[V], id uint16, err error) {
 	if given != nil {
 		return given, givenCodecID(reflect.TypeOf(given)), nil
@@ -66,25 +64,23 @@ func For[V any](given Codec[V]) (codec Codec[V], id uint16, err error) {
 	case t.Kind() == reflect.String:
 		return namedStringCodec[V]{}, StringID, nil
 	}
-	reason := ""
 	switch {
 	case t.Kind() == reflect.Interface:
-		reason = "it is an interface, and which type a value had cannot be told from its bytes"
-	case t.Implements(binaryMarshaler) && t.Implements(binaryUnmarshaler) && t.Kind() == reflect.Pointer:
-		if reason = promoted(t.Elem(), "MarshalBinary"); reason == "" {
-			return binaryPointerCodec[V]{t.Elem(), appendsBinary(t.Elem())}, BinaryPointerID, nil
+		err = errors.New("it is an interface, and the encoded bytes would not record the concrete type")
+	case t.Kind() == reflect.Pointer && t.Name() == "" && marshalsBinary(t.Elem()):
+		if err = checkPromoted(t.Elem(), "MarshalBinary"); err == nil {
+			return binaryPointerCodec[V]{binaryFormat(t.Elem())}, BinaryPointerID, nil
 		}
-	case reflect.PointerTo(t).Implements(binaryMarshaler) && reflect.PointerTo(t).Implements(binaryUnmarshaler):
-		if reason = promoted(t, "MarshalBinary"); reason == "" {
-			return binaryCodec[V]{appendsBinary(t)}, BinaryID, nil
+	case marshalsBinary(t):
+		if err = checkPromoted(t, "MarshalBinary"); err == nil {
+			return binaryCodec[V]{binaryFormat(t)}, BinaryID, nil
 		}
 	default:
-		// A value is encoded through a pointer to it.
-		if reason = (&jsonCheck{}).refusal(t, true); reason == "" {
+		if err = checkJSONType(t); err == nil {
 			return newJSONCodec[V](), JSONID, nil
 		}
 	}
-	return nil, 0, fmt.Errorf("values of type %v need Options.Codec: %s", t, reason)
+	return nil, 0, fmt.Errorf("values of type %v need Options.Codec: %w", t, err)
 }
 
 // NameOf tells people what values of a codec's number are.
@@ -189,45 +185,60 @@ func (namedStringCodec[V]) Decode(data []byte) (v V, err error) {
 	return v, nil
 }
 
-// appendsBinary tells whether a type that marshals itself, or a pointer to it,
-// has an AppendBinary that goes with that. One that was lent by an embedded
-// field does not.
-func appendsBinary(t reflect.Type) bool {
-	return reflect.PointerTo(t).Implements(binaryAppender) && promoted(t, "AppendBinary") == ""
-}
-
-func appendBinary(dst []byte, v any, appends bool) ([]byte, error) {
-	if appends {
-		return v.(encoding.BinaryAppender).AppendBinary(dst)
+// binaryFormat returns the format of a type t with MarshalBinary and
+// UnmarshalBinary methods.
+func binaryFormat(t reflect.Type) *Format {
+	// An AppendBinary that is promoted from an embedded field does not match a
+	// MarshalBinary that t declares itself.
+	_, promoted := promotedFrom(t, "AppendBinary")
+	appends := hasMethod(t, "AppendBinary") && !promoted
+	return &Format{
+		Name:    "MarshalBinary",
+		TagKeys: []string{"json"},
+		Marshal: func(dst []byte, ptr any) ([]byte, error) {
+			if a, ok := ptr.(encoding.BinaryAppender); ok && appends {
+				return a.AppendBinary(dst)
+			}
+			m, ok := ptr.(encoding.BinaryMarshaler)
+			if !ok {
+				return dst, errors.ErrUnsupported // a map key inside t
+			}
+			data, err := m.MarshalBinary()
+			return append(dst, data...), err
+		},
+		Unmarshal: func(data []byte, ptr any) error {
+			return ptr.(encoding.BinaryUnmarshaler).UnmarshalBinary(data)
+		},
 	}
-	b, err := v.(encoding.BinaryMarshaler).MarshalBinary()
-	return append(dst, b...), err
 }
 
-// binaryCodec is for types that marshal themselves, or a pointer to them.
-type binaryCodec[V any] struct{ appends bool }
-
-func (c binaryCodec[V]) Append(dst []byte, v V) ([]byte, error) {
-	return appendBinary(dst, &v, c.appends)
+// marshalsBinary reports whether a pointer to t has MarshalBinary and
+// UnmarshalBinary methods.
+func marshalsBinary(t reflect.Type) bool {
+	ptr := reflect.PointerTo(t)
+	return ptr.Implements(reflect.TypeFor[encoding.BinaryMarshaler]()) &&
+		ptr.Implements(reflect.TypeFor[encoding.BinaryUnmarshaler]())
 }
 
-func (binaryCodec[V]) Decode(data []byte) (v V, err error) {
-	err = any(&v).(encoding.BinaryUnmarshaler).UnmarshalBinary(data)
+// binaryCodec is for types with MarshalBinary and UnmarshalBinary methods.
+type binaryCodec[V any] struct{ format *Format }
+
+func (c binaryCodec[V]) Append(dst []byte, v V) ([]byte, error) { return c.format.Append(dst, &v) }
+
+func (c binaryCodec[V]) Decode(data []byte) (v V, err error) {
+	err = c.format.Unmarshal(data, &v)
 	return v, err
 }
 
-// binaryPointerCodec is for pointers of a type that marshals itself. A first
-// byte tells nil, 0, from the rest, 1.
-type binaryPointerCodec[V any] struct {
-	elem    reflect.Type
-	appends bool
-}
+// binaryPointerCodec is for pointers to such types. The first byte is 0 for a
+// nil pointer and 1 otherwise.
+type binaryPointerCodec[V any] struct{ format *Format }
 
 func (c binaryPointerCodec[V]) Append(dst []byte, v V) ([]byte, error) {
 	if reflect.ValueOf(v).IsNil() {
 		return append(dst, 0), nil
 	}
-	return appendBinary(append(dst, 1), v, c.appends)
+	return c.format.Append(append(dst, 1), v)
 }
 
 func (c binaryPointerCodec[V]) Decode(data []byte) (v V, err error) {
@@ -237,66 +248,7 @@ func (c binaryPointerCodec[V]) Decode(data []byte) (v V, err error) {
 	case len(data) == 0 || data[0] != 1:
 		return v, errors.New("not an encoded pointer")
 	}
-	p := reflect.New(c.elem).Interface()
-	err = p.(encoding.BinaryUnmarshaler).UnmarshalBinary(data[1:])
-	return p.(V), err
-}
-
-var (
-	binaryAppender    = reflect.TypeFor[encoding.BinaryAppender]()
-	binaryMarshaler   = reflect.TypeFor[encoding.BinaryMarshaler]()
-	binaryUnmarshaler = reflect.TypeFor[encoding.BinaryUnmarshaler]()
-	textMarshaler     = reflect.TypeFor[encoding.TextMarshaler]()
-	textUnmarshaler   = reflect.TypeFor[encoding.TextUnmarshaler]()
-	jsonMarshaler     = reflect.TypeFor[json.Marshaler]()
-	jsonUnmarshaler   = reflect.TypeFor[json.Unmarshaler]()
-)
-
-// promoted tells why a struct does not marshal itself although it has the
-// method: an embedded field lent it, and would be all that is encoded.
-func promoted(t reflect.Type, method string) string {
-	if t.Kind() != reflect.Struct || t.NumField() < 2 {
-		return ""
-	}
-	for i := range t.NumField() {
-		f := t.Field(i)
-		if !f.Anonymous || !hasMethod(f.Type, method) && !hasMethod(reflect.PointerTo(f.Type), method) {
-			continue
-		}
-		m, ok := methodOf(t, method)
-		if !ok {
-			m, ok = methodOf(reflect.PointerTo(t), method)
-		}
-		if !ok {
-			return "" // two embedded fields have it, and t none
-		}
-		// A method that t has of its own was written in a file.
-		if fn := runtime.FuncForPC(m.Func.Pointer()); fn != nil {
-			if file, _ := fn.FileLine(fn.Entry()); file == "<autogenerated>" {
-				return fmt.Sprintf("its %s is that of the embedded %v, and the other fields would be lost", method, f.Type)
-			}
-		}
-	}
-	return ""
-}
-
-func hasMethod(t reflect.Type, name string) bool {
-	_, ok := methodOf(t, name)
-	return ok
-}
-
-// methodOf is t.MethodByName. The names are constants because the linker keeps
-// every method of a program that asks for others.
-func methodOf(t reflect.Type, name string) (reflect.Method, bool) {
-	switch name {
-	case "AppendBinary":
-		return t.MethodByName("AppendBinary")
-	case "MarshalBinary":
-		return t.MethodByName("MarshalBinary")
-	case "MarshalJSON":
-		return t.MethodByName("MarshalJSON")
-	case "MarshalText":
-		return t.MethodByName("MarshalText")
-	}
-	return reflect.Method{}, false
+	ptr := reflect.New(reflect.TypeFor[V]().Elem()).Interface()
+	err = c.format.Unmarshal(data[1:], ptr)
+	return ptr.(V), err
 }

@@ -94,7 +94,8 @@ type (
 		*big.Float
 		Note string
 	}
-	alone struct{ time.Time }
+	embedsBorrowed struct{ borrowed }
+	alone          struct{ time.Time }
 
 	writeOnly  int
 	byPointer  struct{ n int }
@@ -136,43 +137,45 @@ func loses(field string) string {
 func TestCodecRefuses(t *testing.T) {
 	const head = "values of type "
 	for _, c := range []struct{ got, want string }{
-		{refusal[chan int](), "chan int need Options.Codec: JSON has no form for it"},
-		{refusal[func()](), "func() need Options.Codec: JSON has no form for it"},
-		{refusal[complex128](), "complex128 need Options.Codec: JSON has no form for it"},
-		{refusal[unsafe.Pointer](), "unsafe.Pointer need Options.Codec: JSON has no form for it"},
-		{refusal[any](), "interface {} need Options.Codec: it is an interface, and which type a value had cannot be told from its bytes"},
-		{refusal[error](), "error need Options.Codec: it is an interface, and which type a value had cannot be told from its bytes"},
-		{refusal[sealed](), "codec.sealed need Options.Codec: it has no exported field, and JSON would keep nothing of it"},
-		{refusal[**sealed](), "**codec.sealed need Options.Codec: it has no exported field, and JSON would keep nothing of it"},
-		{refusal[onlyDash](), "codec.onlyDash need Options.Codec: it has no exported field, and JSON would keep nothing of it"},
-		{refusal[map[string][]sealed](), "map[string][]codec.sealed need Options.Codec: [][] of type codec.sealed: it has no exported field, and JSON would keep nothing of it"},
-		{refusal[withChan](), "codec.withChan need Options.Codec: Deep[].C of type chan int: JSON has no form for it"},
-		{refusal[withMutex](), "codec.withMutex need Options.Codec: Mu of type sync.Mutex: it has no exported field, and JSON would keep nothing of it"},
+		{refusal[chan int](), "chan int need Options.Codec: JSON cannot encode this type"},
+		{refusal[func()](), "func() need Options.Codec: JSON cannot encode this type"},
+		{refusal[complex128](), "complex128 need Options.Codec: JSON cannot encode this type"},
+		{refusal[unsafe.Pointer](), "unsafe.Pointer need Options.Codec: JSON cannot encode this type"},
+		{refusal[any](), "interface {} need Options.Codec: it is an interface, and the encoded bytes would not record the concrete type"},
+		{refusal[error](), "error need Options.Codec: it is an interface, and the encoded bytes would not record the concrete type"},
+		{refusal[sealed](), "codec.sealed need Options.Codec: it has no field that JSON encodes"},
+		{refusal[**sealed](), "**codec.sealed need Options.Codec: it has no field that JSON encodes"},
+		{refusal[onlyDash](), "codec.onlyDash need Options.Codec: it has no field that JSON encodes"},
+		{refusal[map[string][]sealed](), "map[string][]codec.sealed need Options.Codec: [][] of type codec.sealed: it has no field that JSON encodes"},
+		{refusal[withChan](), "codec.withChan need Options.Codec: Deep[].C of type chan int: JSON cannot encode this type"},
+		{refusal[withMutex](), "codec.withMutex need Options.Codec: Mu of type sync.Mutex: it has no field that JSON encodes"},
 		{refusal[embedsMutex](), "codec.embedsMutex need Options.Codec: " + loses("Mutex.mu")},
 		{refusal[halfSeen](), "codec.halfSeen need Options.Codec: " + loses("b")},
 		{refusal[map[string][]*halfSeen](), "map[string][]*codec.halfSeen need Options.Codec: [][] of type codec.halfSeen: " + loses("b")},
 		{refusal[embedsHalf](), "codec.embedsHalf need Options.Codec: " + loses("halfSeen.b")},
-		{refusal[hidesA](), "codec.hidesA need Options.Codec: the fields A and A have one name in JSON"},
-		{refusal[twoA](), "codec.twoA need Options.Codec: the fields A and A have one name in JSON"},
-		{refusal[embedsSelf](), "codec.embedsSelf need Options.Codec: it embeds itself, and JSON keeps the outermost only"},
-		{refusal[struct{ E error }](), "struct { E error } need Options.Codec: E of type error: JSON cannot read an interface back"},
-		{refusal[struct{ R io.Reader }](), "struct { R io.Reader } need Options.Codec: R of type io.Reader: JSON cannot read an interface back"},
-		{refusal[map[badKey]int](), "map[codec.badKey]int need Options.Codec: JSON has no map keys of type codec.badKey"},
-		{refusal[map[bool]int](), "map[bool]int need Options.Codec: JSON has no map keys of type bool"},
-		{refusal[map[any]int](), "map[interface {}]int need Options.Codec: JSON has no map keys of type interface {}"},
-		{refusal[map[writeOnly]int](), "map[codec.writeOnly]int need Options.Codec: JSON has no map keys of type codec.writeOnly"},
-		{refusal[writeOnly](), "codec.writeOnly need Options.Codec: it has MarshalText but no method to read that back"},
-		{refusal[map[string]byPointer](), "map[string]codec.byPointer need Options.Codec: [] of type codec.byPointer: JSON does not call its MarshalJSON, which needs a pointer; make the map's values pointers"},
-		{refusal[*protoLike](), "*codec.protoLike need Options.Codec: it is a protobuf message; write a Codec that uses proto.Marshal and proto.Unmarshal"},
-		{refusal[struct{ M []*protoLike }](), "struct { M []*codec.protoLike } need Options.Codec: M[] of type codec.protoLike: it is a protobuf message; write a Codec that uses proto.Marshal and proto.Unmarshal"},
-		{refusal[struct{ U url.URL }](), "struct { U url.URL } need Options.Codec: U.User of type url.Userinfo: it has no exported field, and JSON would keep nothing of it"},
-		{refusal[oneName](), "codec.oneName need Options.Codec: the fields A and B have one name in JSON"},
-		{refusal[pointsHidden](), "codec.pointsHidden need Options.Codec: JSON cannot set the embedded *codec.hidden"},
-		{refusal[borrowed](), "codec.borrowed need Options.Codec: its MarshalBinary is that of the embedded time.Time, and the other fields would be lost"},
-		{refusal[*borrowed](), "*codec.borrowed need Options.Codec: its MarshalBinary is that of the embedded time.Time, and the other fields would be lost"},
-		{refusal[borrowedJSON](), "codec.borrowedJSON need Options.Codec: its MarshalText is that of the embedded *big.Float, and the other fields would be lost"},
-		{refusal[[]borrowed](), "[]codec.borrowed need Options.Codec: [] of type codec.borrowed: its MarshalJSON is that of the embedded time.Time, and the other fields would be lost"},
-		{refusal[[]twoMarshalers](), "[]codec.twoMarshalers need Options.Codec: [] of type codec.twoMarshalers: JSON keeps nothing of the embedded time.Time"},
+		{refusal[hidesA](), "codec.hidesA need Options.Codec: fields hidden.A and A have the same name in JSON"},
+		{refusal[twoA](), "codec.twoA need Options.Codec: fields hidden.A and otherA.A have the same name in JSON"},
+		{refusal[embedsSelf](), "codec.embedsSelf need Options.Codec: codec.embedsSelf embeds itself, and JSON encodes only the outermost fields"},
+		{refusal[struct{ E error }](), "struct { E error } need Options.Codec: E of type error: JSON cannot decode into an interface with methods"},
+		{refusal[struct{ R io.Reader }](), "struct { R io.Reader } need Options.Codec: R of type io.Reader: JSON cannot decode into an interface with methods"},
+		{refusal[map[badKey]int](), "map[codec.badKey]int need Options.Codec: JSON does not support map keys of type codec.badKey; " + useCBOR},
+		{refusal[map[bool]int](), "map[bool]int need Options.Codec: JSON does not support map keys of type bool; " + useCBOR},
+		{refusal[map[any]int](), "map[interface {}]int need Options.Codec: JSON does not support map keys of type interface {}; " + useCBOR},
+		{refusal[map[writeOnly]int](), "map[codec.writeOnly]int need Options.Codec: JSON does not support map keys of type codec.writeOnly; " + useCBOR},
+		{refusal[writeOnly](), "codec.writeOnly need Options.Codec: it has MarshalText but no method to unmarshal the result"},
+		{refusal[map[string]byPointer](), "map[string]codec.byPointer need Options.Codec: [] of type codec.byPointer: its MarshalJSON needs a pointer; make the map's values pointers"},
+		{refusal[*protoLike](), "*codec.protoLike need Options.Codec: it is a protobuf message; use the Codec of package codec/protocodec"},
+		{refusal[struct{ M []*protoLike }](), "struct { M []*codec.protoLike } need Options.Codec: M[] of type codec.protoLike: it is a protobuf message; make a message the type of the cache and " + useProto},
+		{refusal[struct{ U url.URL }](), "struct { U url.URL } need Options.Codec: U.User of type url.Userinfo: it has no field that JSON encodes"},
+		{refusal[oneName](), "codec.oneName need Options.Codec: fields A and B have the same name in JSON"},
+		{refusal[pointsHidden](), "codec.pointsHidden need Options.Codec: JSON cannot decode into the unexported embedded pointer *codec.hidden"},
+		{refusal[borrowed](), "codec.borrowed need Options.Codec: codec.borrowed gets MarshalBinary from the embedded time.Time, so its other fields would be lost"},
+		{refusal[*borrowed](), "*codec.borrowed need Options.Codec: codec.borrowed gets MarshalBinary from the embedded time.Time, so its other fields would be lost"},
+		{refusal[borrowedJSON](), "codec.borrowedJSON need Options.Codec: codec.borrowedJSON gets MarshalText from the embedded *big.Float, so its other fields would be lost"},
+		{refusal[[]borrowed](), "[]codec.borrowed need Options.Codec: [] of type codec.borrowed: codec.borrowed gets MarshalJSON from the embedded time.Time, so its other fields would be lost"},
+		{refusal[[]twoMarshalers](), "[]codec.twoMarshalers need Options.Codec: [] of type codec.twoMarshalers: it has no field that JSON encodes"},
+		{refusal[embedsBorrowed](), "codec.embedsBorrowed need Options.Codec: codec.borrowed gets MarshalBinary from the embedded time.Time, so its other fields would be lost"},
+		{refusal[[]struct{ *embedsBorrowed }](), "[]struct { *codec.embedsBorrowed } need Options.Codec: [] of type struct { *codec.embedsBorrowed }: codec.borrowed gets MarshalJSON from the embedded time.Time, so its other fields would be lost"},
 	} {
 		require.Equal(t, head+c.want, c.got)
 	}
@@ -276,7 +279,7 @@ func TestCodecBadInput(t *testing.T) {
 	floats, _, err := For[float64](nil)
 	require.NoError(t, err)
 	out, err := Encode(floats, []byte("before\n"), math.NaN())
-	require.ErrorContains(t, err, "encode float64: float64: JSON has no form for the number NaN")
+	require.ErrorContains(t, err, "encode float64: cannot be encoded as JSON")
 	require.Equal(t, "before\n", string(out))
 }
 

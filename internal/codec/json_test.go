@@ -57,7 +57,7 @@ func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 	cycle := &anyParts{}
 	cycle.Inner = cycle
 	deep := &anyParts{}
-	for range jsonNesting {
+	for range 10_000 {
 		deep = &anyParts{Inner: deep}
 	}
 	codec, _, err := For[anyParts](nil)
@@ -67,60 +67,60 @@ func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 		fault  string // empty: it is kept
 	}{
 		{func(w *anyParts) {}, ""},
-		{func(w *anyParts) { w.Name = notUTF8 }, "anyParts.Name: a string that is not UTF-8"},
+		{func(w *anyParts) { w.Name = notUTF8 }, "anyParts.Name: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Name = `\ufffd` + "\ufffd<&>\u2028\x00" }, ""},
-		{func(w *anyParts) { w.Tags = []string{"a", "b", "c", notUTF8} }, "anyParts.Tags[3]: a string that is not UTF-8"},
+		{func(w *anyParts) { w.Tags = []string{"a", "b", "c", notUTF8} }, "anyParts.Tags[3]: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Tags = []string{} }, ""},
 		{func(w *anyParts) { w.Attrs = map[string]string{} }, ""},
 		{func(w *anyParts) { w.Attrs = map[string]string{"a\xff": "1", "a\xfe": "2"} }, "anyParts.Attrs[\"a\\xf"},
-		{func(w *anyParts) { w.Attrs = map[string]string{"k": notUTF8} }, `anyParts.Attrs["k"]: a string that is not UTF-8`},
-		{func(w *anyParts) { w.Lists = []map[string][]string{nil, {"k": {"", notUTF8}}} }, `anyParts.Lists[1]["k"][1]: a string that is not UTF-8`},
-		{func(w *anyParts) { w.Inner = &anyParts{Inner: &anyParts{Name: notUTF8}} }, "anyParts.Inner.Inner.Name: a string that is not UTF-8"},
-		{func(w *anyParts) { w.Inner = &anyParts{Any: 1} }, "anyParts.Inner.Any: an any that holds a value of type int,"},
-		{func(w *anyParts) { w.Shown = notUTF8 }, "anyParts.shown.Shown: a string that is not UTF-8"},
+		{func(w *anyParts) { w.Attrs = map[string]string{"k": notUTF8} }, `anyParts.Attrs["k"]: JSON would change the value: the string is not valid UTF-8`},
+		{func(w *anyParts) { w.Lists = []map[string][]string{nil, {"k": {"", notUTF8}}} }, `anyParts.Lists[1]["k"][1]: JSON would change the value: the string is not valid UTF-8`},
+		{func(w *anyParts) { w.Inner = &anyParts{Inner: &anyParts{Name: notUTF8}} }, "anyParts.Inner.Inner.Name: JSON would change the value: the string is not valid UTF-8"},
+		{func(w *anyParts) { w.Inner = &anyParts{Any: 1} }, "anyParts.Inner.Any: JSON would change the value: an interface that holds int is decoded as"},
+		{func(w *anyParts) { w.Shown = notUTF8 }, "anyParts.shown.Shown: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Inner = cycle }, "encountered a cycle"},
-		{func(w *anyParts) { w.Inner = deep }, "nested deeper than the 10000 levels"},
-		{func(w *anyParts) { w.Any = notUTF8 }, "anyParts.Any: a string that is not UTF-8"},
+		{func(w *anyParts) { w.Inner = deep }, "exceeded max depth"},
+		{func(w *anyParts) { w.Any = notUTF8 }, "anyParts.Any: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) {
 			w.Any = []any{"a", 1.5, true, nil, map[string]any{"k": []any{}, "l": map[string]any{}}}
 		}, ""},
 		{func(w *anyParts) { w.Any = math.Copysign(0, -1) }, ""},
-		{func(w *anyParts) { w.Any = int64(math.MaxInt64) }, "anyParts.Any: an any that holds a value of type int64,"},
-		{func(w *anyParts) { w.Any = uint64(math.MaxUint64) }, "anyParts.Any: an any that holds a value of type uint64,"},
-		{func(w *anyParts) { w.Any = float32(1) }, "anyParts.Any: an any that holds a value of type float32,"},
-		{func(w *anyParts) { w.Any = []byte("x") }, "anyParts.Any: an any that holds a value of type []uint8,"},
-		{func(w *anyParts) { w.Any = []string{} }, "anyParts.Any: an any that holds a value of type []string,"},
-		{func(w *anyParts) { w.Any = namedString("x") }, "anyParts.Any: an any that holds a value of type codec.namedString,"},
-		{func(w *anyParts) { w.Any = noString{} }, "anyParts.Any: an any that holds a value of type codec.noString,"},
-		{func(w *anyParts) { w.Any = time.Now() }, "anyParts.Any: an any that holds a value of type time.Time,"},
-		{func(w *anyParts) { w.Any = make(chan int) }, "anyParts.Any: an any that holds a value of type chan int,"},
-		{func(w *anyParts) { w.Any = json.Number("1") }, "anyParts.Any: an any that holds a value of type json.Number,"},
-		{func(w *anyParts) { w.Any = []any(nil) }, "anyParts.Any: an any that holds a nil []any"},
-		{func(w *anyParts) { w.Any = noMap }, "anyParts.Any: an any that holds a nil map"},
-		{func(w *anyParts) { w.Any = []any{1.0, map[string]any{"k": []any{0.0, 7}}} }, `anyParts.Any[1]["k"][1]: an any that holds a value of type int,`},
-		{func(w *anyParts) { w.Any = map[string]any{notUTF8: 1.0} }, `anyParts.Any["caf\xe9"]: a string that is not UTF-8`},
-		{func(w *anyParts) { w.Any = []any{math.NaN()} }, "anyParts.Any[0]: JSON has no form for the number NaN"},
+		{func(w *anyParts) { w.Any = int64(math.MaxInt64) }, "anyParts.Any: JSON would change the value: an interface that holds int64 is decoded as"},
+		{func(w *anyParts) { w.Any = uint64(math.MaxUint64) }, "anyParts.Any: JSON would change the value: an interface that holds uint64 is decoded as"},
+		{func(w *anyParts) { w.Any = float32(1) }, "anyParts.Any: JSON would change the value: an interface that holds float32 is decoded as"},
+		{func(w *anyParts) { w.Any = []byte("x") }, "anyParts.Any: JSON would change the value: an interface that holds []uint8 is decoded as"},
+		{func(w *anyParts) { w.Any = []string{} }, "anyParts.Any: JSON would change the value: an interface that holds []string is decoded as"},
+		{func(w *anyParts) { w.Any = namedString("x") }, "anyParts.Any: JSON would change the value: an interface that holds codec.namedString is decoded as"},
+		{func(w *anyParts) { w.Any = noString{} }, "anyParts.Any: JSON would change the value: an interface that holds codec.noString is decoded as"},
+		{func(w *anyParts) { w.Any = time.Now() }, "anyParts.Any: JSON would change the value: an interface that holds time.Time is decoded as"},
+		{func(w *anyParts) { w.Any = make(chan int) }, "anyParts.Any: cannot be encoded as JSON"},
+		{func(w *anyParts) { w.Any = json.Number("1") }, "anyParts.Any: JSON would change the value: an interface that holds json.Number is decoded as"},
+		{func(w *anyParts) { w.Any = []any(nil) }, "anyParts.Any: JSON would change the value: an interface that holds []interface {} is decoded as <nil>"},
+		{func(w *anyParts) { w.Any = noMap }, "anyParts.Any: JSON would change the value: an interface that holds map[string]interface {} is decoded as <nil>"},
+		{func(w *anyParts) { w.Any = []any{1.0, map[string]any{"k": []any{0.0, 7}}} }, `anyParts.Any[1]["k"][1]: JSON would change the value: an interface that holds int is decoded as`},
+		{func(w *anyParts) { w.Any = map[string]any{notUTF8: 1.0} }, `anyParts.Any["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`},
+		{func(w *anyParts) { w.Any = []any{math.NaN()} }, "anyParts.Any[0]: cannot be encoded as JSON"},
 		{func(w *anyParts) { w.Raw = json.RawMessage(`{"a":"\ufffd` + notUTF8 + `"}`) }, ""},
 		{func(w *anyParts) { w.Bytes = []byte{} }, ""},
 		{func(w *anyParts) { w.Bytes = []byte(notUTF8) }, ""},
 		{func(w *anyParts) { w.Array = [2]byte{0xff, 1} }, ""},
 		{func(w *anyParts) { w.Ratio = math.SmallestNonzeroFloat64 }, ""},
 		{func(w *anyParts) { w.Small = math.MaxFloat32 }, ""},
-		{func(w *anyParts) { w.Ratio = math.Inf(-1) }, "anyParts.Ratio: JSON has no form for the number -Inf"},
-		{func(w *anyParts) { w.Number = "" }, "anyParts.Number: an empty json.Number"},
+		{func(w *anyParts) { w.Ratio = math.Inf(-1) }, "anyParts.Ratio: cannot be encoded as JSON"},
+		{func(w *anyParts) { w.Number = "" }, "anyParts.Number: JSON would change the value: the decoded json.Number differs"},
 		{func(w *anyParts) { w.Number = "12345678901234567890.10" }, ""},
-		{func(w *anyParts) { w.Slice = &nilSlice }, "anyParts.Slice: a pointer to a nil []int"},
+		{func(w *anyParts) { w.Slice = &nilSlice }, "anyParts.Slice: JSON would change the value: a non-nil *[]int is decoded as nil"},
 		{func(w *anyParts) { w.Slice = &[]int{} }, ""},
-		{func(w *anyParts) { w.Far = &none }, "anyParts.Far: a pointer to a nil *int"},
+		{func(w *anyParts) { w.Far = &none }, "anyParts.Far: JSON would change the value: a non-nil **int is decoded as nil"},
 		{func(w *anyParts) { w.Far = &one1 }, ""},
 		{func(w *anyParts) { w.When = time.Date(2024, 1, 2, 3, 4, 5, 6, time.UTC) }, ""},
-		{func(w *anyParts) { w.When = time.Date(20240, 1, 2, 3, 4, 5, 6, time.UTC) }, "year outside of range"},
+		{func(w *anyParts) { w.When = time.Date(20240, 1, 2, 3, 4, 5, 6, time.UTC) }, "anyParts.When: cannot be encoded as JSON"},
 		{func(w *anyParts) { w.Text = badText{"text"} }, ""},
-		{func(w *anyParts) { w.Text = badText{notUTF8} }, "anyParts.Text: its MarshalText gives text that is not UTF-8"},
-		{func(w *anyParts) { w.Address = map[netip.Addr]string{netip.MustParseAddr("::1"): notUTF8} }, "anyParts.Address[::1]: a string that is not UTF-8"},
+		{func(w *anyParts) { w.Text = badText{notUTF8} }, "anyParts.Text.s: JSON would change the value: the string is not valid UTF-8"},
+		{func(w *anyParts) { w.Address = map[netip.Addr]string{netip.MustParseAddr("::1"): notUTF8} }, "anyParts.Address[::1]: JSON would change the value: the string is not valid UTF-8"},
 		{func(w *anyParts) { w.Long, w.Longer = math.MinInt64, math.MaxUint64 }, ""},
 		{func(w *anyParts) { w.Times = map[time.Time]int{instant: 1, instant.Add(1): 2} }, ""},
-		{func(w *anyParts) { w.Times = map[time.Time]int{instant: 1, instant.In(time.FixedZone("", 0)): 2} }, `anyParts.Times: two keys whose MarshalText gives "2024-01-02T`},
+		{func(w *anyParts) { w.Times = map[time.Time]int{instant: 1, instant.In(time.FixedZone("", 0)): 2} }, "anyParts.Times"},
 	} {
 		w := anyParts{Number: "0", Raw: json.RawMessage("null")}
 		c.change(&w)
@@ -150,19 +150,19 @@ func faultOf[V any](t *testing.T, v V) string {
 
 // The path begins with the type where it has a name.
 func TestCodecJSONPaths(t *testing.T) {
-	const bad = ": a string that is not UTF-8, which JSON would change: use []byte, or Options.Codec"
+	const bad = ": JSON would change the value: the string is not valid UTF-8; make it a []byte, or " + useCBOR
 	name := notUTF8
 	empty := map[string]int(nil)
-	require.Equal(t, "*string: string"+bad, faultOf(t, &name))
+	require.Equal(t, "*string"+bad, faultOf(t, &name))
 	require.Equal(t, "[]string: [1]"+bad, faultOf(t, []string{"", notUTF8}))
 	require.Equal(t, `map[string]codec.shown: ["k"].Shown`+bad, faultOf(t, map[string]shown{"k": {notUTF8}}))
 	require.Equal(t, "*codec.shown: shown.Shown"+bad, faultOf(t, &shown{notUTF8}))
 	require.Equal(t, "[]codec.namedString: [0]"+bad, faultOf(t, []namedString{notUTF8}))
 	require.Equal(t, "map[int]string: [7]"+bad, faultOf(t, map[int]string{7: notUTF8}))
-	require.Contains(t, faultOf(t, &empty), "*map[string]int: the value: a pointer to a nil map[string]int")
-	require.Contains(t, faultOf(t, map[string]any{"n": 1}), `["n"]: an any that holds a value of type int,`)
-	require.Contains(t, faultOf(t, []any{1.0, int64(1)}), `[1]: an any that holds a value of type int64,`)
-	require.Contains(t, faultOf(t, map[string]*big.Int{notUTF8: nil}), `["caf\xe9"]`+bad)
+	require.Contains(t, faultOf(t, &empty), "*map[string]int: JSON would change the value: a non-nil *map[string]int is decoded as nil")
+	require.Contains(t, faultOf(t, map[string]any{"n": 1}), `["n"]: JSON would change the value: an interface that holds int is decoded as`)
+	require.Contains(t, faultOf(t, []any{1.0, int64(1)}), `[1]: JSON would change the value: an interface that holds int64 is decoded as`)
+	require.Contains(t, faultOf(t, map[string]*big.Int{notUTF8: nil}), `["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`)
 }
 
 // Of what a tag or a type's own method drops the codec says nothing.
@@ -206,10 +206,10 @@ func TestCodecJSONAllocations(t *testing.T) {
 	require.NoError(t, err)
 	dst := make([]byte, 0, 4096)
 	user := newPlainUser()
-	w := appendWriter{dst}
+	w := jsonAppender{out: dst}
 	alone := testing.AllocsPerRun(100, func() {
 		v := user
-		w.b = dst
+		w.out = dst
 		e := json.NewEncoder(&w)
 		e.SetEscapeHTML(false)
 		_ = e.Encode(&v)

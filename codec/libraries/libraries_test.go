@@ -1,0 +1,164 @@
+package libraries
+
+import (
+	"context"
+	"math/big"
+	"testing"
+	"time"
+	_ "time/tzdata"
+
+	"cloud.google.com/go/civil"
+	"github.com/google/uuid"
+	"github.com/jackc/pgx/v5/pgtype"
+	"github.com/shopspring/decimal"
+	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/api/equality"
+	"k8s.io/apimachinery/pkg/api/resource"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/util/intstr"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/codec/cborcodec"
+)
+
+func newCache[V any](t *testing.T, opts peercache.Options[V]) (*peercache.Cache[V], error) {
+	node, err := peercache.Start(t.Context(), peercache.Config{})
+	require.NoError(t, err)
+	t.Cleanup(func() { node.Close() })
+	return peercache.New(node, "values", opts)
+}
+
+// store writes v to a cache and reads it back. A nil codec is the default.
+func store[V any](t *testing.T, codec peercache.Codec[V], v V) (V, error) {
+	cache, err := newCache(t, peercache.Options[V]{Codec: codec})
+	if err == nil {
+		err = cache.Set(t.Context(), "key", v)
+	}
+	if err != nil {
+		return v, err
+	}
+	e, ok, err := cache.LookupEntry(t.Context(), "key")
+	require.NoError(t, err)
+	require.True(t, ok)
+	return e.Value, nil
+}
+
+// storeWithEachCodec passes v through JSON and CBOR, and calls check with each result.
+func storeWithEachCodec[V any](t *testing.T, v V, check func(V)) {
+	t.Helper()
+	for _, codec := range []peercache.Codec[V]{nil, cborcodec.Codec[V]{}} {
+		got, err := store(t, codec, v)
+		require.NoError(t, err, "%T", codec)
+		check(got)
+	}
+}
+
+func TestDatabaseRow(t *testing.T) {
+	berlin, err := time.LoadLocation("Europe/Berlin")
+	require.NoError(t, err)
+	type row struct {
+		ID       uuid.UUID
+		Parent   uuid.NullUUID
+		Born     civil.Date
+		Price    decimal.Decimal
+		Unset    decimal.Decimal
+		Discount decimal.NullDecimal
+		Note     pgtype.Text
+		Created  time.Time
+		Deleted  time.Time
+		Seen     pgtype.Timestamptz
+	}
+	v := row{
+		ID: uuid.New(), Parent: uuid.NullUUID{UUID: uuid.New(), Valid: true},
+		Born: civil.Date{Year: 1815, Month: 12, Day: 10}, Price: decimal.RequireFromString("12.50"),
+		Created: time.Now(), Deleted: time.Time{}.In(berlin),
+		Seen: pgtype.Timestamptz{Time: time.Date(1880, 1, 2, 3, 4, 5, 0, berlin), Valid: true},
+	}
+	storeWithEachCodec(t, v, func(got row) {
+		require.Equal(t, v.Parent, got.Parent)
+		require.Equal(t, v.Born, got.Born)
+		require.True(t, v.Price.Equal(got.Price))
+		require.True(t, v.Created.Equal(got.Created))
+		require.True(t, got.Deleted.IsZero())
+		require.True(t, v.Seen.Time.Equal(got.Seen.Time))
+	})
+
+	// JSON brings this number back as 12e2.
+	storeWithEachCodec(t, pgtype.Numeric{Int: big.NewInt(1200), Valid: true}, func(got pgtype.Numeric) {
+		n, err := got.Int64Value()
+		require.NoError(t, err)
+		require.EqualValues(t, 1200, n.Int64)
+	})
+}
+
+func TestValuesThatCannotBeDecoded(t *testing.T) {
+	_, err := store(t, nil, uuid.NullUUID{})
+	require.ErrorContains(t, err, "its MarshalBinary encoding cannot be decoded")
+
+	type child struct{ Parent uuid.NullUUID }
+	_, err = store(t, nil, child{})
+	require.NoError(t, err)
+	_, err = store(t, cborcodec.Codec[child]{}, child{})
+	require.ErrorContains(t, err, "child.Parent: its CBOR encoding cannot be decoded")
+
+	type person struct{ Born civil.Date }
+	cache, err := newCache(t, peercache.Options[person]{
+		Load: func(context.Context, string) (person, error) { return person{}, nil },
+	})
+	require.NoError(t, err)
+	_, err = cache.Get(t.Context(), "key")
+	require.ErrorContains(t, err, "person.Born: its JSON encoding cannot be decoded")
+	require.Zero(t, cache.Stats().DecodeErrors)
+}
+
+func TestPromotedMarshalMethod(t *testing.T) {
+	type Named struct {
+		uuid.UUID
+		Name string
+	}
+	_, err := newCache(t, peercache.Options[struct{ Named }]{})
+	require.ErrorContains(t, err, "other fields would be lost")
+}
+
+func TestKubernetesObjects(t *testing.T) {
+	memory := resource.MustParse("1.5Gi")
+	memory.Add(resource.MustParse("512Mi"))
+	pod := &corev1.Pod{
+		TypeMeta: metav1.TypeMeta{Kind: "Pod", APIVersion: "v1"},
+		ObjectMeta: metav1.ObjectMeta{
+			Name: "web", Labels: map[string]string{}, CreationTimestamp: metav1.Now(),
+		},
+		Spec: corev1.PodSpec{Containers: []corev1.Container{{
+			Resources: corev1.ResourceRequirements{Limits: corev1.ResourceList{
+				"cpu": resource.MustParse("0.5"), "memory": memory,
+			}},
+			ReadinessProbe: &corev1.Probe{ProbeHandler: corev1.ProbeHandler{
+				HTTPGet: &corev1.HTTPGetAction{Port: intstr.FromString("http")},
+			}},
+		}}},
+	}
+	want := pod.DeepCopy()
+	want.CreationTimestamp = want.CreationTimestamp.Rfc3339Copy()
+	storeWithEachCodec(t, pod, func(got *corev1.Pod) {
+		require.True(t, equality.Semantic.DeepEqual(want, got))
+	})
+
+	// The methods of FieldsV1 turn its JSON text into CBOR and do not turn it back.
+	pod.ManagedFields = []metav1.ManagedFieldsEntry{{FieldsV1: metav1.NewFieldsV1(`{"f:spec":{}}`)}}
+	_, err := store(t, cborcodec.Codec[*corev1.Pod]{}, pod)
+	require.ErrorContains(t, err, "ManagedFields[0].FieldsV1: CBOR would change the value")
+
+	for _, err := range []error{
+		second(store(t, nil, pod)),
+		second(store(t, nil, corev1.Event{EventTime: metav1.NowMicro()})),
+		second(store(t, nil, runtime.RawExtension{Raw: []byte(`{ "a": 1 }`)})),
+		second(store(t, nil, &unstructured.Unstructured{Object: map[string]any{"kind": "Job", "n": int64(3)}})),
+	} {
+		require.NoError(t, err)
+	}
+}
+
+func second[V any](_ V, err error) error { return err }

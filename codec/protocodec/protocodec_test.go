@@ -1,0 +1,93 @@
+package protocodec_test
+
+import (
+	"context"
+	"fmt"
+	"log"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/descriptorpb"
+	"google.golang.org/protobuf/types/dynamicpb"
+	"google.golang.org/protobuf/types/known/apipb"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/structpb"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/codec/protocodec"
+	"github.com/peercache/peercache/internal/codec"
+)
+
+func Example() {
+	ctx := context.Background()
+	node, err := peercache.Start(ctx, peercache.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer node.Close()
+
+	methods, err := peercache.New(node, "methods", peercache.Options[*apipb.Method]{
+		Codec: protocodec.Codec[*apipb.Method]{},
+		Clone: proto.CloneOf[*apipb.Method],
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	if err := methods.Set(ctx, "1", &apipb.Method{Name: "GetUser"}); err != nil {
+		log.Fatal(err)
+	}
+	method, err := methods.Get(ctx, "1")
+	fmt.Println(method.GetName(), err)
+	// Output: GetUser <nil>
+}
+
+func roundTrip[M proto.Message](t *testing.T, m M) M {
+	t.Helper()
+	data, err := protocodec.Codec[M]{}.Append([]byte("prefix"), m)
+	require.NoError(t, err)
+	require.Equal(t, "prefix", string(data[:6]))
+	decoded, err := protocodec.Codec[M]{}.Decode(data[6:])
+	require.NoError(t, err)
+	clear(data) // the message must not share memory with data
+	require.True(t, proto.Equal(m, decoded))
+	return decoded
+}
+
+func TestMessagesComeBack(t *testing.T) {
+	require.Nil(t, roundTrip[*apipb.Method](t, nil))
+	require.NotNil(t, roundTrip(t, &apipb.Method{}))
+	roundTrip(t, &apipb.Api{Name: "users", Methods: []*apipb.Method{{Name: "Get"}}})
+	roundTrip(t, &descriptorpb.UninterpretedOption_NamePart{}) // its required fields are unset
+
+	// An older schema keeps the fields that it does not know.
+	data, err := protocodec.Codec[*apipb.Method]{}.Append(nil, &apipb.Method{Name: "Get"})
+	require.NoError(t, err)
+	older, err := protocodec.Codec[*emptypb.Empty]{}.Decode(data)
+	require.NoError(t, err)
+	require.EqualValues(t, data, roundTrip(t, older).ProtoReflect().GetUnknown())
+}
+
+func TestMessagesThatCannotComeBack(t *testing.T) {
+	_, err := protocodec.Codec[*apipb.Method]{}.Append(nil, &apipb.Method{Name: "caf\xe9"})
+	require.ErrorContains(t, err, "UTF-8")
+
+	_, err = protocodec.Codec[proto.Message]{}.Append(nil, &apipb.Method{})
+	require.ErrorContains(t, err, "not a generated message type")
+	_, err = protocodec.Codec[*dynamicpb.Message]{}.Append(nil, dynamicpb.NewMessage(new(apipb.Api).ProtoReflect().Descriptor()))
+	require.ErrorContains(t, err, "not a generated message type")
+}
+
+func TestDefaultCodec(t *testing.T) {
+	_, _, err := codec.For[*apipb.Method](nil)
+	require.ErrorContains(t, err, "codec/protocodec")
+
+	// The well-known JSON types have marshal methods and need no codec.
+	c, _, err := codec.For[*structpb.Struct](nil)
+	require.NoError(t, err)
+	s, err := structpb.NewStruct(map[string]any{"list": []any{1, "a"}})
+	require.NoError(t, err)
+	require.Positive(t, proto.Size(s)) // fills the size cache, which is not part of the value
+	_, err = c.Append(nil, s)
+	require.NoError(t, err)
+}

@@ -1,0 +1,377 @@
+package codec
+
+import (
+	"bytes"
+	"database/sql/driver"
+	"encoding/json"
+	"fmt"
+	"math"
+	"reflect"
+	"time"
+	"unicode/utf8"
+)
+
+// A difference is the first part of a value that a round trip has changed.
+type difference struct {
+	path   string // such as .Items[2].Price
+	reason string
+}
+
+func differs(format string, args ...any) *difference {
+	return &difference{reason: fmt.Sprintf(format, args...)}
+}
+
+// within prepends a step to the path of d.
+func (d *difference) within(step string) *difference {
+	d.path = step + d.path
+	return d
+}
+
+// compare returns nil if two addressable values of one type are the same in the
+// sense of peercache.Options.Codec. That is reflect.DeepEqual, except that
+//
+//   - fields tagged "-", locks and the bookkeeping of protobuf messages are ignored,
+//   - nil and empty slices or maps are equal, and so are two NaNs,
+//   - times are equal if they are the same instant,
+//   - a type with marshal methods, and any type inside it, may define equality
+//     itself (see equalFunc), and may hold JSON text that loses its white space.
+func (f *Format) compare(original, decoded reflect.Value) *difference {
+	return (&comparer{format: f}).compare(original, decoded, false)
+}
+
+type comparer struct {
+	format  *Format
+	visited map[[2]reference]bool
+}
+
+// compare compares the original a with the decoded b. custom says that they are
+// inside a type with marshal methods.
+func (c *comparer) compare(a, b reflect.Value, custom bool) *difference {
+	t := a.Type()
+	if t.PkgPath() == "" && t.Kind() != reflect.Struct { // cannot have methods
+		return c.compareParts(a, b, nil, custom)
+	}
+	info := c.format.info(t)
+	custom = custom || info.marshals
+	d := c.compareParts(a, b, info, custom)
+	switch {
+	case d == nil || !custom:
+		return d
+	case info.equal != nil:
+		// The methods get copies, because some of them normalize their receiver.
+		if info.equal(shallowCopy(a), shallowCopy(b)) {
+			return nil
+		}
+		return differs("the decoded %v is not equal to the original", t)
+	case info.marshals && info.private:
+		d.reason += fmt.Sprintf(" (if that is harmless, give %v an Equal method)", t)
+	}
+	return d
+}
+
+func (c *comparer) compareParts(a, b reflect.Value, info *typeInfo, custom bool) *difference {
+	switch a.Kind() {
+	case reflect.Struct:
+		return c.compareStructs(a, b, info, custom)
+	case reflect.Slice, reflect.Array:
+		return c.compareLists(a, b, custom)
+	case reflect.Map:
+		return c.compareMaps(a, b, custom)
+	case reflect.Pointer:
+		switch {
+		case a.UnsafePointer() == b.UnsafePointer():
+			return nil
+		case b.IsNil():
+			return differs("a non-nil %v is decoded as nil", a.Type())
+		case a.IsNil():
+			return differs("a nil %v is decoded as non-nil", a.Type())
+		case custom && c.revisits(a, b):
+			return nil
+		}
+		return c.compare(a.Elem(), b.Elem(), custom)
+	case reflect.Interface:
+		if x, y := reflect.TypeOf(a.Interface()), reflect.TypeOf(b.Interface()); x != y {
+			return differs("an interface that holds %v is decoded as %v; use a concrete type", x, y)
+		} else if x == nil {
+			return nil
+		}
+		return c.compare(addressable(a.Elem()), addressable(b.Elem()), custom)
+	case reflect.Func, reflect.Chan, reflect.UnsafePointer:
+		if a.IsNil() == b.IsNil() {
+			return nil
+		}
+	case reflect.Float32, reflect.Float64:
+		if x, y := a.Float(), b.Float(); x == y || math.IsNaN(x) && math.IsNaN(y) {
+			return nil
+		}
+	case reflect.String:
+		if a.String() == b.String() {
+			return nil
+		} else if !utf8.ValidString(a.String()) {
+			return differs("the string is not valid UTF-8; make it a []byte, or %s", useCBOR)
+		}
+	default:
+		if a.Equal(b) {
+			return nil
+		}
+	}
+	return differs("the decoded %v differs from the original", a.Type())
+}
+
+// revisits reports whether a and b have been compared before. Only a type with
+// marshal methods can contain a cycle and still be encoded.
+func (c *comparer) revisits(a, b reflect.Value) bool {
+	pair := [2]reference{referenceOf(a), referenceOf(b)}
+	if c.visited[pair] {
+		return true
+	}
+	if c.visited == nil {
+		c.visited = make(map[[2]reference]bool)
+	}
+	c.visited[pair] = true
+	return false
+}
+
+func (c *comparer) compareStructs(a, b reflect.Value, info *typeInfo, custom bool) *difference {
+	if info.isTime {
+		// An offset with seconds is dropped or misread by most formats.
+		x, y := timeOf(a), timeOf(b)
+		if x.Equal(y) && (!hasOffsetSeconds(x) || x.Format(offsetLayout) == y.Format(offsetLayout)) {
+			return nil
+		}
+		return differs("the decoded time differs from the original")
+	}
+	for _, field := range info.fields {
+		x, y := fieldOf(a, field.index), fieldOf(b, field.index)
+		if field.optional && (x.IsZero() || y.IsZero()) {
+			continue
+		}
+		if d := c.compare(x, y, custom); d != nil {
+			return d.within("." + field.name)
+		}
+	}
+	return nil
+}
+
+const offsetLayout = "-07:00:00"
+
+func (c *comparer) compareLists(a, b reflect.Value, custom bool) *difference {
+	if a.Type().Elem() == reflect.TypeFor[byte]() {
+		if bytes.Equal(a.Bytes(), b.Bytes()) || custom && sameJSONText(a.Bytes(), b.Bytes()) {
+			return nil
+		}
+		return differs("the decoded bytes differ from the original")
+	}
+	if a.Len() != b.Len() {
+		return differs("%d elements are decoded as %d", a.Len(), b.Len())
+	}
+	for i := range a.Len() {
+		if d := c.compare(a.Index(i), b.Index(i), custom); d != nil {
+			return d.within(indexStep(i))
+		}
+	}
+	return nil
+}
+
+// sameJSONText reports whether decoded is the JSON text original without its
+// insignificant white space, as happens to a json.RawMessage. An empty original
+// stands for null.
+func sameJSONText(original, decoded []byte) bool {
+	if len(original) == 0 {
+		return string(decoded) == "null"
+	}
+	var compact bytes.Buffer
+	if json.Compact(&compact, original) != nil {
+		return false
+	}
+	if bytes.Equal(compact.Bytes(), decoded) {
+		return true
+	}
+	// A MarshalJSON method that calls json.Marshal also escapes HTML.
+	var escaped bytes.Buffer
+	json.HTMLEscape(&escaped, compact.Bytes())
+	return bytes.Equal(escaped.Bytes(), decoded)
+}
+
+func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
+	if a.Len() == 0 && b.Len() == 0 || custom && c.revisits(a, b) {
+		return nil
+	}
+	// A key such as a time.Time can be the same without being ==. Its
+	// counterpart is found by its encoding.
+	var byEncoding map[string]reflect.Value
+	for it := a.MapRange(); it.Next(); {
+		key := it.Key()
+		elem := b.MapIndex(key)
+		if !elem.IsValid() {
+			if byEncoding == nil {
+				byEncoding = make(map[string]reflect.Value, b.Len())
+				for _, k := range b.MapKeys() {
+					byEncoding[c.encodeKey(k)] = k
+				}
+			}
+			if k, ok := byEncoding[c.encodeKey(key)]; ok && c.compare(addressable(key), addressable(k), custom) == nil {
+				elem = b.MapIndex(k)
+			}
+		}
+		if !elem.IsValid() {
+			if key.Kind() == reflect.String && !utf8.ValidString(key.String()) {
+				return differs("the map key is not valid UTF-8; %s", useCBOR).within(keyStep(key))
+			}
+			return differs("the decoded map lacks this key").within(keyStep(key))
+		}
+		if d := c.compare(addressable(it.Value()), addressable(elem), custom); d != nil {
+			return d.within(keyStep(key))
+		}
+	}
+	if a.Len() != b.Len() {
+		return differs("%d map keys are decoded as %d", a.Len(), b.Len())
+	}
+	return nil
+}
+
+// encodeKey returns the encoding of a map key, or "" if it has none.
+func (c *comparer) encodeKey(key reflect.Value) string {
+	data, _ := c.format.Marshal(nil, addressable(key).Addr().Interface())
+	return string(data)
+}
+
+// typeInfo is the information about a type that comparisons need.
+type typeInfo struct {
+	marshals  bool        // the type has marshal methods
+	isTime    bool        // it is time.Time or is defined as time.Time
+	unbounded bool        // see hasUnboundedDepth; set only if the Format has a MaxDepth
+	private   bool        // some of fields are unexported
+	fields    []fieldInfo // the struct fields that must survive a round trip
+	equal     func(a, b reflect.Value) bool
+}
+
+type fieldInfo struct {
+	index    int
+	name     string
+	exported bool // or embedded, so that its fields may be exported
+	optional bool // it may be dropped or filled in, but not changed
+}
+
+func (f *Format) info(t reflect.Type) *typeInfo {
+	if info, ok := f.types.Load(t); ok {
+		return info.(*typeInfo)
+	}
+	info := &typeInfo{
+		marshals:  hasMarshalMethods(t),
+		unbounded: f.MaxDepth > 0 && hasUnboundedDepth(t, nil),
+		isTime:    t.Kind() == reflect.Struct && t.ConvertibleTo(timeType),
+	}
+	if !info.isTime {
+		info.equal = equalFunc(t)
+	}
+	if t.Kind() == reflect.Struct && !info.isTime {
+		var kept, dropped []fieldInfo
+		for i := range t.NumField() {
+			switch field := t.Field(i); {
+			case isBookkeeping(t, field):
+			case f.drops(field):
+				dropped = append(dropped, fieldInfo{index: i, name: field.Name, optional: true})
+			default:
+				kept = append(kept, fieldInfo{index: i, name: field.Name, exported: field.IsExported() || field.Anonymous})
+				info.private = info.private || !field.IsExported()
+			}
+		}
+		// If the marshal methods have no other field to encode, the tag only
+		// hides their data from the library.
+		if info.fields = kept; len(kept) == 0 && info.marshals {
+			info.fields = dropped
+		}
+	}
+	f.types.Store(t, info)
+	return info
+}
+
+// drops reports whether a field is tagged "-".
+func (f *Format) drops(field reflect.StructField) bool {
+	for _, key := range f.TagKeys {
+		if tag, ok := field.Tag.Lookup(key); ok {
+			return tag == "-"
+		}
+	}
+	return false
+}
+
+// isBookkeeping reports whether a field of the struct t holds no data: it is
+// padding, a lock, or state of the protobuf runtime.
+func isBookkeeping(t reflect.Type, field reflect.StructField) bool {
+	switch indirect(field.Type).String() {
+	case "sync.Mutex", "sync.RWMutex", "sync.Once":
+		return true
+	}
+	switch field.Name {
+	case "state", "sizeCache", "XXX_lazyUnmarshalInfo":
+		return hasMethod(t, "ProtoReflect")
+	}
+	return field.Name == "_"
+}
+
+// equalFunc returns the type's own notion of equality, or nil if it has none.
+// Decimals, big numbers and IP addresses, for example, have several
+// representations of one value. The arguments must be addressable.
+func equalFunc(t reflect.Type) func(a, b reflect.Value) bool {
+	if precision := kubernetesTimePrecision(t); precision != 0 {
+		return func(a, b reflect.Value) bool {
+			return timeOf(a.Field(0)).Truncate(precision).Equal(timeOf(b.Field(0)).Truncate(precision))
+		}
+	}
+	ptr := reflect.PointerTo(t)
+	for _, name := range []string{"Equal", "Equals", "Cmp", "Compare"} {
+		// A promoted method has another parameter type and does not match.
+		m, ok := method(ptr, name)
+		if !ok || m.Type.NumIn() != 2 || m.Type.NumOut() != 1 {
+			continue
+		}
+		param, result := m.Type.In(1), m.Type.Out(0).Kind()
+		if param != t && param != ptr || result != reflect.Bool && result != reflect.Int {
+			continue
+		}
+		return func(a, b reflect.Value) bool {
+			if param == ptr {
+				b = b.Addr()
+			}
+			out := m.Func.Call([]reflect.Value{a.Addr(), b})[0]
+			return result == reflect.Bool && out.Bool() || result == reflect.Int && out.Int() == 0
+		}
+	}
+	if isSQLNumber(t) {
+		return func(a, b reflect.Value) bool {
+			x, errX := a.Addr().Interface().(driver.Valuer).Value()
+			y, errY := b.Addr().Interface().(driver.Valuer).Value()
+			return errX == nil && errY == nil && reflect.DeepEqual(x, y)
+		}
+	}
+	return nil
+}
+
+// kubernetesTimePrecision returns the precision of t if it is a timestamp of
+// the Kubernetes API, and 0 otherwise. The API defines that precision, but
+// metav1.Now returns nanoseconds and the Equal methods compare them.
+func kubernetesTimePrecision(t reflect.Type) time.Duration {
+	if t.PkgPath() != "k8s.io/apimachinery/pkg/apis/meta/v1" {
+		return 0
+	}
+	return map[string]time.Duration{"Time": time.Second, "MicroTime": time.Microsecond}[t.Name()]
+}
+
+// isSQLNumber reports whether t is a database type built on a big.Int, such as
+// pgtype.Numeric. It has no Equal method, but two values that give the database
+// the same number are equal.
+func isSQLNumber(t reflect.Type) bool {
+	if t.Kind() != reflect.Struct || !reflect.PointerTo(t).Implements(reflect.TypeFor[driver.Valuer]()) {
+		return false
+	}
+	big := false
+	for f := range t.Fields() {
+		if f.Anonymous {
+			return false // Value may be promoted and ignore the other fields
+		}
+		big = big || indirect(f.Type).String() == "big.Int"
+	}
+	return big
+}
