@@ -193,8 +193,10 @@ func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned 
 			expires = until
 		}
 	}
-	if owned && !r.Own && c.n.store.Presence(c.sp, key).Order.Compare(e.Order) > 0 {
-		return // a later write came here before it came to the owner that answered, and would not drop this copy
+	if owned && !r.Own && c.n.store.Presence(c.sp, key) != (store.Standing{Order: e.Order, Entry: true}) {
+		// An owner's near copy must mirror its store. A copy of an older value would
+		// miss its invalidation, and a copy of an evicted value would outlive it.
+		return
 	}
 	if expires == 0 || expires > began { // else it is not to be kept
 		c.near.Put(near, key, v, len(e.Value), expires, token, e.Order.V.Time)

@@ -178,15 +178,27 @@ type Config struct {
 	// [Stats].Audits. 0: the default, 1,000. 1: all of them, for tests. Negative: none.
 	AuditOneIn int
 
-	// SnapshotDir is a directory for the snapshots of this node alone; it is created if needed. Shutdown writes
-	// one there. Start loads the newest before it joins the others, and then copies from them only what has changed,
-	// so that a restart of all processes leaves no cold cache. [Node.Restore] says what a snapshot brings back. The two
-	// newest are kept, encrypted if there is a Secret. A disk that is full or read-only is reported in
-	// [Events].SnapshotFailed and the log, and affects nothing else. Empty: no snapshots.
+	// SnapshotDir is a directory in which this node keeps its data across
+	// restarts. It is created if necessary. Shutdown writes a snapshot there, and
+	// Start loads the newest snapshot and then copies only the changes from the
+	// other members. [Node.Restore] describes which entries come back. Snapshots
+	// are encrypted if there is a Secret. If empty, no snapshots are written.
+	//
+	// The node locks the directory, so Start fails if another node uses it. Other
+	// failures, such as a full disk or an unreadable snapshot, are logged and
+	// passed to [Events].SnapshotFailed, and the node runs on. A snapshot that
+	// cannot be loaded is renamed and kept. If Start's context ends during the
+	// load, the directory is left unchanged until the node accepts a write.
+	//
+	// After a crash or Close, the snapshot lacks the writes since the last start
+	// and would bring deleted keys back. The node then starts empty, unless
+	// SnapshotEvery is set.
 	SnapshotDir string
 
-	// SnapshotEvery is the time between two snapshots while the node runs, for processes that are killed. 0: only
-	// Shutdown writes one. At least a second.
+	// SnapshotEvery is the interval between snapshots while the node runs, at
+	// least one second. Setting it also makes the node load its newest snapshot
+	// after a crash: if all owners of a key crash, its writes and deletes since
+	// that snapshot are undone. If zero, only Shutdown writes a snapshot.
 	SnapshotEvery time.Duration
 
 	// Logger gets what an operator may want to know: members that come and

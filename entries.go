@@ -128,8 +128,10 @@ func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) err
 	return c.errorOf(key, w.Err)
 }
 
-// Len returns how many keys of the cache have a value, in the whole cluster. Every member counts
-// what it holds, which takes it about a second for 20 million entries.
+// Len returns the number of keys that have a value on at least one owner, in the
+// whole cluster. Each member counts the keys that it holds, which takes about a
+// second for 20 million entries. Once the cache evicts, owners hold different keys,
+// and Len takes as long as listing them with [Cache.Keys].
 func (c *Cache[V]) Len(ctx context.Context) (int, error) {
 	if c.life.Err() != nil {
 		return 0, ErrClosed

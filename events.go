@@ -43,9 +43,10 @@ type Events struct {
 	Key KeyEvents
 }
 
-// KeyEvents are called by the primary of a key, of whatever cache, when its value comes or goes: to
-// see all of a cache, give them to all members. Any of them may be nil, and those that are cost
-// nothing.
+// KeyEvents are called when a value of any cache comes or goes. Each event is
+// reported once, by the key's primary, or by another owner if the primary has
+// evicted the value. To see all events of a cache, set the same callbacks on all
+// members. Any callback may be nil.
 //
 // They are called as those of [Events] are, but by a goroutine and from a queue of their own: it has
 // 16,384 places, the oldest are dropped for newer ones and counted in [Stats].KeyEventsDropped, and
@@ -66,7 +67,9 @@ type KeyEvents struct {
 	// Expired is called when a value, written or loaded, has outlived its time: about a second later,
 	// or more with many millions of entries.
 	Expired func(KeyEvent)
-	// Evicted is called when a value, written or loaded, had to make room.
+	// Evicted is called when the last copy of a value, written or loaded, has
+	// been evicted to make room. In a cluster that is up to half a second later,
+	// and the event is omitted if the key has a new value by then.
 	Evicted func(KeyEvent)
 }
 
@@ -109,6 +112,11 @@ func (n *Node) watch() (w store.Watch) {
 		}
 	}
 	w.First = func(shard int) bool { return n.local.View.Load().Place(n.local.Incarnation, shard) == 0 }
+	w.Synced = func(shard int) bool {
+		n.local.Pauses.Look() // a pause makes all shards stale
+		return n.shards.Filled(shard)
+	}
+	w.HandOff = func(e store.Eviction) bool { return n.shards.HandOffEviction(e) }
 	return w
 }
 

@@ -56,6 +56,7 @@ type Node struct {
 	limits     *limits.Limits
 	survey     *survey.Survey
 	backup     *backup.Backup
+	restarter  *backup.Restarter // nil without a SnapshotDir
 	audit      *audit.Auditor
 	strong     *strong.Caches
 
@@ -76,9 +77,9 @@ type Node struct {
 // the snapshot in [Config].SnapshotDir, which comes first.
 //
 // Start fails when the configuration is bad (a [*ConfigError]) or the address
-// to listen on cannot be had. It never fails because of peers: they are asked
-// again for as long as the node lives, and [Node.Stats] tells what keeps
-// which of them away.
+// to listen on is unavailable, or when another node uses the SnapshotDir. It
+// never fails because of peers: they are retried for as long as the node runs,
+// and [Node.Stats] reports why a peer cannot be reached.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
 	listener := cfg.Listener
 	n, err := prepare(ctx, cfg, &listener)
@@ -96,7 +97,13 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	}
 	n.refresh()
 	n.local.Go(n.local.Pauses.Run) // first: to read what there was takes its time
-	n.backup.Return(ctx)
+	if err := n.restarter.Load(ctx); err != nil {
+		if listener != nil {
+			listener.Close()
+		}
+		n.Close()
+		return nil, err
+	}
 	n.local.Go(n.loop)
 	n.local.Go(func(ctx context.Context) { n.events.Run(ctx, n.local.Hosts, eventCalls, n.reportPanic) })
 	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Hosts, eventCalls, n.reportPanic) })
@@ -104,7 +111,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	n.shards.Start()
 	n.local.Go(n.limits.Run)
 	n.local.Go(n.audit.Run)
-	n.local.Go(n.backup.Run)
+	n.restarter.Start()
 	if listener != nil {
 		n.web = n.peers.Inbound.NewServer(n)
 		n.peers.Inbound.Listen(n.web, listener, n.cfg.TLS)
@@ -162,9 +169,10 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.memory = memory.New(n.local, cfg.MaxBytes, cfg.MaxValueBytes)
 	n.store = n.memory.Connect(store.Options{
 		Self: n.local.Incarnation, Now: n.local.Clock.Elapsed, Clock: n.local.HLC,
-		Wrote:   func(sp *store.Space, key string) { n.reader.Wrote(sp, key) },
-		Used:    func(hash uint64) { n.shards.Heat.Note(hash) },
-		Renewed: func(hash uint64) { n.shards.Heat.NoteRenewed(hash) }, Told: n.limits.Holds, Watch: n.watch(),
+		Wrote:    func(sp *store.Space, key string) { n.reader.Wrote(sp, key) },
+		Modified: func() { n.restarter.Modified() },
+		Used:     func(hash uint64) { n.shards.Heat.Note(hash) },
+		Renewed:  func(hash uint64) { n.shards.NoteRenewed(hash) }, Told: n.limits.Holds, Watch: n.watch(),
 	})
 	n.ended = make(chan struct{})
 	n.hurried, n.hurry = context.WithCancel(context.Background())
@@ -215,7 +223,8 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.peers.Inbound.Hooks = peer.InboundHooks{
 		Refuses: n.membership.Refuses, Gossip: n.membership.Gossip, Tables: n.membership.CompareTables, Fast: requests.ServeFast, Serve: requests.Serve,
 	}
-	n.backup = &backup.Backup{Local: n.local, Shards: n.shards, Reader: n.reader, Linear: n.strong, Secrets: cfg.secrets(), Dir: backup.NewDir(cfg.SnapshotDir, cfg.SnapshotEvery, n.tellUnsaved)}
+	n.backup = &backup.Backup{Local: n.local, Shards: n.shards, Reader: n.reader, Linear: n.strong, Secrets: cfg.secrets()}
+	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.tellUnsaved)
 	n.audit = audit.New(audit.Parts{Local: n.local, Survey: n.survey, Memory: n.memory, OneIn: cfg.AuditOneIn, Found: func(d report.Disagreement) { tell(n, cfg.Events.CopiesDisagree, d) }})
 	if cfg.AuditOneIn > 0 {
 		n.writer.Confirmed = n.audit.Wrote

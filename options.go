@@ -90,9 +90,10 @@ type Options[V any] struct {
 	// for so long, but not beyond TTL. 0: reads change nothing. It holds for what this process
 	// writes and loads, is at least a second, and is cut to 30 days.
 	//
-	// A read is no write: the members that hold the value are told now and then, within 250 ms. So a
-	// value goes when it was not read for three quarters of IdleTTL at the least, and all of it at
-	// the most; after the death of an owner, or with a NearTTL, half of it at the least.
+	// Reads are replicated to the other owners in the background, and an owner
+	// that misses some catches up when it returns. A value expires after being
+	// unread for between three quarters of IdleTTL and all of it, or at least half
+	// of it after the death of an owner or with a NearTTL.
 	IdleTTL time.Duration
 
 	// TTLFor returns the TTL of one loaded value. 0: TTL; negative: the value is not kept.

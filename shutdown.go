@@ -45,6 +45,8 @@ func (n *Node) Shutdown(ctx context.Context) error {
 		}
 	}
 	defer close(n.ended)
+	defer n.restarter.Close()
+	n.restarter.BeginShutdown()
 	var failed error
 	if n.local.Life.Err() == nil {
 		failed = n.leave(ctx)
@@ -54,7 +56,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	defer cancel()
 	stop := context.AfterFunc(n.hurried, cancel)
 	defer stop()
-	if err := n.backup.Save(waiting, true); err != nil {
+	if err := n.restarter.SaveFinal(waiting); err != nil {
 		failed = errors.Join(failed, err)
 	}
 	pending := n.local.Hosts.Wait(waiting, callback.ShutdownGrace)
@@ -102,6 +104,7 @@ func (n *Node) leave(ctx context.Context) error {
 	failed := within(leaveTime, g.Leave) != nil
 	within(leaveTime, n.peers.Inbound.Drain)
 	within(leaveTime, n.replicator.Drain) // what was loaded until now
+	within(leaveTime, func(ctx context.Context) error { n.shards.FlushReads(ctx); return nil })
 	switch {
 	case ctx.Err() != nil && (failed || handover != nil):
 		return prefix.Errorf("shutdown: %w", ctx.Err())
@@ -130,6 +133,7 @@ func (n *Node) Close() error {
 		return nil
 	}
 	defer close(n.ended)
+	defer n.restarter.Close()
 	n.close()
 	if pending := n.local.Hosts.Wait(context.Background(), callback.CloseGrace); pending != "" {
 		n.local.Log.Warn("closed while functions of the program run", "pending", pending)

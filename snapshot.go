@@ -48,6 +48,9 @@ func (n *Node) Snapshot(ctx context.Context, w io.Writer, o SnapshotOptions) (Sn
 // why. When the file is damaged, what is whole before that place has come back beside the error. To
 // repeat a Restore does no harm. A [Linearizable] cache comes back only before the first Set, Delete or load there: its
 // members do not remember deletes.
+//
+// If the cluster uses a cache with another [Consistency] than it has in the
+// snapshot, Restore skips that cache, restores the others, and returns an error.
 func (n *Node) Restore(ctx context.Context, r io.Reader, o RestoreOptions) (RestoreInfo, error) {
 	if n.local.Life.Err() != nil {
 		return RestoreInfo{}, ErrClosed

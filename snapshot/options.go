@@ -17,7 +17,8 @@ type Options struct {
 	Scope Scope
 
 	// Caches names the caches that are written. Nil: all. A file of some caches brings deletes of these
-	// back as well, and does not stand for what the others forgot.
+	// back as well, and does not stand for what the others forgot. If all of
+	// the named caches are Available, the snapshot needs no Raft quorum.
 	Caches []string
 
 	// MaxRate bounds how many bytes of entries are read in a second, all members together. 0: members bound it
@@ -92,4 +93,8 @@ const (
 	DroppedForgotten = "forgotten" // it may have been deleted since: the cluster has forgotten some delete, expiry or eviction that was later
 	DroppedTooLarge  = "too large" // the members do not keep values of its size, or a linearizable cache has no room for it
 	DroppedInUse     = "in use"    // its cache is linearizable, and something was set, deleted or loaded there since the members started
+
+	// DroppedConsistency counts the entries of caches that are Available in the
+	// snapshot and Linearizable in the cluster, or the other way around.
+	DroppedConsistency = "consistency"
 )

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -30,7 +31,7 @@ func snapshotDirs(t *testing.T, every time.Duration) (string, func(int, *peercac
 func savedFiles(t *testing.T, dir string) []string {
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
-	return files
+	return slices.DeleteFunc(files, func(f string) bool { return filepath.Base(f) == "lock" || filepath.Base(f) == "dirty" })
 }
 
 // TestRestartOfAll ends all nodes and starts them again: next to nothing is loaded anew, and what was written is there.

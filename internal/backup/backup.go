@@ -33,7 +33,6 @@ type Backup struct {
 	Reader  *read.Reader
 	Linear  Linear   // the linearizable caches
 	Secrets []string // that files may be encrypted with; the first is used for new ones
-	Dir     Dir
 
 	left []int // the shards that this node held when it left; nil: it has not
 }
@@ -68,7 +67,7 @@ func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, hu
 		return info, prefix.Errorf("snapshot: %w", err)
 	}
 	if o.Scope == snapshot.Cluster {
-		if err = w.writeCluster(ctx); err == nil {
+		if err = w.writeCluster(ctx); err == nil && w.mayWantLinear(ctx) {
 			err = w.writeLinear(ctx)
 		}
 	} else {

@@ -5,83 +5,215 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"runtime"
 	"slices"
-	"sync/atomic"
-	"time"
 
-	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/peer"
-	"github.com/peercache/peercache/internal/prefix"
-	"github.com/peercache/peercache/internal/protocol"
+	"github.com/gofrs/flock"
+
 	"github.com/peercache/peercache/internal/snapfile"
-	"github.com/peercache/peercache/internal/task"
-	"github.com/peercache/peercache/snapshot"
 )
 
+// The files of a snapshot directory, besides the snapshots themselves. A node
+// touches no file that has another name.
 const (
-	filesKept  = 2
-	unfinished = "unfinished.tmp"   // what a file is called while it is written
-	stuckTime  = 30 * time.Second   // a disk that takes nothing for so long is given up
-	savingTime = 7 * 24 * time.Hour // bounds the writing of one file
+	// lockName is the file that a running node holds an exclusive lock on.
+	lockName = "lock"
+	// dirtyName exists while there may be writes that no snapshot contains: from
+	// the time a node accepts writes until it has written its final snapshot.
+	dirtyName = "dirty"
+	// unfinishedName is a snapshot that is being written.
+	unfinishedName = "unfinished.tmp"
 )
 
-// A Dir is where a node leaves what it holds for the process that comes after it.
-type Dir struct {
-	path   string
-	every  time.Duration
-	failed func(error)
-	saving chan struct{} // holds a token while a file is written
-}
+// The suffixes of snapshots that are set aside. Such a file is never loaded.
+const (
+	// unloadedSuffix marks a file that could not be loaded. It is never deleted.
+	unloadedSuffix = ".unloaded"
+	// outdatedSuffix marks a file that was not loaded because it misses later
+	// writes. It is deleted when the next crash leaves a newer one.
+	outdatedSuffix = ".outdated"
+)
 
-// NewDir returns a folder of one node alone. An empty path: there is none. every is the time between two files; 0: there is
-// only one at the end. failed is called when a file could not be written or read.
-func NewDir(path string, every time.Duration, failed func(error)) Dir {
-	return Dir{path, every, failed, make(chan struct{}, 1)}
-}
+// filesKept is the number of snapshots that remain after a new one is written.
+const filesKept = 2
 
-// A savedFile is a file of a Dir.
+// errLocked is returned by [dir.lock] when another node uses the directory.
+var errLocked = errors.New("in use by another node; each node needs a directory of its own")
+
+// A dir is the path of a snapshot directory.
+type dir string
+
+func (d dir) join(name string) string { return filepath.Join(string(d), name) }
+
+// A savedFile is a snapshot in a dir.
 type savedFile struct {
 	path   string
-	number int // the greatest is the newest
+	number int    // increases with each snapshot
+	suffix string // not empty if the file is set aside
 }
 
-// savedFiles lists those of a folder, the newest first.
-func savedFiles(dir string) ([]savedFile, error) {
-	entries, err := os.ReadDir(dir)
+func snapshotName(number int) string { return fmt.Sprintf("snapshot-%06d.pcs", number) }
+
+// list returns the snapshots in d, including those set aside, newest first.
+func (d dir) list() ([]savedFile, error) {
+	entries, err := os.ReadDir(string(d))
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, nil
+	}
 	var files []savedFile
 	for _, e := range entries {
-		f := savedFile{path: filepath.Join(dir, e.Name())}
-		if n, err := fmt.Sscanf(e.Name(), "snapshot-%d.pcs", &f.number); n == 1 && err == nil {
-			files = append(files, f)
+		var number int
+		if _, err := fmt.Sscanf(e.Name(), "snapshot-%d", &number); err != nil || number <= 0 {
+			continue
+		}
+		for _, suffix := range []string{"", unloadedSuffix, outdatedSuffix} {
+			if e.Name() == snapshotName(number)+suffix {
+				files = append(files, savedFile{d.join(e.Name()), number, suffix})
+			}
 		}
 	}
 	slices.SortFunc(files, func(a, b savedFile) int { return cmp.Compare(b.number, a.number) })
-	if errors.Is(err, os.ErrNotExist) {
-		err = nil
-	}
 	return files, err
 }
 
-// try makes the folder, and a file in it: a fault is to be told at the start, and not when what the node holds is lost.
-func (d *Dir) try() error {
-	if err := os.MkdirAll(d.path, 0o700); err != nil {
-		return err
+// withSuffix returns the files that have the given suffix.
+func withSuffix(files []savedFile, suffix string) []savedFile {
+	return slices.DeleteFunc(slices.Clone(files), func(f savedFile) bool { return f.suffix != suffix })
+}
+
+// lock creates d if necessary and locks it. The operating system releases the
+// lock when the process ends.
+func (d dir) lock() (unlock func() error, err error) {
+	if err := os.MkdirAll(string(d), 0o700); err != nil {
+		return nil, err
 	}
-	path := filepath.Join(d.path, unfinished)
+	// NFS grants an exclusive lock only on a file that is open for writing.
+	lock := flock.New(d.join(lockName), flock.SetFlag(os.O_CREATE|os.O_RDWR))
+	if locked, err := lock.TryLock(); !locked {
+		return nil, cmp.Or(err, errLocked)
+	}
+	return lock.Unlock, nil
+}
+
+// probe checks that files can be created in d, and removes the remains of a
+// snapshot that a crash has interrupted.
+func (d dir) probe() error {
+	path := d.join(unfinishedName)
 	return cmp.Or(os.WriteFile(path, nil, 0o600), os.Remove(path))
 }
 
-// SeatOf returns the seat of the process that left the newest file of a folder, so that the next one gets the
-// shards that it has data of. 0: there is none.
-func SeatOf(dir string) uint64 {
-	if dir == "" {
+func (d dir) isDirty() bool {
+	_, err := os.Stat(d.join(dirtyName))
+	return err == nil
+}
+
+func (d dir) markDirty() error {
+	if err := os.WriteFile(d.join(dirtyName), nil, 0o600); err != nil {
+		return err
+	}
+	return d.sync()
+}
+
+func (d dir) markClean() error {
+	if err := os.Remove(d.join(dirtyName)); !errors.Is(err, os.ErrNotExist) {
+		return cmp.Or(err, d.sync())
+	}
+	return nil
+}
+
+// setAside renames files, which are sorted newest first, by adding a suffix.
+func (d dir) setAside(files []savedFile, suffix string) error {
+	if suffix == outdatedSuffix {
+		all, err := d.list()
+		if err != nil {
+			return err
+		}
+		for _, f := range withSuffix(all, outdatedSuffix) {
+			if slices.ContainsFunc(files, func(own savedFile) bool { return own.number == f.number }) {
+				continue // set aside by an earlier attempt
+			}
+			if err := os.Remove(f.path); err != nil {
+				return err
+			}
+		}
+	}
+	// Oldest first, so that a crash in between cannot make an old file the newest.
+	for _, f := range slices.Backward(files) {
+		if err := os.Rename(f.path, f.path+suffix); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return err
+		}
+	}
+	return d.sync()
+}
+
+// add writes a new snapshot, names it once it is completely on disk, and deletes
+// the snapshots that are no longer needed. It returns the path of the new file.
+func (d dir) add(ctx context.Context, write func(io.Writer) error) (string, error) {
+	if err := os.MkdirAll(string(d), 0o700); err != nil {
+		return "", err
+	}
+	unfinished := d.join(unfinishedName)
+	f, err := os.OpenFile(unfinished, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
+	if err != nil {
+		return "", err
+	}
+	if err = write(f); err == nil {
+		err = f.Sync()
+	}
+	if err = cmp.Or(err, f.Close(), ctx.Err()); err != nil {
+		os.Remove(unfinished) // gives the space back if the disk is full
+		return "", err
+	}
+	files, err := d.list()
+	if err != nil {
+		return "", err
+	}
+	number := 1
+	if len(files) > 0 {
+		number = files[0].number + 1
+	}
+	path := d.join(snapshotName(number))
+	if err := os.Rename(unfinished, path); err != nil {
+		return "", err
+	}
+	if err := d.sync(); err != nil {
+		return "", err
+	}
+	older := withSuffix(files, "")
+	for _, f := range older[min(len(older), filesKept-1):] {
+		if err := os.Remove(f.path); err != nil {
+			return "", err
+		}
+	}
+	return path, nil
+}
+
+// sync makes changes to the directory entries durable. Windows does so by itself
+// and cannot sync a directory.
+func (d dir) sync() error {
+	if runtime.GOOS == "windows" {
+		return nil
+	}
+	f, err := os.Open(string(d))
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return f.Sync()
+}
+
+// SeatOf returns the placement token of the node that wrote the newest snapshot
+// in a directory, so that its successor is assigned the shards that it has data
+// for. It returns 0 if there is no such snapshot.
+func SeatOf(path string) uint64 {
+	if path == "" {
 		return 0
 	}
-	files, _ := savedFiles(dir) // Return says what is wrong
-	for _, f := range files {
+	files, _ := dir(path).list() // Restarter.Load reports the error
+	for _, f := range withSuffix(files, "") {
 		if seat := seatIn(f.path); seat != 0 {
 			return seat
 		}
@@ -100,176 +232,4 @@ func seatIn(path string) uint64 {
 		return 0
 	}
 	return r.Header.Seat
-}
-
-type shownKey struct{}
-
-// Shown returns a context for a start that shows how much of the snapshot in SnapshotDir was read, and how much there is.
-func Shown(ctx context.Context, show func(done, total int64)) context.Context {
-	return context.WithValue(ctx, shownKey{}, show)
-}
-
-// Return takes in what the process before this one left, until ctx ends. This node has met nobody yet. What the newest file
-// has no longer, since it is damaged, comes from the one before.
-func (b *Backup) Return(ctx context.Context) {
-	if b.Dir.path == "" {
-		return
-	}
-	if err := b.Dir.try(); err != nil {
-		b.failed("no snapshot is written into SnapshotDir", b.Dir.path, err)
-	}
-	files, err := savedFiles(b.Dir.path)
-	var has protocol.ShardSet
-	for _, f := range files {
-		if err = b.returnFrom(ctx, f.path, &has); err == nil || ctx.Err() != nil {
-			break
-		}
-		b.failed("a snapshot of SnapshotDir does not come back, or not wholly", f.path, err)
-		err = nil
-	}
-	if err != nil {
-		b.failed("SnapshotDir is not read to its end", b.Dir.path, err)
-	}
-}
-
-// returnFrom takes in the shards of a file that are not there yet.
-func (b *Backup) returnFrom(ctx context.Context, path string, has *protocol.ShardSet) error {
-	f, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	defer f.Close()
-	show, shown := ctx.Value(shownKey{}).(func(done, total int64))
-	size := sizeOf(f)
-	r, err := b.open(f, snapshot.RestoreOptions{})
-	if err != nil {
-		return err
-	}
-	r.known = r.from.Header.Time // until then this node was a part of the cluster
-	r.send = func(_ context.Context, _ int, parts []protocol.Restore) (did protocol.Restored, err error) {
-		for i := range parts {
-			part, err := b.Shards.Return(&parts[i])
-			if err != nil {
-				return did, err
-			}
-			did.Add(&part)
-		}
-		return did, nil
-	}
-	info, err := r.run(ctx, func(s *snapfile.Shard) bool {
-		if shown {
-			show(r.from.Read(), size)
-		}
-		wanted := !has.Has(s.Number)
-		has.Add(s.Number)
-		return wanted
-	})
-	b.Local.Log.Debug("snapshot loaded", "file", path, "entries", info.Entries, "bytes", info.Bytes, "duration", info.Took)
-	return err
-}
-
-// Run writes a file now and then, until ctx ends.
-func (b *Backup) Run(ctx context.Context) {
-	for b.Dir.path != "" && b.Dir.every > 0 && ctx.Err() == nil {
-		if task.Sleep(ctx, b.Dir.every); ctx.Err() == nil {
-			b.Save(ctx, false)
-		}
-	}
-}
-
-var errStuck = errors.New("the disk takes nothing any more")
-
-// Save writes a file, until ctx ends. last says that this node serves nobody any more. No goroutine of the node's own
-// depends on the disk.
-func (b *Backup) Save(ctx context.Context, last bool) error {
-	if b.Dir.path == "" {
-		return nil
-	}
-	var done atomic.Int64
-	moving, cancel := peer.WhileMoving(ctx, stuckTime, savingTime, done.Load)
-	defer cancel()
-	saved, ok := callback.Await(moving, callback.Call(b.Local.Hosts, callback.Func{Name: "writing into SnapshotDir"}, func() error {
-		select {
-		case b.Dir.saving <- struct{}{}:
-		case <-moving.Done(): // the one before does not end
-			return errStuck
-		}
-		defer func() { <-b.Dir.saving }()
-		return b.save(moving, last, &done)
-	}, nil), callback.ReturnGrace)
-	err := saved.V
-	switch {
-	case saved.Panicked != nil:
-		err = saved.Panicked
-	case !ok && ctx.Err() == nil:
-		err = errStuck
-	case !ok:
-		err = ctx.Err()
-	}
-	if err == nil || !last && ctx.Err() != nil {
-		return nil // what is not done by now is done again at the end
-	}
-	b.failed("no snapshot is written into SnapshotDir", b.Dir.path, err)
-	return prefix.Errorf("SnapshotDir %s: %w", b.Dir.path, err)
-}
-
-func (b *Backup) failed(what, file string, err error) {
-	b.Local.Warn(what, "file", file, "err", err)
-	b.Dir.failed(prefix.Errorf("%s: %s: %w", what, file, err))
-}
-
-// save writes a file beside the others, and gives it its name when all of it is on the disk.
-func (b *Backup) save(ctx context.Context, last bool, done *atomic.Int64) error {
-	if err := os.MkdirAll(b.Dir.path, 0o700); err != nil {
-		return err
-	}
-	path := filepath.Join(b.Dir.path, unfinished)
-	f, err := os.OpenFile(path, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
-	if err != nil {
-		return err
-	}
-	info, err := b.Write(ctx, f, snapshot.Options{Progress: func(bytes, _ int64) { done.Store(bytes) }}, last)
-	if err == nil {
-		err = f.Sync()
-	}
-	err = cmp.Or(err, f.Close())
-	if err != nil {
-		os.Remove(path) // a full disk has room again
-		return err
-	}
-	files, err := savedFiles(b.Dir.path)
-	if err != nil {
-		return err
-	}
-	number := 1
-	if len(files) > 0 {
-		number = files[0].number + 1
-	}
-	name := filepath.Join(b.Dir.path, fmt.Sprintf("snapshot-%06d.pcs", number))
-	if err := os.Rename(path, name); err != nil {
-		return err
-	}
-	if err := syncFolder(b.Dir.path); err != nil {
-		return err
-	}
-	for _, f := range files[min(len(files), filesKept-1):] {
-		if err := os.Remove(f.path); err != nil {
-			return err
-		}
-	}
-	b.Local.Log.Debug("snapshot written", "file", name, "entries", info.Entries, "bytes", info.Bytes, "duration", info.Took)
-	return nil
-}
-
-// syncFolder brings the names of files to the disk. Windows does so by itself, and has no other way.
-func syncFolder(dir string) error {
-	if runtime.GOOS == "windows" {
-		return nil
-	}
-	f, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	defer f.Close()
-	return f.Sync()
 }

@@ -2,6 +2,8 @@ package backup
 
 import (
 	"context"
+	"fmt"
+	"slices"
 
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/snapfile"
@@ -15,6 +17,54 @@ type Linear interface {
 	Pages(ctx context.Context, from protocol.Place) ([]protocol.Cell, protocol.Place, error)
 	// Restore writes what a snapshot has of them, and says what became of it. With dry set it writes nothing.
 	Restore(ctx context.Context, cells []protocol.Cell, dry bool) (protocol.Restored, error)
+	// ConsistencyOf returns the consistency with which the cluster uses a cache.
+	ConsistencyOf(ctx context.Context, cache string) protocol.Consistency
+}
+
+// mayWantLinear reports whether the snapshot may have to include a linearizable
+// cache. Reading these needs a quorum, which a snapshot of Available caches must
+// not depend on. It is called after the Available caches have been written.
+func (w *writing) mayWantLinear(ctx context.Context) bool {
+	return len(w.Caches) == 0 || slices.ContainsFunc(w.Caches, func(cache string) bool {
+		c := w.Linear.ConsistencyOf(ctx, cache)
+		return c == protocol.Linearizable || c == protocol.UnknownConsistency && !w.file.HasCache(cache)
+	})
+}
+
+// A consistencyLookup is one call of ConsistencyOf, shared by all shards.
+type consistencyLookup struct {
+	done   chan struct{}
+	result protocol.Consistency // set before done is closed
+}
+
+// conflicts reports whether the cluster uses a cache with another consistency
+// than the file has it with. Its entries could be stored, but never read.
+func (r *restoring) conflicts(ctx context.Context, cache string, inFile protocol.Consistency) bool {
+	if r.consistency == nil {
+		return false
+	}
+	r.mu.Lock()
+	lookup, started := r.consistency[cache]
+	if !started {
+		lookup = &consistencyLookup{done: make(chan struct{})}
+		r.consistency[cache] = lookup
+	}
+	r.mu.Unlock()
+	if !started {
+		lookup.result = r.Linear.ConsistencyOf(ctx, cache)
+		close(lookup.done)
+	}
+	<-lookup.done
+	inCluster := lookup.result
+	if inCluster == inFile || inCluster == protocol.UnknownConsistency {
+		return false
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.conflict == nil {
+		r.conflict = fmt.Errorf("consistency mismatch: cache %q is %v in the snapshot and %v in the cluster", cache, inFile, inCluster)
+	}
+	return true
 }
 
 // writeLinear writes what linearizable caches hold. One member alone does not know what of that is valid, so only a
@@ -80,6 +130,10 @@ func (r *restoring) cells(ctx context.Context, s *snapfile.Shard) error {
 		}
 		e := &rec.Entry
 		if !r.wants(rec.Cache) {
+			continue
+		}
+		if r.conflicts(ctx, rec.Cache, protocol.Linearizable) {
+			dropped[snapshot.DroppedConsistency]++
 			continue
 		}
 		if reason := r.outdated(s, e); reason != "" {

@@ -44,6 +44,11 @@ type restoring struct {
 	mu      sync.Mutex
 	info    snapshot.RestoreInfo // guarded by mu
 	failure error                // guarded by mu; the first
+
+	// consistency has a lookup for each cache in the file. It is nil
+	// while a node loads its own snapshot, before any cache has been created.
+	consistency map[string]*consistencyLookup // guarded by mu
+	conflict    error                         // guarded by mu; the first mismatch
 }
 
 // Read brings a snapshot back into the cluster.
@@ -54,6 +59,7 @@ func (b *Backup) Read(ctx context.Context, from io.Reader, o snapshot.RestoreOpt
 		return snapshot.RestoreInfo{}, err
 	}
 	r.send = r.toOwner
+	r.consistency = make(map[string]*consistencyLookup)
 	return r.run(ctx, func(*snapfile.Shard) bool {
 		if o.Progress != nil {
 			o.Progress(r.from.Read(), size)
@@ -146,6 +152,8 @@ func (r *restoring) run(ctx context.Context, wants func(*snapfile.Shard) bool) (
 	switch {
 	case r.failure != nil:
 		return r.info, prefix.Errorf("restore: %w", r.failure)
+	case err == io.EOF && r.conflict != nil:
+		return r.info, prefix.Errorf("restore: %w", r.conflict)
 	case err == io.EOF:
 		return r.info, nil
 	case err != nil:
@@ -169,11 +177,11 @@ func (r *restoring) shard(ctx context.Context, s *snapfile.Shard) error {
 		return err
 	}
 	dropped := make(map[string]int64)
-	parts, err := r.parts(s, dropped)
-	if err != nil || parts == nil {
-		return err
+	parts, err := r.parts(ctx, s, dropped)
+	var did protocol.Restored
+	if err == nil && parts != nil {
+		did, err = r.send(ctx, s.Number, parts)
 	}
-	did, err := r.send(ctx, s.Number, parts)
 	if err != nil {
 		return err
 	}
@@ -203,7 +211,7 @@ func (r *restoring) count(did *protocol.Restored, dropped map[string]int64) {
 
 // parts returns what an owner of a shard is sent: floors and tombstones first, then the rest. Nil: there is
 // nothing. What does not come back is as good as forgotten.
-func (r *restoring) parts(s *snapfile.Shard, dropped map[string]int64) ([]protocol.Restore, error) {
+func (r *restoring) parts(ctx context.Context, s *snapfile.Shard, dropped map[string]int64) ([]protocol.Restore, error) {
 	t := protocol.NewTimer(&r.Local.Skew, 0)
 	var records []byte
 	var ends []int // of records, where one may be cut from the next
@@ -223,6 +231,11 @@ func (r *restoring) parts(s *snapfile.Shard, dropped map[string]int64) ([]protoc
 			}
 			e := &rec.Entry
 			if e.Flags&protocol.FlagTombstone != 0 != tombstones || !r.wants(rec.Cache) {
+				continue
+			}
+			if !tombstones && r.conflicts(ctx, rec.Cache, protocol.Available) {
+				floors.Forget(rec)
+				dropped[snapshot.DroppedConsistency]++
 				continue
 			}
 			if reason := r.outdated(s, e); reason != "" {

@@ -1,7 +1,6 @@
 package bytestore
 
 import (
-	"math"
 	"sync"
 	"sync/atomic"
 )
@@ -101,17 +100,6 @@ func (s *Store) lookup(k *Key, use bool) (g *segment, i int, r record) {
 		}
 	}
 	return g, i, r
-}
-
-// useCopy counts a use of a record that was made elsewhere. It counts for a young record too: such uses are told
-// late, and many as one, so the next may come too late.
-func (s *Store) useCopy(r record) {
-	if r.kind()&kindExpiry != 0 && r.idles() {
-		r.renew(s.now(), math.MaxUint32)
-	}
-	if f := r.freq(); f < maxFreq {
-		r.setFreq(f + 1)
-	}
 }
 
 // use counts a read of the record at a slot, unless that is young.

@@ -1,9 +1,52 @@
 package bytestore
 
-// TouchHash counts as a use of the entries with hash as their Key.Hash, for copies of entries that
-// were read elsewhere: a hash is cheaper to send than a key, and two keys of one hash only make
-// both look used. Of more than two keys of one hash it finds two. It returns whether there is one.
+import (
+	"math"
+	"time"
+)
+
+// TouchHash counts a read of the entries with the given Key.Hash that was served
+// from a copy elsewhere. A hash is cheaper to send than a key, and a collision
+// only makes another entry look used. It reports whether there is such an entry.
+//
+// Unlike a local read, it also counts for a young entry: these reads are reported
+// late and in batches, so the next one may come too late.
 func (s *Store) TouchHash(hash uint64) (found bool) {
+	s.eachWithHash(hash, func(r record) {
+		if r.expired(s.now) {
+			return
+		}
+		found = true
+		if r.kind()&kindExpiry != 0 && r.idles() && r.renew(s.now(), renewParts) && s.onRenew != nil {
+			s.onRenew(hash)
+		}
+		if f := r.freq(); f < maxFreq {
+			r.setFreq(f + 1)
+		}
+	})
+	return found
+}
+
+// RenewHash restarts the idle time of the entries with the given Key.Hash, without
+// calling Options.OnRenew. It reports whether it found a live entry, and whether it
+// found an expired entry, which stays expired.
+func (s *Store) RenewHash(hash uint64) (live, expired bool) {
+	s.eachWithHash(hash, func(r record) {
+		if r.expired(s.now) {
+			expired = true
+			return
+		}
+		live = true
+		if r.kind()&kindExpiry != 0 && r.idles() {
+			r.renew(s.now(), math.MaxUint32)
+		}
+	})
+	return live, expired
+}
+
+// eachWithHash calls f, with the lock held, for the records with the given hash.
+// Of more than two records with one hash it finds two.
+func (s *Store) eachWithHash(hash uint64, f func(record)) {
 	h := s.mix(hash)
 	tag := tagOf(h)
 	g := s.segment(h)
@@ -11,18 +54,46 @@ func (s *Store) TouchHash(hash uint64) (found bool) {
 	defer g.mu.Unlock()
 	x := &g.index
 	if len(x.slots) == 0 {
-		return false
+		return
 	}
 	for i := x.home(tag); x.slots[i] != 0; {
 		if slot := x.slots[i]; uint32(slot>>32) == tag {
-			if r := g.at(uint32(slot)); r.hash() == hash && !r.expired(s.now) {
-				s.useCopy(r)
-				found = true
+			if r := g.at(uint32(slot)); r.hash() == hash {
+				f(r)
 			}
 		}
 		if i++; i == len(x.slots) {
 			i = 0
 		}
 	}
-	return found
+}
+
+// Extend postpones the expiry of the entry under k, if it has version v and an idle
+// time. It never moves the expiry past Meta.Last. It also applies to an expired
+// entry that is still in place.
+func (s *Store) Extend(k Key, v Version, expires time.Duration) {
+	g, slot, r := s.locate(&k)
+	defer g.mu.Unlock()
+	if slot < 0 || r.kind()&kindExpiry == 0 || !r.idles() || g.meta(r, g.ringOf(slot)).Version != v {
+		return
+	}
+	until := millis(expires)
+	if _, last := r.idle(); last != 0 {
+		until = min(until, last)
+	}
+	if until > r.expires() {
+		putMoment(r[recHeader:], until|idleBit)
+	}
+}
+
+// AddFlags sets bits in Meta.Flags of the entry under k, if it has version v and
+// has not expired. It reports whether there is such an entry.
+func (s *Store) AddFlags(k Key, v Version, flags uint8) bool {
+	g, slot, r := s.lookup(&k, false)
+	defer g.mu.Unlock()
+	if slot < 0 || g.meta(r, g.ringOf(slot)).Version != v {
+		return false
+	}
+	r[recFlags] |= flags
+	return true
 }

@@ -74,6 +74,10 @@ func (d *Dispatcher) Serve(ctx context.Context, from mux.Identity, req mux.Reque
 		reply = d.Shards.ServeCompare(from, req)
 	case protocol.OpHot:
 		reply = d.Shards.Heat.Serve(req)
+	case protocol.OpRenewals:
+		reply = d.Shards.ServeRenewals(from, req)
+	case protocol.OpEvicted:
+		reply = d.Shards.ServeEvicted(req)
 	case protocol.OpForward:
 		return d.Peers.ServeForward(ctx, from, req, progress) // signed by the member that the request is for
 	case protocol.OpPacket:
@@ -92,7 +96,7 @@ func (d *Dispatcher) Serve(ctx context.Context, from mux.Identity, req mux.Reque
 		reply = d.Shards.ServeRestore(req)
 	case protocol.OpAttempts:
 		reply = d.Writer.ServeAttempts(ctx, req)
-	case protocol.OpLease, protocol.OpAgree, protocol.OpEpoch, protocol.OpFind, protocol.OpChange, protocol.OpHold, protocol.OpKnown, protocol.OpWant, protocol.OpList, protocol.OpLinear, protocol.OpGiveUp, protocol.OpArchive:
+	case protocol.OpLease, protocol.OpAgree, protocol.OpEpoch, protocol.OpFind, protocol.OpChange, protocol.OpHold, protocol.OpKnown, protocol.OpWant, protocol.OpList, protocol.OpLinear, protocol.OpGiveUp, protocol.OpArchive, protocol.OpConsistency:
 		reply = d.Linear.Serve(ctx, from, req)
 	default:
 		return mux.Reply{Code: protocol.ReplyUnsupported}

@@ -82,6 +82,14 @@ func (t *Timer) AppendSyncOmitted(b []byte, cache string, key []byte, o version.
 	return t.AppendEntry(b, &Entry{Order: o})
 }
 
+// AppendSyncExpiry appends the expiry of an entry to a page of a sync.
+func (t *Timer) AppendSyncExpiry(b []byte, cache string, key []byte, o version.Order, expires time.Duration) []byte {
+	b = wire.AppendByte(b, SyncExpiry)
+	b = wire.AppendString(b, cache)
+	b = wire.AppendBytes(b, key)
+	return t.AppendEntry(b, &Entry{Order: o, Expires: expires})
+}
+
 // ReadSyncRecord reads the next record of a page. What is wrong with it is r's error.
 func (t *Timer) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	switch rec.Kind = r.Byte(); rec.Kind {
@@ -92,7 +100,7 @@ func (t *Timer) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	case SyncEntry:
 		rec.Cache, rec.Key, rec.Heat = r.String(MaxCacheName), r.String(MaxKeyBytes), r.Byte()
 		rec.Entry = t.ReadEntry(r)
-	case SyncOmitted:
+	case SyncOmitted, SyncExpiry:
 		rec.Cache, rec.Key = r.String(MaxCacheName), r.String(MaxKeyBytes)
 		rec.Entry = t.ReadEntry(r)
 	case syncTail, syncLongTail:

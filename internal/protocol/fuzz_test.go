@@ -75,6 +75,9 @@ func FuzzBodies(f *testing.F) {
 
 		// The others only have to end.
 		_, _ = ReadAnswer(b)
+		_, _ = ReadRenewals(b)
+		_, _ = ReadEvicted(b)
+		_ = ReadConsistency(b).String()
 		_, _ = ReadChange(b)
 		_, _ = ReadLent(b)
 		_, _, _, _ = ReadShards(b)

@@ -87,7 +87,10 @@ func goldenBodies() map[string][]byte {
 	scan.Shards.Add(0)
 	scan.Shards.Add(ring.Shards - 1)
 	bodies["scan"] = scan.Append(nil)
-	bodies["scan reply"] = (&Scanned{Next: Place{6, ""}, Refused: []int{7}, Count: 2, Keys: []string{"42", "43"}}).Append(nil, nil)
+	bodies["scan reply"] = (&Scanned{Next: Place{6, ""}, Refused: []int{7}, Counts: []ShardCount{{8, 2, 9}}, Keys: []string{"42", "43"}}).Append(nil, nil)
+	bodies["renewals"] = (&Renewals{Shard: 7, Number: 3, Hashes: []uint64{1, 2}}).Append(nil)
+	bodies["evicted"] = (&Evicted{Cache: "users", Key: "42", Order: fill}).Append(nil)
+	bodies["sync expiry"] = t.AppendSyncExpiry(nil, "users", []byte("42"), fill, time.Minute)
 	scan.Values = true
 	bodies["scan values"] = scan.Append(nil)
 	bodies["scan values reply"] = (&Scanned{Keys: []string{"42", "43"}, Entries: []Entry{value, idle}}).Append(nil, &t)

@@ -45,7 +45,11 @@ const (
 	OpArchive  = 36 // what linearizable caches hold, for a snapshot or from one
 	OpGiveUp   = 35 // nothing: a person says that members which the receiver does not see are dead
 
-	Operations = 37 // above all of them
+	OpConsistency = 37 // the consistency of a cache on the receiver
+	OpRenewals    = 38 // keys whose idle expiry has been extended by a read
+	OpEvicted     = 39 // evicted values, for an owner that still holds them to report
+
+	Operations = 40 // above all of them
 )
 
 // OpText returns an operation in words.
@@ -53,6 +57,7 @@ func OpText(op uint8) string {
 	names := [Operations]string{
 		"unknown", "view", "ping", "get", "lent", "get many", "write", "apply", "prepare", "clear", "floor", "sync", "settled", "compare",
 		"hot", "forward", "packet", "limits", "renew", "attempts", "dial back", "scan", "report", "copy", "restore", "lease", "agree", "epoch", "find", "change", "hold", "known", "want", "list", "linear", "give up", "archive",
+		"consistency", "renewals", "evicted",
 	}
 	if op >= Operations {
 		op = 0

@@ -2,6 +2,7 @@ package protocol
 
 import (
 	"cmp"
+	"iter"
 	"math/bits"
 
 	"github.com/peercache/peercache/internal/ring"
@@ -29,8 +30,24 @@ type ShardSet [ring.Shards / 8]byte
 // Add adds a shard.
 func (s *ShardSet) Add(shard int) { s[shard/8] |= 1 << (shard % 8) }
 
+// Remove removes a shard.
+func (s *ShardSet) Remove(shard int) { s[shard/8] &^= 1 << (shard % 8) }
+
 // Has reports whether a shard is in the set.
 func (s *ShardSet) Has(shard int) bool { return s[shard/8]&(1<<(shard%8)) != 0 }
+
+// All returns the shards in the set, in increasing order.
+func (s *ShardSet) All() iter.Seq[int] {
+	return func(yield func(int) bool) {
+		for i, b := range s {
+			for ; b != 0; b &= b - 1 {
+				if !yield(i*8 + bits.TrailingZeros8(b)) {
+					return
+				}
+			}
+		}
+	}
+}
 
 // Len returns how many shards there are in the set.
 func (s *ShardSet) Len() (count int) {
@@ -77,11 +94,18 @@ func ReadScan(body []byte) (s Scan, err error) {
 
 // A Scanned is the reply to an OpScan.
 type Scanned struct {
-	Next    Place // nothing was looked at from there on; zero: all was
-	Refused []int // shards that the answerer does not hold, or not all of
-	Count   int   // of keys, when they are counted
+	Next    Place        // nothing was looked at from there on; zero: all was
+	Refused []int        // shards that the answerer does not hold, or not all of
+	Counts  []ShardCount // of the shards that have keys, when keys are counted
 	Keys    []string
 	Entries []Entry // of these keys, when they are wanted
+}
+
+// A ShardCount summarizes the keys of a cache in one shard.
+type ShardCount struct {
+	Shard  int
+	Keys   int
+	Digest uint64 // of the set of keys
 }
 
 // Append appends the reply to an OpScan.
@@ -91,7 +115,12 @@ func (s *Scanned) Append(b []byte, t *Timer) []byte {
 	for _, shard := range s.Refused {
 		b = wire.AppendUint16(b, uint16(shard))
 	}
-	b = wire.AppendUvarint(b, uint64(s.Count))
+	b = wire.AppendUvarint(b, uint64(len(s.Counts)))
+	for _, c := range s.Counts {
+		b = wire.AppendUint16(b, uint16(c.Shard))
+		b = wire.AppendUvarint(b, uint64(c.Keys))
+		b = wire.AppendUint64(b, c.Digest)
+	}
 	b = wire.AppendUvarint(b, uint64(len(s.Keys)))
 	for _, key := range s.Keys {
 		b = wire.AppendString(b, key)
@@ -110,7 +139,10 @@ func ReadScanned(body []byte, t *Timer) (s Scanned, err error) {
 	for i := range s.Refused {
 		s.Refused[i] = readShard(&r)
 	}
-	s.Count = int(min(r.Uvarint(), 1<<48))
+	s.Counts = make([]ShardCount, r.Count(ring.Shards, 11))
+	for i := range s.Counts {
+		s.Counts[i] = ShardCount{readShard(&r), int(min(r.Uvarint(), 1<<31-1)), r.Uint64()}
+	}
 	s.Keys = make([]string, r.Count(MaxScanned, 1))
 	for i := range s.Keys {
 		s.Keys[i] = r.String(MaxKeyBytes)

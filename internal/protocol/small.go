@@ -120,3 +120,28 @@ func ReadDigest(body []byte) (uint64, error) {
 	digest := r.Uint64()
 	return digest, r.End()
 }
+
+// A Consistency is the reply to OpConsistency, whose body is the name of a cache.
+// The numbers never change.
+type Consistency uint8
+
+// The consistencies that a member can report.
+const (
+	UnknownConsistency Consistency = iota // the member does not know the cache
+	Available
+	Linearizable
+)
+
+// String returns the name of the consistency in the public API.
+func (c Consistency) String() string {
+	return [...]string{"unknown", "Available", "Linearizable"}[c]
+}
+
+// ReadConsistency reads the reply to an OpConsistency. A malformed reply yields
+// UnknownConsistency.
+func ReadConsistency(body []byte) Consistency {
+	if len(body) != 1 || Consistency(body[0]) > Linearizable {
+		return UnknownConsistency
+	}
+	return Consistency(body[0])
+}

@@ -171,6 +171,7 @@ const (
 	SyncOmitted                   // an entry of it without its value, which is too large
 	SyncWaits                     // members that its source has yet to hear itself
 	syncLongTail                  // syncTail, and then GC floors of caches and keys
+	SyncExpiry                    // the expiry of an entry with an idle TTL that the asker has
 )
 
 // A SyncFloors is the bounds below which a shard refuses entries.
@@ -185,7 +186,7 @@ type SyncRecord struct {
 	Shard int            // of SyncHead, SyncWaits and syncTail
 	Marks []version.Mark // of SyncHead
 
-	Cache, Key string // of SyncEntry and SyncOmitted
+	Cache, Key string // of SyncEntry, SyncOmitted and SyncExpiry
 	Heat       uint8  // of SyncEntry
 	Entry      Entry
 

@@ -17,8 +17,9 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A cache is gone through in the order of the hashes of its keys, which is that of the shards, and
-// the same on all members: so it does not matter which owner of a shard is asked for a part of it.
+// A cache is listed in the order of the hashes of its keys, which is the order of
+// the shards and is the same on all members. The owners of a shard evict
+// independently, so all of them are asked and their answers are merged.
 
 const (
 	scanTime  = 20 * time.Millisecond // after which a member answers with what it has
@@ -38,11 +39,15 @@ type Found struct {
 // go on from; zero: that was all. There are about as many as most, or as one reply has. That their
 // values are wanted is no use of them.
 func (rd *Reader) Scan(ctx context.Context, sp *store.Space, from protocol.Place, most int, values bool) (found []Found, next protocol.Place, err error) {
+	return rd.scanShards(ctx, sp, shardsFrom(from), from, most, values)
+}
+
+// scanShards is Scan for the given shards, none of which lies before from.
+func (rd *Reader) scanShards(ctx context.Context, sp *store.Space, open protocol.ShardSet, from protocol.Place, most int, values bool) (found []Found, next protocol.Place, err error) {
 	var mu sync.Mutex
-	open := shardsFrom(from)
 	all := open.Len()
 	most = min(most, protocol.MaxScanned)
-	err = rd.EachShard(ctx, open, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
+	err = rd.eachOwner(ctx, open, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
 		share := most*shards.Len()/all + scanSpare
 		s, err := rd.scanAt(ctx, m, sp, &protocol.Scan{Cache: sp.Name, From: from, Most: share, Shards: *shards, Values: values})
 		if err != nil {
@@ -68,7 +73,9 @@ func (rd *Reader) Scan(ctx context.Context, sp *store.Space, from protocol.Place
 	if err != nil {
 		return nil, protocol.Place{}, err
 	}
-	slices.SortFunc(found, func(a, b Found) int { return a.Compare(b.Place) })
+	slices.SortFunc(found, func(a, b Found) int {
+		return cmp.Or(a.Compare(b.Place), b.Entry.Order.Compare(a.Entry.Order)) // the newest copy first
+	})
 	found = slices.CompactFunc(found, func(a, b Found) bool { return a.Place == b.Place })
 	if next != (protocol.Place{}) {
 		end, _ := slices.BinarySearchFunc(found, next, func(f Found, p protocol.Place) int { return f.Compare(p) })
@@ -78,28 +85,110 @@ func (rd *Reader) Scan(ctx context.Context, sp *store.Space, from protocol.Place
 	return found, next, nil
 }
 
-// Count returns how many keys of a cache have a value.
-func (rd *Reader) Count(ctx context.Context, sp *store.Space) (count int, err error) {
+// Count returns the number of keys of a cache that have a value on some owner.
+// Each owner counts its shards. The keys of a shard are listed only if its owners
+// hold different keys.
+func (rd *Reader) Count(ctx context.Context, sp *store.Space) (total int, err error) {
 	var mu sync.Mutex
-	err = rd.EachShard(ctx, shardsFrom(protocol.Place{}), func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error) {
-		here := 0
+	var answered, differing protocol.ShardSet
+	counts := make([]protocol.ShardCount, ring.Shards)
+	err = rd.eachOwner(ctx, shardsFrom(protocol.Place{}), func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error) {
+		here, counted := make(map[int]protocol.ShardCount), *shards
 		for q := (protocol.Scan{Cache: sp.Name, Shards: *shards}); ; {
 			s, err := rd.scanAt(ctx, m, sp, &q)
 			if err != nil {
 				return nil, err
 			}
-			here += s.Count
+			for _, c := range s.Counts {
+				here[c.Shard] = c
+			}
 			refused = append(refused, s.Refused...)
 			if q.From = s.Next; s.Next == (protocol.Place{}) {
 				break
 			}
 		}
+		for _, shard := range refused {
+			counted.Remove(shard)
+		}
 		mu.Lock()
 		defer mu.Unlock()
-		count += here
+		for shard := range counted.All() {
+			if answered.Has(shard) && counts[shard] != here[shard] {
+				differing.Add(shard)
+			}
+			answered.Add(shard)
+			counts[shard] = here[shard]
+		}
 		return refused, nil
 	})
-	return count, err
+	if err != nil {
+		return 0, err
+	}
+	for shard, c := range counts {
+		if !differing.Has(shard) {
+			total += c.Keys
+		}
+	}
+	for from := (protocol.Place{}); differing.Len() > 0; {
+		found, next, err := rd.scanShards(ctx, sp, differing, from, protocol.MaxScanned, false)
+		if err != nil {
+			return 0, err
+		}
+		if total, from = total+len(found), next; next == (protocol.Place{}) {
+			break
+		}
+		for shard := range ring.ShardOfHash(next.Hash) {
+			differing.Remove(shard)
+		}
+	}
+	return total, nil
+}
+
+// A shardQuery asks a member about some of its shards. It returns the shards that
+// the member has not synced. With an error it returns the shards that remain
+// unanswered, or nil for all of them.
+type shardQuery func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error)
+
+// eachOwner runs a query on all reachable owners of the given shards. It succeeds
+// if at least one owner of each shard answers, and retries as EachShard does.
+func (rd *Reader) eachOwner(ctx context.Context, shards protocol.ShardSet, query shardQuery) error {
+	rd.local.Pauses.Look()
+	v := rd.local.View.Load()
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	var refusal error
+	unanswered := shards
+	for _, m := range v.Members {
+		var owned protocol.ShardSet
+		for shard := range shards.All() {
+			if v.Owns(m.Incarnation, shard) {
+				owned.Add(shard)
+			}
+		}
+		if owned.Len() == 0 || m.Incarnation != rd.local.Incarnation && !rd.peers.Healthy(m.Member) {
+			continue
+		}
+		calls.Go(func() {
+			refused, err := query(ctx, m.Member, &owned)
+			mu.Lock()
+			defer mu.Unlock()
+			if err != nil {
+				refusal = cmp.Or(refusal, protocol.AnswerOf(err), ctx.Err())
+				return
+			}
+			for _, shard := range refused {
+				owned.Remove(shard)
+			}
+			for shard := range owned.All() {
+				unanswered.Remove(shard)
+			}
+		})
+	}
+	calls.Wait()
+	if refusal != nil {
+		return refusal
+	}
+	return rd.EachShard(ctx, unanswered, query)
 }
 
 func shardsFrom(from protocol.Place) (shards protocol.ShardSet) {
@@ -109,10 +198,10 @@ func shardsFrom(from protocol.Place) (shards protocol.ShardSet) {
 	return shards
 }
 
-// EachShard has one owner of each shard asked about it, the first that answers: the primary has what
-// was loaded just now, and others may not have it yet. ask asks a member about some of its shards, and
-// returns those of which it does not hold all; beside an error those that are to be asked for again, or none for all of them.
-func (rd *Reader) EachShard(ctx context.Context, open protocol.ShardSet, ask func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error)) error {
+// EachShard runs a query on one owner of each shard, the first that answers. The
+// primary is tried first, because a value that it has just loaded may not have
+// reached the replicas.
+func (rd *Reader) EachShard(ctx context.Context, open protocol.ShardSet, ask shardQuery) error {
 	var last, answer error
 	tried := make(map[int]int) // how many owners of a shard were asked in vain
 	for began := rd.local.Clock.Elapsed(); ; {
@@ -248,7 +337,9 @@ func (rd *Reader) scanHere(sp *store.Space, q *protocol.Scan) (s protocol.Scanne
 		}
 		looked = true
 		if q.Most == 0 {
-			s.Count += rd.store.Count(sp, shard)
+			if count := rd.store.Count(sp, shard); count.Keys > 0 {
+				s.Counts = append(s.Counts, count)
+			}
 			continue
 		}
 		keys, next := rd.store.Keys(sp, shard, q.From, q.Most-len(s.Keys))

@@ -39,14 +39,15 @@ type shardFetch struct {
 	took   bool   // something of it was applied
 	barred bool   // something was not: it may have been deleted here, and that forgotten
 
-	marks []version.Mark      // how far the source was before it sent anything
-	ahead bool                // the source had applied all that this node has
-	gc    version.Floors      // the source's floors, after it sent everything
-	had   []uint64            // fingerprints of what this node had when it asked
-	lacks []uint64            // of that, what the source did not have
-	waits []uint64            // members that the source had yet to hear itself
-	sent  []uint64            // what the source sent
-	keys  map[uint64]struct{} // names of the keys of that
+	marks   []version.Mark      // how far the source was before it sent anything
+	ahead   bool                // the source had applied all that this node has
+	gc      version.Floors      // the source's floors, after it sent everything
+	horizon version.Version     // the source's clear horizon
+	had     []uint64            // fingerprints of what this node had when it asked
+	lacks   []uint64            // of that, what the source did not have
+	waits   []uint64            // members that the source had yet to hear itself
+	sent    []uint64            // what the source sent
+	keys    map[uint64]struct{} // names of the keys of that
 }
 
 // dropped reports whether the source, which is as far as marks say now, has dropped what it had when it began. It may
@@ -284,7 +285,7 @@ func (s *Shards) isBare(shard int) bool {
 	if !s.store.Vectors.IsBare(shard) {
 		return false
 	}
-	s.store.Purge(shard)
+	s.store.Purge(shard, nil)
 	if entries := s.store.LRU.Iterate(uint16(shard)); entries.Next() {
 		return false
 	}
@@ -319,6 +320,10 @@ func (s *Shards) readSync(body []byte, source uint64, asked []protocol.ShardHave
 			s.takeSynced(&rec, now)
 		case rec.Kind == protocol.SyncOmitted:
 			s.takeOmitted(&rec, now)
+		case rec.Kind == protocol.SyncExpiry:
+			if sp := s.store.Known([]byte(rec.Cache)); sp != nil {
+				s.store.Extend(sp, rec.Key, &rec.Entry)
+			}
 		case under[rec.Shard] == nil:
 			r.Fail("end of a shard that has not begun")
 		default:
@@ -390,12 +395,18 @@ func (s *Shards) takeTail(rec *protocol.SyncRecord, f *shardFetch) {
 	gc.Some = slices.DeleteFunc(gc.Some, func(floor version.Floor) bool { return !s.local.HLC.ObserveStamp(floor.At.Time) })
 	f.gc.Merge(gc, version.MaxFloors)
 	f.lacks = append(f.lacks, rec.Lacks...)
+	if horizon := rec.Floors.Clear[store.HorizonName]; s.local.HLC.ObserveStamp(horizon.Time) {
+		f.horizon = version.Later(f.horizon, horizon)
+	}
 	s.takeCleared(rec.Shard, rec.Floors.Clear)
 }
 
 // takeCleared clears caches in a shard as another holder of it did.
 func (s *Shards) takeCleared(shard int, cleared map[string]version.Version) {
 	for name, floor := range cleared {
+		if name == store.HorizonName {
+			continue // it is adopted together with the version vector
+		}
 		sp, err := s.store.Space(name)
 		if err == nil && floor.Compare(s.store.ClearFloor(sp, shard)) > 0 && s.local.HLC.ObserveStamp(floor.Time) {
 			s.ClearHere(sp, floor, []int{shard})
@@ -414,6 +425,7 @@ func (s *Shards) takeCleared(shard int, cleared map[string]version.Version) {
 func (s *Shards) adoptShard(shard int, heard []*shardFetch) {
 	for _, f := range heard { // first: a copy that is on its way must not bring back what is dropped
 		s.store.RaiseGC(shard, f.gc)
+		s.store.RaiseClearHorizon(shard, f.horizon)
 	}
 	mine := s.store.Vectors.Marks(shard)
 	doubtful := slices.ContainsFunc(heard, func(f *shardFetch) bool { return !f.gc.IsZero() && !version.Covers(mine, f.marks) })

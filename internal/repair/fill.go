@@ -20,12 +20,8 @@ type round struct {
 }
 
 func (s *Shards) wakeUp() {
-	for _, r := range []*round{&s.fills, &s.mends} {
-		select {
-		case r.wake <- struct{}{}:
-		default:
-		}
-	}
+	signal(s.fills.wake)
+	signal(s.mends.wake)
 }
 
 // sources lists the members that may hold something of a shard that this node lacks, or all other

@@ -3,16 +3,13 @@ package repair
 import (
 	"context"
 	"slices"
-	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/peercache/peercache/internal/local"
+	"github.com/peercache/peercache/internal/cluster"
 	"github.com/peercache/peercache/internal/mux"
-	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
-	"github.com/peercache/peercache/internal/store"
 	"github.com/peercache/peercache/internal/task"
 	"github.com/peercache/peercache/internal/wire"
 )
@@ -21,9 +18,6 @@ const (
 	heatEvery = 250 * time.Millisecond
 	heatSlots = 1 << 13 // keys that are told of at a time, a power of two
 	mostHot   = 2 * heatSlots
-	// mostRenewed bounds the keys that are told of at a time because they live on. Others are told
-	// when they have been read for some time more.
-	mostRenewed = 1 << 17
 )
 
 // Heat tells the holders of keys what was read. Reads happen where the value is
@@ -32,15 +26,10 @@ const (
 // hashes, at most heatSlots of each kind at a time: of two that fall into one
 // slot the earlier is told.
 type Heat struct {
-	local  *local.Member
-	store  *store.Store
-	peers  *peer.Pool
+	shards *Shards
 	stored [heatSlots]atomic.Uint64 // hashes of what was read from the store
 	near   [heatSlots]atomic.Uint64 // hashes of what was read near, which the own store has not seen either
 	noted  atomic.Bool              // there is something to tell
-
-	mu      sync.Mutex
-	renewed []uint64 // guarded by mu; hashes of keys that live on here because they were read
 }
 
 // Note notes a read from the own store.
@@ -59,82 +48,78 @@ func (h *Heat) noteIn(slots *[heatSlots]atomic.Uint64, hash uint64) {
 	}
 }
 
-// NoteRenewed notes that a key lives on because it was read: the other holders must not let it
-// expire either.
-func (h *Heat) NoteRenewed(hash uint64) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if len(h.renewed) < mostRenewed {
-		h.renewed = append(h.renewed, hash)
-	}
-	h.noted.Store(true)
-}
-
-// run tells the others now and then until ctx ends.
+// run sends the access counts and renewals periodically until ctx ends.
 func (h *Heat) run(ctx context.Context) {
 	for {
-		task.Sleep(ctx, heatEvery)
-		if ctx.Err() != nil {
+		if task.Sleep(ctx, heatEvery); ctx.Err() != nil {
 			return
 		}
-		if h.noted.Swap(false) {
-			h.tell(ctx)
-		}
+		h.send(func(call func(context.Context)) { h.shards.local.Go(call) })
 	}
 }
 
-// tell sends each holder what of its keys was read here.
-func (h *Heat) tell(ctx context.Context) {
-	v := h.local.View.Load()
-	byHolder := make(map[uint64][]byte)
-	add := func(hash uint64) {
-		for _, incarnation := range v.HolderIncarnations(ring.ShardOfHash(hash)) {
-			if incarnation != h.local.Incarnation {
-				byHolder[incarnation] = wire.AppendUint64(byHolder[incarnation], hash)
-			}
-		}
+// send sends each owner the renewals and reads of its keys. It passes the calls
+// for each owner to start, which runs them concurrently.
+func (h *Heat) send(start func(call func(context.Context))) {
+	s := h.shards
+	v := s.local.View.Load()
+	reads := h.takeReads(v) // first, because it can renew entries
+	renewals := s.takeRenewals(v)
+	if len(reads) == 0 && len(renewals) == 0 {
+		return
 	}
-	gather := func(slots *[heatSlots]atomic.Uint64, self bool) {
+	for _, m := range s.peers.Members() {
+		reads, renewals := reads[m.Incarnation], renewals[m.Incarnation]
+		if reads == nil && renewals == nil || !s.peers.Healthy(m) {
+			continue
+		}
+		// Neither call is retried: repair makes up for lost renewals, and a hot key
+		// is read again. Renewals go first, or the reads would cause them anew.
+		start(func(ctx context.Context) {
+			if renewals != nil {
+				s.peers.CallWithin(ctx, s.local.Times.Attempt, m, mux.Request{Op: protocol.OpRenewals, Body: renewals})
+			}
+			ctx, cancel := context.WithTimeout(ctx, heatEvery)
+			defer cancel()
+			for part := range slices.Chunk(reads, 8*mostHot) {
+				s.peers.Call(ctx, m, mux.Request{Op: protocol.OpHot, Body: part}, nil)
+			}
+		})
+	}
+}
+
+// takeReads returns the hashes of the keys that have been read since the last
+// call, for each other owner by incarnation.
+func (h *Heat) takeReads(v *cluster.View) map[uint64][]byte {
+	if !h.noted.Swap(false) {
+		return nil
+	}
+	s := h.shards
+	byOwner := make(map[uint64][]byte)
+	for _, slots := range []*[heatSlots]atomic.Uint64{&h.stored, &h.near} {
 		for i := range slots {
 			if slots[i].Load() == 0 {
 				continue
 			}
 			hash := slots[i].Swap(0)
-			if self {
-				h.store.LRU.TouchHash(hash)
+			if slots == &h.near {
+				s.store.LRU.TouchHash(hash)
 			}
-			add(hash)
+			for _, owner := range v.HolderIncarnations(ring.ShardOfHash(hash)) {
+				if owner != s.local.Incarnation {
+					byOwner[owner] = wire.AppendUint64(byOwner[owner], hash)
+				}
+			}
 		}
 	}
-	gather(&h.stored, false)
-	gather(&h.near, true)
-	h.mu.Lock()
-	renewed := h.renewed
-	h.renewed = nil
-	h.mu.Unlock()
-	for _, hash := range renewed {
-		add(hash)
-	}
-	for incarnation, hashes := range byHolder {
-		m, ok := v.Find(incarnation)
-		if !ok || !h.peers.Healthy(m.Member) {
-			continue
-		}
-		h.local.Go(func(context.Context) {
-			ctx, cancel := context.WithTimeout(ctx, heatEvery)
-			defer cancel()
-			for part := range slices.Chunk(hashes, 8*mostHot) {
-				h.peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpHot, Body: part}, nil) // what is lost is read again if it is hot
-			}
-		})
-	}
+	return byOwner
 }
 
 // Serve counts as used what a peer saw used.
 func (h *Heat) Serve(req mux.Request) mux.Reply {
 	r := wire.NewReader(req.Body)
 	for range min(r.Len()/8, mostHot) {
-		h.store.LRU.TouchHash(r.Uint64())
+		h.shards.store.LRU.TouchHash(r.Uint64())
 	}
 	return mux.Reply{}
 }

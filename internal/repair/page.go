@@ -13,32 +13,46 @@ import (
 // false, and the page as it was, when nothing of the shard fits beside what is
 // on it.
 func (s *Shards) appendShard(page []byte, t protocol.Timer, asked *protocol.ShardHave, after uint64, hot bool, to *ring.Member) (with []byte, next uint64, fits bool) {
+	have := make(map[uint64]bool, len(asked.Have)) // false: not met here
+	for _, f := range asked.Have {
+		have[f] = false
+	}
+	// An idle entry that has expired only here must not look deleted.
+	s.store.Purge(asked.Shard, func(e *bytestore.Entry) bool {
+		f := store.Fingerprint(e)
+		_, live := have[f]
+		if live {
+			have[f] = true
+		}
+		return live
+	})
 	// How far this node is goes first, and its floors last: an entry that
 	// comes or goes meanwhile is then sent twice rather than never.
-	s.store.Purge(asked.Shard)
 	s.settleUnmarked(asked.Shard, nil) // the marks have to cover all that is sent
 	waits := s.waits(asked.Shard)
 	b := protocol.AppendSyncHead(page, asked.Shard, s.store.Vectors.Marks(asked.Shard))
 	if len(waits) > 0 {
 		b = protocol.AppendSyncWaits(b, asked.Shard, waits)
 	}
-	have := make(map[uint64]bool, len(asked.Have)) // false: not met here
-	for _, f := range asked.Have {
-		have[f] = false
-	}
 	c := store.ShardCut{Room: store.SyncBytes - len(page), One: len(page) == 0}
 	for it := s.store.LRU.Iterate(uint16(asked.Shard)); it.Next(); {
 		e := it.Entry()
 		f := store.Fingerprint(&e)
-		if _, had := have[f]; had {
-			have[f] = true
-			continue
+		_, had := have[f]
+		if had {
+			if have[f] = true; hot || e.Idle == 0 {
+				continue
+			}
 		}
 		place := s.store.SyncPlace(&e)
 		if hot && e.Heat == 0 || place < after || !c.Wants(place) {
 			continue // looked at all the same, for what the asker has
 		}
-		c.Add(place, s.appendSynced(c.Records, t, &e, f, to))
+		if had { // but perhaps with an earlier expiry
+			c.Add(place, s.appendExpiry(c.Records, t, &e))
+		} else {
+			c.Add(place, s.appendSynced(c.Records, t, &e, f, to))
+		}
 	}
 	c.Cut()
 	if c.Limit != 0 && len(c.Parts) == 0 {
@@ -76,4 +90,13 @@ func (s *Shards) appendSynced(b []byte, t protocol.Timer, e *bytestore.Entry, pr
 	}
 	s.faults.leftOut(print, name, e, to)
 	return t.AppendSyncOmitted(b, name, e.Bytes, held.Order)
+}
+
+// appendExpiry appends the expiry of an entry with an idle TTL.
+func (s *Shards) appendExpiry(b []byte, t protocol.Timer, e *bytestore.Entry) []byte {
+	sp := s.store.SpaceOf(e.Space)
+	if sp == nil {
+		return b
+	}
+	return t.AppendSyncExpiry(b, sp.Name, e.Bytes, store.OrderOf(e.Version), e.Expires)
 }

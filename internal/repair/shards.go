@@ -29,17 +29,19 @@ const (
 // Shards fills the shards that this node has come to own from the members that had them, mends
 // those of which it missed something, and drops those that it owns no more.
 type Shards struct {
-	local    *local.Member
-	store    *store.Store
-	peers    *peer.Pool
-	Hooks    Hooks
-	compares *compares
-	Heat     Heat
-	Underway Underway
-	unmarked unmarked
-	faults   faults
-	pause    pause
-	traffic  traffic
+	local     *local.Member
+	store     *store.Store
+	peers     *peer.Pool
+	Hooks     Hooks
+	compares  *compares
+	Heat      Heat
+	renewals  renewals
+	evictions evictions
+	Underway  Underway
+	unmarked  unmarked
+	faults    faults
+	pause     pause
+	traffic   traffic
 
 	fills round // of the shards that have to be heard of from others
 	mends round // of those of which something was missed
@@ -108,7 +110,8 @@ func New(member *local.Member, held *store.Store, peers *peer.Pool, hooks Hooks)
 		from:  make(map[int]*filling), left: make(map[int]leftOver),
 	}
 	s.rule.Filled = s.adoptLocked
-	s.Heat.local, s.Heat.store, s.Heat.peers = member, held, peers
+	s.Heat.shards = s
+	s.evictions.nonEmpty, s.evictions.full = make(chan struct{}, 1), make(chan struct{}, 1)
 	s.compares = &compares{shards: s, agreed: make(map[uint64]*[ring.Shards]uint32)}
 	return s
 }
@@ -119,6 +122,8 @@ func (s *Shards) Start() {
 	s.local.Go(func(ctx context.Context) { s.run(ctx, &s.mends) })
 	s.local.Go(s.compares.run)
 	s.local.Go(s.Heat.run)
+	s.local.Go(s.runEvictions)
+	s.local.Go(s.runClearGC)
 }
 
 // seen is a view as the rule wants it.

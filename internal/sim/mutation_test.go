@@ -145,7 +145,7 @@ var table = []mutation{
 		{"internal/store/forgotten.go", "if write.IsZero() || ", "if k != nil || "}, // which does the same for a tombstone that is forgotten
 	}},
 	{name: "8 a clear leaves a floor", plan: "split", seeds: 200, edits: []edit{
-		{"internal/store/clear.go", "\t\tafter[sp.ID] = to\n", ""},
+		{"internal/store/clear.go", "cost = s.clears.setLocked(sp, shard, watermark)", "cost = 0"},
 	}},
 	{name: "8 a clear goes to former owners", test: []string{"./test", "TestClearGoesToFormerOwners"}, edits: []edit{
 		{"internal/replication/floor.go", "for _, to := range v.AppendTakers(nil, shard, now) {", "_ = now\n\t\tfor _, to := range cluster.Keepers(v.Holders(shard)) {"},
@@ -259,7 +259,7 @@ var table = []mutation{
 		{"internal/clock/skew.go", "max(lead, time.Duration(s.shown.Load()))", "lead"},
 	}},
 	{name: "13 what is read lives on at all holders", test: []string{"./test", "TestIdleTTLOfManyKeys"}, edits: []edit{
-		{"internal/repair/heat.go", "for _, hash := range renewed {", "for _, hash := range renewed[:0] {"},
+		{"internal/repair/renewals.go", "for shard, hashes := range byShard {", "clear(byShard)\n\tfor shard, hashes := range byShard {"},
 	}},
 	{name: "14 a pause is noticed", plan: "pause", seeds: 40, edits: []edit{
 		{"internal/clock/pause.go", "if time.Duration(now-before) > p.limit {", "if time.Duration(now-before) > p.limit*1000000 {"},
@@ -371,6 +371,24 @@ var table = []mutation{
 	}},
 	{name: "restore: a node that goes on has the shards that it had", test: []string{"./test", "TestRestartCopies"}, edits: []edit{
 		{"node.go", "Seat: backup.SeatOf(cfg.SnapshotDir)", "Seat: backup.SeatOf(\"\")"},
+	}},
+	{name: "restart: an interrupted start writes no snapshot", test: []string{"./test", "TestInterruptedStart"}, edits: []edit{
+		{"internal/backup/restart.go", "!r.interrupted && ", ""},
+	}},
+	{name: "restart: a joining node writes no snapshot", test: []string{"./test", "TestShutdownWhileJoining"}, edits: []edit{
+		{"internal/backup/restart.go", ".State == ring.Active", ".State != ring.Leaving"},
+	}},
+	{name: "restart: a cluster member's snapshot is outdated without a write", test: []string{"./test", "TestClusterCrashBrings"}, edits: []edit{
+		{"internal/backup/restart.go", "len(v.Members) > 1", "len(v.Members) < 0"},
+	}},
+	{name: "idle: a missed renewal leaves a gap", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
+		{"internal/repair/renewals.go", "s.store.Vectors.Number(shard)", "0"},
+	}},
+	{name: "idle: repair brings the expiry", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
+		{"internal/repair/page.go", "hot || e.Idle == 0", "true"},
+	}},
+	{name: "clear: a raised horizon takes a sequence number", test: []string{"./test", "TestForgottenClear"}, edits: []edit{
+		{"internal/repair/clears.go", "s.store.Vectors.Number(shard)", "s.store.Vectors.Touch(shard)"},
 	}},
 	{name: "17 a frame is bounded before it is read", test: []string{"./internal/wire", "FrameReader"}, edits: []edit{
 		{"internal/wire/frame.go", "if uint64(n)+lengthSize > uint64(max) {", "if uint64(n)+lengthSize > uint64(max)<<16 {"},

@@ -143,8 +143,10 @@ type blockReader struct {
 	err    error
 }
 
+// ErrTruncated is wrapped by the error for a file that ends too early.
+var ErrTruncated = errors.New("the file is cut off")
+
 var (
-	errCut     = errors.New("the file is cut off")
 	errDamaged = errors.New("the file is damaged")
 	errSealed  = errors.New("the file is encrypted: the cluster's secret is needed to read it")
 )
@@ -249,7 +251,7 @@ func (r *blockReader) full(b []byte) error {
 	n, err := io.ReadFull(r.from, b)
 	r.at += int64(n)
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
-		return errCut
+		return ErrTruncated
 	}
 	return err
 }

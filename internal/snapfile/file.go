@@ -106,6 +106,9 @@ func (w *Writer) Shard(s *Shard) error {
 	return err
 }
 
+// HasCache reports whether entries of a cache have been written.
+func (w *Writer) HasCache(name string) bool { return w.index.caches[name] != nil }
+
 // Written returns how many bytes the file has so far.
 func (w *Writer) Written() int64 { return w.blocks.written }
 
@@ -154,7 +157,9 @@ func NewReader(from io.Reader, secrets ...string) (*Reader, error) {
 	}
 	r := &Reader{blocks: blockReader{from: from, unpack: unpack}}
 	var is [len(magic)]byte
-	if err := r.blocks.full(is[:]); err == errCut || err == nil && string(is[:]) != magic {
+	if err := r.blocks.full(is[:]); err == ErrTruncated {
+		return nil, fmt.Errorf("peercache: this is no snapshot: %w", err)
+	} else if err == nil && string(is[:]) != magic {
 		return nil, fmt.Errorf("peercache: this is no snapshot: it does not begin with %s", magic)
 	} else if err != nil {
 		return nil, err
@@ -178,11 +183,11 @@ func (r *Reader) fault(err error) error {
 	if errors.Is(err, errSealed) {
 		return prefix.Errorf("snapshot: %w", err)
 	}
-	if !errors.Is(err, errCut) && !errors.Is(err, errDamaged) && !errors.Is(err, wire.ErrMessage) {
+	if !errors.Is(err, ErrTruncated) && !errors.Is(err, errDamaged) && !errors.Is(err, wire.ErrMessage) {
 		return err // of what it is read from
 	}
 	at := r.blocks.begun
-	if errors.Is(err, errCut) {
+	if errors.Is(err, ErrTruncated) {
 		at = r.blocks.at
 	}
 	return &Damage{Offset: at, Shards: r.Totals.Shards, Entries: r.Totals.Entries, Err: err}

@@ -2,72 +2,177 @@ package store
 
 import (
 	"maps"
+	"math"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"unsafe"
 
 	"github.com/peercache/peercache/internal/bytestore"
+	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/version"
 )
 
-// clearFloors say when each space was cleared last in a shard. They are replaced, never changed.
-type clearFloors map[uint32]version.Version
+// A Clear leaves a clear watermark for its cache in every shard. The shard
+// refuses entries of that cache at or below the watermark, and its owners compare
+// their watermarks to detect a missed Clear.
+//
+// A program may create, clear and abandon any number of caches, so watermarks
+// are eventually forgotten, as tombstones are. Each shard has a clear horizon:
+// the watermarks at or below it have been replaced by the shard's GC watermark.
+// The horizon is replicated like a watermark, so that all owners forget the same
+// watermarks and their digests stay equal.
 
-func (s *Store) clearFloors(shard int) clearFloors {
-	if f := s.clears[shard].Load(); f != nil {
-		return *f
+// HorizonName stands for the clear horizon in a map of watermarks by cache name.
+// No cache has this name.
+const HorizonName = ""
+
+// A shardVersions holds one version per shard. One Clear assigns as many versions
+// as there are primaries, so it stores each distinct version once, with a bitmap
+// of its shards. The zero value has the zero version for every shard.
+type shardVersions struct {
+	mu     sync.RWMutex // may be taken under the locks of the bytestore
+	groups []*shardGroup
+}
+
+type shardGroup struct {
+	version version.Version
+	shards  protocol.ShardSet
+}
+
+const shardGroupBytes = int64(unsafe.Sizeof(shardGroup{})) + 64 // with its size class and pointer
+
+func (sv *shardVersions) get(shard int) version.Version {
+	sv.mu.RLock()
+	defer sv.mu.RUnlock()
+	return sv.getLocked(shard)
+}
+
+func (sv *shardVersions) getLocked(shard int) version.Version {
+	for _, g := range sv.groups {
+		if g.shards.Has(shard) {
+			return g.version
+		}
+	}
+	return version.Version{}
+}
+
+// set sets the version of a shard and returns the change in bytes used.
+func (sv *shardVersions) set(shard int, v version.Version) (grown int64) {
+	sv.mu.Lock()
+	defer sv.mu.Unlock()
+	before := len(sv.groups)
+	sv.groups = slices.DeleteFunc(sv.groups, func(g *shardGroup) bool {
+		g.shards.Remove(shard)
+		return g.shards == protocol.ShardSet{}
+	})
+	if !v.IsZero() {
+		i := slices.IndexFunc(sv.groups, func(g *shardGroup) bool { return g.version == v })
+		if i < 0 {
+			i, sv.groups = len(sv.groups), append(sv.groups, &shardGroup{version: v})
+		}
+		sv.groups[i].shards.Add(shard)
+	}
+	return int64(len(sv.groups)-before) * shardGroupBytes
+}
+
+// latest returns the highest version of all shards.
+func (sv *shardVersions) latest() (v version.Version) {
+	sv.mu.RLock()
+	defer sv.mu.RUnlock()
+	for _, g := range sv.groups {
+		v = version.Later(v, g.version)
+	}
+	return v
+}
+
+// clears holds the clear watermarks and horizons of a store.
+type clears struct {
+	mu      sync.Mutex                               // serializes changes
+	byCache atomic.Pointer[map[uint32]*clearedCache] // by space ID; copied on write
+	horizon shardVersions
+}
+
+// A clearedCache is a cache that has a clear watermark in at least one shard.
+type clearedCache struct {
+	space      *Space
+	watermarks shardVersions
+}
+
+func (c *clears) caches() map[uint32]*clearedCache {
+	if m := c.byCache.Load(); m != nil {
+		return *m
 	}
 	return nil
 }
 
-func (s *Store) clearFloor(k *bytestore.Key) version.Version {
-	return s.clearFloors(int(k.Shard))[k.Space]
-}
-
-// raiseClear raises the clear floor of a space in a shard, and reports whether it was lower.
-func (s *Store) raiseClear(sp *Space, shard int, to version.Version) bool {
-	for {
-		before, after := s.clears[shard].Load(), clearFloors{}
-		if before != nil {
-			if (*before)[sp.ID].Compare(to) >= 0 {
-				return false
-			}
-			after = maps.Clone(*before)
-		}
-		after[sp.ID] = to
-		if s.clears[shard].CompareAndSwap(before, &after) {
-			return true
-		}
+func (c *clears) watermark(space uint32, shard int) version.Version {
+	if cache := c.caches()[space]; cache != nil {
+		return cache.watermarks.get(shard)
 	}
+	return version.Version{}
 }
 
-// Clear drops all entries of a space in a shard that are at or below floor,
-// and refuses such from now on. It reports whether the floor is new.
-func (s *Store) Clear(sp *Space, shard int, floor version.Version) (raised bool) {
-	raised = !floor.IsZero() && s.raiseClear(sp, shard, floor)
+// setLocked sets a watermark, or removes it if v is zero. It returns the bytes
+// that the caller has to pay for.
+func (c *clears) setLocked(sp *Space, shard int, v version.Version) (cost int64) {
+	cache, known := c.caches()[sp.ID]
+	if !known {
+		cache = &clearedCache{space: sp}
+	}
+	cost = cache.watermarks.set(shard, v)
+	if needed := !v.IsZero() || !cache.watermarks.latest().IsZero(); needed != known {
+		caches := make(map[uint32]*clearedCache)
+		maps.Copy(caches, c.caches())
+		if caches[sp.ID] = cache; !needed {
+			delete(caches, sp.ID)
+		}
+		c.byCache.Store(&caches)
+	}
+	return sp.charge(cost)
+}
+
+func (s *Store) clearFloor(k *bytestore.Key) version.Version {
+	return s.clears.watermark(k.Space, int(k.Shard))
+}
+
+// ClearFloor returns the clear watermark of a cache in a shard, or the zero
+// version if there is none.
+func (s *Store) ClearFloor(sp *Space, shard int) version.Version {
+	return s.clears.watermark(sp.ID, shard)
+}
+
+// Clear drops the entries of a cache in a shard that are at or below watermark,
+// and refuses such entries from now on. It reports whether the Clear was new to
+// this node.
+func (s *Store) Clear(sp *Space, shard int, watermark version.Version) (isNew bool) {
+	var cost int64
+	s.clears.mu.Lock()
+	forgotten := watermark.Compare(s.clears.horizon.get(shard)) <= 0
+	if isNew = !forgotten && watermark.Compare(s.ClearFloor(sp, shard)) > 0; isNew {
+		cost = s.clears.setLocked(sp, shard, watermark)
+	}
+	s.clears.mu.Unlock()
+	s.Spaces.pay(cost)
 	s.Spaces.filled(sp)
-	s.clock.ObserveStamp(floor.Time)
-	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool { // also when another call raised it, which may not have come so far
-		return e.Space == sp.ID && OrderOf(e.Version).Under(floor)
-	})
-	return raised
-}
+	s.clock.ObserveStamp(watermark.Time)
 
-// ClearFloor returns when a cache was cleared last in a shard. Zero: never.
-func (s *Store) ClearFloor(sp *Space, shard int) version.Version { return s.clearFloors(shard)[sp.ID] }
+	// A concurrent call may have raised the watermark and not yet removed the entries.
+	removed := s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+		return e.Space == sp.ID && OrderOf(e.Version).Under(watermark)
+	})
+	if forgotten && removed > 0 {
+		s.Vectors.Number(shard) // no watermark tells the other owners of this Clear
+		return true
+	}
+	return isNew
+}
 
 // ClearedSince reports whether a key was cleared after a version.
 func (s *Store) ClearedSince(sp *Space, key string, w version.Version) bool {
 	floor := s.ClearFloor(sp, ring.ShardOf(sp.Keyspace, key))
 	return floor.Compare(w) > 0 && s.clock.Believes(floor.Time)
-}
-
-// ClearDigest tells whether two holders of a shard have the same clear floors.
-func (s *Store) ClearDigest(shard int) (digest uint64) {
-	for space, floor := range s.clearFloors(shard) {
-		if sp := s.SpaceOf(space); sp != nil {
-			digest += ring.Mix(sp.Keyspace ^ ring.Mix(floor.Time^ring.Mix(floor.Incarnation)))
-		}
-	}
-	return digest
 }
 
 // cleared reports whether a Clear is about to drop an entry.
@@ -76,28 +181,114 @@ func (s *Store) cleared(k *bytestore.Key, o version.Order) bool {
 	return o.Under(floor) && s.clock.Believes(floor.Time)
 }
 
-// ClearsByName returns the clear floors of a shard as other members know them.
-func (s *Store) ClearsByName(shard int) map[string]version.Version {
-	floors := s.clearFloors(shard)
-	if len(floors) == 0 {
-		return nil
-	}
-	named := make(map[string]version.Version, len(floors))
-	for space, floor := range floors {
-		if sp := s.SpaceOf(space); sp != nil {
-			named[sp.Name] = floor
+// ClearDigest returns a hash of the clear watermarks and the horizon of a shard.
+func (s *Store) ClearDigest(shard int) (digest uint64) {
+	add := func(keyspace uint64, v version.Version) {
+		if !v.IsZero() {
+			digest += ring.Mix(keyspace ^ ring.Mix(v.Time^ring.Mix(v.Incarnation)))
 		}
 	}
+	add(0, s.clears.horizon.get(shard))
+	for _, cache := range s.clears.caches() {
+		add(cache.space.Keyspace, cache.watermarks.get(shard))
+	}
+	return digest
+}
+
+// ClearsByName returns the clear watermarks of a shard by cache name, and its
+// horizon under HorizonName.
+func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
+	add := func(name string, v version.Version) {
+		if v.IsZero() {
+			return
+		}
+		if named == nil {
+			named = make(map[string]version.Version)
+		}
+		named[name] = v
+	}
+	for _, cache := range s.clears.caches() {
+		add(cache.space.Name, cache.watermarks.get(shard))
+	}
+	add(HorizonName, s.clears.horizon.get(shard)) // last: it is raised before watermarks are removed
 	return named
 }
 
-// clearedSpaces lists the spaces that have clear floors.
-func (s *Store) clearedSpaces() map[uint32]bool {
-	cleared := make(map[uint32]bool)
-	for shard := range ring.Shards {
-		for id := range s.clearFloors(shard) {
-			cleared[id] = true
+// RaiseClearHorizon replaces the clear watermarks of a shard that are at or below
+// horizon with its GC watermark. It reports whether the horizon was lower. The
+// caller must see to it that the shard's version vector shows the change.
+func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bool) {
+	var cost int64
+	s.clears.mu.Lock()
+	if raised = horizon.Compare(s.clears.horizon.get(shard)) > 0; raised {
+		s.RaiseGC(shard, version.Floors{All: horizon})
+		cost = s.clears.horizon.set(shard, horizon) + s.removeWatermarksLocked(shard, horizon)
+	}
+	s.clears.mu.Unlock()
+	s.Spaces.pay(cost)
+	return raised
+}
+
+// DropClears removes the clear watermarks and the horizon of a shard that this
+// node does not hold.
+func (s *Store) DropClears(shard int) {
+	s.clears.mu.Lock()
+	cost := s.clears.horizon.set(shard, version.Version{}) + s.removeWatermarksLocked(shard, version.Version{Time: math.MaxUint64})
+	s.clears.mu.Unlock()
+	s.Spaces.pay(cost)
+}
+
+func (s *Store) removeWatermarksLocked(shard int, upTo version.Version) (cost int64) {
+	for _, cache := range s.clears.caches() {
+		if v := cache.watermarks.get(shard); !v.IsZero() && v.Compare(upTo) <= 0 {
+			cost += s.clears.setLocked(cache.space, shard, version.Version{})
 		}
 	}
-	return cleared
+	return cost
+}
+
+const (
+	// abandonedBatch is the number of abandoned caches that makes it worth raising
+	// the horizon, which makes the owners of every shard compare their entries.
+	abandonedBatch = 32
+	// maxAbandoned is the number of abandoned caches at which their watermarks
+	// are forgotten however recent they are.
+	maxAbandoned = 512
+	// ClearRetention is how long the watermarks of an abandoned cache are kept,
+	// unless there are too many.
+	ClearRetention = TombstoneTime
+)
+
+// NextClearHorizon returns the version to which the clear horizons should be
+// raised, or the zero version if no watermark needs to be forgotten. It considers
+// the abandoned caches, which are empty and not open in this process.
+//
+// If urgentOnly is set, it returns a version only if there are too many.
+func (s *Store) NextClearHorizon(urgentOnly bool) version.Version {
+	limit := min(maxAbandoned, s.Spaces.maxForeign()/2)
+	caches := s.clears.caches()
+	if len(caches) < limit && (urgentOnly || len(caches) < abandonedBatch) {
+		return version.Version{}
+	}
+	var abandoned []version.Version
+	for id, cache := range caches {
+		if cache.space.Face.Load() != nil || s.LRU.SpaceStats(id).Entries > 0 {
+			continue
+		}
+		if v := cache.watermarks.latest(); s.clock.Believes(v.Time) {
+			abandoned = append(abandoned, v)
+		}
+	}
+	slices.SortFunc(abandoned, version.Version.Compare)
+	old := 0
+	for old < len(abandoned) && s.clock.Age(abandoned[old].Time) > ClearRetention {
+		old++
+	}
+	switch {
+	case len(abandoned) >= limit:
+		return abandoned[max(old-1, len(abandoned)/2)]
+	case old >= abandonedBatch && !urgentOnly:
+		return abandoned[old-1]
+	}
+	return version.Version{}
 }

@@ -23,11 +23,11 @@ func setMeta(m *bytestore.Meta, e *protocol.Entry) {
 	e.Order.W.Put(m.Version.W[:])
 	e.Order.V.Put(m.Version.V[:])
 	m.Expires, m.Idle, m.Last = e.Expires, uint32(min(e.Idle, protocol.MaxIdle)/time.Millisecond), e.Last
-	m.Tag, m.Flags, m.Heat = e.Tag, e.Flags, e.Heat
+	m.Tag, m.Flags, m.Heat = e.Tag, e.Flags&^flagReports, e.Heat
 }
 
 // EntryOf undoes MetaOf.
 func EntryOf(m bytestore.Meta, value []byte) protocol.Entry {
 	return protocol.Entry{Order: OrderOf(m.Version), Expires: m.Expires,
-		Idle: time.Duration(m.Idle) * time.Millisecond, Last: m.Last, Flags: m.Flags, Tag: m.Tag, Value: value}
+		Idle: time.Duration(m.Idle) * time.Millisecond, Last: m.Last, Flags: m.Flags &^ flagReports, Tag: m.Tag, Value: value}
 }

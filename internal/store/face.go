@@ -16,7 +16,7 @@ type Face struct {
 	LoadMany  func(ctx context.Context, keys []string) map[string]protocol.Loaded
 	MostKeys  int // of one call of LoadMany
 	Timeout   time.Duration
-	Forget    func(key string) // drops a near copy; called with locks held
+	Forget    func(key string) // drops a near copy; called with locks held, and must not retain key
 	ForgetAll func()
 	Resize    func(maxBytes int64) // bounds the near copies
 	NearStats func() (entries, bytes int64)

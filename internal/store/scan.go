@@ -1,10 +1,12 @@
 package store
 
 import (
+	"hash/crc32"
 	"slices"
 
 	"github.com/peercache/peercache/internal/bytestore"
 	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/ring"
 )
 
 // eachValue calls f for the entries of a cache in a shard that are values. f runs with a lock
@@ -18,12 +20,21 @@ func (s *Store) eachValue(sp *Space, shard int, f func(e *bytestore.Entry)) {
 	})
 }
 
-// Count returns how many values a shard has of a cache.
-func (s *Store) Count(sp *Space, shard int) int {
-	var names []uint64
-	s.eachValue(sp, shard, func(e *bytestore.Entry) { names = append(names, s.NameOf(e.Space, e.Bytes)) })
-	slices.Sort(names)
-	return len(slices.Compact(names))
+// Count returns the number of keys of a cache that have a value in a shard, and a
+// digest of these keys that is the same on every member.
+func (s *Store) Count(sp *Space, shard int) protocol.ShardCount {
+	var hashes []uint64
+	s.eachValue(sp, shard, func(e *bytestore.Entry) {
+		// The second hash keeps keys apart whose placement hashes collide.
+		hashes = append(hashes, ring.Mix(e.Hash^ring.Mix(uint64(crc32.ChecksumIEEE(e.Bytes)))))
+	})
+	slices.Sort(hashes)
+	count := protocol.ShardCount{Shard: shard}
+	for _, hash := range slices.Compact(hashes) {
+		count.Keys++
+		count.Digest += hash
+	}
+	return count
 }
 
 // Keys returns the first keys of a cache that have a value in a shard, most of them at most, in

@@ -62,6 +62,7 @@ type spaces struct {
 	told  func(*Space) bool // whether a member told a bound of it, which holds for what comes
 
 	times     atomic.Pointer[map[uint32]*Times] // of caches of this process by id; replaced with mu held, never changed
+	faces     atomic.Pointer[map[uint32]*Face]  // the same for the open caches
 	keyspaces sync.Map                          // of all spaces by id, for callers that cannot take mu
 
 	mu      sync.RWMutex
@@ -80,6 +81,7 @@ func (s *spaces) init(st *Store, o Options) {
 	s.max, s.pay, s.told = o.Most, o.Spend, o.Told
 	s.byName, s.byID = make(map[string]*spaceSlot), make(map[uint32]*spaceSlot)
 	s.times.Store(&map[uint32]*Times{})
+	s.faces.Store(&map[uint32]*Face{})
 }
 
 // foreigner returns the space of a name that peers use, and what it cost to make.
@@ -89,7 +91,7 @@ func (s *spaces) foreigner(name string) (sp *Space, cost int64, err error) {
 	if sp, cost = s.knownLocked(name); sp != nil {
 		return sp, cost, nil
 	}
-	most := min(protocol.MaxForeignSpaces, int(s.max()/4/spaceBytes))
+	most := s.maxForeign()
 	if now := s.store.now(); s.foreign >= min(s.sweepAt, most) && (s.foreign < most || now-s.swept >= sweepAgain) {
 		cost = s.sweepLocked()
 		s.swept = now
@@ -99,6 +101,17 @@ func (s *spaces) foreigner(name string) (sp *Space, cost int64, err error) {
 	}
 	sp, made := s.makeLocked(name)
 	return sp, cost + made, nil
+}
+
+// maxForeign returns the limit on caches that are not open in this process.
+func (s *spaces) maxForeign() int { return min(protocol.MaxForeignSpaces, int(s.max()/4/spaceBytes)) }
+
+// Sweep releases the empty caches that are not open in this process.
+func (s *spaces) Sweep() {
+	s.mu.Lock()
+	cost := s.sweepLocked()
+	s.mu.Unlock()
+	s.pay(cost)
 }
 
 // Claim makes the space of a name one of this process, with the face that show
@@ -133,6 +146,7 @@ func (s *spaces) claimed(name string, show func(*Space) *Face) (cost int64, err 
 	f := show(sp)
 	f.pay = s.pay
 	sp.Face.Store(f)
+	setEntry(&s.faces, sp.ID, f)
 	s.foreign--
 	s.own++
 	return cost + f.charge(faceBytes), nil
@@ -141,26 +155,28 @@ func (s *spaces) claimed(name string, show func(*Space) *Face) (cost int64, err 
 // measureLocked makes the Times of a space, and returns what they cost.
 func (s *spaces) measureLocked(sp *Space) int64 {
 	sp.Times.Store(&Times{spend: sp.Spend})
-	s.noteTimesLocked(sp.ID, sp.Times.Load())
+	setEntry(&s.times, sp.ID, sp.Times.Load())
 	return sp.charge(timesBytes)
 }
 
-// noteTimesLocked has evictions from a space counted in t. Nil: nowhere any more.
-func (s *spaces) noteTimesLocked(id uint32, t *Times) {
-	if (*s.times.Load())[id] == t {
+// setEntry sets an entry of a copy-on-write map, or deletes it if v is nil. The
+// caller holds spaces.mu.
+func setEntry[V any](m *atomic.Pointer[map[uint32]*V], id uint32, v *V) {
+	if (*m.Load())[id] == v {
 		return
 	}
-	times := maps.Clone(*s.times.Load())
-	if times[id] = t; t == nil {
-		delete(times, id)
+	next := maps.Clone(*m.Load())
+	if next[id] = v; v == nil {
+		delete(next, id)
 	}
-	s.times.Store(&times)
+	m.Store(&next)
 }
 
 // Release makes a space one that only others have. Its entries stay.
 func (s *spaces) Release(sp *Space) {
 	s.mu.Lock()
 	f := sp.Face.Swap(nil)
+	setEntry(&s.faces, sp.ID, nil)
 	s.foreign++
 	s.own--
 	s.mu.Unlock()
@@ -232,7 +248,7 @@ func (s *spaces) keepLocked(slot *spaceSlot, sp *Space) int64 {
 	slot.kept, slot.faded = sp, weak.Pointer[Space]{}
 	sp.faded.Store(false)
 	s.foreign++
-	s.noteTimesLocked(sp.ID, sp.Times.Load())
+	setEntry(&s.times, sp.ID, sp.Times.Load())
 	return sp.reopen()
 }
 
@@ -248,15 +264,15 @@ func (s *spaces) sweepLocked() (cost int64) {
 			s.forgetLocked(name)
 		}
 	}
-	cleared := s.store.clearedSpaces()
+	cleared := s.store.clears.caches()
 	for _, slot := range marked {
 		sp := slot.kept
-		if cleared[sp.ID] || s.store.LRU.SpaceStats(sp.ID).Entries > 0 || s.told(sp) {
+		if cleared[sp.ID] != nil || s.store.LRU.SpaceStats(sp.ID).Entries > 0 || s.told(sp) {
 			sp.faded.Store(false)
 			continue
 		}
 		slot.kept, slot.faded = nil, weak.Make(sp)
-		s.noteTimesLocked(sp.ID, nil)
+		setEntry(&s.times, sp.ID, nil)
 		cost -= sp.close()
 		s.served += sp.Count.ServerRequests.Swap(0)
 		s.foreign--
@@ -347,8 +363,20 @@ func (s *Store) IsLinear(sp *Space) bool {
 	if f := sp.Face.Load(); f != nil {
 		return f.Linear
 	}
+	return s.isLinearElsewhere(sp.Name)
+}
+
+// IsLinearName is like IsLinear for a cache that may have no Space on this node.
+func (s *Store) IsLinearName(name string) bool {
+	if sp := s.Known([]byte(name)); sp != nil {
+		return s.IsLinear(sp)
+	}
+	return s.isLinearElsewhere(name)
+}
+
+func (s *Store) isLinearElsewhere(name string) bool {
 	others := s.Linear.Load()
-	return others != nil && (*others)[sp.Name] > s.now()
+	return others != nil && (*others)[name] > s.now()
 }
 
 // SpaceOf returns the space of an entry or a floor, which keep it. Nil: what it was

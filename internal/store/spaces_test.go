@@ -72,7 +72,7 @@ func TestNamesAreGivenBack(t *testing.T) {
 		require.Same(t, sp, again)
 		require.Same(t, sp, s.SpaceOf(sp.ID))
 	}
-	require.Len(t, s.clearedSpaces(), 1)
+	require.Len(t, s.clears.caches(), 1)
 }
 
 // A space that faded while somebody had it is the one of its name when it is

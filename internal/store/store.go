@@ -8,6 +8,7 @@ import (
 	"hash/maphash"
 	"sync/atomic"
 	"time"
+	"unsafe"
 
 	"github.com/peercache/peercache/internal/bytestore"
 	"github.com/peercache/peercache/internal/callback"
@@ -32,17 +33,18 @@ func (s *Store) SizeOf(sp *Space, key string) (size int) {
 // Store is the local store of a node: an bytestore.Store that knows versions,
 // tombstones and floors.
 type Store struct {
-	LRU     *bytestore.Store
-	Vectors Vectors
-	seed    maphash.Seed // of names
-	now     func() time.Duration
-	clock   *version.Clock
-	wrote   func(s *Space, key string) // called after a write was applied, before it is acknowledged
-	Used    func(hash uint64)          // called when get finds something
-	watch   *Watch                     // nil: the program asks for nothing
+	LRU      *bytestore.Store
+	Vectors  Vectors
+	seed     maphash.Seed // of names
+	now      func() time.Duration
+	clock    *version.Clock
+	wrote    func(s *Space, key string) // called after a write was applied, before it is acknowledged
+	Modified func()                     // see Options
+	Used     func(hash uint64)          // called when get finds something
+	watch    *Watch                     // nil: the program asks for nothing
 
-	clears    [ring.Shards]atomic.Pointer[clearFloors] // nil: none
-	forgotten [ring.Shards]atomic.Pointer[forgotten]   // nil: nothing
+	clears    clears
+	forgotten [ring.Shards]atomic.Pointer[forgotten] // nil: nothing
 
 	Spaces spaces
 	// Linear has the caches that are linearizable on other members, by name, and for how long that is known. They say so
@@ -167,14 +169,26 @@ func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from sourc
 		return false, fmt.Errorf("%w: key and value of %d bytes", protocol.ErrTooLarge, len(key)+len(e.Value))
 	}
 	if verdict != bytestore.Put {
+		if e.Idle != 0 && from != FromRequest {
+			s.Extend(sp, key, e) // the other owner may have served reads since
+		}
 		return held.Entry && held.Order == e.Order, nil // what is held already was applied already
 	}
 	s.Spaces.filled(sp)
 	if e.Order.IsWrite() {
 		s.wrote(sp, key)
 	}
+	if from == FromRequest && e.Order.IsWrite() {
+		s.Modified()
+	}
 	held.Order, held.Entry = e.Order, true
 	return true, nil
+}
+
+// Extend postpones the expiry of an entry with an idle TTL to that of e, which is
+// another owner's copy of it.
+func (s *Store) Extend(sp *Space, key string, e *protocol.Entry) {
+	s.LRU.Extend(sp.Key(key), MetaOf(e).Version, e.Expires)
 }
 
 // bars returns a version that is held, or the zero Version when what is to be
@@ -223,42 +237,50 @@ func (s *Store) removeIf(sp *Space, key string, pick func(old *bytestore.Old) bo
 	})
 }
 
-// Purge drops the expired entries of a shard. Their versions go into its floors,
-// as when they leave on their own.
-func (s *Store) Purge(shard int) {
+// Purge drops the expired entries of a shard and raises its GC watermarks for
+// them. If keep is not nil, it is asked about each entry that has expired only for
+// being idle, because another owner may have renewed that entry.
+func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 	now := s.now()
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		if e.Expires == 0 || e.Expires > now {
 			return false
 		}
+		if keep != nil && e.Idle != 0 && (e.Last == 0 || e.Last > now) && keep(&e) {
+			return false
+		}
 		s.Forget(&e.Key, OrderOf(e.Version).W)
 		if s.watch != nil && isValue(e.Flags) {
-			s.watch.gone(&e.Key, e.Version, Expired)
+			s.watch.gone(&e.Key, &e.Meta, Expired)
 		}
 		return true
 	})
 }
 
-// evicted is told by the bytestore.Store of each entry that it drops.
+// evicted is called by the bytestore.Store for each entry that it drops.
 func (s *Store) evicted(e bytestore.Entry, why bytestore.Reason) {
 	o := OrderOf(e.Version)
 	s.Forget(&e.Key, o.W)
-	if t := (*s.Spaces.times.Load())[e.Space]; t != nil && why == bytestore.Evicted && e.Flags&protocol.FlagTombstone == 0 {
-		t.Evicted(s.clock.Age(o.V.Time))
+	change := Expired
+	if why == bytestore.Evicted && e.Flags&protocol.FlagTombstone == 0 {
+		change = Evicted
+		if t := (*s.Spaces.times.Load())[e.Space]; t != nil {
+			t.Evicted(s.clock.Age(o.V.Time))
+		}
+		// The near copy would keep a key readable that Keys does not list.
+		if f := (*s.Spaces.faces.Load())[e.Space]; f != nil {
+			f.Forget(unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes)))
+		}
 	}
 	if s.watch != nil && isValue(e.Flags) {
-		change := Evicted
-		if why == bytestore.Expired {
-			change = Expired
-		}
-		s.watch.gone(&e.Key, e.Version, change)
+		s.watch.gone(&e.Key, &e.Meta, change)
 	}
 }
 
 // Drop empties a shard that this node owns no more, floors included.
 func (s *Store) Drop(shard int) {
 	s.LRU.DropShard(uint16(shard))
-	s.clears[shard].Store(nil)
+	s.DropClears(shard)
 	s.forgotten[shard].Store(nil)
 }
 
@@ -297,6 +319,7 @@ type Options struct {
 	Now      func() time.Duration
 	Clock    *version.Clock
 	Wrote    func(s *Space, key string) // called after a write was applied, before it is acknowledged
+	Modified func()                     // called before a new write or Clear is acknowledged; may block briefly
 	Used     func(hash uint64)          // called when a key is read that is held
 	Renewed  func(hash uint64)          // called when a key lives on because it was read, with a lock held
 	Most     func() int64               // MaxBytes of the node
@@ -307,7 +330,10 @@ type Options struct {
 
 // New returns an empty store.
 func New(o Options) *Store {
-	s := &Store{seed: maphash.MakeSeed(), now: o.Now, clock: o.Clock, wrote: o.Wrote, Used: o.Used}
+	s := &Store{seed: maphash.MakeSeed(), now: o.Now, clock: o.Clock, wrote: o.Wrote, Used: o.Used, Modified: o.Modified}
+	if s.Modified == nil {
+		s.Modified = func() {}
+	}
 	s.Vectors.self = o.Self
 	if o.Watch.asked() {
 		w := o.Watch

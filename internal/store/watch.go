@@ -37,6 +37,12 @@ type event struct {
 type Watch struct {
 	Tell  [changes]func(cache, key string, v version.Version) // nil: the program does not ask for it
 	First func(shard int) bool                                // whether this node is the first owner; locks are held
+	// Synced reports whether this node has missed nothing of a shard.
+	Synced func(shard int) bool
+	// HandOff is called, with locks held, instead of reporting an eviction. It
+	// returns false if no other owner can hold the value. Otherwise it must see to
+	// it that another owner calls TakeOverEvents, or else call ReportEviction.
+	HandOff func(Eviction) bool
 
 	self uint64 // the incarnation of this node
 	feed *callback.Feed[event]
@@ -59,29 +65,78 @@ func (w *Watch) push(c Change, space uint32, key string, v version.Version) {
 // replaced notes that an entry takes the place of another one, if there was one.
 func (w *Watch) replaced(k *bytestore.Key, old *bytestore.Old, e *protocol.Entry, from source) {
 	had := old.Exists && isValue(old.Flags)
-	if had && old.Expired {
-		w.gone(k, old.Version, Expired)
+	if had && old.Expired && OrderOf(old.Version) != e.Order { // else another owner has renewed it
+		w.gone(k, &old.Meta, Expired)
 	}
-	if from != FromRequest || !e.Order.IsWrite() || e.Order.W.Incarnation != w.self {
-		return // a load, or stamped by another owner, which tells it
-	}
+	// The owner that assigned the version reports a write. It cannot report the
+	// delete of a value that it has evicted.
+	own := from == FromRequest && e.Order.IsWrite() && e.Order.W.Incarnation == w.self
 	switch {
 	case e.Flags&protocol.FlagTombstone == 0:
-		if w.Tell[Set] != nil {
+		if own && w.Tell[Set] != nil {
 			w.push(Set, k.Space, k.Name, e.Order.W)
 		}
-	case had && !old.Expired && w.Tell[Deleted] != nil:
+	case had && !old.Expired && (own || old.Flags&flagReports != 0) && w.Tell[Deleted] != nil:
 		w.push(Deleted, k.Space, k.Name, e.Order.W)
 	}
 }
 
-// gone notes that a value expired or made room.
-func (w *Watch) gone(k *bytestore.Key, v bytestore.Version, c Change) {
-	if w.Tell[c] == nil || !w.First(int(k.Shard)) {
+// flagReports marks an entry whose end this node reports although it may not be
+// the primary. The flag never leaves the store.
+const flagReports = 1 << 7
+
+// An Eviction is a value that this node has evicted and that another owner may
+// still hold.
+type Eviction struct {
+	Space uint32
+	Shard int
+	Key   string
+	Order version.Order
+}
+
+// watchesEnds reports whether the program wants to know when a value disappears.
+func (w *Watch) watchesEnds() bool {
+	return w.Tell[Evicted] != nil || w.Tell[Expired] != nil || w.Tell[Deleted] != nil
+}
+
+// gone reports that a value has expired or was evicted, if this node is
+// responsible for it.
+func (w *Watch) gone(k *bytestore.Key, m *bytestore.Meta, c Change) {
+	if !w.watchesEnds() || m.Flags&flagReports == 0 && !w.First(int(k.Shard)) {
 		return
 	}
-	w.push(c, k.Space, k.String(), OrderOf(v).V)
+	order := OrderOf(m.Version)
+	if c == Evicted && w.HandOff(Eviction{k.Space, int(k.Shard), k.String(), order}) {
+		return
+	}
+	if w.Tell[c] != nil {
+		w.push(c, k.Space, k.String(), order.V)
+	}
 }
+
+// TakeOverEvents makes this node report the end of a value that another owner has
+// evicted. It returns false if this node does not hold the value, or has no
+// callbacks for it.
+func (s *Store) TakeOverEvents(sp *Space, key string, o version.Order) bool {
+	return s.watch != nil && s.watch.watchesEnds() &&
+		s.LRU.AddFlags(sp.Key(key), MetaOf(&protocol.Entry{Order: o}).Version, flagReports)
+}
+
+// ReportEviction reports an eviction that no other owner has taken over, unless
+// the key has a value again.
+func (s *Store) ReportEviction(e Eviction) {
+	if sp := s.SpaceOf(e.Space); sp != nil {
+		if now := s.LRU.Stat(sp.Key(e.Key)); now.Exists && isValue(now.Flags) {
+			return
+		}
+	}
+	if s.watch.Tell[Evicted] != nil {
+		s.watch.push(Evicted, e.Space, e.Key, e.Order.V)
+	}
+}
+
+// DropEvent counts an event that was lost before it reached the queue.
+func (s *Store) DropEvent() { s.watch.feed.Drop() }
 
 func isValue(flags uint8) bool { return flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0 }
 
@@ -107,8 +162,8 @@ func (s *Store) tell(e event) {
 		s.watch.feed.Drop()
 		return
 	}
-	if f := sp.Face.Load(); f != nil && (e.change == Expired || e.change == Evicted) {
-		f.Forget(e.key) // a near copy outlives what the store dropped by itself
+	if f := sp.Face.Load(); f != nil && e.change == Expired {
+		f.Forget(e.key) // the near cache reads a coarser clock
 	}
 	s.watch.Tell[e.change](sp.Name, e.key, e.version)
 }
@@ -129,7 +184,9 @@ func (s *Store) Expire(ctx context.Context) {
 	for part := 0; ctx.Err() == nil; part = (part + 1) % expireParts {
 		began := s.now()
 		for shard := part; shard < ring.Shards; shard += expireParts {
-			s.Purge(shard)
+			if s.watch.Synced(shard) { // else it may have missed renewals
+				s.Purge(shard, nil)
+			}
 		}
 		task.Sleep(ctx, max(expireEvery/expireParts, expireRest*(s.now()-began)))
 	}

@@ -43,7 +43,8 @@ func TestWatch(t *testing.T) {
 			Wrote: func(*Space, string) {}, Used: func(uint64) {},
 			Most: func() int64 { return 256 << 20 }, Spend: func(int64) {}, Told: func(*Space) bool { return false },
 			Watch: Watch{
-				Tell:  [changes]func(string, string, version.Version){Set: note("set"), Deleted: note("deleted"), Expired: note("expired")},
+				Tell:   [changes]func(string, string, version.Version){Set: note("set"), Deleted: note("deleted"), Expired: note("expired")},
+				Synced: func(int) bool { return true }, HandOff: func(Eviction) bool { return false },
 				First: func(int) bool { return true },
 			},
 		})
@@ -75,7 +76,7 @@ func TestWatch(t *testing.T) {
 		require.Empty(t, read())
 		write("0", 2, FromRequest, 0)
 		require.ElementsMatch(t, []string{"near copy of 0", "near copy of 0", "expired 0"}, read())
-		s.Purge(int(sp.Key("1").Shard))
+		s.Purge(int(sp.Key("1").Shard), nil)
 		require.ElementsMatch(t, []string{"near copy of 1", "expired 1"}, read())
 		go s.Expire(t.Context())
 		time.Sleep(2 * expireEvery)

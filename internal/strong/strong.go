@@ -142,6 +142,8 @@ func (s *Caches) Serve(ctx context.Context, from mux.Identity, req mux.Request) 
 	switch {
 	case req.Op == protocol.OpLinear:
 		return s.serveNames(from, req)
+	case req.Op == protocol.OpConsistency:
+		return mux.Reply{Body: []byte{byte(s.localConsistency(string(req.Body)))}}
 	case s.Algorithm == nil:
 		return mux.Reply{Code: protocol.ReplyUnsupported}
 	case req.Op == protocol.OpArchive:

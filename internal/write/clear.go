@@ -178,6 +178,8 @@ func (wr *Writer) stampClear(ctx context.Context, sp *store.Space, shards []int,
 		return fmt.Errorf("%w: the clear: %w", protocol.ErrUnavailable, protocol.ErrLate)
 	}
 	wr.shards.ClearHere(sp, floor, shards)
+	wr.store.Modified()
+	defer wr.shards.ForgetExcessClears()
 	missing, cause := wr.replicator.SpreadFloor(ctx, sp, floor, shards)
 	if errors.Is(cause, protocol.ErrClock) && floor.Time > wr.local.HLC.Read() {
 		return wr.stampClear(ctx, sp, shards, until) // the clock was ahead, and has been set right
@@ -199,6 +201,8 @@ func (wr *Writer) ServeFloor(ctx context.Context, from mux.Identity, req mux.Req
 		return peer.ErrorReply(wr.local.ClockFault(local.MemberOf(from), floor.Time))
 	}
 	news := wr.shards.ClearHere(sp, floor, shards)
+	wr.store.Modified()
+	defer wr.shards.ForgetExcessClears()
 	if len(news) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
 		wr.replicator.PassOnFloor(ctx, sp, floor, news, from.Incarnation)
 	}

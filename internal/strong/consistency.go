@@ -1,0 +1,47 @@
+package strong
+
+import (
+	"context"
+	"sync"
+
+	"github.com/peercache/peercache/internal/mux"
+	"github.com/peercache/peercache/internal/protocol"
+)
+
+// ConsistencyOf returns the consistency with which the cluster uses a cache. It
+// does not need a quorum: it asks every member, and ignores those that do not
+// answer within a second. If members disagree, Linearizable wins.
+func (s *Caches) ConsistencyOf(ctx context.Context, cache string) protocol.Consistency {
+	ctx, cancel := context.WithTimeout(ctx, agreeTime)
+	defer cancel()
+	found := s.localConsistency(cache)
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	for _, m := range s.Peers.Members() {
+		if !s.Peers.Healthy(m) {
+			continue
+		}
+		calls.Go(func() {
+			reply, err := s.Peers.Call(ctx, m, mux.Request{Op: protocol.OpConsistency, Body: []byte(cache)}, nil)
+			if err != nil || reply.Code != protocol.ReplyOK {
+				return
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			found = max(found, protocol.ReadConsistency(reply.Body))
+		})
+	}
+	calls.Wait()
+	return found
+}
+
+func (s *Caches) localConsistency(cache string) protocol.Consistency {
+	sp := s.Store.Known([]byte(cache))
+	switch {
+	case s.Store.IsLinearName(cache):
+		return protocol.Linearizable
+	case sp != nil && sp.Face.Load() != nil:
+		return protocol.Available
+	}
+	return protocol.UnknownConsistency
+}

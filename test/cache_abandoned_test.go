@@ -1,0 +1,80 @@
+package test
+
+import (
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// abandonCaches creates, fills, clears and closes caches with new names.
+func abandonCaches(t *testing.T, n *peercache.Node, prefix string, count int) {
+	for i := range count {
+		cache := newStore(t, n, fmt.Sprint(prefix, i))
+		require.NoError(t, cache.Set(t.Context(), "k", "v"))
+		require.NoError(t, cache.Clear(t.Context()))
+		require.NoError(t, cache.Close())
+	}
+}
+
+func TestClearedCachesTakeBoundedMemory(t *testing.T) {
+	long.Test(t)
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 16 << 20 })
+		abandonCaches(t, c.Nodes[0], "warm-up ", 10)
+		before := heap()
+		abandonCaches(t, c.Nodes[0], "few ", 200)
+		require.Less(t, heap()-before, int64(1<<20))
+		abandonCaches(t, c.Nodes[0], "many ", 1000)
+		require.Less(t, heap()-before, int64(4<<20))
+		spaces := &inside(c.Nodes[0]).Store.Spaces
+		require.Less(t, len(spaces.All()), 600)
+		time.Sleep(time.Hour)
+		require.Empty(t, spaces.All())
+	})
+}
+
+// A member that has missed a Clear must not bring the entries back after the
+// others have forgotten its watermark, and forgetting must cost no other entry.
+func TestForgottenClearStaysInEffect(t *testing.T) {
+	for _, o := range outages[:4] {
+		t.Run(o.name, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				ctx := t.Context()
+				_, dirs := snapshotDirs(t, 2*o.every)
+				c := peercachetest.NewCluster(t, 3, dirs)
+				kept, cleared := newStore(t, c.Nodes[1], "kept"), newStore(t, c.Nodes[1], "cleared")
+				require.NoError(t, kept.SetMany(ctx, numberedValues(300)))
+				require.NoError(t, cleared.SetMany(ctx, numberedValues(300)))
+				time.Sleep(30 * time.Second)
+				o.begin(c)
+				c.WaitAgreeAmong(c.Nodes[1:]...)
+				require.NoError(t, cleared.Clear(ctx))
+				abandonCaches(t, c.Nodes[1], "tenant ", 40)
+				time.Sleep(11 * time.Minute)
+				for _, n := range c.Nodes[1:] {
+					require.Len(t, inside(n).Store.ClearsByName(0), 1, "only the horizon is left")
+				}
+
+				o.end(c)
+				time.Sleep(time.Minute)
+				c.Start(3)
+				c.WaitAgree()
+				time.Sleep(10 * time.Second)
+				for cache, want := range map[*peercache.Cache[string]]int{kept: 300, cleared: 0} {
+					count, err := cache.Len(ctx)
+					require.NoError(t, err)
+					require.Equal(t, want, count, cache.Name())
+				}
+				for _, n := range c.Nodes {
+					require.Zero(t, n.Stats().ReplicasBehind, "the owners agree on the horizon")
+				}
+			})
+		})
+	}
+}

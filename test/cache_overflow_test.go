@@ -1,0 +1,108 @@
+package test
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// An overflow is a cluster into which more has been written than fits, so that
+// the owners of a shard have evicted different keys.
+type overflow struct {
+	caches  []*peercache.Cache[string]
+	written []string
+
+	mu     sync.Mutex
+	events map[string][]string // the names of the events of each key
+}
+
+func newOverflow(t *testing.T, members, copies int) *overflow {
+	o := &overflow{events: make(map[string][]string)}
+	record := func(name string) func(peercache.KeyEvent) {
+		return func(e peercache.KeyEvent) {
+			o.mu.Lock()
+			defer o.mu.Unlock()
+			o.events[e.Key] = append(o.events[e.Key], name)
+		}
+	}
+	c := peercachetest.NewCluster(t, members, func(_ int, cfg *peercache.Config) {
+		cfg.MaxBytes, cfg.Copies = 2<<20, copies
+		cfg.Events = &peercache.Events{Key: peercache.KeyEvents{
+			Evicted: record("evicted"), Deleted: record("deleted"), Expired: record("expired"),
+		}}
+	})
+	o.caches = caches(t, c, peercache.Options[string]{TTL: time.Minute})
+	for i := range 4000 {
+		key, cache := fmt.Sprint(i), o.caches[i%members]
+		require.NoError(t, cache.Set(t.Context(), key, strings.Repeat("v", 1000)))
+		o.written = append(o.written, key)
+		if i%5 == 0 { // leaves near copies
+			for range 10 {
+				_, _, err := cache.Lookup(t.Context(), key)
+				require.NoError(t, err)
+			}
+			time.Sleep(time.Millisecond)
+		}
+	}
+	time.Sleep(2 * time.Second)
+	return o
+}
+
+// readable returns the keys that some member can read.
+func (o *overflow) readable(t *testing.T) (keys []string) {
+	found := make(map[string]string)
+	for _, cache := range o.caches {
+		values, err := cache.LookupMany(t.Context(), o.written)
+		require.NoError(t, err)
+		maps.Copy(found, values)
+	}
+	return slices.Sorted(maps.Keys(found))
+}
+
+func TestListingAndEventsAfterEvictions(t *testing.T) {
+	for _, size := range []struct{ members, copies int }{{2, 2}, {4, 3}} {
+		t.Run(fmt.Sprint(size), func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				ctx := t.Context()
+				o := newOverflow(t, size.members, size.copies)
+				listed := slices.Sorted(o.caches[0].Keys(ctx))
+				require.Less(t, len(listed), len(o.written))
+				require.Equal(t, o.readable(t), listed)
+				require.Equal(t, listed, slices.Sorted(maps.Keys(maps.Collect(o.caches[1].All(ctx)))))
+				require.Equal(t, listed, slices.Sorted(slices.Values(scanAll(t, o.caches, 100))))
+				count, err := o.caches[1].Len(ctx)
+				require.NoError(t, err)
+				require.Equal(t, len(listed), count)
+
+				o.mu.Lock()
+				for _, key := range o.written {
+					if _, isListed := slices.BinarySearch(listed, key); isListed {
+						require.Empty(t, o.events[key], key)
+					} else {
+						require.Equal(t, []string{"evicted"}, o.events[key], key)
+					}
+				}
+				o.mu.Unlock()
+
+				// Whatever ends the remaining values, each of them has one event.
+				require.NoError(t, o.caches[0].Delete(ctx, listed[:len(listed)/2]...))
+				require.Subset(t, listed[len(listed)/2:], o.readable(t))
+				time.Sleep(2 * time.Minute)
+				o.mu.Lock()
+				defer o.mu.Unlock()
+				for _, key := range o.written {
+					require.Len(t, o.events[key], 1, key)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,143 @@
+package test
+
+import (
+	"fmt"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// An outage takes member 0 away and brings it back.
+type outage struct {
+	name       string
+	begin, end func(*peercachetest.Cluster)
+	every      time.Duration // Config.SnapshotEvery
+}
+
+func startAndJoin(c *peercachetest.Cluster) { c.Start(0) }
+
+var outages = []outage{
+	{name: "pause", begin: func(c *peercachetest.Cluster) { c.Pause(0) }, end: func(c *peercachetest.Cluster) { c.Resume(0) }},
+	{name: "deploy", begin: func(c *peercachetest.Cluster) { c.Shutdown(0) }, end: startAndJoin},
+	{name: "crash", begin: func(c *peercachetest.Cluster) { c.Kill(0) }, end: startAndJoin, every: 10 * time.Second},
+	{
+		name:  "partition",
+		begin: func(c *peercachetest.Cluster) { c.Network.Partition(c.Hosts(0), c.Hosts(1, 2)) },
+		end:   func(c *peercachetest.Cluster) { c.Network.HealAll() },
+	},
+	{
+		name:  "restart of all, the absent member first",
+		begin: func(c *peercachetest.Cluster) { c.Shutdown(0) },
+		end: func(c *peercachetest.Cluster) {
+			c.Shutdown(1)
+			c.Shutdown(2)
+			for i := range 3 {
+				c.Start(i)
+			}
+		},
+	},
+}
+
+// An owner that misses reads must not expire the entries that they have renewed,
+// whether it returns before or after its own copies have expired.
+func TestIdleTTLSurvivesAnOutage(t *testing.T) {
+	for _, o := range outages {
+		for _, back := range []time.Duration{41 * time.Second, 70 * time.Second} {
+			t.Run(fmt.Sprint(o.name, " until ", back), func(t *testing.T) {
+				bubble(t, func(t *testing.T) { testIdleTTLSurvives(t, o, back) })
+			})
+		}
+	}
+}
+
+func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
+	ctx := t.Context()
+	var expired atomic.Int64
+	_, dirs := snapshotDirs(t, o.every)
+	c := peercachetest.NewCluster(t, 3, dirs, func(_ int, cfg *peercache.Config) {
+		cfg.Events = &peercache.Events{Key: peercache.KeyEvents{Expired: func(e peercache.KeyEvent) {
+			if e.Key != "unread" {
+				expired.Add(1)
+			}
+		}}}
+	})
+	open := func(i int) *peercache.Cache[string] {
+		if cache, err := peercache.Existing[string](c.Nodes[i], "things"); err == nil {
+			return cache
+		}
+		return newCache(t, c.Nodes[i], peercache.Options[string]{IdleTTL: time.Minute})
+	}
+	values := numberedValues(300)
+	requireAllReadable := func(i int) {
+		t.Helper()
+		for key := range values {
+			_, err := open(i).Get(ctx, key)
+			require.NoError(t, err, "key %s on member %d", key, i)
+		}
+	}
+	require.NoError(t, open(1).SetMany(ctx, values))
+	require.NoError(t, open(1).Set(ctx, "unread", "v"))
+	began := time.Now()
+	sleepUntil := func(d time.Duration) { time.Sleep(time.Until(began.Add(d))) }
+
+	sleepUntil(36 * time.Second)
+	o.begin(c)
+	sleepUntil(40 * time.Second)
+	requireAllReadable(1)
+	sleepUntil(back)
+	o.end(c)
+	sleepUntil(85 * time.Second)
+	for i := range 3 {
+		requireAllReadable(i)
+	}
+	if o.name != "partition" { // a member that is cut off cannot know better
+		require.Zero(t, expired.Load())
+	}
+	requireOwnersAgree(t, c)
+	_, err := open(0).Get(ctx, "unread")
+	require.ErrorIs(t, err, peercache.ErrNotFound)
+
+	sleepUntil(150 * time.Second)
+	count, err := open(0).Len(ctx)
+	require.NoError(t, err)
+	require.Zero(t, count, "entries that are no longer read must still expire")
+}
+
+// A member that leaves passes on the reads of its last moment.
+func TestIdleTTLOfReadsJustBeforeShutdown(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 2)
+		all := caches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
+		require.NoError(t, all[0].Set(t.Context(), "k", "v"))
+		time.Sleep(40 * time.Second)
+		requireAll(t, "k", "v", all[0])
+		c.Shutdown(0)
+		time.Sleep(40 * time.Second)
+		requireAll(t, "k", "v", all[1])
+	})
+}
+
+// Renewals that arrive need no repair.
+func TestRenewalsCauseNoRepair(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		all := caches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second})
+		values := numberedValues(100)
+		require.NoError(t, all[0].SetMany(t.Context(), values))
+		c.Network.DelayAll(5 * time.Millisecond)
+		for round := range 50 {
+			time.Sleep(300 * time.Millisecond)
+			for key := range values {
+				requireAll(t, key, "v", all[round%3])
+			}
+		}
+		for _, n := range c.Nodes {
+			require.Zero(t, n.Stats().SyncBytes)
+		}
+	})
+}

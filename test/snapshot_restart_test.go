@@ -1,0 +1,325 @@
+package test
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/backup"
+	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/snapshot"
+)
+
+// A lone is a node without peers, with one cache.
+type lone struct {
+	*peercache.Cache[string]
+	t    *testing.T
+	node *peercache.Node
+	log  *bytes.Buffer // may be read once the node is closed
+}
+
+func startLone(t *testing.T, ctx context.Context, cfg peercache.Config) lone {
+	t.Helper()
+	log := new(bytes.Buffer)
+	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+	node, err := peercache.Start(ctx, cfg)
+	require.NoError(t, err)
+	t.Cleanup(func() { node.Close() })
+	return lone{newStore(t, node, "a"), t, node, log}
+}
+
+func (n lone) shutdown() { require.NoError(n.t, n.node.Shutdown(context.Background())) }
+
+func (n lone) requireLen(want int) lone {
+	n.t.Helper()
+	got, err := n.Len(n.t.Context())
+	require.NoError(n.t, err)
+	require.Equal(n.t, want, got)
+	return n
+}
+
+// numberedValues returns the keys "0" to count-1, each with a value.
+func numberedValues(count int) map[string]string {
+	values := make(map[string]string)
+	for i := range count {
+		values[fmt.Sprint(i)] = "v"
+	}
+	return values
+}
+
+// withSnapshot returns a configuration whose SnapshotDir has a snapshot of 300 keys.
+func withSnapshot(t *testing.T, secret string) peercache.Config {
+	cfg := peercache.Config{SnapshotDir: t.TempDir(), Secret: secret}
+	n := startLone(t, t.Context(), cfg)
+	require.NoError(t, n.SetMany(t.Context(), numberedValues(300)))
+	n.shutdown()
+	return cfg
+}
+
+func requireFiles(t *testing.T, dir string, want ...string) {
+	t.Helper()
+	var names []string
+	for _, path := range savedFiles(t, dir) {
+		names = append(names, filepath.Base(path))
+	}
+	require.Equal(t, want, names)
+}
+
+// interruptedStart returns a context that ends while Start loads the snapshot.
+func interruptedStart(t *testing.T) context.Context {
+	ctx, cancel := context.WithCancel(t.Context())
+	shards := 0
+	return backup.Shown(ctx, func(_, _ int64) {
+		if shards++; shards == 20 {
+			cancel()
+		}
+	})
+}
+
+func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		cfg := withSnapshot(t, "")
+		for range 3 {
+			startLone(t, interruptedStart(t), cfg).shutdown()
+			startLone(t, interruptedStart(t), cfg).node.Close()
+		}
+		periodic := cfg
+		periodic.SnapshotEvery = time.Second
+		n := startLone(t, interruptedStart(t), periodic)
+		time.Sleep(time.Minute)
+		n.shutdown()
+		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs")
+		startLone(t, t.Context(), cfg).requireLen(300).shutdown()
+
+		// A write makes the partly loaded node's data the newer state.
+		n = startLone(t, interruptedStart(t), cfg)
+		require.NoError(t, n.Clear(t.Context()))
+		n.shutdown()
+		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs.unloaded", "snapshot-000003.pcs")
+		startLone(t, t.Context(), cfg).requireLen(0)
+	})
+}
+
+// A node that is stopped before it has joined owns no shard yet. Its snapshot
+// would be empty.
+func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		cfg := withSnapshot(t, "")
+		joining := at(t, peercachetest.NewNetwork(), "a:7600", cfg)
+		joining.Discover = func(ctx context.Context) ([]string, error) {
+			<-ctx.Done()
+			return nil, ctx.Err()
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		startLone(t, ctx, joining).shutdown()
+		startLone(t, t.Context(), cfg).requireLen(300)
+	})
+}
+
+func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		cfg := withSnapshot(t, "the right secret, long enough")
+		startLone(t, t.Context(), cfg).shutdown()
+		wrong := cfg
+		wrong.Secret = "the wrong secret, long enough"
+		for i := range 4 {
+			n := startLone(t, t.Context(), wrong).requireLen(i)
+			require.NoError(t, n.Set(t.Context(), fmt.Sprint("new ", i), "v"))
+			n.shutdown()
+			if i == 0 {
+				require.Contains(t, n.log.String(), "snapshot set aside")
+			}
+		}
+		requireFiles(t, cfg.SnapshotDir,
+			"snapshot-000001.pcs.unloaded", "snapshot-000002.pcs.unloaded", "snapshot-000005.pcs", "snapshot-000006.pcs")
+
+		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000002.pcs.unloaded"))
+		require.NoError(t, err)
+		require.EqualValues(t, 300, restore(t, startLone(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries)
+	})
+}
+
+func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
+	const newest = "snapshot-000002.pcs"
+	for name, spoil := range map[string]func(c *peercachetest.Cluster, file []byte) []byte{
+		"clock behind": func(c *peercachetest.Cluster, file []byte) []byte {
+			c.Network.Host(c.Host(0)).SetSkew(-2 * time.Second)
+			return file
+		},
+		"truncated": func(_ *peercachetest.Cluster, file []byte) []byte { return file[:100] },
+		"empty":     func(*peercachetest.Cluster, []byte) []byte { return nil },
+		"bit flip": func(_ *peercachetest.Cluster, file []byte) []byte {
+			file[len(file)/2] ^= 1
+			return file
+		},
+	} {
+		for _, every := range []time.Duration{0, time.Hour} {
+			t.Run(fmt.Sprint(name, ", SnapshotEvery ", every), func(t *testing.T) {
+				bubble(t, func(t *testing.T) {
+					dir, dirs := snapshotDirs(t, every)
+					c := peercachetest.NewCluster(t, 1, dirs)
+					require.NoError(t, stores(t, c, "a")[0].SetMany(t.Context(), numberedValues(300)))
+					c.Shutdown(0)
+					time.Sleep(time.Minute)
+					a := newStore(t, c.Start(0), "a")
+					for key := range numberedValues(300) {
+						require.NoError(t, a.Delete(t.Context(), key))
+					}
+					c.Shutdown(0)
+					path := filepath.Join(dir, "0", newest)
+					file, err := os.ReadFile(path)
+					require.NoError(t, err)
+					require.NoError(t, os.WriteFile(path, spoil(c, file), 0o600))
+					for range 2 {
+						count, err := newStore(t, c.Start(0), "a").Len(t.Context())
+						require.NoError(t, err)
+						require.Zero(t, count)
+						c.Kill(0)
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestSnapshotIsNotReusedAfterACrash(t *testing.T) {
+	for name, write := range map[string]func(lone) error{
+		"Delete": func(n lone) error { return n.Delete(context.Background(), "0") },
+		"Clear":  func(n lone) error { return n.Clear(context.Background()) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, func(t *testing.T) {
+				cfg := withSnapshot(t, "")
+				crashAfterWrite := func(want int) {
+					n := startLone(t, t.Context(), cfg).requireLen(want)
+					require.NoError(t, write(n))
+					n.node.Close()
+				}
+				startLone(t, t.Context(), cfg).node.Close() // without a write
+				crashAfterWrite(300)
+
+				periodic := cfg
+				periodic.SnapshotEvery = time.Hour
+				startLone(t, t.Context(), periodic).requireLen(300).node.Close()
+
+				n := startLone(t, t.Context(), cfg).requireLen(0)
+				n.shutdown()
+				require.Contains(t, n.log.String(), "did not shut down cleanly")
+				requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.outdated", "snapshot-000002.pcs")
+
+				// Crashes do not fill the disk.
+				crashAfterWrite(0)
+				startLone(t, t.Context(), cfg).shutdown()
+				requireFiles(t, cfg.SnapshotDir, "snapshot-000002.pcs.outdated", "snapshot-000003.pcs")
+			})
+		})
+	}
+}
+
+// The last node to shut down has all keys in its snapshot, including those that
+// it does not own after the restart.
+func TestClusterCrashBringsNoDeletedKeyBack(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		_, dirs := snapshotDirs(t, 0)
+		c := peercachetest.NewCluster(t, 3, dirs)
+		key := keyOf(c, 0, 1)
+		require.NoError(t, stores(t, c, "things")[0].Set(t.Context(), key, "v"))
+		restartAll := func(stop func(int)) []*peercache.Cache[string] {
+			for i := range 3 {
+				stop(i)
+			}
+			c.StartTogether(0, 1, 2)
+			c.WaitAgree()
+			time.Sleep(2 * time.Second)
+			return stores(t, c, "things")
+		}
+		all := restartAll(c.Shutdown)
+		requireHeld(t, all, key, "v")
+		require.NoError(t, all[0].Delete(t.Context(), key))
+		requireHeld(t, restartAll(c.Kill), key, "")
+	})
+}
+
+func TestSnapshotDirLeavesOtherFilesAlone(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		cfg := withSnapshot(t, "")
+		others := []string{"snapshot-000001.pcs.bak", "snapshot-000009.pcs~", "snapshot-1.pcs", "snapshot-99.pcsx"}
+		for _, name := range others {
+			require.NoError(t, os.WriteFile(filepath.Join(cfg.SnapshotDir, name), []byte("not a snapshot"), 0o600))
+		}
+		for range 3 {
+			startLone(t, t.Context(), cfg).requireLen(300).shutdown()
+		}
+		requireFiles(t, cfg.SnapshotDir, others[0], "snapshot-000003.pcs", "snapshot-000004.pcs", others[1], others[2], others[3])
+	})
+}
+
+func TestSnapshotDirIsLocked(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		cfg := withSnapshot(t, "")
+		first := startLone(t, t.Context(), cfg)
+		network := peercachetest.NewNetwork()
+		_, err := peercache.Start(t.Context(), at(t, network, "a:7600", cfg))
+		require.ErrorContains(t, err, cfg.SnapshotDir+": in use by another node")
+		first.shutdown()
+		startLone(t, t.Context(), at(t, network, "a:7600", cfg)).requireLen(300)
+	})
+}
+
+func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		c := peercachetest.NewCluster(t, 3, agreeing, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
+		require.NoError(t, locks[0].Set(ctx, "k", "v"))
+		newStore(t, c.Nodes[0], "empty")
+		closed := newStore(t, c.Nodes[0], "a")
+		require.NoError(t, closed.SetMany(ctx, numberedValues(100)))
+		require.NoError(t, closed.Close())
+		client := c.StartClient()
+		c.Kill(1)
+		c.Kill(2)
+		time.Sleep(20 * time.Second)
+
+		for _, n := range []*peercache.Node{c.Nodes[0], client} {
+			_, info := snap(t, n, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty"}})
+			require.EqualValues(t, 100, info.Entries)
+			_, err := n.Snapshot(ctx, new(bytes.Buffer), peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "locks"}})
+			require.ErrorIs(t, err, peercache.ErrUnavailable)
+		}
+	})
+}
+
+func TestRestoreIntoTheOtherConsistency(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		ctx := t.Context()
+		source := peercachetest.NewCluster(t, 1, agreeing)
+		for _, cache := range []*peercache.Cache[string]{
+			newStore(t, source.Nodes[0], "same"),
+			newStore(t, source.Nodes[0], "was available"),
+			newLinear(t, "was linearizable", peercache.Options[string]{}, source.Nodes...)[0],
+		} {
+			require.NoError(t, cache.SetMany(ctx, numberedValues(100)))
+		}
+		file := archive(t, source.Nodes[0])
+
+		c := peercachetest.NewCluster(t, 3, agreeing)
+		newLinear(t, "was available", peercache.Options[string]{}, c.Nodes...)
+		newStore(t, c.Nodes[2], "was linearizable")
+		for i, n := range []*peercache.Node{c.Nodes[0], c.StartClient()} {
+			info, err := n.Restore(ctx, bytes.NewReader(file), peercache.RestoreOptions{DryRun: i == 0})
+			require.ErrorContains(t, err, `cache "was available" is Available in the snapshot and Linearizable in the cluster`)
+			require.EqualValues(t, 100, info.Entries)
+			require.Equal(t, map[string]int64{snapshot.DroppedConsistency: 200}, info.Dropped)
+		}
+	})
+}
