@@ -188,7 +188,7 @@ type Config struct {
 	// failures, such as a full disk or an unreadable snapshot, are logged and
 	// passed to [Events].SnapshotFailed, and the node runs on. A snapshot that
 	// cannot be loaded is renamed and kept. If Start's context ends during the
-	// load, the directory is left unchanged until the node accepts a write.
+	// load, the snapshots are left unchanged until the node accepts a write.
 	//
 	// After a crash or Close, the snapshot lacks the writes since the last start
 	// and would bring deleted keys back. The node then starts empty, unless

@@ -68,8 +68,8 @@ type KeyEvents struct {
 	// or more with many millions of entries.
 	Expired func(KeyEvent)
 	// Evicted is called when the last copy of a value, written or loaded, has
-	// been evicted to make room. In a cluster that is up to half a second later,
-	// and the event is omitted if the key has a new value by then.
+	// been evicted to make room. With replicas, the call usually comes within half
+	// a second, and it is omitted if the key has a new value by then.
 	Evicted func(KeyEvent)
 }
 

@@ -142,9 +142,9 @@ type Options[V any] struct {
 	// With any of these codecs, a value that encodes without an error decodes to
 	// the same value. New refuses a type that JSON cannot preserve, such as a
 	// struct with an unexported field. Set and loads refuse a value that would
-	// change or could not be decoded, with an error that names the field. To
-	// find out, a value that contains a type with marshal methods is decoded
-	// again and compared with the original.
+	// change or could not be decoded, with an error that usually names the field.
+	// The codecs check this by decoding the value again and comparing it with the
+	// original. JSON skips that step for plain data without marshal methods.
 	//
 	// "The same" means [reflect.DeepEqual], with these exceptions:
 	//   - A field tagged `json:"-"` is not kept.

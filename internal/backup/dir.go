@@ -22,7 +22,8 @@ const (
 	// lockName is the file that a running node holds an exclusive lock on.
 	lockName = "lock"
 	// dirtyName exists while there may be writes that no snapshot contains: from
-	// the time a node accepts writes until it has written its final snapshot.
+	// the time a node accepts a write or sees another member until it has written
+	// its final snapshot.
 	dirtyName = "dirty"
 	// unfinishedName is a snapshot that is being written.
 	unfinishedName = "unfinished.tmp"
@@ -107,7 +108,7 @@ func (d dir) probe() error {
 
 func (d dir) isDirty() bool {
 	_, err := os.Stat(d.join(dirtyName))
-	return err == nil
+	return !errors.Is(err, os.ErrNotExist)
 }
 
 func (d dir) markDirty() error {

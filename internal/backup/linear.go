@@ -37,8 +37,8 @@ type consistencyLookup struct {
 	result protocol.Consistency // set before done is closed
 }
 
-// conflicts reports whether the cluster uses a cache with another consistency
-// than the file has it with. Its entries could be stored, but never read.
+// conflicts reports whether the cluster uses a cache with a different
+// consistency than the snapshot records. Restored entries could never be read.
 func (r *restoring) conflicts(ctx context.Context, cache string, inFile protocol.Consistency) bool {
 	if r.consistency == nil {
 		return false

@@ -81,8 +81,8 @@ func Shown(ctx context.Context, show func(done, total int64)) context.Context {
 
 // Load locks the directory and loads its newest snapshot, until ctx ends. It is
 // called once, before the node joins the cluster. It returns an error only if
-// another node uses the directory; it reports all other failures and leaves the
-// node to start cold.
+// another node uses the directory; it reports all other failures, and the node
+// starts with the shards that were loaded before the failure.
 func (r *Restarter) Load(ctx context.Context) (err error) {
 	if r == nil {
 		return nil
@@ -223,7 +223,7 @@ func (r *Restarter) Modified() {
 		}
 		if marked.V != nil {
 			// The logger is the program's, and may write to the cache.
-			local.Go(func(context.Context) { r.fail("SnapshotDir cannot be marked as in use", string(r.dir), marked.V) })
+			local.Go(func(context.Context) { r.fail("cannot write dirty marker in SnapshotDir", string(r.dir), marked.V) })
 		}
 	})
 }

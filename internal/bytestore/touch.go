@@ -9,8 +9,9 @@ import (
 // from a copy elsewhere. A hash is cheaper to send than a key, and a collision
 // only makes another entry look used. It reports whether there is such an entry.
 //
-// Unlike a local read, it also counts for a young entry: these reads are reported
-// late and in batches, so the next one may come too late.
+// Unlike a local read, it raises the access frequency even of a recently inserted
+// entry. Remote reads arrive late and in batches, so the entry could be evicted
+// before the next batch.
 func (s *Store) TouchHash(hash uint64) (found bool) {
 	s.eachWithHash(hash, func(r record) {
 		if r.expired(s.now) {
@@ -45,7 +46,8 @@ func (s *Store) RenewHash(hash uint64) (live, expired bool) {
 }
 
 // eachWithHash calls f, with the lock held, for the records with the given hash.
-// Of more than two records with one hash it finds two.
+// If more than two records share the hash, the index files the others under a
+// second tag, and they are not visited.
 func (s *Store) eachWithHash(hash uint64, f func(record)) {
 	h := s.mix(hash)
 	tag := tagOf(h)

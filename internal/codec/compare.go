@@ -32,7 +32,8 @@ func (d *difference) within(step string) *difference {
 //
 //   - fields tagged "-", locks and the bookkeeping of protobuf messages are ignored,
 //   - nil and empty slices or maps are equal, and so are two NaNs,
-//   - times are equal if they are the same instant,
+//   - times are equal if they are the same instant and, if the original's zone
+//     offset has seconds, have the same offset,
 //   - a type with marshal methods, and any type inside it, may define equality
 //     itself (see equalFunc), and may hold JSON text that loses its white space.
 func (f *Format) compare(original, decoded reflect.Value) *difference {
@@ -232,7 +233,11 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 
 // encodeKey returns the encoding of a map key, or "" if it has none.
 func (c *comparer) encodeKey(key reflect.Value) string {
-	data, _ := c.format.Marshal(nil, addressable(key).Addr().Interface())
+	ptr := addressable(key).Addr().Interface()
+	data, err := c.format.Marshal(nil, ptr)
+	if err != nil { // MarshalBinary can encode a map without encoding its keys by themselves
+		data, _ = json.Marshal(ptr)
+	}
 	return string(data)
 }
 
@@ -277,8 +282,8 @@ func (f *Format) info(t reflect.Type) *typeInfo {
 				info.private = info.private || !field.IsExported()
 			}
 		}
-		// If the marshal methods have no other field to encode, the tag only
-		// hides their data from the library.
+		// If a type with marshal methods has only fields tagged "-", these fields
+		// hold the data that the methods encode.
 		if info.fields = kept; len(kept) == 0 && info.marshals {
 			info.fields = dropped
 		}

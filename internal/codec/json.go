@@ -94,6 +94,9 @@ func (c jsonCodec[V]) Decode(data []byte) (v V, err error) {
 // hasJSONField asks encoding/json whether the struct V has a field of that name.
 func hasJSONField[V any](name string) bool {
 	object, _ := json.Marshal(map[string]any{name: nil}) // cannot fail
+	if json.Unmarshal(object, new(V)) != nil {
+		return true // the field exists and rejects null
+	}
 	d := json.NewDecoder(bytes.NewReader(object))
 	d.DisallowUnknownFields()
 	return d.Decode(new(V)) == nil

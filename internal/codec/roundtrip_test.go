@@ -306,6 +306,7 @@ func TestObjectOfAnotherType(t *testing.T) {
 		_, err := Decode(c, []byte(data))
 		require.NoError(t, err, data)
 	}
+	requireAccepted(t, field[cents]{}) // its UnmarshalJSON rejects null
 	_, err = Decode(c, []byte(`{"total":1}`))
 	require.ErrorContains(t, err, "value of another type")
 }

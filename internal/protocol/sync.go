@@ -171,7 +171,7 @@ const (
 	SyncOmitted                   // an entry of it without its value, which is too large
 	SyncWaits                     // members that its source has yet to hear itself
 	syncLongTail                  // syncTail, and then GC floors of caches and keys
-	SyncExpiry                    // the expiry of an entry with an idle TTL that the asker has
+	SyncExpiry                    // the current expiry of an idle-TTL entry that the requester already holds
 )
 
 // A SyncFloors is the bounds below which a shard refuses entries.

@@ -8,7 +8,7 @@ import (
 	"github.com/peercache/peercache/internal/task"
 )
 
-// runClearGC forgets the clear watermarks of abandoned caches until ctx ends.
+// runClearGC garbage-collects the clear watermarks of abandoned caches until ctx ends.
 func (s *Shards) runClearGC(ctx context.Context) {
 	for {
 		if task.Sleep(ctx, store.ClearRetention); ctx.Err() != nil {
@@ -18,7 +18,7 @@ func (s *Shards) runClearGC(ctx context.Context) {
 	}
 }
 
-// ForgetExcessClears forgets the oldest clear watermarks if too many caches have
+// ForgetExcessClears drops the oldest clear watermarks if too many caches have
 // been abandoned. It is called after a Clear.
 func (s *Shards) ForgetExcessClears() { s.forgetClears(true) }
 
@@ -41,8 +41,9 @@ func (s *Shards) forgetClears(urgentOnly bool) {
 				s.store.DropClears(shard)
 			}
 		case s.Filled(shard) && s.store.RaiseClearHorizon(shard, horizon):
-			// A member that has missed one of the Clears also lacks this sequence
-			// number. So it drops the entries that only it holds below the horizon.
+			// Advance the version vector, so that a member that has missed a Clear
+			// runs a repair. That drops its entries below the horizon that no other
+			// owner holds.
 			s.store.Vectors.Number(shard)
 		}
 		s.mu.Unlock()

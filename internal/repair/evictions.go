@@ -14,15 +14,16 @@ import (
 
 // Each owner evicts independently, so a value that its primary has evicted may
 // still be in the cache. Exactly one owner is responsible for the event that
-// reports the end of a value; at first that is the primary. When that owner
+// reports the removal of a value; at first that is the primary. When that owner
 // evicts the value, it hands the responsibility off to another owner that still
 // holds it. Only if there is none does it report the eviction.
 
 const (
 	// evictionDelay lets the copies of a new value reach the other owners before
-	// they are asked for it. A full batch does not wait.
+	// they are asked for it. The delay ends early once evictionBatch newer
+	// evictions are waiting.
 	evictionDelay = 200 * time.Millisecond
-	evictionBatch = 2048
+	evictionBatch = 4096
 	// maxEvictions bounds the queue; the events for further evictions are dropped.
 	maxEvictions = 1 << 16
 	// evictionRequestBytes is the size at which a request is sent.
@@ -80,6 +81,10 @@ func (s *Shards) runEvictions(ctx context.Context) {
 		q.mu.Lock()
 		batch := q.queue
 		q.queue = nil
+		select {
+		case <-q.full: // refers to the batch just taken
+		default:
+		}
 		q.mu.Unlock()
 		select {
 		case <-time.After(evictionDelay):

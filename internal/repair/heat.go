@@ -74,7 +74,8 @@ func (h *Heat) send(start func(call func(context.Context))) {
 			continue
 		}
 		// Neither call is retried: repair makes up for lost renewals, and a hot key
-		// is read again. Renewals go first, or the reads would cause them anew.
+		// is read again. Renewals go first. Otherwise the access counts would make
+		// the peer renew the same entries and send those renewals back.
 		start(func(ctx context.Context) {
 			if renewals != nil {
 				s.peers.CallWithin(ctx, s.local.Times.Attempt, m, mux.Request{Op: protocol.OpRenewals, Body: renewals})

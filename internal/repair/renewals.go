@@ -62,7 +62,7 @@ func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
 	for shard, hashes := range byShard {
 		batch := protocol.Renewals{Shard: shard, Number: s.store.Vectors.Number(shard), Hashes: hashes}
 		if incomplete.Has(shard) {
-			batch.Number = 0 // leaves the gap
+			batch.Number = 0 // so that receivers see a gap and run a repair
 		}
 		for _, owner := range v.HolderIncarnations(shard) {
 			if owner != s.local.Incarnation {

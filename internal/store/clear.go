@@ -19,7 +19,7 @@ import (
 // their watermarks to detect a missed Clear.
 //
 // A program may create, clear and abandon any number of caches, so watermarks
-// are eventually forgotten, as tombstones are. Each shard has a clear horizon:
+// are garbage-collected, like tombstones. Each shard has a clear horizon:
 // the watermarks at or below it have been replaced by the shard's GC watermark.
 // The horizon is replicated like a watermark, so that all owners forget the same
 // watermarks and their digests stay equal.
@@ -114,8 +114,8 @@ func (c *clears) watermark(space uint32, shard int) version.Version {
 	return version.Version{}
 }
 
-// setLocked sets a watermark, or removes it if v is zero. It returns the bytes
-// that the caller has to pay for.
+// setLocked sets a watermark, or removes it if v is zero. It returns the change
+// in memory use, which the caller must pass to Spaces.pay.
 func (c *clears) setLocked(sp *Space, shard int, v version.Version) (cost int64) {
 	cache, known := c.caches()[sp.ID]
 	if !known {

@@ -40,8 +40,9 @@ type Watch struct {
 	// Synced reports whether this node has missed nothing of a shard.
 	Synced func(shard int) bool
 	// HandOff is called, with locks held, instead of reporting an eviction. It
-	// returns false if no other owner can hold the value. Otherwise it must see to
-	// it that another owner calls TakeOverEvents, or else call ReportEviction.
+	// returns false if the shard has no other owner. If it returns true, it must
+	// pass the event to another owner (TakeOverEvents), report it (ReportEviction)
+	// or count it as lost (DropEvent).
 	HandOff func(Eviction) bool
 
 	self uint64 // the incarnation of this node
@@ -68,8 +69,8 @@ func (w *Watch) replaced(k *bytestore.Key, old *bytestore.Old, e *protocol.Entry
 	if had && old.Expired && OrderOf(old.Version) != e.Order { // else another owner has renewed it
 		w.gone(k, &old.Meta, Expired)
 	}
-	// The owner that assigned the version reports a write. It cannot report the
-	// delete of a value that it has evicted.
+	// The owner that assigned the version reports a write. If that owner has already
+	// evicted the value, the owner whose copy has flagReports reports the delete.
 	own := from == FromRequest && e.Order.IsWrite() && e.Order.W.Incarnation == w.self
 	switch {
 	case e.Flags&protocol.FlagTombstone == 0:
@@ -81,8 +82,8 @@ func (w *Watch) replaced(k *bytestore.Key, old *bytestore.Old, e *protocol.Entry
 	}
 }
 
-// flagReports marks an entry whose end this node reports although it may not be
-// the primary. The flag never leaves the store.
+// flagReports marks an entry whose Deleted, Expired or Evicted event this node
+// must report, even if it is not the primary. The flag never leaves the store.
 const flagReports = 1 << 7
 
 // An Eviction is a value that this node has evicted and that another owner may
@@ -114,7 +115,7 @@ func (w *Watch) gone(k *bytestore.Key, m *bytestore.Meta, c Change) {
 	}
 }
 
-// TakeOverEvents makes this node report the end of a value that another owner has
+// TakeOverEvents makes this node report the removal of a value that another owner has
 // evicted. It returns false if this node does not hold the value, or has no
 // callbacks for it.
 func (s *Store) TakeOverEvents(sp *Space, key string, o version.Order) bool {

@@ -9,7 +9,7 @@ import (
 )
 
 // ConsistencyOf returns the consistency with which the cluster uses a cache. It
-// does not need a quorum: it asks every member, and ignores those that do not
+// does not need a quorum: it queries the healthy members, and ignores those that do not
 // answer within a second. If members disagree, Linearizable wins.
 func (s *Caches) ConsistencyOf(ctx context.Context, cache string) protocol.Consistency {
 	ctx, cancel := context.WithTimeout(ctx, agreeTime)
