@@ -55,7 +55,8 @@ type Events struct {
 //
 // They are a help and no log: a member that dies tells nothing of its last moment. Around a change
 // of owners an event may be missing, or come from two members; [KeyEvent].Version tells which is the
-// later. A write that the primary is too silent to take is told by the owner that takes it. Not told
+// later. A value that only some of its owners held during such a change may disappear without an event.
+// A write that the primary is too silent to take is told by the owner that takes it. Not told
 // are copies on other owners, what moves when members come and go, [Cache.Clear], and values that
 // are loaded: the loader knows of these.
 type KeyEvents struct {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/store"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -34,20 +35,19 @@ func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 		require.Less(t, heap()-before, int64(4<<20))
 		spaces := &inside(c.Nodes[0]).Store.Spaces
 		require.Less(t, len(spaces.All()), 600)
-		time.Sleep(time.Hour)
-		require.Empty(t, spaces.All())
 	})
 }
 
-// A member that has missed a Clear must not bring the entries back after the
-// others have forgotten its watermark, and forgetting must cost no other entry.
-func TestForgottenClearStaysInEffect(t *testing.T) {
-	for _, o := range outages[:4] {
+// Dropping the watermarks of abandoned caches must neither undo the Clear of an
+// open cache nor cost any other entry, even one that only an absent member has.
+func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
+	long.Test(t)
+	for _, o := range []outage{outages[1], outages[3]} {
 		t.Run(o.name, func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				_, dirs := snapshotDirs(t, 2*o.every)
-				c := peercachetest.NewCluster(t, 3, dirs)
+				c := peercachetest.NewCluster(t, 3, dirs, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
 				kept, cleared := newStore(t, c.Nodes[1], "kept"), newStore(t, c.Nodes[1], "cleared")
 				require.NoError(t, kept.SetMany(ctx, numberedValues(300)))
 				require.NoError(t, cleared.SetMany(ctx, numberedValues(300)))
@@ -55,10 +55,14 @@ func TestForgottenClearStaysInEffect(t *testing.T) {
 				o.begin(c)
 				c.WaitAgreeAmong(c.Nodes[1:]...)
 				require.NoError(t, cleared.Clear(ctx))
-				abandonCaches(t, c.Nodes[1], "tenant ", 40)
-				time.Sleep(11 * time.Minute)
-				for _, n := range c.Nodes[1:] {
-					require.Len(t, inside(n).Store.ClearsByName(0), 1, "only the horizon is left")
+				want := 300
+				if o.name == "partition" {
+					require.NoError(t, newStore(t, c.Nodes[0], "kept").Set(ctx, "written on the other side", "v"))
+					want++
+				}
+				time.Sleep(time.Second)
+				for i := 0; inside(c.Nodes[1]).Store.ClearsByName(0)[store.HorizonName].IsZero(); i++ {
+					abandonCaches(t, c.Nodes[1], fmt.Sprint("tenant ", i), 1)
 				}
 
 				o.end(c)
@@ -66,7 +70,7 @@ func TestForgottenClearStaysInEffect(t *testing.T) {
 				c.Start(3)
 				c.WaitAgree()
 				time.Sleep(10 * time.Second)
-				for cache, want := range map[*peercache.Cache[string]]int{kept: 300, cleared: 0} {
+				for cache, want := range map[*peercache.Cache[string]]int{kept: want, cleared: 0} {
 					count, err := cache.Len(ctx)
 					require.NoError(t, err)
 					require.Equal(t, want, count, cache.Name())

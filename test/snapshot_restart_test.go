@@ -108,6 +108,19 @@ func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
 	})
 }
 
+func TestRestoreAfterAnInterruptedStartIsSaved(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		cfg := withSnapshot(t, "")
+		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000001.pcs"))
+		require.NoError(t, err)
+		n := startLone(t, interruptedStart(t), cfg)
+		restore(t, n.node, file, peercache.RestoreOptions{})
+		n.shutdown()
+		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs")
+		startLone(t, t.Context(), cfg).requireLen(300)
+	})
+}
+
 // A node that is stopped before it has joined owns no shard yet. Its snapshot
 // would be empty.
 func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
@@ -291,7 +304,7 @@ func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 		time.Sleep(20 * time.Second)
 
 		for _, n := range []*peercache.Node{c.Nodes[0], client} {
-			_, info := snap(t, n, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty"}})
+			_, info := snap(t, n, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty", "unknown"}})
 			require.EqualValues(t, 100, info.Entries)
 			_, err := n.Snapshot(ctx, new(bytes.Buffer), peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "locks"}})
 			require.ErrorIs(t, err, peercache.ErrUnavailable)

@@ -67,8 +67,8 @@ func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, hu
 		return info, prefix.Errorf("snapshot: %w", err)
 	}
 	if o.Scope == snapshot.Cluster {
-		if err = w.writeCluster(ctx); err == nil && w.mayWantLinear(ctx) {
-			err = w.writeLinear(ctx)
+		if err = w.writeCluster(ctx); err == nil {
+			err = w.writeWantedLinear(ctx)
 		}
 	} else {
 		err = w.writeHeld(ctx, hurried)

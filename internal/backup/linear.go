@@ -2,8 +2,8 @@ package backup
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/snapfile"
@@ -21,14 +21,26 @@ type Linear interface {
 	ConsistencyOf(ctx context.Context, cache string) protocol.Consistency
 }
 
-// mayWantLinear reports whether the snapshot may have to include a linearizable
-// cache. Reading these needs a quorum, which a snapshot of Available caches must
-// not depend on. It is called after the Available caches have been written.
-func (w *writing) mayWantLinear(ctx context.Context) bool {
-	return len(w.Caches) == 0 || slices.ContainsFunc(w.Caches, func(cache string) bool {
+// writeWantedLinear writes the linearizable caches, unless none is wanted. Reading
+// them needs a quorum, which a snapshot of Available caches must not depend on. It
+// is called after the Available caches have been written.
+func (w *writing) writeWantedLinear(ctx context.Context) error {
+	required, possible := len(w.Caches) == 0, false
+	for _, cache := range w.Caches {
 		c := w.Linear.ConsistencyOf(ctx, cache)
-		return c == protocol.Linearizable || c == protocol.UnknownConsistency && !w.file.HasCache(cache)
-	})
+		required = required || c == protocol.Linearizable
+		possible = possible || c == protocol.UnknownConsistency && !w.file.HasCache(cache)
+	}
+	if !required && !possible {
+		return nil
+	}
+	// A cache that no member has open may still have linearizable entries.
+	before := w.file.Totals.Entries
+	err := w.writeLinear(ctx)
+	if !required && w.file.Totals.Entries == before && errors.Is(err, protocol.ErrUnavailable) {
+		return nil
+	}
+	return err
 }
 
 // A consistencyLookup is one call of ConsistencyOf, shared by all shards.

@@ -79,9 +79,12 @@ type (
 		M map[string]loop
 		P **loop
 	}
-	hidden        struct{ A int }
-	embedsHidden  struct{ hidden }
-	pointsHidden  struct{ *hidden }
+	hidden       struct{ A int }
+	embedsHidden struct{ hidden }
+	pointsHidden struct{ *hidden }
+	namesHidden  struct {
+		*hidden `json:"h"`
+	}
 	twoMarshalers struct {
 		time.Time
 		big.Int
@@ -168,6 +171,7 @@ func TestCodecRefuses(t *testing.T) {
 		{refusal[struct{ M []*protoLike }](), "struct { M []*codec.protoLike } need Options.Codec: M[] of type codec.protoLike: it is a protobuf message; make a message the type of the cache and " + useProto},
 		{refusal[struct{ U url.URL }](), "struct { U url.URL } need Options.Codec: U.User of type url.Userinfo: it has no field that JSON encodes"},
 		{refusal[oneName](), "codec.oneName need Options.Codec: fields A and B have the same name in JSON"},
+		{refusal[namesHidden](), "codec.namesHidden need Options.Codec: JSON cannot decode into the unexported embedded pointer *codec.hidden"},
 		{refusal[pointsHidden](), "codec.pointsHidden need Options.Codec: JSON cannot decode into the unexported embedded pointer *codec.hidden"},
 		{refusal[borrowed](), "codec.borrowed need Options.Codec: codec.borrowed gets MarshalBinary from the embedded time.Time, so its other fields would be lost"},
 		{refusal[*borrowed](), "*codec.borrowed need Options.Codec: codec.borrowed gets MarshalBinary from the embedded time.Time, so its other fields would be lost"},

@@ -2,10 +2,10 @@ package codec
 
 import (
 	"bytes"
-	"database/sql/driver"
 	"encoding/json"
 	"fmt"
 	"math"
+	"net/url"
 	"reflect"
 	"time"
 	"unicode/utf8"
@@ -34,8 +34,10 @@ func (d *difference) within(step string) *difference {
 //   - nil and empty slices or maps are equal, and so are two NaNs,
 //   - times are equal if they are the same instant and, if the original's zone
 //     offset has seconds, have the same offset,
-//   - a type with marshal methods, and any type inside it, may define equality
-//     itself (see equalFunc), and may hold JSON text that loses its white space.
+//   - a type that encodes itself, and any opaque type inside it, may define equality
+//     (see equalFunc), and may hold JSON text that is reformatted,
+//   - inside such a type, a struct that has a lock is not inspected, because only
+//     its own methods can read it safely.
 func (f *Format) compare(original, decoded reflect.Value) *difference {
 	return (&comparer{format: f}).compare(original, decoded, false)
 }
@@ -46,26 +48,31 @@ type comparer struct {
 }
 
 // compare compares the original a with the decoded b. custom says that they are
-// inside a type with marshal methods.
+// inside a type that encodes itself.
 func (c *comparer) compare(a, b reflect.Value, custom bool) *difference {
 	t := a.Type()
 	if t.PkgPath() == "" && t.Kind() != reflect.Struct { // cannot have methods
 		return c.compareParts(a, b, nil, custom)
 	}
 	info := c.format.info(t)
-	custom = custom || info.marshals
+	if custom = custom || info.encodes; custom && info.hasLock {
+		return nil
+	}
 	d := c.compareParts(a, b, info, custom)
+	if d == nil || !info.encodes && !(custom && info.private) {
+		return d // an Equal method of plain data may well compare only IDs
+	}
 	switch {
-	case d == nil || !custom:
-		return d
 	case info.equal != nil:
 		// The methods get copies, because some of them normalize their receiver.
 		if info.equal(shallowCopy(a), shallowCopy(b)) {
 			return nil
 		}
 		return differs("the decoded %v is not equal to the original", t)
-	case info.marshals && info.private:
-		d.reason += fmt.Sprintf(" (if that is harmless, give %v an Equal method)", t)
+	case info.encodes && isBigNumber(t) && c.encode(a) == c.encode(b):
+		return nil
+	case info.encodes && info.private:
+		d.reason += fmt.Sprintf(" (if that is harmless, give %v an Equal method or set Options.Codec)", t)
 	}
 	return d
 }
@@ -174,24 +181,22 @@ func (c *comparer) compareLists(a, b reflect.Value, custom bool) *difference {
 	return nil
 }
 
-// sameJSONText reports whether decoded is the JSON text original without its
-// insignificant white space, as happens to a json.RawMessage. An empty original
-// stands for null.
+// sameJSONText reports whether two JSON texts differ only in white space and escape
+// sequences, as a json.RawMessage may after a round trip. An empty original stands
+// for null.
 func sameJSONText(original, decoded []byte) bool {
 	if len(original) == 0 {
 		return string(decoded) == "null"
 	}
-	var compact bytes.Buffer
-	if json.Compact(&compact, original) != nil {
-		return false
+	normalize := func(text []byte) (string, bool) {
+		var compact, escaped bytes.Buffer
+		err := json.Compact(&compact, text)
+		json.HTMLEscape(&escaped, compact.Bytes())
+		return escaped.String(), err == nil
 	}
-	if bytes.Equal(compact.Bytes(), decoded) {
-		return true
-	}
-	// A MarshalJSON method that calls json.Marshal also escapes HTML.
-	var escaped bytes.Buffer
-	json.HTMLEscape(&escaped, compact.Bytes())
-	return bytes.Equal(escaped.Bytes(), decoded)
+	a, validA := normalize(original)
+	b, validB := normalize(decoded)
+	return validA && validB && a == b
 }
 
 func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
@@ -208,10 +213,10 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 			if byEncoding == nil {
 				byEncoding = make(map[string]reflect.Value, b.Len())
 				for _, k := range b.MapKeys() {
-					byEncoding[c.encodeKey(k)] = k
+					byEncoding[c.encode(k)] = k
 				}
 			}
-			if k, ok := byEncoding[c.encodeKey(key)]; ok && c.compare(addressable(key), addressable(k), custom) == nil {
+			if k, ok := byEncoding[c.encode(key)]; ok && c.compare(addressable(key), addressable(k), custom) == nil {
 				elem = b.MapIndex(k)
 			}
 		}
@@ -231,9 +236,9 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 	return nil
 }
 
-// encodeKey returns the encoding of a map key, or "" if it has none.
-func (c *comparer) encodeKey(key reflect.Value) string {
-	ptr := addressable(key).Addr().Interface()
+// encode returns the encoding of a part of a value, or "" if it has none.
+func (c *comparer) encode(v reflect.Value) string {
+	ptr := addressable(v).Addr().Interface()
 	data, err := c.format.Marshal(nil, ptr)
 	if err != nil { // MarshalBinary can encode a map without encoding its keys by themselves
 		data, _ = json.Marshal(ptr)
@@ -244,6 +249,8 @@ func (c *comparer) encodeKey(key reflect.Value) string {
 // typeInfo is the information about a type that comparisons need.
 type typeInfo struct {
 	marshals  bool        // the type has marshal methods
+	encodes   bool        // one of them encodes it
+	hasLock   bool        // it is a struct with a mutex or similar
 	isTime    bool        // it is time.Time or is defined as time.Time
 	unbounded bool        // see hasUnboundedDepth; set only if the Format has a MaxDepth
 	private   bool        // some of fields are unexported
@@ -264,6 +271,7 @@ func (f *Format) info(t reflect.Type) *typeInfo {
 	}
 	info := &typeInfo{
 		marshals:  hasMarshalMethods(t),
+		encodes:   hasMethod(t, "MarshalJSON", "MarshalJSONTo", "MarshalText", "AppendText", "MarshalBinary", "MarshalCBOR"),
 		unbounded: f.MaxDepth > 0 && hasUnboundedDepth(t, nil),
 		isTime:    t.Kind() == reflect.Struct && t.ConvertibleTo(timeType),
 	}
@@ -274,6 +282,8 @@ func (f *Format) info(t reflect.Type) *typeInfo {
 		var kept, dropped []fieldInfo
 		for i := range t.NumField() {
 			switch field := t.Field(i); {
+			case isLock(field.Type):
+				info.hasLock = true
 			case isBookkeeping(t, field):
 			case f.drops(field):
 				dropped = append(dropped, fieldInfo{index: i, name: field.Name, optional: true})
@@ -302,13 +312,17 @@ func (f *Format) drops(field reflect.StructField) bool {
 	return false
 }
 
-// isBookkeeping reports whether a field of the struct t holds no data: it is
-// padding, a lock, or state of the protobuf runtime.
-func isBookkeeping(t reflect.Type, field reflect.StructField) bool {
-	switch indirect(field.Type).String() {
+func isLock(t reflect.Type) bool {
+	switch indirect(t).String() {
 	case "sync.Mutex", "sync.RWMutex", "sync.Once":
 		return true
 	}
+	return false
+}
+
+// isBookkeeping reports whether a field of the struct t holds no data: it is
+// padding, or state of the protobuf runtime.
+func isBookkeeping(t reflect.Type, field reflect.StructField) bool {
 	switch field.Name {
 	case "state", "sizeCache", "XXX_lazyUnmarshalInfo":
 		return hasMethod(t, "ProtoReflect")
@@ -325,6 +339,11 @@ func equalFunc(t reflect.Type) func(a, b reflect.Value) bool {
 			return timeOf(a.Field(0)).Truncate(precision).Equal(timeOf(b.Field(0)).Truncate(precision))
 		}
 	}
+	if t == reflect.TypeFor[url.URL]() {
+		return func(a, b reflect.Value) bool {
+			return a.Addr().Interface().(*url.URL).String() == b.Addr().Interface().(*url.URL).String()
+		}
+	}
 	ptr := reflect.PointerTo(t)
 	for _, name := range []string{"Equal", "Equals", "Cmp", "Compare"} {
 		// A promoted method has another parameter type and does not match.
@@ -333,6 +352,9 @@ func equalFunc(t reflect.Type) func(a, b reflect.Value) bool {
 			continue
 		}
 		param, result := m.Type.In(1), m.Type.Out(0).Kind()
+		if param == reflect.TypeFor[any]() {
+			param = ptr
+		}
 		if param != t && param != ptr || result != reflect.Bool && result != reflect.Int {
 			continue
 		}
@@ -342,13 +364,6 @@ func equalFunc(t reflect.Type) func(a, b reflect.Value) bool {
 			}
 			out := m.Func.Call([]reflect.Value{a.Addr(), b})[0]
 			return result == reflect.Bool && out.Bool() || result == reflect.Int && out.Int() == 0
-		}
-	}
-	if isSQLNumber(t) {
-		return func(a, b reflect.Value) bool {
-			x, errX := a.Addr().Interface().(driver.Valuer).Value()
-			y, errY := b.Addr().Interface().(driver.Valuer).Value()
-			return errX == nil && errY == nil && reflect.DeepEqual(x, y)
 		}
 	}
 	return nil
@@ -364,19 +379,20 @@ func kubernetesTimePrecision(t reflect.Type) time.Duration {
 	return map[string]time.Duration{"Time": time.Second, "MicroTime": time.Microsecond}[t.Name()]
 }
 
-// isSQLNumber reports whether t is a database type built on a big.Int, such as
-// pgtype.Numeric. It has no Equal method, but two values that give the database
-// the same number are equal.
-func isSQLNumber(t reflect.Type) bool {
-	if t.Kind() != reflect.Struct || !reflect.PointerTo(t).Implements(reflect.TypeFor[driver.Valuer]()) {
+// isBigNumber reports whether t is a number that consists of a big.Int and scalars
+// such as an exponent. Examples without an Equal method are pgtype.Numeric and types
+// defined as a decimal. Two such numbers are equal if their encodings are.
+func isBigNumber(t reflect.Type) bool {
+	if t.Kind() != reflect.Struct {
 		return false
 	}
-	big := false
+	bigInts := 0
 	for f := range t.Fields() {
-		if f.Anonymous {
-			return false // Value may be promoted and ignore the other fields
+		if k := f.Type.Kind(); indirect(f.Type).String() == "big.Int" && !f.Anonymous {
+			bigInts++
+		} else if k < reflect.Bool || k > reflect.Uint64 {
+			return false
 		}
-		big = big || indirect(f.Type).String() == "big.Int"
 	}
-	return big
+	return bigInts == 1
 }

@@ -115,6 +115,8 @@ func (fs *jsonFields) add(t reflect.Type, prefix string) error {
 		embedsStruct := f.Anonymous && indirect(f.Type).Kind() == reflect.Struct
 		switch {
 		case tag == "-":
+		case embedsStruct && name != "" && f.Type.Kind() == reflect.Pointer && !f.IsExported():
+			return fmt.Errorf("JSON cannot decode into the unexported embedded pointer %v", f.Type)
 		case embedsStruct && name == "":
 			before := len(fs.encoded)
 			if err := fs.add(indirect(f.Type), prefix+f.Name+"."); err != nil {

@@ -301,6 +301,9 @@ func (c *utcConverter) convert(v reflect.Value) (converted reflect.Value, change
 		changed = changed && converted.Len() == v.Len() // or two keys have become equal
 	case reflect.Struct:
 		info := c.format.info(v.Type())
+		if info.hasLock {
+			break
+		}
 		if info.isTime && hasOffsetSeconds(timeOf(v)) {
 			*(*time.Time)(target().Addr().UnsafePointer()) = timeOf(v).UTC()
 		}

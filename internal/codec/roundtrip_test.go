@@ -180,15 +180,47 @@ func TestPromotedAppendText(t *testing.T) {
 	}
 }
 
-// queue keeps its elements in a cyclic structure behind a lock.
-type queue struct {
-	mu    sync.Mutex
-	items *list.List
+// counters is safe for concurrent use.
+type counters struct {
+	mu sync.Mutex
+	m  map[string]int
 }
 
+func (c *counters) UnmarshalJSON(data []byte) error { return json.Unmarshal(data, &c.m) }
+func (c *counters) MarshalJSON() ([]byte, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	data, err := json.Marshal(c.m)
+	c.m["encodings"]++ // stands for another goroutine
+	return data, err
+}
+
+func TestStateBehindALockIsNotInspected(t *testing.T) {
+	requireAccepted(t, &counters{m: map[string]int{}})
+}
+
+// account is compared by its ID alone.
+type account struct {
+	ID     int
+	Amount int
+}
+
+func (a account) Compare(b account) int { return a.ID - b.ID }
+func (a *account) UnmarshalJSON(data []byte) error {
+	type plain account
+	err := json.Unmarshal(data, (*plain)(a))
+	a.Amount *= 100
+	return err
+}
+
+func TestEqualityByIDHidesNoChange(t *testing.T) {
+	requireRefused(t, account{1, 1234}, "account.Amount: JSON would change the value")
+}
+
+// queue keeps its elements in a cyclic structure.
+type queue struct{ items *list.List }
+
 func (q *queue) MarshalJSON() ([]byte, error) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
 	var items []any
 	for e := q.items.Front(); e != nil; e = e.Next() {
 		items = append(items, e.Value)
@@ -238,13 +270,14 @@ func TestEquivalentValuesAreAccepted(t *testing.T) {
 		Prefix: netip.MustParsePrefix("fe80::/10"),
 		Level:  slog.LevelWarn + 1,
 		Regexp: regexp.MustCompile(`a+(b|c)`),
-		Raw:    json.RawMessage(`{ "a": "<b>" }`),
+		Raw:    json.RawMessage(`{ "a": "<b>` + "\u2028" + `" }`),
 		Empty:  []int{},
 		Secret: "dropped",
 		Queue:  q,
 	})
 	requireAccepted(t, now)
 	requireAccepted(t, &url.URL{Scheme: "https", User: url.User("ada"), Host: "example.com", Path: "/a b"})
+	requireAccepted(t, &url.URL{Scheme: "https", Host: "example.com", Path: "relative"})
 
 	q.items.PushBack(1)
 	requireRefused(t, q, "an interface that holds int is decoded as float64")

@@ -82,6 +82,12 @@ func (l *Caches) restore(ctx context.Context, c protocol.Cell, dry bool) error {
 	return err
 }
 
+// Holds reports whether this member has entries of a cache.
+func (l *Caches) Holds(cache string) bool {
+	account, ok := l.accounts.Load(cache)
+	return ok && account.(*Account).Entries.Load() > 0
+}
+
 var errInUse = errors.New("peercache: the cache is in use")
 
 // usedCaches lists the caches that were used as far as this member knows.

@@ -39,15 +39,14 @@ type shardFetch struct {
 	took   bool   // something of it was applied
 	barred bool   // something was not: it may have been deleted here, and that forgotten
 
-	marks   []version.Mark      // how far the source was before it sent anything
-	ahead   bool                // the source had applied all that this node has
-	gc      version.Floors      // the source's floors, after it sent everything
-	horizon version.Version     // the source's clear horizon
-	had     []uint64            // fingerprints of what this node had when it asked
-	lacks   []uint64            // of that, what the source did not have
-	waits   []uint64            // members that the source had yet to hear itself
-	sent    []uint64            // what the source sent
-	keys    map[uint64]struct{} // names of the keys of that
+	marks []version.Mark      // how far the source was before it sent anything
+	ahead bool                // the source had applied all that this node has
+	gc    version.Floors      // the source's floors, after it sent everything
+	had   []uint64            // fingerprints of what this node had when it asked
+	lacks []uint64            // of that, what the source did not have
+	waits []uint64            // members that the source had yet to hear itself
+	sent  []uint64            // what the source sent
+	keys  map[uint64]struct{} // names of the keys of that
 }
 
 // dropped reports whether the source, which is as far as marks say now, has dropped what it had when it began. It may
@@ -395,9 +394,6 @@ func (s *Shards) takeTail(rec *protocol.SyncRecord, f *shardFetch) {
 	gc.Some = slices.DeleteFunc(gc.Some, func(floor version.Floor) bool { return !s.local.HLC.ObserveStamp(floor.At.Time) })
 	f.gc.Merge(gc, version.MaxFloors)
 	f.lacks = append(f.lacks, rec.Lacks...)
-	if horizon := rec.Floors.Clear[store.HorizonName]; s.local.HLC.ObserveStamp(horizon.Time) {
-		f.horizon = version.Later(f.horizon, horizon)
-	}
 	s.takeCleared(rec.Shard, rec.Floors.Clear)
 }
 
@@ -405,12 +401,17 @@ func (s *Shards) takeTail(rec *protocol.SyncRecord, f *shardFetch) {
 func (s *Shards) takeCleared(shard int, cleared map[string]version.Version) {
 	for name, floor := range cleared {
 		if name == store.HorizonName {
-			continue // it is adopted together with the version vector
+			continue
 		}
 		sp, err := s.store.Space(name)
 		if err == nil && floor.Compare(s.store.ClearFloor(sp, shard)) > 0 && s.local.HLC.ObserveStamp(floor.Time) {
 			s.ClearHere(sp, floor, []int{shard})
 		}
+	}
+	// The horizon comes last, because it hides the watermarks from the digest.
+	horizon := cleared[store.HorizonName]
+	if s.local.HLC.ObserveStamp(horizon.Time) && s.store.RaiseClearHorizon(shard, horizon) {
+		s.store.Vectors.Touch(shard)
 	}
 }
 
@@ -425,7 +426,6 @@ func (s *Shards) takeCleared(shard int, cleared map[string]version.Version) {
 func (s *Shards) adoptShard(shard int, heard []*shardFetch) {
 	for _, f := range heard { // first: a copy that is on its way must not bring back what is dropped
 		s.store.RaiseGC(shard, f.gc)
-		s.store.RaiseClearHorizon(shard, f.horizon)
 	}
 	mine := s.store.Vectors.Marks(shard)
 	doubtful := slices.ContainsFunc(heard, func(f *shardFetch) bool { return !f.gc.IsZero() && !version.Covers(mine, f.marks) })

@@ -123,7 +123,6 @@ func (s *Shards) Start() {
 	s.local.Go(s.compares.run)
 	s.local.Go(s.Heat.run)
 	s.local.Go(s.runEvictions)
-	s.local.Go(s.runClearGC)
 }
 
 // seen is a view as the rule wants it.

@@ -112,6 +112,9 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.Restored, er
 	}
 	f.ahead = version.Covers(head.Marks, s.store.Vectors.Marks(head.Shard))
 	f.behind = f.behind && f.ahead
+	if !q.Dry && !own {
+		s.store.Modified()
+	}
 	if !q.Dry {
 		s.takeTail(&floors, &f.shardFetch) // first: what was cleared stays away though the rest does not come
 	}

@@ -2,7 +2,6 @@ package store
 
 import (
 	"maps"
-	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -18,11 +17,11 @@ import (
 // refuses entries of that cache at or below the watermark, and its owners compare
 // their watermarks to detect a missed Clear.
 //
-// A program may create, clear and abandon any number of caches, so watermarks
-// are garbage-collected, like tombstones. Each shard has a clear horizon:
-// the watermarks at or below it have been replaced by the shard's GC watermark.
-// The horizon is replicated like a watermark, so that all owners forget the same
-// watermarks and their digests stay equal.
+// A program may create, clear and abandon any number of caches, so the oldest
+// watermarks of abandoned caches are dropped when there are too many. A cache is
+// abandoned if it is empty and not open in this process. Owners may disagree on
+// that, so each shard has a clear horizon, which is replicated like a watermark:
+// watermarks at or below it may be missing and are left out of the digest.
 
 // HorizonName stands for the clear horizon in a map of watermarks by cache name.
 // No cache has this name.
@@ -39,6 +38,7 @@ type shardVersions struct {
 type shardGroup struct {
 	version version.Version
 	shards  protocol.ShardSet
+	count   int // of shards
 }
 
 const shardGroupBytes = int64(unsafe.Sizeof(shardGroup{})) + 64 // with its size class and pointer
@@ -64,8 +64,11 @@ func (sv *shardVersions) set(shard int, v version.Version) (grown int64) {
 	defer sv.mu.Unlock()
 	before := len(sv.groups)
 	sv.groups = slices.DeleteFunc(sv.groups, func(g *shardGroup) bool {
-		g.shards.Remove(shard)
-		return g.shards == protocol.ShardSet{}
+		if g.shards.Has(shard) {
+			g.shards.Remove(shard)
+			g.count--
+		}
+		return g.count == 0
 	})
 	if !v.IsZero() {
 		i := slices.IndexFunc(sv.groups, func(g *shardGroup) bool { return g.version == v })
@@ -73,6 +76,7 @@ func (sv *shardVersions) set(shard int, v version.Version) (grown int64) {
 			i, sv.groups = len(sv.groups), append(sv.groups, &shardGroup{version: v})
 		}
 		sv.groups[i].shards.Add(shard)
+		sv.groups[i].count++
 	}
 	return int64(len(sv.groups)-before) * shardGroupBytes
 }
@@ -147,10 +151,13 @@ func (s *Store) ClearFloor(sp *Space, shard int) version.Version {
 // and refuses such entries from now on. It reports whether the Clear was new to
 // this node.
 func (s *Store) Clear(sp *Space, shard int, watermark version.Version) (isNew bool) {
+	isDroppable := watermark.Compare(s.clears.horizon.get(shard)) <= 0 && s.isAbandoned(sp)
+	if watermark.IsZero() || isDroppable {
+		return false
+	}
 	var cost int64
 	s.clears.mu.Lock()
-	forgotten := watermark.Compare(s.clears.horizon.get(shard)) <= 0
-	if isNew = !forgotten && watermark.Compare(s.ClearFloor(sp, shard)) > 0; isNew {
+	if isNew = watermark.Compare(s.ClearFloor(sp, shard)) > 0; isNew {
 		cost = s.clears.setLocked(sp, shard, watermark)
 	}
 	s.clears.mu.Unlock()
@@ -159,14 +166,14 @@ func (s *Store) Clear(sp *Space, shard int, watermark version.Version) (isNew bo
 	s.clock.ObserveStamp(watermark.Time)
 
 	// A concurrent call may have raised the watermark and not yet removed the entries.
-	removed := s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		return e.Space == sp.ID && OrderOf(e.Version).Under(watermark)
 	})
-	if forgotten && removed > 0 {
-		s.Vectors.Number(shard) // no watermark tells the other owners of this Clear
-		return true
-	}
 	return isNew
+}
+
+func (s *Store) isAbandoned(sp *Space) bool {
+	return sp.Face.Load() == nil && s.LRU.SpaceStats(sp.ID).Entries == 0
 }
 
 // ClearedSince reports whether a key was cleared after a version.
@@ -181,16 +188,20 @@ func (s *Store) cleared(k *bytestore.Key, o version.Order) bool {
 	return o.Under(floor) && s.clock.Believes(floor.Time)
 }
 
-// ClearDigest returns a hash of the clear watermarks and the horizon of a shard.
+// ClearDigest returns a hash of the horizon of a shard and the clear watermarks
+// above it.
 func (s *Store) ClearDigest(shard int) (digest uint64) {
-	add := func(keyspace uint64, v version.Version) {
-		if !v.IsZero() {
-			digest += ring.Mix(keyspace ^ ring.Mix(v.Time^ring.Mix(v.Incarnation)))
-		}
+	hash := func(keyspace uint64, v version.Version) uint64 {
+		return ring.Mix(keyspace ^ ring.Mix(v.Time^ring.Mix(v.Incarnation)))
 	}
-	add(0, s.clears.horizon.get(shard))
+	horizon := s.clears.horizon.get(shard)
+	if !horizon.IsZero() {
+		digest = hash(0, horizon)
+	}
 	for _, cache := range s.clears.caches() {
-		add(cache.space.Keyspace, cache.watermarks.get(shard))
+		if v := cache.watermarks.get(shard); v.Compare(horizon) > 0 {
+			digest += hash(cache.space.Keyspace, v)
+		}
 	}
 	return digest
 }
@@ -210,85 +221,73 @@ func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
 	for _, cache := range s.clears.caches() {
 		add(cache.space.Name, cache.watermarks.get(shard))
 	}
-	add(HorizonName, s.clears.horizon.get(shard)) // last: it is raised before watermarks are removed
+	add(HorizonName, s.clears.horizon.get(shard))
 	return named
 }
 
-// RaiseClearHorizon replaces the clear watermarks of a shard that are at or below
-// horizon with its GC watermark. It reports whether the horizon was lower. The
-// caller must see to it that the shard's version vector shows the change.
+// RaiseClearHorizon raises the clear horizon of a shard, and reports whether it
+// was lower.
 func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bool) {
 	var cost int64
 	s.clears.mu.Lock()
 	if raised = horizon.Compare(s.clears.horizon.get(shard)) > 0; raised {
-		s.RaiseGC(shard, version.Floors{All: horizon})
-		cost = s.clears.horizon.set(shard, horizon) + s.removeWatermarksLocked(shard, horizon)
+		cost = s.clears.horizon.set(shard, horizon)
 	}
 	s.clears.mu.Unlock()
 	s.Spaces.pay(cost)
 	return raised
 }
 
-// DropClears removes the clear watermarks and the horizon of a shard that this
-// node does not hold.
-func (s *Store) DropClears(shard int) {
+// dropClears removes the clear watermarks and the horizon of a shard.
+func (s *Store) dropClears(shard int) {
 	s.clears.mu.Lock()
-	cost := s.clears.horizon.set(shard, version.Version{}) + s.removeWatermarksLocked(shard, version.Version{Time: math.MaxUint64})
+	cost := s.clears.horizon.set(shard, version.Version{})
+	for _, cache := range s.clears.caches() {
+		cost += s.clears.setLocked(cache.space, shard, version.Version{})
+	}
 	s.clears.mu.Unlock()
 	s.Spaces.pay(cost)
 }
 
-func (s *Store) removeWatermarksLocked(shard int, upTo version.Version) (cost int64) {
-	for _, cache := range s.clears.caches() {
-		if v := cache.watermarks.get(shard); !v.IsZero() && v.Compare(upTo) <= 0 {
-			cost += s.clears.setLocked(cache.space, shard, version.Version{})
-		}
-	}
-	return cost
-}
+// maxAbandoned is the number of abandoned caches at which the older half of them
+// lose their watermarks.
+const maxAbandoned = 512
 
-const (
-	// abandonedBatch is the number of abandoned caches that makes it worth raising
-	// the horizon, which makes the owners of every shard compare their entries.
-	abandonedBatch = 32
-	// maxAbandoned is the number of abandoned caches at which their watermarks
-	// are forgotten however recent they are.
-	maxAbandoned = 512
-	// ClearRetention is how long the watermarks of an abandoned cache are kept,
-	// unless there are too many.
-	ClearRetention = TombstoneTime
-)
-
-// NextClearHorizon returns the version to which the clear horizons should be
-// raised, or the zero version if no watermark needs to be forgotten. It considers
-// the abandoned caches, which are empty and not open in this process.
-//
-// If urgentOnly is set, it returns a version only if there are too many.
-func (s *Store) NextClearHorizon(urgentOnly bool) version.Version {
+// DropExcessClears drops the watermarks of the oldest abandoned caches if there are
+// too many. A member that has missed one of these Clears, or an older snapshot, can
+// then bring the entries of that cache back. No other cache is affected.
+func (s *Store) DropExcessClears() {
 	limit := min(maxAbandoned, s.Spaces.maxForeign()/2)
-	caches := s.clears.caches()
-	if len(caches) < limit && (urgentOnly || len(caches) < abandonedBatch) {
-		return version.Version{}
+	if len(s.clears.caches()) < limit {
+		return
 	}
-	var abandoned []version.Version
-	for id, cache := range caches {
-		if cache.space.Face.Load() != nil || s.LRU.SpaceStats(id).Entries > 0 {
-			continue
-		}
-		if v := cache.watermarks.latest(); s.clock.Believes(v.Time) {
-			abandoned = append(abandoned, v)
+	var abandoned []*clearedCache
+	for _, cache := range s.clears.caches() {
+		if s.isAbandoned(cache.space) && s.clock.Believes(cache.watermarks.latest().Time) {
+			abandoned = append(abandoned, cache)
 		}
 	}
-	slices.SortFunc(abandoned, version.Version.Compare)
-	old := 0
-	for old < len(abandoned) && s.clock.Age(abandoned[old].Time) > ClearRetention {
-		old++
+	if len(abandoned) < limit {
+		return
 	}
-	switch {
-	case len(abandoned) >= limit:
-		return abandoned[max(old-1, len(abandoned)/2)]
-	case old >= abandonedBatch && !urgentOnly:
-		return abandoned[old-1]
+	slices.SortFunc(abandoned, func(a, b *clearedCache) int { return a.watermarks.latest().Compare(b.watermarks.latest()) })
+	abandoned = abandoned[:len(abandoned)/2+1]
+	horizon := abandoned[len(abandoned)-1].watermarks.latest()
+	for shard := range ring.Shards {
+		var cost int64
+		raise := false
+		s.clears.mu.Lock()
+		for _, cache := range abandoned {
+			if v := cache.watermarks.get(shard); !v.IsZero() && v.Compare(horizon) <= 0 {
+				cost += s.clears.setLocked(cache.space, shard, version.Version{})
+				raise = true
+			}
+		}
+		s.clears.mu.Unlock()
+		s.Spaces.pay(cost)
+		if raise && s.RaiseClearHorizon(shard, horizon) {
+			s.Vectors.Touch(shard) // the other owners adopt the horizon by repair
+		}
 	}
-	return version.Version{}
+	s.Spaces.Sweep()
 }

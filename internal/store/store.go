@@ -280,7 +280,7 @@ func (s *Store) evicted(e bytestore.Entry, why bytestore.Reason) {
 // Drop empties a shard that this node owns no more, floors included.
 func (s *Store) Drop(shard int) {
 	s.LRU.DropShard(uint16(shard))
-	s.DropClears(shard)
+	s.dropClears(shard)
 	s.forgotten[shard].Store(nil)
 }
 

@@ -43,5 +43,8 @@ func (s *Caches) localConsistency(cache string) protocol.Consistency {
 	case sp != nil && sp.Face.Load() != nil:
 		return protocol.Available
 	}
+	if l := s.held.Load(); l != nil && l.Holds(cache) {
+		return protocol.Linearizable
+	}
 	return protocol.UnknownConsistency
 }

@@ -179,7 +179,7 @@ func (wr *Writer) stampClear(ctx context.Context, sp *store.Space, shards []int,
 	}
 	wr.shards.ClearHere(sp, floor, shards)
 	wr.store.Modified()
-	defer wr.shards.ForgetExcessClears()
+	defer wr.store.DropExcessClears()
 	missing, cause := wr.replicator.SpreadFloor(ctx, sp, floor, shards)
 	if errors.Is(cause, protocol.ErrClock) && floor.Time > wr.local.HLC.Read() {
 		return wr.stampClear(ctx, sp, shards, until) // the clock was ahead, and has been set right
@@ -202,7 +202,7 @@ func (wr *Writer) ServeFloor(ctx context.Context, from mux.Identity, req mux.Req
 	}
 	news := wr.shards.ClearHere(sp, floor, shards)
 	wr.store.Modified()
-	defer wr.shards.ForgetExcessClears()
+	defer wr.store.DropExcessClears()
 	if len(news) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
 		wr.replicator.PassOnFloor(ctx, sp, floor, news, from.Incarnation)
 	}
