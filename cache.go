@@ -315,7 +315,7 @@ func (c *Cache[V]) loadedOf(key string, v V, err error) protocol.Loaded {
 // failed is a load that ended with an error of the loader or the Codec.
 func (c *Cache[V]) failed(key string, err error) protocol.Loaded {
 	if p := new(callback.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
-		c.n.reader.LogPanic(c.sp, key, p) // of a Codec; one of another cache's loader is logged already
+		c.n.loader.LogPanic(c.sp, key, p) // of a Codec; one of another cache's loader is logged already
 	}
 	return protocol.Loaded{Err: protocol.Told(err)}
 }
@@ -396,6 +396,9 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		give(key, value)
 	}
 	c.replaceMany(ctx, odd, load, spent, values, failed)
+	for key := range failed {
+		delete(values, key) // a duplicate key may have both succeeded and failed
+	}
 	return values, keysError(failed)
 }
 

@@ -52,7 +52,7 @@ func (c *Cache[V]) Close() error {
 		if running := f.Loads.Shut(callback.CloseGrace); running > 0 {
 			c.n.local.Log.Warn("cache closed while its loader runs", "cache", c.sp.Name, "calls", running)
 		}
-		c.n.reader.Closed(c.sp)
+		c.n.loader.CacheClosed(c.sp)
 		c.n.limits.Disown(c.sp)
 		c.n.store.Spaces.Release(c.sp)
 		c.n.strong.Released()

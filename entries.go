@@ -51,6 +51,9 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 			entries[good[i]] = e
 		}
 	}
+	for key := range failed {
+		delete(entries, key) // a duplicate key may have both succeeded and failed
+	}
 	return entries, keysError(failed)
 }
 
@@ -176,7 +179,8 @@ func (c *Cache[V]) page(ctx context.Context, from protocol.Place, most int, valu
 	return found, next, c.scanError(err)
 }
 
-// All goes through the cache, in the whole cluster: each key that has a value all the while comes
+// All goes through the cache, in the whole cluster. It includes keys that only a replica still
+// holds, which a Get on another member may not find. Each key that has a value all the while comes
 // once, in no order that means anything. It ends early when ctx ends or an owner of some keys
 // cannot be reached: [Cache.AllErr] tells. It holds some 100 KiB of values of each member at a time,
 // or one that is larger. Going through a cache does not count as reading its values: not in

@@ -18,6 +18,7 @@ import (
 	"github.com/peercache/peercache/internal/clock"
 	"github.com/peercache/peercache/internal/dispatch"
 	"github.com/peercache/peercache/internal/limits"
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/membership"
 	"github.com/peercache/peercache/internal/memory"
@@ -50,6 +51,7 @@ type Node struct {
 	store      *store.Store
 	shards     *repair.Shards
 	replicator *replication.Replicator
+	loader     *load.Loader
 	reader     *read.Reader
 	writer     *write.Writer
 	membership *membership.Membership
@@ -169,7 +171,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.memory = memory.New(n.local, cfg.MaxBytes, cfg.MaxValueBytes)
 	n.store = n.memory.Connect(store.Options{
 		Self: n.local.Incarnation, Now: n.local.Clock.Elapsed, Clock: n.local.HLC,
-		Wrote:    func(sp *store.Space, key string) { n.reader.Wrote(sp, key) },
+		Wrote:    func(sp *store.Space, key string) { n.loader.Invalidate(sp, key) },
 		Modified: func() { n.restarter.Modified() },
 		Used:     func(hash uint64) { n.shards.Heat.Note(hash) },
 		Renewed:  func(hash uint64) { n.shards.NoteRenewed(hash) }, Told: n.limits.Holds, Watch: n.watch(),
@@ -195,17 +197,17 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		CompareClock: n.membership.CompareClock, MaxBody: n.memory.MaxBody, Underway: n.memory.UnderwayMost, Panicked: n.reportPanic,
 	})
 	n.shards = repair.New(n.local, n.store, n.peers, repair.Hooks{
-		MaxBody: n.memory.MaxBody, Serving: n.peers.Inbound.Serving.Load, Filled: n.tellFilled, Cleared: func(sp *store.Space, is func(string) bool) { n.reader.Cleared(sp, is) },
+		MaxBody: n.memory.MaxBody, Serving: n.peers.Inbound.Serving.Load, Filled: n.tellFilled, Cleared: func(sp *store.Space, is func(string) bool) { n.loader.InvalidateIf(sp, is) },
 		Search: func(ctx context.Context) { n.membership.Search(ctx) }, Met: func() int64 { return n.membership.Met() },
 	})
 	n.membership.Connect(n.peers, n.shards)
 	n.limits.Connect(n.store, n.peers)
 	n.replicator = replication.New(n.local, n.store, n.peers, n.shards)
-	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.replicator, n.memory.MaxBody, n.memory.CheckValue)
-	n.reader.Places = callback.NewPlaces(cfg.MaxLoads)
+	n.loader = load.New(n.local, n.store, otherOwners{n.shards, n.replicator}, cfg.MaxLoads, n.memory.CheckValue)
+	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.memory.MaxBody)
 	n.writer = write.New(n.local, n.store, n.peers, n.shards, n.replicator, n.memory.CheckWrite)
 	together := strong.Parts{
-		Local: n.local, Store: n.store, Peers: n.peers, Memory: n.memory, Reader: n.reader, Algorithm: cfg.Consensus, Lost: n.tellGroupLost,
+		Local: n.local, Store: n.store, Peers: n.peers, Memory: n.memory, Reader: n.reader, Loader: n.loader, Algorithm: cfg.Consensus, Lost: n.tellGroupLost,
 	}
 	if !cfg.alone() {
 		together.Settle = cfg.Heartbeat.Timeout
@@ -232,6 +234,12 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.local.Pauses.Init(n.local.Clock, cfg.Heartbeat.Timeout/2, n.paused)
 	n.local.Awake = clock.NewAwake(n.local.Tasks, n.local.Pauses.Span != 0) // without cycles time may not be real
 	return n, nil
+}
+
+// otherOwners implements load.Cluster.
+type otherOwners struct {
+	*repair.Shards
+	*replication.Replicator
 }
 
 func (n *Node) reportPanic(p *callback.PanicError) {
@@ -283,6 +291,6 @@ var _ http.Handler = (*Node)(nil)
 func init() {
 	parts.Of = func(node any) parts.Parts {
 		n := node.(*Node)
-		return parts.Parts{Local: n.local, Store: n.store, Peers: n.peers, Shards: n.shards, Reader: n.reader, Writer: n.writer}
+		return parts.Parts{Local: n.local, Store: n.store, Peers: n.peers, Shards: n.shards, Loader: n.loader, Writer: n.writer}
 	}
 }

@@ -22,10 +22,17 @@ const (
 // are this process's own: another member may have the same cache with others,
 // or not at all. The zero Options make a plain store.
 type Options[V any] struct {
-	// Load makes the value of a key that no member holds. It runs once in the whole cluster for all
-	// callers, on the key's primary where that has the cache (for a [Linearizable] cache on the
-	// member that asks first), and not longer than LoadTimeout. Its ctx carries the values of the
-	// first caller's context if that is in the same process, and ends when no caller waits any more.
+	// Load returns the value of a key that no member holds. It runs once in the
+	// cluster for all concurrent callers: on the key's primary if that process has
+	// created the cache, and otherwise on a member that requests the key. The loader
+	// of a [Linearizable] cache always runs on the member that requests it first.
+	//
+	// ctx has the values of the first caller's context, if that caller is in the
+	// same process, but not its deadline. A load that has started continues after
+	// its callers have left, and its value is stored. ctx ends when LoadTimeout
+	// passes, when the cache is closed, or when the key is written, deleted or
+	// cleared. After a write, the waiting callers read the key again.
+	//
 	// [ErrNotFound] says that there is no such value; any other error reaches the callers as a
 	// [*LoadError] and is not kept. A panic, or a call of runtime.Goexit, becomes such an error, a
 	// [*PanicError] in it, and is logged with its stack.
@@ -58,23 +65,27 @@ type Options[V any] struct {
 	// load dies, the one that takes its place has what is left; how long it takes to
 	// find out does not count. Give it twice what a load may well take. 0: 30 s.
 	//
-	// A loader that does not return when its context ends is not called again and
-	// again beside itself. While one call of it runs, the next for the same key on
-	// that member begins LoadTimeout after it; while two run, twice as long after
-	// the second; then four times, and so on, but at most a minute, or LoadTimeout if
-	// that is longer. Callers that come meanwhile wait for a call that runs, whose
-	// value they get if it returns within LoadTimeout of its beginning and the key has
-	// not been written, or for the next, LoadTimeout at most.
+	// Calls of a loader that ignores its context are limited. A member runs at most
+	// four calls for a key at a time. Once a call has exceeded LoadTimeout, the next
+	// call for the key is delayed by an exponential backoff that starts at
+	// LoadTimeout and ends at a minute, or at LoadTimeout if that is longer.
 	LoadTimeout time.Duration
 
 	// MaxLoads bounds how many calls of Load and LoadMany run at a time on this node, and so what
 	// the source of the values has to bear. 0: no bound but [Config].MaxLoads, which holds for all
 	// caches together. One call of LoadMany counts as one. A load counts on the member that runs it.
 	//
-	// Others wait their turn, as a part of their LoadTimeout; [CacheStats].LoadsQueued counts them. A
-	// loader that waits for another key, for more than 10 ms, gives its turn to others meanwhile,
-	// and what it waits for goes first: so loads that need each other get through. One that does not
-	// return when its context ends counts for a minute more, or LoadTimeout if that is longer.
+	// Further loads are queued, which counts against their LoadTimeout; see
+	// [CacheStats].LoadsQueued. The queue is first in, first out while it is short.
+	// Under overload the newest load goes first, so that the source works for callers
+	// that are still waiting. A load that cannot start in time fails with a
+	// [*LoadError] that names MaxLoads, and a load whose callers have all left is
+	// dropped from the queue.
+	//
+	// A loader that waits for another key for more than 10 ms yields its slot, and
+	// the load of that key goes first, so dependent loads do not deadlock. A loader
+	// that ignores the end of its context keeps its slot for another minute, or for
+	// LoadTimeout if that is longer.
 	MaxLoads int
 
 	// Consistency is [Available] or [Linearizable], for all members alike.
@@ -154,9 +165,10 @@ type Options[V any] struct {
 	//     monotonic reading. It keeps its offset, unless the offset is not a whole
 	//     number of minutes; then it may come back in UTC.
 	//   - Two pointers to one variable come back as pointers to two copies.
-	//   - A type with marshal methods is compared by its Equal, Cmp or Compare
-	//     method if it has one, and a json.RawMessage loses its white space.
-	//     Kubernetes timestamps have the precision that their API defines.
+	//   - A type that encodes itself is compared by its Equal, Cmp or Compare method
+	//     if it has one, and is trusted if it contains a mutex. It chooses the zone
+	//     of its times. Kubernetes timestamps have the precision of their API.
+	//   - A json.RawMessage loses its white space, and comes back as null if empty.
 	//
 	// All members should use the same type and codec for a cache. A struct may
 	// gain or lose fields between two versions of a program. A value that cannot

@@ -6,18 +6,18 @@ import (
 	"sync"
 	"time"
 
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/read"
 	"github.com/peercache/peercache/internal/write"
 )
 
 // replace deals with an entry that V cannot be made of any more. With a loader it is a miss: the value is loaded and
 // takes the entry's place if that is still there. spent is what the call has waited for loads before.
-func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, load bool, spent time.Duration, why error) (v V, ok bool, err error) {
+func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, mayLoad bool, spent time.Duration, why error) (v V, ok bool, err error) {
 	if !c.loads {
 		return v, false, why
 	}
-	if !load {
+	if !mayLoad {
 		return v, false, nil
 	}
 	r := c.n.reader.LoadAgain(ctx, c.sp, key, spent)
@@ -53,18 +53,18 @@ type undecodable struct {
 }
 
 // replaceMany is replace for the keys of one call.
-func (c *Cache[V]) replaceMany(ctx context.Context, odd []undecodable, load bool, spent time.Duration, values map[string]V, failed map[string]error) {
+func (c *Cache[V]) replaceMany(ctx context.Context, odd []undecodable, mayLoad bool, spent time.Duration, values map[string]V, failed map[string]error) {
 	if len(odd) == 0 {
 		return
 	}
 	var mu sync.Mutex
 	var wait sync.WaitGroup
-	turns := read.NewTurns(len(odd), read.LoadsAtOnce, max(c.opts.LoadTimeout-spent, 0)/2)
+	pacer := load.NewPacer(len(odd), load.Concurrency, max(c.opts.LoadTimeout-spent, 0)/2)
 	for _, o := range odd {
-		after, done := turns.Next()
+		after, done := pacer.Next()
 		wait.Go(func() {
 			defer done()
-			v, ok, err := c.replace(ctx, o.key, &o.entry, load, spent+after, o.why)
+			v, ok, err := c.replace(ctx, o.key, &o.entry, mayLoad, spent+after, o.why)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {

@@ -349,8 +349,8 @@ func TestValueOfALateLoadIsDropped(t *testing.T) {
 	}
 }
 
-// A value that a load brings for no caller is not shared with those that came after the
-// key was deleted.
+// Later callers share a load whose first caller has left. If the key has been
+// deleted since, they start a new load at once.
 func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 	for _, deleted := range []bool{false, true} {
 		t.Run(fmt.Sprint("deleted ", deleted), func(t *testing.T) {
@@ -365,14 +365,14 @@ func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 				began := time.Now()
 				_, err := all[1].Get(ctx, key)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
-				want := int64(1)
+				want, took := int64(1), time.Second
 				if deleted {
 					require.NoError(t, all[1].Delete(t.Context(), key))
-					want = 2
+					want, took = 2, 1100*time.Millisecond
 				}
 				getAll(t, 9, key, "value of "+key, all...)
 				require.EqualValues(t, want, h.calls.Load())
-				require.Equal(t, time.Duration(want)*time.Second, time.Since(began).Round(100*time.Millisecond))
+				require.Equal(t, took, time.Since(began).Round(100*time.Millisecond))
 			})
 		})
 	}

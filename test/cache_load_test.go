@@ -144,7 +144,9 @@ func TestCallerWhoGivesUpLeavesAlone(t *testing.T) {
 	}
 }
 
-func TestLoadStopsWhenAllHaveLeft(t *testing.T) {
+// A load that has started continues after its callers have left, and its value
+// is stored.
+func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
 	for _, lent := range []bool{false, true} {
 		t.Run(fmt.Sprint("lent ", lent), func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
@@ -173,16 +175,14 @@ func TestLoadStopsWhenAllHaveLeft(t *testing.T) {
 				require.EqualValues(t, 1, src.running.Load())
 				cancel()
 				wg.Wait()
-				time.Sleep(10 * time.Millisecond) // until the owner knows
-				require.EqualValues(t, 1, src.stopped.Load())
-				require.EqualValues(t, 1, src.calls.Load())
+				time.Sleep(time.Minute)
+				require.Zero(t, src.stopped.Load())
 				for _, n := range c.Nodes {
 					require.Zero(t, inside(n).FlightsUnderWay())
 				}
 
-				src.takes = 0
 				getAll(t, 3, key, "value of "+key, all...)
-				require.EqualValues(t, 2, src.calls.Load())
+				require.EqualValues(t, 1, src.calls.Load())
 			})
 		})
 	}
@@ -442,8 +442,8 @@ func TestConnectionBreaksUnderALoad(t *testing.T) {
 	})
 }
 
-// A load whose only asker has gone goes on for a moment, and is stopped then.
-func TestLoadStopsAfterItsAskerDied(t *testing.T) {
+// A load whose only caller has died runs until LoadTimeout.
+func TestLoadOutlivesItsCaller(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		src := &source{takes: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
@@ -452,7 +452,9 @@ func TestLoadStopsAfterItsAskerDied(t *testing.T) {
 		go all[2].Get(context.Background(), key)
 		time.Sleep(time.Second)
 		c.Kill(2)
-		time.Sleep(3 * time.Second)
+		time.Sleep(28 * time.Second)
+		require.Zero(t, src.stopped.Load())
+		time.Sleep(2 * time.Second)
 		require.EqualValues(t, 1, src.calls.Load())
 		require.EqualValues(t, 1, src.stopped.Load())
 	})

@@ -359,8 +359,8 @@ func TestManyAndSingleShareLoads(t *testing.T) {
 	})
 }
 
-// The callers of a load made for many keys leave as those of a single one do.
-func TestLoadManyStopsWhenAllHaveLeft(t *testing.T) {
+// A call of LoadMany continues after its callers have left, until LoadTimeout.
+func TestLoadManyOutlivesItsCallers(t *testing.T) {
 	bubble(t, func(t *testing.T) {
 		var running, stopped atomic.Int64
 		c := peercachetest.NewCluster(t, 3)
@@ -384,7 +384,9 @@ func TestLoadManyStopsWhenAllHaveLeft(t *testing.T) {
 		require.Zero(t, stopped.Load())
 		cancel()
 		require.ErrorIs(t, <-done, context.Canceled)
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(time.Minute)
+		require.Zero(t, stopped.Load())
+		time.Sleep(time.Hour)
 		require.Equal(t, running.Load(), stopped.Load())
 	})
 }

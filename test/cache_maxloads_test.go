@@ -216,14 +216,15 @@ func TestMaxLoadsOfLoadsThatAreNeeded(t *testing.T) {
 		require.NoError(t, err)
 		go users.Get(ctx, "first")
 		synctest.Wait()
-		go orders.Get(ctx, "last")
-		synctest.Wait()
+		// In the middle of the queue, the load would be late in FIFO and in LIFO order.
 		for i := range 100 {
+			if i == 50 {
+				go users.Get(ctx, "last")
+			}
 			go users.Get(ctx, fmt.Sprint(i))
+			synctest.Wait()
 		}
-		synctest.Wait()
-		go users.Get(ctx, "last")
-		synctest.Wait()
+		time.Sleep(900 * time.Millisecond)
 		began := time.Now()
 		_, err = orders.Get(ctx, "last")
 		require.NoError(t, err)

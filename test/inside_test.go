@@ -159,7 +159,7 @@ func (n within) ExpiresIn(cache, key string) (time.Duration, bool) {
 func (n within) Filled() bool { return n.Shards.UnfilledCount() == 0 }
 
 // FlightsUnderWay returns how many loads can be joined on the node.
-func (n within) FlightsUnderWay() int { return n.Reader.LoadsUnderWay() }
+func (n within) FlightsUnderWay() int { return n.Loader.InFlight() }
 
 // ForgetOther does what the node does when it forgets a write that was made now, of
 // another key of a key's shard, and has no room for a floor of that key alone.

@@ -8,8 +8,13 @@ import (
 	"time"
 )
 
-// Places bound how many calls run at a time. Who waits for one gets it in turn, but that calls
-// which others wait for go first. They may be used concurrently; nil places bound nothing.
+// Places is a semaphore that bounds the calls that run at a time. It is safe for
+// concurrent use; a nil *Places has no bound.
+//
+// Calls that other calls wait for go first. The rest are served in adaptive LIFO
+// order (Maurer, "Fail at Scale", ACM Queue 2015): first in, first out while the
+// queue drains quickly, and newest first once it does not. Under overload the
+// oldest calls are close to their deadlines, so serving them would waste the slot.
 type Places struct {
 	mu    sync.Mutex
 	free  int       // guarded by mu; 0 while a call waits
@@ -47,21 +52,30 @@ func (p *Places) give() {
 }
 
 func (p *Places) giveLocked() {
-	for _, queue := range []*list.List{&p.first, &p.rest} {
-		if next := queue.Front(); next != nil {
-			c := queue.Remove(next).(*claim)
-			c.at = nil
-			close(c.given)
-			return
+	queue, next := &p.first, p.first.Front()
+	if next == nil {
+		queue, next = &p.rest, p.rest.Front()
+		if next != nil && time.Since(next.Value.(*claim).since) > lifoAfter {
+			next = p.rest.Back()
 		}
 	}
-	p.free++
+	if next == nil {
+		p.free++
+		return
+	}
+	c := queue.Remove(next).(*claim)
+	c.at = nil
+	close(c.given)
 }
+
+// lifoAfter is the queueing delay at which Places switches to LIFO order.
+const lifoAfter = 10 * time.Millisecond
 
 // A claim is that of one call to one of some places.
 type claim struct {
 	of *Places
 
+	since time.Time     // when it began to wait
 	given chan struct{} // closed when the call has its place
 	at    *list.Element // guarded by of.mu; in a queue of the places; nil: it does not wait
 	first bool          // guarded by of.mu; that queue is the one which goes first
@@ -78,7 +92,7 @@ func (c *claim) take(ctx context.Context, urgent *atomic.Bool) error {
 		p.mu.Unlock()
 		return nil
 	}
-	c.given = make(chan struct{})
+	c.since, c.given = time.Now(), make(chan struct{})
 	if c.first = urgent.Load(); c.first {
 		c.at = p.first.PushBack(c)
 	} else {

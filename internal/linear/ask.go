@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/task"
@@ -59,6 +60,7 @@ func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got G
 			return Got{held.out(l.Clock.Elapsed()), held.IsValue(), true, false}, nil
 		}
 	}
+	restarts := 0
 	err = l.ask(ctx, number, true, func(p *plan, to ring.Member, first bool) (protocol.Answer, error) {
 		q.Generation, q.Epoch, q.First = p.Generation, p.number(), first
 		if other, _ := l.owner(p, number, first, to.Incarnation); !first && other.Incarnation != to.Incarnation {
@@ -68,7 +70,12 @@ func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got G
 	}, func(a *protocol.Answer) error {
 		switch a.Kind {
 		case protocol.AnswerLoad:
-			got.Cell, err = l.load(ctx, n, a.Cell.Op, loader)
+			got.Cell, err = l.load(ctx, n, a.Cell.Op, loader, restarts < load.MaxRestarts)
+			if err == errInvalidated {
+				restarts++
+				q.Load = newID()
+				return errAgain
+			}
 			got.Found, got.Loaded = err == nil && got.IsValue(), true
 			return err
 		case protocol.AnswerCell:
@@ -263,9 +270,16 @@ func (l *Caches) answerOf(ctx context.Context, to ring.Member, op uint8, body []
 // errLarge is what others hear of a value that some members cannot take at all: a caller that waits for it makes it again.
 var errLarge = fmt.Errorf("%w: what was loaded is too large to be sent", protocol.ErrUnavailable)
 
-// load makes the value of a key, and has it kept unless the key was written meanwhile. That goes on when the
-// caller has gone, since others may wait for it.
-func (l *Caches) load(ctx context.Context, n protocol.Name, id uint64, loader Loader) (c protocol.Cell, err error) {
+var (
+	errInvalidated = fmt.Errorf("%w: load invalidated by a write", protocol.ErrUnavailable)
+	errNotStarted  = fmt.Errorf("%w: load dropped before it started", protocol.ErrUnavailable)
+)
+
+// load runs the load that the primary has assigned to this call, and has its value
+// stored unless the key has been written meanwhile. A load that has started
+// continues after the caller has left. If cancellable is set, a write of the key
+// cancels the load, and the error is errInvalidated.
+func (l *Caches) load(ctx context.Context, n protocol.Name, id uint64, loader Loader, cancellable bool) (c protocol.Cell, err error) {
 	ended := make(chan struct{})
 	var made protocol.Cell
 	var failed error
@@ -274,13 +288,28 @@ func (l *Caches) load(ctx context.Context, n protocol.Name, id uint64, loader Lo
 		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()
 		defer context.AfterFunc(life, cancel)()
-		said := time.AfterFunc(callTime, func() { l.sayLoads(ctx, n, id) })
-		defer said.Stop()
-		made, failed = loader(ctx)
+		loading, invalidate := context.WithCancelCause(ctx)
+		defer invalidate(nil)
+		keepalive := time.AfterFunc(callTime, func() {
+			l.keepLoadAlive(ctx, n, id, func() {
+				if cancellable {
+					invalidate(errInvalidated)
+				}
+			})
+		})
+		defer keepalive.Stop()
+		made, failed = loader(loading)
+		if failed != nil && context.Cause(loading) == errInvalidated {
+			failed = errInvalidated
+		}
 		made.Name, made.Op = n, id
 		made.Flags |= protocol.FlagEvictable
+		// After ErrUnavailable, the primary assigns the load to another waiter.
 		q := &protocol.Change{Cell: made, Load: id, Failed: failed}
-		if made.Flags&protocol.FlagPassing != 0 && len(made.Value) > protocol.DefaultMaxValueBytes {
+		switch {
+		case errors.Is(failed, protocol.ErrLoadQueued), failed == context.Canceled, failed == context.DeadlineExceeded:
+			q.Failed = errNotStarted
+		case made.Flags&protocol.FlagPassing != 0 && len(made.Value) > protocol.DefaultMaxValueBytes:
 			q.Value, q.Failed = nil, errLarge
 		}
 		if v, err := l.Change(ctx, q); err == nil {
@@ -297,13 +326,17 @@ func (l *Caches) load(ctx context.Context, n protocol.Name, id uint64, loader Lo
 	}
 }
 
-// sayLoads tells the primary of a key now and then that a load goes on, until ctx ends.
-func (l *Caches) sayLoads(ctx context.Context, n protocol.Name, id uint64) {
+// keepLoadAlive periodically tells the primary of a key that a load is still
+// running, until ctx ends. It calls invalidated if the key has been written since.
+func (l *Caches) keepLoadAlive(ctx context.Context, n protocol.Name, id uint64, invalidated func()) {
 	l.Go(func(context.Context) {
 		for ctx.Err() == nil {
 			if p := l.plan.Load(); p != nil {
 				if m, ok := p.primary(shardOf(n)); ok {
-					_, _ = l.findAt(ctx, m, &protocol.Find{Name: n, Epoch: p.number(), First: true, Load: id, Loads: true})
+					a, err := l.findAt(ctx, m, &protocol.Find{Name: n, Epoch: p.number(), First: true, Load: id, Loads: true})
+					if err == nil && a.Kind == protocol.AnswerAbsent {
+						invalidated()
+					}
 				}
 			}
 			task.Sleep(ctx, callTime)

@@ -80,7 +80,7 @@ func TestLateQuestionBesideALoad(t *testing.T) {
 			_, err := ps.replica.Change(ctx, &protocol.Change{Cell: protocol.Cell{Name: ps.name, Flags: protocol.FlagTombstone}})
 			ps.primary.find(ctx, q)
 			return protocol.Cell{Value: []byte("old")}, err
-		})
+		}, true)
 		require.NoError(t, err)
 		got, err := ps.none.Get(ctx, ps.name, nil)
 		require.NoError(t, err)

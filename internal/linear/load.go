@@ -112,12 +112,16 @@ func (l *Caches) find(ctx context.Context, q *protocol.Find) protocol.Answer {
 	}
 }
 
-// goesOn notes that a load still runs.
+// goesOn notes that a load still runs. It answers AnswerAbsent if a write has
+// invalidated the load.
 func (l *Caches) goesOn(sh *shard, q *protocol.Find) protocol.Answer {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	if f := sh.loads[q.Load]; f != nil && !f.over {
 		f.until = l.Clock.Elapsed() + lentTime
+		if sh.flights[q.Name] != f {
+			return protocol.Answer{Kind: protocol.AnswerAbsent, Epoch: q.Epoch}
+		}
 	}
 	return protocol.Answer{Kind: protocol.AnswerWorks, Epoch: q.Epoch}
 }

@@ -138,7 +138,7 @@ func (c *Conn) Abort(err error) {
 	c.giveUpLocked(failed)
 	c.mu.Unlock()
 
-	c.cancel(&brokenError{err})
+	c.cancel(err)
 	for _, cl := range failed {
 		cl.err = &CallError{Sent: cl.sent, Err: err}
 		c.finish(cl)

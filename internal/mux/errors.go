@@ -59,20 +59,6 @@ func (e *CallError) Unwrap() []error {
 	return []error{e.Err, ErrNotSent}
 }
 
-// A brokenError is the cause with which a handler's context ends when its
-// connection broke, for the reason err.
-type brokenError struct{ err error }
-
-// Error implements error.
-func (e *brokenError) Error() string { return fmt.Sprintf("peercache: connection broke: %v", e.err) }
-
-// Broke reports whether ctx, a handler's, ended because the connection broke: the
-// peer has not cancelled the call, and may make it again.
-func Broke(ctx context.Context) bool {
-	var broken *brokenError
-	return errors.As(context.Cause(ctx), &broken)
-}
-
 // RemoteError is the peer's refusal or failure to serve a request.
 type RemoteError struct {
 	Code wire.ErrorCode

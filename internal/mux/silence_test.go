@@ -152,35 +152,6 @@ func TestSilenceOfALateProcess(t *testing.T) {
 	}
 }
 
-// A handler learns whether the connection broke or the call was cancelled.
-func TestBroke(t *testing.T) {
-	for name, end := range map[string]func(c, s *Conn, cancel func()){
-		"cancelled":   func(_, _ *Conn, cancel func()) { cancel() },
-		"broke there": func(c, _ *Conn, _ func()) { c.Abort(nil) },
-		"broke here":  func(_, s *Conn, _ func()) { s.Abort(nil) },
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				broke := make(chan bool, 1)
-				_, c, s := linked(t, Options{}, Options{Serve: func(ctx context.Context, _ Request, _ func(Reply) bool) Reply {
-					<-ctx.Done()
-					broke <- Broke(ctx)
-					return Reply{}
-				}})
-				ctx, cancel := context.WithCancel(t.Context())
-				go func() {
-					synctest.Wait()
-					end(c, s, cancel)
-				}()
-				_, err := c.Call(ctx, Request{Op: 1}, nil)
-				require.Error(t, err)
-				require.Equal(t, name != "cancelled", <-broke)
-				cancel()
-			})
-		})
-	}
-}
-
 // It makes no difference that more is sent all the time, or that the socket
 // takes no more.
 func TestSilenceWhileMuchIsSent(t *testing.T) {

@@ -2,9 +2,9 @@
 package parts
 
 import (
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/peer"
-	"github.com/peercache/peercache/internal/read"
 	"github.com/peercache/peercache/internal/repair"
 	"github.com/peercache/peercache/internal/store"
 	"github.com/peercache/peercache/internal/write"
@@ -16,7 +16,7 @@ type Parts struct {
 	Store  *store.Store
 	Peers  *peer.Pool
 	Shards *repair.Shards
-	Reader *read.Reader
+	Loader *load.Loader
 	Writer *write.Writer
 }
 

@@ -67,7 +67,7 @@ type LoadError struct {
 // Error returns the member and what its loader returned.
 func (e *LoadError) Error() string {
 	hint := ""
-	if errors.Is(e.Err, context.DeadlineExceeded) {
+	if errors.Is(e.Err, context.DeadlineExceeded) && !errors.Is(e.Err, ErrLoadQueued) {
 		hint = " (Options.LoadTimeout)"
 	}
 	return prefix.Text(fmt.Sprintf("load failed on %s: %v%s", e.Member, e.Err, hint))
@@ -204,3 +204,6 @@ func FailureOf(code uint8, body []byte) error {
 	}
 	return &AnsweredError{err}
 }
+
+// ErrLoadQueued is wrapped by the error of a load that could not start in time.
+var ErrLoadQueued = errors.New("MaxLoads reached, and the load was still queued")

@@ -3,7 +3,6 @@ package read
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -13,8 +12,6 @@ import (
 	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/task"
 	"github.com/peercache/peercache/internal/version"
 	"github.com/peercache/peercache/tracing"
 )
@@ -253,45 +250,5 @@ func (o *opening) abandon(rd *Reader) {
 		_, err := o.pending.Wait(ended, nil)
 		o.end(err)
 		rd.peers.Leave(o.r)
-	}
-}
-
-// loadLent runs the loader for an owner that cannot, and brings it the outcome. The owner answers
-// the question with it, as it does the questions of others. The load ends with the question: the
-// owner then lends it to another caller.
-func (rd *Reader) loadLent(life, question context.Context, sp *store.Space, key string, flight uint64, owner ring.Member) {
-	face := sp.Loader()
-	if face == nil {
-		return // the question ends with the cache
-	}
-	ctx, cancel := context.WithCancel(question)
-	defer cancel()
-	stop := context.AfterFunc(life, cancel)
-	defer stop()
-	l := rd.callLoader(ctx, face, sp, key, nil)
-	if ctx.Err() != nil || face.Life.Err() != nil {
-		return
-	}
-	lent := &protocol.Lent{Cache: sp.Name, Key: key, Flight: flight, Loaded: l}
-	err := rd.bringLent(ctx, owner, lent)
-	if peer.IsTooLarge(err) { // an error fits
-		lent.Loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: fmt.Errorf("%w: a value of %d bytes was loaded: %w", protocol.ErrTooLarge, len(l.Value), err)}}
-		err = rd.bringLent(ctx, owner, lent)
-	}
-	if err != nil {
-		rd.local.Log.Debug("a load could not be brought to its owner", "peer", owner.String(), "err", err)
-	}
-}
-
-// bringLent brings the outcome of a lent load to the owner, again and again if connections break on the way: the
-// owner waits for it, and so do all that ask for the key.
-func (rd *Reader) bringLent(ctx context.Context, owner ring.Member, lent *protocol.Lent) error {
-	for {
-		err := rd.peers.CallLent(ctx, owner, lent)
-		var call *mux.CallError
-		if !errors.As(err, &call) || peer.IsFinal(err) || peer.IsGone(err) || ctx.Err() != nil {
-			return err
-		}
-		task.Sleep(ctx, peer.DialBackoff)
 	}
 }

@@ -5,18 +5,17 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/peercache/peercache/internal/bytestore"
 	"github.com/peercache/peercache/internal/cluster"
 	"github.com/peercache/peercache/internal/codec"
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/version"
 	"github.com/peercache/peercache/internal/wire"
 	"github.com/peercache/peercache/tracing"
 )
@@ -155,9 +154,9 @@ type ownerNumber uint16
 func (n ownerNumber) Same(o ownerNumber) bool { return n == o }
 
 // findEach asks for keys one by one, many at a time.
-func (rd *Reader) findEach(ctx context.Context, sp *store.Space, keys []string, places []int, load bool, results []Result) {
+func (rd *Reader) findEach(ctx context.Context, sp *store.Space, keys []string, places []int, mayLoad bool, results []Result) {
 	within := time.Duration(0)
-	if load {
+	if mayLoad {
 		spent := time.Duration(0)
 		for _, i := range places {
 			spent = max(spent, results[i].Spent)
@@ -165,145 +164,33 @@ func (rd *Reader) findEach(ctx context.Context, sp *store.Space, keys []string, 
 		within = max(sp.LoadLimit()-spent, 0) / 2
 	}
 	var wait sync.WaitGroup
-	turns := NewTurns(len(places), LoadsAtOnce, within)
+	pacer := load.NewPacer(len(places), load.Concurrency, within)
 	for _, i := range places {
-		after, done := turns.Next()
+		after, done := pacer.Next()
 		if within == 0 {
 			after = 0
 		}
 		wait.Go(func() {
 			defer done()
-			results[i] = rd.findWithin(ctx, sp, keys[i], load, results[i].Spent+after)
+			results[i] = rd.findWithin(ctx, sp, keys[i], mayLoad, results[i].Spent+after)
 		})
 	}
 	wait.Wait()
 }
 
 // findOwn answers for keys of which this node is the first owner and holds nothing.
-func (rd *Reader) findOwn(ctx context.Context, sp *store.Space, keys []string, places []int, load bool, results []Result) {
+func (rd *Reader) findOwn(ctx context.Context, sp *store.Space, keys []string, places []int, mayLoad bool, results []Result) {
 	face := sp.Loader()
-	if !load || face == nil || face.LoadMany == nil {
-		rd.findEach(ctx, sp, keys, places, load, results)
+	if !mayLoad || face == nil || face.LoadMany == nil {
+		rd.findEach(ctx, sp, keys, places, mayLoad, results)
 		return
 	}
 	missing := make([]string, len(places))
 	for k, i := range places {
 		missing[k] = keys[i]
 	}
-	loaded := rd.loadTogether(ctx, face, sp, missing)
-	for _, i := range places {
-		results[i] = loaded[keys[i]]
-	}
-}
-
-// loadTogether loads keys with as few calls of LoadMany as may be, but for those
-// that are being loaded already.
-func (rd *Reader) loadTogether(ctx context.Context, face *store.Face, sp *store.Space, keys []string) map[string]Result {
-	all := make(map[string]*flight, len(keys))
-	mine := make(map[string]*flight)
-	for _, key := range keys {
-		f := rd.flights.join(flightKey{sp, key}, func(f *flight) {
-			f.base, f.v, f.keep = rd.store.Base(sp, key), rd.local.HLC.Next(), true
-		})
-		defer rd.flights.leave(ctx, f)
-		f.hurry(ctx)
-		all[key] = f
-		select {
-		case <-f.turn:
-			if rd.loadings.free(f.key, face.Timeout) {
-				mine[key] = f
-			} else if !rd.local.Go(func(context.Context) { rd.runFlight(face, ctx, sp, key, f) }) {
-				rd.flights.end(f, Result{Err: protocol.ErrClosed})
-			}
-		default:
-		}
-	}
-	if len(mine) > 0 && !rd.local.Go(func(context.Context) { rd.runFlights(face, ctx, sp, mine) }) {
-		for _, f := range mine {
-			rd.flights.end(f, Result{Err: protocol.ErrClosed})
-		}
-	}
-	results := make(map[string]Result, len(keys))
-	for key, f := range all {
-		select {
-		case <-f.done:
-			if results[key] = f.result; f.result.Err == errDropped {
-				results[key] = rd.loadHere(ctx, sp, key, nil)
-			}
-		case <-ctx.Done():
-			results[key] = Result{Err: ctx.Err()}
-		}
-	}
-	return results
-}
-
-// runFlights runs the loads of several flights, with as many keys in one call as
-// LoadManyMax allows.
-func (rd *Reader) runFlights(face *store.Face, caller context.Context, sp *store.Space, fs map[string]*flight) {
-	ctx, cancel := context.WithCancel(context.WithoutCancel(caller))
-	defer cancel()
-	stop := context.AfterFunc(face.Life, cancel)
-	defer stop()
-	var keys []string
-	var waiting atomic.Int64 // flights that a caller waits for
-	waiting.Store(int64(len(fs)))
-	left := func() {
-		if waiting.Add(-1) == 0 {
-			cancel()
-		}
-	}
-	for _, f := range fs {
-		if !f.runs(left) {
-			left()
-		}
-	}
-	for key, f := range fs {
-		if e, ok := rd.store.Peek(sp, key); ok && e.Flags&protocol.FlagTombstone == 0 {
-			rd.flights.end(f, resultOf(e))
-		} else if e, ok := rd.shards.AskCoOwners(ctx, sp, key); ok {
-			rd.flights.end(f, resultOf(e))
-		} else {
-			f.base = version.Later(f.base, rd.store.Base(sp, key))
-			keys = append(keys, key)
-		}
-	}
-	if len(keys) == 0 {
-		return
-	}
-	ctx, stopCalls := context.WithTimeout(ctx, face.Timeout) // for all calls together
-	defer stopCalls()
-	calls := (len(keys) + face.MostKeys - 1) / face.MostKeys
-	turns := NewTurns(calls, loadManyAtOnce, face.Timeout/2)
-	var wait sync.WaitGroup
-	for part := range slices.Chunk(keys, face.MostKeys) {
-		_, done := turns.Next()
-		wait.Go(func() {
-			defer done()
-			rd.runTogether(ctx, face, sp, part, fs)
-		})
-	}
-	wait.Wait()
-}
-
-// runTogether runs the loads of some of several flights with one call.
-func (rd *Reader) runTogether(ctx context.Context, face *store.Face, sp *store.Space, keys []string, fs map[string]*flight) {
-	keys = slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !fs[key].wanted() })
-	if len(keys) == 0 {
-		return
-	}
-	for _, key := range keys {
-		fs[key].begins()
-	}
-	outcomes := rd.callLoaderMany(ctx, face, sp, keys, fs)
-	results := make([]Result, len(keys))
-	loaded := make([]*flight, len(keys))
-	for i, key := range keys {
-		loaded[i] = fs[key]
-		results[i] = rd.unlessClosed(face, rd.finishLoad(sp, key, loaded[i], outcomes[key]))
-	}
-	rd.bringOwed(loaded...)
-	for i, f := range loaded {
-		rd.flights.end(f, results[i])
+	for k, r := range rd.loader.Load(ctx, sp, missing, load.Request{Batch: true}) {
+		results[places[k]] = resultOfLoad(r)
 	}
 }
 

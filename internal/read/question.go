@@ -46,36 +46,15 @@ type question struct {
 	sent   time.Time // when the first member was asked
 	asking []asking
 	loads  loadClock
-	lent   map[lentLoad]<-chan struct{} // closed when the load has ended
+	// cancelLoad cancels the load that an owner has delegated to this process.
+	cancelLoad context.CancelFunc
 }
 
-// A lentLoad is a load that an owner has lent to this member.
-type lentLoad struct{ owner, flight uint64 }
-
-// loadLent runs a load for an owner that cannot, unless it runs already: an owner that is asked again, as the
-// connection broke, lends it again.
-func (q *question) loadLent(ctx context.Context, t interim) {
-	owner, r := q.members[t.place], wire.NewReader(t.reply.Body)
-	l := lentLoad{owner.Incarnation, r.Uint64()}
-	if r.End() != nil {
-		return
-	}
-	if ended := q.lent[l]; ended != nil {
-		select {
-		case <-ended:
-		default:
-			return
-		}
-	}
-	ended := make(chan struct{})
-	if q.rd.local.Go(func(life context.Context) {
-		defer close(ended)
-		q.rd.loadLent(life, ctx, q.sp, q.key, l.flight, owner)
-	}) {
-		if q.lent == nil {
-			q.lent = make(map[lentLoad]<-chan struct{})
-		}
-		q.lent[l] = ended
+// loadDelegated starts the load that an owner delegates with an interim reply.
+func (q *question) loadDelegated(ctx context.Context, t interim) {
+	r := wire.NewReader(t.reply.Body)
+	if flight := r.Uint64(); r.End() == nil {
+		q.cancelLoad = q.rd.loadDelegated(ctx, q.sp, q.key, flight, q.members[t.place])
 	}
 }
 
@@ -121,7 +100,12 @@ func (rd *Reader) askThese(ctx context.Context, s *search, asked bool, members [
 	sp, key := s.sp, s.key
 	q := &question{rd: rd, sp: sp, key: key, mode: s.mode(), asked: asked,
 		answers: make(chan answer, 4*protocol.MaxCopies), told: make(chan interim, 4), silent: make(chan *peer.Watch, 4*protocol.MaxCopies), sent: time.Now()}
-	defer func() { q.leave(ctx) }()
+	defer func() {
+		q.leave(ctx)
+		if r.Err == nil && q.cancelLoad != nil {
+			q.cancelLoad() // it has been delivered, or a write has made it unnecessary
+		}
+	}()
 	if s.load {
 		q.loads.limit, q.loads.spent = sp.LoadLimit(), s.spent
 		defer q.loads.stop()
@@ -161,7 +145,7 @@ func (rd *Reader) askThese(ctx context.Context, s *search, asked bool, members [
 			q.watching.Stop()
 			q.noteLoad(t, s.shard)
 			if t.reply.Code == protocol.ProgressLend {
-				q.loadLent(ctx, t)
+				q.loadDelegated(ctx, t)
 			}
 		case <-hedge.C:
 			q.hedge(ctx)

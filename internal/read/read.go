@@ -2,65 +2,61 @@
 package read
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"time"
 
-	"github.com/peercache/peercache/internal/callback"
 	"github.com/peercache/peercache/internal/clock"
 	"github.com/peercache/peercache/internal/cluster"
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/repair"
-	"github.com/peercache/peercache/internal/replication"
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/store"
 )
 
 // A Reader finds keys: in the store, at their owners, or by loading them.
 type Reader struct {
-	local      *local.Member
-	store      *store.Store
-	peers      *peer.Pool
-	shards     *repair.Shards
-	replicator *replication.Replicator
-	maxBody    func() int               // the largest body of a request or reply
-	checkValue func(value []byte) error // whether this node keeps a value
+	local   *local.Member
+	store   *store.Store
+	peers   *peer.Pool
+	shards  *repair.Shards
+	loader  *load.Loader
+	maxBody func() int // the largest body of a request or reply
 
-	Places *callback.Places // for loads of this node; nil: as many as are asked for
-
-	flights  *flights // loads for the whole cluster
-	orphans  *flights // loads for this process only
-	loadings *loadings
-	fetches  *fetches
+	fetches     *fetches
+	delegations delegations
 }
 
 // New returns a reader.
-func New(member *local.Member, held *store.Store, peers *peer.Pool, shards *repair.Shards, replicator *replication.Replicator, maxBody func() int, checkValue func(value []byte) error) *Reader {
-	rd := &Reader{
-		local: member, store: held, peers: peers, shards: shards, replicator: replicator, maxBody: maxBody, checkValue: checkValue,
-		flights: newFlights(), orphans: newFlights(),
-	}
-	rd.loadings = &loadings{rd: rd, byKey: make(map[flightKey]*keyLoadings)}
+func New(member *local.Member, held *store.Store, peers *peer.Pool, shards *repair.Shards, loader *load.Loader, maxBody func() int) *Reader {
+	rd := &Reader{local: member, store: held, peers: peers, shards: shards, loader: loader, maxBody: maxBody}
 	rd.fetches = newFetches(rd)
 	return rd
 }
 
-// Wrote keeps what is being loaded of a key from being kept: it may have been read
-// before the write.
-func (rd *Reader) Wrote(sp *store.Space, key string) { rd.flights.detach(flightKey{sp, key}) }
+// A Result is the outcome of a read of one key.
+type Result struct {
+	Entry   protocol.Entry
+	Found   bool          // Entry is a value; otherwise the key is absent
+	Own     bool          // this node held it
+	Loaded  bool          // no member held it
+	Decoded any           // the value, if this process has loaded it
+	TTL     time.Duration // that the loader returned, as in [protocol.Loaded]
+	Err     error
+	Spent   time.Duration // waiting for loads that did not complete; see loadClock
+}
 
-// Cleared is Wrote for many keys.
-func (rd *Reader) Cleared(sp *store.Space, is func(key string) bool) { rd.flights.detachSpace(sp, is) }
-
-// Closed lets a cache that is made again load keys of which the loader of the one before has not
-// returned. That one was closed.
-func (rd *Reader) Closed(sp *store.Space) { rd.loadings.forget(sp) }
+// A flightKey identifies a key of a cache.
+type flightKey struct {
+	space *store.Space // a pointer, so that the space keeps its identity
+	key   string
+}
 
 // lifeOf returns the context that a request of this process ends with: that of the cache, if it
 // may be lent a load.
@@ -69,13 +65,6 @@ func (rd *Reader) lifeOf(sp *store.Space, load bool) context.Context {
 		return f.Life
 	}
 	return rd.local.Life
-}
-
-// LoadsUnderWay returns how many loads of this node there are to join.
-func (rd *Reader) LoadsUnderWay() int {
-	rd.flights.mu.Lock()
-	defer rd.flights.mu.Unlock()
-	return len(rd.flights.byKey) + len(rd.flights.byID)
 }
 
 // Find returns what the cluster holds of a key, for a caller of this process. With load set, the
@@ -389,8 +378,9 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 	}
 	sp.Count.ServerRequests.Add(1)
 	if g.Mode == protocol.GetBeforeLoad {
-		if r, ok := rd.awaitLoad(ctx, flightKey{sp, g.Key}, from, progress); ok {
-			return rd.resultReply(r)
+		waiting := func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }
+		if r, ok := rd.loader.AwaitForPeer(ctx, sp, g.Key, from, waiting); ok {
+			return rd.resultReply(resultOfLoad(r))
 		}
 	}
 	if g.AsksHere() {
@@ -458,13 +448,13 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 			return rd.resultReply(r)
 		}
 	}
-	var asker *borrower
+	var asker *load.Delegate
 	if g.CanLoad {
-		asker = &borrower{lend: func(id uint64) bool {
+		asker = &load.Delegate{Start: func(id uint64) bool {
 			return progress(mux.Reply{Code: protocol.ProgressLend, Body: protocol.AppendLend(nil, id)})
 		}}
 		if !g.Asked {
-			asker.member = from
+			asker.Member = from
 		}
 	}
 	if !sp.CanLoad() && asker == nil {
@@ -497,25 +487,4 @@ func ownersBefore(v *cluster.View, member uint64, shard int) []ring.Member {
 		return owners[:i]
 	}
 	return owners
-}
-
-// ServeLent takes what a peer loaded for a flight of this node.
-func (rd *Reader) ServeLent(req mux.Request) mux.Reply {
-	m, err := protocol.ReadLent(req.Body)
-	if err != nil {
-		return mux.Reply{Code: protocol.ReplyMalformed}
-	}
-	sp, err := rd.store.Space(m.Cache)
-	if err != nil {
-		return peer.ErrorReply(err)
-	}
-	f := rd.flights.lent(m.Flight)
-	if f == nil || f.key != (flightKey{sp, m.Key}) {
-		return mux.Reply{Code: protocol.ReplyAbsent} // all callers that waited have gone
-	}
-	m.Loaded.Value = bytes.Clone(m.Loaded.Value) // the request ends before the callers read it
-	r := rd.finishLoad(sp, m.Key, f, m.Loaded)
-	rd.bringOwed(f)
-	rd.flights.end(f, r)
-	return mux.Reply{}
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/cluster"
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/peer"
@@ -384,15 +385,26 @@ func (r *Replicator) readApplied(ctx context.Context, body []byte, d *delivery) 
 	return above, err
 }
 
-// Later brings an entry to the others a moment later, unless too many are waiting. No caller
-// waits for that.
-func (r *Replicator) Later(it Item) { r.fills.add(it) }
-
-// Now brings what was loaded to the other owners, and waits for that a moment.
-func (r *Replicator) Now(items []Item) {
-	ctx, cancel := context.WithTimeout(r.local.Life, r.local.Times.Silence)
-	defer cancel()
-	r.fills.bring(ctx, items)
+// Replicate sends loaded values to the other owners. Normally that happens in the
+// background. If another member has become the primary during the load, Replicate
+// waits briefly: the callers turn to that member next, and it would load again.
+func (r *Replicator) Replicate(sp *store.Space, fills []load.Fill) {
+	var urgent []Item
+	v := r.local.View.Load()
+	for _, fill := range fills {
+		it := Item{Space: sp, Key: fill.Key, Number: fill.Number, Entry: fill.Entry}
+		owners := v.Owners(ring.ShardOf(sp.Keyspace, fill.Key))
+		if len(owners) > 0 && owners[0].Incarnation != r.local.Incarnation && r.peers.Healthy(owners[0]) {
+			urgent = append(urgent, it)
+		} else {
+			r.fills.add(it)
+		}
+	}
+	if len(urgent) > 0 {
+		ctx, cancel := context.WithTimeout(r.local.Life, r.local.Times.Silence)
+		defer cancel()
+		r.fills.bring(ctx, urgent)
+	}
 }
 
 // Drain brings what waits at once. It returns when that has arrived, or ctx ended.

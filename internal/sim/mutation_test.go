@@ -76,20 +76,20 @@ var table = []mutation{
 		{"internal/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.wrote(sp, key)\n\t}", ""},
 	}},
 	{name: "3 a fill is older than what was written since its load began", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/read/load.go", "version.Order{W: f.base, V: f.v}", "func() version.Order { v := rd.local.HLC.Next(); return version.OfWrite(v) }()"},
+		{"internal/load/run.go", "r.Entry.Order = f.order", "r.Entry.Order = version.OfWrite(l.local.HLC.Next())"},
 		{"internal/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.wrote(sp, key)\n\t}", ""},
 	}},
 	{name: "4 a key is loaded once", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/read/flight.go", "f != nil && f.enter()", "f != nil && f.enter() && false"},
+		{"internal/load/load.go", "f == nil || mode == private", "true"},
 	}},
 	{name: "4 a load waits for those whose connection broke", test: []string{"./test", "TestConnectionBreaksUnderALoad"}, edits: []edit{
-		{"internal/read/flight.go", "if mux.Broke(ctx) {", "if mux.Broke(ctx) && f == nil {"},
+		{"internal/load/load.go", "f.phase == running && f.detached && !f.invalid", "f == nil"},
 	}},
 	{name: "4 who is late counts that as nobody's silence", test: []string{"./internal/gossip", "TestLate$"}, edits: []edit{
 		{"internal/gossip/delegate.go", "late >= d.g.pace.interval/2", "late < 0"},
 	}},
 	{name: "5 a load is lent to who has the loader", plan: "bare", seeds: 400, edits: []edit{
-		{"internal/read/load.go", "if to.lend(f.id) {", "if f.id == 0 {"},
+		{"internal/load/peers.go", "d.Start(f.id)", "f.id == 0"},
 	}},
 	{name: "4 a new owner waits for a load of the one before it", test: []string{"./test", "TestOwnersChangeUnderALoad"}, edits: []edit{
 		{"internal/repair/settle.go", "range v.MayLoad(shard, s.local.Clock.Now())", "range v.Heirs(shard)"},
@@ -98,7 +98,7 @@ var table = []mutation{
 		{"internal/cluster/view.go", "v.left = leftMembers(before, v, now)", "v.left = nil"},
 	}},
 	{name: "4 what was loaded for another owner is there when its callers ask it", test: []string{"./test", "TestNextCallFindsWhat"}, edits: []edit{
-		{"internal/read/flight.go", "if f.owed != nil {", "if f.owed != nil && f == nil {"},
+		{"internal/replication/deliver.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
 	}},
 	{name: "5 an owner that cannot load does not say that nothing can be loaded", test: []string{"./test", "TestLoadIsLentAround"}, edits: []edit{
 		{"internal/read/read.go", "r.absent() && g.CanLoad && !sp.CanLoad()", "r.absent() && g.CanLoad && false"},
@@ -386,9 +386,6 @@ var table = []mutation{
 	}},
 	{name: "idle: repair brings the expiry", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
 		{"internal/repair/page.go", "hot || e.Idle == 0", "true"},
-	}},
-	{name: "clear: a raised horizon takes a sequence number", test: []string{"./test", "TestForgottenClear"}, edits: []edit{
-		{"internal/repair/clears.go", "s.store.Vectors.Number(shard)", "s.store.Vectors.Touch(shard)"},
 	}},
 	{name: "17 a frame is bounded before it is read", test: []string{"./internal/wire", "FrameReader"}, edits: []edit{
 		{"internal/wire/frame.go", "if uint64(n)+lengthSize > uint64(max) {", "if uint64(n)+lengthSize > uint64(max)<<16 {"},

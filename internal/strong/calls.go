@@ -49,8 +49,8 @@ type loader func(ctx context.Context, key string) protocol.Loaded
 // value.
 func (s *Caches) Find(ctx context.Context, sp *store.Space, key string, load bool) read.Result {
 	began := s.Local.Pauses.Moment()
-	r := s.find(ctx, sp, key, load, func(ctx context.Context, key string) protocol.Loaded {
-		return s.Reader.LoadEach(ctx, sp, []string{key})[key]
+	r := s.find(ctx, sp, key, load, func(loading context.Context, key string) protocol.Loaded {
+		return s.Loader.Call(loading, ctx, sp, []string{key})[0]
 	})
 	s.Reader.Took(sp, began, r)
 	sp.NoteRead(key, 1)
@@ -62,13 +62,13 @@ func (s *Caches) FindMany(ctx context.Context, sp *store.Space, keys []string, l
 	began := s.Local.Pauses.Moment()
 	results := make([]read.Result, len(keys))
 	loads := context.WithoutCancel(ctx)
-	b := &batch{open: len(keys), wanted: make(map[string]chan protocol.Loaded), load: func(keys []string) map[string]protocol.Loaded {
-		return s.Reader.LoadEach(loads, sp, keys)
+	b := &batch{open: len(keys), wanted: make(map[string]chan protocol.Loaded), load: func(keys []string) []protocol.Loaded {
+		return s.Loader.Call(loads, ctx, sp, keys)
 	}}
 	each(len(keys), func(i int) {
 		leave := sync.OnceFunc(b.leave)
 		defer leave()
-		results[i] = s.find(ctx, sp, keys[i], load, func(_ context.Context, key string) protocol.Loaded { return b.await(key, leave) })
+		results[i] = s.find(ctx, sp, keys[i], load, func(ctx context.Context, key string) protocol.Loaded { return b.await(ctx, key, leave) })
 	})
 	s.Reader.Took(sp, began, results...)
 	for _, key := range keys {
@@ -150,7 +150,7 @@ const gatherTime = 2 * time.Millisecond
 
 // A batch gathers the keys that one call has to load.
 type batch struct {
-	load func(keys []string) map[string]protocol.Loaded
+	load func(keys []string) []protocol.Loaded
 
 	mu     sync.Mutex
 	open   int                             // guarded by mu; keys of the call that may come to be loaded
@@ -158,12 +158,12 @@ type batch struct {
 }
 
 // await returns what was loaded for a key, together with others. leave notes that it is not open any more.
-func (b *batch) await(key string, leave func()) protocol.Loaded {
+func (b *batch) await(ctx context.Context, key string, leave func()) protocol.Loaded {
 	made := make(chan protocol.Loaded, 1)
 	b.mu.Lock()
 	if b.wanted[key] != nil { // the call has the key twice
 		b.mu.Unlock()
-		return b.load([]string{key})[key]
+		return b.load([]string{key})[0]
 	}
 	b.wanted[key] = made
 	first := len(b.wanted) == 1
@@ -172,7 +172,12 @@ func (b *batch) await(key string, leave func()) protocol.Loaded {
 		time.AfterFunc(gatherTime, b.begin)
 	}
 	leave()
-	return <-made
+	select {
+	case loaded := <-made:
+		return loaded
+	case <-ctx.Done(): // the load of this key has been invalidated
+		return protocol.Loaded{Err: ctx.Err()}
+	}
 }
 
 // leave notes that a key has a value, or waits to be loaded.
@@ -199,9 +204,8 @@ func (b *batch) begin() {
 	for key := range wanted {
 		keys = append(keys, key)
 	}
-	loads := b.load(keys)
-	for key, made := range wanted {
-		made <- loads[key]
+	for i, loaded := range b.load(keys) {
+		wanted[keys[i]] <- loaded
 	}
 }
 

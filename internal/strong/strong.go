@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache/internal/agree"
 	"github.com/peercache/peercache/internal/group"
 	"github.com/peercache/peercache/internal/linear"
+	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/memory"
 	"github.com/peercache/peercache/internal/mux"
@@ -40,6 +41,7 @@ type Parts struct {
 	Peers  *peer.Pool
 	Memory *memory.Memory
 	Reader *read.Reader
+	Loader *load.Loader
 
 	Algorithm    agree.Algorithm               // nil: this process has no such caches, and no part in them
 	Announcement func() *protocol.Announcement // nil: a client

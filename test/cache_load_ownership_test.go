@@ -1,0 +1,235 @@
+package test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/task"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// A loadSetup is one of the ways in which a load can come about.
+type loadSetup struct {
+	name        string
+	linear      bool
+	batch       bool // LoadMany and GetMany
+	fromClients bool // only clients have the loader, so the members delegate
+}
+
+var loadSetups = []loadSetup{
+	{name: "Get"},
+	{name: "GetMany", batch: true},
+	{name: "delegated", fromClients: true},
+	{name: "linearizable Get", linear: true},
+	{name: "linearizable GetMany", linear: true, batch: true},
+}
+
+func eachLoadSetup(t *testing.T, test func(*testing.T, loadSetup)) {
+	for _, s := range loadSetups {
+		t.Run(s.name, func(t *testing.T) { bubble(t, func(t *testing.T) { test(t, s) }) })
+	}
+}
+
+// open returns the cache on each process that has the loader.
+func (s loadSetup) open(t *testing.T, c *peercachetest.Cluster, o peercache.Options[string]) []*peercache.Cache[string] {
+	if load := o.Load; s.batch {
+		o.Load, o.LoadMany = nil, func(ctx context.Context, keys []string) (map[string]string, error) {
+			v, err := load(ctx, keys[0])
+			if err != nil {
+				return nil, err
+			}
+			return map[string]string{keys[0]: v}, nil
+		}
+	}
+	switch {
+	case s.linear:
+		return newLinear(t, "things", o, c.Nodes...)
+	case s.fromClients:
+		var all []*peercache.Cache[string]
+		for range c.Nodes {
+			all = append(all, newCache(t, c.StartClient(), o))
+		}
+		return all
+	}
+	return caches(t, c, o)
+}
+
+func (s loadSetup) get(ctx context.Context, cache *peercache.Cache[string], key string) (string, error) {
+	if !s.batch {
+		return cache.Get(ctx, key)
+	}
+	values, err := cache.GetMany(ctx, []string{key})
+	return values[key], err
+}
+
+func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		ctx := t.Context()
+		var slow, cancelled atomic.Bool
+		all := s.open(t, peercachetest.NewCluster(t, 3, agreeing), peercache.Options[string]{
+			Load: func(ctx context.Context, _ string) (string, error) {
+				if !slow.Swap(false) {
+					return "new", nil
+				}
+				context.AfterFunc(ctx, func() { cancelled.Store(true) })
+				time.Sleep(10 * time.Second) // ignores its context
+				return "old", nil
+			},
+		})
+		for name, invalidate := range map[string]func(key string) error{
+			"Delete": func(key string) error { return all[1].Delete(ctx, key) },
+			"Clear":  func(string) error { return all[1].Clear(ctx) },
+			"Set":    func(key string) error { return all[1].Set(ctx, key, "new") },
+		} {
+			for i := range 9 {
+				key := fmt.Sprint(name, i)
+				slow.Store(true)
+				cancelled.Store(false)
+				var first sync.WaitGroup
+				first.Go(func() {
+					_, err := s.get(ctx, all[i%3], key)
+					assert.NoError(t, err)
+				})
+				time.Sleep(100 * time.Millisecond)
+				require.NoError(t, invalidate(key))
+
+				quick, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
+				v, err := s.get(quick, all[i/3], key)
+				cancel()
+				require.NoError(t, err, key)
+				require.Equal(t, "new", v)
+				time.Sleep(time.Second)
+				if !s.linear || !s.batch { // a batch goes on for its other keys
+					require.True(t, cancelled.Load(), key)
+				}
+				first.Wait()
+				time.Sleep(10 * time.Second)
+				requireAll(t, key, "new", all...)
+			}
+		}
+	})
+}
+
+func TestLoadOutlivesItsCallers(t *testing.T) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		var loads atomic.Int64
+		all := s.open(t, peercachetest.NewCluster(t, 3, agreeing), peercache.Options[string]{
+			Load: func(ctx context.Context, _ string) (string, error) {
+				loads.Add(1)
+				task.Sleep(ctx, 1500*time.Millisecond)
+				return "v", ctx.Err()
+			},
+		})
+		for i := range 9 {
+			for attempt := range 2 {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+				_, err := s.get(ctx, all[i%3], fmt.Sprint(i))
+				cancel()
+				require.Equal(t, attempt == 0, err != nil, "attempt %d: %v", attempt, err)
+			}
+		}
+		require.EqualValues(t, 9, loads.Load())
+	})
+}
+
+func TestMaxLoadsUnderOverload(t *testing.T) {
+	for _, c := range []struct {
+		name             string
+		interval, within time.Duration
+		perNode          bool
+	}{
+		{name: "slight", interval: 20 * time.Millisecond, within: time.Second},
+		{name: "tenfold", interval: 2500 * time.Microsecond, within: 300 * time.Millisecond},
+		{name: "no deadline", interval: 20 * time.Millisecond, within: time.Hour},
+		{name: "Config.MaxLoads", interval: 20 * time.Millisecond, within: time.Second, perNode: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+				o := peercache.Options[string]{LoadTimeout: 2 * time.Second, Load: func(ctx context.Context, _ string) (string, error) {
+					task.Sleep(ctx, 100*time.Millisecond)
+					return "v", ctx.Err()
+				}}
+				if c.perNode && s.fromClients {
+					t.Skip("the clients do not have the members' Config")
+				} else if !c.perNode {
+					o.MaxLoads = 4
+				}
+				cache := s.open(t, peercachetest.NewCluster(t, 1, agreeing, func(_ int, cfg *peercache.Config) {
+					if c.perNode {
+						cfg.MaxLoads = 4
+					}
+				}), o)[0]
+				const gets = 1000
+				var served atomic.Int64
+				var callers sync.WaitGroup
+				for i := range gets {
+					callers.Go(func() {
+						ctx, cancel := context.WithTimeout(t.Context(), c.within)
+						defer cancel()
+						_, err := s.get(ctx, cache, fmt.Sprint(i))
+						switch {
+						case err == nil:
+							served.Add(1)
+						case !errors.Is(err, context.DeadlineExceeded):
+							t.Error(err)
+						}
+					})
+					time.Sleep(c.interval)
+				}
+				callers.Wait()
+				capacity := 4 * float64(gets*c.interval) / float64(100*time.Millisecond)
+				require.GreaterOrEqual(t, float64(served.Load()), 0.85*capacity)
+			})
+		})
+	}
+}
+
+// The caller learns the reason even if the load is queued on another member.
+func TestQueuedLoadNamesTheLimit(t *testing.T) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		var loads atomic.Int64
+		c := peercachetest.NewCluster(t, 2, agreeing)
+		all := s.open(t, c, peercache.Options[string]{MaxLoads: 1, Load: func(context.Context, string) (string, error) {
+			loads.Add(1)
+			time.Sleep(5 * time.Second)
+			return "v", nil
+		}})
+		c.Network.DelayAll(time.Millisecond)
+		keys := keysOf(c, 2, 1, 0)
+		go s.get(t.Context(), all[0], keys[0])
+		time.Sleep(time.Second)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := s.get(ctx, all[0], keys[1])
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.ErrorContains(t, err, "MaxLoads")
+		time.Sleep(time.Minute)
+		require.EqualValues(t, 1, loads.Load(), "the queued load is dropped")
+	})
+}
+
+func TestGetManyListsADuplicateKeyOnce(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var clones atomic.Int64
+		cache := caches(t, peercachetest.NewCluster(t, 1), peercache.Options[string]{Load: echoKey, Clone: func(v string) string {
+			if clones.Add(1) == 1 {
+				panic("once")
+			}
+			return v
+		}})[0]
+		values, err := cache.GetMany(t.Context(), []string{"k", "k"})
+		require.Error(t, err)
+		require.Empty(t, values)
+		synctest.Wait()
+	})
+}
