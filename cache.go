@@ -402,10 +402,18 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	return values, keysError(failed)
 }
 
-// Set writes a value. When it returns nil, every owner of the key that is
-// living has it. The error is [ErrTooLarge], [ErrConflict] (with [IfAbsent] or
-// [IfVersion]), a [*PartialWriteError] when an owner that may be living did not
-// confirm in time, [ErrUnavailable], ctx's or [ErrClosed]. The value must not change before Set returns.
+// Set stores a value. When it returns nil, every live owner of the key has the
+// value. v must not be modified until Set returns.
+//
+// The error is [ErrTooLarge], [ErrConflict] (with [IfAbsent] or [IfVersion]), a
+// [*PartialWriteError] if an owner did not confirm in time, [ErrUnavailable],
+// [ErrClosed], or the error of ctx.
+//
+// After [ErrUnavailable], [ErrClosed] or the end of ctx, the write may have taken
+// effect or may still do so. It never overwrites a write, Delete or Clear that the
+// same Node starts after Set has returned. It can overwrite a write that another
+// process makes in the next few seconds; use [IfVersion] to rule that out. See
+// docs/CONSISTENCY.md.
 func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) error {
 	o, err := c.setOptions(opts)
 	if err != nil {
@@ -578,8 +586,10 @@ func (c *Cache[V]) Delete(ctx context.Context, keys ...string) error {
 	return keysError(failed)
 }
 
-// Clear removes all keys of the cache, in the whole cluster. What is written
-// while it runs may be removed or not. Errors are those of Set.
+// Clear removes all keys of the cache in the whole cluster. A value that is
+// written while Clear runs may or may not be removed. A value that is written
+// after Clear has returned nil is never removed. The errors are those of
+// [Cache.Set], and so is the effect of a call that has failed.
 func (c *Cache[V]) Clear(ctx context.Context) error {
 	err := c.refuseWrite(ctx)
 	if err == nil {

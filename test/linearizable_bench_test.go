@@ -4,9 +4,11 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
@@ -65,5 +67,56 @@ func BenchmarkConsistency(b *testing.B) {
 				}
 			}
 		})
+	}
+}
+
+// BenchmarkRemoteSet writes from a client to three members over loopback TCP.
+func BenchmarkRemoteSet(b *testing.B) {
+	start := func(cfg peercache.Config) *peercache.Node {
+		cfg.Consensus = consensus.New(consensus.Options{})
+		node, err := peercache.Start(b.Context(), cfg)
+		require.NoError(b, err)
+		b.Cleanup(func() { node.Close() })
+		return node
+	}
+	var nodes []*peercache.Node
+	var join []string
+	for range 3 {
+		node := start(peercache.Config{Listen: "127.0.0.1:0", Join: join})
+		nodes, join = append(nodes, node), append(join, node.Addr())
+	}
+	nodes = append(nodes, start(peercache.Config{Client: true, Join: join}))
+	keys := make([]string, 10_000)
+	for i := range keys {
+		keys[i] = fmt.Sprint("user:", i)
+	}
+	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
+		var cache *peercache.Cache[[]byte] // the client's, which is created last
+		for _, node := range nodes {
+			require.NoError(b, node.WaitMembers(b.Context(), 3))
+			var err error
+			cache, err = peercache.New(node, consistency.String(), peercache.Options[[]byte]{Consistency: consistency})
+			require.NoError(b, err)
+		}
+		for _, node := range nodes {
+			require.NoError(b, node.WaitReady(b.Context()))
+		}
+		for _, callers := range []int{1, 64} {
+			b.Run(fmt.Sprintf("%v/%d callers", consistency, callers), func(b *testing.B) {
+				b.ReportAllocs()
+				var next atomic.Int64
+				var group errgroup.Group
+				for range callers {
+					group.Go(func() (err error) {
+						value := make([]byte, 128)
+						for i := int(next.Add(1)); i <= b.N && err == nil; i = int(next.Add(1)) {
+							err = cache.Set(context.Background(), keys[i%len(keys)], value)
+						}
+						return err
+					})
+				}
+				require.NoError(b, group.Wait())
+			})
+		}
 	}
 }

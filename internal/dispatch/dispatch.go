@@ -94,6 +94,8 @@ func (d *Dispatcher) Serve(ctx context.Context, from mux.Identity, req mux.Reque
 		reply = d.Shards.ServeCopy(ctx, req, progress)
 	case protocol.OpRestore:
 		reply = d.Shards.ServeRestore(req)
+	case protocol.OpAbort:
+		reply = d.Writer.ServeAbort(ctx, req)
 	case protocol.OpAttempts:
 		reply = d.Writer.ServeAttempts(ctx, req)
 	case protocol.OpLease, protocol.OpAgree, protocol.OpEpoch, protocol.OpFind, protocol.OpChange, protocol.OpHold, protocol.OpKnown, protocol.OpWant, protocol.OpList, protocol.OpLinear, protocol.OpGiveUp, protocol.OpArchive, protocol.OpConsistency:

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/fence"
 	"github.com/peercache/peercache/internal/load"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
@@ -94,24 +95,62 @@ func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got G
 	return got, err
 }
 
-// Change has the primary of a key decide a write, and returns the version that the key has by it.
+// Change has the primary of a key decide a write, and returns the key's new version.
+// A write whose outcome remains unknown never overtakes a later write of this node;
+// see package fence.
 func (l *Caches) Change(ctx context.Context, q *protocol.Change) (v protocol.Stamp, err error) {
 	if q.Op == 0 {
 		q.Op = newID()
 	}
+	if q.Load != 0 { // any write invalidates a load, so its value cannot overtake one
+		v, _, err = l.submit(ctx, q)
+		return v, err
+	}
+	if err := l.abandoned.BeforeWrite(ctx, q.Cache, q.Key); err != nil {
+		return v, err
+	}
+	v, state, err := l.submit(ctx, q)
+	if state == unanswered {
+		// All attempts of an operation get the outcome of the first to arrive, so an
+		// attempt that fails by itself aborts the operation.
+		abort := protocol.Change{Cell: protocol.Cell{Name: q.Name, Op: q.Op}, Failed: errAborted}
+		l.abandoned.Add(&fence.Abandoned{Cache: q.Cache, Keys: []string{q.Key}, TTL: operationTime, Abort: func(ctx context.Context) error {
+			_, state, err := l.submit(ctx, new(abort))
+			if state == answered {
+				return nil
+			}
+			return err
+		}})
+	}
+	return v, err
+}
+
+var errAborted = fmt.Errorf("%w: the write was aborted by its sender", protocol.ErrUnavailable)
+
+// A requestState says how far a Change has got.
+type requestState uint8
+
+const (
+	unsent     requestState = iota
+	unanswered              // it may still take effect
+	answered
+)
+
+// submit sends a Change to the primary until a primary has decided it.
+func (l *Caches) submit(ctx context.Context, q *protocol.Change) (v protocol.Stamp, state requestState, err error) {
 	var first uint64 // the epoch of the first attempt
 	err = l.ask(ctx, shardOf(q.Name), false, func(p *plan, to ring.Member, _ bool) (protocol.Answer, error) {
-		first = cmp.Or(first, p.number())
+		first, state = cmp.Or(first, p.number()), unanswered
 		q.Epoch, q.Again = p.number(), first != p.number()
 		if to.Incarnation == l.Incarnation {
 			return l.changeHere(ctx, *q), nil
 		}
 		return l.answerOf(ctx, to, protocol.OpChange, q.Append(nil))
 	}, func(a *protocol.Answer) error {
-		v = a.Cell.Stamp
+		v, state = a.Cell.Stamp, answered
 		return a.Err
 	})
-	return v, err
+	return v, state, err
 }
 
 // ask asks owners of a shard until one has an answer: the primary first if only that can answer, and else once

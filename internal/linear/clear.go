@@ -18,6 +18,9 @@ const clearsAtOnce = 64
 // The primaries delete what they have, and then all members evict the rest. Both steps go by one epoch, or are repeated
 // for what is evictable: a new primary may bring a copy to all holders that the one before it had evicted.
 func (l *Caches) Clear(ctx context.Context, cache string) error {
+	if err := l.abandoned.BeforeClear(ctx, cache); err != nil {
+		return err
+	}
 	for again := false; ; again = true {
 		began := l.plan.Load()
 		if err := l.deleteAll(ctx, cache, again); err != nil {

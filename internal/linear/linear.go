@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/fence"
 	"github.com/peercache/peercache/internal/group"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/mux"
@@ -71,6 +72,8 @@ type Caches struct {
 
 	accounts sync.Map // of *Account, by cache
 	notes    notes
+
+	abandoned fence.Table
 
 	filled atomic.Pointer[plan] // the last by which all that is held here was there
 	tried  atomic.Pointer[plan] // the same, but for shards that are away

@@ -81,6 +81,7 @@ func FuzzBodies(f *testing.F) {
 		_, _ = ReadChange(b)
 		_, _ = ReadLent(b)
 		_, _, _, _ = ReadShards(b)
+		_, _, _, _, _ = ReadClear(b)
 		_, _ = ReadCleared(b)
 		_, _ = ReadOutcomes(ReplyOK, b, 1)
 		_, _ = ReadLimits(b)

@@ -48,6 +48,7 @@ const (
 	OpConsistency = 37 // the consistency of a cache on the receiver
 	OpRenewals    = 38 // keys whose idle expiry has been extended by a read
 	OpEvicted     = 39 // asks an owner to take over the key events of values that the sender evicted
+	OpAbort       = 40 // prevents abandoned writes from executing later
 
 	Operations = 40 // above all of them
 )

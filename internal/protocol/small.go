@@ -61,7 +61,7 @@ func ReadRenewal(body []byte) (op, until uint64, err error) {
 	return op, until, r.End()
 }
 
-// EncodeAttempts is the body of OpAttempts: the ids of operations.
+// EncodeAttempts is the body of OpAttempts and OpAbort: the ids of operations.
 func EncodeAttempts(ids []uint64) []byte {
 	b := wire.AppendUvarint(make([]byte, 0, 8*len(ids)+4), uint64(len(ids)))
 	for _, id := range ids {

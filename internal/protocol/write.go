@@ -200,8 +200,22 @@ func ReadPrepare(body []byte) (p Prepare, err error) {
 	return p, r.End()
 }
 
-// EncodeShards is the body of OpFloor, and of OpClear: in place of the floor
-// that has the time until which one may be stamped.
+// EncodeClear returns the body of OpClear: the operation ID, followed by the body
+// of an OpFloor. In place of the floor, that has the time until which the receiver
+// may assign a floor.
+func EncodeClear(op uint64, cache string, until uint64, shards []int) []byte {
+	return append(wire.AppendUint64(nil, op), EncodeShards(cache, version.Version{Time: until}, shards)...)
+}
+
+// ReadClear reads the body of an OpClear.
+func ReadClear(body []byte) (op uint64, cache string, until uint64, shards []int, err error) {
+	r := wire.NewReader(body)
+	op = r.Uint64()
+	cache, limit, shards := readShards(&r)
+	return op, cache, limit.Time, shards, r.End()
+}
+
+// EncodeShards returns the body of OpFloor.
 func EncodeShards(cache string, floor version.Version, shards []int) []byte {
 	b := wire.AppendString(nil, cache)
 	b = AppendVersion(b, floor)
@@ -212,17 +226,22 @@ func EncodeShards(cache string, floor version.Version, shards []int) []byte {
 	return b
 }
 
-// ReadShards reads the body of an OpClear or OpFloor.
+// ReadShards reads the body of an OpFloor.
 func ReadShards(body []byte) (cache string, floor version.Version, shards []int, err error) {
 	r := wire.NewReader(body)
-	cache, floor = r.String(MaxCacheName), ReadVersion(&r)
+	cache, floor, shards = readShards(&r)
+	return cache, floor, shards, r.End()
+}
+
+func readShards(r *wire.Reader) (cache string, floor version.Version, shards []int) {
+	cache, floor = r.String(MaxCacheName), ReadVersion(r)
 	shards = make([]int, r.Count(ring.Shards, 2))
 	for i := range shards {
 		if shards[i] = int(r.Uint16()); shards[i] >= ring.Shards {
 			r.Fail("shard")
 		}
 	}
-	return cache, floor, shards, r.End()
+	return cache, floor, shards
 }
 
 // EncodeCleared is the reply to OpClear: nothing, or which owners did not confirm.

@@ -52,7 +52,13 @@ var table = []mutation{
 		{"internal/write/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if o.findLocked(id) != nil && !o.byID[id].copied {\n\t\treturn nil\n\t}"},
 	}},
 	{name: "2 a clear that comes late is refused", test: []string{"./test", "TestClearThatComesLate"}, edits: []edit{
-		{"internal/write/clear.go", "floor.Time > until.Time", "floor.Time == 0"},
+		{"internal/write/clear.go", "floor.Time > until", "floor.Time == 0"},
+	}},
+	{name: "2 a write first aborts abandoned writes of its key", test: []string{"./test", "TestAbandonedWriteDoesNotOvertake"}, edits: []edit{
+		{"internal/fence/fence.go", "return t.size.Load() == 0", "return true"},
+	}},
+	{name: "2 a clear is aborted before it fails over", test: []string{"./test", "TestClearOverABrokenConnection"}, edits: []edit{
+		{"internal/write/clear.go", "&& call.Sent {", "&& call == nil {"},
 	}},
 	{name: "2 an operation has one id", plan: "links", seeds: 300, edits: []edit{
 		{"internal/write/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},

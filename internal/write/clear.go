@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/peercache/peercache/internal/cluster"
 	"github.com/peercache/peercache/internal/local"
@@ -15,7 +16,6 @@ import (
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/version"
 	"github.com/peercache/peercache/tracing"
 )
 
@@ -28,6 +28,9 @@ import (
 func (wr *Writer) Clear(ctx context.Context, sp *store.Space) error {
 	if wr.local.Life.Err() != nil {
 		return protocol.ErrClosed
+	}
+	if err := wr.abandoned.BeforeClear(ctx, sp.Name); err != nil {
+		return err
 	}
 	pending := make(map[int]map[uint64]error, ring.Shards) // shard -> owners that failed
 	for shard := range ring.Shards {
@@ -101,17 +104,17 @@ func groupToClear(v *cluster.View, pending map[int]map[uint64]error) (groups clu
 	return groups, nil
 }
 
-// clearAt lets one owner clear shards.
+// clearAt has one owner clear shards. If the outcome is unknown, it ensures that
+// the request does not execute after Clear has succeeded on another owner, after
+// the caller's deadline, or after a later write of this node.
 func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, sp *store.Space, shards []int) error {
 	if owner.Incarnation == wr.local.Incarnation {
-		return wr.stampClear(ctx, sp, shards, version.Version{})
+		return wr.stampClear(ctx, sp, shards, 0)
 	}
-	ctx, cancel := context.WithTimeout(ctx, wr.local.Times.Attempt)
-	defer cancel()
-	until := version.Version{Time: wr.peers.UntilAt(owner, wr.local.Times.Attempt)}
-	ctx, end := wr.local.Trace(ctx, tracing.Span{Op: "clear", Cache: sp.Name, Peer: owner.Name})
-	reply, err := wr.peers.Call(ctx, owner, mux.Request{Op: protocol.OpClear, Body: protocol.EncodeShards(sp.Name, until, shards)}, nil)
-	end(err)
+	reply, late, err := wr.sendClear(ctx, owner, sp, shards)
+	if late { // possibly because the owner's clock was unknown before this reply
+		reply, _, err = wr.sendClear(ctx, owner, sp, shards)
+	}
 	if err != nil {
 		return err
 	}
@@ -128,21 +131,35 @@ func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, sp *store.Spac
 	return err
 }
 
-func (wr *Writer) decodeShards(body []byte) (sp *store.Space, floor version.Version, shards []int, err error) {
-	cache, floor, shards, err := protocol.ReadShards(body)
-	if err == nil {
-		sp, err = wr.store.Space(cache)
+// sendClear sends one OpClear. late reports that the owner has refused it after
+// the time until which it was valid.
+func (wr *Writer) sendClear(ctx context.Context, owner ring.Member, sp *store.Space, shards []int) (reply mux.Reply, late bool, err error) {
+	attempt, cancel := context.WithTimeout(ctx, wr.local.Times.Attempt)
+	defer cancel()
+	deadline, _ := attempt.Deadline()
+	op, until := NewOperation(), wr.peers.UntilAt(owner, time.Until(deadline))
+	attempt, end := wr.local.Trace(attempt, tracing.Span{Op: "clear", Cache: sp.Name, Peer: owner.Name})
+	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: protocol.EncodeClear(op, sp.Name, until, shards)}, nil)
+	end(err)
+	var call *mux.CallError
+	if errors.As(err, &call) && call.Sent {
+		request := wr.abandon(owner, sp, nil, []uint64{op}, time.Until(deadline))
+		if wr.abandoned.Abort(ctx, request) != nil {
+			// The caller has left. Abort anyway, to protect the writes of other nodes.
+			wr.local.Go(func(ctx context.Context) { _ = wr.abandoned.Abort(ctx, request) })
+		}
 	}
-	return sp, floor, shards, err
+	return reply, err == nil && reply.Code != protocol.ReplyOK && reply.Fields.Clock > until, err
 }
 
 // ServeClear clears shards that this node owns for a peer.
 func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
-	sp, until, shards, err := wr.decodeShards(req.Body)
+	id, cache, until, shards, err := protocol.ReadClear(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	if _, err := wr.store.SpaceAsked(sp.Name); err != nil {
+	sp, err := wr.store.SpaceAsked(cache)
+	if err != nil {
 		return peer.ErrorReply(err)
 	}
 	v := wr.local.View.Load()
@@ -151,6 +168,11 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 			return peer.ErrorReply(fmt.Errorf("%w: not an owner of shard %d", protocol.ErrUnavailable, shard))
 		}
 	}
+	op := wr.operations.begin(id)
+	if op == nil {
+		return peer.ErrorReply(errAborted)
+	}
+	defer wr.operations.end(op, &Write{Write: protocol.Write{Op: id}})
 	err = wr.stampClear(ctx, sp, shards, until)
 	var partial *protocol.PartialWriteError
 	switch {
@@ -168,13 +190,13 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 //
 //  1. A Clear is on its way to a slow owner, and asked of another one. 2. That
 //     one acknowledges it, and later writes are. 3. The slow one gets it.
-func (wr *Writer) stampClear(ctx context.Context, sp *store.Space, shards []int, until version.Version) error {
+func (wr *Writer) stampClear(ctx context.Context, sp *store.Space, shards []int, until uint64) error {
 	if wr.shards.Reunited(ctx); ctx.Err() != nil {
 		return ctx.Err() // by this node's table it may reach no owner that counts
 	}
 	wr.replicator.HearClocks(ctx, shards)
 	floor := wr.local.HLC.Next()
-	if !until.IsZero() && floor.Time > until.Time {
+	if until != 0 && floor.Time > until {
 		return fmt.Errorf("%w: the clear: %w", protocol.ErrUnavailable, protocol.ErrLate)
 	}
 	wr.shards.ClearHere(sp, floor, shards)
@@ -193,9 +215,13 @@ func (wr *Writer) stampClear(ctx context.Context, sp *store.Space, shards []int,
 // ServeFloor takes clear floors that another owner stamped. When that owner sees other tables,
 // the floors go on to the members that it may not know of, as writes do.
 func (wr *Writer) ServeFloor(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
-	sp, floor, shards, err := wr.decodeShards(req.Body)
+	cache, floor, shards, err := protocol.ReadShards(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	sp, err := wr.store.Space(cache)
+	if err != nil {
+		return peer.ErrorReply(err)
 	}
 	if !wr.local.HLC.ObserveStamp(floor.Time) {
 		return peer.ErrorReply(wr.local.ClockFault(local.MemberOf(from), floor.Time))

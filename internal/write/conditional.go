@@ -257,6 +257,9 @@ func (wr *Writer) decideOnce(ctx context.Context, sp *store.Space, w *Write, pau
 	if wr.local.Pauses.Look() != pauses {
 		return base, protocol.ErrEarly // the others confirmed it a while ago, and decide by themselves since
 	}
+	if w.abandoned(wr.local.HLC.Read()) {
+		return base, errAborted
+	}
 	// A plain write may have come since the condition was looked at.
 	held, applied, err := wr.store.ApplyOn(sp, w.Key, e, store.FromRequest, &base)
 	if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -21,6 +22,7 @@ import (
 // A sending is a request that lets another owner stamp writes.
 type sending struct {
 	owner  ring.Member
+	space  *store.Space
 	writes []*Write
 	req    mux.Request
 	large  bool
@@ -35,7 +37,7 @@ type sending struct {
 // not and will not.
 func (wr *Writer) attempt(ctx context.Context, sp *store.Space, owner ring.Member, writes []*Write) (again []*Write) {
 	size := sizeOf(writes)
-	s := sending{owner: owner, writes: writes, large: peer.TravelsAsBulk(size), budget: wr.local.Times.Attempt}
+	s := sending{owner: owner, space: sp, writes: writes, large: peer.TravelsAsBulk(size), budget: wr.local.Times.Attempt}
 	if s.large {
 		done, err := wr.peers.Turn(ctx, owner, size)
 		if err != nil {
@@ -100,6 +102,11 @@ func (wr *Writer) persist(ctx context.Context, s *sending, answer peer.Answer) (
 		silent.Stop()
 	}
 	maybeSent := false
+	defer func() {
+		if maybeSent && !peer.IsGone(err) && (len(again) > 0 || slices.ContainsFunc(writes, hasFailed)) {
+			wr.abandonWrites(owner, s.space, writes, time.Duration(given.Load())-wr.local.Clock.Elapsed())
+		}
+	}()
 	for pause := peer.BusyPause; ; pause = min(2*pause, peer.MaxBusyPause) {
 		reply, err := answer(ended, told)
 		var call *mux.CallError
@@ -159,6 +166,8 @@ func (wr *Writer) persist(ctx context.Context, s *sending, answer peer.Answer) (
 		answer = wr.peers.Calling(owner, s.req)
 	}
 }
+
+func hasFailed(w *Write) bool { return w.Err != nil }
 
 // takeOutcomes sets what an owner answered.
 func (wr *Writer) takeOutcomes(owner ring.Member, writes []*Write, reply mux.Reply) (again []*Write) {

@@ -3,7 +3,6 @@ package write
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"sync"
 	"time"
@@ -184,9 +183,9 @@ func (wr *Writer) confirm(ctx context.Context, pending []stamping, begun *replic
 			if round == maxRestamps || wr.followed(ctx, &s.item, outcome.Above[i], until) {
 				continue
 			}
-			if w := s.write; w.late(wr.local.HLC.Read()) && w.left() && w.begun.waiting.Load() == 0 {
+			if w := s.write; w.abandoned(wr.local.HLC.Read()) {
 				// By now it is what another owner has made of it.
-				w.Err = fmt.Errorf("%w: whoever sent the write has given it up", protocol.ErrUnavailable)
+				w.Err = errAborted
 				continue
 			}
 			if wr.restamp(ctx, s) {

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/cluster"
+	"github.com/peercache/peercache/internal/fence"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/mux"
 	"github.com/peercache/peercache/internal/peer"
@@ -50,6 +51,7 @@ type Writer struct {
 	passedOn   *operations // writes that were sent to this node and are not kept: told on once
 	stages     *stages
 	renewals   renewals
+	abandoned  fence.Table
 	spare      sync.Pool // of *Write
 
 	// Confirmed is told of each write of this process that all owners have confirmed, if it is not nil, and how long
@@ -127,6 +129,10 @@ func (wr *Writer) Write(ctx context.Context, sp *store.Space, writes []*Write) {
 	began := wr.local.Pauses.Moment()
 	defer func() { wr.took(sp, began, writes) }()
 	defer wr.failClosed(writes)
+	if err := wr.abortEarlier(ctx, sp, writes); err != nil {
+		fail(writes, err)
+		return
+	}
 	if len(writes) == 1 && wr.stampHere(ctx, sp, writes[0]) {
 		return
 	}
@@ -398,6 +404,12 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 // late reports whether the node that sent a write may have asked another owner
 // to stamp it.
 func (w *Write) late(now uint64) bool { return w.until != 0 && now > w.until }
+
+// abandoned reports whether the node that sent a write has stopped waiting for it,
+// and may have started a later write of the key without aborting this write.
+func (w *Write) abandoned(now uint64) bool {
+	return w.late(now) && w.left() && w.begun.waiting.Load() == 0
+}
 
 // stamping returns the context of writes, of some size, that are stamped for a peer: a broken
 // connection does not end them, for the peer asks again, and they end early

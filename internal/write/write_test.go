@@ -200,7 +200,7 @@ func TestOwnerThatIsNotDoneInTime(t *testing.T) {
 		require.ErrorIs(t, outcomes[0].Err, protocol.ErrUnavailable)
 
 		<-ctx.Done()
-		reply = a.ServeClear(ctx, mux.Request{Body: protocol.EncodeShards(a.sp.Name, version.Version{}, []int{a.shard})})
+		reply = a.ServeClear(ctx, mux.Request{Body: protocol.EncodeClear(7, a.sp.Name, 0, []int{a.shard})})
 		require.ErrorIs(t, peer.ReplyFailure(reply), protocol.ErrUnavailable, "of a Clear too")
 	})
 }
