@@ -38,8 +38,9 @@ func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 	})
 }
 
-// Dropping the watermarks of abandoned caches must neither undo the Clear of an
-// open cache nor cost any other entry, even one that only an absent member has.
+// Dropping the watermarks of abandoned caches must neither undo the Clear of a
+// cache that is open on its owners, nor cost any other entry, even an entry that
+// only an absent member has.
 func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 	long.Test(t)
 	for _, o := range []outage{outages[1], outages[3]} {
@@ -49,6 +50,7 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 				_, dirs := snapshotDirs(t, 2*o.every)
 				c := peercachetest.NewCluster(t, 3, dirs, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
 				kept, cleared := newStore(t, c.Nodes[1], "kept"), newStore(t, c.Nodes[1], "cleared")
+				newStore(t, c.Nodes[2], "cleared") // or it would count as abandoned there
 				require.NoError(t, kept.SetMany(ctx, numberedValues(300)))
 				require.NoError(t, cleared.SetMany(ctx, numberedValues(300)))
 				time.Sleep(30 * time.Second)
