@@ -124,10 +124,6 @@ func (d *Dispatcher) ServeFast(from *mux.Identity, req *mux.Request) (reply mux.
 		reply, ok = d.servePing(), true
 	case protocol.OpApply:
 		reply, ok = d.Writer.ApplyFast(from, req)
-	case protocol.OpWrite:
-		return reply, d.Membership.RefuseSole() == nil && d.Writer.WriteFast(req)
-	case protocol.OpChange:
-		return reply, d.Linear.ChangeFast(req)
 	case protocol.OpFind, protocol.OpHold, protocol.OpKnown:
 		reply, ok = d.Linear.ServeFast(req)
 	}

@@ -143,7 +143,7 @@ func (l *Caches) submit(ctx context.Context, q *protocol.Change) (v protocol.Sta
 		first, state = cmp.Or(first, p.number()), unanswered
 		q.Epoch, q.Again = p.number(), first != p.number()
 		if to.Incarnation == l.Incarnation {
-			return l.changeHere(ctx, *q), nil
+			return l.change(ctx, new(*q)), nil // a copy, because the attempt may outlive this call
 		}
 		return l.answerOf(ctx, to, protocol.OpChange, q.Append(nil))
 	}, func(a *protocol.Answer) error {

@@ -14,7 +14,6 @@ import (
 	"github.com/peercache/peercache/internal/group"
 	"github.com/peercache/peercache/internal/local"
 	"github.com/peercache/peercache/internal/mux"
-	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
 )
@@ -37,8 +36,6 @@ const (
 type Config struct {
 	// Call asks a member something.
 	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
-	// Start is Call without waiting, as [peer.Pool.Start].
-	Start func(to ring.Member, req mux.Request, patience time.Duration, then func(mux.Reply, peer.Answer, error)) bool
 	// Healthy reports whether a member answers, as far as is known.
 	Healthy func(ring.Member) bool
 	// Overdue returns how long to wait before another member is asked what one was asked at a time. 0: it is late.

@@ -23,7 +23,6 @@ import (
 	"github.com/peercache/peercache/internal/grouptest"
 	"github.com/peercache/peercache/internal/long"
 	"github.com/peercache/peercache/internal/mux"
-	"github.com/peercache/peercache/internal/peer"
 	"github.com/peercache/peercache/internal/protocol"
 	"github.com/peercache/peercache/internal/ring"
 	"github.com/peercache/peercache/internal/task"
@@ -75,7 +74,6 @@ func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *cac
 				}
 				return cs.Call(ctx, m, to, req)
 			},
-			Start: func(ring.Member, mux.Request, time.Duration, func(mux.Reply, peer.Answer, error)) bool { return false }, // it takes connections
 			Overdue: func(_ ring.Member, asked time.Time) time.Duration {
 				if overdue := cs.overdue.Load(); overdue != nil {
 					return (*overdue)(asked)

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/task"
 	"github.com/peercache/peercache/internal/version"
 )
 
@@ -43,6 +44,7 @@ func (l *Caches) change(ctx context.Context, q *protocol.Change) protocol.Answer
 	if a == nil || !a.runs() && a.epoch != q.Epoch { // it may have taken place at another primary since
 		a = sh.begin(q)
 		if !l.Go(func(ctx context.Context) {
+			task.GrowStack()
 			v, err := l.carryOut(ctx, sh, number, q)
 			l.end(sh, q, a, v, err)
 		}) {

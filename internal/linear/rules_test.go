@@ -120,7 +120,7 @@ func TestClosedPrimaryLeavesWritesToTheNext(t *testing.T) {
 		for _, l := range all {
 			l.Tasks.End()
 			q.Epoch, q.Op = l.plan.Load().number(), newID()
-			require.Equal(t, protocol.AnswerElsewhere, l.changeHere(t.Context(), *q).Kind)
+			require.Equal(t, protocol.AnswerElsewhere, l.change(t.Context(), new(*q)).Kind)
 		}
 	})
 }

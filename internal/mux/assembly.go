@@ -123,7 +123,7 @@ func (c *Conn) refuseBody(a *assembly) error {
 			c.cancelLocked(cl)
 			c.dropLocked(cl)
 			cl.err = &CallError{Sent: true, Err: errRoom}
-			defer c.finish(cl)
+			defer cl.finish()
 		}
 		c.mu.Unlock()
 		return nil
@@ -288,7 +288,7 @@ func (c *Conn) onReplyBody(id uint64, a *assembly) {
 	c.mu.Unlock()
 	cl.reply = Reply{Code: a.header.Code, Fields: a.header.Fields, Body: a.body, Took: a.arrived - cl.began, Interim: cl.told}
 	cl.reply.Fields.BodySize = 0
-	c.finish(cl)
+	cl.finish()
 }
 
 // onRequestBody begins to serve a request that is complete.

@@ -37,8 +37,6 @@ type call struct {
 	in       *assembly
 	progress []Reply
 
-	then func(Reply, Pending, error) // gets the result, of a call that no goroutine waits for
-
 	reply Reply
 	err   error
 }
@@ -285,14 +283,8 @@ func (c *Conn) patrolLocked(now, at time.Duration) {
 // patrol tells callers that their calls are overdue. One timer serves all
 // calls.
 func (c *Conn) patrol() {
-	var late []func() // what is to be done about calls that nobody waits for
 	c.mu.Lock()
-	defer func() {
-		c.mu.Unlock()
-		for _, f := range late {
-			_ = c.guard(f)
-		}
-	}()
+	defer c.mu.Unlock()
 	c.overdue.at = 0
 	if c.err != nil {
 		return
@@ -301,10 +293,6 @@ func (c *Conn) patrol() {
 	for _, cl := range c.calls.slots {
 		switch {
 		case cl == nil || cl.overdue == 0:
-		case cl.overdue <= now && cl.then != nil:
-			then := cl.then
-			cl.then, cl.overdue = nil, 0
-			late = append(late, func() { then(Reply{}, Pending{c, cl}, nil) })
 		case cl.overdue <= now:
 			cl.overdue = 0
 			select {
@@ -363,6 +351,9 @@ func (c *Conn) cancelLocked(cl *call) {
 	c.out.frame(&wire.Header{Kind: wire.KindCancel, Call: cl.id}, nil, nil)
 	c.kickLocked()
 }
+
+// finish hands the result of a call, which is out of the table, to its caller.
+func (cl *call) finish() { cl.done <- struct{}{} }
 
 // result takes the result out of cl, which is done, and keeps cl for another
 // call.
@@ -458,7 +449,7 @@ func (c *Conn) onReply(f *wire.Frame, bad error) error {
 		cl.reply = makeReply(f)
 		cl.reply.Took, cl.reply.Interim = time.Duration(c.traffic.heard.Load())-cl.began, cl.told
 	}
-	c.finish(cl)
+	cl.finish()
 	return nil
 }
 

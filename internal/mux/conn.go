@@ -141,7 +141,7 @@ func (c *Conn) Abort(err error) {
 	c.cancel(err)
 	for _, cl := range failed {
 		cl.err = &CallError{Sent: cl.sent, Err: err}
-		c.finish(cl)
+		cl.finish()
 	}
 	// TLS would say goodbye first, and wait for a peer that may not listen.
 	if n, ok := c.nc.(interface{ NetConn() net.Conn }); ok {

@@ -81,8 +81,7 @@ type Options struct {
 	// Fast answers a request on the reading goroutine, or returns false and
 	// leaves it to Serve. It must not block. All of req is valid until Fast
 	// returns; the reply's body is copied then and may be part of req.Body or
-	// built in req.Scratch. It is not asked about bodies that came in chunks. With
-	// req.Defer it answers later.
+	// built in req.Scratch. It is not asked about bodies that came in chunks.
 	Fast func(req *Request) (Reply, bool)
 	// Packet takes a one-way datagram, on the reading goroutine: it must not
 	// block. The packet is valid until Packet returns; digest is what the
@@ -148,9 +147,6 @@ type Request struct {
 
 	conn    *Conn    // of a request that is received
 	serving *serving // of one that Serve gets, for Room
-	later   *serving // of one that Fast has deferred
-	refused bool     // or that was refused instead
-	failed  error    // why the connection is to end since
 }
 
 // Reply is an answer. Of a Reply that Call returned the caller owns Body, and

@@ -1,13 +1,13 @@
 package mux
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 	"time"
 
+	"github.com/peercache/peercache/internal/task"
 	"github.com/peercache/peercache/internal/wire"
 )
 
@@ -21,7 +21,7 @@ type serving struct {
 	cancel   context.CancelFunc // ends the handler's context; set before the handler runs
 	canceled bool               // the caller has left
 	ended    bool               // the handler has returned: no more progress
-	open     bool               // it was deferred, and nothing has been done about it yet
+
 }
 
 // scratchSize is the room in Request.Scratch.
@@ -102,17 +102,11 @@ func (c *Conn) fast(f *wire.Frame) (taken bool, err error) {
 	}
 	c.in.req = Request{Op: f.Code, Fields: f.Fields, Body: f.Body, Scratch: c.in.scratch, conn: c}
 	reply, taken, err := c.askFast()
-	if later := c.in.req.later; later != nil {
-		if err != nil {
-			Deferred{c: c, s: later}.Fail(err)
-		}
-		return true, nil
-	}
 	if err != nil {
 		return true, c.refuse(f.Call, wire.CodePanic, err.Error())
 	}
-	if !taken || c.in.req.refused {
-		return taken, c.in.req.failed
+	if !taken {
+		return false, nil
 	}
 	c.mu.Lock()
 	if c.appendLocked(f.Call, &reply) {
@@ -124,6 +118,18 @@ func (c *Conn) fast(f *wire.Frame) (taken bool, err error) {
 	}
 	c.mu.Unlock()
 	return true, c.answerLater(f, reply)
+}
+
+// appendLocked appends a reply to the next batch, unless it would have to wait.
+func (c *Conn) appendLocked(call uint64, r *Reply) bool {
+	size := len(r.Body) + len(r.Tail)
+	if size > c.opts.ChunkAbove || len(c.out.buf)+size > c.opts.MaxQueue || !c.oweLocked(size) {
+		return false
+	}
+	h := wire.Header{Kind: wire.KindReply, Code: r.Code, Call: call, Fields: r.Fields}
+	h.Fields.BodySize = 0
+	c.out.frame(&h, r.Body, r.Tail)
+	return true
 }
 
 // answerLater sends a fast answer that has to wait, which the reading goroutine must not.
@@ -177,17 +183,7 @@ func (c *Conn) context(left time.Duration) (context.Context, context.CancelFunc)
 // begin starts the handler of s. The body is the handler's.
 func (c *Conn) begin(s *serving, h *wire.Header, body []byte) {
 	req := Request{Op: h.Code, Fields: h.Fields, Body: body, conn: c, serving: s}
-	c.run(s, h.Fields.Deadline, func(ctx context.Context, progress func(Reply) bool) (Reply, error) {
-		if ctx.Err() == context.DeadlineExceeded {
-			return Reply{}, errLate // it waited too long: the caller has gone
-		}
-		return c.opts.Serve(ctx, req, progress), nil
-	})
-}
-
-// run has f answer a request, for which so much time was left, in a goroutine.
-func (c *Conn) run(s *serving, left time.Duration, f func(ctx context.Context, progress func(Reply) bool) (Reply, error)) {
-	ctx, cancel := c.context(left)
+	ctx, cancel := c.context(h.Fields.Deadline)
 	c.mu.Lock()
 	s.cancel = cancel
 	if s.canceled {
@@ -195,16 +191,20 @@ func (c *Conn) run(s *serving, left time.Duration, f func(ctx context.Context, p
 	}
 	c.mu.Unlock()
 	c.spawn(func() {
+		task.GrowStack()
 		var reply Reply
 		err := errExit
 		defer func() { // also when f calls Goexit
 			c.answer(ctx, s, reply, err)
 			cancel()
 		}()
-		panicked := c.guard(func() {
-			reply, err = f(ctx, func(r Reply) bool { return c.progress(s, r) })
+		if ctx.Err() == context.DeadlineExceeded {
+			err = errLate // it waited too long: the caller has gone
+			return
+		}
+		err = c.guard(func() {
+			reply = c.opts.Serve(ctx, req, func(r Reply) bool { return c.progress(s, r) })
 		})
-		err = cmp.Or(panicked, err)
 	})
 }
 

@@ -483,10 +483,7 @@ func newInbound(p *Pool) *Inbound {
 	return &Inbound{Member: p.Member, p: p, door: newDoor(), most: maxInbound, conns: make(map[*inboundConn]struct{}), said: make(map[string]struct{})}
 }
 
-var (
-	errInbound    = errors.New("peercache: too many connections")
-	errUnanswered = errors.New("not answered")
-)
+var errInbound = errors.New("peercache: too many connections")
 
 var ErrNotAnnounced = errors.New("peercache: this node is not yet a part of the cluster")
 

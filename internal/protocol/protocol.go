@@ -50,7 +50,7 @@ const (
 	OpEvicted     = 39 // asks an owner to take over the key events of values that the sender evicted
 	OpAbort       = 40 // prevents abandoned writes from executing later
 
-	Operations = 40 // above all of them
+	Operations = 41 // above all of them
 )
 
 // OpText returns an operation in words.
@@ -58,7 +58,7 @@ func OpText(op uint8) string {
 	names := [Operations]string{
 		"unknown", "view", "ping", "get", "lent", "get many", "write", "apply", "prepare", "clear", "floor", "sync", "settled", "compare",
 		"hot", "forward", "packet", "limits", "renew", "attempts", "dial back", "scan", "report", "copy", "restore", "lease", "agree", "epoch", "find", "change", "hold", "known", "want", "list", "linear", "give up", "archive",
-		"consistency", "renewals", "evicted",
+		"consistency", "renewals", "evicted", "abort",
 	}
 	if op >= Operations {
 		op = 0

@@ -21,8 +21,13 @@ import (
 	"github.com/peercache/peercache/internal/wire"
 )
 
-// deliveryPause is between two attempts.
-const deliveryPause = 20 * time.Millisecond
+const (
+	// Patience is how long the first attempt of a request may take before it needs
+	// timers and a context of its own; see [peer.Pool.Try].
+	Patience = 20 * time.Millisecond
+	// deliveryPause is the delay between two attempts.
+	deliveryPause = 20 * time.Millisecond
+)
 
 // A Replicator brings what was stamped or loaded on this node to all members that hold it.
 type Replicator struct {
@@ -55,25 +60,20 @@ type Item struct {
 	Borrowed bool // the value may change when the write's caller has returned; any other never does
 }
 
-// Spread brings entries to all other owners in the current and target tables,
-// and waits until every one has confirmed, refused a connection, or is in the
-// view no more. When ctx ends first the rest goes on in the background. begun is
-// what has been done already; nil: nothing.
-func (r *Replicator) Spread(ctx context.Context, items []Item, begun *Begun) *Outcome {
-	outcome := new(Outcome)
-	if begun == nil {
-		begun = &Begun{sent: make(sentTo, len(items))}
-	}
+// Spread replicates entries to the other owners in the current and target tables.
+// It waits until each owner has confirmed, refused a connection or left the view.
+// If ctx ends first, replication continues in the background.
+func (r *Replicator) Spread(ctx context.Context, items []Item) *Outcome {
+	outcome, sent := new(Outcome), make(sentTo)
 	for {
 		r.shards.Reunited(ctx) // this process may have been stopped, and be in no table
 		// The tables are read again before the end: an owner that appeared while the others were
 		// being told has not got it from any member.
-		deliveries := append(begun.deliveries, r.deliveriesFor(items, begun.sent)...)
+		deliveries := r.deliveriesFor(items, sent)
 		if len(deliveries) == 0 {
 			return outcome
 		}
-		begun.deliveries = nil
-		begun.sent.noteAll(deliveries)
+		sent.noteAll(deliveries)
 		r.deliver(ctx, deliveries, outcome)
 		if ctx.Err() != nil {
 			r.partial.Add(int64(len(outcome.missing)))
@@ -134,8 +134,7 @@ type delivery struct {
 	end   context.CancelFunc // ends the attempts, set by start
 	done  chan struct{}      // set by start
 
-	first     peer.Answer // to the attempt that Try has made; nil: none
-	confirmed bool        // by that
+	first peer.Answer // the remainder of an attempt that was made inline, or nil
 
 	above []Outranked // constant after done, like err: which of items it holds something later of
 	err   error       // nil: confirmed; or it is known not to be there
@@ -190,9 +189,16 @@ func (it *Item) size() int { return 96 + len(it.Space.Name) + len(it.Key) + len(
 
 // deliver runs deliveries and notes what came of them in outcome.
 func (r *Replicator) deliver(ctx context.Context, deliveries []*delivery, outcome *Outcome) {
-	for _, d := range deliveries {
+	for i, d := range deliveries {
+		if i == len(deliveries)-1 && r.tryInline(ctx, d) {
+			deliveries = deliveries[:i]
+			break
+		}
 		r.start(d)
 		defer d.leave()
+	}
+	if len(deliveries) == 0 {
+		return
 	}
 	patience := time.NewTimer(r.local.Times.Silence)
 	defer patience.Stop()
@@ -229,6 +235,24 @@ func (r *Replicator) deliver(ctx context.Context, deliveries []*delivery, outcom
 			outcome.miss(i, d.to.Member)
 		}
 	}
+}
+
+// tryInline makes the first attempt of a small delivery on the calling goroutine,
+// which is cheaper than starting one. It waits for at most Patience, and reports
+// whether the owner has applied all entries. If not, runDelivery takes over.
+func (r *Replicator) tryInline(ctx context.Context, d *delivery) (applied bool) {
+	if d.large {
+		return false
+	}
+	reply, rest := r.peers.Try(ctx, d.to.Member, d.request(), Patience)
+	if d.first = rest; rest != nil {
+		return false
+	}
+	if refused, err := protocol.ReadRefused(reply.Body, len(d.items)); reply.Code == protocol.ReplyOK && err == nil && len(refused) == 0 {
+		return true
+	}
+	d.first = peer.Given(reply, nil)
+	return false
 }
 
 // await waits for a delivery. It returns false when the caller need not wait for it, because the
@@ -305,6 +329,13 @@ func (d *delivery) leave() {
 // owner with a wrong clock is soon out of the tables, and is not waited for then.
 func (r *Replicator) runDelivery(life context.Context, d *delivery) {
 	defer close(d.done)
+	defer func() {
+		if d.first != nil { // withdraws the request
+			ctx, cancel := context.WithCancel(life)
+			cancel()
+			_, _ = d.first(ctx, nil)
+		}
+	}()
 	for began := r.local.Clock.Elapsed(); life.Err() == nil && !d.left.Load(); {
 		if m, living := r.local.View.Load().Find(d.to.Incarnation); !living || m.Outside {
 			d.err = nil

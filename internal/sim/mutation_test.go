@@ -137,11 +137,10 @@ var table = []mutation{
 	}},
 	{name: "7 a write waits for its owners", plan: "crash", seeds: 40, edits: []edit{
 		{"internal/replication/deliver.go", "if d.quiet && d.to.Former {", "if d.quiet || !d.quiet {"},
-		{"internal/replication/try.go", "return d.confirmed", "return d != nil"},
+		{"internal/replication/deliver.go", "if d.first = rest; rest != nil {\n\t\treturn false", "if d.first = rest; rest != nil {\n\t\tr.start(d)\n\t\treturn true"},
 	}},
 	{name: "7 the tables are read again before a write is acknowledged", test: []string{"./test", "TestAcknowledgedWriteIsWhere"}, edits: []edit{
 		{"internal/replication/deliver.go", "deliveries, outcome)\n\t\tif ctx.Err() != nil {", "deliveries, outcome)\n\t\tif ctx != nil {"},
-		{"internal/replication/try.go", "t.r.local.View.Load() == t.view", "t.view != nil"},
 	}},
 	{name: "7 what no owner takes waits for the next ones", test: []string{"./test", "TestAllOwnersOfAKeyDie"}, edits: []edit{
 		{"internal/write/write.go", "wr.local.Clock.Elapsed()-ownersLost <= wr.local.Times.Owners", "wr.local.Clock.Elapsed() < 0"},
@@ -173,7 +172,6 @@ var table = []mutation{
 	}},
 	{name: "9 who sees other tables sends a write on", test: []string{"./test", "TestWriteGoesOnToOwners"}, edits: []edit{
 		{"internal/write/stamp.go", "len(news) > 0 && req.Fields.Digest != ", "len(news) < 0 && req.Fields.Digest != "},
-		{"internal/write/fast.go", "case !isNew || ", "case isNew || !isNew || "},
 	}},
 	{name: "9 who sees other tables sends a clear on", test: []string{"./test", "TestClearGoesOnToOwners"}, edits: []edit{
 		{"internal/write/clear.go", "len(news) > 0 && req.Fields.Digest != ", "len(news) < 0 && req.Fields.Digest != "},
@@ -422,9 +420,6 @@ var table = []mutation{
 	}},
 	{name: "linear: owners change when all are filled", test: []string{"./internal/linear", "TestGrowsFaster", "-test.count=10"}, edits: []edit{
 		{"internal/epoch/epoch.go", "ring.Joining && !all", "ring.Joining && r.filled != present.Number"},
-	}},
-	{name: "linear: a small write is there when all have it", plan: "linear", seeds: 100, edits: []edit{
-		{"internal/linear/fast.go", "if all && w.Group", "if w.Group"},
 	}},
 	{name: "linear: a lease is over for its member first", test: leases, edits: []edit{
 		{"internal/epoch/epoch.go", "Lease * 105 / 100", "Lease * 60 / 100"},

@@ -81,8 +81,7 @@ func (s *Caches) begin() *linear.Caches {
 		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
 			return s.Peers.Call(ctx, to, req, nil)
 		},
-		Start: s.Peers.Start,
-		Room:  s.Memory.Room, Limit: s.limitOf, Spent: s.Memory.Spend, Patience: patience, Healthy: s.Peers.Healthy, Overdue: s.Peers.Overdue,
+		Room: s.Memory.Room, Limit: s.limitOf, Spent: s.Memory.Spend, Patience: patience, Healthy: s.Peers.Healthy, Overdue: s.Peers.Overdue,
 		Wrote: func(n protocol.Name) {
 			if f := s.faceOf(n.Cache); f != nil {
 				f.Forget(n.Key)
@@ -160,12 +159,6 @@ func (s *Caches) Serve(ctx context.Context, from mux.Identity, req mux.Request) 
 	default:
 		return l.Serve(ctx, req)
 	}
-}
-
-// ChangeFast is [linear.Caches.ChangeFast].
-func (s *Caches) ChangeFast(req *mux.Request) bool {
-	l := s.held.Load()
-	return l != nil && l.ChangeFast(req, s.Peers.Inbound)
 }
 
 // ServeFast is Serve for what takes no waiting.

@@ -273,7 +273,7 @@ func (wr *Writer) decideOnce(ctx context.Context, sp *store.Space, w *Write, pau
 	}
 	w.version = stamp
 	number := wr.store.Vectors.Number(ring.ShardOf(sp.Keyspace, w.Key))
-	return base, wr.replicator.Spread(ctx, []replication.Item{{Space: sp, Key: w.Key, Op: w.Op, Number: number, Entry: e}}, nil).ErrorOf(0)
+	return base, wr.replicator.Spread(ctx, []replication.Item{{Space: sp, Key: w.Key, Op: w.Op, Number: number, Entry: e}}).ErrorOf(0)
 }
 
 // meetsCondition reports whether the key's version is the write's base, and

@@ -91,7 +91,7 @@ func (wr *Writer) finishForStamper(ctx context.Context, sp *store.Space, w *Writ
 	if !ok || e.Order.W != w.version {
 		return // a later write stands, here and by its own stamper elsewhere
 	}
-	outcome := wr.replicator.Spread(ctx, []replication.Item{{Space: sp, Key: w.Key, Op: w.Op, Entry: e}}, nil)
+	outcome := wr.replicator.Spread(ctx, []replication.Item{{Space: sp, Key: w.Key, Op: w.Op, Entry: e}})
 	w.Err = outcome.ErrorOf(0)
 }
 
@@ -111,9 +111,7 @@ func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool
 		return false
 	}
 	if wr.stampOne(ctx, &s) && !wr.local.View.Load().Alone(wr.local.Incarnation) {
-		if begun, all := wr.bring(ctx, &s.item); !all {
-			wr.confirm(ctx, []stamping{s}, begun)
-		}
+		wr.confirm(ctx, []stamping{s})
 	}
 	return true
 }
@@ -151,19 +149,18 @@ func (wr *Writer) stampPlain(ctx context.Context, sp *store.Space, writes []*Wri
 			pending = append(pending, s)
 		}
 	}
-	wr.confirm(ctx, pending, nil)
+	wr.confirm(ctx, pending)
 }
 
-// confirm brings writes that were stamped here to all other members that hold their keys, and stamps them anew where one
-// of these has something later. begun is what has been done about it; nil: nothing.
-func (wr *Writer) confirm(ctx context.Context, pending []stamping, begun *replication.Begun) {
+// confirm replicates writes to the other owners of their keys. A write gets a new
+// version if one of these owners holds a later version.
+func (wr *Writer) confirm(ctx context.Context, pending []stamping) {
 	for round := 0; len(pending) > 0; round++ {
 		items := make([]replication.Item, len(pending))
 		for i := range pending {
 			items[i] = pending[i].item
 		}
-		outcome := wr.replicator.Spread(ctx, items, begun)
-		begun = nil
+		outcome := wr.replicator.Spread(ctx, items)
 		// What another owner has may be on its way to this node still: over a slow link it arrives
 		// long after it did there.
 		until := wr.local.Clock.Elapsed() + max(wr.local.Times.Silence, leastFollow)
@@ -333,11 +330,11 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 	var news []replication.Item
 	for i := range got {
 		var it replication.Item
-		above, isNew, err := wr.takeApplied(&it, &from, &got[i], former)
+		above, log, err := wr.takeApplied(&it, &from, &got[i], former)
 		if err != nil {
 			return peer.ErrorReply(err)
 		}
-		if isNew {
+		if log != nil && log.applied(it.Op, it.Entry.Order.W) {
 			news = append(news, it)
 		}
 		if above != nil {
@@ -351,6 +348,40 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 	return mux.Reply{Body: protocol.AppendRefused(nil, refused)}
 }
 
+// maxFastBody is the largest request that ApplyFast answers. A larger request
+// would delay the requests behind it.
+const maxFastBody = 8 << 10
+
+// ApplyFast answers an OpApply with one small entry on the goroutine that reads the
+// connection, or declines and leaves it to [Writer.ServeApply]. It does not block.
+func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Reply, answered bool) {
+	if len(req.Body) > maxFastBody || req.Fields.Digest != wr.local.View.Load().Digest {
+		return reply, false
+	}
+	var room [1]protocol.Item
+	got, former, ok := wr.readApply(room[:], from, req.Body)
+	if !ok || former || len(got) != 1 || !wr.local.HLC.Believes(got[0].Entry.Order.Latest()) {
+		return reply, false
+	}
+	if sp := wr.store.Known([]byte(got[0].Cache)); sp == nil || !wr.store.LRU.IsCheap(sp.ID, len(req.Body)) {
+		return reply, false
+	}
+	var it replication.Item
+	refused, log, err := wr.takeApplied(&it, from, &got[0], former)
+	switch {
+	case err != nil:
+		return peer.ErrorReply(err), true
+	case req.Fields.Digest != wr.local.View.Load().Digest:
+		return reply, false // the view has just changed, so ServeApply has to forward the write
+	case log != nil:
+		log.applied(it.Op, it.Entry.Order.W)
+	}
+	if refused != nil {
+		return mux.Reply{Body: protocol.AppendRefused(req.Scratch, []protocol.Refused{*refused})}, true
+	}
+	return mux.Reply{Body: protocol.AppendRefused(req.Scratch, nil)}, true
+}
+
 // readApply reads the body of OpApply, into room if that is enough. Values are parts of the body.
 func (wr *Writer) readApply(room []protocol.Item, from *mux.Identity, body []byte) (got []protocol.Item, former, ok bool) {
 	t := protocol.NewTimer(&wr.local.Skew, from.Incarnation)
@@ -362,15 +393,16 @@ func (wr *Writer) readApply(room []protocol.Item, from *mux.Identity, body []byt
 	return got, former, r.End() == nil
 }
 
-// takeApplied applies what another owner has sent, and fills in a zero item with it. refused is what the sender is told if
-// it is not applied; isNew says that it is a write of which this node had not heard.
-func (wr *Writer) takeApplied(it *replication.Item, from *mux.Identity, got *protocol.Item, former bool) (refused *protocol.Refused, isNew bool, err error) {
+// takeApplied applies an entry from another owner, and fills in the zero item with
+// it. refused is the reply for an entry that is not applied. If the entry is a write
+// that the store now holds, the caller must record its operation in log.
+func (wr *Writer) takeApplied(it *replication.Item, from *mux.Identity, got *protocol.Item, former bool) (refused *protocol.Refused, log *operations, err error) {
 	it.Key, it.Op, it.Number, it.Entry = got.Key, got.Op, got.Number, got.Entry
 	if it.Space, err = wr.store.Space(got.Cache); err != nil {
-		return nil, false, err
+		return nil, nil, err
 	}
 	if !wr.local.HLC.ObserveStamp(it.Entry.Order.Latest()) {
-		return nil, false, wr.local.ClockFault(local.MemberOf(*from), it.Entry.Order.Latest())
+		return nil, nil, wr.local.ClockFault(local.MemberOf(*from), it.Entry.Order.Latest())
 	}
 	came := wr.operations
 	if shard := ring.ShardOf(it.Space.Keyspace, it.Key); !wr.shards.KeepForAWhile(shard, former) {
@@ -380,7 +412,10 @@ func (wr *Writer) takeApplied(it *replication.Item, from *mux.Identity, got *pro
 	if !applied && (it.Op != 0 || held.Floor) {
 		refused = &protocol.Refused{Above: outranks(held.Entry, wr.operations.took(it.Op)), By: held.Order}
 	}
-	return refused, applied && it.Op != 0 && came.applied(it.Op, it.Entry.Order.W), nil
+	if it.Op != 0 && (applied || held.Entry && held.Order == it.Entry.Order) {
+		log = came
+	}
+	return refused, log, nil
 }
 
 // applyFrom applies an entry that was sent by the member that stamped or loaded it.

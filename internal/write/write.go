@@ -442,3 +442,9 @@ func (wr *Writer) writeReply(writes []*Write) mux.Reply {
 	}
 	return mux.Reply{Body: protocol.EncodeOutcomes(outcomes)}
 }
+
+// tellSoon tells the sender of a write that the owner is working on it, unless
+// stop is called first.
+func tellSoon(progress func(mux.Reply) bool) (stop func() bool) {
+	return time.AfterFunc(writeSign, func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }).Stop
+}

@@ -18,12 +18,6 @@ func (p *Pool) AtHand(incarnation uint64) (*Peer, *mux.Conn) {
 	return r, r.Calls.live()
 }
 
-// IsAtHand reports whether a member is reached at once and directly.
-func (p *Pool) IsAtHand(incarnation uint64) bool {
-	_, conn := p.directWay(incarnation, 0)
-	return conn != nil
-}
-
 // directWay is AtHand for a request of some size that goes through no other member, and is not large.
 func (p *Pool) directWay(incarnation uint64, size int) (*Peer, *mux.Conn) {
 	r, conn := p.AtHand(incarnation)
@@ -56,7 +50,7 @@ func (p *Pool) Try(ctx context.Context, m ring.Member, req mux.Request, patience
 	p.Stamp(ctx, &req)
 	reply, pending, err := conn.Offer(ctx, req, patience)
 	if !pending.IsZero() {
-		return reply, p.waitFor(m, r, req.Op, pending, true)
+		return reply, p.waitFor(m, r, req.Op, pending)
 	}
 	if p.Leave(r); errors.Is(err, mux.ErrFull) {
 		return reply, p.Calling(m, req)
@@ -67,39 +61,9 @@ func (p *Pool) Try(ctx context.Context, m ring.Member, req mux.Request, patience
 	return reply, nil
 }
 
-// Start is [Pool.Call] for a small request for which no goroutine waits, see [mux.Conn.Start]. then is called once: with the
-// outcome, or after patience with rest, which another goroutine may call. Start returns false, and does nothing, when the
-// member is not at hand.
-func (p *Pool) Start(m ring.Member, req mux.Request, patience time.Duration, then func(reply mux.Reply, rest Answer, err error)) bool {
-	r, conn := p.directWay(m.Incarnation, len(req.Body)+len(req.Tail))
-	if conn == nil {
-		return false
-	}
-	p.Stamp(context.Background(), &req)
-	p.force(r)
-	op := req.Op
-	started := conn.Start(req, patience, func(reply mux.Reply, pending mux.Pending, err error) {
-		p.Leave(r)
-		if !pending.IsZero() {
-			then(reply, p.waitFor(m, r, op, pending, false), nil)
-			return
-		}
-		p.ended(context.Background(), r, op, &reply, err)
-		then(reply, nil, err)
-	})
-	if !started {
-		p.Leave(r)
-	}
-	return started
-}
-
-// waitFor returns the Answer to a small request that takes its time. entered says that the request still has its place
-// among those under way.
-func (p *Pool) waitFor(m ring.Member, r *Peer, op uint8, pending mux.Pending, entered bool) Answer {
+// waitFor returns the Answer to a small request that takes its time.
+func (p *Pool) waitFor(m ring.Member, r *Peer, op uint8, pending mux.Pending) Answer {
 	return func(ctx context.Context, told func(mux.Reply)) (mux.Reply, error) {
-		if !entered {
-			p.force(r)
-		}
 		defer p.Leave(r)
 		stop := p.watchLinkFrom(m, p.Times.Silence, time.Since(pending.Began()))
 		defer stop()
@@ -113,44 +77,5 @@ func (p *Pool) waitFor(m ring.Member, r *Peer, op uint8, pending mux.Pending, en
 func (p *Pool) ended(ctx context.Context, r *Peer, op uint8, reply *mux.Reply, err error) {
 	if p.Count(ctx, r, err); err == nil {
 		p.Answered(r, op, reply)
-	}
-}
-
-// A Later is a request of a peer's that is answered later: by Answer or by Serve.
-type Later struct {
-	in *Inbound
-	d  mux.Deferred
-}
-
-// Defer is [mux.Request.Defer].
-func (in *Inbound) Defer(req *mux.Request) (l Later, ok bool) {
-	l.in = in
-	if l.d, ok = req.Defer(); ok {
-		in.Serving.Add(1)
-	}
-	return l, ok
-}
-
-// Answer sends a small reply, and does not wait.
-func (l Later) Answer(reply mux.Reply) {
-	l.in.Sign(&reply)
-	l.in.Serving.Add(-1)
-	l.d.Answer(reply)
-}
-
-// Serve has f answer in a goroutine, as [InboundHooks].Serve does.
-func (l Later) Serve(f func(ctx context.Context, progress func(mux.Reply) bool) mux.Reply) {
-	l.d.Serve(func(ctx context.Context, progress func(mux.Reply) bool) mux.Reply {
-		defer l.in.Serving.Add(-1)
-		reply := f(nested(ctx, mux.PurposeCalls), progress)
-		l.in.Sign(&reply)
-		return reply
-	})
-}
-
-// Close sees to it that the request is answered, if with an error. It does nothing after Answer or Serve.
-func (l Later) Close() {
-	if l.d.Fail(errUnanswered) {
-		l.in.Serving.Add(-1)
 	}
 }
