@@ -424,7 +424,6 @@ func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) 
 		return err
 	}
 	c.write(ctx, w.Only())
-	defer c.n.writer.Reuse(w)
 	o.report(w)
 	return c.errorOf(key, w.Err)
 }
@@ -473,8 +472,6 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*write.Write, error
 	if err := checkKey(key); err != nil {
 		return nil, err
 	}
-	c.near.Prefetch(key)
-	c.n.store.PrefetchWrite(c.sp, key)
 	if o.keep && !o.cond {
 		return nil, errors.New("peercache: KeepTTL without IfVersion")
 	}
@@ -485,9 +482,11 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*write.Write, error
 	if err != nil {
 		return nil, prefix.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
 	}
-	w := c.n.writer.NewWrite()
-	w.Key, w.Op, w.Tag, w.Value, w.Borrowed = key, write.NewOperation(), codec.IDOf(c.codec, c.tag, v), value, borrowed
-	w.Ttl, w.Idle, w.KeepTTL, w.Cond, w.Base = o.ttl, c.opts.IdleTTL, o.keep, o.cond, o.base
+	w := write.NewWrite(protocol.Write{
+		Key: key, Tag: codec.IDOf(c.codec, c.tag, v), Value: value,
+		Ttl: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keep, Cond: o.cond, Base: o.base,
+	})
+	w.Borrowed = borrowed
 	return w, nil
 }
 
@@ -572,7 +571,7 @@ func (c *Cache[V]) Delete(ctx context.Context, keys ...string) error {
 			failed[key] = err
 			continue
 		}
-		writes = append(writes, &write.Write{Write: protocol.Write{Key: key, Op: write.NewOperation(), Flags: protocol.FlagTombstone}})
+		writes = append(writes, write.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone}))
 	}
 	c.write(ctx, writes)
 	for _, w := range writes {

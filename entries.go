@@ -111,7 +111,7 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 			return nil, c.errorOf(key, r.Err)
 		}
 		e := &r.Entry
-		w := &write.Write{Write: protocol.Write{Key: key, Op: write.NewOperation(), Tag: e.Tag, Value: e.Value, Ttl: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()}}
+		w := write.NewWrite(protocol.Write{Key: key, Tag: e.Tag, Value: e.Value, Ttl: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
 		c.write(ctx, w.Only())
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
 			return e, c.errorOf(key, w.Err)
@@ -126,7 +126,7 @@ func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) err
 	if err := checkKey(key); err != nil {
 		return err
 	}
-	w := &write.Write{Write: protocol.Write{Key: key, Op: write.NewOperation(), Flags: protocol.FlagTombstone, Cond: true, Base: v.stamp}}
+	w := write.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v.stamp})
 	c.write(ctx, w.Only())
 	return c.errorOf(key, w.Err)
 }

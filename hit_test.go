@@ -41,8 +41,8 @@ func TestAllocations(t *testing.T) {
 	require.Zero(t, int(testing.AllocsPerRun(1000, getText)))
 
 	value := make([]byte, 128)
-	require.Zero(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })))
-	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 1)
+	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = bytes.Set(ctx, "k", value) })), 1)
+	require.LessOrEqual(t, int(testing.AllocsPerRun(1000, func() { _ = texts.Set(ctx, "k", "v") })), 2)
 
 	bytes.near.SetMaxBytes(0)
 	texts.near.SetMaxBytes(0)

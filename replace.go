@@ -32,7 +32,7 @@ func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, m
 	if c.n.memory.CheckWrite(r.Entry.Value) != nil {
 		return c.ownCopy(v) // it cannot take its place
 	}
-	w := &write.Write{Write: protocol.Write{Key: key, Op: write.NewOperation(), Tag: r.Entry.Tag, Value: r.Entry.Value, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()}}
+	w := write.NewWrite(protocol.Write{Key: key, Tag: r.Entry.Tag, Value: r.Entry.Value, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
 	if r.TTL != 0 {
 		w.Ttl = max(r.TTL, time.Millisecond)
 	}

@@ -90,7 +90,7 @@ func New(o Options) *Member {
 	l.Incarnation = newIncarnation(l.Clock.Now())
 	l.State.Store(uint32(ring.Joining))
 	l.Skew.Init(l.Clock)
-	l.HLC = &version.Clock{Now: clock.Millis(l.Clock), Bound: l.Skew.Bound, Incarnation: l.Incarnation}
+	l.HLC = &version.Clock{Now: l.Clock.Now, Bound: l.Skew.Bound, Incarnation: l.Incarnation}
 	l.silent = o.Log == nil
 	if l.silent {
 		o.Log = slog.New(slog.DiscardHandler)

@@ -6,12 +6,6 @@ TEXT ·ToRead(SB), NOSPLIT, $0-8
 	PREFETCHT0 (AX)
 	RET
 
-// func toWrite(address uintptr)
-TEXT ·toWrite(SB), NOSPLIT, $0-8
-	MOVQ address+0(FP), AX
-	BYTE $0x0F; BYTE $0x0D; BYTE $0x08 // PREFETCHW (AX)
-	RET
-
 // func After(address uintptr)
 TEXT ·After(SB), NOSPLIT, $0-8
 	MOVQ       address+0(FP), AX

@@ -6,12 +6,6 @@ TEXT ·ToRead(SB), NOSPLIT, $0-8
 	PRFM (R0), PLDL1KEEP
 	RET
 
-// func toWrite(address uintptr)
-TEXT ·toWrite(SB), NOSPLIT, $0-8
-	MOVD address+0(FP), R0
-	PRFM (R0), PSTL1KEEP
-	RET
-
 // func After(address uintptr)
 TEXT ·After(SB), NOSPLIT, $0-8
 	MOVD address+0(FP), R0

@@ -7,6 +7,3 @@ func ToRead(uintptr) {}
 
 // After does nothing here.
 func After(uintptr) {}
-
-// ToWrite does nothing here.
-func ToWrite(uintptr) {}

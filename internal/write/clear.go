@@ -137,7 +137,7 @@ func (wr *Writer) sendClear(ctx context.Context, owner ring.Member, sp *store.Sp
 	attempt, cancel := context.WithTimeout(ctx, wr.local.Times.Attempt)
 	defer cancel()
 	deadline, _ := attempt.Deadline()
-	op, until := NewOperation(), wr.peers.UntilAt(owner, time.Until(deadline))
+	op, until := newOperationID(), wr.peers.UntilAt(owner, time.Until(deadline))
 	attempt, end := wr.local.Trace(attempt, tracing.Span{Op: "clear", Cache: sp.Name, Peer: owner.Name})
 	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: protocol.EncodeClear(op, sp.Name, until, shards)}, nil)
 	end(err)

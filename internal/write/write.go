@@ -52,7 +52,6 @@ type Writer struct {
 	stages     *stages
 	renewals   renewals
 	abandoned  fence.Table
-	spare      sync.Pool // of *Write
 
 	// Confirmed is told of each write of this process that all owners have confirmed, if it is not nil, and how long
 	// the value lives at least. 0: until it is written again.
@@ -85,18 +84,10 @@ type Write struct {
 	only    [1]*Write
 }
 
-// NewWrite returns a zero Write, if possible one that was given to [Writer.Reuse].
-func (wr *Writer) NewWrite() *Write {
-	if w, ok := wr.spare.Get().(*Write); ok {
-		return w
-	}
-	return new(Write)
-}
-
-// Reuse takes a write that its caller needs no more. Nothing keeps a write when [Writer.Write] has returned.
-func (wr *Writer) Reuse(w *Write) {
-	*w = Write{}
-	wr.spare.Put(w)
+// NewWrite returns a Write for a request, with a new operation ID.
+func NewWrite(req protocol.Write) *Write {
+	req.Op = newOperationID()
+	return &Write{Write: req}
 }
 
 // Only returns a list of this write alone, which takes no memory of its own.
@@ -113,8 +104,8 @@ func (w *Write) Stamp() version.Version { return w.version }
 
 var errSilent = errors.New("silent")
 
-// NewOperation returns a random id for all attempts of one write.
-func NewOperation() uint64 { return rand.Uint64() | 1 }
+// newOperationID returns a random id for all attempts of one write.
+func newOperationID() uint64 { return rand.Uint64() | 1 }
 
 // Write brings writes to the first owners of their keys that can be reached,
 // and sets their outcomes. It returns when all have one.
