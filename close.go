@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"time"
 
 	"github.com/peercache/peercache/internal/callback"
 	"github.com/peercache/peercache/internal/prefix"
@@ -49,7 +50,8 @@ func (c *Cache[V]) Close() error {
 	c.ending.Do(func() {
 		c.end()
 		f := c.sp.Face.Load()
-		if running := f.Loads.Shut(callback.CloseGrace); running > 0 {
+		f.Loads.Close()
+		if running := f.Loads.Wait(time.After(callback.CloseGrace)); running > 0 {
 			c.n.local.Log.Warn("cache closed while its loader runs", "cache", c.sp.Name, "calls", running)
 		}
 		c.n.loader.CacheClosed(c.sp)

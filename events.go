@@ -156,3 +156,6 @@ func (n *Node) tellFilled(shards int, bytes int64) {
 	n.survey.Filled(shards)
 	tell(n, n.cfg.Events.ShardsFilled, ShardsFilled{Shards: shards, Bytes: bytes})
 }
+
+// maxQueuedEvents is the number of calls of Events that can wait.
+const maxQueuedEvents = 1024

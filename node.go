@@ -63,7 +63,7 @@ type Node struct {
 	strong     *strong.Caches
 
 	peers  *peer.Pool
-	events *callback.Queue
+	events *callback.Feed[func()]
 	kick   chan struct{}      // holds a token when the loop has to look at the members again
 	flush  chan chan struct{} // as kick; closed when the loop has looked
 
@@ -107,7 +107,9 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	n.local.Go(n.loop)
-	n.local.Go(func(ctx context.Context) { n.events.Run(ctx, n.local.Hosts, eventCalls, n.reportPanic) })
+	n.local.Go(func(ctx context.Context) {
+		n.events.Run(ctx, n.local.Hosts, eventCalls, func(call func()) { call() }, n.reportPanic)
+	})
 	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Hosts, eventCalls, n.reportPanic) })
 	n.local.Go(n.store.Expire)
 	n.shards.Start()
@@ -145,7 +147,7 @@ func prepare(ctx context.Context, cfg Config, listener *net.Listener) (*Node, er
 func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n := &Node{
 		cfg:    &cfg,
-		events: callback.NewQueue(),
+		events: callback.NewFeed[func()](maxQueuedEvents),
 		kick:   make(chan struct{}, 1),
 		flush:  make(chan chan struct{}),
 	}

@@ -5,9 +5,6 @@ import (
 	"sync/atomic"
 )
 
-// mostFed is how many values wait in a Feed at most.
-const mostFed = 1 << 14
-
 // A Feed passes values to a function of the program's own, one after the other, in their order.
 // When too many wait the oldest are dropped for newer ones. It may be used concurrently.
 type Feed[T any] struct {
@@ -15,8 +12,8 @@ type Feed[T any] struct {
 	dropped atomic.Uint64
 }
 
-// NewFeed returns a Feed without values.
-func NewFeed[T any]() *Feed[T] { return &Feed[T]{waiting: make(chan T, mostFed)} }
+// NewFeed returns an empty Feed that buffers up to size values.
+func NewFeed[T any](size int) *Feed[T] { return &Feed[T]{waiting: make(chan T, size)} }
 
 // Push adds a value. It waits for nothing, so locks may be held.
 func (f *Feed[T]) Push(v T) {

@@ -11,10 +11,11 @@ import (
 )
 
 func TestFeedKeepsTheLatest(t *testing.T) {
+	const size = 100
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		f := NewFeed[int]()
+		f := NewFeed[int](size)
 		release := make(chan struct{})
 		var passed []int
 		var panics []any
@@ -32,13 +33,13 @@ func TestFeedKeepsTheLatest(t *testing.T) {
 		}, func(p *PanicError) { panics = append(panics, p.Value) })
 		f.Push(-1)
 		synctest.Wait() // it is being passed
-		for i := range mostFed + 10 {
+		for i := range size + 10 {
 			f.Push(i)
 		}
 		require.EqualValues(t, 10, f.Dropped())
 		close(release)
 		synctest.Wait()
-		require.Len(t, passed, mostFed+1)
+		require.Len(t, passed, size+1)
 		require.Equal(t, 10, passed[1])
 		require.True(t, slices.IsSorted(passed))
 		require.Equal(t, []any{"of the program's", ErrGoexit}, panics)

@@ -5,56 +5,59 @@ import (
 	"time"
 )
 
-// A Gate lets calls of some of the program's functions begin until it is shut. The zero Gate is
-// open. It may be used concurrently.
+// A Gate counts running calls, and admits no new calls once it is closed. It is
+// safe for concurrent use, and the zero value is an open gate.
 type Gate struct {
-	mu     sync.Mutex
-	shut   bool          // guarded by mu
-	inside int           // guarded by mu; calls that have not returned
-	empty  chan struct{} // guarded by mu; closed when there are none; nil: no goroutine waits
+	mu      sync.Mutex
+	closed  bool
+	running int
+	idle    chan struct{} // closed when running drops to 0; nil if nobody waits
 }
 
-// Enter reports whether a call may begin. If so the caller calls Leave when it has returned.
+// Enter reports whether a call may begin. If so, the caller must call Leave.
 func (g *Gate) Enter() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if !g.shut {
-		g.inside++
+	if !g.closed {
+		g.running++
 	}
-	return !g.shut
+	return !g.closed
 }
 
-// Leave notes that a call has returned.
+// Leave records that a call has returned.
 func (g *Gate) Leave() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.inside--; g.inside == 0 && g.empty != nil {
-		close(g.empty)
-		g.empty = nil
+	if g.running--; g.running == 0 && g.idle != nil {
+		close(g.idle)
+		g.idle = nil
 	}
 }
 
-// Shut lets no call begin any more, and waits until all have returned, for at most d. It returns
-// how many have not.
-func (g *Gate) Shut(d time.Duration) int {
-	g.mu.Lock()
-	g.shut = true
-	if g.inside == 0 {
-		g.mu.Unlock()
-		return 0
-	}
-	if g.empty == nil {
-		g.empty = make(chan struct{})
-	}
-	empty := g.empty
-	g.mu.Unlock()
-	enough := time.NewTimer(d)
-	defer enough.Stop()
-	select {
-	case <-empty:
-	case <-enough.C:
-	}
+// Close makes all later calls of Enter fail.
+func (g *Gate) Close() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	return g.inside
+	g.closed = true
+}
+
+// Wait waits until no call is running or timeout fires, and returns the number of
+// running calls. A nil timeout never fires.
+func (g *Gate) Wait(timeout <-chan time.Time) (running int) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.running == 0 {
+		return 0
+	}
+	if g.idle == nil {
+		g.idle = make(chan struct{})
+	}
+	idle := g.idle
+	g.mu.Unlock()
+	select {
+	case <-idle:
+	case <-timeout:
+	}
+	g.mu.Lock()
+	return g.running
 }

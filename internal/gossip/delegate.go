@@ -56,10 +56,10 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 }
 
 func (d delegate) addrOf(meta []byte) (string, bool) {
-	if !d.g.calls.enter() {
+	if !d.g.calls.Enter() {
 		return "", false
 	}
-	defer d.g.calls.leave()
+	defer d.g.calls.Leave()
 	return d.g.cfg.AddrOf(meta)
 }
 
@@ -92,10 +92,10 @@ func (d delegate) up(n *memberlist.Node) {
 
 // AckPayload sends our wall clock along with the answer to a ping.
 func (d delegate) AckPayload() []byte {
-	if !d.g.calls.enter() {
+	if !d.g.calls.Enter() {
 		return nil
 	}
-	defer d.g.calls.leave()
+	defer d.g.calls.Leave()
 	return binary.BigEndian.AppendUint64(nil, uint64(d.g.cfg.Now().UnixMicro()))
 }
 
@@ -104,10 +104,10 @@ func (d delegate) AckPayload() []byte {
 // process an ack may win over the timer that should have ended the wait for
 // it, with a round trip as long as the pause: that one says nothing.
 func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
-	if len(payload) != 8 || rtt < 0 || rtt > d.g.pace.ack || !d.g.calls.enter() {
+	if len(payload) != 8 || rtt < 0 || rtt > d.g.pace.ack || !d.g.calls.Enter() {
 		return
 	}
-	defer d.g.calls.leave()
+	defer d.g.calls.Leave()
 	theirs := time.UnixMicro(int64(binary.BigEndian.Uint64(payload)))
 	d.g.cfg.Offset(n.Name, theirs.Sub(d.g.cfg.Now().Add(-rtt/2)), rtt)
 }

@@ -39,10 +39,10 @@ type death struct {
 // learn takes note of a message that came, before memberlist gets it.
 func (g *Gossip) learn(m message) {
 	g.table.learn(m)
-	if !m.dead || string(m.node) != g.cfg.Name || !g.calls.enter() {
+	if !m.dead || string(m.node) != g.cfg.Name || !g.calls.Enter() {
 		return
 	}
-	defer g.calls.leave()
+	defer g.calls.Leave()
 	g.death.mu.Lock()
 	defer g.death.mu.Unlock()
 	if m.inc > g.death.inc {

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/peercache/peercache/internal/callback"
 )
 
 // Gossip is this member's part in the gossip. Its methods may be called
@@ -35,8 +37,8 @@ type Gossip struct {
 	meta  atomic.Pointer[[]byte] // what is announced
 	gone  atomic.Bool            // Leave was called
 	keys  atomic.Uint64          // of joins
-	calls gate                   // calls to what Config holds
-	ops   gate                   // our own methods that use list
+	calls callback.Gate          // calls to what Config holds
+	ops   callback.Gate          // our own methods that use list
 	own   sync.WaitGroup         // our own goroutines
 
 	turn chan struct{} // full while an Update or Leave is in memberlist, which waits there
@@ -167,10 +169,10 @@ func (g *Gossip) Join(ctx context.Context, addr string) error {
 // the name on to the transport, so the name is a key for what else there is to
 // know.
 func (g *Gossip) pushPull(ctx context.Context, to Peer) error {
-	if !g.ops.enter() {
+	if !g.ops.Enter() {
 		return ErrClosed
 	}
-	defer g.ops.leave()
+	defer g.ops.Leave()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stop := context.AfterFunc(g.life.ctx, cancel)
@@ -223,10 +225,10 @@ func (g *Gossip) Members() []Member { return g.table.live() }
 // gossip tells the others; it does not wait for that. It returns ErrMeta, with
 // the old metadata kept, or ErrClosed. After Leave it does nothing.
 func (g *Gossip) Update() error {
-	if !g.ops.enter() {
+	if !g.ops.Enter() {
 		return ErrClosed
 	}
-	defer g.ops.leave()
+	defer g.ops.Leave()
 	// Memberlist reads its own node without a lock here, so two at a time
 	// would race; and after Leave it forgets its own node some day, and would
 	// panic.
@@ -255,10 +257,10 @@ func (g *Gossip) Update() error {
 // when ctx ends (with its error), or after Timeout. The member answers probes
 // until Close, but is in no member's list any more, not in its own either.
 func (g *Gossip) Leave(ctx context.Context) error {
-	if !g.ops.enter() { // after its shutdown, memberlist's Leave panics
+	if !g.ops.Enter() { // after its shutdown, memberlist's Leave panics
 		return ErrClosed
 	}
-	defer g.ops.leave()
+	defer g.ops.Leave()
 	g.turn <- struct{}{}
 	g.gone.Store(true)
 	_ = g.list.Leave(time.Nanosecond) // waits no longer; its one error says so
@@ -382,18 +384,18 @@ func (g *Gossip) heard(from Peer) {
 // Memberlist's timers run on then. But its prober and its gossip send before
 // they judge, hold no lock meanwhile, and so stand still here.
 func (g *Gossip) stopped() bool {
-	if !g.calls.enter() {
+	if !g.calls.Enter() {
 		return false
 	}
-	defer g.calls.leave()
+	defer g.calls.Leave()
 	return !g.cfg.Running(g.life.ctx)
 }
 
 // send sends a packet to a member, unless we are closing.
 func (g *Gossip) send(name string, b []byte) {
 	g.stopped()
-	if g.calls.enter() {
-		defer g.calls.leave()
+	if g.calls.Enter() {
+		defer g.calls.Leave()
 		_ = g.cfg.Link.Send(Peer{Name: name, Addr: g.table.addr(name)}, b)
 	}
 }
@@ -402,11 +404,11 @@ func (g *Gossip) send(name string, b []byte) {
 // the connection is Gossip's to close.
 func (g *Gossip) Stream(conn net.Conn) {
 	// Close empties the channel after the last Stream has ended.
-	if !g.ops.enter() {
+	if !g.ops.Enter() {
 		conn.Close()
 		return
 	}
-	defer g.ops.leave()
+	defer g.ops.Leave()
 	if s, ok := g.transport.streams.add(g, conn, "accepted", true); ok {
 		g.transport.accepts <- s // has room for all that the set lets in
 	}
@@ -431,11 +433,11 @@ func (g *Gossip) Close() {
 
 func (g *Gossip) shutdown() {
 	defer close(g.life.done)
-	g.ops.close()
-	g.calls.close()
+	g.ops.Close()
+	g.calls.Close()
 	g.life.cancel()
 	g.transport.streams.cut()
-	g.ops.wait()
+	g.ops.Wait(nil)
 	g.own.Wait()
 	g.transport.release()
 	_ = g.list.Shutdown() // cannot fail: the transport's does not
@@ -449,5 +451,5 @@ func (g *Gossip) shutdown() {
 		break
 	}
 	g.transport.streams.wait()
-	g.calls.wait()
+	g.calls.Wait(nil)
 }

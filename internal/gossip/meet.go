@@ -32,8 +32,8 @@ func (g *Gossip) accuse() {
 }
 
 func (g *Gossip) suspected(name string) {
-	if g.calls.enter() {
-		defer g.calls.leave()
+	if g.calls.Enter() {
+		defer g.calls.Leave()
 		g.cfg.Suspected(name)
 	}
 }

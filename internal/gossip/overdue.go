@@ -15,10 +15,10 @@ import "time"
 
 // late returns for how much of the last time this process was late.
 func (g *Gossip) late(last time.Duration) time.Duration {
-	if !g.calls.enter() {
+	if !g.calls.Enter() {
 		return 0
 	}
-	defer g.calls.leave()
+	defer g.calls.Leave()
 	return g.cfg.Late(last)
 }
 

@@ -80,10 +80,10 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	stopped := t.g.stopped()
 	now := time.Now()
 	t.note(b, a.Name, now)
-	if !t.g.calls.enter() {
+	if !t.g.calls.Enter() {
 		return now, ErrClosed
 	}
-	defer t.g.calls.leave()
+	defer t.g.calls.Leave()
 	if !isName(a.Name) || a.Name == t.g.cfg.Name {
 		return now, nil // an answer to a node that gave a wrong name
 	}
@@ -179,10 +179,10 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 }
 
 func (t *transport) open(ctx context.Context, to Peer, timeout time.Duration) (*stream, error) {
-	if !t.g.calls.enter() {
+	if !t.g.calls.Enter() {
 		return nil, ErrClosed
 	}
-	defer t.g.calls.leave()
+	defer t.g.calls.Leave()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if err := ctx.Err(); err != nil {

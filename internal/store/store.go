@@ -337,7 +337,7 @@ func New(o Options) *Store {
 	s.Vectors.self = o.Self
 	if o.Watch.asked() {
 		w := o.Watch
-		w.self, w.feed = o.Self, callback.NewFeed[event]()
+		w.self, w.feed = o.Self, callback.NewFeed[event](maxQueuedEvents)
 		s.watch = &w
 	}
 	s.Spaces.init(s, o)

@@ -192,3 +192,6 @@ func (s *Store) Expire(ctx context.Context) {
 		task.Sleep(ctx, max(expireEvery/expireParts, expireRest*(s.now()-began)))
 	}
 }
+
+// maxQueuedEvents is the number of key events that can wait for the program.
+const maxQueuedEvents = 1 << 14
