@@ -51,7 +51,7 @@ func (n within) AskView(ctx context.Context, m peercache.Member) error {
 func (n within) Inbound() (strangers, all int) { return n.Peers.Inbound.Counts() }
 
 // SetMaxInbound bounds the connections of others to the node.
-func (n within) SetMaxInbound(most int) { n.Peers.Inbound.SetMost(most) }
+func (n within) SetMaxInbound(most int) { n.Peers.Inbound.MaxConns.Store(int64(most)) }
 
 // Received returns the bytes of bodies that come in, Replies those of replies on their
 // way, and UnderwayMost how many there may be of each.
@@ -201,7 +201,7 @@ func (n within) Plant(cache, key, like string, write bool, ahead time.Duration) 
 func (n within) BringAsToHolder(ctx context.Context, to peercache.Member, cache, key string) {
 	e, _ := n.peek(cache, key)
 	t := protocol.NewTimer(&n.Local.Skew, 0)
-	body := t.AppendItem(protocol.AppendApply(nil, false, 1), &protocol.Item{Cache: cache, Key: key, Entry: e})
+	body := append(t.AppendItemHead(protocol.AppendApply(nil, false, 1), &protocol.Item{Cache: cache, Key: key, Entry: e}), e.Value...)
 	if reply, err := n.Peers.Call(ctx, ringMember(to), mux.Request{Op: protocol.OpApply, Body: body}, nil); err != nil || reply.Code != protocol.ReplyOK {
 		panic(fmt.Sprint("not brought: ", err, reply.Code))
 	}

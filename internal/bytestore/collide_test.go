@@ -187,7 +187,7 @@ func TestCollidingKeysAtOnce(t *testing.T) {
 						s.Read(k, nil)
 					default:
 						version := Version{W: Stamp{byte(i >> 8), byte(i), byte(w)}}
-						_, _, err := s.PutNewer(k, Meta{Version: version}, []byte{byte(i), byte(w)})
+						_, _, err := s.putIfNewer(k, Meta{Version: version}, []byte{byte(i), byte(w)})
 						require.NoError(t, err)
 					}
 				}

@@ -14,24 +14,6 @@ func key(space uint32, name string) bytestore.Key {
 	return bytestore.Key{Hash: h, Space: space, Shard: uint16(h % 16), Name: name}
 }
 
-func ExampleStore_PutNewer() {
-	store := bytestore.New(bytestore.Options{Shards: 16})
-	version := func(n byte) bytestore.Version {
-		return bytestore.Version{W: bytestore.Stamp{n}, V: bytestore.Stamp{n}}
-	}
-	k := key(1, "user:42")
-	_, stored, _ := store.PutNewer(k, bytestore.Meta{Version: version(2)}, []byte("second"))
-	fmt.Println(stored)
-	found, stored, _ := store.PutNewer(k, bytestore.Meta{Version: version(1)}, []byte("first, but late"))
-	fmt.Println(stored, found == version(2))
-	value, _, _ := store.Read(k, nil)
-	fmt.Printf("%s\n", value)
-	// Output:
-	// true
-	// false true
-	// second
-}
-
 func ExampleStore_Apply() {
 	store := bytestore.New(bytestore.Options{})
 	k := key(1, "counter")

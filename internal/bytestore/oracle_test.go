@@ -169,12 +169,12 @@ func (m *oracle) step(rng *rand.Rand) {
 		m.put(k, meta, v)
 	case op < 40:
 		meta, v := m.draw(rng)
-		found, stored, err := s.PutNewer(k, meta, v)
+		found, stored, err := s.putIfNewer(k, meta, v)
 		if err != nil {
 			require.Equal(t, ErrTooLarge, err)
 			return
 		}
-		h := m.held[id(k)] // as it was when PutNewer decided: evictions came before
+		h := m.held[id(k)] // as it was when putIfNewer decided: evictions came before
 		if h != nil {
 			require.Equal(t, h.meta.Version, found)
 			require.Equal(t, h.meta.Version.Compare(meta.Version) < 0, stored)

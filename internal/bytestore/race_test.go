@@ -68,7 +68,7 @@ func TestConcurrent(t *testing.T) {
 				case op < 6:
 					version := clock.Add(1)
 					buf = value(buf, n, version)
-					found, stored, err := s.PutNewer(k, Meta{Version: stamp(version)}, buf)
+					found, stored, err := s.putIfNewer(k, Meta{Version: stamp(version)}, buf)
 					if err != nil { // the bound or the limit of the space is small at the moment
 						if len(buf) < 10_000 {
 							t.Error(err)

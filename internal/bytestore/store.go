@@ -161,19 +161,6 @@ func (s *Store) Put(k Key, m Meta, value []byte) error {
 	return err
 }
 
-// PutNewer stores a value under k if there is no entry or one with a lesser version, expired or not. It returns whether
-// it did, and the version it found: the one that stands if it did not.
-func (s *Store) PutNewer(k Key, m Meta, value []byte) (found Version, stored bool, err error) {
-	v, err := s.Apply(&k, &m, value, func(old Old) Verdict {
-		found = old.Version
-		if old.Exists && old.Version.Compare(m.Version) >= 0 {
-			return Keep
-		}
-		return Put
-	})
-	return found, v == Put && err == nil, err
-}
-
 // Apply calls decide with what is stored under k and does what it says, all in one step that no other call for the key
 // sees the middle of. With verdict Put it stores value and *m, which decide may change before it returns. decide
 // is called once, unless there is an error; nil means Put. It runs with a lock held: it must be quick and must not

@@ -131,7 +131,7 @@ func TestExpiry(t *testing.T) {
 	now = time.Hour
 	require.False(t, there("later"))
 
-	_, stored, err := s.PutNewer(Key{Name: "later"}, Meta{Version: Version{}}, nil)
+	_, stored, err := s.putIfNewer(Key{Name: "later"}, Meta{Version: Version{}}, nil)
 	require.NoError(t, err)
 	require.False(t, stored, "an expired version still stands")
 
@@ -253,12 +253,12 @@ func TestCollisions(t *testing.T) {
 	check(t, s)
 }
 
-func TestPutNewer(t *testing.T) {
+func TestPutIfNewer(t *testing.T) {
 	s := New(Options{})
 	k := Key{Name: "k"}
 	v := func(w, v byte) Version { return Version{W: Stamp{0: 1, 15: w}, V: Stamp{15: v}} }
 	put := func(ver Version, value string) (Version, bool) {
-		found, stored, err := s.PutNewer(k, Meta{Version: ver}, []byte(value))
+		found, stored, err := s.putIfNewer(k, Meta{Version: ver}, []byte(value))
 		require.NoError(t, err)
 		return found, stored
 	}
@@ -376,14 +376,14 @@ func TestAllocations(t *testing.T) {
 	next := func() Key { i++; return keys[i%len(keys)] }
 	meta := Meta{Version: Version{W: Stamp{1}}, Expires: time.Hour}
 	for name, f := range map[string]func(){
-		"Read":      func() { buf, _, _ = s.Read(next(), buf[:0]) },
-		"View":      func() { s.View(next(), func([]byte, Meta) {}) },
-		"Stat":      func() { s.Stat(next()) },
-		"Put":       func() { _ = s.Put(next(), Meta{}, value) },
-		"Append":    func() { buf, _ = s.Append(buf[:0], "no such name") },
-		"PutNewer":  func() { _, _, _ = s.PutNewer(next(), meta, value) },
-		"Apply":     func() { _, _ = s.Apply(new(next()), &meta, value, func(Old) Verdict { return Keep }) },
-		"PutRemove": func() { k := next(); _ = s.Put(k, Meta{}, value); s.Remove(k) },
+		"Read":       func() { buf, _, _ = s.Read(next(), buf[:0]) },
+		"View":       func() { s.View(next(), func([]byte, Meta) {}) },
+		"Stat":       func() { s.Stat(next()) },
+		"Put":        func() { _ = s.Put(next(), Meta{}, value) },
+		"Append":     func() { buf, _ = s.Append(buf[:0], "no such name") },
+		"putIfNewer": func() { _, _, _ = s.putIfNewer(next(), meta, value) },
+		"Apply":      func() { _, _ = s.Apply(new(next()), &meta, value, func(Old) Verdict { return Keep }) },
+		"PutRemove":  func() { k := next(); _ = s.Put(k, Meta{}, value); s.Remove(k) },
 	} {
 		require.Zero(t, testing.AllocsPerRun(1000, f), name)
 	}

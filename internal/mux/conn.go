@@ -237,13 +237,6 @@ func (c *Conn) hush() {
 	}
 }
 
-// GoingAway reports whether the peer takes no more requests.
-func (c *Conn) GoingAway() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.end.heard
-}
-
 // SinceHeard returns how long ago something came from the peer, or the connection
 // began.
 func (c *Conn) SinceHeard() time.Duration {

@@ -322,13 +322,14 @@ func TestDrain(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second/2)
 		defer cancel()
 		require.ErrorIs(t, s.Drain(ctx), context.DeadlineExceeded)
-		require.True(t, c.GoingAway())
+		_, err := c.Call(t.Context(), Request{}, nil)
+		require.ErrorIs(t, err, ErrGoingAway)
 		for range 2 {
 			wg.Go(func() { require.NoError(t, s.Drain(t.Context())) })
 		}
 		wg.Wait()
 		require.Equal(t, time.Second, time.Since(begin))
-		_, err := c.Call(t.Context(), Request{}, nil)
+		_, err = c.Call(t.Context(), Request{}, nil)
 		requireSent(t, false, err, ErrGoingAway)
 		_, err = s.Call(t.Context(), Request{}, nil) // the other direction goes on
 		require.NoError(t, err)

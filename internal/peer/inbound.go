@@ -60,8 +60,8 @@ type Inbound struct {
 	p          *Pool
 	Hooks      InboundHooks // constant once the node serves
 	Serving    atomic.Int64 // requests under way
+	MaxConns   atomic.Int64 // limit on the connections of all peers
 	door       *door
-	most       int // guarded by mu; connections of all peers
 	warnHijack sync.Once
 
 	mu      sync.Mutex
@@ -81,8 +81,8 @@ func (in *Inbound) makeRoom() error {
 		return protocol.ErrClosed
 	}
 	var surplus []*inboundConn
-	if len(in.conns) >= in.most {
-		most := max(in.most/64, 1)
+	if limit := int(in.MaxConns.Load()); len(in.conns) >= limit {
+		most := max(limit/64, 1)
 		if surplus = in.greediestLocked(func(*inboundConn) bool { return true }); len(surplus) == 0 {
 			in.mu.Unlock()
 			return errInbound
@@ -443,13 +443,6 @@ func (in *Inbound) Counts() (strangers, all int) {
 	return in.door.strangers(), len(in.conns)
 }
 
-// SetMost bounds the connections of all peers.
-func (in *Inbound) SetMost(most int) {
-	in.mu.Lock()
-	defer in.mu.Unlock()
-	in.most = most
-}
-
 // RefusedCount returns how many connections were refused.
 func (in *Inbound) RefusedCount() uint64 {
 	in.mu.Lock()
@@ -480,7 +473,9 @@ type inboundConn struct {
 }
 
 func newInbound(p *Pool) *Inbound {
-	return &Inbound{Member: p.Member, p: p, door: newDoor(), most: maxInbound, conns: make(map[*inboundConn]struct{}), said: make(map[string]struct{})}
+	in := &Inbound{Member: p.Member, p: p, door: newDoor(), conns: make(map[*inboundConn]struct{}), said: make(map[string]struct{})}
+	in.MaxConns.Store(maxInbound)
+	return in
 }
 
 var errInbound = errors.New("peercache: too many connections")

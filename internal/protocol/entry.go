@@ -119,12 +119,8 @@ func (t *Timer) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	return rec
 }
 
-// AppendItem appends one item of an OpApply.
-func (t *Timer) AppendItem(b []byte, it *Item) []byte {
-	return append(t.AppendItemHead(b, it), it.Entry.Value...)
-}
-
-// AppendItemHead is AppendItem but for the bytes of the value, which come last.
+// AppendItemHead appends one item of an OpApply, except for the bytes of its value,
+// which must follow.
 func (t *Timer) AppendItemHead(b []byte, it *Item) []byte {
 	b = wire.AppendString(b, it.Cache)
 	b = wire.AppendString(b, it.Key)

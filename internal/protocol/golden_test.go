@@ -53,8 +53,8 @@ func goldenBodies() map[string][]byte {
 			Write{Key: "43", Op: 6, Flags: FlagTombstone, Cond: true, Base: v(1), Again: true, KeepTTL: true}),
 		"shards":        EncodeShards("users", v(5), []int{0, 7, ring.Shards - 1}),
 		"prepare":       EncodePrepare(Prepare{"users", "42", 5, fill, v(6)}),
-		"apply":         t.AppendItem(AppendApply(nil, true, 1), &Item{"users", "42", 5, 3, Entry{Order: fill, Tag: 1, Value: []byte("v")}}),
-		"apply omitted": t.AppendItem(AppendApply(nil, false, 1), &Item{"users", "42", 5, 3, Omitted(Entry{Order: fill, Tag: 1, Value: []byte("v")}, 0)}),
+		"apply":         appendItem(&t, AppendApply(nil, true, 1), &Item{"users", "42", 5, 3, Entry{Order: fill, Tag: 1, Value: []byte("v")}}),
+		"apply omitted": appendItem(&t, AppendApply(nil, false, 1), &Item{"users", "42", 5, 3, Omitted(Entry{Order: fill, Tag: 1, Value: []byte("v")}, 0)}),
 		"sync":          (&Sync{3, []ShardHave{{7, []uint64{1, 2}, map[string]version.Version{"users": v(8)}}, {8, nil, nil}}, 5, true}).Append(nil),
 		"marks":         appendMarks(nil, marks),
 		"forward":       (&Forward{To: 5, From: a, Passed: []uint64{6, 7}, Op: OpGet, Digest: 8, Clock: 9}).Append(nil),
@@ -171,4 +171,8 @@ func bodyOfWrites(cache string, until uint64, writes ...Write) []byte {
 		b = writes[i].Append(b)
 	}
 	return b
+}
+
+func appendItem(t *Timer, b []byte, it *Item) []byte {
+	return append(t.AppendItemHead(b, it), it.Entry.Value...)
 }

@@ -71,7 +71,7 @@ func newAttempt(t *testing.T, holds bool) *attempted {
 // for a holder.
 func (a *attempted) comes(t *testing.T, former bool) {
 	timer := protocol.NewTimer(&a.local.Skew, 0)
-	body := timer.AppendItem(protocol.AppendApply(nil, former, 1), &a.item)
+	body := append(timer.AppendItemHead(protocol.AppendApply(nil, former, 1), &a.item), a.item.Entry.Value...)
 	reply := a.ServeApply(t.Context(), mux.Identity{Incarnation: stamper}, mux.Request{Body: body, Fields: wire.Fields{Digest: a.local.View.Load().Digest}})
 	require.EqualValues(t, protocol.ReplyOK, reply.Code, string(reply.Body))
 }
