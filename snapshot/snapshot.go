@@ -83,7 +83,7 @@ func (r *Reader) Entries() iter.Seq2[Entry, error] {
 					yield(Entry{}, err)
 					return
 				}
-				if rec.Entry.Flags&protocol.FlagTombstone != 0 {
+				if rec.Entry.IsTombstone() {
 					continue
 				}
 				if e := entryOf(rec, s.Linear); !yield(e, nil) {

@@ -230,7 +230,7 @@ func (r *restoring) parts(ctx context.Context, s *snapfile.Shard, dropped map[st
 				return nil, err
 			}
 			e := &rec.Entry
-			if e.Flags&protocol.FlagTombstone != 0 != tombstones || !r.wants(rec.Cache) {
+			if e.IsTombstone() != tombstones || !r.wants(rec.Cache) {
 				continue
 			}
 			if !tombstones && r.conflicts(ctx, rec.Cache, protocol.Available) {
@@ -272,7 +272,7 @@ func (r *restoring) wants(cache string) bool {
 // outdated returns why an entry does not come back; "": it does. Its times are those of the file then, and are moved
 // to the clock of this node.
 func (r *restoring) outdated(s *snapfile.Shard, e *protocol.Entry) (reason string) {
-	if e.Flags&protocol.FlagTombstone != 0 {
+	if e.IsTombstone() {
 		e.Expires = r.at + store.TombstoneTime // whatever is older may come back as well, from other files and members
 		return ""
 	}

@@ -52,7 +52,7 @@ func (l *Limits) Connect(held *store.Store, peers *peer.Pool) {
 func (l *Limits) Own(sp *store.Space, bytes int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.store.LRU.SetSpaceLimit(sp.ID, bytes)
+	l.store.SetLimit(sp, bytes)
 	delete(l.told, sp.ID)
 	if bytes == 0 {
 		return
@@ -90,8 +90,8 @@ func (l *Limits) take(from uint64, sp *store.Space, bytes int64) {
 		}
 		greatest = max(greatest, t.bytes)
 	}
-	if l.store.LRU.SpaceStats(sp.ID).MaxBytes != greatest {
-		l.store.LRU.SetSpaceLimit(sp.ID, greatest)
+	if l.store.Limit(sp) != greatest {
+		l.store.SetLimit(sp, greatest)
 	}
 }
 

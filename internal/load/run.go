@@ -113,7 +113,7 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 
 func (l *Loader) endIfFound(ctx context.Context, f *flight) {
 	// An earlier flight may have stored the value after the caller's miss.
-	if e, ok := l.store.Peek(f.space, f.key); ok && e.Flags&protocol.FlagTombstone == 0 {
+	if e, ok := l.store.Peek(f.space, f.key); ok && !e.IsTombstone() {
 		l.end(f, Result{Entry: e, Own: true})
 		return
 	}

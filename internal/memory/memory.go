@@ -65,7 +65,7 @@ func (m *Memory) Fit() {
 	defer m.mu.Unlock()
 	size, cost := m.Size(), m.cost.Load()
 	m.fitted.Store(cost)
-	m.store.LRU.SetMaxBytes(max(storeShare(size)-max(cost-nearShare(size), 0), bytestore.MinMaxBytes))
+	m.store.SetMaxBytes(max(storeShare(size)-max(cost-nearShare(size), 0), bytestore.MinMaxBytes))
 	faces := m.store.Spaces.Faces()
 	if len(faces) == 0 {
 		return
@@ -90,7 +90,7 @@ const nearLeast = 1 << 10
 
 // Used returns what all caches take, and its bound.
 func (m *Memory) Used() (bytes, most int64) {
-	bytes = m.store.LRU.Bytes() + m.cost.Load()
+	bytes = m.store.Bytes() + m.cost.Load()
 	for _, f := range m.store.Spaces.Faces() {
 		_, near := f.NearStats()
 		bytes += near

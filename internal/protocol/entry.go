@@ -56,6 +56,10 @@ func (e *Entry) End() time.Duration {
 // none.
 func (e *Entry) IsValue() bool { return e.Flags&(FlagTombstone|FlagNegative) == 0 }
 
+// IsTombstone reports whether the entry records that its key was deleted. A
+// tombstone has a version like any write, so that an older value cannot return.
+func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
+
 // Omitted returns an entry as it travels to a member that keeps values of so many
 // bytes.
 func Omitted(e Entry, most int) Entry {

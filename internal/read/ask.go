@@ -131,7 +131,7 @@ func (rd *Reader) knowsAbsent(s *search) bool {
 		return false
 	}
 	e, held := rd.store.Peek(s.sp, s.key)
-	return held && e.Flags&protocol.FlagTombstone != 0 || !held && rd.store.Standing(s.sp, s.key).Order.W.IsZero()
+	return held && e.IsTombstone() || !held && rd.store.Standing(s.sp, s.key).Order.W.IsZero()
 }
 
 // An opening is a request to an owner of a key that the asker makes by itself.

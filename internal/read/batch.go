@@ -58,7 +58,7 @@ func (rd *Reader) findMany(ctx context.Context, sp *store.Space, keys []string, 
 			continue
 		}
 		if place >= 0 {
-			if e, ok := rd.store.Get(sp, key); ok && e.Flags&protocol.FlagTombstone == 0 {
+			if e, ok := rd.store.Lookup(sp, key); ok {
 				sp.Count.Hits.Add(1)
 				results[i] = ownResult(e)
 				continue
@@ -392,7 +392,7 @@ func (rd *Reader) look(sp *store.Space, q *inquiry, able bool, room *replyRoom) 
 				size = len(value) + entrySlack
 				full = !fits(len(q.body), len(value)) || asked && before+size > room.most
 				large = len(value) > fastValue
-				if !large && !full && e.Flags&protocol.FlagTombstone == 0 && before+size <= room.most {
+				if !large && !full && !e.IsTombstone() && before+size <= room.most {
 					q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), &e)
 				}
 			})
@@ -405,7 +405,7 @@ func (rd *Reader) look(sp *store.Space, q *inquiry, able bool, room *replyRoom) 
 			}
 		}
 		if large && !full {
-			if e, ok := rd.store.Share(sp, name); ok && e.Flags&protocol.FlagTombstone == 0 {
+			if e, ok := rd.store.LookupShared(sp, name); ok {
 				q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), &e)
 			}
 		}

@@ -5,7 +5,6 @@ import (
 	"errors"
 
 	"github.com/peercache/peercache/internal/cluster"
-	"github.com/peercache/peercache/internal/protocol"
 )
 
 // latest returns an answer of the present owners of a key, unless they or the members that owned
@@ -23,7 +22,7 @@ func (rd *Reader) latest(ctx context.Context, s search, v *cluster.View, r Resul
 	if found.Entry.Order.Compare(r.Entry.Order) <= 0 {
 		found = r
 	}
-	switch gone := floor.Compare(found.Entry.Order.W) > 0 || found.Entry.Flags&protocol.FlagTombstone != 0; {
+	switch gone := floor.Compare(found.Entry.Order.W) > 0 || found.Entry.IsTombstone(); {
 	case !gone:
 		return found
 	case !r.Found:

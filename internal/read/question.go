@@ -483,7 +483,7 @@ func (q *question) judge(ctx context.Context, a answer) (r Result, final bool) {
 // and others have to be heard.
 func (q *question) answerSelf(ctx context.Context, owners []ring.Member) (r Result, final bool) {
 	if shard := ring.ShardOf(q.sp.Keyspace, q.key); q.rd.local.View.Load().Holds(q.rd.local.Incarnation, shard) && q.rd.shards.Filled(shard) {
-		if e, ok := q.rd.store.Get(q.sp, q.key); ok && e.Flags&protocol.FlagTombstone == 0 {
+		if e, ok := q.rd.store.Lookup(q.sp, q.key); ok {
 			return resultOf(e), true
 		}
 		if owners[0].Incarnation == q.rd.local.Incarnation {

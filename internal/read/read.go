@@ -147,7 +147,7 @@ func (rd *Reader) findByView(ctx context.Context, sp *store.Space, key string, l
 	}
 	place := v.Place(rd.local.Incarnation, shard)
 	if place >= 0 {
-		if e, ok := rd.store.Get(sp, key); ok && e.Flags&protocol.FlagTombstone == 0 {
+		if e, ok := rd.store.Lookup(sp, key); ok {
 			sp.Count.Hits.Add(1)
 			return ownResult(e)
 		}
@@ -352,7 +352,7 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	head, room := scratch[:0:headRoom], scratch[headRoom:headRoom]
 	value, meta, held := rd.store.LRU.Share(key, room)
 	e, size := store.EntryOf(meta, value), len(value)
-	switch held = held && e.Flags&protocol.FlagTombstone == 0; {
+	switch held = held && !e.IsTombstone(); {
 	case size > mux.MaxWhole:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
 	case size > fastValue || !held && g.Mode == protocol.GetLoad:
@@ -476,8 +476,8 @@ func (rd *Reader) nothingReply(sp *store.Space, key string) mux.Reply {
 // readReply answers with what this node holds of a key. ok is false when that
 // is nothing.
 func (rd *Reader) readReply(sp *store.Space, key string) (reply mux.Reply, ok bool) {
-	e, ok := rd.store.Share(sp, key)
-	return rd.entryReply(&e), ok && e.Flags&protocol.FlagTombstone == 0
+	e, ok := rd.store.LookupShared(sp, key)
+	return rd.entryReply(&e), ok
 }
 
 // ownersBefore lists the owners of a shard that come before a member.

@@ -347,7 +347,7 @@ func (rd *Reader) scanHere(sp *store.Space, q *protocol.Scan) (s protocol.Scanne
 			var e protocol.Entry
 			if q.Values {
 				held := false
-				if e, held = rd.store.Peek(sp, key); !held || e.Flags&(protocol.FlagTombstone|protocol.FlagNegative) != 0 {
+				if e, held = rd.store.Peek(sp, key); !held || !e.IsValue() {
 					continue // it is gone since
 				}
 			}

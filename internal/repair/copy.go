@@ -285,7 +285,7 @@ func (s *Shards) isBare(shard int) bool {
 		return false
 	}
 	s.store.Purge(shard, nil)
-	if entries := s.store.LRU.Iterate(uint16(shard)); entries.Next() {
+	if entries := s.store.Iterate(shard); entries.Next() {
 		return false
 	}
 	return s.store.GCFloors(shard).IsZero() // last: what leaves raises them

@@ -29,7 +29,7 @@ const handOverTime = 30 * time.Second
 //
 // So all have to see the same table, unless they do not agree for long.
 func (s *Shards) HandOver(ctx context.Context) error {
-	ctx, cancel := peer.WhileMoving(ctx, handOverTime, handOverTime+peer.SlowTime(int(s.store.LRU.Bytes())), s.outgoing)
+	ctx, cancel := peer.WhileMoving(ctx, handOverTime, handOverTime+peer.SlowTime(int(s.store.Bytes())), s.outgoing)
 	defer cancel()
 	var settled time.Duration // when all had first taken over what they own; 0: they have not
 	for retry := syncRetry; ; retry = min(2*retry, lastSyncRetry) {

@@ -104,7 +104,7 @@ func (h *Heat) takeReads(v *cluster.View) map[uint64][]byte {
 			}
 			hash := slots[i].Swap(0)
 			if slots == &h.near {
-				s.store.LRU.TouchHash(hash)
+				s.store.TouchHash(hash)
 			}
 			for _, owner := range v.HolderIncarnations(ring.ShardOfHash(hash)) {
 				if owner != s.local.Incarnation {
@@ -120,7 +120,7 @@ func (h *Heat) takeReads(v *cluster.View) map[uint64][]byte {
 func (h *Heat) Serve(req mux.Request) mux.Reply {
 	r := wire.NewReader(req.Body)
 	for range min(r.Len()/8, mostHot) {
-		h.shards.store.LRU.TouchHash(r.Uint64())
+		h.shards.store.TouchHash(r.Uint64())
 	}
 	return mux.Reply{}
 }

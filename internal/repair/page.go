@@ -35,7 +35,7 @@ func (s *Shards) appendShard(page []byte, t protocol.Timer, asked *protocol.Shar
 		b = protocol.AppendSyncWaits(b, asked.Shard, waits)
 	}
 	c := store.ShardCut{Room: store.SyncBytes - len(page), One: len(page) == 0}
-	for it := s.store.LRU.Iterate(uint16(asked.Shard)); it.Next(); {
+	for it := s.store.Iterate(asked.Shard); it.Next(); {
 		e := it.Entry()
 		f := store.Fingerprint(&e)
 		_, had := have[f]

@@ -85,7 +85,7 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 		for _, hash := range batch.Hashes {
 			// A synced shard lacks an entry only if it has evicted it. An entry that
 			// has expired or is still in transfer is left to repair.
-			renewed, expired := s.store.LRU.RenewHash(hash)
+			renewed, expired := s.store.RenewHash(hash)
 			complete = complete && !expired && (renewed || synced)
 		}
 		if complete {

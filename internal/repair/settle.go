@@ -45,7 +45,7 @@ func (s *Shards) AskCoOwners(ctx context.Context, sp *store.Space, key string) (
 		return protocol.Entry{}, false
 	}
 	s.CopyFromCoOwners(ctx, sp, key, false)
-	if e, held := s.store.Peek(sp, key); held && e.Flags&protocol.FlagTombstone == 0 {
+	if e, held := s.store.Peek(sp, key); held && !e.IsTombstone() {
 		return e, true
 	}
 	return protocol.Entry{}, false
@@ -111,10 +111,10 @@ func (s *Shards) AskBeforeLoad(ctx context.Context, sp *store.Space, key string)
 	}
 	copies := s.copyFromEach(ctx, asked, sp, key, protocol.GetBeforeLoad, false)
 	if e, ok = s.store.Peek(sp, key); ok {
-		return e, e.Flags&protocol.FlagTombstone == 0
+		return e, !e.IsTombstone()
 	}
 	for _, c := range copies {
-		if e := c.taken; e != nil && e.Flags&protocol.FlagTombstone == 0 && e.Expires != 0 && e.Expires <= s.local.Clock.Elapsed() {
+		if e := c.taken; e != nil && !e.IsTombstone() && e.Expires != 0 && e.Expires <= s.local.Clock.Elapsed() {
 			return *e, true // a load that is not to be kept
 		}
 	}

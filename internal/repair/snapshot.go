@@ -127,7 +127,7 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.Restored, er
 		if err != nil {
 			return a, err
 		}
-		if rec.Entry.Flags&protocol.FlagTombstone != 0 {
+		if rec.Entry.IsTombstone() {
 			continue
 		}
 		if a.Counts[fate]++; fate == protocol.RestoredNew {

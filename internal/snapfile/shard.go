@@ -45,7 +45,7 @@ func (c *counts) add(rec *protocol.SyncRecord) {
 	if c.Recent = max(c.Recent, at); c.Old == 0 || at < c.Old {
 		c.Old = at
 	}
-	if rec.Entry.Flags&protocol.FlagTombstone != 0 {
+	if rec.Entry.IsTombstone() {
 		c.Tombstones++
 		return
 	}

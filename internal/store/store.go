@@ -58,16 +58,18 @@ func (s *Store) NameOf(space uint32, key []byte) uint64 {
 	return ring.Mix(maphash.Bytes(s.seed, key) + ring.Mix(uint64(space)))
 }
 
-// Get returns what is held of a key and has not expired, and counts as a use.
-// The value is a copy.
-func (s *Store) Get(sp *Space, key string) (protocol.Entry, bool) {
+// Lookup returns the entry that answers a read of a key: a value, or a negative
+// entry. Expired entries and tombstones are misses. A hit counts as a use for
+// eviction. The value is a copy.
+func (s *Store) Lookup(sp *Space, key string) (protocol.Entry, bool) {
 	k := sp.Key(key)
 	value, meta, ok := s.LRU.Read(k, nil)
 	return s.got(k.Hash, value, meta, ok)
 }
 
-// Share is Get for callers that change nothing of the value: a large one is not copied.
-func (s *Store) Share(sp *Space, key string) (protocol.Entry, bool) {
+// LookupShared is like Lookup, but does not copy a large value. The caller must not
+// modify the value.
+func (s *Store) LookupShared(sp *Space, key string) (protocol.Entry, bool) {
 	k := sp.Key(key)
 	value, meta, ok := s.LRU.Share(k, []byte{})
 	return s.got(k.Hash, value, meta, ok)
@@ -78,7 +80,8 @@ func (s *Store) got(hash uint64, value []byte, meta bytestore.Meta, ok bool) (pr
 		return protocol.Entry{}, false
 	}
 	s.Used(hash)
-	return EntryOf(meta, value), true
+	e := EntryOf(meta, value)
+	return e, !e.IsTombstone()
 }
 
 // Peek is get without counting as a use.

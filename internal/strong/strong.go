@@ -133,7 +133,7 @@ func (s *Caches) LeasedAt(at time.Duration) bool {
 
 func (s *Caches) limitOf(cache string) int64 {
 	if sp := s.Store.Known([]byte(cache)); sp != nil {
-		return s.Store.LRU.SpaceLimit(sp.ID)
+		return s.Store.Limit(sp)
 	}
 	return 0
 }

@@ -205,7 +205,7 @@ func (s *Survey) holder(cache, key string) *report.Holder {
 		h.TTLMs = max(ms(e.Expires-s.Local.Clock.Elapsed()), 0.001)
 	}
 	switch {
-	case e.Flags&protocol.FlagTombstone != 0:
+	case e.IsTombstone():
 		h.State = report.Deleted
 	case e.Flags&protocol.FlagNegative != 0:
 		h.State = report.Negative

@@ -363,7 +363,7 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 	if !ok || former || len(got) != 1 || !wr.local.HLC.Believes(got[0].Entry.Order.Latest()) {
 		return reply, false
 	}
-	if sp := wr.store.Known([]byte(got[0].Cache)); sp == nil || !wr.store.LRU.IsCheap(sp.ID, len(req.Body)) {
+	if sp := wr.store.Known([]byte(got[0].Cache)); sp == nil || !wr.store.CanPutQuickly(sp, len(req.Body)) {
 		return reply, false
 	}
 	var it replication.Item
