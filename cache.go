@@ -10,16 +10,13 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/codec"
-	"github.com/peercache/peercache/internal/near"
-	"github.com/peercache/peercache/internal/prefix"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/read"
-	"github.com/peercache/peercache/internal/ring"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/strong"
-	"github.com/peercache/peercache/internal/write"
+	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/near"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // A Cache is a named key space of the cluster with values of type V. Every
@@ -40,8 +37,8 @@ type Cache[V any] struct {
 	hits  *read.Hits
 	loads bool // Load or LoadMany is given
 
-	keeper strong.Keeper
-	linear bool // the keeper's are linearizable
+	engine engine
+	linear bool // the cache is Linearizable
 
 	life   context.Context // ends with the cache, or the node
 	end    context.CancelFunc
@@ -62,11 +59,11 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		return nil, fmt.Errorf("peercache: New: a cache's name has 1 to %d bytes, not %d", protocol.MaxCacheName, len(name))
 	}
 	if err := opts.check(n); err != nil {
-		return nil, prefix.Errorf("New %q: %w", name, err)
+		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
 	codes, tag, err := codec.For(opts.Codec)
 	if err != nil {
-		return nil, prefix.Errorf("New %q: %w", name, err)
+		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
 	if n.local.Life.Err() != nil {
 		return nil, ErrClosed
@@ -79,9 +76,9 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	}
 	n.limits.Own(c.sp, opts.MaxBytes)
 	n.memory.Fit()
-	if err := n.strong.Claim(c.sp); err != nil {
+	if err := n.linear.Claim(c.sp); err != nil {
 		c.Close()
-		return nil, prefix.Errorf("New %q: %w", name, err)
+		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
 	return c, nil
 }
@@ -94,7 +91,7 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 	c.near.Raw = c.tag == codec.BytesID || c.tag == codec.StringID
 	f := &store.Face{
 		Life:      c.life,
-		Places:    callback.NewPlaces(c.opts.MaxLoads),
+		Places:    task.NewPlaces(c.opts.MaxLoads),
 		Timeout:   c.opts.LoadTimeout,
 		Forget:    c.near.Forget,
 		ForgetAll: c.near.Clear,
@@ -111,10 +108,74 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 		f.LoadMany, f.MostKeys = c.loadMany, c.opts.LoadManyMax
 	}
 	hits := read.HitOptions{Space: sp, Index: &c.near.Index, Codec: c.tag, Life: c.life}
-	c.keepBy(f, &hits)
+	c.chooseEngine(f, &hits)
 	c.hits = c.n.reader.NewHits(hits)
 	return f
 }
+
+// Name returns the name that the cache was made under.
+func (c *Cache[V]) Name() string { return c.sp.Name }
+
+// Existing returns the cache that [New] has made of a name on a node, for code that was not handed it. The error is
+// [ErrNotFound] when there is none, and another one when its values have another type.
+func Existing[V any](n *Node, name string) (*Cache[V], error) {
+	if n == nil {
+		return nil, fmt.Errorf("peercache: Existing %q: the Node is nil", name)
+	}
+	if n.local.Life.Err() != nil {
+		return nil, ErrClosed
+	}
+	if sp := n.store.Known([]byte(name)); sp != nil {
+		if f := sp.Face.Load(); f != nil && f.Life.Err() == nil {
+			if c, ok := f.Cache.(*Cache[V]); ok {
+				return c, nil
+			}
+			return nil, fmt.Errorf("peercache: cache %q is a %T on this node", name, f.Cache)
+		}
+	}
+	return nil, protocol.Errorf("cache %q: %w on this node", name, ErrNotFound)
+}
+
+// Node returns the node that the cache was made on.
+func (c *Cache[V]) Node() *Node { return c.n }
+
+// Close gives the cache up on this node, so that [New] can make one of its name again, with other
+// options and another loader. Calls after it return [ErrClosed], and so do those that wait for a
+// load of this process. The loader is not called any more once Close has returned.
+//
+// What the cluster holds of the cache stays, for the other members that have it and for the next one
+// of its name; what nobody uses goes when there is need of room, or by [Cache.Clear] before Close.
+// This node goes on to hold its share, within MaxBytes until another member tells another bound. The
+// counters of [Cache.Stats] go on in the next cache.
+//
+// Contexts of loaders end. Close waits a second for those that have not returned, then logs a
+// warning and leaves them alone: what they return is dropped. So a loader may call it. It returns
+// nil; further calls wait for the first one to end.
+func (c *Cache[V]) Close() error {
+	c.ending.Do(func() {
+		c.end()
+		f := c.sp.Face.Load()
+		f.Loads.Close()
+		if running := f.Loads.Wait(time.After(task.CloseGrace)); running > 0 {
+			c.n.local.Log.Warn("cache closed while its loader runs", "cache", c.sp.Name, "calls", running)
+		}
+		c.n.loader.CacheClosed(c.sp)
+		c.n.limits.Disown(c.sp)
+		c.n.store.Spaces.Release(c.sp)
+		c.n.linear.Released()
+		c.n.memory.Fit() // and so nothing gives room to the near copies any more
+		c.near.SetMaxBytes(0)
+	})
+	return nil
+}
+
+// A read tries these sources in order, and the functions below follow that order:
+//
+//  1. the near cache of decoded values (Get);
+//  2. the local store, if this node owns the key (getPast);
+//  3. the owners of the key, and then the loader (find).
+//
+// The parameter near is the hash of the key in the near cache.
 
 // Get returns the value of a key: what the cluster holds, or else what the
 // loader gives. The error is [ErrNotFound] when there is none, a [*LoadError]
@@ -148,6 +209,58 @@ func orNotFound(from Source, err error) error {
 	return err
 }
 
+// get is Get and Lookup. A key that has no value is no error, and comes from SourceNone.
+func (c *Cache[V]) get(ctx context.Context, key string, load bool) (V, Source, error) {
+	e, near := c.hits.Near(key)
+	if e != nil {
+		return c.handOutFrom(SourceNear, c.near.Value(e))
+	}
+	return c.getPast(ctx, near, key, load)
+}
+
+// getPast is get past the near tier.
+func (c *Cache[V]) getPast(ctx context.Context, near uint64, key string, load bool) (v V, from Source, err error) {
+	var hit read.OwnHit
+	var size int
+	var ok bool
+	if p, raw := any(&v).(*[]byte); raw && c.tag == codec.BytesID {
+		// What the store gives is a copy already.
+		*p, ok = c.hits.Own(&hit, near, key, nil)
+		*p = slices.Clip(*p) // it may be shared by callers that append to it
+		size = len(*p)
+	} else {
+		v, size, ok = c.decodeOwn(&hit, near, key)
+	}
+	if !ok {
+		return c.find(ctx, near, key, load)
+	}
+	if c.hits.Count(&hit, size) {
+		if token, until, ok := c.hits.Token(&hit); ok {
+			c.near.Put(near, key, v, size, until, token, hit.Stamp())
+			return c.handOutFrom(SourceStore, v)
+		}
+	}
+	return v, SourceStore, nil // it is the caller's alone
+}
+
+// decodeOwn reads and decodes what the store holds of a key.
+func (c *Cache[V]) decodeOwn(hit *read.OwnHit, near uint64, key string) (v V, size int, ok bool) {
+	buf, _ := c.n.buffers.Get().(*readBuffer)
+	if buf == nil {
+		buf = new(readBuffer)
+	}
+	defer c.n.buffers.Put(buf)
+	data, ok := c.hits.Own(hit, near, key, buf[:0])
+	if !ok {
+		return v, 0, false
+	}
+	v, err := codec.Decode(c.codec, data)
+	return v, len(data), err == nil
+}
+
+// A readBuffer holds an encoded value while it is decoded, unless it is large.
+type readBuffer [4 << 10]byte
+
 // find is Get and Lookup where there was no hit.
 func (c *Cache[V]) find(ctx context.Context, near uint64, key string, load bool) (v V, from Source, err error) {
 	if err := checkKey(key); err != nil {
@@ -176,6 +289,42 @@ func (c *Cache[V]) find(ctx context.Context, near uint64, key string, load bool)
 	}
 	c.keepNear(near, key, v, &r, owned, began, token)
 	return c.handOutFrom(Source(r.Source()), v)
+}
+
+// ask has the reader find a key, unless the cache is closed or ctx has ended.
+func (c *Cache[V]) ask(ctx context.Context, key string, load bool) (r read.Result) {
+	switch {
+	case c.life.Err() != nil:
+	case ctx.Err() != nil: // else a request or a load would begin, and could end before the wait sees the context
+		r = c.n.reader.Refuse(c.sp, 1, ctx.Err())[0]
+	default:
+		r = c.engine.Find(ctx, c.sp, key, load)
+	}
+	return c.unlessClosed(r)
+}
+
+// askMany is ask for several keys.
+func (c *Cache[V]) askMany(ctx context.Context, keys []string, load bool) (results []read.Result) {
+	switch {
+	case c.life.Err() != nil:
+		results = make([]read.Result, len(keys))
+	case ctx.Err() != nil:
+		results = c.n.reader.Refuse(c.sp, len(keys), ctx.Err())
+	default:
+		results = c.engine.FindMany(ctx, c.sp, keys, load)
+	}
+	for i := range results {
+		results[i] = c.unlessClosed(results[i])
+	}
+	return results
+}
+
+// unlessClosed returns what was found, or else that the cache is closed.
+func (c *Cache[V]) unlessClosed(r read.Result) read.Result {
+	if !r.Found && c.life.Err() != nil {
+		r.Err = ErrClosed
+	}
+	return r
 }
 
 // keepNear installs a value in the near tier where it may be.
@@ -214,7 +363,7 @@ func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
 		c.n.local.Warn("a value in the cache cannot be decoded",
 			"cache", c.sp.Name, "type", reflect.TypeFor[V]().String(), "peer", c.n.local.StamperOf(e.Order).String(), "err", err)
 	}
-	return v, prefix.Errorf("cache %q: %w", c.sp.Name, err)
+	return v, protocol.Errorf("cache %q: %w", c.sp.Name, err)
 }
 
 // wholeValue is from when on a value that came by itself, with its head before
@@ -257,67 +406,7 @@ func (c *Cache[V]) errorOf(key string, err error) error {
 	if err = publicError(err); errors.Is(err, ErrLoad) || errors.Is(err, ErrClosed) {
 		return err
 	}
-	return prefix.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
-}
-
-// load is the untyped side's way to the loader.
-func (c *Cache[V]) load(ctx context.Context, key string) protocol.Loaded {
-	if c.opts.Load == nil {
-		return c.loadMany(ctx, []string{key})[key]
-	}
-	v, err := c.opts.Load(ctx, key)
-	return c.loadedOf(key, v, err)
-}
-
-// loadMany is the same for several keys. Every key is in the result.
-func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]protocol.Loaded {
-	values, err := c.opts.LoadMany(ctx, slices.Clone(keys))
-	outcomes := make(map[string]protocol.Loaded, len(keys))
-	for _, key := range keys {
-		v, ok := values[key]
-		switch {
-		case ok:
-			outcomes[key] = c.loadedOf(key, v, nil)
-		case err != nil:
-			outcomes[key] = c.loadedOf(key, v, err)
-		default:
-			outcomes[key] = c.loadedOf(key, v, ErrNotFound)
-		}
-	}
-	return outcomes
-}
-
-func (c *Cache[V]) loadedOf(key string, v V, err error) protocol.Loaded {
-	if err != nil {
-		if errors.Is(err, ErrNotFound) {
-			return protocol.Loaded{Absent: true, Ttl: c.opts.NegativeTTL}
-		}
-		for i, s := range c.opts.Errors {
-			if errors.Is(err, s) {
-				return protocol.Loaded{Err: &protocol.SentinelError{Index: i, Name: s.Error(), Text: err.Error(), Own: protocol.OwnOf(err)}}
-			}
-		}
-		return c.failed(key, err)
-	}
-	value, err := codec.Encode(c.codec, nil, v)
-	if err != nil {
-		return c.failed(key, err)
-	}
-	l := protocol.Loaded{Value: value, Tag: codec.IDOf(c.codec, c.tag, v), Ttl: c.opts.TTL, Idle: c.opts.IdleTTL, Decoded: v}
-	if c.opts.TTLFor != nil {
-		if d := c.opts.TTLFor(key, v); d != 0 {
-			l.Ttl = d
-		}
-	}
-	return l
-}
-
-// failed is a load that ended with an error of the loader or the Codec.
-func (c *Cache[V]) failed(key string, err error) protocol.Loaded {
-	if p := new(callback.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
-		c.n.loader.LogPanic(c.sp, key, p) // of a Codec; one of another cache's loader is logged already
-	}
-	return protocol.Loaded{Err: protocol.Told(err)}
+	return protocol.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
 }
 
 // GetMany returns the values of several keys, with one request to each owner.
@@ -400,206 +489,6 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		delete(values, key) // a duplicate key may have both succeeded and failed
 	}
 	return values, keysError(failed)
-}
-
-// Set stores a value. When it returns nil, every live owner of the key has the
-// value. v must not be modified until Set returns.
-//
-// The error is [ErrTooLarge], [ErrConflict] (with [IfAbsent] or [IfVersion]), a
-// [*PartialWriteError] if an owner did not confirm in time, [ErrUnavailable],
-// [ErrClosed], or the error of ctx.
-//
-// After [ErrUnavailable], [ErrClosed] or the end of ctx, the write may have taken
-// effect or may still do so. It never overwrites a write, Delete or Clear that the
-// same Node starts after Set has returned. It can overwrite a write that another
-// process makes in the next few seconds; use [IfVersion] to rule that out. See
-// docs/CONSISTENCY.md.
-func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) error {
-	o, err := c.setOptions(opts)
-	if err != nil {
-		return err
-	}
-	w, err := c.newWrite(key, v, o)
-	if err != nil {
-		return err
-	}
-	c.write(ctx, w.Only())
-	o.report(w)
-	return c.errorOf(key, w.Err)
-}
-
-// SetMany is Set for several keys, with one request to each owner. The options
-// hold for every key, and [ReportVersion] is of no use. When some keys failed the error is a [*KeysError].
-func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...SetOption) error {
-	o, err := c.setOptions(opts)
-	if err != nil {
-		return err
-	}
-	failed := make(map[string]error)
-	var writes []*write.Write
-	for key, v := range values {
-		w, err := c.newWrite(key, v, o)
-		if err != nil {
-			failed[key] = err
-			continue
-		}
-		writes = append(writes, w)
-	}
-	c.write(ctx, writes)
-	for _, w := range writes {
-		if w.Err != nil {
-			failed[w.Key] = c.errorOf(w.Key, w.Err)
-		}
-	}
-	return keysError(failed)
-}
-
-func (c *Cache[V]) setOptions(opts []SetOption) (*setOptions, error) {
-	if len(opts) == 0 {
-		return &c.usual, nil
-	}
-	o := new(c.usual)
-	for _, opt := range opts {
-		opt(o)
-	}
-	if o.ttl < 0 {
-		return o, fmt.Errorf("peercache: WithTTL: %v is negative", o.ttl)
-	}
-	return o, nil
-}
-
-func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*write.Write, error) {
-	if err := checkKey(key); err != nil {
-		return nil, err
-	}
-	if o.keep && !o.cond {
-		return nil, errors.New("peercache: KeepTTL without IfVersion")
-	}
-	value, borrowed, err := c.encode(v, o)
-	if err == nil {
-		err = c.n.memory.CheckWrite(value)
-	}
-	if err != nil {
-		return nil, prefix.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
-	}
-	w := write.NewWrite(protocol.Write{
-		Key: key, Tag: codec.IDOf(c.codec, c.tag, v), Value: value,
-		Ttl: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keep, Cond: o.cond, Base: o.base,
-	})
-	w.Borrowed = borrowed
-	return w, nil
-}
-
-// encode returns the bytes of a value. Those of a []byte that is merely set are borrowed until Set returns.
-func (c *Cache[V]) encode(v V, o *setOptions) (value []byte, borrowed bool, err error) {
-	if raw, ok := any(&v).(*[]byte); ok && c.tag == codec.BytesID && !c.linear && !o.cond {
-		return *raw, true, nil
-	}
-	value, err = codec.Encode(c.codec, nil, v)
-	return value, false, err
-}
-
-// write runs writes, and drops the near copies of their keys, with what was read while they were under way.
-func (c *Cache[V]) write(ctx context.Context, writes []*write.Write) {
-	if err := c.refuseWrite(ctx); err != nil {
-		for _, w := range writes {
-			w.Err = err
-		}
-		return
-	}
-	c.keeper.Write(ctx, c.sp, writes)
-	for _, w := range writes {
-		c.near.Forget(w.Key)
-	}
-}
-
-// Update changes a key's value atomically: f gets the value that the cluster
-// holds, and whether it holds one, and returns the new one. f may run several
-// times; what it returned last was written. An error of f ends Update with that
-// error, and nothing is changed. It never loads. The expiry stays as it is unless
-// WithTTL says otherwise; a new key gets [Options].TTL.
-func (c *Cache[V]) Update(ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption) error {
-	_, err := c.UpdateAndGet(ctx, key, f, opts...)
-	return err
-}
-
-// UpdateAndGet is [Cache.Update], and returns the value that it wrote, also beside [ErrPartialWrite].
-func (c *Cache[V]) UpdateAndGet(ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption) (none V, err error) {
-	o, err := c.setOptions(opts)
-	if err != nil {
-		return none, err
-	}
-	for round := 0; ; round++ {
-		old, ok, err := c.LookupEntry(ctx, key)
-		if err != nil {
-			return none, err
-		}
-		if o.cond && old.Version.stamp != o.base {
-			return none, c.errorOf(key, ErrConflict)
-		}
-		v, err := guarded(c, "Update", func() (V, error) { return f(old.Value, ok) })
-		if err != nil {
-			return none, err
-		}
-		now := *o
-		now.cond, now.base = true, old.Version.stamp
-		w, err := c.newWrite(key, v, &now)
-		if err != nil {
-			return none, err
-		}
-		w.KeepTTL = ok && !o.hasTTL
-		c.write(ctx, w.Only())
-		if w.Err == nil || errors.Is(w.Err, ErrPartialWrite) {
-			o.report(w)
-			return v, c.errorOf(key, w.Err)
-		}
-		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
-			return none, c.errorOf(key, w.Err)
-		}
-		write.Backoff(ctx, round)
-	}
-}
-
-// Delete removes keys. When it returns nil no owner that is living holds them,
-// and no load that was under way brings them back. Errors are those of Set;
-// for several keys a [*KeysError]. A key that has no value is no error.
-func (c *Cache[V]) Delete(ctx context.Context, keys ...string) error {
-	failed := make(map[string]error)
-	writes := make([]*write.Write, 0, len(keys))
-	for _, key := range keys {
-		if err := checkKey(key); err != nil {
-			failed[key] = err
-			continue
-		}
-		writes = append(writes, write.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone}))
-	}
-	c.write(ctx, writes)
-	for _, w := range writes {
-		if w.Err != nil {
-			failed[w.Key] = c.errorOf(w.Key, w.Err)
-		}
-	}
-	if len(keys) == 1 {
-		return failed[keys[0]]
-	}
-	return keysError(failed)
-}
-
-// Clear removes all keys of the cache in the whole cluster. A value that is
-// written while Clear runs may or may not be removed. A value that is written
-// after Clear has returned nil is never removed. The errors are those of
-// [Cache.Set], and so is the effect of a call that has failed.
-func (c *Cache[V]) Clear(ctx context.Context) error {
-	err := c.refuseWrite(ctx)
-	if err == nil {
-		c.near.Clear()
-		err = c.keeper.Clear(ctx, c.sp)
-		c.near.Clear()
-	}
-	if err != nil {
-		return prefix.Errorf("cache %q: clear: %w", c.sp.Name, publicError(err))
-	}
-	return nil
 }
 
 // Stats returns the cache's counters on this node.

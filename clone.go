@@ -1,8 +1,8 @@
 package peercache
 
 import (
-	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/prefix"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // handOut returns what a caller gets of a shared value.
@@ -26,7 +26,7 @@ func (c *Cache[V]) handOutFrom(from Source, shared V) (V, Source, error) {
 func guarded[V any](c *Cache[V], what string, f func() (V, error)) (v V, err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			err = prefix.Errorf("cache %q: %s: %w", c.sp.Name, what, callback.NewPanicError(p))
+			err = protocol.Errorf("cache %q: %s: %w", c.sp.Name, what, task.NewPanicError(p))
 		}
 	}()
 	return f()

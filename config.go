@@ -11,9 +11,8 @@ import (
 	"os"
 	"time"
 
-	"github.com/peercache/peercache/internal/address"
-	"github.com/peercache/peercache/internal/check"
-	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/peer"
 )
 
 // Defaults and bounds of [Config].
@@ -220,21 +219,6 @@ type Config struct {
 	DialContext func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// A Heartbeat sets how members watch each other. The zero Heartbeat takes a
-// dead peer out of every member's table within 3 seconds. All members should
-// have the same.
-type Heartbeat struct {
-	// Interval is the time between two probes that a member sends; each
-	// goes to one other member. 0: 200 ms. At least 10 ms, at most a minute.
-	Interval time.Duration
-
-	// Timeout is about how long a member may be silent before the others
-	// take it out of the table, and how long a connection may carry nothing
-	// before it is made anew. 0: 2 s, or ten Intervals if that is longer.
-	// At least five Intervals, at most an hour.
-	Timeout time.Duration
-}
-
 // String describes the configuration without its secrets.
 func (c Config) String() string {
 	secret := "none"
@@ -294,13 +278,13 @@ func (c *Config) fillDefaults() {
 }
 
 // faults lists what is wrong, each line beginning with the field's name.
-func (c *Config) faults() (f check.Faults) {
+func (c *Config) faults() (f faultList) {
 	f.If(c.Listen != "" && c.Listener != nil, "Listen", "given together with Listener")
 	if c.Listen != "" {
 		f.Listen("Listen", c.Listen)
 	}
 	if c.Advertise != "" {
-		f.Error("Advertise", address.CheckDialable(c.Advertise))
+		f.Error("Advertise", peer.CheckDialable(c.Advertise))
 	}
 	f.Addrs("Join", c.Join)
 	seeds := len(c.Join) > 0 || c.Discover != nil
@@ -315,7 +299,7 @@ func (c *Config) faults() (f check.Faults) {
 	if len(c.Path) > maxPathBytes {
 		f.Add("Path", "%d bytes, at most %d are possible", len(c.Path), maxPathBytes)
 	} else {
-		f.Error("Path", address.CheckPath(c.Path))
+		f.Error("Path", peer.CheckPath(c.Path))
 	}
 	f.If(len(c.Name) > protocol.MaxNameBytes, "Name", "%d bytes, at most %d are possible", len(c.Name), protocol.MaxNameBytes)
 	f.If(len(c.Zone) > protocol.MaxZoneBytes, "Zone", "%d bytes, at most %d are possible", len(c.Zone), protocol.MaxZoneBytes)

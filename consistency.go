@@ -4,12 +4,12 @@ import (
 	"context"
 	"time"
 
-	"github.com/peercache/peercache/internal/agree"
-	"github.com/peercache/peercache/internal/bytestore"
-	"github.com/peercache/peercache/internal/check"
-	"github.com/peercache/peercache/internal/read"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/strong"
+	"github.com/peercache/peercache/internal/engine/group"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/bytestore"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // A Consistency says what calls on a cache may see of calls before them. docs/CONSISTENCY.md has both
@@ -43,7 +43,7 @@ const (
 )
 
 // Consensus is an algorithm by which members agree on who they are. Package consensus has one.
-type Consensus = agree.Algorithm
+type Consensus = group.Algorithm
 
 // GroupStats is what a node knows of the group of members that have Linearizable caches. It is zero as
 // long as there is no such cache.
@@ -58,7 +58,7 @@ type GroupStats struct {
 
 // Group returns what this node knows of the group.
 func (n *Node) Group() GroupStats {
-	g := n.strong.Stats()
+	g := n.linear.Stats()
 	return GroupStats{g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.LeaseLeft, g.ShardsLost}
 }
 
@@ -66,10 +66,10 @@ func (n *Node) Group() GroupStats {
 // dead, which nobody else can tell from a split: when most of [GroupStats].Voters are gone for good within five
 // seconds, or all owners of some keys without a trace. Those that live after all drop what they hold of Linearizable
 // caches when they come again. While nothing is missing it is an error.
-func (n *Node) ResetGroup(ctx context.Context) error { return n.strong.Reset(ctx) }
+func (n *Node) ResetGroup(ctx context.Context) error { return n.linear.Reset(ctx) }
 
 // checkConsistency notes options that do not go with a cache's consistency.
-func (o *Options[V]) checkConsistency(n *Node, f *check.Faults) {
+func (o *Options[V]) checkConsistency(n *Node, f *faultList) {
 	f.If(o.Consistency > Linearizable, "Consistency", "%d is neither Available nor Linearizable", o.Consistency)
 	f.If(o.WhenCut > Fail, "WhenCut", "%d is neither LoadDirect nor Fail", o.WhenCut)
 	if o.Consistency == Available {
@@ -82,13 +82,29 @@ func (o *Options[V]) checkConsistency(n *Node, f *check.Faults) {
 	f.If(o.ReadReplicas, "ReadReplicas", "given for a Linearizable cache, of which all owners answer")
 }
 
-// keepBy sets all that depends on the cache's consistency.
-func (c *Cache[V]) keepBy(f *store.Face, hits *read.HitOptions) {
-	c.keeper = strong.Available{Reader: c.n.reader, Writer: c.n.writer}
+// chooseEngine sets all that depends on the cache's consistency.
+func (c *Cache[V]) chooseEngine(f *store.Face, hits *read.HitOptions) {
+	c.engine = availableEngine{Reader: c.n.reader, Writer: c.n.writer}
 	if c.opts.Consistency == Linearizable {
-		c.keeper, c.linear = c.n.strong, true
+		c.engine, c.linear = c.n.linear, true
 		f.Linear, f.Direct = true, c.opts.WhenCut == LoadDirect
-		f.Held = func() bytestore.SpaceStats { return c.n.strong.Held(c.sp.Name) }
-		hits.Leased = c.n.strong.LeasedAt
+		f.Held = func() bytestore.SpaceStats { return c.n.linear.Held(c.sp.Name) }
+		hits.Leased = c.n.linear.LeasedAt
 	}
+}
+
+// An engine reads and writes the caches of one consistency.
+type engine interface {
+	Find(ctx context.Context, sp *store.Space, key string, load bool) read.Result
+	FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []read.Result
+	Scan(ctx context.Context, sp *store.Space, from protocol.Place, most int, values bool) ([]read.Found, protocol.Place, error)
+	Count(ctx context.Context, sp *store.Space) (int, error)
+	Write(ctx context.Context, sp *store.Space, writes []*replication.Write)
+	Clear(ctx context.Context, sp *store.Space) error
+}
+
+// availableEngine is the engine of Available caches.
+type availableEngine struct {
+	*read.Reader
+	*replication.Writer
 }

@@ -7,10 +7,9 @@ import (
 	"iter"
 	"time"
 
-	"github.com/peercache/peercache/internal/prefix"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/read"
-	"github.com/peercache/peercache/internal/write"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // An Entry is a value with what the cluster knows of it.
@@ -111,24 +110,13 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 			return nil, c.errorOf(key, r.Err)
 		}
 		e := &r.Entry
-		w := write.NewWrite(protocol.Write{Key: key, Tag: e.Tag, Value: e.Value, Ttl: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
+		w := replication.NewWrite(protocol.Write{Key: key, Tag: e.Tag, Value: e.Value, Ttl: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
 		c.write(ctx, w.Only())
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
 			return e, c.errorOf(key, w.Err)
 		}
-		write.Backoff(ctx, round)
+		replication.Backoff(ctx, round)
 	}
-}
-
-// DeleteVersion removes a key if its version is v, as [Cache.LookupEntry] gave it; else the
-// error is [ErrConflict].
-func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) error {
-	if err := checkKey(key); err != nil {
-		return err
-	}
-	w := write.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v.stamp})
-	c.write(ctx, w.Only())
-	return c.errorOf(key, w.Err)
 }
 
 // Len returns the number of keys that have a value on at least one owner, in the
@@ -139,7 +127,7 @@ func (c *Cache[V]) Len(ctx context.Context) (int, error) {
 	if c.life.Err() != nil {
 		return 0, ErrClosed
 	}
-	count, err := c.keeper.Count(ctx, c.sp)
+	count, err := c.engine.Count(ctx, c.sp)
 	return count, c.scanError(err)
 }
 
@@ -147,7 +135,7 @@ func (c *Cache[V]) scanError(err error) error {
 	if err == nil || errors.Is(err, ErrClosed) {
 		return err
 	}
-	return prefix.Errorf("cache %q: %w", c.sp.Name, err)
+	return protocol.Errorf("cache %q: %w", c.sp.Name, err)
 }
 
 // Scan returns some keys of the cache, about as many as most and not many more than 4,096, and the cursor to go on with. The
@@ -175,7 +163,7 @@ func (c *Cache[V]) page(ctx context.Context, from protocol.Place, most int, valu
 	if c.life.Err() != nil {
 		return nil, from, ErrClosed
 	}
-	found, next, err := c.keeper.Scan(ctx, c.sp, from, max(most, 1), values)
+	found, next, err := c.engine.Scan(ctx, c.sp, from, max(most, 1), values)
 	return found, next, c.scanError(err)
 }
 

@@ -5,10 +5,9 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/codec"
-	"github.com/peercache/peercache/internal/prefix"
-	"github.com/peercache/peercache/internal/protocol"
+	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // Errors that callers branch on. All of them are matched with [errors.Is];
@@ -72,7 +71,7 @@ func (e *PartialWriteError) Error() string {
 	for i, m := range e.Missing {
 		names[i] = m.String()
 	}
-	return prefix.Text(fmt.Sprintf("partial write: not confirmed by %s: %v", strings.Join(names, ", "), e.Err))
+	return protocol.ErrorText(fmt.Sprintf("partial write: not confirmed by %s: %v", strings.Join(names, ", "), e.Err))
 }
 
 // MarshalText returns the text of Error, for JSON.
@@ -124,7 +123,7 @@ func publicError(err error) error {
 // time, and one of DialContext or Discover when it is new. [errors.As] finds a
 // *PanicError in errors of the process in which it happened; other members get its
 // text.
-type PanicError = callback.PanicError
+type PanicError = task.PanicError
 
 // A KeysError says which keys of a call for several failed. The others did
 // not.
@@ -144,7 +143,7 @@ func (e *KeysError) Error() string {
 	if strings.Contains(why, key) {
 		key = "" // it is named already
 	}
-	return prefix.Text(fmt.Sprintf("%d of the keys failed: %s%s", len(e.Errs), key, why))
+	return protocol.ErrorText(fmt.Sprintf("%d of the keys failed: %s%s", len(e.Errs), key, why))
 }
 
 // MarshalText returns the text of Error, for JSON.

@@ -1,10 +1,10 @@
 package peercache
 
 import (
-	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/cluster"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/version"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/store"
 	"github.com/peercache/peercache/report"
 )
 
@@ -95,7 +95,7 @@ type TableChange struct {
 	Promoted int    // shards whose primary it has become
 }
 
-var eventCalls = callback.Func{Name: "an Events callback"}
+var eventCalls = task.Func{Name: "an Events callback"}
 
 // tell queues a callback, unless the program gave none.
 func tell[T any](n *Node, f func(T), what T) {

@@ -2,15 +2,33 @@ package peercache
 
 import (
 	"context"
-	"fmt"
+	"time"
 
-	"github.com/peercache/peercache/internal/cluster"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/ring"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// Heartbeats say which members there are. What follows from that for this node, its view, is made
-// here and nowhere else.
+// Members watch each other with the SWIM protocol of hashicorp/memberlist; see
+// package internal/network/gossip. Whenever a member joins, leaves, dies or
+// changes its metadata, gossip wakes Node.loop, which installs a new view (ring.go).
+//
+// This file also handles the two cases in which the other members may have removed
+// this node although it is alive: a pause of the process, and a false death.
+
+// A Heartbeat sets how members watch each other. The zero Heartbeat takes a
+// dead peer out of every member's table within 3 seconds. All members should
+// have the same.
+type Heartbeat struct {
+	// Interval is the time between two probes that a member sends; each
+	// goes to one other member. 0: 200 ms. At least 10 ms, at most a minute.
+	Interval time.Duration
+
+	// Timeout is about how long a member may be silent before the others
+	// take it out of the table, and how long a connection may carry nothing
+	// before it is made anew. 0: 2 s, or ten Intervals if that is longer.
+	// At least five Intervals, at most an hour.
+	Timeout time.Duration
+}
 
 // loop is the one goroutine that changes views.
 func (n *Node) loop(ctx context.Context) {
@@ -33,29 +51,6 @@ func (n *Node) wake() {
 	case n.kick <- struct{}{}:
 	default:
 	}
-}
-
-// refresh makes a new view if the members changed and swaps it in. It runs in
-// Start before the loop exists, then only in the loop.
-func (n *Node) refresh() {
-	before := n.local.View.Load()
-	after := cluster.Next(n.membership.LiveMembers(), before, n.local.Clock.Now(), n.local.Times.Former)
-	if after == before {
-		return
-	}
-	n.follow(before, after)
-	if len(after.Lost(before)) > 0 {
-		n.membership.LostSome()
-	}
-	n.peers.Follow(before, after)
-	n.peers.Inbound.Follow(before, after)
-	n.survey.Viewed(before, after)
-	n.tellView(before, after)
-	n.local.View.Notify()
-	if before != nil && n.local.Skew.Forget(func(incarnation uint64) bool { return before.Left(after, incarnation) }) {
-		n.membership.ClockChanged()
-	}
-	n.local.Log.Debug("view changed", "members", len(after.Members), "digest", fmt.Sprintf("%016x", after.Digest))
 }
 
 // announcement is what this node tells others about itself at this moment.
@@ -82,4 +77,56 @@ func (n *Node) refreshed(ctx context.Context) {
 	case <-done:
 	case <-ctx.Done():
 	}
+}
+
+// calledDead is called when another member has had this node out of its tables.
+func (n *Node) calledDead() {
+	n.shards.CalledDead()
+	n.forgetNear()
+}
+
+// paused is called once after this node did not run for a while: the others may have taken it out of
+// their tables. All connections are closed, so that nothing they still hold is read, and the others asked anew.
+func (n *Node) paused(d time.Duration) {
+	n.local.Log.Warn("this process did not run for a while", "duration", d)
+	n.survey.Paused(d)
+	pause := n.shards.Stale()
+	n.forgetNear()
+	before := n.local.View.Load().Recent(n.local.Clock.Now())
+	n.local.Go(func(ctx context.Context) {
+		n.peers.Inbound.CloseAll()
+		n.peers.Disconnect()
+		n.membership.CameBack(ctx)
+		n.shards.Reunite(ctx, pause, before)
+	})
+}
+
+// WaitReady waits until this node is active and holds what it owns in its
+// present table, and until all other members that it knows see that table, too; a
+// client, until it knows the cluster and its members agree. After that no key is
+// loaded twice because two members see different owners.
+//
+// A member that sees another table, or does not answer, is waited for 5 s at most,
+// or twice Heartbeat.Timeout if that is more. A node that reaches no other is ready by
+// itself, as the first of a cluster has to be, and has said so (see [Config].Join);
+// [Node.WaitMembers] waits for others.
+//
+// When there are [Linearizable] caches it also waits until this node may answer for them.
+//
+// WaitReady tells of the moment when it returns: a later change of the cluster may
+// give the node more to fetch. It returns ctx's error, or [ErrClosed]. When ctx has
+// ended before the call, it tells at once whether this node is ready, and asks
+// no other member.
+func (n *Node) WaitReady(ctx context.Context) error { return n.WaitMembers(ctx, 0) }
+
+// WaitMembers is [Node.WaitReady], but that it also waits until at least so many
+// members are active, itself included unless it is a client. It is for programs that
+// know how many processes they are, such as tests and first deployments: a node that
+// waits for members that never come is never ready. When ctx ends, the error says how
+// many there are, and which addresses of Join and Discover do not answer, and why.
+func (n *Node) WaitMembers(ctx context.Context, members int) error {
+	if err := n.membership.AwaitReady(ctx, members); err != nil {
+		return err
+	}
+	return n.linear.AwaitReady(ctx)
 }

@@ -15,11 +15,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/collide"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/read"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/tally"
+	"github.com/peercache/peercache/internal/base/stats"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/collide"
 )
 
 // What calls cost: a near hit nothing, one in the own store the value itself, and a Set what it is known by on its way.
@@ -81,7 +81,7 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 			_, _ = cache.Get(context.Background(), "k")
 		}
 	}
-	sampled := func() int64 { return tally.Read(&cache.sp.Times.Load().AtHit).Count }
+	sampled := func() int64 { return stats.Read(&cache.sp.Times.Load().AtHit).Count }
 	for depth := range 100 {
 		before := sampled()
 		read(depth)

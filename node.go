@@ -10,29 +10,21 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/peercache/peercache/internal/address"
-	"github.com/peercache/peercache/internal/audit"
-	"github.com/peercache/peercache/internal/backup"
-	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/check"
-	"github.com/peercache/peercache/internal/clock"
-	"github.com/peercache/peercache/internal/dispatch"
-	"github.com/peercache/peercache/internal/limits"
-	"github.com/peercache/peercache/internal/load"
-	"github.com/peercache/peercache/internal/local"
-	"github.com/peercache/peercache/internal/membership"
-	"github.com/peercache/peercache/internal/memory"
-	"github.com/peercache/peercache/internal/parts"
-	"github.com/peercache/peercache/internal/peer"
-	"github.com/peercache/peercache/internal/prefix"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/read"
-	"github.com/peercache/peercache/internal/repair"
-	"github.com/peercache/peercache/internal/replication"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/strong"
-	"github.com/peercache/peercache/internal/survey"
-	"github.com/peercache/peercache/internal/write"
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/backup"
+	"github.com/peercache/peercache/internal/engine/inspect"
+	"github.com/peercache/peercache/internal/engine/linear"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/engine/repair"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/membership"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/parts"
 	"github.com/peercache/peercache/report"
 	"github.com/peercache/peercache/tracing"
 )
@@ -47,23 +39,23 @@ type Node struct {
 
 	buffers sync.Pool // of *readBuffer
 
-	memory     *memory.Memory
+	memory     *store.Memory
 	store      *store.Store
 	shards     *repair.Shards
 	replicator *replication.Replicator
 	loader     *load.Loader
 	reader     *read.Reader
-	writer     *write.Writer
+	writer     *replication.Writer
 	membership *membership.Membership
-	limits     *limits.Limits
-	survey     *survey.Survey
+	limits     *membership.Limits
+	survey     *inspect.Survey
 	backup     *backup.Backup
 	restarter  *backup.Restarter // nil without a SnapshotDir
-	audit      *audit.Auditor
-	strong     *strong.Caches
+	audit      *inspect.Auditor
+	linear     *linear.Engine
 
 	peers  *peer.Pool
-	events *callback.Feed[func()]
+	events *task.Feed[func()]
 	kick   chan struct{}      // holds a token when the loop has to look at the members again
 	flush  chan chan struct{} // as kick; closed when the loop has looked
 
@@ -91,7 +83,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		}
 		return nil, err
 	}
-	if fields, safe := check.WeakSecrets(n.cfg.Secret, n.cfg.AcceptSecrets); len(fields) > 0 {
+	if fields, safe := weakSecrets(n.cfg.Secret, n.cfg.AcceptSecrets); len(fields) > 0 {
 		n.local.Warn("a secret is short enough to be guessed", "fields", fields, "wanted", safe)
 	}
 	if !n.cfg.Client {
@@ -134,10 +126,10 @@ func prepare(ctx context.Context, cfg Config, listener *net.Listener) (*Node, er
 		return nil, err
 	}
 	if err := ctx.Err(); err != nil {
-		return nil, prefix.Errorf("start: %w", err)
+		return nil, protocol.Errorf("start: %w", err)
 	}
 	if cfg.Listen != "" {
-		if *listener, err = address.Listen(ctx, cfg.Listen); err != nil {
+		if *listener, err = peer.Listen(ctx, cfg.Listen); err != nil {
 			return nil, err
 		}
 	}
@@ -147,7 +139,7 @@ func prepare(ctx context.Context, cfg Config, listener *net.Listener) (*Node, er
 func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n := &Node{
 		cfg:    &cfg,
-		events: callback.NewFeed[func()](maxQueuedEvents),
+		events: task.NewFeed[func()](maxQueuedEvents),
 		kick:   make(chan struct{}, 1),
 		flush:  make(chan chan struct{}),
 	}
@@ -159,8 +151,8 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		self.Clock = c
 	}
 	if listener != nil && self.Addr == "" {
-		addr, err := address.Advertised(listener)
-		if errors.Is(err, address.ErrNotDialable) {
+		addr, err := peer.Advertised(listener)
+		if errors.Is(err, peer.ErrNotDialable) {
 			return nil, &ConfigError{Faults: []string{fmt.Sprintf("Advertise: not given, and %v", err)}}
 		}
 		if err != nil {
@@ -169,8 +161,8 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		self.Addr = addr
 	}
 	n.local = local.New(self)
-	n.limits = limits.New(n.local)
-	n.memory = memory.New(n.local, cfg.MaxBytes, cfg.MaxValueBytes)
+	n.limits = membership.NewLimits(n.local)
+	n.memory = store.NewMemory(n.local, cfg.MaxBytes, cfg.MaxValueBytes)
 	n.store = n.memory.Connect(store.Options{
 		Self: n.local.Incarnation, Now: n.local.Clock.Elapsed, Clock: n.local.HLC,
 		Wrote:    func(sp *store.Space, key string) { n.loader.Invalidate(sp, key) },
@@ -188,7 +180,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		return nil, &ConfigError{Faults: []string{fmt.Sprintf("Name, Zone, Advertise: together %d bytes too long to be announced", size-protocol.MaxAnnouncement)}}
 	}
 	n.membership = membership.New(n.local, membership.Config{
-		Join: cfg.Join, Discover: cfg.Discover, Resolve: address.Resolver(listener, cfg.DialContext != nil),
+		Join: cfg.Join, Discover: cfg.Discover, Resolve: peer.Resolver(listener, cfg.DialContext != nil),
 		Client: cfg.Client, Listens: cfg.listens(), Alone: cfg.alone(), Interval: cfg.Heartbeat.Interval,
 	}, membership.Hooks{Announcement: n.announcement, Wake: n.wake, Refreshed: n.refreshed, CalledDead: n.calledDead})
 	n.peers = peer.New(n.local, peer.Config{
@@ -207,8 +199,8 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.replicator = replication.New(n.local, n.store, n.peers, n.shards)
 	n.loader = load.New(n.local, n.store, otherOwners{n.shards, n.replicator}, cfg.MaxLoads, n.memory.CheckValue)
 	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.memory.MaxBody)
-	n.writer = write.New(n.local, n.store, n.peers, n.shards, n.replicator, n.memory.CheckWrite)
-	together := strong.Parts{
+	n.writer = replication.NewWriter(n.local, n.store, n.peers, n.shards, n.replicator, n.memory.CheckWrite)
+	together := linear.Parts{
 		Local: n.local, Store: n.store, Peers: n.peers, Memory: n.memory, Reader: n.reader, Loader: n.loader, Algorithm: cfg.Consensus, Lost: n.tellGroupLost,
 	}
 	if !cfg.alone() {
@@ -217,19 +209,16 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	if !cfg.Client {
 		together.Announcement = n.announcement
 	}
-	n.strong = strong.New(together)
-	n.survey = survey.New(survey.Parts{
-		Local: n.local, Store: n.store, Peers: n.peers, Shards: n.shards, Replicator: n.replicator, Membership: n.membership, Memory: n.memory.Used, Group: n.strong.Report,
+	n.linear = linear.NewEngine(together)
+	n.survey = inspect.New(inspect.Parts{
+		Local: n.local, Store: n.store, Peers: n.peers, Shards: n.shards, Replicator: n.replicator, Membership: n.membership, Memory: n.memory.Used, Group: n.linear.Report,
 	})
-	requests := &dispatch.Dispatcher{
-		Local: n.local, Peers: n.peers, Membership: n.membership, Shards: n.shards, Reader: n.reader, Writer: n.writer, Limits: n.limits, Survey: n.survey, Linear: n.strong,
-	}
 	n.peers.Inbound.Hooks = peer.InboundHooks{
-		Refuses: n.membership.Refuses, Gossip: n.membership.Gossip, Tables: n.membership.CompareTables, Fast: requests.ServeFast, Serve: requests.Serve,
+		Refuses: n.membership.Refuses, Gossip: n.membership.Gossip, Tables: n.membership.CompareTables, Fast: n.serveFast, Serve: n.serve,
 	}
-	n.backup = &backup.Backup{Local: n.local, Shards: n.shards, Reader: n.reader, Linear: n.strong, Secrets: cfg.secrets()}
+	n.backup = &backup.Backup{Local: n.local, Shards: n.shards, Reader: n.reader, Linear: n.linear, Secrets: cfg.secrets()}
 	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.tellUnsaved)
-	n.audit = audit.New(audit.Parts{Local: n.local, Survey: n.survey, Memory: n.memory, OneIn: cfg.AuditOneIn, Found: func(d report.Disagreement) { tell(n, cfg.Events.CopiesDisagree, d) }})
+	n.audit = inspect.NewAuditor(inspect.AuditParts{Local: n.local, Survey: n.survey, Memory: n.memory, OneIn: cfg.AuditOneIn, Found: func(d report.Disagreement) { tell(n, cfg.Events.CopiesDisagree, d) }})
 	if cfg.AuditOneIn > 0 {
 		n.writer.Confirmed = n.audit.Wrote
 	}
@@ -238,13 +227,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	return n, nil
 }
 
-// otherOwners implements load.Cluster.
-type otherOwners struct {
-	*repair.Shards
-	*replication.Replicator
-}
-
-func (n *Node) reportPanic(p *callback.PanicError) {
+func (n *Node) reportPanic(p *task.PanicError) {
 	n.local.Error("panic in a callback", p.Attrs())
 }
 

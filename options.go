@@ -7,9 +7,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/peercache/peercache/internal/check"
-	"github.com/peercache/peercache/internal/version"
-	"github.com/peercache/peercache/internal/write"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/version"
 )
 
 // Defaults of [Options].
@@ -191,7 +190,7 @@ type Options[V any] struct {
 
 // check fills defaults in and reports every fault, for a cache of a node.
 func (o *Options[V]) check(n *Node) error {
-	var f check.Faults
+	var f faultList
 	f.NegativeTime("LoadTimeout", o.LoadTimeout)
 	f.NegativeTime("TTL", o.TTL)
 	f.NegativeTime("NegativeTTL", o.NegativeTTL)
@@ -252,7 +251,7 @@ type setOptions struct {
 }
 
 // report tells the version of a write, if it was made.
-func (o *setOptions) report(w *write.Write) {
+func (o *setOptions) report(w *replication.Write) {
 	if o.made != nil && (w.Err == nil || errors.Is(w.Err, ErrPartialWrite)) {
 		*o.made = Version{w.Stamp()}
 	}

@@ -7,11 +7,11 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/mux"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/ring"
-	"github.com/peercache/peercache/internal/version"
-	"github.com/peercache/peercache/internal/wire"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/network/mux"
 )
 
 // A node answers whatever a member may ask, with a code of the protocol, and
@@ -72,9 +72,7 @@ func FuzzServe(f *testing.F) {
 		ctx, cancel := context.WithTimeout(ctx, 20*time.Millisecond)
 		defer cancel()
 		req := mux.Request{Op: op, Body: body}
-		if op != protocol.OpWrite { // which needs a connection to be answered over
-			req.Fields.Digest = n.local.View.Load().Digest
-		}
+		req.Fields.Digest = n.local.View.Load().Digest
 		in.Fast(new(mux.Identity), &req)
 		reply := in.Serve(ctx, mux.Identity{Incarnation: from}, req, func(mux.Reply) bool { return true })
 		require.True(t, protocol.IsReply(reply.Code), reply.Code)

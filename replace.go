@@ -6,9 +6,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/peercache/peercache/internal/load"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/write"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // replace deals with an entry that V cannot be made of any more. With a loader it is a miss: the value is loaded and
@@ -32,11 +32,11 @@ func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, m
 	if c.n.memory.CheckWrite(r.Entry.Value) != nil {
 		return c.ownCopy(v) // it cannot take its place
 	}
-	w := write.NewWrite(protocol.Write{Key: key, Tag: r.Entry.Tag, Value: r.Entry.Value, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
+	w := replication.NewWrite(protocol.Write{Key: key, Tag: r.Entry.Tag, Value: r.Entry.Value, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
 	if r.TTL != 0 {
 		w.Ttl = max(r.TTL, time.Millisecond)
 	}
-	c.keeper.Write(ctx, c.sp, w.Only()) // a write that was faster is as good
+	c.engine.Write(ctx, c.sp, w.Only()) // a write that was faster is as good
 	return c.ownCopy(v)
 }
 

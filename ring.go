@@ -2,10 +2,25 @@ package peercache
 
 import (
 	"context"
+	"fmt"
 
-	"github.com/peercache/peercache/internal/ring"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/cluster"
 	"github.com/peercache/peercache/report"
 )
+
+// A key is hashed, together with the name of its cache, to one of 4,096 shards. A
+// routing table maps each shard to its owners: a primary and its replicas.
+//
+// The table is computed by weighted rendezvous hashing, a form of consistent
+// hashing. Every member gets a score for every shard, and the members with the
+// best scores own the shard, in different zones if possible. When a member joins or
+// leaves, little more than its own shards move. A final step bounds the load of
+// each member. See package internal/model/ring for the details and the papers.
+//
+// The table depends only on the list of members, so nodes that see the same members
+// compute the same table without coordination. A view consists of the members, the
+// current table and, during a resize, the target table.
 
 // A MemberState says what part a member has in the cluster.
 type MemberState uint8
@@ -94,35 +109,35 @@ func (n *Node) Report(ctx context.Context, o report.Options) *report.Cluster {
 	return n.survey.Report(ctx, o.Keys)
 }
 
-// Node returns the node that the cache was made on.
-func (c *Cache[V]) Node() *Node { return c.n }
-
-// WaitReady waits until this node is active and holds what it owns in its
-// present table, and until all other members that it knows see that table, too; a
-// client, until it knows the cluster and its members agree. After that no key is
-// loaded twice because two members see different owners.
-//
-// A member that sees another table, or does not answer, is waited for 5 s at most,
-// or twice Heartbeat.Timeout if that is more. A node that reaches no other is ready by
-// itself, as the first of a cluster has to be, and has said so (see [Config].Join);
-// [Node.WaitMembers] waits for others.
-//
-// When there are [Linearizable] caches it also waits until this node may answer for them.
-//
-// WaitReady tells of the moment when it returns: a later change of the cluster may
-// give the node more to fetch. It returns ctx's error, or [ErrClosed]. When ctx has
-// ended before the call, it tells at once whether this node is ready, and asks
-// no other member.
-func (n *Node) WaitReady(ctx context.Context) error { return n.WaitMembers(ctx, 0) }
-
-// WaitMembers is [Node.WaitReady], but that it also waits until at least so many
-// members are active, itself included unless it is a client. It is for programs that
-// know how many processes they are, such as tests and first deployments: a node that
-// waits for members that never come is never ready. When ctx ends, the error says how
-// many there are, and which addresses of Join and Discover do not answer, and why.
-func (n *Node) WaitMembers(ctx context.Context, members int) error {
-	if err := n.membership.AwaitReady(ctx, members); err != nil {
-		return err
+// refresh makes a new view if the members changed and swaps it in. It runs in
+// Start before the loop exists, then only in the loop.
+func (n *Node) refresh() {
+	before := n.local.View.Load()
+	after := cluster.Next(n.membership.LiveMembers(), before, n.local.Clock.Now(), n.local.Times.Former)
+	if after == before {
+		return
 	}
-	return n.strong.AwaitReady(ctx)
+	n.follow(before, after)
+	if len(after.Lost(before)) > 0 {
+		n.membership.LostSome()
+	}
+	n.peers.Follow(before, after)
+	n.peers.Inbound.Follow(before, after)
+	n.survey.Viewed(before, after)
+	n.tellView(before, after)
+	n.local.View.Notify()
+	if before != nil && n.local.Skew.Forget(func(incarnation uint64) bool { return before.Left(after, incarnation) }) {
+		n.membership.ClockChanged()
+	}
+	n.local.Log.Debug("view changed", "members", len(after.Members), "digest", fmt.Sprintf("%016x", after.Digest))
+}
+
+// follow swaps a new view in, and has what this node owns by it filled.
+func (n *Node) follow(before, after *cluster.View) {
+	lost := n.shards.Follow(before, after)
+	n.local.View.Swap(after)
+	after.SeenBy(n.local.Incarnation, n.local.Clock.Now)
+	if lost {
+		n.forgetNear() // writes to what this node owns no more are not told to it
+	}
 }

@@ -8,9 +8,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/peercache/peercache/internal/callback"
-	"github.com/peercache/peercache/internal/prefix"
-	"github.com/peercache/peercache/internal/ring"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
 )
 
 // leaveTime bounds how long Shutdown waits for the others to hear of it.
@@ -41,7 +41,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 		case <-n.ended: // whatever became of ctx
 			return nil
 		default:
-			return prefix.Errorf("shutdown: %w: another one is under way", ctx.Err())
+			return protocol.Errorf("shutdown: %w: another one is under way", ctx.Err())
 		}
 	}
 	defer close(n.ended)
@@ -59,16 +59,16 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	if err := n.restarter.SaveFinal(waiting); err != nil {
 		failed = errors.Join(failed, err)
 	}
-	pending := n.local.Hosts.Wait(waiting, callback.ShutdownGrace)
+	pending := n.local.Hosts.Wait(waiting, task.ShutdownGrace)
 	if pending != "" { // what heeds its context needs a moment
-		pending = n.local.Hosts.Wait(context.Background(), callback.ReturnGrace)
+		pending = n.local.Hosts.Wait(context.Background(), task.ReturnGrace)
 	}
 	if pending == "" {
 		return failed
 	}
 	n.local.Log.Warn("closed while functions of the program run", "pending", pending)
 	if ctx.Err() != nil && !errors.Is(failed, ctx.Err()) {
-		return errors.Join(failed, prefix.Errorf("shutdown: %w: %s", ctx.Err(), pending))
+		return errors.Join(failed, protocol.Errorf("shutdown: %w: %s", ctx.Err(), pending))
 	}
 	return errors.Join(failed, fmt.Errorf("peercache: shutdown: %s", pending))
 }
@@ -92,7 +92,7 @@ func (n *Node) leave(ctx context.Context) error {
 	n.refreshed(leaving)
 	var strong error
 	var leave sync.WaitGroup
-	leave.Go(func() { strong = within(callback.ShutdownGrace, n.strong.Leave) })
+	leave.Go(func() { strong = within(task.ShutdownGrace, n.linear.Leave) })
 	handover := n.shards.HandOver(leaving)
 	leave.Wait()
 	handover = cmp.Or(handover, strong)
@@ -107,7 +107,7 @@ func (n *Node) leave(ctx context.Context) error {
 	within(leaveTime, func(ctx context.Context) error { n.shards.FlushReads(ctx); return nil })
 	switch {
 	case ctx.Err() != nil && (failed || handover != nil):
-		return prefix.Errorf("shutdown: %w", ctx.Err())
+		return protocol.Errorf("shutdown: %w", ctx.Err())
 	case n.local.Life.Err() != nil && (failed || handover != nil):
 		return ErrClosed
 	default:
@@ -135,7 +135,7 @@ func (n *Node) Close() error {
 	defer close(n.ended)
 	defer n.restarter.Close()
 	n.close()
-	if pending := n.local.Hosts.Wait(context.Background(), callback.CloseGrace); pending != "" {
+	if pending := n.local.Hosts.Wait(context.Background(), task.CloseGrace); pending != "" {
 		n.local.Log.Warn("closed while functions of the program run", "pending", pending)
 	}
 	return nil
@@ -145,8 +145,8 @@ func (n *Node) Close() error {
 func (n *Node) close() {
 	n.local.Tasks.End()
 	if n.web != nil {
-		ended := callback.Call(n.local.Hosts, callback.Func{Name: "the Listener's Close"}, n.web.Close, n.reportPanic)
-		callback.Await(n.local.Life, ended, callback.CloseGrace)
+		ended := task.Call(n.local.Hosts, task.Func{Name: "the Listener's Close"}, n.web.Close, n.reportPanic)
+		task.Await(n.local.Life, ended, task.CloseGrace)
 	}
 	for _, f := range n.store.Spaces.Faces() {
 		f.Resize(0) // a closed node answers nothing any more

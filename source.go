@@ -3,7 +3,7 @@ package peercache
 import (
 	"context"
 
-	"github.com/peercache/peercache/internal/read"
+	"github.com/peercache/peercache/internal/engine/read"
 )
 
 // A Source says where a value came from.

@@ -4,11 +4,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/peercache/peercache/internal/peer"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/ring"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/tally"
+	"github.com/peercache/peercache/internal/base/stats"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/state/store"
 )
 
 // Stats is what a node knows of itself at one moment. Counters begin at zero
@@ -64,35 +63,6 @@ type AuditStats struct {
 	After     time.Duration // how long after the write
 	Checked   int64         // writes of which all owners could tell, or one was known to lack it
 	Disagreed int64         // of those, the ones that an owner lacked
-}
-
-// PeerStats is what a node knows of another member.
-type PeerStats struct {
-	Member
-	Connected      bool          // there is a connection for calls to it
-	Through        string        // the member that requests to it go through while the link to it is cut; empty: they go directly
-	Err            error         // why the last attempt to connect failed; nil: it did not
-	LastHeard      time.Time     // when anything last came from it over the present connections, its own included; zero: there are none
-	ClockOffset    time.Duration // how far its wall clock is ahead of this node's; 0 also when not known
-	BytesIn        int64         // over the present connections made by this node
-	BytesOut       int64         // the same
-	DroppedPackets int64         // heartbeats that were dropped because the connection was full
-
-	Requests          int           // to it, under way or waiting for room
-	Latency           time.Duration // smoothed time of a request to it that needs no load; 0: not measured
-	HedgeDelay        time.Duration // how long a read may take before another owner is asked as well
-	Load              int           // requests of all members that it was working on when it last answered
-	Unresponsive      bool          // it has requests and sends nothing: reads go to others meanwhile, or also
-	UnresponsiveCount int64         // how often that was so
-	Answers           int64         // requests to it that it answered
-	Failures          int64         // those that it did not, but for those that their caller gave up
-	Time              Histogram     // of requests to it that need no load
-}
-
-// UnmarshalJSON reads what [encoding/json] made. An error comes back as its text.
-func (p *PeerStats) UnmarshalJSON(data []byte) error {
-	type plain PeerStats
-	return protocol.UnmarshalWords(data, (*plain)(p), &p.Err)
 }
 
 // Stats returns the node's counters and state. It is cheap enough to be
@@ -158,15 +128,6 @@ func (n *Node) Stats() Stats {
 	return s
 }
 
-func newPeerStats(m ring.Member, l peer.Stats) PeerStats {
-	return PeerStats{
-		Member: newMember(m), Connected: l.Connected, Through: l.Through, Err: protocol.InWords(l.Err), LastHeard: l.LastHeard, ClockOffset: l.ClockOffset,
-		BytesIn: l.BytesIn, BytesOut: l.BytesOut, DroppedPackets: l.DroppedPackets,
-		Requests: l.Requests, Latency: l.Latency, HedgeDelay: l.Patience, Load: l.Load, Unresponsive: l.Silent, UnresponsiveCount: l.Silences,
-		Answers: l.Answers, Failures: l.Failures, Time: l.Time,
-	}
-}
-
 // CacheStats count what happened to a cache on one node since it was made. When it is closed and
 // made again they go on.
 type CacheStats struct {
@@ -221,7 +182,7 @@ type RequestStats struct {
 // [time.Duration], that of all. Buckets, shortest first and without those that are empty, each have
 // the Count of durations between From and Below, which is at most an eighth longer. The method
 // Quantile(q float64) returns the [time.Duration] that a part q of them, from 0 to 1, did not exceed.
-type Histogram = tally.Histogram
+type Histogram = stats.Histogram
 
 // Caches returns the names of the caches that this process has made, sorted.
 func (n *Node) Caches() []string {
@@ -272,9 +233,9 @@ func (n *Node) cacheStats(sp *store.Space) CacheStats {
 		Expirations:    int64(held.Expirations),
 		Entries:        held.Entries,
 		Bytes:          held.Bytes,
-		LoadTime:       tally.Read(&t.Loads),
-		AgeAtHit:       tally.Read(&t.AtHit),
-		AgeAtEviction:  tally.Read(&t.AtEviction),
+		LoadTime:       stats.Read(&t.Loads),
+		AgeAtHit:       stats.Read(&t.AtHit),
+		AgeAtEviction:  stats.Read(&t.AtEviction),
 	}
 	if f := sp.Face.Load(); f != nil { // the cache is not closed
 		s.NearEntries, s.NearBytes = f.NearStats()

@@ -1,6 +1,6 @@
 package peercache
 
-import "github.com/peercache/peercache/internal/version"
+import "github.com/peercache/peercache/internal/model/version"
 
 // A Version says which state of a key a value is: each write has a greater one
 // than the writes before it. Versions are comparable with == and totally

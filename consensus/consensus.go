@@ -20,14 +20,14 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/peercache/peercache/internal/agree"
+	"github.com/peercache/peercache/internal/engine/group"
 )
 
 // Options are for what may be configured one day. The zero value is right.
 type Options struct{}
 
 // New returns the algorithm, for [peercache.Config].Consensus. Several nodes may share it.
-func New(Options) agree.Algorithm { return algorithm{} }
+func New(Options) group.Algorithm { return algorithm{} }
 
 type algorithm struct{}
 
@@ -41,8 +41,8 @@ const (
 	inflight     = 64 // messages to one replica that it has not answered
 )
 
-// Start implements agree.Algorithm.
-func (algorithm) Start(o agree.Options) (agree.Replica, error) {
+// Start implements group.Algorithm.
+func (algorithm) Start(o group.Options) (group.Replica, error) {
 	r := &replica{storage: raft.NewMemoryStorage()}
 	if len(o.Voters) > 0 {
 		begin := &raftpb.Snapshot{Data: o.State, Metadata: &raftpb.SnapshotMetadata{
@@ -138,7 +138,7 @@ func (r *replica) Configure(voters, learners []uint64) error {
 	return r.node.ProposeConfChange(change)
 }
 
-func (r *replica) Output() (out agree.Output) {
+func (r *replica) Output() (out group.Output) {
 	before := r.applied
 	for r.node.HasReady() {
 		ready := r.node.Ready()
@@ -161,7 +161,7 @@ func (r *replica) Output() (out agree.Output) {
 		}
 		for _, m := range ready.Messages {
 			if body, err := proto.Marshal(m); err == nil {
-				out.Messages = append(out.Messages, agree.Message{To: m.GetTo(), Body: body})
+				out.Messages = append(out.Messages, group.Message{To: m.GetTo(), Body: body})
 			}
 			if m.GetType() == raftpb.MsgSnap { // it is sent again when it is lost: the receiver's answer to a heartbeat shows that
 				r.node.ReportSnapshot(m.GetTo(), raft.SnapshotFinish)
@@ -222,9 +222,9 @@ func (r *replica) Keep(state []byte) {
 	}
 }
 
-func (r *replica) Status() agree.Status {
+func (r *replica) Status() group.Status {
 	now := r.node.BasicStatus() // Status copies what is under way to each replica, and this is called for every message
-	s := agree.Status{
+	s := group.Status{
 		Term: now.GetTerm(), Leader: now.Lead, Changing: len(r.conf.GetVotersOutgoing()) > 0,
 		Voters: slices.Clone(r.conf.GetVoters()), Learners: slices.Clone(r.conf.GetLearners()),
 	}

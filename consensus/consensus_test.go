@@ -11,7 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/agree"
+	"github.com/peercache/peercache/internal/engine/group"
 )
 
 // A network carries messages between replicas, in any order, and loses some.
@@ -19,14 +19,14 @@ type network struct {
 	t        *testing.T
 	rand     *rand.Rand
 	replicas map[uint64]*member
-	under    []agree.Message
+	under    []group.Message
 	loss     float64
 	cut      map[uint64]bool
 }
 
 // A member is a replica, and what its commands have led to: their text, one after the other.
 type member struct {
-	agree.Replica
+	group.Replica
 	state     string
 	confirmed []uint64
 }
@@ -36,7 +36,7 @@ func newNetwork(t *testing.T, seed uint64) *network {
 }
 
 func (n *network) start(id uint64, voters ...uint64) *member {
-	o := agree.Options{Self: id, Voters: voters, Log: slog.New(slog.DiscardHandler)}
+	o := group.Options{Self: id, Voters: voters, Log: slog.New(slog.DiscardHandler)}
 	if len(voters) > 0 {
 		o.State = []byte("begin")
 	}
@@ -167,7 +167,7 @@ func TestGrowAndReplace(t *testing.T) {
 	require.Equal(t, leader.state, n.replicas[3].state)
 	require.NoError(t, leader.Configure([]uint64{1, 2, 3}, nil))
 	n.run(10)
-	require.Equal(t, agree.Status{Term: s.Term, Leader: 1, Voters: []uint64{1, 2, 3}}, leader.Status())
+	require.Equal(t, group.Status{Term: s.Term, Leader: 1, Voters: []uint64{1, 2, 3}}, leader.Status())
 
 	n.cut[1] = true
 	n.run(30)

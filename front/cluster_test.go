@@ -19,7 +19,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/front"
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // say sends something, and returns what comes back until the reply is complete or the connection

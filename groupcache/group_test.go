@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/protoadapt"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // inWorld runs a test with a registry in virtual time.

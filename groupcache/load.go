@@ -11,7 +11,7 @@ import (
 	pb "github.com/golang/groupcache/groupcachepb"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/ownerror"
+	"github.com/peercache/peercache/internal/model/protocol"
 )
 
 // defaultLoadTimeout is GroupOptions.LoadTimeout's default. The original has
@@ -31,8 +31,8 @@ func (e *getterError) Error() string { return e.err.Error() }
 // Unwrap returns what the getter returned.
 func (e *getterError) Unwrap() error { return e.err }
 
-// Own implements ownerror.Error.
-func (*getterError) Own(ownerror.Mark) {}
+// Own implements protocol.LocalError.
+func (*getterError) Own(protocol.LocalMark) {}
 
 // A getterPanic is what a panic of a group's getter became.
 type getterPanic struct {
@@ -57,8 +57,8 @@ func (e *unkept) Error() string {
 	return fmt.Sprintf("groupcache: a value of %d bytes that another process keeps", len(e.value))
 }
 
-// Own implements ownerror.Error.
-func (*unkept) Own(ownerror.Mark) {}
+// Own implements protocol.LocalError.
+func (*unkept) Own(protocol.LocalMark) {}
 
 // ownCall marks contexts of calls that were made in this process.
 type ownCall struct{}

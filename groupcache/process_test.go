@@ -24,7 +24,7 @@ import (
 	"google.golang.org/protobuf/protoadapt"
 
 	"github.com/peercache/peercache/groupcache"
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // The environment of a child: what it is, and the addresses of all, its own

@@ -3,7 +3,7 @@ package lru
 import (
 	"time"
 
-	"github.com/peercache/peercache/internal/bytestore"
+	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
 const (

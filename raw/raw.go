@@ -14,7 +14,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/codec"
+	"github.com/peercache/peercache/internal/base/codec"
 )
 
 // A Value is what some codec made of a value. One that was read may be set again, also under another key or in another

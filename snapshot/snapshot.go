@@ -21,8 +21,8 @@ import (
 	"iter"
 	"time"
 
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/snapfile"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/snapfile"
 )
 
 // An Entry is what a snapshot has of a key.

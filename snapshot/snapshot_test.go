@@ -15,10 +15,10 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/long"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/snapfile"
-	"github.com/peercache/peercache/internal/version"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/snapfile"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/snapshot"
 )
 

@@ -10,10 +10,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/long"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/version"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 

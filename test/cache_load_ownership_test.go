@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/task"
+	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/peercachetest"
 )
 

@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // loopbackCaches starts nodes on loopback in this process, each with a cache.

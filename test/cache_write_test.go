@@ -14,10 +14,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/long"
-	"github.com/peercache/peercache/internal/peer"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/replication"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 

@@ -8,7 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // TestProcessesUnderChaos runs the short form of examples/chaos: peers in processes of their own are killed, stopped,

@@ -11,10 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/gossip"
-	"github.com/peercache/peercache/internal/long"
-	"github.com/peercache/peercache/internal/mux"
-	"github.com/peercache/peercache/internal/wire"
+	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/network/gossip"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 

@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/ring"
+	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/peercachetest"
 )
 

@@ -7,17 +7,17 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/bytestore"
-	"github.com/peercache/peercache/internal/gossip"
-	"github.com/peercache/peercache/internal/local"
-	"github.com/peercache/peercache/internal/mux"
-	"github.com/peercache/peercache/internal/parts"
-	"github.com/peercache/peercache/internal/peer"
-	"github.com/peercache/peercache/internal/protocol"
-	"github.com/peercache/peercache/internal/ring"
-	"github.com/peercache/peercache/internal/store"
-	"github.com/peercache/peercache/internal/version"
-	"github.com/peercache/peercache/internal/wire"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/network/gossip"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/bytestore"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/parts"
 )
 
 // A within is what tests ask a node that its API does not tell.

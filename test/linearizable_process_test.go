@@ -28,7 +28,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // historyProcess, set in the environment to the number of a peer, the addresses of all and a file, makes the test's own

@@ -20,7 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/long"
+	"github.com/peercache/peercache/internal/testing/long"
 )
 
 // peerProcess, set in the environment, makes the test's own program a peer. It

@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/backup"
+	"github.com/peercache/peercache/internal/engine/backup"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/snapshot"
 )

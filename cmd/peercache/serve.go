@@ -14,7 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/front"
-	saved "github.com/peercache/peercache/internal/backup"
+	saved "github.com/peercache/peercache/internal/engine/backup"
 	"github.com/peercache/peercache/status"
 )
 

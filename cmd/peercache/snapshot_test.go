@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/ring"
+	"github.com/peercache/peercache/internal/model/ring"
 )
 
 func TestBackup(t *testing.T) {

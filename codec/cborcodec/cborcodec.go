@@ -18,7 +18,7 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
-	"github.com/peercache/peercache/internal/codec"
+	"github.com/peercache/peercache/internal/base/codec"
 )
 
 // Codec is a peercache.Codec that encodes values of type V as CBOR. The zero

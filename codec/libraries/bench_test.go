@@ -12,7 +12,7 @@ import (
 
 	"github.com/peercache/peercache/codec/cborcodec"
 	"github.com/peercache/peercache/codec/protocodec"
-	"github.com/peercache/peercache/internal/codec"
+	"github.com/peercache/peercache/internal/base/codec"
 )
 
 // A user has 12 fields and takes about 600 bytes as JSON.

@@ -16,7 +16,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/codec/protocodec"
-	"github.com/peercache/peercache/internal/codec"
+	"github.com/peercache/peercache/internal/base/codec"
 )
 
 func Example() {

@@ -23,7 +23,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/peercache/peercache/internal/chaos"
+	"github.com/peercache/peercache/internal/testing/chaos"
 )
 
 func main() {

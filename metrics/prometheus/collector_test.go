@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/internal/tally"
+	"github.com/peercache/peercache/internal/base/stats"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -181,9 +181,9 @@ func TestHistogram(t *testing.T) {
 
 // Bounds that fall into a bucket of the node take a part of it, so that counts rise with them.
 func TestUpTo(t *testing.T) {
-	var r tally.Recorder
+	var r stats.Recorder
 	r.Add(time.Nanosecond<<30, 16) // its bucket ends an eighth later
-	h := histogram{Histogram: tally.Read(&r)}
+	h := histogram{Histogram: stats.Read(&r)}
 	second := float64(1<<30) / 1e9
 	for part, n := range map[float64]uint64{0.5: 0, 1: 0, 1.0625: 8, 1.125: 16, 2: 16} {
 		require.Equal(t, n, h.upTo(part*second), part)

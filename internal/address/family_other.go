@@ -1,9 +1,0 @@
-//go:build !unix
-
-package address
-
-import "net"
-
-// onlyIPv6 reports whether a listener on all addresses takes no connections of IPv4,
-// which cannot be told here.
-func onlyIPv6(net.Listener) bool { return false }

@@ -1,0 +1,254 @@
+// Package codec converts the values of a cache to bytes and back. Its default
+// codecs refuse any value that would not decode to the same value.
+package codec
+
+import (
+	"encoding"
+	"errors"
+	"fmt"
+	"reflect"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/peercache/peercache/internal/base/task"
+)
+
+// ClipKey shortens a key for an error's text.
+func ClipKey(key string) string {
+	const most = 64
+	if len(key) <= most {
+		return key
+	}
+	return key[:most] + "..."
+}
+
+// A Codec turns values into bytes and back, as [peercache.Codec] says.
+type Codec[V any] interface {
+	Append(dst []byte, v V) ([]byte, error)
+	Decode(data []byte) (V, error)
+}
+
+// The numbers of the built-in codecs. They travel between members and never
+// change. Those of given codecs are above.
+const (
+	BytesID         uint16 = 1
+	StringID        uint16 = 2
+	BinaryID        uint16 = 3
+	BinaryPointerID uint16 = 4
+	JSONID          uint16 = 5
+	GivenID         uint16 = 256
+)
+
+// For returns the codec of a cache and the ID that its entries carry.
+//
+// If given is nil, For picks the default codec: byte slices and strings are
+// stored as they are, types with MarshalBinary and UnmarshalBinary use these
+// methods, and all other types use JSON. It returns an error for a type that the
+// default codec cannot preserve. Problems that depend on the value are reported
+// by the codec's Append.
+//
+// The ID identifies the encoding and not the type V, so that entries remain
+// readable when a struct gains a field.
+func For[V any](given Codec[V]) (codec Codec[V], id uint16, err error) {
+	if given != nil {
+		return given, givenCodecID(reflect.TypeOf(given)), nil
+	}
+	t := reflect.TypeFor[V]()
+	switch {
+	case t == reflect.TypeFor[[]byte]():
+		return any(bytesCodec{}).(Codec[V]), BytesID, nil
+	case t == reflect.TypeFor[string]():
+		return any(stringCodec{}).(Codec[V]), StringID, nil
+	case t.Kind() == reflect.Slice && t.Elem() == reflect.TypeFor[byte]():
+		return namedBytesCodec[V]{}, BytesID, nil
+	case t.Kind() == reflect.String:
+		return namedStringCodec[V]{}, StringID, nil
+	}
+	switch {
+	case t.Kind() == reflect.Interface:
+		err = errors.New("it is an interface, and the encoded bytes would not record the concrete type")
+	case t.Kind() == reflect.Pointer && t.Name() == "" && marshalsBinary(t.Elem()):
+		if err = checkPromoted(t.Elem(), "MarshalBinary"); err == nil {
+			return binaryPointerCodec[V]{binaryFormat(t.Elem())}, BinaryPointerID, nil
+		}
+	case marshalsBinary(t):
+		if err = checkPromoted(t, "MarshalBinary"); err == nil {
+			return binaryCodec[V]{binaryFormat(t)}, BinaryID, nil
+		}
+	default:
+		if err = checkJSONType(t); err == nil {
+			return newJSONCodec[V](), JSONID, nil
+		}
+	}
+	return nil, 0, fmt.Errorf("values of type %v need Options.Codec: %w", t, err)
+}
+
+// NameOf tells people what values of a codec's number are.
+func NameOf(id uint16) string {
+	switch id {
+	case BytesID:
+		return "bytes"
+	case StringID:
+		return "a string"
+	case BinaryID, BinaryPointerID:
+		return fmt.Sprintf("MarshalBinary (%d)", id)
+	case JSONID:
+		return "JSON"
+	}
+	return fmt.Sprintf("a Codec of its own (%d)", id)
+}
+
+// givenCodecID makes a number from the full name of a codec's type, the same
+// for a type and a pointer to it.
+func givenCodecID(t reflect.Type) uint16 {
+	for t.Kind() == reflect.Pointer && t.Name() == "" {
+		t = t.Elem()
+	}
+	name := t.PkgPath() + "." + t.Name()
+	if t.Name() == "" {
+		name = t.String()
+	}
+	return GivenID + uint16(xxhash.Sum64String(name)%uint64(1<<16-int(GivenID)))
+}
+
+// Encode appends a value. dst is returned as it was beside an error; a panic
+// of the codec is an error.
+func Encode[V any](c Codec[V], dst []byte, v V) (out []byte, err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			out, err = dst, fmt.Errorf("encode %T: %w", v, task.NewPanicError(p))
+		}
+	}()
+	out, err = c.Append(dst, v)
+	if err == nil && len(out) < len(dst) {
+		err = errors.New("the Codec's Append returned less than it was given")
+	}
+	if err != nil {
+		return dst, fmt.Errorf("encode %T: %w", v, err)
+	}
+	return out, nil
+}
+
+// Decode decodes a value; a panic of the codec is an error.
+func Decode[V any](c Codec[V], data []byte) (v V, err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			var zero V
+			v, err = zero, fmt.Errorf("decode %T: %w", zero, task.NewPanicError(p))
+		}
+	}()
+	if v, err = c.Decode(data); err != nil {
+		var zero V
+		return zero, fmt.Errorf("decode %T: %w", zero, err)
+	}
+	return v, nil
+}
+
+type bytesCodec struct{}
+
+func (bytesCodec) Append(dst, v []byte) ([]byte, error) { return append(dst, v...), nil }
+func (bytesCodec) Decode(data []byte) ([]byte, error)   { return clone(data), nil }
+
+// clone returns a copy of data. It is never nil.
+func clone(data []byte) []byte {
+	v := make([]byte, len(data)) // which clears no memory before the copy
+	copy(v, data)
+	return v
+}
+
+type stringCodec struct{}
+
+func (stringCodec) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
+func (stringCodec) Decode(data []byte) (string, error)          { return string(data), nil }
+
+// namedBytesCodec is for types with the underlying type []byte.
+type namedBytesCodec[V any] struct{}
+
+func (namedBytesCodec[V]) Append(dst []byte, v V) ([]byte, error) {
+	return append(dst, reflect.ValueOf(v).Bytes()...), nil
+}
+
+func (namedBytesCodec[V]) Decode(data []byte) (v V, err error) {
+	reflect.ValueOf(&v).Elem().SetBytes(clone(data))
+	return v, nil
+}
+
+// namedStringCodec is for types with the underlying type string.
+type namedStringCodec[V any] struct{}
+
+func (namedStringCodec[V]) Append(dst []byte, v V) ([]byte, error) {
+	return append(dst, reflect.ValueOf(v).String()...), nil
+}
+
+func (namedStringCodec[V]) Decode(data []byte) (v V, err error) {
+	reflect.ValueOf(&v).Elem().SetString(string(data))
+	return v, nil
+}
+
+// binaryFormat returns the format of a type t with MarshalBinary and
+// UnmarshalBinary methods.
+func binaryFormat(t reflect.Type) *Format {
+	// An AppendBinary that is promoted from an embedded field does not match a
+	// MarshalBinary that t declares itself.
+	_, promoted := promotedFrom(t, "AppendBinary")
+	appends := hasMethod(t, "AppendBinary") && !promoted
+	return &Format{
+		Name:    "MarshalBinary",
+		TagKeys: []string{"json"},
+		Marshal: func(dst []byte, ptr any) ([]byte, error) {
+			if a, ok := ptr.(encoding.BinaryAppender); ok && appends {
+				return a.AppendBinary(dst)
+			}
+			m, ok := ptr.(encoding.BinaryMarshaler)
+			if !ok {
+				return dst, errors.ErrUnsupported // a map key inside t
+			}
+			data, err := m.MarshalBinary()
+			return append(dst, data...), err
+		},
+		Unmarshal: func(data []byte, ptr any) error {
+			return ptr.(encoding.BinaryUnmarshaler).UnmarshalBinary(data)
+		},
+	}
+}
+
+// marshalsBinary reports whether a pointer to t has MarshalBinary and
+// UnmarshalBinary methods.
+func marshalsBinary(t reflect.Type) bool {
+	ptr := reflect.PointerTo(t)
+	return ptr.Implements(reflect.TypeFor[encoding.BinaryMarshaler]()) &&
+		ptr.Implements(reflect.TypeFor[encoding.BinaryUnmarshaler]())
+}
+
+// binaryCodec is for types with MarshalBinary and UnmarshalBinary methods.
+type binaryCodec[V any] struct{ format *Format }
+
+func (c binaryCodec[V]) Append(dst []byte, v V) ([]byte, error) { return c.format.Append(dst, &v) }
+
+func (c binaryCodec[V]) Decode(data []byte) (v V, err error) {
+	err = c.format.Unmarshal(data, &v)
+	return v, err
+}
+
+// binaryPointerCodec is for pointers to such types. The first byte is 0 for a
+// nil pointer and 1 otherwise.
+type binaryPointerCodec[V any] struct{ format *Format }
+
+func (c binaryPointerCodec[V]) Append(dst []byte, v V) ([]byte, error) {
+	if reflect.ValueOf(v).IsNil() {
+		return append(dst, 0), nil
+	}
+	return c.format.Append(append(dst, 1), v)
+}
+
+func (c binaryPointerCodec[V]) Decode(data []byte) (v V, err error) {
+	switch {
+	case len(data) == 1 && data[0] == 0:
+		return v, nil
+	case len(data) == 0 || data[0] != 1:
+		return v, errors.New("not an encoded pointer")
+	}
+	ptr := reflect.New(reflect.TypeFor[V]().Elem()).Interface()
+	err = c.format.Unmarshal(data[1:], ptr)
+	return ptr.(V), err
+}

@@ -1,0 +1,47 @@
+package task
+
+import (
+	"context"
+	"runtime"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestFeedKeepsTheLatest(t *testing.T) {
+	const size = 100
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		f := NewFeed[int](size)
+		release := make(chan struct{})
+		var passed []int
+		var panics []any
+		go f.Run(ctx, NewCalls(), Func{Name: "a callback"}, func(i int) {
+			if i == -1 {
+				<-release
+			}
+			passed = append(passed, i)
+			switch i {
+			case 20:
+				panic("of the program's")
+			case 21:
+				runtime.Goexit()
+			}
+		}, func(p *PanicError) { panics = append(panics, p.Value) })
+		f.Push(-1)
+		synctest.Wait() // it is being passed
+		for i := range size + 10 {
+			f.Push(i)
+		}
+		require.EqualValues(t, 10, f.Dropped())
+		close(release)
+		synctest.Wait()
+		require.Len(t, passed, size+1)
+		require.Equal(t, 10, passed[1])
+		require.True(t, slices.IsSorted(passed))
+		require.Equal(t, []any{"of the program's", ErrGoexit}, panics)
+	})
+}

@@ -1,0 +1,236 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+
+	"github.com/gofrs/flock"
+
+	"github.com/peercache/peercache/internal/model/snapfile"
+)
+
+// The files of a snapshot directory, besides the snapshots themselves. A node
+// touches no file that has another name.
+const (
+	// lockName is the file that a running node holds an exclusive lock on.
+	lockName = "lock"
+	// dirtyName exists while there may be writes that no snapshot contains: from
+	// the time a node accepts a write or sees another member until it has written
+	// its final snapshot.
+	dirtyName = "dirty"
+	// unfinishedName is a snapshot that is being written.
+	unfinishedName = "unfinished.tmp"
+)
+
+// The suffixes of snapshots that are set aside. Such a file is never loaded.
+const (
+	// unloadedSuffix marks a file that could not be loaded. It is never deleted.
+	unloadedSuffix = ".unloaded"
+	// outdatedSuffix marks a file that was not loaded because it misses later
+	// writes. It is deleted when the next crash leaves a newer one.
+	outdatedSuffix = ".outdated"
+)
+
+// filesKept is the number of snapshots that remain after a new one is written.
+const filesKept = 2
+
+// errLocked is returned by [dir.lock] when another node uses the directory.
+var errLocked = errors.New("in use by another node; each node needs a directory of its own")
+
+// A dir is the path of a snapshot directory.
+type dir string
+
+func (d dir) join(name string) string { return filepath.Join(string(d), name) }
+
+// A savedFile is a snapshot in a dir.
+type savedFile struct {
+	path   string
+	number int    // increases with each snapshot
+	suffix string // not empty if the file is set aside
+}
+
+func snapshotName(number int) string { return fmt.Sprintf("snapshot-%06d.pcs", number) }
+
+// list returns the snapshots in d, including those set aside, newest first.
+func (d dir) list() ([]savedFile, error) {
+	entries, err := os.ReadDir(string(d))
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, nil
+	}
+	var files []savedFile
+	for _, e := range entries {
+		var number int
+		if _, err := fmt.Sscanf(e.Name(), "snapshot-%d", &number); err != nil || number <= 0 {
+			continue
+		}
+		for _, suffix := range []string{"", unloadedSuffix, outdatedSuffix} {
+			if e.Name() == snapshotName(number)+suffix {
+				files = append(files, savedFile{d.join(e.Name()), number, suffix})
+			}
+		}
+	}
+	slices.SortFunc(files, func(a, b savedFile) int { return cmp.Compare(b.number, a.number) })
+	return files, err
+}
+
+// withSuffix returns the files that have the given suffix.
+func withSuffix(files []savedFile, suffix string) []savedFile {
+	return slices.DeleteFunc(slices.Clone(files), func(f savedFile) bool { return f.suffix != suffix })
+}
+
+// lock creates d if necessary and locks it. The operating system releases the
+// lock when the process ends.
+func (d dir) lock() (unlock func() error, err error) {
+	if err := os.MkdirAll(string(d), 0o700); err != nil {
+		return nil, err
+	}
+	// NFS grants an exclusive lock only on a file that is open for writing.
+	lock := flock.New(d.join(lockName), flock.SetFlag(os.O_CREATE|os.O_RDWR))
+	if locked, err := lock.TryLock(); !locked {
+		return nil, cmp.Or(err, errLocked)
+	}
+	return lock.Unlock, nil
+}
+
+// probe checks that files can be created in d, and removes the remains of a
+// snapshot that a crash has interrupted.
+func (d dir) probe() error {
+	path := d.join(unfinishedName)
+	return cmp.Or(os.WriteFile(path, nil, 0o600), os.Remove(path))
+}
+
+func (d dir) isDirty() bool {
+	_, err := os.Stat(d.join(dirtyName))
+	return !errors.Is(err, os.ErrNotExist)
+}
+
+func (d dir) markDirty() error {
+	if err := os.WriteFile(d.join(dirtyName), nil, 0o600); err != nil {
+		return err
+	}
+	return d.sync()
+}
+
+func (d dir) markClean() error {
+	if err := os.Remove(d.join(dirtyName)); !errors.Is(err, os.ErrNotExist) {
+		return cmp.Or(err, d.sync())
+	}
+	return nil
+}
+
+// setAside renames files, which are sorted newest first, by adding a suffix.
+func (d dir) setAside(files []savedFile, suffix string) error {
+	if suffix == outdatedSuffix {
+		all, err := d.list()
+		if err != nil {
+			return err
+		}
+		for _, f := range withSuffix(all, outdatedSuffix) {
+			if slices.ContainsFunc(files, func(own savedFile) bool { return own.number == f.number }) {
+				continue // set aside by an earlier attempt
+			}
+			if err := os.Remove(f.path); err != nil {
+				return err
+			}
+		}
+	}
+	// Oldest first, so that a crash in between cannot make an old file the newest.
+	for _, f := range slices.Backward(files) {
+		if err := os.Rename(f.path, f.path+suffix); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return err
+		}
+	}
+	return d.sync()
+}
+
+// add writes a new snapshot, names it once it is completely on disk, and deletes
+// the snapshots that are no longer needed. It returns the path of the new file.
+func (d dir) add(ctx context.Context, write func(io.Writer) error) (string, error) {
+	if err := os.MkdirAll(string(d), 0o700); err != nil {
+		return "", err
+	}
+	unfinished := d.join(unfinishedName)
+	f, err := os.OpenFile(unfinished, os.O_CREATE|os.O_TRUNC|os.O_WRONLY, 0o600)
+	if err != nil {
+		return "", err
+	}
+	if err = write(f); err == nil {
+		err = f.Sync()
+	}
+	if err = cmp.Or(err, f.Close(), ctx.Err()); err != nil {
+		os.Remove(unfinished) // gives the space back if the disk is full
+		return "", err
+	}
+	files, err := d.list()
+	if err != nil {
+		return "", err
+	}
+	number := 1
+	if len(files) > 0 {
+		number = files[0].number + 1
+	}
+	path := d.join(snapshotName(number))
+	if err := os.Rename(unfinished, path); err != nil {
+		return "", err
+	}
+	if err := d.sync(); err != nil {
+		return "", err
+	}
+	older := withSuffix(files, "")
+	for _, f := range older[min(len(older), filesKept-1):] {
+		if err := os.Remove(f.path); err != nil {
+			return "", err
+		}
+	}
+	return path, nil
+}
+
+// sync makes changes to the directory entries durable. Windows does so by itself
+// and cannot sync a directory.
+func (d dir) sync() error {
+	if runtime.GOOS == "windows" {
+		return nil
+	}
+	f, err := os.Open(string(d))
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return f.Sync()
+}
+
+// SeatOf returns the placement token of the node that wrote the newest snapshot
+// in a directory, so that its successor is assigned the shards that it has data
+// for. It returns 0 if there is no such snapshot.
+func SeatOf(path string) uint64 {
+	if path == "" {
+		return 0
+	}
+	files, _ := dir(path).list() // Restarter.Load reports the error
+	for _, f := range withSuffix(files, "") {
+		if seat := seatIn(f.path); seat != 0 {
+			return seat
+		}
+	}
+	return 0
+}
+
+func seatIn(path string) uint64 {
+	f, err := os.Open(path)
+	if err != nil {
+		return 0
+	}
+	defer f.Close()
+	r, err := snapfile.NewReader(f)
+	if err != nil {
+		return 0
+	}
+	return r.Header.Seat
+}

@@ -1,0 +1,173 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/snapfile"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/snapshot"
+)
+
+// Linear is what a snapshot needs of linearizable caches.
+type Linear interface {
+	// Pages returns what all of them hold from a place on, and the place to go on from; zero: that was all.
+	Pages(ctx context.Context, from protocol.Place) ([]protocol.Cell, protocol.Place, error)
+	// Restore writes what a snapshot has of them, and says what became of it. With dry set it writes nothing.
+	Restore(ctx context.Context, cells []protocol.Cell, dry bool) (protocol.Restored, error)
+	// ConsistencyOf returns the consistency with which the cluster uses a cache.
+	ConsistencyOf(ctx context.Context, cache string) protocol.Consistency
+}
+
+// writeWantedLinear writes the linearizable caches, unless none is wanted. Reading
+// them needs a quorum, which a snapshot of Available caches must not depend on. It
+// is called after the Available caches have been written.
+func (w *writing) writeWantedLinear(ctx context.Context) error {
+	required, possible := len(w.Caches) == 0, false
+	for _, cache := range w.Caches {
+		c := w.Linear.ConsistencyOf(ctx, cache)
+		required = required || c == protocol.Linearizable
+		possible = possible || c == protocol.UnknownConsistency && !w.file.HasCache(cache)
+	}
+	if !required && !possible {
+		return nil
+	}
+	// A cache that no member has open may still have linearizable entries.
+	before := w.file.Totals.Entries
+	err := w.writeLinear(ctx)
+	if !required && w.file.Totals.Entries == before && errors.Is(err, protocol.ErrUnavailable) {
+		return nil
+	}
+	return err
+}
+
+// A consistencyLookup is one call of ConsistencyOf, shared by all shards.
+type consistencyLookup struct {
+	done   chan struct{}
+	result protocol.Consistency // set before done is closed
+}
+
+// conflicts reports whether the cluster uses a cache with a different
+// consistency than the snapshot records. Restored entries could never be read.
+func (r *restoring) conflicts(ctx context.Context, cache string, inFile protocol.Consistency) bool {
+	if r.consistency == nil {
+		return false
+	}
+	r.mu.Lock()
+	lookup, started := r.consistency[cache]
+	if !started {
+		lookup = &consistencyLookup{done: make(chan struct{})}
+		r.consistency[cache] = lookup
+	}
+	r.mu.Unlock()
+	if !started {
+		lookup.result = r.Linear.ConsistencyOf(ctx, cache)
+		close(lookup.done)
+	}
+	<-lookup.done
+	inCluster := lookup.result
+	if inCluster == inFile || inCluster == protocol.UnknownConsistency {
+		return false
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.conflict == nil {
+		r.conflict = fmt.Errorf("consistency mismatch: cache %q is %v in the snapshot and %v in the cluster", cache, inFile, inCluster)
+	}
+	return true
+}
+
+// writeLinear writes what linearizable caches hold. One member alone does not know what of that is valid, so only a
+// snapshot of the cluster has it.
+func (w *writing) writeLinear(ctx context.Context) error {
+	var from protocol.Place
+	for {
+		at, began := w.Local.Clock.Now(), w.Local.Clock.Elapsed()
+		cells, next, err := w.Linear.Pages(ctx, from)
+		if err != nil {
+			return err
+		}
+		s := &snapfile.Shard{Linear: true, Time: at}
+		t := protocol.NewTimer(&w.Local.Skew, 0)
+		for i := range cells {
+			c := &cells[i]
+			if !w.wants(c.Cache) {
+				continue
+			}
+			e := protocol.Entry{Order: version.Order{V: c.Version()}, Tag: c.Tag, Value: c.Value}
+			if c.Flags&protocol.FlagEvictable == 0 {
+				e.Order.W = c.Version() // it cannot be loaded again
+			}
+			if c.Left != 0 {
+				e.Expires = began + c.Left
+			}
+			s.Add(t.AppendSyncEntry(nil, c.Cache, []byte(c.Key), 0, &e), &protocol.SyncRecord{Cache: c.Cache, Key: c.Key, Entry: e})
+		}
+		if len(s.Records) > 0 {
+			if err := w.put(ctx, s); err != nil {
+				return err
+			}
+		}
+		if next == (protocol.Place{}) {
+			return nil
+		}
+		from = next
+	}
+}
+
+// cells brings back a part of what linearizable caches held.
+func (r *restoring) cells(ctx context.Context, s *snapfile.Shard) error {
+	if err := r.observe(s.Recent); err != nil {
+		return err
+	}
+	dropped := make(map[string]int64)
+	var did protocol.Restored
+	defer func() { r.count(&did, dropped) }() // also what came back before an error
+	var cells []protocol.Cell
+	size := 0
+	send := func() error {
+		if len(cells) == 0 {
+			return nil
+		}
+		part, err := r.Linear.Restore(ctx, cells, r.DryRun)
+		did.Add(&part)
+		cells, size = nil, 0
+		return err
+	}
+	for rec, err := range s.All() {
+		if err != nil {
+			return err
+		}
+		e := &rec.Entry
+		if !r.wants(rec.Cache) {
+			continue
+		}
+		if r.conflicts(ctx, rec.Cache, protocol.Linearizable) {
+			dropped[snapshot.DroppedConsistency]++
+			continue
+		}
+		if reason := r.outdated(s, e); reason != "" {
+			dropped[reason]++
+			continue
+		}
+		c := protocol.Cell{Name: protocol.Name{Cache: rec.Cache, Key: rec.Key}, Tag: e.Tag, Value: e.Value}
+		if !e.Order.IsWrite() {
+			c.Flags = protocol.FlagEvictable
+		}
+		if e.Expires != 0 {
+			if c.Left = e.Expires - r.Local.Clock.Elapsed(); c.Left <= 0 {
+				dropped[snapshot.DroppedExpired]++
+				continue
+			}
+		}
+		if size += len(c.Value); size > protocol.ArchiveBytes || len(cells) == protocol.MaxScanned {
+			if err := send(); err != nil {
+				return err
+			}
+		}
+		cells = append(cells, c)
+	}
+	return send()
+}

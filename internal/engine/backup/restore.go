@@ -1,0 +1,338 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/snapfile"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/snapshot"
+)
+
+const (
+	defaultMaxAge  = 10 * time.Minute
+	restoredAtOnce = 8                // shards that are on their way to their owners
+	ownerPatience  = 30 * time.Second // with a shard of which no owner holds all, or can be reached
+	ownerPause     = 50 * time.Millisecond
+)
+
+// A restoring is a snapshot that is being read back.
+type restoring struct {
+	*Backup
+	snapshot.RestoreOptions
+	from *snapfile.Reader
+	now  time.Time     // when it began
+	at   time.Duration // the same by the clock that nobody sets
+	// known is until when the cluster was told of changes at the origin of loaded values. Zero: until they
+	// were loaded, which is all that is known of a file that anybody may have kept anywhere.
+	known time.Time
+	send  func(ctx context.Context, shard int, parts []protocol.Restore) (protocol.Restored, error)
+
+	mu      sync.Mutex
+	info    snapshot.RestoreInfo // guarded by mu
+	failure error                // guarded by mu; the first
+
+	// consistency has a lookup for each cache in the file. It is nil
+	// while a node loads its own snapshot, before any cache has been created.
+	consistency map[string]*consistencyLookup // guarded by mu
+	conflict    error                         // guarded by mu; the first mismatch
+}
+
+// Read brings a snapshot back into the cluster.
+func (b *Backup) Read(ctx context.Context, from io.Reader, o snapshot.RestoreOptions) (snapshot.RestoreInfo, error) {
+	size := sizeOf(from)
+	r, err := b.open(from, o)
+	if err != nil {
+		return snapshot.RestoreInfo{}, err
+	}
+	r.send = r.toOwner
+	r.consistency = make(map[string]*consistencyLookup)
+	return r.run(ctx, func(*snapfile.Shard) bool {
+		if o.Progress != nil {
+			o.Progress(r.from.Read(), size)
+		}
+		return true
+	})
+}
+
+// sizeOf returns how many bytes there are to read; 0: that is not known.
+func sizeOf(from io.Reader) int64 {
+	s, ok := from.(io.Seeker)
+	if !ok {
+		return 0
+	}
+	at, err := s.Seek(0, io.SeekCurrent)
+	if err != nil {
+		return 0
+	}
+	end, err := s.Seek(0, io.SeekEnd)
+	if _, back := s.Seek(at, io.SeekStart); err != nil || back != nil {
+		return 0
+	}
+	return end - at
+}
+
+// open reads the beginning of a snapshot, and refuses one of the future: by a clock that is behind, nothing in it
+// would expire in time, and what is written from now on would be older than it.
+func (b *Backup) open(from io.Reader, o snapshot.RestoreOptions) (*restoring, error) {
+	file, err := snapfile.NewReader(from, b.Secrets...)
+	if err != nil {
+		return nil, err
+	}
+	if file.Header.Sealed && len(b.Secrets) == 0 {
+		_, err := file.Next() // says so
+		return nil, err
+	}
+	r := &restoring{Backup: b, RestoreOptions: o, from: file, now: b.Local.Clock.Now(), at: b.Local.Clock.Elapsed()}
+	if ahead := file.Header.Time.Sub(r.now); ahead > clock.MaxSkew {
+		return nil, fmt.Errorf("%w: the snapshot was written %v from now: this clock is behind, or that of %s was ahead",
+			protocol.ErrClock, ahead.Round(time.Millisecond), file.Header.Node)
+	}
+	if r.MaxAge == 0 {
+		r.MaxAge = defaultMaxAge
+	}
+	return r, r.observe(file.Header.Clock)
+}
+
+// observe moves the clock of this node past a stamp of the file.
+func (r *restoring) observe(stamp uint64) error {
+	if r.Local.HLC.ObserveStamp(stamp) {
+		return nil
+	}
+	return fmt.Errorf("%w: the snapshot has versions that are %v ahead of this clock", protocol.ErrClock, r.Local.HLC.Ahead(stamp).Round(time.Millisecond))
+}
+
+// run reads the file, and sends the shards that are wanted.
+func (r *restoring) run(ctx context.Context, wants func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
+	r.info.Dropped = make(map[string]int64)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	var wait sync.WaitGroup
+	limit := make(chan struct{}, restoredAtOnce)
+	var err error
+	for ctx.Err() == nil {
+		var s *snapfile.Shard
+		if s, err = r.from.Next(); err != nil {
+			break
+		}
+		if s.Linear {
+			if err := r.cells(ctx, s); err != nil {
+				r.fail(err)
+				cancel()
+			}
+			continue
+		}
+		if !wants(s) {
+			continue
+		}
+		limit <- struct{}{}
+		wait.Go(func() {
+			defer func() { <-limit }()
+			if err := r.shard(ctx, s); err != nil {
+				r.fail(err)
+				cancel()
+			}
+		})
+	}
+	wait.Wait()
+	r.info.Took = r.Local.Clock.Elapsed() - r.at
+	switch {
+	case r.failure != nil:
+		return r.info, protocol.Errorf("restore: %w", r.failure)
+	case err == io.EOF && r.conflict != nil:
+		return r.info, protocol.Errorf("restore: %w", r.conflict)
+	case err == io.EOF:
+		return r.info, nil
+	case err != nil:
+		return r.info, err // what was whole before it has come back
+	default:
+		return r.info, protocol.Errorf("restore: %w", ctx.Err())
+	}
+}
+
+func (r *restoring) fail(err error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.failure == nil {
+		r.failure = err
+	}
+}
+
+// shard sends what is to come back of a shard.
+func (r *restoring) shard(ctx context.Context, s *snapfile.Shard) error {
+	if err := r.observe(s.Recent); err != nil {
+		return err
+	}
+	dropped := make(map[string]int64)
+	parts, err := r.parts(ctx, s, dropped)
+	var did protocol.Restored
+	if err == nil && parts != nil {
+		did, err = r.send(ctx, s.Number, parts)
+	}
+	if err != nil {
+		return err
+	}
+	r.count(&did, dropped)
+	return nil
+}
+
+// count adds what became of entries.
+func (r *restoring) count(did *protocol.Restored, dropped map[string]int64) {
+	for fate, reason := range map[int]string{
+		protocol.RestoredHeld: snapshot.DroppedHeld, protocol.RestoredNewer: snapshot.DroppedNewer, protocol.RestoredCleared: snapshot.DroppedCleared,
+		protocol.RestoredForgotten: snapshot.DroppedForgotten, protocol.RestoredTooLarge: snapshot.DroppedTooLarge,
+		protocol.RestoredInUse: snapshot.DroppedInUse,
+	} {
+		dropped[reason] += did.Counts[fate]
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.info.Entries += did.Counts[protocol.RestoredNew]
+	r.info.Bytes += did.Bytes
+	for reason, count := range dropped {
+		if count > 0 {
+			r.info.Dropped[reason] += count
+		}
+	}
+}
+
+// parts returns what an owner of a shard is sent: floors and tombstones first, then the rest. Nil: there is
+// nothing. What does not come back is as good as forgotten.
+func (r *restoring) parts(ctx context.Context, s *snapfile.Shard, dropped map[string]int64) ([]protocol.Restore, error) {
+	t := protocol.NewTimer(&r.Local.Skew, 0)
+	var records []byte
+	var ends []int // of records, where one may be cut from the next
+	floors := protocol.SyncFloors{Gc: s.Floors.Gc.Clone(), Clear: make(map[string]version.Version)}
+	for name, floor := range s.Floors.Clear {
+		if r.wants(name) {
+			floors.Clear[name] = floor
+		}
+	}
+	for _, tombstones := range []bool{true, false} {
+		if tombstones && s.Tombstones == 0 {
+			continue
+		}
+		for rec, err := range s.All() {
+			if err != nil {
+				return nil, err
+			}
+			e := &rec.Entry
+			if e.IsTombstone() != tombstones || !r.wants(rec.Cache) {
+				continue
+			}
+			if !tombstones && r.conflicts(ctx, rec.Cache, protocol.Available) {
+				floors.Forget(rec)
+				dropped[snapshot.DroppedConsistency]++
+				continue
+			}
+			if reason := r.outdated(s, e); reason != "" {
+				floors.Forget(rec)
+				dropped[reason]++
+				continue
+			}
+			records = t.AppendSyncEntry(records, rec.Cache, []byte(rec.Key), rec.Heat, e)
+			ends = append(ends, len(records))
+		}
+	}
+	if len(ends) == 0 && len(s.Marks) == 0 && floors.Gc.IsZero() && len(floors.Clear) == 0 {
+		return nil, nil
+	}
+	head := protocol.AppendSyncTail(protocol.AppendSyncHead(nil, s.Number, s.Marks), s.Number, floors, nil)
+	q := protocol.Restore{ID: rand.Uint64(), Some: len(r.Caches) > 0, Dry: r.DryRun}
+	var parts []protocol.Restore
+	for from := 0; from < len(records) || len(parts) == 0; q.Part++ {
+		to := from
+		for len(ends) > 0 && (to == from || ends[0]-from <= store.SyncBytes) {
+			to, ends = ends[0], ends[1:]
+		}
+		q.Records, q.Last = slices.Concat(head, records[from:to]), to == len(records)
+		parts = append(parts, q)
+		from = to
+	}
+	return parts, nil
+}
+
+func (r *restoring) wants(cache string) bool {
+	return len(r.Caches) == 0 || slices.Contains(r.Caches, cache)
+}
+
+// outdated returns why an entry does not come back; "": it does. Its times are those of the file then, and are moved
+// to the clock of this node.
+func (r *restoring) outdated(s *snapfile.Shard, e *protocol.Entry) (reason string) {
+	if e.IsTombstone() {
+		e.Expires = r.at + store.TombstoneTime // whatever is older may come back as well, from other files and members
+		return ""
+	}
+	if !e.Order.IsWrite() {
+		made := snapfile.TimeOf(e.Order.V.Time)
+		if made.Before(r.known) {
+			made = r.known
+		}
+		if r.Loaded == snapshot.None || r.Loaded == snapshot.Fresh && r.now.Sub(made) > r.MaxAge {
+			return snapshot.DroppedOld
+		}
+	}
+	for _, until := range []*time.Duration{&e.Expires, &e.Last} {
+		if *until == 0 {
+			continue
+		}
+		// Clocks of two nodes may differ a little: nothing lives longer than it had left.
+		left := min(*until-time.Duration(r.now.UnixNano()), *until-time.Duration(s.Time.UnixNano()))
+		if left <= 0 {
+			return snapshot.DroppedExpired
+		}
+		*until = r.at + left
+	}
+	return ""
+}
+
+// toOwner sends a shard to the first of its owners that holds all of it. When one fails, the next gets it from the beginning.
+func (r *restoring) toOwner(ctx context.Context, shard int, parts []protocol.Restore) (did protocol.Restored, err error) {
+	for began := r.Local.Clock.Elapsed(); ; {
+		v := r.Local.View.Load()
+		last := error(nil)
+		for _, m := range v.Owners(shard) {
+			if did, last = r.toMember(ctx, m, parts); last == nil {
+				return did, nil
+			}
+			if peer.IsFinal(last) {
+				return did, peer.FinalError(m, last)
+			}
+		}
+		switch {
+		case ctx.Err() != nil:
+			return did, ctx.Err()
+		case r.Local.Life.Err() != nil:
+			return did, protocol.ErrClosed
+		case r.Local.Clock.Elapsed()-began > ownerPatience:
+			if last == nil {
+				last = errors.New("it has no owner")
+			}
+			return did, fmt.Errorf("%w: shard %d: %w", protocol.ErrUnavailable, shard, last)
+		}
+		task.Sleep(ctx, ownerPause)
+	}
+}
+
+func (r *restoring) toMember(ctx context.Context, m ring.Member, parts []protocol.Restore) (did protocol.Restored, err error) {
+	for i := range parts {
+		part, err := r.Shards.SendRestore(ctx, m, &parts[i])
+		if err != nil {
+			return did, err
+		}
+		did.Add(&part)
+	}
+	return did, nil
+}

@@ -1,0 +1,248 @@
+package inspect_test
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/long"
+	"github.com/peercache/peercache/internal/testing/parts"
+	"github.com/peercache/peercache/peercachetest"
+	"github.com/peercache/peercache/report"
+)
+
+// told gathers disagreements.
+type told struct {
+	mu  sync.Mutex
+	all []report.Disagreement
+}
+
+func (t *told) add(d report.Disagreement) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.all = append(t.all, d)
+}
+
+func (t *told) list() []report.Disagreement {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return append([]report.Disagreement(nil), t.all...)
+}
+
+// all has every write of a cluster read again.
+func (t *told) everyWrite(_ int, c *peercache.Config) {
+	c.AuditOneIn, c.Events = 1, &peercache.Events{CopiesDisagree: t.add}
+}
+
+func TestACopyThatIsLostIsTold(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var found told
+		var log bytes.Buffer
+		c := peercachetest.NewCluster(t, 3, found.everyWrite, func(i int, c *peercache.Config) {
+			if i == 0 {
+				c.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+			}
+		})
+		n, ctx := c.Nodes[0], t.Context()
+		users, err := peercache.New(n, "users", peercache.Options[string]{})
+		require.NoError(t, err)
+		owners := n.Owners("users", "42")
+		var replica parts.Parts
+		for _, node := range c.Nodes {
+			if node.Self() == owners[1] {
+				replica = parts.Of(node)
+			}
+		}
+		require.NoError(t, users.Set(ctx, "42", "before"))
+		space := replica.Store.Known([]byte("users"))
+		value, before, ok := replica.Store.LRU.Peek(space.Key("42"), nil)
+		require.True(t, ok)
+		time.Sleep(2 * time.Minute)
+		require.Equal(t, []peercache.AuditStats{{After: time.Second, Checked: 1}, {After: 10 * time.Second, Checked: 1}, {After: time.Minute, Checked: 1}}, n.Stats().Audits)
+
+		// The replica has what was there before the write.
+		require.NoError(t, users.Set(ctx, "42", "after"))
+		replica.Store.LRU.Remove(space.Key("42"))
+		require.NoError(t, replica.Store.LRU.Put(space.Key("42"), before, value))
+		c.WaitFor("the copy is told of", 10*time.Second, func() bool { return len(found.list()) == 1 })
+		d := found.list()[0]
+		require.Equal(t, "users", d.Cache)
+		require.Contains(t, d.String(), "is missing on "+owners[1].Name+", and is on "+owners[0].Name)
+		require.Equal(t, 1, strings.Count(log.String(), "copies disagree"), log.String())
+		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Disagreed: 1}, n.Stats().Audits[0])
+
+		r := c.Nodes[1].Report(ctx, report.Options{})
+		require.Equal(t, report.Disagreed, r.Events[0].Kind)
+		require.Len(t, r.Troubles, 1)
+		require.Equal(t, report.Alarm, r.Troubles[0].Severity)
+		require.Contains(t, r.Troubles[0].What, owners[1].Name)
+
+		// Nothing is there, in a cache that the replica does not know. That is told, and logged a minute later.
+		others, err := peercache.New(n, "others", peercache.Options[string]{})
+		require.NoError(t, err)
+		key := ""
+		for i := 0; key == ""; i++ {
+			if o := n.Owners("others", fmt.Sprint(i)); o[1] == owners[1] && o[0] != n.Self() {
+				key = fmt.Sprint(i)
+			}
+		}
+		require.NoError(t, others.Set(ctx, key, "v"))
+		replica.Store.LRU.Remove(replica.Store.Known([]byte("others")).Key(key))
+		time.Sleep(10 * time.Second)
+		require.Len(t, found.list(), 2)
+		require.Equal(t, 1, strings.Count(log.String(), "copies disagree"))
+		time.Sleep(10 * time.Minute)
+		require.Len(t, found.list(), 2, "each is told once")
+		require.Equal(t, int64(2), n.Stats().Audits[2].Disagreed)
+		require.Empty(t, c.Nodes[1].Report(ctx, report.Options{}).Troubles)
+	})
+}
+
+func TestHowManyWritesAreReadAgain(t *testing.T) {
+	long.Test(t)
+	for _, oneIn := range []int{-1, 0, 1, 10, math.MaxInt} {
+		synctest.Test(t, func(t *testing.T) {
+			c := peercachetest.NewCluster(t, 1, func(_ int, c *peercache.Config) { c.AuditOneIn = oneIn })
+			cache, err := peercache.New(c.Nodes[0], "users", peercache.Options[int]{})
+			require.NoError(t, err)
+			values := make(map[string]int)
+			for i := range 100 {
+				values[fmt.Sprint(i)] = i
+			}
+			const writes = 20_000
+			for range writes / len(values) {
+				require.NoError(t, cache.SetMany(t.Context(), values))
+				time.Sleep(time.Second)
+			}
+			time.Sleep(2 * time.Second)
+			checked := c.Nodes[0].Stats().Audits[0].Checked
+			switch oneIn {
+			case -1, math.MaxInt:
+				require.Zero(t, checked)
+			case 1: // so many are under way at a time
+				require.Greater(t, checked, int64(4000))
+			default:
+				require.InEpsilon(t, writes/cmp.Or(oneIn, 1000), checked, 0.3)
+			}
+		})
+	}
+}
+
+// What docs/OPERATIONS.md advises makes the copies equal again.
+func TestARestartMakesUpForALostCopy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{})
+		require.NoError(t, err)
+		owner := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
+			return n != c.Nodes[0] && slices.Contains(c.Nodes[0].Owners("users", "42"), n.Self())
+		})
+		var made peercache.Version
+		require.NoError(t, users.Set(t.Context(), "42", "v", peercache.ReportVersion(&made)))
+		lossy := parts.Of(c.Nodes[owner]).Store
+		lossy.LRU.Remove(lossy.Known([]byte("users")).Key("42"))
+		time.Sleep(time.Minute)
+		c.Restart(owner)
+		c.WaitAgree()
+		for _, h := range c.Nodes[0].Holders(t.Context(), "users", "42") {
+			require.Equal(t, made.String(), h.Version, h.Name)
+		}
+	})
+}
+
+// Whatever happens to keys and members, what was not lost is not told of.
+func TestNoFalseAlarm(t *testing.T) {
+	long.Test(t)
+	for _, size := range []int64{0, 64 << 10} {
+		t.Run(fmt.Sprint(size), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { play(t, size, 3000) })
+		})
+	}
+}
+
+func play(t *testing.T, size int64, writes int64) {
+	var found told
+	c := peercachetest.NewCluster(t, 4, found.everyWrite, func(_ int, c *peercache.Config) { c.MaxBytes = size })
+	client := c.StartClient(func(c *peercache.Config) { found.everyWrite(0, c) })
+	require.NoError(t, client.WaitReady(t.Context()))
+	var done atomic.Int64
+	var writers sync.WaitGroup
+	for i, n := range []*peercache.Node{c.Nodes[0], c.Nodes[1], client} {
+		cache, err := peercache.New(n, "users", peercache.Options[string]{
+			Load: func(_ context.Context, key string) (string, error) { return key, nil },
+		})
+		require.NoError(t, err)
+		for j := range 4 {
+			writers.Go(func() {
+				r := rand.New(rand.NewPCG(uint64(i), uint64(j)))
+				for done.Add(1) < writes {
+					assert.NoError(t, operate(t.Context(), cache, r, 1000))
+					time.Sleep(time.Duration(r.IntN(300)) * time.Millisecond)
+				}
+			})
+		}
+	}
+	for round := 0; done.Load() < writes; round++ {
+		time.Sleep(5 * time.Second)
+		switch round % 4 {
+		case 0:
+			c.Kill(3)
+		case 1, 3:
+			c.Start(3)
+		case 2:
+			c.Shutdown(3)
+		}
+		c.WaitAgree()
+	}
+	writers.Wait()
+	time.Sleep(2 * time.Minute)
+	for _, d := range found.list() {
+		t.Errorf("%v\n%+v", d, d.Holders)
+	}
+	for _, n := range append(c.Running(), client) {
+		t.Log(n.Stats().Audits)
+	}
+}
+
+// operate makes one call for one of so many keys, or clears the cache.
+func operate(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand, keys int) (err error) {
+	key := fmt.Sprint(r.IntN(keys))
+	switch r.IntN(20) {
+	case 0, 1, 2:
+		err = cache.Delete(ctx, key)
+	case 3, 4:
+		err = cache.Set(ctx, key, "brief", peercache.WithTTL(time.Duration(r.IntN(5000))*time.Millisecond))
+	case 5:
+		err = cache.Update(ctx, key, func(string, bool) (string, error) { return "updated", nil })
+	case 6:
+		err = cache.Set(ctx, key, "new", peercache.IfAbsent())
+	case 7, 8, 9:
+		_, _, err = cache.Lookup(ctx, key)
+	case 10:
+		if r.IntN(50) == 0 {
+			err = cache.Clear(ctx)
+		}
+	default:
+		err = cache.Set(ctx, key, strings.Repeat("v", r.IntN(300)))
+	}
+	if errors.Is(err, peercache.ErrConflict) {
+		return nil
+	}
+	return err
+}

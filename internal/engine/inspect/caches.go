@@ -1,0 +1,124 @@
+package inspect
+
+import (
+	"cmp"
+	"fmt"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/stats"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/report"
+)
+
+const (
+	mostCaches = 100
+	// unwatched is after how long without a question reads are counted no more.
+	unwatched = 10 * time.Second
+)
+
+// caches tells of the caches that this process made or holds a part of.
+func (s *Survey) caches(keys bool) []report.Cache {
+	s.watch()
+	caches := []report.Cache{}
+	for _, sp := range s.Store.Spaces.All() {
+		if c := s.cache(sp, keys); c.Options != nil || c.Entries > 0 {
+			caches = append(caches, c)
+		}
+	}
+	if len(caches) > mostCaches {
+		slices.SortFunc(caches, func(a, b report.Cache) int { return cmp.Compare(b.Bytes, a.Bytes) })
+		caches = caches[:mostCaches]
+	}
+	slices.SortFunc(caches, func(a, b report.Cache) int { return strings.Compare(a.Name, b.Name) })
+	return caches
+}
+
+// watch has hot keys counted until nobody has asked for a while.
+func (s *Survey) watch() {
+	s.watching.Lock()
+	defer s.watching.Unlock()
+	if s.stop != nil && s.stop.Stop() {
+		s.stop.Reset(unwatched)
+		return
+	}
+	s.stop = time.AfterFunc(unwatched, func() {
+		for _, sp := range s.Store.Spaces.All() {
+			sp.Hot.Stop()
+		}
+	})
+}
+
+func (s *Survey) cache(sp *store.Space, keys bool) report.Cache {
+	held := s.Store.StatsOf(sp)
+	c := report.Cache{
+		Name: sp.Name, Entries: held.Entries, Bytes: held.Bytes, Sets: sp.Sets(),
+		Reads: report.Reads{Served: sp.Count.ServerRequests.Load()},
+		Gone:  report.Gone{Evicted: int64(held.Evictions), Expired: int64(held.Expirations)},
+		Hot:   []report.Key{},
+	}
+	face, times := sp.Face.Load(), sp.Times.Load()
+	if face == nil || times == nil {
+		return c
+	}
+	c.Options = optionsOf(face)
+	c.NearEntries, c.NearBytes = face.NearStats()
+	c.Gone.EvictedAgeMs = ms(stats.Read(&times.AtEviction).Quantile(0.5))
+	loads := stats.Read(&times.Loads)
+	c.Loads = report.Loads{
+		Calls: sp.Count.Loads.Load(), Coalesced: sp.Count.Coalesced.Load(), Failed: sp.Count.LoadErrors.Load(),
+		P50Ms: ms(loads.Quantile(0.5)), P99Ms: ms(loads.Quantile(0.99)),
+	}
+	for _, r := range sp.Requests() {
+		if r.Op != "get" {
+			continue
+		}
+		c.Reads.All += r.Count
+		*map[string]*int64{
+			"near": &c.Reads.Near, "store": &c.Reads.Own, "peer": &c.Reads.Peer, "negative": &c.Reads.Negative,
+			"load": &c.Reads.Load, "absent": &c.Reads.Absent, "error": &c.Reads.Failed,
+		}[r.Result] += r.Count
+	}
+	top, counted := sp.Hot.Top(report.MostHot, s.Local.Clock.Elapsed())
+	for _, k := range top {
+		hot := report.Key{Hash: DigestOf(k.Hash), PerSecond: float64(k.Reads) / max(counted.Seconds(), 0.001)}
+		if keys {
+			hot.Key = &k.Name
+		}
+		c.Hot = append(c.Hot, hot)
+	}
+	return c
+}
+
+// optionsOf returns the options that were given a cache and can be compared as text, by the names
+// of their fields.
+func optionsOf(f *store.Face) map[string]string {
+	options := map[string]string{"Codec": f.Codec}
+	given := reflect.ValueOf(f.Options)
+	for i := range given.NumField() {
+		name, text := given.Type().Field(i).Name, ""
+		switch field := given.Field(i); v := field.Interface().(type) {
+		case time.Duration, int, int64, bool:
+			if !field.IsZero() {
+				text = fmt.Sprint(v)
+			}
+		case fmt.Stringer: // a Codec may be one as well
+			if field.Kind() == reflect.Uint8 && !field.IsZero() {
+				text = v.String()
+			}
+		case []error:
+			for _, err := range v {
+				text += "; " + err.Error()
+			}
+			text = strings.TrimPrefix(text, "; ")
+		}
+		switch {
+		case text == "", name == "LoadTimeout" && f.Load == nil, name == "LoadManyMax" && f.LoadMany == nil:
+		default:
+			options[name] = text
+		}
+	}
+	return options
+}

@@ -1,0 +1,36 @@
+package inspect
+
+import (
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/report"
+)
+
+// A write is on no owner for a while, as when each side of a split has its own values. When one of the
+// owners has a later write already, and the other one not yet, that is no reason to say that their
+// copies disagree.
+func TestLaterWriteMayBeOnItsWay(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+		a := NewAuditor(AuditParts{Local: member}) // it has nobody to tell
+		holds := func(first, second string) []report.Holder {
+			return []report.Holder{{Owner: 1, Complete: true, Digest: "t", Written: first}, {Owner: 2, Complete: true, Digest: "t", Written: second}}
+		}
+		w := &write{version: "5"}
+		time.Sleep(time.Second)
+		a.judge(w, holds("0", "0"))
+		time.Sleep(member.Times.Agree)
+		a.judge(w, holds("7", "0"))
+		require.False(t, w.told)
+		a.judge(w, holds("7", "7"))
+		require.EqualValues(t, 1, a.Stats()[0].Checked)
+		require.Zero(t, a.Stats()[0].Disagreed)
+	})
+}

@@ -1,0 +1,88 @@
+package inspect_test
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+)
+
+var operations = flag.Int64("audit.operations", 0, "how many operations to run on real ports; 0: no such run")
+
+// TestLongRun makes many operations on three nodes without faults, with the audit as it is by default.
+func TestLongRun(t *testing.T) {
+	if *operations == 0 {
+		t.Skip("no -audit.operations")
+	}
+	var found told
+	var nodes []*peercache.Node
+	var caches []*peercache.Cache[string]
+	for range 3 {
+		c := peercache.Config{Listen: "127.0.0.1:0", MaxBytes: 64 << 20, Events: &peercache.Events{CopiesDisagree: found.add}}
+		for _, n := range nodes {
+			c.Join = append(c.Join, n.Addr())
+		}
+		n, err := peercache.Start(t.Context(), c)
+		require.NoError(t, err)
+		defer n.Close()
+		cache, err := peercache.New(n, "users", peercache.Options[string]{})
+		require.NoError(t, err)
+		nodes, caches = append(nodes, n), append(caches, cache)
+	}
+	for _, n := range nodes {
+		require.NoError(t, n.WaitMembers(t.Context(), len(nodes)))
+	}
+	var done, failed atomic.Int64
+	var callers sync.WaitGroup
+	began := time.Now()
+	for i := range uint64(12) {
+		callers.Go(func() {
+			r := rand.New(rand.NewPCG(i, 1))
+			for done.Load() < *operations {
+				keys, err := many(t.Context(), caches[i%3], r)
+				if done.Add(keys); err != nil { // as when the machine is very busy
+					failed.Add(1)
+				}
+			}
+		})
+	}
+	callers.Wait()
+	t.Logf("%d operations in %v; %d calls failed", done.Load(), time.Since(began), failed.Load())
+	time.Sleep(70 * time.Second) // so that the last ones are read again
+	for _, n := range nodes {
+		t.Log(n.Stats().Audits)
+	}
+	require.Empty(t, found.list())
+}
+
+// many reads, writes or deletes some keys, and returns how many.
+func many(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand) (keys int64, err error) {
+	const space = 1_000_000
+	values := make(map[string]string)
+	for range 200 {
+		values[fmt.Sprint(r.IntN(space))] = strings.Repeat("v", r.IntN(100))
+	}
+	names := slices.Collect(maps.Keys(values))
+	switch r.IntN(10) {
+	case 0:
+		return 1, operate(ctx, cache, r, space)
+	case 1:
+		err = cache.Delete(ctx, names...)
+	case 2, 3:
+		_, err = cache.GetMany(ctx, names)
+	default:
+		err = cache.SetMany(ctx, values)
+	}
+	return int64(len(names)), err
+}

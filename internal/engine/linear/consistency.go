@@ -1,0 +1,50 @@
+package linear
+
+import (
+	"context"
+	"sync"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/network/mux"
+)
+
+// ConsistencyOf returns the consistency with which the cluster uses a cache. It
+// does not need a quorum: it queries the healthy members, and ignores those that do not
+// answer within a second. If members disagree, Linearizable wins.
+func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consistency {
+	ctx, cancel := context.WithTimeout(ctx, agreeTime)
+	defer cancel()
+	found := s.localConsistency(cache)
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	for _, m := range s.Peers.Members() {
+		if !s.Peers.Healthy(m) {
+			continue
+		}
+		calls.Go(func() {
+			reply, err := s.Peers.Call(ctx, m, mux.Request{Op: protocol.OpConsistency, Body: []byte(cache)}, nil)
+			if err != nil || reply.Code != protocol.ReplyOK {
+				return
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			found = max(found, protocol.ReadConsistency(reply.Body))
+		})
+	}
+	calls.Wait()
+	return found
+}
+
+func (s *Engine) localConsistency(cache string) protocol.Consistency {
+	sp := s.Store.Known([]byte(cache))
+	switch {
+	case s.Store.IsLinearName(cache):
+		return protocol.Linearizable
+	case sp != nil && sp.Face.Load() != nil:
+		return protocol.Available
+	}
+	if l := s.held.Load(); l != nil && l.Holds(cache) {
+		return protocol.Linearizable
+	}
+	return protocol.UnknownConsistency
+}

@@ -1,0 +1,259 @@
+package linear
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/bytestore"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// What callers ask for, as read.Reader and replication.Writer have it for other caches.
+
+// keysAtOnce is how many keys of one call are asked for, or written, at a time.
+const keysAtOnce = 1024
+
+// each calls f for so many places.
+func each(count int, f func(i int)) {
+	if count == 1 {
+		f(0)
+		return
+	}
+	turns := make(chan struct{}, keysAtOnce)
+	var wait sync.WaitGroup
+	for i := range count {
+		turns <- struct{}{}
+		wait.Go(func() {
+			defer func() { <-turns }()
+			f(i)
+		})
+	}
+	wait.Wait()
+}
+
+// A loader makes the value of a key.
+type loader func(ctx context.Context, key string) protocol.Loaded
+
+// Find returns what the cluster holds of a key. With load set, one of those that ask for it loads a key that has no
+// value.
+func (s *Engine) Find(ctx context.Context, sp *store.Space, key string, load bool) read.Result {
+	began := s.Local.Pauses.Moment()
+	r := s.find(ctx, sp, key, load, func(loading context.Context, key string) protocol.Loaded {
+		return s.Loader.Call(loading, ctx, sp, []string{key})[0]
+	})
+	s.Reader.Took(sp, began, r)
+	sp.NoteRead(key, 1)
+	return r
+}
+
+// FindMany is Find for several keys. The loader gets those together that have no value.
+func (s *Engine) FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []read.Result {
+	began := s.Local.Pauses.Moment()
+	results := make([]read.Result, len(keys))
+	loads := context.WithoutCancel(ctx)
+	b := &batch{open: len(keys), wanted: make(map[string]chan protocol.Loaded), load: func(keys []string) []protocol.Loaded {
+		return s.Loader.Call(loads, ctx, sp, keys)
+	}}
+	each(len(keys), func(i int) {
+		leave := sync.OnceFunc(b.leave)
+		defer leave()
+		results[i] = s.find(ctx, sp, keys[i], load, func(ctx context.Context, key string) protocol.Loaded { return b.await(ctx, key, leave) })
+	})
+	s.Reader.Took(sp, began, results...)
+	for _, key := range keys {
+		sp.NoteRead(key, 1)
+	}
+	return results
+}
+
+func (s *Engine) find(ctx context.Context, sp *store.Space, key string, load bool, make loader) read.Result {
+	if load {
+		chain := peer.ChainOf(ctx)
+		if chain.Has(sp.Keyspace, key) { // a loader asks for the key that it loads
+			r := s.find(ctx, sp, key, false, nil)
+			if r.Err == nil && !r.Found {
+				r.Err = protocol.ErrLoadCycle
+			}
+			return r
+		}
+		defer chain.Waits()()
+	}
+	var made Loader
+	var loaded protocol.Loaded // set before Get returns what was loaded
+	if load {
+		made = func(ctx context.Context) (protocol.Cell, error) {
+			face := sp.Loader()
+			l := make(ctx, key)
+			if l.Err != nil && (face == nil || face.Life.Err() != nil) {
+				l.Err = protocol.ErrClosed // others have a loader still
+			}
+			loaded = l
+			return s.cellOf(sp, key, &l)
+		}
+	}
+	got, err := s.begin().Get(ctx, protocol.Name{Cache: sp.Name, Key: key}, made)
+	if err != nil {
+		face := sp.Face.Load() // nil: the cache was closed meanwhile
+		if load && face != nil && face.Direct && errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrLoad) {
+			return s.Reader.LoadAgain(ctx, sp, key, 0)
+		}
+		return read.Result{Err: err}
+	}
+	r := read.Result{Found: got.Found, Own: got.Own, Loaded: got.Loaded, Entry: s.entryOf(&got.Cell)}
+	switch {
+	case got.Loaded && got.Found:
+		r.Decoded = loaded.Decoded
+	case got.Own && got.Tag == codec.BytesID: // a caller may write into it
+		r.Entry.Value = bytes.Clone(got.Value)
+	}
+	return r
+}
+
+// cellOf returns what is kept of a load.
+func (s *Engine) cellOf(sp *store.Space, key string, l *protocol.Loaded) (c protocol.Cell, err error) {
+	c = protocol.Cell{Tag: l.Tag, Value: l.Value, Left: min(l.Ttl, protocol.MaxTTL)}
+	switch {
+	case l.Err != nil:
+		return c, l.Err
+	case l.Absent:
+		c.Flags = protocol.FlagNegative
+	case s.Memory.CheckWrite(l.Value) != nil:
+		sp.Count.LoadsTooLarge.Add(1)
+		c.Flags, c.Left = protocol.FlagPassing, 0
+	case l.Ttl < 0:
+		c.Flags, c.Left = protocol.FlagPassing, 0
+	}
+	return c, nil
+}
+
+func (s *Engine) entryOf(c *protocol.Cell) protocol.Entry {
+	e := protocol.Entry{Order: version.Order{V: c.Version(), W: c.Version()}, Flags: c.Flags & protocol.FlagNegative, Tag: c.Tag, Value: c.Value}
+	if c.Left != 0 {
+		e.Expires = s.Local.Clock.Elapsed() + c.Left
+	}
+	return e
+}
+
+// gatherTime is how long keys of one call that are to be loaded wait for others.
+const gatherTime = 2 * time.Millisecond
+
+// A batch gathers the keys that one call has to load.
+type batch struct {
+	load func(keys []string) []protocol.Loaded
+
+	mu     sync.Mutex
+	open   int                             // guarded by mu; keys of the call that may come to be loaded
+	wanted map[string]chan protocol.Loaded // guarded by mu; those that wait for it
+}
+
+// await returns what was loaded for a key, together with others. leave notes that it is not open any more.
+func (b *batch) await(ctx context.Context, key string, leave func()) protocol.Loaded {
+	made := make(chan protocol.Loaded, 1)
+	b.mu.Lock()
+	if b.wanted[key] != nil { // the call has the key twice
+		b.mu.Unlock()
+		return b.load([]string{key})[0]
+	}
+	b.wanted[key] = made
+	first := len(b.wanted) == 1
+	b.mu.Unlock()
+	if first {
+		time.AfterFunc(gatherTime, b.begin)
+	}
+	leave()
+	select {
+	case loaded := <-made:
+		return loaded
+	case <-ctx.Done(): // the load of this key has been invalidated
+		return protocol.Loaded{Err: ctx.Err()}
+	}
+}
+
+// leave notes that a key has a value, or waits to be loaded.
+func (b *batch) leave() {
+	b.mu.Lock()
+	b.open--
+	complete := b.open == 0
+	b.mu.Unlock()
+	if complete {
+		time.AfterFunc(0, b.begin) // who leaves does not wait for the loads of others
+	}
+}
+
+// begin loads the keys that wait for it.
+func (b *batch) begin() {
+	b.mu.Lock()
+	wanted := b.wanted
+	b.wanted = make(map[string]chan protocol.Loaded)
+	b.mu.Unlock()
+	if len(wanted) == 0 {
+		return
+	}
+	keys := make([]string, 0, len(wanted))
+	for key := range wanted {
+		keys = append(keys, key)
+	}
+	for i, loaded := range b.load(keys) {
+		wanted[keys[i]] <- loaded
+	}
+}
+
+// Write has writes decided by the primaries of their keys, and sets their outcomes.
+func (s *Engine) Write(ctx context.Context, sp *store.Space, writes []*replication.Write) {
+	began, l := s.Local.Clock.Elapsed(), s.begin()
+	each(len(writes), func(i int) {
+		w := writes[i]
+		q := &protocol.Change{Cond: w.Cond, Base: w.Base, KeepTTL: w.KeepTTL, Cell: protocol.Cell{
+			Name: protocol.Name{Cache: sp.Name, Key: w.Key}, Op: w.Op, Flags: w.Flags, Tag: w.Tag, Value: w.Value, Left: min(w.Ttl, protocol.MaxTTL),
+		}}
+		if w.Flags == 0 && sp.CanLoad() {
+			q.Flags = protocol.FlagEvictable
+		}
+		v, err := l.Change(ctx, q)
+		w.End(v.V, err)
+	})
+	replication.Count(sp, s.Local.Clock.Elapsed()-began, writes)
+}
+
+// Clear deletes all keys that a cache has now.
+func (s *Engine) Clear(ctx context.Context, sp *store.Space) error {
+	return s.begin().Clear(ctx, sp.Name)
+}
+
+// Count returns how many keys of a cache have a value.
+func (s *Engine) Count(ctx context.Context, sp *store.Space) (int, error) {
+	return s.begin().Count(ctx, sp.Name)
+}
+
+// Scan returns keys of a cache that have a value, in their order from a place on, and the place to go on from; zero:
+// that was all.
+func (s *Engine) Scan(ctx context.Context, sp *store.Space, from protocol.Place, most int, values bool) ([]read.Found, protocol.Place, error) {
+	cells, next, err := s.begin().Scan(ctx, sp.Name, from, most, values)
+	found := make([]read.Found, len(cells))
+	for i := range cells {
+		found[i].Place = protocol.Place{Hash: ring.Hash(sp.Keyspace, cells[i].Key), Key: cells[i].Key}
+		if values {
+			found[i].Entry = s.entryOf(&cells[i])
+		}
+	}
+	return found, next, err
+}
+
+// Held returns what this node holds of a cache.
+func (s *Engine) Held(cache string) (held bytestore.SpaceStats) {
+	if l := s.held.Load(); l != nil {
+		a := l.Account(cache)
+		held = bytestore.SpaceStats{Entries: a.Entries.Load(), Bytes: a.Bytes.Load(), MaxBytes: s.limitOf(cache), Evictions: uint64(a.Evictions.Load())}
+	}
+	return held
+}

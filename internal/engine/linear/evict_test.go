@@ -1,0 +1,165 @@
+package linear
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+)
+
+// newEvicted returns caches with a key that its primary has evicted, and another owner that still has it.
+func newEvicted(t *testing.T, key string) (cs *caches, primary, other *Caches) {
+	cs = newCaches(t, 3)
+	q := set(key, "1")
+	q.Flags = protocol.FlagEvictable
+	_, err := cs.all()[0].Change(t.Context(), q)
+	require.NoError(t, err)
+	time.Sleep(time.Second)
+	primary, other = cs.owners(key)
+	sh := &primary.shards[shardOf(q.Name)]
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	primary.drop(sh, sh.cells[q.Name])
+	return cs, primary, other
+}
+
+// TestUpdateOfEvicted: who has read a value that the primary evicted can replace it, if not at once.
+func TestUpdateOfEvicted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, _, other := newEvicted(t, "a")
+		var err error
+		for range 2 {
+			c, failed := other.Get(t.Context(), protocol.Name{Cache: "c", Key: "a"}, nil)
+			require.NoError(t, failed)
+			q := set("a", "2")
+			q.Cond, q.Base = true, c.Version()
+			_, err = other.Change(t.Context(), q)
+		}
+		require.NoError(t, err)
+		require.Equal(t, "2", get(t, other, "a"))
+	})
+}
+
+// TestClearOfEvicted: nobody shows what the primary had evicted before Clear.
+func TestClearOfEvicted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, primary, other := newEvicted(t, "a")
+		require.Equal(t, "1", get(t, other, "a"))
+		require.NoError(t, primary.Clear(t.Context(), "c"))
+		require.Empty(t, get(t, other, "a"))
+	})
+}
+
+// TestClearOfNothing: that there is no value is forgotten by Clear as well, and loaded again.
+func TestClearOfNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 3)
+		loads := 0
+		load := func(context.Context) (protocol.Cell, error) {
+			loads++
+			return protocol.Cell{Flags: protocol.FlagNegative, Left: time.Hour}, nil
+		}
+		for i := range 3 {
+			for _, l := range cs.all() {
+				_, err := l.Get(t.Context(), protocol.Name{Cache: "c", Key: "a"}, load)
+				require.NoError(t, err)
+				require.Equal(t, i+1, loads)
+			}
+			require.NoError(t, cs.all()[i].Clear(t.Context(), "c"))
+		}
+	})
+}
+
+// What arrives late does not take the place of a later value that was evicted.
+func TestLateCellAfterAnEviction(t *testing.T) {
+	for name, arrive := range map[string]func(l *Caches, sh *shard, c protocol.Cell){
+		"a write that comes again": func(l *Caches, _ *shard, c protocol.Cell) {
+			deliver(l, c)
+		},
+		"a page of a copy": func(l *Caches, sh *shard, c protocol.Cell) {
+			l.take(l.plan.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Cells: []protocol.Cell{c}})
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			_, primary, other := newEvicted(t, "a")
+			q := set("a", "2")
+			q.Flags = protocol.FlagEvictable
+			old, err := other.Get(t.Context(), q.Name, nil)
+			require.NoError(t, err)
+			_, err = primary.Change(t.Context(), q)
+			require.NoError(t, err)
+			time.Sleep(time.Second)
+			other.evictShards(&protocol.List{Epoch: old.Stamp.Epoch, Scan: protocol.Scan{Cache: "c"}})
+			arrive(other, &other.shards[shardOf(q.Name)], old.Cell)
+			require.Equal(t, "2", get(t, other, "a"), name)
+		})
+	}
+}
+
+// The note that all have a value comes after the primary has evicted it, and after a Clear.
+func TestClearOfPendingCopy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, primary, other := newEvicted(t, "a")
+		c := decided(primary, set("a", "2"))
+		c.Flags |= protocol.FlagEvictable
+		deliver(other, c)
+		require.NoError(t, primary.Clear(t.Context(), "c"))
+		other.know([]protocol.Known{{Name: c.Name, Stamp: c.Stamp}})
+		require.Empty(t, get(t, other, "a"))
+	})
+}
+
+// The owner that still has a value becomes the primary between the two steps of a Clear.
+func TestClearAcrossEpochs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs, primary, other := newEvicted(t, "a")
+		var lists atomic.Int64
+		cs.delay.Store(new(func(_, to uint64, op uint8) time.Duration {
+			if op == protocol.OpList && to == other.Incarnation && lists.Add(1) > 1 && other.plan.Load().present().Find(primary.Incarnation) != nil {
+				return time.Hour
+			}
+			return 0
+		}))
+		third := slices.DeleteFunc(cs.all(), func(l *Caches) bool { return l == primary || l == other })[0]
+		cleared := make(chan error)
+		go func() { cleared <- third.Clear(t.Context(), "c") }()
+		time.Sleep(100 * time.Millisecond)
+		_, err := third.Change(t.Context(), set("lock", "mine"))
+		require.NoError(t, err)
+		cs.kill(primary)
+		require.NoError(t, <-cleared)
+		require.Empty(t, get(t, other, "a"))
+		require.Equal(t, "mine", get(t, other, "lock"), "a Clear takes effect once")
+	})
+}
+
+// A write that is being decided shows the value before it to readers, so a Clear has to find that.
+func TestNoEvictionDuringATurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, _, l := newEvicted(t, "a")
+		c := &cell{Cell: set("a", "2").Cell}
+		sh := &l.shards[shardOf(c.Name)]
+		leave, err := sh.enter(t.Context(), c.Name)
+		require.NoError(t, err)
+		l.makeRoom(c, l.Room())
+		require.True(t, sh.knows(c.Name))
+		leave()
+		l.makeRoom(c, l.Room())
+		require.False(t, sh.knows(c.Name))
+	})
+}
+
+// Else a restore under way could write a key between the two steps of a Clear.
+func TestClearEndsARestoreFirst(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l := newCaches(t, 3).all()[0]
+		require.NoError(t, l.deleteAll(t.Context(), "c", false))
+		require.ErrorIs(t, l.restore(t.Context(), set("a", "1").Cell, false), errInUse)
+	})
+}

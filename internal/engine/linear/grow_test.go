@@ -1,0 +1,59 @@
+package linear
+
+import (
+	"fmt"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/testing/grouptest"
+	"github.com/peercache/peercache/internal/testing/long"
+)
+
+// Members join faster than others copy. No shard may pass through owners of which none ever had it: nobody could tell
+// then that what its last true owner kept is all there is.
+func TestGrowsFasterThanItCopies(t *testing.T) {
+	long.Test(t)
+	synctest.Test(t, func(t *testing.T) {
+		const keys = 500
+		cs := newCaches(t, 3)
+		first := cs.all()[0]
+		for i := range keys {
+			_, err := first.Change(t.Context(), set(fmt.Sprint(i), "v"))
+			require.NoError(t, err)
+		}
+		var stalled sync.Map // members that copy nothing, by incarnation
+		cs.delay.Store(new(func(from, _ uint64, op uint8) time.Duration {
+			if _, is := stalled.Load(from); is && op == protocol.OpWant {
+				return 2 * callTime
+			}
+			return 0
+		}))
+		for range 4 {
+			var quick []*grouptest.Member
+			for range 2 {
+				quick = append(quick, cs.Start(&grouptest.Member{}))
+				stalled.Store(cs.Start(&grouptest.Member{}).Incarnation, true)
+			}
+			for end := time.Now().Add(time.Second); time.Now().Before(end); time.Sleep(time.Millisecond) {
+				for _, m := range quick {
+					if p := cs.of[m].plan.Load(); p != nil && len(p.Present().Members) == len(cs.Members) && cs.of[m].Filled() == p.number() {
+						stalled.Store(m.Incarnation, true)
+					}
+				}
+			}
+		}
+		stalled.Clear()
+		time.Sleep(10 * time.Second)
+		for _, l := range cs.all() {
+			require.Zero(t, l.Lost())
+		}
+		for i := range keys {
+			require.Equal(t, "v", get(t, first, fmt.Sprint(i)))
+		}
+	})
+}

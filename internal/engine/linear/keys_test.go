@@ -1,0 +1,355 @@
+package linear
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/testing/grouptest"
+	"github.com/peercache/peercache/internal/testing/long"
+)
+
+// all returns the caches of the members that live.
+func (cs *caches) all() (all []*Caches) {
+	for _, m := range cs.Living() {
+		all = append(all, cs.of[m])
+	}
+	return all
+}
+
+// owners returns the caches of the first owner of a key, and of the second.
+func (cs *caches) owners(key string) (primary, other *Caches) {
+	t := cs.all()[0].plan.Load().present().view.Current
+	for _, l := range cs.all() {
+		switch owners := t.Owners(shardOf(protocol.Name{Cache: "c", Key: key})); l.Incarnation {
+		case t.Member(int(owners[0])).Incarnation:
+			primary = l
+		case t.Member(int(owners[1])).Incarnation:
+			other = l
+		}
+	}
+	return primary, other
+}
+
+func get(t *testing.T, l *Caches, key string) string {
+	c, err := l.Get(t.Context(), protocol.Name{Cache: "c", Key: key}, nil)
+	require.NoError(t, err)
+	if !c.Found {
+		return ""
+	}
+	return string(c.Value)
+}
+
+// TestOwnersDie: no value is lost while one owner of each key lives, one dies after the other, and others come.
+func TestOwnersDie(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 5)
+		for i := range 200 {
+			_, err := cs.all()[i%5].Change(t.Context(), set(fmt.Sprint(i), fmt.Sprint(i)))
+			require.NoError(t, err)
+		}
+		for range 6 {
+			cs.Kill(cs.Living()[0])
+			cs.See()
+			cs.Start(&grouptest.Member{})
+			cs.Await(10*time.Second, "all is filled", cs.isFilled)
+			time.Sleep(6 * time.Second) // another one votes in its place
+		}
+		for _, l := range cs.all() {
+			require.Zero(t, l.Lost())
+			for i := range 200 {
+				require.Equal(t, fmt.Sprint(i), get(t, l, fmt.Sprint(i)))
+			}
+		}
+	})
+}
+
+// TestAllOwnersDie: what no member has any more is begun anew, and counted.
+func TestAllOwnersDie(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 7)
+		time.Sleep(5 * time.Second)
+		for i := range 100 {
+			_, err := cs.all()[0].Change(t.Context(), set(fmt.Sprint(i), "1"))
+			require.NoError(t, err)
+		}
+		cs.Kill(cs.Living()[5])
+		cs.Kill(cs.Living()[5])
+		cs.See()
+		cs.Await(10*time.Second, "all is filled", cs.isFilled)
+		lost, held := int64(0), 0
+		for _, l := range cs.all() {
+			lost += l.Lost()
+		}
+		require.Positive(t, lost)
+		for i := range 100 {
+			value := get(t, cs.all()[i%5], fmt.Sprint(i))
+			if value == "1" {
+				held++
+			}
+			_, err := cs.all()[0].Change(t.Context(), set(fmt.Sprint(i), value+"2"))
+			require.NoError(t, err)
+		}
+		require.Greater(t, held, 70)
+	})
+}
+
+// TestExpiry: a value expires for all at once, whatever their clocks say.
+func TestExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 0)
+		for i := range 5 {
+			cs.Start(&grouptest.Member{Rate: 0.99 + float64(i)*0.005})
+		}
+		cs.Await(10*time.Second, "all have leases", grouptest.Leased(cs.Members...))
+		all, rounds := cs.all(), 10
+		if !long.All() {
+			rounds = 2
+		}
+		for i := range rounds {
+			key := fmt.Sprint(i)
+			q := set(key, "1")
+			q.Left = 10 * time.Second
+			_, err := all[0].Change(t.Context(), q)
+			require.NoError(t, err)
+			time.Sleep(9800 * time.Millisecond)
+			for gone := false; !gone; time.Sleep(5 * time.Millisecond) {
+				for _, l := range all {
+					is := get(t, l, key) == ""
+					require.False(t, gone && !is, "it is there again")
+					gone = is
+				}
+			}
+			absent := set(key, "2")
+			absent.Cond = true
+			_, err = all[i%5].Change(t.Context(), absent)
+			require.NoError(t, err)
+			kept := set(key, "3")
+			kept.KeepTTL = true
+			_, err = all[i%5].Change(t.Context(), kept)
+			require.NoError(t, err)
+			time.Sleep(20 * time.Second)
+			require.Equal(t, "3", get(t, all[i%5], key))
+		}
+	})
+}
+
+// TestOneLoad: of all that ask for a key without a value one loads it, and what was loaded before a write is kept
+// nowhere.
+func TestOneLoad(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 5)
+		all := cs.all()
+		var loads atomic.Int64
+		var failure error
+		loader := func(ctx context.Context) (protocol.Cell, error) {
+			n := loads.Add(1)
+			time.Sleep(time.Second)
+			return protocol.Cell{Value: fmt.Append(nil, "load ", n)}, failure
+		}
+		ask := func(key string, wants string) {
+			var callers sync.WaitGroup
+			for i := range 50 {
+				callers.Go(func() {
+					c, err := all[i%5].Get(t.Context(), protocol.Name{Cache: "c", Key: key}, loader)
+					if failure != nil {
+						require.ErrorContains(t, err, failure.Error())
+						return
+					}
+					require.NoError(t, err)
+					require.True(t, c.Found)
+					require.Equal(t, wants, string(c.Value))
+				})
+			}
+			callers.Wait()
+		}
+		ask("a", "load 1")
+		ask("a", "load 1")
+		require.EqualValues(t, 1, loads.Load())
+
+		writes := sync.WaitGroup{}
+		writes.Go(func() {
+			time.Sleep(500 * time.Millisecond)
+			_, err := all[3].Change(t.Context(), gone("b"))
+			require.NoError(t, err)
+		})
+		ask("b", "load 2")
+		writes.Wait()
+		require.Empty(t, get(t, all[2], "b"))
+		ask("b", "load 3")
+
+		failure = errors.New("the source is down")
+		ask("c", "")
+		require.EqualValues(t, 4, loads.Load())
+	})
+}
+
+// TestLoaderDies: when the member dies that loads a key, another one does.
+func TestLoaderDies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 4)
+		name := protocol.Name{Cache: "c", Key: "a"}
+		var first sync.WaitGroup
+		dies := cs.Living()[3]
+		first.Go(func() {
+			_, _ = cs.of[dies].Get(t.Context(), name, func(ctx context.Context) (protocol.Cell, error) {
+				<-dies.Life.Done()
+				return protocol.Cell{}, ctx.Err()
+			})
+		})
+		time.Sleep(100 * time.Millisecond)
+		var others sync.WaitGroup
+		for _, l := range cs.all()[:3] {
+			others.Go(func() {
+				c, err := l.Get(t.Context(), name, func(context.Context) (protocol.Cell, error) {
+					return protocol.Cell{Value: []byte("v")}, nil
+				})
+				require.NoError(t, err)
+				require.True(t, c.Found)
+				require.Equal(t, "v", string(c.Value))
+			})
+		}
+		time.Sleep(time.Second)
+		cs.Kill(dies)
+		cs.See()
+		began := time.Now()
+		others.Wait()
+		require.Less(t, time.Since(began), 5*time.Second)
+		first.Wait()
+	})
+}
+
+// TestLentLoadIsLost: a member that was to load a key never heard of that, or its caller has gone. Another one loads it
+// soon, but not beside one that takes long.
+func TestLentLoadIsLost(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 3)
+		all := cs.all()
+		name := protocol.Name{Cache: "c", Key: "a"}
+		p := all[0].plan.Load()
+		primary, ok := p.primary(shardOf(name))
+		require.True(t, ok)
+		for _, l := range all {
+			if l.Incarnation == primary.Incarnation {
+				q := &protocol.Find{Name: name, Epoch: p.number(), Load: newID()}
+				for range 2 { // the first answer may be lost
+					a := l.find(t.Context(), q)
+					require.Equal(t, protocol.AnswerLoad, a.Kind)
+				}
+			}
+		}
+		loads := 0
+		began := time.Now()
+		var gets sync.WaitGroup
+		for _, l := range all {
+			gets.Go(func() {
+				c, err := l.Get(t.Context(), name, func(context.Context) (protocol.Cell, error) {
+					loads++
+					time.Sleep(10 * time.Second)
+					return protocol.Cell{Value: []byte("v")}, nil
+				})
+				require.NoError(t, err)
+				require.Equal(t, "v", string(c.Value))
+			})
+		}
+		gets.Wait()
+		require.Less(t, time.Since(began), 12*time.Second)
+		require.Equal(t, 1, loads)
+	})
+}
+
+// TestFull: a store that is full says so and loses nothing; values that were loaded make room.
+func TestFull(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 3)
+		all := cs.all()
+		value := string(make([]byte, 10_000))
+		load := func(context.Context) (protocol.Cell, error) { return protocol.Cell{Value: []byte(value)}, nil }
+		for i := range 300 { // more than there is room for
+			c, err := all[i%3].Get(t.Context(), protocol.Name{Cache: "loaded", Key: fmt.Sprint(i)}, load)
+			require.NoError(t, err)
+			require.True(t, c.Found)
+		}
+		held := make(map[string]string)
+		full := 0
+		for i := range 300 {
+			key := fmt.Sprint(i)
+			if _, err := all[i%3].Change(t.Context(), set(key, value)); err == nil {
+				held[key] = value
+			} else {
+				require.ErrorIs(t, err, protocol.ErrFull)
+				full++
+			}
+		}
+		require.Greater(t, len(held), 50)
+		require.Positive(t, full)
+		for key := range held {
+			require.Len(t, get(t, all[0], key), len(value))
+			_, err := all[1].Change(t.Context(), set(key, "less"))
+			require.NoError(t, err)
+			break
+		}
+		for i := range 300 {
+			if key := fmt.Sprint(i); held[key] == "" {
+				require.Empty(t, get(t, all[i%3], key))
+			}
+		}
+	})
+}
+
+// TestWholeCache: keys are listed, counted and cleared, also while a member dies.
+func TestWholeCache(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 4)
+		time.Sleep(5 * time.Second)
+		all := cs.all()
+		const keys = 500
+		for i := range keys {
+			_, err := all[i%4].Change(t.Context(), set(fmt.Sprint(i), fmt.Sprint(i)))
+			require.NoError(t, err)
+			other := set(fmt.Sprint(i), "other")
+			other.Cache = "other"
+			_, err = all[i%4].Change(t.Context(), other)
+			require.NoError(t, err)
+		}
+		cs.Kill(cs.Living()[3])
+		for _, l := range all[:3] {
+			count, err := l.Count(t.Context(), "c")
+			require.NoError(t, err)
+			require.Equal(t, keys, count)
+			seen := make(map[string]string)
+			for next := (protocol.Place{}); ; {
+				var found []protocol.Cell
+				found, next, err = l.Scan(t.Context(), "c", next, 37, true)
+				require.NoError(t, err)
+				for _, c := range found {
+					require.Empty(t, seen[c.Key], "once")
+					seen[c.Key] = string(c.Value)
+				}
+				if next == (protocol.Place{}) {
+					break
+				}
+			}
+			require.Len(t, seen, keys)
+			require.Equal(t, "7", seen["7"])
+		}
+		require.NoError(t, all[1].Clear(t.Context(), "c"))
+		for _, l := range all[:3] {
+			count, err := l.Count(t.Context(), "c")
+			require.NoError(t, err)
+			require.Zero(t, count)
+			count, err = l.Count(t.Context(), "other")
+			require.NoError(t, err)
+			require.Equal(t, keys, count)
+			require.Empty(t, get(t, l, "7"))
+		}
+	})
+}

@@ -1,0 +1,423 @@
+package linear
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/testing/grouptest"
+	"github.com/peercache/peercache/internal/testing/long"
+)
+
+var (
+	firstSeed = flag.Uint64("linear.first", 1, "the first seed of histories")
+	seeds     = flag.Int("linear.seeds", 20, "how many histories")
+)
+
+// caches are those of all members.
+type caches struct {
+	*grouptest.World
+	mu sync.Mutex
+	of map[*grouptest.Member]*Caches // guarded by mu
+
+	delay   atomic.Pointer[func(from, to uint64, op uint8) time.Duration] // of each request; nil: none
+	overdue atomic.Pointer[func(asked time.Time) time.Duration]           // Config.Overdue; nil: 5 ms after that
+}
+
+// some returns the caches of one of the members that live.
+func (cs *caches) some(r *rand.Rand) *Caches {
+	living := cs.Living()
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	return cs.of[living[r.IntN(len(living))]]
+}
+
+// kill ends the member that has some caches.
+func (cs *caches) kill(l *Caches) {
+	for _, m := range cs.Living() {
+		if m.Incarnation == l.Incarnation {
+			cs.Kill(m)
+		}
+	}
+	cs.See()
+}
+
+func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *caches {
+	cs := &caches{World: grouptest.New(t, 0), of: make(map[*grouptest.Member]*Caches)}
+	for _, f := range change {
+		f(cs.World)
+	}
+	cs.Made = func(m *grouptest.Member) {
+		l := New(m.Member, Config{
+			Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
+				if delay := cs.delay.Load(); delay != nil {
+					task.Sleep(ctx, (*delay)(m.Incarnation, to.Incarnation, req.Op))
+				}
+				return cs.Call(ctx, m, to, req)
+			},
+			Overdue: func(_ ring.Member, asked time.Time) time.Duration {
+				if overdue := cs.overdue.Load(); overdue != nil {
+					return (*overdue)(asked)
+				}
+				return max(5*time.Millisecond-time.Since(asked), 0)
+			},
+			Room: func() int64 { return 1 << 20 }, Limit: func(string) int64 { return 0 }, Spent: func(int64) {}, Healthy: func(ring.Member) bool { return true }, Wrote: func(protocol.Name) {}, Moved: func() {}, Patience: 5 * time.Second,
+		})
+		l.Group = m.Group
+		m.Adopted, m.Filled, m.Serve = l.Adopt, l.Filled, l.Serve
+		cs.mu.Lock()
+		cs.of[m] = l
+		cs.mu.Unlock()
+		m.Go(l.Run)
+	}
+	for range members {
+		cs.Start(&grouptest.Member{})
+	}
+	cs.Await(10*time.Second, "all have leases", grouptest.Leased(cs.Members...))
+	return cs
+}
+
+func set(key, value string) *protocol.Change {
+	return &protocol.Change{Cell: protocol.Cell{Name: protocol.Name{Cache: "c", Key: key}, Value: []byte(value)}}
+}
+
+func gone(key string) *protocol.Change {
+	q := set(key, "")
+	q.Flags = protocol.FlagTombstone
+	return q
+}
+
+func TestSetAndGet(t *testing.T) {
+	for _, members := range []int{1, 2, 5} {
+		t.Run(fmt.Sprint(members), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				ctx := t.Context()
+				cs := newCaches(t, members)
+				for i := range 20 {
+					key := fmt.Sprint(i)
+					m := cs.of[cs.Members[i%members]]
+					v, err := m.Change(ctx, set(key, "1"))
+					require.NoError(t, err)
+					for _, other := range cs.of {
+						c, err := other.Get(ctx, protocol.Name{Cache: "c", Key: key}, nil)
+						require.NoError(t, err)
+						require.True(t, c.Found)
+						require.Equal(t, "1", string(c.Value))
+						require.Equal(t, v.V, c.Stamp.V)
+					}
+					conflict := set(key, "2")
+					conflict.Cond = true
+					_, err = m.Change(ctx, conflict)
+					require.ErrorIs(t, err, protocol.ErrConflict)
+					conflict.Op, conflict.Base = 0, v.V
+					_, err = m.Change(ctx, conflict)
+					require.NoError(t, err)
+					_, err = m.Change(ctx, gone(key))
+					require.NoError(t, err)
+					c, err := m.Get(ctx, protocol.Name{Cache: "c", Key: key}, nil)
+					require.NoError(t, err)
+					require.False(t, c.Found)
+				}
+				time.Sleep(rememberTime + 10*time.Second)
+				for _, l := range cs.of {
+					require.Zero(t, l.Bytes())
+				}
+			})
+		})
+	}
+}
+
+// An op is what a client did with a key, and what came of it.
+type op struct {
+	kind     string // get, set, delete, swap
+	key      string
+	old, new string // of a swap; new is also what was set
+}
+
+type result struct {
+	value   string // of a get; "": none
+	failed  bool   // a swap found something else
+	instant bool   // it took no time
+	unknown bool   // it may have taken place, or may yet
+}
+
+// register is a key that has a value or none.
+var register = (&porcupine.NondeterministicModel{
+	Partition: func(history []porcupine.Operation) (parts [][]porcupine.Operation) {
+		by := make(map[string][]porcupine.Operation)
+		for _, o := range history {
+			by[o.Input.(op).key] = append(by[o.Input.(op).key], o)
+		}
+		for _, part := range by {
+			parts = append(parts, part)
+		}
+		return parts
+	},
+	Init: func() []any { return []any{""} },
+	Step: func(state, input, output any) []any {
+		is, in, out := state.(string), input.(op), output.(result)
+		next := is
+		switch in.kind {
+		case "get":
+			if !out.unknown && out.value != is {
+				return nil
+			}
+			return []any{is}
+		case "set", "delete":
+			next = in.new
+		case "swap":
+			if !out.unknown && out.failed != (is != in.old) {
+				return nil
+			}
+			if is == in.old {
+				next = in.new
+			}
+		}
+		if out.unknown {
+			return []any{is, next}
+		}
+		return []any{next}
+	},
+	Equal:             func(a, b any) bool { return a == b },
+	DescribeOperation: func(input, output any) string { return fmt.Sprintf("%+v -> %+v", input, output) },
+}).ToModel()
+
+// TestHistories has clients read and write while members are killed, cut off, paused and started, and looks
+// whether what they saw is what one copy could have shown.
+func TestHistories(t *testing.T) {
+	if !long.All() {
+		*seeds = min(*seeds, 2)
+	}
+	for seed := *firstSeed; seed < *firstSeed+uint64(*seeds); seed++ {
+		var ops []porcupine.Operation
+		var events strings.Builder
+		synctest.Test(t, func(t *testing.T) { ops = history(t, seed, &events) })
+		if what := illegal(ops); what != "" || t.Failed() {
+			t.Fatalf("go test ./internal/engine/linear -run TestHistories -linear.seeds=1 -linear.first=%d\n%s%s", seed, &events, what)
+		}
+	}
+}
+
+// checkTime bounds one search for an order of a key's history, which mostly takes some milliseconds.
+const checkTime = 10 * time.Second
+
+// check searches an order of one key's history. With many writes of unknown outcome that can take hours, so it first allows
+// them less: an order that it finds then is an order all the same.
+func check(history []porcupine.Operation) porcupine.CheckResult {
+	seen := make(map[string]bool)
+	for _, o := range history {
+		seen[o.Input.(op).old], seen[o.Output.(result).value] = true, true
+	}
+	delete(seen, "")
+	for _, keeps := range []func(result) bool{
+		func(result) bool { return false },
+		func(out result) bool { return !out.instant },
+	} {
+		fewer := slices.DeleteFunc(slices.Clone(history), func(o porcupine.Operation) bool {
+			out := o.Output.(result)
+			return out.unknown && !seen[o.Input.(op).new] && !keeps(out)
+		})
+		if porcupine.CheckOperationsTimeout(register, fewer, checkTime) == porcupine.Ok {
+			return porcupine.Ok
+		}
+	}
+	return porcupine.CheckOperationsTimeout(register, history, checkTime)
+}
+
+// illegal returns the first operation on a key that one copy could not have shown, with what came before
+// it; empty: there is none.
+func illegal(ops []porcupine.Operation) string {
+	for _, part := range register.Partition(ops) {
+		switch check(part) {
+		case porcupine.Ok:
+			continue
+		case porcupine.Unknown:
+			return fmt.Sprintf("no order of %d calls was found within %v", len(part), checkTime)
+		}
+		slices.SortFunc(part, func(a, b porcupine.Operation) int { return cmp.Compare(a.Return, b.Return) })
+		end, _ := slices.BinarySearchFunc(part, true, func(o porcupine.Operation, _ bool) int {
+			began := slices.DeleteFunc(slices.Clone(part), func(p porcupine.Operation) bool { return p.Call > o.Return })
+			for i := range began { // what had not ended may have any outcome
+				if out := began[i].Output.(result); began[i].Return > o.Return {
+					out.unknown = true
+					began[i].Output, began[i].Return = out, math.MaxInt64
+				}
+			}
+			if porcupine.CheckOperationsTimeout(register, began, checkTime) == porcupine.Illegal {
+				return 0
+			}
+			return -1
+		})
+		last := part[min(end, len(part)-1)].Return
+		var b strings.Builder
+		for _, o := range part {
+			if o.Return > last-2e9 && o.Call <= last || o.Return == math.MaxInt64 && o.Call <= last {
+				fmt.Fprintf(&b, "%9.4f %9.4f client %d %+v %+v\n", float64(o.Call)/1e9, float64(min(o.Return, 99e9))/1e9, o.ClientId, o.Input, o.Output)
+			}
+		}
+		return b.String()
+	}
+	return ""
+}
+
+func history(t *testing.T, seed uint64, events io.Writer) []porcupine.Operation {
+	r := rand.New(rand.NewPCG(seed, 3))
+	cs := newCaches(t, 3+r.IntN(3), func(w *grouptest.World) {
+		w.Copies, w.Delay = 2+r.IntN(2), delays(seed)
+	})
+	var mu sync.Mutex
+	var ops []porcupine.Operation
+	var values atomic.Int64
+	ctx, end := context.WithCancel(t.Context())
+	var clients sync.WaitGroup
+	began := time.Now()
+	for id := range 6 {
+		own := rand.New(rand.NewPCG(seed, uint64(id)+10))
+		clients.Go(func() {
+			for ctx.Err() == nil {
+				time.Sleep(time.Duration(own.IntN(20_000)) * time.Microsecond)
+				in := op{key: fmt.Sprint(own.IntN(3)), new: fmt.Sprint(values.Add(1))}
+				at := time.Since(began)
+				out := act(ctx, cs.some(own), own, &in)
+				out.instant = time.Since(began) == at
+				o := porcupine.Operation{ClientId: id, Input: in, Call: int64(at), Output: out, Return: int64(time.Since(began))}
+				if out.unknown {
+					if in.kind == "get" {
+						continue
+					}
+					o.Return = math.MaxInt64
+				}
+				mu.Lock()
+				ops = append(ops, o)
+				mu.Unlock()
+			}
+		})
+	}
+	for range 12 {
+		fmt.Fprintf(events, "%9.4f %s\n", time.Since(began).Seconds(), trouble(cs, r))
+		time.Sleep(time.Duration(r.IntN(2500)) * time.Millisecond)
+		cs.Check()
+	}
+	cs.Heal()
+	time.Sleep(3 * time.Second)
+	end()
+	clients.Wait()
+	known := 0
+	for _, o := range ops {
+		if !o.Output.(result).unknown {
+			known++
+		}
+	}
+	require.Greater(t, known, 200, "seed %d", seed)
+	return ops
+}
+
+// delays are short, but for some: so one member hears something before another.
+func delays(seed uint64) func() time.Duration {
+	var mu sync.Mutex
+	r := rand.New(rand.NewPCG(seed, 4))
+	return func() time.Duration {
+		mu.Lock()
+		defer mu.Unlock()
+		if r.IntN(8) == 0 {
+			return time.Duration(r.IntN(100_000)) * time.Microsecond
+		}
+		return time.Duration(r.IntN(1000)) * time.Microsecond
+	}
+}
+
+// act does one thing with a key.
+func act(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out result) {
+	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+	defer cancel()
+	name := protocol.Name{Cache: "c", Key: in.key}
+	q := set(in.key, in.new)
+	switch r.IntN(8) {
+	case 0:
+		in.kind, in.new = "delete", ""
+		q = gone(in.key)
+	case 1, 2:
+		in.kind = "set"
+	case 3, 4:
+		in.kind = "swap"
+		c, err := l.Get(ctx, name, nil)
+		if err != nil {
+			in.kind = "get"
+			return result{unknown: true}
+		}
+		q.Cond = true
+		if c.Found {
+			in.old, q.Base = string(c.Value), c.Version()
+		}
+	default:
+		in.kind = "get"
+		c, err := l.Get(ctx, name, nil)
+		if c.Found {
+			out.value = string(c.Value)
+		}
+		out.unknown = err != nil
+		return out
+	}
+	_, err := l.Change(ctx, q)
+	return result{failed: errors.Is(err, protocol.ErrConflict), unknown: err != nil && !errors.Is(err, protocol.ErrConflict)}
+}
+
+// trouble is one thing that goes wrong, or comes right again. It returns what.
+func trouble(cs *caches, r *rand.Rand) string {
+	living := cs.Living()
+	m := living[r.IntN(len(living))]
+	switch r.IntN(7) {
+	case 0:
+		if len(living) > 3 && cs.IsWhole() && cs.isFilled() {
+			cs.Kill(m)
+			cs.See()
+			return m.Name + " is killed"
+		}
+	case 1:
+		if len(living) < 7 {
+			return cs.Start(&grouptest.Member{Rate: 0.98 + 0.04*r.Float64()}).Name + " starts"
+		}
+	case 2:
+		cs.Split(func(b *grouptest.Member) bool { return b == m })
+		return m.Name + " is cut off"
+	case 3:
+		cs.CutLinks(func(from, _ *grouptest.Member) bool { return from == m })
+		return m.Name + " is not heard"
+	case 4:
+		other := living[r.IntN(len(living))]
+		cs.CutLinks(func(from, to *grouptest.Member) bool { return from == m && to == other })
+		return other.Name + " does not hear " + m.Name
+	}
+	cs.Heal()
+	return "all is well"
+}
+
+// isFilled reports whether each member that lives has all that it holds, so that one may die.
+func (cs *caches) isFilled() bool {
+	living := cs.Living()
+	cs.mu.Lock()
+	defer cs.mu.Unlock()
+	g := living[0].Group.Agreed()
+	return len(g.Epochs) == 1 && len(g.Present().Members) == len(living) && !slices.ContainsFunc(living, func(m *grouptest.Member) bool {
+		return !m.Group.Leased() || cs.of[m].Filled() != g.Present().Number
+	})
+}

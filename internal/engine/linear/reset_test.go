@@ -1,0 +1,86 @@
+package linear
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/testing/grouptest"
+)
+
+// TestReset: a person founds the group anew while the others live after all, and have agreed on more. When they meet, those
+// drop what they hold, and all show what was written since.
+func TestReset(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 5)
+		time.Sleep(5 * time.Second)
+		setAll := func(l *Caches, value string) {
+			for i := range 100 {
+				_, err := l.Change(t.Context(), set(fmt.Sprint(i), value))
+				require.NoError(t, err)
+			}
+		}
+		setAll(cs.all()[0], "1")
+		voters := cs.all()[0].Group.Stats().Voters
+		one := cs.Living()[slices.IndexFunc(cs.Living(), func(m *grouptest.Member) bool { return m.Incarnation == voters[0] })]
+		cs.Split(func(m *grouptest.Member) bool { return m == one })
+		time.Sleep(10 * time.Second)
+		for _, m := range cs.Living() {
+			if m != one {
+				setAll(cs.of[m], "2")
+			}
+		}
+		require.NoError(t, one.Group.Reset(t.Context()))
+		cs.Await(5*time.Second, "it has a lease", grouptest.Leased(one))
+		setAll(cs.of[one], "3")
+		cs.Heal()
+		cs.Await(20*time.Second, "all is filled", cs.isFilled)
+		for i := range 100 {
+			for _, l := range cs.all() {
+				require.Equal(t, "3", get(t, l, fmt.Sprint(i)))
+			}
+		}
+	})
+}
+
+// TestForgottenGroup: what a member had of a group that is lost is not what it has of the next one, whose epochs begin anew.
+func TestForgottenGroup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cs := newCaches(t, 3)
+		cs.Await(5*time.Second, "all is filled", cs.isFilled)
+		l := cs.all()[0]
+		next := *l.Group.Agreed()
+		require.Equal(t, next.Present().Number, l.Tried())
+		next.Generation += 1 << 16
+		l.Forget()
+		l.plan.Store(newPlan(&next, nil))
+		require.Zero(t, l.Tried())
+		require.Zero(t, l.Filled())
+	})
+}
+
+// TestFollows: a plan shows what a member missed, or does not.
+func TestFollows(t *testing.T) {
+	const anew = 5 << 16
+	for _, c := range []struct {
+		epochs []uint64
+		last   uint64
+		is     bool
+	}{
+		{[]uint64{5}, 5, true}, {[]uint64{5}, 4, true}, {[]uint64{5}, 3, false}, {[]uint64{5}, 6, false},
+		{[]uint64{2, 3, 4}, 2, true}, {[]uint64{2, 3, 4}, 1, true}, {[]uint64{2, 4}, 3, true}, {[]uint64{2, 4}, 2, false},
+		{[]uint64{2, 3, anew}, 3, true}, {[]uint64{2, 3, anew, anew + 1}, 2, true}, {[]uint64{2, 3, anew}, 4, false},
+		{[]uint64{anew}, 3, false}, {[]uint64{3, anew}, anew + 64, false}, {[]uint64{3, anew + 64}, anew, false},
+	} {
+		p := new(plan)
+		for i := range c.epochs {
+			p.epochs = append(p.epochs, epoch{Epoch: &protocol.Epoch{Number: c.epochs[i]}})
+		}
+		require.Equal(t, c.is, follows(p, c.last), "%v after %d", c.epochs, c.last)
+	}
+}

@@ -1,0 +1,124 @@
+package load
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+const (
+	// maxCallsPerKey bounds the concurrent calls for one key, as long as none has
+	// exceeded LoadTimeout. There are several if loads are cancelled and the loader
+	// is slow to notice.
+	maxCallsPerKey = 4
+	// maxCallDelay bounds the backoff for a loader that hangs, unless LoadTimeout
+	// is longer.
+	maxCallDelay = time.Minute
+)
+
+// keyCalls tracks the loader calls that have not returned, by key, whether or not
+// their flights have ended. It keeps a loader that ignores its context from being
+// called for the same key without bound.
+type keyCalls struct {
+	now func() time.Duration
+
+	mu    sync.Mutex
+	byKey map[cacheKey]*runningCalls
+}
+
+type runningCalls struct {
+	began    []time.Duration // in increasing order
+	returned chan struct{}   // closed and replaced when a call returns
+}
+
+// delay returns how long the next call has to wait if no running call returns.
+//
+// Once a call has exceeded the timeout, the loader is presumed to hang. While n
+// calls are running, the next one then starts 2^(n-1) timeouts after the last.
+func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
+	if r == nil {
+		return 0
+	}
+	if untilOverdue := r.began[0] + timeout - now; untilOverdue > 0 {
+		if len(r.began) < maxCallsPerKey {
+			return 0
+		}
+		return untilOverdue
+	}
+	backoff, limit := timeout, max(maxCallDelay, timeout)
+	for i := 1; i < len(r.began) && backoff < limit; i++ {
+		backoff *= 2
+	}
+	return r.began[len(r.began)-1] + min(backoff, limit) - now
+}
+
+func (c *keyCalls) delay(key cacheKey, timeout time.Duration) time.Duration {
+	now := c.now()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.byKey[key].delay(now, timeout)
+}
+
+// wait waits until the loader may be called for a key.
+func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration) error {
+	for {
+		now := c.now()
+		c.mu.Lock()
+		calls := c.byKey[key]
+		delay := calls.delay(now, timeout)
+		if delay <= 0 {
+			c.mu.Unlock()
+			return nil
+		}
+		returned := calls.returned
+		c.mu.Unlock()
+		select {
+		case <-returned:
+		case <-time.After(delay):
+		case <-ctx.Done():
+			return fmt.Errorf("an earlier load of the key has not returned: %w", ctx.Err())
+		}
+	}
+}
+
+// begin records a call for keys, and returns a function that records its return.
+func (c *keyCalls) begin(sp *store.Space, keys []string) (returned func()) {
+	now := c.now()
+	records := make([]*runningCalls, len(keys))
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i, key := range keys {
+		calls := c.byKey[cacheKey{sp, key}]
+		if calls == nil {
+			calls = &runningCalls{returned: make(chan struct{})}
+			c.byKey[cacheKey{sp, key}] = calls
+		}
+		at, _ := slices.BinarySearch(calls.began, now)
+		calls.began, records[i] = slices.Insert(calls.began, at, now), calls
+	}
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		for i, calls := range records {
+			at := slices.Index(calls.began, now)
+			calls.began = slices.Delete(calls.began, at, at+1)
+			close(calls.returned)
+			calls.returned = make(chan struct{})
+			if key := (cacheKey{sp, keys[i]}); len(calls.began) == 0 && c.byKey[key] == calls {
+				delete(c.byKey, key)
+			}
+		}
+	}
+}
+
+// forget stops tracking the calls of a cache.
+func (c *keyCalls) forget(sp *store.Space) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	maps.DeleteFunc(c.byKey, func(key cacheKey, _ *runningCalls) bool { return key.space == sp })
+}

@@ -1,0 +1,485 @@
+// Package load runs the loaders of a node's caches.
+//
+// Concurrent requests for a key share one load, as in groupcache's singleflight;
+// the shared load is called a flight. The node owns a flight, not the request
+// that started it:
+//
+//   - A flight that is still queued is dropped when its last waiter leaves.
+//   - Once the loader has been called, the flight runs until the loader returns,
+//     LoadTimeout passes or the cache is closed, and its value is stored. A slow
+//     load therefore completes even if every caller's deadline is shorter.
+//   - A write, Delete or Clear of the key invalidates the flight. Its loader is
+//     cancelled, and its waiters start over.
+//
+// Every load takes the same path, in which a single key is a batch of one:
+// Loader.run prepares the flights, and Loader.call calls the loader.
+package load
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+const (
+	// MaxRestarts is how often invalidations can make a request start over. After
+	// that its flight is no longer cancelled, and the request gets the loaded value
+	// without it being stored. Otherwise a key that is deleted more often than it
+	// can be loaded would never be read.
+	MaxRestarts = 5
+
+	// delegationTimeout is how long a delegated flight without waiters remains, for
+	// the peer to deliver its value.
+	delegationTimeout = time.Minute
+
+	// maxShedMargin bounds how long before its deadline a queued request fails.
+	maxShedMargin = 100 * time.Millisecond
+)
+
+var (
+	// ErrNoLoader reports that the cache has been closed in this process. It is not
+	// sent to peers, which may have a loader of their own.
+	ErrNoLoader = fmt.Errorf("%w: the cache", protocol.ErrClosed)
+
+	errInvalidated = errors.New("peercache: load invalidated by a write")
+	errAbandoned   = errors.New("peercache: load abandoned by its callers")
+)
+
+// A Cluster connects a Loader to the other owners of a key.
+type Cluster interface {
+	// AskBeforeLoad returns a value that another member holds or is loading, while
+	// the owners of the key are changing.
+	AskBeforeLoad(ctx context.Context, sp *store.Space, key string) (protocol.Entry, bool)
+	// Replicate sends stored fills to the other owners. It may wait briefly.
+	Replicate(sp *store.Space, fills []Fill)
+}
+
+// A Fill is a loaded value that has been stored.
+type Fill struct {
+	Key    string
+	Number uint64 // its sequence number in the shard
+	Entry  protocol.Entry
+}
+
+// A Loader runs the loads of one node. It is safe for concurrent use.
+type Loader struct {
+	local      *local.Member
+	store      *store.Store
+	cluster    Cluster
+	checkValue func(value []byte) error // fails for a value that is too large to store
+	slots      *task.Places             // Config.MaxLoads
+	calls      keyCalls
+
+	joinable atomic.Int64 // at least len(flights), so that writes need not lock mu
+
+	mu      sync.Mutex
+	flights map[flightKey]*flight // the flights that requests can join
+	byID    map[uint64]*flight    // all flights that have not ended
+	lastID  uint64
+}
+
+// New returns a Loader that runs at most maxLoads loader calls at a time, or any
+// number if maxLoads is 0.
+func New(member *local.Member, st *store.Store, cluster Cluster, maxLoads int, checkValue func([]byte) error) *Loader {
+	return &Loader{
+		local: member, store: st, cluster: cluster, checkValue: checkValue, slots: task.NewPlaces(maxLoads),
+		calls:   keyCalls{now: member.Clock.Elapsed, byKey: make(map[cacheKey]*runningCalls)},
+		flights: make(map[flightKey]*flight), byID: make(map[uint64]*flight),
+	}
+}
+
+// A Mode says who shares a load and what becomes of its value.
+type Mode uint8
+
+const (
+	// Owner loads on behalf of the cluster, and stores and replicates the value.
+	Owner Mode = iota
+	// Fallback loads for this process only, because no owner is reachable. The
+	// value is not stored.
+	Fallback
+	// Fresh is like Fallback, but does not share a load that began before the
+	// request. No write invalidates these loads, so the value could be stale.
+	Fresh
+	// private loads are not shared; see Loader.Call.
+	private
+)
+
+// A Request describes how Load is to load its keys.
+type Request struct {
+	Mode Mode
+	// Batch selects the cache's LoadMany, if it has one.
+	Batch bool
+	// Delegate is the requesting peer, if it can load. It is used if this process
+	// has no loader for the cache.
+	Delegate *Delegate
+}
+
+// A Delegate is the request of a peer that can run a load for this node.
+type Delegate struct {
+	// Member is the peer's incarnation, or 0 if it forwards another peer's request.
+	Member uint64
+	// Start tells the peer to load the key and to pass the outcome to
+	// [Loader.Complete] under the given flight ID. It reports whether it could.
+	Start func(flight uint64) bool
+}
+
+// A Result is the outcome of a load.
+type Result struct {
+	// Entry is the value, or a negative entry if the loader found none.
+	Entry protocol.Entry
+	// Loaded is what the loader returned. It is nil if Entry was found without
+	// calling the loader.
+	Loaded *protocol.Loaded
+	// Own says that Entry was found in this node's store.
+	Own bool
+	Err error
+}
+
+type cacheKey struct {
+	space *store.Space // a pointer, so that the space keeps its identity
+	key   string
+}
+
+type flightKey struct {
+	cacheKey
+	local bool // Fallback and Fresh share their flights
+}
+
+// A flight is one load of one key.
+type flight struct {
+	flightKey
+	id   uint64
+	mode Mode
+
+	// unclaimed holds a token while nobody runs the load or has been delegated it.
+	unclaimed chan struct{}
+	// ctx ends with the flight; result is constant from then on.
+	ctx    context.Context
+	cancel context.CancelFunc
+	result Result
+
+	// The remaining fields are guarded by Loader.mu.
+	order     version.Order // under which the value is stored
+	phase     phase
+	waiters   int
+	detached  bool        // it outlives its waiters once it is running
+	invalid   bool        // the key was written after it began
+	protected bool        // it is not cancelled when invalidated; see MaxRestarts
+	urgent    bool        // another load waits for it
+	slot      *task.Place // that it waits for or holds
+	delegate  *Delegate   // that it is currently delegated to
+}
+
+type phase uint8
+
+const (
+	preparing phase = iota // checking whether a member already has the value
+	committed              // this node will load it
+	queued                 // waiting for MaxLoads
+	running                // the loader has been called
+	delegated              // a peer has been told to call its loader
+)
+
+// Load loads keys, or waits for the flights that are loading them, and returns
+// the results in the order of keys.
+func (l *Loader) Load(ctx context.Context, sp *store.Space, keys []string, req Request) []Result {
+	if req.Mode == Fresh {
+		l.awaitEarlier(ctx, sp, keys)
+	}
+	results := make([]Result, len(keys))
+	pending := make([]int, len(keys))
+	for i := range pending {
+		pending[i] = i
+	}
+	began, caller := time.Now(), ctx
+	for restarts := 0; len(pending) > 0; restarts++ {
+		if limit := sp.LoadLimit(); restarts == 1 && limit > 0 { // for all attempts together
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithDeadline(ctx, began.Add(limit))
+			defer cancel()
+		}
+		flights := make([]*flight, len(pending))
+		for i, k := range pending {
+			flights[i] = l.join(ctx, cacheKey{sp, keys[k]}, req.Mode, restarts >= MaxRestarts)
+		}
+		var again []int
+		for i, r := range l.await(ctx, sp, flights, req) {
+			switch {
+			case r.Err == errInvalidated, r.Err == ErrNoLoader && (sp.CanLoad() || req.Delegate != nil):
+				again = append(again, pending[i]) // the cache may have been created again
+			case r.Err != nil && r.Err == ctx.Err() && caller.Err() == nil:
+				r.Err = l.loadError(r.Err)
+			}
+			results[pending[i]] = r
+		}
+		pending = again
+	}
+	return results
+}
+
+// Call calls the loader for a caller that stores the values elsewhere, and
+// returns the outcomes in the order of keys. The loads are not shared.
+//
+// A load that is still queued when wanted ends is dropped. A load that has
+// started ends early only if ctx does.
+func (l *Loader) Call(ctx, wanted context.Context, sp *store.Space, keys []string) []protocol.Loaded {
+	flights := make([]*flight, len(keys))
+	for i, key := range keys {
+		flights[i] = l.join(ctx, cacheKey{sp, key}, private, false)
+	}
+	defer context.AfterFunc(ctx, func() {
+		for _, f := range flights {
+			l.end(f, Result{Err: ctx.Err()})
+		}
+	})()
+	outcomes := make([]protocol.Loaded, len(keys))
+	for i, r := range l.await(wanted, sp, flights, Request{Batch: len(keys) > 1}) {
+		// A flight that has outlived its waiter was running.
+		if <-flights[i].ctx.Done(); flights[i].result.Err != errAbandoned {
+			r = flights[i].result
+		}
+		if outcomes[i].Err = r.Err; r.Err == nil {
+			outcomes[i] = *r.Loaded
+		}
+	}
+	return outcomes
+}
+
+// join returns the flight of a key, creating it if necessary. The caller becomes
+// a waiter and must call leave.
+func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool) *flight {
+	k := flightKey{key, mode != Owner}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f := l.flights[k]
+	if f == nil || mode == private {
+		l.lastID++
+		f = &flight{flightKey: k, id: l.lastID, mode: mode, unclaimed: make(chan struct{}, 1)}
+		f.ctx, f.cancel = context.WithCancel(context.Background())
+		f.unclaimed <- struct{}{}
+		l.byID[f.id] = f
+		if mode != private {
+			l.flights[k] = f
+			// Before reading the store: a write either is in the store by then, or
+			// sees the count and invalidates the flight.
+			l.joinable.Store(int64(len(l.flights)))
+		}
+		if mode == Owner {
+			f.order = version.Order{W: l.store.Base(key.space, key.key), V: l.local.HLC.Next()}
+		}
+	}
+	f.protected = f.protected || protect
+	f.detached = f.detached || mode != Fresh // no later request could use a Fresh value
+	l.addWaiterLocked(ctx, f)
+	return f
+}
+
+// find is like join, but returns nil if the key has no flight.
+func (l *Loader) find(ctx context.Context, key flightKey) *flight {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f := l.flights[key]
+	if f != nil {
+		l.addWaiterLocked(ctx, f)
+	}
+	return f
+}
+
+func (l *Loader) addWaiterLocked(ctx context.Context, f *flight) {
+	f.waiters++
+	if peer.ChainOf(ctx) != nil { // the waiter is itself a loader
+		f.urgent = true
+		f.slot.Hurry()
+	}
+}
+
+// leave ends the wait of one waiter.
+func (l *Loader) leave(f *flight) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if f.waiters--; f.waiters > 0 || f.ctx.Err() != nil {
+		return
+	}
+	switch {
+	case f.phase == running && f.detached && !f.invalid:
+	case f.phase == delegated && !f.invalid:
+		timer := time.AfterFunc(delegationTimeout, func() {
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			if f.waiters == 0 && f.phase != running {
+				l.endLocked(f, Result{Err: errAbandoned})
+			}
+		})
+		context.AfterFunc(f.ctx, func() { timer.Stop() })
+	default:
+		l.endLocked(f, Result{Err: errAbandoned})
+	}
+}
+
+// end sets the result of a flight and wakes its waiters. Only the first call has
+// an effect.
+func (l *Loader) end(f *flight, r Result) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.endLocked(f, r)
+}
+
+func (l *Loader) endLocked(f *flight, r Result) {
+	if f.ctx.Err() != nil {
+		return
+	}
+	l.unlistLocked(f)
+	delete(l.byID, f.id)
+	f.result = r
+	f.cancel()
+}
+
+// unlistLocked prevents further requests from joining a flight.
+func (l *Loader) unlistLocked(f *flight) {
+	if l.flights[f.flightKey] == f {
+		delete(l.flights, f.flightKey)
+		l.joinable.Store(int64(len(l.flights)))
+	}
+}
+
+// await starts the flights that nobody has started, waits for all flights and
+// leaves them.
+func (l *Loader) await(ctx context.Context, sp *store.Space, flights []*flight, req Request) []Result {
+	claimed := make([]bool, len(flights))
+	if face := sp.Loader(); face != nil {
+		var batch []*flight
+		for i, f := range flights {
+			select {
+			case <-f.unclaimed:
+				batch, claimed[i] = append(batch, f), true
+			default:
+			}
+		}
+		l.start(ctx, face, sp, batch, req.Batch)
+	}
+
+	// A queued request fails shortly before its deadline. Its caller, who may be on
+	// another member, then learns the reason instead of only timing out.
+	shed := context.Background()
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		shed, cancel = context.WithDeadline(shed, deadline.Add(-min(time.Until(deadline)/10, maxShedMargin)))
+		defer cancel()
+	}
+	results := make([]Result, len(flights))
+	for i, f := range flights {
+		results[i] = l.wait(ctx, shed.Done(), f, req.Delegate, claimed[i])
+		l.leave(f)
+	}
+	return results
+}
+
+// wait waits for one flight, and takes it over if it becomes unclaimed.
+func (l *Loader) wait(ctx context.Context, shed <-chan struct{}, f *flight, d *Delegate, claimed bool) Result {
+	if l.redelegate(f, d) {
+		return l.waitForDelegate(ctx, f, d)
+	}
+	for f.ctx.Err() == nil {
+		select {
+		case <-f.ctx.Done():
+		case <-shed:
+			if shed = nil; l.phaseOf(f) == queued {
+				return Result{Err: l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded))}
+			}
+		case <-ctx.Done():
+			if ctx.Err() == context.DeadlineExceeded && l.phaseOf(f) == queued {
+				return Result{Err: l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, ctx.Err()))}
+			}
+			return Result{Err: ctx.Err()}
+		case <-f.unclaimed:
+			claimed = true
+			if face := f.space.Loader(); face != nil {
+				l.start(ctx, face, f.space, []*flight{f}, false)
+			} else if d == nil {
+				f.unclaimed <- struct{}{}
+				return Result{Err: ErrNoLoader}
+			} else if l.delegate(ctx, f, d) {
+				return l.waitForDelegate(ctx, f, d)
+			}
+		}
+	}
+	if !claimed && f.mode == Owner && f.result.Err != errInvalidated {
+		f.space.Count.Coalesced.Add(1)
+	}
+	return f.result
+}
+
+func (l *Loader) phaseOf(f *flight) phase {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return f.phase
+}
+
+// awaitEarlier waits for the local flights that are already loading keys.
+func (l *Loader) awaitEarlier(ctx context.Context, sp *store.Space, keys []string) {
+	for _, key := range keys {
+		if f := l.find(ctx, flightKey{cacheKey{sp, key}, true}); f != nil {
+			select {
+			case <-f.ctx.Done():
+			case <-ctx.Done():
+			}
+			l.leave(f)
+		}
+	}
+}
+
+// Invalidate is called after a key has been written or deleted. A load in flight
+// may have read the source before that, so its value must not be stored.
+func (l *Loader) Invalidate(sp *store.Space, key string) {
+	if l.joinable.Load() == 0 {
+		return
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if f := l.flights[flightKey{cacheKey{sp, key}, false}]; f != nil {
+		l.invalidateLocked(f)
+	}
+}
+
+// InvalidateIf is Invalidate for all keys of a cache that match.
+func (l *Loader) InvalidateIf(sp *store.Space, match func(key string) bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for k, f := range l.flights {
+		if k.space == sp && !k.local && match(k.key) {
+			l.invalidateLocked(f)
+		}
+	}
+}
+
+func (l *Loader) invalidateLocked(f *flight) {
+	f.invalid = true
+	if l.unlistLocked(f); !f.protected || f.waiters == 0 {
+		l.endLocked(f, Result{Err: errInvalidated})
+	}
+}
+
+// CacheClosed lets a cache that is created again load the keys for which the
+// previous cache's loader has not returned.
+func (l *Loader) CacheClosed(sp *store.Space) { l.calls.forget(sp) }
+
+// InFlight returns the number of loads that have not ended.
+func (l *Loader) InFlight() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return len(l.byID)
+}
+
+func (l *Loader) loadError(err error) error {
+	return &protocol.LoadError{Member: l.local.Name, Err: err}
+}

@@ -1,0 +1,223 @@
+package load
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+const timeout = 10 * time.Second
+
+// A fixture is a Loader with one cache and a fake cluster.
+type fixture struct {
+	*Loader
+	t    *testing.T
+	sp   *store.Space
+	face *store.Face
+
+	mu         sync.Mutex
+	calls      [][]string // the keys of each loader call
+	replicated []string
+	elsewhere  string // a key that another owner has
+}
+
+func (f *fixture) AskBeforeLoad(_ context.Context, _ *store.Space, key string) (protocol.Entry, bool) {
+	return protocol.Entry{Value: []byte("from a peer")}, key == f.elsewhere
+}
+
+func (f *fixture) Replicate(_ *store.Space, fills []Fill) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for _, fill := range fills {
+		f.replicated = append(f.replicated, fill.Key)
+	}
+}
+
+// run runs a test with a loader that calls work and then returns the key.
+func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixture)) {
+	synctest.Test(t, func(t *testing.T) {
+		member := local.New(local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 3 * time.Second})
+		f := &fixture{t: t}
+		st := store.New(store.Options{
+			Self: member.Incarnation, MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
+			Wrote: func(*store.Space, string) {}, Used: func(uint64) {}, Spend: func(int64) {},
+			Most: func() int64 { return 1 << 20 }, Told: func(*store.Space) bool { return false },
+		})
+		f.Loader = New(member, st, f, 0, func([]byte) error { return nil })
+		many := func(ctx context.Context, keys []string) map[string]protocol.Loaded {
+			f.mu.Lock()
+			f.calls = append(f.calls, keys)
+			f.mu.Unlock()
+			work(ctx)
+			loaded := make(map[string]protocol.Loaded)
+			for _, key := range keys {
+				loaded[key] = protocol.Loaded{Value: []byte(key), Err: ctx.Err()}
+			}
+			return loaded
+		}
+		f.face = &store.Face{
+			Load:     func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] },
+			LoadMany: many, MostKeys: 3, Timeout: timeout, Life: member.Life, Places: task.NewPlaces(maxLoads),
+			Forget: func(string) {},
+		}
+		require.NoError(t, st.Spaces.Claim("cache", func(sp *store.Space) *store.Face { f.sp = sp; return f.face }))
+		test(f)
+		time.Sleep(time.Hour)
+		require.Zero(t, f.InFlight())
+		require.Empty(t, f.Loader.calls.byKey)
+		member.Tasks.End()
+		member.Tasks.Wait()
+	})
+}
+
+func takes(d time.Duration) func(context.Context) {
+	return func(ctx context.Context) { task.Sleep(ctx, d) }
+}
+
+func ignoresContextFor(d time.Duration) func(context.Context) {
+	return func(context.Context) { time.Sleep(d) }
+}
+
+// get loads one key with a deadline.
+func (f *fixture) get(key string, within time.Duration, req Request) Result {
+	ctx, cancel := context.WithTimeout(f.t.Context(), within)
+	defer cancel()
+	return f.Load(ctx, f.sp, []string{key}, req)[0]
+}
+
+// begin is get in the background.
+func (f *fixture) begin(key string, req Request) <-chan Result {
+	result := make(chan Result, 1)
+	go func() { result <- f.get(key, time.Hour, req) }()
+	synctest.Wait()
+	return result
+}
+
+func (f *fixture) callCount() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.calls)
+}
+
+func (f *fixture) isStored(key string) bool {
+	_, ok := f.store.Peek(f.sp, key)
+	return ok
+}
+
+func TestBatchSharesFlightsAndChecksEveryKey(t *testing.T) {
+	run(t, 0, takes(time.Second), func(f *fixture) {
+		f.elsewhere = "b"
+		single := f.begin("a", Request{})
+		keys := []string{"a", "b", "c", "d", "c", "e", "f"}
+		for i, r := range f.Load(f.t.Context(), f.sp, keys, Request{Batch: true}) {
+			require.NoError(f.t, r.Err)
+			require.Equal(f.t, keys[i] != "b", r.Loaded != nil)
+		}
+		require.Equal(f.t, "a", string((<-single).Entry.Value))
+		require.ElementsMatch(f.t, [][]string{{"a"}, {"c", "d", "e"}, {"f"}}, f.calls)
+		require.ElementsMatch(f.t, []string{"a", "c", "d", "e", "f"}, f.replicated)
+	})
+}
+
+func TestOnlyOwnerLoadsAreStored(t *testing.T) {
+	run(t, 0, takes(time.Second), func(f *fixture) {
+		for _, mode := range []Mode{Owner, Fallback, Fresh} {
+			key := fmt.Sprint(mode)
+			require.NoError(f.t, f.get(key, timeout, Request{Mode: mode}).Err)
+			require.Equal(f.t, mode == Owner, f.isStored(key))
+		}
+	})
+}
+
+func TestFreshDoesNotShareAnEarlierLoad(t *testing.T) {
+	run(t, 0, takes(time.Second), func(f *fixture) {
+		f.begin("k", Request{Mode: Fallback})
+		f.begin("k", Request{Mode: Fallback})
+		require.NoError(f.t, f.get("k", timeout, Request{Mode: Fresh}).Err)
+		require.Equal(f.t, 2, f.callCount())
+	})
+}
+
+func TestStartedLoadContinuesAndQueuedLoadIsDropped(t *testing.T) {
+	run(t, 1, takes(5*time.Second), func(f *fixture) {
+		require.ErrorIs(f.t, f.get("started", time.Second, Request{}).Err, context.DeadlineExceeded)
+		require.ErrorIs(f.t, f.get("queued", time.Second, Request{}).Err, protocol.ErrLoadQueued)
+		time.Sleep(timeout)
+		require.True(f.t, f.isStored("started"))
+		require.Equal(f.t, [][]string{{"started"}}, f.calls)
+	})
+}
+
+func TestFrequentInvalidationsDoNotStarveAWaiter(t *testing.T) {
+	run(t, 0, takes(100*time.Millisecond), func(f *fixture) {
+		result := f.begin("k", Request{})
+		for range 20 {
+			time.Sleep(30 * time.Millisecond)
+			f.Invalidate(f.sp, "k")
+		}
+		require.Len(f.t, result, 1)
+		require.Equal(f.t, "k", string((<-result).Entry.Value))
+		require.False(f.t, f.isStored("k"))
+		require.Equal(f.t, MaxRestarts+1, f.callCount())
+	})
+}
+
+func TestInvalidatingOneKeyKeepsItsBatchRunning(t *testing.T) {
+	run(t, 0, takes(time.Second), func(f *fixture) {
+		time.AfterFunc(time.Second/2, func() { f.InvalidateIf(f.sp, func(key string) bool { return key == "b" }) })
+		results := f.Load(f.t.Context(), f.sp, []string{"a", "b"}, Request{Batch: true})
+		require.False(f.t, slices.ContainsFunc(results, func(r Result) bool { return r.Err != nil }))
+		require.Equal(f.t, [][]string{{"a", "b"}, {"b"}}, f.calls)
+	})
+}
+
+func TestCallsPerKeyAreBounded(t *testing.T) {
+	run(t, 0, ignoresContextFor(5*time.Second), func(f *fixture) {
+		for range 100 {
+			f.get("k", 10*time.Millisecond, Request{})
+			f.Invalidate(f.sp, "k")
+		}
+		require.Equal(f.t, maxCallsPerKey, f.callCount())
+	})
+}
+
+func TestHangingLoaderIsRetriedWithBackoff(t *testing.T) {
+	run(t, 0, ignoresContextFor(10*time.Minute), func(f *fixture) {
+		for began := time.Now(); time.Since(began) < 3*time.Minute; {
+			require.ErrorIs(f.t, f.get("k", time.Hour, Request{}).Err, protocol.ErrLoad)
+		}
+		require.Equal(f.t, 5, f.callCount()) // after 0, 10, 30, 70 and 130 s
+	})
+}
+
+func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
+	run(t, 0, nil, func(f *fixture) {
+		f.face.Load = nil
+		require.Equal(f.t, ErrNoLoader, f.get("k", time.Second, Request{}).Err)
+
+		var id atomic.Uint64
+		peer := Request{Delegate: &Delegate{Member: 7, Start: func(flight uint64) bool { id.Store(flight); return true }}}
+		require.ErrorIs(f.t, f.get("k", time.Second, peer).Err, context.DeadlineExceeded)
+		require.True(f.t, f.Complete(f.sp, "k", id.Load(), protocol.Loaded{Value: []byte("v")}))
+		require.True(f.t, f.isStored("k"))
+
+		f.get("deleted", time.Second, peer)
+		f.Invalidate(f.sp, "deleted")
+		require.False(f.t, f.Complete(f.sp, "deleted", id.Load(), protocol.Loaded{Value: []byte("v")}))
+
+		f.get("never delivered", time.Second, peer)
+	})
+}

@@ -1,0 +1,367 @@
+package load
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"runtime/pprof"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/tracing"
+)
+
+// start runs claimed flights in the background. The loader's context has the
+// values of caller, but neither its deadline nor its cancellation.
+func (l *Loader) start(caller context.Context, face *store.Face, sp *store.Space, flights []*flight, batch bool) {
+	if len(flights) == 0 {
+		return
+	}
+	started := l.local.Go(func(context.Context) {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), face.Timeout)
+		defer cancel()
+		defer context.AfterFunc(face.Life, cancel)()
+		l.run(ctx, face, sp, flights, batch && face.LoadMany != nil)
+	})
+	if !started {
+		l.fail(face, flights, protocol.ErrClosed)
+	}
+}
+
+// run loads the keys of flights with as few loader calls as possible, and ends
+// the flights.
+func (l *Loader) run(ctx context.Context, face *store.Face, sp *store.Space, flights []*flight, batch bool) {
+	flights = l.prepare(ctx, flights)
+	if err := ctx.Err(); err != nil {
+		l.fail(face, flights, l.loadError(err))
+		return
+	}
+	size, concurrency := 1, Concurrency
+	if batch {
+		size, concurrency = face.MostKeys, batchConcurrency
+	}
+	var calls sync.WaitGroup
+	defer calls.Wait()
+
+	// A key whose earlier calls have not returned waits by itself, so that it does
+	// not hold up the other keys.
+	flights = slices.DeleteFunc(flights, func(f *flight) bool {
+		if l.calls.delay(f.cacheKey, face.Timeout) <= 0 {
+			return false
+		}
+		calls.Go(func() {
+			ctx, cancel := whileNeeded(ctx, f)
+			defer cancel()
+			if err := l.calls.wait(ctx, f.cacheKey, face.Timeout); err != nil {
+				l.fail(face, []*flight{f}, l.loadError(err))
+				return
+			}
+			l.call(ctx, face, sp, []*flight{f}, batch)
+		})
+		return true
+	})
+	pacer := NewPacer((len(flights)+size-1)/size, concurrency, face.Timeout/2)
+	for part := range slices.Chunk(flights, size) {
+		_, done := pacer.Next()
+		calls.Go(func() {
+			defer done()
+			l.call(ctx, face, sp, part, batch)
+		})
+	}
+}
+
+// prepare ends the flights whose value this node or another owner has by now. It
+// commits to loading the others and returns them.
+func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
+	var next atomic.Int64
+	check := func() {
+		for i := next.Add(1) - 1; i < int64(len(flights)); i = next.Add(1) - 1 {
+			if f := flights[i]; f.mode == Owner {
+				l.endIfFound(ctx, f)
+			}
+		}
+	}
+	var workers sync.WaitGroup
+	for range min(len(flights), Concurrency) - 1 {
+		workers.Go(check)
+	}
+	check()
+	workers.Wait()
+
+	// Only now, when it no longer waits for any peer, may peers wait for this batch.
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
+	for _, f := range flights {
+		f.phase = committed
+		if f.mode == Owner {
+			f.order.W = version.Later(f.order.W, l.store.Base(f.space, f.key))
+		}
+	}
+	return flights
+}
+
+func (l *Loader) endIfFound(ctx context.Context, f *flight) {
+	// An earlier flight may have stored the value after the caller's miss.
+	if e, ok := l.store.Peek(f.space, f.key); ok && !e.IsTombstone() {
+		l.end(f, Result{Entry: e, Own: true})
+		return
+	}
+	ctx, cancel := whileNeeded(ctx, f)
+	defer cancel()
+	if e, ok := l.cluster.AskBeforeLoad(ctx, f.space, f.key); ok {
+		l.end(f, Result{Entry: e})
+	}
+}
+
+func hasEnded(f *flight) bool { return f.ctx.Err() != nil }
+
+// whileNeeded returns a context that is also cancelled when all flights have ended.
+func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	var remaining atomic.Int64
+	remaining.Store(int64(len(flights)))
+	stops := make([]func() bool, len(flights))
+	for i, f := range flights {
+		stops[i] = context.AfterFunc(f.ctx, func() {
+			if remaining.Add(-1) == 0 {
+				cancel()
+			}
+		})
+	}
+	return ctx, func() {
+		for _, stop := range stops {
+			stop()
+		}
+		cancel()
+	}
+}
+
+// call makes one call of the cache's Load, or of LoadMany if batch is set, and
+// ends the flights with its outcome.
+func (l *Loader) call(ctx context.Context, face *store.Face, sp *store.Space, flights []*flight, batch bool) {
+	ctx, cancel := whileNeeded(ctx, flights...)
+	defer cancel()
+	slot, err := l.acquire(ctx, face, sp, flights)
+	if err != nil {
+		sp.Count.LoadErrors.Add(int64(len(flights)))
+		l.fail(face, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
+		return
+	}
+	if err := ctx.Err(); err != nil {
+		l.fail(face, flights, l.loadError(err))
+	}
+	if flights = l.advance(flights, running); len(flights) == 0 {
+		slot.Free()
+		return
+	}
+	ctx, cancelCall := whileNeeded(ctx, flights...) // without the flights that have been dropped
+	defer cancelCall()
+	keys := make([]string, len(flights))
+	for i, f := range flights {
+		keys[i] = f.key
+	}
+	sp.Count.Loads.Add(int64(len(keys)))
+	returned := l.calls.begin(sp, keys)
+
+	// The loader gets a goroutine of its own, because it may panic, call
+	// runtime.Goexit or ignore its context.
+	name := task.Func{Name: "the loader", Cache: sp.Name}
+	outcome, ok := task.Await(ctx, task.Call(l.local.Hosts, name, func() []protocol.Loaded {
+		defer returned()
+		defer slot.Free()
+		return l.invoke(peer.UnderLoad(ctx, slot, sp.Keyspace, keys...), face, sp, keys, batch)
+	}, func(p *task.PanicError) { l.LogPanic(sp, keys[0], p) }), task.ReturnGrace)
+	switch {
+	case !ok:
+		outcome.V = failures(len(keys), ctx.Err())
+		if slot != nil { // a loader that never returns must not keep its slot
+			time.AfterFunc(max(maxCallDelay, face.Timeout), slot.Free)
+		}
+	case outcome.Panicked != nil:
+		outcome.V = failures(len(keys), outcome.Panicked)
+	}
+	for i := range outcome.V {
+		switch loaded := &outcome.V[i]; {
+		case loaded.Err != nil:
+			sp.Count.LoadErrors.Add(1)
+			loaded.Err = l.orClosed(face, l.loadError(loaded.Err))
+		case loaded.Absent:
+			sp.Count.LoadsAbsent.Add(1)
+		default:
+			sp.Count.LoadsOK.Add(1)
+		}
+	}
+	l.finish(sp, flights, outcome.V)
+}
+
+// acquire waits until MaxLoads allows another call. The slot is nil if there is
+// no limit.
+func (l *Loader) acquire(ctx context.Context, face *store.Face, sp *store.Space, flights []*flight) (*task.Place, error) {
+	slot := task.NewPlace(ctx, face.Places, l.slots)
+	if slot.Try() {
+		return slot, nil
+	}
+	sp.Count.LoadsQueued.Add(1)
+	sp.Count.LoadsWaiting.Add(1)
+	defer sp.Count.LoadsWaiting.Add(-1)
+	l.mu.Lock()
+	for _, f := range flights {
+		if f.phase, f.slot = queued, slot; f.urgent {
+			slot.Hurry()
+		}
+	}
+	l.mu.Unlock()
+	return slot, slot.Take()
+}
+
+// advance moves the flights that have not ended to the next phase and returns them.
+func (l *Loader) advance(flights []*flight, to phase) []*flight {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
+	for _, f := range flights {
+		f.phase = to
+	}
+	return flights
+}
+
+// invoke calls the program's loader, with metrics, a trace span and profiler labels.
+func (l *Loader) invoke(ctx context.Context, face *store.Face, sp *store.Space, keys []string, batch bool) (outcomes []protocol.Loaded) {
+	if !face.Loads.Enter() {
+		return failures(len(keys), ErrNoLoader)
+	}
+	defer face.Loads.Leave()
+	count, began := int64(len(keys)), l.local.Clock.Elapsed()
+	sp.Count.Loading.Add(count)
+	ctx, endSpan := l.local.Trace(ctx, tracing.Span{Op: "load", Cache: sp.Name, Key: keys[0], Keys: len(keys)})
+	defer func() {
+		var err error
+		if outcomes == nil {
+			err = task.ErrGoexit
+		}
+		for i := range outcomes {
+			err = cmp.Or(err, outcomes[i].Err)
+		}
+		endSpan(err)
+		sp.Count.Loading.Add(-count)
+		times := sp.Times.Load()
+		times.Add(&times.Loads, l.local.Clock.Elapsed()-began, count)
+	}()
+	pprof.Do(ctx, pprof.Labels("cache", sp.Name, "op", "load"), func(ctx context.Context) {
+		if !batch {
+			outcomes = []protocol.Loaded{face.Load(ctx, keys[0])}
+			return
+		}
+		byKey := face.LoadMany(ctx, keys)
+		for _, key := range keys {
+			outcomes = append(outcomes, byKey[key])
+		}
+	})
+	return outcomes
+}
+
+func failures(count int, err error) []protocol.Loaded {
+	return slices.Repeat([]protocol.Loaded{{Err: err}}, count)
+}
+
+func (l *Loader) fail(face *store.Face, flights []*flight, err error) {
+	for _, f := range flights {
+		l.end(f, Result{Err: l.orClosed(face, err)})
+	}
+}
+
+// orClosed returns err, unless the node or the cache has been closed, which is
+// then the likely cause of err.
+func (l *Loader) orClosed(face *store.Face, err error) error {
+	switch {
+	case l.local.Life.Err() != nil:
+		return protocol.ErrClosed
+	case face.Life.Err() != nil:
+		return ErrNoLoader
+	}
+	return err
+}
+
+// LogPanic logs a panic during the load of a key.
+func (l *Loader) LogPanic(sp *store.Space, key string, p *task.PanicError) {
+	l.local.Log.Error("panic in a loader", "cache", sp.Name, "key", codec.ClipKey(key), p.Attrs())
+}
+
+// finish stores and replicates the loaded values, and ends their flights.
+func (l *Loader) finish(sp *store.Space, flights []*flight, outcomes []protocol.Loaded) {
+	results := make([]Result, len(flights))
+	var fills []Fill
+	for i, f := range flights {
+		loaded, r := &outcomes[i], &results[i]
+		if r.Err = loaded.Err; r.Err != nil {
+			continue
+		}
+		now := l.local.Clock.Elapsed()
+		r.Loaded = loaded
+		r.Entry = protocol.Entry{Tag: loaded.Tag, Value: loaded.Value}
+		if loaded.Absent {
+			r.Entry.Flags, r.Entry.Value = protocol.FlagNegative, nil
+		}
+		var expires time.Duration
+		if loaded.Ttl > 0 {
+			expires = now + min(loaded.Ttl, protocol.MaxTTL)
+		}
+		r.Entry.Lives(now, expires, loaded.Idle)
+		l.mu.Lock()
+		r.Entry.Order = f.order
+		l.mu.Unlock()
+
+		cacheable := loaded.Ttl > 0 || loaded.Ttl == 0 && !loaded.Absent
+		if f.mode == Owner && cacheable && l.storeFill(f, &r.Entry) {
+			fills = append(fills, Fill{f.key, l.store.Vectors.Number(ring.ShardOf(sp.Keyspace, f.key)), r.Entry})
+		} else {
+			r.Entry.Expires = max(now, 1) // so that no other member keeps it either
+		}
+	}
+	if len(fills) > 0 {
+		l.cluster.Replicate(sp, fills)
+	}
+	for i, f := range flights {
+		l.end(f, results[i])
+	}
+}
+
+// storeFill stores a loaded value, unless it is too large or its flight has been
+// invalidated. It may raise e.Order.
+func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
+	for l.isValid(f) {
+		err := l.checkValue(e.Value)
+		var held store.Standing
+		var stored bool
+		if err == nil {
+			held, stored, err = l.store.Apply(f.space, f.key, *e, store.FromRequest)
+		}
+		if errors.Is(err, protocol.ErrTooLarge) {
+			f.space.Count.LoadsTooLarge.Add(1)
+		}
+		if stored || err != nil || !held.Floor || e.Order.V.Compare(held.Order.W) <= 0 {
+			return stored
+		}
+		// The GC watermark has risen during the load, for a write of another key. A
+		// write of this key would have invalidated the flight.
+		e.Order.W = held.Order.W
+	}
+	return false
+}
+
+func (l *Loader) isValid(f *flight) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return !f.invalid && !hasEnded(f)
+}

@@ -1,0 +1,148 @@
+package read
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// errDropped reports that the cache has been closed in this process.
+var errDropped = load.ErrNoLoader
+
+func resultOfLoad(r load.Result) Result {
+	if r.Err != nil {
+		return Result{Err: r.Err}
+	}
+	result := resultOf(r.Entry)
+	if result.Own = r.Own; r.Loaded != nil {
+		result.Loaded, result.Decoded, result.TTL = true, r.Loaded.Decoded, r.Loaded.Ttl
+	}
+	return result
+}
+
+// loadHere loads a key as its owner. d is the requesting peer if it can load.
+func (rd *Reader) loadHere(ctx context.Context, sp *store.Space, key string, d *load.Delegate) Result {
+	return resultOfLoad(rd.loader.Load(ctx, sp, []string{key}, load.Request{Delegate: d})[0])
+}
+
+// loadAlone loads a key for this process only, because no owner is reachable.
+func (rd *Reader) loadAlone(ctx context.Context, s *search) Result {
+	return rd.loadLocally(ctx, s.sp, s.key, s.spent, load.Fallback)
+}
+
+// LoadAgain loads a key in this process without storing it, in place of a value
+// that is unusable. spent is how long the call has already waited for loads.
+func (rd *Reader) LoadAgain(ctx context.Context, sp *store.Space, key string, spent time.Duration) Result {
+	defer peer.ChainOf(ctx).Waits()()
+	// It may wait for an earlier load and then for its own. A non-zero spent
+	// applies one LoadTimeout to both.
+	return rd.loadLocally(ctx, sp, key, max(spent, 1), load.Fresh)
+}
+
+func (rd *Reader) loadLocally(ctx context.Context, sp *store.Space, key string, spent time.Duration, mode load.Mode) Result {
+	return rd.within(ctx, sp, spent, func(ctx context.Context) Result {
+		if peer.ChainOf(ctx).Has(sp.Keyspace, key) {
+			return Result{Err: protocol.ErrLoadCycle}
+		}
+		return resultOfLoad(rd.loader.Load(ctx, sp, []string{key}, load.Request{Mode: mode})[0])
+	})
+}
+
+// delegations are the loads that this process runs for primaries that have no
+// loader. The zero value is ready to use.
+type delegations struct {
+	mu    sync.Mutex
+	byKey map[flightKey]*delegation
+}
+
+type delegation struct {
+	owner, flight uint64
+	cancel        context.CancelFunc
+}
+
+// loadDelegated starts a load for a primary and delivers the outcome, unless that
+// load is already running. request is the context of the Get that the primary has
+// answered with the delegation; the load outlives it once the loader is called.
+// The returned function cancels the load.
+func (rd *Reader) loadDelegated(request context.Context, sp *store.Space, key string, flight uint64, owner ring.Member) context.CancelFunc {
+	ds, k := &rd.delegations, flightKey{sp, key}
+	ds.mu.Lock()
+	defer ds.mu.Unlock()
+	if old := ds.byKey[k]; old != nil && old.owner == owner.Incarnation {
+		if old.flight == flight {
+			return old.cancel
+		}
+		old.cancel() // the primary has invalidated it
+	}
+	ctx, cancel := context.WithCancel(context.WithoutCancel(request))
+	d := &delegation{owner.Incarnation, flight, cancel}
+	if ds.byKey == nil {
+		ds.byKey = make(map[flightKey]*delegation)
+	}
+	ds.byKey[k] = d
+	rd.local.Go(func(life context.Context) {
+		defer cancel()
+		defer context.AfterFunc(life, cancel)()
+		outcome := rd.loader.Call(ctx, request, sp, []string{key})[0]
+		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad)
+		if !dropped && ctx.Err() == nil {
+			rd.deliver(ctx, owner, &protocol.Lent{Cache: sp.Name, Key: key, Flight: flight, Loaded: outcome})
+		}
+		ds.mu.Lock()
+		defer ds.mu.Unlock()
+		if ds.byKey[k] == d {
+			delete(ds.byKey, k)
+		}
+	})
+	return cancel
+}
+
+// deliver sends the outcome of a delegated load to the primary. It retries if the
+// connection breaks, because all requests for the key wait for the outcome.
+func (rd *Reader) deliver(ctx context.Context, owner ring.Member, lent *protocol.Lent) {
+	for {
+		err := rd.peers.CallLent(ctx, owner, lent)
+		_, living := rd.local.View.Load().Find(owner.Incarnation)
+		var call *mux.CallError
+		switch {
+		case err == nil:
+			return
+		case peer.IsTooLarge(err) && lent.Loaded.Err == nil: // an error fits
+			err = fmt.Errorf("%w: a value of %d bytes was loaded: %w", protocol.ErrTooLarge, len(lent.Loaded.Value), err)
+			lent.Loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
+		case !errors.As(err, &call) || peer.IsFinal(err) || peer.IsGone(err) || ctx.Err() != nil || !living:
+			rd.local.Log.Debug("delegated load not delivered", "peer", owner.String(), "err", err)
+			return
+		default:
+			task.Sleep(ctx, peer.DialBackoff)
+		}
+	}
+}
+
+// ServeLent receives the outcome of a load that this node has delegated.
+func (rd *Reader) ServeLent(req mux.Request) mux.Reply {
+	m, err := protocol.ReadLent(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	sp, err := rd.store.Space(m.Cache)
+	if err != nil {
+		return peer.ErrorReply(err)
+	}
+	m.Loaded.Value = bytes.Clone(m.Loaded.Value) // the waiters read it after the request has ended
+	if !rd.loader.Complete(sp, m.Key, m.Flight, m.Loaded) {
+		return mux.Reply{Code: protocol.ReplyAbsent}
+	}
+	return mux.Reply{}
+}

@@ -1,0 +1,495 @@
+// Package read implements the reads of Available caches.
+//
+// A read looks in the local store if this node owns the key, and otherwise requests
+// the key from its primary (read.go, owners.go). Concurrent reads of a key share
+// requests (coalesce.go). A slow request is hedged with a request to a replica
+// (hedge.go). A key that no owner holds is passed to package load.
+package read
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/repair"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A Reader finds keys: in the store, at their owners, or by loading them.
+type Reader struct {
+	local   *local.Member
+	store   *store.Store
+	peers   *peer.Pool
+	shards  *repair.Shards
+	loader  *load.Loader
+	maxBody func() int // the largest body of a request or reply
+
+	fetches     *fetches
+	delegations delegations
+}
+
+// New returns a reader.
+func New(member *local.Member, held *store.Store, peers *peer.Pool, shards *repair.Shards, loader *load.Loader, maxBody func() int) *Reader {
+	rd := &Reader{local: member, store: held, peers: peers, shards: shards, loader: loader, maxBody: maxBody}
+	rd.fetches = newFetches(rd)
+	return rd
+}
+
+// A Result is the outcome of a read of one key.
+type Result struct {
+	Entry   protocol.Entry
+	Found   bool          // Entry is a value; otherwise the key is absent
+	Own     bool          // this node held it
+	Loaded  bool          // no member held it
+	Decoded any           // the value, if this process has loaded it
+	TTL     time.Duration // that the loader returned, as in [protocol.Loaded]
+	Err     error
+	Spent   time.Duration // waiting for loads that did not complete; see loadClock
+}
+
+// A flightKey identifies a key of a cache.
+type flightKey struct {
+	space *store.Space // a pointer, so that the space keeps its identity
+	key   string
+}
+
+// lifeOf returns the context that a request of this process ends with: that of the cache, if it
+// may be lent a load.
+func (rd *Reader) lifeOf(sp *store.Space, load bool) context.Context {
+	if f := sp.Face.Load(); load && f != nil {
+		return f.Life
+	}
+	return rd.local.Life
+}
+
+// Find returns what the cluster holds of a key, for a caller of this process. With load set, the
+// primary loads a key that no member holds.
+func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bool) Result {
+	began := rd.local.Pauses.Moment()
+	r := rd.findWithin(ctx, sp, key, load, 0)
+	rd.Took(sp, began, r)
+	sp.NoteRead(key, 1)
+	return r
+}
+
+// Refuse counts a request for so many keys that fails at once, and returns its results.
+func (rd *Reader) Refuse(sp *store.Space, keys int, err error) []Result {
+	results := slices.Repeat([]Result{{Err: err}}, keys)
+	rd.Took(sp, rd.local.Pauses.Moment(), results...)
+	return results
+}
+
+// Took counts a request for keys that began at some time, and notes how long it took.
+func (rd *Reader) Took(sp *store.Space, began clock.Moment, results ...Result) {
+	sp.Count.Gets.Add(int64(len(results)))
+	t, d := sp.Times.Load(), rd.local.Pauses.Since(began)
+	for i := range results {
+		t.Took(results[i].outcome(), d, 1)
+	}
+}
+
+// findWithin is Find for a call that has waited for loads already.
+func (rd *Reader) findWithin(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) Result {
+	if load {
+		chain := peer.ChainOf(ctx)
+		if chain.Has(sp.Keyspace, key) {
+			return rd.findUnderLoad(ctx, sp, key)
+		}
+		defer chain.Waits()()
+	}
+	for {
+		r := rd.findByView(ctx, sp, key, load, spent)
+		if r.Err != errBecameOwner {
+			return r
+		}
+		spent = r.Spent
+	}
+}
+
+// findUnderLoad is Find for a key that is loaded by one of the loads under which the
+// call is made: what the cluster holds of it is its value.
+func (rd *Reader) findUnderLoad(ctx context.Context, sp *store.Space, key string) Result {
+	r := rd.findWithin(ctx, sp, key, false, 0)
+	if r.Err == nil && r.absent() {
+		r.Err = protocol.ErrLoadCycle
+	}
+	return r
+}
+
+// errBecameOwner says that this node owns a key by a later view than the one by
+// which its store was looked at.
+var errBecameOwner = errors.New("peercache: this node became an owner of the key")
+
+func (rd *Reader) findByView(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) Result {
+	switch {
+	case rd.local.Life.Err() != nil:
+		return Result{Err: protocol.ErrClosed}
+	case load && !sp.CanLoad():
+		return Result{Err: errDropped}
+	}
+	rd.local.Pauses.Glance()
+	shard := ring.ShardOf(sp.Keyspace, key)
+	v := rd.local.View.Load()
+	if v.Place(rd.local.Incarnation, shard) >= 0 {
+		var settled bool
+		settled, v = rd.settle(ctx, sp, key, v)
+		switch {
+		case rd.local.Life.Err() != nil:
+			return Result{Err: protocol.ErrClosed}
+		case !settled && ctx.Err() != nil:
+			return Result{Err: ctx.Err()}
+		}
+	}
+	place := v.Place(rd.local.Incarnation, shard)
+	if place >= 0 {
+		if e, ok := rd.store.Lookup(sp, key); ok {
+			sp.Count.Hits.Add(1)
+			return ownResult(e)
+		}
+	}
+	if place == 0 {
+		return rd.within(ctx, sp, spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, sp, key, load) })
+	}
+	return rd.fetch(ctx, search{sp: sp, key: key, shard: shard, load: load, spent: spent, looked: v})
+}
+
+// settle is [repair.Shards.Settle] for a key that this node owns in a view, and in the
+// views that come up meanwhile. It returns the last one: by that others may own
+// the key.
+func (rd *Reader) settle(ctx context.Context, sp *store.Space, key string, v *cluster.View) (settled bool, now *cluster.View) {
+	shard := ring.ShardOf(sp.Keyspace, key)
+	for {
+		settled = rd.shards.Settle(ctx, sp, key, shard)
+		now = rd.local.View.Load()
+		if now == v || now.Place(rd.local.Incarnation, shard) < 0 || ctx.Err() != nil {
+			return settled, now
+		}
+		v = now
+	}
+}
+
+func resultOf(e protocol.Entry) Result {
+	if !e.IsValue() {
+		return Result{Entry: e}
+	}
+	return Result{Entry: e, Found: true}
+}
+
+// resultOfGot is resultOf for an answer with an entry.
+func resultOfGot(g *peer.Got) Result {
+	r := resultOf(g.Entry)
+	r.Loaded = g.Loaded
+	return r
+}
+
+// absent reports whether nothing is known of the key, not even that it is absent.
+func (r *Result) absent() bool { return !r.Found && r.Entry.Flags == 0 }
+
+// outcome says how a request ended.
+func (r *Result) outcome() store.Outcome {
+	switch {
+	case r.Err != nil:
+		return store.GotError
+	case !r.Found && r.Entry.Flags&protocol.FlagNegative != 0 && !r.Loaded:
+		return store.GotNegative
+	case !r.Found:
+		return store.GotAbsent
+	case r.Own:
+		return store.GotLongly
+	case r.Loaded:
+		return store.GotLoad
+	default:
+		return store.GotPeer
+	}
+}
+
+// ownResult is resultOf for what this node holds.
+func ownResult(e protocol.Entry) Result {
+	r := resultOf(e)
+	r.Own = true
+	return r
+}
+
+// findAsPrimary answers for a key of which this node is the first owner and holds nothing.
+func (rd *Reader) findAsPrimary(ctx context.Context, sp *store.Space, key string, load bool) Result {
+	if load {
+		return rd.loadHere(ctx, sp, key, nil)
+	}
+	if e, ok := rd.shards.AskCoOwners(ctx, sp, key); ok {
+		return resultOf(e)
+	}
+	return Result{}
+}
+
+// A search is for a key that this node does not hold as an owner.
+type search struct {
+	sp     *store.Space
+	key    string
+	shard  int
+	load   bool          // the primary loads what no member holds
+	looked *cluster.View // by which this node has looked into its own store
+	spent  time.Duration // on loads that came to nothing
+}
+
+// mode is what owners are asked for.
+func (s *search) mode() uint8 {
+	if s.load {
+		return protocol.GetLoad
+	}
+	return protocol.GetStored
+}
+
+// fetch asks the owners for a key. When none of them can be reached, it asks the members that are
+// about to own the key. When these cannot be reached either, the key is loaded here, for this
+// node alone. Where this node cannot load, the owners are asked again until those that died are
+// in no table any more.
+func (rd *Reader) fetch(ctx context.Context, s search) Result {
+	for began := rd.local.Pauses.Glance(); ; {
+		v, pauses, away := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsAway()
+		r := rd.fetchOnce(ctx, s)
+		if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v && rd.local.Pauses.Look() == pauses && !away {
+			r = rd.askHeirs(ctx, new(s), v)
+		}
+		s.spent = max(s.spent, r.Spent)
+		r.Spent = s.spent
+		if now := rd.local.View.Load(); now.MetLately(s.shard, rd.local.Pauses.Glance()) {
+			r = rd.latest(ctx, s, now, r)
+		}
+		switch {
+		case r.Err != nil && rd.local.Life.Err() != nil:
+			return Result{Err: protocol.ErrClosed}
+		case s.load && !r.Found && !s.sp.CanLoad():
+			return Result{Err: errDropped} // the owner was told that no loader is here
+		case !errors.Is(r.Err, errNoOwner):
+			return r
+		case ctx.Err() != nil:
+			return Result{Err: ctx.Err()}
+		case rd.local.View.Load() != v, rd.local.Pauses.Look() != pauses:
+			// The present owners have not been asked; one may be this node. Or this process was
+			// stopped, and its own time was up when it went on.
+			continue
+		case away, rd.shards.IsAway():
+			// All connections are closed after a pause, under the request as well.
+			rd.shards.Reunited(ctx)
+			continue
+		case s.load && s.sp.CanLoad():
+			return rd.loadAlone(ctx, new(s))
+		case rd.local.Clock.Elapsed()-began > rd.local.Times.Owners || len(v.Target.Members) == 0:
+			r.Err = rd.unreached(v.Owners(s.shard))
+			return r
+		}
+		rd.local.AwaitOther(ctx, v)
+	}
+}
+
+// fetchOnce asks the owners as this node sees them now, once for all callers of
+// this process.
+func (rd *Reader) fetchOnce(ctx context.Context, s search) Result {
+	k := fetchKey{flightKey{s.sp, s.key}, s.load}
+	if rd.fetches.enter(s.shard, k) {
+		r := Result{Err: protocol.ErrUnavailable} // should it panic
+		defer func() { rd.fetches.leave(s.shard, k, r) }()
+		r = rd.askOwners(ctx, s)
+		return r
+	}
+	limit := time.Duration(0)
+	if s.load {
+		limit = s.sp.LoadLimit()
+	}
+	return rd.fetches.share(ctx, s.shard, k, limit, func(ctx context.Context) Result { return rd.askOwners(ctx, s) })
+}
+
+var errNoOwner = fmt.Errorf("%w: no owner of the key answers", protocol.ErrUnavailable)
+
+// unreached is errNoOwner with what is known of each owner.
+func (rd *Reader) unreached(owners []ring.Member) error {
+	if len(owners) == 0 {
+		return fmt.Errorf("%w: this node reaches no member of the cluster; Node.Stats().Seeds says why", protocol.ErrUnavailable)
+	}
+	err := errNoOwner
+	for _, m := range owners {
+		why := rd.peers.Stats(m).Err
+		if why == nil {
+			why = errSilent
+		}
+		err = fmt.Errorf("%w; %s: %v", err, m, why)
+	}
+	return err
+}
+
+var errSilent = errors.New("no answer")
+
+// fastValue is the largest value that is handed out by the goroutine that
+// reads a connection: larger ones would hold up the requests behind.
+const fastValue = 32 << 10
+
+// headRoom is enough for what comes before a value in a reply.
+const headRoom = 128
+
+// GetFast is ServeGet for keys that are held, and for those that are not but
+// need not be loaded.
+func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
+	g, cache, name, err := protocol.ParseGet(req.Body)
+	if err != nil || g.AsksHere() {
+		return mux.Reply{}, false
+	}
+	sp := rd.store.Known(cache)
+	if sp == nil || rd.store.IsLinear(sp) {
+		return mux.Reply{}, false
+	}
+	key := sp.Key(string(name))
+	shard := int(key.Shard)
+	v := rd.local.View.Load()
+	if v.Place(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard) {
+		return mux.Reply{}, false // what is held here may be outdated
+	}
+	scratch := slices.Grow(req.Scratch, headRoom)
+	head, room := scratch[:0:headRoom], scratch[headRoom:headRoom]
+	value, meta, held := rd.store.LRU.Share(key, room)
+	e, size := store.EntryOf(meta, value), len(value)
+	switch held = held && !e.IsTombstone(); {
+	case size > mux.MaxWhole:
+		return mux.Reply{Code: protocol.ReplyBulk}, true
+	case size > fastValue || !held && g.Mode == protocol.GetLoad:
+		return mux.Reply{}, false
+	case !held:
+		sp.Count.ServerRequests.Add(1)
+		return mux.Reply{Code: protocol.ReplyAbsent}, true
+	}
+	sp.Count.ServerRequests.Add(1)
+	rd.store.Used(key.Hash)
+	return rd.entryReplyIn(head, &e), true
+}
+
+// ServeGet answers a peer that asks for a key.
+func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+	g, err := protocol.ReadGet(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	sp, err := rd.store.SpaceAsked(g.Cache)
+	if err != nil {
+		return peer.ErrorReply(err)
+	}
+	sp.Count.ServerRequests.Add(1)
+	if g.Mode == protocol.GetBeforeLoad {
+		waiting := func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }
+		if r, ok := rd.loader.AwaitForPeer(ctx, sp, g.Key, from, waiting); ok {
+			return rd.resultReply(resultOfLoad(r))
+		}
+	}
+	if g.AsksHere() {
+		if !rd.shards.HasFor(from, ring.ShardOf(sp.Keyspace, g.Key)) {
+			return mux.Reply{Code: protocol.ReplyAbsent}
+		}
+		if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(sp, g.Key)+entrySlack, progress); err != nil {
+			return peer.ErrorReply(err)
+		}
+		if e, ok := rd.store.Peek(sp, g.Key); ok {
+			return rd.entryReply(&e)
+		}
+		return rd.nothingReply(sp, g.Key)
+	}
+	v := rd.local.View.Load()
+	shard := ring.ShardOf(sp.Keyspace, g.Key)
+	place := v.Place(rd.local.Incarnation, shard)
+	if place < 0 && req.Fields.Digest != v.Digest && rd.shards.Filled(shard) {
+		// The asker already counts a member that will be an owner as one: a leaver does so once
+		// it has handed over. All writes come here.
+		place = v.Target.Position(rd.local.Incarnation, shard)
+	}
+	if place < 0 {
+		// What is left here of an earlier ownership may be outdated.
+		return rd.notOwnerReply(v, shard)
+	}
+	settled := true
+	if !rd.shards.Filled(shard) {
+		progress(mux.Reply{Code: protocol.ProgressLoading}) // the others may take their time
+		settled, v = rd.settle(ctx, sp, g.Key, v)
+		if place = v.Place(rd.local.Incarnation, shard); place < 0 {
+			return rd.notOwnerReply(v, shard)
+		}
+	}
+	if peer.OverCalls(ctx) && rd.store.SizeOf(sp, g.Key) > mux.MaxWhole {
+		return mux.Reply{Code: protocol.ReplyBulk}
+	}
+	if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(sp, g.Key)+entrySlack, progress); err != nil {
+		return peer.ErrorReply(err)
+	}
+	if reply, ok := rd.readReply(sp, g.Key); ok {
+		return reply
+	}
+	if g.Mode == protocol.GetStored {
+		if place == 0 {
+			if e, ok := rd.shards.AskCoOwners(ctx, sp, g.Key); ok {
+				return rd.resultReply(resultOf(e))
+			}
+		}
+		if !settled {
+			return peer.ErrorReply(fmt.Errorf("%w: the shard is not filled yet", protocol.ErrUnavailable))
+		}
+		return mux.Reply{Code: protocol.ReplyAbsent}
+	}
+	progress(mux.Reply{Code: protocol.ProgressLoading})
+	if place > 0 && !g.Asked {
+		s := search{sp: sp, key: g.Key, shard: shard, load: true}
+		r := rd.askBefore(ctx, &s, ownersBefore(v, rd.local.Incarnation, shard))
+		switch {
+		case r.Err == nil && r.absent() && g.CanLoad && !sp.CanLoad():
+			// The owner could not lend the load to this node. It can lend it to the asker, which
+			// reaches the owner as this node does.
+			return peer.ErrorReply(fmt.Errorf("%w: an owner before this one is to lend the load", protocol.ErrUnavailable))
+		case !errors.Is(r.Err, errNoOwner):
+			return rd.resultReply(r)
+		}
+	}
+	var asker *load.Delegate
+	if g.CanLoad {
+		asker = &load.Delegate{Start: func(id uint64) bool {
+			return progress(mux.Reply{Code: protocol.ProgressLend, Body: protocol.AppendLend(nil, id)})
+		}}
+		if !g.Asked {
+			asker.Member = from
+		}
+	}
+	if !sp.CanLoad() && asker == nil {
+		return mux.Reply{Code: protocol.ReplyAbsent} // neither here nor there can it be loaded
+	}
+	return rd.resultReply(rd.loadHere(ctx, sp, g.Key, asker))
+}
+
+// nothingReply says that nothing is held of a key, what stands for what was
+// forgotten of it, and when the cache was cleared, if it was.
+func (rd *Reader) nothingReply(sp *store.Space, key string) mux.Reply {
+	b := protocol.AppendVersion(nil, rd.store.Standing(sp, key).Order.W)
+	if cleared := rd.store.ClearFloor(sp, ring.ShardOf(sp.Keyspace, key)); !cleared.IsZero() {
+		b = protocol.AppendVersion(b, cleared)
+	}
+	return mux.Reply{Code: protocol.ReplyAbsent, Body: b}
+}
+
+// readReply answers with what this node holds of a key. ok is false when that
+// is nothing.
+func (rd *Reader) readReply(sp *store.Space, key string) (reply mux.Reply, ok bool) {
+	e, ok := rd.store.LookupShared(sp, key)
+	return rd.entryReply(&e), ok
+}
+
+// ownersBefore lists the owners of a shard that come before a member.
+func ownersBefore(v *cluster.View, member uint64, shard int) []ring.Member {
+	owners := v.Owners(shard)
+	if i := slices.IndexFunc(owners, func(m ring.Member) bool { return m.Incarnation == member }); i >= 0 {
+		return owners[:i]
+	}
+	return owners
+}

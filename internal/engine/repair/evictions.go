@@ -1,0 +1,151 @@
+package repair
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// Each owner evicts independently, so a value that its primary has evicted may
+// still be in the cache. Exactly one owner is responsible for the event that
+// reports the removal of a value; at first that is the primary. When that owner
+// evicts the value, it hands the responsibility off to another owner that still
+// holds it. Only if there is none does it report the eviction.
+
+const (
+	// evictionDelay lets the copies of a new value reach the other owners before
+	// they are asked for it. The delay ends early once evictionBatch newer
+	// evictions are waiting.
+	evictionDelay = 200 * time.Millisecond
+	evictionBatch = 4096
+	// maxEvictions bounds the queue; the events for further evictions are dropped.
+	maxEvictions = 1 << 16
+	// evictionRequestBytes is the size at which a request is sent.
+	evictionRequestBytes = 64 << 10
+)
+
+// evictions is the queue of evictions that are waiting for their handoff.
+type evictions struct {
+	mu    sync.Mutex
+	queue []store.Eviction
+
+	nonEmpty chan struct{} // holds a token after an eviction has been queued
+	full     chan struct{} // holds a token after a batch has filled up
+}
+
+// HandOffEviction queues an eviction for which this node is responsible. It
+// returns false if the shard has no other owner. It is called with the entry's
+// lock held.
+func (s *Shards) HandOffEviction(e store.Eviction) bool {
+	isOther := func(id uint64) bool { return id != s.local.Incarnation }
+	if !slices.ContainsFunc(s.local.View.Load().HolderIncarnations(e.Shard), isOther) {
+		return false
+	}
+	q := &s.evictions
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.queue) == maxEvictions {
+		s.store.DropEvent()
+		return true
+	}
+	q.queue = append(q.queue, e)
+	signal(q.nonEmpty)
+	if len(q.queue) >= evictionBatch {
+		signal(q.full)
+	}
+	return true
+}
+
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// runEvictions hands off or reports the queued evictions until ctx ends.
+func (s *Shards) runEvictions(ctx context.Context) {
+	q := &s.evictions
+	for {
+		select {
+		case <-q.nonEmpty:
+		case <-ctx.Done():
+			return
+		}
+		q.mu.Lock()
+		batch := q.queue
+		q.queue = nil
+		select {
+		case <-q.full: // refers to the batch just taken
+		default:
+		}
+		q.mu.Unlock()
+		select {
+		case <-time.After(evictionDelay):
+		case <-q.full:
+		case <-ctx.Done():
+			return
+		}
+		v := s.local.View.Load()
+		for _, m := range s.peers.Members() {
+			if s.peers.Healthy(m) {
+				batch = s.offerEvictions(ctx, m, batch, func(shard int) bool { return v.Holds(m.Incarnation, shard) })
+			}
+		}
+		for _, e := range batch {
+			s.store.ReportEviction(e)
+		}
+	}
+}
+
+// offerEvictions offers a member the evictions in the shards that it holds, and
+// returns the evictions that it has not taken over.
+func (s *Shards) offerEvictions(ctx context.Context, m ring.Member, batch []store.Eviction, holds func(shard int) bool) (rest []store.Eviction) {
+	for len(batch) > 0 {
+		var body []byte
+		var offered []store.Eviction
+		for ; len(batch) > 0 && len(body) < evictionRequestBytes; batch = batch[1:] {
+			if sp := s.store.SpaceOf(batch[0].Space); sp != nil && holds(batch[0].Shard) {
+				body = (&protocol.Evicted{Cache: sp.Name, Key: batch[0].Key, Order: batch[0].Order}).Append(body)
+				offered = append(offered, batch[0])
+			} else {
+				rest = append(rest, batch[0])
+			}
+		}
+		if len(offered) == 0 {
+			break
+		}
+		reply, err := s.peers.CallWithin(ctx, s.local.Times.Attempt, m, mux.Request{Op: protocol.OpEvicted, Body: body})
+		if err != nil || reply.Code != protocol.ReplyOK || len(reply.Body) != len(offered) {
+			return slices.Concat(rest, offered, batch)
+		}
+		for i, taken := range reply.Body {
+			if taken == 0 {
+				rest = append(rest, offered[i])
+			}
+		}
+	}
+	return rest
+}
+
+// ServeEvicted takes over the responsibility for the offered values that this
+// node holds. The reply has one byte per value, which is 1 if it has.
+func (s *Shards) ServeEvicted(req mux.Request) mux.Reply {
+	offered, err := protocol.ReadEvicted(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	taken := make([]byte, len(offered))
+	for i, e := range offered {
+		if sp := s.store.Known([]byte(e.Cache)); sp != nil && s.store.TakeOverEvents(sp, e.Key, e.Order) {
+			taken[i] = 1
+		}
+	}
+	return mux.Reply{Body: taken}
+}

@@ -1,0 +1,104 @@
+package repair
+
+import (
+	"context"
+	"sync"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/state/cluster"
+)
+
+// A read of an entry with an idle TTL extends its expiry on the owner that serves
+// the read. That is a renewal. The other owners must renew the entry too, or they
+// would expire it while it is in use.
+//
+// Renewals are replicated asynchronously, in batches. Each shard's batch takes a
+// sequence number, as a write does. An owner that misses a batch, because it was
+// paused, cut off or restarted, therefore has a gap in its version vector. The
+// repair that follows brings it the current expiry times.
+
+// maxRenewals bounds the renewals that wait to be sent. The owners learn of
+// further renewals by repair.
+const maxRenewals = 1 << 17
+
+// renewals collects the renewals since the last batch. The zero value is ready.
+type renewals struct {
+	mu         sync.Mutex
+	hashes     map[int][]uint64 // by shard
+	count      int
+	incomplete protocol.ShardSet // shards of which a renewal did not fit
+}
+
+// NoteRenewed records that a read has renewed the entry with the given hash. It
+// is called with the entry's lock held.
+func (s *Shards) NoteRenewed(hash uint64) {
+	r, shard := &s.renewals, ring.ShardOfHash(hash)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.hashes == nil {
+		r.hashes = make(map[int][]uint64)
+	}
+	hashes := r.hashes[shard]
+	if r.count++; r.count <= maxRenewals {
+		hashes = append(hashes, hash)
+	} else {
+		r.incomplete.Add(shard)
+	}
+	r.hashes[shard] = hashes
+}
+
+// takeRenewals numbers the collected renewals and returns the body of the request
+// for each other owner, by incarnation.
+func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
+	r := &s.renewals
+	r.mu.Lock()
+	byShard, incomplete := r.hashes, r.incomplete
+	r.hashes, r.count, r.incomplete = nil, 0, protocol.ShardSet{}
+	r.mu.Unlock()
+
+	bodies := make(map[uint64][]byte)
+	for shard, hashes := range byShard {
+		batch := protocol.Renewals{Shard: shard, Number: s.store.Vectors.Number(shard), Hashes: hashes}
+		if incomplete.Has(shard) {
+			batch.Number = 0 // so that receivers see a gap and run a repair
+		}
+		for _, owner := range v.HolderIncarnations(shard) {
+			if owner != s.local.Incarnation {
+				bodies[owner] = batch.Append(bodies[owner])
+			}
+		}
+	}
+	return bodies
+}
+
+// ServeRenewals applies the renewals of another owner.
+func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
+	batches, err := protocol.ReadRenewals(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	for _, batch := range batches {
+		dropped := s.store.Vectors.Dropped(batch.Shard)
+		complete, synced := s.holds(batch.Shard), s.Filled(batch.Shard)
+		for _, hash := range batch.Hashes {
+			// A synced shard lacks an entry only if it has evicted it. An entry that
+			// has expired or is still in transfer is left to repair.
+			renewed, expired := s.store.RenewHash(hash)
+			complete = complete && !expired && (renewed || synced)
+		}
+		if complete {
+			s.store.Vectors.Saw(batch.Shard, dropped, from.Incarnation, batch.Number)
+		}
+	}
+	return mux.Reply{}
+}
+
+// FlushReads sends the pending renewals and access counts, and waits for the
+// responses until ctx ends. A node calls it before it leaves.
+func (s *Shards) FlushReads(ctx context.Context) {
+	var calls sync.WaitGroup
+	s.Heat.send(func(call func(context.Context)) { calls.Go(func() { call(ctx) }) })
+	calls.Wait()
+}

@@ -1,0 +1,178 @@
+package repair
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// newTestShards returns the shards of a member that sees no other yet and reaches none.
+func newTestShards() *Shards {
+	member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+	held := store.New(store.Options{
+		Self:     member.Incarnation,
+		MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
+		Wrote: func(*store.Space, string) {}, Used: func(uint64) {}, Most: func() int64 { return 1 << 20 },
+		Spend: func(int64) {}, Told: func(*store.Space) bool { return false },
+	})
+	return New(member, held, nil, Hooks{
+		MaxBody: func() int { return 1 << 20 }, Filled: func(int, int64) {}, Cleared: func(*store.Space, func(string) bool) {},
+	})
+}
+
+// see makes the shards follow a view of some members.
+func (s *Shards) see(members ...protocol.Announcement) *cluster.View {
+	before := s.local.View.Load()
+	v := cluster.Next(members, before, time.Now(), time.Second)
+	s.Follow(before, v)
+	s.local.View.Swap(v)
+	return v
+}
+
+func announced(incarnation uint64, state ring.State) protocol.Announcement {
+	return protocol.Announcement{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, Copies: 2, Algorithm: ring.Algorithm}
+}
+
+// 1. A node joins. 2. Others do, and all owners die. 3. What the node was to hold
+// goes to the others by the new tables, who would give it nothing of that, so it
+// must not wait for it.
+func TestJoinersWhoseOwnersDied(t *testing.T) {
+	h := newTestShards()
+	self := h.local.Incarnation
+	requireFills := func(v *cluster.View) {
+		t.Helper()
+		for shard := range ring.Shards {
+			require.Equal(t, v.Holds(self, shard), !h.Filled(shard), shard)
+		}
+	}
+	h.see(announced(self, ring.Joining))
+	h.see(announced(self-1, ring.Joining), announced(self, ring.Joining))
+	require.Zero(t, h.UnfilledCount(), "nobody owns anything yet")
+	requireFills(h.see(announced(self-1, ring.Active), announced(self, ring.Joining)))
+	require.Equal(t, ring.Shards, h.UnfilledCount())
+	requireFills(h.see(announced(self, ring.Joining), announced(self+1, ring.Joining), announced(self+2, ring.Joining)))
+	require.Less(t, h.UnfilledCount(), ring.Shards)
+}
+
+// 1. A node goes on with what the process before it held. 2. It sees one of two holders, and is to hold
+// all. 3. It sees the other one, and is to hold a part. None has copied anything from it yet.
+func TestWhatIsBroughtBackIsOwedUntilItIsCopied(t *testing.T) {
+	h := newTestShards()
+	self := announced(h.local.Incarnation, ring.Joining)
+	one, two := announced(self.Incarnation-2, ring.Active), announced(self.Incarnation-1, ring.Active)
+	for shard := range ring.Shards {
+		h.KeepForAWhile(shard, false)
+		h.store.Vectors.Number(shard)
+	}
+	h.see(self)
+	h.see(one, self)
+	require.Len(t, h.Held(), ring.Shards)
+	h.see(one, two, self)
+	h.dropLeft()
+	require.NotEmpty(t, h.left)
+	for shard := range h.left {
+		require.True(t, h.compares.owed[shard].Load())
+		require.NotEmpty(t, h.store.Vectors.Marks(shard))
+	}
+}
+
+// What was copied of a shard counts in comparisons with the marks of its source, and
+// with a number of this node's when the source was not heard to the end.
+func TestCopiesOfASourceThatIsNotHeardAreNumbered(t *testing.T) {
+	h := newTestShards()
+	h.see(announced(h.local.Incarnation, ring.Active))
+	const shard, source, other = 5, 77, 78
+	numbered := func() bool {
+		before := h.store.Vectors.Changes(shard)
+		h.adoptShard(shard, []*shardFetch{{shard: shard, source: source}})
+		return h.store.Vectors.Changes(shard) > before+1 // the marks of the source are one
+	}
+	require.False(t, numbered())
+	h.unmarked.copied(shard, source)
+	require.False(t, numbered(), "its marks were taken over")
+	h.unmarked.copied(shard, source)
+	h.unmarked.copied(shard, other)
+	h.unmarked.copied(shard+1, other)
+	require.True(t, numbered())
+	require.False(t, numbered(), "once")
+
+	h.unmarked.copied(shard, source)
+	page, _, _ := h.appendShard(nil, protocol.NewTimer(&h.local.Skew, 0), &protocol.ShardHave{Shard: shard}, 0, false, &ring.Member{})
+	require.NotEmpty(t, page)
+	require.False(t, numbered(), "it had its number before the shard was copied from here")
+}
+
+// A shard gets such a number while it is filled only for a member that asks what it lacks: one that
+// tells how far it is itself would find that it lacks something, for a moment.
+func TestShardThatIsFilledIsNumberedForThoseThatAsk(t *testing.T) {
+	h := newTestShards()
+	self, other := announced(h.local.Incarnation, ring.Joining), announced(h.local.Incarnation-1, ring.Active)
+	h.see(self)
+	h.see(other, self)
+	const shard = 5
+	require.False(t, h.Filled(shard))
+	h.unmarked.copied(shard, 77)
+	for _, tells := range []bool{true, false} {
+		q := protocol.Compare{Tells: tells, Shards: []protocol.ShardMarks{h.howFar(shard)}}
+		reply := h.ServeCompare(mux.Identity{Incarnation: other.Incarnation}, mux.Request{Body: q.Append(nil)})
+		require.Zero(t, reply.Code)
+		require.Equal(t, tells, len(h.store.Vectors.Marks(shard)) == 0)
+	}
+}
+
+// A member that has nothing of a shard hears that there is something, also if that has no mark: an entry, or the floor that it
+// left when it expired.
+func TestCompareShowsWhatHasNoMark(t *testing.T) {
+	h := newTestShards()
+	self, other := announced(h.local.Incarnation, ring.Active), announced(h.local.Incarnation+1, ring.Active)
+	h.see(self, other)
+	sp, err := h.store.Space("c")
+	require.NoError(t, err)
+	shard := ring.ShardOf(sp.Keyspace, "k")
+	lacks := func() bool {
+		q := protocol.Compare{Shards: []protocol.ShardMarks{{Shard: shard}}}
+		reply := h.ServeCompare(mux.Identity{Incarnation: other.Incarnation}, mux.Request{Body: q.Append(nil)})
+		verdicts, err := protocol.ReadVerdicts(reply.Body, 1)
+		require.NoError(t, err)
+		return verdicts[0].Says&protocol.ILack != 0
+	}
+	require.False(t, lacks())
+	for _, expires := range []time.Duration{0, 1} {
+		e := protocol.Entry{Order: version.OfWrite(h.local.HLC.Next()), Expires: expires}
+		_, applied, err := h.store.Apply(sp, "k", e, store.FromRequest)
+		require.NoError(t, err)
+		require.True(t, applied)
+		require.True(t, lacks())
+	}
+}
+
+// After a pause no member is sure of anything before the others have answered.
+func TestPausedShardsAreNotFilled(t *testing.T) {
+	h := newTestShards()
+	self := announced(h.local.Incarnation, ring.Active)
+	h.see(announced(h.local.Incarnation, ring.Joining))
+	h.see(self, announced(h.local.Incarnation+1, ring.Active))
+	h.Stale()
+	require.True(t, h.IsAway())
+	for shard := range ring.Shards {
+		require.False(t, h.Filled(shard))
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	sp, err := h.store.Space("c")
+	require.NoError(t, err)
+	require.False(t, h.Settle(ctx, sp, "k", 0))
+}

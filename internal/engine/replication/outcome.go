@@ -1,0 +1,61 @@
+package replication
+
+import (
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+)
+
+// An Outranked is an item that an owner did not apply, and what is above it
+// there.
+type Outranked struct {
+	item  int
+	at    ring.Member
+	By    version.Order
+	Entry bool  // of an entry, and not of a floor or of a stage
+	Had   bool  // which came there after the item
+	fault error // that is beyond belief: nothing can be stamped past it
+}
+
+// Outcome says what became of entries that were sent to their other
+// owners.
+type Outcome struct {
+	Above   map[int][]Outranked   // items of which some owner holds something later
+	missing map[int][]ring.Member // items that owners which may be living did not confirm
+	Refused map[int]bool          // those of them of which an owner does not believe the stamp
+	cause   error                 // why the waiting for those ended
+}
+
+// outrank notes that an owner holds something later than an item.
+func (o *Outcome) outrank(item int, a Outranked) {
+	if o.Above == nil {
+		o.Above = make(map[int][]Outranked)
+	}
+	o.Above[item] = append(o.Above[item], a)
+}
+
+// miss notes that an owner has not confirmed an item.
+func (o *Outcome) miss(item int, m ring.Member) {
+	if o.missing == nil {
+		o.missing = make(map[int][]ring.Member)
+	}
+	o.missing[item] = append(o.missing[item], m)
+}
+
+// refuse notes that an owner does not believe the stamps of items.
+func (o *Outcome) refuse(items []int) {
+	if o.Refused == nil {
+		o.Refused = make(map[int]bool)
+	}
+	for _, i := range items {
+		o.Refused[i] = true
+	}
+}
+
+// ErrorOf returns a PartialWriteError for an item that some owner did not confirm; nil: all did.
+func (o *Outcome) ErrorOf(i int) error {
+	if len(o.missing[i]) == 0 {
+		return nil
+	}
+	return &protocol.PartialWriteError{Missing: o.missing[i], Err: o.cause}
+}

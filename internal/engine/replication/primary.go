@@ -1,0 +1,299 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/bytestore"
+	"github.com/peercache/peercache/internal/state/cluster"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+const (
+	maxRestamps = 16
+	leastFollow = 50 * time.Millisecond // between the arrivals of a write at two owners
+)
+
+// stamp gives writes their versions, applies them here, and brings them to
+// every other owner. This node owns all their keys.
+func (wr *Writer) stamp(ctx context.Context, sp *store.Space, writes []*Write) {
+	wr.learnAttempts(ctx, sp, writes)
+	plain := make([]*Write, 0, len(writes))
+	var others []*Write
+	for _, w := range writes {
+		if w.begun = wr.operations.begin(w.Op); w.begun != nil && !w.Cond {
+			plain = append(plain, w)
+		} else {
+			others = append(others, w)
+		}
+	}
+	if len(others) == 0 {
+		wr.stampPlain(ctx, sp, plain)
+	} else {
+		wr.stampBeside(ctx, sp, others, func() { wr.stampPlain(ctx, sp, plain) })
+	}
+	for _, w := range writes {
+		if w.begun != nil {
+			wr.operations.end(w.begun, w)
+		}
+	}
+}
+
+// stampBeside stamps conditional writes, and waits for the writes of operations that have begun
+// already, while plain runs.
+func (wr *Writer) stampBeside(ctx context.Context, sp *store.Space, writes []*Write, plain func()) {
+	var wait sync.WaitGroup
+	for _, w := range writes {
+		wait.Go(func() {
+			if w.begun != nil {
+				wr.stampConditional(ctx, sp, w)
+			} else if wr.operations.await(ctx, w) {
+				wr.finishForStamper(ctx, sp, w)
+			}
+		})
+	}
+	plain()
+	wait.Wait()
+}
+
+// finishForStamper brings a write to the owners that its stamper may not have
+// reached before it died.
+func (wr *Writer) finishForStamper(ctx context.Context, sp *store.Space, w *Write) {
+	wr.restore(sp, w, w.version) // it may have gone from here with its shard
+	e, ok := wr.store.Peek(sp, w.Key)
+	if !ok || e.Order.W != w.version {
+		return // a later write stands, here and by its own stamper elsewhere
+	}
+	outcome := wr.replicator.Spread(ctx, []Item{{Space: sp, Key: w.Key, Op: w.Op, Entry: e}})
+	w.Err = outcome.ErrorOf(0)
+}
+
+// A stamping is a plain write that this node stamps.
+type stamping struct {
+	write *Write
+	key   bytestore.Key
+	item  Item
+}
+
+// stampHere stamps a plain write of this process where this node is the first owner of the key and has all of its
+// shard. It returns false when it did nothing. There is no second attempt of such a write that another
+// member could ask about, so it is not remembered as an operation.
+func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool {
+	var s stamping
+	if wr.fillStamping(&s, sp, w); !wr.isPlainHere(wr.local.View.Load(), &s) {
+		return false
+	}
+	if wr.stampOne(ctx, &s) && !wr.local.View.Load().Alone(wr.local.Incarnation) {
+		wr.confirm(ctx, []stamping{s})
+	}
+	return true
+}
+
+// isPlainHere reports whether this node can stamp a write without asking another: it has no condition and no earlier
+// attempt, and this node is the first owner of its key and has all of its shard.
+func (wr *Writer) isPlainHere(v *cluster.View, s *stamping) bool {
+	shard := int(s.key.Shard)
+	return !s.write.Cond && !s.write.Again && v.Place(wr.local.Incarnation, shard) == 0 && wr.shards.Filled(shard)
+}
+
+// stampPlain stamps writes whatever is there.
+func (wr *Writer) stampPlain(ctx context.Context, sp *store.Space, writes []*Write) {
+	wr.settleEach(ctx, sp, writes)
+	v := wr.local.View.Load()
+	pending := make([]stamping, 0, len(writes))
+	for _, w := range writes {
+		var s stamping
+		wr.fillStamping(&s, sp, w)
+		// To settle a key may have taken a while.
+		shard := int(s.key.Shard)
+		if ctx.Err() != nil && !wr.shards.Filled(shard) {
+			w.Err = ctx.Err()
+			continue
+		}
+		if !v.Owns(wr.local.Incarnation, shard) {
+			w.Err = protocol.ErrElsewhere
+			continue
+		}
+		if w.late(wr.local.HLC.Read()) {
+			w.Err = protocol.ErrLate
+			continue
+		}
+		if wr.stampOne(ctx, &s) {
+			pending = append(pending, s)
+		}
+	}
+	wr.confirm(ctx, pending)
+}
+
+// confirm replicates writes to the other owners of their keys. A write gets a new
+// version if one of these owners holds a later version.
+func (wr *Writer) confirm(ctx context.Context, pending []stamping) {
+	for round := 0; len(pending) > 0; round++ {
+		items := make([]Item, len(pending))
+		for i := range pending {
+			items[i] = pending[i].item
+		}
+		outcome := wr.replicator.Spread(ctx, items)
+		// What another owner has may be on its way to this node still: over a slow link it arrives
+		// long after it did there.
+		until := wr.local.Clock.Elapsed() + max(wr.local.Times.Silence, leastFollow)
+		var again []stamping
+		for i := range pending {
+			s := &pending[i]
+			s.write.Err = outcome.ErrorOf(i)
+			if stamp := s.item.Entry.Order.W.Time; outcome.Refused[i] && stamp > wr.local.HLC.Read() && round < maxRestamps {
+				// The clock was ahead, and has been set right.
+				if wr.restamp(ctx, s) {
+					again = append(again, *s)
+				}
+				continue
+			}
+			// Another owner holds something later than the stamp: move past it, or the write
+			// would be acknowledged and not be there.
+			if round == maxRestamps || wr.followed(ctx, &s.item, outcome.Above[i], until) {
+				continue
+			}
+			if w := s.write; w.abandoned(wr.local.HLC.Read()) {
+				// By now it is what another owner has made of it.
+				w.Err = errAborted
+				continue
+			}
+			if wr.restamp(ctx, s) {
+				again = append(again, *s)
+			}
+		}
+		pending = again
+	}
+}
+
+// stampOne stamps a write and applies it here. It returns false when that
+// failed.
+func (wr *Writer) stampOne(ctx context.Context, s *stamping) bool {
+	if s.write.Err = wr.applyOwn(ctx, s); s.write.Err != nil {
+		return false
+	}
+	s.write.version = s.item.Entry.Order.W
+	return true
+}
+
+// restamp is stampOne for a write that was there with an earlier stamp, and may have been read. If there is no room for it any
+// more, it is as good as evicted.
+func (wr *Writer) restamp(ctx context.Context, s *stamping) bool {
+	before := s.write.Err
+	stamped := wr.stampOne(ctx, s)
+	if errors.Is(s.write.Err, protocol.ErrTooLarge) {
+		s.write.Err = before
+	}
+	return stamped
+}
+
+// settleEach settles what this node holds of the keys that are written, so
+// that their stamps go past what others know and this node has yet to learn.
+func (wr *Writer) settleEach(ctx context.Context, sp *store.Space, writes []*Write) {
+	var wait sync.WaitGroup
+	var limit chan struct{}
+	for _, w := range writes {
+		if shard := ring.ShardOf(sp.Keyspace, w.Key); !wr.shards.Filled(shard) {
+			if limit == nil {
+				limit = make(chan struct{}, settleAtOnce)
+			}
+			limit <- struct{}{}
+			wait.Go(func() {
+				defer func() { <-limit }()
+				wr.shards.Settle(ctx, sp, w.Key, shard)
+			})
+		}
+	}
+	if limit != nil {
+		wait.Wait()
+	}
+}
+
+// followed reports whether nothing that other owners hold makes it necessary
+// to stamp a write anew. It need not be when a later write of the key, or a
+// Clear, has come since: this node applied its own first, where it could be
+// seen, and then the later one.
+//
+//  1. A write is stamped here, and waits for a silent owner. 2. It is read, and
+//     replaced by a conditional write. 3. The owner wakes up, and gets the
+//     conditional write first. 4. It says that it holds something later.
+//
+// A stamp past that would undo the conditional write. The later write may also be
+// of another owner, which replaced this node while it was silent itself, and be
+// known to others only: then one of these has had the first. It may take until a given time to come
+// here.
+func (wr *Writer) followed(ctx context.Context, it *Item, above []Outranked, until time.Duration) bool {
+	if wr.store.ClearedSince(it.Space, it.Key, it.Entry.Order.W) || slices.ContainsFunc(above, func(a Outranked) bool { return a.Had }) {
+		return true
+	}
+	for _, a := range above {
+		if !a.Entry {
+			return false // a floor or a stage, not a write that is there
+		}
+		for {
+			held := wr.store.Standing(it.Space, it.Key)
+			if held.Order.Compare(a.By) >= 0 {
+				break
+			}
+			if wr.local.Clock.Elapsed() > until || ctx.Err() != nil {
+				return false
+			}
+			task.Sleep(ctx, peer.BusyPause)
+		}
+	}
+	return true
+}
+
+// fillStamping fills in a zero stamping where it is: to copy one that was just written stalls the processor.
+func (wr *Writer) fillStamping(s *stamping, sp *store.Space, w *Write) {
+	s.write, s.item.Space, s.item.Key, s.item.Op, s.item.Borrowed = w, sp, w.Key, w.Op, w.Borrowed
+	s.key = sp.Key(w.Key)
+	wr.fillEntry(&s.item.Entry, w)
+}
+
+// fillEntry makes a zero entry that of a write, but for its order.
+func (wr *Writer) fillEntry(e *protocol.Entry, w *Write) {
+	e.Flags, e.Tag, e.Value = w.Flags, w.Tag, w.Value
+	switch {
+	case w.Flags&protocol.FlagTombstone != 0:
+		e.Expires = wr.local.Clock.Elapsed() + store.TombstoneTime
+	case w.Ttl > 0 || w.Idle > 0:
+		now, end := wr.local.Clock.Elapsed(), time.Duration(0)
+		if w.Ttl > 0 {
+			end = now + min(w.Ttl, protocol.MaxTTL)
+		}
+		e.Lives(now, end, w.Idle)
+	}
+}
+
+// applyOwn stamps a write and applies it here, past all that this node holds.
+func (wr *Writer) applyOwn(ctx context.Context, s *stamping) error {
+	for {
+		above, applied, err := wr.applyNext(s)
+		if errors.Is(err, protocol.ErrClock) {
+			continue // the clock has been set back since
+		}
+		if err != nil || applied {
+			return err
+		}
+		if !wr.local.AcceptSoon(ctx, above.Time) {
+			return wr.local.ClockFault(wr.local.StamperOf(version.OfWrite(above)), above.Time)
+		}
+	}
+}
+
+// applyNext stamps a write with the next stamp, and applies it here unless something later is held.
+func (wr *Writer) applyNext(s *stamping) (above version.Version, applied bool, err error) {
+	it := &s.item
+	it.Entry.Order = version.OfWrite(wr.local.HLC.Next())
+	it.Number, above, err = wr.store.ApplyOwn(it.Space, &s.key, &it.Entry)
+	return above, it.Number != 0, err
+}

@@ -1,0 +1,206 @@
+package protocol
+
+import (
+	"encoding/binary"
+	"errors"
+	"math"
+
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/wire"
+)
+
+// Announcement is what a member tells all others about itself through
+// gossip.
+type Announcement struct {
+	ring.Member
+	Copies    int
+	Algorithm uint8
+	Outside   bool   // its clock is too far from the others': it stays out of the tables
+	MaxValue  int    // the greatest size of a value that it keeps; 0: it does not say
+	Term      uint32 // how often it did not run for so long that others may have taken it for dead
+}
+
+// Encode returns what gossip carries of a member.
+func (a *Announcement) Encode() []byte {
+	b := []byte{announcementVersion}
+	text := func(tag byte, s string) {
+		if s != "" {
+			b = append(append(b, tag, byte(len(s))), s...)
+		}
+	}
+	number := func(tag byte, v uint64) {
+		v8 := binary.AppendUvarint(nil, v)
+		b = append(append(b, tag, byte(len(v8))), v8...)
+	}
+	first := min(len(a.Addr), math.MaxUint8)
+	text(tagAddr, a.Addr[:first])
+	text(tagAddrEnd, a.Addr[first:])
+	text(tagName, a.Name)
+	text(tagZone, a.Zone)
+	number(tagWeight, uint64(a.Weight))
+	number(tagCopies, uint64(a.Copies))
+	number(tagAlgorithm, uint64(a.Algorithm))
+	number(tagState, uint64(a.State))
+	if a.Outside {
+		number(tagClockOff, 1)
+	}
+	if a.MaxValue != 0 {
+		number(tagMaxValue, uint64(a.MaxValue))
+	}
+	if a.Seat != 0 {
+		number(tagSeat, a.Seat)
+	}
+	if a.Term > 0 {
+		number(tagTerm, uint64(a.Term))
+	}
+	return b
+}
+
+func (a *Announcement) decodeField(tag byte, value []byte) error {
+	text := func(most int) (string, error) {
+		if len(value) > most {
+			return "", errBadAnnouncement
+		}
+		return string(value), nil
+	}
+	number := func(least, most uint64) (uint64, error) {
+		v, n := binary.Uvarint(value)
+		if n != len(value) || n == 0 || v < least || v > most {
+			return 0, errBadAnnouncement
+		}
+		return v, nil
+	}
+	var err error
+	var v uint64
+	switch tag {
+	case tagAddr:
+		a.Addr, err = text(MaxAddrBytes)
+	case tagAddrEnd:
+		var end string
+		end, err = text(MaxAddrBytes - len(a.Addr))
+		a.Addr += end
+	case tagName:
+		a.Name, err = text(MaxNameBytes)
+	case tagZone:
+		a.Zone, err = text(MaxZoneBytes)
+	case tagWeight:
+		v, err = number(1, MaxWeight)
+		a.Weight = int(v)
+	case tagCopies:
+		v, err = number(1, MaxCopies)
+		a.Copies = int(v)
+	case tagAlgorithm:
+		v, err = number(1, 255)
+		a.Algorithm = uint8(v)
+	case tagState:
+		v, err = number(uint64(ring.Joining), uint64(ring.Leaving))
+		a.State = ring.State(v)
+	case tagClockOff:
+		v, err = number(0, 1)
+		a.Outside = v == 1
+	case tagMaxValue:
+		v, err = number(1, MaxValueBytes)
+		a.MaxValue = int(v)
+	case tagSeat:
+		a.Seat, err = number(1, math.MaxUint64)
+	case tagTerm:
+		v, err = number(1, math.MaxUint32)
+		a.Term = uint32(v)
+	}
+	return err
+}
+
+// Keeps is the greatest size of a value that a member keeps. One that does not
+// say so has the default.
+func (a *Announcement) Keeps() int {
+	if a.MaxValue == 0 {
+		return DefaultMaxValueBytes
+	}
+	return a.MaxValue
+}
+
+// An announcement travels as a version byte and a list of fields, each a tag,
+// a length byte and that many bytes, at most MaxAnnouncement in all. Unknown
+// tags are skipped, so that fields can be added without a new version.
+const (
+	announcementVersion = 1
+	MaxAnnouncement     = 410
+
+	tagAddr      = 1
+	tagName      = 2
+	tagZone      = 3
+	tagWeight    = 4
+	tagCopies    = 5
+	tagAlgorithm = 6
+	tagState     = 7
+	tagClockOff  = 8
+	tagAddrEnd   = 9 // what of the address does not fit in tagAddr
+	tagMaxValue  = 10
+	tagSeat      = 11
+	tagTerm      = 12
+)
+
+var errBadAnnouncement = errors.New("peercache: announcement of a member is malformed")
+
+// DecodeAnnouncement reads what the member of this incarnation announced. It
+// checks every value against the bounds of Config: a member must not be able
+// to break another's table.
+func DecodeAnnouncement(incarnation uint64, b []byte, checkAddr func(string) error) (Announcement, error) {
+	a := Announcement{Member: ring.Member{Incarnation: incarnation, Weight: DefaultWeight}, Copies: 1, Algorithm: 1}
+	if len(b) == 0 || len(b) > MaxAnnouncement || b[0] != announcementVersion {
+		return a, errBadAnnouncement
+	}
+	for b = b[1:]; len(b) > 0; {
+		if len(b) < 2 || len(b) < 2+int(b[1]) {
+			return a, errBadAnnouncement
+		}
+		tag, value := b[0], b[2:2+int(b[1])]
+		b = b[2+len(value):]
+		if err := a.decodeField(tag, value); err != nil {
+			return a, err
+		}
+	}
+	if checkAddr(a.Addr) != nil || a.State < ring.Joining || a.State > ring.Leaving {
+		return a, errBadAnnouncement
+	}
+	// It is relayed with the fields that it left out. Were it too long then, the whole list of members would be refused.
+	if len(a.Encode()) > MaxAnnouncement {
+		return a, errBadAnnouncement
+	}
+	return a, nil
+}
+
+// EncodeMembers is a view as it is relayed.
+func EncodeMembers(members []Announcement) []byte {
+	b := wire.AppendUvarint(nil, uint64(len(members)))
+	for _, m := range members {
+		b = wire.AppendUint64(b, m.Incarnation)
+		b = wire.AppendBytes(b, m.Encode())
+	}
+	return b
+}
+
+// DecodeMembers reads the reply to an OpView. checkAddr says what keeps an address from being
+// dialed.
+func DecodeMembers(b []byte, checkAddr func(string) error) ([]Announcement, error) {
+	r := wire.NewReader(b)
+	count := r.Count(maxRelayed, 9)
+	members := make([]Announcement, 0, count)
+	for range count {
+		incarnation := r.Uint64()
+		encoded := r.Bytes(MaxAnnouncement)
+		if r.Err() != nil {
+			break
+		}
+		a, err := DecodeAnnouncement(incarnation, encoded, checkAddr)
+		if err != nil {
+			return nil, err
+		}
+		members = append(members, a)
+	}
+	return members, r.End()
+}
+
+const (
+	maxRelayed = 1 << 14 // members in one answer
+)

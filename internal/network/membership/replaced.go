@@ -1,0 +1,34 @@
+package membership
+
+import (
+	"slices"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+)
+
+// replaced are the members that are listed though a later process has left their address in order.
+// One address has one process, so they are gone, and stay gone before the heartbeats have noticed:
+//
+//  1. A process crashes, and is started again. 2. The new one ends in order. 3. The one that crashed
+//     is listed still: as an owner it would get copies that nobody has then.
+//
+// Each is here as it was announced when that was noticed. One that announces something else since
+// lives: its clock was set back before it started, so that its incarnation is the earlier one.
+type replaced map[uint64]protocol.Announcement
+
+// leaveOut returns the listed members without those that were replaced. This node is none of them.
+func (r *replaced) leaveOut(listed []protocol.Announcement, self uint64) []protocol.Announcement {
+	now := make(replaced)
+	for _, m := range listed {
+		if was, known := (*r)[m.Incarnation]; known {
+			now[m.Incarnation] = was
+		} else if m.Incarnation != self && slices.ContainsFunc(listed, func(o protocol.Announcement) bool {
+			return o.State == ring.Leaving && o.Addr == m.Addr && o.Incarnation > m.Incarnation
+		}) {
+			now[m.Incarnation] = m
+		}
+	}
+	*r = now
+	return slices.DeleteFunc(listed, func(m protocol.Announcement) bool { was, known := now[m.Incarnation]; return known && was == m })
+}

@@ -1,0 +1,110 @@
+package mux
+
+import (
+	"context"
+	"encoding/binary"
+	"net"
+	"runtime"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/wire"
+)
+
+// overSockets runs a test on two ends of a socket with small buffers, with records and without.
+func overSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
+	for _, name := range []string{"plain", "records"} {
+		t.Run(name, func(t *testing.T) {
+			cn, sn := tcpPair(t)
+			defer sn.Close()
+			require.NoError(t, cn.(*net.TCPConn).SetWriteBuffer(32<<10))
+			require.NoError(t, sn.(*net.TCPConn).SetReadBuffer(64<<10))
+			if name == "records" {
+				key := func(role string) *recordKey {
+					k, err := newRecordKey("secret", nil, role, digest{})
+					require.NoError(t, err)
+					return k
+				}
+				cn = &recordConn{Conn: cn, in: opener{key: key(roleServer)}, out: sealer{key: key(roleClient)}}
+				sn = &recordConn{Conn: sn, in: opener{key: key(roleClient)}, out: sealer{key: key(roleServer)}}
+			}
+			test(t, cn, sn)
+		})
+	}
+}
+
+// Bodies of several chunks at a time arrive whole, also between small ones that their callers write themselves.
+func TestPortionsOverASocket(t *testing.T) {
+	overSockets(t, func(t *testing.T, cn, sn net.Conn) {
+		server := New(sn, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
+			return Reply{Body: req.Body[:7], Tail: req.Body[7:]}
+		}})
+		defer server.Close()
+		client := New(cn, Options{})
+		defer client.Close()
+		for _, size := range []int{10, 3<<20 + 1, maxDirect - 100, mostChunks * MaxWhole, 10} {
+			server.mu.Lock()
+			server.out.portion = mostChunks * MaxWhole
+			server.mu.Unlock()
+			reply, err := client.Call(t.Context(), Request{Body: pattern(size)}, nil)
+			require.NoError(t, err)
+			requireBytes(t, pattern(size), reply.Body)
+		}
+	})
+}
+
+// A portion that the socket does not take at once goes on chunk by chunk.
+func TestPortionThatHasToWait(t *testing.T) {
+	overSockets(t, func(t *testing.T, cn, sn net.Conn) {
+		body := pattern(mostChunks * MaxWhole)
+		c := New(cn, Options{WriteTimeout: time.Hour, Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Tail: body} }})
+		defer c.Close()
+		c.mu.Lock()
+		c.out.portion = len(body)
+		c.mu.Unlock()
+		_, err := sn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 1}, nil, nil))
+		require.NoError(t, err)
+		require.Eventually(t, func() bool { return c.traffic.writing.Load() != 0 }, time.Minute, time.Millisecond)
+		var got []byte
+		for frames := wire.NewFrameReader(sn, MaxWhole+wire.MaxOverhead); len(got) < len(body); {
+			var f wire.Frame
+			require.NoError(t, frames.Read(&f))
+			got = append(got, f.Body...)
+		}
+		requireBytes(t, body, got)
+	})
+}
+
+// TestSocketTakesAPart: what a full socket does not take of an answer is
+// written by the writer, and nothing overtakes it.
+func TestSocketTakesAPart(t *testing.T) { overSockets(t, socketTakesAPart) }
+
+func socketTakesAPart(t *testing.T, cn, sn net.Conn) {
+	const answers, size = 600, 1000
+	c := New(cn, Options{WriteTimeout: time.Hour, Fast: func(req *Request) (Reply, bool) {
+		body := append(req.Scratch, req.Body...)
+		return Reply{Body: append(body, pattern(size)...)}, true
+	}})
+	defer c.Close()
+	for i := range answers {
+		number := binary.BigEndian.AppendUint64(nil, uint64(i))
+		_, err := sn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: uint64(i)}, number, nil))
+		require.NoError(t, err)
+		if i%3 == 0 { // so that they come one by one
+			for c.traffic.framesIn.Load() <= int64(i) {
+				runtime.Gosched()
+			}
+		}
+	}
+	frames := wire.NewFrameReader(sn, MaxWhole+wire.MaxOverhead)
+	for i := range answers {
+		var f wire.Frame
+		require.NoError(t, frames.Read(&f))
+		require.Equal(t, uint64(i), f.Call)
+		require.Equal(t, uint64(i), binary.BigEndian.Uint64(f.Body))
+		requireBytes(t, pattern(size), f.Body[8:])
+	}
+	require.NoError(t, c.Err())
+}

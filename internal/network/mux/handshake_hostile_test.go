@@ -1,0 +1,261 @@
+package mux
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/wire"
+)
+
+// TestReplay: what a client once said proves nothing later, nor does what a
+// server said.
+func TestReplay(t *testing.T) {
+	c := record(t, local(1), local(2))
+	got, err := facing(c.client, false, asServer(local(2)))
+	require.Equal(t, RefusedSecret, codeOf(err))
+	require.False(t, bytes.Contains(got, c.server[len(c.server)-43:]), "nor is the server's proof sent")
+	_, err = facing(c.server, false, asClient(local(1)))
+	require.Equal(t, RefusedSecret, codeOf(err))
+	require.False(t, err.(*HandshakeError).Remote)
+}
+
+// TestReflection: a stranger that sends each side its own words back.
+func TestReflection(t *testing.T) {
+	mirror := func(turn func([]byte) []byte) func(side func(net.Conn) error) error {
+		return func(side func(net.Conn) error) error {
+			a, b := net.Pipe()
+			var wg sync.WaitGroup
+			wg.Go(func() {
+				for {
+					kind, body, err := anyMessage(b)
+					if err != nil {
+						return
+					}
+					if sendMessage(b, turn([]byte{kind})[0], body) != nil {
+						return
+					}
+				}
+			})
+			err := side(a)
+			a.Close()
+			b.Close()
+			wg.Wait()
+			return err
+		}
+	}
+	// As they are, and with the types made to fit.
+	plain := mirror(func(b []byte) []byte { return b })
+	fit := mirror(func(b []byte) []byte {
+		return []byte{map[byte]byte{msgClientHello: msgServerHello, msgServerHello: msgProof, msgProof: msgAccept}[b[0]]}
+	})
+	require.Equal(t, RefusedMalformed, codeOf(plain(asClient(local(1)))))
+	err := fit(asClient(local(1)))
+	require.Equal(t, RefusedSecret, codeOf(err), "the client's proof is no server's")
+	require.False(t, err.(*HandshakeError).Remote)
+}
+
+// TestRelayedToAnother: a stranger between a client and two servers can pass all
+// on to the wrong one, which finds that out, and change nothing.
+func TestRelayedToAnother(t *testing.T) {
+	relayed := func(turn func(kind byte, body []byte)) (clientErr, serverErr error) {
+		ca, cb := net.Pipe()
+		sa, sb := net.Pipe()
+		var wg sync.WaitGroup
+		pass := func(to, from net.Conn) {
+			defer to.Close()
+			defer from.Close()
+			for {
+				kind, body, err := anyMessage(from)
+				if err != nil {
+					return
+				}
+				turn(kind, body)
+				if sendMessage(to, kind, body) != nil {
+					return
+				}
+			}
+		}
+		wg.Go(func() { pass(sa, cb) })
+		wg.Go(func() { pass(cb, sa) })
+		wg.Go(func() { serverErr = asServer(local(3))(sb); sb.Close() })
+		_, clientErr = ClientHandshake(ca, time.Now().Add(time.Second), local(1), PurposeCalls, 2)
+		ca.Close()
+		wg.Wait()
+		return clientErr, serverErr
+	}
+	clientErr, serverErr := relayed(func(byte, []byte) {})
+	require.Equal(t, RefusedIncarnation, codeOf(serverErr))
+	require.Equal(t, RefusedIncarnation, codeOf(clientErr))
+	require.Equal(t, uint64(3), clientErr.(*HandshakeError).Peer.Incarnation, "who is there says so, and proves it")
+
+	for _, kind := range []byte{msgClientHello, msgServerHello, msgProof, msgDenial} {
+		clientErr, _ = relayed(func(k byte, body []byte) {
+			if k == kind {
+				body[len(body)-1]++
+			}
+		})
+		require.Equal(t, RefusedSecret, codeOf(clientErr), "kind %d", kind)
+	}
+}
+
+// TestForgedRefusals: who does not know the secret cannot say in a member's
+// place that it is gone, or leaving, or somebody else.
+func TestForgedRefusals(t *testing.T) {
+	for code := RefusedSecret; code <= RefusedChannel; code++ {
+		_, refusal, err := forge(local(1), code)
+		require.Zero(t, refusal.Peer)
+		switch code {
+		case RefusedSecret, RefusedVersion, RefusedMalformed, RefusedPurpose, RefusedChannel:
+			require.Equal(t, code, refusal.Code, err)
+			require.True(t, refusal.Remote)
+		default:
+			require.Equal(t, RefusedMalformed, refusal.Code, err)
+			require.False(t, refusal.Remote)
+		}
+		_, refusal, err = forge(local(1, func(l *Local) { l.Secret = "" }), code)
+		require.Equal(t, code, refusal.Code, err)
+		require.Equal(t, uint64(9), refusal.Peer.Incarnation, "without a secret there is nothing to prove")
+	}
+}
+
+// forge answers a client's hello with a refusal.
+func forge(client Local, code HandshakeCode) (hello []byte, refusal *HandshakeError, err error) {
+	a, b := net.Pipe()
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		defer b.Close()
+		_, hello, _ = anyMessage(b)
+		_ = sendMessage(b, msgRefusal, appendRefusal(nil, code, "forged", &Identity{Name: "b", Incarnation: 9}))
+	})
+	err = asClient(client)(a)
+	a.Close()
+	wg.Wait()
+	return hello, err.(*HandshakeError), err
+}
+
+// telling is a side whose identity can be found in what it sends.
+func telling(incarnation uint64, secret string) Local {
+	return local(incarnation, func(l *Local) {
+		l.Secret = secret
+		l.Self = Identity{Cluster: "/cluster-path/", Name: "host-name", Incarnation: 0x0123456789abcdef ^ incarnation<<60, Addr: "10.11.12.13:1415", Shards: 4096}
+	})
+}
+
+// requireSilent checks that nothing of an identity can be found in bytes.
+func requireSilent(t testing.TB, id Identity, sent []byte, is string) {
+	t.Helper()
+	for _, part := range [][]byte{[]byte(id.Cluster), []byte(id.Name), []byte(id.Addr), []byte("10.11.12.13"), wire.AppendUint64(nil, id.Incarnation), []byte(fmt.Sprintf("%016x", id.Incarnation))} {
+		require.False(t, bytes.Contains(sent, part), "%s: %q is told in %q", is, part, sent)
+	}
+}
+
+// TestStrangersLearnNothing: with a secret neither side tells who it is before
+// the other has proven it, nor anybody on the way at all.
+func TestStrangersLearnNothing(t *testing.T) {
+	for is, stranger := range map[string]Local{
+		"no secret":       telling(1, ""),
+		"another secret":  telling(1, "other"),
+		"another version": local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 1, 1 }),
+		"a later version": local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 3, 9 }),
+		"another cluster": local(1, func(l *Local) { l.Secret, l.Self.Cluster = "other", "prod" }),
+		"the same again":  telling(2, "other"),
+		"another number":  local(1, func(l *Local) { l.Secret, l.Self.Shards = "other", 1 }),
+	} {
+		for purpose := range purposeEnd + 1 {
+			for _, expect := range []uint64{0, 77} {
+				var told []byte
+				server := telling(2, "secret")
+				cn, sn := net.Pipe()
+				o := shake(cn, recorder{sn, &told}, stranger, server, purpose, expect, func(Identity, Purpose) error { return errors.New(server.Self.Name) })
+				require.Error(t, o.clientErr)
+				require.Error(t, o.serverErr)
+				require.NotEmpty(t, told)
+				requireSilent(t, server.Self, told, is)
+				require.Zero(t, o.clientErr.(*HandshakeError).Peer)
+
+				told = nil
+				client := telling(1, "secret")
+				stranger.Self.Incarnation = 7
+				cn, sn = net.Pipe()
+				o = shake(recorder{cn, &told}, sn, client, stranger, PurposeCalls, 0x1122334455667788, nil)
+				require.Error(t, o.clientErr)
+				requireSilent(t, client.Self, told, is+", dialed")
+				requireSilent(t, Identity{Cluster: client.Self.Cluster, Name: "nobody-is", Addr: "nowhere:1", Incarnation: 0x1122334455667788}, told, is+", dialed")
+			}
+		}
+	}
+	for _, admit := range []error{nil, Refuse(RefusedBusy, "host-name"), errors.New("10.11.12.13:1415")} {
+		var there, back []byte
+		cn, sn := net.Pipe()
+		client, server := telling(1, "secret"), telling(2, "secret")
+		o := shake(recorder{cn, &there}, recorder{sn, &back}, client, server, PurposeCalls, 0, func(Identity, Purpose) error { return admit })
+		require.Equal(t, admit == nil, o.clientErr == nil)
+		requireSilent(t, client.Self, there, "on the way")
+		requireSilent(t, server.Self, back, "on the way back")
+	}
+}
+
+// anyMessage reads a message of any type.
+func anyMessage(nc net.Conn) (byte, []byte, error) {
+	var head [3]byte
+	if _, err := io.ReadFull(nc, head[:]); err != nil {
+		return 0, nil, err
+	}
+	body := make([]byte, int(head[0])<<8+int(head[1])-1)
+	_, err := io.ReadFull(nc, body)
+	return head[2], body, err
+}
+
+// TestProofCoversEverything: no byte of the hellos, nor the role, the version
+// or the word can be another without the proof being another.
+func TestProofCoversEverything(t *testing.T) {
+	h := hello{min: 2, max: 2, purpose: PurposeCalls}
+	a, b := h.append(nil), h.append(nil)
+	sums := map[string]bool{}
+	add := func(secret, role string, version uint16, clientHello, serverHello, word []byte) {
+		var s side
+		s.agree(version, clientHello, serverHello)
+		sum := prove(secret, role, s.said, word)
+		require.Len(t, sum, 32)
+		require.False(t, sums[string(sum)])
+		sums[string(sum)] = true
+	}
+	add("s", roleClient, 2, a, b, nil)
+	add("t", roleClient, 2, a, b, nil)
+	add("s", roleServer, 2, a, b, nil)
+	add("s", roleRefusal, 2, a, b, nil)
+	add("s", roleClient, 3, a, b, nil)
+	add("s", roleClient, 2, a, b, []byte{0})
+	add("s", roleClient, 2, append(bytes.Clone(a), b[0]), b[1:], nil)
+	for i := range a {
+		a[i]++
+		add("s", roleClient, 2, a, b, nil)
+		add("s", roleClient, 2, b, a, nil)
+		a[i]--
+	}
+	require.Nil(t, prove("", roleClient, digest{}, nil))
+}
+
+// TestStrangers: what is no handshake gets no answer.
+func TestStrangers(t *testing.T) {
+	for _, data := range []string{
+		"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+		"\x00\x00", "\x10\x01", "\xff\xff",
+		"\x00\x01\x07",
+		"\x00\x0a\x01notmagic!",
+		"\x00\x09\x01peercach",
+		"\x00\x03\x05\x01\x00", // a refusal cut short
+	} {
+		got, err := facing([]byte(data), false, asServer(local(2)))
+		require.Equal(t, RefusedMalformed, codeOf(err), "%q: %v", data, err)
+		require.Empty(t, got)
+	}
+}

@@ -1,0 +1,164 @@
+package peer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/tracing"
+)
+
+// Got is the answer to OpGet.
+type Got struct {
+	Entry    protocol.Entry
+	Held     bool            // entry is what the member holds, a tombstone even
+	Loaded   bool            // or what it had to load
+	Floor    version.Version // when it was asked for what it holds, and that is nothing: what stands for what it forgot
+	Cleared  version.Version // and when the cache was cleared there
+	NotOwner []ring.Member   // the owners of the key in the member's tables
+}
+
+// CallGet asks a member for a key. told, if not nil, is called with interim
+// replies.
+func (p *Pool) CallGet(ctx context.Context, m ring.Member, sp *store.Space, key string, mode uint8, asked bool, told func(mux.Reply)) (got Got, err error) {
+	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: sp.Name, Peer: m.Name, Key: key, Keys: 1})
+	defer func() { end(err) }()
+	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && sp.CanLoad(), Asked: asked, Cache: sp.Name, Key: key}
+	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, told)
+	if err != nil {
+		return Got{}, err
+	}
+	return p.ReadGot(m.Incarnation, &reply)
+}
+
+// ReadGot reads a member's answer to OpGet.
+func (p *Pool) ReadGot(from uint64, reply *mux.Reply) (Got, error) {
+	switch reply.Code {
+	case protocol.ReplyAbsent:
+		r := wire.NewReader(reply.Body)
+		if r.Len() == 0 {
+			return Got{}, nil
+		}
+		g := Got{Floor: protocol.ReadVersion(&r)}
+		if r.Len() > 0 {
+			g.Cleared = protocol.ReadVersion(&r)
+		}
+		return g, r.End()
+	case protocol.ReplyEntry, protocol.ReplyLoaded:
+		r, t := wire.NewReader(reply.Body), protocol.NewTimer(&p.Skew, from)
+		e := t.ReadEntry(&r)
+		return Got{Entry: e, Held: true, Loaded: reply.Code == protocol.ReplyLoaded}, r.End()
+	case protocol.ReplyNotOwner:
+		owners, err := protocol.ReadOwners(reply.Body)
+		return Got{NotOwner: owners}, err
+	default:
+		return Got{}, ReplyFailure(*reply)
+	}
+}
+
+// CallLent brings a flight's owner what this process loaded for it.
+func (p *Pool) CallLent(ctx context.Context, m ring.Member, lent *protocol.Lent) error {
+	_, err := p.CallWithin(ctx, lentTime, m, mux.Request{Op: protocol.OpLent, Body: lent.Encode()})
+	return err
+}
+
+// CallCompare compares how far a member and this node are with shards, and returns a verdict for each. If it
+// tells, the member fetches what it lacks.
+func (p *Pool) CallCompare(ctx context.Context, m ring.Member, tells bool, shards []protocol.ShardMarks) ([]protocol.Verdict, error) {
+	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
+	defer cancel()
+	q := protocol.Compare{Term: p.Term.Load(), Tells: tells, Shards: shards}
+	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpCompare, Body: q.Append(nil)}, nil)
+	if err != nil {
+		return nil, err
+	}
+	if reply.Code != protocol.ReplyOK {
+		return nil, ReplyFailure(reply)
+	}
+	return protocol.ReadVerdicts(reply.Body, len(shards))
+}
+
+// ReplyFailure makes an error of a reply that is no answer.
+func ReplyFailure(reply mux.Reply) error { return protocol.FailureOf(reply.Code, reply.Body) }
+
+// lentTime is how long it may take without a sign of life to bring a load to its
+// owner.
+const lentTime = 5 * time.Second
+
+// ErrorReply returns the reply that carries an error.
+func ErrorReply(err error) mux.Reply {
+	return mux.Reply{Code: protocol.ReplyError, Body: protocol.AppendError(nil, err)}
+}
+
+// MakeRoom waits until a reply of so many bytes may be made. The bytes on their way are bounded, so
+// that a peer that asks and does not read has no more than these. The peer is told that the answer
+// takes its time.
+func MakeRoom(ctx context.Context, req *mux.Request, size int, progress func(mux.Reply) bool) error {
+	if size <= mux.SmallReply || req.TryRoom(size) {
+		return nil
+	}
+	progress(mux.Reply{Code: protocol.ProgressComing})
+	if err := req.Room(ctx, size); err != nil {
+		return fmt.Errorf("%w: there is no room for the answer: %w", protocol.ErrUnavailable, err)
+	}
+	return nil
+}
+
+// IsFinal reports whether err is a member's, or this node's, word on a request
+// that will be the same when it is asked again.
+func IsFinal(err error) bool {
+	var remote *mux.RemoteError
+	if !errors.As(err, &remote) {
+		return errors.Is(err, mux.ErrTooLarge)
+	}
+	switch remote.Code {
+	case wire.CodeBusy, wire.CodeClosing, wire.CodeDeadline, wire.CodeCanceled:
+		return false
+	default:
+		return true
+	}
+}
+
+// FinalError makes an error for callers of one for which no other member is asked.
+func FinalError(m ring.Member, err error) error {
+	if protocol.AnswerOf(err) != nil {
+		return err
+	}
+	if IsTooLarge(err) {
+		return fmt.Errorf("%w: %s: %w", protocol.ErrTooLarge, m, err)
+	}
+	return fmt.Errorf("%w: %s: %w", protocol.ErrUnavailable, m, err)
+}
+
+// IsTooLarge reports whether err says that a request or its reply can never be
+// sent.
+func IsTooLarge(err error) bool {
+	var remote *mux.RemoteError
+	return errors.Is(err, mux.ErrTooLarge) || errors.Is(err, ErrSyncSize) ||
+		errors.As(err, &remote) && remote.Code == wire.CodeTooLarge
+}
+
+// IsBroken reports whether err says that a source failed to serve a request, or
+// that its reply cannot be read: it is of no use to ask the same again at once.
+func IsBroken(err error) bool {
+	var remote *mux.RemoteError
+	return errors.Is(err, ErrSyncPage) ||
+		errors.As(err, &remote) && (remote.Code == wire.CodePanic || remote.Code == wire.CodeInternal || remote.Code == wire.CodeMalformed)
+}
+
+var (
+	ErrSyncPage = fmt.Errorf("%w: page of a sync is malformed", protocol.ErrUnavailable)
+	ErrSyncSize = fmt.Errorf("%w: page of a sync is too large", protocol.ErrUnavailable)
+)
+
+const BusyPause = 5 * time.Millisecond
+
+// compareTimeout is for members that live and have much to do: the calls to one that is lost end with it.
+const compareTimeout = 5 * time.Second

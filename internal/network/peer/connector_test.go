@@ -1,0 +1,109 @@
+package peer
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/network/mux"
+)
+
+// Who waits for an attempt to connect learns that it was given up, and who comes
+// after that begins another one at once: giving up is no failure of the other end.
+func TestAttemptToConnectThatIsGivenUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		refused := errors.New("refused")
+		attempts := 0
+		c := &connector{
+			spawn: func(f func(context.Context)) bool { go f(t.Context()); return true },
+			dial: func(ctx context.Context) (*mux.Conn, error) {
+				if attempts++; attempts > 2 {
+					return nil, refused
+				}
+				<-ctx.Done()
+				return nil, ctx.Err()
+			},
+		}
+		get := func() <-chan error {
+			result := make(chan error, 1)
+			go func() {
+				_, err := c.get(t.Context())
+				result <- err
+			}()
+			synctest.Wait()
+			return result
+		}
+
+		waits := get()
+		c.drop()
+		require.ErrorIs(t, <-waits, ErrDropped)
+		require.False(t, c.failing())
+
+		waits = get()
+		require.Equal(t, 2, attempts)
+		c.again() // it is young: it may come about
+		synctest.Wait()
+		require.Equal(t, 2, attempts)
+		time.Sleep(dialHangs + time.Millisecond)
+		c.again()
+		require.ErrorIs(t, <-waits, refused, "they wait for the next attempt")
+		require.Equal(t, 3, attempts)
+		require.True(t, c.failing())
+		_, err := c.get(t.Context())
+		require.ErrorIs(t, err, refused)
+		require.Equal(t, 3, attempts, "no attempt is due")
+		c.close()
+	})
+}
+
+// A caller whose call failed with its connection gets another one at once, whether or not the broken one has been
+// cleared away.
+func TestBrokenConnectionIsNotHandedOut(t *testing.T) {
+	var tasks sync.WaitGroup
+	c := &connector{
+		spawn: func(f func(context.Context)) bool { tasks.Go(func() { f(t.Context()) }); return true },
+		dial: func(context.Context) (*mux.Conn, error) {
+			conn, other := net.Pipe()
+			t.Cleanup(func() { other.Close() })
+			return mux.New(conn, mux.Options{}), nil
+		},
+	}
+	for range 1000 {
+		conn, err := c.get(t.Context())
+		require.NoError(t, err)
+		require.False(t, conn.Ended())
+		conn.Abort(nil)
+	}
+	c.close()
+	tasks.Wait()
+}
+
+// A peer that hangs up after each handshake is not dialled again and again by one caller.
+func TestPeerThatHangsUp(t *testing.T) {
+	var tasks sync.WaitGroup
+	var dials atomic.Int64
+	c := &connector{
+		spawn: func(f func(context.Context)) bool { tasks.Go(func() { f(t.Context()) }); return true },
+		dial: func(context.Context) (*mux.Conn, error) {
+			dials.Add(1)
+			conn, other := net.Pipe()
+			other.Close()
+			hung := mux.New(conn, mux.Options{})
+			<-hung.Done()
+			return hung, nil
+		},
+	}
+	conn, err := c.get(t.Context())
+	require.NoError(t, err)
+	require.True(t, conn.Ended())
+	require.EqualValues(t, 1, dials.Load())
+	c.close()
+	tasks.Wait()
+}

@@ -1,0 +1,30 @@
+//go:build unix
+
+package peer
+
+import (
+	"net"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// onlyIPv6 reports whether a listener on all addresses takes no connections of IPv4,
+// as far as can be told.
+func onlyIPv6(listener net.Listener) bool {
+	socket, ok := listener.(syscall.Conn)
+	if !ok {
+		return false
+	}
+	raw, err := socket.SyscallConn()
+	if err != nil {
+		return false
+	}
+	only := 0
+	raw.Control(func(fd uintptr) {
+		if v, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_IPV6, unix.IPV6_V6ONLY); err == nil {
+			only = v
+		}
+	})
+	return only != 0
+}

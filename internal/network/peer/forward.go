@@ -1,0 +1,173 @@
+package peer
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/internal/network/mux"
+)
+
+// callThrough asks a member something through another one. An error never says
+// that the member is gone.
+func (p *Pool) callThrough(ctx context.Context, through ring.Member, f protocol.Forward, r *Peer, body []byte, told func(mux.Reply)) (mux.Reply, error) {
+	relay, err := p.get(through.Incarnation, through.Addr)
+	if err != nil {
+		return mux.Reply{}, &mux.CallError{Err: err}
+	}
+	f.To = r.Incarnation
+	req := mux.Request{Op: protocol.OpForward, Body: f.Append(make([]byte, 0, 128+len(body)))}
+	if len(body) <= mux.MaxWhole/2 {
+		req.Body = append(req.Body, body...)
+	} else {
+		req.Tail = body
+	}
+	way := &relay.Bulk // it holds up none of the calls that are meant for the other one
+	if f.Op == protocol.OpPing || f.Op == protocol.OpPacket {
+		way = &relay.Calls
+	} else if isOfGroup(f.Op) && relay.group.want() {
+		way = &relay.group
+	}
+	conn, err := way.get(ctx)
+	if err != nil {
+		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %v", errUnreached, through, err)}
+	}
+	p.Stamp(ctx, &req)
+	reply, err := conn.Call(ctx, req, told)
+	var remote *mux.RemoteError
+	switch {
+	case errors.As(err, &remote): // the other one's, not that of the member that is asked
+		return mux.Reply{}, &mux.CallError{Sent: !remote.Refused(), Err: fmt.Errorf("%w: %s: %v", errUnreached, through, err)}
+	case err != nil:
+		return reply, err
+	}
+	p.heardClock(relay, reply.Fields.Clock)
+	switch {
+	case reply.Code == protocol.ReplyUnreached:
+		return mux.Reply{}, readUnreached(through, &reply)
+	case reply.Code == protocol.ReplyUnsupported || reply.Code == protocol.ReplyMalformed || f.Op == protocol.OpPing && reply.Code != protocol.ReplyOK:
+		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %s", errUnreached, through, protocol.ReplyText(reply.Code))}
+	}
+	r.route.heard.Store(int64(p.Clock.Elapsed()))
+	return reply, nil
+}
+
+// newForward describes a request of this node.
+func (p *Pool) newForward(req *mux.Request) protocol.Forward {
+	return protocol.Forward{From: p.Self(), Op: req.Op, Digest: p.View.Load().Digest, Clock: p.HLC.Read()}
+}
+
+// callRouted asks a member something through the one that its route names, if
+// there is such a one. ok is false when the request is to go directly.
+func (p *Pool) callRouted(ctx context.Context, r *Peer, req *mux.Request, told func(mux.Reply)) (reply mux.Reply, ok bool, err error) {
+	through := r.route.through.Load()
+	if through == nil {
+		return mux.Reply{}, false, nil
+	}
+	reply, err = p.callThrough(ctx, *through, p.newForward(req), r, whole(req), told)
+	var call *mux.CallError
+	if errors.As(err, &call) && ctx.Err() == nil {
+		r.route.leave(through)
+		if !call.Sent {
+			return mux.Reply{}, false, nil
+		}
+	}
+	return reply, true, err
+}
+
+// ServeForward answers a request that came through other members, or sends it
+// on.
+func (p *Pool) ServeForward(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+	f, body, err := protocol.ReadForward(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	inner := req // with its room for the reply
+	inner.Op, inner.Body = f.Op, body
+	inner.Fields.Digest, inner.Fields.Clock = f.Digest, f.Clock
+	if f.To == p.Incarnation {
+		if m, ok := p.View.Load().Find(f.From.Incarnation); ok {
+			p.CheckLink(m.Member) // what one direction is cut for the other mostly is as well
+		}
+		return p.Inbound.Hooks.Serve(ctx, mux.Identity{Incarnation: f.From.Incarnation, Name: f.From.Name, Addr: f.From.Addr}, inner, progress)
+	}
+	if len(f.Passed) == 0 {
+		f.From = ring.Member{Incarnation: from.Incarnation, Name: from.Name, Addr: from.Addr}
+	}
+	m, ok := p.View.Load().Find(f.To)
+	if !ok {
+		return unreachedReply(&mux.CallError{Err: fmt.Errorf("no member %016x", f.To)})
+	}
+	reply, err := p.forward(ctx, m.Member, f, body, func(r mux.Reply) { progress(r) })
+	if err == nil && !req.TryRoom(len(reply.Body)) {
+		err = &mux.RemoteError{Code: wire.CodeBusy, Text: "there is no room for the answer"}
+	}
+	if err != nil {
+		return unreachedReply(err)
+	}
+	return reply
+}
+
+// forward sends a request of another member on: directly, or through a member
+// that it has not gone through yet.
+func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, body []byte, told func(mux.Reply)) (mux.Reply, error) {
+	r, err := p.get(m.Incarnation, m.Addr)
+	if err != nil {
+		return mux.Reply{}, &mux.CallError{Err: err}
+	}
+	r.Gate.force()
+	p.gate.force()
+	defer p.Leave(r)
+	f.To, f.Passed = m.Incarnation, append(f.Passed, p.Incarnation)
+	through := r.route.through.Load()
+	if through == nil {
+		reply, err := p.forwardDirect(ctx, m, r, f, body, told)
+		if through = r.route.through.Load(); err == nil || through == nil || f.Op != protocol.OpPing {
+			return reply, err
+		}
+	}
+	if len(f.Passed) >= protocol.MaxForwards || through.Incarnation == f.From.Incarnation || slices.Contains(f.Passed, through.Incarnation) {
+		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s reaches it through %s", errUnreached, p.Self(), through)}
+	}
+	reply, err := p.callThrough(ctx, *through, f, r, body, told)
+	var call *mux.CallError
+	if errors.As(err, &call) && ctx.Err() == nil {
+		r.route.leave(through)
+	}
+	return reply, err
+}
+
+// forwardDirect sends a request of another member on over the link to the one that it
+// is for. A ping waits for a way around the link if that is cut: by it the others find
+// out which members reach one.
+func (p *Pool) forwardDirect(ctx context.Context, m ring.Member, r *Peer, f protocol.Forward, body []byte, told func(mux.Reply)) (mux.Reply, error) {
+	req := mux.Request{Op: protocol.OpForward, Body: append(f.Append(make([]byte, 0, 128+len(body))), body...)}
+	way, patience := r.wayOf(&req), p.Times.Silence
+	switch {
+	case f.Op == protocol.OpPing:
+		patience = linkPatience
+		p.CheckLink(m)
+	case TravelsAsBulk(len(body)):
+		patience = bulkPatience
+	case isOfGroup(f.Op) && r.group.want():
+		way = &r.group
+	}
+	defer p.watchLinkFrom(m, patience, 0)()
+	asked := time.Now()
+	reply, err := p.callOver(ctx, r, way, req, told)
+	if f.Op == protocol.OpPing && IsGone(err) && !r.Calls.refuses(ctx, asked) {
+		reply, err = p.callOver(ctx, r, way, req, told)
+	}
+	switch {
+	case IsGone(err) && p.Inbound.hears(ctx, m.Incarnation):
+		err = &mux.CallError{Err: ErrHeard}
+	case err != nil && ctx.Err() != nil:
+		p.CheckLink(m) // it is silent
+	}
+	return reply, err
+}

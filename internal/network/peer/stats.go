@@ -1,0 +1,91 @@
+package peer
+
+import (
+	"time"
+
+	"github.com/peercache/peercache/internal/base/stats"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/mux"
+)
+
+// Stats are what is known of the connections to a member, as [peercache.PeerStats] has
+// them.
+type Stats struct {
+	Connected      bool
+	Through        string
+	Err            error
+	LastHeard      time.Time
+	ClockOffset    time.Duration
+	BytesIn        int64
+	BytesOut       int64
+	DroppedPackets int64
+	Requests       int
+	Latency        time.Duration
+	Patience       time.Duration
+	Load           int
+	Silent         bool
+	Silences       int64
+	Answers        int64
+	Failures       int64
+	Time           stats.Histogram
+}
+
+// Stats returns what is known of the connections to a member.
+func (p *Pool) Stats(m ring.Member) Stats {
+	s := Stats{}
+	s.ClockOffset, _ = p.Skew.Of(m.Incarnation)
+	p.mu.Lock()
+	r := p.byIncarnation[m.Incarnation]
+	p.mu.Unlock()
+	if r == nil {
+		return s
+	}
+	for _, c := range r.connectors() {
+		conn, err := c.state()
+		if err != nil && c != &r.group { // that one may never be tried again
+			s.Err = err
+		}
+		if conn != nil {
+			s.add(conn)
+		}
+	}
+	conn, _ := r.Calls.state()
+	s.Connected = conn != nil
+	if through := r.route.through.Load(); through != nil {
+		s.Through = through.String()
+	}
+	s.Requests = int(r.Gate.Inside() + r.Gate.wait.Load())
+	s.Latency = time.Duration(r.Health.latency.Load())
+	s.Patience = r.Health.Patience()
+	s.Load = int(r.Health.load.Load())
+	s.Silent = r.Health.Silent.Load() || r.IsStuck()
+	s.Silences = r.Health.trips.Load()
+	s.Answers, s.Failures, s.Time = r.Health.answers.Load(), r.Health.failures.Load(), stats.Read(&r.Health.times)
+	return s
+}
+
+func (s *Stats) add(conn *mux.Conn) {
+	stats := conn.Stats()
+	s.BytesIn += stats.BytesIn
+	s.BytesOut += stats.BytesOut
+	s.DroppedPackets += stats.PacketsDropped
+	if heard := conn.LastHeard(); heard.After(s.LastHeard) {
+		s.LastHeard = heard
+	}
+}
+
+// Heard returns when something last came from each peer over its connections.
+func (in *Inbound) Heard() map[uint64]time.Time {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	last := make(map[uint64]time.Time)
+	for c := range in.conns {
+		if c.conn == nil {
+			continue
+		}
+		if at := c.conn.LastHeard(); at.After(last[c.peer.Incarnation]) {
+			last[c.peer.Incarnation] = at
+		}
+	}
+	return last
+}

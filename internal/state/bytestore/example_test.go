@@ -1,0 +1,80 @@
+package bytestore_test
+
+import (
+	"fmt"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/peercache/peercache/internal/state/bytestore"
+)
+
+// key makes a Key as a cluster does: the hash covers space and name, the shard follows from the hash.
+func key(space uint32, name string) bytestore.Key {
+	h := xxhash.Sum64String(fmt.Sprint(space, "/", name))
+	return bytestore.Key{Hash: h, Space: space, Shard: uint16(h % 16), Name: name}
+}
+
+func ExampleStore_Apply() {
+	store := bytestore.New(bytestore.Options{})
+	k := key(1, "counter")
+	value := []byte{0}
+	for range 3 {
+		_, _ = store.Apply(&k, &bytestore.Meta{}, value, func(old bytestore.Old) bytestore.Verdict {
+			if old.Exists {
+				value[0] = old.Value[0] + 1
+			}
+			return bytestore.Put
+		})
+	}
+	fmt.Println(value[0])
+	// Output: 2
+}
+
+func ExampleStore_Iterate() {
+	store := bytestore.New(bytestore.Options{Shards: 16})
+	for _, name := range []string{"a", "b", "c"} {
+		k := key(1, name)
+		k.Shard = 7
+		_ = store.Put(k, bytestore.Meta{}, []byte("value of "+name))
+	}
+	n := 0
+	for it := store.Iterate(7); it.Next(); {
+		n++
+	}
+	fmt.Println(n, "entries")
+	fmt.Println(store.DropShard(7), "dropped")
+	// Output:
+	// 3 entries
+	// 3 dropped
+}
+
+func ExampleStore_SetSpaceLimit() {
+	store := bytestore.New(bytestore.Options{MaxBytes: 16 << 20})
+	store.SetSpaceLimit(1, 100<<10)
+	for i := range 5000 {
+		_ = store.Put(key(1, fmt.Sprint(i)), bytestore.Meta{}, make([]byte, 100))
+		_ = store.Put(key(2, fmt.Sprint(i)), bytestore.Meta{}, make([]byte, 100))
+	}
+	limited, free := store.SpaceStats(1), store.SpaceStats(2)
+	fmt.Println(limited.Bytes <= limited.MaxBytes, limited.Entries < 1000, free.Entries)
+	// Output: true true 5000
+}
+
+func ExampleOptions() {
+	store := bytestore.New(bytestore.Options{
+		MaxBytes: 1 << 20,
+		OnEvict: func(e bytestore.Entry, why bytestore.Reason) {
+			if e.Shard == 0 && string(e.Bytes) == "first" {
+				fmt.Printf("%s was %v\n", e.Bytes, why)
+			}
+		},
+	})
+	_ = store.Set("first", nil)
+	for i := range 10_000 {
+		_ = store.Set(fmt.Sprint(i), make([]byte, 100))
+	}
+	fmt.Println(store.Bytes() <= 1<<20)
+	// Output:
+	// first was evicted
+	// true
+}

@@ -1,0 +1,64 @@
+package cluster
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+)
+
+func member(incarnation uint64, addr, name string) protocol.Announcement {
+	return protocol.Announcement{Member: ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation}, Copies: 2, Algorithm: 1}
+}
+
+// One address has one process, one incarnation is one member.
+func TestViewLeavesOutTheReplacedAndTheDoubled(t *testing.T) {
+	v := Next([]protocol.Announcement{
+		member(5, "a:1", "new"), member(3, "a:1", "old"), member(4, "b:1", "first told"), member(4, "c:1", "told again"), member(1, "a:1", "older"),
+	}, nil, time.Time{}, time.Second)
+	var names []string
+	for _, m := range v.Members {
+		names = append(names, m.Name)
+	}
+	require.Equal(t, []string{"first told", "new"}, names, "by incarnation")
+	require.Len(t, v.Current.Owners(0), 2)
+	_, ok := v.Find(3)
+	require.False(t, ok)
+	m, ok := v.Find(5)
+	require.True(t, ok)
+	require.Equal(t, "new", m.Name)
+}
+
+func TestChangeOfAMember(t *testing.T) {
+	a, b, c := member(1, "a:1", "a"), member(2, "b:1", "b"), member(3, "c:1", "c")
+	three := Next([]protocol.Announcement{a, b, c}, nil, time.Time{}, time.Second)
+	copies, primaries := three.Current.Count(1)
+	require.Equal(t, Change{Digest: three.Digest, Gained: copies, Promoted: primaries}, three.Change(nil, 1))
+
+	two := Next([]protocol.Announcement{a, b}, three, time.Time{}, time.Second)
+	was, first := three.Current.Count(2)
+	is, now := two.Current.Count(2)
+	change := two.Change(three, 2)
+	require.Equal(t, is-was, change.Gained)
+	require.Zero(t, change.Lost)
+	require.GreaterOrEqual(t, change.Promoted, now-first)
+	copies, _ = three.Current.Count(3)
+	require.Equal(t, Change{Digest: two.Digest, Lost: copies}, two.Change(three, 3))
+}
+
+func TestTablesThatDifferForLong(t *testing.T) {
+	const grace = time.Second
+	v := Next([]protocol.Announcement{member(1, "a:1", "a")}, nil, time.Now(), grace)
+	require.False(t, v.Differs(grace), "gossip may be on its way")
+	require.False(t, v.Differs(2*grace-1))
+	require.True(t, v.Differs(2*grace))
+	require.False(t, v.Differs(2*grace+1), "it was acted on just now")
+	require.True(t, v.Differs(3*grace))
+	require.False(t, v.Differs(10*grace), "they have agreed since")
+	require.True(t, v.Differs(11*grace))
+	later := Next(append(v.Members, member(2, "b:1", "b")), v, time.Now(), grace)
+	require.False(t, later.Differs(12*grace), "the view has changed since")
+}

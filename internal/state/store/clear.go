@@ -1,0 +1,293 @@
+package store
+
+import (
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"unsafe"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/bytestore"
+)
+
+// A Clear leaves a clear watermark for its cache in every shard. The shard
+// refuses entries of that cache at or below the watermark, and its owners compare
+// their watermarks to detect a missed Clear.
+//
+// A program may create, clear and abandon any number of caches, so the oldest
+// watermarks of abandoned caches are dropped when there are too many. A cache is
+// abandoned if it is empty and not open in this process. Owners may disagree on
+// that, so each shard has a clear horizon, which is replicated like a watermark:
+// watermarks at or below it may be missing and are left out of the digest.
+
+// HorizonName stands for the clear horizon in a map of watermarks by cache name.
+// No cache has this name.
+const HorizonName = ""
+
+// A shardVersions holds one version per shard. One Clear assigns as many versions
+// as there are primaries, so it stores each distinct version once, with a bitmap
+// of its shards. The zero value has the zero version for every shard.
+type shardVersions struct {
+	mu     sync.RWMutex // may be taken under the locks of the bytestore
+	groups []*shardGroup
+}
+
+type shardGroup struct {
+	version version.Version
+	shards  protocol.ShardSet
+	count   int // of shards
+}
+
+const shardGroupBytes = int64(unsafe.Sizeof(shardGroup{})) + 64 // with its size class and pointer
+
+func (sv *shardVersions) get(shard int) version.Version {
+	sv.mu.RLock()
+	defer sv.mu.RUnlock()
+	return sv.getLocked(shard)
+}
+
+func (sv *shardVersions) getLocked(shard int) version.Version {
+	for _, g := range sv.groups {
+		if g.shards.Has(shard) {
+			return g.version
+		}
+	}
+	return version.Version{}
+}
+
+// set sets the version of a shard and returns the change in bytes used.
+func (sv *shardVersions) set(shard int, v version.Version) (grown int64) {
+	sv.mu.Lock()
+	defer sv.mu.Unlock()
+	before := len(sv.groups)
+	sv.groups = slices.DeleteFunc(sv.groups, func(g *shardGroup) bool {
+		if g.shards.Has(shard) {
+			g.shards.Remove(shard)
+			g.count--
+		}
+		return g.count == 0
+	})
+	if !v.IsZero() {
+		i := slices.IndexFunc(sv.groups, func(g *shardGroup) bool { return g.version == v })
+		if i < 0 {
+			i, sv.groups = len(sv.groups), append(sv.groups, &shardGroup{version: v})
+		}
+		sv.groups[i].shards.Add(shard)
+		sv.groups[i].count++
+	}
+	return int64(len(sv.groups)-before) * shardGroupBytes
+}
+
+// latest returns the highest version of all shards.
+func (sv *shardVersions) latest() (v version.Version) {
+	sv.mu.RLock()
+	defer sv.mu.RUnlock()
+	for _, g := range sv.groups {
+		v = version.Later(v, g.version)
+	}
+	return v
+}
+
+// clears holds the clear watermarks and horizons of a store.
+type clears struct {
+	mu      sync.Mutex                               // serializes changes
+	byCache atomic.Pointer[map[uint32]*clearedCache] // by space ID; copied on write
+	horizon shardVersions
+}
+
+// A clearedCache is a cache that has a clear watermark in at least one shard.
+type clearedCache struct {
+	space      *Space
+	watermarks shardVersions
+}
+
+func (c *clears) caches() map[uint32]*clearedCache {
+	if m := c.byCache.Load(); m != nil {
+		return *m
+	}
+	return nil
+}
+
+func (c *clears) watermark(space uint32, shard int) version.Version {
+	if cache := c.caches()[space]; cache != nil {
+		return cache.watermarks.get(shard)
+	}
+	return version.Version{}
+}
+
+// setLocked sets a watermark, or removes it if v is zero. It returns the change
+// in memory use, which the caller must pass to Spaces.pay.
+func (c *clears) setLocked(sp *Space, shard int, v version.Version) (cost int64) {
+	cache, known := c.caches()[sp.ID]
+	if !known {
+		cache = &clearedCache{space: sp}
+	}
+	cost = cache.watermarks.set(shard, v)
+	if needed := !v.IsZero() || !cache.watermarks.latest().IsZero(); needed != known {
+		caches := make(map[uint32]*clearedCache)
+		maps.Copy(caches, c.caches())
+		if caches[sp.ID] = cache; !needed {
+			delete(caches, sp.ID)
+		}
+		c.byCache.Store(&caches)
+	}
+	return sp.charge(cost)
+}
+
+func (s *Store) clearFloor(k *bytestore.Key) version.Version {
+	return s.clears.watermark(k.Space, int(k.Shard))
+}
+
+// ClearFloor returns the clear watermark of a cache in a shard, or the zero
+// version if there is none.
+func (s *Store) ClearFloor(sp *Space, shard int) version.Version {
+	return s.clears.watermark(sp.ID, shard)
+}
+
+// Clear drops the entries of a cache in a shard that are at or below watermark,
+// and refuses such entries from now on. It reports whether the Clear was new to
+// this node.
+func (s *Store) Clear(sp *Space, shard int, watermark version.Version) (isNew bool) {
+	isDroppable := watermark.Compare(s.clears.horizon.get(shard)) <= 0 && s.isAbandoned(sp)
+	if watermark.IsZero() || isDroppable {
+		return false
+	}
+	var cost int64
+	s.clears.mu.Lock()
+	if isNew = watermark.Compare(s.ClearFloor(sp, shard)) > 0; isNew {
+		cost = s.clears.setLocked(sp, shard, watermark)
+	}
+	s.clears.mu.Unlock()
+	s.Spaces.pay(cost)
+	s.Spaces.filled(sp)
+	s.clock.ObserveStamp(watermark.Time)
+
+	// A concurrent call may have raised the watermark and not yet removed the entries.
+	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+		return e.Space == sp.ID && OrderOf(e.Version).Under(watermark)
+	})
+	return isNew
+}
+
+func (s *Store) isAbandoned(sp *Space) bool {
+	return sp.Face.Load() == nil && s.LRU.SpaceStats(sp.ID).Entries == 0
+}
+
+// ClearedSince reports whether a key was cleared after a version.
+func (s *Store) ClearedSince(sp *Space, key string, w version.Version) bool {
+	floor := s.ClearFloor(sp, ring.ShardOf(sp.Keyspace, key))
+	return floor.Compare(w) > 0 && s.clock.Believes(floor.Time)
+}
+
+// cleared reports whether a Clear is about to drop an entry.
+func (s *Store) cleared(k *bytestore.Key, o version.Order) bool {
+	floor := s.clearFloor(k)
+	return o.Under(floor) && s.clock.Believes(floor.Time)
+}
+
+// ClearDigest returns a hash of the horizon of a shard and the clear watermarks
+// above it.
+func (s *Store) ClearDigest(shard int) (digest uint64) {
+	hash := func(keyspace uint64, v version.Version) uint64 {
+		return ring.Mix(keyspace ^ ring.Mix(v.Time^ring.Mix(v.Incarnation)))
+	}
+	horizon := s.clears.horizon.get(shard)
+	if !horizon.IsZero() {
+		digest = hash(0, horizon)
+	}
+	for _, cache := range s.clears.caches() {
+		if v := cache.watermarks.get(shard); v.Compare(horizon) > 0 {
+			digest += hash(cache.space.Keyspace, v)
+		}
+	}
+	return digest
+}
+
+// ClearsByName returns the clear watermarks of a shard by cache name, and its
+// horizon under HorizonName.
+func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
+	add := func(name string, v version.Version) {
+		if v.IsZero() {
+			return
+		}
+		if named == nil {
+			named = make(map[string]version.Version)
+		}
+		named[name] = v
+	}
+	for _, cache := range s.clears.caches() {
+		add(cache.space.Name, cache.watermarks.get(shard))
+	}
+	add(HorizonName, s.clears.horizon.get(shard))
+	return named
+}
+
+// RaiseClearHorizon raises the clear horizon of a shard, and reports whether it
+// was lower.
+func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bool) {
+	var cost int64
+	s.clears.mu.Lock()
+	if raised = horizon.Compare(s.clears.horizon.get(shard)) > 0; raised {
+		cost = s.clears.horizon.set(shard, horizon)
+	}
+	s.clears.mu.Unlock()
+	s.Spaces.pay(cost)
+	return raised
+}
+
+// dropClears removes the clear watermarks and the horizon of a shard.
+func (s *Store) dropClears(shard int) {
+	s.clears.mu.Lock()
+	cost := s.clears.horizon.set(shard, version.Version{})
+	for _, cache := range s.clears.caches() {
+		cost += s.clears.setLocked(cache.space, shard, version.Version{})
+	}
+	s.clears.mu.Unlock()
+	s.Spaces.pay(cost)
+}
+
+// maxAbandoned is the number of abandoned caches at which the older half of them
+// lose their watermarks.
+const maxAbandoned = 512
+
+// DropExcessClears drops the watermarks of the oldest abandoned caches if there are
+// too many. A member that has missed one of these Clears, or an older snapshot, can
+// then bring the entries of that cache back. No other cache is affected.
+func (s *Store) DropExcessClears() {
+	limit := min(maxAbandoned, s.Spaces.maxForeign()/2)
+	if len(s.clears.caches()) < limit {
+		return
+	}
+	var abandoned []*clearedCache
+	for _, cache := range s.clears.caches() {
+		if s.isAbandoned(cache.space) && s.clock.Believes(cache.watermarks.latest().Time) {
+			abandoned = append(abandoned, cache)
+		}
+	}
+	if len(abandoned) < limit {
+		return
+	}
+	slices.SortFunc(abandoned, func(a, b *clearedCache) int { return a.watermarks.latest().Compare(b.watermarks.latest()) })
+	abandoned = abandoned[:len(abandoned)/2+1]
+	horizon := abandoned[len(abandoned)-1].watermarks.latest()
+	for shard := range ring.Shards {
+		var cost int64
+		raise := false
+		s.clears.mu.Lock()
+		for _, cache := range abandoned {
+			if v := cache.watermarks.get(shard); !v.IsZero() && v.Compare(horizon) <= 0 {
+				cost += s.clears.setLocked(cache.space, shard, version.Version{})
+				raise = true
+			}
+		}
+		s.clears.mu.Unlock()
+		s.Spaces.pay(cost)
+		if raise && s.RaiseClearHorizon(shard, horizon) {
+			s.Vectors.Touch(shard) // the other owners adopt the horizon by repair
+		}
+	}
+	s.Spaces.Sweep()
+}

@@ -1,0 +1,29 @@
+package store
+
+import "github.com/peercache/peercache/internal/state/bytestore"
+
+// Bytes returns the memory that the entries use.
+func (s *Store) Bytes() int64 { return s.LRU.Bytes() }
+
+// SetMaxBytes sets the memory limit of all entries, and evicts down to it.
+func (s *Store) SetMaxBytes(n int64) { s.LRU.SetMaxBytes(n) }
+
+// Limit returns the memory limit of a cache in bytes, or 0 if it has none.
+func (s *Store) Limit(sp *Space) int64 { return s.LRU.SpaceLimit(sp.ID) }
+
+// SetLimit sets the memory limit of a cache in bytes. 0 removes it.
+func (s *Store) SetLimit(sp *Space, n int64) { s.LRU.SetSpaceLimit(sp.ID, n) }
+
+// CanPutQuickly reports whether an entry of n bytes can be stored within
+// microseconds, that is, without evicting many other entries.
+func (s *Store) CanPutQuickly(sp *Space, n int) bool { return s.LRU.IsCheap(sp.ID, n) }
+
+// Iterate returns an iterator over the entries of all caches in a shard.
+func (s *Store) Iterate(shard int) *bytestore.Iterator { return s.LRU.Iterate(uint16(shard)) }
+
+// TouchHash counts a use, for eviction, of the entry whose key has a hash.
+func (s *Store) TouchHash(hash uint64) { s.LRU.TouchHash(hash) }
+
+// RenewHash extends the idle expiry of the entry whose key has a hash. It reports
+// whether the entry is live, and whether it is still stored but has expired.
+func (s *Store) RenewHash(hash uint64) (live, expired bool) { return s.LRU.RenewHash(hash) }

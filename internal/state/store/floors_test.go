@@ -1,0 +1,101 @@
+package store
+
+import (
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+)
+
+// What is dropped for one key must neither let in what was before it, nor keep out another key of the shard.
+func TestDroppedWrites(t *testing.T) {
+	written := func(ms uint64) version.Order { return version.OfWrite(version.Version{Time: ms << 16, Incarnation: 7}) }
+	later := protocol.Entry{Order: written(3), Value: []byte("later")}
+	expired, deleted := later, protocol.Entry{Order: written(3), Flags: protocol.FlagTombstone}
+	expired.Expires = -time.Second // in the past
+	dropUnder := func(s *Store, sp *Space) { s.DropUnder(sp, "key", written(5).W) }
+	for name, c := range map[string]struct {
+		held   protocol.Entry
+		drop   func(*Store, *Space)
+		before bool // comes back, until the fill of the shard raises its floor
+	}{
+		"a value that may be deleted elsewhere": {later, dropUnder, true},
+		"an expired value":                      {expired, dropUnder, false},
+		"a deleted one":                         {deleted, dropUnder, false},
+		"a later one that is too large":         {later, func(s *Store, sp *Space) { s.Forgo(sp, "key", written(4)) }, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s, _ := newTestStore()
+			sp, err := s.Space("things")
+			require.NoError(t, err)
+			_, applied, err := s.Apply(sp, "key", c.held, FromRequest)
+			require.NoError(t, err)
+			require.True(t, applied)
+
+			c.drop(s, sp)
+			_, held := s.Peek(sp, "key")
+			require.Equal(t, name == "a deleted one", held)
+			before := protocol.Entry{Order: written(2), Value: []byte("before")}
+			for number := 0; ; number++ { // of the same shard
+				other := string(rune('a' + number))
+				if number > 1<<20 {
+					t.Fatal("no other key of the shard")
+				}
+				if ring.ShardOf(sp.Keyspace, other) == ring.ShardOf(sp.Keyspace, "key") {
+					_, applied, err = s.Apply(sp, other, before, FromOther)
+					require.NoError(t, err)
+					require.True(t, applied)
+					break
+				}
+			}
+			_, applied, err = s.Apply(sp, "key", before, FromOther)
+			require.NoError(t, err)
+			require.Equal(t, c.before, applied)
+		})
+	}
+}
+
+// A value that is read at another holder lives on there. When it comes from there, it is shown again.
+func TestValueThatLivesOnElsewhere(t *testing.T) {
+	s, _ := newTestStore()
+	sp, err := s.Space("things")
+	require.NoError(t, err)
+	e := protocol.Entry{Order: version.OfWrite(version.Version{Time: 1 << 16, Incarnation: 7}), Value: []byte("v"), Expires: -time.Second}
+	shownAfter := func(from source) bool {
+		_, _, err := s.Apply(sp, "key", e, from)
+		require.NoError(t, err)
+		_, shown := s.Peek(sp, "key")
+		return shown
+	}
+	require.False(t, shownAfter(FromRequest))
+	require.False(t, shownAfter(FromOther), "the copy has expired, too")
+	e.Expires = time.Hour
+	require.False(t, shownAfter(FromRequest), "the write comes once more")
+	require.True(t, shownAfter(FromOther))
+}
+
+// A Clear that was stamped by a clock far ahead counts for no other member, so it cannot stand for later writes.
+func TestClearOfTheFutureStandsForNothing(t *testing.T) {
+	s, _ := newTestStore()
+	sp, err := s.Space("things")
+	require.NoError(t, err)
+	k, write := sp.Key("key"), s.clock.Next()
+	s.Clear(sp, int(k.Shard), version.Version{Time: version.After(write.Time, time.Hour)})
+	s.Forget(&k, write)
+	require.Equal(t, write, s.gcFloor(&k))
+}
+
+// A write that is too large to be held ends the loads of its key all the same.
+func TestForgoneWriteIsTold(t *testing.T) {
+	s, _ := newTestStore()
+	sp, err := s.Space("things")
+	require.NoError(t, err)
+	var told []string
+	s.wrote = func(_ *Space, key string) { told = append(told, key) }
+	s.Forgo(sp, "key", version.OfWrite(s.clock.Next()))
+	require.Equal(t, []string{"key"}, told)
+}

@@ -1,0 +1,34 @@
+package store
+
+import (
+	"fmt"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/state/local"
+)
+
+// What caches take is taken from what entries may.
+func TestCachesLeaveLessRoom(t *testing.T) {
+	member := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+	defer member.Tasks.End()
+	m := NewMemory(member, 4<<20, 1<<20)
+	held := m.Connect(Options{Now: member.Clock.Elapsed, Clock: member.HLC, Told: func(*Space) bool { return false }})
+	before := held.LRU.Stats().MaxBytes
+	var near int64
+	for i := range 300 {
+		require.NoError(t, held.Spaces.Claim(fmt.Sprint("cache", i), func(*Space) *Face {
+			return &Face{Resize: func(size int64) { near = size }, NearStats: func() (entries, bytes int64) { return 0, 0 }}
+		}))
+	}
+	require.Equal(t, before-(m.fitted.Load()-nearShare(4<<20)), held.LRU.Stats().MaxBytes)
+	require.Less(t, m.cost.Load()-m.fitted.Load(), int64(4<<20)/128+1)
+	require.Zero(t, near)
+	m.Resize(64 << 20)
+	require.Equal(t, storeShare(64<<20), held.LRU.Stats().MaxBytes)
+	require.Equal(t, (nearShare(64<<20)-m.cost.Load())/300, near)
+}

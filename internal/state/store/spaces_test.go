@@ -1,0 +1,131 @@
+package store
+
+import (
+	"fmt"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/bytestore"
+)
+
+// newTestStore returns a store, and what its caches take beside their entries. A member
+// has told a bound of the cache "bounded".
+func newTestStore() (s *Store, cost *atomic.Int64) {
+	cost = new(atomic.Int64)
+	began := time.Now()
+	return New(Options{
+		MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(began) },
+		Clock: &version.Clock{Now: time.Now, Incarnation: 1},
+		Wrote: func(*Space, string) {}, Used: func(uint64) {},
+		Most: func() int64 { return 256 << 20 }, Spend: func(bytes int64) { cost.Add(bytes) },
+		Told: func(sp *Space) bool { return sp.Name == "bounded" },
+	}), cost
+}
+
+func put(t *testing.T, s *Store, sp *Space, key string) {
+	t.Helper()
+	e := protocol.Entry{Order: version.Order{W: s.clock.Next()}, Value: []byte("v")}
+	e.Order.V = e.Order.W
+	_, applied, err := s.Apply(sp, key, e, FromRequest)
+	require.NoError(t, err)
+	require.True(t, applied)
+}
+
+// Names that peers used are given back when nothing is held under them.
+func TestNamesAreGivenBack(t *testing.T) {
+	s, cost := newTestStore()
+	full, err := s.Space("full")
+	require.NoError(t, err)
+	put(t, s, full, "key")
+	cleared, err := s.Space("cleared")
+	require.NoError(t, err)
+	s.Clear(cleared, 7, s.clock.Next())
+	used, err := s.Space("in use")
+	require.NoError(t, err)
+	bounded, err := s.Space("bounded")
+	require.NoError(t, err)
+
+	long := strings.Repeat("x", 200)
+	for i := range 3 * protocol.MaxForeignSpaces {
+		_, err := s.Space(fmt.Sprint(long, i))
+		require.NoError(t, err)
+		if i%1000 == 0 {
+			runtime.GC()
+		}
+	}
+	runtime.GC()
+	require.Less(t, len(s.Spaces.byName), protocol.MaxForeignSpaces)
+	require.Less(t, cost.Load(), int64(protocol.MaxForeignSpaces)*(spaceBytes+200))
+	require.Equal(t, len(s.Spaces.byName), len(s.Spaces.byID))
+	for _, sp := range []*Space{full, cleared, used, bounded} {
+		again, err := s.Space(sp.Name)
+		require.NoError(t, err)
+		require.Same(t, sp, again)
+		require.Same(t, sp, s.SpaceOf(sp.ID))
+	}
+	require.Len(t, s.clears.caches(), 1)
+}
+
+// A space that faded while somebody had it is the one of its name when it is
+// filled.
+func TestFadedSpaceComesBack(t *testing.T) {
+	s, _ := newTestStore()
+	sp, err := s.Space("held")
+	require.NoError(t, err)
+	for i := range 2 * sweepFrom {
+		_, err := s.Space(fmt.Sprint(i))
+		require.NoError(t, err)
+	}
+	require.True(t, sp.faded.Load())
+	require.NotContains(t, s.Spaces.All(), sp)
+	put(t, s, sp, "key")
+	require.False(t, sp.faded.Load())
+	require.Contains(t, s.Spaces.All(), sp)
+	_, ok := s.Peek(sp, "key")
+	require.True(t, ok)
+	require.NoError(t, s.Spaces.Claim("held", func(same *Space) *Face {
+		require.Same(t, sp, same)
+		return new(Face)
+	}))
+	require.NotNil(t, sp.Face.Load())
+}
+
+// Peers that fill names use up what is for peers and leave this process its own.
+func TestPeersCannotUseUpNames(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := newTestStore()
+		claim := func(name string) error { return s.Spaces.Claim(name, func(*Space) *Face { return new(Face) }) }
+		var err error
+		named := 0
+		for ; err == nil; named++ {
+			var sp *Space
+			if sp, err = s.Space(fmt.Sprint(named)); err == nil {
+				put(t, s, sp, "key")
+			}
+		}
+		require.Equal(t, protocol.MaxForeignSpaces+1, named)
+		require.ErrorIs(t, err, protocol.ErrUnavailable)
+		for i := range 10 {
+			require.NoError(t, claim(fmt.Sprint("own", i)))
+		}
+		require.NoError(t, claim("7"), "a name that peers use can be made one of this process")
+
+		s.LRU.RemoveIf(uint16(ring.ShardOf(ring.Keyspace("8"), "key")), func(bytestore.Entry) bool { return true })
+		_, err = s.Space("new")
+		require.NoError(t, err, "the name that was taken over left room")
+		_, err = s.Space("newer")
+		require.Error(t, err, "a sweep that found no room was just now")
+		time.Sleep(sweepAgain)
+		_, err = s.Space("newer")
+		require.NoError(t, err)
+	})
+}

@@ -1,0 +1,84 @@
+// Package arch_test checks the layering of the module, and that the documentation
+// matches the code.
+package arch_test
+
+import (
+	"os"
+	"os/exec"
+	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+const (
+	module = "github.com/peercache/peercache"
+	root   = "../../.."
+)
+
+// A layer is a folder of internal.
+type layer struct{ name, purpose string }
+
+// layers lists the layers from top to bottom.
+var layers = []layer{
+	{"engine", "the algorithms of the cache"},
+	{"network", "connections and membership"},
+	{"state", "what one node holds in memory"},
+	{"model", "data types and encodings"},
+	{"base", "general utilities"},
+}
+
+// depth returns the index in layers of a package, or -1 if it is in no layer.
+func depth(pkg string) int {
+	return slices.IndexFunc(layers, func(l layer) bool { return strings.HasPrefix(pkg, module+"/internal/"+l.name+"/") })
+}
+
+// sharedTypes are the public packages that define types for the layers.
+var sharedTypes = []string{module + "/report", module + "/snapshot", module + "/tracing"}
+
+// TestLayers checks that a package imports only its own layer and lower layers.
+func TestLayers(t *testing.T) {
+	list := exec.Command("go", "list", "-f", `{{.ImportPath}} {{join .Imports " "}}`, "./internal/...")
+	list.Dir = root
+	out, err := list.Output()
+	require.NoError(t, err)
+	for line := range strings.Lines(string(out)) {
+		words := strings.Fields(line)
+		pkg := words[0]
+		if strings.HasPrefix(pkg, module+"/internal/testing/") {
+			continue
+		}
+		require.GreaterOrEqual(t, depth(pkg), 0, "%s is in no layer", pkg)
+		for _, imported := range words[1:] {
+			if strings.HasPrefix(imported, module) && !slices.Contains(sharedTypes, imported) {
+				assert.GreaterOrEqual(t, depth(imported), depth(pkg), "%s imports %s", pkg, imported)
+			}
+		}
+	}
+}
+
+// TestProtocolNamesWhatThereIs: a reader of docs/PROTOCOL.md finds each name in the file that
+// goes with it, and each file.
+func TestProtocolNamesWhatThereIs(t *testing.T) {
+	text, err := os.ReadFile(path.Join(root, "docs/PROTOCOL.md"))
+	require.NoError(t, err)
+	read := func(name string) string {
+		candidates, err := filepath.Glob(path.Join(root, "internal/*", name))
+		require.NoError(t, err)
+		file, err := os.ReadFile(append(candidates, path.Join(root, name))[0])
+		require.NoError(t, err)
+		return string(file)
+	}
+	for _, m := range regexp.MustCompile("`([A-Za-z.]+)`, ([a-z_/]+\\.go)\\b").FindAllStringSubmatch(string(text), -1) {
+		name := m[1][strings.LastIndex(m[1], ".")+1:]
+		require.True(t, regexp.MustCompile(`\b`+name+`\b`).MatchString(read(m[2])), "%s is not there", m[0])
+	}
+	for _, m := range regexp.MustCompile("`([a-z_/]+\\.go)`").FindAllStringSubmatch(string(text), -1) {
+		read(m[1])
+	}
+}

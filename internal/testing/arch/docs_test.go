@@ -1,0 +1,110 @@
+package arch_test
+
+import (
+	"go/ast"
+	"go/parser"
+	"go/token"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// TestWhatIsExportedIsDocumented looks at all that users import.
+func TestWhatIsExportedIsDocumented(t *testing.T) {
+	files := token.NewFileSet()
+	documented := func(at token.Pos, name string, docs ...*ast.CommentGroup) {
+		for _, d := range docs {
+			if d.Text() != "" {
+				return
+			}
+		}
+		assert.Fail(t, "exported without a comment", "%s: %s", files.Position(at), name)
+	}
+	require.NoError(t, filepath.WalkDir(root, func(name string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if d.IsDir() && (d.Name() == "internal" || d.Name() == "examples" || d.Name() == "test" || d.Name() == "cmd" || strings.HasPrefix(d.Name(), ".") && d.Name() != "..") {
+			return filepath.SkipDir
+		}
+		if !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") || strings.HasSuffix(name, ".pb.go") {
+			return nil
+		}
+		file, err := parser.ParseFile(files, name, nil, parser.ParseComments)
+		require.NoError(t, err)
+		if file.Name.Name == "main" {
+			return nil
+		}
+		for _, decl := range file.Decls {
+			switch d := decl.(type) {
+			case *ast.FuncDecl:
+				if d.Name.IsExported() && (d.Recv == nil || exportedReceiver(d.Recv)) {
+					documented(d.Pos(), d.Name.Name, d.Doc)
+				}
+			case *ast.GenDecl:
+				for _, spec := range d.Specs {
+					switch s := spec.(type) {
+					case *ast.TypeSpec:
+						if s.Name.IsExported() {
+							documented(s.Pos(), s.Name.Name, d.Doc, s.Doc, s.Comment)
+							eachField(s, func(f *ast.Field) { documented(f.Pos(), s.Name.Name+"."+f.Names[0].Name, f.Doc, f.Comment) })
+						}
+					case *ast.ValueSpec:
+						if s.Names[0].IsExported() {
+							documented(s.Pos(), s.Names[0].Name, d.Doc, s.Doc, s.Comment)
+						}
+					}
+				}
+			}
+		}
+		return nil
+	}))
+}
+
+// TestProtocolNamesTestsThatExist keeps the table of races true.
+func TestProtocolNamesTestsThatExist(t *testing.T) {
+	var tests strings.Builder
+	for _, dir := range []string{"test", "internal/*/*"} {
+		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
+		require.NoError(t, err)
+		for _, name := range names {
+			text, err := os.ReadFile(name)
+			require.NoError(t, err)
+			tests.Write(text)
+		}
+	}
+	page, err := os.ReadFile(filepath.Join(root, "docs/PROTOCOL.md"))
+	require.NoError(t, err)
+	for _, name := range regexp.MustCompile(`\bTest[A-Z]\w+`).FindAllString(string(page), -1) {
+		assert.True(t, strings.Contains(tests.String(), "func "+name+"("), name)
+	}
+}
+
+// eachField calls f with the exported fields of a struct.
+func eachField(s *ast.TypeSpec, f func(*ast.Field)) {
+	if fields, ok := s.Type.(*ast.StructType); ok {
+		for _, field := range fields.Fields.List {
+			if len(field.Names) > 0 && field.Names[0].IsExported() {
+				f(field)
+			}
+		}
+	}
+}
+
+func exportedReceiver(recv *ast.FieldList) bool {
+	of := recv.List[0].Type
+	if p, ok := of.(*ast.StarExpr); ok {
+		of = p.X
+	}
+	if g, ok := of.(*ast.IndexExpr); ok {
+		of = g.X
+	}
+	name, ok := of.(*ast.Ident)
+	return ok && name.IsExported()
+}
