@@ -7,10 +7,10 @@ import (
 	"io"
 	"log/slog"
 	"os"
-	"os/exec"
 	"strings"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/examples/internal/child"
 )
 
 // joinThem is in the environment of a process that is a peer, with the addresses of those before it.
@@ -37,9 +37,8 @@ func bePeer(ctx context.Context) error {
 
 // A peer is one of the processes as their parent sees it.
 type peer struct {
-	addr  string
-	cmd   *exec.Cmd
-	stdin io.Closer
+	addr string
+	*child.Process
 }
 
 // startCluster starts some peers, and a node that uses them and is none.
@@ -72,25 +71,13 @@ func startCluster(ctx context.Context, count int) (peers []*peer, node *peercach
 
 // startPeer starts this program again as a peer, and returns when it is ready.
 func startPeer(join []string) (*peer, error) {
-	self, err := os.Executable()
+	process, err := child.Start(joinThem + "=" + strings.Join(join, " "))
 	if err != nil {
 		return nil, err
 	}
-	p := &peer{cmd: exec.Command(self)}
-	p.cmd.Env = append(os.Environ(), joinThem+"="+strings.Join(join, " "))
-	p.cmd.Stderr = os.Stderr
-	if p.stdin, err = p.cmd.StdinPipe(); err != nil {
-		return nil, err
-	}
-	stdout, err := p.cmd.StdoutPipe()
-	if err != nil {
-		return nil, err
-	}
-	if err := p.cmd.Start(); err != nil {
-		return nil, err
-	}
-	if p.addr, err = bufio.NewReader(stdout).ReadString('\n'); err != nil {
-		killAll([]*peer{p})
+	p := &peer{Process: process}
+	if p.addr, err = bufio.NewReader(p.Stdout).ReadString('\n'); err != nil {
+		p.Kill()
 		return nil, fmt.Errorf("a peer ended too early: %w", err)
 	}
 	p.addr = strings.TrimSpace(p.addr)
@@ -100,9 +87,9 @@ func startPeer(join []string) (*peer, error) {
 // killAll ends peers as kill -9 does. Those that are dead already stay so.
 func killAll(peers []*peer) {
 	for _, p := range peers {
-		p.cmd.Process.Kill()
+		p.Signal(os.Kill) // first, so that they die together
 	}
 	for _, p := range peers {
-		p.cmd.Wait()
+		p.Kill()
 	}
 }

@@ -21,12 +21,12 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/examples/internal/child"
 	"github.com/peercache/peercache/groupcache"
 )
 
@@ -153,32 +153,19 @@ func freeURLs(n int) (urls []string, err error) {
 // A peer is a process as its parent sees it.
 type peer struct {
 	url   string
-	cmd   *exec.Cmd
-	stdin io.Closer
+	child *child.Process
 	ended chan struct{}
 }
 
 func start(url string, all []string, lookups *atomic.Int64) (*peer, error) {
-	self, err := os.Executable()
+	process, err := child.Start(asPeer + "=" + url + " " + strings.Join(all, " "))
 	if err != nil {
 		return nil, err
 	}
-	p := &peer{url: url, cmd: exec.Command(self), ended: make(chan struct{})}
-	p.cmd.Env = append(os.Environ(), asPeer+"="+url+" "+strings.Join(all, " "))
-	p.cmd.Stderr = os.Stderr
-	if p.stdin, err = p.cmd.StdinPipe(); err != nil {
-		return nil, err
-	}
-	stdout, err := p.cmd.StdoutPipe()
-	if err != nil {
-		return nil, err
-	}
-	if err := p.cmd.Start(); err != nil {
-		return nil, err
-	}
+	p := &peer{url: url, child: process, ended: make(chan struct{})}
 	go func() {
 		defer close(p.ended)
-		for lines := bufio.NewScanner(stdout); lines.Scan(); {
+		for lines := bufio.NewScanner(process.Stdout); lines.Scan(); {
 			lookups.Add(1)
 		}
 	}()
@@ -186,10 +173,9 @@ func start(url string, all []string, lookups *atomic.Int64) (*peer, error) {
 }
 
 func (p *peer) kill() {
-	p.stdin.Close()
-	p.cmd.Process.Kill()
-	<-p.ended
-	p.cmd.Wait()
+	p.child.Signal(os.Kill)
+	<-p.ended // all its output has been read
+	p.child.Kill()
 }
 
 func (p *peer) get(path string) (string, error) {

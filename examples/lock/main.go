@@ -13,9 +13,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
-	"os/exec"
 	"os/signal"
 	"strings"
 	"sync"
@@ -23,6 +21,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/examples/internal/child"
 )
 
 const (
@@ -125,33 +124,22 @@ func (b *book) say(format string, args ...any) {
 // A worker is one of the processes, as the parent has it.
 type worker struct {
 	name string
-	cmd  *exec.Cmd
-	in   io.WriteCloser
+	*child.Process
 }
 
-func (w *worker) tell(line string) { _, _ = fmt.Fprintln(w.in, line) } // one that was killed hears nothing
+func (w *worker) tell(line string) { _, _ = fmt.Fprintln(w.Stdin, line) } // one that was killed hears nothing
 
 func start(name string, join []string, b *book) (*worker, error) {
-	cmd := exec.Command(os.Args[0])
-	cmd.Env = append(os.Environ(), asWorker+"="+name, joinThem+"="+strings.Join(join, ","))
-	cmd.Stderr = os.Stderr
-	in, err := cmd.StdinPipe()
+	process, err := child.Start(asWorker+"="+name, joinThem+"="+strings.Join(join, ","))
 	if err != nil {
-		return nil, err
-	}
-	out, err := cmd.StdoutPipe()
-	if err != nil {
-		return nil, err
-	}
-	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
 	go func() {
-		for lines := bufio.NewScanner(out); lines.Scan(); {
+		for lines := bufio.NewScanner(process.Stdout); lines.Scan(); {
 			b.hear(name, lines.Text())
 		}
 	}()
-	return &worker{name, cmd, in}, nil
+	return &worker{name, process}, nil
 }
 
 // show is the whole story.
@@ -168,8 +156,7 @@ func show(ctx context.Context) error {
 	workers := make(map[string]*worker)
 	defer func() {
 		for _, w := range workers {
-			_ = w.cmd.Process.Kill()
-			_ = w.cmd.Wait()
+			w.Kill()
 		}
 	}()
 	for i, name := range names {
@@ -197,7 +184,7 @@ func show(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := workers[holder].cmd.Process.Kill(); err != nil {
+	if err := workers[holder].Signal(os.Kill); err != nil {
 		return err
 	}
 	time.Sleep(2 * calmTime)

@@ -129,7 +129,7 @@ func show(ctx context.Context) error {
 
 	all := c.work(ctx, func() {
 		fmt.Printf("kill -9 of the peer at %s\n", c.ports[1])
-		peers[1].kill()
+		peers[1].Kill()
 	})
 	fmt.Printf("%d requests in %v, the slowest %v\n", all.requests, workTime, all.slowest.Round(time.Millisecond))
 	fmt.Printf("%d went to the killed peer and then to the next port; %d failed, %d values were lost\n", all.moved, all.failed, all.lost)

@@ -8,11 +8,10 @@ import (
 	"log/slog"
 	"net"
 	"os"
-	"os/exec"
 	"strings"
-	"time"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/examples/internal/child"
 	"github.com/peercache/peercache/front"
 )
 
@@ -56,39 +55,24 @@ func bePeer(ctx context.Context) error {
 // A peer is one of the processes as their parent sees it.
 type peer struct {
 	members, clients string // addresses
-	cmd              *exec.Cmd
-	stdin            io.Closer
+	*child.Process
 }
 
 // startPeers starts this program again three times.
 func startPeers(ctx context.Context, fixed bool) (peers []*peer, err error) {
-	self, err := os.Executable()
-	if err != nil {
-		return nil, err
-	}
 	var join []string
 	for i := range 3 {
 		clients := "127.0.0.1:0"
 		if fixed {
 			clients = fmt.Sprintf("127.0.0.1:%d", 11211+i)
 		}
-		p := &peer{cmd: exec.CommandContext(ctx, self)}
-		p.cmd.Env = append(os.Environ(), asPeer+"="+clients, joinThem+"="+strings.Join(join, " "))
-		p.cmd.Stderr = os.Stderr
-		p.cmd.Cancel = func() error { return p.stdin.Close() }
-		p.cmd.WaitDelay = 5 * time.Second
-		out, err := p.cmd.StdoutPipe()
-		if err != nil {
+		p := new(peer)
+		if p.Process, err = child.Start(asPeer+"="+clients, joinThem+"="+strings.Join(join, " ")); err != nil {
 			return peers, err
 		}
-		if p.stdin, err = p.cmd.StdinPipe(); err != nil {
-			return peers, err
-		}
-		if err := p.cmd.Start(); err != nil {
-			return peers, err
-		}
+		context.AfterFunc(ctx, p.Stop)
 		peers = append(peers, p)
-		line, err := bufio.NewReader(out).ReadString('\n')
+		line, err := bufio.NewReader(p.Stdout).ReadString('\n')
 		if err != nil {
 			return peers, fmt.Errorf("peer %d did not start", i+1)
 		}
@@ -98,12 +82,9 @@ func startPeers(ctx context.Context, fixed bool) (peers []*peer, err error) {
 	return peers, nil
 }
 
-func (p *peer) kill() { p.cmd.Process.Kill() }
-
 // endPeers ends the peers that run.
 func endPeers(peers []*peer) {
 	for _, p := range peers {
-		p.stdin.Close()
-		p.cmd.Wait()
+		p.Stop()
 	}
 }

@@ -95,7 +95,7 @@ func start(ctx context.Context, c *cluster) error {
 	fmt.Printf("%-6s %-17s %8s %18s %17s\n", "peer", "address", "process", "primary of shards", "copies of shards")
 	for _, p := range c.peers {
 		s := p.latest()
-		fmt.Printf("%-6s %-17s %8d %18d %17d\n", p.name, s.Addr, p.cmd.Process.Pid, s.Primary, s.Owned)
+		fmt.Printf("%-6s %-17s %8d %18d %17d\n", p.name, s.Addr, p.child.Pid, s.Primary, s.Owned)
 	}
 	printHead()
 	return nil

@@ -6,11 +6,12 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"slices"
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/peercache/peercache/examples/internal/child"
 )
 
 // A cluster is the peers as their parent sees them.
@@ -24,8 +25,7 @@ type cluster struct {
 // A process is one peer as its parent sees it.
 type process struct {
 	name    string
-	cmd     *exec.Cmd
-	stdin   io.WriteCloser
+	child   *child.Process
 	reports chan report   // of orders that were carried out
 	changed chan struct{} // holds a token after the status changed
 	ended   chan struct{}
@@ -37,31 +37,19 @@ type process struct {
 // start starts this program again as a peer that joins those which run, and
 // returns once it is ready.
 func (c *cluster) start(ctx context.Context, name string) (*process, error) {
-	self, err := os.Executable()
-	if err != nil {
-		return nil, err
-	}
 	var join []string
 	for _, p := range c.peers {
 		join = append(join, p.latest().Addr)
 	}
-	p := &process{
-		name: name, cmd: exec.Command(self),
-		reports: make(chan report, 1), changed: make(chan struct{}, 1), ended: make(chan struct{}),
-	}
-	p.cmd.Env = append(os.Environ(), asPeer+"="+name, asPeer+"_JOIN="+strings.Join(join, " "))
-	p.cmd.Stderr = os.Stderr
-	if p.stdin, err = p.cmd.StdinPipe(); err != nil {
-		return nil, err
-	}
-	stdout, err := p.cmd.StdoutPipe()
+	started, err := child.Start(asPeer+"="+name, asPeer+"_JOIN="+strings.Join(join, " "))
 	if err != nil {
-		return nil, err
-	}
-	if err := p.cmd.Start(); err != nil {
 		return nil, fmt.Errorf("peer %s: %w", name, err)
 	}
-	go p.listen(stdout, c)
+	p := &process{
+		name: name, child: started,
+		reports: make(chan report, 1), changed: make(chan struct{}, 1), ended: make(chan struct{}),
+	}
+	go p.listen(started.Stdout, c)
 	c.peers = append(c.peers, p)
 	return p, p.wait(ctx, "start", func(s status) bool { return s.Addr != "" })
 }
@@ -135,7 +123,7 @@ func (c *cluster) waitAgree(ctx context.Context, peers ...*process) error {
 // tellAll gives an order to several peers.
 func tellAll(o order, peers ...*process) error {
 	for _, p := range peers {
-		if err := json.NewEncoder(p.stdin).Encode(o); err != nil {
+		if err := json.NewEncoder(p.child.Stdin).Encode(o); err != nil {
 			return fmt.Errorf("peer %s: %w", p.name, err)
 		}
 	}
@@ -188,24 +176,19 @@ func (c *cluster) gets() (all int) {
 // kill is kill -9 of a peer.
 func (c *cluster) kill(p *process) error {
 	c.peers = slices.DeleteFunc(c.peers, func(q *process) bool { return q == p })
-	err := p.cmd.Process.Kill()
-	<-p.ended
-	p.cmd.Wait()
+	err := p.child.Signal(os.Kill)
+	<-p.ended // all its output has been read
+	p.child.Kill()
 	return err
 }
 
 // end lets all peers leave and waits until they have.
 func (c *cluster) end() {
 	for _, p := range c.peers {
-		p.stdin.Close()
+		p.child.Stdin.Close()
 	}
 	for _, p := range c.peers {
-		select {
-		case <-p.ended:
-		case <-time.After(5 * time.Second):
-			p.cmd.Process.Kill()
-			<-p.ended
-		}
-		p.cmd.Wait()
+		p.child.Stop()
+		<-p.ended
 	}
 }
