@@ -13,7 +13,8 @@ import (
 // changes its metadata, gossip wakes Node.loop, which installs a new view (ring.go).
 //
 // This file also handles the two cases in which the other members may have removed
-// this node although it is alive: a pause of the process, and a false death.
+// this node although it is alive: a pause of the process, and a false positive of
+// the failure detector.
 
 // A Heartbeat sets how members watch each other. The zero Heartbeat takes a
 // dead peer out of every member's table within 3 seconds. All members should

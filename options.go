@@ -30,21 +30,22 @@ type Options[V any] struct {
 	// same process, but not its deadline. A load that has started continues after
 	// its callers have left, and its value is stored. ctx ends when LoadTimeout
 	// passes, when the cache is closed, or when the key is written, deleted or
-	// cleared. After a write, the waiting callers read the key again.
+	// cleared. After a write, the waiting callers read the key again. A write does not
+	// cancel a load that runs in this process because no owner is reachable, or a load
+	// whose callers have already started over five times.
 	//
-	// [ErrNotFound] says that there is no such value; any other error reaches the callers as a
-	// [*LoadError] and is not kept. A panic, or a call of runtime.Goexit, becomes such an error, a
-	// [*PanicError] in it, and is logged with its stack.
+	// Load should return [ErrNotFound] if the key does not exist. Other errors are
+	// wrapped in a [*LoadError] and are not cached. A panic or runtime.Goexit is logged
+	// with its stack and returned as a LoadError that wraps a [*PanicError].
 	//
-	// A loader may ask this cache and others for other keys, with its ctx. One that asks so for its
-	// own key, or for a key whose loader waits for its own, gets [ErrLoadCycle] at once, also when
-	// other members load some of them. With another context that is not seen, nor when two loads that
-	// were begun apart come to wait for each other: then LoadTimeout ends the wait.
+	// A loader may read other keys from any cache, and should pass ctx when it does.
+	// A read that would form a cycle returns [ErrLoadCycle], even across members. A
+	// cycle is not detected if the loader uses another context or if the loads started
+	// independently; such loads fail after LoadTimeout.
 	//
-	// A nil pointer, map or slice beside a nil error is a value like any
-	// other, and kept: for what does not exist return ErrNotFound. A value that is
-	// too large to be kept is handed out: see [Config].MaxValueBytes. Nil: Get of
-	// an absent key is ErrNotFound.
+	// A nil pointer, map or slice that is returned with a nil error is cached like any
+	// other value. A value larger than [Config].MaxValueBytes is returned but not
+	// cached. If Load and LoadMany are both nil, Get returns ErrNotFound for a missing key.
 	Load func(ctx context.Context, key string) (V, error)
 
 	// LoadMany is Load for several keys at once; it is used by GetMany, and by
@@ -57,22 +58,21 @@ type Options[V any] struct {
 	// LoadMany it is an error.
 	LoadManyMax int
 
-	// LoadTimeout bounds one load, and with it how long each caller waits for
-	// loads, all in all, even if the loader does not heed its context: all callers that
-	// share a load get its failure then, and what it returns later is dropped. One
-	// GetMany waits so long for all of its loads together. When the member that runs a
-	// load dies, the one that takes its place has what is left; how long it takes to
-	// find out does not count. Give it twice what a load may well take. 0: 30 s.
+	// LoadTimeout limits the duration of a load, and the total time that a Get or
+	// GetMany waits for loads, even if the loader ignores its context. On timeout, all
+	// waiting callers get an error and a later result is discarded. If the loading
+	// member fails, its successor gets the remaining time, not counting failure
+	// detection. Set it to twice the longest expected load. If zero, it is 30 seconds.
 	//
 	// Calls of a loader that ignores its context are limited. A member runs at most
-	// four calls for a key at a time. Once a call has exceeded LoadTimeout, the next
-	// call for the key is delayed by an exponential backoff that starts at
-	// LoadTimeout and ends at a minute, or at LoadTimeout if that is longer.
+	// four concurrent calls for a key until a call exceeds LoadTimeout. After that,
+	// further calls start with an exponential backoff from LoadTimeout up to a minute
+	// or LoadTimeout, whichever is longer, even if earlier calls have not returned.
 	LoadTimeout time.Duration
 
-	// MaxLoads bounds how many calls of Load and LoadMany run at a time on this node, and so what
-	// the source of the values has to bear. 0: no bound but [Config].MaxLoads, which holds for all
-	// caches together. One call of LoadMany counts as one. A load counts on the member that runs it.
+	// MaxLoads limits the concurrent calls of Load and LoadMany for this cache on this
+	// node. A call of LoadMany counts as one call. If zero, only [Config].MaxLoads
+	// applies, which all caches share.
 	//
 	// Further loads are queued, which counts against their LoadTimeout; see
 	// [CacheStats].LoadsQueued. The queue is first in, first out while it is short.

@@ -11,8 +11,8 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// This file has the write operations of a Cache. Each of them builds Writes and
-// passes them to Cache.write, which hands them to the engine of the cache.
+// This file has the write operations of a Cache. All except Clear go through
+// Cache.write, which passes them to the engine of the cache.
 //
 // In an Available cache, this node coordinates the write: it sends the write to
 // the key's primary, retries, and fails over to a replica. The primary assigns a
@@ -23,15 +23,16 @@ import (
 // Set stores a value. When it returns nil, every live owner of the key has the
 // value. v must not be modified until Set returns.
 //
-// The error is [ErrTooLarge], [ErrConflict] (with [IfAbsent] or [IfVersion]), a
+// Set fails if an option is invalid or v cannot be encoded. Its other errors are
+// [ErrTooLarge], [ErrFull], [ErrConflict] (with [IfAbsent] or [IfVersion]), a
 // [*PartialWriteError] if an owner did not confirm in time, [ErrUnavailable],
-// [ErrClosed], or the error of ctx.
+// [ErrClosed], and the error of ctx.
 //
 // After [ErrUnavailable], [ErrClosed] or the end of ctx, the write may have taken
 // effect or may still do so. It never overwrites a write, Delete or Clear that the
-// same Node starts after Set has returned. It can overwrite a write that another
-// process makes in the next few seconds; use [IfVersion] to rule that out. See
-// docs/CONSISTENCY.md.
+// same Node starts after Set has returned. It may overwrite a later write of
+// another process, unless this Set uses [IfVersion]. See docs/CONSISTENCY.md for the
+// time limits.
 func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) error {
 	o, err := c.setOptions(opts)
 	if err != nil {
@@ -156,9 +157,11 @@ func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) err
 }
 
 // Clear removes all keys of the cache in the whole cluster. A value that is
-// written while Clear runs may or may not be removed. A value that is written
-// after Clear has returned nil is never removed. The errors are those of
-// [Cache.Set], and so is the effect of a call that has failed.
+// written while Clear runs may or may not be removed. If Clear returns nil, it does
+// not affect values that are written afterwards.
+//
+// Clear returns the same errors as [Cache.Set]. A Clear that has failed may have
+// removed some or all keys, or may still do so; see docs/CONSISTENCY.md.
 func (c *Cache[V]) Clear(ctx context.Context) error {
 	err := c.refuseWrite(ctx)
 	if err == nil {

@@ -233,3 +233,27 @@ func TestGetManyListsADuplicateKeyOnce(t *testing.T) {
 		synctest.Wait()
 	})
 }
+
+// The keys of a Linearizable GetMany succeed, fail and are cancelled independently.
+func TestLinearizableGetManyKeepsLoadsApart(t *testing.T) {
+	bubble(t, func(t *testing.T) {
+		var cancelled atomic.Int64
+		c := peercachetest.NewCluster(t, 3, agreeing)
+		cache := newLinear(t, "things", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+			if key == "slow" {
+				<-ctx.Done()
+				cancelled.Add(1)
+			}
+			return "value", ctx.Err()
+		}}, c.Nodes...)[0]
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		values, err := cache.GetMany(ctx, []string{"slow", "a", "b"})
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Equal(t, map[string]string{"a": "value", "b": "value"}, values)
+
+		require.NoError(t, cache.Delete(t.Context(), "slow"))
+		time.Sleep(time.Second)
+		require.EqualValues(t, 1, cancelled.Load())
+	})
+}

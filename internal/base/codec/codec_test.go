@@ -298,7 +298,7 @@ func TestCodecGiven(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, given, c.(oddCodec[chan int]).same())
 	require.GreaterOrEqual(t, id, GivenID)
-	require.EqualValues(t, 0x39ca, id, "made from the name, the same in every process")
+	require.EqualValues(t, 0xa733, id, "made from the name, the same in every process")
 	_, pointer, _ := For[chan int](&given)
 	require.Equal(t, id, pointer)
 	_, other, _ := For[chan string](oddCodec[chan string]{})

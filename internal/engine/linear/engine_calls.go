@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/read"
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -49,7 +50,7 @@ type loader func(ctx context.Context, key string) protocol.Loaded
 func (s *Engine) Find(ctx context.Context, sp *store.Space, key string, load bool) read.Result {
 	began := s.Local.Pauses.Moment()
 	r := s.find(ctx, sp, key, load, func(loading context.Context, key string) protocol.Loaded {
-		return s.Loader.Call(loading, ctx, sp, []string{key})[0]
+		return s.Loader.Begin(loading, sp, key)[0].Wait(loading, ctx)
 	})
 	s.Reader.Took(sp, began, r)
 	sp.NoteRead(key, 1)
@@ -57,17 +58,18 @@ func (s *Engine) Find(ctx context.Context, sp *store.Space, key string, load boo
 }
 
 // FindMany is Find for several keys. The loader gets those together that have no value.
-func (s *Engine) FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []read.Result {
+func (s *Engine) FindMany(ctx context.Context, sp *store.Space, keys []string, mayLoad bool) []read.Result {
 	began := s.Local.Pauses.Moment()
 	results := make([]read.Result, len(keys))
-	loads := context.WithoutCancel(ctx)
-	b := &batch{open: len(keys), wanted: make(map[string]chan protocol.Loaded), load: func(keys []string) []protocol.Loaded {
-		return s.Loader.Call(loads, ctx, sp, keys)
+	b := &batch{open: len(keys), wanted: make(map[string]chan load.Pending), load: func(keys ...string) []load.Pending {
+		return s.Loader.Begin(ctx, sp, keys...)
 	}}
 	each(len(keys), func(i int) {
 		leave := sync.OnceFunc(b.leave)
 		defer leave()
-		results[i] = s.find(ctx, sp, keys[i], load, func(ctx context.Context, key string) protocol.Loaded { return b.await(ctx, key, leave) })
+		results[i] = s.find(ctx, sp, keys[i], mayLoad, func(loading context.Context, key string) protocol.Loaded {
+			return b.add(key, leave).Wait(loading, ctx)
+		})
 	})
 	s.Reader.Took(sp, began, results...)
 	for _, key := range keys {
@@ -149,20 +151,21 @@ const gatherTime = 2 * time.Millisecond
 
 // A batch gathers the keys that one call has to load.
 type batch struct {
-	load func(keys []string) []protocol.Loaded
+	load func(keys ...string) []load.Pending
 
 	mu     sync.Mutex
-	open   int                             // guarded by mu; keys of the call that may come to be loaded
-	wanted map[string]chan protocol.Loaded // guarded by mu; those that wait for it
+	open   int                          // guarded by mu; keys of the call that may come to be loaded
+	wanted map[string]chan load.Pending // guarded by mu; those that wait for it
 }
 
-// await returns what was loaded for a key, together with others. leave notes that it is not open any more.
-func (b *batch) await(ctx context.Context, key string, leave func()) protocol.Loaded {
-	made := make(chan protocol.Loaded, 1)
+// add adds a key to the batch and returns its load, once the batch has begun. leave
+// records that the batch no longer has to wait for the key.
+func (b *batch) add(key string, leave func()) load.Pending {
+	made := make(chan load.Pending, 1)
 	b.mu.Lock()
 	if b.wanted[key] != nil { // the call has the key twice
 		b.mu.Unlock()
-		return b.load([]string{key})[0]
+		return b.load(key)[0]
 	}
 	b.wanted[key] = made
 	first := len(b.wanted) == 1
@@ -171,12 +174,7 @@ func (b *batch) await(ctx context.Context, key string, leave func()) protocol.Lo
 		time.AfterFunc(gatherTime, b.begin)
 	}
 	leave()
-	select {
-	case loaded := <-made:
-		return loaded
-	case <-ctx.Done(): // the load of this key has been invalidated
-		return protocol.Loaded{Err: ctx.Err()}
-	}
+	return <-made
 }
 
 // leave notes that a key has a value, or waits to be loaded.
@@ -194,7 +192,7 @@ func (b *batch) leave() {
 func (b *batch) begin() {
 	b.mu.Lock()
 	wanted := b.wanted
-	b.wanted = make(map[string]chan protocol.Loaded)
+	b.wanted = make(map[string]chan load.Pending)
 	b.mu.Unlock()
 	if len(wanted) == 0 {
 		return
@@ -203,7 +201,7 @@ func (b *batch) begin() {
 	for key := range wanted {
 		keys = append(keys, key)
 	}
-	for i, loaded := range b.load(keys) {
+	for i, loaded := range b.load(keys...) {
 		wanted[keys[i]] <- loaded
 	}
 }

@@ -33,9 +33,9 @@ import (
 
 const (
 	// MaxRestarts is how often invalidations can make a request start over. After
-	// that its flight is no longer cancelled, and the request gets the loaded value
-	// without it being stored. Otherwise a key that is deleted more often than it
-	// can be loaded would never be read.
+	// that its flight is no longer cancelled. The request gets the loaded value,
+	// which is stored only if the flight is still valid. Otherwise a key that is
+	// deleted more often than it can be loaded would never be read.
 	MaxRestarts = 5
 
 	// delegationTimeout is how long a delegated flight without waiters remains, for
@@ -47,8 +47,9 @@ const (
 )
 
 var (
-	// ErrNoLoader reports that the cache has been closed in this process. It is not
-	// sent to peers, which may have a loader of their own.
+	// ErrNoLoader reports that this process has no loader for the cache, usually
+	// because the cache has been closed. It is not sent to peers, which may have a
+	// loader of their own.
 	ErrNoLoader = fmt.Errorf("%w: the cache", protocol.ErrClosed)
 
 	errInvalidated = errors.New("peercache: load invalidated by a write")
@@ -107,10 +108,10 @@ const (
 	// Fallback loads for this process only, because no owner is reachable. The
 	// value is not stored.
 	Fallback
-	// Fresh is like Fallback, but does not share a load that began before the
-	// request. No write invalidates these loads, so the value could be stale.
+	// Fresh is like Fallback, but never joins a load that began before the request.
+	// Writes do not invalidate local loads, so an earlier load could be stale.
 	Fresh
-	// private loads are not shared; see Loader.Call.
+	// private loads are not shared; see Pending.
 	private
 )
 
@@ -227,32 +228,38 @@ func (l *Loader) Load(ctx context.Context, sp *store.Space, keys []string, req R
 	return results
 }
 
-// Call calls the loader for a caller that stores the values elsewhere, and
-// returns the outcomes in the order of keys. The loads are not shared.
-//
-// A load that is still queued when wanted ends is dropped. A load that has
-// started ends early only if ctx does.
-func (l *Loader) Call(ctx, wanted context.Context, sp *store.Space, keys []string) []protocol.Loaded {
-	flights := make([]*flight, len(keys))
+// A Pending is a load for a caller that stores the value elsewhere. It is not
+// shared with other callers.
+type Pending struct {
+	loader *Loader
+	flight *flight
+}
+
+// Begin starts to load keys, with as few calls of the loader as possible. The
+// loader's context has the values of ctx. The caller must call Wait on each result.
+func (l *Loader) Begin(ctx context.Context, sp *store.Space, keys ...string) []Pending {
+	flights, pending := make([]*flight, len(keys)), make([]Pending, len(keys))
 	for i, key := range keys {
 		flights[i] = l.join(ctx, cacheKey{sp, key}, private, false)
+		pending[i] = Pending{l, flights[i]}
 	}
-	defer context.AfterFunc(ctx, func() {
-		for _, f := range flights {
-			l.end(f, Result{Err: ctx.Err()})
-		}
-	})()
-	outcomes := make([]protocol.Loaded, len(keys))
-	for i, r := range l.await(wanted, sp, flights, Request{Batch: len(keys) > 1}) {
-		// A flight that has outlived its waiter was running.
-		if <-flights[i].ctx.Done(); flights[i].result.Err != errAbandoned {
-			r = flights[i].result
-		}
-		if outcomes[i].Err = r.Err; r.Err == nil {
-			outcomes[i] = *r.Loaded
-		}
+	l.startUnclaimed(ctx, sp, flights, len(keys) > 1)
+	return pending
+}
+
+// Wait returns the outcome of the load. A load that is still queued when wanted
+// ends is dropped. A load that has started is cancelled only if ctx ends.
+func (p Pending) Wait(ctx, wanted context.Context) protocol.Loaded {
+	l, f := p.loader, p.flight
+	defer context.AfterFunc(ctx, func() { l.end(f, Result{Err: ctx.Err()}) })()
+	r := l.await(wanted, f.space, []*flight{f}, Request{})[0]
+	if <-f.ctx.Done(); f.result.Err != errAbandoned { // it may have outlived its waiter
+		r = f.result
 	}
-	return outcomes
+	if r.Err != nil {
+		return protocol.Loaded{Err: r.Err}
+	}
+	return *r.Loaded
 }
 
 // join returns the flight of a key, creating it if necessary. The caller becomes
@@ -352,9 +359,9 @@ func (l *Loader) unlistLocked(f *flight) {
 	}
 }
 
-// await starts the flights that nobody has started, waits for all flights and
-// leaves them.
-func (l *Loader) await(ctx context.Context, sp *store.Space, flights []*flight, req Request) []Result {
+// startUnclaimed starts the flights that nobody has started, if this process has a
+// loader, and reports which flights these were.
+func (l *Loader) startUnclaimed(ctx context.Context, sp *store.Space, flights []*flight, useLoadMany bool) []bool {
 	claimed := make([]bool, len(flights))
 	if face := sp.Loader(); face != nil {
 		var batch []*flight
@@ -365,8 +372,15 @@ func (l *Loader) await(ctx context.Context, sp *store.Space, flights []*flight, 
 			default:
 			}
 		}
-		l.start(ctx, face, sp, batch, req.Batch)
+		l.start(ctx, face, sp, batch, useLoadMany)
 	}
+	return claimed
+}
+
+// await starts the flights that nobody has started, waits for all flights and
+// leaves them.
+func (l *Loader) await(ctx context.Context, sp *store.Space, flights []*flight, req Request) []Result {
+	claimed := l.startUnclaimed(ctx, sp, flights, req.Batch)
 
 	// A queued request fails shortly before its deadline. Its caller, who may be on
 	// another member, then learns the reason instead of only timing out.

@@ -94,7 +94,7 @@ func (rd *Reader) loadDelegated(request context.Context, sp *store.Space, key st
 	rd.local.Go(func(life context.Context) {
 		defer cancel()
 		defer context.AfterFunc(life, cancel)()
-		outcome := rd.loader.Call(ctx, request, sp, []string{key})[0]
+		outcome := rd.loader.Begin(ctx, sp, key)[0].Wait(ctx, request)
 		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad)
 		if !dropped && ctx.Err() == nil {
 			rd.deliver(ctx, owner, &protocol.Lent{Cache: sp.Name, Key: key, Flight: flight, Loaded: outcome})

@@ -20,8 +20,9 @@ var errAborted = fmt.Errorf("%w: the write was aborted by its sender", protocol.
 // abandon records a request that owner may still execute within ttl. keys is nil
 // for a Clear. See package fence.
 func (wr *Writer) abandon(owner ring.Member, sp *store.Space, keys []string, ops []uint64, ttl time.Duration) *fence.Abandoned {
-	// Always attempt an abort: clocks are inexact, and an owner that has begun the
-	// request continues until it learns that the sender has left.
+	// Keep ttl positive, so that an abort is attempted even after the deadline. Clocks
+	// may be skewed, and an owner that has started the request continues until it
+	// sees the cancellation.
 	ttl = max(ttl, wr.local.Times.Silence)
 	req := mux.Request{Op: protocol.OpAbort, Body: protocol.EncodeAttempts(ops)}
 	a := &fence.Abandoned{Cache: sp.Name, Keys: keys, TTL: ttl, Abort: func(ctx context.Context) error {

@@ -13,7 +13,9 @@ import (
 // floorsShare bounds the floors of caches and keys to one part in so many of MaxBytes.
 const floorsShare = 32
 
-// forgotten has the GC floors of a shard.
+// forgotten holds the GC watermarks of a shard. When a tombstone or another entry
+// expires or is evicted, the watermark rises to its version, so that an older value
+// of the key is still refused.
 type forgotten struct {
 	mu     sync.Mutex     // may be taken under the locks of the bytestore.Store, and no lock under it
 	floors version.Floors // guarded by mu

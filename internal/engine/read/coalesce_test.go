@@ -1,0 +1,82 @@
+package read
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/local"
+)
+
+// A coalescing has one request in flight, and callers that have arrived after it.
+type coalescing struct {
+	fetches  *fetches
+	key      fetchKey
+	requests atomic.Int64 // sent on behalf of the callers
+	results  chan Result
+}
+
+const coalescedCallers = 5
+
+func startCoalescing(ctx context.Context, t *testing.T) *coalescing {
+	member := local.New(local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 5 * time.Second})
+	t.Cleanup(member.Tasks.End)
+	c := &coalescing{fetches: newFetches(&Reader{local: member}), results: make(chan Result, coalescedCallers)}
+	require.True(t, c.fetches.enter(0, c.key))
+	require.False(t, c.fetches.enter(0, c.key))
+	for range coalescedCallers {
+		go func() {
+			c.results <- c.fetches.share(ctx, 0, c.key, 0, func(context.Context) Result {
+				c.requests.Add(1)
+				return resultOf(protocol.Entry{Value: []byte("new")})
+			})
+		}()
+	}
+	synctest.Wait()
+	return c
+}
+
+// The request in flight may have been answered before a write that the callers know of.
+func TestCallersShareTheNextRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startCoalescing(t.Context(), t)
+		require.Zero(t, c.requests.Load())
+		c.fetches.leave(0, c.key, resultOf(protocol.Entry{Value: []byte("old")}))
+		for range coalescedCallers {
+			require.Equal(t, "new", string((<-c.results).Entry.Value))
+		}
+		require.EqualValues(t, 1, c.requests.Load())
+	})
+}
+
+func TestCallersShareAFailedLoad(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := startCoalescing(t.Context(), t)
+		c.fetches.leave(0, c.key, Result{Err: &protocol.LoadError{Err: errors.New("database down")}})
+		for range coalescedCallers {
+			require.ErrorIs(t, (<-c.results).Err, protocol.ErrLoad)
+		}
+		require.Zero(t, c.requests.Load())
+	})
+}
+
+func TestNoRequestIsSentForCallersThatHaveLeft(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithCancel(t.Context())
+		c := startCoalescing(ctx, t)
+		cancel()
+		c.fetches.leave(0, c.key, Result{})
+		for range coalescedCallers {
+			require.ErrorIs(t, (<-c.results).Err, context.Canceled)
+		}
+		require.Zero(t, c.requests.Load())
+		require.True(t, c.fetches.enter(0, c.key))
+	})
+}
