@@ -172,3 +172,29 @@ func TestAbandonedClearSparesWritesOfOtherProcesses(t *testing.T) {
 		})
 	}
 }
+
+// A request is refused if it arrives after the primary has forgotten its abort, or
+// has forgotten that a retry of it succeeded.
+func TestVeryLateWriteIsRefused(t *testing.T) {
+	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
+		for _, cancelled := range []bool{false, true} {
+			t.Run(fmt.Sprint(consistency, "/cancelled ", cancelled), func(t *testing.T) {
+				bubble(t, func(t *testing.T) {
+					client, members := startSlowClient(t, consistency)
+					client.delay(20 * time.Second)
+					ctx, cancel := context.WithCancel(t.Context())
+					defer cancel()
+					if cancelled {
+						time.AfterFunc(10*time.Millisecond, cancel)
+					}
+					time.AfterFunc(20*time.Millisecond, client.reconnect)
+					require.Equal(t, cancelled, client.cache.Set(ctx, "key", "first") != nil)
+					time.Sleep(time.Second)
+					require.NoError(t, client.cache.Set(t.Context(), "key", "second"))
+					time.Sleep(30 * time.Second)
+					getAll(t, 1, "key", "second", members...)
+				})
+			})
+		}
+	}
+}

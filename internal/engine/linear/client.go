@@ -145,7 +145,7 @@ func (l *Caches) submit(ctx context.Context, q *protocol.Change) (v protocol.Sta
 		if to.Incarnation == l.Incarnation {
 			return l.change(ctx, new(*q)), nil // a copy, because the attempt may outlive this call
 		}
-		return l.answerOf(ctx, to, protocol.OpChange, q.Append(nil))
+		return l.sendChange(ctx, p, to, q)
 	}, func(a *protocol.Answer) error {
 		v, state = a.Cell.Stamp, answered
 		return a.Err

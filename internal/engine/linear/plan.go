@@ -2,6 +2,7 @@ package linear
 
 import (
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/peercache/peercache/internal/engine/group"
@@ -13,7 +14,8 @@ import (
 // A plan is what follows for keys from what the group has agreed on. It is immutable.
 type plan struct {
 	*protocol.Group
-	epochs []epoch // as those of the group
+	epochs []epoch  // as those of the group
+	clocks sync.Map // of clockReading, by the incarnation of a primary
 }
 
 // An epoch has the owners of one.

@@ -24,7 +24,10 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 		var q protocol.Change
 		if q, err = protocol.ReadChange(req.Body); err == nil {
 			q.Value = slices.Clone(q.Value) // it outlives the request
-			a := l.change(ctx, &q)
+			a := protocol.Answer{Kind: protocol.AnswerExpired, Clock: l.Clock.Elapsed()}
+			if !l.isExpired(&q) {
+				a = l.change(ctx, &q)
+			}
 			body = a.Append(nil)
 		}
 	case protocol.OpHold:

@@ -193,6 +193,7 @@ const (
 	AnswerWorks   // it takes a moment: the asker asks again
 	AnswerFailed  // an error follows
 	AnswerDone    // the version of the cell is that of the change
+	AnswerExpired // Change.Sent is too long ago; the receiver's clock follows
 	answers
 )
 
@@ -202,6 +203,7 @@ type Answer struct {
 	Epoch uint64
 	Cell  Cell
 	Err   error
+	Clock time.Duration // of AnswerExpired
 }
 
 // Append appends the reply.
@@ -212,6 +214,8 @@ func (a *Answer) Append(b []byte) []byte {
 		b = a.Cell.Append(b)
 	case AnswerFailed:
 		b = AppendError(b, a.Err)
+	case AnswerExpired:
+		b = wire.AppendDuration(b, a.Clock)
 	}
 	return b
 }
@@ -225,6 +229,8 @@ func ReadAnswer(body []byte) (a Answer, err error) {
 		r.Fail("answer")
 	case slices.Contains([]uint8{AnswerCell, AnswerLoad, AnswerLoading, AnswerDone}, a.Kind):
 		a.Cell = readCell(&r)
+	case a.Kind == AnswerExpired:
+		a.Clock = r.Duration()
 	case a.Kind == AnswerFailed:
 		if a.Err = ReadError(&r); a.Err == nil {
 			r.Fail("error of nothing")
@@ -244,6 +250,7 @@ type Change struct {
 	KeepTTL bool            // it expires when the value before does
 	Load    uint64          // the load that made the value; 0: none did
 	Failed  error           // what became of the load instead
+	Sent    time.Duration   // a lower bound of the receiver's monotonic clock when this was sent
 }
 
 // Append appends the body.
@@ -253,14 +260,15 @@ func (q *Change) Append(b []byte) []byte {
 	b = wire.AppendBool(wire.AppendBool(b, q.Again), q.Cond)
 	b = AppendVersion(b, q.Base)
 	b = wire.AppendBool(b, q.KeepTTL)
-	return AppendError(wire.AppendUint64(b, q.Load), q.Failed)
+	b = AppendError(wire.AppendUint64(b, q.Load), q.Failed)
+	return wire.AppendDuration(b, q.Sent)
 }
 
 // ReadChange reads it. The value is a part of the body.
 func ReadChange(body []byte) (q Change, err error) {
 	r := wire.NewReader(body)
 	q = Change{Epoch: r.Uvarint(), Cell: readCell(&r), Again: r.Bool(), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), Load: r.Uint64()}
-	q.Failed = ReadError(&r)
+	q.Failed, q.Sent = ReadError(&r), r.Duration()
 	return q, r.End()
 }
 

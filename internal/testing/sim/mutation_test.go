@@ -60,6 +60,9 @@ var table = []mutation{
 	{name: "2 a clear is aborted before it fails over", test: []string{"./test", "TestClearOverABrokenConnection"}, edits: []edit{
 		{"internal/engine/replication/clear.go", "&& call.Sent {", "&& call == nil {"},
 	}},
+	{name: "linear: a request that is too old is refused", test: []string{"./test", "TestVeryLateWrite"}, edits: []edit{
+		{"internal/engine/linear/serve.go", "if !l.isExpired(&q) {", "if true {"},
+	}},
 	{name: "2 an operation has one id", plan: "links", seeds: 300, edits: []edit{
 		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},
 	}},
