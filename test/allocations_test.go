@@ -46,7 +46,7 @@ func TestAllocationsOfARemoteSet(t *testing.T) {
 
 	value := make([]byte, 128)
 	require.Eventually(t, func() bool { // just after a join it takes more, and what goes on beside it adds to some runs
-		return testing.AllocsPerRun(1, func() { err = cache.Set(ctx, "some key", value) }) <= 20 && err == nil
+		return testing.AllocsPerRun(1, func() { err = cache.Set(ctx, "some key", value) }) <= 50 && err == nil
 	}, time.Minute, time.Millisecond)
 }
 

@@ -3,6 +3,7 @@ package test
 import (
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -25,7 +26,7 @@ func abandonCaches(t *testing.T, n *peercache.Node, prefix string, count int) {
 
 func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) { // not in parallel, because it measures the heap
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 16 << 20 })
 		abandonCaches(t, c.Nodes[0], "warm-up ", 10)
 		before := heap()

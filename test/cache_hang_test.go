@@ -402,7 +402,7 @@ func TestLoadsThatHangWithoutAnOwner(t *testing.T) {
 		c.Kill(1)
 		wait.Wait()
 		require.Less(t, time.Since(began), hangTimeout+3*time.Second, "until the dead are known to be so, and what is left of LoadTimeout")
-		require.LessOrEqual(t, h.calls.Load(), int64(2))
+		require.LessOrEqual(t, h.calls.Load(), int64(3), "one load, and one more for each owner that dies")
 	})
 }
 

@@ -90,10 +90,12 @@ func TestRestartOfAllProcesses(t *testing.T) {
 			for _, p := range peers {
 				fmt.Fprintln(p.in, "read")
 				part := -1
+				var output strings.Builder
 				for part < 0 && p.out.Scan() {
+					fmt.Fprintln(&output, p.out.Text())
 					fmt.Sscanf(p.out.Text(), "loaded %d", &part)
 				}
-				require.GreaterOrEqual(t, part, 0)
+				require.GreaterOrEqual(t, part, 0, "the process has exited:\n%s", &output)
 				loaded += part
 			}
 			return loaded
