@@ -76,6 +76,7 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 		require.NoError(t, st.Spaces.Claim("cache", func(sp *store.Space) *store.Face { f.sp = sp; return f.face }))
 		test(f)
 		time.Sleep(time.Hour)
+		synctest.Wait()
 		require.Zero(t, f.InFlight())
 		require.Empty(t, f.Loader.calls.byKey)
 		member.Tasks.End()
