@@ -61,7 +61,7 @@ func (s *slowClient) delay(d time.Duration) {
 
 // reconnect closes the connections, and makes new connections fast.
 func (s *slowClient) reconnect() {
-	s.delay(0)
+	defer s.delay(0) // last, so that the members see the close as late as the data
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, conn := range s.conns {
@@ -145,7 +145,7 @@ func TestClearOverABrokenConnectionTakesEffectOnce(t *testing.T) {
 		t.Run(consistency.String(), func(t *testing.T) {
 			bubble(t, func(t *testing.T) {
 				client, members := startSlowClient(t, consistency)
-				client.delay(200 * time.Millisecond)
+				client.delay(time.Second)
 				time.AfterFunc(10*time.Millisecond, client.reconnect)
 				require.NoError(t, client.cache.Clear(t.Context()))
 				requireWritesSurvive(t, members[0])

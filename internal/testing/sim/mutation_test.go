@@ -51,7 +51,7 @@ var table = []mutation{
 		{"internal/engine/replication/coordinator.go", "w.until != 0 && now > w.until", "w.until != 0 && now > w.until && false"},
 		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if o.findLocked(id) != nil && !o.byID[id].copied {\n\t\treturn nil\n\t}"},
 	}},
-	{name: "2 a clear that comes late is refused", test: []string{"./test", "TestClearThatComesLate"}, edits: []edit{
+	{name: "2 a clear that comes late is refused", test: []string{"./test", "TestAbandonedClearSpares"}, edits: []edit{
 		{"internal/engine/replication/clear.go", "floor.Time > until", "floor.Time == 0"},
 	}},
 	{name: "2 a write first aborts abandoned writes of its key", test: []string{"./test", "TestAbandonedWriteDoesNotOvertake"}, edits: []edit{
@@ -140,7 +140,7 @@ var table = []mutation{
 	}},
 	{name: "7 a write waits for its owners", plan: "crash", seeds: 40, edits: []edit{
 		{"internal/engine/replication/deliver.go", "if d.quiet && d.to.Former {", "if d.quiet || !d.quiet {"},
-		{"internal/engine/replication/deliver.go", "if d.first = rest; rest != nil {\n\t\treturn false", "if d.first = rest; rest != nil {\n\t\tr.start(d)\n\t\treturn true"},
+		{"internal/engine/replication/deliver.go", "&& r.tryInline(ctx, d) {", "&& d == nil {"},
 	}},
 	{name: "7 the tables are read again before a write is acknowledged", test: []string{"./test", "TestAcknowledgedWriteIsWhere"}, edits: []edit{
 		{"internal/engine/replication/deliver.go", "deliveries, outcome)\n\t\tif ctx.Err() != nil {", "deliveries, outcome)\n\t\tif ctx != nil {"},
