@@ -139,18 +139,18 @@ func Existing[V any](n *Node, name string) (*Cache[V], error) {
 // Node returns the node that the cache was made on.
 func (c *Cache[V]) Node() *Node { return c.n }
 
-// Close gives the cache up on this node, so that [New] can make one of its name again, with other
-// options and another loader. Calls after it return [ErrClosed], and so do those that wait for a
-// load of this process. The loader is not called any more once Close has returned.
+// Close closes the cache on this node, so that [New] can create a cache of the same
+// name with other options. Later calls return [ErrClosed], as do calls that are
+// waiting for a load in this process. The loader is not called after Close returns.
 //
-// What the cluster holds of the cache stays, for the other members that have it and for the next one
-// of its name; what nobody uses goes when there is need of room, or by [Cache.Clear] before Close.
-// This node goes on to hold its share, within MaxBytes until another member tells another bound. The
-// counters of [Cache.Stats] go on in the next cache.
+// The entries stay in the cluster until they expire or are evicted; call
+// [Cache.Clear] first to remove them. This node keeps storing its share of them,
+// within MaxBytes until another member announces a different limit. The counters of
+// [Cache.Stats] continue in the next cache of the same name.
 //
-// Contexts of loaders end. Close waits a second for those that have not returned, then logs a
-// warning and leaves them alone: what they return is dropped. So a loader may call it. It returns
-// nil; further calls wait for the first one to end.
+// Close cancels the contexts of running loaders and waits up to a second for them.
+// After that it logs a warning and discards their results, so a loader may call
+// Close. Close returns nil; concurrent calls wait for the first call to finish.
 func (c *Cache[V]) Close() error {
 	c.ending.Do(func() {
 		c.end()
@@ -243,7 +243,7 @@ func (c *Cache[V]) getPast(ctx context.Context, near uint64, key string, load bo
 	return v, SourceStore, nil // it is the caller's alone
 }
 
-// decodeOwn reads and decodes what the store holds of a key.
+// decodeOwn reads the value of a key from the local store and decodes it.
 func (c *Cache[V]) decodeOwn(hit *read.OwnHit, near uint64, key string) (v V, size int, ok bool) {
 	buf, _ := c.n.buffers.Get().(*readBuffer)
 	if buf == nil {
@@ -319,7 +319,8 @@ func (c *Cache[V]) askMany(ctx context.Context, keys []string, load bool) (resul
 	return results
 }
 
-// unlessClosed returns what was found, or else that the cache is closed.
+// unlessClosed sets the error of r to ErrClosed if r has no value and the cache has
+// been closed.
 func (c *Cache[V]) unlessClosed(r read.Result) read.Result {
 	if !r.Found && c.life.Err() != nil {
 		r.Err = ErrClosed

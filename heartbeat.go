@@ -24,9 +24,9 @@ type Heartbeat struct {
 	// goes to one other member. 0: 200 ms. At least 10 ms, at most a minute.
 	Interval time.Duration
 
-	// Timeout is about how long a member may be silent before the others
-	// take it out of the table, and how long a connection may carry nothing
-	// before it is made anew. 0: 2 s, or ten Intervals if that is longer.
+	// Timeout is roughly how long a member may be unresponsive before it is removed
+	// from the routing table, and how long a connection may be silent before it is
+	// replaced. If zero, it is 2 s or ten Intervals, whichever is longer.
 	// At least five Intervals, at most an hour.
 	Timeout time.Duration
 }
@@ -86,8 +86,9 @@ func (n *Node) calledDead() {
 	n.forgetNear()
 }
 
-// paused is called once after this node did not run for a while: the others may have taken it out of
-// their tables. All connections are closed, so that nothing they still hold is read, and the others asked anew.
+// paused is called once after the process has been paused. The other members may
+// have removed this node from their routing tables, so it closes all connections,
+// which discards buffered messages, and rejoins the cluster.
 func (n *Node) paused(d time.Duration) {
 	n.local.Log.Warn("this process did not run for a while", "duration", d)
 	n.survey.Paused(d)
@@ -102,15 +103,15 @@ func (n *Node) paused(d time.Duration) {
 	})
 }
 
-// WaitReady waits until this node is active and holds what it owns in its
-// present table, and until all other members that it knows see that table, too; a
-// client, until it knows the cluster and its members agree. After that no key is
-// loaded twice because two members see different owners.
+// WaitReady waits until this node is active, has synced the shards that it owns,
+// and all members that it knows have the same routing table. A client waits until it
+// knows the cluster and the members agree. After that, no key is loaded twice
+// because two members disagree about its owners.
 //
 // A member that sees another table, or does not answer, is waited for 5 s at most,
 // or twice Heartbeat.Timeout if that is more. A node that reaches no other is ready by
 // itself, as the first of a cluster has to be, and has said so (see [Config].Join);
-// [Node.WaitMembers] waits for others.
+// [Node.WaitMembers] waits for a minimum number of members.
 //
 // When there are [Linearizable] caches it also waits until this node may answer for them.
 //

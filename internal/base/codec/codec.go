@@ -83,7 +83,7 @@ func For[V any](given Codec[V]) (codec Codec[V], id uint16, err error) {
 	return nil, 0, fmt.Errorf("values of type %v need Options.Codec: %w", t, err)
 }
 
-// NameOf tells people what values of a codec's number are.
+// NameOf returns a human-readable name for a codec ID.
 func NameOf(id uint16) string {
 	switch id {
 	case BytesID:
