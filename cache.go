@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/base/codec"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/engine/read"
@@ -172,8 +173,8 @@ func (c *Cache[V]) Close() error {
 // A read tries these sources in order, and the functions below follow that order:
 //
 //  1. the near cache of decoded values (Get);
-//  2. the local store, if this node owns the key (getPast);
-//  3. the owners of the key, and then the loader (find).
+//  2. the local store, if this node owns the key (getSlow, getFromStore);
+//  3. the owners of the key, and then the loader (getSlow, read.Reader.Find).
 //
 // The parameter near is the hash of the key in the near cache.
 
@@ -186,7 +187,7 @@ func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
 	e, near := c.hits.Near(key)
 	switch {
 	case e == nil:
-		v, from, err := c.getPast(ctx, near, key, c.loads)
+		v, from, err := c.getSlow(ctx, near, key, c.loads)
 		return v, orNotFound(from, err)
 	case c.opts.Clone == nil:
 		return c.near.Value(e), nil // most calls end here, where each further call shows
@@ -215,14 +216,52 @@ func (c *Cache[V]) get(ctx context.Context, key string, load bool) (V, Source, e
 	if e != nil {
 		return c.handOutFrom(SourceNear, c.near.Value(e))
 	}
-	return c.getPast(ctx, near, key, load)
+	return c.getSlow(ctx, near, key, load)
 }
 
-// getPast is get past the near tier.
-func (c *Cache[V]) getPast(ctx context.Context, near uint64, key string, load bool) (v V, from Source, err error) {
+// getSlow reads a key that is not in the near cache.
+func (c *Cache[V]) getSlow(ctx context.Context, near uint64, key string, load bool) (v V, from Source, err error) {
+	if v, shared, ok := c.getFromStore(near, key); shared {
+		return c.handOutFrom(SourceStore, v)
+	} else if ok {
+		return v, SourceStore, nil
+	}
+	if err := checkKey(key); err != nil {
+		return v, SourceNone, err
+	}
+	// The token comes before all else: what is read after a write that came
+	// since then must not be kept near.
+	token := c.near.Token(near)
+	owned := c.n.shards.HoldsAll(ring.ShardOf(c.sp.Keyspace, key))
+	began := c.n.local.Clock.Elapsed()
+	start, r := c.beginRead(ctx)
+	if r.Err == nil {
+		r = c.engine.Find(ctx, c.sp, key, load, 0)
+	}
+	if c.endRead(c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
+		return v, SourceNone, c.errorOf(key, r.Err)
+	}
+	if !r.Found {
+		return v, SourceNone, nil
+	}
+	v, ok := r.Decoded.(V)
+	if !ok || r.Decoded == nil {
+		if v, err = c.decodeOwned(&r.Entry); err != nil {
+			if v, ok, err = c.replace(ctx, key, &r.Entry, load, r.Spent, err); ok {
+				from = SourceLoad
+			}
+			return v, from, err
+		}
+	}
+	c.keepNear(near, key, v, &r, owned, began, token)
+	return c.handOutFrom(Source(r.Source()), v)
+}
+
+// getFromStore reads a key from the local store. It returns false if this node
+// cannot answer by itself. shared reports that v is now also in the near cache.
+func (c *Cache[V]) getFromStore(near uint64, key string) (v V, shared, ok bool) {
 	var hit read.OwnHit
 	var size int
-	var ok bool
 	if p, raw := any(&v).(*[]byte); raw && c.tag == codec.BytesID {
 		// What the store gives is a copy already.
 		*p, ok = c.hits.Own(&hit, near, key, nil)
@@ -232,15 +271,15 @@ func (c *Cache[V]) getPast(ctx context.Context, near uint64, key string, load bo
 		v, size, ok = c.decodeOwn(&hit, near, key)
 	}
 	if !ok {
-		return c.find(ctx, near, key, load)
+		return v, false, false
 	}
 	if c.hits.Count(&hit, size) {
 		if token, until, ok := c.hits.Token(&hit); ok {
 			c.near.Put(near, key, v, size, until, token, hit.Stamp())
-			return c.handOutFrom(SourceStore, v)
+			return v, true, true
 		}
 	}
-	return v, SourceStore, nil // it is the caller's alone
+	return v, false, true
 }
 
 // decodeOwn reads the value of a key from the local store and decodes it.
@@ -261,71 +300,50 @@ func (c *Cache[V]) decodeOwn(hit *read.OwnHit, near uint64, key string) (v V, si
 // A readBuffer holds an encoded value while it is decoded, unless it is large.
 type readBuffer [4 << 10]byte
 
-// find is Get and Lookup where there was no hit.
-func (c *Cache[V]) find(ctx context.Context, near uint64, key string, load bool) (v V, from Source, err error) {
-	if err := checkKey(key); err != nil {
-		return v, SourceNone, err
-	}
-	// The token comes before all else: what is read after a write that came
-	// since then must not be kept near.
-	token := c.near.Token(near)
-	owned := c.n.shards.HoldsAll(ring.ShardOf(c.sp.Keyspace, key))
-	began := c.n.local.Clock.Elapsed()
-	r := c.ask(ctx, key, load)
-	if r.Err != nil {
-		return v, SourceNone, c.errorOf(key, r.Err)
-	}
-	if !r.Found {
-		return v, SourceNone, nil
-	}
-	v, ok := r.Decoded.(V)
-	if !ok || r.Decoded == nil {
-		if v, err = c.decodeOwned(&r.Entry); err != nil {
-			if v, ok, err = c.replace(ctx, key, &r.Entry, load, r.Spent, err); ok {
-				from = SourceLoad
-			}
-			return v, from, err
-		}
-	}
-	c.keepNear(near, key, v, &r, owned, began, token)
-	return c.handOutFrom(Source(r.Source()), v)
-}
-
-// ask has the reader find a key, unless the cache is closed or ctx has ended.
-func (c *Cache[V]) ask(ctx context.Context, key string, load bool) (r read.Result) {
-	switch {
-	case c.life.Err() != nil:
-	case ctx.Err() != nil: // else a request or a load would begin, and could end before the wait sees the context
-		r = c.n.reader.Refuse(c.sp, 1, ctx.Err())[0]
-	default:
-		r = c.engine.Find(ctx, c.sp, key, load)
-	}
-	return c.unlessClosed(r)
-}
-
-// askMany is ask for several keys.
-func (c *Cache[V]) askMany(ctx context.Context, keys []string, load bool) (results []read.Result) {
-	switch {
-	case c.life.Err() != nil:
-		results = make([]read.Result, len(keys))
-	case ctx.Err() != nil:
-		results = c.n.reader.Refuse(c.sp, len(keys), ctx.Err())
-	default:
-		results = c.engine.FindMany(ctx, c.sp, keys, load)
-	}
-	for i := range results {
-		results[i] = c.unlessClosed(results[i])
-	}
-	return results
-}
-
-// unlessClosed sets the error of r to ErrClosed if r has no value and the cache has
-// been closed.
-func (c *Cache[V]) unlessClosed(r read.Result) read.Result {
-	if !r.Found && c.life.Err() != nil {
+// beginRead returns the start time of a read through the engine. The result has an
+// error if the read must not start. Otherwise a request or a load could complete
+// before its caller notices that ctx has ended.
+func (c *Cache[V]) beginRead(ctx context.Context) (start clock.Moment, r read.Result) {
+	if r.Err = ctx.Err(); c.life.Err() != nil {
 		r.Err = ErrClosed
 	}
+	return c.n.local.Pauses.Moment(), r
+}
+
+// endRead counts the read of a key. If the cache has been closed and r has no
+// value, it sets the error of r to ErrClosed instead.
+func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
+	if !r.Found && c.life.Err() != nil {
+		r.Err = ErrClosed
+		return
+	}
+	c.n.reader.Took(c.sp, took, r)
+	c.sp.NoteRead(key, 1)
+}
+
+// findEntry reads the encoded entry of a key, without the near cache or the loader.
+func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
+	start, r := c.beginRead(ctx)
+	if r.Err == nil {
+		r = c.engine.Find(ctx, c.sp, key, false, 0)
+	}
+	c.endRead(c.n.local.Pauses.Since(start), key, &r)
 	return r
+}
+
+// findMany reads the encoded entries of keys, without the near cache.
+func (c *Cache[V]) findMany(ctx context.Context, keys []string, load bool) (results []read.Result) {
+	start, r := c.beginRead(ctx)
+	if r.Err == nil {
+		results = c.engine.FindMany(ctx, c.sp, keys, load)
+	} else {
+		results = slices.Repeat([]read.Result{r}, len(keys))
+	}
+	took := c.n.local.Pauses.Since(start)
+	for i := range results {
+		c.endRead(took, keys[i], &results[i])
+	}
+	return results
 }
 
 // keepNear installs a value in the near tier where it may be.
@@ -461,7 +479,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	began := c.n.local.Clock.Elapsed()
 	var spent time.Duration // for loads, where some took too long
 	var odd []undecodable
-	for i, r := range c.askMany(ctx, rest, load) {
+	for i, r := range c.findMany(ctx, rest, load) {
 		key := rest[i]
 		switch {
 		case r.Err != nil:

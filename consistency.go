@@ -95,7 +95,7 @@ func (c *Cache[V]) chooseEngine(f *store.Face, hits *read.HitOptions) {
 
 // An engine reads and writes the caches of one consistency.
 type engine interface {
-	Find(ctx context.Context, sp *store.Space, key string, load bool) read.Result
+	Find(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) read.Result
 	FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []read.Result
 	Scan(ctx context.Context, sp *store.Space, from protocol.Place, most int, values bool) ([]read.Found, protocol.Place, error)
 	Count(ctx context.Context, sp *store.Space) (int, error)

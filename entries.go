@@ -26,7 +26,7 @@ func (c *Cache[V]) LookupEntry(ctx context.Context, key string) (Entry[V], bool,
 	if err := checkKey(key); err != nil {
 		return Entry[V]{}, false, err
 	}
-	r := c.ask(ctx, key, false)
+	r := c.findEntry(ctx, key)
 	return c.entryOf(key, &r)
 }
 
@@ -43,7 +43,7 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 		}
 		good = append(good, key)
 	}
-	for i, r := range c.askMany(ctx, good, false) {
+	for i, r := range c.findMany(ctx, good, false) {
 		if e, ok, err := c.entryOf(good[i], &r); err != nil {
 			failed[good[i]] = err
 		} else if ok {
@@ -102,7 +102,7 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 		return nil, err
 	}
 	for round := 0; ; round++ {
-		r := c.ask(ctx, key, false)
+		r := c.findEntry(ctx, key)
 		if r.Err == nil && !r.Found {
 			r.Err = ErrNotFound
 		}

@@ -33,8 +33,7 @@ type Options[V any] struct {
 	// cleared. After a write, the waiting callers read the key again. A write does not
 	// cancel a load that runs in this process because no owner is reachable, or a load
 	// whose callers have already started over five times. The value of a load whose
-	// callers have all left is discarded if the members of a Linearizable cache change,
-	// or if a load for a primary without a loader takes another minute.
+	// callers have all left is discarded if the key gets another primary.
 	//
 	// Load should return [ErrNotFound] if the key does not exist. Other errors are
 	// wrapped in a [*LoadError] and are not cached. A panic or runtime.Goexit is logged
@@ -79,7 +78,7 @@ type Options[V any] struct {
 	// Further loads are queued, which counts against their LoadTimeout; see
 	// [CacheStats].LoadsQueued. The queue is first in, first out while it is short.
 	// Under overload the newest load goes first, so that the source works for callers
-	// that are still waiting. A load that is still queued shortly before its caller's
+	// that are still waiting. A queued load that can no longer finish before its caller's
 	// deadline fails with a [*LoadError] that names MaxLoads, and a load whose callers
 	// have all left is dropped from the queue.
 	//

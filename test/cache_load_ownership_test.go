@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -41,7 +42,7 @@ func eachLoadSetup(t *testing.T, test func(*testing.T, loadSetup)) {
 }
 
 // open returns the cache on each process that has the loader.
-func (s loadSetup) open(t *testing.T, c *peercachetest.Cluster, o peercache.Options[string]) []*peercache.Cache[string] {
+func (s loadSetup) open(t *testing.T, c *peercachetest.Cluster, o peercache.Options[string], client ...func(*peercache.Config)) []*peercache.Cache[string] {
 	if load := o.Load; s.batch {
 		o.Load, o.LoadMany = nil, func(ctx context.Context, keys []string) (map[string]string, error) {
 			v, err := load(ctx, keys[0])
@@ -57,7 +58,7 @@ func (s loadSetup) open(t *testing.T, c *peercachetest.Cluster, o peercache.Opti
 	case s.fromClients:
 		var all []*peercache.Cache[string]
 		for range c.Nodes {
-			all = append(all, newCache(t, c.StartClient(), o))
+			all = append(all, newCache(t, c.StartClient(client...), o))
 		}
 		return all
 	}
@@ -148,6 +149,7 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 		interval, within time.Duration
 		perNode          bool
 	}{
+		{name: "tight deadline", interval: 17 * time.Millisecond, within: 130 * time.Millisecond},
 		{name: "slight", interval: 20 * time.Millisecond, within: time.Second},
 		{name: "tenfold", interval: 2500 * time.Microsecond, within: 300 * time.Millisecond},
 		{name: "no deadline", interval: 20 * time.Millisecond, within: time.Hour},
@@ -159,18 +161,17 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 					task.Sleep(ctx, 100*time.Millisecond)
 					return "v", ctx.Err()
 				}}
-				if c.perNode && s.fromClients {
-					t.Skip("the clients do not have the members' Config")
-				} else if !c.perNode {
+				if !c.perNode {
 					o.MaxLoads = 4
 				}
-				cache := s.open(t, peercachetest.NewCluster(t, 1, agreeing, func(_ int, cfg *peercache.Config) {
+				limit := func(_ int, cfg *peercache.Config) {
 					if c.perNode {
 						cfg.MaxLoads = 4
 					}
-				}), o)[0]
+				}
+				cache := s.open(t, peercachetest.NewCluster(t, 1, agreeing, limit), o, func(cfg *peercache.Config) { limit(0, cfg) })[0]
 				const gets = 1000
-				var served atomic.Int64
+				var served, unexplained atomic.Int64
 				var callers sync.WaitGroup
 				for i := range gets {
 					callers.Go(func() {
@@ -182,6 +183,8 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 							served.Add(1)
 						case !errors.Is(err, context.DeadlineExceeded):
 							t.Error(err)
+						case !strings.Contains(err.Error(), "MaxLoads"):
+							unexplained.Add(1)
 						}
 					})
 					time.Sleep(c.interval)
@@ -189,6 +192,7 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 				callers.Wait()
 				capacity := 4 * float64(gets*c.interval) / float64(100*time.Millisecond)
 				require.GreaterOrEqual(t, float64(served.Load()), 0.85*capacity)
+				require.Less(t, unexplained.Load(), int64(gets/50), "errors that do not name the limit")
 			})
 		})
 	}
@@ -255,5 +259,101 @@ func TestLinearizableGetManyKeepsLoadsApart(t *testing.T) {
 		require.NoError(t, cache.Delete(t.Context(), "slow"))
 		time.Sleep(time.Second)
 		require.EqualValues(t, 1, cancelled.Load())
+	})
+}
+
+// When a queued load is shed, the other callers of its key must not start it again
+// with no time left.
+func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		c := peercachetest.NewCluster(t, 3, agreeing)
+		all := s.open(t, c, peercache.Options[string]{MaxLoads: 2, Load: func(ctx context.Context, _ string) (string, error) {
+			task.Sleep(ctx, 100*time.Millisecond)
+			return "v", ctx.Err()
+		}})
+		c.Network.DelayAll(time.Millisecond)
+		const keys, interval = 600, 8 * time.Millisecond
+		var served [keys]atomic.Bool
+		var callers sync.WaitGroup
+		for i := range keys {
+			for _, cache := range all {
+				callers.Go(func() {
+					ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+					defer cancel()
+					if _, err := s.get(ctx, cache, fmt.Sprint(i)); err == nil {
+						served[i].Store(true)
+					}
+				})
+			}
+			time.Sleep(interval)
+		}
+		callers.Wait()
+		count := 0.0
+		for i := range served {
+			if served[i].Load() {
+				count++
+			}
+		}
+		capacity := 3 * 2 * float64(keys*interval) / float64(100*time.Millisecond)
+		require.GreaterOrEqual(t, count, 0.85*capacity)
+	})
+}
+
+func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		c := peercachetest.NewCluster(t, 2, agreeing)
+		cache := s.open(t, c, peercache.Options[string]{MaxLoads: 1, Load: func(context.Context, string) (string, error) {
+			time.Sleep(5 * time.Second)
+			return "v", nil
+		}})[0]
+		keys := keysOf(c, 2, 1, 0)
+		hurried, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		go s.get(t.Context(), cache, keys[0])
+		time.Sleep(100 * time.Millisecond)
+		go s.get(hurried, cache, keys[1])
+		time.Sleep(100 * time.Millisecond)
+		_, err := s.get(t.Context(), cache, keys[1])
+		require.NoError(t, err)
+	})
+}
+
+func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		c := peercachetest.NewCluster(t, 3, agreeing)
+		cache := s.open(t, c, peercache.Options[string]{LoadTimeout: time.Hour, Load: func(ctx context.Context, _ string) (string, error) {
+			task.Sleep(ctx, 90*time.Second)
+			return "v", ctx.Err()
+		}})[0]
+		key := keysOf(c, 1, 1, 0)[0]
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		_, err := s.get(ctx, cache, key)
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		c.Kill(2)
+		time.Sleep(90 * time.Second)
+		_, found, err := cache.Lookup(t.Context(), key)
+		require.NoError(t, err)
+		require.True(t, found)
+	})
+}
+
+func TestSetCancelsALoadWithoutCallers(t *testing.T) {
+	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
+		var cancelled atomic.Bool
+		cache := s.open(t, peercachetest.NewCluster(t, 3, agreeing), peercache.Options[string]{
+			Load: func(ctx context.Context, _ string) (string, error) {
+				<-ctx.Done()
+				cancelled.Store(true)
+				return "", ctx.Err()
+			},
+		})[0]
+		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
+		defer cancel()
+		_, err := s.get(ctx, cache, "k")
+		require.Error(t, err)
+		require.NoError(t, cache.Set(t.Context(), "k", "v"))
+		time.Sleep(time.Second)
+		require.True(t, cancelled.Load())
 	})
 }

@@ -134,6 +134,7 @@ func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		startLone(t, ctx, joining).shutdown()
+		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs")
 		startLone(t, t.Context(), cfg).requireLen(300)
 	})
 }

@@ -45,21 +45,18 @@ func each(count int, f func(i int)) {
 // A loader makes the value of a key.
 type loader func(ctx context.Context, key string) protocol.Loaded
 
-// Find returns what the cluster holds of a key. With load set, one of those that ask for it loads a key that has no
-// value.
-func (s *Engine) Find(ctx context.Context, sp *store.Space, key string, load bool) read.Result {
-	began := s.Local.Pauses.Moment()
-	r := s.find(ctx, sp, key, load, func(loading context.Context, key string) protocol.Loaded {
-		return s.Loader.Begin(loading, sp, key)[0].Wait(loading, ctx)
+// Find reads a key. If load is set, one of the callers that request a missing key
+// loads it. The last parameter is unused, because only one load runs at a time.
+func (s *Engine) Find(ctx context.Context, sp *store.Space, key string, load bool, _ time.Duration) read.Result {
+	began := time.Now()
+	return s.find(ctx, sp, key, load, func(loading context.Context, key string) protocol.Loaded {
+		return s.Loader.Begin(loading, sp, key)[0].Wait(loading, ctx, began)
 	})
-	s.Reader.Took(sp, began, r)
-	sp.NoteRead(key, 1)
-	return r
 }
 
 // FindMany is Find for several keys. The loader gets those together that have no value.
 func (s *Engine) FindMany(ctx context.Context, sp *store.Space, keys []string, mayLoad bool) []read.Result {
-	began := s.Local.Pauses.Moment()
+	began := time.Now()
 	results := make([]read.Result, len(keys))
 	b := &batch{open: len(keys), wanted: make(map[string]chan load.Pending), load: func(keys ...string) []load.Pending {
 		return s.Loader.Begin(ctx, sp, keys...)
@@ -68,13 +65,9 @@ func (s *Engine) FindMany(ctx context.Context, sp *store.Space, keys []string, m
 		leave := sync.OnceFunc(b.leave)
 		defer leave()
 		results[i] = s.find(ctx, sp, keys[i], mayLoad, func(loading context.Context, key string) protocol.Loaded {
-			return b.add(key, leave).Wait(loading, ctx)
+			return b.add(key, leave).Wait(loading, ctx, began)
 		})
 	})
-	s.Reader.Took(sp, began, results...)
-	for _, key := range keys {
-		sp.NoteRead(key, 1)
-	}
 	return results
 }
 

@@ -162,10 +162,13 @@ func (l *Caches) follow(sh *shard, number int, p *plan, last, went uint64) {
 	if last == 0 && sh.since != 0 {
 		l.lose(sh, went+1)
 	}
+	// A load stays valid only if every write of its key has passed through this member.
+	stayedPrimary := last != 0 && sh.generation == p.Generation
 	for _, e := range p.epochs {
 		if e.Number <= last {
 			continue
 		}
+		stayedPrimary = stayedPrimary && e.view.Place(l.Incarnation, number) == 0
 		switch holds := e.view.Holds(l.Incarnation, number); {
 		case holds && sh.since == 0:
 			sh.since, sh.filled = e.Number, (went == 0 || last != 0) && (p.Open == 0 || e.Number <= p.Open)
@@ -177,7 +180,7 @@ func (l *Caches) follow(sh *shard, number int, p *plan, last, went uint64) {
 		l.free(sh.former)
 		sh.former, sh.until = nil, 0
 	}
-	if sh.epochIn(p.Generation) != p.number() {
+	if sh.epochIn(p.Generation) != p.number() && !stayedPrimary {
 		sh.ground()
 	}
 	sh.epoch, sh.generation, sh.away = p.number(), p.Generation, false

@@ -38,12 +38,17 @@ const (
 	// deleted more often than it can be loaded would never be read.
 	MaxRestarts = 5
 
-	// delegationTimeout is how long a delegated flight without waiters remains, for
-	// the peer to deliver its value.
+	// KeepaliveInterval is how often a peer reports that it is still running a
+	// delegated load; see Loader.KeepAlive.
+	KeepaliveInterval = 500 * time.Millisecond
+
+	// delegationTimeout is how long a delegated flight without waiters remains after
+	// the last keepalive, for the peer to deliver its value.
 	delegationTimeout = time.Minute
 
-	// maxShedMargin bounds how long before its deadline a queued request fails.
-	maxShedMargin = 100 * time.Millisecond
+	// maxReplyMargin bounds the time that is reserved for a shed request's error to
+	// reach the caller.
+	maxReplyMargin = 100 * time.Millisecond
 )
 
 var (
@@ -164,6 +169,8 @@ type flight struct {
 
 	// unclaimed holds a token while nobody runs the load or has been delegated it.
 	unclaimed chan struct{}
+	// queued is closed when the flight has to wait for MaxLoads.
+	queued chan struct{}
 	// ctx ends with the flight; result is constant from then on.
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -179,6 +186,7 @@ type flight struct {
 	urgent    bool        // another load waits for it
 	slot      *task.Place // that it waits for or holds
 	delegate  *Delegate   // that it is currently delegated to
+	expiry    *time.Timer // ends a delegated flight that has no waiters
 }
 
 type phase uint8
@@ -214,7 +222,7 @@ func (l *Loader) Load(ctx context.Context, sp *store.Space, keys []string, req R
 			flights[i] = l.join(ctx, cacheKey{sp, keys[k]}, req.Mode, restarts >= MaxRestarts)
 		}
 		var again []int
-		for i, r := range l.await(ctx, sp, flights, req) {
+		for i, r := range l.await(ctx, began, sp, flights, req) {
 			switch {
 			case r.Err == errInvalidated, r.Err == ErrNoLoader && (sp.CanLoad() || req.Delegate != nil):
 				again = append(again, pending[i]) // the cache may have been created again
@@ -248,11 +256,12 @@ func (l *Loader) Begin(ctx context.Context, sp *store.Space, keys ...string) []P
 }
 
 // Wait returns the outcome of the load. A load that is still queued when wanted
-// ends is dropped. A load that has started is cancelled only if ctx ends.
-func (p Pending) Wait(ctx, wanted context.Context) protocol.Loaded {
+// ends is dropped. A load that has started is cancelled only if ctx ends. began is
+// when the caller of wanted started its request.
+func (p Pending) Wait(ctx, wanted context.Context, began time.Time) protocol.Loaded {
 	l, f := p.loader, p.flight
 	defer context.AfterFunc(ctx, func() { l.end(f, Result{Err: ctx.Err()}) })()
-	r := l.await(wanted, f.space, []*flight{f}, Request{})[0]
+	r := l.await(wanted, began, f.space, []*flight{f}, Request{})[0]
 	if <-f.ctx.Done(); f.result.Err != errAbandoned { // it may have outlived its waiter
 		r = f.result
 	}
@@ -271,7 +280,7 @@ func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool
 	f := l.flights[k]
 	if f == nil || mode == private {
 		l.lastID++
-		f = &flight{flightKey: k, id: l.lastID, mode: mode, unclaimed: make(chan struct{}, 1)}
+		f = &flight{flightKey: k, id: l.lastID, mode: mode, unclaimed: make(chan struct{}, 1), queued: make(chan struct{})}
 		f.ctx, f.cancel = context.WithCancel(context.Background())
 		f.unclaimed <- struct{}{}
 		l.byID[f.id] = f
@@ -320,14 +329,7 @@ func (l *Loader) leave(f *flight) {
 	switch {
 	case f.phase == running && f.detached && !f.invalid:
 	case f.phase == delegated && !f.invalid:
-		timer := time.AfterFunc(delegationTimeout, func() {
-			l.mu.Lock()
-			defer l.mu.Unlock()
-			if f.waiters == 0 && f.phase != running {
-				l.endLocked(f, Result{Err: errAbandoned})
-			}
-		})
-		context.AfterFunc(f.ctx, func() { timer.Stop() })
+		l.renewDelegationLocked(f)
 	default:
 		l.endLocked(f, Result{Err: errAbandoned})
 	}
@@ -347,6 +349,9 @@ func (l *Loader) endLocked(f *flight, r Result) {
 	}
 	l.unlistLocked(f)
 	delete(l.byID, f.id)
+	if f.expiry != nil {
+		f.expiry.Stop()
+	}
 	f.result = r
 	f.cancel()
 }
@@ -379,15 +384,13 @@ func (l *Loader) startUnclaimed(ctx context.Context, sp *store.Space, flights []
 
 // await starts the flights that nobody has started, waits for all flights and
 // leaves them.
-func (l *Loader) await(ctx context.Context, sp *store.Space, flights []*flight, req Request) []Result {
+func (l *Loader) await(ctx context.Context, began time.Time, sp *store.Space, flights []*flight, req Request) []Result {
 	claimed := l.startUnclaimed(ctx, sp, flights, req.Batch)
 
-	// A queued request fails shortly before its deadline. Its caller, who may be on
-	// another member, then learns the reason instead of only timing out.
 	shed := context.Background()
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
-		shed, cancel = context.WithDeadline(shed, deadline.Add(-min(time.Until(deadline)/10, maxShedMargin)))
+		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(sp, deadline.Sub(began))))
 		defer cancel()
 	}
 	results := make([]Result, len(flights))
@@ -398,16 +401,38 @@ func (l *Loader) await(ctx context.Context, sp *store.Space, flights []*flight, 
 	return results
 }
 
+// shedMargin returns how long before its deadline a queued request fails, given the
+// total time that the request has.
+//
+// A load that cannot finish in time would only take a slot from a load that can, so
+// the margin is the shortest recent duration of a load. The margin also leaves time
+// for the error to reach a caller on another member, which then learns the reason
+// instead of only timing out.
+func shedMargin(sp *store.Space, total time.Duration) time.Duration {
+	margin := min(total/10, maxReplyMargin)
+	if face := sp.Loader(); face != nil {
+		// If no load ever finishes in time, queued loads are still worth running: their
+		// values are stored for later requests.
+		if fastest := face.LoadTimes.Min(); fastest < total-margin {
+			margin = max(margin, fastest)
+		}
+	}
+	return margin
+}
+
 // wait waits for one flight, and takes it over if it becomes unclaimed.
 func (l *Loader) wait(ctx context.Context, shed <-chan struct{}, f *flight, d *Delegate, claimed bool) Result {
 	if l.redelegate(f, d) {
 		return l.waitForDelegate(ctx, f, d)
 	}
+	var shedIfQueued <-chan struct{}
 	for f.ctx.Err() == nil {
 		select {
 		case <-f.ctx.Done():
 		case <-shed:
-			if shed = nil; l.phaseOf(f) == queued {
+			shed, shedIfQueued = nil, f.queued
+		case <-shedIfQueued:
+			if shedIfQueued = nil; l.phaseOf(f) == queued {
 				return Result{Err: l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded))}
 			}
 		case <-ctx.Done():

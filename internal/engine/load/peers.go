@@ -64,6 +64,33 @@ func (l *Loader) waitForDelegate(ctx context.Context, f *flight, d *Delegate) Re
 	return Result{Err: err}
 }
 
+// KeepAlive records that a peer is still running a delegated load. It returns false
+// if the flight has ended, and the peer should then cancel the load.
+func (l *Loader) KeepAlive(id uint64) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f := l.byID[id]
+	if f != nil {
+		l.renewDelegationLocked(f)
+	}
+	return f != nil
+}
+
+// renewDelegationLocked ends f after delegationTimeout, unless it is called again
+// or the flight has a waiter by then.
+func (l *Loader) renewDelegationLocked(f *flight) {
+	if f.expiry != nil {
+		f.expiry.Stop()
+	}
+	f.expiry = time.AfterFunc(delegationTimeout, func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if f.waiters == 0 && f.phase != running {
+			l.endLocked(f, Result{Err: errAbandoned})
+		}
+	})
+}
+
 // Complete ends a delegated flight with the outcome that the peer has delivered.
 // It returns false if the flight has already ended.
 func (l *Loader) Complete(sp *store.Space, key string, id uint64, outcome protocol.Loaded) bool {

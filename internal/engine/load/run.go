@@ -126,6 +126,15 @@ func (l *Loader) endIfFound(ctx context.Context, f *flight) {
 
 func hasEnded(f *flight) bool { return f.ctx.Err() != nil }
 
+func wasQueued(f *flight) bool {
+	select {
+	case <-f.queued:
+		return true
+	default:
+		return false
+	}
+}
+
 // whileNeeded returns a context that is also cancelled when all flights have ended.
 func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
@@ -195,6 +204,9 @@ func (l *Loader) call(ctx context.Context, face *store.Face, sp *store.Space, fl
 		switch loaded := &outcome.V[i]; {
 		case loaded.Err != nil:
 			sp.Count.LoadErrors.Add(1)
+			if ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
+				loaded.Err = fmt.Errorf("MaxLoads delayed the load: %w", loaded.Err)
+			}
 			loaded.Err = l.orClosed(face, l.loadError(loaded.Err))
 		case loaded.Absent:
 			sp.Count.LoadsAbsent.Add(1)
@@ -217,6 +229,7 @@ func (l *Loader) acquire(ctx context.Context, face *store.Face, sp *store.Space,
 	defer sp.Count.LoadsWaiting.Add(-1)
 	l.mu.Lock()
 	for _, f := range flights {
+		close(f.queued)
 		if f.phase, f.slot = queued, slot; f.urgent {
 			slot.Hurry()
 		}
@@ -255,8 +268,11 @@ func (l *Loader) invoke(ctx context.Context, face *store.Face, sp *store.Space, 
 		}
 		endSpan(err)
 		sp.Count.Loading.Add(-count)
-		times := sp.Times.Load()
-		times.Add(&times.Loads, l.local.Clock.Elapsed()-began, count)
+		times, took := sp.Times.Load(), l.local.Clock.Elapsed()-began
+		times.Add(&times.Loads, took, count)
+		if err == nil {
+			face.LoadTimes.Add(took)
+		}
 	}()
 	pprof.Do(ctx, pprof.Labels("cache", sp.Name, "op", "load"), func(ctx context.Context) {
 		if !batch {

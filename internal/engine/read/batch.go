@@ -20,20 +20,10 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// FindMany returns what the cluster holds of keys, in their order, with one
-// request to each owner. Keys that no owner was asked for in vain are asked for
-// one by one.
+// FindMany is like Find for several keys, with one request to each owner. The
+// results are in the order of keys. Keys that a batch request did not resolve are
+// retried individually.
 func (rd *Reader) FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []Result {
-	began := rd.local.Pauses.Moment()
-	results := rd.findMany(ctx, sp, keys, load)
-	rd.Took(sp, began, results...)
-	for _, key := range keys {
-		sp.NoteRead(key, 1)
-	}
-	return results
-}
-
-func (rd *Reader) findMany(ctx context.Context, sp *store.Space, keys []string, load bool) []Result {
 	results := make([]Result, len(keys))
 	if rd.local.Life.Err() != nil {
 		for i := range results {
@@ -172,7 +162,7 @@ func (rd *Reader) findEach(ctx context.Context, sp *store.Space, keys []string, 
 		}
 		wait.Go(func() {
 			defer done()
-			results[i] = rd.findWithin(ctx, sp, keys[i], mayLoad, results[i].Spent+after)
+			results[i] = rd.Find(ctx, sp, keys[i], mayLoad, results[i].Spent+after)
 		})
 	}
 	wait.Wait()

@@ -81,13 +81,14 @@ func (fs *fetches) enter(shard int, key fetchKey) bool {
 
 // leave ends a request, and sends the next one if the callers that came meanwhile still wait for
 // it. If the request ended with a load that failed, they share that: they came while it ran, and
-// no write can have made it outdated.
+// no write can have made it outdated. A load that was shed is not shared, because it
+// failed for the deadline of another caller.
 func (fs *fetches) leave(shard int, key fetchKey, r Result) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f := s.byKey[key].next
-	if f != nil && errors.Is(r.Err, protocol.ErrLoad) {
+	if f != nil && errors.Is(r.Err, protocol.ErrLoad) && !errors.Is(r.Err, protocol.ErrLoadQueued) {
 		delete(s.byKey, key)
 		f.result = r
 		close(f.done)

@@ -94,7 +94,14 @@ func (rd *Reader) loadDelegated(request context.Context, sp *store.Space, key st
 	rd.local.Go(func(life context.Context) {
 		defer cancel()
 		defer context.AfterFunc(life, cancel)()
-		outcome := rd.loader.Begin(ctx, sp, key)[0].Wait(ctx, request)
+		keepalive := time.AfterFunc(load.KeepaliveInterval, func() {
+			rd.local.Go(func(context.Context) {
+				defer cancel()
+				rd.keepDelegationAlive(ctx, owner, &protocol.Lent{Cache: sp.Name, Key: key, Flight: flight, Running: true})
+			})
+		})
+		defer keepalive.Stop()
+		outcome := rd.loader.Begin(ctx, sp, key)[0].Wait(ctx, request, time.Now())
 		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad)
 		if !dropped && ctx.Err() == nil {
 			rd.deliver(ctx, owner, &protocol.Lent{Cache: sp.Name, Key: key, Flight: flight, Loaded: outcome})
@@ -108,11 +115,22 @@ func (rd *Reader) loadDelegated(request context.Context, sp *store.Space, key st
 	return cancel
 }
 
+// keepDelegationAlive periodically tells the primary that a delegated load is still
+// running. It returns when ctx ends or the primary no longer needs the load.
+func (rd *Reader) keepDelegationAlive(ctx context.Context, owner ring.Member, keepalive *protocol.Lent) {
+	for ctx.Err() == nil {
+		if needed, err := rd.peers.CallLent(ctx, owner, keepalive); err == nil && !needed {
+			return
+		}
+		task.Sleep(ctx, load.KeepaliveInterval)
+	}
+}
+
 // deliver sends the outcome of a delegated load to the primary. It retries if the
 // connection breaks, because all requests for the key wait for the outcome.
 func (rd *Reader) deliver(ctx context.Context, owner ring.Member, lent *protocol.Lent) {
 	for {
-		err := rd.peers.CallLent(ctx, owner, lent)
+		_, err := rd.peers.CallLent(ctx, owner, lent)
 		_, living := rd.local.View.Load().Find(owner.Incarnation)
 		var call *mux.CallError
 		switch {
@@ -130,7 +148,7 @@ func (rd *Reader) deliver(ctx context.Context, owner ring.Member, lent *protocol
 	}
 }
 
-// ServeLent receives the outcome of a load that this node has delegated.
+// ServeLent receives the outcome or a keepalive of a load that this node has delegated.
 func (rd *Reader) ServeLent(req mux.Request) mux.Reply {
 	m, err := protocol.ReadLent(req.Body)
 	if err != nil {
@@ -141,7 +159,7 @@ func (rd *Reader) ServeLent(req mux.Request) mux.Reply {
 		return peer.ErrorReply(err)
 	}
 	m.Loaded.Value = bytes.Clone(m.Loaded.Value) // the waiters read it after the request has ended
-	if !rd.loader.Complete(sp, m.Key, m.Flight, m.Loaded) {
+	if m.Running && !rd.loader.KeepAlive(m.Flight) || !m.Running && !rd.loader.Complete(sp, m.Key, m.Flight, m.Loaded) {
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
 	return mux.Reply{}

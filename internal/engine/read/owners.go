@@ -178,7 +178,9 @@ func (rd *Reader) ask(ctx context.Context, s *search, v *cluster.View, owner uin
 		rd.peers.Count(ctx, r, o.err)
 	}
 	if o.err == nil && !o.got.Held {
-		reply, pending, err := rd.try(ctx, r, conn, &g, v.Digest)
+		buffer := requests.Get().(*[]byte)
+		reply, pending, err := conn.Try(ctx, rd.getRequest(ctx, buffer, &g, v.Digest), r.Health.Patience())
+		requests.Put(buffer)
 		if !pending.IsZero() {
 			return firstAttempt{r: r, pending: pending, get: g, end: end}
 		}
@@ -196,15 +198,13 @@ func (rd *Reader) ask(ctx context.Context, s *search, v *cluster.View, owner uin
 	return o
 }
 
-// try sends a request for a key over the connection for calls, and waits for as long as the peer usually takes.
-func (rd *Reader) try(ctx context.Context, r *peer.Peer, conn *mux.Conn, g *protocol.Get, digest uint64) (mux.Reply, mux.Pending, error) {
-	buffer := requests.Get().(*[]byte)
-	defer requests.Put(buffer)
+// getRequest encodes g into buffer and returns the request.
+func (rd *Reader) getRequest(ctx context.Context, buffer *[]byte, g *protocol.Get, digest uint64) mux.Request {
 	*buffer = g.Append((*buffer)[:0])
 	req := mux.Request{Op: protocol.OpGet, Body: *buffer}
 	req.Fields.Clock, req.Fields.Digest = rd.local.HLC.Read(), digest
 	req.Fields.Chain, req.Fields.Trace = peer.ChainOf(ctx).Encode(), rd.local.Carried(ctx)
-	return conn.Try(ctx, req, r.Health.Patience())
+	return req
 }
 
 // takeGot reads an answer to OpGet. One that is too large for the connection for calls it fetches over that for bulk:

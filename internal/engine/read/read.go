@@ -13,7 +13,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/peercache/peercache/internal/base/clock"
 	"github.com/peercache/peercache/internal/engine/load"
 	"github.com/peercache/peercache/internal/engine/repair"
 	"github.com/peercache/peercache/internal/model/protocol"
@@ -72,34 +71,14 @@ func (rd *Reader) lifeOf(sp *store.Space, load bool) context.Context {
 	return rd.local.Life
 }
 
-// Find returns what the cluster holds of a key, for a caller of this process. With load set, the
-// primary loads a key that no member holds.
-func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bool) Result {
-	began := rd.local.Pauses.Moment()
-	r := rd.findWithin(ctx, sp, key, load, 0)
-	rd.Took(sp, began, r)
-	sp.NoteRead(key, 1)
-	return r
-}
-
-// Refuse counts a request for so many keys that fails at once, and returns its results.
-func (rd *Reader) Refuse(sp *store.Space, keys int, err error) []Result {
-	results := slices.Repeat([]Result{{Err: err}}, keys)
-	rd.Took(sp, rd.local.Pauses.Moment(), results...)
-	return results
-}
-
-// Took counts a request for keys that began at some time, and notes how long it took.
-func (rd *Reader) Took(sp *store.Space, began clock.Moment, results ...Result) {
-	sp.Count.Gets.Add(int64(len(results)))
-	t, d := sp.Times.Load(), rd.local.Pauses.Since(began)
-	for i := range results {
-		t.Took(results[i].outcome(), d, 1)
-	}
-}
-
-// findWithin is Find for a call that has waited for loads already.
-func (rd *Reader) findWithin(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) Result {
+// Find reads a key for a caller in this process. If load is set, the primary loads
+// a key that no member holds. spent is how long the call has already waited for
+// loads.
+//
+// Find tries the local store, then the owners, then the pending owners. If none of
+// them is reachable, it loads the key for this process only. Without a loader it
+// retries until the failure detector has replaced the dead owners.
+func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) Result {
 	if load {
 		chain := peer.ChainOf(ctx)
 		if chain.Has(sp.Keyspace, key) {
@@ -107,60 +86,103 @@ func (rd *Reader) findWithin(ctx context.Context, sp *store.Space, key string, l
 		}
 		defer chain.Waits()()
 	}
-	for {
-		r := rd.findByView(ctx, sp, key, load, spent)
-		if r.Err != errBecameOwner {
+	s := search{sp: sp, key: key, shard: ring.ShardOf(sp.Keyspace, key), load: load, spent: spent}
+	for began := rd.local.Pauses.Glance(); ; {
+		if r, done := rd.findLocal(ctx, &s); done {
 			return r
 		}
-		spent = r.Spent
+		v, pauses, away := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsAway()
+		r := rd.fetch(ctx, s)
+		if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v && rd.local.Pauses.Look() == pauses && !away {
+			r = rd.askHeirs(ctx, new(s), v)
+		}
+		s.spent = max(s.spent, r.Spent)
+		r.Spent = s.spent
+		if now := rd.local.View.Load(); now.MetLately(s.shard, rd.local.Pauses.Glance()) {
+			r = rd.latest(ctx, s, now, r)
+		}
+		switch {
+		case r.Err != nil && rd.local.Life.Err() != nil:
+			return Result{Err: protocol.ErrClosed}
+		case load && !r.Found && !sp.CanLoad():
+			return Result{Err: errDropped} // the owner was told that no loader is here
+		case r.Err == errBecameOwner:
+			continue
+		case !errors.Is(r.Err, errNoOwner):
+			return r
+		case ctx.Err() != nil:
+			return Result{Err: ctx.Err()}
+		case rd.local.View.Load() != v, rd.local.Pauses.Look() != pauses:
+			// The owners have changed, or the request timed out only because this
+			// process was paused.
+			continue
+		case away, rd.shards.IsAway():
+			// A pause closes all connections, including the one of this request.
+			rd.shards.Reunited(ctx)
+			continue
+		case load && sp.CanLoad():
+			return rd.loadAlone(ctx, new(s))
+		case rd.local.Clock.Elapsed()-began > rd.local.Times.Owners || len(v.Target.Members) == 0:
+			r.Err = rd.unreached(v.Owners(s.shard))
+			return r
+		}
+		rd.local.AwaitOther(ctx, v)
 	}
 }
 
-// findUnderLoad is Find for a key that is loaded by one of the loads under which the
-// call is made: what the cluster holds of it is its value.
+// Took counts the result of a read and records its latency.
+func (rd *Reader) Took(sp *store.Space, d time.Duration, r *Result) {
+	sp.Count.Gets.Add(1)
+	sp.Times.Load().Took(r.outcome(), d, 1)
+}
+
+// findUnderLoad is Find for a loader that reads a key which it is loading, directly
+// or through other loaders. Loading the key again would deadlock.
 func (rd *Reader) findUnderLoad(ctx context.Context, sp *store.Space, key string) Result {
-	r := rd.findWithin(ctx, sp, key, false, 0)
+	r := rd.Find(ctx, sp, key, false, 0)
 	if r.Err == nil && r.absent() {
 		r.Err = protocol.ErrLoadCycle
 	}
 	return r
 }
 
-// errBecameOwner says that this node owns a key by a later view than the one by
-// which its store was looked at.
+// errBecameOwner reports that this node has become an owner of the key since it
+// checked its store.
 var errBecameOwner = errors.New("peercache: this node became an owner of the key")
 
-func (rd *Reader) findByView(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) Result {
+// findLocal completes a read if this node holds the key or is its primary.
+// Otherwise it records the view that it used in s.looked.
+func (rd *Reader) findLocal(ctx context.Context, s *search) (r Result, done bool) {
+	sp, key, load := s.sp, s.key, s.load
 	switch {
 	case rd.local.Life.Err() != nil:
-		return Result{Err: protocol.ErrClosed}
+		return Result{Err: protocol.ErrClosed}, true
 	case load && !sp.CanLoad():
-		return Result{Err: errDropped}
+		return Result{Err: errDropped}, true
 	}
-	rd.local.Pauses.Glance()
-	shard := ring.ShardOf(sp.Keyspace, key)
 	v := rd.local.View.Load()
-	if v.Place(rd.local.Incarnation, shard) >= 0 {
+	if v.Place(rd.local.Incarnation, s.shard) >= 0 {
 		var settled bool
 		settled, v = rd.settle(ctx, sp, key, v)
 		switch {
 		case rd.local.Life.Err() != nil:
-			return Result{Err: protocol.ErrClosed}
+			return Result{Err: protocol.ErrClosed}, true
 		case !settled && ctx.Err() != nil:
-			return Result{Err: ctx.Err()}
+			return Result{Err: ctx.Err()}, true
 		}
 	}
-	place := v.Place(rd.local.Incarnation, shard)
+	place := v.Place(rd.local.Incarnation, s.shard)
 	if place >= 0 {
 		if e, ok := rd.store.Lookup(sp, key); ok {
 			sp.Count.Hits.Add(1)
-			return ownResult(e)
+			return ownResult(e), true
 		}
 	}
 	if place == 0 {
-		return rd.within(ctx, sp, spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, sp, key, load) })
+		return rd.within(ctx, sp, s.spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, sp, key, load) }), true
 	}
-	return rd.fetch(ctx, search{sp: sp, key: key, shard: shard, load: load, spent: spent, looked: v})
+	s.looked = v
+	return Result{}, false
 }
 
 // settle is [repair.Shards.Settle] for a key that this node owns in a view, and in the
@@ -249,52 +271,9 @@ func (s *search) mode() uint8 {
 	return protocol.GetStored
 }
 
-// fetch asks the owners for a key. When none of them can be reached, it asks the members that are
-// about to own the key. When these cannot be reached either, the key is loaded here, for this
-// node alone. Where this node cannot load, the owners are asked again until those that died are
-// in no table any more.
+// fetch requests a key from its owners. Concurrent callers share requests; see
+// fetches.
 func (rd *Reader) fetch(ctx context.Context, s search) Result {
-	for began := rd.local.Pauses.Glance(); ; {
-		v, pauses, away := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsAway()
-		r := rd.fetchOnce(ctx, s)
-		if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v && rd.local.Pauses.Look() == pauses && !away {
-			r = rd.askHeirs(ctx, new(s), v)
-		}
-		s.spent = max(s.spent, r.Spent)
-		r.Spent = s.spent
-		if now := rd.local.View.Load(); now.MetLately(s.shard, rd.local.Pauses.Glance()) {
-			r = rd.latest(ctx, s, now, r)
-		}
-		switch {
-		case r.Err != nil && rd.local.Life.Err() != nil:
-			return Result{Err: protocol.ErrClosed}
-		case s.load && !r.Found && !s.sp.CanLoad():
-			return Result{Err: errDropped} // the owner was told that no loader is here
-		case !errors.Is(r.Err, errNoOwner):
-			return r
-		case ctx.Err() != nil:
-			return Result{Err: ctx.Err()}
-		case rd.local.View.Load() != v, rd.local.Pauses.Look() != pauses:
-			// The present owners have not been asked; one may be this node. Or this process was
-			// stopped, and its own time was up when it went on.
-			continue
-		case away, rd.shards.IsAway():
-			// All connections are closed after a pause, under the request as well.
-			rd.shards.Reunited(ctx)
-			continue
-		case s.load && s.sp.CanLoad():
-			return rd.loadAlone(ctx, new(s))
-		case rd.local.Clock.Elapsed()-began > rd.local.Times.Owners || len(v.Target.Members) == 0:
-			r.Err = rd.unreached(v.Owners(s.shard))
-			return r
-		}
-		rd.local.AwaitOther(ctx, v)
-	}
-}
-
-// fetchOnce asks the owners as this node sees them now, once for all callers of
-// this process.
-func (rd *Reader) fetchOnce(ctx context.Context, s search) Result {
 	k := fetchKey{flightKey{s.sp, s.key}, s.load}
 	if rd.fetches.enter(s.shard, k) {
 		r := Result{Err: protocol.ErrUnavailable} // should it panic

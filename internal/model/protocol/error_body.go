@@ -24,6 +24,8 @@ const (
 	wireLoadCycle // *LoadError around ErrLoadCycle
 	wireFull
 	wireNotFound
+	wireLoadQueued // *LoadError around ErrLoadQueued and context.DeadlineExceeded
+	wireDeadline   // the deadline of the request has passed
 )
 
 const MaxErrorText = 4 << 10
@@ -43,6 +45,8 @@ func AppendError(b []byte, err error) []byte {
 			kind = wireLoadSentinel
 		case errors.Is(load.Err, ErrLoadCycle):
 			kind = wireLoadCycle
+		case errors.Is(load.Err, ErrLoadQueued) && errors.Is(load.Err, context.DeadlineExceeded):
+			kind = wireLoadQueued
 		case errors.Is(load.Err, context.DeadlineExceeded):
 			kind = wireLoadDeadline
 		case errors.Is(load.Err, context.Canceled):
@@ -63,6 +67,8 @@ func AppendError(b []byte, err error) []byte {
 		kind = wireUnavailable
 	case errors.Is(err, ErrClosed):
 		kind = wireClosed
+	case errors.Is(err, context.DeadlineExceeded):
+		kind = wireDeadline
 	}
 	b = wire.AppendByte(b, kind)
 	b = wire.AppendString(b, Clip(member))
@@ -89,6 +95,8 @@ func ReadError(r *wire.Reader) error {
 		return &LoadError{Member: member, Err: &RemoteError{nil, text}}
 	case wireLoadDeadline:
 		return &LoadError{Member: member, Err: &RemoteError{context.DeadlineExceeded, text}}
+	case wireLoadQueued:
+		return &LoadError{Member: member, Err: &RemoteError{errors.Join(ErrLoadQueued, context.DeadlineExceeded), text}}
 	case wireLoadCycle:
 		return &LoadError{Member: member, Err: &RemoteError{ErrLoadCycle, text}}
 	case wireLoadCanceled:
@@ -98,6 +106,8 @@ func ReadError(r *wire.Reader) error {
 		return &LoadError{Member: member, Err: &SentinelError{Index: int(min(index, 1<<20)), Name: r.String(MaxErrorText), Text: text}}
 	case wireUnavailable:
 		return &RemoteError{ErrUnavailable, text}
+	case wireDeadline:
+		return &RemoteError{context.DeadlineExceeded, text}
 	case wireTooLarge:
 		return &RemoteError{ErrTooLarge, text}
 	case wireConflict:

@@ -67,11 +67,14 @@ type Lent struct {
 	Key    string
 	Flight uint64
 	Loaded Loaded
+	// Running marks a keepalive: the load has not finished, and Loaded is zero.
+	Running bool
 }
 
 const (
 	lentDrop = 1 << iota
 	lentIdle
+	lentRunning
 )
 
 // Encode returns the body of an OpLent.
@@ -89,6 +92,9 @@ func (m *Lent) Encode() []byte {
 	if l.Idle != 0 {
 		options |= lentIdle
 	}
+	if m.Running {
+		options |= lentRunning
+	}
 	b = wire.AppendByte(b, options)
 	b = wire.AppendDuration(b, max(l.Ttl, 0))
 	if l.Idle != 0 {
@@ -105,6 +111,7 @@ func ReadLent(body []byte) (m Lent, err error) {
 	l := &m.Loaded
 	l.Absent, l.Tag = r.Bool(), r.Uint16()
 	options := r.Byte()
+	m.Running = options&lentRunning != 0
 	if l.Ttl = r.Duration(); options&lentDrop != 0 {
 		l.Ttl = -1
 	}

@@ -63,10 +63,11 @@ func (p *Pool) ReadGot(from uint64, reply *mux.Reply) (Got, error) {
 	}
 }
 
-// CallLent brings a flight's owner what this process loaded for it.
-func (p *Pool) CallLent(ctx context.Context, m ring.Member, lent *protocol.Lent) error {
-	_, err := p.CallWithin(ctx, lentTime, m, mux.Request{Op: protocol.OpLent, Body: lent.Encode()})
-	return err
+// CallLent sends the outcome or a keepalive of a delegated load to the primary. It
+// reports whether the primary still needed the load.
+func (p *Pool) CallLent(ctx context.Context, m ring.Member, lent *protocol.Lent) (needed bool, err error) {
+	reply, err := p.CallWithin(ctx, lentTime, m, mux.Request{Op: protocol.OpLent, Body: lent.Encode()})
+	return err == nil && reply.Code != protocol.ReplyAbsent, err
 }
 
 // CallCompare compares how far a member and this node are with shards, and returns a verdict for each. If it

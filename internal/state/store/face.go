@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/peercache/peercache/internal/base/stats"
 	"github.com/peercache/peercache/internal/base/task"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/state/bytestore"
@@ -29,7 +30,8 @@ type Face struct {
 	Options      any                         // peercache.Options[V], for people
 	Codec        string                      // the name of the one that is used
 
-	Places *task.Places // for these calls; nil: as many as are asked for
+	Places    *task.Places // for these calls; nil: as many as are asked for
+	LoadTimes stats.Window // durations of the latest successful loads
 
 	Life  context.Context // ends when the cache is closed, or the node
 	Loads task.Gate       // for Load and LoadMany; shut when the cache is closed

@@ -97,6 +97,12 @@ var table = []mutation{
 	{name: "4 who is late counts that as nobody's silence", test: []string{"./internal/network/gossip", "TestLate$"}, edits: []edit{
 		{"internal/network/gossip/delegate.go", "late >= d.g.pace.interval/2", "late < 0"},
 	}},
+	{name: "5 a queued load is shed when it cannot finish in time", test: []string{"./test", "TestMaxLoadsUnderOverload/tight"}, edits: []edit{
+		{"internal/engine/load/load.go", "margin = max(margin, fastest)", "margin = min(margin, fastest)"},
+	}},
+	{name: "5 a keepalive extends a delegated load", test: []string{"./test", "TestLongLoadWithoutCallers"}, edits: []edit{
+		{"internal/engine/load/peers.go", "if f != nil {\n\t\tl.renewDelegationLocked(f)", "if false {\n\t\tl.renewDelegationLocked(f)"},
+	}},
 	{name: "5 a load is lent to who has the loader", plan: "bare", seeds: 400, edits: []edit{
 		{"internal/engine/load/peers.go", "d.Start(f.id)", "f.id == 0"},
 	}},
