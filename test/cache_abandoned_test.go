@@ -10,6 +10,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -17,7 +18,7 @@ import (
 // abandonCaches creates, fills, clears and closes caches with new names.
 func abandonCaches(t *testing.T, n *peercache.Node, prefix string, count int) {
 	for i := range count {
-		cache := newStore(t, n, fmt.Sprint(prefix, i))
+		cache := clustertest.NewStore(t, n, fmt.Sprint(prefix, i))
 		require.NoError(t, cache.Set(t.Context(), "k", "v"))
 		require.NoError(t, cache.Clear(t.Context()))
 		require.NoError(t, cache.Close())
@@ -34,7 +35,7 @@ func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 		require.Less(t, heap()-before, int64(1<<20))
 		abandonCaches(t, c.Nodes[0], "many ", 1000)
 		require.Less(t, heap()-before, int64(4<<20))
-		spaces := &inside(c.Nodes[0]).Store.Spaces
+		spaces := &clustertest.Inside(c.Nodes[0]).Store.Spaces
 		require.Less(t, len(spaces.All()), 600)
 	})
 }
@@ -46,12 +47,12 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 	long.Test(t)
 	for _, o := range []outage{outages[1], outages[3]} {
 		t.Run(o.name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				_, dirs := snapshotDirs(t, 2*o.every)
 				c := peercachetest.NewCluster(t, 3, dirs, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
-				kept, cleared := newStore(t, c.Nodes[1], "kept"), newStore(t, c.Nodes[1], "cleared")
-				newStore(t, c.Nodes[2], "cleared") // or it would count as abandoned there
+				kept, cleared := clustertest.NewStore(t, c.Nodes[1], "kept"), clustertest.NewStore(t, c.Nodes[1], "cleared")
+				clustertest.NewStore(t, c.Nodes[2], "cleared") // or it would count as abandoned there
 				require.NoError(t, kept.SetMany(ctx, numberedValues(300)))
 				require.NoError(t, cleared.SetMany(ctx, numberedValues(300)))
 				time.Sleep(30 * time.Second)
@@ -60,11 +61,11 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 				require.NoError(t, cleared.Clear(ctx))
 				want := 300
 				if o.name == "partition" {
-					require.NoError(t, newStore(t, c.Nodes[0], "kept").Set(ctx, "written on the other side", "v"))
+					require.NoError(t, clustertest.NewStore(t, c.Nodes[0], "kept").Set(ctx, "written on the other side", "v"))
 					want++
 				}
 				time.Sleep(time.Second)
-				for i := 0; inside(c.Nodes[1]).Store.ClearsByName(0)[store.HorizonName].IsZero(); i++ {
+				for i := 0; clustertest.Inside(c.Nodes[1]).Store.ClearsByName(0)[store.HorizonName].IsZero(); i++ {
 					abandonCaches(t, c.Nodes[1], fmt.Sprint("tenant ", i), 1)
 				}
 

@@ -13,6 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/version"
 	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -21,11 +22,11 @@ import (
 // stopped: nothing is loaded that would have to be waited for.
 func TestAbsentKeysWhileAnOwnerIsStopped(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 150
 		c := peercachetest.NewCluster(t, 5)
 		c.Network.DelayAll(100 * time.Microsecond)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range count / 2 { // the others were never there
 			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), "v"))
 			require.NoError(t, all[0].Delete(t.Context(), fmt.Sprint(i)))
@@ -54,18 +55,18 @@ func TestAbsentKeysWhileAnOwnerIsStopped(t *testing.T) {
 // 1. A delete comes to a replica before the primary. 2. A caller there asks the primary, and gets the old value.
 // 3. The delete comes to the primary. Nothing tells the replica any more that what it got is old.
 func TestReplicaKeepsNothingNearThatItKnowsIsDeleted(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		all, key := caches(t, c, peercache.Options[string]{}), keysOf(c, 1, 0, 1)[0]
+		all, key := clustertest.NewCaches(t, c, peercache.Options[string]{}), clustertest.KeysOf(c, 1, 0, 1)[0]
 		require.NoError(t, all[0].Set(t.Context(), key, "old"))
-		deleted := protocol.Entry{Flags: protocol.FlagTombstone, Order: version.OfWrite(inside(c.Nodes[1]).Local.HLC.Next())}
-		comes := func(n within) {
-			_, _, err := n.Store.Apply(n.space("things"), key, deleted, store.FromRequest)
+		deleted := protocol.Entry{Flags: protocol.FlagTombstone, Order: version.OfWrite(clustertest.Inside(c.Nodes[1]).Local.HLC.Next())}
+		comes := func(n clustertest.Internals) {
+			_, _, err := n.Store.Apply(n.Space("things"), key, deleted, store.FromRequest)
 			require.NoError(t, err)
 		}
-		comes(inside(c.Nodes[1]))
+		comes(clustertest.Inside(c.Nodes[1]))
 		_, _ = all[1].Get(t.Context(), key)
-		comes(inside(c.Nodes[0]))
+		comes(clustertest.Inside(c.Nodes[0]))
 		_, err := all[1].Get(t.Context(), key)
 		require.ErrorIs(t, err, peercache.ErrNotFound)
 	})

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -29,7 +30,7 @@ func TestAllUnderWritesAndAJoin(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		c.WaitAgree()
-		all := caches(t, c, peercache.Options[int]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		values := make(map[string]int)
 		for i := range keys {
 			if values[fmt.Sprint("stays-", i)] = i; len(values) == 10_000 || i == keys-1 {
@@ -106,9 +107,9 @@ func TestAllUnderWritesAndAJoin(t *testing.T) {
 
 // TestAllEndsWithItsContext at once, however many keys the last answers had.
 func TestAllEndsWithItsContext(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[int]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		for i := range 500 {
 			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), i))
 		}
@@ -141,7 +142,7 @@ func TestAllHoldsFewValues(t *testing.T) {
 	long.Test(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 256 << 20 })
-		all := caches(t, c, peercache.Options[[]byte]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 		const keys, size = 100, 1 << 20
 		for i := range keys {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), make([]byte, size)))
@@ -163,10 +164,10 @@ func TestAllHoldsFewValues(t *testing.T) {
 // TestAllIsNoUse: to go through a cache counts as no read, and keeps nothing alive. And what was
 // loaded a moment ago comes as well.
 func TestAllIsNoUse(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{IdleTTL: time.Minute, Load: func(_ context.Context, key string) (string, error) { return key, nil }})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Minute, Load: func(_ context.Context, key string) (string, error) { return key, nil }})
 		const keys = 300
 		for i := range keys {
 			_, err := all[i%3].Get(ctx, fmt.Sprint(i))

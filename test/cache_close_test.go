@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -133,17 +134,17 @@ func liveHeap() uint64 {
 // another loader, and a loader that does not heed its context holds up neither Close nor the next
 // cache.
 func TestCloseEndsLoads(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
 		c.WaitAgree()
-		slow, quick := &source{takes: time.Minute}, &source{takes: time.Millisecond}
-		first, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: slow.load})
+		slow, quick := &clustertest.Source{Takes: time.Minute}, &clustertest.Source{Takes: time.Millisecond}
+		first, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: slow.Load})
 		require.NoError(t, err)
-		second, err := peercache.New(c.Nodes[1], "things", peercache.Options[string]{Load: quick.load})
+		second, err := peercache.New(c.Nodes[1], "things", peercache.Options[string]{Load: quick.Load})
 		require.NoError(t, err)
 		require.Equal(t, "things", first.Name())
-		key := keyOf(c, 0)
+		key := clustertest.KeyOf(c, 0)
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			_, err := first.Get(ctx, key)
@@ -156,12 +157,12 @@ func TestCloseEndsLoads(t *testing.T) {
 			require.Equal(t, "value of "+key, v)
 		})
 		time.Sleep(time.Second)
-		require.EqualValues(t, 1, slow.running.Load())
+		require.EqualValues(t, 1, slow.Running.Load())
 		began := time.Now()
 		require.NoError(t, first.Close())
 		wg.Wait()
 		require.Less(t, time.Since(began), 100*time.Millisecond)
-		require.EqualValues(t, 1, quick.calls.Load())
+		require.EqualValues(t, 1, quick.Calls.Load())
 
 		stuck := make(chan struct{})
 		deaf, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{Load: func(context.Context, string) (int, error) {
@@ -169,7 +170,7 @@ func TestCloseEndsLoads(t *testing.T) {
 			return 1, nil
 		}})
 		require.NoError(t, err)
-		key = keysOf(c, 2, 0)[1]
+		key = clustertest.KeysOf(c, 2, 0)[1]
 		wg.Go(func() {
 			_, err := deaf.Get(ctx, key)
 			require.Equal(t, peercache.ErrClosed, err)
@@ -179,7 +180,7 @@ func TestCloseEndsLoads(t *testing.T) {
 		require.NoError(t, deaf.Close())
 		require.Equal(t, time.Second, time.Since(began))
 		wg.Wait()
-		last, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: quick.load})
+		last, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: quick.Load})
 		require.NoError(t, err)
 		v, err := last.Get(ctx, key)
 		require.NoError(t, err)
@@ -194,7 +195,7 @@ func TestCloseEndsLoads(t *testing.T) {
 
 // TestAllCallsOfAClosedCacheAreRefused, and what it held is there for the next one of its name.
 func TestAllCallsOfAClosedCacheAreRefused(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1)
 		things, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{})

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -21,7 +22,7 @@ func TestEndedContextStartsNoLoad(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			var loads atomic.Int64
-			cache := newCache(t, startNode(t, config), peercache.Options[string]{
+			cache := clustertest.NewCache(t, clustertest.StartNode(t, config), peercache.Options[string]{
 				LoadMany: func(context.Context, []string) (map[string]string, error) {
 					loads.Add(1)
 					return nil, nil
@@ -44,10 +45,10 @@ func TestEndedContextStartsNoLoad(t *testing.T) {
 func TestEndedContextStartsNoLoadInACluster(t *testing.T) {
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		t.Run(fmt.Sprint(consistency), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				var loads atomic.Int64
-				c := peercachetest.NewCluster(t, 3, agreeing)
-				all := caches(t, c, peercache.Options[string]{
+				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{
 					Consistency: consistency,
 					Load: func(context.Context, string) (string, error) {
 						loads.Add(1)

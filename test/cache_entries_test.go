@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/collide"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -32,10 +33,10 @@ func scanAll(t *testing.T, all []*peercache.Cache[string], most int) (keys []str
 
 func TestScanFindsEachKeyOnce(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		other, err := peercache.New(c.Nodes[1], "other", peercache.Options[string]{})
 		require.NoError(t, err)
 		require.NoError(t, other.Set(ctx, "of another cache", "v"))
@@ -81,10 +82,10 @@ func TestScanFindsEachKeyOnce(t *testing.T) {
 
 // Members come and go while a cache is gone through.
 func TestScanWhileMembersChange(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		values := make(map[string]string)
 		for i := range 2000 {
 			values[fmt.Sprint("key-", i)] = fmt.Sprint(i)
@@ -121,10 +122,10 @@ func TestScanWhileMembersChange(t *testing.T) {
 
 func TestTouch(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{TTL: time.Minute})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{TTL: time.Minute})
 		require.ErrorIs(t, all[0].Touch(ctx, "k", time.Second), peercache.ErrNotFound)
 		require.NoError(t, all[0].Set(ctx, "k", "v"))
 		require.NoError(t, all[1].Touch(ctx, "k", time.Hour))
@@ -154,10 +155,10 @@ func TestTouch(t *testing.T) {
 }
 
 func TestVersionsOfWrites(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range 20 {
 			key := fmt.Sprint("k", i)
 			var made, changed peercache.Version
@@ -178,6 +179,6 @@ func TestVersionsOfWrites(t *testing.T) {
 			require.False(t, ok)
 			require.ErrorIs(t, all[i%3].DeleteVersion(ctx, key, changed), peercache.ErrConflict)
 		}
-		requireOwnersAgree(t, c)
+		clustertest.RequireOwnersAgree(t, c)
 	})
 }

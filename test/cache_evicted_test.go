@@ -12,15 +12,16 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // TestChangeOfWhatTheFirstOwnerEvicted: an owner that decides writes may have evicted what another one still
 // holds, and shows. A change by what that shows takes place.
 func TestChangeOfWhatTheFirstOwnerEvicted(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.MaxBytes = []int64{1 << 20, 64 << 20}[i] })
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for n, changed := 0, 0; changed < 20; n++ {
 			require.Less(t, n, 1000, "too few keys are evicted")
 			key := fmt.Sprint(n)
@@ -60,11 +61,11 @@ func TestChangeOfWhatTheFirstOwnerEvicted(t *testing.T) {
 
 // evictedAtTheFirstOwner writes a key that node 0 evicts and node 1 holds still, and returns it with its version.
 func evictedAtTheFirstOwner(t *testing.T, c *peercachetest.Cluster, cache *peercache.Cache[string]) (key string, v peercache.Version) {
-	key = keyOf(c, 0, 1)
+	key = clustertest.KeyOf(c, 0, 1)
 	require.NoError(t, cache.Set(t.Context(), key, "first"))
 	e, _, err := cache.LookupEntry(t.Context(), key)
 	require.NoError(t, err)
-	inside(c.Nodes[0]).Evict("things", key)
+	clustertest.Inside(c.Nodes[0]).Evict("things", key)
 	return key, e.Version
 }
 
@@ -74,9 +75,9 @@ func evictedAtTheFirstOwner(t *testing.T, c *peercachetest.Cluster, cache *peerc
 func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
 	for _, written := range []bool{false, true} {
 		t.Run(fmt.Sprint("written ", written), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
-				all := caches(t, c, peercache.Options[string]{})
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key, first := evictedAtTheFirstOwner(t, c, all[0])
 
 				const delay = 20 * time.Millisecond // it asks twice: how far the other one is, and for the entry
@@ -86,12 +87,12 @@ func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
 				beside.Go(func() {
 					time.Sleep(5 * delay / 2)
 					if !written {
-						inside(c.Nodes[0]).ForgetOther("things", key)
+						clustertest.Inside(c.Nodes[0]).ForgetOther("things", key)
 						return
 					}
 					beside.Go(func() { all[0].Set(t.Context(), key, "later") })
 					time.Sleep(delay / 10)
-					inside(c.Nodes[0]).Evict("things", key)
+					clustertest.Inside(c.Nodes[0]).Evict("things", key)
 				})
 				ctx, cancel := context.WithTimeout(t.Context(), 5*delay) // before the other one can object
 				defer cancel()
@@ -105,7 +106,7 @@ func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
 					return
 				}
 				require.Error(t, err)
-				require.NotContains(t, inside(c.Nodes[0]).Holds("things", key), "first")
+				require.NotContains(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), "first")
 			})
 		})
 	}
@@ -114,9 +115,9 @@ func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
 // TestChangeWhileOthersAreEvicted: an owner that asks for what it evicted does not do so for ever while other keys of
 // the shard are evicted.
 func TestChangeWhileOthersAreEvicted(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		key, first := evictedAtTheFirstOwner(t, c, all[0])
 		c.Network.DelayAll(20 * time.Millisecond)
 		done := make(chan struct{})
@@ -130,7 +131,7 @@ func TestChangeWhileOthersAreEvicted(t *testing.T) {
 				return
 			case <-time.After(30 * time.Millisecond):
 				require.Less(t, i, 100)
-				inside(c.Nodes[0]).ForgetOther("things", key)
+				clustertest.Inside(c.Nodes[0]).ForgetOther("things", key)
 			}
 		}
 	})

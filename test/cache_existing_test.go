@@ -7,10 +7,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
 func TestExisting(t *testing.T) {
-	n := startNode(t, peercache.Config{})
+	n := clustertest.StartNode(t, peercache.Config{})
 	made, err := peercache.New(n, "users", peercache.Options[string]{})
 	require.NoError(t, err)
 	got, err := peercache.Existing[string](n, "users")
@@ -32,7 +33,7 @@ func TestExisting(t *testing.T) {
 
 // TestWritesWithAnEndedContext: they do nothing, also where no other member has to be asked.
 func TestWritesWithAnEndedContext(t *testing.T) {
-	cache := newCache(t, startNode(t, peercache.Config{}), peercache.Options[string]{})
+	cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[string]{})
 	require.NoError(t, cache.Set(t.Context(), "k", "before"))
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()

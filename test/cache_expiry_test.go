@@ -10,23 +10,24 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 func TestValuesExpireEverywhere(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := newSkewedCluster(t, -200*time.Millisecond, 200*time.Millisecond, 0, 100*time.Millisecond)
-		all := caches(t, c, peercache.Options[string]{TTL: 10 * time.Second, NearTTL: 10 * time.Second})
-		short, usual, forever := keysOf(c, 3, 0, 1)[0], keysOf(c, 3, 0, 1)[1], keysOf(c, 3, 1, 0)[2]
+		c := clustertest.NewSkewedCluster(t, -200*time.Millisecond, 200*time.Millisecond, 0, 100*time.Millisecond)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{TTL: 10 * time.Second, NearTTL: 10 * time.Second})
+		short, usual, forever := clustertest.KeysOf(c, 3, 0, 1)[0], clustertest.KeysOf(c, 3, 0, 1)[1], clustertest.KeysOf(c, 3, 1, 0)[2]
 		require.NoError(t, all[2].Set(ctx, short, "v", peercache.WithTTL(3*time.Second)))
 		require.NoError(t, all[2].Set(ctx, usual, "v"))
 		require.NoError(t, all[2].Set(ctx, forever, "v", peercache.WithTTL(0)))
 		for range 3 { // near copies too
 			for _, key := range []string{short, usual, forever} {
-				requireAll(t, key, "v", all...)
+				clustertest.RequireAll(t, key, "v", all...)
 			}
 		}
 		e, _, err := all[3].LookupEntry(ctx, short)
@@ -48,36 +49,36 @@ func TestValuesExpireEverywhere(t *testing.T) {
 			}
 		}
 		time.Sleep(2800 * time.Millisecond)
-		requireAll(t, short, "v", all...)
+		clustertest.RequireAll(t, short, "v", all...)
 		time.Sleep(250 * time.Millisecond)
 		gone(short, all...)
 		c.Kill(0) // who takes its place gets no longer life
 		c.WaitAgree()
 		time.Sleep(100 * time.Millisecond)
 		gone(short, all[1:]...)
-		requireAll(t, usual, "v", all[1:]...)
+		clustertest.RequireAll(t, usual, "v", all[1:]...)
 		for _, n := range c.Running() {
-			if left, ok := inside(n).ExpiresIn("things", usual); ok {
+			if left, ok := clustertest.Inside(n).ExpiresIn("things", usual); ok {
 				require.LessOrEqual(t, left, 7*time.Second)
 			}
 		}
 		time.Sleep(7 * time.Second)
 		gone(usual, all[1:]...)
 		time.Sleep(time.Hour)
-		requireAll(t, forever, "v", all[1:]...)
+		clustertest.RequireAll(t, forever, "v", all[1:]...)
 	})
 }
 
 func TestNearCopiesOfOwnShardsAreNeverOld(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
 		for i := range 50 {
 			require.NoError(t, all[2].Set(ctx, key, fmt.Sprint(i)))
 			for range 3 {
-				requireAll(t, key, fmt.Sprint(i), all...)
+				clustertest.RequireAll(t, key, fmt.Sprint(i), all...)
 			}
 		}
 		require.Positive(t, all[0].Stats().NearHits)
@@ -92,24 +93,24 @@ func TestNearCopiesOfOwnShardsAreNeverOld(t *testing.T) {
 }
 
 func TestNearTTL(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
 		time.Sleep(2 * time.Second) // until no member is told of writes for having been an owner
-		all := caches(t, c, peercache.Options[string]{NearTTL: time.Second})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{NearTTL: time.Second})
+		key := clustertest.KeyOf(c, 0, 1)
 		require.NoError(t, all[0].Set(ctx, key, "one"))
-		requireAll(t, key, "one", all...)
-		requireAll(t, key, "one", all...)
+		clustertest.RequireAll(t, key, "one", all...)
+		clustertest.RequireAll(t, key, "one", all...)
 		require.Positive(t, all[2].Stats().NearHits)
 		require.NoError(t, all[2].Set(ctx, key, "two"))
-		requireAll(t, key, "two", all[:3]...) // never old on the writer's own node
-		requireAll(t, key, "one", all[3])
+		clustertest.RequireAll(t, key, "two", all[:3]...) // never old on the writer's own node
+		clustertest.RequireAll(t, key, "one", all[3])
 		e, _, err := all[3].LookupEntry(ctx, key)
 		require.NoError(t, err)
 		require.Equal(t, "two", e.Value, "LookupEntry never answers from a near copy")
 		time.Sleep(time.Second + time.Millisecond)
-		requireAll(t, key, "two", all...)
+		clustertest.RequireAll(t, key, "two", all...)
 		require.NoError(t, all[3].Delete(ctx, key))
 		for _, i := range []int{0, 1, 3} {
 			_, err := all[i].Get(ctx, key)
@@ -121,18 +122,18 @@ func TestNearTTL(t *testing.T) {
 func TestNegativeTTL(t *testing.T) {
 	for _, ttl := range []time.Duration{0, time.Second} {
 		t.Run(ttl.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				var loads atomic.Int64
 				c := peercachetest.NewCluster(t, 3)
-				all := caches(t, c, peercache.Options[string]{
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{
 					NegativeTTL: ttl,
 					Load: func(ctx context.Context, key string) (string, error) {
 						loads.Add(1)
 						return "", fmt.Errorf("no row: %w", peercache.ErrNotFound)
 					},
 				})
-				key := keyOf(c, 0, 1)
+				key := clustertest.KeyOf(c, 0, 1)
 				gets := func() {
 					for range 3 {
 						for _, cache := range all {
@@ -170,12 +171,12 @@ func TestNegativeTTL(t *testing.T) {
 }
 
 func TestTTLFor(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		src := new(source)
+		src := new(clustertest.Source)
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{
-			Load: src.load,
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
+			Load: src.Load,
 			TTL:  10 * time.Second,
 			TTLFor: func(key string, v string) time.Duration {
 				switch key {
@@ -189,7 +190,7 @@ func TestTTLFor(t *testing.T) {
 			},
 		})
 		loads := func(key string) int64 {
-			before := src.calls.Load()
+			before := src.Calls.Load()
 			for _, cache := range all {
 				v, err := cache.Get(ctx, key)
 				require.NoError(t, err)
@@ -200,7 +201,7 @@ func TestTTLFor(t *testing.T) {
 				_, err := cache.Get(ctx, key)
 				require.NoError(t, err)
 			}
-			return src.calls.Load() - before
+			return src.Calls.Load() - before
 		}
 		require.EqualValues(t, 6, loads("never"))
 		require.EqualValues(t, 1, loads("short"))

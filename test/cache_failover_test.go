@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -18,11 +19,11 @@ import (
 func TestPrimaryCutOffInOneDirection(t *testing.T) {
 	for _, forth := range []bool{true, false} {
 		t.Run(fmt.Sprint("forth ", forth), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 4)
-				all := caches(t, c, peercache.Options[string]{})
-				keys := keysOf(c, 30, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				keys := clustertest.KeysOf(c, 30, 0, 1)
 				for i, key := range keys {
 					require.NoError(t, all[i%4].Set(ctx, key, "before"))
 				}
@@ -38,7 +39,7 @@ func TestPrimaryCutOffInOneDirection(t *testing.T) {
 					longest = max(longest, time.Since(began))
 				}
 				for _, key := range keys {
-					timed(func() { requireAll(t, key, "before", all[2]) })
+					timed(func() { clustertest.RequireAll(t, key, "before", all[2]) })
 				}
 				t.Log("longest read", longest)
 				require.LessOrEqual(t, longest, 500*time.Millisecond)
@@ -49,16 +50,16 @@ func TestPrimaryCutOffInOneDirection(t *testing.T) {
 						longest = 0 // from now on the silence is known
 					}
 					timed(func() { require.NoError(t, all[2].Set(ctx, key, "after")) })
-					requireAll(t, key, "after", all...)
+					clustertest.RequireAll(t, key, "after", all...)
 				}
 				t.Log("longest of the later writes", longest)
 				require.LessOrEqual(t, longest, 500*time.Millisecond)
 				c.Network.HealAll()
 				time.Sleep(10 * time.Second)
 				for _, key := range keys {
-					requireAll(t, key, "after", all...)
+					clustertest.RequireAll(t, key, "after", all...)
 				}
-				requireOwnersAgree(t, c)
+				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
 	}
@@ -71,22 +72,22 @@ func TestReadsWhileThePrimaryIsSilent(t *testing.T) {
 		"vanished": (*peercachetest.Cluster).Vanish, "paused": (*peercachetest.Cluster).Pause,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				src := new(source)
+			clustertest.Bubble(t, func(t *testing.T) {
+				src := new(clustertest.Source)
 				c := peercachetest.NewCluster(t, 3)
-				all := caches(t, c, peercache.Options[string]{Load: src.load})
-				keys := keysOf(c, 50, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+				keys := clustertest.KeysOf(c, 50, 0, 1)
 				for _, key := range keys {
-					requireAll(t, key, "value of "+key, all...)
+					clustertest.RequireAll(t, key, "value of "+key, all...)
 				}
 				time.Sleep(100 * time.Millisecond)
 				end(c, 0)
 				for _, key := range keys {
 					began := time.Now()
-					requireAll(t, key, "value of "+key, all[2])
+					clustertest.RequireAll(t, key, "value of "+key, all[2])
 					require.LessOrEqual(t, time.Since(began), 300*time.Millisecond)
 				}
-				require.EqualValues(t, len(keys), src.calls.Load())
+				require.EqualValues(t, len(keys), src.Calls.Load())
 			})
 		})
 	}
@@ -131,11 +132,11 @@ func TestAllOwnersOfAKeyDie(t *testing.T) {
 	}
 	dies := func(die func(c *peercachetest.Cluster, i int), calls map[string]call) func(*testing.T) {
 		return func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 4)
-				all := caches(t, c, peercache.Options[string]{})
-				keys := append(keysOf(c, 2*len(calls), 0, 1), keysOf(c, 2*len(calls), 1, 0)...)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				keys := append(clustertest.KeysOf(c, 2*len(calls), 0, 1), clustertest.KeysOf(c, 2*len(calls), 1, 0)...)
 				var wg sync.WaitGroup
 				defer wg.Wait()
 				for name, call := range calls {
@@ -168,18 +169,18 @@ func TestAllOwnersOfAKeyDie(t *testing.T) {
 func TestEverythingFailsAfterTheEnd(t *testing.T) {
 	for _, shutdown := range []bool{false, true} {
 		t.Run(fmt.Sprint("shutdown ", shutdown), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				src := &source{takes: time.Second}
+				src := &clustertest.Source{Takes: time.Second}
 				c := peercachetest.NewCluster(t, 3)
-				cache := caches(t, c, peercache.Options[string]{Load: src.load})[0]
-				mine, others := keyOf(c, 0), keyOf(c, 1, 2)
+				cache := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})[0]
+				mine, others := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1, 2)
 				for _, key := range []string{mine, others} {
 					require.NoError(t, cache.Set(ctx, key, "here"))
-					requireAll(t, key, "here", cache)
+					clustertest.RequireAll(t, key, "here", cache)
 				}
 				ended := make(chan error, 2)
-				for _, key := range []string{keysOf(c, 2, 0)[1], keysOf(c, 2, 1, 2)[1]} {
+				for _, key := range []string{clustertest.KeysOf(c, 2, 0)[1], clustertest.KeysOf(c, 2, 1, 2)[1]} {
 					go func() {
 						_, err := cache.Get(context.Background(), key)
 						ended <- err
@@ -222,11 +223,11 @@ func TestEverythingFailsAfterTheEnd(t *testing.T) {
 
 // Whatever is under way on a node that is closed ends, and says why.
 func TestClosedUnderCalls(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		cache := caches(t, c, peercache.Options[string]{})[0]
-		keys := keysOf(c, 5, 1, 2)
+		cache := clustertest.NewCaches(t, c, peercache.Options[string]{})[0]
+		keys := clustertest.KeysOf(c, 5, 1, 2)
 		values := make(map[string]string)
 		for _, key := range keys {
 			values[key] = "value"
@@ -275,10 +276,10 @@ func TestWritesThatWaitEndWithClose(t *testing.T) {
 		"another one, conditional": {2, []peercache.SetOption{peercache.IfAbsent()}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1)
 				for i := range 3 {
 					if i != test.node {
 						c.Network.Cut(c.Host(i), c.Host(test.node))

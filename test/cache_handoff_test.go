@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -36,53 +37,53 @@ func requireKeys(t *testing.T, count int, all ...*peercache.Cache[string]) {
 	t.Helper()
 	for i := range count {
 		key := fmt.Sprint("loaded-", i)
-		requireAll(t, key, "value of "+key, all[i%len(all)])
-		requireAll(t, fmt.Sprint("set-", i), fmt.Sprint("set ", i), all[i%len(all)])
+		clustertest.RequireAll(t, key, "value of "+key, all[i%len(all)])
+		clustertest.RequireAll(t, fmt.Sprint("set-", i), fmt.Sprint("set ", i), all[i%len(all)])
 	}
 }
 
 func TestNothingIsLoadedAgainWhenNodesJoinAndDie(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 400
-		src := new(source)
+		src := new(clustertest.Source)
 		c := peercachetest.NewCluster(t, 3)
-		opts := peercache.Options[string]{Load: src.load}
-		all := caches(t, c, opts)
+		opts := peercache.Options[string]{Load: src.Load}
+		all := clustertest.NewCaches(t, c, opts)
 		fillKeys(t, count, all...)
 		for i := 3; i < 5; i++ {
 			c.Start(i)
-			all = append(all, newCache(t, c.Nodes[i], opts))
+			all = append(all, clustertest.NewCache(t, c.Nodes[i], opts))
 			requireKeys(t, count, all...) // at once
 			c.WaitAgree()
 			requireKeys(t, count, all...)
-			requireOwnersAgree(t, c)
+			clustertest.RequireOwnersAgree(t, c)
 		}
 		for range 2 {
 			c.Kill(0)
 			requireKeys(t, count, all[1:]...)
 			c.WaitAgree()
 			requireKeys(t, count, all[1:]...)
-			requireOwnersAgree(t, c)
+			clustertest.RequireOwnersAgree(t, c)
 			c.Start(0)
-			all[0] = newCache(t, c.Nodes[0], opts)
+			all[0] = clustertest.NewCache(t, c.Nodes[0], opts)
 			requireKeys(t, count, all...)
 			c.WaitAgree()
 			requireKeys(t, count, all...)
-			requireOwnersAgree(t, c)
+			clustertest.RequireOwnersAgree(t, c)
 		}
-		require.EqualValues(t, count, src.calls.Load())
+		require.EqualValues(t, count, src.Calls.Load())
 	})
 }
 
 func TestDeletedKeysStayAway(t *testing.T) {
 	for _, how := range []string{"Delete", "Clear"} {
 		t.Run(how, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				const count = 200
 				c := peercachetest.NewCluster(t, 3)
-				all := caches(t, c, peercache.Options[string]{})
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				fill := func() {
 					for i := range count {
 						require.NoError(t, all[i%3].Set(ctx, fmt.Sprint(i), "old"))
@@ -108,11 +109,11 @@ func TestDeletedKeysStayAway(t *testing.T) {
 				}
 				gone(all...)
 				c.Start(3)
-				all = append(all, newCache(t, c.Nodes[3], peercache.Options[string]{}))
+				all = append(all, clustertest.NewCache(t, c.Nodes[3], peercache.Options[string]{}))
 				gone(all...)
 				c.WaitAgree()
 				gone(all...)
-				requireOwnersAgree(t, c)
+				clustertest.RequireOwnersAgree(t, c)
 				c.Kill(0)
 				gone(all[1:]...)
 				c.WaitAgree()
@@ -121,9 +122,9 @@ func TestDeletedKeysStayAway(t *testing.T) {
 					require.NoError(t, all[1+i%3].Set(ctx, fmt.Sprint(i), "new"))
 				}
 				for i := range count {
-					requireAll(t, fmt.Sprint(i), "new", all[1:]...)
+					clustertest.RequireAll(t, fmt.Sprint(i), "new", all[1:]...)
 				}
-				requireOwnersAgree(t, c)
+				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
 	}
@@ -137,15 +138,15 @@ func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 	written := func(i int) string { return fmt.Sprint("written ", i) }
 	for after := 100 * time.Millisecond; after < 2*time.Second; after += 190 * time.Millisecond {
 		t.Run(after.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				src := new(source)
-				opts := peercache.Options[string]{Load: src.load}
+				src := new(clustertest.Source)
+				opts := peercache.Options[string]{Load: src.Load}
 				c := peercachetest.NewCluster(t, 1)
-				all := caches(t, c, opts)
+				all := clustertest.NewCaches(t, c, opts)
 				c.Network.DelayAll(20 * time.Millisecond)
 				c.StartTogether(1, 2)
-				all = append(all, newCache(t, c.Nodes[1], opts), newCache(t, c.Nodes[2], opts))
+				all = append(all, clustertest.NewCache(t, c.Nodes[1], opts), clustertest.NewCache(t, c.Nodes[2], opts))
 				c.WaitFor("all see all", 10*time.Second, func() bool {
 					return !slices.ContainsFunc(c.Nodes, func(n *peercache.Node) bool { return len(n.Members()) < 3 })
 				})
@@ -180,7 +181,7 @@ func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 					})
 				}
 				wg.Wait()
-				require.Zero(t, src.calls.Load())
+				require.Zero(t, src.Calls.Load())
 			})
 		})
 	}
@@ -191,13 +192,13 @@ func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 func TestJoinerThatMissedAWriteAsksTheOthers(t *testing.T) {
 	for wait := 20 * time.Millisecond; wait < time.Second; wait += 140 * time.Millisecond {
 		t.Run(wait.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 1)
-				first := newCache(t, c.Nodes[0], peercache.Options[string]{})
+				first := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
 				c.Network.DelayAll(30 * time.Millisecond)
 				c.StartTogether(1, 2)
-				slow := newCache(t, c.Nodes[1], peercache.Options[string]{})
+				slow := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})
 				c.WaitFor("all see all", 10*time.Second, func() bool {
 					return !slices.ContainsFunc(c.Nodes, func(n *peercache.Node) bool { return len(n.Members()) < 3 })
 				})
@@ -216,7 +217,7 @@ func TestJoinerThatMissedAWriteAsksTheOthers(t *testing.T) {
 				c.Vanish(0)
 				c.Network.DelayAll(30 * time.Millisecond)
 				for i := range 30 {
-					if key := fmt.Sprint(i); strings.HasSuffix(inside(c.Nodes[2]).Holds("things", key), `"new"`) {
+					if key := fmt.Sprint(i); strings.HasSuffix(clustertest.Inside(c.Nodes[2]).Holds("things", key), `"new"`) {
 						v, _, err := slow.Lookup(ctx, key)
 						require.NoError(t, err)
 						require.Equal(t, "new", v, "%v after the join", wait)
@@ -237,8 +238,8 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 			ctx := t.Context()
 			c := peercachetest.NewCluster(t, 2)
 			node := c.Nodes[0]
-			first := newCache(t, node, peercache.Options[string]{})
-			keys := keysOf(c, 60, 0, 1)
+			first := clustertest.NewCache(t, node, peercache.Options[string]{})
+			keys := clustertest.KeysOf(c, 60, 0, 1)
 			values := make(map[string]string)
 			for _, key := range keys {
 				values[key] = "value"
@@ -259,7 +260,7 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 			<-started
 			held := make(map[string]bool)
 			for _, key := range keys {
-				held[key] = inside(c.Nodes[2]).Holds("things", key) != ""
+				held[key] = clustertest.Inside(c.Nodes[2]).Holds("things", key) != ""
 			}
 			c.Network.DelayAll(20 * time.Millisecond)
 			c.WaitAgree()
@@ -268,7 +269,7 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 			}
 			joined++
 			for _, key := range keys {
-				if slices.Contains(ownersOf(c, key), 2) {
+				if slices.Contains(clustertest.OwnersOf(c, key), 2) {
 					require.True(t, held[key], "%s, %v after the start", key, wait)
 				}
 			}
@@ -280,11 +281,11 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 // A call that waits for others to own its key ends with its context, and says
 // so.
 func TestCallsThatWaitForOwnersEndWithTheirContext(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		c.Network.DelayAll(20 * time.Millisecond)
 		c.Start(1)
-		joiner := newCache(t, c.Nodes[1], peercache.Options[string]{})
+		joiner := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})
 		c.WaitFor("both see both", 10*time.Second, func() bool { return len(c.Nodes[0].Members()) == 2 && len(c.Nodes[1].Members()) == 2 })
 		c.Vanish(0)
 		var wg sync.WaitGroup
@@ -315,11 +316,11 @@ func TestCallsThatWaitForOwnersEndWithTheirContext(t *testing.T) {
 // Clear reaches the shards that are on their way to a joiner.
 func TestClearDuringJoin(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		for after := time.Duration(0); after < 60*time.Millisecond; after += 7 * time.Millisecond {
 			c := peercachetest.NewCluster(t, 3)
-			all := caches(t, c, peercache.Options[string]{})
+			all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 			for i := range 100 {
 				require.NoError(t, all[i%3].Set(ctx, fmt.Sprint(i), "old"))
 			}
@@ -333,7 +334,7 @@ func TestClearDuringJoin(t *testing.T) {
 			})
 			c.Start(3)
 			wg.Wait()
-			all = append(all, newCache(t, c.Nodes[3], peercache.Options[string]{}))
+			all = append(all, clustertest.NewCache(t, c.Nodes[3], peercache.Options[string]{}))
 			c.WaitAgree()
 			for i := range 100 {
 				for _, cache := range all {
@@ -342,7 +343,7 @@ func TestClearDuringJoin(t *testing.T) {
 					require.False(t, ok)
 				}
 			}
-			requireOwnersAgree(t, c)
+			clustertest.RequireOwnersAgree(t, c)
 		}
 	})
 }
@@ -350,10 +351,10 @@ func TestClearDuringJoin(t *testing.T) {
 // A Clear goes to those that owned a key until a moment ago: members whose table
 // is older still ask them.
 func TestClearGoesToFormerOwners(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 100
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		time.Sleep(2 * time.Second) // no table is a former one
 		for i := range count {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), "old"))
@@ -361,7 +362,7 @@ func TestClearGoesToFormerOwners(t *testing.T) {
 		held := func() (copies int) {
 			for i := range count {
 				for _, n := range c.Nodes {
-					if inside(n).Holds("things", fmt.Sprint(i)) != "" {
+					if clustertest.Inside(n).Holds("things", fmt.Sprint(i)) != "" {
 						copies++
 					}
 				}
@@ -379,11 +380,11 @@ func TestClearGoesToFormerOwners(t *testing.T) {
 // Two sides that both went on have each other's values after they meet, and of
 // a key that both wrote the later one.
 func TestSidesOfASplitMeet(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		const count = 100
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range count {
 			require.NoError(t, all[i%4].Set(ctx, fmt.Sprint("both-", i), "before"))
 			require.NoError(t, all[i%4].Set(ctx, fmt.Sprint("deleted-", i), "before"))
@@ -402,16 +403,16 @@ func TestSidesOfASplitMeet(t *testing.T) {
 		c.Network.HealAll()
 		c.WaitAgree()
 		for i := range count {
-			requireAll(t, fmt.Sprint("left-", i), "left", all...)
-			requireAll(t, fmt.Sprint("right-", i), "right", all...)
-			requireAll(t, fmt.Sprint("both-", i), "right", all...)
+			clustertest.RequireAll(t, fmt.Sprint("left-", i), "left", all...)
+			clustertest.RequireAll(t, fmt.Sprint("right-", i), "right", all...)
+			clustertest.RequireAll(t, fmt.Sprint("both-", i), "right", all...)
 			for _, cache := range all {
 				_, ok, err := cache.Lookup(ctx, fmt.Sprint("deleted-", i))
 				require.NoError(t, err)
 				require.False(t, ok)
 			}
 		}
-		requireOwnersAgree(t, c)
+		clustertest.RequireOwnersAgree(t, c)
 	})
 }
 
@@ -428,13 +429,13 @@ func oneTable(nodes []*peercache.Node) uint64 {
 
 // Nodes are restarted one by one while all others read and write.
 func TestRollingRestartUnderLoad(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 200
-		src := new(source)
+		src := new(clustertest.Source)
 		c := peercachetest.NewCluster(t, 5)
 		c.Network.DelayAll(300 * time.Microsecond)
-		opts := peercache.Options[string]{Load: src.load}
-		all := caches(t, c, opts)
+		opts := peercache.Options[string]{Load: src.Load}
+		all := clustertest.NewCaches(t, c, opts)
 		fillKeys(t, count, all...)
 		restarts := 5
 		if !long.All() {
@@ -487,19 +488,19 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 			c.Shutdown(i)
 			time.Sleep(100 * time.Millisecond)
 			c.Start(i)
-			all[i] = newCache(t, c.Nodes[i], opts)
+			all[i] = clustertest.NewCache(t, c.Nodes[i], opts)
 			c.WaitAgree()
 			time.Sleep(50 * time.Millisecond)
 			stop.Store(true)
 			wg.Wait()
 			for n, v := range written {
 				if v != "" {
-					requireAll(t, fmt.Sprint("written-", n), v, all[n%5])
+					clustertest.RequireAll(t, fmt.Sprint("written-", n), v, all[n%5])
 				}
 			}
-			t.Log("node", i, reads.Load(), "reads", writes.Load(), "writes", older.Load(), "read back older while views differed", src.calls.Load()-count, "reloads so far")
+			t.Log("node", i, reads.Load(), "reads", writes.Load(), "writes", older.Load(), "read back older while views differed", src.Calls.Load()-count, "reloads so far")
 		}
-		requireOwnersAgree(t, c)
-		require.LessOrEqual(t, src.calls.Load(), int64(count), "reloads")
+		clustertest.RequireOwnersAgree(t, c)
+		require.LessOrEqual(t, src.Calls.Load(), int64(count), "reloads")
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -59,12 +60,12 @@ func (h *hang) load(_ context.Context, key string) (string, error) {
 func TestLoadsThatHangAreNotRepeatedWithoutBound(t *testing.T) {
 	for name, caller := range map[string]time.Duration{"patient": time.Hour, "impatient": 100 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				h := newHang(t)
 				opts := peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load}
-				all := caches(t, c, opts)
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, opts)
+				key := clustertest.KeyOf(c, 0, 1)
 				began := time.Now()
 				for i := 0; time.Since(began) < time.Minute; i++ {
 					ctx, cancel := context.WithTimeout(t.Context(), caller)
@@ -160,7 +161,7 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 		{name: "the other one of two killed", nodes: 2, keys: 1, owner: 0, loads: 2, while: kill(1500*time.Millisecond, 0), most: hangTimeout + time.Second},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				var mu sync.Mutex
 				loads := make(map[string]int64)
 				c := peercachetest.NewCluster(t, tc.nodes)
@@ -180,7 +181,7 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 				var all []*peercache.Cache[string]
 				for i, n := range c.Nodes {
 					if tc.on == nil || slices.Contains(tc.on, i) {
-						cache := newCache(t, n, opts)
+						cache := clustertest.NewCache(t, n, opts)
 						if tc.while == nil || i > 0 { // the one that dies does not ask
 							all = append(all, cache)
 						}
@@ -188,9 +189,9 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 				}
 				var keys []string
 				if tc.owner >= 0 {
-					keys = keysOf(c, tc.keys, tc.owner)
+					keys = clustertest.KeysOf(c, tc.keys, tc.owner)
 				} else {
-					keys = keysOf(c, tc.keys)
+					keys = clustertest.KeysOf(c, tc.keys)
 				}
 				var wait sync.WaitGroup
 				if tc.while != nil {
@@ -231,13 +232,13 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 
 // A slow loader that works gives all values of one call.
 func TestSlowLoaderGivesAllValues(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		h := newHang(t)
 		h.takes = func(int64, string) time.Duration { return time.Second }
-		all := caches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
 		began := time.Now()
-		got, err := all[0].GetMany(t.Context(), keysOf(c, 1000))
+		got, err := all[0].GetMany(t.Context(), clustertest.KeysOf(c, 1000))
 		require.NoError(t, err)
 		require.Len(t, got, 1000)
 		require.LessOrEqual(t, time.Since(began), hangTimeout)
@@ -247,12 +248,12 @@ func TestSlowLoaderGivesAllValues(t *testing.T) {
 
 // As long as loads are quick there are no more than 64 at a time on a node.
 func TestQuickLoadsOfOneCallAreFewAtATime(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		h := newHang(t)
 		h.takes = func(int64, string) time.Duration { return 50 * time.Millisecond }
-		all := caches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
-		got, err := all[0].GetMany(t.Context(), keysOf(c, 1000))
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
+		got, err := all[0].GetMany(t.Context(), clustertest.KeysOf(c, 1000))
 		require.NoError(t, err)
 		require.Len(t, got, 1000)
 		require.EqualValues(t, 64, h.most.Load())
@@ -266,7 +267,7 @@ func TestCallersWithShortDeadlinesBesideOthers(t *testing.T) {
 	for _, only := range []bool{false, true} {
 		for _, returns := range []bool{false, true} {
 			t.Run(fmt.Sprintf("lent %v, returns %v", only, returns), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					h := newHang(t)
 					h.takes = func(int64, string) time.Duration {
@@ -276,12 +277,12 @@ func TestCallersWithShortDeadlinesBesideOthers(t *testing.T) {
 						return 0
 					}
 					opts := peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load}
-					cache := newCache(t, c.Nodes[2], opts)
+					cache := clustertest.NewCache(t, c.Nodes[2], opts)
 					if !only {
-						newCache(t, c.Nodes[0], opts)
-						newCache(t, c.Nodes[1], opts)
+						clustertest.NewCache(t, c.Nodes[0], opts)
+						clustertest.NewCache(t, c.Nodes[1], opts)
 					}
-					key := keyOf(c, 0, 1)
+					key := clustertest.KeyOf(c, 0, 1)
 					ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 					defer cancel()
 					var wait sync.WaitGroup
@@ -323,12 +324,12 @@ func TestCallersWithShortDeadlinesBesideOthers(t *testing.T) {
 func TestValueOfALateLoadIsDropped(t *testing.T) {
 	for _, written := range []bool{false, true} {
 		t.Run(fmt.Sprint("written ", written), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				h := newHang(t)
 				h.takes = func(call int64, _ string) time.Duration { return 3 * time.Second / time.Duration(call) }
-				all := caches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
+				key := clustertest.KeyOf(c, 0, 1)
 				_, err := all[2].Get(t.Context(), key)
 				require.ErrorIs(t, err, peercache.ErrLoad)
 				if written {
@@ -354,12 +355,12 @@ func TestValueOfALateLoadIsDropped(t *testing.T) {
 func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 	for _, deleted := range []bool{false, true} {
 		t.Run(fmt.Sprint("deleted ", deleted), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				h := newHang(t)
 				h.takes = func(int64, string) time.Duration { return time.Second }
-				all := caches(t, c, peercache.Options[string]{LoadTimeout: 3 * time.Second, Load: h.load})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: 3 * time.Second, Load: h.load})
+				key := clustertest.KeyOf(c, 0, 1)
 				ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 				defer cancel()
 				began := time.Now()
@@ -370,7 +371,7 @@ func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 					require.NoError(t, all[1].Delete(t.Context(), key))
 					want, took = 2, 1100*time.Millisecond
 				}
-				getAll(t, 9, key, "value of "+key, all...)
+				clustertest.GetAll(t, 9, key, "value of "+key, all...)
 				require.EqualValues(t, want, h.calls.Load())
 				require.Equal(t, took, time.Since(began).Round(100*time.Millisecond))
 			})
@@ -380,13 +381,13 @@ func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 
 // Where no owner can be reached and loads hang, callers wait as long as elsewhere.
 func TestLoadsThatHangWithoutAnOwner(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		client := c.StartClient()
 		h := newHang(t)
-		cache := newCache(t, client, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
+		cache := clustertest.NewCache(t, client, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
 		require.NoError(t, client.WaitReady(t.Context()))
-		key := keyOf(c, 0, 1)
+		key := clustertest.KeyOf(c, 0, 1)
 		began := time.Now()
 		var wait sync.WaitGroup
 		for range 5 {
@@ -408,16 +409,16 @@ func TestLoadsThatHangWithoutAnOwner(t *testing.T) {
 
 // Entries that cannot be decoded any more are loaded together.
 func TestUndecodableEntriesAreLoadedTogether(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		h := newHang(t)
 		numbers, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})
 		require.NoError(t, err)
-		keys := keysOf(c, 200)
+		keys := clustertest.KeysOf(c, 200)
 		for i, key := range keys {
 			require.NoError(t, numbers.Set(t.Context(), key, i))
 		}
-		cache := newCache(t, c.Nodes[1], peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
+		cache := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
 		began := time.Now()
 		got, err := cache.GetMany(t.Context(), keys)
 		require.Empty(t, got)
@@ -428,13 +429,13 @@ func TestUndecodableEntriesAreLoadedTogether(t *testing.T) {
 }
 
 func TestWhatReplacesAnUndecodableEntryLivesForItsTTL(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		numbers, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})
 		require.NoError(t, err)
 		require.NoError(t, numbers.Set(t.Context(), "k", 1))
 		load := func(context.Context, string) (string, error) { return "v", nil }
-		cache := newCache(t, c.Nodes[1], peercache.Options[string]{TTL: 10 * time.Second, Load: load})
+		cache := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{TTL: 10 * time.Second, Load: load})
 		_, err = cache.Get(t.Context(), "k")
 		require.NoError(t, err)
 		for _, lives := range []bool{true, false} {

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -33,13 +34,13 @@ func TestIdleTTL(t *testing.T) {
 	for _, opts := range []peercache.Options[string]{{}, {NearTTL: time.Hour}, {ReadReplicas: true}} {
 		for name, read := range reads {
 			t.Run(fmt.Sprintf("%s, NearTTL %v, ReadReplicas %v", name, opts.NearTTL, opts.ReadReplicas), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					ctx := t.Context()
 					c := peercachetest.NewCluster(t, 3)
 					c.WaitAgree()
 					opts.IdleTTL = idle
-					all := caches(t, c, opts)
-					keys := keysOf(c, 4, 0, 1) // one for each reader, and one that nobody reads
+					all := clustertest.NewCaches(t, c, opts)
+					keys := clustertest.KeysOf(c, 4, 0, 1) // one for each reader, and one that nobody reads
 					for _, key := range keys {
 						require.NoError(t, all[0].Set(ctx, key, "v"))
 					}
@@ -76,19 +77,19 @@ func TestIdleTTL(t *testing.T) {
 // TestIdleTTLIsWithinTTL: reads do not keep a value beyond its TTL, also on a member that got it
 // from another.
 func TestIdleTTLIsWithinTTL(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
 		c.WaitAgree()
-		source := &source{}
-		all := caches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second, TTL: 20 * time.Second, Load: source.load})
-		key := keyOf(c, 0, 1)
+		source := &clustertest.Source{}
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second, TTL: 20 * time.Second, Load: source.Load})
+		key := clustertest.KeyOf(c, 0, 1)
 		began := time.Now()
 		for time.Since(began) < 19*time.Second {
-			requireAll(t, key, "value of "+key, all...)
+			clustertest.RequireAll(t, key, "value of "+key, all...)
 			time.Sleep(time.Second)
 		}
-		require.EqualValues(t, 1, source.calls.Load())
+		require.EqualValues(t, 1, source.Calls.Load())
 		c.Start(2) // it copies what there is
 		c.WaitAgree()
 		time.Sleep(time.Until(began.Add(20*time.Second + 10*time.Millisecond)))
@@ -115,12 +116,12 @@ func TestIdleTTLIsWithinTTL(t *testing.T) {
 // TestIdleTTLOfManyKeys: the other owners hear of every key that is read, not only of the hot ones.
 func TestIdleTTLOfManyKeys(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
 		c.WaitAgree()
-		all := caches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
-		keys, values := keysOf(c, 20_000, 0), make(map[string]string)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
+		keys, values := clustertest.KeysOf(c, 20_000, 0), make(map[string]string)
 		for _, key := range keys {
 			values[key] = "v"
 		}
@@ -142,12 +143,12 @@ func TestIdleTTLOfManyKeys(t *testing.T) {
 // What is read while its first owner is stopped lives on there as well.
 func TestIdleTTLWhileTheFirstOwnerIsStopped(t *testing.T) {
 	const idle = time.Minute
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		c.WaitAgree()
-		all := caches(t, c, peercache.Options[string]{IdleTTL: idle})
-		keys := keysOf(c, 10, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: idle})
+		keys := clustertest.KeysOf(c, 10, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(ctx, key, "v"))
 		}
@@ -155,7 +156,7 @@ func TestIdleTTLWhileTheFirstOwnerIsStopped(t *testing.T) {
 		for range 6 {
 			time.Sleep(idle / 4)
 			for _, key := range keys {
-				requireAll(t, key, "v", all[1], all[2])
+				clustertest.RequireAll(t, key, "v", all[1], all[2])
 			}
 		}
 		c.Resume(0)
@@ -169,7 +170,7 @@ func TestIdleTTLWhileTheFirstOwnerIsStopped(t *testing.T) {
 				}
 				return old + "!", nil
 			}))
-			requireAll(t, key, "v!", all...)
+			clustertest.RequireAll(t, key, "v!", all...)
 		}
 	})
 }

@@ -10,17 +10,18 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // Large values travel on a connection of their own, whoever has them and
 // whatever becomes of that connection.
 func TestLargeValues(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		loads := 0
 		large := strings.Repeat("0123456789abcdef", 100_000)
-		all := caches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
 			loads++
 			return large + key, nil
 		}})
@@ -32,15 +33,15 @@ func TestLargeValues(t *testing.T) {
 			}
 			return 0
 		}
-		keys := keysOf(c, 3, 0, 1)
+		keys := clustertest.KeysOf(c, 3, 0, 1)
 		for i, key := range keys {
-			requireAll(t, key, large+key, all[2], all[0], all[1], all[2])
+			clustertest.RequireAll(t, key, large+key, all[2], all[0], all[1], all[2])
 			require.Equal(t, i+1, loads)
 		}
 		before := bytesTo(2, 0)
 		for _, key := range keys {
 			require.NoError(t, all[2].Set(t.Context(), key, key+large))
-			requireAll(t, key, key+large, all...)
+			clustertest.RequireAll(t, key, key+large, all...)
 		}
 		require.Greater(t, bytesTo(2, 0)-before, int64(2*len(keys)*len(large)))
 
@@ -53,13 +54,13 @@ func TestLargeValues(t *testing.T) {
 		c.Network.Delay(c.Host(0), c.Host(2), 5*time.Millisecond)
 		c.Pause(0)
 		for _, key := range keys {
-			requireAll(t, key, key+large, all[2])
+			clustertest.RequireAll(t, key, key+large, all[2])
 		}
 		c.Resume(0)
 		time.Sleep(time.Second)
 		c.Kill(0)
 		for _, key := range keys {
-			requireAll(t, key, key+large, all[1:]...)
+			clustertest.RequireAll(t, key, key+large, all[1:]...)
 		}
 		require.Equal(t, len(keys), loads)
 	})
@@ -67,16 +68,16 @@ func TestLargeValues(t *testing.T) {
 
 // While large values come from a member, a key that had one takes one round trip and not two. It may have none any more.
 func TestKeyThatWasLarge(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const delay = time.Millisecond
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
-		key, large := keysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
+		key, large := clustertest.KeysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
 		time.Sleep(2 * time.Second) // until writes go to the owners alone
 		c.Network.Delay(c.Host(2), c.Host(0), delay)
 		read := func(want string) time.Duration {
 			began := time.Now()
-			requireAll(t, key, want, all[2])
+			clustertest.RequireAll(t, key, want, all[2])
 			return time.Since(began)
 		}
 		for want, change := range map[string]func() error{
@@ -94,10 +95,10 @@ func TestKeyThatWasLarge(t *testing.T) {
 
 // A write goes on when its caller has given up. The caller may reuse its bytes by then.
 func TestBytesAreTheCallersWhenSetHasReturned(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		all := caches(t, c, peercache.Options[[]byte]{})
-		key, value := keyOf(c, 0, 1), bytes.Repeat([]byte("v"), 4<<20)
+		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
+		key, value := clustertest.KeyOf(c, 0, 1), bytes.Repeat([]byte("v"), 4<<20)
 		c.Network.Rate(c.Host(0), c.Host(1), 10<<20)
 		ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 		defer cancel()

@@ -16,6 +16,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/base/task"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -37,7 +38,7 @@ var loadSetups = []loadSetup{
 
 func eachLoadSetup(t *testing.T, test func(*testing.T, loadSetup)) {
 	for _, s := range loadSetups {
-		t.Run(s.name, func(t *testing.T) { bubble(t, func(t *testing.T) { test(t, s) }) })
+		t.Run(s.name, func(t *testing.T) { clustertest.Bubble(t, func(t *testing.T) { test(t, s) }) })
 	}
 }
 
@@ -58,11 +59,11 @@ func (s loadSetup) open(t *testing.T, c *peercachetest.Cluster, o peercache.Opti
 	case s.fromClients:
 		var all []*peercache.Cache[string]
 		for range c.Nodes {
-			all = append(all, newCache(t, c.StartClient(client...), o))
+			all = append(all, clustertest.NewCache(t, c.StartClient(client...), o))
 		}
 		return all
 	}
-	return caches(t, c, o)
+	return clustertest.NewCaches(t, c, o)
 }
 
 func (s loadSetup) get(ctx context.Context, cache *peercache.Cache[string], key string) (string, error) {
@@ -77,7 +78,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		ctx := t.Context()
 		var slow, cancelled atomic.Bool
-		all := s.open(t, peercachetest.NewCluster(t, 3, agreeing), peercache.Options[string]{
+		all := s.open(t, peercachetest.NewCluster(t, 3, clustertest.WithConsensus), peercache.Options[string]{
 			Load: func(ctx context.Context, _ string) (string, error) {
 				if !slow.Swap(false) {
 					return "new", nil
@@ -115,7 +116,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 				}
 				first.Wait()
 				time.Sleep(10 * time.Second)
-				requireAll(t, key, "new", all...)
+				clustertest.RequireAll(t, key, "new", all...)
 			}
 		}
 	})
@@ -124,7 +125,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 func TestLoadOutlivesItsCallers(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
-		all := s.open(t, peercachetest.NewCluster(t, 3, agreeing), peercache.Options[string]{
+		all := s.open(t, peercachetest.NewCluster(t, 3, clustertest.WithConsensus), peercache.Options[string]{
 			Load: func(ctx context.Context, _ string) (string, error) {
 				loads.Add(1)
 				task.Sleep(ctx, 1500*time.Millisecond)
@@ -169,7 +170,7 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 						cfg.MaxLoads = 4
 					}
 				}
-				cache := s.open(t, peercachetest.NewCluster(t, 1, agreeing, limit), o, func(cfg *peercache.Config) { limit(0, cfg) })[0]
+				cache := s.open(t, peercachetest.NewCluster(t, 1, clustertest.WithConsensus, limit), o, func(cfg *peercache.Config) { limit(0, cfg) })[0]
 				const gets = 1000
 				var served, unexplained atomic.Int64
 				var callers sync.WaitGroup
@@ -202,14 +203,14 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 func TestQueuedLoadNamesTheLimit(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
-		c := peercachetest.NewCluster(t, 2, agreeing)
+		c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
 		all := s.open(t, c, peercache.Options[string]{MaxLoads: 1, Load: func(context.Context, string) (string, error) {
 			loads.Add(1)
 			time.Sleep(5 * time.Second)
 			return "v", nil
 		}})
 		c.Network.DelayAll(time.Millisecond)
-		keys := keysOf(c, 2, 1, 0)
+		keys := clustertest.KeysOf(c, 2, 1, 0)
 		go s.get(t.Context(), all[0], keys[0])
 		time.Sleep(time.Second)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -223,9 +224,9 @@ func TestQueuedLoadNamesTheLimit(t *testing.T) {
 }
 
 func TestGetManyListsADuplicateKeyOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var clones atomic.Int64
-		cache := caches(t, peercachetest.NewCluster(t, 1), peercache.Options[string]{Load: echoKey, Clone: func(v string) string {
+		cache := clustertest.NewCaches(t, peercachetest.NewCluster(t, 1), peercache.Options[string]{Load: clustertest.EchoKey, Clone: func(v string) string {
 			if clones.Add(1) == 1 {
 				panic("once")
 			}
@@ -240,9 +241,9 @@ func TestGetManyListsADuplicateKeyOnce(t *testing.T) {
 
 // The keys of a Linearizable GetMany succeed, fail and are cancelled independently.
 func TestLinearizableGetManyKeepsLoadsApart(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var cancelled atomic.Int64
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		cache := newLinear(t, "things", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
 			if key == "slow" {
 				<-ctx.Done()
@@ -266,7 +267,7 @@ func TestLinearizableGetManyKeepsLoadsApart(t *testing.T) {
 // with no time left.
 func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := s.open(t, c, peercache.Options[string]{MaxLoads: 2, Load: func(ctx context.Context, _ string) (string, error) {
 			task.Sleep(ctx, 100*time.Millisecond)
 			return "v", ctx.Err()
@@ -301,12 +302,12 @@ func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 
 func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-		c := peercachetest.NewCluster(t, 2, agreeing)
+		c := peercachetest.NewCluster(t, 2, clustertest.WithConsensus)
 		cache := s.open(t, c, peercache.Options[string]{MaxLoads: 1, Load: func(context.Context, string) (string, error) {
 			time.Sleep(5 * time.Second)
 			return "v", nil
 		}})[0]
-		keys := keysOf(c, 2, 1, 0)
+		keys := clustertest.KeysOf(c, 2, 1, 0)
 		hurried, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		go s.get(t.Context(), cache, keys[0])
@@ -320,12 +321,12 @@ func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
 
 func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		cache := s.open(t, c, peercache.Options[string]{LoadTimeout: time.Hour, Load: func(ctx context.Context, _ string) (string, error) {
 			task.Sleep(ctx, 90*time.Second)
 			return "v", ctx.Err()
 		}})[0]
-		key := keysOf(c, 1, 1, 0)[0]
+		key := clustertest.KeysOf(c, 1, 1, 0)[0]
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_, err := s.get(ctx, cache, key)
@@ -341,7 +342,7 @@ func TestLongLoadWithoutCallersSurvivesAnUnrelatedFailure(t *testing.T) {
 func TestSetCancelsALoadWithoutCallers(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var cancelled atomic.Bool
-		cache := s.open(t, peercachetest.NewCluster(t, 3, agreeing), peercache.Options[string]{
+		cache := s.open(t, peercachetest.NewCluster(t, 3, clustertest.WithConsensus), peercache.Options[string]{
 			Load: func(ctx context.Context, _ string) (string, error) {
 				<-ctx.Done()
 				cancelled.Store(true)

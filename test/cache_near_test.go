@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -41,9 +42,9 @@ func (c gatedCodec) whileDecoding(t *testing.T, cache *peercache.Cache[string], 
 func TestValueThatChangedWhileItWasDecodedIsNotKeptNear(t *testing.T) {
 	for _, change := range []string{"Set", "Delete", "Clear", "Touch"} {
 		t.Run(change, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx, codec := t.Context(), gatedCodec{make(chan struct{})}
-				cache := newCache(t, startNode(t, peercache.Config{}), peercache.Options[string]{Codec: codec})
+				cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[string]{Codec: codec})
 				codec.whileDecoding(t, cache, []string{"k"}, func() {
 					require.NoError(t, map[string]func() error{
 						"Set":    func() error { return cache.Set(ctx, "k", "new") },
@@ -64,11 +65,11 @@ func TestValueThatChangedWhileItWasDecodedIsNotKeptNear(t *testing.T) {
 // 1. An owner reads a value. 2. The shard goes to another member; the store keeps it for a while. 3. The value is decoded.
 // Nothing would tell a near copy of later writes.
 func TestValueOfAShardThatWasLostWhileItWasDecodedIsNotKeptNear(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
 		codec := gatedCodec{make(chan struct{})}
 		opts := peercache.Options[string]{Codec: codec}
-		first := newCache(t, c.Nodes[0], opts)
+		first := clustertest.NewCache(t, c.Nodes[0], opts)
 		var keys []string
 		for i := range 40 {
 			keys = append(keys, fmt.Sprint(i))
@@ -78,7 +79,7 @@ func TestValueOfAShardThatWasLostWhileItWasDecodedIsNotKeptNear(t *testing.T) {
 			c.WaitAgree()
 		})
 		time.Sleep(time.Minute)
-		second := newCache(t, c.Nodes[1], opts)
+		second := clustertest.NewCache(t, c.Nodes[1], opts)
 		for _, key := range keys {
 			require.NoError(t, second.Set(t.Context(), key, "new"))
 			v, err := first.Get(t.Context(), key)

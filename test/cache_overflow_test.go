@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -40,7 +41,7 @@ func newOverflow(t *testing.T, members, copies int) *overflow {
 			Evicted: record("evicted"), Deleted: record("deleted"), Expired: record("expired"),
 		}}
 	})
-	o.caches = caches(t, c, peercache.Options[string]{TTL: time.Minute})
+	o.caches = clustertest.NewCaches(t, c, peercache.Options[string]{TTL: time.Minute})
 	for i := range 4000 {
 		key, cache := fmt.Sprint(i), o.caches[i%members]
 		require.NoError(t, cache.Set(t.Context(), key, strings.Repeat("v", 1000)))
@@ -71,7 +72,7 @@ func (o *overflow) readable(t *testing.T) (keys []string) {
 func TestListingAndEventsAfterEvictions(t *testing.T) {
 	for _, size := range []struct{ members, copies int }{{2, 2}, {4, 3}} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				o := newOverflow(t, size.members, size.copies)
 				listed := slices.Sorted(o.caches[0].Keys(ctx))

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -63,11 +64,11 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 		}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				books := make([]logbook, 3)
-				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].logger() })
-				all := caches(t, c, tc.opts)
-				key := keyOf(c, 0, 1)
+			clustertest.Bubble(t, func(t *testing.T) {
+				books := make([]clustertest.Logbook, 3)
+				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].Logger() })
+				all := clustertest.NewCaches(t, c, tc.opts)
+				key := clustertest.KeyOf(c, 0, 1)
 				var wait sync.WaitGroup
 				for i := range 9 {
 					wait.Go(func() {
@@ -95,13 +96,13 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 					})
 				}
 				wait.Wait()
-				told := books[0].told("level=ERROR", "panic in a loader")
+				told := books[0].Told("level=ERROR", "panic in a loader")
 				require.Len(t, told, 1)
 				for _, word := range []string{"cache=things", "key=" + key, tc.text, "test.fellOver", "cache_panic_test.go:"} {
 					require.Contains(t, told[0], word)
 				}
-				require.Empty(t, books[1].told("panic"))
-				require.Empty(t, books[2].told("panic"))
+				require.Empty(t, books[1].Told("panic"))
+				require.Empty(t, books[2].Told("panic"))
 			})
 		})
 	}
@@ -110,9 +111,9 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 // A loader that panics after its time is over is logged as well, and one of a cache
 // that another cache's loader asks is logged once.
 func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		var book logbook
-		n := startNode(t, peercache.Config{Logger: book.logger()})
+	clustertest.Bubble(t, func(t *testing.T) {
+		var book clustertest.Logbook
+		n := clustertest.StartNode(t, peercache.Config{Logger: book.Logger()})
 		late, err := peercache.New(n, "late", peercache.Options[string]{LoadTimeout: time.Second, Load: func(context.Context, string) (string, error) {
 			time.Sleep(time.Minute)
 			fellOver("late")
@@ -121,9 +122,9 @@ func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
 		require.NoError(t, err)
 		_, err = late.Get(t.Context(), "k")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Empty(t, book.told("panic in a loader"))
+		require.Empty(t, book.Told("panic in a loader"))
 		time.Sleep(time.Minute)
-		require.Len(t, book.told("panic in a loader", "cache=late", "fellOver"), 1)
+		require.Len(t, book.Told("panic in a loader", "cache=late", "fellOver"), 1)
 
 		inner, err := peercache.New(n, "inner", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 			fellOver("nested")
@@ -135,18 +136,18 @@ func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
 		_, err = outer.Get(t.Context(), "k")
 		var p *peercache.PanicError
 		require.ErrorAs(t, err, &p)
-		require.Len(t, book.told("nested"), 1)
-		require.Len(t, book.told("nested", "cache=inner"), 1)
+		require.Len(t, book.Told("nested"), 1)
+		require.Len(t, book.Told("nested", "cache=inner"), 1)
 	})
 }
 
 // Other functions of the program's own that panic are told with the stack, too.
 func TestOtherPanicsAreTold(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		var book logbook
+	clustertest.Bubble(t, func(t *testing.T) {
+		var book clustertest.Logbook
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
-				cfg.Logger = book.logger()
+				cfg.Logger = book.Logger()
 				cfg.Events = &peercache.Events{MemberLeft: func(peercache.Member) { fellOver("of an event") }}
 				cfg.Discover = func(context.Context) ([]string, error) { fellOver("of Discover"); return nil, nil }
 			}
@@ -154,8 +155,8 @@ func TestOtherPanicsAreTold(t *testing.T) {
 		c.Kill(1)
 		c.WaitAgree()
 		time.Sleep(time.Minute)
-		require.Len(t, book.told("panic in a callback", "of an event", "fellOver"), 1)
-		require.Len(t, book.told("Discover failed", "of Discover", "fellOver"), 1)
+		require.Len(t, book.Told("panic in a callback", "of an event", "fellOver"), 1)
+		require.Len(t, book.Told("Discover failed", "of Discover", "fellOver"), 1)
 		var p *peercache.PanicError
 		require.ErrorAs(t, c.Nodes[0].Stats().DiscoverErr, &p)
 		require.Contains(t, string(p.Stack), "fellOver")

@@ -15,11 +15,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
-
-// echoKey is the loader of peers in processes of their own.
-func echoKey(_ context.Context, key string) (string, error) { return "value of " + key, nil }
 
 // traffic is what a test's own peer asks of the cluster all the time.
 type traffic struct {
@@ -89,14 +87,14 @@ func TestProcessesShareACache(t *testing.T) {
 	n, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
 	require.NoError(t, err)
 	defer n.Close()
-	things := newCache(t, n, peercache.Options[string]{Load: echoKey})
+	things := clustertest.NewCache(t, n, peercache.Options[string]{Load: clustertest.EchoKey})
 	peers := make([]*process, 3)
 	for i := range peers {
 		peers[i] = startProcess(t, "127.0.0.1:0", n.Addr())
 	}
 	together := func(members int, peers ...*process) {
 		t.Helper()
-		eventually(t, "all agree", func() bool {
+		clustertest.Eventually(t, "all agree", func() bool {
 			for _, p := range peers {
 				if r := p.latest(); !r.Ready || len(r.Members) != members || r.Digest != n.Stats().TableDigest {
 					return false
@@ -120,7 +118,7 @@ func TestProcessesShareACache(t *testing.T) {
 		_, err := things.Get(ctx, fmt.Sprint("loaded-", i))
 		require.NoError(t, err)
 	}
-	eventually(t, "every key was loaded once", func() bool { return loads() == int64(tr.keys) })
+	clustertest.Eventually(t, "every key was loaded once", func() bool { return loads() == int64(tr.keys) })
 	time.Sleep(200 * time.Millisecond) // copies of loads are under way for 100 ms at most
 
 	stop := make(chan struct{})
@@ -181,8 +179,8 @@ func TestOwnersThatWereStopped(t *testing.T) {
 			members := func(count int) func() bool {
 				return func() bool { return len(n.Members()) == count && n.WaitReady(ctx) == nil }
 			}
-			eventually(t, "all are there", members(4))
-			things := newCache(t, n, peercache.Options[string]{})
+			clustertest.Eventually(t, "all are there", members(4))
+			things := clustertest.NewCache(t, n, peercache.Options[string]{})
 			const keys = 500
 			write := func(value string) {
 				for i := range keys {
@@ -193,7 +191,7 @@ func TestOwnersThatWereStopped(t *testing.T) {
 			for _, p := range peers[:c.stopped] {
 				p.signal(syscall.SIGSTOP)
 			}
-			eventually(t, "the stopped ones are out", members(4-c.stopped))
+			clustertest.Eventually(t, "the stopped ones are out", members(4-c.stopped))
 			write("after")
 			for _, p := range peers[len(peers)-c.killed:] {
 				p.kill()
@@ -211,7 +209,7 @@ func TestOwnersThatWereStopped(t *testing.T) {
 					}
 				}
 			}
-			eventually(t, "those who live are there", members(4-c.killed))
+			clustertest.Eventually(t, "those who live are there", members(4-c.killed))
 			require.Zero(t, older, "reads returned something older")
 		})
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -49,7 +50,7 @@ func TestIdleTTLSurvivesAnOutage(t *testing.T) {
 	for _, o := range outages {
 		for _, back := range []time.Duration{41 * time.Second, 70 * time.Second} {
 			t.Run(fmt.Sprint(o.name, " until ", back), func(t *testing.T) {
-				bubble(t, func(t *testing.T) { testIdleTTLSurvives(t, o, back) })
+				clustertest.Bubble(t, func(t *testing.T) { testIdleTTLSurvives(t, o, back) })
 			})
 		}
 	}
@@ -70,7 +71,7 @@ func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
 		if cache, err := peercache.Existing[string](c.Nodes[i], "things"); err == nil {
 			return cache
 		}
-		return newCache(t, c.Nodes[i], peercache.Options[string]{IdleTTL: time.Minute})
+		return clustertest.NewCache(t, c.Nodes[i], peercache.Options[string]{IdleTTL: time.Minute})
 	}
 	values := numberedValues(300)
 	requireAllReadable := func(i int) {
@@ -98,7 +99,7 @@ func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
 	if o.name != "partition" { // a member that is cut off cannot know better
 		require.Zero(t, expired.Load())
 	}
-	requireOwnersAgree(t, c)
+	clustertest.RequireOwnersAgree(t, c)
 	_, err := open(0).Get(ctx, "unread")
 	require.ErrorIs(t, err, peercache.ErrNotFound)
 
@@ -110,30 +111,30 @@ func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
 
 // A member that leaves passes on the reads of its last moment.
 func TestIdleTTLOfReadsJustBeforeShutdown(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		all := caches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
 		require.NoError(t, all[0].Set(t.Context(), "k", "v"))
 		time.Sleep(40 * time.Second)
-		requireAll(t, "k", "v", all[0])
+		clustertest.RequireAll(t, "k", "v", all[0])
 		c.Shutdown(0)
 		time.Sleep(40 * time.Second)
-		requireAll(t, "k", "v", all[1])
+		clustertest.RequireAll(t, "k", "v", all[1])
 	})
 }
 
 // Renewals that arrive need no repair.
 func TestRenewalsCauseNoRepair(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
-		all := caches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second})
 		values := numberedValues(100)
 		require.NoError(t, all[0].SetMany(t.Context(), values))
 		c.Network.DelayAll(5 * time.Millisecond)
 		for round := range 50 {
 			time.Sleep(300 * time.Millisecond)
 			for key := range values {
-				requireAll(t, key, "v", all[round%3])
+				clustertest.RequireAll(t, key, "v", all[round%3])
 			}
 		}
 		for _, n := range c.Nodes {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
@@ -27,9 +28,9 @@ func loopbackCaches(t *testing.T, count int, opts peercache.Options[string]) (al
 		t.Cleanup(func() { n.Close() })
 		join = append(join, n.Addr())
 		nodes = append(nodes, n)
-		all = append(all, newCache(t, n, opts))
+		all = append(all, clustertest.NewCache(t, n, opts))
 	}
-	eventually(t, "all are there", func() bool {
+	clustertest.Eventually(t, "all are there", func() bool {
 		for _, n := range nodes {
 			if len(n.Members()) != count || n.WaitReady(t.Context()) != nil || n.Stats().TableDigest != nodes[0].Stats().TableDigest {
 				return false

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -25,10 +26,10 @@ func counts(s peercache.CacheStats) map[string]int64 {
 }
 
 func TestRequestsByResult(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
-		all := caches(t, c, peercache.Options[string]{NegativeTTL: time.Hour, Load: func(ctx context.Context, key string) (string, error) {
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{NegativeTTL: time.Hour, Load: func(ctx context.Context, key string) (string, error) {
 			time.Sleep(100 * time.Millisecond)
 			switch {
 			case strings.HasPrefix(key, "none"):
@@ -38,8 +39,8 @@ func TestRequestsByResult(t *testing.T) {
 			}
 			return "value", nil
 		}})
-		own, other, none := keyOf(c, 0), keyOf(c, 1), "none"
-		for ownersOf(c, none)[0] != 1 {
+		own, other, none := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1), "none"
+		for clustertest.OwnersOf(c, none)[0] != 1 {
 			none += "."
 		}
 		get := func(key string, times int) {
@@ -92,12 +93,12 @@ func TestRequestsByResult(t *testing.T) {
 }
 
 func TestLoadsInFlight(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		node, err := peercache.Start(t.Context(), peercache.Config{})
 		require.NoError(t, err)
 		defer node.Close()
-		src := &source{takes: time.Second}
-		c := newCache(t, node, peercache.Options[string]{Load: src.load})
+		src := &clustertest.Source{Takes: time.Second}
+		c := clustertest.NewCache(t, node, peercache.Options[string]{Load: src.Load})
 		for i := range 3 {
 			go c.Get(t.Context(), fmt.Sprint(i))
 		}
@@ -110,12 +111,12 @@ func TestLoadsInFlight(t *testing.T) {
 
 // One hit in 64 is measured, and counts for all of them.
 func TestAges(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		node, err := peercache.Start(ctx, peercache.Config{MaxBytes: 1 << 20})
 		require.NoError(t, err)
 		defer node.Close()
-		c := newCache(t, node, peercache.Options[[]byte]{})
+		c := clustertest.NewCache(t, node, peercache.Options[[]byte]{})
 		require.NoError(t, c.Set(ctx, "k", nil))
 		time.Sleep(time.Minute)
 		for range 6400 {
@@ -159,7 +160,7 @@ func TestCachesByName(t *testing.T) {
 
 // What people read in JSON are words.
 func TestJSON(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
 			cfg.Join = append(cfg.Join, "10.9.9.9:1")
 			cfg.Discover = func(context.Context) ([]string, error) { return nil, errors.New("no such record") }
@@ -193,13 +194,13 @@ func TestJSON(t *testing.T) {
 
 // TestStatsAreReadBack: a program that gets them as JSON has all of them, and the errors' text.
 func TestStatsAreReadBack(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
 			cfg.Join = append(cfg.Join, "10.9.9.9:1")
 			cfg.Discover = func(context.Context) ([]string, error) { return nil, errors.New("no such record") }
 		})
-		all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "", errors.New("failed") }})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "", errors.New("failed") }})
 		for i := range 20 {
 			_, err := all[0].Get(ctx, fmt.Sprint(i))
 			require.ErrorIs(t, err, peercache.ErrLoad)
@@ -208,7 +209,7 @@ func TestStatsAreReadBack(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		c.Kill(1)
 		var s peercache.Stats
-		eventually(t, "the peer's error is known", func() bool {
+		clustertest.Eventually(t, "the peer's error is known", func() bool {
 			s = c.Nodes[0].Stats()
 			return len(s.Peers) == 1 && s.Peers[0].Err != nil
 		})

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -180,10 +181,10 @@ func TestChangesOfAStableClusterAreLinearizable(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			for seed := range seeds {
 				t.Run(fmt.Sprint(seed), func(t *testing.T) {
-					bubble(t, func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
 						c := peercachetest.NewCluster(t, 4)
 						c.Network.JitterAll(2*time.Millisecond, seed)
-						all := caches(t, c, peercache.Options[string]{})
+						all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 						keys := []string{"a", "b", "c"}
 						h := &strictHistory{byKey: make(map[string][]porcupine.Operation)}
 						var clients sync.WaitGroup

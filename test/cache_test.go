@@ -12,31 +12,15 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// caches makes the same cache on every node of a cluster.
-func caches[V any](t *testing.T, c *peercachetest.Cluster, opts peercache.Options[V]) []*peercache.Cache[V] {
-	t.Helper()
-	all := make([]*peercache.Cache[V], len(c.Nodes))
-	for i, n := range c.Nodes {
-		all[i] = newCache(t, n, opts)
-	}
-	return all
-}
-
-func newCache[V any](t *testing.T, n *peercache.Node, opts peercache.Options[V]) *peercache.Cache[V] {
-	t.Helper()
-	c, err := peercache.New(n, "things", opts)
-	require.NoError(t, err)
-	return c
-}
-
 func TestSetIsSeenByAllAndDeleteToo(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range 30 {
 			key := fmt.Sprint("key-", i)
 			require.NoError(t, all[i%3].Set(ctx, key, "one"))
@@ -61,10 +45,10 @@ func TestSetIsSeenByAllAndDeleteToo(t *testing.T) {
 }
 
 func TestThousandCallersOneLoad(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Load: func(ctx context.Context, key string) (string, error) {
 				loads.Add(1)
 				time.Sleep(50 * time.Millisecond)
@@ -90,11 +74,11 @@ func TestThousandCallersOneLoad(t *testing.T) {
 }
 
 func TestKilledOwnerCostsNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Load: func(ctx context.Context, key string) (string, error) {
 				loads.Add(1)
 				return "loaded", nil
@@ -127,11 +111,11 @@ func TestKilledOwnerCostsNothing(t *testing.T) {
 }
 
 func TestLoaderErrors(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		mine := errors.New("mine")
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Errors: []error{mine},
 			Load: func(ctx context.Context, key string) (string, error) {
 				switch key[0] {
@@ -171,11 +155,11 @@ func TestLoaderErrors(t *testing.T) {
 }
 
 func TestLentLoad(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
-		only := newCache(t, c.Nodes[0], peercache.Options[string]{
+		only := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{
 			Load: func(ctx context.Context, key string) (string, error) {
 				loads.Add(1)
 				time.Sleep(10 * time.Millisecond)
@@ -199,9 +183,9 @@ func TestLentLoad(t *testing.T) {
 }
 
 func TestUpdateAddsUp(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[int]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		var wg sync.WaitGroup
 		for i := range 30 {
 			wg.Go(func() {
@@ -221,10 +205,10 @@ func TestUpdateAddsUp(t *testing.T) {
 }
 
 func TestManyAtOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[int]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		values := make(map[string]int)
 		var keys []string
 		for i := range 1000 {

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -21,7 +22,7 @@ func TestCallersShareTheFailureOfALoadThatHangs(t *testing.T) {
 	for _, lent := range []bool{false, true} {
 		for _, many := range []bool{false, true} {
 			t.Run(fmt.Sprintf("lent %v, many %v", lent, many), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					hangs := make(chan struct{})
 					t.Cleanup(func() { close(hangs) })
@@ -34,10 +35,10 @@ func TestCallersShareTheFailureOfALoadThatHangs(t *testing.T) {
 							return "too late", nil
 						},
 					}
-					key := keyOf(c, 0, 1)
-					all := []*peercache.Cache[string]{newCache(t, c.Nodes[2], opts)}
+					key := clustertest.KeyOf(c, 0, 1)
+					all := []*peercache.Cache[string]{clustertest.NewCache(t, c.Nodes[2], opts)}
 					if !lent {
-						all = append(all, newCache(t, c.Nodes[0], opts), newCache(t, c.Nodes[1], opts))
+						all = append(all, clustertest.NewCache(t, c.Nodes[0], opts), clustertest.NewCache(t, c.Nodes[1], opts))
 					}
 					var wait sync.WaitGroup
 					began := time.Now()

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -34,12 +35,12 @@ func TestLoadedValueThatIsTooLargeToBeKept(t *testing.T) {
 	} {
 		for _, many := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, LoadMany %v", tc.name, many), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 						cfg.MaxBytes, cfg.MaxValueBytes = tc.config.MaxBytes, tc.config.MaxValueBytes
 					})
 					var loads atomic.Int64
-					value := largeValue(tc.size, 1)
+					value := clustertest.LargeValue(tc.size, 1)
 					opts := peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 						loads.Add(1)
 						time.Sleep(10 * time.Millisecond)
@@ -57,9 +58,9 @@ func TestLoadedValueThatIsTooLargeToBeKept(t *testing.T) {
 							return values, nil
 						}
 					}
-					all := caches(t, c, opts)
-					client := newCache(t, c.StartClient(), opts)
-					key := keyOf(c, 0, 1)
+					all := clustertest.NewCaches(t, c, opts)
+					client := clustertest.NewCache(t, c.StartClient(), opts)
+					key := clustertest.KeyOf(c, 0, 1)
 					asked := int64(0)
 					for _, cache := range append(all[:3:3], client) {
 						requireLarge(t, cache, key, value)
@@ -98,10 +99,10 @@ func TestLoadedValueThatIsTooLargeToBeKept(t *testing.T) {
 // What cannot travel in one reply is an error on other members, at once and finally,
 // and a value where it was loaded.
 func TestLoadedValueThatIsTooLargeToTravel(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
-		value := largeValue(24<<20+1000, 1)
+		value := clustertest.LargeValue(24<<20+1000, 1)
 		opts := peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
 			loads.Add(1)
 			if strings.HasPrefix(key, "small") {
@@ -109,8 +110,8 @@ func TestLoadedValueThatIsTooLargeToTravel(t *testing.T) {
 			}
 			return value, nil
 		}}
-		all := caches(t, c, opts)
-		keys := keysOf(c, 3, 0, 1)
+		all := clustertest.NewCaches(t, c, opts)
+		keys := clustertest.KeysOf(c, 3, 0, 1)
 		requireLarge(t, all[0], keys[0], value)
 		for i, cache := range all[1:] {
 			before := loads.Load()
@@ -121,7 +122,7 @@ func TestLoadedValueThatIsTooLargeToTravel(t *testing.T) {
 			require.EqualValues(t, 1, loads.Load()-before)
 
 			small := fmt.Sprint("small-", i)
-			for j := 0; ownersOf(c, small)[0] != 0; j++ {
+			for j := 0; clustertest.OwnersOf(c, small)[0] != 0; j++ {
 				small = fmt.Sprint("small", i, j)
 			}
 			before = loads.Load()
@@ -146,7 +147,7 @@ func TestManyValuesThatAreNotKept(t *testing.T) {
 		"TTLFor":    {TTLFor: func(string, string) time.Duration { return -1 }},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
 					if name == "too large" {
 						cfg.MaxBytes = 8 << 20
@@ -155,10 +156,10 @@ func TestManyValuesThatAreNotKept(t *testing.T) {
 				var loads atomic.Int64
 				opts.Load = func(_ context.Context, key string) (string, error) {
 					loads.Add(1)
-					return largeValue(3<<20, uint64(len(key))), nil
+					return clustertest.LargeValue(3<<20, uint64(len(key))), nil
 				}
-				all := caches(t, c, opts)
-				keys := keysOf(c, 7, 0)
+				all := clustertest.NewCaches(t, c, opts)
+				keys := clustertest.KeysOf(c, 7, 0)
 				got, err := all[1].GetMany(t.Context(), keys)
 				require.NoError(t, err)
 				require.Len(t, got, len(keys))
@@ -172,19 +173,19 @@ func TestManyValuesThatAreNotKept(t *testing.T) {
 func TestLentValueThatIsTooLargeToBeKept(t *testing.T) {
 	for _, size := range []int{1001, 24<<20 - 1000, 25 << 20} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 					if i < 2 {
 						cfg.MaxValueBytes = 1000
 					}
 				})
-				value := largeValue(size, 1)
+				value := clustertest.LargeValue(size, 1)
 				var loads atomic.Int64
-				cache := newCache(t, c.Nodes[2], peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+				cache := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 					loads.Add(1)
 					return value, nil
 				}})
-				key := keyOf(c, 0, 1)
+				key := clustertest.KeyOf(c, 0, 1)
 				for range 2 {
 					before := loads.Load()
 					began := time.Now()
@@ -208,9 +209,9 @@ func TestLentValueThatIsTooLargeToBeKept(t *testing.T) {
 
 // A node alone, and one that reaches no owner, hand it out too.
 func TestLargeValueOfANodeAlone(t *testing.T) {
-	n := startNode(t, peercache.Config{MaxBytes: 1 << 20})
-	value := largeValue(1<<20, 1)
-	cache := newCache(t, n, peercache.Options[string]{NegativeTTL: time.Minute, Load: func(context.Context, string) (string, error) { return value, nil }})
+	n := clustertest.StartNode(t, peercache.Config{MaxBytes: 1 << 20})
+	value := clustertest.LargeValue(1<<20, 1)
+	cache := clustertest.NewCache(t, n, peercache.Options[string]{NegativeTTL: time.Minute, Load: func(context.Context, string) (string, error) { return value, nil }})
 	for range 3 {
 		requireLarge(t, cache, "k", value)
 	}
@@ -218,8 +219,8 @@ func TestLargeValueOfANodeAlone(t *testing.T) {
 	require.EqualValues(t, 3, cache.Stats().LoadsTooLarge)
 	require.Zero(t, cache.Stats().LoadErrors)
 
-	cluster := startNode(t, peercache.Config{Client: true, Join: []string{"127.0.0.1:1"}, MaxBytes: 1 << 20})
-	client := newCache(t, cluster, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return value, nil }})
+	cluster := clustertest.StartNode(t, peercache.Config{Client: true, Join: []string{"127.0.0.1:1"}, MaxBytes: 1 << 20})
+	client := clustertest.NewCache(t, cluster, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return value, nil }})
 	requireLarge(t, client, "k", value)
 }
 
@@ -227,7 +228,7 @@ type row struct{ Name string }
 
 // What a loader returns beside a nil error is the value, also if that is nil.
 func TestNilFromALoaderIsAValue(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
 		var all []*peercache.Cache[*row]
@@ -270,7 +271,7 @@ func TestNilFromALoaderIsAValue(t *testing.T) {
 
 // TestErrorsNameTheKeyOnce: whichever call failed for it.
 func TestErrorsNameTheKeyOnce(t *testing.T) {
-	cache := newCache(t, startNode(t, peercache.Config{MaxValueBytes: 1000}), peercache.Options[string]{})
+	cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{MaxValueBytes: 1000}), peercache.Options[string]{})
 	large := strings.Repeat("x", 1001)
 	for _, err := range []error{cache.Set(t.Context(), "k", large), cache.SetMany(t.Context(), map[string]string{"k": large})} {
 		require.ErrorIs(t, err, peercache.ErrTooLarge)

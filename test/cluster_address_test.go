@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -24,7 +25,7 @@ func longHost(i int) string {
 // TestLongHostNames: members find and serve each other by names as long as DNS
 // allows.
 func TestLongHostNames(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster
 		c = peercachetest.NewCluster(t, 0, func(i int, cfg *peercache.Config) {
 			for j := range 4 {
@@ -47,7 +48,7 @@ func TestLongHostNames(t *testing.T) {
 			c.Start(i)
 		}
 		c.WaitAgree()
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range 300 {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), fmt.Sprint("value ", i)))
 		}

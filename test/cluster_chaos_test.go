@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -65,7 +66,7 @@ func chaos(c *peercachetest.Cluster, random *rand.Rand, n int, frozen []bool) st
 // agree, and their events have told all of it.
 func TestAfterChaosAllAgree(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const n = 4
 		seed := rand.Uint64()
 		random := rand.New(rand.NewPCG(seed, 0))
@@ -87,7 +88,7 @@ func TestAfterChaosAllAgree(t *testing.T) {
 		}
 		c.Network.HealAll()
 		t.Log("seed", seed, story)
-		require.LessOrEqual(t, c.WaitAgree(), rejoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
 		for i, node := range c.Nodes {
 			replicas[i].requireLike(t, node)
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -28,7 +29,7 @@ func waitFollows(c *peercachetest.Cluster, client *peercache.Node, within time.D
 }
 
 func TestClientSeesTheClusterAndIsNoPartOfIt(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		client := c.StartClient()
 		require.NoError(t, client.WaitReady(context.Background()))
@@ -53,7 +54,7 @@ func TestClientSeesTheClusterAndIsNoPartOfIt(t *testing.T) {
 }
 
 func TestClientFollowsChanges(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		client := c.StartClient()
 		for range 3 {
@@ -76,7 +77,7 @@ func TestClientFollowsChanges(t *testing.T) {
 }
 
 func TestClientSurvivesTheSilenceOfItsMember(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		client := c.StartClient()
 		for i := range 3 {
@@ -101,7 +102,7 @@ func TestClientSurvivesTheDeathOfAllMembers(t *testing.T) {
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish, "shut down": (*peercachetest.Cluster).Shutdown,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				client := c.StartClient()
 				for i := range c.Nodes {
@@ -111,14 +112,14 @@ func TestClientSurvivesTheDeathOfAllMembers(t *testing.T) {
 				require.Empty(t, client.Members(), "nobody whom it knew answers")
 				c.StartTogether(0, 1, 2)
 				c.WaitAgree()
-				waitFollows(c, client, seedsRound)
+				waitFollows(c, client, clustertest.SeedsRound)
 			})
 		})
 	}
 }
 
 func TestClientThatIsThereFirst(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		client := c.StartClient(func(cfg *peercache.Config) {
 			cfg.Discover = func(context.Context) ([]string, error) { return []string{c.Addr(1)}, nil }
@@ -131,13 +132,13 @@ func TestClientThatIsThereFirst(t *testing.T) {
 
 		c.StartTogether(0, 1)
 		c.WaitAgree()
-		waitFollows(c, client, seedsRound)
+		waitFollows(c, client, clustertest.SeedsRound)
 		require.NoError(t, client.WaitReady(context.Background()))
 	})
 }
 
 func TestClientCutOffFromItsMember(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		client := c.StartClient(func(cfg *peercache.Config) { cfg.DialContext = c.Network.Host("10.254.0.1").DialContext })
 		for i := range 2 {
@@ -151,7 +152,7 @@ func TestClientCutOffFromItsMember(t *testing.T) {
 }
 
 func TestTwoClients(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		a, b := c.StartClient(), c.StartClient()
 		c.Restart(0)

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -32,21 +33,17 @@ func tablesOf(c *peercachetest.Cluster, within time.Duration, want ...string) {
 	})
 }
 
-func setClock(c *peercachetest.Cluster, i int, ahead time.Duration) {
-	c.Network.Host(c.Host(i)).SetSkew(ahead)
-}
-
 func TestClockALittleOffIsNoMatter(t *testing.T) {
 	for _, off := range []time.Duration{400 * time.Millisecond, -400 * time.Millisecond} {
 		t.Run(off.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				setClock(c, 1, off)
+				clustertest.SetClock(c, 1, off)
 				time.Sleep(time.Minute)
 				require.Zero(t, c.WaitAgree())
 				require.False(t, c.Nodes[1].Stats().ClockOff)
 				c.Restart(1)
-				waitTables(c, deathKnown, c.Running()...)
+				waitTables(c, clustertest.DeathKnown, c.Running()...)
 				require.False(t, c.Nodes[1].Stats().ClockOff)
 			})
 		})
@@ -57,10 +54,10 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 	long.Test(t)
 	for _, off := range []time.Duration{700 * time.Millisecond, -700 * time.Millisecond, time.Hour, -time.Hour} {
 		t.Run(off.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				n := c.Nodes[1]
-				setClock(c, 1, off)
+				clustertest.SetClock(c, 1, off)
 				tablesOf(c, clockKnown, "node-0", "node-2")
 				require.True(t, n.Stats().ClockOff)
 				require.Zero(t, n.Stats().ShardsOwned)
@@ -75,10 +72,10 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 					require.False(t, c.Nodes[i].Stats().ClockOff)
 				}
 
-				setClock(c, 1, max(min(off, 450*time.Millisecond), -450*time.Millisecond))
+				clustertest.SetClock(c, 1, max(min(off, 450*time.Millisecond), -450*time.Millisecond))
 				time.Sleep(time.Minute)
 				tablesOf(c, 0, "node-0", "node-2") // a little more right than it was wrong
-				setClock(c, 1, 0)
+				clustertest.SetClock(c, 1, 0)
 				require.LessOrEqual(t, c.WaitAgree(), clockKnown)
 				require.False(t, n.Stats().ClockOff)
 			})
@@ -89,17 +86,17 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 // An owner whose clock has just been set wrong refuses what others stamp. Writes wait
 // until it is out of the tables, and do not fail.
 func TestWritesWhileTheClockOfAnOwnerIsFoundWrong(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
-		all := caches(t, c, peercache.Options[string]{})
-		key := keyOf(c, 0)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0)
 		require.NoError(t, all[0].Set(t.Context(), key, "before"))
 		c.Kill(1)
 		c.WaitAgree()
-		setClock(c, 1, 50*time.Second)
+		clustertest.SetClock(c, 1, 50*time.Second)
 		c.Start(1)
 		time.Sleep(95 * time.Millisecond)
-		setClock(c, 1, -5*time.Minute)
+		clustertest.SetClock(c, 1, -5*time.Minute)
 		for began := time.Now(); time.Since(began) < 2*time.Second; time.Sleep(50 * time.Millisecond) {
 			require.NoError(t, all[0].Set(t.Context(), key, "value"))
 		}
@@ -110,7 +107,7 @@ func TestWritesWhileTheClockOfAnOwnerIsFoundWrong(t *testing.T) {
 }
 
 func TestNodeThatStartsWithItsClockOff(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var d diary
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
@@ -118,11 +115,11 @@ func TestNodeThatStartsWithItsClockOff(t *testing.T) {
 			}
 		})
 		d.read()
-		setClock(c, 2, 700*time.Millisecond)
+		clustertest.SetClock(c, 2, 700*time.Millisecond)
 		c.Start(2)
 		tablesOf(c, clockKnown, "node-0", "node-1")
 		require.NotContains(t, d.read(), "table changed", "it was never in a table")
-		setClock(c, 2, 0)
+		clustertest.SetClock(c, 2, 0)
 		require.LessOrEqual(t, c.WaitAgree(), clockKnown)
 	})
 }
@@ -130,9 +127,9 @@ func TestNodeThatStartsWithItsClockOff(t *testing.T) {
 func TestOfTwoClocksApartTheFasterIsOut(t *testing.T) {
 	for _, ahead := range []int{0, 1} {
 		t.Run(fmt.Sprint(ahead), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
-				setClock(c, ahead, 700*time.Millisecond)
+				clustertest.SetClock(c, ahead, 700*time.Millisecond)
 				in := []string{"node-1", "node-0"}[ahead]
 				tablesOf(c, clockKnown, in)
 				time.Sleep(time.Minute)
@@ -145,24 +142,24 @@ func TestOfTwoClocksApartTheFasterIsOut(t *testing.T) {
 }
 
 func TestNodeWithItsClockOffIsRightWhenItIsAlone(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		setClock(c, 1, 700*time.Millisecond)
+		clustertest.SetClock(c, 1, 700*time.Millisecond)
 		tablesOf(c, clockKnown, "node-0", "node-2")
 		c.Kill(0)
-		tablesOf(c, deathKnown, "node-2")
+		tablesOf(c, clustertest.DeathKnown, "node-2")
 		c.Kill(2)
-		waitTables(c, deathKnown, c.Running()...)
+		waitTables(c, clustertest.DeathKnown, c.Running()...)
 		require.False(t, c.Nodes[1].Stats().ClockOff, "there is no other clock")
 	})
 }
 
 func TestMajorityOfClocksIsRight(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		for i := range 3 {
-			setClock(c, i, 700*time.Millisecond)
+			clustertest.SetClock(c, i, 700*time.Millisecond)
 		}
 		tablesOf(c, clockKnown, "node-0", "node-1", "node-2")
 		time.Sleep(time.Minute)
@@ -171,9 +168,9 @@ func TestMajorityOfClocksIsRight(t *testing.T) {
 }
 
 func TestClockOffsetsAreTold(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		setClock(c, 1, 123*time.Millisecond)
+		clustertest.SetClock(c, 1, 123*time.Millisecond)
 		time.Sleep(5 * time.Second)
 		require.Equal(t, 123*time.Millisecond, c.Nodes[0].Stats().Peers[0].ClockOffset)
 		require.Equal(t, -123*time.Millisecond, c.Nodes[1].Stats().Peers[0].ClockOffset)

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/collide"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
@@ -31,10 +32,10 @@ func requireReady(t *testing.T, n *peercache.Node) {
 // a sync has, and so are two of them alone.
 func TestCollidingKeysAreCopied(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const small, others = 12_000, 3000
 		c := peercachetest.NewCluster(t, 1)
-		all := caches(t, c, peercache.Options[[]byte]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 		keys := collide.Keys(1, small+2)
 		values := make(map[string][]byte)
 		chance := rand.NewChaCha8([32]byte{1})
@@ -61,7 +62,7 @@ func TestCollidingKeysAreCopied(t *testing.T) {
 		}
 		for i := 1; i < 3; i++ { // each joins one that has everything, which goes then
 			c.Start(i)
-			all = append(all, newCache(t, c.Nodes[i], peercache.Options[[]byte]{}))
+			all = append(all, clustertest.NewCache(t, c.Nodes[i], peercache.Options[[]byte]{}))
 			c.WaitAgree()
 			requireHeld(c.Nodes[i], all[i])
 			received := c.Nodes[i].Stats().SyncBytes
@@ -101,7 +102,7 @@ func (w *warnings) count(part string) int {
 // not ask for it again and again.
 func TestMemberThatKeepsSmallerValuesIsFilled(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var log warnings
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			cfg.MaxBytes, cfg.MaxValueBytes = 1<<30, 128<<20
@@ -109,14 +110,14 @@ func TestMemberThatKeepsSmallerValuesIsFilled(t *testing.T) {
 				cfg.MaxValueBytes, cfg.Logger = 1<<20, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 			}
 		})
-		all := caches(t, c, peercache.Options[[]byte]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 		large := "large"
 		require.NoError(t, all[0].Set(t.Context(), large, make([]byte, 70<<20)), "it shrinks to little")
 		for i := range 3000 {
 			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), []byte("value")))
 		}
 		c.Start(1)
-		all = append(all, newCache(t, c.Nodes[1], peercache.Options[[]byte]{}))
+		all = append(all, clustertest.NewCache(t, c.Nodes[1], peercache.Options[[]byte]{}))
 		c.WaitAgree()
 		requireReady(t, c.Nodes[1])
 		require.GreaterOrEqual(t, all[1].Stats().Entries, int64(2990), "all but what shares its shard")
@@ -132,13 +133,13 @@ func TestMemberThatKeepsSmallerValuesIsFilled(t *testing.T) {
 // TestEntryThatIsTooLargeHoldsUpNoOther: it is left out, and all else of its
 // shard is copied.
 func TestEntryThatIsTooLargeHoldsUpNoOther(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var log warnings
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		})
-		inside(c.Nodes[0]).SetMaxBody(1 << 20)
-		all := caches(t, c, peercache.Options[[]byte]{})
+		clustertest.Inside(c.Nodes[0]).SetMaxBody(1 << 20)
+		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 		keys := collide.Keys(1, 200)
 		value := make([]byte, 2<<20)
 		rand.NewChaCha8([32]byte{1}).Read(value)
@@ -150,7 +151,7 @@ func TestEntryThatIsTooLargeHoldsUpNoOther(t *testing.T) {
 		}
 		for i := 1; i < 3; i++ {
 			c.Start(i)
-			all = append(all, newCache(t, c.Nodes[i], peercache.Options[[]byte]{}))
+			all = append(all, clustertest.NewCache(t, c.Nodes[i], peercache.Options[[]byte]{}))
 			c.WaitAgree()
 			requireReady(t, c.Nodes[i])
 			require.EqualValues(t, 1, c.Nodes[0].Stats().SyncOmitted)

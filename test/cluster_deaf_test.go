@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -111,7 +112,7 @@ func TestNoConnectionIsDeafForLong(t *testing.T) {
 	for _, n := range []int{2, 5} {
 		for _, lasts := range []time.Duration{time.Second, 1900 * time.Millisecond, 3 * time.Second, 20 * time.Second, time.Minute} {
 			t.Run(fmt.Sprint(n, " nodes, ", lasts), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					_, cut, heal := newDeafCluster(t, n, 1)
 					cut()
 					time.Sleep(lasts)
@@ -126,7 +127,7 @@ func TestNoConnectionIsDeafForLong(t *testing.T) {
 // splits.
 func TestSplitsOneAfterTheOther(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c, cut, heal := newDeafCluster(t, 5, 2)
 		for _, lasts := range []time.Duration{5, 60, 5, 30, 5, 120, 10} {
 			cut()
@@ -163,7 +164,7 @@ func TestAllButOneAreStartedAgain(t *testing.T) {
 				continue
 			}
 			t.Run(fmt.Sprint(name, ", ", n), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					var survivor string
 					c := peercachetest.NewCluster(t, n, func(_ int, cfg *peercache.Config) {
 						var seeds []string
@@ -190,7 +191,7 @@ func TestAllButOneAreStartedAgain(t *testing.T) {
 						for i := range n - 1 {
 							if gap > time.Second && i == 0 {
 								c.WaitAgreeAmong(c.Nodes[n-1])
-								require.LessOrEqual(t, time.Since(killed), deathKnown)
+								require.LessOrEqual(t, time.Since(killed), clustertest.DeathKnown)
 								time.Sleep(gap)
 							}
 							c.Start(i)
@@ -209,13 +210,13 @@ func TestAllButOneAreStartedAgain(t *testing.T) {
 // As for the survivor, so for those that vanished.
 func TestAllButOneVanish(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const n = 12
 		c := peercachetest.NewCluster(t, n)
 		time.Sleep(15 * time.Second)
 		for i := range n - 1 {
 			c.Vanish(i)
 		}
-		waitTables(c, deathKnown, c.Nodes[n-1])
+		waitTables(c, clustertest.DeathKnown, c.Nodes[n-1])
 	})
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -78,7 +79,7 @@ func (r *replica) requireLike(t *testing.T, n *peercache.Node) {
 }
 
 func TestEventsTellEverything(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		replicas := make([]replica, 4)
 		c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) { cfg.Events = replicas[i].events() })
 		check := func() {
@@ -108,7 +109,7 @@ func TestEventsTellEverything(t *testing.T) {
 }
 
 func TestEventsInOrder(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var d diary
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			if i == 0 {
@@ -126,7 +127,7 @@ func TestEventsInOrder(t *testing.T) {
 }
 
 func TestSlowCallbackDelaysNobody(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var d diary
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 0 {
@@ -137,12 +138,12 @@ func TestSlowCallbackDelaysNobody(t *testing.T) {
 			}
 		})
 		c.Kill(1)
-		waitTables(c, deathKnown, c.Running()...)
+		waitTables(c, clustertest.DeathKnown, c.Running()...)
 		d.read()
 		c.Shutdown(2)
-		require.LessOrEqual(t, c.WaitAgree(), leftKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.LeftKnown)
 		c.Start(1)
-		require.LessOrEqual(t, c.WaitAgree(), joinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
 		require.Empty(t, d.read(), "all wait for the first")
 		time.Sleep(2 * time.Minute)
 		lines := d.read()
@@ -151,7 +152,7 @@ func TestSlowCallbackDelaysNobody(t *testing.T) {
 }
 
 func TestPanicInACallbackIsContained(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var d diary
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
@@ -169,7 +170,7 @@ func TestPanicInACallbackIsContained(t *testing.T) {
 }
 
 func TestCallbackMayAskItsNode(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster
 		seen := make(chan int, 100)
 		c = peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -28,14 +29,14 @@ func TestPacketFailsOnlyWhenTheMemberIsGone(t *testing.T) {
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				n, other := c.Nodes[0], c.Nodes[1].Self()
 				test.strike(c)
 				resetLinks(c, []int{0}, []int{1}) // only new connections count
 				failed := false
 				for end := time.Now().Add(long); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-					failed = failed || inside(n).SendPacket(other) != nil
+					failed = failed || clustertest.Inside(n).SendPacket(other) != nil
 				}
 				require.Equal(t, test.gone, failed)
 			})
@@ -45,28 +46,28 @@ func TestPacketFailsOnlyWhenTheMemberIsGone(t *testing.T) {
 
 // Whoever waits for a member's answer learns that the member was declared dead.
 func TestCallToASilentMemberEndsWithItsDeath(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		asker, silent := c.Nodes[0], c.Nodes[1].Self()
-		require.NoError(t, inside(asker).AskView(context.Background(), silent))
+		require.NoError(t, clustertest.Inside(asker).AskView(context.Background(), silent))
 		c.Vanish(1)
 		began := time.Now()
-		require.Error(t, inside(asker).AskView(context.Background(), silent))
-		require.LessOrEqual(t, time.Since(began), deathKnown)
+		require.Error(t, clustertest.Inside(asker).AskView(context.Background(), silent))
+		require.LessOrEqual(t, time.Since(began), clustertest.DeathKnown)
 	})
 }
 
 // What a node keeps of those that are gone has an end.
 func TestDeadIncarnationsAreForgotten(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		for range 10 {
 			c.Restart(1)
 			time.Sleep(5 * time.Second)
 		}
-		require.Greater(t, inside(c.Nodes[0]).PeerCount(), 1)
+		require.Greater(t, clustertest.Inside(c.Nodes[0]).PeerCount(), 1)
 		time.Sleep(10 * time.Minute)
-		require.Equal(t, 1, inside(c.Nodes[0]).PeerCount())
+		require.Equal(t, 1, clustertest.Inside(c.Nodes[0]).PeerCount())
 	})
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -49,7 +50,7 @@ func TestSideThatForgotWritesCostsNoOtherKeys(t *testing.T) {
 			if name != "expired" {
 				long.Test(t)
 			}
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4)
 				all := plain(t, c)
 				before, meanwhile := alike("before", 1000, "kept"), alike("meanwhile", 1000, "kept")

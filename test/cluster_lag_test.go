@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -21,7 +22,7 @@ import (
 func TestWriteGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
 	for i := range 5 { // now and then the stamper learns of them first
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
-			bubble(t, writeToUnknownOwners)
+			clustertest.Bubble(t, writeToUnknownOwners)
 		})
 	}
 }
@@ -32,11 +33,11 @@ func writeToUnknownOwners(t *testing.T) {
 			cfg.Heartbeat.Timeout = 6 * time.Second // it misses no member before the others miss it
 		}
 	})
-	all := caches(t, c, peercache.Options[string]{})
+	all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 	for i := 1; i < 4; i++ {
 		c.Network.CutOneWay(c.Host(0), c.Host(i))
 	}
-	waitTables(c, deathKnown, c.Nodes[1:]...)
+	waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
 	time.Sleep(300 * time.Millisecond) // the shards are copied
 
 	cut := c.Nodes[0]
@@ -61,7 +62,7 @@ func writeToUnknownOwners(t *testing.T) {
 	for key := range values {
 		for _, m := range c.Nodes[other].Owners("things", key) {
 			i := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Self() == m })
-			require.Contains(t, inside(c.Nodes[i]).Holds("things", key), "value", "%s, an owner of %s", m, key)
+			require.Contains(t, clustertest.Inside(c.Nodes[i]).Holds("things", key), "value", "%s, an owner of %s", m, key)
 		}
 	}
 }
@@ -70,13 +71,13 @@ func writeToUnknownOwners(t *testing.T) {
 // next one. 2. That one acknowledges it, and later writes are. 3. The first one
 // gets it.
 func TestClearThatComesLateClearsNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		client := c.StartClient()
-		cache := newCache(t, client, peercache.Options[string]{})
-		keys := keysOf(c, 20, 0, 1)
+		cache := clustertest.NewCache(t, client, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 20, 0, 1)
 		require.NoError(t, cache.Set(ctx, keys[0], "before"))
 		c.Network.Delay("10.255.0.1", c.Host(0), 3*time.Second)
 		require.NoError(t, cache.Clear(ctx))
@@ -88,20 +89,20 @@ func TestClearThatComesLateClearsNothing(t *testing.T) {
 		}
 		time.Sleep(4 * time.Second)
 		for _, key := range keys {
-			requireAll(t, key, "after", all...)
+			clustertest.RequireAll(t, key, "after", all...)
 		}
 	})
 }
 
 // A Clear goes on as a write does, to the owners that its stamper may not know of.
 func TestClearGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		const keys = 200
 		held := func(node int) (count int) {
 			for i := range keys {
-				if inside(c.Nodes[node]).Holds("things", fmt.Sprint(i)) != "" {
+				if clustertest.Inside(c.Nodes[node]).Holds("things", fmt.Sprint(i)) != "" {
 					count++
 				}
 			}
@@ -113,11 +114,11 @@ func TestClearGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
 		stamper := c.Nodes[1].Self()
 		before := held(2)
 		require.NotZero(t, before)
-		inside(c.Nodes[0]).TakeFloor(t.Context(), stamper, "things", 0)
+		clustertest.Inside(c.Nodes[0]).TakeFloor(t.Context(), stamper, "things", 0)
 		require.Zero(t, held(0))
 		require.Equal(t, before, held(2), "its stamper sees the same tables")
 
-		inside(c.Nodes[0]).TakeFloor(t.Context(), stamper, "things", 4711)
+		clustertest.Inside(c.Nodes[0]).TakeFloor(t.Context(), stamper, "things", 4711)
 		require.Zero(t, held(2))
 		require.NotZero(t, held(1), "it comes from there")
 	})

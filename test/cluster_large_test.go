@@ -3,7 +3,6 @@ package test
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"testing"
 	"time"
@@ -11,18 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 const mbit = 1_000_000 / 8 // bytes a second
-
-// largeValue is a value that does not shrink.
-func largeValue(size int, seed uint64) string {
-	b := make([]byte, size)
-	rand.NewChaCha8([32]byte{byte(seed), byte(seed >> 8)}).Read(b)
-	return string(b)
-}
 
 // slowLinks starts a cluster, waits until former owners get writes no more, and
 // makes its links slow.
@@ -53,11 +46,11 @@ func TestLargeSetOverSlowLinks(t *testing.T) {
 		{8 * mbit, 12 << 20, 1, 20 * time.Millisecond, false},
 	} {
 		t.Run(fmt.Sprintf("%+v", link), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := slowLinks(t, 3, link.rate, link.delay)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1)
-				value := largeValue(link.size, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1)
+				value := clustertest.LargeValue(link.size, 1)
 				once := time.Duration(float64(link.size) / float64(link.rate) * float64(time.Second))
 				ctx := t.Context()
 				if link.bounded {
@@ -106,23 +99,23 @@ func sentBy(c *peercachetest.Cluster) (bytes int64) {
 // taken for silent.
 func TestManyLargeSetsAtOnce(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 30 })
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		c.Network.RateAll(200 * mbit)
 		const size, count = 9 << 20, 12
 		var wait sync.WaitGroup
 		before := sentBy(c)
-		keys := keysOf(c, count, 0, 1)
+		keys := clustertest.KeysOf(c, count, 0, 1)
 		for i, key := range keys {
 			wait.Go(func() {
-				require.NoError(t, all[1+i%2].Set(t.Context(), key, largeValue(size, uint64(i))))
+				require.NoError(t, all[1+i%2].Set(t.Context(), key, clustertest.LargeValue(size, uint64(i))))
 			})
 		}
 		wait.Wait()
 		require.Less(t, sentBy(c)-before, int64(22*size*count/10))
 		for i, key := range keys {
-			requireLarge(t, all[2], key, largeValue(size, uint64(i)))
+			requireLarge(t, all[2], key, clustertest.LargeValue(size, uint64(i)))
 		}
 	})
 }
@@ -132,23 +125,23 @@ func TestManyLargeSetsAtOnce(t *testing.T) {
 // wait behind others are not given up.
 func TestLargeGetsOverSlowLinks(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const size, count = 6 << 20, 5
 		var mu sync.Mutex
 		loads := make(map[string]int) // guarded by mu
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
 			mu.Lock()
 			defer mu.Unlock()
 			loads[key]++
-			return largeValue(size, uint64(len(key))) + key, nil
+			return clustertest.LargeValue(size, uint64(len(key))) + key, nil
 		}})
 		time.Sleep(2 * time.Second)
-		keys := keysOf(c, count, 0, 1)
+		keys := clustertest.KeysOf(c, count, 0, 1)
 		read := func(from int) {
 			var wait sync.WaitGroup
 			for _, key := range keys {
-				wait.Go(func() { requireLarge(t, all[from], key, largeValue(size, uint64(len(key)))+key) })
+				wait.Go(func() { requireLarge(t, all[from], key, clustertest.LargeValue(size, uint64(len(key)))+key) })
 			}
 			wait.Wait()
 		}
@@ -171,13 +164,13 @@ func TestLargeGetsOverSlowLinks(t *testing.T) {
 		// With an owner that stops in the middle of it the next one answers.
 		c.Network.RateAll(0)
 		for _, key := range keys {
-			require.NoError(t, all[0].Set(t.Context(), key, largeValue(size, 9)))
+			require.NoError(t, all[0].Set(t.Context(), key, clustertest.LargeValue(size, 9)))
 		}
 		time.Sleep(2 * time.Second)
 		c.Network.RateAll(32 * mbit)
 		time.AfterFunc(time.Second, func() { c.Pause(0) })
 		began = time.Now()
-		requireLarge(t, all[2], keys[0], largeValue(size, 9))
+		requireLarge(t, all[2], keys[0], clustertest.LargeValue(size, 9))
 		require.Less(t, time.Since(began), 4*time.Second)
 		c.Resume(0)
 	})
@@ -196,12 +189,12 @@ func receivedBy(n *peercache.Node) (bytes int64) {
 // one that leaves waits for as long as others copy from it.
 func TestLargeHandoverOverSlowLinks(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const size, count = 10 << 20, 18 // of fewer keys it may be that too few change their owners
 		c := peercachetest.NewCluster(t, 2)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range count {
-			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), largeValue(size, uint64(i))))
+			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(size, uint64(i))))
 		}
 		c.Network.RateAll(6 * mbit)
 		c.Start(2)
@@ -210,8 +203,8 @@ func TestLargeHandoverOverSlowLinks(t *testing.T) {
 			return c.Nodes[2].Self().State == peercache.MemberActive
 		})
 		require.Greater(t, time.Since(began), 45*time.Second, "or this test asks for nothing")
-		require.True(t, inside(c.Nodes[2]).Filled())
-		all = append(all, newCache(t, c.Nodes[2], peercache.Options[string]{}))
+		require.True(t, clustertest.Inside(c.Nodes[2]).Filled())
+		all = append(all, clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{}))
 		c.WaitAgree()
 		time.Sleep(2 * time.Second)
 		began = time.Now()
@@ -221,7 +214,7 @@ func TestLargeHandoverOverSlowLinks(t *testing.T) {
 		c.WaitAgree()
 		c.Network.RateAll(0)
 		for i := range count {
-			requireLarge(t, all[2], fmt.Sprint(i), largeValue(size, uint64(i)))
+			requireLarge(t, all[2], fmt.Sprint(i), clustertest.LargeValue(size, uint64(i)))
 		}
 	})
 }
@@ -233,16 +226,16 @@ func TestLargeWriteThatWasGivenUp(t *testing.T) {
 	long.Test(t)
 	for cut := 2960 * time.Millisecond; cut <= 3200*time.Millisecond; cut += 40 * time.Millisecond {
 		t.Run(cut.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := slowLinks(t, 3, 32*mbit, 20*time.Millisecond)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1)
 				time.AfterFunc(cut, func() { c.Network.Cut(c.Host(2), c.Host(0)) })
-				require.NoError(t, all[2].Set(t.Context(), key, largeValue(12<<20, 1)))
+				require.NoError(t, all[2].Set(t.Context(), key, clustertest.LargeValue(12<<20, 1)))
 				require.NoError(t, all[1].Set(t.Context(), key, "later"))
 				c.Network.HealAll()
 				time.Sleep(10 * time.Second)
-				requireAll(t, key, "later", all...)
+				clustertest.RequireAll(t, key, "later", all...)
 			})
 		})
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -25,13 +26,13 @@ func TestNodeThatLeavesIsOutOfEveryTableAtOnce(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 3, 10} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, n)
 				leaver := c.Nodes[n/2]
 				others := slices.Concat(c.Nodes[:n/2], c.Nodes[n/2+1:])
 				done := make(chan error, 1)
 				go func() { done <- leaver.Shutdown(context.Background()) }()
-				c.WaitFor("it is in no table", leftKnown, func() bool {
+				c.WaitFor("it is in no table", clustertest.LeftKnown, func() bool {
 					return !slices.ContainsFunc(others, func(n *peercache.Node) bool { return lists(n, leaver) })
 				})
 				began := time.Now()
@@ -48,7 +49,7 @@ func TestNodeThatLeavesIsOutOfEveryTableAtOnce(t *testing.T) {
 // 1. A process crashes, and is started again. 2. The new one leaves before the heartbeats have noticed
 // the crash. The others do not take the one that crashed for a member again.
 func TestCrashedProcessStaysGoneWhenTheNextOneLeaves(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := plain(t, c)
 		crashed := c.Nodes[0]
@@ -66,14 +67,14 @@ func TestCrashedProcessStaysGoneWhenTheNextOneLeaves(t *testing.T) {
 }
 
 func TestAllButOneLeaveAtOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		var leavers sync.WaitGroup
 		for _, n := range c.Nodes[1:] {
 			leavers.Go(func() { assert.NoError(t, n.Shutdown(context.Background())) })
 		}
 		leavers.Wait()
-		require.LessOrEqual(t, c.WaitAgreeAmong(c.Nodes[0]), leftKnown)
+		require.LessOrEqual(t, c.WaitAgreeAmong(c.Nodes[0]), clustertest.LeftKnown)
 	})
 }
 
@@ -81,10 +82,10 @@ func TestAllButOneLeaveAtOnce(t *testing.T) {
 // one that stays takes these two for the next owners of what the first has. 3. They
 // know that they leave, and take the one that stays for that.
 func TestAllButOneLeaveAtOnceAndLoseNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
-		all := caches(t, c, peercache.Options[string]{})
-		keys, noise := keysOf(c, 100, 0), make([]byte, 10<<10)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys, noise := clustertest.KeysOf(c, 100, 0), make([]byte, 10<<10)
 		rand.NewChaCha8([32]byte{}).Read(noise)
 		value := string(noise)
 		for _, key := range keys {
@@ -112,16 +113,16 @@ func TestAllButOneLeaveAtOnceAndLoseNothing(t *testing.T) {
 // What a node that leaves was asked it answers after it is out of all tables, and
 // whichever member asked waits for that: what it loads is not loaded again.
 func TestNodeThatLeavesAnswersWhatItWasAsked(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.DelayAll(5 * time.Millisecond)
 		var loads atomic.Int64
-		all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 			time.Sleep(500 * time.Millisecond)
 			return fmt.Sprint("load ", loads.Add(1)), nil
 		}})
 		for i := range 20 {
-			key := keysOf(c, i+1, 0)[i]
+			key := clustertest.KeysOf(c, i+1, 0)[i]
 			go func() {
 				v, err := all[1].Get(context.Background(), key)
 				assert.NoError(t, err)
@@ -138,7 +139,7 @@ func TestNodeThatLeavesAnswersWhatItWasAsked(t *testing.T) {
 // A node that has left, and finishes what it was asked, is not told who leaves after
 // it: no member joins by what it knows.
 func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster
 		c = peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) {
 			if i == 3 {
@@ -149,10 +150,10 @@ func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
 			time.Sleep(900 * time.Millisecond)
 			return "loaded", nil
 		}}
-		caches(t, c, options)
+		clustertest.NewCaches(t, c, options)
 		client, err := peercache.New(c.StartClient(), "things", options)
 		require.NoError(t, err)
-		key := keyOf(c, 0)
+		key := clustertest.KeyOf(c, 0)
 		c.Shutdown(3)
 		asked, left := make(chan error, 1), make(chan error, 1)
 		go func() {
@@ -161,13 +162,13 @@ func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
 		}()
 		time.Sleep(10 * time.Millisecond)
 		go func() { left <- c.Nodes[0].Shutdown(context.Background()) }()
-		c.WaitFor("node 0 is in no table", leftKnown, func() bool {
+		c.WaitFor("node 0 is in no table", clustertest.LeftKnown, func() bool {
 			return !lists(c.Nodes[1], c.Nodes[0]) && !lists(c.Nodes[2], c.Nodes[0])
 		})
 		c.Network.Cut(c.Host(0), c.Host(1))
 		c.Network.Cut(c.Host(0), c.Host(2))
 		go func() { left <- c.Nodes[1].Shutdown(context.Background()) }()
-		c.WaitFor("node 1 is in no table", leftKnown, func() bool { return !lists(c.Nodes[2], c.Nodes[1]) })
+		c.WaitFor("node 1 is in no table", clustertest.LeftKnown, func() bool { return !lists(c.Nodes[2], c.Nodes[1]) })
 		require.Len(t, c.Start(3).Members(), 1, "it finds nobody, as long as it knows of node 0 alone")
 		require.Empty(t, left, "node 0 is still at it")
 		require.NoError(t, <-asked)
@@ -177,7 +178,7 @@ func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
 }
 
 func TestShutdownWithEndedContext(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
@@ -185,18 +186,18 @@ func TestShutdownWithEndedContext(t *testing.T) {
 		require.ErrorIs(t, c.Nodes[1].Shutdown(ctx), context.Canceled)
 		require.Less(t, time.Since(began), time.Millisecond)
 		require.ErrorIs(t, c.Nodes[1].WaitReady(context.Background()), peercache.ErrClosed)
-		waitTables(c, deathKnown, c.Nodes[0], c.Nodes[2])
+		waitTables(c, clustertest.DeathKnown, c.Nodes[0], c.Nodes[2])
 	})
 }
 
 func TestShutdownWhileCutOff(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
 		began := time.Now()
 		require.NoError(t, c.Nodes[0].Shutdown(context.Background()), "nobody hears it, which is no error")
-		require.LessOrEqual(t, time.Since(began), deathKnown+time.Second)
-		waitTables(c, deathKnown, c.Nodes[1], c.Nodes[2])
+		require.LessOrEqual(t, time.Since(began), clustertest.DeathKnown+time.Second)
+		waitTables(c, clustertest.DeathKnown, c.Nodes[1], c.Nodes[2])
 
 		c.Network.HealAll()
 		time.Sleep(time.Minute)
@@ -205,7 +206,7 @@ func TestShutdownWhileCutOff(t *testing.T) {
 }
 
 func TestShutdownEndsWithItsContext(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
 		ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
@@ -219,7 +220,7 @@ func TestShutdownEndsWithItsContext(t *testing.T) {
 }
 
 func TestShutdownAndCloseTogether(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n := c.Nodes[1]
 		var calls sync.WaitGroup
@@ -234,12 +235,12 @@ func TestShutdownAndCloseTogether(t *testing.T) {
 		calls.Wait()
 		require.NoError(t, n.Shutdown(context.Background()))
 		require.NoError(t, n.Close())
-		waitTables(c, deathKnown, c.Nodes[0], c.Nodes[2])
+		waitTables(c, clustertest.DeathKnown, c.Nodes[0], c.Nodes[2])
 	})
 }
 
 func TestCloseEndsAShutdownUnderWay(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		c.Network.Cut(c.Host(0), c.Host(1))
 		result := make(chan error, 1)
@@ -253,7 +254,7 @@ func TestCloseEndsAShutdownUnderWay(t *testing.T) {
 }
 
 func TestAfterClose(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		n := c.Nodes[0]
 		self := n.Self()
@@ -279,7 +280,7 @@ func TestAfterClose(t *testing.T) {
 }
 
 func TestCloseWhileTheFirstRoundIsUnderWay(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		defer nw.Close()
 		nw.Host("10.0.0.2").Vanish()
@@ -306,7 +307,7 @@ func TestCloseWhileTheFirstRoundIsUnderWay(t *testing.T) {
 }
 
 func TestStartWithEndedContext(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		defer nw.Close()
 		ctx, cancel := context.WithCancel(context.Background())
@@ -320,13 +321,13 @@ func TestStartWithEndedContext(t *testing.T) {
 
 // TestLeavesRightAfterAnotherJoined: the member that has just joined gets what the leaver holds.
 func TestLeavesRightAfterAnotherJoined(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
-		names := newCache(t, c.Nodes[0], peercache.Options[int]{})
+		names := clustertest.NewCache(t, c.Nodes[0], peercache.Options[int]{})
 		for i := range 100 {
 			require.NoError(t, names.Set(t.Context(), fmt.Sprint(i), i))
 		}
-		heir := newCache(t, c.Start(1), peercache.Options[int]{})
+		heir := clustertest.NewCache(t, c.Start(1), peercache.Options[int]{})
 		c.Shutdown(0)
 		count, err := heir.Len(t.Context())
 		require.NoError(t, err)

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -16,10 +17,10 @@ import (
 // for which they did not call New keep to its bound as well.
 func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const most = 1 << 20
 		c := peercachetest.NewCluster(t, 2)
-		cache := newCache(t, c.Nodes[0], peercache.Options[[]byte]{MaxBytes: most})
+		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[[]byte]{MaxBytes: most})
 		other, err := peercache.New(c.Nodes[0], "other", peercache.Options[[]byte]{})
 		require.NoError(t, err)
 		for i := range 13_000 {
@@ -28,11 +29,11 @@ func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
 		}
 		requireBound := func(n *peercache.Node) {
 			t.Helper()
-			bound, held := inside(n).BoundOf("things")
+			bound, held := clustertest.Inside(n).BoundOf("things")
 			require.EqualValues(t, most, bound)
 			require.LessOrEqual(t, held, int64(most))
 			require.Greater(t, held, int64(most/2))
-			bound, held = inside(n).BoundOf("other")
+			bound, held = clustertest.Inside(n).BoundOf("other")
 			require.Zero(t, bound, "others have none")
 			require.Greater(t, held, int64(most))
 		}
@@ -42,7 +43,7 @@ func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
 		c.WaitAgree()
 		requireReady(t, c.Nodes[2])
 		time.Sleep(2 * time.Second)
-		bound, held := inside(c.Nodes[2]).BoundOf("things")
+		bound, held := clustertest.Inside(c.Nodes[2]).BoundOf("things")
 		require.EqualValues(t, most, bound)
 		require.LessOrEqual(t, held, int64(most))
 	})
@@ -51,9 +52,9 @@ func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
 // TestWhichMaxBytesCounts where members do not give the same.
 func TestWhichMaxBytesCounts(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		bound := func(i int) int64 { most, _ := inside(c.Nodes[i]).BoundOf("c"); return most }
+		bound := func(i int) int64 { most, _ := clustertest.Inside(c.Nodes[i]).BoundOf("c"); return most }
 		open := func(n *peercache.Node, most int64) {
 			_, err := peercache.New(n, "c", peercache.Options[string]{MaxBytes: most})
 			require.NoError(t, err)

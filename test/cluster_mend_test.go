@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -31,7 +32,7 @@ func plain(t *testing.T, c *peercachetest.Cluster) (caches []*peercache.Cache[st
 func TestMissedWritesAreMended(t *testing.T) {
 	for _, what := range []string{"set", "delete", "clear"} {
 		t.Run(what, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
 				caches := plain(t, c)
 				key := "k"
@@ -39,7 +40,7 @@ func TestMissedWritesAreMended(t *testing.T) {
 					key += "k"
 				}
 				require.NoError(t, caches[0].Set(t.Context(), key, "old"))
-				old := inside(c.Nodes[0]).Holds("plain", key)
+				old := clustertest.Inside(c.Nodes[0]).Holds("plain", key)
 
 				c.Network.Cut(c.Host(0), c.Host(2))
 				c.Network.Cut(c.Host(1), c.Host(2))
@@ -58,8 +59,8 @@ func TestMissedWritesAreMended(t *testing.T) {
 				c.Network.HealAll()
 
 				c.WaitFor("the third owner to have it", mended, func() bool {
-					now := inside(c.Nodes[2]).Holds("plain", key)
-					return now != old && inside(c.Nodes[0]).Holds("plain", key) == now && inside(c.Nodes[1]).Holds("plain", key) == now
+					now := clustertest.Inside(c.Nodes[2]).Holds("plain", key)
+					return now != old && clustertest.Inside(c.Nodes[0]).Holds("plain", key) == now && clustertest.Inside(c.Nodes[1]).Holds("plain", key) == now
 				})
 				c.WaitFor("nothing to be pending", mended, func() bool {
 					return c.Nodes[0].Stats().ReplicasBehind+c.Nodes[1].Stats().ReplicasBehind+c.Nodes[2].Stats().ReplicasBehind == 0
@@ -72,11 +73,11 @@ func TestMissedWritesAreMended(t *testing.T) {
 // 1. An owner dies, and the next ones copy what it had over slow links. 2. Writes come there meanwhile, and expire. What is
 // copied is older than what was forgotten, and has to arrive all the same.
 func TestCopiesArriveBesideWritesThatExpire(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) {
 			cfg.Events = &peercache.Events{Key: peercache.KeyEvents{Expired: func(peercache.KeyEvent) {}}} // at once, and not when room is made
 		})
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		noise := make([]byte, 10_000)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
 		keys := make([]string, 1000)
@@ -97,8 +98,8 @@ func TestCopiesArriveBesideWritesThatExpire(t *testing.T) {
 		require.NoError(t, all[0].SetMany(t.Context(), short, peercache.WithTTL(100*time.Millisecond)))
 		time.Sleep(time.Minute)
 		for _, key := range keys {
-			for _, owner := range ownersOf(c, key) {
-				require.NotEmpty(t, inside(c.Nodes[owner]).Holds("things", key), "%s at %d", key, owner)
+			for _, owner := range clustertest.OwnersOf(c, key) {
+				require.NotEmpty(t, clustertest.Inside(c.Nodes[owner]).Holds("things", key), "%s at %d", key, owner)
 			}
 		}
 	})
@@ -108,7 +109,7 @@ func TestCopiesArriveBesideWritesThatExpire(t *testing.T) {
 // learns of it: what the others forgot is below their floors.
 func TestDeletedStaysDeletedForWhoWasAwayForLong(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 2 })
 		caches := plain(t, c)
 		keys := make([]string, 100)
@@ -133,7 +134,7 @@ func TestDeletedStaysDeletedForWhoWasAwayForLong(t *testing.T) {
 }
 
 func TestShardsFilledIsTold(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		told := make(chan peercache.ShardsFilled, 100)
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 2 {

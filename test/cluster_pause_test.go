@@ -12,6 +12,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -20,14 +21,14 @@ func TestFrozenNodeIsTakenOutAndComesBack(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 3, 5} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, n)
 				frozen := c.Nodes[1]
 				others := slices.Concat(c.Nodes[:1], c.Nodes[2:])
 
 				c.Pause(1)
 				began := time.Now()
-				waitTables(c, deathKnown, others...)
+				waitTables(c, clustertest.DeathKnown, others...)
 				time.Sleep(10*time.Second - time.Since(began))
 				require.Zero(t, frozen.Stats().Pauses, "a pause is noticed by its end")
 
@@ -51,7 +52,7 @@ func TestFrozenNodeKeepsItsTable(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 3, 5} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c, diaries := keepDiaries(t, n)
 				before := c.Nodes[1].Members()
 				for range 3 {
@@ -73,7 +74,7 @@ func TestFrozenNodeKeepsItsTable(t *testing.T) {
 }
 
 func TestShortFreezeIsNoticedByNobody(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c, diaries := keepDiaries(t, 3)
 		for range 10 {
 			c.Pause(1)
@@ -92,26 +93,26 @@ func TestShortFreezeIsNoticedByNobody(t *testing.T) {
 // same: the node cannot know what they did. Nothing from before it counts, and
 // no member has to find out by a call that the connections are closed.
 func TestFreezeThatOnlyTheNodeItselfNotices(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c, diaries := keepDiaries(t, 3)
 		asker, frozen, third := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 		ctx := context.Background()
-		require.NoError(t, inside(asker).AskView(ctx, frozen.Self()))
-		require.NoError(t, inside(third).AskView(ctx, frozen.Self()))
-		require.NoError(t, inside(frozen).AskView(ctx, third.Self()))
+		require.NoError(t, clustertest.Inside(asker).AskView(ctx, frozen.Self()))
+		require.NoError(t, clustertest.Inside(third).AskView(ctx, frozen.Self()))
+		require.NoError(t, clustertest.Inside(frozen).AskView(ctx, third.Self()))
 
 		c.Pause(1)
 		answered := make(chan error, 1)
-		go func() { answered <- inside(asker).AskView(ctx, frozen.Self()) }()
+		go func() { answered <- clustertest.Inside(asker).AskView(ctx, frozen.Self()) }()
 		time.Sleep(1225 * time.Millisecond) // no timer of the node's ends just then
 		c.Resume(1)
 		require.Error(t, <-answered, "a question from before the pause is not answered")
 		require.EqualValues(t, 1, frozen.Stats().Pauses)
 
 		synctest.Wait() // the old connections are closed
-		require.NoError(t, inside(asker).AskView(ctx, frozen.Self()), "over a new one it is")
-		require.NoError(t, inside(third).AskView(ctx, frozen.Self()))
-		require.NoError(t, inside(frozen).AskView(ctx, third.Self()))
+		require.NoError(t, clustertest.Inside(asker).AskView(ctx, frozen.Self()), "over a new one it is")
+		require.NoError(t, clustertest.Inside(third).AskView(ctx, frozen.Self()))
+		require.NoError(t, clustertest.Inside(frozen).AskView(ctx, third.Self()))
 
 		time.Sleep(10 * time.Second)
 		for i := range diaries {
@@ -122,7 +123,7 @@ func TestFreezeThatOnlyTheNodeItselfNotices(t *testing.T) {
 
 func TestAllNodesFrozenAtOnce(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		for i := range c.Nodes {
 			c.Pause(i)
@@ -140,7 +141,7 @@ func TestAllNodesFrozenAtOnce(t *testing.T) {
 
 func TestNodeFrozenAgainAndAgain(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		for i := range 5 {
 			c.Pause(i % 3)
@@ -148,7 +149,7 @@ func TestNodeFrozenAgainAndAgain(t *testing.T) {
 			c.Resume(i % 3)
 			time.Sleep(300 * time.Millisecond)
 		}
-		waitTables(c, deathKnown, c.Running()...)
+		waitTables(c, clustertest.DeathKnown, c.Running()...)
 	})
 }
 
@@ -165,17 +166,17 @@ func TestGoneWhileTwoOwnersOfThreeAreFrozen(t *testing.T) {
 	}
 	for name, remove := range ways {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 5, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
-				all := caches(t, c, peercache.Options[string]{})
-				keys := append(keysOf(c, 10, 0, 1), keysOf(c, 10, 2, 0, 1)...)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				keys := append(clustertest.KeysOf(c, 10, 0, 1), clustertest.KeysOf(c, 10, 2, 0, 1)...)
 				for _, key := range keys {
 					require.NoError(t, all[2].Set(ctx, key, "before"))
 				}
 				c.Pause(0)
 				c.Pause(1)
-				waitTables(c, deathKnown, c.Nodes[2:]...)
+				waitTables(c, clustertest.DeathKnown, c.Nodes[2:]...)
 				time.Sleep(time.Second)
 				require.NoError(t, remove(ctx, all[2], keys))
 				c.Resume(0)
@@ -210,24 +211,24 @@ func TestOthersAreReplacedWhileOneIsFrozen(t *testing.T) {
 }
 
 func replacedWhileFrozen(t *testing.T, frozen int) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, frozen+2)
-		all := caches(t, c, peercache.Options[string]{})
-		keys := append(keysOf(c, 10, 0), keysOf(c, 10, 1, 0)...)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := append(clustertest.KeysOf(c, 10, 0), clustertest.KeysOf(c, 10, 1, 0)...)
 		for _, key := range keys {
 			require.NoError(t, all[1].Set(ctx, key, "before"))
 		}
 		for i := range frozen {
 			c.Pause(i)
 		}
-		waitTables(c, deathKnown, c.Nodes[frozen:]...)
+		waitTables(c, clustertest.DeathKnown, c.Nodes[frozen:]...)
 		for i := frozen; i < len(c.Nodes); i++ {
 			c.Shutdown(i)
 			c.Start(i)
-			waitTables(c, deathKnown, c.Nodes[frozen:]...)
+			waitTables(c, clustertest.DeathKnown, c.Nodes[frozen:]...)
 		}
-		fresh := newCache(t, c.Nodes[frozen], peercache.Options[string]{})
+		fresh := clustertest.NewCache(t, c.Nodes[frozen], peercache.Options[string]{})
 		for _, key := range keys {
 			require.NoError(t, fresh.Set(ctx, key, "after"))
 		}
@@ -250,17 +251,17 @@ func replacedWhileFrozen(t *testing.T, frozen int) {
 // A node that goes on after a pause serves nothing as up to date before the
 // others count it in again: until then they do not send it what is written.
 func TestReadsAfterAPauseAreNotOlder(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
-		keys := append(keysOf(c, 20, 0), keysOf(c, 20, 1, 0)...)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := append(clustertest.KeysOf(c, 20, 0), clustertest.KeysOf(c, 20, 1, 0)...)
 		for _, key := range keys {
 			require.NoError(t, all[1].Set(ctx, key, "before"))
 		}
 		for range 5 {
 			c.Pause(0)
-			waitTables(c, deathKnown, c.Nodes[1:]...)
+			waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
 			time.Sleep(time.Second)
 			c.Resume(0)
 			for i := range 100 {
@@ -288,15 +289,15 @@ func TestReadsAfterAPauseAreNotOlder(t *testing.T) {
 // and whatever it did, all members see the same in the end.
 func TestClearRightAfterAPause(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
-		keys := append(keysOf(c, 20, 0), keysOf(c, 20, 1, 0)...)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := append(clustertest.KeysOf(c, 20, 0), clustertest.KeysOf(c, 20, 1, 0)...)
 		cleared, failed := 0, 0
 		for _, patience := range []time.Duration{0, 3 * time.Millisecond, 30 * time.Millisecond, 300 * time.Millisecond, 3 * time.Second} {
 			c.Pause(0)
-			waitTables(c, deathKnown, c.Nodes[1:]...)
+			waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
 			for _, key := range keys {
 				require.NoError(t, all[1].Set(ctx, key, "meanwhile"))
 			}
@@ -336,15 +337,15 @@ func TestClearRightAfterAPause(t *testing.T) {
 
 // The others take a member for dead and write without it, while its own table does not change.
 func TestCalledDeadWithoutLosingTheOthers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(i int, config *peercache.Config) {
 			if i == 0 {
 				config.Heartbeat.Timeout = time.Minute
 			}
 		})
-		all := caches(t, c, peercache.Options[string]{})
-		keys := keysOf(c, 20, 0)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 20, 0)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(ctx, key, "before"))
 			_, err := all[0].Get(ctx, key) // so that it is near

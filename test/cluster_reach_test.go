@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -51,13 +52,13 @@ func TestReadsWaitForAWayToTheOwners(t *testing.T) {
 	for name, top := range parted {
 		for _, delay := range []time.Duration{0, 5 * time.Millisecond, 20 * time.Millisecond} {
 			t.Run(fmt.Sprint(name, ", delay ", delay), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
-					ctx, src := t.Context(), new(source)
+				clustertest.Bubble(t, func(t *testing.T) {
+					ctx, src := t.Context(), new(clustertest.Source)
 					c := peercachetest.NewCluster(t, top.nodes)
 					c.Network.DelayAll(delay)
 					time.Sleep(5 * time.Second)
-					all := caches(t, c, peercache.Options[string]{Load: src.load})
-					keys := append(keysOf(c, 4, 0, 2), keysOf(c, 4, 2, 0)...)
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+					keys := append(clustertest.KeysOf(c, 4, 0, 2), clustertest.KeysOf(c, 4, 2, 0)...)
 					for _, key := range keys {
 						require.NoError(t, all[3].Set(ctx, key, "written"))
 					}
@@ -70,7 +71,7 @@ func TestReadsWaitForAWayToTheOwners(t *testing.T) {
 						})
 					}
 					wait.Wait()
-					assert.Zero(t, src.calls.Load(), "loaded though others reach the owners")
+					assert.Zero(t, src.Calls.Load(), "loaded though others reach the owners")
 				})
 			})
 		}
@@ -105,25 +106,25 @@ func TestOwnerThatIsCutOffFromTheFirstLoadsNothing(t *testing.T) {
 	for name, asker := range map[string]int{"the owner asks": 2, "another one asks": 1} {
 		for _, loads := range []bool{true, false} {
 			t.Run(fmt.Sprint(name, ", first ", loads), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
-					src := new(source)
+				clustertest.Bubble(t, func(t *testing.T) {
+					src := new(clustertest.Source)
 					c := peercachetest.NewCluster(t, 4)
-					all := caches(t, c, peercache.Options[string]{Load: src.load})
-					keys := keysOf(c, 4, 0, 2)
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+					keys := clustertest.KeysOf(c, 4, 0, 2)
 					cutOff(c, (*peercachetest.Network).Cut, 0, 1, 2)
 					var wait sync.WaitGroup
 					for _, key := range keys {
 						wait.Go(func() {
 							if loads {
-								getAll(t, 1, key, "value of "+key, all[3])
+								clustertest.GetAll(t, 1, key, "value of "+key, all[3])
 							}
-							took := timed(func() { getAll(t, 5, key, "value of "+key, all[asker]) })
+							took := timed(func() { clustertest.GetAll(t, 5, key, "value of "+key, all[asker]) })
 							assert.LessOrEqual(t, took, settled)
-							getAll(t, 1, key, "value of "+key, all[3])
+							clustertest.GetAll(t, 1, key, "value of "+key, all[3])
 						})
 					}
 					wait.Wait()
-					assert.EqualValues(t, len(keys), src.calls.Load())
+					assert.EqualValues(t, len(keys), src.Calls.Load())
 				})
 			})
 		}
@@ -148,12 +149,12 @@ func TestReadsGoOnWhenNobodyReachesTheOwners(t *testing.T) {
 	}
 	for name, test := range tests {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				src := new(source)
+			clustertest.Bubble(t, func(t *testing.T) {
+				src := new(clustertest.Source)
 				c := peercachetest.NewCluster(t, test.nodes)
 				time.Sleep(5 * time.Second)
-				all := caches(t, c, peercache.Options[string]{Load: src.load})
-				keys := keysOf(c, 8, 0, 2)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+				keys := clustertest.KeysOf(c, 8, 0, 2)
 				test.strike(c)
 				began := time.Now()
 				for _, key := range keys {
@@ -161,11 +162,11 @@ func TestReadsGoOnWhenNobodyReachesTheOwners(t *testing.T) {
 					if key == keys[0] {
 						most = test.first
 					}
-					took := timed(func() { requireAll(t, key, "value of "+key, all[1]) })
+					took := timed(func() { clustertest.RequireAll(t, key, "value of "+key, all[1]) })
 					t.Log("after", time.Since(began), "a read took", took)
 					assert.LessOrEqual(t, took, most)
 				}
-				assert.EqualValues(t, len(keys), src.calls.Load())
+				assert.EqualValues(t, len(keys), src.Calls.Load())
 			})
 		})
 	}
@@ -178,14 +179,14 @@ func TestReadsOfTwoMembersThatAreParted(t *testing.T) {
 		"both ways": (*peercachetest.Network).Cut,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				src := new(source)
+			clustertest.Bubble(t, func(t *testing.T) {
+				src := new(clustertest.Source)
 				c := peercachetest.NewCluster(t, 2)
-				all := caches(t, c, peercache.Options[string]{Load: src.load})
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 				cut(c.Network, c.Host(0), c.Host(1))
 				for i, cache := range all {
-					for _, key := range keysOf(c, 3, 1-i, i) {
-						took := timed(func() { requireAll(t, key, "value of "+key, cache) })
+					for _, key := range clustertest.KeysOf(c, 3, 1-i, i) {
+						took := timed(func() { clustertest.RequireAll(t, key, "value of "+key, cache) })
 						t.Log("a read took", took)
 						assert.LessOrEqual(t, took, 350*time.Millisecond)
 					}
@@ -197,13 +198,13 @@ func TestReadsOfTwoMembersThatAreParted(t *testing.T) {
 
 // No way is looked for to one that is in the view no more.
 func TestLostMemberIsReachedByNobody(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		lost := c.Nodes[2].Self()
 		c.Vanish(2)
 		time.Sleep(4 * time.Second)
 		began := time.Now()
-		require.False(t, inside(c.Nodes[0]).Reached(t.Context(), lost))
+		require.False(t, clustertest.Inside(c.Nodes[0]).Reached(t.Context(), lost))
 		require.Zero(t, time.Since(began))
 	})
 }
@@ -222,28 +223,28 @@ func TestLoadIsLentAroundLinksThatAreCut(t *testing.T) {
 			for _, delay := range []time.Duration{0, 30 * time.Millisecond, 120 * time.Millisecond} {
 				bare := delay > 0
 				t.Run(fmt.Sprint(name, ", first owner ", owners, ", delay ", delay), func(t *testing.T) {
-					bubble(t, func(t *testing.T) {
-						src := new(source)
+					clustertest.Bubble(t, func(t *testing.T) {
+						src := new(clustertest.Source)
 						c := peercachetest.NewCluster(t, 4)
 						c.Network.DelayAll(delay)
 						if !bare {
-							newCache(t, c.Nodes[0], peercache.Options[string]{})
-							newCache(t, c.Nodes[2], peercache.Options[string]{})
+							clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
+							clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{})
 						}
-						only := newCache(t, c.Nodes[1], peercache.Options[string]{Load: src.load})
-						keys := keysOf(c, 6, owners, 2-owners)
+						only := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{Load: src.Load})
+						keys := clustertest.KeysOf(c, 6, owners, 2-owners)
 						time.Sleep(5 * time.Second)
 						cutOff(c, cut, 1, 0)
 						for round := range 2 {
 							var wait sync.WaitGroup
 							for _, key := range keys {
 								wait.Go(func() {
-									took := timed(func() { getAll(t, 5, key, "value of "+key, only) })
+									took := timed(func() { clustertest.GetAll(t, 5, key, "value of "+key, only) })
 									assert.LessOrEqual(t, took, settled+4*delay, "the load is lent, and brought back, through another member")
 								})
 							}
 							wait.Wait()
-							assert.EqualValues(t, len(keys), src.calls.Load(), "round %d", round)
+							assert.EqualValues(t, len(keys), src.Calls.Load(), "round %d", round)
 						}
 					})
 				})
@@ -255,15 +256,15 @@ func TestLoadIsLentAroundLinksThatAreCut(t *testing.T) {
 // TestLoadIsLentAgain: an owner without a loader lends a load to a member that waits, when the link from the owner has
 // just been cut. The member asks again through another one, and is lent it then.
 func TestLoadIsLentAgain(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		hangs := newCache(t, c.Nodes[1], peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) {
+		hangs := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) {
 			<-ctx.Done()
 			return "", ctx.Err()
 		}})
-		src := new(source)
-		waits := newCache(t, c.Nodes[2], peercache.Options[string]{Load: src.load})
-		key := keyOf(c, 0, 3)
+		src := new(clustertest.Source)
+		waits := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: src.Load})
+		key := clustertest.KeyOf(c, 0, 3)
 		time.Sleep(time.Second)
 		first, leave := context.WithCancel(t.Context())
 		var wait sync.WaitGroup
@@ -284,46 +285,46 @@ func TestLoadIsLentAgain(t *testing.T) {
 		lent = time.Now()
 		leave()
 		wait.Wait()
-		assert.EqualValues(t, 1, src.calls.Load())
+		assert.EqualValues(t, 1, src.Calls.Load())
 	})
 }
 
 // TestLoadIsNotLentTwice: members that are cut off from the first owner of a key, which has no loader, ask the second one.
 // That one has a load lent for the first of them, and none for the others.
 func TestLoadIsNotLentTwice(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(100 * time.Millisecond)
-		src := &source{takes: 2 * time.Second}
+		src := &clustertest.Source{Takes: 2 * time.Second}
 		var loaders []*peercache.Cache[string]
 		for _, n := range c.Nodes[1:] {
-			loaders = append(loaders, newCache(t, n, peercache.Options[string]{Load: src.load}))
+			loaders = append(loaders, clustertest.NewCache(t, n, peercache.Options[string]{Load: src.Load}))
 		}
-		key := keyOf(c, 0, 1)
+		key := clustertest.KeyOf(c, 0, 1)
 		time.Sleep(5 * time.Second)
 		c.Network.Cut(c.Host(0), c.Host(2))
 		c.Network.Cut(c.Host(0), c.Host(3))
 		var wait sync.WaitGroup
 		for _, cache := range loaders {
-			wait.Go(func() { getAll(t, 1, key, "value of "+key, cache) })
+			wait.Go(func() { clustertest.GetAll(t, 1, key, "value of "+key, cache) })
 		}
 		wait.Wait()
 		time.Sleep(5 * time.Second)
-		require.EqualValues(t, 1, src.calls.Load())
+		require.EqualValues(t, 1, src.Calls.Load())
 	})
 }
 
 // TestLentLoadIsBroughtAgain: the connections break one after the other while a large value is on its way to the owner
 // that lent the load.
 func TestLentLoadIsBroughtAgain(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		large := string(make([]byte, 4<<20))
-		loader := newCache(t, c.Nodes[2], peercache.Options[string]{Load: func(context.Context, string) (string, error) { return large, nil }})
-		key := keyOf(c, 0, 1)
+		loader := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: func(context.Context, string) (string, error) { return large, nil }})
+		key := clustertest.KeyOf(c, 0, 1)
 		time.Sleep(time.Second)
 		c.Network.RateAll(4 << 20)
-		to := inside(c.Nodes[2]).Peers.Find(inside(c.Nodes[0]).Local.Incarnation)
+		to := clustertest.Inside(c.Nodes[2]).Peers.Find(clustertest.Inside(c.Nodes[0]).Local.Incarnation)
 		time.AfterFunc(300*time.Millisecond, func() { to.Calls.Live.Load().Abort(errors.New("reset")) })
 		time.AfterFunc(600*time.Millisecond, func() { to.Bulk.Live.Load().Abort(errors.New("reset")) })
 		began := time.Now()

@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -39,7 +40,7 @@ func TestRestartedNodeReplacesItself(t *testing.T) {
 	}
 	for name, end := range ends {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				old := c.Nodes[1].Self()
 				end(t, c, 1)
@@ -59,12 +60,12 @@ func TestRestartedNodeReplacesItself(t *testing.T) {
 }
 
 func TestRestartOfTheOnlyOtherNode(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		for range 5 {
 			c.Restart(1)
-			require.LessOrEqual(t, c.WaitAgree(), joinKnown)
-			time.Sleep(deathKnown)
+			require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
+			time.Sleep(clustertest.DeathKnown)
 		}
 	})
 }
@@ -73,7 +74,7 @@ func TestRestartOfTheOnlyOtherNode(t *testing.T) {
 // gossip late: most of it goes to them. Heartbeats then show who sees other
 // tables, and is to be told the rest.
 func TestCrashLoop(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		for range 10 {
 			c.Restart(1)
@@ -84,34 +85,34 @@ func TestCrashLoop(t *testing.T) {
 }
 
 func TestRestartUnderAnotherAddress(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Name = "same" })
 		c.Kill(2)
 		c.Start(3)
-		waitTables(c, deathKnown, c.Running()...)
+		waitTables(c, clustertest.DeathKnown, c.Running()...)
 	})
 }
 
 // A clock that was set back makes the later start look like the earlier one.
 // Then it takes until the old incarnation is found dead.
 func TestRestartWithClockSetBack(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Kill(1)
 		c.Network.Host(c.Host(1)).SetSkew(-300 * time.Millisecond)
 		c.Start(1)
-		waitTables(c, deathKnown, c.Running()...)
+		waitTables(c, clustertest.DeathKnown, c.Running()...)
 	})
 }
 
 func TestRollingRestart(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		for i := range c.Nodes {
 			c.Shutdown(i)
-			require.LessOrEqual(t, c.WaitAgree(), leftKnown)
+			require.LessOrEqual(t, c.WaitAgree(), clustertest.LeftKnown)
 			c.Start(i)
-			require.LessOrEqual(t, c.WaitAgree(), joinKnown)
+			require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
 		}
 	})
 }
@@ -124,13 +125,13 @@ func TestRollingRestartThatDoesNotWait(t *testing.T) {
 	}
 	for name, end := range ends {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5)
 				for i := range c.Nodes {
 					end(c, i)
 					c.Start(i)
 				}
-				watchAddrs(t, c, joinKnown)
+				watchAddrs(t, c, clustertest.JoinKnown)
 				require.Zero(t, c.WaitAgree())
 			})
 		})

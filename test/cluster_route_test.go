@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -58,7 +59,7 @@ func TestCallsGoAroundLinksThatAreCut(t *testing.T) {
 			if !long.All() && top.nodes > 3 && name != "ring of 5" {
 				t.Skip("much work for the race detector")
 			}
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, top.nodes)
 				caches := make([]*peercache.Cache[string], top.nodes)
 				for i, n := range c.Nodes {
@@ -155,7 +156,7 @@ func TestRefusedLinkLosesNothing(t *testing.T) {
 			continue
 		}
 		t.Run(fmt.Sprint("delay ", delay), func(t *testing.T) {
-			bubble(t, func(t *testing.T) { refuseOneLink(t, delay) })
+			clustertest.Bubble(t, func(t *testing.T) { refuseOneLink(t, delay) })
 		})
 	}
 }
@@ -212,16 +213,16 @@ func refuseOneLink(t *testing.T, delay time.Duration) {
 func TestRefusalsOfDifferentTimesProveNothing(t *testing.T) {
 	for wait := time.Duration(0); wait <= 200*time.Millisecond; wait += 20 * time.Millisecond {
 		t.Run(wait.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(time.Millisecond)
-				all := caches(t, c, peercache.Options[string]{})
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				c.Network.Resets(c.Host(1), c.Host(2), true)
 				time.Sleep(4500 * time.Millisecond)
 				c.Network.Resets(c.Host(1), c.Host(2), false)
 				time.Sleep(wait)
 				c.Network.Resets(c.Host(0), c.Host(1), true)
-				for _, key := range keysOf(c, 5, 2, 1) {
+				for _, key := range clustertest.KeysOf(c, 5, 2, 1) {
 					require.NoError(t, all[2].Set(t.Context(), key, "new"))
 					got, err := all[1].Get(t.Context(), key)
 					require.NoError(t, err)
@@ -235,7 +236,7 @@ func TestRefusalsOfDifferentTimesProveNothing(t *testing.T) {
 // A member whose host takes no connections, but makes them, is not gone: what is
 // acknowledged while it is in the tables is there as well.
 func TestRefusedMemberThatIsHeardIsNotGone(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := make([]*peercache.Cache[string], 3)
 		for i, n := range c.Nodes {
@@ -279,7 +280,7 @@ func TestWritesGoOnWhenTheOnlyLinkIsCut(t *testing.T) {
 		"both ways": (*peercachetest.Network).Cut,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				cut(c.Network, c.Host(0), c.Host(1))
 				var wait sync.WaitGroup
@@ -317,7 +318,7 @@ func TestLinksThatAreCutLoseNobody(t *testing.T) {
 		"chain":        topologies["chain"],
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c, diaries := keepDiaries(t, top.nodes)
 				top.cut(c)
 				time.Sleep(lasts)
@@ -339,7 +340,7 @@ func TestWayThatIsCutLosesNobody(t *testing.T) {
 	for _, one := range []bool{true, false} {
 		for whole := time.Duration(0); whole < 1500*time.Millisecond; whole += 150 * time.Millisecond {
 			t.Run(fmt.Sprint("one way ", one, ", whole for ", whole), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c, diaries := keepDiaries(t, 3)
 					cut := (*peercachetest.Network).Cut
 					if one {
@@ -367,7 +368,7 @@ func TestMemberInBetweenThatDies(t *testing.T) {
 	for _, timeout := range []time.Duration{500 * time.Millisecond, 2 * time.Second} {
 		for _, whole := range []time.Duration{-1, 0, timeout / 4} {
 			t.Run(fmt.Sprint("timeout ", timeout, ", whole for ", whole), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c, diaries := keepDiaries(t, 4, func(_ int, cfg *peercache.Config) {
 						cfg.Heartbeat = peercache.Heartbeat{Interval: timeout / 10, Timeout: timeout}
 					})
@@ -402,7 +403,7 @@ func TestMemberInBetweenThatDiesAfterAPause(t *testing.T) {
 	for _, timeout := range []time.Duration{500 * time.Millisecond, 2 * time.Second} {
 		for _, part := range []time.Duration{2, 4, 6, 8} {
 			t.Run(fmt.Sprint("timeout ", timeout, ", after ", part*timeout/10), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c, diaries := keepDiaries(t, 4, func(_ int, cfg *peercache.Config) {
 						cfg.Heartbeat = peercache.Heartbeat{Interval: timeout / 10, Timeout: timeout}
 					})
@@ -434,11 +435,11 @@ func TestMemberInBetweenThatDiesAfterAPause(t *testing.T) {
 func TestLinkThatIsWholeAgainIsFoundInTime(t *testing.T) {
 	for whole := 100 * time.Millisecond; whole < time.Second; whole += 100 * time.Millisecond {
 		t.Run(fmt.Sprint("whole for ", whole), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(5 * time.Millisecond)
-				all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
+				key := clustertest.KeyOf(c, 0, 1)
 				c.Network.Cut(c.Host(0), c.Host(2))
 				time.Sleep(3 * time.Second)
 				require.NoError(t, all[0].Set(t.Context(), key, "written"))

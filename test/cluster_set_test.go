@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -21,21 +22,21 @@ func TestNothingExpiresBecauseAClockIsSet(t *testing.T) {
 		for _, step := range []time.Duration{-9 * time.Minute, -time.Hour, 9 * time.Minute, time.Hour} {
 			for _, long := range []time.Duration{0, 50 * time.Millisecond, clockKnown} { // 0: it is not set right before
 				t.Run(fmt.Sprint("node ", set, " by ", step, " for ", long), func(t *testing.T) {
-					bubble(t, func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
 						c := peercachetest.NewCluster(t, 2)
 						c.Network.DelayAll(200 * time.Microsecond)
-						all := caches(t, c, peercache.Options[string]{})
-						key := keyOf(c, 0, 1)
+						all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+						key := clustertest.KeyOf(c, 0, 1)
 						time.Sleep(3 * time.Second)
-						setClock(c, set, step)
+						clustertest.SetClock(c, set, step)
 						if long > 0 {
 							time.Sleep(long)
-							setClock(c, set, 0)
+							clustertest.SetClock(c, set, 0)
 							c.WaitAgree()
 						}
 						require.NoError(t, all[0].Set(t.Context(), key, "value", peercache.WithTTL(ttl)))
 						c.Kill(0)
-						waitTables(c, deathKnown, c.Running()...)
+						waitTables(c, clustertest.DeathKnown, c.Running()...)
 						value, held, err := all[1].Lookup(t.Context(), key)
 						require.NoError(t, err)
 						require.True(t, held)

@@ -14,6 +14,7 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/gossip"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -25,15 +26,15 @@ func large(i int, cfg *peercache.Config) { cfg.MaxBytes, cfg.MaxValueBytes = 512
 // and handed over.
 func TestValuesAsLargeAsConfigAccepts(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const size, count = 18 << 20, 4
 		c := peercachetest.NewCluster(t, 2, large)
 		loads := 0
 		opts := peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 			loads++
-			return largeValue(size, 77), nil
+			return clustertest.LargeValue(size, 77), nil
 		}}
-		all := caches(t, c, opts)
+		all := clustertest.NewCaches(t, c, opts)
 		time.Sleep(2 * time.Second)
 		synced := func() (bytes int64) {
 			for _, n := range c.Running() {
@@ -46,7 +47,7 @@ func TestValuesAsLargeAsConfigAccepts(t *testing.T) {
 		var keys []string
 		for i := range count {
 			key := fmt.Sprint(i)
-			keys, values[key] = append(keys, key), largeValue(size, uint64(i))
+			keys, values[key] = append(keys, key), clustertest.LargeValue(size, uint64(i))
 			began := time.Now()
 			require.NoError(t, all[i%2].Set(t.Context(), key, values[key]))
 			require.Less(t, time.Since(began), 100*time.Millisecond)
@@ -69,15 +70,15 @@ func TestValuesAsLargeAsConfigAccepts(t *testing.T) {
 		}
 		requireValues(all...)
 		for _, cache := range all {
-			requireLarge(t, cache, "loaded", largeValue(size, 77))
+			requireLarge(t, cache, "loaded", clustertest.LargeValue(size, 77))
 		}
 		require.Equal(t, 1, loads)
-		require.ErrorIs(t, all[0].Set(t.Context(), "0", largeValue(64<<20+1, 1)), peercache.ErrTooLarge)
+		require.ErrorIs(t, all[0].Set(t.Context(), "0", clustertest.LargeValue(64<<20+1, 1)), peercache.ErrTooLarge)
 		time.Sleep(10 * time.Second)
 		require.Less(t, synced()-before, int64(1<<20), "nothing is missing anywhere")
 
 		c.Start(2)
-		all = append(all, newCache(t, c.Nodes[2], opts))
+		all = append(all, clustertest.NewCache(t, c.Nodes[2], opts))
 		require.Less(t, c.WaitAgree(), 5*time.Second)
 		requireValues(all...)
 		require.Less(t, synced()-before, int64(2*(count+1)*size+1<<20), "from each of the others once")
@@ -95,52 +96,52 @@ func TestValuesAsLargeAsConfigAccepts(t *testing.T) {
 // read for as long as a member that keeps it owns it.
 func TestMembersThatKeepSmallerValues(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const size = 20 << 20
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i < 2 {
 				large(i, cfg)
 			}
 		})
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range 5 {
-			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), largeValue(size, uint64(i))))
+			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(size, uint64(i))))
 			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("small-", i), "small"))
 		}
 		c.Start(2)
 		require.Less(t, c.WaitAgree(), 10*time.Second)
-		all = append(all, newCache(t, c.Nodes[2], peercache.Options[string]{}))
-		client := newCache(t, c.StartClient(func(cfg *peercache.Config) { large(0, cfg) }), peercache.Options[string]{})
+		all = append(all, clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{}))
+		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { large(0, cfg) }), peercache.Options[string]{})
 		require.NoError(t, client.Delete(t.Context(), "nothing"))
 		for i := range 5 {
 			key := fmt.Sprint(i)
 			for _, cache := range append(all[:3:3], client) {
 				began := time.Now()
-				err := cache.Set(t.Context(), key, largeValue(16<<20+1, 99))
+				err := cache.Set(t.Context(), key, clustertest.LargeValue(16<<20+1, 99))
 				require.ErrorIs(t, err, peercache.ErrTooLarge)
 				require.Zero(t, time.Since(began))
-				requireAll(t, "small-"+key, "small", cache)
+				clustertest.RequireAll(t, "small-"+key, "small", cache)
 				v, err := cache.Get(t.Context(), key)
-				if ownersOf(c, key)[0] == 2 && err != nil { // as if it had been evicted there
+				if clustertest.OwnersOf(c, key)[0] == 2 && err != nil { // as if it had been evicted there
 					require.ErrorIs(t, err, peercache.ErrNotFound)
 					continue
 				}
 				require.NoError(t, err)
-				require.True(t, v == largeValue(size, uint64(i)))
+				require.True(t, v == clustertest.LargeValue(size, uint64(i)))
 			}
 		}
 		before := sentBy(c)
 		time.Sleep(10 * time.Second)
 		require.Less(t, sentBy(c)-before, int64(1<<20), "nobody asks for it again and again")
 		for i := range 5 {
-			require.NoError(t, client.Set(t.Context(), fmt.Sprint(i), largeValue(16<<20, 5)))
-			requireLarge(t, all[2], fmt.Sprint(i), largeValue(16<<20, 5))
+			require.NoError(t, client.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(16<<20, 5)))
+			requireLarge(t, all[2], fmt.Sprint(i), clustertest.LargeValue(16<<20, 5))
 		}
 		// With less memory still less is kept.
 		require.NoError(t, c.Nodes[1].SetMaxBytes(4<<20))
 		time.Sleep(2 * time.Second)
-		require.ErrorIs(t, client.Set(t.Context(), "1", largeValue(1<<20+1, 6)), peercache.ErrTooLarge)
-		require.NoError(t, client.Set(t.Context(), "1", largeValue(1<<20, 6)))
+		require.ErrorIs(t, client.Set(t.Context(), "1", clustertest.LargeValue(1<<20+1, 6)), peercache.ErrTooLarge)
+		require.NoError(t, client.Set(t.Context(), "1", clustertest.LargeValue(1<<20, 6)))
 		began := time.Now()
 		c.Shutdown(0)
 		require.Less(t, time.Since(began), 5*time.Second)
@@ -152,15 +153,15 @@ func TestMembersThatKeepSmallerValues(t *testing.T) {
 // copies, and nothing of it is sent twice.
 func TestBatchesAreCut(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		time.Sleep(2 * time.Second)
-		keys := keysOf(c, 14, 0, 1)
-		values := map[string]string{keys[0]: largeValue(7<<20, 0), keys[1]: largeValue(15<<20, 1)}
+		keys := clustertest.KeysOf(c, 14, 0, 1)
+		values := map[string]string{keys[0]: clustertest.LargeValue(7<<20, 0), keys[1]: clustertest.LargeValue(15<<20, 1)}
 		total := 22 << 20
 		for i, key := range keys[2:] {
-			values[key] = largeValue(3<<20, uint64(i+2))
+			values[key] = clustertest.LargeValue(3<<20, uint64(i+2))
 			total += 3 << 20
 		}
 		for _, from := range []int{0, 2} {
@@ -180,8 +181,8 @@ func TestBatchesAreCut(t *testing.T) {
 		}
 		requests := all[0].Stats().ServerRequests
 		many := make(map[string]string)
-		for _, key := range keysOf(c, 4000, 0, 1) {
-			many[key] = largeValue(10<<10, 3)
+		for _, key := range clustertest.KeysOf(c, 4000, 0, 1) {
+			many[key] = clustertest.LargeValue(10<<10, 3)
 		}
 		require.NoError(t, all[0].SetMany(t.Context(), many))
 		keys = keys[:0]
@@ -204,7 +205,7 @@ func serveAs(t *testing.T, c *peercachetest.Cluster, incarnation uint64, most in
 	require.NoError(t, err)
 	local := strangersLocal("")
 	local.Self.Incarnation = incarnation
-	upgrades(func(conn net.Conn) {
+	clustertest.AfterUpgrade(func(conn net.Conn) {
 		if _, err := mux.ServerHandshake(conn, time.Time{}, local, nil); err != nil {
 			return
 		}
@@ -225,7 +226,7 @@ func serveAs(t *testing.T, c *peercachetest.Cluster, incarnation uint64, most in
 	require.NoError(t, err)
 	defer g.Close()
 	require.NoError(t, g.Join(t.Context(), c.Addr(0)))
-	eventually(t, "all have heard of it", func() bool { return everySees(c.Nodes, incarnation, true) })
+	clustertest.Eventually(t, "all have heard of it", func() bool { return everySees(c.Nodes, incarnation, true) })
 }
 
 // A member whose answer will always be no is told of and not asked again: whether
@@ -246,9 +247,9 @@ func TestFinalRefusals(t *testing.T) {
 		"too large": {1 << 20, func() mux.Reply { return mux.Reply{Body: none} }, false},
 	} {
 		t.Run(is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Copies = 3 })
-				all := caches(t, c, peercache.Options[string]{})
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				var mu sync.Mutex
 				asked := 0
 				serveAs(t, c, 4711, refusal.most, func(req mux.Request) mux.Reply {
@@ -267,7 +268,7 @@ func TestFinalRefusals(t *testing.T) {
 						key = fmt.Sprint(i)
 					}
 				}
-				err := all[0].Set(t.Context(), key, largeValue(2<<20, 1))
+				err := all[0].Set(t.Context(), key, clustertest.LargeValue(2<<20, 1))
 				require.Less(t, time.Since(began), time.Second)
 				var partial *peercache.PartialWriteError
 				if refusal.fails {
@@ -280,7 +281,7 @@ func TestFinalRefusals(t *testing.T) {
 				mu.Lock()
 				require.Equal(t, 1, asked)
 				mu.Unlock()
-				requireLarge(t, all[1], key, largeValue(2<<20, 1))
+				requireLarge(t, all[1], key, clustertest.LargeValue(2<<20, 1))
 				c.Network.Close()
 			})
 		})

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -21,11 +22,11 @@ func TestSplitHeals(t *testing.T) {
 	long.Test(t)
 	for _, lasts := range []time.Duration{5 * time.Second, time.Minute, time.Hour} {
 		t.Run(lasts.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5)
 				few, many := c.Nodes[:2], c.Nodes[2:]
 				c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4))
-				end := time.Now().Add(deathKnown)
+				end := time.Now().Add(clustertest.DeathKnown)
 				waitTables(c, time.Until(end), few...)
 				waitTables(c, time.Until(end), many...)
 
@@ -35,7 +36,7 @@ func TestSplitHeals(t *testing.T) {
 
 				resetLinks(c, []int{0, 1}, []int{2, 3, 4})
 				c.Network.HealAll()
-				require.LessOrEqual(t, c.WaitAgree(), rejoinKnown)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
 			})
 		})
 	}
@@ -53,16 +54,16 @@ func resetLinks(c *peercachetest.Cluster, side, other []int) {
 
 func TestSplitIntoSingleNodesHeals(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1), c.Hosts(2))
-		end := time.Now().Add(deathKnown)
+		end := time.Now().Add(clustertest.DeathKnown)
 		for _, n := range c.Nodes {
 			waitTables(c, time.Until(end), n)
 		}
 		time.Sleep(10 * time.Minute)
 		c.Network.HealAll()
-		require.LessOrEqual(t, c.WaitAgree(), rejoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
 	})
 }
 
@@ -71,7 +72,7 @@ func TestSplitIntoSingleNodesHeals(t *testing.T) {
 // is over.
 func TestMembersComeAndGoDuringASplit(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		c.Network.Partition(c.Hosts(0, 1, 5), c.Hosts(2, 3, 4))
 		c.WaitAgreeAmong(c.Nodes[:2]...)
@@ -83,7 +84,7 @@ func TestMembersComeAndGoDuringASplit(t *testing.T) {
 		c.WaitAgreeAmong(c.Nodes[3], c.Nodes[4])
 		time.Sleep(time.Minute)
 		c.Network.HealAll()
-		require.LessOrEqual(t, c.WaitAgree(), rejoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
 	})
 }
 
@@ -99,7 +100,7 @@ func TestOneLinkThatIsCutChangesNothing(t *testing.T) {
 	for _, n := range []int{3, 5} {
 		for name, cut := range cuts {
 			t.Run(fmt.Sprint(n, " nodes, ", name), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c, diaries := keepDiaries(t, n)
 					cut(c.Network, c.Host(0), c.Host(1))
 					time.Sleep(2 * time.Minute)
@@ -120,10 +121,10 @@ func TestOneLinkThatIsCutChangesNothing(t *testing.T) {
 func TestOnlyLinkCutInOneDirectionParts(t *testing.T) {
 	for _, from := range []int{0, 1} {
 		t.Run(fmt.Sprint("from node ", from), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c, diaries := keepDiaries(t, 2)
 				c.Network.CutOneWay(c.Host(from), c.Host(1-from))
-				end := time.Now().Add(deathKnown)
+				end := time.Now().Add(clustertest.DeathKnown)
 				waitTables(c, time.Until(end), c.Nodes[0])
 				waitTables(c, time.Until(end), c.Nodes[1])
 				time.Sleep(2 * time.Minute)
@@ -131,7 +132,7 @@ func TestOnlyLinkCutInOneDirectionParts(t *testing.T) {
 					require.Equal(t, []string{fmt.Sprintf("node-%d left, active", 1-i), "table changed"}, diaries[i].read())
 				}
 				c.Network.HealAll()
-				require.LessOrEqual(t, c.WaitAgree(), rejoinKnown)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
 			})
 		})
 	}
@@ -143,7 +144,7 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 	long.Test(t)
 	for _, mute := range []bool{true, false} {
 		t.Run(fmt.Sprint("mute ", mute), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c, diaries := keepDiaries(t, 4)
 				for i := 1; i < 4; i++ {
 					if mute {
@@ -152,7 +153,7 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 						c.Network.CutOneWay(c.Host(i), c.Host(0))
 					}
 				}
-				end := time.Now().Add(deathKnown)
+				end := time.Now().Add(clustertest.DeathKnown)
 				waitTables(c, time.Until(end), c.Nodes[0])
 				waitTables(c, time.Until(end), c.Nodes[1:]...)
 				time.Sleep(2 * time.Minute)
@@ -161,7 +162,7 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 				}
 				require.Zero(t, c.WaitAgreeAmong(c.Nodes[0]))
 				c.Network.HealAll()
-				require.LessOrEqual(t, c.WaitAgree(), rejoinKnown)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
 			})
 		})
 	}
@@ -172,11 +173,11 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 // its own side.
 func TestReadsWhenSidesMeetAreNotOlder(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 5)
-		all := caches(t, c, peercache.Options[string]{})
-		owned := keysOf(c, 20, 0)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		owned := clustertest.KeysOf(c, 20, 0)
 		keys, deleted := owned[:10:10], owned[10:]
 		for _, key := range owned {
 			require.NoError(t, all[1].Set(ctx, key, "before"))
@@ -185,7 +186,7 @@ func TestReadsWhenSidesMeetAreNotOlder(t *testing.T) {
 			for i := 1; i < 5; i++ {
 				c.Network.Cut(c.Host(0), c.Host(i))
 			}
-			waitTables(c, deathKnown, c.Nodes[1:]...)
+			waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
 			for _, key := range keys {
 				require.NoError(t, all[1].Set(ctx, key, "after"))
 			}
@@ -213,10 +214,10 @@ func TestReadsWhenSidesMeetAreNotOlder(t *testing.T) {
 // A split comes about link by link: an owner that has said that it is at a write,
 // and waits for another one, is itself cut off from the writer then.
 func TestWritesWhileASplitComesAbout(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
-		all := caches(t, c, peercache.Options[string]{})
-		keys := keysOf(c, 20, 2, 0)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 20, 2, 0)
 		var wait sync.WaitGroup
 		for _, i := range []int{2, 3, 4} {
 			c.Network.Cut(c.Host(0), c.Host(i))
@@ -238,7 +239,7 @@ func TestWritesWhileASplitComesAbout(t *testing.T) {
 			"SetLarger": func(key string) error { return all[1].Set(t.Context(), key, strings.Repeat("x", 1<<20)) },
 		}
 		for name, do := range others {
-			key := keysOf(c, 40, 2, 0)[39]
+			key := clustertest.KeysOf(c, 40, 2, 0)[39]
 			wait.Go(func() {
 				began := time.Now()
 				if err := do(key); err != nil || time.Since(began) > 3*time.Second {
@@ -259,14 +260,14 @@ func TestWritesWhileASplitComesAbout(t *testing.T) {
 func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
 	for _, clears := range []bool{false, true} {
 		t.Run(fmt.Sprint("clears: ", clears), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5, func(i int, cfg *peercache.Config) {
 					if i <= 1 {
 						cfg.Heartbeat.Timeout = 9 * time.Second // they lose no member
 					}
 				})
-				all := caches(t, c, peercache.Options[string]{})
-				keys := append(keysOf(c, 40, 1, 0), keysOf(c, 40, 0, 1)...)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				keys := append(clustertest.KeysOf(c, 40, 1, 0), clustertest.KeysOf(c, 40, 0, 1)...)
 				for _, key := range keys {
 					require.NoError(t, all[0].Set(t.Context(), key, "old"))
 				}
@@ -274,7 +275,7 @@ func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
 				for _, i := range []int{2, 3, 4} {
 					cutOff(c, func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) }, i, 0, 1)
 				}
-				waitTables(c, 2*deathKnown, c.Nodes[2:]...)
+				waitTables(c, 2*clustertest.DeathKnown, c.Nodes[2:]...)
 				if clears {
 					require.NoError(t, all[4].Clear(t.Context()))
 				} else {
@@ -293,7 +294,7 @@ func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
 					return
 				}
 				for _, key := range keys {
-					requireAll(t, key, "new", all...)
+					clustertest.RequireAll(t, key, "new", all...)
 				}
 			})
 		})
@@ -305,12 +306,12 @@ func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
 // first owns the shard once more. What it held then is older than what was
 // acknowledged since, and is not served.
 func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		cutOff(c, (*peercachetest.Network).Cut, 1, 0, 2, 3)
-		waitTables(c, 2*deathKnown, c.Nodes[0], c.Nodes[2], c.Nodes[3])
-		keys := keysOf(c, 40, 0, 2)
+		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[0], c.Nodes[2], c.Nodes[3])
+		keys := clustertest.KeysOf(c, 40, 0, 2)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "old"))
 		}
@@ -318,14 +319,14 @@ func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		waitTables(c, 10*time.Second, c.Nodes...)
 		time.Sleep(2 * time.Second) // node 2 is no former owner any more
-		keys = slices.DeleteFunc(keys, func(key string) bool { return slices.Contains(ownersOf(c, key), 2) })
+		keys = slices.DeleteFunc(keys, func(key string) bool { return slices.Contains(clustertest.OwnersOf(c, key), 2) })
 		require.NotEmpty(t, keys)
 		for _, key := range keys {
 			require.NoError(t, all[3].Set(t.Context(), key, "new"))
 		}
 		c.Vanish(0)
 		c.Vanish(1)
-		waitTables(c, 2*deathKnown, c.Nodes[2:]...)
+		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[2:]...)
 		for _, key := range keys {
 			v, ok, err := all[2].Lookup(t.Context(), key)
 			require.NoError(t, err)
@@ -338,16 +339,16 @@ func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
 // see that others own it, who get the next write. 3. These vanish, and the member owns
 // the key. What it has is older than what was acknowledged, and is not served.
 func TestWhatCameByAnotherTableIsNotServedForLong(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		time.Sleep(2 * time.Second) // all are former owners until then
-		keys := keysOf(c, 20, 0, 1)
+		keys := clustertest.KeysOf(c, 20, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "old"))
 			for _, i := range []int{2, 3} {
-				inside(c.Nodes[0]).BringAsToHolder(t.Context(), c.Nodes[i].Self(), "things", key)
-				require.Contains(t, inside(c.Nodes[i]).Holds("things", key), "old")
+				clustertest.Inside(c.Nodes[0]).BringAsToHolder(t.Context(), c.Nodes[i].Self(), "things", key)
+				require.Contains(t, clustertest.Inside(c.Nodes[i]).Holds("things", key), "old")
 			}
 		}
 		time.Sleep(2 * time.Second)
@@ -356,7 +357,7 @@ func TestWhatCameByAnotherTableIsNotServedForLong(t *testing.T) {
 		}
 		c.Vanish(0)
 		c.Vanish(1)
-		waitTables(c, 2*deathKnown, c.Nodes[2:]...)
+		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[2:]...)
 		for _, key := range keys {
 			for _, i := range []int{2, 3} {
 				v, ok, err := all[i].Lookup(t.Context(), key)
@@ -371,9 +372,9 @@ func TestWhatCameByAnotherTableIsNotServedForLong(t *testing.T) {
 // remembered is there afterwards, whatever else was deleted on either side.
 func TestWritesOfBothSidesOfALongSplit(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		write := func(cache *peercache.Cache[string], value string) {
 			values := make(map[string]string)
 			for i := range 8000 {
@@ -383,7 +384,7 @@ func TestWritesOfBothSidesOfALongSplit(t *testing.T) {
 		}
 		write(all[0], "before")
 		cutOff(c, (*peercachetest.Network).Cut, 3, 0, 1, 2)
-		waitTables(c, 2*deathKnown, c.Nodes[:3]...)
+		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[:3]...)
 		for _, cache := range []*peercache.Cache[string]{all[3], all[0]} {
 			write(cache, "on one side")
 			for i := range 8000 {

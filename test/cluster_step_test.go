@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -60,22 +61,22 @@ func TestProcessFarBehindIsToldSo(t *testing.T) {
 		for _, known := range []bool{false, true} {
 			for _, change := range changes() {
 				t.Run(fmt.Sprint(change.name, " ", behind, " known ", known), func(t *testing.T) {
-					bubble(t, func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
 						c := peercachetest.NewCluster(t, 4)
 						c.Network.DelayAll(400 * time.Microsecond)
-						all := caches(t, c, peercache.Options[string]{})
-						key := keyOf(c, 0, 1)
+						all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+						key := clustertest.KeyOf(c, 0, 1)
 						if !known {
 							c.Vanish(3) // so that its place is free
 							c.WaitAgree()
 						}
-						setClock(c, 3, -behind)
+						clustertest.SetClock(c, 3, -behind)
 						if known {
 							tablesOf(c, clockKnown, "node-0", "node-1", "node-2")
 							time.Sleep(5 * time.Second)
 						} else {
 							c.Start(3)
-							all[3] = newCache(t, c.Nodes[3], peercache.Options[string]{})
+							all[3] = clustertest.NewCache(t, c.Nodes[3], peercache.Options[string]{})
 						}
 						ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 						defer cancel()
@@ -88,7 +89,7 @@ func TestProcessFarBehindIsToldSo(t *testing.T) {
 						require.True(t, c.Nodes[3].Stats().ClockOff)
 						require.InDelta(t, -behind, c.Nodes[3].Stats().ClockOffset, float64(time.Second))
 
-						setClock(c, 3, 0)
+						clustertest.SetClock(c, 3, 0)
 						c.WaitAgree()
 						require.NoError(t, change.call(ctx, all[3], key), "once its clock is right")
 					})
@@ -104,10 +105,10 @@ func TestProcessLessThanAMinuteBehindWrites(t *testing.T) {
 	for _, behind := range []time.Duration{3 * time.Second, 30 * time.Second, 59 * time.Second} {
 		for _, change := range changes() {
 			t.Run(fmt.Sprint(change.name, " ", behind), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4)
-					all := caches(t, c, peercache.Options[string]{})
-					setClock(c, 3, -behind)
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+					clustertest.SetClock(c, 3, -behind)
 					tablesOf(c, clockKnown, "node-0", "node-1", "node-2")
 					for i := range 10 {
 						require.NoError(t, change.call(t.Context(), all[3], fmt.Sprint("key-", i)))
@@ -165,17 +166,17 @@ func TestClockJustBelievedFailsNoWrites(t *testing.T) {
 	for _, ahead := range []time.Duration{4990 * time.Millisecond, 10 * time.Second, 59990 * time.Millisecond} {
 		for _, others := range []time.Duration{-40 * time.Millisecond, -400 * time.Millisecond} {
 			t.Run(fmt.Sprint(ahead, " ", others), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4)
 					c.Network.DelayAll(200 * time.Microsecond)
-					all := caches(t, c, peercache.Options[string]{})
-					setClock(c, 1, others)
-					setClock(c, 2, others/2)
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+					clustertest.SetClock(c, 1, others)
+					clustertest.SetClock(c, 2, others/2)
 					stop := writers(t, all)
 					time.Sleep(time.Second)
-					setClock(c, 3, ahead)
+					clustertest.SetClock(c, 3, ahead)
 					time.Sleep(5 * time.Second)
-					setClock(c, 3, 0)
+					clustertest.SetClock(c, 3, 0)
 					time.Sleep(3 * time.Second)
 					failed, longest := stop()
 					require.Empty(t, failed)
@@ -193,17 +194,17 @@ func TestClockThatIsSetWhileItsNodeServes(t *testing.T) {
 	for _, step := range []time.Duration{-time.Hour, -61 * time.Second, -30 * time.Second, 30 * time.Second, 61 * time.Second, 2 * time.Minute, time.Hour} {
 		for _, long := range []time.Duration{500 * time.Millisecond, 5 * time.Second} {
 			t.Run(fmt.Sprint(step, " for ", long), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4)
 					c.Network.DelayAll(200 * time.Microsecond)
-					all := caches(t, c, peercache.Options[string]{})
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					stop := writers(t, all)
 					time.Sleep(time.Second)
 					failed, _ := stop()
 					require.Empty(t, failed)
 
 					stop = writers(t, all)
-					setClock(c, 3, step)
+					clustertest.SetClock(c, 3, step)
 					time.Sleep(long)
 					failed, _ = stop()
 					if step > 0 {
@@ -215,7 +216,7 @@ func TestClockThatIsSetWhileItsNodeServes(t *testing.T) {
 					}
 					requireWritten(t, all[:3], long > clockKnown)
 
-					setClock(c, 3, 0)
+					clustertest.SetClock(c, 3, 0)
 					c.WaitAgree()
 					stop = writers(t, all)
 					time.Sleep(3 * time.Second)
@@ -241,7 +242,7 @@ func requireWritten(t *testing.T, all []*peercache.Cache[string], good bool) {
 		for k, cache := range all {
 			value := fmt.Sprint("round-", k)
 			require.NoError(t, cache.Set(t.Context(), key, value))
-			requireAll(t, key, value, all...)
+			clustertest.RequireAll(t, key, value, all...)
 		}
 		require.NoError(t, all[i%len(all)].Delete(t.Context(), key))
 		_, held, err := all[(i+1)%len(all)].Lookup(t.Context(), key)
@@ -256,14 +257,14 @@ func TestAllClocksAreSetTogether(t *testing.T) {
 	long.Test(t)
 	for _, step := range []time.Duration{-time.Hour, -2 * time.Minute, 2 * time.Minute} {
 		t.Run(step.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(200 * time.Microsecond)
-				all := caches(t, c, peercache.Options[string]{})
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				stop := writers(t, all)
 				time.Sleep(2 * time.Second)
 				for i := range 3 {
-					setClock(c, i, step)
+					clustertest.SetClock(c, i, step)
 				}
 				time.Sleep(3 * time.Second)
 				failed, longest := stop()
@@ -272,9 +273,9 @@ func TestAllClocksAreSetTogether(t *testing.T) {
 				requireWritten(t, all, true)
 
 				for i := range 4 {
-					setClock(c, i, step)
+					clustertest.SetClock(c, i, step)
 				}
-				late := newCache(t, c.Start(3), peercache.Options[string]{})
+				late := clustertest.NewCache(t, c.Start(3), peercache.Options[string]{})
 				c.WaitAgree()
 				stop = writers(t, append(slices.Clone(all), late))
 				time.Sleep(3 * time.Second)

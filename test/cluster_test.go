@@ -12,17 +12,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
-)
-
-// How soon a cluster must know, in virtual time.
-const (
-	leftKnown   = 500 * time.Millisecond // a member that left on purpose is in no table any more
-	deathKnown  = 3 * time.Second        // neither is one that was killed or fell silent
-	joinKnown   = time.Second            // one that joined is in every table
-	seedsRound  = 15 * time.Second       // the longest pause between two rounds of seeds
-	rejoinKnown = seedsRound + 5*time.Second
 )
 
 // lists reports whether n lists another node as a member.
@@ -41,15 +33,6 @@ func names(n *peercache.Node) []string {
 	}
 	slices.Sort(all)
 	return slices.Compact(all)
-}
-
-// upTo returns the numbers below n.
-func upTo(n int) []int {
-	numbers := make([]int, n)
-	for i := range numbers {
-		numbers[i] = i
-	}
-	return numbers
 }
 
 // waitTables waits until each of the nodes lists them and no other, and all
@@ -110,7 +93,7 @@ func keepDiaries(t *testing.T, n int, mutate ...func(i int, cfg *peercache.Confi
 }
 
 func TestThreeNodesAgreeAndStop(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		for _, n := range c.Nodes {
 			require.Len(t, n.Members(), 3)
@@ -122,23 +105,23 @@ func TestThreeNodesAgreeAndStop(t *testing.T) {
 
 func TestThirtyNodesAgreeAndStop(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 30)
 		c.Kill(7)
-		waitTables(c, deathKnown, c.Running()...)
+		waitTables(c, clustertest.DeathKnown, c.Running()...)
 		c.Shutdown(8)
-		require.LessOrEqual(t, c.WaitAgree(), leftKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.LeftKnown)
 		c.Start(7)
-		require.LessOrEqual(t, c.WaitAgree(), joinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
 	})
 }
 
 func TestThirtyNodesStartAtOnce(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
-		c.StartTogether(upTo(30)...)
-		require.LessOrEqual(t, c.WaitAgree(), joinKnown)
+		c.StartTogether(clustertest.UpTo(30)...)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
 	})
 }
 
@@ -151,10 +134,10 @@ func TestDeadPeerIsOutOfEveryTableWithinThreeSeconds(t *testing.T) {
 	for name, end := range ends {
 		for _, n := range []int{2, 3, 5, 10} {
 			t.Run(fmt.Sprint(n, " nodes, ", name), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, n)
 					end(c, n/2)
-					waitTables(c, deathKnown, c.Running()...)
+					waitTables(c, clustertest.DeathKnown, c.Running()...)
 				})
 			})
 		}
@@ -163,11 +146,11 @@ func TestDeadPeerIsOutOfEveryTableWithinThreeSeconds(t *testing.T) {
 
 func TestHalfOfTheClusterDiesAtOnce(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 10)
 		for i := range 5 {
 			c.Vanish(i)
 		}
-		waitTables(c, deathKnown+2*time.Second, c.Running()...)
+		waitTables(c, clustertest.DeathKnown+2*time.Second, c.Running()...)
 	})
 }

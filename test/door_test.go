@@ -16,6 +16,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -121,13 +122,13 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 				continue
 			}
 			t.Run(k.is+"/"+crowd.is, func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Secret = secret })
 					l := startLoad(c.Nodes)
 					time.Sleep(time.Second)
 					views := c.Nodes[1].Stats().Views
 					stop := flood(c.Network, k, c.Addr(0), crowd.hosts, crowd.each, crowd.again)
-					strangers, _ := inside(c.Nodes[0]).Inbound()
+					strangers, _ := clustertest.Inside(c.Nodes[0]).Inbound()
 					require.LessOrEqual(t, strangers, peer.MaxStrangers)
 					if crowd.hosts == 1 {
 						require.LessOrEqual(t, strangers, peer.MaxPerAddress)
@@ -137,14 +138,14 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 					}
 
 					began := time.Now()
-					late := startNode(t, at(t, c.Network, crowd.from+":7600", peercache.Config{Secret: secret, Join: []string{c.Addr(0)}}))
+					late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, crowd.from+":7600", peercache.Config{Secret: secret, Join: []string{c.Addr(0)}}))
 					require.NoError(t, late.Stats().Seeds[0].Err)
 					require.Len(t, late.Members(), 4, "Start has joined it")
 					require.Less(t, time.Since(began), time.Second, "of virtual time, as without strangers")
-					waitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
+					clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
 
 					time.Sleep(2 * peer.StrangerTime)
-					if strangers, _ = inside(c.Nodes[0]).Inbound(); !crowd.again {
+					if strangers, _ = clustertest.Inside(c.Nodes[0]).Inbound(); !crowd.again {
 						require.Zero(t, strangers, "their time is up")
 					}
 					stop()
@@ -158,14 +159,14 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 
 // A member's address has places of its own, which strangers do not take.
 func TestPlacesOfMembers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		conn, err := c.Network.Host(c.Host(1)).DialContext(t.Context(), "tcp", c.Addr(0))
 		require.NoError(t, err)
 		defer conn.Close()
 		began := time.Now()
 		stop := flood(c.Network, knocks[0], c.Addr(0), 3*peer.MaxStrangers, 1, false)
-		strangers, _ := inside(c.Nodes[0]).Inbound()
+		strangers, _ := clustertest.Inside(c.Nodes[0]).Inbound()
 		require.Equal(t, peer.MaxStrangers+1, strangers)
 		conn.SetReadDeadline(time.Now().Add(time.Second))
 		_, err = conn.Read(make([]byte, 1))
@@ -183,7 +184,7 @@ func TestPlacesOfMembers(t *testing.T) {
 			defer conn.Close()
 		}
 		synctest.Wait()
-		strangers, _ = inside(c.Nodes[0]).Inbound()
+		strangers, _ = clustertest.Inside(c.Nodes[0]).Inbound()
 		require.Equal(t, peer.MaxPerAddress, strangers)
 	})
 }
@@ -197,12 +198,12 @@ func TestStrangersHaveATime(t *testing.T) {
 			}
 			for _, drip := range []bool{false, true} {
 				t.Run(fmt.Sprint(k.is, mounted, drip), func(t *testing.T) {
-					bubble(t, func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
 						nw := peercachetest.NewNetwork()
-						n := startNode(t, at(t, nw, "10.0.0.1:80", peercache.Config{}))
+						n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:80", peercache.Config{}))
 						if mounted {
-							n = startNode(t, from(nw, "10.0.0.2:80", peercache.Config{}))
-							serveHTTP(t, nw, "10.0.0.2:80", newServer(n))
+							n = clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{}))
+							clustertest.ServeHTTP(t, nw, "10.0.0.2:80", newServer(n))
 						}
 						began := time.Now()
 						conn := k.open(nw.Host("10.9.9.9").DialContext, n.Addr())
@@ -215,7 +216,7 @@ func TestStrangersHaveATime(t *testing.T) {
 						dripping.Wait()
 						require.LessOrEqual(t, time.Since(began), peer.StrangerTime+100*time.Millisecond)
 						synctest.Wait()
-						strangers, all := inside(n).Inbound()
+						strangers, all := clustertest.Inside(n).Inbound()
 						require.Zero(t, strangers+all)
 					})
 				})
@@ -229,13 +230,13 @@ func TestStrangersHaveATime(t *testing.T) {
 func TestRoomForMembers(t *testing.T) {
 	for _, purpose := range []mux.Purpose{mux.PurposeCalls, mux.PurposeStream} {
 		t.Run(purpose.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				const most = 100
 				c := peercachetest.NewCluster(t, 3)
 				l := startLoad(c.Nodes)
 				time.Sleep(time.Second)
 				views := c.Nodes[1].Stats().Views
-				inside(c.Nodes[0]).SetMaxInbound(most)
+				clustertest.Inside(c.Nodes[0]).SetMaxInbound(most)
 				var broken atomic.Int64
 				var all sync.WaitGroup
 				for i := range 3 * most {
@@ -253,11 +254,11 @@ func TestRoomForMembers(t *testing.T) {
 				}
 				synctest.Wait()
 				require.GreaterOrEqual(t, broken.Load(), int64(2*most))
-				_, inbound := inside(c.Nodes[0]).Inbound()
+				_, inbound := clustertest.Inside(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, inbound, most)
-				late := startNode(t, at(t, c.Network, "10.0.1.1:7600", peercache.Config{Join: []string{c.Addr(0)}}))
+				late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, "10.0.1.1:7600", peercache.Config{Join: []string{c.Addr(0)}}))
 				require.Len(t, late.Members(), 4)
-				waitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
+				clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
 				l.end(t)
 				require.LessOrEqual(t, c.Nodes[1].Stats().Views, views+2)
 				require.NoError(t, c.Nodes[0].Close())
@@ -273,7 +274,7 @@ func TestStrangersOnLoopback(t *testing.T) {
 	const secret, times = "of the cluster", 600
 	for _, addresses := range []int{1, 300} {
 		t.Run(fmt.Sprint(addresses), func(t *testing.T) {
-			n := startNode(t, peercache.Config{Listen: "127.0.0.1:0", Secret: secret})
+			n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Secret: secret})
 			for i := range times {
 				from := net.TCPAddr{IP: net.IPv4(127, 0, byte(i%addresses/200), byte(i%addresses%200+1))}
 				conn, err := (&net.Dialer{LocalAddr: &from}).Dial("tcp", n.Addr())
@@ -283,10 +284,10 @@ func TestStrangersOnLoopback(t *testing.T) {
 				require.NoError(t, err)
 				defer conn.Close()
 			}
-			late := startNode(t, peercache.Config{Listen: "127.0.0.1:0", Secret: secret, Join: []string{n.Addr()}})
+			late := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Secret: secret, Join: []string{n.Addr()}})
 			require.NoError(t, late.Stats().Seeds[0].Err)
 			require.Len(t, late.Members(), 2, "Start has joined it")
-			waitAgreed(t, n, late)
+			clustertest.WaitAgreed(t, n, late)
 		})
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -19,7 +20,7 @@ import (
 // and a call of it.
 func stubborn(t *testing.T, cfg peercache.Config, release chan struct{}) (n *peercache.Node, got chan error) {
 	t.Helper()
-	n = startNode(t, cfg)
+	n = clustertest.StartNode(t, cfg)
 	cache, err := peercache.New(n, "users", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 		<-release
 		return "v", nil
@@ -37,13 +38,13 @@ func stubborn(t *testing.T, cfg peercache.Config, release chan struct{}) (n *pee
 const stillRuns = `1 call of the loader of cache "users" has not returned`
 
 func TestCloseWaitsNotForALoaderThatGoesOn(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		var book logbook
+	clustertest.Bubble(t, func(t *testing.T) {
+		var book clustertest.Logbook
 		release := make(chan struct{})
-		n, got := stubborn(t, peercache.Config{Logger: book.logger()}, release)
+		n, got := stubborn(t, peercache.Config{Logger: book.Logger()}, release)
 		require.NoError(t, n.Close())
 		require.ErrorIs(t, <-got, peercache.ErrClosed)
-		require.Len(t, book.told("level=WARN", "closed while functions of the program run", "has not returned"), 1)
+		require.Len(t, book.Told("level=WARN", "closed while functions of the program run", "has not returned"), 1)
 		require.NoError(t, n.Close())
 		close(release)
 	})
@@ -58,7 +59,7 @@ func TestShutdownSaysWhatItWaitsFor(t *testing.T) {
 		"ctx has not": {},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				release := make(chan struct{})
 				n, got := stubborn(t, peercache.Config{}, release)
 				ctx := context.Background()
@@ -83,7 +84,7 @@ func TestShutdownSaysWhatItWaitsFor(t *testing.T) {
 // the wait for one that does not.
 func TestShutdownWaitsForALoader(t *testing.T) {
 	t.Run("until it returns", func(t *testing.T) {
-		bubble(t, func(t *testing.T) {
+		clustertest.Bubble(t, func(t *testing.T) {
 			release := make(chan struct{})
 			n, _ := stubborn(t, peercache.Config{}, release)
 			time.AfterFunc(3*time.Second, func() { close(release) })
@@ -91,7 +92,7 @@ func TestShutdownWaitsForALoader(t *testing.T) {
 		})
 	})
 	t.Run("until Close", func(t *testing.T) {
-		bubble(t, func(t *testing.T) {
+		clustertest.Bubble(t, func(t *testing.T) {
 			release := make(chan struct{})
 			defer close(release)
 			n, _ := stubborn(t, peercache.Config{}, release)
@@ -102,7 +103,7 @@ func TestShutdownWaitsForALoader(t *testing.T) {
 		})
 	})
 	t.Run("until its own context ends", func(t *testing.T) {
-		bubble(t, func(t *testing.T) {
+		clustertest.Bubble(t, func(t *testing.T) {
 			release := make(chan struct{})
 			defer close(release)
 			n, _ := stubborn(t, peercache.Config{}, release)
@@ -216,11 +217,11 @@ func TestCloseInAFunctionOfTheProgram(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { // one after the other: they share the functions
 				node.Store(nil)
 				closed = make(chan struct{}, 1)
-				cfg := at(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{})
+				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{})
 				if tc.cfg != nil {
 					tc.cfg(&cfg)
 				}
-				node.Store(startNode(t, cfg))
+				node.Store(clustertest.StartNode(t, cfg))
 				if tc.run != nil {
 					tc.run(t)
 				}

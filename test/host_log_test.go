@@ -11,15 +11,16 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // A Logger's Handler may ask the node what it knows: no record is made under a lock.
 func TestLoggerThatAsksTheNode(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var node atomic.Pointer[peercache.Node]
 		var asked, round atomic.Int64
-		cfg := at(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{
+		cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{
 			Logger: slog.New(onRecord{slog.DiscardHandler, func(r slog.Record) {
 				if n := node.Load(); n != nil && r.Message == "Discover failed" {
 					n.Stats()
@@ -28,7 +29,7 @@ func TestLoggerThatAsksTheNode(t *testing.T) {
 			}}),
 			Discover: func(context.Context) ([]string, error) { return nil, fmt.Errorf("failure %d", round.Add(1)) },
 		})
-		node.Store(startNode(t, cfg))
+		node.Store(clustertest.StartNode(t, cfg))
 		time.Sleep(time.Minute)
 		require.Positive(t, asked.Load())
 		require.Len(t, node.Load().Members(), 1)

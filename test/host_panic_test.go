@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -26,11 +27,11 @@ var waysOut = map[string]func(){"panic": func() { panic("fell over") }, "Goexit"
 func TestLoaderThatDoesNotReturnIsToldAlike(t *testing.T) {
 	for name, end := range waysOut {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				books := make([]logbook, 3)
-				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].logger() })
-				all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { end(); return "", nil }})
-				key := keyOf(c, 0, 1)
+			clustertest.Bubble(t, func(t *testing.T) {
+				books := make([]clustertest.Logbook, 3)
+				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].Logger() })
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { end(); return "", nil }})
+				key := clustertest.KeyOf(c, 0, 1)
 				_, local := all[0].Get(t.Context(), key)
 				_, remote := all[2].Get(t.Context(), key)
 				require.ErrorIs(t, local, peercache.ErrLoad)
@@ -39,7 +40,7 @@ func TestLoaderThatDoesNotReturnIsToldAlike(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, local, &p)
 				require.Contains(t, string(p.Stack), "host_panic_test.go")
-				require.Len(t, books[0].told("panic in a loader", "host_panic_test.go"), 2, "once for each load")
+				require.Len(t, books[0].Told("panic in a loader", "host_panic_test.go"), 2, "once for each load")
 			})
 		})
 	}
@@ -48,17 +49,17 @@ func TestLoaderThatDoesNotReturnIsToldAlike(t *testing.T) {
 func TestEventsGoOnAfterOneThatDoesNotReturn(t *testing.T) {
 	for name, end := range waysOut {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				var book logbook
+			clustertest.Bubble(t, func(t *testing.T) {
+				var book clustertest.Logbook
 				var calls atomic.Int64
-				startNode(t, peercache.Config{Logger: book.logger(), Events: &peercache.Events{
+				clustertest.StartNode(t, peercache.Config{Logger: book.Logger(), Events: &peercache.Events{
 					MemberJoined:  func(peercache.Member) { calls.Add(1); end() },
 					MemberChanged: func(_, _ peercache.Member) { calls.Add(1) },
 					TableChanged:  func(peercache.TableChange) { calls.Add(1) },
 				}})
 				time.Sleep(time.Second)
 				require.Greater(t, calls.Load(), int64(1))
-				require.Len(t, book.told("panic in a callback", "host_panic_test.go"), 1)
+				require.Len(t, book.Told("panic in a callback", "host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -67,9 +68,9 @@ func TestEventsGoOnAfterOneThatDoesNotReturn(t *testing.T) {
 func TestDialContextAndDiscoverThatDoNotReturn(t *testing.T) {
 	for name, end := range waysOut {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				var book logbook
-				cfg := at(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: book.logger()})
+			clustertest.Bubble(t, func(t *testing.T) {
+				var book clustertest.Logbook
+				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: book.Logger()})
 				dial := cfg.DialContext
 				cfg.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 					if address == "10.0.0.2:7600" {
@@ -78,14 +79,14 @@ func TestDialContextAndDiscoverThatDoNotReturn(t *testing.T) {
 					return dial(ctx, network, address)
 				}
 				cfg.Discover = func(context.Context) ([]string, error) { end(); return nil, nil }
-				n := startNode(t, cfg)
+				n := clustertest.StartNode(t, cfg)
 				time.Sleep(time.Minute)
 				stats := n.Stats()
 				var p *peercache.PanicError
 				require.ErrorAs(t, stats.Seeds[0].Err, &p)
 				require.ErrorAs(t, stats.DiscoverErr, &p)
-				require.Len(t, book.told("panic in a callback", "host_panic_test.go"), 1, "DialContext")
-				require.Len(t, book.told("Discover failed", "host_panic_test.go"), 1)
+				require.Len(t, book.Told("panic in a callback", "host_panic_test.go"), 1, "DialContext")
+				require.Len(t, book.Told("Discover failed", "host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -93,10 +94,10 @@ func TestDialContextAndDiscoverThatDoNotReturn(t *testing.T) {
 
 // A DialContext that returns nothing at all has failed.
 func TestDialContextThatReturnsNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		cfg := at(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: slog.New(slog.DiscardHandler)})
+	clustertest.Bubble(t, func(t *testing.T) {
+		cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: slog.New(slog.DiscardHandler)})
 		cfg.DialContext = func(context.Context, string, string) (net.Conn, error) { return nil, nil }
-		n := startNode(t, cfg)
+		n := clustertest.StartNode(t, cfg)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "10.0.0.2:7600: neither a connection nor an error")
 	})
 }
@@ -106,23 +107,23 @@ func TestDialContextThatReturnsNothing(t *testing.T) {
 func TestLoggerAndListenerThatDoNotReturn(t *testing.T) {
 	for name, end := range waysOut {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 					cfg.Logger = slog.New(onRecord{slog.DiscardHandler, func(slog.Record) { end() }})
 				})
-				for _, cache := range caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "v", nil }}) {
+				for _, cache := range clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "v", nil }}) {
 					v, err := cache.Get(t.Context(), "k")
 					require.NoError(t, err)
 					require.Equal(t, "v", v)
 				}
 			})
 			synctest.Test(t, func(t *testing.T) {
-				var book logbook
-				cfg := at(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Logger: book.logger()})
+				var book clustertest.Logbook
+				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Logger: book.Logger()})
 				cfg.Listener = fallingListener{cfg.Listener, end}
-				startNode(t, cfg)
+				clustertest.StartNode(t, cfg)
 				synctest.Wait()
-				require.Len(t, book.told("accepts no connections any more", "host_panic_test.go"), 1)
+				require.Len(t, book.Told("accepts no connections any more", "host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -138,8 +139,8 @@ func (l fallingListener) Accept() (net.Conn, error) { l.end(); return nil, error
 // Clone and the function of an Update run in the caller's goroutine: what they
 // panic with is the call's error.
 func TestCloneAndUpdateThatPanic(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		n := startNode(t, peercache.Config{})
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{})
 		cache, err := peercache.New(n, "things", peercache.Options[string]{
 			Load:  func(_ context.Context, key string) (string, error) { return "v", nil },
 			Clone: func(v string) string { fellOver("cloned"); return v },

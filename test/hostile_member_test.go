@@ -17,6 +17,7 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/gossip"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -85,7 +86,7 @@ func TestAnnouncementsThatAreNone(t *testing.T) {
 		"cut short":             said(addr, active, []byte{2, 200, 'x'}),
 	} {
 		t.Run(is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				views := c.Nodes[0].Stats().Views
 				lie(t, c.Network, c.Addr(0), 4711, meta)
@@ -127,17 +128,17 @@ func TestOddAnnouncements(t *testing.T) {
 		"an address of nobody's": said(tagged(1, []byte("nobody.example:1")...), active),
 	} {
 		t.Run(is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				before := c.Nodes[0].Stats().TableDigest
 				lie(t, c.Network, c.Addr(0), 4711, meta)
-				eventually(t, "all have heard of it", func() bool {
+				clustertest.Eventually(t, "all have heard of it", func() bool {
 					return everySees(c.Nodes, 4711, true)
 				})
 				for _, n := range c.Nodes {
 					require.NotEmpty(t, n.Owners("users", "42"))
 				}
-				eventually(t, "it is found dead", func() bool { return everySees(c.Nodes, 4711, false) })
+				clustertest.Eventually(t, "it is found dead", func() bool { return everySees(c.Nodes, 4711, false) })
 				c.WaitAgree()
 				require.Equal(t, before, c.Nodes[0].Stats().TableDigest)
 			})
@@ -147,7 +148,7 @@ func TestOddAnnouncements(t *testing.T) {
 
 // relays serves clients that ask for the members with an answer.
 func relays(answer []byte) func(testing.TB, net.Listener) {
-	return upgrades(func(conn net.Conn) {
+	return clustertest.AfterUpgrade(func(conn net.Conn) {
 		local := strangersLocal("")
 		if _, err := mux.ServerHandshake(conn, time.Time{}, local, nil); err != nil {
 			return
@@ -172,7 +173,7 @@ func TestClientOfAMemberThatTellsNonsense(t *testing.T) {
 		"megabytes":      bytes.Repeat([]byte("noise"), 1<<20),
 	} {
 		t.Run(is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				const addr = "10.66.0.1:7600"
 				listener, err := c.Network.Host(addr).Listen(addr)

@@ -22,6 +22,7 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -224,8 +225,8 @@ func startLoad(nodes []*peercache.Node) *load {
 			}
 			l.done.Go(func() {
 				for {
-					ctx, cancel := context.WithTimeout(context.Background(), patience)
-					if err := inside(from).AskView(ctx, to.Self()); err != nil {
+					ctx, cancel := context.WithTimeout(context.Background(), clustertest.Patience)
+					if err := clustertest.Inside(from).AskView(ctx, to.Self()); err != nil {
 						err = fmt.Errorf("%v asks %v: %w", from, to, err)
 						l.err.CompareAndSwap(nil, &err)
 					}
@@ -263,11 +264,11 @@ func TestAttacksOnThePort(t *testing.T) {
 	}
 	for _, a := range attacks {
 		t.Run(a.is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				var book logbook
+			clustertest.Bubble(t, func(t *testing.T) {
+				var book clustertest.Logbook
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 					if i == 0 {
-						cfg.Logger = book.logger()
+						cfg.Logger = book.Logger()
 					}
 				})
 				l := startLoad(c.Nodes)
@@ -281,7 +282,7 @@ func TestAttacksOnThePort(t *testing.T) {
 					attackers.Go(func() { a.run(t, dial, c.Addr(0), deadline) })
 				}
 				time.Sleep(time.Second)
-				strangers, all := inside(c.Nodes[0]).Inbound()
+				strangers, all := clustertest.Inside(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, strangers, peer.MaxStrangers)
 				require.LessOrEqual(t, all, times+peer.MaxStrangers)
 				attackers.Wait()
@@ -291,10 +292,10 @@ func TestAttacksOnThePort(t *testing.T) {
 
 				time.Sleep(10 * time.Second)
 				require.Zero(t, c.WaitAgree())
-				strangers, all = inside(c.Nodes[0]).Inbound()
+				strangers, all = clustertest.Inside(c.Nodes[0]).Inbound()
 				require.Zero(t, strangers)
 				require.LessOrEqual(t, all, 2*2*peer.MaxPerPeer, "only those of the members are left")
-				require.Less(t, len(book.told("")), 2*peer.MaxStrangers, "the log is not flooded")
+				require.Less(t, len(book.Told("")), 2*peer.MaxStrangers, "the log is not flooded")
 			})
 		})
 	}
@@ -304,13 +305,13 @@ func TestAttacksOnThePort(t *testing.T) {
 // no goroutine and no memory is left of it.
 func TestAttacksOnLoopback(t *testing.T) {
 	long.Test(t)
-	first := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
-	second := startNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
-	waitAgreed(t, first, second)
-	require.NoError(t, inside(first).AskView(t.Context(), second.Self()))
-	require.NoError(t, inside(second).AskView(t.Context(), first.Self()))
+	first := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
+	second := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
+	clustertest.WaitAgreed(t, first, second)
+	require.NoError(t, clustertest.Inside(first).AskView(t.Context(), second.Self()))
+	require.NoError(t, clustertest.Inside(second).AskView(t.Context(), first.Self()))
 	memory := heap()
-	back := goroutinesBack(t)
+	back := clustertest.GoroutinesBack(t)
 
 	l := startLoad([]*peercache.Node{first, second})
 	dial := new(net.Dialer).DialContext
@@ -323,14 +324,14 @@ func TestAttacksOnLoopback(t *testing.T) {
 	}
 	attackers.Wait()
 	l.end(t)
-	waitAgreed(t, first, second)
+	clustertest.WaitAgreed(t, first, second)
 	back()
-	strangers, _ := inside(first).Inbound()
+	strangers, _ := clustertest.Inside(first).Inbound()
 	require.Zero(t, strangers)
 	held := heap() - memory
 	t.Logf("%d KiB are held after it", held>>10)
 	require.Less(t, held, int64(8<<20))
-	require.NoError(t, inside(first).AskView(t.Context(), second.Self()))
+	require.NoError(t, clustertest.Inside(first).AskView(t.Context(), second.Self()))
 }
 
 // heap returns how much memory is in use.
@@ -345,7 +346,7 @@ func heap() int64 {
 // What somebody says that it will send is not made room for: 17 KB that announce
 // 6.8 GiB, with one byte of each body, the head of a chunk and that of a frame.
 func TestClaimsTakeNoMemory(t *testing.T) {
-	n := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
+	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	const times, each, size = 100, 4, 17 << 20
 	dial := new(net.Dialer).DialContext
 	before := heap()
@@ -354,7 +355,7 @@ func TestClaimsTakeNoMemory(t *testing.T) {
 		purpose := []mux.Purpose{mux.PurposeCalls, mux.PurposeBulk, mux.PurposeStream}[i%3]
 		local := strangersLocal("")
 		local.Self.Incarnation = incarnations.Add(1)
-		_, err := mux.ClientHandshake(conn, time.Now().Add(patience), local, purpose, 0)
+		_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Patience), local, purpose, 0)
 		require.NoError(t, err)
 		var claims []byte
 		if purpose == mux.PurposeStream {
@@ -375,18 +376,18 @@ func TestClaimsTakeNoMemory(t *testing.T) {
 		_, err = conn.Write(claims)
 		require.NoError(t, err)
 	}
-	eventually(t, "the handshakes are over", func() bool { strangers, _ := inside(n).Inbound(); return strangers == 0 })
+	clustertest.Eventually(t, "the handshakes are over", func() bool { strangers, _ := clustertest.Inside(n).Inbound(); return strangers == 0 })
 	held := heap() - before
 	t.Logf("%d connections hold %d KiB", times, held>>10)
 	require.Less(t, held, int64(times*(each+2)*(32<<10)))
-	require.LessOrEqual(t, inside(n).Received(), times*each*(16<<10))
+	require.LessOrEqual(t, clustertest.Inside(n).Received(), times*each*(16<<10))
 }
 
 // Who sends large bodies and never ends them takes no more than the node's budget,
 // keeps nobody from sending his own, and is cut off in the end.
 func TestBodiesWithoutAnEnd(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := make([]*peercache.Cache[[]byte], 3)
 		for i, n := range c.Nodes {
@@ -413,10 +414,10 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 			})
 		}
 		time.Sleep(100 * time.Millisecond)
-		most := inside(c.Nodes[0]).UnderwayMost()
+		most := clustertest.Inside(c.Nodes[0]).UnderwayMost()
 		require.Equal(t, 128<<20, most, "half of MaxBytes")
-		require.LessOrEqual(t, inside(c.Nodes[0]).Received(), most)
-		require.Greater(t, inside(c.Nodes[0]).Received(), most/2)
+		require.LessOrEqual(t, clustertest.Inside(c.Nodes[0]).Received(), most)
+		require.Greater(t, clustertest.Inside(c.Nodes[0]).Received(), most/2)
 		value := bytes.Repeat([]byte("v"), 10<<20)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
@@ -429,7 +430,7 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 			require.Len(t, got, len(value))
 		}
 		time.Sleep(30 * time.Second)
-		require.Zero(t, inside(c.Nodes[0]).Received())
+		require.Zero(t, clustertest.Inside(c.Nodes[0]).Received())
 		all.Wait()
 	})
 }
@@ -437,7 +438,7 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 // The oldest connections of one peer for one purpose go when there are too
 // many.
 func TestConnectionsOfOnePeerAreBounded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		dial := c.Network.Host("10.9.9.9").DialContext
 		var conns []net.Conn
@@ -448,7 +449,7 @@ func TestConnectionsOfOnePeerAreBounded(t *testing.T) {
 			conns = append(conns, conn)
 			time.Sleep(time.Millisecond)
 		}
-		_, all := inside(c.Nodes[0]).Inbound()
+		_, all := clustertest.Inside(c.Nodes[0]).Inbound()
 		require.Equal(t, peer.MaxPerPeer, all)
 		for i, conn := range conns {
 			conn.SetReadDeadline(time.Now().Add(time.Second))

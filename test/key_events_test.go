@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -57,17 +58,17 @@ func (g *gazette) read() []string {
 
 // TestKeyEvents: the primary tells of each change once, whichever member makes it, and of nothing else.
 func TestKeyEvents(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		var told gazette
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = told.events(i) })
 		c.WaitAgree()
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			TTLFor: func(string, string) time.Duration { return time.Minute },
 			Load:   func(_ context.Context, key string) (string, error) { return key, nil },
 		})
 		for primary := range 3 {
-			key := keyOf(c, primary)
+			key := clustertest.KeyOf(c, primary)
 			for i, change := range []struct {
 				make func(c *peercache.Cache[string]) error
 				told string // empty: nothing
@@ -101,12 +102,12 @@ func TestKeyEvents(t *testing.T) {
 
 // TestKeyEventsWhileMembersChange: what moves is not told, and a new primary tells what expires.
 func TestKeyEventsWhileMembersChange(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		var told gazette
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = told.events(i) })
 		c.WaitAgree()
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		const keys = 500
 		for i := range keys {
 			require.NoError(t, all[i%3].Set(ctx, fmt.Sprint(i), "v", peercache.WithTTL(3*time.Minute)))
@@ -130,13 +131,13 @@ func TestKeyEventsWhileMembersChange(t *testing.T) {
 }
 
 func TestKeyEventsOfEvictions(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		var told gazette
 		node, err := peercache.Start(ctx, peercache.Config{MaxBytes: 1 << 20, Events: told.events(0)})
 		require.NoError(t, err)
 		defer node.Close()
-		c := newCache(t, node, peercache.Options[[]byte]{})
+		c := clustertest.NewCache(t, node, peercache.Options[[]byte]{})
 		living := make(map[string]bool)
 		for i := range 3000 {
 			require.NoError(t, c.Set(ctx, fmt.Sprint(i), make([]byte, 1<<10)))
@@ -163,7 +164,7 @@ func TestKeyEventsOfEvictions(t *testing.T) {
 
 // TestKeyEventsDelayNoWrite: a callback that hangs costs the oldest events and no time.
 func TestKeyEventsDelayNoWrite(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		release := make(chan struct{})
 		var keys []string
@@ -172,7 +173,7 @@ func TestKeyEventsDelayNoWrite(t *testing.T) {
 		}}})
 		require.NoError(t, err)
 		defer node.Close()
-		c := newCache(t, node, peercache.Options[int]{})
+		c := clustertest.NewCache(t, node, peercache.Options[int]{})
 		began := time.Now()
 		for i := range 20_000 {
 			require.NoError(t, c.Set(ctx, fmt.Sprint(i), i))
@@ -214,7 +215,7 @@ func TestKeyEventsAndReads(t *testing.T) {
 	}
 	node, err := peercache.Start(t.Context(), peercache.Config{Events: &peercache.Events{Key: peercache.KeyEvents{Set: read}}})
 	require.NoError(t, err)
-	c = newCache(t, node, peercache.Options[int]{})
+	c = clustertest.NewCache(t, node, peercache.Options[int]{})
 	close(made)
 	for i := range writes {
 		require.NoError(t, c.Set(t.Context(), "k", i))

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -20,8 +21,8 @@ func TestLinearizableReadsGoOnWithoutAMember(t *testing.T) {
 		"stopped": func(c *peercachetest.Cluster) { c.Pause(0) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 4, agreeing)
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus)
 				caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
 				values := make(map[string]string)
 				for i := range 1000 {

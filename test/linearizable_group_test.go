@@ -13,14 +13,15 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // What the group says does not wait behind values, so a burst of them costs no member its lease.
 func TestLeasesBesideFullLinks(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		time.Sleep(2 * time.Second)
 		c.Network.RateAll(8_000_000)
@@ -45,8 +46,8 @@ func TestLeasesBesideFullLinks(t *testing.T) {
 }
 
 func TestResetGroupAfterALostMajority(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
 		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "nothing is missing")
@@ -58,15 +59,15 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 		require.Zero(t, time.Since(began))
 
 		require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
-		requireAll(t, "k", "before", left)
+		clustertest.RequireAll(t, "k", "before", left)
 		require.NoError(t, left.Set(t.Context(), "k", "after"))
 	})
 }
 
 func TestYoungerGroupIsToldThatItIsLost(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var lost [4]atomic.Uint64
-		c := peercachetest.NewCluster(t, 4, agreeing, func(i int, cfg *peercache.Config) {
+		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus, func(i int, cfg *peercache.Config) {
 			cfg.Events = &peercache.Events{GroupLost: lost[i].Store}
 		})
 		c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3))
@@ -80,13 +81,13 @@ func TestYoungerGroupIsToldThatItIsLost(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		require.Equal(t, generation, lost[3].Load())
 		require.Zero(t, lost[0].Load())
-		requireAll(t, "k", "older", older, younger)
+		clustertest.RequireAll(t, "k", "older", older, younger)
 	})
 }
 
 func TestLinearizableStoreIsFullAndLosesNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := newLinear(t, "locks", peercache.Options[string]{MaxBytes: 256 << 10}, c.Nodes...)
 		value, taken := strings.Repeat("v", 10_000), 0
 		for ; ; taken++ {
@@ -99,15 +100,15 @@ func TestLinearizableStoreIsFullAndLosesNothing(t *testing.T) {
 		c.Kill(2) // the others take over more than they have room for
 		time.Sleep(5 * time.Second)
 		for i := range taken {
-			requireAll(t, fmt.Sprint(i), value, all[:2]...)
+			clustertest.RequireAll(t, fmt.Sprint(i), value, all[:2]...)
 		}
 	})
 }
 
 func TestGroupOfMany(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 20, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 20, clustertest.WithConsensus)
 		all := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		for i, cache := range all {
 			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "before"))
@@ -118,7 +119,7 @@ func TestGroupOfMany(t *testing.T) {
 		c.Kill(leader)
 		cache := all[(leader+1)%len(all)]
 		for i := range all {
-			requireAll(t, fmt.Sprint(i), "before", cache)
+			clustertest.RequireAll(t, fmt.Sprint(i), "before", cache)
 			require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "after"))
 		}
 	})

@@ -12,13 +12,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // After a Clear no member shows what was loaded before, also where it was near and its owners had evicted it.
 func TestLinearizableClearOfAFullCache(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		var origin atomic.Int64
 		load := func(context.Context, string) (int64, error) { return origin.Load(), nil }
 		all := newLinear(t, "c", peercache.Options[int64]{Load: load, MaxBytes: 64 << 10}, c.Nodes...)
@@ -41,8 +42,8 @@ func TestLinearizableClearOfAFullCache(t *testing.T) {
 
 // On a member that is cut off, callers share a load only if it began after they came.
 func TestLinearizableLoadsWhenCutOff(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		var loads atomic.Int64
 		all := newLinear(t, "c", peercache.Options[int64]{Load: func(context.Context, string) (int64, error) {
 			defer time.Sleep(time.Second)
@@ -65,8 +66,8 @@ func TestLinearizableLoadsWhenCutOff(t *testing.T) {
 
 // Such a caller waits no longer than LoadTimeout for both loads.
 func TestLinearizableLoadTimeoutWhenCutOff(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := newLinear(t, "c", peercache.Options[string]{LoadTimeout: time.Second, Load: func(ctx context.Context, _ string) (string, error) {
 			<-ctx.Done()
 			return "", ctx.Err()

@@ -28,6 +28,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
@@ -221,7 +222,7 @@ func TestLinearizableProcesses(t *testing.T) {
 	}
 	await := func(what string) {
 		t.Helper()
-		eventually(t, what, func() bool {
+		clustertest.Eventually(t, what, func() bool {
 			for _, p := range peers {
 				if ready, members, _ := p.status(); !ready || members != len(peers) {
 					return false

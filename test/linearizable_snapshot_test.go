@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/snapshot"
@@ -22,11 +23,11 @@ func TestLinearizableSnapshot(t *testing.T) {
 	long.Test(t)
 	for _, by := range []string{"member", "client"} {
 		t.Run(by, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				// begin starts a cluster, and returns the node that writes and reads files.
 				begin := func() (*peercache.Node, []*peercache.Cache[string]) {
-					c := peercachetest.NewCluster(t, 3, agreeing)
+					c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 					caches := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 					if by == "client" {
 						return c.StartClient(), caches
@@ -95,7 +96,7 @@ func TestLinearizableSnapshot(t *testing.T) {
 func archive(t *testing.T, n *peercache.Node) []byte {
 	t.Helper()
 	var file bytes.Buffer
-	_, err := n.Snapshot(t.Context(), &file, wholeCluster)
+	_, err := n.Snapshot(t.Context(), &file, clustertest.WholeCluster)
 	require.NoError(t, err)
 	return file.Bytes()
 }
@@ -124,14 +125,14 @@ func TestLinearizableSnapshotOfUsedCaches(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 3, agreeing)
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 				locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 				for i := range 20 {
 					require.NoError(t, locks[0].Set(t.Context(), fmt.Sprint(i), "v"))
 				}
 				file := archive(t, c.Nodes[0])
-				c = peercachetest.NewCluster(t, 3, agreeing)
+				c = peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 				locks = newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 				use(t, c, locks[0])
 				info, err := c.Nodes[1].Restore(t.Context(), bytes.NewReader(file), peercache.RestoreOptions{})
@@ -154,9 +155,9 @@ func (r trickle) Read(b []byte) (int, error) {
 // a cache that is too small, which holds up no other.
 func TestLinearizableSnapshotOfMany(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		many := newLinear(t, "many", peercache.Options[string]{}, c.Nodes...)
 		values := make(map[string]string)
 		for i := range 5000 {
@@ -171,7 +172,7 @@ func TestLinearizableSnapshotOfMany(t *testing.T) {
 		require.NoError(t, err)
 		file := archive(t, c.StartClient())
 
-		c = peercachetest.NewCluster(t, 3, agreeing)
+		c = peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		many = newLinear(t, "many", peercache.Options[string]{}, c.Nodes...)
 		newLinear(t, "large", peercache.Options[string]{MaxBytes: 1 << 20}, c.Nodes...)
 		info, err := c.Nodes[1].Restore(ctx, trickle{bytes.NewReader(file)}, peercache.RestoreOptions{})
@@ -191,9 +192,9 @@ func TestLinearizableSnapshotOfMany(t *testing.T) {
 func TestSnapshotWhenAMemberDied(t *testing.T) {
 	for name, end := range map[string]func(*peercachetest.Cluster, int){"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4)
-				cache := newStore(t, c.Nodes[0], "plain")
+				cache := clustertest.NewStore(t, c.Nodes[0], "plain")
 				for i := range 200 {
 					require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v"))
 				}

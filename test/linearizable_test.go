@@ -15,12 +15,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
-	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
-
-func agreeing(_ int, c *peercache.Config) { c.Consensus = consensus.New(consensus.Options{}) }
 
 // newLinear makes a linearizable cache on nodes, and waits until these may answer for it.
 func newLinear[V any](t *testing.T, name string, o peercache.Options[V], nodes ...*peercache.Node) []*peercache.Cache[V] {
@@ -43,9 +41,9 @@ func TestLinearizableCalls(t *testing.T) {
 	long.Test(t)
 	for _, members := range []int{1, 4} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				c := peercachetest.NewCluster(t, members, agreeing)
+				c := peercachetest.NewCluster(t, members, clustertest.WithConsensus)
 				caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
 				first, last := caches[0], caches[members-1]
 
@@ -110,9 +108,9 @@ func TestLinearizableCalls(t *testing.T) {
 
 // TestLinearizableLoads: a value is loaded once for all, those of one call together, and errors keep their identity.
 func TestLinearizableLoads(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 4, agreeing)
+		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus)
 		var loads, calls atomic.Int64
 		errGone := errors.New("gone")
 		caches := newLinear(t, "c", peercache.Options[string]{
@@ -179,9 +177,9 @@ func TestLinearizableLoads(t *testing.T) {
 
 // TestLinearizableCutOff: a member that does not reach the majority says so at once, or asks the loader.
 func TestLinearizableCutOff(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		load := func(context.Context, string) (string, error) { return "loaded", nil }
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		direct := newLinear(t, "direct", peercache.Options[string]{Load: load}, c.Nodes...)
@@ -219,9 +217,9 @@ func TestLinearizableCutOff(t *testing.T) {
 // TestLinearizableSurvives: no value goes while nodes are killed, shut down and started, one after the other.
 func TestLinearizableSurvives(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 4, agreeing)
+		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus)
 		caches := newLinear(t, "c", peercache.Options[int]{}, c.Nodes...)
 		for i := range 100 {
 			require.NoError(t, caches[i%4].Set(ctx, fmt.Sprint(i), i))
@@ -253,8 +251,8 @@ func TestLinearizableSurvives(t *testing.T) {
 
 // TestConsistencyIsOneForAll: no two members have a cache of one name with different consistencies.
 func TestConsistencyIsOneForAll(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		_, err := peercache.New(c.Nodes[0], "a", peercache.Options[string]{})
 		require.NoError(t, err)
 		_, err = peercache.New(c.Nodes[1], "a", peercache.Options[string]{Consistency: peercache.Linearizable})
@@ -281,8 +279,8 @@ func TestConsistencyIsOneForAll(t *testing.T) {
 
 // TestLinearizableGetManyEnds: GetMany returns when its context ends, whatever the loader does.
 func TestLinearizableGetManyEnds(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		release := make(chan struct{})
 		defer close(release)
 		cache := newLinear(t, "c", peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
@@ -302,8 +300,8 @@ func TestLinearizableGetManyEnds(t *testing.T) {
 
 // TestLinearizableCloseWhileLoading: a Get that waits for a loader says so when its cache is closed.
 func TestLinearizableCloseWhileLoading(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		caches := newLinear(t, "c", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
 			<-ctx.Done()
 			return "", ctx.Err()
@@ -328,8 +326,8 @@ func TestLinearizableCloseWhileLoading(t *testing.T) {
 
 // TestLinearizableLoaderCloses: when the cache is closed whose loader makes a value for all, another one makes it.
 func TestLinearizableLoaderCloses(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		var loads atomic.Int64
 		caches := newLinear(t, "c", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
 			if loads.Add(1) == 1 {
@@ -361,8 +359,8 @@ func TestLinearizableLoaderCloses(t *testing.T) {
 
 // TestLinearizableLoadHangs: who waits for a load that another member makes waits for LoadTimeout, too, and once.
 func TestLinearizableLoadHangs(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		release := make(chan struct{})
 		defer close(release)
 		var loads atomic.Int64
@@ -388,8 +386,8 @@ func TestLinearizableLoadHangs(t *testing.T) {
 
 // TestLinearizableLoadsLarge: a value that is too large to be kept, or even to be sent, goes to all who ask.
 func TestLinearizableLoadsLarge(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, agreeing, func(_ int, c *peercache.Config) { c.MaxValueBytes = 1 << 20 })
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, c *peercache.Config) { c.MaxValueBytes = 1 << 20 })
 		for _, size := range []int{2 << 20, 30 << 20} {
 			large := make([]byte, size)
 			caches := newLinear(t, fmt.Sprint(size), peercache.Options[[]byte]{Load: func(context.Context, string) ([]byte, error) {
@@ -413,8 +411,8 @@ func TestLinearizableLoadsLarge(t *testing.T) {
 
 // TestOwnersCutOffLoseNothing: both owners of some keys are cut off for a while, and nobody dies.
 func TestOwnersCutOffLoseNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 5, agreeing)
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 5, clustertest.WithConsensus)
 		caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
 		time.Sleep(10 * time.Second)
 		for i := range 100 {
@@ -436,11 +434,11 @@ func TestOwnersCutOffLoseNothing(t *testing.T) {
 
 // TestLinearizableClient: a process that is no part of the cluster uses its linearizable caches, also when members change.
 func TestLinearizableClient(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 4, agreeing)
+		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus)
 		members := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
-		client := c.StartClient(func(cfg *peercache.Config) { agreeing(0, cfg) })
+		client := c.StartClient(func(cfg *peercache.Config) { clustertest.WithConsensus(0, cfg) })
 		cache, err := peercache.New(client, "c", peercache.Options[string]{Consistency: peercache.Linearizable})
 		require.NoError(t, err)
 		require.NoError(t, client.WaitReady(ctx))
@@ -466,11 +464,11 @@ func TestLinearizableClient(t *testing.T) {
 
 // TestLinearizableClientOutlivesAllMembers: after all have died and others have come it calls these.
 func TestLinearizableClientOutlivesAllMembers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
-		client := c.StartClient(func(cfg *peercache.Config) { agreeing(0, cfg) })
+		client := c.StartClient(func(cfg *peercache.Config) { clustertest.WithConsensus(0, cfg) })
 		cache, err := peercache.New(client, "c", peercache.Options[string]{Consistency: peercache.Linearizable})
 		require.NoError(t, err)
 		require.NoError(t, client.WaitReady(ctx))
@@ -492,9 +490,9 @@ func TestLinearizableClientOutlivesAllMembers(t *testing.T) {
 
 // TestClientWithAnotherConsistency: a client hears that a cache is linearizable, and has none of its own beside it.
 func TestClientWithAnotherConsistency(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[1])[0] // the others hold a part of it all the same
 		require.NoError(t, locks.Set(ctx, "k", "held", peercache.IfAbsent()))
 		client := c.StartClient()

@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
 func TestListen(t *testing.T) {
@@ -22,7 +23,7 @@ func TestListen(t *testing.T) {
 			}
 			probe.Close()
 
-			first := startNode(t, peercache.Config{Listen: listen})
+			first := clustertest.StartNode(t, peercache.Config{Listen: listen})
 			host, port, err := net.SplitHostPort(first.Addr())
 			require.NoError(t, err)
 			require.NotEqual(t, "0", port)
@@ -31,8 +32,8 @@ func TestListen(t *testing.T) {
 			require.False(t, ip.IsUnspecified(), "peers could not dial %s", host)
 			require.Equal(t, first.Addr(), first.Self().Addr)
 
-			second := startNode(t, peercache.Config{Listen: listen, Join: []string{first.Addr()}})
-			waitAgreed(t, first, second)
+			second := clustertest.StartNode(t, peercache.Config{Listen: listen, Join: []string{first.Addr()}})
+			clustertest.WaitAgreed(t, first, second)
 			require.NoError(t, second.Stats().Seeds[0].Err)
 		})
 	}
@@ -41,17 +42,17 @@ func TestListen(t *testing.T) {
 func TestListenerThatIsGiven(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
-	first := startNode(t, peercache.Config{Listener: listener})
+	first := clustertest.StartNode(t, peercache.Config{Listener: listener})
 	require.Equal(t, listener.Addr().String(), first.Addr())
-	second := startNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
-	waitAgreed(t, first, second)
+	second := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
+	clustertest.WaitAgreed(t, first, second)
 
 	require.NoError(t, first.Close())
 	require.ErrorIs(t, listener.Close(), net.ErrClosed, "the node closes it")
 }
 
 func TestListenOnAPortThatIsTaken(t *testing.T) {
-	back := goroutinesBack(t)
+	back := clustertest.GoroutinesBack(t)
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer taken.Close()
@@ -72,20 +73,20 @@ func TestAdvertise(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	_, port, _ := net.SplitHostPort(listener.Addr().String())
-	first := startNode(t, peercache.Config{Listener: listener, Advertise: "localhost:" + port})
+	first := clustertest.StartNode(t, peercache.Config{Listener: listener, Advertise: "localhost:" + port})
 	require.Equal(t, "localhost:"+port, first.Addr())
-	second := startNode(t, peercache.Config{Listen: ":0", Join: []string{"127.0.0.1:" + port}})
-	waitAgreed(t, first, second)
+	second := clustertest.StartNode(t, peercache.Config{Listen: ":0", Join: []string{"127.0.0.1:" + port}})
+	clustertest.WaitAgreed(t, first, second)
 	for _, m := range second.Members() {
 		if m.Incarnation == first.Self().Incarnation {
 			require.Equal(t, "localhost:"+port, m.Addr, "what others are told")
 		}
 	}
-	require.NoError(t, inside(second).AskView(context.Background(), first.Self()), "what they dial")
+	require.NoError(t, clustertest.Inside(second).AskView(context.Background(), first.Self()), "what they dial")
 }
 
 func TestPortIsFreeAfterClose(t *testing.T) {
-	addr := freeAddr(t)
+	addr := clustertest.FreeAddr(t)
 	var last uint64
 	for range 3 {
 		n, err := peercache.Start(context.Background(), peercache.Config{Listen: addr})

@@ -7,16 +7,17 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // TestLogTellsWhichMembersComeAndGo: once each, with name and address, and without a word of gossip.
 func TestLogTellsWhichMembersComeAndGo(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		var book logbook
+	clustertest.Bubble(t, func(t *testing.T) {
+		var book clustertest.Logbook
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 0 {
-				cfg.Logger = book.logger()
+				cfg.Logger = book.Logger()
 			}
 		})
 		killed, left := c.Nodes[1].String(), c.Nodes[2].String()
@@ -24,23 +25,23 @@ func TestLogTellsWhichMembersComeAndGo(t *testing.T) {
 		c.WaitAgree()
 		c.Shutdown(2)
 		time.Sleep(time.Minute)
-		require.Len(t, book.told("member joined"), 2)
-		require.Len(t, book.told("member died, or is cut off", `peer="`+killed+`"`), 1)
-		require.Len(t, book.told("member left", `peer="`+left+`"`), 1)
-		require.Empty(t, book.told("gossip"), book.text())
+		require.Len(t, book.Told("member joined"), 2)
+		require.Len(t, book.Told("member died, or is cut off", `peer="`+killed+`"`), 1)
+		require.Len(t, book.Told("member left", `peer="`+left+`"`), 1)
+		require.Empty(t, book.Told("gossip"), book.Text())
 	})
 }
 
 // TestUnreachedOwnersAreNamed: a call that finds no owner says which there are, or why none is known.
 func TestUnreachedOwnersAreNamed(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Secret = "of this cluster" })
-		stranger := newCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }), peercache.Options[string]{})
+		stranger := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }), peercache.Options[string]{})
 		_, err := stranger.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
 		require.ErrorContains(t, err, "reaches no member of the cluster; Node.Stats().Seeds says why")
 
-		client := newCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of this cluster" }), peercache.Options[string]{})
+		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of this cluster" }), peercache.Options[string]{})
 		for i := range 2 {
 			c.Pause(i)
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
 // A value of a quarter of MaxBytes is stored, whatever else is in the store.
@@ -39,7 +40,7 @@ func TestGreatestValue(t *testing.T) {
 // A cache that holds one small value takes little, and what it takes is counted.
 func TestCachesAreSmall(t *testing.T) {
 	const count = 2000
-	node := startNode(t, peercache.Config{MaxBytes: 16 << 20})
+	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 16 << 20})
 	ctx := context.Background()
 	used, counted := heap(), node.Stats().Bytes
 	caches := make([]*peercache.Cache[[]byte], count)
@@ -61,7 +62,7 @@ func TestCachesAreSmall(t *testing.T) {
 
 // A node has as many caches as half of MaxBytes is enough for.
 func TestCachesHaveABound(t *testing.T) {
-	node := startNode(t, peercache.Config{MaxBytes: 1 << 20})
+	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 1 << 20})
 	var err error
 	made := 0
 	for ; err == nil && made < 1000; made++ {

@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -68,7 +69,7 @@ func (m *middle) DialContext(ctx context.Context, network, addr string) (net.Con
 // Who sits between two nodes with a Secret and without TLS sees nothing of what is
 // cached, and cannot change it: a value comes as it is, or another way, or not at all.
 func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var seen bytes.Buffer
 		var turning atomic.Bool
@@ -83,15 +84,15 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 			}
 		}}
 		const secret = "a secret that is long enough"
-		owner := startNode(t, at(t, nw, "10.0.0.1:7600", peercache.Config{Secret: secret}))
+		owner := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: secret}))
 		m.dial = nw.Host("10.0.0.2").DialContext
-		var book logbook
-		client := startNode(t, peercache.Config{
-			Client: true, Secret: secret, Join: []string{owner.Addr()}, DialContext: m.DialContext, Logger: book.logger(),
+		var book clustertest.Logbook
+		client := clustertest.StartNode(t, peercache.Config{
+			Client: true, Secret: secret, Join: []string{owner.Addr()}, DialContext: m.DialContext, Logger: book.Logger(),
 		})
 		opts := peercache.Options[string]{MaxBytes: 64 << 20}
-		newCache(t, owner, opts)
-		cache := newCache(t, client, opts)
+		clustertest.NewCache(t, owner, opts)
+		cache := clustertest.NewCache(t, client, opts)
 		const value = "what only those who know the secret may read"
 		require.NoError(t, cache.Set(t.Context(), "key-that-nobody-sees", value))
 		turning.Store(true)
@@ -108,7 +109,7 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 			cancel()
 		}
 		require.NotZero(t, turned.Load())
-		require.NotEmpty(t, book.told("somebody on the way changes"))
+		require.NotEmpty(t, book.Told("somebody on the way changes"))
 		turning.Store(false)
 		time.Sleep(10 * time.Second)
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")
@@ -126,8 +127,8 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 // With a Secret TLS has to reach from one end to the other: somebody in between
 // whose certificate is good, or what ends TLS in front of a node, is found out.
 func TestTLSThatEndsBetween(t *testing.T) {
-	ca := newAuthority(t)
-	ours := func() *tls.Config { return ca.oneWay(t, "10.0.0.1", "10.0.0.2") }
+	ca := clustertest.NewAuthority(t)
+	ours := func() *tls.Config { return ca.OneWay(t, "10.0.0.1", "10.0.0.2") }
 	old := ours()
 	old.MaxVersion = tls.VersionTLS12
 	for _, c := range []struct {
@@ -146,11 +147,11 @@ func TestTLSThatEndsBetween(t *testing.T) {
 		{is: "TLS 1.2", client: old, owner: ours(), secret: "a secret of sixteen"},
 	} {
 		t.Run(c.is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
-				owner := startNode(t, at(t, nw, "10.0.0.1:7600", peercache.Config{Secret: c.secret, TLS: c.owner}))
+				owner := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: c.secret, TLS: c.owner}))
 				m := &middle{dial: nw.Host("10.0.0.2").DialContext, near: c.near, far: c.far}
-				n := startNode(t, peercache.Config{
+				n := clustertest.StartNode(t, peercache.Config{
 					Client: true, Secret: c.secret, TLS: c.client, Join: []string{owner.Addr()}, DialContext: m.DialContext,
 				})
 				err := n.Stats().Seeds[0].Err

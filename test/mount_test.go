@@ -19,44 +19,12 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 const upgradeHeader = peer.UpgradeToken
-
-// get asks a handler for a path, to be upgraded to a protocol.
-func get(h http.Handler, path, upgrade string) *httptest.ResponseRecorder {
-	r := httptest.NewRequest(http.MethodGet, path, nil)
-	r.Header.Set("Connection", "Upgrade")
-	r.Header.Set("Upgrade", upgrade)
-	w := httptest.NewRecorder()
-	h.ServeHTTP(w, r)
-	return w
-}
-
-// from makes cfg that of a node on a host of a network which is served by the
-// caller at addr.
-func from(nw *peercachetest.Network, addr string, cfg peercache.Config) peercache.Config {
-	cfg.Advertise, cfg.DialContext = addr, nw.Host(addr).DialContext
-	return cfg
-}
-
-// serveHTTP serves a handler at addr until the test ends.
-func serveHTTP(t testing.TB, nw *peercachetest.Network, addr string, server *http.Server) *http.Server {
-	t.Helper()
-	listener, err := nw.Host(addr).Listen(addr)
-	require.NoError(t, err)
-	t.Cleanup(func() { server.Close() })
-	go func() {
-		if server.TLSConfig != nil {
-			server.ServeTLS(listener, "", "")
-		} else {
-			server.Serve(listener)
-		}
-	}()
-	return server
-}
 
 // newServer serves a handler and nothing else.
 func newServer(h http.Handler) *http.Server { return &http.Server{Handler: h} }
@@ -72,14 +40,14 @@ func muxed(path string, n *peercache.Node) *http.ServeMux {
 func TestMountedNodes(t *testing.T) {
 	for _, path := range []string{"", "/internal/cache/", "/"} {
 		t.Run("path "+path, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
 				var nodes []*peercache.Node
 				var addrs []string
 				for i := range 3 {
 					addr := fmt.Sprintf("10.0.0.%d:80", i+1)
 					addrs = append(addrs, addr)
-					n := startNode(t, from(nw, addr, peercache.Config{Path: path, Join: addrs}))
+					n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Path: path, Join: addrs}))
 					mount := path
 					if mount == "" {
 						mount = "/_peercache/"
@@ -88,10 +56,10 @@ func TestMountedNodes(t *testing.T) {
 					if path != "/" {
 						handler = muxed(mount, n)
 					}
-					serveHTTP(t, nw, addr, &http.Server{Handler: handler})
+					clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: handler})
 					nodes = append(nodes, n)
 				}
-				waitAgreed(t, nodes...)
+				clustertest.WaitAgreed(t, nodes...)
 				for i, n := range nodes {
 					require.Equal(t, addrs[i], n.Addr())
 					require.NoError(t, n.Stats().AnnounceErr)
@@ -105,7 +73,7 @@ func TestMountedNodes(t *testing.T) {
 					require.Equal(t, "the program's own", string(body))
 				}
 				require.NoError(t, nodes[0].Shutdown(context.Background()))
-				waitAgreed(t, nodes[1:]...)
+				clustertest.WaitAgreed(t, nodes[1:]...)
 			})
 		})
 	}
@@ -114,11 +82,11 @@ func TestMountedNodes(t *testing.T) {
 // A node is announced when its own incarnation answers at its address and not
 // before; until then it uses the cluster without being a part of it.
 func TestMountedNodeBeforeItsServerServes(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		var book logbook
-		n := startNode(t, from(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.logger()}))
+		var book clustertest.Logbook
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		asks := func() {
 			for _, m := range c.Nodes {
 				require.Len(t, m.Members(), 2, "the members do not know of it")
@@ -126,11 +94,11 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 			require.Equal(t, peercache.MemberJoining, n.Stats().State)
 			require.Len(t, n.Members(), 3, "the members and itself")
 			require.Equal(t, c.Nodes[0].Owners("users", "42"), n.Owners("users", "42"))
-			require.NoError(t, inside(n).AskView(context.Background(), c.Nodes[1].Self()))
+			require.NoError(t, clustertest.Inside(n).AskView(context.Background(), c.Nodes[1].Self()))
 			require.Error(t, n.Stats().AnnounceErr)
 			require.NoError(t, n.Stats().Seeds[0].Err)
 		}
-		eventually(t, "it has tried", func() bool { return n.Stats().AnnounceErr != nil })
+		clustertest.Eventually(t, "it has tried", func() bool { return n.Stats().AnnounceErr != nil })
 		asks()
 		require.ErrorContains(t, n.Stats().AnnounceErr, "peercache: Advertise 10.1.0.1:80: ")
 		require.ErrorContains(t, n.Stats().AnnounceErr, "connection refused")
@@ -140,14 +108,14 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 		asks()
 
 		c.Start(2) // what happens in the cluster meanwhile is told to it
-		eventually(t, "it hears of a third member", func() bool { return len(n.Members()) == 4 })
+		clustertest.Eventually(t, "it hears of a third member", func() bool { return len(n.Members()) == 4 })
 		c.Kill(2)
-		eventually(t, "it hears of a death", func() bool { return len(n.Members()) == 3 })
-		require.Len(t, book.told("not announced"), 1, "once, not per attempt")
+		clustertest.Eventually(t, "it hears of a death", func() bool { return len(n.Members()) == 3 })
+		require.Len(t, book.Told("not announced"), 1, "once, not per attempt")
 
-		serveHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
 		require.NoError(t, n.WaitReady(context.Background()))
-		waitAgreed(t, c.Nodes[0], c.Nodes[1], n)
+		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], n)
 		require.NoError(t, n.Stats().AnnounceErr)
 	})
 }
@@ -155,80 +123,80 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 // A node that no member reaches where it is to be served says so, without a logger too,
 // but not while its program may still be starting. (It has the default logger for itself.)
 func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
-	var book logbook
+	var book clustertest.Logbook
 	before := slog.Default()
-	slog.SetDefault(book.logger())
+	slog.SetDefault(book.Logger())
 	defer slog.SetDefault(before)
 	const text = "no part of the cluster"
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		late := startNode(t, from(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
+		late := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
 		time.Sleep(5 * time.Second)
-		serveHTTP(t, c.Network, "10.1.0.1:80", &http.Server{Handler: late})
-		waitAgreed(t, c.Nodes[0], late)
+		clustertest.ServeHTTP(t, c.Network, "10.1.0.1:80", &http.Server{Handler: late})
+		clustertest.WaitAgreed(t, c.Nodes[0], late)
 		time.Sleep(5 * time.Minute)
-		require.Empty(t, book.told(text))
+		require.Empty(t, book.Told(text))
 
-		startNode(t, from(c.Network, "10.1.0.2:80", peercache.Config{Join: []string{c.Addr(0)}}))
+		clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.2:80", peercache.Config{Join: []string{c.Addr(0)}}))
 		time.Sleep(15 * time.Second)
-		require.Len(t, book.told("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, book.text())
+		require.Len(t, book.Told("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, book.Text())
 		time.Sleep(5 * time.Minute)
-		require.InDelta(t, 6, len(book.told(text)), 1, "it says so again")
+		require.InDelta(t, 6, len(book.Told(text)), 1, "it says so again")
 	})
 }
 
 func TestMountedNodeWhereAnotherNodeAnswers(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		first := startNode(t, from(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
-		server := serveHTTP(t, c.Network, addr, &http.Server{Handler: first})
-		waitAgreed(t, c.Nodes[0], c.Nodes[1], first)
+		first := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
+		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: first})
+		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 
 		// As behind a load balancer, where the same address leads elsewhere.
-		var book logbook
-		second := startNode(t, from(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.logger()}))
+		var book clustertest.Logbook
+		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		time.Sleep(5 * time.Minute)
-		waitAgreed(t, c.Nodes[0], c.Nodes[1], first)
+		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 		require.ErrorContains(t, second.Stats().AnnounceErr, "another incarnation")
 		require.ErrorContains(t, second.Stats().AnnounceErr, "10.1.0.1:80")
-		require.Len(t, book.told("not announced"), 1)
+		require.Len(t, book.Told("not announced"), 1)
 
 		require.NoError(t, first.Shutdown(context.Background()))
 		require.NoError(t, server.Close())
-		serveHTTP(t, c.Network, addr, &http.Server{Handler: second})
-		waitAgreed(t, c.Nodes[0], c.Nodes[1], second)
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: second})
+		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], second)
 	})
 }
 
 func TestMountedNodeAlone(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
-		n := startNode(t, from(nw, "10.0.0.1:80", peercache.Config{}))
-		serveHTTP(t, nw, "10.0.0.1:80", &http.Server{Handler: n})
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.1:80", peercache.Config{}))
+		clustertest.ServeHTTP(t, nw, "10.0.0.1:80", &http.Server{Handler: n})
 		require.NoError(t, n.WaitReady(context.Background()))
-		waitAgreed(t, n)
+		clustertest.WaitAgreed(t, n)
 	})
 }
 
 func TestMountedInATimeoutHandler(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		var book logbook
-		n := startNode(t, from(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.logger()}))
-		server := serveHTTP(t, c.Network, addr, &http.Server{
+		var book clustertest.Logbook
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
+		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{
 			Handler: http.TimeoutHandler(muxed("/_peercache/", n), time.Second, "too late"),
 		})
 		views := c.Nodes[0].Stats().Views
 		time.Sleep(10 * time.Minute)
-		waitAgreed(t, c.Nodes[0], c.Nodes[1])
+		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1])
 		require.Equal(t, views, c.Nodes[0].Stats().Views, "peers have not noticed anything")
 		require.Equal(t, peercache.MemberJoining, n.Stats().State)
 		require.ErrorContains(t, n.Stats().AnnounceErr, "501 Not Implemented")
-		require.Len(t, book.told("peers cannot connect", "http.TimeoutHandler"), 1)
-		require.Len(t, book.told("not announced", "501"), 1)
+		require.Len(t, book.Told("peers cannot connect", "http.TimeoutHandler"), 1)
+		require.Len(t, book.Told("not announced", "501"), 1)
 		require.Positive(t, n.Stats().Refused)
 
 		// Mounted beside the wrapper it joins.
@@ -236,8 +204,8 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		mux := http.NewServeMux()
 		mux.Handle("/", http.TimeoutHandler(http.NotFoundHandler(), time.Second, "too late"))
 		mux.Handle("/_peercache/", n)
-		serveHTTP(t, c.Network, addr, &http.Server{Handler: mux})
-		waitAgreed(t, c.Nodes[0], c.Nodes[1], n)
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: mux})
+		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], n)
 	})
 }
 
@@ -247,10 +215,10 @@ type unwrapper struct{ http.ResponseWriter }
 func (u unwrapper) Unwrap() http.ResponseWriter { return u.ResponseWriter }
 
 func TestMountedInAWrapperThatUnwraps(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
-		n := startNode(t, from(nw, "10.0.0.1:80", peercache.Config{}))
-		serveHTTP(t, nw, "10.0.0.1:80", &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.1:80", peercache.Config{}))
+		clustertest.ServeHTTP(t, nw, "10.0.0.1:80", &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			n.ServeHTTP(unwrapper{w}, r)
 		})})
 		require.NoError(t, n.WaitReady(context.Background()))
@@ -260,20 +228,20 @@ func TestMountedInAWrapperThatUnwraps(t *testing.T) {
 // The timeouts of the server are for its requests: a connection that was
 // upgraded lives on.
 func TestMountedInAServerWithTimeouts(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		var nodes []*peercache.Node
 		for i := range 2 {
 			addr := fmt.Sprintf("10.0.0.%d:80", i+1)
-			n := startNode(t, from(nw, addr, peercache.Config{Join: []string{"10.0.0.1:80"}}))
-			serveHTTP(t, nw, addr, &http.Server{
+			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:80"}}))
+			clustertest.ServeHTTP(t, nw, addr, &http.Server{
 				Handler:     muxed("/_peercache/", n),
 				ReadTimeout: time.Second, ReadHeaderTimeout: time.Second, WriteTimeout: time.Second, IdleTimeout: time.Second,
 			})
 			nodes = append(nodes, n)
 		}
-		waitAgreed(t, nodes...)
-		require.NoError(t, inside(nodes[0]).AskView(t.Context(), nodes[1].Self()))
+		clustertest.WaitAgreed(t, nodes...)
+		require.NoError(t, clustertest.Inside(nodes[0]).AskView(t.Context(), nodes[1].Self()))
 		time.Sleep(5 * time.Second)
 		views := nodes[0].Stats().Views
 		before := nodes[0].Stats().Peers[0]
@@ -289,42 +257,42 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 }
 
 func TestMountedInAServerWithTLS(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		ca := newAuthority(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		ca := clustertest.NewAuthority(t)
 		nw := peercachetest.NewNetwork()
 		var nodes []*peercache.Node
 		for i := range 3 {
 			host := fmt.Sprintf("10.0.0.%d", i+1)
 			addr := host + ":443"
-			n := startNode(t, from(nw, addr, peercache.Config{Join: []string{"10.0.0.1:443"}, TLS: ca.mutual(t, host)}))
+			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:443"}, TLS: ca.Mutual(t, host)}))
 			// The server speaks HTTP/2 with those that can.
-			serveHTTP(t, nw, addr, &http.Server{Handler: muxed("/_peercache/", n), TLSConfig: ca.oneWay(t, host)})
+			clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: muxed("/_peercache/", n), TLSConfig: ca.OneWay(t, host)})
 			nodes = append(nodes, n)
 		}
-		waitAgreed(t, nodes...)
+		clustertest.WaitAgreed(t, nodes...)
 	})
 }
 
 // Connections that the node took over are its own: they end with it.
 func TestMountedNodeClosesWhatItTookOver(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		const addr = "10.1.0.1:80"
-		n := startNode(t, from(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
-		serveHTTP(t, c.Network, addr, &http.Server{Handler: n})
-		waitAgreed(t, c.Nodes[0], n)
-		require.NoError(t, inside(c.Nodes[0]).AskView(t.Context(), n.Self()))
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: n})
+		clustertest.WaitAgreed(t, c.Nodes[0], n)
+		require.NoError(t, clustertest.Inside(c.Nodes[0]).AskView(t.Context(), n.Self()))
 		require.NoError(t, n.Close())
 		c.WaitAgree()
-		eventually(t, "no connection is left", func() bool { return c.Network.Open() == 0 })
-		w := get(n, "/_peercache/v1/connect", upgradeHeader)
+		clustertest.Eventually(t, "no connection is left", func() bool { return c.Network.Open() == 0 })
+		w := clustertest.RequestUpgrade(n, "/_peercache/v1/connect", upgradeHeader)
 		require.Equal(t, http.StatusServiceUnavailable, w.Code)
 		require.Contains(t, w.Body.String(), "closed")
 	})
 }
 
 func TestRequestsThatAreNotUpgraded(t *testing.T) {
-	n := startNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
+	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
 	const connect = "/_peercache/v1/connect"
 	for _, c := range []struct {
 		is, method, path, upgrade string
@@ -355,7 +323,7 @@ func TestRequestsThatAreNotUpgraded(t *testing.T) {
 			if c.header[0] != "" {
 				require.Equal(t, c.header[1], w.Header().Get(c.header[0]))
 			}
-			strangers, all := inside(n).Inbound()
+			strangers, all := clustertest.Inside(n).Inbound()
 			require.Zero(t, strangers+all, "no place is kept for it")
 		})
 	}
@@ -398,11 +366,11 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 		{"a POST", strings.Replace(line, "GET", "POST", 1) + connection + upgrade + "Content-Length: 0\r\n", 405},
 	} {
 		t.Run(c.is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
-				own := startNode(t, at(t, nw, "10.0.0.1:80", peercache.Config{}))
-				mounted := startNode(t, from(nw, "10.0.0.2:80", peercache.Config{}))
-				serveHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: mounted})
+				own := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:80", peercache.Config{}))
+				mounted := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{}))
+				clustertest.ServeHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: mounted})
 				for _, n := range []*peercache.Node{own, mounted} {
 					conn, err := nw.Host("10.9.9.9").DialContext(t.Context(), "tcp", n.Addr())
 					require.NoError(t, err)
@@ -419,7 +387,7 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 						require.Equal(t, "GET", response.Header.Get("Allow"))
 					}
 					synctest.Wait()
-					strangers, _ := inside(n).Inbound()
+					strangers, _ := clustertest.Inside(n).Inbound()
 					if c.status == 101 {
 						require.Equal(t, 1, strangers)
 					} else if n == mounted {
@@ -434,7 +402,7 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 }
 
 func TestRequestOverHTTP2(t *testing.T) {
-	n := startNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
+	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
 	server := httptest.NewUnstartedServer(n)
 	server.EnableHTTP2 = true
 	server.StartTLS()
@@ -451,9 +419,9 @@ func TestRequestOverHTTP2(t *testing.T) {
 // Peers and browsers may meet at one port; what a browser offers does not get
 // peers into HTTP/2.
 func TestNodesOwnPortOffersNoHTTP2(t *testing.T) {
-	ca := newAuthority(t)
-	n := startNode(t, peercache.Config{Listen: "127.0.0.1:0", TLS: ca.oneWay(t, "127.0.0.1")})
-	conn, err := tls.Dial("tcp", n.Addr(), &tls.Config{RootCAs: ca.pool(), NextProtos: []string{"h2", "http/1.1"}})
+	ca := clustertest.NewAuthority(t)
+	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", TLS: ca.OneWay(t, "127.0.0.1")})
+	conn, err := tls.Dial("tcp", n.Addr(), &tls.Config{RootCAs: ca.Pool(), NextProtos: []string{"h2", "http/1.1"}})
 	require.NoError(t, err)
 	defer conn.Close()
 	require.Equal(t, "http/1.1", conn.ConnectionState().NegotiatedProtocol)
@@ -461,7 +429,7 @@ func TestNodesOwnPortOffersNoHTTP2(t *testing.T) {
 
 // Whoever comes to a node's own port with HTTP gets an answer of HTTP.
 func TestNodesOwnPortAnswersHTTP(t *testing.T) {
-	n := startNode(t, peercache.Config{Listen: "127.0.0.1:0"})
+	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	conn, err := net.Dial("tcp", n.Addr())
 	require.NoError(t, err)
 	defer conn.Close()

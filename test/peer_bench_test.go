@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
 // startFetch starts an owner and a client over loopback TCP, both in this
@@ -103,7 +104,7 @@ func BenchmarkMany(b *testing.B) {
 	client, err := peercache.Start(ctx, peercache.Config{Client: true, Join: join})
 	require.NoError(b, err)
 	b.Cleanup(func() { client.Close() })
-	eventually(b, "the client knows all", func() bool { return len(client.Members()) == 3 })
+	clustertest.Eventually(b, "the client knows all", func() bool { return len(client.Members()) == 3 })
 	for _, n := range nodes {
 		require.NoError(b, n.WaitReady(ctx))
 	}

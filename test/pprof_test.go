@@ -10,13 +10,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // TestProfilesNameLoadersAndRequests: a profile tells what a loader works for, beside the program's own
 // labels, and a loader's context has the same.
 func TestProfilesNameLoadersAndRequests(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		c.WaitAgree()
 		release := make(chan struct{})
@@ -29,7 +30,7 @@ func TestProfilesNameLoadersAndRequests(t *testing.T) {
 			<-release
 			return key, nil
 		}
-		all := caches(t, c, peercache.Options[string]{Load: load, LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: load, LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
 			_, err := load(ctx, "")
 			return nil, err
 		}})
@@ -41,7 +42,7 @@ func TestProfilesNameLoadersAndRequests(t *testing.T) {
 				`{"cache":"things", "op":"load", "page":"start"}`,
 				`{"cache":"things", "op":"load", "peer":"node-0"}`,
 			} {
-				key := keyOf(c, owner)
+				key := clustertest.KeyOf(c, owner)
 				require.NoError(t, all[0].Delete(t.Context(), key))
 				clear(inLoader)
 				go pprof.Do(t.Context(), pprof.Labels("page", "start"), func(ctx context.Context) { ask(ctx, key) })

@@ -20,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
@@ -52,7 +53,7 @@ func TestPeerProcess(t *testing.T) {
 	copies, _ := strconv.Atoi(os.Getenv(peerCopies))
 	n, err := peercache.Start(context.Background(), peercache.Config{Listen: addrs[0], Join: addrs[1:], Copies: copies})
 	require.NoError(t, err)
-	things := newCache(t, n, peercache.Options[string]{Load: echoKey})
+	things := clustertest.NewCache(t, n, peercache.Options[string]{Load: clustertest.EchoKey})
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -119,7 +120,7 @@ func startProcess(t *testing.T, listen string, join ...string) *process {
 			}
 		}
 	}()
-	eventually(t, "the process tells its address", func() bool { return p.latest().Addr != "" })
+	clustertest.Eventually(t, "the process tells its address", func() bool { return p.latest().Addr != "" })
 	return p
 }
 
@@ -149,7 +150,7 @@ func waitProcesses(t *testing.T, processes ...*process) {
 		want = append(want, p.latest().Self)
 	}
 	slices.Sort(want)
-	eventually(t, "the processes agree", func() bool {
+	clustertest.Eventually(t, "the processes agree", func() bool {
 		for _, p := range processes {
 			r := p.latest()
 			if !r.Ready || !slices.Equal(r.Members, want) || r.Digest != processes[0].latest().Digest {
@@ -191,7 +192,7 @@ func TestProcesses(t *testing.T) {
 	c.signal(syscall.SIGCONT)
 	waitProcesses(t, a, b, c)
 	t.Logf("continued: in all tables after %v", time.Since(began).Round(time.Millisecond))
-	eventually(t, "it knows that it was stopped", func() bool { return c.latest().Pauses >= 1 })
+	clustertest.Eventually(t, "it knows that it was stopped", func() bool { return c.latest().Pauses >= 1 })
 
 	began = time.Now()
 	require.NoError(t, a.stdin.Close())

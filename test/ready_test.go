@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -25,7 +26,7 @@ func TestNodesThatAreReadySeeOneTable(t *testing.T) {
 	long.Test(t)
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				const count = 5
 				c := peercachetest.NewCluster(t, 1)
 				c.Network.JitterAll(30*time.Millisecond, seed)
@@ -39,7 +40,7 @@ func TestNodesThatAreReadySeeOneTable(t *testing.T) {
 					require.Equal(t, c.Nodes[0].Stats().TableDigest, n.Stats().TableDigest)
 				}
 				var loads atomic.Int64
-				all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 					return fmt.Sprint(loads.Add(1)), nil
 				}})
 				var calls sync.WaitGroup
@@ -63,7 +64,7 @@ func TestNodesThatAreReadySeeOneTable(t *testing.T) {
 
 // A node that has just become active is not ready before the others know that.
 func TestReadyWaitsForTheOthersTables(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n := c.Start(3)
 		require.NoError(t, n.WaitReady(t.Context()))
@@ -84,7 +85,7 @@ func TestReadyWaitsForTheOthersTables(t *testing.T) {
 
 // A node of which others are to be expected waits for them, and says which are missing.
 func TestWaitMembers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		first := c.Nodes[0]
 		require.NoError(t, first.WaitMembers(t.Context(), 2))
@@ -122,7 +123,7 @@ func TestWaitMembers(t *testing.T) {
 // ready, and why: it serves none but itself.
 func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 	long.Test(t)
-	ca := newAuthority(t)
+	ca := clustertest.NewAuthority(t)
 	const there, here = "10.0.0.1:7600", "10.0.0.2:7600"
 	for name, c := range map[string]struct {
 		there, here func(*peercache.Config) // nil: no member is there
@@ -140,13 +141,13 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 		},
 		"no secret here":   {func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, func(*peercache.Config) {}, []string{"Config.Secret"}},
 		"no secret there":  {func(*peercache.Config) {}, func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, []string{"Config.Secret"}},
-		"TLS only there":   {func(c *peercache.Config) { c.TLS = ca.mutual(t, "10.0.0.1") }, func(*peercache.Config) {}, []string{"Config.TLS"}},
-		"TLS only here":    {func(*peercache.Config) {}, func(c *peercache.Config) { c.TLS = ca.mutual(t, "10.0.0.2") }, []string{"Config.TLS"}},
+		"TLS only there":   {func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.1") }, func(*peercache.Config) {}, []string{"Config.TLS"}},
+		"TLS only here":    {func(*peercache.Config) {}, func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.2") }, []string{"Config.TLS"}},
 		"another path":     {func(c *peercache.Config) { c.Path = "/other/" }, func(*peercache.Config) {}, []string{"Config.Path"}},
 		"a client as well": {nil, func(c *peercache.Config) { c.Client, c.Listener = true, nil }, []string{"refused"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
 				defer nw.Close()
 				config := func(addr string) peercache.Config {
@@ -167,8 +168,8 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 				}
 				cfg := config(here)
 				listener := cfg.Listener
-				var book logbook
-				cfg.Logger = book.logger()
+				var book clustertest.Logbook
+				cfg.Logger = book.Logger()
 				c.here(&cfg)
 				if cfg.Listener == nil {
 					listener.Close()
@@ -179,11 +180,11 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 				if !cfg.Client {
 					require.NoError(t, n.WaitReady(t.Context()))
 				}
-				told := book.told(append(c.text, "level=WARN", "member is reached")...)
-				require.Len(t, told, 1, book.text())
+				told := book.Told(append(c.text, "level=WARN", "member is reached")...)
+				require.Len(t, told, 1, book.Text())
 
 				time.Sleep(5 * time.Minute)
-				told = book.told(append(c.text, "level=WARN", "member is reached")...)
+				told = book.Told(append(c.text, "level=WARN", "member is reached")...)
 				require.GreaterOrEqual(t, len(told), 4, "it says so again")
 				require.LessOrEqual(t, len(told), 6)
 			})
@@ -194,10 +195,10 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 // The first node of a cluster, which was told of no other, says nothing, and one
 // that has found the others says nothing more.
 func TestNodeThatIsNotToFindAnybodySaysNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		var book logbook
+	clustertest.Bubble(t, func(t *testing.T) {
+		var book clustertest.Logbook
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
-			cfg.Logger = book.logger()
+			cfg.Logger = book.Logger()
 			if i == 0 {
 				cfg.Join = cfg.Join[:1]
 			}
@@ -206,7 +207,7 @@ func TestNodeThatIsNotToFindAnybodySaysNothing(t *testing.T) {
 		c.Start(1)
 		c.WaitAgree()
 		time.Sleep(5 * time.Minute)
-		require.Empty(t, book.told("level=WARN"))
-		require.False(t, strings.Contains(book.text(), "member is reached"))
+		require.Empty(t, book.Told("level=WARN"))
+		require.False(t, strings.Contains(book.Text(), "member is reached"))
 	})
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
@@ -64,7 +65,7 @@ func TestRestartOfAllProcesses(t *testing.T) {
 	long.Test(t)
 	addrs, dirs := make([]string, 3), []string{t.TempDir(), t.TempDir(), t.TempDir()}
 	for i := range addrs {
-		addrs[i] = freeAddr(t)
+		addrs[i] = clustertest.FreeAddr(t)
 	}
 	life := func() (loaded int) {
 		type peer struct {

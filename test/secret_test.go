@@ -19,6 +19,7 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -30,7 +31,7 @@ func upgraded(t testing.TB, dial func(context.Context, string, string) (net.Conn
 	conn, err := dial(context.Background(), "tcp", addr)
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
-	conn.SetDeadline(time.Now().Add(patience))
+	conn.SetDeadline(time.Now().Add(clustertest.Patience))
 	_, err = fmt.Fprintf(conn, "GET /_peercache/%s HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: %s\r\n\r\n",
 		peer.ConnectPath, peer.UpgradeToken)
 	require.NoError(t, err)
@@ -56,11 +57,11 @@ func question() []byte {
 }
 
 func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const secret = "of the cluster"
-		var book logbook
+		var book clustertest.Logbook
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
-			cfg.Name, cfg.Secret, cfg.Logger = "told-to-members", secret, book.logger()
+			cfg.Name, cfg.Secret, cfg.Logger = "told-to-members", secret, book.Logger()
 		})
 		dial := c.Network.Host("10.9.9.9").DialContext
 		for _, theirs := range []string{"", "another", secret + " ", secret[:len(secret)-1]} {
@@ -84,11 +85,11 @@ func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
 		answer, _ := io.ReadAll(conn)
 		require.Empty(t, answer)
 
-		client := startNode(t, peercache.Config{Client: true, Join: []string{c.Addr(0)}, DialContext: dial})
+		client := clustertest.StartNode(t, peercache.Config{Client: true, Join: []string{c.Addr(0)}, DialContext: dial})
 		time.Sleep(time.Minute)
 		require.Empty(t, client.Members())
 		require.Empty(t, client.Owners("users", "42"))
-		require.Error(t, inside(client).AskView(t.Context(), c.Nodes[0].Self()))
+		require.Error(t, clustertest.Inside(client).AskView(t.Context(), c.Nodes[0].Self()))
 
 		// The same question of somebody who knows it is answered.
 		conn = upgraded(t, dial, c.Addr(0))
@@ -103,10 +104,10 @@ func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
 
 		knowing := c.StartClient(func(cfg *peercache.Config) { cfg.Secret = secret })
 		require.Len(t, knowing.Members(), 3)
-		require.NoError(t, inside(knowing).AskView(t.Context(), c.Nodes[0].Self()))
+		require.NoError(t, clustertest.Inside(knowing).AskView(t.Context(), c.Nodes[0].Self()))
 
 		require.Zero(t, c.WaitAgree())
-		require.NotContains(t, book.text(), secret, "it is not logged")
+		require.NotContains(t, book.Text(), secret, "it is not logged")
 	})
 }
 
@@ -128,7 +129,7 @@ func (k keeper) Read(p []byte) (int, error) {
 // Whatever somebody without the secret says to a node, and whatever somebody
 // without it hears who is dialed by one, there is nothing in it of who is there.
 func TestNobodyIsToldWhoIsThere(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const name, secret = "the-host-name", "of the cluster"
 		nw := peercachetest.NewNetwork()
 		var mu sync.Mutex
@@ -150,7 +151,7 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 		require.NoError(t, err)
 		defer listener.Close()
 		for _, stranger := range []mux.Local{strangersLocal(""), strangersLocal("another"), {Self: strangersLocal("").Self, MinVersion: 1, MaxVersion: 1}} {
-			eachConn(func(conn net.Conn) {
+			clustertest.EachConn(func(conn net.Conn) {
 				defer conn.Close()
 				request, err := http.ReadRequest(bufio.NewReader(conn))
 				if err != nil {
@@ -163,9 +164,9 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 				mux.ServerHandshake(keeper{conn, &mu, &came}, time.Now().Add(time.Second), stranger, nil)
 			})(t, listener)
 		}
-		own := startNode(t, at(t, nw, "10.0.0.1:7600", peercache.Config{Name: name + "-1", Secret: secret, Join: []string{"10.5.5.5:7600"}}))
-		mounted := startNode(t, from(nw, "10.0.0.2:80", peercache.Config{Name: name + "-2", Secret: secret}))
-		serveHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: mounted})
+		own := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Name: name + "-1", Secret: secret, Join: []string{"10.5.5.5:7600"}}))
+		mounted := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{Name: name + "-2", Secret: secret}))
+		clustertest.ServeHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: mounted})
 		members = []peercache.Member{own.Self(), mounted.Self()}
 		time.Sleep(time.Minute)
 		silent("dialed")
@@ -221,14 +222,14 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 // A node tells nothing to somebody who answers at a seed's address and does
 // not know the secret.
 func TestNodeTellsNothingToAServerWithoutTheSecret(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		defer nw.Close()
 		listener, err := nw.Host("10.0.0.2").Listen("10.0.0.2:7600")
 		require.NoError(t, err)
 		var mu sync.Mutex
 		var heard []byte
-		upgrades(func(conn net.Conn) {
+		clustertest.AfterUpgrade(func(conn net.Conn) {
 			_, err := mux.ServerHandshake(conn, time.Time{}, strangersLocal("another"), nil)
 			if err == nil {
 				panic("it let a stranger in")
@@ -238,7 +239,7 @@ func TestNodeTellsNothingToAServerWithoutTheSecret(t *testing.T) {
 			defer mu.Unlock()
 			heard = append(heard, more...)
 		})(t, listener)
-		n := startNode(t, at(t, nw, "10.0.0.1:7600", peercache.Config{Secret: "right", Join: []string{"10.0.0.2:7600"}}))
+		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: "right", Join: []string{"10.0.0.2:7600"}}))
 		time.Sleep(time.Minute)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "secrets differ")
 		mu.Lock()
@@ -251,7 +252,7 @@ func TestNodeTellsNothingToAServerWithoutTheSecret(t *testing.T) {
 // agree, and nobody takes a running member for a dead one.
 func TestSecretIsRotated(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var lost []uint64 // incarnations that somebody saw leave
 		current := peercache.Config{Secret: "the old one"}

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/snapshot"
@@ -39,7 +40,7 @@ func TestRestartOfAll(t *testing.T) {
 	long.Test(t)
 	for _, end := range []string{"one after the other", "at once", "killed"} {
 		t.Run(end, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				const keys = 1000
 				_, dirs := snapshotDirs(t, time.Minute)
 				c := peercachetest.NewCluster(t, 3, dirs)
@@ -48,7 +49,7 @@ func TestRestartOfAll(t *testing.T) {
 					loads.Add(1)
 					return key, nil
 				}}
-				written, loaded := stores(t, c, "written"), caches(t, c, load)
+				written, loaded := clustertest.NewStores(t, c, "written"), clustertest.NewCaches(t, c, load)
 				for i := range keys {
 					require.NoError(t, written[i%3].Set(t.Context(), fmt.Sprint(i), fmt.Sprint("v", i)))
 					_, err := loaded[i%3].Get(t.Context(), fmt.Sprint(i))
@@ -76,12 +77,12 @@ func TestRestartOfAll(t *testing.T) {
 				c.StartTogether(0, 1, 2)
 				c.WaitAgree()
 
-				written, loaded = stores(t, c, "written"), caches(t, c, load)
+				written, loaded = clustertest.NewStores(t, c, "written"), clustertest.NewCaches(t, c, load)
 				loads.Store(0)
-				requireHeld(t, written, "0", "")
+				clustertest.RequireHeld(t, written, "0", "")
 				for i := range keys {
 					if i > 0 {
-						requireHeld(t, written[i%3:i%3+1], fmt.Sprint(i), fmt.Sprint("v", i))
+						clustertest.RequireHeld(t, written[i%3:i%3+1], fmt.Sprint(i), fmt.Sprint("v", i))
 					}
 					_, err := loaded[i%3].Get(t.Context(), fmt.Sprint(i))
 					require.NoError(t, err)
@@ -95,33 +96,33 @@ func TestRestartOfAll(t *testing.T) {
 // TestRestartCopiesWhatIsNew restarts one node after the other. Each gets the shards that it had, and of these what changed.
 func TestRestartCopiesWhatIsNew(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const keys, size = 3000, 4000
 		_, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 3, dirs)
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		for i := range keys {
-			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), largeValue(size, uint64(i))))
+			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(size, uint64(i))))
 		}
 		for restarted := range 3 {
 			time.Sleep(time.Minute) // former owners keep nothing any more
 			c.Shutdown(restarted)
 			other := a[(restarted+1)%3]
 			for i := range keys / 100 {
-				require.NoError(t, other.Set(t.Context(), fmt.Sprint(100+i), largeValue(size, uint64(restarted))))
+				require.NoError(t, other.Set(t.Context(), fmt.Sprint(100+i), clustertest.LargeValue(size, uint64(restarted))))
 			}
 			require.NoError(t, other.Delete(t.Context(), fmt.Sprint(restarted)))
 			c.WaitAgree()
-			a[restarted] = newStore(t, c.Start(restarted), "a")
+			a[restarted] = clustertest.NewStore(t, c.Start(restarted), "a")
 			c.WaitAgree()
 			s := c.Nodes[restarted].Stats()
 			require.Less(t, s.SyncBytes, int64(keys*size*3/100))
 			for i := range 10 {
-				want := largeValue(size, uint64(i))
+				want := clustertest.LargeValue(size, uint64(i))
 				if i <= restarted {
 					want = ""
 				}
-				requireHeld(t, a, fmt.Sprint(i), want)
+				clustertest.RequireHeld(t, a, fmt.Sprint(i), want)
 			}
 		}
 	})
@@ -132,10 +133,10 @@ func TestRestartOfTheOneThatHasAll(t *testing.T) {
 	long.Test(t)
 	for _, wait := range []time.Duration{0, 10 * time.Second} {
 		t.Run(wait.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				dir, dirs := snapshotDirs(t, 0)
 				c := peercachetest.NewCluster(t, 3, dirs)
-				a := stores(t, c, "a")
+				a := clustertest.NewStores(t, c, "a")
 				for i := range 1000 {
 					require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), "v"))
 				}
@@ -149,9 +150,9 @@ func TestRestartOfTheOneThatHasAll(t *testing.T) {
 				c.Start(0)
 				c.WaitAgree()
 				time.Sleep(2 * time.Second)
-				a = stores(t, c, "a")
+				a = clustertest.NewStores(t, c, "a")
 				for i := range 1000 {
-					requireHeld(t, a, fmt.Sprint(i), "v")
+					clustertest.RequireHeld(t, a, fmt.Sprint(i), "v")
 				}
 			})
 		})
@@ -160,10 +161,10 @@ func TestRestartOfTheOneThatHasAll(t *testing.T) {
 
 // TestSnapshotDirHasNothingOutdated writes keys again that a node still has a copy of from when it owned them.
 func TestSnapshotDirHasNothingOutdated(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		dir, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 1, dirs)
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		set := func(value string) {
 			for i := range 300 {
 				require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), value))
@@ -193,10 +194,10 @@ func TestSnapshotDirHasNothingOutdated(t *testing.T) {
 // TestRestartAfterLong brings back nothing that was deleted or cleared meanwhile, though that is forgotten.
 func TestRestartAfterLong(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		_, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 3, dirs)
-		a, b := stores(t, c, "a"), stores(t, c, "b")
+		a, b := clustertest.NewStores(t, c, "a"), clustertest.NewStores(t, c, "b")
 		for i := range 100 {
 			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), "old"))
 			require.NoError(t, b[0].Set(t.Context(), fmt.Sprint(i), "old"))
@@ -208,7 +209,7 @@ func TestRestartAfterLong(t *testing.T) {
 		require.NoError(t, b[0].Clear(t.Context()))
 		time.Sleep(time.Hour)
 		n := c.Start(1)
-		a[1], b[1] = newStore(t, n, "a"), newStore(t, n, "b")
+		a[1], b[1] = clustertest.NewStore(t, n, "a"), clustertest.NewStore(t, n, "b")
 		c.WaitAgree()
 		c.Kill(0)
 		c.WaitAgree()
@@ -218,21 +219,21 @@ func TestRestartAfterLong(t *testing.T) {
 			if i < 50 {
 				want = ""
 			}
-			requireHeld(t, a, fmt.Sprint(i), want)
-			requireHeld(t, b, fmt.Sprint(i), "")
+			clustertest.RequireHeld(t, a, fmt.Sprint(i), want)
+			clustertest.RequireHeld(t, b, fmt.Sprint(i), "")
 		}
 	})
 }
 
 // TestSnapshotDirKeepsTwoFiles goes on with the one before when the newest is damaged.
 func TestSnapshotDirKeepsTwoFiles(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		dir, dirs := snapshotDirs(t, time.Minute)
 		var failed atomic.Int64
 		c := peercachetest.NewCluster(t, 1, dirs, func(_ int, cfg *peercache.Config) {
 			cfg.Events = &peercache.Events{SnapshotFailed: func(error) { failed.Add(1) }}
 		})
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		for i := range 200 {
 			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), "v"))
 		}
@@ -246,9 +247,9 @@ func TestSnapshotDirKeepsTwoFiles(t *testing.T) {
 		require.NoError(t, os.Truncate(files[1], info.Size()/2))
 		require.Zero(t, failed.Load())
 		c.Start(0)
-		a = stores(t, c, "a")
+		a = clustertest.NewStores(t, c, "a")
 		for i := range 200 {
-			requireHeld(t, a, fmt.Sprint(i), "v")
+			clustertest.RequireHeld(t, a, fmt.Sprint(i), "v")
 		}
 		synctest.Wait()
 		require.EqualValues(t, 1, failed.Load())
@@ -257,7 +258,7 @@ func TestSnapshotDirKeepsTwoFiles(t *testing.T) {
 
 // TestSnapshotDirThatCannotBeWritten is told, and no call of the cache fails.
 func TestSnapshotDirThatCannotBeWritten(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "file")
 		require.NoError(t, os.WriteFile(file, nil, 0o600))
 		var told atomic.Pointer[error]
@@ -267,11 +268,11 @@ func TestSnapshotDirThatCannotBeWritten(t *testing.T) {
 		})
 		synctest.Wait()
 		require.ErrorContains(t, *told.Swap(nil), file, "at the start")
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		require.NoError(t, a[0].Set(t.Context(), "k", "v"))
 		time.Sleep(time.Minute + time.Second)
 		require.ErrorContains(t, *told.Load(), file)
-		requireHeld(t, a, "k", "v")
+		clustertest.RequireHeld(t, a, "k", "v")
 		require.ErrorContains(t, c.Nodes[0].Shutdown(t.Context()), "SnapshotDir "+file)
 	})
 }
@@ -282,13 +283,13 @@ func TestRestartIntoOthers(t *testing.T) {
 	long.Test(t)
 	for _, breaks := range []bool{false, true} {
 		t.Run(fmt.Sprint("breaks ", breaks), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				const keys = 3000
 				_, dirs := snapshotDirs(t, 0)
 				c := peercachetest.NewCluster(t, 1, dirs)
-				first := stores(t, c, "a")[0]
+				first := clustertest.NewStores(t, c, "a")[0]
 				for i := range keys {
-					require.NoError(t, first.Set(t.Context(), fmt.Sprint(i), largeValue(6_000, uint64(i))))
+					require.NoError(t, first.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(6_000, uint64(i))))
 				}
 				c.Shutdown(0)
 				c.StartTogether(1, 2, 3, 4)
@@ -300,7 +301,7 @@ func TestRestartIntoOthers(t *testing.T) {
 					time.Sleep(150 * time.Millisecond)
 					if breaks {
 						for _, n := range c.Running() {
-							inside(n).Disconnect()
+							clustertest.Inside(n).Disconnect()
 						}
 					}
 				}
@@ -310,7 +311,7 @@ func TestRestartIntoOthers(t *testing.T) {
 				for i := range keys {
 					held := 0
 					for _, n := range c.Running() {
-						if inside(n).Holds("a", fmt.Sprint(i)) != "" {
+						if clustertest.Inside(n).Holds("a", fmt.Sprint(i)) != "" {
 							held++
 						}
 					}

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -21,28 +22,28 @@ func TestFullDisk(t *testing.T) {
 		t.Skip("no file system can be mounted: ", err) // TestSnapshotFails has a writer that fails
 	}
 	defer syscall.Unmount(disk, syscall.MNT_DETACH)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var told atomic.Pointer[error]
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
 			cfg.SnapshotDir, cfg.SnapshotEvery = disk, time.Minute
 			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { told.Store(&err) }}
 		})
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		require.NoError(t, a[0].Set(t.Context(), "little", "v"))
 		time.Sleep(time.Minute + time.Second)
 		first := []string{filepath.Join(disk, "snapshot-000001.pcs")}
 		require.Equal(t, first, savedFiles(t, disk))
 		require.Nil(t, told.Load())
 
-		much := largeValue(2<<20, 1)
+		much := clustertest.LargeValue(2<<20, 1)
 		require.NoError(t, a[0].Set(t.Context(), "much", much))
 		time.Sleep(time.Minute)
 		require.ErrorIs(t, *told.Load(), syscall.ENOSPC)
 		require.Equal(t, first, savedFiles(t, disk), "nothing unfinished takes room")
-		requireHeld(t, a, "much", much)
+		clustertest.RequireHeld(t, a, "much", much)
 		c.Restart(0)
-		a = stores(t, c, "a")
-		requireHeld(t, a, "little", "v")
+		a = clustertest.NewStores(t, c, "a")
+		clustertest.RequireHeld(t, a, "little", "v")
 
 		require.NoError(t, a[0].Set(t.Context(), "more", "v"))
 		time.Sleep(time.Minute + time.Second)

@@ -16,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
@@ -34,11 +35,11 @@ func TestSnapshotProcess(t *testing.T) {
 	}
 	n, err := peercache.Start(context.Background(), peercache.Config{SnapshotDir: dir, SnapshotEvery: time.Second})
 	require.NoError(t, err)
-	a := newStore(t, n, "a")
+	a := clustertest.NewStore(t, n, "a")
 	held, err := a.Len(t.Context())
 	require.NoError(t, err)
 	for i := held; i < snapshotKeys; i++ {
-		require.NoError(t, a.Set(t.Context(), fmt.Sprint(i), largeValue(2000, uint64(i))))
+		require.NoError(t, a.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(2000, uint64(i))))
 	}
 	fmt.Println("\nbegan with", held)
 	io.Copy(io.Discard, os.Stdin)
@@ -72,11 +73,11 @@ func TestKillWhileSnapshotIsWritten(t *testing.T) {
 		if round == 0 {
 			require.Zero(t, held)
 			first := newest(t, dir)
-			eventually(t, "there is a file that was begun when all were written", func() bool { return newest(t, dir) >= first+2 })
+			clustertest.Eventually(t, "there is a file that was begun when all were written", func() bool { return newest(t, dir) >= first+2 })
 		} else {
 			require.Equal(t, snapshotKeys, held)
 		}
-		eventually(t, "half a file is there", func() bool {
+		clustertest.Eventually(t, "half a file is there", func() bool {
 			info, err := os.Stat(filepath.Join(dir, "unfinished.tmp"))
 			return err == nil && info.Size() > 1<<20
 		})

@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/engine/backup"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/snapshot"
 )
@@ -33,7 +34,7 @@ func startLone(t *testing.T, ctx context.Context, cfg peercache.Config) lone {
 	node, err := peercache.Start(ctx, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { node.Close() })
-	return lone{newStore(t, node, "a"), t, node, log}
+	return lone{clustertest.NewStore(t, node, "a"), t, node, log}
 }
 
 func (n lone) shutdown() { require.NoError(n.t, n.node.Shutdown(context.Background())) }
@@ -85,7 +86,7 @@ func interruptedStart(t *testing.T) context.Context {
 }
 
 func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		for range 3 {
 			startLone(t, interruptedStart(t), cfg).shutdown()
@@ -109,12 +110,12 @@ func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
 }
 
 func TestRestoreAfterAnInterruptedStartIsSaved(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000001.pcs"))
 		require.NoError(t, err)
 		n := startLone(t, interruptedStart(t), cfg)
-		restore(t, n.node, file, peercache.RestoreOptions{})
+		clustertest.Restore(t, n.node, file, peercache.RestoreOptions{})
 		n.shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs")
 		startLone(t, t.Context(), cfg).requireLen(300)
@@ -124,9 +125,9 @@ func TestRestoreAfterAnInterruptedStartIsSaved(t *testing.T) {
 // A node that is stopped before it has joined owns no shard yet. Its snapshot
 // would be empty.
 func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
-		joining := at(t, peercachetest.NewNetwork(), "a:7600", cfg)
+		joining := clustertest.ListenAt(t, peercachetest.NewNetwork(), "a:7600", cfg)
 		joining.Discover = func(ctx context.Context) ([]string, error) {
 			<-ctx.Done()
 			return nil, ctx.Err()
@@ -140,7 +141,7 @@ func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
 }
 
 func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "the right secret, long enough")
 		startLone(t, t.Context(), cfg).shutdown()
 		wrong := cfg
@@ -158,7 +159,7 @@ func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 
 		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000002.pcs.unloaded"))
 		require.NoError(t, err)
-		require.EqualValues(t, 300, restore(t, startLone(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 300, clustertest.Restore(t, startLone(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries)
 	})
 }
 
@@ -178,13 +179,13 @@ func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
 	} {
 		for _, every := range []time.Duration{0, time.Hour} {
 			t.Run(fmt.Sprint(name, ", SnapshotEvery ", every), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					dir, dirs := snapshotDirs(t, every)
 					c := peercachetest.NewCluster(t, 1, dirs)
-					require.NoError(t, stores(t, c, "a")[0].SetMany(t.Context(), numberedValues(300)))
+					require.NoError(t, clustertest.NewStores(t, c, "a")[0].SetMany(t.Context(), numberedValues(300)))
 					c.Shutdown(0)
 					time.Sleep(time.Minute)
-					a := newStore(t, c.Start(0), "a")
+					a := clustertest.NewStore(t, c.Start(0), "a")
 					for key := range numberedValues(300) {
 						require.NoError(t, a.Delete(t.Context(), key))
 					}
@@ -194,7 +195,7 @@ func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
 					require.NoError(t, err)
 					require.NoError(t, os.WriteFile(path, spoil(c, file), 0o600))
 					for range 2 {
-						count, err := newStore(t, c.Start(0), "a").Len(t.Context())
+						count, err := clustertest.NewStore(t, c.Start(0), "a").Len(t.Context())
 						require.NoError(t, err)
 						require.Zero(t, count)
 						c.Kill(0)
@@ -211,7 +212,7 @@ func TestSnapshotIsNotReusedAfterACrash(t *testing.T) {
 		"Clear":  func(n lone) error { return n.Clear(context.Background()) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				cfg := withSnapshot(t, "")
 				crashAfterWrite := func(want int) {
 					n := startLone(t, t.Context(), cfg).requireLen(want)
@@ -242,11 +243,11 @@ func TestSnapshotIsNotReusedAfterACrash(t *testing.T) {
 // The last node to shut down has all keys in its snapshot, including those that
 // it does not own after the restart.
 func TestClusterCrashBringsNoDeletedKeyBack(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		_, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 3, dirs)
-		key := keyOf(c, 0, 1)
-		require.NoError(t, stores(t, c, "things")[0].Set(t.Context(), key, "v"))
+		key := clustertest.KeyOf(c, 0, 1)
+		require.NoError(t, clustertest.NewStores(t, c, "things")[0].Set(t.Context(), key, "v"))
 		restartAll := func(stop func(int)) []*peercache.Cache[string] {
 			for i := range 3 {
 				stop(i)
@@ -254,17 +255,17 @@ func TestClusterCrashBringsNoDeletedKeyBack(t *testing.T) {
 			c.StartTogether(0, 1, 2)
 			c.WaitAgree()
 			time.Sleep(2 * time.Second)
-			return stores(t, c, "things")
+			return clustertest.NewStores(t, c, "things")
 		}
 		all := restartAll(c.Shutdown)
-		requireHeld(t, all, key, "v")
+		clustertest.RequireHeld(t, all, key, "v")
 		require.NoError(t, all[0].Delete(t.Context(), key))
-		requireHeld(t, restartAll(c.Kill), key, "")
+		clustertest.RequireHeld(t, restartAll(c.Kill), key, "")
 	})
 }
 
 func TestSnapshotDirLeavesOtherFilesAlone(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		others := []string{"snapshot-000001.pcs.bak", "snapshot-000009.pcs~", "snapshot-1.pcs", "snapshot-99.pcsx"}
 		for _, name := range others {
@@ -278,25 +279,25 @@ func TestSnapshotDirLeavesOtherFilesAlone(t *testing.T) {
 }
 
 func TestSnapshotDirIsLocked(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		first := startLone(t, t.Context(), cfg)
 		network := peercachetest.NewNetwork()
-		_, err := peercache.Start(t.Context(), at(t, network, "a:7600", cfg))
+		_, err := peercache.Start(t.Context(), clustertest.ListenAt(t, network, "a:7600", cfg))
 		require.ErrorContains(t, err, cfg.SnapshotDir+": in use by another node")
 		first.shutdown()
-		startLone(t, t.Context(), at(t, network, "a:7600", cfg)).requireLen(300)
+		startLone(t, t.Context(), clustertest.ListenAt(t, network, "a:7600", cfg)).requireLen(300)
 	})
 }
 
 func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, agreeing, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		require.NoError(t, locks[0].Set(ctx, "k", "v"))
-		newStore(t, c.Nodes[0], "empty")
-		closed := newStore(t, c.Nodes[0], "a")
+		clustertest.NewStore(t, c.Nodes[0], "empty")
+		closed := clustertest.NewStore(t, c.Nodes[0], "a")
 		require.NoError(t, closed.SetMany(ctx, numberedValues(100)))
 		require.NoError(t, closed.Close())
 		client := c.StartClient()
@@ -305,7 +306,7 @@ func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 		time.Sleep(20 * time.Second)
 
 		for _, n := range []*peercache.Node{c.Nodes[0], client} {
-			_, info := snap(t, n, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty", "unknown"}})
+			_, info := clustertest.Snapshot(t, n, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty", "unknown"}})
 			require.EqualValues(t, 100, info.Entries)
 			_, err := n.Snapshot(ctx, new(bytes.Buffer), peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "locks"}})
 			require.ErrorIs(t, err, peercache.ErrUnavailable)
@@ -314,21 +315,21 @@ func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 }
 
 func TestRestoreIntoTheOtherConsistency(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		source := peercachetest.NewCluster(t, 1, agreeing)
+		source := peercachetest.NewCluster(t, 1, clustertest.WithConsensus)
 		for _, cache := range []*peercache.Cache[string]{
-			newStore(t, source.Nodes[0], "same"),
-			newStore(t, source.Nodes[0], "was available"),
+			clustertest.NewStore(t, source.Nodes[0], "same"),
+			clustertest.NewStore(t, source.Nodes[0], "was available"),
 			newLinear(t, "was linearizable", peercache.Options[string]{}, source.Nodes...)[0],
 		} {
 			require.NoError(t, cache.SetMany(ctx, numberedValues(100)))
 		}
 		file := archive(t, source.Nodes[0])
 
-		c := peercachetest.NewCluster(t, 3, agreeing)
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		newLinear(t, "was available", peercache.Options[string]{}, c.Nodes...)
-		newStore(t, c.Nodes[2], "was linearizable")
+		clustertest.NewStore(t, c.Nodes[2], "was linearizable")
 		for i, n := range []*peercache.Node{c.Nodes[0], c.StartClient()} {
 			info, err := n.Restore(ctx, bytes.NewReader(file), peercache.RestoreOptions{DryRun: i == 0})
 			require.ErrorContains(t, err, `cache "was available" is Available in the snapshot and Linearizable in the cluster`)

@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -23,12 +24,12 @@ func countedLoads(loads map[string]int) peercache.Options[string] {
 // A node that the caller serves keeps what it loads before its server serves,
 // and after.
 func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const addr = "10.0.0.1:80"
 		nw := peercachetest.NewNetwork()
-		n := startNode(t, from(nw, addr, peercache.Config{Join: []string{"10.0.0.9:80"}}))
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.9:80"}}))
 		loads := make(map[string]int)
-		things := newCache(t, n, countedLoads(loads))
+		things := clustertest.NewCache(t, n, countedLoads(loads))
 		get := func() {
 			t.Helper()
 			v, err := things.Get(t.Context(), "k")
@@ -56,7 +57,7 @@ func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
 
 		ready := make(chan error, 1)
 		go func() { ready <- n.WaitReady(context.Background()) }()
-		serveHTTP(t, nw, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: muxed("/_peercache/", n)})
 		for len(ready) == 0 {
 			get()
 			time.Sleep(time.Millisecond)
@@ -73,27 +74,27 @@ func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
 
 // One that meets members uses what they hold, and joins them with nothing.
 func TestSoleNodeMeetsOthers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		const addr = "10.1.0.1:80"
-		n := startNode(t, from(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
 		loads := make(map[string]int)
-		things := newCache(t, n, countedLoads(loads))
+		things := clustertest.NewCache(t, n, countedLoads(loads))
 		_, err := things.Get(t.Context(), "k")
 		require.NoError(t, err)
 		require.Equal(t, map[string]int{"k": 1}, loads)
 
 		c.Start(0)
-		theirs := newCache(t, c.Nodes[0], peercache.Options[string]{})
+		theirs := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
 		require.NoError(t, theirs.Set(t.Context(), "k", "written"))
-		eventually(t, "it hears of the member", func() bool { return len(n.Members()) == 2 })
+		clustertest.Eventually(t, "it hears of the member", func() bool { return len(n.Members()) == 2 })
 		require.NoError(t, things.Set(t.Context(), "other", "o"), "the member takes it")
 		v, err := things.Get(t.Context(), "k")
 		require.NoError(t, err)
 		require.Equal(t, "written", v)
 
-		serveHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
-		waitAgreed(t, c.Nodes[0], n)
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.WaitAgreed(t, c.Nodes[0], n)
 		for _, cache := range []*peercache.Cache[string]{things, theirs} {
 			v, err := cache.Get(t.Context(), "k")
 			require.NoError(t, err)
@@ -104,14 +105,14 @@ func TestSoleNodeMeetsOthers(t *testing.T) {
 
 // When all members that it was told of are gone, it goes on by itself.
 func TestSoleNodeWhenTheOthersAreGone(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		n := startNode(t, from(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
 		loads := make(map[string]int)
-		things := newCache(t, n, countedLoads(loads))
+		things := clustertest.NewCache(t, n, countedLoads(loads))
 		require.Len(t, n.Members(), 2)
 		c.Kill(0)
-		eventually(t, "it knows nobody", func() bool { return len(n.Members()) == 1 })
+		clustertest.Eventually(t, "it knows nobody", func() bool { return len(n.Members()) == 1 })
 		for range 5 {
 			_, err := things.Get(t.Context(), "k")
 			require.NoError(t, err)
@@ -124,13 +125,13 @@ func TestSoleNodeWhenTheOthersAreGone(t *testing.T) {
 // A mounted node that knows the others by the word of one of them is not alone
 // for a moment when it is announced: it would load what they hold.
 func TestMountedNodeIsNotAloneWhenItIsAnnounced(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		n := startNode(t, from(c.Network, addr, peercache.Config{Join: []string{c.Addr(0), c.Addr(1), addr}}))
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0), c.Addr(1), addr}}))
 		require.Len(t, n.Members(), 3, "the members and itself")
-		serveHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
-		for !agreed(c.Nodes[0], c.Nodes[1], n) {
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		for !clustertest.Agreed(c.Nodes[0], c.Nodes[1], n) {
 			require.Len(t, n.Members(), 3)
 			require.NotEmpty(t, n.Owners("things", "k"))
 			time.Sleep(100 * time.Microsecond)

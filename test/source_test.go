@@ -10,11 +10,12 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 func TestGetFrom(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		load := func(_ context.Context, key string) (string, error) {
@@ -25,7 +26,7 @@ func TestGetFrom(t *testing.T) {
 		}
 		caches := make([]*peercache.Cache[string], 3)
 		for i, n := range c.Nodes {
-			caches[i] = newCache(t, n, peercache.Options[string]{Load: load})
+			caches[i] = clustertest.NewCache(t, n, peercache.Options[string]{Load: load})
 		}
 		from := func(i int, key string) peercache.Source {
 			t.Helper()
@@ -81,7 +82,7 @@ func TestSourceString(t *testing.T) {
 // While it can load a value again, a codec that cannot read what is held makes
 // the source a load.
 func TestGetFromWhatCannotBeRead(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		old, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})
 		require.NoError(t, err)

@@ -15,12 +15,13 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 func TestStats(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		began := time.Now()
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = int64(i+1) << 20 })
 		time.Sleep(20 * time.Second) // a round of seeds, with all there
@@ -65,7 +66,7 @@ func TestStats(t *testing.T) {
 
 		// A peer that is gone is no peer any more; before that it has an error.
 		c.Kill(1)
-		eventually(t, "the peer's error is known", func() bool {
+		clustertest.Eventually(t, "the peer's error is known", func() bool {
 			for _, p := range c.Nodes[0].Stats().Peers {
 				if p.Err != nil {
 					require.Equal(t, "node-1", p.Name)
@@ -83,7 +84,7 @@ func TestStats(t *testing.T) {
 
 // What a node hands out is the caller's.
 func TestSlicesAreTheCallers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n := c.Nodes[0]
 		members, owners, stats := n.Members(), n.Owners("users", "42"), n.Stats()
@@ -119,11 +120,11 @@ func TestMethodsAfterClose(t *testing.T) {
 		"Shutdown": func(n *peercache.Node) error { return n.Shutdown(context.Background()) },
 	} {
 		t.Run(is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				client := c.StartClient()
-				mounted := startNode(t, from(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(1)}}))
-				for _, n := range []*peercache.Node{c.Nodes[0], client, mounted, startNode(t, peercache.Config{})} {
+				mounted := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(1)}}))
+				for _, n := range []*peercache.Node{c.Nodes[0], client, mounted, clustertest.StartNode(t, peercache.Config{})} {
 					addr := n.Addr()
 					waiting := make(chan error, 1)
 					if n == mounted {
@@ -150,8 +151,8 @@ func TestMethodsAfterClose(t *testing.T) {
 					if n.Addr() == "" {
 						code = http.StatusNotFound
 					}
-					require.Equal(t, code, get(n, "/_peercache/v1/connect", upgradeHeader).Code)
-					require.ErrorIs(t, inside(n).AskView(t.Context(), c.Nodes[1].Self()), peercache.ErrClosed)
+					require.Equal(t, code, clustertest.RequestUpgrade(n, "/_peercache/v1/connect", upgradeHeader).Code)
+					require.ErrorIs(t, clustertest.Inside(n).AskView(t.Context(), c.Nodes[1].Self()), peercache.ErrClosed)
 				}
 			})
 		})
@@ -159,7 +160,7 @@ func TestMethodsAfterClose(t *testing.T) {
 }
 
 func TestShutdownWithAContextThatEnds(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
@@ -173,7 +174,7 @@ func TestShutdownWithAContextThatEnds(t *testing.T) {
 
 // A node that leaves while nobody can be told is no error of the caller's.
 func TestShutdownOfTheLastThatIsReached(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
 		require.NoError(t, c.Nodes[0].Shutdown(t.Context()))
@@ -185,9 +186,9 @@ func TestShutdownOfTheLastThatIsReached(t *testing.T) {
 // fills that joins.
 func TestShardsFilledAreThoseOwned(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range 2000 {
 			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), strings.Repeat("x", 1000)))
 		}

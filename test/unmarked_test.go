@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -20,11 +21,11 @@ func TestWhatWasCopiedFromAMemberThatDiedComesToAllOwners(t *testing.T) {
 	long.Test(t)
 	for _, known := range []time.Duration{5 * time.Millisecond, 50 * time.Millisecond, 200 * time.Millisecond, 500 * time.Millisecond} {
 		t.Run(known.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
 				c.Network.DelayAll(time.Millisecond)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1, 3)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1, 3)
 				c.Network.Partition(c.Hosts(3), c.Hosts(0, 1, 2))
 				c.WaitAgreeAmong(c.Nodes[3])
 				require.NoError(t, all[3].Set(t.Context(), key, "there"))
@@ -39,7 +40,7 @@ func TestWhatWasCopiedFromAMemberThatDiedComesToAllOwners(t *testing.T) {
 				c.Resume(1)
 				c.WaitAgree()
 				time.Sleep(5 * time.Second)
-				require.Empty(t, disagreements(c))
+				require.Empty(t, clustertest.Disagreements(c))
 			})
 		})
 	}

@@ -13,9 +13,11 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/model/wire"
 	"github.com/peercache/peercache/internal/network/mux"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -51,7 +53,7 @@ var greedies = []greedy{
 func (g *greedy) ask(t testing.TB, conn net.Conn) {
 	local := strangersLocal("")
 	local.Self.Incarnation = incarnations.Add(1)
-	_, err := mux.ClientHandshake(conn, time.Now().Add(patience), local, g.purpose, 0)
+	_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Patience), local, g.purpose, 0)
 	require.NoError(t, err)
 	op, body := g.body()
 	var requests []byte
@@ -78,22 +80,22 @@ func TestRepliesThatNobodyReads(t *testing.T) {
 	long.Test(t)
 	for _, g := range greedies {
 		t.Run(g.is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				files := g.fill(t, c.Nodes[0])
 				other, err := peercache.New(c.Nodes[1], "files", peercache.Options[[]byte]{})
 				require.NoError(t, err)
 				c.Network.SetBuffer(64 << 10)
-				most := inside(c.Nodes[0]).UnderwayMost()
+				most := clustertest.Inside(c.Nodes[0]).UnderwayMost()
 				for i := range 6 {
 					conn := upgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i+1)).DialContext, c.Addr(0))
 					g.ask(t, conn)
 				}
 				for range 20 {
 					time.Sleep(50 * time.Millisecond)
-					require.LessOrEqual(t, inside(c.Nodes[0]).Replies(), most)
+					require.LessOrEqual(t, clustertest.Inside(c.Nodes[0]).Replies(), most)
 				}
-				require.Greater(t, inside(c.Nodes[0]).Replies(), most/4, "it is put to use")
+				require.Greater(t, clustertest.Inside(c.Nodes[0]).Replies(), most/4, "it is put to use")
 
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
@@ -105,8 +107,8 @@ func TestRepliesThatNobodyReads(t *testing.T) {
 					}
 				}
 				time.Sleep(25 * time.Second) // those whose turn came with the end of others included
-				require.Zero(t, inside(c.Nodes[0]).Replies(), "nobody waits any more")
-				_, all := inside(c.Nodes[0]).Inbound()
+				require.Zero(t, clustertest.Inside(c.Nodes[0]).Replies(), "nobody waits any more")
+				_, all := clustertest.Inside(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, all, 2*peer.MaxPerPeer, "they were cut off")
 			})
 		})
@@ -118,22 +120,22 @@ func TestRepliesThatNobodyReads(t *testing.T) {
 func TestUnreadRepliesTakeLittle(t *testing.T) {
 	long.Test(t)
 	g := greedies[0]
-	n := startNode(t, peercache.Config{Listen: "127.0.0.1:0", MaxBytes: 100 << 20})
+	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", MaxBytes: 100 << 20})
 	g.fill(t, n)
 	before := heap()
 	for range 6 {
 		g.ask(t, upgraded(t, new(net.Dialer).DialContext, n.Addr()))
 	}
-	eventually(t, "they are being answered", func() bool { return inside(n).Replies() > inside(n).UnderwayMost()*3/4 })
+	clustertest.Eventually(t, "they are being answered", func() bool { return clustertest.Inside(n).Replies() > clustertest.Inside(n).UnderwayMost()*3/4 })
 	held := heap() - before
 	t.Logf("%d MiB are held", held>>20)
-	require.Less(t, held, int64(inside(n).UnderwayMost()+32<<20))
+	require.Less(t, held, int64(clustertest.Inside(n).UnderwayMost()+32<<20))
 }
 
 // What is wanted and read arrives, however much it is.
 func TestLargeAnswersArrive(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const size, keys = 2 << 20, 18
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 			cfg.MaxBytes, cfg.Copies = 200<<20, 1
@@ -163,8 +165,26 @@ func TestLargeAnswersArrive(t *testing.T) {
 		all.Wait()
 		synctest.Wait()
 		for _, n := range c.Nodes {
-			require.Zero(t, inside(n).Replies())
-			require.Zero(t, inside(n).Received())
+			require.Zero(t, clustertest.Inside(n).Replies())
+			require.Zero(t, clustertest.Inside(n).Received())
 		}
 	})
+}
+
+// getBody is a request for a key, as peers send it, for what is held there or to be
+// loaded, or one for several keys.
+func getBody(lookup bool, cache string, keys ...string) (op uint8, body []byte) {
+	if len(keys) == 1 {
+		g := protocol.Get{Mode: protocol.GetLoad, Cache: cache, Key: keys[0]}
+		if lookup {
+			g.Mode = protocol.GetLookup
+		}
+		return protocol.OpGet, g.Append(nil)
+	}
+	body = wire.AppendString(wire.AppendBool(nil, !lookup), cache)
+	body = wire.AppendUvarint(body, uint64(len(keys)))
+	for _, key := range keys {
+		body = wire.AppendString(body, key)
+	}
+	return protocol.OpGetMany, body
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
 // allAddresses is a listener that says that it is on all addresses.
@@ -38,9 +39,9 @@ func startsOn(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefa
 	before := slog.Default()
 	slog.SetDefault(slog.New(slog.NewTextHandler(&all, nil)))
 	defer slog.SetDefault(before)
-	var book logbook
+	var book clustertest.Logbook
 	if cfg.Logger == nil {
-		cfg.Logger = book.logger()
+		cfg.Logger = book.Logger()
 	} else if cfg.Logger == noLogger {
 		cfg.Logger = nil
 	}
@@ -52,7 +53,7 @@ func startsOn(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefa
 	n, err := peercache.Start(context.Background(), cfg)
 	require.NoError(t, err)
 	require.NoError(t, n.Close())
-	return strings.Join(book.told("level=WARN"), "\n"), all.String()
+	return strings.Join(book.Told("level=WARN"), "\n"), all.String()
 }
 
 // noLogger stands for no Logger.
@@ -61,9 +62,9 @@ var noLogger = slog.New(slog.DiscardHandler)
 // A node that anybody may talk to says so once, at the start, whether it has a
 // logger or not.
 func TestNodeWarnsOfAnOpenPort(t *testing.T) {
-	ca := newAuthority(t)
+	ca := clustertest.NewAuthority(t)
 	with := func(change func(*tls.Config)) *tls.Config {
-		c := ca.oneWay(t, "127.0.0.1")
+		c := ca.OneWay(t, "127.0.0.1")
 		change(c)
 		return c
 	}
@@ -82,7 +83,7 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		"TLS that merely requests": {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequestClientCert })}, true},
 		"TLS that takes any":       {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequireAnyClientCert })}, true},
 		"TLS that verifies if given": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
-			c.ClientAuth, c.ClientCAs = tls.VerifyClientCertIfGiven, ca.pool()
+			c.ClientAuth, c.ClientCAs = tls.VerifyClientCertIfGiven, ca.Pool()
 		})}, true},
 		"mounted": {nil, peercache.Config{Advertise: "10.0.0.1:80"}, true},
 
@@ -90,8 +91,8 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		"mounted, with a secret":       {nil, peercache.Config{Advertise: "10.0.0.1:80", Secret: "of the whole cluster"}, false},
 
 		"a secret":      {v4, peercache.Config{Secret: "of the whole cluster"}, false},
-		"mutual TLS":    {v4, peercache.Config{TLS: ca.mutual(t, "127.0.0.1")}, false},
-		"a secret, too": {v6, peercache.Config{Secret: "of the whole cluster", TLS: ca.oneWay(t, "127.0.0.1")}, false},
+		"mutual TLS":    {v4, peercache.Config{TLS: ca.Mutual(t, "127.0.0.1")}, false},
+		"a secret, too": {v6, peercache.Config{Secret: "of the whole cluster", TLS: ca.OneWay(t, "127.0.0.1")}, false},
 		"a check of its own": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
 			c.ClientAuth = tls.RequireAnyClientCert
 			c.VerifyPeerCertificate = func([][]byte, [][]*x509.Certificate) error { return nil }

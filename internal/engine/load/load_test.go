@@ -162,6 +162,16 @@ func TestStartedLoadContinuesAndQueuedLoadIsDropped(t *testing.T) {
 	})
 }
 
+func TestQueuedLoadIsShedWhenItCannotFinishInTime(t *testing.T) {
+	run(t, 1, takes(time.Second), func(f *fixture) {
+		require.NoError(f.t, f.get("first", timeout, Request{}).Err)
+		require.Error(f.t, f.get("running", time.Millisecond, Request{}).Err)
+		require.ErrorIs(f.t, f.get("late", 1500*time.Millisecond, Request{}).Err, protocol.ErrLoadQueued)
+		time.Sleep(timeout)
+		require.Equal(f.t, [][]string{{"first"}, {"running"}}, f.calls)
+	})
+}
+
 func TestFrequentInvalidationsDoNotStarveAWaiter(t *testing.T) {
 	run(t, 0, takes(100*time.Millisecond), func(f *fixture) {
 		result := f.begin("k", Request{})

@@ -40,36 +40,36 @@ type mutation struct {
 }
 
 var table = []mutation{
-	{name: "1 a stamp moves past what another owner holds", test: []string{"./test", "TestWriteGoesPast"}, edits: []edit{
+	{name: "1 a stamp moves past what another owner holds", test: []string{"./internal/engine/replication", "TestWriteGoesPast"}, edits: []edit{
 		{"internal/engine/replication/primary.go", "if round == maxRestamps || ", "if round >= 0 || "},
 	}},
 	{name: "1 the higher version wins", plan: "calm", seeds: 20, edits: []edit{
 		{"internal/state/store/store.go", "o.Compare(e.Order) >= 0", "o == e.Order"},
 	}},
-	{name: "2 a late write is refused, and one that is known not taken again", test: []string{"./test", "TestLateWriteIsRefused"}, edits: []edit{
+	{name: "2 a late write is refused, and one that is known not taken again", test: []string{"./internal/engine/replication", "TestLateWriteIsRefused"}, edits: []edit{
 		{"internal/engine/replication/coordinator.go", "late := wr.local.HLC.Read() > until", "late := wr.local.HLC.Read() > until && false"},
 		{"internal/engine/replication/coordinator.go", "w.until != 0 && now > w.until", "w.until != 0 && now > w.until && false"},
 		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if o.findLocked(id) != nil && !o.byID[id].copied {\n\t\treturn nil\n\t}"},
 	}},
-	{name: "2 a clear that comes late is refused", test: []string{"./test", "TestAbandonedClearSpares"}, edits: []edit{
+	{name: "2 a clear that comes late is refused", test: []string{"./internal/engine/replication", "TestAbandonedClearSpares"}, edits: []edit{
 		{"internal/engine/replication/clear.go", "floor.Time > until", "floor.Time == 0"},
 	}},
-	{name: "2 a write first aborts abandoned writes of its key", test: []string{"./test", "TestAbandonedWriteDoesNotOvertake"}, edits: []edit{
+	{name: "2 a write first aborts abandoned writes of its key", test: []string{"./internal/engine/replication", "TestAbandonedWriteDoesNotOvertake"}, edits: []edit{
 		{"internal/engine/fence/fence.go", "return t.size.Load() == 0", "return true"},
 	}},
-	{name: "2 a clear is aborted before it fails over", test: []string{"./test", "TestClearOverABrokenConnection"}, edits: []edit{
+	{name: "2 a clear is aborted before it fails over", test: []string{"./internal/engine/replication", "TestClearOverABrokenConnection"}, edits: []edit{
 		{"internal/engine/replication/clear.go", "&& call.Sent {", "&& call == nil {"},
 	}},
-	{name: "linear: a request that is too old is refused", test: []string{"./test", "TestVeryLateWrite"}, edits: []edit{
+	{name: "linear: a request that is too old is refused", test: []string{"./internal/engine/replication", "TestVeryLateWrite"}, edits: []edit{
 		{"internal/engine/linear/serve.go", "if !l.isExpired(&q) {", "if true {"},
 	}},
 	{name: "2 an operation has one id", plan: "links", seeds: 300, edits: []edit{
 		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},
 	}},
-	{name: "2 a later attempt asks who knows of the first", test: []string{"./test", "TestWriteThatADeadOwner"}, edits: []edit{
+	{name: "2 a later attempt asks who knows of the first", test: []string{"./internal/engine/replication", "TestWriteThatADeadOwner"}, edits: []edit{
 		{"internal/engine/replication/primary.go", "wr.learnAttempts(ctx, sp, writes)", ""},
 	}},
-	{name: "2 what was replaced after it took place is not stamped anew", test: []string{"./test", "TestWriteThatWaitsOnAStoppedOwner"}, edits: []edit{
+	{name: "2 what was replaced after it took place is not stamped anew", test: []string{"./internal/engine/replication", "TestWriteThatWaitsOnAStoppedOwner"}, edits: []edit{
 		{"internal/engine/replication/replica.go", "Above: outranks(held.Entry, wr.operations.took(it.Op))", "Above: outranks(held.Entry, false)"},
 	}},
 	{name: "2 what a former owner drops has not taken place", test: []string{"./internal/engine/replication", "TestWriteThatIsNotKept"}, edits: []edit{
@@ -91,13 +91,13 @@ var table = []mutation{
 	{name: "4 a key is loaded once", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/engine/load/load.go", "f == nil || mode == private", "true"},
 	}},
-	{name: "4 a load waits for those whose connection broke", test: []string{"./test", "TestConnectionBreaksUnderALoad"}, edits: []edit{
+	{name: "4 a load waits for those whose connection broke", test: []string{"./internal/engine/load", "TestConnectionBreaksUnderALoad"}, edits: []edit{
 		{"internal/engine/load/load.go", "f.phase == running && f.detached && !f.invalid", "f == nil"},
 	}},
 	{name: "4 who is late counts that as nobody's silence", test: []string{"./internal/network/gossip", "TestLate$"}, edits: []edit{
 		{"internal/network/gossip/delegate.go", "late >= d.g.pace.interval/2", "late < 0"},
 	}},
-	{name: "5 a queued load is shed when it cannot finish in time", test: []string{"./test", "TestMaxLoadsUnderOverload/tight"}, edits: []edit{
+	{name: "5 a queued load is shed when it cannot finish in time", test: []string{"./internal/engine/load", "TestQueuedLoadIsShed"}, edits: []edit{
 		{"internal/engine/load/load.go", "margin = max(margin, fastest)", "margin = min(margin, fastest)"},
 	}},
 	{name: "5 a keepalive extends a delegated load", test: []string{"./test", "TestLongLoadWithoutCallers"}, edits: []edit{
@@ -106,13 +106,13 @@ var table = []mutation{
 	{name: "5 a load is lent to who has the loader", plan: "bare", seeds: 400, edits: []edit{
 		{"internal/engine/load/peers.go", "d.Start(f.id)", "f.id == 0"},
 	}},
-	{name: "4 a new owner waits for a load of the one before it", test: []string{"./test", "TestOwnersChangeUnderALoad"}, edits: []edit{
+	{name: "4 a new owner waits for a load of the one before it", test: []string{"./internal/engine/load", "TestOwnersChangeUnderALoad"}, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "range v.MayLoad(shard, s.local.Clock.Now())", "range v.Heirs(shard)"},
 	}},
-	{name: "4 a new owner waits for a load of one that left", test: []string{"./test", "TestOwnersChangeUnderALoad"}, edits: []edit{
+	{name: "4 a new owner waits for a load of one that left", test: []string{"./internal/engine/load", "TestOwnersChangeUnderALoad"}, edits: []edit{
 		{"internal/state/cluster/view.go", "v.left = leftMembers(before, v, now)", "v.left = nil"},
 	}},
-	{name: "4 what was loaded for another owner is there when its callers ask it", test: []string{"./test", "TestNextCallFindsWhat"}, edits: []edit{
+	{name: "4 what was loaded for another owner is there when its callers ask it", test: []string{"./internal/engine/load", "TestNextCallFindsWhat"}, edits: []edit{
 		{"internal/engine/replication/deliver.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
 	}},
 	{name: "5 an owner that cannot load does not say that nothing can be loaded", test: []string{"./test", "TestLoadIsLentAround"}, edits: []edit{
@@ -335,42 +335,42 @@ var table = []mutation{
 	{name: "a process that crashed is gone though the next one leaves", test: []string{"./test", "TestCrashedProcess"}, edits: []edit{
 		{"internal/network/membership/replaced.go", "o.State == ring.Leaving && ", "o.State == ring.Leaving && false && "},
 	}},
-	{name: "restore a: a file of the future is refused", test: []string{"./test", "TestRestoreIsRefused"}, edits: []edit{
+	{name: "restore a: a file of the future is refused", test: []string{"./internal/engine/backup", "TestRestoreIsRefused"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "ahead > clock.MaxSkew {", "ahead > clock.MaxSkew*1000000 {"},
 	}},
-	{name: "restore a: versions of the future are refused", test: []string{"./test", "TestRestoreOfVersions"}, edits: []edit{
+	{name: "restore a: versions of the future are refused", test: []string{"./internal/engine/backup", "TestRestoreOfVersions"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "if r.Local.HLC.ObserveStamp(stamp) {", "if stamp < 1<<63 {"},
 	}},
-	{name: "restore b: what has expired by the clock stays away", test: []string{"./test", "TestRestoreNeverMakes"}, edits: []edit{
+	{name: "restore b: what has expired by the clock stays away", test: []string{"./internal/engine/backup", "TestRestoreNeverMakes"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "min(*until-time.Duration(r.now.UnixNano()), ", "min("},
 	}},
-	{name: "restore b: nothing has more time than it had left", test: []string{"./test", "TestRestoreByAClock"}, edits: []edit{
+	{name: "restore b: nothing has more time than it had left", test: []string{"./internal/engine/backup", "TestRestoreByAClock"}, edits: []edit{
 		{"internal/engine/backup/restore.go", ", *until-time.Duration(s.Time.UnixNano()))", ")"},
 	}},
-	{name: "restore c: what is later stands", test: []string{"./test", "TestRestoreChangesNothing"}, edits: []edit{
+	{name: "restore c: what is later stands", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "case held.Entry && (held.Order.Compare(e.Order) > 0 || held.Order.V.Compare(e.Order.V) > 0):", "case held.Entry && e.Flags == 99:"},
 		{"internal/engine/repair/snapshot.go", "s.store.ApplyOn(sp, key, e, from, &held.Order)", "e.Order, from != 99, s.store.LRU.Put(sp.Key(key), store.MetaOf(&e), e.Value)"},
 	}},
-	{name: "restore c: what was cleared stays away", test: []string{"./test", "TestRestoreChangesNothing"}, edits: []edit{
+	{name: "restore c: what was cleared stays away", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "s.store.ClearFloor(sp, f.shard))) <= 0:", "s.store.ClearFloor(sp, f.shard))) < -1:"},
 	}},
-	{name: "restore c: what may have been deleted stays away", test: []string{"./test", "TestRestoreChangesNothing"}, edits: []edit{
+	{name: "restore c: what may have been deleted stays away", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "case !held.Entry && !f.ahead && e.Order.Compare(held.Order) <= 0:", "case !held.Entry && !f.ahead && e.Flags == 99:"},
 		{"internal/engine/repair/snapshot.go", "\tfrom := store.FromOther\n\tif f.ahead {", "\tfrom := store.FromOther\n\tif true {"},
 	}},
-	{name: "restore d: deletes come back", test: []string{"./test", "TestRestoreOfTwoFiles/0s"}, edits: []edit{
+	{name: "restore d: deletes come back", test: []string{"./internal/engine/backup", "TestRestoreOfTwoFiles/0s"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "if tombstones && s.Tombstones == 0 {", "if tombstones {"},
 	}},
-	{name: "restore d: what stands for forgotten deletes comes back", test: []string{"./test", "TestRestoreOfTwoFiles"}, edits: []edit{
+	{name: "restore d: what stands for forgotten deletes comes back", test: []string{"./internal/engine/backup", "TestRestoreOfTwoFiles"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "\ts.adoptShard(f.shard, []*shardFetch{&f.shardFetch})\n", "\ts.settleUnmarked(f.shard, nil)\n"},
 	}},
-	{name: "restore d: old loads stay away", test: []string{"./test", "TestRestoreOfLoadedValues"}, edits: []edit{
+	{name: "restore d: old loads stay away", test: []string{"./internal/engine/backup", "TestRestoreOfLoadedValues"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "r.now.Sub(made) > r.MaxAge {", "r.now.Sub(made) > r.MaxAge*1000 {"},
 	}},
-	{name: "restore e: values wait for their codec", test: []string{"./test", "TestRestoreOfTypes"}, edits: []edit{
+	{name: "restore e: values wait for their codec", test: []string{"./internal/engine/backup", "TestRestoreOfTypes"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "\te.Heat = min(rec.Heat, bytestore.MaxHeat)\n", "\te.Heat = min(rec.Heat, bytestore.MaxHeat)\n\tif sp.Face.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n"},
 	}},
-	{name: "restore f: a shard that came back is compared", test: []string{"./test", "TestRestoreIsCompared"}, edits: []edit{
+	{name: "restore f: a shard that came back is compared", test: []string{"./internal/engine/backup", "TestRestoreIsCompared"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "if f.took && !own {", "if f.took && own {"},
 	}},
 	{name: "restore g: a linearizable cache comes back where nothing was written", test: []string{"./test", "TestLinearizableSnapshot"}, edits: []edit{

@@ -1,4 +1,4 @@
-package test
+package tracing_test
 
 import (
 	"context"
@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/tracing"
 )
@@ -63,7 +64,7 @@ func (p *paths) take() []string {
 
 // A tracer hears of what leaves the process and of loads, on whichever member, and of no hit.
 func TestTracer(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Copies, cfg.Name = 1, string(rune('a'+i)) })
 		load := func(_ context.Context, key string) (string, error) {
 			time.Sleep(time.Second) // longer than the patience with a member
@@ -72,14 +73,14 @@ func TestTracer(t *testing.T) {
 			}
 			return key, nil
 		}
-		all := caches(t, c, peercache.Options[string]{Load: load})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: load})
 		var spans paths
 		for _, node := range c.Nodes {
 			node.SetTracer(spans.tracer())
 		}
 		time.Sleep(time.Minute) // until no former owner is asked any more
 		ctx := context.WithValue(t.Context(), pathKey{}, "user")
-		own, other := keyOf(c, 0), keyOf(c, 1)
+		own, other := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1)
 
 		for range 2 {
 			_, err := all[0].Get(ctx, own)
@@ -112,16 +113,16 @@ func TestTracer(t *testing.T) {
 
 // Requests go on without a tracer that panics.
 func TestTracerThatPanics(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
-		all := caches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) { return key, nil }})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) { return key, nil }})
 		calls := 0
 		c.Nodes[0].SetTracer(&tracing.Tracer{Start: func(context.Context, tracing.Span) (context.Context, func(error)) {
 			calls++
 			panic("no exporter")
 		}})
 		for i := range 3 {
-			_, err := all[0].Get(t.Context(), fmt.Sprint(i, keyOf(c, 0)))
+			_, err := all[0].Get(t.Context(), fmt.Sprint(i, clustertest.KeyOf(c, 0)))
 			require.NoError(t, err)
 		}
 		require.Equal(t, 1, calls)

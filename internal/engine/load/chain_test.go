@@ -1,4 +1,4 @@
-package test
+package load_test
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -38,11 +39,11 @@ func TestLoadThatWaitsForItself(t *testing.T) {
 	for name, ask := range map[string]func(context.Context, *peercache.Cache[string], string) (string, error){"Get": byGet, "GetMany": byGetMany} {
 		for rings, owners := range map[string][]int{"one key": {0}, "one member": {0, 0}, "two members": {0, 1}, "three members": {0, 1, 2}} {
 			t.Run(name+", "+rings, func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					var keys []string
 					for i, owner := range owners {
-						keys = append(keys, keysOf(c, i+1, owner, (owner+1)%3)[i])
+						keys = append(keys, clustertest.KeysOf(c, i+1, owner, (owner+1)%3)[i])
 					}
 					all := make([]*peercache.Cache[string], 3)
 					for i, n := range c.Nodes {
@@ -65,8 +66,8 @@ func TestLoadThatWaitsForItself(t *testing.T) {
 }
 
 func TestLoadThatWaitsForItselfThroughAnotherCache(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		n := startNode(t, peercache.Config{})
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{})
 		var a, b *peercache.Cache[string]
 		a, err := peercache.New(n, "a", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) { return b.Get(ctx, key) }})
 		require.NoError(t, err)
@@ -83,9 +84,9 @@ func TestLoadThatWaitsForItselfThroughAnotherCache(t *testing.T) {
 // The owners of a key that have no loader lend the load to the one that asks: it
 // waits for itself there.
 func TestLentLoadThatWaitsForItself(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		key := keyOf(c, 0, 1)
+		key := clustertest.KeyOf(c, 0, 1)
 		var cache *peercache.Cache[string]
 		cache, err := peercache.New(c.Nodes[2], "things", peercache.Options[string]{
 			Load: func(ctx context.Context, key string) (string, error) { return cache.Get(ctx, key) },
@@ -98,8 +99,8 @@ func TestLentLoadThatWaitsForItself(t *testing.T) {
 
 // A loader may ask for its key when it has a value, and for other keys.
 func TestLoaderThatAsksForWhatIsThere(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		n := startNode(t, peercache.Config{})
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{})
 		var cache *peercache.Cache[string]
 		cache, err := peercache.New(n, "things", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
 			if len(key) > 1 {
@@ -120,8 +121,8 @@ func TestLoaderThatAsksForWhatIsThere(t *testing.T) {
 // Without the loader's context it is not seen that it waits for itself: LoadTimeout
 // ends it.
 func TestLoadThatWaitsForItselfInSecret(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		n := startNode(t, peercache.Config{})
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{})
 		var cache *peercache.Cache[string]
 		cache, err := peercache.New(n, "things", peercache.Options[string]{
 			LoadTimeout: 3 * time.Second,

@@ -1,4 +1,4 @@
-package test
+package read_test
 
 import (
 	"context"
@@ -11,15 +11,16 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 func TestManyWithFaultyKeys(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxValueBytes = 100 })
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		values := map[string]string{"a": "1", "b": "2", "large": strings.Repeat("x", 200)}
 		err := all[0].SetMany(ctx, values)
 		var failed *peercache.KeysError
@@ -51,10 +52,10 @@ func TestManyWhileAnOwnerIsSilentOrDead(t *testing.T) {
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 4)
-				all := caches(t, c, peercache.Options[int]{})
+				all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 				values := make(map[string]int)
 				var keys []string
 				for i := range 500 {
@@ -77,7 +78,7 @@ func TestManyWhileAnOwnerIsSilentOrDead(t *testing.T) {
 				got, err = all[3].GetMany(ctx, keys)
 				require.NoError(t, err)
 				require.Equal(t, values, got)
-				requireOwnersAgree(t, c)
+				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
 	}
@@ -85,16 +86,16 @@ func TestManyWhileAnOwnerIsSilentOrDead(t *testing.T) {
 
 func TestFullStoreEvictsAndWorksOn(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		const maxBytes = 32 << 20
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = maxBytes })
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		value := strings.Repeat("x", 64<<10)
 		for i := range 2000 {
 			key := fmt.Sprint(i)
 			require.NoError(t, all[i%3].Set(ctx, key, value))
-			requireAll(t, key, value, all[(i+1)%3])
+			clustertest.RequireAll(t, key, value, all[(i+1)%3])
 			if i%100 == 0 {
 				for _, n := range c.Nodes {
 					require.LessOrEqual(t, n.Stats().Bytes, int64(maxBytes))
@@ -113,17 +114,17 @@ func TestFullStoreEvictsAndWorksOn(t *testing.T) {
 }
 
 func TestCacheStats(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		src := new(source)
+		src := new(clustertest.Source)
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: src.load})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+		key := clustertest.KeyOf(c, 0, 1)
 		for range 3 {
-			requireAll(t, key, "value of "+key, all[0])
+			clustertest.RequireAll(t, key, "value of "+key, all[0])
 		}
 		for range 3 {
-			requireAll(t, key, "value of "+key, all[2])
+			clustertest.RequireAll(t, key, "value of "+key, all[2])
 		}
 		s := all[0].Stats()
 		require.EqualValues(t, 3, s.Gets)
@@ -149,12 +150,12 @@ func TestCacheStats(t *testing.T) {
 
 // Replicas answer for what they hold, and do not load what they do not.
 func TestManyAreReadFromReplicas(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		var mu sync.Mutex
 		loads := make(map[string]int)
-		all := caches(t, c, peercache.Options[string]{ReadReplicas: true, LoadMany: func(_ context.Context, keys []string) (map[string]string, error) {
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true, LoadMany: func(_ context.Context, keys []string) (map[string]string, error) {
 			mu.Lock()
 			defer mu.Unlock()
 			values := make(map[string]string)
@@ -164,7 +165,7 @@ func TestManyAreReadFromReplicas(t *testing.T) {
 			}
 			return values, nil
 		}})
-		keys := keysOf(c, 100, 0, 1)
+		keys := clustertest.KeysOf(c, 100, 0, 1)
 		ask := func() {
 			got, err := all[2].GetMany(ctx, keys)
 			require.NoError(t, err)

@@ -1,4 +1,4 @@
-package test
+package load_test
 
 import (
 	"fmt"
@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -31,12 +32,12 @@ func TestOwnersChangeUnderALoad(t *testing.T) {
 		{"a node leaves", leaves, 400 * time.Millisecond},
 	} {
 		t.Run(fmt.Sprint(tc.name, ", loads take ", tc.takes), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				const count = 100
 				c := peercachetest.NewCluster(t, 3)
-				src := &source{takes: tc.takes}
-				opts := peercache.Options[string]{Load: src.load}
-				all := caches(t, c, opts)
+				src := &clustertest.Source{Takes: tc.takes}
+				opts := peercache.Options[string]{Load: src.Load}
+				all := clustertest.NewCaches(t, c, opts)
 				var callers sync.WaitGroup
 				ask := func() {
 					for i := range count {
@@ -57,7 +58,7 @@ func TestOwnersChangeUnderALoad(t *testing.T) {
 					ask()
 				}
 				callers.Wait()
-				require.EqualValues(t, count, src.calls.Load())
+				require.EqualValues(t, count, src.Calls.Load())
 			})
 		})
 	}
@@ -66,12 +67,12 @@ func TestOwnersChangeUnderALoad(t *testing.T) {
 // What one node has loaded when another one has long been the key's first owner is there for the
 // next call.
 func TestNextCallFindsWhatAFormerOwnerLoaded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 300
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.DelayAll(100 * time.Microsecond)
-		src := &source{takes: 3 * time.Second}
-		all := caches(t, c, peercache.Options[string]{Load: src.load})
+		src := &clustertest.Source{Takes: 3 * time.Second}
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 		var callers sync.WaitGroup
 		for i := range count {
 			callers.Go(func() {
@@ -84,6 +85,6 @@ func TestNextCallFindsWhatAFormerOwnerLoaded(t *testing.T) {
 		time.Sleep(20 * time.Millisecond)
 		c.Start(3)
 		callers.Wait()
-		require.EqualValues(t, count, src.calls.Load())
+		require.EqualValues(t, count, src.Calls.Load())
 	})
 }

@@ -1,9 +1,8 @@
-package test
+package replication_test
 
 import (
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -17,61 +16,18 @@ import (
 	"github.com/peercache/peercache/internal/engine/replication"
 	"github.com/peercache/peercache/internal/model/protocol"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// disagreements lists the keys of which the owners hold different things.
-func disagreements(c *peercachetest.Cluster) []string {
-	held := make(map[uint64]map[string]string)
-	keys := make(map[string]bool)
-	for _, n := range c.Running() {
-		dump := inside(n).Dump("things")
-		held[n.Self().Incarnation] = dump
-		for key := range dump {
-			keys[key] = true
-		}
-	}
-	var differ []string
-	for _, key := range slices.Sorted(maps.Keys(keys)) {
-		var lines []string
-		owners := c.Running()[0].Owners("things", key)
-		for _, m := range owners {
-			lines = append(lines, held[m.Incarnation][key])
-		}
-		if len(slices.Compact(slices.Clone(lines))) > 1 {
-			differ = append(differ, fmt.Sprintf("%s: %s", key, strings.Join(lines, " | ")))
-		}
-	}
-	return differ
-}
-
-// requireOwnersAgree fails the test unless all owners of every key hold the
-// same. Copies of loads are given the time to arrive.
-func requireOwnersAgree(t *testing.T, c *peercachetest.Cluster) {
-	t.Helper()
-	time.Sleep(200 * time.Millisecond)
-	differ := disagreements(c)
-	require.Empty(t, differ[:min(len(differ), 5)], "%d keys", len(differ))
-}
-
-// requireAll gets a key from all caches.
-func requireAll(t *testing.T, key, want string, all ...*peercache.Cache[string]) {
-	t.Helper()
-	for i, cache := range all {
-		v, err := cache.Get(t.Context(), key)
-		require.NoError(t, err, "cache %d", i)
-		require.Equal(t, want, v, "cache %d", i)
-	}
-}
-
 func TestSetsFromSeveralNodesAtOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		c.Network.DelayAll(time.Millisecond)
 		// Node 2 reaches the primary through the others, or asks another owner.
-		key := keyOf(c, 0, 1)
+		key := clustertest.KeyOf(c, 0, 1)
 		c.Network.Cut(c.Host(2), c.Host(0))
 		var wg sync.WaitGroup
 		for i := range all {
@@ -94,8 +50,8 @@ func TestSetsFromSeveralNodesAtOnce(t *testing.T) {
 		c.Network.HealAll()
 		v, err := all[3].Get(t.Context(), key)
 		require.NoError(t, err)
-		requireAll(t, key, v, all...)
-		require.Equal(t, inside(c.Nodes[0]).Holds("things", key), inside(c.Nodes[1]).Holds("things", key))
+		clustertest.RequireAll(t, key, v, all...)
+		require.Equal(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), clustertest.Inside(c.Nodes[1]).Holds("things", key))
 	})
 }
 
@@ -103,13 +59,13 @@ func TestSetsFromSeveralNodesAtOnce(t *testing.T) {
 func TestWriteGoesPastWhatAnotherOwnerHolds(t *testing.T) {
 	for _, del := range []bool{false, true} {
 		t.Run(fmt.Sprint("deleted ", del), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1)
-				like := keyOf(c, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1)
+				like := clustertest.KeyOf(c, 1)
 				require.NoError(t, all[1].Set(t.Context(), like, "planted"))
-				inside(c.Nodes[1]).Plant("things", key, like, true, 20*time.Second)
+				clustertest.Inside(c.Nodes[1]).Plant("things", key, like, true, 20*time.Second)
 				if del {
 					require.NoError(t, all[2].Delete(t.Context(), key))
 					for _, cache := range all {
@@ -118,9 +74,9 @@ func TestWriteGoesPastWhatAnotherOwnerHolds(t *testing.T) {
 					}
 				} else {
 					require.NoError(t, all[2].Set(t.Context(), key, "new"))
-					requireAll(t, key, "new", all...)
+					clustertest.RequireAll(t, key, "new", all...)
 				}
-				requireOwnersAgree(t, c)
+				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
 	}
@@ -129,11 +85,11 @@ func TestWriteGoesPastWhatAnotherOwnerHolds(t *testing.T) {
 // What keeps a value alive beside a Clear does not bring it through: the first owner of a key clears it, between two decisions
 // about it.
 func TestTouchBesideAClear(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		c.Network.DelayAll(5 * time.Millisecond)
-		key := keyOf(c, 1, 2)
+		key := clustertest.KeyOf(c, 1, 2)
 		for range 20 {
 			require.NoError(t, all[1].Set(t.Context(), key, "before"))
 			cleared := make(chan error, 1)
@@ -159,12 +115,12 @@ func TestTouchBesideAClear(t *testing.T) {
 // A write that waits for an owner which holds something later, and is cleared
 // meanwhile, does not come back.
 func TestClearedWriteIsNotStampedAnew(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
-		key, like := keyOf(c, 0, 1), keyOf(c, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key, like := clustertest.KeyOf(c, 0, 1), clustertest.KeyOf(c, 1)
 		require.NoError(t, all[1].Set(t.Context(), like, "planted"))
-		inside(c.Nodes[1]).Plant("things", key, like, true, 20*time.Second)
+		clustertest.Inside(c.Nodes[1]).Plant("things", key, like, true, 20*time.Second)
 		c.Network.Delay(c.Host(0), c.Host(1), 100*time.Millisecond)
 		written := make(chan error)
 		go func() { written <- all[0].Set(t.Context(), key, "new") }()
@@ -180,34 +136,21 @@ func TestClearedWriteIsNotStampedAnew(t *testing.T) {
 	})
 }
 
-// newSkewedCluster starts nodes whose clocks are off.
-func newSkewedCluster(t *testing.T, skews ...time.Duration) *peercachetest.Cluster {
-	c := peercachetest.NewCluster(t, 0)
-	for i, skew := range skews {
-		c.Network.Host(c.Host(i)).SetSkew(skew)
-	}
-	for i := range skews {
-		c.Start(i)
-	}
-	c.WaitAgree()
-	return c
-}
-
 func TestWritesThroughSlowClocksWin(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := newSkewedCluster(t, -200*time.Millisecond, 200*time.Millisecond, 0)
-		all := caches(t, c, peercache.Options[string]{})
+		c := clustertest.NewSkewedCluster(t, -200*time.Millisecond, 200*time.Millisecond, 0)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for _, owners := range [][]int{{0, 1}, {1, 0}, {2, 0}, {1, 2}} {
-			for i, key := range keysOf(c, 10, owners...) {
+			for i, key := range clustertest.KeysOf(c, 10, owners...) {
 				require.NoError(t, all[1].Set(ctx, key, "one"))
 				require.NoError(t, all[0].Set(ctx, key, "two"))
-				requireAll(t, key, "two", all...)
+				clustertest.RequireAll(t, key, "two", all...)
 				e, ok, err := all[1].LookupEntry(ctx, key)
 				require.NoError(t, err)
 				require.True(t, ok)
 				require.NoError(t, all[0].Set(ctx, key, "three", peercache.IfVersion(e.Version)))
-				requireAll(t, key, "three", all...)
+				clustertest.RequireAll(t, key, "three", all...)
 				require.ErrorIs(t, all[1].Set(ctx, key, "never", peercache.IfVersion(e.Version)), peercache.ErrConflict)
 				require.NoError(t, all[i%3].Delete(ctx, key))
 				for _, cache := range all {
@@ -217,7 +160,7 @@ func TestWritesThroughSlowClocksWin(t *testing.T) {
 				}
 			}
 		}
-		requireOwnersAgree(t, c)
+		clustertest.RequireOwnersAgree(t, c)
 	})
 }
 
@@ -226,10 +169,10 @@ func TestWritesThroughSlowClocksWin(t *testing.T) {
 func TestLateWriteIsRefused(t *testing.T) {
 	for _, skew := range []time.Duration{0, -400 * time.Millisecond} {
 		t.Run(skew.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				c := newSkewedCluster(t, skew, 0, 0, 0)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1)
+			clustertest.Bubble(t, func(t *testing.T) {
+				c := clustertest.NewSkewedCluster(t, skew, 0, 0, 0)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1)
 				require.NoError(t, all[2].Set(t.Context(), key, "first"))
 				c.Network.CutOneWay(c.Host(2), c.Host(0))
 				ctx, cancel := context.WithTimeout(t.Context(), 500*time.Millisecond)
@@ -241,8 +184,8 @@ func TestLateWriteIsRefused(t *testing.T) {
 				time.Sleep(time.Millisecond)
 				c.Network.HealAll()
 				time.Sleep(time.Second)
-				requireAll(t, key, "later", all...)
-				requireOwnersAgree(t, c)
+				clustertest.RequireAll(t, key, "later", all...)
+				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
 	}
@@ -251,11 +194,11 @@ func TestLateWriteIsRefused(t *testing.T) {
 func TestSetWhoseOwnerIsPaused(t *testing.T) {
 	for _, rest := range []time.Duration{0, 10 * time.Second} {
 		t.Run(rest.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 4)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1)
 				require.NoError(t, all[2].Set(ctx, key, "before"))
 				c.Pause(0)
 				began := time.Now()
@@ -263,13 +206,13 @@ func TestSetWhoseOwnerIsPaused(t *testing.T) {
 				t.Log("took", time.Since(began))
 				require.LessOrEqual(t, time.Since(began), 3100*time.Millisecond)
 				require.NoError(t, all[3].Set(ctx, key, "two"))
-				requireAll(t, key, "two", all[1:]...)
+				clustertest.RequireAll(t, key, "two", all[1:]...)
 				time.Sleep(rest)
 				c.Resume(0)
 				c.WaitAgree() // until then the node may not see its co-owner, whom it has lost in its sleep
 				time.Sleep(5 * time.Second)
-				requireAll(t, key, "two", all...)
-				requireOwnersAgree(t, c)
+				clustertest.RequireAll(t, key, "two", all...)
+				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
 	}
@@ -281,17 +224,17 @@ func TestSetWhoseOwnerIsGone(t *testing.T) {
 	} {
 		for _, place := range []int{0, 1} {
 			t.Run(fmt.Sprint(name, " owner ", place), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					ctx := t.Context()
 					c := peercachetest.NewCluster(t, 4)
-					all := caches(t, c, peercache.Options[string]{})
-					for i, key := range keysOf(c, 50, 0, 1) {
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+					for i, key := range clustertest.KeysOf(c, 50, 0, 1) {
 						require.NoError(t, all[i%4].Set(ctx, key, "before"))
 					}
 					end(c, place)
 					living := append(slices.Clone(all[:place]), all[place+1:]...)
 					var wg sync.WaitGroup
-					for i, key := range keysOf(c, 50, 0, 1) {
+					for i, key := range clustertest.KeysOf(c, 50, 0, 1) {
 						wg.Go(func() {
 							began := time.Now()
 							if err := living[i%3].Set(ctx, key, "after"); err != nil {
@@ -308,7 +251,7 @@ func TestSetWhoseOwnerIsGone(t *testing.T) {
 					}
 					wg.Wait()
 					c.WaitAgree()
-					requireOwnersAgree(t, c)
+					clustertest.RequireOwnersAgree(t, c)
 				})
 			})
 		}
@@ -319,10 +262,10 @@ func TestPartialWrite(t *testing.T) {
 	for _, from := range []int{0, 3} {
 		for _, left := range []time.Duration{100 * time.Millisecond, 210 * time.Millisecond, time.Second} {
 			t.Run(fmt.Sprint("from node ", from, " within ", left), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
-					all := caches(t, c, peercache.Options[string]{})
-					key := keyOf(c, 0, 1, 2)
+					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+					key := clustertest.KeyOf(c, 0, 1, 2)
 					require.NoError(t, all[from].Set(t.Context(), key, "before"))
 					silence(c, 1, 0, 2, 3)
 					ctx, cancel := context.WithTimeout(t.Context(), left)
@@ -333,11 +276,11 @@ func TestPartialWrite(t *testing.T) {
 					require.ErrorIs(t, err, peercache.ErrPartialWrite)
 					require.Len(t, partial.Missing, 1)
 					require.Equal(t, "node-1", partial.Missing[0].Name)
-					requireAll(t, key, "after", all[0])
+					clustertest.RequireAll(t, key, "after", all[0])
 					c.Network.HealAll()
 					time.Sleep(5 * time.Second)
-					requireAll(t, key, "after", all...)
-					requireOwnersAgree(t, c)
+					clustertest.RequireAll(t, key, "after", all...)
+					clustertest.RequireOwnersAgree(t, c)
 				})
 			})
 		}
@@ -356,10 +299,10 @@ func TestWriteIsSentOnce(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1, 2)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1, 2)
 				require.NoError(t, all[3].Set(t.Context(), key, "before"))
 				trouble(c)
 				sent := func() int64 { return c.Network.Bytes(c.Host(0), c.Host(2)) }
@@ -398,23 +341,23 @@ func TestWriteDuringLoad(t *testing.T) {
 		for _, many := range []bool{false, true} {
 			for writer := range 3 {
 				t.Run(fmt.Sprint(name, " on ", writer, ", many ", many), func(t *testing.T) {
-					bubble(t, func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
 						ctx := t.Context()
-						src := &source{takes: 300 * time.Millisecond}
-						src.set("old")
+						src := &clustertest.Source{Takes: 300 * time.Millisecond}
+						src.Set("old")
 						c := peercachetest.NewCluster(t, 3)
-						opts := peercache.Options[string]{Load: src.load, NearTTL: time.Millisecond}
+						opts := peercache.Options[string]{Load: src.Load, NearTTL: time.Millisecond}
 						if many {
 							opts.LoadMany = func(ctx context.Context, keys []string) (map[string]string, error) {
 								values := make(map[string]string)
 								for _, key := range keys {
-									values[key], _ = src.load(ctx, key)
+									values[key], _ = src.Load(ctx, key)
 								}
 								return values, nil
 							}
 						}
-						all := caches(t, c, opts)
-						key := keyOf(c, 0, 1)
+						all := clustertest.NewCaches(t, c, opts)
+						key := clustertest.KeyOf(c, 0, 1)
 						var wg sync.WaitGroup
 						for i := range 6 {
 							wg.Go(func() {
@@ -431,17 +374,17 @@ func TestWriteDuringLoad(t *testing.T) {
 							})
 						}
 						time.Sleep(100 * time.Millisecond)
-						src.set("new")
+						src.Set("new")
 						require.NoError(t, write(ctx, all[writer], key))
-						getAll(t, 30, key, "new", all...)
+						clustertest.GetAll(t, 30, key, "new", all...)
 						wg.Wait()
-						require.LessOrEqual(t, src.calls.Load(), int64(2))
+						require.LessOrEqual(t, src.Calls.Load(), int64(2))
 						time.Sleep(time.Second)
-						require.NotContains(t, inside(c.Nodes[0]).Holds("things", key), "old")
-						require.NotContains(t, inside(c.Nodes[1]).Holds("things", key), "old")
-						getAll(t, 30, key, "new", all...)
-						requireOwnersAgree(t, c)
-						require.LessOrEqual(t, src.calls.Load(), int64(2))
+						require.NotContains(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), "old")
+						require.NotContains(t, clustertest.Inside(c.Nodes[1]).Holds("things", key), "old")
+						clustertest.GetAll(t, 30, key, "new", all...)
+						clustertest.RequireOwnersAgree(t, c)
+						require.LessOrEqual(t, src.Calls.Load(), int64(2))
 					})
 				})
 			}
@@ -451,38 +394,38 @@ func TestWriteDuringLoad(t *testing.T) {
 
 // The same for a load that is lent, whose owner learns of the value later.
 func TestWriteDuringLentLoad(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		src := &source{takes: 300 * time.Millisecond}
-		src.set("old")
+		src := &clustertest.Source{Takes: 300 * time.Millisecond}
+		src.Set("old")
 		c := peercachetest.NewCluster(t, 3)
-		key := keyOf(c, 0, 1)
-		only := newCache(t, c.Nodes[2], peercache.Options[string]{Load: src.load})
+		key := clustertest.KeyOf(c, 0, 1)
+		only := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: src.Load})
 		var wg sync.WaitGroup
 		wg.Go(func() { only.Get(ctx, key) })
 		time.Sleep(100 * time.Millisecond)
-		src.set("new")
+		src.Set("new")
 		require.NoError(t, only.Delete(ctx, key))
-		getAll(t, 10, key, "new", only)
+		clustertest.GetAll(t, 10, key, "new", only)
 		wg.Wait()
 		time.Sleep(time.Second)
-		getAll(t, 10, key, "new", only)
-		require.NotContains(t, inside(c.Nodes[0]).Holds("things", key), "old")
-		require.EqualValues(t, 2, src.calls.Load())
+		clustertest.GetAll(t, 10, key, "new", only)
+		require.NotContains(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), "old")
+		require.EqualValues(t, 2, src.Calls.Load())
 	})
 }
 
 func TestValueThatIsLarge(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 30 })
-		all := caches(t, c, peercache.Options[string]{Codec: text{}})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Codec: text{}})
 		for i := range 100 {
 			require.NoError(t, all[0].Set(ctx, fmt.Sprint(i), "small"))
 		}
 		large := strings.Repeat("0123456789abcdef", 1<<20)
-		key := keyOf(c, 0, 1)
+		key := clustertest.KeyOf(c, 0, 1)
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			for i, cache := range all {
@@ -510,19 +453,19 @@ func TestValueThatIsLarge(t *testing.T) {
 			require.NoError(t, err)
 			require.Len(t, v, len(large)-2)
 		}
-		require.Equal(t, inside(c.Nodes[0]).Holds("things", key), inside(c.Nodes[1]).Holds("things", key))
+		require.Equal(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), clustertest.Inside(c.Nodes[1]).Holds("things", key))
 	})
 }
 
 func TestKeysOfAllKinds(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		long := strings.Repeat("k", protocol.MaxKeyBytes)
 		for _, key := range []string{"", "\x00", "a\x00b", "\xff\xfe", "ключ", long} {
 			require.NoError(t, all[0].Set(ctx, key, "value"))
-			requireAll(t, key, "value", all...)
+			clustertest.RequireAll(t, key, "value", all...)
 			for _, cache := range all {
 				got, err := cache.GetMany(ctx, []string{key, "absent"})
 				require.NoError(t, err)
@@ -533,7 +476,7 @@ func TestKeysOfAllKinds(t *testing.T) {
 				require.Equal(t, "value", e.Value)
 			}
 			require.NoError(t, all[1].Update(ctx, key, func(old string, ok bool) (string, error) { return old + "!", nil }))
-			requireAll(t, key, "value!", all...)
+			clustertest.RequireAll(t, key, "value!", all...)
 			require.NoError(t, all[2].Delete(ctx, key))
 			for _, cache := range all {
 				_, err := cache.Get(ctx, key)
@@ -565,14 +508,14 @@ func (text) Decode(data []byte) (string, error)          { return string(data), 
 
 // A connection that has just broken says nothing of its owner: the next request makes a new one.
 func TestSetJustAfterAConnectionBroke(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		client := c.StartClient()
-		cache := newCache(t, client, peercache.Options[string]{})
+		cache := clustertest.NewCache(t, client, peercache.Options[string]{})
 		for range 10 {
 			require.NoError(t, cache.Set(t.Context(), "k", "before"))
 			time.Sleep(time.Second)
-			inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Calls.Live.Load().Abort(nil)
+			clustertest.Inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Calls.Live.Load().Abort(nil)
 			began := time.Now()
 			require.NoError(t, cache.Set(t.Context(), "k", "after"))
 			require.Zero(t, time.Since(began))
@@ -582,10 +525,10 @@ func TestSetJustAfterAConnectionBroke(t *testing.T) {
 
 // Writes to an owner that is silent keep their places among the requests under way.
 func TestWritesUnderWayAreBounded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		client := c.StartClient()
-		cache := newCache(t, client, peercache.Options[string]{})
+		cache := clustertest.NewCache(t, client, peercache.Options[string]{})
 		require.NoError(t, cache.Set(t.Context(), "k", "v"))
 		c.Pause(0)
 		var wg sync.WaitGroup
@@ -593,7 +536,7 @@ func TestWritesUnderWayAreBounded(t *testing.T) {
 			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v")) })
 		}
 		time.Sleep(2 * replication.Patience)
-		require.EqualValues(t, peer.MaxCallsPerPeer, inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Gate.Inside())
+		require.EqualValues(t, peer.MaxCallsPerPeer, clustertest.Inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Gate.Inside())
 		c.Resume(0)
 		wg.Wait()
 	})

@@ -1,11 +1,10 @@
-package test
+package load_test
 
 import (
 	"context"
 	"errors"
 	"fmt"
 	"runtime"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -14,86 +13,18 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
-
-// Owners returns the numbers of the nodes that own a key, the primary first,
-// as the first running node sees it.
-func ownersOf(c *peercachetest.Cluster, key string) []int {
-	var numbers []int
-	for _, m := range c.Running()[0].Owners("things", key) {
-		numbers = append(numbers, slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
-			return n.Self().Incarnation == m.Incarnation
-		}))
-	}
-	return numbers
-}
-
-// keysOf returns keys whose first owners are the given nodes, in that order.
-func keysOf(c *peercachetest.Cluster, count int, owners ...int) []string {
-	var keys []string
-	for i := 0; len(keys) < count; i++ {
-		key := fmt.Sprint("key-", i)
-		if all := ownersOf(c, key); len(all) >= len(owners) && slices.Equal(all[:len(owners)], owners) {
-			keys = append(keys, key)
-		}
-	}
-	return keys
-}
-
-func keyOf(c *peercachetest.Cluster, owners ...int) string { return keysOf(c, 1, owners...)[0] }
-
-// A source is where a loader gets its values from. It counts.
-type source struct {
-	takes   time.Duration // of each load
-	calls   atomic.Int64
-	running atomic.Int64
-	stopped atomic.Int64 // loads whose context ended first
-	value   atomic.Pointer[string]
-}
-
-func (s *source) load(ctx context.Context, key string) (string, error) {
-	s.calls.Add(1)
-	s.running.Add(1)
-	defer s.running.Add(-1)
-	value := "value of " + key
-	if v := s.value.Load(); v != nil {
-		value = *v
-	}
-	select {
-	case <-time.After(s.takes):
-		return value, nil
-	case <-ctx.Done():
-		s.stopped.Add(1)
-		return "", ctx.Err()
-	}
-}
-
-func (s *source) set(v string) { s.value.Store(&v) }
-
-// getAll lets callers get a key from caches by turns, all at once.
-func getAll(t *testing.T, callers int, key, want string, all ...*peercache.Cache[string]) {
-	t.Helper()
-	var wg sync.WaitGroup
-	for i := range callers {
-		wg.Go(func() {
-			v, err := all[i%len(all)].Get(t.Context(), key)
-			if err != nil || v != want {
-				t.Errorf("Get %q: %q, %v", key, v, err)
-			}
-		})
-	}
-	wg.Wait()
-}
 
 // Callers that keep coming on members that do not own the key, while it is
 // being loaded, share the load.
 func TestKeyHotOnOthersIsLoadedOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: 100 * time.Millisecond}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: 100 * time.Millisecond}
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{Load: src.load})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+		key := clustertest.KeyOf(c, 0, 1)
 		var wg sync.WaitGroup
 		for range 50 {
 			for _, i := range []int{2, 3} {
@@ -108,18 +39,18 @@ func TestKeyHotOnOthersIsLoadedOnce(t *testing.T) {
 			time.Sleep(3 * time.Millisecond)
 		}
 		wg.Wait()
-		require.EqualValues(t, 1, src.calls.Load())
+		require.EqualValues(t, 1, src.Calls.Load())
 	})
 }
 
 func TestCallerWhoGivesUpLeavesAlone(t *testing.T) {
 	for _, at := range []string{"primary", "replica", "other"} {
 		t.Run(at, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				src := &source{takes: time.Second}
+			clustertest.Bubble(t, func(t *testing.T) {
+				src := &clustertest.Source{Takes: time.Second}
 				c := peercachetest.NewCluster(t, 3)
-				all := caches(t, c, peercache.Options[string]{Load: src.load})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+				key := clustertest.KeyOf(c, 0, 1)
 				first := all[map[string]int{"primary": 0, "replica": 1, "other": 2}[at]]
 
 				ctx, cancel := context.WithCancel(t.Context())
@@ -130,15 +61,15 @@ func TestCallerWhoGivesUpLeavesAlone(t *testing.T) {
 				}()
 				time.Sleep(100 * time.Millisecond)
 				var wg sync.WaitGroup
-				wg.Go(func() { getAll(t, 30, key, "value of "+key, all...) })
+				wg.Go(func() { clustertest.GetAll(t, 30, key, "value of "+key, all...) })
 				time.Sleep(100 * time.Millisecond)
 				began := time.Now()
 				cancel()
 				require.ErrorIs(t, <-gaveUp, context.Canceled)
 				require.Zero(t, time.Since(began), "who gives up waits for nothing")
 				wg.Wait()
-				require.EqualValues(t, 1, src.calls.Load())
-				require.Zero(t, src.stopped.Load())
+				require.EqualValues(t, 1, src.Calls.Load())
+				require.Zero(t, src.Stopped.Load())
 			})
 		})
 	}
@@ -149,17 +80,17 @@ func TestCallerWhoGivesUpLeavesAlone(t *testing.T) {
 func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
 	for _, lent := range []bool{false, true} {
 		t.Run(fmt.Sprint("lent ", lent), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				src := &source{takes: time.Minute}
+			clustertest.Bubble(t, func(t *testing.T) {
+				src := &clustertest.Source{Takes: time.Minute}
 				c := peercachetest.NewCluster(t, 3)
-				opts := peercache.Options[string]{Load: src.load, LoadTimeout: time.Hour}
+				opts := peercache.Options[string]{Load: src.Load, LoadTimeout: time.Hour}
 				var all []*peercache.Cache[string]
 				if lent {
-					all = append(all, newCache(t, c.Nodes[2], opts))
+					all = append(all, clustertest.NewCache(t, c.Nodes[2], opts))
 				} else {
-					all = caches(t, c, opts)
+					all = clustertest.NewCaches(t, c, opts)
 				}
-				key := keyOf(c, 0, 1)
+				key := clustertest.KeyOf(c, 0, 1)
 				ctx, cancel := context.WithCancel(t.Context())
 				var wg sync.WaitGroup
 				for _, cache := range all {
@@ -172,28 +103,28 @@ func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
 					}
 				}
 				time.Sleep(time.Second)
-				require.EqualValues(t, 1, src.running.Load())
+				require.EqualValues(t, 1, src.Running.Load())
 				cancel()
 				wg.Wait()
 				time.Sleep(time.Minute)
-				require.Zero(t, src.stopped.Load())
+				require.Zero(t, src.Stopped.Load())
 				for _, n := range c.Nodes {
-					require.Zero(t, inside(n).FlightsUnderWay())
+					require.Zero(t, clustertest.Inside(n).FlightsUnderWay())
 				}
 
-				getAll(t, 3, key, "value of "+key, all...)
-				require.EqualValues(t, 1, src.calls.Load())
+				clustertest.GetAll(t, 3, key, "value of "+key, all...)
+				require.EqualValues(t, 1, src.Calls.Load())
 			})
 		})
 	}
 }
 
 func TestLoadTimeout(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: time.Minute}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: src.load, LoadTimeout: 2 * time.Second})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, LoadTimeout: 2 * time.Second})
+		key := clustertest.KeyOf(c, 0, 1)
 		for _, cache := range all {
 			began := time.Now()
 			_, err := cache.Get(t.Context(), key)
@@ -205,12 +136,12 @@ func TestLoadTimeout(t *testing.T) {
 }
 
 func TestLoaderThatDoesNotHeedItsContext(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		wedged := make(chan struct{})
 		t.Cleanup(func() { close(wedged) })
 		var calls atomic.Int64
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			LoadTimeout: time.Second,
 			Load: func(ctx context.Context, key string) (string, error) {
 				if calls.Add(1) == 1 {
@@ -219,13 +150,13 @@ func TestLoaderThatDoesNotHeedItsContext(t *testing.T) {
 				return "fine", nil
 			},
 		})
-		key := keyOf(c, 0, 1)
+		key := clustertest.KeyOf(c, 0, 1)
 		began := time.Now()
 		_, err := all[2].Get(t.Context(), key)
 		require.ErrorIs(t, err, peercache.ErrLoad)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Less(t, time.Since(began), 1200*time.Millisecond)
-		getAll(t, 30, key, "fine", all...)
+		clustertest.GetAll(t, 30, key, "fine", all...)
 	})
 }
 
@@ -233,7 +164,7 @@ func TestLoaderThatDoesNotReturn(t *testing.T) {
 	for name, end := range map[string]func(){"panic": func() { panic("oops") }, "Goexit": runtime.Goexit} {
 		for _, many := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, ", many ", many), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					var broken atomic.Bool
 					opts := peercache.Options[string]{
 						Load: func(ctx context.Context, key string) (string, error) {
@@ -256,8 +187,8 @@ func TestLoaderThatDoesNotReturn(t *testing.T) {
 						}
 					}
 					c := peercachetest.NewCluster(t, 3)
-					all := caches(t, c, opts)
-					key := keyOf(c, 0, 1)
+					all := clustertest.NewCaches(t, c, opts)
+					key := clustertest.KeyOf(c, 0, 1)
 					broken.Store(true)
 					for _, cache := range all {
 						_, err := cache.Get(t.Context(), key)
@@ -269,7 +200,7 @@ func TestLoaderThatDoesNotReturn(t *testing.T) {
 						require.Len(t, keys.Errs, 2)
 					}
 					broken.Store(false)
-					getAll(t, 30, key, "fine", all...)
+					clustertest.GetAll(t, 30, key, "fine", all...)
 				})
 			})
 		}
@@ -277,11 +208,11 @@ func TestLoaderThatDoesNotReturn(t *testing.T) {
 }
 
 func TestLoadsContextCarriesTheFirstCallersValues(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		type contextKey struct{}
 		var seen atomic.Value
 		c := peercachetest.NewCluster(t, 2)
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Load: func(ctx context.Context, key string) (string, error) {
 				if v := ctx.Value(contextKey{}); v != nil {
 					seen.Store(v)
@@ -292,7 +223,7 @@ func TestLoadsContextCarriesTheFirstCallersValues(t *testing.T) {
 			},
 		})
 		ctx := context.WithValue(t.Context(), contextKey{}, "first")
-		_, err := all[0].Get(ctx, keyOf(c, 0))
+		_, err := all[0].Get(ctx, clustertest.KeyOf(c, 0))
 		require.NoError(t, err)
 		require.Equal(t, "first", seen.Load())
 	})
@@ -303,31 +234,31 @@ func TestLoadsContextCarriesTheFirstCallersValues(t *testing.T) {
 func TestCacheThatOneProcessKnows(t *testing.T) {
 	for _, client := range []bool{false, true} {
 		t.Run(fmt.Sprint("client ", client), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				src := &source{takes: 50 * time.Millisecond}
+				src := &clustertest.Source{Takes: 50 * time.Millisecond}
 				c := peercachetest.NewCluster(t, 3)
 				n := c.Nodes[0]
 				if client {
 					n = c.StartClient()
 					require.NoError(t, n.WaitReady(ctx))
 				}
-				only := newCache(t, n, peercache.Options[string]{Load: src.load})
+				only := clustertest.NewCache(t, n, peercache.Options[string]{Load: src.Load})
 				for i := range 20 {
 					key := fmt.Sprint(i)
-					getAll(t, 10, key, "value of "+key, only)
-					require.EqualValues(t, i+1, src.calls.Load())
+					clustertest.GetAll(t, 10, key, "value of "+key, only)
+					require.EqualValues(t, i+1, src.Calls.Load())
 				}
 				time.Sleep(100 * time.Millisecond)
 				for i := range 20 {
 					key := fmt.Sprint(i)
-					for _, owner := range ownersOf(c, key) {
-						require.Contains(t, inside(c.Nodes[owner]).Holds("things", key), "value of "+key)
+					for _, owner := range clustertest.OwnersOf(c, key) {
+						require.Contains(t, clustertest.Inside(c.Nodes[owner]).Holds("things", key), "value of "+key)
 					}
 					require.NoError(t, only.Set(ctx, key, "set"))
-					getAll(t, 10, key, "set", only)
+					clustertest.GetAll(t, 10, key, "set", only)
 				}
-				require.EqualValues(t, 20, src.calls.Load())
+				require.EqualValues(t, 20, src.Calls.Load())
 			})
 		})
 	}
@@ -335,31 +266,31 @@ func TestCacheThatOneProcessKnows(t *testing.T) {
 
 // While New was not called on the owner yet, of many askers one loads.
 func TestOwnerLendsTheLoadToOneAsker(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: 200 * time.Millisecond}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: 200 * time.Millisecond}
 		c := peercachetest.NewCluster(t, 5)
-		key := keyOf(c, 0, 1)
+		key := clustertest.KeyOf(c, 0, 1)
 		var all []*peercache.Cache[string]
 		for _, i := range []int{1, 2, 3, 4} {
-			all = append(all, newCache(t, c.Nodes[i], peercache.Options[string]{Load: src.load}))
+			all = append(all, clustertest.NewCache(t, c.Nodes[i], peercache.Options[string]{Load: src.Load}))
 		}
 		var wg sync.WaitGroup
-		wg.Go(func() { getAll(t, 100, key, "value of "+key, all...) })
+		wg.Go(func() { clustertest.GetAll(t, 100, key, "value of "+key, all...) })
 		time.Sleep(100 * time.Millisecond)
-		late := newCache(t, c.Nodes[0], peercache.Options[string]{Load: src.load})
-		getAll(t, 10, key, "value of "+key, late)
+		late := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{Load: src.Load})
+		clustertest.GetAll(t, 10, key, "value of "+key, late)
 		wg.Wait()
-		require.EqualValues(t, 1, src.calls.Load())
+		require.EqualValues(t, 1, src.Calls.Load())
 	})
 }
 
 func TestLenderDiesInTheMiddleOfTheLoad(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: time.Second}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: time.Second}
 		c := peercachetest.NewCluster(t, 4)
-		key := keyOf(c, 0, 1)
-		lender := newCache(t, c.Nodes[2], peercache.Options[string]{Load: src.load})
-		other := newCache(t, c.Nodes[3], peercache.Options[string]{Load: src.load})
+		key := clustertest.KeyOf(c, 0, 1)
+		lender := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: src.Load})
+		other := clustertest.NewCache(t, c.Nodes[3], peercache.Options[string]{Load: src.Load})
 		var wg sync.WaitGroup
 		wg.Go(func() {
 			_, err := lender.Get(t.Context(), key)
@@ -368,27 +299,27 @@ func TestLenderDiesInTheMiddleOfTheLoad(t *testing.T) {
 			}
 		})
 		time.Sleep(100 * time.Millisecond)
-		wg.Go(func() { getAll(t, 10, key, "value of "+key, other) })
+		wg.Go(func() { clustertest.GetAll(t, 10, key, "value of "+key, other) })
 		time.Sleep(100 * time.Millisecond)
-		require.EqualValues(t, 1, src.calls.Load())
+		require.EqualValues(t, 1, src.Calls.Load())
 		c.Kill(2)
 		wg.Wait()
-		require.EqualValues(t, 2, src.calls.Load())
-		require.EqualValues(t, 1, src.stopped.Load())
+		require.EqualValues(t, 2, src.Calls.Load())
+		require.EqualValues(t, 1, src.Stopped.Load())
 	})
 }
 
 func TestOwnerThatLoadsIsWaitedFor(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: 5 * time.Second}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: 5 * time.Second}
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: src.load})
-		getAll(t, 30, keyOf(c, 0, 1), "value of "+keyOf(c, 0, 1), all...)
-		require.EqualValues(t, 1, src.calls.Load())
-		got, err := all[2].GetMany(t.Context(), append(keysOf(c, 3, 1, 0), keyOf(c, 0, 2)))
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+		clustertest.GetAll(t, 30, clustertest.KeyOf(c, 0, 1), "value of "+clustertest.KeyOf(c, 0, 1), all...)
+		require.EqualValues(t, 1, src.Calls.Load())
+		got, err := all[2].GetMany(t.Context(), append(clustertest.KeysOf(c, 3, 1, 0), clustertest.KeyOf(c, 0, 2)))
 		require.NoError(t, err)
 		require.Len(t, got, 4)
-		require.EqualValues(t, 5, src.calls.Load())
+		require.EqualValues(t, 5, src.Calls.Load())
 	})
 }
 
@@ -397,20 +328,20 @@ func TestOwnerDiesWhileItLoads(t *testing.T) {
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish, "paused": (*peercachetest.Cluster).Pause,
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				src := &source{takes: 2 * time.Second}
+			clustertest.Bubble(t, func(t *testing.T) {
+				src := &clustertest.Source{Takes: 2 * time.Second}
 				c := peercachetest.NewCluster(t, 4)
-				all := caches(t, c, peercache.Options[string]{Load: src.load})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+				key := clustertest.KeyOf(c, 0, 1)
 				var wg sync.WaitGroup
-				wg.Go(func() { getAll(t, 60, key, "value of "+key, all[1:]...) })
+				wg.Go(func() { clustertest.GetAll(t, 60, key, "value of "+key, all[1:]...) })
 				time.Sleep(500 * time.Millisecond)
 				end(c, 0)
 				wg.Wait()
-				require.EqualValues(t, 2, src.calls.Load())
+				require.EqualValues(t, 2, src.Calls.Load())
 				time.Sleep(100 * time.Millisecond)
-				getAll(t, 60, key, "value of "+key, all[1:]...)
-				require.EqualValues(t, 2, src.calls.Load())
+				clustertest.GetAll(t, 60, key, "value of "+key, all[1:]...)
+				require.EqualValues(t, 2, src.Calls.Load())
 			})
 		})
 	}
@@ -419,24 +350,24 @@ func TestOwnerDiesWhileItLoads(t *testing.T) {
 // A connection that broke says nothing about the process at its other end: the
 // request is made again, and finds the load that it began.
 func TestConnectionBreaksUnderALoad(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: time.Second}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: time.Second}
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: src.load})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+		key := clustertest.KeyOf(c, 0, 1)
 		for _, asker := range []int{1, 2} { // a replica, and one that owns nothing of it
-			before := src.calls.Load()
+			before := src.Calls.Load()
 			var wg sync.WaitGroup
 			began := time.Now()
-			wg.Go(func() { getAll(t, 30, key, "value of "+key, all[asker]) })
+			wg.Go(func() { clustertest.GetAll(t, 30, key, "value of "+key, all[asker]) })
 			for range 3 {
 				time.Sleep(200 * time.Millisecond)
-				inside(c.Nodes[asker]).Disconnect()
+				clustertest.Inside(c.Nodes[asker]).Disconnect()
 			}
 			wg.Wait()
 			require.Equal(t, time.Second, time.Since(began).Round(100*time.Millisecond))
-			require.EqualValues(t, before+1, src.calls.Load())
-			require.Zero(t, src.stopped.Load())
+			require.EqualValues(t, before+1, src.Calls.Load())
+			require.Zero(t, src.Stopped.Load())
 			require.NoError(t, all[0].Delete(t.Context(), key))
 		}
 	})
@@ -444,27 +375,27 @@ func TestConnectionBreaksUnderALoad(t *testing.T) {
 
 // A load whose only caller has died runs until LoadTimeout.
 func TestLoadOutlivesItsCaller(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: time.Minute}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: src.load})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+		key := clustertest.KeyOf(c, 0, 1)
 		go all[2].Get(context.Background(), key)
 		time.Sleep(time.Second)
 		c.Kill(2)
 		time.Sleep(28 * time.Second)
-		require.Zero(t, src.stopped.Load())
+		require.Zero(t, src.Stopped.Load())
 		time.Sleep(2 * time.Second)
-		require.EqualValues(t, 1, src.calls.Load())
-		require.EqualValues(t, 1, src.stopped.Load())
+		require.EqualValues(t, 1, src.Calls.Load())
+		require.EqualValues(t, 1, src.Stopped.Load())
 	})
 }
 
 // Coalesced counts those that shared a load, not the one that began it.
 func TestCoalescedCallersAreCounted(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		cache := newCache(t, c.Nodes[0], peercache.Options[string]{
+		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{
 			Load: func(_ context.Context, key string) (string, error) {
 				time.Sleep(50 * time.Millisecond)
 				return "value of " + key, nil
@@ -472,13 +403,13 @@ func TestCoalescedCallersAreCounted(t *testing.T) {
 		})
 		var callers sync.WaitGroup
 		for range 10 {
-			callers.Go(func() { requireAll(t, "key", "value of key", cache) })
+			callers.Go(func() { clustertest.RequireAll(t, "key", "value of key", cache) })
 		}
 		callers.Wait()
 		s := cache.Stats()
 		require.EqualValues(t, 1, s.Loads)
 		require.EqualValues(t, 9, s.Coalesced)
-		requireAll(t, "alone", "value of alone", cache)
+		clustertest.RequireAll(t, "alone", "value of alone", cache)
 		require.EqualValues(t, 9, cache.Stats().Coalesced)
 	})
 }

@@ -1,4 +1,4 @@
-package test
+package membership_test
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -35,7 +36,7 @@ func seed(t *testing.T, n *peercache.Node, addr string) peercache.SeedStats {
 }
 
 func TestSeedThatIsThereLater(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, seeds(map[int][]string{1: {"10.0.0.1:7600"}}))
 		require.Equal(t, "10.0.0.1:7600", c.Addr(0))
 
@@ -47,7 +48,7 @@ func TestSeedThatIsThereLater(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		c.Start(0) // it knows no other and waits to be found
-		require.LessOrEqual(t, c.WaitAgree(), seedsRound)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.SeedsRound)
 		s = seed(t, early, c.Addr(0))
 		require.NoError(t, s.Err)
 		require.WithinDuration(t, time.Now(), s.LastContact, time.Second)
@@ -55,7 +56,7 @@ func TestSeedThatIsThereLater(t *testing.T) {
 }
 
 func TestSeedThatHangsAtFirst(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		c.Network.Cut(c.Host(0), c.Host(1))
 		began := time.Now()
@@ -70,7 +71,7 @@ func TestSeedThatHangsAtFirst(t *testing.T) {
 }
 
 func TestWaitReadyWaitsForTheFirstRound(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		defer nw.Close()
 		nw.Host("10.0.0.2").Vanish()
@@ -93,7 +94,7 @@ func TestWaitReadyWaitsForTheFirstRound(t *testing.T) {
 }
 
 func TestStartWaitsForManyHangingSeedsNoLongerThanOneRound(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) {
 			cfg.Join = nil
 			for i := range 200 {
@@ -111,7 +112,7 @@ func TestStartWaitsForManyHangingSeedsNoLongerThanOneRound(t *testing.T) {
 }
 
 func TestDiscoverFailsThenErrsThenIsRight(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		errDiscover := errors.New("the registry is down")
 		var phase atomic.Int32
 		var c *peercachetest.Cluster
@@ -137,16 +138,16 @@ func TestDiscoverFailsThenErrsThenIsRight(t *testing.T) {
 		require.Empty(t, late.Stats().Seeds)
 
 		phase.Store(1)
-		time.Sleep(seedsRound)
+		time.Sleep(clustertest.SeedsRound)
 		require.NoError(t, late.Stats().DiscoverErr)
 		require.ErrorIs(t, seed(t, late, "10.0.9.9:7600").Err, syscall.ECONNREFUSED)
 		require.Len(t, late.Members(), 1)
 
 		phase.Store(2)
-		require.LessOrEqual(t, c.WaitAgree(), seedsRound)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.SeedsRound)
 
 		phase.Store(0)
-		time.Sleep(2 * seedsRound)
+		time.Sleep(2 * clustertest.SeedsRound)
 		require.Error(t, late.Stats().DiscoverErr)
 		require.Equal(t, c.Addr(0), late.Stats().Seeds[0].Addr, "an error keeps what it said before")
 		require.NoError(t, late.Stats().Seeds[0].Err)
@@ -155,7 +156,7 @@ func TestDiscoverFailsThenErrsThenIsRight(t *testing.T) {
 
 func TestDiscoverThatPanicsOrHangs(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var phase atomic.Int32
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			if i == 0 {
@@ -192,7 +193,7 @@ func TestDiscoverThatPanicsOrHangs(t *testing.T) {
 }
 
 func TestNodesWithDiscoverOnly(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 			join := cfg.Join
 			cfg.Join = nil
@@ -201,12 +202,12 @@ func TestNodesWithDiscoverOnly(t *testing.T) {
 		c.Kill(1)
 		c.WaitAgree()
 		c.Start(1)
-		require.LessOrEqual(t, c.WaitAgree(), joinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
 	})
 }
 
 func TestSeedNameThatMeansNothingAtFirst(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const name = "cache.test:7600"
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) { cfg.Join = []string{name} })
 		c.StartTogether(0, 1, 2)
@@ -219,20 +220,20 @@ func TestSeedNameThatMeansNothingAtFirst(t *testing.T) {
 		c.Network.SetName("cache.test", c.Hosts(0)...)
 		require.LessOrEqual(t, c.WaitAgree(), 3*time.Second, "node 0 is in the name, so the others find it")
 		c.Network.SetName("cache.test", c.Hosts(0, 1, 2)...)
-		time.Sleep(seedsRound)
+		time.Sleep(clustertest.SeedsRound)
 		for _, n := range c.Nodes {
 			require.NoError(t, seed(t, n, name).Err)
 		}
 
 		c.Network.SetName("cache.test")
-		time.Sleep(seedsRound)
+		time.Sleep(clustertest.SeedsRound)
 		require.Error(t, seed(t, c.Nodes[0], name).Err)
 		require.Zero(t, c.WaitAgree(), "members are not lost with the name")
 	})
 }
 
 func TestSeedNameMeansAllItsAddresses(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const name = "cache.test:7600"
 		c := peercachetest.NewCluster(t, 0, func(i int, cfg *peercache.Config) {
 			cfg.Join = nil
@@ -245,7 +246,7 @@ func TestSeedNameMeansAllItsAddresses(t *testing.T) {
 		c.Network.Host("10.9.0.2").Vanish()
 		c.Network.SetName("cache.test", append(c.Hosts(0, 1, 2), "10.9.0.1", "10.9.0.2")...)
 		c.Start(3)
-		require.LessOrEqual(t, c.WaitAgree(), joinKnown, "the fourth has made them one cluster")
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown, "the fourth has made them one cluster")
 		require.NoError(t, seed(t, c.Nodes[3], name).Err, "one that answers is enough")
 	})
 }
@@ -253,17 +254,17 @@ func TestSeedNameMeansAllItsAddresses(t *testing.T) {
 func TestNodesStartedAtTheSameMoment(t *testing.T) {
 	for _, n := range []int{2, 5} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 0)
-				c.StartTogether(upTo(n)...)
-				require.LessOrEqual(t, c.WaitAgree(), joinKnown)
+				c.StartTogether(clustertest.UpTo(n)...)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
 			})
 		})
 	}
 }
 
 func TestSeedErrors(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		const refuses, hangs, bad = "10.9.0.1:7600", "10.9.0.2:7600", "10.9.0.3"
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
@@ -293,7 +294,7 @@ func TestSeedErrors(t *testing.T) {
 		require.NotZero(t, met)
 		c.Kill(1)
 		c.WaitAgree()
-		time.Sleep(seedsRound + 3*time.Second)
+		time.Sleep(clustertest.SeedsRound + 3*time.Second)
 		gone := seed(t, n, c.Addr(1))
 		require.ErrorIs(t, gone.Err, syscall.ECONNREFUSED)
 		require.False(t, gone.LastContact.Before(met), "when it was last there is kept")
@@ -303,7 +304,7 @@ func TestSeedErrors(t *testing.T) {
 // A node that meets itself under an address that it does not announce has met
 // no stranger.
 func TestOwnAddressUnderAnotherName(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) { cfg.Advertise = "node.test:7600" })
 		c.Network.SetName("node.test", c.Host(0))
 		n := c.Start(0)
@@ -314,7 +315,7 @@ func TestOwnAddressUnderAnotherName(t *testing.T) {
 }
 
 func TestRediscoverAsksAtOnce(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, seeds(map[int][]string{1: {"10.0.0.1:7600"}}))
 		early := c.Start(1)
 		time.Sleep(time.Hour)
@@ -325,10 +326,10 @@ func TestRediscoverAsksAtOnce(t *testing.T) {
 }
 
 func TestPeerThatDoesNotAnswerIsOutOfTime(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Heartbeat.Timeout = 10 * time.Second })
 		c.Network.Host(c.Hosts(1)[0]).Vanish()
-		inside(c.Nodes[0]).Disconnect()
+		clustertest.Inside(c.Nodes[0]).Disconnect()
 		time.Sleep(3 * time.Second)
 		require.ErrorIs(t, c.Nodes[0].Stats().Peers[0].Err, context.DeadlineExceeded)
 	})
@@ -339,7 +340,7 @@ func TestPeerThatDoesNotAnswerIsOutOfTime(t *testing.T) {
 func TestJoinOverALongWay(t *testing.T) {
 	for _, way := range []time.Duration{50 * time.Millisecond, 150 * time.Millisecond} {
 		t.Run(way.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 1)
 				c.Network.DelayAll(way)
 				n := c.Start(1)

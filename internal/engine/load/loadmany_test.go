@@ -1,4 +1,4 @@
-package test
+package load_test
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -81,13 +82,13 @@ func TestLoadManyMax(t *testing.T) {
 		{3, 9000, 0, 1000}, {3, 300, 7, 7},
 	} {
 		t.Run(fmt.Sprintf("%d nodes, %d keys, %d at most", tc.nodes, tc.keys, tc.max), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, tc.nodes)
 				loads := make([]*manyLoads, tc.nodes)
 				var all []*peercache.Cache[string]
 				for i, n := range c.Nodes {
 					loads[i] = &manyLoads{takes: func([]string) time.Duration { return 10 * time.Millisecond }}
-					all = append(all, newCache(t, n, peercache.Options[string]{LoadMany: loads[i].load, LoadManyMax: tc.max}))
+					all = append(all, clustertest.NewCache(t, n, peercache.Options[string]{LoadMany: loads[i].load, LoadManyMax: tc.max}))
 				}
 				keys := numbered(tc.keys)
 				for _, cache := range all {
@@ -122,7 +123,7 @@ func TestLoadManyMax(t *testing.T) {
 func TestCallsOfLoadManyShareLoadTimeout(t *testing.T) {
 	for _, hangs := range []bool{false, true} {
 		t.Run(fmt.Sprint("hang ", hangs), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				m := &manyLoads{takes: func([]string) time.Duration {
 					if hangs {
 						return time.Hour
@@ -130,7 +131,7 @@ func TestCallsOfLoadManyShareLoadTimeout(t *testing.T) {
 					return time.Second
 				}}
 				c := peercachetest.NewCluster(t, 1)
-				cache := newCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 3 * time.Second})
+				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 3 * time.Second})
 				began := time.Now()
 				got, err := cache.GetMany(t.Context(), numbered(1000))
 				require.LessOrEqual(t, time.Since(began), 3*time.Second+50*time.Millisecond)
@@ -164,7 +165,7 @@ func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
 		"a panic":  func() error { panic(mine) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				var slow, bad []string // the keys of the second and the third call
 				m := &manyLoads{}
 				m.takes = func(keys []string) time.Duration {
@@ -188,7 +189,7 @@ func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
 					return nil
 				}
 				c := peercachetest.NewCluster(t, 1)
-				cache := newCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10})
+				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10})
 				keys := numbered(40)
 				began := time.Now()
 				var one sync.WaitGroup
@@ -229,10 +230,10 @@ func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
 // When the caller leaves, no further call is made.
 func TestCallsOfLoadManyEndWhenAllHaveLeft(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		m := &manyLoads{takes: func([]string) time.Duration { return time.Minute }}
 		c := peercachetest.NewCluster(t, 1)
-		cache := newCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 10 * time.Hour})
+		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 10 * time.Hour})
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_, err := cache.GetMany(ctx, numbered(1000))
@@ -246,18 +247,18 @@ func TestCallsOfLoadManyEndWhenAllHaveLeft(t *testing.T) {
 }
 
 func TestLoadManyMaxBelowZero(t *testing.T) {
-	_, err := peercache.New(startNode(t, peercache.Config{}), "things", peercache.Options[string]{LoadManyMax: -1})
+	_, err := peercache.New(clustertest.StartNode(t, peercache.Config{}), "things", peercache.Options[string]{LoadManyMax: -1})
 	require.EqualError(t, err, `peercache: New "things": bad Options: LoadManyMax: -1 is negative`)
 }
 
 func TestLoadMany(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		mine := errors.New("mine")
 		var calls, keysLoaded atomic.Int64
 		var failing atomic.Bool
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Errors: []error{mine},
 			LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
 				calls.Add(1)
@@ -313,7 +314,7 @@ func TestLoadMany(t *testing.T) {
 
 // GetMany and Get of the same keys at the same time share loads.
 func TestManyAndSingleShareLoads(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var loads atomic.Int64
 		load := func(ctx context.Context, keys []string) (map[string]string, error) {
 			time.Sleep(100 * time.Millisecond)
@@ -325,7 +326,7 @@ func TestManyAndSingleShareLoads(t *testing.T) {
 			return values, nil
 		}
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			LoadMany: load,
 			Load: func(ctx context.Context, key string) (string, error) {
 				values, _ := load(ctx, []string{key})
@@ -361,10 +362,10 @@ func TestManyAndSingleShareLoads(t *testing.T) {
 
 // A call of LoadMany continues after its callers have left, until LoadTimeout.
 func TestLoadManyOutlivesItsCallers(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		var running, stopped atomic.Int64
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			LoadTimeout: time.Hour,
 			LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
 				running.Add(1)

@@ -1,4 +1,4 @@
-package test
+package replication_test
 
 import (
 	"context"
@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -19,10 +20,10 @@ import (
 func increment(old int, ok bool) (int, error) { return old + 1, nil }
 
 func TestOneOfManyIfAbsentWins(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(time.Millisecond)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for round := range 10 {
 			var won, lost atomic.Int64
 			var wg sync.WaitGroup
@@ -47,7 +48,7 @@ func TestOneOfManyIfAbsentWins(t *testing.T) {
 			require.EqualValues(t, 1, won.Load())
 			require.EqualValues(t, 31, lost.Load())
 		}
-		requireOwnersAgree(t, c)
+		clustertest.RequireOwnersAgree(t, c)
 	})
 }
 
@@ -55,9 +56,9 @@ func TestOneOfManyIfAbsentWins(t *testing.T) {
 // is there afterwards.
 func TestIfAbsentBesideASet(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		cache := newCache(t, c.Nodes[0], peercache.Options[string]{})
+		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
 		for i := range 20_000 {
 			key := fmt.Sprint(i)
 			var wait sync.WaitGroup
@@ -72,11 +73,11 @@ func TestIfAbsentBesideASet(t *testing.T) {
 }
 
 func TestConflictChangesNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		key := clustertest.KeyOf(c, 0, 1)
 		require.NoError(t, all[2].Set(ctx, key, "one", peercache.WithTTL(time.Minute)))
 		one, ok, err := all[2].LookupEntry(ctx, key)
 		require.NoError(t, err)
@@ -85,7 +86,7 @@ func TestConflictChangesNothing(t *testing.T) {
 		two, _, err := all[1].LookupEntry(ctx, key)
 		require.NoError(t, err)
 		require.Positive(t, two.Version.Compare(one.Version))
-		before := inside(c.Nodes[0]).Holds("things", key)
+		before := clustertest.Inside(c.Nodes[0]).Holds("things", key)
 		for _, cache := range all {
 			for _, opt := range []peercache.SetOption{peercache.IfAbsent(), peercache.IfVersion(one.Version)} {
 				require.ErrorIs(t, cache.Set(ctx, key, "never", opt), peercache.ErrConflict)
@@ -96,20 +97,20 @@ func TestConflictChangesNothing(t *testing.T) {
 			require.Equal(t, mine, cache.Update(ctx, key, func(string, bool) (string, error) { return "", mine }))
 		}
 		for i := range 2 {
-			require.Equal(t, before, inside(c.Nodes[i]).Holds("things", key))
+			require.Equal(t, before, clustertest.Inside(c.Nodes[i]).Holds("things", key))
 		}
 		require.NoError(t, all[1].Set(ctx, key, "three", peercache.IfVersion(two.Version)))
-		requireAll(t, key, "three", all...)
+		clustertest.RequireAll(t, key, "three", all...)
 	})
 }
 
 func TestExpiredBaseCountsAsAbsent(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i, cache := range all {
-			key := keysOf(c, 3, 0, 1)[i]
+			key := clustertest.KeysOf(c, 3, 0, 1)[i]
 			require.NoError(t, cache.Set(ctx, key, "old", peercache.WithTTL(time.Second)))
 			old, _, err := cache.LookupEntry(ctx, key)
 			require.NoError(t, err)
@@ -120,23 +121,23 @@ func TestExpiredBaseCountsAsAbsent(t *testing.T) {
 				require.Empty(t, old)
 				return "new", nil
 			}))
-			requireAll(t, key, "new", all...)
-			_, limited := inside(c.Nodes[0]).ExpiresIn("things", key)
+			clustertest.RequireAll(t, key, "new", all...)
+			_, limited := clustertest.Inside(c.Nodes[0]).ExpiresIn("things", key)
 			require.True(t, limited)
 		}
 	})
 }
 
 func TestUpdateKeepsTheExpiry(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[int]{TTL: time.Hour})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[int]{TTL: time.Hour})
+		key := clustertest.KeyOf(c, 0, 1)
 		expires := func() time.Duration {
-			a, ok := inside(c.Nodes[0]).ExpiresIn("things", key)
+			a, ok := clustertest.Inside(c.Nodes[0]).ExpiresIn("things", key)
 			require.True(t, ok)
-			b, ok := inside(c.Nodes[1]).ExpiresIn("things", key)
+			b, ok := clustertest.Inside(c.Nodes[1]).ExpiresIn("things", key)
 			require.True(t, ok)
 			require.InDelta(t, a, b, float64(10*time.Millisecond))
 			return a.Round(10 * time.Millisecond)
@@ -161,10 +162,10 @@ func TestUpdateKeepsTheExpiry(t *testing.T) {
 // A reply that got lost never makes an Update count twice, and its outcome is
 // found out.
 func TestUpdateWhoseReplyIsLost(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[int]{})
-		key := keyOf(c, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
+		key := clustertest.KeyOf(c, 0, 1)
 		require.NoError(t, all[2].Update(t.Context(), key, increment))
 		c.Network.DelayAll(4 * time.Millisecond)
 		want := 1
@@ -179,7 +180,7 @@ func TestUpdateWhoseReplyIsLost(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, want, e.Value, "reset after %v", d)
 		}
-		requireOwnersAgree(t, c)
+		clustertest.RequireOwnersAgree(t, c)
 	})
 }
 
@@ -187,10 +188,10 @@ func TestUpdateWhoseReplyIsLost(t *testing.T) {
 // acknowledged is in it, and what failed as unavailable may be.
 func TestUpdatesDuringKillAndJoin(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(500 * time.Microsecond)
-		all := caches(t, c, peercache.Options[int]{})
+		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 		const counters = 8
 		var acked, unknown [counters]atomic.Int64
 		var stop atomic.Bool
@@ -223,10 +224,10 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 		c.Kill(1)
 		time.Sleep(2 * time.Second)
 		c.Start(1)
-		run(newCache(t, c.Nodes[1], peercache.Options[int]{}))
+		run(clustertest.NewCache(t, c.Nodes[1], peercache.Options[int]{}))
 		time.Sleep(time.Second)
 		c.Start(4)
-		run(newCache(t, c.Nodes[4], peercache.Options[int]{}))
+		run(clustertest.NewCache(t, c.Nodes[4], peercache.Options[int]{}))
 		time.Sleep(time.Second)
 		stop.Store(true)
 		wg.Wait()
@@ -243,7 +244,7 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 		}
 		t.Log(sumAcked, "acknowledged,", sumUnknown, "unknown")
 		require.Greater(t, sumAcked, 2*sumUnknown)
-		requireOwnersAgree(t, c)
+		clustertest.RequireOwnersAgree(t, c)
 	})
 }
 
@@ -252,12 +253,12 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 func TestConditionalWriteWithASilentOwner(t *testing.T) {
 	for name, from := range map[string]int{"primary": 0, "other": 2} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				all := caches(t, c, peercache.Options[string]{})
-				key := keyOf(c, 0, 1)
+				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+				key := clustertest.KeyOf(c, 0, 1)
 				require.NoError(t, all[from].Set(t.Context(), key, "before"))
-				before := inside(c.Nodes[0]).Holds("things", key)
+				before := clustertest.Inside(c.Nodes[0]).Holds("things", key)
 				e, _, err := all[from].LookupEntry(t.Context(), key)
 				require.NoError(t, err)
 				silence(c, 1, 0, 2)
@@ -269,9 +270,9 @@ func TestConditionalWriteWithASilentOwner(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				c.Network.HealAll()
 				time.Sleep(5 * time.Second)
-				requireAll(t, key, "before", all...)
-				require.Equal(t, before, inside(c.Nodes[0]).Holds("things", key))
-				requireOwnersAgree(t, c)
+				clustertest.RequireAll(t, key, "before", all...)
+				require.Equal(t, before, clustertest.Inside(c.Nodes[0]).Holds("things", key))
+				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
 	}
@@ -283,13 +284,13 @@ func TestUpdateWhenAReplicaHoldsMore(t *testing.T) {
 	for _, write := range []bool{false, true} {
 		for from := range 3 {
 			t.Run(fmt.Sprint("write ", write, " from ", from), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
-					all := caches(t, c, peercache.Options[int]{})
-					key := keyOf(c, 0, 1)
-					like := keyOf(c, 1)
+					all := clustertest.NewCaches(t, c, peercache.Options[int]{})
+					key := clustertest.KeyOf(c, 0, 1)
+					like := clustertest.KeyOf(c, 1)
 					require.NoError(t, all[1].Set(t.Context(), like, 41))
-					inside(c.Nodes[1]).Plant("things", key, like, write, 0)
+					clustertest.Inside(c.Nodes[1]).Plant("things", key, like, write, 0)
 					ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 					defer cancel()
 					require.NoError(t, all[from].Update(ctx, key, increment))
@@ -298,7 +299,7 @@ func TestUpdateWhenAReplicaHoldsMore(t *testing.T) {
 						require.NoError(t, err)
 						require.Equal(t, 42, v)
 					}
-					requireOwnersAgree(t, c)
+					clustertest.RequireOwnersAgree(t, c)
 				})
 			})
 		}
@@ -308,11 +309,11 @@ func TestUpdateWhenAReplicaHoldsMore(t *testing.T) {
 // The floor of a shard goes up when a write to any of its keys is forgotten. That
 // changes nothing of the other keys.
 func TestConditionsAboveAndBelowTheFloor(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
-		keys := keysOf(c, 3, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
+		keys := clustertest.KeysOf(c, 3, 0, 1)
 		written, loaded, expired := keys[0], keys[1], keys[2]
 		require.NoError(t, all[2].Set(ctx, written, "old"))
 		_, err := all[2].Get(ctx, loaded)
@@ -321,7 +322,7 @@ func TestConditionsAboveAndBelowTheFloor(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		for _, n := range c.Nodes {
 			for _, key := range keys {
-				inside(n).ForgetOther("things", key)
+				clustertest.Inside(n).ForgetOther("things", key)
 			}
 		}
 
@@ -335,10 +336,10 @@ func TestConditionsAboveAndBelowTheFloor(t *testing.T) {
 				require.Equal(t, "new", old)
 				return "newer", nil
 			}))
-			requireAll(t, key, "newer", all...)
+			clustertest.RequireAll(t, key, "newer", all...)
 		}
 		require.NoError(t, all[2].Set(ctx, expired, "new", peercache.IfAbsent()))
-		requireAll(t, expired, "new", all...)
-		requireOwnersAgree(t, c)
+		clustertest.RequireAll(t, expired, "new", all...)
+		clustertest.RequireOwnersAgree(t, c)
 	})
 }

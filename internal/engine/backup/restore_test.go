@@ -1,4 +1,4 @@
-package test
+package backup_test
 
 import (
 	"bytes"
@@ -15,36 +15,17 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/model/snapfile"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/snapshot"
 )
 
-var wholeCluster = peercache.SnapshotOptions{Scope: peercache.SnapshotCluster}
-
-func restore(t *testing.T, n *peercache.Node, file []byte, o peercache.RestoreOptions) peercache.RestoreInfo {
-	t.Helper()
-	info, err := n.Restore(t.Context(), bytes.NewReader(file), o)
-	require.NoError(t, err)
-	return info
-}
-
-// requireHeld looks a key up on every member; "" says that it has no value.
-func requireHeld(t *testing.T, caches []*peercache.Cache[string], key, want string) {
-	t.Helper()
-	for i, cache := range caches {
-		v, ok, err := cache.Lookup(t.Context(), key)
-		require.NoError(t, err)
-		require.Equal(t, want != "", ok, "%s on member %d", key, i)
-		require.Equal(t, want, v, "%s on member %d", key, i)
-	}
-}
-
 func TestRestoreChangesNothingThatIsLater(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		a, b := stores(t, c, "a"), stores(t, c, "b")
+		a, b := clustertest.NewStores(t, c, "a"), clustertest.NewStores(t, c, "b")
 		set := func(keys ...string) {
 			for _, key := range keys {
 				require.NoError(t, a[0].Set(t.Context(), key, "old"))
@@ -52,7 +33,7 @@ func TestRestoreChangesNothingThatIsLater(t *testing.T) {
 		}
 		set("same", "overwritten", "deleted")
 		require.NoError(t, b[0].Set(t.Context(), "cleared", "old"))
-		file, info := snap(t, c.Nodes[0], wholeCluster)
+		file, info := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		require.EqualValues(t, 4, info.Entries)
 
 		require.NoError(t, a[1].Set(t.Context(), "overwritten", "new"))
@@ -60,19 +41,19 @@ func TestRestoreChangesNothingThatIsLater(t *testing.T) {
 		require.NoError(t, b[1].Clear(t.Context()))
 		want := map[string]int64{snapshot.DroppedHeld: 1, snapshot.DroppedNewer: 2, snapshot.DroppedCleared: 1}
 		for range 2 {
-			got := restore(t, c.Nodes[2], file, peercache.RestoreOptions{})
+			got := clustertest.Restore(t, c.Nodes[2], file, peercache.RestoreOptions{})
 			require.Zero(t, got.Entries)
 			require.Equal(t, want, got.Dropped)
 			time.Sleep(2 * time.Second)
-			requireHeld(t, a, "same", "old")
-			requireHeld(t, a, "overwritten", "new")
-			requireHeld(t, a, "deleted", "")
-			requireHeld(t, b, "cleared", "")
+			clustertest.RequireHeld(t, a, "same", "old")
+			clustertest.RequireHeld(t, a, "overwritten", "new")
+			clustertest.RequireHeld(t, a, "deleted", "")
+			clustertest.RequireHeld(t, b, "cleared", "")
 
 			// Later the delete itself is forgotten, when its shard is next looked through, and a floor stands for it.
 			time.Sleep(6 * time.Minute)
 			for _, n := range c.Nodes {
-				snap(t, n, peercache.SnapshotOptions{})
+				clustertest.Snapshot(t, n, peercache.SnapshotOptions{})
 			}
 			want[snapshot.DroppedNewer], want[snapshot.DroppedForgotten] = 1, 1
 		}
@@ -84,23 +65,23 @@ func TestRestoreOfTwoFiles(t *testing.T) {
 	long.Test(t)
 	for _, wait := range []time.Duration{0, 6 * time.Minute} { // after which deletes are forgotten
 		t.Run(wait.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
-				a := stores(t, c, "a")
+				a := clustertest.NewStores(t, c, "a")
 				for i := range 200 {
 					require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), "old"))
 				}
-				older, _ := snap(t, c.Nodes[0], wholeCluster)
+				older, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 				for i := range 100 {
 					require.NoError(t, a[0].Delete(t.Context(), fmt.Sprint(i)))
 				}
 				time.Sleep(wait)
-				newer, _ := snap(t, c.Nodes[0], wholeCluster)
+				newer, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 
 				d := peercachetest.NewCluster(t, 3)
-				b := stores(t, d, "a")
-				require.EqualValues(t, 100, restore(t, d.Nodes[0], newer, peercache.RestoreOptions{}).Entries)
-				got := restore(t, d.Nodes[1], older, peercache.RestoreOptions{})
+				b := clustertest.NewStores(t, d, "a")
+				require.EqualValues(t, 100, clustertest.Restore(t, d.Nodes[0], newer, peercache.RestoreOptions{}).Entries)
+				got := clustertest.Restore(t, d.Nodes[1], older, peercache.RestoreOptions{})
 				require.Zero(t, got.Entries, got)
 				time.Sleep(2 * time.Second)
 				for i := range 200 {
@@ -108,7 +89,7 @@ func TestRestoreOfTwoFiles(t *testing.T) {
 					if i >= 100 {
 						want = "old"
 					}
-					requireHeld(t, b, fmt.Sprint(i), want)
+					clustertest.RequireHeld(t, b, fmt.Sprint(i), want)
 				}
 			})
 		})
@@ -117,18 +98,18 @@ func TestRestoreOfTwoFiles(t *testing.T) {
 
 // TestRestoreMovesTheClock writes keys at once, some anew: their versions are above all those of the file.
 func TestRestoreMovesTheClock(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 2)
-		setClock(c, 0, 400*time.Millisecond)
-		a := stores(t, c, "a")
+		clustertest.SetClock(c, 0, 400*time.Millisecond)
+		a := clustertest.NewStores(t, c, "a")
 		for i := range 50 {
 			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), "old"))
 		}
 		last, _, err := a[0].LookupEntry(t.Context(), "49")
 		require.NoError(t, err)
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
-		b := stores(t, d, "a")
-		restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
+		b := clustertest.NewStores(t, d, "a")
+		clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
 		for i := range 100 {
 			require.NoError(t, b[0].Set(t.Context(), fmt.Sprint(i), "new"))
 			after, _, err := b[1].LookupEntry(t.Context(), fmt.Sprint(i))
@@ -140,11 +121,11 @@ func TestRestoreMovesTheClock(t *testing.T) {
 }
 
 func TestRestoreIsRefusedWhenTheClockIsBehindTheFile(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		require.NoError(t, stores(t, c, "a")[0].Set(t.Context(), "k", "v"))
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
-		setClock(c, 0, -time.Hour)
+		require.NoError(t, clustertest.NewStores(t, c, "a")[0].Set(t.Context(), "k", "v"))
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
+		clustertest.SetClock(c, 0, -time.Hour)
 		_, err := c.Nodes[0].Restore(t.Context(), bytes.NewReader(file), peercache.RestoreOptions{})
 		require.ErrorContains(t, err, "the snapshot was written 1h0m0s from now")
 	})
@@ -152,11 +133,11 @@ func TestRestoreIsRefusedWhenTheClockIsBehindTheFile(t *testing.T) {
 
 // TestRestoreOfVersionsOfTheFuture refuses what nothing could be written over: a member had a wrong clock when it wrote that.
 func TestRestoreOfVersionsOfTheFuture(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		setClock(c, 0, 10*time.Minute)
-		require.NoError(t, stores(t, c, "a")[0].Set(t.Context(), "k", "v"))
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
+		clustertest.SetClock(c, 0, 10*time.Minute)
+		require.NoError(t, clustertest.NewStores(t, c, "a")[0].Set(t.Context(), "k", "v"))
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		r, err := snapfile.NewReader(bytes.NewReader(file))
 		require.NoError(t, err)
 		r.Header.Time, r.Header.Clock = time.Now(), 0
@@ -170,7 +151,7 @@ func TestRestoreOfVersionsOfTheFuture(t *testing.T) {
 		d := peercachetest.NewCluster(t, 1)
 		_, err = d.Nodes[0].Restore(t.Context(), &later, peercache.RestoreOptions{})
 		require.ErrorContains(t, err, "versions that are 10m0s ahead of this clock")
-		requireHeld(t, stores(t, d, "a"), "k", "")
+		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "k", "")
 	})
 }
 
@@ -178,23 +159,23 @@ func TestRestoreOfVersionsOfTheFuture(t *testing.T) {
 func TestRestoreNeverMakesAValueLiveLonger(t *testing.T) {
 	for _, ahead := range []time.Duration{0, -400 * time.Millisecond, 30 * time.Second} {
 		t.Run(ahead.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 1)
-				a := stores(t, c, "a")
+				a := clustertest.NewStores(t, c, "a")
 				require.NoError(t, a[0].Set(t.Context(), "brief", "v", peercache.WithTTL(10*time.Second)))
 				require.NoError(t, a[0].Set(t.Context(), "long", "v", peercache.WithTTL(time.Minute)))
 				before, _, err := a[0].LookupEntry(t.Context(), "long")
 				require.NoError(t, err)
-				file, _ := snap(t, c.Nodes[0], wholeCluster)
+				file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 				time.Sleep(15 * time.Second)
 				d := peercachetest.NewCluster(t, 1)
-				setClock(d, 0, ahead)
-				got := restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
+				clustertest.SetClock(d, 0, ahead)
+				got := clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
 				require.Equal(t, map[string]int64{snapshot.DroppedExpired: 1}, got.Dropped)
-				b := stores(t, d, "a")
-				requireHeld(t, b, "long", "v")
+				b := clustertest.NewStores(t, d, "a")
+				clustertest.RequireHeld(t, b, "long", "v")
 				time.Sleep(time.Until(before.Expires) - ahead)
-				requireHeld(t, b, "long", "")
+				clustertest.RequireHeld(t, b, "long", "")
 			})
 		})
 	}
@@ -202,25 +183,25 @@ func TestRestoreNeverMakesAValueLiveLonger(t *testing.T) {
 
 // TestRestoreByAClockThatIsBehind is by a node to which the file is of the future: nothing gets more time than it had then.
 func TestRestoreByAClockThatIsBehind(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 1)
-		setClock(d, 0, -400*time.Millisecond)
-		a, b := stores(t, c, "a"), stores(t, d, "a")
+		clustertest.SetClock(d, 0, -400*time.Millisecond)
+		a, b := clustertest.NewStores(t, c, "a"), clustertest.NewStores(t, d, "a")
 		require.NoError(t, a[0].Set(t.Context(), "brief", "v", peercache.WithTTL(time.Second)))
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
-		restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
+		clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{})
 		time.Sleep(990 * time.Millisecond)
-		requireHeld(t, b, "brief", "v")
+		clustertest.RequireHeld(t, b, "brief", "v")
 		time.Sleep(10 * time.Millisecond)
-		requireHeld(t, b, "brief", "")
+		clustertest.RequireHeld(t, b, "brief", "")
 	})
 }
 
 func TestRestoreOfLoadedValues(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		loads := caches(t, c, peercache.Options[string]{Load: echoKey})
+		loads := clustertest.NewCaches(t, c, peercache.Options[string]{Load: clustertest.EchoKey})
 		get := func(keys ...string) {
 			for _, key := range keys {
 				_, err := loads[0].Get(t.Context(), key)
@@ -232,7 +213,7 @@ func TestRestoreOfLoadedValues(t *testing.T) {
 		get("young")
 		require.NoError(t, loads[0].Set(t.Context(), "written", "v"))
 		time.Sleep(time.Second)
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		time.Sleep(5 * time.Minute)
 		for _, o := range []struct {
 			peercache.RestoreOptions
@@ -245,10 +226,10 @@ func TestRestoreOfLoadedValues(t *testing.T) {
 			{peercache.RestoreOptions{Loaded: peercache.RestoreNone}, 1, 2},
 		} {
 			d := peercachetest.NewCluster(t, 1)
-			things := newCache(t, d.Nodes[0], peercache.Options[string]{})
+			things := clustertest.NewCache(t, d.Nodes[0], peercache.Options[string]{})
 			for _, dry := range []bool{true, false} {
 				o.DryRun = dry
-				got := restore(t, d.Nodes[0], file, o.RestoreOptions)
+				got := clustertest.Restore(t, d.Nodes[0], file, o.RestoreOptions)
 				require.Equal(t, o.entries, got.Entries, o)
 				require.Equal(t, o.old, got.Dropped[snapshot.DroppedOld], o)
 				n, err := things.Len(t.Context())
@@ -261,64 +242,64 @@ func TestRestoreOfLoadedValues(t *testing.T) {
 
 // TestSnapshotOfSomeCaches writes, and brings back, what was asked for and the deletes of that.
 func TestSnapshotOfSomeCaches(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		for _, name := range []string{"a", "b", "c"} {
-			cache := stores(t, c, name)[0]
+			cache := clustertest.NewStores(t, c, name)[0]
 			for i := range 50 {
 				require.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), name))
 			}
 			require.NoError(t, cache.Delete(t.Context(), "0"))
 		}
-		some := wholeCluster
+		some := clustertest.WholeCluster
 		some.Caches = []string{"a", "b"}
-		file, info := snap(t, c.Nodes[0], some)
+		file, info := clustertest.Snapshot(t, c.Nodes[0], some)
 		require.EqualValues(t, 98, info.Entries)
 		require.EqualValues(t, 2, info.Tombstones)
 		d := peercachetest.NewCluster(t, 2)
-		require.EqualValues(t, 49, restore(t, d.Nodes[0], file, peercache.RestoreOptions{Caches: []string{"b", "c"}}).Entries)
-		requireHeld(t, stores(t, d, "a"), "1", "")
-		requireHeld(t, stores(t, d, "b"), "1", "b")
-		requireHeld(t, stores(t, d, "c"), "1", "")
+		require.EqualValues(t, 49, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{Caches: []string{"b", "c"}}).Entries)
+		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "1", "")
+		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "b"), "1", "b")
+		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "c"), "1", "")
 		// The deletes of the rest are still unknown, and those of the first are not.
-		require.EqualValues(t, 49, restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 49, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
 	})
 }
 
 // TestRestoreIsCompared brings back what both owners have evicted since. One of them takes it, and the other copies it,
 // though each has applied all writes that there were.
 func TestRestoreIsCompared(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		require.NoError(t, a[0].Set(t.Context(), "k", "v"))
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		for i := range 500 {
-			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), largeValue(10_000, 1)))
+			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(10_000, 1)))
 		}
-		requireHeld(t, a, "k", "")
-		require.EqualValues(t, 1, restore(t, c.Nodes[0], file, peercache.RestoreOptions{}).Entries)
+		clustertest.RequireHeld(t, a, "k", "")
+		require.EqualValues(t, 1, clustertest.Restore(t, c.Nodes[0], file, peercache.RestoreOptions{}).Entries)
 		time.Sleep(2 * time.Second)
 		primary := 0
 		if c.Nodes[0].Owners("a", "k")[0] != c.Nodes[0].Self() {
 			primary = 1
 		}
 		c.Kill(primary)
-		requireHeld(t, a[1-primary:2-primary], "k", "v")
+		clustertest.RequireHeld(t, a[1-primary:2-primary], "k", "v")
 	})
 }
 
 // TestRestoreOfTypesThatNobodyHasYet keeps bytes until a cache is made for them.
 func TestRestoreOfTypesThatNobodyHasYet(t *testing.T) {
 	type user struct{ Name string }
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		require.NoError(t, newCache(t, c.Nodes[0], peercache.Options[user]{}).Set(t.Context(), "1", user{"ada"}))
-		file, _ := snap(t, c.Nodes[0], peercache.SnapshotOptions{})
+		require.NoError(t, clustertest.NewCache(t, c.Nodes[0], peercache.Options[user]{}).Set(t.Context(), "1", user{"ada"}))
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{})
 		d := peercachetest.NewCluster(t, 3)
-		require.EqualValues(t, 1, restore(t, d.Nodes[1], file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 1, clustertest.Restore(t, d.Nodes[1], file, peercache.RestoreOptions{}).Entries)
 		time.Sleep(2 * time.Second)
-		for _, users := range caches(t, d, peercache.Options[user]{}) {
+		for _, users := range clustertest.NewCaches(t, d, peercache.Options[user]{}) {
 			u, err := users.Get(t.Context(), "1")
 			require.NoError(t, err)
 			require.Equal(t, user{"ada"}, u)
@@ -346,18 +327,18 @@ func TestMemberDiesUnderASnapshot(t *testing.T) {
 	long.Test(t)
 	for _, end := range []string{"kill", "vanish", "shutdown"} {
 		t.Run(end, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4)
-				a := stores(t, c, "a")
+				a := clustertest.NewStores(t, c, "a")
 				for i := range 1000 {
-					require.NoError(t, a[i%4].Set(t.Context(), fmt.Sprint(i), largeValue(10_000, uint64(i))))
+					require.NoError(t, a[i%4].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(10_000, uint64(i))))
 				}
 				var ended sync.WaitGroup
 				file := &killing{at: 1 << 20, kill: func() {
 					ended.Go(func() { map[string]func(int){"kill": c.Kill, "vanish": c.Vanish, "shutdown": c.Shutdown}[end](1) })
 				}}
 				client := c.StartClient()
-				info, err := client.Snapshot(t.Context(), file, wholeCluster)
+				info, err := client.Snapshot(t.Context(), file, clustertest.WholeCluster)
 				require.NoError(t, err)
 				require.Nil(t, file.kill)
 				ended.Wait()
@@ -365,24 +346,24 @@ func TestMemberDiesUnderASnapshot(t *testing.T) {
 				require.EqualValues(t, 1000, info.Entries)
 				d := peercachetest.NewCluster(t, 3)
 				into := d.StartClient()
-				require.EqualValues(t, 1000, restore(t, into, file.Bytes(), peercache.RestoreOptions{}).Entries)
-				requireHeld(t, stores(t, d, "a"), "7", largeValue(10_000, 7))
+				require.EqualValues(t, 1000, clustertest.Restore(t, into, file.Bytes(), peercache.RestoreOptions{}).Entries)
+				clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "7", clustertest.LargeValue(10_000, 7))
 			})
 		})
 	}
 }
 
 func TestMemberDiesUnderARestore(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		for i := range 1000 {
-			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), largeValue(10_000, 1)))
+			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(10_000, 1)))
 		}
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		d := peercachetest.NewCluster(t, 4)
 		killed := false
-		restore(t, d.Nodes[0], file, peercache.RestoreOptions{Progress: func(done, total int64) {
+		clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{Progress: func(done, total int64) {
 			require.EqualValues(t, len(file), total)
 			if !killed && done > total/2 {
 				killed = true
@@ -391,28 +372,28 @@ func TestMemberDiesUnderARestore(t *testing.T) {
 		}})
 		require.True(t, killed)
 		time.Sleep(5 * time.Second)
-		n, err := stores(t, d, "a")[0].Len(t.Context())
+		n, err := clustertest.NewStores(t, d, "a")[0].Len(t.Context())
 		require.NoError(t, err)
 		// What only the dead member had of it by then is lost, as writes are that were not confirmed.
-		require.EqualValues(t, 1000-n, restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 1000-n, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
 	})
 }
 
 func TestRestoreOfADamagedFile(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		for i := range 1000 {
-			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), largeValue(1000, uint64(i))))
+			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(1000, uint64(i))))
 		}
-		file, _ := snap(t, c.Nodes[0], wholeCluster)
+		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		d := peercachetest.NewCluster(t, 1)
 		info, err := d.Nodes[0].Restore(t.Context(), bytes.NewReader(file[:len(file)/2]), peercache.RestoreOptions{})
 		var damage *snapshot.Damage
 		require.ErrorAs(t, err, &damage)
 		require.EqualValues(t, len(file)/2, damage.Offset)
 		require.InDelta(t, 500, info.Entries, 200)
-		n, err := stores(t, d, "a")[0].Len(t.Context())
+		n, err := clustertest.NewStores(t, d, "a")[0].Len(t.Context())
 		require.NoError(t, err)
 		require.EqualValues(t, n, info.Entries)
 		_, err = d.Nodes[0].Restore(t.Context(), strings.NewReader("text"), peercache.RestoreOptions{})
@@ -424,12 +405,12 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 	with := func(secret string, accept ...string) func(int, *peercache.Config) {
 		return func(_ int, cfg *peercache.Config) { cfg.Secret, cfg.AcceptSecrets = secret, accept }
 	}
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, with("a secret of the cluster"))
-		require.NoError(t, stores(t, c, "a")[0].Set(t.Context(), "the key", "the value"))
-		sealed, _ := snap(t, c.Nodes[0], wholeCluster)
+		require.NoError(t, clustertest.NewStores(t, c, "a")[0].Set(t.Context(), "the key", "the value"))
+		sealed, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		require.NotContains(t, string(sealed), "the ")
-		plain, _ := snap(t, c.Nodes[0], peercache.SnapshotOptions{Plain: true})
+		plain, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Plain: true})
 		_, err := snapshot.Verify(bytes.NewReader(plain))
 		require.NoError(t, err)
 		for _, d := range []struct {
@@ -447,27 +428,27 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 			} else {
 				require.ErrorContains(t, err, d.err)
 			}
-			got := restore(t, n, plain, peercache.RestoreOptions{})
+			got := clustertest.Restore(t, n, plain, peercache.RestoreOptions{})
 			require.Equal(t, d.err != "", got.Entries == 1, "else it is there already")
 		}
 	})
 }
 
 func TestSnapshotFails(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		n := c.Nodes[0]
 		full := errors.New("no space left on device")
-		_, err := n.Snapshot(t.Context(), failingWriter{full}, wholeCluster)
+		_, err := n.Snapshot(t.Context(), failingWriter{full}, clustertest.WholeCluster)
 		require.ErrorIs(t, err, full)
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
-		_, err = n.Snapshot(ended, &bytes.Buffer{}, wholeCluster)
+		_, err = n.Snapshot(ended, &bytes.Buffer{}, clustertest.WholeCluster)
 		require.ErrorIs(t, err, context.Canceled)
 		_, err = c.StartClient().Snapshot(t.Context(), &bytes.Buffer{}, peercache.SnapshotOptions{})
 		require.ErrorContains(t, err, "a Client holds nothing")
 		c.Kill(0)
-		_, err = n.Snapshot(t.Context(), &bytes.Buffer{}, wholeCluster)
+		_, err = n.Snapshot(t.Context(), &bytes.Buffer{}, clustertest.WholeCluster)
 		require.ErrorIs(t, err, peercache.ErrClosed)
 		_, err = n.Restore(t.Context(), &bytes.Buffer{}, peercache.RestoreOptions{})
 		require.ErrorIs(t, err, peercache.ErrClosed)
@@ -480,20 +461,20 @@ func (f failingWriter) Write([]byte) (int, error) { return 0, f.err }
 
 // TestSnapshotKeepsToItsRate reads no more than it may.
 func TestSnapshotKeepsToItsRate(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		a := stores(t, c, "a")
+		a := clustertest.NewStores(t, c, "a")
 		for i := range 1000 {
-			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), largeValue(1000, 1)))
+			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(1000, 1)))
 		}
-		o := wholeCluster
+		o := clustertest.WholeCluster
 		o.MaxRate = 100_000
 		var last, all int64
 		o.Progress = func(done, total int64) {
 			require.GreaterOrEqual(t, done, last)
 			last, all = done, total
 		}
-		_, info := snap(t, c.Nodes[0], o)
+		_, info := clustertest.Snapshot(t, c.Nodes[0], o)
 		require.InDelta(t, 10, info.Took.Seconds(), 2)
 		require.Equal(t, last, all)
 	})

@@ -1,4 +1,4 @@
-package test
+package replication_test
 
 import (
 	"context"
@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -26,7 +27,7 @@ type attempted struct {
 func newAttempted(t *testing.T) *attempted {
 	c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
 	c.Network.DelayAll(10 * time.Millisecond)
-	a := &attempted{Cluster: c, all: caches(t, c, peercache.Options[string]{}), key: keyOf(c, 0, 1, 2), ended: make(chan error, 1)}
+	a := &attempted{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1, 2), ended: make(chan error, 1)}
 	require.NoError(t, a.all[3].Set(t.Context(), a.key, "before"))
 	return a
 }
@@ -75,7 +76,7 @@ func (a *attempted) requireSecond(t *testing.T) {
 // is read there, and replaced. 3. The writer asks the other one, which never heard of
 // the operation.
 func TestWriteThatADeadOwnerHasStampedIsNotMadeTwice(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		a := newAttempted(t)
 		a.Network.Cut(a.Host(0), a.Host(1))
 		a.begin()
@@ -95,7 +96,7 @@ func TestWriteThatWaitsOnAStoppedOwnerIsNotMadeTwice(t *testing.T) {
 	}
 	for round := range 2 * rounds {
 		t.Run(fmt.Sprint(round), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				a := newAttempted(t)
 				a.clear = round%2 == 1
 				a.begin()
@@ -113,17 +114,17 @@ func TestWriteThatWaitsOnAStoppedOwnerIsNotMadeTwice(t *testing.T) {
 func TestWriteOfAStoppedReplicaIsNotMadeTwice(t *testing.T) {
 	for _, stopped := range []time.Duration{2600 * time.Millisecond, 4 * time.Second} {
 		t.Run(stopped.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(10 * time.Millisecond)
-				a := &attempted{Cluster: c, all: caches(t, c, peercache.Options[string]{}), key: keyOf(c, 0, 1), ended: make(chan error, 1)}
+				a := &attempted{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1), ended: make(chan error, 1)}
 				require.NoError(t, a.all[1].Set(t.Context(), a.key, "before"))
 				go func() { a.ended <- a.all[1].Set(context.Background(), a.key, "first") }()
 				time.Sleep(5 * time.Millisecond)
 				c.Pause(1)
 				over := time.After(stopped)
 				time.Sleep(time.Second)
-				requireAll(t, a.key, "first", a.all[0])
+				clustertest.RequireAll(t, a.key, "first", a.all[0])
 				require.NoError(t, a.all[0].Set(t.Context(), a.key, "second"))
 				<-over
 				c.Resume(1)

@@ -1,4 +1,4 @@
-package test
+package backup_test
 
 import (
 	"bytes"
@@ -12,45 +12,25 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 	"github.com/peercache/peercache/snapshot"
 )
 
-func stores(t *testing.T, c *peercachetest.Cluster, name string) (caches []*peercache.Cache[string]) {
-	for _, n := range c.Running() {
-		caches = append(caches, newStore(t, n, name))
-	}
-	return caches
-}
-
-func newStore(t *testing.T, n *peercache.Node, name string) *peercache.Cache[string] {
-	cache, err := peercache.New(n, name, peercache.Options[string]{})
-	require.NoError(t, err)
-	return cache
-}
-
-func snap(t *testing.T, n *peercache.Node, o peercache.SnapshotOptions) ([]byte, peercache.SnapshotInfo) {
-	var file bytes.Buffer
-	info, err := n.Snapshot(t.Context(), &file, o)
-	require.NoError(t, err)
-	require.EqualValues(t, file.Len(), info.Bytes)
-	return file.Bytes(), info
-}
-
 func TestSnapshotOfAClusterComesBack(t *testing.T) {
 	long.Test(t)
 	for nodes := 1; nodes <= 4; nodes++ {
 		t.Run(fmt.Sprint(nodes), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				a := stores(t, c, "a")
+				a := clustertest.NewStores(t, c, "a")
 				for i := range 1000 {
 					require.NoError(t, a[i%3].Set(t.Context(), fmt.Sprint(i), fmt.Sprint("v", i)))
 				}
 				require.NoError(t, a[0].Set(t.Context(), "brief", "x", peercache.WithTTL(time.Minute)))
 				require.NoError(t, a[0].Delete(t.Context(), "0", "1"))
-				file, info := snap(t, c.Nodes[1], peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+				file, info := clustertest.Snapshot(t, c.Nodes[1], peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
 				require.EqualValues(t, 999, info.Entries)
 				require.EqualValues(t, 2, info.Tombstones)
 				require.Equal(t, ring.Shards, info.Shards)
@@ -61,7 +41,7 @@ func TestSnapshotOfAClusterComesBack(t *testing.T) {
 				time.Sleep(30 * time.Second)
 
 				d := peercachetest.NewCluster(t, nodes)
-				b := stores(t, d, "a")
+				b := clustertest.NewStores(t, d, "a")
 				got, err := d.Nodes[0].Restore(t.Context(), bytes.NewReader(file), peercache.RestoreOptions{})
 				require.NoError(t, err)
 				require.EqualValues(t, 999, got.Entries, got)
@@ -95,26 +75,26 @@ func TestSnapshotOfAClusterComesBack(t *testing.T) {
 
 // TestSnapshotHasHotEntriesFirst has a shard that travels in several pages.
 func TestSnapshotHasHotEntriesFirst(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		a := stores(t, c, "a")[0]
+		a := clustertest.NewStores(t, c, "a")[0]
 		var keys []string
 		space := ring.Keyspace("a")
 		for i := 0; len(keys) < 9; i++ {
 			if key := fmt.Sprint(i); ring.ShardOf(space, key) == 7 {
 				keys = append(keys, key)
-				require.NoError(t, a.Set(t.Context(), key, largeValue(1<<20, uint64(i))))
+				require.NoError(t, a.Set(t.Context(), key, clustertest.LargeValue(1<<20, uint64(i))))
 			}
 		}
 		hot := []string{keys[2], keys[5], keys[8]}
-		n := inside(c.Nodes[0])
+		n := clustertest.Inside(c.Nodes[0])
 		for _, key := range hot {
-			e, _ := n.peek("a", key)
+			e, _ := n.Peek("a", key)
 			e.Heat = 1
-			require.NoError(t, n.Store.LRU.Put(n.space("a").Key(key), store.MetaOf(&e), e.Value))
+			require.NoError(t, n.Store.LRU.Put(n.Space("a").Key(key), store.MetaOf(&e), e.Value))
 		}
 		for _, scope := range []snapshot.Scope{peercache.SnapshotHeld, peercache.SnapshotCluster} {
-			file, _ := snap(t, c.Nodes[0], peercache.SnapshotOptions{Scope: scope})
+			file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: scope})
 			r, err := snapshot.Open(bytes.NewReader(file))
 			require.NoError(t, err)
 			var order []string

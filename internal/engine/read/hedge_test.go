@@ -1,4 +1,4 @@
-package test
+package read_test
 
 import (
 	"context"
@@ -10,17 +10,18 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // A hedge's answer that comes after the owner said that it loads must not
 // make the asker take the owner for silent.
 func TestLateHedgeDoesNotEndThePatienceWithALoad(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
-		all := caches(t, c, peercache.Options[string]{
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			Load: func(context.Context, string) (string, error) {
 				loads.Add(1)
 				time.Sleep(time.Second)
@@ -53,21 +54,21 @@ func TestOwnersFarAwayAreNotSilentWhileOneConnects(t *testing.T) {
 	for _, delay := range []time.Duration{20, 40, 60, 80} {
 		for _, secure := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%d ms away, TLS %v", delay, secure), func(t *testing.T) {
-				bubble(t, func(t *testing.T) { requireNotSilent(t, delay*time.Millisecond, secure) })
+				clustertest.Bubble(t, func(t *testing.T) { requireNotSilent(t, delay*time.Millisecond, secure) })
 			})
 		}
 	}
 }
 
 func requireNotSilent(t *testing.T, delay time.Duration, secure bool) {
-	src, ca := new(source), newAuthority(t)
+	src, ca := new(clustertest.Source), clustertest.NewAuthority(t)
 	c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 		if secure {
-			cfg.TLS = ca.oneWay(t, hostOf(t, cfg))
+			cfg.TLS = ca.OneWay(t, clustertest.HostOf(t, cfg))
 		}
 	})
-	all := caches(t, c, peercache.Options[string]{Load: src.load})
-	key := keyOf(c, 0, 1)
+	all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
+	key := clustertest.KeyOf(c, 0, 1)
 	require.NoError(t, all[0].Set(t.Context(), key, "stored"))
 	c.Network.DelayAll(delay)
 	for _, get := range []func() (string, error){
@@ -85,6 +86,6 @@ func requireNotSilent(t *testing.T, delay time.Duration, secure bool) {
 		require.NoError(t, err)
 		require.Equal(t, "stored", v)
 	}
-	require.Zero(t, src.calls.Load())
+	require.Zero(t, src.Calls.Load())
 	require.Zero(t, all[2].Stats().PeerErrors, "no owner was given up")
 }

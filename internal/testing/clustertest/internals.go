@@ -1,4 +1,4 @@
-package test
+package clustertest
 
 import (
 	"context"
@@ -20,18 +20,20 @@ import (
 	"github.com/peercache/peercache/internal/testing/parts"
 )
 
-// A within is what tests ask a node that its API does not tell.
-type within struct{ parts.Parts }
+// Internals gives tests access to the state of a node that its API hides.
+type Internals struct{ parts.Parts }
 
-func inside(n *peercache.Node) within { return within{parts.Of(n)} }
+// Inside returns the internals of a node.
+func Inside(n *peercache.Node) Internals { return Internals{parts.Of(n)} }
 
+// ringMember converts a member to its internal form.
 func ringMember(m peercache.Member) ring.Member {
 	return ring.Member{Name: m.Name, Addr: m.Addr, Zone: m.Zone, Weight: m.Weight, State: ring.State(m.State), Incarnation: m.Incarnation}
 }
 
 // AskView asks a member for its view, over the node's connection for calls,
 // and leaves the answer.
-func (n within) AskView(ctx context.Context, m peercache.Member) error {
+func (n Internals) AskView(ctx context.Context, m peercache.Member) error {
 	conn, err := n.Peers.Conn(ctx, ringMember(m))
 	for errors.Is(err, peer.ErrDropped) { // calls ask again, too
 		conn, err = n.Peers.Conn(ctx, ringMember(m))
@@ -48,41 +50,44 @@ func (n within) AskView(ctx context.Context, m peercache.Member) error {
 
 // Inbound returns how many connections of others there are: those that have
 // not proved themselves, and all that were taken over from HTTP.
-func (n within) Inbound() (strangers, all int) { return n.Peers.Inbound.Counts() }
+func (n Internals) Inbound() (strangers, all int) { return n.Peers.Inbound.Counts() }
 
 // SetMaxInbound bounds the connections of others to the node.
-func (n within) SetMaxInbound(most int) { n.Peers.Inbound.MaxConns.Store(int64(most)) }
+func (n Internals) SetMaxInbound(most int) { n.Peers.Inbound.MaxConns.Store(int64(most)) }
 
-// Received returns the bytes of bodies that come in, Replies those of replies on their
-// way, and UnderwayMost how many there may be of each.
-func (n within) Received() int     { in, _, _ := n.Peers.Underway(); return in }
-func (n within) Replies() int      { _, out, _ := n.Peers.Underway(); return out }
-func (n within) UnderwayMost() int { _, _, most := n.Peers.Underway(); return most }
+// Received returns the bytes of the request bodies being received.
+func (n Internals) Received() int { in, _, _ := n.Peers.Underway(); return in }
+
+// Replies returns the bytes of the replies being sent.
+func (n Internals) Replies() int { _, out, _ := n.Peers.Underway(); return out }
+
+// UnderwayMost returns the limit on Received and on Replies.
+func (n Internals) UnderwayMost() int { _, _, most := n.Peers.Underway(); return most }
 
 // SendPacket sends a packet that says nothing to a member, as gossip does. An
 // error is proof that the member is gone.
-func (n within) SendPacket(m peercache.Member) error {
+func (n Internals) SendPacket(m peercache.Member) error {
 	return n.Peers.Send(gossip.Peer{Name: local.GossipName(m.Incarnation), Addr: m.Addr}, nil)
 }
 
 // Disconnect breaks all connections that the node has made.
-func (n within) Disconnect() { n.Peers.Disconnect() }
+func (n Internals) Disconnect() { n.Peers.Disconnect() }
 
 // Reached reports whether a member is reached, once that is known.
-func (n within) Reached(ctx context.Context, m peercache.Member) bool {
+func (n Internals) Reached(ctx context.Context, m peercache.Member) bool {
 	return n.Peers.AwaitReach(ctx, []ring.Member{ringMember(m)}, n.Local.Clock.Elapsed(), time.Second)
 }
 
 // PeerCount returns how many other processes the node keeps connections to, or
 // would make them again.
-func (n within) PeerCount() int { return len(n.Peers.All()) }
+func (n Internals) PeerCount() int { return len(n.Peers.All()) }
 
 // SetMaxBody makes the node take what is larger for too large to be sent to others
 // that lack something.
-func (n within) SetMaxBody(most int) { n.Shards.Hooks.MaxBody = func() int { return most } }
+func (n Internals) SetMaxBody(most int) { n.Shards.Hooks.MaxBody = func() int { return most } }
 
-// space returns a cache of the node, or nil where it has none of that name.
-func (n within) space(cache string) *store.Space {
+// Space returns a cache of the node, or nil where it has none of that name.
+func (n Internals) Space(cache string) *store.Space {
 	sp, err := n.Store.Space(cache)
 	if err != nil {
 		return nil
@@ -90,9 +95,9 @@ func (n within) space(cache string) *store.Space {
 	return sp
 }
 
-// peek returns what the node holds of a key.
-func (n within) peek(cache, key string) (protocol.Entry, bool) {
-	if sp := n.space(cache); sp != nil {
+// Peek returns what the node holds of a key.
+func (n Internals) Peek(cache, key string) (protocol.Entry, bool) {
+	if sp := n.Space(cache); sp != nil {
 		return n.Store.Peek(sp, key)
 	}
 	return protocol.Entry{}, false
@@ -100,8 +105,8 @@ func (n within) peek(cache, key string) (protocol.Entry, bool) {
 
 // BoundOf returns the bound that the node has for its part of a cache, and the
 // bytes that it holds of it.
-func (n within) BoundOf(cache string) (most, held int64) {
-	sp := n.space(cache)
+func (n Internals) BoundOf(cache string) (most, held int64) {
+	sp := n.Space(cache)
 	if sp == nil {
 		return 0, 0
 	}
@@ -111,8 +116,8 @@ func (n within) BoundOf(cache string) (most, held int64) {
 
 // Dump returns what the node holds of a cache in the shards that it owns, by
 // key: version, flags and value. Expired entries are left out.
-func (n within) Dump(cache string) map[string]string {
-	sp := n.space(cache)
+func (n Internals) Dump(cache string) map[string]string {
+	sp := n.Space(cache)
 	if sp == nil {
 		return nil
 	}
@@ -134,8 +139,8 @@ func (n within) Dump(cache string) map[string]string {
 }
 
 // Holds tells what the node holds of a key: "" for nothing.
-func (n within) Holds(cache, key string) string {
-	e, ok := n.peek(cache, key)
+func (n Internals) Holds(cache, key string) string {
+	e, ok := n.Peek(cache, key)
 	if !ok {
 		return ""
 	}
@@ -147,8 +152,8 @@ func describe(o version.Order, flags uint8, value []byte) string {
 }
 
 // ExpiresIn returns how long the node would keep what it holds of a key.
-func (n within) ExpiresIn(cache, key string) (time.Duration, bool) {
-	e, ok := n.peek(cache, key)
+func (n Internals) ExpiresIn(cache, key string) (time.Duration, bool) {
+	e, ok := n.Peek(cache, key)
 	if !ok || e.Expires == 0 {
 		return 0, ok
 	}
@@ -156,20 +161,20 @@ func (n within) ExpiresIn(cache, key string) (time.Duration, bool) {
 }
 
 // Filled reports whether no shard of the node has yet to be filled.
-func (n within) Filled() bool { return n.Shards.UnfilledCount() == 0 }
+func (n Internals) Filled() bool { return n.Shards.UnfilledCount() == 0 }
 
 // FlightsUnderWay returns how many loads can be joined on the node.
-func (n within) FlightsUnderWay() int { return n.Loader.InFlight() }
+func (n Internals) FlightsUnderWay() int { return n.Loader.InFlight() }
 
 // ForgetOther does what the node does when it forgets a write that was made now, of
 // another key of a key's shard, and has no room for a floor of that key alone.
-func (n within) ForgetOther(cache, key string) {
-	n.Store.RaiseGC(ring.ShardOf(n.space(cache).Keyspace, key), version.Floors{All: n.Local.HLC.Next()})
+func (n Internals) ForgetOther(cache, key string) {
+	n.Store.RaiseGC(ring.ShardOf(n.Space(cache).Keyspace, key), version.Floors{All: n.Local.HLC.Next()})
 }
 
 // Evict does what the node does when it makes room for others: it forgets what it holds of a key.
-func (n within) Evict(cache, key string) {
-	sp := n.space(cache)
+func (n Internals) Evict(cache, key string) {
+	sp := n.Space(cache)
 	e, ok := n.Store.Peek(sp, key)
 	if !ok {
 		panic("nothing to evict")
@@ -182,8 +187,8 @@ func (n within) Evict(cache, key string) {
 // Plant makes the node hold an entry that no other node knows of, with the value
 // that it holds of the key like, stamped that much ahead of its clock: a write,
 // or else a fill.
-func (n within) Plant(cache, key, like string, write bool, ahead time.Duration) {
-	sp := n.space(cache)
+func (n Internals) Plant(cache, key, like string, write bool, ahead time.Duration) {
+	sp := n.Space(cache)
 	e, ok := n.Store.Peek(sp, like)
 	v := n.Local.HLC.Next()
 	v.Time = version.After(v.Time, ahead)
@@ -198,8 +203,8 @@ func (n within) Plant(cache, key, like string, write bool, ahead time.Duration) 
 
 // BringAsToHolder lets the node bring what it holds of a key to a member, as by a table in
 // which that one holds the key.
-func (n within) BringAsToHolder(ctx context.Context, to peercache.Member, cache, key string) {
-	e, _ := n.peek(cache, key)
+func (n Internals) BringAsToHolder(ctx context.Context, to peercache.Member, cache, key string) {
+	e, _ := n.Peek(cache, key)
 	t := protocol.NewTimer(&n.Local.Skew, 0)
 	body := append(t.AppendItemHead(protocol.AppendApply(nil, false, 1), &protocol.Item{Cache: cache, Key: key, Entry: e}), e.Value...)
 	if reply, err := n.Peers.Call(ctx, ringMember(to), mux.Request{Op: protocol.OpApply, Body: body}, nil); err != nil || reply.Code != protocol.ReplyOK {
@@ -209,7 +214,7 @@ func (n within) BringAsToHolder(ctx context.Context, to peercache.Member, cache,
 
 // TakeFloor lets the node take a clear floor for a whole cache, as from a member that
 // sees tables of some digest; 0: those of this node.
-func (n within) TakeFloor(ctx context.Context, from peercache.Member, cache string, digest uint64) {
+func (n Internals) TakeFloor(ctx context.Context, from peercache.Member, cache string, digest uint64) {
 	if digest == 0 {
 		digest = n.Local.View.Load().Digest
 	}
@@ -219,22 +224,4 @@ func (n within) TakeFloor(ctx context.Context, from peercache.Member, cache stri
 	}
 	body := protocol.EncodeShards(cache, n.Local.HLC.Next(), shards)
 	n.Writer.ServeFloor(ctx, mux.Identity{Incarnation: from.Incarnation}, mux.Request{Body: body, Fields: wire.Fields{Digest: digest}})
-}
-
-// getBody is a request for a key, as peers send it, for what is held there or to be
-// loaded, or one for several keys.
-func getBody(lookup bool, cache string, keys ...string) (op uint8, body []byte) {
-	if len(keys) == 1 {
-		g := protocol.Get{Mode: protocol.GetLoad, Cache: cache, Key: keys[0]}
-		if lookup {
-			g.Mode = protocol.GetLookup
-		}
-		return protocol.OpGet, g.Append(nil)
-	}
-	body = wire.AppendString(wire.AppendBool(nil, !lookup), cache)
-	body = wire.AppendUvarint(body, uint64(len(keys)))
-	for _, key := range keys {
-		body = wire.AppendString(body, key)
-	}
-	return protocol.OpGetMany, body
 }

@@ -1,4 +1,4 @@
-package test
+package membership_test
 
 import (
 	"bufio"
@@ -20,6 +20,7 @@ import (
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
 	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -29,21 +30,6 @@ type stranger struct {
 	is    string
 	serve func(t testing.TB, listener net.Listener) // returns at once
 	texts []string                                  // of the seed's error, beside the address
-}
-
-// eachConn serves a listener's connections one by one until it is closed.
-func eachConn(f func(conn net.Conn)) func(testing.TB, net.Listener) {
-	return func(_ testing.TB, listener net.Listener) {
-		go func() {
-			for {
-				conn, err := listener.Accept()
-				if err != nil {
-					return
-				}
-				go f(conn)
-			}
-		}()
-	}
 }
 
 // program serves HTTP.
@@ -57,33 +43,21 @@ func program(h http.HandlerFunc) func(testing.TB, net.Listener) {
 
 // says answers whatever comes first with a text and closes.
 func says(text string) func(testing.TB, net.Listener) {
-	return eachConn(func(conn net.Conn) {
+	return clustertest.EachConn(func(conn net.Conn) {
 		defer conn.Close()
 		http.ReadRequest(bufio.NewReader(conn))
 		io.WriteString(conn, text)
 	})
 }
 
-// upgrades lets connections through to the handshake.
-func upgrades(f func(conn net.Conn)) func(testing.TB, net.Listener) {
-	return eachConn(func(conn net.Conn) {
-		defer conn.Close()
-		if _, err := http.ReadRequest(bufio.NewReader(conn)); err != nil {
-			return
-		}
-		io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n")
-		f(conn)
-	})
-}
-
 // handshakes as a peer with other ideas.
 func handshakesAs(local mux.Local) func(testing.TB, net.Listener) {
-	return upgrades(func(conn net.Conn) { mux.ServerHandshake(conn, time.Time{}, local, nil) })
+	return clustertest.AfterUpgrade(func(conn net.Conn) { mux.ServerHandshake(conn, time.Time{}, local, nil) })
 }
 
 var strangers = []stranger{
-	{"it accepts and says nothing", eachConn(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no answer"}},
-	{"it accepts and hangs up", eachConn(func(conn net.Conn) { conn.Close() }), []string{"the other end closed the connection"}},
+	{"it accepts and says nothing", clustertest.EachConn(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no answer"}},
+	{"it accepts and hangs up", clustertest.EachConn(func(conn net.Conn) { conn.Close() }), []string{"the other end closed the connection"}},
 	{"it hangs up after the request", says(""), []string{"the other end closed the connection"}},
 	{"it stops in the middle of a line", says("HTTP/1.1 101 Switch"), []string{"the other end closed the connection"}},
 	{"it never ends its header", says("HTTP/1.1 101 Switching Protocols\r\n" + strings.Repeat("X: y\r\n", 1<<14)), []string{"its header is longer than 8192 bytes"}},
@@ -93,17 +67,17 @@ var strangers = []stranger{
 	{"another program, a redirect", program(http.RedirectHandler("/login", http.StatusFound).ServeHTTP), []string{"did not upgrade to peercache/1: 302 Found"}},
 	{"another program, websockets", says("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n"), []string{"did not upgrade to peercache/1: 101"}},
 	{"a newer peercache", says("HTTP/1.1 426 Upgrade Required\r\nUpgrade: peercache/2\r\nContent-Length: 22\r\n\r\nspeaks peercache/2 now"), []string{"did not upgrade to peercache/1: 426 Upgrade Required", "speaks peercache/2 now"}},
-	{"a body that never ends", eachConn(func(conn net.Conn) {
+	{"a body that never ends", clustertest.EachConn(func(conn net.Conn) {
 		io.WriteString(conn, "HTTP/1.1 503 No\r\nContent-Length: 100\r\n\r\nlater")
 		io.Copy(io.Discard, conn)
 	}), []string{"503 Service Unavailable", "later"}},
 	{"TLS, and HTTP behind it", func(t testing.TB, listener net.Listener) {
-		program(http.NotFound)(t, tls.NewListener(listener, newAuthority(t).oneWay(t, "10.0.0.2")))
+		program(http.NotFound)(t, tls.NewListener(listener, clustertest.NewAuthority(t).OneWay(t, "10.0.0.2")))
 	}, []string{"the other end speaks TLS and this node does not (Config.TLS)"}},
 	{"TLS that answers with an alert", says("\x15\x03\x01\x00\x02\x02\x46"), []string{"the other end speaks TLS and this node does not (Config.TLS)"}},
-	{"it hangs in the handshake", upgrades(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no answer"}},
-	{"it hangs up in the handshake", upgrades(func(net.Conn) {}), []string{"handshake", "the other end closed the connection"}},
-	{"nonsense in the handshake", upgrades(func(conn net.Conn) {
+	{"it hangs in the handshake", clustertest.AfterUpgrade(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no answer"}},
+	{"it hangs up in the handshake", clustertest.AfterUpgrade(func(net.Conn) {}), []string{"handshake", "the other end closed the connection"}},
+	{"nonsense in the handshake", clustertest.AfterUpgrade(func(conn net.Conn) {
 		io.WriteString(conn, strings.Repeat("nonsense", 1000))
 		io.Copy(io.Discard, conn)
 	}), []string{"handshake", "malformed"}},
@@ -127,7 +101,7 @@ func TestStrangerAtASeedsAddress(t *testing.T) {
 	long.Test(t)
 	for _, s := range strangers {
 		t.Run(s.is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				const addr = "10.0.0.2:7600"
 				nw := peercachetest.NewNetwork()
 				defer nw.Close()
@@ -135,8 +109,8 @@ func TestStrangerAtASeedsAddress(t *testing.T) {
 				require.NoError(t, err)
 				s.serve(t, listener)
 
-				var book logbook
-				n := startNode(t, at(t, nw, "10.0.0.1:7600", peercache.Config{Join: []string{addr}, Logger: book.logger()}))
+				var book clustertest.Logbook
+				n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Join: []string{addr}, Logger: book.Logger()}))
 				require.NoError(t, n.WaitReady(t.Context()), "it is active, alone")
 				seed := n.Stats().Seeds[0]
 				require.Equal(t, addr, seed.Addr)
@@ -145,17 +119,17 @@ func TestStrangerAtASeedsAddress(t *testing.T) {
 					require.ErrorContains(t, seed.Err, text)
 				}
 				time.Sleep(5 * time.Minute)
-				require.Len(t, book.told("cannot join through a seed", "seed="+addr), 1, "once, not per round")
+				require.Len(t, book.Told("cannot join through a seed", "seed="+addr), 1, "once, not per round")
 
 				require.NoError(t, listener.Close())
 				time.Sleep(20 * time.Second)
 				require.ErrorContains(t, n.Stats().Seeds[0].Err, "connection refused")
-				require.Len(t, book.told("cannot join through a seed", "seed="+addr), 2, "it is another fault now")
+				require.Len(t, book.Told("cannot join through a seed", "seed="+addr), 2, "it is another fault now")
 
-				other := startNode(t, at(t, nw, addr, peercache.Config{}))
-				waitAgreed(t, n, other)
-				eventually(t, "the seed is well", func() bool { return n.Stats().Seeds[0].Err == nil })
-				require.Equal(t, 1, strings.Count(book.text(), "a seed answers again"))
+				other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, addr, peercache.Config{}))
+				clustertest.WaitAgreed(t, n, other)
+				clustertest.Eventually(t, "the seed is well", func() bool { return n.Stats().Seeds[0].Err == nil })
+				require.Equal(t, 1, strings.Count(book.Text(), "a seed answers again"))
 				require.NotZero(t, n.Stats().Seeds[0].LastContact)
 			})
 		})
@@ -178,8 +152,8 @@ func TestStrangerAtASeedsAddressOnLoopback(t *testing.T) {
 			s.serve(t, counted)
 			addr := listener.Addr().String()
 
-			var book logbook
-			n := startNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: book.logger()})
+			var book clustertest.Logbook
+			n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: book.Logger()})
 			for _, text := range append(s.texts, "peercache: join "+addr+": ") {
 				require.ErrorContains(t, n.Stats().Seeds[0].Err, text)
 			}
@@ -188,7 +162,7 @@ func TestStrangerAtASeedsAddressOnLoopback(t *testing.T) {
 				time.Sleep(time.Millisecond)
 			}
 			require.NoError(t, n.Close())
-			require.Len(t, book.told("cannot join through a seed", "seed="+addr), 1, "once, not per round")
+			require.Len(t, book.Told("cannot join through a seed", "seed="+addr), 1, "once, not per round")
 		})
 	}
 }
@@ -205,23 +179,23 @@ func (l *countingListener) Accept() (net.Conn, error) {
 }
 
 func TestSeedThatRefuses(t *testing.T) {
-	var book logbook
-	addr := freeAddr(t)
-	n := startNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: book.logger()})
+	var book clustertest.Logbook
+	addr := clustertest.FreeAddr(t)
+	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: book.Logger()})
 	require.EqualError(t, n.Stats().Seeds[0].Err,
 		fmt.Sprintf("peercache: join %s: connect: connection refused", addr))
-	require.Len(t, book.told("cannot join through a seed", "seed="+addr, "connection refused"), 1)
+	require.Len(t, book.Told("cannot join through a seed", "seed="+addr, "connection refused"), 1)
 }
 
 func TestSeedThatDoesNotResolve(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
-		var book logbook
-		n := startNode(t, at(t, nw, "10.0.0.1:7600", peercache.Config{Join: []string{"cache.example:7600"}, Logger: book.logger()}))
+		var book clustertest.Logbook
+		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Join: []string{"cache.example:7600"}, Logger: book.Logger()}))
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "peercache: join cache.example:7600: lookup cache.example")
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "no such host")
 		time.Sleep(5 * time.Minute)
-		require.Len(t, book.told("cannot join through a seed"), 1)
+		require.Len(t, book.Told("cannot join through a seed"), 1)
 
 		// Of several addresses each has its own fault, told once, in whatever
 		// order the name service gives them.
@@ -232,14 +206,14 @@ func TestSeedThatDoesNotResolve(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "join 10.0.0.8:7600: ")
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "join 10.0.0.9:7600: ")
-		require.Len(t, book.told("cannot join through a seed"), 2)
+		require.Len(t, book.Told("cannot join through a seed"), 2)
 	})
 }
 
 // Two nodes that are not set up alike. Each says so.
 func TestPeerThatIsSetUpOtherwise(t *testing.T) {
 	long.Test(t)
-	ca := newAuthority(t)
+	ca := clustertest.NewAuthority(t)
 	for _, c := range []struct {
 		is           string
 		mine, theirs peercache.Config
@@ -263,11 +237,11 @@ func TestPeerThatIsSetUpOtherwise(t *testing.T) {
 			"secrets differ: no secret there, one here (Config.Secret, AcceptSecrets)",
 		}, {
 			"TLS here only",
-			peercache.Config{TLS: ca.mutual(t, "10.0.0.1")}, peercache.Config{},
+			peercache.Config{TLS: ca.Mutual(t, "10.0.0.1")}, peercache.Config{},
 			"the other end does not speak TLS and this node does (Config.TLS)", "",
 		}, {
 			"TLS there only",
-			peercache.Config{}, peercache.Config{TLS: ca.mutual(t, "10.0.0.2")},
+			peercache.Config{}, peercache.Config{TLS: ca.Mutual(t, "10.0.0.2")},
 			"the other end speaks TLS and this node does not (Config.TLS)", "",
 		}, {
 			"another path",
@@ -276,13 +250,13 @@ func TestPeerThatIsSetUpOtherwise(t *testing.T) {
 		},
 	} {
 		t.Run(c.is, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
-				var mine, theirs logbook
-				c.mine.Logger, c.theirs.Logger = mine.logger(), theirs.logger()
+				var mine, theirs clustertest.Logbook
+				c.mine.Logger, c.theirs.Logger = mine.Logger(), theirs.Logger()
 				c.mine.Name, c.mine.Join = "mine", []string{"10.0.0.2:7600"}
-				other := startNode(t, at(t, nw, "10.0.0.2:7600", c.theirs))
-				n := startNode(t, at(t, nw, "10.0.0.1:7600", c.mine))
+				other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.2:7600", c.theirs))
+				n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", c.mine))
 				err := n.Stats().Seeds[0].Err
 				require.ErrorContains(t, err, "peercache: join 10.0.0.2:7600: ")
 				require.ErrorContains(t, err, c.text)
@@ -290,14 +264,14 @@ func TestPeerThatIsSetUpOtherwise(t *testing.T) {
 				time.Sleep(5 * time.Minute)
 				require.Len(t, n.Members(), 1)
 				require.Len(t, other.Members(), 1)
-				require.Len(t, mine.told("cannot join through a seed", "seed=10.0.0.2:7600"), 1, "once, not per round")
+				require.Len(t, mine.Told("cannot join through a seed", "seed=10.0.0.2:7600"), 1, "once, not per round")
 				if c.theirLog == "" {
-					require.Empty(t, theirs.told("connection refused"))
+					require.Empty(t, theirs.Told("connection refused"))
 					return
 				}
-				require.Len(t, theirs.told("connection refused", "remote=10.0.0.1:", c.theirLog), 1, theirs.text())
-				require.Empty(t, theirs.told("connection refused", "mine"), "it has not told who it is")
-				require.Len(t, theirs.told("connection refused"), 1, "once, not per round")
+				require.Len(t, theirs.Told("connection refused", "remote=10.0.0.1:", c.theirLog), 1, theirs.Text())
+				require.Empty(t, theirs.Told("connection refused", "mine"), "it has not told who it is")
+				require.Len(t, theirs.Told("connection refused"), 1, "once, not per round")
 				require.Greater(t, other.Stats().Refused, uint64(5))
 			})
 		})
@@ -307,31 +281,31 @@ func TestPeerThatIsSetUpOtherwise(t *testing.T) {
 // A handler that serves a node below a path other than its own. Path says which
 // cluster it is, too.
 func TestPeerOfAnotherCluster(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
-		var theirs logbook
-		other := startNode(t, from(nw, "10.0.0.2:80", peercache.Config{Path: "/b/", Logger: theirs.logger()}))
-		serveHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var theirs clustertest.Logbook
+		other := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{Path: "/b/", Logger: theirs.Logger()}))
+		clustertest.ServeHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			r.URL.Path = strings.Replace(r.URL.Path, "/a/", "/b/", 1)
 			other.ServeHTTP(w, r)
 		})})
 		require.NoError(t, other.WaitReady(t.Context()))
-		n := startNode(t, at(t, nw, "10.0.0.1:7600", peercache.Config{Name: "mine", Path: "/a/", Join: []string{"10.0.0.2:80"}}))
+		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Name: "mine", Path: "/a/", Join: []string{"10.0.0.2:80"}}))
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, `another cluster: cluster "/b/" there, "/a/" here (Config.Path)`)
 		synctest.Wait() // it refuses first, and logs then
-		require.Len(t, theirs.told("connection refused", `peer="mine (10.0.0.1:7600)"`, `cluster \"/a/\" there, \"/b/\" here (Config.Path)`), 1, theirs.text())
+		require.Len(t, theirs.Told("connection refused", `peer="mine (10.0.0.1:7600)"`, `cluster \"/a/\" there, \"/b/\" here (Config.Path)`), 1, theirs.Text())
 		require.Len(t, other.Members(), 1)
 	})
 }
 
 // A client says the same of its seeds as a member does.
 func TestClientWhoseSeedsDoNotAnswer(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Secret = "secret a" })
-		var book logbook
+		var book clustertest.Logbook
 		client, err := peercache.Start(context.Background(), peercache.Config{
 			Client: true, Join: []string{c.Addr(0), "10.9.9.9:7600"}, Secret: "secret b",
-			DialContext: c.Network.Host("10.1.1.1").DialContext, Logger: book.logger(),
+			DialContext: c.Network.Host("10.1.1.1").DialContext, Logger: book.Logger(),
 		})
 		require.NoError(t, err)
 		defer client.Close()
@@ -339,7 +313,7 @@ func TestClientWhoseSeedsDoNotAnswer(t *testing.T) {
 		require.ErrorContains(t, client.Stats().Seeds[0].Err, "secrets differ")
 		require.ErrorContains(t, client.Stats().Seeds[1].Err, "connection refused")
 		time.Sleep(5 * time.Minute)
-		require.Len(t, book.told("cannot join through a seed"), 2)
+		require.Len(t, book.Told("cannot join through a seed"), 2)
 		require.Empty(t, client.Members())
 		require.Empty(t, client.Owners("users", "42"))
 		waiting, cancel := context.WithTimeout(t.Context(), time.Minute)

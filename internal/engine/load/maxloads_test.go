@@ -1,4 +1,4 @@
-package test
+package load_test
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -36,7 +37,7 @@ func (s *shield) work(ctx context.Context, d time.Duration) {
 func TestMaxLoads(t *testing.T) {
 	long.Test(t)
 	const most, keys = 10, 10_000
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = most })
 		c.WaitAgree()
@@ -94,7 +95,7 @@ func TestMaxLoads(t *testing.T) {
 // TestMaxLoadsOfOneCache: what waits too long fails, LoadMany counts as one, and a loader that
 // does not return has its place for a minute.
 func TestMaxLoadsOfOneCache(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1)
 		stuck := make(chan struct{})
@@ -136,7 +137,7 @@ func TestMaxLoadsOfOneCache(t *testing.T) {
 
 // TestMaxLoadsOfValuesThatAreLoadedAgain: a loader may need a key whose value another type wrote.
 func TestMaxLoadsOfValuesThatAreLoadedAgain(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = 1 })
 		numbers, err := peercache.New(c.Nodes[0], "users", peercache.Options[int]{})
@@ -165,7 +166,7 @@ func TestMaxLoadsOfValuesThatAreLoadedAgain(t *testing.T) {
 // TestMaxLoadsOfBriefWaits: a loader that no longer waits for another key has a place again before it
 // goes on, however little time it gave that key.
 func TestMaxLoadsOfBriefWaits(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
@@ -176,10 +177,10 @@ func TestMaxLoadsOfBriefWaits(t *testing.T) {
 		slow := make([]*peercache.Cache[string], 2)
 		for i, n := range c.Nodes {
 			var err error
-			slow[i], err = peercache.New(n, "things", peercache.Options[string]{Load: (&source{takes: time.Minute}).load})
+			slow[i], err = peercache.New(n, "things", peercache.Options[string]{Load: (&clustertest.Source{Takes: time.Minute}).Load})
 			require.NoError(t, err)
 		}
-		hangs := keyOf(c, 1)
+		hangs := clustertest.KeyOf(c, 1)
 		var s shield
 		orders, err := peercache.New(c.Nodes[0], "orders", peercache.Options[string]{LoadTimeout: 10 * time.Minute, Load: func(ctx context.Context, key string) (string, error) {
 			s.work(ctx, 10*time.Millisecond)
@@ -207,10 +208,10 @@ func TestMaxLoadsOfBriefWaits(t *testing.T) {
 // TestMaxLoadsOfLoadsThatAreNeeded: a load that waits for its place goes first as soon as another
 // load waits for it.
 func TestMaxLoadsOfLoadsThatAreNeeded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = 1 })
-		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{Load: (&source{takes: time.Second}).load})
+		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{Load: (&clustertest.Source{Takes: time.Second}).Load})
 		require.NoError(t, err)
 		orders, err := peercache.New(c.Nodes[0], "orders", peercache.Options[string]{Load: users.Get})
 		require.NoError(t, err)

@@ -1,4 +1,4 @@
-package test
+package load_test
 
 import (
 	"context"
@@ -10,12 +10,13 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
 // What callers find in a loader's error is the same on the owner and on others.
 func TestLoadErrorsAreAlikeEverywhere(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		listed, unlisted := errors.New("listed"), errors.New("unlisted")
 		loaded := map[string]error{

@@ -1,4 +1,4 @@
-package test
+package membership_test
 
 import (
 	"context"
@@ -8,6 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -27,10 +28,10 @@ func TestNodeThatIsNotReachedWhereItAnnounces(t *testing.T) {
 		"no such host, announced by the first": {0, "nowhere.example:7600", "nowhere"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
-				var books [2]logbook
+			clustertest.Bubble(t, func(t *testing.T) {
+				var books [2]clustertest.Logbook
 				cl := peercachetest.NewCluster(t, 0, func(i int, cfg *peercache.Config) {
-					cfg.Logger = books[i].logger()
+					cfg.Logger = books[i].Logger()
 					cfg.Join = []string{"10.0.0.1:7600"}
 					if i == c.wrong {
 						cfg.Advertise = c.addr
@@ -43,9 +44,9 @@ func TestNodeThatIsNotReachedWhereItAnnounces(t *testing.T) {
 				time.Sleep(30 * time.Second)
 				require.Len(t, first.Members(), 1)
 				require.Len(t, second.Members(), 1)
-				require.NotEmpty(t, books[1].told("level=WARN", "cluster of its own", "Config.Advertise", c.text), books[1].text())
+				require.NotEmpty(t, books[1].Told("level=WARN", "cluster of its own", "Config.Advertise", c.text), books[1].Text())
 				if c.wrong == 0 {
-					require.NotEmpty(t, books[0].told("level=WARN", "does not reach this node", c.text), books[0].text())
+					require.NotEmpty(t, books[0].Told("level=WARN", "does not reach this node", c.text), books[0].Text())
 				}
 
 				if c.wrong == 1 && c.addr == "10.9.9.9:7600" { // somebody forwards it

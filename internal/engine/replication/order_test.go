@@ -1,4 +1,4 @@
-package test
+package replication_test
 
 import (
 	"context"
@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -29,11 +30,11 @@ const slowClientHost = "10.255.0.1"
 
 // startSlowClient starts a cluster, and returns a client and the members' caches.
 func startSlowClient(t *testing.T, consistency peercache.Consistency) (*slowClient, []*peercache.Cache[string]) {
-	s := &slowClient{cluster: peercachetest.NewCluster(t, 3, agreeing)}
+	s := &slowClient{cluster: peercachetest.NewCluster(t, 3, clustertest.WithConsensus)}
 	opts := peercache.Options[string]{Consistency: consistency}
-	members := caches(t, s.cluster, opts)
+	members := clustertest.NewCaches(t, s.cluster, opts)
 	node := s.cluster.StartClient(func(cfg *peercache.Config) {
-		agreeing(0, cfg)
+		clustertest.WithConsensus(0, cfg)
 		dial := cfg.DialContext
 		cfg.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 			conn, err := dial(ctx, network, address)
@@ -45,7 +46,7 @@ func startSlowClient(t *testing.T, consistency peercache.Consistency) (*slowClie
 			return conn, err
 		}
 	})
-	s.cache = newCache(t, node, opts)
+	s.cache = clustertest.NewCache(t, node, opts)
 	require.NoError(t, node.WaitReady(t.Context()))
 	for i := range 30 { // opens all connections
 		require.NoError(t, s.cache.Set(t.Context(), fmt.Sprint(i), strings.Repeat("x", i%2*300<<10)))
@@ -107,7 +108,7 @@ func TestAbandonedWriteDoesNotOvertake(t *testing.T) {
 		for how, abandon := range abandonments {
 			for name, tc := range cases {
 				t.Run(fmt.Sprint(consistency, "/", how, "/", name), func(t *testing.T) {
-					bubble(t, func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
 						client, members := startSlowClient(t, consistency)
 						client.delay(100 * time.Millisecond)
 						ctx, cancel := abandon(t.Context())
@@ -143,7 +144,7 @@ func requireWritesSurvive(t *testing.T, cache *peercache.Cache[string]) {
 func TestClearOverABrokenConnectionTakesEffectOnce(t *testing.T) {
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		t.Run(consistency.String(), func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				client, members := startSlowClient(t, consistency)
 				client.delay(time.Second)
 				time.AfterFunc(10*time.Millisecond, client.reconnect)
@@ -157,7 +158,7 @@ func TestClearOverABrokenConnectionTakesEffectOnce(t *testing.T) {
 func TestAbandonedClearSparesWritesOfOtherProcesses(t *testing.T) {
 	for how, abandon := range abandonments {
 		t.Run(how, func(t *testing.T) {
-			bubble(t, func(t *testing.T) {
+			clustertest.Bubble(t, func(t *testing.T) {
 				client, members := startSlowClient(t, peercache.Available)
 				client.delay(time.Second)
 				ctx, cancel := abandon(t.Context())
@@ -179,7 +180,7 @@ func TestVeryLateWriteIsRefused(t *testing.T) {
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		for _, cancelled := range []bool{false, true} {
 			t.Run(fmt.Sprint(consistency, "/cancelled ", cancelled), func(t *testing.T) {
-				bubble(t, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
 					client, members := startSlowClient(t, consistency)
 					client.delay(20 * time.Second)
 					ctx, cancel := context.WithCancel(t.Context())
@@ -192,7 +193,7 @@ func TestVeryLateWriteIsRefused(t *testing.T) {
 					time.Sleep(time.Second)
 					require.NoError(t, client.cache.Set(t.Context(), "key", "second"))
 					time.Sleep(30 * time.Second)
-					getAll(t, 1, "key", "second", members...)
+					clustertest.GetAll(t, 1, "key", "second", members...)
 				})
 			})
 		}

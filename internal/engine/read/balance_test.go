@@ -1,4 +1,4 @@
-package test
+package read_test
 
 import (
 	"context"
@@ -14,6 +14,7 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/internal/testing/long"
 	"github.com/peercache/peercache/peercachetest"
 )
@@ -31,10 +32,10 @@ func link(c *peercachetest.Cluster, i int, host string, d time.Duration) {
 // against for long, and never for more than its share.
 func TestHedgesAreFew(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
-		keys := keysOf(c, 100, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 100, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "value"))
 		}
@@ -43,7 +44,7 @@ func TestHedgesAreFew(t *testing.T) {
 		var last time.Duration
 		for i := range reads {
 			began := time.Now()
-			requireAll(t, keys[i%len(keys)], "value", all[2])
+			clustertest.RequireAll(t, keys[i%len(keys)], "value", all[2])
 			last = time.Since(began)
 			time.Sleep(time.Millisecond)
 		}
@@ -64,13 +65,13 @@ func TestHedgesAreFew(t *testing.T) {
 // Reads that begin while an owner is silent cost little, however many they
 // are, and none of them is more than its share of hedges.
 func TestManyReadsWhileThePrimaryIsSilent(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{})
-		keys := keysOf(c, 500, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
+		keys := clustertest.KeysOf(c, 500, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "value"))
-			requireAll(t, key, "value", all[2])
+			clustertest.RequireAll(t, key, "value", all[2])
 		}
 		c.Pause(0)
 		var wg sync.WaitGroup
@@ -103,12 +104,12 @@ func TestManyReadsWhileThePrimaryIsSilent(t *testing.T) {
 // Requests to a peer that does not get on with them wait for each other, and
 // say in the end why; those to others go on.
 func TestRequestsUnderWayAreBounded(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := &source{takes: time.Minute}
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := &clustertest.Source{Takes: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: src.load, LoadTimeout: time.Hour})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, LoadTimeout: time.Hour})
 		const beyond = 100
-		keys := keysOf(c, peer.MaxCallsPerPeer+beyond, 0)
+		keys := clustertest.KeysOf(c, peer.MaxCallsPerPeer+beyond, 0)
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 		var wg sync.WaitGroup
@@ -122,10 +123,10 @@ func TestRequestsUnderWayAreBounded(t *testing.T) {
 			wg.Go(func() { _, errs[i] = all[2].Get(ctx, key) })
 		}
 		time.Sleep(time.Second)
-		other := keyOf(c, 1)
+		other := clustertest.KeyOf(c, 1)
 		require.NoError(t, all[1].Set(t.Context(), other, "value"))
 		began := time.Now()
-		requireAll(t, other, "value", all[2])
+		clustertest.RequireAll(t, other, "value", all[2])
 		require.Less(t, time.Since(began), 100*time.Millisecond)
 		for _, p := range c.Nodes[2].Stats().Peers {
 			if p.Name == c.Nodes[0].Self().Name {
@@ -142,7 +143,7 @@ func TestRequestsUnderWayAreBounded(t *testing.T) {
 			}
 		}
 		require.Equal(t, beyond, told)
-		require.LessOrEqual(t, src.calls.Load(), int64(peer.MaxCallsPerPeer))
+		require.LessOrEqual(t, src.Calls.Load(), int64(peer.MaxCallsPerPeer))
 	})
 }
 
@@ -173,15 +174,15 @@ func slowest(t *testing.T, cache *peercache.Cache[string], keys []string, caller
 
 func TestOneSlowPeerIsReadAround(t *testing.T) {
 	long.Test(t)
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		all := caches(t, c, peercache.Options[string]{ReadReplicas: true})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true})
 		keys := make([]string, 300)
 		for i := range keys {
 			keys[i] = fmt.Sprint("key-", i)
 			require.NoError(t, all[i%4].Set(t.Context(), keys[i], "value"))
 		}
-		cache := newCache(t, c.StartClient(), peercache.Options[string]{ReadReplicas: true})
+		cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{ReadReplicas: true})
 		c.Network.DelayAll(time.Millisecond)
 		slowest(t, cache, keys, 8, 100)
 		healthy := slowest(t, cache, keys, 8, 500)
@@ -205,19 +206,19 @@ func TestOneSlowPeerIsReadAround(t *testing.T) {
 // What a replica does not have yet is not taken for absent, and is not loaded
 // again.
 func TestReplicasAreAskedForWhatTheyHoldOnly(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		src := new(source)
+	clustertest.Bubble(t, func(t *testing.T) {
+		src := new(clustertest.Source)
 		c := peercachetest.NewCluster(t, 3)
-		all := caches(t, c, peercache.Options[string]{Load: src.load, ReadReplicas: true})
-		keys := keysOf(c, 50, 0, 1)
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, ReadReplicas: true})
+		keys := clustertest.KeysOf(c, 50, 0, 1)
 		for range 5 {
 			for _, key := range keys {
-				requireAll(t, key, "value of "+key, all[2])
+				clustertest.RequireAll(t, key, "value of "+key, all[2])
 				_, ok, err := all[2].Lookup(t.Context(), key)
 				require.NoError(t, err)
 				require.True(t, ok)
 			}
-			require.EqualValues(t, len(keys), src.calls.Load())
+			require.EqualValues(t, len(keys), src.Calls.Load())
 			time.Sleep(time.Second)
 		}
 		// A delete that was acknowledged is seen whichever member answers.
@@ -230,22 +231,22 @@ func TestReplicasAreAskedForWhatTheyHoldOnly(t *testing.T) {
 		require.Positive(t, all[1].Stats().ServerRequests)
 		c.Kill(1)
 		for _, key := range keys {
-			requireAll(t, key, "value of "+key, all[2])
+			clustertest.RequireAll(t, key, "value of "+key, all[2])
 		}
-		require.EqualValues(t, 2*len(keys), src.calls.Load())
+		require.EqualValues(t, 2*len(keys), src.Calls.Load())
 	})
 }
 
 // The copy in the own zone is read until its member is much slower.
 func TestReadsStayInTheZone(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		zones := []string{"a", "b", "a", "b"}
 		c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) { cfg.Zone = zones[i] })
-		all := caches(t, c, peercache.Options[string]{ReadReplicas: true})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true})
 		c.Network.DelayAll(time.Millisecond)
 		var keys []string
 		for i := 0; len(keys) < 100; i++ { // which node 0 does not own
-			if o := ownersOf(c, fmt.Sprint("key-", i)); !slices.Contains(o, 0) {
+			if o := clustertest.OwnersOf(c, fmt.Sprint("key-", i)); !slices.Contains(o, 0) {
 				keys = append(keys, fmt.Sprint("key-", i))
 			}
 		}
@@ -280,7 +281,7 @@ func TestHotKey(t *testing.T) {
 	run := func(opts peercache.Options[string]) (hottest, all int64) {
 		synctest.Test(t, func(t *testing.T) {
 			c := peercachetest.NewCluster(t, nodes)
-			caches := caches(t, c, opts)
+			caches := clustertest.NewCaches(t, c, opts)
 			c.Network.DelayAll(time.Millisecond)
 			keys := make([]string, 100)
 			for i := range keys {

@@ -1,4 +1,4 @@
-package test
+package peer_test
 
 import (
 	"context"

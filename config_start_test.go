@@ -1,4 +1,4 @@
-package test
+package peercache_test
 
 import (
 	"bytes"
@@ -18,6 +18,8 @@ import (
 
 	"github.com/peercache/peercache"
 	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/testing/clustertest"
 	"github.com/peercache/peercache/peercachetest"
 )
 
@@ -82,7 +84,7 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 		config func() peercache.Config
 	}
 	hide := func() peercache.Config { return cfg }
-	node := startNode(t, cfg)
+	node := clustertest.StartNode(t, cfg)
 	var out strings.Builder
 	for _, v := range []any{
 		cfg, &cfg, outer{cfg, &cfg}, []peercache.Config{cfg}, map[string]peercache.Config{"c": cfg}, any(cfg),
@@ -133,9 +135,9 @@ func TestShortSecretsAreTold(t *testing.T) {
 		{"abcd", []string{long, "efgh"}, "[Secret AcceptSecrets[1]]"},
 		{long, []string{"efgh"}, "[AcceptSecrets[0]]"},
 	} {
-		var book logbook
-		startNode(t, peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: book.logger()})
-		told := book.told("short enough to be guessed")
+		var book clustertest.Logbook
+		clustertest.StartNode(t, peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: book.Logger()})
+		told := book.Told("short enough to be guessed")
 		if c.fields == "" {
 			require.Empty(t, told)
 			continue
@@ -150,8 +152,8 @@ func TestShortSecretsAreTold(t *testing.T) {
 // What can only be a mistake is an error of New, which names the field and both
 // values.
 func TestOptionsFaults(t *testing.T) {
-	node := startNode(t, peercache.Config{MaxBytes: 1 << 20})
-	client := startNode(t, peercache.Config{Client: true, Join: []string{"127.0.0.1:1"}, MaxBytes: 1 << 20})
+	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 1 << 20})
+	client := clustertest.StartNode(t, peercache.Config{Client: true, Join: []string{"127.0.0.1:1"}, MaxBytes: 1 << 20})
 	type options = peercache.Options[string]
 	load := func(context.Context, string) (string, error) { return "", nil }
 	loadMany := func(context.Context, []string) (map[string]string, error) { return nil, nil }
@@ -206,15 +208,15 @@ func TestOptionsFaults(t *testing.T) {
 }
 
 func TestStartLeavesTheConfigAsItIs(t *testing.T) {
-	bubble(t, func(t *testing.T) {
-		ca := newAuthority(t)
+	clustertest.Bubble(t, func(t *testing.T) {
+		ca := clustertest.NewAuthority(t)
 		nw := peercachetest.NewNetwork()
-		cfg := at(t, nw, "10.0.0.1:7600", peercache.Config{
-			Join: []string{"10.0.0.2:7600"}, Secret: "secret a", AcceptSecrets: []string{"secret b"}, TLS: ca.mutual(t, "10.0.0.1"),
+		cfg := clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{
+			Join: []string{"10.0.0.2:7600"}, Secret: "secret a", AcceptSecrets: []string{"secret b"}, TLS: ca.Mutual(t, "10.0.0.1"),
 		})
 		cfg.TLS.NextProtos = []string{"h2", "mine"}
 		before := cfg
-		n := startNode(t, cfg)
+		n := clustertest.StartNode(t, cfg)
 
 		require.Equal(t, []string{"h2", "mine"}, cfg.TLS.NextProtos)
 		require.Same(t, before.TLS, cfg.TLS)
@@ -230,15 +232,15 @@ func TestStartLeavesTheConfigAsItIs(t *testing.T) {
 		n.Rediscover()
 		synctest.Wait()
 		require.Equal(t, "10.0.0.2:7600", n.Stats().Seeds[0].Addr)
-		other := startNode(t, at(t, nw, "10.0.0.2:7600", peercache.Config{
-			Join: []string{"10.0.0.1:7600"}, Secret: "secret b", AcceptSecrets: []string{"secret a"}, TLS: ca.mutual(t, "10.0.0.2"),
+		other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.2:7600", peercache.Config{
+			Join: []string{"10.0.0.1:7600"}, Secret: "secret b", AcceptSecrets: []string{"secret a"}, TLS: ca.Mutual(t, "10.0.0.2"),
 		}))
-		waitAgreed(t, n, other)
+		clustertest.WaitAgreed(t, n, other)
 	})
 }
 
 func TestNodeAlone(t *testing.T) {
-	back := goroutinesBack(t)
+	back := clustertest.GoroutinesBack(t)
 	n, err := peercache.Start(context.Background(), peercache.Config{})
 	require.NoError(t, err)
 	ended, cancel := context.WithCancel(context.Background())
@@ -271,14 +273,14 @@ func TestNodeAlone(t *testing.T) {
 }
 
 func TestNodeAloneTakesNoConnections(t *testing.T) {
-	n := startNode(t, peercache.Config{})
-	w := get(n, "/_peercache/v1/connect", upgradeHeader)
+	n := clustertest.StartNode(t, peercache.Config{})
+	w := clustertest.RequestUpgrade(n, "/_peercache/v1/connect", peer.UpgradeToken)
 	require.Equal(t, 404, w.Code)
 	require.Contains(t, w.Body.String(), "this node is not reached by others")
 }
 
 func TestSetMaxBytes(t *testing.T) {
-	n := startNode(t, peercache.Config{})
+	n := clustertest.StartNode(t, peercache.Config{})
 	require.Equal(t, int64(256<<20), n.Stats().MaxBytes)
 	require.ErrorContains(t, n.SetMaxBytes(65535), "peercache: SetMaxBytes: 65535 is less than 65536")
 	require.Equal(t, int64(256<<20), n.Stats().MaxBytes)
@@ -324,11 +326,11 @@ func TestConfigStringNamesTheFields(t *testing.T) {
 
 // Programs call these while they hold locks.
 func TestChangesWaitForNothing(t *testing.T) {
-	bubble(t, func(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
 		n := peercachetest.NewCluster(t, 3).Nodes[0]
 		began := time.Now()
 		require.NoError(t, n.SetMaxBytes(4<<20))
-		newCache(t, n, peercache.Options[string]{})
+		clustertest.NewCache(t, n, peercache.Options[string]{})
 		n.Rediscover()
 		n.Stats()
 		require.Zero(t, time.Since(began))

@@ -1,0 +1,73 @@
+package clustertest
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/consensus"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// NewSkewedCluster starts one node for each clock skew.
+func NewSkewedCluster(t *testing.T, skews ...time.Duration) *peercachetest.Cluster {
+	c := peercachetest.NewCluster(t, 0)
+	for i, skew := range skews {
+		c.Network.Host(c.Host(i)).SetSkew(skew)
+	}
+	for i := range skews {
+		c.Start(i)
+	}
+	c.WaitAgree()
+	return c
+}
+
+// SetClock sets the clock of node i ahead of the true time.
+func SetClock(c *peercachetest.Cluster, i int, ahead time.Duration) {
+	c.Network.Host(c.Host(i)).SetSkew(ahead)
+}
+
+// How soon a cluster must know, in virtual time.
+const (
+	LeftKnown   = 500 * time.Millisecond // a member that left on purpose is in no table any more
+	DeathKnown  = 3 * time.Second        // neither is one that was killed or fell silent
+	JoinKnown   = time.Second            // one that joined is in every table
+	SeedsRound  = 15 * time.Second       // the longest pause between two rounds of seeds
+	RejoinKnown = SeedsRound + 5*time.Second
+)
+
+// WithConsensus configures a node for Linearizable caches.
+func WithConsensus(_ int, c *peercache.Config) { c.Consensus = consensus.New(consensus.Options{}) }
+
+// StartNode starts a node and closes it with the test.
+func StartNode(t testing.TB, cfg peercache.Config) *peercache.Node {
+	t.Helper()
+	n, err := peercache.Start(context.Background(), cfg)
+	require.NoError(t, err)
+	t.Cleanup(func() { n.Close() })
+	return n
+}
+
+// Agreed reports whether each of the nodes is ready and sees all of them and
+// no other, with the same table.
+func Agreed(nodes ...*peercache.Node) bool {
+	ended, cancel := context.WithCancel(context.Background())
+	cancel()
+	for _, n := range nodes {
+		if len(n.Members()) != len(nodes) || n.WaitReady(ended) != nil {
+			return false
+		}
+	}
+	digest := nodes[0].Stats().TableDigest
+	return !slices.ContainsFunc(nodes[1:], func(n *peercache.Node) bool { return n.Stats().TableDigest != digest })
+}
+
+// WaitAgreed waits until the nodes agree.
+func WaitAgreed(t testing.TB, nodes ...*peercache.Node) {
+	t.Helper()
+	Eventually(t, "the nodes agree", func() bool { return Agreed(nodes...) })
+}
