@@ -29,7 +29,7 @@ import (
 // changed, unless [Options].Clone is given.
 type Cache[V any] struct {
 	n     *Node
-	sp    *store.Space
+	ns    *store.Namespace
 	opts  Options[V]
 	usual setOptions // of a write that is given none; constant
 	codec codec.Codec[V]
@@ -75,9 +75,9 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	if err := n.store.Spaces.Claim(name, c.show); err != nil {
 		return nil, err
 	}
-	n.limits.Own(c.sp, opts.MaxBytes)
+	n.limits.Own(c.ns, opts.MaxBytes)
 	n.memory.Fit()
-	if err := n.linear.Claim(c.sp); err != nil {
+	if err := n.linear.Claim(c.ns); err != nil {
 		c.Close()
 		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
@@ -86,13 +86,13 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 
 // show takes the space that the cache is of, and returns what the untyped side sees
 // of the cache.
-func (c *Cache[V]) show(sp *store.Space) *store.Face {
-	c.sp = sp
+func (c *Cache[V]) show(ns *store.Namespace) *store.Registration {
+	c.ns = ns
 	c.life, c.end = context.WithCancel(c.n.local.Life)
 	c.near.Raw = c.tag == codec.BytesID || c.tag == codec.StringID
-	f := &store.Face{
+	f := &store.Registration{
 		Life:      c.life,
-		Places:    task.NewPlaces(c.opts.MaxLoads),
+		Places:    task.NewSemaphore(c.opts.MaxLoads),
 		Timeout:   c.opts.LoadTimeout,
 		Forget:    c.near.Forget,
 		ForgetAll: c.near.Clear,
@@ -101,33 +101,33 @@ func (c *Cache[V]) show(sp *store.Space) *store.Face {
 
 		ReadReplicas: c.opts.ReadReplicas, Cache: c, Options: c.opts, Codec: codec.NameOf(c.tag),
 	}
-	c.near.Keyspace, c.near.Spend = sp.Keyspace, f.Spend
+	c.near.Keyspace, c.near.Spend = ns.Keyspace, f.Spend
 	if c.loads {
 		f.Load = c.load
 	}
 	if c.opts.LoadMany != nil {
 		f.LoadMany, f.MostKeys = c.loadMany, c.opts.LoadManyMax
 	}
-	hits := read.HitOptions{Space: sp, Index: &c.near.Index, Codec: c.tag, Life: c.life}
+	hits := read.HitOptions{Space: ns, Index: &c.near.Index, Codec: c.tag, Life: c.life}
 	c.chooseEngine(f, &hits)
 	c.hits = c.n.reader.NewHits(hits)
 	return f
 }
 
 // Name returns the name that the cache was made under.
-func (c *Cache[V]) Name() string { return c.sp.Name }
+func (c *Cache[V]) Name() string { return c.ns.Name }
 
 // Existing returns the cache that [New] has made of a name on a node, for code that was not handed it. The error is
 // [ErrNotFound] when there is none, and another one when its values have another type.
-func Existing[V any](n *Node, name string) (*Cache[V], error) {
+func LookupCache[V any](n *Node, name string) (*Cache[V], error) {
 	if n == nil {
 		return nil, fmt.Errorf("peercache: Existing %q: the Node is nil", name)
 	}
 	if n.local.Life.Err() != nil {
 		return nil, ErrClosed
 	}
-	if sp := n.store.Known([]byte(name)); sp != nil {
-		if f := sp.Face.Load(); f != nil && f.Life.Err() == nil {
+	if ns := n.store.Known([]byte(name)); ns != nil {
+		if f := ns.Registration.Load(); f != nil && f.Life.Err() == nil {
 			if c, ok := f.Cache.(*Cache[V]); ok {
 				return c, nil
 			}
@@ -155,14 +155,14 @@ func (c *Cache[V]) Node() *Node { return c.n }
 func (c *Cache[V]) Close() error {
 	c.ending.Do(func() {
 		c.end()
-		f := c.sp.Face.Load()
+		f := c.ns.Registration.Load()
 		f.Loads.Close()
 		if running := f.Loads.Wait(time.After(task.CloseGrace)); running > 0 {
-			c.n.local.Log.Warn("cache closed while its loader runs", "cache", c.sp.Name, "calls", running)
+			c.n.local.Log.Warn("cache closed while its loader runs", "cache", c.ns.Name, "calls", running)
 		}
-		c.n.loader.CacheClosed(c.sp)
-		c.n.limits.Disown(c.sp)
-		c.n.store.Spaces.Release(c.sp)
+		c.n.loader.CacheClosed(c.ns)
+		c.n.limits.Disown(c.ns)
+		c.n.store.Spaces.Release(c.ns)
 		c.n.linear.Released()
 		c.n.memory.Fit() // and so nothing gives room to the near copies any more
 		c.near.SetMaxBytes(0)
@@ -232,11 +232,11 @@ func (c *Cache[V]) getSlow(ctx context.Context, near uint64, key string, load bo
 	// The token comes before all else: what is read after a write that came
 	// since then must not be kept near.
 	token := c.near.Token(near)
-	owned := c.n.shards.HoldsAll(ring.ShardOf(c.sp.Keyspace, key))
+	owned := c.n.shards.HoldsAll(ring.ShardOf(c.ns.Keyspace, key))
 	began := c.n.local.Clock.Elapsed()
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		r = c.engine.Find(ctx, c.sp, key, load, 0)
+		r = c.engine.Find(ctx, c.ns, key, load, 0)
 	}
 	if c.endRead(c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
 		return v, SourceNone, c.errorOf(key, r.Err)
@@ -317,15 +317,15 @@ func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
 		r.Err = ErrClosed
 		return
 	}
-	c.n.reader.Took(c.sp, took, r)
-	c.sp.NoteRead(key, 1)
+	c.n.reader.Took(c.ns, took, r)
+	c.ns.NoteRead(key, 1)
 }
 
 // findEntry reads the encoded entry of a key, without the near cache or the loader.
 func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		r = c.engine.Find(ctx, c.sp, key, false, 0)
+		r = c.engine.Find(ctx, c.ns, key, false, 0)
 	}
 	c.endRead(c.n.local.Pauses.Since(start), key, &r)
 	return r
@@ -335,7 +335,7 @@ func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 func (c *Cache[V]) findMany(ctx context.Context, keys []string, load bool) (results []read.Result) {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
-		results = c.engine.FindMany(ctx, c.sp, keys, load)
+		results = c.engine.FindMany(ctx, c.ns, keys, load)
 	} else {
 		results = slices.Repeat([]read.Result{r}, len(keys))
 	}
@@ -361,13 +361,13 @@ func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned 
 			expires = until
 		}
 	}
-	if owned && !r.Own && c.n.store.Presence(c.sp, key) != (store.Standing{Order: e.Order, Entry: true}) {
+	if owned && !r.Own && c.n.store.Presence(c.ns, key) != (store.Standing{Order: e.Order, Entry: true}) {
 		// An owner's near copy must mirror its store. A copy of an older value would
 		// miss its invalidation, and a copy of an evicted value would outlive it.
 		return
 	}
 	if expires == 0 || expires > began { // else it is not to be kept
-		c.near.Put(near, key, v, len(e.Value), expires, token, e.Order.V.Time)
+		c.near.Put(near, key, v, len(e.Value), expires, token, e.Order.Load.Time)
 	}
 }
 
@@ -377,12 +377,12 @@ func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
 	if v, err = codec.DecodeOf(c.codec, c.tag, e.Tag, e.Value); err == nil {
 		return v, nil
 	}
-	c.sp.Count.DecodeErrors.Add(1)
+	c.ns.Count.DecodeErrors.Add(1)
 	if !c.warned.Swap(true) {
 		c.n.local.Warn("a value in the cache cannot be decoded",
-			"cache", c.sp.Name, "type", reflect.TypeFor[V]().String(), "peer", c.n.local.StamperOf(e.Order).String(), "err", err)
+			"cache", c.ns.Name, "type", reflect.TypeFor[V]().String(), "peer", c.n.local.StamperOf(e.Order).String(), "err", err)
 	}
-	return v, protocol.Errorf("cache %q: %w", c.sp.Name, err)
+	return v, protocol.Errorf("cache %q: %w", c.ns.Name, err)
 }
 
 // wholeValue is from when on a value that came by itself, with its head before
@@ -425,7 +425,7 @@ func (c *Cache[V]) errorOf(key string, err error) error {
 	if err = publicError(err); errors.Is(err, ErrLoad) || errors.Is(err, ErrClosed) {
 		return err
 	}
-	return protocol.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
+	return protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)
 }
 
 // GetMany returns the values of several keys, with one request to each owner.
@@ -474,7 +474,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		}
 		token := c.near.Token(near)
 		rest = append(rest, key)
-		about = append(about, missing{near, token, c.n.shards.HoldsAll(ring.ShardOf(c.sp.Keyspace, key))})
+		about = append(about, missing{near, token, c.n.shards.HoldsAll(ring.ShardOf(c.ns.Keyspace, key))})
 	}
 	began := c.n.local.Clock.Elapsed()
 	var spent time.Duration // for loads, where some took too long
@@ -511,4 +511,4 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 }
 
 // Stats returns the cache's counters on this node.
-func (c *Cache[V]) Stats() CacheStats { return c.n.cacheStats(c.sp) }
+func (c *Cache[V]) Stats() CacheStats { return c.n.cacheStats(c.ns) }

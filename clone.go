@@ -26,7 +26,7 @@ func (c *Cache[V]) handOutFrom(from Source, shared V) (V, Source, error) {
 func guarded[V any](c *Cache[V], what string, f func() (V, error)) (v V, err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			err = protocol.Errorf("cache %q: %s: %w", c.sp.Name, what, task.NewPanicError(p))
+			err = protocol.Errorf("cache %q: %s: %w", c.ns.Name, what, task.NewPanicError(p))
 		}
 	}()
 	return f()

@@ -17,15 +17,15 @@ import (
 
 // Defaults and bounds of [Config].
 const (
-	defaultPath     = "/_peercache/"
-	defaultCopies   = 2
-	defaultMaxBytes = 256 << 20
-	defaultInterval = 200 * time.Millisecond
-	defaultTimeout  = 2 * time.Second
-	minMaxBytes     = 64 << 10
-	maxPathBytes    = 255
+	defaultPath              = "/_peercache/"
+	defaultReplicationFactor = 2
+	defaultMaxBytes          = 256 << 20
+	defaultInterval          = 200 * time.Millisecond
+	defaultTimeout           = 2 * time.Second
+	minMaxBytes              = 64 << 10
+	maxPathBytes             = 255
 
-	defaultAuditOneIn = 1000
+	defaultAuditSampleEvery = 1000
 )
 
 // A Config says how a node listens, what it joins and how much it holds. The
@@ -102,7 +102,7 @@ type Config struct {
 	// Copies is how many members hold each shard, the primary included.
 	// 0: the default, 2. At most 16. The greatest that any member announces
 	// counts for all, so that it can be raised by a rolling restart.
-	Copies int
+	ReplicationFactor int
 
 	// MaxBytes bounds the memory of all caches of this node. A cache takes some
 	// 2.5 KiB of it for itself, and more when it is used much; [New] fails when the
@@ -175,7 +175,7 @@ type Config struct {
 	// owners of its key, after 1, 10 and 60 seconds. An owner that lacks it, though repair had its
 	// time, is told of in [Events].CopiesDisagree, in the log and on the status page, and counted in
 	// [Stats].Audits. 0: the default, 1,000. 1: all of them, for tests. Negative: none.
-	AuditOneIn int
+	AuditSampleEvery int
 
 	// SnapshotDir is a directory in which this node keeps its data across
 	// restarts. It is created if necessary. Shutdown writes a snapshot there, and
@@ -226,7 +226,7 @@ func (c Config) String() string {
 		secret = "set"
 	}
 	return fmt.Sprintf("peercache.Config{Name:%q Listen:%q Advertise:%q Path:%q Join:%q Client:%v Zone:%q Weight:%d Copies:%d MaxBytes:%d MaxValueBytes:%d Secret:%s TLS:%v Heartbeat:%v}",
-		c.Name, c.Listen, c.Advertise, c.Path, c.Join, c.Client, c.Zone, c.Weight, c.Copies, c.MaxBytes, c.MaxValueBytes, secret, c.TLS != nil, c.Heartbeat)
+		c.Name, c.Listen, c.Advertise, c.Path, c.Join, c.Client, c.Zone, c.Weight, c.ReplicationFactor, c.MaxBytes, c.MaxValueBytes, secret, c.TLS != nil, c.Heartbeat)
 }
 
 // Format prints [Config.String], whatever the verb: no secret for %#v either.
@@ -261,10 +261,10 @@ func (c *Config) fillDefaults() {
 	}
 	c.Path = cmp.Or(c.Path, defaultPath)
 	c.Weight = cmp.Or(c.Weight, protocol.DefaultWeight)
-	c.Copies = cmp.Or(c.Copies, defaultCopies)
+	c.ReplicationFactor = cmp.Or(c.ReplicationFactor, defaultReplicationFactor)
 	c.MaxBytes = cmp.Or(c.MaxBytes, defaultMaxBytes)
 	c.MaxValueBytes = cmp.Or(c.MaxValueBytes, protocol.DefaultMaxValueBytes)
-	c.AuditOneIn = cmp.Or(c.AuditOneIn, defaultAuditOneIn)
+	c.AuditSampleEvery = cmp.Or(c.AuditSampleEvery, defaultAuditSampleEvery)
 	c.Heartbeat.Interval = cmp.Or(c.Heartbeat.Interval, defaultInterval)
 	c.Heartbeat.Timeout = cmp.Or(c.Heartbeat.Timeout, max(defaultTimeout, 10*c.Heartbeat.Interval))
 	if c.Events == nil {
@@ -304,7 +304,7 @@ func (c *Config) faults() (f faultList) {
 	f.If(len(c.Name) > protocol.MaxNameBytes, "Name", "%d bytes, at most %d are possible", len(c.Name), protocol.MaxNameBytes)
 	f.If(len(c.Zone) > protocol.MaxZoneBytes, "Zone", "%d bytes, at most %d are possible", len(c.Zone), protocol.MaxZoneBytes)
 	f.Between("Weight", int64(c.Weight), 1, protocol.MaxWeight)
-	f.Between("Copies", int64(c.Copies), 1, protocol.MaxCopies)
+	f.Between("Copies", int64(c.ReplicationFactor), 1, protocol.MaxCopies)
 	f.If(c.MaxBytes < minMaxBytes, "MaxBytes", "%d is less than %d", c.MaxBytes, minMaxBytes)
 	f.Negative("MaxLoads", int64(c.MaxLoads))
 	f.Between("MaxValueBytes", int64(c.MaxValueBytes), 1, protocol.MaxValueBytes)

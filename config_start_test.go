@@ -28,7 +28,7 @@ func TestConfigErrorHasAllFaults(t *testing.T) {
 	require.NoError(t, err)
 	n, err := peercache.Start(context.Background(), peercache.Config{
 		Listen: "nowhere", Listener: listener, Advertise: ":1", Path: "x", Client: true, Join: []string{"y"},
-		Zone: strings.Repeat("z", 65), Weight: -1, Copies: -2, MaxBytes: 3, MaxValueBytes: -4,
+		Zone: strings.Repeat("z", 65), Weight: -1, ReplicationFactor: -2, MaxBytes: 3, MaxValueBytes: -4,
 		AcceptSecrets: []string{"do-not-print"}, Heartbeat: peercache.Heartbeat{Interval: -5},
 	})
 	require.Nil(t, n)
@@ -222,7 +222,7 @@ func TestStartLeavesTheConfigAsItIs(t *testing.T) {
 		require.Same(t, before.TLS, cfg.TLS)
 		require.Equal(t, before.Join, cfg.Join)
 		require.Empty(t, cfg.Name+cfg.Path)
-		require.Zero(t, cfg.Weight+cfg.Copies+cfg.MaxValueBytes)
+		require.Zero(t, cfg.Weight+cfg.ReplicationFactor+cfg.MaxValueBytes)
 		require.Nil(t, cfg.Logger)
 
 		// Changes of what the caller gave are not seen.
@@ -260,7 +260,7 @@ func TestNodeAlone(t *testing.T) {
 	require.Equal(t, ring.Shards, s.Shards)
 	require.Equal(t, s.Shards, s.ShardsOwned)
 	require.Equal(t, s.Shards, s.ShardsPrimary)
-	require.Equal(t, s.Shards, s.ShardsFilled)
+	require.Equal(t, s.Shards, s.ShardsSynced)
 	require.Empty(t, s.Seeds)
 	require.Empty(t, s.Peers)
 

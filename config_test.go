@@ -21,7 +21,7 @@ func TestConfigDefaults(t *testing.T) {
 	require.Equal(t, hostname, c.Name)
 	require.Equal(t, "/_peercache/", c.Path)
 	require.Equal(t, 1, c.Weight)
-	require.Equal(t, 2, c.Copies)
+	require.Equal(t, 2, c.ReplicationFactor)
 	require.Equal(t, int64(256<<20), c.MaxBytes)
 	require.Equal(t, 16<<20, c.MaxValueBytes)
 	require.Equal(t, Heartbeat{Interval: 200 * time.Millisecond, Timeout: 2 * time.Second}, c.Heartbeat)
@@ -107,9 +107,9 @@ func TestConfigFaults(t *testing.T) {
 		{"weight below 0", Config{Weight: -1}, "Weight: -1 is not between 1 and 65536"},
 		{"weight too great", Config{Weight: 65537}, "Weight: 65537 is not between 1 and 65536"},
 		{"greatest weight", Config{Weight: 65536}, ""},
-		{"copies below 0", Config{Copies: -1}, "Copies: -1 is not between 1 and 16"},
-		{"too many copies", Config{Copies: 17}, "Copies: 17 is not between 1 and 16"},
-		{"most copies", Config{Copies: 16}, ""},
+		{"copies below 0", Config{ReplicationFactor: -1}, "Copies: -1 is not between 1 and 16"},
+		{"too many copies", Config{ReplicationFactor: 17}, "Copies: 17 is not between 1 and 16"},
+		{"most copies", Config{ReplicationFactor: 16}, ""},
 		{"memory below 0", Config{MaxBytes: -1}, "MaxBytes: -1 is less than 65536"},
 		{"too little memory", Config{MaxBytes: 65535}, "MaxBytes: 65535 is less than 65536"},
 		{"least memory", Config{MaxBytes: 65536}, ""},

@@ -34,12 +34,12 @@ const (
 func (c Consistency) String() string { return [...]string{"Available", "Linearizable"}[min(c, 1)] }
 
 // A WhenCut says what a Linearizable cache does on a member that does not reach the majority.
-type WhenCut uint8
+type QuorumLossPolicy uint8
 
 // What such a cache does. Without a loader it fails with [ErrUnavailable] at once.
 const (
-	LoadDirect WhenCut = iota // Get returns what the loader gives, and keeps nothing. It first waits for a load under way; LoadTimeout covers both
-	Fail                      // Get fails with ErrUnavailable
+	QuorumLossLoad QuorumLossPolicy = iota // Get returns what the loader gives, and keeps nothing. It first waits for a load under way; LoadTimeout covers both
+	QuorumLossFail                         // Get fails with ErrUnavailable
 )
 
 // Consensus is an algorithm by which members agree on who they are. Package consensus has one.
@@ -71,9 +71,9 @@ func (n *Node) ResetGroup(ctx context.Context) error { return n.linear.Reset(ctx
 // checkConsistency notes options that do not go with a cache's consistency.
 func (o *Options[V]) checkConsistency(n *Node, f *faultList) {
 	f.If(o.Consistency > Linearizable, "Consistency", "%d is neither Available nor Linearizable", o.Consistency)
-	f.If(o.WhenCut > Fail, "WhenCut", "%d is neither LoadDirect nor Fail", o.WhenCut)
+	f.If(o.OnQuorumLoss > QuorumLossFail, "WhenCut", "%d is neither LoadDirect nor Fail", o.OnQuorumLoss)
 	if o.Consistency == Available {
-		f.If(o.WhenCut != LoadDirect, "WhenCut", "given for a cache that is not Linearizable")
+		f.If(o.OnQuorumLoss != QuorumLossLoad, "WhenCut", "given for a cache that is not Linearizable")
 		return
 	}
 	f.If(n.cfg.Consensus == nil, "Consistency", "Linearizable needs a Config.Consensus on all members: consensus.New(consensus.Options{})")
@@ -83,24 +83,24 @@ func (o *Options[V]) checkConsistency(n *Node, f *faultList) {
 }
 
 // chooseEngine sets all that depends on the cache's consistency.
-func (c *Cache[V]) chooseEngine(f *store.Face, hits *read.HitOptions) {
+func (c *Cache[V]) chooseEngine(f *store.Registration, hits *read.HitOptions) {
 	c.engine = availableEngine{Reader: c.n.reader, Writer: c.n.writer}
 	if c.opts.Consistency == Linearizable {
 		c.engine, c.linear = c.n.linear, true
-		f.Linear, f.Direct = true, c.opts.WhenCut == LoadDirect
-		f.Held = func() bytestore.SpaceStats { return c.n.linear.Held(c.sp.Name) }
+		f.Linear, f.Direct = true, c.opts.OnQuorumLoss == QuorumLossLoad
+		f.Held = func() bytestore.SpaceStats { return c.n.linear.Held(c.ns.Name) }
 		hits.Leased = c.n.linear.LeasedAt
 	}
 }
 
 // An engine reads and writes the caches of one consistency.
 type engine interface {
-	Find(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) read.Result
-	FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []read.Result
-	Scan(ctx context.Context, sp *store.Space, from protocol.Place, most int, values bool) ([]read.Found, protocol.Place, error)
-	Count(ctx context.Context, sp *store.Space) (int, error)
-	Write(ctx context.Context, sp *store.Space, writes []*replication.Write)
-	Clear(ctx context.Context, sp *store.Space) error
+	Find(ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration) read.Result
+	FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []read.Result
+	Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, most int, values bool) ([]read.Found, protocol.Cursor, error)
+	Count(ctx context.Context, ns *store.Namespace) (int, error)
+	Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write)
+	Clear(ctx context.Context, ns *store.Namespace) error
 }
 
 // availableEngine is the engine of Available caches.

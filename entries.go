@@ -127,7 +127,7 @@ func (c *Cache[V]) Len(ctx context.Context) (int, error) {
 	if c.life.Err() != nil {
 		return 0, ErrClosed
 	}
-	count, err := c.engine.Count(ctx, c.sp)
+	count, err := c.engine.Count(ctx, c.ns)
 	return count, c.scanError(err)
 }
 
@@ -135,7 +135,7 @@ func (c *Cache[V]) scanError(err error) error {
 	if err == nil || errors.Is(err, ErrClosed) {
 		return err
 	}
-	return protocol.Errorf("cache %q: %w", c.sp.Name, err)
+	return protocol.Errorf("cache %q: %w", c.ns.Name, err)
 }
 
 // Scan returns some keys of the cache, about as many as most and not many more than 4,096, and the cursor to go on with. The
@@ -143,7 +143,7 @@ func (c *Cache[V]) scanError(err error) error {
 // last. A key that has a value all the while is returned once. Any member may be asked for any
 // part: a cursor is a place in an order that all members share, and never grows old.
 func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, most int) (keys []string, next uint64, err error) {
-	for from := (protocol.Place{Hash: cursor}); ; {
+	for from := (protocol.Cursor{Hash: cursor}); ; {
 		page, after, err := c.page(ctx, from, most, false)
 		if err != nil {
 			return nil, 0, err
@@ -159,11 +159,11 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, most int) (keys []st
 }
 
 // page returns some keys from a place on, and the place to go on from; zero: that was all.
-func (c *Cache[V]) page(ctx context.Context, from protocol.Place, most int, values bool) ([]read.Found, protocol.Place, error) {
+func (c *Cache[V]) page(ctx context.Context, from protocol.Cursor, most int, values bool) ([]read.Found, protocol.Cursor, error) {
 	if c.life.Err() != nil {
 		return nil, from, ErrClosed
 	}
-	found, next, err := c.engine.Scan(ctx, c.sp, from, max(most, 1), values)
+	found, next, err := c.engine.Scan(ctx, c.ns, from, max(most, 1), values)
 	return found, next, c.scanError(err)
 }
 
@@ -206,7 +206,7 @@ func (c *Cache[V]) KeysErr(ctx context.Context, err *error) iter.Seq[string] {
 
 // each calls f with the keys of the cache for as long as it wants more.
 func (c *Cache[V]) each(ctx context.Context, values bool, f func(*read.Found) bool) error {
-	for from := (protocol.Place{}); ; {
+	for from := (protocol.Cursor{}); ; {
 		page, next, err := c.page(ctx, from, 1000, values)
 		if err != nil {
 			return err
@@ -219,7 +219,7 @@ func (c *Cache[V]) each(ctx context.Context, values bool, f func(*read.Found) bo
 				return nil
 			}
 		}
-		if from = next; next == (protocol.Place{}) {
+		if from = next; next == (protocol.Cursor{}) {
 			return nil
 		}
 	}

@@ -29,10 +29,10 @@ type Events struct {
 	TableChanged func(TableChange)
 	// ShardsFilled is called when this node holds all that it should again,
 	// after some shards had to be filled or mended.
-	ShardsFilled func(ShardsFilled)
+	ShardsSynced func(ShardsSynced)
 	// CopiesDisagree is called when a write of this process that was read again is missing on an
 	// owner of its key, see [Config].AuditOneIn: once for each such write.
-	CopiesDisagree func(report.Disagreement)
+	ReplicaMismatch func(report.Disagreement)
 	// SnapshotFailed is called when a snapshot in [Config].SnapshotDir could not be written or read. If it is the one
 	// of Shutdown, Shutdown returns the error instead.
 	SnapshotFailed func(error)
@@ -82,7 +82,7 @@ type KeyEvent struct {
 }
 
 // A ShardsFilled says what it took until nothing was missing any more.
-type ShardsFilled struct {
+type ShardsSynced struct {
 	Shards int   // that were filled or mended since nothing was missing last
 	Bytes  int64 // that were received for it
 }
@@ -112,7 +112,7 @@ func (n *Node) watch() (w store.Watch) {
 			w.Tell[change] = func(cache, key string, v version.Version) { f(KeyEvent{cache, key, Version{v}}) }
 		}
 	}
-	w.First = func(shard int) bool { return n.local.View.Load().Place(n.local.Incarnation, shard) == 0 }
+	w.First = func(shard int) bool { return n.local.View.Load().ReplicaIndex(n.local.Incarnation, shard) == 0 }
 	w.Synced = func(shard int) bool {
 		n.local.Pauses.Look() // a pause makes all shards stale
 		return n.shards.Filled(shard)
@@ -154,7 +154,7 @@ func (n *Node) tellGroupLost(generation uint64) {
 // tellFilled tells that nothing is missing any more.
 func (n *Node) tellFilled(shards int, bytes int64) {
 	n.survey.Filled(shards)
-	tell(n, n.cfg.Events.ShardsFilled, ShardsFilled{Shards: shards, Bytes: bytes})
+	tell(n, n.cfg.Events.ShardsSynced, ShardsSynced{Shards: shards, Bytes: bytes})
 }
 
 // maxQueuedEvents is the number of calls of Events that can wait.

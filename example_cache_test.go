@@ -89,9 +89,9 @@ func ExampleExisting() {
 	if _, err := peercache.New(node, "names", peercache.Options[string]{}); err != nil {
 		log.Fatal(err)
 	}
-	names, err := peercache.Existing[string](node, "names")
+	names, err := peercache.LookupCache[string](node, "names")
 	fmt.Println(names.Name(), err)
-	_, err = peercache.Existing[string](node, "ages")
+	_, err = peercache.LookupCache[string](node, "ages")
 	fmt.Println(errors.Is(err, peercache.ErrNotFound))
 	// Output:
 	// names <nil>

@@ -177,7 +177,7 @@ func ExampleNode_ServeHTTP() {
 // A process that ends in order hands over what it holds, so that nothing is loaded again.
 func ExampleNode_Shutdown() {
 	ctx := context.Background()
-	anna, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Copies: 1})
+	anna, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -190,7 +190,7 @@ func ExampleNode_Shutdown() {
 			log.Fatal(err)
 		}
 	}
-	bert, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Copies: 1, Join: []string{anna.Addr()}})
+	bert, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1, Join: []string{anna.Addr()}})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -247,7 +247,7 @@ func ExampleNode_Snapshot() {
 
 // A mistake in the configuration is told at once, with all others.
 func ExampleConfigError() {
-	_, err := peercache.Start(context.Background(), peercache.Config{Copies: -1, MaxBytes: -1})
+	_, err := peercache.Start(context.Background(), peercache.Config{ReplicationFactor: -1, MaxBytes: -1})
 	var wrong *peercache.ConfigError
 	if errors.As(err, &wrong) {
 		for _, fault := range wrong.Faults {

@@ -55,10 +55,10 @@ func (n *Node) wake() {
 }
 
 // announcement is what this node tells others about itself at this moment.
-func (n *Node) announcement() *protocol.Announcement {
-	return &protocol.Announcement{
+func (n *Node) announcement() *protocol.NodeMeta {
+	return &protocol.NodeMeta{
 		Member:    n.local.Self(),
-		Copies:    n.cfg.Copies,
+		Copies:    n.cfg.ReplicationFactor,
 		Algorithm: ring.Algorithm,
 		Outside:   n.local.Skew.Off(),
 		MaxValue:  n.memory.ValueLimit(),

@@ -81,7 +81,7 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 			_, _ = cache.Get(context.Background(), "k")
 		}
 	}
-	sampled := func() int64 { return stats.Read(&cache.sp.Times.Load().AtHit).Count }
+	sampled := func() int64 { return stats.Read(&cache.ns.Times.Load().AtHit).Count }
 	for depth := range 100 {
 		before := sampled()
 		read(depth)

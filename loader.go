@@ -70,7 +70,7 @@ func (c *Cache[V]) loadedOf(key string, v V, err error) protocol.Loaded {
 // failed is a load that ended with an error of the loader or the Codec.
 func (c *Cache[V]) failed(key string, err error) protocol.Loaded {
 	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
-		c.n.loader.LogPanic(c.sp, key, p) // of a Codec; one of another cache's loader is logged already
+		c.n.loader.LogPanic(c.ns, key, p) // of a Codec; one of another cache's loader is logged already
 	}
 	return protocol.Loaded{Err: protocol.Told(err)}
 }

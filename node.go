@@ -165,7 +165,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.memory = store.NewMemory(n.local, cfg.MaxBytes, cfg.MaxValueBytes)
 	n.store = n.memory.Connect(store.Options{
 		Self: n.local.Incarnation, Now: n.local.Clock.Elapsed, Clock: n.local.HLC,
-		Wrote:    func(sp *store.Space, key string) { n.loader.Invalidate(sp, key) },
+		Wrote:    func(ns *store.Namespace, key string) { n.loader.Invalidate(ns, key) },
 		Modified: func() { n.restarter.Modified() },
 		Used:     func(hash uint64) { n.shards.Heat.Note(hash) },
 		Renewed:  func(hash uint64) { n.shards.NoteRenewed(hash) }, Told: n.limits.Holds, Watch: n.watch(),
@@ -191,7 +191,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		CompareClock: n.membership.CompareClock, MaxBody: n.memory.MaxBody, Underway: n.memory.UnderwayMost, Panicked: n.reportPanic,
 	})
 	n.shards = repair.New(n.local, n.store, n.peers, repair.Hooks{
-		MaxBody: n.memory.MaxBody, Serving: n.peers.Inbound.Serving.Load, Filled: n.tellFilled, Cleared: func(sp *store.Space, is func(string) bool) { n.loader.InvalidateIf(sp, is) },
+		MaxBody: n.memory.MaxBody, Serving: n.peers.Inbound.Serving.Load, Filled: n.tellFilled, Cleared: func(ns *store.Namespace, is func(string) bool) { n.loader.InvalidateIf(ns, is) },
 		Search: func(ctx context.Context) { n.membership.Search(ctx) }, Met: func() int64 { return n.membership.Met() },
 	})
 	n.membership.Connect(n.peers, n.shards)
@@ -218,8 +218,8 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	}
 	n.backup = &backup.Backup{Local: n.local, Shards: n.shards, Reader: n.reader, Linear: n.linear, Secrets: cfg.secrets()}
 	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.tellUnsaved)
-	n.audit = inspect.NewAuditor(inspect.AuditParts{Local: n.local, Survey: n.survey, Memory: n.memory, OneIn: cfg.AuditOneIn, Found: func(d report.Disagreement) { tell(n, cfg.Events.CopiesDisagree, d) }})
-	if cfg.AuditOneIn > 0 {
+	n.audit = inspect.NewAuditor(inspect.AuditParts{Local: n.local, Survey: n.survey, Memory: n.memory, OneIn: cfg.AuditSampleEvery, Found: func(d report.Disagreement) { tell(n, cfg.Events.ReplicaMismatch, d) }})
+	if cfg.AuditSampleEvery > 0 {
 		n.writer.Confirmed = n.audit.Wrote
 	}
 	n.local.Pauses.Init(n.local.Clock, cfg.Heartbeat.Timeout/2, n.paused)

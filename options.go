@@ -92,7 +92,7 @@ type Options[V any] struct {
 	Consistency Consistency
 
 	// WhenCut is what a Linearizable cache does on a member that does not reach the majority.
-	WhenCut WhenCut
+	OnQuorumLoss QuorumLossPolicy
 
 	// TTL is how long a value is kept. 0: no expiry; it is kept until it is evicted.
 	TTL time.Duration

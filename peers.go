@@ -144,7 +144,7 @@ func (n *Node) servePing() (reply mux.Reply) {
 type PeerStats struct {
 	Member
 	Connected      bool          // there is a connection for calls to it
-	Through        string        // the member that requests to it go through while the link to it is cut; empty: they go directly
+	Via            string        // the member that requests to it go through while the link to it is cut; empty: they go directly
 	Err            error         // why the last attempt to connect failed; nil: it did not
 	LastHeard      time.Time     // when anything last came from it over the present connections, its own included; zero: there are none
 	ClockOffset    time.Duration // how far its wall clock is ahead of this node's; 0 also when not known
@@ -171,7 +171,7 @@ func (p *PeerStats) UnmarshalJSON(data []byte) error {
 
 func newPeerStats(m ring.Member, l peer.Stats) PeerStats {
 	return PeerStats{
-		Member: newMember(m), Connected: l.Connected, Through: l.Through, Err: protocol.InWords(l.Err), LastHeard: l.LastHeard, ClockOffset: l.ClockOffset,
+		Member: newMember(m), Connected: l.Connected, Via: l.Through, Err: protocol.InWords(l.Err), LastHeard: l.LastHeard, ClockOffset: l.ClockOffset,
 		BytesIn: l.BytesIn, BytesOut: l.BytesOut, DroppedPackets: l.DroppedPackets,
 		Requests: l.Requests, Latency: l.Latency, HedgeDelay: l.Patience, Load: l.Load, Unresponsive: l.Silent, UnresponsiveCount: l.Silences,
 		Answers: l.Answers, Failures: l.Failures, Time: l.Time,

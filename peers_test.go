@@ -26,7 +26,7 @@ func FuzzServe(f *testing.F) {
 	require.NoError(f, cache.Set(ctx, "here", "value"))
 	require.NoError(f, cache.Delete(ctx, "gone"))
 
-	sp, err := n.store.Space("c")
+	ns, err := n.store.Space("c")
 	require.NoError(f, err)
 	w := &protocol.Write{Key: "here", Op: 9, Value: []byte("later"), Cond: true, Ttl: time.Minute}
 	get := protocol.Get{Mode: protocol.GetLoad, CanLoad: true, Cache: "c", Key: "here"}
@@ -34,16 +34,16 @@ func FuzzServe(f *testing.F) {
 	many := wire.AppendString(wire.AppendBool(nil, true), "c")
 	many = wire.AppendString(wire.AppendString(wire.AppendUvarint(many, 2), "here"), "absent")
 	var shards protocol.ShardSet
-	shards.Add(ring.ShardOf(sp.Keyspace, "here"))
+	shards.Add(ring.ShardOf(ns.Keyspace, "here"))
 	for op, body := range map[uint8][]byte{
 		protocol.OpView:        {},
 		protocol.OpPing:        {},
 		protocol.OpGet:         get.Append(nil),
 		protocol.OpLent:        lent.Encode(),
 		protocol.OpGetMany:     many,
-		protocol.OpWrite:       w.Append(protocol.AppendWrites(nil, sp.Name, 1<<62, 1)),
+		protocol.OpWrite:       w.Append(protocol.AppendWrites(nil, ns.Name, 1<<62, 1)),
 		protocol.OpApply:       {},
-		protocol.OpPrepare:     protocol.EncodePrepare(protocol.Prepare{Cache: sp.Name, Key: w.Key, Op: w.Op, Base: version.Order{}, Stamp: version.Version{Time: 1, Incarnation: 2}}),
+		protocol.OpPrepare:     protocol.EncodePrepare(protocol.Prepare{Cache: ns.Name, Key: w.Key, Op: w.Op, Base: version.Order{}, Stamp: version.Version{Time: 1, Incarnation: 2}}),
 		protocol.OpClear:       protocol.EncodeClear(7, "c", 0, []int{3}),
 		protocol.OpAbort:       protocol.EncodeAttempts([]uint64{7}),
 		protocol.OpFloor:       protocol.EncodeShards("c", version.Version{Time: 1, Incarnation: 2}, []int{3}),

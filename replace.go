@@ -20,14 +20,14 @@ func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, m
 	if !mayLoad {
 		return v, false, nil
 	}
-	r := c.n.reader.LoadAgain(ctx, c.sp, key, spent)
+	r := c.n.reader.LoadAgain(ctx, c.ns, key, spent)
 	if r.Err != nil || !r.Found {
 		return v, false, c.errorOf(key, r.Err)
 	}
 	if v, ok = r.Decoded.(V); !ok && c.life.Err() != nil {
 		return v, false, ErrClosed // what was loaded is of a cache made since
 	} else if !ok {
-		return v, false, fmt.Errorf("peercache: cache %q: key %q: the loader's value was lost", c.sp.Name, key)
+		return v, false, fmt.Errorf("peercache: cache %q: key %q: the loader's value was lost", c.ns.Name, key)
 	}
 	if c.n.memory.CheckWrite(r.Entry.Value) != nil {
 		return c.ownCopy(v) // it cannot take its place
@@ -36,7 +36,7 @@ func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, m
 	if r.TTL != 0 {
 		w.Ttl = max(r.TTL, time.Millisecond)
 	}
-	c.engine.Write(ctx, c.sp, w.Only()) // a write that was faster is as good
+	c.engine.Write(ctx, c.ns, w.Only()) // a write that was faster is as good
 	return c.ownCopy(v)
 }
 

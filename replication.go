@@ -166,11 +166,11 @@ func (c *Cache[V]) Clear(ctx context.Context) error {
 	err := c.refuseWrite(ctx)
 	if err == nil {
 		c.near.Clear()
-		err = c.engine.Clear(ctx, c.sp)
+		err = c.engine.Clear(ctx, c.ns)
 		c.near.Clear()
 	}
 	if err != nil {
-		return protocol.Errorf("cache %q: clear: %w", c.sp.Name, publicError(err))
+		return protocol.Errorf("cache %q: clear: %w", c.ns.Name, publicError(err))
 	}
 	return nil
 }
@@ -183,7 +183,7 @@ func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
 		}
 		return
 	}
-	c.engine.Write(ctx, c.sp, writes)
+	c.engine.Write(ctx, c.ns, writes)
 	for _, w := range writes {
 		c.near.Forget(w.Key)
 	}
@@ -223,7 +223,7 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 		err = c.n.memory.CheckWrite(value)
 	}
 	if err != nil {
-		return nil, protocol.Errorf("cache %q: key %q: %w", c.sp.Name, codec.ClipKey(key), err)
+		return nil, protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)
 	}
 	w := replication.NewWrite(protocol.Write{
 		Key: key, Tag: codec.IDOf(c.codec, c.tag, v), Value: value,

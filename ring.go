@@ -98,7 +98,7 @@ func (n *Node) Owners(cache, key string) []Member {
 
 // Holders asks the members that hold a key of the named cache, or are about to, what they have of
 // it: which version, for how long, how large. It gives each of them 100 ms.
-func (n *Node) Holders(ctx context.Context, cache, key string) []report.Holder {
+func (n *Node) InspectKey(ctx context.Context, cache, key string) []report.Holder {
 	return n.survey.Holders(ctx, cache, key)
 }
 

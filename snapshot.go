@@ -19,7 +19,7 @@ type (
 
 // What SnapshotOptions.Scope and RestoreOptions.Loaded say.
 const (
-	SnapshotHeld    = snapshot.Held
+	SnapshotLocal   = snapshot.Held
 	SnapshotCluster = snapshot.Cluster
 
 	RestoreFresh = snapshot.Fresh
@@ -35,7 +35,7 @@ func (n *Node) Snapshot(ctx context.Context, w io.Writer, o SnapshotOptions) (Sn
 	if n.local.Life.Err() != nil {
 		return SnapshotInfo{}, ErrClosed
 	}
-	if n.cfg.Client && o.Scope == SnapshotHeld {
+	if n.cfg.Client && o.Scope == SnapshotLocal {
 		return SnapshotInfo{}, errors.New("peercache: snapshot: a Client holds nothing: use SnapshotCluster")
 	}
 	return n.backup.Write(ctx, w, o, false)

@@ -21,9 +21,9 @@ type Stats struct {
 	Shards        int // of the whole cluster, always 4,096
 	ShardsOwned   int // shards of which it is an owner in the present table; none while it joins
 	ShardsPrimary int // those of them whose first owner it is
-	ShardsFilled  int // those of them whose entries have all arrived
+	ShardsSynced  int // those of them whose entries have all arrived
 
-	ShardsPrimaryFilled int // the same of those whose first owner it is
+	PrimaryShardsSynced int // the same of those whose first owner it is
 
 	ShardsSyncing  int   // shards that are being filled, or of which something was missed and is being copied; those that it is to own count too
 	SyncBytes      int64 // received to fill and mend shards
@@ -31,16 +31,16 @@ type Stats struct {
 	SyncOmitted    int64 // entries that were too large to be copied to another holder, and shards that another one could not give; each is logged
 	ReplicasBehind int   // pairs of a shard and a replica that may be behind this node
 	PartialWrites  int64 // writes of this node of which an owner that may be living did not confirm its copy in time
-	Merges         int64 // how often this node met members of another side of a split
+	PartitionHeals int64 // how often this node met members of another side of a split
 	Hedges         int64 // requests that went to a second owner because the first took longer than usual
 
 	Views          uint64        // how often members or tables changed
 	LastViewChange time.Time     // by this node's clock
-	ClockOff       bool          // this node's clock is too far from the others': it stays out of the tables
+	ClockSkewed    bool          // this node's clock is too far from the others': it stays out of the tables
 	ClockOffset    time.Duration // how far this node's clock is ahead of the median of all members' clocks that it knows
 	ClocksRefused  int64         // stamps and readings of others that were too far ahead to be followed
 	Pauses         uint64        // how often this process did not run for a while
-	Refused        uint64        // incoming connections that were rejected during the handshake, or broke
+	ConnsRejected  uint64        // incoming connections that were rejected during the handshake, or broke
 	EventsDropped  uint64        // calls of Events that a slow callback kept from being made
 	Seeds          []SeedStats   // in the order of their addresses, once the first round is over
 	DiscoverErr    error         // why Config.Discover failed last; nil: it did not
@@ -60,9 +60,9 @@ func (s *Stats) UnmarshalJSON(data []byte) error {
 // AuditStats says what came of reading some writes of this node again from all owners of their keys,
 // see [Config].AuditOneIn.
 type AuditStats struct {
-	After     time.Duration // how long after the write
-	Checked   int64         // writes of which all owners could tell, or one was known to lack it
-	Disagreed int64         // of those, the ones that an owner lacked
+	After      time.Duration // how long after the write
+	Checked    int64         // writes of which all owners could tell, or one was known to lack it
+	Mismatches int64         // of those, the ones that an owner lacked
 }
 
 // Stats returns the node's counters and state. It is cheap enough to be
@@ -78,28 +78,28 @@ func (n *Node) Stats() Stats {
 		Shards:         ring.Shards,
 		ShardsOwned:    copies,
 		ShardsPrimary:  primaries,
-		ShardsFilled:   copies - len(missing),
+		ShardsSynced:   copies - len(missing),
 		ShardsSyncing:  repair.Syncing,
 		SyncBytes:      repair.Received,
 		SyncBytesSent:  repair.Sent,
 		SyncOmitted:    repair.Omitted,
 		ReplicasBehind: repair.Pending,
 		PartialWrites:  n.replicator.PartialCount(),
-		Merges:         repair.Merges,
+		PartitionHeals: repair.Merges,
 		Hedges:         n.peers.Hedges.Load(),
 		Views:          v.Serial + 1,
 		LastViewChange: v.Since,
-		ClockOff:       n.local.Skew.Off(),
+		ClockSkewed:    n.local.Skew.Off(),
 		ClockOffset:    n.local.Skew.Offset(),
 		ClocksRefused:  n.local.HLC.Refused.Load(),
 		Pauses:         n.local.Pauses.Look(),
-		Refused:        n.peers.Inbound.RefusedCount(),
+		ConnsRejected:  n.peers.Inbound.RefusedCount(),
 		EventsDropped:  n.events.Dropped(),
 	}
-	s.ShardsPrimaryFilled = primaries
+	s.PrimaryShardsSynced = primaries
 	for _, shard := range missing {
-		if v.Place(n.local.Incarnation, shard) == 0 {
-			s.ShardsPrimaryFilled--
+		if v.ReplicaIndex(n.local.Incarnation, shard) == 0 {
+			s.PrimaryShardsSynced--
 		}
 	}
 	s.KeyEventsDropped = n.store.WatchDropped()
@@ -187,9 +187,9 @@ type Histogram = stats.Histogram
 // Caches returns the names of the caches that this process has made, sorted.
 func (n *Node) Caches() []string {
 	var names []string
-	for _, sp := range n.store.Spaces.All() {
-		if sp.Face.Load() != nil {
-			names = append(names, sp.Name)
+	for _, ns := range n.store.Spaces.All() {
+		if ns.Registration.Load() != nil {
+			names = append(names, ns.Name)
 		}
 	}
 	slices.Sort(names)
@@ -198,16 +198,16 @@ func (n *Node) Caches() []string {
 
 // CacheStats is [Cache.Stats] by name. ok is false if this process has made no such cache.
 func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
-	sp := n.store.Known([]byte(name))
-	if sp == nil || sp.Face.Load() == nil {
+	ns := n.store.Known([]byte(name))
+	if ns == nil || ns.Registration.Load() == nil {
 		return CacheStats{}, false
 	}
-	return n.cacheStats(sp), true
+	return n.cacheStats(ns), true
 }
 
 // cacheStats returns what was counted, as callers know it.
-func (n *Node) cacheStats(sp *store.Space) CacheStats {
-	c, t, held := &sp.Count, sp.Times.Load(), n.store.StatsOf(sp)
+func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
+	c, t, held := &ns.Count, ns.Times.Load(), n.store.StatsOf(ns)
 	near, own := c.NearHits.Sum(), c.OwnHits.Sum()
 	s := CacheStats{
 		Gets:           near + own + c.Gets.Load(),
@@ -227,8 +227,8 @@ func (n *Node) cacheStats(sp *store.Space) CacheStats {
 		LoadsQueued:    c.LoadsQueued.Load(),
 		LoadsWaiting:   c.LoadsWaiting.Load(),
 		ServerRequests: c.ServerRequests.Load(),
-		Sets:           sp.Sets(),
-		Deletes:        sp.Deletes(),
+		Sets:           ns.Sets(),
+		Deletes:        ns.Deletes(),
 		Evictions:      int64(held.Evictions),
 		Expirations:    int64(held.Expirations),
 		Entries:        held.Entries,
@@ -237,10 +237,10 @@ func (n *Node) cacheStats(sp *store.Space) CacheStats {
 		AgeAtHit:       stats.Read(&t.AtHit),
 		AgeAtEviction:  stats.Read(&t.AtEviction),
 	}
-	if f := sp.Face.Load(); f != nil { // the cache is not closed
+	if f := ns.Registration.Load(); f != nil { // the cache is not closed
 		s.NearEntries, s.NearBytes = f.NearStats()
 	}
-	for _, r := range sp.Requests() {
+	for _, r := range ns.Requests() {
 		s.Requests = append(s.Requests, RequestStats(r))
 	}
 	return s

@@ -429,7 +429,7 @@ func TestManyRequestsBeforeTheFirstReplyIsRead(t *testing.T) {
 func TestRequestsAheadShareTheirWay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const count = 500
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		servers := fronts(t, c)
 		items := make(map[string]front.Item)
 		for i := range count {

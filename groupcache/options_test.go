@@ -362,7 +362,7 @@ func TestConfigure(t *testing.T) {
 		var all []*process
 		for i := range 3 {
 			p := newProcess(t, nw, urlOf(addrOf(i)), nil)
-			p.pool.Configure(func(c *peercache.Config) { c.Secret, c.Copies, c.MaxBytes = "s3cret", 3, 1<<20 })
+			p.pool.Configure(func(c *peercache.Config) { c.Secret, c.ReplicationFactor, c.MaxBytes = "s3cret", 3, 1<<20 })
 			p.pool.Set(urls(3)...)
 			all = append(all, p.serve(p.pool))
 		}
@@ -380,7 +380,7 @@ func TestConfigure(t *testing.T) {
 		require.ErrorContains(t, weak.pool.Err(), "Secret: 1 bytes, at least 4 are needed")
 
 		bad := newProcess(t, nw, "http://10.0.0.9:8000", nil)
-		bad.pool.Configure(func(c *peercache.Config) { c.Copies = 99 })
+		bad.pool.Configure(func(c *peercache.Config) { c.ReplicationFactor = 99 })
 		bad.pool.Set("http://10.0.0.9:8000", urlOf(addrOf(0)))
 		require.ErrorContains(t, bad.pool.Err(), "Copies")
 		for range 3 {

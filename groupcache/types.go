@@ -67,7 +67,7 @@ const (
 )
 
 // StringSink returns a [Sink] that sets *sp.
-func StringSink(sp *string) Sink { return original.StringSink(sp) }
+func StringSink(ns *string) Sink { return original.StringSink(ns) }
 
 // ByteViewSink returns a [Sink] that sets *dst. It panics when dst is nil.
 func ByteViewSink(dst *ByteView) Sink { return original.ByteViewSink(dst) }

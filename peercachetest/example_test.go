@@ -15,7 +15,7 @@ func testUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		cluster := peercachetest.NewCluster(t, 3, func(i int, c *peercache.Config) {
-			c.Copies = 2 // what a program would change
+			c.ReplicationFactor = 2 // what a program would change
 		})
 
 		loads := 0

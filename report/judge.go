@@ -20,7 +20,7 @@ const (
 
 // Judge says what is wrong with a cluster, the worst first, from all else that c has. A cluster that
 // is well has no troubles.
-func Judge(c *Cluster) []Trouble {
+func Diagnose(c *Cluster) []Problem {
 	j := newJudge(c)
 	j.absent()
 	j.tables()
@@ -31,7 +31,7 @@ func Judge(c *Cluster) []Trouble {
 	j.audits()
 	j.options()
 	j.seeds()
-	slices.SortStableFunc(j.troubles, func(a, b Trouble) int { return a.Severity.rank() - b.Severity.rank() })
+	slices.SortStableFunc(j.troubles, func(a, b Problem) int { return a.Severity.rank() - b.Severity.rank() })
 	return j.troubles
 }
 
@@ -40,7 +40,7 @@ func (s Severity) rank() int { return slices.Index([]Severity{Alarm, Warning, No
 type judge struct {
 	cluster  *Cluster
 	names    map[string]string // by Member.ID
-	troubles []Trouble
+	troubles []Problem
 }
 
 func newJudge(c *Cluster) *judge {
@@ -55,7 +55,7 @@ func newJudge(c *Cluster) *judge {
 }
 
 func (j *judge) add(s Severity, member, what, do string) {
-	j.troubles = append(j.troubles, Trouble{Severity: s, Member: member, What: what, Do: do})
+	j.troubles = append(j.troubles, Problem{Severity: s, Member: member, What: what, Do: do})
 }
 
 // list names members in a sentence.

@@ -27,7 +27,7 @@ func well() *Cluster {
 }
 
 func TestJudge(t *testing.T) {
-	require.Empty(t, Judge(well()))
+	require.Empty(t, Diagnose(well()))
 	for what, change := range map[string]func(c *Cluster){
 		"c-2 does not answer: no answer within 100ms": func(c *Cluster) {
 			c.Members[1].Node, c.Members[1].Absent = nil, "no answer within 100ms"
@@ -90,7 +90,7 @@ func TestJudge(t *testing.T) {
 	} {
 		c := well()
 		change(c)
-		troubles := Judge(c)
+		troubles := Diagnose(c)
 		require.Len(t, troubles, 1, what)
 		require.Equal(t, what, troubles[0].What)
 		require.NotEmpty(t, troubles[0].Do)
@@ -100,7 +100,7 @@ func TestJudge(t *testing.T) {
 func TestJudgeSaysWhoIsNotSeen(t *testing.T) {
 	c := well()
 	c.Members[2].Node = &Node{Digest: "b", Members: 2, ViewAgeMs: 60_000, Peers: []Peer{{ID: "2", Connected: true}}}
-	troubles := Judge(c)
+	troubles := Diagnose(c)
 	require.Len(t, troubles, 1)
 	require.Contains(t, troubles[0].Do, "1 of 2 see c-1.")
 }
@@ -111,7 +111,7 @@ func TestTheWorstComesFirst(t *testing.T) {
 	c.Members[1].Node.Clock.OffsetMs = 300
 	c.Members[2].Node.Clock.Off = true
 	var severities []Severity
-	for _, trouble := range Judge(c) {
+	for _, trouble := range Diagnose(c) {
 		severities = append(severities, trouble.Severity)
 	}
 	require.Equal(t, []Severity{Alarm, Warning, Notice}, severities)
@@ -146,23 +146,23 @@ func TestGroup(t *testing.T) {
 	for i := range c.Members {
 		c.Members[i].Node.Group = &Group{Generation: "7", Epoch: 4, Leader: "2", Voters: []string{"1", "2", "3"}, LeaseMs: 900}
 	}
-	require.Empty(t, Judge(c))
+	require.Empty(t, Diagnose(c))
 	require.Equal(t, "Linearizable caches: epoch 4; leader: c-2; voters: c-1, c-2 and c-3.", c.AboutGroup())
 	require.Equal(t, "leads", c.Members[1].PartInGroup())
 	require.Equal(t, "votes", c.Members[2].PartInGroup())
 
 	c.Members[2].Node.Group.LeaseMs = 0
 	require.Equal(t, "no lease", c.Members[2].PartInGroup())
-	require.Equal(t, "c-3 may not answer for linearizable caches", Judge(c)[0].What)
+	require.Equal(t, "c-3 may not answer for linearizable caches", Diagnose(c)[0].What)
 	c.Members[0].Node.Group.LeaseMs, c.Members[1].Node.Group.LeaseMs = 0, 0
-	troubles := Judge(c)
+	troubles := Diagnose(c)
 	require.Len(t, troubles, 1)
 	require.Contains(t, troubles[0].What, "most of those that vote are gone")
 	require.Contains(t, troubles[0].Do, "c-1, c-2 and c-3")
 
 	c = well()
 	c.Members[0].Node.Group = &Group{Epoch: 1, LeaseMs: 900, ShardsAway: 7, ShardsLost: 2}
-	troubles = Judge(c)
+	troubles = Diagnose(c)
 	require.Len(t, troubles, 2)
 	require.Contains(t, troubles[0].What, "7 shards or more")
 }

@@ -29,7 +29,7 @@ type Cluster struct {
 	Time     time.Time `json:"time"`     // by the clock of the node that asked
 	By       string    `json:"by"`       // Member.ID of that node; a client is none of Members
 	Digest   string    `json:"digest"`   // of its table; equal on all members that see the same cluster
-	Troubles []Trouble `json:"troubles"` // the worst first; none: all is well
+	Troubles []Problem `json:"troubles"` // the worst first; none: all is well
 	Members  []Member  `json:"members"`  // that which started first first
 	Shards   [][]int   `json:"shards"`   // of each of the 4,096 its owners, as places in Members, the primary first
 	Caches   []Total   `json:"caches"`   // by name
@@ -53,7 +53,7 @@ func (c *Cluster) AboutGroup() string {
 }
 
 // A Trouble is something that an operator should know of, and what to do.
-type Trouble struct {
+type Problem struct {
 	Severity Severity `json:"severity"`         // how soon somebody should look
 	Member   string   `json:"member,omitempty"` // the Member.ID that it is about
 	What     string   `json:"what"`             // the trouble, in a sentence

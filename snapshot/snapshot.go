@@ -97,7 +97,7 @@ func (r *Reader) Entries() iter.Seq2[Entry, error] {
 func entryOf(rec *protocol.SyncRecord, linear bool) Entry {
 	e := &rec.Entry
 	is := Entry{
-		Cache: rec.Cache, Key: rec.Key, Value: e.Value, Version: e.Version().String(), Written: snapfile.TimeOf(e.Order.V.Time),
+		Cache: rec.Cache, Key: rec.Key, Value: e.Value, Version: e.Version().String(), Written: snapfile.TimeOf(e.Order.Load.Time),
 		Loaded: !e.Order.IsWrite(), Absent: e.Flags&protocol.FlagNegative != 0, Linearizable: linear,
 	}
 	if e.Expires != 0 {

@@ -40,7 +40,7 @@ func file(t testing.TB, secret string, shards, entries, size int) []byte {
 	w, err := snapfile.NewWriter(&b, snapfile.Header{Node: "n", Time: written}, secret)
 	require.NoError(t, err)
 	random := rand.New(rand.NewPCG(1, 2))
-	timer := protocol.NewTimer(clocks{}, 0)
+	timer := protocol.NewEntryCodec(clocks{}, 0)
 	for n := range shards {
 		s := &snapfile.Shard{Number: n, Time: written, Marks: []version.Mark{{Stamper: 7, UpTo: 9}}}
 		s.Floors = protocol.SyncFloors{Gc: version.Floors{All: stamp(1)}, Clear: map[string]version.Version{"a": stamp(2)}}

@@ -126,7 +126,7 @@ func (p *page) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (p *page) serveJSON(w http.ResponseWriter, r *http.Request, query url.Values) {
 	var told any
 	if query.Has("key") {
-		told = p.node.Holders(r.Context(), query.Get("cache"), query.Get("key"))
+		told = p.node.InspectKey(r.Context(), query.Get("cache"), query.Get("key"))
 	} else {
 		told = p.look(r.Context()).now
 	}

@@ -80,7 +80,7 @@ func (p *page) view(ctx context.Context, query url.Values) *view {
 	v.Ring = v.shards()
 	if v.Found = (found{Cache: query.Get("cache"), Key: query.Get("key"), Asked: query.Has("key")}); v.Found.Asked {
 		v.Query = "&" + url.Values{"cache": {v.Found.Cache}, "key": {v.Found.Key}}.Encode()
-		v.Found.Holders = p.node.Holders(ctx, v.Found.Cache, v.Found.Key)
+		v.Found.Holders = p.node.InspectKey(ctx, v.Found.Cache, v.Found.Key)
 	}
 	return v
 }

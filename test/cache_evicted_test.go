@@ -32,7 +32,7 @@ func TestChangeOfWhatTheFirstOwnerEvicted(t *testing.T) {
 			for i := range 120 { // more than the first node holds; the second has room for all
 				require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("other ", (n*120+i)%3000), strings.Repeat("v", 10_000)))
 			}
-			if c.Nodes[1].Holders(t.Context(), "things", key)[0].State == "value" {
+			if c.Nodes[1].InspectKey(t.Context(), "things", key)[0].State == "value" {
 				continue // some entries stay though nobody reads them
 			}
 			changed++

@@ -66,7 +66,7 @@ func TestValueThatChangedWhileItWasDecodedIsNotKeptNear(t *testing.T) {
 // Nothing would tell a near copy of later writes.
 func TestValueOfAShardThatWasLostWhileItWasDecodedIsNotKeptNear(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		codec := gatedCodec{make(chan struct{})}
 		opts := peercache.Options[string]{Codec: codec}
 		first := clustertest.NewCache(t, c.Nodes[0], opts)

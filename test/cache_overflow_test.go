@@ -36,7 +36,7 @@ func newOverflow(t *testing.T, members, copies int) *overflow {
 		}
 	}
 	c := peercachetest.NewCluster(t, members, func(_ int, cfg *peercache.Config) {
-		cfg.MaxBytes, cfg.Copies = 2<<20, copies
+		cfg.MaxBytes, cfg.ReplicationFactor = 2<<20, copies
 		cfg.Events = &peercache.Events{Key: peercache.KeyEvents{
 			Evicted: record("evicted"), Deleted: record("deleted"), Expired: record("expired"),
 		}}

@@ -169,7 +169,7 @@ func TestOwnersThatWereStopped(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			t.Setenv(peerCopies, strconv.Itoa(c.copies))
 			ctx := t.Context()
-			n, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Copies: c.copies})
+			n, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: c.copies})
 			require.NoError(t, err)
 			defer n.Close()
 			peers := make([]*process, 3)

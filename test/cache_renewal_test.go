@@ -68,7 +68,7 @@ func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
 		}}}
 	})
 	open := func(i int) *peercache.Cache[string] {
-		if cache, err := peercache.Existing[string](c.Nodes[i], "things"); err == nil {
+		if cache, err := peercache.LookupCache[string](c.Nodes[i], "things"); err == nil {
 			return cache
 		}
 		return clustertest.NewCache(t, c.Nodes[i], peercache.Options[string]{IdleTTL: time.Minute})
@@ -126,7 +126,7 @@ func TestIdleTTLOfReadsJustBeforeShutdown(t *testing.T) {
 // Renewals that arrive need no repair.
 func TestRenewalsCauseNoRepair(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second})
 		values := numberedValues(100)
 		require.NoError(t, all[0].SetMany(t.Context(), values))

@@ -28,7 +28,7 @@ func counts(s peercache.CacheStats) map[string]int64 {
 func TestRequestsByResult(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{NegativeTTL: time.Hour, Load: func(ctx context.Context, key string) (string, error) {
 			time.Sleep(100 * time.Millisecond)
 			switch {
@@ -85,7 +85,7 @@ func TestRequestsByResult(t *testing.T) {
 		require.Zero(t, peercache.CacheStats{}.HitRatio())
 
 		n := c.Nodes[0].Stats()
-		require.Equal(t, n.ShardsPrimary, n.ShardsPrimaryFilled)
+		require.Equal(t, n.ShardsPrimary, n.PrimaryShardsSynced)
 		require.GreaterOrEqual(t, n.Peers[0].Answers, s.PeerLoads)
 		require.Zero(t, n.Peers[0].Failures)
 		require.Positive(t, n.Peers[0].Time.Count)

@@ -41,10 +41,10 @@ func TestClockALittleOffIsNoMatter(t *testing.T) {
 				clustertest.SetClock(c, 1, off)
 				time.Sleep(time.Minute)
 				require.Zero(t, c.WaitAgree())
-				require.False(t, c.Nodes[1].Stats().ClockOff)
+				require.False(t, c.Nodes[1].Stats().ClockSkewed)
 				c.Restart(1)
 				waitTables(c, clustertest.DeathKnown, c.Running()...)
-				require.False(t, c.Nodes[1].Stats().ClockOff)
+				require.False(t, c.Nodes[1].Stats().ClockSkewed)
 			})
 		})
 	}
@@ -59,7 +59,7 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 				n := c.Nodes[1]
 				clustertest.SetClock(c, 1, off)
 				tablesOf(c, clockKnown, "node-0", "node-2")
-				require.True(t, n.Stats().ClockOff)
+				require.True(t, n.Stats().ClockSkewed)
 				require.Zero(t, n.Stats().ShardsOwned)
 				require.Len(t, c.Nodes[0].Members(), 3, "it is a member all the same")
 				ended, cancel := context.WithTimeout(context.Background(), time.Second)
@@ -69,7 +69,7 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 				time.Sleep(time.Minute)
 				tablesOf(c, 0, "node-0", "node-2")
 				for _, i := range []int{0, 2} {
-					require.False(t, c.Nodes[i].Stats().ClockOff)
+					require.False(t, c.Nodes[i].Stats().ClockSkewed)
 				}
 
 				clustertest.SetClock(c, 1, max(min(off, 450*time.Millisecond), -450*time.Millisecond))
@@ -77,7 +77,7 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 				tablesOf(c, 0, "node-0", "node-2") // a little more right than it was wrong
 				clustertest.SetClock(c, 1, 0)
 				require.LessOrEqual(t, c.WaitAgree(), clockKnown)
-				require.False(t, n.Stats().ClockOff)
+				require.False(t, n.Stats().ClockSkewed)
 			})
 		})
 	}
@@ -87,7 +87,7 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 // until it is out of the tables, and do not fail.
 func TestWritesWhileTheClockOfAnOwnerIsFoundWrong(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		key := clustertest.KeyOf(c, 0)
 		require.NoError(t, all[0].Set(t.Context(), key, "before"))
@@ -134,8 +134,8 @@ func TestOfTwoClocksApartTheFasterIsOut(t *testing.T) {
 				tablesOf(c, clockKnown, in)
 				time.Sleep(time.Minute)
 				tablesOf(c, 0, in)
-				require.True(t, c.Nodes[ahead].Stats().ClockOff)
-				require.False(t, c.Nodes[1-ahead].Stats().ClockOff)
+				require.True(t, c.Nodes[ahead].Stats().ClockSkewed)
+				require.False(t, c.Nodes[1-ahead].Stats().ClockSkewed)
 			})
 		})
 	}
@@ -150,7 +150,7 @@ func TestNodeWithItsClockOffIsRightWhenItIsAlone(t *testing.T) {
 		tablesOf(c, clustertest.DeathKnown, "node-2")
 		c.Kill(2)
 		waitTables(c, clustertest.DeathKnown, c.Running()...)
-		require.False(t, c.Nodes[1].Stats().ClockOff, "there is no other clock")
+		require.False(t, c.Nodes[1].Stats().ClockSkewed, "there is no other clock")
 	})
 }
 

@@ -56,7 +56,7 @@ func TestCollidingKeysAreCopied(t *testing.T) {
 		requireHeld := func(n *peercache.Node, cache *peercache.Cache[[]byte]) {
 			t.Helper()
 			requireReady(t, n)
-			require.Equal(t, n.Stats().ShardsOwned, n.Stats().ShardsFilled)
+			require.Equal(t, n.Stats().ShardsOwned, n.Stats().ShardsSynced)
 			require.Zero(t, n.Stats().SyncOmitted)
 			require.EqualValues(t, len(values), cache.Stats().Entries)
 		}

@@ -15,7 +15,7 @@ func TestCopiesGrowByARollingRestart(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		copies := 2
-		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = copies })
+		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = copies })
 		requireCopies := func(want int) {
 			t.Helper()
 			for _, n := range c.Running() {
@@ -45,7 +45,7 @@ func TestCopiesGrowByARollingRestart(t *testing.T) {
 
 func TestCopiesAreAtMostTheMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		require.Len(t, c.Nodes[0].Owners("users", "42"), 3)
 		c.Shutdown(2)
 		c.WaitAgree()

@@ -83,7 +83,7 @@ func TestAllButOneLeaveAtOnce(t *testing.T) {
 // know that they leave, and take the one that stays for that.
 func TestAllButOneLeaveAtOnceAndLoseNothing(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys, noise := clustertest.KeysOf(c, 100, 0), make([]byte, 10<<10)
 		rand.NewChaCha8([32]byte{}).Read(noise)
@@ -322,7 +322,7 @@ func TestStartWithEndedContext(t *testing.T) {
 // TestLeavesRightAfterAnotherJoined: the member that has just joined gets what the leaver holds.
 func TestLeavesRightAfterAnotherJoined(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		names := clustertest.NewCache(t, c.Nodes[0], peercache.Options[int]{})
 		for i := range 100 {
 			require.NoError(t, names.Set(t.Context(), fmt.Sprint(i), i))

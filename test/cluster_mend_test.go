@@ -33,7 +33,7 @@ func TestMissedWritesAreMended(t *testing.T) {
 	for _, what := range []string{"set", "delete", "clear"} {
 		t.Run(what, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+				c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				caches := plain(t, c)
 				key := "k"
 				for c.Nodes[0].Owners("plain", key)[0].Incarnation == c.Nodes[2].Self().Incarnation {
@@ -110,7 +110,7 @@ func TestCopiesArriveBesideWritesThatExpire(t *testing.T) {
 func TestDeletedStaysDeletedForWhoWasAwayForLong(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Copies = 2 })
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 2 })
 		caches := plain(t, c)
 		keys := make([]string, 100)
 		for i := range keys {
@@ -135,10 +135,10 @@ func TestDeletedStaysDeletedForWhoWasAwayForLong(t *testing.T) {
 
 func TestShardsFilledIsTold(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		told := make(chan peercache.ShardsFilled, 100)
+		told := make(chan peercache.ShardsSynced, 100)
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 2 {
-				cfg.Events = &peercache.Events{ShardsFilled: func(f peercache.ShardsFilled) { told <- f }}
+				cfg.Events = &peercache.Events{ShardsSynced: func(f peercache.ShardsSynced) { told <- f }}
 			}
 		})
 		caches := plain(t, c)

@@ -168,7 +168,7 @@ func TestGoneWhileTwoOwnersOfThreeAreFrozen(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				c := peercachetest.NewCluster(t, 5, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+				c := peercachetest.NewCluster(t, 5, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				keys := append(clustertest.KeysOf(c, 10, 0, 1), clustertest.KeysOf(c, 10, 2, 0, 1)...)
 				for _, key := range keys {

@@ -133,7 +133,7 @@ func TestCallsGoAroundLinksThatAreCut(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				for _, n := range c.Nodes {
 					for _, p := range n.Stats().Peers {
-						assert.Empty(t, p.Through, "requests go directly again")
+						assert.Empty(t, p.Via, "requests go directly again")
 					}
 				}
 			})
@@ -202,7 +202,7 @@ func refuseOneLink(t *testing.T, delay time.Duration) {
 	time.Sleep(5 * time.Second)
 	for _, n := range c.Nodes {
 		for _, p := range n.Stats().Peers {
-			require.Empty(t, p.Through)
+			require.Empty(t, p.Via)
 		}
 	}
 }
@@ -376,7 +376,7 @@ func TestMemberInBetweenThatDies(t *testing.T) {
 					time.Sleep(5 * timeout)
 					between := 2
 					for _, p := range c.Nodes[0].Stats().Peers {
-						if p.Through == c.Nodes[3].Self().Name {
+						if p.Via == c.Nodes[3].Self().Name {
 							between = 3
 						}
 					}

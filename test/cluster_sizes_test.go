@@ -248,7 +248,7 @@ func TestFinalRefusals(t *testing.T) {
 	} {
 		t.Run(is, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Copies = 3 })
+				c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				var mu sync.Mutex
 				asked := 0

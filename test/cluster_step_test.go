@@ -86,7 +86,7 @@ func TestProcessFarBehindIsToldSo(t *testing.T) {
 						require.ErrorContains(t, err, "the clock of node-3 (10.0.0.4:7600) is wrong: it is "+behind.String()+" behind")
 						require.LessOrEqual(t, requestsServed(all)-before, int64(20))
 						require.Less(t, time.Since(began), time.Second)
-						require.True(t, c.Nodes[3].Stats().ClockOff)
+						require.True(t, c.Nodes[3].Stats().ClockSkewed)
 						require.InDelta(t, -behind, c.Nodes[3].Stats().ClockOffset, float64(time.Second))
 
 						clustertest.SetClock(c, 3, 0)

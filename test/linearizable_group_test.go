@@ -47,7 +47,7 @@ func TestLeasesBesideFullLinks(t *testing.T) {
 
 func TestResetGroupAfterALostMajority(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
 		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "nothing is missing")

@@ -72,7 +72,7 @@ func TestHistoryProcess(t *testing.T) {
 	peers := strings.Split(addrs, ",")
 	n, err := peercache.Start(t.Context(), peercache.Config{
 		Name: fmt.Sprint(number), Listen: peers[number], Join: peers, Consensus: consensus.New(consensus.Options{}),
-		Copies: 3, // two are killed at once
+		ReplicationFactor: 3, // two are killed at once
 	})
 	require.NoError(t, err)
 	cache, err := peercache.New(n, "register", peercache.Options[string]{Consistency: peercache.Linearizable})

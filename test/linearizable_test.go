@@ -183,7 +183,7 @@ func TestLinearizableCutOff(t *testing.T) {
 		load := func(context.Context, string) (string, error) { return "loaded", nil }
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		direct := newLinear(t, "direct", peercache.Options[string]{Load: load}, c.Nodes...)
-		fails := newLinear(t, "fails", peercache.Options[string]{Load: load, WhenCut: peercache.Fail}, c.Nodes...)
+		fails := newLinear(t, "fails", peercache.Options[string]{Load: load, OnQuorumLoss: peercache.QuorumLossFail}, c.Nodes...)
 		time.Sleep(10 * time.Second) // all three vote
 		require.Len(t, c.Nodes[0].Group().Voters, 3)
 		require.NoError(t, locks[0].Set(ctx, "a", "1"))
@@ -272,7 +272,7 @@ func TestConsistencyIsOneForAll(t *testing.T) {
 		for _, part := range []string{"consensus.New(consensus.Options{})", "NearTTL", "IdleTTL", "ReadReplicas"} {
 			require.ErrorContains(t, err, part)
 		}
-		_, err = peercache.New(alone, "c", peercache.Options[string]{WhenCut: peercache.Fail})
+		_, err = peercache.New(alone, "c", peercache.Options[string]{OnQuorumLoss: peercache.QuorumLossFail})
 		require.ErrorContains(t, err, "WhenCut")
 	})
 }

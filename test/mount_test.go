@@ -197,7 +197,7 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		require.ErrorContains(t, n.Stats().AnnounceErr, "501 Not Implemented")
 		require.Len(t, book.Told("peers cannot connect", "http.TimeoutHandler"), 1)
 		require.Len(t, book.Told("not announced", "501"), 1)
-		require.Positive(t, n.Stats().Refused)
+		require.Positive(t, n.Stats().ConnsRejected)
 
 		// Mounted beside the wrapper it joins.
 		require.NoError(t, server.Close())
@@ -374,7 +374,7 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 				for _, n := range []*peercache.Node{own, mounted} {
 					conn, err := nw.Host("10.9.9.9").DialContext(t.Context(), "tcp", n.Addr())
 					require.NoError(t, err)
-					refused := n.Stats().Refused
+					refused := n.Stats().ConnsRejected
 					_, err = io.WriteString(conn, c.request+"\r\n")
 					require.NoError(t, err)
 					response, err := http.ReadResponse(bufio.NewReader(conn), nil)
@@ -392,7 +392,7 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 						require.Equal(t, 1, strangers)
 					} else if n == mounted {
 						require.Zero(t, strangers, "no place is kept for it")
-						require.GreaterOrEqual(t, n.Stats().Refused, refused)
+						require.GreaterOrEqual(t, n.Stats().ConnsRejected, refused)
 					}
 					conn.Close()
 				}

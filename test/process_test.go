@@ -51,7 +51,7 @@ func TestPeerProcess(t *testing.T) {
 		t.Skip("a peer that other tests start")
 	}
 	copies, _ := strconv.Atoi(os.Getenv(peerCopies))
-	n, err := peercache.Start(context.Background(), peercache.Config{Listen: addrs[0], Join: addrs[1:], Copies: copies})
+	n, err := peercache.Start(context.Background(), peercache.Config{Listen: addrs[0], Join: addrs[1:], ReplicationFactor: copies})
 	require.NoError(t, err)
 	things := clustertest.NewCache(t, n, peercache.Options[string]{Load: clustertest.EchoKey})
 	ended := make(chan struct{})

@@ -293,7 +293,7 @@ func TestSnapshotDirIsLocked(t *testing.T) {
 func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		require.NoError(t, locks[0].Set(ctx, "k", "v"))
 		clustertest.NewStore(t, c.Nodes[0], "empty")

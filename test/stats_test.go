@@ -32,13 +32,13 @@ func TestStats(t *testing.T) {
 			require.Equal(t, int64(i+1)<<20, s.MaxBytes)
 			require.Equal(t, c.Nodes[0].Stats().TableDigest, s.TableDigest)
 			require.Equal(t, ring.Shards, s.Shards)
-			require.Equal(t, s.ShardsOwned, s.ShardsFilled)
+			require.Equal(t, s.ShardsOwned, s.ShardsSynced)
 			owned, primary = owned+s.ShardsOwned, primary+s.ShardsPrimary
 			require.NotZero(t, s.Views)
 			require.False(t, s.LastViewChange.Before(began))
-			require.False(t, s.ClockOff)
+			require.False(t, s.ClockSkewed)
 			require.Zero(t, s.Pauses)
-			require.Zero(t, s.Refused)
+			require.Zero(t, s.ConnsRejected)
 			require.Zero(t, s.EventsDropped)
 			require.NoError(t, s.DiscoverErr)
 			require.NoError(t, s.AnnounceErr)
@@ -216,10 +216,10 @@ func TestShardsFilledAreThoseOwned(t *testing.T) {
 				mu.Unlock()
 				for _, n := range all {
 					s := n.Stats()
-					require.LessOrEqual(t, s.ShardsFilled, s.ShardsOwned)
-					require.GreaterOrEqual(t, s.ShardsFilled, 0)
+					require.LessOrEqual(t, s.ShardsSynced, s.ShardsOwned)
+					require.GreaterOrEqual(t, s.ShardsSynced, 0)
 					now += s.ShardsSyncing
-					unfilled += s.ShardsOwned - s.ShardsFilled
+					unfilled += s.ShardsOwned - s.ShardsSynced
 				}
 				syncing += now
 				if quiet++; !ended || now > 0 {

@@ -22,7 +22,7 @@ func TestWhatWasCopiedFromAMemberThatDiedComesToAllOwners(t *testing.T) {
 	for _, known := range []time.Duration{5 * time.Millisecond, 50 * time.Millisecond, 200 * time.Millisecond, 500 * time.Millisecond} {
 		t.Run(known.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				c.Network.DelayAll(time.Millisecond)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key := clustertest.KeyOf(c, 0, 1, 3)

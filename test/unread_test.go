@@ -138,7 +138,7 @@ func TestLargeAnswersArrive(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const size, keys = 2 << 20, 18
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
-			cfg.MaxBytes, cfg.Copies = 200<<20, 1
+			cfg.MaxBytes, cfg.ReplicationFactor = 200<<20, 1
 		})
 		caches := make([]*peercache.Cache[[]byte], len(c.Nodes))
 		names := make([]string, keys)

@@ -65,7 +65,7 @@ func (p *paths) take() []string {
 // A tracer hears of what leaves the process and of loads, on whichever member, and of no hit.
 func TestTracer(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Copies, cfg.Name = 1, string(rune('a'+i)) })
+		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) })
 		load := func(_ context.Context, key string) (string, error) {
 			time.Sleep(time.Second) // longer than the patience with a member
 			if strings.HasPrefix(key, "fail") {
@@ -114,7 +114,7 @@ func TestTracer(t *testing.T) {
 // Requests go on without a tracer that panics.
 func TestTracerThatPanics(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) { return key, nil }})
 		calls := 0
 		c.Nodes[0].SetTracer(&tracing.Tracer{Start: func(context.Context, tracing.Span) (context.Context, func(error)) {

@@ -44,7 +44,7 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	}
 	log := slog.New(slog.NewTextHandler(t.errs, &slog.HandlerOptions{Level: level}))
 	cfg := t.config()
-	cfg.Listen, cfg.Advertise, cfg.Copies, cfg.Logger = *listen, *advertise, *copies, log
+	cfg.Listen, cfg.Advertise, cfg.ReplicationFactor, cfg.Logger = *listen, *advertise, *copies, log
 	if cfg.SnapshotDir = *dir; *dir != "" {
 		cfg.SnapshotEvery = *every
 	}

@@ -169,7 +169,7 @@ func (p *peer) status() status {
 		Digest:  n.TableDigest,
 		Primary: n.ShardsPrimary,
 		Owned:   n.ShardsOwned,
-		Filled:  n.ShardsFilled,
+		Filled:  n.ShardsSynced,
 		Entries: int(c.Entries),
 		Gets:    int(c.Gets + c.NearHits),
 	}

@@ -158,9 +158,9 @@ func (s *sheet) addNode(node *peercache.Node) {
 	s.add("peercache.repair.io", n.SyncBytes, "direction", "received")
 	s.add("peercache.repair.io", n.SyncBytesSent, "direction", "sent")
 
-	replicas, replicasFilled := n.ShardsOwned-n.ShardsPrimary, n.ShardsFilled-n.ShardsPrimaryFilled
-	s.add("peercache.shards", int64(n.ShardsPrimaryFilled), "role", "primary", "state", "filled")
-	s.add("peercache.shards", int64(n.ShardsPrimary-n.ShardsPrimaryFilled), "role", "primary", "state", "filling")
+	replicas, replicasFilled := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
+	s.add("peercache.shards", int64(n.PrimaryShardsSynced), "role", "primary", "state", "filled")
+	s.add("peercache.shards", int64(n.ShardsPrimary-n.PrimaryShardsSynced), "role", "primary", "state", "filling")
 	s.add("peercache.shards", int64(replicasFilled), "role", "replica", "state", "filled")
 	s.add("peercache.shards", int64(replicas-replicasFilled), "role", "replica", "state", "filling")
 
@@ -174,7 +174,7 @@ func (s *sheet) addNode(node *peercache.Node) {
 	for _, a := range n.Audits {
 		after := fmt.Sprintf("%gs", a.After.Seconds())
 		s.add("peercache.audit.checked", a.Checked, "after", after)
-		s.add("peercache.audit.disagreed", a.Disagreed, "after", after)
+		s.add("peercache.audit.disagreed", a.Mismatches, "after", after)
 	}
 	g, lease := node.Group(), int64(0)
 	if g.LeaseLeft > 0 {

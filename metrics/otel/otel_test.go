@@ -32,7 +32,7 @@ type world struct {
 }
 
 func newWorld(t *testing.T, keys bool) *world {
-	c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Copies, cfg.Name = 1, string(rune('a'+i)) })
+	c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) })
 	w := &world{nodes: c.Nodes}
 	for _, node := range c.Nodes {
 		users, err := peercache.New(node, "users", peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {

@@ -146,9 +146,9 @@ func (s *sheet) addGroup(g peercache.GroupStats) {
 func (s *sheet) addNode(n peercache.Stats) {
 	s.gauge(limit, float64(n.MaxBytes))
 	s.count(hedges, n.Hedges)
-	replicas, replicasFilled := n.ShardsOwned-n.ShardsPrimary, n.ShardsFilled-n.ShardsPrimaryFilled
-	s.gauge(shards, float64(n.ShardsPrimaryFilled), "primary", "filled")
-	s.gauge(shards, float64(n.ShardsPrimary-n.ShardsPrimaryFilled), "primary", "filling")
+	replicas, replicasFilled := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
+	s.gauge(shards, float64(n.PrimaryShardsSynced), "primary", "filled")
+	s.gauge(shards, float64(n.ShardsPrimary-n.PrimaryShardsSynced), "primary", "filling")
 	s.gauge(shards, float64(replicasFilled), "replica", "filled")
 	s.gauge(shards, float64(replicas-replicasFilled), "replica", "filling")
 	s.count(tableChanges, int64(n.Views))
@@ -160,7 +160,7 @@ func (s *sheet) addNode(n peercache.Stats) {
 	for _, a := range n.Audits {
 		after := fmt.Sprintf("%gs", a.After.Seconds())
 		s.count(auditChecked, a.Checked, after)
-		s.count(auditDisagreed, a.Disagreed, after)
+		s.count(auditDisagreed, a.Mismatches, after)
 	}
 	for _, p := range n.Peers {
 		s.count(peerRequests, p.Answers, p.Name, "ok")

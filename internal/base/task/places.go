@@ -15,7 +15,7 @@ import (
 // order (Maurer, "Fail at Scale", ACM Queue 2015): first in, first out while the
 // queue drains quickly, and newest first once it does not. Under overload the
 // oldest calls are close to their deadlines, so serving them would waste the slot.
-type Places struct {
+type Semaphore struct {
 	mu    sync.Mutex
 	free  int       // guarded by mu; 0 while a call waits
 	first list.List // guarded by mu; of *claim
@@ -23,14 +23,14 @@ type Places struct {
 }
 
 // NewPlaces returns so many places. 0: nil.
-func NewPlaces(most int) *Places {
+func NewSemaphore(most int) *Semaphore {
 	if most == 0 {
 		return nil
 	}
-	return &Places{free: most}
+	return &Semaphore{free: most}
 }
 
-func (p *Places) try() bool {
+func (p *Semaphore) try() bool {
 	if p == nil {
 		return true
 	}
@@ -43,7 +43,7 @@ func (p *Places) try() bool {
 	return true
 }
 
-func (p *Places) give() {
+func (p *Semaphore) give() {
 	if p != nil {
 		p.mu.Lock()
 		defer p.mu.Unlock()
@@ -51,7 +51,7 @@ func (p *Places) give() {
 	}
 }
 
-func (p *Places) giveLocked() {
+func (p *Semaphore) giveLocked() {
 	queue, next := &p.first, p.first.Front()
 	if next == nil {
 		queue, next = &p.rest, p.rest.Front()
@@ -73,7 +73,7 @@ const lifoAfter = 10 * time.Millisecond
 
 // A claim is that of one call to one of some places.
 type claim struct {
-	of *Places
+	of *Semaphore
 
 	since time.Time     // when it began to wait
 	given chan struct{} // closed when the call has its place
@@ -135,7 +135,7 @@ const awayAfter = 10 * time.Millisecond
 // A Place is what one call has of the places of its cache and of those of its node. While the call
 // waits for another one it has none: so no two calls wait for each other's. It may be used
 // concurrently; a nil Place is of a call that is not bounded.
-type Place struct {
+type Slot struct {
 	life        context.Context // of the call
 	cache, node claim
 	urgent      atomic.Bool // others wait for the call, or it has begun
@@ -149,15 +149,15 @@ type Place struct {
 
 // NewPlace returns the place of a call, which has yet to take it. The call's context is life. Nil:
 // nothing bounds the call.
-func NewPlace(life context.Context, cache, node *Places) *Place {
+func NewSlot(life context.Context, cache, node *Semaphore) *Slot {
 	if cache == nil && node == nil {
 		return nil
 	}
-	return &Place{life: life, cache: claim{of: cache}, node: claim{of: node}}
+	return &Slot{life: life, cache: claim{of: cache}, node: claim{of: node}}
 }
 
 // Try takes the place if it is free.
-func (p *Place) Try() bool {
+func (p *Slot) Try() bool {
 	if p == nil {
 		return true
 	}
@@ -176,7 +176,7 @@ func (p *Place) Try() bool {
 
 // Hurry has the call go before those that nobody waits for, also when it waits already: another call
 // needs it.
-func (p *Place) Hurry() {
+func (p *Slot) Hurry() {
 	if p != nil && !p.urgent.Swap(true) {
 		p.cache.hurry()
 		p.node.hurry()
@@ -184,7 +184,7 @@ func (p *Place) Hurry() {
 }
 
 // Take waits for the place until the call's context ends.
-func (p *Place) Take() error {
+func (p *Slot) Take() error {
 	if err := p.cache.take(p.life, &p.urgent); err != nil {
 		return err
 	}
@@ -201,13 +201,13 @@ func (p *Place) Take() error {
 	return nil
 }
 
-func (p *Place) give() {
+func (p *Slot) give() {
 	p.node.of.give()
 	p.cache.of.give()
 }
 
 // Free gives the place back for good. Only the first call counts.
-func (p *Place) Free() {
+func (p *Slot) Free() {
 	if p == nil {
 		return
 	}
@@ -217,7 +217,7 @@ func (p *Place) Free() {
 	p.letGoLocked()
 }
 
-func (p *Place) letGoLocked() {
+func (p *Slot) letGoLocked() {
 	if p.has {
 		p.has = false
 		p.give()
@@ -227,7 +227,7 @@ func (p *Place) letGoLocked() {
 // Away is called when the call, or a part of it, begins to wait for another one, and what it
 // returns when that is over. If it takes long others have the place meanwhile, and the call waits
 // for it again, however short its part was to wait: what it does next needs the place.
-func (p *Place) Away() (back func()) {
+func (p *Slot) Away() (back func()) {
 	if p == nil {
 		return func() {}
 	}
@@ -245,7 +245,7 @@ func (p *Place) Away() (back func()) {
 	}
 }
 
-func (p *Place) back() {
+func (p *Slot) back() {
 	p.Hurry()
 	p.mu.Lock()
 	defer p.mu.Unlock()

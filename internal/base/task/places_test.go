@@ -15,10 +15,10 @@ import (
 func TestPlacesOfCallsThatWait(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
-		places := NewPlaces(1)
-		p := NewPlace(ctx, places, nil)
+		places := NewSemaphore(1)
+		p := NewSlot(ctx, places, nil)
 		require.True(t, p.Try())
-		require.False(t, NewPlace(ctx, nil, places).Try())
+		require.False(t, NewSlot(ctx, nil, places).Try())
 
 		p.Away()() // not for long
 		require.False(t, places.try())
@@ -47,11 +47,11 @@ func TestPlacesOfCallsThatWait(t *testing.T) {
 // none.
 func TestPlacesAreGivenInTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		places := NewPlaces(1)
+		places := NewSemaphore(1)
 		require.True(t, places.try())
 		var order []int
-		ask := func(ctx context.Context, i int) *Place {
-			p := NewPlace(ctx, places, nil)
+		ask := func(ctx context.Context, i int) *Slot {
+			p := NewSlot(ctx, places, nil)
 			go func() {
 				if p.Take() == nil {
 					order = append(order, i)

@@ -191,7 +191,7 @@ func (w *writing) copyFrom(ctx context.Context, m ring.Member, shards []int, pac
 
 // readPage returns the shards that a page has something of. part is what earlier pages had of the first.
 func (w *writing) readPage(records []byte, at time.Time, part *snapfile.Shard) (all []*snapfile.Shard, err error) {
-	r, t := wire.NewReader(records), protocol.NewTimer(&w.Local.Skew, 0)
+	r, t := wire.NewReader(records), protocol.NewEntryCodec(&w.Local.Skew, 0)
 	var now *snapfile.Shard
 	for r.Len() > 0 {
 		rest := records[len(records)-r.Len():]

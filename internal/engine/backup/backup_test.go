@@ -93,7 +93,7 @@ func TestSnapshotHasHotEntriesFirst(t *testing.T) {
 			e.Heat = 1
 			require.NoError(t, n.Store.LRU.Put(n.Space("a").Key(key), store.MetaOf(&e), e.Value))
 		}
-		for _, scope := range []snapshot.Scope{peercache.SnapshotHeld, peercache.SnapshotCluster} {
+		for _, scope := range []snapshot.Scope{peercache.SnapshotLocal, peercache.SnapshotCluster} {
 			file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: scope})
 			r, err := snapshot.Open(bytes.NewReader(file))
 			require.NoError(t, err)

@@ -14,9 +14,9 @@ import (
 // Linear is what a snapshot needs of linearizable caches.
 type Linear interface {
 	// Pages returns what all of them hold from a place on, and the place to go on from; zero: that was all.
-	Pages(ctx context.Context, from protocol.Place) ([]protocol.Cell, protocol.Place, error)
+	Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error)
 	// Restore writes what a snapshot has of them, and says what became of it. With dry set it writes nothing.
-	Restore(ctx context.Context, cells []protocol.Cell, dry bool) (protocol.Restored, error)
+	Restore(ctx context.Context, cells []protocol.LinearEntry, dry bool) (protocol.Restored, error)
 	// ConsistencyOf returns the consistency with which the cluster uses a cache.
 	ConsistencyOf(ctx context.Context, cache string) protocol.Consistency
 }
@@ -82,7 +82,7 @@ func (r *restoring) conflicts(ctx context.Context, cache string, inFile protocol
 // writeLinear writes what linearizable caches hold. One member alone does not know what of that is valid, so only a
 // snapshot of the cluster has it.
 func (w *writing) writeLinear(ctx context.Context) error {
-	var from protocol.Place
+	var from protocol.Cursor
 	for {
 		at, began := w.Local.Clock.Now(), w.Local.Clock.Elapsed()
 		cells, next, err := w.Linear.Pages(ctx, from)
@@ -90,15 +90,15 @@ func (w *writing) writeLinear(ctx context.Context) error {
 			return err
 		}
 		s := &snapfile.Shard{Linear: true, Time: at}
-		t := protocol.NewTimer(&w.Local.Skew, 0)
+		t := protocol.NewEntryCodec(&w.Local.Skew, 0)
 		for i := range cells {
 			c := &cells[i]
 			if !w.wants(c.Cache) {
 				continue
 			}
-			e := protocol.Entry{Order: version.Order{V: c.Version()}, Tag: c.Tag, Value: c.Value}
+			e := protocol.Entry{Order: version.Order{Load: c.Version()}, Tag: c.Tag, Value: c.Value}
 			if c.Flags&protocol.FlagEvictable == 0 {
-				e.Order.W = c.Version() // it cannot be loaded again
+				e.Order.Write = c.Version() // it cannot be loaded again
 			}
 			if c.Left != 0 {
 				e.Expires = began + c.Left
@@ -110,7 +110,7 @@ func (w *writing) writeLinear(ctx context.Context) error {
 				return err
 			}
 		}
-		if next == (protocol.Place{}) {
+		if next == (protocol.Cursor{}) {
 			return nil
 		}
 		from = next
@@ -125,7 +125,7 @@ func (r *restoring) cells(ctx context.Context, s *snapfile.Shard) error {
 	dropped := make(map[string]int64)
 	var did protocol.Restored
 	defer func() { r.count(&did, dropped) }() // also what came back before an error
-	var cells []protocol.Cell
+	var cells []protocol.LinearEntry
 	size := 0
 	send := func() error {
 		if len(cells) == 0 {
@@ -152,7 +152,7 @@ func (r *restoring) cells(ctx context.Context, s *snapfile.Shard) error {
 			dropped[reason]++
 			continue
 		}
-		c := protocol.Cell{Name: protocol.Name{Cache: rec.Cache, Key: rec.Key}, Tag: e.Tag, Value: e.Value}
+		c := protocol.LinearEntry{Name: protocol.Name{Cache: rec.Cache, Key: rec.Key}, Tag: e.Tag, Value: e.Value}
 		if !e.Order.IsWrite() {
 			c.Flags = protocol.FlagEvictable
 		}

@@ -211,7 +211,7 @@ func (r *restoring) count(did *protocol.Restored, dropped map[string]int64) {
 // parts returns what an owner of a shard is sent: floors and tombstones first, then the rest. Nil: there is
 // nothing. What does not come back is as good as forgotten.
 func (r *restoring) parts(ctx context.Context, s *snapfile.Shard, dropped map[string]int64) ([]protocol.Restore, error) {
-	t := protocol.NewTimer(&r.Local.Skew, 0)
+	t := protocol.NewEntryCodec(&r.Local.Skew, 0)
 	var records []byte
 	var ends []int // of records, where one may be cut from the next
 	floors := protocol.SyncFloors{Gc: s.Floors.Gc.Clone(), Clear: make(map[string]version.Version)}
@@ -276,7 +276,7 @@ func (r *restoring) outdated(s *snapfile.Shard, e *protocol.Entry) (reason strin
 		return ""
 	}
 	if !e.Order.IsWrite() {
-		made := snapfile.TimeOf(e.Order.V.Time)
+		made := snapfile.TimeOf(e.Order.Load.Time)
 		if made.Before(r.known) {
 			made = r.known
 		}

@@ -36,7 +36,7 @@ type Ledger struct {
 
 // A record is what one member said.
 type record struct {
-	member        protocol.Announcement
+	member        protocol.NodeMeta
 	epoch, filled uint64
 	gone          bool
 	heard         time.Duration // when it asked last for a lease
@@ -139,7 +139,7 @@ func (l *Ledger) members(g *protocol.Group, voters []uint64, all bool, now time.
 		if r.gone || r.member.State == ring.Leaving || now >= r.heard+LeaseTime || present.Find(id) != nil {
 			continue
 		}
-		m := protocol.GroupMember{Announcement: r.member, Since: present.Number + 1}
+		m := protocol.GroupMember{NodeMeta: r.member, Since: present.Number + 1}
 		m.State, m.Outside = ring.Joining, false // the time of day says nothing here
 		if g.Open == 0 {
 			m.State = ring.Active // there is nothing yet that it could lack

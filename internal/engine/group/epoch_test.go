@@ -18,15 +18,15 @@ type script struct {
 	now    time.Duration
 }
 
-func announcement(id uint64, state ring.State) *protocol.Announcement {
-	return &protocol.Announcement{Member: ring.Member{Incarnation: id, State: state, Weight: 1}, Copies: 2, Algorithm: 1}
+func announcement(id uint64, state ring.State) *protocol.NodeMeta {
+	return &protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: state, Weight: 1}, Copies: 2, Algorithm: 1}
 }
 
 // found returns a group that some members founded, of which the first leads and votes.
 func found(ids ...uint64) *script {
 	e := protocol.Epoch{Number: 1}
 	for _, id := range ids {
-		e.Members = append(e.Members, protocol.GroupMember{Announcement: *announcement(id, ring.Active), Since: 1})
+		e.Members = append(e.Members, protocol.GroupMember{NodeMeta: *announcement(id, ring.Active), Since: 1})
 	}
 	return &script{Ledger: NewLedger(0), group: &protocol.Group{Generation: 1, Serial: 1, Epochs: []protocol.Epoch{e}}, voters: ids[:1]}
 }

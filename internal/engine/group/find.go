@@ -212,7 +212,7 @@ func (f *finder) look() time.Duration {
 	}
 	type told struct {
 		protocol.Lease
-		from protocol.Announcement
+		from protocol.NodeMeta
 		err  error
 	}
 	answers := make(chan told, len(v.Members))
@@ -229,7 +229,7 @@ func (f *finder) look() time.Duration {
 			return again
 		}
 	}
-	takers := []protocol.Announcement{}
+	takers := []protocol.NodeMeta{}
 	if f.Announcement != nil {
 		takers = append(takers, *f.Announcement())
 	}
@@ -256,7 +256,7 @@ func (f *finder) look() time.Duration {
 	if !same || f.Announcement == nil || f.State.Load() != uint32(ring.Active) || now-f.settled < f.Settle {
 		return task.Jitter(2 * again)
 	}
-	first := slices.MinFunc(takers, func(a, b protocol.Announcement) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
+	first := slices.MinFunc(takers, func(a, b protocol.NodeMeta) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
 	if first.Incarnation != f.Incarnation {
 		return task.Jitter(2 * again)
 	}
@@ -266,7 +266,7 @@ func (f *finder) look() time.Duration {
 
 // found begins a group. This member is the only one that votes, and has others vote before there is
 // anything to lose.
-func (g *Group) found(members []protocol.Announcement) {
+func (g *Group) found(members []protocol.NodeMeta) {
 	g.with(func() {
 		if g.generation != 0 {
 			return // a member told of another one meanwhile
@@ -275,7 +275,7 @@ func (g *Group) found(members []protocol.Announcement) {
 		e := protocol.Epoch{Number: 1}
 		for _, m := range members {
 			m.State, m.Outside = ring.Active, false
-			e.Members = append(e.Members, protocol.GroupMember{Announcement: m, Since: 1})
+			e.Members = append(e.Members, protocol.GroupMember{NodeMeta: m, Since: 1})
 		}
 		slices.SortFunc(e.Members, func(a, b protocol.GroupMember) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
 		g.generation = generation

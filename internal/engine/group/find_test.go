@@ -54,8 +54,8 @@ func TestVoterThatNobodyFinds(t *testing.T) {
 	f.voters = []uint64{99}
 	_, ok := f.target()
 	require.False(t, ok)
-	member := protocol.Announcement{Member: ring.Member{Incarnation: 5}}
-	f.known = &protocol.Group{Epochs: []protocol.Epoch{{Number: 1, Members: []protocol.GroupMember{{Announcement: member}}}}}
+	member := protocol.NodeMeta{Member: ring.Member{Incarnation: 5}}
+	f.known = &protocol.Group{Epochs: []protocol.Epoch{{Number: 1, Members: []protocol.GroupMember{{NodeMeta: member}}}}}
 	for f.next = range 3 {
 		m, ok := f.target()
 		require.True(t, ok)

@@ -35,7 +35,7 @@ type Config struct {
 	// Call asks a member something, which has a moment for its answer.
 	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
 	// Announcement is what this member says of itself. Nil: it is a client, and no part of the group.
-	Announcement func() *protocol.Announcement
+	Announcement func() *protocol.NodeMeta
 	CheckAddr    func(string) error
 	// Settle is for how long members have to see each other before they found a group.
 	Settle time.Duration

@@ -280,8 +280,8 @@ func (a *Auditor) tell(w *write, holders []report.Holder) {
 
 // Reading is what came of reading writes again so long after they were made.
 type Reading struct {
-	After              time.Duration
-	Checked, Disagreed int64
+	After               time.Duration
+	Checked, Mismatches int64
 }
 
 // Stats returns what came of all readings, the earliest first.

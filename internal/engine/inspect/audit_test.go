@@ -47,7 +47,7 @@ func (t *told) list() []report.Disagreement {
 
 // all has every write of a cluster read again.
 func (t *told) everyWrite(_ int, c *peercache.Config) {
-	c.AuditOneIn, c.Events = 1, &peercache.Events{CopiesDisagree: t.add}
+	c.AuditSampleEvery, c.Events = 1, &peercache.Events{ReplicaMismatch: t.add}
 }
 
 func TestACopyThatIsLostIsTold(t *testing.T) {
@@ -85,7 +85,7 @@ func TestACopyThatIsLostIsTold(t *testing.T) {
 		require.Equal(t, "users", d.Cache)
 		require.Contains(t, d.String(), "is missing on "+owners[1].Name+", and is on "+owners[0].Name)
 		require.Equal(t, 1, strings.Count(log.String(), "copies disagree"), log.String())
-		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Disagreed: 1}, n.Stats().Audits[0])
+		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Mismatches: 1}, n.Stats().Audits[0])
 
 		r := c.Nodes[1].Report(ctx, report.Options{})
 		require.Equal(t, report.Disagreed, r.Events[0].Kind)
@@ -109,7 +109,7 @@ func TestACopyThatIsLostIsTold(t *testing.T) {
 		require.Equal(t, 1, strings.Count(log.String(), "copies disagree"))
 		time.Sleep(10 * time.Minute)
 		require.Len(t, found.list(), 2, "each is told once")
-		require.Equal(t, int64(2), n.Stats().Audits[2].Disagreed)
+		require.Equal(t, int64(2), n.Stats().Audits[2].Mismatches)
 		require.Empty(t, c.Nodes[1].Report(ctx, report.Options{}).Troubles)
 	})
 }
@@ -118,7 +118,7 @@ func TestHowManyWritesAreReadAgain(t *testing.T) {
 	long.Test(t)
 	for _, oneIn := range []int{-1, 0, 1, 10, math.MaxInt} {
 		synctest.Test(t, func(t *testing.T) {
-			c := peercachetest.NewCluster(t, 1, func(_ int, c *peercache.Config) { c.AuditOneIn = oneIn })
+			c := peercachetest.NewCluster(t, 1, func(_ int, c *peercache.Config) { c.AuditSampleEvery = oneIn })
 			cache, err := peercache.New(c.Nodes[0], "users", peercache.Options[int]{})
 			require.NoError(t, err)
 			values := make(map[string]int)
@@ -160,7 +160,7 @@ func TestARestartMakesUpForALostCopy(t *testing.T) {
 		time.Sleep(time.Minute)
 		c.Restart(owner)
 		c.WaitAgree()
-		for _, h := range c.Nodes[0].Holders(t.Context(), "users", "42") {
+		for _, h := range c.Nodes[0].InspectKey(t.Context(), "users", "42") {
 			require.Equal(t, made.String(), h.Version, h.Name)
 		}
 	})

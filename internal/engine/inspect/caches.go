@@ -23,8 +23,8 @@ const (
 func (s *Survey) caches(keys bool) []report.Cache {
 	s.watch()
 	caches := []report.Cache{}
-	for _, sp := range s.Store.Spaces.All() {
-		if c := s.cache(sp, keys); c.Options != nil || c.Entries > 0 {
+	for _, ns := range s.Store.Spaces.All() {
+		if c := s.cache(ns, keys); c.Options != nil || c.Entries > 0 {
 			caches = append(caches, c)
 		}
 	}
@@ -45,21 +45,21 @@ func (s *Survey) watch() {
 		return
 	}
 	s.stop = time.AfterFunc(unwatched, func() {
-		for _, sp := range s.Store.Spaces.All() {
-			sp.Hot.Stop()
+		for _, ns := range s.Store.Spaces.All() {
+			ns.Hot.Stop()
 		}
 	})
 }
 
-func (s *Survey) cache(sp *store.Space, keys bool) report.Cache {
-	held := s.Store.StatsOf(sp)
+func (s *Survey) cache(ns *store.Namespace, keys bool) report.Cache {
+	held := s.Store.StatsOf(ns)
 	c := report.Cache{
-		Name: sp.Name, Entries: held.Entries, Bytes: held.Bytes, Sets: sp.Sets(),
-		Reads: report.Reads{Served: sp.Count.ServerRequests.Load()},
+		Name: ns.Name, Entries: held.Entries, Bytes: held.Bytes, Sets: ns.Sets(),
+		Reads: report.Reads{Served: ns.Count.ServerRequests.Load()},
 		Gone:  report.Gone{Evicted: int64(held.Evictions), Expired: int64(held.Expirations)},
 		Hot:   []report.Key{},
 	}
-	face, times := sp.Face.Load(), sp.Times.Load()
+	face, times := ns.Registration.Load(), ns.Times.Load()
 	if face == nil || times == nil {
 		return c
 	}
@@ -68,10 +68,10 @@ func (s *Survey) cache(sp *store.Space, keys bool) report.Cache {
 	c.Gone.EvictedAgeMs = ms(stats.Read(&times.AtEviction).Quantile(0.5))
 	loads := stats.Read(&times.Loads)
 	c.Loads = report.Loads{
-		Calls: sp.Count.Loads.Load(), Coalesced: sp.Count.Coalesced.Load(), Failed: sp.Count.LoadErrors.Load(),
+		Calls: ns.Count.Loads.Load(), Coalesced: ns.Count.Coalesced.Load(), Failed: ns.Count.LoadErrors.Load(),
 		P50Ms: ms(loads.Quantile(0.5)), P99Ms: ms(loads.Quantile(0.99)),
 	}
-	for _, r := range sp.Requests() {
+	for _, r := range ns.Requests() {
 		if r.Op != "get" {
 			continue
 		}
@@ -81,7 +81,7 @@ func (s *Survey) cache(sp *store.Space, keys bool) report.Cache {
 			"load": &c.Reads.Load, "absent": &c.Reads.Absent, "error": &c.Reads.Failed,
 		}[r.Result] += r.Count
 	}
-	top, counted := sp.Hot.Top(report.MostHot, s.Local.Clock.Elapsed())
+	top, counted := ns.Hot.Top(report.MostHot, s.Local.Clock.Elapsed())
 	for _, k := range top {
 		hot := report.Key{Hash: DigestOf(k.Hash), PerSecond: float64(k.Reads) / max(counted.Seconds(), 0.001)}
 		if keys {
@@ -94,7 +94,7 @@ func (s *Survey) cache(sp *store.Space, keys bool) report.Cache {
 
 // optionsOf returns the options that were given a cache and can be compared as text, by the names
 // of their fields.
-func optionsOf(f *store.Face) map[string]string {
+func optionsOf(f *store.Registration) map[string]string {
 	options := map[string]string{"Codec": f.Codec}
 	given := reflect.ValueOf(f.Options)
 	for i := range given.NumField() {

@@ -31,6 +31,6 @@ func TestLaterWriteMayBeOnItsWay(t *testing.T) {
 		require.False(t, w.told)
 		a.judge(w, holds("7", "7"))
 		require.EqualValues(t, 1, a.Stats()[0].Checked)
-		require.Zero(t, a.Stats()[0].Disagreed)
+		require.Zero(t, a.Stats()[0].Mismatches)
 	})
 }

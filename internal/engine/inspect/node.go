@@ -60,7 +60,7 @@ func (s *Survey) faults() (faults []string) {
 	v := s.Local.View.Load()
 	for _, seed := range seeds {
 		// One that failed may have a member by now, or had one a moment ago.
-		lives := slices.ContainsFunc(v.Members, func(m protocol.Announcement) bool { return m.Addr == seed.Addr })
+		lives := slices.ContainsFunc(v.Members, func(m protocol.NodeMeta) bool { return m.Addr == seed.Addr })
 		if seed.Err != nil && !lives && s.Local.Clock.Now().Sub(seed.LastContact) > seedGone && len(faults) < mostFaults {
 			faults = append(faults, protocol.Clip(seed.Addr+": "+seed.Err.Error()))
 		}

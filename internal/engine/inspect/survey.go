@@ -94,7 +94,7 @@ func (s *Survey) Report(ctx context.Context, keys bool) *report.Cluster {
 	}
 	c.Caches = report.Sum(c.Members)
 	c.Events = s.events(c)
-	c.Troubles = report.Judge(c)
+	c.Troubles = report.Diagnose(c)
 	return c
 }
 
@@ -177,7 +177,7 @@ func (s *Survey) Holders(ctx context.Context, cache, key string) []report.Holder
 			if err != nil {
 				h = &report.Holder{State: report.Unknown, Absent: absence(err)}
 			}
-			h.Member, h.Name, h.Owner = idOf(m.Incarnation), m.Name, v.Place(m.Incarnation, shard)+1
+			h.Member, h.Name, h.Owner = idOf(m.Incarnation), m.Name, v.ReplicaIndex(m.Incarnation, shard)+1
 			holders[i] = *h
 		})
 	}
@@ -191,13 +191,13 @@ func (s *Survey) holder(cache, key string) *report.Holder {
 	h := &report.Holder{
 		State: report.Nothing, Digest: DigestOf(v.Digest), Complete: v.Owns(s.Local.Incarnation, shard) && s.Shards.Filled(shard),
 	}
-	sp := s.Store.Known([]byte(cache))
-	if sp == nil {
+	ns := s.Store.Known([]byte(cache))
+	if ns == nil {
 		h.Written = s.Store.GCFloors(shard).Of(protocol.ScopeOf(cache, key)).String()
 		return h
 	}
-	h.Written = s.Store.Presence(sp, key).Order.W.String()
-	e, ok := s.Store.Peek(sp, key)
+	h.Written = s.Store.Presence(ns, key).Order.Write.String()
+	e, ok := s.Store.Peek(ns, key)
 	if !ok {
 		return h
 	}

@@ -60,7 +60,7 @@ func TestReportOfAKill(t *testing.T) {
 
 func TestHowLongMembersTake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Copies = 1 })
+		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{})
 		require.NoError(t, err)
 		for i := range 100 {
@@ -120,14 +120,14 @@ func TestHolders(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n, ctx := c.Nodes[0], context.Background()
-		for _, h := range n.Holders(ctx, "none", "42") {
+		for _, h := range n.InspectKey(ctx, "none", "42") {
 			require.Equal(t, report.Nothing, h.State)
 		}
 		users, err := peercache.New(n, "users", peercache.Options[[]byte]{TTL: time.Minute})
 		require.NoError(t, err)
 		var made peercache.Version
 		require.NoError(t, users.Set(ctx, "42", []byte("four"), peercache.ReportVersion(&made)))
-		holders := n.Holders(ctx, "users", "42")
+		holders := n.InspectKey(ctx, "users", "42")
 		require.Len(t, holders, 2)
 		for i, m := range n.Owners("users", "42") {
 			require.InDelta(t, 60_000, holders[i].TTLMs, 1)
@@ -139,7 +139,7 @@ func TestHolders(t *testing.T) {
 			}, holders[i])
 		}
 		require.NoError(t, users.Delete(ctx, "42"))
-		require.Equal(t, report.Deleted, n.Holders(ctx, "users", "42")[1].State)
+		require.Equal(t, report.Deleted, n.InspectKey(ctx, "users", "42")[1].State)
 	})
 }
 

@@ -14,12 +14,12 @@ import (
 // otherwise.
 
 // Pages goes through what all caches hold, from a place on, and returns the place to go on from; zero: that was all.
-func (l *Caches) Pages(ctx context.Context, from protocol.Place) ([]protocol.Cell, protocol.Place, error) {
+func (l *Caches) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error) {
 	return l.Scan(ctx, "", from, protocol.MaxScanned, true)
 }
 
 // Restore writes cells of a snapshot, and says what became of them. With dry set it writes nothing.
-func (l *Caches) Restore(ctx context.Context, cells []protocol.Cell, dry bool) (did protocol.Restored, err error) {
+func (l *Caches) Restore(ctx context.Context, cells []protocol.LinearEntry, dry bool) (did protocol.Restored, err error) {
 	used := make(map[string]bool)
 	for i := range cells {
 		cache := cells[i].Cache
@@ -64,7 +64,7 @@ func (l *Caches) Restore(ctx context.Context, cells []protocol.Cell, dry bool) (
 }
 
 // restore writes one cell, unless there is a value.
-func (l *Caches) restore(ctx context.Context, c protocol.Cell, dry bool) error {
+func (l *Caches) restore(ctx context.Context, c protocol.LinearEntry, dry bool) error {
 	if dry {
 		got, err := l.Get(ctx, c.Name, nil)
 		if err == nil && got.Found {
@@ -73,7 +73,7 @@ func (l *Caches) restore(ctx context.Context, c protocol.Cell, dry bool) error {
 		return err
 	}
 	c.Flags = c.Flags&protocol.FlagEvictable | protocol.FlagRestored
-	_, err := l.Change(ctx, &protocol.Change{Cond: true, Cell: c})
+	_, err := l.Change(ctx, &protocol.Change{Cond: true, LinearEntry: c})
 	if errors.Is(err, protocol.ErrConflict) {
 		if used, usedErr := l.isUsed(ctx, c.Cache); usedErr == nil && used { // others have begun meanwhile
 			return errInUse

@@ -48,11 +48,11 @@ func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool
 				continue
 			}
 			deleting.Go(func() error {
-				_, err := l.Change(ctx, &protocol.Change{Cell: protocol.Cell{Name: c.Name, Flags: protocol.FlagTombstone}})
+				_, err := l.Change(ctx, &protocol.Change{LinearEntry: protocol.LinearEntry{Name: c.Name, Flags: protocol.FlagTombstone}})
 				return err
 			})
 		}
-		if err := deleting.Wait(); err != nil || next == (protocol.Place{}) {
+		if err := deleting.Wait(); err != nil || next == (protocol.Cursor{}) {
 			return err
 		}
 		q.From = next

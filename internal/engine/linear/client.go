@@ -20,7 +20,7 @@ import (
 
 // A Loader makes the value of a key that has none, as a cell without name and stamp. It is called in a goroutine of its
 // own.
-type Loader func(ctx context.Context) (protocol.Cell, error)
+type Loader func(ctx context.Context) (protocol.LinearEntry, error)
 
 // stopped returns why a caller that began to ask at a time has to give up. Nil: it has not.
 func (l *Caches) stopped(ctx context.Context, began time.Duration) error {
@@ -41,7 +41,7 @@ var errImpatient = fmt.Errorf("%w: no owner answers", protocol.ErrUnavailable)
 
 // A Got is what there is of a key.
 type Got struct {
-	protocol.Cell
+	protocol.LinearEntry
 	Found  bool // there is a value
 	Own    bool // this member held it
 	Loaded bool // this call had it loaded
@@ -71,7 +71,7 @@ func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got G
 	}, func(a *protocol.Answer) error {
 		switch a.Kind {
 		case protocol.AnswerLoad:
-			got.Cell, err = l.load(ctx, n, a.Cell.Op, loader, restarts < load.MaxRestarts)
+			got.LinearEntry, err = l.load(ctx, n, a.Cell.Op, loader, restarts < load.MaxRestarts)
 			if err == errInvalidated {
 				restarts++
 				q.Load = newID()
@@ -80,7 +80,7 @@ func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got G
 			got.Found, got.Loaded = err == nil && got.IsValue(), true
 			return err
 		case protocol.AnswerCell:
-			got.Cell, got.Found = a.Cell, a.Cell.IsValue()
+			got.LinearEntry, got.Found = a.Cell, a.Cell.IsValue()
 		case protocol.AnswerLoading:
 			q.Waits = a.Cell.Op
 			return errAgain
@@ -98,7 +98,7 @@ func (l *Caches) Get(ctx context.Context, n protocol.Name, loader Loader) (got G
 // Change has the primary of a key decide a write, and returns the key's new version.
 // A write whose outcome remains unknown never overtakes a later write of this node;
 // see package fence.
-func (l *Caches) Change(ctx context.Context, q *protocol.Change) (v protocol.Stamp, err error) {
+func (l *Caches) Change(ctx context.Context, q *protocol.Change) (v protocol.LinearVersion, err error) {
 	if q.Op == 0 {
 		q.Op = newID()
 	}
@@ -113,7 +113,7 @@ func (l *Caches) Change(ctx context.Context, q *protocol.Change) (v protocol.Sta
 	if state == unanswered {
 		// All attempts of an operation get the outcome of the first to arrive, so an
 		// attempt that fails by itself aborts the operation.
-		abort := protocol.Change{Cell: protocol.Cell{Name: q.Name, Op: q.Op}, Failed: errAborted}
+		abort := protocol.Change{LinearEntry: protocol.LinearEntry{Name: q.Name, Op: q.Op}, Failed: errAborted}
 		l.abandoned.Add(&fence.Abandoned{Cache: q.Cache, Keys: []string{q.Key}, TTL: operationTime, Abort: func(ctx context.Context) error {
 			_, state, err := l.submit(ctx, new(abort))
 			if state == answered {
@@ -137,7 +137,7 @@ const (
 )
 
 // submit sends a Change to the primary until a primary has decided it.
-func (l *Caches) submit(ctx context.Context, q *protocol.Change) (v protocol.Stamp, state requestState, err error) {
+func (l *Caches) submit(ctx context.Context, q *protocol.Change) (v protocol.LinearVersion, state requestState, err error) {
 	var first uint64 // the epoch of the first attempt
 	err = l.ask(ctx, shardOf(q.Name), false, func(p *plan, to ring.Member, _ bool) (protocol.Answer, error) {
 		first, state = cmp.Or(first, p.number()), unanswered
@@ -318,9 +318,9 @@ var (
 // stored unless the key has been written meanwhile. A load that has started
 // continues after the caller has left. If cancellable is set, a write of the key
 // cancels the load, and the error is errInvalidated.
-func (l *Caches) load(ctx context.Context, n protocol.Name, id uint64, loader Loader, cancellable bool) (c protocol.Cell, err error) {
+func (l *Caches) load(ctx context.Context, n protocol.Name, id uint64, loader Loader, cancellable bool) (c protocol.LinearEntry, err error) {
 	ended := make(chan struct{})
-	var made protocol.Cell
+	var made protocol.LinearEntry
 	var failed error
 	if !l.Go(func(life context.Context) {
 		defer close(ended)
@@ -344,7 +344,7 @@ func (l *Caches) load(ctx context.Context, n protocol.Name, id uint64, loader Lo
 		made.Name, made.Op = n, id
 		made.Flags |= protocol.FlagEvictable
 		// After ErrUnavailable, the primary assigns the load to another waiter.
-		q := &protocol.Change{Cell: made, Load: id, Failed: failed}
+		q := &protocol.Change{LinearEntry: made, Load: id, Failed: failed}
 		switch {
 		case errors.Is(failed, protocol.ErrLoadQueued), failed == context.Canceled, failed == context.DeadlineExceeded:
 			q.Failed = errNotStarted

@@ -39,10 +39,10 @@ func partsOf(t *testing.T, cs *caches) parts {
 }
 
 func value(takes time.Duration, loads *atomic.Int64) Loader {
-	return func(context.Context) (protocol.Cell, error) {
+	return func(context.Context) (protocol.LinearEntry, error) {
 		loads.Add(1)
 		time.Sleep(takes)
-		return protocol.Cell{Value: []byte("v")}, nil
+		return protocol.LinearEntry{Value: []byte("v")}, nil
 	}
 }
 
@@ -76,10 +76,10 @@ func TestLateQuestionBesideALoad(t *testing.T) {
 		q := &protocol.Find{Name: ps.name, Epoch: ps.primary.plan.Load().number(), First: true, Load: newID()}
 		a := ps.primary.find(ctx, q)
 		require.EqualValues(t, protocol.AnswerLoad, a.Kind)
-		_, err := ps.none.load(ctx, ps.name, a.Cell.Op, func(context.Context) (protocol.Cell, error) {
-			_, err := ps.replica.Change(ctx, &protocol.Change{Cell: protocol.Cell{Name: ps.name, Flags: protocol.FlagTombstone}})
+		_, err := ps.none.load(ctx, ps.name, a.Cell.Op, func(context.Context) (protocol.LinearEntry, error) {
+			_, err := ps.replica.Change(ctx, &protocol.Change{LinearEntry: protocol.LinearEntry{Name: ps.name, Flags: protocol.FlagTombstone}})
 			ps.primary.find(ctx, q)
-			return protocol.Cell{Value: []byte("old")}, err
+			return protocol.LinearEntry{Value: []byte("old")}, err
 		}, true)
 		require.NoError(t, err)
 		got, err := ps.none.Get(ctx, ps.name, nil)
@@ -101,9 +101,9 @@ func TestMissBesideASilentReplica(t *testing.T) {
 		var loads atomic.Int64
 		for range 10 {
 			began := time.Now()
-			_, err := ps.none.Get(t.Context(), ps.name, func(context.Context) (protocol.Cell, error) {
+			_, err := ps.none.Get(t.Context(), ps.name, func(context.Context) (protocol.LinearEntry, error) {
 				loads.Add(1)
-				return protocol.Cell{Flags: protocol.FlagPassing, Value: []byte("v")}, nil
+				return protocol.LinearEntry{Flags: protocol.FlagPassing, Value: []byte("v")}, nil
 			})
 			require.NoError(t, err)
 			require.Less(t, time.Since(began), 50*time.Millisecond)

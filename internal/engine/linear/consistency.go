@@ -36,11 +36,11 @@ func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consi
 }
 
 func (s *Engine) localConsistency(cache string) protocol.Consistency {
-	sp := s.Store.Known([]byte(cache))
+	ns := s.Store.Known([]byte(cache))
 	switch {
 	case s.Store.IsLinearName(cache):
 		return protocol.Linearizable
-	case sp != nil && sp.Face.Load() != nil:
+	case ns != nil && ns.Registration.Load() != nil:
 		return protocol.Available
 	}
 	if l := s.held.Load(); l != nil && l.Holds(cache) {

@@ -155,7 +155,7 @@ func TestReadersOfAnOpenWrite(t *testing.T) {
 			return from.Incarnation == primary.Incarnation && to.Incarnation == other.Incarnation
 		})
 		sh := &primary.shards[shardOf(name)]
-		left := protocol.Cell{Name: name, Stamp: protocol.Stamp{Epoch: 1}, Flags: protocol.FlagPending, Value: []byte("1")}
+		left := protocol.LinearEntry{Name: name, Stamp: protocol.LinearVersion{Epoch: 1}, Flags: protocol.FlagPending, Value: []byte("1")}
 		sh.mu.Lock()
 		primary.put(sh, in(left, primary.Clock.Elapsed()))
 		sh.mu.Unlock()

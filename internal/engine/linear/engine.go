@@ -36,10 +36,10 @@ type Parts struct {
 	Reader *read.Reader
 	Loader *load.Loader
 
-	Algorithm    group.Algorithm               // nil: this process has no such caches, and no part in them
-	Announcement func() *protocol.Announcement // nil: a client
-	Settle       time.Duration                 // for how long members see each other before they found a group
-	Lost         func(generation uint64)       // hears that all that a group held is gone, since another one goes on
+	Algorithm    group.Algorithm           // nil: this process has no such caches, and no part in them
+	Announcement func() *protocol.NodeMeta // nil: a client
+	Settle       time.Duration             // for how long members see each other before they found a group
+	Lost         func(generation uint64)   // hears that all that a group held is gone, since another one goes on
 }
 
 // Engine are those of this process, and what it holds of those of others. Its methods may be called concurrently.
@@ -109,9 +109,9 @@ func (s *Engine) begin() *Caches {
 }
 
 // faceOf returns the face of a linearizable cache that this process has made. Nil: it has not.
-func (s *Engine) faceOf(cache string) *store.Face {
-	if sp := s.Store.Known([]byte(cache)); sp != nil {
-		if f := sp.Face.Load(); f != nil && f.Linear {
+func (s *Engine) faceOf(cache string) *store.Registration {
+	if ns := s.Store.Known([]byte(cache)); ns != nil {
+		if f := ns.Registration.Load(); f != nil && f.Linear {
 			return f
 		}
 	}
@@ -125,8 +125,8 @@ func (s *Engine) LeasedAt(at time.Duration) bool {
 }
 
 func (s *Engine) limitOf(cache string) int64 {
-	if sp := s.Store.Known([]byte(cache)); sp != nil {
-		return s.Store.Limit(sp)
+	if ns := s.Store.Known([]byte(cache)); ns != nil {
+		return s.Store.Limit(ns)
 	}
 	return 0
 }

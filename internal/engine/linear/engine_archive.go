@@ -19,13 +19,13 @@ import (
 var errNoGroup = errors.New("the file has linearizable caches, and no member can hold them: set Config.Consensus")
 
 // Pages returns what all linearizable caches hold from a place on, and the place to go on from; zero: that was all.
-func (s *Engine) Pages(ctx context.Context, from protocol.Place) ([]protocol.Cell, protocol.Place, error) {
+func (s *Engine) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error) {
 	if l := s.held.Load(); l != nil && s.Announcement != nil {
 		return l.Pages(ctx, from)
 	}
 	reply, ok, err := s.askMember(ctx, &protocol.Archive{From: from})
 	if err != nil || !ok {
-		return nil, protocol.Place{}, err
+		return nil, protocol.Cursor{}, err
 	}
 	a, err := protocol.ReadListed(reply.Body)
 	return a.Cells, a.Next, err
@@ -33,7 +33,7 @@ func (s *Engine) Pages(ctx context.Context, from protocol.Place) ([]protocol.Cel
 
 // Restore writes what a snapshot has of linearizable caches, and says what became of it. With dry set it writes
 // nothing.
-func (s *Engine) Restore(ctx context.Context, cells []protocol.Cell, dry bool) (did protocol.Restored, err error) {
+func (s *Engine) Restore(ctx context.Context, cells []protocol.LinearEntry, dry bool) (did protocol.Restored, err error) {
 	if s.Algorithm != nil && s.Announcement != nil {
 		return s.begin().Restore(ctx, cells, dry)
 	}
@@ -97,7 +97,7 @@ func (s *Engine) serveArchive(ctx context.Context, req mux.Request) mux.Reply {
 	}
 }
 
-func servePage(ctx context.Context, l *Caches, from protocol.Place) mux.Reply {
+func servePage(ctx context.Context, l *Caches, from protocol.Cursor) mux.Reply {
 	cells, next, err := l.Pages(ctx, from)
 	if err != nil {
 		return peer.ErrorReply(err)

@@ -47,35 +47,35 @@ type loader func(ctx context.Context, key string) protocol.Loaded
 
 // Find reads a key. If load is set, one of the callers that request a missing key
 // loads it. The last parameter is unused, because only one load runs at a time.
-func (s *Engine) Find(ctx context.Context, sp *store.Space, key string, load bool, _ time.Duration) read.Result {
+func (s *Engine) Find(ctx context.Context, ns *store.Namespace, key string, load bool, _ time.Duration) read.Result {
 	began := time.Now()
-	return s.find(ctx, sp, key, load, func(loading context.Context, key string) protocol.Loaded {
-		return s.Loader.Begin(loading, sp, key)[0].Wait(loading, ctx, began)
+	return s.find(ctx, ns, key, load, func(loading context.Context, key string) protocol.Loaded {
+		return s.Loader.Begin(loading, ns, key)[0].Wait(loading, ctx, began)
 	})
 }
 
 // FindMany is Find for several keys. The loader gets those together that have no value.
-func (s *Engine) FindMany(ctx context.Context, sp *store.Space, keys []string, mayLoad bool) []read.Result {
+func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []string, mayLoad bool) []read.Result {
 	began := time.Now()
 	results := make([]read.Result, len(keys))
 	b := &batch{open: len(keys), wanted: make(map[string]chan load.Pending), load: func(keys ...string) []load.Pending {
-		return s.Loader.Begin(ctx, sp, keys...)
+		return s.Loader.Begin(ctx, ns, keys...)
 	}}
 	each(len(keys), func(i int) {
 		leave := sync.OnceFunc(b.leave)
 		defer leave()
-		results[i] = s.find(ctx, sp, keys[i], mayLoad, func(loading context.Context, key string) protocol.Loaded {
+		results[i] = s.find(ctx, ns, keys[i], mayLoad, func(loading context.Context, key string) protocol.Loaded {
 			return b.add(key, leave).Wait(loading, ctx, began)
 		})
 	})
 	return results
 }
 
-func (s *Engine) find(ctx context.Context, sp *store.Space, key string, load bool, make loader) read.Result {
+func (s *Engine) find(ctx context.Context, ns *store.Namespace, key string, load bool, make loader) read.Result {
 	if load {
 		chain := peer.ChainOf(ctx)
-		if chain.Has(sp.Keyspace, key) { // a loader asks for the key that it loads
-			r := s.find(ctx, sp, key, false, nil)
+		if chain.Has(ns.Keyspace, key) { // a loader asks for the key that it loads
+			r := s.find(ctx, ns, key, false, nil)
 			if r.Err == nil && !r.Found {
 				r.Err = protocol.ErrLoadCycle
 			}
@@ -86,25 +86,25 @@ func (s *Engine) find(ctx context.Context, sp *store.Space, key string, load boo
 	var made Loader
 	var loaded protocol.Loaded // set before Get returns what was loaded
 	if load {
-		made = func(ctx context.Context) (protocol.Cell, error) {
-			face := sp.Loader()
+		made = func(ctx context.Context) (protocol.LinearEntry, error) {
+			face := ns.Loader()
 			l := make(ctx, key)
 			if l.Err != nil && (face == nil || face.Life.Err() != nil) {
 				l.Err = protocol.ErrClosed // others have a loader still
 			}
 			loaded = l
-			return s.cellOf(sp, key, &l)
+			return s.cellOf(ns, key, &l)
 		}
 	}
-	got, err := s.begin().Get(ctx, protocol.Name{Cache: sp.Name, Key: key}, made)
+	got, err := s.begin().Get(ctx, protocol.Name{Cache: ns.Name, Key: key}, made)
 	if err != nil {
-		face := sp.Face.Load() // nil: the cache was closed meanwhile
+		face := ns.Registration.Load() // nil: the cache was closed meanwhile
 		if load && face != nil && face.Direct && errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrLoad) {
-			return s.Reader.LoadAgain(ctx, sp, key, 0)
+			return s.Reader.LoadAgain(ctx, ns, key, 0)
 		}
 		return read.Result{Err: err}
 	}
-	r := read.Result{Found: got.Found, Own: got.Own, Loaded: got.Loaded, Entry: s.entryOf(&got.Cell)}
+	r := read.Result{Found: got.Found, Own: got.Own, Loaded: got.Loaded, Entry: s.entryOf(&got.LinearEntry)}
 	switch {
 	case got.Loaded && got.Found:
 		r.Decoded = loaded.Decoded
@@ -115,15 +115,15 @@ func (s *Engine) find(ctx context.Context, sp *store.Space, key string, load boo
 }
 
 // cellOf returns what is kept of a load.
-func (s *Engine) cellOf(sp *store.Space, key string, l *protocol.Loaded) (c protocol.Cell, err error) {
-	c = protocol.Cell{Tag: l.Tag, Value: l.Value, Left: min(l.Ttl, protocol.MaxTTL)}
+func (s *Engine) cellOf(ns *store.Namespace, key string, l *protocol.Loaded) (c protocol.LinearEntry, err error) {
+	c = protocol.LinearEntry{Tag: l.Tag, Value: l.Value, Left: min(l.Ttl, protocol.MaxTTL)}
 	switch {
 	case l.Err != nil:
 		return c, l.Err
 	case l.Absent:
 		c.Flags = protocol.FlagNegative
 	case s.Memory.CheckWrite(l.Value) != nil:
-		sp.Count.LoadsTooLarge.Add(1)
+		ns.Count.LoadsTooLarge.Add(1)
 		c.Flags, c.Left = protocol.FlagPassing, 0
 	case l.Ttl < 0:
 		c.Flags, c.Left = protocol.FlagPassing, 0
@@ -131,8 +131,8 @@ func (s *Engine) cellOf(sp *store.Space, key string, l *protocol.Loaded) (c prot
 	return c, nil
 }
 
-func (s *Engine) entryOf(c *protocol.Cell) protocol.Entry {
-	e := protocol.Entry{Order: version.Order{V: c.Version(), W: c.Version()}, Flags: c.Flags & protocol.FlagNegative, Tag: c.Tag, Value: c.Value}
+func (s *Engine) entryOf(c *protocol.LinearEntry) protocol.Entry {
+	e := protocol.Entry{Order: version.Order{Load: c.Version(), Write: c.Version()}, Flags: c.Flags & protocol.FlagNegative, Tag: c.Tag, Value: c.Value}
 	if c.Left != 0 {
 		e.Expires = s.Local.Clock.Elapsed() + c.Left
 	}
@@ -200,39 +200,39 @@ func (b *batch) begin() {
 }
 
 // Write has writes decided by the primaries of their keys, and sets their outcomes.
-func (s *Engine) Write(ctx context.Context, sp *store.Space, writes []*replication.Write) {
+func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write) {
 	began, l := s.Local.Clock.Elapsed(), s.begin()
 	each(len(writes), func(i int) {
 		w := writes[i]
-		q := &protocol.Change{Cond: w.Cond, Base: w.Base, KeepTTL: w.KeepTTL, Cell: protocol.Cell{
-			Name: protocol.Name{Cache: sp.Name, Key: w.Key}, Op: w.Op, Flags: w.Flags, Tag: w.Tag, Value: w.Value, Left: min(w.Ttl, protocol.MaxTTL),
+		q := &protocol.Change{Cond: w.Cond, Base: w.Base, KeepTTL: w.KeepTTL, LinearEntry: protocol.LinearEntry{
+			Name: protocol.Name{Cache: ns.Name, Key: w.Key}, Op: w.Op, Flags: w.Flags, Tag: w.Tag, Value: w.Value, Left: min(w.Ttl, protocol.MaxTTL),
 		}}
-		if w.Flags == 0 && sp.CanLoad() {
+		if w.Flags == 0 && ns.CanLoad() {
 			q.Flags = protocol.FlagEvictable
 		}
 		v, err := l.Change(ctx, q)
 		w.End(v.V, err)
 	})
-	replication.Count(sp, s.Local.Clock.Elapsed()-began, writes)
+	replication.Count(ns, s.Local.Clock.Elapsed()-began, writes)
 }
 
 // Clear deletes all keys that a cache has now.
-func (s *Engine) Clear(ctx context.Context, sp *store.Space) error {
-	return s.begin().Clear(ctx, sp.Name)
+func (s *Engine) Clear(ctx context.Context, ns *store.Namespace) error {
+	return s.begin().Clear(ctx, ns.Name)
 }
 
 // Count returns how many keys of a cache have a value.
-func (s *Engine) Count(ctx context.Context, sp *store.Space) (int, error) {
-	return s.begin().Count(ctx, sp.Name)
+func (s *Engine) Count(ctx context.Context, ns *store.Namespace) (int, error) {
+	return s.begin().Count(ctx, ns.Name)
 }
 
 // Scan returns keys of a cache that have a value, in their order from a place on, and the place to go on from; zero:
 // that was all.
-func (s *Engine) Scan(ctx context.Context, sp *store.Space, from protocol.Place, most int, values bool) ([]read.Found, protocol.Place, error) {
-	cells, next, err := s.begin().Scan(ctx, sp.Name, from, most, values)
+func (s *Engine) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, most int, values bool) ([]read.Found, protocol.Cursor, error) {
+	cells, next, err := s.begin().Scan(ctx, ns.Name, from, most, values)
 	found := make([]read.Found, len(cells))
 	for i := range cells {
-		found[i].Place = protocol.Place{Hash: ring.Hash(sp.Keyspace, cells[i].Key), Key: cells[i].Key}
+		found[i].Cursor = protocol.Cursor{Hash: ring.Hash(ns.Keyspace, cells[i].Key), Key: cells[i].Key}
 		if values {
 			found[i].Entry = s.entryOf(&cells[i])
 		}

@@ -61,9 +61,9 @@ func TestClearOfNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newCaches(t, 3)
 		loads := 0
-		load := func(context.Context) (protocol.Cell, error) {
+		load := func(context.Context) (protocol.LinearEntry, error) {
 			loads++
-			return protocol.Cell{Flags: protocol.FlagNegative, Left: time.Hour}, nil
+			return protocol.LinearEntry{Flags: protocol.FlagNegative, Left: time.Hour}, nil
 		}
 		for i := range 3 {
 			for _, l := range cs.all() {
@@ -78,12 +78,12 @@ func TestClearOfNothing(t *testing.T) {
 
 // What arrives late does not take the place of a later value that was evicted.
 func TestLateCellAfterAnEviction(t *testing.T) {
-	for name, arrive := range map[string]func(l *Caches, sh *shard, c protocol.Cell){
-		"a write that comes again": func(l *Caches, _ *shard, c protocol.Cell) {
+	for name, arrive := range map[string]func(l *Caches, sh *shard, c protocol.LinearEntry){
+		"a write that comes again": func(l *Caches, _ *shard, c protocol.LinearEntry) {
 			deliver(l, c)
 		},
-		"a page of a copy": func(l *Caches, sh *shard, c protocol.Cell) {
-			l.take(l.plan.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Cells: []protocol.Cell{c}})
+		"a page of a copy": func(l *Caches, sh *shard, c protocol.LinearEntry) {
+			l.take(l.plan.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Cells: []protocol.LinearEntry{c}})
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
@@ -96,7 +96,7 @@ func TestLateCellAfterAnEviction(t *testing.T) {
 			require.NoError(t, err)
 			time.Sleep(time.Second)
 			other.evictShards(&protocol.List{Epoch: old.Stamp.Epoch, Scan: protocol.Scan{Cache: "c"}})
-			arrive(other, &other.shards[shardOf(q.Name)], old.Cell)
+			arrive(other, &other.shards[shardOf(q.Name)], old.LinearEntry)
 			require.Equal(t, "2", get(t, other, "a"), name)
 		})
 	}
@@ -143,7 +143,7 @@ func TestClearAcrossEpochs(t *testing.T) {
 func TestNoEvictionDuringATurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, l := newEvicted(t, "a")
-		c := &cell{Cell: set("a", "2").Cell}
+		c := &cell{LinearEntry: set("a", "2").LinearEntry}
 		sh := &l.shards[shardOf(c.Name)]
 		leave, err := sh.enter(t.Context(), c.Name)
 		require.NoError(t, err)
@@ -160,6 +160,6 @@ func TestClearEndsARestoreFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newCaches(t, 3).all()[0]
 		require.NoError(t, l.deleteAll(t.Context(), "c", false))
-		require.ErrorIs(t, l.restore(t.Context(), set("a", "1").Cell, false), errInUse)
+		require.ErrorIs(t, l.restore(t.Context(), set("a", "1").LinearEntry, false), errInUse)
 	})
 }

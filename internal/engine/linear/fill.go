@@ -113,7 +113,7 @@ func (l *Caches) missing(p *plan) (missing []*lack) {
 			s.mayHave(l.Incarnation, m.Member)
 		}
 	}
-	rank := func(s *lack) uint { return uint(p.present().view.Place(l.Incarnation, s.Shard)) } // -1, no owner yet, is last
+	rank := func(s *lack) uint { return uint(p.present().view.ReplicaIndex(l.Incarnation, s.Shard)) } // -1, no owner yet, is last
 	slices.SortStableFunc(missing, func(a, b *lack) int { return cmp.Compare(rank(a), rank(b)) })
 	return missing
 }

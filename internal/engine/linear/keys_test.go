@@ -150,10 +150,10 @@ func TestOneLoad(t *testing.T) {
 		all := cs.all()
 		var loads atomic.Int64
 		var failure error
-		loader := func(ctx context.Context) (protocol.Cell, error) {
+		loader := func(ctx context.Context) (protocol.LinearEntry, error) {
 			n := loads.Add(1)
 			time.Sleep(time.Second)
-			return protocol.Cell{Value: fmt.Append(nil, "load ", n)}, failure
+			return protocol.LinearEntry{Value: fmt.Append(nil, "load ", n)}, failure
 		}
 		ask := func(key string, wants string) {
 			var callers sync.WaitGroup
@@ -200,17 +200,17 @@ func TestLoaderDies(t *testing.T) {
 		var first sync.WaitGroup
 		dies := cs.Living()[3]
 		first.Go(func() {
-			_, _ = cs.of[dies].Get(t.Context(), name, func(ctx context.Context) (protocol.Cell, error) {
+			_, _ = cs.of[dies].Get(t.Context(), name, func(ctx context.Context) (protocol.LinearEntry, error) {
 				<-dies.Life.Done()
-				return protocol.Cell{}, ctx.Err()
+				return protocol.LinearEntry{}, ctx.Err()
 			})
 		})
 		time.Sleep(100 * time.Millisecond)
 		var others sync.WaitGroup
 		for _, l := range cs.all()[:3] {
 			others.Go(func() {
-				c, err := l.Get(t.Context(), name, func(context.Context) (protocol.Cell, error) {
-					return protocol.Cell{Value: []byte("v")}, nil
+				c, err := l.Get(t.Context(), name, func(context.Context) (protocol.LinearEntry, error) {
+					return protocol.LinearEntry{Value: []byte("v")}, nil
 				})
 				require.NoError(t, err)
 				require.True(t, c.Found)
@@ -251,10 +251,10 @@ func TestLentLoadIsLost(t *testing.T) {
 		var gets sync.WaitGroup
 		for _, l := range all {
 			gets.Go(func() {
-				c, err := l.Get(t.Context(), name, func(context.Context) (protocol.Cell, error) {
+				c, err := l.Get(t.Context(), name, func(context.Context) (protocol.LinearEntry, error) {
 					loads++
 					time.Sleep(10 * time.Second)
-					return protocol.Cell{Value: []byte("v")}, nil
+					return protocol.LinearEntry{Value: []byte("v")}, nil
 				})
 				require.NoError(t, err)
 				require.Equal(t, "v", string(c.Value))
@@ -272,7 +272,9 @@ func TestFull(t *testing.T) {
 		cs := newCaches(t, 3)
 		all := cs.all()
 		value := string(make([]byte, 10_000))
-		load := func(context.Context) (protocol.Cell, error) { return protocol.Cell{Value: []byte(value)}, nil }
+		load := func(context.Context) (protocol.LinearEntry, error) {
+			return protocol.LinearEntry{Value: []byte(value)}, nil
+		}
 		for i := range 300 { // more than there is room for
 			c, err := all[i%3].Get(t.Context(), protocol.Name{Cache: "loaded", Key: fmt.Sprint(i)}, load)
 			require.NoError(t, err)
@@ -326,15 +328,15 @@ func TestWholeCache(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, keys, count)
 			seen := make(map[string]string)
-			for next := (protocol.Place{}); ; {
-				var found []protocol.Cell
+			for next := (protocol.Cursor{}); ; {
+				var found []protocol.LinearEntry
 				found, next, err = l.Scan(t.Context(), "c", next, 37, true)
 				require.NoError(t, err)
 				for _, c := range found {
 					require.Empty(t, seen[c.Key], "once")
 					seen[c.Key] = string(c.Value)
 				}
-				if next == (protocol.Place{}) {
+				if next == (protocol.Cursor{}) {
 					break
 				}
 			}

@@ -97,7 +97,7 @@ func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *cac
 }
 
 func set(key, value string) *protocol.Change {
-	return &protocol.Change{Cell: protocol.Cell{Name: protocol.Name{Cache: "c", Key: key}, Value: []byte(value)}}
+	return &protocol.Change{LinearEntry: protocol.LinearEntry{Name: protocol.Name{Cache: "c", Key: key}, Value: []byte(value)}}
 }
 
 func gone(key string) *protocol.Change {

@@ -13,8 +13,8 @@ import (
 // Keys of a whole cache: the primary of each shard says what there is.
 
 // PlaceOf returns the place of a key in the order in which keys are gone through.
-func PlaceOf(n protocol.Name) protocol.Place {
-	return protocol.Place{Hash: ring.Hash(ring.Keyspace(n.Cache), n.Key), Key: n.Key}
+func PlaceOf(n protocol.Name) protocol.Cursor {
+	return protocol.Cursor{Hash: ring.Hash(ring.Keyspace(n.Cache), n.Key), Key: n.Key}
 }
 
 // list answers a member that goes through a cache, or through all: then it names none.
@@ -66,7 +66,7 @@ func (l *Caches) list(q *protocol.List) protocol.Listed {
 		}
 		sh.mu.Unlock()
 		if q.Most > 0 && (len(found) >= q.Most || size > pageBytes) && number < ring.Shards-1 {
-			a.Next = protocol.Place{Hash: ring.FirstHash(number + 1)} // places are in the order of shards
+			a.Next = protocol.Cursor{Hash: ring.FirstHash(number + 1)} // places are in the order of shards
 			break
 		}
 	}
@@ -92,26 +92,26 @@ func (l *Caches) list(q *protocol.List) protocol.Listed {
 
 // Scan returns keys of a cache that have a value, in their order from a place on, and the place to go on from;
 // zero: that was all. Of each member come most at most.
-func (l *Caches) Scan(ctx context.Context, cache string, from protocol.Place, most int, values bool) (found []protocol.Cell, next protocol.Place, err error) {
+func (l *Caches) Scan(ctx context.Context, cache string, from protocol.Cursor, most int, values bool) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
 	return l.scan(ctx, protocol.List{Scan: protocol.Scan{Cache: cache, From: from, Most: min(most, protocol.MaxScanned), Values: values}})
 }
 
-func (l *Caches) scan(ctx context.Context, q protocol.List) (found []protocol.Cell, next protocol.Place, err error) {
+func (l *Caches) scan(ctx context.Context, q protocol.List) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
 	var mu sync.Mutex
 	err = l.askAll(ctx, q, func(a *protocol.Listed) {
 		mu.Lock()
 		defer mu.Unlock()
 		found = append(found, a.Cells...)
-		if a.Next != (protocol.Place{}) && (next == protocol.Place{} || a.Next.Compare(next) < 0) {
+		if a.Next != (protocol.Cursor{}) && (next == protocol.Cursor{} || a.Next.Compare(next) < 0) {
 			next = a.Next
 		}
 	})
 	if err != nil {
-		return nil, protocol.Place{}, err
+		return nil, protocol.Cursor{}, err
 	}
-	slices.SortFunc(found, func(a, b protocol.Cell) int { return PlaceOf(a.Name).Compare(PlaceOf(b.Name)) })
-	if next != (protocol.Place{}) {
-		found = slices.DeleteFunc(found, func(c protocol.Cell) bool { return PlaceOf(c.Name).Compare(next) >= 0 })
+	slices.SortFunc(found, func(a, b protocol.LinearEntry) int { return PlaceOf(a.Name).Compare(PlaceOf(b.Name)) })
+	if next != (protocol.Cursor{}) {
+		found = slices.DeleteFunc(found, func(c protocol.LinearEntry) bool { return PlaceOf(c.Name).Compare(next) >= 0 })
 	}
 	return found, next, nil
 }

@@ -105,7 +105,7 @@ func (l *Caches) find(ctx context.Context, q *protocol.Find) protocol.Answer {
 			f.until = now + lentTime
 			sh.wake(f.until)
 			sh.mu.Unlock()
-			return protocol.Answer{Kind: protocol.AnswerLoad, Epoch: q.Epoch, Cell: protocol.Cell{Op: f.id}}
+			return protocol.Answer{Kind: protocol.AnswerLoad, Epoch: q.Epoch, Cell: protocol.LinearEntry{Op: f.id}}
 		}
 		sh.mu.Unlock()
 		return awaitLoad(ctx, f, q.Epoch)
@@ -150,7 +150,7 @@ func awaitLoad(ctx context.Context, f *flight, epoch uint64) protocol.Answer {
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	return protocol.Answer{Kind: protocol.AnswerLoading, Epoch: epoch, Cell: protocol.Cell{Op: f.id}}
+	return protocol.Answer{Kind: protocol.AnswerLoading, Epoch: epoch, Cell: protocol.LinearEntry{Op: f.id}}
 }
 
 // awaitSettled has a key settled that may have been written by a primary before this one, or has expired.
@@ -205,7 +205,7 @@ func (l *Caches) endLoad(sh *shard, q *protocol.Change, c *cell, err error) {
 }
 
 // absent stands for a key of which nothing is held.
-var absent = &cell{Cell: protocol.Cell{Flags: protocol.FlagTombstone}}
+var absent = &cell{LinearEntry: protocol.LinearEntry{Flags: protocol.FlagTombstone}}
 
 // read returns what this member holds of a key, if it may answer by it. That there is nothing is an answer for one that
 // would not load it.

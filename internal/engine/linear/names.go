@@ -38,9 +38,9 @@ type told struct {
 // list returns the request that tells which caches of this process are linearizable.
 func (s *Engine) list() []byte {
 	var list []string
-	for _, sp := range s.Store.Spaces.All() {
-		if f := sp.Face.Load(); f != nil && f.Linear {
-			list = append(list, sp.Name)
+	for _, ns := range s.Store.Spaces.All() {
+		if f := ns.Registration.Load(); f != nil && f.Linear {
+			list = append(list, ns.Name)
 		}
 	}
 	return protocol.EncodeNames(list)
@@ -58,8 +58,8 @@ func (s *Engine) serveNames(from mux.Identity, req mux.Request) mux.Reply {
 	s.tellStoreLocked()
 	var other []string
 	for _, name := range list {
-		if sp := s.Store.Known([]byte(name)); sp != nil {
-			if f := sp.Face.Load(); f != nil && !f.Linear {
+		if ns := s.Store.Known([]byte(name)); ns != nil {
+			if f := ns.Registration.Load(); f != nil && !f.Linear {
 				other = append(other, name)
 			}
 		}
@@ -100,11 +100,11 @@ func (s *Engine) differs(m ring.Member, reply mux.Reply) {
 
 // Claim has a cache that this process has just made known to all members. It fails when another one has it with the
 // other consistency.
-func (s *Engine) Claim(sp *store.Space) error {
-	if sp.Face.Load().Linear {
+func (s *Engine) Claim(ns *store.Namespace) error {
+	if ns.Registration.Load().Linear {
 		s.begin()
 		s.names.mu.Lock()
-		delete(s.names.differ, sp.Name)
+		delete(s.names.differ, ns.Name)
 		s.names.mu.Unlock()
 		ctx, cancel := context.WithTimeout(s.Local.Life, agreeTime)
 		defer cancel()
@@ -112,7 +112,7 @@ func (s *Engine) Claim(sp *store.Space) error {
 		s.notice.Changed()
 		s.names.mu.Lock()
 		defer s.names.mu.Unlock()
-		if m, ok := s.names.differ[sp.Name]; ok {
+		if m, ok := s.names.differ[ns.Name]; ok {
 			return fmt.Errorf("another consistency: %s has the cache, and it is not linearizable there", m)
 		}
 		return nil
@@ -124,7 +124,7 @@ func (s *Engine) Claim(sp *store.Space) error {
 		switch {
 		case !ok || s.Local.Clock.Elapsed()-t.at > stale:
 			delete(s.names.told, id)
-		case slices.Contains(t.names, sp.Name):
+		case slices.Contains(t.names, ns.Name):
 			return fmt.Errorf("another consistency: %s has the cache, and it is linearizable there", m.Member)
 		}
 	}

@@ -11,33 +11,33 @@ import (
 )
 
 // decided returns the pending cell that a member would make of a write.
-func decided(l *Caches, q *protocol.Change) protocol.Cell {
-	c, sh := cell{Cell: q.Cell}, &l.shards[shardOf(q.Name)]
+func decided(l *Caches, q *protocol.Change) protocol.LinearEntry {
+	c, sh := cell{LinearEntry: q.LinearEntry}, &l.shards[shardOf(q.Name)]
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	l.stamp(sh, &c, nil)
-	return c.Cell
+	return c.LinearEntry
 }
 
 // deliver gives a member a cell as a primary does.
-func deliver(l *Caches, c protocol.Cell) {
-	l.hold(l.Life, new(l.holdOf(l.plan.Load(), &cell{Cell: c, final: true})))
+func deliver(l *Caches, c protocol.LinearEntry) {
+	l.hold(l.Life, new(l.holdOf(l.plan.Load(), &cell{LinearEntry: c, final: true})))
 }
 
 // A member got the cell of an operation, and another cell after it. Then it became the primary, and the caller tries
 // again. The operation must not take place twice, nor count as done unless it is.
 func TestRetryAtTheNextPrimary(t *testing.T) {
 	for name, c := range map[string]struct {
-		arrange func(first, second *protocol.Cell)
+		arrange func(first, second *protocol.LinearEntry)
 		err     error
 		value   string
 	}{
-		"replaced":                    {func(_, _ *protocol.Cell) {}, nil, "second"},
-		"expired":                     {func(_, c *protocol.Cell) { c.Op, c.Value, c.Flags = 0, nil, c.Flags|protocol.FlagTombstone }, nil, ""},
-		"still pending":               {func(first, second *protocol.Cell) { *second = *first }, nil, "first"},
-		"undone":                      {func(_, c *protocol.Cell) { c.Op, c.Flags = 0, c.Flags|protocol.FlagBack }, errInDoubt, "second"},
-		"replaced by another primary": {func(c, _ *protocol.Cell) { c.Stamp.Epoch-- }, errInDoubt, "second"},
-		"late":                        {func(first, second *protocol.Cell) { *first, *second = *second, *first }, errInDoubt, "second"},
+		"replaced":                    {func(_, _ *protocol.LinearEntry) {}, nil, "second"},
+		"expired":                     {func(_, c *protocol.LinearEntry) { c.Op, c.Value, c.Flags = 0, nil, c.Flags|protocol.FlagTombstone }, nil, ""},
+		"still pending":               {func(first, second *protocol.LinearEntry) { *second = *first }, nil, "first"},
+		"undone":                      {func(_, c *protocol.LinearEntry) { c.Op, c.Flags = 0, c.Flags|protocol.FlagBack }, errInDoubt, "second"},
+		"replaced by another primary": {func(c, _ *protocol.LinearEntry) { c.Stamp.Epoch-- }, errInDoubt, "second"},
+		"late":                        {func(first, second *protocol.LinearEntry) { *first, *second = *second, *first }, errInDoubt, "second"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			alone(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
@@ -77,10 +77,10 @@ func TestRetryOfAnEvictedWrite(t *testing.T) {
 func TestWriteEndsWithItsEpoch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		primary, other := newCaches(t, 3).owners("a")
-		c := &cell{Cell: decided(primary, set("a", "acknowledged")), own: true}
+		c := &cell{LinearEntry: decided(primary, set("a", "acknowledged")), own: true}
 		left := decided(primary, set("a", "left"))
 		c.Stamp.Epoch, left.Stamp.Epoch = 0, left.Stamp.Epoch-1
-		deliver(primary, c.Cell)
+		deliver(primary, c.LinearEntry)
 		deliver(other, left)
 		number := shardOf(c.Name)
 		require.ErrorIs(t, primary.bring(t.Context(), &primary.shards[number], number, c), errMoved)

@@ -38,9 +38,9 @@ func newPlan(g *protocol.Group, before *plan) *plan {
 			}
 		}
 		if e.view == nil {
-			members := make([]protocol.Announcement, len(e.Members))
+			members := make([]protocol.NodeMeta, len(e.Members))
 			for i, m := range e.Members {
-				members[i] = m.Announcement
+				members[i] = m.NodeMeta
 			}
 			e.view = cluster.Next(members, last, time.Time{}, 0)
 		}
@@ -168,7 +168,7 @@ func (l *Caches) follow(sh *shard, number int, p *plan, last, went uint64) {
 		if e.Number <= last {
 			continue
 		}
-		stayedPrimary = stayedPrimary && e.view.Place(l.Incarnation, number) == 0
+		stayedPrimary = stayedPrimary && e.view.ReplicaIndex(l.Incarnation, number) == 0
 		switch holds := e.view.Holds(l.Incarnation, number); {
 		case holds && sh.since == 0:
 			sh.since, sh.filled = e.Number, (went == 0 || last != 0) && (p.Open == 0 || e.Number <= p.Open)
@@ -217,7 +217,7 @@ func (l *Caches) Forget() {
 		l.free(sh.former)
 		sh.ground()
 		sh.cells, sh.former, sh.since, sh.filled, sh.until, sh.epoch, sh.traces = nil, nil, 0, false, 0, 0, nil
-		sh.owned, sh.away, sh.floor = false, false, protocol.Stamp{}
+		sh.owned, sh.away, sh.floor = false, false, protocol.LinearVersion{}
 		sh.mu.Unlock()
 	}
 	l.accounts.Range(func(_, a any) bool { a.(*Account).used.Store(false); return true })

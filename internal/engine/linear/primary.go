@@ -94,7 +94,7 @@ func (p *plan) outcome(v version.Version, err error) protocol.Answer {
 	case err != nil:
 		return protocol.Answer{Kind: protocol.AnswerFailed, Epoch: p.number(), Err: err}
 	default:
-		return protocol.Answer{Kind: protocol.AnswerDone, Epoch: p.number(), Cell: protocol.Cell{Stamp: protocol.Stamp{V: v}}}
+		return protocol.Answer{Kind: protocol.AnswerDone, Epoch: p.number(), Cell: protocol.LinearEntry{Stamp: protocol.LinearVersion{V: v}}}
 	}
 }
 
@@ -206,7 +206,7 @@ func (l *Caches) stamp(sh *shard, c, before *cell) {
 	if v.Time <= sh.top {
 		v.Time = sh.top + 1
 	}
-	c.Stamp = protocol.Stamp{Epoch: sh.epoch, V: v}
+	c.Stamp = protocol.LinearVersion{Epoch: sh.epoch, V: v}
 	c.Flags |= protocol.FlagPending
 	c.own, c.before = true, before
 }
@@ -229,7 +229,7 @@ func (l *Caches) next(q *protocol.Change, now *cell) (*cell, error) {
 	if q.Flags&protocol.FlagNegative != 0 && q.Left == 0 {
 		return nil, protocol.ErrNotFound // which is not remembered
 	}
-	c := in(q.Cell, l.Clock.Elapsed())
+	c := in(q.LinearEntry, l.Clock.Elapsed())
 	c.Flags &^= protocol.FlagPending
 	if q.KeepTTL && has {
 		c.expires = now.expires
@@ -288,7 +288,7 @@ func (l *Caches) undo(ctx context.Context, sh *shard, number int, q *protocol.Ch
 	back := &cell{at: l.Clock.Elapsed(), final: true}
 	back.Name, back.Flags = q.Name, q.Flags&protocol.FlagRestored|protocol.FlagTombstone
 	if before != nil {
-		back.Cell, back.expires = before.Cell, before.expires
+		back.LinearEntry, back.expires = before.LinearEntry, before.expires
 		back.Op, back.Kept = 0, before.Version()
 	}
 	back.Flags |= protocol.FlagBack

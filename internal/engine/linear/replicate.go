@@ -123,8 +123,8 @@ func (l *Caches) call(ctx context.Context, to ring.Member, op uint8, body []byte
 }
 
 // out returns a cell as it travels.
-func (c *cell) out(now time.Duration) protocol.Cell {
-	sent := c.Cell
+func (c *cell) out(now time.Duration) protocol.LinearEntry {
+	sent := c.LinearEntry
 	if c.expires != 0 {
 		sent.Left = max(c.expires-now, noTimeLeft)
 	}
@@ -135,8 +135,8 @@ func (c *cell) out(now time.Duration) protocol.Cell {
 const noTimeLeft = time.Nanosecond
 
 // in returns a cell that came.
-func in(c protocol.Cell, now time.Duration) *cell {
-	held := &cell{Cell: c, at: now}
+func in(c protocol.LinearEntry, now time.Duration) *cell {
+	held := &cell{LinearEntry: c, at: now}
 	if c.Left == noTimeLeft {
 		held.expires = max(now, 1)
 	} else if c.Left != 0 {

@@ -20,7 +20,7 @@ func TestFullStoreIsNotSearched(t *testing.T) {
 			require.NoError(t, err)
 		}
 		l.Room = func() int64 { return 0 }
-		c := &cell{Cell: set("c", "1").Cell}
+		c := &cell{LinearEntry: set("c", "1").LinearEntry}
 		require.EqualValues(t, 1, l.evictable.Load())
 		l.makeRoom(c, c.size())
 		require.Zero(t, l.evictable.Load())
@@ -59,7 +59,7 @@ func TestLateUndo(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
 		back := decided(l, set("k", "1"))
 		back.Flags |= protocol.FlagBack
-		for _, c := range []protocol.Cell{back, decided(l, set("k", "2")), back} {
+		for _, c := range []protocol.LinearEntry{back, decided(l, set("k", "2")), back} {
 			deliver(l, c)
 		}
 		require.Equal(t, "2", get(t, l, "k"))

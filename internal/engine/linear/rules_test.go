@@ -55,8 +55,8 @@ func TestWhoMayAnswerHasAWrite(t *testing.T) {
 func TestAnEarlierEpochWritesNoMore(t *testing.T) {
 	alone(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		l.Adopt(next(g, g.Present().Members[0]))
-		late := set("k", "late").Cell
-		late.Stamp = protocol.Stamp{Epoch: 99}
+		late := set("k", "late").LinearEntry
+		late.Stamp = protocol.LinearVersion{Epoch: 99}
 		a := l.hold(t.Context(), &protocol.Hold{Generation: g.Generation, Epoch: g.Present().Number, Cell: late})
 		require.Equal(t, g.Present().Number+1, a.Epoch)
 		require.Equal(t, "1", string(l.shards[shardOf(late.Name)].cells[late.Name].Value))
@@ -100,12 +100,12 @@ func TestProcessBeforeThisOneIsDead(t *testing.T) {
 func TestNextPrimarySettlesBeforeItAnswers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := newCaches(t, 2).all()
-		left := set("k", "left").Cell
+		left := set("k", "left").LinearEntry
 		p := all[0].plan.Load()
 		if !p.isPrimary(all[0].Incarnation, shardOf(left.Name)) {
 			slices.Reverse(all)
 		}
-		left.Flags, left.Stamp = protocol.FlagPending, protocol.Stamp{V: all[0].HLC.Next()}
+		left.Flags, left.Stamp = protocol.FlagPending, protocol.LinearVersion{V: all[0].HLC.Next()}
 		deliver(all[0], left)
 		for _, l := range all {
 			require.Equal(t, "left", get(t, l, "k"))

@@ -17,12 +17,12 @@ type shard struct {
 	owned      bool // by that epoch
 
 	cells  map[protocol.Name]*cell
-	evicts bool           // something may be missing that others have, since it was evicted here or where a copy is from
-	floor  protocol.Stamp // the latest that was evicted here
-	since  uint64         // from which epoch on all writes have come here; 0: it is not held
-	filled bool           // those before are here as well
-	away   bool           // they are not, and the members that have them may live and do not answer
-	silent []string       // those members, as far as they are known
+	evicts bool                   // something may be missing that others have, since it was evicted here or where a copy is from
+	floor  protocol.LinearVersion // the latest that was evicted here
+	since  uint64                 // from which epoch on all writes have come here; 0: it is not held
+	filled bool                   // those before are here as well
+	away   bool                   // they are not, and the members that have them may live and do not answer
+	silent []string               // those members, as far as they are known
 
 	former map[protocol.Name]*cell // what was held until the epoch until, for those that lack it
 	until  uint64                  // 0: nothing is kept. That a shard was empty is kept, too
@@ -38,7 +38,7 @@ type shard struct {
 
 // A cell is what is held of a key. It is immutable.
 type cell struct {
-	protocol.Cell
+	protocol.LinearEntry
 	expires time.Duration // on this node's clock; 0: never
 	at      time.Duration // when it came
 
@@ -140,7 +140,7 @@ func (l *Caches) drop(sh *shard, c *cell) {
 }
 
 // settle notes that all that hold a key have a cell. The caller holds mu.
-func (sh *shard) settle(n protocol.Name, s protocol.Stamp) {
+func (sh *shard) settle(n protocol.Name, s protocol.LinearVersion) {
 	c := sh.cells[n]
 	if c == nil || c.Stamp != s || !c.pending() {
 		return

@@ -19,8 +19,8 @@ func TestLoadsLeaveNothing(t *testing.T) {
 		cs := newCaches(t, 1)
 		l := cs.all()[0]
 		for i := range 10 {
-			_, err := l.Get(t.Context(), protocol.Name{Cache: "c", Key: fmt.Sprint(i)}, func(context.Context) (protocol.Cell, error) {
-				return protocol.Cell{Flags: protocol.FlagPassing}, nil
+			_, err := l.Get(t.Context(), protocol.Name{Cache: "c", Key: fmt.Sprint(i)}, func(context.Context) (protocol.LinearEntry, error) {
+				return protocol.LinearEntry{Flags: protocol.FlagPassing}, nil
 			})
 			require.NoError(t, err)
 			a := l.find(t.Context(), &protocol.Find{Name: protocol.Name{Cache: "gone", Key: fmt.Sprint(i)}, Epoch: l.plan.Load().number(), Load: newID()})

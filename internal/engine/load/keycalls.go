@@ -87,16 +87,16 @@ func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration
 }
 
 // begin records a call for keys, and returns a function that records its return.
-func (c *keyCalls) begin(sp *store.Space, keys []string) (returned func()) {
+func (c *keyCalls) begin(ns *store.Namespace, keys []string) (returned func()) {
 	now := c.now()
 	records := make([]*runningCalls, len(keys))
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, key := range keys {
-		calls := c.byKey[cacheKey{sp, key}]
+		calls := c.byKey[cacheKey{ns, key}]
 		if calls == nil {
 			calls = &runningCalls{returned: make(chan struct{})}
-			c.byKey[cacheKey{sp, key}] = calls
+			c.byKey[cacheKey{ns, key}] = calls
 		}
 		at, _ := slices.BinarySearch(calls.began, now)
 		calls.began, records[i] = slices.Insert(calls.began, at, now), calls
@@ -109,7 +109,7 @@ func (c *keyCalls) begin(sp *store.Space, keys []string) (returned func()) {
 			calls.began = slices.Delete(calls.began, at, at+1)
 			close(calls.returned)
 			calls.returned = make(chan struct{})
-			if key := (cacheKey{sp, keys[i]}); len(calls.began) == 0 && c.byKey[key] == calls {
+			if key := (cacheKey{ns, keys[i]}); len(calls.began) == 0 && c.byKey[key] == calls {
 				delete(c.byKey, key)
 			}
 		}
@@ -117,8 +117,8 @@ func (c *keyCalls) begin(sp *store.Space, keys []string) (returned func()) {
 }
 
 // forget stops tracking the calls of a cache.
-func (c *keyCalls) forget(sp *store.Space) {
+func (c *keyCalls) forget(ns *store.Namespace) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	maps.DeleteFunc(c.byKey, func(key cacheKey, _ *runningCalls) bool { return key.space == sp })
+	maps.DeleteFunc(c.byKey, func(key cacheKey, _ *runningCalls) bool { return key.space == ns })
 }

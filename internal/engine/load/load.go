@@ -65,9 +65,9 @@ var (
 type Cluster interface {
 	// AskBeforeLoad returns a value that another member holds or is loading, while
 	// the owners of the key are changing.
-	AskBeforeLoad(ctx context.Context, sp *store.Space, key string) (protocol.Entry, bool)
+	AskBeforeLoad(ctx context.Context, ns *store.Namespace, key string) (protocol.Entry, bool)
 	// Replicate sends stored fills to the other owners. It may wait briefly.
-	Replicate(sp *store.Space, fills []Fill)
+	Replicate(ns *store.Namespace, fills []Fill)
 }
 
 // A Fill is a loaded value that has been stored.
@@ -83,7 +83,7 @@ type Loader struct {
 	store      *store.Store
 	cluster    Cluster
 	checkValue func(value []byte) error // fails for a value that is too large to store
-	slots      *task.Places             // Config.MaxLoads
+	slots      *task.Semaphore          // Config.MaxLoads
 	calls      keyCalls
 
 	joinable atomic.Int64 // at least len(flights), so that writes need not lock mu
@@ -98,7 +98,7 @@ type Loader struct {
 // number if maxLoads is 0.
 func New(member *local.Member, st *store.Store, cluster Cluster, maxLoads int, checkValue func([]byte) error) *Loader {
 	return &Loader{
-		local: member, store: st, cluster: cluster, checkValue: checkValue, slots: task.NewPlaces(maxLoads),
+		local: member, store: st, cluster: cluster, checkValue: checkValue, slots: task.NewSemaphore(maxLoads),
 		calls:   keyCalls{now: member.Clock.Elapsed, byKey: make(map[cacheKey]*runningCalls)},
 		flights: make(map[flightKey]*flight), byID: make(map[uint64]*flight),
 	}
@@ -152,7 +152,7 @@ type Result struct {
 }
 
 type cacheKey struct {
-	space *store.Space // a pointer, so that the space keeps its identity
+	space *store.Namespace // a pointer, so that the space keeps its identity
 	key   string
 }
 
@@ -184,7 +184,7 @@ type flight struct {
 	invalid   bool        // the key was written after it began
 	protected bool        // it is not cancelled when invalidated; see MaxRestarts
 	urgent    bool        // another load waits for it
-	slot      *task.Place // that it waits for or holds
+	slot      *task.Slot  // that it waits for or holds
 	delegate  *Delegate   // that it is currently delegated to
 	expiry    *time.Timer // ends a delegated flight that has no waiters
 }
@@ -201,9 +201,9 @@ const (
 
 // Load loads keys, or waits for the flights that are loading them, and returns
 // the results in the order of keys.
-func (l *Loader) Load(ctx context.Context, sp *store.Space, keys []string, req Request) []Result {
+func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, req Request) []Result {
 	if req.Mode == Fresh {
-		l.awaitEarlier(ctx, sp, keys)
+		l.awaitEarlier(ctx, ns, keys)
 	}
 	results := make([]Result, len(keys))
 	pending := make([]int, len(keys))
@@ -212,19 +212,19 @@ func (l *Loader) Load(ctx context.Context, sp *store.Space, keys []string, req R
 	}
 	began, caller := time.Now(), ctx
 	for restarts := 0; len(pending) > 0; restarts++ {
-		if limit := sp.LoadLimit(); restarts == 1 && limit > 0 { // for all attempts together
+		if limit := ns.LoadLimit(); restarts == 1 && limit > 0 { // for all attempts together
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithDeadline(ctx, began.Add(limit))
 			defer cancel()
 		}
 		flights := make([]*flight, len(pending))
 		for i, k := range pending {
-			flights[i] = l.join(ctx, cacheKey{sp, keys[k]}, req.Mode, restarts >= MaxRestarts)
+			flights[i] = l.join(ctx, cacheKey{ns, keys[k]}, req.Mode, restarts >= MaxRestarts)
 		}
 		var again []int
-		for i, r := range l.await(ctx, began, sp, flights, req) {
+		for i, r := range l.await(ctx, began, ns, flights, req) {
 			switch {
-			case r.Err == errInvalidated, r.Err == ErrNoLoader && (sp.CanLoad() || req.Delegate != nil):
+			case r.Err == errInvalidated, r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil):
 				again = append(again, pending[i]) // the cache may have been created again
 			case r.Err != nil && r.Err == ctx.Err() && caller.Err() == nil:
 				r.Err = l.loadError(r.Err)
@@ -245,13 +245,13 @@ type Pending struct {
 
 // Begin starts to load keys, with as few calls of the loader as possible. The
 // loader's context has the values of ctx. The caller must call Wait on each result.
-func (l *Loader) Begin(ctx context.Context, sp *store.Space, keys ...string) []Pending {
+func (l *Loader) Begin(ctx context.Context, ns *store.Namespace, keys ...string) []Pending {
 	flights, pending := make([]*flight, len(keys)), make([]Pending, len(keys))
 	for i, key := range keys {
-		flights[i] = l.join(ctx, cacheKey{sp, key}, private, false)
+		flights[i] = l.join(ctx, cacheKey{ns, key}, private, false)
 		pending[i] = Pending{l, flights[i]}
 	}
-	l.startUnclaimed(ctx, sp, flights, len(keys) > 1)
+	l.startUnclaimed(ctx, ns, flights, len(keys) > 1)
 	return pending
 }
 
@@ -291,7 +291,7 @@ func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool
 			l.joinable.Store(int64(len(l.flights)))
 		}
 		if mode == Owner {
-			f.order = version.Order{W: l.store.Base(key.space, key.key), V: l.local.HLC.Next()}
+			f.order = version.Order{Write: l.store.Base(key.space, key.key), Load: l.local.HLC.Next()}
 		}
 	}
 	f.protected = f.protected || protect
@@ -366,9 +366,9 @@ func (l *Loader) unlistLocked(f *flight) {
 
 // startUnclaimed starts the flights that nobody has started, if this process has a
 // loader, and reports which flights these were.
-func (l *Loader) startUnclaimed(ctx context.Context, sp *store.Space, flights []*flight, useLoadMany bool) []bool {
+func (l *Loader) startUnclaimed(ctx context.Context, ns *store.Namespace, flights []*flight, useLoadMany bool) []bool {
 	claimed := make([]bool, len(flights))
-	if face := sp.Loader(); face != nil {
+	if face := ns.Loader(); face != nil {
 		var batch []*flight
 		for i, f := range flights {
 			select {
@@ -377,20 +377,20 @@ func (l *Loader) startUnclaimed(ctx context.Context, sp *store.Space, flights []
 			default:
 			}
 		}
-		l.start(ctx, face, sp, batch, useLoadMany)
+		l.start(ctx, face, ns, batch, useLoadMany)
 	}
 	return claimed
 }
 
 // await starts the flights that nobody has started, waits for all flights and
 // leaves them.
-func (l *Loader) await(ctx context.Context, began time.Time, sp *store.Space, flights []*flight, req Request) []Result {
-	claimed := l.startUnclaimed(ctx, sp, flights, req.Batch)
+func (l *Loader) await(ctx context.Context, began time.Time, ns *store.Namespace, flights []*flight, req Request) []Result {
+	claimed := l.startUnclaimed(ctx, ns, flights, req.Batch)
 
 	shed := context.Background()
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
-		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(sp, deadline.Sub(began))))
+		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(ns, deadline.Sub(began))))
 		defer cancel()
 	}
 	results := make([]Result, len(flights))
@@ -408,9 +408,9 @@ func (l *Loader) await(ctx context.Context, began time.Time, sp *store.Space, fl
 // the margin is the shortest recent duration of a load. The margin also leaves time
 // for the error to reach a caller on another member, which then learns the reason
 // instead of only timing out.
-func shedMargin(sp *store.Space, total time.Duration) time.Duration {
+func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 	margin := min(total/10, maxReplyMargin)
-	if face := sp.Loader(); face != nil {
+	if face := ns.Loader(); face != nil {
 		// If no load ever finishes in time, queued loads are still worth running: their
 		// values are stored for later requests.
 		if fastest := face.LoadTimes.Min(); fastest < total-margin {
@@ -465,9 +465,9 @@ func (l *Loader) phaseOf(f *flight) phase {
 }
 
 // awaitEarlier waits for the local flights that are already loading keys.
-func (l *Loader) awaitEarlier(ctx context.Context, sp *store.Space, keys []string) {
+func (l *Loader) awaitEarlier(ctx context.Context, ns *store.Namespace, keys []string) {
 	for _, key := range keys {
-		if f := l.find(ctx, flightKey{cacheKey{sp, key}, true}); f != nil {
+		if f := l.find(ctx, flightKey{cacheKey{ns, key}, true}); f != nil {
 			select {
 			case <-f.ctx.Done():
 			case <-ctx.Done():
@@ -479,23 +479,23 @@ func (l *Loader) awaitEarlier(ctx context.Context, sp *store.Space, keys []strin
 
 // Invalidate is called after a key has been written or deleted. A load in flight
 // may have read the source before that, so its value must not be stored.
-func (l *Loader) Invalidate(sp *store.Space, key string) {
+func (l *Loader) Invalidate(ns *store.Namespace, key string) {
 	if l.joinable.Load() == 0 {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if f := l.flights[flightKey{cacheKey{sp, key}, false}]; f != nil {
+	if f := l.flights[flightKey{cacheKey{ns, key}, false}]; f != nil {
 		l.invalidateLocked(f)
 	}
 }
 
 // InvalidateIf is Invalidate for all keys of a cache that match.
-func (l *Loader) InvalidateIf(sp *store.Space, match func(key string) bool) {
+func (l *Loader) InvalidateIf(ns *store.Namespace, match func(key string) bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for k, f := range l.flights {
-		if k.space == sp && !k.local && match(k.key) {
+		if k.space == ns && !k.local && match(k.key) {
 			l.invalidateLocked(f)
 		}
 	}
@@ -510,7 +510,7 @@ func (l *Loader) invalidateLocked(f *flight) {
 
 // CacheClosed lets a cache that is created again load the keys for which the
 // previous cache's loader has not returned.
-func (l *Loader) CacheClosed(sp *store.Space) { l.calls.forget(sp) }
+func (l *Loader) CacheClosed(ns *store.Namespace) { l.calls.forget(ns) }
 
 // InFlight returns the number of loads that have not ended.
 func (l *Loader) InFlight() int {

@@ -25,8 +25,8 @@ const timeout = 10 * time.Second
 type fixture struct {
 	*Loader
 	t    *testing.T
-	sp   *store.Space
-	face *store.Face
+	sp   *store.Namespace
+	face *store.Registration
 
 	mu         sync.Mutex
 	calls      [][]string // the keys of each loader call
@@ -34,11 +34,11 @@ type fixture struct {
 	elsewhere  string // a key that another owner has
 }
 
-func (f *fixture) AskBeforeLoad(_ context.Context, _ *store.Space, key string) (protocol.Entry, bool) {
+func (f *fixture) AskBeforeLoad(_ context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
 	return protocol.Entry{Value: []byte("from a peer")}, key == f.elsewhere
 }
 
-func (f *fixture) Replicate(_ *store.Space, fills []Fill) {
+func (f *fixture) Replicate(_ *store.Namespace, fills []Fill) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, fill := range fills {
@@ -53,8 +53,8 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 		f := &fixture{t: t}
 		st := store.New(store.Options{
 			Self: member.Incarnation, MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-			Wrote: func(*store.Space, string) {}, Used: func(uint64) {}, Spend: func(int64) {},
-			Most: func() int64 { return 1 << 20 }, Told: func(*store.Space) bool { return false },
+			Wrote: func(*store.Namespace, string) {}, Used: func(uint64) {}, Spend: func(int64) {},
+			Most: func() int64 { return 1 << 20 }, Told: func(*store.Namespace) bool { return false },
 		})
 		f.Loader = New(member, st, f, 0, func([]byte) error { return nil })
 		many := func(ctx context.Context, keys []string) map[string]protocol.Loaded {
@@ -68,12 +68,12 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 			}
 			return loaded
 		}
-		f.face = &store.Face{
+		f.face = &store.Registration{
 			Load:     func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] },
-			LoadMany: many, MostKeys: 3, Timeout: timeout, Life: member.Life, Places: task.NewPlaces(maxLoads),
+			LoadMany: many, MostKeys: 3, Timeout: timeout, Life: member.Life, Places: task.NewSemaphore(maxLoads),
 			Forget: func(string) {},
 		}
-		require.NoError(t, st.Spaces.Claim("cache", func(sp *store.Space) *store.Face { f.sp = sp; return f.face }))
+		require.NoError(t, st.Spaces.Claim("cache", func(ns *store.Namespace) *store.Registration { f.sp = ns; return f.face }))
 		test(f)
 		time.Sleep(time.Hour)
 		synctest.Wait()

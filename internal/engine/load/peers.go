@@ -93,14 +93,14 @@ func (l *Loader) renewDelegationLocked(f *flight) {
 
 // Complete ends a delegated flight with the outcome that the peer has delivered.
 // It returns false if the flight has already ended.
-func (l *Loader) Complete(sp *store.Space, key string, id uint64, outcome protocol.Loaded) bool {
+func (l *Loader) Complete(ns *store.Namespace, key string, id uint64, outcome protocol.Loaded) bool {
 	l.mu.Lock()
 	f := l.byID[id]
 	l.mu.Unlock()
-	if f == nil || f.flightKey != (flightKey{cacheKey{sp, key}, false}) {
+	if f == nil || f.flightKey != (flightKey{cacheKey{ns, key}, false}) {
 		return false
 	}
-	l.finish(sp, []*flight{f}, []protocol.Loaded{outcome})
+	l.finish(ns, []*flight{f}, []protocol.Loaded{outcome})
 	return true
 }
 
@@ -110,8 +110,8 @@ func (l *Loader) Complete(sp *store.Space, key string, id uint64, outcome protoc
 //
 // If neither member has committed to the load yet, the one with the greater
 // incarnation loads. So two members never wait for each other.
-func (l *Loader) AwaitForPeer(ctx context.Context, sp *store.Space, key string, peer uint64, waiting func()) (Result, bool) {
-	f := l.find(ctx, flightKey{cacheKey{sp, key}, false})
+func (l *Loader) AwaitForPeer(ctx context.Context, ns *store.Namespace, key string, peer uint64, waiting func()) (Result, bool) {
+	f := l.find(ctx, flightKey{cacheKey{ns, key}, false})
 	if f == nil {
 		return Result{}, false
 	}

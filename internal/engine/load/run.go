@@ -23,7 +23,7 @@ import (
 
 // start runs claimed flights in the background. The loader's context has the
 // values of caller, but neither its deadline nor its cancellation.
-func (l *Loader) start(caller context.Context, face *store.Face, sp *store.Space, flights []*flight, batch bool) {
+func (l *Loader) start(caller context.Context, face *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
 	if len(flights) == 0 {
 		return
 	}
@@ -31,7 +31,7 @@ func (l *Loader) start(caller context.Context, face *store.Face, sp *store.Space
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), face.Timeout)
 		defer cancel()
 		defer context.AfterFunc(face.Life, cancel)()
-		l.run(ctx, face, sp, flights, batch && face.LoadMany != nil)
+		l.run(ctx, face, ns, flights, batch && face.LoadMany != nil)
 	})
 	if !started {
 		l.fail(face, flights, protocol.ErrClosed)
@@ -40,7 +40,7 @@ func (l *Loader) start(caller context.Context, face *store.Face, sp *store.Space
 
 // run loads the keys of flights with as few loader calls as possible, and ends
 // the flights.
-func (l *Loader) run(ctx context.Context, face *store.Face, sp *store.Space, flights []*flight, batch bool) {
+func (l *Loader) run(ctx context.Context, face *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
 	flights = l.prepare(ctx, flights)
 	if err := ctx.Err(); err != nil {
 		l.fail(face, flights, l.loadError(err))
@@ -66,7 +66,7 @@ func (l *Loader) run(ctx context.Context, face *store.Face, sp *store.Space, fli
 				l.fail(face, []*flight{f}, l.loadError(err))
 				return
 			}
-			l.call(ctx, face, sp, []*flight{f}, batch)
+			l.call(ctx, face, ns, []*flight{f}, batch)
 		})
 		return true
 	})
@@ -75,7 +75,7 @@ func (l *Loader) run(ctx context.Context, face *store.Face, sp *store.Space, fli
 		_, done := pacer.Next()
 		calls.Go(func() {
 			defer done()
-			l.call(ctx, face, sp, part, batch)
+			l.call(ctx, face, ns, part, batch)
 		})
 	}
 }
@@ -105,7 +105,7 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 	for _, f := range flights {
 		f.phase = committed
 		if f.mode == Owner {
-			f.order.W = version.Later(f.order.W, l.store.Base(f.space, f.key))
+			f.order.Write = version.Later(f.order.Write, l.store.Base(f.space, f.key))
 		}
 	}
 	return flights
@@ -158,12 +158,12 @@ func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, cont
 
 // call makes one call of the cache's Load, or of LoadMany if batch is set, and
 // ends the flights with its outcome.
-func (l *Loader) call(ctx context.Context, face *store.Face, sp *store.Space, flights []*flight, batch bool) {
+func (l *Loader) call(ctx context.Context, face *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
 	ctx, cancel := whileNeeded(ctx, flights...)
 	defer cancel()
-	slot, err := l.acquire(ctx, face, sp, flights)
+	slot, err := l.acquire(ctx, face, ns, flights)
 	if err != nil {
-		sp.Count.LoadErrors.Add(int64(len(flights)))
+		ns.Count.LoadErrors.Add(int64(len(flights)))
 		l.fail(face, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
 		return
 	}
@@ -180,17 +180,17 @@ func (l *Loader) call(ctx context.Context, face *store.Face, sp *store.Space, fl
 	for i, f := range flights {
 		keys[i] = f.key
 	}
-	sp.Count.Loads.Add(int64(len(keys)))
-	returned := l.calls.begin(sp, keys)
+	ns.Count.Loads.Add(int64(len(keys)))
+	returned := l.calls.begin(ns, keys)
 
 	// The loader gets a goroutine of its own, because it may panic, call
 	// runtime.Goexit or ignore its context.
-	name := task.Func{Name: "the loader", Cache: sp.Name}
+	name := task.Func{Name: "the loader", Cache: ns.Name}
 	outcome, ok := task.Await(ctx, task.Call(l.local.Hosts, name, func() []protocol.Loaded {
 		defer returned()
 		defer slot.Free()
-		return l.invoke(peer.UnderLoad(ctx, slot, sp.Keyspace, keys...), face, sp, keys, batch)
-	}, func(p *task.PanicError) { l.LogPanic(sp, keys[0], p) }), task.ReturnGrace)
+		return l.invoke(peer.UnderLoad(ctx, slot, ns.Keyspace, keys...), face, ns, keys, batch)
+	}, func(p *task.PanicError) { l.LogPanic(ns, keys[0], p) }), task.ReturnGrace)
 	switch {
 	case !ok:
 		outcome.V = failures(len(keys), ctx.Err())
@@ -203,30 +203,30 @@ func (l *Loader) call(ctx context.Context, face *store.Face, sp *store.Space, fl
 	for i := range outcome.V {
 		switch loaded := &outcome.V[i]; {
 		case loaded.Err != nil:
-			sp.Count.LoadErrors.Add(1)
+			ns.Count.LoadErrors.Add(1)
 			if ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
 				loaded.Err = fmt.Errorf("MaxLoads delayed the load: %w", loaded.Err)
 			}
 			loaded.Err = l.orClosed(face, l.loadError(loaded.Err))
 		case loaded.Absent:
-			sp.Count.LoadsAbsent.Add(1)
+			ns.Count.LoadsAbsent.Add(1)
 		default:
-			sp.Count.LoadsOK.Add(1)
+			ns.Count.LoadsOK.Add(1)
 		}
 	}
-	l.finish(sp, flights, outcome.V)
+	l.finish(ns, flights, outcome.V)
 }
 
 // acquire waits until MaxLoads allows another call. The slot is nil if there is
 // no limit.
-func (l *Loader) acquire(ctx context.Context, face *store.Face, sp *store.Space, flights []*flight) (*task.Place, error) {
-	slot := task.NewPlace(ctx, face.Places, l.slots)
+func (l *Loader) acquire(ctx context.Context, face *store.Registration, ns *store.Namespace, flights []*flight) (*task.Slot, error) {
+	slot := task.NewSlot(ctx, face.Places, l.slots)
 	if slot.Try() {
 		return slot, nil
 	}
-	sp.Count.LoadsQueued.Add(1)
-	sp.Count.LoadsWaiting.Add(1)
-	defer sp.Count.LoadsWaiting.Add(-1)
+	ns.Count.LoadsQueued.Add(1)
+	ns.Count.LoadsWaiting.Add(1)
+	defer ns.Count.LoadsWaiting.Add(-1)
 	l.mu.Lock()
 	for _, f := range flights {
 		close(f.queued)
@@ -250,14 +250,14 @@ func (l *Loader) advance(flights []*flight, to phase) []*flight {
 }
 
 // invoke calls the program's loader, with metrics, a trace span and profiler labels.
-func (l *Loader) invoke(ctx context.Context, face *store.Face, sp *store.Space, keys []string, batch bool) (outcomes []protocol.Loaded) {
+func (l *Loader) invoke(ctx context.Context, face *store.Registration, ns *store.Namespace, keys []string, batch bool) (outcomes []protocol.Loaded) {
 	if !face.Loads.Enter() {
 		return failures(len(keys), ErrNoLoader)
 	}
 	defer face.Loads.Leave()
 	count, began := int64(len(keys)), l.local.Clock.Elapsed()
-	sp.Count.Loading.Add(count)
-	ctx, endSpan := l.local.Trace(ctx, tracing.Span{Op: "load", Cache: sp.Name, Key: keys[0], Keys: len(keys)})
+	ns.Count.Loading.Add(count)
+	ctx, endSpan := l.local.Trace(ctx, tracing.Span{Op: "load", Cache: ns.Name, Key: keys[0], Keys: len(keys)})
 	defer func() {
 		var err error
 		if outcomes == nil {
@@ -267,14 +267,14 @@ func (l *Loader) invoke(ctx context.Context, face *store.Face, sp *store.Space, 
 			err = cmp.Or(err, outcomes[i].Err)
 		}
 		endSpan(err)
-		sp.Count.Loading.Add(-count)
-		times, took := sp.Times.Load(), l.local.Clock.Elapsed()-began
+		ns.Count.Loading.Add(-count)
+		times, took := ns.Times.Load(), l.local.Clock.Elapsed()-began
 		times.Add(&times.Loads, took, count)
 		if err == nil {
 			face.LoadTimes.Add(took)
 		}
 	}()
-	pprof.Do(ctx, pprof.Labels("cache", sp.Name, "op", "load"), func(ctx context.Context) {
+	pprof.Do(ctx, pprof.Labels("cache", ns.Name, "op", "load"), func(ctx context.Context) {
 		if !batch {
 			outcomes = []protocol.Loaded{face.Load(ctx, keys[0])}
 			return
@@ -291,7 +291,7 @@ func failures(count int, err error) []protocol.Loaded {
 	return slices.Repeat([]protocol.Loaded{{Err: err}}, count)
 }
 
-func (l *Loader) fail(face *store.Face, flights []*flight, err error) {
+func (l *Loader) fail(face *store.Registration, flights []*flight, err error) {
 	for _, f := range flights {
 		l.end(f, Result{Err: l.orClosed(face, err)})
 	}
@@ -299,7 +299,7 @@ func (l *Loader) fail(face *store.Face, flights []*flight, err error) {
 
 // orClosed returns err, unless the node or the cache has been closed, which is
 // then the likely cause of err.
-func (l *Loader) orClosed(face *store.Face, err error) error {
+func (l *Loader) orClosed(face *store.Registration, err error) error {
 	switch {
 	case l.local.Life.Err() != nil:
 		return protocol.ErrClosed
@@ -310,12 +310,12 @@ func (l *Loader) orClosed(face *store.Face, err error) error {
 }
 
 // LogPanic logs a panic during the load of a key.
-func (l *Loader) LogPanic(sp *store.Space, key string, p *task.PanicError) {
-	l.local.Log.Error("panic in a loader", "cache", sp.Name, "key", codec.ClipKey(key), p.Attrs())
+func (l *Loader) LogPanic(ns *store.Namespace, key string, p *task.PanicError) {
+	l.local.Log.Error("panic in a loader", "cache", ns.Name, "key", codec.ClipKey(key), p.Attrs())
 }
 
 // finish stores and replicates the loaded values, and ends their flights.
-func (l *Loader) finish(sp *store.Space, flights []*flight, outcomes []protocol.Loaded) {
+func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []protocol.Loaded) {
 	results := make([]Result, len(flights))
 	var fills []Fill
 	for i, f := range flights {
@@ -340,13 +340,13 @@ func (l *Loader) finish(sp *store.Space, flights []*flight, outcomes []protocol.
 
 		cacheable := loaded.Ttl > 0 || loaded.Ttl == 0 && !loaded.Absent
 		if f.mode == Owner && cacheable && l.storeFill(f, &r.Entry) {
-			fills = append(fills, Fill{f.key, l.store.Vectors.Number(ring.ShardOf(sp.Keyspace, f.key)), r.Entry})
+			fills = append(fills, Fill{f.key, l.store.Vectors.Number(ring.ShardOf(ns.Keyspace, f.key)), r.Entry})
 		} else {
 			r.Entry.Expires = max(now, 1) // so that no other member keeps it either
 		}
 	}
 	if len(fills) > 0 {
-		l.cluster.Replicate(sp, fills)
+		l.cluster.Replicate(ns, fills)
 	}
 	for i, f := range flights {
 		l.end(f, results[i])
@@ -366,12 +366,12 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 		if errors.Is(err, protocol.ErrTooLarge) {
 			f.space.Count.LoadsTooLarge.Add(1)
 		}
-		if stored || err != nil || !held.Floor || e.Order.V.Compare(held.Order.W) <= 0 {
+		if stored || err != nil || !held.Floor || e.Order.Load.Compare(held.Order.Write) <= 0 {
 			return stored
 		}
 		// The GC watermark has risen during the load, for a write of another key. A
 		// write of this key would have invalidated the flight.
-		e.Order.W = held.Order.W
+		e.Order.Write = held.Order.Write
 	}
 	return false
 }

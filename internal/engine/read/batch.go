@@ -23,7 +23,7 @@ import (
 // FindMany is like Find for several keys, with one request to each owner. The
 // results are in the order of keys. Keys that a batch request did not resolve are
 // retried individually.
-func (rd *Reader) FindMany(ctx context.Context, sp *store.Space, keys []string, load bool) []Result {
+func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []Result {
 	results := make([]Result, len(keys))
 	if rd.local.Life.Err() != nil {
 		for i := range results {
@@ -41,21 +41,21 @@ func (rd *Reader) FindMany(ctx context.Context, sp *store.Space, keys []string, 
 	var own, primaries, replicas, single []int
 	var picked []uint16 // of each of replicas
 	for i, key := range keys {
-		shard := ring.ShardOf(sp.Keyspace, key)
-		place := v.Place(rd.local.Incarnation, shard)
+		shard := ring.ShardOf(ns.Keyspace, key)
+		place := v.ReplicaIndex(rd.local.Incarnation, shard)
 		if place >= 0 && !rd.shards.Filled(shard) {
 			single = append(single, i) // it has to be compared with the other owners
 			continue
 		}
 		if place >= 0 {
-			if e, ok := rd.store.Lookup(sp, key); ok {
-				sp.Count.Hits.Add(1)
+			if e, ok := rd.store.Lookup(ns, key); ok {
+				ns.Count.Hits.Add(1)
 				results[i] = ownResult(e)
 				continue
 			}
 		}
 		switch owners := v.Current.Owners(shard); {
-		case chain.Has(sp.Keyspace, key):
+		case chain.Has(ns.Keyspace, key):
 			single = append(single, i)
 		case v.MetLately(shard, rd.local.Pauses.Glance()):
 			single = append(single, i) // more than the owners have to be asked
@@ -64,7 +64,7 @@ func (rd *Reader) FindMany(ctx context.Context, sp *store.Space, keys []string, 
 		case len(owners) == 0:
 			single = append(single, i)
 		default:
-			if place < 0 && len(owners) > 1 && sp.ReadsReplicas() {
+			if place < 0 && len(owners) > 1 && ns.ReadsReplicas() {
 				if o := owners[rd.peers.Pick(v, owners)]; o != owners[0] {
 					replicas, picked = append(replicas, i), append(picked, o)
 					continue
@@ -76,24 +76,24 @@ func (rd *Reader) FindMany(ctx context.Context, sp *store.Space, keys []string, 
 	// No load waits for others: all of them together have LoadTimeout.
 	var wait sync.WaitGroup
 	if len(own) > 0 {
-		wait.Go(func() { rd.findOwn(ctx, sp, keys, own, load, results) })
+		wait.Go(func() { rd.findOwn(ctx, ns, keys, own, load, results) })
 	}
 	if len(single) > 0 {
-		wait.Go(func() { rd.findEach(ctx, sp, keys, single, load, results) })
+		wait.Go(func() { rd.findEach(ctx, ns, keys, single, load, results) })
 	}
-	first := func(i int) uint16 { return v.Current.Owners(ring.ShardOf(sp.Keyspace, keys[i]))[0] }
-	each := func(rest []int) { rd.findEach(ctx, sp, keys, rest, load, results) }
+	first := func(i int) uint16 { return v.Current.Owners(ring.ShardOf(ns.Keyspace, keys[i]))[0] }
+	each := func(rest []int) { rd.findEach(ctx, ns, keys, rest, load, results) }
 	if len(replicas) > 0 { // what a replica has not, the primary may have loaded just now
 		wait.Go(func() {
 			owners := make(map[int]uint16, len(replicas))
 			for k, i := range replicas {
 				owners[i] = picked[k]
 			}
-			rd.askGroups(ctx, sp, v, keys, replicas, load, results, func(i int) uint16 { return owners[i] },
-				func(rest []int) { rd.askGroups(ctx, sp, v, keys, rest, load, results, first, each) })
+			rd.askGroups(ctx, ns, v, keys, replicas, load, results, func(i int) uint16 { return owners[i] },
+				func(rest []int) { rd.askGroups(ctx, ns, v, keys, rest, load, results, first, each) })
 		})
 	}
-	rd.askGroups(ctx, sp, v, keys, primaries, load, results, first, each)
+	rd.askGroups(ctx, ns, v, keys, primaries, load, results, first, each)
 	wait.Wait()
 	return results
 }
@@ -102,7 +102,7 @@ func (rd *Reader) FindMany(ctx context.Context, sp *store.Space, keys []string, 
 // for one, by its number in the table. Each owner gets one request, or several if
 // they are too large for one. The places of keys that their owner did not settle go
 // to others, a few at a time and concurrently.
-func (rd *Reader) askGroups(ctx context.Context, sp *store.Space, v *cluster.View, keys []string, places []int, load bool, results []Result, whom func(place int) uint16, others func(places []int)) {
+func (rd *Reader) askGroups(ctx context.Context, ns *store.Namespace, v *cluster.View, keys []string, places []int, load bool, results []Result, whom func(place int) uint16, others func(places []int)) {
 	groups := cluster.Groups[ownerNumber, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
 	for _, i := range places {
 		groups.Add(ownerNumber(whom(i)), i, len(keys[i])+5)
@@ -123,7 +123,7 @@ func (rd *Reader) askGroups(ctx context.Context, sp *store.Space, v *cluster.Vie
 			continue
 		}
 		begin(func() {
-			if left := rd.askMany(ctx, sp, owner.Member, keys, g.Items, g.Size, load, results); len(left) > 0 {
+			if left := rd.askMany(ctx, ns, owner.Member, keys, g.Items, g.Size, load, results); len(left) > 0 {
 				others(left)
 			}
 		})
@@ -144,14 +144,14 @@ type ownerNumber uint16
 func (n ownerNumber) Same(o ownerNumber) bool { return n == o }
 
 // findEach asks for keys one by one, many at a time.
-func (rd *Reader) findEach(ctx context.Context, sp *store.Space, keys []string, places []int, mayLoad bool, results []Result) {
+func (rd *Reader) findEach(ctx context.Context, ns *store.Namespace, keys []string, places []int, mayLoad bool, results []Result) {
 	within := time.Duration(0)
 	if mayLoad {
 		spent := time.Duration(0)
 		for _, i := range places {
 			spent = max(spent, results[i].Spent)
 		}
-		within = max(sp.LoadLimit()-spent, 0) / 2
+		within = max(ns.LoadLimit()-spent, 0) / 2
 	}
 	var wait sync.WaitGroup
 	pacer := load.NewPacer(len(places), load.Concurrency, within)
@@ -162,24 +162,24 @@ func (rd *Reader) findEach(ctx context.Context, sp *store.Space, keys []string, 
 		}
 		wait.Go(func() {
 			defer done()
-			results[i] = rd.Find(ctx, sp, keys[i], mayLoad, results[i].Spent+after)
+			results[i] = rd.Find(ctx, ns, keys[i], mayLoad, results[i].Spent+after)
 		})
 	}
 	wait.Wait()
 }
 
 // findOwn answers for keys of which this node is the first owner and holds nothing.
-func (rd *Reader) findOwn(ctx context.Context, sp *store.Space, keys []string, places []int, mayLoad bool, results []Result) {
-	face := sp.Loader()
+func (rd *Reader) findOwn(ctx context.Context, ns *store.Namespace, keys []string, places []int, mayLoad bool, results []Result) {
+	face := ns.Loader()
 	if !mayLoad || face == nil || face.LoadMany == nil {
-		rd.findEach(ctx, sp, keys, places, mayLoad, results)
+		rd.findEach(ctx, ns, keys, places, mayLoad, results)
 		return
 	}
 	missing := make([]string, len(places))
 	for k, i := range places {
 		missing[k] = keys[i]
 	}
-	for k, r := range rd.loader.Load(ctx, sp, missing, load.Request{Batch: true}) {
+	for k, r := range rd.loader.Load(ctx, ns, missing, load.Request{Batch: true}) {
 		results[places[k]] = resultOfLoad(r)
 	}
 }
@@ -187,9 +187,9 @@ func (rd *Reader) findOwn(ctx context.Context, sp *store.Space, keys []string, p
 // askMany asks one owner for keys. rest are the places of those that have to
 // be asked for one by one: the owner did not answer, does not own them, or
 // cannot load them.
-func (rd *Reader) askMany(ctx context.Context, sp *store.Space, owner ring.Member, keys []string, places []int, size int, load bool, results []Result) (rest []int) {
+func (rd *Reader) askMany(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, places []int, size int, load bool, results []Result) (rest []int) {
 	for len(places) > 0 {
-		left, later := rd.askManyOnce(ctx, sp, owner, keys, places, size, load, results)
+		left, later := rd.askManyOnce(ctx, ns, owner, keys, places, size, load, results)
 		rest = append(rest, left...)
 		if len(later) == len(places) { // which does not get on like that
 			return append(rest, later...)
@@ -201,22 +201,22 @@ func (rd *Reader) askMany(ctx context.Context, sp *store.Space, owner ring.Membe
 
 // askManyOnce is askMany with one request. later are the places of keys for which
 // there was no room in the reply.
-func (rd *Reader) askManyOnce(ctx context.Context, sp *store.Space, owner ring.Member, keys []string, places []int, size int, load bool, results []Result) (rest, later []int) {
-	b := protocol.AppendGetMany(make([]byte, 0, size+len(sp.Name)+16), load, sp.Name, len(places), func(yield func(string) bool) {
+func (rd *Reader) askManyOnce(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, places []int, size int, load bool, results []Result) (rest, later []int) {
+	b := protocol.AppendGetMany(make([]byte, 0, size+len(ns.Name)+16), load, ns.Name, len(places), func(yield func(string) bool) {
 		for _, i := range places {
 			yield(keys[i])
 		}
 	})
-	sp.Count.PeerLoads.Add(int64(len(places)))
+	ns.Count.PeerLoads.Add(int64(len(places)))
 	// The owner says at once if it has to load; only silence ends the wait.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(rd.lifeOf(sp, load), cancel)()
+	defer context.AfterFunc(rd.lifeOf(ns, load), cancel)()
 	quiet := rd.peers.Watch(owner, func(*peer.Watch) { cancel() })
 	defer quiet.Stop()
-	clock := loadClock{limit: sp.LoadLimit()}
+	clock := loadClock{limit: ns.LoadLimit()}
 	defer clock.stop()
-	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: sp.Name, Peer: owner.Name, Key: keys[places[0]], Keys: len(places)})
+	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: owner.Name, Key: keys[places[0]], Keys: len(places)})
 	reply, err := rd.peers.Call(ctx, owner, mux.Request{Op: protocol.OpGetMany, Body: b}, func(progress mux.Reply) {
 		quiet.Stop()
 		if load && progress.Code == protocol.ProgressLoading {
@@ -226,7 +226,7 @@ func (rd *Reader) askManyOnce(ctx context.Context, sp *store.Space, owner ring.M
 	end(err)
 	quiet.Stop()
 	if err != nil || reply.Code != protocol.ReplyOK {
-		sp.Count.PeerErrors.Add(int64(len(places)))
+		ns.Count.PeerErrors.Add(int64(len(places)))
 		clock.breaks(0)
 		for _, i := range places {
 			results[i].Spent += clock.spent
@@ -234,7 +234,7 @@ func (rd *Reader) askManyOnce(ctx context.Context, sp *store.Space, owner ring.M
 		return places, nil
 	}
 	r := wire.NewReader(reply.Body)
-	t := protocol.NewTimer(&rd.local.Skew, owner.Incarnation)
+	t := protocol.NewEntryCodec(&rd.local.Skew, owner.Incarnation)
 	for _, i := range places {
 		switch code := r.Byte(); code {
 		case protocol.ReplyAbsent:
@@ -281,11 +281,11 @@ func (rd *Reader) ServeGetMany(ctx context.Context, req mux.Request, progress fu
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
 	q := inquiry{keys: keys}
-	sp, err := rd.store.SpaceAsked(cache)
+	ns, err := rd.store.SpaceAsked(cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	sp.Count.ServerRequests.Add(1)
+	ns.Count.ServerRequests.Add(1)
 	room := replyRoom{req: &req, most: mux.SmallReply - len(q.keys), free: mux.SmallReply, wait: func(size int) error { return peer.MakeRoom(ctx, &req, size, progress) }}
 	if room.most < 0 { // at least for what is said of keys that have to be asked for again
 		if err := room.wait(mux.SmallReply + len(q.keys)); err != nil {
@@ -293,7 +293,7 @@ func (rd *Reader) ServeGetMany(ctx context.Context, req mux.Request, progress fu
 		}
 		room.most, room.free, room.has = mux.SmallReply, 0, true
 	}
-	if err := rd.look(sp, &q, !load || sp.CanLoad(), &room); err != nil {
+	if err := rd.look(ns, &q, !load || ns.CanLoad(), &room); err != nil {
 		return peer.ErrorReply(err)
 	}
 	if len(q.gaps) > 0 {
@@ -307,7 +307,7 @@ func (rd *Reader) ServeGetMany(ctx context.Context, req mux.Request, progress fu
 	results := make([]Result, len(q.keys))
 	size, first, bound := len(q.body), 0, protocol.MaxBatchBytes
 	if len(q.gaps) > 0 {
-		rd.findOwn(ctx, sp, q.keys, q.gaps, load, results)
+		rd.findOwn(ctx, ns, q.keys, q.gaps, load, results)
 		first = results[q.gaps[0]].size()
 		for _, i := range q.gaps {
 			size += results[i].size()
@@ -367,12 +367,12 @@ func (r *replyRoom) took(more int) { r.most, r.free, r.has = r.most+more, 0, tru
 
 // look answers for the keys of an inquiry that this node holds, as far as there is
 // room.
-func (rd *Reader) look(sp *store.Space, q *inquiry, able bool, room *replyRoom) error {
+func (rd *Reader) look(ns *store.Namespace, q *inquiry, able bool, room *replyRoom) error {
 	q.ends, q.kind = make([]int, len(q.keys)), make([]uint8, len(q.keys))
-	v, t := rd.local.View.Load(), protocol.NewTimer(&rd.local.Skew, 0)
+	v, t := rd.local.View.Load(), protocol.NewEntryCodec(&rd.local.Skew, 0)
 	for i, name := range q.keys {
-		key := sp.Key(name)
-		place := v.Place(rd.local.Incarnation, int(key.Shard))
+		key := ns.Key(name)
+		place := v.ReplicaIndex(rd.local.Incarnation, int(key.Shard))
 		good := place >= 0 && rd.shards.Filled(int(key.Shard))
 		before, large, full := len(q.body), false, false
 		for asked := false; good; asked = true {
@@ -395,7 +395,7 @@ func (rd *Reader) look(sp *store.Space, q *inquiry, able bool, room *replyRoom) 
 			}
 		}
 		if large && !full {
-			if e, ok := rd.store.LookupShared(sp, name); ok {
+			if e, ok := rd.store.LookupShared(ns, name); ok {
 				q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), &e)
 			}
 		}
@@ -442,7 +442,7 @@ func (q *inquiry) whole() bool {
 // bytes and what says that there is no room for more.
 func (rd *Reader) fillIn(q *inquiry, results []Result, most int) []byte {
 	var body []byte
-	t := protocol.NewTimer(&rd.local.Skew, 0)
+	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	from := 0
 	limit := rd.maxBody() - len(q.keys) - entrySlack // each key has a byte at least
 	for i := range q.keys {

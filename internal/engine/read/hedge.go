@@ -29,7 +29,7 @@ type answer struct {
 // and Barroso, "The Tail at Scale", 2013). It belongs to one goroutine.
 type hedgedRead struct {
 	rd       *Reader
-	sp       *store.Space
+	sp       *store.Namespace
 	key      string
 	mode     uint8
 	asked    bool          // this node asks those before a member by itself
@@ -98,8 +98,8 @@ func (rd *Reader) askThese(ctx context.Context, s *search, asked bool, members [
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(rd.lifeOf(s.sp, s.load && !asked), cancel)()
-	sp, key := s.sp, s.key
-	q := &hedgedRead{rd: rd, sp: sp, key: key, mode: s.mode(), asked: asked,
+	ns, key := s.sp, s.key
+	q := &hedgedRead{rd: rd, sp: ns, key: key, mode: s.mode(), asked: asked,
 		answers: make(chan answer, 4*protocol.MaxCopies), told: make(chan interim, 4), silent: make(chan *peer.Watch, 4*protocol.MaxCopies), sent: time.Now()}
 	defer func() {
 		q.leave(ctx)
@@ -108,7 +108,7 @@ func (rd *Reader) askThese(ctx context.Context, s *search, asked bool, members [
 		}
 	}()
 	if s.load {
-		q.loads.limit, q.loads.spent = sp.LoadLimit(), s.spent
+		q.loads.limit, q.loads.spent = ns.LoadLimit(), s.spent
 		defer q.loads.stop()
 	}
 	q.add(members)

@@ -35,7 +35,7 @@ type Hits struct {
 
 // HitOptions describe a cache.
 type HitOptions struct {
-	Space  *store.Space
+	Space  *store.Namespace
 	Index  *near.Index
 	Codec  uint16                      // its id
 	Life   context.Context             // ends with the cache

@@ -32,8 +32,8 @@ func resultOfLoad(r load.Result) Result {
 }
 
 // loadHere loads a key as its owner. d is the requesting peer if it can load.
-func (rd *Reader) loadHere(ctx context.Context, sp *store.Space, key string, d *load.Delegate) Result {
-	return resultOfLoad(rd.loader.Load(ctx, sp, []string{key}, load.Request{Delegate: d})[0])
+func (rd *Reader) loadHere(ctx context.Context, ns *store.Namespace, key string, d *load.Delegate) Result {
+	return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Delegate: d})[0])
 }
 
 // loadAlone loads a key for this process only, because no owner is reachable.
@@ -43,19 +43,19 @@ func (rd *Reader) loadAlone(ctx context.Context, s *search) Result {
 
 // LoadAgain loads a key in this process without storing it, in place of a value
 // that is unusable. spent is how long the call has already waited for loads.
-func (rd *Reader) LoadAgain(ctx context.Context, sp *store.Space, key string, spent time.Duration) Result {
+func (rd *Reader) LoadAgain(ctx context.Context, ns *store.Namespace, key string, spent time.Duration) Result {
 	defer peer.ChainOf(ctx).Waits()()
 	// It may wait for an earlier load and then for its own. A non-zero spent
 	// applies one LoadTimeout to both.
-	return rd.loadLocally(ctx, sp, key, max(spent, 1), load.Fresh)
+	return rd.loadLocally(ctx, ns, key, max(spent, 1), load.Fresh)
 }
 
-func (rd *Reader) loadLocally(ctx context.Context, sp *store.Space, key string, spent time.Duration, mode load.Mode) Result {
-	return rd.within(ctx, sp, spent, func(ctx context.Context) Result {
-		if peer.ChainOf(ctx).Has(sp.Keyspace, key) {
+func (rd *Reader) loadLocally(ctx context.Context, ns *store.Namespace, key string, spent time.Duration, mode load.Mode) Result {
+	return rd.within(ctx, ns, spent, func(ctx context.Context) Result {
+		if peer.ChainOf(ctx).Has(ns.Keyspace, key) {
 			return Result{Err: protocol.ErrLoadCycle}
 		}
-		return resultOfLoad(rd.loader.Load(ctx, sp, []string{key}, load.Request{Mode: mode})[0])
+		return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Mode: mode})[0])
 	})
 }
 
@@ -75,8 +75,8 @@ type delegation struct {
 // load is already running. request is the context of the Get that the primary has
 // answered with the delegation; the load outlives it once the loader is called.
 // The returned function cancels the load.
-func (rd *Reader) loadDelegated(request context.Context, sp *store.Space, key string, flight uint64, owner ring.Member) context.CancelFunc {
-	ds, k := &rd.delegations, flightKey{sp, key}
+func (rd *Reader) loadDelegated(request context.Context, ns *store.Namespace, key string, flight uint64, owner ring.Member) context.CancelFunc {
+	ds, k := &rd.delegations, flightKey{ns, key}
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
 	if old := ds.byKey[k]; old != nil && old.owner == owner.Incarnation {
@@ -97,14 +97,14 @@ func (rd *Reader) loadDelegated(request context.Context, sp *store.Space, key st
 		keepalive := time.AfterFunc(load.KeepaliveInterval, func() {
 			rd.local.Go(func(context.Context) {
 				defer cancel()
-				rd.keepDelegationAlive(ctx, owner, &protocol.Lent{Cache: sp.Name, Key: key, Flight: flight, Running: true})
+				rd.keepDelegationAlive(ctx, owner, &protocol.Lent{Cache: ns.Name, Key: key, Flight: flight, Running: true})
 			})
 		})
 		defer keepalive.Stop()
-		outcome := rd.loader.Begin(ctx, sp, key)[0].Wait(ctx, request, time.Now())
+		outcome := rd.loader.Begin(ctx, ns, key)[0].Wait(ctx, request, time.Now())
 		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad)
 		if !dropped && ctx.Err() == nil {
-			rd.deliver(ctx, owner, &protocol.Lent{Cache: sp.Name, Key: key, Flight: flight, Loaded: outcome})
+			rd.deliver(ctx, owner, &protocol.Lent{Cache: ns.Name, Key: key, Flight: flight, Loaded: outcome})
 		}
 		ds.mu.Lock()
 		defer ds.mu.Unlock()
@@ -154,12 +154,12 @@ func (rd *Reader) ServeLent(req mux.Request) mux.Reply {
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	sp, err := rd.store.Space(m.Cache)
+	ns, err := rd.store.Space(m.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
 	m.Loaded.Value = bytes.Clone(m.Loaded.Value) // the waiters read it after the request has ended
-	if m.Running && !rd.loader.KeepAlive(m.Flight) || !m.Running && !rd.loader.Complete(sp, m.Key, m.Flight, m.Loaded) {
+	if m.Running && !rd.loader.KeepAlive(m.Flight) || !m.Running && !rd.loader.Complete(ns, m.Key, m.Flight, m.Loaded) {
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
 	return mux.Reply{}

@@ -89,8 +89,8 @@ func (c *loadClock) stop() {
 
 // within runs the part of a call that loads in this process, where it has waited
 // for loads before.
-func (rd *Reader) within(ctx context.Context, sp *store.Space, spent time.Duration, load func(ctx context.Context) Result) Result {
-	limit := sp.LoadLimit()
+func (rd *Reader) within(ctx context.Context, ns *store.Namespace, spent time.Duration, load func(ctx context.Context) Result) Result {
+	limit := ns.LoadLimit()
 	if spent == 0 || limit == 0 {
 		return load(ctx)
 	}

@@ -22,7 +22,7 @@ func (rd *Reader) latest(ctx context.Context, s search, v *cluster.View, r Resul
 	if found.Entry.Order.Compare(r.Entry.Order) <= 0 {
 		found = r
 	}
-	switch gone := floor.Compare(found.Entry.Order.W) > 0 || found.Entry.IsTombstone(); {
+	switch gone := floor.Compare(found.Entry.Order.Write) > 0 || found.Entry.IsTombstone(); {
 	case !gone:
 		return found
 	case !r.Found:

@@ -30,7 +30,7 @@ func (rd *Reader) askOwners(ctx context.Context, s search) Result {
 		return Result{Err: errBecameOwner}
 	}
 	places := v.Current.Owners(s.shard)
-	if len(places) > 1 && s.sp.ReadsReplicas() && v.Place(rd.local.Incarnation, s.shard) < 0 {
+	if len(places) > 1 && s.sp.ReadsReplicas() && v.ReplicaIndex(rd.local.Incarnation, s.shard) < 0 {
 		if place := rd.peers.Pick(v, places); place > 0 {
 			first := rd.ask(ctx, &s, v, places[place], protocol.GetStored)
 			if r, final := first.result(); final && (r.Found || r.Err != nil) {
@@ -66,7 +66,7 @@ func (rd *Reader) askHeirs(ctx context.Context, s *search, v *cluster.View) Resu
 		return Result{Err: errNoOwner}
 	}
 	r, floor, all := rd.lookAt(ctx, s, heirs)
-	if !all || !r.Found || floor.Compare(r.Entry.Order.W) > 0 {
+	if !all || !r.Found || floor.Compare(r.Entry.Order.Write) > 0 {
 		return Result{Err: errNoOwner}
 	}
 	return r
@@ -86,7 +86,7 @@ func (rd *Reader) lookAt(ctx context.Context, s *search, members []ring.Member) 
 				held[i], errs[i] = rd.peers.CallGet(ctx, m, s.sp, s.key, protocol.GetLookup, false, told)
 			})
 		} else if held[i].Entry, held[i].Held = rd.store.Peek(s.sp, s.key); !held[i].Held {
-			held[i].Floor = rd.store.Standing(s.sp, s.key).Order.W
+			held[i].Floor = rd.store.Standing(s.sp, s.key).Order.Write
 		}
 	}
 	wait.Wait()
@@ -131,7 +131,7 @@ func (rd *Reader) knowsAbsent(s *search) bool {
 		return false
 	}
 	e, held := rd.store.Peek(s.sp, s.key)
-	return held && e.IsTombstone() || !held && rd.store.Standing(s.sp, s.key).Order.W.IsZero()
+	return held && e.IsTombstone() || !held && rd.store.Standing(s.sp, s.key).Order.Write.IsZero()
 }
 
 // A firstAttempt is a request to one owner, made on the caller's goroutine. Most

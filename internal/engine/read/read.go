@@ -58,14 +58,14 @@ type Result struct {
 
 // A flightKey identifies a key of a cache.
 type flightKey struct {
-	space *store.Space // a pointer, so that the space keeps its identity
+	space *store.Namespace // a pointer, so that the space keeps its identity
 	key   string
 }
 
 // lifeOf returns the context that a request of this process ends with: that of the cache, if it
 // may be lent a load.
-func (rd *Reader) lifeOf(sp *store.Space, load bool) context.Context {
-	if f := sp.Face.Load(); load && f != nil {
+func (rd *Reader) lifeOf(ns *store.Namespace, load bool) context.Context {
+	if f := ns.Registration.Load(); load && f != nil {
 		return f.Life
 	}
 	return rd.local.Life
@@ -78,15 +78,15 @@ func (rd *Reader) lifeOf(sp *store.Space, load bool) context.Context {
 // Find tries the local store, then the owners, then the pending owners. If none of
 // them is reachable, it loads the key for this process only. Without a loader it
 // retries until the failure detector has replaced the dead owners.
-func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bool, spent time.Duration) Result {
+func (rd *Reader) Find(ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration) Result {
 	if load {
 		chain := peer.ChainOf(ctx)
-		if chain.Has(sp.Keyspace, key) {
-			return rd.findUnderLoad(ctx, sp, key)
+		if chain.Has(ns.Keyspace, key) {
+			return rd.findUnderLoad(ctx, ns, key)
 		}
 		defer chain.Waits()()
 	}
-	s := search{sp: sp, key: key, shard: ring.ShardOf(sp.Keyspace, key), load: load, spent: spent}
+	s := search{sp: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key), load: load, spent: spent}
 	for began := rd.local.Pauses.Glance(); ; {
 		if r, done := rd.findLocal(ctx, &s); done {
 			return r
@@ -104,7 +104,7 @@ func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bo
 		switch {
 		case r.Err != nil && rd.local.Life.Err() != nil:
 			return Result{Err: protocol.ErrClosed}
-		case load && !r.Found && !sp.CanLoad():
+		case load && !r.Found && !ns.CanLoad():
 			return Result{Err: errDropped} // the owner was told that no loader is here
 		case r.Err == errBecameOwner:
 			continue
@@ -120,7 +120,7 @@ func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bo
 			// A pause closes all connections, including the one of this request.
 			rd.shards.Reunited(ctx)
 			continue
-		case load && sp.CanLoad():
+		case load && ns.CanLoad():
 			return rd.loadAlone(ctx, new(s))
 		case rd.local.Clock.Elapsed()-began > rd.local.Times.Owners || len(v.Target.Members) == 0:
 			r.Err = rd.unreached(v.Owners(s.shard))
@@ -131,15 +131,15 @@ func (rd *Reader) Find(ctx context.Context, sp *store.Space, key string, load bo
 }
 
 // Took counts the result of a read and records its latency.
-func (rd *Reader) Took(sp *store.Space, d time.Duration, r *Result) {
-	sp.Count.Gets.Add(1)
-	sp.Times.Load().Took(r.outcome(), d, 1)
+func (rd *Reader) Took(ns *store.Namespace, d time.Duration, r *Result) {
+	ns.Count.Gets.Add(1)
+	ns.Times.Load().Took(r.outcome(), d, 1)
 }
 
 // findUnderLoad is Find for a loader that reads a key which it is loading, directly
 // or through other loaders. Loading the key again would deadlock.
-func (rd *Reader) findUnderLoad(ctx context.Context, sp *store.Space, key string) Result {
-	r := rd.Find(ctx, sp, key, false, 0)
+func (rd *Reader) findUnderLoad(ctx context.Context, ns *store.Namespace, key string) Result {
+	r := rd.Find(ctx, ns, key, false, 0)
 	if r.Err == nil && r.absent() {
 		r.Err = protocol.ErrLoadCycle
 	}
@@ -153,17 +153,17 @@ var errBecameOwner = errors.New("peercache: this node became an owner of the key
 // findLocal completes a read if this node holds the key or is its primary.
 // Otherwise it records the view that it used in s.looked.
 func (rd *Reader) findLocal(ctx context.Context, s *search) (r Result, done bool) {
-	sp, key, load := s.sp, s.key, s.load
+	ns, key, load := s.sp, s.key, s.load
 	switch {
 	case rd.local.Life.Err() != nil:
 		return Result{Err: protocol.ErrClosed}, true
-	case load && !sp.CanLoad():
+	case load && !ns.CanLoad():
 		return Result{Err: errDropped}, true
 	}
 	v := rd.local.View.Load()
-	if v.Place(rd.local.Incarnation, s.shard) >= 0 {
+	if v.ReplicaIndex(rd.local.Incarnation, s.shard) >= 0 {
 		var settled bool
-		settled, v = rd.settle(ctx, sp, key, v)
+		settled, v = rd.settle(ctx, ns, key, v)
 		switch {
 		case rd.local.Life.Err() != nil:
 			return Result{Err: protocol.ErrClosed}, true
@@ -171,15 +171,15 @@ func (rd *Reader) findLocal(ctx context.Context, s *search) (r Result, done bool
 			return Result{Err: ctx.Err()}, true
 		}
 	}
-	place := v.Place(rd.local.Incarnation, s.shard)
+	place := v.ReplicaIndex(rd.local.Incarnation, s.shard)
 	if place >= 0 {
-		if e, ok := rd.store.Lookup(sp, key); ok {
-			sp.Count.Hits.Add(1)
+		if e, ok := rd.store.Lookup(ns, key); ok {
+			ns.Count.Hits.Add(1)
 			return ownResult(e), true
 		}
 	}
 	if place == 0 {
-		return rd.within(ctx, sp, s.spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, sp, key, load) }), true
+		return rd.within(ctx, ns, s.spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, ns, key, load) }), true
 	}
 	s.looked = v
 	return Result{}, false
@@ -188,12 +188,12 @@ func (rd *Reader) findLocal(ctx context.Context, s *search) (r Result, done bool
 // settle is [repair.Shards.Settle] for a key that this node owns in a view, and in the
 // views that come up meanwhile. It returns the last one: by that others may own
 // the key.
-func (rd *Reader) settle(ctx context.Context, sp *store.Space, key string, v *cluster.View) (settled bool, now *cluster.View) {
-	shard := ring.ShardOf(sp.Keyspace, key)
+func (rd *Reader) settle(ctx context.Context, ns *store.Namespace, key string, v *cluster.View) (settled bool, now *cluster.View) {
+	shard := ring.ShardOf(ns.Keyspace, key)
 	for {
-		settled = rd.shards.Settle(ctx, sp, key, shard)
+		settled = rd.shards.Settle(ctx, ns, key, shard)
 		now = rd.local.View.Load()
-		if now == v || now.Place(rd.local.Incarnation, shard) < 0 || ctx.Err() != nil {
+		if now == v || now.ReplicaIndex(rd.local.Incarnation, shard) < 0 || ctx.Err() != nil {
 			return settled, now
 		}
 		v = now
@@ -243,11 +243,11 @@ func ownResult(e protocol.Entry) Result {
 }
 
 // findAsPrimary answers for a key of which this node is the first owner and holds nothing.
-func (rd *Reader) findAsPrimary(ctx context.Context, sp *store.Space, key string, load bool) Result {
+func (rd *Reader) findAsPrimary(ctx context.Context, ns *store.Namespace, key string, load bool) Result {
 	if load {
-		return rd.loadHere(ctx, sp, key, nil)
+		return rd.loadHere(ctx, ns, key, nil)
 	}
-	if e, ok := rd.shards.AskCoOwners(ctx, sp, key); ok {
+	if e, ok := rd.shards.AskCoOwners(ctx, ns, key); ok {
 		return resultOf(e)
 	}
 	return Result{}
@@ -255,7 +255,7 @@ func (rd *Reader) findAsPrimary(ctx context.Context, sp *store.Space, key string
 
 // A search is for a key that this node does not hold as an owner.
 type search struct {
-	sp     *store.Space
+	sp     *store.Namespace
 	key    string
 	shard  int
 	load   bool          // the primary loads what no member holds
@@ -322,14 +322,14 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	if err != nil || g.AsksHere() {
 		return mux.Reply{}, false
 	}
-	sp := rd.store.Known(cache)
-	if sp == nil || rd.store.IsLinear(sp) {
+	ns := rd.store.Known(cache)
+	if ns == nil || rd.store.IsLinear(ns) {
 		return mux.Reply{}, false
 	}
-	key := sp.Key(string(name))
+	key := ns.Key(string(name))
 	shard := int(key.Shard)
 	v := rd.local.View.Load()
-	if v.Place(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard) {
+	if v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard) {
 		return mux.Reply{}, false // what is held here may be outdated
 	}
 	scratch := slices.Grow(req.Scratch, headRoom)
@@ -342,10 +342,10 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	case size > fastValue || !held && g.Mode == protocol.GetLoad:
 		return mux.Reply{}, false
 	case !held:
-		sp.Count.ServerRequests.Add(1)
+		ns.Count.ServerRequests.Add(1)
 		return mux.Reply{Code: protocol.ReplyAbsent}, true
 	}
-	sp.Count.ServerRequests.Add(1)
+	ns.Count.ServerRequests.Add(1)
 	rd.store.Used(key.Hash)
 	return rd.entryReplyIn(head, &e), true
 }
@@ -356,32 +356,32 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	sp, err := rd.store.SpaceAsked(g.Cache)
+	ns, err := rd.store.SpaceAsked(g.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	sp.Count.ServerRequests.Add(1)
+	ns.Count.ServerRequests.Add(1)
 	if g.Mode == protocol.GetBeforeLoad {
 		waiting := func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }
-		if r, ok := rd.loader.AwaitForPeer(ctx, sp, g.Key, from, waiting); ok {
+		if r, ok := rd.loader.AwaitForPeer(ctx, ns, g.Key, from, waiting); ok {
 			return rd.resultReply(resultOfLoad(r))
 		}
 	}
 	if g.AsksHere() {
-		if !rd.shards.HasFor(from, ring.ShardOf(sp.Keyspace, g.Key)) {
+		if !rd.shards.HasFor(from, ring.ShardOf(ns.Keyspace, g.Key)) {
 			return mux.Reply{Code: protocol.ReplyAbsent}
 		}
-		if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(sp, g.Key)+entrySlack, progress); err != nil {
+		if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(ns, g.Key)+entrySlack, progress); err != nil {
 			return peer.ErrorReply(err)
 		}
-		if e, ok := rd.store.Peek(sp, g.Key); ok {
+		if e, ok := rd.store.Peek(ns, g.Key); ok {
 			return rd.entryReply(&e)
 		}
-		return rd.nothingReply(sp, g.Key)
+		return rd.nothingReply(ns, g.Key)
 	}
 	v := rd.local.View.Load()
-	shard := ring.ShardOf(sp.Keyspace, g.Key)
-	place := v.Place(rd.local.Incarnation, shard)
+	shard := ring.ShardOf(ns.Keyspace, g.Key)
+	place := v.ReplicaIndex(rd.local.Incarnation, shard)
 	if place < 0 && req.Fields.Digest != v.Digest && rd.shards.Filled(shard) {
 		// The asker already counts a member that will be an owner as one: a leaver does so once
 		// it has handed over. All writes come here.
@@ -394,23 +394,23 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 	settled := true
 	if !rd.shards.Filled(shard) {
 		progress(mux.Reply{Code: protocol.ProgressLoading}) // the others may take their time
-		settled, v = rd.settle(ctx, sp, g.Key, v)
-		if place = v.Place(rd.local.Incarnation, shard); place < 0 {
+		settled, v = rd.settle(ctx, ns, g.Key, v)
+		if place = v.ReplicaIndex(rd.local.Incarnation, shard); place < 0 {
 			return rd.notOwnerReply(v, shard)
 		}
 	}
-	if peer.OverCalls(ctx) && rd.store.SizeOf(sp, g.Key) > mux.MaxWhole {
+	if peer.OverCalls(ctx) && rd.store.SizeOf(ns, g.Key) > mux.MaxWhole {
 		return mux.Reply{Code: protocol.ReplyBulk}
 	}
-	if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(sp, g.Key)+entrySlack, progress); err != nil {
+	if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(ns, g.Key)+entrySlack, progress); err != nil {
 		return peer.ErrorReply(err)
 	}
-	if reply, ok := rd.readReply(sp, g.Key); ok {
+	if reply, ok := rd.readReply(ns, g.Key); ok {
 		return reply
 	}
 	if g.Mode == protocol.GetStored {
 		if place == 0 {
-			if e, ok := rd.shards.AskCoOwners(ctx, sp, g.Key); ok {
+			if e, ok := rd.shards.AskCoOwners(ctx, ns, g.Key); ok {
 				return rd.resultReply(resultOf(e))
 			}
 		}
@@ -421,10 +421,10 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 	}
 	progress(mux.Reply{Code: protocol.ProgressLoading})
 	if place > 0 && !g.Asked {
-		s := search{sp: sp, key: g.Key, shard: shard, load: true}
+		s := search{sp: ns, key: g.Key, shard: shard, load: true}
 		r := rd.askBefore(ctx, &s, ownersBefore(v, rd.local.Incarnation, shard))
 		switch {
-		case r.Err == nil && r.absent() && g.CanLoad && !sp.CanLoad():
+		case r.Err == nil && r.absent() && g.CanLoad && !ns.CanLoad():
 			// The owner could not lend the load to this node. It can lend it to the asker, which
 			// reaches the owner as this node does.
 			return peer.ErrorReply(fmt.Errorf("%w: an owner before this one is to lend the load", protocol.ErrUnavailable))
@@ -441,17 +441,17 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 			asker.Member = from
 		}
 	}
-	if !sp.CanLoad() && asker == nil {
+	if !ns.CanLoad() && asker == nil {
 		return mux.Reply{Code: protocol.ReplyAbsent} // neither here nor there can it be loaded
 	}
-	return rd.resultReply(rd.loadHere(ctx, sp, g.Key, asker))
+	return rd.resultReply(rd.loadHere(ctx, ns, g.Key, asker))
 }
 
 // nothingReply says that nothing is held of a key, what stands for what was
 // forgotten of it, and when the cache was cleared, if it was.
-func (rd *Reader) nothingReply(sp *store.Space, key string) mux.Reply {
-	b := protocol.AppendVersion(nil, rd.store.Standing(sp, key).Order.W)
-	if cleared := rd.store.ClearFloor(sp, ring.ShardOf(sp.Keyspace, key)); !cleared.IsZero() {
+func (rd *Reader) nothingReply(ns *store.Namespace, key string) mux.Reply {
+	b := protocol.AppendVersion(nil, rd.store.Standing(ns, key).Order.Write)
+	if cleared := rd.store.ClearFloor(ns, ring.ShardOf(ns.Keyspace, key)); !cleared.IsZero() {
 		b = protocol.AppendVersion(b, cleared)
 	}
 	return mux.Reply{Code: protocol.ReplyAbsent, Body: b}
@@ -459,8 +459,8 @@ func (rd *Reader) nothingReply(sp *store.Space, key string) mux.Reply {
 
 // readReply answers with what this node holds of a key. ok is false when that
 // is nothing.
-func (rd *Reader) readReply(sp *store.Space, key string) (reply mux.Reply, ok bool) {
-	e, ok := rd.store.LookupShared(sp, key)
+func (rd *Reader) readReply(ns *store.Namespace, key string) (reply mux.Reply, ok bool) {
+	e, ok := rd.store.LookupShared(ns, key)
 	return rd.entryReply(&e), ok
 }
 

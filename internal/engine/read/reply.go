@@ -14,7 +14,7 @@ func (rd *Reader) entryReply(e *protocol.Entry) mux.Reply {
 
 // entryReplyIn is entryReply with room for what comes before the value.
 func (rd *Reader) entryReplyIn(head []byte, e *protocol.Entry) mux.Reply {
-	t := protocol.NewTimer(&rd.local.Skew, 0)
+	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	return mux.Reply{Code: protocol.ReplyEntry, Body: t.AppendEntryHead(head, e), Tail: e.Value}
 }
 

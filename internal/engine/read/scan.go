@@ -31,25 +31,25 @@ const (
 
 // A Found is a key that has a value.
 type Found struct {
-	protocol.Place
+	protocol.Cursor
 	Entry protocol.Entry // zero unless values were wanted
 }
 
 // Scan returns keys of a cache that have a value, in their order from a place on, and the place to
 // go on from; zero: that was all. There are about as many as most, or as one reply has. That their
 // values are wanted is no use of them.
-func (rd *Reader) Scan(ctx context.Context, sp *store.Space, from protocol.Place, most int, values bool) (found []Found, next protocol.Place, err error) {
-	return rd.scanShards(ctx, sp, shardsFrom(from), from, most, values)
+func (rd *Reader) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, most int, values bool) (found []Found, next protocol.Cursor, err error) {
+	return rd.scanShards(ctx, ns, shardsFrom(from), from, most, values)
 }
 
 // scanShards is Scan for the given shards, none of which lies before from.
-func (rd *Reader) scanShards(ctx context.Context, sp *store.Space, open protocol.ShardSet, from protocol.Place, most int, values bool) (found []Found, next protocol.Place, err error) {
+func (rd *Reader) scanShards(ctx context.Context, ns *store.Namespace, open protocol.ShardSet, from protocol.Cursor, most int, values bool) (found []Found, next protocol.Cursor, err error) {
 	var mu sync.Mutex
 	all := open.Len()
 	most = min(most, protocol.MaxScanned)
 	err = rd.eachOwner(ctx, open, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
 		share := most*shards.Len()/all + scanSpare
-		s, err := rd.scanAt(ctx, m, sp, &protocol.Scan{Cache: sp.Name, From: from, Most: share, Shards: *shards, Values: values})
+		s, err := rd.scanAt(ctx, m, ns, &protocol.Scan{Cache: ns.Name, From: from, Most: share, Shards: *shards, Values: values})
 		if err != nil {
 			return nil, err
 		}
@@ -59,26 +59,26 @@ func (rd *Reader) scanShards(ctx context.Context, sp *store.Space, open protocol
 		mu.Lock()
 		defer mu.Unlock()
 		for i, key := range s.Keys {
-			f := Found{Place: protocol.Place{Hash: ring.Hash(sp.Keyspace, key), Key: key}}
+			f := Found{Cursor: protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}}
 			if values {
 				f.Entry = s.Entries[i]
 			}
 			found = append(found, f)
 		}
-		if s.Next != (protocol.Place{}) && (next == protocol.Place{} || s.Next.Compare(next) < 0) {
+		if s.Next != (protocol.Cursor{}) && (next == protocol.Cursor{} || s.Next.Compare(next) < 0) {
 			next = s.Next
 		}
 		return s.Refused, nil
 	})
 	if err != nil {
-		return nil, protocol.Place{}, err
+		return nil, protocol.Cursor{}, err
 	}
 	slices.SortFunc(found, func(a, b Found) int {
-		return cmp.Or(a.Compare(b.Place), b.Entry.Order.Compare(a.Entry.Order)) // the newest copy first
+		return cmp.Or(a.Compare(b.Cursor), b.Entry.Order.Compare(a.Entry.Order)) // the newest copy first
 	})
-	found = slices.CompactFunc(found, func(a, b Found) bool { return a.Place == b.Place })
-	if next != (protocol.Place{}) {
-		end, _ := slices.BinarySearchFunc(found, next, func(f Found, p protocol.Place) int { return f.Compare(p) })
+	found = slices.CompactFunc(found, func(a, b Found) bool { return a.Cursor == b.Cursor })
+	if next != (protocol.Cursor{}) {
+		end, _ := slices.BinarySearchFunc(found, next, func(f Found, p protocol.Cursor) int { return f.Compare(p) })
 		clear(found[end:])
 		found = found[:end]
 	}
@@ -88,14 +88,14 @@ func (rd *Reader) scanShards(ctx context.Context, sp *store.Space, open protocol
 // Count returns the number of keys of a cache that have a value on some owner.
 // Each owner counts its shards. The keys of a shard are listed only if its owners
 // hold different keys.
-func (rd *Reader) Count(ctx context.Context, sp *store.Space) (total int, err error) {
+func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, err error) {
 	var mu sync.Mutex
 	var answered, differing protocol.ShardSet
 	counts := make([]protocol.ShardCount, ring.Shards)
-	err = rd.eachOwner(ctx, shardsFrom(protocol.Place{}), func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error) {
+	err = rd.eachOwner(ctx, shardsFrom(protocol.Cursor{}), func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error) {
 		here, counted := make(map[int]protocol.ShardCount), *shards
-		for q := (protocol.Scan{Cache: sp.Name, Shards: *shards}); ; {
-			s, err := rd.scanAt(ctx, m, sp, &q)
+		for q := (protocol.Scan{Cache: ns.Name, Shards: *shards}); ; {
+			s, err := rd.scanAt(ctx, m, ns, &q)
 			if err != nil {
 				return nil, err
 			}
@@ -103,7 +103,7 @@ func (rd *Reader) Count(ctx context.Context, sp *store.Space) (total int, err er
 				here[c.Shard] = c
 			}
 			refused = append(refused, s.Refused...)
-			if q.From = s.Next; s.Next == (protocol.Place{}) {
+			if q.From = s.Next; s.Next == (protocol.Cursor{}) {
 				break
 			}
 		}
@@ -129,12 +129,12 @@ func (rd *Reader) Count(ctx context.Context, sp *store.Space) (total int, err er
 			total += c.Keys
 		}
 	}
-	for from := (protocol.Place{}); differing.Len() > 0; {
-		found, next, err := rd.scanShards(ctx, sp, differing, from, protocol.MaxScanned, false)
+	for from := (protocol.Cursor{}); differing.Len() > 0; {
+		found, next, err := rd.scanShards(ctx, ns, differing, from, protocol.MaxScanned, false)
 		if err != nil {
 			return 0, err
 		}
-		if total, from = total+len(found), next; next == (protocol.Place{}) {
+		if total, from = total+len(found), next; next == (protocol.Cursor{}) {
 			break
 		}
 		for shard := range ring.ShardOfHash(next.Hash) {
@@ -191,7 +191,7 @@ func (rd *Reader) eachOwner(ctx context.Context, shards protocol.ShardSet, query
 	return rd.EachShard(ctx, unanswered, query)
 }
 
-func shardsFrom(from protocol.Place) (shards protocol.ShardSet) {
+func shardsFrom(from protocol.Cursor) (shards protocol.ShardSet) {
 	for shard := ring.ShardOfHash(from.Hash); shard < ring.Shards; shard++ {
 		shards.Add(shard)
 	}
@@ -278,22 +278,22 @@ func (rd *Reader) shardsByOwner(v *cluster.View, open *protocol.ShardSet, tried 
 }
 
 // scanAt asks a member, or this node.
-func (rd *Reader) scanAt(ctx context.Context, m ring.Member, sp *store.Space, q *protocol.Scan) (protocol.Scanned, error) {
+func (rd *Reader) scanAt(ctx context.Context, m ring.Member, ns *store.Namespace, q *protocol.Scan) (protocol.Scanned, error) {
 	if m.Incarnation == rd.local.Incarnation {
-		return rd.scanHere(sp, q), nil
+		return rd.scanHere(ns, q), nil
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	quiet := rd.peers.Watch(m, func(*peer.Watch) { cancel() })
 	defer quiet.Stop()
-	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "scan", Cache: sp.Name, Peer: m.Name})
+	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "scan", Cache: ns.Name, Peer: m.Name})
 	reply, err := rd.peers.Call(ctx, m, mux.Request{Op: protocol.OpScan, Body: q.Append(nil)}, func(mux.Reply) { quiet.Stop() })
 	end(err)
 	switch {
 	case err == nil && reply.Code != protocol.ReplyOK:
 		err = peer.ReplyFailure(reply)
 	case err == nil:
-		t := protocol.NewTimer(&rd.local.Skew, m.Incarnation)
+		t := protocol.NewEntryCodec(&rd.local.Skew, m.Incarnation)
 		return protocol.ReadScanned(reply.Body, &t)
 	}
 	return protocol.Scanned{}, peer.FinalError(m, err)
@@ -305,11 +305,11 @@ func (rd *Reader) ServeScan(ctx context.Context, req mux.Request, progress func(
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	sp, err := rd.store.SpaceAsked(q.Cache)
+	ns, err := rd.store.SpaceAsked(q.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	s, t := rd.scanHere(sp, &q), protocol.NewTimer(&rd.local.Skew, 0)
+	s, t := rd.scanHere(ns, &q), protocol.NewEntryCodec(&rd.local.Skew, 0)
 	body := s.Append(nil, &t)
 	if err := peer.MakeRoom(ctx, &req, len(body), progress); err != nil {
 		return peer.ErrorReply(err)
@@ -321,38 +321,38 @@ func (rd *Reader) ServeScan(ctx context.Context, req mux.Request, progress func(
 }
 
 // scanHere looks into the shards of this node.
-func (rd *Reader) scanHere(sp *store.Space, q *protocol.Scan) (s protocol.Scanned) {
+func (rd *Reader) scanHere(ns *store.Namespace, q *protocol.Scan) (s protocol.Scanned) {
 	v, began := rd.local.View.Load(), rd.local.Clock.Elapsed()
 	size, looked := 0, false
 	for shard := ring.ShardOfHash(q.From.Hash); shard < ring.Shards; shard++ {
 		switch {
 		case !q.Shards.Has(shard):
 			continue
-		case v.Place(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard):
+		case v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard):
 			s.Refused = append(s.Refused, shard)
 			continue
 		case looked && rd.local.Clock.Elapsed()-began > scanTime || q.Most > 0 && len(s.Keys) >= q.Most:
-			s.Next = protocol.Place{Hash: ring.FirstHash(shard)}
+			s.Next = protocol.Cursor{Hash: ring.FirstHash(shard)}
 			return s
 		}
 		looked = true
 		if q.Most == 0 {
-			if count := rd.store.Count(sp, shard); count.Keys > 0 {
+			if count := rd.store.Count(ns, shard); count.Keys > 0 {
 				s.Counts = append(s.Counts, count)
 			}
 			continue
 		}
-		keys, next := rd.store.Keys(sp, shard, q.From, q.Most-len(s.Keys))
+		keys, next := rd.store.Keys(ns, shard, q.From, q.Most-len(s.Keys))
 		for _, key := range keys {
 			var e protocol.Entry
 			if q.Values {
 				held := false
-				if e, held = rd.store.Peek(sp, key); !held || !e.IsValue() {
+				if e, held = rd.store.Peek(ns, key); !held || !e.IsValue() {
 					continue // it is gone since
 				}
 			}
 			if size += len(key) + len(e.Value); size > scanBytes && len(s.Keys) > 0 {
-				next = protocol.Place{Hash: ring.Hash(sp.Keyspace, key), Key: key}
+				next = protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}
 				break
 			}
 			s.Keys = append(s.Keys, key)
@@ -360,7 +360,7 @@ func (rd *Reader) scanHere(sp *store.Space, q *protocol.Scan) (s protocol.Scanne
 				s.Entries = append(s.Entries, e)
 			}
 		}
-		if next != (protocol.Place{}) {
+		if next != (protocol.Cursor{}) {
 			s.Next = next
 			return s
 		}

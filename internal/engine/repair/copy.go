@@ -22,13 +22,13 @@ const (
 )
 
 // note notes an entry that the source sent.
-func (s *Shards) note(f *shardFetch, sp *store.Space, key string, e *protocol.Entry) {
-	f.sent = append(f.sent, store.Fingerprint(&bytestore.Entry{Key: sp.Key(key), Meta: store.MetaOf(e)}))
+func (s *Shards) note(f *shardFetch, ns *store.Namespace, key string, e *protocol.Entry) {
+	f.sent = append(f.sent, store.Fingerprint(&bytestore.Entry{Key: ns.Key(key), Meta: store.MetaOf(e)}))
 	if len(f.had) > 0 { // else there is nothing to compare it with
 		if f.keys == nil {
 			f.keys = make(map[uint64]struct{})
 		}
-		f.keys[s.store.NameOf(sp.ID, []byte(key))] = struct{}{}
+		f.keys[s.store.NameOf(ns.ID, []byte(key))] = struct{}{}
 	}
 }
 
@@ -258,7 +258,7 @@ func (s *Shards) pace(ctx context.Context, size, patience int, sign func()) {
 // has returns false gets no record, unless the asker has begun to copy it.
 func (s *Shards) page(q *protocol.Sync, to *ring.Member, has func(member uint64, shard int) bool) []byte {
 	done, next, after := 0, uint64(0), q.After
-	t := protocol.NewTimer(&s.local.Skew, 0)
+	t := protocol.NewEntryCodec(&s.local.Skew, 0)
 	var records []byte
 	for _, want := range q.Shards {
 		if after == 0 && !has(to.Incarnation, want.Shard) {
@@ -298,7 +298,7 @@ func (s *Shards) readSync(body []byte, source uint64, asked []protocol.ShardHave
 	if p.done > len(asked) || p.done == 0 && p.after == 0 {
 		r.Fail("page of a sync")
 	}
-	t := protocol.NewTimer(&s.local.Skew, source)
+	t := protocol.NewEntryCodec(&s.local.Skew, source)
 	var now *shardFetch
 	at := 0 // in asked: shards come in that order
 	for r.Err() == nil && r.Len() > 0 {
@@ -320,8 +320,8 @@ func (s *Shards) readSync(body []byte, source uint64, asked []protocol.ShardHave
 		case rec.Kind == protocol.SyncOmitted:
 			s.takeOmitted(&rec, now)
 		case rec.Kind == protocol.SyncExpiry:
-			if sp := s.store.Known([]byte(rec.Cache)); sp != nil {
-				s.store.Extend(sp, rec.Key, &rec.Entry)
+			if ns := s.store.Known([]byte(rec.Cache)); ns != nil {
+				s.store.Extend(ns, rec.Key, &rec.Entry)
 			}
 		case under[rec.Shard] == nil:
 			r.Fail("end of a shard that has not begun")
@@ -349,7 +349,7 @@ func (s *Shards) beginFetch(under map[int]*shardFetch, asked protocol.ShardHave,
 // takeSynced applies an entry that a source sent.
 func (s *Shards) takeSynced(rec *protocol.SyncRecord, f *shardFetch) {
 	key, e := rec.Key, rec.Entry
-	sp, err := s.store.Space(rec.Cache)
+	ns, err := s.store.Space(rec.Cache)
 	if err != nil {
 		return
 	}
@@ -361,28 +361,28 @@ func (s *Shards) takeSynced(rec *protocol.SyncRecord, f *shardFetch) {
 	if f.ahead {
 		from = store.FromAhead
 	}
-	held, applied, err := s.store.Apply(sp, key, e, from)
+	held, applied, err := s.store.Apply(ns, key, e, from)
 	if errors.Is(err, protocol.ErrTooLarge) {
-		s.store.Forgo(sp, key, e.Order) // larger than this node keeps: as good as evicted
+		s.store.Forgo(ns, key, e.Order) // larger than this node keeps: as good as evicted
 	}
 	f.barred = f.barred || !applied && held.Floor
 	if applied && !f.took {
 		f.took = true
 		s.unmarked.copied(f.shard, f.source)
 	}
-	s.note(f, sp, key, &e)
+	s.note(f, ns, key, &e)
 }
 
 // takeOmitted takes note of an entry that is too large to be sent: for this
 // node it is as good as evicted.
 func (s *Shards) takeOmitted(rec *protocol.SyncRecord, f *shardFetch) {
 	key, e := rec.Key, rec.Entry
-	sp, err := s.store.Space(rec.Cache)
+	ns, err := s.store.Space(rec.Cache)
 	if err != nil || !s.local.HLC.ObserveStamp(e.Order.Latest()) {
 		return
 	}
-	s.store.Forgo(sp, key, e.Order)
-	s.note(f, sp, key, &e)
+	s.store.Forgo(ns, key, e.Order)
+	s.note(f, ns, key, &e)
 }
 
 // takeTail ends a page of a shard. A floor that no clock bears out is left out.
@@ -403,9 +403,9 @@ func (s *Shards) takeCleared(shard int, cleared map[string]version.Version) {
 		if name == store.HorizonName {
 			continue
 		}
-		sp, err := s.store.Space(name)
-		if err == nil && floor.Compare(s.store.ClearFloor(sp, shard)) > 0 && s.local.HLC.ObserveStamp(floor.Time) {
-			s.ClearHere(sp, floor, []int{shard})
+		ns, err := s.store.Space(name)
+		if err == nil && floor.Compare(s.store.ClearFloor(ns, shard)) > 0 && s.local.HLC.ObserveStamp(floor.Time) {
+			s.ClearHere(ns, floor, []int{shard})
 		}
 	}
 	// The horizon comes last, because it hides the watermarks from the digest.

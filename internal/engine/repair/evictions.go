@@ -111,8 +111,8 @@ func (s *Shards) offerEvictions(ctx context.Context, m ring.Member, batch []stor
 		var body []byte
 		var offered []store.Eviction
 		for ; len(batch) > 0 && len(body) < evictionRequestBytes; batch = batch[1:] {
-			if sp := s.store.SpaceOf(batch[0].Space); sp != nil && holds(batch[0].Shard) {
-				body = (&protocol.Evicted{Cache: sp.Name, Key: batch[0].Key, Order: batch[0].Order}).Append(body)
+			if ns := s.store.SpaceOf(batch[0].Space); ns != nil && holds(batch[0].Shard) {
+				body = (&protocol.Evicted{Cache: ns.Name, Key: batch[0].Key, Order: batch[0].Order}).Append(body)
 				offered = append(offered, batch[0])
 			} else {
 				rest = append(rest, batch[0])
@@ -143,7 +143,7 @@ func (s *Shards) ServeEvicted(req mux.Request) mux.Reply {
 	}
 	taken := make([]byte, len(offered))
 	for i, e := range offered {
-		if sp := s.store.Known([]byte(e.Cache)); sp != nil && s.store.TakeOverEvents(sp, e.Key, e.Order) {
+		if ns := s.store.Known([]byte(e.Cache)); ns != nil && s.store.TakeOverEvents(ns, e.Key, e.Order) {
 			taken[i] = 1
 		}
 	}

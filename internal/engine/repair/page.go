@@ -12,7 +12,7 @@ import (
 // below some place, which it returns, and 0 when it appended all. It returns
 // false, and the page as it was, when nothing of the shard fits beside what is
 // on it.
-func (s *Shards) appendShard(page []byte, t protocol.Timer, asked *protocol.ShardHave, after uint64, hot bool, to *ring.Member) (with []byte, next uint64, fits bool) {
+func (s *Shards) appendShard(page []byte, t protocol.EntryCodec, asked *protocol.ShardHave, after uint64, hot bool, to *ring.Member) (with []byte, next uint64, fits bool) {
 	have := make(map[uint64]bool, len(asked.Have)) // false: not met here
 	for _, f := range asked.Have {
 		have[f] = false
@@ -76,12 +76,12 @@ func (s *Shards) appendShard(page []byte, t protocol.Timer, asked *protocol.Shar
 
 // appendSynced appends the record of an entry. Of one that is too large for any
 // reply, or for what the asker keeps, it says that it is left out.
-func (s *Shards) appendSynced(b []byte, t protocol.Timer, e *bytestore.Entry, print uint64, to *ring.Member) []byte {
-	sp := s.store.SpaceOf(e.Space)
-	if sp == nil {
+func (s *Shards) appendSynced(b []byte, t protocol.EntryCodec, e *bytestore.Entry, print uint64, to *ring.Member) []byte {
+	ns := s.store.SpaceOf(e.Space)
+	if ns == nil {
 		return b // nothing of the cache is held any more
 	}
-	held, name := store.EntryOf(e.Meta, e.Value), sp.Name
+	held, name := store.EntryOf(e.Meta, e.Value), ns.Name
 	with := t.AppendSyncEntry(b, name, e.Bytes, e.Heat, &held)
 	most, v := s.Hooks.MaxBody()-syncBeside, s.local.View.Load()
 	kept := len(e.Value) <= v.LeastValue || len(e.Value) <= v.Takes(to.Incarnation)
@@ -93,10 +93,10 @@ func (s *Shards) appendSynced(b []byte, t protocol.Timer, e *bytestore.Entry, pr
 }
 
 // appendExpiry appends the expiry of an entry with an idle TTL.
-func (s *Shards) appendExpiry(b []byte, t protocol.Timer, e *bytestore.Entry) []byte {
-	sp := s.store.SpaceOf(e.Space)
-	if sp == nil {
+func (s *Shards) appendExpiry(b []byte, t protocol.EntryCodec, e *bytestore.Entry) []byte {
+	ns := s.store.SpaceOf(e.Space)
+	if ns == nil {
 		return b
 	}
-	return t.AppendSyncExpiry(b, sp.Name, e.Bytes, store.OrderOf(e.Version), e.Expires)
+	return t.AppendSyncExpiry(b, ns.Name, e.Bytes, store.OrderOf(e.Version), e.Expires)
 }

@@ -21,13 +21,13 @@ import (
 //
 // After a pause nothing is served before the others have answered, for as long
 // as it takes them to be found or to leave the table.
-func (s *Shards) Settle(ctx context.Context, sp *store.Space, key string, shard int) bool {
+func (s *Shards) Settle(ctx context.Context, ns *store.Namespace, key string, shard int) bool {
 	for !s.Filled(shard) {
 		if s.Reunited(ctx); ctx.Err() != nil || s.local.Life.Err() != nil {
 			return false
 		}
 		away := s.wasAway(shard)
-		if s.CopyFromCoOwners(ctx, sp, key, away) {
+		if s.CopyFromCoOwners(ctx, ns, key, away) {
 			return true
 		}
 		if !away || ctx.Err() != nil {
@@ -40,12 +40,12 @@ func (s *Shards) Settle(ctx context.Context, sp *store.Space, key string, shard 
 
 // AskCoOwners asks the other owners of a key for what they have of it, and keeps that, if this
 // node has not filled the key's shard yet. ok is false when that is nothing.
-func (s *Shards) AskCoOwners(ctx context.Context, sp *store.Space, key string) (e protocol.Entry, ok bool) {
-	if s.Filled(ring.ShardOf(sp.Keyspace, key)) {
+func (s *Shards) AskCoOwners(ctx context.Context, ns *store.Namespace, key string) (e protocol.Entry, ok bool) {
+	if s.Filled(ring.ShardOf(ns.Keyspace, key)) {
 		return protocol.Entry{}, false
 	}
-	s.CopyFromCoOwners(ctx, sp, key, false)
-	if e, held := s.store.Peek(sp, key); held && !e.IsTombstone() {
+	s.CopyFromCoOwners(ctx, ns, key, false)
+	if e, held := s.store.Peek(ns, key); held && !e.IsTombstone() {
 		return e, true
 	}
 	return protocol.Entry{}, false
@@ -58,12 +58,12 @@ const takeBackRounds = 8
 // made room or restarted. Only an owner that has seen all writes that this node has is asked: else the key may have
 // been deleted here, and that forgotten. It reports whether the key is held again. Without
 // this, each change that is based on what the other owner shows is refused.
-func (s *Shards) TakeBack(ctx context.Context, sp *store.Space, key string) bool {
-	for _, m := range s.local.View.Load().Holders(ring.ShardOf(sp.Keyspace, key)) {
+func (s *Shards) TakeBack(ctx context.Context, ns *store.Namespace, key string) bool {
+	for _, m := range s.local.View.Load().Holders(ring.ShardOf(ns.Keyspace, key)) {
 		again := m.Incarnation != s.local.Incarnation && s.peers.Healthy(m)
 		for round := 0; again && round < takeBackRounds; round++ {
 			var held bool
-			if held, again = s.takeBackFrom(ctx, m, sp, key); held {
+			if held, again = s.takeBackFrom(ctx, m, ns, key); held {
 				return true
 			}
 		}
@@ -73,26 +73,26 @@ func (s *Shards) TakeBack(ctx context.Context, sp *store.Space, key string) bool
 
 // takeBackFrom is TakeBack from one owner. again says that something of the shard was forgotten here before the
 // answer came: a later write of the key, or one of another key.
-func (s *Shards) takeBackFrom(ctx context.Context, m ring.Member, sp *store.Space, key string) (held, again bool) {
+func (s *Shards) takeBackFrom(ctx context.Context, m ring.Member, ns *store.Namespace, key string) (held, again bool) {
 	ctx, told, end := peer.Brief(ctx, s.local.Times.Silence)
 	defer end()
-	before := s.store.Presence(sp, key).Order
-	verdicts, err := s.peers.CallCompare(ctx, m, false, []protocol.ShardMarks{s.howFar(ring.ShardOf(sp.Keyspace, key))})
+	before := s.store.Presence(ns, key).Order
+	verdicts, err := s.peers.CallCompare(ctx, m, false, []protocol.ShardMarks{s.howFar(ring.ShardOf(ns.Keyspace, key))})
 	if err != nil || verdicts[0].Says&(protocol.YouLack|protocol.NotHolder|protocol.AskerUnseen) != 0 {
 		return false, false
 	}
-	got, err := s.peers.CallGet(ctx, m, sp, key, protocol.GetLookup, false, told)
+	got, err := s.peers.CallGet(ctx, m, ns, key, protocol.GetLookup, false, told)
 	if err != nil || !got.Held {
 		return false, false
 	}
-	now, applied, err := s.store.ApplyOn(sp, key, got.Entry, store.FromAhead, &before)
-	return applied || now.Entry, err == nil && s.store.Presence(sp, key).Order != before
+	now, applied, err := s.store.ApplyOn(ns, key, got.Entry, store.FromAhead, &before)
+	return applied || now.Entry, err == nil && s.store.Presence(ns, key).Order != before
 }
 
 // AskBeforeLoad is AskCoOwners for a key that is about to be loaded here. The members that took
 // themselves for its primary until a moment ago are asked as well, and waited for while they load it.
-func (s *Shards) AskBeforeLoad(ctx context.Context, sp *store.Space, key string) (e protocol.Entry, ok bool) {
-	shard := ring.ShardOf(sp.Keyspace, key)
+func (s *Shards) AskBeforeLoad(ctx context.Context, ns *store.Namespace, key string) (e protocol.Entry, ok bool) {
+	shard := ring.ShardOf(ns.Keyspace, key)
 	var asked []ring.Member
 	if !s.Filled(shard) {
 		asked = s.sources(shard)
@@ -109,8 +109,8 @@ func (s *Shards) AskBeforeLoad(ctx context.Context, sp *store.Space, key string)
 	if len(asked) == 0 {
 		return protocol.Entry{}, false
 	}
-	copies := s.copyFromEach(ctx, asked, sp, key, protocol.GetBeforeLoad, false)
-	if e, ok = s.store.Peek(sp, key); ok {
+	copies := s.copyFromEach(ctx, asked, ns, key, protocol.GetBeforeLoad, false)
+	if e, ok = s.store.Peek(ns, key); ok {
 		return e, !e.IsTombstone()
 	}
 	for _, c := range copies {
@@ -125,10 +125,10 @@ func (s *Shards) AskBeforeLoad(ctx context.Context, sp *store.Space, key string)
 // while the shard is being filled. Owners that do not answer soon are left out. away says that
 // this node was paused: then the owners that seem to be out of reach are asked as well, and what
 // is in doubt does not count as an answer. It reports whether all answered.
-func (s *Shards) CopyFromCoOwners(ctx context.Context, sp *store.Space, key string, away bool) bool {
-	shard := ring.ShardOf(sp.Keyspace, key)
+func (s *Shards) CopyFromCoOwners(ctx context.Context, ns *store.Namespace, key string, away bool) bool {
+	shard := ring.ShardOf(ns.Keyspace, key)
 	v, sources := s.local.View.Load(), s.sources(shard)
-	copies := s.copyFromEach(ctx, sources, sp, key, protocol.GetLookup, away)
+	copies := s.copyFromEach(ctx, sources, ns, key, protocol.GetLookup, away)
 	all, held, floor := true, false, version.Version{}
 	for i, c := range copies {
 		all, held = all && c.answered, held || c.held
@@ -140,9 +140,9 @@ func (s *Shards) CopyFromCoOwners(ctx context.Context, sp *store.Space, key stri
 		// What is held here, and nowhere else, may have been deleted elsewhere
 		// meanwhile, and the deletion forgotten. After a pause nothing is served before all have
 		// answered: one that has not may hold what was before that.
-		s.store.DropUnder(sp, key, floor)
+		s.store.DropUnder(ns, key, floor)
 	}
-	return all && !(away && held && s.doubtful(sp, key, floor))
+	return all && !(away && held && s.doubtful(ns, key, floor))
 }
 
 // doubtful reports whether what is held here of a key may have been deleted by
@@ -153,14 +153,14 @@ func (s *Shards) CopyFromCoOwners(ctx context.Context, sp *store.Space, key stri
 //     what it holds itself.
 //
 // Which of the owners has seen all, only the filling of the shard tells.
-func (s *Shards) doubtful(sp *store.Space, key string, floor version.Version) bool {
-	e, ok := s.store.Peek(sp, key)
+func (s *Shards) doubtful(ns *store.Namespace, key string, floor version.Version) bool {
+	e, ok := s.store.Peek(ns, key)
 	return ok && e.Order.Under(floor)
 }
 
 // copyFromEach takes over what members hold of a key, and returns what came of each. Those that seem to be out of
 // reach are asked only if all is set.
-func (s *Shards) copyFromEach(ctx context.Context, members []ring.Member, sp *store.Space, key string, mode uint8, all bool) []copied {
+func (s *Shards) copyFromEach(ctx context.Context, members []ring.Member, ns *store.Namespace, key string, mode uint8, all bool) []copied {
 	copies := make([]copied, len(members))
 	var wait sync.WaitGroup
 	for i, m := range members {
@@ -168,7 +168,7 @@ func (s *Shards) copyFromEach(ctx context.Context, members []ring.Member, sp *st
 			wait.Go(func() {
 				ctx, told, end := peer.Brief(ctx, s.local.Times.Silence)
 				defer end()
-				copies[i] = s.copyFrom(ctx, m, sp, key, mode, told)
+				copies[i] = s.copyFrom(ctx, m, ns, key, mode, told)
 			})
 		}
 	}
@@ -187,21 +187,21 @@ type copied struct {
 // copyFrom takes over what one member holds of a key. A connection that broke
 // is made again: after a pause of this node all do. told hears that the answer is
 // large.
-func (s *Shards) copyFrom(ctx context.Context, m ring.Member, sp *store.Space, key string, mode uint8, told func(mux.Reply)) copied {
+func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8, told func(mux.Reply)) copied {
 	var taken *protocol.Entry
-	shard := ring.ShardOf(sp.Keyspace, key)
+	shard := ring.ShardOf(ns.Keyspace, key)
 	for ctx.Err() == nil {
-		got, err := s.peers.CallGet(ctx, m, sp, key, mode, false, told)
+		got, err := s.peers.CallGet(ctx, m, ns, key, mode, false, told)
 		if err == nil && got.Held {
-			if _, applied, _ := s.store.Apply(sp, key, got.Entry, store.FromOther); applied {
+			if _, applied, _ := s.store.Apply(ns, key, got.Entry, store.FromOther); applied {
 				s.unmarked.copied(shard, m.Incarnation)
 				taken = &got.Entry
 			}
 		}
-		if err == nil && got.Cleared.Compare(s.store.ClearFloor(sp, shard)) > 0 && s.local.HLC.ObserveStamp(got.Cleared.Time) {
+		if err == nil && got.Cleared.Compare(s.store.ClearFloor(ns, shard)) > 0 && s.local.HLC.ObserveStamp(got.Cleared.Time) {
 			// 1. A member that sees a later table asks an owner to clear a cache. 2. The owner
 			// does, together with the owners that it sees, and this node is none of them.
-			s.ClearHere(sp, got.Cleared, []int{shard})
+			s.ClearHere(ns, got.Cleared, []int{shard})
 		}
 		if err == nil || peer.IsGone(err) {
 			return copied{answered: true, held: got.Held, floor: got.Floor, taken: taken}
@@ -219,10 +219,10 @@ func (s *Shards) copyFrom(ctx context.Context, m ring.Member, sp *store.Space, k
 
 // ClearHere applies a floor in shards, drops what was derived from the values before,
 // and returns the shards in which it is new.
-func (s *Shards) ClearHere(sp *store.Space, floor version.Version, shards []int) (news []int) {
+func (s *Shards) ClearHere(ns *store.Namespace, floor version.Version, shards []int) (news []int) {
 	cleared := make(map[int]bool, len(shards))
 	for _, shard := range shards {
-		if s.store.Clear(sp, shard, floor) {
+		if s.store.Clear(ns, shard, floor) {
 			cleared[shard], news = true, append(news, shard)
 			s.store.Vectors.Touch(shard)
 		}
@@ -230,9 +230,9 @@ func (s *Shards) ClearHere(sp *store.Space, floor version.Version, shards []int)
 	if len(cleared) == 0 {
 		return nil
 	}
-	if f := sp.Face.Load(); f != nil {
+	if f := ns.Registration.Load(); f != nil {
 		f.ForgetAll()
 	}
-	s.Hooks.Cleared(sp, func(key string) bool { return cleared[ring.ShardOf(sp.Keyspace, key)] })
+	s.Hooks.Cleared(ns, func(key string) bool { return cleared[ring.ShardOf(ns.Keyspace, key)] })
 	return news
 }

@@ -92,12 +92,12 @@ type filled struct {
 
 // Hooks are what the shards need of the node. All are called concurrently.
 type Hooks struct {
-	MaxBody func() int                                      // the largest body of a request or reply
-	Serving func() int64                                    // requests of peers under way
-	Filled  func(shards int, bytes int64)                   // nothing is missing any more; must not block
-	Cleared func(sp *store.Space, is func(key string) bool) // what was loaded of some keys is outdated
-	Search  func(ctx context.Context)                       // asks for other members at all addresses that are known
-	Met     func() int64                                    // how often another member answered there
+	MaxBody func() int                                          // the largest body of a request or reply
+	Serving func() int64                                        // requests of peers under way
+	Filled  func(shards int, bytes int64)                       // nothing is missing any more; must not block
+	Cleared func(ns *store.Namespace, is func(key string) bool) // what was loaded of some keys is outdated
+	Search  func(ctx context.Context)                           // asks for other members at all addresses that are known
+	Met     func() int64                                        // how often another member answered there
 }
 
 // New returns the shards of a member, which holds none yet.
@@ -148,7 +148,7 @@ func (v seen) AppendHolders(list []uint64, shard int) []uint64 {
 }
 
 // ruled is a member as the rule wants it.
-func ruled(m *protocol.Announcement) shard.Member {
+func ruled(m *protocol.NodeMeta) shard.Member {
 	return shard.Member{ID: m.Incarnation, Term: uint64(m.Term) + 1, New: m.State == ring.Joining && m.Term == 0}
 }
 
@@ -238,7 +238,7 @@ func (s *Shards) Missing(v *cluster.View) []int {
 
 // behind notes that another member has something of shards that this node has not. Until it has, it
 // does not serve them without asking there.
-func (s *Shards) behind(ahead *protocol.Announcement, shards []int) {
+func (s *Shards) behind(ahead *protocol.NodeMeta, shards []int) {
 	if len(shards) == 0 {
 		return
 	}

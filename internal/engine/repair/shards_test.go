@@ -25,16 +25,16 @@ func newTestShards() *Shards {
 	held := store.New(store.Options{
 		Self:     member.Incarnation,
 		MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-		Wrote: func(*store.Space, string) {}, Used: func(uint64) {}, Most: func() int64 { return 1 << 20 },
-		Spend: func(int64) {}, Told: func(*store.Space) bool { return false },
+		Wrote: func(*store.Namespace, string) {}, Used: func(uint64) {}, Most: func() int64 { return 1 << 20 },
+		Spend: func(int64) {}, Told: func(*store.Namespace) bool { return false },
 	})
 	return New(member, held, nil, Hooks{
-		MaxBody: func() int { return 1 << 20 }, Filled: func(int, int64) {}, Cleared: func(*store.Space, func(string) bool) {},
+		MaxBody: func() int { return 1 << 20 }, Filled: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {},
 	})
 }
 
 // see makes the shards follow a view of some members.
-func (s *Shards) see(members ...protocol.Announcement) *cluster.View {
+func (s *Shards) see(members ...protocol.NodeMeta) *cluster.View {
 	before := s.local.View.Load()
 	v := cluster.Next(members, before, time.Now(), time.Second)
 	s.Follow(before, v)
@@ -42,8 +42,8 @@ func (s *Shards) see(members ...protocol.Announcement) *cluster.View {
 	return v
 }
 
-func announced(incarnation uint64, state ring.State) protocol.Announcement {
-	return protocol.Announcement{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, Copies: 2, Algorithm: ring.Algorithm}
+func announced(incarnation uint64, state ring.State) protocol.NodeMeta {
+	return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, Copies: 2, Algorithm: ring.Algorithm}
 }
 
 // 1. A node joins. 2. Others do, and all owners die. 3. What the node was to hold
@@ -110,7 +110,7 @@ func TestCopiesOfASourceThatIsNotHeardAreNumbered(t *testing.T) {
 	require.False(t, numbered(), "once")
 
 	h.unmarked.copied(shard, source)
-	page, _, _ := h.appendShard(nil, protocol.NewTimer(&h.local.Skew, 0), &protocol.ShardHave{Shard: shard}, 0, false, &ring.Member{})
+	page, _, _ := h.appendShard(nil, protocol.NewEntryCodec(&h.local.Skew, 0), &protocol.ShardHave{Shard: shard}, 0, false, &ring.Member{})
 	require.NotEmpty(t, page)
 	require.False(t, numbered(), "it had its number before the shard was copied from here")
 }
@@ -139,9 +139,9 @@ func TestCompareShowsWhatHasNoMark(t *testing.T) {
 	h := newTestShards()
 	self, other := announced(h.local.Incarnation, ring.Active), announced(h.local.Incarnation+1, ring.Active)
 	h.see(self, other)
-	sp, err := h.store.Space("c")
+	ns, err := h.store.Space("c")
 	require.NoError(t, err)
-	shard := ring.ShardOf(sp.Keyspace, "k")
+	shard := ring.ShardOf(ns.Keyspace, "k")
 	lacks := func() bool {
 		q := protocol.Compare{Shards: []protocol.ShardMarks{{Shard: shard}}}
 		reply := h.ServeCompare(mux.Identity{Incarnation: other.Incarnation}, mux.Request{Body: q.Append(nil)})
@@ -152,7 +152,7 @@ func TestCompareShowsWhatHasNoMark(t *testing.T) {
 	require.False(t, lacks())
 	for _, expires := range []time.Duration{0, 1} {
 		e := protocol.Entry{Order: version.OfWrite(h.local.HLC.Next()), Expires: expires}
-		_, applied, err := h.store.Apply(sp, "k", e, store.FromRequest)
+		_, applied, err := h.store.Apply(ns, "k", e, store.FromRequest)
 		require.NoError(t, err)
 		require.True(t, applied)
 		require.True(t, lacks())
@@ -172,7 +172,7 @@ func TestPausedShardsAreNotFilled(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	sp, err := h.store.Space("c")
+	ns, err := h.store.Space("c")
 	require.NoError(t, err)
-	require.False(t, h.Settle(ctx, sp, "k", 0))
+	require.False(t, h.Settle(ctx, ns, "k", 0))
 }

@@ -95,7 +95,7 @@ func (s *Shards) Return(q *protocol.Restore) (a protocol.Restored, err error) {
 func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.Restored, err error) {
 	s.unmarked.returns.mu.Lock()
 	defer s.unmarked.returns.mu.Unlock()
-	r, t := wire.NewReader(q.Records), protocol.NewTimer(&s.local.Skew, 0)
+	r, t := wire.NewReader(q.Records), protocol.NewEntryCodec(&s.local.Skew, 0)
 	head := t.ReadSyncRecord(&r)
 	floors := t.ReadSyncRecord(&r)
 	if r.Err() != nil || head.Kind != protocol.SyncHead || head.Shard != floors.Shard {
@@ -171,7 +171,7 @@ func (rs *returns) part(q *protocol.Restore, head *protocol.SyncRecord, now time
 // takeRestored takes in an entry of a snapshot, and returns what became of it.
 func (s *Shards) takeRestored(rec *protocol.SyncRecord, f *returned, dry bool) (fate int, err error) {
 	key, e := rec.Key, rec.Entry
-	sp, err := s.store.Space(rec.Cache)
+	ns, err := s.store.Space(rec.Cache)
 	if err != nil {
 		return 0, err
 	}
@@ -180,31 +180,31 @@ func (s *Shards) takeRestored(rec *protocol.SyncRecord, f *returned, dry bool) (
 		*until -= *until % time.Millisecond // the store rounds up, and nothing lives longer than it had left
 	}
 	if !dry {
-		s.note(&f.shardFetch, sp, key, &e)
+		s.note(&f.shardFetch, ns, key, &e)
 	}
 	from := store.FromOther
 	if f.ahead {
 		from = store.FromAhead
 	}
 	for {
-		held := s.store.Presence(sp, key)
+		held := s.store.Presence(ns, key)
 		switch {
 		case held.Entry && held.Order == e.Order:
 			return protocol.RestoredHeld, nil
-		case held.Entry && (held.Order.Compare(e.Order) > 0 || held.Order.V.Compare(e.Order.V) > 0):
+		case held.Entry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):
 			// By the order a write is above a load that does not follow it. But what was loaded since
 			// is newer than what a file has.
 			return protocol.RestoredNewer, nil
-		case e.Order.Compare(version.OfWrite(s.store.ClearFloor(sp, f.shard))) <= 0:
+		case e.Order.Compare(version.OfWrite(s.store.ClearFloor(ns, f.shard))) <= 0:
 			return protocol.RestoredCleared, nil
 		case !held.Entry && !f.ahead && e.Order.Compare(held.Order) <= 0:
 			return protocol.RestoredForgotten, nil
 		case dry:
 			return protocol.RestoredNew, nil
 		}
-		_, applied, err := s.store.ApplyOn(sp, key, e, from, &held.Order)
+		_, applied, err := s.store.ApplyOn(ns, key, e, from, &held.Order)
 		if err != nil {
-			s.store.Forgo(sp, key, e.Order) // as good as evicted
+			s.store.Forgo(ns, key, e.Order) // as good as evicted
 			return protocol.RestoredTooLarge, nil
 		}
 		if applied {
@@ -212,7 +212,7 @@ func (s *Shards) takeRestored(rec *protocol.SyncRecord, f *returned, dry bool) (
 			f.took = true
 			return protocol.RestoredNew, nil
 		}
-		if s.store.Presence(sp, key) == held { // nothing came in between: the store knows better
+		if s.store.Presence(ns, key) == held { // nothing came in between: the store knows better
 			return protocol.RestoredNewer, nil
 		}
 	}

@@ -92,7 +92,7 @@ func (s *Shards) fill(ctx context.Context, r *round) bool {
 
 // A hearing is a member that is to be heard of some shards.
 type hearing struct {
-	member protocol.Announcement
+	member protocol.NodeMeta
 	shards []int
 }
 
@@ -130,7 +130,7 @@ func (s *Shards) toHear(r *round) (asked []hearing, ok bool) {
 }
 
 // hear compares shards with a member, and copies those of which it has something that this node lacks.
-func (s *Shards) hear(ctx context.Context, m *protocol.Announcement, shards []int) {
+func (s *Shards) hear(ctx context.Context, m *protocol.NodeMeta, shards []int) {
 	asked := s.ask(m, shards)
 	ahead := s.compared(ctx, m.Member, shards, asked)
 	s.fetchFrom(ctx, m.Member, ahead, func(number int, f *shardFetch) {
@@ -178,7 +178,7 @@ func (r request) answer(number int, waits []uint64) shard.Answer {
 }
 
 // ask begins to ask a member for shards.
-func (s *Shards) ask(m *protocol.Announcement, shards []int) request {
+func (s *Shards) ask(m *protocol.NodeMeta, shards []int) request {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	asked := request{ruled(m), make(map[int]shard.Round, len(shards))}

@@ -19,13 +19,13 @@ var errAborted = fmt.Errorf("%w: the write was aborted by its sender", protocol.
 
 // abandon records a request that owner may still execute within ttl. keys is nil
 // for a Clear. See package fence.
-func (wr *Writer) abandon(owner ring.Member, sp *store.Space, keys []string, ops []uint64, ttl time.Duration) *fence.Abandoned {
+func (wr *Writer) abandon(owner ring.Member, ns *store.Namespace, keys []string, ops []uint64, ttl time.Duration) *fence.Abandoned {
 	// Keep ttl positive, so that an abort is attempted even after the deadline. Clocks
 	// may be skewed, and an owner that has started the request continues until it
 	// sees the cancellation.
 	ttl = max(ttl, wr.local.Times.Silence)
 	req := mux.Request{Op: protocol.OpAbort, Body: protocol.EncodeAttempts(ops)}
-	a := &fence.Abandoned{Cache: sp.Name, Keys: keys, TTL: ttl, Abort: func(ctx context.Context) error {
+	a := &fence.Abandoned{Cache: ns.Name, Keys: keys, TTL: ttl, Abort: func(ctx context.Context) error {
 		for pause := peer.BusyPause; ; pause = min(2*pause, peer.MaxBusyPause) {
 			reply, err := wr.peers.Call(ctx, owner, req, nil)
 			switch {
@@ -44,16 +44,16 @@ func (wr *Writer) abandon(owner ring.Member, sp *store.Space, keys []string, ops
 }
 
 // abandonWrites is abandon for the writes of a request.
-func (wr *Writer) abandonWrites(owner ring.Member, sp *store.Space, writes []*Write, ttl time.Duration) {
+func (wr *Writer) abandonWrites(owner ring.Member, ns *store.Namespace, writes []*Write, ttl time.Duration) {
 	keys, ops := make([]string, len(writes)), make([]uint64, len(writes))
 	for i, w := range writes {
 		keys[i], ops[i] = w.Key, w.Op
 	}
-	wr.abandon(owner, sp, keys, ops, ttl)
+	wr.abandon(owner, ns, keys, ops, ttl)
 }
 
 // abortEarlier aborts the abandoned requests that could overtake writes.
-func (wr *Writer) abortEarlier(ctx context.Context, sp *store.Space, writes []*Write) error {
+func (wr *Writer) abortEarlier(ctx context.Context, ns *store.Namespace, writes []*Write) error {
 	if wr.abandoned.Empty() {
 		return nil
 	}
@@ -61,7 +61,7 @@ func (wr *Writer) abortEarlier(ctx context.Context, sp *store.Space, writes []*W
 	for i, w := range writes {
 		keys[i] = w.Key
 	}
-	return wr.abandoned.BeforeWrite(ctx, sp.Name, keys...)
+	return wr.abandoned.BeforeWrite(ctx, ns.Name, keys...)
 }
 
 // ServeAbort ensures that operations which have not arrived yet never execute. It

@@ -21,7 +21,7 @@ import (
 
 // learnAttempts finds out what became of earlier attempts of writes, those that say
 // that there were some.
-func (wr *Writer) learnAttempts(ctx context.Context, sp *store.Space, writes []*Write) {
+func (wr *Writer) learnAttempts(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	var unknown []*Write
 	for _, w := range writes {
 		if w.Again && !wr.operations.knows(w.Op) {
@@ -32,7 +32,7 @@ func (wr *Writer) learnAttempts(ctx context.Context, sp *store.Space, writes []*
 	for len(unknown) > 0 && ctx.Err() == nil {
 		pauses := wr.local.Pauses.Look()
 		wr.shards.Reunited(ctx)
-		wr.askHolders(ctx, sp, unknown)
+		wr.askHolders(ctx, ns, unknown)
 		if wr.local.Clock.Running(ctx) && wr.local.Pauses.Look() == pauses {
 			return
 		}
@@ -40,11 +40,11 @@ func (wr *Writer) learnAttempts(ctx context.Context, sp *store.Space, writes []*
 }
 
 // askHolders asks the other holders of their keys what became of writes.
-func (wr *Writer) askHolders(ctx context.Context, sp *store.Space, unknown []*Write) {
+func (wr *Writer) askHolders(ctx context.Context, ns *store.Namespace, unknown []*Write) {
 	v, now := wr.local.View.Load(), wr.local.Clock.Now()
 	var asked cluster.Groups[ring.Member, *Write]
 	for _, w := range unknown {
-		for _, to := range v.RecentTakers(ring.ShardOf(sp.Keyspace, w.Key), now) {
+		for _, to := range v.RecentTakers(ring.ShardOf(ns.Keyspace, w.Key), now) {
 			if to.Incarnation != wr.local.Incarnation {
 				asked.Add(to.Member, w, 0)
 			}
@@ -54,7 +54,7 @@ func (wr *Writer) askHolders(ctx context.Context, sp *store.Space, unknown []*Wr
 	for _, g := range asked.All {
 		asking.Go(func() {
 			for part := range slices.Chunk(g.Items, protocol.MaxBatchItems) {
-				wr.learnFrom(ctx, g.To, sp, part)
+				wr.learnFrom(ctx, g.To, ns, part)
 			}
 		})
 	}
@@ -63,7 +63,7 @@ func (wr *Writer) askHolders(ctx context.Context, sp *store.Space, unknown []*Wr
 
 // learnFrom is learnAttempts from one holder. One that is silent is not waited for:
 // it may be the one that the writer has given up.
-func (wr *Writer) learnFrom(ctx context.Context, from ring.Member, sp *store.Space, writes []*Write) {
+func (wr *Writer) learnFrom(ctx context.Context, from ring.Member, ns *store.Namespace, writes []*Write) {
 	ids := make([]uint64, len(writes))
 	for i, w := range writes {
 		ids[i] = w.Op
@@ -79,7 +79,7 @@ func (wr *Writer) learnFrom(ctx context.Context, from ring.Member, sp *store.Spa
 	for i, w := range writes {
 		stamp := stamps[i]
 		if !stamp.IsZero() && wr.local.HLC.ObserveStamp(stamp.Time) {
-			wr.takeAttempt(sp, w, stamp)
+			wr.takeAttempt(ns, w, stamp)
 		}
 	}
 }
@@ -87,8 +87,8 @@ func (wr *Writer) learnFrom(ctx context.Context, from ring.Member, sp *store.Spa
 // takeAttempt takes in a write as its earlier attempt was stamped: the holder that
 // knows of it may have dropped it since. What is later stands. The write is stamped
 // anew if it cannot be held with that version because others were forgotten.
-func (wr *Writer) takeAttempt(sp *store.Space, w *Write, stamp version.Version) {
-	if wr.restore(sp, w, stamp) {
+func (wr *Writer) takeAttempt(ns *store.Namespace, w *Write, stamp version.Version) {
+	if wr.restore(ns, w, stamp) {
 		wr.operations.applied(w.Op, stamp)
 	}
 }
@@ -97,19 +97,19 @@ func (wr *Writer) takeAttempt(sp *store.Space, w *Write, stamp version.Version) 
 // is something later. It returns false if it is not there for another reason. A write
 // that keeps the expiry of what it replaced stays away if that is not here: as if it
 // had been evicted.
-func (wr *Writer) restore(sp *store.Space, w *Write, stamp version.Version) bool {
+func (wr *Writer) restore(ns *store.Namespace, w *Write, stamp version.Version) bool {
 	var e protocol.Entry
 	wr.fillEntry(&e, w)
 	e.Order = version.OfWrite(stamp)
 	if w.KeepTTL {
-		base, ok := wr.store.Peek(sp, w.Key)
-		if !ok || base.Order.V != w.Base {
+		base, ok := wr.store.Peek(ns, w.Key)
+		if !ok || base.Order.Load != w.Base {
 			return true
 		}
 		e.Lives(wr.local.Clock.Elapsed(), base.End(), w.Idle)
 	}
-	held, applied, err := wr.applyStaged(sp, w.Key, w.Op, e)
-	return err == nil && (applied || held.Entry || wr.store.ClearedSince(sp, w.Key, stamp))
+	held, applied, err := wr.applyStaged(ns, w.Key, w.Op, e)
+	return err == nil && (applied || held.Entry || wr.store.ClearedSince(ns, w.Key, stamp))
 }
 
 // ServeAttempts answers with the versions of operations that came here or were stamped here: zero

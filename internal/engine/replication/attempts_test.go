@@ -25,7 +25,7 @@ type attempted struct {
 }
 
 func newAttempted(t *testing.T) *attempted {
-	c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+	c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 	c.Network.DelayAll(10 * time.Millisecond)
 	a := &attempted{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1, 2), ended: make(chan error, 1)}
 	require.NoError(t, a.all[3].Set(t.Context(), a.key, "before"))

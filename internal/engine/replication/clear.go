@@ -24,11 +24,11 @@ import (
 
 // Clear clears a cache in all shards. Each shard's floor is stamped by the
 // first of its owners that can be reached.
-func (wr *Writer) Clear(ctx context.Context, sp *store.Space) error {
+func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 	if wr.local.Life.Err() != nil {
 		return protocol.ErrClosed
 	}
-	if err := wr.abandoned.BeforeClear(ctx, sp.Name); err != nil {
+	if err := wr.abandoned.BeforeClear(ctx, ns.Name); err != nil {
 		return err
 	}
 	pending := make(map[int]map[uint64]error, ring.Shards) // shard -> owners that failed
@@ -60,7 +60,7 @@ func (wr *Writer) Clear(ctx context.Context, sp *store.Space) error {
 		var refused error
 		for _, g := range groups.All {
 			wait.Go(func() {
-				err := wr.clearAt(ctx, g.To, sp, g.Items)
+				err := wr.clearAt(ctx, g.To, ns, g.Items)
 				mu.Lock()
 				defer mu.Unlock()
 				if err == nil || errors.As(err, &partial) {
@@ -106,13 +106,13 @@ func groupToClear(v *cluster.View, pending map[int]map[uint64]error) (groups clu
 // clearAt has one owner clear shards. If the outcome is unknown, it ensures that
 // the request does not execute after Clear has succeeded on another owner, after
 // the caller's deadline, or after a later write of this node.
-func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, sp *store.Space, shards []int) error {
+func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) error {
 	if owner.Incarnation == wr.local.Incarnation {
-		return wr.stampClear(ctx, sp, shards, 0)
+		return wr.stampClear(ctx, ns, shards, 0)
 	}
-	reply, late, err := wr.sendClear(ctx, owner, sp, shards)
+	reply, late, err := wr.sendClear(ctx, owner, ns, shards)
 	if late { // possibly because the owner's clock was unknown before this reply
-		reply, _, err = wr.sendClear(ctx, owner, sp, shards)
+		reply, _, err = wr.sendClear(ctx, owner, ns, shards)
 	}
 	if err != nil {
 		return err
@@ -132,17 +132,17 @@ func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, sp *store.Spac
 
 // sendClear sends one OpClear. late reports that the owner has refused it after
 // the time until which it was valid.
-func (wr *Writer) sendClear(ctx context.Context, owner ring.Member, sp *store.Space, shards []int) (reply mux.Reply, late bool, err error) {
+func (wr *Writer) sendClear(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) (reply mux.Reply, late bool, err error) {
 	attempt, cancel := context.WithTimeout(ctx, wr.local.Times.Attempt)
 	defer cancel()
 	deadline, _ := attempt.Deadline()
 	op, until := newOperationID(), wr.peers.UntilAt(owner, time.Until(deadline))
-	attempt, end := wr.local.Trace(attempt, tracing.Span{Op: "clear", Cache: sp.Name, Peer: owner.Name})
-	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: protocol.EncodeClear(op, sp.Name, until, shards)}, nil)
+	attempt, end := wr.local.Trace(attempt, tracing.Span{Op: "clear", Cache: ns.Name, Peer: owner.Name})
+	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: protocol.EncodeClear(op, ns.Name, until, shards)}, nil)
 	end(err)
 	var call *mux.CallError
 	if errors.As(err, &call) && call.Sent {
-		request := wr.abandon(owner, sp, nil, []uint64{op}, time.Until(deadline))
+		request := wr.abandon(owner, ns, nil, []uint64{op}, time.Until(deadline))
 		if wr.abandoned.Abort(ctx, request) != nil {
 			// The caller has left. Abort anyway, to protect the writes of other nodes.
 			wr.local.Go(func(ctx context.Context) { _ = wr.abandoned.Abort(ctx, request) })
@@ -157,7 +157,7 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	sp, err := wr.store.SpaceAsked(cache)
+	ns, err := wr.store.SpaceAsked(cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -172,7 +172,7 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 		return peer.ErrorReply(errAborted)
 	}
 	defer wr.operations.end(op, &Write{Write: protocol.Write{Op: id}})
-	err = wr.stampClear(ctx, sp, shards, until)
+	err = wr.stampClear(ctx, ns, shards, until)
 	var partial *protocol.PartialWriteError
 	switch {
 	case errors.As(err, &partial):
@@ -189,7 +189,7 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 //
 //  1. A Clear is on its way to a slow owner, and asked of another one. 2. That
 //     one acknowledges it, and later writes are. 3. The slow one gets it.
-func (wr *Writer) stampClear(ctx context.Context, sp *store.Space, shards []int, until uint64) error {
+func (wr *Writer) stampClear(ctx context.Context, ns *store.Namespace, shards []int, until uint64) error {
 	if wr.shards.Reunited(ctx); ctx.Err() != nil {
 		return ctx.Err() // by this node's table it may reach no owner that counts
 	}
@@ -198,12 +198,12 @@ func (wr *Writer) stampClear(ctx context.Context, sp *store.Space, shards []int,
 	if until != 0 && floor.Time > until {
 		return fmt.Errorf("%w: the clear: %w", protocol.ErrUnavailable, protocol.ErrLate)
 	}
-	wr.shards.ClearHere(sp, floor, shards)
+	wr.shards.ClearHere(ns, floor, shards)
 	wr.store.Modified()
 	defer wr.store.DropExcessClears()
-	missing, cause := wr.replicator.SpreadFloor(ctx, sp, floor, shards)
+	missing, cause := wr.replicator.SpreadFloor(ctx, ns, floor, shards)
 	if errors.Is(cause, protocol.ErrClock) && floor.Time > wr.local.HLC.Read() {
-		return wr.stampClear(ctx, sp, shards, until) // the clock was ahead, and has been set right
+		return wr.stampClear(ctx, ns, shards, until) // the clock was ahead, and has been set right
 	}
 	if len(missing) > 0 {
 		return &protocol.PartialWriteError{Missing: missing, Err: cause}
@@ -218,18 +218,18 @@ func (wr *Writer) ServeFloor(ctx context.Context, from mux.Identity, req mux.Req
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	sp, err := wr.store.Space(cache)
+	ns, err := wr.store.Space(cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
 	if !wr.local.HLC.ObserveStamp(floor.Time) {
 		return peer.ErrorReply(wr.local.ClockFault(peer.MemberOf(from), floor.Time))
 	}
-	news := wr.shards.ClearHere(sp, floor, shards)
+	news := wr.shards.ClearHere(ns, floor, shards)
 	wr.store.Modified()
 	defer wr.store.DropExcessClears()
 	if len(news) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
-		wr.replicator.PassOnFloor(ctx, sp, floor, news, from.Incarnation)
+		wr.replicator.PassOnFloor(ctx, ns, floor, news, from.Incarnation)
 	}
 	return mux.Reply{Body: protocol.AppendRefused(nil, nil)}
 }

@@ -42,7 +42,7 @@ type stages struct {
 
 // A stageKey names the key of a write. It holds the space, which keeps its id then.
 type stageKey struct {
-	space *store.Space
+	space *store.Namespace
 	key   string
 }
 
@@ -114,7 +114,7 @@ func (s *stages) bars(key stageKey, op uint64, e *protocol.Entry) (version.Versi
 		return version.Version{}, false
 	}
 	st, ok := s.staged[key]
-	if !ok || st.until <= s.now() || st.op == op || st.version.Incarnation == e.Order.W.Incarnation || !e.Order.IsWrite() || e.Order.W.Compare(st.version) > 0 {
+	if !ok || st.until <= s.now() || st.op == op || st.version.Incarnation == e.Order.Write.Incarnation || !e.Order.IsWrite() || e.Order.Write.Compare(st.version) > 0 {
 		return version.Version{}, false
 	}
 	return st.version, true
@@ -146,12 +146,12 @@ func (s *stages) end(key stageKey, op uint64) {
 
 // applyStaged is store.Apply for what a stamper sent: a write below a version
 // that is staged has to go past it.
-func (wr *Writer) applyStaged(sp *store.Space, key string, op uint64, e protocol.Entry) (held store.Standing, applied bool, err error) {
-	k := stageKey{sp, key}
+func (wr *Writer) applyStaged(ns *store.Namespace, key string, op uint64, e protocol.Entry) (held store.Standing, applied bool, err error) {
+	k := stageKey{ns, key}
 	if bar, ok := wr.stages.bars(k, op, &e); ok {
 		return store.Standing{Order: version.OfWrite(bar)}, false, nil
 	}
-	held, applied, err = wr.store.Apply(sp, key, e, store.FromRequest)
+	held, applied, err = wr.store.Apply(ns, key, e, store.FromRequest)
 	if op != 0 {
 		wr.stages.end(k, op)
 	}
@@ -159,28 +159,28 @@ func (wr *Writer) applyStaged(sp *store.Space, key string, op uint64, e protocol
 }
 
 // stampConditional decides a conditional write and brings it to all owners.
-func (wr *Writer) stampConditional(ctx context.Context, sp *store.Space, w *Write) {
-	shard := ring.ShardOf(sp.Keyspace, w.Key)
+func (wr *Writer) stampConditional(ctx context.Context, ns *store.Namespace, w *Write) {
+	shard := ring.ShardOf(ns.Keyspace, w.Key)
 	pauses := wr.local.Pauses.Look()
-	key := stageKey{sp, w.Key}
+	key := stageKey{ns, w.Key}
 	endTurn, err := wr.stages.turn(ctx, key)
 	if err != nil {
 		w.Err = err
 		return
 	}
 	defer endTurn()
-	if !wr.shards.Settle(ctx, sp, w.Key, shard) && ctx.Err() != nil {
+	if !wr.shards.Settle(ctx, ns, w.Key, shard) && ctx.Err() != nil {
 		w.Err = ctx.Err()
 		return
 	}
-	if wr.local.View.Load().Place(wr.local.Incarnation, shard) != 0 {
+	if wr.local.View.Load().ReplicaIndex(wr.local.Incarnation, shard) != 0 {
 		w.Err = protocol.ErrElsewhere
 		return
 	}
 	for wr.stages.open(key, w.Op) && ctx.Err() == nil {
 		task.Sleep(ctx, peer.BusyPause)
 	}
-	w.Err = wr.decide(ctx, sp, w, pauses)
+	w.Err = wr.decide(ctx, ns, w, pauses)
 }
 
 var (
@@ -200,13 +200,13 @@ var (
 //
 //  1. A key is absent, and is to be written if it is. 2. It is deleted, while
 //     the other owners are asked. 3. It is still absent.
-func (wr *Writer) decide(ctx context.Context, sp *store.Space, w *Write, pauses uint64) error {
+func (wr *Writer) decide(ctx context.Context, ns *store.Namespace, w *Write, pauses uint64) error {
 	for copied, round := false, 0; ; round++ {
 		if round > maxRestamps {
 			task.Sleep(ctx, peer.BusyPause)
 		}
 		clock := wr.local.HLC.Read()
-		base, err := wr.decideOnce(ctx, sp, w, pauses)
+		base, err := wr.decideOnce(ctx, ns, w, pauses)
 		behind := errors.Is(err, errBehind)
 		if errors.Is(err, protocol.ErrClock) && wr.local.HLC.Read() < clock {
 			continue // it was ahead, and has been set right
@@ -215,15 +215,15 @@ func (wr *Writer) decide(ctx context.Context, sp *store.Space, w *Write, pauses 
 		case ctx.Err() != nil && (behind || err == errChanged):
 			return ctx.Err()
 		case err == errChanged:
-		case err == errForgotten && !copied && wr.shards.TakeBack(ctx, sp, w.Key):
+		case err == errForgotten && !copied && wr.shards.TakeBack(ctx, ns, w.Key):
 			copied = true
 		case !behind:
 			return err
-		case wr.store.Presence(sp, w.Key).Order != base: // what the other owner holds has come here by now
+		case wr.store.Presence(ns, w.Key).Order != base: // what the other owner holds has come here by now
 		case !copied:
 			// Something did not reach this node, a copy of a load say. The condition
 			// may be about that.
-			wr.shards.CopyFromCoOwners(ctx, sp, w.Key, true)
+			wr.shards.CopyFromCoOwners(ctx, ns, w.Key, true)
 			copied = true
 		default:
 			return err
@@ -233,15 +233,15 @@ func (wr *Writer) decide(ctx context.Context, sp *store.Space, w *Write, pauses 
 
 // decideOnce is decide for what this node holds of the key at the moment. base
 // is the order of that.
-func (wr *Writer) decideOnce(ctx context.Context, sp *store.Space, w *Write, pauses uint64) (base version.Order, err error) {
+func (wr *Writer) decideOnce(ctx context.Context, ns *store.Namespace, w *Write, pauses uint64) (base version.Order, err error) {
 	var e protocol.Entry
 	wr.fillEntry(&e, w)
-	base, ok := wr.meetsCondition(sp, w, &e)
-	if !ok && w.Base.Compare(base.V) > 0 {
+	base, ok := wr.meetsCondition(ns, w, &e)
+	if !ok && w.Base.Compare(base.Load) > 0 {
 		return base, errBehind
 	}
 	if !ok {
-		if _, shown := wr.store.Peek(sp, w.Key); !shown {
+		if _, shown := wr.store.Peek(ns, w.Key); !shown {
 			return base, errForgotten
 		}
 		return base, protocol.ErrConflict
@@ -249,7 +249,7 @@ func (wr *Writer) decideOnce(ctx context.Context, sp *store.Space, w *Write, pau
 	wr.local.AcceptSoon(ctx, base.Latest())
 	stamp := wr.local.HLC.Next()
 	e.Order = version.OfWrite(stamp)
-	if err := wr.prepare(ctx, sp, w, base, stamp); err != nil {
+	if err := wr.prepare(ctx, ns, w, base, stamp); err != nil {
 		return base, err
 	}
 	if wr.local.Pauses.Look() != pauses {
@@ -259,7 +259,7 @@ func (wr *Writer) decideOnce(ctx context.Context, sp *store.Space, w *Write, pau
 		return base, errAborted
 	}
 	// A plain write may have come since the condition was looked at.
-	held, applied, err := wr.store.ApplyOn(sp, w.Key, e, store.FromRequest, &base)
+	held, applied, err := wr.store.ApplyOn(ns, w.Key, e, store.FromRequest, &base)
 	if err != nil {
 		return base, err
 	}
@@ -270,17 +270,17 @@ func (wr *Writer) decideOnce(ctx context.Context, sp *store.Space, w *Write, pau
 		return base, errChanged
 	}
 	w.version = stamp
-	number := wr.store.Vectors.Number(ring.ShardOf(sp.Keyspace, w.Key))
-	return base, wr.replicator.Spread(ctx, []Item{{Space: sp, Key: w.Key, Op: w.Op, Number: number, Entry: e}}).ErrorOf(0)
+	number := wr.store.Vectors.Number(ring.ShardOf(ns.Keyspace, w.Key))
+	return base, wr.replicator.Spread(ctx, []Item{{Space: ns, Key: w.Key, Op: w.Op, Number: number, Entry: e}}).ErrorOf(0)
 }
 
 // meetsCondition reports whether the key's version is the write's base, and
 // the order of what is held. With KeepTTL, e gets the expiry of that.
-func (wr *Writer) meetsCondition(sp *store.Space, w *Write, e *protocol.Entry) (base version.Order, ok bool) {
+func (wr *Writer) meetsCondition(ns *store.Namespace, w *Write, e *protocol.Entry) (base version.Order, ok bool) {
 	// The order comes first: what is written between the two looks counts for the
 	// condition, or makes the order differ when the write is applied.
-	base = wr.store.Presence(sp, w.Key).Order
-	old, held := wr.store.Peek(sp, w.Key)
+	base = wr.store.Presence(ns, w.Key).Order
+	old, held := wr.store.Peek(ns, w.Key)
 	if held && old.IsValue() {
 		if w.KeepTTL {
 			e.Lives(wr.local.Clock.Elapsed(), old.End(), w.Idle)
@@ -295,12 +295,12 @@ func (wr *Writer) meetsCondition(sp *store.Space, w *Write, e *protocol.Entry) (
 // ErrConflict when one holds something later than the base, with ErrEarly when
 // one sees another first owner, and with ErrUnavailable when one may be living
 // and does not answer.
-func (wr *Writer) prepare(ctx context.Context, sp *store.Space, w *Write, base version.Order, stamp version.Version) error {
+func (wr *Writer) prepare(ctx context.Context, ns *store.Namespace, w *Write, base version.Order, stamp version.Version) error {
 	var wait sync.WaitGroup
-	holders := wr.local.View.Load().Holders(ring.ShardOf(sp.Keyspace, w.Key))
+	holders := wr.local.View.Load().Holders(ring.ShardOf(ns.Keyspace, w.Key))
 	holders = slices.DeleteFunc(holders, func(m ring.Member) bool { return m.Incarnation == wr.local.Incarnation })
 	errs := make([]error, len(holders))
-	body := protocol.EncodePrepare(protocol.Prepare{Cache: sp.Name, Key: w.Key, Op: w.Op, Base: base, Stamp: stamp})
+	body := protocol.EncodePrepare(protocol.Prepare{Cache: ns.Name, Key: w.Key, Op: w.Op, Base: base, Stamp: stamp})
 	for i, m := range holders {
 		wait.Go(func() { errs[i] = wr.prepareAt(ctx, m, body, stamp) })
 	}
@@ -356,12 +356,14 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
 	key, op, base, stamp := p.Key, p.Op, p.Base, p.Stamp
-	sp, err := wr.store.Space(p.Cache)
+	ns, err := wr.store.Space(p.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
 	wr.local.Pauses.Look()
-	first := func() bool { return wr.local.View.Load().Place(from.Incarnation, ring.ShardOf(sp.Keyspace, key)) == 0 }
+	first := func() bool {
+		return wr.local.View.Load().ReplicaIndex(from.Incarnation, ring.ShardOf(ns.Keyspace, key)) == 0
+	}
 	if wr.shards.IsAway() || !first() {
 		// It is not the first owner, or not for this node, which may have been
 		// stopped while others came to own the key.
@@ -370,18 +372,18 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 	if !wr.local.HLC.ObserveStamp(stamp.Time) {
 		return peer.ErrorReply(wr.local.ClockFault(peer.MemberOf(from), stamp.Time))
 	}
-	if !wr.stages.put(stageKey{sp, key}, stage{op: op, version: stamp}) {
+	if !wr.stages.put(stageKey{ns, key}, stage{op: op, version: stamp}) {
 		return peer.ErrorReply(fmt.Errorf("%w: too many conditional writes at once", protocol.ErrUnavailable))
 	}
 	if !first() { // this node may decide by now, and have seen nothing staged
-		wr.stages.end(stageKey{sp, key}, op)
+		wr.stages.end(stageKey{ns, key}, op)
 		return mux.Reply{Code: protocol.ReplyNotOwner}
 	}
 	// A floor says only that something at or below it was forgotten here; but
 	// this node takes no write below it.
-	held, bar := wr.store.Presence(sp, key), wr.store.Standing(sp, key).Order.W
+	held, bar := wr.store.Presence(ns, key), wr.store.Standing(ns, key).Order.Write
 	if held.Entry && held.Order.Compare(base) > 0 || bar.Compare(stamp) >= 0 && wr.local.HLC.Believes(bar.Time) {
-		wr.stages.end(stageKey{sp, key}, op)
+		wr.stages.end(stageKey{ns, key}, op)
 		return peer.ErrorReply(protocol.ErrConflict)
 	}
 	return mux.Reply{}

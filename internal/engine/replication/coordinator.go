@@ -118,7 +118,7 @@ func newOperationID() uint64 { return rand.Uint64() | 1 }
 
 // Write brings writes to the first owners of their keys that can be reached,
 // and sets their outcomes. It returns when all have one.
-func (wr *Writer) Write(ctx context.Context, sp *store.Space, writes []*Write) {
+func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	if wr.local.Life.Err() != nil {
 		fail(writes, protocol.ErrClosed)
 		return
@@ -127,21 +127,21 @@ func (wr *Writer) Write(ctx context.Context, sp *store.Space, writes []*Write) {
 		return
 	}
 	began := wr.local.Pauses.Moment()
-	defer func() { wr.took(sp, began, writes) }()
+	defer func() { wr.took(ns, began, writes) }()
 	defer wr.failClosed(writes)
-	if err := wr.abortEarlier(ctx, sp, writes); err != nil {
+	if err := wr.abortEarlier(ctx, ns, writes); err != nil {
 		fail(writes, err)
 		return
 	}
-	if len(writes) == 1 && wr.stampHere(ctx, sp, writes[0]) {
+	if len(writes) == 1 && wr.stampHere(ctx, ns, writes[0]) {
 		return
 	}
 	most := operationTime + peer.SlowTime(sizeOf(writes))
 	ownersLost := time.Duration(-1) // since when no owner has taken some of them
 	for pending := writes; ; {
 		v := wr.local.View.Load()
-		groups, early, lost := wr.groupByOwner(sp, v, pending)
-		pending = append(wr.writeToEach(ctx, sp, groups), early...)
+		groups, early, lost := wr.groupByOwner(ns, v, pending)
+		pending = append(wr.writeToEach(ctx, ns, groups), early...)
 		if len(lost) == 0 {
 			ownersLost = -1
 		} else if ownersLost < 0 {
@@ -192,14 +192,14 @@ func (wr *Writer) failClosed(writes []*Write) {
 type owned = cluster.Groups[ring.Member, *Write]
 
 // writeToEach is writeTo for several owners at once.
-func (wr *Writer) writeToEach(ctx context.Context, sp *store.Space, groups owned) (again []*Write) {
+func (wr *Writer) writeToEach(ctx context.Context, ns *store.Namespace, groups owned) (again []*Write) {
 	if len(groups.All) == 1 {
-		return wr.writeTo(ctx, sp, groups.All[0].To, groups.All[0].Items)
+		return wr.writeTo(ctx, ns, groups.All[0].To, groups.All[0].Items)
 	}
 	var wait sync.WaitGroup
 	left := make([][]*Write, len(groups.All))
 	for i, g := range groups.All {
-		wait.Go(func() { left[i] = wr.writeTo(ctx, sp, g.To, g.Items) })
+		wait.Go(func() { left[i] = wr.writeTo(ctx, ns, g.To, g.Items) })
 	}
 	wait.Wait()
 	return slices.Concat(left...)
@@ -209,10 +209,10 @@ func (wr *Writer) writeToEach(ctx context.Context, sp *store.Space, groups owned
 // has not failed them. A conditional write has only the first of all. Those that
 // all owners in the view have failed are lost, and say why; if that was only
 // because others own the key they are to be asked again.
-func (wr *Writer) groupByOwner(sp *store.Space, v *cluster.View, writes []*Write) (groups owned, again, lost []*Write) {
+func (wr *Writer) groupByOwner(ns *store.Namespace, v *cluster.View, writes []*Write) (groups owned, again, lost []*Write) {
 	var some [4]ring.Member
 	for _, w := range writes {
-		owners := v.AppendMembers(some[:0], v.Current, ring.ShardOf(sp.Keyspace, w.Key))
+		owners := v.AppendMembers(some[:0], v.Current, ring.ShardOf(ns.Keyspace, w.Key))
 		if w.Cond {
 			owners = owners[:min(1, len(owners))]
 		}
@@ -300,9 +300,9 @@ func (w *Write) avoid(m ring.Member, why error) {
 
 // writeTo lets one owner stamp writes, and returns those for which another is
 // to be asked.
-func (wr *Writer) writeTo(ctx context.Context, sp *store.Space, owner ring.Member, writes []*Write) (again []*Write) {
+func (wr *Writer) writeTo(ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write) (again []*Write) {
 	if owner.Incarnation == wr.local.Incarnation {
-		wr.stamp(ctx, sp, writes)
+		wr.stamp(ctx, ns, writes)
 		for _, w := range writes {
 			switch w.Err {
 			case protocol.ErrElsewhere:
@@ -318,7 +318,7 @@ func (wr *Writer) writeTo(ctx context.Context, sp *store.Space, owner ring.Membe
 		return again
 	}
 	for chunk := range chunks(writes) {
-		again = append(again, wr.attempt(ctx, sp, owner, chunk)...)
+		again = append(again, wr.attempt(ctx, ns, owner, chunk)...)
 	}
 	return again
 }
@@ -361,11 +361,11 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	if r.End() != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	sp, err := wr.store.SpaceAsked(string(cache))
+	ns, err := wr.store.SpaceAsked(string(cache))
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	sp.Count.ServerRequests.Add(1)
+	ns.Count.ServerRequests.Add(1)
 	// 1. The sender gave up on this node and asked another owner; what that one wrote was
 	// overwritten since. 2. This node goes on, with the frame from before. It must not apply it
 	// then. A write that it applied earlier it knows by its id, and answers for.
@@ -384,7 +384,7 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 			w.Err = tooLarge // its sender knows other members
 		case late && !wr.operations.knows(w.Op):
 			w.Err = protocol.ErrLate
-		case !v.Owns(wr.local.Incarnation, ring.ShardOf(sp.Keyspace, w.Key)):
+		case !v.Owns(wr.local.Incarnation, ring.ShardOf(ns.Keyspace, w.Key)):
 			w.Err = protocol.ErrElsewhere
 		case w.Cond && req.Fields.Digest != v.Digest && !wr.operations.knows(w.Op):
 			// 1. This node was cut off or paused, and sees itself alone. 2. The others have
@@ -397,7 +397,7 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	}
 	stamping, cancel := wr.stamping(ctx, len(req.Body))
 	defer cancel()
-	wr.stamp(stamping, sp, mine)
+	wr.stamp(stamping, ns, mine)
 	return wr.writeReply(writes)
 }
 

@@ -10,8 +10,8 @@ import (
 )
 
 // took counts writes that began at some time, and notes how long they took.
-func (wr *Writer) took(sp *store.Space, began clock.Moment, writes []*Write) {
-	Count(sp, wr.local.Pauses.Since(began), writes)
+func (wr *Writer) took(ns *store.Namespace, began clock.Moment, writes []*Write) {
+	Count(ns, wr.local.Pauses.Since(began), writes)
 	if wr.Confirmed == nil {
 		return
 	}
@@ -23,13 +23,13 @@ func (wr *Writer) took(sp *store.Space, began clock.Moment, writes []*Write) {
 		if w.Idle != 0 && (lives == 0 || w.Idle < lives) {
 			lives = w.Idle
 		}
-		wr.Confirmed(sp.Name, w.Key, w.version, lives)
+		wr.Confirmed(ns.Name, w.Key, w.version, lives)
 	}
 }
 
 // Count counts writes that have an outcome, and took a time.
-func Count(sp *store.Space, took time.Duration, writes []*Write) {
-	t := sp.Times.Load()
+func Count(ns *store.Namespace, took time.Duration, writes []*Write) {
+	t := ns.Times.Load()
 	for _, w := range writes {
 		o := store.SetOK
 		if w.Flags&protocol.FlagTombstone != 0 {

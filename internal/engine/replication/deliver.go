@@ -50,7 +50,7 @@ func (r *Replicator) PartialCount() int64 { return r.partial.Load() }
 
 // An Item is a write that this node has stamped, or an entry to be copied.
 type Item struct {
-	Space  *store.Space
+	Space  *store.Namespace
 	Key    string
 	Op     uint64 // 0: not a write
 	Number uint64 // which of its stamper's writes and fills of the shard it is; 0: not known
@@ -387,7 +387,7 @@ func (r *Replicator) encodeApply(d *delivery, most int) {
 	if !last.Borrowed {
 		size -= len(last.Entry.Value)
 	}
-	t := protocol.NewTimer(&r.local.Skew, 0)
+	t := protocol.NewEntryCodec(&r.local.Skew, 0)
 	b := protocol.AppendApply(wire.Room(size), d.to.Former, len(d.items))
 	var value []byte // whose head is the end of b
 	for _, i := range d.items {
@@ -418,12 +418,12 @@ func (r *Replicator) readApplied(ctx context.Context, body []byte, d *delivery) 
 // Replicate sends loaded values to the other owners. Normally that happens in the
 // background. If another member has become the primary during the load, Replicate
 // waits briefly: the callers turn to that member next, and it would load again.
-func (r *Replicator) Replicate(sp *store.Space, fills []load.Fill) {
+func (r *Replicator) Replicate(ns *store.Namespace, fills []load.Fill) {
 	var urgent []Item
 	v := r.local.View.Load()
 	for _, fill := range fills {
-		it := Item{Space: sp, Key: fill.Key, Number: fill.Number, Entry: fill.Entry}
-		owners := v.Owners(ring.ShardOf(sp.Keyspace, fill.Key))
+		it := Item{Space: ns, Key: fill.Key, Number: fill.Number, Entry: fill.Entry}
+		owners := v.Owners(ring.ShardOf(ns.Keyspace, fill.Key))
 		if len(owners) > 0 && owners[0].Incarnation != r.local.Incarnation && r.peers.Healthy(owners[0]) {
 			urgent = append(urgent, it)
 		} else {

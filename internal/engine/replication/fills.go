@@ -127,10 +127,10 @@ func (f *fills) restamp(items []Item, d *delivery, refused []Outranked) (again [
 	for _, r := range refused {
 		it := items[d.items[r.item]]
 		before := it.Entry.Order
-		if r.fault != nil || it.Entry.Order.V.Compare(r.By.W) <= 0 {
+		if r.fault != nil || it.Entry.Order.Load.Compare(r.By.Write) <= 0 {
 			continue
 		}
-		it.Entry.Order.W = r.By.W
+		it.Entry.Order.Write = r.By.Write
 		if _, applied, err := f.r.store.ApplyOn(it.Space, it.Key, it.Entry, store.FromRequest, &before); applied && err == nil {
 			again = append(again, it)
 		}

@@ -24,8 +24,8 @@ const (
 
 // stamp gives writes their versions, applies them here, and brings them to
 // every other owner. This node owns all their keys.
-func (wr *Writer) stamp(ctx context.Context, sp *store.Space, writes []*Write) {
-	wr.learnAttempts(ctx, sp, writes)
+func (wr *Writer) stamp(ctx context.Context, ns *store.Namespace, writes []*Write) {
+	wr.learnAttempts(ctx, ns, writes)
 	plain := make([]*Write, 0, len(writes))
 	var others []*Write
 	for _, w := range writes {
@@ -36,9 +36,9 @@ func (wr *Writer) stamp(ctx context.Context, sp *store.Space, writes []*Write) {
 		}
 	}
 	if len(others) == 0 {
-		wr.stampPlain(ctx, sp, plain)
+		wr.stampPlain(ctx, ns, plain)
 	} else {
-		wr.stampBeside(ctx, sp, others, func() { wr.stampPlain(ctx, sp, plain) })
+		wr.stampBeside(ctx, ns, others, func() { wr.stampPlain(ctx, ns, plain) })
 	}
 	for _, w := range writes {
 		if w.begun != nil {
@@ -49,14 +49,14 @@ func (wr *Writer) stamp(ctx context.Context, sp *store.Space, writes []*Write) {
 
 // stampBeside stamps conditional writes, and waits for the writes of operations that have begun
 // already, while plain runs.
-func (wr *Writer) stampBeside(ctx context.Context, sp *store.Space, writes []*Write, plain func()) {
+func (wr *Writer) stampBeside(ctx context.Context, ns *store.Namespace, writes []*Write, plain func()) {
 	var wait sync.WaitGroup
 	for _, w := range writes {
 		wait.Go(func() {
 			if w.begun != nil {
-				wr.stampConditional(ctx, sp, w)
+				wr.stampConditional(ctx, ns, w)
 			} else if wr.operations.await(ctx, w) {
-				wr.finishForStamper(ctx, sp, w)
+				wr.finishForStamper(ctx, ns, w)
 			}
 		})
 	}
@@ -66,13 +66,13 @@ func (wr *Writer) stampBeside(ctx context.Context, sp *store.Space, writes []*Wr
 
 // finishForStamper brings a write to the owners that its stamper may not have
 // reached before it died.
-func (wr *Writer) finishForStamper(ctx context.Context, sp *store.Space, w *Write) {
-	wr.restore(sp, w, w.version) // it may have gone from here with its shard
-	e, ok := wr.store.Peek(sp, w.Key)
-	if !ok || e.Order.W != w.version {
+func (wr *Writer) finishForStamper(ctx context.Context, ns *store.Namespace, w *Write) {
+	wr.restore(ns, w, w.version) // it may have gone from here with its shard
+	e, ok := wr.store.Peek(ns, w.Key)
+	if !ok || e.Order.Write != w.version {
 		return // a later write stands, here and by its own stamper elsewhere
 	}
-	outcome := wr.replicator.Spread(ctx, []Item{{Space: sp, Key: w.Key, Op: w.Op, Entry: e}})
+	outcome := wr.replicator.Spread(ctx, []Item{{Space: ns, Key: w.Key, Op: w.Op, Entry: e}})
 	w.Err = outcome.ErrorOf(0)
 }
 
@@ -86,9 +86,9 @@ type stamping struct {
 // stampHere stamps a plain write of this process where this node is the first owner of the key and has all of its
 // shard. It returns false when it did nothing. There is no second attempt of such a write that another
 // member could ask about, so it is not remembered as an operation.
-func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool {
+func (wr *Writer) stampHere(ctx context.Context, ns *store.Namespace, w *Write) bool {
 	var s stamping
-	if wr.fillStamping(&s, sp, w); !wr.isPlainHere(wr.local.View.Load(), &s) {
+	if wr.fillStamping(&s, ns, w); !wr.isPlainHere(wr.local.View.Load(), &s) {
 		return false
 	}
 	if wr.stampOne(ctx, &s) && !wr.local.View.Load().Alone(wr.local.Incarnation) {
@@ -101,17 +101,17 @@ func (wr *Writer) stampHere(ctx context.Context, sp *store.Space, w *Write) bool
 // attempt, and this node is the first owner of its key and has all of its shard.
 func (wr *Writer) isPlainHere(v *cluster.View, s *stamping) bool {
 	shard := int(s.key.Shard)
-	return !s.write.Cond && !s.write.Again && v.Place(wr.local.Incarnation, shard) == 0 && wr.shards.Filled(shard)
+	return !s.write.Cond && !s.write.Again && v.ReplicaIndex(wr.local.Incarnation, shard) == 0 && wr.shards.Filled(shard)
 }
 
 // stampPlain stamps writes whatever is there.
-func (wr *Writer) stampPlain(ctx context.Context, sp *store.Space, writes []*Write) {
-	wr.settleEach(ctx, sp, writes)
+func (wr *Writer) stampPlain(ctx context.Context, ns *store.Namespace, writes []*Write) {
+	wr.settleEach(ctx, ns, writes)
 	v := wr.local.View.Load()
 	pending := make([]stamping, 0, len(writes))
 	for _, w := range writes {
 		var s stamping
-		wr.fillStamping(&s, sp, w)
+		wr.fillStamping(&s, ns, w)
 		// To settle a key may have taken a while.
 		shard := int(s.key.Shard)
 		if ctx.Err() != nil && !wr.shards.Filled(shard) {
@@ -149,7 +149,7 @@ func (wr *Writer) confirm(ctx context.Context, pending []stamping) {
 		for i := range pending {
 			s := &pending[i]
 			s.write.Err = outcome.ErrorOf(i)
-			if stamp := s.item.Entry.Order.W.Time; outcome.Refused[i] && stamp > wr.local.HLC.Read() && round < maxRestamps {
+			if stamp := s.item.Entry.Order.Write.Time; outcome.Refused[i] && stamp > wr.local.HLC.Read() && round < maxRestamps {
 				// The clock was ahead, and has been set right.
 				if wr.restamp(ctx, s) {
 					again = append(again, *s)
@@ -180,7 +180,7 @@ func (wr *Writer) stampOne(ctx context.Context, s *stamping) bool {
 	if s.write.Err = wr.applyOwn(ctx, s); s.write.Err != nil {
 		return false
 	}
-	s.write.version = s.item.Entry.Order.W
+	s.write.version = s.item.Entry.Order.Write
 	return true
 }
 
@@ -197,18 +197,18 @@ func (wr *Writer) restamp(ctx context.Context, s *stamping) bool {
 
 // settleEach settles what this node holds of the keys that are written, so
 // that their stamps go past what others know and this node has yet to learn.
-func (wr *Writer) settleEach(ctx context.Context, sp *store.Space, writes []*Write) {
+func (wr *Writer) settleEach(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	var wait sync.WaitGroup
 	var limit chan struct{}
 	for _, w := range writes {
-		if shard := ring.ShardOf(sp.Keyspace, w.Key); !wr.shards.Filled(shard) {
+		if shard := ring.ShardOf(ns.Keyspace, w.Key); !wr.shards.Filled(shard) {
 			if limit == nil {
 				limit = make(chan struct{}, settleAtOnce)
 			}
 			limit <- struct{}{}
 			wait.Go(func() {
 				defer func() { <-limit }()
-				wr.shards.Settle(ctx, sp, w.Key, shard)
+				wr.shards.Settle(ctx, ns, w.Key, shard)
 			})
 		}
 	}
@@ -231,7 +231,7 @@ func (wr *Writer) settleEach(ctx context.Context, sp *store.Space, writes []*Wri
 // known to others only: then one of these has had the first. It may take until a given time to come
 // here.
 func (wr *Writer) followed(ctx context.Context, it *Item, above []Outranked, until time.Duration) bool {
-	if wr.store.ClearedSince(it.Space, it.Key, it.Entry.Order.W) || slices.ContainsFunc(above, func(a Outranked) bool { return a.Had }) {
+	if wr.store.ClearedSince(it.Space, it.Key, it.Entry.Order.Write) || slices.ContainsFunc(above, func(a Outranked) bool { return a.Had }) {
 		return true
 	}
 	for _, a := range above {
@@ -253,9 +253,9 @@ func (wr *Writer) followed(ctx context.Context, it *Item, above []Outranked, unt
 }
 
 // fillStamping fills in a zero stamping where it is: to copy one that was just written stalls the processor.
-func (wr *Writer) fillStamping(s *stamping, sp *store.Space, w *Write) {
-	s.write, s.item.Space, s.item.Key, s.item.Op, s.item.Borrowed = w, sp, w.Key, w.Op, w.Borrowed
-	s.key = sp.Key(w.Key)
+func (wr *Writer) fillStamping(s *stamping, ns *store.Namespace, w *Write) {
+	s.write, s.item.Space, s.item.Key, s.item.Op, s.item.Borrowed = w, ns, w.Key, w.Op, w.Borrowed
+	s.key = ns.Key(w.Key)
 	wr.fillEntry(&s.item.Entry, w)
 }
 

@@ -27,7 +27,7 @@ const stamper = 77 // an incarnation
 // attempted is a member that is alone, and a write as its stamper sends it.
 type attempted struct {
 	*Writer
-	sp    *store.Space
+	sp    *store.Namespace
 	shard int
 	item  protocol.Item
 }
@@ -39,16 +39,16 @@ func newAttempt(t *testing.T, holds bool) *attempted {
 	held := store.New(store.Options{
 		Self:     member.Incarnation,
 		MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-		Wrote: func(*store.Space, string) {}, Used: func(uint64) {}, Most: func() int64 { return 1 << 20 },
-		Spend: func(int64) {}, Told: func(*store.Space) bool { return false },
+		Wrote: func(*store.Namespace, string) {}, Used: func(uint64) {}, Most: func() int64 { return 1 << 20 },
+		Spend: func(int64) {}, Told: func(*store.Namespace) bool { return false },
 	})
 	peers := peer.New(member, peer.Config{}, peer.Hooks{})
-	shards := repair.New(member, held, peers, repair.Hooks{Filled: func(int, int64) {}, Cleared: func(*store.Space, func(string) bool) {}})
+	shards := repair.New(member, held, peers, repair.Hooks{Filled: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}})
 	wr := NewWriter(member, held, peers, shards, New(member, held, peers, shards), func([]byte) error { return nil })
 
-	self := protocol.Announcement{Member: member.Self(), Copies: 1, Algorithm: ring.Algorithm}
+	self := protocol.NodeMeta{Member: member.Self(), Copies: 1, Algorithm: ring.Algorithm}
 	self.State, self.Weight = ring.Active, 1
-	var members []protocol.Announcement
+	var members []protocol.NodeMeta
 	if holds {
 		members = append(members, self)
 	}
@@ -59,17 +59,17 @@ func newAttempt(t *testing.T, holds bool) *attempted {
 		member.View.Swap(v)
 	}
 
-	sp, err := held.Space("users")
+	ns, err := held.Space("users")
 	require.NoError(t, err)
 	stamp := version.Version{Time: member.HLC.Read(), Incarnation: stamper}
-	item := protocol.Item{Cache: sp.Name, Key: "k", Op: 5, Entry: protocol.Entry{Value: []byte("first"), Order: version.OfWrite(stamp)}}
-	return &attempted{wr, sp, ring.ShardOf(sp.Keyspace, "k"), item}
+	item := protocol.Item{Cache: ns.Name, Key: "k", Op: 5, Entry: protocol.Entry{Value: []byte("first"), Order: version.OfWrite(stamp)}}
+	return &attempted{wr, ns, ring.ShardOf(ns.Keyspace, "k"), item}
 }
 
 // comes brings the write from its stamper, which takes this member for a former owner or
 // for a holder.
 func (a *attempted) comes(t *testing.T, former bool) {
-	timer := protocol.NewTimer(&a.local.Skew, 0)
+	timer := protocol.NewEntryCodec(&a.local.Skew, 0)
 	body := append(timer.AppendItemHead(protocol.AppendApply(nil, former, 1), &a.item), a.item.Entry.Value...)
 	reply := a.ServeApply(t.Context(), mux.Identity{Incarnation: stamper}, mux.Request{Body: body, Fields: wire.Fields{Digest: a.local.View.Load().Digest}})
 	require.EqualValues(t, protocol.ReplyOK, reply.Code, string(reply.Body))
@@ -81,7 +81,7 @@ func TestWriteThatIsNotKeptHasNotTakenPlace(t *testing.T) {
 	a := newAttempt(t, false)
 	a.comes(t, true)
 	require.False(t, a.operations.knows(a.item.Op))
-	require.False(t, a.passedOn.applied(a.item.Op, a.item.Entry.Order.W), "it is passed on once")
+	require.False(t, a.passedOn.applied(a.item.Op, a.item.Entry.Order.Write), "it is passed on once")
 	a.comes(t, false)
 	require.True(t, a.operations.knows(a.item.Op), "by the stamper's table this member is a holder")
 

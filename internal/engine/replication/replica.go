@@ -29,7 +29,7 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 		if err != nil {
 			return peer.ErrorReply(err)
 		}
-		if log != nil && log.applied(it.Op, it.Entry.Order.W) {
+		if log != nil && log.applied(it.Op, it.Entry.Order.Write) {
 			news = append(news, it)
 		}
 		if above != nil {
@@ -58,7 +58,7 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 	if !ok || former || len(got) != 1 || !wr.local.HLC.Believes(got[0].Entry.Order.Latest()) {
 		return reply, false
 	}
-	if sp := wr.store.Known([]byte(got[0].Cache)); sp == nil || !wr.store.CanPutQuickly(sp, len(req.Body)) {
+	if ns := wr.store.Known([]byte(got[0].Cache)); ns == nil || !wr.store.CanPutQuickly(ns, len(req.Body)) {
 		return reply, false
 	}
 	var it Item
@@ -69,7 +69,7 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 	case req.Fields.Digest != wr.local.View.Load().Digest:
 		return reply, false // the view has just changed, so ServeApply has to forward the write
 	case log != nil:
-		log.applied(it.Op, it.Entry.Order.W)
+		log.applied(it.Op, it.Entry.Order.Write)
 	}
 	if refused != nil {
 		return mux.Reply{Body: protocol.AppendRefused(req.Scratch, []protocol.Refused{*refused})}, true
@@ -79,7 +79,7 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 
 // readApply reads the body of OpApply, into room if that is enough. Values are parts of the body.
 func (wr *Writer) readApply(room []protocol.Item, from *mux.Identity, body []byte) (got []protocol.Item, former, ok bool) {
-	t := protocol.NewTimer(&wr.local.Skew, from.Incarnation)
+	t := protocol.NewEntryCodec(&wr.local.Skew, from.Incarnation)
 	r, former, count := protocol.ReadApply(body)
 	got = slices.Grow(room[:0], count)[:count]
 	for i := range got {
@@ -127,7 +127,7 @@ func (wr *Writer) applyFrom(it *Item) (held store.Standing, applied bool) {
 	// What a floor or a stage keeps out comes again with a later stamp, or its
 	// stamper dies: then it is missing here.
 	if applied || held.Entry && held.Order.Compare(it.Entry.Order) >= 0 {
-		wr.store.Vectors.Saw(shard, dropped, it.Entry.Order.V.Incarnation, it.Number)
+		wr.store.Vectors.Saw(shard, dropped, it.Entry.Order.Load.Incarnation, it.Number)
 	}
 	return held, applied
 }

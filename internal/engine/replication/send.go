@@ -21,7 +21,7 @@ import (
 // A sending is a request that lets another owner stamp writes.
 type sending struct {
 	owner  ring.Member
-	space  *store.Space
+	space  *store.Namespace
 	writes []*Write
 	req    mux.Request
 	large  bool
@@ -34,9 +34,9 @@ type sending struct {
 
 // attempt asks one owner to stamp writes until it answered, or provably has
 // not and will not.
-func (wr *Writer) attempt(ctx context.Context, sp *store.Space, owner ring.Member, writes []*Write) (again []*Write) {
+func (wr *Writer) attempt(ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write) (again []*Write) {
 	size := sizeOf(writes)
-	s := sending{owner: owner, space: sp, writes: writes, large: peer.TravelsAsBulk(size), budget: wr.local.Times.Attempt}
+	s := sending{owner: owner, space: ns, writes: writes, large: peer.TravelsAsBulk(size), budget: wr.local.Times.Attempt}
 	if s.large {
 		done, err := wr.peers.Turn(ctx, owner, size)
 		if err != nil {
@@ -48,8 +48,8 @@ func (wr *Writer) attempt(ctx context.Context, sp *store.Space, owner ring.Membe
 	if deadline, ok := ctx.Deadline(); ok {
 		s.budget = min(s.budget, time.Until(deadline))
 	}
-	s.req, s.began = requestOf(sp, writes, wr.peers.UntilAt(owner, s.budget)), time.Now()
-	ctx, end := wr.local.Trace(ctx, tracing.Span{Op: "write", Cache: sp.Name, Peer: owner.Name, Key: writes[0].Key, Keys: len(writes)})
+	s.req, s.began = requestOf(ns, writes, wr.peers.UntilAt(owner, s.budget)), time.Now()
+	ctx, end := wr.local.Trace(ctx, tracing.Span{Op: "write", Cache: ns.Name, Peer: owner.Name, Key: writes[0].Key, Keys: len(writes)})
 	reply, rest := wr.peers.Try(ctx, owner, s.req, min(s.budget, Patience))
 	if rest == nil {
 		end(nil)
@@ -61,12 +61,12 @@ func (wr *Writer) attempt(ctx context.Context, sp *store.Space, owner ring.Membe
 }
 
 // requestOf returns the request that lets an owner stamp writes until a time. Its last value stays where it lies, if it may.
-func requestOf(sp *store.Space, writes []*Write, until uint64) mux.Request {
+func requestOf(ns *store.Namespace, writes []*Write, until uint64) mux.Request {
 	size, last := 64+sizeOf(writes), writes[len(writes)-1]
 	if !last.Borrowed {
 		size -= len(last.Value)
 	}
-	b := protocol.AppendWrites(wire.Room(size), sp.Name, until, len(writes))
+	b := protocol.AppendWrites(wire.Room(size), ns.Name, until, len(writes))
 	for _, w := range writes[:len(writes)-1] {
 		b = w.Append(b)
 	}

@@ -15,33 +15,33 @@ import (
 
 // SpreadFloor brings a floor to all other holders of shards. It returns those that did
 // not confirm it, and why.
-func (r *Replicator) SpreadFloor(ctx context.Context, sp *store.Space, floor version.Version, shards []int) (missing []ring.Member, cause error) {
+func (r *Replicator) SpreadFloor(ctx context.Context, ns *store.Namespace, floor version.Version, shards []int) (missing []ring.Member, cause error) {
 	sent := make(sentTo)
 	for len(missing) == 0 {
 		groups := r.takersOfShards(shards, sent)
 		if len(groups) == 0 {
 			break
 		}
-		missing, cause = r.bringFloor(ctx, sp, floor, groups)
+		missing, cause = r.bringFloor(ctx, ns, floor, groups)
 	}
 	return missing, cause
 }
 
 // PassOnFloor is PassOn for a floor.
-func (r *Replicator) PassOnFloor(ctx context.Context, sp *store.Space, floor version.Version, shards []int, from uint64) {
+func (r *Replicator) PassOnFloor(ctx context.Context, ns *store.Namespace, floor version.Version, shards []int, from uint64) {
 	sent := make(sentTo)
 	for _, shard := range shards {
 		sent.note(from, shard, true)
 	}
-	r.bringFloor(ctx, sp, floor, r.takersOfShards(shards, sent))
+	r.bringFloor(ctx, ns, floor, r.takersOfShards(shards, sent))
 }
 
 // bringFloor brings a floor to members, and returns those that did not confirm it and
 // why. For former owners it waits a moment only.
-func (r *Replicator) bringFloor(ctx context.Context, sp *store.Space, floor version.Version, groups takerGroups) (missing []ring.Member, cause error) {
+func (r *Replicator) bringFloor(ctx context.Context, ns *store.Namespace, floor version.Version, groups takerGroups) (missing []ring.Member, cause error) {
 	deliveries := make([]*delivery, 0, len(groups))
 	for _, g := range groups {
-		d := &delivery{to: g.To, op: protocol.OpFloor, body: protocol.EncodeShards(sp.Name, floor, g.Items), stamp: floor.Time}
+		d := &delivery{to: g.To, op: protocol.OpFloor, body: protocol.EncodeShards(ns.Name, floor, g.Items), stamp: floor.Time}
 		deliveries = append(deliveries, d)
 		r.start(d)
 		defer d.leave()

@@ -263,7 +263,7 @@ func TestPartialWrite(t *testing.T) {
 		for _, left := range []time.Duration{100 * time.Millisecond, 210 * time.Millisecond, time.Second} {
 			t.Run(fmt.Sprint("from node ", from, " within ", left), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+					c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					key := clustertest.KeyOf(c, 0, 1, 2)
 					require.NoError(t, all[from].Set(t.Context(), key, "before"))
@@ -300,7 +300,7 @@ func TestWriteIsSentOnce(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.Copies = 3 })
+				c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key := clustertest.KeyOf(c, 0, 1, 2)
 				require.NoError(t, all[3].Set(t.Context(), key, "before"))

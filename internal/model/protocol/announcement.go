@@ -11,7 +11,7 @@ import (
 
 // Announcement is what a member tells all others about itself through
 // gossip.
-type Announcement struct {
+type NodeMeta struct {
 	ring.Member
 	Copies    int
 	Algorithm uint8
@@ -21,7 +21,7 @@ type Announcement struct {
 }
 
 // Encode returns what gossip carries of a member.
-func (a *Announcement) Encode() []byte {
+func (a *NodeMeta) Encode() []byte {
 	b := []byte{announcementVersion}
 	text := func(tag byte, s string) {
 		if s != "" {
@@ -56,7 +56,7 @@ func (a *Announcement) Encode() []byte {
 	return b
 }
 
-func (a *Announcement) decodeField(tag byte, value []byte) error {
+func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	text := func(most int) (string, error) {
 		if len(value) > most {
 			return "", errBadAnnouncement
@@ -112,7 +112,7 @@ func (a *Announcement) decodeField(tag byte, value []byte) error {
 
 // Keeps is the greatest size of a value that a member keeps. One that does not
 // say so has the default.
-func (a *Announcement) Keeps() int {
+func (a *NodeMeta) Keeps() int {
 	if a.MaxValue == 0 {
 		return DefaultMaxValueBytes
 	}
@@ -145,8 +145,8 @@ var errBadAnnouncement = errors.New("peercache: announcement of a member is malf
 // DecodeAnnouncement reads what the member of this incarnation announced. It
 // checks every value against the bounds of Config: a member must not be able
 // to break another's table.
-func DecodeAnnouncement(incarnation uint64, b []byte, checkAddr func(string) error) (Announcement, error) {
-	a := Announcement{Member: ring.Member{Incarnation: incarnation, Weight: DefaultWeight}, Copies: 1, Algorithm: 1}
+func DecodeAnnouncement(incarnation uint64, b []byte, checkAddr func(string) error) (NodeMeta, error) {
+	a := NodeMeta{Member: ring.Member{Incarnation: incarnation, Weight: DefaultWeight}, Copies: 1, Algorithm: 1}
 	if len(b) == 0 || len(b) > MaxAnnouncement || b[0] != announcementVersion {
 		return a, errBadAnnouncement
 	}
@@ -171,7 +171,7 @@ func DecodeAnnouncement(incarnation uint64, b []byte, checkAddr func(string) err
 }
 
 // EncodeMembers is a view as it is relayed.
-func EncodeMembers(members []Announcement) []byte {
+func EncodeMembers(members []NodeMeta) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(members)))
 	for _, m := range members {
 		b = wire.AppendUint64(b, m.Incarnation)
@@ -182,10 +182,10 @@ func EncodeMembers(members []Announcement) []byte {
 
 // DecodeMembers reads the reply to an OpView. checkAddr says what keeps an address from being
 // dialed.
-func DecodeMembers(b []byte, checkAddr func(string) error) ([]Announcement, error) {
+func DecodeMembers(b []byte, checkAddr func(string) error) ([]NodeMeta, error) {
 	r := wire.NewReader(b)
 	count := r.Count(maxRelayed, 9)
-	members := make([]Announcement, 0, count)
+	members := make([]NodeMeta, 0, count)
 	for range count {
 		incarnation := r.Uint64()
 		encoded := r.Bytes(MaxAnnouncement)

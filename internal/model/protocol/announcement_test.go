@@ -24,8 +24,8 @@ func checkAddr(addr string) error {
 
 // greatest is an announcement in which all is as long as it may be beside an
 // address of full length.
-func greatest() Announcement {
-	return Announcement{
+func greatest() NodeMeta {
+	return NodeMeta{
 		Member: ring.Member{
 			Name: strings.Repeat("n", MaxNameBytes-90), Zone: strings.Repeat("z", MaxZoneBytes),
 			Seat:   math.MaxUint64,
@@ -37,7 +37,7 @@ func greatest() Announcement {
 }
 
 func TestAnnouncementRoundTrip(t *testing.T) {
-	for _, a := range []Announcement{
+	for _, a := range []NodeMeta{
 		{Member: ring.Member{Name: "n", Addr: "10.0.0.1:7600", Zone: "z", Weight: 1, State: ring.Joining, Incarnation: 1}, Copies: 1, Algorithm: 1},
 		{Member: ring.Member{Addr: "[2001:db8::1]:1", Weight: 7, State: ring.Active}, Copies: 2, Algorithm: 2},
 		{Member: ring.Member{Name: "ä\x00\xff", Addr: "a:1", Weight: 300, State: ring.Leaving, Incarnation: math.MaxUint64}, Copies: 16, Algorithm: 1, Outside: true},
@@ -95,7 +95,7 @@ func TestAnnouncementsThatAreRefused(t *testing.T) {
 
 	a, err := DecodeAnnouncement(1, with(slices.Concat(long(99, 100), field(0), field(255, 1))...), checkAddr)
 	require.NoError(t, err, "fields that are not known are skipped")
-	require.Equal(t, Announcement{Member: ring.Member{Addr: "a:1", Weight: 1, State: ring.Active, Incarnation: 1}, Copies: 1, Algorithm: 1}, a)
+	require.Equal(t, NodeMeta{Member: ring.Member{Addr: "a:1", Weight: 1, State: ring.Active, Incarnation: 1}, Copies: 1, Algorithm: 1}, a)
 }
 
 func FuzzAnnouncement(f *testing.F) {
@@ -120,7 +120,7 @@ func FuzzAnnouncement(f *testing.F) {
 		require.Equal(t, a, back)
 
 		// Whatever it says, a table can be made with it.
-		other := Announcement{Member: ring.Member{Addr: "b:1", Weight: 1, State: ring.Active, Incarnation: 9}, Copies: 2, Algorithm: 1}
+		other := NodeMeta{Member: ring.Member{Addr: "b:1", Weight: 1, State: ring.Active, Incarnation: 9}, Copies: 2, Algorithm: 1}
 		table := ring.New(a.Algorithm, a.Copies, []ring.Member{a.Member, other.Member})
 		for shard := range ring.Shards {
 			require.Len(t, table.Owners(shard), min(a.Copies, 2))

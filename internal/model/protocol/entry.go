@@ -17,7 +17,7 @@ const (
 
 // Version is the version of an entry as callers see it: that of a write is
 // its stamp, that of a load when it began.
-func (e *Entry) Version() version.Version { return e.Order.V }
+func (e *Entry) Version() version.Version { return e.Order.Load }
 
 // An Entry is what an owner holds of a key.
 type Entry struct {
@@ -70,7 +70,7 @@ func Omitted(e Entry, most int) Entry {
 }
 
 // AppendSyncEntry appends an entry to a page of a sync.
-func (t *Timer) AppendSyncEntry(b []byte, cache string, key []byte, heat uint8, e *Entry) []byte {
+func (t *EntryCodec) AppendSyncEntry(b []byte, cache string, key []byte, heat uint8, e *Entry) []byte {
 	b = wire.AppendByte(b, SyncEntry)
 	b = wire.AppendString(b, cache)
 	b = wire.AppendBytes(b, key)
@@ -79,7 +79,7 @@ func (t *Timer) AppendSyncEntry(b []byte, cache string, key []byte, heat uint8, 
 }
 
 // AppendSyncOmitted appends what stands for an entry that is too large for a page.
-func (t *Timer) AppendSyncOmitted(b []byte, cache string, key []byte, o version.Order) []byte {
+func (t *EntryCodec) AppendSyncOmitted(b []byte, cache string, key []byte, o version.Order) []byte {
 	b = wire.AppendByte(b, SyncOmitted)
 	b = wire.AppendString(b, cache)
 	b = wire.AppendBytes(b, key)
@@ -87,7 +87,7 @@ func (t *Timer) AppendSyncOmitted(b []byte, cache string, key []byte, o version.
 }
 
 // AppendSyncExpiry appends the expiry of an entry to a page of a sync.
-func (t *Timer) AppendSyncExpiry(b []byte, cache string, key []byte, o version.Order, expires time.Duration) []byte {
+func (t *EntryCodec) AppendSyncExpiry(b []byte, cache string, key []byte, o version.Order, expires time.Duration) []byte {
 	b = wire.AppendByte(b, SyncExpiry)
 	b = wire.AppendString(b, cache)
 	b = wire.AppendBytes(b, key)
@@ -95,7 +95,7 @@ func (t *Timer) AppendSyncExpiry(b []byte, cache string, key []byte, o version.O
 }
 
 // ReadSyncRecord reads the next record of a page. What is wrong with it is r's error.
-func (t *Timer) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
+func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	switch rec.Kind = r.Byte(); rec.Kind {
 	case SyncHead:
 		rec.Shard, rec.Marks = readShard(r), readMarks(r)
@@ -125,7 +125,7 @@ func (t *Timer) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 
 // AppendItemHead appends one item of an OpApply, except for the bytes of its value,
 // which must follow.
-func (t *Timer) AppendItemHead(b []byte, it *Item) []byte {
+func (t *EntryCodec) AppendItemHead(b []byte, it *Item) []byte {
 	b = wire.AppendString(b, it.Cache)
 	b = wire.AppendString(b, it.Key)
 	b = wire.AppendUint64(b, it.Op)
@@ -134,7 +134,7 @@ func (t *Timer) AppendItemHead(b []byte, it *Item) []byte {
 }
 
 // ReadItem reads one item of an OpApply.
-func (t *Timer) ReadItem(r *wire.Reader) Item {
+func (t *EntryCodec) ReadItem(r *wire.Reader) Item {
 	return Item{r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64(), r.Uvarint(), t.ReadEntry(r)}
 }
 
@@ -144,7 +144,7 @@ func (t *Timer) ReadItem(r *wire.Reader) Item {
 // makes nothing live longer, and the former when it does not know the sender's clock.
 // Neither side's clock makes anything expire when it is set. A timer takes the time when
 // it is first needed, and then for all.
-type Timer struct {
+type EntryCodec struct {
 	clocks  clocks
 	peer    uint64 // the sender of the frame that is read; 0: the frame is written
 	set     bool
@@ -153,7 +153,7 @@ type Timer struct {
 	known   bool          // it is known what the peer's wall clock shows
 }
 
-func (t *Timer) take() {
+func (t *EntryCodec) take() {
 	if t.set {
 		return
 	}
@@ -168,7 +168,7 @@ func (t *Timer) take() {
 	}
 }
 
-func (t *Timer) append(b []byte, expires time.Duration) []byte {
+func (t *EntryCodec) append(b []byte, expires time.Duration) []byte {
 	if expires == 0 {
 		return wire.AppendUvarint(b, 0)
 	}
@@ -178,7 +178,7 @@ func (t *Timer) append(b []byte, expires time.Duration) []byte {
 	return wire.AppendUint64(b, uint64(t.wall.Add(left).UnixMicro()))
 }
 
-func (t *Timer) read(r *wire.Reader) (expires time.Duration) {
+func (t *EntryCodec) read(r *wire.Reader) (expires time.Duration) {
 	left := r.Uvarint()
 	if left == 0 {
 		return 0
@@ -194,12 +194,12 @@ func (t *Timer) read(r *wire.Reader) (expires time.Duration) {
 func readIdle(r *wire.Reader) time.Duration { return min(max(r.Duration(), 0), MaxIdle) }
 
 // AppendEntry appends an entry. Its expiry travels as the time that is left.
-func (t *Timer) AppendEntry(b []byte, e *Entry) []byte {
+func (t *EntryCodec) AppendEntry(b []byte, e *Entry) []byte {
 	return append(t.AppendEntryHead(b, e), e.Value...)
 }
 
 // AppendEntryHead is AppendEntry but for the bytes of the value, which come last.
-func (t *Timer) AppendEntryHead(b []byte, e *Entry) []byte {
+func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	flags := e.Flags
 	if e.Idle != 0 {
 		flags |= flagIdle
@@ -215,7 +215,7 @@ func (t *Timer) AppendEntryHead(b []byte, e *Entry) []byte {
 }
 
 // ReadEntry reads an entry. Its value is a part of what is read, not a copy.
-func (t *Timer) ReadEntry(r *wire.Reader) Entry {
+func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 	e := Entry{Flags: r.Byte(), Tag: r.Uint16()}
 	e.Order = readOrder(r)
 	e.Expires = t.read(r)
@@ -232,7 +232,7 @@ func (t *Timer) ReadEntry(r *wire.Reader) Entry {
 
 // NewTimer returns what turns expiries into times that are left and back. peer is the incarnation
 // that sent what is read; 0: nothing is.
-func NewTimer(c clocks, peer uint64) Timer { return Timer{clocks: c, peer: peer} }
+func NewEntryCodec(c clocks, peer uint64) EntryCodec { return EntryCodec{clocks: c, peer: peer} }
 
 // clocks are what a timer has to know of this node's clocks and of others'.
 type clocks interface {
@@ -255,9 +255,9 @@ func ReadVersion(r *wire.Reader) version.Version {
 
 func appendOrder(b []byte, o version.Order) []byte {
 	b = wire.AppendBool(b, o.IsWrite())
-	b = AppendVersion(b, o.W)
+	b = AppendVersion(b, o.Write)
 	if !o.IsWrite() {
-		b = AppendVersion(b, o.V)
+		b = AppendVersion(b, o.Load)
 	}
 	return b
 }
@@ -268,5 +268,5 @@ func readOrder(r *wire.Reader) version.Order {
 	if write {
 		return version.OfWrite(w)
 	}
-	return version.Order{W: w, V: ReadVersion(r)}
+	return version.Order{Write: w, Load: ReadVersion(r)}
 }

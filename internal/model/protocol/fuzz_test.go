@@ -39,7 +39,7 @@ func FuzzBodies(f *testing.F) {
 		again(t, b, ReadOwners, EncodeOwners)
 		again(t, b, ReadScan, func(s Scan) []byte { return s.Append(nil) })
 		again(t, b, func(b []byte) (Scanned, error) {
-			timer := NewTimer(stopped{}, 1)
+			timer := NewEntryCodec(stopped{}, 1)
 			s, err := ReadScanned(b, &timer)
 			s.Entries = nil // what is left of their time is not the same a moment later
 			return s, err
@@ -53,7 +53,7 @@ func FuzzBodies(f *testing.F) {
 		again(t, b, ReadText, EncodeText)
 		again(t, b, ReadDigest, EncodeDigest)
 		again(t, b, func(b []byte) ([]Refused, error) { return ReadRefused(b, 8) }, func(r []Refused) []byte { return AppendRefused(nil, r) })
-		again(t, b, func(b []byte) ([]Announcement, error) { return DecodeMembers(b, checkAddr) }, EncodeMembers)
+		again(t, b, func(b []byte) ([]NodeMeta, error) { return DecodeMembers(b, checkAddr) }, EncodeMembers)
 		again(t, b, func(b []byte) (*Group, error) { return ReadGroup(b, checkAddr) }, func(g *Group) []byte { return g.Append(nil) })
 		again(t, b, func(b []byte) (Renewal, error) { return ReadLeaseRenewal(b, checkAddr) }, func(q Renewal) []byte { return q.Append(nil) })
 		again(t, b, ReadHold, func(q Hold) []byte { return q.Append(nil) })
@@ -92,7 +92,7 @@ func FuzzBodies(f *testing.F) {
 		_, _, _ = ReadForward(b)
 		_ = ReadUnreached(b)
 		_ = FailureOf(ReplyError, b)
-		timer := NewTimer(stopped{}, 1)
+		timer := NewEntryCodec(stopped{}, 1)
 		r, _, count := ReadApply(b)
 		for range count {
 			if timer.ReadItem(&r); r.Err() != nil {
@@ -107,7 +107,7 @@ func FuzzBodies(f *testing.F) {
 
 // TestLeastCell: a body with as many cells as fit can be read.
 func TestLeastCell(t *testing.T) {
-	require.Len(t, (&Cell{}).Append(nil), leastCell)
+	require.Len(t, (&LinearEntry{}).Append(nil), leastCell)
 }
 
 func readAllWrites(body []byte) ([]Write, error) {

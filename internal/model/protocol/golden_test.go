@@ -29,8 +29,8 @@ func goldenBodies() map[string][]byte {
 	v := func(i uint64) version.Version {
 		return version.Version{Time: 0x18c0ffee0000<<16 | i, Incarnation: 7 + i}
 	}
-	fill := version.Order{W: v(1), V: v(2)}
-	t := Timer{set: true, elapsed: 5 * time.Second, wall: time.Unix(1_700_000_000, 0), known: true}
+	fill := version.Order{Write: v(1), Load: v(2)}
+	t := EntryCodec{set: true, elapsed: 5 * time.Second, wall: time.Unix(1_700_000_000, 0), known: true}
 	value := Entry{Order: version.OfWrite(v(3)), Expires: 8 * time.Second, Tag: 5, Value: []byte("value")}
 	gone := Entry{Order: version.OfWrite(v(4)), Flags: FlagTombstone}
 	absent := Entry{Order: fill, Flags: FlagNegative}
@@ -39,7 +39,7 @@ func goldenBodies() map[string][]byte {
 
 	bodies := map[string][]byte{
 		"view":         EncodeDigest(42),
-		"view reply":   EncodeMembers([]Announcement{{Member: ring.Member{Name: "a", Addr: "10.0.0.1:7600", Zone: "z", Weight: 3, State: ring.Active, Incarnation: 1}, Copies: 2, Algorithm: 1, MaxValue: 1 << 20, Outside: true}}),
+		"view reply":   EncodeMembers([]NodeMeta{{Member: ring.Member{Name: "a", Addr: "10.0.0.1:7600", Zone: "z", Weight: 3, State: ring.Active, Incarnation: 1}, Copies: 2, Algorithm: 1, MaxValue: 1 << 20, Outside: true}}),
 		"get":          (&Get{Mode: GetLoad, CanLoad: true, Cache: "users", Key: "42"}).Append(nil),
 		"get asked":    (&Get{Mode: GetBeforeLoad, Asked: true, Cache: "users", Key: ""}).Append(nil),
 		"entry value":  t.AppendEntry(nil, &value),
@@ -83,11 +83,11 @@ func goldenBodies() map[string][]byte {
 	bodies["attempts"] = EncodeAttempts([]uint64{5})
 	bodies["attempts reply"] = EncodeVersions([]version.Version{v(9)})
 	bodies["dial back"] = EncodeText("refused")
-	scan := Scan{Cache: "users", From: Place{5, "42"}, Most: 10}
+	scan := Scan{Cache: "users", From: Cursor{5, "42"}, Most: 10}
 	scan.Shards.Add(0)
 	scan.Shards.Add(ring.Shards - 1)
 	bodies["scan"] = scan.Append(nil)
-	bodies["scan reply"] = (&Scanned{Next: Place{6, ""}, Refused: []int{7}, Counts: []ShardCount{{8, 2, 9}}, Keys: []string{"42", "43"}}).Append(nil, nil)
+	bodies["scan reply"] = (&Scanned{Next: Cursor{6, ""}, Refused: []int{7}, Counts: []ShardCount{{8, 2, 9}}, Keys: []string{"42", "43"}}).Append(nil, nil)
 	bodies["renewals"] = (&Renewals{Shard: 7, Number: 3, Hashes: []uint64{1, 2}}).Append(nil)
 	bodies["evicted"] = (&Evicted{Cache: "users", Key: "42", Order: fill}).Append(nil)
 	bodies["sync expiry"] = t.AppendSyncExpiry(nil, "users", []byte("42"), fill, time.Minute)
@@ -101,31 +101,31 @@ func goldenBodies() map[string][]byte {
 		panic(err)
 	}
 	bodies["report of a key reply"] = told
-	bodies["view reply with a seat"] = EncodeMembers([]Announcement{{Member: ring.Member{Addr: "10.0.0.1:7600", Weight: 1, State: ring.Active, Incarnation: 9, Seat: 8}, Copies: 2, Algorithm: 1}})
+	bodies["view reply with a seat"] = EncodeMembers([]NodeMeta{{Member: ring.Member{Addr: "10.0.0.1:7600", Weight: 1, State: ring.Active, Incarnation: 9, Seat: 8}, Copies: 2, Algorithm: 1}})
 	bodies["restore"] = (&Restore{ID: 5, Part: 1, Last: true, Records: AppendSyncHead(nil, 7, marks)}).Append(nil)
 	bodies["restore reply"] = (&Restored{Counts: [RestoredKinds]int64{1, 2, 3, 4, 5, 6, 7}, Bytes: 7}).Append(nil)
 	bodies["settled reply"] = EncodeDigest(13)
 	bodies["not owner"] = EncodeOwners([]ring.Member{a, b})
 
-	member := Announcement{Member: ring.Member{Name: "a", Addr: "10.0.0.1:7600", Weight: 1, State: ring.Active, Incarnation: 1}, Copies: 2, Algorithm: 1}
+	member := NodeMeta{Member: ring.Member{Name: "a", Addr: "10.0.0.1:7600", Weight: 1, State: ring.Active, Incarnation: 1}, Copies: 2, Algorithm: 1}
 	group := (&Group{Generation: 5, Serial: 6, Open: 1, Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}}}).Append(nil)
 	bodies["epoch"] = group
 	bodies["lease"] = (&Renewal{Generation: 5, Serial: 6, Epoch: 3, Filled: 2, Gone: true, Member: &member}).Append(nil)
 	bodies["lease of none"] = (&Renewal{}).Append(nil)
 	bodies["lease reply"] = (&Lease{Generation: 5, Takes: true, View: 7, Leader: 1, Term: 9, Granted: true, Released: true, Voters: []uint64{1, 2}, Group: group}).Append(nil)
-	cell := Cell{Name: Name{"locks", "42"}, Stamp: Stamp{3, v(1)}, Op: 5, Flags: FlagPending, Tag: 5, Left: time.Minute, Value: []byte("v")}
+	cell := LinearEntry{Name: Name{"locks", "42"}, Stamp: LinearVersion{3, v(1)}, Op: 5, Flags: FlagPending, Tag: 5, Left: time.Minute, Value: []byte("v")}
 	bodies["hold"] = (&Hold{Generation: 9, Epoch: 3, Cell: cell}).Append(nil)
 	bodies["hold reply"] = (&Held{Epoch: 3, Full: true}).Append(nil)
 	bodies["find"] = (&Find{Name: cell.Name, Epoch: 3, First: true, Load: 7}).Append(nil)
 	bodies["find reply"] = (&Answer{Kind: AnswerCell, Epoch: 3, Cell: cell}).Append(nil)
-	bodies["change"] = (&Change{Epoch: 3, Cell: cell, Cond: true, Base: v(1), KeepTTL: true, Load: 7}).Append(nil)
+	bodies["change"] = (&Change{Epoch: 3, LinearEntry: cell, Cond: true, Base: v(1), KeepTTL: true, Load: 7}).Append(nil)
 	bodies["change reply"] = (&Answer{Kind: AnswerFailed, Epoch: 3, Err: ErrConflict}).Append(nil)
 	bodies["known"] = EncodeKnown([]Known{{cell.Name, cell.Stamp}})
 	bodies["want"] = (&Want{Generation: 9, Epoch: 3, Shards: []WantedShard{{7, 2, cell.Name}, {8, 3, Name{}}}}).Append(nil)
-	bodies["want reply"] = EncodeShardPages([]ShardPage{{Epoch: 3, Since: 2}, {Epoch: 3, Has: true, Cells: []Cell{cell}, Traces: []Trace{{5, v(1), true}}, More: true}})
+	bodies["want reply"] = EncodeShardPages([]ShardPage{{Epoch: 3, Since: 2}, {Epoch: 3, Has: true, Cells: []LinearEntry{cell}, Traces: []Trace{{5, v(1), true}}, More: true}})
 	bodies["list"] = (&List{Epoch: 3, Scan: scan, Ground: true}).Append(nil)
-	bodies["archive"] = (&Archive{From: Place{9, "43"}, Back: true, Cells: []Cell{cell}}).Append(nil)
-	bodies["list reply"] = (&Listed{Epoch: 3, Refused: []int{7}, Used: true, Count: 1, Cells: []Cell{cell}, Next: Place{9, "43"}}).Append(nil)
+	bodies["archive"] = (&Archive{From: Cursor{9, "43"}, Back: true, Cells: []LinearEntry{cell}}).Append(nil)
+	bodies["list reply"] = (&Listed{Epoch: 3, Refused: []int{7}, Used: true, Count: 1, Cells: []LinearEntry{cell}, Next: Cursor{9, "43"}}).Append(nil)
 	bodies["agree"] = EncodeAgree(5, []byte("message"))
 
 	partial := &PartialWriteError{Missing: []ring.Member{a, b}, Err: context.Canceled}
@@ -173,6 +173,6 @@ func bodyOfWrites(cache string, until uint64, writes ...Write) []byte {
 	return b
 }
 
-func appendItem(t *Timer, b []byte, it *Item) []byte {
+func appendItem(t *EntryCodec, b []byte, it *Item) []byte {
 	return append(t.AppendItemHead(b, it), it.Entry.Value...)
 }

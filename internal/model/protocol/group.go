@@ -37,7 +37,7 @@ type Epoch struct {
 
 // A GroupMember is a member as the group knows it, whatever it says of itself now.
 type GroupMember struct {
-	Announcement
+	NodeMeta
 	Since uint64 // the epoch in which it came. One that was left out and came again has another
 }
 
@@ -70,10 +70,10 @@ func (m *GroupMember) append(b []byte) []byte {
 }
 
 // readAnnouncement reads what append wrote of an announcement.
-func readAnnouncement(r *wire.Reader, checkAddr func(string) error) Announcement {
+func readAnnouncement(r *wire.Reader, checkAddr func(string) error) NodeMeta {
 	incarnation, encoded := r.Uint64(), r.Bytes(MaxAnnouncement)
 	if r.Err() != nil {
-		return Announcement{}
+		return NodeMeta{}
 	}
 	a, err := DecodeAnnouncement(incarnation, encoded, checkAddr)
 	if err != nil {
@@ -89,7 +89,7 @@ func ReadGroup(body []byte, checkAddr func(string) error) (*Group, error) {
 	for range r.Count(MaxEpochs, 3) {
 		e := Epoch{Number: r.Uvarint(), Closed: r.Bool()}
 		for range r.Count(maxGroupMembers, 10) {
-			m := GroupMember{Announcement: readAnnouncement(&r, checkAddr), Since: r.Uvarint()}
+			m := GroupMember{NodeMeta: readAnnouncement(&r, checkAddr), Since: r.Uvarint()}
 			if r.Err() != nil {
 				return nil, r.Err()
 			}
@@ -118,7 +118,7 @@ type Renewal struct {
 	Filled     uint64 // the epoch in which it had all that it holds; 0: it never had
 	Gone       bool   // it goes by no epoch any more, and wants no lease
 
-	Member *Announcement // nil: the asker wants to know the group, and is no part of it
+	Member *NodeMeta // nil: the asker wants to know the group, and is no part of it
 }
 
 // Append appends the body.

@@ -13,17 +13,21 @@ import (
 // What members say to each other of linearizable caches.
 
 // A Stamp orders what was written to a key: by the epoch in which a primary sent it out, then by version.
-type Stamp struct {
+type LinearVersion struct {
 	Epoch uint64
 	V     version.Version
 }
 
 // Compare returns -1, 0 or 1 as s is before, equal to or after o.
-func (s Stamp) Compare(o Stamp) int { return cmp.Or(cmp.Compare(s.Epoch, o.Epoch), s.V.Compare(o.V)) }
+func (s LinearVersion) Compare(o LinearVersion) int {
+	return cmp.Or(cmp.Compare(s.Epoch, o.Epoch), s.V.Compare(o.V))
+}
 
-func appendStamp(b []byte, s Stamp) []byte { return AppendVersion(wire.AppendUvarint(b, s.Epoch), s.V) }
+func appendStamp(b []byte, s LinearVersion) []byte {
+	return AppendVersion(wire.AppendUvarint(b, s.Epoch), s.V)
+}
 
-func readStamp(r *wire.Reader) Stamp { return Stamp{r.Uvarint(), ReadVersion(r)} }
+func readStamp(r *wire.Reader) LinearVersion { return LinearVersion{r.Uvarint(), ReadVersion(r)} }
 
 // A Name is a key of a cache.
 type Name struct{ Cache, Key string }
@@ -38,9 +42,9 @@ const (
 )
 
 // A Cell is what is held of a key.
-type Cell struct {
+type LinearEntry struct {
 	Name
-	Stamp Stamp
+	Stamp LinearVersion
 	Op    uint64 // the operation that wrote it
 	Flags uint8
 	Tag   uint16
@@ -51,7 +55,7 @@ type Cell struct {
 }
 
 // Version returns the version by which callers know the value.
-func (c *Cell) Version() version.Version {
+func (c *LinearEntry) Version() version.Version {
 	if c.Flags&FlagBack != 0 {
 		return c.Kept
 	}
@@ -59,10 +63,10 @@ func (c *Cell) Version() version.Version {
 }
 
 // IsValue reports whether the key has a value by the cell.
-func (c *Cell) IsValue() bool { return c.Flags&(FlagTombstone|FlagNegative) == 0 }
+func (c *LinearEntry) IsValue() bool { return c.Flags&(FlagTombstone|FlagNegative) == 0 }
 
 // Append appends the cell.
-func (c *Cell) Append(b []byte) []byte {
+func (c *LinearEntry) Append(b []byte) []byte {
 	b = wire.AppendString(wire.AppendString(b, c.Cache), c.Key)
 	b = appendStamp(b, c.Stamp)
 	b = wire.AppendUint64(b, c.Op)
@@ -79,8 +83,8 @@ func (c *Cell) Append(b []byte) []byte {
 const leastCell = 32
 
 // readCell reads a cell. Its value is a part of what is read.
-func readCell(r *wire.Reader) Cell {
-	c := Cell{
+func readCell(r *wire.Reader) LinearEntry {
+	c := LinearEntry{
 		Name:  Name{r.String(MaxCacheName), r.String(MaxKeyBytes)},
 		Stamp: readStamp(r), Op: r.Uint64(), Flags: r.Byte(), Tag: r.Uint16(),
 		Left: min(max(r.Duration(), 0), MaxTTL), Value: r.Bytes(MaxValueBytes),
@@ -117,7 +121,7 @@ func readTraces(r *wire.Reader) (traces []Trace) {
 type Hold struct {
 	Generation, Epoch uint64 // the primary goes by them
 	Final             bool   // the cell cannot be undone, so it is taken also where there is no room
-	Cell              Cell
+	Cell              LinearEntry
 }
 
 // Append appends the body.
@@ -162,7 +166,7 @@ type Find struct {
 	Loads      bool   // the asker only says that its load still runs
 
 	// Stamp is that of a cell of which the asker wants to know whether the primary has it. Zero: of none.
-	Stamp Stamp
+	Stamp LinearVersion
 }
 
 // Append appends the body.
@@ -201,7 +205,7 @@ const (
 type Answer struct {
 	Kind  uint8
 	Epoch uint64
-	Cell  Cell
+	Cell  LinearEntry
 	Err   error
 	Clock time.Duration // of AnswerExpired
 }
@@ -241,8 +245,8 @@ func ReadAnswer(body []byte) (a Answer, err error) {
 
 // A Change is the body of OpChange: a write that the primary decides.
 type Change struct {
-	Epoch uint64 // by which the asker goes
-	Cell         // without a stamp. Left is from when the primary decides
+	Epoch       uint64 // by which the asker goes
+	LinearEntry        // without a stamp. Left is from when the primary decides
 
 	Again   bool            // it was tried in another epoch before
 	Cond    bool            // only if the key's version is Base
@@ -256,7 +260,7 @@ type Change struct {
 // Append appends the body.
 func (q *Change) Append(b []byte) []byte {
 	b = wire.AppendUvarint(b, q.Epoch)
-	b = q.Cell.Append(b)
+	b = q.LinearEntry.Append(b)
 	b = wire.AppendBool(wire.AppendBool(b, q.Again), q.Cond)
 	b = AppendVersion(b, q.Base)
 	b = wire.AppendBool(b, q.KeepTTL)
@@ -267,7 +271,7 @@ func (q *Change) Append(b []byte) []byte {
 // ReadChange reads it. The value is a part of the body.
 func ReadChange(body []byte) (q Change, err error) {
 	r := wire.NewReader(body)
-	q = Change{Epoch: r.Uvarint(), Cell: readCell(&r), Again: r.Bool(), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), Load: r.Uint64()}
+	q = Change{Epoch: r.Uvarint(), LinearEntry: readCell(&r), Again: r.Bool(), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), Load: r.Uint64()}
 	q.Failed, q.Sent = ReadError(&r), r.Duration()
 	return q, r.End()
 }
@@ -275,7 +279,7 @@ func ReadChange(body []byte) (q Change, err error) {
 // A Known is a cell that all holders of its key have. OpKnown tells some of them.
 type Known struct {
 	Name
-	Stamp Stamp
+	Stamp LinearVersion
 }
 
 // EncodeKnown returns the body of an OpKnown.
@@ -303,7 +307,7 @@ type ShardPage struct {
 	Epoch  uint64 // by which the sender goes; 0: by one of another generation
 	Has    bool   // it has all that the asker lacks; else there are no cells
 	Since  uint64 // if it lacks something itself, from which epoch on it has all writes; else 0
-	Cells  []Cell
+	Cells  []LinearEntry
 	Traces []Trace // in the last page
 
 	Evicted bool // something was evicted that others may have
@@ -428,12 +432,12 @@ func ReadList(body []byte) (q List, err error) {
 
 // A Listed is the reply to OpList.
 type Listed struct {
-	Epoch   uint64 // by which the receiver goes
-	Refused []int  // shards that it does not decide about
-	Used    bool   // something was written to the cache that no snapshot brought back
-	Count   int    // of keys, when they are counted
-	Cells   []Cell // without their values unless these are wanted, in the order of their places
-	Next    Place  // of the first that is not among them; zero: that was all
+	Epoch   uint64        // by which the receiver goes
+	Refused []int         // shards that it does not decide about
+	Used    bool          // something was written to the cache that no snapshot brought back
+	Count   int           // of keys, when they are counted
+	Cells   []LinearEntry // without their values unless these are wanted, in the order of their places
+	Next    Cursor        // of the first that is not among them; zero: that was all
 }
 
 // Append appends the reply.
@@ -469,10 +473,10 @@ const ArchiveBytes = 4 << 20
 
 // An Archive is the body of OpArchive, which any member of the group answers: with a Listed, or with a Restored.
 type Archive struct {
-	From  Place // from which on cells are wanted, of all caches
-	Back  bool  // these come from a snapshot instead
-	Dry   bool  // nothing is to be written
-	Cells []Cell
+	From  Cursor // from which on cells are wanted, of all caches
+	Back  bool   // these come from a snapshot instead
+	Dry   bool   // nothing is to be written
+	Cells []LinearEntry
 }
 
 // Append appends the body.

@@ -10,7 +10,7 @@ import (
 )
 
 func TestRelayedMembersRoundTrip(t *testing.T) {
-	var members []Announcement
+	var members []NodeMeta
 	for i := range 2000 {
 		a := greatest()
 		a.Addr, a.Incarnation = fmt.Sprintf("host-%d:7600", i), uint64(i)<<40
@@ -28,7 +28,7 @@ func TestRelayedMembersRoundTrip(t *testing.T) {
 
 func TestRelayedMembersThatAreRefused(t *testing.T) {
 	a := greatest()
-	one := EncodeMembers([]Announcement{a})
+	one := EncodeMembers([]NodeMeta{a})
 	for is, b := range map[string][]byte{
 		"nothing":            {},
 		"more than there is": append(wire.AppendUvarint(nil, 2), one[1:]...),
@@ -47,8 +47,8 @@ func TestRelayedMembersThatAreRefused(t *testing.T) {
 func FuzzRelayedMembers(f *testing.F) {
 	a := greatest()
 	f.Add(EncodeMembers(nil))
-	f.Add(EncodeMembers([]Announcement{a}))
-	f.Add(EncodeMembers([]Announcement{a, a}))
+	f.Add(EncodeMembers([]NodeMeta{a}))
+	f.Add(EncodeMembers([]NodeMeta{a, a}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		members, err := DecodeMembers(b, checkAddr)
 		if err != nil {

@@ -14,13 +14,13 @@ const MaxScanned = 1 << 12
 
 // A Place is a point in the order in which the keys of a cache are gone through: by their hashes,
 // and those of one hash as strings. The zero Place is before all keys.
-type Place struct {
+type Cursor struct {
 	Hash uint64
 	Key  string
 }
 
 // Compare returns -1, 0 or +1 as p is before, equal to or after q.
-func (p Place) Compare(q Place) int {
+func (p Cursor) Compare(q Cursor) int {
 	return cmp.Or(cmp.Compare(p.Hash, q.Hash), cmp.Compare(p.Key, q.Key))
 }
 
@@ -60,7 +60,7 @@ func (s *ShardSet) Len() (count int) {
 // A Scan is the body of OpScan.
 type Scan struct {
 	Cache  string
-	From   Place    // the first that is of interest
+	From   Cursor   // the first that is of interest
 	Most   int      // keys in the reply; 0: keys are counted instead, in whole shards
 	Shards ShardSet // that the receiver is to look into
 	Values bool     // what is held of the keys is wanted as well
@@ -94,7 +94,7 @@ func ReadScan(body []byte) (s Scan, err error) {
 
 // A Scanned is the reply to an OpScan.
 type Scanned struct {
-	Next    Place        // nothing was looked at from there on; zero: all was
+	Next    Cursor       // nothing was looked at from there on; zero: all was
 	Refused []int        // shards that the answerer does not hold, or not all of
 	Counts  []ShardCount // of the shards that have keys, when keys are counted
 	Keys    []string
@@ -109,7 +109,7 @@ type ShardCount struct {
 }
 
 // Append appends the reply to an OpScan.
-func (s *Scanned) Append(b []byte, t *Timer) []byte {
+func (s *Scanned) Append(b []byte, t *EntryCodec) []byte {
 	b = appendPlace(b, s.Next)
 	b = wire.AppendUvarint(b, uint64(len(s.Refused)))
 	for _, shard := range s.Refused {
@@ -132,7 +132,7 @@ func (s *Scanned) Append(b []byte, t *Timer) []byte {
 }
 
 // ReadScanned reads the reply to an OpScan. Values are parts of it, not copies.
-func ReadScanned(body []byte, t *Timer) (s Scanned, err error) {
+func ReadScanned(body []byte, t *EntryCodec) (s Scanned, err error) {
 	r := wire.NewReader(body)
 	s.Next = readPlace(&r)
 	s.Refused = make([]int, r.Count(ring.Shards, 2))
@@ -156,10 +156,10 @@ func ReadScanned(body []byte, t *Timer) (s Scanned, err error) {
 	return s, r.End()
 }
 
-func appendPlace(b []byte, p Place) []byte {
+func appendPlace(b []byte, p Cursor) []byte {
 	return wire.AppendString(wire.AppendUint64(b, p.Hash), p.Key)
 }
 
-func readPlace(r *wire.Reader) Place {
-	return Place{r.Uint64(), r.String(MaxKeyBytes)}
+func readPlace(r *wire.Reader) Cursor {
+	return Cursor{r.Uint64(), r.String(MaxKeyBytes)}
 }

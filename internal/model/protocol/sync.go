@@ -244,7 +244,7 @@ func readFloors(r *wire.Reader) []version.Floor {
 
 // Forget leaves a floor in place of an entry that is left out.
 func (f *SyncFloors) Forget(rec *SyncRecord) {
-	f.Gc.Raise(version.Floor{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.W}, version.MaxFloors)
+	f.Gc.Raise(version.Floor{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.Write}, version.MaxFloors)
 }
 
 // ScopeOf names a key to the floors of its shard.

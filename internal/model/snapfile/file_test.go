@@ -20,7 +20,7 @@ func writeFile(t *testing.T, secret string, values ...[]byte) []byte {
 	var file bytes.Buffer
 	w, err := NewWriter(&file, Header{Node: "a", Time: time.Unix(1000, 0)}, secret)
 	require.NoError(t, err)
-	timer := protocol.NewTimer(fileTime(0), 1)
+	timer := protocol.NewEntryCodec(fileTime(0), 1)
 	for i, value := range values {
 		s := &Shard{Number: i, Time: time.Unix(1000, 0)}
 		rec := &protocol.SyncRecord{Cache: "users", Key: "42", Entry: protocol.Entry{Value: value}}

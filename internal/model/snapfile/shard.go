@@ -41,7 +41,7 @@ type counts struct {
 }
 
 func (c *counts) add(rec *protocol.SyncRecord) {
-	at := rec.Entry.Order.V.Time
+	at := rec.Entry.Order.Load.Time
 	if c.Recent = max(c.Recent, at); c.Old == 0 || at < c.Old {
 		c.Old = at
 	}
@@ -89,7 +89,7 @@ func (s *Shard) appendEnd(b []byte) []byte {
 func readShard(r *stream) (*Shard, error) {
 	s := &Shard{Time: time.UnixMicro(int64(r.uint64()))}
 	head := wire.NewReader(r.bytes(r.uvarint()))
-	t := protocol.NewTimer(fileTime(0), 1)
+	t := protocol.NewEntryCodec(fileTime(0), 1)
 	first, second := t.ReadSyncRecord(&head), t.ReadSyncRecord(&head)
 	s.Records = r.bytes(r.uvarint())
 	entries, tombstones := int64(r.uvarint()), int64(r.uvarint())
@@ -130,7 +130,7 @@ func (s *Shard) SortByHeat() error {
 	}
 	var all []record
 	r := wire.NewReader(s.Records)
-	t := protocol.NewTimer(fileTime(s.Time.UnixNano()), 1)
+	t := protocol.NewEntryCodec(fileTime(s.Time.UnixNano()), 1)
 	for r.Len() > 0 {
 		rest := s.Records[len(s.Records)-r.Len():]
 		rec := t.ReadSyncRecord(&r)
@@ -153,7 +153,7 @@ func (s *Shard) SortByHeat() error {
 func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 	return func(yield func(*protocol.SyncRecord, error) bool) {
 		r := wire.NewReader(s.Records)
-		t := protocol.NewTimer(fileTime(s.Time.UnixNano()), 1)
+		t := protocol.NewEntryCodec(fileTime(s.Time.UnixNano()), 1)
 		for r.Len() > 0 {
 			rec := t.ReadSyncRecord(&r)
 			if r.Err() != nil || rec.Kind != protocol.SyncEntry && rec.Kind != protocol.SyncOmitted {

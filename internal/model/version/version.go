@@ -94,24 +94,24 @@ func Later(a, b Version) Version {
 // Order is what an entry is compared by: first by the write that it is or
 // follows, then, among the fills after one write, by when their load began.
 // Of a write both are its stamp.
-type Order struct{ W, V Version }
+type Order struct{ Write, Load Version }
 
 // IsWrite reports whether the entry is a write, and not a fill.
-func (o Order) IsWrite() bool { return o.W == o.V }
+func (o Order) IsWrite() bool { return o.Write == o.Load }
 
 // Compare returns -1, 0 or 1: by the write first, then by the value.
 func (o Order) Compare(p Order) int {
-	if c := o.W.Compare(p.W); c != 0 {
+	if c := o.Write.Compare(p.Write); c != 0 {
 		return c
 	}
-	return o.V.Compare(p.V)
+	return o.Load.Compare(p.Load)
 }
 
 // Under reports whether a floor keeps an entry out. The zero floor keeps nothing out.
 func (o Order) Under(floor Version) bool { return !floor.IsZero() && o.Compare(OfWrite(floor)) <= 0 }
 
 // Latest returns the greater of the two times.
-func (o Order) Latest() uint64 { return max(o.W.Time, o.V.Time) }
+func (o Order) Latest() uint64 { return max(o.Write.Time, o.Load.Time) }
 
 // OfWrite returns the order of a write with that stamp.
 func OfWrite(stamp Version) Order { return Order{stamp, stamp} }

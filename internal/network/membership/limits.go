@@ -48,37 +48,37 @@ func (l *Limits) Connect(held *store.Store, peers *peer.Pool) {
 }
 
 // Own sets the bound of a cache of this process. 0: it has none.
-func (l *Limits) Own(sp *store.Space, bytes int64) {
+func (l *Limits) Own(ns *store.Namespace, bytes int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.store.SetLimit(sp, bytes)
-	delete(l.told, sp.ID)
+	l.store.SetLimit(ns, bytes)
+	delete(l.told, ns.ID)
 	if bytes == 0 {
 		return
 	}
-	l.mine[sp.Name] = bytes
+	l.mine[ns.Name] = bytes
 	l.notice.Changed()
 }
 
 // Disown forgets the bound that a cache of this process had. It holds until others tell one.
-func (l *Limits) Disown(sp *store.Space) {
+func (l *Limits) Disown(ns *store.Namespace) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	delete(l.mine, sp.Name)
+	delete(l.mine, ns.Name)
 }
 
 // take notes the bound that a member told of a cache.
-func (l *Limits) take(from uint64, sp *store.Space, bytes int64) {
+func (l *Limits) take(from uint64, ns *store.Namespace, bytes int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if sp.Face.Load() != nil {
+	if ns.Registration.Load() != nil {
 		return // NewLimits came first, or waits for the lock and has the last word
 	}
 	now := l.local.Clock.Elapsed()
-	told := l.told[sp.ID]
+	told := l.told[ns.ID]
 	if told == nil {
 		told = make(map[uint64]foreignLimit)
-		l.told[sp.ID] = told
+		l.told[ns.ID] = told
 	}
 	told[from] = foreignLimit{bytes, now}
 	greatest := int64(0)
@@ -89,23 +89,23 @@ func (l *Limits) take(from uint64, sp *store.Space, bytes int64) {
 		}
 		greatest = max(greatest, t.bytes)
 	}
-	if l.store.Limit(sp) != greatest {
-		l.store.SetLimit(sp, greatest)
+	if l.store.Limit(ns) != greatest {
+		l.store.SetLimit(ns, greatest)
 	}
 }
 
 // Holds reports whether a member told a bound of a space lately. If not, what was
 // told is forgotten.
-func (l *Limits) Holds(sp *store.Space) bool {
+func (l *Limits) Holds(ns *store.Namespace) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := l.local.Clock.Elapsed()
-	for _, t := range l.told[sp.ID] {
+	for _, t := range l.told[ns.ID] {
 		if now-t.at <= stale {
 			return true
 		}
 	}
-	delete(l.told, sp.ID)
+	delete(l.told, ns.ID)
 	return false
 }
 
@@ -127,8 +127,8 @@ func (l *Limits) Serve(from mux.Identity, req mux.Request) mux.Reply {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
 	for name, bytes := range limits {
-		if sp, err := l.store.Space(name); err == nil {
-			l.take(from.Incarnation, sp, bytes)
+		if ns, err := l.store.Space(name); err == nil {
+			l.take(from.Incarnation, ns, bytes)
 		}
 	}
 	return mux.Reply{}

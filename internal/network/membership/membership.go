@@ -25,12 +25,12 @@ type Membership struct {
 	shards Shards
 
 	discovery *discovery
-	gossip    atomic.Pointer[gossip.Gossip]           // nil for a client, and until the node may be announced
-	relayed   atomic.Pointer[[]protocol.Announcement] // the members as another member told
-	announced atomic.Bool                             // the members are those of gossip, not relayed
-	left      atomic.Bool                             // this node has handed over what it held
-	asked     atomic.Bool                             // the first round of seeds is over
-	unreached atomic.Pointer[error]                   // why a mounted node could not be announced when last tried
+	gossip    atomic.Pointer[gossip.Gossip]       // nil for a client, and until the node may be announced
+	relayed   atomic.Pointer[[]protocol.NodeMeta] // the members as another member told
+	announced atomic.Bool                         // the members are those of gossip, not relayed
+	left      atomic.Bool                         // this node has handed over what it held
+	asked     atomic.Bool                         // the first round of seeds is over
+	unreached atomic.Pointer[error]               // why a mounted node could not be announced when last tried
 
 	replaced    replaced        // of the goroutine that calls LiveMembers
 	unreadable  map[uint64]bool // of the same: members with an unreadable announcement
@@ -51,10 +51,10 @@ type Config struct {
 
 // Hooks are what a membership needs of the node. All are called concurrently.
 type Hooks struct {
-	Announcement func() *protocol.Announcement // what this node tells others about itself at this moment
-	Wake         func()                        // the members may have changed
-	Refreshed    func(ctx context.Context)     // Wake, and waits until that has been looked at
-	CalledDead   func()                        // as in gossip.Config
+	Announcement func() *protocol.NodeMeta // what this node tells others about itself at this moment
+	Wake         func()                    // the members may have changed
+	Refreshed    func(ctx context.Context) // Wake, and waits until that has been looked at
+	CalledDead   func()                    // as in gossip.Config
 }
 
 // New returns the membership of a node that has yet to be connected.
@@ -72,8 +72,8 @@ func (ms *Membership) Connect(peers *peer.Pool, shards Shards) {
 
 // LiveMembers lists the members of the cluster now: by gossip once this node is a part of it, by
 // another member's word until then. It is for one goroutine at a time.
-func (ms *Membership) LiveMembers() []protocol.Announcement {
-	var members []protocol.Announcement
+func (ms *Membership) LiveMembers() []protocol.NodeMeta {
+	var members []protocol.NodeMeta
 	if !ms.cfg.Client && !ms.left.Load() {
 		self := *ms.hooks.Announcement()
 		if !ms.announced.Load() {

@@ -15,20 +15,20 @@ import (
 //
 // Each is here as it was announced when that was noticed. One that announces something else since
 // lives: its clock was set back before it started, so that its incarnation is the earlier one.
-type replaced map[uint64]protocol.Announcement
+type replaced map[uint64]protocol.NodeMeta
 
 // leaveOut returns the listed members without those that were replaced. This node is none of them.
-func (r *replaced) leaveOut(listed []protocol.Announcement, self uint64) []protocol.Announcement {
+func (r *replaced) leaveOut(listed []protocol.NodeMeta, self uint64) []protocol.NodeMeta {
 	now := make(replaced)
 	for _, m := range listed {
 		if was, known := (*r)[m.Incarnation]; known {
 			now[m.Incarnation] = was
-		} else if m.Incarnation != self && slices.ContainsFunc(listed, func(o protocol.Announcement) bool {
+		} else if m.Incarnation != self && slices.ContainsFunc(listed, func(o protocol.NodeMeta) bool {
 			return o.State == ring.Leaving && o.Addr == m.Addr && o.Incarnation > m.Incarnation
 		}) {
 			now[m.Incarnation] = m
 		}
 	}
 	*r = now
-	return slices.DeleteFunc(listed, func(m protocol.Announcement) bool { was, known := now[m.Incarnation]; return known && was == m })
+	return slices.DeleteFunc(listed, func(m protocol.NodeMeta) bool { was, known := now[m.Incarnation]; return known && was == m })
 }

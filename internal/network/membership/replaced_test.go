@@ -10,26 +10,26 @@ import (
 )
 
 func TestReplacedMembersStayGone(t *testing.T) {
-	at := func(incarnation uint64, state ring.State) protocol.Announcement {
-		return protocol.Announcement{Member: ring.Member{Addr: "a:1", Incarnation: incarnation, State: state}}
+	at := func(incarnation uint64, state ring.State) protocol.NodeMeta {
+		return protocol.NodeMeta{Member: ring.Member{Addr: "a:1", Incarnation: incarnation, State: state}}
 	}
 	crashed, next, leaving := at(1, ring.Active), at(2, ring.Active), at(2, ring.Leaving)
-	other := protocol.Announcement{Member: ring.Member{Addr: "b:1", Incarnation: 3, State: ring.Leaving}}
+	other := protocol.NodeMeta{Member: ring.Member{Addr: "b:1", Incarnation: 3, State: ring.Leaving}}
 
 	var r replaced
-	left := func(listed ...protocol.Announcement) []protocol.Announcement { return r.leaveOut(listed, 9) }
-	require.Equal(t, []protocol.Announcement{crashed, next, other}, left(crashed, next, other), "the view has the later one")
-	require.Equal(t, []protocol.Announcement{leaving, other}, left(crashed, leaving, other))
-	require.Equal(t, []protocol.Announcement{other}, left(crashed, other))
+	left := func(listed ...protocol.NodeMeta) []protocol.NodeMeta { return r.leaveOut(listed, 9) }
+	require.Equal(t, []protocol.NodeMeta{crashed, next, other}, left(crashed, next, other), "the view has the later one")
+	require.Equal(t, []protocol.NodeMeta{leaving, other}, left(crashed, leaving, other))
+	require.Equal(t, []protocol.NodeMeta{other}, left(crashed, other))
 	require.Empty(t, left())
 
 	// The later one is killed while it leaves, and started again with an earlier clock.
 	starts, runs := at(1, ring.Joining), at(1, ring.Active)
-	require.Equal(t, []protocol.Announcement{leaving}, left(leaving, starts))
-	require.Equal(t, []protocol.Announcement{leaving, runs}, left(leaving, runs), "it announces something else")
-	require.Equal(t, []protocol.Announcement{runs}, left(runs))
+	require.Equal(t, []protocol.NodeMeta{leaving}, left(leaving, starts))
+	require.Equal(t, []protocol.NodeMeta{leaving, runs}, left(leaving, runs), "it announces something else")
+	require.Equal(t, []protocol.NodeMeta{runs}, left(runs))
 
 	self := at(9, ring.Joining)
 	later := at(10, ring.Leaving)
-	require.Equal(t, []protocol.Announcement{self, later}, left(self, later))
+	require.Equal(t, []protocol.NodeMeta{self, later}, left(self, later))
 }

@@ -272,7 +272,7 @@ func TestPeerThatIsSetUpOtherwise(t *testing.T) {
 				require.Len(t, theirs.Told("connection refused", "remote=10.0.0.1:", c.theirLog), 1, theirs.Text())
 				require.Empty(t, theirs.Told("connection refused", "mine"), "it has not told who it is")
 				require.Len(t, theirs.Told("connection refused"), 1, "once, not per round")
-				require.Greater(t, other.Stats().Refused, uint64(5))
+				require.Greater(t, other.Stats().ConnsRejected, uint64(5))
 			})
 		})
 	}

@@ -26,7 +26,7 @@ func (ms *Membership) sole() bool {
 }
 
 // selfInView is this node as its own view has it before the node is announced.
-func (ms *Membership) selfInView(self protocol.Announcement) protocol.Announcement {
+func (ms *Membership) selfInView(self protocol.NodeMeta) protocol.NodeMeta {
 	switch {
 	case ms.cfg.Alone:
 	case !ms.sole():

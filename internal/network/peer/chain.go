@@ -19,9 +19,9 @@ const mostChain = wire.MaxChain / 8
 
 // A LoadChain is the loads under which a call is made.
 type LoadChain struct {
-	Place  *task.Place // of the innermost load, if it runs in this process and is bounded
-	hashes []uint64    // of the keys that one call of a loader is for, or of a peer's request
-	outer  *LoadChain  // nil: none
+	Place  *task.Slot // of the innermost load, if it runs in this process and is bounded
+	hashes []uint64   // of the keys that one call of a loader is for, or of a peer's request
+	outer  *LoadChain // nil: none
 }
 
 type chainKey struct{}
@@ -33,7 +33,7 @@ func ChainOf(ctx context.Context) *LoadChain {
 }
 
 // UnderLoad returns the context for a loader that is called for keys, in a place if it is bounded.
-func UnderLoad(ctx context.Context, place *task.Place, keyspace uint64, keys ...string) context.Context {
+func UnderLoad(ctx context.Context, place *task.Slot, keyspace uint64, keys ...string) context.Context {
 	c := &LoadChain{Place: place, hashes: make([]uint64, len(keys)), outer: ChainOf(ctx)}
 	for i, key := range keys {
 		c.hashes[i] = ring.Hash(keyspace, key)

@@ -27,10 +27,10 @@ type Got struct {
 
 // CallGet asks a member for a key. told, if not nil, is called with interim
 // replies.
-func (p *Pool) CallGet(ctx context.Context, m ring.Member, sp *store.Space, key string, mode uint8, asked bool, told func(mux.Reply)) (got Got, err error) {
-	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: sp.Name, Peer: m.Name, Key: key, Keys: 1})
+func (p *Pool) CallGet(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8, asked bool, told func(mux.Reply)) (got Got, err error) {
+	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: key, Keys: 1})
 	defer func() { end(err) }()
-	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && sp.CanLoad(), Asked: asked, Cache: sp.Name, Key: key}
+	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && ns.CanLoad(), Asked: asked, Cache: ns.Name, Key: key}
 	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, told)
 	if err != nil {
 		return Got{}, err
@@ -52,7 +52,7 @@ func (p *Pool) ReadGot(from uint64, reply *mux.Reply) (Got, error) {
 		}
 		return g, r.End()
 	case protocol.ReplyEntry, protocol.ReplyLoaded:
-		r, t := wire.NewReader(reply.Body), protocol.NewTimer(&p.Skew, from)
+		r, t := wire.NewReader(reply.Body), protocol.NewEntryCodec(&p.Skew, from)
 		e := t.ReadEntry(&r)
 		return Got{Entry: e, Held: true, Loaded: reply.Code == protocol.ReplyLoaded}, r.End()
 	case protocol.ReplyNotOwner:

@@ -15,16 +15,16 @@ import (
 // Who has just become active may see the tables that have it and not the others that
 // became active beside it, so for a while it gets all writes.
 func TestWritesGoToMembersThatAreNew(t *testing.T) {
-	member := func(incarnation uint64, state ring.State) protocol.Announcement {
-		return protocol.Announcement{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, Copies: 1, Algorithm: ring.Algorithm}
+	member := func(incarnation uint64, state ring.State) protocol.NodeMeta {
+		return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, Copies: 1, Algorithm: ring.Algorithm}
 	}
 	const grace = time.Second
 	now := time.Now()
-	alone := Next([]protocol.Announcement{member(1, ring.Active)}, nil, now, grace)
-	joining := Next([]protocol.Announcement{member(1, ring.Active), member(2, ring.Joining), member(3, ring.Joining)}, alone, now.Add(2*grace), grace)
+	alone := Next([]protocol.NodeMeta{member(1, ring.Active)}, nil, now, grace)
+	joining := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Joining), member(3, ring.Joining)}, alone, now.Add(2*grace), grace)
 	at := now.Add(3 * grace)
-	both := Next([]protocol.Announcement{member(1, ring.Active), member(2, ring.Active), member(3, ring.Active)}, joining, at, grace)
-	one := Next([]protocol.Announcement{member(1, ring.Active), member(2, ring.Active), member(3, ring.Joining)}, joining, at, grace)
+	both := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Active)}, joining, at, grace)
+	one := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Joining)}, joining, at, grace)
 	taker := func(v *View, shard int, incarnation uint64, at time.Time) (taken, former bool) {
 		takers := v.AppendTakers(nil, shard, at)
 		i := slices.IndexFunc(takers, func(t Taker) bool { return t.Incarnation == incarnation })

@@ -69,7 +69,7 @@ type recentMember struct {
 //  1. Two members join. 2. One sees itself active, and the other not yet: it owns a key, and is
 //     read from. 3. The other one and all members that have seen both active do not count it among
 //     the key's owners, and write.
-func freshMembers(before *View, members []protocol.Announcement, now time.Time, grace time.Duration) (fresh []recentMember) {
+func freshMembers(before *View, members []protocol.NodeMeta, now time.Time, grace time.Duration) (fresh []recentMember) {
 	for _, m := range members {
 		if m.State == ring.Joining || m.Outside {
 			continue
@@ -251,7 +251,7 @@ func (v *View) Holds(incarnation uint64, shard int) bool {
 }
 
 // Place returns which owner of a shard a member is: 0 the primary, -1 none.
-func (v *View) Place(incarnation uint64, shard int) int {
+func (v *View) ReplicaIndex(incarnation uint64, shard int) int {
 	return v.Current.Position(incarnation, shard)
 }
 

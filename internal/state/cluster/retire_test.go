@@ -13,15 +13,15 @@ import (
 )
 
 func TestFormerTablesRetireByEvidence(t *testing.T) {
-	var members []protocol.Announcement
+	var members []protocol.NodeMeta
 	for id := range uint64(3) {
 		m := ring.Member{Incarnation: id + 1, Addr: fmt.Sprint("host:", id), State: ring.Active, Weight: 1}
-		members = append(members, protocol.Announcement{Member: m, Copies: 2, Algorithm: ring.Algorithm})
+		members = append(members, protocol.NodeMeta{Member: m, Copies: 2, Algorithm: ring.Algorithm})
 	}
 	changed := time.Now()
 	joining := slices.Clone(members)
 	joining[2].State = ring.Joining
-	after := func(before []protocol.Announcement) *View {
+	after := func(before []protocol.NodeMeta) *View {
 		return Next(members, Next(before, nil, changed.Add(-time.Hour), time.Second), changed, time.Second)
 	}
 	v := after(joining)

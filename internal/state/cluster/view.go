@@ -19,14 +19,14 @@ import (
 // A View is the cluster as one node sees it at one moment. It is immutable;
 // the node's loop swaps in a new one when something changed.
 type View struct {
-	Members []protocol.Announcement // by incarnation
-	Current *ring.Table             // over the active and leaving members: those that are read from
-	Target  *ring.Table             // over the active and joining ones: those that will be
-	Former  []formerTable           // the tables of the members that were read from until a moment ago
-	fresh   []recentMember          // the members that are in Current since a moment ago
-	left    []recentMember          // those that left in order a moment ago: they still answer what they are asked
-	Digest  uint64                  // of current and target, and of the terms of the members
-	Serial  uint64                  // counts the views of this node
+	Members []protocol.NodeMeta // by incarnation
+	Current *ring.Table         // over the active and leaving members: those that are read from
+	Target  *ring.Table         // over the active and joining ones: those that will be
+	Former  []formerTable       // the tables of the members that were read from until a moment ago
+	fresh   []recentMember      // the members that are in Current since a moment ago
+	left    []recentMember      // those that left in order a moment ago: they still answer what they are asked
+	Digest  uint64              // of current and target, and of the terms of the members
+	Serial  uint64              // counts the views of this node
 	Since   time.Time
 	grace   time.Duration // Times.Former
 
@@ -47,7 +47,7 @@ type View struct {
 }
 
 // Came lists the members of this view that were not in the one before, if there was one, and stay.
-func (v *View) Came(before *View) (came []protocol.Announcement) {
+func (v *View) Came(before *View) (came []protocol.NodeMeta) {
 	for _, m := range v.Members {
 		known := false
 		if before != nil {
@@ -87,17 +87,17 @@ func (v *View) Differs(now time.Duration) bool {
 }
 
 // Find returns the member of an incarnation.
-func (v *View) Find(incarnation uint64) (protocol.Announcement, bool) {
+func (v *View) Find(incarnation uint64) (protocol.NodeMeta, bool) {
 	i, ok := v.index(incarnation)
 	if !ok {
-		return protocol.Announcement{}, false
+		return protocol.NodeMeta{}, false
 	}
 	return v.Members[i], true
 }
 
 // index returns the place of an incarnation in Members.
 func (v *View) index(incarnation uint64) (int, bool) {
-	return slices.BinarySearchFunc(v.Members, incarnation, func(m protocol.Announcement, incarnation uint64) int {
+	return slices.BinarySearchFunc(v.Members, incarnation, func(m protocol.NodeMeta, incarnation uint64) int {
 		return cmp.Compare(m.Incarnation, incarnation)
 	})
 }
@@ -221,7 +221,7 @@ func (v *View) Takes(incarnation uint64) int {
 
 // Next makes the view over the live members. before, the view so far, may
 // be nil; when nothing changed it is returned.
-func Next(members []protocol.Announcement, before *View, now time.Time, grace time.Duration) *View {
+func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.Duration) *View {
 	members = withoutReplaced(members)
 	if before != nil && slices.Equal(members, before.Members) {
 		return before
@@ -283,8 +283,8 @@ func tableLike(before *View, algorithm uint8, copies int, members []ring.Member)
 // withoutReplaced sorts members by incarnation, leaves out all but the first of an incarnation, and
 // those with an address that a later incarnation announces: one address has one process, so the
 // earlier one is gone, whether or not the heartbeats have noticed yet.
-func withoutReplaced(members []protocol.Announcement) []protocol.Announcement {
-	slices.SortStableFunc(members, func(a, b protocol.Announcement) int {
+func withoutReplaced(members []protocol.NodeMeta) []protocol.NodeMeta {
+	slices.SortStableFunc(members, func(a, b protocol.NodeMeta) int {
 		switch {
 		case a.Incarnation < b.Incarnation:
 			return -1
@@ -294,10 +294,10 @@ func withoutReplaced(members []protocol.Announcement) []protocol.Announcement {
 			return 0
 		}
 	})
-	members = slices.CompactFunc(members, func(a, b protocol.Announcement) bool { return a.Incarnation == b.Incarnation })
+	members = slices.CompactFunc(members, func(a, b protocol.NodeMeta) bool { return a.Incarnation == b.Incarnation })
 	latest := make(map[string]uint64, len(members))
 	for _, m := range members {
 		latest[m.Addr] = m.Incarnation
 	}
-	return slices.DeleteFunc(members, func(m protocol.Announcement) bool { return latest[m.Addr] != m.Incarnation })
+	return slices.DeleteFunc(members, func(m protocol.NodeMeta) bool { return latest[m.Addr] != m.Incarnation })
 }

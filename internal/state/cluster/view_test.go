@@ -10,13 +10,13 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-func member(incarnation uint64, addr, name string) protocol.Announcement {
-	return protocol.Announcement{Member: ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation}, Copies: 2, Algorithm: 1}
+func member(incarnation uint64, addr, name string) protocol.NodeMeta {
+	return protocol.NodeMeta{Member: ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation}, Copies: 2, Algorithm: 1}
 }
 
 // One address has one process, one incarnation is one member.
 func TestViewLeavesOutTheReplacedAndTheDoubled(t *testing.T) {
-	v := Next([]protocol.Announcement{
+	v := Next([]protocol.NodeMeta{
 		member(5, "a:1", "new"), member(3, "a:1", "old"), member(4, "b:1", "first told"), member(4, "c:1", "told again"), member(1, "a:1", "older"),
 	}, nil, time.Time{}, time.Second)
 	var names []string
@@ -34,11 +34,11 @@ func TestViewLeavesOutTheReplacedAndTheDoubled(t *testing.T) {
 
 func TestChangeOfAMember(t *testing.T) {
 	a, b, c := member(1, "a:1", "a"), member(2, "b:1", "b"), member(3, "c:1", "c")
-	three := Next([]protocol.Announcement{a, b, c}, nil, time.Time{}, time.Second)
+	three := Next([]protocol.NodeMeta{a, b, c}, nil, time.Time{}, time.Second)
 	copies, primaries := three.Current.Count(1)
 	require.Equal(t, Change{Digest: three.Digest, Gained: copies, Promoted: primaries}, three.Change(nil, 1))
 
-	two := Next([]protocol.Announcement{a, b}, three, time.Time{}, time.Second)
+	two := Next([]protocol.NodeMeta{a, b}, three, time.Time{}, time.Second)
 	was, first := three.Current.Count(2)
 	is, now := two.Current.Count(2)
 	change := two.Change(three, 2)
@@ -51,7 +51,7 @@ func TestChangeOfAMember(t *testing.T) {
 
 func TestTablesThatDifferForLong(t *testing.T) {
 	const grace = time.Second
-	v := Next([]protocol.Announcement{member(1, "a:1", "a")}, nil, time.Now(), grace)
+	v := Next([]protocol.NodeMeta{member(1, "a:1", "a")}, nil, time.Now(), grace)
 	require.False(t, v.Differs(grace), "gossip may be on its way")
 	require.False(t, v.Differs(2*grace-1))
 	require.True(t, v.Differs(2*grace))

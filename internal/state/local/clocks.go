@@ -84,8 +84,8 @@ func (n *Member) MayBelieve(stamp, reading uint64, began time.Duration) bool {
 // StamperOf returns the member that gave an entry its version, as far as this
 // node knows it.
 func (n *Member) StamperOf(o version.Order) ring.Member {
-	if m, ok := n.View.Load().Find(o.V.Incarnation); ok {
+	if m, ok := n.View.Load().Find(o.Load.Incarnation); ok {
 		return m.Member
 	}
-	return ring.Member{Name: "a former member", Addr: GossipName(o.V.Incarnation), Incarnation: o.V.Incarnation}
+	return ring.Member{Name: "a former member", Addr: GossipName(o.Load.Incarnation), Incarnation: o.Load.Incarnation}
 }

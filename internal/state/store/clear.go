@@ -100,7 +100,7 @@ type clears struct {
 
 // A clearedCache is a cache that has a clear watermark in at least one shard.
 type clearedCache struct {
-	space      *Space
+	space      *Namespace
 	watermarks shardVersions
 }
 
@@ -120,21 +120,21 @@ func (c *clears) watermark(space uint32, shard int) version.Version {
 
 // setLocked sets a watermark, or removes it if v is zero. It returns the change
 // in memory use, which the caller must pass to Spaces.pay.
-func (c *clears) setLocked(sp *Space, shard int, v version.Version) (cost int64) {
-	cache, known := c.caches()[sp.ID]
+func (c *clears) setLocked(ns *Namespace, shard int, v version.Version) (cost int64) {
+	cache, known := c.caches()[ns.ID]
 	if !known {
-		cache = &clearedCache{space: sp}
+		cache = &clearedCache{space: ns}
 	}
 	cost = cache.watermarks.set(shard, v)
 	if needed := !v.IsZero() || !cache.watermarks.latest().IsZero(); needed != known {
 		caches := make(map[uint32]*clearedCache)
 		maps.Copy(caches, c.caches())
-		if caches[sp.ID] = cache; !needed {
-			delete(caches, sp.ID)
+		if caches[ns.ID] = cache; !needed {
+			delete(caches, ns.ID)
 		}
 		c.byCache.Store(&caches)
 	}
-	return sp.charge(cost)
+	return ns.charge(cost)
 }
 
 func (s *Store) clearFloor(k *bytestore.Key) version.Version {
@@ -143,42 +143,42 @@ func (s *Store) clearFloor(k *bytestore.Key) version.Version {
 
 // ClearFloor returns the clear watermark of a cache in a shard, or the zero
 // version if there is none.
-func (s *Store) ClearFloor(sp *Space, shard int) version.Version {
-	return s.clears.watermark(sp.ID, shard)
+func (s *Store) ClearFloor(ns *Namespace, shard int) version.Version {
+	return s.clears.watermark(ns.ID, shard)
 }
 
 // Clear drops the entries of a cache in a shard that are at or below watermark,
 // and refuses such entries from now on. It reports whether the Clear was new to
 // this node.
-func (s *Store) Clear(sp *Space, shard int, watermark version.Version) (isNew bool) {
-	isDroppable := watermark.Compare(s.clears.horizon.get(shard)) <= 0 && s.isAbandoned(sp)
+func (s *Store) Clear(ns *Namespace, shard int, watermark version.Version) (isNew bool) {
+	isDroppable := watermark.Compare(s.clears.horizon.get(shard)) <= 0 && s.isAbandoned(ns)
 	if watermark.IsZero() || isDroppable {
 		return false
 	}
 	var cost int64
 	s.clears.mu.Lock()
-	if isNew = watermark.Compare(s.ClearFloor(sp, shard)) > 0; isNew {
-		cost = s.clears.setLocked(sp, shard, watermark)
+	if isNew = watermark.Compare(s.ClearFloor(ns, shard)) > 0; isNew {
+		cost = s.clears.setLocked(ns, shard, watermark)
 	}
 	s.clears.mu.Unlock()
 	s.Spaces.pay(cost)
-	s.Spaces.filled(sp)
+	s.Spaces.filled(ns)
 	s.clock.ObserveStamp(watermark.Time)
 
 	// A concurrent call may have raised the watermark and not yet removed the entries.
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
-		return e.Space == sp.ID && OrderOf(e.Version).Under(watermark)
+		return e.Space == ns.ID && OrderOf(e.Version).Under(watermark)
 	})
 	return isNew
 }
 
-func (s *Store) isAbandoned(sp *Space) bool {
-	return sp.Face.Load() == nil && s.LRU.SpaceStats(sp.ID).Entries == 0
+func (s *Store) isAbandoned(ns *Namespace) bool {
+	return ns.Registration.Load() == nil && s.LRU.SpaceStats(ns.ID).Entries == 0
 }
 
 // ClearedSince reports whether a key was cleared after a version.
-func (s *Store) ClearedSince(sp *Space, key string, w version.Version) bool {
-	floor := s.ClearFloor(sp, ring.ShardOf(sp.Keyspace, key))
+func (s *Store) ClearedSince(ns *Namespace, key string, w version.Version) bool {
+	floor := s.ClearFloor(ns, ring.ShardOf(ns.Keyspace, key))
 	return floor.Compare(w) > 0 && s.clock.Believes(floor.Time)
 }
 

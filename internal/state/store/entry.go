@@ -10,7 +10,7 @@ import (
 
 // OrderOf returns the order of an entry that the store holds.
 func OrderOf(v bytestore.Version) version.Order {
-	return version.Order{W: version.FromBytes(v.W), V: version.FromBytes(v.V)}
+	return version.Order{Write: version.FromBytes(v.W), Load: version.FromBytes(v.V)}
 }
 
 // MetaOf returns what the LRU keeps of an entry beside its value.
@@ -20,8 +20,8 @@ func MetaOf(e *protocol.Entry) (m bytestore.Meta) {
 }
 
 func setMeta(m *bytestore.Meta, e *protocol.Entry) {
-	e.Order.W.Put(m.Version.W[:])
-	e.Order.V.Put(m.Version.V[:])
+	e.Order.Write.Put(m.Version.W[:])
+	e.Order.Load.Put(m.Version.V[:])
 	m.Expires, m.Idle, m.Last = e.Expires, uint32(min(e.Idle, protocol.MaxIdle)/time.Millisecond), e.Last
 	m.Tag, m.Flags, m.Heat = e.Tag, e.Flags&^flagReports, e.Heat
 }

@@ -12,7 +12,7 @@ import (
 
 // A Face is what New registers: the typed side of a space. The context of a load has the
 // values of the call that began it, and nothing of its end.
-type Face struct {
+type Registration struct {
 	Load      func(ctx context.Context, key string) protocol.Loaded // nil: a plain store
 	LoadMany  func(ctx context.Context, keys []string) map[string]protocol.Loaded
 	MostKeys  int // of one call of LoadMany
@@ -30,8 +30,8 @@ type Face struct {
 	Options      any                         // peercache.Options[V], for people
 	Codec        string                      // the name of the one that is used
 
-	Places    *task.Places // for these calls; nil: as many as are asked for
-	LoadTimes stats.Window // durations of the latest successful loads
+	Places    *task.Semaphore // for these calls; nil: as many as are asked for
+	LoadTimes stats.Window    // durations of the latest successful loads
 
 	Life  context.Context // ends when the cache is closed, or the node
 	Loads task.Gate       // for Load and LoadMany; shut when the cache is closed
@@ -40,44 +40,44 @@ type Face struct {
 }
 
 // StatsOf returns what this node holds of a space.
-func (s *Store) StatsOf(sp *Space) bytestore.SpaceStats {
-	if f := sp.Face.Load(); f != nil && f.Held != nil {
+func (s *Store) StatsOf(ns *Namespace) bytestore.SpaceStats {
+	if f := ns.Registration.Load(); f != nil && f.Held != nil {
 		return f.Held()
 	}
-	return s.LRU.SpaceStats(sp.ID)
+	return s.LRU.SpaceStats(ns.ID)
 }
 
 // forget drops the near copy of a key that is about to change. The lock of the entry is held: a
 // reader that looks for the key from here on waits for the change, so that none sees the new value
 // and then a copy of the old one.
-func (s *Space) forget(key string) {
-	if f := s.Face.Load(); f != nil {
+func (s *Namespace) forget(key string) {
+	if f := s.Registration.Load(); f != nil {
 		f.Forget(key)
 	}
 }
 
 // Loader returns what makes values of the space in this process. Nil: nothing does.
-func (s *Space) Loader() *Face {
-	if f := s.Face.Load(); f != nil && f.Load != nil && f.Life.Err() == nil {
+func (s *Namespace) Loader() *Registration {
+	if f := s.Registration.Load(); f != nil && f.Load != nil && f.Life.Err() == nil {
 		return f
 	}
 	return nil
 }
 
 // CanLoad reports whether this process can make a value of the space.
-func (s *Space) CanLoad() bool { return s.Loader() != nil }
+func (s *Namespace) CanLoad() bool { return s.Loader() != nil }
 
 // ReadsReplicas reports whether all owners of a key are asked for it, not only
 // the primary.
-func (s *Space) ReadsReplicas() bool {
-	f := s.Face.Load()
+func (s *Namespace) ReadsReplicas() bool {
+	f := s.Registration.Load()
 	return f != nil && f.ReadReplicas
 }
 
 // LoadLimit is how long callers of this process wait for a load of a space. 0: no
 // limit, as nothing is known of its loader here.
-func (s *Space) LoadLimit() time.Duration {
-	if f := s.Face.Load(); f != nil {
+func (s *Namespace) LoadLimit() time.Duration {
+	if f := s.Registration.Load(); f != nil {
 		return f.Timeout
 	}
 	return 0

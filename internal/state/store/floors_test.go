@@ -17,27 +17,27 @@ func TestDroppedWrites(t *testing.T) {
 	later := protocol.Entry{Order: written(3), Value: []byte("later")}
 	expired, deleted := later, protocol.Entry{Order: written(3), Flags: protocol.FlagTombstone}
 	expired.Expires = -time.Second // in the past
-	dropUnder := func(s *Store, sp *Space) { s.DropUnder(sp, "key", written(5).W) }
+	dropUnder := func(s *Store, ns *Namespace) { s.DropUnder(ns, "key", written(5).Write) }
 	for name, c := range map[string]struct {
 		held   protocol.Entry
-		drop   func(*Store, *Space)
+		drop   func(*Store, *Namespace)
 		before bool // comes back, until the fill of the shard raises its floor
 	}{
 		"a value that may be deleted elsewhere": {later, dropUnder, true},
 		"an expired value":                      {expired, dropUnder, false},
 		"a deleted one":                         {deleted, dropUnder, false},
-		"a later one that is too large":         {later, func(s *Store, sp *Space) { s.Forgo(sp, "key", written(4)) }, false},
+		"a later one that is too large":         {later, func(s *Store, ns *Namespace) { s.Forgo(ns, "key", written(4)) }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, _ := newTestStore()
-			sp, err := s.Space("things")
+			ns, err := s.Space("things")
 			require.NoError(t, err)
-			_, applied, err := s.Apply(sp, "key", c.held, FromRequest)
+			_, applied, err := s.Apply(ns, "key", c.held, FromRequest)
 			require.NoError(t, err)
 			require.True(t, applied)
 
-			c.drop(s, sp)
-			_, held := s.Peek(sp, "key")
+			c.drop(s, ns)
+			_, held := s.Peek(ns, "key")
 			require.Equal(t, name == "a deleted one", held)
 			before := protocol.Entry{Order: written(2), Value: []byte("before")}
 			for number := 0; ; number++ { // of the same shard
@@ -45,14 +45,14 @@ func TestDroppedWrites(t *testing.T) {
 				if number > 1<<20 {
 					t.Fatal("no other key of the shard")
 				}
-				if ring.ShardOf(sp.Keyspace, other) == ring.ShardOf(sp.Keyspace, "key") {
-					_, applied, err = s.Apply(sp, other, before, FromOther)
+				if ring.ShardOf(ns.Keyspace, other) == ring.ShardOf(ns.Keyspace, "key") {
+					_, applied, err = s.Apply(ns, other, before, FromOther)
 					require.NoError(t, err)
 					require.True(t, applied)
 					break
 				}
 			}
-			_, applied, err = s.Apply(sp, "key", before, FromOther)
+			_, applied, err = s.Apply(ns, "key", before, FromOther)
 			require.NoError(t, err)
 			require.Equal(t, c.before, applied)
 		})
@@ -62,13 +62,13 @@ func TestDroppedWrites(t *testing.T) {
 // A value that is read at another holder lives on there. When it comes from there, it is shown again.
 func TestValueThatLivesOnElsewhere(t *testing.T) {
 	s, _ := newTestStore()
-	sp, err := s.Space("things")
+	ns, err := s.Space("things")
 	require.NoError(t, err)
 	e := protocol.Entry{Order: version.OfWrite(version.Version{Time: 1 << 16, Incarnation: 7}), Value: []byte("v"), Expires: -time.Second}
 	shownAfter := func(from source) bool {
-		_, _, err := s.Apply(sp, "key", e, from)
+		_, _, err := s.Apply(ns, "key", e, from)
 		require.NoError(t, err)
-		_, shown := s.Peek(sp, "key")
+		_, shown := s.Peek(ns, "key")
 		return shown
 	}
 	require.False(t, shownAfter(FromRequest))
@@ -81,10 +81,10 @@ func TestValueThatLivesOnElsewhere(t *testing.T) {
 // A Clear that was stamped by a clock far ahead counts for no other member, so it cannot stand for later writes.
 func TestClearOfTheFutureStandsForNothing(t *testing.T) {
 	s, _ := newTestStore()
-	sp, err := s.Space("things")
+	ns, err := s.Space("things")
 	require.NoError(t, err)
-	k, write := sp.Key("key"), s.clock.Next()
-	s.Clear(sp, int(k.Shard), version.Version{Time: version.After(write.Time, time.Hour)})
+	k, write := ns.Key("key"), s.clock.Next()
+	s.Clear(ns, int(k.Shard), version.Version{Time: version.After(write.Time, time.Hour)})
 	s.Forget(&k, write)
 	require.Equal(t, write, s.gcFloor(&k))
 }
@@ -92,10 +92,10 @@ func TestClearOfTheFutureStandsForNothing(t *testing.T) {
 // A write that is too large to be held ends the loads of its key all the same.
 func TestForgoneWriteIsTold(t *testing.T) {
 	s, _ := newTestStore()
-	sp, err := s.Space("things")
+	ns, err := s.Space("things")
 	require.NoError(t, err)
 	var told []string
-	s.wrote = func(_ *Space, key string) { told = append(told, key) }
-	s.Forgo(sp, "key", version.OfWrite(s.clock.Next()))
+	s.wrote = func(_ *Namespace, key string) { told = append(told, key) }
+	s.Forgo(ns, "key", version.OfWrite(s.clock.Next()))
 	require.Equal(t, []string{"key"}, told)
 }

@@ -39,7 +39,7 @@ type HotKey struct {
 }
 
 // NoteRead counts reads of a key by this process, if somebody wants to know.
-func (s *Space) NoteRead(key string, reads int64) {
+func (s *Namespace) NoteRead(key string, reads int64) {
 	if k := s.Hot.keys.Load(); k != nil {
 		k.note(ring.Hash(s.Keyspace, key), key, reads)
 	}

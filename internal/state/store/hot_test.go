@@ -12,9 +12,9 @@ import (
 )
 
 func TestHotKeysAreFoundAmongMany(t *testing.T) {
-	sp := &Space{Keyspace: ring.Keyspace("users")}
-	h := &sp.Hot
-	sp.NoteRead("before", 1000)
+	ns := &Namespace{Keyspace: ring.Keyspace("users")}
+	h := &ns.Hot
+	ns.NoteRead("before", 1000)
 	top, _ := h.Top(5, 0)
 	require.Empty(t, top)
 	r := rand.New(rand.NewPCG(1, 2))
@@ -25,14 +25,14 @@ func TestHotKeysAreFoundAmongMany(t *testing.T) {
 			key = r.Uint64N(10) // ten take half of all reads
 		}
 		truth[fmt.Sprint(key)] += 64
-		sp.NoteRead(fmt.Sprint(key), 64)
+		ns.NoteRead(fmt.Sprint(key), 64)
 	}
 	top, counted := h.Top(10, time.Second)
 	require.Equal(t, time.Second, counted)
 	require.Len(t, top, 10)
 	for _, k := range top {
 		require.Len(t, k.Name, 1)
-		require.Equal(t, ring.Hash(sp.Keyspace, k.Name), k.Hash)
+		require.Equal(t, ring.Hash(ns.Keyspace, k.Name), k.Hash)
 		require.LessOrEqual(t, k.Reads, truth[k.Name])
 		require.InEpsilon(t, truth[k.Name], k.Reads, 0.05)
 	}

@@ -17,12 +17,12 @@ func TestCachesLeaveLessRoom(t *testing.T) {
 	member := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
 	defer member.Tasks.End()
 	m := NewMemory(member, 4<<20, 1<<20)
-	held := m.Connect(Options{Now: member.Clock.Elapsed, Clock: member.HLC, Told: func(*Space) bool { return false }})
+	held := m.Connect(Options{Now: member.Clock.Elapsed, Clock: member.HLC, Told: func(*Namespace) bool { return false }})
 	before := held.LRU.Stats().MaxBytes
 	var near int64
 	for i := range 300 {
-		require.NoError(t, held.Spaces.Claim(fmt.Sprint("cache", i), func(*Space) *Face {
-			return &Face{Resize: func(size int64) { near = size }, NearStats: func() (entries, bytes int64) { return 0, 0 }}
+		require.NoError(t, held.Spaces.Claim(fmt.Sprint("cache", i), func(*Namespace) *Registration {
+			return &Registration{Resize: func(size int64) { near = size }, NearStats: func() (entries, bytes int64) { return 0, 0 }}
 		}))
 	}
 	require.Equal(t, before-(m.fitted.Load()-nearShare(4<<20)), held.LRU.Stats().MaxBytes)

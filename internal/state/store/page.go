@@ -17,7 +17,7 @@ const (
 func Fingerprint(e *bytestore.Entry) uint64 {
 	o := OrderOf(e.Version)
 	h := e.Hash
-	for _, x := range [...]uint64{o.W.Time, o.W.Incarnation, o.V.Time, o.V.Incarnation} {
+	for _, x := range [...]uint64{o.Write.Time, o.Write.Incarnation, o.Load.Time, o.Load.Incarnation} {
 		h = ring.Mix(h ^ x)
 	}
 	return h
@@ -43,8 +43,8 @@ func (s *Store) DropIf(shard int, pick func(e *bytestore.Entry) bool) {
 		return true
 	})
 	for _, k := range dropped {
-		if sp := s.SpaceOf(k.Space); sp != nil {
-			sp.forget(k.Name)
+		if ns := s.SpaceOf(k.Space); ns != nil {
+			ns.forget(k.Name)
 		}
 	}
 }

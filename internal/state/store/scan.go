@@ -11,10 +11,10 @@ import (
 
 // eachValue calls f for the entries of a cache in a shard that are values. f runs with a lock
 // held, may see one more than once, and sees its key only while it runs.
-func (s *Store) eachValue(sp *Space, shard int, f func(e *bytestore.Entry)) {
+func (s *Store) eachValue(ns *Namespace, shard int, f func(e *bytestore.Entry)) {
 	now := s.now()
 	s.LRU.Visit(uint16(shard), func(e bytestore.Entry) {
-		if e.Space == sp.ID && e.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0 && (e.Expires == 0 || e.Expires > now) {
+		if e.Space == ns.ID && e.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0 && (e.Expires == 0 || e.Expires > now) {
 			f(&e)
 		}
 	})
@@ -22,9 +22,9 @@ func (s *Store) eachValue(sp *Space, shard int, f func(e *bytestore.Entry)) {
 
 // Count returns the number of keys of a cache that have a value in a shard, and a
 // digest of these keys that is the same on every member.
-func (s *Store) Count(sp *Space, shard int) protocol.ShardCount {
+func (s *Store) Count(ns *Namespace, shard int) protocol.ShardCount {
 	var hashes []uint64
-	s.eachValue(sp, shard, func(e *bytestore.Entry) {
+	s.eachValue(ns, shard, func(e *bytestore.Entry) {
 		// The second hash keeps keys apart whose placement hashes collide.
 		hashes = append(hashes, ring.Mix(e.Hash^ring.Mix(uint64(crc32.ChecksumIEEE(e.Bytes)))))
 	})
@@ -39,15 +39,15 @@ func (s *Store) Count(sp *Space, shard int) protocol.ShardCount {
 
 // Keys returns the first keys of a cache that have a value in a shard, most of them at most, in
 // order from a place on. next is the place of the first one that is left out; zero: there is none.
-func (s *Store) Keys(sp *Space, shard int, from protocol.Place, most int) (keys []string, next protocol.Place) {
-	var found []protocol.Place
+func (s *Store) Keys(ns *Namespace, shard int, from protocol.Cursor, most int) (keys []string, next protocol.Cursor) {
+	var found []protocol.Cursor
 	cut := func() {
-		slices.SortFunc(found, protocol.Place.Compare)
+		slices.SortFunc(found, protocol.Cursor.Compare)
 		found = slices.Compact(found)
 		found = found[:min(len(found), most+1)]
 	}
-	s.eachValue(sp, shard, func(e *bytestore.Entry) {
-		if p := (protocol.Place{Hash: e.Hash, Key: string(e.Bytes)}); p.Compare(from) >= 0 {
+	s.eachValue(ns, shard, func(e *bytestore.Entry) {
+		if p := (protocol.Cursor{Hash: e.Hash, Key: string(e.Bytes)}); p.Compare(from) >= 0 {
 			found = append(found, p)
 		}
 		if len(found) > 2*most+1024 { // many more than a shard usually has

@@ -20,26 +20,26 @@ const (
 	sweepAgain = time.Second // how often that is tried when there is no room
 	// What a space takes by itself beside its entries, and a cache of this process
 	// beside its space.
-	spaceBytes = int64(unsafe.Sizeof(Space{})) + 400
+	spaceBytes = int64(unsafe.Sizeof(Namespace{})) + 400
 	faceBytes  = 1792
 )
 
 // A Space is one cache as a node holds it, by name: it exists for the caches
 // of this process and for those that only others have.
-type Space struct {
-	Name     string
-	ID       uint32
-	Keyspace uint64
-	Count    Counters
-	Hot      Hot
-	Face     atomic.Pointer[Face]  // nil unless this process has made the cache
-	Times    atomic.Pointer[Times] // nil until it has made it once
-	faded    atomic.Bool           // the name was given back, see [spaces]
-	account                        // what the space takes beside its entries, while it is kept
+type Namespace struct {
+	Name         string
+	ID           uint32
+	Keyspace     uint64
+	Count        Counters
+	Hot          Hot
+	Registration atomic.Pointer[Registration] // nil unless this process has made the cache
+	Times        atomic.Pointer[Times]        // nil until it has made it once
+	faded        atomic.Bool                  // the name was given back, see [spaces]
+	account                                   // what the space takes beside its entries, while it is kept
 }
 
 // Key names a key to the bytestore.Store.
-func (s *Space) Key(key string) bytestore.Key {
+func (s *Namespace) Key(key string) bytestore.Key {
 	hash := ring.Hash(s.Keyspace, key)
 	return bytestore.Key{Hash: hash, Space: s.ID, Shard: uint16(ring.ShardOfHash(hash)), Name: key}
 }
@@ -57,13 +57,13 @@ func (s *Space) Key(key string) bytestore.Key {
 // found; a caller that puts one later finds the mark, and waits for the sweep's lock.
 type spaces struct {
 	store *Store
-	max   func() int64      // MaxBytes of the node
-	pay   func(bytes int64) // told what spaces take, with no lock held
-	told  func(*Space) bool // whether a member told a bound of it, which holds for what comes
+	max   func() int64          // MaxBytes of the node
+	pay   func(bytes int64)     // told what spaces take, with no lock held
+	told  func(*Namespace) bool // whether a member told a bound of it, which holds for what comes
 
-	times     atomic.Pointer[map[uint32]*Times] // of caches of this process by id; replaced with mu held, never changed
-	faces     atomic.Pointer[map[uint32]*Face]  // the same for the open caches
-	keyspaces sync.Map                          // of all spaces by id, for callers that cannot take mu
+	times     atomic.Pointer[map[uint32]*Times]        // of caches of this process by id; replaced with mu held, never changed
+	faces     atomic.Pointer[map[uint32]*Registration] // the same for the open caches
+	keyspaces sync.Map                                 // of all spaces by id, for callers that cannot take mu
 
 	mu      sync.RWMutex
 	byName  map[string]*spaceSlot // guarded by mu
@@ -81,15 +81,15 @@ func (s *spaces) init(st *Store, o Options) {
 	s.max, s.pay, s.told = o.Most, o.Spend, o.Told
 	s.byName, s.byID = make(map[string]*spaceSlot), make(map[uint32]*spaceSlot)
 	s.times.Store(&map[uint32]*Times{})
-	s.faces.Store(&map[uint32]*Face{})
+	s.faces.Store(&map[uint32]*Registration{})
 }
 
 // foreigner returns the space of a name that peers use, and what it cost to make.
-func (s *spaces) foreigner(name string) (sp *Space, cost int64, err error) {
+func (s *spaces) foreigner(name string) (ns *Namespace, cost int64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if sp, cost = s.knownLocked(name); sp != nil {
-		return sp, cost, nil
+	if ns, cost = s.knownLocked(name); ns != nil {
+		return ns, cost, nil
 	}
 	most := s.maxForeign()
 	if now := s.store.now(); s.foreign >= min(s.sweepAt, most) && (s.foreign < most || now-s.swept >= sweepAgain) {
@@ -99,8 +99,8 @@ func (s *spaces) foreigner(name string) (sp *Space, cost int64, err error) {
 	if s.foreign >= most {
 		return nil, cost, fmt.Errorf("%w: cache %q: this node holds entries of %d caches that it did not make itself, and can hold no more", protocol.ErrUnavailable, name, s.foreign)
 	}
-	sp, made := s.makeLocked(name)
-	return sp, cost + made, nil
+	ns, made := s.makeLocked(name)
+	return ns, cost + made, nil
 }
 
 // maxForeign returns the limit on caches that are not open in this process.
@@ -116,47 +116,47 @@ func (s *spaces) Sweep() {
 
 // Claim makes the space of a name one of this process, with the face that show
 // returns.
-func (s *spaces) Claim(name string, show func(*Space) *Face) error {
+func (s *spaces) Claim(name string, show func(*Namespace) *Registration) error {
 	cost, err := s.claimed(name, show)
 	s.pay(cost)
 	return err
 }
 
-func (s *spaces) claimed(name string, show func(*Space) *Face) (cost int64, err error) {
+func (s *spaces) claimed(name string, show func(*Namespace) *Registration) (cost int64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	sp, cost := s.knownLocked(name)
-	if sp != nil && sp.Face.Load() != nil {
+	ns, cost := s.knownLocked(name)
+	if ns != nil && ns.Registration.Load() != nil {
 		return cost, fmt.Errorf("%w: cache %q (peercache.Existing returns it)", protocol.ErrExists, name)
 	}
 	if most := min(protocol.MaxOwnSpaces, int(s.max()/2/(spaceBytes+faceBytes+timesBytes))); s.own >= most {
 		return cost, fmt.Errorf("peercache: cache %q: a node with a MaxBytes of %d has at most %d caches", name, s.max(), most)
 	}
-	if sp == nil {
+	if ns == nil {
 		if s.foreign >= s.sweepAt { // a program may give up one name after the other
 			cost += s.sweepLocked()
 		}
 		var made int64
-		sp, made = s.makeLocked(name)
+		ns, made = s.makeLocked(name)
 		cost += made
 	}
-	if sp.Times.Load() == nil {
-		cost += s.measureLocked(sp)
+	if ns.Times.Load() == nil {
+		cost += s.measureLocked(ns)
 	}
-	f := show(sp)
+	f := show(ns)
 	f.pay = s.pay
-	sp.Face.Store(f)
-	setEntry(&s.faces, sp.ID, f)
+	ns.Registration.Store(f)
+	setEntry(&s.faces, ns.ID, f)
 	s.foreign--
 	s.own++
 	return cost + f.charge(faceBytes), nil
 }
 
 // measureLocked makes the Times of a space, and returns what they cost.
-func (s *spaces) measureLocked(sp *Space) int64 {
-	sp.Times.Store(&Times{spend: sp.Spend})
-	setEntry(&s.times, sp.ID, sp.Times.Load())
-	return sp.charge(timesBytes)
+func (s *spaces) measureLocked(ns *Namespace) int64 {
+	ns.Times.Store(&Times{spend: ns.Spend})
+	setEntry(&s.times, ns.ID, ns.Times.Load())
+	return ns.charge(timesBytes)
 }
 
 // setEntry sets an entry of a copy-on-write map, or deletes it if v is nil. The
@@ -173,44 +173,44 @@ func setEntry[V any](m *atomic.Pointer[map[uint32]*V], id uint32, v *V) {
 }
 
 // Release makes a space one that only others have. Its entries stay.
-func (s *spaces) Release(sp *Space) {
+func (s *spaces) Release(ns *Namespace) {
 	s.mu.Lock()
-	f := sp.Face.Swap(nil)
-	setEntry(&s.faces, sp.ID, nil)
+	f := ns.Registration.Swap(nil)
+	setEntry(&s.faces, ns.ID, nil)
 	s.foreign++
 	s.own--
 	s.mu.Unlock()
 	s.pay(-f.close())
-	sp.Count.NearHits.Fold()
-	sp.Count.OwnHits.Fold()
+	ns.Count.NearHits.Fold()
+	ns.Count.OwnHits.Fold()
 }
 
 // knownLocked returns the space of a name, which is kept then, and what that costs. Nil: there is
 // none.
-func (s *spaces) knownLocked(name string) (sp *Space, cost int64) {
+func (s *spaces) knownLocked(name string) (ns *Namespace, cost int64) {
 	slot := s.byName[name]
 	if slot == nil {
 		return nil, 0
 	}
-	if sp = slot.get(); sp != nil {
-		cost = s.keepLocked(slot, sp)
+	if ns = slot.get(); ns != nil {
+		cost = s.keepLocked(slot, ns)
 	}
-	return sp, cost
+	return ns, cost
 }
 
-func (s *spaces) makeLocked(name string) (sp *Space, cost int64) {
+func (s *spaces) makeLocked(name string) (ns *Namespace, cost int64) {
 	if s.byName[name] != nil { // it is gone
 		s.forgetLocked(name)
 	}
 	s.lastID++
-	sp = &Space{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name)}
-	s.keyspaces.Store(sp.ID, sp.Keyspace)
-	sp.pay = s.pay
-	sp.Count.NearHits.Spend, sp.Count.OwnHits.Spend = sp.Spend, sp.Spend
-	slot := &spaceSlot{kept: sp, id: sp.ID}
-	s.byName[name], s.byID[sp.ID] = slot, slot
+	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name)}
+	s.keyspaces.Store(ns.ID, ns.Keyspace)
+	ns.pay = s.pay
+	ns.Count.NearHits.Spend, ns.Count.OwnHits.Spend = ns.Spend, ns.Spend
+	slot := &spaceSlot{kept: ns, id: ns.ID}
+	s.byName[name], s.byID[ns.ID] = slot, slot
 	s.foreign++
-	return sp, sp.charge(spaceBytes + int64(len(name)))
+	return ns, ns.charge(spaceBytes + int64(len(name)))
 }
 
 // forgetLocked removes the slot of a space that is gone.
@@ -230,26 +230,26 @@ func (s *spaces) keyspace(id uint32) uint64 {
 }
 
 // filled is called after something was put into a space.
-func (s *spaces) filled(sp *Space) {
-	if !sp.faded.Load() {
+func (s *spaces) filled(ns *Namespace) {
+	if !ns.faded.Load() {
 		return
 	}
 	s.mu.Lock()
-	cost := s.keepLocked(s.byName[sp.Name], sp) // the slot is that of this space, which lives
+	cost := s.keepLocked(s.byName[ns.Name], ns) // the slot is that of this space, which lives
 	s.mu.Unlock()
 	s.pay(cost)
 }
 
 // keepLocked keeps a space that may have faded, and returns what that costs.
-func (s *spaces) keepLocked(slot *spaceSlot, sp *Space) int64 {
+func (s *spaces) keepLocked(slot *spaceSlot, ns *Namespace) int64 {
 	if slot.kept != nil {
 		return 0
 	}
-	slot.kept, slot.faded = sp, weak.Pointer[Space]{}
-	sp.faded.Store(false)
+	slot.kept, slot.faded = ns, weak.Pointer[Namespace]{}
+	ns.faded.Store(false)
 	s.foreign++
-	setEntry(&s.times, sp.ID, sp.Times.Load())
-	return sp.reopen()
+	setEntry(&s.times, ns.ID, ns.Times.Load())
+	return ns.reopen()
 }
 
 // sweepLocked lets the spaces fade that peers named and that hold nothing, and
@@ -257,8 +257,8 @@ func (s *spaces) keepLocked(slot *spaceSlot, sp *Space) int64 {
 func (s *spaces) sweepLocked() (cost int64) {
 	var marked []*spaceSlot
 	for name, slot := range s.byName {
-		if sp := slot.kept; sp != nil && sp.Face.Load() == nil {
-			sp.faded.Store(true)
+		if ns := slot.kept; ns != nil && ns.Registration.Load() == nil {
+			ns.faded.Store(true)
 			marked = append(marked, slot)
 		} else if slot.get() == nil {
 			s.forgetLocked(name)
@@ -266,15 +266,15 @@ func (s *spaces) sweepLocked() (cost int64) {
 	}
 	cleared := s.store.clears.caches()
 	for _, slot := range marked {
-		sp := slot.kept
-		if cleared[sp.ID] != nil || s.store.LRU.SpaceStats(sp.ID).Entries > 0 || s.told(sp) {
-			sp.faded.Store(false)
+		ns := slot.kept
+		if cleared[ns.ID] != nil || s.store.LRU.SpaceStats(ns.ID).Entries > 0 || s.told(ns) {
+			ns.faded.Store(false)
 			continue
 		}
-		slot.kept, slot.faded = nil, weak.Make(sp)
-		setEntry(&s.times, sp.ID, nil)
-		cost -= sp.close()
-		s.served += sp.Count.ServerRequests.Swap(0)
+		slot.kept, slot.faded = nil, weak.Make(ns)
+		setEntry(&s.times, ns.ID, nil)
+		cost -= ns.close()
+		s.served += ns.Count.ServerRequests.Swap(0)
 		s.foreign--
 	}
 	s.sweepAt = max(sweepFrom, 2*s.foreign)
@@ -282,10 +282,10 @@ func (s *spaces) sweepLocked() (cost int64) {
 }
 
 // All lists the spaces that have not faded.
-func (s *spaces) All() []*Space {
+func (s *spaces) All() []*Namespace {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
-	all := make([]*Space, 0, len(s.byName))
+	all := make([]*Namespace, 0, len(s.byName))
 	for _, slot := range s.byName {
 		if slot.kept != nil {
 			all = append(all, slot.kept)
@@ -295,9 +295,9 @@ func (s *spaces) All() []*Space {
 }
 
 // Faces lists what this process shows of the caches that it has made.
-func (s *spaces) Faces() (faces []*Face) {
-	for _, sp := range s.All() {
-		if f := sp.Face.Load(); f != nil {
+func (s *spaces) Faces() (faces []*Registration) {
+	for _, ns := range s.All() {
+		if f := ns.Registration.Load(); f != nil {
 			faces = append(faces, f)
 		}
 	}
@@ -320,12 +320,12 @@ func (s *spaces) Requests() int64 {
 // A spaceSlot refers to a space, weakly when it has faded.
 type spaceSlot struct {
 	id    uint32
-	kept  *Space
-	faded weak.Pointer[Space]
+	kept  *Namespace
+	faded weak.Pointer[Namespace]
 }
 
 // get returns the space, nil if it is gone.
-func (s *spaceSlot) get() *Space {
+func (s *spaceSlot) get() *Namespace {
 	if s.kept != nil {
 		return s.kept
 	}
@@ -333,7 +333,7 @@ func (s *spaceSlot) get() *Space {
 }
 
 // Space returns the space of a name for a peer, making it if need be.
-func (s *Store) Space(name string) (*Space, error) {
+func (s *Store) Space(name string) (*Namespace, error) {
 	s.Spaces.mu.RLock()
 	slot := s.Spaces.byName[name]
 	if slot != nil && slot.kept != nil {
@@ -341,35 +341,35 @@ func (s *Store) Space(name string) (*Space, error) {
 		return slot.kept, nil
 	}
 	s.Spaces.mu.RUnlock()
-	sp, cost, err := s.Spaces.foreigner(name)
+	ns, cost, err := s.Spaces.foreigner(name)
 	s.Spaces.pay(cost)
-	return sp, err
+	return ns, err
 }
 
 var errLinear = errors.New("peercache: the cache is Linearizable, and not where it is used (Options.Consistency, Config.Consensus)")
 
 // SpaceAsked is Space for what another member's caller reads or writes. It fails when the cache is linearizable: what
 // the caller gets by this way is another cache.
-func (s *Store) SpaceAsked(name string) (*Space, error) {
-	sp, err := s.Space(name)
-	if err == nil && s.IsLinear(sp) {
+func (s *Store) SpaceAsked(name string) (*Namespace, error) {
+	ns, err := s.Space(name)
+	if err == nil && s.IsLinear(ns) {
 		return nil, errLinear
 	}
-	return sp, err
+	return ns, err
 }
 
 // IsLinear reports whether a cache is linearizable: here, or on another member if this process has not made it.
-func (s *Store) IsLinear(sp *Space) bool {
-	if f := sp.Face.Load(); f != nil {
+func (s *Store) IsLinear(ns *Namespace) bool {
+	if f := ns.Registration.Load(); f != nil {
 		return f.Linear
 	}
-	return s.isLinearElsewhere(sp.Name)
+	return s.isLinearElsewhere(ns.Name)
 }
 
 // IsLinearName is like IsLinear for a cache that may have no Space on this node.
 func (s *Store) IsLinearName(name string) bool {
-	if sp := s.Known([]byte(name)); sp != nil {
-		return s.IsLinear(sp)
+	if ns := s.Known([]byte(name)); ns != nil {
+		return s.IsLinear(ns)
 	}
 	return s.isLinearElsewhere(name)
 }
@@ -381,7 +381,7 @@ func (s *Store) isLinearElsewhere(name string) bool {
 
 // SpaceOf returns the space of an entry or a floor, which keep it. Nil: what it was
 // read from is gone by now.
-func (s *Store) SpaceOf(id uint32) *Space {
+func (s *Store) SpaceOf(id uint32) *Namespace {
 	s.Spaces.mu.RLock()
 	defer s.Spaces.mu.RUnlock()
 	if slot := s.Spaces.byID[id]; slot != nil {
@@ -392,7 +392,7 @@ func (s *Store) SpaceOf(id uint32) *Space {
 
 // Known is [store.space] for a name that is a part of a request. Nil: there is
 // none.
-func (s *Store) Known(name []byte) *Space {
+func (s *Store) Known(name []byte) *Namespace {
 	s.Spaces.mu.RLock()
 	defer s.Spaces.mu.RUnlock()
 	if slot := s.Spaces.byName[string(name)]; slot != nil {

@@ -25,17 +25,17 @@ func newTestStore() (s *Store, cost *atomic.Int64) {
 	return New(Options{
 		MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(began) },
 		Clock: &version.Clock{Now: time.Now, Incarnation: 1},
-		Wrote: func(*Space, string) {}, Used: func(uint64) {},
+		Wrote: func(*Namespace, string) {}, Used: func(uint64) {},
 		Most: func() int64 { return 256 << 20 }, Spend: func(bytes int64) { cost.Add(bytes) },
-		Told: func(sp *Space) bool { return sp.Name == "bounded" },
+		Told: func(ns *Namespace) bool { return ns.Name == "bounded" },
 	}), cost
 }
 
-func put(t *testing.T, s *Store, sp *Space, key string) {
+func put(t *testing.T, s *Store, ns *Namespace, key string) {
 	t.Helper()
-	e := protocol.Entry{Order: version.Order{W: s.clock.Next()}, Value: []byte("v")}
-	e.Order.V = e.Order.W
-	_, applied, err := s.Apply(sp, key, e, FromRequest)
+	e := protocol.Entry{Order: version.Order{Write: s.clock.Next()}, Value: []byte("v")}
+	e.Order.Load = e.Order.Write
+	_, applied, err := s.Apply(ns, key, e, FromRequest)
 	require.NoError(t, err)
 	require.True(t, applied)
 }
@@ -66,11 +66,11 @@ func TestNamesAreGivenBack(t *testing.T) {
 	require.Less(t, len(s.Spaces.byName), protocol.MaxForeignSpaces)
 	require.Less(t, cost.Load(), int64(protocol.MaxForeignSpaces)*(spaceBytes+200))
 	require.Equal(t, len(s.Spaces.byName), len(s.Spaces.byID))
-	for _, sp := range []*Space{full, cleared, used, bounded} {
-		again, err := s.Space(sp.Name)
+	for _, ns := range []*Namespace{full, cleared, used, bounded} {
+		again, err := s.Space(ns.Name)
 		require.NoError(t, err)
-		require.Same(t, sp, again)
-		require.Same(t, sp, s.SpaceOf(sp.ID))
+		require.Same(t, ns, again)
+		require.Same(t, ns, s.SpaceOf(ns.ID))
 	}
 	require.Len(t, s.clears.caches(), 1)
 }
@@ -79,37 +79,39 @@ func TestNamesAreGivenBack(t *testing.T) {
 // filled.
 func TestFadedSpaceComesBack(t *testing.T) {
 	s, _ := newTestStore()
-	sp, err := s.Space("held")
+	ns, err := s.Space("held")
 	require.NoError(t, err)
 	for i := range 2 * sweepFrom {
 		_, err := s.Space(fmt.Sprint(i))
 		require.NoError(t, err)
 	}
-	require.True(t, sp.faded.Load())
-	require.NotContains(t, s.Spaces.All(), sp)
-	put(t, s, sp, "key")
-	require.False(t, sp.faded.Load())
-	require.Contains(t, s.Spaces.All(), sp)
-	_, ok := s.Peek(sp, "key")
+	require.True(t, ns.faded.Load())
+	require.NotContains(t, s.Spaces.All(), ns)
+	put(t, s, ns, "key")
+	require.False(t, ns.faded.Load())
+	require.Contains(t, s.Spaces.All(), ns)
+	_, ok := s.Peek(ns, "key")
 	require.True(t, ok)
-	require.NoError(t, s.Spaces.Claim("held", func(same *Space) *Face {
-		require.Same(t, sp, same)
-		return new(Face)
+	require.NoError(t, s.Spaces.Claim("held", func(same *Namespace) *Registration {
+		require.Same(t, ns, same)
+		return new(Registration)
 	}))
-	require.NotNil(t, sp.Face.Load())
+	require.NotNil(t, ns.Registration.Load())
 }
 
 // Peers that fill names use up what is for peers and leave this process its own.
 func TestPeersCannotUseUpNames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, _ := newTestStore()
-		claim := func(name string) error { return s.Spaces.Claim(name, func(*Space) *Face { return new(Face) }) }
+		claim := func(name string) error {
+			return s.Spaces.Claim(name, func(*Namespace) *Registration { return new(Registration) })
+		}
 		var err error
 		named := 0
 		for ; err == nil; named++ {
-			var sp *Space
-			if sp, err = s.Space(fmt.Sprint(named)); err == nil {
-				put(t, s, sp, "key")
+			var ns *Namespace
+			if ns, err = s.Space(fmt.Sprint(named)); err == nil {
+				put(t, s, ns, "key")
 			}
 		}
 		require.Equal(t, protocol.MaxForeignSpaces+1, named)

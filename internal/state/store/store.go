@@ -25,8 +25,8 @@ const (
 )
 
 // SizeOf returns how many bytes the value of a key has.
-func (s *Store) SizeOf(sp *Space, key string) (size int) {
-	s.LRU.View(sp.Key(key), func(value []byte, _ bytestore.Meta) { size = len(value) })
+func (s *Store) SizeOf(ns *Namespace, key string) (size int) {
+	s.LRU.View(ns.Key(key), func(value []byte, _ bytestore.Meta) { size = len(value) })
 	return size
 }
 
@@ -38,10 +38,10 @@ type Store struct {
 	seed     maphash.Seed // of names
 	now      func() time.Duration
 	clock    *version.Clock
-	wrote    func(s *Space, key string) // called after a write was applied, before it is acknowledged
-	Modified func()                     // see Options
-	Used     func(hash uint64)          // called when get finds something
-	watch    *Watch                     // nil: the program asks for nothing
+	wrote    func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
+	Modified func()                         // see Options
+	Used     func(hash uint64)              // called when get finds something
+	watch    *Watch                         // nil: the program asks for nothing
 
 	clears    clears
 	forgotten [ring.Shards]atomic.Pointer[forgotten] // nil: nothing
@@ -61,16 +61,16 @@ func (s *Store) NameOf(space uint32, key []byte) uint64 {
 // Lookup returns the entry that answers a read of a key: a value, or a negative
 // entry. Expired entries and tombstones are misses. A hit counts as a use for
 // eviction. The value is a copy.
-func (s *Store) Lookup(sp *Space, key string) (protocol.Entry, bool) {
-	k := sp.Key(key)
+func (s *Store) Lookup(ns *Namespace, key string) (protocol.Entry, bool) {
+	k := ns.Key(key)
 	value, meta, ok := s.LRU.Read(k, nil)
 	return s.got(k.Hash, value, meta, ok)
 }
 
 // LookupShared is like Lookup, but does not copy a large value. The caller must not
 // modify the value.
-func (s *Store) LookupShared(sp *Space, key string) (protocol.Entry, bool) {
-	k := sp.Key(key)
+func (s *Store) LookupShared(ns *Namespace, key string) (protocol.Entry, bool) {
+	k := ns.Key(key)
 	value, meta, ok := s.LRU.Share(k, []byte{})
 	return s.got(k.Hash, value, meta, ok)
 }
@@ -85,8 +85,8 @@ func (s *Store) got(hash uint64, value []byte, meta bytestore.Meta, ok bool) (pr
 }
 
 // Peek is get without counting as a use.
-func (s *Store) Peek(sp *Space, key string) (protocol.Entry, bool) {
-	value, meta, ok := s.LRU.Peek(sp.Key(key), nil)
+func (s *Store) Peek(ns *Namespace, key string) (protocol.Entry, bool) {
+	value, meta, ok := s.LRU.Peek(ns.Key(key), nil)
 	if !ok {
 		return protocol.Entry{}, false
 	}
@@ -95,34 +95,36 @@ func (s *Store) Peek(sp *Space, key string) (protocol.Entry, bool) {
 
 // Base returns the version that a fill of the key follows: that of the last
 // write, kept or forgotten.
-func (s *Store) Base(sp *Space, key string) version.Version { return s.Standing(sp, key).Order.W }
+func (s *Store) Base(ns *Namespace, key string) version.Version {
+	return s.Standing(ns, key).Order.Write
+}
 
 // Apply takes an entry in unless something higher is held. It returns what
 // stands in the way, or the entry's own order.
-func (s *Store) Apply(sp *Space, key string, e protocol.Entry, from source) (held Standing, applied bool, err error) {
-	return s.ApplyOn(sp, key, e, from, nil)
+func (s *Store) Apply(ns *Namespace, key string, e protocol.Entry, from source) (held Standing, applied bool, err error) {
+	return s.ApplyOn(ns, key, e, from, nil)
 }
 
 // ApplyOn is apply for an entry that replaces what presence says and nothing else.
-func (s *Store) ApplyOn(sp *Space, key string, e protocol.Entry, from source, base *version.Order) (held Standing, applied bool, err error) {
-	k := sp.Key(key)
-	applied, err = s.apply(sp, &k, &e, from, base, &held)
+func (s *Store) ApplyOn(ns *Namespace, key string, e protocol.Entry, from source, base *version.Order) (held Standing, applied bool, err error) {
+	k := ns.Key(key)
+	applied, err = s.apply(ns, &k, &e, from, base, &held)
 	return held, applied, err
 }
 
 // ApplyOwn is Apply for a write that this node has stamped. It returns the write's number; or 0, and the latest stamp of
 // what is in the way.
-func (s *Store) ApplyOwn(sp *Space, k *bytestore.Key, e *protocol.Entry) (number uint64, above version.Version, err error) {
+func (s *Store) ApplyOwn(ns *Namespace, k *bytestore.Key, e *protocol.Entry) (number uint64, above version.Version, err error) {
 	var held Standing
-	applied, err := s.apply(sp, k, e, FromRequest, nil, &held)
+	applied, err := s.apply(ns, k, e, FromRequest, nil, &held)
 	if applied { // only now: a member that copies the shard is told of the number first, and of the entry then
 		number = s.Vectors.Number(int(k.Shard))
 	}
-	return number, version.Later(held.Order.W, held.Order.V), err
+	return number, version.Later(held.Order.Write, held.Order.Load), err
 }
 
 // apply sets *held, which is zero, to what Apply returns.
-func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order, held *Standing) (applied bool, err error) {
+func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order, held *Standing) (applied bool, err error) {
 	if e.Flags&protocol.FlagOmitted != 0 {
 		return false, fmt.Errorf("%w: more than is kept here", protocol.ErrTooLarge)
 	}
@@ -157,12 +159,12 @@ func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from sourc
 			o := OrderOf(old.Version)
 			// What is read at another holder lives on there, and may have expired here.
 			livesOn := o == e.Order && old.Expired && from != FromRequest && (e.Expires == 0 || e.Expires > s.now())
-			if !livesOn && o.Compare(e.Order) >= 0 && s.bars(o.W, e, from) == o.W {
+			if !livesOn && o.Compare(e.Order) >= 0 && s.bars(o.Write, e, from) == o.Write {
 				*held = Standing{Order: o, Entry: true}
 				return bytestore.Keep
 			}
 		}
-		sp.forget(key) // first, since a watcher reads as soon as it is told
+		ns.forget(key) // first, since a watcher reads as soon as it is told
 		if s.watch != nil {
 			s.watch.replaced(k, &old, e, from)
 		}
@@ -173,13 +175,13 @@ func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from sourc
 	}
 	if verdict != bytestore.Put {
 		if e.Idle != 0 && from != FromRequest {
-			s.Extend(sp, key, e) // the other owner may have served reads since
+			s.Extend(ns, key, e) // the other owner may have served reads since
 		}
 		return held.Entry && held.Order == e.Order, nil // what is held already was applied already
 	}
-	s.Spaces.filled(sp)
+	s.Spaces.filled(ns)
 	if e.Order.IsWrite() {
-		s.wrote(sp, key)
+		s.wrote(ns, key)
 	}
 	if from == FromRequest && e.Order.IsWrite() {
 		s.Modified()
@@ -190,8 +192,8 @@ func (s *Store) apply(sp *Space, k *bytestore.Key, e *protocol.Entry, from sourc
 
 // Extend postpones the expiry of an entry with an idle TTL to that of e, which is
 // another owner's copy of it.
-func (s *Store) Extend(sp *Space, key string, e *protocol.Entry) {
-	s.LRU.Extend(sp.Key(key), MetaOf(e).Version, e.Expires)
+func (s *Store) Extend(ns *Namespace, key string, e *protocol.Entry) {
+	s.LRU.Extend(ns.Key(key), MetaOf(e).Version, e.Expires)
 }
 
 // bars returns a version that is held, or the zero Version when what is to be
@@ -210,30 +212,30 @@ func (s *Store) bars(held version.Version, e *protocol.Entry, from source) versi
 }
 
 // Forgo drops what is held of a key, for something later that cannot be held.
-func (s *Store) Forgo(sp *Space, key string, o version.Order) {
-	k := sp.Key(key)
-	s.Forget(&k, o.W)
-	s.removeIf(sp, key, func(old *bytestore.Old) bool { return OrderOf(old.Version).Compare(o) < 0 })
+func (s *Store) Forgo(ns *Namespace, key string, o version.Order) {
+	k := ns.Key(key)
+	s.Forget(&k, o.Write)
+	s.removeIf(ns, key, func(old *bytestore.Old) bool { return OrderOf(old.Version).Compare(o) < 0 })
 	if o.IsWrite() { // also when nothing was held: the key may be being loaded
-		s.wrote(sp, key)
+		s.wrote(ns, key)
 	}
 }
 
 // DropUnder drops the value of a key if it follows a write at or below floor. A tombstone, and a value that has
 // expired, show nothing: they stay, and keep out what was before them.
-func (s *Store) DropUnder(sp *Space, key string, floor version.Version) {
+func (s *Store) DropUnder(ns *Namespace, key string, floor version.Version) {
 	if !floor.IsZero() {
-		s.removeIf(sp, key, func(old *bytestore.Old) bool {
-			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 && OrderOf(old.Version).W.Compare(floor) <= 0
+		s.removeIf(ns, key, func(old *bytestore.Old) bool {
+			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 && OrderOf(old.Version).Write.Compare(floor) <= 0
 		})
 	}
 }
 
-func (s *Store) removeIf(sp *Space, key string, pick func(old *bytestore.Old) bool) {
-	k := sp.Key(key)
+func (s *Store) removeIf(ns *Namespace, key string, pick func(old *bytestore.Old) bool) {
+	k := ns.Key(key)
 	_, _ = s.LRU.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Old) bytestore.Verdict {
 		if old.Exists && pick(&old) {
-			sp.forget(key)
+			ns.forget(key)
 			return bytestore.Remove
 		}
 		return bytestore.Keep
@@ -252,7 +254,7 @@ func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 		if keep != nil && e.Idle != 0 && (e.Last == 0 || e.Last > now) && keep(&e) {
 			return false
 		}
-		s.Forget(&e.Key, OrderOf(e.Version).W)
+		s.Forget(&e.Key, OrderOf(e.Version).Write)
 		if s.watch != nil && isValue(e.Flags) {
 			s.watch.gone(&e.Key, &e.Meta, Expired)
 		}
@@ -263,12 +265,12 @@ func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 // evicted is called by the bytestore.Store for each entry that it drops.
 func (s *Store) evicted(e bytestore.Entry, why bytestore.Reason) {
 	o := OrderOf(e.Version)
-	s.Forget(&e.Key, o.W)
+	s.Forget(&e.Key, o.Write)
 	change := Expired
 	if why == bytestore.Evicted && e.Flags&protocol.FlagTombstone == 0 {
 		change = Evicted
 		if t := (*s.Spaces.times.Load())[e.Space]; t != nil {
-			t.Evicted(s.clock.Age(o.V.Time))
+			t.Evicted(s.clock.Age(o.Load.Time))
 		}
 		// The near copy would keep a key readable that Keys does not list.
 		if f := (*s.Spaces.faces.Load())[e.Space]; f != nil {
@@ -289,8 +291,8 @@ func (s *Store) Drop(shard int) {
 
 // Standing returns what a new entry of a key has to be above: what is held,
 // expired or not, or the floor that stands for what is not.
-func (s *Store) Standing(sp *Space, key string) Standing {
-	k := sp.Key(key)
+func (s *Store) Standing(ns *Namespace, key string) Standing {
+	k := ns.Key(key)
 	old := s.LRU.Stat(k)
 	floor := s.floor(&k)
 	if o := OrderOf(old.Version); old.Exists && !o.Under(floor) {
@@ -302,8 +304,8 @@ func (s *Store) Standing(sp *Space, key string) Standing {
 // Presence returns what a key's value, or that it has none, goes back to: the entry
 // that is held, expired or not, or the floor that stands for what is not. Other keys'
 // writes that were forgotten since may raise the floor, and change nothing of an entry.
-func (s *Store) Presence(sp *Space, key string) Standing {
-	k := sp.Key(key)
+func (s *Store) Presence(ns *Namespace, key string) Standing {
+	k := ns.Key(key)
 	return s.presenceOf(&k, s.LRU.Stat(k))
 }
 
@@ -321,13 +323,13 @@ type Options struct {
 	MaxBytes int64  // for entries
 	Now      func() time.Duration
 	Clock    *version.Clock
-	Wrote    func(s *Space, key string) // called after a write was applied, before it is acknowledged
-	Modified func()                     // called before a new write or Clear is acknowledged; may block briefly
-	Used     func(hash uint64)          // called when a key is read that is held
-	Renewed  func(hash uint64)          // called when a key lives on because it was read, with a lock held
-	Most     func() int64               // MaxBytes of the node
-	Spend    func(bytes int64)          // told what caches take beside their entries
-	Told     func(*Space) bool          // whether a member told a bound of a cache, which holds for what comes
+	Wrote    func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
+	Modified func()                         // called before a new write or Clear is acknowledged; may block briefly
+	Used     func(hash uint64)              // called when a key is read that is held
+	Renewed  func(hash uint64)              // called when a key lives on because it was read, with a lock held
+	Most     func() int64                   // MaxBytes of the node
+	Spend    func(bytes int64)              // told what caches take beside their entries
+	Told     func(*Namespace) bool          // whether a member told a bound of a cache, which holds for what comes
 	Watch    Watch
 }
 

@@ -65,12 +65,12 @@ func (t *Times) Misses() int64 {
 }
 
 // Sets returns how many keys callers of this process have set, or tried to.
-func (s *Space) Sets() int64 { return s.ended(SetOK, SetConflict, SetError) }
+func (s *Namespace) Sets() int64 { return s.ended(SetOK, SetConflict, SetError) }
 
 // Deletes is the same for deletes.
-func (s *Space) Deletes() int64 { return s.ended(DeleteOK, DeleteConflict, DeleteError) }
+func (s *Namespace) Deletes() int64 { return s.ended(DeleteOK, DeleteConflict, DeleteError) }
 
-func (s *Space) ended(outcomes ...Outcome) (count int64) {
+func (s *Namespace) ended(outcomes ...Outcome) (count int64) {
 	if t := s.Times.Load(); t != nil {
 		for _, o := range outcomes {
 			count += stats.Read(&t.requests[o]).Count
@@ -108,7 +108,7 @@ var endings = [...]struct {
 
 // Requests returns how the requests of this process for keys of a space ended, without what did not
 // occur.
-func (s *Space) Requests() (all []Requests) {
+func (s *Namespace) Requests() (all []Requests) {
 	t := s.Times.Load()
 	if t == nil {
 		return nil

@@ -70,14 +70,14 @@ func (w *Watch) replaced(k *bytestore.Key, old *bytestore.Old, e *protocol.Entry
 	}
 	// The owner that assigned the version reports a write. If that owner has already
 	// evicted the value, the owner whose copy has flagReports reports the delete.
-	own := from == FromRequest && e.Order.IsWrite() && e.Order.W.Incarnation == w.self
+	own := from == FromRequest && e.Order.IsWrite() && e.Order.Write.Incarnation == w.self
 	switch {
 	case e.Flags&protocol.FlagTombstone == 0:
 		if own && w.Tell[Set] != nil {
-			w.push(Set, k.Space, k.Name, e.Order.W)
+			w.push(Set, k.Space, k.Name, e.Order.Write)
 		}
 	case had && !old.Expired && (own || old.Flags&flagReports != 0) && w.Tell[Deleted] != nil:
-		w.push(Deleted, k.Space, k.Name, e.Order.W)
+		w.push(Deleted, k.Space, k.Name, e.Order.Write)
 	}
 }
 
@@ -110,28 +110,28 @@ func (w *Watch) gone(k *bytestore.Key, m *bytestore.Meta, c Change) {
 		return
 	}
 	if w.Tell[c] != nil {
-		w.push(c, k.Space, k.String(), order.V)
+		w.push(c, k.Space, k.String(), order.Load)
 	}
 }
 
 // TakeOverEvents makes this node report the removal of a value that another owner has
 // evicted. It returns false if this node does not hold the value, or has no
 // callbacks for it.
-func (s *Store) TakeOverEvents(sp *Space, key string, o version.Order) bool {
+func (s *Store) TakeOverEvents(ns *Namespace, key string, o version.Order) bool {
 	return s.watch != nil && s.watch.watchesEnds() &&
-		s.LRU.AddFlags(sp.Key(key), MetaOf(&protocol.Entry{Order: o}).Version, flagReports)
+		s.LRU.AddFlags(ns.Key(key), MetaOf(&protocol.Entry{Order: o}).Version, flagReports)
 }
 
 // ReportEviction reports an eviction that no other owner has taken over, unless
 // the key has a value again.
 func (s *Store) ReportEviction(e Eviction) {
-	if sp := s.SpaceOf(e.Space); sp != nil {
-		if now := s.LRU.Stat(sp.Key(e.Key)); now.Exists && isValue(now.Flags) {
+	if ns := s.SpaceOf(e.Space); ns != nil {
+		if now := s.LRU.Stat(ns.Key(e.Key)); now.Exists && isValue(now.Flags) {
 			return
 		}
 	}
 	if s.watch.Tell[Evicted] != nil {
-		s.watch.push(Evicted, e.Space, e.Key, e.Order.V)
+		s.watch.push(Evicted, e.Space, e.Key, e.Order.Load)
 	}
 }
 
@@ -157,15 +157,15 @@ func (s *Store) RunWatch(ctx context.Context, running *task.Calls, f task.Func, 
 }
 
 func (s *Store) tell(e event) {
-	sp := s.SpaceOf(e.space)
-	if sp == nil { // this process did not make the cache, which was forgotten with its last key
+	ns := s.SpaceOf(e.space)
+	if ns == nil { // this process did not make the cache, which was forgotten with its last key
 		s.watch.feed.Drop()
 		return
 	}
-	if f := sp.Face.Load(); f != nil && e.change == Expired {
+	if f := ns.Registration.Load(); f != nil && e.change == Expired {
 		f.Forget(e.key) // the near cache reads a coarser clock
 	}
-	s.watch.Tell[e.change](sp.Name, e.key, e.version)
+	s.watch.Tell[e.change](ns.Name, e.key, e.version)
 }
 
 const (

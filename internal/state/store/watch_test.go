@@ -40,8 +40,8 @@ func TestWatch(t *testing.T) {
 		s := New(Options{
 			Self: 1, MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(began) },
 			Clock: &version.Clock{Now: time.Now, Incarnation: 1},
-			Wrote: func(*Space, string) {}, Used: func(uint64) {},
-			Most: func() int64 { return 256 << 20 }, Spend: func(int64) {}, Told: func(*Space) bool { return false },
+			Wrote: func(*Namespace, string) {}, Used: func(uint64) {},
+			Most: func() int64 { return 256 << 20 }, Spend: func(int64) {}, Told: func(*Namespace) bool { return false },
 			Watch: Watch{
 				Tell:   [changes]func(string, string, version.Version){Set: note("set"), Deleted: note("deleted"), Expired: note("expired")},
 				Synced: func(int) bool { return true }, HandOff: func(Eviction) bool { return false },
@@ -49,16 +49,16 @@ func TestWatch(t *testing.T) {
 			},
 		})
 		go s.RunWatch(t.Context(), task.NewCalls(), task.Func{}, nil)
-		require.NoError(t, s.Spaces.Claim("things", func(*Space) *Face {
-			return &Face{Forget: func(key string) { tell("near copy of " + key) }}
+		require.NoError(t, s.Spaces.Claim("things", func(*Namespace) *Registration {
+			return &Registration{Forget: func(key string) { tell("near copy of " + key) }}
 		}))
-		sp, err := s.Space("things")
+		ns, err := s.Space("things")
 		require.NoError(t, err)
 		write := func(key string, stamper uint64, from source, expires time.Duration) {
 			stamp := s.clock.Next()
 			stamp.Incarnation = stamper
 			e := protocol.Entry{Order: version.OfWrite(stamp), Expires: expires}
-			_, applied, err := s.Apply(sp, key, e, from)
+			_, applied, err := s.Apply(ns, key, e, from)
 			require.NoError(t, err)
 			require.True(t, applied)
 		}
@@ -76,7 +76,7 @@ func TestWatch(t *testing.T) {
 		require.Empty(t, read())
 		write("0", 2, FromRequest, 0)
 		require.ElementsMatch(t, []string{"near copy of 0", "near copy of 0", "expired 0"}, read())
-		s.Purge(int(sp.Key("1").Shard), nil)
+		s.Purge(int(ns.Key("1").Shard), nil)
 		require.ElementsMatch(t, []string{"near copy of 1", "expired 1"}, read())
 		go s.Expire(t.Context())
 		time.Sleep(2 * expireEvery)

@@ -73,7 +73,7 @@ func BePeer() error {
 	p := &peer{number: number, board: board, mine: &board.peers[number]}
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	p.node, err = peercache.Start(ctx, peercache.Config{Name: fmt.Sprint("peer-", number), Listen: words[2], Join: words[3:], Copies: copies, Consensus: consensus.New(consensus.Options{})})
+	p.node, err = peercache.Start(ctx, peercache.Config{Name: fmt.Sprint("peer-", number), Listen: words[2], Join: words[3:], ReplicationFactor: copies, Consensus: consensus.New(consensus.Options{})})
 	if err != nil {
 		return err
 	}

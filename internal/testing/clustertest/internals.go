@@ -87,18 +87,18 @@ func (n Internals) PeerCount() int { return len(n.Peers.All()) }
 func (n Internals) SetMaxBody(most int) { n.Shards.Hooks.MaxBody = func() int { return most } }
 
 // Space returns a cache of the node, or nil where it has none of that name.
-func (n Internals) Space(cache string) *store.Space {
-	sp, err := n.Store.Space(cache)
+func (n Internals) Space(cache string) *store.Namespace {
+	ns, err := n.Store.Space(cache)
 	if err != nil {
 		return nil
 	}
-	return sp
+	return ns
 }
 
 // Peek returns what the node holds of a key.
 func (n Internals) Peek(cache, key string) (protocol.Entry, bool) {
-	if sp := n.Space(cache); sp != nil {
-		return n.Store.Peek(sp, key)
+	if ns := n.Space(cache); ns != nil {
+		return n.Store.Peek(ns, key)
 	}
 	return protocol.Entry{}, false
 }
@@ -106,19 +106,19 @@ func (n Internals) Peek(cache, key string) (protocol.Entry, bool) {
 // BoundOf returns the bound that the node has for its part of a cache, and the
 // bytes that it holds of it.
 func (n Internals) BoundOf(cache string) (most, held int64) {
-	sp := n.Space(cache)
-	if sp == nil {
+	ns := n.Space(cache)
+	if ns == nil {
 		return 0, 0
 	}
-	st := n.Store.LRU.SpaceStats(sp.ID)
+	st := n.Store.LRU.SpaceStats(ns.ID)
 	return st.MaxBytes, st.Bytes
 }
 
 // Dump returns what the node holds of a cache in the shards that it owns, by
 // key: version, flags and value. Expired entries are left out.
 func (n Internals) Dump(cache string) map[string]string {
-	sp := n.Space(cache)
-	if sp == nil {
+	ns := n.Space(cache)
+	if ns == nil {
 		return nil
 	}
 	v := n.Local.View.Load()
@@ -129,7 +129,7 @@ func (n Internals) Dump(cache string) map[string]string {
 		}
 		for it := n.Store.LRU.Iterate(uint16(shard)); it.Next(); {
 			e := it.Entry()
-			if e.Space != sp.ID || e.Expires != 0 && e.Expires <= n.Local.Clock.Elapsed() {
+			if e.Space != ns.ID || e.Expires != 0 && e.Expires <= n.Local.Clock.Elapsed() {
 				continue
 			}
 			held[string(e.Bytes)] = describe(store.OrderOf(e.Version), e.Flags, e.Value)
@@ -148,7 +148,7 @@ func (n Internals) Holds(cache, key string) string {
 }
 
 func describe(o version.Order, flags uint8, value []byte) string {
-	return fmt.Sprintf("%v/%v flags %d: %q", o.W, o.V, flags, value)
+	return fmt.Sprintf("%v/%v flags %d: %q", o.Write, o.Load, flags, value)
 }
 
 // ExpiresIn returns how long the node would keep what it holds of a key.
@@ -174,29 +174,29 @@ func (n Internals) ForgetOther(cache, key string) {
 
 // Evict does what the node does when it makes room for others: it forgets what it holds of a key.
 func (n Internals) Evict(cache, key string) {
-	sp := n.Space(cache)
-	e, ok := n.Store.Peek(sp, key)
+	ns := n.Space(cache)
+	e, ok := n.Store.Peek(ns, key)
 	if !ok {
 		panic("nothing to evict")
 	}
-	shard := ring.ShardOf(sp.Keyspace, key)
-	n.Store.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool { return e.Space == sp.ID && string(e.Bytes) == key })
-	n.Store.RaiseGC(shard, version.Floors{All: e.Order.W}) // the widest that it may leave
+	shard := ring.ShardOf(ns.Keyspace, key)
+	n.Store.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool { return e.Space == ns.ID && string(e.Bytes) == key })
+	n.Store.RaiseGC(shard, version.Floors{All: e.Order.Write}) // the widest that it may leave
 }
 
 // Plant makes the node hold an entry that no other node knows of, with the value
 // that it holds of the key like, stamped that much ahead of its clock: a write,
 // or else a fill.
 func (n Internals) Plant(cache, key, like string, write bool, ahead time.Duration) {
-	sp := n.Space(cache)
-	e, ok := n.Store.Peek(sp, like)
+	ns := n.Space(cache)
+	e, ok := n.Store.Peek(ns, like)
 	v := n.Local.HLC.Next()
 	v.Time = version.After(v.Time, ahead)
 	e.Order = version.OfWrite(v)
 	if !write {
-		e.Order.W = n.Store.Base(sp, key)
+		e.Order.Write = n.Store.Base(ns, key)
 	}
-	if _, applied, err := n.Store.Apply(sp, key, e, store.FromRequest); !ok || !applied || err != nil {
+	if _, applied, err := n.Store.Apply(ns, key, e, store.FromRequest); !ok || !applied || err != nil {
 		panic(fmt.Sprint("not planted: ", err))
 	}
 }
@@ -205,7 +205,7 @@ func (n Internals) Plant(cache, key, like string, write bool, ahead time.Duratio
 // which that one holds the key.
 func (n Internals) BringAsToHolder(ctx context.Context, to peercache.Member, cache, key string) {
 	e, _ := n.Peek(cache, key)
-	t := protocol.NewTimer(&n.Local.Skew, 0)
+	t := protocol.NewEntryCodec(&n.Local.Skew, 0)
 	body := append(t.AppendItemHead(protocol.AppendApply(nil, false, 1), &protocol.Item{Cache: cache, Key: key, Entry: e}), e.Value...)
 	if reply, err := n.Peers.Call(ctx, ringMember(to), mux.Request{Op: protocol.OpApply, Body: body}, nil); err != nil || reply.Code != protocol.ReplyOK {
 		panic(fmt.Sprint("not brought: ", err, reply.Code))

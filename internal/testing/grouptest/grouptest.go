@@ -89,7 +89,7 @@ func (w *World) Start(m *Member) *Member {
 	m.State.Store(uint32(ring.Active))
 	m.Group = group.New(m.Member, group.Config{
 		Algorithm: consensus.New(consensus.Options{}), Settle: 2 * time.Second, CheckAddr: func(string) error { return nil },
-		Announcement: func() *protocol.Announcement { a := m.announcement(); return &a },
+		Announcement: func() *protocol.NodeMeta { a := m.announcement(); return &a },
 		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
 			ctx, cancel := context.WithTimeout(ctx, 250*time.Millisecond)
 			defer cancel()
@@ -121,8 +121,8 @@ func (w *World) Start(m *Member) *Member {
 	return m
 }
 
-func (m *Member) announcement() protocol.Announcement {
-	return protocol.Announcement{Member: m.Self(), Copies: m.copies, Algorithm: ring.Algorithm}
+func (m *Member) announcement() protocol.NodeMeta {
+	return protocol.NodeMeta{Member: m.Self(), Copies: m.copies, Algorithm: ring.Algorithm}
 }
 
 // See has all members that live see each other.
@@ -131,7 +131,7 @@ func (w *World) See() { w.SeeOnly(func(*Member, *Member) bool { return true }) }
 // SeeOnly says which members see which.
 func (w *World) SeeOnly(sees func(a, b *Member) bool) {
 	for _, a := range w.Members {
-		var seen []protocol.Announcement
+		var seen []protocol.NodeMeta
 		for _, b := range w.Members {
 			if !b.dead && (a == b || sees(a, b)) {
 				seen = append(seen, b.announcement())

@@ -425,7 +425,7 @@ func (w *World) describe() string {
 			continue
 		}
 		stats := m.node.Stats()
-		fmt.Fprintf(&b, "n%d: %s, table %016x, %d of %d shards filled:", m.number, stats.State, stats.TableDigest, stats.ShardsFilled, stats.ShardsOwned)
+		fmt.Fprintf(&b, "n%d: %s, table %016x, %d of %d shards filled:", m.number, stats.State, stats.TableDigest, stats.ShardsSynced, stats.ShardsOwned)
 		for _, p := range m.node.Members() {
 			fmt.Fprintf(&b, " %s=%s", p.Name, p.State)
 		}

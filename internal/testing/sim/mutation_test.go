@@ -67,7 +67,7 @@ var table = []mutation{
 		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},
 	}},
 	{name: "2 a later attempt asks who knows of the first", test: []string{"./internal/engine/replication", "TestWriteThatADeadOwner"}, edits: []edit{
-		{"internal/engine/replication/primary.go", "wr.learnAttempts(ctx, sp, writes)", ""},
+		{"internal/engine/replication/primary.go", "wr.learnAttempts(ctx, ns, writes)", ""},
 	}},
 	{name: "2 what was replaced after it took place is not stamped anew", test: []string{"./internal/engine/replication", "TestWriteThatWaitsOnAStoppedOwner"}, edits: []edit{
 		{"internal/engine/replication/replica.go", "Above: outranks(held.Entry, wr.operations.took(it.Op))", "Above: outranks(held.Entry, false)"},
@@ -76,17 +76,17 @@ var table = []mutation{
 		{"internal/engine/replication/replica.go", "came = wr.passedOn", "_ = wr.passedOn"},
 	}},
 	{name: "2 what took place and is gone is put back", test: []string{"./internal/engine/replication", "TestWriteThatIsKnownAndGone"}, edits: []edit{
-		{"internal/engine/replication/primary.go", "wr.restore(sp, w, w.version)", "_ = wr.restore"},
+		{"internal/engine/replication/primary.go", "wr.restore(ns, w, w.version)", "_ = wr.restore"},
 	}},
 	{name: "7 what a source that died left is numbered", test: []string{"./internal/engine/repair", "TestCopiesOfASource"}, edits: []edit{
 		{"internal/engine/repair/unmarked.go", "s.store.Vectors.Number(shard)", "_ = shard"},
 	}},
 	{name: "3 a write detaches the loads under way", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.wrote(sp, key)\n\t}", ""},
+		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.wrote(ns, key)\n\t}", ""},
 	}},
 	{name: "3 a fill is older than what was written since its load began", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/engine/load/run.go", "r.Entry.Order = f.order", "r.Entry.Order = version.OfWrite(l.local.HLC.Next())"},
-		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.wrote(sp, key)\n\t}", ""},
+		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.wrote(ns, key)\n\t}", ""},
 	}},
 	{name: "4 a key is loaded once", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/engine/load/load.go", "f == nil || mode == private", "true"},
@@ -116,10 +116,10 @@ var table = []mutation{
 		{"internal/engine/replication/deliver.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
 	}},
 	{name: "5 an owner that cannot load does not say that nothing can be loaded", test: []string{"./test", "TestLoadIsLentAround"}, edits: []edit{
-		{"internal/engine/read/read.go", "r.absent() && g.CanLoad && !sp.CanLoad()", "r.absent() && g.CanLoad && false"},
+		{"internal/engine/read/read.go", "r.absent() && g.CanLoad && !ns.CanLoad()", "r.absent() && g.CanLoad && false"},
 	}},
 	{name: "6 the other owners confirm a conditional write", plan: "rivals", seeds: 60, edits: []edit{
-		{"internal/engine/replication/conditional.go", "if err := wr.prepare(ctx, sp, w, base, stamp); err != nil {", "if err := ctx.Err(); err != nil {"},
+		{"internal/engine/replication/conditional.go", "if err := wr.prepare(ctx, ns, w, base, stamp); err != nil {", "if err := ctx.Err(); err != nil {"},
 	}},
 	{name: "6 a conditional write replaces its base and nothing else", plan: "calm", seeds: 60, edits: []edit{
 		{"internal/engine/replication/conditional.go", "if other == nil {", "if other == nil || s != nil {"},
@@ -159,13 +159,13 @@ var table = []mutation{
 		{"internal/state/store/forgotten.go", "if write.IsZero() || ", "if k != nil || "}, // which does the same for a tombstone that is forgotten
 	}},
 	{name: "8 a clear leaves a floor", plan: "split", seeds: 200, edits: []edit{
-		{"internal/state/store/clear.go", "cost = s.clears.setLocked(sp, shard, watermark)", "cost = 0"},
+		{"internal/state/store/clear.go", "cost = s.clears.setLocked(ns, shard, watermark)", "cost = 0"},
 	}},
 	{name: "8 a clear goes to former owners", test: []string{"./test", "TestClearGoesToFormerOwners"}, edits: []edit{
-		{"internal/engine/replication/watermark.go", "for _, to := range v.AppendTakers(nil, shard, now) {", "_ = now\n\t\tfor _, to := range cluster.Keepers(v.Holders(shard)) {"},
+		{"internal/engine/replication/watermark.go", "for _, to := range v.AppendTakers(nil, shard, now) {", "_ = now\n\t\tfor _, to := range cluster.Keepers(v.InspectKey(shard)) {"},
 	}},
 	{name: "8 what is forgotten leaves a floor", plan: "tiny", seeds: 60, edits: []edit{
-		{"internal/state/store/store.go", "\ts.Forget(&e.Key, o.W)\n", ""},
+		{"internal/state/store/store.go", "\ts.Forget(&e.Key, o.Write)\n", ""},
 	}},
 	{name: "8 a floor is that of its key", test: []string{"./test", "TestSideThatForgot"}, edits: []edit{
 		{"internal/model/version/floors.go", "max(uint32(hash), 1)", "0"},
@@ -263,7 +263,7 @@ var table = []mutation{
 	}},
 	{name: "12 an unfilled owner asks the others", plan: "storm", seeds: 60, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "for !s.Filled(shard) {", "for shard < 0 {"},
-		{"internal/engine/repair/readrepair.go", "if s.Filled(ring.ShardOf(sp.Keyspace, key)) {", "if key != \"\" {"},
+		{"internal/engine/repair/readrepair.go", "if s.Filled(ring.ShardOf(ns.Keyspace, key)) {", "if key != \"\" {"},
 	}},
 	{name: "13 expiry travels as the time that is left", plan: "storm", seeds: 40, edits: []edit{
 		{"internal/model/protocol/entry.go", "left := max(expires-t.elapsed, 0)", "left := max(expires-t.elapsed, time.Hour)"},
@@ -289,7 +289,7 @@ var table = []mutation{
 		{"internal/network/membership/discovery.go", " && !d.ms.shards.IsAway() {", " {"},
 	}},
 	{name: "14 what all who were stopped hold is in doubt", test: []string{"./test", "TestGoneWhileTwoOwners"}, edits: []edit{
-		{"internal/engine/repair/readrepair.go", "return all && !(away && held && s.doubtful(sp, key, floor))", "return all"},
+		{"internal/engine/repair/readrepair.go", "return all && !(away && held && s.doubtful(ns, key, floor))", "return all"},
 	}},
 	{name: "14 a clock that is far off keeps its node out", test: []string{"./test", "TestClockFarOff"}, edits: []edit{
 		{"internal/base/clock/skew.go", "is := distance > MaxSkew ||", "is := distance > MaxSkew*1000000 ||"},
@@ -348,11 +348,11 @@ var table = []mutation{
 		{"internal/engine/backup/restore.go", ", *until-time.Duration(s.Time.UnixNano()))", ")"},
 	}},
 	{name: "restore c: what is later stands", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "case held.Entry && (held.Order.Compare(e.Order) > 0 || held.Order.V.Compare(e.Order.V) > 0):", "case held.Entry && e.Flags == 99:"},
-		{"internal/engine/repair/snapshot.go", "s.store.ApplyOn(sp, key, e, from, &held.Order)", "e.Order, from != 99, s.store.LRU.Put(sp.Key(key), store.MetaOf(&e), e.Value)"},
+		{"internal/engine/repair/snapshot.go", "case held.Entry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):", "case held.Entry && e.Flags == 99:"},
+		{"internal/engine/repair/snapshot.go", "s.store.ApplyOn(ns, key, e, from, &held.Order)", "e.Order, from != 99, s.store.LRU.Put(ns.Key(key), store.MetaOf(&e), e.Value)"},
 	}},
 	{name: "restore c: what was cleared stays away", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "s.store.ClearFloor(sp, f.shard))) <= 0:", "s.store.ClearFloor(sp, f.shard))) < -1:"},
+		{"internal/engine/repair/snapshot.go", "s.store.ClearFloor(ns, f.shard))) <= 0:", "s.store.ClearFloor(ns, f.shard))) < -1:"},
 	}},
 	{name: "restore c: what may have been deleted stays away", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "case !held.Entry && !f.ahead && e.Order.Compare(held.Order) <= 0:", "case !held.Entry && !f.ahead && e.Flags == 99:"},
@@ -368,7 +368,7 @@ var table = []mutation{
 		{"internal/engine/backup/restore.go", "r.now.Sub(made) > r.MaxAge {", "r.now.Sub(made) > r.MaxAge*1000 {"},
 	}},
 	{name: "restore e: values wait for their codec", test: []string{"./internal/engine/backup", "TestRestoreOfTypes"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "\te.Heat = min(rec.Heat, bytestore.MaxHeat)\n", "\te.Heat = min(rec.Heat, bytestore.MaxHeat)\n\tif sp.Face.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n"},
+		{"internal/engine/repair/snapshot.go", "\te.Heat = min(rec.Heat, bytestore.MaxHeat)\n", "\te.Heat = min(rec.Heat, bytestore.MaxHeat)\n\tif ns.Registration.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n"},
 	}},
 	{name: "restore f: a shard that came back is compared", test: []string{"./internal/engine/backup", "TestRestoreIsCompared"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "if f.took && !own {", "if f.took && own {"},

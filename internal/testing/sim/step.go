@@ -263,7 +263,7 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 	for _, name := range names {
 		var options peercache.Options[string]
 		if isAgreed(name) {
-			options.Consistency, options.WhenCut = peercache.Linearizable, peercache.Fail
+			options.Consistency, options.OnQuorumLoss = peercache.Linearizable, peercache.QuorumLossFail
 		}
 		switch name {
 		case cacheTight:

@@ -278,11 +278,11 @@ func (w *World) config(m *member) (peercache.Config, error) {
 		return peercache.Config{}, err
 	}
 	c := peercache.Config{
-		Name:        fmt.Sprint("n", m.number),
-		Listener:    listener,
-		Copies:      w.script.Copies,
-		MaxBytes:    w.script.Pieces,
-		DialContext: w.packets.dialer(m.host.DialContext),
+		Name:              fmt.Sprint("n", m.number),
+		Listener:          listener,
+		ReplicationFactor: w.script.Copies,
+		MaxBytes:          w.script.Pieces,
+		DialContext:       w.packets.dialer(m.host.DialContext),
 		Events: &peercache.Events{
 			MemberJoined: func(p peercache.Member) {
 				w.note("n%d sees %s, %s", m.number, p.Name, p.State)
@@ -295,11 +295,11 @@ func (w *World) config(m *member) (peercache.Config, error) {
 				w.note("n%d sees %s no more", m.number, p.Name)
 				w.dropped(m, p)
 			},
-			CopiesDisagree: func(d report.Disagreement) { w.disagreed(m, d) },
+			ReplicaMismatch: func(d report.Disagreement) { w.disagreed(m, d) },
 		},
-		AuditOneIn: 1,
-		Heartbeat:  peercache.Heartbeat{Timeout: w.script.Timeout, Interval: w.script.Interval},
-		Logger:     slog.New(slog.DiscardHandler),
+		AuditSampleEvery: 1,
+		Heartbeat:        peercache.Heartbeat{Timeout: w.script.Timeout, Interval: w.script.Interval},
+		Logger:           slog.New(slog.DiscardHandler),
 	}
 	if w.script.agreed() {
 		c.Consensus = consensus.New(consensus.Options{})
