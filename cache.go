@@ -66,17 +66,17 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	if err != nil {
 		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
-	if n.local.Life.Err() != nil {
+	if n.local.Ctx.Err() != nil {
 		return nil, ErrClosed
 	}
 	opts.Errors = slices.Clone(opts.Errors)
 	c := &Cache[V]{n: n, opts: opts, usual: setOptions{ttl: opts.TTL}, codec: codes, tag: tag, loads: opts.Load != nil || opts.LoadMany != nil}
 	c.near = near.New[V](0, n.local.Clock.Elapsed)
-	if err := n.store.Spaces.Claim(name, c.show); err != nil {
+	if err := n.store.Namespaces.Register(name, c.show); err != nil {
 		return nil, err
 	}
-	n.limits.Own(c.ns, opts.MaxBytes)
-	n.memory.Fit()
+	n.limits.SetLocal(c.ns, opts.MaxBytes)
+	n.memory.Rebalance()
 	if err := n.linear.Claim(c.ns); err != nil {
 		c.Close()
 		return nil, protocol.Errorf("New %q: %w", name, err)
@@ -88,27 +88,27 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 // of the cache.
 func (c *Cache[V]) show(ns *store.Namespace) *store.Registration {
 	c.ns = ns
-	c.life, c.end = context.WithCancel(c.n.local.Life)
+	c.life, c.end = context.WithCancel(c.n.local.Ctx)
 	c.near.Raw = c.tag == codec.BytesID || c.tag == codec.StringID
 	f := &store.Registration{
-		Life:      c.life,
-		Places:    task.NewSemaphore(c.opts.MaxLoads),
-		Timeout:   c.opts.LoadTimeout,
-		Forget:    c.near.Forget,
-		ForgetAll: c.near.Clear,
-		Resize:    c.near.SetMaxBytes,
-		NearStats: c.near.Stats,
+		Ctx:           c.life,
+		LoadSlots:     task.NewSemaphore(c.opts.MaxLoads),
+		Timeout:       c.opts.LoadTimeout,
+		Invalidate:    c.near.Invalidate,
+		InvalidateAll: c.near.Clear,
+		ResizeNear:    c.near.SetMaxBytes,
+		NearStats:     c.near.Stats,
 
 		ReadReplicas: c.opts.ReadReplicas, Cache: c, Options: c.opts, Codec: codec.NameOf(c.tag),
 	}
-	c.near.Keyspace, c.near.Spend = ns.Keyspace, f.Spend
+	c.near.Keyspace, c.near.AddOverhead = ns.Keyspace, f.AddOverhead
 	if c.loads {
 		f.Load = c.load
 	}
 	if c.opts.LoadMany != nil {
-		f.LoadMany, f.MostKeys = c.loadMany, c.opts.LoadManyMax
+		f.LoadMany, f.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
 	}
-	hits := read.HitOptions{Space: ns, Index: &c.near.Index, Codec: c.tag, Life: c.life}
+	hits := read.HitOptions{Namespace: ns, Index: &c.near.Index, CodecID: c.tag, Ctx: c.life}
 	c.chooseEngine(f, &hits)
 	c.hits = c.n.reader.NewHits(hits)
 	return f
@@ -123,11 +123,11 @@ func LookupCache[V any](n *Node, name string) (*Cache[V], error) {
 	if n == nil {
 		return nil, fmt.Errorf("peercache: Existing %q: the Node is nil", name)
 	}
-	if n.local.Life.Err() != nil {
+	if n.local.Ctx.Err() != nil {
 		return nil, ErrClosed
 	}
-	if ns := n.store.Known([]byte(name)); ns != nil {
-		if f := ns.Registration.Load(); f != nil && f.Life.Err() == nil {
+	if ns := n.store.LookupNamespace([]byte(name)); ns != nil {
+		if f := ns.Registration.Load(); f != nil && f.Ctx.Err() == nil {
 			if c, ok := f.Cache.(*Cache[V]); ok {
 				return c, nil
 			}
@@ -161,10 +161,10 @@ func (c *Cache[V]) Close() error {
 			c.n.local.Log.Warn("cache closed while its loader runs", "cache", c.ns.Name, "calls", running)
 		}
 		c.n.loader.CacheClosed(c.ns)
-		c.n.limits.Disown(c.ns)
-		c.n.store.Spaces.Release(c.ns)
+		c.n.limits.RemoveLocal(c.ns)
+		c.n.store.Namespaces.Unregister(c.ns)
 		c.n.linear.Released()
-		c.n.memory.Fit() // and so nothing gives room to the near copies any more
+		c.n.memory.Rebalance() // and so nothing gives room to the near copies any more
 		c.near.SetMaxBytes(0)
 	})
 	return nil
@@ -231,8 +231,8 @@ func (c *Cache[V]) getSlow(ctx context.Context, near uint64, key string, load bo
 	}
 	// The token comes before all else: what is read after a write that came
 	// since then must not be kept near.
-	token := c.near.Token(near)
-	owned := c.n.shards.HoldsAll(ring.ShardOf(c.ns.Keyspace, key))
+	token := c.near.Generation(near)
+	owned := c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))
 	began := c.n.local.Clock.Elapsed()
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
@@ -260,11 +260,11 @@ func (c *Cache[V]) getSlow(ctx context.Context, near uint64, key string, load bo
 // getFromStore reads a key from the local store. It returns false if this node
 // cannot answer by itself. shared reports that v is now also in the near cache.
 func (c *Cache[V]) getFromStore(near uint64, key string) (v V, shared, ok bool) {
-	var hit read.OwnHit
+	var hit read.LocalHit
 	var size int
 	if p, raw := any(&v).(*[]byte); raw && c.tag == codec.BytesID {
 		// What the store gives is a copy already.
-		*p, ok = c.hits.Own(&hit, near, key, nil)
+		*p, ok = c.hits.Local(&hit, near, key, nil)
 		*p = slices.Clip(*p) // it may be shared by callers that append to it
 		size = len(*p)
 	} else {
@@ -274,8 +274,8 @@ func (c *Cache[V]) getFromStore(near uint64, key string) (v V, shared, ok bool) 
 		return v, false, false
 	}
 	if c.hits.Count(&hit, size) {
-		if token, until, ok := c.hits.Token(&hit); ok {
-			c.near.Put(near, key, v, size, until, token, hit.Stamp())
+		if token, until, ok := c.hits.Generation(&hit); ok {
+			c.near.Put(near, key, v, size, until, token, hit.Timestamp())
 			return v, true, true
 		}
 	}
@@ -283,13 +283,13 @@ func (c *Cache[V]) getFromStore(near uint64, key string) (v V, shared, ok bool) 
 }
 
 // decodeOwn reads the value of a key from the local store and decodes it.
-func (c *Cache[V]) decodeOwn(hit *read.OwnHit, near uint64, key string) (v V, size int, ok bool) {
+func (c *Cache[V]) decodeOwn(hit *read.LocalHit, near uint64, key string) (v V, size int, ok bool) {
 	buf, _ := c.n.buffers.Get().(*readBuffer)
 	if buf == nil {
 		buf = new(readBuffer)
 	}
 	defer c.n.buffers.Put(buf)
-	data, ok := c.hits.Own(hit, near, key, buf[:0])
+	data, ok := c.hits.Local(hit, near, key, buf[:0])
 	if !ok {
 		return v, 0, false
 	}
@@ -303,11 +303,11 @@ type readBuffer [4 << 10]byte
 // beginRead returns the start time of a read through the engine. The result has an
 // error if the read must not start. Otherwise a request or a load could complete
 // before its caller notices that ctx has ended.
-func (c *Cache[V]) beginRead(ctx context.Context) (start clock.Moment, r read.Result) {
+func (c *Cache[V]) beginRead(ctx context.Context) (start clock.Instant, r read.Result) {
 	if r.Err = ctx.Err(); c.life.Err() != nil {
 		r.Err = ErrClosed
 	}
-	return c.n.local.Pauses.Moment(), r
+	return c.n.local.Pauses.Instant(), r
 }
 
 // endRead counts the read of a key. If the cache has been closed and r has no
@@ -317,8 +317,8 @@ func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
 		r.Err = ErrClosed
 		return
 	}
-	c.n.reader.Took(c.ns, took, r)
-	c.ns.NoteRead(key, 1)
+	c.n.reader.RecordGet(c.ns, took, r)
+	c.ns.RecordRead(key, 1)
 }
 
 // findEntry reads the encoded entry of a key, without the near cache or the loader.
@@ -349,10 +349,10 @@ func (c *Cache[V]) findMany(ctx context.Context, keys []string, load bool) (resu
 // keepNear installs a value in the near tier where it may be.
 func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned bool, began time.Duration, token uint64) {
 	e := &r.Entry
-	if c.linear && !r.Own {
+	if c.linear && !r.Local {
 		return
 	}
-	expires := c.near.Until(e.Expires, e.Idle, began)
+	expires := c.near.CopyExpiry(e.Expires, e.Idle, began)
 	if !owned && !c.linear {
 		if c.opts.NearTTL == 0 {
 			return
@@ -361,7 +361,7 @@ func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned 
 			expires = until
 		}
 	}
-	if owned && !r.Own && c.n.store.Presence(c.ns, key) != (store.Standing{Order: e.Order, Entry: true}) {
+	if owned && !r.Local && c.n.store.CurrentVersion(c.ns, key) != (store.KeyVersion{Order: e.Order, HasEntry: true}) {
 		// An owner's near copy must mirror its store. A copy of an older value would
 		// miss its invalidation, and a copy of an evicted value would outlive it.
 		return
@@ -374,13 +374,13 @@ func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned 
 // decode decodes an entry. It counts failures and logs the first failure of the
 // cache, because a cache with a loader treats them as misses and hides them.
 func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
-	if v, err = codec.DecodeOf(c.codec, c.tag, e.Tag, e.Value); err == nil {
+	if v, err = codec.DecodeOf(c.codec, c.tag, e.CodecID, e.Value); err == nil {
 		return v, nil
 	}
 	c.ns.Count.DecodeErrors.Add(1)
 	if !c.warned.Swap(true) {
 		c.n.local.Warn("a value in the cache cannot be decoded",
-			"cache", c.ns.Name, "type", reflect.TypeFor[V]().String(), "peer", c.n.local.StamperOf(e.Order).String(), "err", err)
+			"cache", c.ns.Name, "type", reflect.TypeFor[V]().String(), "peer", c.n.local.OriginOf(e.Order).String(), "err", err)
 	}
 	return v, protocol.Errorf("cache %q: %w", c.ns.Name, err)
 }
@@ -392,7 +392,7 @@ const wholeValue = 1 << 10
 // decodeOwned is decode for an entry that only callers of this value share. Bytes need no
 // copy then.
 func (c *Cache[V]) decodeOwned(e *protocol.Entry) (v V, err error) {
-	if p, raw := any(&v).(*[]byte); raw && e.Tag == c.tag && c.tag == codec.BytesID && len(e.Value) >= wholeValue {
+	if p, raw := any(&v).(*[]byte); raw && e.CodecID == c.tag && c.tag == codec.BytesID && len(e.Value) >= wholeValue {
 		*p = slices.Clip(e.Value) // or a caller that appends would write where others do
 		return v, nil
 	}
@@ -416,8 +416,8 @@ func (c *Cache[V]) errorOf(key string, err error) error {
 	if errors.As(err, &load) && errors.As(load.Err, &sentinel) {
 		if i := sentinel.Index; i < len(c.opts.Errors) && c.opts.Errors[i].Error() == sentinel.Name {
 			is := c.opts.Errors[i]
-			if sentinel.Own != nil {
-				is = errors.Join(is, sentinel.Own)
+			if sentinel.Local != nil {
+				is = errors.Join(is, sentinel.Local)
 			}
 			return &LoadError{Member: load.Member, Err: &protocol.RemoteError{Is: is, Text: sentinel.Text}}
 		}
@@ -461,7 +461,7 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 			values[key] = v
 		}
 	}
-	c.n.local.Pauses.Glance()
+	c.n.local.Pauses.CoarseNow()
 	for _, key := range keys {
 		e, near := c.hits.Near(key)
 		if e != nil {
@@ -472,9 +472,9 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 			failed[key] = err
 			continue
 		}
-		token := c.near.Token(near)
+		token := c.near.Generation(near)
 		rest = append(rest, key)
-		about = append(about, missing{near, token, c.n.shards.HoldsAll(ring.ShardOf(c.ns.Keyspace, key))})
+		about = append(about, missing{near, token, c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))})
 	}
 	began := c.n.local.Clock.Elapsed()
 	var spent time.Duration // for loads, where some took too long

@@ -304,7 +304,7 @@ func (c *Config) faults() (f faultList) {
 	f.If(len(c.Name) > protocol.MaxNameBytes, "Name", "%d bytes, at most %d are possible", len(c.Name), protocol.MaxNameBytes)
 	f.If(len(c.Zone) > protocol.MaxZoneBytes, "Zone", "%d bytes, at most %d are possible", len(c.Zone), protocol.MaxZoneBytes)
 	f.Between("Weight", int64(c.Weight), 1, protocol.MaxWeight)
-	f.Between("Copies", int64(c.ReplicationFactor), 1, protocol.MaxCopies)
+	f.Between("Copies", int64(c.ReplicationFactor), 1, protocol.MaxReplicationFactor)
 	f.If(c.MaxBytes < minMaxBytes, "MaxBytes", "%d is less than %d", c.MaxBytes, minMaxBytes)
 	f.Negative("MaxLoads", int64(c.MaxLoads))
 	f.Between("MaxValueBytes", int64(c.MaxValueBytes), 1, protocol.MaxValueBytes)

@@ -135,9 +135,9 @@ func TestShortSecretsAreTold(t *testing.T) {
 		{"abcd", []string{long, "efgh"}, "[Secret AcceptSecrets[1]]"},
 		{long, []string{"efgh"}, "[AcceptSecrets[0]]"},
 	} {
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		clustertest.StartNode(t, peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: book.Logger()})
-		told := book.Told("short enough to be guessed")
+		told := book.Matching("short enough to be guessed")
 		if c.fields == "" {
 			require.Empty(t, told)
 			continue
@@ -240,7 +240,7 @@ func TestStartLeavesTheConfigAsItIs(t *testing.T) {
 }
 
 func TestNodeAlone(t *testing.T) {
-	back := clustertest.GoroutinesBack(t)
+	back := clustertest.GoroutineLeakCheck(t)
 	n, err := peercache.Start(context.Background(), peercache.Config{})
 	require.NoError(t, err)
 	ended, cancel := context.WithCancel(context.Background())

@@ -87,9 +87,9 @@ func (c *Cache[V]) chooseEngine(f *store.Registration, hits *read.HitOptions) {
 	c.engine = availableEngine{Reader: c.n.reader, Writer: c.n.writer}
 	if c.opts.Consistency == Linearizable {
 		c.engine, c.linear = c.n.linear, true
-		f.Linear, f.Direct = true, c.opts.OnQuorumLoss == QuorumLossLoad
-		f.Held = func() bytestore.SpaceStats { return c.n.linear.Held(c.ns.Name) }
-		hits.Leased = c.n.linear.LeasedAt
+		f.Linear, f.LoadOnQuorumLoss = true, c.opts.OnQuorumLoss == QuorumLossLoad
+		f.StorageStats = func() bytestore.NamespaceStats { return c.n.linear.LocalStats(c.ns.Name) }
+		hits.HasLease = c.n.linear.HasLeaseAt
 	}
 }
 
@@ -97,7 +97,7 @@ func (c *Cache[V]) chooseEngine(f *store.Registration, hits *read.HitOptions) {
 type engine interface {
 	Find(ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration) read.Result
 	FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []read.Result
-	Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, most int, values bool) ([]read.Found, protocol.Cursor, error)
+	Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, most int, values bool) ([]read.ScanItem, protocol.Cursor, error)
 	Count(ctx context.Context, ns *store.Namespace) (int, error)
 	Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write)
 	Clear(ctx context.Context, ns *store.Namespace) error

@@ -110,8 +110,8 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 			return nil, c.errorOf(key, r.Err)
 		}
 		e := &r.Entry
-		w := replication.NewWrite(protocol.Write{Key: key, Tag: e.Tag, Value: e.Value, Ttl: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
-		c.write(ctx, w.Only())
+		w := replication.NewWrite(protocol.Write{Key: key, CodecID: e.CodecID, Value: e.Value, TTL: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
+		c.write(ctx, w.AsBatch())
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
 			return e, c.errorOf(key, w.Err)
 		}
@@ -159,7 +159,7 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, most int) (keys []st
 }
 
 // page returns some keys from a place on, and the place to go on from; zero: that was all.
-func (c *Cache[V]) page(ctx context.Context, from protocol.Cursor, most int, values bool) ([]read.Found, protocol.Cursor, error) {
+func (c *Cache[V]) page(ctx context.Context, from protocol.Cursor, most int, values bool) ([]read.ScanItem, protocol.Cursor, error) {
 	if c.life.Err() != nil {
 		return nil, from, ErrClosed
 	}
@@ -182,7 +182,7 @@ func (c *Cache[V]) All(ctx context.Context) iter.Seq2[string, Entry[V]] {
 func (c *Cache[V]) AllErr(ctx context.Context, err *error) iter.Seq2[string, Entry[V]] {
 	return func(yield func(string, Entry[V]) bool) {
 		var odd error
-		*err = c.each(ctx, true, func(f *read.Found) bool {
+		*err = c.each(ctx, true, func(f *read.ScanItem) bool {
 			e, failed := c.newEntry(&f.Entry)
 			if failed != nil {
 				odd = cmp.Or(odd, failed)
@@ -200,12 +200,12 @@ func (c *Cache[V]) Keys(ctx context.Context) iter.Seq[string] { return c.KeysErr
 // KeysErr is [Cache.Keys] that sets err when it is over: nil, or why not all keys came.
 func (c *Cache[V]) KeysErr(ctx context.Context, err *error) iter.Seq[string] {
 	return func(yield func(string) bool) {
-		*err = c.each(ctx, false, func(f *read.Found) bool { return yield(f.Key) })
+		*err = c.each(ctx, false, func(f *read.ScanItem) bool { return yield(f.Key) })
 	}
 }
 
 // each calls f with the keys of the cache for as long as it wants more.
-func (c *Cache[V]) each(ctx context.Context, values bool, f func(*read.Found) bool) error {
+func (c *Cache[V]) each(ctx context.Context, values bool, f func(*read.ScanItem) bool) error {
 	for from := (protocol.Cursor{}); ; {
 		page, next, err := c.page(ctx, from, 1000, values)
 		if err != nil {

@@ -109,13 +109,13 @@ func (n *Node) watch() (w store.Watch) {
 	k := &n.cfg.Events.Key
 	for change, f := range map[store.Change]func(KeyEvent){store.Set: k.Set, store.Deleted: k.Deleted, store.Expired: k.Expired, store.Evicted: k.Evicted} {
 		if f != nil {
-			w.Tell[change] = func(cache, key string, v version.Version) { f(KeyEvent{cache, key, Version{v}}) }
+			w.Callbacks[change] = func(cache, key string, v version.Version) { f(KeyEvent{cache, key, Version{v}}) }
 		}
 	}
-	w.First = func(shard int) bool { return n.local.View.Load().ReplicaIndex(n.local.Incarnation, shard) == 0 }
+	w.IsPrimary = func(shard int) bool { return n.local.View.Load().ReplicaIndex(n.local.Incarnation, shard) == 0 }
 	w.Synced = func(shard int) bool {
-		n.local.Pauses.Look() // a pause makes all shards stale
-		return n.shards.Filled(shard)
+		n.local.Pauses.Check() // a pause makes all shards stale
+		return n.shards.Synced(shard)
 	}
 	w.HandOff = func(e store.Eviction) bool { return n.shards.HandOffEviction(e) }
 	return w
@@ -126,12 +126,12 @@ func (n *Node) tellView(before, after *cluster.View) {
 	e := n.cfg.Events
 	for _, m := range after.MemberChanges(before) {
 		switch {
-		case m.Was == nil:
-			tell(n, e.MemberJoined, newMember(*m.Is))
-		case m.Is == nil:
-			tell(n, e.MemberLeft, newMember(*m.Was))
+		case m.Old == nil:
+			tell(n, e.MemberJoined, newMember(*m.New))
+		case m.New == nil:
+			tell(n, e.MemberLeft, newMember(*m.Old))
 		case e.MemberChanged != nil:
-			n.events.Push(func() { e.MemberChanged(newMember(*m.Was), newMember(*m.Is)) })
+			n.events.Push(func() { e.MemberChanged(newMember(*m.Old), newMember(*m.New)) })
 		}
 	}
 	if e.TableChanged != nil && (before == nil || before.Current != after.Current) {
@@ -141,19 +141,19 @@ func (n *Node) tellView(before, after *cluster.View) {
 
 // tellUnsaved tells that there is no new snapshot, or that the last one does not come back.
 func (n *Node) tellUnsaved(err error) {
-	n.survey.Unsaved(err.Error())
+	n.survey.RecordSnapshotError(err.Error())
 	tell(n, n.cfg.Events.SnapshotFailed, err)
 }
 
 // tellGroupLost tells that this node has gone over to another group.
 func (n *Node) tellGroupLost(generation uint64) {
-	n.survey.Replaced()
+	n.survey.RecordGroupReplaced()
 	tell(n, n.cfg.Events.GroupLost, generation)
 }
 
 // tellFilled tells that nothing is missing any more.
 func (n *Node) tellFilled(shards int, bytes int64) {
-	n.survey.Filled(shards)
+	n.survey.RecordSynced(shards)
 	tell(n, n.cfg.Events.ShardsSynced, ShardsSynced{Shards: shards, Bytes: bytes})
 }
 

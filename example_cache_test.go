@@ -79,7 +79,7 @@ func ExampleCache_GetFrom() {
 }
 
 // Code that was not handed a cache finds it by its name.
-func ExampleExisting() {
+func ExampleLookupCache() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
 	if err != nil {

@@ -57,12 +57,12 @@ func (n *Node) wake() {
 // announcement is what this node tells others about itself at this moment.
 func (n *Node) announcement() *protocol.NodeMeta {
 	return &protocol.NodeMeta{
-		Member:    n.local.Self(),
-		Copies:    n.cfg.ReplicationFactor,
-		Algorithm: ring.Algorithm,
-		Outside:   n.local.Skew.Off(),
-		MaxValue:  n.memory.ValueLimit(),
-		Term:      n.local.Term.Load(),
+		Member:            n.local.Self(),
+		ReplicationFactor: n.cfg.ReplicationFactor,
+		Algorithm:         ring.Algorithm,
+		ClockSkewed:       n.local.Skew.Skewed(),
+		MaxValueBytes:     n.memory.ValueLimit(),
+		Rejoins:           n.local.Rejoins.Load(),
 	}
 }
 
@@ -82,7 +82,7 @@ func (n *Node) refreshed(ctx context.Context) {
 
 // calledDead is called when another member has had this node out of its tables.
 func (n *Node) calledDead() {
-	n.shards.CalledDead()
+	n.shards.DeclaredDead()
 	n.forgetNear()
 }
 
@@ -91,15 +91,15 @@ func (n *Node) calledDead() {
 // which discards buffered messages, and rejoins the cluster.
 func (n *Node) paused(d time.Duration) {
 	n.local.Log.Warn("this process did not run for a while", "duration", d)
-	n.survey.Paused(d)
-	pause := n.shards.Stale()
+	n.survey.RecordPause(d)
+	pause := n.shards.MarkStale()
 	n.forgetNear()
-	before := n.local.View.Load().Recent(n.local.Clock.Now())
+	before := n.local.View.Load().RecentMembers(n.local.Clock.Now())
 	n.local.Go(func(ctx context.Context) {
 		n.peers.Inbound.CloseAll()
 		n.peers.Disconnect()
-		n.membership.CameBack(ctx)
-		n.shards.Reunite(ctx, pause, before)
+		n.membership.Rejoin(ctx)
+		n.shards.Rejoin(ctx, pause, before)
 	})
 }
 

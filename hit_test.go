@@ -70,7 +70,7 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 	cache, err := New(node, "texts", Options[string]{})
 	require.NoError(t, err)
 	require.NoError(t, cache.Set(t.Context(), "k", "v"))
-	const hits = 20 * store.SampledHits
+	const hits = 20 * store.HitSampleInterval
 	var read func(depth int)
 	read = func(depth int) {
 		if depth > 0 {
@@ -81,7 +81,7 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 			_, _ = cache.Get(context.Background(), "k")
 		}
 	}
-	sampled := func() int64 { return stats.Read(&cache.ns.Times.Load().AtHit).Count }
+	sampled := func() int64 { return stats.Read(&cache.ns.Timings.Load().AgeAtHit).Count }
 	for depth := range 100 {
 		before := sampled()
 		read(depth)
@@ -91,7 +91,7 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 
 // In a rush a pause is noticed within read.LookedHits near hits, and else by the first.
 func TestNearHitsNoticeAPause(t *testing.T) {
-	for before, most := range map[int64]int{0: 1, math.MaxInt32: read.LookedHits} {
+	for before, most := range map[int64]int{0: 1, math.MaxInt32: read.PauseCheckInterval} {
 		node, err := prepare(t.Context(), Config{}, new(net.Listener)) // none of its goroutines runs, as in a pause
 		require.NoError(t, err)
 		node.refresh()
@@ -99,8 +99,8 @@ func TestNearHitsNoticeAPause(t *testing.T) {
 		c, err := New(node, "c", Options[string]{})
 		require.NoError(t, err)
 		hash := c.near.Hash("k")
-		require.True(t, c.near.Put(hash, "k", "v", 1, 0, c.near.Token(hash), 0))
-		c.hits.Rush.Count(node.local.Pauses.Beats(), before)
+		require.True(t, c.near.Put(hash, "k", "v", 1, 0, c.near.Generation(hash), 0))
+		c.hits.Burst.Count(node.local.Pauses.Ticks(), before)
 
 		const limit = time.Millisecond
 		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration) { c.near.Clear() })
@@ -121,7 +121,7 @@ func TestWriteBeforeTheTokenOfAHit(t *testing.T) {
 	c, err := New(node, "c", Options[string]{})
 	require.NoError(t, err)
 	require.NoError(t, c.Set(t.Context(), "k", "old"))
-	c.near.Spend = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) } // the first token calls it
+	c.near.AddOverhead = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) } // the first token calls it
 	for _, want := range []string{"old", "new"} {
 		v, err := c.Get(t.Context(), "k")
 		require.NoError(t, err)

@@ -45,11 +45,11 @@ func (c *Cache[V]) loadMany(ctx context.Context, keys []string) map[string]proto
 func (c *Cache[V]) loadedOf(key string, v V, err error) protocol.Loaded {
 	if err != nil {
 		if errors.Is(err, ErrNotFound) {
-			return protocol.Loaded{Absent: true, Ttl: c.opts.NegativeTTL}
+			return protocol.Loaded{Absent: true, TTL: c.opts.NegativeTTL}
 		}
 		for i, s := range c.opts.Errors {
 			if errors.Is(err, s) {
-				return protocol.Loaded{Err: &protocol.SentinelError{Index: i, Name: s.Error(), Text: err.Error(), Own: protocol.OwnOf(err)}}
+				return protocol.Loaded{Err: &protocol.SentinelError{Index: i, Name: s.Error(), Text: err.Error(), Local: protocol.AsLocalError(err)}}
 			}
 		}
 		return c.failed(key, err)
@@ -58,10 +58,10 @@ func (c *Cache[V]) loadedOf(key string, v V, err error) protocol.Loaded {
 	if err != nil {
 		return c.failed(key, err)
 	}
-	l := protocol.Loaded{Value: value, Tag: codec.IDOf(c.codec, c.tag, v), Ttl: c.opts.TTL, Idle: c.opts.IdleTTL, Decoded: v}
+	l := protocol.Loaded{Value: value, CodecID: codec.IDOf(c.codec, c.tag, v), TTL: c.opts.TTL, Idle: c.opts.IdleTTL, Decoded: v}
 	if c.opts.TTLFor != nil {
 		if d := c.opts.TTLFor(key, v); d != 0 {
-			l.Ttl = d
+			l.TTL = d
 		}
 	}
 	return l
@@ -72,7 +72,7 @@ func (c *Cache[V]) failed(key string, err error) protocol.Loaded {
 	if p := new(task.PanicError); errors.As(err, &p) && !errors.Is(err, ErrLoad) {
 		c.n.loader.LogPanic(c.ns, key, p) // of a Codec; one of another cache's loader is logged already
 	}
-	return protocol.Loaded{Err: protocol.Told(err)}
+	return protocol.Loaded{Err: protocol.NormalizeLoadError(err)}
 }
 
 // otherOwners implements load.Cluster.

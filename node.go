@@ -48,7 +48,7 @@ type Node struct {
 	writer     *replication.Writer
 	membership *membership.Membership
 	limits     *membership.Limits
-	survey     *inspect.Survey
+	survey     *inspect.Inspector
 	backup     *backup.Backup
 	restarter  *backup.Restarter // nil without a SnapshotDir
 	audit      *inspect.Auditor
@@ -87,7 +87,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		n.local.Warn("a secret is short enough to be guessed", "fields", fields, "wanted", safe)
 	}
 	if !n.cfg.Client {
-		n.peers.Inbound.WarnOpen(listener, n.cfg.Advertise)
+		n.peers.Inbound.WarnIfUnauthenticated(listener, n.cfg.Advertise)
 	}
 	n.refresh()
 	n.local.Go(n.local.Pauses.Run) // first: to read what there was takes its time
@@ -100,10 +100,10 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	}
 	n.local.Go(n.loop)
 	n.local.Go(func(ctx context.Context) {
-		n.events.Run(ctx, n.local.Hosts, eventCalls, func(call func()) { call() }, n.reportPanic)
+		n.events.Run(ctx, n.local.Callbacks, eventCalls, func(call func()) { call() }, n.reportPanic)
 	})
-	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Hosts, eventCalls, n.reportPanic) })
-	n.local.Go(n.store.Expire)
+	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Callbacks, eventCalls, n.reportPanic) })
+	n.local.Go(n.store.RunExpiry)
 	n.shards.Start()
 	n.local.Go(n.limits.Run)
 	n.local.Go(n.audit.Run)
@@ -144,14 +144,14 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		flush:  make(chan chan struct{}),
 	}
 	self := local.Options{
-		Name: cfg.Name, Zone: cfg.Zone, Addr: cfg.Advertise, Weight: cfg.Weight, Seat: backup.SeatOf(cfg.SnapshotDir),
+		Name: cfg.Name, Zone: cfg.Zone, Addr: cfg.Advertise, Weight: cfg.Weight, Token: backup.PlacementToken(cfg.SnapshotDir),
 		Interval: cfg.Heartbeat.Interval, Timeout: cfg.Heartbeat.Timeout, Log: cfg.Logger, Clock: clock.NewSystem(),
 	}
 	if c, ok := listener.(clock.Clock); ok {
 		self.Clock = c
 	}
 	if listener != nil && self.Addr == "" {
-		addr, err := peer.Advertised(listener)
+		addr, err := peer.AdvertiseAddr(listener)
 		if errors.Is(err, peer.ErrNotDialable) {
 			return nil, &ConfigError{Faults: []string{fmt.Sprintf("Advertise: not given, and %v", err)}}
 		}
@@ -163,36 +163,36 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.local = local.New(self)
 	n.limits = membership.NewLimits(n.local)
 	n.memory = store.NewMemory(n.local, cfg.MaxBytes, cfg.MaxValueBytes)
-	n.store = n.memory.Connect(store.Options{
+	n.store = n.memory.NewStore(store.Options{
 		Self: n.local.Incarnation, Now: n.local.Clock.Elapsed, Clock: n.local.HLC,
-		Wrote:    func(ns *store.Namespace, key string) { n.loader.Invalidate(ns, key) },
-		Modified: func() { n.restarter.Modified() },
-		Used:     func(hash uint64) { n.shards.Heat.Note(hash) },
-		Renewed:  func(hash uint64) { n.shards.NoteRenewed(hash) }, Told: n.limits.Holds, Watch: n.watch(),
+		OnWrite:  func(ns *store.Namespace, key string) { n.loader.Invalidate(ns, key) },
+		OnModify: func() { n.restarter.Modified() },
+		OnRead:   func(hash uint64) { n.shards.Accesses.Record(hash) },
+		OnRenew:  func(hash uint64) { n.shards.RecordRenewal(hash) }, HasLimit: n.limits.HasRemote, Watch: n.watch(),
 	})
 	n.ended = make(chan struct{})
 	n.hurried, n.hurry = context.WithCancel(context.Background())
 
-	if len(n.announcement().Encode()) > protocol.MaxAnnouncement {
-		n.local.Seat = 0 // a long Name that was good enough for the first start is so for the next
+	if len(n.announcement().Encode()) > protocol.MaxNodeMetaBytes {
+		n.local.Token = 0 // a long Name that was good enough for the first start is so for the next
 	}
-	if size := len(n.announcement().Encode()); size > protocol.MaxAnnouncement {
-		return nil, &ConfigError{Faults: []string{fmt.Sprintf("Name, Zone, Advertise: together %d bytes too long to be announced", size-protocol.MaxAnnouncement)}}
+	if size := len(n.announcement().Encode()); size > protocol.MaxNodeMetaBytes {
+		return nil, &ConfigError{Faults: []string{fmt.Sprintf("Name, Zone, Advertise: together %d bytes too long to be announced", size-protocol.MaxNodeMetaBytes)}}
 	}
 	n.membership = membership.New(n.local, membership.Config{
 		Join: cfg.Join, Discover: cfg.Discover, Resolve: peer.Resolver(listener, cfg.DialContext != nil),
-		Client: cfg.Client, Listens: cfg.listens(), Alone: cfg.alone(), Interval: cfg.Heartbeat.Interval,
-	}, membership.Hooks{Announcement: n.announcement, Wake: n.wake, Refreshed: n.refreshed, CalledDead: n.calledDead})
+		Client: cfg.Client, Listens: cfg.listens(), Standalone: cfg.alone(), HeartbeatInterval: cfg.Heartbeat.Interval,
+	}, membership.Hooks{NodeMeta: n.announcement, Wake: n.wake, Refresh: n.refreshed, DeclaredDead: n.calledDead})
 	n.peers = peer.New(n.local, peer.Config{
-		Path: cfg.Path, Secret: cfg.Secret, AcceptSecrets: cfg.AcceptSecrets, Tls: cfg.TLS, Dial: cfg.DialContext,
+		Path: cfg.Path, Secret: cfg.Secret, AcceptSecrets: cfg.AcceptSecrets, TLS: cfg.TLS, Dial: cfg.DialContext,
 	}, peer.Hooks{
-		Lost:         func() { n.membership.LostSome() },
+		Lost:         func() { n.membership.MembersLost() },
 		Replaced:     func(addr string, err error) { n.membership.Replaced(addr, err) },
-		CompareClock: n.membership.CompareClock, MaxBody: n.memory.MaxBody, Underway: n.memory.UnderwayMost, Panicked: n.reportPanic,
+		CompareClock: n.membership.CompareClock, MaxBody: n.memory.MaxBody, MaxBytesInFlight: n.memory.MaxInFlightBytes, Panicked: n.reportPanic,
 	})
 	n.shards = repair.New(n.local, n.store, n.peers, repair.Hooks{
-		MaxBody: n.memory.MaxBody, Serving: n.peers.Inbound.Serving.Load, Filled: n.tellFilled, Cleared: func(ns *store.Namespace, is func(string) bool) { n.loader.InvalidateIf(ns, is) },
-		Search: func(ctx context.Context) { n.membership.Search(ctx) }, Met: func() int64 { return n.membership.Met() },
+		MaxBody: n.memory.MaxBody, Serving: n.peers.Inbound.Serving.Load, Synced: n.tellFilled, Cleared: func(ns *store.Namespace, is func(string) bool) { n.loader.InvalidateIf(ns, is) },
+		Discover: func(ctx context.Context) { n.membership.JoinSeeds(ctx) }, Contacts: func() int64 { return n.membership.JoinCount() },
 	})
 	n.membership.Connect(n.peers, n.shards)
 	n.limits.Connect(n.store, n.peers)
@@ -200,30 +200,30 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.loader = load.New(n.local, n.store, otherOwners{n.shards, n.replicator}, cfg.MaxLoads, n.memory.CheckValue)
 	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.memory.MaxBody)
 	n.writer = replication.NewWriter(n.local, n.store, n.peers, n.shards, n.replicator, n.memory.CheckWrite)
-	together := linear.Parts{
-		Local: n.local, Store: n.store, Peers: n.peers, Memory: n.memory, Reader: n.reader, Loader: n.loader, Algorithm: cfg.Consensus, Lost: n.tellGroupLost,
+	together := linear.EngineConfig{
+		Local: n.local, Store: n.store, Peers: n.peers, Memory: n.memory, Reader: n.reader, Loader: n.loader, Algorithm: cfg.Consensus, OnGroupLost: n.tellGroupLost,
 	}
 	if !cfg.alone() {
-		together.Settle = cfg.Heartbeat.Timeout
+		together.SettleTime = cfg.Heartbeat.Timeout
 	}
 	if !cfg.Client {
-		together.Announcement = n.announcement
+		together.NodeMeta = n.announcement
 	}
 	n.linear = linear.NewEngine(together)
-	n.survey = inspect.New(inspect.Parts{
+	n.survey = inspect.New(inspect.Config{
 		Local: n.local, Store: n.store, Peers: n.peers, Shards: n.shards, Replicator: n.replicator, Membership: n.membership, Memory: n.memory.Used, Group: n.linear.Report,
 	})
 	n.peers.Inbound.Hooks = peer.InboundHooks{
-		Refuses: n.membership.Refuses, Gossip: n.membership.Gossip, Tables: n.membership.CompareTables, Fast: n.serveFast, Serve: n.serve,
+		CheckPurpose: n.membership.CheckPurpose, Gossip: n.membership.Gossip, ObserveDigest: n.membership.CompareDigest, Fast: n.serveFast, Serve: n.serve,
 	}
 	n.backup = &backup.Backup{Local: n.local, Shards: n.shards, Reader: n.reader, Linear: n.linear, Secrets: cfg.secrets()}
 	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.tellUnsaved)
-	n.audit = inspect.NewAuditor(inspect.AuditParts{Local: n.local, Survey: n.survey, Memory: n.memory, OneIn: cfg.AuditSampleEvery, Found: func(d report.Disagreement) { tell(n, cfg.Events.ReplicaMismatch, d) }})
+	n.audit = inspect.NewAuditor(inspect.AuditConfig{Local: n.local, Inspector: n.survey, Memory: n.memory, SampleEvery: cfg.AuditSampleEvery, OnMismatch: func(d report.Disagreement) { tell(n, cfg.Events.ReplicaMismatch, d) }})
 	if cfg.AuditSampleEvery > 0 {
-		n.writer.Confirmed = n.audit.Wrote
+		n.writer.OnAcknowledged = n.audit.RecordWrite
 	}
 	n.local.Pauses.Init(n.local.Clock, cfg.Heartbeat.Timeout/2, n.paused)
-	n.local.Awake = clock.NewAwake(n.local.Tasks, n.local.Pauses.Span != 0) // without cycles time may not be real
+	n.local.Awake = clock.NewLagMonitor(n.local.Tasks, n.local.Pauses.CheckCycles != 0) // without cycles time may not be real
 	return n, nil
 }
 
@@ -252,7 +252,7 @@ func (n *Node) SetMaxBytes(size int64) error {
 	if size < minMaxBytes {
 		return fmt.Errorf("peercache: SetMaxBytes: %d is less than %d", size, minMaxBytes)
 	}
-	if n.local.Life.Err() != nil {
+	if n.local.Ctx.Err() != nil {
 		return ErrClosed
 	}
 	n.memory.Resize(size)
@@ -266,8 +266,8 @@ func (n *Node) SetMaxBytes(size int64) error {
 func (n *Node) SetTracer(t *tracing.Tracer) { n.local.Tracer.Store(t) }
 
 func (n *Node) forgetNear() {
-	for _, f := range n.store.Spaces.Faces() {
-		f.ForgetAll()
+	for _, f := range n.store.Namespaces.Registrations() {
+		f.InvalidateAll()
 	}
 }
 

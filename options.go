@@ -254,7 +254,7 @@ type setOptions struct {
 // report tells the version of a write, if it was made.
 func (o *setOptions) report(w *replication.Write) {
 	if o.made != nil && (w.Err == nil || errors.Is(w.Err, ErrPartialWrite)) {
-		*o.made = Version{w.Stamp()}
+		*o.made = Version{w.Version()}
 	}
 }
 

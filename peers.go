@@ -40,12 +40,12 @@ func (n *Node) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // serve answers a request of a peer. It runs on a goroutine of its own.
 func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
 	n.local.HLC.ObserveReading(req.Fields.Clock)
-	n.membership.CompareTables(from, req.Fields.Digest)
-	ctx = n.local.UnderPeersSpan(peer.UnderPeersLoad(ctx, req.Fields.Chain), req.Fields.Trace)
+	n.membership.CompareDigest(from, req.Fields.Digest)
+	ctx = n.local.ExtractTrace(peer.WithRemoteChain(ctx, req.Fields.Chain), req.Fields.Trace)
 	n.peers.Inbound.Serving.Add(1)
 	defer n.peers.Inbound.Serving.Add(-1)
 	if req.Op == protocol.OpWrite || req.Op == protocol.OpClear {
-		if err := n.membership.RefuseSole(); err != nil {
+		if err := n.membership.CheckWritable(); err != nil {
 			return peer.ErrorReply(err)
 		}
 	}
@@ -57,8 +57,8 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 		reply = n.servePing()
 	case protocol.OpGet:
 		reply = n.reader.ServeGet(ctx, from.Incarnation, req, progress)
-	case protocol.OpLent:
-		reply = n.reader.ServeLent(req)
+	case protocol.OpDelegatedResult:
+		reply = n.reader.ServeDelegated(req)
 	case protocol.OpGetMany:
 		reply = n.reader.ServeGetMany(ctx, req, progress)
 	case protocol.OpScan:
@@ -71,16 +71,16 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 		reply = n.writer.ServePrepare(ctx, from, req)
 	case protocol.OpClear:
 		reply = n.writer.ServeClear(ctx, req)
-	case protocol.OpFloor:
-		reply = n.writer.ServeFloor(ctx, from, req)
-	case protocol.OpSettled:
-		reply = n.shards.ServeSettled(ctx, from)
+	case protocol.OpWatermark:
+		reply = n.writer.ServeWatermark(ctx, from, req)
+	case protocol.OpAwaitHandoff:
+		reply = n.shards.ServeAwaitHandoff(ctx, from)
 	case protocol.OpSync:
 		reply = n.shards.ServeSync(ctx, from, req, progress)
 	case protocol.OpCompare:
 		reply = n.shards.ServeCompare(from, req)
-	case protocol.OpHot:
-		reply = n.shards.Heat.Serve(req)
+	case protocol.OpHotKeys:
+		reply = n.shards.Accesses.Serve(req)
 	case protocol.OpRenewals:
 		reply = n.shards.ServeRenewals(from, req)
 	case protocol.OpEvicted:
@@ -91,13 +91,13 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 		reply = n.membership.ServePacket(from, req)
 	case protocol.OpLimits:
 		reply = n.limits.Serve(from, req)
-	case protocol.OpRenew:
-		reply = n.writer.ServeRenew(req)
+	case protocol.OpExtendDeadline:
+		reply = n.writer.ServeExtendDeadline(req)
 	case protocol.OpDialBack:
 		reply = n.membership.ServeDialBack(ctx, from, req)
 	case protocol.OpReport:
 		reply = n.survey.Serve(ctx, req, progress)
-	case protocol.OpCopy:
+	case protocol.OpSnapshot:
 		reply = n.shards.ServeCopy(ctx, req, progress)
 	case protocol.OpRestore:
 		reply = n.shards.ServeRestore(req)
@@ -105,12 +105,12 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 		reply = n.writer.ServeAbort(ctx, req)
 	case protocol.OpAttempts:
 		reply = n.writer.ServeAttempts(ctx, req)
-	case protocol.OpLease, protocol.OpAgree, protocol.OpEpoch, protocol.OpFind, protocol.OpChange, protocol.OpHold, protocol.OpKnown, protocol.OpWant, protocol.OpList, protocol.OpLinear, protocol.OpGiveUp, protocol.OpArchive, protocol.OpConsistency:
+	case protocol.OpLease, protocol.OpRaft, protocol.OpEpoch, protocol.OpLinearGet, protocol.OpLinearWrite, protocol.OpReplicate, protocol.OpCommit, protocol.OpLinearSync, protocol.OpLinearScan, protocol.OpLinearCaches, protocol.OpDeclareDead, protocol.OpLinearSnapshot, protocol.OpConsistency:
 		reply = n.linear.Serve(ctx, from, req)
 	default:
 		return mux.Reply{Code: protocol.ReplyUnsupported}
 	}
-	n.peers.Inbound.Sign(&reply)
+	n.peers.Inbound.SetReplyFields(&reply)
 	return reply
 }
 
@@ -125,11 +125,11 @@ func (n *Node) serveFast(from *mux.Identity, req *mux.Request) (reply mux.Reply,
 		reply, ok = n.servePing(), true
 	case protocol.OpApply:
 		reply, ok = n.writer.ApplyFast(from, req)
-	case protocol.OpFind, protocol.OpHold, protocol.OpKnown:
+	case protocol.OpLinearGet, protocol.OpReplicate, protocol.OpCommit:
 		reply, ok = n.linear.ServeFast(req)
 	}
 	if ok {
-		n.peers.Inbound.Sign(&reply)
+		n.peers.Inbound.SetReplyFields(&reply)
 	}
 	return reply, ok
 }
@@ -166,14 +166,14 @@ type PeerStats struct {
 // UnmarshalJSON reads what [encoding/json] made. An error comes back as its text.
 func (p *PeerStats) UnmarshalJSON(data []byte) error {
 	type plain PeerStats
-	return protocol.UnmarshalWords(data, (*plain)(p), &p.Err)
+	return protocol.UnmarshalTextErrors(data, (*plain)(p), &p.Err)
 }
 
 func newPeerStats(m ring.Member, l peer.Stats) PeerStats {
 	return PeerStats{
-		Member: newMember(m), Connected: l.Connected, Via: l.Through, Err: protocol.InWords(l.Err), LastHeard: l.LastHeard, ClockOffset: l.ClockOffset,
+		Member: newMember(m), Connected: l.Connected, Via: l.Via, Err: protocol.AsTextError(l.Err), LastHeard: l.LastHeard, ClockOffset: l.ClockOffset,
 		BytesIn: l.BytesIn, BytesOut: l.BytesOut, DroppedPackets: l.DroppedPackets,
-		Requests: l.Requests, Latency: l.Latency, HedgeDelay: l.Patience, Load: l.Load, Unresponsive: l.Silent, UnresponsiveCount: l.Silences,
+		Requests: l.Requests, Latency: l.Latency, HedgeDelay: l.HedgeDelay, Load: l.Load, Unresponsive: l.Unresponsive, UnresponsiveCount: l.UnresponsiveCount,
 		Answers: l.Answers, Failures: l.Failures, Time: l.Time,
 	}
 }

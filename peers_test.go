@@ -26,44 +26,44 @@ func FuzzServe(f *testing.F) {
 	require.NoError(f, cache.Set(ctx, "here", "value"))
 	require.NoError(f, cache.Delete(ctx, "gone"))
 
-	ns, err := n.store.Space("c")
+	ns, err := n.store.Namespace("c")
 	require.NoError(f, err)
-	w := &protocol.Write{Key: "here", Op: 9, Value: []byte("later"), Cond: true, Ttl: time.Minute}
+	w := &protocol.Write{Key: "here", OpID: 9, Value: []byte("later"), Cond: true, TTL: time.Minute}
 	get := protocol.Get{Mode: protocol.GetLoad, CanLoad: true, Cache: "c", Key: "here"}
-	lent := protocol.Lent{Cache: "c", Key: "here", Flight: 7, Loaded: protocol.Loaded{Value: []byte("lent")}}
+	lent := protocol.DelegatedResult{Cache: "c", Key: "here", Flight: 7, Loaded: protocol.Loaded{Value: []byte("lent")}}
 	many := wire.AppendString(wire.AppendBool(nil, true), "c")
 	many = wire.AppendString(wire.AppendString(wire.AppendUvarint(many, 2), "here"), "absent")
 	var shards protocol.ShardSet
 	shards.Add(ring.ShardOf(ns.Keyspace, "here"))
 	for op, body := range map[uint8][]byte{
-		protocol.OpView:        {},
-		protocol.OpPing:        {},
-		protocol.OpGet:         get.Append(nil),
-		protocol.OpLent:        lent.Encode(),
-		protocol.OpGetMany:     many,
-		protocol.OpWrite:       w.Append(protocol.AppendWrites(nil, ns.Name, 1<<62, 1)),
-		protocol.OpApply:       {},
-		protocol.OpPrepare:     protocol.EncodePrepare(protocol.Prepare{Cache: ns.Name, Key: w.Key, Op: w.Op, Base: version.Order{}, Stamp: version.Version{Time: 1, Incarnation: 2}}),
-		protocol.OpClear:       protocol.EncodeClear(7, "c", 0, []int{3}),
-		protocol.OpAbort:       protocol.EncodeAttempts([]uint64{7}),
-		protocol.OpFloor:       protocol.EncodeShards("c", version.Version{Time: 1, Incarnation: 2}, []int{3}),
-		protocol.OpSync:        (&protocol.Sync{Shards: []protocol.ShardHave{{Shard: 1, Have: []uint64{2, 3}}}}).Append(nil),
-		protocol.OpSettled:     {},
-		protocol.OpCompare:     (&protocol.Compare{}).Append(nil),
-		protocol.OpHot:         wire.AppendUint64(nil, 5),
-		protocol.OpForward:     append((&protocol.Forward{To: n.local.Incarnation, From: ring.Member{Incarnation: 7, Name: "a", Addr: "b:1"}, Op: protocol.OpGet}).Append(nil), get.Append(nil)...),
-		protocol.OpPacket:      {1, 2, 3},
-		protocol.OpCopy:        (&protocol.Sync{Shards: []protocol.ShardHave{{Shard: 1}}}).Append(nil),
-		protocol.OpRestore:     (&protocol.Restore{ID: 1, Last: true, Records: protocol.AppendSyncTail(protocol.AppendSyncHead(nil, 1, nil), 1, protocol.SyncFloors{}, nil)}).Append(nil),
-		protocol.OpDialBack:    wire.AppendString(nil, ""),
-		protocol.OpAttempts:    wire.AppendUint64(wire.AppendUvarint(nil, 1), 9),
-		protocol.OpScan:        (&protocol.Scan{Cache: "c", Most: 10, Values: true, Shards: shards}).Append(nil),
-		protocol.OpRenewals:    (&protocol.Renewals{Shard: 1, Number: 2, Hashes: []uint64{3}}).Append(nil),
-		protocol.OpEvicted:     (&protocol.Evicted{Cache: "c", Key: "here"}).Append(nil),
-		protocol.OpConsistency: []byte("c"),
-		protocol.OpReport:      {},
-		protocol.OpRenew:       wire.AppendUint64(nil, 9),
-		protocol.OpLimits:      wire.AppendUvarint(wire.AppendString([]byte{1}, "other"), 1<<20),
+		protocol.OpView:            {},
+		protocol.OpPing:            {},
+		protocol.OpGet:             get.Append(nil),
+		protocol.OpDelegatedResult: lent.Encode(),
+		protocol.OpGetMany:         many,
+		protocol.OpWrite:           w.Append(protocol.AppendWrites(nil, ns.Name, 1<<62, 1)),
+		protocol.OpApply:           {},
+		protocol.OpPrepare:         protocol.EncodePrepare(protocol.Prepare{Cache: ns.Name, Key: w.Key, OpID: w.OpID, Base: version.Order{}, Version: version.Version{Time: 1, Incarnation: 2}}),
+		protocol.OpClear:           protocol.EncodeClear(7, "c", 0, []int{3}),
+		protocol.OpAbort:           protocol.EncodeAttempts([]uint64{7}),
+		protocol.OpWatermark:       protocol.EncodeWatermark("c", version.Version{Time: 1, Incarnation: 2}, []int{3}),
+		protocol.OpSync:            (&protocol.Sync{Shards: []protocol.ShardInventory{{Shard: 1, Fingerprints: []uint64{2, 3}}}}).Append(nil),
+		protocol.OpAwaitHandoff:    {},
+		protocol.OpCompare:         (&protocol.Compare{}).Append(nil),
+		protocol.OpHotKeys:         wire.AppendUint64(nil, 5),
+		protocol.OpForward:         append((&protocol.Forward{To: n.local.Incarnation, From: ring.Member{Incarnation: 7, Name: "a", Addr: "b:1"}, Op: protocol.OpGet}).Append(nil), get.Append(nil)...),
+		protocol.OpPacket:          {1, 2, 3},
+		protocol.OpSnapshot:        (&protocol.Sync{Shards: []protocol.ShardInventory{{Shard: 1}}}).Append(nil),
+		protocol.OpRestore:         (&protocol.Restore{ID: 1, Last: true, Records: protocol.AppendSyncTail(protocol.AppendSyncHead(nil, 1, nil), 1, protocol.SyncWatermarks{}, nil)}).Append(nil),
+		protocol.OpDialBack:        wire.AppendString(nil, ""),
+		protocol.OpAttempts:        wire.AppendUint64(wire.AppendUvarint(nil, 1), 9),
+		protocol.OpScan:            (&protocol.Scan{Cache: "c", Limit: 10, Values: true, Shards: shards}).Append(nil),
+		protocol.OpRenewals:        (&protocol.Renewals{Shard: 1, Seq: 2, Hashes: []uint64{3}}).Append(nil),
+		protocol.OpEvicted:         (&protocol.Evicted{Cache: "c", Key: "here"}).Append(nil),
+		protocol.OpConsistency:     []byte("c"),
+		protocol.OpReport:          {},
+		protocol.OpExtendDeadline:  wire.AppendUint64(nil, 9),
+		protocol.OpLimits:          wire.AppendUvarint(wire.AppendString([]byte{1}, "other"), 1<<20),
 	} {
 		f.Add(op, n.local.Incarnation, body)
 	}

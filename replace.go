@@ -20,7 +20,7 @@ func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, m
 	if !mayLoad {
 		return v, false, nil
 	}
-	r := c.n.reader.LoadAgain(ctx, c.ns, key, spent)
+	r := c.n.reader.Reload(ctx, c.ns, key, spent)
 	if r.Err != nil || !r.Found {
 		return v, false, c.errorOf(key, r.Err)
 	}
@@ -32,11 +32,11 @@ func (c *Cache[V]) replace(ctx context.Context, key string, e *protocol.Entry, m
 	if c.n.memory.CheckWrite(r.Entry.Value) != nil {
 		return c.ownCopy(v) // it cannot take its place
 	}
-	w := replication.NewWrite(protocol.Write{Key: key, Tag: r.Entry.Tag, Value: r.Entry.Value, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
+	w := replication.NewWrite(protocol.Write{Key: key, CodecID: r.Entry.CodecID, Value: r.Entry.Value, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
 	if r.TTL != 0 {
-		w.Ttl = max(r.TTL, time.Millisecond)
+		w.TTL = max(r.TTL, time.Millisecond)
 	}
-	c.engine.Write(ctx, c.ns, w.Only()) // a write that was faster is as good
+	c.engine.Write(ctx, c.ns, w.AsBatch()) // a write that was faster is as good
 	return c.ownCopy(v)
 }
 

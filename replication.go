@@ -42,7 +42,7 @@ func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) 
 	if err != nil {
 		return err
 	}
-	c.write(ctx, w.Only())
+	c.write(ctx, w.AsBatch())
 	o.report(w)
 	return c.errorOf(key, w.Err)
 }
@@ -108,7 +108,7 @@ func (c *Cache[V]) UpdateAndGet(ctx context.Context, key string, f func(old V, o
 			return none, err
 		}
 		w.KeepTTL = ok && !o.hasTTL
-		c.write(ctx, w.Only())
+		c.write(ctx, w.AsBatch())
 		if w.Err == nil || errors.Is(w.Err, ErrPartialWrite) {
 			o.report(w)
 			return v, c.errorOf(key, w.Err)
@@ -152,7 +152,7 @@ func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) err
 		return err
 	}
 	w := replication.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v.stamp})
-	c.write(ctx, w.Only())
+	c.write(ctx, w.AsBatch())
 	return c.errorOf(key, w.Err)
 }
 
@@ -185,7 +185,7 @@ func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
 	}
 	c.engine.Write(ctx, c.ns, writes)
 	for _, w := range writes {
-		c.near.Forget(w.Key)
+		c.near.Invalidate(w.Key)
 	}
 }
 
@@ -194,7 +194,7 @@ func (c *Cache[V]) refuseWrite(ctx context.Context) error {
 	if c.life.Err() != nil {
 		return ErrClosed
 	}
-	return cmp.Or(ctx.Err(), c.n.membership.RefuseSole())
+	return cmp.Or(ctx.Err(), c.n.membership.CheckWritable())
 }
 
 func (c *Cache[V]) setOptions(opts []SetOption) (*setOptions, error) {
@@ -226,8 +226,8 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 		return nil, protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)
 	}
 	w := replication.NewWrite(protocol.Write{
-		Key: key, Tag: codec.IDOf(c.codec, c.tag, v), Value: value,
-		Ttl: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keep, Cond: o.cond, Base: o.base,
+		Key: key, CodecID: codec.IDOf(c.codec, c.tag, v), Value: value,
+		TTL: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keep, Cond: o.cond, Base: o.base,
 	})
 	w.Borrowed = borrowed
 	return w, nil

@@ -43,7 +43,7 @@ func (s MemberState) MarshalText() ([]byte, error) { return []byte(s.String()), 
 
 // UnmarshalText undoes MarshalText.
 func (s *MemberState) UnmarshalText(text []byte) error {
-	state, err := ring.StateOf(string(text))
+	state, err := ring.ParseState(string(text))
 	*s = MemberState(state)
 	return err
 }
@@ -99,7 +99,7 @@ func (n *Node) Owners(cache, key string) []Member {
 // Holders asks the members that hold a key of the named cache, or are about to, what they have of
 // it: which version, for how long, how large. It gives each of them 100 ms.
 func (n *Node) InspectKey(ctx context.Context, cache, key string) []report.Holder {
-	return n.survey.Holders(ctx, cache, key)
+	return n.survey.InspectKey(ctx, cache, key)
 }
 
 // Report asks all members what they say of themselves, and says what is wrong with the cluster. It
@@ -113,17 +113,17 @@ func (n *Node) Report(ctx context.Context, o report.Options) *report.Cluster {
 // Start before the loop exists, then only in the loop.
 func (n *Node) refresh() {
 	before := n.local.View.Load()
-	after := cluster.Next(n.membership.LiveMembers(), before, n.local.Clock.Now(), n.local.Times.Former)
+	after := cluster.Next(n.membership.LiveMembers(), before, n.local.Clock.Now(), n.local.Timeouts.Grace)
 	if after == before {
 		return
 	}
 	n.follow(before, after)
 	if len(after.Lost(before)) > 0 {
-		n.membership.LostSome()
+		n.membership.MembersLost()
 	}
-	n.peers.Follow(before, after)
-	n.peers.Inbound.Follow(before, after)
-	n.survey.Viewed(before, after)
+	n.peers.ViewChanged(before, after)
+	n.peers.Inbound.ViewChanged(before, after)
+	n.survey.RecordViewChange(before, after)
 	n.tellView(before, after)
 	n.local.View.Notify()
 	if before != nil && n.local.Skew.Forget(func(incarnation uint64) bool { return before.Left(after, incarnation) }) {
@@ -134,9 +134,9 @@ func (n *Node) refresh() {
 
 // follow swaps a new view in, and has what this node owns by it filled.
 func (n *Node) follow(before, after *cluster.View) {
-	lost := n.shards.Follow(before, after)
+	lost := n.shards.ApplyView(before, after)
 	n.local.View.Swap(after)
-	after.SeenBy(n.local.Incarnation, n.local.Clock.Now)
+	after.AdoptedBy(n.local.Incarnation, n.local.Clock.Now)
 	if lost {
 		n.forgetNear() // writes to what this node owns no more are not told to it
 	}

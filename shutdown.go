@@ -48,7 +48,7 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	defer n.restarter.Close()
 	n.restarter.BeginShutdown()
 	var failed error
-	if n.local.Life.Err() == nil {
+	if n.local.Ctx.Err() == nil {
 		failed = n.leave(ctx)
 	}
 	n.close()
@@ -59,9 +59,9 @@ func (n *Node) Shutdown(ctx context.Context) error {
 	if err := n.restarter.SaveFinal(waiting); err != nil {
 		failed = errors.Join(failed, err)
 	}
-	pending := n.local.Hosts.Wait(waiting, task.ShutdownGrace)
+	pending := n.local.Callbacks.Wait(waiting, task.ShutdownGrace)
 	if pending != "" { // what heeds its context needs a moment
-		pending = n.local.Hosts.Wait(context.Background(), task.ReturnGrace)
+		pending = n.local.Callbacks.Wait(context.Background(), task.ReturnGrace)
 	}
 	if pending == "" {
 		return failed
@@ -82,7 +82,7 @@ func (n *Node) leave(ctx context.Context) error {
 	}
 	leaving, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stop := context.AfterFunc(n.local.Life, cancel)
+	stop := context.AfterFunc(n.local.Ctx, cancel)
 	defer stop()
 	within := func(d time.Duration, f func(context.Context) error) error {
 		bound, cancel := context.WithTimeout(leaving, d)
@@ -93,13 +93,13 @@ func (n *Node) leave(ctx context.Context) error {
 	var strong error
 	var leave sync.WaitGroup
 	leave.Go(func() { strong = within(task.ShutdownGrace, n.linear.Leave) })
-	handover := n.shards.HandOver(leaving)
+	handover := n.shards.Handoff(leaving)
 	leave.Wait()
 	handover = cmp.Or(handover, strong)
 	// From here on the others may write without this node. So it takes itself
 	// out of its own table first, and asks them as a client does.
-	n.backup.Leaves()
-	n.membership.Leaves()
+	n.backup.BeginLeave()
+	n.membership.MarkLeft()
 	n.refreshed(leaving)
 	failed := within(leaveTime, g.Leave) != nil
 	within(leaveTime, n.peers.Inbound.Drain)
@@ -108,7 +108,7 @@ func (n *Node) leave(ctx context.Context) error {
 	switch {
 	case ctx.Err() != nil && (failed || handover != nil):
 		return protocol.Errorf("shutdown: %w", ctx.Err())
-	case n.local.Life.Err() != nil && (failed || handover != nil):
+	case n.local.Ctx.Err() != nil && (failed || handover != nil):
 		return ErrClosed
 	default:
 		return handover
@@ -126,7 +126,7 @@ func (n *Node) leave(ctx context.Context) error {
 // Close returns nil. Further calls wait for the first call of Shutdown or Close to
 // end.
 func (n *Node) Close() error {
-	n.local.Tasks.Stop() // ends a Shutdown under way
+	n.local.Tasks.Cancel() // ends a Shutdown under way
 	n.hurry()
 	if !n.ending.CompareAndSwap(false, true) {
 		<-n.ended
@@ -135,7 +135,7 @@ func (n *Node) Close() error {
 	defer close(n.ended)
 	defer n.restarter.Close()
 	n.close()
-	if pending := n.local.Hosts.Wait(context.Background(), task.CloseGrace); pending != "" {
+	if pending := n.local.Callbacks.Wait(context.Background(), task.CloseGrace); pending != "" {
 		n.local.Log.Warn("closed while functions of the program run", "pending", pending)
 	}
 	return nil
@@ -143,13 +143,13 @@ func (n *Node) Close() error {
 
 // close ends all that the node does but for calls of the program's functions.
 func (n *Node) close() {
-	n.local.Tasks.End()
+	n.local.Tasks.Close()
 	if n.web != nil {
-		ended := task.Call(n.local.Hosts, task.Func{Name: "the Listener's Close"}, n.web.Close, n.reportPanic)
-		task.Await(n.local.Life, ended, task.CloseGrace)
+		ended := task.Call(n.local.Callbacks, task.Func{Name: "the Listener's Close"}, n.web.Close, n.reportPanic)
+		task.Await(n.local.Ctx, ended, task.CloseGrace)
 	}
-	for _, f := range n.store.Spaces.Faces() {
-		f.Resize(0) // a closed node answers nothing any more
+	for _, f := range n.store.Namespaces.Registrations() {
+		f.ResizeNear(0) // a closed node answers nothing any more
 	}
 	n.peers.Close()
 	n.peers.Inbound.Close()

@@ -19,7 +19,7 @@ type (
 
 // What SnapshotOptions.Scope and RestoreOptions.Loaded say.
 const (
-	SnapshotLocal   = snapshot.Held
+	SnapshotLocal   = snapshot.Local
 	SnapshotCluster = snapshot.Cluster
 
 	RestoreFresh = snapshot.Fresh
@@ -32,7 +32,7 @@ const (
 // [Config].Secret the file is encrypted. It is whole when the error is nil; any node may call it, a
 // Client too. [Linearizable] caches are in a snapshot of the cluster alone.
 func (n *Node) Snapshot(ctx context.Context, w io.Writer, o SnapshotOptions) (SnapshotInfo, error) {
-	if n.local.Life.Err() != nil {
+	if n.local.Ctx.Err() != nil {
 		return SnapshotInfo{}, ErrClosed
 	}
 	if n.cfg.Client && o.Scope == SnapshotLocal {
@@ -52,10 +52,10 @@ func (n *Node) Snapshot(ctx context.Context, w io.Writer, o SnapshotOptions) (Sn
 // If the cluster uses a cache with another [Consistency] than it has in the
 // snapshot, Restore skips that cache, restores the others, and returns an error.
 func (n *Node) Restore(ctx context.Context, r io.Reader, o RestoreOptions) (RestoreInfo, error) {
-	if n.local.Life.Err() != nil {
+	if n.local.Ctx.Err() != nil {
 		return RestoreInfo{}, ErrClosed
 	}
-	if err := n.membership.RefuseSole(); err != nil {
+	if err := n.membership.CheckWritable(); err != nil {
 		return RestoreInfo{}, err
 	}
 	return n.backup.Read(ctx, r, o)

@@ -31,7 +31,7 @@ func (s Source) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
 // UnmarshalText undoes MarshalText.
 func (s *Source) UnmarshalText(text []byte) error {
-	source, err := read.SourceNamed(string(text))
+	source, err := read.ParseSource(string(text))
 	if err == nil {
 		*s = Source(source)
 	}

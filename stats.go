@@ -54,7 +54,7 @@ type Stats struct {
 // UnmarshalJSON reads what [encoding/json] makes of a Stats. Errors come back as their text.
 func (s *Stats) UnmarshalJSON(data []byte) error {
 	type plain Stats
-	return protocol.UnmarshalWords(data, (*plain)(s), &s.DiscoverErr, &s.AnnounceErr)
+	return protocol.UnmarshalTextErrors(data, (*plain)(s), &s.DiscoverErr, &s.AnnounceErr)
 }
 
 // AuditStats says what came of reading some writes of this node again from all owners of their keys,
@@ -85,14 +85,14 @@ func (n *Node) Stats() Stats {
 		SyncOmitted:    repair.Omitted,
 		ReplicasBehind: repair.Pending,
 		PartialWrites:  n.replicator.PartialCount(),
-		PartitionHeals: repair.Merges,
+		PartitionHeals: repair.PartitionHeals,
 		Hedges:         n.peers.Hedges.Load(),
 		Views:          v.Serial + 1,
 		LastViewChange: v.Since,
-		ClockSkewed:    n.local.Skew.Off(),
+		ClockSkewed:    n.local.Skew.Skewed(),
 		ClockOffset:    n.local.Skew.Offset(),
-		ClocksRefused:  n.local.HLC.Refused.Load(),
-		Pauses:         n.local.Pauses.Look(),
+		ClocksRefused:  n.local.HLC.Rejected.Load(),
+		Pauses:         n.local.Pauses.Check(),
 		ConnsRejected:  n.peers.Inbound.RefusedCount(),
 		EventsDropped:  n.events.Dropped(),
 	}
@@ -106,15 +106,15 @@ func (n *Node) Stats() Stats {
 	seeds, discoverErr := n.membership.Seeds()
 	s.Seeds = make([]SeedStats, 0, len(seeds))
 	for _, seed := range seeds {
-		seed.Err = protocol.InWords(seed.Err)
+		seed.Err = protocol.AsTextError(seed.Err)
 		s.Seeds = append(s.Seeds, SeedStats(seed))
 	}
-	s.DiscoverErr, s.AnnounceErr = protocol.InWords(discoverErr), protocol.InWords(n.membership.Unannounced())
+	s.DiscoverErr, s.AnnounceErr = protocol.AsTextError(discoverErr), protocol.AsTextError(n.membership.AnnounceErr())
 	s.Bytes, s.MaxBytes = n.memory.Used()
 	for _, r := range n.audit.Stats() {
 		s.Audits = append(s.Audits, AuditStats(r))
 	}
-	heard := n.peers.Inbound.Heard()
+	heard := n.peers.Inbound.LastHeard()
 	for _, m := range v.Members {
 		if m.Incarnation == n.local.Incarnation {
 			continue
@@ -187,7 +187,7 @@ type Histogram = stats.Histogram
 // Caches returns the names of the caches that this process has made, sorted.
 func (n *Node) Caches() []string {
 	var names []string
-	for _, ns := range n.store.Spaces.All() {
+	for _, ns := range n.store.Namespaces.All() {
 		if ns.Registration.Load() != nil {
 			names = append(names, ns.Name)
 		}
@@ -198,7 +198,7 @@ func (n *Node) Caches() []string {
 
 // CacheStats is [Cache.Stats] by name. ok is false if this process has made no such cache.
 func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
-	ns := n.store.Known([]byte(name))
+	ns := n.store.LookupNamespace([]byte(name))
 	if ns == nil || ns.Registration.Load() == nil {
 		return CacheStats{}, false
 	}
@@ -207,7 +207,7 @@ func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
 
 // cacheStats returns what was counted, as callers know it.
 func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
-	c, t, held := &ns.Count, ns.Times.Load(), n.store.StatsOf(ns)
+	c, t, held := &ns.Count, ns.Timings.Load(), n.store.StatsOf(ns)
 	near, own := c.NearHits.Sum(), c.OwnHits.Sum()
 	s := CacheStats{
 		Gets:           near + own + c.Gets.Load(),
@@ -234,8 +234,8 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 		Entries:        held.Entries,
 		Bytes:          held.Bytes,
 		LoadTime:       stats.Read(&t.Loads),
-		AgeAtHit:       stats.Read(&t.AtHit),
-		AgeAtEviction:  stats.Read(&t.AtEviction),
+		AgeAtHit:       stats.Read(&t.AgeAtHit),
+		AgeAtEviction:  stats.Read(&t.AgeAtEviction),
 	}
 	if f := ns.Registration.Load(); f != nil { // the cache is not closed
 		s.NearEntries, s.NearBytes = f.NearStats()
@@ -256,5 +256,5 @@ type SeedStats struct {
 // UnmarshalJSON reads what [encoding/json] made. An error comes back as its text.
 func (s *SeedStats) UnmarshalJSON(data []byte) error {
 	type plain SeedStats
-	return protocol.UnmarshalWords(data, (*plain)(s), &s.Err)
+	return protocol.UnmarshalTextErrors(data, (*plain)(s), &s.Err)
 }

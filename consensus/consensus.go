@@ -35,27 +35,27 @@ const (
 	electionTicks  = 10
 	heartbeatTicks = 2
 
-	keptEntries = 64 // behind the last state, for replicas that are a little late
+	retainedEntries = 64 // behind the last state, for replicas that are a little late
 	// messageBytes is when a message is large enough. One entry may be larger.
-	messageBytes = 64 << 10
-	inflight     = 64 // messages to one replica that it has not answered
+	maxMessageBytes = 64 << 10
+	maxInflight     = 64 // messages to one replica that it has not answered
 )
 
 // Start implements group.Algorithm.
 func (algorithm) Start(o group.Options) (group.Replica, error) {
 	r := &replica{storage: raft.NewMemoryStorage()}
 	if len(o.Voters) > 0 {
-		begin := &raftpb.Snapshot{Data: o.State, Metadata: &raftpb.SnapshotMetadata{
+		initial := &raftpb.Snapshot{Data: o.State, Metadata: &raftpb.SnapshotMetadata{
 			Index: new(uint64(1)), Term: new(uint64(1)), ConfState: &raftpb.ConfState{Voters: slices.Sorted(slices.Values(o.Voters))},
 		}}
-		if err := r.storage.ApplySnapshot(begin); err != nil {
+		if err := r.storage.ApplySnapshot(initial); err != nil {
 			return nil, err
 		}
-		r.conf, r.applied = begin.Metadata.ConfState, 1
+		r.conf, r.applied = initial.Metadata.ConfState, 1
 	}
 	node, err := raft.NewRawNode(&raft.Config{
 		ID: o.Self, ElectionTick: electionTicks, HeartbeatTick: heartbeatTicks, Storage: r.storage, Applied: r.applied,
-		MaxSizePerMsg: messageBytes, MaxInflightMsgs: inflight, MaxCommittedSizePerReady: math.MaxUint64,
+		MaxSizePerMsg: maxMessageBytes, MaxInflightMsgs: maxInflight, MaxCommittedSizePerReady: math.MaxUint64,
 		CheckQuorum: true, PreVote: true, StepDownOnRemoval: true, Logger: logger{o.Log},
 	})
 	if err != nil {
@@ -73,8 +73,8 @@ type replica struct {
 	conf    *raftpb.ConfState // as of applied
 	applied uint64            // the last entry that Output gave
 
-	asked     []uint64         // tokens of Confirm that are not in confirmed yet
-	confirmed []raft.ReadState // whose commands were not given yet
+	pendingTokens []uint64         // tokens of Confirm that are not in confirmed yet
+	readStates    []raft.ReadState // whose commands were not given yet
 }
 
 func (r *replica) Tick() { r.node.Tick() }
@@ -92,40 +92,40 @@ func (r *replica) Propose(command []byte) error { return r.node.Propose(command)
 func (r *replica) Transfer(to uint64) { r.node.TransferLeader(to) }
 
 func (r *replica) Confirm(token uint64) {
-	r.asked = append(r.asked, token)
+	r.pendingTokens = append(r.pendingTokens, token)
 	r.node.ReadIndex(binary.BigEndian.AppendUint64(nil, token))
 }
 
 // confirmAgain asks the present voters what others were asked. Raft counts only answers that come after the
 // change, and a single voter gets none.
-func (r *replica) confirmAgain() {
-	asked := r.asked
-	r.asked = nil
+func (r *replica) resubmitConfirms() {
+	tokens := r.pendingTokens
+	r.pendingTokens = nil
 	if r.node.BasicStatus().RaftState != raft.StateLeader {
 		return
 	}
-	for _, token := range asked {
+	for _, token := range tokens {
 		r.Confirm(token)
 	}
 }
 
 func (r *replica) Configure(voters, learners []uint64) error {
-	now := r.node.Status().Config
+	current := r.node.Status().Config
 	change := new(raftpb.ConfChangeV2)
 	add := func(kind raftpb.ConfChangeType, id uint64) {
 		change.Changes = append(change.Changes, &raftpb.ConfChangeSingle{Type: kind.Enum(), NodeId: new(id)})
 	}
 	for _, id := range voters {
-		if _, votes := now.Voters[0][id]; !votes {
+		if _, isVoter := current.Voters[0][id]; !isVoter {
 			add(raftpb.ConfChangeAddNode, id)
 		}
 	}
 	for _, id := range learners {
-		if _, learns := now.Learners[id]; !learns {
+		if _, isLearner := current.Learners[id]; !isLearner {
 			add(raftpb.ConfChangeAddLearnerNode, id)
 		}
 	}
-	for _, known := range []map[uint64]struct{}{now.Voters[0], now.Learners} {
+	for _, known := range []map[uint64]struct{}{current.Voters[0], current.Learners} {
 		for id := range known {
 			if !slices.Contains(voters, id) && !slices.Contains(learners, id) {
 				add(raftpb.ConfChangeRemoveNode, id)
@@ -142,7 +142,7 @@ func (r *replica) Output() (out group.Output) {
 	before := r.applied
 	for r.node.HasReady() {
 		ready := r.node.Ready()
-		r.store(ready)
+		r.persist(ready)
 		if !raft.IsEmptySnap(ready.Snapshot) {
 			meta := ready.Snapshot.GetMetadata()
 			out.State, out.Commands = ready.Snapshot.GetData(), nil
@@ -154,9 +154,9 @@ func (r *replica) Output() (out group.Output) {
 			}
 		}
 		for _, s := range ready.ReadStates {
-			if i := slices.Index(r.asked, binary.BigEndian.Uint64(s.RequestCtx)); i >= 0 { // else it was asked twice
-				r.asked = slices.Delete(r.asked, i, i+1)
-				r.confirmed = append(r.confirmed, s)
+			if i := slices.Index(r.pendingTokens, binary.BigEndian.Uint64(s.RequestCtx)); i >= 0 { // else it was asked twice
+				r.pendingTokens = slices.Delete(r.pendingTokens, i, i+1)
+				r.readStates = append(r.readStates, s)
 			}
 		}
 		for _, m := range ready.Messages {
@@ -169,11 +169,11 @@ func (r *replica) Output() (out group.Output) {
 		}
 		r.node.Advance(ready)
 		if slices.ContainsFunc(ready.CommittedEntries, func(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal }) {
-			r.confirmAgain()
+			r.resubmitConfirms()
 		}
 	}
 	out.Applied = r.applied != before
-	r.confirmed = slices.DeleteFunc(r.confirmed, func(s raft.ReadState) bool {
+	r.readStates = slices.DeleteFunc(r.readStates, func(s raft.ReadState) bool {
 		if s.Index > r.applied {
 			return false
 		}
@@ -185,7 +185,7 @@ func (r *replica) Output() (out group.Output) {
 
 // store keeps what raft wants to find again: in memory, since a process that is gone never comes back
 // as the same replica.
-func (r *replica) store(ready raft.Ready) {
+func (r *replica) persist(ready raft.Ready) {
 	if !raft.IsEmptySnap(ready.Snapshot) {
 		must(r.storage.ApplySnapshot(ready.Snapshot))
 	}
@@ -217,20 +217,20 @@ func (r *replica) Keep(state []byte) {
 	if _, err := r.storage.CreateSnapshot(r.applied, r.conf, state); err != nil {
 		return // nothing new
 	}
-	if r.applied > keptEntries {
-		_ = r.storage.Compact(r.applied - keptEntries) // an error says that it was done before
+	if r.applied > retainedEntries {
+		_ = r.storage.Compact(r.applied - retainedEntries) // an error says that it was done before
 	}
 }
 
 func (r *replica) Status() group.Status {
-	now := r.node.BasicStatus() // Status copies what is under way to each replica, and this is called for every message
+	status := r.node.BasicStatus() // Status copies what is under way to each replica, and this is called for every message
 	s := group.Status{
-		Term: now.GetTerm(), Leader: now.Lead, Changing: len(r.conf.GetVotersOutgoing()) > 0,
+		Term: status.GetTerm(), Leader: status.Lead, Changing: len(r.conf.GetVotersOutgoing()) > 0,
 		Voters: slices.Clone(r.conf.GetVoters()), Learners: slices.Clone(r.conf.GetLearners()),
 	}
 	if len(s.Learners) > 0 {
 		for id, p := range r.node.Status().Progress {
-			if p.IsLearner && p.Match > 0 && p.Match+keptEntries > r.applied {
+			if p.IsLearner && p.Match > 0 && p.Match+retainedEntries > r.applied {
 				s.Current = append(s.Current, id)
 			}
 		}

@@ -19,7 +19,7 @@ type network struct {
 	t        *testing.T
 	rand     *rand.Rand
 	replicas map[uint64]*member
-	under    []group.Message
+	inflight []group.Message
 	loss     float64
 	cut      map[uint64]bool
 }
@@ -52,18 +52,18 @@ func (n *network) run(ticks int) {
 	for range ticks {
 		for _, id := range n.ids() {
 			n.replicas[id].Tick()
-			n.follow(id)
+			n.processOutput(id)
 		}
-		for len(n.under) > 0 {
-			i := n.rand.IntN(len(n.under))
-			m := n.under[i]
-			n.under = slices.Delete(n.under, i, i+1)
+		for len(n.inflight) > 0 {
+			i := n.rand.IntN(len(n.inflight))
+			m := n.inflight[i]
+			n.inflight = slices.Delete(n.inflight, i, i+1)
 			to := n.replicas[m.To]
 			if to == nil || n.cut[m.To] || n.rand.Float64() < n.loss {
 				continue
 			}
 			_ = to.Step(m.Body) // one that is no part of the log any more says so
-			n.follow(m.To)
+			n.processOutput(m.To)
 		}
 	}
 }
@@ -77,7 +77,7 @@ func (n *network) ids() (ids []uint64) {
 }
 
 // follow does what a replica has to be done.
-func (n *network) follow(id uint64) {
+func (n *network) processOutput(id uint64) {
 	m := n.replicas[id]
 	out := m.Output()
 	if out.State != nil {
@@ -91,7 +91,7 @@ func (n *network) follow(id uint64) {
 		m.Keep([]byte(m.state))
 	}
 	if !n.cut[id] {
-		n.under = append(n.under, out.Messages...)
+		n.inflight = append(n.inflight, out.Messages...)
 	}
 }
 
@@ -136,14 +136,14 @@ func TestConfirmWhileVotersChange(t *testing.T) {
 		n.run(20)
 		n.loss = 0.4
 		require.NoError(t, leader.Configure([]uint64{1}, nil))
-		asked, term := []uint64{}, leader.Status().Term
+		tokens, term := []uint64{}, leader.Status().Term
 		for i := range uint64(30) {
 			leader.Confirm(i)
-			asked = append(asked, i)
+			tokens = append(tokens, i)
 			n.run(1)
 		}
 		if s := leader.Status(); s.Leader == 1 && s.Term == term {
-			require.ElementsMatch(t, asked, leader.confirmed, "seed %d", seed)
+			require.ElementsMatch(t, tokens, leader.confirmed, "seed %d", seed)
 		}
 	}
 }

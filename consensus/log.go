@@ -7,10 +7,10 @@ import (
 
 // A logger is where raft writes. Nothing that it says is for an operator, and what it calls fatal ends
 // this replica and not the process.
-type logger struct{ to *slog.Logger }
+type logger struct{ log *slog.Logger }
 
-func (l logger) Debug(v ...any)                   { l.to.Debug(fmt.Sprint(v...)) }
-func (l logger) Debugf(format string, v ...any)   { l.to.Debug(fmt.Sprintf(format, v...)) }
+func (l logger) Debug(v ...any)                   { l.log.Debug(fmt.Sprint(v...)) }
+func (l logger) Debugf(format string, v ...any)   { l.log.Debug(fmt.Sprintf(format, v...)) }
 func (l logger) Info(v ...any)                    { l.Debug(v...) }
 func (l logger) Infof(format string, v ...any)    { l.Debugf(format, v...) }
 func (l logger) Warning(v ...any)                 { l.Debug(v...) }

@@ -32,7 +32,7 @@ func (e *getterError) Error() string { return e.err.Error() }
 func (e *getterError) Unwrap() error { return e.err }
 
 // Own implements protocol.LocalError.
-func (*getterError) Own(protocol.LocalMark) {}
+func (*getterError) Local(protocol.LocalMarker) {}
 
 // A getterPanic is what a panic of a group's getter became.
 type getterPanic struct {
@@ -58,7 +58,7 @@ func (e *unkept) Error() string {
 }
 
 // Own implements protocol.LocalError.
-func (*unkept) Own(protocol.LocalMark) {}
+func (*unkept) Local(protocol.LocalMarker) {}
 
 // ownCall marks contexts of calls that were made in this process.
 type ownCall struct{}

@@ -7,14 +7,14 @@ import (
 )
 
 // MostHot is how many keys of a cache are told of.
-const MostHot = 20
+const MaxHotKeys = 20
 
 // A Total is one cache in the whole cluster: Cache has the sums over all members. Of quantiles it has
 // the greatest of any member, and of options those that most members have.
 type Total struct {
 	Cache
-	Members int          `json:"members"` // that called New for it
-	Differ  []Difference `json:"differ"`  // options that are not the same on all of them
+	Members    int          `json:"members"` // that called New for it
+	Mismatches []Difference `json:"differ"`  // options that are not the same on all of them
 }
 
 // A Difference is an option that members gave different values.
@@ -41,7 +41,7 @@ func Sum(members []Member) []Total {
 			c := &m.Node.Caches[i]
 			t := byName[c.Name]
 			if t == nil {
-				t = &Total{Cache: Cache{Name: c.Name, Hot: []Key{}}, Differ: []Difference{}}
+				t = &Total{Cache: Cache{Name: c.Name, Hot: []Key{}}, Mismatches: []Difference{}}
 				byName[c.Name], options[c.Name] = t, make(map[string][]Given)
 			}
 			t.add(c)
@@ -58,7 +58,7 @@ func Sum(members []Member) []Total {
 	for name, t := range byName {
 		t.compare(options[name])
 		slices.SortFunc(t.Hot, func(a, b Key) int { return cmp.Or(cmp.Compare(b.PerSecond, a.PerSecond), cmp.Compare(a.Hash, b.Hash)) })
-		t.Hot = t.Hot[:min(len(t.Hot), MostHot)]
+		t.Hot = t.Hot[:min(len(t.Hot), MaxHotKeys)]
 		totals = append(totals, *t)
 	}
 	slices.SortFunc(totals, func(a, b Total) int { return strings.Compare(a.Name, b.Name) })
@@ -85,10 +85,10 @@ func (t *Total) compare(options map[string][]Given) {
 		slices.SortStableFunc(given, func(a, b Given) int { return len(b.Members) - len(a.Members) })
 		t.Options[option] = given[0].Value
 		if len(given) > 1 {
-			t.Differ = append(t.Differ, Difference{option, given})
+			t.Mismatches = append(t.Mismatches, Difference{option, given})
 		}
 	}
-	slices.SortFunc(t.Differ, func(a, b Difference) int { return strings.Compare(a.Option, b.Option) })
+	slices.SortFunc(t.Mismatches, func(a, b Difference) int { return strings.Compare(a.Option, b.Option) })
 }
 
 // add adds what one member has.

@@ -55,7 +55,7 @@ func newJudge(c *Cluster) *judge {
 }
 
 func (j *judge) add(s Severity, member, what, do string) {
-	j.troubles = append(j.troubles, Problem{Severity: s, Member: member, What: what, Do: do})
+	j.troubles = append(j.troubles, Problem{Severity: s, Member: member, What: what, Action: do})
 }
 
 // list names members in a sentence.
@@ -159,8 +159,8 @@ func (j *judge) links() {
 		}
 		l := link{to: p.ID}
 		switch {
-		case p.Through != "":
-			l.what = "not directly but through " + p.Through
+		case p.Via != "":
+			l.what = "not directly but through " + p.Via
 		case p.Silent:
 			l.what = "silent"
 		case !p.Connected && p.Error != "":
@@ -273,7 +273,7 @@ func (j *judge) group() {
 			continue
 		}
 		g := m.Node.Group
-		lost, away = lost+g.ShardsLost, max(away, g.ShardsAway)
+		lost, away = lost+g.ShardsLost, max(away, g.ShardsUnavailable)
 		if g.LeaseMs > 0 {
 			may = append(may, m.ID)
 		} else if not = append(not, m.ID); last == nil || g.Epoch > last.Epoch {
@@ -302,7 +302,7 @@ func (j *judge) audits() {
 	var last string
 	count := 0
 	for _, e := range j.cluster.Events { // the latest first
-		if e.Kind != Disagreed || j.cluster.Time.Sub(e.Time) > disagreeFor {
+		if e.Kind != Mismatch || j.cluster.Time.Sub(e.Time) > disagreeFor {
 			continue
 		}
 		if count++; count == 1 {
@@ -326,7 +326,7 @@ var common = []string{"Codec", "Consistency", "Errors", "MaxBytes"}
 // options looks for those that differ between members that have the same cache.
 func (j *judge) options() {
 	for _, c := range j.cluster.Caches {
-		for _, d := range c.Differ {
+		for _, d := range c.Mismatches {
 			if !slices.Contains(common, d.Option) {
 				continue
 			}

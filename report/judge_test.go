@@ -44,7 +44,7 @@ func TestJudge(t *testing.T) {
 			c.Members[1].Node.Peers[1].Silent = true
 		},
 		"c-3 is reached by c-2 not directly but through c-1": func(c *Cluster) {
-			c.Members[1].Node.Peers[1].Through = "c-1"
+			c.Members[1].Node.Peers[1].Via = "c-1"
 		},
 		"c-1 cannot connect to c-2: connection refused": func(c *Cluster) {
 			c.Members[1].Seen.Connected, c.Members[1].Seen.Error = false, "connection refused"
@@ -76,8 +76,8 @@ func TestJudge(t *testing.T) {
 		},
 		"copies disagree about 2 writes, the last: 2": func(c *Cluster) {
 			c.Events = []Event{
-				{Time: c.Time, Kind: Disagreed, Text: "2"}, {Time: c.Time, Kind: Disagreed, Text: "1"},
-				{Time: c.Time.Add(-time.Hour), Kind: Disagreed, Text: "0"},
+				{Time: c.Time, Kind: Mismatch, Text: "2"}, {Time: c.Time, Kind: Mismatch, Text: "1"},
+				{Time: c.Time.Add(-time.Hour), Kind: Mismatch, Text: "0"},
 			}
 		},
 		"cache users: Codec is JSON on c-1 and c-2, bytes on c-3": func(c *Cluster) {
@@ -85,7 +85,7 @@ func TestJudge(t *testing.T) {
 				c.Members[i].Node.Caches = []Cache{{Name: "users", Options: map[string]string{"Codec": codec, "TTL": codec}}}
 			}
 			c.Caches = Sum(c.Members)
-			require.Len(t, c.Caches[0].Differ, 2) // a TTL may well be another
+			require.Len(t, c.Caches[0].Mismatches, 2) // a TTL may well be another
 		},
 	} {
 		c := well()
@@ -93,7 +93,7 @@ func TestJudge(t *testing.T) {
 		troubles := Diagnose(c)
 		require.Len(t, troubles, 1, what)
 		require.Equal(t, what, troubles[0].What)
-		require.NotEmpty(t, troubles[0].Do)
+		require.NotEmpty(t, troubles[0].Action)
 	}
 }
 
@@ -102,7 +102,7 @@ func TestJudgeSaysWhoIsNotSeen(t *testing.T) {
 	c.Members[2].Node = &Node{Digest: "b", Members: 2, ViewAgeMs: 60_000, Peers: []Peer{{ID: "2", Connected: true}}}
 	troubles := Diagnose(c)
 	require.Len(t, troubles, 1)
-	require.Contains(t, troubles[0].Do, "1 of 2 see c-1.")
+	require.Contains(t, troubles[0].Action, "1 of 2 see c-1.")
 }
 
 func TestTheWorstComesFirst(t *testing.T) {
@@ -135,7 +135,7 @@ func TestSum(t *testing.T) {
 	require.Equal(t, int64(3), a.Entries)
 	require.Equal(t, Loads{Calls: 3, P99Ms: 3}, a.Loads)
 	require.Equal(t, 1, a.Members)
-	require.Empty(t, a.Differ)
+	require.Empty(t, a.Mismatches)
 	require.Equal(t, []Key{{Hash: "y", Key: &name, PerSecond: 6}, {Hash: "x", PerSecond: 2}}, a.Hot)
 }
 
@@ -158,10 +158,10 @@ func TestGroup(t *testing.T) {
 	troubles := Diagnose(c)
 	require.Len(t, troubles, 1)
 	require.Contains(t, troubles[0].What, "most of those that vote are gone")
-	require.Contains(t, troubles[0].Do, "c-1, c-2 and c-3")
+	require.Contains(t, troubles[0].Action, "c-1, c-2 and c-3")
 
 	c = well()
-	c.Members[0].Node.Group = &Group{Epoch: 1, LeaseMs: 900, ShardsAway: 7, ShardsLost: 2}
+	c.Members[0].Node.Group = &Group{Epoch: 1, LeaseMs: 900, ShardsUnavailable: 7, ShardsLost: 2}
 	troubles = Diagnose(c)
 	require.Len(t, troubles, 2)
 	require.Contains(t, troubles[0].What, "7 shards or more")

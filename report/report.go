@@ -29,7 +29,7 @@ type Cluster struct {
 	Time     time.Time `json:"time"`     // by the clock of the node that asked
 	By       string    `json:"by"`       // Member.ID of that node; a client is none of Members
 	Digest   string    `json:"digest"`   // of its table; equal on all members that see the same cluster
-	Troubles []Problem `json:"troubles"` // the worst first; none: all is well
+	Problems []Problem `json:"troubles"` // the worst first; none: all is well
 	Members  []Member  `json:"members"`  // that which started first first
 	Shards   [][]int   `json:"shards"`   // of each of the 4,096 its owners, as places in Members, the primary first
 	Caches   []Total   `json:"caches"`   // by name
@@ -57,7 +57,7 @@ type Problem struct {
 	Severity Severity `json:"severity"`         // how soon somebody should look
 	Member   string   `json:"member,omitempty"` // the Member.ID that it is about
 	What     string   `json:"what"`             // the trouble, in a sentence
-	Do       string   `json:"do"`               // what helps, in a sentence
+	Action   string   `json:"do"`               // what helps, in a sentence
 }
 
 // A Severity says how soon somebody should look.
@@ -119,13 +119,13 @@ type Node struct {
 
 // A Group is what a member knows of the one that decides who may answer for linearizable caches.
 type Group struct {
-	Generation string   `json:"generation"`       // of one group all members tell the same
-	Epoch      uint64   `json:"epoch"`            // counts the changes of its members
-	Leader     string   `json:"leader,omitempty"` // Member.ID; empty: none is known
-	Voters     []string `json:"voters"`           // the same
-	LeaseMs    float64  `json:"lease_ms"`         // for how long the member may answer; 0: it may not
-	ShardsLost int64    `json:"shards_lost"`      // of which all owners were gone at once
-	ShardsAway int      `json:"shards_away"`      // of which all who have them do not answer, and may live
+	Generation        string   `json:"generation"`       // of one group all members tell the same
+	Epoch             uint64   `json:"epoch"`            // counts the changes of its members
+	Leader            string   `json:"leader,omitempty"` // Member.ID; empty: none is known
+	Voters            []string `json:"voters"`           // the same
+	LeaseMs           float64  `json:"lease_ms"`         // for how long the member may answer; 0: it may not
+	ShardsLost        int64    `json:"shards_lost"`      // of which all owners were gone at once
+	ShardsUnavailable int      `json:"shards_away"`      // of which all who have them do not answer, and may live
 }
 
 // A Clock is a member's wall clock beside those of the others.
@@ -151,18 +151,18 @@ type Shards struct {
 
 // Repair is what members copy from each other.
 type Repair struct {
-	BytesIn  int64 `json:"bytes_in"`  // received
-	BytesOut int64 `json:"bytes_out"` // sent
-	Omitted  int64 `json:"omitted"`   // entries and shards that could not be copied; each is in the log
-	Pending  int   `json:"pending"`   // shards of which another holder may lack something that this member has
-	Merges   int64 `json:"merges"`    // how often it met another side of a split
+	BytesIn        int64 `json:"bytes_in"`  // received
+	BytesOut       int64 `json:"bytes_out"` // sent
+	Omitted        int64 `json:"omitted"`   // entries and shards that could not be copied; each is in the log
+	Pending        int   `json:"pending"`   // shards of which another holder may lack something that this member has
+	PartitionHeals int64 `json:"merges"`    // how often it met another side of a split
 }
 
 // Traffic is what a member counts of its calls to others.
 type Traffic struct {
 	Hedges        int64  `json:"hedges"`         // requests that went to a second owner because the first took long
 	PartialWrites int64  `json:"partial_writes"` // writes that an owner which may be living did not confirm in time
-	Refused       uint64 `json:"refused"`        // connections of others that came to nothing
+	ConnsRejected uint64 `json:"refused"`        // connections of others that came to nothing
 	Views         uint64 `json:"views"`          // how often members or tables changed
 }
 
@@ -173,7 +173,7 @@ const Older = "it runs an older version, which does not tell"
 type Peer struct {
 	ID            string    `json:"id"`                  // Member.ID
 	Connected     bool      `json:"connected"`           // there is a connection for calls to it
-	Through       string    `json:"through,omitempty"`   // the member that requests go through while the link is cut
+	Via           string    `json:"through,omitempty"`   // the member that requests go through while the link is cut
 	Error         string    `json:"error,omitempty"`     // why the last attempt to connect failed
 	Silent        bool      `json:"silent,omitempty"`    // it owes answers and says nothing
 	LastHeard     time.Time `json:"last_heard,omitzero"` // when anything last came from it; absent: nothing has
@@ -266,12 +266,12 @@ const (
 	Left     Kind = "left"     // a member left in order
 	Lost     Kind = "lost"     // a member is gone and had not said so: it was killed, or is cut off
 	Promoted Kind = "promoted" // shards have another primary
-	Filled   Kind = "filled"   // members hold all that they should again
+	Synced   Kind = "filled"   // members hold all that they should again
 	Paused   Kind = "paused"   // a process did not run for a while
 
-	Disagreed Kind = "disagreed" // an owner of a key lacks a write, though repair had its time
-	Replaced  Kind = "replaced"  // a member was in a group of its own, and what that held of linearizable caches is gone
-	Unsaved   Kind = "unsaved"   // a member could not write its snapshot, or read the one before
+	Mismatch Kind = "disagreed" // an owner of a key lacks a write, though repair had its time
+	Replaced Kind = "replaced"  // a member was in a group of its own, and what that held of linearizable caches is gone
+	Unsaved  Kind = "unsaved"   // a member could not write its snapshot, or read the one before
 )
 
 // A Holder is what one member has of a key.

@@ -7,7 +7,7 @@ type Scope uint8
 
 // The scopes of a snapshot.
 const (
-	Held    Scope = iota // what the node holds itself, the shards of which it is an owner
+	Local   Scope = iota // what the node holds itself, the shards of which it is an owner
 	Cluster              // all shards, each from one of its owners, and linearizable caches
 )
 

@@ -62,7 +62,7 @@ func (r *Reader) Node() string { return r.file.Header.Node }
 func (r *Reader) Time() time.Time { return r.file.Header.Time }
 
 // Encrypted reports whether the file can only be read with a secret.
-func (r *Reader) Encrypted() bool { return r.file.Header.Sealed }
+func (r *Reader) Encrypted() bool { return r.file.Header.Encrypted }
 
 // Entries goes through the values, shard by shard; deletes that the file remembers are left out. When the
 // file is cut off or damaged the last error is a [*Damage], and all shards before that place have come wholly.
@@ -115,14 +115,14 @@ func Verify(r io.Reader, secrets ...string) (Info, error) {
 	if err != nil {
 		return Info{}, err
 	}
-	if file.Header.Sealed && len(secrets) == 0 {
+	if file.Header.Encrypted && len(secrets) == 0 {
 		err = file.Skim()
 	} else {
 		for err == nil {
 			_, err = file.Next()
 		}
 	}
-	info := infoOf(&file.Totals, file.Read(), time.Since(began))
+	info := infoOf(&file.Totals, file.BytesRead(), time.Since(began))
 	if errors.Is(err, io.EOF) {
 		err = nil
 	}
@@ -132,6 +132,6 @@ func Verify(r io.Reader, secrets ...string) (Info, error) {
 func infoOf(t *snapfile.Totals, size int64, took time.Duration) Info {
 	return Info{
 		Entries: t.Entries, Tombstones: t.Tombstones, Bytes: size, RawBytes: t.Bytes, Shards: t.Shards,
-		Oldest: snapfile.TimeOf(t.Old), Newest: snapfile.TimeOf(t.Recent), Took: took,
+		Oldest: snapfile.TimeOf(t.Oldest), Newest: snapfile.TimeOf(t.Newest), Took: took,
 	}
 }

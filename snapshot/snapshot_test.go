@@ -26,9 +26,9 @@ var written = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 
 type clocks struct{}
 
-func (clocks) Elapsed() time.Duration            { return time.Hour }
-func (clocks) Wall(time.Duration) time.Time      { return written }
-func (clocks) Lead(uint64) (time.Duration, bool) { return 0, false }
+func (clocks) Elapsed() time.Duration                  { return time.Hour }
+func (clocks) Wall(time.Duration) time.Time            { return written }
+func (clocks) WallOffset(uint64) (time.Duration, bool) { return 0, false }
 
 func stamp(ms int) version.Version {
 	return version.Version{Time: uint64(written.UnixMilli()+int64(ms)) << version.CounterBits, Incarnation: 7}
@@ -42,8 +42,8 @@ func file(t testing.TB, secret string, shards, entries, size int) []byte {
 	random := rand.New(rand.NewPCG(1, 2))
 	timer := protocol.NewEntryCodec(clocks{}, 0)
 	for n := range shards {
-		s := &snapfile.Shard{Number: n, Time: written, Marks: []version.Mark{{Stamper: 7, UpTo: 9}}}
-		s.Floors = protocol.SyncFloors{Gc: version.Floors{All: stamp(1)}, Clear: map[string]version.Version{"a": stamp(2)}}
+		s := &snapfile.Shard{Number: n, Time: written, VersionVector: []version.VectorEntry{{Origin: 7, UpTo: 9}}}
+		s.Watermarks = protocol.SyncWatermarks{GC: version.Watermarks{All: stamp(1)}, Clear: map[string]version.Version{"a": stamp(2)}}
 		for i := range entries {
 			value := make([]byte, size)
 			for k := range value {
@@ -56,7 +56,7 @@ func file(t testing.TB, secret string, shards, entries, size int) []byte {
 			}
 			s.Add(timer.AppendSyncEntry(nil, rec.Cache, []byte(rec.Key), 1, &rec.Entry), rec)
 		}
-		require.NoError(t, w.Shard(s))
+		require.NoError(t, w.WriteShard(s))
 	}
 	require.NoError(t, w.Close())
 	require.EqualValues(t, b.Len(), w.Written())

@@ -34,8 +34,8 @@ func Example() {
 	for _, m := range cluster.Members {
 		fmt.Println(m.Name, m.State)
 	}
-	for _, t := range cluster.Troubles {
-		fmt.Printf("%s: %s. %s\n", t.Severity, t.What, t.Do)
+	for _, t := range cluster.Problems {
+		fmt.Printf("%s: %s. %s\n", t.Severity, t.What, t.Action)
 	}
 	// Output:
 	// cart-1 active

@@ -86,7 +86,7 @@ func TestJSON(t *testing.T) {
 		require.NoError(t, json.Unmarshal(w.Body.Bytes(), &told))
 		require.Len(t, told.Members, 3)
 		require.Len(t, told.Shards, ring.Shards)
-		require.Empty(t, told.Troubles)
+		require.Empty(t, told.Problems)
 		w = ask(page, "GET", "/?json&cache=users&key=42")
 		var holders []report.Holder
 		require.NoError(t, json.Unmarshal(w.Body.Bytes(), &holders))

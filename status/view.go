@@ -140,8 +140,8 @@ func (m member) StateText() string {
 		return "no answer"
 	case m.Seen != nil && m.Seen.Silent:
 		return "silent"
-	case m.Seen != nil && m.Seen.Through != "":
-		return "through " + m.Seen.Through
+	case m.Seen != nil && m.Seen.Via != "":
+		return "through " + m.Seen.Via
 	}
 	return m.State
 }
@@ -253,10 +253,10 @@ func (v *view) Hot() bool {
 
 // Title is that of the window: it tells in which state the cluster is.
 func (v *view) Title() string {
-	if len(v.Now.Troubles) == 0 {
+	if len(v.Now.Problems) == 0 {
 		return "peercache: OK"
 	}
-	return fmt.Sprintf("peercache: %s", v.Now.Troubles[0].What)
+	return fmt.Sprintf("peercache: %s", v.Now.Problems[0].What)
 }
 
 // Well says of what all is well.

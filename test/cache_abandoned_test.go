@@ -35,7 +35,7 @@ func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 		require.Less(t, heap()-before, int64(1<<20))
 		abandonCaches(t, c.Nodes[0], "many ", 1000)
 		require.Less(t, heap()-before, int64(4<<20))
-		spaces := &clustertest.Inside(c.Nodes[0]).Store.Spaces
+		spaces := &clustertest.InternalsOf(c.Nodes[0]).Store.Namespaces
 		require.Less(t, len(spaces.All()), 600)
 	})
 }
@@ -65,7 +65,7 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 					want++
 				}
 				time.Sleep(time.Second)
-				for i := 0; clustertest.Inside(c.Nodes[1]).Store.ClearsByName(0)[store.HorizonName].IsZero(); i++ {
+				for i := 0; clustertest.InternalsOf(c.Nodes[1]).Store.ClearsByName(0)[store.HorizonName].IsZero(); i++ {
 					abandonCaches(t, c.Nodes[1], fmt.Sprint("tenant ", i), 1)
 				}
 

@@ -59,14 +59,14 @@ func TestReplicaKeepsNothingNearThatItKnowsIsDeleted(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		all, key := clustertest.NewCaches(t, c, peercache.Options[string]{}), clustertest.KeysOf(c, 1, 0, 1)[0]
 		require.NoError(t, all[0].Set(t.Context(), key, "old"))
-		deleted := protocol.Entry{Flags: protocol.FlagTombstone, Order: version.OfWrite(clustertest.Inside(c.Nodes[1]).Local.HLC.Next())}
+		deleted := protocol.Entry{Flags: protocol.FlagTombstone, Order: version.OfWrite(clustertest.InternalsOf(c.Nodes[1]).Local.HLC.Next())}
 		comes := func(n clustertest.Internals) {
-			_, _, err := n.Store.Apply(n.Space("things"), key, deleted, store.FromRequest)
+			_, _, err := n.Store.Apply(n.Namespace("things"), key, deleted, store.FromRequest)
 			require.NoError(t, err)
 		}
-		comes(clustertest.Inside(c.Nodes[1]))
+		comes(clustertest.InternalsOf(c.Nodes[1]))
 		_, _ = all[1].Get(t.Context(), key)
-		comes(clustertest.Inside(c.Nodes[0]))
+		comes(clustertest.InternalsOf(c.Nodes[0]))
 		_, err := all[1].Get(t.Context(), key)
 		require.ErrorIs(t, err, peercache.ErrNotFound)
 	})

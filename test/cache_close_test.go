@@ -138,7 +138,7 @@ func TestCloseEndsLoads(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
 		c.WaitAgree()
-		slow, quick := &clustertest.Source{Takes: time.Minute}, &clustertest.Source{Takes: time.Millisecond}
+		slow, quick := &clustertest.Source{Delay: time.Minute}, &clustertest.Source{Delay: time.Millisecond}
 		first, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: slow.Load})
 		require.NoError(t, err)
 		second, err := peercache.New(c.Nodes[1], "things", peercache.Options[string]{Load: quick.Load})

@@ -65,7 +65,7 @@ func evictedAtTheFirstOwner(t *testing.T, c *peercachetest.Cluster, cache *peerc
 	require.NoError(t, cache.Set(t.Context(), key, "first"))
 	e, _, err := cache.LookupEntry(t.Context(), key)
 	require.NoError(t, err)
-	clustertest.Inside(c.Nodes[0]).Evict("things", key)
+	clustertest.InternalsOf(c.Nodes[0]).Evict("things", key)
 	return key, e.Version
 }
 
@@ -87,12 +87,12 @@ func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
 				beside.Go(func() {
 					time.Sleep(5 * delay / 2)
 					if !written {
-						clustertest.Inside(c.Nodes[0]).ForgetOther("things", key)
+						clustertest.InternalsOf(c.Nodes[0]).RaiseGCWatermark("things", key)
 						return
 					}
 					beside.Go(func() { all[0].Set(t.Context(), key, "later") })
 					time.Sleep(delay / 10)
-					clustertest.Inside(c.Nodes[0]).Evict("things", key)
+					clustertest.InternalsOf(c.Nodes[0]).Evict("things", key)
 				})
 				ctx, cancel := context.WithTimeout(t.Context(), 5*delay) // before the other one can object
 				defer cancel()
@@ -106,7 +106,7 @@ func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
 					return
 				}
 				require.Error(t, err)
-				require.NotContains(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), "first")
+				require.NotContains(t, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key), "first")
 			})
 		})
 	}
@@ -131,7 +131,7 @@ func TestChangeWhileOthersAreEvicted(t *testing.T) {
 				return
 			case <-time.After(30 * time.Millisecond):
 				require.Less(t, i, 100)
-				clustertest.Inside(c.Nodes[0]).ForgetOther("things", key)
+				clustertest.InternalsOf(c.Nodes[0]).RaiseGCWatermark("things", key)
 			}
 		}
 	})

@@ -58,7 +58,7 @@ func TestValuesExpireEverywhere(t *testing.T) {
 		gone(short, all[1:]...)
 		clustertest.RequireAll(t, usual, "v", all[1:]...)
 		for _, n := range c.Running() {
-			if left, ok := clustertest.Inside(n).ExpiresIn("things", usual); ok {
+			if left, ok := clustertest.InternalsOf(n).ExpiresIn("things", usual); ok {
 				require.LessOrEqual(t, left, 7*time.Second)
 			}
 		}

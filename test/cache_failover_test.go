@@ -171,7 +171,7 @@ func TestEverythingFailsAfterTheEnd(t *testing.T) {
 		t.Run(fmt.Sprint("shutdown ", shutdown), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				src := &clustertest.Source{Takes: time.Second}
+				src := &clustertest.Source{Delay: time.Second}
 				c := peercachetest.NewCluster(t, 3)
 				cache := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})[0]
 				mine, others := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1, 2)

@@ -217,7 +217,7 @@ func TestJoinerThatMissedAWriteAsksTheOthers(t *testing.T) {
 				c.Vanish(0)
 				c.Network.DelayAll(30 * time.Millisecond)
 				for i := range 30 {
-					if key := fmt.Sprint(i); strings.HasSuffix(clustertest.Inside(c.Nodes[2]).Holds("things", key), `"new"`) {
+					if key := fmt.Sprint(i); strings.HasSuffix(clustertest.InternalsOf(c.Nodes[2]).Describe("things", key), `"new"`) {
 						v, _, err := slow.Lookup(ctx, key)
 						require.NoError(t, err)
 						require.Equal(t, "new", v, "%v after the join", wait)
@@ -260,7 +260,7 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 			<-started
 			held := make(map[string]bool)
 			for _, key := range keys {
-				held[key] = clustertest.Inside(c.Nodes[2]).Holds("things", key) != ""
+				held[key] = clustertest.InternalsOf(c.Nodes[2]).Describe("things", key) != ""
 			}
 			c.Network.DelayAll(20 * time.Millisecond)
 			c.WaitAgree()
@@ -362,7 +362,7 @@ func TestClearGoesToFormerOwners(t *testing.T) {
 		held := func() (copies int) {
 			for i := range count {
 				for _, n := range c.Nodes {
-					if clustertest.Inside(n).Holds("things", fmt.Sprint(i)) != "" {
+					if clustertest.InternalsOf(n).Describe("things", fmt.Sprint(i)) != "" {
 						copies++
 					}
 				}

@@ -65,7 +65,7 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				books := make([]clustertest.Logbook, 3)
+				books := make([]clustertest.LogRecorder, 3)
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].Logger() })
 				all := clustertest.NewCaches(t, c, tc.opts)
 				key := clustertest.KeyOf(c, 0, 1)
@@ -96,13 +96,13 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 					})
 				}
 				wait.Wait()
-				told := books[0].Told("level=ERROR", "panic in a loader")
+				told := books[0].Matching("level=ERROR", "panic in a loader")
 				require.Len(t, told, 1)
 				for _, word := range []string{"cache=things", "key=" + key, tc.text, "test.fellOver", "cache_panic_test.go:"} {
 					require.Contains(t, told[0], word)
 				}
-				require.Empty(t, books[1].Told("panic"))
-				require.Empty(t, books[2].Told("panic"))
+				require.Empty(t, books[1].Matching("panic"))
+				require.Empty(t, books[2].Matching("panic"))
 			})
 		})
 	}
@@ -112,7 +112,7 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 // that another cache's loader asks is logged once.
 func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, peercache.Config{Logger: book.Logger()})
 		late, err := peercache.New(n, "late", peercache.Options[string]{LoadTimeout: time.Second, Load: func(context.Context, string) (string, error) {
 			time.Sleep(time.Minute)
@@ -122,9 +122,9 @@ func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
 		require.NoError(t, err)
 		_, err = late.Get(t.Context(), "k")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Empty(t, book.Told("panic in a loader"))
+		require.Empty(t, book.Matching("panic in a loader"))
 		time.Sleep(time.Minute)
-		require.Len(t, book.Told("panic in a loader", "cache=late", "fellOver"), 1)
+		require.Len(t, book.Matching("panic in a loader", "cache=late", "fellOver"), 1)
 
 		inner, err := peercache.New(n, "inner", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 			fellOver("nested")
@@ -136,15 +136,15 @@ func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
 		_, err = outer.Get(t.Context(), "k")
 		var p *peercache.PanicError
 		require.ErrorAs(t, err, &p)
-		require.Len(t, book.Told("nested"), 1)
-		require.Len(t, book.Told("nested", "cache=inner"), 1)
+		require.Len(t, book.Matching("nested"), 1)
+		require.Len(t, book.Matching("nested", "cache=inner"), 1)
 	})
 }
 
 // Other functions of the program's own that panic are told with the stack, too.
 func TestOtherPanicsAreTold(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Logger = book.Logger()
@@ -155,8 +155,8 @@ func TestOtherPanicsAreTold(t *testing.T) {
 		c.Kill(1)
 		c.WaitAgree()
 		time.Sleep(time.Minute)
-		require.Len(t, book.Told("panic in a callback", "of an event", "fellOver"), 1)
-		require.Len(t, book.Told("Discover failed", "of Discover", "fellOver"), 1)
+		require.Len(t, book.Matching("panic in a callback", "of an event", "fellOver"), 1)
+		require.Len(t, book.Matching("Discover failed", "of Discover", "fellOver"), 1)
 		var p *peercache.PanicError
 		require.ErrorAs(t, c.Nodes[0].Stats().DiscoverErr, &p)
 		require.Contains(t, string(p.Stack), "fellOver")

@@ -97,7 +97,7 @@ func TestLoadsInFlight(t *testing.T) {
 		node, err := peercache.Start(t.Context(), peercache.Config{})
 		require.NoError(t, err)
 		defer node.Close()
-		src := &clustertest.Source{Takes: time.Second}
+		src := &clustertest.Source{Delay: time.Second}
 		c := clustertest.NewCache(t, node, peercache.Options[string]{Load: src.Load})
 		for i := range 3 {
 			go c.Get(t.Context(), fmt.Sprint(i))

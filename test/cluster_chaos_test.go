@@ -88,7 +88,7 @@ func TestAfterChaosAllAgree(t *testing.T) {
 		}
 		c.Network.HealAll()
 		t.Log("seed", seed, story)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
 		for i, node := range c.Nodes {
 			replicas[i].requireLike(t, node)
 		}

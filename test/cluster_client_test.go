@@ -112,7 +112,7 @@ func TestClientSurvivesTheDeathOfAllMembers(t *testing.T) {
 				require.Empty(t, client.Members(), "nobody whom it knew answers")
 				c.StartTogether(0, 1, 2)
 				c.WaitAgree()
-				waitFollows(c, client, clustertest.SeedsRound)
+				waitFollows(c, client, clustertest.MaxSeedInterval)
 			})
 		})
 	}
@@ -132,7 +132,7 @@ func TestClientThatIsThereFirst(t *testing.T) {
 
 		c.StartTogether(0, 1)
 		c.WaitAgree()
-		waitFollows(c, client, clustertest.SeedsRound)
+		waitFollows(c, client, clustertest.MaxSeedInterval)
 		require.NoError(t, client.WaitReady(context.Background()))
 	})
 }

@@ -138,7 +138,7 @@ func TestEntryThatIsTooLargeHoldsUpNoOther(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		})
-		clustertest.Inside(c.Nodes[0]).SetMaxBody(1 << 20)
+		clustertest.InternalsOf(c.Nodes[0]).SetMaxBody(1 << 20)
 		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 		keys := collide.Keys(1, 200)
 		value := make([]byte, 2<<20)

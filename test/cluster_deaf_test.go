@@ -191,7 +191,7 @@ func TestAllButOneAreStartedAgain(t *testing.T) {
 						for i := range n - 1 {
 							if gap > time.Second && i == 0 {
 								c.WaitAgreeAmong(c.Nodes[n-1])
-								require.LessOrEqual(t, time.Since(killed), clustertest.DeathKnown)
+								require.LessOrEqual(t, time.Since(killed), clustertest.FailureDetectionTime)
 								time.Sleep(gap)
 							}
 							c.Start(i)
@@ -217,6 +217,6 @@ func TestAllButOneVanish(t *testing.T) {
 		for i := range n - 1 {
 			c.Vanish(i)
 		}
-		waitTables(c, clustertest.DeathKnown, c.Nodes[n-1])
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[n-1])
 	})
 }

@@ -36,7 +36,7 @@ func TestPacketFailsOnlyWhenTheMemberIsGone(t *testing.T) {
 				resetLinks(c, []int{0}, []int{1}) // only new connections count
 				failed := false
 				for end := time.Now().Add(long); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-					failed = failed || clustertest.Inside(n).SendPacket(other) != nil
+					failed = failed || clustertest.InternalsOf(n).SendPacket(other) != nil
 				}
 				require.Equal(t, test.gone, failed)
 			})
@@ -49,11 +49,11 @@ func TestCallToASilentMemberEndsWithItsDeath(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		asker, silent := c.Nodes[0], c.Nodes[1].Self()
-		require.NoError(t, clustertest.Inside(asker).AskView(context.Background(), silent))
+		require.NoError(t, clustertest.InternalsOf(asker).RequestView(context.Background(), silent))
 		c.Vanish(1)
 		began := time.Now()
-		require.Error(t, clustertest.Inside(asker).AskView(context.Background(), silent))
-		require.LessOrEqual(t, time.Since(began), clustertest.DeathKnown)
+		require.Error(t, clustertest.InternalsOf(asker).RequestView(context.Background(), silent))
+		require.LessOrEqual(t, time.Since(began), clustertest.FailureDetectionTime)
 	})
 }
 
@@ -66,8 +66,8 @@ func TestDeadIncarnationsAreForgotten(t *testing.T) {
 			c.Restart(1)
 			time.Sleep(5 * time.Second)
 		}
-		require.Greater(t, clustertest.Inside(c.Nodes[0]).PeerCount(), 1)
+		require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).PeerCount(), 1)
 		time.Sleep(10 * time.Minute)
-		require.Equal(t, 1, clustertest.Inside(c.Nodes[0]).PeerCount())
+		require.Equal(t, 1, clustertest.InternalsOf(c.Nodes[0]).PeerCount())
 	})
 }

@@ -37,7 +37,7 @@ func writeToUnknownOwners(t *testing.T) {
 	for i := 1; i < 4; i++ {
 		c.Network.CutOneWay(c.Host(0), c.Host(i))
 	}
-	waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
+	waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
 	time.Sleep(300 * time.Millisecond) // the shards are copied
 
 	cut := c.Nodes[0]
@@ -62,7 +62,7 @@ func writeToUnknownOwners(t *testing.T) {
 	for key := range values {
 		for _, m := range c.Nodes[other].Owners("things", key) {
 			i := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Self() == m })
-			require.Contains(t, clustertest.Inside(c.Nodes[i]).Holds("things", key), "value", "%s, an owner of %s", m, key)
+			require.Contains(t, clustertest.InternalsOf(c.Nodes[i]).Describe("things", key), "value", "%s, an owner of %s", m, key)
 		}
 	}
 }
@@ -102,7 +102,7 @@ func TestClearGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
 		const keys = 200
 		held := func(node int) (count int) {
 			for i := range keys {
-				if clustertest.Inside(c.Nodes[node]).Holds("things", fmt.Sprint(i)) != "" {
+				if clustertest.InternalsOf(c.Nodes[node]).Describe("things", fmt.Sprint(i)) != "" {
 					count++
 				}
 			}
@@ -114,11 +114,11 @@ func TestClearGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
 		stamper := c.Nodes[1].Self()
 		before := held(2)
 		require.NotZero(t, before)
-		clustertest.Inside(c.Nodes[0]).TakeFloor(t.Context(), stamper, "things", 0)
+		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), stamper, "things", 0)
 		require.Zero(t, held(0))
 		require.Equal(t, before, held(2), "its stamper sees the same tables")
 
-		clustertest.Inside(c.Nodes[0]).TakeFloor(t.Context(), stamper, "things", 4711)
+		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), stamper, "things", 4711)
 		require.Zero(t, held(2))
 		require.NotZero(t, held(1), "it comes from there")
 	})

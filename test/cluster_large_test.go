@@ -203,7 +203,7 @@ func TestLargeHandoverOverSlowLinks(t *testing.T) {
 			return c.Nodes[2].Self().State == peercache.MemberActive
 		})
 		require.Greater(t, time.Since(began), 45*time.Second, "or this test asks for nothing")
-		require.True(t, clustertest.Inside(c.Nodes[2]).Filled())
+		require.True(t, clustertest.InternalsOf(c.Nodes[2]).Synced())
 		all = append(all, clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{}))
 		c.WaitAgree()
 		time.Sleep(2 * time.Second)

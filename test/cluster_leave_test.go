@@ -32,7 +32,7 @@ func TestNodeThatLeavesIsOutOfEveryTableAtOnce(t *testing.T) {
 				others := slices.Concat(c.Nodes[:n/2], c.Nodes[n/2+1:])
 				done := make(chan error, 1)
 				go func() { done <- leaver.Shutdown(context.Background()) }()
-				c.WaitFor("it is in no table", clustertest.LeftKnown, func() bool {
+				c.WaitFor("it is in no table", clustertest.LeaveDetectionTime, func() bool {
 					return !slices.ContainsFunc(others, func(n *peercache.Node) bool { return lists(n, leaver) })
 				})
 				began := time.Now()
@@ -74,7 +74,7 @@ func TestAllButOneLeaveAtOnce(t *testing.T) {
 			leavers.Go(func() { assert.NoError(t, n.Shutdown(context.Background())) })
 		}
 		leavers.Wait()
-		require.LessOrEqual(t, c.WaitAgreeAmong(c.Nodes[0]), clustertest.LeftKnown)
+		require.LessOrEqual(t, c.WaitAgreeAmong(c.Nodes[0]), clustertest.LeaveDetectionTime)
 	})
 }
 
@@ -162,13 +162,13 @@ func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
 		}()
 		time.Sleep(10 * time.Millisecond)
 		go func() { left <- c.Nodes[0].Shutdown(context.Background()) }()
-		c.WaitFor("node 0 is in no table", clustertest.LeftKnown, func() bool {
+		c.WaitFor("node 0 is in no table", clustertest.LeaveDetectionTime, func() bool {
 			return !lists(c.Nodes[1], c.Nodes[0]) && !lists(c.Nodes[2], c.Nodes[0])
 		})
 		c.Network.Cut(c.Host(0), c.Host(1))
 		c.Network.Cut(c.Host(0), c.Host(2))
 		go func() { left <- c.Nodes[1].Shutdown(context.Background()) }()
-		c.WaitFor("node 1 is in no table", clustertest.LeftKnown, func() bool { return !lists(c.Nodes[2], c.Nodes[1]) })
+		c.WaitFor("node 1 is in no table", clustertest.LeaveDetectionTime, func() bool { return !lists(c.Nodes[2], c.Nodes[1]) })
 		require.Len(t, c.Start(3).Members(), 1, "it finds nobody, as long as it knows of node 0 alone")
 		require.Empty(t, left, "node 0 is still at it")
 		require.NoError(t, <-asked)
@@ -186,7 +186,7 @@ func TestShutdownWithEndedContext(t *testing.T) {
 		require.ErrorIs(t, c.Nodes[1].Shutdown(ctx), context.Canceled)
 		require.Less(t, time.Since(began), time.Millisecond)
 		require.ErrorIs(t, c.Nodes[1].WaitReady(context.Background()), peercache.ErrClosed)
-		waitTables(c, clustertest.DeathKnown, c.Nodes[0], c.Nodes[2])
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[0], c.Nodes[2])
 	})
 }
 
@@ -196,8 +196,8 @@ func TestShutdownWhileCutOff(t *testing.T) {
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
 		began := time.Now()
 		require.NoError(t, c.Nodes[0].Shutdown(context.Background()), "nobody hears it, which is no error")
-		require.LessOrEqual(t, time.Since(began), clustertest.DeathKnown+time.Second)
-		waitTables(c, clustertest.DeathKnown, c.Nodes[1], c.Nodes[2])
+		require.LessOrEqual(t, time.Since(began), clustertest.FailureDetectionTime+time.Second)
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1], c.Nodes[2])
 
 		c.Network.HealAll()
 		time.Sleep(time.Minute)
@@ -235,7 +235,7 @@ func TestShutdownAndCloseTogether(t *testing.T) {
 		calls.Wait()
 		require.NoError(t, n.Shutdown(context.Background()))
 		require.NoError(t, n.Close())
-		waitTables(c, clustertest.DeathKnown, c.Nodes[0], c.Nodes[2])
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[0], c.Nodes[2])
 	})
 }
 

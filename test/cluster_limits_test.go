@@ -29,11 +29,11 @@ func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
 		}
 		requireBound := func(n *peercache.Node) {
 			t.Helper()
-			bound, held := clustertest.Inside(n).BoundOf("things")
+			bound, held := clustertest.InternalsOf(n).CacheUsage("things")
 			require.EqualValues(t, most, bound)
 			require.LessOrEqual(t, held, int64(most))
 			require.Greater(t, held, int64(most/2))
-			bound, held = clustertest.Inside(n).BoundOf("other")
+			bound, held = clustertest.InternalsOf(n).CacheUsage("other")
 			require.Zero(t, bound, "others have none")
 			require.Greater(t, held, int64(most))
 		}
@@ -43,7 +43,7 @@ func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
 		c.WaitAgree()
 		requireReady(t, c.Nodes[2])
 		time.Sleep(2 * time.Second)
-		bound, held := clustertest.Inside(c.Nodes[2]).BoundOf("things")
+		bound, held := clustertest.InternalsOf(c.Nodes[2]).CacheUsage("things")
 		require.EqualValues(t, most, bound)
 		require.LessOrEqual(t, held, int64(most))
 	})
@@ -54,7 +54,7 @@ func TestWhichMaxBytesCounts(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		bound := func(i int) int64 { most, _ := clustertest.Inside(c.Nodes[i]).BoundOf("c"); return most }
+		bound := func(i int) int64 { most, _ := clustertest.InternalsOf(c.Nodes[i]).CacheUsage("c"); return most }
 		open := func(n *peercache.Node, most int64) {
 			_, err := peercache.New(n, "c", peercache.Options[string]{MaxBytes: most})
 			require.NoError(t, err)

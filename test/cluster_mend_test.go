@@ -40,7 +40,7 @@ func TestMissedWritesAreMended(t *testing.T) {
 					key += "k"
 				}
 				require.NoError(t, caches[0].Set(t.Context(), key, "old"))
-				old := clustertest.Inside(c.Nodes[0]).Holds("plain", key)
+				old := clustertest.InternalsOf(c.Nodes[0]).Describe("plain", key)
 
 				c.Network.Cut(c.Host(0), c.Host(2))
 				c.Network.Cut(c.Host(1), c.Host(2))
@@ -59,8 +59,8 @@ func TestMissedWritesAreMended(t *testing.T) {
 				c.Network.HealAll()
 
 				c.WaitFor("the third owner to have it", mended, func() bool {
-					now := clustertest.Inside(c.Nodes[2]).Holds("plain", key)
-					return now != old && clustertest.Inside(c.Nodes[0]).Holds("plain", key) == now && clustertest.Inside(c.Nodes[1]).Holds("plain", key) == now
+					now := clustertest.InternalsOf(c.Nodes[2]).Describe("plain", key)
+					return now != old && clustertest.InternalsOf(c.Nodes[0]).Describe("plain", key) == now && clustertest.InternalsOf(c.Nodes[1]).Describe("plain", key) == now
 				})
 				c.WaitFor("nothing to be pending", mended, func() bool {
 					return c.Nodes[0].Stats().ReplicasBehind+c.Nodes[1].Stats().ReplicasBehind+c.Nodes[2].Stats().ReplicasBehind == 0
@@ -99,7 +99,7 @@ func TestCopiesArriveBesideWritesThatExpire(t *testing.T) {
 		time.Sleep(time.Minute)
 		for _, key := range keys {
 			for _, owner := range clustertest.OwnersOf(c, key) {
-				require.NotEmpty(t, clustertest.Inside(c.Nodes[owner]).Holds("things", key), "%s at %d", key, owner)
+				require.NotEmpty(t, clustertest.InternalsOf(c.Nodes[owner]).Describe("things", key), "%s at %d", key, owner)
 			}
 		}
 	})

@@ -28,7 +28,7 @@ func TestFrozenNodeIsTakenOutAndComesBack(t *testing.T) {
 
 				c.Pause(1)
 				began := time.Now()
-				waitTables(c, clustertest.DeathKnown, others...)
+				waitTables(c, clustertest.FailureDetectionTime, others...)
 				time.Sleep(10*time.Second - time.Since(began))
 				require.Zero(t, frozen.Stats().Pauses, "a pause is noticed by its end")
 
@@ -97,22 +97,22 @@ func TestFreezeThatOnlyTheNodeItselfNotices(t *testing.T) {
 		c, diaries := keepDiaries(t, 3)
 		asker, frozen, third := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 		ctx := context.Background()
-		require.NoError(t, clustertest.Inside(asker).AskView(ctx, frozen.Self()))
-		require.NoError(t, clustertest.Inside(third).AskView(ctx, frozen.Self()))
-		require.NoError(t, clustertest.Inside(frozen).AskView(ctx, third.Self()))
+		require.NoError(t, clustertest.InternalsOf(asker).RequestView(ctx, frozen.Self()))
+		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, frozen.Self()))
+		require.NoError(t, clustertest.InternalsOf(frozen).RequestView(ctx, third.Self()))
 
 		c.Pause(1)
 		answered := make(chan error, 1)
-		go func() { answered <- clustertest.Inside(asker).AskView(ctx, frozen.Self()) }()
+		go func() { answered <- clustertest.InternalsOf(asker).RequestView(ctx, frozen.Self()) }()
 		time.Sleep(1225 * time.Millisecond) // no timer of the node's ends just then
 		c.Resume(1)
 		require.Error(t, <-answered, "a question from before the pause is not answered")
 		require.EqualValues(t, 1, frozen.Stats().Pauses)
 
 		synctest.Wait() // the old connections are closed
-		require.NoError(t, clustertest.Inside(asker).AskView(ctx, frozen.Self()), "over a new one it is")
-		require.NoError(t, clustertest.Inside(third).AskView(ctx, frozen.Self()))
-		require.NoError(t, clustertest.Inside(frozen).AskView(ctx, third.Self()))
+		require.NoError(t, clustertest.InternalsOf(asker).RequestView(ctx, frozen.Self()), "over a new one it is")
+		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, frozen.Self()))
+		require.NoError(t, clustertest.InternalsOf(frozen).RequestView(ctx, third.Self()))
 
 		time.Sleep(10 * time.Second)
 		for i := range diaries {
@@ -149,7 +149,7 @@ func TestNodeFrozenAgainAndAgain(t *testing.T) {
 			c.Resume(i % 3)
 			time.Sleep(300 * time.Millisecond)
 		}
-		waitTables(c, clustertest.DeathKnown, c.Running()...)
+		waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
 	})
 }
 
@@ -176,7 +176,7 @@ func TestGoneWhileTwoOwnersOfThreeAreFrozen(t *testing.T) {
 				}
 				c.Pause(0)
 				c.Pause(1)
-				waitTables(c, clustertest.DeathKnown, c.Nodes[2:]...)
+				waitTables(c, clustertest.FailureDetectionTime, c.Nodes[2:]...)
 				time.Sleep(time.Second)
 				require.NoError(t, remove(ctx, all[2], keys))
 				c.Resume(0)
@@ -222,11 +222,11 @@ func replacedWhileFrozen(t *testing.T, frozen int) {
 		for i := range frozen {
 			c.Pause(i)
 		}
-		waitTables(c, clustertest.DeathKnown, c.Nodes[frozen:]...)
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[frozen:]...)
 		for i := frozen; i < len(c.Nodes); i++ {
 			c.Shutdown(i)
 			c.Start(i)
-			waitTables(c, clustertest.DeathKnown, c.Nodes[frozen:]...)
+			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[frozen:]...)
 		}
 		fresh := clustertest.NewCache(t, c.Nodes[frozen], peercache.Options[string]{})
 		for _, key := range keys {
@@ -261,7 +261,7 @@ func TestReadsAfterAPauseAreNotOlder(t *testing.T) {
 		}
 		for range 5 {
 			c.Pause(0)
-			waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
+			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
 			time.Sleep(time.Second)
 			c.Resume(0)
 			for i := range 100 {
@@ -297,7 +297,7 @@ func TestClearRightAfterAPause(t *testing.T) {
 		cleared, failed := 0, 0
 		for _, patience := range []time.Duration{0, 3 * time.Millisecond, 30 * time.Millisecond, 300 * time.Millisecond, 3 * time.Second} {
 			c.Pause(0)
-			waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
+			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
 			for _, key := range keys {
 				require.NoError(t, all[1].Set(ctx, key, "meanwhile"))
 			}

@@ -204,7 +204,7 @@ func TestLostMemberIsReachedByNobody(t *testing.T) {
 		c.Vanish(2)
 		time.Sleep(4 * time.Second)
 		began := time.Now()
-		require.False(t, clustertest.Inside(c.Nodes[0]).Reached(t.Context(), lost))
+		require.False(t, clustertest.InternalsOf(c.Nodes[0]).Reachable(t.Context(), lost))
 		require.Zero(t, time.Since(began))
 	})
 }
@@ -295,7 +295,7 @@ func TestLoadIsNotLentTwice(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(100 * time.Millisecond)
-		src := &clustertest.Source{Takes: 2 * time.Second}
+		src := &clustertest.Source{Delay: 2 * time.Second}
 		var loaders []*peercache.Cache[string]
 		for _, n := range c.Nodes[1:] {
 			loaders = append(loaders, clustertest.NewCache(t, n, peercache.Options[string]{Load: src.Load}))
@@ -324,7 +324,7 @@ func TestLentLoadIsBroughtAgain(t *testing.T) {
 		key := clustertest.KeyOf(c, 0, 1)
 		time.Sleep(time.Second)
 		c.Network.RateAll(4 << 20)
-		to := clustertest.Inside(c.Nodes[2]).Peers.Find(clustertest.Inside(c.Nodes[0]).Local.Incarnation)
+		to := clustertest.InternalsOf(c.Nodes[2]).Peers.Find(clustertest.InternalsOf(c.Nodes[0]).Local.Incarnation)
 		time.AfterFunc(300*time.Millisecond, func() { to.Calls.Live.Load().Abort(errors.New("reset")) })
 		time.AfterFunc(600*time.Millisecond, func() { to.Bulk.Live.Load().Abort(errors.New("reset")) })
 		began := time.Now()

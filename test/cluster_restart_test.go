@@ -64,8 +64,8 @@ func TestRestartOfTheOnlyOtherNode(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		for range 5 {
 			c.Restart(1)
-			require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
-			time.Sleep(clustertest.DeathKnown)
+			require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
+			time.Sleep(clustertest.FailureDetectionTime)
 		}
 	})
 }
@@ -89,7 +89,7 @@ func TestRestartUnderAnotherAddress(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Name = "same" })
 		c.Kill(2)
 		c.Start(3)
-		waitTables(c, clustertest.DeathKnown, c.Running()...)
+		waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
 	})
 }
 
@@ -101,7 +101,7 @@ func TestRestartWithClockSetBack(t *testing.T) {
 		c.Kill(1)
 		c.Network.Host(c.Host(1)).SetSkew(-300 * time.Millisecond)
 		c.Start(1)
-		waitTables(c, clustertest.DeathKnown, c.Running()...)
+		waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
 	})
 }
 
@@ -110,9 +110,9 @@ func TestRollingRestart(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		for i := range c.Nodes {
 			c.Shutdown(i)
-			require.LessOrEqual(t, c.WaitAgree(), clustertest.LeftKnown)
+			require.LessOrEqual(t, c.WaitAgree(), clustertest.LeaveDetectionTime)
 			c.Start(i)
-			require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
+			require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
 		}
 	})
 }
@@ -131,7 +131,7 @@ func TestRollingRestartThatDoesNotWait(t *testing.T) {
 					end(c, i)
 					c.Start(i)
 				}
-				watchAddrs(t, c, clustertest.JoinKnown)
+				watchAddrs(t, c, clustertest.JoinDetectionTime)
 				require.Zero(t, c.WaitAgree())
 			})
 		})

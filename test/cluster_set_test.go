@@ -36,7 +36,7 @@ func TestNothingExpiresBecauseAClockIsSet(t *testing.T) {
 						}
 						require.NoError(t, all[0].Set(t.Context(), key, "value", peercache.WithTTL(ttl)))
 						c.Kill(0)
-						waitTables(c, clustertest.DeathKnown, c.Running()...)
+						waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
 						value, held, err := all[1].Lookup(t.Context(), key)
 						require.NoError(t, err)
 						require.True(t, held)

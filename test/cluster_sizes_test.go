@@ -220,8 +220,8 @@ func serveAs(t *testing.T, c *peercachetest.Cluster, incarnation uint64, most in
 		Meta: func() []byte {
 			return said(tagged(1, []byte(addr)...), tagged(7, byte(peercache.MemberActive)), tagged(2, []byte("odd")...))
 		},
-		AddrOf: func([]byte) (string, bool) { return addr, true },
-		Link:   liar{t, c.Network.Host("10.66.0.1").DialContext, local},
+		ParseAddr: func([]byte) (string, bool) { return addr, true },
+		Link:      liar{t, c.Network.Host("10.66.0.1").DialContext, local},
 	})
 	require.NoError(t, err)
 	defer g.Close()

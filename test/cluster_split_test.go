@@ -26,7 +26,7 @@ func TestSplitHeals(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5)
 				few, many := c.Nodes[:2], c.Nodes[2:]
 				c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4))
-				end := time.Now().Add(clustertest.DeathKnown)
+				end := time.Now().Add(clustertest.FailureDetectionTime)
 				waitTables(c, time.Until(end), few...)
 				waitTables(c, time.Until(end), many...)
 
@@ -36,7 +36,7 @@ func TestSplitHeals(t *testing.T) {
 
 				resetLinks(c, []int{0, 1}, []int{2, 3, 4})
 				c.Network.HealAll()
-				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
 			})
 		})
 	}
@@ -57,13 +57,13 @@ func TestSplitIntoSingleNodesHeals(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1), c.Hosts(2))
-		end := time.Now().Add(clustertest.DeathKnown)
+		end := time.Now().Add(clustertest.FailureDetectionTime)
 		for _, n := range c.Nodes {
 			waitTables(c, time.Until(end), n)
 		}
 		time.Sleep(10 * time.Minute)
 		c.Network.HealAll()
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
 	})
 }
 
@@ -84,7 +84,7 @@ func TestMembersComeAndGoDuringASplit(t *testing.T) {
 		c.WaitAgreeAmong(c.Nodes[3], c.Nodes[4])
 		time.Sleep(time.Minute)
 		c.Network.HealAll()
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
 	})
 }
 
@@ -124,7 +124,7 @@ func TestOnlyLinkCutInOneDirectionParts(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c, diaries := keepDiaries(t, 2)
 				c.Network.CutOneWay(c.Host(from), c.Host(1-from))
-				end := time.Now().Add(clustertest.DeathKnown)
+				end := time.Now().Add(clustertest.FailureDetectionTime)
 				waitTables(c, time.Until(end), c.Nodes[0])
 				waitTables(c, time.Until(end), c.Nodes[1])
 				time.Sleep(2 * time.Minute)
@@ -132,7 +132,7 @@ func TestOnlyLinkCutInOneDirectionParts(t *testing.T) {
 					require.Equal(t, []string{fmt.Sprintf("node-%d left, active", 1-i), "table changed"}, diaries[i].read())
 				}
 				c.Network.HealAll()
-				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
 			})
 		})
 	}
@@ -153,7 +153,7 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 						c.Network.CutOneWay(c.Host(i), c.Host(0))
 					}
 				}
-				end := time.Now().Add(clustertest.DeathKnown)
+				end := time.Now().Add(clustertest.FailureDetectionTime)
 				waitTables(c, time.Until(end), c.Nodes[0])
 				waitTables(c, time.Until(end), c.Nodes[1:]...)
 				time.Sleep(2 * time.Minute)
@@ -162,7 +162,7 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 				}
 				require.Zero(t, c.WaitAgreeAmong(c.Nodes[0]))
 				c.Network.HealAll()
-				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinKnown)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
 			})
 		})
 	}
@@ -186,7 +186,7 @@ func TestReadsWhenSidesMeetAreNotOlder(t *testing.T) {
 			for i := 1; i < 5; i++ {
 				c.Network.Cut(c.Host(0), c.Host(i))
 			}
-			waitTables(c, clustertest.DeathKnown, c.Nodes[1:]...)
+			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
 			for _, key := range keys {
 				require.NoError(t, all[1].Set(ctx, key, "after"))
 			}
@@ -275,7 +275,7 @@ func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
 				for _, i := range []int{2, 3, 4} {
 					cutOff(c, func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) }, i, 0, 1)
 				}
-				waitTables(c, 2*clustertest.DeathKnown, c.Nodes[2:]...)
+				waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[2:]...)
 				if clears {
 					require.NoError(t, all[4].Clear(t.Context()))
 				} else {
@@ -310,7 +310,7 @@ func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		cutOff(c, (*peercachetest.Network).Cut, 1, 0, 2, 3)
-		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[0], c.Nodes[2], c.Nodes[3])
+		waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[0], c.Nodes[2], c.Nodes[3])
 		keys := clustertest.KeysOf(c, 40, 0, 2)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "old"))
@@ -326,7 +326,7 @@ func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
 		}
 		c.Vanish(0)
 		c.Vanish(1)
-		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[2:]...)
+		waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[2:]...)
 		for _, key := range keys {
 			v, ok, err := all[2].Lookup(t.Context(), key)
 			require.NoError(t, err)
@@ -347,8 +347,8 @@ func TestWhatCameByAnotherTableIsNotServedForLong(t *testing.T) {
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "old"))
 			for _, i := range []int{2, 3} {
-				clustertest.Inside(c.Nodes[0]).BringAsToHolder(t.Context(), c.Nodes[i].Self(), "things", key)
-				require.Contains(t, clustertest.Inside(c.Nodes[i]).Holds("things", key), "old")
+				clustertest.InternalsOf(c.Nodes[0]).ReplicateTo(t.Context(), c.Nodes[i].Self(), "things", key)
+				require.Contains(t, clustertest.InternalsOf(c.Nodes[i]).Describe("things", key), "old")
 			}
 		}
 		time.Sleep(2 * time.Second)
@@ -357,7 +357,7 @@ func TestWhatCameByAnotherTableIsNotServedForLong(t *testing.T) {
 		}
 		c.Vanish(0)
 		c.Vanish(1)
-		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[2:]...)
+		waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[2:]...)
 		for _, key := range keys {
 			for _, i := range []int{2, 3} {
 				v, ok, err := all[i].Lookup(t.Context(), key)
@@ -384,7 +384,7 @@ func TestWritesOfBothSidesOfALongSplit(t *testing.T) {
 		}
 		write(all[0], "before")
 		cutOff(c, (*peercachetest.Network).Cut, 3, 0, 1, 2)
-		waitTables(c, 2*clustertest.DeathKnown, c.Nodes[:3]...)
+		waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[:3]...)
 		for _, cache := range []*peercache.Cache[string]{all[3], all[0]} {
 			write(cache, "on one side")
 			for i := range 8000 {

@@ -108,11 +108,11 @@ func TestThirtyNodesAgreeAndStop(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 30)
 		c.Kill(7)
-		waitTables(c, clustertest.DeathKnown, c.Running()...)
+		waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
 		c.Shutdown(8)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.LeftKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.LeaveDetectionTime)
 		c.Start(7)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
 	})
 }
 
@@ -121,7 +121,7 @@ func TestThirtyNodesStartAtOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		c.StartTogether(clustertest.UpTo(30)...)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
 	})
 }
 
@@ -137,7 +137,7 @@ func TestDeadPeerIsOutOfEveryTableWithinThreeSeconds(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, n)
 					end(c, n/2)
-					waitTables(c, clustertest.DeathKnown, c.Running()...)
+					waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
 				})
 			})
 		}
@@ -151,6 +151,6 @@ func TestHalfOfTheClusterDiesAtOnce(t *testing.T) {
 		for i := range 5 {
 			c.Vanish(i)
 		}
-		waitTables(c, clustertest.DeathKnown+2*time.Second, c.Running()...)
+		waitTables(c, clustertest.FailureDetectionTime+2*time.Second, c.Running()...)
 	})
 }

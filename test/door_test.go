@@ -111,12 +111,12 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 			from        string // where the peer comes from
 		}{
 			{"nobody", 0, 0, false, "10.0.1.1"},
-			{"one address", 1, peer.MaxStrangers + 100, false, "10.0.1.1"},
+			{"one address", 1, peer.MaxUnauthenticated + 100, false, "10.0.1.1"},
 			{"one address, over and over", 1, 2 * peer.MaxPerAddress, true, "10.0.1.1"},
-			{"the peer's own address", 1, peer.MaxStrangers + 100, false, "10.66.0.1"},
-			{"many addresses", peer.MaxStrangers + 100, 1, false, "10.0.1.1"},
+			{"the peer's own address", 1, peer.MaxUnauthenticated + 100, false, "10.66.0.1"},
+			{"many addresses", peer.MaxUnauthenticated + 100, 1, false, "10.0.1.1"},
 			{"many addresses, many of each", 40, 40, false, "10.0.1.1"},
-			{"many addresses, over and over", peer.MaxStrangers + 20, 1, true, "10.0.1.1"},
+			{"many addresses, over and over", peer.MaxUnauthenticated + 20, 1, true, "10.0.1.1"},
 		} {
 			if crowd.again && k.is == "who say half of it" {
 				continue
@@ -128,13 +128,13 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 					time.Sleep(time.Second)
 					views := c.Nodes[1].Stats().Views
 					stop := flood(c.Network, k, c.Addr(0), crowd.hosts, crowd.each, crowd.again)
-					strangers, _ := clustertest.Inside(c.Nodes[0]).Inbound()
-					require.LessOrEqual(t, strangers, peer.MaxStrangers)
+					strangers, _ := clustertest.InternalsOf(c.Nodes[0]).Inbound()
+					require.LessOrEqual(t, strangers, peer.MaxUnauthenticated)
 					if crowd.hosts == 1 {
 						require.LessOrEqual(t, strangers, peer.MaxPerAddress)
 					}
 					if crowd.hosts > 0 && !crowd.again {
-						require.Equal(t, min(crowd.hosts*peer.MaxPerAddress, peer.MaxStrangers), strangers, "as many as there are places")
+						require.Equal(t, min(crowd.hosts*peer.MaxPerAddress, peer.MaxUnauthenticated), strangers, "as many as there are places")
 					}
 
 					began := time.Now()
@@ -144,8 +144,8 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 					require.Less(t, time.Since(began), time.Second, "of virtual time, as without strangers")
 					clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
 
-					time.Sleep(2 * peer.StrangerTime)
-					if strangers, _ = clustertest.Inside(c.Nodes[0]).Inbound(); !crowd.again {
+					time.Sleep(2 * peer.AuthTimeout)
+					if strangers, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound(); !crowd.again {
 						require.Zero(t, strangers, "their time is up")
 					}
 					stop()
@@ -165,16 +165,16 @@ func TestPlacesOfMembers(t *testing.T) {
 		require.NoError(t, err)
 		defer conn.Close()
 		began := time.Now()
-		stop := flood(c.Network, knocks[0], c.Addr(0), 3*peer.MaxStrangers, 1, false)
-		strangers, _ := clustertest.Inside(c.Nodes[0]).Inbound()
-		require.Equal(t, peer.MaxStrangers+1, strangers)
+		stop := flood(c.Network, knocks[0], c.Addr(0), 3*peer.MaxUnauthenticated, 1, false)
+		strangers, _ := clustertest.InternalsOf(c.Nodes[0]).Inbound()
+		require.Equal(t, peer.MaxUnauthenticated+1, strangers)
 		conn.SetReadDeadline(time.Now().Add(time.Second))
 		_, err = conn.Read(make([]byte, 1))
 		require.True(t, isTimeout(err), "%v: it is still there", err)
 		stop()
 		conn.SetReadDeadline(time.Time{})
 		io.Copy(io.Discard, conn)
-		require.LessOrEqual(t, time.Since(began), peer.StrangerTime, "but not for ever")
+		require.LessOrEqual(t, time.Since(began), peer.AuthTimeout, "but not for ever")
 
 		// Too many of its own it does not have either.
 		dial := c.Network.Host(c.Host(1)).DialContext
@@ -184,7 +184,7 @@ func TestPlacesOfMembers(t *testing.T) {
 			defer conn.Close()
 		}
 		synctest.Wait()
-		strangers, _ = clustertest.Inside(c.Nodes[0]).Inbound()
+		strangers, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound()
 		require.Equal(t, peer.MaxPerAddress, strangers)
 	})
 }
@@ -214,9 +214,9 @@ func TestStrangersHaveATime(t *testing.T) {
 						}
 						io.Copy(io.Discard, conn)
 						dripping.Wait()
-						require.LessOrEqual(t, time.Since(began), peer.StrangerTime+100*time.Millisecond)
+						require.LessOrEqual(t, time.Since(began), peer.AuthTimeout+100*time.Millisecond)
 						synctest.Wait()
-						strangers, all := clustertest.Inside(n).Inbound()
+						strangers, all := clustertest.InternalsOf(n).Inbound()
 						require.Zero(t, strangers+all)
 					})
 				})
@@ -236,7 +236,7 @@ func TestRoomForMembers(t *testing.T) {
 				l := startLoad(c.Nodes)
 				time.Sleep(time.Second)
 				views := c.Nodes[1].Stats().Views
-				clustertest.Inside(c.Nodes[0]).SetMaxInbound(most)
+				clustertest.InternalsOf(c.Nodes[0]).SetMaxInbound(most)
 				var broken atomic.Int64
 				var all sync.WaitGroup
 				for i := range 3 * most {
@@ -254,7 +254,7 @@ func TestRoomForMembers(t *testing.T) {
 				}
 				synctest.Wait()
 				require.GreaterOrEqual(t, broken.Load(), int64(2*most))
-				_, inbound := clustertest.Inside(c.Nodes[0]).Inbound()
+				_, inbound := clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, inbound, most)
 				late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, "10.0.1.1:7600", peercache.Config{Join: []string{c.Addr(0)}}))
 				require.Len(t, late.Members(), 4)
@@ -298,6 +298,6 @@ func TestWhatCountsAsAnAddress(t *testing.T) {
 		"[2001:db8:1:2:3:4:5:6]:1": "2001:db8:1:2::/64", "[2001:db8:1:2::9]:1": "2001:db8:1:2::/64", "[fe80::1%eth0]:1": "fe80::/64",
 		"a-host:80": "a-host", "@": "@", "": "",
 	} {
-		require.Equal(t, address, peer.AddressOf(remote), remote)
+		require.Equal(t, address, peer.AdmissionKey(remote), remote)
 	}
 }

@@ -39,12 +39,12 @@ const stillRuns = `1 call of the loader of cache "users" has not returned`
 
 func TestCloseWaitsNotForALoaderThatGoesOn(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		release := make(chan struct{})
 		n, got := stubborn(t, peercache.Config{Logger: book.Logger()}, release)
 		require.NoError(t, n.Close())
 		require.ErrorIs(t, <-got, peercache.ErrClosed)
-		require.Len(t, book.Told("level=WARN", "closed while functions of the program run", "has not returned"), 1)
+		require.Len(t, book.Matching("level=WARN", "closed while functions of the program run", "has not returned"), 1)
 		require.NoError(t, n.Close())
 		close(release)
 	})

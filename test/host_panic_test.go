@@ -28,7 +28,7 @@ func TestLoaderThatDoesNotReturnIsToldAlike(t *testing.T) {
 	for name, end := range waysOut {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				books := make([]clustertest.Logbook, 3)
+				books := make([]clustertest.LogRecorder, 3)
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].Logger() })
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { end(); return "", nil }})
 				key := clustertest.KeyOf(c, 0, 1)
@@ -40,7 +40,7 @@ func TestLoaderThatDoesNotReturnIsToldAlike(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, local, &p)
 				require.Contains(t, string(p.Stack), "host_panic_test.go")
-				require.Len(t, books[0].Told("panic in a loader", "host_panic_test.go"), 2, "once for each load")
+				require.Len(t, books[0].Matching("panic in a loader", "host_panic_test.go"), 2, "once for each load")
 			})
 		})
 	}
@@ -50,7 +50,7 @@ func TestEventsGoOnAfterOneThatDoesNotReturn(t *testing.T) {
 	for name, end := range waysOut {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var book clustertest.Logbook
+				var book clustertest.LogRecorder
 				var calls atomic.Int64
 				clustertest.StartNode(t, peercache.Config{Logger: book.Logger(), Events: &peercache.Events{
 					MemberJoined:  func(peercache.Member) { calls.Add(1); end() },
@@ -59,7 +59,7 @@ func TestEventsGoOnAfterOneThatDoesNotReturn(t *testing.T) {
 				}})
 				time.Sleep(time.Second)
 				require.Greater(t, calls.Load(), int64(1))
-				require.Len(t, book.Told("panic in a callback", "host_panic_test.go"), 1)
+				require.Len(t, book.Matching("panic in a callback", "host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -69,7 +69,7 @@ func TestDialContextAndDiscoverThatDoNotReturn(t *testing.T) {
 	for name, end := range waysOut {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var book clustertest.Logbook
+				var book clustertest.LogRecorder
 				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: book.Logger()})
 				dial := cfg.DialContext
 				cfg.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
@@ -85,8 +85,8 @@ func TestDialContextAndDiscoverThatDoNotReturn(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, stats.Seeds[0].Err, &p)
 				require.ErrorAs(t, stats.DiscoverErr, &p)
-				require.Len(t, book.Told("panic in a callback", "host_panic_test.go"), 1, "DialContext")
-				require.Len(t, book.Told("Discover failed", "host_panic_test.go"), 1)
+				require.Len(t, book.Matching("panic in a callback", "host_panic_test.go"), 1, "DialContext")
+				require.Len(t, book.Matching("Discover failed", "host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -118,12 +118,12 @@ func TestLoggerAndListenerThatDoNotReturn(t *testing.T) {
 				}
 			})
 			synctest.Test(t, func(t *testing.T) {
-				var book clustertest.Logbook
+				var book clustertest.LogRecorder
 				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Logger: book.Logger()})
 				cfg.Listener = fallingListener{cfg.Listener, end}
 				clustertest.StartNode(t, cfg)
 				synctest.Wait()
-				require.Len(t, book.Told("accepts no connections any more", "host_panic_test.go"), 1)
+				require.Len(t, book.Matching("accepts no connections any more", "host_panic_test.go"), 1)
 			})
 		})
 	}

@@ -54,10 +54,10 @@ func lie(t testing.TB, nw *peercachetest.Network, addr string, incarnation uint6
 	local := strangersLocal("")
 	local.Self.Incarnation = incarnation
 	g, err := gossip.Start(gossip.Config{
-		Name:   fmt.Sprintf("%016x", incarnation),
-		Meta:   func() []byte { return meta },
-		AddrOf: func([]byte) (string, bool) { return "10.66.0.1:7600", true },
-		Link:   liar{t, nw.Host("10.66.0.1").DialContext, local},
+		Name:      fmt.Sprintf("%016x", incarnation),
+		Meta:      func() []byte { return meta },
+		ParseAddr: func([]byte) (string, bool) { return "10.66.0.1:7600", true },
+		Link:      liar{t, nw.Host("10.66.0.1").DialContext, local},
 	})
 	require.NoError(t, err)
 	defer g.Close()

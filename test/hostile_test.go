@@ -127,7 +127,7 @@ var attacks = []attack{
 	{"calls: silence", true, mux.PurposeCalls, sends()},
 	{"calls: a frame of 4 GB", true, mux.PurposeCalls, sends(claim(0xffffffff))},
 	{"calls: a frame too large", true, mux.PurposeCalls, func(conn net.Conn) {
-		conn.Write(claim(mux.MaxWhole * 2))
+		conn.Write(claim(mux.MaxFrameBody * 2))
 		repeats(make([]byte, 1<<10), 0)(conn)
 	}},
 	{"calls: a frame too small", true, mux.PurposeCalls, sends(claim(3))},
@@ -225,8 +225,8 @@ func startLoad(nodes []*peercache.Node) *load {
 			}
 			l.done.Go(func() {
 				for {
-					ctx, cancel := context.WithTimeout(context.Background(), clustertest.Patience)
-					if err := clustertest.Inside(from).AskView(ctx, to.Self()); err != nil {
+					ctx, cancel := context.WithTimeout(context.Background(), clustertest.Timeout)
+					if err := clustertest.InternalsOf(from).RequestView(ctx, to.Self()); err != nil {
 						err = fmt.Errorf("%v asks %v: %w", from, to, err)
 						l.err.CompareAndSwap(nil, &err)
 					}
@@ -265,7 +265,7 @@ func TestAttacksOnThePort(t *testing.T) {
 	for _, a := range attacks {
 		t.Run(a.is, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var book clustertest.Logbook
+				var book clustertest.LogRecorder
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 					if i == 0 {
 						cfg.Logger = book.Logger()
@@ -282,9 +282,9 @@ func TestAttacksOnThePort(t *testing.T) {
 					attackers.Go(func() { a.run(t, dial, c.Addr(0), deadline) })
 				}
 				time.Sleep(time.Second)
-				strangers, all := clustertest.Inside(c.Nodes[0]).Inbound()
-				require.LessOrEqual(t, strangers, peer.MaxStrangers)
-				require.LessOrEqual(t, all, times+peer.MaxStrangers)
+				strangers, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
+				require.LessOrEqual(t, strangers, peer.MaxUnauthenticated)
+				require.LessOrEqual(t, all, times+peer.MaxUnauthenticated)
 				attackers.Wait()
 				l.end(t)
 				require.Zero(t, c.WaitAgree())
@@ -292,10 +292,10 @@ func TestAttacksOnThePort(t *testing.T) {
 
 				time.Sleep(10 * time.Second)
 				require.Zero(t, c.WaitAgree())
-				strangers, all = clustertest.Inside(c.Nodes[0]).Inbound()
+				strangers, all = clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.Zero(t, strangers)
 				require.LessOrEqual(t, all, 2*2*peer.MaxPerPeer, "only those of the members are left")
-				require.Less(t, len(book.Told("")), 2*peer.MaxStrangers, "the log is not flooded")
+				require.Less(t, len(book.Matching("")), 2*peer.MaxUnauthenticated, "the log is not flooded")
 			})
 		})
 	}
@@ -308,10 +308,10 @@ func TestAttacksOnLoopback(t *testing.T) {
 	first := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	second := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{first.Addr()}})
 	clustertest.WaitAgreed(t, first, second)
-	require.NoError(t, clustertest.Inside(first).AskView(t.Context(), second.Self()))
-	require.NoError(t, clustertest.Inside(second).AskView(t.Context(), first.Self()))
+	require.NoError(t, clustertest.InternalsOf(first).RequestView(t.Context(), second.Self()))
+	require.NoError(t, clustertest.InternalsOf(second).RequestView(t.Context(), first.Self()))
 	memory := heap()
-	back := clustertest.GoroutinesBack(t)
+	back := clustertest.GoroutineLeakCheck(t)
 
 	l := startLoad([]*peercache.Node{first, second})
 	dial := new(net.Dialer).DialContext
@@ -326,12 +326,12 @@ func TestAttacksOnLoopback(t *testing.T) {
 	l.end(t)
 	clustertest.WaitAgreed(t, first, second)
 	back()
-	strangers, _ := clustertest.Inside(first).Inbound()
+	strangers, _ := clustertest.InternalsOf(first).Inbound()
 	require.Zero(t, strangers)
 	held := heap() - memory
 	t.Logf("%d KiB are held after it", held>>10)
 	require.Less(t, held, int64(8<<20))
-	require.NoError(t, clustertest.Inside(first).AskView(t.Context(), second.Self()))
+	require.NoError(t, clustertest.InternalsOf(first).RequestView(t.Context(), second.Self()))
 }
 
 // heap returns how much memory is in use.
@@ -355,7 +355,7 @@ func TestClaimsTakeNoMemory(t *testing.T) {
 		purpose := []mux.Purpose{mux.PurposeCalls, mux.PurposeBulk, mux.PurposeStream}[i%3]
 		local := strangersLocal("")
 		local.Self.Incarnation = incarnations.Add(1)
-		_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Patience), local, purpose, 0)
+		_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Timeout), local, purpose, 0)
 		require.NoError(t, err)
 		var claims []byte
 		if purpose == mux.PurposeStream {
@@ -369,18 +369,18 @@ func TestClaimsTakeNoMemory(t *testing.T) {
 			claims = append(claims, frame(wire.Header{Kind: wire.KindChunk, Call: call + 1}, "1")...)
 		}
 		if purpose == mux.PurposeBulk {
-			claims = wire.AppendHead(claims, &wire.Header{Kind: wire.KindChunk, Call: 1}, mux.MaxWhole)
+			claims = wire.AppendHeader(claims, &wire.Header{Kind: wire.KindChunk, Call: 1}, mux.MaxFrameBody)
 		} else if purpose == mux.PurposeCalls {
-			claims = append(claims, claim(mux.MaxWhole)...)
+			claims = append(claims, claim(mux.MaxFrameBody)...)
 		}
 		_, err = conn.Write(claims)
 		require.NoError(t, err)
 	}
-	clustertest.Eventually(t, "the handshakes are over", func() bool { strangers, _ := clustertest.Inside(n).Inbound(); return strangers == 0 })
+	clustertest.Eventually(t, "the handshakes are over", func() bool { strangers, _ := clustertest.InternalsOf(n).Inbound(); return strangers == 0 })
 	held := heap() - before
 	t.Logf("%d connections hold %d KiB", times, held>>10)
 	require.Less(t, held, int64(times*(each+2)*(32<<10)))
-	require.LessOrEqual(t, clustertest.Inside(n).Received(), times*each*(16<<10))
+	require.LessOrEqual(t, clustertest.InternalsOf(n).ReceivingBytes(), times*each*(16<<10))
 }
 
 // Who sends large bodies and never ends them takes no more than the node's budget,
@@ -414,10 +414,10 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 			})
 		}
 		time.Sleep(100 * time.Millisecond)
-		most := clustertest.Inside(c.Nodes[0]).UnderwayMost()
+		most := clustertest.InternalsOf(c.Nodes[0]).InFlightLimit()
 		require.Equal(t, 128<<20, most, "half of MaxBytes")
-		require.LessOrEqual(t, clustertest.Inside(c.Nodes[0]).Received(), most)
-		require.Greater(t, clustertest.Inside(c.Nodes[0]).Received(), most/2)
+		require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), most)
+		require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), most/2)
 		value := bytes.Repeat([]byte("v"), 10<<20)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
@@ -430,7 +430,7 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 			require.Len(t, got, len(value))
 		}
 		time.Sleep(30 * time.Second)
-		require.Zero(t, clustertest.Inside(c.Nodes[0]).Received())
+		require.Zero(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes())
 		all.Wait()
 	})
 }
@@ -449,7 +449,7 @@ func TestConnectionsOfOnePeerAreBounded(t *testing.T) {
 			conns = append(conns, conn)
 			time.Sleep(time.Millisecond)
 		}
-		_, all := clustertest.Inside(c.Nodes[0]).Inbound()
+		_, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
 		require.Equal(t, peer.MaxPerPeer, all)
 		for i, conn := range conns {
 			conn.SetReadDeadline(time.Now().Add(time.Second))

@@ -52,7 +52,7 @@ func TestListenerThatIsGiven(t *testing.T) {
 }
 
 func TestListenOnAPortThatIsTaken(t *testing.T) {
-	back := clustertest.GoroutinesBack(t)
+	back := clustertest.GoroutineLeakCheck(t)
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer taken.Close()
@@ -82,7 +82,7 @@ func TestAdvertise(t *testing.T) {
 			require.Equal(t, "localhost:"+port, m.Addr, "what others are told")
 		}
 	}
-	require.NoError(t, clustertest.Inside(second).AskView(context.Background(), first.Self()), "what they dial")
+	require.NoError(t, clustertest.InternalsOf(second).RequestView(context.Background(), first.Self()), "what they dial")
 }
 
 func TestPortIsFreeAfterClose(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 // TestLogTellsWhichMembersComeAndGo: once each, with name and address, and without a word of gossip.
 func TestLogTellsWhichMembersComeAndGo(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Logger = book.Logger()
@@ -25,10 +25,10 @@ func TestLogTellsWhichMembersComeAndGo(t *testing.T) {
 		c.WaitAgree()
 		c.Shutdown(2)
 		time.Sleep(time.Minute)
-		require.Len(t, book.Told("member joined"), 2)
-		require.Len(t, book.Told("member died, or is cut off", `peer="`+killed+`"`), 1)
-		require.Len(t, book.Told("member left", `peer="`+left+`"`), 1)
-		require.Empty(t, book.Told("gossip"), book.Text())
+		require.Len(t, book.Matching("member joined"), 2)
+		require.Len(t, book.Matching("member died, or is cut off", `peer="`+killed+`"`), 1)
+		require.Len(t, book.Matching("member left", `peer="`+left+`"`), 1)
+		require.Empty(t, book.Matching("gossip"), book.Text())
 	})
 }
 

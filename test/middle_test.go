@@ -86,7 +86,7 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 		const secret = "a secret that is long enough"
 		owner := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: secret}))
 		m.dial = nw.Host("10.0.0.2").DialContext
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		client := clustertest.StartNode(t, peercache.Config{
 			Client: true, Secret: secret, Join: []string{owner.Addr()}, DialContext: m.DialContext, Logger: book.Logger(),
 		})
@@ -109,7 +109,7 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 			cancel()
 		}
 		require.NotZero(t, turned.Load())
-		require.NotEmpty(t, book.Told("somebody on the way changes"))
+		require.NotEmpty(t, book.Matching("somebody on the way changes"))
 		turning.Store(false)
 		time.Sleep(10 * time.Second)
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")

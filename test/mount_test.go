@@ -85,7 +85,7 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		asks := func() {
 			for _, m := range c.Nodes {
@@ -94,7 +94,7 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 			require.Equal(t, peercache.MemberJoining, n.Stats().State)
 			require.Len(t, n.Members(), 3, "the members and itself")
 			require.Equal(t, c.Nodes[0].Owners("users", "42"), n.Owners("users", "42"))
-			require.NoError(t, clustertest.Inside(n).AskView(context.Background(), c.Nodes[1].Self()))
+			require.NoError(t, clustertest.InternalsOf(n).RequestView(context.Background(), c.Nodes[1].Self()))
 			require.Error(t, n.Stats().AnnounceErr)
 			require.NoError(t, n.Stats().Seeds[0].Err)
 		}
@@ -111,7 +111,7 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 		clustertest.Eventually(t, "it hears of a third member", func() bool { return len(n.Members()) == 4 })
 		c.Kill(2)
 		clustertest.Eventually(t, "it hears of a death", func() bool { return len(n.Members()) == 3 })
-		require.Len(t, book.Told("not announced"), 1, "once, not per attempt")
+		require.Len(t, book.Matching("not announced"), 1, "once, not per attempt")
 
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
 		require.NoError(t, n.WaitReady(context.Background()))
@@ -123,7 +123,7 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 // A node that no member reaches where it is to be served says so, without a logger too,
 // but not while its program may still be starting. (It has the default logger for itself.)
 func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
-	var book clustertest.Logbook
+	var book clustertest.LogRecorder
 	before := slog.Default()
 	slog.SetDefault(book.Logger())
 	defer slog.SetDefault(before)
@@ -135,13 +135,13 @@ func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
 		clustertest.ServeHTTP(t, c.Network, "10.1.0.1:80", &http.Server{Handler: late})
 		clustertest.WaitAgreed(t, c.Nodes[0], late)
 		time.Sleep(5 * time.Minute)
-		require.Empty(t, book.Told(text))
+		require.Empty(t, book.Matching(text))
 
 		clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.2:80", peercache.Config{Join: []string{c.Addr(0)}}))
 		time.Sleep(15 * time.Second)
-		require.Len(t, book.Told("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, book.Text())
+		require.Len(t, book.Matching("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, book.Text())
 		time.Sleep(5 * time.Minute)
-		require.InDelta(t, 6, len(book.Told(text)), 1, "it says so again")
+		require.InDelta(t, 6, len(book.Matching(text)), 1, "it says so again")
 	})
 }
 
@@ -155,13 +155,13 @@ func TestMountedNodeWhereAnotherNodeAnswers(t *testing.T) {
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 
 		// As behind a load balancer, where the same address leads elsewhere.
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		time.Sleep(5 * time.Minute)
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 		require.ErrorContains(t, second.Stats().AnnounceErr, "another incarnation")
 		require.ErrorContains(t, second.Stats().AnnounceErr, "10.1.0.1:80")
-		require.Len(t, book.Told("not announced"), 1)
+		require.Len(t, book.Matching("not announced"), 1)
 
 		require.NoError(t, first.Shutdown(context.Background()))
 		require.NoError(t, server.Close())
@@ -184,7 +184,7 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{
 			Handler: http.TimeoutHandler(muxed("/_peercache/", n), time.Second, "too late"),
@@ -195,8 +195,8 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		require.Equal(t, views, c.Nodes[0].Stats().Views, "peers have not noticed anything")
 		require.Equal(t, peercache.MemberJoining, n.Stats().State)
 		require.ErrorContains(t, n.Stats().AnnounceErr, "501 Not Implemented")
-		require.Len(t, book.Told("peers cannot connect", "http.TimeoutHandler"), 1)
-		require.Len(t, book.Told("not announced", "501"), 1)
+		require.Len(t, book.Matching("peers cannot connect", "http.TimeoutHandler"), 1)
+		require.Len(t, book.Matching("not announced", "501"), 1)
 		require.Positive(t, n.Stats().ConnsRejected)
 
 		// Mounted beside the wrapper it joins.
@@ -241,7 +241,7 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 			nodes = append(nodes, n)
 		}
 		clustertest.WaitAgreed(t, nodes...)
-		require.NoError(t, clustertest.Inside(nodes[0]).AskView(t.Context(), nodes[1].Self()))
+		require.NoError(t, clustertest.InternalsOf(nodes[0]).RequestView(t.Context(), nodes[1].Self()))
 		time.Sleep(5 * time.Second)
 		views := nodes[0].Stats().Views
 		before := nodes[0].Stats().Peers[0]
@@ -281,7 +281,7 @@ func TestMountedNodeClosesWhatItTookOver(t *testing.T) {
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: n})
 		clustertest.WaitAgreed(t, c.Nodes[0], n)
-		require.NoError(t, clustertest.Inside(c.Nodes[0]).AskView(t.Context(), n.Self()))
+		require.NoError(t, clustertest.InternalsOf(c.Nodes[0]).RequestView(t.Context(), n.Self()))
 		require.NoError(t, n.Close())
 		c.WaitAgree()
 		clustertest.Eventually(t, "no connection is left", func() bool { return c.Network.Open() == 0 })
@@ -323,7 +323,7 @@ func TestRequestsThatAreNotUpgraded(t *testing.T) {
 			if c.header[0] != "" {
 				require.Equal(t, c.header[1], w.Header().Get(c.header[0]))
 			}
-			strangers, all := clustertest.Inside(n).Inbound()
+			strangers, all := clustertest.InternalsOf(n).Inbound()
 			require.Zero(t, strangers+all, "no place is kept for it")
 		})
 	}
@@ -387,7 +387,7 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 						require.Equal(t, "GET", response.Header.Get("Allow"))
 					}
 					synctest.Wait()
-					strangers, _ := clustertest.Inside(n).Inbound()
+					strangers, _ := clustertest.InternalsOf(n).Inbound()
 					if c.status == 101 {
 						require.Equal(t, 1, strangers)
 					} else if n == mounted {

@@ -168,7 +168,7 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 				}
 				cfg := config(here)
 				listener := cfg.Listener
-				var book clustertest.Logbook
+				var book clustertest.LogRecorder
 				cfg.Logger = book.Logger()
 				c.here(&cfg)
 				if cfg.Listener == nil {
@@ -180,11 +180,11 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 				if !cfg.Client {
 					require.NoError(t, n.WaitReady(t.Context()))
 				}
-				told := book.Told(append(c.text, "level=WARN", "member is reached")...)
+				told := book.Matching(append(c.text, "level=WARN", "member is reached")...)
 				require.Len(t, told, 1, book.Text())
 
 				time.Sleep(5 * time.Minute)
-				told = book.Told(append(c.text, "level=WARN", "member is reached")...)
+				told = book.Matching(append(c.text, "level=WARN", "member is reached")...)
 				require.GreaterOrEqual(t, len(told), 4, "it says so again")
 				require.LessOrEqual(t, len(told), 6)
 			})
@@ -196,7 +196,7 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 // that has found the others says nothing more.
 func TestNodeThatIsNotToFindAnybodySaysNothing(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			cfg.Logger = book.Logger()
 			if i == 0 {
@@ -207,7 +207,7 @@ func TestNodeThatIsNotToFindAnybodySaysNothing(t *testing.T) {
 		c.Start(1)
 		c.WaitAgree()
 		time.Sleep(5 * time.Minute)
-		require.Empty(t, book.Told("level=WARN"))
+		require.Empty(t, book.Matching("level=WARN"))
 		require.False(t, strings.Contains(book.Text(), "member is reached"))
 	})
 }

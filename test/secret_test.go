@@ -31,7 +31,7 @@ func upgraded(t testing.TB, dial func(context.Context, string, string) (net.Conn
 	conn, err := dial(context.Background(), "tcp", addr)
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close() })
-	conn.SetDeadline(time.Now().Add(clustertest.Patience))
+	conn.SetDeadline(time.Now().Add(clustertest.Timeout))
 	_, err = fmt.Fprintf(conn, "GET /_peercache/%s HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: %s\r\n\r\n",
 		peer.ConnectPath, peer.UpgradeToken)
 	require.NoError(t, err)
@@ -59,7 +59,7 @@ func question() []byte {
 func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const secret = "of the cluster"
-		var book clustertest.Logbook
+		var book clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 			cfg.Name, cfg.Secret, cfg.Logger = "told-to-members", secret, book.Logger()
 		})
@@ -89,7 +89,7 @@ func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
 		time.Sleep(time.Minute)
 		require.Empty(t, client.Members())
 		require.Empty(t, client.Owners("users", "42"))
-		require.Error(t, clustertest.Inside(client).AskView(t.Context(), c.Nodes[0].Self()))
+		require.Error(t, clustertest.InternalsOf(client).RequestView(t.Context(), c.Nodes[0].Self()))
 
 		// The same question of somebody who knows it is answered.
 		conn = upgraded(t, dial, c.Addr(0))
@@ -104,7 +104,7 @@ func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
 
 		knowing := c.StartClient(func(cfg *peercache.Config) { cfg.Secret = secret })
 		require.Len(t, knowing.Members(), 3)
-		require.NoError(t, clustertest.Inside(knowing).AskView(t.Context(), c.Nodes[0].Self()))
+		require.NoError(t, clustertest.InternalsOf(knowing).RequestView(t.Context(), c.Nodes[0].Self()))
 
 		require.Zero(t, c.WaitAgree())
 		require.NotContains(t, book.Text(), secret, "it is not logged")

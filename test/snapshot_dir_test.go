@@ -301,7 +301,7 @@ func TestRestartIntoOthers(t *testing.T) {
 					time.Sleep(150 * time.Millisecond)
 					if breaks {
 						for _, n := range c.Running() {
-							clustertest.Inside(n).Disconnect()
+							clustertest.InternalsOf(n).Disconnect()
 						}
 					}
 				}
@@ -311,7 +311,7 @@ func TestRestartIntoOthers(t *testing.T) {
 				for i := range keys {
 					held := 0
 					for _, n := range c.Running() {
-						if clustertest.Inside(n).Holds("a", fmt.Sprint(i)) != "" {
+						if clustertest.InternalsOf(n).Describe("a", fmt.Sprint(i)) != "" {
 							held++
 						}
 					}

@@ -78,7 +78,7 @@ func requireFiles(t *testing.T, dir string, want ...string) {
 func interruptedStart(t *testing.T) context.Context {
 	ctx, cancel := context.WithCancel(t.Context())
 	shards := 0
-	return backup.Shown(ctx, func(_, _ int64) {
+	return backup.WithProgress(ctx, func(_, _ int64) {
 		if shards++; shards == 20 {
 			cancel()
 		}

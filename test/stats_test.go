@@ -152,7 +152,7 @@ func TestMethodsAfterClose(t *testing.T) {
 						code = http.StatusNotFound
 					}
 					require.Equal(t, code, clustertest.RequestUpgrade(n, "/_peercache/v1/connect", upgradeHeader).Code)
-					require.ErrorIs(t, clustertest.Inside(n).AskView(t.Context(), c.Nodes[1].Self()), peercache.ErrClosed)
+					require.ErrorIs(t, clustertest.InternalsOf(n).RequestView(t.Context(), c.Nodes[1].Self()), peercache.ErrClosed)
 				}
 			})
 		})

@@ -118,7 +118,7 @@ func TestTLSThatDoesNotMatch(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ours, others := clustertest.NewAuthority(t), clustertest.NewAuthority(t)
 				nw := peercachetest.NewNetwork()
-				var book clustertest.Logbook
+				var book clustertest.LogRecorder
 				other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.2:7600", peercache.Config{TLS: c.theirs(ours, others, t)}))
 				n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{
 					Join: []string{other.Addr()}, TLS: c.mine(ours, others, t), Logger: book.Logger(),
@@ -129,7 +129,7 @@ func TestTLSThatDoesNotMatch(t *testing.T) {
 				time.Sleep(5 * time.Minute)
 				require.Len(t, n.Members(), 1)
 				require.Len(t, other.Members(), 1)
-				require.Len(t, book.Told("cannot join through a seed"), 1, "once, not per round")
+				require.Len(t, book.Matching("cannot join through a seed"), 1, "once, not per round")
 			})
 		})
 	}

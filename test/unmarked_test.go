@@ -40,7 +40,7 @@ func TestWhatWasCopiedFromAMemberThatDiedComesToAllOwners(t *testing.T) {
 				c.Resume(1)
 				c.WaitAgree()
 				time.Sleep(5 * time.Second)
-				require.Empty(t, clustertest.Disagreements(c))
+				require.Empty(t, clustertest.Mismatches(c))
 			})
 		})
 	}

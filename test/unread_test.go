@@ -53,7 +53,7 @@ var greedies = []greedy{
 func (g *greedy) ask(t testing.TB, conn net.Conn) {
 	local := strangersLocal("")
 	local.Self.Incarnation = incarnations.Add(1)
-	_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Patience), local, g.purpose, 0)
+	_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Timeout), local, g.purpose, 0)
 	require.NoError(t, err)
 	op, body := g.body()
 	var requests []byte
@@ -86,16 +86,16 @@ func TestRepliesThatNobodyReads(t *testing.T) {
 				other, err := peercache.New(c.Nodes[1], "files", peercache.Options[[]byte]{})
 				require.NoError(t, err)
 				c.Network.SetBuffer(64 << 10)
-				most := clustertest.Inside(c.Nodes[0]).UnderwayMost()
+				most := clustertest.InternalsOf(c.Nodes[0]).InFlightLimit()
 				for i := range 6 {
 					conn := upgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i+1)).DialContext, c.Addr(0))
 					g.ask(t, conn)
 				}
 				for range 20 {
 					time.Sleep(50 * time.Millisecond)
-					require.LessOrEqual(t, clustertest.Inside(c.Nodes[0]).Replies(), most)
+					require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), most)
 				}
-				require.Greater(t, clustertest.Inside(c.Nodes[0]).Replies(), most/4, "it is put to use")
+				require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), most/4, "it is put to use")
 
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
@@ -107,8 +107,8 @@ func TestRepliesThatNobodyReads(t *testing.T) {
 					}
 				}
 				time.Sleep(25 * time.Second) // those whose turn came with the end of others included
-				require.Zero(t, clustertest.Inside(c.Nodes[0]).Replies(), "nobody waits any more")
-				_, all := clustertest.Inside(c.Nodes[0]).Inbound()
+				require.Zero(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), "nobody waits any more")
+				_, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, all, 2*peer.MaxPerPeer, "they were cut off")
 			})
 		})
@@ -126,10 +126,10 @@ func TestUnreadRepliesTakeLittle(t *testing.T) {
 	for range 6 {
 		g.ask(t, upgraded(t, new(net.Dialer).DialContext, n.Addr()))
 	}
-	clustertest.Eventually(t, "they are being answered", func() bool { return clustertest.Inside(n).Replies() > clustertest.Inside(n).UnderwayMost()*3/4 })
+	clustertest.Eventually(t, "they are being answered", func() bool { return clustertest.InternalsOf(n).SendingBytes() > clustertest.InternalsOf(n).InFlightLimit()*3/4 })
 	held := heap() - before
 	t.Logf("%d MiB are held", held>>20)
-	require.Less(t, held, int64(clustertest.Inside(n).UnderwayMost()+32<<20))
+	require.Less(t, held, int64(clustertest.InternalsOf(n).InFlightLimit()+32<<20))
 }
 
 // What is wanted and read arrives, however much it is.
@@ -165,8 +165,8 @@ func TestLargeAnswersArrive(t *testing.T) {
 		all.Wait()
 		synctest.Wait()
 		for _, n := range c.Nodes {
-			require.Zero(t, clustertest.Inside(n).Replies())
-			require.Zero(t, clustertest.Inside(n).Received())
+			require.Zero(t, clustertest.InternalsOf(n).SendingBytes())
+			require.Zero(t, clustertest.InternalsOf(n).ReceivingBytes())
 		}
 	})
 }

@@ -39,7 +39,7 @@ func startsOn(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefa
 	before := slog.Default()
 	slog.SetDefault(slog.New(slog.NewTextHandler(&all, nil)))
 	defer slog.SetDefault(before)
-	var book clustertest.Logbook
+	var book clustertest.LogRecorder
 	if cfg.Logger == nil {
 		cfg.Logger = book.Logger()
 	} else if cfg.Logger == noLogger {
@@ -53,7 +53,7 @@ func startsOn(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefa
 	n, err := peercache.Start(context.Background(), cfg)
 	require.NoError(t, err)
 	require.NoError(t, n.Close())
-	return strings.Join(book.Told("level=WARN"), "\n"), all.String()
+	return strings.Join(book.Matching("level=WARN"), "\n"), all.String()
 }
 
 // noLogger stands for no Logger.

@@ -66,7 +66,7 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		return usage("-front %s: others reach it: give -password, or -open to let all clients use the cache", *clients)
 	}
 	loading := t.newBar("loading the snapshot")
-	node, err := peercache.Start(saved.Shown(ctx, loading.show), cfg)
+	node, err := peercache.Start(saved.WithProgress(ctx, loading.show), cfg)
 	loading.end()
 	if err != nil {
 		ln.Close()

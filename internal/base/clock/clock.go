@@ -28,18 +28,18 @@ type System struct {
 	origin  time.Time
 	suspend func() time.Duration // how long the machine has been suspended since it was started
 
-	suspended atomic.Int64 // what suspend gave when last asked, relative to the first answer
-	lead      atomic.Int64 // of the wall clock over the monotonic one, at that time
-	first     time.Duration
+	suspended        atomic.Int64 // what suspend gave when last asked, relative to the first answer
+	wallOffset       atomic.Int64 // of the wall clock over the monotonic one, at that time
+	initialSuspended time.Duration
 }
 
 // suspendHint is how far the wall clock may move against the monotonic one
 // before the system is asked whether the machine slept.
-const suspendHint = 50 * time.Millisecond
+const suspendThreshold = 50 * time.Millisecond
 
 // NewSystem returns the clock of this host, which begins now.
 func NewSystem() *System {
-	return &System{origin: time.Now(), suspend: timeSuspended, first: timeSuspended()}
+	return &System{origin: time.Now(), suspend: timeSuspended, initialSuspended: timeSuspended()}
 }
 
 // Now implements [clock].
@@ -59,10 +59,10 @@ func (c *System) Elapsed() time.Duration {
 }
 
 func (c *System) elapsed(monotonic, wall time.Duration) time.Duration {
-	if lead := wall - monotonic; (lead - time.Duration(c.lead.Load())).Abs() > suspendHint {
+	if offset := wall - monotonic; (offset - time.Duration(c.wallOffset.Load())).Abs() > suspendThreshold {
 		known := c.suspended.Load()
-		c.suspended.CompareAndSwap(known, max(known, int64(c.suspend()-c.first)))
-		c.lead.Store(int64(lead))
+		c.suspended.CompareAndSwap(known, max(known, int64(c.suspend()-c.initialSuspended)))
+		c.wallOffset.Store(int64(offset))
 	}
 	return monotonic + time.Duration(c.suspended.Load())
 }

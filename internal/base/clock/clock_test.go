@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestSuspendAfterTheWallClockWasSetBack(t *testing.T) {
+func TestSuspendAfterWallClockIsSetBack(t *testing.T) {
 	var slept time.Duration
 	c := &System{suspend: func() time.Duration { return slept }}
 	require.Equal(t, time.Second, c.elapsed(time.Second, -time.Hour))

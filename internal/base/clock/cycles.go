@@ -5,7 +5,7 @@ import (
 )
 
 // GlanceTime is how long a glance at the clock may lag behind it.
-const GlanceTime = 5 * time.Millisecond
+const CoarseResolution = 5 * time.Millisecond
 
 // cyclesIn returns of how many cycles of the processor's counter one may be
 // sure that they take no longer than d, or 0 if cycles are of no use: there is

@@ -9,15 +9,15 @@ import (
 )
 
 const (
-	MaxSkew    = 500 * time.Millisecond // further off the others' median, a member stays out of the tables
-	backSkew   = 400 * time.Millisecond // this near, it is let in again
-	maxSkewRTT = 250 * time.Millisecond // a slower answer tells too little of the other's clock: it may be off by half of that
+	MaxSkew      = 500 * time.Millisecond // further off the others' median, a member stays out of the tables
+	recoverySkew = 400 * time.Millisecond // this near, it is let in again
+	maxSkewRTT   = 250 * time.Millisecond // a slower answer tells too little of the other's clock: it may be off by half of that
 
 	// clockMemory is how long a member goes by a reading of another member's clock. For as long, it
 	// judges the times that the other one writes by that reading.
-	clockMemory = 5 * time.Minute
+	sampleTTL = 5 * time.Minute
 
-	sameLead = time.Millisecond // leads nearer than this are one, so that a clock that is being adjusted is few of them
+	offsetTolerance = time.Millisecond // leads nearer than this are one, so that a clock that is being adjusted is few of them
 )
 
 // Skew compares this node's wall clock with the others'. Versions are stamped
@@ -28,66 +28,66 @@ const (
 // is known by its lead: how far it is ahead of Elapsed of this node, which is
 // never set.
 type Skew struct {
-	isOff  atomic.Bool
-	ahead  atomic.Int64 // of the median, in nanoseconds
-	median atomic.Int64 // the lead of all clocks' median, this node's included
-	known  atomic.Bool  // there are others' clocks in it
-	shown  atomic.Int64 // the greatest lead of this node's clock that others may go by
-	Told   Rarely       // that clocks are far apart
+	skewed        atomic.Bool
+	ahead         atomic.Int64 // of the median, in nanoseconds
+	median        atomic.Int64 // the lead of all clocks' median, this node's included
+	known         atomic.Bool  // there are others' clocks in it
+	maxAdvertised atomic.Int64 // the greatest lead of this node's clock that others may go by
+	LogThrottle   Throttle     // that clocks are far apart
 
 	clock Clock // constant after init
 
-	mu     sync.Mutex
-	leads  map[uint64]seenLead // guarded by mu; by incarnation
-	showed []seenLead          // guarded by mu; what this node's clock showed to others, the greatest first
+	mu         sync.Mutex
+	samples    map[uint64]offsetSample // guarded by mu; by incarnation
+	advertised []offsetSample          // guarded by mu; what this node's clock showed to others, the greatest first
 }
 
 // A seenLead is a clock's lead, and when it was seen, as Elapsed.
-type seenLead struct{ lead, at time.Duration }
+type offsetSample struct{ offset, at time.Duration }
 
 // Init sets the clock that s compares with the others'.
 func (s *Skew) Init(c Clock) {
 	s.clock = c
-	s.leads = make(map[uint64]seenLead)
-	s.shown.Store(math.MinInt64)
+	s.samples = make(map[uint64]offsetSample)
+	s.maxAdvertised.Store(math.MinInt64)
 }
 
 // Elapsed is that of the clock.
 func (s *Skew) Elapsed() time.Duration { return s.clock.Elapsed() }
 
 // own returns the lead of this node's clock.
-func (s *Skew) own() (lead, elapsed time.Duration) {
-	const atOnce = 10 * time.Millisecond // else this process was stopped in between
+func (s *Skew) localOffset() (offset, elapsed time.Duration) {
+	const maxReadTime = 10 * time.Millisecond // else this process was stopped in between
 	for range 3 {
 		elapsed = s.clock.Elapsed()
-		lead = leadOf(s.clock.Now(), elapsed)
-		if s.clock.Elapsed()-elapsed <= atOnce {
+		offset = wallOffset(s.clock.Now(), elapsed)
+		if s.clock.Elapsed()-elapsed <= maxReadTime {
 			break
 		}
 	}
-	return lead, elapsed
+	return offset, elapsed
 }
 
 // leadOf returns the lead of a clock that shows now. It counts from 1970.
-func leadOf(now time.Time, elapsed time.Duration) time.Duration {
+func wallOffset(now time.Time, elapsed time.Duration) time.Duration {
 	return time.Duration(now.UnixNano()) - elapsed
 }
 
 // Show returns the wall clock's reading for others to compare theirs with.
-func (s *Skew) Show() time.Time {
-	lead, elapsed := s.own()
+func (s *Skew) Advertise() time.Time {
+	offset, elapsed := s.localOffset()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for len(s.showed) > 0 && s.showed[len(s.showed)-1].lead <= lead {
-		s.showed = s.showed[:len(s.showed)-1]
+	for len(s.advertised) > 0 && s.advertised[len(s.advertised)-1].offset <= offset {
+		s.advertised = s.advertised[:len(s.advertised)-1]
 	}
-	if last := len(s.showed) - 1; last >= 0 && s.showed[last].lead-lead < sameLead {
-		s.showed[last].at = elapsed
+	if last := len(s.advertised) - 1; last >= 0 && s.advertised[last].offset-offset < offsetTolerance {
+		s.advertised[last].at = elapsed
 	} else {
-		s.showed = append(s.showed, seenLead{lead, elapsed})
+		s.advertised = append(s.advertised, offsetSample{offset, elapsed})
 	}
-	s.showed = slices.DeleteFunc(s.showed, func(l seenLead) bool { return elapsed-l.at > clockMemory })
-	s.shown.Store(int64(s.showed[0].lead))
+	s.advertised = slices.DeleteFunc(s.advertised, func(l offsetSample) bool { return elapsed-l.at > sampleTTL })
+	s.maxAdvertised.Store(int64(s.advertised[0].offset))
 	return s.clock.Now()
 }
 
@@ -97,13 +97,13 @@ func (s *Skew) Show() time.Time {
 //  1. A clock is set back. 2. An entry that expires is sent, to a member that has
 //     not compared clocks since. 3. It seems to have been on its way for as long.
 func (s *Skew) Wall(elapsed time.Duration) time.Time {
-	lead := leadOf(s.clock.Now(), elapsed)
-	return time.Unix(0, int64(max(lead, time.Duration(s.shown.Load()))+elapsed))
+	offset := wallOffset(s.clock.Now(), elapsed)
+	return time.Unix(0, int64(max(offset, time.Duration(s.maxAdvertised.Load()))+elapsed))
 }
 
 // Bound returns the greatest reading, in milliseconds since 1970, that a clock can
 // have which is not off: this node's own may have been set.
-func (s *Skew) Bound() int64 {
+func (s *Skew) UpperBound() int64 {
 	if !s.known.Load() {
 		return math.MaxInt64
 	}
@@ -118,9 +118,9 @@ func (s *Skew) Observe(incarnation uint64, offset, rtt time.Duration) (changed b
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	own, elapsed := s.own()
-	s.leads[incarnation] = seenLead{own + offset, elapsed}
-	return s.judgeLocked(own)
+	local, elapsed := s.localOffset()
+	s.samples[incarnation] = offsetSample{local + offset, elapsed}
+	return s.updateLocked(local)
 }
 
 // Forget forgets the clocks of members that are gone, and reports whether this node's
@@ -128,57 +128,57 @@ func (s *Skew) Observe(incarnation uint64, offset, rtt time.Duration) (changed b
 func (s *Skew) Forget(gone func(incarnation uint64) bool) (changed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for incarnation := range s.leads {
+	for incarnation := range s.samples {
 		if gone(incarnation) {
-			delete(s.leads, incarnation)
+			delete(s.samples, incarnation)
 		}
 	}
-	own, _ := s.own()
-	return s.judgeLocked(own)
+	local, _ := s.localOffset()
+	return s.updateLocked(local)
 }
 
 // judgeLocked decides whether this node's clock is too far from the median. Of
 // an even number the slower of the two in the middle counts, so that of two
 // members with different clocks one is right and both agree which.
-func (s *Skew) judgeLocked(own time.Duration) (changed bool) {
-	all := make([]time.Duration, 0, len(s.leads)+1)
-	all = append(all, own)
-	for _, l := range s.leads {
-		all = append(all, l.lead)
+func (s *Skew) updateLocked(local time.Duration) (changed bool) {
+	all := make([]time.Duration, 0, len(s.samples)+1)
+	all = append(all, local)
+	for _, l := range s.samples {
+		all = append(all, l.offset)
 	}
 	slices.Sort(all)
 	median := all[(len(all)-1)/2]
-	s.ahead.Store(int64(own - median))
+	s.ahead.Store(int64(local - median))
 	s.median.Store(int64(median))
-	s.known.Store(len(s.leads) > 0)
-	distance := (own - median).Abs()
-	was := s.isOff.Load()
-	is := distance > MaxSkew || was && distance > backSkew
-	s.isOff.Store(is)
+	s.known.Store(len(s.samples) > 0)
+	distance := (local - median).Abs()
+	was := s.skewed.Load()
+	is := distance > MaxSkew || was && distance > recoverySkew
+	s.skewed.Store(is)
 	return is != was
 }
 
 // Off reports whether this clock is too far from those of the other members.
-func (s *Skew) Off() bool { return s.isOff.Load() }
+func (s *Skew) Skewed() bool { return s.skewed.Load() }
 
 // Offset returns how far this node's clock is ahead of the median.
 func (s *Skew) Offset() time.Duration { return time.Duration(s.ahead.Load()) }
 
 // Of returns how far a member's clock is ahead of this node's, when known.
-func (s *Skew) Of(incarnation uint64) (time.Duration, bool) {
-	lead, ok := s.Lead(incarnation)
+func (s *Skew) PeerOffset(incarnation uint64) (time.Duration, bool) {
+	peer, ok := s.WallOffset(incarnation)
 	if !ok {
 		return 0, false
 	}
-	own, _ := s.own()
-	return lead - own, true
+	local, _ := s.localOffset()
+	return peer - local, true
 }
 
 // Lead returns the lead of a member's clock, when it is known and has been seen not
 // too long ago.
-func (s *Skew) Lead(incarnation uint64) (time.Duration, bool) {
+func (s *Skew) WallOffset(incarnation uint64) (time.Duration, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	l, ok := s.leads[incarnation]
-	return l.lead, ok && s.clock.Elapsed()-l.at <= clockMemory
+	l, ok := s.samples[incarnation]
+	return l.offset, ok && s.clock.Elapsed()-l.at <= sampleTTL
 }

@@ -11,36 +11,36 @@ import (
 type settableClock struct {
 	Clock
 	elapsed time.Duration
-	lead    time.Duration
+	offset  time.Duration
 }
 
 func (c *settableClock) Elapsed() time.Duration { return c.elapsed }
 
-func (c *settableClock) Now() time.Time { return time.Unix(0, int64(c.lead+c.elapsed)) }
+func (c *settableClock) Now() time.Time { return time.Unix(0, int64(c.offset+c.elapsed)) }
 
 // A clock that runs too slow, or is adjusted down, is remembered by few readings,
 // the greatest of which counts as long as others may go by it.
-func TestShownClockIsRememberedByFewReadings(t *testing.T) {
+func TestAdvertisedOffsetsAreBounded(t *testing.T) {
 	const start = 1000 * time.Hour
-	c := &settableClock{lead: start}
+	c := &settableClock{offset: start}
 	var s Skew
 	s.Init(c)
-	most := 0
+	peak := 0
 	for range 100_000 {
 		c.elapsed += 20 * time.Millisecond
-		c.lead -= 10 * time.Microsecond
-		s.Show()
-		most = max(most, len(s.showed))
+		c.offset -= 10 * time.Microsecond
+		s.Advertise()
+		peak = max(peak, len(s.advertised))
 	}
-	const drift = 500 * time.Microsecond * time.Duration(clockMemory/time.Second)
-	require.LessOrEqual(t, most, int(drift/sameLead)+2)
-	require.InDelta(t, c.lead+drift, time.Duration(s.shown.Load()), float64(2*sameLead))
+	const drift = 500 * time.Microsecond * time.Duration(sampleTTL/time.Second)
+	require.LessOrEqual(t, peak, int(drift/offsetTolerance)+2)
+	require.InDelta(t, c.offset+drift, time.Duration(s.maxAdvertised.Load()), float64(2*offsetTolerance))
 
-	before := s.shown.Load()
-	c.lead -= time.Hour
-	s.Show()
-	require.Equal(t, before, s.shown.Load(), "forgotten at once")
-	c.elapsed += clockMemory + time.Second
-	s.Show()
-	require.Equal(t, c.lead, time.Duration(s.shown.Load()), "not forgotten")
+	before := s.maxAdvertised.Load()
+	c.offset -= time.Hour
+	s.Advertise()
+	require.Equal(t, before, s.maxAdvertised.Load(), "forgotten at once")
+	c.elapsed += sampleTTL + time.Second
+	s.Advertise()
+	require.Equal(t, c.offset, time.Duration(s.maxAdvertised.Load()), "not forgotten")
 }

@@ -15,11 +15,11 @@ import (
 
 // ClipKey shortens a key for an error's text.
 func ClipKey(key string) string {
-	const most = 64
-	if len(key) <= most {
+	const limit = 64
+	if len(key) <= limit {
 		return key
 	}
-	return key[:most] + "..."
+	return key[:limit] + "..."
 }
 
 // A Codec turns values into bytes and back, as [peercache.Codec] says.
@@ -36,7 +36,7 @@ const (
 	BinaryID        uint16 = 3
 	BinaryPointerID uint16 = 4
 	JSONID          uint16 = 5
-	GivenID         uint16 = 256
+	MinCustomID     uint16 = 256
 )
 
 // For returns the codec of a cache and the ID that its entries carry.
@@ -49,9 +49,9 @@ const (
 //
 // The ID identifies the encoding and not the type V, so that entries remain
 // readable when a struct gains a field.
-func For[V any](given Codec[V]) (codec Codec[V], id uint16, err error) {
-	if given != nil {
-		return given, givenCodecID(reflect.TypeOf(given)), nil
+func For[V any](custom Codec[V]) (codec Codec[V], id uint16, err error) {
+	if custom != nil {
+		return custom, customCodecID(reflect.TypeOf(custom)), nil
 	}
 	t := reflect.TypeFor[V]()
 	switch {
@@ -100,7 +100,7 @@ func NameOf(id uint16) string {
 
 // givenCodecID makes a number from the full name of a codec's type, the same
 // for a type and a pointer to it.
-func givenCodecID(t reflect.Type) uint16 {
+func customCodecID(t reflect.Type) uint16 {
 	for t.Kind() == reflect.Pointer && t.Name() == "" {
 		t = t.Elem()
 	}
@@ -108,7 +108,7 @@ func givenCodecID(t reflect.Type) uint16 {
 	if t.Name() == "" {
 		name = t.String()
 	}
-	return GivenID + uint16(xxhash.Sum64String(name)%uint64(1<<16-int(GivenID)))
+	return MinCustomID + uint16(xxhash.Sum64String(name)%uint64(1<<16-int(MinCustomID)))
 }
 
 // Encode appends a value. dst is returned as it was beside an error; a panic

@@ -193,7 +193,7 @@ func codecID[V any](t *testing.T) uint16 {
 }
 
 // The numbers are on the wire: what is changed here makes old entries misses.
-func TestCodecNumbers(t *testing.T) {
+func TestCodecIDs(t *testing.T) {
 	for want, got := range map[uint16][]uint16{
 		1: {codecID[[]byte](t), codecID[namedBytes](t), codecID[json.RawMessage](t)},
 		2: {codecID[string](t), codecID[namedString](t)},
@@ -292,18 +292,18 @@ type oddCodec[V any] struct{ append, decode func() error }
 func (c oddCodec[V]) Append(dst []byte, _ V) ([]byte, error) { return nil, c.append() }
 func (c oddCodec[V]) Decode([]byte) (v V, err error)         { return v, c.decode() }
 
-func TestCodecGiven(t *testing.T) {
-	given := oddCodec[chan int]{}
-	c, id, err := For[chan int](given)
+func TestCustomCodec(t *testing.T) {
+	custom := oddCodec[chan int]{}
+	c, id, err := For[chan int](custom)
 	require.NoError(t, err)
-	require.Equal(t, given, c.(oddCodec[chan int]).same())
-	require.GreaterOrEqual(t, id, GivenID)
+	require.Equal(t, custom, c.(oddCodec[chan int]).same())
+	require.GreaterOrEqual(t, id, MinCustomID)
 	require.EqualValues(t, 0xa733, id, "made from the name, the same in every process")
-	_, pointer, _ := For[chan int](&given)
+	_, pointer, _ := For[chan int](&custom)
 	require.Equal(t, id, pointer)
 	_, other, _ := For[chan string](oddCodec[chan string]{})
 	require.NotEqual(t, id, other)
-	_, unnamed, _ := For[chan int](struct{ Codec[chan int] }{given})
+	_, unnamed, _ := For[chan int](struct{ Codec[chan int] }{custom})
 	require.NotEqual(t, id, unnamed)
 }
 

@@ -137,7 +137,7 @@ func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 	}
 }
 
-func faultOf[V any](t *testing.T, v V) string {
+func encodeErrorOf[V any](t *testing.T, v V) string {
 	t.Helper()
 	codec, id, err := For[V](nil)
 	require.NoError(t, err)
@@ -153,16 +153,16 @@ func TestCodecJSONPaths(t *testing.T) {
 	const bad = ": JSON would change the value: the string is not valid UTF-8; make it a []byte, or " + useCBOR
 	name := notUTF8
 	empty := map[string]int(nil)
-	require.Equal(t, "*string"+bad, faultOf(t, &name))
-	require.Equal(t, "[]string: [1]"+bad, faultOf(t, []string{"", notUTF8}))
-	require.Equal(t, `map[string]codec.shown: ["k"].Shown`+bad, faultOf(t, map[string]shown{"k": {notUTF8}}))
-	require.Equal(t, "*codec.shown: shown.Shown"+bad, faultOf(t, &shown{notUTF8}))
-	require.Equal(t, "[]codec.namedString: [0]"+bad, faultOf(t, []namedString{notUTF8}))
-	require.Equal(t, "map[int]string: [7]"+bad, faultOf(t, map[int]string{7: notUTF8}))
-	require.Contains(t, faultOf(t, &empty), "*map[string]int: JSON would change the value: a non-nil *map[string]int is decoded as nil")
-	require.Contains(t, faultOf(t, map[string]any{"n": 1}), `["n"]: JSON would change the value: an interface that holds int is decoded as`)
-	require.Contains(t, faultOf(t, []any{1.0, int64(1)}), `[1]: JSON would change the value: an interface that holds int64 is decoded as`)
-	require.Contains(t, faultOf(t, map[string]*big.Int{notUTF8: nil}), `["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`)
+	require.Equal(t, "*string"+bad, encodeErrorOf(t, &name))
+	require.Equal(t, "[]string: [1]"+bad, encodeErrorOf(t, []string{"", notUTF8}))
+	require.Equal(t, `map[string]codec.shown: ["k"].Shown`+bad, encodeErrorOf(t, map[string]shown{"k": {notUTF8}}))
+	require.Equal(t, "*codec.shown: shown.Shown"+bad, encodeErrorOf(t, &shown{notUTF8}))
+	require.Equal(t, "[]codec.namedString: [0]"+bad, encodeErrorOf(t, []namedString{notUTF8}))
+	require.Equal(t, "map[int]string: [7]"+bad, encodeErrorOf(t, map[int]string{7: notUTF8}))
+	require.Contains(t, encodeErrorOf(t, &empty), "*map[string]int: JSON would change the value: a non-nil *map[string]int is decoded as nil")
+	require.Contains(t, encodeErrorOf(t, map[string]any{"n": 1}), `["n"]: JSON would change the value: an interface that holds int is decoded as`)
+	require.Contains(t, encodeErrorOf(t, []any{1.0, int64(1)}), `[1]: JSON would change the value: an interface that holds int64 is decoded as`)
+	require.Contains(t, encodeErrorOf(t, map[string]*big.Int{notUTF8: nil}), `["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`)
 }
 
 // Of what a tag or a type's own method drops the codec says nothing.
@@ -207,14 +207,14 @@ func TestCodecJSONAllocations(t *testing.T) {
 	dst := make([]byte, 0, 4096)
 	user := newPlainUser()
 	w := jsonAppender{out: dst}
-	alone := testing.AllocsPerRun(100, func() {
+	baseline := testing.AllocsPerRun(100, func() {
 		v := user
 		w.out = dst
 		e := json.NewEncoder(&w)
 		e.SetEscapeHTML(false)
 		_ = e.Encode(&v)
 	})
-	require.LessOrEqual(t, testing.AllocsPerRun(100, func() { _, _ = Encode(codec, dst, user) }), alone+1)
+	require.LessOrEqual(t, testing.AllocsPerRun(100, func() { _, _ = Encode(codec, dst, user) }), baseline+1)
 }
 
 type plainUser struct {

@@ -13,22 +13,22 @@ import (
 // Tene's HdrHistogram does it so). A page has the buckets of four powers of two: what is measured
 // mostly falls into two or three.
 const (
-	stepBits  = 3
-	pageBits  = 5
-	pageCount = ((64-stepBits)<<stepBits + 1<<pageBits - 1) >> pageBits
-	partBits  = 2
+	stepBits   = 3
+	pageBits   = 5
+	pageCount  = ((64-stepBits)<<stepBits + 1<<pageBits - 1) >> pageBits
+	stripeBits = 2
 
-	partBytes = 144 // as the allocator makes them
-	pageBytes = 8 << pageBits
+	stripeBytes = 144 // as the allocator makes them
+	pageBytes   = 8 << pageBits
 )
 
 // A Recorder counts durations by their length. It is spread as a Counter is, and has memory for
 // the lengths that came. The zero Recorder is empty.
 type Recorder struct {
-	parts [1 << partBits]atomic.Pointer[part]
+	stripes [1 << stripeBits]atomic.Pointer[stripe]
 }
 
-type part struct {
+type stripe struct {
 	sum   atomic.Int64
 	pages [pageCount]atomic.Pointer[page]
 }
@@ -37,14 +37,14 @@ type page [1 << pageBits]atomic.Int64
 
 // Add counts a duration so many times, one below zero as zero. It returns the bytes of memory
 // that were taken for it.
-func (r *Recorder) Add(d time.Duration, times int64) (taken int64) {
+func (r *Recorder) Add(d time.Duration, times int64) (allocated int64) {
 	d = max(d, 0)
-	var here byte
-	slot := &r.parts[place(unsafe.Pointer(&here))>>(64-partBits)]
+	var marker byte
+	slot := &r.stripes[stackHash(unsafe.Pointer(&marker))>>(64-stripeBits)]
 	p := slot.Load()
 	if p == nil {
-		if p = new(part); slot.CompareAndSwap(nil, p) {
-			taken += partBytes
+		if p = new(stripe); slot.CompareAndSwap(nil, p) {
+			allocated += stripeBytes
 		} else {
 			p = slot.Load()
 		}
@@ -53,14 +53,14 @@ func (r *Recorder) Add(d time.Duration, times int64) (taken int64) {
 	counts := p.pages[i>>pageBits].Load()
 	if counts == nil {
 		if counts = new(page); p.pages[i>>pageBits].CompareAndSwap(nil, counts) {
-			taken += pageBytes
+			allocated += pageBytes
 		} else {
 			counts = p.pages[i>>pageBits].Load()
 		}
 	}
 	counts[i%(1<<pageBits)].Add(times)
 	p.sum.Add(int64(d) * times)
-	return taken
+	return allocated
 }
 
 // bucketOf returns the number of the bucket of a duration.
@@ -73,7 +73,7 @@ func bucketOf(d time.Duration) int {
 }
 
 // lowest returns the shortest duration of a bucket.
-func lowest(bucket int) time.Duration {
+func lowerBound(bucket int) time.Duration {
 	if bucket < 1<<stepBits {
 		return time.Duration(bucket)
 	}
@@ -102,8 +102,8 @@ type Bucket struct {
 func Read(recorders ...*Recorder) (h Histogram) {
 	var counts [pageCount << pageBits]int64
 	for _, r := range recorders {
-		for i := range r.parts {
-			if p := r.parts[i].Load(); p != nil {
+		for i := range r.stripes {
+			if p := r.stripes[i].Load(); p != nil {
 				h.Sum += time.Duration(p.sum.Load())
 				p.addTo(&counts)
 			}
@@ -112,13 +112,13 @@ func Read(recorders ...*Recorder) (h Histogram) {
 	for i, n := range counts {
 		if n > 0 {
 			h.Count += n
-			h.Buckets = append(h.Buckets, Bucket{lowest(i), lowest(i + 1), n})
+			h.Buckets = append(h.Buckets, Bucket{lowerBound(i), lowerBound(i + 1), n})
 		}
 	}
 	return h
 }
 
-func (p *part) addTo(counts *[pageCount << pageBits]int64) {
+func (p *stripe) addTo(counts *[pageCount << pageBits]int64) {
 	for i := range p.pages {
 		if page := p.pages[i].Load(); page != nil {
 			for k := range page {

@@ -40,15 +40,15 @@ func (f Func) String() string {
 type Calls struct {
 	mu      sync.Mutex
 	running map[Func]int  // guarded by mu; how many calls have not returned
-	all     int           // guarded by mu; the sum of running
-	none    chan struct{} // guarded by mu; closed when all is 0; nil: no goroutine waits
+	total   int           // guarded by mu; the sum of running
+	idleCh  chan struct{} // guarded by mu; closed when all is 0; nil: no goroutine waits
 }
 
 func (h *Calls) enter(f Func) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.running[f]++
-	h.all++
+	h.total++
 }
 
 func (h *Calls) leave(f Func) {
@@ -57,9 +57,9 @@ func (h *Calls) leave(f Func) {
 	if h.running[f]--; h.running[f] == 0 {
 		delete(h.running, f)
 	}
-	if h.all--; h.all == 0 && h.none != nil {
-		close(h.none)
-		h.none = nil
+	if h.total--; h.total == 0 && h.idleCh != nil {
+		close(h.idleCh)
+		h.idleCh = nil
 	}
 }
 
@@ -67,16 +67,16 @@ func (h *Calls) leave(f Func) {
 func (h *Calls) idle() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.none == nil {
-		h.none = make(chan struct{})
-		if h.all == 0 {
-			none := h.none
-			h.none = nil
+	if h.idleCh == nil {
+		h.idleCh = make(chan struct{})
+		if h.total == 0 {
+			none := h.idleCh
+			h.idleCh = nil
 			close(none)
 			return none
 		}
 	}
-	return h.none
+	return h.idleCh
 }
 
 // pending says for people which calls have not returned; empty: all have.
@@ -98,13 +98,13 @@ func (h *Calls) pending() string {
 // Wait waits until no call runs, for at most d and until ctx ends, and returns
 // what is pending then.
 func (h *Calls) Wait(ctx context.Context, d time.Duration) string {
-	enough := time.NewTimer(d)
-	defer enough.Stop()
+	timer := time.NewTimer(d)
+	defer timer.Stop()
 	select {
 	case <-h.idle():
 		return ""
 	case <-ctx.Done():
-	case <-enough.C:
+	case <-timer.C:
 	}
 	return h.pending()
 }
@@ -122,7 +122,7 @@ type Outcome[T any] struct {
 // channel, which has room for it. panicked, if not nil, is called in that goroutine before the
 // outcome is sent, whether or not a caller still waits.
 func Call[T any](h *Calls, f Func, call func() T, panicked func(*PanicError)) <-chan Outcome[T] {
-	ended := make(chan Outcome[T], 1)
+	done := make(chan Outcome[T], 1)
 	h.enter(f)
 	go func() {
 		defer h.leave(f)
@@ -137,28 +137,28 @@ func Call[T any](h *Calls, f Func, call func() T, panicked func(*PanicError)) <-
 			if o.Panicked != nil && panicked != nil {
 				panicked(o.Panicked)
 			}
-			ended <- o
+			done <- o
 		}()
 		o.V = call()
 		returned = true
 	}()
-	return ended
+	return done
 }
 
 // Await returns the outcome of a call, or ok false when it has not returned
 // soon after ctx ended.
-func Await[T any](ctx context.Context, ended <-chan Outcome[T], grace time.Duration) (o Outcome[T], ok bool) {
+func Await[T any](ctx context.Context, done <-chan Outcome[T], grace time.Duration) (o Outcome[T], ok bool) {
 	select {
-	case o = <-ended:
+	case o = <-done:
 		return o, true
 	case <-ctx.Done():
 	}
-	enough := time.NewTimer(grace)
-	defer enough.Stop()
+	timer := time.NewTimer(grace)
+	defer timer.Stop()
 	select {
-	case o = <-ended:
+	case o = <-done:
 		return o, true
-	case <-enough.C:
+	case <-timer.C:
 		return o, false
 	}
 }

@@ -8,23 +8,23 @@ import (
 // A Feed passes values to a function of the program's own, one after the other, in their order.
 // When too many wait the oldest are dropped for newer ones. It may be used concurrently.
 type Feed[T any] struct {
-	waiting chan T
+	queue   chan T
 	dropped atomic.Uint64
 }
 
 // NewFeed returns an empty Feed that buffers up to size values.
-func NewFeed[T any](size int) *Feed[T] { return &Feed[T]{waiting: make(chan T, size)} }
+func NewFeed[T any](size int) *Feed[T] { return &Feed[T]{queue: make(chan T, size)} }
 
 // Push adds a value. It waits for nothing, so locks may be held.
 func (f *Feed[T]) Push(v T) {
 	for {
 		select {
-		case f.waiting <- v:
+		case f.queue <- v:
 			return
 		default:
 		}
 		select {
-		case <-f.waiting:
+		case <-f.queue:
 			f.dropped.Add(1)
 		default:
 		}
@@ -40,26 +40,26 @@ func (f *Feed[T]) Dropped() uint64 { return f.dropped.Load() }
 // Run passes the values on until ctx ends. All that wait are passed in one call of running, as one
 // of the function that is named. What pass panics with is reported through report, and the next
 // value is passed.
-func (f *Feed[T]) Run(ctx context.Context, running *Calls, named Func, pass func(T), report func(*PanicError)) {
+func (f *Feed[T]) Run(ctx context.Context, running *Calls, fn Func, deliver func(T), report func(*PanicError)) {
 	for {
 		var next T
 		select {
 		case <-ctx.Done():
 			return
-		case next = <-f.waiting:
+		case next = <-f.queue:
 		}
-		ended := Call(running, named, func() struct{} {
+		done := Call(running, fn, func() struct{} {
 			for ctx.Err() == nil {
-				pass(next)
+				deliver(next)
 				select {
-				case next = <-f.waiting:
+				case next = <-f.queue:
 				default:
 					return struct{}{}
 				}
 			}
 			return struct{}{}
 		}, report)
-		if _, ok := Await(ctx, ended, 0); !ok {
+		if _, ok := Await(ctx, done, 0); !ok {
 			return
 		}
 	}

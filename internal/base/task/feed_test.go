@@ -10,20 +10,20 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestFeedKeepsTheLatest(t *testing.T) {
+func TestFeedDropsOldestValues(t *testing.T) {
 	const size = 100
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		f := NewFeed[int](size)
 		release := make(chan struct{})
-		var passed []int
+		var delivered []int
 		var panics []any
 		go f.Run(ctx, NewCalls(), Func{Name: "a callback"}, func(i int) {
 			if i == -1 {
 				<-release
 			}
-			passed = append(passed, i)
+			delivered = append(delivered, i)
 			switch i {
 			case 20:
 				panic("of the program's")
@@ -39,9 +39,9 @@ func TestFeedKeepsTheLatest(t *testing.T) {
 		require.EqualValues(t, 10, f.Dropped())
 		close(release)
 		synctest.Wait()
-		require.Len(t, passed, size+1)
-		require.Equal(t, 10, passed[1])
-		require.True(t, slices.IsSorted(passed))
+		require.Len(t, delivered, size+1)
+		require.Equal(t, 10, delivered[1])
+		require.True(t, slices.IsSorted(delivered))
 		require.Equal(t, []any{"of the program's", ErrGoexit}, panics)
 	})
 }

@@ -15,18 +15,18 @@ type Group struct {
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 
-	mu    sync.Mutex
-	ended bool // guarded by mu: no task is started any more
+	mu     sync.Mutex
+	closed bool // guarded by mu: no task is started any more
 }
 
 // Life returns the context of the tasks.
-func (g *Group) Life() context.Context { return g.ctx }
+func (g *Group) Ctx() context.Context { return g.ctx }
 
 // Go starts a task. It returns false when the group has ended.
 func (g *Group) Go(f func(ctx context.Context)) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if g.ended {
+	if g.closed {
 		return false
 	}
 	g.tasks.Go(func() { f(g.ctx) })
@@ -34,12 +34,12 @@ func (g *Group) Go(f func(ctx context.Context)) bool {
 }
 
 // Stop ends the context of the tasks.
-func (g *Group) Stop() { g.cancel() }
+func (g *Group) Cancel() { g.cancel() }
 
 // End stops the tasks, and lets none be started any more.
-func (g *Group) End() {
+func (g *Group) Close() {
 	g.mu.Lock()
-	g.ended = true
+	g.closed = true
 	g.mu.Unlock()
 	g.cancel()
 }

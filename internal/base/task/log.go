@@ -9,9 +9,9 @@ import (
 // or ends its goroutine loses the record, and one that does not return holds
 // nothing up once the node is closed.
 type Handler struct {
-	To    slog.Handler
+	Next  slog.Handler
 	Calls *Calls
-	Life  context.Context // the node's
+	Ctx   context.Context // the node's
 }
 
 // Enabled implements [slog.Handler]. Handle asks, where it can go wrong.
@@ -19,16 +19,16 @@ func (h Handler) Enabled(context.Context, slog.Level) bool { return true }
 
 // Handle implements [slog.Handler].
 func (h Handler) Handle(ctx context.Context, r slog.Record) error {
-	ended := Call(h.Calls, hostLogger, func() error {
-		if !h.To.Enabled(ctx, r.Level) {
+	done := Call(h.Calls, logHandlerFunc, func() error {
+		if !h.Next.Enabled(ctx, r.Level) {
 			return nil
 		}
-		return h.To.Handle(ctx, r)
+		return h.Next.Handle(ctx, r)
 	}, nil)
-	o, ok := Await(h.Life, ended, CloseGrace)
+	o, ok := Await(h.Ctx, done, CloseGrace)
 	switch {
 	case !ok:
-		return h.Life.Err()
+		return h.Ctx.Err()
 	case o.Panicked != nil:
 		return o.Panicked
 	default:
@@ -38,21 +38,21 @@ func (h Handler) Handle(ctx context.Context, r slog.Record) error {
 
 // WithAttrs implements [slog.Handler].
 func (h Handler) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return h.derive(func() slog.Handler { return h.To.WithAttrs(attrs) })
+	return h.derive(func() slog.Handler { return h.Next.WithAttrs(attrs) })
 }
 
 // WithGroup implements [slog.Handler].
 func (h Handler) WithGroup(name string) slog.Handler {
-	return h.derive(func() slog.Handler { return h.To.WithGroup(name) })
+	return h.derive(func() slog.Handler { return h.Next.WithGroup(name) })
 }
 
 // derive returns h with another handler, or as it is when that is not to be had.
-func (h Handler) derive(make func() slog.Handler) slog.Handler {
-	o, ok := Await(h.Life, Call(h.Calls, hostLogger, make, nil), CloseGrace)
+func (h Handler) derive(build func() slog.Handler) slog.Handler {
+	o, ok := Await(h.Ctx, Call(h.Calls, logHandlerFunc, build, nil), CloseGrace)
 	if ok && o.Panicked == nil && o.V != nil {
-		h.To = o.V
+		h.Next = o.V
 	}
 	return h
 }
 
-var hostLogger = Func{Name: "the Logger's Handler"}
+var logHandlerFunc = Func{Name: "the Logger's Handler"}

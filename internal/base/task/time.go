@@ -23,7 +23,7 @@ func Jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
 
 // IsOver reports whether ctx's time is over. Members may see that before it
 // does.
-func IsOver(ctx context.Context) bool {
+func DeadlinePassed(ctx context.Context) bool {
 	deadline, ok := ctx.Deadline()
 	return ok && time.Until(deadline) <= 0
 }

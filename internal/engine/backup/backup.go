@@ -23,7 +23,7 @@ import (
 )
 
 // hereAtOnce is how many goroutines read this node's own shards: while one compresses, the other reads.
-const hereAtOnce = 2
+const localConcurrency = 2
 
 // A Backup writes and reads snapshots for a node. Its methods may be called concurrently.
 type Backup struct {
@@ -33,29 +33,29 @@ type Backup struct {
 	Linear  Linear   // the linearizable caches
 	Secrets []string // that files may be encrypted with; the first is used for new ones
 
-	left []int // the shards that this node held when it left; nil: it has not
+	heldAtLeave []int // the shards that this node held when it left; nil: it has not
 }
 
 // Leaves is called before this node leaves the tables. What it holds until then is in the last file.
-func (b *Backup) Leaves() { b.left = b.Shards.Held() }
+func (b *Backup) BeginLeave() { b.heldAtLeave = b.Shards.Held() }
 
 // A writing is one snapshot that is being written.
-type writing struct {
+type writeJob struct {
 	*Backup
 	snapshot.Options
-	began time.Duration
-	want  int // shards
+	start      time.Duration
+	wantShards int // shards
 
-	turn chan struct{}     // holds a token while a shard is written, which may take long
-	file *snapfile.Writer  // used by the goroutine that has the turn
-	has  protocol.ShardSet // the same
+	fileSem chan struct{}     // holds a token while a shard is written, which may take long
+	file    *snapfile.Writer  // used by the goroutine that has the turn
+	written protocol.ShardSet // the same
 }
 
 // Write writes a snapshot. hurried says that this node serves nobody any more: it need not read slowly.
-func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, hurried bool) (info snapshot.Info, err error) {
-	w := &writing{Backup: b, Options: o, began: b.Local.Clock.Elapsed(), turn: make(chan struct{}, 1)}
+func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, unthrottled bool) (info snapshot.Info, err error) {
+	w := &writeJob{Backup: b, Options: o, start: b.Local.Clock.Elapsed(), fileSem: make(chan struct{}, 1)}
 	h := snapfile.Header{
-		Node: b.Local.Name, Incarnation: b.Local.Incarnation, Seat: cmp.Or(b.Local.Seat, b.Local.Incarnation), Time: b.Local.Clock.Now(), Clock: b.Local.HLC.Read(),
+		Node: b.Local.Name, Incarnation: b.Local.Incarnation, Token: cmp.Or(b.Local.Token, b.Local.Incarnation), Time: b.Local.Clock.Now(), Clock: b.Local.HLC.Read(),
 		Cluster: o.Scope == snapshot.Cluster,
 	}
 	secret := ""
@@ -70,10 +70,10 @@ func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, hu
 			err = w.writeWantedLinear(ctx)
 		}
 	} else {
-		err = w.writeHeld(ctx, hurried)
+		err = w.writeLocal(ctx, unthrottled)
 	}
-	if err == nil && w.file.Totals.Shards != w.want {
-		err = fmt.Errorf("%w: %d of %d shards were written", protocol.ErrUnavailable, w.file.Totals.Shards, w.want)
+	if err == nil && w.file.Totals.Shards != w.wantShards {
+		err = fmt.Errorf("%w: %d of %d shards were written", protocol.ErrUnavailable, w.file.Totals.Shards, w.wantShards)
 	}
 	if err == nil {
 		err = w.file.Close()
@@ -84,38 +84,38 @@ func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, hu
 	t := &w.file.Totals
 	return snapshot.Info{
 		Entries: t.Entries, Tombstones: t.Tombstones, Bytes: w.file.Written(), RawBytes: t.Bytes, Shards: t.Shards,
-		Oldest: snapfile.TimeOf(t.Old), Newest: snapfile.TimeOf(t.Recent), Took: b.Local.Clock.Elapsed() - w.began,
+		Oldest: snapfile.TimeOf(t.Oldest), Newest: snapfile.TimeOf(t.Newest), Took: b.Local.Clock.Elapsed() - w.start,
 	}, err
 }
 
 // writeCluster has one owner of each shard asked for it, all members at once.
-func (w *writing) writeCluster(ctx context.Context) error {
+func (w *writeJob) writeCluster(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	var all protocol.ShardSet
 	for shard := range ring.Shards {
 		all.Add(shard)
 	}
-	w.want = ring.Shards
+	w.wantShards = ring.Shards
 	err := w.Reader.EachShard(ctx, all, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
-		var asked, lacks []int
+		var requested, incomplete []int
 		for shard := range ring.Shards {
 			switch {
 			case !shards.Has(shard):
-			case m.Incarnation == w.Local.Incarnation && !w.Shards.HoldsAll(shard): // others see to that themselves
-				lacks = append(lacks, shard)
+			case m.Incarnation == w.Local.Incarnation && !w.Shards.OwnsSynced(shard): // others see to that themselves
+				incomplete = append(incomplete, shard)
 			default:
-				asked = append(asked, shard)
+				requested = append(requested, shard)
 			}
 		}
-		refused, err := w.copyFrom(ctx, m, asked, true, func(s *snapfile.Shard) error {
+		skipped, err := w.copyFrom(ctx, m, requested, true, func(s *snapfile.Shard) error {
 			err := w.put(ctx, s)
 			if err != nil {
 				cancel(err) // no other member is asked for a file that cannot be written
 			}
 			return err
 		})
-		return append(refused, lacks...), err
+		return append(skipped, incomplete...), err
 	})
 	if cause := context.Cause(ctx); cause != nil {
 		return cause
@@ -124,105 +124,105 @@ func (w *writing) writeCluster(ctx context.Context) error {
 }
 
 // writeHeld writes what this node has.
-func (w *writing) writeHeld(ctx context.Context, hurried bool) error {
+func (w *writeJob) writeLocal(ctx context.Context, unthrottled bool) error {
 	held := w.Shards.Held()
-	if hurried && w.left != nil {
-		held = w.left
+	if unthrottled && w.heldAtLeave != nil {
+		held = w.heldAtLeave
 	}
-	w.want = len(held)
-	errs := make([]error, hereAtOnce)
-	var wait sync.WaitGroup
+	w.wantShards = len(held)
+	errs := make([]error, localConcurrency)
+	var wg sync.WaitGroup
 	for i := range errs {
-		part := held[len(held)*i/hereAtOnce : len(held)*(i+1)/hereAtOnce]
-		wait.Go(func() {
-			_, errs[i] = w.copyFrom(ctx, w.Local.Self(), part, !hurried, func(s *snapfile.Shard) error { return w.put(ctx, s) })
+		part := held[len(held)*i/localConcurrency : len(held)*(i+1)/localConcurrency]
+		wg.Go(func() {
+			_, errs[i] = w.copyFrom(ctx, w.Local.Self(), part, !unthrottled, func(s *snapfile.Shard) error { return w.put(ctx, s) })
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	return cmp.Or(errs...)
 }
 
 // copyFrom copies shards from a member, and puts each that it has wholly. It returns the others.
-func (w *writing) copyFrom(ctx context.Context, m ring.Member, shards []int, paced bool, put func(*snapfile.Shard) error) (refused []int, err error) {
-	var part *snapfile.Shard // the first of shards, of which something has come
-	after, most := uint64(0), len(shards)
+func (w *writeJob) copyFrom(ctx context.Context, m ring.Member, shards []int, throttle bool, put func(*snapfile.Shard) error) (skipped []int, err error) {
+	var partial *snapfile.Shard // the first of shards, of which something has come
+	after, limit := uint64(0), len(shards)
 	for len(shards) > 0 {
 		if ctx.Err() != nil {
-			return append(refused, shards...), ctx.Err()
+			return append(skipped, shards...), ctx.Err()
 		}
 		at := w.Local.Clock.Now()
-		page, ok, err := w.Shards.CopyPage(ctx, m, shards[:min(most, len(shards))], after)
+		page, ok, err := w.Shards.CopyPage(ctx, m, shards[:min(limit, len(shards))], after)
 		switch {
 		case err != nil:
-			return append(refused, shards...), err
-		case !ok && most > 1:
-			most = 1 // which of them is it?
+			return append(skipped, shards...), err
+		case !ok && limit > 1:
+			limit = 1 // which of them is it?
 			continue
 		case !ok:
-			refused, shards = append(refused, shards[0]), shards[1:]
-			part, after = nil, 0
+			skipped, shards = append(skipped, shards[0]), shards[1:]
+			partial, after = nil, 0
 			continue
 		}
-		if m.Incarnation == w.Local.Incarnation && paced {
+		if m.Incarnation == w.Local.Incarnation && throttle {
 			w.Shards.PaceSnapshot(ctx, len(page.Records))
 		}
-		read, err := w.readPage(page.Records, at, part)
+		read, err := w.readPage(page.Records, at, partial)
 		if err != nil || len(read) < page.Done {
-			return append(refused, shards...), fmt.Errorf("%w: page of %s: %w", protocol.ErrUnavailable, m, err)
+			return append(skipped, shards...), fmt.Errorf("%w: page of %s: %w", protocol.ErrUnavailable, m, err)
 		}
 		for i, s := range read[:page.Done] {
 			if i == 0 && after != 0 { // its pages were cut by keys
-				if err := s.SortByHeat(); err != nil {
-					return append(refused, shards...), err
+				if err := s.SortByFrequency(); err != nil {
+					return append(skipped, shards...), err
 				}
 			}
 			if err := put(s); err != nil {
-				return append(refused, shards...), err
+				return append(skipped, shards...), err
 			}
 			shards = shards[1:]
 		}
-		part, after, most = nil, page.After, len(shards)
+		partial, after, limit = nil, page.After, len(shards)
 		if after != 0 && len(read) > page.Done {
-			part = read[page.Done]
+			partial = read[page.Done]
 		}
 	}
-	return refused, nil
+	return skipped, nil
 }
 
 // readPage returns the shards that a page has something of. part is what earlier pages had of the first.
-func (w *writing) readPage(records []byte, at time.Time, part *snapfile.Shard) (all []*snapfile.Shard, err error) {
+func (w *writeJob) readPage(records []byte, at time.Time, partial *snapfile.Shard) (all []*snapfile.Shard, err error) {
 	r, t := wire.NewReader(records), protocol.NewEntryCodec(&w.Local.Skew, 0)
-	var now *snapfile.Shard
+	var current *snapfile.Shard
 	for r.Len() > 0 {
 		rest := records[len(records)-r.Len():]
 		rec := t.ReadSyncRecord(&r)
 		switch {
 		case r.Err() != nil:
 			return nil, r.Err()
-		case rec.Kind == protocol.SyncHead && part != nil && part.Number == rec.Shard:
-			now, part = part, nil
-			all = append(all, now)
+		case rec.Kind == protocol.SyncHead && partial != nil && partial.Number == rec.Shard:
+			current, partial = partial, nil
+			all = append(all, current)
 		case rec.Kind == protocol.SyncHead:
-			now = &snapfile.Shard{Number: rec.Shard, Time: at, Marks: rec.Marks}
-			all = append(all, now)
-		case now == nil:
+			current = &snapfile.Shard{Number: rec.Shard, Time: at, VersionVector: rec.VersionVector}
+			all = append(all, current)
+		case current == nil:
 			return nil, fmt.Errorf("%w: record of no shard", wire.ErrMessage)
-		case rec.Kind == protocol.SyncEntry && w.wants(rec.Cache):
-			now.Add(rest[:len(rest)-r.Len()], &rec)
+		case rec.Kind == protocol.SyncEntry && w.includes(rec.Cache):
+			current.Add(rest[:len(rest)-r.Len()], &rec)
 		case rec.Kind == protocol.SyncEntry, rec.Kind == protocol.SyncOmitted:
-			now.Floors.Forget(&rec)
+			current.Watermarks.RaiseFor(&rec)
 		default:
-			rec.Floors.Gc.Merge(now.Floors.Gc, version.MaxFloors)
-			now.Floors = rec.Floors
+			rec.Watermarks.GC.Merge(current.Watermarks.GC, version.MaxWatermarks)
+			current.Watermarks = rec.Watermarks
 		}
 	}
 	if len(w.Caches) > 0 {
 		// What stands for all caches says nothing of some.
 		for _, s := range all {
-			s.Marks, s.Floors.Gc = nil, version.Floors{}
-			for name := range s.Floors.Clear {
-				if !w.wants(name) {
-					delete(s.Floors.Clear, name)
+			s.VersionVector, s.Watermarks.GC = nil, version.Watermarks{}
+			for name := range s.Watermarks.Clear {
+				if !w.includes(name) {
+					delete(s.Watermarks.Clear, name)
 				}
 			}
 		}
@@ -230,34 +230,34 @@ func (w *writing) readPage(records []byte, at time.Time, part *snapfile.Shard) (
 	return all, nil
 }
 
-func (w *writing) wants(cache string) bool {
+func (w *writeJob) includes(cache string) bool {
 	return len(w.Caches) == 0 || slices.Contains(w.Caches, cache)
 }
 
 // put writes a shard to the file.
-func (w *writing) put(ctx context.Context, s *snapfile.Shard) error {
+func (w *writeJob) put(ctx context.Context, s *snapfile.Shard) error {
 	select {
-	case w.turn <- struct{}{}:
+	case w.fileSem <- struct{}{}:
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	defer func() { <-w.turn }()
+	defer func() { <-w.fileSem }()
 	if !s.Linear {
-		if w.has.Has(s.Number) {
+		if w.written.Has(s.Number) {
 			return fmt.Errorf("%w: shard %d came twice", protocol.ErrUnavailable, s.Number)
 		}
-		w.has.Add(s.Number)
+		w.written.Add(s.Number)
 	}
-	if err := w.file.Shard(s); err != nil {
+	if err := w.file.WriteShard(s); err != nil {
 		return err
 	}
 	t := &w.file.Totals
 	if w.Progress != nil {
-		w.Progress(t.Bytes, t.Bytes*int64(w.want)/int64(t.Shards)) // shards are about as large as each other
+		w.Progress(t.Bytes, t.Bytes*int64(w.wantShards)/int64(t.Shards)) // shards are about as large as each other
 	}
 	if w.MaxRate > 0 {
 		due := time.Duration(float64(t.Bytes) / float64(w.MaxRate) * float64(time.Second))
-		task.Sleep(ctx, due-(w.Local.Clock.Elapsed()-w.began))
+		task.Sleep(ctx, due-(w.Local.Clock.Elapsed()-w.start))
 	}
 	return ctx.Err()
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-func TestSnapshotOfAClusterComesBack(t *testing.T) {
+func TestClusterSnapshotRoundTrip(t *testing.T) {
 	long.Test(t)
 	for nodes := 1; nodes <= 4; nodes++ {
 		t.Run(fmt.Sprint(nodes), func(t *testing.T) {
@@ -79,19 +79,19 @@ func TestSnapshotHasHotEntriesFirst(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		a := clustertest.NewStores(t, c, "a")[0]
 		var keys []string
-		space := ring.Keyspace("a")
+		keyspace := ring.Keyspace("a")
 		for i := 0; len(keys) < 9; i++ {
-			if key := fmt.Sprint(i); ring.ShardOf(space, key) == 7 {
+			if key := fmt.Sprint(i); ring.ShardOf(keyspace, key) == 7 {
 				keys = append(keys, key)
 				require.NoError(t, a.Set(t.Context(), key, clustertest.LargeValue(1<<20, uint64(i))))
 			}
 		}
 		hot := []string{keys[2], keys[5], keys[8]}
-		n := clustertest.Inside(c.Nodes[0])
+		n := clustertest.InternalsOf(c.Nodes[0])
 		for _, key := range hot {
 			e, _ := n.Peek("a", key)
-			e.Heat = 1
-			require.NoError(t, n.Store.LRU.Put(n.Space("a").Key(key), store.MetaOf(&e), e.Value))
+			e.Frequency = 1
+			require.NoError(t, n.Store.LRU.Put(n.Namespace("a").Key(key), store.MetaOf(&e), e.Value))
 		}
 		for _, scope := range []snapshot.Scope{peercache.SnapshotLocal, peercache.SnapshotCluster} {
 			file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: scope})

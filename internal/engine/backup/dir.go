@@ -209,20 +209,20 @@ func (d dir) sync() error {
 // SeatOf returns the placement token of the node that wrote the newest snapshot
 // in a directory, so that its successor is assigned the shards that it has data
 // for. It returns 0 if there is no such snapshot.
-func SeatOf(path string) uint64 {
+func PlacementToken(path string) uint64 {
 	if path == "" {
 		return 0
 	}
 	files, _ := dir(path).list() // Restarter.Load reports the error
 	for _, f := range withSuffix(files, "") {
-		if seat := seatIn(f.path); seat != 0 {
-			return seat
+		if token := readToken(f.path); token != 0 {
+			return token
 		}
 	}
 	return 0
 }
 
-func seatIn(path string) uint64 {
+func readToken(path string) uint64 {
 	f, err := os.Open(path)
 	if err != nil {
 		return 0
@@ -232,5 +232,5 @@ func seatIn(path string) uint64 {
 	if err != nil {
 		return 0
 	}
-	return r.Header.Seat
+	return r.Header.Token
 }

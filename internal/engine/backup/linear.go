@@ -16,7 +16,7 @@ type Linear interface {
 	// Pages returns what all of them hold from a place on, and the place to go on from; zero: that was all.
 	Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error)
 	// Restore writes what a snapshot has of them, and says what became of it. With dry set it writes nothing.
-	Restore(ctx context.Context, cells []protocol.LinearEntry, dry bool) (protocol.Restored, error)
+	Restore(ctx context.Context, entries []protocol.LinearEntry, dry bool) (protocol.RestoreResponse, error)
 	// ConsistencyOf returns the consistency with which the cluster uses a cache.
 	ConsistencyOf(ctx context.Context, cache string) protocol.Consistency
 }
@@ -24,7 +24,7 @@ type Linear interface {
 // writeWantedLinear writes the linearizable caches, unless none is wanted. Reading
 // them needs a quorum, which a snapshot of Available caches must not depend on. It
 // is called after the Available caches have been written.
-func (w *writing) writeWantedLinear(ctx context.Context) error {
+func (w *writeJob) writeWantedLinear(ctx context.Context) error {
 	required, possible := len(w.Caches) == 0, false
 	for _, cache := range w.Caches {
 		c := w.Linear.ConsistencyOf(ctx, cache)
@@ -51,7 +51,7 @@ type consistencyLookup struct {
 
 // conflicts reports whether the cluster uses a cache with a different
 // consistency than the snapshot records. Restored entries could never be read.
-func (r *restoring) conflicts(ctx context.Context, cache string, inFile protocol.Consistency) bool {
+func (r *restoreJob) conflicts(ctx context.Context, cache string, inFile protocol.Consistency) bool {
 	if r.consistency == nil {
 		return false
 	}
@@ -81,27 +81,27 @@ func (r *restoring) conflicts(ctx context.Context, cache string, inFile protocol
 
 // writeLinear writes what linearizable caches hold. One member alone does not know what of that is valid, so only a
 // snapshot of the cluster has it.
-func (w *writing) writeLinear(ctx context.Context) error {
+func (w *writeJob) writeLinear(ctx context.Context) error {
 	var from protocol.Cursor
 	for {
-		at, began := w.Local.Clock.Now(), w.Local.Clock.Elapsed()
-		cells, next, err := w.Linear.Pages(ctx, from)
+		at, start := w.Local.Clock.Now(), w.Local.Clock.Elapsed()
+		entries, next, err := w.Linear.Pages(ctx, from)
 		if err != nil {
 			return err
 		}
 		s := &snapfile.Shard{Linear: true, Time: at}
 		t := protocol.NewEntryCodec(&w.Local.Skew, 0)
-		for i := range cells {
-			c := &cells[i]
-			if !w.wants(c.Cache) {
+		for i := range entries {
+			c := &entries[i]
+			if !w.includes(c.Cache) {
 				continue
 			}
-			e := protocol.Entry{Order: version.Order{Load: c.Version()}, Tag: c.Tag, Value: c.Value}
+			e := protocol.Entry{Order: version.Order{Load: c.Version()}, CodecID: c.CodecID, Value: c.Value}
 			if c.Flags&protocol.FlagEvictable == 0 {
 				e.Order.Write = c.Version() // it cannot be loaded again
 			}
-			if c.Left != 0 {
-				e.Expires = began + c.Left
+			if c.TTL != 0 {
+				e.Expires = start + c.TTL
 			}
 			s.Add(t.AppendSyncEntry(nil, c.Cache, []byte(c.Key), 0, &e), &protocol.SyncRecord{Cache: c.Cache, Key: c.Key, Entry: e})
 		}
@@ -118,22 +118,22 @@ func (w *writing) writeLinear(ctx context.Context) error {
 }
 
 // cells brings back a part of what linearizable caches held.
-func (r *restoring) cells(ctx context.Context, s *snapfile.Shard) error {
-	if err := r.observe(s.Recent); err != nil {
+func (r *restoreJob) restoreLinear(ctx context.Context, s *snapfile.Shard) error {
+	if err := r.observe(s.Newest); err != nil {
 		return err
 	}
 	dropped := make(map[string]int64)
-	var did protocol.Restored
-	defer func() { r.count(&did, dropped) }() // also what came back before an error
-	var cells []protocol.LinearEntry
+	var result protocol.RestoreResponse
+	defer func() { r.addStats(&result, dropped) }() // also what came back before an error
+	var entries []protocol.LinearEntry
 	size := 0
 	send := func() error {
-		if len(cells) == 0 {
+		if len(entries) == 0 {
 			return nil
 		}
-		part, err := r.Linear.Restore(ctx, cells, r.DryRun)
-		did.Add(&part)
-		cells, size = nil, 0
+		part, err := r.Linear.Restore(ctx, entries, r.DryRun)
+		result.Add(&part)
+		entries, size = nil, 0
 		return err
 	}
 	for rec, err := range s.All() {
@@ -141,33 +141,33 @@ func (r *restoring) cells(ctx context.Context, s *snapfile.Shard) error {
 			return err
 		}
 		e := &rec.Entry
-		if !r.wants(rec.Cache) {
+		if !r.includes(rec.Cache) {
 			continue
 		}
 		if r.conflicts(ctx, rec.Cache, protocol.Linearizable) {
 			dropped[snapshot.DroppedConsistency]++
 			continue
 		}
-		if reason := r.outdated(s, e); reason != "" {
+		if reason := r.dropReason(s, e); reason != "" {
 			dropped[reason]++
 			continue
 		}
-		c := protocol.LinearEntry{Name: protocol.Name{Cache: rec.Cache, Key: rec.Key}, Tag: e.Tag, Value: e.Value}
+		c := protocol.LinearEntry{CacheKey: protocol.CacheKey{Cache: rec.Cache, Key: rec.Key}, CodecID: e.CodecID, Value: e.Value}
 		if !e.Order.IsWrite() {
 			c.Flags = protocol.FlagEvictable
 		}
 		if e.Expires != 0 {
-			if c.Left = e.Expires - r.Local.Clock.Elapsed(); c.Left <= 0 {
+			if c.TTL = e.Expires - r.Local.Clock.Elapsed(); c.TTL <= 0 {
 				dropped[snapshot.DroppedExpired]++
 				continue
 			}
 		}
-		if size += len(c.Value); size > protocol.ArchiveBytes || len(cells) == protocol.MaxScanned {
+		if size += len(c.Value); size > protocol.LinearSnapshotBytes || len(entries) == protocol.MaxScanKeys {
 			if err := send(); err != nil {
 				return err
 			}
 		}
-		cells = append(cells, c)
+		entries = append(entries, c)
 	}
 	return send()
 }

@@ -70,11 +70,11 @@ func NewRestarter(b *Backup, path string, every time.Duration, report func(error
 	return &Restarter{backup: b, dir: dir(path), every: every, report: report, disk: make(chan struct{}, 1)}
 }
 
-type shownKey struct{}
+type progressKey struct{}
 
 // Shown returns a context that makes [Restarter.Load] report its progress in bytes.
-func Shown(ctx context.Context, show func(done, total int64)) context.Context {
-	return context.WithValue(ctx, shownKey{}, show)
+func WithProgress(ctx context.Context, onProgress func(done, total int64)) context.Context {
+	return context.WithValue(ctx, progressKey{}, onProgress)
 }
 
 // Load locks the directory and loads its newest snapshot, until ctx ends. It is
@@ -141,21 +141,21 @@ func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, lo
 	if outdated {
 		return errOutdated
 	}
-	restore.known = restore.from.Header.Time // until then the node was a part of the cluster
-	restore.send = func(_ context.Context, _ int, parts []protocol.Restore) (did protocol.Restored, err error) {
+	restore.validUntil = restore.file.Header.Time // until then the node was a part of the cluster
+	restore.send = func(_ context.Context, _ int, parts []protocol.Restore) (result protocol.RestoreResponse, err error) {
 		for i := range parts {
-			part, err := r.backup.Shards.Return(&parts[i])
+			part, err := r.backup.Shards.RestoreOwn(&parts[i])
 			if err != nil {
-				return did, err
+				return result, err
 			}
-			did.Add(&part)
+			result.Add(&part)
 		}
-		return did, nil
+		return result, nil
 	}
-	show, _ := ctx.Value(shownKey{}).(func(done, total int64))
+	onProgress, _ := ctx.Value(progressKey{}).(func(done, total int64))
 	info, err := restore.run(ctx, func(s *snapfile.Shard) bool {
-		if show != nil {
-			show(restore.from.Read(), size)
+		if onProgress != nil {
+			onProgress(restore.file.BytesRead(), size)
 		}
 		wanted := !loaded.Has(s.Number)
 		loaded.Add(s.Number)
@@ -215,7 +215,7 @@ func (r *Restarter) Modified() {
 		local := r.backup.Local
 		ctx, cancel := context.WithTimeout(context.Background(), markTimeout)
 		defer cancel()
-		marked, ok := task.Await(ctx, task.Call(local.Hosts, diskCall, r.dir.markDirty, nil), 0)
+		marked, ok := task.Await(ctx, task.Call(local.Callbacks, diskCall, r.dir.markDirty, nil), 0)
 		if !ok {
 			marked.V = errDiskStalled
 		}
@@ -300,9 +300,9 @@ var diskCall = task.Func{Name: "writing into SnapshotDir"}
 // disk cannot block the node.
 func (r *Restarter) withDisk(ctx context.Context, f func(ctx context.Context, progress *atomic.Int64) error) error {
 	var progress atomic.Int64
-	moving, cancel := peer.WhileMoving(ctx, stallTimeout, saveTimeout, progress.Load)
+	moving, cancel := peer.WithProgressTimeout(ctx, stallTimeout, saveTimeout, progress.Load)
 	defer cancel()
-	outcome, ok := task.Await(moving, task.Call(r.backup.Local.Hosts, diskCall, func() error {
+	outcome, ok := task.Await(moving, task.Call(r.backup.Local.Callbacks, diskCall, func() error {
 		select {
 		case r.disk <- struct{}{}:
 		case <-moving.Done():

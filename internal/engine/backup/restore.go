@@ -22,23 +22,23 @@ import (
 )
 
 const (
-	defaultMaxAge  = 10 * time.Minute
-	restoredAtOnce = 8                // shards that are on their way to their owners
-	ownerPatience  = 30 * time.Second // with a shard of which no owner holds all, or can be reached
-	ownerPause     = 50 * time.Millisecond
+	defaultMaxAge      = 10 * time.Minute
+	restoreConcurrency = 8                // shards that are on their way to their owners
+	ownerTimeout       = 30 * time.Second // with a shard of which no owner holds all, or can be reached
+	ownerBackoff       = 50 * time.Millisecond
 )
 
 // A restoring is a snapshot that is being read back.
-type restoring struct {
+type restoreJob struct {
 	*Backup
 	snapshot.RestoreOptions
-	from *snapfile.Reader
-	now  time.Time     // when it began
-	at   time.Duration // the same by the clock that nobody sets
+	file      *snapfile.Reader
+	startTime time.Time     // when it began
+	start     time.Duration // the same by the clock that nobody sets
 	// known is until when the cluster was told of changes at the origin of loaded values. Zero: until they
 	// were loaded, which is all that is known of a file that anybody may have kept anywhere.
-	known time.Time
-	send  func(ctx context.Context, shard int, parts []protocol.Restore) (protocol.Restored, error)
+	validUntil time.Time
+	send       func(ctx context.Context, shard int, parts []protocol.Restore) (protocol.RestoreResponse, error)
 
 	mu      sync.Mutex
 	info    snapshot.RestoreInfo // guarded by mu
@@ -57,11 +57,11 @@ func (b *Backup) Read(ctx context.Context, from io.Reader, o snapshot.RestoreOpt
 	if err != nil {
 		return snapshot.RestoreInfo{}, err
 	}
-	r.send = r.toOwner
+	r.send = r.sendToOwner
 	r.consistency = make(map[string]*consistencyLookup)
 	return r.run(ctx, func(*snapfile.Shard) bool {
 		if o.Progress != nil {
-			o.Progress(r.from.Read(), size)
+			o.Progress(r.file.BytesRead(), size)
 		}
 		return true
 	})
@@ -86,19 +86,19 @@ func sizeOf(from io.Reader) int64 {
 
 // open reads the beginning of a snapshot, and refuses one of the future: by a clock that is behind, nothing in it
 // would expire in time, and what is written from now on would be older than it.
-func (b *Backup) open(from io.Reader, o snapshot.RestoreOptions) (*restoring, error) {
+func (b *Backup) open(from io.Reader, o snapshot.RestoreOptions) (*restoreJob, error) {
 	file, err := snapfile.NewReader(from, b.Secrets...)
 	if err != nil {
 		return nil, err
 	}
-	if file.Header.Sealed && len(b.Secrets) == 0 {
+	if file.Header.Encrypted && len(b.Secrets) == 0 {
 		_, err := file.Next() // says so
 		return nil, err
 	}
-	r := &restoring{Backup: b, RestoreOptions: o, from: file, now: b.Local.Clock.Now(), at: b.Local.Clock.Elapsed()}
-	if ahead := file.Header.Time.Sub(r.now); ahead > clock.MaxSkew {
+	r := &restoreJob{Backup: b, RestoreOptions: o, file: file, startTime: b.Local.Clock.Now(), start: b.Local.Clock.Elapsed()}
+	if ahead := file.Header.Time.Sub(r.startTime); ahead > clock.MaxSkew {
 		return nil, fmt.Errorf("%w: the snapshot was written %v from now: this clock is behind, or that of %s was ahead",
-			protocol.ErrClock, ahead.Round(time.Millisecond), file.Header.Node)
+			protocol.ErrClockSkew, ahead.Round(time.Millisecond), file.Header.Node)
 	}
 	if r.MaxAge == 0 {
 		r.MaxAge = defaultMaxAge
@@ -107,47 +107,47 @@ func (b *Backup) open(from io.Reader, o snapshot.RestoreOptions) (*restoring, er
 }
 
 // observe moves the clock of this node past a stamp of the file.
-func (r *restoring) observe(stamp uint64) error {
-	if r.Local.HLC.ObserveStamp(stamp) {
+func (r *restoreJob) observe(timestamp uint64) error {
+	if r.Local.HLC.ObserveTimestamp(timestamp) {
 		return nil
 	}
-	return fmt.Errorf("%w: the snapshot has versions that are %v ahead of this clock", protocol.ErrClock, r.Local.HLC.Ahead(stamp).Round(time.Millisecond))
+	return fmt.Errorf("%w: the snapshot has versions that are %v ahead of this clock", protocol.ErrClockSkew, r.Local.HLC.Ahead(timestamp).Round(time.Millisecond))
 }
 
 // run reads the file, and sends the shards that are wanted.
-func (r *restoring) run(ctx context.Context, wants func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
+func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
 	r.info.Dropped = make(map[string]int64)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var wait sync.WaitGroup
-	limit := make(chan struct{}, restoredAtOnce)
+	var wg sync.WaitGroup
+	limit := make(chan struct{}, restoreConcurrency)
 	var err error
 	for ctx.Err() == nil {
 		var s *snapfile.Shard
-		if s, err = r.from.Next(); err != nil {
+		if s, err = r.file.Next(); err != nil {
 			break
 		}
 		if s.Linear {
-			if err := r.cells(ctx, s); err != nil {
+			if err := r.restoreLinear(ctx, s); err != nil {
 				r.fail(err)
 				cancel()
 			}
 			continue
 		}
-		if !wants(s) {
+		if !include(s) {
 			continue
 		}
 		limit <- struct{}{}
-		wait.Go(func() {
+		wg.Go(func() {
 			defer func() { <-limit }()
-			if err := r.shard(ctx, s); err != nil {
+			if err := r.restoreShard(ctx, s); err != nil {
 				r.fail(err)
 				cancel()
 			}
 		})
 	}
-	wait.Wait()
-	r.info.Took = r.Local.Clock.Elapsed() - r.at
+	wg.Wait()
+	r.info.Took = r.Local.Clock.Elapsed() - r.start
 	switch {
 	case r.failure != nil:
 		return r.info, protocol.Errorf("restore: %w", r.failure)
@@ -162,7 +162,7 @@ func (r *restoring) run(ctx context.Context, wants func(*snapfile.Shard) bool) (
 	}
 }
 
-func (r *restoring) fail(err error) {
+func (r *restoreJob) fail(err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.failure == nil {
@@ -171,36 +171,36 @@ func (r *restoring) fail(err error) {
 }
 
 // shard sends what is to come back of a shard.
-func (r *restoring) shard(ctx context.Context, s *snapfile.Shard) error {
-	if err := r.observe(s.Recent); err != nil {
+func (r *restoreJob) restoreShard(ctx context.Context, s *snapfile.Shard) error {
+	if err := r.observe(s.Newest); err != nil {
 		return err
 	}
 	dropped := make(map[string]int64)
-	parts, err := r.parts(ctx, s, dropped)
-	var did protocol.Restored
+	parts, err := r.buildRequests(ctx, s, dropped)
+	var result protocol.RestoreResponse
 	if err == nil && parts != nil {
-		did, err = r.send(ctx, s.Number, parts)
+		result, err = r.send(ctx, s.Number, parts)
 	}
 	if err != nil {
 		return err
 	}
-	r.count(&did, dropped)
+	r.addStats(&result, dropped)
 	return nil
 }
 
 // count adds what became of entries.
-func (r *restoring) count(did *protocol.Restored, dropped map[string]int64) {
-	for fate, reason := range map[int]string{
-		protocol.RestoredHeld: snapshot.DroppedHeld, protocol.RestoredNewer: snapshot.DroppedNewer, protocol.RestoredCleared: snapshot.DroppedCleared,
-		protocol.RestoredForgotten: snapshot.DroppedForgotten, protocol.RestoredTooLarge: snapshot.DroppedTooLarge,
+func (r *restoreJob) addStats(result *protocol.RestoreResponse, dropped map[string]int64) {
+	for outcome, reason := range map[int]string{
+		protocol.RestoredPresent: snapshot.DroppedHeld, protocol.RestoredNewer: snapshot.DroppedNewer, protocol.RestoredCleared: snapshot.DroppedCleared,
+		protocol.RestoredBelowWatermark: snapshot.DroppedForgotten, protocol.RestoredTooLarge: snapshot.DroppedTooLarge,
 		protocol.RestoredInUse: snapshot.DroppedInUse,
 	} {
-		dropped[reason] += did.Counts[fate]
+		dropped[reason] += result.Counts[outcome]
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.info.Entries += did.Counts[protocol.RestoredNew]
-	r.info.Bytes += did.Bytes
+	r.info.Entries += result.Counts[protocol.RestoredNew]
+	r.info.Bytes += result.Bytes
 	for reason, count := range dropped {
 		if count > 0 {
 			r.info.Dropped[reason] += count
@@ -210,14 +210,14 @@ func (r *restoring) count(did *protocol.Restored, dropped map[string]int64) {
 
 // parts returns what an owner of a shard is sent: floors and tombstones first, then the rest. Nil: there is
 // nothing. What does not come back is as good as forgotten.
-func (r *restoring) parts(ctx context.Context, s *snapfile.Shard, dropped map[string]int64) ([]protocol.Restore, error) {
+func (r *restoreJob) buildRequests(ctx context.Context, s *snapfile.Shard, dropped map[string]int64) ([]protocol.Restore, error) {
 	t := protocol.NewEntryCodec(&r.Local.Skew, 0)
 	var records []byte
 	var ends []int // of records, where one may be cut from the next
-	floors := protocol.SyncFloors{Gc: s.Floors.Gc.Clone(), Clear: make(map[string]version.Version)}
-	for name, floor := range s.Floors.Clear {
-		if r.wants(name) {
-			floors.Clear[name] = floor
+	watermarks := protocol.SyncWatermarks{GC: s.Watermarks.GC.Clone(), Clear: make(map[string]version.Version)}
+	for name, watermark := range s.Watermarks.Clear {
+		if r.includes(name) {
+			watermarks.Clear[name] = watermark
 		}
 	}
 	for _, tombstones := range []bool{true, false} {
@@ -229,32 +229,32 @@ func (r *restoring) parts(ctx context.Context, s *snapfile.Shard, dropped map[st
 				return nil, err
 			}
 			e := &rec.Entry
-			if e.IsTombstone() != tombstones || !r.wants(rec.Cache) {
+			if e.IsTombstone() != tombstones || !r.includes(rec.Cache) {
 				continue
 			}
 			if !tombstones && r.conflicts(ctx, rec.Cache, protocol.Available) {
-				floors.Forget(rec)
+				watermarks.RaiseFor(rec)
 				dropped[snapshot.DroppedConsistency]++
 				continue
 			}
-			if reason := r.outdated(s, e); reason != "" {
-				floors.Forget(rec)
+			if reason := r.dropReason(s, e); reason != "" {
+				watermarks.RaiseFor(rec)
 				dropped[reason]++
 				continue
 			}
-			records = t.AppendSyncEntry(records, rec.Cache, []byte(rec.Key), rec.Heat, e)
+			records = t.AppendSyncEntry(records, rec.Cache, []byte(rec.Key), rec.Frequency, e)
 			ends = append(ends, len(records))
 		}
 	}
-	if len(ends) == 0 && len(s.Marks) == 0 && floors.Gc.IsZero() && len(floors.Clear) == 0 {
+	if len(ends) == 0 && len(s.VersionVector) == 0 && watermarks.GC.IsZero() && len(watermarks.Clear) == 0 {
 		return nil, nil
 	}
-	head := protocol.AppendSyncTail(protocol.AppendSyncHead(nil, s.Number, s.Marks), s.Number, floors, nil)
-	q := protocol.Restore{ID: rand.Uint64(), Some: len(r.Caches) > 0, Dry: r.DryRun}
+	head := protocol.AppendSyncTail(protocol.AppendSyncHead(nil, s.Number, s.VersionVector), s.Number, watermarks, nil)
+	q := protocol.Restore{ID: rand.Uint64(), Partial: len(r.Caches) > 0, DryRun: r.DryRun}
 	var parts []protocol.Restore
 	for from := 0; from < len(records) || len(parts) == 0; q.Part++ {
 		to := from
-		for len(ends) > 0 && (to == from || ends[0]-from <= store.SyncBytes) {
+		for len(ends) > 0 && (to == from || ends[0]-from <= store.MaxPageBytes) {
 			to, ends = ends[0], ends[1:]
 		}
 		q.Records, q.Last = slices.Concat(head, records[from:to]), to == len(records)
@@ -264,75 +264,75 @@ func (r *restoring) parts(ctx context.Context, s *snapfile.Shard, dropped map[st
 	return parts, nil
 }
 
-func (r *restoring) wants(cache string) bool {
+func (r *restoreJob) includes(cache string) bool {
 	return len(r.Caches) == 0 || slices.Contains(r.Caches, cache)
 }
 
 // outdated returns why an entry does not come back; "": it does. Its times are those of the file then, and are moved
 // to the clock of this node.
-func (r *restoring) outdated(s *snapfile.Shard, e *protocol.Entry) (reason string) {
+func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason string) {
 	if e.IsTombstone() {
-		e.Expires = r.at + store.TombstoneTime // whatever is older may come back as well, from other files and members
+		e.Expires = r.start + store.TombstoneTime // whatever is older may come back as well, from other files and members
 		return ""
 	}
 	if !e.Order.IsWrite() {
-		made := snapfile.TimeOf(e.Order.Load.Time)
-		if made.Before(r.known) {
-			made = r.known
+		validAt := snapfile.TimeOf(e.Order.Load.Time)
+		if validAt.Before(r.validUntil) {
+			validAt = r.validUntil
 		}
-		if r.Loaded == snapshot.None || r.Loaded == snapshot.Fresh && r.now.Sub(made) > r.MaxAge {
+		if r.Loaded == snapshot.None || r.Loaded == snapshot.Fresh && r.startTime.Sub(validAt) > r.MaxAge {
 			return snapshot.DroppedOld
 		}
 	}
-	for _, until := range []*time.Duration{&e.Expires, &e.Last} {
+	for _, until := range []*time.Duration{&e.Expires, &e.MaxExpires} {
 		if *until == 0 {
 			continue
 		}
 		// Clocks of two nodes may differ a little: nothing lives longer than it had left.
-		left := min(*until-time.Duration(r.now.UnixNano()), *until-time.Duration(s.Time.UnixNano()))
+		left := min(*until-time.Duration(r.startTime.UnixNano()), *until-time.Duration(s.Time.UnixNano()))
 		if left <= 0 {
 			return snapshot.DroppedExpired
 		}
-		*until = r.at + left
+		*until = r.start + left
 	}
 	return ""
 }
 
 // toOwner sends a shard to the first of its owners that holds all of it. When one fails, the next gets it from the beginning.
-func (r *restoring) toOwner(ctx context.Context, shard int, parts []protocol.Restore) (did protocol.Restored, err error) {
-	for began := r.Local.Clock.Elapsed(); ; {
+func (r *restoreJob) sendToOwner(ctx context.Context, shard int, parts []protocol.Restore) (result protocol.RestoreResponse, err error) {
+	for start := r.Local.Clock.Elapsed(); ; {
 		v := r.Local.View.Load()
-		last := error(nil)
+		lastErr := error(nil)
 		for _, m := range v.Owners(shard) {
-			if did, last = r.toMember(ctx, m, parts); last == nil {
-				return did, nil
+			if result, lastErr = r.sendToMember(ctx, m, parts); lastErr == nil {
+				return result, nil
 			}
-			if peer.IsFinal(last) {
-				return did, peer.FinalError(m, last)
+			if peer.IsPermanent(lastErr) {
+				return result, peer.PermanentError(m, lastErr)
 			}
 		}
 		switch {
 		case ctx.Err() != nil:
-			return did, ctx.Err()
-		case r.Local.Life.Err() != nil:
-			return did, protocol.ErrClosed
-		case r.Local.Clock.Elapsed()-began > ownerPatience:
-			if last == nil {
-				last = errors.New("it has no owner")
+			return result, ctx.Err()
+		case r.Local.Ctx.Err() != nil:
+			return result, protocol.ErrClosed
+		case r.Local.Clock.Elapsed()-start > ownerTimeout:
+			if lastErr == nil {
+				lastErr = errors.New("it has no owner")
 			}
-			return did, fmt.Errorf("%w: shard %d: %w", protocol.ErrUnavailable, shard, last)
+			return result, fmt.Errorf("%w: shard %d: %w", protocol.ErrUnavailable, shard, lastErr)
 		}
-		task.Sleep(ctx, ownerPause)
+		task.Sleep(ctx, ownerBackoff)
 	}
 }
 
-func (r *restoring) toMember(ctx context.Context, m ring.Member, parts []protocol.Restore) (did protocol.Restored, err error) {
+func (r *restoreJob) sendToMember(ctx context.Context, m ring.Member, parts []protocol.Restore) (result protocol.RestoreResponse, err error) {
 	for i := range parts {
 		part, err := r.Shards.SendRestore(ctx, m, &parts[i])
 		if err != nil {
-			return did, err
+			return result, err
 		}
-		did.Add(&part)
+		result.Add(&part)
 	}
-	return did, nil
+	return result, nil
 }

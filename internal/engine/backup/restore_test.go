@@ -21,7 +21,7 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-func TestRestoreChangesNothingThatIsLater(t *testing.T) {
+func TestRestoreKeepsNewerWrites(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -61,10 +61,10 @@ func TestRestoreChangesNothingThatIsLater(t *testing.T) {
 }
 
 // TestRestoreOfTwoFiles brings the newer one back first. The older one has what was deleted between the two.
-func TestRestoreOfTwoFiles(t *testing.T) {
+func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 	long.Test(t)
-	for _, wait := range []time.Duration{0, 6 * time.Minute} { // after which deletes are forgotten
-		t.Run(wait.String(), func(t *testing.T) {
+	for _, wg := range []time.Duration{0, 6 * time.Minute} { // after which deletes are forgotten
+		t.Run(wg.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				a := clustertest.NewStores(t, c, "a")
@@ -75,7 +75,7 @@ func TestRestoreOfTwoFiles(t *testing.T) {
 				for i := range 100 {
 					require.NoError(t, a[0].Delete(t.Context(), fmt.Sprint(i)))
 				}
-				time.Sleep(wait)
+				time.Sleep(wg)
 				newer, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 
 				d := peercachetest.NewCluster(t, 3)
@@ -97,7 +97,7 @@ func TestRestoreOfTwoFiles(t *testing.T) {
 }
 
 // TestRestoreMovesTheClock writes keys at once, some anew: their versions are above all those of the file.
-func TestRestoreMovesTheClock(t *testing.T) {
+func TestRestoreAdvancesClock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 2)
 		clustertest.SetClock(c, 0, 400*time.Millisecond)
@@ -120,7 +120,7 @@ func TestRestoreMovesTheClock(t *testing.T) {
 	})
 }
 
-func TestRestoreIsRefusedWhenTheClockIsBehindTheFile(t *testing.T) {
+func TestRestoreRejectsSnapshotFromFuture(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		require.NoError(t, clustertest.NewStores(t, c, "a")[0].Set(t.Context(), "k", "v"))
@@ -132,7 +132,7 @@ func TestRestoreIsRefusedWhenTheClockIsBehindTheFile(t *testing.T) {
 }
 
 // TestRestoreOfVersionsOfTheFuture refuses what nothing could be written over: a member had a wrong clock when it wrote that.
-func TestRestoreOfVersionsOfTheFuture(t *testing.T) {
+func TestRestoreRejectsFutureVersions(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		clustertest.SetClock(c, 0, 10*time.Minute)
@@ -145,7 +145,7 @@ func TestRestoreOfVersionsOfTheFuture(t *testing.T) {
 		w, err := snapfile.NewWriter(&later, r.Header, "")
 		require.NoError(t, err)
 		for s, err := r.Next(); err == nil; s, err = r.Next() {
-			require.NoError(t, w.Shard(s))
+			require.NoError(t, w.WriteShard(s))
 		}
 		require.NoError(t, w.Close())
 		d := peercachetest.NewCluster(t, 1)
@@ -156,7 +156,7 @@ func TestRestoreOfVersionsOfTheFuture(t *testing.T) {
 }
 
 // TestRestoreNeverMakesAValueLiveLonger goes by the wall clock and by the time that was left, and the lesser counts.
-func TestRestoreNeverMakesAValueLiveLonger(t *testing.T) {
+func TestRestoreNeverExtendsTTL(t *testing.T) {
 	for _, ahead := range []time.Duration{0, -400 * time.Millisecond, 30 * time.Second} {
 		t.Run(ahead.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -182,7 +182,7 @@ func TestRestoreNeverMakesAValueLiveLonger(t *testing.T) {
 }
 
 // TestRestoreByAClockThatIsBehind is by a node to which the file is of the future: nothing gets more time than it had then.
-func TestRestoreByAClockThatIsBehind(t *testing.T) {
+func TestRestoreWithLaggingClock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 1)
 		clustertest.SetClock(d, 0, -400*time.Millisecond)
@@ -268,7 +268,7 @@ func TestSnapshotOfSomeCaches(t *testing.T) {
 
 // TestRestoreIsCompared brings back what both owners have evicted since. One of them takes it, and the other copies it,
 // though each has applied all writes that there were.
-func TestRestoreIsCompared(t *testing.T) {
+func TestRestoredEntryIsReplicated(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
 		a := clustertest.NewStores(t, c, "a")
@@ -290,7 +290,7 @@ func TestRestoreIsCompared(t *testing.T) {
 }
 
 // TestRestoreOfTypesThatNobodyHasYet keeps bytes until a cache is made for them.
-func TestRestoreOfTypesThatNobodyHasYet(t *testing.T) {
+func TestRestoreBeforeCacheIsCreated(t *testing.T) {
 	type user struct{ Name string }
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
@@ -308,13 +308,13 @@ func TestRestoreOfTypesThatNobodyHasYet(t *testing.T) {
 }
 
 // killing kills a member when so much of a file was written.
-type killing struct {
+type killingWriter struct {
 	bytes.Buffer
 	at   int
 	kill func()
 }
 
-func (k *killing) Write(p []byte) (int, error) {
+func (k *killingWriter) Write(p []byte) (int, error) {
 	if k.kill != nil && k.Len() > k.at {
 		k.kill()
 		k.kill = nil
@@ -323,7 +323,7 @@ func (k *killing) Write(p []byte) (int, error) {
 }
 
 // TestMemberDiesUnderASnapshot has each shard once all the same, by its next owner.
-func TestMemberDiesUnderASnapshot(t *testing.T) {
+func TestMemberFailsDuringSnapshot(t *testing.T) {
 	long.Test(t)
 	for _, end := range []string{"kill", "vanish", "shutdown"} {
 		t.Run(end, func(t *testing.T) {
@@ -334,7 +334,7 @@ func TestMemberDiesUnderASnapshot(t *testing.T) {
 					require.NoError(t, a[i%4].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(10_000, uint64(i))))
 				}
 				var ended sync.WaitGroup
-				file := &killing{at: 1 << 20, kill: func() {
+				file := &killingWriter{at: 1 << 20, kill: func() {
 					ended.Go(func() { map[string]func(int){"kill": c.Kill, "vanish": c.Vanish, "shutdown": c.Shutdown}[end](1) })
 				}}
 				client := c.StartClient()
@@ -353,7 +353,7 @@ func TestMemberDiesUnderASnapshot(t *testing.T) {
 	}
 }
 
-func TestMemberDiesUnderARestore(t *testing.T) {
+func TestMemberFailsDuringRestore(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		a := clustertest.NewStores(t, c, "a")
@@ -379,7 +379,7 @@ func TestMemberDiesUnderARestore(t *testing.T) {
 	})
 }
 
-func TestRestoreOfADamagedFile(t *testing.T) {
+func TestRestoreTruncatedFile(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		a := clustertest.NewStores(t, c, "a")
@@ -408,8 +408,8 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, with("a secret of the cluster"))
 		require.NoError(t, clustertest.NewStores(t, c, "a")[0].Set(t.Context(), "the key", "the value"))
-		sealed, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
-		require.NotContains(t, string(sealed), "the ")
+		encrypted, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
+		require.NotContains(t, string(encrypted), "the ")
 		plain, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Plain: true})
 		_, err := snapshot.Verify(bytes.NewReader(plain))
 		require.NoError(t, err)
@@ -422,7 +422,7 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 			{with("a secret that is newer", "a secret of the cluster"), ""},
 		} {
 			n := peercachetest.NewCluster(t, 1, d.config).Nodes[0]
-			_, err := n.Restore(t.Context(), bytes.NewReader(sealed), peercache.RestoreOptions{})
+			_, err := n.Restore(t.Context(), bytes.NewReader(encrypted), peercache.RestoreOptions{})
 			if d.err == "" {
 				require.NoError(t, err)
 			} else {
@@ -460,7 +460,7 @@ type failingWriter struct{ err error }
 func (f failingWriter) Write([]byte) (int, error) { return 0, f.err }
 
 // TestSnapshotKeepsToItsRate reads no more than it may.
-func TestSnapshotKeepsToItsRate(t *testing.T) {
+func TestSnapshotRespectsMaxRate(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		a := clustertest.NewStores(t, c, "a")

@@ -40,14 +40,14 @@ func TestWaitsUntilExpiryIfTheAbortHangs(t *testing.T) {
 			<-ctx.Done()
 			return ctx.Err()
 		}})
-		began := time.Now()
+		start := time.Now()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		require.ErrorIs(t, table.BeforeClear(ctx, "users"), context.DeadlineExceeded)
 		require.False(t, table.Empty())
 
 		require.NoError(t, table.BeforeClear(t.Context(), "users"))
-		require.Equal(t, 2*time.Second, time.Since(began))
+		require.Equal(t, 2*time.Second, time.Since(start))
 		require.True(t, table.Empty())
 	})
 }

@@ -23,45 +23,45 @@ const (
 	LeaseTime = time.Second
 	// Over is when the member that granted a lease takes it for over, counted from when it was asked
 	// for. The difference allows for clocks that are each fast or slow by 2 %.
-	Over = LeaseTime * 105 / 100
+	LeaseExpiry = LeaseTime * 105 / 100
 	// Silent is for how long a voter may say nothing before another member votes in its place.
-	Silent = 5 * time.Second
+	SilenceTimeout = 5 * time.Second
 )
 
 // A Ledger is what the member that leads knows of the others, since it leads.
-type Ledger struct {
-	since   time.Duration // leads since
-	records map[uint64]*record
+type Tracker struct {
+	electedAt time.Duration // leads since
+	records   map[uint64]*memberRecord
 }
 
 // A record is what one member said.
-type record struct {
+type memberRecord struct {
 	member        protocol.NodeMeta
-	epoch, filled uint64
+	epoch, synced uint64
 	gone          bool
-	heard         time.Duration // when it asked last for a lease
-	until         time.Duration // by when it has none; 0: it got none
+	lastRenewal   time.Duration // when it asked last for a lease
+	leaseExpiry   time.Duration // by when it has none; 0: it got none
 }
 
 // NewLedger returns the ledger of a member that leads from now on. It counts leases that the one before
 // it may have granted until a moment ago.
-func NewLedger(now time.Duration) *Ledger {
-	return &Ledger{since: now, records: make(map[uint64]*record)}
+func NewTracker(now time.Duration) *Tracker {
+	return &Tracker{electedAt: now, records: make(map[uint64]*memberRecord)}
 }
 
 // Heard notes what a member says that asks for a lease.
-func (l *Ledger) Heard(q *protocol.Renewal, now time.Duration) {
+func (l *Tracker) RecordRenewal(q *protocol.LeaseRequest, now time.Duration) {
 	r := l.records[q.Member.Incarnation]
 	if r == nil {
-		r = new(record)
+		r = new(memberRecord)
 		l.records[q.Member.Incarnation] = r
 	}
-	r.member, r.heard, r.gone = *q.Member, now, r.gone || q.Gone
-	r.epoch, r.filled = max(r.epoch, q.Epoch), max(r.filled, q.Filled)
+	r.member, r.lastRenewal, r.gone = *q.Member, now, r.gone || q.Stopped
+	r.epoch, r.synced = max(r.epoch, q.Epoch), max(r.synced, q.Synced)
 }
 
 // Adopted notes that a member goes by no earlier epoch. It reports whether that is new.
-func (l *Ledger) Adopted(id, epoch uint64) bool {
+func (l *Tracker) RecordAdoption(id, epoch uint64) bool {
 	r := l.records[id]
 	if r == nil || r.epoch >= epoch {
 		return false
@@ -71,35 +71,35 @@ func (l *Ledger) Adopted(id, epoch uint64) bool {
 }
 
 // Granted notes that a member gets a lease for which it asked at a time.
-func (l *Ledger) Granted(id uint64, asked time.Duration) {
-	l.records[id].until = max(l.records[id].until, asked+Over)
+func (l *Tracker) RecordGrant(id uint64, received time.Duration) {
+	l.records[id].leaseExpiry = max(l.records[id].leaseExpiry, received+LeaseExpiry)
 }
 
 // leased reports whether a member may have a lease.
-func (l *Ledger) leased(id uint64, now time.Duration) bool {
+func (l *Tracker) mayHaveLease(id uint64, now time.Duration) bool {
 	r := l.records[id]
-	return now < l.since+Over || r != nil && !r.gone && now < r.until
+	return now < l.electedAt+LeaseExpiry || r != nil && !r.gone && now < r.leaseExpiry
 }
 
 // alive reports whether a member said something within a time. What was said to the one that led before
 // is not known.
-func (l *Ledger) alive(id uint64, within, now time.Duration) bool {
+func (l *Tracker) alive(id uint64, within, now time.Duration) bool {
 	r := l.records[id]
-	return now < l.since+within || r != nil && now < r.heard+within
+	return now < l.electedAt+within || r != nil && now < r.lastRenewal+within
 }
 
 // Next returns what the group should agree on after g, or nil when that is right as it is.
-func (l *Ledger) Next(g *protocol.Group, voters []uint64, now time.Duration) *protocol.Group {
-	all := l.filled(g)
-	next := &protocol.Group{Generation: g.Generation, Serial: g.Serial + 1, Open: g.Open, Epochs: l.epochs(g, all, now)}
-	next.Forgot = !all && (g.Forgot || len(next.Epochs) < len(g.Epochs))
+func (l *Tracker) Next(g *protocol.Group, voters []uint64, now time.Duration) *protocol.Group {
+	allSynced := l.allSynced(g)
+	next := &protocol.Group{Generation: g.Generation, Serial: g.Serial + 1, FirstLeasedEpoch: g.FirstLeasedEpoch, Epochs: l.retainedEpochs(g, allSynced, now)}
+	next.Truncated = !allSynced && (g.Truncated || len(next.Epochs) < len(g.Epochs))
 	changed := !slices.EqualFunc(next.Epochs, g.Epochs, func(a, b protocol.Epoch) bool { return a.Number == b.Number && a.Closed == b.Closed })
-	if members := l.members(g, voters, all, now); members != nil && len(next.Epochs) < protocol.MaxEpochs {
-		next.Epochs = append(next.Epochs, protocol.Epoch{Number: g.Present().Number + 1, Members: members})
+	if members := l.nextMembers(g, voters, allSynced, now); members != nil && len(next.Epochs) < protocol.MaxEpochs {
+		next.Epochs = append(next.Epochs, protocol.Epoch{Number: g.Current().Number + 1, Members: members})
 		changed = true
 	}
-	if g.Open == 0 && len(voters) == wantedVoters(len(l.candidates(g, now))) {
-		next.Open = next.Present().Number
+	if g.FirstLeasedEpoch == 0 && len(voters) == wantedVoters(len(l.candidates(g, now))) {
+		next.FirstLeasedEpoch = next.Current().Number
 		changed = true
 	}
 	if !changed {
@@ -112,20 +112,20 @@ func (l *Ledger) Next(g *protocol.Group, voters []uint64, now time.Duration) *pr
 //
 // Only then do joiners become owners, active or leaving, and do leavers go. Else a shard could pass through
 // owners of which none had it, and nobody could tell that what the last one kept is all there is.
-func (l *Ledger) members(g *protocol.Group, voters []uint64, all bool, now time.Duration) []protocol.GroupMember {
-	present := g.Present()
+func (l *Tracker) nextMembers(g *protocol.Group, voters []uint64, allSynced bool, now time.Duration) []protocol.GroupMember {
+	current := g.Current()
 	var members []protocol.GroupMember
 	changed := false
-	for _, m := range present.Members {
+	for _, m := range current.Members {
 		r := l.records[m.Incarnation]
-		left := m.State == ring.Leaving && all && !slices.Contains(voters, m.Incarnation)
-		if left || !l.alive(m.Incarnation, Over, now) || r != nil && r.gone {
+		left := m.State == ring.Leaving && allSynced && !slices.Contains(voters, m.Incarnation)
+		if left || !l.alive(m.Incarnation, LeaseExpiry, now) || r != nil && r.gone {
 			changed = true
 			continue
 		}
 		state := m.State
 		switch {
-		case r == nil, m.State == ring.Joining && !all:
+		case r == nil, m.State == ring.Joining && !allSynced:
 		case r.member.State == ring.Leaving:
 			state = ring.Leaving
 		case m.State == ring.Joining:
@@ -136,12 +136,12 @@ func (l *Ledger) members(g *protocol.Group, voters []uint64, all bool, now time.
 		members = append(members, m)
 	}
 	for id, r := range l.records {
-		if r.gone || r.member.State == ring.Leaving || now >= r.heard+LeaseTime || present.Find(id) != nil {
+		if r.gone || r.member.State == ring.Leaving || now >= r.lastRenewal+LeaseTime || current.Find(id) != nil {
 			continue
 		}
-		m := protocol.GroupMember{NodeMeta: r.member, Since: present.Number + 1}
-		m.State, m.Outside = ring.Joining, false // the time of day says nothing here
-		if g.Open == 0 {
+		m := protocol.GroupMember{NodeMeta: r.member, Since: current.Number + 1}
+		m.State, m.ClockSkewed = ring.Joining, false // the time of day says nothing here
+		if g.FirstLeasedEpoch == 0 {
 			m.State = ring.Active // there is nothing yet that it could lack
 		}
 		members, changed = append(members, m), true
@@ -154,33 +154,33 @@ func (l *Ledger) members(g *protocol.Group, voters []uint64, all bool, now time.
 }
 
 // epochs returns those that still matter, with whether they are closed. all: all members have what they hold.
-func (l *Ledger) epochs(g *protocol.Group, all bool, now time.Duration) []protocol.Epoch {
+func (l *Tracker) retainedEpochs(g *protocol.Group, allSynced bool, now time.Duration) []protocol.Epoch {
 	epochs := slices.Clone(g.Epochs)
 	for i := range epochs[:len(epochs)-1] {
 		e := &epochs[i]
 		e.Closed = e.Closed || !slices.ContainsFunc(e.Members, func(m protocol.GroupMember) bool {
 			r := l.records[m.Incarnation]
-			return l.leased(m.Incarnation, now) && (r == nil || r.epoch <= e.Number)
+			return l.mayHaveLease(m.Incarnation, now) && (r == nil || r.epoch <= e.Number)
 		})
 	}
 	return slices.DeleteFunc(epochs, func(e protocol.Epoch) bool {
 		// Of too many the second goes: members of the first may have what all others lack.
-		return e.Closed && (all || len(epochs) >= protocol.MaxEpochs && e.Number == epochs[1].Number)
+		return e.Closed && (allSynced || len(epochs) >= protocol.MaxEpochs && e.Number == epochs[1].Number)
 	})
 }
 
 // filled reports whether all members have what they hold in the present epoch. It is false while all of them leave:
 // those that are about to join have nothing yet.
-func (l *Ledger) filled(g *protocol.Group) (all bool) {
-	present := g.Present()
-	for _, m := range present.Members {
+func (l *Tracker) allSynced(g *protocol.Group) (allSynced bool) {
+	current := g.Current()
+	for _, m := range current.Members {
 		if m.State == ring.Leaving {
 			continue
 		}
-		if r := l.records[m.Incarnation]; r == nil || r.filled != present.Number {
+		if r := l.records[m.Incarnation]; r == nil || r.synced != current.Number {
 			return false
 		}
-		all = true
+		allSynced = true
 	}
-	return all
+	return allSynced
 }

@@ -12,36 +12,36 @@ import (
 
 // A script is a group whose members say what a test has them say.
 type script struct {
-	*Ledger
+	*Tracker
 	group  *protocol.Group
 	voters []uint64
 	now    time.Duration
 }
 
-func announcement(id uint64, state ring.State) *protocol.NodeMeta {
-	return &protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: state, Weight: 1}, Copies: 2, Algorithm: 1}
+func nodeMeta(id uint64, state ring.State) *protocol.NodeMeta {
+	return &protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: state, Weight: 1}, ReplicationFactor: 2, Algorithm: 1}
 }
 
 // found returns a group that some members founded, of which the first leads and votes.
-func found(ids ...uint64) *script {
+func newScript(ids ...uint64) *script {
 	e := protocol.Epoch{Number: 1}
 	for _, id := range ids {
-		e.Members = append(e.Members, protocol.GroupMember{NodeMeta: *announcement(id, ring.Active), Since: 1})
+		e.Members = append(e.Members, protocol.GroupMember{NodeMeta: *nodeMeta(id, ring.Active), Since: 1})
 	}
-	return &script{Ledger: NewLedger(0), group: &protocol.Group{Generation: 1, Serial: 1, Epochs: []protocol.Epoch{e}}, voters: ids[:1]}
+	return &script{Tracker: NewTracker(0), group: &protocol.Group{Generation: 1, Serial: 1, Epochs: []protocol.Epoch{e}}, voters: ids[:1]}
 }
 
 // renew has members renew their leases by the present epoch, in which they have all that they hold.
 func (s *script) renew(ids ...uint64) {
-	number := s.group.Present().Number
+	number := s.group.Current().Number
 	for _, id := range ids {
-		s.Heard(&protocol.Renewal{Epoch: number, Filled: number, Member: announcement(id, ring.Active)}, s.now)
-		s.Granted(id, s.now)
+		s.RecordRenewal(&protocol.LeaseRequest{Epoch: number, Synced: number, Member: nodeMeta(id, ring.Active)}, s.now)
+		s.RecordGrant(id, s.now)
 	}
 }
 
 // pass lets time go by, and goes by what the ledger proposes. It reports whether that was anything.
-func (s *script) pass(d time.Duration) bool {
+func (s *script) advance(d time.Duration) bool {
 	s.now += d
 	next := s.Next(s.group, s.voters, s.now)
 	if next != nil {
@@ -51,96 +51,96 @@ func (s *script) pass(d time.Duration) bool {
 }
 
 func (s *script) members() (ids []uint64) {
-	for _, m := range s.group.Present().Members {
+	for _, m := range s.group.Current().Members {
 		ids = append(ids, m.Incarnation)
 	}
 	return ids
 }
 
 func TestOpen(t *testing.T) {
-	s := found(1, 2, 3)
+	s := newScript(1, 2, 3)
 	s.renew(1, 2, 3)
-	require.False(t, s.pass(0), "one votes and three should")
+	require.False(t, s.advance(0), "one votes and three should")
 	require.Equal(t, []uint64{1, 2, 3}, s.Voters(s.group, 1, s.voters, s.now))
 	s.voters = []uint64{1, 2, 3}
-	require.True(t, s.pass(0))
-	require.EqualValues(t, 1, s.group.Open)
-	require.False(t, s.pass(0))
+	require.True(t, s.advance(0))
+	require.EqualValues(t, 1, s.group.FirstLeasedEpoch)
+	require.False(t, s.advance(0))
 }
 
 // TestDeathAndClosing: a member that says nothing is left out, and its epoch is closed when it has no lease and the
 // others have adopted the next one.
-func TestDeathAndClosing(t *testing.T) {
-	s := found(1, 2, 3)
+func TestDeadMemberIsRemovedAndEpochClosed(t *testing.T) {
+	s := newScript(1, 2, 3)
 	s.voters = []uint64{1, 2, 3}
 	s.renew(1, 2, 3)
-	s.pass(0)
+	s.advance(0)
 	for range 4 {
 		s.now += LeaseTime / 3
 		s.renew(1, 2)
 	}
-	require.True(t, s.pass(0))
+	require.True(t, s.advance(0))
 	require.Equal(t, []uint64{1, 2}, s.members())
 	require.False(t, s.group.Epochs[0].Closed, "1 and 2 go by it still")
-	require.True(t, s.Adopted(1, 2))
-	require.False(t, s.pass(0))
-	require.True(t, s.Adopted(2, 2))
-	require.True(t, s.pass(0))
+	require.True(t, s.RecordAdoption(1, 2))
+	require.False(t, s.advance(0))
+	require.True(t, s.RecordAdoption(2, 2))
+	require.True(t, s.advance(0))
 	require.True(t, s.group.Epochs[0].Closed)
 	s.renew(1, 2)
-	require.True(t, s.pass(0))
+	require.True(t, s.advance(0))
 	require.Len(t, s.group.Epochs, 1, "nobody lacks anything any more")
 
-	s.Heard(&protocol.Renewal{Member: announcement(3, ring.Active)}, s.now)
-	require.True(t, s.pass(0))
+	s.RecordRenewal(&protocol.LeaseRequest{Member: nodeMeta(3, ring.Active)}, s.now)
+	require.True(t, s.advance(0))
 	require.Equal(t, []uint64{1, 2, 3}, s.members())
-	m := s.group.Present().Find(3)
+	m := s.group.Current().Find(3)
 	require.Equal(t, ring.Joining, m.State)
-	require.Equal(t, s.group.Present().Number, m.Since, "it is not what it was")
+	require.Equal(t, s.group.Current().Number, m.Since, "it is not what it was")
 	s.renew(1, 3)
-	s.pass(0)
-	require.Equal(t, ring.Joining, s.group.Present().Find(3).State, "2 may lack something")
+	s.advance(0)
+	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "2 may lack something")
 	require.Len(t, s.Voters(s.group, 1, s.voters, s.now), 3, "it may vote meanwhile")
-	s.Heard(&protocol.Renewal{Member: announcement(3, ring.Leaving)}, s.now)
-	s.pass(0)
-	require.Equal(t, ring.Joining, s.group.Present().Find(3).State, "one that leaves would be an owner, too")
+	s.RecordRenewal(&protocol.LeaseRequest{Member: nodeMeta(3, ring.Leaving)}, s.now)
+	s.advance(0)
+	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "one that leaves would be an owner, too")
 	s.renew(1, 2, 3)
-	require.True(t, s.pass(0))
-	require.Equal(t, ring.Active, s.group.Present().Find(3).State)
+	require.True(t, s.advance(0))
+	require.Equal(t, ring.Active, s.group.Current().Find(3).State)
 }
 
 // TestNextLeader: one that leads from now on knows nothing of the leases that the one before it granted.
-func TestNextLeader(t *testing.T) {
-	s := found(1, 2, 3)
+func TestNewLeaderWaitsOutOldLeases(t *testing.T) {
+	s := newScript(1, 2, 3)
 	s.voters = []uint64{1, 2, 3}
 	s.renew(1, 2, 3)
-	s.pass(0)
-	s.Ledger = NewLedger(s.now)
+	s.advance(0)
+	s.Tracker = NewTracker(s.now)
 	s.now += LeaseTime
 	s.renew(1, 2)
-	require.False(t, s.pass(0), "3 may have a lease")
-	require.True(t, s.pass(Over-LeaseTime))
+	require.False(t, s.advance(0), "3 may have a lease")
+	require.True(t, s.advance(LeaseExpiry-LeaseTime))
 	require.Equal(t, []uint64{1, 2}, s.members())
 }
 
 func TestLeaving(t *testing.T) {
-	s := found(1, 2, 3, 4)
+	s := newScript(1, 2, 3, 4)
 	s.voters = []uint64{1, 2, 3}
 	s.renew(1, 2, 3, 4)
-	s.pass(0)
-	s.Heard(&protocol.Renewal{Epoch: 1, Filled: 1, Member: announcement(3, ring.Leaving)}, s.now)
-	require.True(t, s.pass(0))
-	require.Equal(t, ring.Leaving, s.group.Present().Find(3).State)
+	s.advance(0)
+	s.RecordRenewal(&protocol.LeaseRequest{Epoch: 1, Synced: 1, Member: nodeMeta(3, ring.Leaving)}, s.now)
+	require.True(t, s.advance(0))
+	require.Equal(t, ring.Leaving, s.group.Current().Find(3).State)
 	require.Equal(t, []uint64{1, 2, 4}, s.Voters(s.group, 1, s.voters, s.now))
 	stays := func(voters ...uint64) bool {
 		next := s.Next(s.group, voters, s.now)
-		return next == nil || next.Present().Find(3) != nil
+		return next == nil || next.Current().Find(3) != nil
 	}
 	require.True(t, stays(1, 2, 4), "the others lack what it has")
 	s.renew(1, 2, 4)
 	require.True(t, stays(1, 2, 3), "it votes")
 	s.voters = []uint64{1, 2, 4}
-	require.True(t, s.pass(0))
+	require.True(t, s.advance(0))
 	require.Equal(t, []uint64{1, 2, 4}, s.members())
 }
 
@@ -163,7 +163,7 @@ func TestVoters(t *testing.T) {
 		for i := range ids {
 			ids[i] = uint64(i + 1)
 		}
-		s := found(ids...)
+		s := newScript(ids...)
 		for i := range s.group.Epochs[0].Members {
 			if zone := c.zones[i : i+1]; zone != " " {
 				s.group.Epochs[0].Members[i].Zone = zone
@@ -174,12 +174,12 @@ func TestVoters(t *testing.T) {
 }
 
 // Their heirs may be about to join.
-func TestNobodyGoesWhileAllLeave(t *testing.T) {
-	s := found(1, 2, 3)
+func TestNoRemovalWhileAllMembersLeave(t *testing.T) {
+	s := newScript(1, 2, 3)
 	for _, id := range s.members() {
-		s.Heard(&protocol.Renewal{Epoch: 1, Filled: 1, Member: announcement(id, ring.Leaving)}, s.now)
+		s.RecordRenewal(&protocol.LeaseRequest{Epoch: 1, Synced: 1, Member: nodeMeta(id, ring.Leaving)}, s.now)
 	}
-	s.pass(0)
-	s.pass(0)
+	s.advance(0)
+	s.advance(0)
 	require.Equal(t, []uint64{1, 2, 3}, s.members())
 }

@@ -19,35 +19,35 @@ import (
 )
 
 // leaderOf returns the member that leads, as far as the others know.
-func leaderOf(w *grouptest.World) *grouptest.Member {
-	living := w.Living()
+func leaderOf(w *grouptest.Cluster) *grouptest.Member {
+	living := w.Alive()
 	id := living[0].Group.Stats().Leader
 	return living[slices.IndexFunc(living, func(m *grouptest.Member) bool { return m.Incarnation == id })]
 }
 
-func TestFounding(t *testing.T) {
+func TestBootstrap(t *testing.T) {
 	for _, members := range []int{1, 2, 3, 7} {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := grouptest.New(t, members)
-				took := w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+				took := w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 				t.Log(took)
 				s := w.Members[0].Group.Stats()
-				require.Len(t, s.Voters, wanted(members))
+				require.Len(t, s.Voters, expectedVoters(members))
 				for _, m := range w.Members {
 					require.Equal(t, s.Generation, m.Group.Stats().Generation)
 				}
-				w.Await(5*time.Second, "one epoch is left", func() bool { return len(w.Members[0].Group.Agreed().Epochs) == 1 })
+				w.Await(5*time.Second, "one epoch is left", func() bool { return len(w.Members[0].Group.Committed().Epochs) == 1 })
 				time.Sleep(time.Minute)
 				w.Check()
-				require.True(t, grouptest.Leased(w.Members...)())
+				require.True(t, grouptest.HaveLeases(w.Members...)())
 				require.Equal(t, s.Generation, w.Members[0].Group.Stats().Generation)
 			})
 		})
 	}
 }
 
-func wanted(members int) int {
+func expectedVoters(members int) int {
 	switch {
 	case members >= 7:
 		return 5
@@ -64,30 +64,30 @@ func TestDeath(t *testing.T) {
 		t.Run(fmt.Sprint("leader ", leader), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := grouptest.New(t, 5)
-				w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+				w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 				time.Sleep(10 * time.Second)
-				dies := leaderOf(w)
+				victim := leaderOf(w)
 				if !leader {
-					dies = w.Members[slices.IndexFunc(w.Members, func(m *grouptest.Member) bool { return m != dies })]
+					victim = w.Members[slices.IndexFunc(w.Members, func(m *grouptest.Member) bool { return m != victim })]
 				}
-				left := dies.Group.Lease().Until - dies.Clock.Elapsed()
-				w.Kill(dies)
-				others := slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == dies })
+				left := victim.Group.Lease().Until - victim.Clock.Elapsed()
+				w.Kill(victim)
+				others := slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == victim })
 				took := w.Await(3*time.Second, "the dead one is out", func() bool {
-					require.True(t, grouptest.Leased(others...)(), "the others have their leases")
-					return !slices.Contains(others[0].Group.Stats().Members, dies.Incarnation)
+					require.True(t, grouptest.HaveLeases(others...)(), "the others have their leases")
+					return !slices.Contains(others[0].Group.Stats().Members, victim.Incarnation)
 				})
 				t.Log(took, left)
 				took += w.Await(time.Second, "its epoch is closed", func() bool {
 					return !slices.ContainsFunc(others, func(m *grouptest.Member) bool {
-						epochs := m.Group.Agreed().Epochs
+						epochs := m.Group.Committed().Epochs
 						return slices.ContainsFunc(epochs[:len(epochs)-1], func(e protocol.Epoch) bool { return !e.Closed })
 					})
 				})
 				t.Log(took)
-				w.See()
+				w.UpdateViews()
 				w.Await(10*time.Second, "another one votes", func() bool {
-					return !slices.Contains(others[0].Group.Stats().Voters, dies.Incarnation) && len(others[0].Group.Stats().Voters) == 3
+					return !slices.Contains(others[0].Group.Stats().Voters, victim.Incarnation) && len(others[0].Group.Stats().Voters) == 3
 				})
 			})
 		})
@@ -98,20 +98,20 @@ func TestDeath(t *testing.T) {
 func TestMinority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 5)
-		w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		voters := w.Members[0].Group.Stats().Voters
 		lone := func(m *grouptest.Member) bool { return slices.Contains(voters[:1], m.Incarnation) }
-		w.Split(lone)
+		w.Partition(lone)
 		w.Await(3*time.Second, "the lesser side has no lease", func() bool {
-			return !slices.ContainsFunc(w.Members, func(m *grouptest.Member) bool { return lone(m) == m.Group.Leased() })
+			return !slices.ContainsFunc(w.Members, func(m *grouptest.Member) bool { return lone(m) == m.Group.HasLease() })
 		})
 		time.Sleep(20 * time.Second)
 		w.Check()
 		w.Heal()
-		w.Await(3*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		w.Await(3*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 		for _, m := range w.Members {
-			require.Empty(t, m.Lost)
+			require.Empty(t, m.LostGenerations)
 		}
 	})
 }
@@ -120,7 +120,7 @@ func TestMinority(t *testing.T) {
 func TestMajorityLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 5)
-		w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 		generation, voters := w.Members[0].Group.Stats().Generation, w.Members[0].Group.Stats().Voters
 		var left []*grouptest.Member
 		for _, m := range w.Members {
@@ -130,19 +130,19 @@ func TestMajorityLost(t *testing.T) {
 				left = append(left, m)
 			}
 		}
-		w.See()
+		w.UpdateViews()
 		require.ErrorContains(t, left[0].Group.Reset(t.Context()), "majority")
 		time.Sleep(time.Minute)
 		for _, m := range left {
-			require.False(t, m.Group.Leased())
+			require.False(t, m.Group.HasLease())
 		}
 		late := w.Start(&grouptest.Member{})
 		time.Sleep(10 * time.Second)
-		require.False(t, late.Group.Leased(), "one that comes later founds no other group")
+		require.False(t, late.Group.HasLease(), "one that comes later founds no other group")
 		require.NoError(t, left[1].Group.Reset(t.Context()))
-		w.Await(3*time.Second, "those that are left have leases", grouptest.Leased(append(left, late)...))
+		w.Await(3*time.Second, "those that are left have leases", grouptest.HaveLeases(append(left, late)...))
 		require.True(t, generation>>16 == left[0].Group.Stats().Generation>>16)
-		require.Empty(t, left[0].Lost)
+		require.Empty(t, left[0].LostGenerations)
 		w.Await(3*time.Second, "three vote", func() bool { return len(left[0].Group.Stats().Voters) == 3 })
 	})
 }
@@ -151,41 +151,41 @@ func TestMajorityLost(t *testing.T) {
 func TestLeave(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
-		var filled atomic.Bool
-		w.Made = func(m *grouptest.Member) {
+		var synced atomic.Bool
+		w.OnCreate = func(m *grouptest.Member) {
 			var latest atomic.Pointer[protocol.Group]
-			m.Adopted = latest.Store
-			m.Filled = func() uint64 {
-				if g := latest.Load(); g != nil && filled.Load() {
-					return g.Present().Number
+			m.OnAdopt = latest.Store
+			m.Synced = func() uint64 {
+				if g := latest.Load(); g != nil && synced.Load() {
+					return g.Current().Number
 				}
 				return 0
 			}
 		}
-		filled.Store(true)
+		synced.Store(true)
 		for range 4 {
 			w.Start(&grouptest.Member{})
 		}
-		w.Await(5*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		for range 3 {
-			leaves := leaderOf(w)
-			filled.Store(false)
-			others := slices.DeleteFunc(w.Living(), func(m *grouptest.Member) bool { return m == leaves })
-			leaves.State.Store(uint32(ring.Leaving))
+			leaver := leaderOf(w)
+			synced.Store(false)
+			others := slices.DeleteFunc(w.Alive(), func(m *grouptest.Member) bool { return m == leaver })
+			leaver.State.Store(uint32(ring.Leaving))
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-			require.ErrorIs(t, leaves.Group.Leave(ctx), context.DeadlineExceeded)
+			require.ErrorIs(t, leaver.Group.Leave(ctx), context.DeadlineExceeded)
 			cancel()
-			filled.Store(true)
-			began := time.Now()
-			require.NoError(t, leaves.Group.Leave(t.Context()))
-			t.Log(time.Since(began))
+			synced.Store(true)
+			start := time.Now()
+			require.NoError(t, leaver.Group.Leave(t.Context()))
+			t.Log(time.Since(start))
 			w.Await(time.Second, "it is gone", func() bool {
-				require.True(t, grouptest.Leased(others...)())
-				return !slices.Contains(others[0].Group.Stats().Members, leaves.Incarnation)
+				require.True(t, grouptest.HaveLeases(others...)())
+				return !slices.Contains(others[0].Group.Stats().Members, leaver.Incarnation)
 			})
-			w.Kill(leaves)
-			w.See()
+			w.Kill(leaver)
+			w.UpdateViews()
 		}
 	})
 }
@@ -197,7 +197,7 @@ func TestZones(t *testing.T) {
 		for _, zone := range []string{"a", "a", "a", "b", "b", "c"} {
 			w.Start(&grouptest.Member{Zone: zone})
 		}
-		w.Await(6*time.Second, "all have leases", grouptest.Leased(w.Members...))
+		w.Await(6*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 		w.Await(3*time.Second, "one of each zone votes", func() bool {
 			var zones []string
 			for _, m := range w.Members {
@@ -211,7 +211,7 @@ func TestZones(t *testing.T) {
 }
 
 // TestNobodyAnswersByAClosedEpoch kills, cuts off, pauses and starts members whose clocks run apart.
-func TestNobodyAnswersByAClosedEpoch(t *testing.T) {
+func TestNoLeaseInClosedEpoch(t *testing.T) {
 	const drift = 0.02 // each clock is that fast or that slow
 	seeds := uint64(30)
 	if !long.All() {
@@ -221,29 +221,29 @@ func TestNobodyAnswersByAClosedEpoch(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := rand.New(rand.NewPCG(seed, 2))
 			w := grouptest.New(t, 0)
-			begin := func() { w.Start(&grouptest.Member{Rate: 1 + drift*float64(1-2*r.IntN(2))}) }
+			begin := func() { w.Start(&grouptest.Member{ClockRate: 1 + drift*float64(1-2*r.IntN(2))}) }
 			for range 3 + r.IntN(4) {
 				begin()
 			}
-			w.Await(6*time.Second, "all have leases", grouptest.Leased(w.Members...))
+			w.Await(6*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
 			for range 30 {
-				alive := w.Living()
+				alive := w.Alive()
 				m := alive[r.IntN(len(alive))]
 				switch r.IntN(6) {
 				case 0:
-					whole := !slices.ContainsFunc(alive[0].Group.Stats().Voters, func(id uint64) bool {
+					votersAlive := !slices.ContainsFunc(alive[0].Group.Stats().Voters, func(id uint64) bool {
 						return !slices.ContainsFunc(alive, func(m *grouptest.Member) bool { return m.Incarnation == id })
 					})
-					if len(alive) > 3 && w.IsWhole() && whole && grouptest.Leased(alive...)() {
+					if len(alive) > 3 && w.FullyConnected() && votersAlive && grouptest.HaveLeases(alive...)() {
 						w.Kill(m)
-						w.See()
+						w.UpdateViews()
 					}
 				case 1:
 					if len(alive) < 8 {
 						begin()
 					}
 				case 2:
-					w.Split(func(b *grouptest.Member) bool { return b == m })
+					w.Partition(func(b *grouptest.Member) bool { return b == m })
 				case 3: // one direction
 					w.CutLinks(func(from, _ *grouptest.Member) bool { return from == m })
 				default:
@@ -255,8 +255,8 @@ func TestNobodyAnswersByAClosedEpoch(t *testing.T) {
 				}
 			}
 			w.Heal()
-			alive := w.Living()
-			w.Await(20*time.Second, "all have leases again", grouptest.Leased(alive...))
+			alive := w.Alive()
+			w.Await(20*time.Second, "all have leases again", grouptest.HaveLeases(alive...))
 		})
 	}
 }

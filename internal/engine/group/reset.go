@@ -13,37 +13,37 @@ import (
 )
 
 // ErrNone says that there is no group.
-var ErrNone = errors.New("peercache: this node knows of no group: there is no linearizable cache, or its members have yet to find each other")
+var ErrNoGroup = errors.New("peercache: this node knows of no group: there is no linearizable cache, or its members have yet to find each other")
 
-var errMajority = errors.New("peercache: the group has a majority, and nothing is to be reset")
+var errHasQuorum = errors.New("peercache: the group has a majority, and nothing is to be reset")
 
 // Reset founds the group anew from the members that this one sees, since a person says that those that it
 // does not see are dead.
 func (g *Group) Reset(ctx context.Context) error {
 	g.mu.Lock()
-	leased, before := g.Leased(), g.generation
+	leased, before := g.HasLease(), g.generation
 	g.mu.Unlock()
 	switch {
 	case before == 0:
-		return ErrNone
+		return ErrNoGroup
 	case leased:
-		return errMajority
+		return errHasQuorum
 	}
-	task.Sleep(ctx, Over) // by then no member has a lease of before
+	task.Sleep(ctx, LeaseExpiry) // by then no member has a lease of before
 	if ctx.Err() != nil {
 		return protocol.Errorf("reset: %w", ctx.Err())
 	}
-	lives := g.learn(ctx, before)
-	err := ErrNone
-	g.with(func() {
+	hasQuorum := g.fetchLatest(ctx, before)
+	err := ErrNoGroup
+	g.withLock(func() {
 		switch {
-		case lives || g.Leased():
-			err = errMajority
+		case hasQuorum || g.HasLease():
+			err = errHasQuorum
 			return
 		case g.generation != before && g.generation != 0: // another person was faster, or this member has found others that go on
 			err = nil
 			return
-		case g.known == nil || g.Announcement == nil:
+		case g.latest == nil || g.NodeMeta == nil:
 			return
 		}
 		next := resetGeneration(before)
@@ -51,12 +51,12 @@ func (g *Group) Reset(ctx context.Context) error {
 			err = errors.New("peercache: the group was reset too often: restart its members")
 			return
 		}
-		last := g.known
+		last := g.latest
 		view := g.View.Load()
-		present := protocol.Epoch{Number: resetEpoch(last.Present().Number, next)}
-		for _, m := range last.Present().Members {
-			if _, there := view.Find(m.Incarnation); there && m.State != ring.Leaving {
-				present.Members = append(present.Members, m)
+		current := protocol.Epoch{Number: resetEpoch(last.Current().Number, next)}
+		for _, m := range last.Current().Members {
+			if _, visible := view.Find(m.Incarnation); visible && m.State != ring.Leaving {
+				current.Members = append(current.Members, m)
 			}
 		}
 		// Members of the first epoch may have what all others lack.
@@ -64,9 +64,9 @@ func (g *Group) Reset(ctx context.Context) error {
 		for i := range epochs {
 			epochs[i].Closed = true
 		}
-		g.drop()
+		g.clearState()
 		g.generation = next
-		g.begin(&protocol.Group{Generation: next, Serial: 1, Open: max(last.Open, 1), Epochs: append(epochs, present)})
+		g.startLog(&protocol.Group{Generation: next, Serial: 1, FirstLeasedEpoch: max(last.FirstLeasedEpoch, 1), Epochs: append(epochs, current)})
 		err = nil
 	})
 	g.Renew()
@@ -75,25 +75,25 @@ func (g *Group) Reset(ctx context.Context) error {
 
 // learn asks the members that this one sees for the latest that the group has agreed on: what they have written by
 // an epoch that this member does not know would be void. It reports whether one of them has a lease in a generation.
-func (g *Group) learn(ctx context.Context, generation uint64) bool {
-	var lives atomic.Bool
-	q := g.renewal()
+func (g *Group) fetchLatest(ctx context.Context, generation uint64) bool {
+	var hasQuorum atomic.Bool
+	q := g.newRenewal()
 	q.Member = nil
-	var asking sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, m := range g.View.Load().Members {
 		if m.Incarnation == g.Incarnation {
 			continue
 		}
-		asking.Go(func() {
-			asked := g.Clock.Elapsed()
-			if a, err := g.tell(ctx, m.Member, q); err == nil {
-				g.heed(&a, m.Incarnation, asked)
-				if a.Lives && a.Generation == generation {
-					lives.Store(true)
+		wg.Go(func() {
+			sentAt := g.Clock.Elapsed()
+			if a, err := g.sendRenewal(ctx, m.Member, q); err == nil {
+				g.handleLease(&a, m.Incarnation, sentAt)
+				if a.HasLease && a.Generation == generation {
+					hasQuorum.Store(true)
 				}
 			}
 		})
 	}
-	asking.Wait()
-	return lives.Load()
+	wg.Wait()
+	return hasQuorum.Load()
 }

@@ -13,14 +13,14 @@ import (
 func (g *Group) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	switch req.Op {
 	case protocol.OpLease:
-		q, err := protocol.ReadLeaseRenewal(req.Body, g.CheckAddr)
+		q, err := protocol.ReadLeaseRequest(req.Body, g.CheckAddr)
 		if err != nil {
 			return mux.Reply{Code: protocol.ReplyMalformed}
 		}
-		answer := g.answer(ctx, &q)
-		return mux.Reply{Body: answer.Append(nil)}
-	case protocol.OpAgree:
-		generation, message, err := protocol.ReadAgree(req.Body)
+		resp := g.serveRenewal(ctx, &q)
+		return mux.Reply{Body: resp.Append(nil)}
+	case protocol.OpRaft:
+		generation, message, err := protocol.ReadRaft(req.Body)
 		if err != nil {
 			return mux.Reply{Code: protocol.ReplyMalformed}
 		}
@@ -31,60 +31,60 @@ func (g *Group) Serve(ctx context.Context, req mux.Request) mux.Reply {
 		if err != nil {
 			return mux.Reply{Code: protocol.ReplyMalformed}
 		}
-		return mux.Reply{Body: protocol.EncodeDigest(g.hear(next))}
+		return mux.Reply{Body: protocol.EncodeDigest(g.serveEpoch(next))}
 	}
 }
 
 // answer answers a member that asks for a lease, or for a group.
-func (g *Group) answer(ctx context.Context, q *protocol.Renewal) protocol.Lease {
-	var waits *request
-	g.with(func() {
-		g.join(q.Generation, false)
-		if g.lead == nil || q.Member == nil || q.Generation != g.generation {
+func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) protocol.LeaseResponse {
+	var pending *leaseRequest
+	g.withLock(func() {
+		g.maybeJoin(q.Generation, false)
+		if g.leaderState == nil || q.Member == nil || q.Generation != g.generation {
 			return
 		}
 		now := g.Clock.Elapsed()
-		g.lead.ledger.Heard(q, now)
-		if g.agreed.Open == 0 || q.Gone || g.agreed.Present().Find(q.Member.Incarnation) == nil {
+		g.leaderState.tracker.RecordRenewal(q, now)
+		if g.committed.FirstLeasedEpoch == 0 || q.Stopped || g.committed.Current().Find(q.Member.Incarnation) == nil {
 			return
 		}
-		waits = &request{q, now, make(chan bool, 1)}
-		g.lead.waiting = append(g.lead.waiting, waits)
-		if g.lead.confirm(g) {
-			g.follow()
+		pending = &leaseRequest{q, now, make(chan bool, 1)}
+		g.leaderState.waiting = append(g.leaderState.waiting, pending)
+		if g.leaderState.startConfirm(g) {
+			g.processOutput()
 		}
 	})
 	granted := false
-	if waits != nil {
+	if pending != nil {
 		select {
-		case granted = <-waits.done:
+		case granted = <-pending.done:
 		case <-ctx.Done():
 		}
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	a := protocol.Lease{
-		Generation: g.generation, Lives: g.Leased(), Takes: g.Announcement != nil && g.broken == nil, View: g.View.Load().Digest,
+	a := protocol.LeaseResponse{
+		Generation: g.generation, HasLease: g.HasLease(), Participates: g.NodeMeta != nil && g.broken == nil, ViewDigest: g.View.Load().Digest,
 		Leader: g.leader, Term: g.term, Granted: granted, Voters: g.voters,
 	}
-	if !g.holds && g.leader == 0 {
+	if !g.hadLease && g.leader == 0 {
 		a.Generation = 0 // its members may be dead
 	}
-	if g.known != nil && (q.Serial < g.known.Serial || q.Generation != g.generation) {
-		a.Group = g.known.Append(nil)
+	if g.latest != nil && (q.Serial < g.latest.Serial || q.Generation != g.generation) {
+		a.Group = g.latest.Append(nil)
 	}
-	if g.lead != nil && q.Member != nil && q.Member.State == ring.Leaving {
+	if g.leaderState != nil && q.Member != nil && q.Member.State == ring.Leaving {
 		// An epoch is listed until all are filled: one that was left out for its silence may have the only copy.
-		a.Released = !slices.ContainsFunc(g.agreed.Epochs, func(e protocol.Epoch) bool { return e.Find(q.Member.Incarnation) != nil })
+		a.Released = !slices.ContainsFunc(g.committed.Epochs, func(e protocol.Epoch) bool { return e.Find(q.Member.Incarnation) != nil })
 	}
 	return a
 }
 
 // step takes a message of the log. The first one makes this member a part of it.
 func (g *Group) step(generation uint64, message []byte) {
-	g.with(func() {
-		if generation != g.shelved.generation { // else voters without a majority would remind each other of it for ever
-			g.join(generation, false)
+	g.withLock(func() {
+		if generation != g.dormant.generation { // else voters without a majority would remind each other of it for ever
+			g.maybeJoin(generation, false)
 		}
 		if generation != g.generation || g.broken != nil {
 			return
@@ -98,19 +98,19 @@ func (g *Group) step(generation uint64, message []byte) {
 		}
 		_ = g.replica.Step(message) // one that does not fit any more is dropped
 		if g.replica.Status().Leader != 0 {
-			g.led = g.Clock.Elapsed()
+			g.leaderSeenAt = g.Clock.Elapsed()
 		}
-		g.follow()
+		g.processOutput()
 	})
 }
 
 // hear adopts what the group has agreed on, and returns the epoch by which this member goes now.
-func (g *Group) hear(next *protocol.Group) (number uint64) {
-	g.with(func() {
-		g.join(next.Generation, true)
+func (g *Group) serveEpoch(next *protocol.Group) (number uint64) {
+	g.withLock(func() {
+		g.maybeJoin(next.Generation, true)
 		g.adopt(next)
-		if g.known != nil && g.generation == next.Generation {
-			number = g.known.Present().Number
+		if g.latest != nil && g.generation == next.Generation {
+			number = g.latest.Current().Number
 		}
 	})
 	return number

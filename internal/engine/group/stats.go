@@ -19,9 +19,9 @@ func (g *Group) Stats() Stats {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	s := Stats{Generation: g.generation, Leader: g.leader, Voters: slices.Clone(g.voters)}
-	if g.known != nil {
-		s.Epoch = g.known.Present().Number
-		for _, m := range g.known.Present().Members {
+	if g.latest != nil {
+		s.Epoch = g.latest.Current().Number
+		for _, m := range g.latest.Current().Members {
 			s.Members = append(s.Members, m.Incarnation)
 		}
 	}

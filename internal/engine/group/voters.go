@@ -23,11 +23,11 @@ func wantedVoters(members int) int {
 
 // candidates lists the members that may vote: those that neither leave nor are silent, nor have yet to be
 // filled for the first time. A joiner that only waits for others may: else the voters would shrink meanwhile.
-func (l *Ledger) candidates(g *protocol.Group, now time.Duration) (candidates []protocol.GroupMember) {
-	for _, m := range g.Present().Members {
+func (l *Tracker) candidates(g *protocol.Group, now time.Duration) (candidates []protocol.GroupMember) {
+	for _, m := range g.Current().Members {
 		r := l.records[m.Incarnation]
-		waits := m.State == ring.Joining && (r == nil || r.filled != 0 && r.member.State != ring.Leaving)
-		if (m.State == ring.Active || waits) && l.alive(m.Incarnation, Silent, now) {
+		syncedJoiner := m.State == ring.Joining && (r == nil || r.synced != 0 && r.member.State != ring.Leaving)
+		if (m.State == ring.Active || syncedJoiner) && l.alive(m.Incarnation, SilenceTimeout, now) {
 			candidates = append(candidates, m)
 		}
 	}
@@ -37,7 +37,7 @@ func (l *Ledger) candidates(g *protocol.Group, now time.Duration) (candidates []
 // Voters returns the members that should vote, given the leader and the present voters. It prefers, in this order,
 // distinct zones, the leader (a new one has to wait until the leases are over that this one granted), present voters, and
 // members that started earlier.
-func (l *Ledger) Voters(g *protocol.Group, leader uint64, voters []uint64, now time.Duration) []uint64 {
+func (l *Tracker) Voters(g *protocol.Group, leader uint64, voters []uint64, now time.Duration) []uint64 {
 	candidates := l.candidates(g, now)
 	zones := make(map[string]int)
 	var chosen []uint64

@@ -28,31 +28,31 @@ import (
 )
 
 // told gathers disagreements.
-type told struct {
+type mismatchLog struct {
 	mu  sync.Mutex
 	all []report.Disagreement
 }
 
-func (t *told) add(d report.Disagreement) {
+func (t *mismatchLog) add(d report.Disagreement) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.all = append(t.all, d)
 }
 
-func (t *told) list() []report.Disagreement {
+func (t *mismatchLog) list() []report.Disagreement {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return append([]report.Disagreement(nil), t.all...)
 }
 
 // all has every write of a cluster read again.
-func (t *told) everyWrite(_ int, c *peercache.Config) {
+func (t *mismatchLog) everyWrite(_ int, c *peercache.Config) {
 	c.AuditSampleEvery, c.Events = 1, &peercache.Events{ReplicaMismatch: t.add}
 }
 
-func TestACopyThatIsLostIsTold(t *testing.T) {
+func TestAuditReportsLostWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var found told
+		var found mismatchLog
 		var log bytes.Buffer
 		c := peercachetest.NewCluster(t, 3, found.everyWrite, func(i int, c *peercache.Config) {
 			if i == 0 {
@@ -70,16 +70,16 @@ func TestACopyThatIsLostIsTold(t *testing.T) {
 			}
 		}
 		require.NoError(t, users.Set(ctx, "42", "before"))
-		space := replica.Store.Known([]byte("users"))
-		value, before, ok := replica.Store.LRU.Peek(space.Key("42"), nil)
+		ns := replica.Store.LookupNamespace([]byte("users"))
+		value, before, ok := replica.Store.LRU.Peek(ns.Key("42"), nil)
 		require.True(t, ok)
 		time.Sleep(2 * time.Minute)
 		require.Equal(t, []peercache.AuditStats{{After: time.Second, Checked: 1}, {After: 10 * time.Second, Checked: 1}, {After: time.Minute, Checked: 1}}, n.Stats().Audits)
 
 		// The replica has what was there before the write.
 		require.NoError(t, users.Set(ctx, "42", "after"))
-		replica.Store.LRU.Remove(space.Key("42"))
-		require.NoError(t, replica.Store.LRU.Put(space.Key("42"), before, value))
+		replica.Store.LRU.Remove(ns.Key("42"))
+		require.NoError(t, replica.Store.LRU.Put(ns.Key("42"), before, value))
 		c.WaitFor("the copy is told of", 10*time.Second, func() bool { return len(found.list()) == 1 })
 		d := found.list()[0]
 		require.Equal(t, "users", d.Cache)
@@ -88,10 +88,10 @@ func TestACopyThatIsLostIsTold(t *testing.T) {
 		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Mismatches: 1}, n.Stats().Audits[0])
 
 		r := c.Nodes[1].Report(ctx, report.Options{})
-		require.Equal(t, report.Disagreed, r.Events[0].Kind)
-		require.Len(t, r.Troubles, 1)
-		require.Equal(t, report.Alarm, r.Troubles[0].Severity)
-		require.Contains(t, r.Troubles[0].What, owners[1].Name)
+		require.Equal(t, report.Mismatch, r.Events[0].Kind)
+		require.Len(t, r.Problems, 1)
+		require.Equal(t, report.Alarm, r.Problems[0].Severity)
+		require.Contains(t, r.Problems[0].What, owners[1].Name)
 
 		// Nothing is there, in a cache that the replica does not know. That is told, and logged a minute later.
 		others, err := peercache.New(n, "others", peercache.Options[string]{})
@@ -103,22 +103,22 @@ func TestACopyThatIsLostIsTold(t *testing.T) {
 			}
 		}
 		require.NoError(t, others.Set(ctx, key, "v"))
-		replica.Store.LRU.Remove(replica.Store.Known([]byte("others")).Key(key))
+		replica.Store.LRU.Remove(replica.Store.LookupNamespace([]byte("others")).Key(key))
 		time.Sleep(10 * time.Second)
 		require.Len(t, found.list(), 2)
 		require.Equal(t, 1, strings.Count(log.String(), "copies disagree"))
 		time.Sleep(10 * time.Minute)
 		require.Len(t, found.list(), 2, "each is told once")
 		require.Equal(t, int64(2), n.Stats().Audits[2].Mismatches)
-		require.Empty(t, c.Nodes[1].Report(ctx, report.Options{}).Troubles)
+		require.Empty(t, c.Nodes[1].Report(ctx, report.Options{}).Problems)
 	})
 }
 
-func TestHowManyWritesAreReadAgain(t *testing.T) {
+func TestAuditSampleRate(t *testing.T) {
 	long.Test(t)
-	for _, oneIn := range []int{-1, 0, 1, 10, math.MaxInt} {
+	for _, every := range []int{-1, 0, 1, 10, math.MaxInt} {
 		synctest.Test(t, func(t *testing.T) {
-			c := peercachetest.NewCluster(t, 1, func(_ int, c *peercache.Config) { c.AuditSampleEvery = oneIn })
+			c := peercachetest.NewCluster(t, 1, func(_ int, c *peercache.Config) { c.AuditSampleEvery = every })
 			cache, err := peercache.New(c.Nodes[0], "users", peercache.Options[int]{})
 			require.NoError(t, err)
 			values := make(map[string]int)
@@ -132,20 +132,20 @@ func TestHowManyWritesAreReadAgain(t *testing.T) {
 			}
 			time.Sleep(2 * time.Second)
 			checked := c.Nodes[0].Stats().Audits[0].Checked
-			switch oneIn {
+			switch every {
 			case -1, math.MaxInt:
 				require.Zero(t, checked)
 			case 1: // so many are under way at a time
 				require.Greater(t, checked, int64(4000))
 			default:
-				require.InEpsilon(t, writes/cmp.Or(oneIn, 1000), checked, 0.3)
+				require.InEpsilon(t, writes/cmp.Or(every, 1000), checked, 0.3)
 			}
 		})
 	}
 }
 
 // What docs/OPERATIONS.md advises makes the copies equal again.
-func TestARestartMakesUpForALostCopy(t *testing.T) {
+func TestRestartRepairsLostWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{})
@@ -153,15 +153,15 @@ func TestARestartMakesUpForALostCopy(t *testing.T) {
 		owner := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool {
 			return n != c.Nodes[0] && slices.Contains(c.Nodes[0].Owners("users", "42"), n.Self())
 		})
-		var made peercache.Version
-		require.NoError(t, users.Set(t.Context(), "42", "v", peercache.ReportVersion(&made)))
+		var ver peercache.Version
+		require.NoError(t, users.Set(t.Context(), "42", "v", peercache.ReportVersion(&ver)))
 		lossy := parts.Of(c.Nodes[owner]).Store
-		lossy.LRU.Remove(lossy.Known([]byte("users")).Key("42"))
+		lossy.LRU.Remove(lossy.LookupNamespace([]byte("users")).Key("42"))
 		time.Sleep(time.Minute)
 		c.Restart(owner)
 		c.WaitAgree()
 		for _, h := range c.Nodes[0].InspectKey(t.Context(), "users", "42") {
-			require.Equal(t, made.String(), h.Version, h.Name)
+			require.Equal(t, ver.String(), h.Version, h.Name)
 		}
 	})
 }
@@ -171,13 +171,13 @@ func TestNoFalseAlarm(t *testing.T) {
 	long.Test(t)
 	for _, size := range []int64{0, 64 << 10} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { play(t, size, 3000) })
+			synctest.Test(t, func(t *testing.T) { runWithChurn(t, size, 3000) })
 		})
 	}
 }
 
-func play(t *testing.T, size int64, writes int64) {
-	var found told
+func runWithChurn(t *testing.T, size int64, writes int64) {
+	var found mismatchLog
 	c := peercachetest.NewCluster(t, 4, found.everyWrite, func(_ int, c *peercache.Config) { c.MaxBytes = size })
 	client := c.StartClient(func(c *peercache.Config) { found.everyWrite(0, c) })
 	require.NoError(t, client.WaitReady(t.Context()))
@@ -192,7 +192,7 @@ func play(t *testing.T, size int64, writes int64) {
 			writers.Go(func() {
 				r := rand.New(rand.NewPCG(uint64(i), uint64(j)))
 				for done.Add(1) < writes {
-					assert.NoError(t, operate(t.Context(), cache, r, 1000))
+					assert.NoError(t, randomOp(t.Context(), cache, r, 1000))
 					time.Sleep(time.Duration(r.IntN(300)) * time.Millisecond)
 				}
 			})
@@ -221,8 +221,8 @@ func play(t *testing.T, size int64, writes int64) {
 }
 
 // operate makes one call for one of so many keys, or clears the cache.
-func operate(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand, keys int) (err error) {
-	key := fmt.Sprint(r.IntN(keys))
+func randomOp(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand, includeKeys int) (err error) {
+	key := fmt.Sprint(r.IntN(includeKeys))
 	switch r.IntN(20) {
 	case 0, 1, 2:
 		err = cache.Delete(ctx, key)

@@ -14,44 +14,44 @@ import (
 )
 
 const (
-	mostCaches = 100
+	maxCaches = 100
 	// unwatched is after how long without a question reads are counted no more.
-	unwatched = 10 * time.Second
+	hotKeyIdleTimeout = 10 * time.Second
 )
 
 // caches tells of the caches that this process made or holds a part of.
-func (s *Survey) caches(keys bool) []report.Cache {
-	s.watch()
+func (s *Inspector) cacheReports(includeKeys bool) []report.Cache {
+	s.extendHotKeyTracking()
 	caches := []report.Cache{}
-	for _, ns := range s.Store.Spaces.All() {
-		if c := s.cache(ns, keys); c.Options != nil || c.Entries > 0 {
+	for _, ns := range s.Store.Namespaces.All() {
+		if c := s.cacheReport(ns, includeKeys); c.Options != nil || c.Entries > 0 {
 			caches = append(caches, c)
 		}
 	}
-	if len(caches) > mostCaches {
+	if len(caches) > maxCaches {
 		slices.SortFunc(caches, func(a, b report.Cache) int { return cmp.Compare(b.Bytes, a.Bytes) })
-		caches = caches[:mostCaches]
+		caches = caches[:maxCaches]
 	}
 	slices.SortFunc(caches, func(a, b report.Cache) int { return strings.Compare(a.Name, b.Name) })
 	return caches
 }
 
 // watch has hot keys counted until nobody has asked for a while.
-func (s *Survey) watch() {
-	s.watching.Lock()
-	defer s.watching.Unlock()
-	if s.stop != nil && s.stop.Stop() {
-		s.stop.Reset(unwatched)
+func (s *Inspector) extendHotKeyTracking() {
+	s.hotMu.Lock()
+	defer s.hotMu.Unlock()
+	if s.hotTimer != nil && s.hotTimer.Stop() {
+		s.hotTimer.Reset(hotKeyIdleTimeout)
 		return
 	}
-	s.stop = time.AfterFunc(unwatched, func() {
-		for _, ns := range s.Store.Spaces.All() {
+	s.hotTimer = time.AfterFunc(hotKeyIdleTimeout, func() {
+		for _, ns := range s.Store.Namespaces.All() {
 			ns.Hot.Stop()
 		}
 	})
 }
 
-func (s *Survey) cache(ns *store.Namespace, keys bool) report.Cache {
+func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Cache {
 	held := s.Store.StatsOf(ns)
 	c := report.Cache{
 		Name: ns.Name, Entries: held.Entries, Bytes: held.Bytes, Sets: ns.Sets(),
@@ -59,13 +59,13 @@ func (s *Survey) cache(ns *store.Namespace, keys bool) report.Cache {
 		Gone:  report.Gone{Evicted: int64(held.Evictions), Expired: int64(held.Expirations)},
 		Hot:   []report.Key{},
 	}
-	face, times := ns.Registration.Load(), ns.Times.Load()
-	if face == nil || times == nil {
+	reg, times := ns.Registration.Load(), ns.Timings.Load()
+	if reg == nil || times == nil {
 		return c
 	}
-	c.Options = optionsOf(face)
-	c.NearEntries, c.NearBytes = face.NearStats()
-	c.Gone.EvictedAgeMs = ms(stats.Read(&times.AtEviction).Quantile(0.5))
+	c.Options = optionsOf(reg)
+	c.NearEntries, c.NearBytes = reg.NearStats()
+	c.Gone.EvictedAgeMs = ms(stats.Read(&times.AgeAtEviction).Quantile(0.5))
 	loads := stats.Read(&times.Loads)
 	c.Loads = report.Loads{
 		Calls: ns.Count.Loads.Load(), Coalesced: ns.Count.Coalesced.Load(), Failed: ns.Count.LoadErrors.Load(),
@@ -81,10 +81,10 @@ func (s *Survey) cache(ns *store.Namespace, keys bool) report.Cache {
 			"load": &c.Reads.Load, "absent": &c.Reads.Absent, "error": &c.Reads.Failed,
 		}[r.Result] += r.Count
 	}
-	top, counted := ns.Hot.Top(report.MostHot, s.Local.Clock.Elapsed())
+	top, counted := ns.Hot.Top(report.MaxHotKeys, s.Local.Clock.Elapsed())
 	for _, k := range top {
-		hot := report.Key{Hash: DigestOf(k.Hash), PerSecond: float64(k.Reads) / max(counted.Seconds(), 0.001)}
-		if keys {
+		hot := report.Key{Hash: FormatDigest(k.Hash), PerSecond: float64(k.Reads) / max(counted.Seconds(), 0.001)}
+		if includeKeys {
 			hot.Key = &k.Name
 		}
 		c.Hot = append(c.Hot, hot)

@@ -10,28 +10,28 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-func TestTheJournalHasTheLastEvents(t *testing.T) {
+func TestJournalKeepsLatestEvents(t *testing.T) {
 	var j journal
-	for i := range mostEvents + 10 {
+	for i := range maxEvents + 10 {
 		j.add(report.Event{Text: fmt.Sprint(i)})
 		last := j.list()
 		require.Equal(t, fmt.Sprint(i), last[len(last)-1].Text)
-		require.Equal(t, fmt.Sprint(max(i+1-mostEvents, 0)), last[0].Text)
+		require.Equal(t, fmt.Sprint(max(i+1-maxEvents, 0)), last[0].Text)
 	}
 }
 
-func TestWhatSeveralTellIsOneEvent(t *testing.T) {
+func TestMergeEvents(t *testing.T) {
 	at := func(s float64, kind report.Kind, by string, shards int) report.Event {
 		return report.Event{Time: time.Unix(0, int64(s*1e9)), Kind: kind, By: []string{by}, Member: "c", Shards: shards}
 	}
-	merged := merge([]report.Event{
+	merged := mergeEvents([]report.Event{
 		at(1, report.Lost, "a", 0), at(1, report.Promoted, "a", 10), at(1.2, report.Lost, "b", 0), at(1.2, report.Promoted, "b", 20),
-		at(2, report.Filled, "a", 5), at(3, report.Filled, "b", 1), at(3, report.Filled, "a", 1),
+		at(2, report.Synced, "a", 5), at(3, report.Synced, "b", 1), at(3, report.Synced, "a", 1),
 		at(30, report.Lost, "b", 0), // once more
 	})
-	var told []string
+	var got []string
 	for _, e := range merged {
-		told = append(told, fmt.Sprint(e.Time.Unix(), " ", e.Kind, " ", e.By, " ", e.Shards))
+		got = append(got, fmt.Sprint(e.Time.Unix(), " ", e.Kind, " ", e.By, " ", e.Shards))
 	}
-	require.Equal(t, []string{"30 lost [b] 0", "3 filled [a b] 7", "1 promoted [a b] 30", "1 lost [a b] 0"}, told)
+	require.Equal(t, []string{"30 lost [b] 0", "3 filled [a b] 7", "1 promoted [a b] 30", "1 lost [a b] 0"}, got)
 }

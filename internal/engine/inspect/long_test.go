@@ -25,7 +25,7 @@ func TestLongRun(t *testing.T) {
 	if *operations == 0 {
 		t.Skip("no -audit.operations")
 	}
-	var found told
+	var found mismatchLog
 	var nodes []*peercache.Node
 	var caches []*peercache.Cache[string]
 	for range 3 {
@@ -45,20 +45,20 @@ func TestLongRun(t *testing.T) {
 	}
 	var done, failed atomic.Int64
 	var callers sync.WaitGroup
-	began := time.Now()
+	start := time.Now()
 	for i := range uint64(12) {
 		callers.Go(func() {
 			r := rand.New(rand.NewPCG(i, 1))
 			for done.Load() < *operations {
-				keys, err := many(t.Context(), caches[i%3], r)
-				if done.Add(keys); err != nil { // as when the machine is very busy
+				includeKeys, err := randomBatch(t.Context(), caches[i%3], r)
+				if done.Add(includeKeys); err != nil { // as when the machine is very busy
 					failed.Add(1)
 				}
 			}
 		})
 	}
 	callers.Wait()
-	t.Logf("%d operations in %v; %d calls failed", done.Load(), time.Since(began), failed.Load())
+	t.Logf("%d operations in %v; %d calls failed", done.Load(), time.Since(start), failed.Load())
 	time.Sleep(70 * time.Second) // so that the last ones are read again
 	for _, n := range nodes {
 		t.Log(n.Stats().Audits)
@@ -67,7 +67,7 @@ func TestLongRun(t *testing.T) {
 }
 
 // many reads, writes or deletes some keys, and returns how many.
-func many(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand) (keys int64, err error) {
+func randomBatch(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand) (includeKeys int64, err error) {
 	const space = 1_000_000
 	values := make(map[string]string)
 	for range 200 {
@@ -76,7 +76,7 @@ func many(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand) (ke
 	names := slices.Collect(maps.Keys(values))
 	switch r.IntN(10) {
 	case 0:
-		return 1, operate(ctx, cache, r, space)
+		return 1, randomOp(ctx, cache, r, space)
 	case 1:
 		err = cache.Delete(ctx, names...)
 	case 2, 3:

@@ -11,86 +11,86 @@ import (
 )
 
 // mostPeers bounds the members that one tells of. Those with troubles come before others.
-const mostPeers = 100
+const maxPeers = 100
 
 const (
-	mostFaults = 10
-	seedGone   = 5 * time.Minute // without a member there, after which an address to join by is told of
+	maxDiscoveryErrors = 10
+	seedErrorDelay     = 5 * time.Minute // without a member there, after which an address to join by is told of
 )
 
 // node is what this process says of itself.
-func (s *Survey) node(keys bool) *report.Node {
+func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 	v := s.Local.View.Load()
 	owned, primary := v.Current.Count(s.Local.Incarnation)
 	repaired := s.Shards.Stats()
-	bytes, most := s.Memory()
+	bytes, limit := s.Memory()
 	n := &report.Node{
-		Digest: DigestOf(v.Digest), Members: len(v.Members), ViewAgeMs: max(ms(s.Local.Clock.Now().Sub(v.Since)), 0),
-		Clock:  report.Clock{OffsetMs: ms(s.Local.Skew.Offset()), Off: s.Local.Skew.Off(), Pauses: s.Local.Pauses.Look()},
-		Memory: report.Memory{Bytes: bytes, MaxBytes: most},
+		Digest: FormatDigest(v.Digest), Members: len(v.Members), ViewAgeMs: max(ms(s.Local.Clock.Now().Sub(v.Since)), 0),
+		Clock:  report.Clock{OffsetMs: ms(s.Local.Skew.Offset()), Off: s.Local.Skew.Skewed(), Pauses: s.Local.Pauses.Check()},
+		Memory: report.Memory{Bytes: bytes, MaxBytes: limit},
 		Shards: report.Shards{Owned: owned, Primary: primary, Missing: s.Shards.Missing(v), Syncing: repaired.Syncing},
-		Repair: report.Repair{BytesIn: repaired.Received, BytesOut: repaired.Sent, Omitted: repaired.Omitted, Pending: repaired.Pending, Merges: repaired.Merges},
+		Repair: report.Repair{BytesIn: repaired.Received, BytesOut: repaired.Sent, Omitted: repaired.Omitted, Pending: repaired.Pending, PartitionHeals: repaired.PartitionHeals},
 		Traffic: report.Traffic{
-			Hedges: s.Peers.Hedges.Load(), PartialWrites: s.Replicator.PartialCount(), Refused: s.Peers.Inbound.RefusedCount(), Views: v.Serial + 1,
+			Hedges: s.Peers.Hedges.Load(), PartialWrites: s.Replicator.PartialCount(), ConnsRejected: s.Peers.Inbound.RefusedCount(), Views: v.Serial + 1,
 		},
-		Group: s.Group(), Faults: s.faults(), Caches: s.caches(keys),
+		Group: s.Group(), Faults: s.discoveryErrors(), Caches: s.cacheReports(includeKeys),
 		Events: s.journal.list(),
 	}
 	n.Peers = make([]report.Peer, 0, len(v.Members))
-	heard := s.Peers.Inbound.Heard()
+	lastSeen := s.Peers.Inbound.LastHeard()
 	for _, m := range v.Members {
 		if m.Incarnation != s.Local.Incarnation {
-			n.Peers = append(n.Peers, s.peer(m.Member, heard))
+			n.Peers = append(n.Peers, s.peerReport(m.Member, lastSeen))
 		}
 	}
-	if len(n.Peers) > mostPeers {
-		well := func(p report.Peer) bool { return p.Connected && !p.Silent && p.Through == "" }
-		slices.SortStableFunc(n.Peers, func(a, b report.Peer) int { return cmp.Compare(count(well(a)), count(well(b))) })
-		n.Peers = n.Peers[:mostPeers]
+	if len(n.Peers) > maxPeers {
+		healthy := func(p report.Peer) bool { return p.Connected && !p.Silent && p.Via == "" }
+		slices.SortStableFunc(n.Peers, func(a, b report.Peer) int { return cmp.Compare(boolToInt(healthy(a)), boolToInt(healthy(b))) })
+		n.Peers = n.Peers[:maxPeers]
 	}
 	return n
 }
 
 // faults are what keeps this node from finding others, or these from finding it.
-func (s *Survey) faults() (faults []string) {
+func (s *Inspector) discoveryErrors() (errs []string) {
 	seeds, err := s.Membership.Seeds()
 	if err != nil {
-		faults = append(faults, protocol.Clip("Discover: "+err.Error()))
+		errs = append(errs, protocol.TruncateText("Discover: "+err.Error()))
 	}
 	v := s.Local.View.Load()
 	for _, seed := range seeds {
 		// One that failed may have a member by now, or had one a moment ago.
-		lives := slices.ContainsFunc(v.Members, func(m protocol.NodeMeta) bool { return m.Addr == seed.Addr })
-		if seed.Err != nil && !lives && s.Local.Clock.Now().Sub(seed.LastContact) > seedGone && len(faults) < mostFaults {
-			faults = append(faults, protocol.Clip(seed.Addr+": "+seed.Err.Error()))
+		hasMember := slices.ContainsFunc(v.Members, func(m protocol.NodeMeta) bool { return m.Addr == seed.Addr })
+		if seed.Err != nil && !hasMember && s.Local.Clock.Now().Sub(seed.LastContact) > seedErrorDelay && len(errs) < maxDiscoveryErrors {
+			errs = append(errs, protocol.TruncateText(seed.Addr+": "+seed.Err.Error()))
 		}
 	}
-	if err := s.Membership.Unannounced(); err != nil {
-		faults = append(faults, protocol.Clip("not announced: "+err.Error()))
+	if err := s.Membership.AnnounceErr(); err != nil {
+		errs = append(errs, protocol.TruncateText("not announced: "+err.Error()))
 	}
-	return faults
+	return errs
 }
 
 // peer is what this process knows of another member. heard is when something came last over the
 // connections that others made.
-func (s *Survey) peer(m ring.Member, heard map[uint64]time.Time) report.Peer {
+func (s *Inspector) peerReport(m ring.Member, lastSeen map[uint64]time.Time) report.Peer {
 	p := s.Peers.Stats(m)
 	last := p.LastHeard
-	if at := heard[m.Incarnation]; at.After(last) {
+	if at := lastSeen[m.Incarnation]; at.After(last) {
 		last = at
 	}
-	is := report.Peer{
-		ID: idOf(m.Incarnation), Connected: p.Connected, Through: p.Through, Silent: p.Silent, LastHeard: last,
+	status := report.Peer{
+		ID: idOf(m.Incarnation), Connected: p.Connected, Via: p.Via, Silent: p.Unresponsive, LastHeard: last,
 		ClockOffsetMs: ms(p.ClockOffset), LatencyMs: ms(p.Latency), P50Ms: ms(p.Time.Quantile(0.5)), P99Ms: ms(p.Time.Quantile(0.99)), Load: p.Load, Requests: p.Requests, BytesIn: p.BytesIn, BytesOut: p.BytesOut,
 	}
 	if p.Err != nil {
-		is.Error = protocol.Clip(p.Err.Error())
+		status.Error = protocol.TruncateText(p.Err.Error())
 	}
-	return is
+	return status
 }
 
-func count(is bool) int {
-	if is {
+func boolToInt(b bool) int {
+	if b {
 		return 1
 	}
 	return 0

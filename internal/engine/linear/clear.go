@@ -11,7 +11,7 @@ import (
 )
 
 // clearsAtOnce is how many keys are deleted at a time.
-const clearsAtOnce = 64
+const maxConcurrentWrites = 64
 
 // Clear deletes all keys that a cache has now, and has nothing kept that is being loaded.
 //
@@ -21,13 +21,13 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 	if err := l.abandoned.BeforeClear(ctx, cache); err != nil {
 		return err
 	}
-	for again := false; ; again = true {
-		began := l.plan.Load()
-		if err := l.deleteAll(ctx, cache, again); err != nil {
+	for retry := false; ; retry = true {
+		startPlacement := l.placement.Load()
+		if err := l.deleteAll(ctx, cache, retry); err != nil {
 			return err
 		}
-		ended, err := l.evictAll(ctx, cache) // last, when no load from before is kept any more
-		if err != nil || began != nil && began.number() == ended {
+		endEpoch, err := l.evictAll(ctx, cache) // last, when no load from before is kept any more
+		if err != nil || startPlacement != nil && startPlacement.epochNumber() == endEpoch {
 			return err
 		}
 	}
@@ -35,24 +35,24 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 
 // deleteAll deletes each key of a cache once that its primary has.
 func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool) error {
-	q := protocol.List{Scan: protocol.Scan{Cache: cache, Most: protocol.MaxScanned}, Ground: true}
+	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache, Limit: protocol.MaxScanKeys}, ForClear: true}
 	for {
 		found, next, err := l.scan(ctx, q)
 		if err != nil {
 			return err
 		}
-		deleting, ctx := errgroup.WithContext(ctx)
-		deleting.SetLimit(clearsAtOnce)
-		for _, c := range found {
-			if onlyEvictable && c.Flags&protocol.FlagEvictable == 0 {
+		g, ctx := errgroup.WithContext(ctx)
+		g.SetLimit(maxConcurrentWrites)
+		for _, e := range found {
+			if onlyEvictable && e.Flags&protocol.FlagEvictable == 0 {
 				continue
 			}
-			deleting.Go(func() error {
-				_, err := l.Change(ctx, &protocol.Change{LinearEntry: protocol.LinearEntry{Name: c.Name, Flags: protocol.FlagTombstone}})
+			g.Go(func() error {
+				_, err := l.Change(ctx, &protocol.LinearWrite{LinearEntry: protocol.LinearEntry{CacheKey: e.CacheKey, Flags: protocol.FlagTombstone}})
 				return err
 			})
 		}
-		if err := deleting.Wait(); err != nil || next == (protocol.Cursor{}) {
+		if err := g.Wait(); err != nil || next == (protocol.Cursor{}) {
 			return err
 		}
 		q.From = next
@@ -62,27 +62,27 @@ func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool
 // evictAll has all members that may answer drop what they can of a cache: a primary that has evicted a value does not
 // know any more that others have it. It returns the epoch in which they did.
 func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err error) {
-	for began := l.Clock.Elapsed(); ; {
+	for start := l.Clock.Elapsed(); ; {
 		changed := l.Group.Changed()
-		if err := l.stopped(ctx, began); err != nil {
+		if err := l.checkRetry(ctx, start); err != nil {
 			return 0, err
 		}
-		if p := l.plan.Load(); p != nil {
-			var open atomic.Bool
-			var asking sync.WaitGroup
-			for _, m := range p.answering() {
-				asking.Go(func() {
-					a, err := l.listAt(ctx, m, &protocol.List{Epoch: p.number(), Scan: protocol.Scan{Cache: cache}, Ground: true})
-					if err != nil || len(a.Refused) > 0 {
-						open.Store(true)
+		if p := l.placement.Load(); p != nil {
+			var incomplete atomic.Bool
+			var wg sync.WaitGroup
+			for _, m := range p.possibleReaders() {
+				wg.Go(func() {
+					a, err := l.listAt(ctx, m, &protocol.LinearScan{Epoch: p.epochNumber(), Scan: protocol.Scan{Cache: cache}, ForClear: true})
+					if err != nil || len(a.Rejected) > 0 {
+						incomplete.Store(true)
 					}
 				})
 			}
-			if asking.Wait(); !open.Load() {
-				return p.number(), nil
+			if wg.Wait(); !incomplete.Load() {
+				return p.epochNumber(), nil
 			}
 		}
-		wait(ctx, changed, againTime)
+		waitBackoff(ctx, changed, minBackoff)
 	}
 }
 
@@ -90,16 +90,16 @@ func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err 
 // by another epoch than the asker's.
 //
 // What a primary has was written after Clear began. What is pending elsewhere may be older: its note can be late.
-func (l *Caches) evictShards(q *protocol.List) (refused []int) {
-	for number := range l.shards {
-		sh := &l.shards[number]
+func (l *Caches) evictShards(q *protocol.LinearScan) (refused []int) {
+	for shardID := range l.shards {
+		sh := &l.shards[shardID]
 		sh.mu.Lock()
-		if p := l.plan.Load(); p == nil || p.number() != q.Epoch || sh.epoch != q.Epoch || sh.since != 0 && !sh.filled {
-			refused = append(refused, number)
-		} else if !p.isPrimary(l.Incarnation, number) {
-			for n, c := range sh.cells {
-				if n.Cache == q.Cache && (c.evictable() || c.before != nil && c.before.evictable()) {
-					l.evict(sh, c)
+		if p := l.placement.Load(); p == nil || p.epochNumber() != q.Epoch || sh.epoch != q.Epoch || sh.since != 0 && !sh.synced {
+			refused = append(refused, shardID)
+		} else if !p.isPrimary(l.Incarnation, shardID) {
+			for n, e := range sh.entries {
+				if n.Cache == q.Cache && (e.evictable() || e.previous != nil && e.previous.evictable()) {
+					l.evict(sh, e)
 				}
 			}
 		}

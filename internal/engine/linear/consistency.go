@@ -12,16 +12,16 @@ import (
 // does not need a quorum: it queries the healthy members, and ignores those that do not
 // answer within a second. If members disagree, Linearizable wins.
 func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consistency {
-	ctx, cancel := context.WithTimeout(ctx, agreeTime)
+	ctx, cancel := context.WithTimeout(ctx, consistencyCheckTimeout)
 	defer cancel()
 	found := s.localConsistency(cache)
 	var mu sync.Mutex
-	var calls sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, m := range s.Peers.Members() {
 		if !s.Peers.Healthy(m) {
 			continue
 		}
-		calls.Go(func() {
+		wg.Go(func() {
 			reply, err := s.Peers.Call(ctx, m, mux.Request{Op: protocol.OpConsistency, Body: []byte(cache)}, nil)
 			if err != nil || reply.Code != protocol.ReplyOK {
 				return
@@ -31,19 +31,19 @@ func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consi
 			found = max(found, protocol.ReadConsistency(reply.Body))
 		})
 	}
-	calls.Wait()
+	wg.Wait()
 	return found
 }
 
 func (s *Engine) localConsistency(cache string) protocol.Consistency {
-	ns := s.Store.Known([]byte(cache))
+	ns := s.Store.LookupNamespace([]byte(cache))
 	switch {
 	case s.Store.IsLinearName(cache):
 		return protocol.Linearizable
 	case ns != nil && ns.Registration.Load() != nil:
 		return protocol.Available
 	}
-	if l := s.held.Load(); l != nil && l.Holds(cache) {
+	if l := s.caches.Load(); l != nil && l.HasEntries(cache) {
 		return protocol.Linearizable
 	}
 	return protocol.UnknownConsistency

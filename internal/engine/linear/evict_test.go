@@ -14,18 +14,18 @@ import (
 )
 
 // newEvicted returns caches with a key that its primary has evicted, and another owner that still has it.
-func newEvicted(t *testing.T, key string) (cs *caches, primary, other *Caches) {
-	cs = newCaches(t, 3)
+func newEvicted(t *testing.T, key string) (cs *testCluster, primary, other *Caches) {
+	cs = newTestCluster(t, 3)
 	q := set(key, "1")
 	q.Flags = protocol.FlagEvictable
 	_, err := cs.all()[0].Change(t.Context(), q)
 	require.NoError(t, err)
 	time.Sleep(time.Second)
 	primary, other = cs.owners(key)
-	sh := &primary.shards[shardOf(q.Name)]
+	sh := &primary.shards[shardOf(q.CacheKey)]
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	primary.drop(sh, sh.cells[q.Name])
+	primary.drop(sh, sh.entries[q.CacheKey])
 	return cs, primary, other
 }
 
@@ -35,7 +35,7 @@ func TestUpdateOfEvicted(t *testing.T) {
 		_, _, other := newEvicted(t, "a")
 		var err error
 		for range 2 {
-			c, failed := other.Get(t.Context(), protocol.Name{Cache: "c", Key: "a"}, nil)
+			c, failed := other.Get(t.Context(), protocol.CacheKey{Cache: "c", Key: "a"}, nil)
 			require.NoError(t, failed)
 			q := set("a", "2")
 			q.Cond, q.Base = true, c.Version()
@@ -57,17 +57,17 @@ func TestClearOfEvicted(t *testing.T) {
 }
 
 // TestClearOfNothing: that there is no value is forgotten by Clear as well, and loaded again.
-func TestClearOfNothing(t *testing.T) {
+func TestClearRemovesNegativeEntries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 3)
+		cs := newTestCluster(t, 3)
 		loads := 0
 		load := func(context.Context) (protocol.LinearEntry, error) {
 			loads++
-			return protocol.LinearEntry{Flags: protocol.FlagNegative, Left: time.Hour}, nil
+			return protocol.LinearEntry{Flags: protocol.FlagNegative, TTL: time.Hour}, nil
 		}
 		for i := range 3 {
 			for _, l := range cs.all() {
-				_, err := l.Get(t.Context(), protocol.Name{Cache: "c", Key: "a"}, load)
+				_, err := l.Get(t.Context(), protocol.CacheKey{Cache: "c", Key: "a"}, load)
 				require.NoError(t, err)
 				require.Equal(t, i+1, loads)
 			}
@@ -77,26 +77,26 @@ func TestClearOfNothing(t *testing.T) {
 }
 
 // What arrives late does not take the place of a later value that was evicted.
-func TestLateCellAfterAnEviction(t *testing.T) {
+func TestDelayedEntryAfterEviction(t *testing.T) {
 	for name, arrive := range map[string]func(l *Caches, sh *shard, c protocol.LinearEntry){
 		"a write that comes again": func(l *Caches, _ *shard, c protocol.LinearEntry) {
 			deliver(l, c)
 		},
 		"a page of a copy": func(l *Caches, sh *shard, c protocol.LinearEntry) {
-			l.take(l.plan.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Cells: []protocol.LinearEntry{c}})
+			l.applyPage(l.placement.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Entries: []protocol.LinearEntry{c}})
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			_, primary, other := newEvicted(t, "a")
 			q := set("a", "2")
 			q.Flags = protocol.FlagEvictable
-			old, err := other.Get(t.Context(), q.Name, nil)
+			old, err := other.Get(t.Context(), q.CacheKey, nil)
 			require.NoError(t, err)
 			_, err = primary.Change(t.Context(), q)
 			require.NoError(t, err)
 			time.Sleep(time.Second)
-			other.evictShards(&protocol.List{Epoch: old.Stamp.Epoch, Scan: protocol.Scan{Cache: "c"}})
-			arrive(other, &other.shards[shardOf(q.Name)], old.LinearEntry)
+			other.evictShards(&protocol.LinearScan{Epoch: old.Stamp.Epoch, Scan: protocol.Scan{Cache: "c"}})
+			arrive(other, &other.shards[shardOf(q.CacheKey)], old.LinearEntry)
 			require.Equal(t, "2", get(t, other, "a"), name)
 		})
 	}
@@ -106,11 +106,11 @@ func TestLateCellAfterAnEviction(t *testing.T) {
 func TestClearOfPendingCopy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, primary, other := newEvicted(t, "a")
-		c := decided(primary, set("a", "2"))
+		c := pendingEntry(primary, set("a", "2"))
 		c.Flags |= protocol.FlagEvictable
 		deliver(other, c)
 		require.NoError(t, primary.Clear(t.Context(), "c"))
-		other.know([]protocol.Known{{Name: c.Name, Stamp: c.Stamp}})
+		other.applyCommits([]protocol.Commit{{CacheKey: c.CacheKey, Stamp: c.Stamp}})
 		require.Empty(t, get(t, other, "a"))
 	})
 }
@@ -121,7 +121,7 @@ func TestClearAcrossEpochs(t *testing.T) {
 		cs, primary, other := newEvicted(t, "a")
 		var lists atomic.Int64
 		cs.delay.Store(new(func(_, to uint64, op uint8) time.Duration {
-			if op == protocol.OpList && to == other.Incarnation && lists.Add(1) > 1 && other.plan.Load().present().Find(primary.Incarnation) != nil {
+			if op == protocol.OpLinearScan && to == other.Incarnation && lists.Add(1) > 1 && other.placement.Load().current().Find(primary.Incarnation) != nil {
 				return time.Hour
 			}
 			return 0
@@ -140,26 +140,26 @@ func TestClearAcrossEpochs(t *testing.T) {
 }
 
 // A write that is being decided shows the value before it to readers, so a Clear has to find that.
-func TestNoEvictionDuringATurn(t *testing.T) {
+func TestNoEvictionWhileKeyIsLocked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, l := newEvicted(t, "a")
-		c := &cell{LinearEntry: set("a", "2").LinearEntry}
-		sh := &l.shards[shardOf(c.Name)]
-		leave, err := sh.enter(t.Context(), c.Name)
+		c := &entry{LinearEntry: set("a", "2").LinearEntry}
+		sh := &l.shards[shardOf(c.CacheKey)]
+		unlock, err := sh.lockKey(t.Context(), c.CacheKey)
 		require.NoError(t, err)
-		l.makeRoom(c, l.Room())
-		require.True(t, sh.knows(c.Name))
-		leave()
-		l.makeRoom(c, l.Room())
-		require.False(t, sh.knows(c.Name))
+		l.evictFor(c, l.Capacity())
+		require.True(t, sh.hasEntry(c.CacheKey))
+		unlock()
+		l.evictFor(c, l.Capacity())
+		require.False(t, sh.hasEntry(c.CacheKey))
 	})
 }
 
 // Else a restore under way could write a key between the two steps of a Clear.
 func TestClearEndsARestoreFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		l := newCaches(t, 3).all()[0]
+		l := newTestCluster(t, 3).all()[0]
 		require.NoError(t, l.deleteAll(t.Context(), "c", false))
-		require.ErrorIs(t, l.restore(t.Context(), set("a", "1").LinearEntry, false), errInUse)
+		require.ErrorIs(t, l.restoreEntry(t.Context(), set("a", "1").LinearEntry, false), errInUse)
 	})
 }

@@ -16,11 +16,11 @@ import (
 
 // Members join faster than others copy. No shard may pass through owners of which none ever had it: nobody could tell
 // then that what its last true owner kept is all there is.
-func TestGrowsFasterThanItCopies(t *testing.T) {
+func TestJoinsOutpaceShardTransfer(t *testing.T) {
 	long.Test(t)
 	synctest.Test(t, func(t *testing.T) {
 		const keys = 500
-		cs := newCaches(t, 3)
+		cs := newTestCluster(t, 3)
 		first := cs.all()[0]
 		for i := range keys {
 			_, err := first.Change(t.Context(), set(fmt.Sprint(i), "v"))
@@ -28,8 +28,8 @@ func TestGrowsFasterThanItCopies(t *testing.T) {
 		}
 		var stalled sync.Map // members that copy nothing, by incarnation
 		cs.delay.Store(new(func(from, _ uint64, op uint8) time.Duration {
-			if _, is := stalled.Load(from); is && op == protocol.OpWant {
-				return 2 * callTime
+			if _, is := stalled.Load(from); is && op == protocol.OpLinearSync {
+				return 2 * callTimeout
 			}
 			return 0
 		}))
@@ -41,7 +41,7 @@ func TestGrowsFasterThanItCopies(t *testing.T) {
 			}
 			for end := time.Now().Add(time.Second); time.Now().Before(end); time.Sleep(time.Millisecond) {
 				for _, m := range quick {
-					if p := cs.of[m].plan.Load(); p != nil && len(p.Present().Members) == len(cs.Members) && cs.of[m].Filled() == p.number() {
+					if p := cs.of[m].placement.Load(); p != nil && len(p.Current().Members) == len(cs.Members) && cs.of[m].Synced() == p.epochNumber() {
 						stalled.Store(m.Incarnation, true)
 					}
 				}
@@ -50,7 +50,7 @@ func TestGrowsFasterThanItCopies(t *testing.T) {
 		stalled.Clear()
 		time.Sleep(10 * time.Second)
 		for _, l := range cs.all() {
-			require.Zero(t, l.Lost())
+			require.Zero(t, l.LostShards())
 		}
 		for i := range keys {
 			require.Equal(t, "v", get(t, first, fmt.Sprint(i)))

@@ -18,18 +18,18 @@ import (
 )
 
 // all returns the caches of the members that live.
-func (cs *caches) all() (all []*Caches) {
-	for _, m := range cs.Living() {
+func (cs *testCluster) all() (all []*Caches) {
+	for _, m := range cs.Alive() {
 		all = append(all, cs.of[m])
 	}
 	return all
 }
 
 // owners returns the caches of the first owner of a key, and of the second.
-func (cs *caches) owners(key string) (primary, other *Caches) {
-	t := cs.all()[0].plan.Load().present().view.Current
+func (cs *testCluster) owners(key string) (primary, other *Caches) {
+	t := cs.all()[0].placement.Load().current().view.Current
 	for _, l := range cs.all() {
-		switch owners := t.Owners(shardOf(protocol.Name{Cache: "c", Key: key})); l.Incarnation {
+		switch owners := t.Owners(shardOf(protocol.CacheKey{Cache: "c", Key: key})); l.Incarnation {
 		case t.Member(int(owners[0])).Incarnation:
 			primary = l
 		case t.Member(int(owners[1])).Incarnation:
@@ -40,7 +40,7 @@ func (cs *caches) owners(key string) (primary, other *Caches) {
 }
 
 func get(t *testing.T, l *Caches, key string) string {
-	c, err := l.Get(t.Context(), protocol.Name{Cache: "c", Key: key}, nil)
+	c, err := l.Get(t.Context(), protocol.CacheKey{Cache: "c", Key: key}, nil)
 	require.NoError(t, err)
 	if !c.Found {
 		return ""
@@ -51,20 +51,20 @@ func get(t *testing.T, l *Caches, key string) string {
 // TestOwnersDie: no value is lost while one owner of each key lives, one dies after the other, and others come.
 func TestOwnersDie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 5)
+		cs := newTestCluster(t, 5)
 		for i := range 200 {
 			_, err := cs.all()[i%5].Change(t.Context(), set(fmt.Sprint(i), fmt.Sprint(i)))
 			require.NoError(t, err)
 		}
 		for range 6 {
-			cs.Kill(cs.Living()[0])
-			cs.See()
+			cs.Kill(cs.Alive()[0])
+			cs.UpdateViews()
 			cs.Start(&grouptest.Member{})
-			cs.Await(10*time.Second, "all is filled", cs.isFilled)
+			cs.Await(10*time.Second, "all is filled", cs.allSynced)
 			time.Sleep(6 * time.Second) // another one votes in its place
 		}
 		for _, l := range cs.all() {
-			require.Zero(t, l.Lost())
+			require.Zero(t, l.LostShards())
 			for i := range 200 {
 				require.Equal(t, fmt.Sprint(i), get(t, l, fmt.Sprint(i)))
 			}
@@ -75,19 +75,19 @@ func TestOwnersDie(t *testing.T) {
 // TestAllOwnersDie: what no member has any more is begun anew, and counted.
 func TestAllOwnersDie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 7)
+		cs := newTestCluster(t, 7)
 		time.Sleep(5 * time.Second)
 		for i := range 100 {
 			_, err := cs.all()[0].Change(t.Context(), set(fmt.Sprint(i), "1"))
 			require.NoError(t, err)
 		}
-		cs.Kill(cs.Living()[5])
-		cs.Kill(cs.Living()[5])
-		cs.See()
-		cs.Await(10*time.Second, "all is filled", cs.isFilled)
+		cs.Kill(cs.Alive()[5])
+		cs.Kill(cs.Alive()[5])
+		cs.UpdateViews()
+		cs.Await(10*time.Second, "all is filled", cs.allSynced)
 		lost, held := int64(0), 0
 		for _, l := range cs.all() {
-			lost += l.Lost()
+			lost += l.LostShards()
 		}
 		require.Positive(t, lost)
 		for i := range 100 {
@@ -105,11 +105,11 @@ func TestAllOwnersDie(t *testing.T) {
 // TestExpiry: a value expires for all at once, whatever their clocks say.
 func TestExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 0)
+		cs := newTestCluster(t, 0)
 		for i := range 5 {
-			cs.Start(&grouptest.Member{Rate: 0.99 + float64(i)*0.005})
+			cs.Start(&grouptest.Member{ClockRate: 0.99 + float64(i)*0.005})
 		}
-		cs.Await(10*time.Second, "all have leases", grouptest.Leased(cs.Members...))
+		cs.Await(10*time.Second, "all have leases", grouptest.HaveLeases(cs.Members...))
 		all, rounds := cs.all(), 10
 		if !long.All() {
 			rounds = 2
@@ -117,7 +117,7 @@ func TestExpiry(t *testing.T) {
 		for i := range rounds {
 			key := fmt.Sprint(i)
 			q := set(key, "1")
-			q.Left = 10 * time.Second
+			q.TTL = 10 * time.Second
 			_, err := all[0].Change(t.Context(), q)
 			require.NoError(t, err)
 			time.Sleep(9800 * time.Millisecond)
@@ -144,9 +144,9 @@ func TestExpiry(t *testing.T) {
 
 // TestOneLoad: of all that ask for a key without a value one loads it, and what was loaded before a write is kept
 // nowhere.
-func TestOneLoad(t *testing.T) {
+func TestLoadsAreDeduplicated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 5)
+		cs := newTestCluster(t, 5)
 		all := cs.all()
 		var loads atomic.Int64
 		var failure error
@@ -155,39 +155,39 @@ func TestOneLoad(t *testing.T) {
 			time.Sleep(time.Second)
 			return protocol.LinearEntry{Value: fmt.Append(nil, "load ", n)}, failure
 		}
-		ask := func(key string, wants string) {
+		getAll := func(key string, want string) {
 			var callers sync.WaitGroup
 			for i := range 50 {
 				callers.Go(func() {
-					c, err := all[i%5].Get(t.Context(), protocol.Name{Cache: "c", Key: key}, loader)
+					c, err := all[i%5].Get(t.Context(), protocol.CacheKey{Cache: "c", Key: key}, loader)
 					if failure != nil {
 						require.ErrorContains(t, err, failure.Error())
 						return
 					}
 					require.NoError(t, err)
 					require.True(t, c.Found)
-					require.Equal(t, wants, string(c.Value))
+					require.Equal(t, want, string(c.Value))
 				})
 			}
 			callers.Wait()
 		}
-		ask("a", "load 1")
-		ask("a", "load 1")
+		getAll("a", "load 1")
+		getAll("a", "load 1")
 		require.EqualValues(t, 1, loads.Load())
 
 		writes := sync.WaitGroup{}
 		writes.Go(func() {
 			time.Sleep(500 * time.Millisecond)
-			_, err := all[3].Change(t.Context(), gone("b"))
+			_, err := all[3].Change(t.Context(), del("b"))
 			require.NoError(t, err)
 		})
-		ask("b", "load 2")
+		getAll("b", "load 2")
 		writes.Wait()
 		require.Empty(t, get(t, all[2], "b"))
-		ask("b", "load 3")
+		getAll("b", "load 3")
 
 		failure = errors.New("the source is down")
-		ask("c", "")
+		getAll("c", "")
 		require.EqualValues(t, 4, loads.Load())
 	})
 }
@@ -195,13 +195,13 @@ func TestOneLoad(t *testing.T) {
 // TestLoaderDies: when the member dies that loads a key, another one does.
 func TestLoaderDies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 4)
-		name := protocol.Name{Cache: "c", Key: "a"}
+		cs := newTestCluster(t, 4)
+		name := protocol.CacheKey{Cache: "c", Key: "a"}
 		var first sync.WaitGroup
-		dies := cs.Living()[3]
+		victim := cs.Alive()[3]
 		first.Go(func() {
-			_, _ = cs.of[dies].Get(t.Context(), name, func(ctx context.Context) (protocol.LinearEntry, error) {
-				<-dies.Life.Done()
+			_, _ = cs.of[victim].Get(t.Context(), name, func(ctx context.Context) (protocol.LinearEntry, error) {
+				<-victim.Ctx.Done()
 				return protocol.LinearEntry{}, ctx.Err()
 			})
 		})
@@ -218,36 +218,36 @@ func TestLoaderDies(t *testing.T) {
 			})
 		}
 		time.Sleep(time.Second)
-		cs.Kill(dies)
-		cs.See()
-		began := time.Now()
+		cs.Kill(victim)
+		cs.UpdateViews()
+		start := time.Now()
 		others.Wait()
-		require.Less(t, time.Since(began), 5*time.Second)
+		require.Less(t, time.Since(start), 5*time.Second)
 		first.Wait()
 	})
 }
 
 // TestLentLoadIsLost: a member that was to load a key never heard of that, or its caller has gone. Another one loads it
 // soon, but not beside one that takes long.
-func TestLentLoadIsLost(t *testing.T) {
+func TestDelegatedLoadIsLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 3)
+		cs := newTestCluster(t, 3)
 		all := cs.all()
-		name := protocol.Name{Cache: "c", Key: "a"}
-		p := all[0].plan.Load()
+		name := protocol.CacheKey{Cache: "c", Key: "a"}
+		p := all[0].placement.Load()
 		primary, ok := p.primary(shardOf(name))
 		require.True(t, ok)
 		for _, l := range all {
 			if l.Incarnation == primary.Incarnation {
-				q := &protocol.Find{Name: name, Epoch: p.number(), Load: newID()}
+				q := &protocol.LinearGet{CacheKey: name, Epoch: p.epochNumber(), LoadID: newID()}
 				for range 2 { // the first answer may be lost
 					a := l.find(t.Context(), q)
-					require.Equal(t, protocol.AnswerLoad, a.Kind)
+					require.Equal(t, protocol.ResponseLoad, a.Kind)
 				}
 			}
 		}
 		loads := 0
-		began := time.Now()
+		start := time.Now()
 		var gets sync.WaitGroup
 		for _, l := range all {
 			gets.Go(func() {
@@ -261,7 +261,7 @@ func TestLentLoadIsLost(t *testing.T) {
 			})
 		}
 		gets.Wait()
-		require.Less(t, time.Since(began), 12*time.Second)
+		require.Less(t, time.Since(start), 12*time.Second)
 		require.Equal(t, 1, loads)
 	})
 }
@@ -269,14 +269,14 @@ func TestLentLoadIsLost(t *testing.T) {
 // TestFull: a store that is full says so and loses nothing; values that were loaded make room.
 func TestFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 3)
+		cs := newTestCluster(t, 3)
 		all := cs.all()
 		value := string(make([]byte, 10_000))
 		load := func(context.Context) (protocol.LinearEntry, error) {
 			return protocol.LinearEntry{Value: []byte(value)}, nil
 		}
 		for i := range 300 { // more than there is room for
-			c, err := all[i%3].Get(t.Context(), protocol.Name{Cache: "loaded", Key: fmt.Sprint(i)}, load)
+			c, err := all[i%3].Get(t.Context(), protocol.CacheKey{Cache: "loaded", Key: fmt.Sprint(i)}, load)
 			require.NoError(t, err)
 			require.True(t, c.Found)
 		}
@@ -308,9 +308,9 @@ func TestFull(t *testing.T) {
 }
 
 // TestWholeCache: keys are listed, counted and cleared, also while a member dies.
-func TestWholeCache(t *testing.T) {
+func TestScanCountAndClear(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 4)
+		cs := newTestCluster(t, 4)
 		time.Sleep(5 * time.Second)
 		all := cs.all()
 		const keys = 500
@@ -322,7 +322,7 @@ func TestWholeCache(t *testing.T) {
 			_, err = all[i%4].Change(t.Context(), other)
 			require.NoError(t, err)
 		}
-		cs.Kill(cs.Living()[3])
+		cs.Kill(cs.Alive()[3])
 		for _, l := range all[:3] {
 			count, err := l.Count(t.Context(), "c")
 			require.NoError(t, err)

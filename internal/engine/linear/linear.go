@@ -20,16 +20,16 @@ import (
 
 const (
 	// callTime is how long a member may take for an answer before it is asked again, or another one is.
-	callTime = 250 * time.Millisecond
+	callTimeout = 250 * time.Millisecond
 	// workTime is how long a member waits for something before it answers that it takes longer.
-	workTime = callTime / 2
+	progressInterval = callTimeout / 2
 	// againTime is how soon a member is asked again that could not answer, and mostAgainTime how soon after many attempts.
-	againTime     = 5 * time.Millisecond
-	mostAgainTime = 80 * time.Millisecond
+	minBackoff = 5 * time.Millisecond
+	maxBackoff = 80 * time.Millisecond
 	// rememberTime is for how long deletes are remembered: longer than anything else of a key may be on its way.
-	rememberTime = time.Minute
+	tombstoneTTL = time.Minute
 	// operationTime is the same for operations: longer than their callers try.
-	operationTime = 15 * time.Second
+	operationTTL = 15 * time.Second
 )
 
 // Config is what the caches need of the node.
@@ -39,18 +39,18 @@ type Config struct {
 	// Healthy reports whether a member answers, as far as is known.
 	Healthy func(ring.Member) bool
 	// Overdue returns how long to wait before another member is asked what one was asked at a time. 0: it is late.
-	Overdue func(m ring.Member, asked time.Time) time.Duration
+	HedgeDelay func(m ring.Member, asked time.Time) time.Duration
 	// Room is how many bytes there may be, and Limit how many of one cache; 0: as many. Spent hears now and then
 	// how many more there are, or less.
-	Room  func() int64
-	Limit func(cache string) int64
-	Spent func(bytes int64)
+	Capacity      func() int64
+	CacheLimit    func(cache string) int64
+	OnUsageChange func(bytes int64)
 	// Wrote hears of each key that is evicted, and of each write before it is acknowledged; Moved when keys may have gone
 	// elsewhere: copies of their values that others have made are old then. Neither may call the caches.
-	Wrote func(protocol.Name)
-	Moved func()
+	OnInvalidate    func(protocol.CacheKey)
+	OnInvalidateAll func()
 	// Patience is how long a caller waits for members that do not answer.
-	Patience time.Duration
+	Timeout time.Duration
 }
 
 // Caches are the linearizable caches of one member. Their methods may be called concurrently.
@@ -59,75 +59,75 @@ type Caches struct {
 	Config
 	Group *group.Group
 
-	plan     atomic.Pointer[plan]
-	followed atomic.Pointer[plan] // the same, once all shards go by it
-	shards   [ring.Shards]shard
-	bytes    atomic.Int64
-	due      earliest // of the shards' own
+	placement atomic.Pointer[placement]
+	applied   atomic.Pointer[placement] // the same, once all shards go by it
+	shards    [ring.Shards]shard
+	bytes     atomic.Int64
+	nextSweep earliestDeadline // of the shards' own
 
 	evictable atomic.Int64 // how many cells are
 
-	accounts sync.Map // of *Account, by cache
-	notes    notes
+	usage   sync.Map // of *Account, by cache
+	commits commitQueue
 
 	abandoned fence.Table
 
-	filled atomic.Pointer[plan] // the last by which all that is held here was there
-	tried  atomic.Pointer[plan] // the same, but for shards that are away
-	dead   sync.Map             // members that a person takes for dead, by incarnation
-	lost   atomic.Int64         // shards of which no member had anything any more
-	fill   chan struct{}        // holds a token when there is something to fill
+	synced     atomic.Pointer[placement] // the last by which all that is held here was there
+	attempted  atomic.Pointer[placement] // the same, but for shards that are away
+	dead       sync.Map                  // members that a person takes for dead, by incarnation
+	lostShards atomic.Int64              // shards of which no member had anything any more
+	syncNeeded chan struct{}             // holds a token when there is something to fill
 }
 
 // New returns caches that hold nothing. Group is set before Run.
 func New(l *local.Member, c Config) *Caches {
-	caches := &Caches{Member: l, Config: c, fill: make(chan struct{}, 1)}
+	caches := &Caches{Member: l, Config: c, syncNeeded: make(chan struct{}, 1)}
 	for i := range caches.shards {
-		caches.shards[i].soonest = &caches.due
+		caches.shards[i].nextSweep = &caches.nextSweep
 	}
-	caches.notes.wake = make(chan struct{}, 1)
-	caches.notes.take()
+	caches.commits.wake = make(chan struct{}, 1)
+	caches.commits.drain()
 	return caches
 }
 
 // Run does what no caller waits for, until ctx ends.
 func (l *Caches) Run(ctx context.Context) {
 	l.Go(l.runSweeper)
-	l.Go(l.runNotes)
-	l.runFiller(ctx)
+	l.Go(l.runCommitNotifier)
+	l.runTransfers(ctx)
 }
 
 // Lost returns of how many shards no member had anything any more.
-func (l *Caches) Lost() int64 { return l.lost.Load() }
+func (l *Caches) LostShards() int64 { return l.lostShards.Load() }
 
 // Filled returns the latest epoch in which this member had all that it holds.
-func (l *Caches) Filled() uint64 { return l.numberOf(l.filled.Load()) }
+func (l *Caches) Synced() uint64 { return l.epochOf(l.synced.Load()) }
 
 // Tried returns the latest epoch in which this member had all that it holds and that was to be had.
-func (l *Caches) Tried() uint64 { return l.numberOf(l.tried.Load()) }
+func (l *Caches) SyncAttempted() uint64 { return l.epochOf(l.attempted.Load()) }
 
 // numberOf returns the epoch of a plan; 0: it is none of the present group's.
-func (l *Caches) numberOf(p *plan) uint64 {
-	if now := l.plan.Load(); p == nil || now == nil || !sameGroup(p, now) {
+func (l *Caches) epochOf(p *placement) uint64 {
+	if now := l.placement.Load(); p == nil || now == nil || !sameGroup(p, now) {
 		return 0
 	}
-	return p.number()
+	return p.epochNumber()
 }
 
 // Away returns how many shards this member lacks since those that have them do not answer.
-func (l *Caches) Away() (away int) {
-	for number := range l.shards {
-		sh := &l.shards[number]
+func (l *Caches) UnavailableShards() (unavailable int) {
+	for shardID := range l.shards {
+		sh := &l.shards[shardID]
 		sh.mu.RLock()
-		if sh.away {
-			away++
+		if sh.unavailable {
+			unavailable++
 		}
 		sh.mu.RUnlock()
 	}
-	return away
+	return unavailable
 }
 
 // Bytes returns what the caches take here.
 func (l *Caches) Bytes() int64 { return l.bytes.Load() }
 
-func shardOf(n protocol.Name) int { return ring.ShardOf(ring.Keyspace(n.Cache), n.Key) }
+func shardOf(n protocol.CacheKey) int { return ring.ShardOf(ring.Keyspace(n.Cache), n.Key) }

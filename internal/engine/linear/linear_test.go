@@ -34,39 +34,39 @@ var (
 )
 
 // caches are those of all members.
-type caches struct {
-	*grouptest.World
+type testCluster struct {
+	*grouptest.Cluster
 	mu sync.Mutex
 	of map[*grouptest.Member]*Caches // guarded by mu
 
-	delay   atomic.Pointer[func(from, to uint64, op uint8) time.Duration] // of each request; nil: none
-	overdue atomic.Pointer[func(asked time.Time) time.Duration]           // Config.Overdue; nil: 5 ms after that
+	delay      atomic.Pointer[func(from, to uint64, op uint8) time.Duration] // of each request; nil: none
+	hedgeDelay atomic.Pointer[func(asked time.Time) time.Duration]           // Config.Overdue; nil: 5 ms after that
 }
 
 // some returns the caches of one of the members that live.
-func (cs *caches) some(r *rand.Rand) *Caches {
-	living := cs.Living()
+func (cs *testCluster) random(r *rand.Rand) *Caches {
+	living := cs.Alive()
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	return cs.of[living[r.IntN(len(living))]]
 }
 
 // kill ends the member that has some caches.
-func (cs *caches) kill(l *Caches) {
-	for _, m := range cs.Living() {
+func (cs *testCluster) kill(l *Caches) {
+	for _, m := range cs.Alive() {
 		if m.Incarnation == l.Incarnation {
 			cs.Kill(m)
 		}
 	}
-	cs.See()
+	cs.UpdateViews()
 }
 
-func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *caches {
-	cs := &caches{World: grouptest.New(t, 0), of: make(map[*grouptest.Member]*Caches)}
+func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster)) *testCluster {
+	cs := &testCluster{Cluster: grouptest.New(t, 0), of: make(map[*grouptest.Member]*Caches)}
 	for _, f := range change {
-		f(cs.World)
+		f(cs.Cluster)
 	}
-	cs.Made = func(m *grouptest.Member) {
+	cs.OnCreate = func(m *grouptest.Member) {
 		l := New(m.Member, Config{
 			Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
 				if delay := cs.delay.Load(); delay != nil {
@@ -74,16 +74,16 @@ func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *cac
 				}
 				return cs.Call(ctx, m, to, req)
 			},
-			Overdue: func(_ ring.Member, asked time.Time) time.Duration {
-				if overdue := cs.overdue.Load(); overdue != nil {
+			HedgeDelay: func(_ ring.Member, asked time.Time) time.Duration {
+				if overdue := cs.hedgeDelay.Load(); overdue != nil {
 					return (*overdue)(asked)
 				}
 				return max(5*time.Millisecond-time.Since(asked), 0)
 			},
-			Room: func() int64 { return 1 << 20 }, Limit: func(string) int64 { return 0 }, Spent: func(int64) {}, Healthy: func(ring.Member) bool { return true }, Wrote: func(protocol.Name) {}, Moved: func() {}, Patience: 5 * time.Second,
+			Capacity: func() int64 { return 1 << 20 }, CacheLimit: func(string) int64 { return 0 }, OnUsageChange: func(int64) {}, Healthy: func(ring.Member) bool { return true }, OnInvalidate: func(protocol.CacheKey) {}, OnInvalidateAll: func() {}, Timeout: 5 * time.Second,
 		})
 		l.Group = m.Group
-		m.Adopted, m.Filled, m.Serve = l.Adopt, l.Filled, l.Serve
+		m.OnAdopt, m.Synced, m.Serve = l.Adopt, l.Synced, l.Serve
 		cs.mu.Lock()
 		cs.of[m] = l
 		cs.mu.Unlock()
@@ -92,15 +92,15 @@ func newCaches(t *testing.T, members int, change ...func(*grouptest.World)) *cac
 	for range members {
 		cs.Start(&grouptest.Member{})
 	}
-	cs.Await(10*time.Second, "all have leases", grouptest.Leased(cs.Members...))
+	cs.Await(10*time.Second, "all have leases", grouptest.HaveLeases(cs.Members...))
 	return cs
 }
 
-func set(key, value string) *protocol.Change {
-	return &protocol.Change{LinearEntry: protocol.LinearEntry{Name: protocol.Name{Cache: "c", Key: key}, Value: []byte(value)}}
+func set(key, value string) *protocol.LinearWrite {
+	return &protocol.LinearWrite{LinearEntry: protocol.LinearEntry{CacheKey: protocol.CacheKey{Cache: "c", Key: key}, Value: []byte(value)}}
 }
 
-func gone(key string) *protocol.Change {
+func del(key string) *protocol.LinearWrite {
 	q := set(key, "")
 	q.Flags = protocol.FlagTombstone
 	return q
@@ -111,33 +111,33 @@ func TestSetAndGet(t *testing.T) {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				ctx := t.Context()
-				cs := newCaches(t, members)
+				cs := newTestCluster(t, members)
 				for i := range 20 {
 					key := fmt.Sprint(i)
 					m := cs.of[cs.Members[i%members]]
 					v, err := m.Change(ctx, set(key, "1"))
 					require.NoError(t, err)
 					for _, other := range cs.of {
-						c, err := other.Get(ctx, protocol.Name{Cache: "c", Key: key}, nil)
+						c, err := other.Get(ctx, protocol.CacheKey{Cache: "c", Key: key}, nil)
 						require.NoError(t, err)
 						require.True(t, c.Found)
 						require.Equal(t, "1", string(c.Value))
-						require.Equal(t, v.V, c.Stamp.V)
+						require.Equal(t, v.Version, c.Stamp.Version)
 					}
 					conflict := set(key, "2")
 					conflict.Cond = true
 					_, err = m.Change(ctx, conflict)
 					require.ErrorIs(t, err, protocol.ErrConflict)
-					conflict.Op, conflict.Base = 0, v.V
+					conflict.OpID, conflict.Base = 0, v.Version
 					_, err = m.Change(ctx, conflict)
 					require.NoError(t, err)
-					_, err = m.Change(ctx, gone(key))
+					_, err = m.Change(ctx, del(key))
 					require.NoError(t, err)
-					c, err := m.Get(ctx, protocol.Name{Cache: "c", Key: key}, nil)
+					c, err := m.Get(ctx, protocol.CacheKey{Cache: "c", Key: key}, nil)
 					require.NoError(t, err)
 					require.False(t, c.Found)
 				}
-				time.Sleep(rememberTime + 10*time.Second)
+				time.Sleep(tombstoneTTL + 10*time.Second)
 				for _, l := range cs.of {
 					require.Zero(t, l.Bytes())
 				}
@@ -210,15 +210,15 @@ func TestHistories(t *testing.T) {
 	for seed := *firstSeed; seed < *firstSeed+uint64(*seeds); seed++ {
 		var ops []porcupine.Operation
 		var events strings.Builder
-		synctest.Test(t, func(t *testing.T) { ops = history(t, seed, &events) })
-		if what := illegal(ops); what != "" || t.Failed() {
+		synctest.Test(t, func(t *testing.T) { ops = runHistory(t, seed, &events) })
+		if what := findViolation(ops); what != "" || t.Failed() {
 			t.Fatalf("go test ./internal/engine/linear -run TestHistories -linear.seeds=1 -linear.first=%d\n%s%s", seed, &events, what)
 		}
 	}
 }
 
 // checkTime bounds one search for an order of a key's history, which mostly takes some milliseconds.
-const checkTime = 10 * time.Second
+const checkTimeout = 10 * time.Second
 
 // check searches an order of one key's history. With many writes of unknown outcome that can take hours, so it first allows
 // them less: an order that it finds then is an order all the same.
@@ -236,33 +236,33 @@ func check(history []porcupine.Operation) porcupine.CheckResult {
 			out := o.Output.(result)
 			return out.unknown && !seen[o.Input.(op).new] && !keeps(out)
 		})
-		if porcupine.CheckOperationsTimeout(register, fewer, checkTime) == porcupine.Ok {
+		if porcupine.CheckOperationsTimeout(register, fewer, checkTimeout) == porcupine.Ok {
 			return porcupine.Ok
 		}
 	}
-	return porcupine.CheckOperationsTimeout(register, history, checkTime)
+	return porcupine.CheckOperationsTimeout(register, history, checkTimeout)
 }
 
 // illegal returns the first operation on a key that one copy could not have shown, with what came before
 // it; empty: there is none.
-func illegal(ops []porcupine.Operation) string {
+func findViolation(ops []porcupine.Operation) string {
 	for _, part := range register.Partition(ops) {
 		switch check(part) {
 		case porcupine.Ok:
 			continue
 		case porcupine.Unknown:
-			return fmt.Sprintf("no order of %d calls was found within %v", len(part), checkTime)
+			return fmt.Sprintf("no order of %d calls was found within %v", len(part), checkTimeout)
 		}
 		slices.SortFunc(part, func(a, b porcupine.Operation) int { return cmp.Compare(a.Return, b.Return) })
 		end, _ := slices.BinarySearchFunc(part, true, func(o porcupine.Operation, _ bool) int {
-			began := slices.DeleteFunc(slices.Clone(part), func(p porcupine.Operation) bool { return p.Call > o.Return })
-			for i := range began { // what had not ended may have any outcome
-				if out := began[i].Output.(result); began[i].Return > o.Return {
+			start := slices.DeleteFunc(slices.Clone(part), func(p porcupine.Operation) bool { return p.Call > o.Return })
+			for i := range start { // what had not ended may have any outcome
+				if out := start[i].Output.(result); start[i].Return > o.Return {
 					out.unknown = true
-					began[i].Output, began[i].Return = out, math.MaxInt64
+					start[i].Output, start[i].Return = out, math.MaxInt64
 				}
 			}
-			if porcupine.CheckOperationsTimeout(register, began, checkTime) == porcupine.Illegal {
+			if porcupine.CheckOperationsTimeout(register, start, checkTimeout) == porcupine.Illegal {
 				return 0
 			}
 			return -1
@@ -279,27 +279,27 @@ func illegal(ops []porcupine.Operation) string {
 	return ""
 }
 
-func history(t *testing.T, seed uint64, events io.Writer) []porcupine.Operation {
+func runHistory(t *testing.T, seed uint64, events io.Writer) []porcupine.Operation {
 	r := rand.New(rand.NewPCG(seed, 3))
-	cs := newCaches(t, 3+r.IntN(3), func(w *grouptest.World) {
-		w.Copies, w.Delay = 2+r.IntN(2), delays(seed)
+	cs := newTestCluster(t, 3+r.IntN(3), func(w *grouptest.Cluster) {
+		w.ReplicationFactor, w.Delay = 2+r.IntN(2), delays(seed)
 	})
 	var mu sync.Mutex
 	var ops []porcupine.Operation
 	var values atomic.Int64
 	ctx, end := context.WithCancel(t.Context())
 	var clients sync.WaitGroup
-	began := time.Now()
+	start := time.Now()
 	for id := range 6 {
-		own := rand.New(rand.NewPCG(seed, uint64(id)+10))
+		clientRand := rand.New(rand.NewPCG(seed, uint64(id)+10))
 		clients.Go(func() {
 			for ctx.Err() == nil {
-				time.Sleep(time.Duration(own.IntN(20_000)) * time.Microsecond)
-				in := op{key: fmt.Sprint(own.IntN(3)), new: fmt.Sprint(values.Add(1))}
-				at := time.Since(began)
-				out := act(ctx, cs.some(own), own, &in)
-				out.instant = time.Since(began) == at
-				o := porcupine.Operation{ClientId: id, Input: in, Call: int64(at), Output: out, Return: int64(time.Since(began))}
+				time.Sleep(time.Duration(clientRand.IntN(20_000)) * time.Microsecond)
+				in := op{key: fmt.Sprint(clientRand.IntN(3)), new: fmt.Sprint(values.Add(1))}
+				at := time.Since(start)
+				out := runRandomOp(ctx, cs.random(clientRand), clientRand, &in)
+				out.instant = time.Since(start) == at
+				o := porcupine.Operation{ClientId: id, Input: in, Call: int64(at), Output: out, Return: int64(time.Since(start))}
 				if out.unknown {
 					if in.kind == "get" {
 						continue
@@ -313,7 +313,7 @@ func history(t *testing.T, seed uint64, events io.Writer) []porcupine.Operation 
 		})
 	}
 	for range 12 {
-		fmt.Fprintf(events, "%9.4f %s\n", time.Since(began).Seconds(), trouble(cs, r))
+		fmt.Fprintf(events, "%9.4f %s\n", time.Since(start).Seconds(), injectFault(cs, r))
 		time.Sleep(time.Duration(r.IntN(2500)) * time.Millisecond)
 		cs.Check()
 	}
@@ -346,15 +346,15 @@ func delays(seed uint64) func() time.Duration {
 }
 
 // act does one thing with a key.
-func act(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out result) {
+func runRandomOp(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out result) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	name := protocol.Name{Cache: "c", Key: in.key}
+	name := protocol.CacheKey{Cache: "c", Key: in.key}
 	q := set(in.key, in.new)
 	switch r.IntN(8) {
 	case 0:
 		in.kind, in.new = "delete", ""
-		q = gone(in.key)
+		q = del(in.key)
 	case 1, 2:
 		in.kind = "set"
 	case 3, 4:
@@ -382,22 +382,22 @@ func act(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out result) {
 }
 
 // trouble is one thing that goes wrong, or comes right again. It returns what.
-func trouble(cs *caches, r *rand.Rand) string {
-	living := cs.Living()
+func injectFault(cs *testCluster, r *rand.Rand) string {
+	living := cs.Alive()
 	m := living[r.IntN(len(living))]
 	switch r.IntN(7) {
 	case 0:
-		if len(living) > 3 && cs.IsWhole() && cs.isFilled() {
+		if len(living) > 3 && cs.FullyConnected() && cs.allSynced() {
 			cs.Kill(m)
-			cs.See()
+			cs.UpdateViews()
 			return m.Name + " is killed"
 		}
 	case 1:
 		if len(living) < 7 {
-			return cs.Start(&grouptest.Member{Rate: 0.98 + 0.04*r.Float64()}).Name + " starts"
+			return cs.Start(&grouptest.Member{ClockRate: 0.98 + 0.04*r.Float64()}).Name + " starts"
 		}
 	case 2:
-		cs.Split(func(b *grouptest.Member) bool { return b == m })
+		cs.Partition(func(b *grouptest.Member) bool { return b == m })
 		return m.Name + " is cut off"
 	case 3:
 		cs.CutLinks(func(from, _ *grouptest.Member) bool { return from == m })
@@ -412,12 +412,12 @@ func trouble(cs *caches, r *rand.Rand) string {
 }
 
 // isFilled reports whether each member that lives has all that it holds, so that one may die.
-func (cs *caches) isFilled() bool {
-	living := cs.Living()
+func (cs *testCluster) allSynced() bool {
+	living := cs.Alive()
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
-	g := living[0].Group.Agreed()
-	return len(g.Epochs) == 1 && len(g.Present().Members) == len(living) && !slices.ContainsFunc(living, func(m *grouptest.Member) bool {
-		return !m.Group.Leased() || cs.of[m].Filled() != g.Present().Number
+	g := living[0].Group.Committed()
+	return len(g.Epochs) == 1 && len(g.Current().Members) == len(living) && !slices.ContainsFunc(living, func(m *grouptest.Member) bool {
+		return !m.Group.HasLease() || cs.of[m].Synced() != g.Current().Number
 	})
 }

@@ -17,22 +17,22 @@ import (
 // place once at most: then all holders got its cell, so the next primary has a trace of it.
 type operations struct {
 	attempts map[uint64]*attempt // those that run, and those that failed
-	traces   map[uint64]trace
+	records  map[uint64]opRecord
 }
 
 // An attempt carries an operation out at this member.
 type attempt struct {
-	epoch uint64
-	ended chan struct{} // closed when the rest is known
-	v     version.Version
-	err   error
-	at    time.Duration
+	epoch      uint64
+	done       chan struct{} // closed when the rest is known
+	v          version.Version
+	err        error
+	finishedAt time.Duration
 }
 
 // runs reports whether it has no outcome yet.
-func (a *attempt) runs() bool {
+func (a *attempt) running() bool {
 	select {
-	case <-a.ended:
+	case <-a.done:
 		return false
 	default:
 		return true
@@ -40,71 +40,71 @@ func (a *attempt) runs() bool {
 }
 
 // begin notes that an operation is carried out here. The caller holds mu.
-func (sh *shard) begin(q *protocol.Change) *attempt {
+func (sh *shard) beginAttempt(q *protocol.LinearWrite) *attempt {
 	if sh.attempts == nil {
 		sh.attempts = make(map[uint64]*attempt)
 	}
-	a := &attempt{epoch: q.Epoch, ended: make(chan struct{})}
-	sh.attempts[q.Op] = a
+	a := &attempt{epoch: q.Epoch, done: make(chan struct{})}
+	sh.attempts[q.OpID] = a
 	return a
 }
 
 // A trace says that the cell of an operation has come to this member. That alone is no proof that the operation took
 // place: the next primary may have gone on without it.
-type trace struct {
-	v    version.Version
-	done bool // all holders got the cell
-	at   time.Duration
+type opRecord struct {
+	v         version.Version
+	committed bool // all holders got the cell
+	at        time.Duration
 }
 
 // errInDoubt is the outcome of an operation of which the primary has a trace, but neither the cell nor a proof.
 var errInDoubt = fmt.Errorf("%w: the members changed during a write, which may have been applied", protocol.ErrUnavailable)
 
 // remember keeps a trace of an operation, unless it is known to be done. The caller holds mu.
-func (sh *shard) remember(op uint64, t trace) {
-	if op == 0 || sh.traces[op].done {
+func (sh *shard) recordOp(op uint64, t opRecord) {
+	if op == 0 || sh.records[op].committed {
 		return
 	}
-	if sh.traces == nil {
-		sh.traces = make(map[uint64]trace)
+	if sh.records == nil {
+		sh.records = make(map[uint64]opRecord)
 	}
-	sh.traces[op] = t
-	sh.wake(t.at + operationTime)
+	sh.records[op] = t
+	sh.scheduleSweep(t.at + operationTTL)
 }
 
 // traceOf returns the trace of an operation.
-func (sh *shard) traceOf(op uint64) (t trace, ok bool) {
+func (sh *shard) lookupOp(op uint64) (t opRecord, ok bool) {
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	t, ok = sh.traces[op]
+	t, ok = sh.records[op]
 	return t, ok
 }
 
 // confirms reports whether a cell proves that all holders got the one before it. A primary goes on with a key only after
 // that, or to undo the write; and an epoch has one primary.
-func (c *cell) confirms(before *cell) bool {
-	return c.Stamp.Epoch == before.Stamp.Epoch && c.Flags&protocol.FlagBack == 0
+func (e *entry) impliesCommitOf(before *entry) bool {
+	return e.Stamp.Epoch == before.Stamp.Epoch && e.Flags&protocol.FlagRollback == 0
 }
 
 // latestTraces returns as many traces as fit a page: the latest operations are those that may be tried again. The caller
 // holds mu.
-func (sh *shard) latestTraces() (traces []protocol.Trace) {
-	ops := slices.SortedFunc(maps.Keys(sh.traces), func(a, b uint64) int { return cmp.Compare(sh.traces[b].at, sh.traces[a].at) })
+func (sh *shard) recentOps() (traces []protocol.OpRecord) {
+	ops := slices.SortedFunc(maps.Keys(sh.records), func(a, b uint64) int { return cmp.Compare(sh.records[b].at, sh.records[a].at) })
 	for _, op := range ops[:min(len(ops), protocol.MaxBatchItems)] {
-		traces = append(traces, protocol.Trace{Op: op, V: sh.traces[op].v, Done: sh.traces[op].done})
+		traces = append(traces, protocol.OpRecord{OpID: op, Version: sh.records[op].v, Committed: sh.records[op].committed})
 	}
 	return traces
 }
 
 // sweepOperations forgets the operations that no caller tries any more. The caller holds mu.
 func (sh *shard) sweepOperations(now time.Duration) {
-	over := func(at time.Duration) bool {
-		if now >= at+operationTime {
+	expired := func(at time.Duration) bool {
+		if now >= at+operationTTL {
 			return true
 		}
-		sh.wake(at + operationTime)
+		sh.scheduleSweep(at + operationTTL)
 		return false
 	}
-	maps.DeleteFunc(sh.traces, func(_ uint64, t trace) bool { return over(t.at) })
-	maps.DeleteFunc(sh.attempts, func(_ uint64, a *attempt) bool { return !a.runs() && over(a.at) })
+	maps.DeleteFunc(sh.records, func(_ uint64, t opRecord) bool { return expired(t.at) })
+	maps.DeleteFunc(sh.attempts, func(_ uint64, a *attempt) bool { return !a.running() && expired(a.finishedAt) })
 }

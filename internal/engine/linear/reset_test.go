@@ -17,7 +17,7 @@ import (
 // drop what they hold, and all show what was written since.
 func TestReset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 5)
+		cs := newTestCluster(t, 5)
 		time.Sleep(5 * time.Second)
 		setAll := func(l *Caches, value string) {
 			for i := range 100 {
@@ -27,19 +27,19 @@ func TestReset(t *testing.T) {
 		}
 		setAll(cs.all()[0], "1")
 		voters := cs.all()[0].Group.Stats().Voters
-		one := cs.Living()[slices.IndexFunc(cs.Living(), func(m *grouptest.Member) bool { return m.Incarnation == voters[0] })]
-		cs.Split(func(m *grouptest.Member) bool { return m == one })
+		one := cs.Alive()[slices.IndexFunc(cs.Alive(), func(m *grouptest.Member) bool { return m.Incarnation == voters[0] })]
+		cs.Partition(func(m *grouptest.Member) bool { return m == one })
 		time.Sleep(10 * time.Second)
-		for _, m := range cs.Living() {
+		for _, m := range cs.Alive() {
 			if m != one {
 				setAll(cs.of[m], "2")
 			}
 		}
 		require.NoError(t, one.Group.Reset(t.Context()))
-		cs.Await(5*time.Second, "it has a lease", grouptest.Leased(one))
+		cs.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(one))
 		setAll(cs.of[one], "3")
 		cs.Heal()
-		cs.Await(20*time.Second, "all is filled", cs.isFilled)
+		cs.Await(20*time.Second, "all is filled", cs.allSynced)
 		for i := range 100 {
 			for _, l := range cs.all() {
 				require.Equal(t, "3", get(t, l, fmt.Sprint(i)))
@@ -49,23 +49,23 @@ func TestReset(t *testing.T) {
 }
 
 // TestForgottenGroup: what a member had of a group that is lost is not what it has of the next one, whose epochs begin anew.
-func TestForgottenGroup(t *testing.T) {
+func TestSyncStateResetsWithGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		cs := newCaches(t, 3)
-		cs.Await(5*time.Second, "all is filled", cs.isFilled)
+		cs := newTestCluster(t, 3)
+		cs.Await(5*time.Second, "all is filled", cs.allSynced)
 		l := cs.all()[0]
-		next := *l.Group.Agreed()
-		require.Equal(t, next.Present().Number, l.Tried())
+		next := *l.Group.Committed()
+		require.Equal(t, next.Current().Number, l.SyncAttempted())
 		next.Generation += 1 << 16
-		l.Forget()
-		l.plan.Store(newPlan(&next, nil))
-		require.Zero(t, l.Tried())
-		require.Zero(t, l.Filled())
+		l.DropAll()
+		l.placement.Store(newPlacement(&next, nil))
+		require.Zero(t, l.SyncAttempted())
+		require.Zero(t, l.Synced())
 	})
 }
 
 // TestFollows: a plan shows what a member missed, or does not.
-func TestFollows(t *testing.T) {
+func TestHasAllEpochsAfter(t *testing.T) {
 	const anew = 5 << 16
 	for _, c := range []struct {
 		epochs []uint64
@@ -77,10 +77,10 @@ func TestFollows(t *testing.T) {
 		{[]uint64{2, 3, anew}, 3, true}, {[]uint64{2, 3, anew, anew + 1}, 2, true}, {[]uint64{2, 3, anew}, 4, false},
 		{[]uint64{anew}, 3, false}, {[]uint64{3, anew}, anew + 64, false}, {[]uint64{3, anew + 64}, anew, false},
 	} {
-		p := new(plan)
+		p := new(placement)
 		for i := range c.epochs {
 			p.epochs = append(p.epochs, epoch{Epoch: &protocol.Epoch{Number: c.epochs[i]}})
 		}
-		require.Equal(t, c.is, follows(p, c.last), "%v after %d", c.epochs, c.last)
+		require.Equal(t, c.is, hasAllEpochsAfter(p, c.last), "%v after %d", c.epochs, c.last)
 	}
 }

@@ -14,43 +14,43 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	var body []byte
 	var err error
 	switch req.Op {
-	case protocol.OpFind:
-		var q protocol.Find
-		if q, err = protocol.ReadFind(req.Body); err == nil {
+	case protocol.OpLinearGet:
+		var q protocol.LinearGet
+		if q, err = protocol.ReadLinearGet(req.Body); err == nil {
 			a := l.find(ctx, &q)
 			body = a.Append(nil)
 		}
-	case protocol.OpChange:
-		var q protocol.Change
-		if q, err = protocol.ReadChange(req.Body); err == nil {
+	case protocol.OpLinearWrite:
+		var q protocol.LinearWrite
+		if q, err = protocol.ReadLinearWrite(req.Body); err == nil {
 			q.Value = slices.Clone(q.Value) // it outlives the request
-			a := protocol.Answer{Kind: protocol.AnswerExpired, Clock: l.Clock.Elapsed()}
-			if !l.isExpired(&q) {
+			a := protocol.Response{Kind: protocol.ResponseExpired, Clock: l.Clock.Elapsed()}
+			if !l.isRequestExpired(&q) {
 				a = l.change(ctx, &q)
 			}
 			body = a.Append(nil)
 		}
-	case protocol.OpHold:
-		var q protocol.Hold
-		if q, err = protocol.ReadHold(req.Body); err == nil {
-			a := l.hold(ctx, &q)
+	case protocol.OpReplicate:
+		var q protocol.ReplicateRequest
+		if q, err = protocol.ReadReplicateRequest(req.Body); err == nil {
+			a := l.serveReplicate(ctx, &q)
 			body = a.Append(nil)
 		}
-	case protocol.OpList:
-		var q protocol.List
-		if q, err = protocol.ReadList(req.Body); err == nil {
+	case protocol.OpLinearScan:
+		var q protocol.LinearScan
+		if q, err = protocol.ReadLinearScan(req.Body); err == nil {
 			a := l.list(&q)
 			body = a.Append(nil)
 		}
-	case protocol.OpKnown:
-		var known []protocol.Known
-		if known, err = protocol.ReadKnown(req.Body); err == nil {
-			l.know(known)
+	case protocol.OpCommit:
+		var known []protocol.Commit
+		if known, err = protocol.ReadCommits(req.Body); err == nil {
+			l.applyCommits(known)
 		}
 	default:
-		var q protocol.Want
-		if q, err = protocol.ReadWant(req.Body); err == nil {
-			body = protocol.EncodeShardPages(l.give(ctx, &q))
+		var q protocol.LinearSync
+		if q, err = protocol.ReadLinearSync(req.Body); err == nil {
+			body = protocol.EncodeShardPages(l.serveTransfer(ctx, &q))
 		}
 	}
 	if err != nil {
@@ -61,90 +61,90 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 
 // fastValue is the largest value that is handed out by the goroutine that reads a connection: larger ones would
 // hold up the requests behind.
-const fastValue = 32 << 10
+const maxFastValueBytes = 32 << 10
 
 // ServeFast is Serve for what takes no waiting: a value that is here, a write that there is room for, and notes.
 func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 	switch req.Op {
-	case protocol.OpFind:
-		q, err := protocol.ReadFind(req.Body)
+	case protocol.OpLinearGet:
+		q, err := protocol.ReadLinearGet(req.Body)
 		if err != nil {
 			return reply, false
 		}
-		number := shardOf(q.Name)
-		if q.Loads { // also when others wait for room for their requests
-			a := l.goesOn(&l.shards[number], &q)
+		shardID := shardOf(q.CacheKey)
+		if q.Keepalive { // also when others wait for room for their requests
+			a := l.renewLoad(&l.shards[shardID], &q)
 			return mux.Reply{Body: a.Append(req.Scratch)}, true
 		}
-		c, ok := l.read(&l.shards[number], &q)
-		if !ok || len(c.Value) > fastValue {
+		e, ok := l.readLocal(&l.shards[shardID], &q)
+		if !ok || len(e.Value) > maxFastValueBytes {
 			return reply, false
 		}
-		a := heldAnswer(q.Epoch, c, l.Clock.Elapsed())
+		a := readResponse(q.Epoch, e, l.Clock.Elapsed())
 		return mux.Reply{Body: a.Append(req.Scratch)}, true
-	case protocol.OpKnown:
-		known, err := protocol.ReadKnown(req.Body)
+	case protocol.OpCommit:
+		known, err := protocol.ReadCommits(req.Body)
 		if err == nil {
-			l.know(known)
+			l.applyCommits(known)
 		}
 		return reply, err == nil
-	case protocol.OpHold:
-		q, err := protocol.ReadHold(req.Body)
-		p := l.plan.Load()
-		if err != nil || p == nil || p.number() < q.Epoch {
+	case protocol.OpReplicate:
+		q, err := protocol.ReadReplicateRequest(req.Body)
+		p := l.placement.Load()
+		if err != nil || p == nil || p.epochNumber() < q.Epoch {
 			return reply, false
 		}
-		if all, own := l.isFull(q.Cell.Cache, int64(cellBytes+len(req.Body))); all || own {
+		if nodeFull, cacheFull := l.isFull(q.Entry.Cache, int64(entryOverhead+len(req.Body))); nodeFull || cacheFull {
 			return reply, false
 		}
-		a := l.hold(context.Background(), &q) // it does not wait for a later epoch
+		a := l.serveReplicate(context.Background(), &q) // it does not wait for a later epoch
 		return mux.Reply{Body: a.Append(req.Scratch)}, true
 	}
 	return reply, false
 }
 
 // await waits for a moment until this member goes by an epoch of which another one told.
-func (l *Caches) await(ctx context.Context, epoch uint64) {
-	for end := l.Clock.Elapsed() + workTime; ctx.Err() == nil && l.Clock.Elapsed() < end; {
+func (l *Caches) awaitEpoch(ctx context.Context, epoch uint64) {
+	for end := l.Clock.Elapsed() + progressInterval; ctx.Err() == nil && l.Clock.Elapsed() < end; {
 		changed := l.Group.Changed()
-		if p := l.plan.Load(); p != nil && p.number() >= epoch {
+		if p := l.placement.Load(); p != nil && p.epochNumber() >= epoch {
 			return
 		}
 		l.Group.Renew()
-		wait(ctx, changed, workTime/2)
+		waitBackoff(ctx, changed, progressInterval/2)
 	}
 }
 
 // hold takes a cell that a primary sends. It takes none of a primary that goes by an earlier epoch: other
 // members may have got their copies from this one by now.
-func (l *Caches) hold(ctx context.Context, q *protocol.Hold) (a protocol.Held) {
-	l.await(ctx, q.Epoch)
-	c := in(q.Cell, l.Clock.Elapsed())
-	c.Value = slices.Clone(c.Value)
-	if c.Flags&protocol.FlagTombstone == 0 {
-		l.makeRoom(c, c.size())
+func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateRequest) (a protocol.ReplicateResponse) {
+	l.awaitEpoch(ctx, q.Epoch)
+	e := fromWire(q.Entry, l.Clock.Elapsed())
+	e.Value = slices.Clone(e.Value)
+	if e.Flags&protocol.FlagTombstone == 0 {
+		l.evictFor(e, e.size())
 	}
-	sh := &l.shards[shardOf(c.Name)]
+	sh := &l.shards[shardOf(e.CacheKey)]
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	a.Epoch = sh.epochIn(q.Generation)
 	switch {
 	case a.Epoch != q.Epoch:
 	case sh.since == 0: // it answers by this epoch, in which it does not hold the shard
-	case !q.Final && !l.hasRoom(c, sh.cells[c.Name]):
+	case !q.Final && !l.fits(e, sh.entries[e.CacheKey]):
 		a.Full = true
 	default:
-		l.put(sh, c)
+		l.put(sh, e)
 	}
 	return a
 }
 
 // know notes which cells all their holders have.
-func (l *Caches) know(known []protocol.Known) {
-	for _, k := range known {
-		sh := &l.shards[shardOf(k.Name)]
+func (l *Caches) applyCommits(commits []protocol.Commit) {
+	for _, k := range commits {
+		sh := &l.shards[shardOf(k.CacheKey)]
 		sh.mu.Lock()
-		sh.settle(k.Name, k.Stamp)
+		sh.markCommitted(k.CacheKey, k.Stamp)
 		sh.mu.Unlock()
 	}
 }
@@ -153,13 +153,13 @@ const pageBytes = 256 << 10
 
 // give gives a member what it lacks of shards that it comes to hold, as much as fits a reply. From then on this
 // member takes nothing that was sent by an earlier epoch than the asker's: so the asker misses nothing.
-func (l *Caches) give(ctx context.Context, q *protocol.Want) (pages []protocol.ShardPage) {
-	l.await(ctx, q.Epoch)
-	told := false
+func (l *Caches) serveTransfer(ctx context.Context, q *protocol.LinearSync) (pages []protocol.ShardPage) {
+	l.awaitEpoch(ctx, q.Epoch)
+	sentInUse := false
 	for size, i := 0, 0; i < len(q.Shards) && size < pageBytes; i++ {
-		page, bytes := l.page(q, &q.Shards[i], pageBytes-size)
-		if page.Has && !told {
-			page.Used, told = l.usedCaches(), true
+		page, bytes := l.buildPage(q, &q.Shards[i], pageBytes-size)
+		if page.Complete && !sentInUse {
+			page.UsedCaches, sentInUse = l.cachesInUse(), true
 		}
 		pages = append(pages, page)
 		size += bytes
@@ -168,47 +168,47 @@ func (l *Caches) give(ctx context.Context, q *protocol.Want) (pages []protocol.S
 }
 
 // pageHead is about what a page takes beside its cells, and each operation on it.
-const pageHead = 16
+const pageOverhead = 16
 
 // page returns what a member lacks of one shard, with cells of as many bytes as there is room for, or one, and about
 // how many bytes it has.
-func (l *Caches) page(want *protocol.Want, q *protocol.WantedShard, room int) (page protocol.ShardPage, size int) {
-	size = pageHead
+func (l *Caches) buildPage(want *protocol.LinearSync, q *protocol.ShardRequest, budget int) (page protocol.ShardPage, size int) {
+	size = pageOverhead
 	sh := &l.shards[q.Shard]
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	page = protocol.ShardPage{Epoch: sh.epochIn(want.Generation), Evicted: sh.evicts}
-	cells := sh.cells
+	page = protocol.ShardPage{Epoch: sh.epochIn(want.Generation), Evicted: sh.incomplete}
+	entries := sh.entries
 	switch {
 	case page.Epoch < want.Epoch:
 		return page, size
-	case sh.filled:
-	case sh.until != 0 && q.Since <= sh.until:
-		cells = sh.former
+	case sh.synced:
+	case sh.orphanedAt != 0 && q.Since <= sh.orphanedAt:
+		entries = sh.orphaned
 	default:
 		page.Since = sh.since
 		return page, size
 	}
-	page.Has = true
-	var rest []*cell
-	for n, c := range cells {
+	page.Complete = true
+	var rest []*entry
+	for n, e := range entries {
 		if compareNames(n, q.After) > 0 {
-			rest = append(rest, c)
+			rest = append(rest, e)
 		}
 	}
-	slices.SortFunc(rest, func(a, b *cell) int { return compareNames(a.Name, b.Name) })
+	slices.SortFunc(rest, func(a, b *entry) int { return compareNames(a.CacheKey, b.CacheKey) })
 	now := l.Clock.Elapsed()
-	for _, c := range rest {
-		if size += int(c.size()); size > room && len(page.Cells) > 0 {
+	for _, e := range rest {
+		if size += int(e.size()); size > budget && len(page.Entries) > 0 {
 			page.More = true
 			return page, size
 		}
-		page.Cells = append(page.Cells, c.out(now))
+		page.Entries = append(page.Entries, e.toWire(now))
 	}
-	page.Traces = sh.latestTraces()
-	return page, size + pageHead*len(page.Traces)
+	page.OpRecords = sh.recentOps()
+	return page, size + pageOverhead*len(page.OpRecords)
 }
 
-func compareNames(a, b protocol.Name) int {
+func compareNames(a, b protocol.CacheKey) int {
 	return cmp.Or(cmp.Compare(a.Cache, b.Cache), cmp.Compare(a.Key, b.Key))
 }

@@ -8,32 +8,32 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-const sweepTime = 100 * time.Millisecond
+const sweepInterval = 100 * time.Millisecond
 
 // runSweeper looks after what no caller asks for: what has expired, what was deleted, and writes of which it is
 // not known here what became of them.
 func (l *Caches) runSweeper(ctx context.Context) {
-	ticker := time.NewTicker(sweepTime)
+	ticker := time.NewTicker(sweepInterval)
 	defer ticker.Stop()
-	told := int64(0) // bytes, of which Spent heard
-	defer func() { l.Spent(-told) }()
+	reported := int64(0) // bytes, of which Spent heard
+	defer func() { l.OnUsageChange(-reported) }()
 	for {
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():
 			return
 		}
-		if now := l.bytes.Load(); now != told {
-			l.Spent(now - told)
-			told = now
+		if now := l.bytes.Load(); now != reported {
+			l.OnUsageChange(now - reported)
+			reported = now
 		}
 		now := l.Clock.Elapsed()
-		if !l.due.take(now) {
+		if !l.nextSweep.resetIfDue(now) {
 			continue
 		}
-		for number := range l.shards {
-			if sh := &l.shards[number]; sh.takeDue(now) {
-				l.sweep(ctx, sh, number)
+		for shardID := range l.shards {
+			if sh := &l.shards[shardID]; sh.sweepDue(now) {
+				l.sweep(ctx, sh, shardID)
 			}
 		}
 	}
@@ -41,29 +41,29 @@ func (l *Caches) runSweeper(ctx context.Context) {
 
 // takeDue reports whether something is to be looked at now. If it is later, it has the sweeper come again for it, which
 // each shard has to after [earliest.take].
-func (sh *shard) takeDue(now time.Duration) bool {
+func (sh *shard) sweepDue(now time.Duration) bool {
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	if sh.due > now {
-		sh.soonest.add(sh.due)
+	if sh.sweepAt > now {
+		sh.nextSweep.add(sh.sweepAt)
 	}
-	return sh.due != 0 && now >= sh.due
+	return sh.sweepAt != 0 && now >= sh.sweepAt
 }
 
 // earliest is the earliest of some times. The zero value has none.
-type earliest struct{ at atomic.Int64 }
+type earliestDeadline struct{ at atomic.Int64 }
 
-func (e *earliest) add(at time.Duration) {
+func (e *earliestDeadline) add(at time.Duration) {
 	for {
-		was := e.at.Load()
-		if was != 0 && was <= int64(at) || e.at.CompareAndSwap(was, int64(at)) {
+		old := e.at.Load()
+		if old != 0 && old <= int64(at) || e.at.CompareAndSwap(old, int64(at)) {
 			return
 		}
 	}
 }
 
 // take reports whether one of the times has come. If so it forgets all of them.
-func (e *earliest) take(now time.Duration) bool {
+func (e *earliestDeadline) resetIfDue(now time.Duration) bool {
 	at := e.at.Load()
 	if at == 0 || at > int64(now) {
 		return false
@@ -72,86 +72,86 @@ func (e *earliest) take(now time.Duration) bool {
 	return true
 }
 
-func (l *Caches) sweep(ctx context.Context, sh *shard, number int) {
+func (l *Caches) sweep(ctx context.Context, sh *shard, shardID int) {
 	now := l.Clock.Elapsed()
-	p := l.plan.Load()
-	var open []*cell
+	p := l.placement.Load()
+	var unresolved []*entry
 	sh.mu.Lock()
-	sh.due = 0
-	for _, c := range sh.cells {
+	sh.sweepAt = 0
+	for _, e := range sh.entries {
 		switch {
-		case c.pending() && now >= c.at+callTime, !c.pending() && c.expired(now):
-			open = append(open, c)
-		case !c.pending() && c.Flags&protocol.FlagTombstone != 0 && now >= c.at+rememberTime:
-			l.drop(sh, c)
+		case e.pending() && now >= e.storedAt+callTimeout, !e.pending() && e.expired(now):
+			unresolved = append(unresolved, e)
+		case !e.pending() && e.Flags&protocol.FlagTombstone != 0 && now >= e.storedAt+tombstoneTTL:
+			l.drop(sh, e)
 			continue
 		}
-		sh.plan(c)
+		sh.scheduleEntry(e)
 	}
 	sh.sweepOperations(now)
-	for id, f := range sh.loads {
-		if now >= f.until {
-			f.giveUp()
-			delete(sh.loads, id)
+	for id, f := range sh.loadsByID {
+		if now >= f.deadline {
+			f.abandon()
+			delete(sh.loadsByID, id)
 		} else {
-			sh.wake(f.until)
+			sh.scheduleSweep(f.deadline)
 		}
 	}
-	for n, f := range sh.flights {
-		if now >= f.until {
-			delete(sh.flights, n)
+	for n, f := range sh.loadsByKey {
+		if now >= f.deadline {
+			delete(sh.loadsByKey, n)
 		}
 	}
-	if len(open) > 0 {
-		sh.wake(now + callTime)
+	if len(unresolved) > 0 {
+		sh.scheduleSweep(now + callTimeout)
 	}
 	sh.mu.Unlock()
-	for _, c := range open {
-		l.Go(func(ctx context.Context) { l.resolve(ctx, sh, number, p, c) })
+	for _, e := range unresolved {
+		l.Go(func(ctx context.Context) { l.resolve(ctx, sh, shardID, p, e) })
 	}
 }
 
 // resolve finds out what became of a cell. What the primary does not have was evicted, or never acknowledged.
 // Only an answer by this epoch counts: by an earlier one the primary may still take the cell.
-func (l *Caches) resolve(ctx context.Context, sh *shard, number int, p *plan, c *cell) {
+func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placement, e *entry) {
 	if p == nil {
 		return
 	}
-	m, ok := p.primary(number)
+	m, ok := p.primary(shardID)
 	if !ok {
 		return
 	}
 	if m.Incarnation == l.Incarnation {
-		ctx, cancel := context.WithTimeout(ctx, callTime)
-		leave, err := sh.enter(ctx, c.Name)
+		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		unlock, err := sh.lockKey(ctx, e.CacheKey)
 		cancel()
 		if err == nil {
-			defer leave()
-			_, _ = l.settled(l.Life, sh, number, c.Name, p.number())
+			defer unlock()
+			_, _ = l.committedEntry(l.Ctx, sh, shardID, e.CacheKey, p.epochNumber())
 		}
 		return
 	}
-	q := protocol.Find{Name: c.Name, Epoch: p.number(), First: true, Stamp: c.Stamp}
-	a, err := l.answerOf(ctx, m, protocol.OpFind, q.Append(nil))
-	if err != nil || a.Kind != protocol.AnswerCell && a.Kind != protocol.AnswerAbsent {
+	q := protocol.LinearGet{CacheKey: e.CacheKey, Epoch: p.epochNumber(), PrimaryOnly: true, Stamp: e.Stamp}
+	a, err := l.callForResponse(ctx, m, protocol.OpLinearGet, q.Append(nil))
+	if err != nil || a.Kind != protocol.ResponseEntry && a.Kind != protocol.ResponseAbsent {
 		return // later
 	}
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	if sh.cells[c.Name] != c || sh.epoch != p.number() || !c.pending() {
+	if sh.entries[e.CacheKey] != e || sh.epoch != p.epochNumber() || !e.pending() {
 		return
 	}
-	if a.Kind == protocol.AnswerCell && a.Cell.Stamp == c.Stamp {
-		sh.settle(c.Name, c.Stamp)
+	if a.Kind == protocol.ResponseEntry && a.Entry.Stamp == e.Stamp {
+		sh.markCommitted(e.CacheKey, e.Stamp)
 		return
 	}
-	held := in(a.Cell, l.Clock.Elapsed())
-	if c.evictable() || held.evictable() {
-		l.evict(sh, c)
+	primaryEntry := fromWire(a.Entry, l.Clock.Elapsed())
+	if e.evictable() || primaryEntry.evictable() {
+		l.evict(sh, e)
 	} else {
-		l.drop(sh, c)
+		l.drop(sh, e)
 	}
-	if a.Kind == protocol.AnswerCell && !held.evictable() { // else the answer may be from before an eviction and a Clear
-		l.put(sh, held)
+	if a.Kind == protocol.ResponseEntry && !primaryEntry.evictable() { // else the answer may be from before an eviction and a Clear
+		l.put(sh, primaryEntry)
 	}
 }

@@ -15,7 +15,7 @@ import (
 )
 
 // What callers find in a loader's error is the same on the owner and on others.
-func TestLoadErrorsAreAlikeEverywhere(t *testing.T) {
+func TestLoadErrorsAreTheSameOnAllMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		listed, unlisted := errors.New("listed"), errors.New("unlisted")

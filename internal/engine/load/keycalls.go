@@ -32,7 +32,7 @@ type keyCalls struct {
 }
 
 type runningCalls struct {
-	began    []time.Duration // in increasing order
+	starts   []time.Duration // in increasing order
 	returned chan struct{}   // closed and replaced when a call returns
 }
 
@@ -44,17 +44,17 @@ func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
 	if r == nil {
 		return 0
 	}
-	if untilOverdue := r.began[0] + timeout - now; untilOverdue > 0 {
-		if len(r.began) < maxCallsPerKey {
+	if untilOverdue := r.starts[0] + timeout - now; untilOverdue > 0 {
+		if len(r.starts) < maxCallsPerKey {
 			return 0
 		}
 		return untilOverdue
 	}
 	backoff, limit := timeout, max(maxCallDelay, timeout)
-	for i := 1; i < len(r.began) && backoff < limit; i++ {
+	for i := 1; i < len(r.starts) && backoff < limit; i++ {
 		backoff *= 2
 	}
-	return r.began[len(r.began)-1] + min(backoff, limit) - now
+	return r.starts[len(r.starts)-1] + min(backoff, limit) - now
 }
 
 func (c *keyCalls) delay(key cacheKey, timeout time.Duration) time.Duration {
@@ -98,18 +98,18 @@ func (c *keyCalls) begin(ns *store.Namespace, keys []string) (returned func()) {
 			calls = &runningCalls{returned: make(chan struct{})}
 			c.byKey[cacheKey{ns, key}] = calls
 		}
-		at, _ := slices.BinarySearch(calls.began, now)
-		calls.began, records[i] = slices.Insert(calls.began, at, now), calls
+		at, _ := slices.BinarySearch(calls.starts, now)
+		calls.starts, records[i] = slices.Insert(calls.starts, at, now), calls
 	}
 	return func() {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		for i, calls := range records {
-			at := slices.Index(calls.began, now)
-			calls.began = slices.Delete(calls.began, at, at+1)
+			at := slices.Index(calls.starts, now)
+			calls.starts = slices.Delete(calls.starts, at, at+1)
 			close(calls.returned)
 			calls.returned = make(chan struct{})
-			if key := (cacheKey{ns, keys[i]}); len(calls.began) == 0 && c.byKey[key] == calls {
+			if key := (cacheKey{ns, keys[i]}); len(calls.starts) == 0 && c.byKey[key] == calls {
 				delete(c.byKey, key)
 			}
 		}
@@ -120,5 +120,5 @@ func (c *keyCalls) begin(ns *store.Namespace, keys []string) (returned func()) {
 func (c *keyCalls) forget(ns *store.Namespace) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	maps.DeleteFunc(c.byKey, func(key cacheKey, _ *runningCalls) bool { return key.space == ns })
+	maps.DeleteFunc(c.byKey, func(key cacheKey, _ *runningCalls) bool { return key.ns == ns })
 }

@@ -65,16 +65,16 @@ var (
 type Cluster interface {
 	// AskBeforeLoad returns a value that another member holds or is loading, while
 	// the owners of the key are changing.
-	AskBeforeLoad(ctx context.Context, ns *store.Namespace, key string) (protocol.Entry, bool)
+	FindBeforeLoad(ctx context.Context, ns *store.Namespace, key string) (protocol.Entry, bool)
 	// Replicate sends stored fills to the other owners. It may wait briefly.
-	Replicate(ns *store.Namespace, fills []Fill)
+	ReplicateFills(ns *store.Namespace, fills []Fill)
 }
 
 // A Fill is a loaded value that has been stored.
 type Fill struct {
-	Key    string
-	Number uint64 // its sequence number in the shard
-	Entry  protocol.Entry
+	Key   string
+	Seq   uint64 // its sequence number in the shard
+	Entry protocol.Entry
 }
 
 // A Loader runs the loads of one node. It is safe for concurrent use.
@@ -147,13 +147,13 @@ type Result struct {
 	// calling the loader.
 	Loaded *protocol.Loaded
 	// Own says that Entry was found in this node's store.
-	Own bool
-	Err error
+	Local bool
+	Err   error
 }
 
 type cacheKey struct {
-	space *store.Namespace // a pointer, so that the space keeps its identity
-	key   string
+	ns  *store.Namespace // a pointer, so that the space keeps its identity
+	key string
 }
 
 type flightKey struct {
@@ -210,28 +210,28 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 	for i := range pending {
 		pending[i] = i
 	}
-	began, caller := time.Now(), ctx
+	start, caller := time.Now(), ctx
 	for restarts := 0; len(pending) > 0; restarts++ {
-		if limit := ns.LoadLimit(); restarts == 1 && limit > 0 { // for all attempts together
+		if limit := ns.LoadTimeout(); restarts == 1 && limit > 0 { // for all attempts together
 			var cancel context.CancelFunc
-			ctx, cancel = context.WithDeadline(ctx, began.Add(limit))
+			ctx, cancel = context.WithDeadline(ctx, start.Add(limit))
 			defer cancel()
 		}
 		flights := make([]*flight, len(pending))
 		for i, k := range pending {
 			flights[i] = l.join(ctx, cacheKey{ns, keys[k]}, req.Mode, restarts >= MaxRestarts)
 		}
-		var again []int
-		for i, r := range l.await(ctx, began, ns, flights, req) {
+		var retry []int
+		for i, r := range l.await(ctx, start, ns, flights, req) {
 			switch {
 			case r.Err == errInvalidated, r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil):
-				again = append(again, pending[i]) // the cache may have been created again
+				retry = append(retry, pending[i]) // the cache may have been created again
 			case r.Err != nil && r.Err == ctx.Err() && caller.Err() == nil:
 				r.Err = l.loadError(r.Err)
 			}
 			results[pending[i]] = r
 		}
-		pending = again
+		pending = retry
 	}
 	return results
 }
@@ -258,10 +258,10 @@ func (l *Loader) Begin(ctx context.Context, ns *store.Namespace, keys ...string)
 // Wait returns the outcome of the load. A load that is still queued when wanted
 // ends is dropped. A load that has started is cancelled only if ctx ends. began is
 // when the caller of wanted started its request.
-func (p Pending) Wait(ctx, wanted context.Context, began time.Time) protocol.Loaded {
+func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol.Loaded {
 	l, f := p.loader, p.flight
 	defer context.AfterFunc(ctx, func() { l.end(f, Result{Err: ctx.Err()}) })()
-	r := l.await(wanted, began, f.space, []*flight{f}, Request{})[0]
+	r := l.await(requestCtx, start, f.ns, []*flight{f}, Request{})[0]
 	if <-f.ctx.Done(); f.result.Err != errAbandoned { // it may have outlived its waiter
 		r = f.result
 	}
@@ -291,7 +291,7 @@ func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool
 			l.joinable.Store(int64(len(l.flights)))
 		}
 		if mode == Owner {
-			f.order = version.Order{Write: l.store.Base(key.space, key.key), Load: l.local.HLC.Next()}
+			f.order = version.Order{Write: l.store.BaseVersion(key.ns, key.key), Load: l.local.HLC.Next()}
 		}
 	}
 	f.protected = f.protected || protect
@@ -313,9 +313,9 @@ func (l *Loader) find(ctx context.Context, key flightKey) *flight {
 
 func (l *Loader) addWaiterLocked(ctx context.Context, f *flight) {
 	f.waiters++
-	if peer.ChainOf(ctx) != nil { // the waiter is itself a loader
+	if peer.ChainFromContext(ctx) != nil { // the waiter is itself a loader
 		f.urgent = true
-		f.slot.Hurry()
+		f.slot.Prioritize()
 	}
 }
 
@@ -368,7 +368,7 @@ func (l *Loader) unlistLocked(f *flight) {
 // loader, and reports which flights these were.
 func (l *Loader) startUnclaimed(ctx context.Context, ns *store.Namespace, flights []*flight, useLoadMany bool) []bool {
 	claimed := make([]bool, len(flights))
-	if face := ns.Loader(); face != nil {
+	if reg := ns.Loader(); reg != nil {
 		var batch []*flight
 		for i, f := range flights {
 			select {
@@ -377,20 +377,20 @@ func (l *Loader) startUnclaimed(ctx context.Context, ns *store.Namespace, flight
 			default:
 			}
 		}
-		l.start(ctx, face, ns, batch, useLoadMany)
+		l.start(ctx, reg, ns, batch, useLoadMany)
 	}
 	return claimed
 }
 
 // await starts the flights that nobody has started, waits for all flights and
 // leaves them.
-func (l *Loader) await(ctx context.Context, began time.Time, ns *store.Namespace, flights []*flight, req Request) []Result {
+func (l *Loader) await(ctx context.Context, start time.Time, ns *store.Namespace, flights []*flight, req Request) []Result {
 	claimed := l.startUnclaimed(ctx, ns, flights, req.Batch)
 
 	shed := context.Background()
 	if deadline, ok := ctx.Deadline(); ok {
 		var cancel context.CancelFunc
-		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(ns, deadline.Sub(began))))
+		shed, cancel = context.WithDeadline(shed, deadline.Add(-shedMargin(ns, deadline.Sub(start))))
 		defer cancel()
 	}
 	results := make([]Result, len(flights))
@@ -410,10 +410,10 @@ func (l *Loader) await(ctx context.Context, began time.Time, ns *store.Namespace
 // instead of only timing out.
 func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 	margin := min(total/10, maxReplyMargin)
-	if face := ns.Loader(); face != nil {
+	if reg := ns.Loader(); reg != nil {
 		// If no load ever finishes in time, queued loads are still worth running: their
 		// values are stored for later requests.
-		if fastest := face.LoadTimes.Min(); fastest < total-margin {
+		if fastest := reg.LoadTimes.Min(); fastest < total-margin {
 			margin = max(margin, fastest)
 		}
 	}
@@ -442,8 +442,8 @@ func (l *Loader) wait(ctx context.Context, shed <-chan struct{}, f *flight, d *D
 			return Result{Err: ctx.Err()}
 		case <-f.unclaimed:
 			claimed = true
-			if face := f.space.Loader(); face != nil {
-				l.start(ctx, face, f.space, []*flight{f}, false)
+			if reg := f.ns.Loader(); reg != nil {
+				l.start(ctx, reg, f.ns, []*flight{f}, false)
 			} else if d == nil {
 				f.unclaimed <- struct{}{}
 				return Result{Err: ErrNoLoader}
@@ -453,7 +453,7 @@ func (l *Loader) wait(ctx context.Context, shed <-chan struct{}, f *flight, d *D
 		}
 	}
 	if !claimed && f.mode == Owner && f.result.Err != errInvalidated {
-		f.space.Count.Coalesced.Add(1)
+		f.ns.Count.Coalesced.Add(1)
 	}
 	return f.result
 }
@@ -495,7 +495,7 @@ func (l *Loader) InvalidateIf(ns *store.Namespace, match func(key string) bool) 
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for k, f := range l.flights {
-		if k.space == ns && !k.local && match(k.key) {
+		if k.ns == ns && !k.local && match(k.key) {
 			l.invalidateLocked(f)
 		}
 	}

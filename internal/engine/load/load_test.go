@@ -24,21 +24,21 @@ const timeout = 10 * time.Second
 // A fixture is a Loader with one cache and a fake cluster.
 type fixture struct {
 	*Loader
-	t    *testing.T
-	sp   *store.Namespace
-	face *store.Registration
+	t   *testing.T
+	ns  *store.Namespace
+	reg *store.Registration
 
 	mu         sync.Mutex
 	calls      [][]string // the keys of each loader call
 	replicated []string
-	elsewhere  string // a key that another owner has
+	peerKey    string // a key that another owner has
 }
 
-func (f *fixture) AskBeforeLoad(_ context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
-	return protocol.Entry{Value: []byte("from a peer")}, key == f.elsewhere
+func (f *fixture) FindBeforeLoad(_ context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
+	return protocol.Entry{Value: []byte("from a peer")}, key == f.peerKey
 }
 
-func (f *fixture) Replicate(_ *store.Namespace, fills []Fill) {
+func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, fill := range fills {
@@ -53,8 +53,8 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 		f := &fixture{t: t}
 		st := store.New(store.Options{
 			Self: member.Incarnation, MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-			Wrote: func(*store.Namespace, string) {}, Used: func(uint64) {}, Spend: func(int64) {},
-			Most: func() int64 { return 1 << 20 }, Told: func(*store.Namespace) bool { return false },
+			OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, AddOverhead: func(int64) {},
+			NodeMaxBytes: func() int64 { return 1 << 20 }, HasLimit: func(*store.Namespace) bool { return false },
 		})
 		f.Loader = New(member, st, f, 0, func([]byte) error { return nil })
 		many := func(ctx context.Context, keys []string) map[string]protocol.Loaded {
@@ -68,23 +68,23 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 			}
 			return loaded
 		}
-		f.face = &store.Registration{
+		f.reg = &store.Registration{
 			Load:     func(ctx context.Context, key string) protocol.Loaded { return many(ctx, []string{key})[key] },
-			LoadMany: many, MostKeys: 3, Timeout: timeout, Life: member.Life, Places: task.NewSemaphore(maxLoads),
-			Forget: func(string) {},
+			LoadMany: many, MaxBatchKeys: 3, Timeout: timeout, Ctx: member.Ctx, LoadSlots: task.NewSemaphore(maxLoads),
+			Invalidate: func(string) {},
 		}
-		require.NoError(t, st.Spaces.Claim("cache", func(ns *store.Namespace) *store.Registration { f.sp = ns; return f.face }))
+		require.NoError(t, st.Namespaces.Register("cache", func(ns *store.Namespace) *store.Registration { f.ns = ns; return f.reg }))
 		test(f)
 		time.Sleep(time.Hour)
 		synctest.Wait()
 		require.Zero(t, f.InFlight())
 		require.Empty(t, f.Loader.calls.byKey)
-		member.Tasks.End()
+		member.Tasks.Close()
 		member.Tasks.Wait()
 	})
 }
 
-func takes(d time.Duration) func(context.Context) {
+func sleepFor(d time.Duration) func(context.Context) {
 	return func(ctx context.Context) { task.Sleep(ctx, d) }
 }
 
@@ -96,11 +96,11 @@ func ignoresContextFor(d time.Duration) func(context.Context) {
 func (f *fixture) get(key string, within time.Duration, req Request) Result {
 	ctx, cancel := context.WithTimeout(f.t.Context(), within)
 	defer cancel()
-	return f.Load(ctx, f.sp, []string{key}, req)[0]
+	return f.Load(ctx, f.ns, []string{key}, req)[0]
 }
 
 // begin is get in the background.
-func (f *fixture) begin(key string, req Request) <-chan Result {
+func (f *fixture) getAsync(key string, req Request) <-chan Result {
 	result := make(chan Result, 1)
 	go func() { result <- f.get(key, time.Hour, req) }()
 	synctest.Wait()
@@ -114,16 +114,16 @@ func (f *fixture) callCount() int {
 }
 
 func (f *fixture) isStored(key string) bool {
-	_, ok := f.store.Peek(f.sp, key)
+	_, ok := f.store.Peek(f.ns, key)
 	return ok
 }
 
 func TestBatchSharesFlightsAndChecksEveryKey(t *testing.T) {
-	run(t, 0, takes(time.Second), func(f *fixture) {
-		f.elsewhere = "b"
-		single := f.begin("a", Request{})
+	run(t, 0, sleepFor(time.Second), func(f *fixture) {
+		f.peerKey = "b"
+		single := f.getAsync("a", Request{})
 		keys := []string{"a", "b", "c", "d", "c", "e", "f"}
-		for i, r := range f.Load(f.t.Context(), f.sp, keys, Request{Batch: true}) {
+		for i, r := range f.Load(f.t.Context(), f.ns, keys, Request{Batch: true}) {
 			require.NoError(f.t, r.Err)
 			require.Equal(f.t, keys[i] != "b", r.Loaded != nil)
 		}
@@ -134,7 +134,7 @@ func TestBatchSharesFlightsAndChecksEveryKey(t *testing.T) {
 }
 
 func TestOnlyOwnerLoadsAreStored(t *testing.T) {
-	run(t, 0, takes(time.Second), func(f *fixture) {
+	run(t, 0, sleepFor(time.Second), func(f *fixture) {
 		for _, mode := range []Mode{Owner, Fallback, Fresh} {
 			key := fmt.Sprint(mode)
 			require.NoError(f.t, f.get(key, timeout, Request{Mode: mode}).Err)
@@ -144,16 +144,16 @@ func TestOnlyOwnerLoadsAreStored(t *testing.T) {
 }
 
 func TestFreshDoesNotShareAnEarlierLoad(t *testing.T) {
-	run(t, 0, takes(time.Second), func(f *fixture) {
-		f.begin("k", Request{Mode: Fallback})
-		f.begin("k", Request{Mode: Fallback})
+	run(t, 0, sleepFor(time.Second), func(f *fixture) {
+		f.getAsync("k", Request{Mode: Fallback})
+		f.getAsync("k", Request{Mode: Fallback})
 		require.NoError(f.t, f.get("k", timeout, Request{Mode: Fresh}).Err)
 		require.Equal(f.t, 2, f.callCount())
 	})
 }
 
 func TestStartedLoadContinuesAndQueuedLoadIsDropped(t *testing.T) {
-	run(t, 1, takes(5*time.Second), func(f *fixture) {
+	run(t, 1, sleepFor(5*time.Second), func(f *fixture) {
 		require.ErrorIs(f.t, f.get("started", time.Second, Request{}).Err, context.DeadlineExceeded)
 		require.ErrorIs(f.t, f.get("queued", time.Second, Request{}).Err, protocol.ErrLoadQueued)
 		time.Sleep(timeout)
@@ -163,7 +163,7 @@ func TestStartedLoadContinuesAndQueuedLoadIsDropped(t *testing.T) {
 }
 
 func TestQueuedLoadIsShedWhenItCannotFinishInTime(t *testing.T) {
-	run(t, 1, takes(time.Second), func(f *fixture) {
+	run(t, 1, sleepFor(time.Second), func(f *fixture) {
 		require.NoError(f.t, f.get("first", timeout, Request{}).Err)
 		require.Error(f.t, f.get("running", time.Millisecond, Request{}).Err)
 		require.ErrorIs(f.t, f.get("late", 1500*time.Millisecond, Request{}).Err, protocol.ErrLoadQueued)
@@ -173,11 +173,11 @@ func TestQueuedLoadIsShedWhenItCannotFinishInTime(t *testing.T) {
 }
 
 func TestFrequentInvalidationsDoNotStarveAWaiter(t *testing.T) {
-	run(t, 0, takes(100*time.Millisecond), func(f *fixture) {
-		result := f.begin("k", Request{})
+	run(t, 0, sleepFor(100*time.Millisecond), func(f *fixture) {
+		result := f.getAsync("k", Request{})
 		for range 20 {
 			time.Sleep(30 * time.Millisecond)
-			f.Invalidate(f.sp, "k")
+			f.Invalidate(f.ns, "k")
 		}
 		require.Len(f.t, result, 1)
 		require.Equal(f.t, "k", string((<-result).Entry.Value))
@@ -187,9 +187,9 @@ func TestFrequentInvalidationsDoNotStarveAWaiter(t *testing.T) {
 }
 
 func TestInvalidatingOneKeyKeepsItsBatchRunning(t *testing.T) {
-	run(t, 0, takes(time.Second), func(f *fixture) {
-		time.AfterFunc(time.Second/2, func() { f.InvalidateIf(f.sp, func(key string) bool { return key == "b" }) })
-		results := f.Load(f.t.Context(), f.sp, []string{"a", "b"}, Request{Batch: true})
+	run(t, 0, sleepFor(time.Second), func(f *fixture) {
+		time.AfterFunc(time.Second/2, func() { f.InvalidateIf(f.ns, func(key string) bool { return key == "b" }) })
+		results := f.Load(f.t.Context(), f.ns, []string{"a", "b"}, Request{Batch: true})
 		require.False(f.t, slices.ContainsFunc(results, func(r Result) bool { return r.Err != nil }))
 		require.Equal(f.t, [][]string{{"a", "b"}, {"b"}}, f.calls)
 	})
@@ -199,7 +199,7 @@ func TestCallsPerKeyAreBounded(t *testing.T) {
 	run(t, 0, ignoresContextFor(5*time.Second), func(f *fixture) {
 		for range 100 {
 			f.get("k", 10*time.Millisecond, Request{})
-			f.Invalidate(f.sp, "k")
+			f.Invalidate(f.ns, "k")
 		}
 		require.Equal(f.t, maxCallsPerKey, f.callCount())
 	})
@@ -207,7 +207,7 @@ func TestCallsPerKeyAreBounded(t *testing.T) {
 
 func TestHangingLoaderIsRetriedWithBackoff(t *testing.T) {
 	run(t, 0, ignoresContextFor(10*time.Minute), func(f *fixture) {
-		for began := time.Now(); time.Since(began) < 3*time.Minute; {
+		for start := time.Now(); time.Since(start) < 3*time.Minute; {
 			require.ErrorIs(f.t, f.get("k", time.Hour, Request{}).Err, protocol.ErrLoad)
 		}
 		require.Equal(f.t, 5, f.callCount()) // after 0, 10, 30, 70 and 130 s
@@ -216,18 +216,18 @@ func TestHangingLoaderIsRetriedWithBackoff(t *testing.T) {
 
 func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 	run(t, 0, nil, func(f *fixture) {
-		f.face.Load = nil
+		f.reg.Load = nil
 		require.Equal(f.t, ErrNoLoader, f.get("k", time.Second, Request{}).Err)
 
 		var id atomic.Uint64
 		peer := Request{Delegate: &Delegate{Member: 7, Start: func(flight uint64) bool { id.Store(flight); return true }}}
 		require.ErrorIs(f.t, f.get("k", time.Second, peer).Err, context.DeadlineExceeded)
-		require.True(f.t, f.Complete(f.sp, "k", id.Load(), protocol.Loaded{Value: []byte("v")}))
+		require.True(f.t, f.Complete(f.ns, "k", id.Load(), protocol.Loaded{Value: []byte("v")}))
 		require.True(f.t, f.isStored("k"))
 
 		f.get("deleted", time.Second, peer)
-		f.Invalidate(f.sp, "deleted")
-		require.False(f.t, f.Complete(f.sp, "deleted", id.Load(), protocol.Loaded{Value: []byte("v")}))
+		f.Invalidate(f.ns, "deleted")
+		require.False(f.t, f.Complete(f.ns, "deleted", id.Load(), protocol.Loaded{Value: []byte("v")}))
 
 		f.get("never delivered", time.Second, peer)
 	})

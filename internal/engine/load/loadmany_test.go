@@ -19,25 +19,25 @@ import (
 )
 
 // manyLoads is a LoadMany of one process that keeps account of its calls.
-type manyLoads struct {
-	takes func(keys []string) time.Duration
-	fails func(keys []string) error // may panic
+type batchLoader struct {
+	duration func(keys []string) time.Duration
+	fail     func(keys []string) error // may panic
 
-	mu    sync.Mutex
-	calls int
-	now   int // calls that run
-	most  int // that ever ran
-	large int // most keys of one call
-	count map[string]int
+	mu           sync.Mutex
+	calls        int
+	running      int // calls that run
+	peakRunning  int // that ever ran
+	largestBatch int // most keys of one call
+	count        map[string]int
 }
 
-func (m *manyLoads) load(ctx context.Context, keys []string) (map[string]string, error) {
+func (m *batchLoader) load(ctx context.Context, keys []string) (map[string]string, error) {
 	m.mu.Lock()
 	if m.count == nil {
 		m.count = make(map[string]int)
 	}
-	m.calls, m.now = m.calls+1, m.now+1
-	m.most, m.large = max(m.most, m.now), max(m.large, len(keys))
+	m.calls, m.running = m.calls+1, m.running+1
+	m.peakRunning, m.largestBatch = max(m.peakRunning, m.running), max(m.largestBatch, len(keys))
 	for _, key := range keys {
 		m.count[key]++
 	}
@@ -45,17 +45,17 @@ func (m *manyLoads) load(ctx context.Context, keys []string) (map[string]string,
 	defer func() {
 		m.mu.Lock()
 		defer m.mu.Unlock()
-		m.now--
+		m.running--
 	}()
-	if m.takes != nil {
+	if m.duration != nil {
 		select {
-		case <-time.After(m.takes(keys)):
+		case <-time.After(m.duration(keys)):
 		case <-ctx.Done():
 			return nil, ctx.Err()
 		}
 	}
-	if m.fails != nil {
-		if err := m.fails(keys); err != nil {
+	if m.fail != nil {
+		if err := m.fail(keys); err != nil {
 			return nil, err
 		}
 	}
@@ -66,7 +66,7 @@ func (m *manyLoads) load(ctx context.Context, keys []string) (map[string]string,
 	return values, nil
 }
 
-func numbered(n int) []string {
+func numberedKeys(n int) []string {
 	keys := make([]string, n)
 	for i := range keys {
 		keys[i] = fmt.Sprint("key-", i)
@@ -84,13 +84,13 @@ func TestLoadManyMax(t *testing.T) {
 		t.Run(fmt.Sprintf("%d nodes, %d keys, %d at most", tc.nodes, tc.keys, tc.max), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, tc.nodes)
-				loads := make([]*manyLoads, tc.nodes)
+				loads := make([]*batchLoader, tc.nodes)
 				var all []*peercache.Cache[string]
 				for i, n := range c.Nodes {
-					loads[i] = &manyLoads{takes: func([]string) time.Duration { return 10 * time.Millisecond }}
+					loads[i] = &batchLoader{duration: func([]string) time.Duration { return 10 * time.Millisecond }}
 					all = append(all, clustertest.NewCache(t, n, peercache.Options[string]{LoadMany: loads[i].load, LoadManyMax: tc.max}))
 				}
-				keys := numbered(tc.keys)
+				keys := numberedKeys(tc.keys)
 				for _, cache := range all {
 					got, err := cache.GetMany(t.Context(), keys)
 					require.NoError(t, err)
@@ -99,8 +99,8 @@ func TestLoadManyMax(t *testing.T) {
 				}
 				count := make(map[string]int)
 				for _, m := range loads {
-					require.LessOrEqual(t, m.large, tc.want)
-					require.LessOrEqual(t, m.most, 4, "calls at a time")
+					require.LessOrEqual(t, m.largestBatch, tc.want)
+					require.LessOrEqual(t, m.peakRunning, 4, "calls at a time")
 					for key, n := range m.count {
 						count[key] += n
 					}
@@ -110,7 +110,7 @@ func TestLoadManyMax(t *testing.T) {
 					require.Equal(t, 1, n, key)
 				}
 				if tc.nodes == 1 {
-					require.Equal(t, tc.want, loads[0].large)
+					require.Equal(t, tc.want, loads[0].largestBatch)
 					require.Equal(t, (tc.keys+tc.want-1)/tc.want, loads[0].calls)
 				}
 			})
@@ -120,11 +120,11 @@ func TestLoadManyMax(t *testing.T) {
 
 // All calls of LoadMany for one GetMany have LoadTimeout together: slow ones give
 // all values by that, and those that hang end then.
-func TestCallsOfLoadManyShareLoadTimeout(t *testing.T) {
+func TestLoadManyCallsShareLoadTimeout(t *testing.T) {
 	for _, hangs := range []bool{false, true} {
 		t.Run(fmt.Sprint("hang ", hangs), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				m := &manyLoads{takes: func([]string) time.Duration {
+				m := &batchLoader{duration: func([]string) time.Duration {
 					if hangs {
 						return time.Hour
 					}
@@ -132,9 +132,9 @@ func TestCallsOfLoadManyShareLoadTimeout(t *testing.T) {
 				}}
 				c := peercachetest.NewCluster(t, 1)
 				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 3 * time.Second})
-				began := time.Now()
-				got, err := cache.GetMany(t.Context(), numbered(1000))
-				require.LessOrEqual(t, time.Since(began), 3*time.Second+50*time.Millisecond)
+				start := time.Now()
+				got, err := cache.GetMany(t.Context(), numberedKeys(1000))
+				require.LessOrEqual(t, time.Since(start), 3*time.Second+50*time.Millisecond)
 				if hangs {
 					require.Empty(t, got)
 					var failed *peercache.KeysError
@@ -158,17 +158,17 @@ func TestCallsOfLoadManyShareLoadTimeout(t *testing.T) {
 
 // A call of LoadMany that fails does so for its own keys, and one that has ended is
 // not waited for by who wants its keys only.
-func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
-	mine := errors.New("mine")
+func TestLoadManyCallsAreIndependent(t *testing.T) {
+	errLoader := errors.New("mine")
 	for name, fail := range map[string]func() error{
-		"an error": func() error { return mine },
-		"a panic":  func() error { panic(mine) },
+		"an error": func() error { return errLoader },
+		"a panic":  func() error { panic(errLoader) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var slow, bad []string // the keys of the second and the third call
-				m := &manyLoads{}
-				m.takes = func(keys []string) time.Duration {
+				m := &batchLoader{}
+				m.duration = func(keys []string) time.Duration {
 					m.mu.Lock()
 					defer m.mu.Unlock()
 					switch m.calls {
@@ -180,7 +180,7 @@ func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
 					}
 					return time.Second
 				}
-				m.fails = func(keys []string) error {
+				m.fail = func(keys []string) error {
 					m.mu.Lock()
 					defer m.mu.Unlock()
 					if len(bad) > 0 && keys[0] == bad[0] {
@@ -190,8 +190,8 @@ func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
 				}
 				c := peercachetest.NewCluster(t, 1)
 				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10})
-				keys := numbered(40)
-				began := time.Now()
+				keys := numberedKeys(40)
+				start := time.Now()
 				var one sync.WaitGroup
 				one.Go(func() {
 					time.Sleep(500 * time.Millisecond)
@@ -203,12 +203,12 @@ func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
 							switch {
 							case slices.Contains(slow, key):
 								require.NoError(t, err)
-								require.Equal(t, 10*time.Second, time.Since(began).Round(time.Second))
+								require.Equal(t, 10*time.Second, time.Since(start).Round(time.Second))
 							case slices.Contains(bad, key):
 								require.ErrorIs(t, err, peercache.ErrLoad)
 							default:
 								require.NoError(t, err)
-								require.Equal(t, time.Second, time.Since(began).Round(time.Second))
+								require.Equal(t, time.Second, time.Since(start).Round(time.Second))
 							}
 						})
 					}
@@ -228,25 +228,25 @@ func TestCallsOfLoadManyAreEachTheirOwn(t *testing.T) {
 }
 
 // When the caller leaves, no further call is made.
-func TestCallsOfLoadManyEndWhenAllHaveLeft(t *testing.T) {
+func TestQueuedLoadManyCallsAreDroppedOnCancel(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		m := &manyLoads{takes: func([]string) time.Duration { return time.Minute }}
+		m := &batchLoader{duration: func([]string) time.Duration { return time.Minute }}
 		c := peercachetest.NewCluster(t, 1)
 		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 10 * time.Hour})
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := cache.GetMany(ctx, numbered(1000))
+		_, err := cache.GetMany(ctx, numberedKeys(1000))
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		time.Sleep(time.Hour)
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		require.Equal(t, 4, m.calls)
-		require.Zero(t, m.now)
+		require.Zero(t, m.running)
 	})
 }
 
-func TestLoadManyMaxBelowZero(t *testing.T) {
+func TestNegativeLoadManyMax(t *testing.T) {
 	_, err := peercache.New(clustertest.StartNode(t, peercache.Config{}), "things", peercache.Options[string]{LoadManyMax: -1})
 	require.EqualError(t, err, `peercache: New "things": bad Options: LoadManyMax: -1 is negative`)
 }
@@ -254,12 +254,12 @@ func TestLoadManyMaxBelowZero(t *testing.T) {
 func TestLoadMany(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		mine := errors.New("mine")
+		errLoader := errors.New("mine")
 		var calls, keysLoaded atomic.Int64
 		var failing atomic.Bool
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{
-			Errors: []error{mine},
+			Errors: []error{errLoader},
 			LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
 				calls.Add(1)
 				keysLoaded.Add(int64(len(keys)))
@@ -272,7 +272,7 @@ func TestLoadMany(t *testing.T) {
 				}
 				if failing.Load() {
 					clear(values)
-					return values, fmt.Errorf("all of it: %w", mine)
+					return values, fmt.Errorf("all of it: %w", errLoader)
 				}
 				return values, nil
 			},
@@ -300,20 +300,20 @@ func TestLoadMany(t *testing.T) {
 		failing.Store(true)
 		for _, cache := range all {
 			got, err := cache.GetMany(ctx, []string{"key-1", "new-1", "new-2"})
-			require.ErrorIs(t, err, mine)
+			require.ErrorIs(t, err, errLoader)
 			var failed *peercache.KeysError
 			require.ErrorAs(t, err, &failed)
 			require.Len(t, failed.Errs, 2)
 			require.Equal(t, map[string]string{"key-1": "value of key-1"}, got)
 			require.ErrorIs(t, failed.Errs["new-1"], peercache.ErrLoad)
 			_, err = cache.Get(ctx, "new-1")
-			require.ErrorIs(t, err, mine)
+			require.ErrorIs(t, err, errLoader)
 		}
 	})
 }
 
 // GetMany and Get of the same keys at the same time share loads.
-func TestManyAndSingleShareLoads(t *testing.T) {
+func TestGetManyAndGetShareLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var loads atomic.Int64
 		load := func(ctx context.Context, keys []string) (map[string]string, error) {

@@ -19,12 +19,12 @@ import (
 )
 
 // A shield notes the most loaders that work at the same time.
-type shield struct{ working, most atomic.Int64 }
+type concurrencyMeter struct{ working, peak atomic.Int64 }
 
-func (s *shield) work(ctx context.Context, d time.Duration) {
+func (s *concurrencyMeter) work(ctx context.Context, d time.Duration) {
 	now := s.working.Add(1)
 	defer s.working.Add(-1)
-	for most := s.most.Load(); now > most && !s.most.CompareAndSwap(most, now); most = s.most.Load() {
+	for peak := s.peak.Load(); now > peak && !s.peak.CompareAndSwap(peak, now); peak = s.peak.Load() {
 	}
 	select {
 	case <-time.After(d):
@@ -36,24 +36,24 @@ func (s *shield) work(ctx context.Context, d time.Duration) {
 // one, on three nodes. On none do more loaders work than may, and all get through.
 func TestMaxLoads(t *testing.T) {
 	long.Test(t)
-	const most, keys = 10, 10_000
+	const limit, keys = 10, 10_000
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = most })
+		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = limit })
 		c.WaitAgree()
-		shields := make([]shield, 3)
+		meters := make([]concurrencyMeter, 3)
 		orders := make([]*peercache.Cache[string], 3)
 		for i, n := range c.Nodes {
 			var users *peercache.Cache[string]
 			users, err := peercache.New(n, "users", peercache.Options[string]{
 				LoadTimeout: 5 * time.Minute,
 				Load: func(ctx context.Context, key string) (string, error) {
-					shields[i].work(ctx, time.Millisecond)
+					meters[i].work(ctx, time.Millisecond)
 					if group, ok := strings.CutPrefix(key, "user-"); ok {
 						if _, err := users.Get(ctx, "group-"+group); err != nil {
 							return "", err
 						}
-						shields[i].work(ctx, time.Millisecond)
+						meters[i].work(ctx, time.Millisecond)
 					}
 					return key, nil
 				},
@@ -61,12 +61,12 @@ func TestMaxLoads(t *testing.T) {
 			require.NoError(t, err)
 			orders[i], err = peercache.New(n, "orders", peercache.Options[string]{
 				LoadTimeout: 5 * time.Minute,
-				MaxLoads:    most - 2,
+				MaxLoads:    limit - 2,
 				Load: func(ctx context.Context, key string) (string, error) {
 					if _, err := users.Get(ctx, "user-"+key); err != nil {
 						return "", err
 					}
-					shields[i].work(ctx, 20*time.Millisecond)
+					meters[i].work(ctx, 20*time.Millisecond)
 					return key, nil
 				},
 			})
@@ -82,9 +82,9 @@ func TestMaxLoads(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		for i := range shields {
-			require.LessOrEqual(t, shields[i].most.Load(), int64(most), "node %d", i)
-			require.GreaterOrEqual(t, shields[i].most.Load(), int64(most-2), "node %d", i)
+		for i := range meters {
+			require.LessOrEqual(t, meters[i].peak.Load(), int64(limit), "node %d", i)
+			require.GreaterOrEqual(t, meters[i].peak.Load(), int64(limit-2), "node %d", i)
 			s := orders[i].Stats()
 			require.Positive(t, s.LoadsQueued)
 			require.Zero(t, s.LoadsWaiting)
@@ -94,7 +94,7 @@ func TestMaxLoads(t *testing.T) {
 
 // TestMaxLoadsOfOneCache: what waits too long fails, LoadMany counts as one, and a loader that
 // does not return has its place for a minute.
-func TestMaxLoadsOfOneCache(t *testing.T) {
+func TestMaxLoadsPerCache(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1)
@@ -122,11 +122,11 @@ func TestMaxLoadsOfOneCache(t *testing.T) {
 
 		_, err = things.Get(ctx, "hangs")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		began := time.Now()
+		start := time.Now()
 		_, err = things.Get(ctx, "waits")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorContains(t, err, "MaxLoads")
-		require.Equal(t, time.Second, time.Since(began))
+		require.Equal(t, time.Second, time.Since(start))
 		require.EqualValues(t, 1, things.Stats().LoadsQueued)
 		time.Sleep(time.Minute)
 		values, err = things.GetMany(ctx, []string{"d", "e"})
@@ -136,7 +136,7 @@ func TestMaxLoadsOfOneCache(t *testing.T) {
 }
 
 // TestMaxLoadsOfValuesThatAreLoadedAgain: a loader may need a key whose value another type wrote.
-func TestMaxLoadsOfValuesThatAreLoadedAgain(t *testing.T) {
+func TestMaxLoadsWithNestedReload(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = 1 })
@@ -165,7 +165,7 @@ func TestMaxLoadsOfValuesThatAreLoadedAgain(t *testing.T) {
 
 // TestMaxLoadsOfBriefWaits: a loader that no longer waits for another key has a place again before it
 // goes on, however little time it gave that key.
-func TestMaxLoadsOfBriefWaits(t *testing.T) {
+func TestMaxLoadsReacquiresSlotAfterNestedTimeout(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
@@ -177,11 +177,11 @@ func TestMaxLoadsOfBriefWaits(t *testing.T) {
 		slow := make([]*peercache.Cache[string], 2)
 		for i, n := range c.Nodes {
 			var err error
-			slow[i], err = peercache.New(n, "things", peercache.Options[string]{Load: (&clustertest.Source{Takes: time.Minute}).Load})
+			slow[i], err = peercache.New(n, "things", peercache.Options[string]{Load: (&clustertest.Source{Delay: time.Minute}).Load})
 			require.NoError(t, err)
 		}
 		hangs := clustertest.KeyOf(c, 1)
-		var s shield
+		var s concurrencyMeter
 		orders, err := peercache.New(c.Nodes[0], "orders", peercache.Options[string]{LoadTimeout: 10 * time.Minute, Load: func(ctx context.Context, key string) (string, error) {
 			s.work(ctx, 10*time.Millisecond)
 			brief, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
@@ -201,17 +201,17 @@ func TestMaxLoadsOfBriefWaits(t *testing.T) {
 			go orders.Get(ctx, k)
 		}
 		time.Sleep(time.Minute)
-		require.EqualValues(t, 2, s.most.Load())
+		require.EqualValues(t, 2, s.peak.Load())
 	})
 }
 
 // TestMaxLoadsOfLoadsThatAreNeeded: a load that waits for its place goes first as soon as another
 // load waits for it.
-func TestMaxLoadsOfLoadsThatAreNeeded(t *testing.T) {
+func TestMaxLoadsPrioritizesNestedLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = 1 })
-		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{Load: (&clustertest.Source{Takes: time.Second}).Load})
+		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{Load: (&clustertest.Source{Delay: time.Second}).Load})
 		require.NoError(t, err)
 		orders, err := peercache.New(c.Nodes[0], "orders", peercache.Options[string]{Load: users.Get})
 		require.NoError(t, err)
@@ -226,9 +226,9 @@ func TestMaxLoadsOfLoadsThatAreNeeded(t *testing.T) {
 			synctest.Wait()
 		}
 		time.Sleep(900 * time.Millisecond)
-		began := time.Now()
+		start := time.Now()
 		_, err = orders.Get(ctx, "last")
 		require.NoError(t, err)
-		require.Less(t, time.Since(began), 5*time.Second)
+		require.Less(t, time.Since(start), 5*time.Second)
 	})
 }

@@ -16,7 +16,7 @@ import (
 
 // A key whose first owner changes while it is loaded is not loaded again by the new one: neither
 // for callers that come during the load, nor for those that come right after it.
-func TestOwnersChangeUnderALoad(t *testing.T) {
+func TestPrimaryChangesDuringLoad(t *testing.T) {
 	long.Test(t)
 	joins := func(c *peercachetest.Cluster) { c.Start(3) }
 	leaves := func(c *peercachetest.Cluster) { c.Shutdown(2) }
@@ -35,11 +35,11 @@ func TestOwnersChangeUnderALoad(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				const count = 100
 				c := peercachetest.NewCluster(t, 3)
-				src := &clustertest.Source{Takes: tc.takes}
+				src := &clustertest.Source{Delay: tc.takes}
 				opts := peercache.Options[string]{Load: src.Load}
 				all := clustertest.NewCaches(t, c, opts)
 				var callers sync.WaitGroup
-				ask := func() {
+				get := func() {
 					for i := range count {
 						for node := range 2 {
 							callers.Go(func() {
@@ -49,13 +49,13 @@ func TestOwnersChangeUnderALoad(t *testing.T) {
 						}
 					}
 				}
-				ask()
+				get()
 				callers.Go(func() {
 					time.Sleep(20 * time.Millisecond)
 					tc.change(c)
 				})
-				for began := time.Now(); time.Since(began) < 2*time.Second; time.Sleep(17 * time.Millisecond) {
-					ask()
+				for start := time.Now(); time.Since(start) < 2*time.Second; time.Sleep(17 * time.Millisecond) {
+					get()
 				}
 				callers.Wait()
 				require.EqualValues(t, count, src.Calls.Load())
@@ -66,12 +66,12 @@ func TestOwnersChangeUnderALoad(t *testing.T) {
 
 // What one node has loaded when another one has long been the key's first owner is there for the
 // next call.
-func TestNextCallFindsWhatAFormerOwnerLoaded(t *testing.T) {
+func TestValueLoadedByPreviousOwnerIsFound(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 300
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.DelayAll(100 * time.Microsecond)
-		src := &clustertest.Source{Takes: 3 * time.Second}
+		src := &clustertest.Source{Delay: 3 * time.Second}
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 		var callers sync.WaitGroup
 		for i := range count {

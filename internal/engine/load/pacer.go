@@ -14,7 +14,7 @@ const (
 // time, because they share one LoadTimeout. It is not safe for concurrent use.
 type Pacer struct {
 	running  chan struct{} // semaphore
-	began    time.Time
+	start    time.Time
 	interval time.Duration // between the latest start times of two loads; 0 for none
 	started  int
 }
@@ -24,7 +24,7 @@ type Pacer struct {
 func NewPacer(loads, concurrency int, within time.Duration) *Pacer {
 	return &Pacer{
 		running:  make(chan struct{}, concurrency),
-		began:    time.Now(),
+		start:    time.Now(),
 		interval: within / time.Duration(max(loads, 1)),
 	}
 }
@@ -40,7 +40,7 @@ func (p *Pacer) Next() (delay time.Duration, done func()) {
 	default:
 		var late <-chan time.Time
 		if p.interval > 0 {
-			late = time.After(time.Until(p.began.Add(time.Duration(index) * p.interval)))
+			late = time.After(time.Until(p.start.Add(time.Duration(index) * p.interval)))
 		}
 		select {
 		case p.running <- struct{}{}:
@@ -51,5 +51,5 @@ func (p *Pacer) Next() (delay time.Duration, done func()) {
 	if index < cap(p.running) {
 		return 0, done
 	}
-	return time.Since(p.began), done
+	return time.Since(p.start), done
 }

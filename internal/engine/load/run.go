@@ -23,32 +23,32 @@ import (
 
 // start runs claimed flights in the background. The loader's context has the
 // values of caller, but neither its deadline nor its cancellation.
-func (l *Loader) start(caller context.Context, face *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
+func (l *Loader) start(caller context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
 	if len(flights) == 0 {
 		return
 	}
 	started := l.local.Go(func(context.Context) {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), face.Timeout)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(caller), reg.Timeout)
 		defer cancel()
-		defer context.AfterFunc(face.Life, cancel)()
-		l.run(ctx, face, ns, flights, batch && face.LoadMany != nil)
+		defer context.AfterFunc(reg.Ctx, cancel)()
+		l.run(ctx, reg, ns, flights, batch && reg.LoadMany != nil)
 	})
 	if !started {
-		l.fail(face, flights, protocol.ErrClosed)
+		l.fail(reg, flights, protocol.ErrClosed)
 	}
 }
 
 // run loads the keys of flights with as few loader calls as possible, and ends
 // the flights.
-func (l *Loader) run(ctx context.Context, face *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
+func (l *Loader) run(ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
 	flights = l.prepare(ctx, flights)
 	if err := ctx.Err(); err != nil {
-		l.fail(face, flights, l.loadError(err))
+		l.fail(reg, flights, l.loadError(err))
 		return
 	}
 	size, concurrency := 1, Concurrency
 	if batch {
-		size, concurrency = face.MostKeys, batchConcurrency
+		size, concurrency = reg.MaxBatchKeys, batchConcurrency
 	}
 	var calls sync.WaitGroup
 	defer calls.Wait()
@@ -56,26 +56,26 @@ func (l *Loader) run(ctx context.Context, face *store.Registration, ns *store.Na
 	// A key whose earlier calls have not returned waits by itself, so that it does
 	// not hold up the other keys.
 	flights = slices.DeleteFunc(flights, func(f *flight) bool {
-		if l.calls.delay(f.cacheKey, face.Timeout) <= 0 {
+		if l.calls.delay(f.cacheKey, reg.Timeout) <= 0 {
 			return false
 		}
 		calls.Go(func() {
 			ctx, cancel := whileNeeded(ctx, f)
 			defer cancel()
-			if err := l.calls.wait(ctx, f.cacheKey, face.Timeout); err != nil {
-				l.fail(face, []*flight{f}, l.loadError(err))
+			if err := l.calls.wait(ctx, f.cacheKey, reg.Timeout); err != nil {
+				l.fail(reg, []*flight{f}, l.loadError(err))
 				return
 			}
-			l.call(ctx, face, ns, []*flight{f}, batch)
+			l.call(ctx, reg, ns, []*flight{f}, batch)
 		})
 		return true
 	})
-	pacer := NewPacer((len(flights)+size-1)/size, concurrency, face.Timeout/2)
+	pacer := NewPacer((len(flights)+size-1)/size, concurrency, reg.Timeout/2)
 	for part := range slices.Chunk(flights, size) {
 		_, done := pacer.Next()
 		calls.Go(func() {
 			defer done()
-			l.call(ctx, face, ns, part, batch)
+			l.call(ctx, reg, ns, part, batch)
 		})
 	}
 }
@@ -105,7 +105,7 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 	for _, f := range flights {
 		f.phase = committed
 		if f.mode == Owner {
-			f.order.Write = version.Later(f.order.Write, l.store.Base(f.space, f.key))
+			f.order.Write = version.Later(f.order.Write, l.store.BaseVersion(f.ns, f.key))
 		}
 	}
 	return flights
@@ -113,13 +113,13 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 
 func (l *Loader) endIfFound(ctx context.Context, f *flight) {
 	// An earlier flight may have stored the value after the caller's miss.
-	if e, ok := l.store.Peek(f.space, f.key); ok && !e.IsTombstone() {
-		l.end(f, Result{Entry: e, Own: true})
+	if e, ok := l.store.Peek(f.ns, f.key); ok && !e.IsTombstone() {
+		l.end(f, Result{Entry: e, Local: true})
 		return
 	}
 	ctx, cancel := whileNeeded(ctx, f)
 	defer cancel()
-	if e, ok := l.cluster.AskBeforeLoad(ctx, f.space, f.key); ok {
+	if e, ok := l.cluster.FindBeforeLoad(ctx, f.ns, f.key); ok {
 		l.end(f, Result{Entry: e})
 	}
 }
@@ -158,20 +158,20 @@ func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, cont
 
 // call makes one call of the cache's Load, or of LoadMany if batch is set, and
 // ends the flights with its outcome.
-func (l *Loader) call(ctx context.Context, face *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
+func (l *Loader) call(ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
 	ctx, cancel := whileNeeded(ctx, flights...)
 	defer cancel()
-	slot, err := l.acquire(ctx, face, ns, flights)
+	slot, err := l.acquire(ctx, reg, ns, flights)
 	if err != nil {
 		ns.Count.LoadErrors.Add(int64(len(flights)))
-		l.fail(face, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
+		l.fail(reg, flights, l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, err)))
 		return
 	}
 	if err := ctx.Err(); err != nil {
-		l.fail(face, flights, l.loadError(err))
+		l.fail(reg, flights, l.loadError(err))
 	}
 	if flights = l.advance(flights, running); len(flights) == 0 {
-		slot.Free()
+		slot.Release()
 		return
 	}
 	ctx, cancelCall := whileNeeded(ctx, flights...) // without the flights that have been dropped
@@ -186,16 +186,16 @@ func (l *Loader) call(ctx context.Context, face *store.Registration, ns *store.N
 	// The loader gets a goroutine of its own, because it may panic, call
 	// runtime.Goexit or ignore its context.
 	name := task.Func{Name: "the loader", Cache: ns.Name}
-	outcome, ok := task.Await(ctx, task.Call(l.local.Hosts, name, func() []protocol.Loaded {
+	outcome, ok := task.Await(ctx, task.Call(l.local.Callbacks, name, func() []protocol.Loaded {
 		defer returned()
-		defer slot.Free()
-		return l.invoke(peer.UnderLoad(ctx, slot, ns.Keyspace, keys...), face, ns, keys, batch)
+		defer slot.Release()
+		return l.invoke(peer.WithLoad(ctx, slot, ns.Keyspace, keys...), reg, ns, keys, batch)
 	}, func(p *task.PanicError) { l.LogPanic(ns, keys[0], p) }), task.ReturnGrace)
 	switch {
 	case !ok:
 		outcome.V = failures(len(keys), ctx.Err())
 		if slot != nil { // a loader that never returns must not keep its slot
-			time.AfterFunc(max(maxCallDelay, face.Timeout), slot.Free)
+			time.AfterFunc(max(maxCallDelay, reg.Timeout), slot.Release)
 		}
 	case outcome.Panicked != nil:
 		outcome.V = failures(len(keys), outcome.Panicked)
@@ -207,7 +207,7 @@ func (l *Loader) call(ctx context.Context, face *store.Registration, ns *store.N
 			if ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
 				loaded.Err = fmt.Errorf("MaxLoads delayed the load: %w", loaded.Err)
 			}
-			loaded.Err = l.orClosed(face, l.loadError(loaded.Err))
+			loaded.Err = l.orClosed(reg, l.loadError(loaded.Err))
 		case loaded.Absent:
 			ns.Count.LoadsAbsent.Add(1)
 		default:
@@ -219,9 +219,9 @@ func (l *Loader) call(ctx context.Context, face *store.Registration, ns *store.N
 
 // acquire waits until MaxLoads allows another call. The slot is nil if there is
 // no limit.
-func (l *Loader) acquire(ctx context.Context, face *store.Registration, ns *store.Namespace, flights []*flight) (*task.Slot, error) {
-	slot := task.NewSlot(ctx, face.Places, l.slots)
-	if slot.Try() {
+func (l *Loader) acquire(ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight) (*task.Slot, error) {
+	slot := task.NewSlot(ctx, reg.LoadSlots, l.slots)
+	if slot.TryAcquire() {
 		return slot, nil
 	}
 	ns.Count.LoadsQueued.Add(1)
@@ -231,11 +231,11 @@ func (l *Loader) acquire(ctx context.Context, face *store.Registration, ns *stor
 	for _, f := range flights {
 		close(f.queued)
 		if f.phase, f.slot = queued, slot; f.urgent {
-			slot.Hurry()
+			slot.Prioritize()
 		}
 	}
 	l.mu.Unlock()
-	return slot, slot.Take()
+	return slot, slot.Acquire()
 }
 
 // advance moves the flights that have not ended to the next phase and returns them.
@@ -250,12 +250,12 @@ func (l *Loader) advance(flights []*flight, to phase) []*flight {
 }
 
 // invoke calls the program's loader, with metrics, a trace span and profiler labels.
-func (l *Loader) invoke(ctx context.Context, face *store.Registration, ns *store.Namespace, keys []string, batch bool) (outcomes []protocol.Loaded) {
-	if !face.Loads.Enter() {
+func (l *Loader) invoke(ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool) (outcomes []protocol.Loaded) {
+	if !reg.Loads.Enter() {
 		return failures(len(keys), ErrNoLoader)
 	}
-	defer face.Loads.Leave()
-	count, began := int64(len(keys)), l.local.Clock.Elapsed()
+	defer reg.Loads.Leave()
+	count, start := int64(len(keys)), l.local.Clock.Elapsed()
 	ns.Count.Loading.Add(count)
 	ctx, endSpan := l.local.Trace(ctx, tracing.Span{Op: "load", Cache: ns.Name, Key: keys[0], Keys: len(keys)})
 	defer func() {
@@ -268,18 +268,18 @@ func (l *Loader) invoke(ctx context.Context, face *store.Registration, ns *store
 		}
 		endSpan(err)
 		ns.Count.Loading.Add(-count)
-		times, took := ns.Times.Load(), l.local.Clock.Elapsed()-began
+		times, took := ns.Timings.Load(), l.local.Clock.Elapsed()-start
 		times.Add(&times.Loads, took, count)
 		if err == nil {
-			face.LoadTimes.Add(took)
+			reg.LoadTimes.Add(took)
 		}
 	}()
 	pprof.Do(ctx, pprof.Labels("cache", ns.Name, "op", "load"), func(ctx context.Context) {
 		if !batch {
-			outcomes = []protocol.Loaded{face.Load(ctx, keys[0])}
+			outcomes = []protocol.Loaded{reg.Load(ctx, keys[0])}
 			return
 		}
-		byKey := face.LoadMany(ctx, keys)
+		byKey := reg.LoadMany(ctx, keys)
 		for _, key := range keys {
 			outcomes = append(outcomes, byKey[key])
 		}
@@ -291,19 +291,19 @@ func failures(count int, err error) []protocol.Loaded {
 	return slices.Repeat([]protocol.Loaded{{Err: err}}, count)
 }
 
-func (l *Loader) fail(face *store.Registration, flights []*flight, err error) {
+func (l *Loader) fail(reg *store.Registration, flights []*flight, err error) {
 	for _, f := range flights {
-		l.end(f, Result{Err: l.orClosed(face, err)})
+		l.end(f, Result{Err: l.orClosed(reg, err)})
 	}
 }
 
 // orClosed returns err, unless the node or the cache has been closed, which is
 // then the likely cause of err.
-func (l *Loader) orClosed(face *store.Registration, err error) error {
+func (l *Loader) orClosed(reg *store.Registration, err error) error {
 	switch {
-	case l.local.Life.Err() != nil:
+	case l.local.Ctx.Err() != nil:
 		return protocol.ErrClosed
-	case face.Life.Err() != nil:
+	case reg.Ctx.Err() != nil:
 		return ErrNoLoader
 	}
 	return err
@@ -325,28 +325,28 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 		}
 		now := l.local.Clock.Elapsed()
 		r.Loaded = loaded
-		r.Entry = protocol.Entry{Tag: loaded.Tag, Value: loaded.Value}
+		r.Entry = protocol.Entry{CodecID: loaded.CodecID, Value: loaded.Value}
 		if loaded.Absent {
 			r.Entry.Flags, r.Entry.Value = protocol.FlagNegative, nil
 		}
 		var expires time.Duration
-		if loaded.Ttl > 0 {
-			expires = now + min(loaded.Ttl, protocol.MaxTTL)
+		if loaded.TTL > 0 {
+			expires = now + min(loaded.TTL, protocol.MaxTTL)
 		}
-		r.Entry.Lives(now, expires, loaded.Idle)
+		r.Entry.SetExpiry(now, expires, loaded.Idle)
 		l.mu.Lock()
 		r.Entry.Order = f.order
 		l.mu.Unlock()
 
-		cacheable := loaded.Ttl > 0 || loaded.Ttl == 0 && !loaded.Absent
+		cacheable := loaded.TTL > 0 || loaded.TTL == 0 && !loaded.Absent
 		if f.mode == Owner && cacheable && l.storeFill(f, &r.Entry) {
-			fills = append(fills, Fill{f.key, l.store.Vectors.Number(ring.ShardOf(ns.Keyspace, f.key)), r.Entry})
+			fills = append(fills, Fill{f.key, l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key)), r.Entry})
 		} else {
 			r.Entry.Expires = max(now, 1) // so that no other member keeps it either
 		}
 	}
 	if len(fills) > 0 {
-		l.cluster.Replicate(ns, fills)
+		l.cluster.ReplicateFills(ns, fills)
 	}
 	for i, f := range flights {
 		l.end(f, results[i])
@@ -358,20 +358,20 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 	for l.isValid(f) {
 		err := l.checkValue(e.Value)
-		var held store.Standing
+		var current store.KeyVersion
 		var stored bool
 		if err == nil {
-			held, stored, err = l.store.Apply(f.space, f.key, *e, store.FromRequest)
+			current, stored, err = l.store.Apply(f.ns, f.key, *e, store.FromRequest)
 		}
 		if errors.Is(err, protocol.ErrTooLarge) {
-			f.space.Count.LoadsTooLarge.Add(1)
+			f.ns.Count.LoadsTooLarge.Add(1)
 		}
-		if stored || err != nil || !held.Floor || e.Order.Load.Compare(held.Order.Write) <= 0 {
+		if stored || err != nil || !current.IsGCWatermark || e.Order.Load.Compare(current.Order.Write) <= 0 {
 			return stored
 		}
 		// The GC watermark has risen during the load, for a write of another key. A
 		// write of this key would have invalidated the flight.
-		e.Order.Write = held.Order.Write
+		e.Order.Write = current.Order.Write
 	}
 	return false
 }

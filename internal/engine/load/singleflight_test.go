@@ -19,9 +19,9 @@ import (
 
 // Callers that keep coming on members that do not own the key, while it is
 // being loaded, share the load.
-func TestKeyHotOnOthersIsLoadedOnce(t *testing.T) {
+func TestHotKeyOnNonOwnersIsLoadedOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: 100 * time.Millisecond}
+		src := &clustertest.Source{Delay: 100 * time.Millisecond}
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 		key := clustertest.KeyOf(c, 0, 1)
@@ -43,11 +43,11 @@ func TestKeyHotOnOthersIsLoadedOnce(t *testing.T) {
 	})
 }
 
-func TestCallerWhoGivesUpLeavesAlone(t *testing.T) {
+func TestCancelledCallerDoesNotAffectOtherCallers(t *testing.T) {
 	for _, at := range []string{"primary", "replica", "other"} {
 		t.Run(at, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				src := &clustertest.Source{Takes: time.Second}
+				src := &clustertest.Source{Delay: time.Second}
 				c := peercachetest.NewCluster(t, 3)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 				key := clustertest.KeyOf(c, 0, 1)
@@ -63,13 +63,13 @@ func TestCallerWhoGivesUpLeavesAlone(t *testing.T) {
 				var wg sync.WaitGroup
 				wg.Go(func() { clustertest.GetAll(t, 30, key, "value of "+key, all...) })
 				time.Sleep(100 * time.Millisecond)
-				began := time.Now()
+				start := time.Now()
 				cancel()
 				require.ErrorIs(t, <-gaveUp, context.Canceled)
-				require.Zero(t, time.Since(began), "who gives up waits for nothing")
+				require.Zero(t, time.Since(start), "who gives up waits for nothing")
 				wg.Wait()
 				require.EqualValues(t, 1, src.Calls.Load())
-				require.Zero(t, src.Stopped.Load())
+				require.Zero(t, src.Canceled.Load())
 			})
 		})
 	}
@@ -78,14 +78,14 @@ func TestCallerWhoGivesUpLeavesAlone(t *testing.T) {
 // A load that has started continues after its callers have left, and its value
 // is stored.
 func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
-	for _, lent := range []bool{false, true} {
-		t.Run(fmt.Sprint("lent ", lent), func(t *testing.T) {
+	for _, delegated := range []bool{false, true} {
+		t.Run(fmt.Sprint("lent ", delegated), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				src := &clustertest.Source{Takes: time.Minute}
+				src := &clustertest.Source{Delay: time.Minute}
 				c := peercachetest.NewCluster(t, 3)
 				opts := peercache.Options[string]{Load: src.Load, LoadTimeout: time.Hour}
 				var all []*peercache.Cache[string]
-				if lent {
+				if delegated {
 					all = append(all, clustertest.NewCache(t, c.Nodes[2], opts))
 				} else {
 					all = clustertest.NewCaches(t, c, opts)
@@ -107,9 +107,9 @@ func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
 				cancel()
 				wg.Wait()
 				time.Sleep(time.Minute)
-				require.Zero(t, src.Stopped.Load())
+				require.Zero(t, src.Canceled.Load())
 				for _, n := range c.Nodes {
-					require.Zero(t, clustertest.Inside(n).FlightsUnderWay())
+					require.Zero(t, clustertest.InternalsOf(n).LoadsInFlight())
 				}
 
 				clustertest.GetAll(t, 3, key, "value of "+key, all...)
@@ -121,21 +121,21 @@ func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
 
 func TestLoadTimeout(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: time.Minute}
+		src := &clustertest.Source{Delay: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, LoadTimeout: 2 * time.Second})
 		key := clustertest.KeyOf(c, 0, 1)
 		for _, cache := range all {
-			began := time.Now()
+			start := time.Now()
 			_, err := cache.Get(t.Context(), key)
 			require.ErrorIs(t, err, peercache.ErrLoad)
 			require.ErrorIs(t, err, context.DeadlineExceeded)
-			require.Equal(t, 2*time.Second, time.Since(began).Round(10*time.Millisecond))
+			require.Equal(t, 2*time.Second, time.Since(start).Round(10*time.Millisecond))
 		}
 	})
 }
 
-func TestLoaderThatDoesNotHeedItsContext(t *testing.T) {
+func TestLoaderIgnoresItsContext(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		wedged := make(chan struct{})
@@ -151,16 +151,16 @@ func TestLoaderThatDoesNotHeedItsContext(t *testing.T) {
 			},
 		})
 		key := clustertest.KeyOf(c, 0, 1)
-		began := time.Now()
+		start := time.Now()
 		_, err := all[2].Get(t.Context(), key)
 		require.ErrorIs(t, err, peercache.ErrLoad)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Less(t, time.Since(began), 1200*time.Millisecond)
+		require.Less(t, time.Since(start), 1200*time.Millisecond)
 		clustertest.GetAll(t, 30, key, "fine", all...)
 	})
 }
 
-func TestLoaderThatDoesNotReturn(t *testing.T) {
+func TestLoaderPanicsOrCallsGoexit(t *testing.T) {
 	for name, end := range map[string]func(){"panic": func() { panic("oops") }, "Goexit": runtime.Goexit} {
 		for _, many := range []bool{false, true} {
 			t.Run(fmt.Sprint(name, ", many ", many), func(t *testing.T) {
@@ -207,7 +207,7 @@ func TestLoaderThatDoesNotReturn(t *testing.T) {
 	}
 }
 
-func TestLoadsContextCarriesTheFirstCallersValues(t *testing.T) {
+func TestLoadContextHasValuesOfFirstCaller(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		type contextKey struct{}
 		var seen atomic.Value
@@ -231,12 +231,12 @@ func TestLoadsContextCarriesTheFirstCallersValues(t *testing.T) {
 
 // A cache that only one process has made, a client even, is loaded there and
 // kept by the owners.
-func TestCacheThatOneProcessKnows(t *testing.T) {
+func TestCacheRegisteredInOneProcess(t *testing.T) {
 	for _, client := range []bool{false, true} {
 		t.Run(fmt.Sprint("client ", client), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				src := &clustertest.Source{Takes: 50 * time.Millisecond}
+				src := &clustertest.Source{Delay: 50 * time.Millisecond}
 				c := peercachetest.NewCluster(t, 3)
 				n := c.Nodes[0]
 				if client {
@@ -253,7 +253,7 @@ func TestCacheThatOneProcessKnows(t *testing.T) {
 				for i := range 20 {
 					key := fmt.Sprint(i)
 					for _, owner := range clustertest.OwnersOf(c, key) {
-						require.Contains(t, clustertest.Inside(c.Nodes[owner]).Holds("things", key), "value of "+key)
+						require.Contains(t, clustertest.InternalsOf(c.Nodes[owner]).Describe("things", key), "value of "+key)
 					}
 					require.NoError(t, only.Set(ctx, key, "set"))
 					clustertest.GetAll(t, 10, key, "set", only)
@@ -265,9 +265,9 @@ func TestCacheThatOneProcessKnows(t *testing.T) {
 }
 
 // While New was not called on the owner yet, of many askers one loads.
-func TestOwnerLendsTheLoadToOneAsker(t *testing.T) {
+func TestOwnerDelegatesLoadToOnePeer(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: 200 * time.Millisecond}
+		src := &clustertest.Source{Delay: 200 * time.Millisecond}
 		c := peercachetest.NewCluster(t, 5)
 		key := clustertest.KeyOf(c, 0, 1)
 		var all []*peercache.Cache[string]
@@ -284,16 +284,16 @@ func TestOwnerLendsTheLoadToOneAsker(t *testing.T) {
 	})
 }
 
-func TestLenderDiesInTheMiddleOfTheLoad(t *testing.T) {
+func TestDelegateDiesDuringLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: time.Second}
+		src := &clustertest.Source{Delay: time.Second}
 		c := peercachetest.NewCluster(t, 4)
 		key := clustertest.KeyOf(c, 0, 1)
-		lender := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: src.Load})
+		delegate := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: src.Load})
 		other := clustertest.NewCache(t, c.Nodes[3], peercache.Options[string]{Load: src.Load})
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			_, err := lender.Get(t.Context(), key)
+			_, err := delegate.Get(t.Context(), key)
 			if !errors.Is(err, peercache.ErrClosed) {
 				t.Errorf("Get on a node that was closed meanwhile: %v", err)
 			}
@@ -305,13 +305,13 @@ func TestLenderDiesInTheMiddleOfTheLoad(t *testing.T) {
 		c.Kill(2)
 		wg.Wait()
 		require.EqualValues(t, 2, src.Calls.Load())
-		require.EqualValues(t, 1, src.Stopped.Load())
+		require.EqualValues(t, 1, src.Canceled.Load())
 	})
 }
 
-func TestOwnerThatLoadsIsWaitedFor(t *testing.T) {
+func TestSlowLoadDoesNotCauseFailover(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: 5 * time.Second}
+		src := &clustertest.Source{Delay: 5 * time.Second}
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 		clustertest.GetAll(t, 30, clustertest.KeyOf(c, 0, 1), "value of "+clustertest.KeyOf(c, 0, 1), all...)
@@ -323,13 +323,13 @@ func TestOwnerThatLoadsIsWaitedFor(t *testing.T) {
 	})
 }
 
-func TestOwnerDiesWhileItLoads(t *testing.T) {
+func TestOwnerDiesDuringLoad(t *testing.T) {
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish, "paused": (*peercachetest.Cluster).Pause,
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				src := &clustertest.Source{Takes: 2 * time.Second}
+				src := &clustertest.Source{Delay: 2 * time.Second}
 				c := peercachetest.NewCluster(t, 4)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 				key := clustertest.KeyOf(c, 0, 1)
@@ -349,25 +349,25 @@ func TestOwnerDiesWhileItLoads(t *testing.T) {
 
 // A connection that broke says nothing about the process at its other end: the
 // request is made again, and finds the load that it began.
-func TestConnectionBreaksUnderALoad(t *testing.T) {
+func TestConnectionBreaksDuringLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: time.Second}
+		src := &clustertest.Source{Delay: time.Second}
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 		key := clustertest.KeyOf(c, 0, 1)
-		for _, asker := range []int{1, 2} { // a replica, and one that owns nothing of it
+		for _, caller := range []int{1, 2} { // a replica, and one that owns nothing of it
 			before := src.Calls.Load()
 			var wg sync.WaitGroup
-			began := time.Now()
-			wg.Go(func() { clustertest.GetAll(t, 30, key, "value of "+key, all[asker]) })
+			start := time.Now()
+			wg.Go(func() { clustertest.GetAll(t, 30, key, "value of "+key, all[caller]) })
 			for range 3 {
 				time.Sleep(200 * time.Millisecond)
-				clustertest.Inside(c.Nodes[asker]).Disconnect()
+				clustertest.InternalsOf(c.Nodes[caller]).Disconnect()
 			}
 			wg.Wait()
-			require.Equal(t, time.Second, time.Since(began).Round(100*time.Millisecond))
+			require.Equal(t, time.Second, time.Since(start).Round(100*time.Millisecond))
 			require.EqualValues(t, before+1, src.Calls.Load())
-			require.Zero(t, src.Stopped.Load())
+			require.Zero(t, src.Canceled.Load())
 			require.NoError(t, all[0].Delete(t.Context(), key))
 		}
 	})
@@ -376,7 +376,7 @@ func TestConnectionBreaksUnderALoad(t *testing.T) {
 // A load whose only caller has died runs until LoadTimeout.
 func TestLoadOutlivesItsCaller(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: time.Minute}
+		src := &clustertest.Source{Delay: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 		key := clustertest.KeyOf(c, 0, 1)
@@ -384,10 +384,10 @@ func TestLoadOutlivesItsCaller(t *testing.T) {
 		time.Sleep(time.Second)
 		c.Kill(2)
 		time.Sleep(28 * time.Second)
-		require.Zero(t, src.Stopped.Load())
+		require.Zero(t, src.Canceled.Load())
 		time.Sleep(2 * time.Second)
 		require.EqualValues(t, 1, src.Calls.Load())
-		require.EqualValues(t, 1, src.Stopped.Load())
+		require.EqualValues(t, 1, src.Canceled.Load())
 	})
 }
 

@@ -23,14 +23,14 @@ import (
 const clientHost = "10.255.0.1"
 
 // link delays all between node i and another host, in both directions.
-func link(c *peercachetest.Cluster, i int, host string, d time.Duration) {
+func setLinkDelay(c *peercachetest.Cluster, i int, host string, d time.Duration) {
 	c.Network.Delay(c.Host(i), host, d)
 	c.Network.Delay(host, c.Host(i), d)
 }
 
 // A peer that is always as slow as this is not a slow one: it is not hedged
 // against for long, and never for more than its share.
-func TestHedgesAreFew(t *testing.T) {
+func TestHedgeRateIsLimited(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -39,13 +39,13 @@ func TestHedgesAreFew(t *testing.T) {
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "value"))
 		}
-		link(c, 0, c.Host(2), 40*time.Millisecond)
+		setLinkDelay(c, 0, c.Host(2), 40*time.Millisecond)
 		const reads = 5000
 		var last time.Duration
 		for i := range reads {
-			began := time.Now()
+			start := time.Now()
 			clustertest.RequireAll(t, keys[i%len(keys)], "value", all[2])
-			last = time.Since(began)
+			last = time.Since(start)
 			time.Sleep(time.Millisecond)
 		}
 		stats := c.Nodes[2].Stats()
@@ -64,7 +64,7 @@ func TestHedgesAreFew(t *testing.T) {
 
 // Reads that begin while an owner is silent cost little, however many they
 // are, and none of them is more than its share of hedges.
-func TestManyReadsWhileThePrimaryIsSilent(t *testing.T) {
+func TestManyReadsWithUnresponsivePrimary(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -78,9 +78,9 @@ func TestManyReadsWhileThePrimaryIsSilent(t *testing.T) {
 		longest := make([]time.Duration, 4*len(keys))
 		for i := range longest {
 			wg.Go(func() {
-				began := time.Now()
+				start := time.Now()
 				v, err := all[2].Get(t.Context(), keys[i%len(keys)])
-				longest[i] = time.Since(began)
+				longest[i] = time.Since(start)
 				if err != nil || v != "value" {
 					t.Error(v, err)
 				}
@@ -103,9 +103,9 @@ func TestManyReadsWhileThePrimaryIsSilent(t *testing.T) {
 
 // Requests to a peer that does not get on with them wait for each other, and
 // say in the end why; those to others go on.
-func TestRequestsUnderWayAreBounded(t *testing.T) {
+func TestRequestsInFlightAreBounded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		src := &clustertest.Source{Takes: time.Minute}
+		src := &clustertest.Source{Delay: time.Minute}
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load, LoadTimeout: time.Hour})
 		const beyond = 100
@@ -125,42 +125,42 @@ func TestRequestsUnderWayAreBounded(t *testing.T) {
 		time.Sleep(time.Second)
 		other := clustertest.KeyOf(c, 1)
 		require.NoError(t, all[1].Set(t.Context(), other, "value"))
-		began := time.Now()
+		start := time.Now()
 		clustertest.RequireAll(t, other, "value", all[2])
-		require.Less(t, time.Since(began), 100*time.Millisecond)
+		require.Less(t, time.Since(start), 100*time.Millisecond)
 		for _, p := range c.Nodes[2].Stats().Peers {
 			if p.Name == c.Nodes[0].Self().Name {
 				require.GreaterOrEqual(t, p.Requests, len(keys))
 			}
 		}
 		wg.Wait()
-		told := 0
+		rejected := 0
 		for _, err := range errs {
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			if e := fmt.Sprint(err); errors.Is(err, peercache.ErrUnavailable) {
-				told++
+				rejected++
 				require.Contains(t, e, "requests to "+c.Addr(0)+" are under way")
 			}
 		}
-		require.Equal(t, beyond, told)
+		require.Equal(t, beyond, rejected)
 		require.LessOrEqual(t, src.Calls.Load(), int64(peer.MaxCallsPerPeer))
 	})
 }
 
 // slowest returns how long the slowest 1 % of reads take at least, made by
 // several callers.
-func slowest(t *testing.T, cache *peercache.Cache[string], keys []string, callers, reads int) time.Duration {
+func p99Latency(t *testing.T, cache *peercache.Cache[string], keys []string, callers, reads int) time.Duration {
 	var mu sync.Mutex
 	var took []time.Duration
 	var wg sync.WaitGroup
 	for i := range callers {
 		wg.Go(func() {
 			for k := range reads {
-				began := time.Now()
+				start := time.Now()
 				if v, err := cache.Get(t.Context(), keys[(i*reads+k*7)%len(keys)]); err != nil || v != "value" {
 					t.Error(v, err)
 				}
-				d := time.Since(began)
+				d := time.Since(start)
 				mu.Lock()
 				took = append(took, d)
 				mu.Unlock()
@@ -172,7 +172,7 @@ func slowest(t *testing.T, cache *peercache.Cache[string], keys []string, caller
 	return took[len(took)*99/100]
 }
 
-func TestOneSlowPeerIsReadAround(t *testing.T) {
+func TestReadsAvoidSlowPeer(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
@@ -184,19 +184,19 @@ func TestOneSlowPeerIsReadAround(t *testing.T) {
 		}
 		cache := clustertest.NewCache(t, c.StartClient(), peercache.Options[string]{ReadReplicas: true})
 		c.Network.DelayAll(time.Millisecond)
-		slowest(t, cache, keys, 8, 100)
-		healthy := slowest(t, cache, keys, 8, 500)
-		link(c, 1, clientHost, 3*time.Millisecond)
-		slowest(t, cache, keys, 8, 100) // it has to be noticed
-		slow := slowest(t, cache, keys, 8, 500)
+		p99Latency(t, cache, keys, 8, 100)
+		healthy := p99Latency(t, cache, keys, 8, 500)
+		setLinkDelay(c, 1, clientHost, 3*time.Millisecond)
+		p99Latency(t, cache, keys, 8, 100) // it has to be noticed
+		slow := p99Latency(t, cache, keys, 8, 500)
 		t.Log("healthy", healthy, "with one slow peer", slow)
 		require.LessOrEqual(t, slow, healthy*3/2)
-		link(c, 1, clientHost, time.Millisecond)
-		slowest(t, cache, keys, 8, 500) // it has to be noticed again, which takes some of this round
+		setLinkDelay(c, 1, clientHost, time.Millisecond)
+		p99Latency(t, cache, keys, 8, 500) // it has to be noticed again, which takes some of this round
 		const rounds = 4
 		before := all[1].Stats().ServerRequests
 		for range rounds {
-			slowest(t, cache, keys, 8, 500)
+			p99Latency(t, cache, keys, 8, 500)
 			time.Sleep(time.Second)
 		}
 		require.Greater(t, all[1].Stats().ServerRequests-before, int64(rounds*8*500/8), "it is asked again")
@@ -205,7 +205,7 @@ func TestOneSlowPeerIsReadAround(t *testing.T) {
 
 // What a replica does not have yet is not taken for absent, and is not loaded
 // again.
-func TestReplicasAreAskedForWhatTheyHoldOnly(t *testing.T) {
+func TestReplicaMissFallsBackToPrimary(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		src := new(clustertest.Source)
 		c := peercachetest.NewCluster(t, 3)
@@ -238,7 +238,7 @@ func TestReplicasAreAskedForWhatTheyHoldOnly(t *testing.T) {
 }
 
 // The copy in the own zone is read until its member is much slower.
-func TestReadsStayInTheZone(t *testing.T) {
+func TestReadsPreferLocalZone(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		zones := []string{"a", "b", "a", "b"}
 		c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) { cfg.Zone = zones[i] })
@@ -257,7 +257,7 @@ func TestReadsStayInTheZone(t *testing.T) {
 			for i := range served {
 				served[i] = -all[i].Stats().ServerRequests
 			}
-			slowest(t, all[0], keys, 1, 1000)
+			p99Latency(t, all[0], keys, 1, 1000)
 			for i := range served {
 				served[i] += all[i].Stats().ServerRequests
 			}
@@ -266,7 +266,7 @@ func TestReadsStayInTheZone(t *testing.T) {
 		read()
 		served := read()
 		require.GreaterOrEqual(t, served[2], int64(950), "%v", served)
-		link(c, 2, c.Host(0), 20*time.Millisecond)
+		setLinkDelay(c, 2, c.Host(0), 20*time.Millisecond)
 		read()
 		served = read()
 		require.LessOrEqual(t, served[2], int64(100), "%v", served)

@@ -25,46 +25,46 @@ import (
 // retried individually.
 func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []Result {
 	results := make([]Result, len(keys))
-	if rd.local.Life.Err() != nil {
+	if rd.local.Ctx.Err() != nil {
 		for i := range results {
 			results[i].Err = protocol.ErrClosed
 		}
 		return results
 	}
-	rd.local.Pauses.Look()
+	rd.local.Pauses.Check()
 	v := rd.local.View.Load()
 	var chain *peer.LoadChain
 	if load {
-		chain = peer.ChainOf(ctx)
-		defer chain.Waits()()
+		chain = peer.ChainFromContext(ctx)
+		defer chain.Yield()()
 	}
-	var own, primaries, replicas, single []int
+	var local, primaries, replicas, single []int
 	var picked []uint16 // of each of replicas
 	for i, key := range keys {
 		shard := ring.ShardOf(ns.Keyspace, key)
-		place := v.ReplicaIndex(rd.local.Incarnation, shard)
-		if place >= 0 && !rd.shards.Filled(shard) {
+		replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
+		if replicaIndex >= 0 && !rd.shards.Synced(shard) {
 			single = append(single, i) // it has to be compared with the other owners
 			continue
 		}
-		if place >= 0 {
+		if replicaIndex >= 0 {
 			if e, ok := rd.store.Lookup(ns, key); ok {
 				ns.Count.Hits.Add(1)
-				results[i] = ownResult(e)
+				results[i] = localResult(e)
 				continue
 			}
 		}
 		switch owners := v.Current.Owners(shard); {
-		case chain.Has(ns.Keyspace, key):
+		case chain.Contains(ns.Keyspace, key):
 			single = append(single, i)
-		case v.MetLately(shard, rd.local.Pauses.Glance()):
+		case v.RecentlyHealed(shard, rd.local.Pauses.CoarseNow()):
 			single = append(single, i) // more than the owners have to be asked
-		case place == 0:
-			own = append(own, i)
+		case replicaIndex == 0:
+			local = append(local, i)
 		case len(owners) == 0:
 			single = append(single, i)
 		default:
-			if place < 0 && len(owners) > 1 && ns.ReadsReplicas() {
+			if replicaIndex < 0 && len(owners) > 1 && ns.ReadsReplicas() {
 				if o := owners[rd.peers.Pick(v, owners)]; o != owners[0] {
 					replicas, picked = append(replicas, i), append(picked, o)
 					continue
@@ -74,27 +74,27 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 		}
 	}
 	// No load waits for others: all of them together have LoadTimeout.
-	var wait sync.WaitGroup
-	if len(own) > 0 {
-		wait.Go(func() { rd.findOwn(ctx, ns, keys, own, load, results) })
+	var wg sync.WaitGroup
+	if len(local) > 0 {
+		wg.Go(func() { rd.findManyAsPrimary(ctx, ns, keys, local, load, results) })
 	}
 	if len(single) > 0 {
-		wait.Go(func() { rd.findEach(ctx, ns, keys, single, load, results) })
+		wg.Go(func() { rd.findEach(ctx, ns, keys, single, load, results) })
 	}
-	first := func(i int) uint16 { return v.Current.Owners(ring.ShardOf(ns.Keyspace, keys[i]))[0] }
-	each := func(rest []int) { rd.findEach(ctx, ns, keys, rest, load, results) }
+	primaryOf := func(i int) uint16 { return v.Current.Owners(ring.ShardOf(ns.Keyspace, keys[i]))[0] }
+	findIndividually := func(rest []int) { rd.findEach(ctx, ns, keys, rest, load, results) }
 	if len(replicas) > 0 { // what a replica has not, the primary may have loaded just now
-		wait.Go(func() {
+		wg.Go(func() {
 			owners := make(map[int]uint16, len(replicas))
 			for k, i := range replicas {
 				owners[i] = picked[k]
 			}
-			rd.askGroups(ctx, ns, v, keys, replicas, load, results, func(i int) uint16 { return owners[i] },
-				func(rest []int) { rd.askGroups(ctx, ns, v, keys, rest, load, results, first, each) })
+			rd.fetchByOwner(ctx, ns, v, keys, replicas, load, results, func(i int) uint16 { return owners[i] },
+				func(rest []int) { rd.fetchByOwner(ctx, ns, v, keys, rest, load, results, primaryOf, findIndividually) })
 		})
 	}
-	rd.askGroups(ctx, ns, v, keys, primaries, load, results, first, each)
-	wait.Wait()
+	rd.fetchByOwner(ctx, ns, v, keys, primaries, load, results, primaryOf, findIndividually)
+	wg.Wait()
 	return results
 }
 
@@ -102,16 +102,16 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 // for one, by its number in the table. Each owner gets one request, or several if
 // they are too large for one. The places of keys that their owner did not settle go
 // to others, a few at a time and concurrently.
-func (rd *Reader) askGroups(ctx context.Context, ns *store.Namespace, v *cluster.View, keys []string, places []int, load bool, results []Result, whom func(place int) uint16, others func(places []int)) {
-	groups := cluster.Groups[ownerNumber, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
-	for _, i := range places {
-		groups.Add(ownerNumber(whom(i)), i, len(keys[i])+5)
+func (rd *Reader) fetchByOwner(ctx context.Context, ns *store.Namespace, v *cluster.View, keys []string, indexes []int, load bool, results []Result, ownerOf func(i int) uint16, fallback func(indexes []int)) {
+	groups := cluster.Batches[memberIndex, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
+	for _, i := range indexes {
+		groups.Add(memberIndex(ownerOf(i)), i, len(keys[i])+5)
 	}
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	var last func() // for this goroutine
-	begin := func(f func()) {
+	schedule := func(f func()) {
 		if last != nil {
-			wait.Go(last)
+			wg.Go(last)
 		}
 		last = f
 	}
@@ -122,120 +122,120 @@ func (rd *Reader) askGroups(ctx context.Context, ns *store.Namespace, v *cluster
 			rest = append(rest, g.Items...)
 			continue
 		}
-		begin(func() {
-			if left := rd.askMany(ctx, ns, owner.Member, keys, g.Items, g.Size, load, results); len(left) > 0 {
-				others(left)
+		schedule(func() {
+			if left := rd.fetchBatch(ctx, ns, owner.Member, keys, g.Items, g.Size, load, results); len(left) > 0 {
+				fallback(left)
 			}
 		})
 	}
 	if len(rest) > 0 {
-		begin(func() { others(rest) })
+		schedule(func() { fallback(rest) })
 	}
 	if last != nil {
 		last()
 	}
-	wait.Wait()
+	wg.Wait()
 }
 
 // An ownerNumber is that of an owner in the current table.
-type ownerNumber uint16
+type memberIndex uint16
 
 // Same reports whether n is o.
-func (n ownerNumber) Same(o ownerNumber) bool { return n == o }
+func (n memberIndex) Same(o memberIndex) bool { return n == o }
 
 // findEach asks for keys one by one, many at a time.
-func (rd *Reader) findEach(ctx context.Context, ns *store.Namespace, keys []string, places []int, mayLoad bool, results []Result) {
+func (rd *Reader) findEach(ctx context.Context, ns *store.Namespace, keys []string, indexes []int, mayLoad bool, results []Result) {
 	within := time.Duration(0)
 	if mayLoad {
 		spent := time.Duration(0)
-		for _, i := range places {
+		for _, i := range indexes {
 			spent = max(spent, results[i].Spent)
 		}
-		within = max(ns.LoadLimit()-spent, 0) / 2
+		within = max(ns.LoadTimeout()-spent, 0) / 2
 	}
-	var wait sync.WaitGroup
-	pacer := load.NewPacer(len(places), load.Concurrency, within)
-	for _, i := range places {
+	var wg sync.WaitGroup
+	pacer := load.NewPacer(len(indexes), load.Concurrency, within)
+	for _, i := range indexes {
 		after, done := pacer.Next()
 		if within == 0 {
 			after = 0
 		}
-		wait.Go(func() {
+		wg.Go(func() {
 			defer done()
 			results[i] = rd.Find(ctx, ns, keys[i], mayLoad, results[i].Spent+after)
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 }
 
 // findOwn answers for keys of which this node is the first owner and holds nothing.
-func (rd *Reader) findOwn(ctx context.Context, ns *store.Namespace, keys []string, places []int, mayLoad bool, results []Result) {
-	face := ns.Loader()
-	if !mayLoad || face == nil || face.LoadMany == nil {
-		rd.findEach(ctx, ns, keys, places, mayLoad, results)
+func (rd *Reader) findManyAsPrimary(ctx context.Context, ns *store.Namespace, keys []string, indexes []int, mayLoad bool, results []Result) {
+	reg := ns.Loader()
+	if !mayLoad || reg == nil || reg.LoadMany == nil {
+		rd.findEach(ctx, ns, keys, indexes, mayLoad, results)
 		return
 	}
-	missing := make([]string, len(places))
-	for k, i := range places {
+	missing := make([]string, len(indexes))
+	for k, i := range indexes {
 		missing[k] = keys[i]
 	}
 	for k, r := range rd.loader.Load(ctx, ns, missing, load.Request{Batch: true}) {
-		results[places[k]] = resultOfLoad(r)
+		results[indexes[k]] = resultOfLoad(r)
 	}
 }
 
 // askMany asks one owner for keys. rest are the places of those that have to
 // be asked for one by one: the owner did not answer, does not own them, or
 // cannot load them.
-func (rd *Reader) askMany(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, places []int, size int, load bool, results []Result) (rest []int) {
-	for len(places) > 0 {
-		left, later := rd.askManyOnce(ctx, ns, owner, keys, places, size, load, results)
+func (rd *Reader) fetchBatch(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, indexes []int, size int, load bool, results []Result) (rest []int) {
+	for len(indexes) > 0 {
+		left, deferred := rd.fetchBatchOnce(ctx, ns, owner, keys, indexes, size, load, results)
 		rest = append(rest, left...)
-		if len(later) == len(places) { // which does not get on like that
-			return append(rest, later...)
+		if len(deferred) == len(indexes) { // which does not get on like that
+			return append(rest, deferred...)
 		}
-		places = later
+		indexes = deferred
 	}
 	return rest
 }
 
 // askManyOnce is askMany with one request. later are the places of keys for which
 // there was no room in the reply.
-func (rd *Reader) askManyOnce(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, places []int, size int, load bool, results []Result) (rest, later []int) {
-	b := protocol.AppendGetMany(make([]byte, 0, size+len(ns.Name)+16), load, ns.Name, len(places), func(yield func(string) bool) {
-		for _, i := range places {
+func (rd *Reader) fetchBatchOnce(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, indexes []int, size int, load bool, results []Result) (rest, deferred []int) {
+	b := protocol.AppendGetMany(make([]byte, 0, size+len(ns.Name)+16), load, ns.Name, len(indexes), func(yield func(string) bool) {
+		for _, i := range indexes {
 			yield(keys[i])
 		}
 	})
-	ns.Count.PeerLoads.Add(int64(len(places)))
+	ns.Count.PeerLoads.Add(int64(len(indexes)))
 	// The owner says at once if it has to load; only silence ends the wait.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(rd.lifeOf(ns, load), cancel)()
-	quiet := rd.peers.Watch(owner, func(*peer.Watch) { cancel() })
-	defer quiet.Stop()
-	clock := loadClock{limit: ns.LoadLimit()}
-	defer clock.stop()
-	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: owner.Name, Key: keys[places[0]], Keys: len(places)})
+	defer context.AfterFunc(rd.lifetimeCtx(ns, load), cancel)()
+	monitor := rd.peers.Watch(owner, func(*peer.Watch) { cancel() })
+	defer monitor.Stop()
+	timer := loadTimer{limit: ns.LoadTimeout()}
+	defer timer.stop()
+	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: owner.Name, Key: keys[indexes[0]], Keys: len(indexes)})
 	reply, err := rd.peers.Call(ctx, owner, mux.Request{Op: protocol.OpGetMany, Body: b}, func(progress mux.Reply) {
-		quiet.Stop()
+		monitor.Stop()
 		if load && progress.Code == protocol.ProgressLoading {
-			clock.says(0, rd.peers.CallsTo(owner), progress.Code)
+			timer.loadStarted(0, rd.peers.LiveConn(owner), progress.Code)
 		}
 	})
-	end(err)
-	quiet.Stop()
+	endSpan(err)
+	monitor.Stop()
 	if err != nil || reply.Code != protocol.ReplyOK {
-		ns.Count.PeerErrors.Add(int64(len(places)))
-		clock.breaks(0)
-		for _, i := range places {
-			results[i].Spent += clock.spent
+		ns.Count.PeerErrors.Add(int64(len(indexes)))
+		timer.loadFailed(0)
+		for _, i := range indexes {
+			results[i].Spent += timer.spent
 		}
-		return places, nil
+		return indexes, nil
 	}
 	r := wire.NewReader(reply.Body)
 	t := protocol.NewEntryCodec(&rd.local.Skew, owner.Incarnation)
-	for _, i := range places {
+	for _, i := range indexes {
 		switch code := r.Byte(); code {
 		case protocol.ReplyAbsent:
 			results[i] = Result{}
@@ -244,34 +244,34 @@ func (rd *Reader) askManyOnce(ctx context.Context, ns *store.Namespace, owner ri
 			results[i].Loaded = code == protocol.ReplyLoaded
 		case protocol.ReplyError:
 			results[i] = Result{Err: protocol.ReadError(&r)}
-		case protocol.ReplyLater:
-			later = append(later, i)
+		case protocol.ReplyNoSpace:
+			deferred = append(deferred, i)
 		default:
 			rest = append(rest, i)
 		}
 	}
 	if r.End() != nil {
-		return places, nil
+		return indexes, nil
 	}
-	return rest, later
+	return rest, deferred
 }
 
 // An inquiry is one request for several keys as its receiver answers it. What
 // it holds is written to body in one go; the rest leaves gaps.
-type inquiry struct {
+type batchRequest struct {
 	keys []string
 	body []byte // the answers for what is held
 	ends []int  // where the answer for each key ends in body
-	kind []uint8
-	gaps []int // the keys that have to be looked for
+	states []uint8
+	missing []int // the keys that have to be looked for
 }
 
 // What becomes of a key of an inquiry.
 const (
-	inquiryHeld    uint8 = iota // its answer is in body
-	inquiryMissing              // it has to be loaded, or is absent
-	inquirySkipped              // it is to be asked for by itself
-	inquiryLater                // there is no room for it in one reply with the others
+	keyFound    uint8 = iota // its answer is in body
+	keyMissing              // it has to be loaded, or is absent
+	keySkipped              // it is to be asked for by itself
+	keyDeferred                // there is no room for it in one reply with the others
 )
 
 // ServeGetMany answers a peer that asks for several keys.
@@ -280,117 +280,117 @@ func (rd *Reader) ServeGetMany(ctx context.Context, req mux.Request, progress fu
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	q := inquiry{keys: keys}
-	ns, err := rd.store.SpaceAsked(cache)
+	q := batchRequest{keys: keys}
+	ns, err := rd.store.NamespaceForRequest(cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
 	ns.Count.ServerRequests.Add(1)
-	room := replyRoom{req: &req, most: mux.SmallReply - len(q.keys), free: mux.SmallReply, wait: func(size int) error { return peer.MakeRoom(ctx, &req, size, progress) }}
-	if room.most < 0 { // at least for what is said of keys that have to be asked for again
-		if err := room.wait(mux.SmallReply + len(q.keys)); err != nil {
+	budget := replyBudget{req: &req, limit: mux.SmallReply - len(q.keys), unreserved: mux.SmallReply, reserve: func(size int) error { return peer.ReserveReply(ctx, &req, size, progress) }}
+	if budget.limit < 0 { // at least for what is said of keys that have to be asked for again
+		if err := budget.reserve(mux.SmallReply + len(q.keys)); err != nil {
 			return peer.ErrorReply(err)
 		}
-		room.most, room.free, room.has = mux.SmallReply, 0, true
+		budget.limit, budget.unreserved, budget.reserved = mux.SmallReply, 0, true
 	}
-	if err := rd.look(ns, &q, !load || ns.CanLoad(), &room); err != nil {
+	if err := rd.lookupBatch(ns, &q, !load || ns.CanLoad(), &budget); err != nil {
 		return peer.ErrorReply(err)
 	}
-	if len(q.gaps) > 0 {
+	if len(q.missing) > 0 {
 		progress(mux.Reply{Code: protocol.ProgressLoading})
-	} else if !q.whole() || len(q.body) > mux.MaxWhole {
-		progress(mux.Reply{Code: protocol.ProgressComing})
+	} else if !q.allFound() || len(q.body) > mux.MaxFrameBody {
+		progress(mux.Reply{Code: protocol.ProgressWorking})
 	}
-	if q.whole() {
+	if q.allFound() {
 		return mux.Reply{Body: q.body}
 	}
 	results := make([]Result, len(q.keys))
 	size, first, bound := len(q.body), 0, protocol.MaxBatchBytes
-	if len(q.gaps) > 0 {
-		rd.findOwn(ctx, ns, q.keys, q.gaps, load, results)
-		first = results[q.gaps[0]].size()
-		for _, i := range q.gaps {
-			size += results[i].size()
-			if !rd.isKept(&results[i]) {
+	if len(q.missing) > 0 {
+		rd.findManyAsPrimary(ctx, ns, q.keys, q.missing, load, results)
+		first = results[q.missing[0]].encodedSize()
+		for _, i := range q.missing {
+			size += results[i].encodedSize()
+			if !rd.isCached(&results[i]) {
 				bound = rd.maxBody()
 			}
 		}
 	}
-	if err := room.grow(min(size, bound), first); err != nil {
+	if err := budget.grow(min(size, bound), first); err != nil {
 		return peer.ErrorReply(err)
 	}
-	return mux.Reply{Body: rd.fillIn(&q, results, room.most)}
+	return mux.Reply{Body: rd.encodeBatchReply(&q, results, budget.limit)}
 }
 
 // size is about what a result takes in a reply with several.
-func (r *Result) size() int {
+func (r *Result) encodedSize() int {
 	if r.Err != nil {
-		return min(len(r.Err.Error()), protocol.MaxErrorText) + protocol.MaxNameBytes + entrySlack
+		return min(len(r.Err.Error()), protocol.MaxErrorText) + protocol.MaxNameBytes + entryOverhead
 	}
-	return len(r.Entry.Value) + entrySlack
+	return len(r.Entry.Value) + entryOverhead
 }
 
 // A replyRoom is the room that there is for a reply with several entries.
-type replyRoom struct {
+type replyBudget struct {
 	req  *mux.Request
-	most int                  // bytes that the reply may have, beside one for each key
-	free int                  // of these, what need not be taken while the reply is no larger
-	has  bool                 // it has taken some
-	wait func(size int) error // until there is room
+	limit int                  // bytes that the reply may have, beside one for each key
+	unreserved int                  // of these, what need not be taken while the reply is no larger
+	reserved  bool                 // it has taken some
+	reserve func(size int) error // until there is room
 }
 
 // grow lets the reply have size bytes, if there is room for them, or else part more.
 // A reply that has no room yet waits until there is room for part. One that has some
 // stays as it is.
-func (r *replyRoom) grow(size, part int) error {
-	if size <= r.most {
+func (r *replyBudget) grow(size, part int) error {
+	if size <= r.limit {
 		return nil
 	}
-	for _, more := range []int{size - r.most, part} {
-		if more > 0 && r.req.TryRoom(more+r.free) {
-			r.took(more)
+	for _, more := range []int{size - r.limit, part} {
+		if more > 0 && r.req.TryReserve(more+r.unreserved) {
+			r.addReserved(more)
 			return nil
 		}
 	}
-	if r.has || part <= r.most {
+	if r.reserved || part <= r.limit {
 		return nil
 	}
-	if err := r.wait(part + r.free); err != nil {
+	if err := r.reserve(part + r.unreserved); err != nil {
 		return err
 	}
-	r.took(part)
+	r.addReserved(part)
 	return nil
 }
 
 // took notes that the reply may have so many bytes more.
-func (r *replyRoom) took(more int) { r.most, r.free, r.has = r.most+more, 0, true }
+func (r *replyBudget) addReserved(more int) { r.limit, r.unreserved, r.reserved = r.limit+more, 0, true }
 
 // look answers for the keys of an inquiry that this node holds, as far as there is
 // room.
-func (rd *Reader) look(ns *store.Namespace, q *inquiry, able bool, room *replyRoom) error {
-	q.ends, q.kind = make([]int, len(q.keys)), make([]uint8, len(q.keys))
+func (rd *Reader) lookupBatch(ns *store.Namespace, q *batchRequest, canLoad bool, budget *replyBudget) error {
+	q.ends, q.states = make([]int, len(q.keys)), make([]uint8, len(q.keys))
 	v, t := rd.local.View.Load(), protocol.NewEntryCodec(&rd.local.Skew, 0)
 	for i, name := range q.keys {
 		key := ns.Key(name)
-		place := v.ReplicaIndex(rd.local.Incarnation, int(key.Shard))
-		good := place >= 0 && rd.shards.Filled(int(key.Shard))
+		replicaIndex := v.ReplicaIndex(rd.local.Incarnation, int(key.Shard))
+		serving := replicaIndex >= 0 && rd.shards.Synced(int(key.Shard))
 		before, large, full := len(q.body), false, false
-		for asked := false; good; asked = true {
+		for grown := false; serving; grown = true {
 			size := 0
 			rd.store.LRU.View(key, func(value []byte, m bytestore.Meta) {
 				e := store.EntryOf(m, value)
-				size = len(value) + entrySlack
-				full = !fits(len(q.body), len(value)) || asked && before+size > room.most
-				large = len(value) > fastValue
-				if !large && !full && !e.IsTombstone() && before+size <= room.most {
+				size = len(value) + entryOverhead
+				full = !fitsInBatch(len(q.body), len(value)) || grown && before+size > budget.limit
+				large = len(value) > maxFastValue
+				if !large && !full && !e.IsTombstone() && before+size <= budget.limit {
 					q.body = t.AppendEntry(wire.AppendByte(q.body, protocol.ReplyEntry), &e)
 				}
 			})
-			if full || asked || before+size <= room.most {
+			if full || grown || before+size <= budget.limit {
 				break
 			}
 			// For this one, and a few times for all keys.
-			if err := room.grow(before+max(size, min(2*before, protocol.MaxBatchBytes/4)), size); err != nil {
+			if err := budget.grow(before+max(size, min(2*before, protocol.MaxBatchBytes/4)), size); err != nil {
 				return err
 			}
 		}
@@ -402,71 +402,71 @@ func (rd *Reader) look(ns *store.Namespace, q *inquiry, able bool, room *replyRo
 		q.ends[i] = len(q.body)
 		switch {
 		case len(q.body) > before:
-			rd.store.Used(key.Hash)
+			rd.store.OnRead(key.Hash)
 			if want := min(len(q.body)*len(q.keys), protocol.MaxBatchBytes); i == 0 { // the others may be as large
-				if err := room.grow(want, 0); err != nil {
+				if err := budget.grow(want, 0); err != nil {
 					return err
 				}
-				q.body = slices.Grow(q.body, max(min(want, room.most)-len(q.body), 0))
+				q.body = slices.Grow(q.body, max(min(want, budget.limit)-len(q.body), 0))
 			}
 		case full:
-			q.kind[i] = inquiryLater
-		case good && able && place == 0:
-			q.kind[i] = inquiryMissing
-			q.gaps = append(q.gaps, i)
+			q.states[i] = keyDeferred
+		case serving && canLoad && replicaIndex == 0:
+			q.states[i] = keyMissing
+			q.missing = append(q.missing, i)
 		default:
-			q.kind[i] = inquirySkipped // not owned, or to be compared with other owners
+			q.states[i] = keySkipped // not owned, or to be compared with other owners
 		}
 	}
 	return nil
 }
 
 // entrySlack is more than an entry takes beside its value in a reply with several.
-const entrySlack = 64
+const entryOverhead = 64
 
 // fits reports whether there is room in a reply of so many bytes for a value.
-func fits(size, value int) bool { return size == 0 || size+value+entrySlack <= protocol.MaxBatchBytes }
+func fitsInBatch(size, value int) bool { return size == 0 || size+value+entryOverhead <= protocol.MaxBatchBytes }
 
 // isKept reports whether what was found for a key can be asked for once more. What
 // is kept nowhere would be loaded once more.
-func (rd *Reader) isKept(r *Result) bool {
+func (rd *Reader) isCached(r *Result) bool {
 	return r.Err == nil && (r.Entry.Expires == 0 || r.Entry.Expires > rd.local.Clock.Elapsed())
 }
 
 // whole reports whether body is the answer.
-func (q *inquiry) whole() bool {
-	return !slices.ContainsFunc(q.kind, func(k uint8) bool { return k != inquiryHeld })
+func (q *batchRequest) allFound() bool {
+	return !slices.ContainsFunc(q.states, func(k uint8) bool { return k != keyFound })
 }
 
 // fillIn makes the answer of what is held and what was found for the gaps, of most
 // bytes and what says that there is no room for more.
-func (rd *Reader) fillIn(q *inquiry, results []Result, most int) []byte {
+func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int) []byte {
 	var body []byte
 	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	from := 0
-	limit := rd.maxBody() - len(q.keys) - entrySlack // each key has a byte at least
+	limit := rd.maxBody() - len(q.keys) - entryOverhead // each key has a byte at least
 	for i := range q.keys {
 		held := q.body[from:q.ends[i]]
 		from = q.ends[i]
 		r := &results[i]
-		size := max(len(held), r.size())
+		size := max(len(held), r.encodedSize())
 		switch {
-		case q.kind[i] == inquirySkipped || r.Err == errDropped:
+		case q.states[i] == keySkipped || r.Err == errCacheClosed:
 			body = wire.AppendByte(body, protocol.ReplyNotOwner)
-		case r.Err == nil && size-entrySlack > limit:
-			err := fmt.Errorf("%w: key %q: a value of %d bytes was loaded, an answer has at most %d", protocol.ErrTooLarge, codec.ClipKey(q.keys[i]), size-entrySlack, limit)
+		case r.Err == nil && size-entryOverhead > limit:
+			err := fmt.Errorf("%w: key %q: a value of %d bytes was loaded, an answer has at most %d", protocol.ErrTooLarge, codec.ClipKey(q.keys[i]), size-entryOverhead, limit)
 			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), err)
-		case q.kind[i] == inquiryLater || !fits(len(body), size) && (rd.isKept(r) || len(body)+size > limit) ||
-			len(body)+size > most && size > entrySlack:
-			body = wire.AppendByte(body, protocol.ReplyLater)
-		case q.kind[i] == inquiryHeld:
+		case q.states[i] == keyDeferred || !fitsInBatch(len(body), size) && (rd.isCached(r) || len(body)+size > limit) ||
+			len(body)+size > budget && size > entryOverhead:
+			body = wire.AppendByte(body, protocol.ReplyNoSpace)
+		case q.states[i] == keyFound:
 			body = append(body, held...)
 		case r.Err != nil:
 			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), r.Err)
-		case r.absent():
+		case r.hasNoEntry():
 			body = wire.AppendByte(body, protocol.ReplyAbsent)
 		default:
-			body = t.AppendEntry(wire.AppendByte(body, r.code()), &r.Entry)
+			body = t.AppendEntry(wire.AppendByte(body, r.replyCode()), &r.Entry)
 		}
 	}
 	return body

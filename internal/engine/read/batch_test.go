@@ -16,7 +16,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestManyWithFaultyKeys(t *testing.T) {
+func TestBatchReportsErrorsPerKey(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxValueBytes = 100 })
@@ -47,7 +47,7 @@ func TestManyWithFaultyKeys(t *testing.T) {
 	})
 }
 
-func TestManyWhileAnOwnerIsSilentOrDead(t *testing.T) {
+func TestBatchWithUnresponsiveOrDeadOwner(t *testing.T) {
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
 	} {
@@ -64,16 +64,16 @@ func TestManyWhileAnOwnerIsSilentOrDead(t *testing.T) {
 				}
 				require.NoError(t, all[0].SetMany(ctx, values))
 				end(c, 1)
-				began := time.Now()
+				start := time.Now()
 				got, err := all[0].GetMany(ctx, keys)
 				require.NoError(t, err)
 				require.Equal(t, values, got)
-				t.Log("GetMany took", time.Since(began))
-				require.LessOrEqual(t, time.Since(began), time.Second)
-				began = time.Now()
+				t.Log("GetMany took", time.Since(start))
+				require.LessOrEqual(t, time.Since(start), time.Second)
+				start = time.Now()
 				require.NoError(t, all[2].SetMany(ctx, values))
-				t.Log("SetMany took", time.Since(began))
-				require.LessOrEqual(t, time.Since(began), 3100*time.Millisecond)
+				t.Log("SetMany took", time.Since(start))
+				require.LessOrEqual(t, time.Since(start), 3100*time.Millisecond)
 				c.WaitAgree()
 				got, err = all[3].GetMany(ctx, keys)
 				require.NoError(t, err)
@@ -84,7 +84,7 @@ func TestManyWhileAnOwnerIsSilentOrDead(t *testing.T) {
 	}
 }
 
-func TestFullStoreEvictsAndWorksOn(t *testing.T) {
+func TestFullStoreEvictsAndKeepsServing(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -149,7 +149,7 @@ func TestCacheStats(t *testing.T) {
 }
 
 // Replicas answer for what they hold, and do not load what they do not.
-func TestManyAreReadFromReplicas(t *testing.T) {
+func TestGetManyReadsFromReplicas(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -166,7 +166,7 @@ func TestManyAreReadFromReplicas(t *testing.T) {
 			return values, nil
 		}})
 		keys := clustertest.KeysOf(c, 100, 0, 1)
-		ask := func() {
+		getAll := func() {
 			got, err := all[2].GetMany(ctx, keys)
 			require.NoError(t, err)
 			require.Len(t, got, len(keys))
@@ -175,16 +175,16 @@ func TestManyAreReadFromReplicas(t *testing.T) {
 				require.Equal(t, 1, loads[key])
 			}
 		}
-		ask()
+		getAll()
 		time.Sleep(time.Second)
 		served := func(i int) int64 { return all[i].Stats().ServerRequests }
 		primary, replica := served(0), served(1)
 		for range 10 {
-			ask()
+			getAll()
 		}
 		require.EqualValues(t, 10, served(0)-primary)
 		require.EqualValues(t, 10, served(1)-replica)
 		c.Kill(0)
-		ask()
+		getAll()
 	})
 }

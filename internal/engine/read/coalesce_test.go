@@ -16,24 +16,24 @@ import (
 )
 
 // A coalescing has one request in flight, and callers that have arrived after it.
-type coalescing struct {
-	fetches  *fetches
-	key      fetchKey
-	requests atomic.Int64 // sent on behalf of the callers
-	results  chan Result
+type coalescerFixture struct {
+	coalescer *coalescer
+	key       fetchKey
+	requests  atomic.Int64 // sent on behalf of the callers
+	results   chan Result
 }
 
 const coalescedCallers = 5
 
-func startCoalescing(ctx context.Context, t *testing.T) *coalescing {
+func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 	member := local.New(local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 5 * time.Second})
-	t.Cleanup(member.Tasks.End)
-	c := &coalescing{fetches: newFetches(&Reader{local: member}), results: make(chan Result, coalescedCallers)}
-	require.True(t, c.fetches.enter(0, c.key))
-	require.False(t, c.fetches.enter(0, c.key))
+	t.Cleanup(member.Tasks.Close)
+	c := &coalescerFixture{coalescer: newCoalescer(&Reader{local: member}), results: make(chan Result, coalescedCallers)}
+	require.True(t, c.coalescer.tryStart(0, c.key))
+	require.False(t, c.coalescer.tryStart(0, c.key))
 	for range coalescedCallers {
 		go func() {
-			c.results <- c.fetches.share(ctx, 0, c.key, 0, func(context.Context) Result {
+			c.results <- c.coalescer.joinNext(ctx, 0, c.key, 0, func(context.Context) Result {
 				c.requests.Add(1)
 				return resultOf(protocol.Entry{Value: []byte("new")})
 			})
@@ -46,9 +46,9 @@ func startCoalescing(ctx context.Context, t *testing.T) *coalescing {
 // The request in flight may have been answered before a write that the callers know of.
 func TestCallersShareTheNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := startCoalescing(t.Context(), t)
+		c := newCoalescerFixture(t.Context(), t)
 		require.Zero(t, c.requests.Load())
-		c.fetches.leave(0, c.key, resultOf(protocol.Entry{Value: []byte("old")}))
+		c.coalescer.finish(0, c.key, resultOf(protocol.Entry{Value: []byte("old")}))
 		for range coalescedCallers {
 			require.Equal(t, "new", string((<-c.results).Entry.Value))
 		}
@@ -58,8 +58,8 @@ func TestCallersShareTheNextRequest(t *testing.T) {
 
 func TestCallersShareAFailedLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := startCoalescing(t.Context(), t)
-		c.fetches.leave(0, c.key, Result{Err: &protocol.LoadError{Err: errors.New("database down")}})
+		c := newCoalescerFixture(t.Context(), t)
+		c.coalescer.finish(0, c.key, Result{Err: &protocol.LoadError{Err: errors.New("database down")}})
 		for range coalescedCallers {
 			require.ErrorIs(t, (<-c.results).Err, protocol.ErrLoad)
 		}
@@ -67,16 +67,16 @@ func TestCallersShareAFailedLoad(t *testing.T) {
 	})
 }
 
-func TestNoRequestIsSentForCallersThatHaveLeft(t *testing.T) {
+func TestNoRequestIsSentForCancelledCallers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		c := startCoalescing(ctx, t)
+		c := newCoalescerFixture(ctx, t)
 		cancel()
-		c.fetches.leave(0, c.key, Result{})
+		c.coalescer.finish(0, c.key, Result{})
 		for range coalescedCallers {
 			require.ErrorIs(t, (<-c.results).Err, context.Canceled)
 		}
 		require.Zero(t, c.requests.Load())
-		require.True(t, c.fetches.enter(0, c.key))
+		require.True(t, c.coalescer.tryStart(0, c.key))
 	})
 }

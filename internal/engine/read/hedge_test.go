@@ -16,7 +16,7 @@ import (
 
 // A hedge's answer that comes after the owner said that it loads must not
 // make the asker take the owner for silent.
-func TestLateHedgeDoesNotEndThePatienceWithALoad(t *testing.T) {
+func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -50,17 +50,17 @@ func TestLateHedgeDoesNotEndThePatienceWithALoad(t *testing.T) {
 
 // To connect takes several round trips. Far away that is longer than an owner
 // may be silent, and yet none of them is.
-func TestOwnersFarAwayAreNotSilentWhileOneConnects(t *testing.T) {
+func TestDistantOwnersDoNotTimeOutWhileConnecting(t *testing.T) {
 	for _, delay := range []time.Duration{20, 40, 60, 80} {
 		for _, secure := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%d ms away, TLS %v", delay, secure), func(t *testing.T) {
-				clustertest.Bubble(t, func(t *testing.T) { requireNotSilent(t, delay*time.Millisecond, secure) })
+				clustertest.Bubble(t, func(t *testing.T) { requireNoTimeout(t, delay*time.Millisecond, secure) })
 			})
 		}
 	}
 }
 
-func requireNotSilent(t *testing.T, delay time.Duration, secure bool) {
+func requireNoTimeout(t *testing.T, delay time.Duration, secure bool) {
 	src, ca := new(clustertest.Source), clustertest.NewAuthority(t)
 	c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 		if secure {

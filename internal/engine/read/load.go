@@ -18,41 +18,41 @@ import (
 )
 
 // errDropped reports that the cache has been closed in this process.
-var errDropped = load.ErrNoLoader
+var errCacheClosed = load.ErrNoLoader
 
 func resultOfLoad(r load.Result) Result {
 	if r.Err != nil {
 		return Result{Err: r.Err}
 	}
 	result := resultOf(r.Entry)
-	if result.Own = r.Own; r.Loaded != nil {
-		result.Loaded, result.Decoded, result.TTL = true, r.Loaded.Decoded, r.Loaded.Ttl
+	if result.Local = r.Local; r.Loaded != nil {
+		result.Loaded, result.Decoded, result.TTL = true, r.Loaded.Decoded, r.Loaded.TTL
 	}
 	return result
 }
 
 // loadHere loads a key as its owner. d is the requesting peer if it can load.
-func (rd *Reader) loadHere(ctx context.Context, ns *store.Namespace, key string, d *load.Delegate) Result {
+func (rd *Reader) loadAsOwner(ctx context.Context, ns *store.Namespace, key string, d *load.Delegate) Result {
 	return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Delegate: d})[0])
 }
 
 // loadAlone loads a key for this process only, because no owner is reachable.
-func (rd *Reader) loadAlone(ctx context.Context, s *search) Result {
-	return rd.loadLocally(ctx, s.sp, s.key, s.spent, load.Fallback)
+func (rd *Reader) loadFallback(ctx context.Context, s *query) Result {
+	return rd.loadLocally(ctx, s.ns, s.key, s.spent, load.Fallback)
 }
 
 // LoadAgain loads a key in this process without storing it, in place of a value
 // that is unusable. spent is how long the call has already waited for loads.
-func (rd *Reader) LoadAgain(ctx context.Context, ns *store.Namespace, key string, spent time.Duration) Result {
-	defer peer.ChainOf(ctx).Waits()()
+func (rd *Reader) Reload(ctx context.Context, ns *store.Namespace, key string, spent time.Duration) Result {
+	defer peer.ChainFromContext(ctx).Yield()()
 	// It may wait for an earlier load and then for its own. A non-zero spent
 	// applies one LoadTimeout to both.
 	return rd.loadLocally(ctx, ns, key, max(spent, 1), load.Fresh)
 }
 
 func (rd *Reader) loadLocally(ctx context.Context, ns *store.Namespace, key string, spent time.Duration, mode load.Mode) Result {
-	return rd.within(ctx, ns, spent, func(ctx context.Context) Result {
-		if peer.ChainOf(ctx).Has(ns.Keyspace, key) {
+	return rd.withLoadTimeout(ctx, ns, spent, func(ctx context.Context) Result {
+		if peer.ChainFromContext(ctx).Contains(ns.Keyspace, key) {
 			return Result{Err: protocol.ErrLoadCycle}
 		}
 		return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Mode: mode})[0])
@@ -91,20 +91,20 @@ func (rd *Reader) loadDelegated(request context.Context, ns *store.Namespace, ke
 		ds.byKey = make(map[flightKey]*delegation)
 	}
 	ds.byKey[k] = d
-	rd.local.Go(func(life context.Context) {
+	rd.local.Go(func(nodeCtx context.Context) {
 		defer cancel()
-		defer context.AfterFunc(life, cancel)()
+		defer context.AfterFunc(nodeCtx, cancel)()
 		keepalive := time.AfterFunc(load.KeepaliveInterval, func() {
 			rd.local.Go(func(context.Context) {
 				defer cancel()
-				rd.keepDelegationAlive(ctx, owner, &protocol.Lent{Cache: ns.Name, Key: key, Flight: flight, Running: true})
+				rd.keepDelegationAlive(ctx, owner, &protocol.DelegatedResult{Cache: ns.Name, Key: key, Flight: flight, Running: true})
 			})
 		})
 		defer keepalive.Stop()
 		outcome := rd.loader.Begin(ctx, ns, key)[0].Wait(ctx, request, time.Now())
 		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad)
 		if !dropped && ctx.Err() == nil {
-			rd.deliver(ctx, owner, &protocol.Lent{Cache: ns.Name, Key: key, Flight: flight, Loaded: outcome})
+			rd.deliver(ctx, owner, &protocol.DelegatedResult{Cache: ns.Name, Key: key, Flight: flight, Loaded: outcome})
 		}
 		ds.mu.Lock()
 		defer ds.mu.Unlock()
@@ -117,9 +117,9 @@ func (rd *Reader) loadDelegated(request context.Context, ns *store.Namespace, ke
 
 // keepDelegationAlive periodically tells the primary that a delegated load is still
 // running. It returns when ctx ends or the primary no longer needs the load.
-func (rd *Reader) keepDelegationAlive(ctx context.Context, owner ring.Member, keepalive *protocol.Lent) {
+func (rd *Reader) keepDelegationAlive(ctx context.Context, owner ring.Member, keepalive *protocol.DelegatedResult) {
 	for ctx.Err() == nil {
-		if needed, err := rd.peers.CallLent(ctx, owner, keepalive); err == nil && !needed {
+		if needed, err := rd.peers.CallDelegated(ctx, owner, keepalive); err == nil && !needed {
 			return
 		}
 		task.Sleep(ctx, load.KeepaliveInterval)
@@ -128,18 +128,18 @@ func (rd *Reader) keepDelegationAlive(ctx context.Context, owner ring.Member, ke
 
 // deliver sends the outcome of a delegated load to the primary. It retries if the
 // connection breaks, because all requests for the key wait for the outcome.
-func (rd *Reader) deliver(ctx context.Context, owner ring.Member, lent *protocol.Lent) {
+func (rd *Reader) deliver(ctx context.Context, owner ring.Member, msg *protocol.DelegatedResult) {
 	for {
-		_, err := rd.peers.CallLent(ctx, owner, lent)
-		_, living := rd.local.View.Load().Find(owner.Incarnation)
+		_, err := rd.peers.CallDelegated(ctx, owner, msg)
+		_, isMember := rd.local.View.Load().Find(owner.Incarnation)
 		var call *mux.CallError
 		switch {
 		case err == nil:
 			return
-		case peer.IsTooLarge(err) && lent.Loaded.Err == nil: // an error fits
-			err = fmt.Errorf("%w: a value of %d bytes was loaded: %w", protocol.ErrTooLarge, len(lent.Loaded.Value), err)
-			lent.Loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
-		case !errors.As(err, &call) || peer.IsFinal(err) || peer.IsGone(err) || ctx.Err() != nil || !living:
+		case peer.IsTooLarge(err) && msg.Loaded.Err == nil: // an error fits
+			err = fmt.Errorf("%w: a value of %d bytes was loaded: %w", protocol.ErrTooLarge, len(msg.Loaded.Value), err)
+			msg.Loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
+		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
 			rd.local.Log.Debug("delegated load not delivered", "peer", owner.String(), "err", err)
 			return
 		default:
@@ -149,12 +149,12 @@ func (rd *Reader) deliver(ctx context.Context, owner ring.Member, lent *protocol
 }
 
 // ServeLent receives the outcome or a keepalive of a load that this node has delegated.
-func (rd *Reader) ServeLent(req mux.Request) mux.Reply {
-	m, err := protocol.ReadLent(req.Body)
+func (rd *Reader) ServeDelegated(req mux.Request) mux.Reply {
+	m, err := protocol.ReadDelegatedResult(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	ns, err := rd.store.Space(m.Cache)
+	ns, err := rd.store.Namespace(m.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}

@@ -18,38 +18,38 @@ import (
 
 // lateAnswer is how much longer a request may take when its asker has got the answer from another
 // member: how long it took tells how patient to be.
-const lateAnswer = time.Second
+const lateResponseGrace = time.Second
 
 // askOwners asks the owners of a key in the table of this node.
-func (rd *Reader) askOwners(ctx context.Context, s search) Result {
+func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 	v := rd.local.View.Load()
-	if v != s.looked && v.Owns(rd.local.Incarnation, s.shard) {
+	if v != s.checkedView && v.Owns(rd.local.Incarnation, s.shard) {
 		// 1. This node is a joiner, or the others leave, and it is no owner. 2. A caller looks
 		// for a key. 3. This node becomes an owner, and all former owners are gone. The key is
 		// here.
 		return Result{Err: errBecameOwner}
 	}
-	places := v.Current.Owners(s.shard)
-	if len(places) > 1 && s.sp.ReadsReplicas() && v.ReplicaIndex(rd.local.Incarnation, s.shard) < 0 {
-		if place := rd.peers.Pick(v, places); place > 0 {
-			first := rd.ask(ctx, &s, v, places[place], protocol.GetStored)
+	ownerIndexes := v.Current.Owners(s.shard)
+	if len(ownerIndexes) > 1 && s.ns.ReadsReplicas() && v.ReplicaIndex(rd.local.Incarnation, s.shard) < 0 {
+		if index := rd.peers.Pick(v, ownerIndexes); index > 0 {
+			first := rd.tryOwner(ctx, &s, v, ownerIndexes[index], protocol.GetStored)
 			if r, final := first.result(); final && (r.Found || r.Err != nil) {
 				return r
 			} else if !first.pending.IsZero() {
-				first.beside = true
-				return rd.askOn(ctx, new(s), v.Owners(s.shard), first)
+				first.toReplica = true
+				return rd.continueRead(ctx, new(s), v.Owners(s.shard), first)
 			}
 			// It may not have what the primary has loaded just now.
 		}
 	}
 	var first firstAttempt
-	if len(places) > 0 {
-		first = rd.ask(ctx, &s, v, places[0], s.mode())
+	if len(ownerIndexes) > 0 {
+		first = rd.tryOwner(ctx, &s, v, ownerIndexes[0], s.mode())
 		if r, final := first.result(); final {
 			return r
 		}
 	}
-	return rd.askOn(ctx, new(s), v.Owners(s.shard), first)
+	return rd.continueRead(ctx, new(s), v.Owners(s.shard), first)
 }
 
 // askHeirs asks the members that are about to own a key what they hold of it, when no present
@@ -60,13 +60,13 @@ func (rd *Reader) askOwners(ctx context.Context, s search) Result {
 //
 // One of them may have missed a write that another has, so all have to answer. What none of them
 // has another owner may have had.
-func (rd *Reader) askHeirs(ctx context.Context, s *search, v *cluster.View) Result {
-	heirs := v.Heirs(s.shard)
-	if len(heirs) == 0 {
+func (rd *Reader) fetchFromPendingOwners(ctx context.Context, s *query, v *cluster.View) Result {
+	pendingOwners := v.PendingOwners(s.shard)
+	if len(pendingOwners) == 0 {
 		return Result{Err: errNoOwner}
 	}
-	r, floor, all := rd.lookAt(ctx, s, heirs)
-	if !all || !r.Found || floor.Compare(r.Entry.Order.Write) > 0 {
+	r, watermark, all := rd.lookupOnMembers(ctx, s, pendingOwners)
+	if !all || !r.Found || watermark.Compare(r.Entry.Order.Write) > 0 {
 		return Result{Err: errNoOwner}
 	}
 	return r
@@ -75,126 +75,126 @@ func (rd *Reader) askHeirs(ctx context.Context, s *search, v *cluster.View) Resu
 // lookAt asks members what they hold of a key. It returns the latest of that,
 // the highest of the floors that stand for what the others forgot, and whether
 // all answered.
-func (rd *Reader) lookAt(ctx context.Context, s *search, members []ring.Member) (r Result, floor version.Version, all bool) {
-	held, errs := make([]peer.Got, len(members)), make([]error, len(members))
-	var wait sync.WaitGroup
+func (rd *Reader) lookupOnMembers(ctx context.Context, s *query, members []ring.Member) (r Result, watermark version.Version, all bool) {
+	held, errs := make([]peer.GetResult, len(members)), make([]error, len(members))
+	var wg sync.WaitGroup
 	for i, m := range members {
 		if m.Incarnation != rd.local.Incarnation {
-			wait.Go(func() {
-				ctx, told, end := peer.Brief(ctx, rd.local.Times.Silence)
+			wg.Go(func() {
+				ctx, onProgress, end := peer.WithResponseTimeout(ctx, rd.local.Timeouts.SilenceTimeout)
 				defer end()
-				held[i], errs[i] = rd.peers.CallGet(ctx, m, s.sp, s.key, protocol.GetLookup, false, told)
+				held[i], errs[i] = rd.peers.CallGet(ctx, m, s.ns, s.key, protocol.GetLookup, false, onProgress)
 			})
-		} else if held[i].Entry, held[i].Held = rd.store.Peek(s.sp, s.key); !held[i].Held {
-			held[i].Floor = rd.store.Standing(s.sp, s.key).Order.Write
+		} else if held[i].Entry, held[i].Found = rd.store.Peek(s.ns, s.key); !held[i].Found {
+			held[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write
 		}
 	}
-	wait.Wait()
+	wg.Wait()
 	all = true
 	for i, g := range held {
 		all = all && (errs[i] == nil || peer.IsGone(errs[i]))
-		if floor = version.Later(floor, g.Floor); g.Held && g.Entry.Order.Compare(r.Entry.Order) > 0 {
+		if watermark = version.Later(watermark, g.Watermark); g.Found && g.Entry.Order.Compare(r.Entry.Order) > 0 {
 			r = resultOf(g.Entry)
 		}
 	}
-	return r, floor, all
+	return r, watermark, all
 }
 
 // askOn continues a read whose first attempt has not produced a result.
-func (rd *Reader) askOn(ctx context.Context, s *search, owners []ring.Member, opened firstAttempt) Result {
+func (rd *Reader) continueRead(ctx context.Context, s *query, owners []ring.Member, first firstAttempt) Result {
 	self := slices.IndexFunc(owners, func(m ring.Member) bool { return m.Incarnation == rd.local.Incarnation })
 	if self < 0 {
-		return rd.askReached(ctx, s, false, owners, &opened)
+		return rd.readWithRelay(ctx, s, false, owners, &first)
 	}
 	// This node is an owner, and has nothing: those before it are asked.
-	before, ask := owners[:self], rd.askReached
-	if !s.load && rd.knowsAbsent(s) { // an owner that is out of reach need not be looked for
-		before, ask = slices.DeleteFunc(before, func(m ring.Member) bool { return !rd.peers.Healthy(m) }), rd.askThese
+	preceding, read := owners[:self], rd.readWithRelay
+	if !s.load && rd.isKnownAbsent(s) { // an owner that is out of reach need not be looked for
+		preceding, read = slices.DeleteFunc(preceding, func(m ring.Member) bool { return !rd.peers.Healthy(m) }), rd.readHedged
 	}
-	r := ask(ctx, s, false, before, &opened)
+	r := read(ctx, s, false, preceding, &first)
 	if !errors.Is(r.Err, errNoOwner) {
 		return r
 	}
 	if !s.load {
 		return Result{}
 	}
-	if s.sp.CanLoad() {
-		return rd.within(ctx, s.sp, r.Spent, func(ctx context.Context) Result { return rd.loadHere(ctx, s.sp, s.key, nil) })
+	if s.ns.CanLoad() {
+		return rd.withLoadTimeout(ctx, s.ns, r.Spent, func(ctx context.Context) Result { return rd.loadAsOwner(ctx, s.ns, s.key, nil) })
 	}
 	return r
 }
 
 // knowsAbsent reports whether this node, an owner, knows that a key was deleted or never written: it
 // has all of its shard, and neither evicted nor forgot anything that may have been the key.
-func (rd *Reader) knowsAbsent(s *search) bool {
-	if !rd.shards.Filled(s.shard) {
+func (rd *Reader) isKnownAbsent(s *query) bool {
+	if !rd.shards.Synced(s.shard) {
 		return false
 	}
-	e, held := rd.store.Peek(s.sp, s.key)
-	return held && e.IsTombstone() || !held && rd.store.Standing(s.sp, s.key).Order.Write.IsZero()
+	e, held := rd.store.Peek(s.ns, s.key)
+	return held && e.IsTombstone() || !held && rd.store.MinVersion(s.ns, s.key).Order.Write.IsZero()
 }
 
 // A firstAttempt is a request to one owner, made on the caller's goroutine. Most
 // reads end with it. If it fails or is slow, a hedgedRead takes over.
 type firstAttempt struct {
-	r       *peer.Peer   // the owner that was asked; nil: none
-	beside  bool         // it was not the first owner, and was asked for what it holds only
-	pending mux.Pending  // the request, when it takes its time
-	get     protocol.Get // what it asks
-	got     peer.Got     // the answer, else
-	err     error        // or why there is none
-	refused error        // why it was not even sent
-	end     func(error)  // of the request's span, when it takes its time
+	peer      *peer.Peer     // the owner that was asked; nil: none
+	toReplica bool           // it was not the first owner, and was asked for what it holds only
+	pending   mux.Pending    // the request, when it takes its time
+	get       protocol.Get   // what it asks
+	reply     peer.GetResult // the answer, else
+	err       error          // or why there is none
+	rejected  error          // why it was not even sent
+	endSpan   func(error)    // of the request's span, when it takes its time
 }
 
 // requests are buffers for requests. What is in one was copied when the
 // request was handed over.
-var requests = sync.Pool{New: func() any { return new([]byte) }}
+var requestBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
 // ask asks an owner of a key, by its number in the table, if that is within
 // reach.
-func (rd *Reader) ask(ctx context.Context, s *search, v *cluster.View, owner uint16, mode uint8) (o firstAttempt) {
+func (rd *Reader) tryOwner(ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8) (o firstAttempt) {
 	m := v.Current.Member(int(owner))
 	if m.Incarnation == rd.local.Incarnation {
 		return o
 	}
-	r, conn := rd.peers.AtHand(m.Incarnation)
+	r, conn := rd.peers.Connected(m.Incarnation)
 	if conn == nil {
 		return o
 	}
-	if err := rd.peers.Enter(ctx, r, protocol.OpGet); err != nil {
-		if err != peer.ErrTurnedAway {
-			o.refused = err
+	if err := rd.peers.Acquire(ctx, r, protocol.OpGet); err != nil {
+		if err != peer.ErrQueueRejected {
+			o.rejected = err
 		}
 		return o
 	}
-	o.r = r
-	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && s.sp.CanLoad(), Cache: s.sp.Name, Key: s.key}
-	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: s.sp.Name, Peer: m.Name, Key: s.key, Keys: 1})
-	s.sp.Count.PeerLoads.Add(1)
-	r.Health.Asked.Add(1)
-	if r.ExpectsLarge(ring.Hash(s.sp.Keyspace, s.key)) { // if it is gone, a load takes the usual way
-		o.got, o.err = rd.askBulk(ctx, r, protocol.Get{Mode: protocol.GetStored, Cache: g.Cache, Key: g.Key}, nil)
-		rd.peers.Count(ctx, r, o.err)
+	o.peer = r
+	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && s.ns.CanLoad(), Cache: s.ns.Name, Key: s.key}
+	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1})
+	s.ns.Count.PeerLoads.Add(1)
+	r.Health.Reads.Add(1)
+	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) { // if it is gone, a load takes the usual way
+		o.reply, o.err = rd.fetchBulk(ctx, r, protocol.Get{Mode: protocol.GetStored, Cache: g.Cache, Key: g.Key}, nil)
+		rd.peers.CountResult(ctx, r, o.err)
 	}
-	if o.err == nil && !o.got.Held {
-		buffer := requests.Get().(*[]byte)
-		reply, pending, err := conn.Try(ctx, rd.getRequest(ctx, buffer, &g, v.Digest), r.Health.Patience())
-		requests.Put(buffer)
+	if o.err == nil && !o.reply.Found {
+		buffer := requestBuffers.Get().(*[]byte)
+		reply, pending, err := conn.Try(ctx, rd.getRequest(ctx, buffer, &g, v.Digest), r.Health.HedgeDelay())
+		requestBuffers.Put(buffer)
 		if !pending.IsZero() {
-			return firstAttempt{r: r, pending: pending, get: g, end: end}
+			return firstAttempt{peer: r, pending: pending, get: g, endSpan: endSpan}
 		}
-		rd.peers.Count(ctx, r, err)
+		rd.peers.CountResult(ctx, r, err)
 		if o.err = err; err == nil {
-			rd.peers.Answered(r, protocol.OpGet, &reply)
-			o.got, o.err = rd.takeGot(ctx, r, g, &reply, nil)
+			rd.peers.ObserveReply(r, protocol.OpGet, &reply)
+			o.reply, o.err = rd.readGetReply(ctx, r, g, &reply, nil)
 		}
 	}
-	rd.peers.Leave(r)
+	rd.peers.Release(r)
 	if o.err != nil && ctx.Err() == nil {
-		s.sp.Count.PeerErrors.Add(1)
+		s.ns.Count.PeerErrors.Add(1)
 	}
-	end(o.err)
+	endSpan(o.err)
 	return o
 }
 
@@ -203,40 +203,40 @@ func (rd *Reader) getRequest(ctx context.Context, buffer *[]byte, g *protocol.Ge
 	*buffer = g.Append((*buffer)[:0])
 	req := mux.Request{Op: protocol.OpGet, Body: *buffer}
 	req.Fields.Clock, req.Fields.Digest = rd.local.HLC.Read(), digest
-	req.Fields.Chain, req.Fields.Trace = peer.ChainOf(ctx).Encode(), rd.local.Carried(ctx)
+	req.Fields.Chain, req.Fields.Trace = peer.ChainFromContext(ctx).Encode(), rd.local.InjectTrace(ctx)
 	return req
 }
 
 // takeGot reads an answer to OpGet. One that is too large for the connection for calls it fetches over that for bulk:
 // told, if not nil, hears of it.
-func (rd *Reader) takeGot(ctx context.Context, r *peer.Peer, g protocol.Get, reply *mux.Reply, told func(mux.Reply)) (peer.Got, error) {
+func (rd *Reader) readGetReply(ctx context.Context, r *peer.Peer, g protocol.Get, reply *mux.Reply, onProgress func(mux.Reply)) (peer.GetResult, error) {
 	if reply.Code != protocol.ReplyBulk {
-		return rd.peers.ReadGot(r.Incarnation, reply)
+		return rd.peers.DecodeGetResult(r.Incarnation, reply)
 	}
-	return rd.askBulk(ctx, r, g, told)
+	return rd.fetchBulk(ctx, r, g, onProgress)
 }
 
 // askBulk asks for a key over the connection for bulk.
-func (rd *Reader) askBulk(ctx context.Context, r *peer.Peer, g protocol.Get, told func(mux.Reply)) (got peer.Got, err error) {
-	defer func() { r.NoteSize(ring.Hash(ring.Keyspace(g.Cache), g.Key), len(got.Entry.Value)) }()
+func (rd *Reader) fetchBulk(ctx context.Context, r *peer.Peer, g protocol.Get, onProgress func(mux.Reply)) (got peer.GetResult, err error) {
+	defer func() { r.RecordSize(ring.Hash(ring.Keyspace(g.Cache), g.Key), len(got.Entry.Value)) }()
 	req := mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}
-	rd.peers.Stamp(ctx, &req)
-	large, err := rd.peers.CallBulk(ctx, r, req, told)
+	rd.peers.SetRequestFields(ctx, &req)
+	large, err := rd.peers.CallBulk(ctx, r, req, onProgress)
 	if err != nil {
-		return peer.Got{}, err
+		return peer.GetResult{}, err
 	}
-	return rd.peers.ReadGot(r.Incarnation, &large)
+	return rd.peers.DecodeGetResult(r.Incarnation, &large)
 }
 
 // result returns what the key's read ends with, if it does.
 func (o *firstAttempt) result() (r Result, final bool) {
 	switch {
-	case o.refused != nil:
-		return Result{Err: o.refused}, true
-	case o.r == nil || !o.pending.IsZero() || o.err != nil || o.got.NotOwner != nil:
+	case o.rejected != nil:
+		return Result{Err: o.rejected}, true
+	case o.peer == nil || !o.pending.IsZero() || o.err != nil || o.reply.NotOwner != nil:
 		return Result{}, false
-	case o.got.Held:
-		return resultOfGot(&o.got), true
+	case o.reply.Found:
+		return resultOfReply(&o.reply), true
 	default:
 		return Result{}, true
 	}
@@ -248,7 +248,7 @@ func (o *firstAttempt) abandon(rd *Reader) {
 		ended, cancel := context.WithCancel(context.Background())
 		cancel()
 		_, err := o.pending.Wait(ended, nil)
-		o.end(err)
-		rd.peers.Leave(o.r)
+		o.endSpan(err)
+		rd.peers.Release(o.peer)
 	}
 }

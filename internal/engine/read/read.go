@@ -33,14 +33,14 @@ type Reader struct {
 	loader  *load.Loader
 	maxBody func() int // the largest body of a request or reply
 
-	fetches     *fetches
+	coalescer   *coalescer
 	delegations delegations
 }
 
 // New returns a reader.
-func New(member *local.Member, held *store.Store, peers *peer.Pool, shards *repair.Shards, loader *load.Loader, maxBody func() int) *Reader {
-	rd := &Reader{local: member, store: held, peers: peers, shards: shards, loader: loader, maxBody: maxBody}
-	rd.fetches = newFetches(rd)
+func New(member *local.Member, st *store.Store, peers *peer.Pool, shards *repair.Shards, loader *load.Loader, maxBody func() int) *Reader {
+	rd := &Reader{local: member, store: st, peers: peers, shards: shards, loader: loader, maxBody: maxBody}
+	rd.coalescer = newCoalescer(rd)
 	return rd
 }
 
@@ -48,7 +48,7 @@ func New(member *local.Member, held *store.Store, peers *peer.Pool, shards *repa
 type Result struct {
 	Entry   protocol.Entry
 	Found   bool          // Entry is a value; otherwise the key is absent
-	Own     bool          // this node held it
+	Local   bool          // this node held it
 	Loaded  bool          // no member held it
 	Decoded any           // the value, if this process has loaded it
 	TTL     time.Duration // that the loader returned, as in [protocol.Loaded]
@@ -58,17 +58,17 @@ type Result struct {
 
 // A flightKey identifies a key of a cache.
 type flightKey struct {
-	space *store.Namespace // a pointer, so that the space keeps its identity
-	key   string
+	ns  *store.Namespace // a pointer, so that the space keeps its identity
+	key string
 }
 
 // lifeOf returns the context that a request of this process ends with: that of the cache, if it
 // may be lent a load.
-func (rd *Reader) lifeOf(ns *store.Namespace, load bool) context.Context {
+func (rd *Reader) lifetimeCtx(ns *store.Namespace, load bool) context.Context {
 	if f := ns.Registration.Load(); load && f != nil {
-		return f.Life
+		return f.Ctx
 	}
-	return rd.local.Life
+	return rd.local.Ctx
 }
 
 // Find reads a key for a caller in this process. If load is set, the primary loads
@@ -80,67 +80,67 @@ func (rd *Reader) lifeOf(ns *store.Namespace, load bool) context.Context {
 // retries until the failure detector has replaced the dead owners.
 func (rd *Reader) Find(ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration) Result {
 	if load {
-		chain := peer.ChainOf(ctx)
-		if chain.Has(ns.Keyspace, key) {
-			return rd.findUnderLoad(ctx, ns, key)
+		chain := peer.ChainFromContext(ctx)
+		if chain.Contains(ns.Keyspace, key) {
+			return rd.findReentrant(ctx, ns, key)
 		}
-		defer chain.Waits()()
+		defer chain.Yield()()
 	}
-	s := search{sp: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key), load: load, spent: spent}
-	for began := rd.local.Pauses.Glance(); ; {
+	s := query{ns: ns, key: key, shard: ring.ShardOf(ns.Keyspace, key), load: load, spent: spent}
+	for start := rd.local.Pauses.CoarseNow(); ; {
 		if r, done := rd.findLocal(ctx, &s); done {
 			return r
 		}
-		v, pauses, away := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsAway()
+		v, pauses, rejoining := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsRejoining()
 		r := rd.fetch(ctx, s)
-		if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v && rd.local.Pauses.Look() == pauses && !away {
-			r = rd.askHeirs(ctx, new(s), v)
+		if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses && !rejoining {
+			r = rd.fetchFromPendingOwners(ctx, new(s), v)
 		}
 		s.spent = max(s.spent, r.Spent)
 		r.Spent = s.spent
-		if now := rd.local.View.Load(); now.MetLately(s.shard, rd.local.Pauses.Glance()) {
-			r = rd.latest(ctx, s, now, r)
+		if now := rd.local.View.Load(); now.RecentlyHealed(s.shard, rd.local.Pauses.CoarseNow()) {
+			r = rd.reconcileAfterPartition(ctx, s, now, r)
 		}
 		switch {
-		case r.Err != nil && rd.local.Life.Err() != nil:
+		case r.Err != nil && rd.local.Ctx.Err() != nil:
 			return Result{Err: protocol.ErrClosed}
 		case load && !r.Found && !ns.CanLoad():
-			return Result{Err: errDropped} // the owner was told that no loader is here
+			return Result{Err: errCacheClosed} // the owner was told that no loader is here
 		case r.Err == errBecameOwner:
 			continue
 		case !errors.Is(r.Err, errNoOwner):
 			return r
 		case ctx.Err() != nil:
 			return Result{Err: ctx.Err()}
-		case rd.local.View.Load() != v, rd.local.Pauses.Look() != pauses:
+		case rd.local.View.Load() != v, rd.local.Pauses.Check() != pauses:
 			// The owners have changed, or the request timed out only because this
 			// process was paused.
 			continue
-		case away, rd.shards.IsAway():
+		case rejoining, rd.shards.IsRejoining():
 			// A pause closes all connections, including the one of this request.
-			rd.shards.Reunited(ctx)
+			rd.shards.WaitRejoined(ctx)
 			continue
 		case load && ns.CanLoad():
-			return rd.loadAlone(ctx, new(s))
-		case rd.local.Clock.Elapsed()-began > rd.local.Times.Owners || len(v.Target.Members) == 0:
-			r.Err = rd.unreached(v.Owners(s.shard))
+			return rd.loadFallback(ctx, new(s))
+		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover || len(v.Target.Members) == 0:
+			r.Err = rd.unreachableError(v.Owners(s.shard))
 			return r
 		}
-		rd.local.AwaitOther(ctx, v)
+		rd.local.AwaitViewChange(ctx, v)
 	}
 }
 
 // Took counts the result of a read and records its latency.
-func (rd *Reader) Took(ns *store.Namespace, d time.Duration, r *Result) {
+func (rd *Reader) RecordGet(ns *store.Namespace, d time.Duration, r *Result) {
 	ns.Count.Gets.Add(1)
-	ns.Times.Load().Took(r.outcome(), d, 1)
+	ns.Timings.Load().RecordRequest(r.outcome(), d, 1)
 }
 
 // findUnderLoad is Find for a loader that reads a key which it is loading, directly
 // or through other loaders. Loading the key again would deadlock.
-func (rd *Reader) findUnderLoad(ctx context.Context, ns *store.Namespace, key string) Result {
+func (rd *Reader) findReentrant(ctx context.Context, ns *store.Namespace, key string) Result {
 	r := rd.Find(ctx, ns, key, false, 0)
-	if r.Err == nil && r.absent() {
+	if r.Err == nil && r.hasNoEntry() {
 		r.Err = protocol.ErrLoadCycle
 	}
 	return r
@@ -152,49 +152,49 @@ var errBecameOwner = errors.New("peercache: this node became an owner of the key
 
 // findLocal completes a read if this node holds the key or is its primary.
 // Otherwise it records the view that it used in s.looked.
-func (rd *Reader) findLocal(ctx context.Context, s *search) (r Result, done bool) {
-	ns, key, load := s.sp, s.key, s.load
+func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool) {
+	ns, key, load := s.ns, s.key, s.load
 	switch {
-	case rd.local.Life.Err() != nil:
+	case rd.local.Ctx.Err() != nil:
 		return Result{Err: protocol.ErrClosed}, true
 	case load && !ns.CanLoad():
-		return Result{Err: errDropped}, true
+		return Result{Err: errCacheClosed}, true
 	}
 	v := rd.local.View.Load()
 	if v.ReplicaIndex(rd.local.Incarnation, s.shard) >= 0 {
-		var settled bool
-		settled, v = rd.settle(ctx, ns, key, v)
+		var repaired bool
+		repaired, v = rd.readRepair(ctx, ns, key, v)
 		switch {
-		case rd.local.Life.Err() != nil:
+		case rd.local.Ctx.Err() != nil:
 			return Result{Err: protocol.ErrClosed}, true
-		case !settled && ctx.Err() != nil:
+		case !repaired && ctx.Err() != nil:
 			return Result{Err: ctx.Err()}, true
 		}
 	}
-	place := v.ReplicaIndex(rd.local.Incarnation, s.shard)
-	if place >= 0 {
+	replicaIndex := v.ReplicaIndex(rd.local.Incarnation, s.shard)
+	if replicaIndex >= 0 {
 		if e, ok := rd.store.Lookup(ns, key); ok {
 			ns.Count.Hits.Add(1)
-			return ownResult(e), true
+			return localResult(e), true
 		}
 	}
-	if place == 0 {
-		return rd.within(ctx, ns, s.spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, ns, key, load) }), true
+	if replicaIndex == 0 {
+		return rd.withLoadTimeout(ctx, ns, s.spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, ns, key, load) }), true
 	}
-	s.looked = v
+	s.checkedView = v
 	return Result{}, false
 }
 
 // settle is [repair.Shards.Settle] for a key that this node owns in a view, and in the
 // views that come up meanwhile. It returns the last one: by that others may own
 // the key.
-func (rd *Reader) settle(ctx context.Context, ns *store.Namespace, key string, v *cluster.View) (settled bool, now *cluster.View) {
+func (rd *Reader) readRepair(ctx context.Context, ns *store.Namespace, key string, v *cluster.View) (repaired bool, now *cluster.View) {
 	shard := ring.ShardOf(ns.Keyspace, key)
 	for {
-		settled = rd.shards.Settle(ctx, ns, key, shard)
+		repaired = rd.shards.ReadRepair(ctx, ns, key, shard)
 		now = rd.local.View.Load()
 		if now == v || now.ReplicaIndex(rd.local.Incarnation, shard) < 0 || ctx.Err() != nil {
-			return settled, now
+			return repaired, now
 		}
 		v = now
 	}
@@ -208,14 +208,14 @@ func resultOf(e protocol.Entry) Result {
 }
 
 // resultOfGot is resultOf for an answer with an entry.
-func resultOfGot(g *peer.Got) Result {
+func resultOfReply(g *peer.GetResult) Result {
 	r := resultOf(g.Entry)
 	r.Loaded = g.Loaded
 	return r
 }
 
 // absent reports whether nothing is known of the key, not even that it is absent.
-func (r *Result) absent() bool { return !r.Found && r.Entry.Flags == 0 }
+func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }
 
 // outcome says how a request ended.
 func (r *Result) outcome() store.Outcome {
@@ -226,8 +226,8 @@ func (r *Result) outcome() store.Outcome {
 		return store.GotNegative
 	case !r.Found:
 		return store.GotAbsent
-	case r.Own:
-		return store.GotLongly
+	case r.Local:
+		return store.GotLocalSlow
 	case r.Loaded:
 		return store.GotLoad
 	default:
@@ -236,35 +236,35 @@ func (r *Result) outcome() store.Outcome {
 }
 
 // ownResult is resultOf for what this node holds.
-func ownResult(e protocol.Entry) Result {
+func localResult(e protocol.Entry) Result {
 	r := resultOf(e)
-	r.Own = true
+	r.Local = true
 	return r
 }
 
 // findAsPrimary answers for a key of which this node is the first owner and holds nothing.
 func (rd *Reader) findAsPrimary(ctx context.Context, ns *store.Namespace, key string, load bool) Result {
 	if load {
-		return rd.loadHere(ctx, ns, key, nil)
+		return rd.loadAsOwner(ctx, ns, key, nil)
 	}
-	if e, ok := rd.shards.AskCoOwners(ctx, ns, key); ok {
+	if e, ok := rd.shards.FetchIfSyncing(ctx, ns, key); ok {
 		return resultOf(e)
 	}
 	return Result{}
 }
 
 // A search is for a key that this node does not hold as an owner.
-type search struct {
-	sp     *store.Namespace
-	key    string
-	shard  int
-	load   bool          // the primary loads what no member holds
-	looked *cluster.View // by which this node has looked into its own store
-	spent  time.Duration // on loads that came to nothing
+type query struct {
+	ns          *store.Namespace
+	key         string
+	shard       int
+	load        bool          // the primary loads what no member holds
+	checkedView *cluster.View // by which this node has looked into its own store
+	spent       time.Duration // on loads that came to nothing
 }
 
 // mode is what owners are asked for.
-func (s *search) mode() uint8 {
+func (s *query) mode() uint8 {
 	if s.load {
 		return protocol.GetLoad
 	}
@@ -273,80 +273,80 @@ func (s *search) mode() uint8 {
 
 // fetch requests a key from its owners. Concurrent callers share requests; see
 // fetches.
-func (rd *Reader) fetch(ctx context.Context, s search) Result {
-	k := fetchKey{flightKey{s.sp, s.key}, s.load}
-	if rd.fetches.enter(s.shard, k) {
+func (rd *Reader) fetch(ctx context.Context, s query) Result {
+	k := fetchKey{flightKey{s.ns, s.key}, s.load}
+	if rd.coalescer.tryStart(s.shard, k) {
 		r := Result{Err: protocol.ErrUnavailable} // should it panic
-		defer func() { rd.fetches.leave(s.shard, k, r) }()
-		r = rd.askOwners(ctx, s)
+		defer func() { rd.coalescer.finish(s.shard, k, r) }()
+		r = rd.fetchFromOwners(ctx, s)
 		return r
 	}
 	limit := time.Duration(0)
 	if s.load {
-		limit = s.sp.LoadLimit()
+		limit = s.ns.LoadTimeout()
 	}
-	return rd.fetches.share(ctx, s.shard, k, limit, func(ctx context.Context) Result { return rd.askOwners(ctx, s) })
+	return rd.coalescer.joinNext(ctx, s.shard, k, limit, func(ctx context.Context) Result { return rd.fetchFromOwners(ctx, s) })
 }
 
 var errNoOwner = fmt.Errorf("%w: no owner of the key answers", protocol.ErrUnavailable)
 
 // unreached is errNoOwner with what is known of each owner.
-func (rd *Reader) unreached(owners []ring.Member) error {
+func (rd *Reader) unreachableError(owners []ring.Member) error {
 	if len(owners) == 0 {
 		return fmt.Errorf("%w: this node reaches no member of the cluster; Node.Stats().Seeds says why", protocol.ErrUnavailable)
 	}
 	err := errNoOwner
 	for _, m := range owners {
-		why := rd.peers.Stats(m).Err
-		if why == nil {
-			why = errSilent
+		cause := rd.peers.Stats(m).Err
+		if cause == nil {
+			cause = errNoResponse
 		}
-		err = fmt.Errorf("%w; %s: %v", err, m, why)
+		err = fmt.Errorf("%w; %s: %v", err, m, cause)
 	}
 	return err
 }
 
-var errSilent = errors.New("no answer")
+var errNoResponse = errors.New("no answer")
 
 // fastValue is the largest value that is handed out by the goroutine that
 // reads a connection: larger ones would hold up the requests behind.
-const fastValue = 32 << 10
+const maxFastValue = 32 << 10
 
 // headRoom is enough for what comes before a value in a reply.
-const headRoom = 128
+const replyHeaderSize = 128
 
 // GetFast is ServeGet for keys that are held, and for those that are not but
 // need not be loaded.
 func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	g, cache, name, err := protocol.ParseGet(req.Body)
-	if err != nil || g.AsksHere() {
+	if err != nil || g.LocalOnly() {
 		return mux.Reply{}, false
 	}
-	ns := rd.store.Known(cache)
+	ns := rd.store.LookupNamespace(cache)
 	if ns == nil || rd.store.IsLinear(ns) {
 		return mux.Reply{}, false
 	}
 	key := ns.Key(string(name))
 	shard := int(key.Shard)
 	v := rd.local.View.Load()
-	if v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard) {
+	if v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Synced(shard) {
 		return mux.Reply{}, false // what is held here may be outdated
 	}
-	scratch := slices.Grow(req.Scratch, headRoom)
-	head, room := scratch[:0:headRoom], scratch[headRoom:headRoom]
-	value, meta, held := rd.store.LRU.Share(key, room)
+	scratch := slices.Grow(req.Scratch, replyHeaderSize)
+	head, buf := scratch[:0:replyHeaderSize], scratch[replyHeaderSize:replyHeaderSize]
+	value, meta, held := rd.store.LRU.ReadShared(key, buf)
 	e, size := store.EntryOf(meta, value), len(value)
 	switch held = held && !e.IsTombstone(); {
-	case size > mux.MaxWhole:
+	case size > mux.MaxFrameBody:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
-	case size > fastValue || !held && g.Mode == protocol.GetLoad:
+	case size > maxFastValue || !held && g.Mode == protocol.GetLoad:
 		return mux.Reply{}, false
 	case !held:
 		ns.Count.ServerRequests.Add(1)
 		return mux.Reply{Code: protocol.ReplyAbsent}, true
 	}
 	ns.Count.ServerRequests.Add(1)
-	rd.store.Used(key.Hash)
+	rd.store.OnRead(key.Hash)
 	return rd.entryReplyIn(head, &e), true
 }
 
@@ -356,7 +356,7 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	ns, err := rd.store.SpaceAsked(g.Cache)
+	ns, err := rd.store.NamespaceForRequest(g.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -367,64 +367,64 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 			return rd.resultReply(resultOfLoad(r))
 		}
 	}
-	if g.AsksHere() {
-		if !rd.shards.HasFor(from, ring.ShardOf(ns.Keyspace, g.Key)) {
+	if g.LocalOnly() {
+		if !rd.shards.HasDataFor(from, ring.ShardOf(ns.Keyspace, g.Key)) {
 			return mux.Reply{Code: protocol.ReplyAbsent}
 		}
-		if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(ns, g.Key)+entrySlack, progress); err != nil {
+		if err := peer.ReserveReply(ctx, &req, rd.store.SizeOf(ns, g.Key)+entryOverhead, progress); err != nil {
 			return peer.ErrorReply(err)
 		}
 		if e, ok := rd.store.Peek(ns, g.Key); ok {
 			return rd.entryReply(&e)
 		}
-		return rd.nothingReply(ns, g.Key)
+		return rd.missReply(ns, g.Key)
 	}
 	v := rd.local.View.Load()
 	shard := ring.ShardOf(ns.Keyspace, g.Key)
-	place := v.ReplicaIndex(rd.local.Incarnation, shard)
-	if place < 0 && req.Fields.Digest != v.Digest && rd.shards.Filled(shard) {
+	replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
+	if replicaIndex < 0 && req.Fields.Digest != v.Digest && rd.shards.Synced(shard) {
 		// The asker already counts a member that will be an owner as one: a leaver does so once
 		// it has handed over. All writes come here.
-		place = v.Target.Position(rd.local.Incarnation, shard)
+		replicaIndex = v.Target.ReplicaIndex(rd.local.Incarnation, shard)
 	}
-	if place < 0 {
+	if replicaIndex < 0 {
 		// What is left here of an earlier ownership may be outdated.
 		return rd.notOwnerReply(v, shard)
 	}
-	settled := true
-	if !rd.shards.Filled(shard) {
+	repaired := true
+	if !rd.shards.Synced(shard) {
 		progress(mux.Reply{Code: protocol.ProgressLoading}) // the others may take their time
-		settled, v = rd.settle(ctx, ns, g.Key, v)
-		if place = v.ReplicaIndex(rd.local.Incarnation, shard); place < 0 {
+		repaired, v = rd.readRepair(ctx, ns, g.Key, v)
+		if replicaIndex = v.ReplicaIndex(rd.local.Incarnation, shard); replicaIndex < 0 {
 			return rd.notOwnerReply(v, shard)
 		}
 	}
-	if peer.OverCalls(ctx) && rd.store.SizeOf(ns, g.Key) > mux.MaxWhole {
+	if peer.IsFromCallsConn(ctx) && rd.store.SizeOf(ns, g.Key) > mux.MaxFrameBody {
 		return mux.Reply{Code: protocol.ReplyBulk}
 	}
-	if err := peer.MakeRoom(ctx, &req, rd.store.SizeOf(ns, g.Key)+entrySlack, progress); err != nil {
+	if err := peer.ReserveReply(ctx, &req, rd.store.SizeOf(ns, g.Key)+entryOverhead, progress); err != nil {
 		return peer.ErrorReply(err)
 	}
-	if reply, ok := rd.readReply(ns, g.Key); ok {
+	if reply, ok := rd.storedReply(ns, g.Key); ok {
 		return reply
 	}
 	if g.Mode == protocol.GetStored {
-		if place == 0 {
-			if e, ok := rd.shards.AskCoOwners(ctx, ns, g.Key); ok {
+		if replicaIndex == 0 {
+			if e, ok := rd.shards.FetchIfSyncing(ctx, ns, g.Key); ok {
 				return rd.resultReply(resultOf(e))
 			}
 		}
-		if !settled {
+		if !repaired {
 			return peer.ErrorReply(fmt.Errorf("%w: the shard is not filled yet", protocol.ErrUnavailable))
 		}
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
 	progress(mux.Reply{Code: protocol.ProgressLoading})
-	if place > 0 && !g.Asked {
-		s := search{sp: ns, key: g.Key, shard: shard, load: true}
-		r := rd.askBefore(ctx, &s, ownersBefore(v, rd.local.Incarnation, shard))
+	if replicaIndex > 0 && !g.FromOwner {
+		s := query{ns: ns, key: g.Key, shard: shard, load: true}
+		r := rd.forwardToPrecedingOwners(ctx, &s, precedingOwners(v, rd.local.Incarnation, shard))
 		switch {
-		case r.Err == nil && r.absent() && g.CanLoad && !ns.CanLoad():
+		case r.Err == nil && r.hasNoEntry() && g.CanLoad && !ns.CanLoad():
 			// The owner could not lend the load to this node. It can lend it to the asker, which
 			// reaches the owner as this node does.
 			return peer.ErrorReply(fmt.Errorf("%w: an owner before this one is to lend the load", protocol.ErrUnavailable))
@@ -432,26 +432,26 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 			return rd.resultReply(r)
 		}
 	}
-	var asker *load.Delegate
+	var delegate *load.Delegate
 	if g.CanLoad {
-		asker = &load.Delegate{Start: func(id uint64) bool {
-			return progress(mux.Reply{Code: protocol.ProgressLend, Body: protocol.AppendLend(nil, id)})
+		delegate = &load.Delegate{Start: func(id uint64) bool {
+			return progress(mux.Reply{Code: protocol.ProgressDelegate, Body: protocol.AppendDelegation(nil, id)})
 		}}
-		if !g.Asked {
-			asker.Member = from
+		if !g.FromOwner {
+			delegate.Member = from
 		}
 	}
-	if !ns.CanLoad() && asker == nil {
+	if !ns.CanLoad() && delegate == nil {
 		return mux.Reply{Code: protocol.ReplyAbsent} // neither here nor there can it be loaded
 	}
-	return rd.resultReply(rd.loadHere(ctx, ns, g.Key, asker))
+	return rd.resultReply(rd.loadAsOwner(ctx, ns, g.Key, delegate))
 }
 
 // nothingReply says that nothing is held of a key, what stands for what was
 // forgotten of it, and when the cache was cleared, if it was.
-func (rd *Reader) nothingReply(ns *store.Namespace, key string) mux.Reply {
-	b := protocol.AppendVersion(nil, rd.store.Standing(ns, key).Order.Write)
-	if cleared := rd.store.ClearFloor(ns, ring.ShardOf(ns.Keyspace, key)); !cleared.IsZero() {
+func (rd *Reader) missReply(ns *store.Namespace, key string) mux.Reply {
+	b := protocol.AppendVersion(nil, rd.store.MinVersion(ns, key).Order.Write)
+	if cleared := rd.store.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key)); !cleared.IsZero() {
 		b = protocol.AppendVersion(b, cleared)
 	}
 	return mux.Reply{Code: protocol.ReplyAbsent, Body: b}
@@ -459,13 +459,13 @@ func (rd *Reader) nothingReply(ns *store.Namespace, key string) mux.Reply {
 
 // readReply answers with what this node holds of a key. ok is false when that
 // is nothing.
-func (rd *Reader) readReply(ns *store.Namespace, key string) (reply mux.Reply, ok bool) {
+func (rd *Reader) storedReply(ns *store.Namespace, key string) (reply mux.Reply, ok bool) {
 	e, ok := rd.store.LookupShared(ns, key)
 	return rd.entryReply(&e), ok
 }
 
 // ownersBefore lists the owners of a shard that come before a member.
-func ownersBefore(v *cluster.View, member uint64, shard int) []ring.Member {
+func precedingOwners(v *cluster.View, member uint64, shard int) []ring.Member {
 	owners := v.Owners(shard)
 	if i := slices.IndexFunc(owners, func(m ring.Member) bool { return m.Incarnation == member }); i >= 0 {
 		return owners[:i]

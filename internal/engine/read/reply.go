@@ -20,21 +20,21 @@ func (rd *Reader) entryReplyIn(head []byte, e *protocol.Entry) mux.Reply {
 
 func (rd *Reader) resultReply(r Result) mux.Reply {
 	switch {
-	case r.Err == errDropped:
+	case r.Err == errCacheClosed:
 		return mux.Reply{Code: protocol.ReplyAbsent} // neither here nor there can it be loaded
 	case r.Err != nil:
 		return peer.ErrorReply(r.Err)
-	case r.absent():
+	case r.hasNoEntry():
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	default:
 		reply := rd.entryReply(&r.Entry)
-		reply.Code = r.code()
+		reply.Code = r.replyCode()
 		return reply
 	}
 }
 
 // code is that of a reply with the entry.
-func (r *Result) code() uint8 {
+func (r *Result) replyCode() uint8 {
 	if r.Loaded {
 		return protocol.ReplyLoaded
 	}
@@ -44,5 +44,5 @@ func (r *Result) code() uint8 {
 func (rd *Reader) notOwnerReply(v *cluster.View, shard int) mux.Reply {
 	// The members that will own it are named as well: some of the present owners may have left by
 	// now.
-	return mux.Reply{Code: protocol.ReplyNotOwner, Body: protocol.EncodeOwners(v.Holders(shard))}
+	return mux.Reply{Code: protocol.ReplyNotOwner, Body: protocol.EncodeOwners(v.WriteReplicas(shard))}
 }

@@ -22,15 +22,15 @@ import (
 // independently, so all of them are asked and their answers are merged.
 
 const (
-	scanTime  = 20 * time.Millisecond // after which a member answers with what it has
-	scanBytes = 128 << 10             // of keys and values in one reply, unless one alone is larger
+	maxScanTime  = 20 * time.Millisecond // after which a member answers with what it has
+	maxScanBytes = 128 << 10             // of keys and values in one reply, unless one alone is larger
 	// scanSpare is how many more keys than its share a member is asked for: what others have
 	// beyond the last of them is of no use.
-	scanSpare = 16
+	scanExtraKeys = 16
 )
 
 // A Found is a key that has a value.
-type Found struct {
+type ScanItem struct {
 	protocol.Cursor
 	Entry protocol.Entry // zero unless values were wanted
 }
@@ -38,18 +38,18 @@ type Found struct {
 // Scan returns keys of a cache that have a value, in their order from a place on, and the place to
 // go on from; zero: that was all. There are about as many as most, or as one reply has. That their
 // values are wanted is no use of them.
-func (rd *Reader) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, most int, values bool) (found []Found, next protocol.Cursor, err error) {
-	return rd.scanShards(ctx, ns, shardsFrom(from), from, most, values)
+func (rd *Reader) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool) (found []ScanItem, next protocol.Cursor, err error) {
+	return rd.scanShards(ctx, ns, shardsFrom(from), from, limit, values)
 }
 
 // scanShards is Scan for the given shards, none of which lies before from.
-func (rd *Reader) scanShards(ctx context.Context, ns *store.Namespace, open protocol.ShardSet, from protocol.Cursor, most int, values bool) (found []Found, next protocol.Cursor, err error) {
+func (rd *Reader) scanShards(ctx context.Context, ns *store.Namespace, shardSet protocol.ShardSet, from protocol.Cursor, limit int, values bool) (found []ScanItem, next protocol.Cursor, err error) {
 	var mu sync.Mutex
-	all := open.Len()
-	most = min(most, protocol.MaxScanned)
-	err = rd.eachOwner(ctx, open, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
-		share := most*shards.Len()/all + scanSpare
-		s, err := rd.scanAt(ctx, m, ns, &protocol.Scan{Cache: ns.Name, From: from, Most: share, Shards: *shards, Values: values})
+	all := shardSet.Len()
+	limit = min(limit, protocol.MaxScanKeys)
+	err = rd.eachOwner(ctx, shardSet, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
+		share := limit*shards.Len()/all + scanExtraKeys
+		s, err := rd.scanMember(ctx, m, ns, &protocol.Scan{Cache: ns.Name, From: from, Limit: share, Shards: *shards, Values: values})
 		if err != nil {
 			return nil, err
 		}
@@ -59,7 +59,7 @@ func (rd *Reader) scanShards(ctx context.Context, ns *store.Namespace, open prot
 		mu.Lock()
 		defer mu.Unlock()
 		for i, key := range s.Keys {
-			f := Found{Cursor: protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}}
+			f := ScanItem{Cursor: protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}}
 			if values {
 				f.Entry = s.Entries[i]
 			}
@@ -68,17 +68,17 @@ func (rd *Reader) scanShards(ctx context.Context, ns *store.Namespace, open prot
 		if s.Next != (protocol.Cursor{}) && (next == protocol.Cursor{} || s.Next.Compare(next) < 0) {
 			next = s.Next
 		}
-		return s.Refused, nil
+		return s.Rejected, nil
 	})
 	if err != nil {
 		return nil, protocol.Cursor{}, err
 	}
-	slices.SortFunc(found, func(a, b Found) int {
+	slices.SortFunc(found, func(a, b ScanItem) int {
 		return cmp.Or(a.Compare(b.Cursor), b.Entry.Order.Compare(a.Entry.Order)) // the newest copy first
 	})
-	found = slices.CompactFunc(found, func(a, b Found) bool { return a.Cursor == b.Cursor })
+	found = slices.CompactFunc(found, func(a, b ScanItem) bool { return a.Cursor == b.Cursor })
 	if next != (protocol.Cursor{}) {
-		end, _ := slices.BinarySearchFunc(found, next, func(f Found, p protocol.Cursor) int { return f.Compare(p) })
+		end, _ := slices.BinarySearchFunc(found, next, func(f ScanItem, p protocol.Cursor) int { return f.Compare(p) })
 		clear(found[end:])
 		found = found[:end]
 	}
@@ -95,14 +95,14 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 	err = rd.eachOwner(ctx, shardsFrom(protocol.Cursor{}), func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error) {
 		here, counted := make(map[int]protocol.ShardCount), *shards
 		for q := (protocol.Scan{Cache: ns.Name, Shards: *shards}); ; {
-			s, err := rd.scanAt(ctx, m, ns, &q)
+			s, err := rd.scanMember(ctx, m, ns, &q)
 			if err != nil {
 				return nil, err
 			}
 			for _, c := range s.Counts {
 				here[c.Shard] = c
 			}
-			refused = append(refused, s.Refused...)
+			refused = append(refused, s.Rejected...)
 			if q.From = s.Next; s.Next == (protocol.Cursor{}) {
 				break
 			}
@@ -130,7 +130,7 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 		}
 	}
 	for from := (protocol.Cursor{}); differing.Len() > 0; {
-		found, next, err := rd.scanShards(ctx, ns, differing, from, protocol.MaxScanned, false)
+		found, next, err := rd.scanShards(ctx, ns, differing, from, protocol.MaxScanKeys, false)
 		if err != nil {
 			return 0, err
 		}
@@ -152,7 +152,7 @@ type shardQuery func(ctx context.Context, m ring.Member, shards *protocol.ShardS
 // eachOwner runs a query on all reachable owners of the given shards. It succeeds
 // if at least one owner of each shard answers, and retries as EachShard does.
 func (rd *Reader) eachOwner(ctx context.Context, shards protocol.ShardSet, query shardQuery) error {
-	rd.local.Pauses.Look()
+	rd.local.Pauses.Check()
 	v := rd.local.View.Load()
 	var mu sync.Mutex
 	var calls sync.WaitGroup
@@ -173,7 +173,7 @@ func (rd *Reader) eachOwner(ctx context.Context, shards protocol.ShardSet, query
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				refusal = cmp.Or(refusal, protocol.AnswerOf(err), ctx.Err())
+				refusal = cmp.Or(refusal, protocol.DefinitiveError(err), ctx.Err())
 				return
 			}
 			for _, shard := range refused {
@@ -201,59 +201,59 @@ func shardsFrom(from protocol.Cursor) (shards protocol.ShardSet) {
 // EachShard runs a query on one owner of each shard, the first that answers. The
 // primary is tried first, because a value that it has just loaded may not have
 // reached the replicas.
-func (rd *Reader) EachShard(ctx context.Context, open protocol.ShardSet, ask shardQuery) error {
-	var last, answer error
+func (rd *Reader) EachShard(ctx context.Context, pending protocol.ShardSet, query shardQuery) error {
+	var last, remoteErr error
 	tried := make(map[int]int) // how many owners of a shard were asked in vain
-	for began := rd.local.Clock.Elapsed(); ; {
-		if rd.local.Life.Err() != nil {
+	for start := rd.local.Clock.Elapsed(); ; {
+		if rd.local.Ctx.Err() != nil {
 			return protocol.ErrClosed
 		}
-		rd.local.Pauses.Look()
+		rd.local.Pauses.Check()
 		v := rd.local.View.Load()
-		before := open.Len()
-		groups, lost := rd.shardsByOwner(v, &open, tried)
+		before := pending.Len()
+		groups, exhausted := rd.shardsByOwner(v, &pending, tried)
 		var mu sync.Mutex
-		var wait sync.WaitGroup
-		open = lost
+		var wg sync.WaitGroup
+		pending = exhausted
 		for _, g := range groups.All {
 			var shards protocol.ShardSet
 			for _, shard := range g.Items {
 				shards.Add(shard)
 			}
-			wait.Go(func() {
-				refused, err := ask(ctx, g.To, &shards)
+			wg.Go(func() {
+				refused, err := query(ctx, g.To, &shards)
 				if err != nil && refused == nil {
 					refused = g.Items
 				}
 				mu.Lock()
 				defer mu.Unlock()
 				if err != nil {
-					last, answer = err, cmp.Or(answer, protocol.AnswerOf(err))
+					last, remoteErr = err, cmp.Or(remoteErr, protocol.DefinitiveError(err))
 				}
 				for _, shard := range refused {
-					open.Add(shard)
+					pending.Add(shard)
 					tried[shard]++
 				}
 			})
 		}
-		wait.Wait()
-		if open.Len() < before { // some owners answer, however long that takes
-			began = rd.local.Clock.Elapsed()
+		wg.Wait()
+		if pending.Len() < before { // some owners answer, however long that takes
+			start = rd.local.Clock.Elapsed()
 		}
 		switch {
-		case open == (protocol.ShardSet{}):
+		case pending == (protocol.ShardSet{}):
 			return nil
-		case answer != nil:
-			return answer
+		case remoteErr != nil:
+			return remoteErr
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case rd.local.Clock.Elapsed()-began > rd.local.Times.Owners:
+		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover:
 			if last == nil {
-				last = fmt.Errorf("%w: no owner of %d shards holds all of them", protocol.ErrUnavailable, open.Len())
+				last = fmt.Errorf("%w: no owner of %d shards holds all of them", protocol.ErrUnavailable, pending.Len())
 			}
 			return last
 		case len(groups.All) == 0: // all owners were asked
-			rd.local.AwaitOther(ctx, v)
+			rd.local.AwaitViewChange(ctx, v)
 			clear(tried)
 		}
 	}
@@ -261,42 +261,42 @@ func (rd *Reader) EachShard(ctx context.Context, open protocol.ShardSet, ask sha
 
 // shardsByOwner sorts shards by the owner that is to be asked about them. lost are those of which
 // all owners were asked.
-func (rd *Reader) shardsByOwner(v *cluster.View, open *protocol.ShardSet, tried map[int]int) (groups cluster.Groups[ring.Member, int], lost protocol.ShardSet) {
-	var some [protocol.MaxCopies]ring.Member
+func (rd *Reader) shardsByOwner(v *cluster.View, pending *protocol.ShardSet, tried map[int]int) (groups cluster.Batches[ring.Member, int], exhausted protocol.ShardSet) {
+	var buf [protocol.MaxReplicationFactor]ring.Member
 	for shard := range ring.Shards {
-		if !open.Has(shard) {
+		if !pending.Has(shard) {
 			continue
 		}
-		owners := v.AppendMembers(some[:0], v.Current, shard)
+		owners := v.AppendMembers(buf[:0], v.Current, shard)
 		if i := tried[shard]; i < len(owners) {
 			groups.Add(owners[i], shard, 0)
 		} else {
-			lost.Add(shard)
+			exhausted.Add(shard)
 		}
 	}
-	return groups, lost
+	return groups, exhausted
 }
 
 // scanAt asks a member, or this node.
-func (rd *Reader) scanAt(ctx context.Context, m ring.Member, ns *store.Namespace, q *protocol.Scan) (protocol.Scanned, error) {
+func (rd *Reader) scanMember(ctx context.Context, m ring.Member, ns *store.Namespace, q *protocol.Scan) (protocol.ScanResponse, error) {
 	if m.Incarnation == rd.local.Incarnation {
-		return rd.scanHere(ns, q), nil
+		return rd.scanLocal(ns, q), nil
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	quiet := rd.peers.Watch(m, func(*peer.Watch) { cancel() })
-	defer quiet.Stop()
-	ctx, end := rd.local.Trace(ctx, tracing.Span{Op: "scan", Cache: ns.Name, Peer: m.Name})
-	reply, err := rd.peers.Call(ctx, m, mux.Request{Op: protocol.OpScan, Body: q.Append(nil)}, func(mux.Reply) { quiet.Stop() })
-	end(err)
+	monitor := rd.peers.Watch(m, func(*peer.Watch) { cancel() })
+	defer monitor.Stop()
+	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "scan", Cache: ns.Name, Peer: m.Name})
+	reply, err := rd.peers.Call(ctx, m, mux.Request{Op: protocol.OpScan, Body: q.Append(nil)}, func(mux.Reply) { monitor.Stop() })
+	endSpan(err)
 	switch {
 	case err == nil && reply.Code != protocol.ReplyOK:
-		err = peer.ReplyFailure(reply)
+		err = peer.ReplyError(reply)
 	case err == nil:
 		t := protocol.NewEntryCodec(&rd.local.Skew, m.Incarnation)
-		return protocol.ReadScanned(reply.Body, &t)
+		return protocol.ReadScanResponse(reply.Body, &t)
 	}
-	return protocol.Scanned{}, peer.FinalError(m, err)
+	return protocol.ScanResponse{}, peer.PermanentError(m, err)
 }
 
 // ServeScan answers a peer that goes through a cache.
@@ -305,44 +305,44 @@ func (rd *Reader) ServeScan(ctx context.Context, req mux.Request, progress func(
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	ns, err := rd.store.SpaceAsked(q.Cache)
+	ns, err := rd.store.NamespaceForRequest(q.Cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	s, t := rd.scanHere(ns, &q), protocol.NewEntryCodec(&rd.local.Skew, 0)
+	s, t := rd.scanLocal(ns, &q), protocol.NewEntryCodec(&rd.local.Skew, 0)
 	body := s.Append(nil, &t)
-	if err := peer.MakeRoom(ctx, &req, len(body), progress); err != nil {
+	if err := peer.ReserveReply(ctx, &req, len(body), progress); err != nil {
 		return peer.ErrorReply(err)
 	}
-	if len(body) > mux.MaxWhole {
-		progress(mux.Reply{Code: protocol.ProgressComing})
+	if len(body) > mux.MaxFrameBody {
+		progress(mux.Reply{Code: protocol.ProgressWorking})
 	}
 	return mux.Reply{Body: body}
 }
 
 // scanHere looks into the shards of this node.
-func (rd *Reader) scanHere(ns *store.Namespace, q *protocol.Scan) (s protocol.Scanned) {
-	v, began := rd.local.View.Load(), rd.local.Clock.Elapsed()
-	size, looked := 0, false
+func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.ScanResponse) {
+	v, start := rd.local.View.Load(), rd.local.Clock.Elapsed()
+	size, scanned := 0, false
 	for shard := ring.ShardOfHash(q.From.Hash); shard < ring.Shards; shard++ {
 		switch {
 		case !q.Shards.Has(shard):
 			continue
-		case v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Filled(shard):
-			s.Refused = append(s.Refused, shard)
+		case v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Synced(shard):
+			s.Rejected = append(s.Rejected, shard)
 			continue
-		case looked && rd.local.Clock.Elapsed()-began > scanTime || q.Most > 0 && len(s.Keys) >= q.Most:
+		case scanned && rd.local.Clock.Elapsed()-start > maxScanTime || q.Limit > 0 && len(s.Keys) >= q.Limit:
 			s.Next = protocol.Cursor{Hash: ring.FirstHash(shard)}
 			return s
 		}
-		looked = true
-		if q.Most == 0 {
+		scanned = true
+		if q.Limit == 0 {
 			if count := rd.store.Count(ns, shard); count.Keys > 0 {
 				s.Counts = append(s.Counts, count)
 			}
 			continue
 		}
-		keys, next := rd.store.Keys(ns, shard, q.From, q.Most-len(s.Keys))
+		keys, next := rd.store.Keys(ns, shard, q.From, q.Limit-len(s.Keys))
 		for _, key := range keys {
 			var e protocol.Entry
 			if q.Values {
@@ -351,7 +351,7 @@ func (rd *Reader) scanHere(ns *store.Namespace, q *protocol.Scan) (s protocol.Sc
 					continue // it is gone since
 				}
 			}
-			if size += len(key) + len(e.Value); size > scanBytes && len(s.Keys) > 0 {
+			if size += len(key) + len(e.Value); size > maxScanBytes && len(s.Keys) > 0 {
 				next = protocol.Cursor{Hash: ring.Hash(ns.Keyspace, key), Key: key}
 				break
 			}

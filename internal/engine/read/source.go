@@ -25,7 +25,7 @@ func SourceName(s uint8) string {
 }
 
 // SourceNamed undoes SourceName.
-func SourceNamed(name string) (uint8, error) {
+func ParseSource(name string) (uint8, error) {
 	i := slices.Index(sourceNames[:], name)
 	if i < 0 {
 		return 0, fmt.Errorf("peercache: %q is no Source: these are %q", name, sourceNames)
@@ -38,7 +38,7 @@ func (r *Result) Source() uint8 {
 	switch {
 	case !r.Found:
 		return sourceNone
-	case r.Own:
+	case r.Local:
 		return sourceStore
 	case r.Decoded != nil:
 		return sourceLoad

@@ -44,7 +44,7 @@ type evictions struct {
 // lock held.
 func (s *Shards) HandOffEviction(e store.Eviction) bool {
 	isOther := func(id uint64) bool { return id != s.local.Incarnation }
-	if !slices.ContainsFunc(s.local.View.Load().HolderIncarnations(e.Shard), isOther) {
+	if !slices.ContainsFunc(s.local.View.Load().WriteReplicaIncarnations(e.Shard), isOther) {
 		return false
 	}
 	q := &s.evictions
@@ -95,7 +95,7 @@ func (s *Shards) runEvictions(ctx context.Context) {
 		v := s.local.View.Load()
 		for _, m := range s.peers.Members() {
 			if s.peers.Healthy(m) {
-				batch = s.offerEvictions(ctx, m, batch, func(shard int) bool { return v.Holds(m.Incarnation, shard) })
+				batch = s.offerEvictions(ctx, m, batch, func(shard int) bool { return v.IsWriteReplica(m.Incarnation, shard) })
 			}
 		}
 		for _, e := range batch {
@@ -111,7 +111,7 @@ func (s *Shards) offerEvictions(ctx context.Context, m ring.Member, batch []stor
 		var body []byte
 		var offered []store.Eviction
 		for ; len(batch) > 0 && len(body) < evictionRequestBytes; batch = batch[1:] {
-			if ns := s.store.SpaceOf(batch[0].Space); ns != nil && holds(batch[0].Shard) {
+			if ns := s.store.NamespaceByID(batch[0].Namespace); ns != nil && holds(batch[0].Shard) {
 				body = (&protocol.Evicted{Cache: ns.Name, Key: batch[0].Key, Order: batch[0].Order}).Append(body)
 				offered = append(offered, batch[0])
 			} else {
@@ -121,12 +121,12 @@ func (s *Shards) offerEvictions(ctx context.Context, m ring.Member, batch []stor
 		if len(offered) == 0 {
 			break
 		}
-		reply, err := s.peers.CallWithin(ctx, s.local.Times.Attempt, m, mux.Request{Op: protocol.OpEvicted, Body: body})
+		reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Attempt, m, mux.Request{Op: protocol.OpEvicted, Body: body})
 		if err != nil || reply.Code != protocol.ReplyOK || len(reply.Body) != len(offered) {
 			return slices.Concat(rest, offered, batch)
 		}
-		for i, taken := range reply.Body {
-			if taken == 0 {
+		for i, accepted := range reply.Body {
+			if accepted == 0 {
 				rest = append(rest, offered[i])
 			}
 		}
@@ -141,11 +141,11 @@ func (s *Shards) ServeEvicted(req mux.Request) mux.Reply {
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	taken := make([]byte, len(offered))
+	accepted := make([]byte, len(offered))
 	for i, e := range offered {
-		if ns := s.store.Known([]byte(e.Cache)); ns != nil && s.store.TakeOverEvents(ns, e.Key, e.Order) {
-			taken[i] = 1
+		if ns := s.store.LookupNamespace([]byte(e.Cache)); ns != nil && s.store.TakeOverEvents(ns, e.Key, e.Order) {
+			accepted[i] = 1
 		}
 	}
-	return mux.Reply{Body: taken}
+	return mux.Reply{Body: accepted}
 }

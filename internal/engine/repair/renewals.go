@@ -33,7 +33,7 @@ type renewals struct {
 
 // NoteRenewed records that a read has renewed the entry with the given hash. It
 // is called with the entry's lock held.
-func (s *Shards) NoteRenewed(hash uint64) {
+func (s *Shards) RecordRenewal(hash uint64) {
 	r, shard := &s.renewals, ring.ShardOfHash(hash)
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -60,11 +60,11 @@ func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
 
 	bodies := make(map[uint64][]byte)
 	for shard, hashes := range byShard {
-		batch := protocol.Renewals{Shard: shard, Number: s.store.Vectors.Number(shard), Hashes: hashes}
+		batch := protocol.Renewals{Shard: shard, Seq: s.store.Vectors.NextSeq(shard), Hashes: hashes}
 		if incomplete.Has(shard) {
-			batch.Number = 0 // so that receivers see a gap and run a repair
+			batch.Seq = 0 // so that receivers see a gap and run a repair
 		}
-		for _, owner := range v.HolderIncarnations(shard) {
+		for _, owner := range v.WriteReplicaIncarnations(shard) {
 			if owner != s.local.Incarnation {
 				bodies[owner] = batch.Append(bodies[owner])
 			}
@@ -80,8 +80,8 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
 	for _, batch := range batches {
-		dropped := s.store.Vectors.Dropped(batch.Shard)
-		complete, synced := s.holds(batch.Shard), s.Filled(batch.Shard)
+		dropped := s.store.Vectors.DropCount(batch.Shard)
+		complete, synced := s.holds(batch.Shard), s.Synced(batch.Shard)
 		for _, hash := range batch.Hashes {
 			// A synced shard lacks an entry only if it has evicted it. An entry that
 			// has expired or is still in transfer is left to repair.
@@ -89,7 +89,7 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 			complete = complete && !expired && (renewed || synced)
 		}
 		if complete {
-			s.store.Vectors.Saw(batch.Shard, dropped, from.Incarnation, batch.Number)
+			s.store.Vectors.Record(batch.Shard, dropped, from.Incarnation, batch.Seq)
 		}
 	}
 	return mux.Reply{}
@@ -99,6 +99,6 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 // responses until ctx ends. A node calls it before it leaves.
 func (s *Shards) FlushReads(ctx context.Context) {
 	var calls sync.WaitGroup
-	s.Heat.send(func(call func(context.Context)) { calls.Go(func() { call(ctx) }) })
+	s.Accesses.send(func(call func(context.Context)) { calls.Go(func() { call(ctx) }) })
 	calls.Wait()
 }

@@ -25,129 +25,129 @@ func newTestShards() *Shards {
 	held := store.New(store.Options{
 		Self:     member.Incarnation,
 		MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-		Wrote: func(*store.Namespace, string) {}, Used: func(uint64) {}, Most: func() int64 { return 1 << 20 },
-		Spend: func(int64) {}, Told: func(*store.Namespace) bool { return false },
+		OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, NodeMaxBytes: func() int64 { return 1 << 20 },
+		AddOverhead: func(int64) {}, HasLimit: func(*store.Namespace) bool { return false },
 	})
 	return New(member, held, nil, Hooks{
-		MaxBody: func() int { return 1 << 20 }, Filled: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {},
+		MaxBody: func() int { return 1 << 20 }, Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {},
 	})
 }
 
 // see makes the shards follow a view of some members.
-func (s *Shards) see(members ...protocol.NodeMeta) *cluster.View {
+func (s *Shards) installMembers(members ...protocol.NodeMeta) *cluster.View {
 	before := s.local.View.Load()
 	v := cluster.Next(members, before, time.Now(), time.Second)
-	s.Follow(before, v)
+	s.ApplyView(before, v)
 	s.local.View.Swap(v)
 	return v
 }
 
-func announced(incarnation uint64, state ring.State) protocol.NodeMeta {
-	return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, Copies: 2, Algorithm: ring.Algorithm}
+func testMeta(incarnation uint64, state ring.State) protocol.NodeMeta {
+	return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, ReplicationFactor: 2, Algorithm: ring.Algorithm}
 }
 
 // 1. A node joins. 2. Others do, and all owners die. 3. What the node was to hold
 // goes to the others by the new tables, who would give it nothing of that, so it
 // must not wait for it.
-func TestJoinersWhoseOwnersDied(t *testing.T) {
+func TestJoinerAfterAllOwnersDie(t *testing.T) {
 	h := newTestShards()
 	self := h.local.Incarnation
 	requireFills := func(v *cluster.View) {
 		t.Helper()
 		for shard := range ring.Shards {
-			require.Equal(t, v.Holds(self, shard), !h.Filled(shard), shard)
+			require.Equal(t, v.IsWriteReplica(self, shard), !h.Synced(shard), shard)
 		}
 	}
-	h.see(announced(self, ring.Joining))
-	h.see(announced(self-1, ring.Joining), announced(self, ring.Joining))
-	require.Zero(t, h.UnfilledCount(), "nobody owns anything yet")
-	requireFills(h.see(announced(self-1, ring.Active), announced(self, ring.Joining)))
-	require.Equal(t, ring.Shards, h.UnfilledCount())
-	requireFills(h.see(announced(self, ring.Joining), announced(self+1, ring.Joining), announced(self+2, ring.Joining)))
-	require.Less(t, h.UnfilledCount(), ring.Shards)
+	h.installMembers(testMeta(self, ring.Joining))
+	h.installMembers(testMeta(self-1, ring.Joining), testMeta(self, ring.Joining))
+	require.Zero(t, h.TransferCount(), "nobody owns anything yet")
+	requireFills(h.installMembers(testMeta(self-1, ring.Active), testMeta(self, ring.Joining)))
+	require.Equal(t, ring.Shards, h.TransferCount())
+	requireFills(h.installMembers(testMeta(self, ring.Joining), testMeta(self+1, ring.Joining), testMeta(self+2, ring.Joining)))
+	require.Less(t, h.TransferCount(), ring.Shards)
 }
 
 // 1. A node goes on with what the process before it held. 2. It sees one of two holders, and is to hold
 // all. 3. It sees the other one, and is to hold a part. None has copied anything from it yet.
-func TestWhatIsBroughtBackIsOwedUntilItIsCopied(t *testing.T) {
+func TestRestoredShardIsKeptUntilHandoff(t *testing.T) {
 	h := newTestShards()
-	self := announced(h.local.Incarnation, ring.Joining)
-	one, two := announced(self.Incarnation-2, ring.Active), announced(self.Incarnation-1, ring.Active)
+	self := testMeta(h.local.Incarnation, ring.Joining)
+	one, two := testMeta(self.Incarnation-2, ring.Active), testMeta(self.Incarnation-1, ring.Active)
 	for shard := range ring.Shards {
-		h.KeepForAWhile(shard, false)
-		h.store.Vectors.Number(shard)
+		h.RetainOrphan(shard, false)
+		h.store.Vectors.NextSeq(shard)
 	}
-	h.see(self)
-	h.see(one, self)
+	h.installMembers(self)
+	h.installMembers(one, self)
 	require.Len(t, h.Held(), ring.Shards)
-	h.see(one, two, self)
-	h.dropLeft()
-	require.NotEmpty(t, h.left)
-	for shard := range h.left {
-		require.True(t, h.compares.owed[shard].Load())
-		require.NotEmpty(t, h.store.Vectors.Marks(shard))
+	h.installMembers(one, two, self)
+	h.dropOrphans()
+	require.NotEmpty(t, h.orphans)
+	for shard := range h.orphans {
+		require.True(t, h.antiEntropy.pendingHandoff[shard].Load())
+		require.NotEmpty(t, h.store.Vectors.VersionVector(shard))
 	}
 }
 
 // What was copied of a shard counts in comparisons with the marks of its source, and
 // with a number of this node's when the source was not heard to the end.
-func TestCopiesOfASourceThatIsNotHeardAreNumbered(t *testing.T) {
+func TestUntrackedEntriesGetSequenceNumber(t *testing.T) {
 	h := newTestShards()
-	h.see(announced(h.local.Incarnation, ring.Active))
+	h.installMembers(testMeta(h.local.Incarnation, ring.Active))
 	const shard, source, other = 5, 77, 78
 	numbered := func() bool {
-		before := h.store.Vectors.Changes(shard)
-		h.adoptShard(shard, []*shardFetch{{shard: shard, source: source}})
-		return h.store.Vectors.Changes(shard) > before+1 // the marks of the source are one
+		before := h.store.Vectors.ChangeCount(shard)
+		h.finishSync(shard, []*shardFetch{{shard: shard, source: source}})
+		return h.store.Vectors.ChangeCount(shard) > before+1 // the marks of the source are one
 	}
 	require.False(t, numbered())
-	h.unmarked.copied(shard, source)
+	h.untracked.add(shard, source)
 	require.False(t, numbered(), "its marks were taken over")
-	h.unmarked.copied(shard, source)
-	h.unmarked.copied(shard, other)
-	h.unmarked.copied(shard+1, other)
+	h.untracked.add(shard, source)
+	h.untracked.add(shard, other)
+	h.untracked.add(shard+1, other)
 	require.True(t, numbered())
 	require.False(t, numbered(), "once")
 
-	h.unmarked.copied(shard, source)
-	page, _, _ := h.appendShard(nil, protocol.NewEntryCodec(&h.local.Skew, 0), &protocol.ShardHave{Shard: shard}, 0, false, &ring.Member{})
+	h.untracked.add(shard, source)
+	page, _, _ := h.appendShard(nil, protocol.NewEntryCodec(&h.local.Skew, 0), &protocol.ShardInventory{Shard: shard}, 0, false, &ring.Member{})
 	require.NotEmpty(t, page)
 	require.False(t, numbered(), "it had its number before the shard was copied from here")
 }
 
 // A shard gets such a number while it is filled only for a member that asks what it lacks: one that
 // tells how far it is itself would find that it lacks something, for a moment.
-func TestShardThatIsFilledIsNumberedForThoseThatAsk(t *testing.T) {
+func TestOnlyPullCompareCoversUntrackedEntries(t *testing.T) {
 	h := newTestShards()
-	self, other := announced(h.local.Incarnation, ring.Joining), announced(h.local.Incarnation-1, ring.Active)
-	h.see(self)
-	h.see(other, self)
+	self, other := testMeta(h.local.Incarnation, ring.Joining), testMeta(h.local.Incarnation-1, ring.Active)
+	h.installMembers(self)
+	h.installMembers(other, self)
 	const shard = 5
-	require.False(t, h.Filled(shard))
-	h.unmarked.copied(shard, 77)
+	require.False(t, h.Synced(shard))
+	h.untracked.add(shard, 77)
 	for _, tells := range []bool{true, false} {
-		q := protocol.Compare{Tells: tells, Shards: []protocol.ShardMarks{h.howFar(shard)}}
+		q := protocol.Compare{Notify: tells, Shards: []protocol.ShardVector{h.shardVector(shard)}}
 		reply := h.ServeCompare(mux.Identity{Incarnation: other.Incarnation}, mux.Request{Body: q.Append(nil)})
 		require.Zero(t, reply.Code)
-		require.Equal(t, tells, len(h.store.Vectors.Marks(shard)) == 0)
+		require.Equal(t, tells, len(h.store.Vectors.VersionVector(shard)) == 0)
 	}
 }
 
 // A member that has nothing of a shard hears that there is something, also if that has no mark: an entry, or the floor that it
 // left when it expired.
-func TestCompareShowsWhatHasNoMark(t *testing.T) {
+func TestCompareDetectsDataWithoutVector(t *testing.T) {
 	h := newTestShards()
-	self, other := announced(h.local.Incarnation, ring.Active), announced(h.local.Incarnation+1, ring.Active)
-	h.see(self, other)
-	ns, err := h.store.Space("c")
+	self, other := testMeta(h.local.Incarnation, ring.Active), testMeta(h.local.Incarnation+1, ring.Active)
+	h.installMembers(self, other)
+	ns, err := h.store.Namespace("c")
 	require.NoError(t, err)
 	shard := ring.ShardOf(ns.Keyspace, "k")
 	lacks := func() bool {
-		q := protocol.Compare{Shards: []protocol.ShardMarks{{Shard: shard}}}
+		q := protocol.Compare{Shards: []protocol.ShardVector{{Shard: shard}}}
 		reply := h.ServeCompare(mux.Identity{Incarnation: other.Incarnation}, mux.Request{Body: q.Append(nil)})
 		verdicts, err := protocol.ReadVerdicts(reply.Body, 1)
 		require.NoError(t, err)
-		return verdicts[0].Says&protocol.ILack != 0
+		return verdicts[0].Flags&protocol.RequesterBehind != 0
 	}
 	require.False(t, lacks())
 	for _, expires := range []time.Duration{0, 1} {
@@ -160,19 +160,19 @@ func TestCompareShowsWhatHasNoMark(t *testing.T) {
 }
 
 // After a pause no member is sure of anything before the others have answered.
-func TestPausedShardsAreNotFilled(t *testing.T) {
+func TestShardsAreSyncingAfterPause(t *testing.T) {
 	h := newTestShards()
-	self := announced(h.local.Incarnation, ring.Active)
-	h.see(announced(h.local.Incarnation, ring.Joining))
-	h.see(self, announced(h.local.Incarnation+1, ring.Active))
-	h.Stale()
-	require.True(t, h.IsAway())
+	self := testMeta(h.local.Incarnation, ring.Active)
+	h.installMembers(testMeta(h.local.Incarnation, ring.Joining))
+	h.installMembers(self, testMeta(h.local.Incarnation+1, ring.Active))
+	h.MarkStale()
+	require.True(t, h.IsRejoining())
 	for shard := range ring.Shards {
-		require.False(t, h.Filled(shard))
+		require.False(t, h.Synced(shard))
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	ns, err := h.store.Space("c")
+	ns, err := h.store.Namespace("c")
 	require.NoError(t, err)
-	require.False(t, h.Settle(ctx, ns, "k", 0))
+	require.False(t, h.ReadRepair(ctx, ns, "k", 0))
 }

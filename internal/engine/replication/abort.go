@@ -23,18 +23,18 @@ func (wr *Writer) abandon(owner ring.Member, ns *store.Namespace, keys []string,
 	// Keep ttl positive, so that an abort is attempted even after the deadline. Clocks
 	// may be skewed, and an owner that has started the request continues until it
 	// sees the cancellation.
-	ttl = max(ttl, wr.local.Times.Silence)
+	ttl = max(ttl, wr.local.Timeouts.SilenceTimeout)
 	req := mux.Request{Op: protocol.OpAbort, Body: protocol.EncodeAttempts(ops)}
 	a := &fence.Abandoned{Cache: ns.Name, Keys: keys, TTL: ttl, Abort: func(ctx context.Context) error {
-		for pause := peer.BusyPause; ; pause = min(2*pause, peer.MaxBusyPause) {
+		for backoff := peer.MinBusyBackoff; ; backoff = min(2*backoff, peer.MaxBusyBackoff) {
 			reply, err := wr.peers.Call(ctx, owner, req, nil)
 			switch {
 			case err == nil && reply.Code == protocol.ReplyOK, peer.IsGone(err):
 				return nil
-			case wr.local.Life.Err() != nil:
+			case wr.local.Ctx.Err() != nil:
 				return protocol.ErrClosed
 			}
-			if task.Sleep(ctx, pause); ctx.Err() != nil {
+			if task.Sleep(ctx, backoff); ctx.Err() != nil {
 				return ctx.Err()
 			}
 		}
@@ -47,13 +47,13 @@ func (wr *Writer) abandon(owner ring.Member, ns *store.Namespace, keys []string,
 func (wr *Writer) abandonWrites(owner ring.Member, ns *store.Namespace, writes []*Write, ttl time.Duration) {
 	keys, ops := make([]string, len(writes)), make([]uint64, len(writes))
 	for i, w := range writes {
-		keys[i], ops[i] = w.Key, w.Op
+		keys[i], ops[i] = w.Key, w.OpID
 	}
 	wr.abandon(owner, ns, keys, ops, ttl)
 }
 
 // abortEarlier aborts the abandoned requests that could overtake writes.
-func (wr *Writer) abortEarlier(ctx context.Context, ns *store.Namespace, writes []*Write) error {
+func (wr *Writer) abortAbandoned(ctx context.Context, ns *store.Namespace, writes []*Write) error {
 	if wr.abandoned.Empty() {
 		return nil
 	}
@@ -73,7 +73,7 @@ func (wr *Writer) ServeAbort(ctx context.Context, req mux.Request) mux.Reply {
 	}
 	for _, id := range ids {
 		if err := wr.operations.abort(ctx, id); err != nil {
-			return peer.ErrorReply(wr.forSender(err))
+			return peer.ErrorReply(wr.remoteError(err))
 		}
 	}
 	return mux.Reply{}
@@ -81,17 +81,17 @@ func (wr *Writer) ServeAbort(ctx context.Context, req mux.Request) mux.Reply {
 
 // abort makes an operation fail if it is unknown, and otherwise waits for its
 // outcome.
-func (o *operations) abort(ctx context.Context, id uint64) error {
+func (o *operationLog) abort(ctx context.Context, id uint64) error {
 	for ctx.Err() == nil {
 		if op := o.begin(id); op != nil {
-			o.end(op, &Write{Write: protocol.Write{Op: id}, Err: errAborted})
+			o.end(op, &Write{Write: protocol.Write{OpID: id}, Err: errAborted})
 			return nil
 		}
 		op, done := o.waitFor(id)
 		if op == nil {
 			continue
 		}
-		op.waiting.Add(-1) // an abort is not an attempt that wants the write to succeed
+		op.waiters.Add(-1) // an abort is not an attempt that wants the write to succeed
 		if done == nil {
 			return nil
 		}

@@ -25,7 +25,7 @@ import (
 // Clear clears a cache in all shards. Each shard's floor is stamped by the
 // first of its owners that can be reached.
 func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
-	if wr.local.Life.Err() != nil {
+	if wr.local.Ctx.Err() != nil {
 		return protocol.ErrClosed
 	}
 	if err := wr.abandoned.BeforeClear(ctx, ns.Name); err != nil {
@@ -36,31 +36,31 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 		pending[shard] = nil
 	}
 	var partial *protocol.PartialWriteError
-	for began := wr.local.Clock.Elapsed(); len(pending) > 0; {
-		wr.local.Pauses.Look()
-		wr.shards.Reunited(ctx)
+	for start := wr.local.Clock.Elapsed(); len(pending) > 0; {
+		wr.local.Pauses.Check()
+		wr.shards.WaitRejoined(ctx)
 		v := wr.local.View.Load()
-		groups, err := groupToClear(v, pending)
+		groups, err := groupShardsByOwner(v, pending)
 		switch {
 		case err == nil:
-		case wr.local.Life.Err() != nil:
+		case wr.local.Ctx.Err() != nil:
 			return protocol.ErrClosed
-		case wr.local.Skew.Off() && errors.Is(err, protocol.ErrClock):
+		case wr.local.Skew.Skewed() && errors.Is(err, protocol.ErrClockSkew):
 			return err
-		case len(v.Target.Members) == 0 || wr.local.Clock.Elapsed()-began > wr.local.Times.Owners:
+		case len(v.Target.Members) == 0 || wr.local.Clock.Elapsed()-start > wr.local.Timeouts.Failover:
 			return err
 		default: // until it is known that the owners are dead
-			wr.local.AwaitOther(ctx, v)
+			wr.local.AwaitViewChange(ctx, v)
 			for shard := range pending {
 				pending[shard] = nil
 			}
 		}
 		var mu sync.Mutex
-		var wait sync.WaitGroup
-		var refused error
+		var wg sync.WaitGroup
+		var finalErr error
 		for _, g := range groups.All {
-			wait.Go(func() {
-				err := wr.clearAt(ctx, g.To, ns, g.Items)
+			wg.Go(func() {
+				err := wr.clearVia(ctx, g.To, ns, g.Items)
 				mu.Lock()
 				defer mu.Unlock()
 				if err == nil || errors.As(err, &partial) {
@@ -69,7 +69,7 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 					}
 					return
 				}
-				refused = cmp.Or(refused, protocol.AnswerOf(err))
+				finalErr = cmp.Or(finalErr, protocol.DefinitiveError(err))
 				for _, shard := range g.Items {
 					if pending[shard] == nil {
 						pending[shard] = make(map[uint64]error)
@@ -78,8 +78,8 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 				}
 			})
 		}
-		wait.Wait()
-		if err := cmp.Or(refused, ctx.Err()); err != nil && len(pending) > 0 {
+		wg.Wait()
+		if err := cmp.Or(finalErr, ctx.Err()); err != nil && len(pending) > 0 {
 			return err
 		}
 	}
@@ -91,12 +91,12 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 
 // groupToClear sorts shards by the owner that is to clear them: the first that
 // has not failed to. When all owners of one have there are no groups.
-func groupToClear(v *cluster.View, pending map[int]map[uint64]error) (groups cluster.Groups[ring.Member, int], err error) {
+func groupShardsByOwner(v *cluster.View, pending map[int]map[uint64]error) (groups cluster.Batches[ring.Member, int], err error) {
 	for shard, failed := range pending {
 		owners := v.Owners(shard)
 		i := slices.IndexFunc(owners, func(m ring.Member) bool { return failed[m.Incarnation] == nil })
 		if i < 0 {
-			return cluster.Groups[ring.Member, int]{}, unavailable(fmt.Sprintf("no owner of shard %d clears it", shard), owners, failed)
+			return cluster.Batches[ring.Member, int]{}, unavailableError(fmt.Sprintf("no owner of shard %d clears it", shard), owners, failed)
 		}
 		groups.Add(owners[i], shard, 0)
 	}
@@ -106,9 +106,9 @@ func groupToClear(v *cluster.View, pending map[int]map[uint64]error) (groups clu
 // clearAt has one owner clear shards. If the outcome is unknown, it ensures that
 // the request does not execute after Clear has succeeded on another owner, after
 // the caller's deadline, or after a later write of this node.
-func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) error {
+func (wr *Writer) clearVia(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) error {
 	if owner.Incarnation == wr.local.Incarnation {
-		return wr.stampClear(ctx, ns, shards, 0)
+		return wr.executeClear(ctx, ns, shards, 0)
 	}
 	reply, late, err := wr.sendClear(ctx, owner, ns, shards)
 	if late { // possibly because the owner's clock was unknown before this reply
@@ -117,13 +117,13 @@ func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, ns *store.Name
 	if err != nil {
 		return err
 	}
-	if clock := reply.Fields.Clock; reply.Code != protocol.ReplyOK && !wr.local.IsClock(clock) {
-		return wr.local.ClockFault(owner, clock)
+	if clock := reply.Fields.Clock; reply.Code != protocol.ReplyOK && !wr.local.AcceptsReading(clock) {
+		return wr.local.ClockSkewError(owner, clock)
 	}
 	if reply.Code != protocol.ReplyOK {
-		return peer.ReplyFailure(reply)
+		return peer.ReplyError(reply)
 	}
-	partial, err := protocol.ReadCleared(reply.Body)
+	partial, err := protocol.ReadClearResponse(reply.Body)
 	if err == nil && partial != nil {
 		return partial
 	}
@@ -133,10 +133,10 @@ func (wr *Writer) clearAt(ctx context.Context, owner ring.Member, ns *store.Name
 // sendClear sends one OpClear. late reports that the owner has refused it after
 // the time until which it was valid.
 func (wr *Writer) sendClear(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) (reply mux.Reply, late bool, err error) {
-	attempt, cancel := context.WithTimeout(ctx, wr.local.Times.Attempt)
+	attempt, cancel := context.WithTimeout(ctx, wr.local.Timeouts.Attempt)
 	defer cancel()
 	deadline, _ := attempt.Deadline()
-	op, until := newOperationID(), wr.peers.UntilAt(owner, time.Until(deadline))
+	op, until := newOperationID(), wr.peers.DeadlineOn(owner, time.Until(deadline))
 	attempt, end := wr.local.Trace(attempt, tracing.Span{Op: "clear", Cache: ns.Name, Peer: owner.Name})
 	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: protocol.EncodeClear(op, ns.Name, until, shards)}, nil)
 	end(err)
@@ -157,7 +157,7 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	ns, err := wr.store.SpaceAsked(cache)
+	ns, err := wr.store.NamespaceForRequest(cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -171,16 +171,16 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	if op == nil {
 		return peer.ErrorReply(errAborted)
 	}
-	defer wr.operations.end(op, &Write{Write: protocol.Write{Op: id}})
-	err = wr.stampClear(ctx, ns, shards, until)
+	defer wr.operations.end(op, &Write{Write: protocol.Write{OpID: id}})
+	err = wr.executeClear(ctx, ns, shards, until)
 	var partial *protocol.PartialWriteError
 	switch {
 	case errors.As(err, &partial):
-		return mux.Reply{Body: protocol.EncodeCleared(partial)}
+		return mux.Reply{Body: protocol.EncodeClearResponse(partial)}
 	case err != nil:
-		return peer.ErrorReply(wr.forSender(err))
+		return peer.ErrorReply(wr.remoteError(err))
 	default:
-		return mux.Reply{Body: protocol.EncodeCleared(nil)}
+		return mux.Reply{Body: protocol.EncodeClearResponse(nil)}
 	}
 }
 
@@ -189,21 +189,21 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 //
 //  1. A Clear is on its way to a slow owner, and asked of another one. 2. That
 //     one acknowledges it, and later writes are. 3. The slow one gets it.
-func (wr *Writer) stampClear(ctx context.Context, ns *store.Namespace, shards []int, until uint64) error {
-	if wr.shards.Reunited(ctx); ctx.Err() != nil {
+func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards []int, until uint64) error {
+	if wr.shards.WaitRejoined(ctx); ctx.Err() != nil {
 		return ctx.Err() // by this node's table it may reach no owner that counts
 	}
-	wr.replicator.HearClocks(ctx, shards)
-	floor := wr.local.HLC.Next()
-	if until != 0 && floor.Time > until {
-		return fmt.Errorf("%w: the clear: %w", protocol.ErrUnavailable, protocol.ErrLate)
+	wr.replicator.SyncClock(ctx, shards)
+	watermark := wr.local.HLC.Next()
+	if until != 0 && watermark.Time > until {
+		return fmt.Errorf("%w: the clear: %w", protocol.ErrUnavailable, protocol.ErrWriteExpired)
 	}
-	wr.shards.ClearHere(ns, floor, shards)
-	wr.store.Modified()
+	wr.shards.ApplyClear(ns, watermark, shards)
+	wr.store.OnModify()
 	defer wr.store.DropExcessClears()
-	missing, cause := wr.replicator.SpreadFloor(ctx, ns, floor, shards)
-	if errors.Is(cause, protocol.ErrClock) && floor.Time > wr.local.HLC.Read() {
-		return wr.stampClear(ctx, ns, shards, until) // the clock was ahead, and has been set right
+	missing, cause := wr.replicator.ReplicateWatermark(ctx, ns, watermark, shards)
+	if errors.Is(cause, protocol.ErrClockSkew) && watermark.Time > wr.local.HLC.Read() {
+		return wr.executeClear(ctx, ns, shards, until) // the clock was ahead, and has been set right
 	}
 	if len(missing) > 0 {
 		return &protocol.PartialWriteError{Missing: missing, Err: cause}
@@ -213,23 +213,23 @@ func (wr *Writer) stampClear(ctx context.Context, ns *store.Namespace, shards []
 
 // ServeFloor takes clear floors that another owner stamped. When that owner sees other tables,
 // the floors go on to the members that it may not know of, as writes do.
-func (wr *Writer) ServeFloor(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
-	cache, floor, shards, err := protocol.ReadShards(req.Body)
+func (wr *Writer) ServeWatermark(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
+	cache, watermark, shards, err := protocol.ReadWatermark(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	ns, err := wr.store.Space(cache)
+	ns, err := wr.store.Namespace(cache)
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	if !wr.local.HLC.ObserveStamp(floor.Time) {
-		return peer.ErrorReply(wr.local.ClockFault(peer.MemberOf(from), floor.Time))
+	if !wr.local.HLC.ObserveTimestamp(watermark.Time) {
+		return peer.ErrorReply(wr.local.ClockSkewError(peer.MemberOf(from), watermark.Time))
 	}
-	news := wr.shards.ClearHere(ns, floor, shards)
-	wr.store.Modified()
+	changed := wr.shards.ApplyClear(ns, watermark, shards)
+	wr.store.OnModify()
 	defer wr.store.DropExcessClears()
-	if len(news) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
-		wr.replicator.PassOnFloor(ctx, ns, floor, news, from.Incarnation)
+	if len(changed) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
+		wr.replicator.ForwardWatermark(ctx, ns, watermark, changed, from.Incarnation)
 	}
-	return mux.Reply{Body: protocol.AppendRefused(nil, nil)}
+	return mux.Reply{Body: protocol.AppendRejections(nil, nil)}
 }

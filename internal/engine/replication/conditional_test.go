@@ -54,17 +54,17 @@ func TestOneOfManyIfAbsentWins(t *testing.T) {
 
 // A Set and a Set with IfAbsent at once: whichever comes first, the value of the Set
 // is there afterwards.
-func TestIfAbsentBesideASet(t *testing.T) {
+func TestIfAbsentConcurrentWithSet(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
 		for i := range 20_000 {
 			key := fmt.Sprint(i)
-			var wait sync.WaitGroup
-			wait.Go(func() { cache.Set(t.Context(), key, "plain") })
-			wait.Go(func() { cache.Set(t.Context(), key, "conditional", peercache.IfAbsent()) })
-			wait.Wait()
+			var wg sync.WaitGroup
+			wg.Go(func() { cache.Set(t.Context(), key, "plain") })
+			wg.Go(func() { cache.Set(t.Context(), key, "conditional", peercache.IfAbsent()) })
+			wg.Wait()
 			v, err := cache.Get(t.Context(), key)
 			require.NoError(t, err)
 			require.Equal(t, "plain", v, "round %d", i)
@@ -86,7 +86,7 @@ func TestConflictChangesNothing(t *testing.T) {
 		two, _, err := all[1].LookupEntry(ctx, key)
 		require.NoError(t, err)
 		require.Positive(t, two.Version.Compare(one.Version))
-		before := clustertest.Inside(c.Nodes[0]).Holds("things", key)
+		before := clustertest.InternalsOf(c.Nodes[0]).Describe("things", key)
 		for _, cache := range all {
 			for _, opt := range []peercache.SetOption{peercache.IfAbsent(), peercache.IfVersion(one.Version)} {
 				require.ErrorIs(t, cache.Set(ctx, key, "never", opt), peercache.ErrConflict)
@@ -97,7 +97,7 @@ func TestConflictChangesNothing(t *testing.T) {
 			require.Equal(t, mine, cache.Update(ctx, key, func(string, bool) (string, error) { return "", mine }))
 		}
 		for i := range 2 {
-			require.Equal(t, before, clustertest.Inside(c.Nodes[i]).Holds("things", key))
+			require.Equal(t, before, clustertest.InternalsOf(c.Nodes[i]).Describe("things", key))
 		}
 		require.NoError(t, all[1].Set(ctx, key, "three", peercache.IfVersion(two.Version)))
 		clustertest.RequireAll(t, key, "three", all...)
@@ -122,7 +122,7 @@ func TestExpiredBaseCountsAsAbsent(t *testing.T) {
 				return "new", nil
 			}))
 			clustertest.RequireAll(t, key, "new", all...)
-			_, limited := clustertest.Inside(c.Nodes[0]).ExpiresIn("things", key)
+			_, limited := clustertest.InternalsOf(c.Nodes[0]).ExpiresIn("things", key)
 			require.True(t, limited)
 		}
 	})
@@ -135,9 +135,9 @@ func TestUpdateKeepsTheExpiry(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{TTL: time.Hour})
 		key := clustertest.KeyOf(c, 0, 1)
 		expires := func() time.Duration {
-			a, ok := clustertest.Inside(c.Nodes[0]).ExpiresIn("things", key)
+			a, ok := clustertest.InternalsOf(c.Nodes[0]).ExpiresIn("things", key)
 			require.True(t, ok)
-			b, ok := clustertest.Inside(c.Nodes[1]).ExpiresIn("things", key)
+			b, ok := clustertest.InternalsOf(c.Nodes[1]).ExpiresIn("things", key)
 			require.True(t, ok)
 			require.InDelta(t, a, b, float64(10*time.Millisecond))
 			return a.Round(10 * time.Millisecond)
@@ -161,7 +161,7 @@ func TestUpdateKeepsTheExpiry(t *testing.T) {
 
 // A reply that got lost never makes an Update count twice, and its outcome is
 // found out.
-func TestUpdateWhoseReplyIsLost(t *testing.T) {
+func TestUpdateWithLostReply(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
@@ -250,7 +250,7 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 
 // An owner that may be living and does not confirm makes a conditional write
 // fail, and nothing of it stays.
-func TestConditionalWriteWithASilentOwner(t *testing.T) {
+func TestConditionalWriteWithUnresponsiveReplica(t *testing.T) {
 	for name, from := range map[string]int{"primary": 0, "other": 2} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -258,10 +258,10 @@ func TestConditionalWriteWithASilentOwner(t *testing.T) {
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key := clustertest.KeyOf(c, 0, 1)
 				require.NoError(t, all[from].Set(t.Context(), key, "before"))
-				before := clustertest.Inside(c.Nodes[0]).Holds("things", key)
+				before := clustertest.InternalsOf(c.Nodes[0]).Describe("things", key)
 				e, _, err := all[from].LookupEntry(t.Context(), key)
 				require.NoError(t, err)
-				silence(c, 1, 0, 2)
+				dropOutgoing(c, 1, 0, 2)
 				ctx, cancel := context.WithTimeout(t.Context(), 1200*time.Millisecond)
 				defer cancel()
 				err = all[from].Set(ctx, key, "after", peercache.IfVersion(e.Version))
@@ -271,7 +271,7 @@ func TestConditionalWriteWithASilentOwner(t *testing.T) {
 				c.Network.HealAll()
 				time.Sleep(5 * time.Second)
 				clustertest.RequireAll(t, key, "before", all...)
-				require.Equal(t, before, clustertest.Inside(c.Nodes[0]).Holds("things", key))
+				require.Equal(t, before, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key))
 				clustertest.RequireOwnersAgree(t, c)
 			})
 		})
@@ -280,7 +280,7 @@ func TestConditionalWriteWithASilentOwner(t *testing.T) {
 
 // What a replica alone holds, a copy that got lost on its way to the primary
 // say, does not keep conditional writes from coming to an end.
-func TestUpdateWhenAReplicaHoldsMore(t *testing.T) {
+func TestUpdateWhenReplicaIsAhead(t *testing.T) {
 	for _, write := range []bool{false, true} {
 		for from := range 3 {
 			t.Run(fmt.Sprint("write ", write, " from ", from), func(t *testing.T) {
@@ -288,9 +288,9 @@ func TestUpdateWhenAReplicaHoldsMore(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					all := clustertest.NewCaches(t, c, peercache.Options[int]{})
 					key := clustertest.KeyOf(c, 0, 1)
-					like := clustertest.KeyOf(c, 1)
-					require.NoError(t, all[1].Set(t.Context(), like, 41))
-					clustertest.Inside(c.Nodes[1]).Plant("things", key, like, write, 0)
+					template := clustertest.KeyOf(c, 1)
+					require.NoError(t, all[1].Set(t.Context(), template, 41))
+					clustertest.InternalsOf(c.Nodes[1]).InjectEntry("things", key, template, write, 0)
 					ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 					defer cancel()
 					require.NoError(t, all[from].Update(ctx, key, increment))
@@ -308,7 +308,7 @@ func TestUpdateWhenAReplicaHoldsMore(t *testing.T) {
 
 // The floor of a shard goes up when a write to any of its keys is forgotten. That
 // changes nothing of the other keys.
-func TestConditionsAboveAndBelowTheFloor(t *testing.T) {
+func TestConditionalWritesAroundGCWatermark(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -322,7 +322,7 @@ func TestConditionsAboveAndBelowTheFloor(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		for _, n := range c.Nodes {
 			for _, key := range keys {
-				clustertest.Inside(n).ForgetOther("things", key)
+				clustertest.InternalsOf(n).RaiseGCWatermark("things", key)
 			}
 		}
 

@@ -36,14 +36,14 @@ import (
 )
 
 const (
-	viewPause = 20 * time.Millisecond // until views that differ are looked at again
+	viewRetryDelay = 20 * time.Millisecond // until views that differ are looked at again
 	// maxReplyTime is what a reply may take on its way.
-	maxReplyTime = 100 * time.Millisecond
+	maxReplyMargin = 100 * time.Millisecond
 	// writeSign is after how long an owner that waits for others tells the sender of a
 	// write that it is at it.
-	writeSign = 100 * time.Millisecond
+	progressDelay = 100 * time.Millisecond
 	// settleAtOnce is how many keys of one request are settled at a time.
-	settleAtOnce = 64
+	maxConcurrentRepairs = 64
 )
 
 // A Writer brings writes to the owners of their keys, and stamps, decides and confirms
@@ -54,25 +54,25 @@ type Writer struct {
 	peers      *peer.Pool
 	shards     *repair.Shards
 	replicator *Replicator
-	check      func(value []byte) error // whether all members keep a value
+	checkSize  func(value []byte) error // whether all members keep a value
 
-	operations *operations
-	passedOn   *operations // writes that were sent to this node and are not kept: told on once
-	stages     *stages
-	renewals   renewals
+	operations *operationLog
+	forwarded  *operationLog // writes that were sent to this node and are not kept: told on once
+	prepared   *preparedTable
+	extensions deadlineExtensions
 	abandoned  fence.Table
 
 	// Confirmed is told of each write of this process that all owners have confirmed, if it is not nil, and how long
 	// the value lives at least. 0: until it is written again.
-	Confirmed func(cache, key string, v version.Version, lives time.Duration)
+	OnAcknowledged func(cache, key string, v version.Version, lifetime time.Duration)
 }
 
 // NewWriter returns a writer.
-func NewWriter(member *local.Member, held *store.Store, peers *peer.Pool, shards *repair.Shards, replicator *Replicator, check func(value []byte) error) *Writer {
+func NewWriter(member *local.Member, st *store.Store, peers *peer.Pool, shards *repair.Shards, replicator *Replicator, checkSize func(value []byte) error) *Writer {
 	now := member.Clock.Elapsed
 	return &Writer{
-		local: member, store: held, peers: peers, shards: shards, replicator: replicator, check: check,
-		operations: newOperations(now), passedOn: newOperations(now), stages: newStages(now),
+		local: member, store: st, peers: peers, shards: shards, replicator: replicator, checkSize: checkSize,
+		operations: newOperationLog(now), forwarded: newOperationLog(now), prepared: newPreparedTable(now),
 	}
 }
 
@@ -81,37 +81,37 @@ type Write struct {
 	protocol.Write
 	Borrowed bool // Value may change when the write has ended; any other never does
 
-	until uint64      // the clock until which an owner may stamp it for another node; 0: it is this node's
-	left  func() bool // tells whether that node waits no more
-	begun *operation  // while it is stamped here
+	deadline   uint64      // the clock until which an owner may stamp it for another node; 0: it is this node's
+	senderGone func() bool // tells whether that node waits no more
+	op         *operation  // while it is stamped here
 
-	version version.Version // the outcome, like err
-	Err     error
-	early   bool             // it is asked for again after a pause: its owner has another view than this node
-	lates   int              // how often in a row an owner got it too late
-	tried   map[uint64]error // owners that cannot be asked for this write, by incarnation
-	only    [1]*Write
+	version      version.Version // the outcome, like err
+	Err          error
+	needsBackoff bool             // it is asked for again after a pause: its owner has another view than this node
+	lateCount    int              // how often in a row an owner got it too late
+	failedOwners map[uint64]error // owners that cannot be asked for this write, by incarnation
+	single       [1]*Write
 }
 
 // NewWrite returns a Write for a request, with a new operation ID.
 func NewWrite(req protocol.Write) *Write {
-	req.Op = newOperationID()
+	req.OpID = newOperationID()
 	return &Write{Write: req}
 }
 
 // Only returns a list of this write alone, which takes no memory of its own.
-func (w *Write) Only() []*Write {
-	w.only[0] = w
-	return w.only[:]
+func (w *Write) AsBatch() []*Write {
+	w.single[0] = w
+	return w.single[:]
 }
 
 // End sets the outcome of a write that no Writer brings to its owner.
-func (w *Write) End(v version.Version, err error) { w.version, w.Err = v, err }
+func (w *Write) SetResult(v version.Version, err error) { w.version, w.Err = v, err }
 
 // Stamp returns the version that the write was given. It is zero while it has none.
-func (w *Write) Stamp() version.Version { return w.version }
+func (w *Write) Version() version.Version { return w.version }
 
-var errSilent = errors.New("silent")
+var errUnresponsive = errors.New("silent")
 
 // newOperationID returns a random id for all attempts of one write.
 func newOperationID() uint64 { return rand.Uint64() | 1 }
@@ -119,24 +119,24 @@ func newOperationID() uint64 { return rand.Uint64() | 1 }
 // Write brings writes to the first owners of their keys that can be reached,
 // and sets their outcomes. It returns when all have one.
 func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Write) {
-	if wr.local.Life.Err() != nil {
+	if wr.local.Ctx.Err() != nil {
 		fail(writes, protocol.ErrClosed)
 		return
 	}
 	if len(writes) == 0 {
 		return
 	}
-	began := wr.local.Pauses.Moment()
-	defer func() { wr.took(ns, began, writes) }()
+	start := wr.local.Pauses.Instant()
+	defer func() { wr.recordResults(ns, start, writes) }()
 	defer wr.failClosed(writes)
-	if err := wr.abortEarlier(ctx, ns, writes); err != nil {
+	if err := wr.abortAbandoned(ctx, ns, writes); err != nil {
 		fail(writes, err)
 		return
 	}
-	if len(writes) == 1 && wr.stampHere(ctx, ns, writes[0]) {
+	if len(writes) == 1 && wr.tryExecuteLocal(ctx, ns, writes[0]) {
 		return
 	}
-	most := operationTime + peer.SlowTime(sizeOf(writes))
+	limit := operationTTL + peer.MaxTransferTime(sizeOf(writes))
 	ownersLost := time.Duration(-1) // since when no owner has taken some of them
 	for pending := writes; ; {
 		v := wr.local.View.Load()
@@ -147,22 +147,22 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 		} else if ownersLost < 0 {
 			ownersLost = wr.local.Clock.Elapsed()
 		}
-		if len(lost) > 0 && len(v.Target.Members) > 0 && wr.local.Clock.Elapsed()-ownersLost <= wr.local.Times.Owners && wr.local.Life.Err() == nil {
+		if len(lost) > 0 && len(v.Target.Members) > 0 && wr.local.Clock.Elapsed()-ownersLost <= wr.local.Timeouts.Failover && wr.local.Ctx.Err() == nil {
 			// Others will own the keys once it is known that the owners are dead.
-			wr.local.AwaitOther(ctx, v)
-			pending = append(pending, wr.forgetFailures(lost)...)
+			wr.local.AwaitViewChange(ctx, v)
+			pending = append(pending, wr.resetFailures(lost)...)
 		}
 		if len(pending) == 0 {
 			return
 		}
-		if slices.ContainsFunc(pending, func(w *Write) bool { return w.early }) {
-			task.Sleep(ctx, viewPause)
+		if slices.ContainsFunc(pending, func(w *Write) bool { return w.needsBackoff }) {
+			task.Sleep(ctx, viewRetryDelay)
 		}
 		if err := ctx.Err(); err != nil {
 			fail(pending, err)
 			return
 		}
-		if wr.local.Clock.Elapsed()-began.Recent > most {
+		if wr.local.Clock.Elapsed()-start.Coarse > limit {
 			fail(pending, fmt.Errorf("%w: the members do not agree on who owns the key", protocol.ErrUnavailable))
 			return
 		}
@@ -178,7 +178,7 @@ func fail(writes []*Write, err error) {
 // failClosed makes [ErrClosed] of what became of writes because this node was
 // closed under them: all its connections are.
 func (wr *Writer) failClosed(writes []*Write) {
-	if wr.local.Life.Err() == nil {
+	if wr.local.Ctx.Err() == nil {
 		return
 	}
 	for _, w := range writes {
@@ -189,82 +189,82 @@ func (wr *Writer) failClosed(writes []*Write) {
 }
 
 // owned are writes by the owner that is to stamp them.
-type owned = cluster.Groups[ring.Member, *Write]
+type writesByOwner = cluster.Batches[ring.Member, *Write]
 
 // writeToEach is writeTo for several owners at once.
-func (wr *Writer) writeToEach(ctx context.Context, ns *store.Namespace, groups owned) (again []*Write) {
+func (wr *Writer) writeToEach(ctx context.Context, ns *store.Namespace, groups writesByOwner) (retry []*Write) {
 	if len(groups.All) == 1 {
 		return wr.writeTo(ctx, ns, groups.All[0].To, groups.All[0].Items)
 	}
-	var wait sync.WaitGroup
-	left := make([][]*Write, len(groups.All))
+	var wg sync.WaitGroup
+	retries := make([][]*Write, len(groups.All))
 	for i, g := range groups.All {
-		wait.Go(func() { left[i] = wr.writeTo(ctx, ns, g.To, g.Items) })
+		wg.Go(func() { retries[i] = wr.writeTo(ctx, ns, g.To, g.Items) })
 	}
-	wait.Wait()
-	return slices.Concat(left...)
+	wg.Wait()
+	return slices.Concat(retries...)
 }
 
 // groupByOwner sorts writes by the owner that is to stamp them: the first that
 // has not failed them. A conditional write has only the first of all. Those that
 // all owners in the view have failed are lost, and say why; if that was only
 // because others own the key they are to be asked again.
-func (wr *Writer) groupByOwner(ns *store.Namespace, v *cluster.View, writes []*Write) (groups owned, again, lost []*Write) {
-	var some [4]ring.Member
+func (wr *Writer) groupByOwner(ns *store.Namespace, v *cluster.View, writes []*Write) (groups writesByOwner, retry, lost []*Write) {
+	var buf [4]ring.Member
 	for _, w := range writes {
-		owners := v.AppendMembers(some[:0], v.Current, ring.ShardOf(ns.Keyspace, w.Key))
+		owners := v.AppendMembers(buf[:0], v.Current, ring.ShardOf(ns.Keyspace, w.Key))
 		if w.Cond {
 			owners = owners[:min(1, len(owners))]
 		}
-		i := wr.firstToAsk(owners, w)
-		if i < 0 && w.onlyElsewhere(owners) {
-			again = append(again, w)
+		i := wr.pickOwner(owners, w)
+		if i < 0 && w.resetIfAllRedirected(owners) {
+			retry = append(retry, w)
 			continue
 		}
 		if i < 0 {
-			w.Err = unavailable("no owner of the key takes the write", owners, w.tried)
+			w.Err = unavailableError("no owner of the key takes the write", owners, w.failedOwners)
 			lost = append(lost, w)
 			continue
 		}
 		groups.Add(owners[i], w, 0)
 	}
-	return groups, again, lost
+	return groups, retry, lost
 }
 
 // forgetFailures lets all owners be asked again for writes that none took, but for the owners
 // that may have taken them without an answer: all owners may have died together, and others are about to
 // take over. Writes that none takes because this node's own clock is wrong stay lost.
-func (wr *Writer) forgetFailures(writes []*Write) []*Write {
-	if wr.local.Skew.Off() {
-		writes = slices.DeleteFunc(writes, func(w *Write) bool { return errors.Is(w.Err, protocol.ErrClock) })
+func (wr *Writer) resetFailures(writes []*Write) []*Write {
+	if wr.local.Skew.Skewed() {
+		writes = slices.DeleteFunc(writes, func(w *Write) bool { return errors.Is(w.Err, protocol.ErrClockSkew) })
 	}
 	for _, w := range writes {
 		w.Err = nil
-		maps.DeleteFunc(w.tried, func(_ uint64, why error) bool { return !errors.Is(why, errSilent) })
+		maps.DeleteFunc(w.failedOwners, func(_ uint64, cause error) bool { return !errors.Is(cause, errUnresponsive) })
 	}
 	return writes
 }
 
 // onlyElsewhere reports whether all owners of a key said that others own it:
 // they see a later table, and so will this node. They are then asked anew.
-func (w *Write) onlyElsewhere(owners []ring.Member) bool {
+func (w *Write) resetIfAllRedirected(owners []ring.Member) bool {
 	for _, m := range owners {
-		if w.tried[m.Incarnation] != protocol.ErrElsewhere {
+		if w.failedOwners[m.Incarnation] != protocol.ErrNotOwner {
 			return false
 		}
 	}
-	w.early = len(owners) > 0
-	w.tried = nil
-	return w.early
+	w.needsBackoff = len(owners) > 0
+	w.failedOwners = nil
+	return w.needsBackoff
 }
 
 // firstToAsk returns the first owner that has not failed a write, and that
 // seems to be within reach if there is such a one: what is not sent to a silent
 // owner cannot be applied by it later.
-func (wr *Writer) firstToAsk(owners []ring.Member, w *Write) int {
+func (wr *Writer) pickOwner(owners []ring.Member, w *Write) int {
 	first := -1
 	for i, m := range owners {
-		if w.tried[m.Incarnation] != nil {
+		if w.failedOwners[m.Incarnation] != nil {
 			continue
 		}
 		if m.Incarnation == wr.local.Incarnation || wr.peers.Healthy(m) {
@@ -278,49 +278,49 @@ func (wr *Writer) firstToAsk(owners []ring.Member, w *Write) int {
 }
 
 // unavailable is an error that says what no owner did, and why each did not.
-func unavailable(what string, owners []ring.Member, tried map[uint64]error) error {
-	err := fmt.Errorf("%w: %s", protocol.ErrUnavailable, what)
+func unavailableError(msg string, owners []ring.Member, failures map[uint64]error) error {
+	err := fmt.Errorf("%w: %s", protocol.ErrUnavailable, msg)
 	for _, m := range owners {
-		if why := tried[m.Incarnation]; errors.Is(why, protocol.ErrClock) {
-			err = fmt.Errorf("%w; %s: %w", err, m, why)
+		if cause := failures[m.Incarnation]; errors.Is(cause, protocol.ErrClockSkew) {
+			err = fmt.Errorf("%w; %s: %w", err, m, cause)
 		} else {
-			err = fmt.Errorf("%w; %s: %v", err, m, why)
+			err = fmt.Errorf("%w; %s: %v", err, m, cause)
 		}
 	}
 	return err
 }
 
 // avoid notes that an owner cannot be asked.
-func (w *Write) avoid(m ring.Member, why error) {
-	if w.tried == nil {
-		w.tried = make(map[uint64]error)
+func (w *Write) markFailed(m ring.Member, cause error) {
+	if w.failedOwners == nil {
+		w.failedOwners = make(map[uint64]error)
 	}
-	w.tried[m.Incarnation] = why
+	w.failedOwners[m.Incarnation] = cause
 }
 
 // writeTo lets one owner stamp writes, and returns those for which another is
 // to be asked.
-func (wr *Writer) writeTo(ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write) (again []*Write) {
+func (wr *Writer) writeTo(ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write) (retry []*Write) {
 	if owner.Incarnation == wr.local.Incarnation {
-		wr.stamp(ctx, ns, writes)
+		wr.execute(ctx, ns, writes)
 		for _, w := range writes {
 			switch w.Err {
-			case protocol.ErrElsewhere:
-				w.avoid(owner, protocol.ErrElsewhere)
-			case protocol.ErrEarly:
-				w.early = true
+			case protocol.ErrNotOwner:
+				w.markFailed(owner, protocol.ErrNotOwner)
+			case protocol.ErrViewMismatch:
+				w.needsBackoff = true
 			default:
 				continue
 			}
 			w.Err = nil
-			again = append(again, w)
+			retry = append(retry, w)
 		}
-		return again
+		return retry
 	}
 	for chunk := range chunks(writes) {
-		again = append(again, wr.attempt(ctx, ns, owner, chunk)...)
+		retry = append(retry, wr.attempt(ctx, ns, owner, chunk)...)
 	}
-	return again
+	return retry
 }
 
 // chunks cuts writes into requests of bounded size.
@@ -361,7 +361,7 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	if r.End() != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	ns, err := wr.store.SpaceAsked(string(cache))
+	ns, err := wr.store.NamespaceForRequest(string(cache))
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -369,58 +369,58 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	// 1. The sender gave up on this node and asked another owner; what that one wrote was
 	// overwritten since. 2. This node goes on, with the frame from before. It must not apply it
 	// then. A write that it applied earlier it knows by its id, and answers for.
-	known := slices.ContainsFunc(writes, func(w *Write) bool { return wr.operations.knows(w.Op) })
-	if wr.local.HLC.Read() > until && !peer.OverCalls(ctx) && !known && len(writes) > 0 {
-		until = max(until, wr.askRenewal(ctx, writes[0].Op, progress))
+	known := slices.ContainsFunc(writes, func(w *Write) bool { return wr.operations.contains(w.OpID) })
+	if wr.local.HLC.Read() > until && !peer.IsFromCallsConn(ctx) && !known && len(writes) > 0 {
+		until = max(until, wr.requestExtension(ctx, writes[0].OpID, progress))
 	}
 	late := wr.local.HLC.Read() > until
-	left := func() bool { return ctx.Err() != nil }
-	defer tellSoon(progress)()
+	senderGone := func() bool { return ctx.Err() != nil }
+	defer scheduleProgress(progress)()
 	v := wr.local.View.Load()
-	var mine []*Write
+	var accepted []*Write
 	for _, w := range writes {
-		switch tooLarge := wr.check(w.Value); {
+		switch tooLarge := wr.checkSize(w.Value); {
 		case tooLarge != nil:
 			w.Err = tooLarge // its sender knows other members
-		case late && !wr.operations.knows(w.Op):
-			w.Err = protocol.ErrLate
+		case late && !wr.operations.contains(w.OpID):
+			w.Err = protocol.ErrWriteExpired
 		case !v.Owns(wr.local.Incarnation, ring.ShardOf(ns.Keyspace, w.Key)):
-			w.Err = protocol.ErrElsewhere
-		case w.Cond && req.Fields.Digest != v.Digest && !wr.operations.knows(w.Op):
+			w.Err = protocol.ErrNotOwner
+		case w.Cond && req.Fields.Digest != v.Digest && !wr.operations.contains(w.OpID):
 			// 1. This node was cut off or paused, and sees itself alone. 2. The others have
 			// another first owner by now. 3. A member still asks this one. Both would decide.
-			w.Err = protocol.ErrEarly
+			w.Err = protocol.ErrViewMismatch
 		default:
-			w.until, w.left = until, left
-			mine = append(mine, w)
+			w.deadline, w.senderGone = until, senderGone
+			accepted = append(accepted, w)
 		}
 	}
-	stamping, cancel := wr.stamping(ctx, len(req.Body))
+	execCtx, cancel := wr.executionContext(ctx, len(req.Body))
 	defer cancel()
-	wr.stamp(stamping, ns, mine)
+	wr.execute(execCtx, ns, accepted)
 	return wr.writeReply(writes)
 }
 
 // late reports whether the node that sent a write may have asked another owner
 // to stamp it.
-func (w *Write) late(now uint64) bool { return w.until != 0 && now > w.until }
+func (w *Write) pastDeadline(now uint64) bool { return w.deadline != 0 && now > w.deadline }
 
 // abandoned reports whether the node that sent a write has stopped waiting for it,
 // and may have started a later write of the key without aborting this write.
 func (w *Write) abandoned(now uint64) bool {
-	return w.late(now) && w.left() && w.begun.waiting.Load() == 0
+	return w.pastDeadline(now) && w.senderGone() && w.op.waiters.Load() == 0
 }
 
 // stamping returns the context of writes, of some size, that are stamped for a peer: a broken
 // connection does not end them, for the peer asks again, and they end early
 // enough for the reply to be there before the peer's caller gives up.
-func (wr *Writer) stamping(ctx context.Context, size int) (context.Context, context.CancelFunc) {
-	left := operationTime + peer.SlowTime(size)
+func (wr *Writer) executionContext(ctx context.Context, size int) (context.Context, context.CancelFunc) {
+	timeout := operationTTL + peer.MaxTransferTime(size)
 	if deadline, ok := ctx.Deadline(); ok {
-		left = min(left, time.Until(deadline))
+		timeout = min(timeout, time.Until(deadline))
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), left-min(left/8, maxReplyTime))
-	stop := context.AfterFunc(wr.local.Life, cancel)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout-min(timeout/8, maxReplyMargin))
+	stop := context.AfterFunc(wr.local.Ctx, cancel)
 	return ctx, func() {
 		stop()
 		cancel()
@@ -428,7 +428,7 @@ func (wr *Writer) stamping(ctx context.Context, size int) (context.Context, cont
 }
 
 // forSender returns an error as another member is told it. The time that ended here is not that of its caller, which still waits.
-func (wr *Writer) forSender(err error) error {
+func (wr *Writer) remoteError(err error) error {
 	if err == context.DeadlineExceeded || err == context.Canceled {
 		return fmt.Errorf("%w: %s was not done in time: %w", protocol.ErrUnavailable, wr.local.Name, err)
 	}
@@ -438,13 +438,13 @@ func (wr *Writer) forSender(err error) error {
 func (wr *Writer) writeReply(writes []*Write) mux.Reply {
 	outcomes := make([]protocol.WriteOutcome, 0, 1)
 	for _, w := range writes {
-		outcomes = append(outcomes, protocol.WriteOutcome{Kind: protocol.OutcomeOf(w.Err), Version: w.version, Err: wr.forSender(w.Err)})
+		outcomes = append(outcomes, protocol.WriteOutcome{Kind: protocol.OutcomeOf(w.Err), Version: w.version, Err: wr.remoteError(w.Err)})
 	}
 	return mux.Reply{Body: protocol.EncodeOutcomes(outcomes)}
 }
 
 // tellSoon tells the sender of a write that the owner is working on it, unless
 // stop is called first.
-func tellSoon(progress func(mux.Reply) bool) (stop func() bool) {
-	return time.AfterFunc(writeSign, func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }).Stop
+func scheduleProgress(progress func(mux.Reply) bool) (stop func() bool) {
+	return time.AfterFunc(progressDelay, func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }).Stop
 }

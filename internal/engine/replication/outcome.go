@@ -8,34 +8,34 @@ import (
 
 // An Outranked is an item that an owner did not apply, and what is above it
 // there.
-type Outranked struct {
-	item  int
-	at    ring.Member
-	By    version.Order
-	Entry bool  // of an entry, and not of a floor or of a stage
-	Had   bool  // which came there after the item
-	fault error // that is beyond belief: nothing can be stamped past it
+type Rejection struct {
+	item          int
+	member        ring.Member
+	By            version.Order
+	IsEntry       bool  // of an entry, and not of a floor or of a stage
+	AppliedBefore bool  // which came there after the item
+	clockErr      error // that is beyond belief: nothing can be stamped past it
 }
 
 // Outcome says what became of entries that were sent to their other
 // owners.
 type Outcome struct {
-	Above   map[int][]Outranked   // items of which some owner holds something later
-	missing map[int][]ring.Member // items that owners which may be living did not confirm
-	Refused map[int]bool          // those of them of which an owner does not believe the stamp
-	cause   error                 // why the waiting for those ended
+	Rejections    map[int][]Rejection   // items of which some owner holds something later
+	missing       map[int][]ring.Member // items that owners which may be living did not confirm
+	ClockRejected map[int]bool          // those of them of which an owner does not believe the stamp
+	cause         error                 // why the waiting for those ended
 }
 
 // outrank notes that an owner holds something later than an item.
-func (o *Outcome) outrank(item int, a Outranked) {
-	if o.Above == nil {
-		o.Above = make(map[int][]Outranked)
+func (o *Outcome) addRejection(item int, a Rejection) {
+	if o.Rejections == nil {
+		o.Rejections = make(map[int][]Rejection)
 	}
-	o.Above[item] = append(o.Above[item], a)
+	o.Rejections[item] = append(o.Rejections[item], a)
 }
 
 // miss notes that an owner has not confirmed an item.
-func (o *Outcome) miss(item int, m ring.Member) {
+func (o *Outcome) addMissing(item int, m ring.Member) {
 	if o.missing == nil {
 		o.missing = make(map[int][]ring.Member)
 	}
@@ -43,12 +43,12 @@ func (o *Outcome) miss(item int, m ring.Member) {
 }
 
 // refuse notes that an owner does not believe the stamps of items.
-func (o *Outcome) refuse(items []int) {
-	if o.Refused == nil {
-		o.Refused = make(map[int]bool)
+func (o *Outcome) addClockRejected(items []int) {
+	if o.ClockRejected == nil {
+		o.ClockRejected = make(map[int]bool)
 	}
 	for _, i := range items {
-		o.Refused[i] = true
+		o.ClockRejected[i] = true
 	}
 }
 

@@ -22,31 +22,31 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-const stamper = 77 // an incarnation
+const primaryID = 77 // an incarnation
 
 // attempted is a member that is alone, and a write as its stamper sends it.
 type attempted struct {
 	*Writer
 	sp    *store.Namespace
 	shard int
-	item  protocol.Item
+	item  protocol.ApplyItem
 }
 
 // newAttempt returns it for a member that holds all shards, or none.
-func newAttempt(t *testing.T, holds bool) *attempted {
+func newWriterFixture(t *testing.T, holds bool) *attempted {
 	member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
 	member.Pauses.Init(member.Clock, time.Hour, func(time.Duration) {})
 	held := store.New(store.Options{
 		Self:     member.Incarnation,
 		MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-		Wrote: func(*store.Namespace, string) {}, Used: func(uint64) {}, Most: func() int64 { return 1 << 20 },
-		Spend: func(int64) {}, Told: func(*store.Namespace) bool { return false },
+		OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, NodeMaxBytes: func() int64 { return 1 << 20 },
+		AddOverhead: func(int64) {}, HasLimit: func(*store.Namespace) bool { return false },
 	})
 	peers := peer.New(member, peer.Config{}, peer.Hooks{})
-	shards := repair.New(member, held, peers, repair.Hooks{Filled: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}})
+	shards := repair.New(member, held, peers, repair.Hooks{Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}})
 	wr := NewWriter(member, held, peers, shards, New(member, held, peers, shards), func([]byte) error { return nil })
 
-	self := protocol.NodeMeta{Member: member.Self(), Copies: 1, Algorithm: ring.Algorithm}
+	self := protocol.NodeMeta{Member: member.Self(), ReplicationFactor: 1, Algorithm: ring.Algorithm}
 	self.State, self.Weight = ring.Active, 1
 	var members []protocol.NodeMeta
 	if holds {
@@ -55,52 +55,52 @@ func newAttempt(t *testing.T, holds bool) *attempted {
 	first := cluster.Next(nil, nil, time.Now(), time.Second)
 	member.View.Swap(first)
 	if v := cluster.Next(members, first, time.Now(), time.Second); v != first {
-		shards.Follow(first, v)
+		shards.ApplyView(first, v)
 		member.View.Swap(v)
 	}
 
-	ns, err := held.Space("users")
+	ns, err := held.Namespace("users")
 	require.NoError(t, err)
-	stamp := version.Version{Time: member.HLC.Read(), Incarnation: stamper}
-	item := protocol.Item{Cache: ns.Name, Key: "k", Op: 5, Entry: protocol.Entry{Value: []byte("first"), Order: version.OfWrite(stamp)}}
+	ver := version.Version{Time: member.HLC.Read(), Incarnation: primaryID}
+	item := protocol.ApplyItem{Cache: ns.Name, Key: "k", OpID: 5, Entry: protocol.Entry{Value: []byte("first"), Order: version.OfWrite(ver)}}
 	return &attempted{wr, ns, ring.ShardOf(ns.Keyspace, "k"), item}
 }
 
 // comes brings the write from its stamper, which takes this member for a former owner or
 // for a holder.
-func (a *attempted) comes(t *testing.T, former bool) {
+func (a *attempted) comes(t *testing.T, previousOwner bool) {
 	timer := protocol.NewEntryCodec(&a.local.Skew, 0)
-	body := append(timer.AppendItemHead(protocol.AppendApply(nil, former, 1), &a.item), a.item.Entry.Value...)
-	reply := a.ServeApply(t.Context(), mux.Identity{Incarnation: stamper}, mux.Request{Body: body, Fields: wire.Fields{Digest: a.local.View.Load().Digest}})
+	body := append(timer.AppendItemHead(protocol.AppendApply(nil, previousOwner, 1), &a.item), a.item.Entry.Value...)
+	reply := a.ServeApply(t.Context(), mux.Identity{Incarnation: primaryID}, mux.Request{Body: body, Fields: wire.Fields{Digest: a.local.View.Load().Digest}})
 	require.EqualValues(t, protocol.ReplyOK, reply.Code, string(reply.Body))
 }
 
 // What is dropped when the shard is taken over has not taken place: an attempt that
 // comes to its new owner is a write of its own.
-func TestWriteThatIsNotKeptHasNotTakenPlace(t *testing.T) {
-	a := newAttempt(t, false)
+func TestForwardedWriteIsNotRecordedAsApplied(t *testing.T) {
+	a := newWriterFixture(t, false)
 	a.comes(t, true)
-	require.False(t, a.operations.knows(a.item.Op))
-	require.False(t, a.passedOn.applied(a.item.Op, a.item.Entry.Order.Write), "it is passed on once")
+	require.False(t, a.operations.contains(a.item.OpID))
+	require.False(t, a.forwarded.recordReplicated(a.item.OpID, a.item.Entry.Order.Write), "it is passed on once")
 	a.comes(t, false)
-	require.True(t, a.operations.knows(a.item.Op), "by the stamper's table this member is a holder")
+	require.True(t, a.operations.contains(a.item.OpID), "by the stamper's table this member is a holder")
 
-	held := newAttempt(t, true)
+	held := newWriterFixture(t, true)
 	held.comes(t, true)
-	require.True(t, held.operations.knows(held.item.Op), "it holds the shard by its own table")
+	require.True(t, held.operations.contains(held.item.OpID), "it holds the shard by its own table")
 }
 
 // A write that is known, and gone with the shard that this member did not hold for a
 // while, is put back with the stamp that it has by the attempt that asks for it.
-func TestWriteThatIsKnownAndGoneIsPutBack(t *testing.T) {
-	a := newAttempt(t, true)
+func TestRetryReappliesDroppedWrite(t *testing.T) {
+	a := newWriterFixture(t, true)
 	a.comes(t, false)
 	a.store.Drop(a.shard)
 	_, ok := a.store.Peek(a.sp, "k")
 	require.False(t, ok)
 
-	w := &Write{Write: protocol.Write{Key: "k", Op: a.item.Op, Value: a.item.Entry.Value, Again: true}}
-	a.stamp(t.Context(), a.sp, []*Write{w})
+	w := &Write{Write: protocol.Write{Key: "k", OpID: a.item.OpID, Value: a.item.Entry.Value, Retry: true}}
+	a.execute(t.Context(), a.sp, []*Write{w})
 	require.NoError(t, w.Err)
 	e, ok := a.store.Peek(a.sp, "k")
 	require.True(t, ok)
@@ -110,24 +110,24 @@ func TestWriteThatIsKnownAndGoneIsPutBack(t *testing.T) {
 
 // A member that has confirmed a conditional write, and comes to be the first owner,
 // decides the next one by what that leaves; or without it, when it does not come.
-func TestConfirmedWriteIsDecidedFirst(t *testing.T) {
+func TestNewPrimaryWaitsForPreparedWrite(t *testing.T) {
 	for _, comes := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
-			a := newAttempt(t, true)
-			before := &Write{Write: protocol.Write{Key: "k", Op: 1, Value: []byte("before")}}
-			a.stamp(t.Context(), a.sp, []*Write{before})
+			a := newWriterFixture(t, true)
+			before := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("before")}}
+			a.execute(t.Context(), a.sp, []*Write{before})
 			require.NoError(t, before.Err)
 
-			stamp := version.Version{Time: a.local.HLC.Next().Time, Incarnation: stamper}
-			a.item.Entry.Order = version.OfWrite(stamp)
-			require.True(t, a.stages.put(stageKey{a.sp, "k"}, stage{op: a.item.Op, version: stamp}))
+			ver := version.Version{Time: a.local.HLC.Next().Time, Incarnation: primaryID}
+			a.item.Entry.Order = version.OfWrite(ver)
+			require.True(t, a.prepared.put(preparedKey{a.sp, "k"}, preparedWrite{opID: a.item.OpID, version: ver}))
 			if comes {
 				time.AfterFunc(20*time.Millisecond, func() { a.comes(t, false) })
 			}
-			began := time.Now()
-			next := &Write{Write: protocol.Write{Key: "k", Op: 2, Value: []byte("next"), Cond: true, Base: before.version}}
-			a.stamp(t.Context(), a.sp, []*Write{next})
-			require.LessOrEqual(t, time.Since(began), prepareTime+peer.BusyPause)
+			start := time.Now()
+			next := &Write{Write: protocol.Write{Key: "k", OpID: 2, Value: []byte("next"), Cond: true, Base: before.version}}
+			a.execute(t.Context(), a.sp, []*Write{next})
+			require.LessOrEqual(t, time.Since(start), prepareTimeout+peer.MinBusyBackoff)
 			e, _ := a.store.Peek(a.sp, "k")
 			if comes {
 				require.ErrorIs(t, next.Err, protocol.ErrConflict)
@@ -142,37 +142,37 @@ func TestConfirmedWriteIsDecidedFirst(t *testing.T) {
 
 // A later write of another owner is at a third one already, and on its way to this member over
 // a slow link. This member's own write came before it, and is not made once more.
-func TestLaterWriteOnASlowLinkStands(t *testing.T) {
+func TestDelayedNewerWriteSupersedes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newAttempt(t, true)
-		own := &Write{Write: protocol.Write{Key: "k", Op: 1, Value: []byte("own")}}
-		a.stamp(t.Context(), a.sp, []*Write{own})
+		a := newWriterFixture(t, true)
+		own := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("own")}}
+		a.execute(t.Context(), a.sp, []*Write{own})
 		require.NoError(t, own.Err)
 		e, _ := a.store.Peek(a.sp, "k")
 
-		a.item.Entry.Order = version.OfWrite(version.Version{Time: a.local.HLC.Next().Time, Incarnation: stamper})
+		a.item.Entry.Order = version.OfWrite(version.Version{Time: a.local.HLC.Next().Time, Incarnation: primaryID})
 		time.AfterFunc(150*time.Millisecond, func() { a.comes(t, false) })
-		it := Item{Space: a.sp, Key: "k", Op: 1, Entry: e}
-		require.True(t, a.followed(t.Context(), &it, []Outranked{{By: a.item.Entry.Order, Entry: true}}, a.local.Clock.Elapsed()+a.local.Times.Silence))
+		it := Item{Namespace: a.sp, Key: "k", OpID: 1, Entry: e}
+		require.True(t, a.superseded(t.Context(), &it, []Rejection{{By: a.item.Entry.Order, IsEntry: true}}, a.local.Clock.Elapsed()+a.local.Timeouts.SilenceTimeout))
 	})
 }
 
 // A write that was there and may have been read, and for which there is no room when it is stamped anew, was not refused: it was evicted.
-func TestStampedWriteIsNotRefusedForItsSize(t *testing.T) {
-	a := newAttempt(t, true)
-	s := new(stamping)
-	a.fillStamping(s, a.sp, &Write{Write: protocol.Write{Key: "k", Op: 1, Value: make([]byte, 2<<20)}})
-	require.False(t, a.stampOne(t.Context(), s))
+func TestReassignVersionIgnoresTooLarge(t *testing.T) {
+	a := newWriterFixture(t, true)
+	s := new(localWrite)
+	a.initLocalWrite(s, a.sp, &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: make([]byte, 2<<20)}})
+	require.False(t, a.assignVersion(t.Context(), s))
 	require.ErrorIs(t, s.write.Err, protocol.ErrTooLarge)
 	s.write.Err = nil
-	require.False(t, a.restamp(t.Context(), s))
+	require.False(t, a.reassignVersion(t.Context(), s))
 	require.NoError(t, s.write.Err)
 }
 
 // A member that sees itself alone decides no conditional write for a sender that sees others: these decide as well.
-func TestConditionIsDecidedByTheSendersTable(t *testing.T) {
-	a := newAttempt(t, true)
-	w := &Write{Write: protocol.Write{Key: "k", Op: 1, Value: []byte("v"), Cond: true}}
+func TestConditionalWriteRequiresMatchingView(t *testing.T) {
+	a := newWriterFixture(t, true)
+	w := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("v"), Cond: true}}
 	writtenBy := func(digest uint64) bool {
 		body := w.Append(protocol.AppendWrites(nil, a.sp.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
 		a.ServeWrite(t.Context(), mux.Request{Body: body, Fields: wire.Fields{Digest: digest}}, func(mux.Reply) bool { return true })
@@ -185,11 +185,11 @@ func TestConditionIsDecidedByTheSendersTable(t *testing.T) {
 }
 
 // An owner gives up a little before the sender's caller would. What it says then is an error that callers know.
-func TestOwnerThatIsNotDoneInTime(t *testing.T) {
+func TestOwnerTimeoutIsErrUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a := newAttempt(t, true)
-		w := protocol.Write{Key: "k", Op: 1, Value: []byte("v")}
-		require.NotNil(t, a.operations.begin(w.Op), "an earlier attempt, which does not end")
+		a := newWriterFixture(t, true)
+		w := protocol.Write{Key: "k", OpID: 1, Value: []byte("v")}
+		require.NotNil(t, a.operations.begin(w.OpID), "an earlier attempt, which does not end")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		body := w.Append(protocol.AppendWrites(nil, a.sp.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
@@ -200,6 +200,6 @@ func TestOwnerThatIsNotDoneInTime(t *testing.T) {
 
 		<-ctx.Done()
 		reply = a.ServeClear(ctx, mux.Request{Body: protocol.EncodeClear(7, a.sp.Name, 0, []int{a.shard})})
-		require.ErrorIs(t, peer.ReplyFailure(reply), protocol.ErrUnavailable, "of a Clear too")
+		require.ErrorIs(t, peer.ReplyError(reply), protocol.ErrUnavailable, "of a Clear too")
 	})
 }

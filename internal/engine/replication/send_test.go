@@ -12,18 +12,18 @@ import (
 
 // A large request may be read after its caller has returned, so it has a copy of what is borrowed. Else it has none of the
 // last value.
-func TestRequestCopiesWhatIsBorrowed(t *testing.T) {
+func TestRequestCopiesBorrowedValue(t *testing.T) {
 	ns := &store.Namespace{Name: "users"}
-	first := &Write{Write: protocol.Write{Key: "a", Op: 1, Value: []byte("first")}}
-	last := &Write{Write: protocol.Write{Key: "b", Op: 3, Value: []byte("last")}}
+	first := &Write{Write: protocol.Write{Key: "a", OpID: 1, Value: []byte("first")}}
+	last := &Write{Write: protocol.Write{Key: "b", OpID: 3, Value: []byte("last")}}
 	want := last.Append(first.Append(protocol.AppendWrites(nil, ns.Name, 99, 2)))
 
-	req := requestOf(ns, []*Write{first, last}, 99)
+	req := newWriteRequest(ns, []*Write{first, last}, 99)
 	require.Equal(t, want, slices.Concat(req.Body, req.Tail))
 	require.Same(t, &last.Value[0], &req.Tail[0])
 
 	last.Borrowed = true
-	req = requestOf(ns, []*Write{first, last}, 99)
+	req = newWriteRequest(ns, []*Write{first, last}, 99)
 	clear(last.Value)
 	require.Equal(t, want, slices.Concat(req.Body, req.Tail))
 }

@@ -15,44 +15,44 @@ import (
 
 // SpreadFloor brings a floor to all other holders of shards. It returns those that did
 // not confirm it, and why.
-func (r *Replicator) SpreadFloor(ctx context.Context, ns *store.Namespace, floor version.Version, shards []int) (missing []ring.Member, cause error) {
-	sent := make(sentTo)
+func (r *Replicator) ReplicateWatermark(ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int) (missing []ring.Member, cause error) {
+	sent := make(sentSet)
 	for len(missing) == 0 {
-		groups := r.takersOfShards(shards, sent)
+		groups := r.groupShardsByTarget(shards, sent)
 		if len(groups) == 0 {
 			break
 		}
-		missing, cause = r.bringFloor(ctx, ns, floor, groups)
+		missing, cause = r.deliverWatermark(ctx, ns, watermark, groups)
 	}
 	return missing, cause
 }
 
 // PassOnFloor is PassOn for a floor.
-func (r *Replicator) PassOnFloor(ctx context.Context, ns *store.Namespace, floor version.Version, shards []int, from uint64) {
-	sent := make(sentTo)
+func (r *Replicator) ForwardWatermark(ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int, from uint64) {
+	sent := make(sentSet)
 	for _, shard := range shards {
-		sent.note(from, shard, true)
+		sent.add(from, shard, true)
 	}
-	r.bringFloor(ctx, ns, floor, r.takersOfShards(shards, sent))
+	r.deliverWatermark(ctx, ns, watermark, r.groupShardsByTarget(shards, sent))
 }
 
 // bringFloor brings a floor to members, and returns those that did not confirm it and
 // why. For former owners it waits a moment only.
-func (r *Replicator) bringFloor(ctx context.Context, ns *store.Namespace, floor version.Version, groups takerGroups) (missing []ring.Member, cause error) {
+func (r *Replicator) deliverWatermark(ctx context.Context, ns *store.Namespace, watermark version.Version, groups shardsByTarget) (missing []ring.Member, cause error) {
 	deliveries := make([]*delivery, 0, len(groups))
 	for _, g := range groups {
-		d := &delivery{to: g.To, op: protocol.OpFloor, body: protocol.EncodeShards(ns.Name, floor, g.Items), stamp: floor.Time}
+		d := &delivery{to: g.To, op: protocol.OpWatermark, body: protocol.EncodeWatermark(ns.Name, watermark, g.Items), maxTimestamp: watermark.Time}
 		deliveries = append(deliveries, d)
 		r.start(d)
-		defer d.leave()
+		defer d.detach()
 	}
-	patience, cancel := context.WithTimeout(ctx, r.local.Times.Silence)
+	briefCtx, cancel := context.WithTimeout(ctx, r.local.Timeouts.SilenceTimeout)
 	defer cancel()
 	for _, d := range deliveries {
-		if d.to.Former {
+		if d.to.PreviousOwner {
 			select {
 			case <-d.done:
-			case <-patience.Done():
+			case <-briefCtx.Done():
 			}
 			continue
 		}
@@ -75,36 +75,36 @@ func (r *Replicator) bringFloor(ctx context.Context, ns *store.Namespace, floor 
 //     here. 3. This node stamps a Clear.
 //
 // The Clear would be older than the write.
-func (r *Replicator) HearClocks(ctx context.Context, shards []int) {
-	unfilled := slices.DeleteFunc(slices.Clone(shards), r.shards.Filled)
-	ctx, cancel := context.WithTimeout(ctx, r.local.Times.Silence)
+func (r *Replicator) SyncClock(ctx context.Context, shards []int) {
+	syncing := slices.DeleteFunc(slices.Clone(shards), r.shards.Synced)
+	ctx, cancel := context.WithTimeout(ctx, r.local.Timeouts.SilenceTimeout)
 	defer cancel()
-	var wait sync.WaitGroup
-	for _, g := range r.takersOfShards(unfilled, make(sentTo)) {
-		wait.Go(func() {
+	var wg sync.WaitGroup
+	for _, g := range r.groupShardsByTarget(syncing, make(sentSet)) {
+		wg.Go(func() {
 			// The clock is in every reply. It may have been moved by a stamp.
 			if reply, err := r.peers.Call(ctx, g.To.Member, mux.Request{Op: protocol.OpPing}, nil); err == nil {
-				r.local.HLC.ObserveStamp(reply.Fields.Clock)
+				r.local.HLC.ObserveTimestamp(reply.Fields.Clock)
 			}
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 }
 
 // takerGroups are shards by the members that get what is said of them.
-type takerGroups = []cluster.Group[cluster.Taker, int]
+type shardsByTarget = []cluster.Batch[cluster.ReplicationTarget, int]
 
 // takersOfShards lists the members that get what is said of shards, each with its shards, as far
 // as it was not sent to them yet. Former owners are among them: a member with an older table may ask one.
-func (r *Replicator) takersOfShards(shards []int, sent sentTo) takerGroups {
-	var groups cluster.Groups[cluster.Taker, int]
+func (r *Replicator) groupShardsByTarget(shards []int, sent sentSet) shardsByTarget {
+	var groups cluster.Batches[cluster.ReplicationTarget, int]
 	v, now := r.local.View.Load(), r.local.Clock.Now()
 	for _, shard := range shards {
-		for _, to := range v.AppendTakers(nil, shard, now) {
-			if to.Incarnation == r.local.Incarnation || !sent.lacks(to, shard) {
+		for _, to := range v.AppendReplicationTargets(nil, shard, now) {
+			if to.Incarnation == r.local.Incarnation || !sent.needs(to, shard) {
 				continue
 			}
-			sent.note(to.Incarnation, shard, !to.Former)
+			sent.add(to.Incarnation, shard, !to.PreviousOwner)
 			groups.Add(to, shard, 0)
 		}
 	}

@@ -21,7 +21,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestSetsFromSeveralNodesAtOnce(t *testing.T) {
+func TestConcurrentSetsFromSeveralNodes(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -51,21 +51,21 @@ func TestSetsFromSeveralNodesAtOnce(t *testing.T) {
 		v, err := all[3].Get(t.Context(), key)
 		require.NoError(t, err)
 		clustertest.RequireAll(t, key, v, all...)
-		require.Equal(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), clustertest.Inside(c.Nodes[1]).Holds("things", key))
+		require.Equal(t, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key), clustertest.InternalsOf(c.Nodes[1]).Describe("things", key))
 	})
 }
 
 // The stamper moves past what another owner holds before it acknowledges.
-func TestWriteGoesPastWhatAnotherOwnerHolds(t *testing.T) {
+func TestWriteGetsVersionAboveReplicas(t *testing.T) {
 	for _, del := range []bool{false, true} {
 		t.Run(fmt.Sprint("deleted ", del), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key := clustertest.KeyOf(c, 0, 1)
-				like := clustertest.KeyOf(c, 1)
-				require.NoError(t, all[1].Set(t.Context(), like, "planted"))
-				clustertest.Inside(c.Nodes[1]).Plant("things", key, like, true, 20*time.Second)
+				template := clustertest.KeyOf(c, 1)
+				require.NoError(t, all[1].Set(t.Context(), template, "planted"))
+				clustertest.InternalsOf(c.Nodes[1]).InjectEntry("things", key, template, true, 20*time.Second)
 				if del {
 					require.NoError(t, all[2].Delete(t.Context(), key))
 					for _, cache := range all {
@@ -84,7 +84,7 @@ func TestWriteGoesPastWhatAnotherOwnerHolds(t *testing.T) {
 
 // What keeps a value alive beside a Clear does not bring it through: the first owner of a key clears it, between two decisions
 // about it.
-func TestTouchBesideAClear(t *testing.T) {
+func TestTouchConcurrentWithClear(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -114,13 +114,13 @@ func TestTouchBesideAClear(t *testing.T) {
 
 // A write that waits for an owner which holds something later, and is cleared
 // meanwhile, does not come back.
-func TestClearedWriteIsNotStampedAnew(t *testing.T) {
+func TestClearedWriteGetsNoNewVersion(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		key, like := clustertest.KeyOf(c, 0, 1), clustertest.KeyOf(c, 1)
-		require.NoError(t, all[1].Set(t.Context(), like, "planted"))
-		clustertest.Inside(c.Nodes[1]).Plant("things", key, like, true, 20*time.Second)
+		key, template := clustertest.KeyOf(c, 0, 1), clustertest.KeyOf(c, 1)
+		require.NoError(t, all[1].Set(t.Context(), template, "planted"))
+		clustertest.InternalsOf(c.Nodes[1]).InjectEntry("things", key, template, true, 20*time.Second)
 		c.Network.Delay(c.Host(0), c.Host(1), 100*time.Millisecond)
 		written := make(chan error)
 		go func() { written <- all[0].Set(t.Context(), key, "new") }()
@@ -136,7 +136,7 @@ func TestClearedWriteIsNotStampedAnew(t *testing.T) {
 	})
 }
 
-func TestWritesThroughSlowClocksWin(t *testing.T) {
+func TestLaterWriteWinsDespiteClockSkew(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := clustertest.NewSkewedCluster(t, -200*time.Millisecond, 200*time.Millisecond, 0)
@@ -191,7 +191,7 @@ func TestLateWriteIsRefused(t *testing.T) {
 	}
 }
 
-func TestSetWhoseOwnerIsPaused(t *testing.T) {
+func TestSetWithPausedPrimary(t *testing.T) {
 	for _, rest := range []time.Duration{0, 10 * time.Second} {
 		t.Run(rest.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -201,10 +201,10 @@ func TestSetWhoseOwnerIsPaused(t *testing.T) {
 				key := clustertest.KeyOf(c, 0, 1)
 				require.NoError(t, all[2].Set(ctx, key, "before"))
 				c.Pause(0)
-				began := time.Now()
+				start := time.Now()
 				require.NoError(t, all[2].Set(ctx, key, "one"))
-				t.Log("took", time.Since(began))
-				require.LessOrEqual(t, time.Since(began), 3100*time.Millisecond)
+				t.Log("took", time.Since(start))
+				require.LessOrEqual(t, time.Since(start), 3100*time.Millisecond)
 				require.NoError(t, all[3].Set(ctx, key, "two"))
 				clustertest.RequireAll(t, key, "two", all[1:]...)
 				time.Sleep(rest)
@@ -218,12 +218,12 @@ func TestSetWhoseOwnerIsPaused(t *testing.T) {
 	}
 }
 
-func TestSetWhoseOwnerIsGone(t *testing.T) {
+func TestSetWithDeadOwner(t *testing.T) {
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
 		"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish,
 	} {
-		for _, place := range []int{0, 1} {
-			t.Run(fmt.Sprint(name, " owner ", place), func(t *testing.T) {
+		for _, replicaIndex := range []int{0, 1} {
+			t.Run(fmt.Sprint(name, " owner ", replicaIndex), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					ctx := t.Context()
 					c := peercachetest.NewCluster(t, 4)
@@ -231,21 +231,21 @@ func TestSetWhoseOwnerIsGone(t *testing.T) {
 					for i, key := range clustertest.KeysOf(c, 50, 0, 1) {
 						require.NoError(t, all[i%4].Set(ctx, key, "before"))
 					}
-					end(c, place)
-					living := append(slices.Clone(all[:place]), all[place+1:]...)
+					end(c, replicaIndex)
+					alive := append(slices.Clone(all[:replicaIndex]), all[replicaIndex+1:]...)
 					var wg sync.WaitGroup
 					for i, key := range clustertest.KeysOf(c, 50, 0, 1) {
 						wg.Go(func() {
-							began := time.Now()
-							if err := living[i%3].Set(ctx, key, "after"); err != nil {
+							start := time.Now()
+							if err := alive[i%3].Set(ctx, key, "after"); err != nil {
 								t.Errorf("Set: %v", err)
 							}
-							most := 3100 * time.Millisecond
+							limit := 3100 * time.Millisecond
 							if name == "killed" {
-								most = 100 * time.Millisecond
+								limit = 100 * time.Millisecond
 							}
-							if time.Since(began) > most {
-								t.Errorf("Set took %v", time.Since(began))
+							if time.Since(start) > limit {
+								t.Errorf("Set took %v", time.Since(start))
 							}
 						})
 					}
@@ -260,15 +260,15 @@ func TestSetWhoseOwnerIsGone(t *testing.T) {
 
 func TestPartialWrite(t *testing.T) {
 	for _, from := range []int{0, 3} {
-		for _, left := range []time.Duration{100 * time.Millisecond, 210 * time.Millisecond, time.Second} {
-			t.Run(fmt.Sprint("from node ", from, " within ", left), func(t *testing.T) {
+		for _, timeout := range []time.Duration{100 * time.Millisecond, 210 * time.Millisecond, time.Second} {
+			t.Run(fmt.Sprint("from node ", from, " within ", timeout), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					key := clustertest.KeyOf(c, 0, 1, 2)
 					require.NoError(t, all[from].Set(t.Context(), key, "before"))
-					silence(c, 1, 0, 2, 3)
-					ctx, cancel := context.WithTimeout(t.Context(), left)
+					dropOutgoing(c, 1, 0, 2, 3)
+					ctx, cancel := context.WithTimeout(t.Context(), timeout)
 					defer cancel()
 					err := all[from].Set(ctx, key, "after")
 					var partial *peercache.PartialWriteError
@@ -289,7 +289,7 @@ func TestPartialWrite(t *testing.T) {
 
 // TestWriteIsSentOnce: to each owner, also when an answer takes long, or one of the owners is reached through another member.
 func TestWriteIsSentOnce(t *testing.T) {
-	for name, trouble := range map[string]func(c *peercachetest.Cluster){
+	for name, inject := range map[string]func(c *peercachetest.Cluster){
 		"none":        func(*peercachetest.Cluster) {},
 		"a slow link": func(c *peercachetest.Cluster) { c.Network.Delay(c.Host(0), c.Host(2), 100*time.Millisecond) },
 		"a link is cut": func(c *peercachetest.Cluster) {
@@ -304,7 +304,7 @@ func TestWriteIsSentOnce(t *testing.T) {
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key := clustertest.KeyOf(c, 0, 1, 2)
 				require.NoError(t, all[3].Set(t.Context(), key, "before"))
-				trouble(c)
+				inject(c)
 				sent := func() int64 { return c.Network.Bytes(c.Host(0), c.Host(2)) }
 				const size = 7 << 10
 				before := sent()
@@ -318,7 +318,7 @@ func TestWriteIsSentOnce(t *testing.T) {
 }
 
 // silence keeps what a node sends from others, which it goes on hearing.
-func silence(c *peercachetest.Cluster, node int, others ...int) {
+func dropOutgoing(c *peercachetest.Cluster, node int, others ...int) {
 	for _, other := range others {
 		c.Network.CutOneWay(c.Host(node), c.Host(other))
 	}
@@ -343,7 +343,7 @@ func TestWriteDuringLoad(t *testing.T) {
 				t.Run(fmt.Sprint(name, " on ", writer, ", many ", many), func(t *testing.T) {
 					clustertest.Bubble(t, func(t *testing.T) {
 						ctx := t.Context()
-						src := &clustertest.Source{Takes: 300 * time.Millisecond}
+						src := &clustertest.Source{Delay: 300 * time.Millisecond}
 						src.Set("old")
 						c := peercachetest.NewCluster(t, 3)
 						opts := peercache.Options[string]{Load: src.Load, NearTTL: time.Millisecond}
@@ -380,8 +380,8 @@ func TestWriteDuringLoad(t *testing.T) {
 						wg.Wait()
 						require.LessOrEqual(t, src.Calls.Load(), int64(2))
 						time.Sleep(time.Second)
-						require.NotContains(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), "old")
-						require.NotContains(t, clustertest.Inside(c.Nodes[1]).Holds("things", key), "old")
+						require.NotContains(t, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key), "old")
+						require.NotContains(t, clustertest.InternalsOf(c.Nodes[1]).Describe("things", key), "old")
 						clustertest.GetAll(t, 30, key, "new", all...)
 						clustertest.RequireOwnersAgree(t, c)
 						require.LessOrEqual(t, src.Calls.Load(), int64(2))
@@ -393,10 +393,10 @@ func TestWriteDuringLoad(t *testing.T) {
 }
 
 // The same for a load that is lent, whose owner learns of the value later.
-func TestWriteDuringLentLoad(t *testing.T) {
+func TestWriteDuringDelegatedLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		src := &clustertest.Source{Takes: 300 * time.Millisecond}
+		src := &clustertest.Source{Delay: 300 * time.Millisecond}
 		src.Set("old")
 		c := peercachetest.NewCluster(t, 3)
 		key := clustertest.KeyOf(c, 0, 1)
@@ -410,17 +410,17 @@ func TestWriteDuringLentLoad(t *testing.T) {
 		wg.Wait()
 		time.Sleep(time.Second)
 		clustertest.GetAll(t, 10, key, "new", only)
-		require.NotContains(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), "old")
+		require.NotContains(t, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key), "old")
 		require.EqualValues(t, 2, src.Calls.Load())
 	})
 }
 
-func TestValueThatIsLarge(t *testing.T) {
+func TestLargeValue(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 30 })
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Codec: text{}})
+		all := clustertest.NewCaches(t, c, peercache.Options[string]{Codec: rawStringCodec{}})
 		for i := range 100 {
 			require.NoError(t, all[0].Set(ctx, fmt.Sprint(i), "small"))
 		}
@@ -453,11 +453,11 @@ func TestValueThatIsLarge(t *testing.T) {
 			require.NoError(t, err)
 			require.Len(t, v, len(large)-2)
 		}
-		require.Equal(t, clustertest.Inside(c.Nodes[0]).Holds("things", key), clustertest.Inside(c.Nodes[1]).Holds("things", key))
+		require.Equal(t, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key), clustertest.InternalsOf(c.Nodes[1]).Describe("things", key))
 	})
 }
 
-func TestKeysOfAllKinds(t *testing.T) {
+func TestUnusualKeys(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -501,10 +501,10 @@ func TestKeysOfAllKinds(t *testing.T) {
 }
 
 // text is a codec for strings as they are.
-type text struct{}
+type rawStringCodec struct{}
 
-func (text) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
-func (text) Decode(data []byte) (string, error)          { return string(data), nil }
+func (rawStringCodec) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
+func (rawStringCodec) Decode(data []byte) (string, error)          { return string(data), nil }
 
 // A connection that has just broken says nothing of its owner: the next request makes a new one.
 func TestSetJustAfterAConnectionBroke(t *testing.T) {
@@ -515,16 +515,16 @@ func TestSetJustAfterAConnectionBroke(t *testing.T) {
 		for range 10 {
 			require.NoError(t, cache.Set(t.Context(), "k", "before"))
 			time.Sleep(time.Second)
-			clustertest.Inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Calls.Live.Load().Abort(nil)
-			began := time.Now()
+			clustertest.InternalsOf(client).Peers.Find(c.Nodes[0].Self().Incarnation).Calls.Live.Load().Abort(nil)
+			start := time.Now()
 			require.NoError(t, cache.Set(t.Context(), "k", "after"))
-			require.Zero(t, time.Since(began))
+			require.Zero(t, time.Since(start))
 		}
 	})
 }
 
 // Writes to an owner that is silent keep their places among the requests under way.
-func TestWritesUnderWayAreBounded(t *testing.T) {
+func TestInFlightWritesAreBounded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		client := c.StartClient()
@@ -535,8 +535,8 @@ func TestWritesUnderWayAreBounded(t *testing.T) {
 		for i := range 2 * peer.MaxCallsPerPeer {
 			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v")) })
 		}
-		time.Sleep(2 * replication.Patience)
-		require.EqualValues(t, peer.MaxCallsPerPeer, clustertest.Inside(client).Peers.Find(c.Nodes[0].Self().Incarnation).Gate.Inside())
+		time.Sleep(2 * replication.InlineTimeout)
+		require.EqualValues(t, peer.MaxCallsPerPeer, clustertest.InternalsOf(client).Peers.Find(c.Nodes[0].Self().Incarnation).Limiter.InFlight())
 		c.Resume(0)
 		wg.Wait()
 	})

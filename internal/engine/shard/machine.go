@@ -24,7 +24,7 @@ import (
 // member counts for one term.
 type Member struct {
 	ID   uint64
-	Term uint64
+	Rejoins uint64
 	New  bool // it is joining, and brings nothing with it
 }
 
@@ -38,16 +38,16 @@ type View interface {
 	// moment ago, by which others may still go.
 	AppendHolders(list []uint64, shard int) []uint64
 	// Lasted reports whether the view before this one was there for so long that all have seen it.
-	Lasted() bool
+	PreviousConverged() bool
 }
 
 // A Phase says what may be done with what this node holds of a shard.
 type Phase uint32
 
 const (
-	Foreign Phase = iota // nothing: this node does not hold the shard
-	Whole                // it may be served
-	Behind               // the members that Missing lists are asked for a key first
+	NotHeld Phase = iota // nothing: this node does not hold the shard
+	Synced                // it may be served
+	Syncing               // the members that Missing lists are asked for a key first
 )
 
 // A Round is the time in which answers about a shard count. Another one begins when this node comes
@@ -56,11 +56,11 @@ type Round int
 
 // An Answer says that this node has all that another member had of a shard: the two have compared
 // it, or this node has copied it.
-type Answer struct {
+type Response struct {
 	Shard int
 	From  Member   // as this node saw it when it asked
-	Asked Round    // Machine.Round at that time
-	Waits []uint64 // the members that it has yet to hear itself, if it holds the shard
+	Round Round    // Machine.Round at that time
+	Pending []uint64 // the members that it has yet to hear itself, if it holds the shard
 }
 
 // A Machine has the state of all shards of one node. Its methods are not safe for concurrent use,
@@ -71,50 +71,50 @@ type Machine struct {
 	shards []state
 	view   View
 	serial int               // of view, from 1
-	living map[uint64]member // those of view
+	alive map[uint64]member // those of view
 	ids    []uint64          // theirs
-	came   int               // the last view in which one came
-	agreed int               // the last view that all others have seen, too
-	behind int               // shards
+	lastRejoin   int               // the last view in which one came
+	converged int               // the last view that all others have seen, too
+	syncing int               // shards
 
-	missing, asked, holders []uint64 // used again and again
+	missing, sources, holders []uint64 // used again and again
 
 	// Filled is called when this node has heard all that it has to of a shard, before the shard may be
 	// served.
-	Filled func(shard int)
+	OnSynced func(shard int)
 }
 
 // member is what the machine knows of another member.
 type member struct {
-	term uint64
-	came int // the view in which it came back, or came with another side of a split; else 0
+	rejoins uint64
+	rejoinedAt int // the view in which it came back, or came with another side of a split; else 0
 }
 
 // state is that of one shard.
 type state struct {
 	held  bool
-	fills bool // it is behind for another reason than a write that it missed
+	transfer bool // it is behind for another reason than a write that it missed
 	round Round
-	heard []heard // in this round
+	responses []lastResponse // in this round
 
 	// The members to hear are those that came after the view since; all others if any is set, since this
 	// node came back; and if all is set, since this node came to hold the shard or was called dead, the holders,
 	// those in may, and the members for which they wait.
 	since    int
-	any, all bool
-	may      []uint64
+	afterPause, fullSync bool
+	candidates      []uint64
 }
 
 // heard is the last answer of a member.
-type heard struct {
+type lastResponse struct {
 	from  Member
 	ahead bool
-	waits []uint64
+	pending []uint64
 }
 
 // New returns the machine of a member that has just started.
 func New(self uint64, shards int) *Machine {
-	return &Machine{self: self, shards: make([]state, shards), phases: make([]atomic.Uint32, shards), Filled: func(int) {}}
+	return &Machine{self: self, shards: make([]state, shards), phases: make([]atomic.Uint32, shards), OnSynced: func(int) {}}
 }
 
 // Phase returns what may be done with a shard. It is safe for concurrent use, and takes no lock.
@@ -124,33 +124,33 @@ func (m *Machine) Phase(shard int) Phase { return Phase(m.phases[shard].Load()) 
 func (m *Machine) Round(shard int) Round { return m.shards[shard].round }
 
 // Fills reports whether a shard is behind, and not only for a write that this node missed.
-func (m *Machine) Fills(shard int) bool { return m.shards[shard].fills }
+func (m *Machine) NeedsTransfer(shard int) bool { return m.shards[shard].transfer }
 
 // WasAway reports whether this node has come back, and has not heard all of a shard since.
-func (m *Machine) WasAway(shard int) bool { return m.shards[shard].any }
+func (m *Machine) SyncingAfterPause(shard int) bool { return m.shards[shard].afterPause }
 
 // Behind returns how many shards are.
-func (m *Machine) Behind() int { return m.behind }
+func (m *Machine) SyncingCount() int { return m.syncing }
 
 // Follow takes a new view. It is called before other members can learn that this node sees it.
-func (m *Machine) Follow(v View) {
-	before, now := m.living, make(map[uint64]member)
+func (m *Machine) ApplyView(v View) {
+	before, now := m.alive, make(map[uint64]member)
 	members := v.Members()
 	// What a node learns first, it learns from one side of a split. Later, one that is seen for the
 	// first time and is no new member is of another side, and so are those that come with it.
-	met := m.view != nil && slices.ContainsFunc(members, func(o Member) bool { return before[o.ID].term == 0 && !o.New })
+	healed := m.view != nil && slices.ContainsFunc(members, func(o Member) bool { return before[o.ID].rejoins == 0 && !o.New })
 	changed := false
 	for _, o := range members {
-		is := before[o.ID]
-		if is.term != o.Term {
-			if is.term > 0 || met {
-				is.came, m.came, changed = m.serial+1, m.serial+1, true
+		known := before[o.ID]
+		if known.rejoins != o.Rejoins {
+			if known.rejoins > 0 || healed {
+				known.rejoinedAt, m.lastRejoin, changed = m.serial+1, m.serial+1, true
 			}
-			is.term = o.Term
+			known.rejoins = o.Rejoins
 		}
-		now[o.ID] = is
+		now[o.ID] = known
 	}
-	gone := func(id uint64) bool { return now[id].term == 0 }
+	gone := func(id uint64) bool { return now[id].rejoins == 0 }
 	for id := range before {
 		changed = changed || gone(id)
 	}
@@ -162,130 +162,130 @@ func (m *Machine) Follow(v View) {
 			// 1. This node has heard all. 2. It holds the shard no more, and writes go past
 			// it. 3. It holds the shard again: all have to be heard anew.
 			s.held = held
-			if s.forget(); held && m.view != nil {
-				s.may = m.view.AppendHolders(nil, i)
+			if s.reset(); held && m.view != nil {
+				s.candidates = m.view.AppendHolders(nil, i)
 			}
-		case m.Phase(i) == Behind && slices.ContainsFunc(m.lacks(s), gone):
+		case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):
 			// 1. This node hears a second member. 2. That one hears a third, and has what it had.
 			// 3. The third dies before this node has heard it.
-			s.forget()
+			s.reset()
 		case changed:
-			s.heard = slices.DeleteFunc(s.heard, func(h heard) bool { return now[h.from.ID].term != h.from.Term })
+			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return now[h.from.ID].rejoins != h.from.Rejoins })
 		}
 	}
-	if v.Lasted() {
-		m.agreed = m.serial
+	if v.PreviousConverged() {
+		m.converged = m.serial
 	}
-	m.view, m.serial, m.living, m.ids = v, m.serial+1, now, slices.Sorted(maps.Keys(now))
+	m.view, m.serial, m.alive, m.ids = v, m.serial+1, now, slices.Sorted(maps.Keys(now))
 	for i := range m.shards {
-		if s := &m.shards[i]; changed || s.all || m.Phase(i) == Behind {
+		if s := &m.shards[i]; changed || s.fullSync || m.Phase(i) == Syncing {
 			m.addHolders(i)
-			m.judge(i)
-			s.fills = m.Phase(i) == Behind && (s.fills || s.all || m.came > s.since)
+			m.updatePhase(i)
+			s.transfer = m.Phase(i) == Syncing && (s.transfer || s.fullSync || m.lastRejoin > s.since)
 		}
 	}
 }
 
 // CameBack notes that this process did not run for a while. It is called before the next request is
 // answered.
-func (m *Machine) CameBack() {
+func (m *Machine) Resumed() {
 	for i := range m.shards {
 		s := &m.shards[i]
-		s.forget()
-		s.any = true
+		s.reset()
+		s.afterPause = true
 		m.addHolders(i)
-		m.judge(i)
-		s.fills = m.Phase(i) == Behind
+		m.updatePhase(i)
+		s.transfer = m.Phase(i) == Syncing
 	}
 }
 
 // CalledDead notes that another member has taken this node for dead. Writes may have gone past it though its own view
 // did not change, so it hears the other holders again. Their answers count once they send it the writes again.
-func (m *Machine) CalledDead() {
+func (m *Machine) DeclaredDead() {
 	for i := range m.shards {
 		if s := &m.shards[i]; s.held {
-			s.heard = slices.DeleteFunc(s.heard, func(h heard) bool { return !h.ahead })
-			s.all = true
+			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return !h.ahead })
+			s.fullSync = true
 			s.round++
 			m.addHolders(i)
-			m.judge(i)
-			s.fills = m.Phase(i) == Behind
+			m.updatePhase(i)
+			s.transfer = m.Phase(i) == Syncing
 		}
 	}
 }
 
 // Told takes an answer of a member that has seen this node come back, and sends it the writes of the
 // shard. One of another round changes nothing.
-func (m *Machine) Told(a Answer) {
+func (m *Machine) HandleResponse(a Response) {
 	s := &m.shards[a.Shard]
-	if !s.held || a.Asked != s.round || m.living[a.From.ID].term != a.From.Term {
+	if !s.held || a.Round != s.round || m.alive[a.From.ID].rejoins != a.From.Rejoins {
 		return
 	}
-	s.heard = slices.DeleteFunc(s.heard, func(h heard) bool { return h.from.ID == a.From.ID })
-	s.heard = append(s.heard, heard{from: a.From, waits: m.add(nil, a.Waits...)})
-	m.judge(a.Shard)
+	s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return h.from.ID == a.From.ID })
+	s.responses = append(s.responses, lastResponse{from: a.From, pending: m.appendPeers(nil, a.Pending...)})
+	m.updatePhase(a.Shard)
 }
 
 // Ahead notes that another member says that it has something of a shard that this node lacks. While the
 // shard is filled that is no news.
-func (m *Machine) Ahead(shard int, from Member) {
+func (m *Machine) PeerAhead(shard int, from Member) {
 	s := &m.shards[shard]
-	if !s.held || s.fills || m.living[from.ID].term != from.Term {
+	if !s.held || s.transfer || m.alive[from.ID].rejoins != from.Rejoins {
 		return
 	}
 	if h := s.find(from.ID); h != nil {
 		h.ahead = true
 	} else {
-		s.heard = append(s.heard, heard{from: from, ahead: true})
+		s.responses = append(s.responses, lastResponse{from: from, ahead: true})
 	}
-	m.judge(shard)
+	m.updatePhase(shard)
 }
 
 // addHolders adds those that hold a shard by the present view to the members that may have something of it.
 func (m *Machine) addHolders(shard int) {
-	if s := &m.shards[shard]; s.held && s.all {
+	if s := &m.shards[shard]; s.held && s.fullSync {
 		m.holders = m.view.AppendHolders(m.holders[:0], shard)
-		s.may = m.add(s.may, m.holders...)
+		s.candidates = m.appendPeers(s.candidates, m.holders...)
 	}
 }
 
 // Missing lists the members that this node has yet to hear before it may serve a shard.
-func (m *Machine) Missing(shard int) []uint64 { return slices.Clone(m.lacks(&m.shards[shard])) }
+func (m *Machine) PendingSources(shard int) []uint64 { return slices.Clone(m.pendingSources(&m.shards[shard])) }
 
 // lacks is Missing until it is called again.
-func (m *Machine) lacks(s *state) []uint64 {
-	missing, asked := m.missing[:0], m.mayHold(m.asked[:0], s)
-	for i := 0; i < len(asked); i++ {
-		h := s.find(asked[i])
+func (m *Machine) pendingSources(s *state) []uint64 {
+	missing, sources := m.missing[:0], m.appendCandidates(m.sources[:0], s)
+	for i := 0; i < len(sources); i++ {
+		h := s.find(sources[i])
 		if h == nil || h.ahead {
-			missing = append(missing, asked[i])
+			missing = append(missing, sources[i])
 		}
-		if h != nil && s.all { // else this node has what these had
-			asked = m.add(asked, h.waits...)
+		if h != nil && s.fullSync { // else this node has what these had
+			sources = m.appendPeers(sources, h.pending...)
 		}
 	}
-	m.missing, m.asked = missing, asked
+	m.missing, m.sources = missing, sources
 	return missing
 }
 
 // mayHold appends the members that may hold something of a shard that this node lacks, as far as it
 // knows by itself.
-func (m *Machine) mayHold(list []uint64, s *state) []uint64 {
+func (m *Machine) appendCandidates(list []uint64, s *state) []uint64 {
 	if !s.held {
 		return list
 	}
-	if s.all {
-		list = m.add(list, s.may...)
+	if s.fullSync {
+		list = m.appendPeers(list, s.candidates...)
 	}
-	for _, h := range s.heard {
+	for _, h := range s.responses {
 		if h.ahead {
-			list = m.add(list, h.from.ID)
+			list = m.appendPeers(list, h.from.ID)
 		}
 	}
-	if s.any || m.came > s.since {
+	if s.afterPause || m.lastRejoin > s.since {
 		for _, id := range m.ids {
-			if s.any || m.living[id].came > s.since {
-				list = m.add(list, id)
+			if s.afterPause || m.alive[id].rejoinedAt > s.since {
+				list = m.appendPeers(list, id)
 			}
 		}
 	}
@@ -293,12 +293,12 @@ func (m *Machine) mayHold(list []uint64, s *state) []uint64 {
 }
 
 // add adds the living ones of members to a list that has each once. This node is none of them.
-func (m *Machine) add(list []uint64, members ...uint64) []uint64 {
+func (m *Machine) appendPeers(list []uint64, members ...uint64) []uint64 {
 	if list == nil {
 		list = make([]uint64, 0, len(members))
 	}
 	for _, id := range members {
-		if _, lives := m.living[id]; lives && id != m.self && !slices.Contains(list, id) {
+		if _, alive := m.alive[id]; alive && id != m.self && !slices.Contains(list, id) {
 			list = append(list, id)
 		}
 	}
@@ -306,41 +306,41 @@ func (m *Machine) add(list []uint64, members ...uint64) []uint64 {
 }
 
 // forget makes all answers void, also those that are on their way.
-func (s *state) forget() {
-	s.heard, s.may, s.all = nil, nil, true
+func (s *state) reset() {
+	s.responses, s.candidates, s.fullSync = nil, nil, true
 	s.round++
 }
 
-func (s *state) find(id uint64) *heard {
-	i := slices.IndexFunc(s.heard, func(h heard) bool { return h.from.ID == id })
+func (s *state) find(id uint64) *lastResponse {
+	i := slices.IndexFunc(s.responses, func(h lastResponse) bool { return h.from.ID == id })
 	if i < 0 {
 		return nil
 	}
-	return &s.heard[i]
+	return &s.responses[i]
 }
 
 // judge sets the phase of a shard.
-func (m *Machine) judge(shard int) {
-	s, phase := &m.shards[shard], Whole
+func (m *Machine) updatePhase(shard int) {
+	s, phase := &m.shards[shard], Synced
 	switch {
 	case !s.held:
 		// What is still to be heard its holders know, once they have seen all that this node has.
-		phase, s.since = Foreign, m.agreed
-	case len(m.lacks(s)) > 0:
-		phase = Behind
+		phase, s.since = NotHeld, m.converged
+	case len(m.pendingSources(s)) > 0:
+		phase = Syncing
 	default:
-		if m.Phase(shard) != Whole {
-			m.Filled(shard)
+		if m.Phase(shard) != Synced {
+			m.OnSynced(shard)
 		}
 		s.since = m.serial
 	}
-	if phase != Behind {
-		s.any, s.all, s.may, s.fills, s.heard = false, false, nil, false, nil
+	if phase != Syncing {
+		s.afterPause, s.fullSync, s.candidates, s.transfer, s.responses = false, false, nil, false, nil
 	}
-	if phase == Behind {
-		m.behind++
+	if phase == Syncing {
+		m.syncing++
 	}
-	if Phase(m.phases[shard].Swap(uint32(phase))) == Behind {
-		m.behind--
+	if Phase(m.phases[shard].Swap(uint32(phase))) == Syncing {
+		m.syncing--
 	}
 }

@@ -11,15 +11,15 @@ import (
 )
 
 // table is a view in which all shards have the same holders.
-type table struct {
+type scriptView struct {
 	members         []Member
 	holders, before []uint64
 }
 
-func (v table) Members() []Member           { return v.members }
-func (v table) Holds(id uint64, _ int) bool { return slices.Contains(v.holders, id) }
-func (v table) Lasted() bool                { return true }
-func (v table) AppendHolders(list []uint64, _ int) []uint64 {
+func (v scriptView) Members() []Member           { return v.members }
+func (v scriptView) Holds(id uint64, _ int) bool { return slices.Contains(v.holders, id) }
+func (v scriptView) PreviousConverged() bool     { return true }
+func (v scriptView) AppendHolders(list []uint64, _ int) []uint64 {
 	return slices.Concat(list, v.holders, v.before)
 }
 
@@ -39,27 +39,27 @@ func TestScripts(t *testing.T) {
 		case "start":
 			m = New(1, 1)
 		case "view":
-			m.Follow(tableOf(strings.Split(strings.TrimPrefix(line, "view "), ":")))
+			m.ApplyView(parseView(strings.Split(strings.TrimPrefix(line, "view "), ":")))
 		case "back":
-			m.CameBack()
+			m.Resumed()
 		case "dead":
-			m.CalledDead()
+			m.DeclaredDead()
 		case "ask":
 			asked = m.Round(0)
 		case "ahead":
-			m.Ahead(0, memberOf(words[1]))
+			m.PeerAhead(0, parseMember(words[1]))
 		case "answer":
-			a := Answer{From: memberOf(words[1]), Asked: m.Round(0)}
+			a := Response{From: parseMember(words[1]), Round: m.Round(0)}
 			for _, w := range words[2:] {
 				switch w {
 				case "late":
-					a.Asked = asked
+					a.Round = asked
 				case "waits":
 				default:
-					a.Waits = append(a.Waits, memberOf(w).ID)
+					a.Pending = append(a.Pending, parseMember(w).ID)
 				}
 			}
-			m.Told(a)
+			m.HandleResponse(a)
 		case ">":
 			require.Equal(t, strings.TrimPrefix(line, "> "), describe(m), "line %d", i+1)
 		default:
@@ -68,24 +68,24 @@ func TestScripts(t *testing.T) {
 	}
 }
 
-func tableOf(parts []string) (v table) {
+func parseView(parts []string) (v scriptView) {
 	for _, w := range strings.Fields(parts[0]) {
-		v.members = append(v.members, memberOf(w))
+		v.members = append(v.members, parseMember(w))
 	}
 	for i, list := range []*[]uint64{&v.holders, &v.before} {
 		if i+1 < len(parts) {
 			for _, w := range strings.Fields(parts[i+1]) {
-				*list = append(*list, memberOf(w).ID)
+				*list = append(*list, parseMember(w).ID)
 			}
 		}
 	}
 	return v
 }
 
-func memberOf(s string) Member {
-	m := Member{Term: 1}
+func parseMember(s string) Member {
+	m := Member{Rejoins: 1}
 	s, m.New = strings.CutSuffix(s, "+")
-	_, err := fmt.Sscanf(s, "%d/%d", &m.ID, &m.Term)
+	_, err := fmt.Sscanf(s, "%d/%d", &m.ID, &m.Rejoins)
 	if err != nil {
 		_, err = fmt.Sscanf(s, "%d", &m.ID)
 	}
@@ -98,13 +98,13 @@ func memberOf(s string) Member {
 // describe says what the machine does with its only shard.
 func describe(m *Machine) string {
 	switch {
-	case m.Phase(0) == Foreign:
+	case m.Phase(0) == NotHeld:
 		return "foreign"
-	case m.Phase(0) == Whole:
+	case m.Phase(0) == Synced:
 		return "whole"
-	case m.Fills(0):
-		return fmt.Sprint("fills from ", m.Missing(0))
+	case m.NeedsTransfer(0):
+		return fmt.Sprint("fills from ", m.PendingSources(0))
 	default:
-		return fmt.Sprint("mends from ", m.Missing(0))
+		return fmt.Sprint("mends from ", m.PendingSources(0))
 	}
 }

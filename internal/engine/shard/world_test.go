@@ -14,29 +14,29 @@ import (
 )
 
 // An answer is on its way.
-type answer struct {
+type pendingResponse struct {
 	to *node
-	Answer
+	Response
 	copied *data
 }
 
 type world struct {
 	rules
-	seed    uint64
-	copies  int
-	rand    *rand.Rand
-	nodes   []*node
-	writes  []*write
-	answers []answer
-	cut     uint64     // links, each way by itself
-	away    uint64     // the nodes that were out since all was well last
-	t       *testing.T // hears all that happens, if there is one
+	seed              uint64
+	replicationFactor int
+	rand              *rand.Rand
+	nodes             []*node
+	writes            []*write
+	responses         []pendingResponse
+	cut               uint64     // links, each way by itself
+	unavailable       uint64     // the nodes that were out since all was well last
+	t                 *testing.T // hears all that happens, if there is one
 }
 
 // rules can be taken out.
-type rules struct{ noTerms, noCounts, noEarlier, noWaits, noRounds bool }
+type rules struct{ noRejoins, noReplicaCheck, noPreviousOwners, noPending, noRounds bool }
 
-func (w *world) say(format string, args ...any) {
+func (w *world) logf(format string, args ...any) {
 	if w.t != nil {
 		w.t.Logf(format, args...)
 	}
@@ -44,45 +44,45 @@ func (w *world) say(format string, args ...any) {
 
 func (w *world) join() {
 	id := uint64(len(w.nodes))
-	n := &node{w: w, id: id, m: New(id, 1), data: data{entries: [keys]int{-1, -1, -1}, floor: -1}}
+	n := &node{w: w, id: id, m: New(id, 1), data: data{entries: [keys]int{-1, -1, -1}, watermark: -1}}
 	var seed *node
 	if alone := len(w.nodes) > 2 && w.rand.IntN(8) == 0; !alone { // else it finds nobody, and is a cluster of its own
 		for _, o := range w.nodes {
-			if o.runs() {
+			if o.isRunning() {
 				seed = o
 			}
 		}
 	}
-	var facts facts
+	var states memberStates
 	if seed == nil {
-		facts[id] = fact{1, active}
+		states[id] = memberState{1, active}
 	} else {
-		facts = seed.view.facts
-		facts[id] = fact{1, joining}
+		states = seed.view.states
+		states[id] = memberState{1, joining}
 	}
-	n.view = w.picture(facts)
-	n.view.of = n
+	n.view = w.newView(states)
+	n.view.node = n
 	w.nodes = append(w.nodes, n)
-	w.say("n%d joins", id)
-	n.m.Follow(n.view)
+	w.logf("n%d joins", id)
+	n.m.ApplyView(n.view)
 	if seed != nil {
-		seed.learn(n.view)
+		seed.mergeView(n.view)
 	}
 }
 
 // take gives a write to a node. One that sees another view brings it on to the holders that it
 // sees, before it confirms.
-func (w *world) take(from, n *node, number int, asked uint64) (confirmed, refused bool) {
+func (w *world) receive(from, n *node, number int, asked uint64) (confirmed, refused bool) {
 	if !from.reaches(n) {
 		return false, false
 	}
 	if !n.apply(w, number) {
 		return false, true
 	}
-	if asked |= n.bit(); n.view.digest != from.view.digest || len(n.former) > 0 {
-		for _, id := range n.takers() {
+	if asked |= n.bit(); n.view.digest != from.view.digest || len(n.previousOwners) > 0 {
+		for _, id := range n.replicationTargets() {
 			if asked&(1<<id) == 0 {
-				if ok, refused := w.take(n, w.nodes[id], number, asked); !ok {
+				if ok, refused := w.receive(n, w.nodes[id], number, asked); !ok {
 					return false, refused
 				}
 			}
@@ -94,102 +94,102 @@ func (w *world) take(from, n *node, number int, asked uint64) (confirmed, refuse
 // deliver brings a write to one holder more, and acknowledges it when all have it.
 func (w *world) deliver(number int) {
 	wr := w.writes[number]
-	if wr.end != nil || !wr.by.runs() || wr.by.away {
+	if wr.ackView != nil || !wr.primary.isRunning() || wr.primary.rejoining {
 		return
 	}
-	if !wr.by.apply(w, number) { // it may have gone from here with the shard
-		w.stampAgain(wr)
+	if !wr.primary.apply(w, number) { // it may have gone from here with the shard
+		w.reissue(wr)
 		return
 	}
-	for _, id := range wr.by.takers() {
-		if wr.has&(1<<id) != 0 {
+	for _, id := range wr.primary.replicationTargets() {
+		if wr.ackedBy&(1<<id) != 0 {
 			continue
 		}
-		ok, refused := w.take(wr.by, w.nodes[id], number, 1<<wr.by.id)
+		ok, refused := w.receive(wr.primary, w.nodes[id], number, 1<<wr.primary.id)
 		if ok {
-			wr.has |= 1 << id
+			wr.ackedBy |= 1 << id
 		}
 		if refused {
-			w.stampAgain(wr)
+			w.reissue(wr)
 		}
 		return
 	}
-	wr.end = wr.by.view
-	w.say("write %d is acknowledged by n%d: %b", number, wr.by.id, wr.has)
+	wr.ackView = wr.primary.view
+	w.logf("write %d is acknowledged by n%d: %b", number, wr.primary.id, wr.ackedBy)
 }
 
 // stampAgain makes a write that a member refused anew.
-func (w *world) stampAgain(wr *write) {
-	w.stamp(wr.by, wr.key, wr.delete)
-	wr.by = &node{dead: true}
+func (w *world) reissue(wr *write) {
+	w.startWrite(wr.primary, wr.key, wr.delete)
+	wr.primary = &node{dead: true}
 }
 
-func (w *world) stamp(n *node, key int, delete bool) {
+func (w *world) startWrite(n *node, key int, delete bool) {
 	if len(w.writes) == 60 {
 		return
 	}
 	number := len(w.writes)
-	w.writes = append(w.writes, &write{key: key, delete: delete, by: n, has: n.bit()})
+	w.writes = append(w.writes, &write{key: key, delete: delete, primary: n, ackedBy: n.bit()})
 	n.apply(w, number)
-	w.say("write %d: n%d stamps key %d, delete: %v", number, n.id, key, delete)
+	w.logf("write %d: n%d stamps key %d, delete: %v", number, n.id, key, delete)
 }
 
 // ask sends the questions that a node has, and lets it do what it need not ask for.
-func (w *world) ask(n *node) {
-	if n.m.Phase(0) != Behind {
-		n.away = false
+func (w *world) sendRequests(n *node) {
+	if n.m.Phase(0) != Syncing {
+		n.rejoining = false
 	}
-	if me := n.view.facts[n.id]; me.standing == joining && n.m.Phase(0) != Behind {
-		n.set(n.id, active)
+	if me := n.view.states[n.id]; me.status == joining && n.m.Phase(0) != Syncing {
+		n.setStatus(n.id, active)
 		return
 	}
-	if n.view.facts[n.id].standing == leaving && w.handedOver(n) {
-		n.view.facts[n.id].standing = gone
+	if n.view.states[n.id].status == leaving && w.handoffComplete(n) {
+		n.view.states[n.id].status = gone
 		for _, o := range w.nodes {
 			if n.reaches(o) {
-				o.learn(n.view)
+				o.mergeView(n.view)
 				break
 			}
 		}
 		n.dead, n.left = true, true
-		if len(n.view.target) < w.copies {
-			w.away |= n.bit() // a copy goes with it
+		if len(n.view.target) < w.replicationFactor {
+			w.unavailable |= n.bit() // a copy goes with it
 		}
-		w.say("n%d has left", n.id)
+		w.logf("n%d has left", n.id)
 		return
 	}
-	if n.m.Phase(0) == Foreign && n.seen != 0 && w.handedOver(n) {
-		w.say("n%d drops what is left", n.id)
-		n.data = data{entries: [keys]int{-1, -1, -1}, floor: -1}
+	if n.m.Phase(0) == NotHeld && n.seen != 0 && w.handoffComplete(n) {
+		w.logf("n%d drops what is left", n.id)
+		n.data = data{entries: [keys]int{-1, -1, -1}, watermark: -1}
 	}
-	for _, id := range n.m.Missing(0) {
+	for _, id := range n.m.PendingSources(0) {
 		o := w.nodes[id]
 		if !n.reaches(o) {
 			continue
 		}
-		a := answer{to: n, Answer: Answer{
-			From: Member{ID: id, Term: n.m.living[id].term}, Asked: n.m.Round(0),
+		a := pendingResponse{to: n, Response: Response{
+			From: Member{ID: id, Rejoins: n.m.alive[id].rejoins}, Round: n.m.Round(0),
 		}}
-		if !o.view.Holds(n.id, 0) || o.view.facts[n.id].term != n.view.facts[n.id].term {
-			if !w.noCounts {
+		if !o.view.Holds(n.id, 0) || o.view.states[n.id].rejoins != n.view.states[n.id].rejoins {
+			if !w.noReplicaCheck {
 				continue
 			}
 		}
-		if !w.noWaits {
-			a.Waits = o.m.Missing(0)
+		if !w.noPending {
+			a.Pending = o.m.PendingSources(0)
 		}
 		if o.seen&^n.seen != 0 {
 			had := o.data
 			a.copied = &had
 		}
-		w.answers = append(w.answers, a)
+		w.responses = append(w.responses, a)
 	}
 }
 
 // handedOver reports whether all others see what a node sees, and hold all that they will.
-func (w *world) handedOver(n *node) bool {
-	for id, f := range n.view.facts {
-		if o := uint64(id); o != n.id && f.lives() && (!n.reaches(w.nodes[id]) || w.nodes[id].view.digest != n.view.digest || w.nodes[id].m.Phase(0) == Behind) {
+func (w *world) handoffComplete(n *node) bool {
+	for id, f := range n.view.states {
+		if o := uint64(id); o != n.id && f.isAlive() && (!n.reaches(w.nodes[id]) || w.nodes[id].view.digest != n.view.digest || w.nodes[id].m.Phase(0) == Syncing) {
 			return false
 		}
 	}
@@ -197,40 +197,40 @@ func (w *world) handedOver(n *node) bool {
 }
 
 // arrive brings an answer.
-func (w *world) arrive(i int) {
-	a := w.answers[i]
-	w.answers = slices.Delete(w.answers, i, i+1)
-	if !a.to.runs() {
+func (w *world) deliverResponse(i int) {
+	a := w.responses[i]
+	w.responses = slices.Delete(w.responses, i, i+1)
+	if !a.to.isRunning() {
 		return
 	}
 	if w.noRounds {
-		a.Asked = a.to.m.Round(0)
+		a.Round = a.to.m.Round(0)
 	}
-	if a.copied != nil && a.Asked == a.to.m.Round(0) {
+	if a.copied != nil && a.Round == a.to.m.Round(0) {
 		a.to.merge(*a.copied)
 	}
-	a.to.m.Told(a.Answer)
-	w.say("n%d hears n%d: copied %v, waits %v: phase %d", a.to.id, a.From.ID, a.copied != nil, a.Waits, a.to.m.Phase(0))
+	a.to.m.HandleResponse(a.Response)
+	w.logf("n%d hears n%d: copied %v, waits %v: phase %d", a.to.id, a.From.ID, a.copied != nil, a.Pending, a.to.m.Phase(0))
 }
 
 // agree tells a node that all living members see what it sees.
-func (w *world) agree(n *node) {
-	for id, f := range n.view.facts {
-		if !f.lives() {
+func (w *world) checkConverged(n *node) {
+	for id, f := range n.view.states {
+		if !f.isAlive() {
 			continue
 		}
-		if o := w.nodes[id]; !o.dead && (o.stopped || o.view.digest != n.view.digest) {
+		if o := w.nodes[id]; !o.dead && (o.paused || o.view.digest != n.view.digest) {
 			return
 		}
 	}
-	n.former = nil
+	n.previousOwners = nil
 }
 
 // fault does something bad to a node.
-func (w *world) fault(n *node) {
+func (w *world) injectFault(n *node) {
 	running := 0
 	for _, o := range w.nodes {
-		if o.runs() {
+		if o.isRunning() {
 			running++
 		}
 	}
@@ -238,75 +238,75 @@ func (w *world) fault(n *node) {
 	case 0:
 		if running > 2 && w.rand.IntN(3) == 0 {
 			n.dead = true
-			w.say("n%d dies", n.id)
+			w.logf("n%d dies", n.id)
 		}
 	case 1:
 		if running > 1 {
-			n.stopped = true
-			w.say("n%d is stopped", n.id)
+			n.paused = true
+			w.logf("n%d is stopped", n.id)
 		}
 	case 2, 3:
 		if o != n {
 			w.cut |= 1 << (n.id*8 + o.id)
-			w.say("nothing of n%d comes to n%d", n.id, o.id)
+			w.logf("nothing of n%d comes to n%d", n.id, o.id)
 		}
 	case 4: // taken for dead, though it lives
-		if o != n && n.view.facts[o.id].lives() && w.cut != 0 {
-			n.set(o.id, gone)
+		if o != n && n.view.states[o.id].isAlive() && w.cut != 0 {
+			n.setStatus(o.id, gone)
 		}
 	case 5:
-		if len(w.nodes) < mostNodes {
+		if len(w.nodes) < maxNodes {
 			w.join()
 		}
 	case 6:
-		if running > 2 && n.view.facts[n.id].standing == active {
-			n.set(n.id, leaving)
+		if running > 2 && n.view.states[n.id].status == active {
+			n.setStatus(n.id, leaving)
 		}
 	}
 }
 
 func (w *world) step() {
 	n := w.nodes[w.rand.IntN(len(w.nodes))]
-	if n.stopped && !n.dead && w.rand.IntN(12) == 0 {
-		n.stopped = false
-		w.say("n%d goes on", n.id)
-		n.comeBack(n.view.facts)
+	if n.paused && !n.dead && w.rand.IntN(12) == 0 {
+		n.paused = false
+		w.logf("n%d goes on", n.id)
+		n.rejoin(n.view.states)
 	}
-	if !n.runs() {
+	if !n.isRunning() {
 		return
 	}
 	o := w.nodes[w.rand.IntN(len(w.nodes))]
-	switch what := w.rand.IntN(100); {
-	case what < 2:
-		w.fault(n)
-	case what < 4:
+	switch roll := w.rand.IntN(100); {
+	case roll < 2:
+		w.injectFault(n)
+	case roll < 4:
 		if w.rand.IntN(2) == 0 {
 			w.cut = 0
 		}
-	case what < 8: // heartbeats find what does not run
-		if !o.runs() && n.view.facts[o.id].lives() {
-			n.set(o.id, gone)
+	case roll < 8: // heartbeats find what does not run
+		if !o.isRunning() && n.view.states[o.id].isAlive() {
+			n.setStatus(o.id, gone)
 		}
-	case what < 35:
+	case roll < 35:
 		if n.reaches(o) {
-			n.learn(o.view)
+			n.mergeView(o.view)
 		}
-	case what < 45:
-		w.agree(n)
-	case what < 60:
-		w.ask(n)
-	case what < 80:
-		if len(w.answers) > 0 {
-			w.arrive(w.rand.IntN(len(w.answers)))
+	case roll < 45:
+		w.checkConverged(n)
+	case roll < 60:
+		w.sendRequests(n)
+	case roll < 80:
+		if len(w.responses) > 0 {
+			w.deliverResponse(w.rand.IntN(len(w.responses)))
 		}
-	case what < 84:
-		if slices.Contains(n.view.owners, n.id) && n.m.Phase(0) == Whole {
+	case roll < 84:
+		if slices.Contains(n.view.owners, n.id) && n.m.Phase(0) == Synced {
 			key := w.rand.IntN(8 * keys)
-			w.stamp(n, min(key%(keys+1), keys), key%(keys+1) == keys || key < keys)
+			w.startWrite(n, min(key%(keys+1), keys), key%(keys+1) == keys || key < keys)
 		}
-	case what < 85: // makes room
+	case roll < 85: // makes room
 		if key := w.rand.IntN(keys); n.entries[key] >= 0 {
-			n.floor = max(n.floor, n.entries[key])
+			n.watermark = max(n.watermark, n.entries[key])
 			n.entries[key] = -1
 		}
 	default:
@@ -318,36 +318,36 @@ func (w *world) step() {
 
 // judge forgives what was acknowledged before as many members were out as there are copies, or all
 // that had it.
-func (w *world) judge() {
-	well := true
+func (w *world) markLosable() {
+	healthy := true
 	for _, n := range w.nodes {
-		out := !n.left && (n.stopped || n.dead || n.away)
+		out := !n.left && (n.paused || n.dead || n.rejoining)
 		for _, o := range w.nodes {
-			f := o.view.facts[n.id]
-			out = out || o.runs() && f.standing == gone && !n.dead
-			well = well && !(o.runs() && n.dead && f.lives())
+			f := o.view.states[n.id]
+			out = out || o.isRunning() && f.status == gone && !n.dead
+			healthy = healthy && !(o.isRunning() && n.dead && f.isAlive())
 		}
-		if out && !(n.dead && w.settled(n)) {
-			w.away |= n.bit()
-			well = false
+		if out && !(n.dead && w.recoveredFrom(n)) {
+			w.unavailable |= n.bit()
+			healthy = false
 		}
-		well = well && (n.dead || len(n.view.owners) == w.copies && (n.m.Phase(0) == Whole || n.m.Phase(0) == Foreign))
+		healthy = healthy && (n.dead || len(n.view.owners) == w.replicationFactor && (n.m.Phase(0) == Synced || n.m.Phase(0) == NotHeld))
 	}
 	for number, wr := range w.writes {
 		for _, n := range w.nodes {
-			wr.had |= n.seen >> number & 1 << n.id
+			wr.seenBy |= n.seen >> number & 1 << n.id
 		}
-		wr.forgiven = wr.forgiven || wr.end != nil && (bits.OnesCount64(w.away) >= w.copies || wr.had&^w.away == 0)
+		wr.mayBeLost = wr.mayBeLost || wr.ackView != nil && (bits.OnesCount64(w.unavailable) >= w.replicationFactor || wr.seenBy&^w.unavailable == 0)
 	}
-	if well {
-		w.away = 0
+	if healthy {
+		w.unavailable = 0
 	}
 }
 
 // settled reports whether all know that a dead node is gone, and hold what it held.
-func (w *world) settled(dead *node) bool {
+func (w *world) recoveredFrom(dead *node) bool {
 	for _, n := range w.nodes {
-		if n.runs() && (n.view.facts[dead.id].lives() || n.m.Phase(0) == Behind || n.away) {
+		if n.isRunning() && (n.view.states[dead.id].isAlive() || n.m.Phase(0) == Syncing || n.rejoining) {
 			return false
 		}
 	}
@@ -355,19 +355,19 @@ func (w *world) settled(dead *node) bool {
 }
 
 // wrong returns what a reader could see that is wrong.
-func (w *world) wrong() string {
-	w.judge()
+func (w *world) violation() string {
+	w.markLosable()
 	for _, n := range w.nodes {
-		if !n.runs() || n.m.Phase(0) != Whole || !slices.Contains(n.view.owners, n.id) {
+		if !n.isRunning() || n.m.Phase(0) != Synced || !slices.Contains(n.view.owners, n.id) {
 			continue
 		}
 		for number, wr := range w.writes {
-			if wr.end == nil || wr.forgiven || !n.view.knows(wr.end) {
+			if wr.ackView == nil || wr.mayBeLost || !n.view.includes(wr.ackView) {
 				continue
 			}
-			for key, stands := range n.entries {
-				if wr.of(key) && stands >= 0 && stands < number {
-					return fmt.Sprintf("n%d serves write %d of key %d after write %d", n.id, stands, key, number)
+			for key, current := range n.entries {
+				if wr.affects(key) && current >= 0 && current < number {
+					return fmt.Sprintf("n%d serves write %d of key %d after write %d", n.id, current, key, number)
 				}
 			}
 			if n.seen&(1<<number) == 0 && !w.onOtherSide(n, number) {
@@ -383,8 +383,8 @@ func (w *world) wrong() string {
 func (w *world) onOtherSide(n *node, number int) bool {
 	other := false
 	for _, o := range w.nodes {
-		if o.runs() && o.seen&(1<<number) != 0 {
-			if n.view.facts[o.id].lives() {
+		if o.isRunning() && o.seen&(1<<number) != 0 {
+			if n.view.states[o.id].isAlive() {
 				return false
 			}
 			other = true
@@ -394,39 +394,39 @@ func (w *world) onOtherSide(n *node, number int) bool {
 }
 
 // end lets all go on, ends the faults, and returns what does not come right.
-func (w *world) end() string {
+func (w *world) heal() string {
 	w.cut = 0
 	for _, n := range w.nodes {
-		if n.stopped && !n.dead {
-			n.stopped = false
-			n.comeBack(n.view.facts)
+		if n.paused && !n.dead {
+			n.paused = false
+			n.rejoin(n.view.states)
 		}
 	}
 	for range 40 {
 		for _, n := range w.nodes {
-			if !n.runs() {
+			if !n.isRunning() {
 				continue
 			}
 			for _, o := range w.nodes {
-				if o.runs() {
-					n.learn(o.view)
-				} else if n.view.facts[o.id].lives() {
-					n.set(o.id, gone)
+				if o.isRunning() {
+					n.mergeView(o.view)
+				} else if n.view.states[o.id].isAlive() {
+					n.setStatus(o.id, gone)
 				}
 			}
-			w.agree(n)
-			w.ask(n)
-			for len(w.answers) > 0 {
-				w.arrive(0)
+			w.checkConverged(n)
+			w.sendRequests(n)
+			for len(w.responses) > 0 {
+				w.deliverResponse(0)
 			}
-			if wrong := w.wrong(); wrong != "" {
-				return wrong
+			if violation := w.violation(); violation != "" {
+				return violation
 			}
 		}
 	}
 	for _, n := range w.nodes {
-		if n.runs() && (n.m.Phase(0) != Whole && n.m.Phase(0) != Foreign || n.view.facts[n.id].standing == joining) {
-			return fmt.Sprintf("n%d does not come right: phase %d, missing %v", n.id, n.m.Phase(0), n.m.Missing(0))
+		if n.isRunning() && (n.m.Phase(0) != Synced && n.m.Phase(0) != NotHeld || n.view.states[n.id].status == joining) {
+			return fmt.Sprintf("n%d does not come right: phase %d, missing %v", n.id, n.m.Phase(0), n.m.PendingSources(0))
 		}
 	}
 	return ""
@@ -435,23 +435,23 @@ func (w *world) end() string {
 const steps = 600 // of a script
 
 // play plays one script. served counts nodes that may serve, a step each.
-func play(t *testing.T, seed uint64, r rules) (w *world, wrong string, served int) {
-	w = &world{t: t, rules: r, seed: seed, copies: 2 + int(seed%2), rand: rand.New(rand.NewPCG(seed, 1))}
+func runScript(t *testing.T, seed uint64, r rules) (w *world, violation string, served int) {
+	w = &world{t: t, rules: r, seed: seed, replicationFactor: 2 + int(seed%2), rand: rand.New(rand.NewPCG(seed, 1))}
 	for range 3 {
 		w.join()
 	}
 	for range steps {
 		w.step()
-		if wrong = w.wrong(); wrong != "" {
-			return w, wrong, served
+		if violation = w.violation(); violation != "" {
+			return w, violation, served
 		}
 		for _, n := range w.nodes {
-			if n.runs() && n.m.Phase(0) == Whole {
+			if n.isRunning() && n.m.Phase(0) == Synced {
 				served++
 			}
 		}
 	}
-	return w, w.end(), served
+	return w, w.heal(), served
 }
 
 var scripts = flag.Uint64("scripts", 0, "how many scripts the model plays; 0: 1,000, or 10,000 with PEERCACHE_TESTS=all")
@@ -463,21 +463,21 @@ func TestModel(t *testing.T) {
 			count = 10_000
 		}
 	}
-	served, judged := 0, 0
+	served, checked := 0, 0
 	for seed := range count {
-		w, wrong, s := play(nil, seed, rules{})
-		if wrong != "" {
-			play(t, seed, rules{})
+		w, violation, s := runScript(nil, seed, rules{})
+		if violation != "" {
+			runScript(t, seed, rules{})
 		}
-		require.Empty(t, wrong, "seed %d", seed)
+		require.Empty(t, violation, "seed %d", seed)
 		served += s
 		for _, wr := range w.writes {
-			if wr.end != nil && !wr.forgiven {
-				judged++
+			if wr.ackView != nil && !wr.mayBeLost {
+				checked++
 			}
 		}
 	}
-	t.Logf("%.2f nodes may serve at a time, %.1f acknowledged writes of a script are judged", float64(served)/float64(count*steps), float64(judged)/float64(count))
+	t.Logf("%.2f nodes may serve at a time, %.1f acknowledged writes of a script are judged", float64(served)/float64(count*steps), float64(checked)/float64(count))
 }
 
 // TestModelRules takes out one rule after the other, which shows.
@@ -488,16 +488,16 @@ func TestModelRules(t *testing.T) {
 		first uint64 // so that it shows soon
 		rules
 	}{
-		{"terms", 0, rules{noTerms: true}},
-		{"being counted", 0, rules{noCounts: true}},
-		{"earlier views", 0, rules{noEarlier: true}},
-		{"what others wait for", 10_000, rules{noWaits: true}},
+		{"terms", 0, rules{noRejoins: true}},
+		{"being counted", 0, rules{noReplicaCheck: true}},
+		{"earlier views", 0, rules{noPreviousOwners: true}},
+		{"what others wait for", 10_000, rules{noPending: true}},
 		{"rounds", 27_000, rules{noRounds: true}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			for seed := c.first; seed < c.first+100_000; seed++ {
-				if _, wrong, _ := play(nil, seed, c.rules); wrong != "" {
-					t.Logf("script %d: %s", seed, wrong)
+				if _, violation, _ := runScript(nil, seed, c.rules); violation != "" {
+					t.Logf("script %d: %s", seed, violation)
 					return
 				}
 			}

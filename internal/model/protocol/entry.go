@@ -21,33 +21,33 @@ func (e *Entry) Version() version.Version { return e.Order.Load }
 
 // An Entry is what an owner holds of a key.
 type Entry struct {
-	Order   version.Order
-	Expires time.Duration // on the node's clock; 0: never
-	Idle    time.Duration // how long it lives after it was read, which moves Expires; 0: reads do not; see Lives
-	Last    time.Duration // where Expires ends up at most, if Idle is not 0; 0: nowhere
-	Flags   uint8
-	Heat    uint8  // how well it has earned its place; bytestore.Meta.Heat
-	Tag     uint16 // the codec's id
-	Value   []byte
+	Order      version.Order
+	Expires    time.Duration // on the node's clock; 0: never
+	Idle       time.Duration // how long it lives after it was read, which moves Expires; 0: reads do not; see Lives
+	MaxExpires time.Duration // where Expires ends up at most, if Idle is not 0; 0: nowhere
+	Flags      uint8
+	Frequency  uint8  // how well it has earned its place; bytestore.Meta.Heat
+	CodecID    uint16 // the codec's id
+	Value      []byte
 }
 
 // Lives has the entry expire at a moment on the node's clock, and when it was not read for idle. 0:
 // neither.
-func (e *Entry) Lives(now, end, idle time.Duration) {
-	e.Expires, e.Idle, e.Last = end, idle, 0
+func (e *Entry) SetExpiry(now, end, idle time.Duration) {
+	e.Expires, e.Idle, e.MaxExpires = end, idle, 0
 	if idle == 0 {
 		return
 	}
-	e.Last = end
+	e.MaxExpires = end
 	if e.Expires = now + idle; end != 0 {
 		e.Expires = min(e.Expires, end)
 	}
 }
 
 // End returns when the entry expires though it is read. 0: never.
-func (e *Entry) End() time.Duration {
+func (e *Entry) HardExpiry() time.Duration {
 	if e.Idle != 0 {
-		return e.Last
+		return e.MaxExpires
 	}
 	return e.Expires
 }
@@ -62,19 +62,19 @@ func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
 
 // Omitted returns an entry as it travels to a member that keeps values of so many
 // bytes.
-func Omitted(e Entry, most int) Entry {
-	if len(e.Value) > most {
+func OmitLargeValue(e Entry, limit int) Entry {
+	if len(e.Value) > limit {
 		e.Flags, e.Value = e.Flags|FlagOmitted, nil
 	}
 	return e
 }
 
 // AppendSyncEntry appends an entry to a page of a sync.
-func (t *EntryCodec) AppendSyncEntry(b []byte, cache string, key []byte, heat uint8, e *Entry) []byte {
+func (t *EntryCodec) AppendSyncEntry(b []byte, cache string, key []byte, frequency uint8, e *Entry) []byte {
 	b = wire.AppendByte(b, SyncEntry)
 	b = wire.AppendString(b, cache)
 	b = wire.AppendBytes(b, key)
-	b = wire.AppendByte(b, heat)
+	b = wire.AppendByte(b, frequency)
 	return t.AppendEntry(b, e)
 }
 
@@ -98,24 +98,24 @@ func (t *EntryCodec) AppendSyncExpiry(b []byte, cache string, key []byte, o vers
 func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	switch rec.Kind = r.Byte(); rec.Kind {
 	case SyncHead:
-		rec.Shard, rec.Marks = readShard(r), readMarks(r)
-	case SyncWaits:
-		rec.Shard, rec.Waits = readShard(r), readMembers(r)
+		rec.Shard, rec.VersionVector = readShard(r), readVersionVector(r)
+	case SyncAwaiting:
+		rec.Shard, rec.Awaiting = readShard(r), readIncarnations(r)
 	case SyncEntry:
-		rec.Cache, rec.Key, rec.Heat = r.String(MaxCacheName), r.String(MaxKeyBytes), r.Byte()
+		rec.Cache, rec.Key, rec.Frequency = r.String(MaxCacheName), r.String(MaxKeyBytes), r.Byte()
 		rec.Entry = t.ReadEntry(r)
 	case SyncOmitted, SyncExpiry:
 		rec.Cache, rec.Key = r.String(MaxCacheName), r.String(MaxKeyBytes)
 		rec.Entry = t.ReadEntry(r)
 	case syncTail, syncLongTail:
-		rec.Shard, rec.Floors.Gc.All = readShard(r), ReadVersion(r)
-		rec.Floors.Clear = readCleared(r)
-		rec.Lacks = make([]uint64, r.Count(maxSyncHave, 8))
-		for i := range rec.Lacks {
-			rec.Lacks[i] = r.Uint64()
+		rec.Shard, rec.Watermarks.GC.All = readShard(r), ReadVersion(r)
+		rec.Watermarks.Clear = readCleared(r)
+		rec.Missing = make([]uint64, r.Count(maxFingerprints, 8))
+		for i := range rec.Missing {
+			rec.Missing[i] = r.Uint64()
 		}
 		if rec.Kind == syncLongTail {
-			rec.Floors.Gc.Some = readFloors(r)
+			rec.Watermarks.GC.Scoped = readWatermarks(r)
 		}
 	default:
 		r.Fail("record of a sync")
@@ -125,17 +125,17 @@ func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 
 // AppendItemHead appends one item of an OpApply, except for the bytes of its value,
 // which must follow.
-func (t *EntryCodec) AppendItemHead(b []byte, it *Item) []byte {
+func (t *EntryCodec) AppendItemHead(b []byte, it *ApplyItem) []byte {
 	b = wire.AppendString(b, it.Cache)
 	b = wire.AppendString(b, it.Key)
-	b = wire.AppendUint64(b, it.Op)
-	b = wire.AppendUvarint(b, it.Number)
+	b = wire.AppendUint64(b, it.OpID)
+	b = wire.AppendUvarint(b, it.Seq)
 	return t.AppendEntryHead(b, &it.Entry)
 }
 
 // ReadItem reads one item of an OpApply.
-func (t *EntryCodec) ReadItem(r *wire.Reader) Item {
-	return Item{r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64(), r.Uvarint(), t.ReadEntry(r)}
+func (t *EntryCodec) ReadItem(r *wire.Reader) ApplyItem {
+	return ApplyItem{r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64(), r.Uvarint(), t.ReadEntry(r)}
 }
 
 // A Timer translates moments between this node's clock and the wire. Expiry
@@ -145,47 +145,47 @@ func (t *EntryCodec) ReadItem(r *wire.Reader) Item {
 // Neither side's clock makes anything expire when it is set. A timer takes the time when
 // it is first needed, and then for all.
 type EntryCodec struct {
-	clocks  clocks
-	peer    uint64 // the sender of the frame that is read; 0: the frame is written
-	set     bool
-	elapsed time.Duration // on this node's clock
-	wall    time.Time     // on this node's wall clock, as the others know it; when reading, on the peer's
-	known   bool          // it is known what the peer's wall clock shows
+	clocks    clocks
+	peer      uint64 // the sender of the frame that is read; 0: the frame is written
+	sampled   bool
+	elapsed   time.Duration // on this node's clock
+	wall      time.Time     // on this node's wall clock, as the others know it; when reading, on the peer's
+	wallKnown bool          // it is known what the peer's wall clock shows
 }
 
-func (t *EntryCodec) take() {
-	if t.set {
+func (t *EntryCodec) sampleClocks() {
+	if t.sampled {
 		return
 	}
-	t.set, t.elapsed = true, t.clocks.Elapsed()
+	t.sampled, t.elapsed = true, t.clocks.Elapsed()
 	if t.peer == 0 {
 		t.wall = t.clocks.Wall(t.elapsed)
 		return
 	}
 	var lead time.Duration
-	if lead, t.known = t.clocks.Lead(t.peer); t.known {
+	if lead, t.wallKnown = t.clocks.WallOffset(t.peer); t.wallKnown {
 		t.wall = time.Unix(0, int64(lead+t.elapsed))
 	}
 }
 
-func (t *EntryCodec) append(b []byte, expires time.Duration) []byte {
+func (t *EntryCodec) appendExpiry(b []byte, expires time.Duration) []byte {
 	if expires == 0 {
 		return wire.AppendUvarint(b, 0)
 	}
-	t.take()
-	left := max(expires-t.elapsed, 0)
-	b = wire.AppendUvarint(b, uint64(left.Microseconds())+1)
-	return wire.AppendUint64(b, uint64(t.wall.Add(left).UnixMicro()))
+	t.sampleClocks()
+	remaining := max(expires-t.elapsed, 0)
+	b = wire.AppendUvarint(b, uint64(remaining.Microseconds())+1)
+	return wire.AppendUint64(b, uint64(t.wall.Add(remaining).UnixMicro()))
 }
 
-func (t *EntryCodec) read(r *wire.Reader) (expires time.Duration) {
-	left := r.Uvarint()
-	if left == 0 {
+func (t *EntryCodec) readExpiry(r *wire.Reader) (expires time.Duration) {
+	remaining := r.Uvarint()
+	if remaining == 0 {
 		return 0
 	}
-	t.take()
-	d := time.Duration(min(left-1, uint64(MaxTTL.Microseconds()))) * time.Microsecond
-	if until := time.UnixMicro(int64(r.Uint64())); t.known {
+	t.sampleClocks()
+	d := time.Duration(min(remaining-1, uint64(MaxTTL.Microseconds()))) * time.Microsecond
+	if until := time.UnixMicro(int64(r.Uint64())); t.wallKnown {
 		d = min(d, max(until.Sub(t.wall), 0))
 	}
 	return max(t.elapsed+d, 1)
@@ -205,25 +205,25 @@ func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 		flags |= flagIdle
 	}
 	b = wire.AppendByte(b, flags)
-	b = wire.AppendUint16(b, e.Tag)
+	b = wire.AppendUint16(b, e.CodecID)
 	b = appendOrder(b, e.Order)
-	b = t.append(b, e.Expires)
+	b = t.appendExpiry(b, e.Expires)
 	if e.Idle != 0 {
-		b = t.append(wire.AppendDuration(b, e.Idle), e.Last)
+		b = t.appendExpiry(wire.AppendDuration(b, e.Idle), e.MaxExpires)
 	}
 	return wire.AppendUvarint(b, uint64(len(e.Value)))
 }
 
 // ReadEntry reads an entry. Its value is a part of what is read, not a copy.
 func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
-	e := Entry{Flags: r.Byte(), Tag: r.Uint16()}
+	e := Entry{Flags: r.Byte(), CodecID: r.Uint16()}
 	e.Order = readOrder(r)
-	e.Expires = t.read(r)
+	e.Expires = t.readExpiry(r)
 	if e.Flags&flagIdle != 0 {
 		e.Flags &^= flagIdle
-		e.Idle, e.Last = readIdle(r), t.read(r)
+		e.Idle, e.MaxExpires = readIdle(r), t.readExpiry(r)
 		if e.Idle == 0 {
-			e.Last = 0
+			e.MaxExpires = 0
 		}
 	}
 	e.Value = r.Bytes(MaxValueBytes)
@@ -240,7 +240,7 @@ type clocks interface {
 	// Wall returns this node's wall clock at a moment, as others know it.
 	Wall(elapsed time.Duration) time.Time
 	// Lead returns how far a peer's wall clock is ahead of Elapsed, if that is known.
-	Lead(peer uint64) (time.Duration, bool)
+	WallOffset(peer uint64) (time.Duration, bool)
 }
 
 // AppendVersion appends a version.

@@ -20,7 +20,7 @@ const (
 	wireTooLarge
 	wireConflict
 	wireClosed
-	wireClock     // ErrClock
+	wireClockSkew // ErrClock
 	wireLoadCycle // *LoadError around ErrLoadCycle
 	wireFull
 	wireNotFound
@@ -61,8 +61,8 @@ func AppendError(b []byte, err error) []byte {
 		kind = wireFull
 	case errors.Is(err, ErrNotFound):
 		kind = wireNotFound
-	case errors.Is(err, ErrClock):
-		kind = wireClock
+	case errors.Is(err, ErrClockSkew):
+		kind = wireClockSkew
 	case errors.Is(err, ErrUnavailable):
 		kind = wireUnavailable
 	case errors.Is(err, ErrClosed):
@@ -71,17 +71,17 @@ func AppendError(b []byte, err error) []byte {
 		kind = wireDeadline
 	}
 	b = wire.AppendByte(b, kind)
-	b = wire.AppendString(b, Clip(member))
-	b = wire.AppendString(b, Clip(err.Error()))
+	b = wire.AppendString(b, TruncateText(member))
+	b = wire.AppendString(b, TruncateText(err.Error()))
 	if sentinel != nil && kind == wireLoadSentinel {
 		b = wire.AppendUvarint(b, uint64(sentinel.Index))
-		b = wire.AppendString(b, Clip(sentinel.Name))
+		b = wire.AppendString(b, TruncateText(sentinel.Name))
 	}
 	return b
 }
 
 // Clip cuts a text to what an error may have of it.
-func Clip(s string) string { return s[:min(len(s), MaxErrorText)] }
+func TruncateText(s string) string { return s[:min(len(s), MaxErrorText)] }
 
 // ReadError reads an error. It is of the same kind as the one that was appended.
 func ReadError(r *wire.Reader) error {
@@ -116,8 +116,8 @@ func ReadError(r *wire.Reader) error {
 		return &RemoteError{ErrFull, text}
 	case wireNotFound:
 		return &RemoteError{ErrNotFound, text}
-	case wireClock:
-		return &RemoteError{ErrClock, text}
+	case wireClockSkew:
+		return &RemoteError{ErrClockSkew, text}
 	case wireClosed:
 		return &RemoteError{ErrUnavailable, text} // that member is closed, not this node
 	default:
@@ -125,18 +125,18 @@ func ReadError(r *wire.Reader) error {
 	}
 }
 
-func appendPartial(b []byte, e *PartialWriteError) []byte {
+func appendPartialWrite(b []byte, e *PartialWriteError) []byte {
 	b = wire.AppendUvarint(b, uint64(len(e.Missing)))
 	for _, m := range e.Missing {
 		b = wire.AppendUint64(b, m.Incarnation)
 		b = wire.AppendString(b, m.Name)
 		b = wire.AppendString(b, m.Addr)
 	}
-	return wire.AppendString(b, Clip(e.Err.Error()))
+	return wire.AppendString(b, TruncateText(e.Err.Error()))
 }
 
-func readPartial(r *wire.Reader) *PartialWriteError {
-	e := &PartialWriteError{Missing: make([]ring.Member, r.Count(2*MaxCopies, 10))}
+func readPartialWrite(r *wire.Reader) *PartialWriteError {
+	e := &PartialWriteError{Missing: make([]ring.Member, r.Count(2*MaxReplicationFactor, 10))}
 	for i := range e.Missing {
 		e.Missing[i] = ring.Member{Incarnation: r.Uint64(), Name: r.String(MaxNameBytes), Addr: r.String(MaxAddrBytes)}
 	}

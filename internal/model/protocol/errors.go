@@ -29,12 +29,12 @@ var (
 
 // ErrClock says that two members' clocks are so far apart that one does not
 // believe the other's. It is final for as long as they are.
-var ErrClock = fmt.Errorf("%w: clocks are too far apart", ErrUnavailable)
+var ErrClockSkew = fmt.Errorf("%w: clocks are too far apart", ErrUnavailable)
 
 var (
-	ErrElsewhere = errors.New("peercache: not an owner in its own table")
-	ErrLate      = errors.New("peercache: the write came too late")
-	ErrEarly     = errors.New("peercache: the sender, or another owner, sees another table")
+	ErrNotOwner     = errors.New("peercache: not an owner in its own table")
+	ErrWriteExpired = errors.New("peercache: the write came too late")
+	ErrViewMismatch = errors.New("peercache: the sender, or another owner, sees another table")
 )
 
 // A PartialWriteError says that a write was applied, and that owners which may be living
@@ -93,114 +93,114 @@ type SentinelError struct {
 	Index int    // in Options.Errors of the member that loaded
 	Name  string // the sentinel's own text there
 	Text  string // the error's
-	Own   error  // an LocalError that it wraps, in the process that loaded
+	Local error  // an LocalError that it wraps, in the process that loaded
 }
 
 // Error implements error.
 func (e *SentinelError) Error() string { return e.Text }
 
 // A WordsError is an error that marshals, to JSON for one, as its text.
-type WordsError struct{ Err error }
+type TextError struct{ Err error }
 
 // InWords returns err as one. Nil stays nil.
-func InWords(err error) error {
+func AsTextError(err error) error {
 	if err == nil {
 		return nil
 	}
-	return &WordsError{err}
+	return &TextError{err}
 }
 
 // Error implements error.
-func (e *WordsError) Error() string { return e.Err.Error() }
+func (e *TextError) Error() string { return e.Err.Error() }
 
 // Unwrap returns the error itself.
-func (e *WordsError) Unwrap() error { return e.Err }
+func (e *TextError) Unwrap() error { return e.Err }
 
 // MarshalText implements [encoding.TextMarshaler].
-func (e *WordsError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
+func (e *TextError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
 // UnmarshalText makes an error of its text.
-func (e *WordsError) UnmarshalText(text []byte) error {
+func (e *TextError) UnmarshalText(text []byte) error {
 	e.Err = errors.New(string(text))
 	return nil
 }
 
 // UnmarshalWords decodes JSON into v, some fields of which are errors that became words.
-func UnmarshalWords(data []byte, v any, errs ...*error) error {
+func UnmarshalTextErrors(data []byte, v any, errs ...*error) error {
 	for _, err := range errs {
-		*err = new(WordsError) // which the decoder fills in
+		*err = new(TextError) // which the decoder fills in
 	}
-	failure := json.Unmarshal(data, v)
+	decodeErr := json.Unmarshal(data, v)
 	for _, err := range errs {
-		if words, ok := (*err).(*WordsError); ok && words.Err == nil {
+		if textErr, ok := (*err).(*TextError); ok && textErr.Err == nil {
 			*err = nil
 		}
 	}
-	return failure
+	return decodeErr
 }
 
 // Told is what all callers get of a loader's error, those on the member that
 // ran the loader like those on others: a program that finds more in it where it
 // runs alone, or by chance on the owner, would fail among others. What a panic
 // was stays to be found in this process, as does what package groupcache tells itself.
-func Told(err error) error {
+func NormalizeLoadError(err error) error {
 	var p *task.PanicError
-	told := &RemoteError{nil, err.Error()}
+	normalized := &RemoteError{nil, err.Error()}
 	switch {
-	case OwnOf(err) != nil:
-		told.Is = OwnOf(err)
+	case AsLocalError(err) != nil:
+		normalized.Is = AsLocalError(err)
 	case errors.As(err, &p):
-		told.Is = p
+		normalized.Is = p
 	case errors.Is(err, ErrLoadCycle):
-		told.Is = ErrLoadCycle
+		normalized.Is = ErrLoadCycle
 	case errors.Is(err, context.DeadlineExceeded):
-		told.Is = context.DeadlineExceeded
+		normalized.Is = context.DeadlineExceeded
 	case errors.Is(err, context.Canceled):
-		told.Is = context.Canceled
+		normalized.Is = context.Canceled
 	}
-	return told
+	return normalized
 }
 
 // OwnOf returns the [LocalError] in err. Nil: there is none.
-func OwnOf(err error) error {
-	var own LocalError
-	if errors.As(err, &own) {
-		return own
+func AsLocalError(err error) error {
+	var localErr LocalError
+	if errors.As(err, &localErr) {
+		return localErr
 	}
 	return nil
 }
 
 // An AnsweredError is what a member answered, as opposed to why it could not
 // be asked.
-type AnsweredError struct{ Err error }
+type ResponseError struct{ Err error }
 
 // Error implements error.
-func (e *AnsweredError) Error() string { return e.Err.Error() }
+func (e *ResponseError) Error() string { return e.Err.Error() }
 
 // Unwrap returns the answer.
-func (e *AnsweredError) Unwrap() error { return e.Err }
+func (e *ResponseError) Unwrap() error { return e.Err }
 
 // AnswerOf returns what a member answered if others would answer the same. Nil: err is no answer, or says only that
 // this member cannot tell now.
-func AnswerOf(err error) error {
-	var answered *AnsweredError
-	if !errors.As(err, &answered) || errors.Is(err, ErrUnavailable) {
+func DefinitiveError(err error) error {
+	var response *ResponseError
+	if !errors.As(err, &response) || errors.Is(err, ErrUnavailable) {
 		return nil
 	}
-	return answered.Err
+	return response.Err
 }
 
 // FailureOf makes an error of the code and the body of a reply that is no answer.
-func FailureOf(code uint8, body []byte) error {
+func ErrorFromReply(code uint8, body []byte) error {
 	if code != ReplyError {
 		return fmt.Errorf("%w: peer answers: %s", ErrUnavailable, ReplyText(code))
 	}
 	r := wire.NewReader(body)
 	err := ReadError(&r)
-	if bad := r.End(); bad != nil || err == nil {
+	if decodeErr := r.End(); decodeErr != nil || err == nil {
 		return fmt.Errorf("%w: peer answers with a malformed error", ErrUnavailable)
 	}
-	return &AnsweredError{err}
+	return &ResponseError{err}
 }
 
 // ErrLoadQueued is wrapped by the error of a load that could not start in time.

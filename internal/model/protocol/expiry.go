@@ -9,14 +9,14 @@ import (
 // The body of OpRenewals is a sequence of Renewals.
 type Renewals struct {
 	Shard  int
-	Number uint64   // the sender's sequence number for the shard; 0 if Hashes is incomplete
+	Seq    uint64   // the sender's sequence number for the shard; 0 if Hashes is incomplete
 	Hashes []uint64 // of the keys
 }
 
 // Append appends r to the body of an OpRenewals.
 func (r *Renewals) Append(b []byte) []byte {
 	b = wire.AppendUint16(b, uint16(r.Shard))
-	b = wire.AppendUvarint(b, r.Number)
+	b = wire.AppendUvarint(b, r.Seq)
 	b = wire.AppendUvarint(b, uint64(len(r.Hashes)))
 	for _, hash := range r.Hashes {
 		b = wire.AppendUint64(b, hash)
@@ -28,7 +28,7 @@ func (r *Renewals) Append(b []byte) []byte {
 func ReadRenewals(body []byte) (all []Renewals, err error) {
 	r := wire.NewReader(body)
 	for r.Err() == nil && r.Len() > 0 && len(all) < MaxBatchItems {
-		batch := Renewals{Shard: readShard(&r), Number: r.Uvarint()}
+		batch := Renewals{Shard: readShard(&r), Seq: r.Uvarint()}
 		batch.Hashes = make([]uint64, r.Count(r.Len(), 8))
 		for i := range batch.Hashes {
 			batch.Hashes[i] = r.Uint64()

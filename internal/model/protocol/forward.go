@@ -21,7 +21,7 @@ const (
 type Forward struct {
 	To     uint64      // incarnation of the member that the request is for
 	From   ring.Member // the sender; Incarnation, Name and Addr travel
-	Passed []uint64    // incarnations of the members that it went through
+	Via    []uint64    // incarnations of the members that it went through
 	Op     uint8
 	Digest uint64 // of the sender's tables
 	Clock  uint64 // the sender's
@@ -33,8 +33,8 @@ func (f *Forward) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, f.From.Incarnation)
 	b = wire.AppendString(b, f.From.Name)
 	b = wire.AppendString(b, f.From.Addr)
-	b = wire.AppendUvarint(b, uint64(len(f.Passed)))
-	for _, incarnation := range f.Passed {
+	b = wire.AppendUvarint(b, uint64(len(f.Via)))
+	for _, incarnation := range f.Via {
 		b = wire.AppendUint64(b, incarnation)
 	}
 	b = wire.AppendByte(b, f.Op)
@@ -48,9 +48,9 @@ func ReadForward(body []byte) (f Forward, inner []byte, err error) {
 	r := wire.NewReader(body)
 	f.To = r.Uint64()
 	f.From = ring.Member{Incarnation: r.Uint64(), Name: r.String(MaxNameBytes), Addr: r.String(MaxAddrBytes)}
-	f.Passed = make([]uint64, r.Count(MaxForwards, 8))
-	for i := range f.Passed {
-		f.Passed[i] = r.Uint64()
+	f.Via = make([]uint64, r.Count(MaxForwards, 8))
+	for i := range f.Via {
+		f.Via[i] = r.Uint64()
 	}
 	f.Op, f.Digest, f.Clock = r.Byte(), r.Uint64(), r.Uint64()
 	if f.Op == OpForward {
@@ -65,38 +65,38 @@ func ReadForward(body []byte) (f Forward, inner []byte, err error) {
 // Why a member did not get the answer to a forwarded request. The numbers are
 // fixed for ever.
 const (
-	UnreachedUnsent  uint8 = iota + 1 // the request cannot have come to the member it is for
-	UnreachedSent                     // it may have
-	UnreachedGone                     // that member's process is not there
-	UnreachedRefused                  // the member refused it: a code and a text follow
-	UnreachedHeard                    // that member is there, but its address refuses connections
+	UnreachableNotSent   uint8 = iota + 1 // the request cannot have come to the member it is for
+	UnreachableMaybeSent                  // it may have
+	UnreachableGone                       // that member's process is not there
+	UnreachableRejected                   // the member refused it: a code and a text follow
+	UnreachableAlive                      // that member is there, but its address refuses connections
 )
 
 // An Unreached says why a forwarded request was not answered.
-type Unreached struct {
+type Unreachable struct {
 	Kind uint8  // such as UnreachedGone
 	Code uint8  // of UnreachedRefused
 	Text string // for people
 }
 
 // EncodeUnreached returns the body of a reply that says that a member was not reached.
-func EncodeUnreached(u Unreached) []byte {
+func EncodeUnreachable(u Unreachable) []byte {
 	b := wire.AppendByte(nil, u.Kind)
-	if u.Kind == UnreachedRefused {
+	if u.Kind == UnreachableRejected {
 		b = wire.AppendByte(b, u.Code)
 	}
-	return wire.AppendString(b, Clip(u.Text))
+	return wire.AppendString(b, TruncateText(u.Text))
 }
 
 // ReadUnreached takes for sent what cannot be read.
-func ReadUnreached(body []byte) (u Unreached) {
+func ReadUnreachable(body []byte) (u Unreachable) {
 	r := wire.NewReader(body)
-	if u.Kind = r.Byte(); u.Kind == UnreachedRefused {
+	if u.Kind = r.Byte(); u.Kind == UnreachableRejected {
 		u.Code = r.Byte()
 	}
 	u.Text = r.String(MaxErrorText)
 	if r.End() != nil {
-		u.Kind = UnreachedSent
+		u.Kind = UnreachableMaybeSent
 	}
 	return u
 }

@@ -18,22 +18,22 @@ const (
 
 // A Get is the body of opGet.
 type Get struct {
-	Mode    uint8
-	CanLoad bool // the asker has a loader and may be lent the load
-	Asked   bool // the asker is an owner and asks those before this one by itself
-	Cache   string
-	Key     string
+	Mode      uint8
+	CanLoad   bool // the asker has a loader and may be lent the load
+	FromOwner bool // the asker is an owner and asks those before this one by itself
+	Cache     string
+	Key       string
 }
 
 // AsksHere reports whether only what this very node holds is asked for.
-func (g *Get) AsksHere() bool { return g.Mode != GetStored && g.Mode != GetLoad }
+func (g *Get) LocalOnly() bool { return g.Mode != GetStored && g.Mode != GetLoad }
 
 // Append appends the body of an OpGet.
 func (g *Get) Append(b []byte) []byte {
 	b = slices.Grow(b, 3+2*5+len(g.Cache)+len(g.Key))
 	b = wire.AppendByte(b, g.Mode)
 	b = wire.AppendBool(b, g.CanLoad)
-	b = wire.AppendBool(b, g.Asked)
+	b = wire.AppendBool(b, g.FromOwner)
 	b = wire.AppendString(b, g.Cache)
 	return wire.AppendString(b, g.Key)
 }
@@ -49,7 +49,7 @@ func ReadGet(body []byte) (Get, error) {
 // of body.
 func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 	r := wire.NewReader(body)
-	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), Asked: r.Bool()}
+	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool()}
 	cache, key = r.Bytes(MaxCacheName), r.Bytes(MaxKeyBytes)
 	if g.Mode > GetBeforeLoad {
 		r.Fail("mode of a get")
@@ -59,10 +59,10 @@ func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 
 // AppendLend appends the body of a ProgressLend: the flight that the lent load
 // belongs to.
-func AppendLend(b []byte, flight uint64) []byte { return wire.AppendUint64(b, flight) }
+func AppendDelegation(b []byte, flight uint64) []byte { return wire.AppendUint64(b, flight) }
 
 // A Lent is the body of OpLent.
-type Lent struct {
+type DelegatedResult struct {
 	Cache  string
 	Key    string
 	Flight uint64
@@ -72,31 +72,31 @@ type Lent struct {
 }
 
 const (
-	lentDrop = 1 << iota
-	lentIdle
-	lentRunning
+	delegatedNoStore = 1 << iota
+	delegatedIdle
+	delegatedRunning
 )
 
 // Encode returns the body of an OpLent.
-func (m *Lent) Encode() []byte {
+func (m *DelegatedResult) Encode() []byte {
 	l := &m.Loaded
 	b := wire.AppendString(nil, m.Cache)
 	b = wire.AppendString(b, m.Key)
 	b = wire.AppendUint64(b, m.Flight)
 	b = wire.AppendBool(b, l.Absent)
-	b = wire.AppendUint16(b, l.Tag)
+	b = wire.AppendUint16(b, l.CodecID)
 	var options uint8
-	if l.Ttl < 0 {
-		options |= lentDrop
+	if l.TTL < 0 {
+		options |= delegatedNoStore
 	}
 	if l.Idle != 0 {
-		options |= lentIdle
+		options |= delegatedIdle
 	}
 	if m.Running {
-		options |= lentRunning
+		options |= delegatedRunning
 	}
 	b = wire.AppendByte(b, options)
-	b = wire.AppendDuration(b, max(l.Ttl, 0))
+	b = wire.AppendDuration(b, max(l.TTL, 0))
 	if l.Idle != 0 {
 		b = wire.AppendDuration(b, l.Idle)
 	}
@@ -105,17 +105,17 @@ func (m *Lent) Encode() []byte {
 }
 
 // ReadLent reads the body of an OpLent.
-func ReadLent(body []byte) (m Lent, err error) {
+func ReadDelegatedResult(body []byte) (m DelegatedResult, err error) {
 	r := wire.NewReader(body)
-	m = Lent{Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes), Flight: r.Uint64()}
+	m = DelegatedResult{Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes), Flight: r.Uint64()}
 	l := &m.Loaded
-	l.Absent, l.Tag = r.Bool(), r.Uint16()
+	l.Absent, l.CodecID = r.Bool(), r.Uint16()
 	options := r.Byte()
-	m.Running = options&lentRunning != 0
-	if l.Ttl = r.Duration(); options&lentDrop != 0 {
-		l.Ttl = -1
+	m.Running = options&delegatedRunning != 0
+	if l.TTL = r.Duration(); options&delegatedNoStore != 0 {
+		l.TTL = -1
 	}
-	if options&lentIdle != 0 {
+	if options&delegatedIdle != 0 {
 		l.Idle = readIdle(&r)
 	}
 	l.Err = ReadError(&r)
@@ -126,8 +126,8 @@ func ReadLent(body []byte) (m Lent, err error) {
 // Loaded is what a loader made of a key.
 type Loaded struct {
 	Value   []byte
-	Tag     uint16
-	Ttl     time.Duration // 0: no expiry; negative: not to be kept
+	CodecID uint16
+	TTL     time.Duration // 0: no expiry; negative: not to be kept
 	Idle    time.Duration // how long it lives when nobody reads it; 0: that does not matter
 	Absent  bool          // the loader said ErrNotFound; ttl is then NegativeTTL, 0: not to be remembered
 	Decoded any           // the value as the loader returned it
@@ -170,7 +170,7 @@ func EncodeOwners(owners []ring.Member) []byte {
 // ReadOwners reads the body of a ReplyNotOwner.
 func ReadOwners(body []byte) ([]ring.Member, error) {
 	r := wire.NewReader(body)
-	owners := make([]ring.Member, r.Count(2*MaxCopies, 9))
+	owners := make([]ring.Member, r.Count(2*MaxReplicationFactor, 9))
 	for i := range owners {
 		owners[i] = ring.Member{Incarnation: r.Uint64(), Addr: r.String(MaxAddrBytes)}
 	}

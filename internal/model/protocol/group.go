@@ -6,17 +6,17 @@ import (
 
 // A Group is what members with linearizable caches agree on: who they are, in epochs.
 type Group struct {
-	Generation uint64 // says which group it is
-	Serial     uint64 // counts what was agreed on in it; 0: nothing
-	Open       uint64 // the epoch from which on there are leases; 0: there are none yet
-	Forgot     bool   // an epoch is missing, as there were too many, of which members may have what others lack
+	Generation       uint64 // says which group it is
+	Serial           uint64 // counts what was agreed on in it; 0: nothing
+	FirstLeasedEpoch uint64 // the epoch from which on there are leases; 0: there are none yet
+	Truncated        bool   // an epoch is missing, as there were too many, of which members may have what others lack
 
 	// Epochs are the present one, last, and those before it that still matter.
 	Epochs []Epoch
 }
 
 // Present returns the present epoch.
-func (g *Group) Present() *Epoch { return &g.Epochs[len(g.Epochs)-1] }
+func (g *Group) Current() *Epoch { return &g.Epochs[len(g.Epochs)-1] }
 
 // Find returns a member of the epoch, or nil.
 func (e *Epoch) Find(incarnation uint64) *GroupMember {
@@ -51,7 +51,7 @@ const (
 func (g *Group) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, g.Generation)
 	b = wire.AppendUvarint(b, g.Serial)
-	b = wire.AppendBool(wire.AppendUvarint(b, g.Open), g.Forgot)
+	b = wire.AppendBool(wire.AppendUvarint(b, g.FirstLeasedEpoch), g.Truncated)
 	b = wire.AppendUvarint(b, uint64(len(g.Epochs)))
 	for _, e := range g.Epochs {
 		b = wire.AppendBool(wire.AppendUvarint(b, e.Number), e.Closed)
@@ -70,12 +70,12 @@ func (m *GroupMember) append(b []byte) []byte {
 }
 
 // readAnnouncement reads what append wrote of an announcement.
-func readAnnouncement(r *wire.Reader, checkAddr func(string) error) NodeMeta {
-	incarnation, encoded := r.Uint64(), r.Bytes(MaxAnnouncement)
+func readNodeMeta(r *wire.Reader, checkAddr func(string) error) NodeMeta {
+	incarnation, encoded := r.Uint64(), r.Bytes(MaxNodeMetaBytes)
 	if r.Err() != nil {
 		return NodeMeta{}
 	}
-	a, err := DecodeAnnouncement(incarnation, encoded, checkAddr)
+	a, err := DecodeNodeMeta(incarnation, encoded, checkAddr)
 	if err != nil {
 		r.Fail(err.Error())
 	}
@@ -85,11 +85,11 @@ func readAnnouncement(r *wire.Reader, checkAddr func(string) error) NodeMeta {
 // ReadGroup reads a group. checkAddr says what keeps an address from being dialed.
 func ReadGroup(body []byte, checkAddr func(string) error) (*Group, error) {
 	r := wire.NewReader(body)
-	g := &Group{Generation: r.Uint64(), Serial: r.Uvarint(), Open: r.Uvarint(), Forgot: r.Bool()}
+	g := &Group{Generation: r.Uint64(), Serial: r.Uvarint(), FirstLeasedEpoch: r.Uvarint(), Truncated: r.Bool()}
 	for range r.Count(MaxEpochs, 3) {
 		e := Epoch{Number: r.Uvarint(), Closed: r.Bool()}
 		for range r.Count(maxGroupMembers, 10) {
-			m := GroupMember{NodeMeta: readAnnouncement(&r, checkAddr), Since: r.Uvarint()}
+			m := GroupMember{NodeMeta: readNodeMeta(&r, checkAddr), Since: r.Uvarint()}
 			if r.Err() != nil {
 				return nil, r.Err()
 			}
@@ -111,23 +111,23 @@ func ReadGroup(body []byte, checkAddr func(string) error) (*Group, error) {
 
 // A Renewal is the body of OpLease: what a member tells the one that leads, three times in the time of a
 // lease.
-type Renewal struct {
+type LeaseRequest struct {
 	Generation uint64 // the group that it knows; 0: none
 	Serial     uint64 // what it knows of that
 	Epoch      uint64 // goes by no earlier one
-	Filled     uint64 // the epoch in which it had all that it holds; 0: it never had
-	Gone       bool   // it goes by no epoch any more, and wants no lease
+	Synced     uint64 // the epoch in which it had all that it holds; 0: it never had
+	Stopped    bool   // it goes by no epoch any more, and wants no lease
 
 	Member *NodeMeta // nil: the asker wants to know the group, and is no part of it
 }
 
 // Append appends the body.
-func (q *Renewal) Append(b []byte) []byte {
+func (q *LeaseRequest) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, q.Generation)
-	for _, n := range []uint64{q.Serial, q.Epoch, q.Filled} {
+	for _, n := range []uint64{q.Serial, q.Epoch, q.Synced} {
 		b = wire.AppendUvarint(b, n)
 	}
-	b = wire.AppendBool(b, q.Gone)
+	b = wire.AppendBool(b, q.Stopped)
 	b = wire.AppendBool(b, q.Member != nil)
 	if q.Member != nil {
 		b = wire.AppendUint64(b, q.Member.Incarnation)
@@ -137,37 +137,37 @@ func (q *Renewal) Append(b []byte) []byte {
 }
 
 // ReadLeaseRenewal reads it.
-func ReadLeaseRenewal(body []byte, checkAddr func(string) error) (q Renewal, err error) {
+func ReadLeaseRequest(body []byte, checkAddr func(string) error) (q LeaseRequest, err error) {
 	r := wire.NewReader(body)
-	q = Renewal{Generation: r.Uint64(), Serial: r.Uvarint(), Epoch: r.Uvarint(), Filled: r.Uvarint(), Gone: r.Bool()}
+	q = LeaseRequest{Generation: r.Uint64(), Serial: r.Uvarint(), Epoch: r.Uvarint(), Synced: r.Uvarint(), Stopped: r.Bool()}
 	if r.Bool() {
-		a := readAnnouncement(&r, checkAddr)
+		a := readNodeMeta(&r, checkAddr)
 		q.Member = &a
 	}
 	return q, r.End()
 }
 
 // A Lease is the reply to an OpLease.
-type Lease struct {
-	Generation uint64 // the group that the receiver is in; 0: none, or it holds nothing of that and knows no leader
-	Lives      bool   // the receiver has a lease: that group had a majority within the last second
-	Takes      bool   // the receiver takes part in groups
-	View       uint64 // the digest of the members that it sees
-	Leader     uint64 // the member that leads, as far as it knows; 0: none
-	Term       uint64 // in which that was elected
-	Granted    bool   // the asker has a lease
-	Released   bool   // the asker, which is leaving, is needed no more
+type LeaseResponse struct {
+	Generation   uint64 // the group that the receiver is in; 0: none, or it holds nothing of that and knows no leader
+	HasLease     bool   // the receiver has a lease: that group had a majority within the last second
+	Participates bool   // the receiver takes part in groups
+	ViewDigest   uint64 // the digest of the members that it sees
+	Leader       uint64 // the member that leads, as far as it knows; 0: none
+	Term         uint64 // in which that was elected
+	Granted      bool   // the asker has a lease
+	Released     bool   // the asker, which is leaving, is needed no more
 
 	Voters []uint64
 	Group  []byte // as Group.Append wrote it; empty: the asker knows it
 }
 
 // Append appends the reply.
-func (a *Lease) Append(b []byte) []byte {
+func (a *LeaseResponse) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, a.Generation)
-	b = wire.AppendBool(b, a.Lives)
-	b = wire.AppendBool(b, a.Takes)
-	b = wire.AppendUint64(b, a.View)
+	b = wire.AppendBool(b, a.HasLease)
+	b = wire.AppendBool(b, a.Participates)
+	b = wire.AppendUint64(b, a.ViewDigest)
 	b = wire.AppendUvarint(wire.AppendUint64(b, a.Leader), a.Term)
 	b = wire.AppendBool(b, a.Granted)
 	b = wire.AppendBool(b, a.Released)
@@ -179,9 +179,9 @@ func (a *Lease) Append(b []byte) []byte {
 }
 
 // ReadLease reads it. Group is a part of the body.
-func ReadLease(body []byte) (a Lease, err error) {
+func ReadLeaseResponse(body []byte) (a LeaseResponse, err error) {
 	r := wire.NewReader(body)
-	a = Lease{Generation: r.Uint64(), Lives: r.Bool(), Takes: r.Bool(), View: r.Uint64(), Leader: r.Uint64(), Term: r.Uvarint(), Granted: r.Bool(), Released: r.Bool()}
+	a = LeaseResponse{Generation: r.Uint64(), HasLease: r.Bool(), Participates: r.Bool(), ViewDigest: r.Uint64(), Leader: r.Uint64(), Term: r.Uvarint(), Granted: r.Bool(), Released: r.Bool()}
 	for range r.Count(maxVoters, 8) {
 		a.Voters = append(a.Voters, r.Uint64())
 	}
@@ -190,12 +190,12 @@ func ReadLease(body []byte) (a Lease, err error) {
 }
 
 // EncodeAgree is the body of OpAgree: a message of a group's log.
-func EncodeAgree(generation uint64, message []byte) []byte {
+func EncodeRaft(generation uint64, message []byte) []byte {
 	return append(wire.AppendUint64(make([]byte, 0, 8+len(message)), generation), message...)
 }
 
 // ReadAgree reads it. The message is a part of the body.
-func ReadAgree(body []byte) (generation uint64, message []byte, err error) {
+func ReadRaft(body []byte) (generation uint64, message []byte, err error) {
 	r := wire.NewReader(body)
 	generation, message = r.Uint64(), r.Rest()
 	return generation, message, r.End()

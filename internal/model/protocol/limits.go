@@ -10,7 +10,7 @@ const (
 	MaxHostBytes         = 253 // as long as a DNS name may be
 	MaxAddrBytes         = MaxHostBytes + len(":65535")
 	MaxWeight            = 1 << 16
-	MaxCopies            = 16
+	MaxReplicationFactor = 16
 	MaxValueBytes        = 1 << 30
 	DefaultMaxValueBytes = 16 << 20
 	DefaultWeight        = 1
@@ -25,9 +25,9 @@ const (
 )
 
 const (
-	MaxOwnSpaces     = 1 << 12 // caches that this process made
-	MaxForeignSpaces = 1 << 12 // others that hold something here
-	maxSpaces        = MaxOwnSpaces + MaxForeignSpaces
+	MaxLocalNamespaces  = 1 << 12 // caches that this process made
+	MaxRemoteNamespaces = 1 << 12 // others that hold something here
+	maxNamespaces       = MaxLocalNamespaces + MaxRemoteNamespaces
 )
 
 // MaxTTL is the longest time to live; a longer one is cut to it.

@@ -15,51 +15,51 @@ import (
 // A Stamp orders what was written to a key: by the epoch in which a primary sent it out, then by version.
 type LinearVersion struct {
 	Epoch uint64
-	V     version.Version
+	Version     version.Version
 }
 
 // Compare returns -1, 0 or 1 as s is before, equal to or after o.
 func (s LinearVersion) Compare(o LinearVersion) int {
-	return cmp.Or(cmp.Compare(s.Epoch, o.Epoch), s.V.Compare(o.V))
+	return cmp.Or(cmp.Compare(s.Epoch, o.Epoch), s.Version.Compare(o.Version))
 }
 
-func appendStamp(b []byte, s LinearVersion) []byte {
-	return AppendVersion(wire.AppendUvarint(b, s.Epoch), s.V)
+func appendLinearVersion(b []byte, s LinearVersion) []byte {
+	return AppendVersion(wire.AppendUvarint(b, s.Epoch), s.Version)
 }
 
-func readStamp(r *wire.Reader) LinearVersion { return LinearVersion{r.Uvarint(), ReadVersion(r)} }
+func readLinearVersion(r *wire.Reader) LinearVersion { return LinearVersion{r.Uvarint(), ReadVersion(r)} }
 
 // A Name is a key of a cache.
-type Name struct{ Cache, Key string }
+type CacheKey struct{ Cache, Key string }
 
 // Flags of a cell beside those of an entry. The numbers are fixed for ever.
 const (
 	FlagRestored  = 1 << 3 // it came from a snapshot
 	FlagEvictable = 1 << 4 // it can be loaded again: it may be dropped to make room
 	FlagPending   = 1 << 5 // it is not known that all holders of the key have it
-	FlagPassing   = 1 << 6 // it was loaded for callers that wait, and is not to be kept
-	FlagBack      = 1 << 7 // it puts back what there was before a write that is refused
+	FlagTransient   = 1 << 6 // it was loaded for callers that wait, and is not to be kept
+	FlagRollback      = 1 << 7 // it puts back what there was before a write that is refused
 )
 
 // A Cell is what is held of a key.
 type LinearEntry struct {
-	Name
+	CacheKey
 	Stamp LinearVersion
-	Op    uint64 // the operation that wrote it
+	OpID    uint64 // the operation that wrote it
 	Flags uint8
-	Tag   uint16
-	Left  time.Duration // until it expires; 0: it does not
+	CodecID   uint16
+	TTL  time.Duration // until it expires; 0: it does not
 	Value []byte
 
-	Kept version.Version // with FlagBack: that of the value that it puts back
+	RollbackVersion version.Version // with FlagBack: that of the value that it puts back
 }
 
 // Version returns the version by which callers know the value.
 func (c *LinearEntry) Version() version.Version {
-	if c.Flags&FlagBack != 0 {
-		return c.Kept
+	if c.Flags&FlagRollback != 0 {
+		return c.RollbackVersion
 	}
-	return c.Stamp.V
+	return c.Stamp.Version
 }
 
 // IsValue reports whether the key has a value by the cell.
@@ -68,174 +68,174 @@ func (c *LinearEntry) IsValue() bool { return c.Flags&(FlagTombstone|FlagNegativ
 // Append appends the cell.
 func (c *LinearEntry) Append(b []byte) []byte {
 	b = wire.AppendString(wire.AppendString(b, c.Cache), c.Key)
-	b = appendStamp(b, c.Stamp)
-	b = wire.AppendUint64(b, c.Op)
-	b = wire.AppendUint16(wire.AppendByte(b, c.Flags), c.Tag)
-	b = wire.AppendDuration(b, c.Left)
+	b = appendLinearVersion(b, c.Stamp)
+	b = wire.AppendUint64(b, c.OpID)
+	b = wire.AppendUint16(wire.AppendByte(b, c.Flags), c.CodecID)
+	b = wire.AppendDuration(b, c.TTL)
 	b = wire.AppendBytes(b, c.Value)
-	if c.Flags&FlagBack != 0 {
-		b = AppendVersion(b, c.Kept)
+	if c.Flags&FlagRollback != 0 {
+		b = AppendVersion(b, c.RollbackVersion)
 	}
 	return b
 }
 
 // leastCell is how many bytes a cell has at least.
-const leastCell = 32
+const minLinearEntryBytes = 32
 
 // readCell reads a cell. Its value is a part of what is read.
-func readCell(r *wire.Reader) LinearEntry {
+func readLinearEntry(r *wire.Reader) LinearEntry {
 	c := LinearEntry{
-		Name:  Name{r.String(MaxCacheName), r.String(MaxKeyBytes)},
-		Stamp: readStamp(r), Op: r.Uint64(), Flags: r.Byte(), Tag: r.Uint16(),
-		Left: min(max(r.Duration(), 0), MaxTTL), Value: r.Bytes(MaxValueBytes),
+		CacheKey:  CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
+		Stamp: readLinearVersion(r), OpID: r.Uint64(), Flags: r.Byte(), CodecID: r.Uint16(),
+		TTL: min(max(r.Duration(), 0), MaxTTL), Value: r.Bytes(MaxValueBytes),
 	}
-	if c.Flags&FlagBack != 0 {
-		c.Kept = ReadVersion(r)
+	if c.Flags&FlagRollback != 0 {
+		c.RollbackVersion = ReadVersion(r)
 	}
 	return c
 }
 
 // A Trace is an operation whose cell a member has got.
-type Trace struct {
-	Op   uint64
-	V    version.Version // of the cell
-	Done bool            // it is known that all holders got it
+type OpRecord struct {
+	OpID   uint64
+	Version    version.Version // of the cell
+	Committed bool            // it is known that all holders got it
 }
 
-func appendTraces(b []byte, traces []Trace) []byte {
-	b = wire.AppendUvarint(b, uint64(len(traces)))
-	for _, t := range traces {
-		b = wire.AppendBool(AppendVersion(wire.AppendUint64(b, t.Op), t.V), t.Done)
+func appendOpRecords(b []byte, records []OpRecord) []byte {
+	b = wire.AppendUvarint(b, uint64(len(records)))
+	for _, t := range records {
+		b = wire.AppendBool(AppendVersion(wire.AppendUint64(b, t.OpID), t.Version), t.Committed)
 	}
 	return b
 }
 
-func readTraces(r *wire.Reader) (traces []Trace) {
+func readOpRecords(r *wire.Reader) (records []OpRecord) {
 	for range r.Count(MaxBatchItems, 25) {
-		traces = append(traces, Trace{r.Uint64(), ReadVersion(r), r.Bool()})
+		records = append(records, OpRecord{r.Uint64(), ReadVersion(r), r.Bool()})
 	}
-	return traces
+	return records
 }
 
 // A Hold is the body of OpHold: what a primary sends to all holders of a key.
-type Hold struct {
+type ReplicateRequest struct {
 	Generation, Epoch uint64 // the primary goes by them
 	Final             bool   // the cell cannot be undone, so it is taken also where there is no room
-	Cell              LinearEntry
+	Entry              LinearEntry
 }
 
 // Append appends the body.
-func (q *Hold) Append(b []byte) []byte {
+func (q *ReplicateRequest) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendUint64(b, q.Generation), q.Epoch)
-	return q.Cell.Append(wire.AppendBool(b, q.Final))
+	return q.Entry.Append(wire.AppendBool(b, q.Final))
 }
 
 // ReadHold reads it. The value is a part of the body.
-func ReadHold(body []byte) (q Hold, err error) {
+func ReadReplicateRequest(body []byte) (q ReplicateRequest, err error) {
 	r := wire.NewReader(body)
-	q = Hold{Generation: r.Uint64(), Epoch: r.Uvarint(), Final: r.Bool(), Cell: readCell(&r)}
+	q = ReplicateRequest{Generation: r.Uint64(), Epoch: r.Uvarint(), Final: r.Bool(), Entry: readLinearEntry(&r)}
 	return q, r.End()
 }
 
 // A Held is the reply to OpHold.
-type Held struct {
+type ReplicateResponse struct {
 	Epoch uint64 // by which the receiver goes; 0: by one of another generation
 	Full  bool   // it has no room
 }
 
 // Append appends the reply.
-func (a *Held) Append(b []byte) []byte {
+func (a *ReplicateResponse) Append(b []byte) []byte {
 	return wire.AppendBool(wire.AppendUvarint(b, a.Epoch), a.Full)
 }
 
 // ReadHeld reads it.
-func ReadHeld(body []byte) (a Held, err error) {
+func ReadReplicateResponse(body []byte) (a ReplicateResponse, err error) {
 	r := wire.NewReader(body)
-	a = Held{r.Uvarint(), r.Bool()}
+	a = ReplicateResponse{r.Uvarint(), r.Bool()}
 	return a, r.End()
 }
 
 // A Find is the body of OpFind: what is there of a key?
-type Find struct {
-	Name
+type LinearGet struct {
+	CacheKey
 	Generation uint64 // of the asker's group, if an answer by any epoch of it will do; else 0
 	Epoch      uint64 // by which the asker goes
-	First      bool   // the primary shall answer, since another owner could not
-	Load       uint64 // names a call that can make the value if there is none, or with Loads its load; 0: it cannot
-	Waits      uint64 // the load for which the asker has waited so far; 0: for none
-	Loads      bool   // the asker only says that its load still runs
+	PrimaryOnly      bool   // the primary shall answer, since another owner could not
+	LoadID       uint64 // names a call that can make the value if there is none, or with Loads its load; 0: it cannot
+	AwaitedLoad      uint64 // the load for which the asker has waited so far; 0: for none
+	Keepalive      bool   // the asker only says that its load still runs
 
 	// Stamp is that of a cell of which the asker wants to know whether the primary has it. Zero: of none.
 	Stamp LinearVersion
 }
 
 // Append appends the body.
-func (q *Find) Append(b []byte) []byte {
+func (q *LinearGet) Append(b []byte) []byte {
 	b = wire.AppendString(wire.AppendString(b, q.Cache), q.Key)
 	b = wire.AppendUvarint(b, q.Epoch)
-	b = wire.AppendUint64(wire.AppendBool(b, q.First), q.Load)
-	b = wire.AppendBool(wire.AppendUint64(b, q.Waits), q.Loads)
-	return wire.AppendUint64(appendStamp(b, q.Stamp), q.Generation)
+	b = wire.AppendUint64(wire.AppendBool(b, q.PrimaryOnly), q.LoadID)
+	b = wire.AppendBool(wire.AppendUint64(b, q.AwaitedLoad), q.Keepalive)
+	return wire.AppendUint64(appendLinearVersion(b, q.Stamp), q.Generation)
 }
 
 // ReadFind reads it.
-func ReadFind(body []byte) (q Find, err error) {
+func ReadLinearGet(body []byte) (q LinearGet, err error) {
 	r := wire.NewReader(body)
-	q = Find{Name: Name{r.String(MaxCacheName), r.String(MaxKeyBytes)}, Epoch: r.Uvarint(), First: r.Bool(), Load: r.Uint64(), Waits: r.Uint64(), Loads: r.Bool(), Stamp: readStamp(&r)}
+	q = LinearGet{CacheKey: CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)}, Epoch: r.Uvarint(), PrimaryOnly: r.Bool(), LoadID: r.Uint64(), AwaitedLoad: r.Uint64(), Keepalive: r.Bool(), Stamp: readLinearVersion(&r)}
 	q.Generation = r.Uint64()
 	return q, r.End()
 }
 
 // Answers to OpFind and OpChange. The numbers are fixed for ever.
 const (
-	AnswerElsewhere uint8 = iota // the receiver cannot answer; it goes by the epoch that follows
-	AnswerFirst                  // only the primary can
-	AnswerCell                   // a cell follows
-	AnswerAbsent
-	AnswerLoad    // the asker shall load the value; Cell.Op is the number of the load
-	AnswerLoading // another member does, and the asker asks again: the number of the load is the operation of the cell
-	AnswerWorks   // it takes a moment: the asker asks again
-	AnswerFailed  // an error follows
-	AnswerDone    // the version of the cell is that of the change
-	AnswerExpired // Change.Sent is too long ago; the receiver's clock follows
-	answers
+	ResponseNotOwner uint8 = iota // the receiver cannot answer; it goes by the epoch that follows
+	ResponseNeedPrimary                  // only the primary can
+	ResponseEntry                   // a cell follows
+	ResponseAbsent
+	ResponseLoad    // the asker shall load the value; Cell.Op is the number of the load
+	ResponseLoading // another member does, and the asker asks again: the number of the load is the operation of the cell
+	ResponseRetry   // it takes a moment: the asker asks again
+	ResponseFailed  // an error follows
+	ResponseDone    // the version of the cell is that of the change
+	ResponseExpired // Change.Sent is too long ago; the receiver's clock follows
+	numResponseKinds
 )
 
 // An Answer is the reply to OpFind and OpChange.
-type Answer struct {
+type Response struct {
 	Kind  uint8
 	Epoch uint64
-	Cell  LinearEntry
+	Entry  LinearEntry
 	Err   error
 	Clock time.Duration // of AnswerExpired
 }
 
 // Append appends the reply.
-func (a *Answer) Append(b []byte) []byte {
+func (a *Response) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendByte(b, a.Kind), a.Epoch)
 	switch a.Kind {
-	case AnswerCell, AnswerLoad, AnswerLoading, AnswerDone:
-		b = a.Cell.Append(b)
-	case AnswerFailed:
+	case ResponseEntry, ResponseLoad, ResponseLoading, ResponseDone:
+		b = a.Entry.Append(b)
+	case ResponseFailed:
 		b = AppendError(b, a.Err)
-	case AnswerExpired:
+	case ResponseExpired:
 		b = wire.AppendDuration(b, a.Clock)
 	}
 	return b
 }
 
 // ReadAnswer reads it.
-func ReadAnswer(body []byte) (a Answer, err error) {
+func ReadResponse(body []byte) (a Response, err error) {
 	r := wire.NewReader(body)
-	a = Answer{Kind: r.Byte(), Epoch: r.Uvarint()}
+	a = Response{Kind: r.Byte(), Epoch: r.Uvarint()}
 	switch {
-	case a.Kind >= answers:
+	case a.Kind >= numResponseKinds:
 		r.Fail("answer")
-	case slices.Contains([]uint8{AnswerCell, AnswerLoad, AnswerLoading, AnswerDone}, a.Kind):
-		a.Cell = readCell(&r)
-	case a.Kind == AnswerExpired:
+	case slices.Contains([]uint8{ResponseEntry, ResponseLoad, ResponseLoading, ResponseDone}, a.Kind):
+		a.Entry = readLinearEntry(&r)
+	case a.Kind == ResponseExpired:
 		a.Clock = r.Duration()
-	case a.Kind == AnswerFailed:
+	case a.Kind == ResponseFailed:
 		if a.Err = ReadError(&r); a.Err == nil {
 			r.Fail("error of nothing")
 		}
@@ -244,108 +244,108 @@ func ReadAnswer(body []byte) (a Answer, err error) {
 }
 
 // A Change is the body of OpChange: a write that the primary decides.
-type Change struct {
+type LinearWrite struct {
 	Epoch       uint64 // by which the asker goes
 	LinearEntry        // without a stamp. Left is from when the primary decides
 
-	Again   bool            // it was tried in another epoch before
+	Retry   bool            // it was tried in another epoch before
 	Cond    bool            // only if the key's version is Base
 	Base    version.Version // zero: only if there is no value
 	KeepTTL bool            // it expires when the value before does
-	Load    uint64          // the load that made the value; 0: none did
-	Failed  error           // what became of the load instead
+	LoadID    uint64          // the load that made the value; 0: none did
+	LoadErr  error           // what became of the load instead
 	Sent    time.Duration   // a lower bound of the receiver's monotonic clock when this was sent
 }
 
 // Append appends the body.
-func (q *Change) Append(b []byte) []byte {
+func (q *LinearWrite) Append(b []byte) []byte {
 	b = wire.AppendUvarint(b, q.Epoch)
 	b = q.LinearEntry.Append(b)
-	b = wire.AppendBool(wire.AppendBool(b, q.Again), q.Cond)
+	b = wire.AppendBool(wire.AppendBool(b, q.Retry), q.Cond)
 	b = AppendVersion(b, q.Base)
 	b = wire.AppendBool(b, q.KeepTTL)
-	b = AppendError(wire.AppendUint64(b, q.Load), q.Failed)
+	b = AppendError(wire.AppendUint64(b, q.LoadID), q.LoadErr)
 	return wire.AppendDuration(b, q.Sent)
 }
 
 // ReadChange reads it. The value is a part of the body.
-func ReadChange(body []byte) (q Change, err error) {
+func ReadLinearWrite(body []byte) (q LinearWrite, err error) {
 	r := wire.NewReader(body)
-	q = Change{Epoch: r.Uvarint(), LinearEntry: readCell(&r), Again: r.Bool(), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), Load: r.Uint64()}
-	q.Failed, q.Sent = ReadError(&r), r.Duration()
+	q = LinearWrite{Epoch: r.Uvarint(), LinearEntry: readLinearEntry(&r), Retry: r.Bool(), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), LoadID: r.Uint64()}
+	q.LoadErr, q.Sent = ReadError(&r), r.Duration()
 	return q, r.End()
 }
 
 // A Known is a cell that all holders of its key have. OpKnown tells some of them.
-type Known struct {
-	Name
+type Commit struct {
+	CacheKey
 	Stamp LinearVersion
 }
 
 // EncodeKnown returns the body of an OpKnown.
-func EncodeKnown(known []Known) []byte {
-	b := wire.AppendUvarint(nil, uint64(len(known)))
-	for _, k := range known {
+func EncodeCommits(commits []Commit) []byte {
+	b := wire.AppendUvarint(nil, uint64(len(commits)))
+	for _, k := range commits {
 		b = wire.AppendString(wire.AppendString(b, k.Cache), k.Key)
-		b = appendStamp(b, k.Stamp)
+		b = appendLinearVersion(b, k.Stamp)
 	}
 	return b
 }
 
 // ReadKnown reads it.
-func ReadKnown(body []byte) ([]Known, error) {
+func ReadCommits(body []byte) ([]Commit, error) {
 	r := wire.NewReader(body)
-	var known []Known
+	var commits []Commit
 	for range r.Count(MaxBatchItems, 19) {
-		known = append(known, Known{Name{r.String(MaxCacheName), r.String(MaxKeyBytes)}, readStamp(&r)})
+		commits = append(commits, Commit{CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)}, readLinearVersion(&r)})
 	}
-	return known, r.End()
+	return commits, r.End()
 }
 
 // A ShardPage is what one member gives another of a shard that this one comes to hold.
 type ShardPage struct {
 	Epoch  uint64 // by which the sender goes; 0: by one of another generation
-	Has    bool   // it has all that the asker lacks; else there are no cells
+	Complete    bool   // it has all that the asker lacks; else there are no cells
 	Since  uint64 // if it lacks something itself, from which epoch on it has all writes; else 0
-	Cells  []LinearEntry
-	Traces []Trace // in the last page
+	Entries  []LinearEntry
+	OpRecords []OpRecord // in the last page
 
 	Evicted bool // something was evicted that others may have
 	More    bool // the asker goes on after the last cell
 
-	Used []string // on one page of each reply: caches that are in use, so that no snapshot may come back
+	UsedCaches []string // on one page of each reply: caches that are in use, so that no snapshot may come back
 }
 
 func (p *ShardPage) append(b []byte) []byte {
-	b = wire.AppendUvarint(wire.AppendBool(wire.AppendUvarint(b, p.Epoch), p.Has), p.Since)
-	b = wire.AppendUvarint(b, uint64(len(p.Cells)))
-	for i := range p.Cells {
-		b = p.Cells[i].Append(b)
+	b = wire.AppendUvarint(wire.AppendBool(wire.AppendUvarint(b, p.Epoch), p.Complete), p.Since)
+	b = wire.AppendUvarint(b, uint64(len(p.Entries)))
+	for i := range p.Entries {
+		b = p.Entries[i].Append(b)
 	}
-	b = wire.AppendBool(wire.AppendBool(appendTraces(b, p.Traces), p.More), p.Evicted)
-	b = wire.AppendUvarint(b, uint64(len(p.Used)))
-	for _, cache := range p.Used {
+	b = wire.AppendBool(wire.AppendBool(appendOpRecords(b, p.OpRecords), p.More), p.Evicted)
+	b = wire.AppendUvarint(b, uint64(len(p.UsedCaches)))
+	for _, cache := range p.UsedCaches {
 		b = wire.AppendString(b, cache)
 	}
 	return b
 }
 
 func readShardPage(r *wire.Reader) (p ShardPage) {
-	p.Epoch, p.Has, p.Since = r.Uvarint(), r.Bool(), r.Uvarint()
-	for range r.Count(MaxBatchItems, leastCell) {
-		p.Cells = append(p.Cells, readCell(r))
+	p.Epoch, p.Complete, p.Since = r.Uvarint(), r.Bool(), r.Uvarint()
+	for range r.Count(MaxBatchItems, minLinearEntryBytes) {
+		p.Entries = append(p.Entries, readLinearEntry(r))
 	}
-	p.Traces, p.More, p.Evicted = readTraces(r), r.Bool(), r.Bool()
-	if p.More && len(p.Cells) == 0 {
+	p.OpRecords, p.More, p.Evicted = readOpRecords(r), r.Bool(), r.Bool()
+	if p.More && len(p.Entries) == 0 {
 		r.Fail("page of a shard")
 	}
 	for range r.Count(1<<16, 1) {
-		p.Used = append(p.Used, r.String(MaxCacheName))
+		p.UsedCaches = append(p.UsedCaches, r.String(MaxCacheName))
 	}
 	return p
 }
 
-const leastPage = 7
+const minShardPageBytes = 7
 
 // EncodeShardPages is the reply to OpWant: one page of each of the first shards that were asked for.
 func EncodeShardPages(pages []ShardPage) []byte {
@@ -358,9 +358,9 @@ func EncodeShardPages(pages []ShardPage) []byte {
 
 // ReadShardPages reads them. There is one at least, and at most as many as shards were asked for. Values are parts of
 // the body.
-func ReadShardPages(body []byte, asked int) (pages []ShardPage, err error) {
+func ReadShardPages(body []byte, requested int) (pages []ShardPage, err error) {
 	r := wire.NewReader(body)
-	for range r.Count(asked, leastPage) {
+	for range r.Count(requested, minShardPageBytes) {
 		pages = append(pages, readShardPage(&r))
 	}
 	if len(pages) == 0 {
@@ -370,23 +370,23 @@ func ReadShardPages(body []byte, asked int) (pages []ShardPage, err error) {
 }
 
 // A Want is the body of OpWant: shards that the asker holds, and of which it lacks something.
-type Want struct {
+type LinearSync struct {
 	Generation, Epoch uint64 // by which the asker goes
-	Shards            []WantedShard
+	Shards            []ShardRequest
 }
 
 // MaxWanted is how many shards one request may ask for.
-const MaxWanted = 256
+const MaxLinearSyncShards = 256
 
 // A WantedShard is one that the asker holds since an epoch. It lacks what was written before.
-type WantedShard struct {
+type ShardRequest struct {
 	Shard int
 	Since uint64
-	After Name // zero: from the beginning
+	After CacheKey // zero: from the beginning
 }
 
 // Append appends the body.
-func (q *Want) Append(b []byte) []byte {
+func (q *LinearSync) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, q.Generation)
 	b = wire.AppendUvarint(wire.AppendUvarint(b, q.Epoch), uint64(len(q.Shards)))
 	for _, w := range q.Shards {
@@ -397,32 +397,32 @@ func (q *Want) Append(b []byte) []byte {
 }
 
 // ReadWant reads it.
-func ReadWant(body []byte) (q Want, err error) {
+func ReadLinearSync(body []byte) (q LinearSync, err error) {
 	r := wire.NewReader(body)
 	q.Generation, q.Epoch = r.Uint64(), r.Uvarint()
-	for range r.Count(MaxWanted, 5) {
-		q.Shards = append(q.Shards, WantedShard{readShard(&r), r.Uvarint(), Name{r.String(MaxCacheName), r.String(MaxKeyBytes)}})
+	for range r.Count(MaxLinearSyncShards, 5) {
+		q.Shards = append(q.Shards, ShardRequest{readShard(&r), r.Uvarint(), CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)}})
 	}
 	return q, r.End()
 }
 
 // A List is the body of OpList: keys of a cache that have a value.
-type List struct {
+type LinearScan struct {
 	Epoch uint64 // by which the asker goes
 	Scan
-	Ground bool // what is being loaded is older than what will be there
+	ForClear bool // what is being loaded is older than what will be there
 }
 
 // Append appends the body.
-func (q *List) Append(b []byte) []byte {
-	b = wire.AppendBool(wire.AppendUvarint(b, q.Epoch), q.Ground)
+func (q *LinearScan) Append(b []byte) []byte {
+	b = wire.AppendBool(wire.AppendUvarint(b, q.Epoch), q.ForClear)
 	return q.Scan.Append(b)
 }
 
 // ReadList reads it.
-func ReadList(body []byte) (q List, err error) {
+func ReadLinearScan(body []byte) (q LinearScan, err error) {
 	r := wire.NewReader(body)
-	q.Epoch, q.Ground = r.Uvarint(), r.Bool()
+	q.Epoch, q.ForClear = r.Uvarint(), r.Bool()
 	if r.Err() != nil {
 		return q, r.Err()
 	}
@@ -431,70 +431,70 @@ func ReadList(body []byte) (q List, err error) {
 }
 
 // A Listed is the reply to OpList.
-type Listed struct {
+type LinearScanResponse struct {
 	Epoch   uint64        // by which the receiver goes
-	Refused []int         // shards that it does not decide about
+	Rejected []int         // shards that it does not decide about
 	Used    bool          // something was written to the cache that no snapshot brought back
 	Count   int           // of keys, when they are counted
-	Cells   []LinearEntry // without their values unless these are wanted, in the order of their places
+	Entries   []LinearEntry // without their values unless these are wanted, in the order of their places
 	Next    Cursor        // of the first that is not among them; zero: that was all
 }
 
 // Append appends the reply.
-func (a *Listed) Append(b []byte) []byte {
-	b = wire.AppendUvarint(wire.AppendUvarint(b, a.Epoch), uint64(len(a.Refused)))
-	for _, shard := range a.Refused {
+func (a *LinearScanResponse) Append(b []byte) []byte {
+	b = wire.AppendUvarint(wire.AppendUvarint(b, a.Epoch), uint64(len(a.Rejected)))
+	for _, shard := range a.Rejected {
 		b = wire.AppendUint16(b, uint16(shard))
 	}
-	b = wire.AppendUvarint(wire.AppendUvarint(wire.AppendBool(b, a.Used), uint64(a.Count)), uint64(len(a.Cells)))
-	for i := range a.Cells {
-		b = a.Cells[i].Append(b)
+	b = wire.AppendUvarint(wire.AppendUvarint(wire.AppendBool(b, a.Used), uint64(a.Count)), uint64(len(a.Entries)))
+	for i := range a.Entries {
+		b = a.Entries[i].Append(b)
 	}
-	return appendPlace(b, a.Next)
+	return appendCursor(b, a.Next)
 }
 
 // ReadListed reads it. Values are parts of the body.
-func ReadListed(body []byte) (a Listed, err error) {
+func ReadLinearScanResponse(body []byte) (a LinearScanResponse, err error) {
 	r := wire.NewReader(body)
 	a.Epoch = r.Uvarint()
 	for range r.Count(ring.Shards, 2) {
-		a.Refused = append(a.Refused, readShard(&r))
+		a.Rejected = append(a.Rejected, readShard(&r))
 	}
 	a.Used, a.Count = r.Bool(), int(min(r.Uvarint(), 1<<48))
-	for range r.Count(MaxScanned, leastCell) {
-		a.Cells = append(a.Cells, readCell(&r))
+	for range r.Count(MaxScanKeys, minLinearEntryBytes) {
+		a.Entries = append(a.Entries, readLinearEntry(&r))
 	}
-	a.Next = readPlace(&r)
+	a.Next = readCursor(&r)
 	return a, r.End()
 }
 
 // ArchiveBytes is about how much one body has of linearizable caches for a snapshot, or from one. A cell may have more.
-const ArchiveBytes = 4 << 20
+const LinearSnapshotBytes = 4 << 20
 
 // An Archive is the body of OpArchive, which any member of the group answers: with a Listed, or with a Restored.
-type Archive struct {
+type LinearSnapshot struct {
 	From  Cursor // from which on cells are wanted, of all caches
-	Back  bool   // these come from a snapshot instead
-	Dry   bool   // nothing is to be written
-	Cells []LinearEntry
+	Restore  bool   // these come from a snapshot instead
+	DryRun   bool   // nothing is to be written
+	Entries []LinearEntry
 }
 
 // Append appends the body.
-func (q *Archive) Append(b []byte) []byte {
-	b = wire.AppendBool(wire.AppendBool(appendPlace(b, q.From), q.Back), q.Dry)
-	b = wire.AppendUvarint(b, uint64(len(q.Cells)))
-	for i := range q.Cells {
-		b = q.Cells[i].Append(b)
+func (q *LinearSnapshot) Append(b []byte) []byte {
+	b = wire.AppendBool(wire.AppendBool(appendCursor(b, q.From), q.Restore), q.DryRun)
+	b = wire.AppendUvarint(b, uint64(len(q.Entries)))
+	for i := range q.Entries {
+		b = q.Entries[i].Append(b)
 	}
 	return b
 }
 
 // ReadArchive reads it. Values are parts of the body.
-func ReadArchive(body []byte) (q Archive, err error) {
+func ReadLinearSnapshot(body []byte) (q LinearSnapshot, err error) {
 	r := wire.NewReader(body)
-	q.From, q.Back, q.Dry = readPlace(&r), r.Bool(), r.Bool()
-	for range r.Count(MaxScanned, leastCell) {
-		q.Cells = append(q.Cells, readCell(&r))
+	q.From, q.Restore, q.DryRun = readCursor(&r), r.Bool(), r.Bool()
+	for range r.Count(MaxScanKeys, minLinearEntryBytes) {
+		q.Entries = append(q.Entries, readLinearEntry(&r))
 	}
 	return q, r.End()
 }

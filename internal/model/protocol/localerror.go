@@ -1,10 +1,10 @@
 package protocol
 
 // A LocalMark is what the method of an LocalError takes, so that no other package has one.
-type LocalMark struct{}
+type LocalMarker struct{}
 
 // An LocalError is found by errors.As in what callers get in the process of its loader.
 type LocalError interface {
 	error
-	Own(LocalMark)
+	Local(LocalMarker)
 }

@@ -9,16 +9,16 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-func TestRelayedMembersRoundTrip(t *testing.T) {
+func TestMembersRoundTrip(t *testing.T) {
 	var members []NodeMeta
 	for i := range 2000 {
-		a := greatest()
+		a := largestNodeMeta()
 		a.Addr, a.Incarnation = fmt.Sprintf("host-%d:7600", i), uint64(i)<<40
 		members = append(members, a)
 		if i == 0 || i == 1 || i == 1999 {
-			back, err := DecodeMembers(EncodeMembers(members), checkAddr)
+			decoded, err := DecodeMembers(EncodeMembers(members), checkAddr)
 			require.NoError(t, err)
-			require.Equal(t, members, back)
+			require.Equal(t, members, decoded)
 		}
 	}
 	none, err := DecodeMembers(EncodeMembers(nil), checkAddr)
@@ -26,26 +26,26 @@ func TestRelayedMembersRoundTrip(t *testing.T) {
 	require.Empty(t, none)
 }
 
-func TestRelayedMembersThatAreRefused(t *testing.T) {
-	a := greatest()
+func TestDecodeMembersRejectsMalformedInput(t *testing.T) {
+	a := largestNodeMeta()
 	one := EncodeMembers([]NodeMeta{a})
-	for is, b := range map[string][]byte{
+	for name, b := range map[string][]byte{
 		"nothing":            {},
 		"more than there is": append(wire.AppendUvarint(nil, 2), one[1:]...),
-		"too many":           append(wire.AppendUvarint(nil, maxRelayed+1), one[1:]...),
+		"too many":           append(wire.AppendUvarint(nil, maxMembers+1), one[1:]...),
 		"2^63":               append(wire.AppendUvarint(nil, 1<<63), one[1:]...),
 		"less than there is": append(wire.AppendUvarint(nil, 0), one[1:]...),
 		"cut short":          one[:len(one)-1],
 		"bytes too many":     append(append([]byte(nil), one...), 0),
-		"a bad one":          wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte{announcementVersion}),
+		"a bad one":          wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte{nodeMetaVersion}),
 	} {
 		_, err := DecodeMembers(b, checkAddr)
-		require.Error(t, err, is)
+		require.Error(t, err, name)
 	}
 }
 
-func FuzzRelayedMembers(f *testing.F) {
-	a := greatest()
+func FuzzDecodeMembers(f *testing.F) {
+	a := largestNodeMeta()
 	f.Add(EncodeMembers(nil))
 	f.Add(EncodeMembers([]NodeMeta{a}))
 	f.Add(EncodeMembers([]NodeMeta{a, a}))
@@ -55,8 +55,8 @@ func FuzzRelayedMembers(f *testing.F) {
 			return
 		}
 		require.LessOrEqual(t, len(members), len(b)/9)
-		again, err := DecodeMembers(EncodeMembers(members), checkAddr)
+		decoded, err := DecodeMembers(EncodeMembers(members), checkAddr)
 		require.NoError(t, err)
-		require.Equal(t, members, again)
+		require.Equal(t, members, decoded)
 	})
 }

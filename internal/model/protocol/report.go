@@ -17,23 +17,23 @@ const MaxReport = 4 << 20
 const reportVersion = 1
 
 // A Question is the body of OpReport: what the receiver is to tell.
-type Question struct {
+type ReportRequest struct {
 	Keys  bool   // the names of keys, and not only their hashes
 	Cache string // not empty: what it has of Key, and nothing else
 	Key   string
 }
 
 // Append appends the body of an OpReport.
-func (q *Question) Append(b []byte) []byte {
+func (q *ReportRequest) Append(b []byte) []byte {
 	b = wire.AppendBool(wire.AppendByte(b, reportVersion), q.Keys)
 	return wire.AppendString(wire.AppendString(b, q.Cache), q.Key)
 }
 
 // ReadQuestion reads the body of an OpReport.
-func ReadQuestion(body []byte) (Question, error) {
+func ReadReportRequest(body []byte) (ReportRequest, error) {
 	r := wire.NewReader(body)
 	version := r.Byte()
-	q := Question{Keys: r.Bool(), Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes)}
+	q := ReportRequest{Keys: r.Bool(), Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes)}
 	if version > reportVersion {
 		return q, r.Err() // more may follow
 	}

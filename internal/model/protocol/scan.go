@@ -10,7 +10,7 @@ import (
 )
 
 // MaxScanned is how many keys one reply to an OpScan has at most.
-const MaxScanned = 1 << 12
+const MaxScanKeys = 1 << 12
 
 // A Place is a point in the order in which the keys of a cache are gone through: by their hashes,
 // and those of one hash as strings. The zero Place is before all keys.
@@ -61,7 +61,7 @@ func (s *ShardSet) Len() (count int) {
 type Scan struct {
 	Cache  string
 	From   Cursor   // the first that is of interest
-	Most   int      // keys in the reply; 0: keys are counted instead, in whole shards
+	Limit  int      // keys in the reply; 0: keys are counted instead, in whole shards
 	Shards ShardSet // that the receiver is to look into
 	Values bool     // what is held of the keys is wanted as well
 }
@@ -69,8 +69,8 @@ type Scan struct {
 // Append appends the body of an OpScan.
 func (s *Scan) Append(b []byte) []byte {
 	b = wire.AppendString(b, s.Cache)
-	b = appendPlace(b, s.From)
-	b = wire.AppendUvarint(b, uint64(s.Most))
+	b = appendCursor(b, s.From)
+	b = wire.AppendUvarint(b, uint64(s.Limit))
 	b = append(b, s.Shards[:]...)
 	if s.Values {
 		b = wire.AppendBool(b, true)
@@ -81,8 +81,8 @@ func (s *Scan) Append(b []byte) []byte {
 // ReadScan reads the body of an OpScan.
 func ReadScan(body []byte) (s Scan, err error) {
 	r := wire.NewReader(body)
-	s.Cache, s.From = r.String(MaxCacheName), readPlace(&r)
-	s.Most = int(min(r.Uvarint(), MaxScanned))
+	s.Cache, s.From = r.String(MaxCacheName), readCursor(&r)
+	s.Limit = int(min(r.Uvarint(), MaxScanKeys))
 	for i := range s.Shards {
 		s.Shards[i] = r.Byte()
 	}
@@ -93,12 +93,12 @@ func ReadScan(body []byte) (s Scan, err error) {
 }
 
 // A Scanned is the reply to an OpScan.
-type Scanned struct {
-	Next    Cursor       // nothing was looked at from there on; zero: all was
-	Refused []int        // shards that the answerer does not hold, or not all of
-	Counts  []ShardCount // of the shards that have keys, when keys are counted
-	Keys    []string
-	Entries []Entry // of these keys, when they are wanted
+type ScanResponse struct {
+	Next     Cursor       // nothing was looked at from there on; zero: all was
+	Rejected []int        // shards that the answerer does not hold, or not all of
+	Counts   []ShardCount // of the shards that have keys, when keys are counted
+	Keys     []string
+	Entries  []Entry // of these keys, when they are wanted
 }
 
 // A ShardCount summarizes the keys of a cache in one shard.
@@ -109,10 +109,10 @@ type ShardCount struct {
 }
 
 // Append appends the reply to an OpScan.
-func (s *Scanned) Append(b []byte, t *EntryCodec) []byte {
-	b = appendPlace(b, s.Next)
-	b = wire.AppendUvarint(b, uint64(len(s.Refused)))
-	for _, shard := range s.Refused {
+func (s *ScanResponse) Append(b []byte, t *EntryCodec) []byte {
+	b = appendCursor(b, s.Next)
+	b = wire.AppendUvarint(b, uint64(len(s.Rejected)))
+	for _, shard := range s.Rejected {
 		b = wire.AppendUint16(b, uint16(shard))
 	}
 	b = wire.AppendUvarint(b, uint64(len(s.Counts)))
@@ -132,18 +132,18 @@ func (s *Scanned) Append(b []byte, t *EntryCodec) []byte {
 }
 
 // ReadScanned reads the reply to an OpScan. Values are parts of it, not copies.
-func ReadScanned(body []byte, t *EntryCodec) (s Scanned, err error) {
+func ReadScanResponse(body []byte, t *EntryCodec) (s ScanResponse, err error) {
 	r := wire.NewReader(body)
-	s.Next = readPlace(&r)
-	s.Refused = make([]int, r.Count(ring.Shards, 2))
-	for i := range s.Refused {
-		s.Refused[i] = readShard(&r)
+	s.Next = readCursor(&r)
+	s.Rejected = make([]int, r.Count(ring.Shards, 2))
+	for i := range s.Rejected {
+		s.Rejected[i] = readShard(&r)
 	}
 	s.Counts = make([]ShardCount, r.Count(ring.Shards, 11))
 	for i := range s.Counts {
 		s.Counts[i] = ShardCount{readShard(&r), int(min(r.Uvarint(), 1<<31-1)), r.Uint64()}
 	}
-	s.Keys = make([]string, r.Count(MaxScanned, 1))
+	s.Keys = make([]string, r.Count(MaxScanKeys, 1))
 	for i := range s.Keys {
 		s.Keys[i] = r.String(MaxKeyBytes)
 	}
@@ -156,10 +156,10 @@ func ReadScanned(body []byte, t *EntryCodec) (s Scanned, err error) {
 	return s, r.End()
 }
 
-func appendPlace(b []byte, p Cursor) []byte {
+func appendCursor(b []byte, p Cursor) []byte {
 	return wire.AppendString(wire.AppendUint64(b, p.Hash), p.Key)
 }
 
-func readPlace(r *wire.Reader) Cursor {
+func readCursor(r *wire.Reader) Cursor {
 	return Cursor{r.Uint64(), r.String(MaxKeyBytes)}
 }

@@ -17,43 +17,43 @@ import (
 // Versions decide what wins, never the sender.
 
 const (
-	SyncShards  = 1024    // in one request at most
-	maxSyncHave = 1 << 22 // of one shard that are read
+	MaxSyncShards   = 1024    // in one request at most
+	maxFingerprints = 1 << 22 // of one shard that are read
 )
 
 const (
-	MaxCompared = 1024 // shards in one request
+	MaxCompareShards = 1024 // shards in one request
 )
 
 // A ShardHave is one shard in a request, and what the asker has of it.
-type ShardHave struct {
-	Shard   int
-	Have    []uint64                   // fingerprints
-	Cleared map[string]version.Version // when each cache was cleared last, so that both sides know it afterwards
+type ShardInventory struct {
+	Shard        int
+	Fingerprints []uint64                   // fingerprints
+	Cleared      map[string]version.Version // when each cache was cleared last, so that both sides know it afterwards
 }
 
 // A Sync is the body of OpSync and OpCopy.
 type Sync struct {
-	Term   uint32      // the asker's; OpCopy has none
-	Shards []ShardHave // what the asker has of them
-	After  uint64      // from which place on it asks for the first
-	Hot    bool        // it asks only for what is hot
+	Rejoins uint32           // the asker's; OpCopy has none
+	Shards  []ShardInventory // what the asker has of them
+	After   uint64           // from which place on it asks for the first
+	Hot     bool             // it asks only for what is hot
 }
 
 // Append appends the body.
 func (q *Sync) Append(b []byte) []byte {
 	size := 20
 	for _, s := range q.Shards {
-		size += 8 + 8*len(s.Have) + 32*len(s.Cleared)
+		size += 8 + 8*len(s.Fingerprints) + 32*len(s.Cleared)
 	}
-	b = wire.AppendUvarint(slices.Grow(b, size), uint64(q.Term))
+	b = wire.AppendUvarint(slices.Grow(b, size), uint64(q.Rejoins))
 	b = wire.AppendUint64(b, q.After)
 	b = wire.AppendBool(b, q.Hot)
 	b = wire.AppendUvarint(b, uint64(len(q.Shards)))
 	for _, s := range q.Shards {
 		b = wire.AppendUint16(b, uint16(s.Shard))
-		b = wire.AppendUvarint(b, uint64(len(s.Have)))
-		for _, f := range s.Have {
+		b = wire.AppendUvarint(b, uint64(len(s.Fingerprints)))
+		for _, f := range s.Fingerprints {
 			b = wire.AppendUint64(b, f)
 		}
 		b = appendCleared(b, s.Cleared)
@@ -64,14 +64,14 @@ func (q *Sync) Append(b []byte) []byte {
 // ReadSync reads the body of an OpSync or OpCopy.
 func ReadSync(body []byte) (q Sync, err error) {
 	r := wire.NewReader(body)
-	q.Term, q.After, q.Hot = readTerm(&r), r.Uint64(), r.Bool()
-	q.Shards = make([]ShardHave, r.Count(SyncShards, 4))
+	q.Rejoins, q.After, q.Hot = readRejoins(&r), r.Uint64(), r.Bool()
+	q.Shards = make([]ShardInventory, r.Count(MaxSyncShards, 4))
 	for i := range q.Shards {
 		s := &q.Shards[i]
 		s.Shard = readShard(&r)
-		s.Have = make([]uint64, r.Count(maxSyncHave, 8))
-		for j := range s.Have {
-			s.Have[j] = r.Uint64()
+		s.Fingerprints = make([]uint64, r.Count(maxFingerprints, 8))
+		for j := range s.Fingerprints {
+			s.Fingerprints[j] = r.Uint64()
 		}
 		s.Cleared = readCleared(&r)
 	}
@@ -80,15 +80,15 @@ func ReadSync(body []byte) (q Sync, err error) {
 
 func appendCleared(b []byte, cleared map[string]version.Version) []byte {
 	b = wire.AppendUvarint(b, uint64(len(cleared)))
-	for name, floor := range cleared {
+	for name, watermark := range cleared {
 		b = wire.AppendString(b, name)
-		b = AppendVersion(b, floor)
+		b = AppendVersion(b, watermark)
 	}
 	return b
 }
 
 func readCleared(r *wire.Reader) map[string]version.Version {
-	count := r.Count(maxSpaces, 17)
+	count := r.Count(maxNamespaces, 17)
 	if count == 0 {
 		return nil
 	}
@@ -100,15 +100,15 @@ func readCleared(r *wire.Reader) map[string]version.Version {
 	return cleared
 }
 
-func readTerm(r *wire.Reader) uint32 {
-	term := r.Uvarint()
-	if term > math.MaxUint32 {
+func readRejoins(r *wire.Reader) uint32 {
+	rejoins := r.Uvarint()
+	if rejoins > math.MaxUint32 {
 		r.Fail("term")
 	}
-	return uint32(term)
+	return uint32(rejoins)
 }
 
-func appendMembers(b []byte, incarnations []uint64) []byte {
+func appendIncarnations(b []byte, incarnations []uint64) []byte {
 	b = wire.AppendUvarint(b, uint64(len(incarnations)))
 	for _, m := range incarnations {
 		b = wire.AppendUint64(b, m)
@@ -116,8 +116,8 @@ func appendMembers(b []byte, incarnations []uint64) []byte {
 	return b
 }
 
-func readMembers(r *wire.Reader) []uint64 {
-	incarnations := make([]uint64, r.Count(maxRelayed, 8))
+func readIncarnations(r *wire.Reader) []uint64 {
+	incarnations := make([]uint64, r.Count(maxMembers, 8))
 	for i := range incarnations {
 		incarnations[i] = r.Uint64()
 	}
@@ -133,10 +133,10 @@ func readShard(r *wire.Reader) int {
 	return shard
 }
 
-func appendMarks(b []byte, marks []version.Mark) []byte {
-	b = wire.AppendUvarint(b, uint64(len(marks)))
-	for _, m := range marks {
-		b = wire.AppendUint64(b, m.Stamper)
+func appendVersionVector(b []byte, vector []version.VectorEntry) []byte {
+	b = wire.AppendUvarint(b, uint64(len(vector)))
+	for _, m := range vector {
+		b = wire.AppendUint64(b, m.Origin)
 		b = wire.AppendUvarint(b, m.UpTo)
 		b = wire.AppendUvarint(b, uint64(len(m.Beyond)))
 		for _, n := range m.Beyond {
@@ -147,11 +147,11 @@ func appendMarks(b []byte, marks []version.Mark) []byte {
 	return b
 }
 
-func readMarks(r *wire.Reader) []version.Mark {
-	marks := make([]version.Mark, r.Count(version.MaxStampers, 10))
-	for i := range marks {
-		m := &marks[i]
-		m.Stamper, m.UpTo = r.Uint64(), r.Uvarint()
+func readVersionVector(r *wire.Reader) []version.VectorEntry {
+	vector := make([]version.VectorEntry, r.Count(version.MaxOrigins, 10))
+	for i := range vector {
+		m := &vector[i]
+		m.Origin, m.UpTo = r.Uint64(), r.Uvarint()
 		for range r.Count(version.MaxSpans, 2) {
 			first, more := r.Uvarint(), r.Uvarint()
 			if first+more < first {
@@ -160,7 +160,7 @@ func readMarks(r *wire.Reader) []version.Mark {
 			m.Add(version.Span{First: first, Last: first + more})
 		}
 	}
-	return marks
+	return vector
 }
 
 // Records of a page. The numbers are fixed for ever.
@@ -169,82 +169,82 @@ const (
 	SyncEntry                     // an entry of it
 	syncTail                      // its floors, and what the source lacks
 	SyncOmitted                   // an entry of it without its value, which is too large
-	SyncWaits                     // members that its source has yet to hear itself
+	SyncAwaiting                  // members that its source has yet to hear itself
 	syncLongTail                  // syncTail, and then GC floors of caches and keys
 	SyncExpiry                    // the current expiry of an idle-TTL entry that the requester already holds
 )
 
 // A SyncFloors is the bounds below which a shard refuses entries.
-type SyncFloors struct {
-	Gc    version.Floors             // what was forgotten
+type SyncWatermarks struct {
+	GC    version.Watermarks         // what was forgotten
 	Clear map[string]version.Version // when each cache was cleared last
 }
 
 // A SyncRecord is one part of a page of a sync.
 type SyncRecord struct {
-	Kind  uint8
-	Shard int            // of SyncHead, SyncWaits and syncTail
-	Marks []version.Mark // of SyncHead
+	Kind          uint8
+	Shard         int                   // of SyncHead, SyncWaits and syncTail
+	VersionVector []version.VectorEntry // of SyncHead
 
 	Cache, Key string // of SyncEntry, SyncOmitted and SyncExpiry
-	Heat       uint8  // of SyncEntry
+	Frequency  uint8  // of SyncEntry
 	Entry      Entry
 
-	Floors SyncFloors // of syncTail
-	Lacks  []uint64   // of syncTail; what the asker has and the source has not, by fingerprint
-	Waits  []uint64   // of SyncWaits; incarnations
+	Watermarks SyncWatermarks // of syncTail
+	Missing    []uint64       // of syncTail; what the asker has and the source has not, by fingerprint
+	Awaiting   []uint64       // of SyncWaits; incarnations
 }
 
 // AppendSyncHead begins a shard on a page of a sync.
-func AppendSyncHead(b []byte, shard int, marks []version.Mark) []byte {
-	return appendMarks(wire.AppendUint16(wire.AppendByte(b, SyncHead), uint16(shard)), marks)
+func AppendSyncHead(b []byte, shard int, vector []version.VectorEntry) []byte {
+	return appendVersionVector(wire.AppendUint16(wire.AppendByte(b, SyncHead), uint16(shard)), vector)
 }
 
 // AppendSyncWaits says which members the source of a shard has yet to hear itself. It follows the head.
-func AppendSyncWaits(b []byte, shard int, waits []uint64) []byte {
-	return appendMembers(wire.AppendUint16(wire.AppendByte(b, SyncWaits), uint16(shard)), waits)
+func AppendSyncAwaiting(b []byte, shard int, awaiting []uint64) []byte {
+	return appendIncarnations(wire.AppendUint16(wire.AppendByte(b, SyncAwaiting), uint16(shard)), awaiting)
 }
 
 // AppendSyncTail ends a shard on a page of a sync.
-func AppendSyncTail(b []byte, shard int, f SyncFloors, lacks []uint64) []byte {
+func AppendSyncTail(b []byte, shard int, f SyncWatermarks, missing []uint64) []byte {
 	kind := syncTail
-	if len(f.Gc.Some) > 0 {
+	if len(f.GC.Scoped) > 0 {
 		kind = syncLongTail
 	}
 	b = wire.AppendByte(b, kind)
 	b = wire.AppendUint16(b, uint16(shard))
-	b = AppendVersion(b, f.Gc.All)
+	b = AppendVersion(b, f.GC.All)
 	b = appendCleared(b, f.Clear)
-	b = wire.AppendUvarint(b, uint64(len(lacks)))
-	for _, f := range lacks {
+	b = wire.AppendUvarint(b, uint64(len(missing)))
+	for _, f := range missing {
 		b = wire.AppendUint64(b, f)
 	}
 	if kind == syncLongTail {
-		b = appendFloors(b, f.Gc.Some)
+		b = appendWatermarks(b, f.GC.Scoped)
 	}
 	return b
 }
 
-func appendFloors(b []byte, floors []version.Floor) []byte {
-	b = wire.AppendUvarint(b, uint64(len(floors)))
-	for _, f := range floors {
+func appendWatermarks(b []byte, watermarks []version.Watermark) []byte {
+	b = wire.AppendUvarint(b, uint64(len(watermarks)))
+	for _, f := range watermarks {
 		b = AppendVersion(wire.AppendUint32(wire.AppendUint32(b, f.Cache), f.Key), f.At)
 	}
 	return b
 }
 
-func readFloors(r *wire.Reader) []version.Floor {
-	floors := make([]version.Floor, r.Count(version.MaxFloors, 24))
-	for i := range floors {
-		f := &floors[i]
+func readWatermarks(r *wire.Reader) []version.Watermark {
+	watermarks := make([]version.Watermark, r.Count(version.MaxWatermarks, 24))
+	for i := range watermarks {
+		f := &watermarks[i]
 		f.Cache, f.Key, f.At = r.Uint32(), r.Uint32(), ReadVersion(r)
 	}
-	return floors
+	return watermarks
 }
 
 // Forget leaves a floor in place of an entry that is left out.
-func (f *SyncFloors) Forget(rec *SyncRecord) {
-	f.Gc.Raise(version.Floor{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.Write}, version.MaxFloors)
+func (f *SyncWatermarks) RaiseFor(rec *SyncRecord) {
+	f.GC.Raise(version.Watermark{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.Write}, version.MaxWatermarks)
 }
 
 // ScopeOf names a key to the floors of its shard.
@@ -254,28 +254,28 @@ func ScopeOf(cache, key string) version.Scope {
 }
 
 // A ShardMarks is how far a holder of a shard is.
-type ShardMarks struct {
-	Shard   int
-	Cleared uint64 // digest of its clear floors
-	Marks   []version.Mark
+type ShardVector struct {
+	Shard         int
+	Cleared       uint64 // digest of its clear floors
+	VersionVector []version.VectorEntry
 }
 
 // A Compare is the body of OpCompare.
 type Compare struct {
-	Term   uint32 // the asker's
-	Tells  bool   // the answerer is to fetch what it lacks
-	Shards []ShardMarks
+	Rejoins uint32 // the asker's
+	Notify  bool   // the answerer is to fetch what it lacks
+	Shards  []ShardVector
 }
 
 // Append appends the body.
 func (q *Compare) Append(b []byte) []byte {
-	b = wire.AppendUvarint(b, uint64(q.Term))
-	b = wire.AppendBool(b, q.Tells)
+	b = wire.AppendUvarint(b, uint64(q.Rejoins))
+	b = wire.AppendBool(b, q.Notify)
 	b = wire.AppendUvarint(b, uint64(len(q.Shards)))
 	for _, s := range q.Shards {
 		b = wire.AppendUint16(b, uint16(s.Shard))
 		b = wire.AppendUint64(b, s.Cleared)
-		b = appendMarks(b, s.Marks)
+		b = appendVersionVector(b, s.VersionVector)
 	}
 	return b
 }
@@ -283,28 +283,28 @@ func (q *Compare) Append(b []byte) []byte {
 // ReadCompare reads the body of an OpCompare.
 func ReadCompare(body []byte) (q Compare, err error) {
 	r := wire.NewReader(body)
-	q.Term, q.Tells = readTerm(&r), r.Bool()
-	q.Shards = make([]ShardMarks, r.Count(MaxCompared, 11))
+	q.Rejoins, q.Notify = readRejoins(&r), r.Bool()
+	q.Shards = make([]ShardVector, r.Count(MaxCompareShards, 11))
 	for i := range q.Shards {
-		q.Shards[i] = ShardMarks{readShard(&r), r.Uint64(), readMarks(&r)}
+		q.Shards[i] = ShardVector{readShard(&r), r.Uint64(), readVersionVector(&r)}
 	}
 	return q, r.End()
 }
 
 // A Verdict is the answer to a comparison of one shard.
 type Verdict struct {
-	Says  uint8    // YouLack and those after it, together
-	Waits []uint64 // the members that the answerer has yet to hear itself, by incarnation
+	Flags    uint8    // YouLack and those after it, together
+	Awaiting []uint64 // the members that the answerer has yet to hear itself, by incarnation
 }
 
 // EncodeVerdicts returns the reply to an OpCompare.
 func EncodeVerdicts(verdicts []Verdict) []byte {
 	b := make([]byte, 0, len(verdicts))
 	for _, v := range verdicts {
-		if len(v.Waits) == 0 {
-			b = wire.AppendByte(b, v.Says)
+		if len(v.Awaiting) == 0 {
+			b = wire.AppendByte(b, v.Flags)
 		} else {
-			b = appendMembers(wire.AppendByte(b, v.Says|waits), v.Waits)
+			b = appendIncarnations(wire.AppendByte(b, v.Flags|verdictAwaiting), v.Awaiting)
 		}
 	}
 	return b
@@ -316,9 +316,9 @@ func ReadVerdicts(body []byte, count int) ([]Verdict, error) {
 	verdicts := make([]Verdict, count)
 	for i := range verdicts {
 		v := &verdicts[i]
-		if v.Says = r.Byte(); v.Says&waits != 0 {
-			v.Says &^= waits
-			if v.Waits = readMembers(&r); len(v.Waits) == 0 {
+		if v.Flags = r.Byte(); v.Flags&verdictAwaiting != 0 {
+			v.Flags &^= verdictAwaiting
+			if v.Awaiting = readIncarnations(&r); len(v.Awaiting) == 0 {
 				r.Fail("members")
 			}
 		}
@@ -329,9 +329,9 @@ func ReadVerdicts(body []byte, count int) ([]Verdict, error) {
 // What the answer to a comparison says of a shard, as the asker sees it. The
 // numbers are fixed for ever.
 const (
-	YouLack     uint8 = 1 << iota // the answerer lacks something that the asker has
-	ILack                         // the asker lacks something
-	NotHolder                     // the answerer does not hold the shard
-	AskerUnseen                   // the answerer does not see that the asker holds it, in its term: writes are not sent to the asker
-	waits                         // a list follows: members that the answerer has yet to hear
+	ResponderBehind  uint8 = 1 << iota // the answerer lacks something that the asker has
+	RequesterBehind                    // the asker lacks something
+	NotReplica                         // the answerer does not hold the shard
+	RequesterUnknown                   // the answerer does not see that the asker holds it, in its term: writes are not sent to the asker
+	verdictAwaiting                    // a list follows: members that the answerer has yet to hear
 )

@@ -12,22 +12,22 @@ import (
 // A Write is one key's Set or Delete as it travels to an owner.
 type Write struct {
 	Key     string
-	Op      uint64 // the same in all attempts
+	OpID    uint64 // the same in all attempts
 	Flags   uint8  // FlagTombstone for a Delete
-	Tag     uint16
+	CodecID uint16
 	Value   []byte
-	Ttl     time.Duration // 0: none
+	TTL     time.Duration // 0: none
 	Idle    time.Duration // how long it lives when nobody reads it; 0: that does not matter
 	KeepTTL bool          // the expiry that the key has is kept instead
 	Cond    bool          // only if the key's version is base
 	Base    version.Version
-	Again   bool // an earlier attempt of it may have been stamped by another owner
+	Retry   bool // an earlier attempt of it may have been stamped by another owner
 }
 
 const (
 	writeKeepTTL = 1 << iota
 	writeConditional
-	writeAgain
+	writeRetry
 	writeIdle
 )
 
@@ -48,18 +48,18 @@ func (w *Write) AppendHead(b []byte) []byte {
 	if w.Cond {
 		options |= writeConditional
 	}
-	if w.Again {
-		options |= writeAgain
+	if w.Retry {
+		options |= writeRetry
 	}
 	if w.Idle != 0 {
 		options |= writeIdle
 	}
 	b = wire.AppendByte(b, options)
-	b = wire.AppendUint64(b, w.Op)
+	b = wire.AppendUint64(b, w.OpID)
 	b = wire.AppendString(b, w.Key)
 	b = wire.AppendByte(b, w.Flags)
-	b = wire.AppendUint16(b, w.Tag)
-	b = wire.AppendDuration(b, w.Ttl)
+	b = wire.AppendUint16(b, w.CodecID)
+	b = wire.AppendDuration(b, w.TTL)
 	if w.Idle != 0 {
 		b = wire.AppendDuration(b, w.Idle)
 	}
@@ -79,8 +79,8 @@ func ReadWrites(body []byte) (r wire.Reader, cache []byte, until uint64, count i
 // Read reads the next write into a zero one. Its value is a part of what is read.
 func (w *Write) Read(r *wire.Reader) {
 	options := r.Byte()
-	w.KeepTTL, w.Cond, w.Again = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeAgain != 0
-	w.Op, w.Key, w.Flags, w.Tag, w.Ttl = r.Uint64(), r.String(MaxKeyBytes), r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
+	w.KeepTTL, w.Cond, w.Retry = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeRetry != 0
+	w.OpID, w.Key, w.Flags, w.CodecID, w.TTL = r.Uint64(), r.String(MaxKeyBytes), r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
 	if options&writeIdle != 0 {
 		w.Idle = readIdle(r)
 	}
@@ -93,12 +93,12 @@ func (w *Write) Read(r *wire.Reader) {
 // Outcomes of one write in the reply to OpWrite. The numbers are fixed for
 // ever.
 const (
-	outcomeDone      uint8 = iota + 1 // its version follows
-	outcomePartial                    // its version and the missing members follow
-	OutcomeElsewhere                  // this node does not own the key
-	outcomeError                      // an error follows
-	OutcomeLate                       // not applied: this node's clock is past the time in which it may be
-	OutcomeEarly                      // not applied: this node and the sender, or another owner, see different tables
+	outcomeDone         uint8 = iota + 1 // its version follows
+	outcomePartial                       // its version and the missing members follow
+	OutcomeNotOwner                      // this node does not own the key
+	outcomeError                         // an error follows
+	OutcomeExpired                       // not applied: this node's clock is past the time in which it may be
+	OutcomeViewMismatch                  // not applied: this node and the sender, or another owner, see different tables
 )
 
 // A WriteOutcome is what came of one write, in the reply to OpWrite.
@@ -115,12 +115,12 @@ func OutcomeOf(err error) uint8 {
 		return outcomeDone
 	case partial:
 		return outcomePartial
-	case errors.Is(err, ErrLate):
-		return OutcomeLate
-	case errors.Is(err, ErrEarly):
-		return OutcomeEarly
-	case errors.Is(err, ErrElsewhere):
-		return OutcomeElsewhere
+	case errors.Is(err, ErrWriteExpired):
+		return OutcomeExpired
+	case errors.Is(err, ErrViewMismatch):
+		return OutcomeViewMismatch
+	case errors.Is(err, ErrNotOwner):
+		return OutcomeNotOwner
 	default:
 		return outcomeError
 	}
@@ -137,7 +137,7 @@ func EncodeOutcomes(outcomes []WriteOutcome) []byte {
 		case outcomePartial:
 			var partial *PartialWriteError
 			errors.As(o.Err, &partial)
-			b = appendPartial(AppendVersion(b, o.Version), partial)
+			b = appendPartialWrite(AppendVersion(b, o.Version), partial)
 		case outcomeError:
 			b = AppendError(b, o.Err)
 		}
@@ -148,7 +148,7 @@ func EncodeOutcomes(outcomes []WriteOutcome) []byte {
 // ReadOutcomes reads the reply to an OpWrite of so many writes.
 func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 	if code != ReplyOK {
-		return nil, FailureOf(code, body)
+		return nil, ErrorFromReply(code, body)
 	}
 	r := wire.NewReader(body)
 	outcomes := make([]WriteOutcome, r.Count(MaxBatchItems, 1))
@@ -159,12 +159,12 @@ func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 			o.Version = ReadVersion(&r)
 		case outcomePartial:
 			o.Version = ReadVersion(&r)
-			o.Err = readPartial(&r)
+			o.Err = readPartialWrite(&r)
 		case outcomeError:
 			if o.Err = ReadError(&r); o.Err == nil {
 				r.Fail("outcome of a write")
 			}
-		case OutcomeElsewhere, OutcomeLate, OutcomeEarly:
+		case OutcomeNotOwner, OutcomeExpired, OutcomeViewMismatch:
 		default:
 			r.Fail("outcome of a write")
 		}
@@ -178,25 +178,25 @@ func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 // A Prepare is the body of OpPrepare.
 type Prepare struct {
 	Cache, Key string
-	Op         uint64
+	OpID       uint64
 	Base       version.Order   // of what the write replaces
-	Stamp      version.Version // that it will have
+	Version    version.Version // that it will have
 }
 
 // EncodePrepare returns the body of an OpPrepare.
 func EncodePrepare(p Prepare) []byte {
 	b := wire.AppendString(nil, p.Cache)
 	b = wire.AppendString(b, p.Key)
-	b = wire.AppendUint64(b, p.Op)
+	b = wire.AppendUint64(b, p.OpID)
 	b = appendOrder(b, p.Base)
-	return AppendVersion(b, p.Stamp)
+	return AppendVersion(b, p.Version)
 }
 
 // ReadPrepare reads the body of an OpPrepare.
 func ReadPrepare(body []byte) (p Prepare, err error) {
 	r := wire.NewReader(body)
-	p.Cache, p.Key, p.Op = r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64()
-	p.Base, p.Stamp = readOrder(&r), ReadVersion(&r)
+	p.Cache, p.Key, p.OpID = r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64()
+	p.Base, p.Version = readOrder(&r), ReadVersion(&r)
 	return p, r.End()
 }
 
@@ -204,21 +204,21 @@ func ReadPrepare(body []byte) (p Prepare, err error) {
 // of an OpFloor. In place of the floor, that has the time until which the receiver
 // may assign a floor.
 func EncodeClear(op uint64, cache string, until uint64, shards []int) []byte {
-	return append(wire.AppendUint64(nil, op), EncodeShards(cache, version.Version{Time: until}, shards)...)
+	return append(wire.AppendUint64(nil, op), EncodeWatermark(cache, version.Version{Time: until}, shards)...)
 }
 
 // ReadClear reads the body of an OpClear.
 func ReadClear(body []byte) (op uint64, cache string, until uint64, shards []int, err error) {
 	r := wire.NewReader(body)
 	op = r.Uint64()
-	cache, limit, shards := readShards(&r)
+	cache, limit, shards := readWatermarkBody(&r)
 	return op, cache, limit.Time, shards, r.End()
 }
 
 // EncodeShards returns the body of OpFloor.
-func EncodeShards(cache string, floor version.Version, shards []int) []byte {
+func EncodeWatermark(cache string, watermark version.Version, shards []int) []byte {
 	b := wire.AppendString(nil, cache)
-	b = AppendVersion(b, floor)
+	b = AppendVersion(b, watermark)
 	b = wire.AppendUvarint(b, uint64(len(shards)))
 	for _, shard := range shards {
 		b = wire.AppendUint16(b, uint16(shard))
@@ -227,36 +227,36 @@ func EncodeShards(cache string, floor version.Version, shards []int) []byte {
 }
 
 // ReadShards reads the body of an OpFloor.
-func ReadShards(body []byte) (cache string, floor version.Version, shards []int, err error) {
+func ReadWatermark(body []byte) (cache string, watermark version.Version, shards []int, err error) {
 	r := wire.NewReader(body)
-	cache, floor, shards = readShards(&r)
-	return cache, floor, shards, r.End()
+	cache, watermark, shards = readWatermarkBody(&r)
+	return cache, watermark, shards, r.End()
 }
 
-func readShards(r *wire.Reader) (cache string, floor version.Version, shards []int) {
-	cache, floor = r.String(MaxCacheName), ReadVersion(r)
+func readWatermarkBody(r *wire.Reader) (cache string, watermark version.Version, shards []int) {
+	cache, watermark = r.String(MaxCacheName), ReadVersion(r)
 	shards = make([]int, r.Count(ring.Shards, 2))
 	for i := range shards {
 		if shards[i] = int(r.Uint16()); shards[i] >= ring.Shards {
 			r.Fail("shard")
 		}
 	}
-	return cache, floor, shards
+	return cache, watermark, shards
 }
 
 // EncodeCleared is the reply to OpClear: nothing, or which owners did not confirm.
-func EncodeCleared(partial *PartialWriteError) []byte {
+func EncodeClearResponse(partial *PartialWriteError) []byte {
 	if partial == nil {
 		return wire.AppendBool(nil, false)
 	}
-	return appendPartial(wire.AppendBool(nil, true), partial)
+	return appendPartialWrite(wire.AppendBool(nil, true), partial)
 }
 
 // ReadCleared reads the reply to an OpClear. partial is nil when all owners confirmed it.
-func ReadCleared(body []byte) (partial *PartialWriteError, err error) {
+func ReadClearResponse(body []byte) (partial *PartialWriteError, err error) {
 	r := wire.NewReader(body)
 	if r.Bool() {
-		partial = readPartial(&r)
+		partial = readPartialWrite(&r)
 	}
 	return partial, r.End()
 }

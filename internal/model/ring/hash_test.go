@@ -29,7 +29,7 @@ func TestRingHashGolden(t *testing.T) {
 }
 
 // Keys spread over all shards, and the same key in two caches shares its shard no more often than by chance.
-func TestRingHashSpreads(t *testing.T) {
+func TestRingHashIsUniform(t *testing.T) {
 	const keys = 64 * Shards
 	users, orders := Keyspace("users"), Keyspace("orders")
 	count, same := make([]int, Shards), 0

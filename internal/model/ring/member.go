@@ -30,7 +30,7 @@ func (s State) String() string {
 }
 
 // StateOf undoes String. The error says what there is to choose from.
-func StateOf(name string) (State, error) {
+func ParseState(name string) (State, error) {
 	if i := slices.Index(stateNames[:], name); i >= 0 {
 		return Joining + State(i), nil
 	}
@@ -47,7 +47,7 @@ type Member struct {
 	Incarnation uint64 // unique, drawn at Start; the greater of two is the later start, if they are 8 ms apart
 
 	// Seat is the incarnation by which shards are drawn for it: that of a process before it, whose data it has. 0: its own.
-	Seat uint64
+	Token uint64
 }
 
 // String returns the member's name and address.

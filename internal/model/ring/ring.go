@@ -35,16 +35,16 @@ const (
 	maxRingMembers = 1 << 16 // owners are 16-bit indices
 	maxRingWeight  = 1 << 16 // scores of greater weights would not fit 64 bits
 
-	seated = 1 << 7 // beside a state that is hashed: a seat follows
+	hasToken = 1 << 7 // beside a state that is hashed: a seat follows
 )
 
 // A Table maps each shard to its owners. It is immutable; all methods may be called concurrently.
 type Table struct {
 	Members []Member // sorted by incarnation
-	copies  int      // length of every owner list: the copies asked for, or all members if there are fewer
+	replicationFactor  int      // length of every owner list: the copies asked for, or all members if there are fewer
 	flat    []uint16 // owner lists of all shards, one after the other
 	counts  [][2]int // by member: the shards that it owns, and those of them that it is the primary of
-	sum     uint64
+	digest     uint64
 }
 
 // New places copies of each shard on members. The result depends on nothing but the arguments, and not on the order of
@@ -68,15 +68,15 @@ type Table struct {
 // cases. (That a member is new to a shard cannot be seen in the members alone, and no zone is better than another.)
 func New(algorithm uint8, copies int, members []Member) *Table {
 	t := &Table{}
-	t.Members, t.sum = canonical(algorithm, copies, members)
+	t.Members, t.digest = canonical(algorithm, copies, members)
 	t.Members = t.Members[:min(len(t.Members), maxRingMembers)]
-	if t.copies = min(max(copies, 1), len(t.Members)); t.copies > 0 {
-		t.flat = placeShards(t.Members, t.copies) // by the only algorithm yet
+	if t.replicationFactor = min(max(copies, 1), len(t.Members)); t.replicationFactor > 0 {
+		t.flat = placeShards(t.Members, t.replicationFactor) // by the only algorithm yet
 	}
 	t.counts = make([][2]int, len(t.Members))
 	for p, o := range t.flat {
 		t.counts[o][0]++
-		if p%t.copies == 0 {
+		if p%t.replicationFactor == 0 {
 			t.counts[o][1]++
 		}
 	}
@@ -84,9 +84,9 @@ func New(algorithm uint8, copies int, members []Member) *Table {
 }
 
 // MadeOf tells whether New would return an equal table for these arguments, without building it.
-func (t *Table) MadeOf(algorithm uint8, copies int, members []Member) bool {
+func (t *Table) Matches(algorithm uint8, copies int, members []Member) bool {
 	_, sum := canonical(algorithm, copies, members)
-	return sum == t.sum
+	return sum == t.digest
 }
 
 // canonical returns the members sorted by incarnation, with their effective weights, and the digest of a table over them.
@@ -98,7 +98,7 @@ func canonical(algorithm uint8, copies int, members []Member) ([]Member, uint64)
 	// Equal incarnations do not occur; the further fields only keep the result independent of the order if they do.
 	slices.SortFunc(sorted, func(a, b Member) int {
 		return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Name, b.Name),
-			cmp.Compare(a.Zone, b.Zone), cmp.Compare(a.Weight, b.Weight), cmp.Compare(a.State, b.State), cmp.Compare(a.Seat, b.Seat))
+			cmp.Compare(a.Zone, b.Zone), cmp.Compare(a.Weight, b.Weight), cmp.Compare(a.State, b.State), cmp.Compare(a.Token, b.Token))
 	})
 	return sorted, digestOf(max(1, min(algorithm, Algorithm)), max(copies, 1), sorted)
 }
@@ -115,22 +115,22 @@ func digestOf(algorithm uint8, copies int, members []Member) uint64 {
 		b = binary.LittleEndian.AppendUint64(b, m.Incarnation)
 		b = binary.LittleEndian.AppendUint64(b, uint64(m.Weight))
 		b = text(b, m.Zone)
-		if m.Seat == 0 {
+		if m.Token == 0 {
 			b = append(b, byte(m.State))
 		} else {
-			b = binary.LittleEndian.AppendUint64(append(b, byte(m.State)|seated), m.Seat)
+			b = binary.LittleEndian.AppendUint64(append(b, byte(m.State)|hasToken), m.Token)
 		}
 	}
 	return xxhash.Sum64(b)
 }
 
 // Digest identifies the table: members compare it to know whether they agree on every owner.
-func (t *Table) Digest() uint64 { return t.sum }
+func (t *Table) Digest() uint64 { return t.digest }
 
 // Owners returns the indices of the shard's owners, the primary first and then in the order in which they would follow it.
 // The slice is the table's own: callers do not change it.
 func (t *Table) Owners(shard int) []uint16 {
-	lo, hi := shard*t.copies, (shard+1)*t.copies
+	lo, hi := shard*t.replicationFactor, (shard+1)*t.replicationFactor
 	return t.flat[lo:hi:hi]
 }
 
@@ -145,7 +145,7 @@ func (t *Table) Index(incarnation uint64) (int, bool) {
 }
 
 // Position returns the member's place among the shard's owners, 0 for the primary, or -1 if it is none of them.
-func (t *Table) Position(incarnation uint64, shard int) int {
+func (t *Table) ReplicaIndex(incarnation uint64, shard int) int {
 	for p, o := range t.Owners(shard) {
 		if t.Members[o].Incarnation == incarnation {
 			return p
@@ -155,7 +155,7 @@ func (t *Table) Position(incarnation uint64, shard int) int {
 }
 
 // Owns tells whether the member is an owner of the shard.
-func (t *Table) Owns(incarnation uint64, shard int) bool { return t.Position(incarnation, shard) >= 0 }
+func (t *Table) Owns(incarnation uint64, shard int) bool { return t.ReplicaIndex(incarnation, shard) >= 0 }
 
 // Count returns how many shards the member owns, and of how many of them it is the primary.
 func (t *Table) Count(incarnation uint64) (copies, primaries int) {
@@ -201,7 +201,7 @@ const (
 // placeShards returns the owner lists of all shards, copies to each. There are at least as many members as copies.
 func placeShards(members []Member, copies int) []uint16 {
 	b := newPlacement(members, copies)
-	b.pick()
+	b.pickOwners()
 
 	b.setShares()
 	b.setBounds()
@@ -229,9 +229,9 @@ type placement struct {
 	copies    int
 	draws     [][Shards]uint32   // a permutation of the ranks, each with a random fraction: rank 0 is the keenest
 	curve     [Shards + 1]uint64 // rank to quantile of the exponential distribution
-	everyone  []int              // all indices
+	allMembers  []int              // all indices
 	weights   []uint64
-	pull      []uint64 // reciprocal of the weight
+	inverseWeights      []uint64 // reciprocal of the weight
 	zones     []int
 	zoneCount int
 	zoneLimit int // greatest number of copies of one shard in one zone
@@ -245,7 +245,7 @@ type placement struct {
 func newPlacement(members []Member, copies int) *placement {
 	n := len(members)
 	b := &placement{
-		copies: copies, draws: make([][Shards]uint32, n), weights: make([]uint64, n), pull: make([]uint64, n),
+		copies: copies, draws: make([][Shards]uint32, n), weights: make([]uint64, n), inverseWeights: make([]uint64, n),
 		zones: make([]int, n), shares: make([]uint64, n), lo: make([]int, n), hi: make([]int, n), load: make([]int, n),
 	}
 	// The expected values of 4,096 ordered exponential draws are sums of reciprocals (Rényi 1953): no logarithm needed.
@@ -253,45 +253,45 @@ func newPlacement(members []Member, copies int) *placement {
 		b.curve[j+1] = b.curve[j] + (1<<curveBits)/(Shards-j)
 	}
 	var sizes []int
-	named := make(map[string]int)
-	seats := make(map[uint64]bool)
+	zoneIndex := make(map[string]int)
+	tokens := make(map[uint64]bool)
 	for i, m := range members {
-		seat := m.Seat
-		if seat == 0 || seats[seat] { // it is the first one's: of two members with the same draws neither could stand in for the other
-			seat = m.Incarnation
+		token := m.Token
+		if token == 0 || tokens[token] { // it is the first one's: of two members with the same draws neither could stand in for the other
+			token = m.Incarnation
 		}
-		seats[seat] = true
-		drawShards(&b.draws[i], seat)
-		b.everyone = append(b.everyone, i)
+		tokens[token] = true
+		drawShards(&b.draws[i], token)
+		b.allMembers = append(b.allMembers, i)
 		b.weights[i] = uint64(m.Weight)
-		b.pull[i] = (1 << 28) / b.weights[i]
-		zone, ok := named[m.Zone]
+		b.inverseWeights[i] = (1 << 28) / b.weights[i]
+		zone, ok := zoneIndex[m.Zone]
 		if !ok {
 			zone = len(sizes)
 			sizes = append(sizes, 0)
 			// Were all members without a zone one zone, the first that gets one in a rolling change of configuration
 			// would have to hold a copy of everything.
 			if m.Zone != "" {
-				named[m.Zone] = zone
+				zoneIndex[m.Zone] = zone
 			}
 		}
 		b.zones[i] = zone
 		sizes[zone]++
 	}
 	b.zoneCount = len(sizes)
-	for room := 0; room < copies; {
+	for capacity := 0; capacity < copies; {
 		b.zoneLimit++
-		room = 0
+		capacity = 0
 		for _, size := range sizes {
-			room += min(size, b.zoneLimit)
+			capacity += min(size, b.zoneLimit)
 		}
 	}
 	return b
 }
 
 // drawShards fills draws with a permutation (Fisher and Yates, inside out) made by SplitMix64 from the seat.
-func drawShards(draws *[Shards]uint32, seat uint64) {
-	state := Mix(seat)
+func drawShards(draws *[Shards]uint32, token uint64) {
+	state := Mix(token)
 	for i := range draws {
 		state += 0x9e3779b97f4a7c15
 		r := Mix(state)
@@ -307,14 +307,14 @@ func (b *placement) score(shard int, m uint16) uint64 {
 	d := b.draws[m][shard]
 	rank, fraction := d>>drawBits, uint64(d&(1<<drawBits-1))
 	q := b.curve[rank] + (b.curve[rank+1]-b.curve[rank])*fraction>>drawBits
-	return q * b.pull[m]
+	return q * b.inverseWeights[m]
 }
 
 func (b *placement) owners(shard int) []uint16 { return b.flat[shard*b.copies : (shard+1)*b.copies] }
 
 // pick gives each shard the members with the lowest scores that the zone limit allows. The sets that it allows are a
 // matroid, so that looking at members one by one and exchanging the worst finds the best set, whatever the order.
-func (b *placement) pick() {
+func (b *placement) pickOwners() {
 	type candidate struct {
 		score uint64
 		m     uint16
@@ -360,9 +360,9 @@ func (b *placement) setShares() {
 	perMember := func(int) uint64 { return Shards << shareBits }
 	perZone := uint64(b.zoneLimit) * Shards << shareBits
 	total := uint64(b.copies) * Shards << shareBits
-	open := b.everyone
+	open := b.allMembers
 	for len(open) > 0 {
-		b.fill(open, total, perMember)
+		b.distribute(open, total, perMember)
 		sums, full := make([]uint64, b.zoneCount), make([][]int, b.zoneCount)
 		for _, i := range open {
 			sums[b.zones[i]] += b.shares[i]
@@ -380,7 +380,7 @@ func (b *placement) setShares() {
 		}
 		for _, zone := range full {
 			if len(zone) > 0 {
-				b.fill(zone, perZone, perMember)
+				b.distribute(zone, perZone, perMember)
 				total -= perZone
 			}
 		}
@@ -391,11 +391,11 @@ func (b *placement) setShares() {
 // setPrimaryShares replaces the shares of copies by those of primaries: proportional to weight, and not above the former.
 func (b *placement) setPrimaryShares() {
 	copies := slices.Clone(b.shares)
-	b.fill(b.everyone, Shards<<shareBits, func(i int) uint64 { return copies[i] })
+	b.distribute(b.allMembers, Shards<<shareBits, func(i int) uint64 { return copies[i] })
 }
 
 // fill divides total between members by weight, none above its limit. The limits together are at least total.
-func (b *placement) fill(members []int, total uint64, limit func(int) uint64) {
+func (b *placement) distribute(members []int, total uint64, limit func(int) uint64) {
 	for {
 		var weight uint64
 		for _, i := range members {
@@ -423,15 +423,15 @@ func (b *placement) fill(members []int, total uint64, limit func(int) uint64) {
 // shares are small, and would fall short so often that to prevent it moved more shards at each join and leave than it is
 // worth; their lower bound is 1.5 square roots of the share.
 func (b *placement) setBounds() {
-	const whole = 1<<shareBits - 1
+	const fractionMask = 1<<shareBits - 1
 	for i, share := range b.shares {
-		up, down := int((share+whole)>>shareBits), int(share>>shareBits)
-		play := 1
+		up, down := int((share+fractionMask)>>shareBits), int(share>>shareBits)
+		slack := 1
 		if len(b.shares) > 64 {
-			play = max(1, int(math.Sqrt(float64(9*down/4)))) // Sqrt rounds correctly everywhere
+			slack = max(1, int(math.Sqrt(float64(9*down/4)))) // Sqrt rounds correctly everywhere
 		}
 		b.hi[i] = min(Shards, max(int(share*113/100>>shareBits), up+1))
-		b.lo[i] = max(0, min(int((share*87/100+whole)>>shareBits), down-play))
+		b.lo[i] = max(0, min(int((share*87/100+fractionMask)>>shareBits), down-slack))
 	}
 }
 

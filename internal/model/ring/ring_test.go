@@ -44,16 +44,16 @@ func ringLoads(t *Table) (copies, primaries []int) {
 }
 
 // requireSoundTable checks what holds for every table.
-func requireSoundTable(t *testing.T, tb *Table, copies, members int) {
+func requireValidTable(t *testing.T, tb *Table, copies, members int) {
 	t.Helper()
 	require.Len(t, tb.Members, members)
 	for s := range Shards {
 		owners := tb.Owners(s)
-		sound := len(owners) == min(max(copies, 1), members)
+		valid := len(owners) == min(max(copies, 1), members)
 		for p, o := range owners {
-			sound = sound && int(o) < members && !slices.Contains(owners[:p], o)
+			valid = valid && int(o) < members && !slices.Contains(owners[:p], o)
 		}
-		require.True(t, sound, "shard %d: %v", s, owners)
+		require.True(t, valid, "shard %d: %v", s, owners)
 	}
 }
 
@@ -63,19 +63,19 @@ type ringTransition struct {
 	// the number of pairs (shard, owner) of the table without it that the table with it lacks: what its leaving does move.
 	// Both tables have as many pairs in all, so that this is also the number of pairs that its joining does move. Places
 	// in the order of a shard's owners do not count, for no data moves when they change.
-	held, moved int
+	owned, moved int
 	// primaries counts the member's primary shards; cold those of them whose next primary was not an owner before.
 	primaries, cold int
 	// elsewhere counts other shards whose primary in the table without the member was not an owner before.
-	elsewhere int
+	otherCold int
 }
 
 func (tr *ringTransition) add(o ringTransition) {
-	tr.held += o.held
+	tr.owned += o.owned
 	tr.moved += o.moved
 	tr.primaries += o.primaries
 	tr.cold += o.cold
-	tr.elsewhere += o.elsewhere
+	tr.otherCold += o.otherCold
 }
 
 // incarnations lists the owners of a shard.
@@ -86,12 +86,12 @@ func incarnations(t *Table, shard int) (owners []uint64) {
 	return owners
 }
 
-func ringTransitionOf(with, less *Table, gone uint64) ringTransition {
+func ringTransitionOf(with, without *Table, gone uint64) ringTransition {
 	var tr ringTransition
 	for s := range Shards {
-		before, after := incarnations(with, s), incarnations(less, s)
+		before, after := incarnations(with, s), incarnations(without, s)
 		if slices.Contains(before, gone) {
-			tr.held++
+			tr.owned++
 		}
 		for _, o := range after {
 			if !slices.Contains(before, o) {
@@ -106,7 +106,7 @@ func ringTransitionOf(with, less *Table, gone uint64) ringTransition {
 				tr.cold++
 			}
 		case cold:
-			tr.elsewhere++
+			tr.otherCold++
 		}
 	}
 	return tr
@@ -154,14 +154,14 @@ func TestRingTransitions(t *testing.T) {
 				with := New(1, copies, members)
 				for i := 0; i < len(members); i += size.step {
 					tr := ringTransitionOf(with, New(1, copies, ringWithout(members, i)), members[i].Incarnation)
-					what := fmt.Sprintf("%d members, %d copies, set %d, member %d: %+v", size.members, copies, set, i, tr)
-					require.GreaterOrEqual(t, tr.moved, tr.held, what)
-					require.LessOrEqual(t, float64(tr.moved), limit*float64(tr.held), what)
+					msg := fmt.Sprintf("%d members, %d copies, set %d, member %d: %+v", size.members, copies, set, i, tr)
+					require.GreaterOrEqual(t, tr.moved, tr.owned, msg)
+					require.LessOrEqual(t, float64(tr.moved), limit*float64(tr.owned), msg)
 					if copies > 1 {
-						require.LessOrEqual(t, tr.elsewhere, Shards*5/1000, what)
+						require.LessOrEqual(t, tr.otherCold, Shards*5/1000, msg)
 					}
 					if copies > 1 && size.members <= 16 {
-						require.LessOrEqual(t, tr.cold*100, tr.primaries, what)
+						require.LessOrEqual(t, tr.cold*100, tr.primaries, msg)
 					}
 					all.add(tr)
 				}
@@ -202,7 +202,7 @@ func TestRingWeights(t *testing.T) {
 					members[i].Weight = w
 				}
 				tb := New(1, tt.copies, members)
-				requireSoundTable(t, tb, tt.copies, len(members))
+				requireValidTable(t, tb, tt.copies, len(members))
 				for i, m := range members {
 					share := float64(Shards*max(tt.weights[i], 1)) / float64(sum)
 					c, p := tb.Count(m.Incarnation)
@@ -219,7 +219,7 @@ func TestRingInfeasibleWeights(t *testing.T) {
 	members := ringMembers(3, 1)
 	members[0].Weight = 100
 	tb := New(1, 2, members)
-	requireSoundTable(t, tb, 2, 3)
+	requireValidTable(t, tb, 2, 3)
 	c, p := tb.Count(members[0].Incarnation)
 	require.InEpsilon(t, Shards, c, 0.01)
 	require.InEpsilon(t, Shards*100/102, p, 0.02)
@@ -229,7 +229,7 @@ func TestRingInfeasibleWeights(t *testing.T) {
 	}
 
 	members[0].Weight, members[1].Weight, members[2].Weight = math.MaxInt, math.MinInt, 1
-	requireSoundTable(t, New(1, 2, members), 2, 3)
+	requireValidTable(t, New(1, 2, members), 2, 3)
 }
 
 func TestRingZones(t *testing.T) {
@@ -262,7 +262,7 @@ func TestRingZones(t *testing.T) {
 					members[i].Zone = zones[i]
 				}
 				tb := New(1, tt.copies, members)
-				requireSoundTable(t, tb, tt.copies, len(members))
+				requireValidTable(t, tb, tt.copies, len(members))
 				for s := range Shards {
 					inZone := make(map[string]int)
 					for _, o := range tb.Owners(s) {
@@ -324,30 +324,30 @@ func TestRingUnknownZones(t *testing.T) {
 
 func TestRingFewMembers(t *testing.T) {
 	empty := New(1, 2, nil)
-	requireSoundTable(t, empty, 2, 0)
+	requireValidTable(t, empty, 2, 0)
 	require.NotZero(t, empty.Digest())
 	_, ok := empty.Index(1)
 	require.False(t, ok)
 
 	members := ringMembers(2, 1)
 	one := New(1, 2, members[:1])
-	requireSoundTable(t, one, 2, 1)
+	requireValidTable(t, one, 2, 1)
 	c, p := one.Count(members[0].Incarnation)
 	require.Equal(t, [2]int{Shards, Shards}, [2]int{c, p})
 
 	two := New(1, 3, members)
-	requireSoundTable(t, two, 3, 2)
+	requireValidTable(t, two, 3, 2)
 	c, p = two.Count(members[1].Incarnation)
 	require.Equal(t, Shards, c)
 	require.InEpsilon(t, Shards/2, p, 0.13)
 
-	requireSoundTable(t, New(1, 0, members), 1, 2)
-	requireSoundTable(t, New(1, -3, members), 1, 2)
-	requireSoundTable(t, New(1, math.MaxInt, ringMembers(20, 1)), 20, 20)
+	requireValidTable(t, New(1, 0, members), 1, 2)
+	requireValidTable(t, New(1, -3, members), 1, 2)
+	requireValidTable(t, New(1, math.MaxInt, ringMembers(20, 1)), 20, 20)
 
 	same := slices.Repeat(members[:1], 5)
 	same[2].Name = "other"
-	requireSoundTable(t, New(1, 2, same), 2, 5)
+	requireValidTable(t, New(1, 2, same), 2, 5)
 }
 
 func TestRingIndexPositionCount(t *testing.T) {
@@ -362,7 +362,7 @@ func TestRingIndexPositionCount(t *testing.T) {
 		require.Equal(t, [2]int{c[i], p[i]}, [2]int{copies, primaries})
 		for s := range Shards {
 			at := slices.Index(tb.Owners(s), uint16(i))
-			same := at == tb.Position(m.Incarnation, s) && (at >= 0) == tb.Owns(m.Incarnation, s)
+			same := at == tb.ReplicaIndex(m.Incarnation, s) && (at >= 0) == tb.Owns(m.Incarnation, s)
 			require.True(t, same, "shard %d", s)
 		}
 	}
@@ -406,7 +406,7 @@ func TestRingDigest(t *testing.T) {
 			edit(edited)
 		}
 		tb := New(1, copies, edited)
-		require.True(t, tb.MadeOf(1, copies, edited))
+		require.True(t, tb.Matches(1, copies, edited))
 		return tb.Digest()
 	}
 	seen := map[uint64]string{digest(2, nil): "as it is"}
@@ -416,7 +416,7 @@ func TestRingDigest(t *testing.T) {
 		"weight":      func(m []Member) { m[1].Weight = 2 },
 		"zone":        func(m []Member) { m[1].Zone = "a" },
 		"state":       func(m []Member) { m[1].State = Leaving },
-		"seat":        func(m []Member) { m[1].Seat = 7 },
+		"seat":        func(m []Member) { m[1].Token = 7 },
 		"joining":     func(m []Member) { m[1].State = Joining },
 		"zone moved":  func(m []Member) { m[0].Zone, m[1].Zone = "", "a" },
 		"other names": func(m []Member) { m[0].Name, m[1].Name = m[1].Name, m[0].Name },
@@ -434,9 +434,9 @@ func TestRingDigest(t *testing.T) {
 	tb := New(1, 2, members)
 	slices.Reverse(members)
 	require.Equal(t, tb.Digest(), New(1, 2, members).Digest())
-	require.True(t, tb.MadeOf(1, 2, members))
-	require.False(t, tb.MadeOf(1, 3, members))
-	require.False(t, tb.MadeOf(1, 2, members[1:]))
+	require.True(t, tb.Matches(1, 2, members))
+	require.False(t, tb.Matches(1, 3, members))
+	require.False(t, tb.Matches(1, 2, members[1:]))
 
 	leaving := slices.Clone(members)
 	leaving[0].State = Leaving
@@ -496,23 +496,23 @@ func FuzzRingTable(f *testing.F) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		members := ringMembers(int(n)%32, seed)
 		copies %= 10 // beyond the members in every other table
-		named := make(map[string]int)
-		alone := 0
+		zoneSizes := make(map[string]int)
+		zoneless := 0
 		for i := range members {
 			members[i].Weight = r.IntN(int(weights)+1) * r.IntN(int(weights)+1)
 			if z := r.IntN(int(zones)%16 + 1); z > 0 {
 				members[i].Zone = strconv.Itoa(z)
-				named[members[i].Zone]++
+				zoneSizes[members[i].Zone]++
 			} else {
-				alone++
+				zoneless++
 			}
 			if r.IntN(50) == 0 {
 				members[i].Incarnation = members[0].Incarnation
 			}
 		}
 		tb := New(1, int(copies), members)
-		requireSoundTable(t, tb, int(copies), len(members))
-		if len(named)+alone < int(copies) {
+		requireValidTable(t, tb, int(copies), len(members))
+		if len(zoneSizes)+zoneless < int(copies) {
 			return
 		}
 		for s := range Shards {

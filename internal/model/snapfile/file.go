@@ -21,7 +21,7 @@ import (
 type Totals struct {
 	Shards                     int
 	Entries, Tombstones, Bytes int64  // Bytes before compression
-	Old, Recent                uint64 // the least and the greatest time in a version of an entry
+	Oldest, Newest             uint64 // the least and the greatest time in a version of an entry
 }
 
 // add counts a shard.
@@ -32,22 +32,22 @@ func (t *Totals) add(s *Shard) {
 	t.Entries += s.Entries
 	t.Tombstones += s.Tombstones
 	t.Bytes += int64(len(s.Records))
-	t.Recent = max(t.Recent, s.Recent)
-	if t.Old == 0 || s.Old != 0 && s.Old < t.Old {
-		t.Old = s.Old
+	t.Newest = max(t.Newest, s.Newest)
+	if t.Oldest == 0 || s.Oldest != 0 && s.Oldest < t.Oldest {
+		t.Oldest = s.Oldest
 	}
 }
 
 // TimeOf returns the time in a version.
-func TimeOf(stamp uint64) time.Time {
-	if stamp == 0 {
+func TimeOf(timestamp uint64) time.Time {
+	if timestamp == 0 {
 		return time.Time{}
 	}
-	return time.UnixMilli(int64(stamp >> version.CounterBits))
+	return time.UnixMilli(int64(timestamp >> version.CounterBits))
 }
 
 func (t *Totals) append(b []byte) []byte {
-	for _, n := range []uint64{uint64(t.Shards), uint64(t.Entries), uint64(t.Tombstones), uint64(t.Bytes), t.Old, t.Recent} {
+	for _, n := range []uint64{uint64(t.Shards), uint64(t.Entries), uint64(t.Tombstones), uint64(t.Bytes), t.Oldest, t.Newest} {
 		b = wire.AppendUint64(b, n)
 	}
 	return b
@@ -67,7 +67,7 @@ type Writer struct {
 
 // NewWriter begins a file. An empty secret: it is not encrypted.
 func NewWriter(to io.Writer, h Header, secret string) (*Writer, error) {
-	pack, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1), zstd.WithEncoderCRC(false))
+	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1), zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
 	}
@@ -75,12 +75,12 @@ func NewWriter(to io.Writer, h Header, secret string) (*Writer, error) {
 	if err != nil {
 		return nil, err
 	}
-	w := &Writer{blocks: blockWriter{to: to, pack: pack}, index: index{caches: make(map[string]*Cache)}}
+	w := &Writer{blocks: blockWriter{dst: to, encoder: encoder}, index: index{caches: make(map[string]*CacheStats)}}
 	n, err := io.WriteString(to, magic)
 	if w.blocks.written = int64(n); err != nil {
 		return nil, err
 	}
-	if err := w.blocks.block(kindHeader, 0, len(payload), payload); err != nil {
+	if err := w.blocks.writeBlock(kindHeader, 0, len(payload), payload); err != nil {
 		return nil, err
 	}
 	w.blocks.aead = aead
@@ -88,17 +88,17 @@ func NewWriter(to io.Writer, h Header, secret string) (*Writer, error) {
 }
 
 // Shard writes a shard.
-func (w *Writer) Shard(s *Shard) error {
+func (w *Writer) WriteShard(s *Shard) error {
 	for name, c := range s.caches {
-		of := w.index.caches[name]
-		if of == nil {
-			of = new(Cache)
-			w.index.caches[name] = of
+		stats := w.index.caches[name]
+		if stats == nil {
+			stats = new(CacheStats)
+			w.index.caches[name] = stats
 		}
-		of.Entries += c.Entries
-		of.Bytes += c.Bytes
+		stats.Entries += c.Entries
+		stats.Bytes += c.Bytes
 	}
-	w.index.places = append(w.index.places, Place{s.Number, w.blocks.written, len(w.blocks.raw)})
+	w.index.positions = append(w.index.positions, Position{s.Number, w.blocks.written, len(w.blocks.raw)})
 	w.Totals.add(s)
 	w.blocks.Write(s.append(nil))
 	w.blocks.Write(s.Records)
@@ -117,7 +117,7 @@ func (w *Writer) Close() error {
 	w.blocks.Write(w.index.append(nil))
 	w.blocks.flush()
 	payload := w.Totals.append(nil)
-	return w.blocks.block(kindEnd, 0, len(payload), payload)
+	return w.blocks.writeBlock(kindEnd, 0, len(payload), payload)
 }
 
 // A Damage is what is wrong with a file, and where.
@@ -139,37 +139,37 @@ func (d *Damage) Unwrap() error { return d.Err }
 
 // A Reader reads a file, shard by shard. It is for one goroutine at a time.
 type Reader struct {
-	Header Header
-	Caches map[string]*Cache // once Next has returned io.EOF
-	Totals Totals            // of what was read so far
-	blocks blockReader
-	data   *bufio.Reader
-	places []Place
-	err    error
+	Header    Header
+	Caches    map[string]*CacheStats // once Next has returned io.EOF
+	Totals    Totals                 // of what was read so far
+	blocks    blockReader
+	data      *bufio.Reader
+	positions []Position
+	err       error
 }
 
 // NewReader reads the beginning of a file. secrets are those that the file may be encrypted with; with none,
 // one that is encrypted can only be skimmed.
 func NewReader(from io.Reader, secrets ...string) (*Reader, error) {
-	unpack, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxMemory(blockBytes), zstd.WithDecoderLowmem(true))
+	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxMemory(maxBlockSize), zstd.WithDecoderLowmem(true))
 	if err != nil {
 		return nil, err
 	}
-	r := &Reader{blocks: blockReader{from: from, unpack: unpack}}
-	var is [len(magic)]byte
-	if err := r.blocks.full(is[:]); err == ErrTruncated {
+	r := &Reader{blocks: blockReader{src: from, decoder: decoder}}
+	var prefix [len(magic)]byte
+	if err := r.blocks.readFull(prefix[:]); err == ErrTruncated {
 		return nil, fmt.Errorf("peercache: this is no snapshot: %w", err)
-	} else if err == nil && string(is[:]) != magic {
+	} else if err == nil && string(prefix[:]) != magic {
 		return nil, fmt.Errorf("peercache: this is no snapshot: it does not begin with %s", magic)
 	} else if err != nil {
 		return nil, err
 	}
-	kind, _, _, payload, err := r.blocks.block()
+	kind, _, _, payload, err := r.blocks.readBlock()
 	if err == nil && kind != kindHeader {
-		err = errDamaged
+		err = errCorrupt
 	}
 	if err != nil {
-		return nil, r.fault(err)
+		return nil, r.wrapError(err)
 	}
 	if r.Header, r.blocks.aead, err = readHeader(payload, secrets); err != nil {
 		return nil, protocol.Errorf("snapshot: %w", err)
@@ -179,22 +179,22 @@ func NewReader(from io.Reader, secrets ...string) (*Reader, error) {
 }
 
 // fault returns the error of a file that cannot be read further.
-func (r *Reader) fault(err error) error {
-	if errors.Is(err, errSealed) {
+func (r *Reader) wrapError(err error) error {
+	if errors.Is(err, errEncrypted) {
 		return protocol.Errorf("snapshot: %w", err)
 	}
-	if !errors.Is(err, ErrTruncated) && !errors.Is(err, errDamaged) && !errors.Is(err, wire.ErrMessage) {
+	if !errors.Is(err, ErrTruncated) && !errors.Is(err, errCorrupt) && !errors.Is(err, wire.ErrMessage) {
 		return err // of what it is read from
 	}
-	at := r.blocks.begun
+	at := r.blocks.blockStart
 	if errors.Is(err, ErrTruncated) {
-		at = r.blocks.at
+		at = r.blocks.offset
 	}
 	return &Damage{Offset: at, Shards: r.Totals.Shards, Entries: r.Totals.Entries, Err: err}
 }
 
 // Read returns how many bytes of the file were read.
-func (r *Reader) Read() int64 { return r.blocks.at }
+func (r *Reader) BytesRead() int64 { return r.blocks.offset }
 
 // Next returns the next shard. io.EOF: there is none, and all of the file is whole. It takes memory for one
 // shard.
@@ -204,7 +204,7 @@ func (r *Reader) Next() (*Shard, error) {
 	}
 	s, err := r.next()
 	if err != nil && err != io.EOF {
-		err = r.fault(err)
+		err = r.wrapError(err)
 	}
 	r.err = err
 	return s, err
@@ -212,24 +212,24 @@ func (r *Reader) Next() (*Shard, error) {
 
 func (r *Reader) next() (*Shard, error) {
 	r.data.Peek(1) // of the next block, if one has just been read to its end
-	place := Place{Block: r.blocks.begun, Offset: r.blocks.size - len(r.blocks.rest) - r.data.Buffered()}
-	in := stream{from: r.data}
+	pos := Position{Block: r.blocks.blockStart, Offset: r.blocks.size - len(r.blocks.unread) - r.data.Buffered()}
+	in := fieldReader{src: r.data}
 	kind := in.fixed(1)[0]
 	switch {
 	case in.err != nil:
 		return nil, in.err
-	case kind == partShard, kind == partCells:
+	case kind == partShard, kind == partLinear:
 		s, err := readShard(&in)
 		if err != nil {
 			return nil, err
 		}
-		s.Linear = kind == partCells
-		place.Shard = s.Number
-		r.places = append(r.places, place)
+		s.Linear = kind == partLinear
+		pos.Shard = s.Number
+		r.positions = append(r.positions, pos)
 		r.Totals.add(s)
 		return s, nil
 	case kind != partIndex:
-		return nil, fmt.Errorf("%w: part of kind %d", errDamaged, kind)
+		return nil, fmt.Errorf("%w: part of kind %d", errCorrupt, kind)
 	}
 	x, err := readIndex(&in)
 	if err != nil {
@@ -237,13 +237,13 @@ func (r *Reader) next() (*Shard, error) {
 	}
 	if _, err := r.data.ReadByte(); err != io.EOF {
 		if err == nil {
-			err = fmt.Errorf("%w: more than the index", errDamaged)
+			err = fmt.Errorf("%w: more than the index", errCorrupt)
 		}
 		return nil, err
 	}
-	said, err := readTotals(r.blocks.end)
-	if err != nil || said != r.Totals || !slices.Equal(x.places, r.places) {
-		return nil, fmt.Errorf("%w: the end tells of %d shards and %d entries", errDamaged, said.Shards, said.Entries)
+	recorded, err := readTotals(r.blocks.end)
+	if err != nil || recorded != r.Totals || !slices.Equal(x.positions, r.positions) {
+		return nil, fmt.Errorf("%w: the end tells of %d shards and %d entries", errCorrupt, recorded.Shards, recorded.Entries)
 	}
 	r.Caches = x.caches
 	return nil, io.EOF
@@ -252,8 +252,8 @@ func (r *Reader) next() (*Shard, error) {
 // Skim reads the rest of a file whose secret is not known: every block is checked, and not what is in it.
 func (r *Reader) Skim() error {
 	for {
-		kind, _, _, payload, err := r.blocks.block()
-		if errors.Is(err, errSealed) {
+		kind, _, _, payload, err := r.blocks.readBlock()
+		if errors.Is(err, errEncrypted) {
 			r.blocks.blocks++
 			continue
 		}
@@ -261,7 +261,7 @@ func (r *Reader) Skim() error {
 			r.Totals, err = readTotals(payload)
 		}
 		if err != nil {
-			return r.fault(err)
+			return r.wrapError(err)
 		}
 		if kind == kindEnd {
 			return nil

@@ -20,12 +20,12 @@ func writeFile(t *testing.T, secret string, values ...[]byte) []byte {
 	var file bytes.Buffer
 	w, err := NewWriter(&file, Header{Node: "a", Time: time.Unix(1000, 0)}, secret)
 	require.NoError(t, err)
-	timer := protocol.NewEntryCodec(fileTime(0), 1)
+	codec := protocol.NewEntryCodec(fileTime(0), 1)
 	for i, value := range values {
 		s := &Shard{Number: i, Time: time.Unix(1000, 0)}
 		rec := &protocol.SyncRecord{Cache: "users", Key: "42", Entry: protocol.Entry{Value: value}}
-		s.Add(timer.AppendSyncEntry(nil, rec.Cache, []byte(rec.Key), 0, &rec.Entry), rec)
-		require.NoError(t, w.Shard(s))
+		s.Add(codec.AppendSyncEntry(nil, rec.Cache, []byte(rec.Key), 0, &rec.Entry), rec)
+		require.NoError(t, w.WriteShard(s))
 	}
 	require.NoError(t, w.Close())
 	return file.Bytes()
@@ -49,9 +49,9 @@ func readFile(file []byte, secrets ...string) (values [][]byte, err error) {
 }
 
 func TestRoundTrip(t *testing.T) {
-	incompressible := make([]byte, 2*blockBytes+1)
+	incompressible := make([]byte, 2*maxBlockSize+1)
 	_, _ = rand.NewChaCha8([32]byte{}).Read(incompressible)
-	want := [][]byte{[]byte("small"), incompressible, bytes.Repeat([]byte("x"), blockBytes)}
+	want := [][]byte{[]byte("small"), incompressible, bytes.Repeat([]byte("x"), maxBlockSize)}
 	for _, secret := range []string{"", testSecret} {
 		got, err := readFile(writeFile(t, secret, want...), testSecret)
 		require.NoError(t, err)
@@ -63,9 +63,9 @@ func TestEncryptedFileNeedsItsSecret(t *testing.T) {
 	file := writeFile(t, testSecret, []byte("confidential"))
 	require.NotContains(t, string(file), "confidential")
 	_, err := readFile(file)
-	require.ErrorIs(t, err, errSealed)
+	require.ErrorIs(t, err, errEncrypted)
 	_, err = readFile(file, "another secret")
-	require.ErrorIs(t, err, errSecret)
+	require.ErrorIs(t, err, errWrongSecret)
 	_, err = readFile(file, "another secret", testSecret)
 	require.NoError(t, err)
 }

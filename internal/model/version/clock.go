@@ -24,30 +24,30 @@ type Clock struct {
 	Now         func() time.Time
 	Bound       func() int64 // the greatest reading of now, in milliseconds, that is no wrong clock's; nil: none is wrong
 	Incarnation uint64
-	seen        atomic.Uint64 // the greatest reading of the wall clock that was within bound
-	Refused     atomic.Int64  // readings of others that were not followed
+	maxWall     atomic.Uint64 // the greatest reading of the wall clock that was within bound
+	Rejected    atomic.Int64  // readings of others that were not followed
 
 	_    [64]byte // each stamp writes last, and only reads the rest
 	last atomic.Uint64
 }
 
 // shows returns the wall clock's reading.
-func (c *Clock) shows() uint64 { return uint64(max(c.Now().UnixMilli(), 0)) << CounterBits }
+func (c *Clock) rawWall() uint64 { return uint64(max(c.Now().UnixMilli(), 0)) << CounterBits }
 
 // wall returns the wall clock's reading, or the bound when it is ahead of that: a
 // clock that was set ahead stamps nothing that others do not take in, and makes
 // this node believe nothing that others do not.
 func (c *Clock) wall() uint64 {
-	wall := c.shows()
+	wall := c.rawWall()
 	for {
-		seen := c.seen.Load()
+		seen := c.maxWall.Load()
 		if wall <= seen {
 			return wall
 		}
 		if c.Bound != nil {
 			wall = min(wall, uint64(max(c.Bound(), 0))<<CounterBits)
 		}
-		if wall <= seen || c.seen.CompareAndSwap(seen, wall) {
+		if wall <= seen || c.maxWall.CompareAndSwap(seen, wall) {
 			return wall
 		}
 	}
@@ -56,9 +56,9 @@ func (c *Clock) wall() uint64 {
 // limit is the greatest reading that is at most so far ahead of the wall clock,
 // or of what that showed before it was set back: clocks that are set back together
 // go on to believe each other.
-func (c *Clock) limit(most time.Duration) uint64 {
+func (c *Clock) limit(offset time.Duration) uint64 {
 	c.wall()
-	return After(max(c.shows(), c.seen.Load()), most)
+	return After(max(c.rawWall(), c.maxWall.Load()), offset)
 }
 
 // Next returns a version greater than all that this clock returned or was
@@ -78,26 +78,26 @@ func (c *Clock) Read() uint64 { return max(c.last.Load(), c.wall()) }
 
 // ObserveStamp moves the clock past a stamp of another, and reports whether it is
 // one that a clock can have made.
-func (c *Clock) ObserveStamp(stamp uint64) bool { return c.moveTo(stamp, MaxAhead) }
+func (c *Clock) ObserveTimestamp(timestamp uint64) bool { return c.advanceTo(timestamp, MaxAhead) }
 
 // ObserveReading moves the clock past a reading of another, unless that is far ahead.
 // A reading may also show that this clock is ahead of all others though its wall
 // clock is not: that was, and has been set right.
 func (c *Clock) ObserveReading(reading uint64) bool {
 	if c.last.Load() > After(reading, MaxAhead) && c.wall() <= After(reading, MaxAhead) {
-		c.fallBack()
+		c.rewind()
 	}
-	return c.moveTo(reading, maxFollow)
+	return c.advanceTo(reading, maxFollow)
 }
 
-func (c *Clock) moveTo(reading uint64, most time.Duration) bool {
+func (c *Clock) advanceTo(reading uint64, offset time.Duration) bool {
 	for {
 		last := c.last.Load()
 		if reading <= last {
 			return true
 		}
-		if reading > c.limit(most) {
-			c.Refused.Add(1)
+		if reading > c.limit(offset) {
+			c.Rejected.Add(1)
 			return false
 		}
 		if c.last.CompareAndSwap(last, reading) {
@@ -107,21 +107,21 @@ func (c *Clock) moveTo(reading uint64, most time.Duration) bool {
 }
 
 // Believes reports whether a clock can have made a stamp.
-func (c *Clock) Believes(stamp uint64) bool {
-	return stamp <= c.last.Load() || stamp <= c.limit(MaxAhead)
+func (c *Clock) Accepts(timestamp uint64) bool {
+	return timestamp <= c.last.Load() || timestamp <= c.limit(MaxAhead)
 }
 
 // fallBack sets a clock back that is so far ahead of its wall clock that no other
 // takes its stamps in. It stays above what it stamped before the wall clock was
 // ahead.
-func (c *Clock) fallBack() {
+func (c *Clock) rewind() {
 	for wall := c.wall(); ; {
 		last := c.last.Load()
 		if last <= After(wall, MaxAhead) {
 			return
 		}
 		if c.last.CompareAndSwap(last, After(wall, maxFollow)) {
-			c.seen.Store(wall)
+			c.maxWall.Store(wall)
 			return
 		}
 	}
@@ -129,13 +129,13 @@ func (c *Clock) fallBack() {
 
 // Ahead returns how far a reading is ahead of the wall clock.
 func (c *Clock) Ahead(reading uint64) time.Duration {
-	const most = int64(math.MaxInt64 / time.Millisecond)
-	ms := int64(reading>>CounterBits) - int64(c.shows()>>CounterBits)
-	return time.Duration(max(min(ms, most), -most)) * time.Millisecond
+	const maxMillis = int64(math.MaxInt64 / time.Millisecond)
+	ms := int64(reading>>CounterBits) - int64(c.rawWall()>>CounterBits)
+	return time.Duration(max(min(ms, maxMillis), -maxMillis)) * time.Millisecond
 }
 
 // Age returns how long ago a stamp was made, to a millisecond. 0: it is ahead of the wall clock.
-func (c *Clock) Age(stamp uint64) time.Duration { return max(-c.Ahead(stamp), 0) }
+func (c *Clock) Age(timestamp uint64) time.Duration { return max(-c.Ahead(timestamp), 0) }
 
 // After returns the reading that is d after one.
 func After(reading uint64, d time.Duration) uint64 {

@@ -108,10 +108,10 @@ func (o Order) Compare(p Order) int {
 }
 
 // Under reports whether a floor keeps an entry out. The zero floor keeps nothing out.
-func (o Order) Under(floor Version) bool { return !floor.IsZero() && o.Compare(OfWrite(floor)) <= 0 }
+func (o Order) CoveredBy(watermark Version) bool { return !watermark.IsZero() && o.Compare(OfWrite(watermark)) <= 0 }
 
 // Latest returns the greater of the two times.
 func (o Order) Latest() uint64 { return max(o.Write.Time, o.Load.Time) }
 
 // OfWrite returns the order of a write with that stamp.
-func OfWrite(stamp Version) Order { return Order{stamp, stamp} }
+func OfWrite(timestamp Version) Order { return Order{timestamp, timestamp} }

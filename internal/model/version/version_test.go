@@ -13,12 +13,12 @@ func TestVersionText(t *testing.T) {
 	text, err := v.MarshalText()
 	require.NoError(t, err)
 	require.Equal(t, "0123456789abcdef000000000000002a", string(text))
-	var back Version
-	require.NoError(t, back.UnmarshalText(text))
-	require.Equal(t, v, back)
+	var decoded Version
+	require.NoError(t, decoded.UnmarshalText(text))
+	require.Equal(t, v, decoded)
 	for _, bad := range []string{"", "x", string(text[1:]), "g" + string(text[1:])} {
-		require.Error(t, back.UnmarshalText([]byte(bad)))
-		require.Equal(t, v, back)
+		require.Error(t, decoded.UnmarshalText([]byte(bad)))
+		require.Equal(t, v, decoded)
 	}
 	require.True(t, Version{}.IsZero())
 	require.False(t, v.IsZero())
@@ -61,26 +61,26 @@ func TestHybridClock(t *testing.T) {
 	ahead := After(c.Read(), 400*time.Millisecond)
 	require.True(t, c.ObserveReading(ahead))
 	require.Positive(t, c.Next().Compare(Version{ahead, ^uint64(0)}), "never behind what it was shown")
-	require.False(t, c.ObserveStamp(After(c.Read(), 2*MaxAhead)), "that is no clock")
+	require.False(t, c.ObserveTimestamp(After(c.Read(), 2*MaxAhead)), "that is no clock")
 	require.Less(t, c.Read(), After(ahead, time.Second))
 }
 
 // A wall clock that is set ahead moves no stamp beyond what others believe, and
 // leaves nothing behind when it is set right.
-func TestHybridClockGoesNoFurtherThanItsBound(t *testing.T) {
+func TestHybridClockRespectsBound(t *testing.T) {
 	const maxSkew = 500 * time.Millisecond
 	start := time.UnixMilli(1_000_000)
 	for _, ahead := range []time.Duration{50 * time.Second, 70 * time.Second, time.Hour} {
 		now := start
 		c := &Clock{Incarnation: 7, Now: func() time.Time { return now }, Bound: start.Add(maxSkew).UnixMilli}
-		right := c.Read()
+		correct := c.Read()
 		now = start.Add(ahead)
-		require.LessOrEqual(t, c.Next().Time, After(right, maxSkew)+1)
-		require.LessOrEqual(t, c.Read(), After(right, maxSkew)+1)
-		require.True(t, c.ObserveStamp(After(right, ahead+30*time.Second)), "while it is ahead it takes in what is near to it")
-		c.last.Store(right)
+		require.LessOrEqual(t, c.Next().Time, After(correct, maxSkew)+1)
+		require.LessOrEqual(t, c.Read(), After(correct, maxSkew)+1)
+		require.True(t, c.ObserveTimestamp(After(correct, ahead+30*time.Second)), "while it is ahead it takes in what is near to it")
+		c.last.Store(correct)
 		now = start
-		require.False(t, c.ObserveStamp(After(right, MaxAhead+2*maxSkew)), "which others do not take in")
-		require.True(t, c.ObserveStamp(After(right, MaxAhead-maxSkew)))
+		require.False(t, c.ObserveTimestamp(After(correct, MaxAhead+2*maxSkew)), "which others do not take in")
+		require.True(t, c.ObserveTimestamp(After(correct, MaxAhead-maxSkew)))
 	}
 }

@@ -11,15 +11,15 @@ const MaxFields = 1024
 
 // Tags of the fields. The highest bit says that a receiver must know the tag.
 const (
-	tagDeadline  = 1 // remaining time, microseconds, uint64
-	tagDigest    = 2 // digest of the sender's table, uint64
-	tagClock     = 3 // the sender's clock, uint64
-	tagOperation = 4 // id shared by all attempts of one operation, uint64
-	tagEpoch     = 5 // reserved
-	tagTrace     = 6 // the trace that the request belongs to, at most MaxTrace bytes
-	tagBodySize  = 7 // bytes of a body that follows in chunks, uint64; critical
-	tagLoad      = 8 // requests that the sender is working on, uint64
-	tagChain     = 9 // loads for which the request is made, 8 bytes each, at most MaxChain bytes
+	tagDeadline = 1 // remaining time, microseconds, uint64
+	tagDigest   = 2 // digest of the sender's table, uint64
+	tagClock    = 3 // the sender's clock, uint64
+	tagOpID     = 4 // id shared by all attempts of one operation, uint64
+	tagEpoch    = 5 // reserved
+	tagTrace    = 6 // the trace that the request belongs to, at most MaxTrace bytes
+	tagBodySize = 7 // bytes of a body that follows in chunks, uint64; critical
+	tagLoad     = 8 // requests that the sender is working on, uint64
+	tagChain    = 9 // loads for which the request is made, 8 bytes each, at most MaxChain bytes
 
 	tagCritical = 0x80
 )
@@ -42,7 +42,7 @@ type Fields struct {
 	// Clock is the sender's clock.
 	Clock uint64
 	// Operation is the id that all attempts of one operation share.
-	Operation uint64
+	OpID uint64
 	// BodySize announces a body of so many bytes that follows in chunks. It is
 	// critical: a receiver that does not know it must not take the empty body
 	// for real.
@@ -85,7 +85,7 @@ func (f *Fields) size() int {
 	if f.Clock != 0 {
 		n += fieldSize
 	}
-	if f.Operation != 0 {
+	if f.OpID != 0 {
 		n += fieldSize
 	}
 	if f.BodySize != 0 {
@@ -114,8 +114,8 @@ func (f *Fields) append(dst []byte) []byte {
 	if f.Clock != 0 {
 		dst = appendField(dst, tagClock, f.Clock)
 	}
-	if f.Operation != 0 {
-		dst = appendField(dst, tagOperation, f.Operation)
+	if f.OpID != 0 {
+		dst = appendField(dst, tagOpID, f.OpID)
 	}
 	if f.BodySize != 0 {
 		dst = appendField(dst, tagBodySize|tagCritical, f.BodySize)
@@ -166,7 +166,7 @@ func (f *Fields) parse(b []byte) error {
 
 		var v uint64
 		switch tag &^ tagCritical {
-		case tagDeadline, tagDigest, tagClock, tagOperation, tagBodySize, tagLoad:
+		case tagDeadline, tagDigest, tagClock, tagOpID, tagBodySize, tagLoad:
 			if len(value) != 8 {
 				return fmt.Errorf("%w: field %d has %d bytes, not 8", ErrMalformed, tag, len(value))
 			}
@@ -183,8 +183,8 @@ func (f *Fields) parse(b []byte) error {
 			f.Digest = v
 		case tagClock:
 			f.Clock = v
-		case tagOperation:
-			f.Operation = v
+		case tagOpID:
+			f.OpID = v
 		case tagBodySize:
 			f.BodySize = v
 		case tagLoad:
@@ -207,6 +207,6 @@ func (f *Fields) parse(b []byte) error {
 // PatchDeadline rewrites the deadline of the encoded frame that frame begins
 // with, which must have been appended with a Deadline. It is for frames that
 // wait between being encoded and being written.
-func PatchDeadline(frame []byte, left time.Duration) {
-	binary.BigEndian.PutUint64(frame[HeaderSize+2:], micros(left))
+func PatchDeadline(frame []byte, remaining time.Duration) {
+	binary.BigEndian.PutUint64(frame[HeaderSize+2:], micros(remaining))
 }

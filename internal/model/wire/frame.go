@@ -63,14 +63,14 @@ func Size(h *Header, body int) int { return HeaderSize + h.Fields.size() + body 
 // and tail. The caller sees to it that the frame is within the receiver's
 // bound and h.Call within MaxCall.
 func AppendFrame(dst []byte, h *Header, body, tail []byte) []byte {
-	dst = AppendHead(dst, h, len(body)+len(tail))
+	dst = AppendHeader(dst, h, len(body)+len(tail))
 	dst = append(dst, body...)
 	return append(dst, tail...)
 }
 
 // AppendHead appends the part of a frame before its body, which is to have
 // size bytes and to follow.
-func AppendHead(dst []byte, h *Header, size int) []byte {
+func AppendHeader(dst []byte, h *Header, size int) []byte {
 	fields := h.Fields.size()
 	var b [HeaderSize]byte
 	binary.BigEndian.PutUint64(b[0:], uint64(minLength+fields+size)<<32|uint64(h.Kind)<<24|uint64(h.Code)<<16|uint64(fields))

@@ -22,7 +22,7 @@ const testMax = 1 << 20
 // none is ever changed.
 var goldenFrames = map[string]Frame{
 	"request": {Header{Kind: KindRequest, Code: 7, Call: 0x01020304050607, Fields: Fields{
-		Deadline: 1500 * time.Microsecond, Digest: 0xd1, Clock: 0xc1, Operation: 0x01}}, []byte("body")},
+		Deadline: 1500 * time.Microsecond, Digest: 0xd1, Clock: 0xc1, OpID: 0x01}}, []byte("body")},
 	"request_chain": {Header{Kind: KindRequest, Code: 1, Call: 10, Fields: Fields{Clock: 0xc1, Chain: strings.Repeat("a load's", MaxChain/8)}}, []byte("body")},
 	"request_trace": {Header{Kind: KindRequest, Code: 3, Call: 11, Fields: Fields{Clock: 0xc1, Trace: strings.Repeat("trace ", 9)}}, []byte("body")},
 	"request_bare":  {Header{Kind: KindRequest, Code: 1, Call: 1}, nil},
@@ -80,7 +80,7 @@ func TestBodyAndTail(t *testing.T) {
 	requireFrame(t, Frame{h, []byte("headvalue")}, AppendFrame(nil, &h, []byte("head"), []byte("value")))
 }
 
-func TestParseNeedsAllOfAFrame(t *testing.T) {
+func TestParseIncompleteFrame(t *testing.T) {
 	f := goldenFrames["request"]
 	b := AppendFrame(nil, &f.Header, f.Body, nil)
 	for i := range b {
@@ -91,7 +91,7 @@ func TestParseNeedsAllOfAFrame(t *testing.T) {
 }
 
 // raw makes a frame with the given fields, whatever they are.
-func raw(kind Kind, fields, body []byte) []byte {
+func rawFrame(kind Kind, fields, body []byte) []byte {
 	b := binary.BigEndian.AppendUint32(nil, uint32(minLength+len(fields)+len(body)))
 	b = append(b, byte(kind), 0)
 	b = binary.BigEndian.AppendUint16(b, uint16(len(fields)))
@@ -126,7 +126,7 @@ func TestFields(t *testing.T) {
 			Fields{Deadline: time.Duration(maxDeadline) * time.Microsecond}, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
-			b := raw(KindRequest, c.fields, []byte("body"))
+			b := rawFrame(KindRequest, c.fields, []byte("body"))
 			var f Frame
 			n, err := Parse(b, testMax, &f)
 			require.ErrorIs(t, err, c.err)
@@ -142,17 +142,17 @@ func TestFields(t *testing.T) {
 		})
 	}
 	var critical *CriticalError
-	_, err := Parse(raw(KindRequest, []byte{77 | tagCritical, 0}, nil), testMax, new(Frame))
+	_, err := Parse(rawFrame(KindRequest, []byte{77 | tagCritical, 0}, nil), testMax, new(Frame))
 	require.ErrorAs(t, err, &critical)
 	require.Equal(t, byte(77|tagCritical), critical.Tag)
 }
 
-func TestParseRefuses(t *testing.T) {
-	long := raw(KindRequest, nil, nil)
+func TestParseRejectsInvalidFrames(t *testing.T) {
+	long := rawFrame(KindRequest, nil, nil)
 	binary.BigEndian.PutUint32(long, testMax-3)
-	short := raw(KindRequest, nil, nil)
+	short := rawFrame(KindRequest, nil, nil)
 	binary.BigEndian.PutUint32(short, minLength-1)
-	fields := raw(KindRequest, nil, []byte("body"))
+	fields := rawFrame(KindRequest, nil, []byte("body"))
 	binary.BigEndian.PutUint16(fields[6:], 5)
 	for name, c := range map[string]struct {
 		frame []byte
@@ -161,8 +161,8 @@ func TestParseRefuses(t *testing.T) {
 		"longer than the bound":     {long[:4], ErrTooLarge},
 		"shorter than a header":     {short[:4], ErrMalformed},
 		"fields beyond the frame":   {fields, ErrMalformed},
-		"no kind":                   {raw(0, nil, nil), ErrMalformed},
-		"a kind that is not known":  {raw(kindEnd, nil, nil), ErrMalformed},
+		"no kind":                   {rawFrame(0, nil, nil), ErrMalformed},
+		"a kind that is not known":  {rawFrame(kindEnd, nil, nil), ErrMalformed},
 		"as long as possible, HTTP": {[]byte("GET / HTTP/1.1\r\n"), ErrTooLarge},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -199,7 +199,7 @@ func TestVoid(t *testing.T) {
 	requireFrame(t, f, b)
 }
 
-func TestParseAllocatesNothing(t *testing.T) {
+func TestParseDoesNotAllocate(t *testing.T) {
 	f := goldenFrames["request"]
 	b := AppendFrame(nil, &f.Header, f.Body, nil)
 	var got Frame

@@ -10,21 +10,21 @@ import (
 // comes, at most to twice of what there is: a peer that says that a frame is
 // large has to send it.
 const (
-	firstBuffer = 4 << 10
-	ReadBuffer  = 64 << 10
-	spareFills  = 64
+	initialBufferSize = 4 << 10
+	ReadBufferSize    = 64 << 10
+	shrinkAfterFills  = 64
 )
 
 // FrameReader reads frames from a stream. Many small frames take one Read and
 // are not copied. Its buffer is never larger than ReadBuffer or the greatest
 // frame. Not safe for concurrent use.
 type FrameReader struct {
-	r       io.Reader
-	max     int
-	buf     []byte // frames are parsed from buf[at:end]
-	at, end int
-	full    bool // the last read filled the buffer
-	spare   int  // reads in a row for which buf was larger than it need be
+	r              io.Reader
+	max            int
+	buf            []byte // frames are parsed from buf[at:end]
+	at, end        int
+	full           bool // the last read filled the buffer
+	oversizedFills int  // reads in a row for which buf was larger than it need be
 }
 
 // NewFrameReader returns a FrameReader that refuses frames larger than max
@@ -49,7 +49,7 @@ func (r *FrameReader) Next(f *Frame) (bool, error) {
 // Begun gives the frame of which only a part has been read, when Next has given
 // all before: f.Body is what there is of its body, and missing how much is not.
 // False: there is none, or not enough of it.
-func (r *FrameReader) Begun(f *Frame) (missing int, ok bool) {
+func (r *FrameReader) Partial(f *Frame) (missing int, ok bool) {
 	b := r.buf[r.at:r.end]
 	size, err := frameSize(b, r.max)
 	if err != nil || size <= len(b) || len(b) < HeaderSize {
@@ -72,13 +72,13 @@ func (r *FrameReader) ReadInto(p []byte) (int, error) { return r.read(p, true) }
 // Fill reads from the stream once, at most so many bytes unless it is 0, and
 // returns how much came. It blocks as the stream does. The end of the stream
 // within a frame is io.ErrUnexpectedEOF.
-func (r *FrameReader) Fill(most int) (int, error) {
-	if err := r.makeRoom(); err != nil {
+func (r *FrameReader) Fill(limit int) (int, error) {
+	if err := r.prepareBuffer(); err != nil {
 		return 0, err
 	}
 	p := r.buf[r.end:]
-	if most > 0 && most < len(p) {
-		p = p[:most]
+	if limit > 0 && limit < len(p) {
+		p = p[:limit]
 	}
 	n, err := r.read(p, r.end > r.at)
 	r.end += n
@@ -87,13 +87,13 @@ func (r *FrameReader) Fill(most int) (int, error) {
 }
 
 // read reads once; within tells that a frame has begun.
-func (r *FrameReader) read(p []byte, within bool) (int, error) {
+func (r *FrameReader) read(p []byte, midFrame bool) (int, error) {
 	for range 100 {
 		n, err := r.r.Read(p)
 		if n > 0 {
 			return n, nil // an error comes again
 		}
-		if err == io.EOF && within {
+		if err == io.EOF && midFrame {
 			err = io.ErrUnexpectedEOF
 		}
 		if err != nil {
@@ -104,25 +104,25 @@ func (r *FrameReader) read(p []byte, within bool) (int, error) {
 }
 
 // makeRoom sees to it that the frame under way fits and some room is left.
-func (r *FrameReader) makeRoom() error {
+func (r *FrameReader) prepareBuffer() error {
 	need, err := frameSize(r.buf[r.at:r.end], r.max)
 	if err != nil {
 		return err
 	}
 	kept, size := r.end-r.at, len(r.buf)
-	if size <= ReadBuffer || need > ReadBuffer {
-		r.spare = 0
+	if size <= ReadBufferSize || need > ReadBufferSize {
+		r.oversizedFills = 0
 	}
 	switch {
 	case size == 0:
-		size = firstBuffer
+		size = initialBufferSize
 	case need > size && kept == size:
 		size = min(need, 2*size)
-	case r.full && size < ReadBuffer:
-		size = min(2*size, ReadBuffer)
-	case size > ReadBuffer && need <= ReadBuffer && kept < ReadBuffer:
-		if r.spare++; r.spare > spareFills {
-			size = ReadBuffer
+	case r.full && size < ReadBufferSize:
+		size = min(2*size, ReadBufferSize)
+	case size > ReadBufferSize && need <= ReadBufferSize && kept < ReadBufferSize:
+		if r.oversizedFills++; r.oversizedFills > shrinkAfterFills {
+			size = ReadBufferSize
 		}
 	}
 	switch {

@@ -48,7 +48,7 @@ func TestFrameReader(t *testing.T) {
 
 // TestFrameReaderPieces: of a frame that is under way the rest can be read to
 // where it belongs, and the frames after it follow.
-func TestFrameReaderPieces(t *testing.T) {
+func TestFrameReaderPartial(t *testing.T) {
 	sizes := []int{0, 1, 5000, 0, 100_000, 3, 300_000, 65_536 - HeaderSize, 65_536, 10, 0}
 	for name, whole := range map[string]func(io.Reader) io.Reader{
 		"all at once":     func(r io.Reader) io.Reader { return r },
@@ -67,7 +67,7 @@ func TestFrameReaderPieces(t *testing.T) {
 					if ok {
 						break
 					}
-					missing, ok := fr.Begun(&f)
+					missing, ok := fr.Partial(&f)
 					if !ok {
 						_, err := fr.Fill(100)
 						require.NoError(t, err)
@@ -108,7 +108,7 @@ func TestFrameReaderEnd(t *testing.T) {
 	fr := NewFrameReader(bytes.NewReader(data[:HeaderSize]), testMax)
 	_, err := fr.Fill(0)
 	require.NoError(t, err)
-	missing, ok := fr.Begun(new(Frame))
+	missing, ok := fr.Partial(new(Frame))
 	require.True(t, ok)
 	fr.Skip()
 	_, err = fr.ReadInto(make([]byte, missing))
@@ -125,11 +125,11 @@ func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
 
 // TestFrameReaderBound: a length beyond the bound is refused before there is
 // room for it.
-func TestFrameReaderBound(t *testing.T) {
+func TestFrameReaderLimit(t *testing.T) {
 	data := stream(10_000)
 	fr := NewFrameReader(bytes.NewReader(data), 8192)
 	require.ErrorIs(t, fr.Read(new(Frame)), ErrTooLarge)
-	require.LessOrEqual(t, len(fr.buf), ReadBuffer)
+	require.LessOrEqual(t, len(fr.buf), ReadBufferSize)
 
 	require.NoError(t, NewFrameReader(bytes.NewReader(data), len(data)).Read(new(Frame)))
 	require.ErrorIs(t, NewFrameReader(bytes.NewReader(data), len(data)-1).Read(new(Frame)), ErrTooLarge)
@@ -146,22 +146,22 @@ func TestFrameReaderBuffer(t *testing.T) {
 
 	go send(stream(10))
 	require.NoError(t, fr.Read(&f))
-	require.Len(t, fr.buf, firstBuffer)
+	require.Len(t, fr.buf, initialBufferSize)
 
 	go send(stream(400_000))
 	require.NoError(t, fr.Read(&f))
 	require.Equal(t, 400_000+HeaderSize, len(fr.buf), "no more than the frame needs")
 
 	small := stream(10)
-	for range spareFills + 2 {
+	for range shrinkAfterFills + 2 {
 		go send(small)
 		require.NoError(t, fr.Read(&f))
 	}
-	require.Len(t, fr.buf, ReadBuffer)
+	require.Len(t, fr.buf, ReadBufferSize)
 }
 
-func TestFrameReaderGoesOnAfterCritical(t *testing.T) {
-	data := raw(KindRequest, []byte{77 | tagCritical, 0}, []byte("what"))
+func TestFrameReaderContinuesAfterCritical(t *testing.T) {
+	data := rawFrame(KindRequest, []byte{77 | tagCritical, 0}, []byte("what"))
 	data = append(data, stream(1)...)
 	fr := NewFrameReader(bytes.NewReader(data), testMax)
 	var f Frame

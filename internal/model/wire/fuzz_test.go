@@ -21,7 +21,7 @@ func FuzzFrames(f *testing.F) {
 		all = append(all, b...)
 	}
 	f.Add(all)
-	f.Add(raw(KindRequest, []byte{77 | tagCritical, 0, 78, 1, 1}, []byte("x")))
+	f.Add(rawFrame(KindRequest, []byte{77 | tagCritical, 0, 78, 1, 1}, []byte("x")))
 	f.Add([]byte("GET / HTTP/1.1\r\n\r\n"))
 	f.Add([]byte{0, 0, 255, 255, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1})
 	const bound = 100_000
@@ -53,7 +53,7 @@ func FuzzRoundTrip(f *testing.F) {
 	f.Fuzz(func(t *testing.T, kind, code, flags uint8, call uint64, deadline int64, digest, clock, operation, size uint64, body, tail []byte) {
 		h := Header{
 			Kind: Kind(kind%uint8(kindEnd-1)) + 1, Code: code, Flags: Flags(flags), Call: call & MaxCall,
-			Fields: Fields{Deadline: time.Duration(deadline), Digest: digest, Clock: clock, Operation: operation, BodySize: size},
+			Fields: Fields{Deadline: time.Duration(deadline), Digest: digest, Clock: clock, OpID: operation, BodySize: size},
 		}
 		b := AppendFrame([]byte("before"), &h, body, tail)[len("before"):]
 		if h.Fields.Deadline != 0 {

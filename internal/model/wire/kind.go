@@ -41,7 +41,7 @@ const (
 	// FlagAck on a goaway: it answers the receiver's goaway.
 	FlagAck Flags = 1 << 1
 	// FlagAsk on a void: the receiver is to send one without it.
-	FlagAsk Flags = 1 << 2
+	FlagPing Flags = 1 << 2
 )
 
 // ErrorCode is the Code of an error frame: why a call was not served. The

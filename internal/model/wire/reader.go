@@ -34,9 +34,9 @@ func (r *Reader) End() error {
 }
 
 // Fail records a fault that the caller found, unless there is one.
-func (r *Reader) Fail(what string) {
+func (r *Reader) Fail(reason string) {
 	if r.err == nil {
-		r.err = fmt.Errorf("%w: %s", ErrMessage, what)
+		r.err = fmt.Errorf("%w: %s", ErrMessage, reason)
 	}
 	r.b = nil
 }
@@ -47,7 +47,7 @@ func (r *Reader) Len() int { return len(r.b) }
 // take returns the next n bytes, or nil when there are fewer.
 func (r *Reader) take(n int) []byte {
 	if n > len(r.b) {
-		r.short()
+		r.failTruncated()
 		return nil
 	}
 	b := r.b[:n:n]
@@ -55,13 +55,13 @@ func (r *Reader) take(n int) []byte {
 	return b
 }
 
-func (r *Reader) short() { r.Fail("cut short") }
+func (r *Reader) failTruncated() { r.Fail("cut short") }
 
 // Uvarint reads what AppendUvarint wrote.
 func (r *Reader) Uvarint() uint64 {
 	v, n := binary.Uvarint(r.b)
 	if n <= 0 {
-		r.varint(n)
+		r.failVarint(n)
 		return 0
 	}
 	r.b = r.b[n:]
@@ -69,9 +69,9 @@ func (r *Reader) Uvarint() uint64 {
 }
 
 // varint records the fault of a varint that took n bytes.
-func (r *Reader) varint(n int) {
+func (r *Reader) failVarint(n int) {
 	if n == 0 {
-		r.short()
+		r.failTruncated()
 		return
 	}
 	r.Fail("number beyond 64 bits")
@@ -136,7 +136,7 @@ func (r *Reader) String(max int) string { return string(r.Bytes(max)) }
 func (r *Reader) Duration() time.Duration {
 	v, n := binary.Varint(r.b)
 	if n <= 0 {
-		r.varint(n)
+		r.failVarint(n)
 		return 0
 	}
 	r.b = r.b[n:]
@@ -153,7 +153,7 @@ func (r *Reader) Count(max, size int) int {
 		return 0
 	}
 	if n > uint64(len(r.b)/size) {
-		r.short()
+		r.failTruncated()
 		return 0
 	}
 	return int(n)

@@ -43,7 +43,7 @@ func TestReader(t *testing.T) {
 	require.NoError(t, r.End())
 }
 
-func TestReaderFaults(t *testing.T) {
+func TestReaderErrors(t *testing.T) {
 	endless := make([]byte, 11)
 	for i := range endless {
 		endless[i] = 0xff
@@ -98,7 +98,7 @@ func TestReaderBytesCannotGrow(t *testing.T) {
 	require.Equal(t, "two", r.String(3))
 }
 
-func TestReaderAllocatesNothing(t *testing.T) {
+func TestReaderDoesNotAllocate(t *testing.T) {
 	b := AppendBytes(AppendUvarint(AppendUint64(nil, 1), 2), make([]byte, 100))
 	require.Zero(t, testing.AllocsPerRun(100, func() {
 		r := NewReader(b)
@@ -115,7 +115,7 @@ func TestReaderAllocatesNothing(t *testing.T) {
 func FuzzReader(f *testing.F) {
 	f.Add([]byte{0, 1, 2, 3, 4, 5, 6, 7, 8}, AppendString(AppendUvarint(nil, 7), "text"))
 	f.Fuzz(func(t *testing.T, order, b []byte) {
-		const most = 64
+		const limit = 64
 		r := NewReader(b)
 		for _, o := range order {
 			before := r.Len()
@@ -133,13 +133,13 @@ func FuzzReader(f *testing.F) {
 			case 5:
 				r.Bool()
 			case 6:
-				require.LessOrEqual(t, len(r.Bytes(most)), most)
+				require.LessOrEqual(t, len(r.Bytes(limit)), limit)
 			case 7:
-				require.LessOrEqual(t, len(r.String(most)), most)
+				require.LessOrEqual(t, len(r.String(limit)), limit)
 			case 8:
 				r.Duration()
 			case 9:
-				require.LessOrEqual(t, r.Count(most, 2)*2, before)
+				require.LessOrEqual(t, r.Count(limit, 2)*2, before)
 			}
 			require.LessOrEqual(t, r.Len(), before)
 		}

@@ -24,7 +24,7 @@ func TestCloseWhileProbing(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
 			all := n.cluster(5)
-			n.silence(all[0], true)
+			n.isolate(all[0], true)
 			time.Sleep(time.Duration(i) * 13 * time.Millisecond)
 		})
 	}
@@ -34,16 +34,16 @@ func TestCloseWhileJoining(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(2)
-		n.silence(all[0], true)
+		n.isolate(all[0], true)
 		failed := make(chan error, 2)
 		go func() { failed <- all[1].Join(t.Context(), all[0].addr) }()
 
 		// One who takes the stream, and says nothing.
-		deaf := n.add(func(c *Config) { c.Link = deafLink{} })
-		go func() { failed <- deaf.Join(t.Context(), "deaf.test:1") }()
+		stalled := n.add(func(c *Config) { c.Link = blackholeLink{} })
+		go func() { failed <- stalled.Join(t.Context(), "deaf.test:1") }()
 		time.Sleep(10 * time.Millisecond)
 		all[1].Close()
-		deaf.Close()
+		stalled.Close()
 		require.ErrorIs(t, <-failed, ErrClosed)
 		require.ErrorIs(t, <-failed, ErrClosed)
 		require.ErrorIs(t, all[1].Join(t.Context(), all[0].addr), ErrClosed)
@@ -54,30 +54,30 @@ func TestCloseWhileJoining(t *testing.T) {
 func TestJoinEndsWithContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
-		deaf := n.add(func(c *Config) { c.Link = deafLink{} })
+		stalled := n.add(func(c *Config) { c.Link = blackholeLink{} })
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		start := time.Now()
-		require.ErrorIs(t, deaf.Join(ctx, "deaf.test:1"), context.DeadlineExceeded)
+		require.ErrorIs(t, stalled.Join(ctx, "deaf.test:1"), context.DeadlineExceeded)
 		require.Equal(t, time.Second, time.Since(start))
 
 		// And without one, in some Timeouts.
 		start = time.Now()
-		require.Error(t, deaf.Join(t.Context(), "deaf.test:1"))
+		require.Error(t, stalled.Join(t.Context(), "deaf.test:1"))
 		require.LessOrEqual(t, time.Since(start), 10*time.Second)
 
 		p := n.add()
-		require.ErrorIs(t, p.Join(t.Context(), "nobody.test:1"), errRefusedConn)
+		require.ErrorIs(t, p.Join(t.Context(), "nobody.test:1"), errConnRefused)
 		require.ErrorContains(t, p.Join(t.Context(), "nobody.test"), "not a host:port")
 		require.ErrorContains(t, p.Join(t.Context(), "x/127.0.0.1:1"), "not a host:port")
 	})
 }
 
 // deafLink has streams that swallow everything.
-type deafLink struct{}
+type blackholeLink struct{}
 
-func (deafLink) Send(Peer, []byte) error { return nil }
-func (deafLink) Open(ctx context.Context, _ Peer) (net.Conn, error) {
+func (blackholeLink) Send(Peer, []byte) error { return nil }
+func (blackholeLink) Open(ctx context.Context, _ Peer) (net.Conn, error) {
 	a, b := net.Pipe()
 	go func() {
 		buf := make([]byte, 100)
@@ -113,7 +113,7 @@ func TestCloseWithOpenStreams(t *testing.T) {
 			}
 		}
 		require.Equal(t, MaxStreams, open)
-		n.holds(time.Second, all)
+		n.requireStable(time.Second, all)
 		all[0].Close()
 		a, b := net.Pipe()
 		all[0].Stream(b)
@@ -126,7 +126,7 @@ func TestCloseWithOpenStreams(t *testing.T) {
 }
 
 // TestSilentStreamIsGivenUp: a stream that says nothing frees its place.
-func TestSilentStreamIsGivenUp(t *testing.T) {
+func TestIdleStreamTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		p := n.add()
@@ -167,7 +167,7 @@ func TestCloseAnyTime(t *testing.T) {
 				case 0:
 					require.NoError(t, p.Leave(t.Context()))
 				case 1:
-					n.silence(p, true)
+					n.isolate(p, true)
 				}
 				time.Sleep(rand.N(700 * time.Millisecond))
 				n.kill(p)
@@ -177,7 +177,7 @@ func TestCloseAnyTime(t *testing.T) {
 }
 
 // TestNothingIsCalledAfterClose: what Config holds is the caller's again.
-func TestNothingIsCalledAfterClose(t *testing.T) {
+func TestNoCallbacksAfterClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		var mu sync.Mutex
@@ -190,16 +190,16 @@ func TestNothingIsCalledAfterClose(t *testing.T) {
 			}
 		}
 		p := n.add(func(c *Config) {
-			c.Changed = check
+			c.OnChange = check
 			c.Link = checkedLink{c.Link, check}
-			c.Offset = func(string, time.Duration, time.Duration) { check() }
+			c.OnClockOffset = func(string, time.Duration, time.Duration) { check() }
 			c.Now = func() time.Time { check(); return time.Now() }
-			c.AddrOf = func(b []byte) (string, bool) { check(); return addrOf(b) }
+			c.ParseAddr = func(b []byte) (string, bool) { check(); return parseTestAddr(b) }
 		})
 		all := n.cluster(3)
 		require.NoError(t, p.Join(t.Context(), all[0].addr))
-		n.agree(time.Second, append(all[:3:3], p))
-		n.silence(all[0], true)
+		n.waitConverged(time.Second, append(all[:3:3], p))
+		n.isolate(all[0], true)
 		time.Sleep(700 * time.Millisecond) // suspicions are under way
 		p.Close()
 		mu.Lock()
@@ -221,7 +221,7 @@ func (l checkedLink) Open(ctx context.Context, to Peer) (net.Conn, error) {
 }
 
 // TestStorm: whoever delivers packets is never held up.
-func TestStorm(t *testing.T) {
+func TestPacketFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(3)
@@ -244,7 +244,7 @@ func TestStorm(t *testing.T) {
 		all[0].transport.mu.Lock()
 		require.LessOrEqual(t, len(all[0].transport.pings), maxPings+1)
 		all[0].transport.mu.Unlock()
-		n.holds(5*time.Second, all)
+		n.requireStable(5*time.Second, all)
 	})
 }
 

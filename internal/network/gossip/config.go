@@ -79,7 +79,7 @@ type Config struct {
 	// cannot be dialled. A node is no member if AddrOf refuses its metadata
 	// (false). It is called under a lock: it must return at once and must not
 	// call back. It must not keep meta.
-	AddrOf func(meta []byte) (addr string, ok bool)
+	ParseAddr func(meta []byte) (addr string, ok bool)
 	// Link carries packets and streams.
 	Link Link
 	// Interval is the time from one probe to the next; default 200 ms.
@@ -91,37 +91,37 @@ type Config struct {
 	// Changed says that the list of live members or the metadata of one may
 	// have changed. Calls are coalesced and come from one goroutine. May be
 	// nil.
-	Changed func()
+	OnChange func()
 	// Now is the wall clock that is compared with other members'; default
 	// time.Now.
 	Now func() time.Time
 	// Running waits while this process is stopped, or until ctx ends, and
 	// reports whether it ran all the time. It is for tests that stop a process
 	// without its goroutines: nothing is sent before it returned. May be nil.
-	Running func(ctx context.Context) bool
+	WaitRunning func(ctx context.Context) bool
 	// Offset tells how far ahead of ours the clock of a live member is,
 	// measured over a round trip of the given time; half of that is the
 	// greatest error. It is called at most once per Interval. May be nil.
-	Offset func(name string, offset, rtt time.Duration)
+	OnClockOffset func(name string, offset, rtt time.Duration)
 	// SinceHeard tells how long ago a member was last heard from in other ways
 	// than by gossip. A member that is heard from is not dead, whatever others
 	// say. May be nil.
-	SinceHeard func(name string) time.Duration
+	SinceLastSeen func(name string) time.Duration
 	// Late tells for how much of the last time this process was late: it could
 	// not do at once what it had to, such as to read what had come. A member is
 	// not dead before it had that time in addition to object. May be nil.
-	Late func(last time.Duration) time.Duration
+	SchedulerLag func(last time.Duration) time.Duration
 	// Suspected tells that this member did not get an answer from a live one,
 	// which may soon be dead. It is called again each Interval while that is so.
 	// May be nil.
-	Suspected func(name string)
+	OnSuspect func(name string)
 	// CalledDead tells that another member has taken this one for dead. It is
 	// called once for each death, before this member objects. May be nil.
-	CalledDead func()
+	OnDeclaredDead func()
 	// Meet is called before this member exchanges lists with one at an address,
 	// which may take it for dead or not know it. An error keeps it from that. It
 	// may block until ctx ends. May be nil.
-	Meet func(ctx context.Context, addr string) error
+	BeforePushPull func(ctx context.Context, addr string) error
 	// Logger gets what memberlist has to say; nil: silence.
 	Logger *slog.Logger
 }
@@ -138,45 +138,45 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Now == nil {
 		c.Now = time.Now
 	}
-	if c.Changed == nil {
-		c.Changed = func() {}
+	if c.OnChange == nil {
+		c.OnChange = func() {}
 	}
-	if c.Offset == nil {
-		c.Offset = func(string, time.Duration, time.Duration) {}
+	if c.OnClockOffset == nil {
+		c.OnClockOffset = func(string, time.Duration, time.Duration) {}
 	}
-	if c.Running == nil {
-		c.Running = func(context.Context) bool { return true }
+	if c.WaitRunning == nil {
+		c.WaitRunning = func(context.Context) bool { return true }
 	}
-	if c.Late == nil {
-		c.Late = func(time.Duration) time.Duration { return 0 }
+	if c.SchedulerLag == nil {
+		c.SchedulerLag = func(time.Duration) time.Duration { return 0 }
 	}
-	if c.CalledDead == nil {
-		c.CalledDead = func() {}
+	if c.OnDeclaredDead == nil {
+		c.OnDeclaredDead = func() {}
 	}
-	if c.Suspected == nil {
-		c.Suspected = func(string) {}
+	if c.OnSuspect == nil {
+		c.OnSuspect = func(string) {}
 	}
-	if c.SinceHeard == nil {
-		c.SinceHeard = func(string) time.Duration { return math.MaxInt64 }
+	if c.SinceLastSeen == nil {
+		c.SinceLastSeen = func(string) time.Duration { return math.MaxInt64 }
 	}
-	var faults []error
-	fault := func(wrong bool, format string, args ...any) {
-		if wrong {
-			faults = append(faults, fmt.Errorf("peercache: gossip: "+format, args...))
+	var errs []error
+	failIf := func(invalid bool, format string, args ...any) {
+		if invalid {
+			errs = append(errs, fmt.Errorf("peercache: gossip: "+format, args...))
 		}
 	}
-	fault(!isName(c.Name), "Name %q is not 16 lower-case hex digits", c.Name)
-	fault(c.Meta == nil, "Meta is nil")
-	fault(c.AddrOf == nil, "AddrOf is nil")
-	fault(c.Link == nil, "Link is nil")
-	fault(c.Interval < time.Millisecond, "Interval %v is below 1ms", c.Interval)
-	fault(c.Timeout < 5*c.Interval, "Timeout %v is below 5 intervals of %v", c.Timeout, c.Interval)
-	return c, errors.Join(faults...)
+	failIf(!isValidName(c.Name), "Name %q is not 16 lower-case hex digits", c.Name)
+	failIf(c.Meta == nil, "Meta is nil")
+	failIf(c.ParseAddr == nil, "AddrOf is nil")
+	failIf(c.Link == nil, "Link is nil")
+	failIf(c.Interval < time.Millisecond, "Interval %v is below 1ms", c.Interval)
+	failIf(c.Timeout < 5*c.Interval, "Timeout %v is below 5 intervals of %v", c.Timeout, c.Interval)
+	return c, errors.Join(errs...)
 }
 
 // isName reports whether s can be a gossip name. An address or a join's key
 // never can, so the two are told apart by their form.
-func isName(s string) bool {
+func isValidName(s string) bool {
 	if len(s) != 16 {
 		return false
 	}

@@ -22,10 +22,10 @@ var (
 )
 
 var (
-	errName    = errors.New("not a member's name")
-	errAddress = errors.New("not the address that members announce")
-	errNoAddr  = errors.New("metadata is refused")
-	errFull    = errors.New("too many members")
+	errInvalidName    = errors.New("not a member's name")
+	errUnexpectedAddr = errors.New("not the address that members announce")
+	errInvalidMeta    = errors.New("metadata is refused")
+	errTooManyMembers = errors.New("too many members")
 )
 
 // dummyIP is dummyHost as it travels.
@@ -40,62 +40,62 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 		return nil // it would be missing in memberlist's map, and LocalNode panic
 	}
 	switch {
-	case !isName(n.Name):
-		return errName
+	case !isValidName(n.Name):
+		return errInvalidName
 	case string(n.Addr) != string(dummyIP) || n.Port != dummyPort: // byte for byte, as memberlist compares
-		return errAddress
+		return errUnexpectedAddr
 	case len(n.Meta) > MaxMeta:
-		return errNoAddr
+		return errInvalidMeta
 	case d.g.table.full(n.Name):
-		return errFull
+		return errTooManyMembers
 	}
-	if _, ok := d.addrOf(n.Meta); !ok {
-		return errNoAddr
+	if _, ok := d.parseAddr(n.Meta); !ok {
+		return errInvalidMeta
 	}
 	return nil
 }
 
-func (d delegate) addrOf(meta []byte) (string, bool) {
-	if !d.g.calls.Enter() {
+func (d delegate) parseAddr(meta []byte) (string, bool) {
+	if !d.g.callbacks.Enter() {
 		return "", false
 	}
-	defer d.g.calls.Leave()
-	return d.g.cfg.AddrOf(meta)
+	defer d.g.callbacks.Leave()
+	return d.g.cfg.ParseAddr(meta)
 }
 
 // NotifyJoin is called when a member became live, for the first time or again.
-func (d delegate) NotifyJoin(n *memberlist.Node) { d.up(n) }
+func (d delegate) NotifyJoin(n *memberlist.Node) { d.markUp(n) }
 
 // NotifyUpdate is called when a live member has new metadata.
-func (d delegate) NotifyUpdate(n *memberlist.Node) { d.up(n) }
+func (d delegate) NotifyUpdate(n *memberlist.Node) { d.markUp(n) }
 
 // NotifyLeave is called when a member is dead or has left; which of the two,
 // memberlist does not tell.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
-	if late := d.g.late(d.g.pace.suspicion); late >= d.g.pace.interval/2 {
-		if e := d.g.table.setOverdue(n.Name); e != nil {
-			d.g.downLater(n.Name, e, late)
+	if lag := d.g.schedulerLag(d.g.timing.suspicion); lag >= d.g.timing.interval/2 {
+		if e := d.g.table.startGrace(n.Name); e != nil {
+			d.g.markDownAfter(n.Name, e, lag)
 			return
 		}
 	}
-	d.g.table.down(n.Name)
-	d.g.retune()
-	d.g.signal()
+	d.g.table.markDown(n.Name)
+	d.g.updateSuspicionMult()
+	d.g.signalChange()
 }
 
-func (d delegate) up(n *memberlist.Node) {
-	addr, _ := d.addrOf(n.Meta)
-	d.g.table.up(n.Name, addr, n.Meta)
-	d.g.retune()
-	d.g.signal()
+func (d delegate) markUp(n *memberlist.Node) {
+	addr, _ := d.parseAddr(n.Meta)
+	d.g.table.markUp(n.Name, addr, n.Meta)
+	d.g.updateSuspicionMult()
+	d.g.signalChange()
 }
 
 // AckPayload sends our wall clock along with the answer to a ping.
 func (d delegate) AckPayload() []byte {
-	if !d.g.calls.Enter() {
+	if !d.g.callbacks.Enter() {
 		return nil
 	}
-	defer d.g.calls.Leave()
+	defer d.g.callbacks.Leave()
 	return binary.BigEndian.AppendUint64(nil, uint64(d.g.cfg.Now().UnixMicro()))
 }
 
@@ -104,12 +104,12 @@ func (d delegate) AckPayload() []byte {
 // process an ack may win over the timer that should have ended the wait for
 // it, with a round trip as long as the pause: that one says nothing.
 func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
-	if len(payload) != 8 || rtt < 0 || rtt > d.g.pace.ack || !d.g.calls.Enter() {
+	if len(payload) != 8 || rtt < 0 || rtt > d.g.timing.ack || !d.g.callbacks.Enter() {
 		return
 	}
-	defer d.g.calls.Leave()
-	theirs := time.UnixMicro(int64(binary.BigEndian.Uint64(payload)))
-	d.g.cfg.Offset(n.Name, theirs.Sub(d.g.cfg.Now().Add(-rtt/2)), rtt)
+	defer d.g.callbacks.Leave()
+	remote := time.UnixMicro(int64(binary.BigEndian.Uint64(payload)))
+	d.g.cfg.OnClockOffset(n.Name, remote.Sub(d.g.cfg.Now().Add(-rtt/2)), rtt)
 }
 
 // NodeMeta returns what Start or Update got from Config.Meta; memberlist

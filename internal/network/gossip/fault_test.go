@@ -12,20 +12,20 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-func TestHalfDiesAtOnce(t *testing.T) {
+func TestHalfOfClusterFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(10)
 		time.Sleep(time.Second + rand.N(time.Second))
 		for _, p := range all[5:] {
-			n.silence(p, true)
+			n.isolate(p, true)
 		}
-		took := n.agree(5*time.Second, all[:5])
+		took := n.waitConverged(5*time.Second, all[:5])
 		t.Logf("after %v", took)
 	})
 }
 
-func TestShortSilenceKillsNobody(t *testing.T) {
+func TestBriefIsolationIsTolerated(t *testing.T) {
 	for _, count := range []int{2, 3, 5, 10} {
 		t.Run(fmt.Sprint(count), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -34,26 +34,26 @@ func TestShortSilenceKillsNobody(t *testing.T) {
 				for _, silence := range []time.Duration{500 * time.Millisecond, time.Second} {
 					time.Sleep(rand.N(time.Second))
 					victim := all[rand.IntN(count)]
-					n.silence(victim, true)
-					n.holds(silence, all)
-					n.silence(victim, false)
-					n.holds(4*time.Second, all)
+					n.isolate(victim, true)
+					n.requireStable(silence, all)
+					n.isolate(victim, false)
+					n.requireStable(4*time.Second, all)
 				}
 			})
 		})
 	}
 }
 
-func TestLostPacketsKillNobody(t *testing.T) {
+func TestPacketLossIsTolerated(t *testing.T) {
 	t.Run("one", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
 			all := n.cluster(2)
-			for _, way := range [][2]string{{all[0].addr, all[1].addr}, {all[1].addr, all[0].addr}} {
+			for _, route := range [][2]string{{all[0].addr, all[1].addr}, {all[1].addr, all[0].addr}} {
 				n.mu.Lock()
-				n.lossOne[way] = 1
+				n.dropNext[route] = 1
 				n.mu.Unlock()
-				n.holds(3*time.Second, all)
+				n.requireStable(3*time.Second, all)
 			}
 		})
 	})
@@ -64,20 +64,20 @@ func TestLostPacketsKillNobody(t *testing.T) {
 			n.mu.Lock()
 			n.loss = 0.2
 			n.mu.Unlock()
-			n.holds(30*time.Second, all)
+			n.requireStable(30*time.Second, all)
 		})
 	})
 }
 
 // TestOneLinkCutKillsNobody cuts one pair off each other: the others relay.
-func TestOneLinkCutKillsNobody(t *testing.T) {
-	for _, f := range []fate{drop, refuse} {
+func TestSingleLinkFailureIsTolerated(t *testing.T) {
+	for _, f := range []linkAction{drop, refuse} {
 		t.Run(fmt.Sprint(f), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
 				all := n.cluster(5)
-				n.split(all[:1], all[1:2], f)
-				n.holds(20*time.Second, all)
+				n.partition(all[:1], all[1:2], f)
+				n.requireStable(20*time.Second, all)
 			})
 		})
 	}
@@ -85,22 +85,22 @@ func TestOneLinkCutKillsNobody(t *testing.T) {
 
 // TestFrozenMemberComesBack: the others have declared it dead, or forgotten it;
 // it counts them as live, as no time has passed for it.
-func TestFrozenMemberComesBack(t *testing.T) {
+func TestFrozenMemberRejoins(t *testing.T) {
 	for _, frozen := range []time.Duration{4 * time.Second, 25 * time.Second, 50 * time.Second, 4 * time.Minute} {
 		t.Run(frozen.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
 				all := n.cluster(5)
-				ice := n.add(func(c *Config) { c.Timeout = time.Hour })
-				require.NoError(t, ice.Join(t.Context(), all[0].addr))
-				n.agree(time.Second, append(all[:5:5], ice))
-				n.silence(ice, true)
+				frozenPeer := n.add(func(c *Config) { c.Timeout = time.Hour })
+				require.NoError(t, frozenPeer.Join(t.Context(), all[0].addr))
+				n.waitConverged(time.Second, append(all[:5:5], frozenPeer))
+				n.isolate(frozenPeer, true)
 				time.Sleep(frozen)
-				n.agree(0, all)
-				n.silence(ice, false)
-				took := n.agree(1500*time.Millisecond, append(all[:5:5], ice))
+				n.waitConverged(0, all)
+				n.isolate(frozenPeer, false)
+				took := n.waitConverged(1500*time.Millisecond, append(all[:5:5], frozenPeer))
 				t.Logf("back after %v", took)
-				n.holds(3*time.Second, append(all[:5:5], ice))
+				n.requireStable(3*time.Second, append(all[:5:5], frozenPeer))
 			})
 		})
 	}
@@ -108,69 +108,69 @@ func TestFrozenMemberComesBack(t *testing.T) {
 
 // TestStrangerIsTakenIn: whoever speaks to a member as to one it knows is asked
 // for its list.
-func TestStrangerIsTakenIn(t *testing.T) {
+func TestUnknownSenderIsAdded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := append(n.cluster(3), n.add())
 		time.Sleep(time.Second)
 		nack := encode(kindNack, "SeqNo", 1)
 		require.NoError(t, all[3].Send(Peer{Name: all[0].name, Addr: all[0].addr}, nack))
-		took := n.agree(time.Second, all)
+		took := n.waitConverged(time.Second, all)
 		t.Logf("after %v", took)
 
 		// But not one that has said that it goes.
 		require.NoError(t, all[3].Leave(t.Context()))
-		n.agree(time.Second, all[:3])
+		n.waitConverged(time.Second, all[:3])
 		opened := func() int { n.mu.Lock(); defer n.mu.Unlock(); return n.opened[all[3].addr] }
 		before := opened()
 		require.NoError(t, all[3].Send(Peer{Name: all[0].name, Addr: all[0].addr}, nack))
-		n.holds(time.Second, all[:3])
+		n.requireStable(time.Second, all[:3])
 		require.Equal(t, before, opened())
 	})
 }
 
 // TestShortSplitHealsItself: no side sends the other anything any more, but the
 // dead are tried again.
-func TestShortSplitHealsItself(t *testing.T) {
-	for _, split := range []time.Duration{4 * time.Second, 20 * time.Second, 80 * time.Second, 8 * time.Minute} {
-		t.Run(split.String(), func(t *testing.T) {
+func TestShortPartitionHeals(t *testing.T) {
+	for _, duration := range []time.Duration{4 * time.Second, 20 * time.Second, 80 * time.Second, 8 * time.Minute} {
+		t.Run(duration.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
 				all := n.cluster(6)
-				n.split(all[:3], all[3:], drop)
-				time.Sleep(split)
-				n.agree(0, all[:3])
-				n.agree(0, all[3:])
-				n.split(all[:3], all[3:], pass)
-				took := n.agree(3500*time.Millisecond, all) // a try that hangs, the pause, and the next
+				n.partition(all[:3], all[3:], drop)
+				time.Sleep(duration)
+				n.waitConverged(0, all[:3])
+				n.waitConverged(0, all[3:])
+				n.partition(all[:3], all[3:], pass)
+				took := n.waitConverged(3500*time.Millisecond, all) // a try that hangs, the pause, and the next
 				t.Logf("one after %v", took)
-				n.holds(3*time.Second, all)
+				n.requireStable(3*time.Second, all)
 			})
 		})
 	}
 }
 
-func TestJoinMergesSplit(t *testing.T) {
+func TestJoinHealsPartition(t *testing.T) {
 	long.Test(t)
-	for _, split := range []time.Duration{4 * time.Second, 20 * time.Second, 80 * time.Second, 15 * time.Minute} {
-		t.Run(split.String(), func(t *testing.T) {
+	for _, duration := range []time.Duration{4 * time.Second, 20 * time.Second, 80 * time.Second, 15 * time.Minute} {
+		t.Run(duration.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
 				all := n.cluster(10)
-				n.split(all[:5], all[5:], drop)
-				time.Sleep(split)
-				n.agree(0, all[:5])
-				n.agree(0, all[5:])
-				n.split(all[:5], all[5:], pass)
-				if split > 10*time.Minute {
+				n.partition(all[:5], all[5:], drop)
+				time.Sleep(duration)
+				n.waitConverged(0, all[:5])
+				n.waitConverged(0, all[5:])
+				n.partition(all[:5], all[5:], pass)
+				if duration > 10*time.Minute {
 					time.Sleep(20 * time.Second)
-					n.agree(0, all[:5])
-					n.agree(0, all[5:])
+					n.waitConverged(0, all[:5])
+					n.waitConverged(0, all[5:])
 				}
 				require.NoError(t, all[2].Join(t.Context(), all[7].addr))
-				took := n.agree(time.Second, all)
+				took := n.waitConverged(time.Second, all)
 				t.Logf("one after %v", took)
-				n.holds(3*time.Second, all)
+				n.requireStable(3*time.Second, all)
 			})
 		})
 	}
@@ -179,16 +179,16 @@ func TestJoinMergesSplit(t *testing.T) {
 // TestEndOfSplitLosesNobody: while the sides still tell their own that the
 // others are dead, the split ends, and those hear it of themselves. Whoever has
 // heard from them knows better.
-func TestEndOfSplitLosesNobody(t *testing.T) {
-	for split := 1800 * time.Millisecond; split < 3*time.Second; split += 200 * time.Millisecond {
-		t.Run(split.String(), func(t *testing.T) {
+func TestPartitionHealKeepsMembers(t *testing.T) {
+	for duration := 1800 * time.Millisecond; duration < 3*time.Second; duration += 200 * time.Millisecond {
+		t.Run(duration.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				n := newNetwork(t)
 				all := n.cluster(7)
 				sides := [][]*peer{all[:3], all[3:]}
-				n.split(sides[0], sides[1], drop)
-				time.Sleep(split)
-				n.split(sides[0], sides[1], pass)
+				n.partition(sides[0], sides[1], drop)
+				time.Sleep(duration)
+				n.partition(sides[0], sides[1], pass)
 				for range 600 {
 					for _, side := range sides {
 						for _, p := range side {
@@ -204,47 +204,47 @@ func TestEndOfSplitLosesNobody(t *testing.T) {
 
 // TestHeardElsewhere: a member from which nothing came by gossip is believed
 // to live as long as it is heard from in another way.
-func TestHeardElsewhere(t *testing.T) {
-	for _, heard := range []time.Duration{0, time.Minute} {
+func TestNonGossipTrafficProvesLiveness(t *testing.T) {
+	for _, sinceSeen := range []time.Duration{0, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
-			all := n.cluster(2, func(c *Config) { c.SinceHeard = func(string) time.Duration { return heard } })
-			n.split(all[:1], all[1:], drop)
+			all := n.cluster(2, func(c *Config) { c.SinceLastSeen = func(string) time.Duration { return sinceSeen } })
+			n.partition(all[:1], all[1:], drop)
 			time.Sleep(1300 * time.Millisecond)
-			dead := encode(kindDead, "Incarnation", 1, "Node", all[1].name, "From", someone)
-			all[0].Packet(Peer{Name: someone}, withCRC(dead))
+			dead := encode(kindDead, "Incarnation", 1, "Node", all[1].name, "From", testName)
+			all[0].Packet(Peer{Name: testName}, withCRC(dead))
 			time.Sleep(time.Millisecond)
-			require.Equal(t, heard == 0, len(all[0].list()) == 2)
+			require.Equal(t, sinceSeen == 0, len(all[0].list()) == 2)
 		})
 	}
 }
 
 // TestLate: a member from which nothing came while this process was late gets
 // the time that was lost in addition to object, and no more than that.
-func TestLate(t *testing.T) {
-	late := func(c *Config) { c.Late = func(last time.Duration) time.Duration { return min(time.Second, last) } }
-	dies := func(t *testing.T, mutate ...func(*Config)) (after time.Duration) {
+func TestSchedulerLagExtendsSuspicion(t *testing.T) {
+	withLag := func(c *Config) { c.SchedulerLag = func(last time.Duration) time.Duration { return min(time.Second, last) } }
+	timeToDeath := func(t *testing.T, mutate ...func(*Config)) (after time.Duration) {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
 			all := n.cluster(3, mutate...)
-			n.split(all[:2], all[2:], drop)
+			n.partition(all[:2], all[2:], drop)
 			after = n.eventually(5*time.Second, func() bool { return len(all[0].list()) == 2 })
 		})
 		return after
 	}
-	usual := dies(t)
-	require.InDelta(t, usual+time.Second, dies(t, late), float64(300*time.Millisecond))
+	usual := timeToDeath(t)
+	require.InDelta(t, usual+time.Second, timeToDeath(t, withLag), float64(300*time.Millisecond))
 
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
-		all := n.cluster(3, late)
-		n.split(all[:2], all[2:], drop)
+		all := n.cluster(3, withLag)
+		n.partition(all[:2], all[2:], drop)
 		n.eventually(5*time.Second, func() bool {
 			all[0].table.mu.Lock()
 			defer all[0].table.mu.Unlock()
-			return all[0].table.members[all[2].name].overdue
+			return all[0].table.members[all[2].name].inGrace
 		})
-		n.split(all[:2], all[2:], pass)
-		n.holds(5*time.Second, all) // it has objected in time
+		n.partition(all[:2], all[2:], pass)
+		n.requireStable(5*time.Second, all) // it has objected in time
 	})
 }

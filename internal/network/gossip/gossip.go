@@ -21,31 +21,31 @@ import (
 // concurrently.
 type Gossip struct {
 	cfg       Config
-	pace      pace
+	timing    timing
 	table     *table
 	transport *transport
 	list      *memberlist.Memberlist
 	conf      *memberlist.Config // list's own; see retune
 	sweeper   sweeper
-	life      life
-	discarded discarded
-	death     death
+	lifecycle lifecycle
+	drops     dropCounts
+	lastDeath deathRecord
 	inbox     chan packet
 	lost      chan string   // members heard of that are not in the list
 	changed   chan struct{} // room for one
 
-	meta  atomic.Pointer[[]byte] // what is announced
-	gone  atomic.Bool            // Leave was called
-	keys  atomic.Uint64          // of joins
-	calls task.Gate              // calls to what Config holds
-	ops   task.Gate              // our own methods that use list
-	own   sync.WaitGroup         // our own goroutines
+	meta      atomic.Pointer[[]byte] // what is announced
+	left      atomic.Bool            // Leave was called
+	joinSeq   atomic.Uint64          // of joins
+	callbacks task.Gate              // calls to what Config holds
+	ops       task.Gate              // our own methods that use list
+	wg        sync.WaitGroup         // our own goroutines
 
-	turn chan struct{} // full while an Update or Leave is in memberlist, which waits there
+	updateSem chan struct{} // full while an Update or Leave is in memberlist, which waits there
 }
 
 // life is how a Gossip ends.
-type life struct {
+type lifecycle struct {
 	ctx     context.Context // ends with Close
 	cancel  context.CancelFunc
 	closing atomic.Bool
@@ -53,9 +53,9 @@ type life struct {
 }
 
 // discarded counts what came and was not read.
-type discarded struct {
-	refused atomic.Uint64 // packets and streams that check found wanting
-	tooFast atomic.Uint64 // packets
+type dropCounts struct {
+	malformed atomic.Uint64 // packets and streams that check found wanting
+	overflow  atomic.Uint64 // packets
 }
 
 // packet is one that has arrived.
@@ -76,41 +76,41 @@ func Start(cfg Config) (*Gossip, error) {
 		return nil, err
 	}
 	g := &Gossip{
-		cfg:     cfg,
-		pace:    paceFor(cfg.Interval, cfg.Timeout),
-		table:   newTable(cfg.Name, paceFor(cfg.Interval, cfg.Timeout)),
-		inbox:   make(chan packet, inboxSize),
-		lost:    make(chan string, 16),
-		changed: make(chan struct{}, 1),
-		turn:    make(chan struct{}, 1),
+		cfg:       cfg,
+		timing:    newTiming(cfg.Interval, cfg.Timeout),
+		table:     newTable(cfg.Name, newTiming(cfg.Interval, cfg.Timeout)),
+		inbox:     make(chan packet, inboxSize),
+		lost:      make(chan string, 16),
+		changed:   make(chan struct{}, 1),
+		updateSem: make(chan struct{}, 1),
 	}
 	if err := g.loadMeta(); err != nil {
 		return nil, err
 	}
-	g.life.done = make(chan struct{})
-	g.life.ctx, g.life.cancel = context.WithCancel(context.Background())
+	g.lifecycle.done = make(chan struct{})
+	g.lifecycle.ctx, g.lifecycle.cancel = context.WithCancel(context.Background())
 	g.transport = newTransport(g)
-	g.conf = g.pace.memberlistConfig(cfg.Name, newLogger(cfg.Logger))
+	g.conf = g.timing.memberlistConfig(cfg.Name, newLogger(cfg.Logger))
 	g.conf.Transport = g.transport
 	d := delegate{g}
 	g.conf.Delegate, g.conf.Events, g.conf.Alive, g.conf.Ping = d, d, d, d
 	if g.list, err = memberlist.Create(g.conf); err != nil {
-		g.life.cancel()
+		g.lifecycle.cancel()
 		return nil, fmt.Errorf("peercache: gossip: %w", err)
 	}
 	// Packets are taken from here on, as memberlist has its own node now.
-	g.goFunc(g.receive)
-	g.goFunc(g.notify)
-	g.goFunc(g.accuse)
-	g.goFunc(g.meet)
-	g.goFunc(g.sweep)
+	g.goFunc(g.receiveLoop)
+	g.goFunc(g.notifyLoop)
+	g.goFunc(g.resendSuspicionsLoop)
+	g.goFunc(g.reconnectLoop)
+	g.goFunc(g.sweepLoop)
 	return g, nil
 }
 
 func (g *Gossip) goFunc(f func()) {
-	g.own.Add(1)
+	g.wg.Add(1)
 	go func() {
-		defer g.own.Done()
+		defer g.wg.Done()
 		f()
 	}()
 }
@@ -121,7 +121,7 @@ func (g *Gossip) loadMeta() error {
 	if len(meta) > MaxMeta {
 		return fmt.Errorf("%w: %d bytes", ErrMeta, len(meta))
 	}
-	if _, ok := g.cfg.AddrOf(meta); !ok {
+	if _, ok := g.cfg.ParseAddr(meta); !ok {
 		return ErrMeta
 	}
 	g.meta.Store(&meta)
@@ -130,25 +130,25 @@ func (g *Gossip) loadMeta() error {
 
 // retune sets the suspicion time for the number of members there are now. It
 // is called under memberlist's lock, under which alone memberlist reads it.
-func (g *Gossip) retune() {
-	g.conf.SuspicionMult = g.pace.suspicionMult(g.table.known(g.pace.dead))
+func (g *Gossip) updateSuspicionMult() {
+	g.conf.SuspicionMult = g.timing.suspicionMult(g.table.countRecent(g.timing.dead))
 }
 
 // signal makes notify call Config.Changed.
-func (g *Gossip) signal() {
+func (g *Gossip) signalChange() {
 	select {
 	case g.changed <- struct{}{}:
 	default:
 	}
 }
 
-func (g *Gossip) notify() {
+func (g *Gossip) notifyLoop() {
 	for {
 		select {
-		case <-g.life.ctx.Done():
+		case <-g.lifecycle.ctx.Done():
 			return
 		case <-g.changed:
-			g.cfg.Changed()
+			g.cfg.OnChange()
 		}
 	}
 }
@@ -175,19 +175,19 @@ func (g *Gossip) pushPull(ctx context.Context, to Peer) error {
 	defer g.ops.Leave()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stop := context.AfterFunc(g.life.ctx, cancel)
+	stop := context.AfterFunc(g.lifecycle.ctx, cancel)
 	defer stop()
-	if g.cfg.Meet != nil && to.Addr != "" {
-		if err := g.cfg.Meet(ctx, to.Addr); err != nil {
+	if g.cfg.BeforePushPull != nil && to.Addr != "" {
+		if err := g.cfg.BeforePushPull(ctx, to.Addr); err != nil {
 			return err
 		}
 	}
 
-	who := to.Addr
-	if who == "" {
-		who = to.Name
+	target := to.Addr
+	if target == "" {
+		target = to.Name
 	}
-	key := who + "#" + strconv.FormatUint(g.keys.Add(1), 10)
+	key := target + "#" + strconv.FormatUint(g.joinSeq.Add(1), 10)
 	j := &join{ctx: ctx, to: to}
 	t := g.transport
 	t.mu.Lock()
@@ -203,7 +203,7 @@ func (g *Gossip) pushPull(ctx context.Context, to Peer) error {
 	switch {
 	case err == nil:
 		return nil
-	case g.life.ctx.Err() != nil:
+	case g.lifecycle.ctx.Err() != nil:
 		return ErrClosed
 	case ctx.Err() != nil:
 		err = ctx.Err()
@@ -232,9 +232,9 @@ func (g *Gossip) Update() error {
 	// Memberlist reads its own node without a lock here, so two at a time
 	// would race; and after Leave it forgets its own node some day, and would
 	// panic.
-	g.turn <- struct{}{}
-	defer func() { <-g.turn }()
-	if g.gone.Load() {
+	g.updateSem <- struct{}{}
+	defer func() { <-g.updateSem }()
+	if g.left.Load() {
 		return nil
 	}
 	if err := g.loadMeta(); err != nil {
@@ -245,7 +245,7 @@ func (g *Gossip) Update() error {
 	// metadata, the update is dropped as outdated: so look, and try again.
 	for range 10 {
 		_ = g.list.UpdateNode(time.Nanosecond) // waits no longer; its one error says so
-		if g.table.announces(g.cfg.Name, *g.meta.Load()) {
+		if g.table.hasMeta(g.cfg.Name, *g.meta.Load()) {
 			break
 		}
 	}
@@ -261,28 +261,28 @@ func (g *Gossip) Leave(ctx context.Context) error {
 		return ErrClosed
 	}
 	defer g.ops.Leave()
-	g.turn <- struct{}{}
-	g.gone.Store(true)
+	g.updateSem <- struct{}{}
+	g.left.Store(true)
 	_ = g.list.Leave(time.Nanosecond) // waits no longer; its one error says so
-	<-g.turn
+	<-g.updateSem
 
 	timeout := time.NewTimer(g.cfg.Timeout)
 	defer timeout.Stop()
-	tick := time.NewTicker(2 * g.pace.gossip)
+	tick := time.NewTicker(2 * g.timing.gossip)
 	defer tick.Stop()
-	for before := 0; ; {
-		sent, all := g.transport.leaveTold(g.table.live())
-		if all || sent > 0 && sent == before { // two rounds without it came after its last
+	for prevSent := 0; ; {
+		sent, all := g.transport.leaveProgress(g.table.live())
+		if all || sent > 0 && sent == prevSent { // two rounds without it came after its last
 			return nil
 		}
-		before = sent
+		prevSent = sent
 		select {
 		case <-tick.C:
 		case <-timeout.C:
 			return nil
 		case <-ctx.Done():
 			return fmt.Errorf("peercache: gossip: leave: %w", ctx.Err())
-		case <-g.life.ctx.Done():
+		case <-g.lifecycle.ctx.Done():
 			return ErrClosed
 		}
 	}
@@ -291,23 +291,23 @@ func (g *Gossip) Leave(ctx context.Context) error {
 // Stats counts what did not get through, since Start.
 type Stats struct {
 	// Refused counts packets and streams that were malformed.
-	Refused uint64
+	Malformed uint64
 	// Dropped counts packets that were not looked at because too many came.
 	Dropped uint64
 }
 
 // Stats returns the counts as they are now.
-func (g *Gossip) Stats() Stats { return Stats{g.discarded.refused.Load(), g.discarded.tooFast.Load()} }
+func (g *Gossip) Stats() Stats { return Stats{g.drops.malformed.Load(), g.drops.overflow.Load()} }
 
 // Packet delivers a packet that came from a peer over the Link. It never
 // blocks and keeps nothing of b; a packet that is too large or too many is
 // dropped. From.Name must be what the connection's handshake has proved.
 func (g *Gossip) Packet(from Peer, b []byte) {
-	if g.life.ctx.Err() != nil {
+	if g.lifecycle.ctx.Err() != nil {
 		return
 	}
 	if len(b) > MaxPacket {
-		g.discarded.refused.Add(1)
+		g.drops.malformed.Add(1)
 		return
 	}
 	if len(g.inbox) < cap(g.inbox) { // else save the copy
@@ -317,44 +317,44 @@ func (g *Gossip) Packet(from Peer, b []byte) {
 		default:
 		}
 	}
-	g.discarded.tooFast.Add(1)
+	g.drops.overflow.Add(1)
 }
 
 // receive checks packets and hands them to memberlist.
-func (g *Gossip) receive() {
-	var objection objection
+func (g *Gossip) receiveLoop() {
+	var refuted refutation
 	for {
 		select {
-		case <-g.life.ctx.Done():
+		case <-g.lifecycle.ctx.Done():
 			return
 		case p := <-g.inbox:
-			relay, doubted, unheard := false, false, false
-			if check(p.b, func(m message) {
+			relay, downgraded, resend := false, false, false
+			if validatePacket(p.b, func(m message) {
 				relay = relay || m.kind == kindIndirectPing
-				doubted = g.doubt(&m) || doubted
-				g.learn(m)
-				g.relayed(m)
-				unheard = string(m.node) == g.cfg.Name && objection.unheard(m, p.at, g.pace) || unheard
+				downgraded = g.downgradeToSuspect(&m) || downgraded
+				g.observe(m)
+				g.observeRelayedAck(m)
+				resend = string(m.node) == g.cfg.Name && refuted.needsResend(m, p.at, g.timing) || resend
 			}) != nil {
-				g.discarded.refused.Add(1)
+				g.drops.malformed.Add(1)
 				continue
 			}
-			if doubted {
-				seal(p.b)
+			if downgraded {
+				updateChecksum(p.b)
 			}
 			if relay && g.transport.busy() {
-				g.discarded.tooFast.Add(1)
+				g.drops.overflow.Add(1)
 				continue
 			}
-			g.heard(p.from)
+			g.recordSender(p.from)
 			select {
-			case <-g.life.ctx.Done():
+			case <-g.lifecycle.ctx.Done():
 				return
 			case g.transport.packets <- &memberlist.Packet{
 				Buf: p.b, From: p.from.logAddr(), Timestamp: p.at,
 			}:
 			}
-			if unheard {
+			if resend {
 				_ = g.Update() // announces this member with a greater incarnation
 			}
 		}
@@ -364,11 +364,11 @@ func (g *Gossip) receive() {
 // heard deals with a sender that should not be there, or not for long. Gossip
 // told it so once, perhaps at a time when it could not listen, and memberlist
 // tells a suspect only when it next probes it, and a dead member never.
-func (g *Gossip) heard(from Peer) {
-	if !isName(from.Name) || from.Name == g.cfg.Name {
+func (g *Gossip) recordSender(from Peer) {
+	if !isValidName(from.Name) || from.Name == g.cfg.Name {
 		return
 	}
-	lost, accusation := g.table.heard(from.Name, from.Addr)
+	lost, accusation := g.table.recordPacket(from.Name, from.Addr)
 	if accusation != nil {
 		g.send(from.Name, accusation) // it objects, by gossip
 	}
@@ -383,19 +383,19 @@ func (g *Gossip) heard(from Peer) {
 // stopped waits while this process is stopped, and reports whether it was.
 // Memberlist's timers run on then. But its prober and its gossip send before
 // they judge, hold no lock meanwhile, and so stand still here.
-func (g *Gossip) stopped() bool {
-	if !g.calls.Enter() {
+func (g *Gossip) waitIfPaused() bool {
+	if !g.callbacks.Enter() {
 		return false
 	}
-	defer g.calls.Leave()
-	return !g.cfg.Running(g.life.ctx)
+	defer g.callbacks.Leave()
+	return !g.cfg.WaitRunning(g.lifecycle.ctx)
 }
 
 // send sends a packet to a member, unless we are closing.
 func (g *Gossip) send(name string, b []byte) {
-	g.stopped()
-	if g.calls.Enter() {
-		defer g.calls.Leave()
+	g.waitIfPaused()
+	if g.callbacks.Enter() {
+		defer g.callbacks.Leave()
 		_ = g.cfg.Link.Send(Peer{Name: name, Addr: g.table.addr(name)}, b)
 	}
 }
@@ -425,21 +425,21 @@ func (g *Gossip) Stream(conn net.Conn) {
 // shutdown ends itself. Timers of suspicions may run after it: they find a list
 // that nothing reads.
 func (g *Gossip) Close() {
-	if g.life.closing.CompareAndSwap(false, true) {
+	if g.lifecycle.closing.CompareAndSwap(false, true) {
 		g.shutdown()
 	}
-	<-g.life.done
+	<-g.lifecycle.done
 }
 
 func (g *Gossip) shutdown() {
-	defer close(g.life.done)
+	defer close(g.lifecycle.done)
 	g.ops.Close()
-	g.calls.Close()
-	g.life.cancel()
-	g.transport.streams.cut()
+	g.callbacks.Close()
+	g.lifecycle.cancel()
+	g.transport.streams.closeAll()
 	g.ops.Wait(nil)
-	g.own.Wait()
-	g.transport.release()
+	g.wg.Wait()
+	g.transport.releaseAckWaiters()
 	_ = g.list.Shutdown() // cannot fail: the transport's does not
 	for {
 		select {
@@ -451,5 +451,5 @@ func (g *Gossip) shutdown() {
 		break
 	}
 	g.transport.streams.wait()
-	g.calls.Wait(nil)
+	g.callbacks.Wait(nil)
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-func TestStartedMembersAgree(t *testing.T) {
+func TestMembershipConverges(t *testing.T) {
 	for _, count := range []int{1, 2, 30} {
 		t.Run(fmt.Sprint(count), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -33,7 +33,7 @@ func TestStartedMembersAgree(t *testing.T) {
 }
 
 // TestAllJoinOne starts members at one moment, all of which know one seed.
-func TestAllJoinOne(t *testing.T) {
+func TestConcurrentJoinsToOneSeed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := []*peer{n.add()}
@@ -47,14 +47,14 @@ func TestAllJoinOne(t *testing.T) {
 		for range all[1:] {
 			require.NoError(t, <-errs)
 		}
-		took := n.agree(3*time.Second, all)
+		took := n.waitConverged(3*time.Second, all)
 		t.Logf("30 agree after %v", took)
 	})
 }
 
 // TestGoneMemberIsFound: the time until a first probe is random, and one
 // silence in a thousand lasts longer than 3 s.
-func TestGoneMemberIsFound(t *testing.T) {
+func TestFailureDetectionTime(t *testing.T) {
 	long.Test(t)
 	const trials = 4
 	for _, count := range []int{2, 3, 5, 10, 30} {
@@ -70,9 +70,9 @@ func TestGoneMemberIsFound(t *testing.T) {
 						if how == "killed" {
 							n.kill(victim)
 						} else {
-							n.silence(victim, true)
+							n.isolate(victim, true)
 						}
-						took = append(took, n.agree(4*time.Second, without(all, victim)))
+						took = append(took, n.waitConverged(4*time.Second, without(all, victim)))
 					})
 				}
 				slices.Sort(took)
@@ -84,19 +84,19 @@ func TestGoneMemberIsFound(t *testing.T) {
 	}
 }
 
-func TestLeaverIsDroppedAtOnce(t *testing.T) {
+func TestLeaveRemovesMemberQuickly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(5)
 		start := time.Now()
 		left := make(chan error, 1)
 		go func() { left <- all[2].Leave(t.Context()) }()
-		took := n.agree(500*time.Millisecond, without(all, all[2]))
+		took := n.waitConverged(500*time.Millisecond, without(all, all[2]))
 		require.NoError(t, <-left)
 		t.Logf("dropped after %v, Leave took %v", took, time.Since(start))
 		require.NotContains(t, all[2].list(), all[2].name)
 		// It answers on, yet no member takes it back.
-		n.holds(5*time.Second, without(all, all[2]))
+		n.requireStable(5*time.Second, without(all, all[2]))
 		require.NoError(t, all[2].Leave(t.Context()))
 		require.NoError(t, all[2].Update())
 		all[2].Close()
@@ -108,7 +108,7 @@ func TestLeaveIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(3)
-		n.silence(all[0], true)
+		n.isolate(all[0], true)
 		start := time.Now()
 		require.NoError(t, all[0].Leave(t.Context()))
 		require.LessOrEqual(t, time.Since(start), 2*time.Second)
@@ -154,7 +154,7 @@ func TestUpdateReachesAll(t *testing.T) {
 	})
 }
 
-func TestChangedIsCoalesced(t *testing.T) {
+func TestOnChangeIsCoalesced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(5)
@@ -164,13 +164,13 @@ func TestChangedIsCoalesced(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		require.Equal(t, before, changed(), "nothing changes, nothing is said")
 		n.kill(all[1])
-		n.agree(3*time.Second, without(all, all[1]))
+		n.waitConverged(3*time.Second, without(all, all[1]))
 		synctest.Wait()
 		require.Equal(t, before+1, changed())
 	})
 }
 
-func TestClocksAreCompared(t *testing.T) {
+func TestClockOffsetIsMeasured(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(3)
@@ -186,7 +186,7 @@ func TestClocksAreCompared(t *testing.T) {
 }
 
 // TestOtherPace: everything scales with Interval and Timeout.
-func TestOtherPace(t *testing.T) {
+func TestTimingScales(t *testing.T) {
 	for _, scale := range []time.Duration{20, 400} { // percent
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
@@ -195,30 +195,30 @@ func TestOtherPace(t *testing.T) {
 				c.Timeout = 2 * time.Second * scale / 100
 			})
 			time.Sleep(time.Second)
-			n.silence(all[1], true)
-			took := n.agree(4*time.Second*scale/100, without(all, all[1]))
+			n.isolate(all[1], true)
+			took := n.waitConverged(4*time.Second*scale/100, without(all, all[1]))
 			require.Greater(t, took, 1500*time.Millisecond*scale/100)
 		})
 	}
 }
 
-func TestJoinOneself(t *testing.T) {
+func TestJoinSelf(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(2)
 		require.NoError(t, all[0].Join(t.Context(), all[0].addr))
-		n.holds(time.Second, all)
+		n.requireStable(time.Second, all)
 	})
 }
 
 // TestUpdateBeatsObjections: an objection that overtakes the update carries the
 // old metadata and the higher number.
-func TestUpdateBeatsObjections(t *testing.T) {
+func TestUpdateSurvivesConcurrentRefutations(t *testing.T) {
 	var meta atomic.Pointer[string]
 	set := func(s string) { meta.Store(&s) }
 	set("self:1|")
 	g, err := Start(Config{
-		Name: someone, Link: nowhere{}, AddrOf: addrOf,
+		Name: testName, Link: discardLink{}, ParseAddr: parseTestAddr,
 		Meta:     func() []byte { return []byte(*meta.Load()) },
 		Interval: time.Minute, Timeout: time.Hour,
 	})
@@ -234,7 +234,7 @@ func TestUpdateBeatsObjections(t *testing.T) {
 			case <-stop:
 				return
 			default:
-				g.Packet(Peer{}, encode(kindSuspect, "Incarnation", 100*i, "Node", someone, "From", "x"))
+				g.Packet(Peer{}, encode(kindSuspect, "Incarnation", 100*i, "Node", testName, "From", "x"))
 			}
 		}
 	})
@@ -248,7 +248,7 @@ func TestUpdateBeatsObjections(t *testing.T) {
 // TestSuspicionTime: whatever memberlist's formula makes of it, it is near to
 // what was wanted.
 func TestSuspicionTime(t *testing.T) {
-	p := paceFor(200*time.Millisecond, 2*time.Second)
+	p := newTiming(200*time.Millisecond, 2*time.Second)
 	for n := 1; n <= 2000; n++ {
 		got := float64(p.suspicionMult(n)) * max(1, math.Log10(float64(n))) * p.interval.Seconds()
 		require.InDelta(t, p.suspicion.Seconds(), got, 0.31, "%d members", n)
@@ -262,7 +262,7 @@ func TestSuspicionTime(t *testing.T) {
 	})
 }
 
-func TestSuspectIsShown(t *testing.T) {
+func TestMembersReportsSuspects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(3)
@@ -277,10 +277,10 @@ func TestSuspectIsShown(t *testing.T) {
 		}
 		time.Sleep(time.Second)
 		require.False(t, suspect())
-		n.silence(all[1], true)
+		n.isolate(all[1], true)
 		n.eventually(time.Second, suspect)
-		n.silence(all[1], false)
+		n.isolate(all[1], false)
 		n.eventually(time.Second, func() bool { return !suspect() })
-		n.holds(3*time.Second, all)
+		n.requireStable(3*time.Second, all)
 	})
 }

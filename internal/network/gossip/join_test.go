@@ -9,15 +9,15 @@ import (
 
 // TestJoinIsKnownThere: when Join returns, the member that was joined knows of it. Else it could leave the next moment and
 // take with it what the other one was to have.
-func TestJoinIsKnownThere(t *testing.T) {
+func TestSeedKnowsJoinerWhenJoinReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		for range 300 {
-			there, here := n.add(), n.add()
-			require.NoError(t, here.Join(t.Context(), there.addr))
-			require.Equal(t, names([]*peer{there, here}), there.list())
-			there.Close()
-			here.Close()
+			seed, joiner := n.add(), n.add()
+			require.NoError(t, joiner.Join(t.Context(), seed.addr))
+			require.Equal(t, names([]*peer{seed, joiner}), seed.list())
+			seed.Close()
+			joiner.Close()
 		}
 	})
 }

@@ -21,7 +21,7 @@ type logWriter struct{ to *slog.Logger }
 
 // plain takes out of memberlist's text what is not so here: packets go over the connections between members, and the
 // address that memberlist knows is the same for all of them.
-var plain = strings.NewReplacer("memberlist: ", "", "UDP ", "", " to "+dummyAddr, "", "write tcp ", "")
+var logCleaner = strings.NewReplacer("memberlist: ", "", "UDP ", "", " to "+dummyAddr, "", "write tcp ", "")
 
 // Write logs one line at the level of Debug. Memberlist warns of each message that does not reach a member, which is
 // normal. The node itself logs that a member joined, left or died.
@@ -30,6 +30,6 @@ func (w logWriter) Write(line []byte) (int, error) {
 	if tag, rest, ok := strings.Cut(text, "] "); ok && strings.HasPrefix(tag, "[") {
 		text = rest
 	}
-	w.to.Debug("gossip: " + plain.Replace(text))
+	w.to.Debug("gossip: " + logCleaner.Replace(text))
 	return len(line), nil
 }

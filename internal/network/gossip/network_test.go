@@ -24,27 +24,27 @@ func TestMain(m *testing.M) {
 }
 
 // fate is what happens to what goes one way between two addresses.
-type fate int
+type linkAction int
 
 const (
-	pass   fate = iota
-	refuse      // the sender is told that no member is there
-	drop        // neither side is told anything
+	pass   linkAction = iota
+	refuse            // the sender is told that no member is there
+	drop              // neither side is told anything
 )
 
 // network joins the members of a test, within a bubble.
 type network struct {
-	t       *testing.T
-	mu      sync.Mutex
-	at      map[string]*peer   // by address
-	fates   map[[2]string]fate // from, to
-	silent  map[string]bool    // by address: nothing in, nothing out
-	lossOne map[[2]string]int  // drop so many packets
-	skew    map[string]time.Duration
-	loss    float64        // of all packets, dropped at random
-	sent    int            // packets
-	opened  map[string]int // streams, by address
-	last    int
+	t        *testing.T
+	mu       sync.Mutex
+	byAddr   map[string]*peer         // by address
+	actions  map[[2]string]linkAction // from, to
+	isolated map[string]bool          // by address: nothing in, nothing out
+	dropNext map[[2]string]int        // drop so many packets
+	skew     map[string]time.Duration
+	loss     float64        // of all packets, dropped at random
+	sent     int            // packets
+	opened   map[string]int // streams, by address
+	last     int
 }
 
 // peer is a member of a test.
@@ -60,12 +60,12 @@ type peer struct {
 	offsets map[string]time.Duration
 }
 
-var errRefusedConn = errors.New("connection refused")
+var errConnRefused = errors.New("connection refused")
 
 func newNetwork(t *testing.T) *network {
 	return &network{
-		t: t, at: make(map[string]*peer), fates: make(map[[2]string]fate), silent: make(map[string]bool),
-		lossOne: make(map[[2]string]int), skew: make(map[string]time.Duration), opened: make(map[string]int),
+		t: t, byAddr: make(map[string]*peer), actions: make(map[[2]string]linkAction), isolated: make(map[string]bool),
+		dropNext: make(map[[2]string]int), skew: make(map[string]time.Duration), opened: make(map[string]int),
 	}
 }
 
@@ -79,11 +79,11 @@ func (n *network) add(mutate ...func(*Config)) *peer {
 	}
 	n.mu.Unlock()
 	cfg := Config{
-		Name:   p.name,
-		Meta:   func() []byte { p.mu.Lock(); defer p.mu.Unlock(); return []byte(p.addr + "|" + p.extra) },
-		AddrOf: addrOf,
-		Link:   p,
-		Changed: func() {
+		Name:      p.name,
+		Meta:      func() []byte { p.mu.Lock(); defer p.mu.Unlock(); return []byte(p.addr + "|" + p.extra) },
+		ParseAddr: parseTestAddr,
+		Link:      p,
+		OnChange: func() {
 			p.mu.Lock()
 			defer p.mu.Unlock()
 			p.changed++
@@ -93,7 +93,7 @@ func (n *network) add(mutate ...func(*Config)) *peer {
 			defer n.mu.Unlock()
 			return time.Now().Add(n.skew[p.addr])
 		},
-		Offset: func(name string, offset, rtt time.Duration) {
+		OnClockOffset: func(name string, offset, rtt time.Duration) {
 			p.mu.Lock()
 			defer p.mu.Unlock()
 			p.offsets[name] = offset
@@ -107,17 +107,17 @@ func (n *network) add(mutate ...func(*Config)) *peer {
 	p.Gossip = g
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.at[p.addr] = p
+	n.byAddr[p.addr] = p
 	n.t.Cleanup(func() {
 		start := time.Now()
 		p.Close()
 		require.Zero(n.t, time.Since(start), "Close waits for nothing")
-		require.Zero(n.t, p.Stats().Refused, "what memberlist sends is what check lets pass")
+		require.Zero(n.t, p.Stats().Malformed, "what memberlist sends is what check lets pass")
 	})
 	return p
 }
 
-func addrOf(meta []byte) (string, bool) {
+func parseTestAddr(meta []byte) (string, bool) {
 	addr, _, ok := bytes.Cut(meta, []byte("|"))
 	return string(addr), ok
 }
@@ -133,12 +133,12 @@ func (n *network) cluster(count int, mutate ...func(*Config)) []*peer {
 		}
 		all = append(all, p)
 	}
-	n.agree(5*time.Second, all)
+	n.waitConverged(5*time.Second, all)
 	return all
 }
 
 // agree waits until all list exactly all, and returns how long that took.
-func (n *network) agree(within time.Duration, all []*peer) time.Duration {
+func (n *network) waitConverged(within time.Duration, all []*peer) time.Duration {
 	n.t.Helper()
 	want := names(all)
 	return n.eventually(within, func() bool {
@@ -158,13 +158,13 @@ func (n *network) agree(within time.Duration, all []*peer) time.Duration {
 }
 
 // eventually waits until cond holds, and returns how long that took.
-func (n *network) eventually(within time.Duration, cond func() bool, say ...func() string) time.Duration {
+func (n *network) eventually(within time.Duration, cond func() bool, describe ...func() string) time.Duration {
 	n.t.Helper()
 	start := time.Now()
 	for !cond() {
 		if time.Since(start) >= within {
 			why := ""
-			for _, f := range say {
+			for _, f := range describe {
 				why += f()
 			}
 			n.t.Fatalf("not within %v\n%s", within, why)
@@ -175,7 +175,7 @@ func (n *network) eventually(within time.Duration, cond func() bool, say ...func
 }
 
 // holds checks for a time that all list exactly all.
-func (n *network) holds(during time.Duration, all []*peer) {
+func (n *network) requireStable(during time.Duration, all []*peer) {
 	n.t.Helper()
 	want := names(all)
 	for start := time.Now(); time.Since(start) < during; time.Sleep(10 * time.Millisecond) {
@@ -188,59 +188,59 @@ func (n *network) holds(during time.Duration, all []*peer) {
 // kill ends a member; its address refuses connections.
 func (n *network) kill(p *peer) {
 	n.mu.Lock()
-	delete(n.at, p.addr)
+	delete(n.byAddr, p.addr)
 	n.mu.Unlock()
 	p.Close()
 }
 
 // silence lets nothing in or out of a member any more, or again.
-func (n *network) silence(p *peer, silent bool) {
+func (n *network) isolate(p *peer, silent bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.silent[p.addr] = silent
+	n.isolated[p.addr] = silent
 }
 
 // split sets what happens between members of two sides, both ways.
-func (n *network) split(a, b []*peer, f fate) {
+func (n *network) partition(a, b []*peer, f linkAction) {
 	for _, x := range a {
 		for _, y := range b {
-			n.cut(x, y, f)
-			n.cut(y, x, f)
+			n.setAction(x, y, f)
+			n.setAction(y, x, f)
 		}
 	}
 }
 
 // cut sets what happens one way.
-func (n *network) cut(from, to *peer, f fate) {
+func (n *network) setAction(from, to *peer, f linkAction) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.fates[[2]string{from.addr, to.addr}] = f
+	n.actions[[2]string{from.addr, to.addr}] = f
 }
 
 // route returns who is at an address and what happens on the way.
-func (n *network) route(from *peer, to Peer) (*peer, fate) {
+func (n *network) route(from *peer, to Peer) (*peer, linkAction) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if to.Addr == "" {
-		for addr, p := range n.at {
+		for addr, p := range n.byAddr {
 			if p.name == to.Name {
 				to.Addr = addr
 			}
 		}
 	}
-	if n.silent[from.addr] || n.silent[to.Addr] {
+	if n.isolated[from.addr] || n.isolated[to.Addr] {
 		return nil, drop
 	}
-	way := [2]string{from.addr, to.Addr}
-	target := n.at[to.Addr]
+	route := [2]string{from.addr, to.Addr}
+	target := n.byAddr[to.Addr]
 	if target == nil || to.Name != "" && target.name != to.Name {
 		return nil, refuse
 	}
-	if n.lossOne[way] > 0 {
-		n.lossOne[way]--
+	if n.dropNext[route] > 0 {
+		n.dropNext[route]--
 		return nil, drop
 	}
-	return target, n.fates[way]
+	return target, n.actions[route]
 }
 
 func latency() time.Duration { return 100*time.Microsecond + rand.N(900*time.Microsecond) }
@@ -250,7 +250,7 @@ func (p *peer) Send(to Peer, packet []byte) error {
 	target, f := p.net.route(p, to)
 	switch f {
 	case refuse:
-		return errRefusedConn
+		return errConnRefused
 	case drop:
 		return nil
 	}
@@ -282,7 +282,7 @@ func (p *peer) Open(ctx context.Context, to Peer) (net.Conn, error) {
 	}
 	switch f {
 	case refuse:
-		return nil, errRefusedConn
+		return nil, errConnRefused
 	case drop:
 		<-ctx.Done()
 		return nil, ctx.Err()

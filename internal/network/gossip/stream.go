@@ -25,8 +25,8 @@ type stream struct {
 	//
 	//  1. A node joins at another one, and has the answer. 2. The other one leaves. It does not know yet that
 	//     another member could take over what it holds.
-	answers bool // a peer has opened the stream
-	answer  []byte
+	inbound  bool // a peer has opened the stream
+	response []byte
 
 	// Used by the one goroutine that reads.
 	loaded bool
@@ -40,8 +40,8 @@ func (s *stream) Read(p []byte) (int, error) {
 		s.in, s.err = readMessage(s.Conn)
 		if s.err == nil {
 			s.err = io.EOF
-			if err := checkStream(s.in, s.g.learn); err != nil {
-				s.g.discarded.refused.Add(1)
+			if err := validateStream(s.in, s.g.observe); err != nil {
+				s.g.drops.malformed.Add(1)
 				s.in, s.err = nil, err
 			}
 		}
@@ -62,7 +62,7 @@ func readMessage(r io.Reader) ([]byte, error) {
 	}
 	size := int64(binary.BigEndian.Uint32(head[:]))
 	if size > MaxStream {
-		return nil, fmt.Errorf("%w: %d bytes in a stream", errRefused, size)
+		return nil, fmt.Errorf("%w: %d bytes in a stream", errMalformed, size)
 	}
 	var body bytes.Buffer
 	if _, err := io.CopyN(&body, r, size); err != nil {
@@ -76,8 +76,8 @@ func (s *stream) Write(p []byte) (int, error) {
 		return 0, fmt.Errorf("peercache: gossip: state of %d bytes is too large to send", len(p))
 	}
 	b := binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(p)), uint32(len(p)))
-	if s.answers {
-		s.answer = append(b, p...) // there is one message
+	if s.inbound {
+		s.response = append(b, p...) // there is one message
 		return len(p), nil
 	}
 	if _, err := s.Conn.Write(append(b, p...)); err != nil {
@@ -110,17 +110,17 @@ type streamSet struct {
 	mu     sync.Mutex
 	open   map[*stream]struct{} // guarded by mu; nil once closed
 	closed bool                 // guarded by mu
-	all    sync.WaitGroup       // added to under mu
+	wg     sync.WaitGroup       // added to under mu
 }
 
 // add returns conn as a stream, or closes it and returns false when there are
 // too many or the set is closed. answers says that a peer has opened it.
-func (ss *streamSet) add(g *Gossip, conn net.Conn, peer logAddr, answers bool) (*stream, bool) {
-	s := &stream{Conn: conn, g: g, peer: peer, answers: answers}
+func (ss *streamSet) add(g *Gossip, conn net.Conn, peer logAddr, inbound bool) (*stream, bool) {
+	s := &stream{Conn: conn, g: g, peer: peer, inbound: inbound}
 	s.close = sync.OnceValue(func() error {
 		defer ss.remove(s)
-		if len(s.answer) > 0 {
-			_, _ = conn.Write(s.answer) // the peer notices if that fails
+		if len(s.response) > 0 {
+			_, _ = conn.Write(s.response) // the peer notices if that fails
 		}
 		return conn.Close()
 	})
@@ -131,7 +131,7 @@ func (ss *streamSet) add(g *Gossip, conn net.Conn, peer logAddr, answers bool) (
 			ss.open = make(map[*stream]struct{})
 		}
 		ss.open[s] = struct{}{}
-		ss.all.Add(1)
+		ss.wg.Add(1)
 	}
 	ss.mu.Unlock()
 	if !ok {
@@ -144,12 +144,12 @@ func (ss *streamSet) remove(s *stream) {
 	ss.mu.Lock()
 	defer ss.mu.Unlock()
 	delete(ss.open, s)
-	ss.all.Done()
+	ss.wg.Done()
 }
 
 // cut closes the connection under every stream, and lets no more in. The
 // goroutines that use the streams notice and close them.
-func (ss *streamSet) cut() {
+func (ss *streamSet) closeAll() {
 	ss.mu.Lock()
 	ss.closed = true
 	conns := make([]net.Conn, 0, len(ss.open))
@@ -163,4 +163,4 @@ func (ss *streamSet) cut() {
 }
 
 // wait waits until every stream is closed by its user.
-func (ss *streamSet) wait() { ss.all.Wait() }
+func (ss *streamSet) wait() { ss.wg.Wait() }

@@ -26,24 +26,24 @@ type sweeper struct {
 
 // firstSweep marks the numbers of such pings. Memberlist counts from 1, a few
 // in a second.
-const firstSweep = 1 << 31
+const sweepSeqBit = 1 << 31
 
 // relays is how many members are asked to ping one that does not answer.
-const relays = 3
+const indirectProbes = 3
 
 // sweep looks for members that do not answer until Close.
-func (g *Gossip) sweep() {
-	every := g.pace.interval / 2
+func (g *Gossip) sweepLoop() {
+	every := g.timing.interval / 2
 	tick := time.NewTicker(every)
 	defer tick.Stop()
 	for last := time.Now(); ; last = time.Now() {
 		select {
-		case <-g.life.ctx.Done():
+		case <-g.lifecycle.ctx.Done():
 			return
 		case <-tick.C:
 		}
-		if g.stopped() || time.Since(last) > 3*every {
-			g.table.unask() // this process did not run: the silence was its own
+		if g.waitIfPaused() || time.Since(last) > 3*every {
+			g.table.resetPings() // this process did not run: the silence was its own
 		} else if len(g.inbox) == 0 { // else some may have been heard
 			g.sweepOnce()
 		}
@@ -52,21 +52,21 @@ func (g *Gossip) sweep() {
 
 func (g *Gossip) sweepOnce() {
 	now := time.Now()
-	silent := g.table.silent(now)
-	for _, name := range silent.ping {
-		g.send(name, pingPacket(g.sweeper.next(""), name, g.cfg.Name))
+	plan := g.table.planSweep(now)
+	for _, name := range plan.ping {
+		g.send(name, pingPacket(g.sweeper.nextSeq(""), name, g.cfg.Name))
 	}
-	for _, name := range silent.ask {
-		for i, relay := range silent.heard {
-			if i == relays {
+	for _, name := range plan.pingIndirect {
+		for i, relay := range plan.relays {
+			if i == indirectProbes {
 				break
 			}
-			g.send(relay, indirectPingPacket(g.sweeper.next(name), name, g.cfg.Name))
+			g.send(relay, indirectPingPacket(g.sweeper.nextSeq(name), name, g.cfg.Name))
 		}
 	}
-	for name, inc := range silent.suspect {
-		if g.cfg.SinceHeard(name) < 2*g.pace.interval {
-			g.table.answered(name)
+	for name, inc := range plan.suspect {
+		if g.cfg.SinceLastSeen(name) < 2*g.timing.interval {
+			g.table.recordAck(name)
 			continue
 		}
 		g.suspect(name, inc)
@@ -76,19 +76,19 @@ func (g *Gossip) sweepOnce() {
 // suspect lets memberlist suspect a member.
 func (g *Gossip) suspect(name string, inc uint32) {
 	b := suspectPacket(inc, name, g.cfg.Name)
-	_ = check(b, g.table.learn)
+	_ = validatePacket(b, g.table.observe)
 	select {
-	case <-g.life.ctx.Done():
+	case <-g.lifecycle.ctx.Done():
 	case g.transport.packets <- &memberlist.Packet{Buf: b, From: logAddr("self"), Timestamp: time.Now()}:
 	}
 }
 
 // next returns the number of another ping, which a relay is asked for unless
 // name is empty.
-func (s *sweeper) next(name string) uint32 {
+func (s *sweeper) nextSeq(name string) uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.seq = firstSweep | (s.seq + 1)
+	s.seq = sweepSeqBit | (s.seq + 1)
 	if name != "" {
 		if s.pings == nil || len(s.pings) >= maxPings {
 			s.pings = make(map[uint32]string)
@@ -99,8 +99,8 @@ func (s *sweeper) next(name string) uint32 {
 }
 
 // relayed takes note of an ack, which a relay may have sent.
-func (g *Gossip) relayed(m message) {
-	if m.kind != kindAck || m.seq < firstSweep {
+func (g *Gossip) observeRelayedAck(m message) {
+	if m.kind != kindAck || m.seq < sweepSeqBit {
 		return
 	}
 	s := &g.sweeper
@@ -109,107 +109,107 @@ func (g *Gossip) relayed(m message) {
 	delete(s.pings, uint32(m.seq))
 	s.mu.Unlock()
 	if name != "" {
-		g.table.answered(name)
+		g.table.recordAck(name)
 	}
 }
 
 // silence is what is to be done about members that do not answer.
-type silence struct {
+type sweepPlan struct {
 	ping    []string          // they were not heard of lately
-	ask     []string          // they owe an answer
+	pingIndirect     []string          // they owe an answer
 	suspect map[string]uint32 // others did not get one either; with their incarnations
-	heard   []string          // they were heard of lately, in random order
+	relays   []string          // they were heard of lately, in random order
 }
 
 // silent returns what is to be done, and takes it for done.
-func (t *table) silent(now time.Time) (s silence) {
+func (t *table) planSweep(now time.Time) (s sweepPlan) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	interval := t.pace.interval
-	trouble := false
+	interval := t.timing.interval
+	anyOverdue := false
 	for _, e := range t.members {
-		trouble = trouble || e.live && !e.asked.IsZero() && now.Sub(e.asked) >= interval
+		anyOverdue = anyOverdue || e.live && !e.pingedAt.IsZero() && now.Sub(e.pingedAt) >= interval
 	}
-	if !trouble {
+	if !anyOverdue {
 		return s
 	}
 	for name, e := range t.members {
 		switch {
 		case !e.live || name == t.self:
-		case e.asked.IsZero() && now.Sub(e.heard) < interval:
-			s.heard = append(s.heard, name)
-		case e.asked.IsZero():
-			e.asked, e.relayed = now, false
+		case e.pingedAt.IsZero() && now.Sub(e.lastSeen) < interval:
+			s.relays = append(s.relays, name)
+		case e.pingedAt.IsZero():
+			e.pingedAt, e.relayed = now, false
 			s.ping = append(s.ping, name)
-		case now.Sub(e.asked) < interval:
+		case now.Sub(e.pingedAt) < interval:
 		case !e.relayed:
 			e.relayed = true
-			s.ask = append(s.ask, name)
-		case now.Sub(e.asked) >= 2*interval && !e.suspect(now, t.pace):
+			s.pingIndirect = append(s.pingIndirect, name)
+		case now.Sub(e.pingedAt) >= 2*interval && !e.isSuspect(now, t.timing):
 			if s.suspect == nil {
 				s.suspect = make(map[string]uint32)
 			}
-			s.suspect[name] = uint32(e.inc)
+			s.suspect[name] = uint32(e.incarnation)
 		}
 	}
-	rand.Shuffle(len(s.heard), func(i, j int) { s.heard[i], s.heard[j] = s.heard[j], s.heard[i] })
+	rand.Shuffle(len(s.relays), func(i, j int) { s.relays[i], s.relays[j] = s.relays[j], s.relays[i] })
 	return s
 }
 
 // asked notes that a member was sent a ping.
-func (t *table) asked(name string, now time.Time) {
+func (t *table) recordPing(name string, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if e := t.members[name]; e != nil && e.asked.IsZero() {
-		e.asked, e.relayed = now, false
+	if e := t.members[name]; e != nil && e.pingedAt.IsZero() {
+		e.pingedAt, e.relayed = now, false
 	}
 }
 
 // answered notes that a member gave a sign of life.
-func (t *table) answered(name string) {
+func (t *table) recordAck(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.members[name]; e != nil {
-		e.asked = time.Time{}
+		e.pingedAt = time.Time{}
 	}
 }
 
 // unask forgets which members owe an answer.
-func (t *table) unask() {
+func (t *table) resetPings() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, e := range t.members {
-		e.asked = time.Time{}
+		e.pingedAt = time.Time{}
 	}
 }
 
 // The following make messages as memberlist decodes them.
 
 func pingPacket(seq uint32, node, source string) []byte {
-	b := appendNumber([]byte{kindPing, 0x83}, "SeqNo", seq)
-	b = appendText(b, "Node", node)
-	return appendText(b, "SourceNode", source)
+	b := appendUintField([]byte{kindPing, 0x83}, "SeqNo", seq)
+	b = appendStringField(b, "Node", node)
+	return appendStringField(b, "SourceNode", source)
 }
 
 func indirectPingPacket(seq uint32, node, source string) []byte {
-	b := appendNumber([]byte{kindIndirectPing, 0x85}, "SeqNo", seq)
-	b = appendText(b, "Target", string(dummyIP))
-	b = appendNumber(b, "Port", dummyPort)
-	b = appendText(b, "Node", node)
-	return appendText(b, "SourceNode", source)
+	b := appendUintField([]byte{kindIndirectPing, 0x85}, "SeqNo", seq)
+	b = appendStringField(b, "Target", string(dummyIP))
+	b = appendUintField(b, "Port", dummyPort)
+	b = appendStringField(b, "Node", node)
+	return appendStringField(b, "SourceNode", source)
 }
 
 func suspectPacket(inc uint32, node, from string) []byte {
-	b := appendNumber([]byte{kindSuspect, 0x83}, "Incarnation", inc)
-	b = appendText(b, "Node", node)
-	return appendText(b, "From", from)
+	b := appendUintField([]byte{kindSuspect, 0x83}, "Incarnation", inc)
+	b = appendStringField(b, "Node", node)
+	return appendStringField(b, "From", from)
 }
 
-func appendNumber(b []byte, key string, n uint32) []byte {
+func appendUintField(b []byte, key string, n uint32) []byte {
 	return binary.BigEndian.AppendUint32(append(appendString(b, key), 0xce), n)
 }
 
-func appendText(b []byte, key, text string) []byte { return appendString(appendString(b, key), text) }
+func appendStringField(b []byte, key, text string) []byte { return appendString(appendString(b, key), text) }
 
 // appendString appends a string of less than 32 bytes.
 func appendString(b []byte, s string) []byte { return append(append(b, 0xa0|byte(len(s))), s...) }

@@ -13,11 +13,11 @@ import (
 
 // TestManyDieAtOnce: however few are left, they do not probe the dead one by
 // one.
-func TestManyDieAtOnce(t *testing.T) {
+func TestMassFailureIsDetectedQuickly(t *testing.T) {
 	long.Test(t)
 	ends := map[string]func(n *network, p *peer){
 		"killed":   (*network).kill,
-		"vanished": func(n *network, p *peer) { n.silence(p, true) },
+		"vanished": func(n *network, p *peer) { n.isolate(p, true) },
 	}
 	for name, end := range ends {
 		for _, left := range []int{1, 2, 10, 20} {
@@ -29,9 +29,9 @@ func TestManyDieAtOnce(t *testing.T) {
 					for _, p := range all[left:] {
 						end(n, p)
 					}
-					took := n.agree(3*time.Second, all[:left])
+					took := n.waitConverged(3*time.Second, all[:left])
 					t.Logf("noticed after %v", took)
-					n.holds(5*time.Second, all[:left])
+					n.requireStable(5*time.Second, all[:left])
 				})
 			})
 		}
@@ -40,18 +40,18 @@ func TestManyDieAtOnce(t *testing.T) {
 
 // TestSweepBelievesRelays: with some links cut, members that answer others are
 // not suspected, though many pings fail.
-func TestSweepBelievesRelays(t *testing.T) {
+func TestSweepAcceptsRelayedAcks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(6)
 		for i, p := range all { // a ring
 			for j, q := range all {
 				if d := (i - j + 6) % 6; d != 1 && d != 5 && d != 0 && (i+j)%2 == 1 {
-					n.cut(p, q, drop)
+					n.setAction(p, q, drop)
 				}
 			}
 		}
-		n.holds(time.Minute, all)
+		n.requireStable(time.Minute, all)
 		for _, p := range all {
 			for _, m := range p.Members() {
 				require.False(t, m.Suspect, "%s suspects %s", p.name, m.Name)
@@ -61,27 +61,27 @@ func TestSweepBelievesRelays(t *testing.T) {
 }
 
 // TestSweepAfterAPause: a process that did not run takes no member for silent.
-func TestSweepAfterAPause(t *testing.T) {
+func TestSweepAfterPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(2)
 		table := all[0].table
-		table.asked(all[1].name, time.Now().Add(-time.Hour))
-		silent := table.silent(time.Now())
-		require.Equal(t, []string{all[1].name}, silent.ask)
-		table.unask()
-		require.Equal(t, silence{}, table.silent(time.Now()))
+		table.recordPing(all[1].name, time.Now().Add(-time.Hour))
+		plan := table.planSweep(time.Now())
+		require.Equal(t, []string{all[1].name}, plan.pingIndirect)
+		table.resetPings()
+		require.Equal(t, sweepPlan{}, table.planSweep(time.Now()))
 	})
 }
 
 // What sweep sends is what memberlist takes apart, and what others object to.
 func TestSweepMessages(t *testing.T) {
 	for _, b := range [][]byte{
-		pingPacket(firstSweep|7, someone, someone), indirectPingPacket(firstSweep|7, someone, someone), suspectPacket(7, someone, someone),
+		pingPacket(sweepSeqBit|7, testName, testName), indirectPingPacket(sweepSeqBit|7, testName, testName), suspectPacket(7, testName, testName),
 	} {
-		require.NoError(t, check(b, func(m message) {
-			require.Equal(t, someone, string(m.node))
-			require.True(t, m.seq == firstSweep|7 || m.inc == 7)
+		require.NoError(t, validatePacket(b, func(m message) {
+			require.Equal(t, testName, string(m.node))
+			require.True(t, m.seq == sweepSeqBit|7 || m.incarnation == 7)
 		}))
 	}
 	synctest.Test(t, func(t *testing.T) {
@@ -92,7 +92,7 @@ func TestSweepMessages(t *testing.T) {
 		inc := func() uint64 {
 			all[0].table.mu.Lock()
 			defer all[0].table.mu.Unlock()
-			return all[0].table.members[all[1].name].inc
+			return all[0].table.members[all[1].name].incarnation
 		}
 		was := inc()
 		require.NotZero(t, was)
@@ -102,6 +102,6 @@ func TestSweepMessages(t *testing.T) {
 		time.Sleep(time.Second)
 		require.Greater(t, inc(), was, "it has objected")
 		require.False(t, all[0].Members()[1].Suspect)
-		n.holds(3*time.Second, all)
+		n.requireStable(3*time.Second, all)
 	})
 }

@@ -30,11 +30,11 @@ type Member struct {
 //
 // Its lock is taken under memberlist's, and nothing is called under it.
 type table struct {
-	self    string
-	pace    pace
-	mu      sync.Mutex
-	members map[string]*entry // guarded by mu
-	alive   map[string]uint64 // guarded by mu; incarnations of those that were said to be alive before memberlist took them in
+	self         string
+	timing       timing
+	mu           sync.Mutex
+	members      map[string]*entry // guarded by mu
+	pendingAlive map[string]uint64 // guarded by mu; incarnations of those that were said to be alive before memberlist took them in
 }
 
 // entry is one member. It is live, or left on purpose, or otherwise lost: dead
@@ -44,24 +44,24 @@ type entry struct {
 	meta    []byte
 	live    bool
 	left    bool
-	overdue bool      // live, though memberlist calls it dead
-	at      time.Time // since when it is what it is
+	inGrace bool      // live, though memberlist calls it dead
+	since   time.Time // since when it is what it is
 
-	heard   time.Time // when it last sent something
-	asked   time.Time // when it was first sent a ping since; zero: it was not
-	relayed bool      // others were asked to ping it since
+	lastSeen time.Time // when it last sent something
+	pingedAt time.Time // when it was first sent a ping since; zero: it was not
+	relayed  bool      // others were asked to ping it since
 
 	// The last message that suspects it or calls it dead, and its incarnation
 	// or that of a later message that says that it is alive.
-	accusation []byte
-	inc        uint64
-	accused    time.Time
-	ours       bool      // the accusation is a suspicion of ours
-	told       time.Time // when it was last sent the accusation
+	accusation       []byte
+	incarnation      uint64
+	accusedAt        time.Time
+	localSuspicion   bool      // the accusation is a suspicion of ours
+	accusationSentAt time.Time // when it was last sent the accusation
 }
 
-func newTable(self string, p pace) *table {
-	return &table{self: self, pace: p, members: make(map[string]*entry), alive: make(map[string]uint64)}
+func newTable(self string, p timing) *table {
+	return &table{self: self, timing: p, members: make(map[string]*entry), pendingAlive: make(map[string]uint64)}
 }
 
 // full reports whether a member of an unknown name has no place.
@@ -72,49 +72,49 @@ func (t *table) full(name string) bool {
 }
 
 // up notes that a member is live, or has new metadata.
-func (t *table) up(name, addr string, meta []byte) {
+func (t *table) markUp(name, addr string, meta []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	e := &entry{addr: addr, meta: bytes.Clone(meta), live: true, at: time.Now()}
+	e := &entry{addr: addr, meta: bytes.Clone(meta), live: true, since: time.Now()}
 	if old := t.members[name]; old != nil {
-		e.inc, e.heard, e.asked, e.relayed = old.inc, old.heard, old.asked, old.relayed
+		e.incarnation, e.lastSeen, e.pingedAt, e.relayed = old.incarnation, old.lastSeen, old.pingedAt, old.relayed
 	}
-	e.inc = max(e.inc, t.alive[name])
-	delete(t.alive, name)
+	e.incarnation = max(e.incarnation, t.pendingAlive[name])
+	delete(t.pendingAlive, name)
 	t.members[name] = e
 }
 
 // down notes that a member is dead or has left.
-func (t *table) down(name string) {
+func (t *table) markDown(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.members[name]; e != nil {
-		e.live, e.meta, e.at = false, nil, time.Now()
+		e.live, e.meta, e.since = false, nil, time.Now()
 	}
 }
 
 // learn notes what a message says that memberlist's callbacks will not tell.
 // Memberlist, which gets or made it, decides whether it is so.
-func (t *table) learn(m message) {
+func (t *table) observe(m message) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	e := t.members[string(m.node)]
 	switch {
 	case string(m.node) == t.self: // memberlist objects for us
 	case e == nil:
-		if m.live && len(t.alive) < MaxMembers {
-			t.alive[string(m.node)] = max(t.alive[string(m.node)], m.inc)
+		if m.alive && len(t.pendingAlive) < MaxMembers {
+			t.pendingAlive[string(m.node)] = max(t.pendingAlive[string(m.node)], m.incarnation)
 		}
 	case m.left:
 		e.left = true
-	case m.live && m.inc > e.inc:
-		e.inc, e.accusation = m.inc, nil
-	case (m.kind == kindSuspect || m.kind == kindDead) && m.inc >= e.inc:
+	case m.alive && m.incarnation > e.incarnation:
+		e.incarnation, e.accusation = m.incarnation, nil
+	case (m.kind == kindSuspect || m.kind == kindDead) && m.incarnation >= e.incarnation:
 		ours := m.kind == kindSuspect && string(m.from) == t.self
-		if e.accusation != nil && e.ours && !ours && m.kind == kindSuspect && m.inc == e.inc {
+		if e.accusation != nil && e.localSuspicion && !ours && m.kind == kindSuspect && m.incarnation == e.incarnation {
 			return // another member confirms it
 		}
-		e.inc, e.accusation, e.accused, e.ours = m.inc, bytes.Clone(m.raw), time.Now(), ours
+		e.incarnation, e.accusation, e.accusedAt, e.localSuspicion = m.incarnation, bytes.Clone(m.raw), time.Now(), ours
 	}
 }
 
@@ -123,7 +123,7 @@ func (t *table) learn(m message) {
 // accused of, for it to object to, though not more often than each pause. A
 // live member's accusation is void after some time: it was overtaken by an
 // objection that we took no note of.
-func (t *table) heard(name, addr string) (lost bool, accusation []byte) {
+func (t *table) recordPacket(name, addr string) (lost bool, accusation []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := time.Now()
@@ -132,32 +132,32 @@ func (t *table) heard(name, addr string) (lost bool, accusation []byte) {
 		if len(t.members) >= MaxMembers {
 			return false, nil
 		}
-		t.members[name] = &entry{addr: addr, at: now, heard: now}
+		t.members[name] = &entry{addr: addr, since: now, lastSeen: now}
 		return true, nil
 	}
-	e.heard, e.asked = now, time.Time{}
+	e.lastSeen, e.pingedAt = now, time.Time{}
 	if !e.live && addr != "" {
 		e.addr = addr
 	}
 	if e.left {
 		return false, nil
 	}
-	if e.live && !e.suspect(now, t.pace) {
+	if e.live && !e.isSuspect(now, t.timing) {
 		e.accusation = nil
 	}
-	if e.accusation != nil && now.Sub(e.told) >= t.pace.gossip {
-		e.told = now
+	if e.accusation != nil && now.Sub(e.accusationSentAt) >= t.timing.gossip {
+		e.accusationSentAt = now
 		accusation = e.accusation
 	}
-	return !e.live || e.overdue, accusation
+	return !e.live || e.inGrace, accusation
 }
 
 // sinceHeard returns how long ago a member last sent something.
-func (t *table) sinceHeard(name string) time.Duration {
+func (t *table) sinceLastSeen(name string) time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if e := t.members[name]; e != nil && !e.heard.IsZero() {
-		return time.Since(e.heard)
+	if e := t.members[name]; e != nil && !e.lastSeen.IsZero() {
+		return time.Since(e.lastSeen)
 	}
 	return math.MaxInt64
 }
@@ -170,7 +170,7 @@ func (t *table) suspects() map[string][]byte {
 	var found map[string][]byte
 	now := time.Now()
 	for name, e := range t.members {
-		if e.live && e.ours && e.suspect(now, t.pace) {
+		if e.live && e.localSuspicion && e.isSuspect(now, t.timing) {
 			if found == nil {
 				found = make(map[string][]byte)
 			}
@@ -181,8 +181,8 @@ func (t *table) suspects() map[string][]byte {
 }
 
 // suspect reports whether a live member is under suspicion.
-func (e *entry) suspect(now time.Time, p pace) bool {
-	return e.accusation != nil && now.Sub(e.accused) <= 2*p.suspicion
+func (e *entry) isSuspect(now time.Time, p timing) bool {
+	return e.accusation != nil && now.Sub(e.accusedAt) <= 2*p.suspicion
 }
 
 // addr returns a member's address, "" when unknown.
@@ -196,7 +196,7 @@ func (t *table) addr(name string) string {
 }
 
 // announces reports whether a member is live with that metadata.
-func (t *table) announces(name string, meta []byte) bool {
+func (t *table) hasMeta(name string, meta []byte) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	e := t.members[name]
@@ -204,15 +204,15 @@ func (t *table) announces(name string, meta []byte) bool {
 }
 
 // lost reports whether a known member is neither live nor left.
-func (t *table) lost(name string) bool {
+func (t *table) isLost(name string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	e := t.members[name]
-	return e != nil && (!e.live || e.overdue) && !e.left
+	return e != nil && (!e.live || e.inGrace) && !e.left
 }
 
 // replaced notes that a lost member is gone for good.
-func (t *table) replaced(name string) {
+func (t *table) markReplaced(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if e := t.members[name]; e != nil && !e.live {
@@ -221,12 +221,12 @@ func (t *table) replaced(name string) {
 }
 
 // someLost returns a lost member that has an address, at random, or "".
-func (t *table) someLost() (name string) {
+func (t *table) randomLost() (name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	seen := 0
 	for n, e := range t.members {
-		if (!e.live || e.overdue) && !e.left && e.addr != "" {
+		if (!e.live || e.inGrace) && !e.left && e.addr != "" {
 			if seen++; rand.IntN(seen) == 0 {
 				name = n
 			}
@@ -237,12 +237,12 @@ func (t *table) someLost() (name string) {
 
 // known returns how many members are live or became something else at most
 // ago ago: how many memberlist counts, but for its laziness in forgetting.
-func (t *table) known(ago time.Duration) int {
+func (t *table) countRecent(maxAge time.Duration) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n := 0
 	for _, e := range t.members {
-		if e.live || time.Since(e.at) <= ago {
+		if e.live || time.Since(e.since) <= maxAge {
 			n++
 		}
 	}
@@ -250,12 +250,12 @@ func (t *table) known(ago time.Duration) int {
 }
 
 // forget drops those that have not been live for longer than ago.
-func (t *table) forget(ago time.Duration) {
+func (t *table) prune(maxAge time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	clear(t.alive) // memberlist did not take these in
+	clear(t.pendingAlive) // memberlist did not take these in
 	for name, e := range t.members {
-		if !e.live && time.Since(e.at) > ago {
+		if !e.live && time.Since(e.since) > maxAge {
 			delete(t.members, name)
 		}
 	}
@@ -270,7 +270,7 @@ func (t *table) live() []Member {
 	for name, e := range t.members {
 		if e.live {
 			list = append(list, Member{
-				Name: name, Addr: e.addr, Meta: bytes.Clone(e.meta), Suspect: e.suspect(now, t.pace),
+				Name: name, Addr: e.addr, Meta: bytes.Clone(e.meta), Suspect: e.isSuspect(now, t.timing),
 			})
 		}
 	}

@@ -29,7 +29,7 @@ const (
 //	+ telling the rest   a few gossip intervals
 //
 // of which the suspicion gets Timeout less 3 Intervals.
-type pace struct {
+type timing struct {
 	interval  time.Duration // from probe to probe
 	ack       time.Duration // a direct or relayed ping's time; then others are asked
 	gossip    time.Duration // from gossip round to gossip round
@@ -37,7 +37,7 @@ type pace struct {
 	pushPull  time.Duration // from full exchange to full exchange
 	stream    time.Duration // bound on dialling, and on each way of a stream
 	dead      time.Duration // how long memberlist remembers a dead member
-	remember  time.Duration // how long the table does, to meet again after a split
+	retention time.Duration // how long the table does, to meet again after a split
 	reconnect time.Duration // from try to try to meet a dead member again
 }
 
@@ -46,8 +46,8 @@ type pace struct {
 // confirms it. More would make a list late when many members die at once.
 const maxAwareness = 2
 
-func paceFor(interval, timeout time.Duration) pace {
-	return pace{
+func newTiming(interval, timeout time.Duration) timing {
+	return timing{
 		interval: interval,
 		// A relay answers with a nack when it has waited as long, and its nack
 		// has to be back before the probe ends, or the prober doubts itself.
@@ -57,7 +57,7 @@ func paceFor(interval, timeout time.Duration) pace {
 		pushPull:  5 * timeout,
 		stream:    timeout * 5 / 2,
 		dead:      15 * timeout,
-		remember:  300 * timeout,
+		retention: 300 * timeout,
 		reconnect: timeout / 4,
 	}
 }
@@ -67,14 +67,14 @@ func paceFor(interval, timeout time.Duration) pace {
 //	SuspicionMult * max(1, log10(n)) * ProbeInterval
 //
 // comes nearest to the wanted suspicion time among n members.
-func (p pace) suspicionMult(n int) int {
+func (p timing) suspicionMult(n int) int {
 	scale := math.Max(1, math.Log10(math.Max(1, float64(n))))
 	return max(1, int(math.Round(float64(p.suspicion)/float64(p.interval)/scale)))
 }
 
 // memberlistConfig returns a new configuration, each time, as memberlist
 // writes to what it is given.
-func (p pace) memberlistConfig(name string, logger *log.Logger) *memberlist.Config {
+func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Config {
 	return &memberlist.Config{
 		Name:            name,
 		BindAddr:        dummyHost,

@@ -18,10 +18,10 @@ type transport struct {
 	accepts chan net.Conn           // has room for every stream there may be
 	streams streamSet
 
-	mu    sync.Mutex
-	pings []pingSent       // guarded by mu; those that a goroutine may wait for, by time
-	joins map[string]*join // guarded by mu; by key, which is no name
-	told  map[string]int   // guarded by mu; number of packets sent that say that we left, by receiver
+	mu        sync.Mutex
+	pings     []pingSent       // guarded by mu; those that a goroutine may wait for, by time
+	joins     map[string]*join // guarded by mu; by key, which is no name
+	leaveSent map[string]int   // guarded by mu; number of packets sent that say that we left, by receiver
 }
 
 // pingSent is a ping of ours, or one that we relayed.
@@ -45,11 +45,11 @@ var _ memberlist.NodeAwareTransport = (*transport)(nil)
 
 func newTransport(g *Gossip) *transport {
 	return &transport{
-		g:       g,
-		packets: make(chan *memberlist.Packet),
-		accepts: make(chan net.Conn, MaxStreams),
-		joins:   make(map[string]*join),
-		told:    make(map[string]int),
+		g:         g,
+		packets:   make(chan *memberlist.Packet),
+		accepts:   make(chan net.Conn, MaxStreams),
+		joins:     make(map[string]*join),
+		leaveSent: make(map[string]int),
 	}
 }
 
@@ -70,54 +70,54 @@ func (t *transport) DialTimeout(string, time.Duration) (net.Conn, error) { retur
 
 // errStopped is returned for a packet that waited while this process was
 // stopped.
-var errStopped = errors.New("peercache: gossip: this process was stopped")
+var errPaused = errors.New("peercache: gossip: this process was stopped")
 
 // WriteToAddress sends a packet. A Link's error becomes a net.OpError, which is
 // what memberlist takes for a failed probe; any other error it takes for a
 // fault of its own and suspects no member, which is right when we are closing,
 // and when the time for the answer has passed while this process was stopped.
 func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, error) {
-	stopped := t.g.stopped()
+	paused := t.g.waitIfPaused()
 	now := time.Now()
-	t.note(b, a.Name, now)
-	if !t.g.calls.Enter() {
+	t.recordOutgoing(b, a.Name, now)
+	if !t.g.callbacks.Enter() {
 		return now, ErrClosed
 	}
-	defer t.g.calls.Leave()
-	if !isName(a.Name) || a.Name == t.g.cfg.Name {
+	defer t.g.callbacks.Leave()
+	if !isValidName(a.Name) || a.Name == t.g.cfg.Name {
 		return now, nil // an answer to a node that gave a wrong name
 	}
 	to := Peer{Name: a.Name, Addr: t.g.table.addr(a.Name)}
 	if err := t.g.cfg.Link.Send(to, b); err != nil {
 		return now, &net.OpError{Op: "write", Net: "tcp", Addr: logAddr(to.Name), Err: err}
 	}
-	if stopped {
-		return now, errStopped
+	if paused {
+		return now, errPaused
 	}
 	return now, nil
 }
 
 // note remembers what Close and Leave need to know of a packet. It is called
 // before the gate: a ping is noted, or its sender is told that we are closing.
-func (t *transport) note(b []byte, to string, now time.Time) {
-	_ = check(b, func(m message) {
-		t.g.table.learn(m)
+func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
+	_ = validatePacket(b, func(m message) {
+		t.g.table.observe(m)
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		switch {
 		case m.kind == kindPing:
 			t.expireLocked(now)
 			t.pings = append(t.pings, pingSent{uint32(m.seq), now})
-			t.g.table.asked(to, now)
+			t.g.table.recordPing(to, now)
 		case m.left && string(m.node) == t.g.cfg.Name:
-			t.told[to]++
+			t.leaveSent[to]++
 		}
 	})
 }
 
 // expireLocked drops the pings that nothing waits for any more.
 func (t *transport) expireLocked(now time.Time) {
-	longest := max(maxAwareness*t.g.pace.interval, t.g.pace.ack)
+	longest := max(maxAwareness*t.g.timing.interval, t.g.timing.ack)
 	i := 0
 	for i < len(t.pings) && now.Sub(t.pings[i].at) > longest {
 		i++
@@ -136,14 +136,14 @@ func (t *transport) busy() bool {
 
 // leaveTold returns how many packets that say that we left were sent, and
 // whether each of the members was sent one.
-func (t *transport) leaveTold(members []Member) (sent int, all bool) {
+func (t *transport) leaveProgress(members []Member) (sent int, all bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, n := range t.told {
+	for _, n := range t.leaveSent {
 		sent += n
 	}
 	for _, m := range members {
-		if t.told[m.Name] == 0 {
+		if t.leaveSent[m.Name] == 0 {
 			return sent, false
 		}
 	}
@@ -152,8 +152,8 @@ func (t *transport) leaveTold(members []Member) (sent int, all bool) {
 
 // DialAddressTimeout opens a stream to a member, or for a join.
 func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
-	t.g.stopped()
-	ctx, to := t.g.life.ctx, Peer{Name: a.Name}
+	t.g.waitIfPaused()
+	ctx, to := t.g.lifecycle.ctx, Peer{Name: a.Name}
 	t.mu.Lock()
 	j := t.joins[a.Name]
 	t.mu.Unlock()
@@ -179,10 +179,10 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 }
 
 func (t *transport) open(ctx context.Context, to Peer, timeout time.Duration) (*stream, error) {
-	if !t.g.calls.Enter() {
+	if !t.g.callbacks.Enter() {
 		return nil, ErrClosed
 	}
-	defer t.g.calls.Leave()
+	defer t.g.callbacks.Leave()
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if err := ctx.Err(); err != nil {
@@ -218,19 +218,19 @@ func (t *transport) Shutdown() error { return nil }
 // their ping before they began to wait. The first barrier makes sure that a
 // relaying under way has noted its own; the last, that all answers have been
 // handed on.
-func (t *transport) release() {
+func (t *transport) releaseAckWaiters() {
 	const barrier = 0 // a sequence number that is never used: they begin with 1
-	t.inject(barrier)
+	t.injectAck(barrier)
 	t.mu.Lock()
 	pings := t.pings
 	t.pings = nil
 	t.mu.Unlock()
 	for _, p := range pings {
-		t.inject(p.seq)
+		t.injectAck(p.seq)
 	}
-	t.inject(barrier)
+	t.injectAck(barrier)
 }
 
-func (t *transport) inject(seq uint32) {
+func (t *transport) injectAck(seq uint32) {
 	t.packets <- &memberlist.Packet{Buf: ackPacket(seq), From: logAddr("self"), Timestamp: time.Now()}
 }

@@ -28,20 +28,20 @@ import (
 //     it is there. 4. They take it back, and do not reach it.
 
 // errNotReached says that an announced address does not lead to the node that announces it.
-var errNotReached = errors.New("does not lead back (Config.Advertise)")
+var errBadAdvertise = errors.New("does not lead back (Config.Advertise)")
 
-const dialBacksAtOnce = 16 // for others; more wait
+const maxConcurrentDialBacks = 16 // for others; more wait
 
 // A dialBack is what a node does for others that want to know whether they are reached. The zero
 // value is not ready.
-type dialBack struct{ room *semaphore.Weighted }
+type dialBack struct{ sem *semaphore.Weighted }
 
-func newDialBack() dialBack { return dialBack{semaphore.NewWeighted(dialBacksAtOnce)} }
+func newDialBack() dialBack { return dialBack{semaphore.NewWeighted(maxConcurrentDialBacks)} }
 
 // proveReached finds out at the member that answers at addr whether this node and that one are
 // reached where they say. It does so until one member says yes.
-func (ms *Membership) proveReached(ctx context.Context, addr string) error {
-	if ms.reachedBack.Load() {
+func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
+	if ms.addrVerified.Load() {
 		return nil
 	}
 	conn, session, err := ms.peers.DialCalls(ctx, mux.PurposeCalls, 0, addr)
@@ -49,37 +49,37 @@ func (ms *Membership) proveReached(ctx context.Context, addr string) error {
 		return err
 	}
 	defer conn.Close()
-	fault := ""
+	problem := ""
 	if peer := session.Peer; peer.Addr != "" && peer.Addr != addr {
 		if err := ms.peers.Probe(ctx, peer.Incarnation, peer.Addr); err != nil {
-			fault = protocol.Clip(err.Error())
+			problem = protocol.TruncateText(err.Error())
 		}
 	}
-	reply, err := conn.Call(ctx, mux.Request{Op: protocol.OpDialBack, Body: protocol.EncodeText(fault)}, nil)
+	reply, err := conn.Call(ctx, mux.Request{Op: protocol.OpDialBack, Body: protocol.EncodeText(problem)}, nil)
 	switch {
 	case err != nil:
 		return err
-	case fault != "":
-		return fmt.Errorf("%s, which the member there advertises, %w: %s", session.Peer.Addr, errNotReached, fault)
+	case problem != "":
+		return fmt.Errorf("%s, which the member there advertises, %w: %s", session.Peer.Addr, errBadAdvertise, problem)
 	case reply.Code == protocol.ReplyError:
 		r := wire.NewReader(reply.Body)
-		return fmt.Errorf("%s, which this node advertises, %w: %s says: %w", ms.local.Addr, errNotReached, session.Peer.Name, protocol.ReadError(&r))
+		return fmt.Errorf("%s, which this node advertises, %w: %s says: %w", ms.local.Addr, errBadAdvertise, session.Peer.Name, protocol.ReadError(&r))
 	case reply.Code != protocol.ReplyOK:
-		return peer.ReplyFailure(reply)
+		return peer.ReplyError(reply)
 	}
-	ms.reachedBack.Store(true)
+	ms.addrVerified.Store(true)
 	return nil
 }
 
 // checkOwnAddress returns an error if another node answers at the address that this
 // one announces. Whether it is reached there by others only they can tell.
 func (ms *Membership) checkOwnAddress(ctx context.Context) error {
-	if ms.reachedBack.Load() || ms.gossip.Load() == nil {
+	if ms.addrVerified.Load() || ms.gossip.Load() == nil {
 		return nil
 	}
 	var refusal *mux.HandshakeError
 	if err := ms.peers.Probe(ctx, ms.local.Incarnation, ms.local.Addr); errors.As(err, &refusal) && refusal.Code == mux.RefusedIncarnation {
-		return protocol.Errorf("%s, which this node advertises, %w: %w", ms.local.Addr, errNotReached, err)
+		return protocol.Errorf("%s, which this node advertises, %w: %w", ms.local.Addr, errBadAdvertise, err)
 	}
 	return nil
 }
@@ -87,22 +87,22 @@ func (ms *Membership) checkOwnAddress(ctx context.Context) error {
 // ServeDialBack connects to the address that a node announces. The request says what
 // is wrong with this node's own, as the asker found it.
 func (ms *Membership) ServeDialBack(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
-	fault, err := protocol.ReadText(req.Body)
+	problem, err := protocol.ReadText(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	if fault != "" {
+	if problem != "" {
 		ms.local.Warn("a peer does not reach this node at the address that it announces: it is no part of the peer's cluster until that is right (Config.Advertise)",
-			"peer", peer.MemberOf(from).String(), "err", fault)
+			"peer", peer.MemberOf(from).String(), "err", problem)
 		return mux.Reply{}
 	}
 	if err := peer.CheckDialable(from.Addr); err != nil {
 		return peer.ErrorReply(err)
 	}
-	if err := ms.dialBack.room.Acquire(ctx, 1); err != nil {
+	if err := ms.dialBack.sem.Acquire(ctx, 1); err != nil {
 		return peer.ErrorReply(err)
 	}
-	defer ms.dialBack.room.Release(1)
+	defer ms.dialBack.sem.Release(1)
 	if err := ms.peers.Probe(ctx, from.Incarnation, from.Addr); err != nil {
 		return peer.ErrorReply(err)
 	}

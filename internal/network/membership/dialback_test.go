@@ -14,7 +14,7 @@ import (
 
 // A node that announces an address which does not lead back to it joins no member, and
 // both it and those whom it meets say so. It joins when the address leads to it.
-func TestNodeThatIsNotReachedWhereItAnnounces(t *testing.T) {
+func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
 	for name, c := range map[string]struct {
 		wrong int // the node that announces another address: the first, or the one that joins it
 		addr  string
@@ -29,9 +29,9 @@ func TestNodeThatIsNotReachedWhereItAnnounces(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var books [2]clustertest.Logbook
+				var logs [2]clustertest.LogRecorder
 				cl := peercachetest.NewCluster(t, 0, func(i int, cfg *peercache.Config) {
-					cfg.Logger = books[i].Logger()
+					cfg.Logger = logs[i].Logger()
 					cfg.Join = []string{"10.0.0.1:7600"}
 					if i == c.wrong {
 						cfg.Advertise = c.addr
@@ -44,9 +44,9 @@ func TestNodeThatIsNotReachedWhereItAnnounces(t *testing.T) {
 				time.Sleep(30 * time.Second)
 				require.Len(t, first.Members(), 1)
 				require.Len(t, second.Members(), 1)
-				require.NotEmpty(t, books[1].Told("level=WARN", "cluster of its own", "Config.Advertise", c.text), books[1].Text())
+				require.NotEmpty(t, logs[1].Matching("level=WARN", "cluster of its own", "Config.Advertise", c.text), logs[1].Text())
 				if c.wrong == 0 {
-					require.NotEmpty(t, books[0].Told("level=WARN", "does not reach this node", c.text), books[0].Text())
+					require.NotEmpty(t, logs[0].Matching("level=WARN", "does not reach this node", c.text), logs[0].Text())
 				}
 
 				if c.wrong == 1 && c.addr == "10.9.9.9:7600" { // somebody forwards it

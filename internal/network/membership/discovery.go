@@ -22,13 +22,13 @@ import (
 )
 
 const (
-	seedsEvery    = 10 * time.Second       // a regular round, with jitter of a half both ways
-	seedsSoon     = 100 * time.Millisecond // the first repetition while no peer is known, or after some were lost; it doubles up to seedsEvery
-	seedsAlone    = time.Second            // the longest while no peer has been known for less than aloneTime
-	aloneTime     = 30 * time.Second
-	seedTimeout   = 4500 * time.Millisecond // for one address that answers; what does not is given up after peer.DialTimeout
-	seedsAtOnce   = 16                      // addresses asked at the same time
-	lookupTimeout = 3 * time.Second
+	seedInterval     = 10 * time.Second       // a regular round, with jitter of a half both ways
+	seedMinBackoff   = 100 * time.Millisecond // the first repetition while no peer is known, or after some were lost; it doubles up to seedsEvery
+	seedAloneBackoff = time.Second            // the longest while no peer has been known for less than aloneTime
+	alonePeriod      = 30 * time.Second
+	seedTimeout      = 4500 * time.Millisecond // for one address that answers; what does not is given up after peer.DialTimeout
+	seedConcurrency  = 16                      // addresses asked at the same time
+	lookupTimeout    = 3 * time.Second
 )
 
 // A Seed is one address of Join or Discover, and how it does.
@@ -42,7 +42,7 @@ type Seed struct {
 // two halves that have forgotten each other find together again only so.
 type discovery struct {
 	ms     *Membership
-	again  chan struct{} // holds a token when a round is wanted now
+	wake   chan struct{} // holds a token when a round is wanted now
 	joined atomic.Int64  // how often another member answered
 	lost   chan struct{} // holds a token when members are lost
 
@@ -50,13 +50,13 @@ type discovery struct {
 	seeds    []Seed              // guarded by mu, like all below; those of the last round
 	found    []string            // what Discover said last
 	foundErr error               // why it failed last; nil: it did not
-	calling  *discoverCall       // the call under way; nil: none is
-	meeting  map[string]struct{} // addresses at which another process was found, while it is joined
-	toldAt   time.Time           // when tellAlone last warned; zero: never, or one is reached since
+	inFlight *discoverCall       // the call under way; nil: none is
+	joining  map[string]struct{} // addresses at which another process was found, while it is joined
+	warnedAt time.Time           // when tellAlone last warned; zero: never, or one is reached since
 }
 
 func newDiscovery(ms *Membership) *discovery {
-	d := &discovery{ms: ms, again: make(chan struct{}, 1), lost: make(chan struct{}, 1), meeting: make(map[string]struct{})}
+	d := &discovery{ms: ms, wake: make(chan struct{}, 1), lost: make(chan struct{}, 1), joining: make(map[string]struct{})}
 	for _, addr := range ms.cfg.Join {
 		if !slices.ContainsFunc(d.seeds, func(s Seed) bool { return s.Addr == addr }) {
 			d.seeds = append(d.seeds, Seed{Addr: addr})
@@ -65,14 +65,14 @@ func newDiscovery(ms *Membership) *discovery {
 	return d
 }
 
-func (d *discovery) wakeUp() { token(d.again) }
+func (d *discovery) wakeUp() { trySignal(d.wake) }
 
 // lostSome is called when members are lost. Those that are started in their place may know no
 // member here, and are found at the seeds.
-func (d *discovery) lostSome() { token(d.lost) }
+func (d *discovery) membersLost() { trySignal(d.lost) }
 
 // token puts a token into a channel that has room for one.
-func token(c chan struct{}) {
+func trySignal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
 	default:
@@ -89,18 +89,18 @@ func (d *discovery) stats() (seeds []Seed, discoverErr error) {
 // lost, the next follows soon, else with long jittered pauses, so that members started together
 // do not ask together.
 func (d *discovery) run(ctx context.Context) {
-	pace := roundPace{soon: seedsSoon, alone: time.Now()}
+	schedule := roundSchedule{backoff: seedMinBackoff, aloneSince: time.Now()}
 	for {
-		timer := time.NewTimer(pace.next(len(d.ms.peers.Members()) == 0))
+		timer := time.NewTimer(schedule.next(len(d.ms.peers.Members()) == 0))
 		select {
 		case <-ctx.Done():
 			timer.Stop()
 			return
 		case <-d.lost:
 			timer.Stop()
-			pace.hurry()
+			schedule.resetBackoff()
 			continue
-		case <-d.again:
+		case <-d.wake:
 			timer.Stop()
 		case <-timer.C:
 		}
@@ -110,36 +110,36 @@ func (d *discovery) run(ctx context.Context) {
 }
 
 // A roundPace says when the next round of seeds is due.
-type roundPace struct {
-	soon  time.Duration // until the next, while rounds follow soon
-	hasty bool          // they do though this node knows a member
-	alone time.Time     // since when it has known no member; zero: it knows one
+type roundSchedule struct {
+	backoff    time.Duration // until the next, while rounds follow soon
+	fast       bool          // they do though this node knows a member
+	aloneSince time.Time     // since when it has known no member; zero: it knows one
 }
 
 // hurry makes the next rounds follow soon.
-func (p *roundPace) hurry() { p.soon, p.hasty = seedsSoon, true }
+func (p *roundSchedule) resetBackoff() { p.backoff, p.fast = seedMinBackoff, true }
 
 // next returns the time until the next round.
-func (p *roundPace) next(alone bool) time.Duration {
+func (p *roundSchedule) next(alone bool) time.Duration {
 	switch {
 	case !alone:
-		p.alone = time.Time{}
-	case p.alone.IsZero():
-		p.alone = time.Now()
-		p.hurry()
+		p.aloneSince = time.Time{}
+	case p.aloneSince.IsZero():
+		p.aloneSince = time.Now()
+		p.resetBackoff()
 	}
-	if !alone && !p.hasty {
-		p.soon = seedsSoon
-	} else if p.soon < seedsEvery {
-		wait := p.soon
-		p.soon *= 2
-		if alone && time.Since(p.alone) < aloneTime {
-			wait, p.soon = min(wait, seedsAlone), min(p.soon, 2*seedsAlone)
+	if !alone && !p.fast {
+		p.backoff = seedMinBackoff
+	} else if p.backoff < seedInterval {
+		wait := p.backoff
+		p.backoff *= 2
+		if alone && time.Since(p.aloneSince) < alonePeriod {
+			wait, p.backoff = min(wait, seedAloneBackoff), min(p.backoff, 2*seedAloneBackoff)
 		}
 		return task.Jitter(wait)
 	}
-	p.hasty = false
-	return task.Jitter(seedsEvery)
+	p.fast = false
+	return task.Jitter(seedInterval)
 }
 
 // round asks every seed once. It returns when all answered or failed.
@@ -147,10 +147,10 @@ func (d *discovery) round(ctx context.Context) {
 	addrs, joined := d.addrs(ctx), d.joined.Load()
 	results := make([]Seed, len(addrs))
 	var g errgroup.Group
-	g.SetLimit(seedsAtOnce)
+	g.SetLimit(seedConcurrency)
 	for i, addr := range addrs {
 		g.Go(func() error {
-			results[i] = Seed{Addr: addr, Err: d.ask(ctx, addr)}
+			results[i] = Seed{Addr: addr, Err: d.joinSeed(ctx, addr)}
 			if results[i].Err == nil {
 				results[i].LastContact = d.ms.local.Clock.Now()
 			}
@@ -158,9 +158,9 @@ func (d *discovery) round(ctx context.Context) {
 		})
 	}
 	g.Wait()
-	if d.ms.local.Life.Err() == nil {
+	if d.ms.local.Ctx.Err() == nil {
 		d.record(results)
-		d.tellAlone(d.joined.Load() == joined && len(d.ms.peers.Members()) == 0)
+		d.warnIfAlone(d.joined.Load() == joined && len(d.ms.peers.Members()) == 0)
 	}
 }
 
@@ -193,15 +193,15 @@ type discoverCall struct {
 func (d *discovery) discover(ctx context.Context) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	if d.ms.local.Life.Err() != nil {
+	if d.ms.local.Ctx.Err() != nil {
 		return nil, protocol.ErrClosed
 	}
 	d.mu.Lock()
-	call := d.calling
+	call := d.inFlight
 	if call == nil {
 		call = &discoverCall{done: make(chan struct{})}
-		d.calling = call
-		task.Call(d.ms.local.Hosts, task.Func{Name: "Discover"}, func() struct{} {
+		d.inFlight = call
+		task.Call(d.ms.local.Callbacks, task.Func{Name: "Discover"}, func() struct{} {
 			d.callDiscover(call)
 			return struct{}{}
 		}, func(p *task.PanicError) {
@@ -218,7 +218,7 @@ func (d *discovery) discover(ctx context.Context) ([]string, error) {
 }
 
 func (d *discovery) callDiscover(call *discoverCall) {
-	ctx, cancel := context.WithTimeout(d.ms.local.Life, lookupTimeout)
+	ctx, cancel := context.WithTimeout(d.ms.local.Ctx, lookupTimeout)
 	defer cancel()
 	found, err := d.ms.cfg.Discover(ctx)
 	d.endDiscover(call, slices.Clone(found), err)
@@ -231,7 +231,7 @@ func (d *discovery) endDiscover(call *discoverCall, found []string, err error) {
 	}
 	call.found, call.err = found, err
 	d.mu.Lock()
-	d.calling = nil
+	d.inFlight = nil
 	d.mu.Unlock()
 	close(call.done)
 }
@@ -245,7 +245,7 @@ func (d *discovery) recordFound(found []string, err error) {
 		d.found = found
 	}
 	d.mu.Unlock()
-	if err == nil || sameFault(before, err) {
+	if err == nil || sameError(before, err) {
 		return
 	}
 	var stack slog.Attr // which is not logged when it is zero
@@ -276,32 +276,32 @@ func (d *discovery) record(results []Seed) {
 		switch was := before(r.Addr); {
 		case r.Err == nil && was.Err != nil:
 			d.ms.local.Log.Debug("a seed answers again", "seed", r.Addr)
-		case r.Err != nil && !sameFault(was.Err, r.Err):
+		case r.Err != nil && !sameError(was.Err, r.Err):
 			d.ms.local.Log.Warn("cannot join through a seed", "seed", r.Addr, "err", r.Err)
 		}
 	}
 }
 
 // aloneEvery is how often it is said that a node reaches no other member.
-const aloneEvery = time.Minute
+const aloneWarnInterval = time.Minute
 
 // tellAlone says, after a round in which seeds failed, if this node knows no other member: it
 // goes on by itself then, and what others have it does not see.
-func (d *discovery) tellAlone(alone bool) {
+func (d *discovery) warnIfAlone(alone bool) {
 	failures := d.failures()
 	d.mu.Lock()
-	told, now := d.toldAt, time.Now()
+	warnedAt, now := d.warnedAt, time.Now()
 	switch {
 	case !alone:
-		d.toldAt = time.Time{}
-	case failures != "" && (told.IsZero() || now.Sub(told) >= aloneEvery):
-		d.toldAt = now
+		d.warnedAt = time.Time{}
+	case failures != "" && (warnedAt.IsZero() || now.Sub(warnedAt) >= aloneWarnInterval):
+		d.warnedAt = now
 	default:
 		failures = ""
 	}
 	d.mu.Unlock()
 	switch {
-	case !alone && !told.IsZero():
+	case !alone && !warnedAt.IsZero():
 		d.ms.local.Log.Debug("other members were reached")
 	case alone && failures != "" && d.ms.cfg.Client:
 		d.ms.local.Warn("no member is reached: this client loads by itself, and can read and write nothing else", "err", failures)
@@ -315,7 +315,7 @@ var localEnd = regexp.MustCompile(`\S+->`)
 
 // sameFault reports whether two errors say the same; that the system picked
 // another port for this end of a connection is no difference.
-func sameFault(a, b error) bool {
+func sameError(a, b error) bool {
 	if a == nil || b == nil {
 		return a == b
 	}
@@ -324,7 +324,7 @@ func sameFault(a, b error) bool {
 
 // ask joins the members at one seed. A name is asked at all of its addresses; one that answers is
 // enough for the seed to be well.
-func (d *discovery) ask(ctx context.Context, seed string) error {
+func (d *discovery) joinSeed(ctx context.Context, seed string) error {
 	if err := peer.CheckHostPort(seed); err != nil {
 		return protocol.Errorf("join: %w", err)
 	}
@@ -336,7 +336,7 @@ func (d *discovery) ask(ctx context.Context, seed string) error {
 	var g errgroup.Group
 	for i, addr := range addrs {
 		g.Go(func() error {
-			errs[i] = d.askAddr(ctx, addr)
+			errs[i] = d.joinAddr(ctx, addr)
 			return nil
 		})
 	}
@@ -376,14 +376,14 @@ func (d *discovery) lookup(ctx context.Context, seed string) ([]string, error) {
 // askAddr joins the member at one address, unless it is in the view already
 // or is this node. After a pause the view says nothing: another process may live
 // at the address by now.
-func (d *discovery) askAddr(ctx context.Context, addr string) error {
+func (d *discovery) joinAddr(ctx context.Context, addr string) error {
 	if addr == d.ms.local.Addr {
 		return d.ms.checkOwnAddress(ctx)
 	}
 	// A node that is being announced knows the members by the word of one of
 	// them only, and gossip does not.
 	announcing := d.ms.gossip.Load() != nil && !d.ms.announced.Load()
-	if d.ms.peers.KnowsAddr(addr) && !announcing && !d.ms.shards.IsAway() {
+	if d.ms.peers.KnowsAddr(addr) && !announcing && !d.ms.shards.IsRejoining() {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, seedTimeout)
@@ -418,7 +418,7 @@ func (d *discovery) replaced(addr string, err error) {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if _, ok := d.meeting[addr]; ok {
+	if _, ok := d.joining[addr]; ok {
 		return
 	}
 	if d.ms.local.Go(func(ctx context.Context) {
@@ -428,27 +428,27 @@ func (d *discovery) replaced(addr string, err error) {
 			d.joined.Add(1)
 		}
 		d.mu.Lock()
-		delete(d.meeting, addr)
+		delete(d.joining, addr)
 		d.mu.Unlock()
 	}) {
-		d.meeting[addr] = struct{}{}
+		d.joining[addr] = struct{}{}
 	}
 }
 
 // failures says for people which seeds do not answer, and why; empty: all do.
 func (d *discovery) failures() string {
 	seeds, err := d.stats()
-	var faults []string
+	var problems []string
 	if err != nil {
-		faults = append(faults, err.Error())
+		problems = append(problems, err.Error())
 	}
 	for _, s := range seeds {
 		if s.Err != nil {
-			faults = append(faults, s.Err.Error())
+			problems = append(problems, s.Err.Error())
 		}
 	}
-	if len(faults) == 0 {
+	if len(problems) == 0 {
 		return ""
 	}
-	return protocol.ErrorText(strings.Join(slices.Compact(faults), "; "))
+	return protocol.ErrorText(strings.Join(slices.Compact(problems), "; "))
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestSameFault(t *testing.T) {
+func TestSameError(t *testing.T) {
 	read := func(port int, err error) error {
 		return fmt.Errorf("join: %w", &net.OpError{
 			Op: "read", Net: "tcp", Source: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: port}, Addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 2), Port: 7600}, Err: err,
@@ -35,6 +35,6 @@ func TestSameFault(t *testing.T) {
 		{errors.Join(read(1, io.EOF), lookup(2)), errors.Join(read(3, io.EOF), lookup(4)), true},
 		{errors.Join(read(1, io.EOF), lookup(2)), read(1, io.EOF), false},
 	} {
-		require.Equal(t, c.same, sameFault(c.a, c.b), "%v, %v", c.a, c.b)
+		require.Equal(t, c.same, sameError(c.a, c.b), "%v, %v", c.a, c.b)
 	}
 }

@@ -35,7 +35,7 @@ func seed(t *testing.T, n *peercache.Node, addr string) peercache.SeedStats {
 	return peercache.SeedStats{}
 }
 
-func TestSeedThatIsThereLater(t *testing.T) {
+func TestSeedStartsLater(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, seeds(map[int][]string{1: {"10.0.0.1:7600"}}))
 		require.Equal(t, "10.0.0.1:7600", c.Addr(0))
@@ -48,20 +48,20 @@ func TestSeedThatIsThereLater(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		c.Start(0) // it knows no other and waits to be found
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.SeedsRound)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.MaxSeedInterval)
 		s = seed(t, early, c.Addr(0))
 		require.NoError(t, s.Err)
 		require.WithinDuration(t, time.Now(), s.LastContact, time.Second)
 	})
 }
 
-func TestSeedThatHangsAtFirst(t *testing.T) {
+func TestSeedHangsInitially(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		c.Network.Cut(c.Host(0), c.Host(1))
-		began := time.Now()
+		start := time.Now()
 		late := c.Start(1)
-		require.Equal(t, 2*time.Second, time.Since(began), "what Start waits for one address")
+		require.Equal(t, 2*time.Second, time.Since(start), "what Start waits for one address")
 		c.WaitAgreeAmong(late)
 		require.ErrorIs(t, seed(t, late, c.Addr(0)).Err, context.DeadlineExceeded)
 
@@ -77,7 +77,7 @@ func TestWaitReadyWaitsForTheFirstRound(t *testing.T) {
 		nw.Host("10.0.0.2").Vanish()
 		listener, err := nw.Listen("10.0.0.1:7600")
 		require.NoError(t, err)
-		began := time.Now()
+		start := time.Now()
 		ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 		defer cancel()
 		n, err := peercache.Start(ctx, peercache.Config{
@@ -85,15 +85,15 @@ func TestWaitReadyWaitsForTheFirstRound(t *testing.T) {
 		})
 		require.NoError(t, err)
 		defer n.Close()
-		require.Equal(t, 100*time.Millisecond, time.Since(began), "ctx bounds Start and nothing else")
+		require.Equal(t, 100*time.Millisecond, time.Since(start), "ctx bounds Start and nothing else")
 		require.ErrorIs(t, n.WaitReady(ctx), context.DeadlineExceeded)
 		require.NoError(t, n.WaitReady(context.Background()))
-		require.Equal(t, 2*time.Second, time.Since(began))
+		require.Equal(t, 2*time.Second, time.Since(start))
 		require.Equal(t, peercache.MemberActive, n.Self().State)
 	})
 }
 
-func TestStartWaitsForManyHangingSeedsNoLongerThanOneRound(t *testing.T) {
+func TestStartWaitsAtMostOneRoundForHangingSeeds(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) {
 			cfg.Join = nil
@@ -104,14 +104,14 @@ func TestStartWaitsForManyHangingSeedsNoLongerThanOneRound(t *testing.T) {
 		for i := range 200 {
 			c.Network.Host(fmt.Sprintf("10.9.0.%d", i+1)).Vanish()
 		}
-		began := time.Now()
+		start := time.Now()
 		c.Start(0)
-		require.Equal(t, 5*time.Second, time.Since(began))
+		require.Equal(t, 5*time.Second, time.Since(start))
 		require.Zero(t, c.WaitAgree())
 	})
 }
 
-func TestDiscoverFailsThenErrsThenIsRight(t *testing.T) {
+func TestDiscoverRecoversFromErrorsAndWrongAddresses(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		errDiscover := errors.New("the registry is down")
 		var phase atomic.Int32
@@ -138,16 +138,16 @@ func TestDiscoverFailsThenErrsThenIsRight(t *testing.T) {
 		require.Empty(t, late.Stats().Seeds)
 
 		phase.Store(1)
-		time.Sleep(clustertest.SeedsRound)
+		time.Sleep(clustertest.MaxSeedInterval)
 		require.NoError(t, late.Stats().DiscoverErr)
 		require.ErrorIs(t, seed(t, late, "10.0.9.9:7600").Err, syscall.ECONNREFUSED)
 		require.Len(t, late.Members(), 1)
 
 		phase.Store(2)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.SeedsRound)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.MaxSeedInterval)
 
 		phase.Store(0)
-		time.Sleep(2 * clustertest.SeedsRound)
+		time.Sleep(2 * clustertest.MaxSeedInterval)
 		require.Error(t, late.Stats().DiscoverErr)
 		require.Equal(t, c.Addr(0), late.Stats().Seeds[0].Addr, "an error keeps what it said before")
 		require.NoError(t, late.Stats().Seeds[0].Err)
@@ -180,9 +180,9 @@ func TestDiscoverThatPanicsOrHangs(t *testing.T) {
 
 		c.Kill(1)
 		phase.Store(1)
-		began := time.Now()
+		start := time.Now()
 		late = c.Start(1)
-		require.LessOrEqual(t, time.Since(began), 5*time.Second, "Start returns")
+		require.LessOrEqual(t, time.Since(start), 5*time.Second, "Start returns")
 		c.WaitAgreeAmong(late)
 		require.ErrorIs(t, late.Stats().DiscoverErr, context.DeadlineExceeded)
 
@@ -202,11 +202,11 @@ func TestNodesWithDiscoverOnly(t *testing.T) {
 		c.Kill(1)
 		c.WaitAgree()
 		c.Start(1)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
 	})
 }
 
-func TestSeedNameThatMeansNothingAtFirst(t *testing.T) {
+func TestSeedNameResolvesLater(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const name = "cache.test:7600"
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) { cfg.Join = []string{name} })
@@ -220,19 +220,19 @@ func TestSeedNameThatMeansNothingAtFirst(t *testing.T) {
 		c.Network.SetName("cache.test", c.Hosts(0)...)
 		require.LessOrEqual(t, c.WaitAgree(), 3*time.Second, "node 0 is in the name, so the others find it")
 		c.Network.SetName("cache.test", c.Hosts(0, 1, 2)...)
-		time.Sleep(clustertest.SeedsRound)
+		time.Sleep(clustertest.MaxSeedInterval)
 		for _, n := range c.Nodes {
 			require.NoError(t, seed(t, n, name).Err)
 		}
 
 		c.Network.SetName("cache.test")
-		time.Sleep(clustertest.SeedsRound)
+		time.Sleep(clustertest.MaxSeedInterval)
 		require.Error(t, seed(t, c.Nodes[0], name).Err)
 		require.Zero(t, c.WaitAgree(), "members are not lost with the name")
 	})
 }
 
-func TestSeedNameMeansAllItsAddresses(t *testing.T) {
+func TestSeedNameExpandsToAllAddresses(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const name = "cache.test:7600"
 		c := peercachetest.NewCluster(t, 0, func(i int, cfg *peercache.Config) {
@@ -246,18 +246,18 @@ func TestSeedNameMeansAllItsAddresses(t *testing.T) {
 		c.Network.Host("10.9.0.2").Vanish()
 		c.Network.SetName("cache.test", append(c.Hosts(0, 1, 2), "10.9.0.1", "10.9.0.2")...)
 		c.Start(3)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown, "the fourth has made them one cluster")
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime, "the fourth has made them one cluster")
 		require.NoError(t, seed(t, c.Nodes[3], name).Err, "one that answers is enough")
 	})
 }
 
-func TestNodesStartedAtTheSameMoment(t *testing.T) {
+func TestNodesStartedSimultaneously(t *testing.T) {
 	for _, n := range []int{2, 5} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 0)
 				c.StartTogether(clustertest.UpTo(n)...)
-				require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinKnown)
+				require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
 			})
 		})
 	}
@@ -294,7 +294,7 @@ func TestSeedErrors(t *testing.T) {
 		require.NotZero(t, met)
 		c.Kill(1)
 		c.WaitAgree()
-		time.Sleep(clustertest.SeedsRound + 3*time.Second)
+		time.Sleep(clustertest.MaxSeedInterval + 3*time.Second)
 		gone := seed(t, n, c.Addr(1))
 		require.ErrorIs(t, gone.Err, syscall.ECONNREFUSED)
 		require.False(t, gone.LastContact.Before(met), "when it was last there is kept")
@@ -314,7 +314,7 @@ func TestOwnAddressUnderAnotherName(t *testing.T) {
 	})
 }
 
-func TestRediscoverAsksAtOnce(t *testing.T) {
+func TestRediscoverContactsSeedsImmediately(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, seeds(map[int][]string{1: {"10.0.0.1:7600"}}))
 		early := c.Start(1)
@@ -325,11 +325,11 @@ func TestRediscoverAsksAtOnce(t *testing.T) {
 	})
 }
 
-func TestPeerThatDoesNotAnswerIsOutOfTime(t *testing.T) {
+func TestUnresponsivePeerReportsTimeout(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Heartbeat.Timeout = 10 * time.Second })
 		c.Network.Host(c.Hosts(1)[0]).Vanish()
-		clustertest.Inside(c.Nodes[0]).Disconnect()
+		clustertest.InternalsOf(c.Nodes[0]).Disconnect()
 		time.Sleep(3 * time.Second)
 		require.ErrorIs(t, c.Nodes[0].Stats().Peers[0].Err, context.DeadlineExceeded)
 	})
@@ -337,12 +337,12 @@ func TestPeerThatDoesNotAnswerIsOutOfTime(t *testing.T) {
 
 // A seed that answers is a member, however long its answers take to come: a node that gave it up would begin a cluster of its
 // own, and load again what the others hold.
-func TestJoinOverALongWay(t *testing.T) {
-	for _, way := range []time.Duration{50 * time.Millisecond, 150 * time.Millisecond} {
-		t.Run(way.String(), func(t *testing.T) {
+func TestJoinOverHighLatencyLink(t *testing.T) {
+	for _, latency := range []time.Duration{50 * time.Millisecond, 150 * time.Millisecond} {
+		t.Run(latency.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 1)
-				c.Network.DelayAll(way)
+				c.Network.DelayAll(latency)
 				n := c.Start(1)
 				require.Len(t, n.Members(), 2, "when Start returns")
 				require.NoError(t, n.WaitReady(t.Context()))

@@ -24,37 +24,37 @@ type Membership struct {
 	peers  *peer.Pool
 	shards Shards
 
-	discovery *discovery
-	gossip    atomic.Pointer[gossip.Gossip]       // nil for a client, and until the node may be announced
-	relayed   atomic.Pointer[[]protocol.NodeMeta] // the members as another member told
-	announced atomic.Bool                         // the members are those of gossip, not relayed
-	left      atomic.Bool                         // this node has handed over what it held
-	asked     atomic.Bool                         // the first round of seeds is over
-	unreached atomic.Pointer[error]               // why a mounted node could not be announced when last tried
+	discovery      *discovery
+	gossip         atomic.Pointer[gossip.Gossip]       // nil for a client, and until the node may be announced
+	polled         atomic.Pointer[[]protocol.NodeMeta] // the members as another member told
+	announced      atomic.Bool                         // the members are those of gossip, not relayed
+	left           atomic.Bool                         // this node has handed over what it held
+	firstRoundDone atomic.Bool                         // the first round of seeds is over
+	announceErr    atomic.Pointer[error]               // why a mounted node could not be announced when last tried
 
-	replaced    replaced        // of the goroutine that calls LiveMembers
-	unreadable  map[uint64]bool // of the same: members with an unreadable announcement
-	dialBack    dialBack
-	reachedBack atomic.Bool // a peer has reached this node at the address that it announces
+	replaced     replacedSet     // of the goroutine that calls LiveMembers
+	unreadable   map[uint64]bool // of the same: members with an unreadable announcement
+	dialBack     dialBack
+	addrVerified atomic.Bool // a peer has reached this node at the address that it announces
 }
 
 // A Config is what of a node's configuration says how it becomes a member.
 type Config struct {
-	Join     []string
-	Discover func(ctx context.Context) ([]string, error)              // nil: there is none
-	Resolve  func(ctx context.Context, host string) ([]string, error) // nil: names are for the dialer
-	Client   bool                                                     // it never becomes one
-	Listens  bool                                                     // it listens itself, and need not look whether it is served
-	Alone    bool                                                     // it reaches no member, and none reaches it
-	Interval time.Duration                                            // of heartbeats
+	Join              []string
+	Discover          func(ctx context.Context) ([]string, error)              // nil: there is none
+	Resolve           func(ctx context.Context, host string) ([]string, error) // nil: names are for the dialer
+	Client            bool                                                     // it never becomes one
+	Listens           bool                                                     // it listens itself, and need not look whether it is served
+	Standalone        bool                                                     // it reaches no member, and none reaches it
+	HeartbeatInterval time.Duration                                            // of heartbeats
 }
 
 // Hooks are what a membership needs of the node. All are called concurrently.
 type Hooks struct {
-	Announcement func() *protocol.NodeMeta // what this node tells others about itself at this moment
+	NodeMeta     func() *protocol.NodeMeta // what this node tells others about itself at this moment
 	Wake         func()                    // the members may have changed
-	Refreshed    func(ctx context.Context) // Wake, and waits until that has been looked at
-	CalledDead   func()                    // as in gossip.Config
+	Refresh      func(ctx context.Context) // Wake, and waits until that has been looked at
+	DeclaredDead func()                    // as in gossip.Config
 }
 
 // New returns the membership of a node that has yet to be connected.
@@ -75,15 +75,15 @@ func (ms *Membership) Connect(peers *peer.Pool, shards Shards) {
 func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	var members []protocol.NodeMeta
 	if !ms.cfg.Client && !ms.left.Load() {
-		self := *ms.hooks.Announcement()
+		self := *ms.hooks.NodeMeta()
 		if !ms.announced.Load() {
 			self = ms.selfInView(self)
 		}
 		members = append(members, self)
 	}
 	if !ms.announced.Load() {
-		if relayed := ms.relayed.Load(); relayed != nil {
-			members = append(members, *relayed...)
+		if polled := ms.polled.Load(); polled != nil {
+			members = append(members, *polled...)
 		}
 		return members
 	}
@@ -93,7 +93,7 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 		if err != nil || incarnation == ms.local.Incarnation {
 			continue
 		}
-		a, err := protocol.DecodeAnnouncement(incarnation, m.Meta, peer.CheckDialable)
+		a, err := protocol.DecodeNodeMeta(incarnation, m.Meta, peer.CheckDialable)
 		if err != nil {
 			if unreadable[incarnation] = true; !ms.unreadable[incarnation] {
 				ms.local.Warn("member left out of the view", "peer", m.Name, "err", err)
@@ -103,7 +103,7 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 		members = append(members, a)
 	}
 	ms.unreadable = unreadable
-	return ms.replaced.leaveOut(members, ms.local.Incarnation)
+	return ms.replaced.filter(members, ms.local.Incarnation)
 }
 
 // SetState announces another state of this node.
@@ -123,9 +123,9 @@ func (ms *Membership) Reannounce() {
 }
 
 // CameBack tells the others that this node did not run for a while, and returns when its own view has that.
-func (ms *Membership) CameBack(ctx context.Context) {
+func (ms *Membership) Rejoin(ctx context.Context) {
 	ms.Reannounce()
-	ms.hooks.Refreshed(ctx)
+	ms.hooks.Refresh(ctx)
 }
 
 // ServePacket takes a packet of gossip that came through another member.
@@ -142,12 +142,12 @@ func (ms *Membership) ServePacket(from mux.Identity, req mux.Request) mux.Reply 
 func (ms *Membership) Seeds() ([]Seed, error) { return ms.discovery.stats() }
 
 // Failures says for people which of them do not answer, and why; empty: all do.
-func (ms *Membership) Failures() string { return ms.discovery.failures() }
+func (ms *Membership) SeedFailures() string { return ms.discovery.failures() }
 
 // Unannounced returns why a node that the program serves could not be announced when that
 // was last tried.
-func (ms *Membership) Unannounced() error {
-	if err := ms.unreached.Load(); err != nil {
+func (ms *Membership) AnnounceErr() error {
+	if err := ms.announceErr.Load(); err != nil {
 		return *err
 	}
 	return nil
@@ -158,9 +158,9 @@ func (ms *Membership) Rediscover() { ms.discovery.wakeUp() }
 
 // LostSome is called when members are lost. Those that are started in their place may know no
 // member here, and are found at the seeds.
-func (ms *Membership) LostSome() {
-	ms.reachedBack.Store(false)
-	ms.discovery.lostSome()
+func (ms *Membership) MembersLost() {
+	ms.addrVerified.Store(false)
+	ms.discovery.membersLost()
 }
 
 // Replaced is called with the error of a handshake that expected a certain process at an
@@ -168,15 +168,15 @@ func (ms *Membership) LostSome() {
 func (ms *Membership) Replaced(addr string, err error) { ms.discovery.replaced(addr, err) }
 
 // Search asks all seeds once.
-func (ms *Membership) Search(ctx context.Context) { ms.discovery.round(ctx) }
+func (ms *Membership) JoinSeeds(ctx context.Context) { ms.discovery.round(ctx) }
 
 // Met returns how often another member answered at a seed.
-func (ms *Membership) Met() int64 { return ms.discovery.joined.Load() }
+func (ms *Membership) JoinCount() int64 { return ms.discovery.joined.Load() }
 
 // Refuses returns why no connection for a purpose is taken now; nil: one is.
-func (ms *Membership) Refuses(purpose mux.Purpose) error {
+func (ms *Membership) CheckPurpose(purpose mux.Purpose) error {
 	switch {
-	case ms.local.Life.Err() != nil:
+	case ms.local.Ctx.Err() != nil:
 		return mux.Refuse(mux.RefusedLeaving, "this node is closed")
 	case ms.gossip.Load() == nil && (purpose == mux.PurposeGossip || purpose == mux.PurposeStream):
 		return mux.Refuse(mux.RefusedPurpose, peer.ErrNotAnnounced.Error())
@@ -194,7 +194,7 @@ func (ms *Membership) Refuses(purpose mux.Purpose) error {
 func (ms *Membership) IsAnnounced() bool { return ms.announced.Load() }
 
 // Leaves notes that this node has handed over what it held, to members if there are any.
-func (ms *Membership) Leaves() { ms.left.Store(len(ms.peers.Members()) > 0) }
+func (ms *Membership) MarkLeft() { ms.left.Store(len(ms.peers.Members()) > 0) }
 
 // Gossip returns the gossip of this node; nil for a client, and until the node may be
 // announced.
@@ -203,9 +203,9 @@ func (ms *Membership) Gossip() *gossip.Gossip { return ms.gossip.Load() }
 // Shards reports the progress of this node's shard transfers.
 type Shards interface {
 	// UnfilledCount returns the number of owned shards that are still syncing.
-	UnfilledCount() int
+	TransferCount() int
 	// Incoming returns a count that grows while shard data arrives.
-	Incoming() int64
+	IncomingProgress() int64
 	// IsAway reports whether this node has yet to rejoin after a pause.
-	IsAway() bool
+	IsRejoining() bool
 }

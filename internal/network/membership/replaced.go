@@ -15,11 +15,11 @@ import (
 //
 // Each is here as it was announced when that was noticed. One that announces something else since
 // lives: its clock was set back before it started, so that its incarnation is the earlier one.
-type replaced map[uint64]protocol.NodeMeta
+type replacedSet map[uint64]protocol.NodeMeta
 
 // leaveOut returns the listed members without those that were replaced. This node is none of them.
-func (r *replaced) leaveOut(listed []protocol.NodeMeta, self uint64) []protocol.NodeMeta {
-	now := make(replaced)
+func (r *replacedSet) filter(listed []protocol.NodeMeta, self uint64) []protocol.NodeMeta {
+	now := make(replacedSet)
 	for _, m := range listed {
 		if was, known := (*r)[m.Incarnation]; known {
 			now[m.Incarnation] = was

@@ -9,15 +9,15 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-func TestReplacedMembersStayGone(t *testing.T) {
+func TestReplacedMembersStayExcluded(t *testing.T) {
 	at := func(incarnation uint64, state ring.State) protocol.NodeMeta {
 		return protocol.NodeMeta{Member: ring.Member{Addr: "a:1", Incarnation: incarnation, State: state}}
 	}
 	crashed, next, leaving := at(1, ring.Active), at(2, ring.Active), at(2, ring.Leaving)
 	other := protocol.NodeMeta{Member: ring.Member{Addr: "b:1", Incarnation: 3, State: ring.Leaving}}
 
-	var r replaced
-	left := func(listed ...protocol.NodeMeta) []protocol.NodeMeta { return r.leaveOut(listed, 9) }
+	var r replacedSet
+	left := func(listed ...protocol.NodeMeta) []protocol.NodeMeta { return r.filter(listed, 9) }
 	require.Equal(t, []protocol.NodeMeta{crashed, next, other}, left(crashed, next, other), "the view has the later one")
 	require.Equal(t, []protocol.NodeMeta{leaving, other}, left(crashed, leaving, other))
 	require.Equal(t, []protocol.NodeMeta{other}, left(crashed, other))

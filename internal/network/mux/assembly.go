@@ -11,67 +11,67 @@ import (
 // assembly is a body being received in chunks. Its buffer grows with what comes:
 // what a peer says that it will send takes no memory, or about firstReply if it was asked for.
 type assembly struct {
-	header  wire.Header   // of the frame that announced it
-	arrived time.Duration // when that was, since Conn.start
-	size    int
-	moved   atomic.Int64 // when it last got on, since Conn.start
+	header       wire.Header   // of the frame that announced it
+	arrived      time.Duration // when that was, since Conn.start
+	size         int
+	lastProgress atomic.Int64 // when it last got on, since Conn.start
 
 	// Of the reading goroutine.
-	body   []byte
-	got    int  // bytes that came, of which body has all unless refused
-	marked int  // how many had come by moved
-	waste  bool // the rest is read and dropped
+	body               []byte
+	received           int  // bytes that came, of which body has all unless refused
+	receivedAtProgress int  // how many had come by moved
+	discard            bool // the rest is read and dropped
 
-	took int  // guarded by Conn.mu: bytes of the budget
-	gone bool // guarded by Conn.mu: the body is no longer wanted
+	reserved  int  // guarded by Conn.mu: bytes of the budget
+	abandoned bool // guarded by Conn.mu: the body is no longer wanted
 }
 
 func newAssembly(f *wire.Frame, now time.Duration, size int) *assembly {
 	a := &assembly{header: f.Header, arrived: now, size: size}
-	a.moved.Store(int64(now))
+	a.lastProgress.Store(int64(now))
 	return a
 }
 
 const (
-	firstBody  = 16 << 10 // room that is made for a body at first; then it grows eightfold
-	firstReply = 1 << 20  // the same for a reply, which this side has asked for
+	initialBodyBuffer  = 16 << 10 // room that is made for a body at first; then it grows eightfold
+	initialReplyBuffer = 1 << 20  // the same for a reply, which this side has asked for
 	// bodyStep is how much has to come for a body, or a frame, to have got on. One
 	// byte now and then is no progress.
-	bodyStep = 16 << 10
+	minProgressBytes = 16 << 10
 )
 
 // fits reports whether so many more bytes may come.
-func (a *assembly) fits(n int) bool { return n > 0 && n <= a.size-a.got }
+func (a *assembly) fits(n int) bool { return n > 0 && n <= a.size-a.received }
 
-func (a *assembly) complete() bool { return a.got == a.size }
+func (a *assembly) complete() bool { return a.received == a.size }
 
 // grow counts n bytes that were put where room said.
-func (a *assembly) grow(n int, now time.Duration) {
-	if !a.waste {
+func (a *assembly) advance(n int, now time.Duration) {
+	if !a.discard {
 		a.body = a.body[:len(a.body)+n]
 	}
-	if a.got += n; a.got-a.marked >= bodyStep {
-		a.marked = a.got
-		a.moved.Store(int64(now))
+	if a.received += n; a.received-a.receivedAtProgress >= minProgressBytes {
+		a.receivedAtProgress = a.received
+		a.lastProgress.Store(int64(now))
 	}
 }
 
 // room returns what the next bytes of a body are to be put into, which has less
 // than n of them when it has to be asked again.
-func (c *Conn) room(a *assembly, n int) ([]byte, error) {
+func (c *Conn) nextBuffer(a *assembly, n int) ([]byte, error) {
 	if !a.fits(n) {
-		return nil, errChunk
+		return nil, errBadChunk
 	}
-	if !a.waste && len(a.body) == cap(a.body) {
-		if err := c.enlarge(a); err != nil {
+	if !a.discard && len(a.body) == cap(a.body) {
+		if err := c.growBuffer(a); err != nil {
 			return nil, err
 		}
 	}
-	if a.waste {
-		if c.in.waste == nil {
-			c.in.waste = make([]byte, firstBody)
+	if a.discard {
+		if c.in.discardBuf == nil {
+			c.in.discardBuf = make([]byte, initialBodyBuffer)
 		}
-		return c.in.waste[:min(n, len(c.in.waste))], nil
+		return c.in.discardBuf[:min(n, len(c.in.discardBuf))], nil
 	}
 	at := len(a.body)
 	return a.body[at : at+min(n, cap(a.body)-at)], nil
@@ -79,93 +79,93 @@ func (c *Conn) room(a *assembly, n int) ([]byte, error) {
 
 // enlarge makes a body's buffer larger. When there is no room for that the body is
 // refused.
-func (c *Conn) enlarge(a *assembly) error {
-	next := min(a.size, max(8*cap(a.body), firstBody))
+func (c *Conn) growBuffer(a *assembly) error {
+	next := min(a.size, max(8*cap(a.body), initialBodyBuffer))
 	if a.header.Kind == wire.KindReply {
-		next = min(a.size, max(next, firstReply))
+		next = min(a.size, max(next, initialReplyBuffer))
 	}
 	if a.size-next < next/2 {
 		next = a.size // rather than to copy it once more for little
 	}
-	for tried := false; ; tried = true {
+	for retried := false; ; retried = true {
 		c.mu.Lock()
 		switch {
-		case a.gone || c.err != nil:
-			a.body, a.waste = nil, true
+		case a.abandoned || c.err != nil:
+			a.body, a.discard = nil, true
 			c.mu.Unlock()
 			return nil
-		case c.bodyLocked(next-cap(a.body), a.header.Kind == wire.KindReply):
-			a.took += next - cap(a.body)
+		case c.reserveBodyLocked(next-cap(a.body), a.header.Kind == wire.KindReply):
+			a.reserved += next - cap(a.body)
 			c.mu.Unlock()
-			a.body = append(wire.Room(next), a.body...)
+			a.body = append(wire.AllocUninitialized(next), a.body...)
 			return nil
 		}
 		c.mu.Unlock()
-		if tried || !c.bodies.received.budget.relieve() {
+		if retried || !c.accounts.received.budget.evictSlowest() {
 			break
 		}
 	}
-	a.body, a.waste = nil, true
+	a.body, a.discard = nil, true
 	return c.refuseBody(a)
 }
 
 // refuseBody gives up a body for which there is no room.
 func (c *Conn) refuseBody(a *assembly) error {
 	c.mu.Lock()
-	if a.gone {
+	if a.abandoned {
 		c.mu.Unlock()
 		return nil
 	}
 	id := a.header.Call
 	if a.header.Kind == wire.KindReply {
 		if cl := c.calls.get(id); cl != nil && cl.in == a {
-			c.calls.take(cl, &c.out)
+			c.calls.remove(cl, &c.out)
 			c.cancelLocked(cl)
-			c.dropLocked(cl)
-			cl.err = &CallError{Sent: true, Err: errRoom}
+			c.dropReplyLocked(cl)
+			cl.err = &CallError{Sent: true, Err: errReplyCapacity}
 			defer cl.finish()
 		}
 		c.mu.Unlock()
 		return nil
 	}
 	if s := c.requests.calls[id]; s != nil && s.in == a {
-		c.forgetLocked(s)
+		c.dropRequestLocked(s)
 	}
 	c.mu.Unlock()
 	return c.refuse(id, wire.CodeBusy, "")
 }
 
 // add appends a chunk.
-func (c *Conn) add(a *assembly, chunk []byte) error {
+func (c *Conn) appendChunk(a *assembly, chunk []byte) error {
 	for len(chunk) > 0 {
-		p, err := c.room(a, len(chunk))
+		p, err := c.nextBuffer(a, len(chunk))
 		if err != nil {
 			return err
 		}
 		n := copy(p, chunk)
 		chunk = chunk[n:]
-		a.grow(n, time.Duration(c.traffic.heard.Load()))
+		a.advance(n, time.Duration(c.traffic.lastRead.Load()))
 	}
 	return nil
 }
 
 // maxHeld bounds the bytes of bodies that are announced and received, per
 // direction. A peer that keeps to maxActive never meets it with its replies.
-func (c *Conn) maxHeld() int { return 2 * maxActive(c.opts.MaxBody()) }
+func (c *Conn) maxAnnouncedBytes() int { return 2 * maxActiveBytes(c.opts.MaxBody()) }
 
 // freeBodies is how many bytes of bodies each connection may hold beside the
 // budget, so that small requests need not ask it.
-const freeBodies = 16 << 10
+const unbudgetedBodyBytes = 16 << 10
 
 // bodyLocked takes room for n bytes of bodies. Replies, which this side asked for,
 // find some when requests do not any more.
-func (c *Conn) bodyLocked(n int, reply bool) bool {
-	in, over := &c.in, 0
-	if reply && c.bodies.received.budget != nil {
-		over = c.bodies.received.budget.most() / 4
+func (c *Conn) reserveBodyLocked(n int, reply bool) bool {
+	in, overdraft := &c.in, 0
+	if reply && c.accounts.received.budget != nil {
+		overdraft = c.accounts.received.budget.limit() / 4
 	}
-	if more := in.bytes + n - freeBodies - in.charged; more > 0 {
-		if !c.bodies.received.take(more, over) {
+	if more := in.bytes + n - unbudgetedBodyBytes - in.charged; more > 0 {
+		if !c.accounts.received.tryAcquire(more, overdraft) {
 			return false
 		}
 		in.charged += more
@@ -175,54 +175,54 @@ func (c *Conn) bodyLocked(n int, reply bool) bool {
 }
 
 // bodyDoneLocked gives room for n bytes of bodies back.
-func (c *Conn) bodyDoneLocked(n int) {
+func (c *Conn) releaseBodyLocked(n int) {
 	in := &c.in
 	in.bytes -= n
-	if less := in.charged - max(in.bytes-freeBodies, 0); less > 0 {
-		c.bodies.received.force(-less)
-		in.charged -= less
+	if excess := in.charged - max(in.bytes-unbudgetedBodyBytes, 0); excess > 0 {
+		c.accounts.received.adjust(-excess)
+		in.charged -= excess
 	}
 }
 
 // expectLocked prepares for the chunks of a reply.
-func (c *Conn) expectLocked(cl *call, f *wire.Frame) error {
-	if most := c.opts.MaxBody(); f.Fields.BodySize > uint64(most) {
-		return fmt.Errorf("%w: reply of %d bytes, at most %d", ErrTooLarge, f.Fields.BodySize, most)
+func (c *Conn) startReplyAssemblyLocked(cl *call, f *wire.Frame) error {
+	if limit := c.opts.MaxBody(); f.Fields.BodySize > uint64(limit) {
+		return fmt.Errorf("%w: reply of %d bytes, at most %d", ErrTooLarge, f.Fields.BodySize, limit)
 	}
 	size := int(f.Fields.BodySize)
-	if c.in.held+size > c.maxHeld() {
-		return errRoom
+	if c.in.announced+size > c.maxAnnouncedBytes() {
+		return errReplyCapacity
 	}
-	c.in.held += size
-	cl.in = newAssembly(f, time.Duration(c.traffic.heard.Load()), size)
-	c.awaitLocked()
+	c.in.announced += size
+	cl.in = newAssembly(f, time.Duration(c.traffic.lastRead.Load()), size)
+	c.watchStallLocked()
 	return nil
 }
 
 // dropLocked gives back the room of cl's reply under assembly.
-func (c *Conn) dropLocked(cl *call) {
+func (c *Conn) dropReplyLocked(cl *call) {
 	if cl.in != nil {
-		c.in.held -= cl.in.size
-		c.leaveBodyLocked(cl.in)
+		c.in.announced -= cl.in.size
+		c.abandonAssemblyLocked(cl.in)
 		cl.in = nil
 	}
 }
 
 // leaveBodyLocked gives back the room of a body under assembly that is no
 // longer wanted.
-func (c *Conn) leaveBodyLocked(a *assembly) {
-	a.gone = true
-	c.bodyDoneLocked(a.took)
-	a.took = 0
+func (c *Conn) abandonAssemblyLocked(a *assembly) {
+	a.abandoned = true
+	c.releaseBodyLocked(a.reserved)
+	a.reserved = 0
 }
 
 // forgetLocked forgets a request that is not complete.
-func (c *Conn) forgetLocked(s *serving) {
+func (c *Conn) dropRequestLocked(s *inboundCall) {
 	delete(c.requests.calls, s.id)
 	c.requests.bytes -= s.size
-	c.leaveBodyLocked(s.in)
-	if c.end.said {
-		c.hush()
+	c.abandonAssemblyLocked(s.in)
+	if c.goaway.sent {
+		c.wakeDrain()
 	}
 }
 
@@ -248,23 +248,23 @@ func (c *Conn) onChunk(f *wire.Frame) error {
 		return nil
 	}
 	if !a.fits(len(f.Body)) {
-		return errChunk
+		return errBadChunk
 	}
-	if err := c.add(a, f.Body); err != nil { // only this goroutine looks into a
+	if err := c.appendChunk(a, f.Body); err != nil { // only this goroutine looks into a
 		return err
 	}
-	c.onPiece(f, a)
+	c.afterChunk(f, a)
 	return nil
 }
 
 // onPiece looks whether a body is complete.
-func (c *Conn) onPiece(f *wire.Frame, a *assembly) {
+func (c *Conn) afterChunk(f *wire.Frame, a *assembly) {
 	c.in.streaming = !a.complete()
-	if !c.in.streaming && a.size >= bodyStep {
-		c.in.ended.Store(int64(time.Since(c.start)))
+	if !c.in.streaming && a.size >= minProgressBytes {
+		c.in.lastBodyDone.Store(int64(time.Since(c.start)))
 	}
 	switch {
-	case c.in.streaming || a.waste:
+	case c.in.streaming || a.discard:
 	case f.Flags&wire.FlagReply != 0:
 		c.onReplyBody(f.Call, a)
 	default:
@@ -280,13 +280,13 @@ func (c *Conn) onReplyBody(id uint64, a *assembly) {
 		c.mu.Unlock()
 		return // the caller left just now
 	}
-	c.calls.take(cl, &c.out)
-	c.dropLocked(cl)
+	c.calls.remove(cl, &c.out)
+	c.dropReplyLocked(cl)
 	if cl.out != nil && c.out.remove(cl.out) {
 		c.cancelLocked(cl)
 	}
 	c.mu.Unlock()
-	cl.reply = Reply{Code: a.header.Code, Fields: a.header.Fields, Body: a.body, Took: a.arrived - cl.began, Interim: cl.told}
+	cl.reply = Reply{Code: a.header.Code, Fields: a.header.Fields, Body: a.body, Latency: a.arrived - cl.start, HadProgress: cl.hadProgress}
 	cl.reply.Fields.BodySize = 0
 	cl.finish()
 }
@@ -299,7 +299,7 @@ func (c *Conn) onRequestBody(id uint64, a *assembly) {
 		c.mu.Unlock()
 		return
 	}
-	s.in, s.took = nil, a.took
+	s.in, s.bodyReserved = nil, a.reserved
 	c.mu.Unlock()
 	h := a.header
 	if h.Fields.Deadline != 0 {
@@ -310,5 +310,5 @@ func (c *Conn) onRequestBody(id uint64, a *assembly) {
 		}
 	}
 	h.Fields.BodySize = 0
-	c.begin(s, &h, a.body)
+	c.startHandler(s, &h, a.body)
 }

@@ -132,7 +132,7 @@ func tcpPair(t testing.TB) (client, server net.Conn) {
 }
 
 // goroutines runs call from n goroutines, b.N times in all.
-func goroutines(b *testing.B, n int, call func()) {
+func runConcurrently(b *testing.B, n int, call func()) {
 	var left atomic.Int64
 	left.Store(int64(b.N))
 	b.ReportAllocs()
@@ -159,7 +159,7 @@ func benchBare(b *testing.B, n int) {
 	newBare(sn, benchValue)
 	c := newBare(cn, nil)
 	pool := sync.Pool{New: func() any { return make(chan []byte, 1) }}
-	goroutines(b, n, func() {
+	runConcurrently(b, n, func() {
 		ch := pool.Get().(chan []byte)
 		c.call(ch, benchKey)
 		pool.Put(ch)
@@ -172,7 +172,7 @@ func benchCall(b *testing.B, n int, server Options, ctx context.Context) {
 	defer s.Close()
 	c := New(cn, Options{})
 	defer c.Close()
-	goroutines(b, n, func() {
+	runConcurrently(b, n, func() {
 		r, err := c.Call(ctx, Request{Op: 1, Body: benchKey}, nil)
 		if err != nil || len(r.Body) != len(benchValue) {
 			b.Error(err, len(r.Body))
@@ -188,8 +188,8 @@ func slowServer() Options {
 	return Options{Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Body: benchValue} }}
 }
 
-func BenchmarkFloor1(b *testing.B)  { benchBare(b, 1) }
-func BenchmarkFloor64(b *testing.B) { benchBare(b, 64) }
+func BenchmarkBaseline1(b *testing.B)  { benchBare(b, 1) }
+func BenchmarkBaseline64(b *testing.B) { benchBare(b, 64) }
 
 func BenchmarkCall1(b *testing.B)  { benchCall(b, 1, fastServer(), b.Context()) }
 func BenchmarkCall64(b *testing.B) { benchCall(b, 64, fastServer(), b.Context()) }
@@ -212,7 +212,7 @@ func BenchmarkLarge(b *testing.B) {
 	c := New(cn, Options{})
 	defer c.Close()
 	b.SetBytes(int64(len(value)))
-	goroutines(b, 2, func() {
+	runConcurrently(b, 2, func() {
 		if _, err := c.Call(b.Context(), Request{}, nil); err != nil {
 			b.Error(err)
 		}
@@ -227,7 +227,7 @@ func BenchmarkRecords(b *testing.B) {
 			b.Run(fmt.Sprintf("%d bytes, secret %q", size, secret), func(b *testing.B) {
 				cn, sn := tcpPair(b)
 				with := func(l *Local) { l.Secret = secret }
-				o := shake(cn, sn, local(1, with), local(2, with), PurposeCalls, 0, nil)
+				o := runHandshake(cn, sn, local(1, with), local(2, with), PurposeCalls, 0, nil)
 				require.NoError(b, o.clientErr)
 				value := make([]byte, size)
 				server := Options{Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Body: value} }}
@@ -239,7 +239,7 @@ func BenchmarkRecords(b *testing.B) {
 				c := New(o.client.Conn, Options{})
 				defer c.Close()
 				b.SetBytes(int64(size))
-				goroutines(b, 16, func() {
+				runConcurrently(b, 16, func() {
 					if _, err := c.Call(b.Context(), Request{Op: 1, Body: benchKey}, nil); err != nil {
 						b.Error(err)
 					}
@@ -251,7 +251,7 @@ func BenchmarkRecords(b *testing.B) {
 
 // BenchmarkBesideLarge makes small calls, one after the other, while 16 MiB
 // values travel on the same connection.
-func BenchmarkBesideLarge(b *testing.B) {
+func BenchmarkSmallCallsDuringLargeTransfers(b *testing.B) {
 	cn, sn := tcpPair(b)
 	value := make([]byte, 16<<20)
 	s := New(sn, Options{
@@ -270,7 +270,7 @@ func BenchmarkBesideLarge(b *testing.B) {
 			}
 		})
 	}
-	goroutines(b, 1, func() {
+	runConcurrently(b, 1, func() {
 		if _, err := c.Call(b.Context(), Request{Op: 1, Body: benchKey}, nil); err != nil {
 			b.Error(err)
 		}

@@ -16,7 +16,7 @@ import (
 )
 
 // TestSizes: bodies around every bound, in two parts, both ways.
-func TestSizes(t *testing.T) {
+func TestBodySizes(t *testing.T) {
 	t.Run("in memory", func(t *testing.T) { testSizes(t, pair) })
 	t.Run("over loopback", func(t *testing.T) { testSizes(t, loopback) })
 }
@@ -26,7 +26,7 @@ func testSizes(t *testing.T, pair func(t testing.TB, client, server Options) (c,
 	c, s := pair(t, Options{}, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
 		return Reply{Body: req.Body[:len(req.Body)/3], Tail: req.Body[len(req.Body)/3:]}
 	}})
-	for _, n := range []int{0, 1, chunk - 1, chunk, chunk + 1, MaxWhole - 1, MaxWhole, MaxWhole + 1, 5 * chunk, 5*chunk - 1, 3 << 20} {
+	for _, n := range []int{0, 1, chunk - 1, chunk, chunk + 1, MaxFrameBody - 1, MaxFrameBody, MaxFrameBody + 1, 5 * chunk, 5*chunk - 1, 3 << 20} {
 		for _, split := range []int{0, n / 2, chunk, n} {
 			body := pattern(n)
 			split = min(split, n)
@@ -35,11 +35,11 @@ func testSizes(t *testing.T, pair func(t testing.TB, client, server Options) (c,
 			requireBytes(t, body, r.Body)
 		}
 	}
-	eventually(t, func() bool { return held(c) == 0 && held(s) == 0 })
+	eventually(t, func() bool { return announcedBytes(c) == 0 && announcedBytes(s) == 0 })
 }
 
 // TestFastLarge: a fast answer that has to be cut or to wait is copied.
-func TestFastLarge(t *testing.T) {
+func TestLargeFastReplyIsCopied(t *testing.T) {
 	shared := make([]byte, 3<<20)
 	c, _ := pair(t, Options{}, Options{Serve: echo, Fast: func(req *Request) (Reply, bool) {
 		copy(shared, pattern(len(shared)))
@@ -60,21 +60,21 @@ func TestFastLarge(t *testing.T) {
 
 // Portions grow while the socket takes them at once, and are small again when it does not.
 func TestNextPortion(t *testing.T) {
-	c := &Conn{direct: new(direct)}
+	c := &Conn{direct: new(directWriter)}
 	size := 64 << 10
-	for _, want := range []int{128 << 10, MaxWhole, 2 * MaxWhole, 4 * MaxWhole, mostChunks * MaxWhole, mostChunks * MaxWhole} {
+	for _, want := range []int{128 << 10, MaxFrameBody, 2 * MaxFrameBody, 4 * MaxFrameBody, maxBatchChunks * MaxFrameBody, maxBatchChunks * MaxFrameBody} {
 		size = c.nextPortion(size, 0)
 		require.Equal(t, want, size)
 	}
-	require.Zero(t, c.nextPortion(size, 2*mostChunks*atOnce))
-	require.Equal(t, MaxWhole, new(Conn).nextPortion(MaxWhole, 0), "without a socket")
+	require.Zero(t, c.nextPortion(size, 2*maxBatchChunks*fastChunkWrite))
+	require.Equal(t, MaxFrameBody, new(Conn).nextPortion(MaxFrameBody, 0), "without a socket")
 }
 
 // TestInterleaved: while large bodies are sent, small frames go between their
 // chunks, and not too many large ones are under way.
-func TestInterleaved(t *testing.T) {
+func TestSmallFramesInterleaveWithChunks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{WriteTimeout: time.Hour})
+		c, r := newRawPeer(t, Options{WriteTimeout: time.Hour})
 		const size = 1 << 20
 		for range maxStreams + 3 {
 			go func() { _, _ = c.Call(t.Context(), Request{Body: pattern(size)}, nil) }()
@@ -98,7 +98,7 @@ func TestInterleaved(t *testing.T) {
 					got[f.Call] = []byte{}
 					require.LessOrEqual(t, len(got)-whole, maxStreams)
 				case wire.KindChunk:
-					require.LessOrEqual(t, len(f.Body), MaxWhole)
+					require.LessOrEqual(t, len(f.Body), MaxFrameBody)
 					if got[f.Call] = append(got[f.Call], f.Body...); len(got[f.Call]) == size {
 						requireBytes(t, pattern(size), got[f.Call])
 						whole++
@@ -141,7 +141,7 @@ func TestReplyIsFreed(t *testing.T) {
 	}
 	for _, pair := range []func(t testing.TB, client, server Options) (c, s *Conn){pair, loopback} {
 		freed.Store(0)
-		c, _ := pair(t, Options{}, Options{Serve: serve, MaxBody: atMost(4 << 20)})
+		c, _ := pair(t, Options{}, Options{Serve: serve, MaxBody: fixedLimit(4 << 20)})
 		for op := range uint8(5) {
 			_, err := c.Call(t.Context(), Request{Op: op}, nil)
 			require.NoError(t, err)
@@ -160,7 +160,7 @@ func TestReplyIsFreed(t *testing.T) {
 	s := New(sn, Options{Serve: serve, WriteTimeout: time.Hour})
 	_, err := cn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Code: 16, Call: 1}, nil, nil))
 	require.NoError(t, err)
-	standing := func() bool {
+	writing := func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		return len(s.out.active) == 1 && s.out.active[0].writing
@@ -168,10 +168,10 @@ func TestReplyIsFreed(t *testing.T) {
 	at := int64(-1)
 	eventually(t, func() bool { // the socket has taken all that it takes
 		now := s.traffic.bytesOut.Load()
-		stands := standing() && now == at
+		blocked := writing() && now == at
 		at = now
 		time.Sleep(20 * time.Millisecond)
-		return stands
+		return blocked
 	})
 	_, err = cn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindCancel, Call: 1}, nil, nil))
 	require.NoError(t, err)
@@ -189,7 +189,7 @@ func TestReplyIsFreed(t *testing.T) {
 // body.
 func TestLargeRequestAbandoned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{WriteTimeout: time.Hour})
+		c, r := newRawPeer(t, Options{WriteTimeout: time.Hour})
 		ctx, cancel := context.WithCancel(t.Context())
 		body := pattern(1 << 20)
 		errs := make([]error, maxStreams+1)
@@ -217,7 +217,7 @@ func TestLargeRequestAbandoned(t *testing.T) {
 // TestLargeRequestAnsweredEarly: a peer that refuses does not get the rest.
 func TestLargeRequestAnsweredEarly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{})
+		c, r := newRawPeer(t, Options{})
 		var err error
 		go func() { _, err = c.Call(t.Context(), Request{Body: pattern(8 << 20)}, nil) }()
 		id := r.next(wire.KindRequest).Call
@@ -242,7 +242,7 @@ func TestLargeRequestAnsweredEarly(t *testing.T) {
 // back.
 func TestLargeReplyAbandoned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{MaxBody: atMost(1 << 20)})
+		c, r := newRawPeer(t, Options{MaxBody: fixedLimit(1 << 20)})
 		for range 10 { // more than there is room for at a time
 			ctx, cancel := context.WithCancel(t.Context())
 			var err error
@@ -251,12 +251,12 @@ func TestLargeReplyAbandoned(t *testing.T) {
 			r.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: 1 << 20}})
 			r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(1000)...)
 			synctest.Wait()
-			require.Equal(t, 1<<20, held(c))
+			require.Equal(t, 1<<20, announcedBytes(c))
 			cancel()
 			require.Equal(t, id, r.next(wire.KindCancel).Call)
 			synctest.Wait()
 			requireSent(t, true, err, context.Canceled)
-			require.Zero(t, held(c))
+			require.Zero(t, announcedBytes(c))
 			r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(1000)...) // crossed
 		}
 		require.NoError(t, c.Err())
@@ -266,7 +266,7 @@ func TestLargeReplyAbandoned(t *testing.T) {
 // TestServerStopsLargeReply: of a reply whose caller left no more is sent.
 func TestServerStopsLargeReply(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
+		c, r := newRawPeer(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
 			return Reply{Body: pattern(8 << 20)}
 		}})
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 5})
@@ -292,7 +292,7 @@ func TestServerStopsLargeReply(t *testing.T) {
 // and whoever still waits is told.
 func TestDeadlineOfLargeReply(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
+		c, r := newRawPeer(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
 			return Reply{Body: pattern(8 << 20)}
 		}})
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 5, Fields: wire.Fields{Deadline: time.Second}})
@@ -311,10 +311,10 @@ func TestDeadlineOfLargeReply(t *testing.T) {
 }
 
 // TestRoomForRequests: bodies being received and served are bounded together.
-func TestRoomForRequests(t *testing.T) {
+func TestRequestBytesAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
-		c, r := withRogue(t, Options{MaxBody: atMost(size), Serve: echo})
+		c, r := newRawPeer(t, Options{MaxBody: fixedLimit(size), Serve: echo})
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
 		for i := range maxStreams {
@@ -332,7 +332,7 @@ func TestRoomForRequests(t *testing.T) {
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 101, Fields: wire.Fields{BodySize: size}})
 		synctest.Wait()
 		require.Equal(t, maxStreams, c.Stats().Serving)
-		require.Equal(t, maxStreams*size, held(c))
+		require.Equal(t, maxStreams*size, announcedBytes(c))
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 102, Fields: wire.Fields{BodySize: 1 << 62}})
 		require.Equal(t, uint8(wire.CodeTooLarge), r.next(wire.KindError).Code)
 	})
@@ -340,10 +340,10 @@ func TestRoomForRequests(t *testing.T) {
 
 // TestRoomForReplies: a peer that answers everything at once loses those that
 // find no room, and only those.
-func TestRoomForReplies(t *testing.T) {
+func TestReplyBytesAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
-		c, r := withRogue(t, Options{MaxBody: atMost(size)})
+		c, r := newRawPeer(t, Options{MaxBody: fixedLimit(size)})
 		errs := make([]error, maxStreams+1)
 		for i := range errs {
 			go func() { _, errs[i] = c.Call(t.Context(), Request{Op: uint8(i)}, nil) }()
@@ -356,14 +356,14 @@ func TestRoomForReplies(t *testing.T) {
 		}
 		r.next(wire.KindCancel)
 		synctest.Wait()
-		requireSent(t, true, errs[last], errRoom)
-		require.Equal(t, maxStreams*size, held(c))
+		requireSent(t, true, errs[last], errReplyCapacity)
+		require.Equal(t, maxStreams*size, announcedBytes(c))
 		require.Equal(t, maxStreams, c.Stats().Calls)
 	})
 }
 
 // TestViolations: what the protocol does not allow ends the connection.
-func TestViolations(t *testing.T) {
+func TestProtocolViolations(t *testing.T) {
 	request := func(call uint64, size uint64) wire.Frame {
 		return wire.Frame{Header: wire.Header{Kind: wire.KindRequest, Call: call, Fields: wire.Fields{BodySize: size}}}
 	}
@@ -382,43 +382,43 @@ func TestViolations(t *testing.T) {
 		"critical field in the unknown": nil,
 	} {
 		t.Run(name, func(t *testing.T) {
-			c, r := withRogue(t, Options{Serve: block})
+			c, r := newRawPeer(t, Options{Serve: block})
 			var b []byte
 			for _, f := range frames {
 				b = wire.AppendFrame(b, &f.Header, f.Body, nil)
 			}
 			if frames == nil {
-				b = critical(wire.KindPacket, 0)
+				b = unknownCriticalFrame(wire.KindPacket, 0)
 			}
 			_, _ = r.nc.Write(b)
-			require.ErrorIs(t, ended(t, c), ErrProtocol)
+			require.ErrorIs(t, waitClosed(t, c), ErrProtocol)
 		})
 	}
 	t.Run("frame too large", func(t *testing.T) {
-		c, r := withRogue(t, Options{MaxFrame: 1000})
+		c, r := newRawPeer(t, Options{MaxFrame: 1000})
 		_, _ = r.nc.Write([]byte{0, 0, 4, 0})
-		require.ErrorIs(t, ended(t, c), wire.ErrTooLarge)
+		require.ErrorIs(t, waitClosed(t, c), wire.ErrTooLarge)
 		require.ErrorIs(t, c.Err(), ErrProtocol)
 	})
 	t.Run("reply announced twice", func(t *testing.T) {
-		c, r := withRogue(t, Options{})
+		c, r := newRawPeer(t, Options{})
 		go func() { _, _ = c.Call(t.Context(), Request{}, nil) }()
 		id := r.next(wire.KindRequest).Call
 		r.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: 9}})
 		_, _ = r.nc.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: 9}}, nil, nil))
-		require.ErrorIs(t, ended(t, c), ErrProtocol)
+		require.ErrorIs(t, waitClosed(t, c), ErrProtocol)
 	})
 }
 
 // critical is a frame with a critical field that nobody knows.
-func critical(kind wire.Kind, call byte) []byte {
+func unknownCriticalFrame(kind wire.Kind, call byte) []byte {
 	return []byte{0, 0, 0, 14, byte(kind), 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, call, 0x80 | 99, 0}
 }
 
 // TestCritical: an unknown critical field costs that call and no other.
-func TestCritical(t *testing.T) {
-	c, r := withRogue(t, Options{Serve: echo})
-	_, err := r.nc.Write(critical(wire.KindRequest, 9))
+func TestUnknownCriticalField(t *testing.T) {
+	c, r := newRawPeer(t, Options{Serve: echo})
+	_, err := r.nc.Write(unknownCriticalFrame(wire.KindRequest, 9))
 	require.NoError(t, err)
 	f := r.next(wire.KindError)
 	require.Equal(t, uint64(9), f.Call)
@@ -430,7 +430,7 @@ func TestCritical(t *testing.T) {
 		_, err := c.Call(t.Context(), Request{}, nil)
 		done <- err
 	}()
-	b := critical(wire.KindReply, 0)
+	b := unknownCriticalFrame(wire.KindReply, 0)
 	id := r.next(wire.KindRequest).Call
 	for i := range 7 {
 		b[9+i] = byte(id >> (8 * (6 - i)))
@@ -443,8 +443,8 @@ func TestCritical(t *testing.T) {
 }
 
 // TestForNobody: answers and pieces that nobody waits for are ignored.
-func TestForNobody(t *testing.T) {
-	c, r := withRogue(t, Options{Serve: echo})
+func TestFramesForUnknownCallsAreIgnored(t *testing.T) {
+	c, r := newRawPeer(t, Options{Serve: echo})
 	for _, h := range []wire.Header{
 		{Kind: wire.KindReply, Call: 1}, {Kind: wire.KindReply, Call: wire.MaxCall, Fields: wire.Fields{BodySize: 9}},
 		{Kind: wire.KindError}, {Kind: wire.KindProgress, Call: 1}, {Kind: wire.KindCancel, Call: 1},
@@ -460,13 +460,13 @@ func TestForNobody(t *testing.T) {
 
 // TestSignsOfLife: a peer that sends a large request slowly hears of it while it
 // arrives, whether in whole chunks or in pieces of them, and not otherwise.
-func TestSignsOfLife(t *testing.T) {
+func TestKeepalivesDuringLargeRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, r := withRogue(t, Options{Serve: echo, ChunkAbove: 1})
+		_, r := newRawPeer(t, Options{Serve: echo, ChunkThreshold: 1})
 		const size = 1 << 20
 		body := pattern(size)
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 1, Fields: wire.Fields{BodySize: size}})
-		signs := 0
+		keepalives := 0
 		var reply []byte
 		done := make(chan struct{})
 		go func() {
@@ -478,7 +478,7 @@ func TestSignsOfLife(t *testing.T) {
 				}
 				switch f.Kind {
 				case wire.KindVoid:
-					signs++
+					keepalives++
 				case wire.KindChunk:
 					reply = append(reply, f.Body...)
 				}
@@ -488,13 +488,13 @@ func TestSignsOfLife(t *testing.T) {
 		for at := 0; at < size; at += chunk {
 			h := wire.Header{Kind: wire.KindChunk, Call: 1}
 			if at < size/2 {
-				time.Sleep(2 * signEvery)
+				time.Sleep(2 * chunkAckInterval)
 				r.send(h, body[at:at+chunk]...)
 				continue
 			}
 			frame := wire.AppendFrame(nil, &h, body[at:at+chunk], nil)
 			for len(frame) > 0 {
-				time.Sleep(signEvery / 2)
+				time.Sleep(chunkAckInterval / 2)
 				n := min(len(frame), 16<<10)
 				_, err := r.nc.Write(frame[:n])
 				require.NoError(t, err)
@@ -503,22 +503,22 @@ func TestSignsOfLife(t *testing.T) {
 		}
 		<-done
 		requireBytes(t, body, reply)
-		require.InDelta(t, 8+4*8/2, signs, 4)
+		require.InDelta(t, 8+4*8/2, keepalives, 4)
 	})
 }
 
 // TestLargeBodiesTakeTurns: of bodies that are very large fewer are sent at a time,
 // so that the receiver, who bounds what it takes, refuses none.
-func TestLargeBodiesTakeTurns(t *testing.T) {
-	const most, size = largeBody + 1<<20, 20 << 20
+func TestActiveStreamBytesAreLimited(t *testing.T) {
+	const limit, size = largeBody + 1<<20, 20 << 20
 	o := new(outbox)
 	for i := range 6 {
 		o.add(&stream{header: wire.Header{Call: uint64(i)}, size: size, body: make([]byte, size), done: make(chan struct{})})
 	}
-	o.add(&stream{header: wire.Header{Call: 6}, size: most, body: make([]byte, most), done: make(chan struct{})})
-	greatest := 0
+	o.add(&stream{header: wire.Header{Call: 6}, size: limit, body: make([]byte, limit), done: make(chan struct{})})
+	peak := 0
 	for {
-		if o.announce(maxActive(most)); len(o.active) == 0 {
+		if o.announce(maxActiveBytes(limit)); len(o.active) == 0 {
 			break
 		}
 		o.advance(new(batch), size/3)
@@ -526,25 +526,25 @@ func TestLargeBodiesTakeTurns(t *testing.T) {
 		for _, a := range o.active {
 			sum += a.size
 		}
-		require.Equal(t, sum, o.sending)
-		require.LessOrEqual(t, sum, maxActive(most))
-		greatest = max(greatest, len(o.active))
+		require.Equal(t, sum, o.activeBytes)
+		require.LessOrEqual(t, sum, maxActiveBytes(limit))
+		peak = max(peak, len(o.active))
 		o.buf = o.buf[:0]
 	}
-	require.Equal(t, 3, greatest)
-	require.Zero(t, o.sending)
+	require.Equal(t, 3, peak)
+	require.Zero(t, o.activeBytes)
 	require.Empty(t, o.queue)
 }
 
 // The first bytes of a reply take 1.5 MiB at most, whatever size it announces.
-func TestFirstRoomOfAReply(t *testing.T) {
+func TestInitialReplyBuffer(t *testing.T) {
 	cn, sn := tcpPair(t)
 	defer sn.Close()
 	c := New(cn, Options{})
 	defer c.Close()
 	for _, size := range []int{1 << 20, 3<<19 - 1, 3<<19 + 1, DefaultMaxBody} {
 		a := &assembly{header: wire.Header{Kind: wire.KindReply}, size: size}
-		require.NoError(t, c.enlarge(a))
+		require.NoError(t, c.growBuffer(a))
 		require.Positive(t, cap(a.body))
 		require.LessOrEqual(t, cap(a.body), 3<<19)
 	}

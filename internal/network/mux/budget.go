@@ -14,26 +14,26 @@ import (
 // that does not go on takes room only until others need it. A nil Budget bounds
 // nothing. It may be used concurrently.
 type Budget struct {
-	most func() int
+	limit func() int
 
-	mu    sync.Mutex
-	used  int           // guarded by mu, like all below
-	tabs  map[*tab]bool // those that hold something
-	queue []*waiter     // for room, in turn
-	asked time.Time     // when relieve last looked
+	mu            sync.Mutex
+	used          int               // guarded by mu, like all below
+	accounts      map[*account]bool // those that hold something
+	queue         []*waiter         // for room, in turn
+	lastEvictScan time.Time         // when relieve last looked
 }
 
 // A waiter waits for room.
 type waiter struct {
-	t     *tab
-	n     int
-	ready chan struct{} // closed when it has it
+	account *account
+	n       int
+	ready   chan struct{} // closed when it has it
 }
 
 // NewBudget returns a Budget of as many bytes as most returns, which may change
 // and must not block.
-func NewBudget(most func() int) *Budget {
-	return &Budget{most: most, tabs: make(map[*tab]bool)}
+func NewBudget(limit func() int) *Budget {
+	return &Budget{limit: limit, accounts: make(map[*account]bool)}
 }
 
 // Used returns the bytes that are held.
@@ -44,25 +44,25 @@ func (b *Budget) Used() int {
 }
 
 // A tab is what one connection holds of a Budget.
-type tab struct {
-	budget  *Budget
-	waiting func(now time.Duration) time.Duration // how long the peer has kept what is held waiting; it may lock Conn.mu
-	abort   func()                                // breaks the connection
-	start   time.Time                             // what now is relative to
-	part    int                                   // it holds at most the budget divided by that, or one thing; 0: no bound
-	held    int                                   // guarded by Budget.mu
+type account struct {
+	budget       *Budget
+	stalledFor   func(now time.Duration) time.Duration // how long the peer has kept what is held waiting; it may lock Conn.mu
+	abort        func()                                // breaks the connection
+	start        time.Time                             // what now is relative to
+	shareDivisor int                                   // it holds at most the budget divided by that, or one thing; 0: no bound
+	held         int                                   // guarded by Budget.mu
 }
 
 // take takes n bytes, if there is room; over says how many beyond the bound there
 // may be.
-func (t *tab) take(n, over int) bool {
+func (t *account) tryAcquire(n, overdraft int) bool {
 	b := t.budget
 	if b == nil {
 		return true
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.queue) > 0 || !t.fitsLocked(n, over) {
+	if len(b.queue) > 0 || !t.fitsLocked(n, overdraft) {
 		return false
 	}
 	t.addLocked(n)
@@ -70,37 +70,37 @@ func (t *tab) take(n, over int) bool {
 }
 
 // fitsLocked reports whether there is room.
-func (t *tab) fitsLocked(n, over int) bool {
-	most := t.budget.most()
-	return t.ownFitsLocked(n, most) && (t.budget.used == 0 || t.budget.used+n <= most+over)
+func (t *account) fitsLocked(n, overdraft int) bool {
+	limit := t.budget.limit()
+	return t.withinShareLocked(n, limit) && (t.budget.used == 0 || t.budget.used+n <= limit+overdraft)
 }
 
 // ownFitsLocked reports whether the connection may hold n more.
-func (t *tab) ownFitsLocked(n, most int) bool {
-	return t.part == 0 || t.held == 0 || t.held+n <= most/t.part
+func (t *account) withinShareLocked(n, limit int) bool {
+	return t.shareDivisor == 0 || t.held == 0 || t.held+n <= limit/t.shareDivisor
 }
 
 // wait takes n bytes when there is room, in turn with the other goroutines that
 // wait, or returns ctx's error. The caller holds no lock.
-func (t *tab) wait(ctx context.Context, n int) error {
+func (t *account) acquire(ctx context.Context, n int) error {
 	b := t.budget
-	if t.take(n, 0) {
+	if t.tryAcquire(n, 0) {
 		return nil
 	}
-	w := &waiter{t: t, n: n, ready: make(chan struct{})}
+	w := &waiter{account: t, n: n, ready: make(chan struct{})}
 	b.mu.Lock()
 	b.queue = append(b.queue, w)
 	b.grantLocked() // some may have been given back just now
 	b.mu.Unlock()
-	look := time.NewTicker(slowTime / 4)
-	defer look.Stop()
-	b.relieve()
+	ticker := time.NewTicker(slowPeerTimeout / 4)
+	defer ticker.Stop()
+	b.evictSlowest()
 	for {
 		select {
 		case <-w.ready:
 			return nil
-		case <-look.C:
-			b.relieve()
+		case <-ticker.C:
+			b.evictSlowest()
 			continue
 		case <-ctx.Done():
 		}
@@ -121,21 +121,21 @@ func (t *tab) wait(ctx context.Context, n int) error {
 func (b *Budget) grantLocked() {
 	for i := 0; i < len(b.queue); {
 		w := b.queue[i]
-		if !w.t.ownFitsLocked(w.n, b.most()) {
+		if !w.account.withinShareLocked(w.n, b.limit()) {
 			i++
 			continue
 		}
-		if !w.t.fitsLocked(w.n, 0) {
+		if !w.account.fitsLocked(w.n, 0) {
 			return
 		}
-		w.t.addLocked(w.n)
+		w.account.addLocked(w.n)
 		close(w.ready)
 		b.queue = slices.Delete(b.queue, i, i+1)
 	}
 }
 
 // force takes n bytes, or gives them back, whatever the bound.
-func (t *tab) force(n int) {
+func (t *account) adjust(n int) {
 	b := t.budget
 	if b == nil || n == 0 {
 		return
@@ -148,42 +148,42 @@ func (t *tab) force(n int) {
 	}
 }
 
-func (t *tab) addLocked(n int) {
+func (t *account) addLocked(n int) {
 	t.budget.used += n
 	if t.held += n; t.held > 0 {
-		t.budget.tabs[t] = true
+		t.budget.accounts[t] = true
 	} else {
-		delete(t.budget.tabs, t)
+		delete(t.budget.accounts, t)
 	}
 }
 
 // slowTime is how long a peer may keep what is held for it waiting when others
 // need the room.
-const slowTime = 3 * time.Second
+const slowPeerTimeout = 3 * time.Second
 
 // relieveEvery is the least time between two searches for a connection to
 // break. A goroutine that asks for room in between breaks none.
-const relieveEvery = 10 * time.Millisecond
+const evictInterval = 10 * time.Millisecond
 
 // relieve breaks the connection of the peer that has kept its bytes waiting for
 // the longest, and reports whether there is one. The caller holds no lock.
-func (b *Budget) relieve() bool {
+func (b *Budget) evictSlowest() bool {
 	if b == nil {
 		return false
 	}
 	b.mu.Lock()
-	if time.Since(b.asked) < relieveEvery {
+	if time.Since(b.lastEvictScan) < evictInterval {
 		b.mu.Unlock()
 		return false
 	}
-	b.asked = time.Now()
-	all := slices.Collect(maps.Keys(b.tabs))
+	b.lastEvictScan = time.Now()
+	all := slices.Collect(maps.Keys(b.accounts))
 	b.mu.Unlock()
-	var slowest *tab
-	longest := slowTime
+	var slowest *account
+	longest := slowPeerTimeout
 	for _, t := range all {
-		if waits := t.waiting(time.Since(t.start)); waits >= longest {
-			slowest, longest = t, waits
+		if stalled := t.stalledFor(time.Since(t.start)); stalled >= longest {
+			slowest, longest = t, stalled
 		}
 	}
 	if slowest == nil {

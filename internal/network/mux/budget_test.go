@@ -15,16 +15,16 @@ import (
 )
 
 // budgetOf is a Budget of so many bytes.
-func budgetOf(most int) *Budget { return NewBudget(func() int { return most }) }
+func budgetOf(limit int) *Budget { return NewBudget(func() int { return limit }) }
 
 // announce says that a body comes.
-func (r *rogue) announce(call uint64, size int) {
+func (r *rawPeer) announce(call uint64, size int) {
 	r.t.Helper()
 	r.send(wire.Header{Kind: wire.KindRequest, Call: call, Fields: wire.Fields{BodySize: uint64(size)}})
 }
 
 // chunk sends n bytes of a body.
-func (r *rogue) chunk(call uint64, n int) {
+func (r *rawPeer) chunk(call uint64, n int) {
 	r.t.Helper()
 	r.send(wire.Header{Kind: wire.KindChunk, Call: call}, pattern(n)...)
 }
@@ -33,40 +33,40 @@ func (r *rogue) chunk(call uint64, n int) {
 func block(ctx context.Context, _ Request, _ func(Reply) bool) Reply { <-ctx.Done(); return Reply{} }
 
 // swallow answers nothing to whatever came.
-func swallow(context.Context, Request, func(Reply) bool) Reply { return Reply{} }
+func emptyReply(context.Context, Request, func(Reply) bool) Reply { return Reply{} }
 
 // TestClaimsTakeNoRoom: what a peer says that it will send takes as much as it
 // has sent of it.
-func TestClaimsTakeNoRoom(t *testing.T) {
+func TestAnnouncedBytesAreNotAllocated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const size, times = DefaultMaxBody, 20
+		const size, numConns = DefaultMaxBody, 20
 		budget := budgetOf(64 << 20)
 		var conns []*Conn
-		for range times {
-			c, r := withRogue(t, Options{Serve: block, Received: budget})
+		for range numConns {
+			c, r := newRawPeer(t, Options{Serve: block, ReceiveBudget: budget})
 			conns = append(conns, c)
 			for call := range uint64(maxStreams) {
 				r.announce(call, size)
 				r.chunk(call, 1)
 			}
 			// The head of a chunk, and of one that would be the largest.
-			_, err := r.nc.Write(wire.AppendHead(nil, &wire.Header{Kind: wire.KindChunk, Call: 1}, MaxWhole))
+			_, err := r.nc.Write(wire.AppendHeader(nil, &wire.Header{Kind: wire.KindChunk, Call: 1}, MaxFrameBody))
 			require.NoError(t, err)
 			_, err = r.nc.Write(pattern(100))
 			require.NoError(t, err)
 		}
 		synctest.Wait()
-		require.LessOrEqual(t, budget.Used(), times*maxStreams*firstBody)
+		require.LessOrEqual(t, budget.Used(), numConns*maxStreams*initialBodyBuffer)
 		for _, c := range conns {
 			require.NoError(t, c.Err())
-			require.Equal(t, maxStreams*size, held(c))
-			require.LessOrEqual(t, c.in.frames.Size(), wire.ReadBuffer)
+			require.Equal(t, maxStreams*size, announcedBytes(c))
+			require.LessOrEqual(t, c.in.frames.Size(), wire.ReadBufferSize)
 			c.Close()
 		}
 		require.Zero(t, budget.Used())
 
-		c, r := withRogue(t, Options{Serve: block, Received: budget})
-		_, err := r.nc.Write(wire.AppendHead(nil, &wire.Header{Kind: wire.KindRequest, Call: 1}, MaxWhole))
+		c, r := newRawPeer(t, Options{Serve: block, ReceiveBudget: budget})
+		_, err := r.nc.Write(wire.AppendHeader(nil, &wire.Header{Kind: wire.KindRequest, Call: 1}, MaxFrameBody))
 		require.NoError(t, err)
 		synctest.Wait()
 		require.LessOrEqual(t, c.in.frames.Size(), 4<<10, "of a frame as well")
@@ -74,41 +74,41 @@ func TestClaimsTakeNoRoom(t *testing.T) {
 		require.NoError(t, err)
 		synctest.Wait()
 		require.LessOrEqual(t, c.in.frames.Size(), 2*100<<10)
-		require.Equal(t, c.in.frames.Size()-wire.ReadBuffer, budget.Used())
+		require.Equal(t, c.in.frames.Size()-wire.ReadBufferSize, budget.Used())
 	})
 }
 
 // TestRoomIsShared: connections share a budget. Who finds no room is told so and
 // may ask again; nobody who gets on is broken.
-func TestRoomIsShared(t *testing.T) {
+func TestBudgetIsShared(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
 		budget := budgetOf(3 * size / 2)
-		opts := Options{Serve: swallow, Received: budget}
-		a, ra := withRogue(t, opts)
-		b, rb := withRogue(t, opts)
+		opts := Options{Serve: emptyReply, ReceiveBudget: budget}
+		a, ra := newRawPeer(t, opts)
+		b, rb := newRawPeer(t, opts)
 		ra.announce(1, size)
-		ra.chunk(1, MaxWhole)
-		ra.chunk(1, MaxWhole)
-		ra.chunk(1, MaxWhole)
-		require.GreaterOrEqual(t, budget.Used(), 3*MaxWhole-freeBodies)
+		ra.chunk(1, MaxFrameBody)
+		ra.chunk(1, MaxFrameBody)
+		ra.chunk(1, MaxFrameBody)
+		require.GreaterOrEqual(t, budget.Used(), 3*MaxFrameBody-unbudgetedBodyBytes)
 
-		refused := func(r *rogue, call uint64, kind wire.ErrorCode) {
+		refused := func(r *rawPeer, call uint64, kind wire.ErrorCode) {
 			f := r.next(wire.KindError)
 			require.Equal(t, call, f.Call)
 			require.Equal(t, uint8(kind), f.Code)
 		}
 		rb.announce(7, size)
-		rb.chunk(7, MaxWhole)
+		rb.chunk(7, MaxFrameBody)
 		go func() { // it is refused in the middle of a chunk, and of the body
-			rb.chunk(7, MaxWhole)
-			rb.chunk(7, MaxWhole)
-			rb.chunk(7, MaxWhole)
+			rb.chunk(7, MaxFrameBody)
+			rb.chunk(7, MaxFrameBody)
+			rb.chunk(7, MaxFrameBody)
 		}()
 		refused(rb, 7, wire.CodeBusy)
 		synctest.Wait()
-		require.Zero(t, held(b))
-		ra.chunk(1, MaxWhole)
+		require.Zero(t, announcedBytes(b))
+		ra.chunk(1, MaxFrameBody)
 		ra.next(wire.KindReply)
 		synctest.Wait()
 		require.Zero(t, budget.Used())
@@ -116,7 +116,7 @@ func TestRoomIsShared(t *testing.T) {
 		rb.announce(8, size)
 		go func() {
 			for range 4 {
-				rb.chunk(8, MaxWhole)
+				rb.chunk(8, MaxFrameBody)
 			}
 		}()
 		require.Equal(t, uint64(8), rb.next(wire.KindReply).Call, "now there is")
@@ -126,11 +126,11 @@ func TestRoomIsShared(t *testing.T) {
 }
 
 // TestSmallRequestsShareTheRoom: requests that are served count as well.
-func TestSmallRequestsShareTheRoom(t *testing.T) {
+func TestUnchunkedRequestsUseBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(1 << 20)
 		const size = 100 << 10
-		c, r := withRogue(t, Options{Serve: block, Received: budget})
+		c, r := newRawPeer(t, Options{Serve: block, ReceiveBudget: budget})
 		busy := 0
 		for call := range uint64(20) {
 			r.send(wire.Header{Kind: wire.KindRequest, Call: call}, pattern(size)...)
@@ -143,7 +143,7 @@ func TestSmallRequestsShareTheRoom(t *testing.T) {
 		}
 		require.InDelta(t, 10, busy, 2)
 		r.nc.Close()
-		ended(t, c)
+		waitClosed(t, c)
 		c.Close()
 		require.Zero(t, budget.Used())
 	})
@@ -151,34 +151,34 @@ func TestSmallRequestsShareTheRoom(t *testing.T) {
 
 // TestSlowPeersMakeRoom: a peer that does not go on keeps its room until others
 // need it, whether it sends a request or a reply.
-func TestSlowPeersMakeRoom(t *testing.T) {
+func TestStalledPeerIsEvicted(t *testing.T) {
 	for _, reply := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			const size = 1 << 20
 			budget := budgetOf(3 * size / 2)
-			opts := Options{Serve: swallow, Received: budget}
-			slow, rs := withRogue(t, opts)
-			good, rg := withRogue(t, opts)
+			opts := Options{Serve: emptyReply, ReceiveBudget: budget}
+			slow, rs := newRawPeer(t, opts)
+			good, rg := newRawPeer(t, opts)
 			var err error
 			if reply {
 				go func() { _, err = slow.Call(t.Context(), Request{}, nil) }()
 				id := rs.next(wire.KindRequest).Call
 				rs.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: size}})
 				for range 3 {
-					rs.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(MaxWhole)...)
+					rs.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(MaxFrameBody)...)
 				}
 			} else {
 				rs.announce(1, size)
 				for range 3 {
-					rs.chunk(1, MaxWhole)
+					rs.chunk(1, MaxFrameBody)
 				}
 			}
-			time.Sleep(slowTime - time.Millisecond)
-			ask := func(call uint64) wire.Frame {
+			time.Sleep(slowPeerTimeout - time.Millisecond)
+			request := func(call uint64) wire.Frame {
 				rg.announce(call, size)
 				go func() {
 					for range 4 {
-						rg.chunk(call, MaxWhole)
+						rg.chunk(call, MaxFrameBody)
 					}
 				}()
 				var f wire.Frame
@@ -188,10 +188,10 @@ func TestSlowPeersMakeRoom(t *testing.T) {
 				synctest.Wait()
 				return f
 			}
-			require.Equal(t, wire.KindError, ask(1).Kind, "it may still go on")
+			require.Equal(t, wire.KindError, request(1).Kind, "it may still go on")
 			require.NoError(t, slow.Err())
-			time.Sleep(relieveEvery)
-			require.Equal(t, wire.KindReply, ask(2).Kind)
+			time.Sleep(evictInterval)
+			require.Equal(t, wire.KindReply, request(2).Kind)
 			require.ErrorIs(t, slow.Err(), ErrStalled)
 			require.NoError(t, good.Err())
 			synctest.Wait()
@@ -205,25 +205,25 @@ func TestSlowPeersMakeRoom(t *testing.T) {
 
 // TestRepliesFindRoom: what this side asked for finds some when requests have
 // taken all.
-func TestRepliesFindRoom(t *testing.T) {
+func TestRepliesMayExceedBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
 		budget := budgetOf(4 * size)
-		c, r := withRogue(t, Options{Serve: block, Received: budget})
+		c, r := newRawPeer(t, Options{Serve: block, ReceiveBudget: budget})
 		for call := range uint64(4) {
 			r.announce(call, size)
 			for range 4 {
-				r.chunk(call, MaxWhole)
+				r.chunk(call, MaxFrameBody)
 			}
 		}
-		require.InDelta(t, 4*size, budget.Used(), freeBodies)
+		require.InDelta(t, 4*size, budget.Used(), unbudgetedBodyBytes)
 		var got Reply
 		var err error
 		go func() { got, err = c.Call(t.Context(), Request{}, nil) }()
 		id := r.next(wire.KindRequest).Call
 		r.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: size}})
-		for at := 0; at < size; at += MaxWhole {
-			r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(size)[at:at+MaxWhole]...)
+		for at := 0; at < size; at += MaxFrameBody {
+			r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(size)[at:at+MaxFrameBody]...)
 		}
 		synctest.Wait()
 		require.NoError(t, err)
@@ -234,29 +234,29 @@ func TestRepliesFindRoom(t *testing.T) {
 // TestStalled: what does not get on for long breaks the connection, byte by byte
 // or not; what is merely slow does not.
 func TestStalled(t *testing.T) {
-	frame := wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 9}, pattern(MaxWhole), nil)
+	frame := wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 9}, pattern(MaxFrameBody), nil)
 	for name, c := range map[string]struct {
-		send  func(r *rogue)
+		send  func(r *rawPeer)
 		piece int // bytes that follow each second
-		most  time.Duration
+		limit time.Duration
 		slow  bool // it is not broken
 	}{
-		"nothing of a body":            {send: func(r *rogue) { r.announce(1, 1<<20) }, most: 10 * time.Second},
-		"a byte of a body":             {send: func(r *rogue) { r.announce(1, 1<<20); r.chunk(1, 1) }, most: 10 * time.Second},
-		"a body byte by byte":          {send: func(r *rogue) { r.announce(1, 1<<20); r.head(1, MaxWhole) }, piece: 1, most: 10 * time.Second},
-		"four bodies of which one is":  {send: func(r *rogue) { r.announce(1, 1<<20); r.announce(2, 1<<20); r.head(2, MaxWhole) }, piece: 8 << 10, most: 20 * time.Second},
-		"half a head":                  {send: func(r *rogue) { _, _ = r.nc.Write(frame[:3]) }, most: 10 * time.Second},
-		"half a frame":                 {send: func(r *rogue) { _, _ = r.nc.Write(frame[:100<<10]) }, most: 10 * time.Second},
-		"a frame byte by byte":         {send: func(r *rogue) { _, _ = r.nc.Write(frame[:20]) }, piece: 1, most: 10 * time.Second},
-		"a slow frame":                 {send: func(r *rogue) { _, _ = r.nc.Write(frame[:20]) }, piece: 2 << 10, slow: true},
-		"a slow body":                  {send: func(r *rogue) { r.announce(1, 1<<20); r.head(1, MaxWhole) }, piece: 2 << 10, slow: true},
-		"nothing":                      {send: func(r *rogue) {}, slow: true},
-		"a frame and nothing after it": {send: func(r *rogue) { _, _ = r.nc.Write(frame) }, slow: true},
+		"nothing of a body":            {send: func(r *rawPeer) { r.announce(1, 1<<20) }, limit: 10 * time.Second},
+		"a byte of a body":             {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunk(1, 1) }, limit: 10 * time.Second},
+		"a body byte by byte":          {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 1, limit: 10 * time.Second},
+		"four bodies of which one is":  {send: func(r *rawPeer) { r.announce(1, 1<<20); r.announce(2, 1<<20); r.chunkHeader(2, MaxFrameBody) }, piece: 8 << 10, limit: 20 * time.Second},
+		"half a head":                  {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:3]) }, limit: 10 * time.Second},
+		"half a frame":                 {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:100<<10]) }, limit: 10 * time.Second},
+		"a frame byte by byte":         {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 1, limit: 10 * time.Second},
+		"a slow frame":                 {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 2 << 10, slow: true},
+		"a slow body":                  {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 2 << 10, slow: true},
+		"nothing":                      {send: func(r *rawPeer) {}, slow: true},
+		"a frame and nothing after it": {send: func(r *rawPeer) { _, _ = r.nc.Write(frame) }, slow: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				conn, r := withRogue(t, Options{Serve: block})
-				began := time.Now()
+				conn, r := newRawPeer(t, Options{Serve: block})
+				start := time.Now()
 				go func() { _, _ = io.Copy(io.Discard, r.nc) }()
 				c.send(r)
 				for range 60 {
@@ -272,17 +272,17 @@ func TestStalled(t *testing.T) {
 					require.NoError(t, conn.Err())
 					return
 				}
-				require.ErrorIs(t, ended(t, conn), ErrStalled)
-				require.LessOrEqual(t, time.Since(began), c.most+2*time.Second)
+				require.ErrorIs(t, waitClosed(t, conn), ErrStalled)
+				require.LessOrEqual(t, time.Since(start), c.limit+2*time.Second)
 			})
 		})
 	}
 }
 
 // head sends the head of a chunk.
-func (r *rogue) head(call uint64, size int) {
+func (r *rawPeer) chunkHeader(call uint64, size int) {
 	r.t.Helper()
-	_, err := r.nc.Write(wire.AppendHead(nil, &wire.Header{Kind: wire.KindChunk, Call: call}, size))
+	_, err := r.nc.Write(wire.AppendHeader(nil, &wire.Header{Kind: wire.KindChunk, Call: call}, size))
 	require.NoError(r.t, err)
 }
 
@@ -309,7 +309,7 @@ func TestSlowLink(t *testing.T) {
 		cn, sn := net.Pipe()
 		budget := budgetOf(64 << 20)
 		const size = 600 << 10
-		opts := Options{Serve: echo, Received: budget, WriteTimeout: time.Minute}
+		opts := Options{Serve: echo, ReceiveBudget: budget, WriteTimeout: time.Minute}
 		c, s := New(throttled{cn, 10 << 10}, opts), New(throttled{sn, 10 << 10}, opts)
 		defer c.Close()
 		defer s.Close()
@@ -329,16 +329,16 @@ func TestSlowLink(t *testing.T) {
 
 // TestSlowLinkOfFew: of large bodies that are sent in turn the last is not cut off
 // when the others are complete, whatever their size.
-func TestSlowLinkOfFew(t *testing.T) {
-	slowLink(t, func(cn, sn net.Conn) (net.Conn, net.Conn) { return cn, sn })
+func TestLastStreamSurvivesSlowLink(t *testing.T) {
+	testSlowLink(t, func(cn, sn net.Conn) (net.Conn, net.Conn) { return cn, sn })
 }
 
-func slowLink(t *testing.T, over func(cn, sn net.Conn) (net.Conn, net.Conn)) {
+func testSlowLink(t *testing.T, over func(cn, sn net.Conn) (net.Conn, net.Conn)) {
 	for size := 270 << 10; size < 700<<10; size += 54 << 10 {
 		synctest.Test(t, func(t *testing.T) {
 			cn, sn := net.Pipe()
 			a, b := over(throttled{cn, 10 << 10}, throttled{sn, 10 << 10})
-			opts := Options{Serve: echo, WriteTimeout: time.Minute, Silence: 2 * time.Second}
+			opts := Options{Serve: echo, WriteTimeout: time.Minute, SilenceTimeout: 2 * time.Second}
 			c, s := New(a, opts), New(b, opts)
 			defer c.Close()
 			defer s.Close()
@@ -356,32 +356,32 @@ func slowLink(t *testing.T, over func(cn, sn net.Conn) (net.Conn, net.Conn)) {
 }
 
 // TestRoomIsGivenBack: whatever becomes of bodies, their room is there again.
-func TestRoomIsGivenBack(t *testing.T) {
+func TestBudgetIsReleased(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(64 << 20)
 		const size = 1 << 20
-		for end, how := range []func(c *Conn, r *rogue){
-			func(c *Conn, r *rogue) { r.send(wire.Header{Kind: wire.KindCancel, Call: 1}) },
-			func(c *Conn, r *rogue) { c.Abort(nil) },
-			func(c *Conn, r *rogue) { r.nc.Close() },
-			func(c *Conn, r *rogue) { c.Close() },
+		for end, finish := range []func(c *Conn, r *rawPeer){
+			func(c *Conn, r *rawPeer) { r.send(wire.Header{Kind: wire.KindCancel, Call: 1}) },
+			func(c *Conn, r *rawPeer) { c.Abort(nil) },
+			func(c *Conn, r *rawPeer) { r.nc.Close() },
+			func(c *Conn, r *rawPeer) { c.Close() },
 		} {
 			for _, chunks := range []int{0, 1, 3} {
-				c, r := withRogue(t, Options{Serve: block, Received: budget})
+				c, r := newRawPeer(t, Options{Serve: block, ReceiveBudget: budget})
 				ctx, cancel := context.WithCancel(t.Context())
 				go func() { _, _ = c.Call(ctx, Request{}, nil) }()
 				id := r.next(wire.KindRequest).Call
 				r.announce(1, size)
 				r.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: size}})
 				for range chunks {
-					r.chunk(1, MaxWhole)
-					r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(MaxWhole)...)
+					r.chunk(1, MaxFrameBody)
+					r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(MaxFrameBody)...)
 				}
 				synctest.Wait()
 				if chunks > 0 {
 					require.Positive(t, budget.Used())
 				}
-				how(c, r)
+				finish(c, r)
 				cancel()
 				if end == 0 {
 					r.next(wire.KindCancel)
@@ -396,9 +396,9 @@ func TestRoomIsGivenBack(t *testing.T) {
 
 // maker serves requests with replies of their op in 64 KiB, for which it asks
 // for room.
-func maker(ctx context.Context, req Request, _ func(Reply) bool) Reply {
+func reserveAndReply(ctx context.Context, req Request, _ func(Reply) bool) Reply {
 	size := int(req.Op) << 16
-	if req.Room(ctx, size) != nil {
+	if req.Reserve(ctx, size) != nil {
 		return Reply{Code: 99}
 	}
 	return Reply{Body: make([]byte, size)}
@@ -406,14 +406,14 @@ func maker(ctx context.Context, req Request, _ func(Reply) bool) Reply {
 
 // TestRepliesThatAreNotRead: they are made as far as there is room, a connection
 // has a quarter of it, and in the end the peer that does not read is cut off.
-func TestRepliesThatAreNotRead(t *testing.T) {
+func TestUnreadRepliesAreLimited(t *testing.T) {
 	for _, op := range []uint8{1, 4, 16} { // whole ones and those in chunks
 		synctest.Test(t, func(t *testing.T) {
 			budget := budgetOf(8 << 20)
-			opts := Options{Serve: maker, Replies: budget}
+			opts := Options{Serve: reserveAndReply, ReplyBudget: budget}
 			var conns []*Conn
 			for i := range 3 {
-				c, r := withRogue(t, opts)
+				c, r := newRawPeer(t, opts)
 				for call := range uint64(100) {
 					r.send(wire.Header{Kind: wire.KindRequest, Code: op, Call: call})
 				}
@@ -422,13 +422,13 @@ func TestRepliesThatAreNotRead(t *testing.T) {
 				require.Greater(t, budget.Used(), (i+1)*2<<20-2*int(op)<<16)
 				conns = append(conns, c)
 			}
-			c, r := withRogue(t, opts)
-			began := time.Now()
+			c, r := newRawPeer(t, opts)
+			start := time.Now()
 			r.send(wire.Header{Kind: wire.KindRequest, Code: 16, Call: 1})
 			require.Equal(t, uint64(1<<20), r.next(wire.KindReply).Fields.BodySize, "there is room for others")
-			require.Zero(t, time.Since(began))
-			for came := 0; came < 1<<20; {
-				came += len(r.next(wire.KindChunk).Body)
+			require.Zero(t, time.Since(start))
+			for received := 0; received < 1<<20; {
+				received += len(r.next(wire.KindChunk).Body)
 			}
 			time.Sleep(11 * time.Second)
 			for _, c := range conns {
@@ -442,13 +442,13 @@ func TestRepliesThatAreNotRead(t *testing.T) {
 }
 
 // TestWhoDoesNotReadMakesRoom: when others wait, three seconds are enough.
-func TestWhoDoesNotReadMakesRoom(t *testing.T) {
+func TestNonReadingPeerIsEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(8 << 20)
-		opts := Options{Serve: maker, Replies: budget}
+		opts := Options{Serve: reserveAndReply, ReplyBudget: budget}
 		var conns []*Conn
 		for range 5 {
-			c, r := withRogue(t, opts)
+			c, r := newRawPeer(t, opts)
 			for call := range uint64(100) {
 				r.send(wire.Header{Kind: wire.KindRequest, Code: 4, Call: call})
 			}
@@ -457,11 +457,11 @@ func TestWhoDoesNotReadMakesRoom(t *testing.T) {
 		synctest.Wait()
 		require.LessOrEqual(t, budget.Used(), 8<<20)
 		time.Sleep(time.Second)
-		_, r := withRogue(t, opts)
-		began := time.Now()
+		_, r := newRawPeer(t, opts)
+		start := time.Now()
 		r.send(wire.Header{Kind: wire.KindRequest, Code: 1, Call: 1})
 		require.Len(t, r.next(wire.KindReply).Body, 64<<10)
-		require.InDelta(t, 2*time.Second, time.Since(began), float64(time.Second))
+		require.InDelta(t, 2*time.Second, time.Since(start), float64(time.Second))
 		broken := 0
 		for _, c := range conns {
 			if c.Err() != nil {
@@ -474,18 +474,18 @@ func TestWhoDoesNotReadMakesRoom(t *testing.T) {
 }
 
 // TestWaitingForRoomEnds: with the request, the caller and the connection.
-func TestWaitingForRoomEnds(t *testing.T) {
-	for name, end := range map[string]func(r *rogue){
-		"deadline":   func(*rogue) { time.Sleep(2 * time.Second) },
-		"cancel":     func(r *rogue) { r.send(wire.Header{Kind: wire.KindCancel, Call: 100}) },
-		"connection": func(r *rogue) { r.nc.Close() },
+func TestReserveIsCanceled(t *testing.T) {
+	for name, end := range map[string]func(r *rawPeer){
+		"deadline":   func(*rawPeer) { time.Sleep(2 * time.Second) },
+		"cancel":     func(r *rawPeer) { r.send(wire.Header{Kind: wire.KindCancel, Call: 100}) },
+		"connection": func(r *rawPeer) { r.nc.Close() },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				budget := budgetOf(2 << 20)
 				failed := 0
-				c, r := withRogue(t, Options{Replies: budget, Serve: func(ctx context.Context, req Request, p func(Reply) bool) Reply {
-					reply := maker(ctx, req, p)
+				c, r := newRawPeer(t, Options{ReplyBudget: budget, Serve: func(ctx context.Context, req Request, p func(Reply) bool) Reply {
+					reply := reserveAndReply(ctx, req, p)
 					if reply.Code == 99 {
 						failed++
 					}
@@ -512,10 +512,10 @@ func TestWaitingForRoomEnds(t *testing.T) {
 
 // TestFastAnswersNeedRoom: those that gather because the peer does not read are
 // refused beyond the room that there is.
-func TestFastAnswersNeedRoom(t *testing.T) {
+func TestFastRepliesUseBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(1 << 20)
-		c, r := withRogue(t, Options{Replies: budget, Serve: echo, Fast: func(*Request) (Reply, bool) {
+		c, r := newRawPeer(t, Options{ReplyBudget: budget, Serve: echo, Fast: func(*Request) (Reply, bool) {
 			return Reply{Body: make([]byte, 30<<10)}, true
 		}})
 		for call := range uint64(500) {

@@ -21,14 +21,14 @@ const (
 // call is a call of ours. It belongs to Conn.mu while it is in the table, then
 // to the goroutine that took it out, and after done to the caller.
 type call struct {
-	id     uint64
-	done   chan struct{} // gets one token from the goroutine that took the call out, unless the caller did
-	news   chan struct{} // gets a token when progress grows or the call is overdue
-	listen bool          // the caller wants progress
-	told   bool          // some came
+	id            uint64
+	done          chan struct{} // gets one token from the goroutine that took the call out, unless the caller did
+	notify        chan struct{} // gets a token when progress grows or the call is overdue
+	wantsProgress bool          // the caller wants progress
+	hadProgress   bool          // some came
 
-	began   time.Duration // since Conn.start
-	overdue time.Duration // when the caller is told that it takes long, since Conn.start; 0: never
+	start     time.Duration // since Conn.start
+	overdueAt time.Duration // when the caller is told that it takes long, since Conn.start; 0: never
 
 	batch    uint64 // the batch that its frame is in; 0: none yet
 	offset   int    // and where there
@@ -52,7 +52,7 @@ type callTable struct {
 }
 
 // put enters a new call and returns it, or nil when there is no slot.
-func (t *callTable) put() *call {
+func (t *callTable) add() *call {
 	var slot uint32
 	if n := len(t.free); n > 0 {
 		slot = t.free[n-1]
@@ -69,7 +69,7 @@ func (t *callTable) put() *call {
 		cl = t.pool[n-1]
 		t.pool = t.pool[:n-1]
 	} else {
-		cl = &call{done: make(chan struct{}, 1), news: make(chan struct{}, 1)}
+		cl = &call{done: make(chan struct{}, 1), notify: make(chan struct{}, 1)}
 	}
 	t.count++
 	cl.id = (t.count<<slotBits | uint64(slot)) & wire.MaxCall
@@ -91,7 +91,7 @@ func (t *callTable) get(id uint64) *call {
 }
 
 // take removes cl from the table and notes whether its frame may have left.
-func (t *callTable) take(cl *call, o *outbox) {
+func (t *callTable) remove(cl *call, o *outbox) {
 	slot := uint32(cl.id & (maxSlots - 1))
 	t.slots[slot] = nil
 	t.free = append(t.free, slot)
@@ -100,11 +100,11 @@ func (t *callTable) take(cl *call, o *outbox) {
 }
 
 // takeAll empties the table.
-func (t *callTable) takeAll(o *outbox) []*call {
+func (t *callTable) removeAll(o *outbox) []*call {
 	var all []*call
 	for _, cl := range t.slots {
 		if cl != nil {
-			t.take(cl, o)
+			t.remove(cl, o)
 			all = append(all, cl)
 		}
 	}
@@ -119,7 +119,7 @@ func (t *callTable) takeAll(o *outbox) []*call {
 // The error is a *RemoteError when the peer refused or failed, else a
 // *CallError, which tells whether the request may have reached the peer.
 func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (Reply, error) {
-	cl, err := c.ask(ctx, &req, asking{listen: onProgress != nil, waits: true})
+	cl, err := c.startCall(ctx, &req, callOptions{wantsProgress: onProgress != nil, blocking: true})
 	if err != nil {
 		return Reply{}, err
 	}
@@ -130,28 +130,28 @@ func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (R
 // longer than patience, or an interim reply says that it will. Pending is then
 // the call, and the caller waits for its answer with Wait, once; as with Call,
 // Body and Tail must not change until Wait has returned. Else pending is zero.
-func (c *Conn) Try(ctx context.Context, req Request, patience time.Duration) (reply Reply, pending Pending, err error) {
-	return c.try(ctx, &req, asking{patience: max(patience, 1), listen: true, waits: true})
+func (c *Conn) Try(ctx context.Context, req Request, hedgeDelay time.Duration) (reply Reply, pending Pending, err error) {
+	return c.try(ctx, &req, callOptions{hedgeDelay: max(hedgeDelay, 1), wantsProgress: true, blocking: true})
 }
 
 // Offer is Try that does not wait for room either: the error is [ErrFull] then. So it returns within patience.
-func (c *Conn) Offer(ctx context.Context, req Request, patience time.Duration) (reply Reply, pending Pending, err error) {
-	return c.try(ctx, &req, asking{patience: max(patience, 1), listen: true})
+func (c *Conn) Offer(ctx context.Context, req Request, hedgeDelay time.Duration) (reply Reply, pending Pending, err error) {
+	return c.try(ctx, &req, callOptions{hedgeDelay: max(hedgeDelay, 1), wantsProgress: true})
 }
 
-func (c *Conn) try(ctx context.Context, req *Request, how asking) (reply Reply, pending Pending, err error) {
-	cl, err := c.ask(ctx, req, how)
+func (c *Conn) try(ctx context.Context, req *Request, opts callOptions) (reply Reply, pending Pending, err error) {
+	cl, err := c.startCall(ctx, req, opts)
 	if err != nil {
 		return Reply{}, Pending{}, err
 	}
 	select {
 	case <-cl.done:
-	case <-cl.news:
+	case <-cl.notify:
 		return Reply{}, Pending{c, cl}, nil
 	case <-ctx.Done():
-		c.leave(cl, ctx.Err())
+		c.abandonCall(cl, ctx.Err())
 	}
-	reply, err = c.result(cl)
+	reply, err = c.takeResult(cl)
 	return reply, Pending{}, err
 }
 
@@ -165,7 +165,7 @@ type Pending struct {
 func (p Pending) IsZero() bool { return p.cl == nil }
 
 // Began returns when the request was handed over for writing.
-func (p Pending) Began() time.Time { return p.c.start.Add(p.cl.began) }
+func (p Pending) StartTime() time.Time { return p.c.start.Add(p.cl.start) }
 
 // Wait waits for the answer, as [Conn.Call] does.
 func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error) {
@@ -174,107 +174,107 @@ func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error
 		select {
 		case <-cl.done:
 		case <-ctx.Done():
-			c.leave(cl, ctx.Err())
+			c.abandonCall(cl, ctx.Err())
 		}
-		return c.result(cl)
+		return c.takeResult(cl)
 	}
-	c.tell(cl, onProgress) // of what came before
+	c.deliverProgress(cl, onProgress) // of what came before
 	for {
 		select {
 		case <-cl.done:
-			return c.result(cl)
-		case <-cl.news:
-			c.tell(cl, onProgress)
+			return c.takeResult(cl)
+		case <-cl.notify:
+			c.deliverProgress(cl, onProgress)
 		case <-ctx.Done():
-			c.leave(cl, ctx.Err())
-			return c.result(cl)
+			c.abandonCall(cl, ctx.Err())
+			return c.takeResult(cl)
 		}
 	}
 }
 
 // asking is how a caller asks.
-type asking struct {
-	patience time.Duration // it is told when the call has taken so long; 0: it is not
-	listen   bool          // it wants interim replies
-	waits    bool          // for room
+type callOptions struct {
+	hedgeDelay    time.Duration // it is told when the call has taken so long; 0: it is not
+	wantsProgress bool          // it wants interim replies
+	blocking      bool          // for room
 }
 
 // ask hands a request over for writing.
-func (c *Conn) ask(ctx context.Context, req *Request, how asking) (*call, error) {
+func (c *Conn) startCall(ctx context.Context, req *Request, opts callOptions) (*call, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, &CallError{Err: err}
 	}
 	size := len(req.Body) + len(req.Tail)
-	if most := c.opts.MaxBody(); size > most {
-		return nil, &CallError{Err: fmt.Errorf("%w: request of %d bytes, at most %d", ErrTooLarge, size, most)}
+	if limit := c.opts.MaxBody(); size > limit {
+		return nil, &CallError{Err: fmt.Errorf("%w: request of %d bytes, at most %d", ErrTooLarge, size, limit)}
 	}
 	h := wire.Header{Kind: wire.KindRequest, Code: req.Op, Fields: req.Fields}
 	h.Fields.BodySize = 0
-	var m mark
+	var patch deadlinePatch
 	if deadline, ok := ctx.Deadline(); ok {
-		if m.deadline = deadline.Sub(c.start); m.deadline == 0 {
-			m.deadline = 1 // 0 is none
+		if patch.deadline = deadline.Sub(c.start); patch.deadline == 0 {
+			patch.deadline = 1 // 0 is none
 		}
 		h.Fields.Deadline = 1 // the writer puts in what is left
 	}
-	whole := size <= c.opts.ChunkAbove
+	singleFrame := size <= c.opts.ChunkThreshold
 	now := time.Since(c.start)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	queued := 0 // bytes that have to find room
-	if whole {
+	if singleFrame {
 		queued = size
 	}
 	queued = wire.Size(&h, queued)
-	if !how.waits && !c.hasRoomLocked(queued) {
+	if !opts.blocking && !c.hasQueueSpaceLocked(queued) {
 		return nil, &CallError{Err: ErrFull}
 	}
-	err := c.roomLocked(ctx, queued)
-	if err == nil && c.end.heard {
+	err := c.waitQueueSpaceLocked(ctx, queued)
+	if err == nil && c.goaway.received {
 		err = ErrGoingAway
 	}
 	if err != nil {
 		return nil, &CallError{Err: err}
 	}
-	cl := c.calls.put()
+	cl := c.calls.add()
 	if cl == nil {
-		return nil, &CallError{Err: errCalls}
+		return nil, &CallError{Err: errTooManyCalls}
 	}
-	cl.listen, cl.began = how.listen, now
-	if how.patience > 0 {
-		cl.overdue = now + how.patience
-		c.patrolLocked(now, cl.overdue)
+	cl.wantsProgress, cl.start = opts.wantsProgress, now
+	if opts.hedgeDelay > 0 {
+		cl.overdueAt = now + opts.hedgeDelay
+		c.scheduleOverdueLocked(now, cl.overdueAt)
 	}
-	if !whole {
+	if !singleFrame {
 		h.Fields.BodySize = uint64(size)
 	}
-	c.appendCallLocked(cl, &h, req, m)
+	c.appendCallLocked(cl, &h, req, patch)
 	return cl, nil
 }
 
 // appendCallLocked sees to it that a request is written, in chunks if its header says how long it is.
-func (c *Conn) appendCallLocked(cl *call, h *wire.Header, req *Request, m mark) {
+func (c *Conn) appendCallLocked(cl *call, h *wire.Header, req *Request, patch deadlinePatch) {
 	h.Call = cl.id
 	if size := int(h.Fields.BodySize); size == 0 {
 		cl.batch, cl.offset = c.out.batch, len(c.out.buf)
-		c.out.marked(h, req.Body, req.Tail, m)
+		c.out.appendWithDeadline(h, req.Body, req.Tail, patch)
 	} else {
-		cl.out = &stream{header: *h, mark: m, call: cl, body: req.Body, tail: req.Tail, size: size, done: make(chan struct{})}
+		cl.out = &stream{header: *h, patch: patch, call: cl, body: req.Body, tail: req.Tail, size: size, done: make(chan struct{})}
 		c.out.add(cl.out)
 	}
-	c.listenLocked()
-	c.flushLocked(c.calls.used <= 1+waitingCalls)
+	c.startKeepaliveLocked()
+	c.flushLocked(c.calls.used <= 1+backgroundCalls)
 }
 
 // patrolLocked sees to it that patrol runs at a time, if not before.
-func (c *Conn) patrolLocked(now, at time.Duration) {
+func (c *Conn) scheduleOverdueLocked(now, at time.Duration) {
 	if c.overdue.at != 0 && c.overdue.at <= at {
 		return
 	}
 	c.overdue.at = at
 	if c.overdue.timer == nil {
-		c.overdue.timer = time.AfterFunc(at-now, c.patrol)
+		c.overdue.timer = time.AfterFunc(at-now, c.notifyOverdue)
 		return
 	}
 	c.overdue.timer.Reset(at - now)
@@ -282,7 +282,7 @@ func (c *Conn) patrolLocked(now, at time.Duration) {
 
 // patrol tells callers that their calls are overdue. One timer serves all
 // calls.
-func (c *Conn) patrol() {
+func (c *Conn) notifyOverdue() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.overdue.at = 0
@@ -292,32 +292,32 @@ func (c *Conn) patrol() {
 	now, next := time.Since(c.start), time.Duration(0)
 	for _, cl := range c.calls.slots {
 		switch {
-		case cl == nil || cl.overdue == 0:
-		case cl.overdue <= now:
-			cl.overdue = 0
+		case cl == nil || cl.overdueAt == 0:
+		case cl.overdueAt <= now:
+			cl.overdueAt = 0
 			select {
-			case cl.news <- struct{}{}:
+			case cl.notify <- struct{}{}:
 			default:
 			}
-		case next == 0 || cl.overdue < next:
-			next = cl.overdue
+		case next == 0 || cl.overdueAt < next:
+			next = cl.overdueAt
 		}
 	}
 	if next != 0 {
-		c.patrolLocked(now, next)
+		c.scheduleOverdueLocked(now, next)
 	}
 }
 
 // leave takes cl out for the reason err, with a word to the peer, or waits for
 // the result if another goroutine has taken it out.
-func (c *Conn) leave(cl *call, err error) {
+func (c *Conn) abandonCall(cl *call, err error) {
 	c.mu.Lock()
 	if c.calls.get(cl.id) != cl {
 		c.mu.Unlock()
 		<-cl.done
 		return
 	}
-	c.calls.take(cl, &c.out)
+	c.calls.remove(cl, &c.out)
 	switch {
 	case cl.sent:
 		c.cancelLocked(cl)
@@ -325,22 +325,22 @@ func (c *Conn) leave(cl *call, err error) {
 		// Its frame is still here. A stream's never is: it is announced as
 		// its batch is taken.
 		wire.Void(c.out.buf[cl.offset:])
-		c.unmarkLocked(cl.offset)
+		c.removePatchLocked(cl.offset)
 	}
 	if cl.out != nil {
 		c.out.remove(cl.out)
 	}
-	c.dropLocked(cl)
+	c.dropReplyLocked(cl)
 	c.mu.Unlock()
 	cl.err = &CallError{Sent: cl.sent, Err: err}
 }
 
 // unmarkLocked drops the mark of a withdrawn frame: it is never written.
-func (c *Conn) unmarkLocked(offset int) {
-	for i := range c.out.marks {
-		if c.out.marks[i].offset == offset {
-			c.out.marks[i] = c.out.marks[len(c.out.marks)-1]
-			c.out.marks = c.out.marks[:len(c.out.marks)-1]
+func (c *Conn) removePatchLocked(offset int) {
+	for i := range c.out.patches {
+		if c.out.patches[i].offset == offset {
+			c.out.patches[i] = c.out.patches[len(c.out.patches)-1]
+			c.out.patches = c.out.patches[:len(c.out.patches)-1]
 			return
 		}
 	}
@@ -348,8 +348,8 @@ func (c *Conn) unmarkLocked(offset int) {
 
 // cancelLocked tells the peer that no caller waits for cl's answer any more.
 func (c *Conn) cancelLocked(cl *call) {
-	c.out.frame(&wire.Header{Kind: wire.KindCancel, Call: cl.id}, nil, nil)
-	c.kickLocked()
+	c.out.appendFrame(&wire.Header{Kind: wire.KindCancel, Call: cl.id}, nil, nil)
+	c.wakeWriterLocked()
 }
 
 // finish hands the result of a call, which is out of the table, to its caller.
@@ -357,13 +357,13 @@ func (cl *call) finish() { cl.done <- struct{}{} }
 
 // result takes the result out of cl, which is done, and keeps cl for another
 // call.
-func (c *Conn) result(cl *call) (Reply, error) {
+func (c *Conn) takeResult(cl *call) (Reply, error) {
 	reply, err := cl.reply, cl.err
 	select {
-	case <-cl.news:
+	case <-cl.notify:
 	default:
 	}
-	*cl = call{done: cl.done, news: cl.news}
+	*cl = call{done: cl.done, notify: cl.notify}
 	c.mu.Lock()
 	c.calls.pool = append(c.calls.pool, cl)
 	c.mu.Unlock()
@@ -371,21 +371,21 @@ func (c *Conn) result(cl *call) (Reply, error) {
 }
 
 // tell hands interim replies to the caller.
-func (c *Conn) tell(cl *call, onProgress func(Reply)) {
+func (c *Conn) deliverProgress(cl *call, onProgress func(Reply)) {
 	c.mu.Lock()
-	var news []Reply
+	var replies []Reply
 	if c.calls.get(cl.id) == cl {
-		news, cl.progress = cl.progress, nil
+		replies, cl.progress = cl.progress, nil
 	}
 	c.mu.Unlock()
 	finished := false
 	defer func() {
 		if !finished { // the panic is the caller's own; the call goes with it
-			c.leave(cl, context.Canceled)
-			_, _ = c.result(cl)
+			c.abandonCall(cl, context.Canceled)
+			_, _ = c.takeResult(cl)
 		}
 	}()
-	for _, r := range news {
+	for _, r := range replies {
 		onProgress(r)
 	}
 	finished = true
@@ -394,7 +394,7 @@ func (c *Conn) tell(cl *call, onProgress func(Reply)) {
 // The following run on the reading goroutine.
 
 // onReply handles a reply, an error or an interim answer to a call of ours.
-func (c *Conn) onReply(f *wire.Frame, bad error) error {
+func (c *Conn) onReply(f *wire.Frame, frameErr error) error {
 	chunked := f.Fields.BodySize != 0 && f.Kind == wire.KindReply
 	c.mu.Lock()
 	cl := c.calls.get(f.Call)
@@ -403,13 +403,13 @@ func (c *Conn) onReply(f *wire.Frame, bad error) error {
 		return nil
 	}
 	switch {
-	case bad != nil:
-		c.calls.take(cl, &c.out)
+	case frameErr != nil:
+		c.calls.remove(cl, &c.out)
 		c.cancelLocked(cl)
 	case f.Kind == wire.KindProgress:
 		defer c.mu.Unlock()
-		cl.told = true
-		if !cl.listen || len(f.Body) > maxProgressBody {
+		cl.hadProgress = true
+		if !cl.wantsProgress || len(f.Body) > maxProgressBody {
 			return nil
 		}
 		if len(cl.progress) == maxProgress {
@@ -417,37 +417,37 @@ func (c *Conn) onReply(f *wire.Frame, bad error) error {
 		}
 		cl.progress = append(cl.progress, makeReply(f))
 		select {
-		case cl.news <- struct{}{}:
+		case cl.notify <- struct{}{}:
 		default:
 		}
 		return nil
 	case chunked && cl.in != nil:
 		c.mu.Unlock()
-		return errTwice
+		return errDuplicateCallID
 	case chunked:
-		if bad = c.expectLocked(cl, f); bad == nil {
+		if frameErr = c.startReplyAssemblyLocked(cl, f); frameErr == nil {
 			c.mu.Unlock()
 			return nil
 		}
-		c.calls.take(cl, &c.out)
+		c.calls.remove(cl, &c.out)
 		c.cancelLocked(cl)
 	default:
-		c.calls.take(cl, &c.out)
+		c.calls.remove(cl, &c.out)
 		if cl.out != nil && c.out.remove(cl.out) {
 			c.cancelLocked(cl) // answered before it had all of the body
 		}
 	}
-	c.dropLocked(cl)
+	c.dropReplyLocked(cl)
 	c.mu.Unlock()
 
 	switch {
-	case bad != nil:
-		cl.err = &CallError{Sent: true, Err: bad}
+	case frameErr != nil:
+		cl.err = &CallError{Sent: true, Err: frameErr}
 	case f.Kind == wire.KindError:
-		cl.err = &RemoteError{Code: wire.ErrorCode(f.Code), Text: clip(string(f.Body))}
+		cl.err = &RemoteError{Code: wire.ErrorCode(f.Code), Text: truncateText(string(f.Body))}
 	default:
 		cl.reply = makeReply(f)
-		cl.reply.Took, cl.reply.Interim = time.Duration(c.traffic.heard.Load())-cl.began, cl.told
+		cl.reply.Latency, cl.reply.HadProgress = time.Duration(c.traffic.lastRead.Load())-cl.start, cl.hadProgress
 	}
 	cl.finish()
 	return nil

@@ -55,16 +55,16 @@ func TestManyCalls(t *testing.T) {
 	require.Equal(t, int64(6000), st.FramesOut)
 	require.Zero(t, st.Calls)
 	require.Zero(t, st.Serving)
-	require.Zero(t, held(s))
+	require.Zero(t, announcedBytes(s))
 }
 
-func TestFieldsTravel(t *testing.T) {
-	fields := wire.Fields{Deadline: time.Second, Digest: 1, Clock: 2, Operation: 3, BodySize: 99, Load: 4}
+func TestFieldsRoundTrip(t *testing.T) {
+	fields := wire.Fields{Deadline: time.Second, Digest: 1, Clock: 2, OpID: 3, BodySize: 99, Load: 4}
 	want := fields
 	want.BodySize = 0
-	for _, size := range []int{0, 10, MaxWhole + 1} {
+	for _, size := range []int{0, 10, MaxFrameBody + 1} {
 		c, _ := pair(t, Options{}, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
-			if size <= MaxWhole && req.Fields != want {
+			if size <= MaxFrameBody && req.Fields != want {
 				return Reply{Code: 1}
 			}
 			return Reply{Fields: fields, Body: req.Body}
@@ -79,9 +79,9 @@ func TestFieldsTravel(t *testing.T) {
 
 // TestDeadlineTravels: what is left when the frame is written is what the
 // handler gets, however long the frame waited.
-func TestDeadlineTravels(t *testing.T) {
+func TestDeadlinePropagates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{})
+		c, r := newRawPeer(t, Options{})
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		for range 2 {
@@ -120,7 +120,7 @@ func TestDeadlineBoundsHandler(t *testing.T) {
 
 // TestDeadlineOfTheFieldAlone bounds the handler when the caller has no
 // deadline of its own.
-func TestDeadlineOfTheFieldAlone(t *testing.T) {
+func TestDeadlineFieldWithoutContextDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := pair(t, Options{}, Options{Serve: func(ctx context.Context, _ Request, _ func(Reply) bool) Reply {
 			<-ctx.Done()
@@ -160,9 +160,9 @@ func TestCancel(t *testing.T) {
 
 // TestWithdrawn: a request that its caller leaves before it was written never
 // reaches the peer, and the error says so. One that was being written may.
-func TestWithdrawn(t *testing.T) {
+func TestUnsentRequestIsWithdrawn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{})
+		c, r := newRawPeer(t, Options{})
 		first, leaveFirst := context.WithCancel(t.Context())
 		second, leaveSecond := context.WithTimeout(t.Context(), time.Hour)
 		errs := make([]error, 3)
@@ -190,9 +190,9 @@ func TestWithdrawn(t *testing.T) {
 
 // TestBroken: when the connection breaks all calls fail at once, and each
 // knows whether its request may have been sent.
-func TestBroken(t *testing.T) {
+func TestBrokenConnectionFailsCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{})
+		c, r := newRawPeer(t, Options{})
 		errs := make([]error, 3)
 		var wg sync.WaitGroup
 		for i := range errs {
@@ -290,7 +290,7 @@ func TestProgressPanics(t *testing.T) {
 	eventually(t, func() bool { return s.Stats().Serving == 0 })
 }
 
-func TestPanicBecomesAnAnswer(t *testing.T) {
+func TestPanicBecomesErrorReply(t *testing.T) {
 	for name, f := range map[string]func(){
 		"panic":  func() { panic("at the disco") },
 		"error":  func() { panic(io.ErrNoProgress) },
@@ -298,17 +298,17 @@ func TestPanicBecomesAnAnswer(t *testing.T) {
 		"goexit": runtime.Goexit,
 	} {
 		t.Run(name, func(t *testing.T) {
-			var told atomic.Int32
+			var calls atomic.Int32
 			opts := Options{
-				Serve:    func(context.Context, Request, func(Reply) bool) Reply { f(); return Reply{} },
-				Panicked: func(v any, stack []byte) { told.Add(1); panic("again") },
+				Serve:   func(context.Context, Request, func(Reply) bool) Reply { f(); return Reply{} },
+				OnPanic: func(v any, stack []byte) { calls.Add(1); panic("again") },
 			}
 			c, _ := pair(t, Options{}, opts)
 			for range 3 {
 				_, err := c.Call(t.Context(), Request{}, nil)
 				requireRemote(t, wire.CodePanic, err)
 			}
-			require.Equal(t, int32(3), told.Load())
+			require.Equal(t, int32(3), calls.Load())
 			if name == "goexit" {
 				return // of the reading goroutine it is the end
 			}
@@ -323,18 +323,18 @@ func TestPanicBecomesAnAnswer(t *testing.T) {
 	}
 	t.Run("others", func(t *testing.T) {
 		c, s := pair(t, Options{}, Options{
-			Packet: func([]byte, uint64) { panic("packet") },
-			Closed: func(error) { panic("closed") },
+			OnPacket: func([]byte, uint64) { panic("packet") },
+			OnClose:  func(error) { panic("closed") },
 		})
 		require.True(t, c.Send(nil))
-		require.ErrorContains(t, ended(t, s), "packet")
-		c, s = pair(t, Options{}, Options{Heard: func() error { panic("heard") }})
+		require.ErrorContains(t, waitClosed(t, s), "packet")
+		c, s = pair(t, Options{}, Options{OnRead: func() error { panic("heard") }})
 		require.True(t, c.Send(nil))
-		require.ErrorContains(t, ended(t, s), "heard")
+		require.ErrorContains(t, waitClosed(t, s), "heard")
 		c, s = pair(t, Options{}, Options{Fast: func(*Request) (Reply, bool) { runtime.Goexit(); return Reply{}, false }})
 		_, err := c.Call(t.Context(), Request{}, nil)
 		require.Error(t, err)
-		require.Error(t, ended(t, s))
+		require.Error(t, waitClosed(t, s))
 	})
 }
 
@@ -361,7 +361,7 @@ func TestBusy(t *testing.T) {
 	require.NoError(t, err)
 }
 
-func TestNothingServed(t *testing.T) {
+func TestNoHandler(t *testing.T) {
 	c, s := pair(t, Options{}, Options{})
 	_, err := c.Call(t.Context(), Request{}, nil)
 	requireRemote(t, wire.CodeUnsupported, err)
@@ -373,7 +373,7 @@ func TestNothingServed(t *testing.T) {
 // sent.
 func TestQueueIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{MaxQueue: 1000, WriteTimeout: time.Hour})
+		c, r := newRawPeer(t, Options{MaxQueue: 1000, WriteTimeout: time.Hour})
 		call := func(ctx context.Context, n int, err *error) {
 			go func() { _, *err = c.Call(ctx, Request{Body: make([]byte, n)}, nil) }()
 			synctest.Wait()
@@ -408,8 +408,8 @@ func TestQueueIsBounded(t *testing.T) {
 }
 
 func TestTooLarge(t *testing.T) {
-	large := MaxWhole + 1000
-	c, _ := pair(t, Options{}, Options{MaxBody: atMost(large), Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
+	large := MaxFrameBody + 1000
+	c, _ := pair(t, Options{}, Options{MaxBody: fixedLimit(large), Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
 		return Reply{Body: make([]byte, large+int(req.Op))}
 	}})
 	_, err := c.Call(t.Context(), Request{Body: make([]byte, 18<<20)}, nil)
@@ -422,16 +422,16 @@ func TestTooLarge(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, r.Body, large)
 
-	c, s := pair(t, Options{MaxBody: atMost(MaxWhole)}, Options{Serve: echo})
+	c, s := pair(t, Options{MaxBody: fixedLimit(MaxFrameBody)}, Options{Serve: echo})
 	go func() { _, _ = s.Call(t.Context(), Request{}, nil) }()
-	_, err = c.Call(t.Context(), Request{Body: make([]byte, MaxWhole)}, nil)
+	_, err = c.Call(t.Context(), Request{Body: make([]byte, MaxFrameBody)}, nil)
 	require.NoError(t, err)
 }
 
 // TestReplyTooLarge: a reply beyond this side's bound fails its call and no
 // other, and the peer stops sending it.
 func TestReplyTooLarge(t *testing.T) {
-	c, s := pair(t, Options{MaxBody: atMost(MaxWhole)}, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
+	c, s := pair(t, Options{MaxBody: fixedLimit(MaxFrameBody)}, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
 		return Reply{Body: make([]byte, int(req.Op)*4<<20)}
 	}})
 	_, err := c.Call(t.Context(), Request{Op: 1}, nil)
@@ -452,10 +452,10 @@ func TestCodesMatchContexts(t *testing.T) {
 }
 
 // TestLateRequest: a request whose time was up on arrival is not served.
-func TestLateRequest(t *testing.T) {
+func TestExpiredRequestIsNotServed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		served := false
-		_, r := withRogue(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
+		_, r := newRawPeer(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
 			served = true
 			return Reply{}
 		}})
@@ -473,11 +473,11 @@ func TestLateRequest(t *testing.T) {
 
 // Of a connection that fails in the middle of traffic nothing hangs and
 // nothing leaks.
-func TestBreakInTheMiddle(t *testing.T) {
+func TestConnectionFailsUnderLoad(t *testing.T) {
 	for i := range 20 {
 		cn, sn := tcpPair(t)
 		c := New(cn, Options{Serve: echo})
-		s := New(&shortLived{Conn: sn, left: int64(1000 * (i + 1))}, Options{Serve: echo})
+		s := New(&failingConn{Conn: sn, left: int64(1000 * (i + 1))}, Options{Serve: echo})
 		var wg sync.WaitGroup
 		var failed atomic.Int32
 		for range 50 {
@@ -500,12 +500,12 @@ func TestBreakInTheMiddle(t *testing.T) {
 }
 
 // shortLived fails after so many bytes.
-type shortLived struct {
+type failingConn struct {
 	net.Conn
 	left int64
 }
 
-func (c *shortLived) Write(b []byte) (int, error) {
+func (c *failingConn) Write(b []byte) (int, error) {
 	if left := atomic.AddInt64(&c.left, -int64(len(b))); left < 0 {
 		n, _ := c.Conn.Write(b[:max(0, len(b)+int(left))])
 		return n, fmt.Errorf("cable cut")

@@ -26,57 +26,57 @@ type Conn struct {
 	broken chan struct{} // closed once err is set
 	wg     sync.WaitGroup
 
-	traffic traffic
-	in      inbox // of the reading goroutine
-	bodies  bodies
-	direct  *direct // nil: not possible; used by the goroutine that set outbox.idle to false
+	traffic  traffic
+	in       inbox // of the reading goroutine
+	accounts accounts
+	direct   *directWriter // nil: not possible; used by the goroutine that set outbox.idle to false
 
 	// mu guards what follows. It is never held while anything blocks.
 	mu        sync.Mutex
 	err       error // why the connection ended
 	out       outbox
 	calls     callTable
-	overdue   overdue
+	overdue   overdueTimer
 	requests  requests
-	end       goaway
-	quietness silence
+	goaway    goaway
+	keepalive keepalive
 }
 
 // traffic is what goes over a connection, and when. Times are since Conn.start.
 type traffic struct {
-	heard    atomic.Int64 // when something was read last
-	bytesIn  atomic.Int64
-	bytesOut atomic.Int64
-	framesIn atomic.Int64
-	signs    atomic.Int64 // frames that say that what this side sends arrives
-	dropped  atomic.Int64 // packets
-	writing  atomic.Int64 // since when a Write has been under way; 0: none is
+	lastRead   atomic.Int64 // when something was read last
+	bytesIn    atomic.Int64
+	bytesOut   atomic.Int64
+	framesIn   atomic.Int64
+	pongs      atomic.Int64 // frames that say that what this side sends arrives
+	dropped    atomic.Int64 // packets
+	writeStart atomic.Int64 // since when a Write has been under way; 0: none is
 }
 
 // bodies are what a connection holds of the budgets that it shares with others.
-type bodies struct {
-	received tab // of Options.Received
-	replies  tab // of Options.Replies
+type accounts struct {
+	received account // of Options.Received
+	replies  account // of Options.Replies
 }
 
 // requests are those of the peer. Conn.mu guards them.
 type requests struct {
-	calls map[uint64]*serving // by call id
-	bytes int                 // of their bodies
+	calls map[uint64]*inboundCall // by call id
+	bytes int                     // of their bodies
 }
 
 // overdue is when calls may be overdue. Conn.mu guards it.
-type overdue struct {
+type overdueTimer struct {
 	timer *time.Timer   // nil until the first call of Try
 	at    time.Duration // when it fires, since Conn.start; 0: it does not
 }
 
 // goaway is how far the two sides are with ending the connection. Conn.mu guards it, but for changed.
 type goaway struct {
-	said      bool          // this side takes no more requests
-	confirmed bool          // and the peer knows: none will follow
-	heard     bool          // the peer takes no more requests
-	changed   chan struct{} // tells Drain to look again
+	sent     bool          // this side takes no more requests
+	acked    bool          // and the peer knows: none will follow
+	received bool          // the peer takes no more requests
+	changed  chan struct{} // tells Drain to look again
 }
 
 // New returns a Conn over nc, which it owns from now on, and starts its
@@ -85,20 +85,20 @@ type goaway struct {
 func New(nc net.Conn, opts Options) *Conn {
 	c := &Conn{
 		nc:     nc,
-		opts:   opts.fill(),
+		opts:   opts.withDefaults(),
 		start:  time.Now(),
 		wake:   make(chan struct{}, 1),
 		broken: make(chan struct{}),
 	}
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
-	c.requests.calls, c.end.changed = make(map[uint64]*serving), make(chan struct{}, 1)
+	c.requests.calls, c.goaway.changed = make(map[uint64]*inboundCall), make(chan struct{}, 1)
 	c.out.batch = 1 // 0 is none
-	c.direct = newDirect(socketOf(nc))
-	c.bodies.received = tab{budget: c.opts.Received, waiting: c.receiving, abort: func() { c.Abort(ErrStalled) }, start: c.start}
-	c.bodies.replies = tab{budget: c.opts.Replies, waiting: c.writingFor, abort: func() { c.Abort(ErrSlow) }, start: c.start, part: repliesPart}
+	c.direct = newDirectWriter(socketOf(nc))
+	c.accounts.received = account{budget: c.opts.ReceiveBudget, stalledFor: c.stalledFor, abort: func() { c.Abort(ErrStalled) }, start: c.start}
+	c.accounts.replies = account{budget: c.opts.ReplyBudget, stalledFor: c.writeBlockedFor, abort: func() { c.Abort(ErrSlow) }, start: c.start, shareDivisor: replyShareDivisor}
 	c.in.frames = wire.NewFrameReader(c.source(), c.opts.MaxFrame)
-	c.spawn(c.write)
-	c.spawn(c.read)
+	c.spawn(c.writeLoop)
+	c.spawn(c.readLoop)
 	return c
 }
 
@@ -124,18 +124,18 @@ func (c *Conn) Abort(err error) {
 		return
 	}
 	if IsHangup(err) { // the last that is heard from there, whether a read or a write meets it
-		c.traffic.heard.Store(int64(time.Since(c.start)))
+		c.traffic.lastRead.Store(int64(time.Since(c.start)))
 	}
 	c.err = err
 	close(c.broken)
-	for _, t := range []*time.Timer{c.overdue.timer, c.quietness.timer, c.in.timer} {
+	for _, t := range []*time.Timer{c.overdue.timer, c.keepalive.timer, c.in.timer} {
 		if t != nil {
 			t.Stop()
 		}
 	}
-	failed := c.calls.takeAll(&c.out)
+	failed := c.calls.removeAll(&c.out)
 	c.out.clear()
-	c.giveUpLocked(failed)
+	c.releaseBudgetsLocked(failed)
 	c.mu.Unlock()
 
 	c.cancel(err)
@@ -152,19 +152,19 @@ func (c *Conn) Abort(err error) {
 
 // giveUpLocked gives back the room of what will not be received or written any
 // more.
-func (c *Conn) giveUpLocked(failed []*call) {
+func (c *Conn) releaseBudgetsLocked(failed []*call) {
 	for _, cl := range failed {
-		c.dropLocked(cl)
+		c.dropReplyLocked(cl)
 	}
 	for _, s := range c.requests.calls {
 		if s.in != nil {
-			c.leaveBodyLocked(s.in)
+			c.abandonAssemblyLocked(s.in)
 		}
 	}
-	c.bodies.received.force(-c.in.framed)
-	c.in.framed = 0
-	c.bodies.replies.force(-c.out.charged)
-	c.out.owed, c.out.leaving, c.out.charged = 0, 0, 0
+	c.accounts.received.adjust(-c.in.frameCharge)
+	c.in.frameCharge = 0
+	c.accounts.replies.adjust(-c.out.charged)
+	c.out.queuedReplyBytes, c.out.writingReplyBytes, c.out.charged = 0, 0, 0
 }
 
 // Close breaks the connection with ErrClosed, ends the contexts of its handlers
@@ -180,7 +180,7 @@ func (c *Conn) Close() error {
 func (c *Conn) Done() <-chan struct{} { return c.broken }
 
 // Ended reports whether the connection has ended. It takes no lock.
-func (c *Conn) Ended() bool {
+func (c *Conn) IsClosed() bool {
 	select {
 	case <-c.broken:
 		return true
@@ -202,27 +202,27 @@ func (c *Conn) Err() error {
 // the connection.
 func (c *Conn) Drain(ctx context.Context) error {
 	c.mu.Lock()
-	if !c.end.said && c.err == nil {
-		c.end.said = true
-		c.out.frame(&wire.Header{Kind: wire.KindGoaway}, nil, nil)
-		c.kickLocked()
+	if !c.goaway.sent && c.err == nil {
+		c.goaway.sent = true
+		c.out.appendFrame(&wire.Header{Kind: wire.KindGoaway}, nil, nil)
+		c.wakeWriterLocked()
 	}
 	for {
 		if c.err != nil {
 			defer c.mu.Unlock()
 			return c.err
 		}
-		if c.end.confirmed && len(c.requests.calls) == 0 && c.out.idle && c.out.empty() {
+		if c.goaway.acked && len(c.requests.calls) == 0 && c.out.idle && c.out.empty() {
 			c.mu.Unlock()
-			c.hush() // another Drain may wait
+			c.wakeDrain() // another Drain may wait
 			return nil
 		}
 		c.mu.Unlock()
 		select {
-		case <-c.end.changed:
+		case <-c.goaway.changed:
 		case <-c.broken:
 		case <-ctx.Done():
-			c.hush()
+			c.wakeDrain()
 			return ctx.Err()
 		}
 		c.mu.Lock()
@@ -230,23 +230,23 @@ func (c *Conn) Drain(ctx context.Context) error {
 }
 
 // hush makes Drain look again.
-func (c *Conn) hush() {
+func (c *Conn) wakeDrain() {
 	select {
-	case c.end.changed <- struct{}{}:
+	case c.goaway.changed <- struct{}{}:
 	default:
 	}
 }
 
 // SinceHeard returns how long ago something came from the peer, or the connection
 // began.
-func (c *Conn) SinceHeard() time.Duration {
-	return time.Since(c.start) - time.Duration(c.traffic.heard.Load())
+func (c *Conn) SinceLastRead() time.Duration {
+	return time.Since(c.start) - time.Duration(c.traffic.lastRead.Load())
 }
 
 // LastHeard returns when something came from the peer, be it the end of the connection, or when the
 // connection began.
-func (c *Conn) LastHeard() time.Time {
-	return c.start.Add(time.Duration(c.traffic.heard.Load()))
+func (c *Conn) LastRead() time.Time {
+	return c.start.Add(time.Duration(c.traffic.lastRead.Load()))
 }
 
 // Stats are counters of a Conn's life, and what is under way.
@@ -279,16 +279,16 @@ func (c *Conn) Send(packet []byte) bool {
 		h.Fields.Digest = c.opts.PacketDigest()
 	}
 	c.mu.Lock()
-	if c.err != nil || len(packet) > MaxWhole || c.out.packets >= c.opts.MaxPackets ||
+	if c.err != nil || len(packet) > MaxFrameBody || c.out.packets >= c.opts.MaxPackets ||
 		len(c.out.buf)+len(packet) > c.opts.MaxQueue {
 		c.mu.Unlock()
 		c.traffic.dropped.Add(1)
 		return false
 	}
 	c.out.packets++
-	c.out.frame(&h, packet, nil)
-	c.expectSignLocked()
-	c.kickLocked()
+	c.out.appendFrame(&h, packet, nil)
+	c.requirePingLocked()
+	c.wakeWriterLocked()
 	c.mu.Unlock()
 	return true
 }
@@ -302,7 +302,7 @@ func (c *Conn) guard(f func()) (err error) {
 			return
 		}
 		v := recover()
-		err = c.panicked(v)
+		err = c.reportPanic(v)
 	}()
 	f()
 	finished = true
@@ -310,12 +310,12 @@ func (c *Conn) guard(f func()) (err error) {
 }
 
 // panicked tells of a panic and makes an error of it.
-func (c *Conn) panicked(v any) error {
+func (c *Conn) reportPanic(v any) error {
 	stack := debug.Stack()
-	if c.opts.Panicked != nil {
+	if c.opts.OnPanic != nil {
 		func() {
 			defer func() { _ = recover() }() // nothing is left to tell
-			c.opts.Panicked(v, stack)
+			c.opts.OnPanic(v, stack)
 		}()
 	}
 	return &panicError{v}
@@ -328,5 +328,5 @@ func (e *panicError) Error() string {
 	if e.value == nil {
 		return "handler ended without an answer"
 	}
-	return clip(fmt.Sprintf("panic: %v", e.value))
+	return truncateText(fmt.Sprintf("panic: %v", e.value))
 }

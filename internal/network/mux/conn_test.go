@@ -30,7 +30,7 @@ func TestClose(t *testing.T) {
 				handler = true
 				return Reply{}
 			},
-			Closed: func(err error) { closed = append(closed, err) },
+			OnClose: func(err error) { closed = append(closed, err) },
 		})
 		var err error
 		go func() { _, err = c.Call(t.Context(), Request{}, nil) }()
@@ -52,23 +52,23 @@ func TestClose(t *testing.T) {
 	})
 }
 
-func TestAbortFromAnywhere(t *testing.T) {
-	why := errors.New("why")
+func TestAbortFromCallbacks(t *testing.T) {
+	reason := errors.New("why")
 	var s *Conn
 	ready := make(chan struct{})
-	abort := func() { <-ready; s.Abort(why) }
+	abort := func() { <-ready; s.Abort(reason) }
 	for name, opts := range map[string]Options{
 		"serve":  {Serve: func(context.Context, Request, func(Reply) bool) Reply { abort(); return Reply{} }},
 		"fast":   {Fast: func(*Request) (Reply, bool) { abort(); return Reply{}, true }},
-		"heard":  {Heard: func() error { abort(); return nil }},
-		"packet": {Packet: func([]byte, uint64) { abort() }},
-		"error":  {Heard: func() error { return why }},
+		"heard":  {OnRead: func() error { abort(); return nil }},
+		"packet": {OnPacket: func([]byte, uint64) { abort() }},
+		"error":  {OnRead: func() error { return reason }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ready = make(chan struct{})
 			var closed atomic.Int32
-			opts.Closed = func(err error) {
-				require.Equal(t, why, err)
+			opts.OnClose = func(err error) {
+				require.Equal(t, reason, err)
 				closed.Add(1)
 			}
 			var c *Conn
@@ -78,7 +78,7 @@ func TestAbortFromAnywhere(t *testing.T) {
 			_, err := c.Call(t.Context(), Request{}, nil)
 			require.Error(t, err)
 			require.NoError(t, s.Close())
-			require.Equal(t, why, s.Err())
+			require.Equal(t, reason, s.Err())
 			require.Equal(t, int32(1), closed.Load())
 		})
 	}
@@ -86,25 +86,25 @@ func TestAbortFromAnywhere(t *testing.T) {
 
 // TestNothingIsHandledAfterHeardFails: what a node read after a pause must not
 // be acted on.
-func TestNothingIsHandledAfterHeardFails(t *testing.T) {
+func TestNoFrameIsHandledAfterOnReadFails(t *testing.T) {
 	handled := false
 	paused := errors.New("paused")
-	c, r := withRogue(t, Options{
-		Heard: func() error { return paused },
-		Fast:  func(*Request) (Reply, bool) { handled = true; return Reply{}, true },
+	c, r := newRawPeer(t, Options{
+		OnRead: func() error { return paused },
+		Fast:   func(*Request) (Reply, bool) { handled = true; return Reply{}, true },
 	})
 	r.send(wire.Header{Kind: wire.KindRequest})
-	require.Equal(t, paused, ended(t, c))
+	require.Equal(t, paused, waitClosed(t, c))
 	c.Close()
 	require.False(t, handled)
 }
 
 // TestNothingIsHandledAfterAbort: frames of the same read included.
-func TestNothingIsHandledAfterAbort(t *testing.T) {
+func TestNoFrameIsHandledAfterAbort(t *testing.T) {
 	handled := 0
 	var c *Conn
 	ready := make(chan struct{})
-	c, r := withRogue(t, Options{Packet: func([]byte, uint64) { <-ready; handled++; c.Abort(nil) }})
+	c, r := newRawPeer(t, Options{OnPacket: func([]byte, uint64) { <-ready; handled++; c.Abort(nil) }})
 	close(ready)
 	h := wire.Header{Kind: wire.KindPacket}
 	two := wire.AppendFrame(wire.AppendFrame(nil, &h, nil, nil), &h, nil, nil)
@@ -117,16 +117,16 @@ func TestNothingIsHandledAfterAbort(t *testing.T) {
 
 // TestNothingIsServedAfterAbort: a request of which the last piece came with
 // the read that ended the connection.
-func TestNothingIsServedAfterAbort(t *testing.T) {
+func TestNoRequestIsServedAfterAbort(t *testing.T) {
 	var c *Conn
 	served, ready := false, make(chan struct{})
-	const size = 4 * minPiece
-	c, r := withRogue(t, Options{
+	const size = 4 * minDirectRead
+	c, r := newRawPeer(t, Options{
 		Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
 			served = true
 			return Reply{}
 		},
-		Heard: func() error {
+		OnRead: func() error {
 			<-ready
 			c.mu.Lock()
 			s := c.requests.calls[1]
@@ -152,7 +152,7 @@ func TestPackets(t *testing.T) {
 		var digests []uint64
 		digest := uint64(0)
 		c, _ := pair(t, Options{PacketDigest: func() uint64 { digest++; return digest }}, Options{
-			Packet: func(p []byte, d uint64) { got, digests = append(got, string(p)), append(digests, d) },
+			OnPacket: func(p []byte, d uint64) { got, digests = append(got, string(p)), append(digests, d) },
 		})
 		for _, p := range []string{"one", "", "three"} {
 			b := []byte(p)
@@ -162,7 +162,7 @@ func TestPackets(t *testing.T) {
 		synctest.Wait()
 		require.Equal(t, []string{"one", "", "three"}, got)
 		require.Equal(t, []uint64{1, 2, 3}, digests)
-		require.False(t, c.Send(make([]byte, MaxWhole+1)))
+		require.False(t, c.Send(make([]byte, MaxFrameBody+1)))
 		require.Equal(t, int64(1), c.Stats().PacketsDropped)
 	})
 }
@@ -170,7 +170,7 @@ func TestPackets(t *testing.T) {
 // TestPacketsAreDropped: never queued beyond the bound, never in anybody's way.
 func TestPacketsAreDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{MaxPackets: 3})
+		c, r := newRawPeer(t, Options{MaxPackets: 3})
 		require.True(t, c.Send([]byte{0}))
 		synctest.Wait() // it is being written, for ever
 		sent := 0
@@ -192,7 +192,7 @@ func TestPacketsAreDropped(t *testing.T) {
 // TestPacketsAreDroppedByBytes: many bytes are too much as well.
 func TestPacketsAreDroppedByBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, _ := withRogue(t, Options{MaxQueue: 1000})
+		c, _ := newRawPeer(t, Options{MaxQueue: 1000})
 		require.True(t, c.Send(nil))
 		synctest.Wait()
 		require.True(t, c.Send(make([]byte, 600)))
@@ -200,50 +200,50 @@ func TestPacketsAreDroppedByBytes(t *testing.T) {
 	})
 }
 
-func TestHeard(t *testing.T) {
+func TestLastRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		heard := 0
+		reads := 0
 		begin := time.Now()
-		c, r := withRogue(t, Options{Heard: func() error { heard++; return nil }})
+		c, r := newRawPeer(t, Options{OnRead: func() error { reads++; return nil }})
 		time.Sleep(time.Second)
-		require.Equal(t, time.Second, c.SinceHeard())
-		require.True(t, c.LastHeard().Equal(begin))
+		require.Equal(t, time.Second, c.SinceLastRead())
+		require.True(t, c.LastRead().Equal(begin))
 		r.send(wire.Header{Kind: wire.KindVoid})
 		synctest.Wait()
-		require.Equal(t, 1, heard)
-		require.Zero(t, c.SinceHeard())
+		require.Equal(t, 1, reads)
+		require.Zero(t, c.SinceLastRead())
 		time.Sleep(2 * time.Second)
-		require.Equal(t, 2*time.Second, c.SinceHeard())
-		require.True(t, c.LastHeard().Equal(begin.Add(time.Second)))
+		require.Equal(t, 2*time.Second, c.SinceLastRead())
+		require.True(t, c.LastRead().Equal(begin.Add(time.Second)))
 		r.nc.Close()
 		synctest.Wait()
-		require.True(t, c.LastHeard().Equal(begin.Add(3*time.Second)), "the end is heard, too")
+		require.True(t, c.LastRead().Equal(begin.Add(3*time.Second)), "the end is heard, too")
 	})
 }
 
 // hungUp is the connection of a peer that has closed it, which only a write has met yet.
-type hungUp struct{ net.Conn }
+type brokenPipeConn struct{ net.Conn }
 
-func (hungUp) Write([]byte) (int, error) { return 0, syscall.EPIPE }
+func (brokenPipeConn) Write([]byte) (int, error) { return 0, syscall.EPIPE }
 
-func TestEndMetByAWriteIsHeard(t *testing.T) {
+func TestHangupOnWriteUpdatesLastRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cn, sn := net.Pipe()
 		defer sn.Close()
-		c := New(hungUp{cn}, Options{})
+		c := New(brokenPipeConn{cn}, Options{})
 		defer c.Close()
 		time.Sleep(time.Second)
 		require.True(t, c.Send(nil))
 		synctest.Wait()
 		require.ErrorIs(t, c.Err(), syscall.EPIPE)
-		require.Zero(t, c.SinceHeard())
+		require.Zero(t, c.SinceLastRead())
 	})
 }
 
 // TestWriteTimeout: a peer that does not read loses the connection.
 func TestWriteTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{WriteTimeout: 4 * time.Second})
+		c, r := newRawPeer(t, Options{WriteTimeout: 4 * time.Second})
 		go func() { r.next(wire.KindPacket) }()
 		c.Send(nil)
 		time.Sleep(time.Second / 2) // the deadline set then still stands
@@ -257,7 +257,7 @@ func TestWriteTimeout(t *testing.T) {
 
 // TestIdleIsNoTimeout: a deadline that passed while nothing was written harms
 // nobody.
-func TestIdleIsNoTimeout(t *testing.T) {
+func TestIdleConnectionDoesNotTimeOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := pair(t, Options{}, Options{Serve: echo})
 		for range 5 {
@@ -269,7 +269,7 @@ func TestIdleIsNoTimeout(t *testing.T) {
 }
 
 // TestPeerAsksAndDoesNotRead: answers that nobody reads do not pile up.
-func TestPeerAsksAndDoesNotRead(t *testing.T) {
+func TestPeerSendsRequestsWithoutReading(t *testing.T) {
 	for name, opts := range map[string]Options{
 		"refusals": {},
 		"fast":     {Fast: func(*Request) (Reply, bool) { return Reply{Body: make([]byte, 1000)}, true }},
@@ -277,7 +277,7 @@ func TestPeerAsksAndDoesNotRead(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			opts.MaxQueue, opts.MaxInFlight, opts.WriteTimeout = 10_000, 10, time.Hour
-			c, r := withRogue(t, opts)
+			c, r := newRawPeer(t, opts)
 			var b []byte
 			for i := range 100 {
 				b = wire.AppendFrame(b, &wire.Header{Kind: wire.KindRequest, Call: uint64(i)}, nil, nil)
@@ -295,7 +295,7 @@ func TestPeerAsksAndDoesNotRead(t *testing.T) {
 				c.mu.Lock()
 				pending := len(c.out.buf)
 				c.mu.Unlock()
-				require.LessOrEqual(t, pending, 10_000+MaxWhole+1100)
+				require.LessOrEqual(t, pending, 10_000+MaxFrameBody+1100)
 			}
 			require.ErrorIs(t, c.Err(), ErrSlow)
 		})
@@ -343,7 +343,7 @@ func TestDrain(t *testing.T) {
 // a request may be on its way.
 func TestDrainWaitsForTheAck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{Serve: echo})
+		c, r := newRawPeer(t, Options{Serve: echo})
 		drained := false
 		go func() {
 			require.NoError(t, c.Drain(t.Context()))
@@ -366,11 +366,11 @@ func TestDrainWaitsForTheAck(t *testing.T) {
 // fail unsent.
 func TestDrainAndLargeRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, r := withRogue(t, Options{})
+		c, r := newRawPeer(t, Options{})
 		errs := make([]error, maxStreams+2)
 		var wg sync.WaitGroup
 		for i := range errs {
-			wg.Go(func() { _, errs[i] = c.Call(t.Context(), Request{Body: pattern(MaxWhole + 1)}, nil) })
+			wg.Go(func() { _, errs[i] = c.Call(t.Context(), Request{Body: pattern(MaxFrameBody + 1)}, nil) })
 			synctest.Wait()
 		}
 		r.send(wire.Header{Kind: wire.KindGoaway})
@@ -388,7 +388,7 @@ func TestDrainAndLargeRequests(t *testing.T) {
 				require.False(t, acked)
 				got[f.Call] = 0
 			case wire.KindChunk:
-				if got[f.Call] += len(f.Body); got[f.Call] == MaxWhole+1 {
+				if got[f.Call] += len(f.Body); got[f.Call] == MaxFrameBody+1 {
 					done++
 				}
 			}
@@ -411,11 +411,11 @@ func TestDrainAndLargeRequests(t *testing.T) {
 
 // TestCloseSaysNoGoodbye: a connection that says goodbye when it is closed, as
 // TLS does, is closed at once although its peer reads nothing.
-func TestCloseSaysNoGoodbye(t *testing.T) {
+func TestCloseSkipsCloseNotify(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cn, sn := net.Pipe()
 		defer sn.Close()
-		c := New(polite{cn}, Options{})
+		c := New(closeNotifyConn{cn}, Options{})
 		begin := time.Now()
 		c.Close()
 		require.Zero(t, time.Since(begin))
@@ -423,11 +423,11 @@ func TestCloseSaysNoGoodbye(t *testing.T) {
 }
 
 // polite says goodbye when it is closed.
-type polite struct{ net.Conn }
+type closeNotifyConn struct{ net.Conn }
 
-func (p polite) NetConn() net.Conn { return p.Conn }
+func (p closeNotifyConn) NetConn() net.Conn { return p.Conn }
 
-func (p polite) Close() error {
+func (p closeNotifyConn) Close() error {
 	_ = p.SetWriteDeadline(time.Now().Add(5 * time.Second))
 	_, _ = p.Write([]byte("bye"))
 	return p.Conn.Close()

@@ -8,12 +8,12 @@ import (
 )
 
 // direct writes to a socket without waiting, which is not done here.
-type direct struct{}
+type directWriter struct{}
 
-func newDirect(net.Conn) *direct { return nil }
+func newDirectWriter(net.Conn) *directWriter { return nil }
 
-func (d *direct) write([]byte) int { return 0 }
+func (d *directWriter) write([]byte) int { return 0 }
 
-func (*direct) writeParts([][]byte) (int, error) { return 0, nil }
+func (*directWriter) writeParts([][]byte) (int, error) { return 0, nil }
 
-func (*direct) socket() io.ReadWriter { return nil }
+func (*directWriter) socket() io.ReadWriter { return nil }

@@ -14,7 +14,7 @@ import (
 )
 
 // overSockets runs a test on two ends of a socket with small buffers, with records and without.
-func overSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
+func runOverSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
 	for _, name := range []string{"plain", "records"} {
 		t.Run(name, func(t *testing.T) {
 			cn, sn := tcpPair(t)
@@ -37,16 +37,16 @@ func overSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
 
 // Bodies of several chunks at a time arrive whole, also between small ones that their callers write themselves.
 func TestPortionsOverASocket(t *testing.T) {
-	overSockets(t, func(t *testing.T, cn, sn net.Conn) {
+	runOverSockets(t, func(t *testing.T, cn, sn net.Conn) {
 		server := New(sn, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
 			return Reply{Body: req.Body[:7], Tail: req.Body[7:]}
 		}})
 		defer server.Close()
 		client := New(cn, Options{})
 		defer client.Close()
-		for _, size := range []int{10, 3<<20 + 1, maxDirect - 100, mostChunks * MaxWhole, 10} {
+		for _, size := range []int{10, 3<<20 + 1, maxDirectWrite - 100, maxBatchChunks * MaxFrameBody, 10} {
 			server.mu.Lock()
-			server.out.portion = mostChunks * MaxWhole
+			server.out.portion = maxBatchChunks * MaxFrameBody
 			server.mu.Unlock()
 			reply, err := client.Call(t.Context(), Request{Body: pattern(size)}, nil)
 			require.NoError(t, err)
@@ -56,9 +56,9 @@ func TestPortionsOverASocket(t *testing.T) {
 }
 
 // A portion that the socket does not take at once goes on chunk by chunk.
-func TestPortionThatHasToWait(t *testing.T) {
-	overSockets(t, func(t *testing.T, cn, sn net.Conn) {
-		body := pattern(mostChunks * MaxWhole)
+func TestPortionExceedsSocketBuffer(t *testing.T) {
+	runOverSockets(t, func(t *testing.T, cn, sn net.Conn) {
+		body := pattern(maxBatchChunks * MaxFrameBody)
 		c := New(cn, Options{WriteTimeout: time.Hour, Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Tail: body} }})
 		defer c.Close()
 		c.mu.Lock()
@@ -66,9 +66,9 @@ func TestPortionThatHasToWait(t *testing.T) {
 		c.mu.Unlock()
 		_, err := sn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 1}, nil, nil))
 		require.NoError(t, err)
-		require.Eventually(t, func() bool { return c.traffic.writing.Load() != 0 }, time.Minute, time.Millisecond)
+		require.Eventually(t, func() bool { return c.traffic.writeStart.Load() != 0 }, time.Minute, time.Millisecond)
 		var got []byte
-		for frames := wire.NewFrameReader(sn, MaxWhole+wire.MaxOverhead); len(got) < len(body); {
+		for frames := wire.NewFrameReader(sn, MaxFrameBody+wire.MaxOverhead); len(got) < len(body); {
 			var f wire.Frame
 			require.NoError(t, frames.Read(&f))
 			got = append(got, f.Body...)
@@ -79,16 +79,16 @@ func TestPortionThatHasToWait(t *testing.T) {
 
 // TestSocketTakesAPart: what a full socket does not take of an answer is
 // written by the writer, and nothing overtakes it.
-func TestSocketTakesAPart(t *testing.T) { overSockets(t, socketTakesAPart) }
+func TestPartialDirectWrite(t *testing.T) { runOverSockets(t, testPartialDirectWrite) }
 
-func socketTakesAPart(t *testing.T, cn, sn net.Conn) {
-	const answers, size = 600, 1000
+func testPartialDirectWrite(t *testing.T, cn, sn net.Conn) {
+	const replies, size = 600, 1000
 	c := New(cn, Options{WriteTimeout: time.Hour, Fast: func(req *Request) (Reply, bool) {
 		body := append(req.Scratch, req.Body...)
 		return Reply{Body: append(body, pattern(size)...)}, true
 	}})
 	defer c.Close()
-	for i := range answers {
+	for i := range replies {
 		number := binary.BigEndian.AppendUint64(nil, uint64(i))
 		_, err := sn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: uint64(i)}, number, nil))
 		require.NoError(t, err)
@@ -98,8 +98,8 @@ func socketTakesAPart(t *testing.T, cn, sn net.Conn) {
 			}
 		}
 	}
-	frames := wire.NewFrameReader(sn, MaxWhole+wire.MaxOverhead)
-	for i := range answers {
+	frames := wire.NewFrameReader(sn, MaxFrameBody+wire.MaxOverhead)
+	for i := range replies {
 		var f wire.Frame
 		require.NoError(t, frames.Read(&f))
 		require.Equal(t, uint64(i), f.Call)

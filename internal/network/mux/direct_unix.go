@@ -10,7 +10,7 @@ import (
 )
 
 // direct writes to a socket without waiting. One goroutine at a time uses it.
-type direct struct {
+type directWriter struct {
 	raw syscall.RawConn
 	buf []byte
 	n   int
@@ -18,7 +18,7 @@ type direct struct {
 }
 
 // newDirect returns nil for connections that are no sockets, such as TLS.
-func newDirect(nc net.Conn) *direct {
+func newDirectWriter(nc net.Conn) *directWriter {
 	tcp, ok := nc.(*net.TCPConn)
 	if !ok {
 		return nil
@@ -27,7 +27,7 @@ func newDirect(nc net.Conn) *direct {
 	if err != nil {
 		return nil
 	}
-	d := &direct{raw: raw}
+	d := &directWriter{raw: raw}
 	d.try = func(fd uintptr) bool {
 		d.n, _ = sysWrite(int(fd), d.buf)
 		return true
@@ -37,7 +37,7 @@ func newDirect(nc net.Conn) *direct {
 
 // write returns how many bytes of b the socket took. What keeps it from taking
 // all is for the next writer to find out.
-func (d *direct) write(b []byte) int {
+func (d *directWriter) write(b []byte) int {
 	d.buf, d.n = b, 0
 	err := d.raw.Write(d.try)
 	d.buf = nil
@@ -48,7 +48,7 @@ func (d *direct) write(b []byte) int {
 }
 
 // writeParts returns how many bytes of parts the socket took. A full socket is no error, nor is a deadline of earlier writes.
-func (d *direct) writeParts(parts [][]byte) (n int, err error) {
+func (d *directWriter) writeParts(parts [][]byte) (n int, err error) {
 	_ = d.raw.Write(func(fd uintptr) bool {
 		n, err = sysWritev(int(fd), parts)
 		return true
@@ -69,7 +69,7 @@ type directSocket struct {
 	try  func(fd uintptr) bool
 }
 
-func (d *direct) socket() io.ReadWriter {
+func (d *directWriter) socket() io.ReadWriter {
 	s := &directSocket{raw: d.raw}
 	s.try = func(fd uintptr) bool {
 		for s.err = syscall.EINTR; s.err == syscall.EINTR; {
@@ -98,9 +98,9 @@ func (s *directSocket) Write(b []byte) (written int, err error) {
 }
 
 // result returns what came of a call. waited is the error of waiting for the socket.
-func (s *directSocket) result(call string, waited error) (int, error) {
-	if s.buf = nil; waited != nil {
-		return 0, waited
+func (s *directSocket) result(call string, waitErr error) (int, error) {
+	if s.buf = nil; waitErr != nil {
+		return 0, waitErr
 	}
 	return max(s.n, 0), os.NewSyscallError(call, s.err)
 }

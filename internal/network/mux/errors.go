@@ -29,11 +29,11 @@ var (
 	// ErrStalled: the peer does not go on with what it has begun to send.
 	ErrStalled = errors.New("peercache: peer does not go on")
 
-	errCalls = errors.New("peercache: too many calls")
-	errRoom  = errors.New("peercache: too many large replies at once")
-	errTwice = fmt.Errorf("%w: call id used twice", ErrProtocol)
-	errChunk = fmt.Errorf("%w: chunk beyond the body announced", ErrProtocol)
-	errKind  = fmt.Errorf("%w: unexpected kind of frame", ErrProtocol)
+	errTooManyCalls    = errors.New("peercache: too many calls")
+	errReplyCapacity   = errors.New("peercache: too many large replies at once")
+	errDuplicateCallID = fmt.Errorf("%w: call id used twice", ErrProtocol)
+	errBadChunk        = fmt.Errorf("%w: chunk beyond the body announced", ErrProtocol)
+	errUnexpectedKind  = fmt.Errorf("%w: unexpected kind of frame", ErrProtocol)
 )
 
 // CallError is the error of a call that got no answer: the connection broke,
@@ -85,7 +85,7 @@ func (e *RemoteError) Refused() bool {
 }
 
 // maxText bounds the text of an error frame that is kept.
-const maxText = 1 << 10
+const maxErrorText = 1 << 10
 
 // clip shortens a text to maxText.
-func clip(s string) string { return s[:min(len(s), maxText)] }
+func truncateText(s string) string { return s[:min(len(s), maxErrorText)] }

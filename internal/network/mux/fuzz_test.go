@@ -35,20 +35,20 @@ func FuzzConn(f *testing.F) {
 	f.Add(frames(wire.Header{Kind: wire.KindProgress, Call: first}, wire.Header{Kind: wire.KindReply, Call: first}))
 	f.Add(frames(wire.Header{Kind: wire.KindError, Call: first}, wire.Header{Kind: wire.KindGoaway}, wire.Header{Kind: wire.KindGoaway, Flags: wire.FlagAck}))
 	f.Add(frames(wire.Header{Kind: wire.KindRequest, Fields: wire.Fields{BodySize: 1 << 40}}, wire.Header{Kind: wire.KindRequest, Call: 2, Fields: wire.Fields{Deadline: time.Microsecond}}))
-	f.Add(critical(wire.KindRequest, 1))
-	pieces := wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 1, Fields: wire.Fields{BodySize: 5 * minPiece}}, nil, nil)
+	f.Add(unknownCriticalFrame(wire.KindRequest, 1))
+	pieces := wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 1, Fields: wire.Fields{BodySize: 5 * minDirectRead}}, nil, nil)
 	for range 2 {
-		pieces = wire.AppendFrame(pieces, &wire.Header{Kind: wire.KindChunk, Call: 1}, make([]byte, 5*minPiece/2), nil)
+		pieces = wire.AppendFrame(pieces, &wire.Header{Kind: wire.KindChunk, Call: 1}, make([]byte, 5*minDirectRead/2), nil)
 	}
 	f.Add(pieces)
-	f.Add(pieces[:len(pieces)-minPiece])
+	f.Add(pieces[:len(pieces)-minDirectRead])
 	f.Add([]byte{255, 255, 255, 255, 0, 0})
 	f.Fuzz(func(t *testing.T, data []byte) {
 		cn, sn := net.Pipe()
 		opts := Options{
-			MaxFrame: 4 * minPiece, MaxBody: atMost(8 * minPiece), MaxInFlight: 8, MaxQueue: 16 << 10, Serve: echo,
-			Fast:   func(req *Request) (Reply, bool) { return Reply{Body: req.Body}, req.Op%2 == 1 },
-			Packet: func([]byte, uint64) {},
+			MaxFrame: 4 * minDirectRead, MaxBody: fixedLimit(8 * minDirectRead), MaxInFlight: 8, MaxQueue: 16 << 10, Serve: echo,
+			Fast:     func(req *Request) (Reply, bool) { return Reply{Body: req.Body}, req.Op%2 == 1 },
+			OnPacket: func([]byte, uint64) {},
 		}
 		c := New(cn, opts)
 		var wg sync.WaitGroup
@@ -57,18 +57,18 @@ func FuzzConn(f *testing.F) {
 		_, _ = sn.Write(data)
 		s := c.Stats()
 		require.LessOrEqual(t, s.Serving, opts.MaxInFlight)
-		require.LessOrEqual(t, held(c), 2*maxStreams*opts.MaxBody())
+		require.LessOrEqual(t, announcedBytes(c), 2*maxStreams*opts.MaxBody())
 		sn.Close()
 		wg.Wait() // the call has failed or was answered
 		c.Close()
 		require.Error(t, c.Err())
 		require.Zero(t, c.Stats().Calls)
-		require.Zero(t, c.Stats().Serving-unfinished(c))
+		require.Zero(t, c.Stats().Serving-incompleteRequests(c))
 	})
 }
 
 // unfinished returns how many requests of c's peer were never received whole.
-func unfinished(c *Conn) (n int) {
+func incompleteRequests(c *Conn) (n int) {
 	for _, s := range c.requests.calls {
 		if s.in != nil {
 			n++
@@ -86,7 +86,7 @@ func FuzzServerHandshake(f *testing.F) {
 	f.Add([]byte("GET / HTTP/1.1\r\n\r\n"))
 	f.Add([]byte{0, 1, msgProof})
 	f.Fuzz(func(t *testing.T, data []byte) {
-		_, err := facing(data, true, asServer(local(2)))
+		_, err := runAgainstRecording(data, true, asServer(local(2)))
 		require.Error(t, err)
 		require.NotEmpty(t, err.Error())
 	})
@@ -99,7 +99,7 @@ func FuzzClientHandshake(f *testing.F) {
 	f.Add(c.server)
 	f.Add(append([]byte{0, 6, msgRefusal}, "\x05\x01x\x01"...))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		_, err := facing(data, true, asClient(local(1)))
+		_, err := runAgainstRecording(data, true, asClient(local(1)))
 		require.Error(t, err)
 		require.NotEmpty(t, err.Error())
 	})
@@ -107,7 +107,7 @@ func FuzzClientHandshake(f *testing.F) {
 
 // FuzzHello reads an arbitrary hello; what can be read can be written.
 func FuzzHello(f *testing.F) {
-	h := hello{min: 1, max: 2, features: 3, purpose: PurposeCalls, secret: true, clock: 5}
+	h := hello{min: 1, max: 2, features: 3, purpose: PurposeCalls, hasSecret: true, clock: 5}
 	f.Add(h.append(nil))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		any := func(uint16, uint16) bool { return true }
@@ -123,18 +123,18 @@ func FuzzHello(f *testing.F) {
 }
 
 // FuzzWords reads what goes with a proof; what can be read can be written.
-func FuzzWords(f *testing.F) {
-	w := clientWord{id: local(1).Self, expect: 4, clock: 5}
+func FuzzAuthPayloads(f *testing.F) {
+	w := clientPayload{id: local(1).Self, expect: 4, clock: 5}
 	f.Add(w.append(nil))
-	f.Add((&statement{sum: make([]byte, 32), word: []byte("word")}).append(nil))
+	f.Add((&authMessage{mac: make([]byte, 32), payload: []byte("word")}).append(nil))
 	f.Add(appendRefusal(nil, RefusedBusy, "text", &w.id))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		var w, again clientWord
+		var w, again clientPayload
 		if w.parse(data) == nil {
 			require.NoError(t, again.parse(w.append(nil)))
 			require.Equal(t, w, again)
 		}
-		var m statement
+		var m authMessage
 		_ = m.parse(data)
 		_, _ = parseIdentity(data)
 		_ = parseRefusal(data)

@@ -36,12 +36,12 @@ type Local struct {
 	// 9266). With a Secret both ends must have the same, or there is an attacker in between;
 	// without a Channel all that follows the handshake is encrypted and authenticated. Empty: the
 	// channel protects nothing.
-	Channel []byte
+	ChannelBinding []byte
 	// Now is the wall clock. Default: time.Now.
 	Now func() time.Time
 	// Heard is called on the dialing side when the other one has answered and
 	// the handshake goes on. May be nil.
-	Heard func()
+	OnServerHello func()
 }
 
 // Session is what a handshake brought about.
@@ -71,11 +71,11 @@ type Session struct {
 // secret only a peer that knows the secret can read it. A refusal that tells
 // the identity of its sender is proven as well.
 func ClientHandshake(nc net.Conn, deadline time.Time, local Local, purpose Purpose, expect uint64) (*Session, error) {
-	s, err := newSide(nc, deadline, local)
+	s, err := newHandshake(nc, deadline, local)
 	if err == nil {
 		var session *Session
-		if session, err = s.client(purpose, expect); err == nil {
-			if err = s.end(); err == nil {
+		if session, err = s.runClient(purpose, expect); err == nil {
+			if err = s.clearDeadline(); err == nil {
 				return session, nil
 			}
 		}
@@ -89,11 +89,11 @@ func ClientHandshake(nc net.Conn, deadline time.Time, local Local, purpose Purpo
 // text. Before that the client is not told the server's identity, unless there
 // is no secret.
 func ServerHandshake(nc net.Conn, deadline time.Time, local Local, admit func(peer Identity, purpose Purpose) error) (*Session, error) {
-	s, err := newSide(nc, deadline, local)
+	s, err := newHandshake(nc, deadline, local)
 	if err == nil {
 		var session *Session
-		if session, err = s.server(admit); err == nil {
-			if err = s.end(); err == nil {
+		if session, err = s.runServer(admit); err == nil {
+			if err = s.clearDeadline(); err == nil {
 				return session, nil
 			}
 		}
@@ -102,19 +102,19 @@ func ServerHandshake(nc net.Conn, deadline time.Time, local Local, admit func(pe
 }
 
 // side is one side of a handshake under way.
-type side struct {
+type handshake struct {
 	nc     net.Conn
 	local  Local
 	peer   Identity         // what it says it is, once that is proven
-	said   digest           // once both hellos are there
-	proof  []byte           // the client's statement
-	theirs string           // the secret that the other side has shown
+	transcript   digest           // once both hellos are there
+	clientAuth  []byte           // the client's statement
+	peerSecret string           // the secret that the other side has shown
 	key    *ecdh.PrivateKey // for this connection alone; nil: what follows is not encrypted
-	shared []byte           // what the keys of both sides make; no third party can know it
-	proven bool             // the other side has shown a secret, or there is none
+	sharedKey []byte           // what the keys of both sides make; no third party can know it
+	authenticated bool             // the other side has shown a secret, or there is none
 }
 
-func newSide(nc net.Conn, deadline time.Time, local Local) (*side, *HandshakeError) {
+func newHandshake(nc net.Conn, deadline time.Time, local Local) (*handshake, *HandshakeError) {
 	if local.MaxVersion == 0 {
 		local.MinVersion, local.MaxVersion = Version2, Version2
 	}
@@ -127,19 +127,19 @@ func newSide(nc net.Conn, deadline time.Time, local Local) (*side, *HandshakeErr
 	if err := nc.SetDeadline(deadline); err != nil {
 		return nil, &HandshakeError{Code: Broken, Err: err}
 	}
-	return &side{nc: nc, local: local}, nil
+	return &handshake{nc: nc, local: local}, nil
 }
 
 // end clears the deadline.
-func (s *side) end() *HandshakeError {
+func (s *handshake) clearDeadline() *HandshakeError {
 	if err := s.nc.SetDeadline(time.Time{}); err != nil {
-		return s.failed(&HandshakeError{Code: Broken, Err: err})
+		return s.withPeer(&HandshakeError{Code: Broken, Err: err})
 	}
 	return nil
 }
 
 // failed adds the identity of the other side to err.
-func (s *side) failed(err *HandshakeError) *HandshakeError {
+func (s *handshake) withPeer(err *HandshakeError) *HandshakeError {
 	if err != nil && err.Peer == (Identity{}) {
 		err.Peer = s.peer
 	}
@@ -148,50 +148,50 @@ func (s *side) failed(err *HandshakeError) *HandshakeError {
 
 // fail makes the error of a fault found on this side, of which the other side
 // is not told.
-func (s *side) fail(code HandshakeCode, text string) *HandshakeError {
-	return s.failed(&HandshakeError{Code: code, Text: text})
+func (s *handshake) fail(code HandshakeCode, text string) *HandshakeError {
+	return s.withPeer(&HandshakeError{Code: code, Text: text})
 }
 
 // refuse makes the same and tells the other side; here is what this side reads,
 // there what the other does. A peer that has proved itself is told the identity
 // of this side, with a proof.
-func (s *side) refuse(code HandshakeCode, here, there string) *HandshakeError {
-	if !s.proven {
-		_ = sendMessage(s.nc, msgRefusal, appendRefusal(nil, code, there, new(Identity)))
-	} else if word, err := s.state(roleRefusal, appendRefusal(nil, code, there, &s.local.Self)); err == nil {
-		_ = sendMessage(s.nc, msgDenial, word)
+func (s *handshake) refuse(code HandshakeCode, localText, remoteText string) *HandshakeError {
+	if !s.authenticated {
+		_ = sendMessage(s.nc, msgRefusal, appendRefusal(nil, code, remoteText, new(Identity)))
+	} else if payload, err := s.sealAuth(roleRefusal, appendRefusal(nil, code, remoteText, &s.local.Self)); err == nil {
+		_ = sendMessage(s.nc, msgAuthRefusal, payload)
 	}
-	return s.fail(code, here)
+	return s.fail(code, localText)
 }
 
 // agree notes what both sides have said.
-func (s *side) agree(version uint16, clientHello, serverHello []byte) {
-	s.said = newDigest([]byte(proofDomain), wire.AppendUint16(nil, version), clientHello, serverHello)
+func (s *handshake) setTranscript(version uint16, clientHello, serverHello []byte) {
+	s.transcript = newDigest([]byte(proofDomain), wire.AppendUint16(nil, version), clientHello, serverHello)
 }
 
 // state makes a statement of a role.
-func (s *side) state(role string, word []byte) ([]byte, *HandshakeError) {
+func (s *handshake) sealAuth(role string, payload []byte) ([]byte, *HandshakeError) {
 	secret := s.local.Secret
 	if secret != "" {
-		gcm, nonce, err := wordCipher(secret, role, s.said)
+		gcm, nonce, err := payloadCipher(secret, role, s.transcript)
 		if err != nil {
 			return nil, s.fail(RefusedOther, err.Error())
 		}
-		word = gcm.Seal(nil, nonce, word, nil)
+		payload = gcm.Seal(nil, nonce, payload, nil)
 	}
-	m := statement{sum: prove(secret, role, s.said, word), word: word}
+	m := authMessage{mac: computeMAC(secret, role, s.transcript, payload), payload: payload}
 	return m.append(nil), nil
 }
 
 // hear returns the word of a statement, and false when it does not show a secret
 // that this side accepts.
-func (s *side) hear(role string, message []byte) (word []byte, ok bool, bad *HandshakeError) {
-	var m statement
+func (s *handshake) openAuth(role string, message []byte) (payload []byte, ok bool, parseErr *HandshakeError) {
+	var m authMessage
 	if err := m.parse(message); err != nil {
 		return nil, false, s.fail(RefusedMalformed, err.Error())
 	}
 	if s.local.Secret == "" {
-		return m.word, len(m.sum) == 0, nil
+		return m.payload, len(m.mac) == 0, nil
 	}
 	known := ""
 	for i := -1; i < len(s.local.AcceptSecrets); i++ {
@@ -199,47 +199,47 @@ func (s *side) hear(role string, message []byte) (word []byte, ok bool, bad *Han
 		if i >= 0 {
 			secret = s.local.AcceptSecrets[i]
 		}
-		if secret != "" && hmac.Equal(m.sum, prove(secret, role, s.said, m.word)) {
+		if secret != "" && hmac.Equal(m.mac, computeMAC(secret, role, s.transcript, m.payload)) {
 			known = secret
 		}
 	}
 	if known == "" {
 		return nil, false, nil
 	}
-	s.theirs = known
-	gcm, nonce, err := wordCipher(known, role, s.said)
+	s.peerSecret = known
+	gcm, nonce, err := payloadCipher(known, role, s.transcript)
 	if err == nil {
-		word, err = gcm.Open(nil, nonce, m.word, nil)
+		payload, err = gcm.Open(nil, nonce, m.payload, nil)
 	}
 	if err != nil {
 		return nil, false, s.fail(RefusedMalformed, err.Error())
 	}
-	return word, true, nil
+	return payload, true, nil
 }
 
 // hello returns this side's hello.
-func (s *side) hello() hello {
+func (s *handshake) hello() hello {
 	l := &s.local
-	h := hello{min: l.MinVersion, max: l.MaxVersion, features: l.Features, secret: l.Secret != "", channel: channelSign(l.Channel)}
+	h := hello{min: l.MinVersion, max: l.MaxVersion, features: l.Features, hasSecret: l.Secret != "", channel: channelDigest(l.ChannelBinding)}
 	_, _ = rand.Read(h.nonce[:]) // never fails
-	if s.seals() {
+	if s.usesRecords() {
 		s.key, _ = ecdh.X25519().GenerateKey(rand.Reader) // nor does that
-		h.share = s.key.PublicKey().Bytes()
+		h.keyShare = s.key.PublicKey().Bytes()
 	}
 	return h
 }
 
 // seals reports whether what follows the handshake is encrypted by this package.
-func (s *side) seals() bool { return s.local.Secret != "" && len(s.local.Channel) == 0 }
+func (s *handshake) usesRecords() bool { return s.local.Secret != "" && len(s.local.ChannelBinding) == 0 }
 
 // share takes the other side's share of what both keys make.
-func (s *side) share(h *hello) *HandshakeError {
-	if !s.seals() {
+func (s *handshake) deriveSharedKey(h *hello) *HandshakeError {
+	if !s.usesRecords() {
 		return nil
 	}
-	public, err := ecdh.X25519().NewPublicKey(h.share)
+	public, err := ecdh.X25519().NewPublicKey(h.keyShare)
 	if err == nil {
-		s.shared, err = s.key.ECDH(public)
+		s.sharedKey, err = s.key.ECDH(public)
 	}
 	if err != nil {
 		return s.fail(RefusedMalformed, err.Error())
@@ -250,10 +250,10 @@ func (s *side) share(h *hello) *HandshakeError {
 // read reads one of the messages that are due. A refusal without a proof is
 // believed only if it is about what comes before one: else an attacker on the
 // way could say that a member's process is another one now.
-func (s *side) read(want ...byte) (kind byte, body []byte, failed *HandshakeError) {
+func (s *handshake) read(want ...byte) (kind byte, body []byte, failed *HandshakeError) {
 	kind, body, failed = readMessage(s.nc, want...)
 	if failed == nil || !failed.Remote || s.local.Secret == "" {
-		return kind, body, s.failed(failed)
+		return kind, body, s.withPeer(failed)
 	}
 	switch failed.Peer = (Identity{}); failed.Code {
 	case RefusedSecret, RefusedVersion, RefusedMalformed, RefusedPurpose, RefusedChannel:
@@ -264,10 +264,10 @@ func (s *side) read(want ...byte) (kind byte, body []byte, failed *HandshakeErro
 }
 
 // micros reads the wall clock.
-func (s *side) micros() uint64 { return uint64(s.local.Now().UnixMicro()) }
+func (s *handshake) nowMicros() uint64 { return uint64(s.local.Now().UnixMicro()) }
 
 // common returns the highest version that both sides speak, or 0.
-func (s *side) common(low, high uint16) uint16 {
+func (s *handshake) commonVersion(low, high uint16) uint16 {
 	v := min(high, s.local.MaxVersion)
 	if v < low || v < s.local.MinVersion {
 		return 0
@@ -276,11 +276,11 @@ func (s *side) common(low, high uint16) uint16 {
 }
 
 // checkSecrets reports that only one side has a secret.
-func (s *side) checkSecrets(h *hello) *HandshakeError {
+func (s *handshake) checkSecrets(h *hello) *HandshakeError {
 	switch {
-	case h.secret && s.local.Secret == "":
+	case h.hasSecret && s.local.Secret == "":
 		return s.refuse(RefusedSecret, "a secret there, none here", "no secret there, one here")
-	case !h.secret && s.local.Secret != "":
+	case !h.hasSecret && s.local.Secret != "":
 		return s.refuse(RefusedSecret, "no secret there, one here", "a secret there, none here")
 	}
 	return nil
@@ -288,7 +288,7 @@ func (s *side) checkSecrets(h *hello) *HandshakeError {
 
 // channelSign shows what this side knows of the channel below to a peer that
 // knows it as well. It is a part of what is proven.
-func channelSign(channel []byte) []byte {
+func channelDigest(channel []byte) []byte {
 	if len(channel) == 0 {
 		return nil
 	}
@@ -297,12 +297,12 @@ func channelSign(channel []byte) []byte {
 }
 
 // checkChannel reports that the two ends are not those of one channel.
-func (s *side) checkChannel(h *hello) *HandshakeError {
-	mine := channelSign(s.local.Channel)
+func (s *handshake) checkChannel(h *hello) *HandshakeError {
+	own := channelDigest(s.local.ChannelBinding)
 	switch {
-	case s.local.Secret == "" || bytes.Equal(mine, h.channel):
+	case s.local.Secret == "" || bytes.Equal(own, h.channel):
 		return nil
-	case len(mine) == 0:
+	case len(own) == 0:
 		return s.refuse(RefusedChannel, "TLS there, none here", "no TLS there, TLS here")
 	case len(h.channel) == 0:
 		return s.refuse(RefusedChannel, "no TLS there, TLS here", "TLS there, none here")
@@ -315,13 +315,13 @@ func (s *side) checkChannel(h *hello) *HandshakeError {
 // A mismatch is why two ends do not belong together.
 type mismatch struct {
 	code        HandshakeCode
-	here, there string // what each side reads
+	localText, remoteText string // what each side reads
 }
 
 // compare compares the peer's identity with this side's and with what this side
 // wants. expected is the incarnation that this side wants to meet, theirs the
 // one that the peer does.
-func (s *side) compare(purpose Purpose, expected, theirs uint64) *mismatch {
+func (s *handshake) checkIdentity(purpose Purpose, expected, remote uint64) *mismatch {
 	self, peer := &s.local.Self, &s.peer
 	switch {
 	case peer.Cluster != self.Cluster:
@@ -339,20 +339,20 @@ func (s *side) compare(purpose Purpose, expected, theirs uint64) *mismatch {
 		return &mismatch{RefusedIncarnation,
 			fmt.Sprintf("%016x is there, %016x was expected", peer.Incarnation, expected),
 			fmt.Sprintf("%016x expected %016x here", self.Incarnation, expected)}
-	case theirs != 0 && theirs != self.Incarnation:
+	case remote != 0 && remote != self.Incarnation:
 		return &mismatch{RefusedIncarnation,
-			fmt.Sprintf("%016x was expected, this is %016x", theirs, self.Incarnation),
-			fmt.Sprintf("%016x is there, %016x was expected", self.Incarnation, theirs)}
+			fmt.Sprintf("%016x was expected, this is %016x", remote, self.Incarnation),
+			fmt.Sprintf("%016x is there, %016x was expected", self.Incarnation, remote)}
 	}
 	return nil
 }
 
-func (s *side) client(purpose Purpose, expect uint64) (*Session, *HandshakeError) {
-	mine := s.hello()
-	mine.purpose = purpose
+func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *HandshakeError) {
+	own := s.hello()
+	own.purpose = purpose
 	sent := s.local.Now()
-	mine.clock = uint64(sent.UnixMicro())
-	clientHello := mine.append(nil)
+	own.clock = uint64(sent.UnixMicro())
+	clientHello := own.append(nil)
 	if err := sendMessage(s.nc, msgClientHello, clientHello); err != nil {
 		return nil, err
 	}
@@ -361,151 +361,151 @@ func (s *side) client(purpose Purpose, expect uint64) (*Session, *HandshakeError
 	if err != nil {
 		return nil, err
 	}
-	came := s.local.Now()
-	if s.local.Heard != nil {
-		s.local.Heard()
+	receivedAt := s.local.Now()
+	if s.local.OnServerHello != nil {
+		s.local.OnServerHello()
 	}
-	var theirs hello
-	known, bad := theirs.parse(serverHello, func(low, high uint16) bool { return low == high && s.common(low, high) != 0 })
-	if bad != nil {
-		return nil, s.fail(RefusedMalformed, bad.Error())
+	var remote hello
+	known, parseErr := remote.parse(serverHello, func(low, high uint16) bool { return low == high && s.commonVersion(low, high) != 0 })
+	if parseErr != nil {
+		return nil, s.fail(RefusedMalformed, parseErr.Error())
 	}
 	if !known {
-		return nil, s.fail(RefusedVersion, s.versions(theirs.min, theirs.max))
+		return nil, s.fail(RefusedVersion, s.versionMismatchText(remote.min, remote.max))
 	}
-	if theirs.purpose != purpose {
+	if remote.purpose != purpose {
 		return nil, s.fail(RefusedMalformed, "the server answers for another purpose")
 	}
-	if err := s.checkSecrets(&theirs); err != nil {
+	if err := s.checkSecrets(&remote); err != nil {
 		return nil, err
 	}
-	if err := s.checkChannel(&theirs); err != nil {
+	if err := s.checkChannel(&remote); err != nil {
 		return nil, err
 	}
-	if err := s.share(&theirs); err != nil {
+	if err := s.deriveSharedKey(&remote); err != nil {
 		return nil, err
 	}
-	s.agree(theirs.max, clientHello, serverHello)
+	s.setTranscript(remote.max, clientHello, serverHello)
 
-	word := clientWord{id: s.local.Self, expect: expect, clock: uint64(came.UnixMicro())}
-	proof, err := s.state(roleClient, word.append(nil))
+	payload := clientPayload{id: s.local.Self, expect: expect, clock: uint64(receivedAt.UnixMicro())}
+	proof, err := s.sealAuth(roleClient, payload.append(nil))
 	if err == nil {
 		err = sendMessage(s.nc, msgProof, proof)
 	}
 	if err != nil {
 		return nil, err
 	}
-	s.proof = proof
-	accept, err := s.welcome()
+	s.clientAuth = proof
+	accept, err := s.readAccept()
 	if err != nil {
 		return nil, err
 	}
-	if m := s.compare(purpose, expect, 0); m != nil {
-		return nil, s.fail(m.code, m.here) // the server has seen nothing of it
+	if m := s.checkIdentity(purpose, expect, 0); m != nil {
+		return nil, s.fail(m.code, m.localText) // the server has seen nothing of it
 	}
-	conn, err := s.secured(true, s.spoken(accept))
+	conn, err := s.secureConn(true, s.fullTranscript(accept))
 	if err != nil {
 		return nil, err
 	}
-	return s.session(conn, &mine, &theirs, theirs.max,
-		offset(clockDiff(theirs.clock, mine.clock), clockDiff(theirs.clock, word.clock)), came.Sub(sent)), nil
+	return s.session(conn, &own, &remote, remote.max,
+		meanOffset(clockDiff(remote.clock, own.clock), clockDiff(remote.clock, payload.clock)), receivedAt.Sub(sent)), nil
 }
 
 // spoken is the digest of all that was said, the server's statement included.
-func (s *side) spoken(accept []byte) digest {
-	return newDigest([]byte(proofDomain), s.said[:], s.proof, accept)
+func (s *handshake) fullTranscript(accept []byte) digest {
+	return newDigest([]byte(proofDomain), s.transcript[:], s.clientAuth, accept)
 }
 
 // welcome reads the server's answer to the client's proof, and with it the
 // server's identity.
-func (s *side) welcome() (message []byte, err *HandshakeError) {
-	kind, message, err := s.read(msgAccept, msgDenial)
+func (s *handshake) readAccept() (message []byte, err *HandshakeError) {
+	kind, message, err := s.read(msgAccept, msgAuthRefusal)
 	if err != nil {
 		return nil, err
 	}
 	role := roleServer
-	if kind == msgDenial {
+	if kind == msgAuthRefusal {
 		role = roleRefusal
 	}
-	word, ok, err := s.hear(role, message)
+	payload, ok, err := s.openAuth(role, message)
 	if err != nil {
 		return nil, err
 	}
 	if !ok {
 		return nil, s.fail(RefusedSecret, "the other side does not prove a secret that is accepted here")
 	}
-	s.proven = true
-	if kind == msgDenial {
-		return nil, parseRefusal(word)
+	s.authenticated = true
+	if kind == msgAuthRefusal {
+		return nil, parseRefusal(payload)
 	}
-	var bad error
-	if s.peer, bad = parseIdentity(word); bad != nil {
-		return nil, s.fail(RefusedMalformed, bad.Error())
+	var parseErr error
+	if s.peer, parseErr = parseIdentity(payload); parseErr != nil {
+		return nil, s.fail(RefusedMalformed, parseErr.Error())
 	}
 	return message, nil
 }
 
-func (s *side) server(admit func(Identity, Purpose) error) (*Session, *HandshakeError) {
+func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *HandshakeError) {
 	_, clientHello, err := s.read(msgClientHello)
 	if err != nil {
 		return nil, err
 	}
-	came := s.micros()
-	var theirs hello
-	known, bad := theirs.parse(clientHello, func(low, high uint16) bool { return s.common(low, high) != 0 })
-	if bad != nil {
-		return nil, s.fail(RefusedMalformed, bad.Error()) // a stranger is not told
+	receivedAt := s.nowMicros()
+	var remote hello
+	known, parseErr := remote.parse(clientHello, func(low, high uint16) bool { return s.commonVersion(low, high) != 0 })
+	if parseErr != nil {
+		return nil, s.fail(RefusedMalformed, parseErr.Error()) // a stranger is not told
 	}
 	if !known {
-		text := s.versions(theirs.min, theirs.max)
+		text := s.versionMismatchText(remote.min, remote.max)
 		return nil, s.refuse(RefusedVersion, text,
-			fmt.Sprintf("versions %d to %d there, %d to %d here", s.local.MinVersion, s.local.MaxVersion, theirs.min, theirs.max))
+			fmt.Sprintf("versions %d to %d there, %d to %d here", s.local.MinVersion, s.local.MaxVersion, remote.min, remote.max))
 	}
-	version := s.common(theirs.min, theirs.max)
-	if theirs.purpose == 0 || theirs.purpose >= purposeEnd {
-		text := fmt.Sprintf("%v is unknown", theirs.purpose)
+	version := s.commonVersion(remote.min, remote.max)
+	if remote.purpose == 0 || remote.purpose >= purposeEnd {
+		text := fmt.Sprintf("%v is unknown", remote.purpose)
 		return nil, s.refuse(RefusedPurpose, text, text)
 	}
-	if err := s.checkSecrets(&theirs); err != nil {
+	if err := s.checkSecrets(&remote); err != nil {
 		return nil, err
 	}
-	if err := s.checkChannel(&theirs); err != nil {
+	if err := s.checkChannel(&remote); err != nil {
 		return nil, err
 	}
 
-	mine := s.hello()
-	if err := s.share(&theirs); err != nil {
+	own := s.hello()
+	if err := s.deriveSharedKey(&remote); err != nil {
 		return nil, err
 	}
-	mine.min, mine.max = version, version
-	mine.purpose = theirs.purpose
-	mine.clock = s.micros()
-	serverHello := mine.append(nil)
+	own.min, own.max = version, version
+	own.purpose = remote.purpose
+	own.clock = s.nowMicros()
+	serverHello := own.append(nil)
 	if err := sendMessage(s.nc, msgServerHello, serverHello); err != nil {
 		return nil, err
 	}
-	s.agree(version, clientHello, serverHello)
-	if _, s.proof, err = s.read(msgProof); err != nil {
+	s.setTranscript(version, clientHello, serverHello)
+	if _, s.clientAuth, err = s.read(msgProof); err != nil {
 		return nil, err
 	}
-	word, ok, err := s.hear(roleClient, s.proof)
+	payload, ok, err := s.openAuth(roleClient, s.clientAuth)
 	if err != nil {
 		return nil, err
 	}
 	if !ok {
 		return nil, s.refuse(RefusedSecret, "the other side does not prove a secret that is accepted here", "the secret is not accepted there")
 	}
-	s.proven = true
-	var client clientWord
-	if err := client.parse(word); err != nil {
+	s.authenticated = true
+	var client clientPayload
+	if err := client.parse(payload); err != nil {
 		return nil, s.fail(RefusedMalformed, err.Error())
 	}
 	s.peer = client.id
-	if m := s.compare(theirs.purpose, 0, client.expect); m != nil {
-		return nil, s.refuse(m.code, m.here, m.there)
+	if m := s.checkIdentity(remote.purpose, 0, client.expect); m != nil {
+		return nil, s.refuse(m.code, m.localText, m.remoteText)
 	}
 	if admit != nil {
-		if err := admit(client.id, theirs.purpose); err != nil {
+		if err := admit(client.id, remote.purpose); err != nil {
 			code, text := RefusedOther, err.Error()
 			var refusal *HandshakeError
 			if errors.As(err, &refusal) && refusal.Code != Broken {
@@ -515,31 +515,31 @@ func (s *side) server(admit func(Identity, Purpose) error) (*Session, *Handshake
 		}
 	}
 
-	answer, err := s.state(roleServer, s.local.Self.append(nil))
+	accept, err := s.sealAuth(roleServer, s.local.Self.append(nil))
 	if err == nil {
-		err = sendMessage(s.nc, msgAccept, answer)
+		err = sendMessage(s.nc, msgAccept, accept)
 	}
 	if err != nil {
-		return nil, s.failed(err)
+		return nil, s.withPeer(err)
 	}
-	conn, err := s.secured(false, s.spoken(answer))
+	conn, err := s.secureConn(false, s.fullTranscript(accept))
 	if err != nil {
 		return nil, err
 	}
-	rtt := clockDiff(client.clock, theirs.clock) - clockDiff(mine.clock, came)
-	return s.session(conn, &mine, &theirs, version,
-		offset(clockDiff(theirs.clock, came), clockDiff(client.clock, mine.clock)), max(rtt, 0)), nil
+	rtt := clockDiff(client.clock, remote.clock) - clockDiff(own.clock, receivedAt)
+	return s.session(conn, &own, &remote, version,
+		meanOffset(clockDiff(remote.clock, receivedAt), clockDiff(client.clock, own.clock)), max(rtt, 0)), nil
 }
 
-func (s *side) session(conn net.Conn, mine, theirs *hello, version uint16, clockOffset, rtt time.Duration) *Session {
+func (s *handshake) session(conn net.Conn, own, remote *hello, version uint16, clockOffset, rtt time.Duration) *Session {
 	return &Session{
 		Conn: conn,
-		Peer: s.peer, Purpose: mine.purpose, Version: version, Features: mine.features & theirs.features,
+		Peer: s.peer, Purpose: own.purpose, Version: version, Features: own.features & remote.features,
 		ClockOffset: clockOffset, RTT: rtt,
 	}
 }
 
-func (s *side) versions(low, high uint16) string {
+func (s *handshake) versionMismatchText(low, high uint16) string {
 	return fmt.Sprintf("versions %d to %d there, %d to %d here", low, high, s.local.MinVersion, s.local.MaxVersion)
 }
 
@@ -554,4 +554,4 @@ func clockDiff(a, b uint64) time.Duration {
 
 // offset returns the mean of two readings of how far the peer's clock is
 // ahead, one made on the way there and one on the way back.
-func offset(there, back time.Duration) time.Duration { return there/2 + back/2 }
+func meanOffset(remoteText, back time.Duration) time.Duration { return remoteText/2 + back/2 }

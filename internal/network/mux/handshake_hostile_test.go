@@ -19,27 +19,27 @@ import (
 // server said.
 func TestReplay(t *testing.T) {
 	c := record(t, local(1), local(2))
-	got, err := facing(c.client, false, asServer(local(2)))
+	got, err := runAgainstRecording(c.client, false, asServer(local(2)))
 	require.Equal(t, RefusedSecret, codeOf(err))
 	require.False(t, bytes.Contains(got, c.server[len(c.server)-43:]), "nor is the server's proof sent")
-	_, err = facing(c.server, false, asClient(local(1)))
+	_, err = runAgainstRecording(c.server, false, asClient(local(1)))
 	require.Equal(t, RefusedSecret, codeOf(err))
 	require.False(t, err.(*HandshakeError).Remote)
 }
 
 // TestReflection: a stranger that sends each side its own words back.
 func TestReflection(t *testing.T) {
-	mirror := func(turn func([]byte) []byte) func(side func(net.Conn) error) error {
+	mirror := func(modify func([]byte) []byte) func(side func(net.Conn) error) error {
 		return func(side func(net.Conn) error) error {
 			a, b := net.Pipe()
 			var wg sync.WaitGroup
 			wg.Go(func() {
 				for {
-					kind, body, err := anyMessage(b)
+					kind, body, err := readAnyMessage(b)
 					if err != nil {
 						return
 					}
-					if sendMessage(b, turn([]byte{kind})[0], body) != nil {
+					if sendMessage(b, modify([]byte{kind})[0], body) != nil {
 						return
 					}
 				}
@@ -64,8 +64,8 @@ func TestReflection(t *testing.T) {
 
 // TestRelayedToAnother: a stranger between a client and two servers can pass all
 // on to the wrong one, which finds that out, and change nothing.
-func TestRelayedToAnother(t *testing.T) {
-	relayed := func(turn func(kind byte, body []byte)) (clientErr, serverErr error) {
+func TestHandshakeRelayedToWrongServer(t *testing.T) {
+	relayed := func(modify func(kind byte, body []byte)) (clientErr, serverErr error) {
 		ca, cb := net.Pipe()
 		sa, sb := net.Pipe()
 		var wg sync.WaitGroup
@@ -73,11 +73,11 @@ func TestRelayedToAnother(t *testing.T) {
 			defer to.Close()
 			defer from.Close()
 			for {
-				kind, body, err := anyMessage(from)
+				kind, body, err := readAnyMessage(from)
 				if err != nil {
 					return
 				}
-				turn(kind, body)
+				modify(kind, body)
 				if sendMessage(to, kind, body) != nil {
 					return
 				}
@@ -96,7 +96,7 @@ func TestRelayedToAnother(t *testing.T) {
 	require.Equal(t, RefusedIncarnation, codeOf(clientErr))
 	require.Equal(t, uint64(3), clientErr.(*HandshakeError).Peer.Incarnation, "who is there says so, and proves it")
 
-	for _, kind := range []byte{msgClientHello, msgServerHello, msgProof, msgDenial} {
+	for _, kind := range []byte{msgClientHello, msgServerHello, msgProof, msgAuthRefusal} {
 		clientErr, _ = relayed(func(k byte, body []byte) {
 			if k == kind {
 				body[len(body)-1]++
@@ -110,7 +110,7 @@ func TestRelayedToAnother(t *testing.T) {
 // place that it is gone, or leaving, or somebody else.
 func TestForgedRefusals(t *testing.T) {
 	for code := RefusedSecret; code <= RefusedChannel; code++ {
-		_, refusal, err := forge(local(1), code)
+		_, refusal, err := forgeRefusal(local(1), code)
 		require.Zero(t, refusal.Peer)
 		switch code {
 		case RefusedSecret, RefusedVersion, RefusedMalformed, RefusedPurpose, RefusedChannel:
@@ -120,19 +120,19 @@ func TestForgedRefusals(t *testing.T) {
 			require.Equal(t, RefusedMalformed, refusal.Code, err)
 			require.False(t, refusal.Remote)
 		}
-		_, refusal, err = forge(local(1, func(l *Local) { l.Secret = "" }), code)
+		_, refusal, err = forgeRefusal(local(1, func(l *Local) { l.Secret = "" }), code)
 		require.Equal(t, code, refusal.Code, err)
 		require.Equal(t, uint64(9), refusal.Peer.Incarnation, "without a secret there is nothing to prove")
 	}
 }
 
 // forge answers a client's hello with a refusal.
-func forge(client Local, code HandshakeCode) (hello []byte, refusal *HandshakeError, err error) {
+func forgeRefusal(client Local, code HandshakeCode) (hello []byte, refusal *HandshakeError, err error) {
 	a, b := net.Pipe()
 	var wg sync.WaitGroup
 	wg.Go(func() {
 		defer b.Close()
-		_, hello, _ = anyMessage(b)
+		_, hello, _ = readAnyMessage(b)
 		_ = sendMessage(b, msgRefusal, appendRefusal(nil, code, "forged", &Identity{Name: "b", Incarnation: 9}))
 	})
 	err = asClient(client)(a)
@@ -142,7 +142,7 @@ func forge(client Local, code HandshakeCode) (hello []byte, refusal *HandshakeEr
 }
 
 // telling is a side whose identity can be found in what it sends.
-func telling(incarnation uint64, secret string) Local {
+func identifiableLocal(incarnation uint64, secret string) Local {
 	return local(incarnation, func(l *Local) {
 		l.Secret = secret
 		l.Self = Identity{Cluster: "/cluster-path/", Name: "host-name", Incarnation: 0x0123456789abcdef ^ incarnation<<60, Addr: "10.11.12.13:1415", Shards: 4096}
@@ -150,61 +150,61 @@ func telling(incarnation uint64, secret string) Local {
 }
 
 // requireSilent checks that nothing of an identity can be found in bytes.
-func requireSilent(t testing.TB, id Identity, sent []byte, is string) {
+func requireIdentityHidden(t testing.TB, id Identity, sent []byte, name string) {
 	t.Helper()
 	for _, part := range [][]byte{[]byte(id.Cluster), []byte(id.Name), []byte(id.Addr), []byte("10.11.12.13"), wire.AppendUint64(nil, id.Incarnation), []byte(fmt.Sprintf("%016x", id.Incarnation))} {
-		require.False(t, bytes.Contains(sent, part), "%s: %q is told in %q", is, part, sent)
+		require.False(t, bytes.Contains(sent, part), "%s: %q is told in %q", name, part, sent)
 	}
 }
 
 // TestStrangersLearnNothing: with a secret neither side tells who it is before
 // the other has proven it, nor anybody on the way at all.
-func TestStrangersLearnNothing(t *testing.T) {
-	for is, stranger := range map[string]Local{
-		"no secret":       telling(1, ""),
-		"another secret":  telling(1, "other"),
+func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
+	for name, outsider := range map[string]Local{
+		"no secret":       identifiableLocal(1, ""),
+		"another secret":  identifiableLocal(1, "other"),
 		"another version": local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 1, 1 }),
 		"a later version": local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 3, 9 }),
 		"another cluster": local(1, func(l *Local) { l.Secret, l.Self.Cluster = "other", "prod" }),
-		"the same again":  telling(2, "other"),
+		"the same again":  identifiableLocal(2, "other"),
 		"another number":  local(1, func(l *Local) { l.Secret, l.Self.Shards = "other", 1 }),
 	} {
 		for purpose := range purposeEnd + 1 {
 			for _, expect := range []uint64{0, 77} {
-				var told []byte
-				server := telling(2, "secret")
+				var written []byte
+				server := identifiableLocal(2, "secret")
 				cn, sn := net.Pipe()
-				o := shake(cn, recorder{sn, &told}, stranger, server, purpose, expect, func(Identity, Purpose) error { return errors.New(server.Self.Name) })
+				o := runHandshake(cn, recorder{sn, &written}, outsider, server, purpose, expect, func(Identity, Purpose) error { return errors.New(server.Self.Name) })
 				require.Error(t, o.clientErr)
 				require.Error(t, o.serverErr)
-				require.NotEmpty(t, told)
-				requireSilent(t, server.Self, told, is)
+				require.NotEmpty(t, written)
+				requireIdentityHidden(t, server.Self, written, name)
 				require.Zero(t, o.clientErr.(*HandshakeError).Peer)
 
-				told = nil
-				client := telling(1, "secret")
-				stranger.Self.Incarnation = 7
+				written = nil
+				client := identifiableLocal(1, "secret")
+				outsider.Self.Incarnation = 7
 				cn, sn = net.Pipe()
-				o = shake(recorder{cn, &told}, sn, client, stranger, PurposeCalls, 0x1122334455667788, nil)
+				o = runHandshake(recorder{cn, &written}, sn, client, outsider, PurposeCalls, 0x1122334455667788, nil)
 				require.Error(t, o.clientErr)
-				requireSilent(t, client.Self, told, is+", dialed")
-				requireSilent(t, Identity{Cluster: client.Self.Cluster, Name: "nobody-is", Addr: "nowhere:1", Incarnation: 0x1122334455667788}, told, is+", dialed")
+				requireIdentityHidden(t, client.Self, written, name+", dialed")
+				requireIdentityHidden(t, Identity{Cluster: client.Self.Cluster, Name: "nobody-is", Addr: "nowhere:1", Incarnation: 0x1122334455667788}, written, name+", dialed")
 			}
 		}
 	}
 	for _, admit := range []error{nil, Refuse(RefusedBusy, "host-name"), errors.New("10.11.12.13:1415")} {
 		var there, back []byte
 		cn, sn := net.Pipe()
-		client, server := telling(1, "secret"), telling(2, "secret")
-		o := shake(recorder{cn, &there}, recorder{sn, &back}, client, server, PurposeCalls, 0, func(Identity, Purpose) error { return admit })
+		client, server := identifiableLocal(1, "secret"), identifiableLocal(2, "secret")
+		o := runHandshake(recorder{cn, &there}, recorder{sn, &back}, client, server, PurposeCalls, 0, func(Identity, Purpose) error { return admit })
 		require.Equal(t, admit == nil, o.clientErr == nil)
-		requireSilent(t, client.Self, there, "on the way")
-		requireSilent(t, server.Self, back, "on the way back")
+		requireIdentityHidden(t, client.Self, there, "on the way")
+		requireIdentityHidden(t, server.Self, back, "on the way back")
 	}
 }
 
 // anyMessage reads a message of any type.
-func anyMessage(nc net.Conn) (byte, []byte, error) {
+func readAnyMessage(nc net.Conn) (byte, []byte, error) {
 	var head [3]byte
 	if _, err := io.ReadFull(nc, head[:]); err != nil {
 		return 0, nil, err
@@ -216,14 +216,14 @@ func anyMessage(nc net.Conn) (byte, []byte, error) {
 
 // TestProofCoversEverything: no byte of the hellos, nor the role, the version
 // or the word can be another without the proof being another.
-func TestProofCoversEverything(t *testing.T) {
+func TestMACCoversTranscript(t *testing.T) {
 	h := hello{min: 2, max: 2, purpose: PurposeCalls}
 	a, b := h.append(nil), h.append(nil)
 	sums := map[string]bool{}
-	add := func(secret, role string, version uint16, clientHello, serverHello, word []byte) {
-		var s side
-		s.agree(version, clientHello, serverHello)
-		sum := prove(secret, role, s.said, word)
+	add := func(secret, role string, version uint16, clientHello, serverHello, payload []byte) {
+		var s handshake
+		s.setTranscript(version, clientHello, serverHello)
+		sum := computeMAC(secret, role, s.transcript, payload)
 		require.Len(t, sum, 32)
 		require.False(t, sums[string(sum)])
 		sums[string(sum)] = true
@@ -241,11 +241,11 @@ func TestProofCoversEverything(t *testing.T) {
 		add("s", roleClient, 2, b, a, nil)
 		a[i]--
 	}
-	require.Nil(t, prove("", roleClient, digest{}, nil))
+	require.Nil(t, computeMAC("", roleClient, digest{}, nil))
 }
 
 // TestStrangers: what is no handshake gets no answer.
-func TestStrangers(t *testing.T) {
+func TestMalformedHelloGetsNoResponse(t *testing.T) {
 	for _, data := range []string{
 		"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
 		"\x00\x00", "\x10\x01", "\xff\xff",
@@ -254,7 +254,7 @@ func TestStrangers(t *testing.T) {
 		"\x00\x09\x01peercach",
 		"\x00\x03\x05\x01\x00", // a refusal cut short
 	} {
-		got, err := facing([]byte(data), false, asServer(local(2)))
+		got, err := runAgainstRecording([]byte(data), false, asServer(local(2)))
 		require.Equal(t, RefusedMalformed, codeOf(err), "%q: %v", data, err)
 		require.Empty(t, got)
 	}

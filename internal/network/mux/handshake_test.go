@@ -39,7 +39,7 @@ func (o *outcome) serverCode() HandshakeCode { return codeOf(o.serverErr) }
 func codeOf(err error) HandshakeCode { return err.(*HandshakeError).Code }
 
 // shake runs a handshake over nc, an end for each side.
-func shake(cn, sn net.Conn, client, server Local, purpose Purpose, expect uint64, admit func(Identity, Purpose) error) (o outcome) {
+func runHandshake(cn, sn net.Conn, client, server Local, purpose Purpose, expect uint64, admit func(Identity, Purpose) error) (o outcome) {
 	deadline := time.Now().Add(5 * time.Second)
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -54,11 +54,11 @@ func shake(cn, sn net.Conn, client, server Local, purpose Purpose, expect uint64
 	return o
 }
 
-func shakePipe(client, server Local, purpose Purpose, expect uint64, admit func(Identity, Purpose) error) outcome {
+func runPipeHandshake(client, server Local, purpose Purpose, expect uint64, admit func(Identity, Purpose) error) outcome {
 	cn, sn := net.Pipe()
 	defer cn.Close()
 	defer sn.Close()
-	return shake(cn, sn, client, server, purpose, expect, admit)
+	return runHandshake(cn, sn, client, server, purpose, expect, admit)
 }
 
 func TestHandshake(t *testing.T) {
@@ -67,7 +67,7 @@ func TestHandshake(t *testing.T) {
 	defer sn.Close()
 	client, server := local(1), local(2)
 	client.Features = 12
-	o := shake(cn, sn, client, server, PurposeBulk, 2, func(id Identity, p Purpose) error {
+	o := runHandshake(cn, sn, client, server, PurposeBulk, 2, func(id Identity, p Purpose) error {
 		require.Equal(t, client.Self, id)
 		require.Equal(t, PurposeBulk, p)
 		return nil
@@ -151,7 +151,7 @@ func TestHandshakeTable(t *testing.T) {
 			if c.admit != nil {
 				admit = func(Identity, Purpose) error { return c.admit }
 			}
-			o := shakePipe(c.client, c.server, c.purpose, c.expect, admit)
+			o := runPipeHandshake(c.client, c.server, c.purpose, c.expect, admit)
 			if c.fails == nil {
 				require.NoError(t, o.clientErr)
 				require.NoError(t, o.serverErr)
@@ -198,7 +198,7 @@ func longNames(l *Local) {
 }
 
 func TestHandshakeNamesTooLong(t *testing.T) {
-	o := shakePipe(local(1, func(l *Local) { l.Self.Name = string(make([]byte, 256)) }), local(2), PurposeCalls, 0, nil)
+	o := runPipeHandshake(local(1, func(l *Local) { l.Self.Name = string(make([]byte, 256)) }), local(2), PurposeCalls, 0, nil)
 	require.Equal(t, RefusedOther, o.clientCode())
 	require.Equal(t, Broken, o.serverCode())
 }
@@ -221,7 +221,7 @@ func record(t testing.TB, client, server Local) (c conversation) {
 	cn, sn := net.Pipe()
 	defer cn.Close()
 	defer sn.Close()
-	o := shake(recorder{cn, &c.client}, recorder{sn, &c.server}, client, server, PurposeCalls, 0, nil)
+	o := runHandshake(recorder{cn, &c.client}, recorder{sn, &c.server}, client, server, PurposeCalls, 0, nil)
 	require.NoError(t, o.clientErr)
 	require.NoError(t, o.serverErr)
 	return c
@@ -246,7 +246,7 @@ func play(nc net.Conn, data []byte) (got []byte) {
 
 // facing runs f, a side of a handshake, against recorded data, after which
 // the recording hangs up if it is asked to.
-func facing(data []byte, hangUp bool, f func(nc net.Conn) error) (got []byte, err error) {
+func runAgainstRecording(data []byte, hangUp bool, f func(nc net.Conn) error) (got []byte, err error) {
 	a, b := net.Pipe()
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -290,22 +290,22 @@ func asClient(l Local) func(net.Conn) error {
 
 // TestTruncated: a conversation that ends anywhere is an error on the side
 // that still waited, and nothing else.
-func TestTruncated(t *testing.T) {
+func TestTruncatedHandshake(t *testing.T) {
 	c := record(t, local(1), local(2))
 	for i := range c.client {
-		_, err := facing(c.client[:i], true, asServer(local(2)))
+		_, err := runAgainstRecording(c.client[:i], true, asServer(local(2)))
 		require.Error(t, err)
 		require.Contains(t, []HandshakeCode{Broken}, codeOf(err), "%d: %v", i, err)
 	}
 	for i := range c.server {
-		_, err := facing(c.server[:i], true, asClient(local(1)))
+		_, err := runAgainstRecording(c.server[:i], true, asClient(local(1)))
 		require.Error(t, err)
 		require.Equal(t, Broken, codeOf(err), "%d: %v", i, err)
 	}
 }
 
 // TestSlow: whoever dribbles is cut off at the deadline, on either side.
-func TestSlow(t *testing.T) {
+func TestSlowHandshakeTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := record(t, local(1), local(2))
 		for _, side := range []struct {
@@ -341,36 +341,36 @@ func TestFutureHello(t *testing.T) {
 	var wg sync.WaitGroup
 	var err error
 	wg.Go(func() { err = asServer(local(2))(b); b.Close() })
-	h := hello{min: 1, max: 3, purpose: PurposeCalls, secret: true, share: bytes.Repeat([]byte{9}, shareSize)}
-	mine := wire.AppendString(h.append(nil), "and more")
-	require.Nil(t, sendMessage(a, msgClientHello, mine))
-	_, theirs, _ := anyMessage(a)
-	s := side{local: local(1)}
-	s.agree(Version2, mine, theirs)
-	word := clientWord{id: local(1).Self, clock: 5}
-	p, failed := s.state(roleClient, wire.AppendString(word.append(nil), "and more"))
+	h := hello{min: 1, max: 3, purpose: PurposeCalls, hasSecret: true, keyShare: bytes.Repeat([]byte{9}, shareSize)}
+	own := wire.AppendString(h.append(nil), "and more")
+	require.Nil(t, sendMessage(a, msgClientHello, own))
+	_, remote, _ := readAnyMessage(a)
+	s := handshake{local: local(1)}
+	s.setTranscript(Version2, own, remote)
+	payload := clientPayload{id: local(1).Self, clock: 5}
+	p, failed := s.sealAuth(roleClient, wire.AppendString(payload.append(nil), "and more"))
 	require.Nil(t, failed)
 	require.Nil(t, sendMessage(a, msgProof, wire.AppendString(p, "and more")))
-	kind, _, _ := anyMessage(a)
+	kind, _, _ := readAnyMessage(a)
 	require.Equal(t, byte(msgAccept), kind)
 	wg.Wait()
 	require.NoError(t, err)
 }
 
 // slowWire delays what is written.
-type slowWire struct {
+type delayedConn struct {
 	net.Conn
 	delay time.Duration
 }
 
-func (s slowWire) Write(b []byte) (int, error) {
+func (s delayedConn) Write(b []byte) (int, error) {
 	time.Sleep(s.delay)
 	return s.Conn.Write(b)
 }
 
 // TestClocks: both sides learn how far the other's clock is ahead, to within
 // half of the round trip.
-func TestClocks(t *testing.T) {
+func TestClockOffset(t *testing.T) {
 	for _, ahead := range []time.Duration{0, time.Hour, -3 * time.Second, -200 * 365 * 24 * time.Hour} {
 		synctest.Test(t, func(t *testing.T) {
 			server := local(2)
@@ -378,7 +378,7 @@ func TestClocks(t *testing.T) {
 			cn, sn := net.Pipe()
 			defer cn.Close()
 			defer sn.Close()
-			o := shake(slowWire{cn, 30 * time.Millisecond}, slowWire{sn, 10 * time.Millisecond}, local(1), server, PurposeCalls, 0, nil)
+			o := runHandshake(delayedConn{cn, 30 * time.Millisecond}, delayedConn{sn, 10 * time.Millisecond}, local(1), server, PurposeCalls, 0, nil)
 			require.NoError(t, o.clientErr)
 			require.NoError(t, o.serverErr)
 			want := min(max(ahead, -maxClockDiff), maxClockDiff)

@@ -27,7 +27,7 @@ const (
 	msgProof       = 3
 	msgAccept      = 4
 	msgRefusal     = 5 // before anything is proven
-	msgDenial      = 6 // a refusal that is proven
+	msgAuthRefusal = 6 // a refusal that is proven
 )
 
 // Purpose is what a connection is for.
@@ -56,14 +56,14 @@ func (p Purpose) String() string {
 // hello is the first message of either side. Strangers get it: it does not tell
 // the identity of its sender.
 type hello struct {
-	min, max uint16 // versions; of a server both are the one chosen
-	features uint64
-	purpose  Purpose // a server repeats the client's
-	secret   bool    // a proof is wanted and will be given
-	nonce    [32]byte
-	channel  []byte // shows what its sender knows of the channel below; empty: nothing
-	share    []byte // X25519 public key for the keys of what follows; empty: that is not encrypted
-	clock    uint64 // Unix time, microseconds
+	min, max  uint16 // versions; of a server both are the one chosen
+	features  uint64
+	purpose   Purpose // a server repeats the client's
+	hasSecret bool    // a proof is wanted and will be given
+	nonce     [32]byte
+	channel   []byte // shows what its sender knows of the channel below; empty: nothing
+	keyShare  []byte // X25519 public key for the keys of what follows; empty: that is not encrypted
+	clock     uint64 // Unix time, microseconds
 }
 
 func (h *hello) append(b []byte) []byte {
@@ -72,10 +72,10 @@ func (h *hello) append(b []byte) []byte {
 	b = wire.AppendUint16(b, h.max)
 	b = wire.AppendUint64(b, h.features)
 	b = wire.AppendByte(b, byte(h.purpose))
-	b = wire.AppendBool(b, h.secret)
+	b = wire.AppendBool(b, h.hasSecret)
 	b = append(b, h.nonce[:]...)
 	b = wire.AppendBytes(b, h.channel)
-	b = wire.AppendBytes(b, h.share)
+	b = wire.AppendBytes(b, h.keyShare)
 	return wire.AppendUint64(b, h.clock)
 }
 
@@ -92,12 +92,12 @@ func (h *hello) parse(b []byte, common func(min, max uint16) bool) (bool, error)
 	}
 	h.features = r.Uint64()
 	h.purpose = Purpose(r.Byte())
-	h.secret = r.Bool()
+	h.hasSecret = r.Bool()
 	for i := range h.nonce {
 		h.nonce[i] = r.Byte()
 	}
 	h.channel = r.Bytes(sha256.Size)
-	h.share = r.Bytes(shareSize)
+	h.keyShare = r.Bytes(shareSize)
 	h.clock = r.Uint64()
 	return true, r.Err()
 }

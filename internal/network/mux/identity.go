@@ -36,19 +36,19 @@ func (id *Identity) read(r *wire.Reader) {
 }
 
 // clientWord is what a client says of itself with its proof.
-type clientWord struct {
+type clientPayload struct {
 	id     Identity
 	expect uint64 // incarnation of the other side, if known
 	clock  uint64 // when the server's hello came
 }
 
-func (w *clientWord) append(b []byte) []byte {
+func (w *clientPayload) append(b []byte) []byte {
 	b = w.id.append(b)
 	b = wire.AppendUint64(b, w.expect)
 	return wire.AppendUint64(b, w.clock)
 }
 
-func (w *clientWord) parse(b []byte) error {
+func (w *clientPayload) parse(b []byte) error {
 	r := wire.NewReader(b)
 	w.id.read(&r)
 	w.expect, w.clock = r.Uint64(), r.Uint64()
@@ -66,19 +66,19 @@ func parseIdentity(b []byte) (id Identity, err error) {
 // a peer that knows the secret can read. The sum covers all that was said
 // before, byte for byte, and with it nonces, versions and purpose, and the
 // word; the role keeps one side's statement from serving as the other's.
-type statement struct {
-	sum  []byte // empty: no secret
-	word []byte // hidden, where there is a secret
+type authMessage struct {
+	mac     []byte // empty: no secret
+	payload []byte // hidden, where there is a secret
 }
 
-func (m *statement) append(b []byte) []byte {
-	return wire.AppendBytes(wire.AppendBytes(b, m.sum), m.word)
+func (m *authMessage) append(b []byte) []byte {
+	return wire.AppendBytes(wire.AppendBytes(b, m.mac), m.payload)
 }
 
-func (m *statement) parse(b []byte) error {
+func (m *authMessage) parse(b []byte) error {
 	r := wire.NewReader(b)
-	m.sum = r.Bytes(sha256.Size)
-	m.word = r.Bytes(maxHandshake)
+	m.mac = r.Bytes(sha256.Size)
+	m.payload = r.Bytes(maxHandshake)
 	return r.Err()
 }
 
@@ -95,12 +95,12 @@ type digest [sha256.Size]byte
 // newDigest returns the digest of parts, each of which counts by itself.
 func newDigest(parts ...[]byte) (d digest) {
 	h := sha256.New()
-	writeParts(h, parts...)
+	hashParts(h, parts...)
 	h.Sum(d[:0])
 	return d
 }
 
-func writeParts(h hash.Hash, parts ...[]byte) {
+func hashParts(h hash.Hash, parts ...[]byte) {
 	for _, b := range parts {
 		var n [8]byte
 		binary.BigEndian.PutUint64(n[:], uint64(len(b)))
@@ -111,11 +111,11 @@ func writeParts(h hash.Hash, parts ...[]byte) {
 
 // prove returns the sum that shows knowledge of the secret, or nil without
 // one.
-func prove(secret, role string, said digest, word []byte) []byte {
+func computeMAC(secret, role string, transcript digest, payload []byte) []byte {
 	if secret == "" {
 		return nil
 	}
 	mac := hmac.New(sha256.New, []byte(secret))
-	writeParts(mac, []byte(proofDomain), []byte(role), said[:], word)
+	hashParts(mac, []byte(proofDomain), []byte(role), transcript[:], payload)
 	return mac.Sum(nil)
 }

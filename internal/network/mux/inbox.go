@@ -15,48 +15,48 @@ import (
 // inbox is what the reading goroutine works with; what is said to be guarded by
 // Conn.mu is.
 type inbox struct {
-	frames    *wire.FrameReader
-	frame     wire.Frame
-	piece     piece
-	streaming bool          // the last frame was a chunk and more are to come
-	req       Request       // for Fast
-	scratch   []byte        // of req
-	held      int           // bytes of replies that are announced
-	signed    time.Duration // when the peer was last told that its body arrives, since Conn.start
-	waste     []byte        // where unwanted bytes are read to
-	marked    int           // bytes of a frame that had come by partial
-	partial   atomic.Int64  // when a frame that has come in part last got on, since Conn.start; 0: none has
-	ended     atomic.Int64  // when the last body was complete, since Conn.start
+	frames             *wire.FrameReader
+	frame              wire.Frame
+	chunk              partialChunk
+	streaming          bool          // the last frame was a chunk and more are to come
+	req                Request       // for Fast
+	scratch            []byte        // of req
+	announced          int           // bytes of replies that are announced
+	lastChunkAck       time.Duration // when the peer was last told that its body arrives, since Conn.start
+	discardBuf         []byte        // where unwanted bytes are read to
+	bufferedAtProgress int           // bytes of a frame that had come by partial
+	partialProgress    atomic.Int64  // when a frame that has come in part last got on, since Conn.start; 0: none has
+	lastBodyDone       atomic.Int64  // when the last body was complete, since Conn.start
 
-	framed  int         // guarded by Conn.mu: bytes taken for a frame that is larger than usual, and has come in part
-	bytes   int         // guarded by Conn.mu: of bodies that are received or served
-	charged int         // guarded by Conn.mu: of these, what was taken from the budget
-	watched bool        // guarded by Conn.mu: timer runs
-	timer   *time.Timer // guarded by Conn.mu: when it is looked whether all gets on
+	frameCharge int         // guarded by Conn.mu: bytes taken for a frame that is larger than usual, and has come in part
+	bytes       int         // guarded by Conn.mu: of bodies that are received or served
+	charged     int         // guarded by Conn.mu: of these, what was taken from the budget
+	timerArmed  bool        // guarded by Conn.mu: timer runs
+	timer       *time.Timer // guarded by Conn.mu: when it is looked whether all gets on
 }
 
 // A piece is a chunk that is read to where it belongs.
-type piece struct {
-	frame   wire.Frame
-	of      *assembly // nil: none is
-	missing int
+type partialChunk struct {
+	frame    wire.Frame
+	assembly *assembly // nil: none is
+	missing  int
 }
 
 const (
 	// headFill is how much is read at a time while chunks come: the head of
 	// one, and what follows goes to where it belongs.
-	headFill = 4 << 10
+	chunkHeaderReadSize = 4 << 10
 	// minPiece is how much of a chunk is worth a read of its own.
-	minPiece = 8 << 10
+	minDirectRead = 8 << 10
 )
 
 // callsRaw reports whether the reader and the writer may pass the scheduler by. A single processor needs the runtime's monitor
 // awake: nothing else ends the turn of a loader, or of the writer, in time.
-func (c *Conn) callsRaw() bool { return c.direct != nil && runtime.GOMAXPROCS(0) > 1 }
+func (c *Conn) useRawSyscalls() bool { return c.direct != nil && runtime.GOMAXPROCS(0) > 1 }
 
 // socket returns the connection below any records, for one goroutine.
 func (c *Conn) socket() io.ReadWriter {
-	if c.callsRaw() {
+	if c.useRawSyscalls() {
 		return c.direct.socket()
 	}
 	return socketOf(c.nc)
@@ -71,15 +71,15 @@ func (c *Conn) source() io.Reader {
 }
 
 // read is the reading goroutine.
-func (c *Conn) read() {
-	err := errExit
+func (c *Conn) readLoop() {
+	err := errGoexit
 	defer func() { // also when a function of the user's calls Goexit
 		c.Abort(err)
-		if c.opts.Closed != nil {
-			_ = c.guard(func() { c.opts.Closed(c.Err()) })
+		if c.opts.OnClose != nil {
+			_ = c.guard(func() { c.opts.OnClose(c.Err()) })
 		}
 	}()
-	err = c.readAll()
+	err = c.readFrames()
 }
 
 // IsHangup reports whether err says that the other end closed the connection.
@@ -90,9 +90,9 @@ func IsHangup(err error) bool {
 }
 
 // readAll reads and handles frames until the connection breaks.
-func (c *Conn) readAll() error {
+func (c *Conn) readFrames() error {
 	for {
-		n, err := c.fill()
+		n, err := c.readOnce()
 		if err != nil {
 			if errors.Is(err, wire.ErrTooLarge) || errors.Is(err, wire.ErrMalformed) {
 				return fmt.Errorf("%w: %w", ErrProtocol, err)
@@ -100,40 +100,40 @@ func (c *Conn) readAll() error {
 			return fmt.Errorf("peercache: read: %w", err)
 		}
 		c.traffic.bytesIn.Add(int64(n))
-		c.traffic.heard.Store(int64(time.Since(c.start)))
-		if c.opts.Heard != nil {
-			var why error
-			if err := c.guard(func() { why = c.opts.Heard() }); err != nil {
+		c.traffic.lastRead.Store(int64(time.Since(c.start)))
+		if c.opts.OnRead != nil {
+			var reason error
+			if err := c.guard(func() { reason = c.opts.OnRead() }); err != nil {
 				return err
 			}
-			if why != nil {
-				return why
+			if reason != nil {
+				return reason
 			}
 		}
-		if err := c.handleAll(); err != nil {
+		if err := c.handleBuffered(); err != nil {
 			return err
 		}
-		if err := c.sign(); err != nil {
+		if err := c.ackChunks(); err != nil {
 			return err
 		}
 	}
 }
 
 // fill reads once.
-func (c *Conn) fill() (int, error) {
-	p := &c.in.piece
+func (c *Conn) readOnce() (int, error) {
+	p := &c.in.chunk
 	switch {
-	case p.of != nil:
-		room, err := c.room(p.of, p.missing)
+	case p.assembly != nil:
+		buf, err := c.nextBuffer(p.assembly, p.missing)
 		if err != nil {
 			return 0, err
 		}
-		n, err := c.in.frames.ReadInto(room)
-		p.of.grow(n, time.Since(c.start))
+		n, err := c.in.frames.ReadInto(buf)
+		p.assembly.advance(n, time.Since(c.start))
 		p.missing -= n
 		return n, err
 	case c.in.streaming:
-		return c.in.frames.Fill(headFill)
+		return c.in.frames.Fill(chunkHeaderReadSize)
 	default:
 		return c.in.frames.Fill(0)
 	}
@@ -141,10 +141,10 @@ func (c *Conn) fill() (int, error) {
 
 // beginPiece sees to it that what is missing of a chunk is read to where it
 // belongs.
-func (c *Conn) beginPiece() error {
-	p := &c.in.piece
-	missing, ok := c.in.frames.Begun(&p.frame)
-	if !ok || missing < minPiece || p.frame.Kind != wire.KindChunk {
+func (c *Conn) beginPartialChunk() error {
+	p := &c.in.chunk
+	missing, ok := c.in.frames.Partial(&p.frame)
+	if !ok || missing < minDirectRead || p.frame.Kind != wire.KindChunk {
 		return nil
 	}
 	a := c.assemblyOf(&p.frame)
@@ -152,28 +152,28 @@ func (c *Conn) beginPiece() error {
 		return nil
 	}
 	if !a.fits(len(p.frame.Body) + missing) {
-		return errChunk
+		return errBadChunk
 	}
-	if err := c.add(a, p.frame.Body); err != nil {
+	if err := c.appendChunk(a, p.frame.Body); err != nil {
 		return err
 	}
 	c.in.frames.Skip()
-	p.of, p.missing = a, missing
+	p.assembly, p.missing = a, missing
 	return nil
 }
 
 // endPiece handles a chunk of which nothing is missing any more.
-func (c *Conn) endPiece() {
-	p := &c.in.piece
-	a := p.of
-	p.of = nil
-	c.onPiece(&p.frame, a)
+func (c *Conn) endPartialChunk() {
+	p := &c.in.chunk
+	a := p.assembly
+	p.assembly = nil
+	c.afterChunk(&p.frame, a)
 }
 
 // handleAll handles the frames that have been read.
-func (c *Conn) handleAll() error {
+func (c *Conn) handleBuffered() error {
 	frames := int64(0)
-	if p := &c.in.piece; p.of != nil {
+	if p := &c.in.chunk; p.assembly != nil {
 		if p.missing > 0 {
 			return nil // stall.go looks after the body
 		}
@@ -182,16 +182,16 @@ func (c *Conn) handleAll() error {
 			return c.Err()
 		default:
 		}
-		c.endPiece()
+		c.endPartialChunk()
 		frames++
 	}
 	for {
-		ok, bad := c.in.frames.Next(&c.in.frame)
-		if bad != nil && !errors.Is(bad, wire.ErrCritical) {
-			return fmt.Errorf("%w: %w", ErrProtocol, bad)
+		ok, frameErr := c.in.frames.Next(&c.in.frame)
+		if frameErr != nil && !errors.Is(frameErr, wire.ErrCritical) {
+			return fmt.Errorf("%w: %w", ErrProtocol, frameErr)
 		}
 		if !ok {
-			if err := c.beginPiece(); err != nil {
+			if err := c.beginPartialChunk(); err != nil {
 				return err
 			}
 			break
@@ -202,21 +202,21 @@ func (c *Conn) handleAll() error {
 		default:
 		}
 		frames++
-		if err := c.handle(&c.in.frame, bad); err != nil {
+		if err := c.handleFrame(&c.in.frame, frameErr); err != nil {
 			return err
 		}
 	}
 	c.traffic.framesIn.Add(frames)
-	partial := c.notePartial(frames)
+	partial := c.trackPartialFrame(frames)
 	size := 0
 	c.mu.Lock()
 	if partial {
-		c.awaitLocked()
-		size = max(c.in.frames.Size()-wire.ReadBuffer, 0)
+		c.watchStallLocked()
+		size = max(c.in.frames.Size()-wire.ReadBufferSize, 0)
 	}
-	if size != c.in.framed && c.err == nil {
-		c.bodies.received.force(size - c.in.framed)
-		c.in.framed = size
+	if size != c.in.frameCharge && c.err == nil {
+		c.accounts.received.adjust(size - c.in.frameCharge)
+		c.in.frameCharge = size
 	}
 	if c.err == nil && !c.out.empty() {
 		c.flushLocked(true) // fast answers have gathered for all that was read
@@ -227,16 +227,16 @@ func (c *Conn) handleAll() error {
 
 // handle handles a frame, of which bad says that it has a critical field that
 // is not known here.
-func (c *Conn) handle(f *wire.Frame, bad error) error {
+func (c *Conn) handleFrame(f *wire.Frame, frameErr error) error {
 	c.in.streaming = false // onChunk knows better
 	switch f.Kind {
 	case wire.KindRequest:
-		return c.onRequest(f, bad)
+		return c.onRequest(f, frameErr)
 	case wire.KindReply, wire.KindError, wire.KindProgress:
-		return c.onReply(f, bad)
+		return c.onReply(f, frameErr)
 	}
-	if bad != nil {
-		return fmt.Errorf("%w: %v: %w", ErrProtocol, f.Kind, bad)
+	if frameErr != nil {
+		return fmt.Errorf("%w: %v: %w", ErrProtocol, f.Kind, frameErr)
 	}
 	switch f.Kind {
 	case wire.KindChunk:
@@ -244,15 +244,15 @@ func (c *Conn) handle(f *wire.Frame, bad error) error {
 	case wire.KindCancel:
 		c.onCancel(f)
 	case wire.KindPacket:
-		if c.opts.Packet != nil {
-			return c.guard(func() { c.opts.Packet(f.Body, f.Fields.Digest) })
+		if c.opts.OnPacket != nil {
+			return c.guard(func() { c.opts.OnPacket(f.Body, f.Fields.Digest) })
 		}
 	case wire.KindGoaway:
 		c.onGoaway(f)
 	case wire.KindVoid:
 		return c.onVoid(f)
 	default:
-		return errKind
+		return errUnexpectedKind
 	}
 	return nil
 }

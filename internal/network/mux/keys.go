@@ -12,8 +12,8 @@ const keySize = 16
 
 // deriveKey makes a key of a secret for one use in one conversation, of which
 // said is the digest: there are nonces of both ends in it.
-func deriveKey(secret, use string, said digest) ([]byte, error) {
-	return hkdf.Key(sha256.New, []byte(secret), said[:], proofDomain+" "+use, keySize)
+func deriveKey(secret, use string, transcript digest) ([]byte, error) {
+	return hkdf.Key(sha256.New, []byte(secret), transcript[:], proofDomain+" "+use, keySize)
 }
 
 // newGCM returns the cipher of a key.
@@ -27,8 +27,8 @@ func newGCM(key []byte) (cipher.AEAD, error) {
 
 // wordCipher returns what hides the word of a role. A role speaks once in a
 // conversation, so that its nonce is always the same.
-func wordCipher(secret, role string, said digest) (gcm cipher.AEAD, nonce []byte, err error) {
-	key, err := deriveKey(secret, role+" word", said)
+func payloadCipher(secret, role string, transcript digest) (gcm cipher.AEAD, nonce []byte, err error) {
+	key, err := deriveKey(secret, role+" word", transcript)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -43,31 +43,31 @@ func echo(_ context.Context, req Request, _ func(Reply) bool) Reply {
 }
 
 // rogue is the far end of a Conn in the hands of the test.
-type rogue struct {
+type rawPeer struct {
 	t  testing.TB
 	nc net.Conn
 	fr *wire.FrameReader
 }
 
 // withRogue returns a Conn and its far end.
-func withRogue(t testing.TB, opts Options) (*Conn, *rogue) {
+func newRawPeer(t testing.TB, opts Options) (*Conn, *rawPeer) {
 	cn, sn := net.Pipe()
 	c := New(cn, opts)
 	t.Cleanup(func() {
 		c.Close()
 		sn.Close()
 	})
-	return c, &rogue{t, sn, wire.NewFrameReader(sn, 1<<20)}
+	return c, &rawPeer{t, sn, wire.NewFrameReader(sn, 1<<20)}
 }
 
-func (r *rogue) send(h wire.Header, body ...byte) {
+func (r *rawPeer) send(h wire.Header, body ...byte) {
 	r.t.Helper()
 	_, err := r.nc.Write(wire.AppendFrame(nil, &h, body, nil))
 	require.NoError(r.t, err)
 }
 
 // next reads a frame; its body is valid until the next call.
-func (r *rogue) next(kind wire.Kind) wire.Frame {
+func (r *rawPeer) next(kind wire.Kind) wire.Frame {
 	r.t.Helper()
 	var f wire.Frame
 	require.NoError(r.t, r.fr.Read(&f))
@@ -76,7 +76,7 @@ func (r *rogue) next(kind wire.Kind) wire.Frame {
 }
 
 // ended waits until c has ended and returns why.
-func ended(t testing.TB, c *Conn) error {
+func waitClosed(t testing.TB, c *Conn) error {
 	t.Helper()
 	select {
 	case <-c.Done():
@@ -131,11 +131,11 @@ func requireBytes(t testing.TB, want, got []byte) {
 }
 
 // held returns the bytes of bodies that c makes room for.
-func held(c *Conn) int {
+func announcedBytes(c *Conn) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.requests.bytes + c.in.held
+	return c.requests.bytes + c.in.announced
 }
 
 // atMost is a bound on bodies that stays as it is.
-func atMost(size int) func() int { return func() int { return size } }
+func fixedLimit(size int) func() int { return func() int { return size } }

@@ -10,7 +10,7 @@ import (
 // Bounds that both ends rely on. They are part of the protocol.
 const (
 	// MaxWhole is the largest body that travels in one frame.
-	MaxWhole = 256 << 10
+	MaxFrameBody = 256 << 10
 	// DefaultMaxBody is what Options.MaxBody is unless it is given.
 	DefaultMaxBody = 17 << 20
 	// maxStreams is the most bodies that are sent in chunks at a time; others
@@ -34,7 +34,7 @@ type Options struct {
 	MaxBody func() int
 	// ChunkAbove is the largest body sent in one frame; beyond, it travels in
 	// chunks. Default and maximum: MaxWhole.
-	ChunkAbove int
+	ChunkThreshold int
 	// ChunkSize is how much of a large body is written at a time; more while the link takes it at once. Default 64 KiB,
 	// maximum MaxWhole.
 	ChunkSize int
@@ -49,14 +49,14 @@ type Options struct {
 	// Received, which connections share, bounds the memory of bodies that are
 	// received: from their first bytes until they are served, or the reply is the
 	// caller's. A request without room is answered wire.CodeBusy. Nil: no bound.
-	Received *Budget
+	ReceiveBudget *Budget
 	// Replies, which connections share, bounds the memory of replies until they are
 	// written; what a connection may have of it is a quarter, or one reply. Handlers
 	// wait for room with Request.Room before they make what is large. Nil: no bound.
-	Replies *Budget
+	ReplyBudget *Budget
 	// Stall bounds how long a body that is being received, or a frame, may not get
 	// on; then the connection is closed with ErrStalled. Default 10 s.
-	Stall time.Duration
+	StallTimeout time.Duration
 	// WriteTimeout bounds the time a Write may block; then the connection is
 	// closed. Default 10 s. It may strike after three quarters of that.
 	WriteTimeout time.Duration
@@ -64,10 +64,10 @@ type Options struct {
 	// answer to a call or packets are sent to it; then the connection is closed
 	// with ErrSilent. The peer is asked for a sign of life meanwhile. Zero: no
 	// bound.
-	Silence time.Duration
+	SilenceTimeout time.Duration
 	// Late tells for how much of the last time this process was late, such as to
 	// read what had come. That does not count as silence. May be nil.
-	Late func(last time.Duration) time.Duration
+	SchedulerLag func(last time.Duration) time.Duration
 
 	// Serve answers a request, in a goroutine of its own. Its ctx ends at the
 	// request's deadline, when the caller leaves, and with the connection.
@@ -86,46 +86,46 @@ type Options struct {
 	// Packet takes a one-way datagram, on the reading goroutine: it must not
 	// block. The packet is valid until Packet returns; digest is what the
 	// other side's PacketDigest returned, or zero.
-	Packet func(packet []byte, digest uint64)
+	OnPacket func(packet []byte, digest uint64)
 	// PacketDigest returns the digest of this side's table, which is sent with
 	// each packet. It must not block. Nil: none is sent.
 	PacketDigest func() uint64
 	// Heard is called after bytes came from the socket and before what is in
 	// them is handled, on the reading goroutine. An error breaks the connection.
-	Heard func() error
+	OnRead func() error
 	// Closed is called once, after the connection broke or was closed and all
 	// calls have failed, with the reason.
-	Closed func(err error)
+	OnClose func(err error)
 	// Panicked is told of a panic in one of the functions above.
-	Panicked func(value any, stack []byte)
+	OnPanic func(value any, stack []byte)
 }
 
 // fill returns o with defaults filled in and bounds kept.
-func (o Options) fill() Options {
+func (o Options) withDefaults() Options {
 	def := func(p *int, v int) {
 		if *p <= 0 {
 			*p = v
 		}
 	}
-	def(&o.MaxFrame, MaxWhole+wire.MaxOverhead)
-	def(&o.ChunkAbove, MaxWhole)
+	def(&o.MaxFrame, MaxFrameBody+wire.MaxOverhead)
+	def(&o.ChunkThreshold, MaxFrameBody)
 	def(&o.ChunkSize, 64<<10)
 	def(&o.MaxInFlight, 4096)
 	def(&o.MaxQueue, 1<<20)
 	def(&o.MaxPackets, 64)
-	o.ChunkAbove = min(o.ChunkAbove, MaxWhole)
-	o.ChunkSize = min(o.ChunkSize, MaxWhole)
+	o.ChunkThreshold = min(o.ChunkThreshold, MaxFrameBody)
+	o.ChunkSize = min(o.ChunkSize, MaxFrameBody)
 	if o.MaxBody == nil {
 		o.MaxBody = func() int { return DefaultMaxBody }
 	}
-	if o.Late == nil {
-		o.Late = func(time.Duration) time.Duration { return 0 }
+	if o.SchedulerLag == nil {
+		o.SchedulerLag = func(time.Duration) time.Duration { return 0 }
 	}
 	if o.WriteTimeout <= 0 {
 		o.WriteTimeout = 10 * time.Second
 	}
-	if o.Stall <= 0 {
-		o.Stall = 10 * time.Second
+	if o.StallTimeout <= 0 {
+		o.StallTimeout = 10 * time.Second
 	}
 	return o
 }
@@ -145,8 +145,8 @@ type Request struct {
 	// Scratch is, in Fast, an empty buffer with some room to build a reply in.
 	Scratch []byte
 
-	conn    *Conn    // of a request that is received
-	serving *serving // of one that Serve gets, for Room
+	conn    *Conn        // of a request that is received
+	inbound *inboundCall // of one that Serve gets, for Room
 }
 
 // Reply is an answer. Of a Reply that Call returned the caller owns Body, and
@@ -164,7 +164,7 @@ type Reply struct {
 	// Took is, in a Reply that Call returned, how long the peer took, from
 	// when the request was handed over until the read that brought the reply's
 	// first frame.
-	Took time.Duration
+	Latency time.Duration
 	// Interim says that interim replies came before.
-	Interim bool
+	HadProgress bool
 }

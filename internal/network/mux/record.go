@@ -24,16 +24,16 @@ import (
 // next one, made of the one before. Of a TLS record (RFC 8446, section 5) that is
 // what is needed here.
 const (
-	maxRecord  = 16 << 10 // bytes in a record
-	sealSize   = 8 << 10
-	recordHead = 2
-	recordTag  = 16 // of GCM
-	maxSealed  = recordHead + maxRecord + recordTag
+	maxRecord         = 16 << 10 // bytes in a record
+	recordPayloadSize = 8 << 10
+	recordHeaderSize  = 2
+	recordTagSize     = 16 // of GCM
+	maxSealedSize     = recordHeaderSize + maxRecord + recordTagSize
 
-	keyRecords = 1 << 20   // with one key: 16 GiB at most, of some 380 that are safe with AES-GCM
-	sealAtOnce = 256 << 10 // about how many bytes of records are written at a time
-	leastRaw   = 4 << 10   // of the buffer for what comes in
-	mostRaw    = 64 << 10
+	recordsPerKey = 1 << 20   // with one key: 16 GiB at most, of some 380 that are safe with AES-GCM
+	sealBatchSize = 256 << 10 // about how many bytes of records are written at a time
+	minRawBuffer  = 4 << 10   // of the buffer for what comes in
+	maxRawBuffer  = 64 << 10
 )
 
 // ErrTampered is the error of a connection on which something came that the peer has
@@ -48,8 +48,8 @@ type recordKey struct {
 	nonce [12]byte
 }
 
-func newRecordKey(secret string, shared []byte, direction string, spoken digest) (*recordKey, error) {
-	key, err := deriveKey(string(shared)+secret, direction+" records", spoken)
+func newRecordKey(secret string, shared []byte, direction string, transcript digest) (*recordKey, error) {
+	key, err := deriveKey(string(shared)+secret, direction+" records", transcript)
 	if err != nil {
 		return nil, err
 	}
@@ -60,7 +60,7 @@ func newRecordKey(secret string, shared []byte, direction string, spoken digest)
 // next returns the nonce of the next record, and takes another key when it is time
 // for one.
 func (k *recordKey) next() ([]byte, error) {
-	if k.used == keyRecords {
+	if k.used == recordsPerKey {
 		key, err := hkdf.Expand(sha256.New, k.key, proofDomain+" next records", keySize)
 		if err != nil {
 			return nil, err
@@ -115,35 +115,35 @@ type sealer struct {
 }
 
 // sealed are buffers for records that are written.
-var sealed = sync.Pool{New: func() any { return new([]byte) }}
+var sealBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
 // write writes parts, one behind the other. It returns how many of their bytes have
 // been sent for sure.
 func (s *sealer) write(to io.Writer, parts ...[]byte) (sent int, err error) {
-	buf := sealed.Get().(*[]byte)
-	defer sealed.Put(buf)
-	b, held := (*buf)[:0], 0
+	buf := sealBuffers.Get().(*[]byte)
+	defer sealBuffers.Put(buf)
+	b, buffered := (*buf)[:0], 0
 	defer func() { *buf = b[:0] }()
 	flush := func() {
 		if s.err == nil {
 			_, s.err = to.Write(b)
 		}
 		if s.err == nil {
-			sent += held
+			sent += buffered
 		}
-		b, held = b[:0], 0
+		b, buffered = b[:0], 0
 	}
 	for _, part := range parts {
 		for len(part) > 0 && s.err == nil {
-			n := min(len(part), sealSize)
+			n := min(len(part), recordPayloadSize)
 			b, s.err = s.key.seal(b, part[:n])
-			part, held = part[n:], held+n
-			if len(b) > sealAtOnce-maxSealed {
+			part, buffered = part[n:], buffered+n
+			if len(b) > sealBatchSize-maxSealedSize {
 				flush()
 			}
 		}
 	}
-	if held > 0 {
+	if buffered > 0 {
 		flush()
 	}
 	return sent, s.err
@@ -151,8 +151,8 @@ func (s *sealer) write(to io.Writer, parts ...[]byte) (sent int, err error) {
 
 // sealAll appends the records for some bytes. They have to be sent before anything else is written.
 func (s *sealer) sealAll(b, content []byte) ([]byte, error) {
-	for ; len(content) > 0 && s.err == nil; content = content[min(len(content), sealSize):] {
-		b, s.err = s.key.seal(b, content[:min(len(content), sealSize)])
+	for ; len(content) > 0 && s.err == nil; content = content[min(len(content), recordPayloadSize):] {
+		b, s.err = s.key.seal(b, content[:min(len(content), recordPayloadSize)])
 	}
 	return b, s.err
 }
@@ -164,7 +164,7 @@ func (k *recordKey) seal(b, content []byte) ([]byte, error) {
 		return b, err
 	}
 	at := len(b)
-	b = binary.BigEndian.AppendUint16(b, uint16(len(content)+recordTag))
+	b = binary.BigEndian.AppendUint16(b, uint16(len(content)+recordTagSize))
 	return k.aead.Seal(b, nonce, content, b[at:]), nil
 }
 
@@ -189,12 +189,12 @@ func (o *opener) read(from io.Reader, p []byte) (int, error) {
 		}
 		record := o.raw[o.start : o.start+size]
 		o.start += size
-		if size-recordHead-recordTag <= len(p) {
+		if size-recordHeaderSize-recordTagSize <= len(p) {
 			content, err := o.key.open(p[:0], record)
 			o.err = err
 			return len(content), err
 		}
-		o.plain, o.err = o.key.open(record[recordHead:recordHead], record)
+		o.plain, o.err = o.key.open(record[recordHeaderSize:recordHeaderSize], record)
 	}
 	n := copy(p, o.plain)
 	o.plain = o.plain[n:]
@@ -205,10 +205,10 @@ func (o *opener) read(from io.Reader, p []byte) (int, error) {
 // again after an error of the connection's, such as a deadline's.
 func (o *opener) fill(from io.Reader) (size int, err error) {
 	for {
-		size = recordHead
-		if o.end-o.start >= recordHead {
+		size = recordHeaderSize
+		if o.end-o.start >= recordHeaderSize {
 			length := int(binary.BigEndian.Uint16(o.raw[o.start:]))
-			if length <= recordTag || length > maxRecord+recordTag {
+			if length <= recordTagSize || length > maxRecord+recordTagSize {
 				o.err = ErrTampered
 				return 0, o.err
 			}
@@ -231,9 +231,9 @@ func (o *opener) fill(from io.Reader) (size int, err error) {
 // makeRoom sees to it that a record of some size fits, and that what is left of
 // the buffer is worth a read. A buffer that was filled grows.
 func (o *opener) makeRoom(size int) {
-	want := max(leastRaw, size)
+	want := max(minRawBuffer, size)
 	if o.end == len(o.raw) {
-		want = max(want, min(2*len(o.raw), mostRaw))
+		want = max(want, min(2*len(o.raw), maxRawBuffer))
 	}
 	to := o.raw
 	if len(to) < want {
@@ -251,7 +251,7 @@ func (k *recordKey) open(b, record []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	content, err := k.aead.Open(b, nonce, record[recordHead:], record[:recordHead])
+	content, err := k.aead.Open(b, nonce, record[recordHeaderSize:], record[:recordHeaderSize])
 	if err != nil {
 		return nil, ErrTampered
 	}
@@ -261,19 +261,19 @@ func (k *recordKey) open(b, record []byte) ([]byte, error) {
 // secured returns the connection that the conversation goes on over once both ends
 // have proven the secret: with records unless the channel below is safe. client says
 // that this side dialed; spoken is all that was said.
-func (s *side) secured(client bool, spoken digest) (net.Conn, *HandshakeError) {
-	if !s.seals() {
+func (s *handshake) secureConn(client bool, transcript digest) (net.Conn, *HandshakeError) {
+	if !s.usesRecords() {
 		return s.nc, nil
 	}
-	mine, theirs := roleServer, roleClient
+	own, remote := roleServer, roleClient
 	if client {
-		mine, theirs = theirs, mine
+		own, remote = remote, own
 	}
-	out, err := newRecordKey(s.local.Secret, s.shared, mine, spoken)
+	out, err := newRecordKey(s.local.Secret, s.sharedKey, own, transcript)
 	if err != nil {
 		return nil, s.fail(RefusedOther, fmt.Sprint("keys: ", err))
 	}
-	in, err := newRecordKey(s.theirs, s.shared, theirs, spoken)
+	in, err := newRecordKey(s.peerSecret, s.sharedKey, remote, transcript)
 	if err != nil {
 		return nil, s.fail(RefusedOther, fmt.Sprint("keys: ", err))
 	}

@@ -18,12 +18,12 @@ import (
 
 // recorded returns two ends past a handshake, and the connections below them: what
 // one end writes is read at the other's below and passed on by hand.
-func recorded(t testing.TB, client, server Local) (a, b net.Conn, belowA, belowB net.Conn) {
-	return overheard(t, client, server, func(byte, []byte) {})
+func recordPair(t testing.TB, client, server Local) (a, b net.Conn, belowA, belowB net.Conn) {
+	return tappedRecordPair(t, client, server, func(byte, []byte) {})
 }
 
 // overheard is recorded, and tells what the handshake says, one message at a time.
-func overheard(t testing.TB, client, server Local, hear func(kind byte, body []byte)) (a, b net.Conn, belowA, belowB net.Conn) {
+func tappedRecordPair(t testing.TB, client, server Local, onMessage func(kind byte, body []byte)) (a, b net.Conn, belowA, belowB net.Conn) {
 	var mu sync.Mutex
 	ca, cb := net.Pipe()
 	sa, sb := net.Pipe()
@@ -36,9 +36,9 @@ func overheard(t testing.TB, client, server Local, hear func(kind byte, body []b
 	var pass sync.WaitGroup
 	copyMessages := func(to, from net.Conn, count int) {
 		for range count {
-			kind, body, err := anyMessage(from)
+			kind, body, err := readAnyMessage(from)
 			mu.Lock()
-			hear(kind, bytes.Clone(body))
+			onMessage(kind, bytes.Clone(body))
 			mu.Unlock()
 			if err != nil || sendMessage(to, kind, body) != nil {
 				return
@@ -62,7 +62,7 @@ func overheard(t testing.TB, client, server Local, hear func(kind byte, body []b
 }
 
 // sent returns the records that a write makes.
-func sent(t testing.TB, from, below net.Conn, content []byte) []byte {
+func captureRecords(t testing.TB, from, below net.Conn, content []byte) []byte {
 	t.Helper()
 	written := make(chan error, 1)
 	go func() {
@@ -72,8 +72,8 @@ func sent(t testing.TB, from, below net.Conn, content []byte) []byte {
 		}
 		written <- err
 	}()
-	records := (len(content) + sealSize - 1) / sealSize
-	b := make([]byte, len(content)+records*(recordHead+recordTag))
+	records := (len(content) + recordPayloadSize - 1) / recordPayloadSize
+	b := make([]byte, len(content)+records*(recordHeaderSize+recordTagSize))
 	_, err := io.ReadFull(below, b)
 	require.NoError(t, err)
 	require.NoError(t, <-written)
@@ -81,7 +81,7 @@ func sent(t testing.TB, from, below net.Conn, content []byte) []byte {
 }
 
 // read passes records on and returns what comes out, and the error after it.
-func read(to, below net.Conn, records []byte) ([]byte, error) {
+func deliverRecords(to, below net.Conn, records []byte) ([]byte, error) {
 	go func() {
 		below.Write(records)
 		below.Close()
@@ -98,20 +98,20 @@ func TestRecords(t *testing.T) {
 		"one secret": {local(1), local(2)}, "older asks newer": {older, newer}, "newer asks older": {newer, older},
 	} {
 		t.Run(name, func(t *testing.T) {
-			for _, size := range []int{0, 1, 100, leastRaw, sealSize - 1, sealSize, sealSize + 1, 8<<20 + 3} {
+			for _, size := range []int{0, 1, 100, minRawBuffer, recordPayloadSize - 1, recordPayloadSize, recordPayloadSize + 1, 8<<20 + 3} {
 				content := make([]byte, size)
 				rand.NewChaCha8([32]byte{byte(size)}).Read(content)
-				a, b, belowA, belowB := recorded(t, sides[0], sides[1])
-				records := sent(t, a, belowA, content)
+				a, b, belowA, belowB := recordPair(t, sides[0], sides[1])
+				records := captureRecords(t, a, belowA, content)
 				if size > 16 {
 					require.NotContains(t, string(records), string(content[:16]))
 				}
-				got, err := read(b, belowB, records)
+				got, err := deliverRecords(b, belowB, records)
 				require.NoError(t, err)
 				require.True(t, bytes.Equal(content, got), "%d bytes", size)
 
-				a, b, belowA, belowB = recorded(t, sides[0], sides[1])
-				got, err = read(a, belowA, sent(t, b, belowB, content))
+				a, b, belowA, belowB = recordPair(t, sides[0], sides[1])
+				got, err = deliverRecords(a, belowA, captureRecords(t, b, belowB, content))
 				require.NoError(t, err)
 				require.True(t, bytes.Equal(content, got), "%d bytes back", size)
 			}
@@ -121,12 +121,12 @@ func TestRecords(t *testing.T) {
 
 // Somebody on the way who changes, repeats, leaves out, moves or makes up a record
 // ends the connection, and nothing comes through from there on.
-func TestRecordsThatAreTamperedWith(t *testing.T) {
+func TestTamperedRecords(t *testing.T) {
 	const size = 100
-	const whole = recordHead + size + recordTag
+	const whole = recordHeaderSize + size + recordTagSize
 	contents := [][]byte{bytes.Repeat([]byte{1}, size), bytes.Repeat([]byte{2}, size), bytes.Repeat([]byte{3}, size)}
-	other, _, belowOther, _ := recorded(t, local(1), local(2))
-	elsewhere := sent(t, other, belowOther, contents[0])
+	other, _, belowOther, _ := recordPair(t, local(1), local(2))
+	elsewhere := captureRecords(t, other, belowOther, contents[0])
 	type tamper struct {
 		passed int // records that come through
 		turn   func(r [][]byte) []byte
@@ -137,7 +137,7 @@ func TestRecordsThatAreTamperedWith(t *testing.T) {
 		"moved":              {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[2], r[1]}, nil) }},
 		"of another":         {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], elsewhere}, nil) }},
 		"made up":            {1, func(r [][]byte) []byte { return append(bytes.Clone(r[0]), make([]byte, whole)...) }},
-		"too short a length": {0, func(r [][]byte) []byte { return []byte{0, recordTag, 1, 2, 3} }},
+		"too short a length": {0, func(r [][]byte) []byte { return []byte{0, recordTagSize, 1, 2, 3} }},
 		"too long a length":  {0, func(r [][]byte) []byte { return append([]byte{0xff, 0xff}, make([]byte, 1<<16)...) }},
 	}
 	for i := range whole {
@@ -148,12 +148,12 @@ func TestRecordsThatAreTamperedWith(t *testing.T) {
 	}
 	for name, c := range cases {
 		t.Run(name, func(t *testing.T) {
-			a, b, belowA, belowB := recorded(t, local(1), local(2))
+			a, b, belowA, belowB := recordPair(t, local(1), local(2))
 			var records [][]byte
 			for _, content := range contents {
-				records = append(records, sent(t, a, belowA, content))
+				records = append(records, captureRecords(t, a, belowA, content))
 			}
-			got, err := read(b, belowB, c.turn(records))
+			got, err := deliverRecords(b, belowB, c.turn(records))
 			if !errors.Is(err, io.ErrUnexpectedEOF) { // the length says that more is to come
 				require.ErrorIs(t, err, ErrTampered)
 			}
@@ -165,33 +165,33 @@ func TestRecordsThatAreTamperedWith(t *testing.T) {
 }
 
 // What one end wrote does not come back to it as the other's.
-func TestRecordsThatAreReflected(t *testing.T) {
-	a, _, belowA, _ := recorded(t, local(1), local(2))
-	_, err := read(a, belowA, sent(t, a, belowA, []byte("hello")))
+func TestReflectedRecords(t *testing.T) {
+	a, _, belowA, _ := recordPair(t, local(1), local(2))
+	_, err := deliverRecords(a, belowA, captureRecords(t, a, belowA, []byte("hello")))
 	require.ErrorIs(t, err, ErrTampered)
 }
 
 // Who has kept all that was said, and learns the secret later, cannot read it.
-func TestRecordsStaySecretWhenTheSecretIsOut(t *testing.T) {
-	said := make(map[byte][]byte)
-	a, _, belowA, _ := overheard(t, local(1), local(2), func(kind byte, body []byte) { said[kind] = body })
-	record := sent(t, a, belowA, []byte("hello"))
-	s := side{local: local(3), proof: said[msgProof]}
-	s.agree(Version2, said[msgClientHello], said[msgServerHello])
-	_, known, failed := s.hear(roleClient, said[msgProof])
+func TestForwardSecrecy(t *testing.T) {
+	transcript := make(map[byte][]byte)
+	a, _, belowA, _ := tappedRecordPair(t, local(1), local(2), func(kind byte, body []byte) { transcript[kind] = body })
+	record := captureRecords(t, a, belowA, []byte("hello"))
+	s := handshake{local: local(3), clientAuth: transcript[msgProof]}
+	s.setTranscript(Version2, transcript[msgClientHello], transcript[msgServerHello])
+	_, known, failed := s.openAuth(roleClient, transcript[msgProof])
 	require.Nil(t, failed)
 	require.True(t, known, "it is what was said")
-	key, err := newRecordKey(s.local.Secret, nil, roleClient, s.spoken(said[msgAccept]))
+	key, err := newRecordKey(s.local.Secret, nil, roleClient, s.fullTranscript(transcript[msgAccept]))
 	require.NoError(t, err)
 	_, err = key.open(nil, record)
 	require.ErrorIs(t, err, ErrTampered)
 }
 
 // A connection that is cut within a record does not look as if it had ended.
-func TestRecordsThatAreCut(t *testing.T) {
-	for _, left := range []int{1, recordHead, recordHead + 20} {
-		a, b, belowA, belowB := recorded(t, local(1), local(2))
-		_, err := read(b, belowB, sent(t, a, belowA, make([]byte, 100))[:left])
+func TestTruncatedRecords(t *testing.T) {
+	for _, left := range []int{1, recordHeaderSize, recordHeaderSize + 20} {
+		a, b, belowA, belowB := recordPair(t, local(1), local(2))
+		_, err := deliverRecords(b, belowB, captureRecords(t, a, belowA, make([]byte, 100))[:left])
 		require.ErrorIs(t, err, io.ErrUnexpectedEOF)
 	}
 }
@@ -199,9 +199,9 @@ func TestRecordsThatAreCut(t *testing.T) {
 // A deadline that passes within a record loses nothing.
 func TestDeadlineWithinARecord(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		a, b, belowA, belowB := recorded(t, local(1), local(2))
+		a, b, belowA, belowB := recordPair(t, local(1), local(2))
 		content := []byte("hello")
-		records := sent(t, a, belowA, content)
+		records := captureRecords(t, a, belowA, content)
 		got := make([]byte, 10)
 		for _, part := range [][]byte{records[:1], records[1:10]} {
 			require.NoError(t, b.SetReadDeadline(time.Now().Add(10*time.Millisecond)))
@@ -221,13 +221,13 @@ func TestDeadlineWithinARecord(t *testing.T) {
 
 // After so many records both ends take the next key, of which the one before tells
 // nothing that was not known.
-func TestNextRecordKey(t *testing.T) {
+func TestRecordKeyRotation(t *testing.T) {
 	keys := make([]*recordKey, 2)
 	for i := range keys {
 		var err error
 		keys[i], err = newRecordKey("secret", nil, "client", digest{1})
 		require.NoError(t, err)
-		keys[i].used = keyRecords - 1
+		keys[i].used = recordsPerKey - 1
 	}
 	first := bytes.Clone(keys[0].key)
 	for i := range 3 {
@@ -243,14 +243,14 @@ func TestNextRecordKey(t *testing.T) {
 
 // Where the channel below is safe it is not made so twice, and both ends must be
 // those of one channel.
-func TestChannel(t *testing.T) {
+func TestChannelBinding(t *testing.T) {
 	with := func(incarnation uint64, channel string) Local {
-		return local(incarnation, func(l *Local) { l.Channel = []byte(channel) })
+		return local(incarnation, func(l *Local) { l.ChannelBinding = []byte(channel) })
 	}
-	o := shakePipe(with(1, "tls"), with(2, "tls"), PurposeCalls, 0, nil)
+	o := runPipeHandshake(with(1, "tls"), with(2, "tls"), PurposeCalls, 0, nil)
 	require.NoError(t, o.clientErr)
-	require.False(t, inRecords(o.client.Conn))
-	require.False(t, inRecords(o.server.Conn))
+	require.False(t, usesRecords(o.client.Conn))
+	require.False(t, usesRecords(o.server.Conn))
 
 	for name, sides := range map[string][3]string{
 		"none at the server":  {"tls", "", "TLS ends between the two: TLS there, none here"},
@@ -258,24 +258,24 @@ func TestChannel(t *testing.T) {
 		"somebody in between": {"one", "another", "TLS ends between the two: somebody in between speaks TLS with each of the two"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			o := shakePipe(with(1, sides[0]), with(2, sides[1]), PurposeCalls, 0, nil)
+			o := runPipeHandshake(with(1, sides[0]), with(2, sides[1]), PurposeCalls, 0, nil)
 			require.Equal(t, RefusedChannel, o.clientCode())
 			require.Equal(t, RefusedChannel, o.serverCode())
 			require.ErrorContains(t, o.serverErr, sides[2])
 		})
 	}
 	t.Run("without a secret", func(t *testing.T) {
-		plain := func(l *Local) { l.Secret, l.Channel = "", []byte("one") }
-		o := shakePipe(local(1, plain), local(2, func(l *Local) { l.Secret = "" }), PurposeCalls, 0, nil)
+		plain := func(l *Local) { l.Secret, l.ChannelBinding = "", []byte("one") }
+		o := runPipeHandshake(local(1, plain), local(2, func(l *Local) { l.Secret = "" }), PurposeCalls, 0, nil)
 		require.NoError(t, o.clientErr)
-		require.False(t, inRecords(o.client.Conn))
+		require.False(t, usesRecords(o.client.Conn))
 	})
 }
 
 // Calls go through records as they do without.
-func TestCallsInRecords(t *testing.T) {
+func TestCallsOverRecords(t *testing.T) {
 	cn, sn := tcpPair(t)
-	o := shake(cn, sn, local(1), local(2), PurposeCalls, 0, nil)
+	o := runHandshake(cn, sn, local(1), local(2), PurposeCalls, 0, nil)
 	require.NoError(t, o.clientErr)
 	server := New(o.server.Conn, Options{Serve: echo})
 	defer server.Close()
@@ -292,8 +292,8 @@ func TestCallsInRecords(t *testing.T) {
 
 // Over a slow link a peer that sends records is no silent one.
 func TestRecordsOverASlowLink(t *testing.T) {
-	slowLink(t, func(cn, sn net.Conn) (net.Conn, net.Conn) {
-		o := shake(cn, sn, local(1), local(2), PurposeBulk, 0, nil)
+	testSlowLink(t, func(cn, sn net.Conn) (net.Conn, net.Conn) {
+		o := runHandshake(cn, sn, local(1), local(2), PurposeBulk, 0, nil)
 		require.NoError(t, o.clientErr)
 		return o.client.Conn, o.server.Conn
 	})
@@ -307,13 +307,13 @@ func FuzzRecords(f *testing.F) {
 	record, err := key.seal(nil, []byte("hello"))
 	require.NoError(f, err)
 	f.Add(record, uint16(3))
-	f.Add(binary.BigEndian.AppendUint16(nil, maxRecord+recordTag), uint16(1))
-	f.Add([]byte{0, recordTag}, uint16(9))
-	f.Fuzz(func(t *testing.T, came []byte, step uint16) {
+	f.Add(binary.BigEndian.AppendUint16(nil, maxRecord+recordTagSize), uint16(1))
+	f.Add([]byte{0, recordTagSize}, uint16(9))
+	f.Fuzz(func(t *testing.T, data []byte, step uint16) {
 		key, err := newRecordKey("secret", nil, "client", digest{})
 		require.NoError(t, err)
 		o := opener{key: key}
-		from := &steps{came, int(step%4096) + 1}
+		from := &stepReader{data, int(step%4096) + 1}
 		var got []byte
 		for p := make([]byte, int(step%100)+1); ; {
 			n, err := o.read(from, p)
@@ -322,7 +322,7 @@ func FuzzRecords(f *testing.F) {
 				break
 			}
 		}
-		require.LessOrEqual(t, len(o.raw), mostRaw)
+		require.LessOrEqual(t, len(o.raw), maxRawBuffer)
 		if len(got) > 0 {
 			require.Equal(t, "hello", string(got))
 		}
@@ -330,12 +330,12 @@ func FuzzRecords(f *testing.F) {
 }
 
 // steps gives some bytes at a time.
-type steps struct {
+type stepReader struct {
 	left []byte
 	size int
 }
 
-func (s *steps) Read(p []byte) (int, error) {
+func (s *stepReader) Read(p []byte) (int, error) {
 	if len(s.left) == 0 {
 		return 0, io.EOF
 	}
@@ -344,7 +344,7 @@ func (s *steps) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-func inRecords(conn net.Conn) bool {
+func usesRecords(conn net.Conn) bool {
 	_, ok := conn.(*recordConn)
 	return ok
 }

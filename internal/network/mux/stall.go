@@ -7,28 +7,28 @@ import "time"
 // breaks the connection. However long it takes in all does not matter.
 
 // awaitLocked sees to it that what is being received is looked after.
-func (c *Conn) awaitLocked() {
-	if c.in.watched || c.err != nil {
+func (c *Conn) watchStallLocked() {
+	if c.in.timerArmed || c.err != nil {
 		return
 	}
-	c.in.watched = true
+	c.in.timerArmed = true
 	if c.in.timer == nil {
-		c.in.timer = time.AfterFunc(c.opts.Stall, c.lookStalled)
+		c.in.timer = time.AfterFunc(c.opts.StallTimeout, c.checkStalled)
 		return
 	}
-	c.in.timer.Reset(c.opts.Stall)
+	c.in.timer.Reset(c.opts.StallTimeout)
 }
 
 // lookStalled breaks the connection if something has not got on.
-func (c *Conn) lookStalled() {
+func (c *Conn) checkStalled() {
 	c.mu.Lock()
-	waits := c.waitsLocked(time.Since(c.start))
-	if waits < 0 || c.err != nil {
-		c.in.watched = false
+	stalled := c.stalledForLocked(time.Since(c.start))
+	if stalled < 0 || c.err != nil {
+		c.in.timerArmed = false
 		c.mu.Unlock()
 		return
 	}
-	rest := c.opts.Stall - waits + c.opts.Late(max(waits, 1))
+	rest := c.opts.StallTimeout - stalled + c.opts.SchedulerLag(max(stalled, 1))
 	if rest > 0 {
 		c.in.timer.Reset(rest)
 	}
@@ -42,52 +42,52 @@ func (c *Conn) lookStalled() {
 // worst of it. Less than 0: nothing is. Bodies are sent in turn, so that each of
 // them has as many times longer as there are, and begins anew when another one is
 // complete: it had its turn last.
-func (c *Conn) waitsLocked(now time.Duration) time.Duration {
-	waits, open, oldest := time.Duration(-1), 0, now
-	if at := time.Duration(c.in.partial.Load()); at != 0 {
-		waits = max(now-at, 0)
+func (c *Conn) stalledForLocked(now time.Duration) time.Duration {
+	stalled, open, oldest := time.Duration(-1), 0, now
+	if at := time.Duration(c.in.partialProgress.Load()); at != 0 {
+		stalled = max(now-at, 0)
 	}
-	look := func(a *assembly) {
+	visit := func(a *assembly) {
 		if a != nil {
 			open++
-			oldest = min(oldest, time.Duration(a.moved.Load()))
+			oldest = min(oldest, time.Duration(a.lastProgress.Load()))
 		}
 	}
 	for _, s := range c.requests.calls {
-		look(s.in)
+		visit(s.in)
 	}
-	if c.in.held > 0 {
+	if c.in.announced > 0 {
 		for _, cl := range c.calls.slots {
 			if cl != nil {
-				look(cl.in)
+				visit(cl.in)
 			}
 		}
 	}
 	if open > 0 {
-		oldest = max(oldest, time.Duration(c.in.ended.Load()))
-		waits = max(waits, (now-oldest)/time.Duration(min(open, maxStreams)))
+		oldest = max(oldest, time.Duration(c.in.lastBodyDone.Load()))
+		stalled = max(stalled, (now-oldest)/time.Duration(min(open, maxStreams)))
 	}
-	return waits
+	return stalled
 }
 
 // receiving is waitsLocked for Options.Received.
-func (c *Conn) receiving(now time.Duration) time.Duration {
+func (c *Conn) stalledFor(now time.Duration) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.waitsLocked(now)
+	return c.stalledForLocked(now)
 }
 
 // notePartial notes whether the frames that have been read end in the middle of
 // one. handled is how many did not.
-func (c *Conn) notePartial(handled int64) (partial bool) {
+func (c *Conn) trackPartialFrame(handled int64) (partial bool) {
 	in := &c.in
-	there := in.frames.Buffered()
+	buffered := in.frames.Buffered()
 	switch {
-	case there == 0:
-		in.partial.Store(0)
-	case handled > 0 || in.partial.Load() == 0 || there-in.marked >= bodyStep:
-		in.partial.Store(max(c.traffic.heard.Load(), 1))
-		in.marked = there
+	case buffered == 0:
+		in.partialProgress.Store(0)
+	case handled > 0 || in.partialProgress.Load() == 0 || buffered-in.bufferedAtProgress >= minProgressBytes:
+		in.partialProgress.Store(max(c.traffic.lastRead.Load(), 1))
+		in.bufferedAtProgress = buffered
 	}
-	return there > 0
+	return buffered > 0
 }

@@ -13,7 +13,7 @@ import (
 // while it copies: at most one chunk when it reads, and one batch when it writes.
 
 func sysRead(fd int, b []byte) (int, error) {
-	if len(b) > MaxWhole {
+	if len(b) > MaxFrameBody {
 		return syscall.Read(fd, b)
 	}
 	return rawCall(syscall.SYS_READ, fd, b)
@@ -22,7 +22,7 @@ func sysRead(fd int, b []byte) (int, error) {
 func sysWrite(fd int, b []byte) (int, error) { return rawCall(syscall.SYS_WRITE, fd, b) }
 
 func sysWritev(fd int, parts [][]byte) (int, error) {
-	vectors := make([]syscall.Iovec, 0, 1+mostChunks*chunkParts)
+	vectors := make([]syscall.Iovec, 0, 1+maxBatchChunks*chunkParts)
 	for _, part := range parts {
 		v := syscall.Iovec{Base: unsafe.SliceData(part)}
 		v.SetLen(len(part))

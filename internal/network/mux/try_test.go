@@ -36,31 +36,31 @@ func TestTry(t *testing.T) {
 		var wg sync.WaitGroup
 		for i := range 20 {
 			wg.Go(func() {
-				patience := time.Duration(1+(i*7)%20) * 20 * time.Millisecond
-				began := time.Now()
-				_, pending, err := c.Try(t.Context(), Request{Op: 2}, patience)
+				hedgeDelay := time.Duration(1+(i*7)%20) * 20 * time.Millisecond
+				start := time.Now()
+				_, pending, err := c.Try(t.Context(), Request{Op: 2}, hedgeDelay)
 				require.NoError(t, err)
 				require.False(t, pending.IsZero())
-				require.Equal(t, began, pending.Began())
-				require.Equal(t, patience, time.Since(began))
+				require.Equal(t, start, pending.StartTime())
+				require.Equal(t, hedgeDelay, time.Since(start))
 				reply, err := pending.Wait(t.Context(), nil)
 				require.NoError(t, err)
 				require.Equal(t, uint8(2), reply.Code)
-				require.Equal(t, time.Second, reply.Took)
-				require.False(t, reply.Interim)
+				require.Equal(t, time.Second, reply.Latency)
+				require.False(t, reply.HadProgress)
 			})
 		}
 		wg.Wait()
 
-		began := time.Now()
+		start := time.Now()
 		_, pending, err = c.Try(t.Context(), Request{Op: 3}, time.Minute)
 		require.NoError(t, err)
-		require.Zero(t, time.Since(began))
-		told := 0
-		reply, err = pending.Wait(t.Context(), func(Reply) { told++ })
+		require.Zero(t, time.Since(start))
+		progressCalls := 0
+		reply, err = pending.Wait(t.Context(), func(Reply) { progressCalls++ })
 		require.NoError(t, err)
-		require.True(t, reply.Interim)
-		require.Equal(t, 1, told)
+		require.True(t, reply.HadProgress)
+		require.Equal(t, 1, progressCalls)
 
 		ctx, cancel := context.WithCancel(t.Context())
 		time.AfterFunc(100*time.Millisecond, cancel)

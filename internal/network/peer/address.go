@@ -65,7 +65,7 @@ func CheckDialable(addr string) error {
 
 // IsEverywhere reports whether a listener at addr is reached at all addresses of
 // its host.
-func IsEverywhere(addr net.Addr) bool {
+func IsWildcard(addr net.Addr) bool {
 	if tcp, ok := addr.(*net.TCPAddr); ok {
 		return len(tcp.IP) == 0 || tcp.IP.IsUnspecified()
 	}

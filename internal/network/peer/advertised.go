@@ -13,7 +13,7 @@ import (
 
 // Advertised returns the host:port at which peers can dial a listener: where it has
 // no address of its own, one of this host's.
-func Advertised(listener net.Listener) (string, error) {
+func AdvertiseAddr(listener net.Listener) (string, error) {
 	addr := listener.Addr()
 	tcp, ok := addr.(*net.TCPAddr)
 	if !ok {
@@ -29,14 +29,14 @@ func Advertised(listener net.Listener) (string, error) {
 	if err != nil {
 		return "", protocol.Errorf("Advertise: this host's addresses: %w", err)
 	}
-	takes := families{v4: true, v6: true}
+	accepted := families{v4: true, v6: true}
 	switch {
 	case tcp.IP.To4() != nil:
-		takes.v6 = false
+		accepted.v6 = false
 	case onlyIPv6(listener):
-		takes.v4 = false
+		accepted.v4 = false
 	}
-	best := bestAddress(addrs, takes)
+	best := bestAddress(addrs, accepted)
 	if !best.IsValid() {
 		return "", errors.New("peercache: Advertise: not given, and this host has no address that peers could dial: no network is up in the listener's family")
 	}
@@ -51,9 +51,9 @@ type families struct{ v4, v6 bool }
 
 // A hostAddress is one of this host's addresses.
 type hostAddress struct {
-	ip      netip.Addr
-	running bool // its interface is up and has a carrier
-	route   bool // the host's connections to far away come from it
+	ip           netip.Addr
+	running      bool // its interface is up and has a carrier
+	defaultRoute bool // the host's connections to far away come from it
 }
 
 // hostAddresses lists this host's addresses.
@@ -64,7 +64,7 @@ func hostAddresses() ([]hostAddress, error) {
 	}
 	// Nothing is sent: the system looks up from where it would be. The addresses are
 	// for documentation, so that no more specific route leads to them.
-	routes := []netip.Addr{sourceFor("udp4", "192.0.2.1:9"), sourceFor("udp6", "[2001:db8::1]:9")}
+	routes := []netip.Addr{sourceAddrFor("udp4", "192.0.2.1:9"), sourceAddrFor("udp6", "[2001:db8::1]:9")}
 	var all []hostAddress
 	for _, i := range interfaces {
 		addrs, err := i.Addrs()
@@ -82,7 +82,7 @@ func hostAddresses() ([]hostAddress, error) {
 				continue
 			}
 			ip = ip.Unmap()
-			all = append(all, hostAddress{ip: ip, running: i.Flags&up == up, route: ip == routes[0] || ip == routes[1]})
+			all = append(all, hostAddress{ip: ip, running: i.Flags&up == up, defaultRoute: ip == routes[0] || ip == routes[1]})
 		}
 	}
 	return all, nil
@@ -90,7 +90,7 @@ func hostAddresses() ([]hostAddress, error) {
 
 // sourceFor returns the address from which this host would connect to another one; the
 // zero Addr when there is no route.
-func sourceFor(network, to string) netip.Addr {
+func sourceAddrFor(network, to string) netip.Addr {
 	conn, err := net.Dial(network, to)
 	if err != nil {
 		return netip.Addr{}
@@ -106,25 +106,25 @@ func sourceFor(network, to string) netip.Addr {
 // there is none: one of an interface that is up, and of a family that the listener
 // takes; that of the default route, else a private IPv4 address, another one of IPv4,
 // one of IPv6, and loopback last. Of several that are alike it is the first.
-func bestAddress(addrs []hostAddress, takes families) (best netip.Addr) {
-	most := 0
+func bestAddress(addrs []hostAddress, accepted families) (best netip.Addr) {
+	bestRank := 0
 	for _, a := range addrs {
-		if rank := a.rank(takes); rank > most {
-			best, most = a.ip, rank
+		if rank := a.rank(accepted); rank > bestRank {
+			best, bestRank = a.ip, rank
 		}
 	}
 	return best
 }
 
 // rank is the greater the better an address is; 0: it is of no use.
-func (a *hostAddress) rank(takes families) int {
+func (a *hostAddress) rank(accepted families) int {
 	v4 := a.ip.Is4()
 	switch {
-	case !a.running || v4 && !takes.v4 || !v4 && !takes.v6:
+	case !a.running || v4 && !accepted.v4 || !v4 && !accepted.v6:
 		return 0
-	case a.route && v4 && !a.ip.IsLoopback():
+	case a.defaultRoute && v4 && !a.ip.IsLoopback():
 		return 8
-	case a.route && !a.ip.IsLoopback():
+	case a.defaultRoute && !a.ip.IsLoopback():
 		return 7
 	case v4 && a.ip.IsPrivate():
 		return 6

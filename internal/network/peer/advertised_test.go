@@ -14,14 +14,14 @@ func TestBestAddress(t *testing.T) {
 	up := func(ip string) hostAddress { return hostAddress{ip: netip.MustParseAddr(ip), running: true} }
 	down := func(ip string) hostAddress { return hostAddress{ip: netip.MustParseAddr(ip)} }
 	route := func(ip string) hostAddress {
-		return hostAddress{ip: netip.MustParseAddr(ip), running: true, route: true}
+		return hostAddress{ip: netip.MustParseAddr(ip), running: true, defaultRoute: true}
 	}
 	both, v4, v6 := families{true, true}, families{v4: true}, families{v6: true}
 	loopback := []hostAddress{up("127.0.0.1"), up("::1")}
 	for name, c := range map[string]struct {
-		addrs []hostAddress
-		takes families
-		want  string
+		addrs    []hostAddress
+		accepted families
+		want     string
 	}{
 		"a bridge of containers before a public address": {[]hostAddress{up("172.17.0.1"), route("203.0.113.7")}, both, "203.0.113.7"},
 		"a bridge before a shared address":               {[]hostAddress{up("172.17.0.1"), route("100.64.3.4")}, both, "100.64.3.4"},
@@ -40,14 +40,14 @@ func TestBestAddress(t *testing.T) {
 		"addresses of one link":                          {[]hostAddress{up("169.254.1.1"), up("fe80::1")}, both, "127.0.0.1"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			require.Equal(t, c.want, bestAddress(append(loopback, c.addrs...), c.takes).String())
+			require.Equal(t, c.want, bestAddress(append(loopback, c.addrs...), c.accepted).String())
 		})
 	}
 	require.False(t, bestAddress([]hostAddress{down("10.1.2.3"), up("fe80::1")}, both).IsValid())
 }
 
 // What is announced for a listener on all addresses leads back to it.
-func TestAdvertisedAddressLeadsBack(t *testing.T) {
+func TestAdvertisedAddressIsDialable(t *testing.T) {
 	for _, network := range []string{"tcp", "tcp4", "tcp6"} {
 		t.Run(network, func(t *testing.T) {
 			listener, err := net.Listen(network, ":0")
@@ -55,7 +55,7 @@ func TestAdvertisedAddressLeadsBack(t *testing.T) {
 				t.Skip("there is no such network here: ", err)
 			}
 			defer listener.Close()
-			addr, err := Advertised(listener)
+			addr, err := AdvertiseAddr(listener)
 			require.NoError(t, err)
 			conn, err := net.Dial("tcp", addr)
 			require.NoError(t, err, addr)

@@ -11,13 +11,13 @@ import (
 const (
 	// zoneBias is how much costlier than another member one in another zone
 	// seems: only when those in this node's zone are so much slower is it asked.
-	zoneBias = 4
+	crossZonePenalty = 4
 	// oldLatency is when a measured latency counts half: a member that has not been asked for long
 	// may have become faster.
-	oldLatency = time.Second
+	latencyHalfLife = time.Second
 	// clearlyLess is what part of another's cost one may have to be taken instead:
 	// what differs by less is noise, and would turn all requests to one side.
-	clearlyLess = 0.95
+	switchCostRatio = 0.95
 	// busyCalls is how many requests under way make a member twice as costly.
 	busyCalls = 8
 )
@@ -27,9 +27,9 @@ const (
 // "The Power of Two Choices in Randomized Load Balancing", 2001). 0 is the
 // primary.
 func (p *Pool) Pick(v *cluster.View, owners []uint16) int {
-	var places [protocol.MaxCopies]int
-	able := places[:0]
-	for place, i := range owners {
+	var buf [protocol.MaxReplicationFactor]int
+	candidates := buf[:0]
+	for replica, i := range owners {
 		m := v.Current.Member(int(i))
 		if m.Incarnation == p.Incarnation {
 			continue
@@ -40,23 +40,23 @@ func (p *Pool) Pick(v *cluster.View, owners []uint16) int {
 				r, _ = p.get(known.Incarnation, known.Addr)
 			}
 		}
-		if r != nil && !r.Health.Silent.Load() && !r.IsStuck() && r.Calls.want() {
-			able = append(able, place)
+		if r != nil && !r.Health.Unresponsive.Load() && !r.IsStalled() && r.Calls.connectAsync() {
+			candidates = append(candidates, replica)
 		}
 	}
-	switch len(able) {
+	switch len(candidates) {
 	case 0:
 		return 0
 	case 1:
-		return able[0]
+		return candidates[0]
 	}
-	i := rand.IntN(len(able))
-	j := rand.IntN(len(able) - 1)
+	i := rand.IntN(len(candidates))
+	j := rand.IntN(len(candidates) - 1)
 	if j >= i {
 		j++
 	}
-	a, b := able[i], able[j]
-	if p.cost(v, owners[b]) < p.cost(v, owners[a])*clearlyLess {
+	a, b := candidates[i], candidates[j]
+	if p.cost(v, owners[b]) < p.cost(v, owners[a])*switchCostRatio {
 		return b
 	}
 	return a
@@ -73,11 +73,11 @@ func (p *Pool) cost(v *cluster.View, member uint16) float64 {
 	}
 	latency := float64(r.Health.latency.Load())
 	if conn := r.Calls.Live.Load(); conn != nil {
-		latency /= 1 + float64(conn.SinceHeard())/float64(oldLatency)
+		latency /= 1 + float64(conn.SinceLastRead())/float64(latencyHalfLife)
 	}
-	cost := latency * (1 + float64(r.Gate.Inside()+r.Health.load.Load())/busyCalls)
+	cost := latency * (1 + float64(r.Limiter.InFlight()+r.Health.load.Load())/busyCalls)
 	if m.Zone != p.Zone {
-		cost *= zoneBias
+		cost *= crossZonePenalty
 	}
 	return cost
 }

@@ -16,82 +16,82 @@ import (
 )
 
 // Got is the answer to OpGet.
-type Got struct {
-	Entry    protocol.Entry
-	Held     bool            // entry is what the member holds, a tombstone even
-	Loaded   bool            // or what it had to load
-	Floor    version.Version // when it was asked for what it holds, and that is nothing: what stands for what it forgot
-	Cleared  version.Version // and when the cache was cleared there
-	NotOwner []ring.Member   // the owners of the key in the member's tables
+type GetResult struct {
+	Entry          protocol.Entry
+	Found          bool            // entry is what the member holds, a tombstone even
+	Loaded         bool            // or what it had to load
+	Watermark      version.Version // when it was asked for what it holds, and that is nothing: what stands for what it forgot
+	ClearWatermark version.Version // and when the cache was cleared there
+	NotOwner       []ring.Member   // the owners of the key in the member's tables
 }
 
 // CallGet asks a member for a key. told, if not nil, is called with interim
 // replies.
-func (p *Pool) CallGet(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8, asked bool, told func(mux.Reply)) (got Got, err error) {
+func (p *Pool) CallGet(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8, asked bool, onProgress func(mux.Reply)) (result GetResult, err error) {
 	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: key, Keys: 1})
 	defer func() { end(err) }()
-	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && ns.CanLoad(), Asked: asked, Cache: ns.Name, Key: key}
-	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, told)
+	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && ns.CanLoad(), FromOwner: asked, Cache: ns.Name, Key: key}
+	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, onProgress)
 	if err != nil {
-		return Got{}, err
+		return GetResult{}, err
 	}
-	return p.ReadGot(m.Incarnation, &reply)
+	return p.DecodeGetResult(m.Incarnation, &reply)
 }
 
 // ReadGot reads a member's answer to OpGet.
-func (p *Pool) ReadGot(from uint64, reply *mux.Reply) (Got, error) {
+func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error) {
 	switch reply.Code {
 	case protocol.ReplyAbsent:
 		r := wire.NewReader(reply.Body)
 		if r.Len() == 0 {
-			return Got{}, nil
+			return GetResult{}, nil
 		}
-		g := Got{Floor: protocol.ReadVersion(&r)}
+		g := GetResult{Watermark: protocol.ReadVersion(&r)}
 		if r.Len() > 0 {
-			g.Cleared = protocol.ReadVersion(&r)
+			g.ClearWatermark = protocol.ReadVersion(&r)
 		}
 		return g, r.End()
 	case protocol.ReplyEntry, protocol.ReplyLoaded:
 		r, t := wire.NewReader(reply.Body), protocol.NewEntryCodec(&p.Skew, from)
 		e := t.ReadEntry(&r)
-		return Got{Entry: e, Held: true, Loaded: reply.Code == protocol.ReplyLoaded}, r.End()
+		return GetResult{Entry: e, Found: true, Loaded: reply.Code == protocol.ReplyLoaded}, r.End()
 	case protocol.ReplyNotOwner:
 		owners, err := protocol.ReadOwners(reply.Body)
-		return Got{NotOwner: owners}, err
+		return GetResult{NotOwner: owners}, err
 	default:
-		return Got{}, ReplyFailure(*reply)
+		return GetResult{}, ReplyError(*reply)
 	}
 }
 
 // CallLent sends the outcome or a keepalive of a delegated load to the primary. It
 // reports whether the primary still needed the load.
-func (p *Pool) CallLent(ctx context.Context, m ring.Member, lent *protocol.Lent) (needed bool, err error) {
-	reply, err := p.CallWithin(ctx, lentTime, m, mux.Request{Op: protocol.OpLent, Body: lent.Encode()})
+func (p *Pool) CallDelegated(ctx context.Context, m ring.Member, delegated *protocol.DelegatedResult) (needed bool, err error) {
+	reply, err := p.CallWithIdleTimeout(ctx, delegatedTimeout, m, mux.Request{Op: protocol.OpDelegatedResult, Body: delegated.Encode()})
 	return err == nil && reply.Code != protocol.ReplyAbsent, err
 }
 
 // CallCompare compares how far a member and this node are with shards, and returns a verdict for each. If it
 // tells, the member fetches what it lacks.
-func (p *Pool) CallCompare(ctx context.Context, m ring.Member, tells bool, shards []protocol.ShardMarks) ([]protocol.Verdict, error) {
+func (p *Pool) CallCompare(ctx context.Context, m ring.Member, notify bool, shards []protocol.ShardVector) ([]protocol.Verdict, error) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
-	q := protocol.Compare{Term: p.Term.Load(), Tells: tells, Shards: shards}
+	q := protocol.Compare{Rejoins: p.Rejoins.Load(), Notify: notify, Shards: shards}
 	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpCompare, Body: q.Append(nil)}, nil)
 	if err != nil {
 		return nil, err
 	}
 	if reply.Code != protocol.ReplyOK {
-		return nil, ReplyFailure(reply)
+		return nil, ReplyError(reply)
 	}
 	return protocol.ReadVerdicts(reply.Body, len(shards))
 }
 
 // ReplyFailure makes an error of a reply that is no answer.
-func ReplyFailure(reply mux.Reply) error { return protocol.FailureOf(reply.Code, reply.Body) }
+func ReplyError(reply mux.Reply) error { return protocol.ErrorFromReply(reply.Code, reply.Body) }
 
 // lentTime is how long it may take without a sign of life to bring a load to its
 // owner.
-const lentTime = 5 * time.Second
+const delegatedTimeout = 5 * time.Second
 
 // ErrorReply returns the reply that carries an error.
 func ErrorReply(err error) mux.Reply {
@@ -101,12 +101,12 @@ func ErrorReply(err error) mux.Reply {
 // MakeRoom waits until a reply of so many bytes may be made. The bytes on their way are bounded, so
 // that a peer that asks and does not read has no more than these. The peer is told that the answer
 // takes its time.
-func MakeRoom(ctx context.Context, req *mux.Request, size int, progress func(mux.Reply) bool) error {
-	if size <= mux.SmallReply || req.TryRoom(size) {
+func ReserveReply(ctx context.Context, req *mux.Request, size int, progress func(mux.Reply) bool) error {
+	if size <= mux.SmallReply || req.TryReserve(size) {
 		return nil
 	}
-	progress(mux.Reply{Code: protocol.ProgressComing})
-	if err := req.Room(ctx, size); err != nil {
+	progress(mux.Reply{Code: protocol.ProgressWorking})
+	if err := req.Reserve(ctx, size); err != nil {
 		return fmt.Errorf("%w: there is no room for the answer: %w", protocol.ErrUnavailable, err)
 	}
 	return nil
@@ -114,7 +114,7 @@ func MakeRoom(ctx context.Context, req *mux.Request, size int, progress func(mux
 
 // IsFinal reports whether err is a member's, or this node's, word on a request
 // that will be the same when it is asked again.
-func IsFinal(err error) bool {
+func IsPermanent(err error) bool {
 	var remote *mux.RemoteError
 	if !errors.As(err, &remote) {
 		return errors.Is(err, mux.ErrTooLarge)
@@ -128,8 +128,8 @@ func IsFinal(err error) bool {
 }
 
 // FinalError makes an error for callers of one for which no other member is asked.
-func FinalError(m ring.Member, err error) error {
-	if protocol.AnswerOf(err) != nil {
+func PermanentError(m ring.Member, err error) error {
+	if protocol.DefinitiveError(err) != nil {
 		return err
 	}
 	if IsTooLarge(err) {
@@ -142,24 +142,24 @@ func FinalError(m ring.Member, err error) error {
 // sent.
 func IsTooLarge(err error) bool {
 	var remote *mux.RemoteError
-	return errors.Is(err, mux.ErrTooLarge) || errors.Is(err, ErrSyncSize) ||
+	return errors.Is(err, mux.ErrTooLarge) || errors.Is(err, ErrPageTooLarge) ||
 		errors.As(err, &remote) && remote.Code == wire.CodeTooLarge
 }
 
 // IsBroken reports whether err says that a source failed to serve a request, or
 // that its reply cannot be read: it is of no use to ask the same again at once.
-func IsBroken(err error) bool {
+func IsSourceFailure(err error) bool {
 	var remote *mux.RemoteError
-	return errors.Is(err, ErrSyncPage) ||
+	return errors.Is(err, ErrMalformedPage) ||
 		errors.As(err, &remote) && (remote.Code == wire.CodePanic || remote.Code == wire.CodeInternal || remote.Code == wire.CodeMalformed)
 }
 
 var (
-	ErrSyncPage = fmt.Errorf("%w: page of a sync is malformed", protocol.ErrUnavailable)
-	ErrSyncSize = fmt.Errorf("%w: page of a sync is too large", protocol.ErrUnavailable)
+	ErrMalformedPage = fmt.Errorf("%w: page of a sync is malformed", protocol.ErrUnavailable)
+	ErrPageTooLarge  = fmt.Errorf("%w: page of a sync is too large", protocol.ErrUnavailable)
 )
 
-const BusyPause = 5 * time.Millisecond
+const MinBusyBackoff = 5 * time.Millisecond
 
 // compareTimeout is for members that live and have much to do: the calls to one that is lost end with it.
 const compareTimeout = 5 * time.Second

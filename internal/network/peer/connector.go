@@ -13,11 +13,11 @@ import (
 )
 
 const (
-	DialTimeout  = 2 * time.Second // TCP, TLS, upgrade and handshake together
-	DialBackoff  = 50 * time.Millisecond
-	maxBackoff   = 500 * time.Millisecond
-	dialHangs    = 500 * time.Millisecond // an attempt that has met no answer is begun anew after that, when there is a reason
-	maxHeldBytes = 32 << 10               // packets that wait for the connection that is being made
+	DialTimeout      = 2 * time.Second // TCP, TLS, upgrade and handshake together
+	DialBackoff      = 50 * time.Millisecond
+	maxBackoff       = 500 * time.Millisecond
+	dialStallTimeout = 500 * time.Millisecond // an attempt that has met no answer is begun anew after that, when there is a reason
+	maxQueuedBytes   = 32 << 10               // packets that wait for the connection that is being made
 )
 
 // A connector keeps one connection for one purpose to one peer. It is made
@@ -30,40 +30,40 @@ type connector struct {
 
 	Live atomic.Pointer[mux.Conn] // the connection; nil: none; changed with mu held
 
-	mu       sync.Mutex
-	dialing  *dialing  // guarded by mu, like all below; the attempt under way; nil: none is
-	stepped  time.Time // when the other end was last heard of in an attempt
-	err      error     // why the last attempt failed; nil: it did not, or was given up
-	tried    time.Time // when that attempt began
-	made     time.Time // when there last came to be a connection
-	failures int       // in a row
-	retryAt  time.Time // no attempt before that
-	held     [][]byte  // packets for the connection that is being made
-	heldSize int
-	closed   bool
+	mu          sync.Mutex
+	dialing     *dialAttempt // guarded by mu, like all below; the attempt under way; nil: none is
+	progressAt  time.Time    // when the other end was last heard of in an attempt
+	err         error        // why the last attempt failed; nil: it did not, or was given up
+	attemptedAt time.Time    // when that attempt began
+	connectedAt time.Time    // when there last came to be a connection
+	failures    int          // in a row
+	retryAt     time.Time    // no attempt before that
+	queued      [][]byte     // packets for the connection that is being made
+	queuedBytes int
+	closed      bool
 }
 
 // A dialing is an attempt to connect. What it brings counts only while it is the
 // one its connector has under way.
-type dialing struct {
-	began  time.Time          // constant
+type dialAttempt struct {
+	start  time.Time          // constant
 	cancel context.CancelFunc // constant
 
-	ended chan struct{} // closed when the callers that wait for it need not any more
-	conn  *mux.Conn     // what came of it, for the callers that waited; written before ended is closed, like err
-	err   error         // why it failed
+	done chan struct{} // closed when the callers that wait for it need not any more
+	conn *mux.Conn     // what came of it, for the callers that waited; written before ended is closed, like err
+	err  error         // why it failed
 }
 
 // ErrDropped is what the callers that wait for a connection get when it is known that they have to
 // ask in another way.
-var ErrDropped = errors.New("the attempt to connect was given up")
+var ErrDialAborted = errors.New("the attempt to connect was given up")
 
 // live returns the connection; nil: there is none that works.
 //
 //  1. A connection breaks, and with it a call. 2. The caller asks again before watch has had its
 //     turn.
 func (c *connector) live() *mux.Conn {
-	if conn := c.Live.Load(); conn != nil && !conn.Ended() {
+	if conn := c.Live.Load(); conn != nil && !conn.IsClosed() {
 		return conn
 	}
 	return nil
@@ -89,7 +89,7 @@ func (c *connector) get(ctx context.Context) (*mux.Conn, error) {
 		d := c.dialing
 		c.mu.Unlock()
 		select {
-		case <-d.ended:
+		case <-d.done:
 			if d.err != nil || d.conn != nil {
 				return d.conn, d.err // one that has ended again already, too: its caller knows whether to try once more
 			}
@@ -101,7 +101,7 @@ func (c *connector) get(ctx context.Context) (*mux.Conn, error) {
 
 // want begins to make the connection if there is none, and reports whether
 // there is one.
-func (c *connector) want() bool {
+func (c *connector) connectAsync() bool {
 	if c.live() != nil {
 		return true
 	}
@@ -128,8 +128,8 @@ func (c *connector) send(packet []byte) error {
 	if err := c.startLocked(); err != nil {
 		return err
 	}
-	if c.heldSize += len(packet); c.heldSize <= maxHeldBytes {
-		c.held = append(c.held, packet)
+	if c.queuedBytes += len(packet); c.queuedBytes <= maxQueuedBytes {
+		c.queued = append(c.queued, packet)
 	}
 	return nil
 }
@@ -144,13 +144,13 @@ func (c *connector) startLocked() error {
 	case c.err != nil && time.Now().Before(c.retryAt):
 		return c.err
 	}
-	given, cancel := context.WithCancel(context.Background())
-	d := &dialing{began: time.Now(), cancel: cancel, ended: make(chan struct{})}
+	dialCtx, cancel := context.WithCancel(context.Background())
+	d := &dialAttempt{start: time.Now(), cancel: cancel, done: make(chan struct{})}
 	if !c.spawn(func(ctx context.Context) {
 		stop := context.AfterFunc(ctx, cancel)
 		defer stop()
 		defer cancel()
-		c.attempt(given, d)
+		c.attempt(dialCtx, d)
 	}) {
 		cancel()
 		return protocol.ErrClosed
@@ -161,16 +161,16 @@ func (c *connector) startLocked() error {
 
 // giveUpLocked ends the attempt under way. It is no failure of the other end. The callers that wait
 // for it get err; nil: they wait for the attempt that is begun next.
-func (c *connector) giveUpLocked(err error) {
+func (c *connector) abortDialLocked(err error) {
 	d := c.dialing
 	c.dialing = nil
 	d.cancel()
 	d.err = err
-	close(d.ended)
+	close(d.done)
 }
 
-func (c *connector) attempt(ctx context.Context, d *dialing) {
-	conn, err := c.dial(context.WithValue(ctx, stepKey{}, c))
+func (c *connector) attempt(ctx context.Context, d *dialAttempt) {
+	conn, err := c.dial(context.WithValue(ctx, connectorKey{}, c))
 
 	c.mu.Lock()
 	if c.dialing != d {
@@ -182,14 +182,14 @@ func (c *connector) attempt(ctx context.Context, d *dialing) {
 	}
 	c.dialing = nil
 	if err == nil {
-		c.stepped = time.Now()
-		c.made = c.stepped
+		c.progressAt = time.Now()
+		c.connectedAt = c.progressAt
 	}
 	d.err = err
-	defer close(d.ended)
-	held := c.held
-	c.held, c.heldSize = nil, 0
-	c.err, c.tried = err, d.began
+	defer close(d.done)
+	queued := c.queued
+	c.queued, c.queuedBytes = nil, 0
+	c.err, c.attemptedAt = err, d.start
 	if err != nil {
 		c.failures++
 		c.retryAt = time.Now().Add(task.Jitter(min(DialBackoff<<min(c.failures-1, 8), maxBackoff)))
@@ -200,7 +200,7 @@ func (c *connector) attempt(ctx context.Context, d *dialing) {
 	c.Live.Store(conn)
 	d.conn = conn
 	c.mu.Unlock()
-	for _, packet := range held {
+	for _, packet := range queued {
 		conn.Send(packet)
 	}
 	if !c.spawn(func(context.Context) { c.watch(conn) }) {
@@ -210,33 +210,33 @@ func (c *connector) attempt(ctx context.Context, d *dialing) {
 
 // stepKey is the key under which the context of an attempt to connect holds the
 // connector that makes it.
-type stepKey struct{}
+type connectorKey struct{}
 
 // stepped notes that the other end has answered in an attempt to connect.
-func stepped(ctx context.Context) {
-	if c, ok := ctx.Value(stepKey{}).(*connector); ok {
+func noteDialProgress(ctx context.Context) {
+	if c, ok := ctx.Value(connectorKey{}).(*connector); ok {
 		c.mu.Lock()
-		c.stepped = time.Now()
+		c.progressAt = time.Now()
 		c.mu.Unlock()
 	}
 }
 
 // sinceStep returns how long ago the other end last gave a sign.
-func (c *connector) sinceStep() time.Duration { return time.Since(c.lastStep()) }
+func (c *connector) sinceProgress() time.Duration { return time.Since(c.lastProgress()) }
 
 // lastStep returns when the other end last gave a sign while the connection was
 // made, which takes several round trips.
-func (c *connector) lastStep() time.Time {
+func (c *connector) lastProgress() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.stepped
+	return c.progressAt
 }
 
 // lastMade returns when there last came to be a connection.
-func (c *connector) lastMade() time.Time {
+func (c *connector) lastConnected() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.made
+	return c.connectedAt
 }
 
 // watch waits until the connection broke and makes room for the next.
@@ -255,7 +255,7 @@ func (c *connector) watch(conn *mux.Conn) {
 // again is called when the other end has been reached in another way: what kept
 // the last attempts from it is over. The pause after them ends, and an attempt
 // that seems to hang is begun anew.
-func (c *connector) again() {
+func (c *connector) retryNow() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
@@ -265,29 +265,29 @@ func (c *connector) again() {
 		if c.eager && c.err != nil {
 			c.startLocked()
 		}
-	case time.Since(c.dialing.began) > dialHangs && c.stepped.Before(c.dialing.began):
-		c.giveUpLocked(nil)
+	case time.Since(c.dialing.start) > dialStallTimeout && c.progressAt.Before(c.dialing.start):
+		c.abortDialLocked(nil)
 		c.startLocked()
 	}
 }
 
 // refuses reports whether the other end refuses connections, by an attempt that began at a moment or
 // later: what an older one met says nothing of the time since.
-func (c *connector) refuses(ctx context.Context, since time.Time) bool {
+func (c *connector) refusedSince(ctx context.Context, since time.Time) bool {
 	for {
-		c.renew(since)
+		c.resetBackoff(since)
 		_, err := c.get(ctx)
-		if !IsGone(err) || !c.renew(since) {
+		if !IsGone(err) || !c.resetBackoff(since) {
 			return IsGone(err)
 		}
 	}
 }
 
 // renew ends the pause after an attempt that failed and began before a moment, and reports whether it did.
-func (c *connector) renew(since time.Time) bool {
+func (c *connector) resetBackoff(since time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.err == nil || !c.tried.Before(since) {
+	if c.err == nil || !c.attemptedAt.Before(since) {
 		return false
 	}
 	c.retryAt = time.Time{}
@@ -300,9 +300,9 @@ func (c *connector) drop() {
 	c.mu.Lock()
 	conn := c.Live.Swap(nil)
 	c.err = nil
-	c.held, c.heldSize = nil, 0
+	c.queued, c.queuedBytes = nil, 0
 	if c.dialing != nil {
-		c.giveUpLocked(ErrDropped)
+		c.abortDialLocked(ErrDialAborted)
 	}
 	c.mu.Unlock()
 	if conn != nil {

@@ -17,7 +17,7 @@ import (
 
 // Who waits for an attempt to connect learns that it was given up, and who comes
 // after that begins another one at once: giving up is no failure of the other end.
-func TestAttemptToConnectThatIsGivenUp(t *testing.T) {
+func TestAbortedDial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := errors.New("refused")
 		attempts := 0
@@ -43,16 +43,16 @@ func TestAttemptToConnectThatIsGivenUp(t *testing.T) {
 
 		waits := get()
 		c.drop()
-		require.ErrorIs(t, <-waits, ErrDropped)
+		require.ErrorIs(t, <-waits, ErrDialAborted)
 		require.False(t, c.failing())
 
 		waits = get()
 		require.Equal(t, 2, attempts)
-		c.again() // it is young: it may come about
+		c.retryNow() // it is young: it may come about
 		synctest.Wait()
 		require.Equal(t, 2, attempts)
-		time.Sleep(dialHangs + time.Millisecond)
-		c.again()
+		time.Sleep(dialStallTimeout + time.Millisecond)
+		c.retryNow()
 		require.ErrorIs(t, <-waits, refused, "they wait for the next attempt")
 		require.Equal(t, 3, attempts)
 		require.True(t, c.failing())
@@ -65,7 +65,7 @@ func TestAttemptToConnectThatIsGivenUp(t *testing.T) {
 
 // A caller whose call failed with its connection gets another one at once, whether or not the broken one has been
 // cleared away.
-func TestBrokenConnectionIsNotHandedOut(t *testing.T) {
+func TestBrokenConnectionIsNotReturned(t *testing.T) {
 	var tasks sync.WaitGroup
 	c := &connector{
 		spawn: func(f func(context.Context)) bool { tasks.Go(func() { f(t.Context()) }); return true },
@@ -78,7 +78,7 @@ func TestBrokenConnectionIsNotHandedOut(t *testing.T) {
 	for range 1000 {
 		conn, err := c.get(t.Context())
 		require.NoError(t, err)
-		require.False(t, conn.Ended())
+		require.False(t, conn.IsClosed())
 		conn.Abort(nil)
 	}
 	c.close()
@@ -86,7 +86,7 @@ func TestBrokenConnectionIsNotHandedOut(t *testing.T) {
 }
 
 // A peer that hangs up after each handshake is not dialled again and again by one caller.
-func TestPeerThatHangsUp(t *testing.T) {
+func TestNoRedialLoopWhenPeerHangsUp(t *testing.T) {
 	var tasks sync.WaitGroup
 	var dials atomic.Int64
 	c := &connector{
@@ -102,7 +102,7 @@ func TestPeerThatHangsUp(t *testing.T) {
 	}
 	conn, err := c.get(t.Context())
 	require.NoError(t, err)
-	require.True(t, conn.Ended())
+	require.True(t, conn.IsClosed())
 	require.EqualValues(t, 1, dials.Load())
 	c.close()
 	tasks.Wait()

@@ -17,8 +17,8 @@ import (
 )
 
 // local is what this node brings to a handshake over a connection.
-func (p *Pool) local(conn net.Conn) (mux.Local, error) {
-	channel, err := p.link.channelOf(conn)
+func (p *Pool) handshakeConfig(conn net.Conn) (mux.Local, error) {
+	channel, err := p.link.channelBinding(conn)
 	return mux.Local{
 		Self: mux.Identity{
 			Cluster:     p.link.Path,
@@ -27,10 +27,10 @@ func (p *Pool) local(conn net.Conn) (mux.Local, error) {
 			Addr:        p.Addr,
 			Shards:      ring.Shards,
 		},
-		Secret:        p.link.Secret,
-		AcceptSecrets: p.link.AcceptSecrets,
-		Channel:       channel,
-		Now:           p.Skew.Show,
+		Secret:         p.link.Secret,
+		AcceptSecrets:  p.link.AcceptSecrets,
+		ChannelBinding: channel,
+		Now:            p.Skew.Advertise,
 	}, err
 }
 
@@ -41,19 +41,19 @@ func (p *Pool) dial(ctx context.Context, purpose mux.Purpose, incarnation uint64
 	ctx, cancel := p.Awake.WithTimeout(ctx, DialTimeout)
 	defer cancel()
 	var claimed atomic.Bool // by the call, or by its caller, which then does not wait for it
-	ended := task.Call(p.Hosts, hostDial, func() dialed {
+	done := task.Call(p.Callbacks, hostDial, func() dialResult {
 		d := p.connect(ctx, purpose, incarnation, addr)
 		if !claimed.CompareAndSwap(false, true) && d.err == nil {
 			d.conn.Close()
 		}
 		return d
 	}, p.panics.report)
-	o, ok := task.Await(ctx, ended, task.ReturnGrace)
+	o, ok := task.Await(ctx, done, task.ReturnGrace)
 	if !ok {
 		if claimed.CompareAndSwap(false, true) {
 			return nil, nil, fmt.Errorf("a call of %v has not returned: %w", hostDial, context.Cause(ctx))
 		}
-		o = <-ended
+		o = <-done
 	}
 	d := o.V
 	switch {
@@ -66,7 +66,7 @@ func (p *Pool) dial(ctx context.Context, purpose mux.Purpose, incarnation uint64
 		return nil, nil, d.err
 	}
 	if purpose != mux.PurposeProbe {
-		p.reached(d.session.Peer.Incarnation)
+		p.markReachable(d.session.Peer.Incarnation)
 		p.hooks.CompareClock(d.session.Peer.Incarnation, d.session.ClockOffset, d.session.RTT)
 	}
 	return d.conn, d.session, nil
@@ -78,28 +78,28 @@ var hostDial = task.Func{Name: "DialContext (or of TLS)"}
 
 // dialed is what came of an attempt to connect. Beside an error conn says that
 // the handshake was begun; it is closed then.
-type dialed struct {
+type dialResult struct {
 	conn    net.Conn
 	session *mux.Session
 	err     error
 }
 
 // connect makes a connection and shows which node this is.
-func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string) dialed {
-	conn, err := p.link.dialUpgraded(ctx, addr, p.Times.Timeout)
+func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string) dialResult {
+	conn, err := p.link.dialUpgraded(ctx, addr, p.Timeouts.Failure)
 	if errors.Is(err, context.Canceled) && errors.Is(context.Cause(ctx), context.DeadlineExceeded) {
 		err = fmt.Errorf("dial %s: %w", addr, context.DeadlineExceeded) // see awake.WithTimeout
 	}
 	if err != nil {
-		return dialed{err: err}
+		return dialResult{err: err}
 	}
-	stepped(ctx)
-	local, err := p.local(conn)
+	noteDialProgress(ctx)
+	local, err := p.handshakeConfig(conn)
 	if err != nil {
 		conn.Close()
-		return dialed{err: err}
+		return dialResult{err: err}
 	}
-	local.Heard = func() { stepped(ctx) }
+	local.OnServerHello = func() { noteDialProgress(ctx) }
 	deadline, _ := ctx.Deadline()
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
 	session, err := mux.ClientHandshake(conn, deadline, local, purpose, incarnation)
@@ -108,36 +108,36 @@ func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uin
 	}
 	if err != nil {
 		conn.Close()
-		return dialed{conn, nil, err}
+		return dialResult{conn, nil, err}
 	}
-	return dialed{session.Conn, session, nil}
+	return dialResult{session.Conn, session, nil}
 }
 
 // mostPanicsTold bounds how many panics of one function are logged.
-const mostPanicsTold = 16
+const maxPanicsLogged = 16
 
 // panicLog logs panics of a function that is called again and again: each text
 // once.
 type panicLog struct {
-	told  func(*task.PanicError)
-	mu    sync.Mutex
-	known map[string]struct{} // guarded by mu
+	log  func(*task.PanicError)
+	mu   sync.Mutex
+	seen map[string]struct{} // guarded by mu
 }
 
 func (l *panicLog) report(p *task.PanicError) {
 	text := p.Error()
 	l.mu.Lock()
-	_, known := l.known[text]
-	fresh := !known && len(l.known) < mostPanicsTold
+	_, known := l.seen[text]
+	fresh := !known && len(l.seen) < maxPanicsLogged
 	if fresh {
-		if l.known == nil {
-			l.known = make(map[string]struct{})
+		if l.seen == nil {
+			l.seen = make(map[string]struct{})
 		}
-		l.known[text] = struct{}{}
+		l.seen[text] = struct{}{}
 	}
 	l.mu.Unlock()
 	if fresh {
-		l.told(p)
+		l.log(p)
 	}
 }
 
@@ -171,7 +171,7 @@ func explainRefusal(err error) error {
 
 // DialCalls makes a connection for calls, small or large.
 func (p *Pool) DialCalls(ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string) (*mux.Conn, *mux.Session, error) {
-	options := mux.Options{Heard: p.Pauses.Guard()}
+	options := mux.Options{OnRead: p.Pauses.Guard()}
 	conn, session, err := p.dial(ctx, purpose, incarnation, addr)
 	if err != nil {
 		return nil, nil, err
@@ -183,7 +183,7 @@ func (p *Pool) DialCalls(ctx context.Context, purpose mux.Purpose, incarnation u
 // uses one of its own to answer.
 func (p *Pool) dialGossip(ctx context.Context, incarnation uint64, addr string) (*mux.Conn, error) {
 	options := mux.Options{
-		Heard:        p.Pauses.Guard(),
+		OnRead:       p.Pauses.Guard(),
 		PacketDigest: func() uint64 { return p.View.Load().Digest },
 	}
 	conn, _, err := p.dial(ctx, mux.PurposeGossip, incarnation, addr)
@@ -195,25 +195,25 @@ func (p *Pool) dialGossip(ctx context.Context, incarnation uint64, addr string) 
 
 // newConn starts the frames on a connection past its handshake.
 func (p *Pool) newConn(conn net.Conn, options mux.Options) *mux.Conn {
-	options.Panicked = func(value any, stack []byte) {
+	options.OnPanic = func(value any, stack []byte) {
 		p.Error("panic while serving a peer", "panic", fmt.Sprint(value), "stack", string(stack))
 	}
-	options.Closed = p.tellTampered
-	options.Silence, options.Late = p.Times.Timeout, p.Pauses.LateWithin
-	options.MaxBody, options.Received, options.Replies = p.hooks.MaxBody, p.received, p.replies
+	options.OnClose = p.logTampered
+	options.SilenceTimeout, options.SchedulerLag = p.Timeouts.Failure, p.Pauses.LagWithin
+	options.MaxBody, options.ReceiveBudget, options.ReplyBudget = p.hooks.MaxBody, p.received, p.replies
 	return mux.New(conn, options)
 }
 
 // tellTampered tells why a connection ended if it was tampered with.
-func (p *Pool) tellTampered(err error) {
-	if errors.Is(err, mux.ErrTampered) && p.tampered.Due(p.Clock, time.Minute) {
+func (p *Pool) logTampered(err error) {
+	if errors.Is(err, mux.ErrTampered) && p.tampered.Allow(p.Clock, time.Minute) {
 		p.Warn("somebody on the way changes what peers say to each other: such connections are closed, and made again", "err", err)
 	}
 }
 
 // asksCertificates reports whether peers that connect have to show a certificate
 // that somebody checks, as far as can be told.
-func asksCertificates(c *tls.Config) bool {
+func verifiesClientCerts(c *tls.Config) bool {
 	switch {
 	case c == nil:
 		return false

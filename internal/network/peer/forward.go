@@ -15,43 +15,43 @@ import (
 
 // callThrough asks a member something through another one. An error never says
 // that the member is gone.
-func (p *Pool) callThrough(ctx context.Context, through ring.Member, f protocol.Forward, r *Peer, body []byte, told func(mux.Reply)) (mux.Reply, error) {
-	relay, err := p.get(through.Incarnation, through.Addr)
+func (p *Pool) callVia(ctx context.Context, via ring.Member, f protocol.Forward, r *Peer, body []byte, onProgress func(mux.Reply)) (mux.Reply, error) {
+	relay, err := p.get(via.Incarnation, via.Addr)
 	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
 	f.To = r.Incarnation
 	req := mux.Request{Op: protocol.OpForward, Body: f.Append(make([]byte, 0, 128+len(body)))}
-	if len(body) <= mux.MaxWhole/2 {
+	if len(body) <= mux.MaxFrameBody/2 {
 		req.Body = append(req.Body, body...)
 	} else {
 		req.Tail = body
 	}
-	way := &relay.Bulk // it holds up none of the calls that are meant for the other one
+	link := &relay.Bulk // it holds up none of the calls that are meant for the other one
 	if f.Op == protocol.OpPing || f.Op == protocol.OpPacket {
-		way = &relay.Calls
-	} else if isOfGroup(f.Op) && relay.group.want() {
-		way = &relay.group
+		link = &relay.Calls
+	} else if isGroupOp(f.Op) && relay.group.connectAsync() {
+		link = &relay.group
 	}
-	conn, err := way.get(ctx)
+	conn, err := link.get(ctx)
 	if err != nil {
-		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %v", errUnreached, through, err)}
+		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %v", errRelayFailed, via, err)}
 	}
-	p.Stamp(ctx, &req)
-	reply, err := conn.Call(ctx, req, told)
+	p.SetRequestFields(ctx, &req)
+	reply, err := conn.Call(ctx, req, onProgress)
 	var remote *mux.RemoteError
 	switch {
 	case errors.As(err, &remote): // the other one's, not that of the member that is asked
-		return mux.Reply{}, &mux.CallError{Sent: !remote.Refused(), Err: fmt.Errorf("%w: %s: %v", errUnreached, through, err)}
+		return mux.Reply{}, &mux.CallError{Sent: !remote.Refused(), Err: fmt.Errorf("%w: %s: %v", errRelayFailed, via, err)}
 	case err != nil:
 		return reply, err
 	}
-	p.heardClock(relay, reply.Fields.Clock)
+	p.observeClock(relay, reply.Fields.Clock)
 	switch {
-	case reply.Code == protocol.ReplyUnreached:
-		return mux.Reply{}, readUnreached(through, &reply)
+	case reply.Code == protocol.ReplyUnreachable:
+		return mux.Reply{}, readUnreached(via, &reply)
 	case reply.Code == protocol.ReplyUnsupported || reply.Code == protocol.ReplyMalformed || f.Op == protocol.OpPing && reply.Code != protocol.ReplyOK:
-		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %s", errUnreached, through, protocol.ReplyText(reply.Code))}
+		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %s", errRelayFailed, via, protocol.ReplyText(reply.Code))}
 	}
 	r.route.heard.Store(int64(p.Clock.Elapsed()))
 	return reply, nil
@@ -64,15 +64,15 @@ func (p *Pool) newForward(req *mux.Request) protocol.Forward {
 
 // callRouted asks a member something through the one that its route names, if
 // there is such a one. ok is false when the request is to go directly.
-func (p *Pool) callRouted(ctx context.Context, r *Peer, req *mux.Request, told func(mux.Reply)) (reply mux.Reply, ok bool, err error) {
-	through := r.route.through.Load()
-	if through == nil {
+func (p *Pool) callRelayed(ctx context.Context, r *Peer, req *mux.Request, onProgress func(mux.Reply)) (reply mux.Reply, ok bool, err error) {
+	via := r.route.via.Load()
+	if via == nil {
 		return mux.Reply{}, false, nil
 	}
-	reply, err = p.callThrough(ctx, *through, p.newForward(req), r, whole(req), told)
+	reply, err = p.callVia(ctx, *via, p.newForward(req), r, fullBody(req), onProgress)
 	var call *mux.CallError
 	if errors.As(err, &call) && ctx.Err() == nil {
-		r.route.leave(through)
+		r.route.dropRelay(via)
 		if !call.Sent {
 			return mux.Reply{}, false, nil
 		}
@@ -96,7 +96,7 @@ func (p *Pool) ServeForward(ctx context.Context, from mux.Identity, req mux.Requ
 		}
 		return p.Inbound.Hooks.Serve(ctx, mux.Identity{Incarnation: f.From.Incarnation, Name: f.From.Name, Addr: f.From.Addr}, inner, progress)
 	}
-	if len(f.Passed) == 0 {
+	if len(f.Via) == 0 {
 		f.From = ring.Member{Incarnation: from.Incarnation, Name: from.Name, Addr: from.Addr}
 	}
 	m, ok := p.View.Load().Find(f.To)
@@ -104,7 +104,7 @@ func (p *Pool) ServeForward(ctx context.Context, from mux.Identity, req mux.Requ
 		return unreachedReply(&mux.CallError{Err: fmt.Errorf("no member %016x", f.To)})
 	}
 	reply, err := p.forward(ctx, m.Member, f, body, func(r mux.Reply) { progress(r) })
-	if err == nil && !req.TryRoom(len(reply.Body)) {
+	if err == nil && !req.TryReserve(len(reply.Body)) {
 		err = &mux.RemoteError{Code: wire.CodeBusy, Text: "there is no room for the answer"}
 	}
 	if err != nil {
@@ -115,29 +115,29 @@ func (p *Pool) ServeForward(ctx context.Context, from mux.Identity, req mux.Requ
 
 // forward sends a request of another member on: directly, or through a member
 // that it has not gone through yet.
-func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, body []byte, told func(mux.Reply)) (mux.Reply, error) {
+func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, body []byte, onProgress func(mux.Reply)) (mux.Reply, error) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
-	r.Gate.force()
-	p.gate.force()
-	defer p.Leave(r)
-	f.To, f.Passed = m.Incarnation, append(f.Passed, p.Incarnation)
-	through := r.route.through.Load()
-	if through == nil {
-		reply, err := p.forwardDirect(ctx, m, r, f, body, told)
-		if through = r.route.through.Load(); err == nil || through == nil || f.Op != protocol.OpPing {
+	r.Limiter.forceAcquire()
+	p.limiter.forceAcquire()
+	defer p.Release(r)
+	f.To, f.Via = m.Incarnation, append(f.Via, p.Incarnation)
+	via := r.route.via.Load()
+	if via == nil {
+		reply, err := p.forwardDirect(ctx, m, r, f, body, onProgress)
+		if via = r.route.via.Load(); err == nil || via == nil || f.Op != protocol.OpPing {
 			return reply, err
 		}
 	}
-	if len(f.Passed) >= protocol.MaxForwards || through.Incarnation == f.From.Incarnation || slices.Contains(f.Passed, through.Incarnation) {
-		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s reaches it through %s", errUnreached, p.Self(), through)}
+	if len(f.Via) >= protocol.MaxForwards || via.Incarnation == f.From.Incarnation || slices.Contains(f.Via, via.Incarnation) {
+		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s reaches it through %s", errRelayFailed, p.Self(), via)}
 	}
-	reply, err := p.callThrough(ctx, *through, f, r, body, told)
+	reply, err := p.callVia(ctx, *via, f, r, body, onProgress)
 	var call *mux.CallError
 	if errors.As(err, &call) && ctx.Err() == nil {
-		r.route.leave(through)
+		r.route.dropRelay(via)
 	}
 	return reply, err
 }
@@ -145,27 +145,27 @@ func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, b
 // forwardDirect sends a request of another member on over the link to the one that it
 // is for. A ping waits for a way around the link if that is cut: by it the others find
 // out which members reach one.
-func (p *Pool) forwardDirect(ctx context.Context, m ring.Member, r *Peer, f protocol.Forward, body []byte, told func(mux.Reply)) (mux.Reply, error) {
+func (p *Pool) forwardDirect(ctx context.Context, m ring.Member, r *Peer, f protocol.Forward, body []byte, onProgress func(mux.Reply)) (mux.Reply, error) {
 	req := mux.Request{Op: protocol.OpForward, Body: append(f.Append(make([]byte, 0, 128+len(body))), body...)}
-	way, patience := r.wayOf(&req), p.Times.Silence
+	link, timeout := r.connectorFor(&req), p.Timeouts.SilenceTimeout
 	switch {
 	case f.Op == protocol.OpPing:
-		patience = linkPatience
+		timeout = directPingGrace
 		p.CheckLink(m)
-	case TravelsAsBulk(len(body)):
-		patience = bulkPatience
-	case isOfGroup(f.Op) && r.group.want():
-		way = &r.group
+	case IsBulk(len(body)):
+		timeout = bulkLinkTimeout
+	case isGroupOp(f.Op) && r.group.connectAsync():
+		link = &r.group
 	}
-	defer p.watchLinkFrom(m, patience, 0)()
-	asked := time.Now()
-	reply, err := p.callOver(ctx, r, way, req, told)
-	if f.Op == protocol.OpPing && IsGone(err) && !r.Calls.refuses(ctx, asked) {
-		reply, err = p.callOver(ctx, r, way, req, told)
+	defer p.watchLinkAfter(m, timeout, 0)()
+	start := time.Now()
+	reply, err := p.callWithConnector(ctx, r, link, req, onProgress)
+	if f.Op == protocol.OpPing && IsGone(err) && !r.Calls.refusedSince(ctx, start) {
+		reply, err = p.callWithConnector(ctx, r, link, req, onProgress)
 	}
 	switch {
-	case IsGone(err) && p.Inbound.hears(ctx, m.Incarnation):
-		err = &mux.CallError{Err: ErrHeard}
+	case IsGone(err) && p.Inbound.hasConnFrom(ctx, m.Incarnation):
+		err = &mux.CallError{Err: ErrRefusedButAlive}
 	case err != nil && ctx.Err() != nil:
 		p.CheckLink(m) // it is silent
 	}

@@ -14,18 +14,18 @@ import (
 )
 
 const (
-	FirstPatience = 10 * time.Millisecond // with a peer that has not been measured yet
-	leastPatience = 5 * time.Millisecond
-	mostPatience  = time.Second
+	DefaultHedgeDelay = 10 * time.Millisecond // with a peer that has not been measured yet
+	minHedgeDelay     = 5 * time.Millisecond
+	maxHedgeDelay     = time.Second
 
 	// hedgeShare is how many requests there are to a hedge, 2 %; hedgeBurst is
 	// how many hedges may have been saved up.
-	hedgeShare = 50
-	hedgeBurst = 32
+	requestsPerHedge = 50
+	hedgeBurst       = 32
 
-	LeastSilence = 30 * time.Millisecond // before a peer counts as stuck
-	pingEvery    = 50 * time.Millisecond
-	pingTimeout  = time.Second
+	MinStallTimeout = 30 * time.Millisecond // before a peer counts as stuck
+	pingInterval    = 50 * time.Millisecond
+	pingTimeout     = time.Second
 )
 
 var processStart = time.Now()
@@ -33,21 +33,21 @@ var processStart = time.Now()
 // health is what a node thinks of a peer's answers. It may be used
 // concurrently.
 type health struct {
-	latency  atomic.Int64 // smoothed time of a request that needed no load, nanoseconds
-	observed atomic.Int64 // when latency changed last, nanoseconds after processStart
-	tail     atomic.Int64 // the time that one request in hedgeShare takes longer than
-	Asked    atomic.Int64 // reads: of one in hedgeShare another member may be asked as well
-	load     atomic.Int64 // requests that it was working on when it last said so
-	Silent   atomic.Bool  // it is out of the request path until it answers again
-	stuck    atomic.Pointer[breaker]
-	trips    atomic.Int64 // how often stuck was set
-	times    stats.Recorder
-	answers  atomic.Int64
-	failures atomic.Int64
+	latency      atomic.Int64 // smoothed time of a request that needed no load, nanoseconds
+	observed     atomic.Int64 // when latency changed last, nanoseconds after processStart
+	tail         atomic.Int64 // the time that one request in hedgeShare takes longer than
+	Reads        atomic.Int64 // reads: of one in hedgeShare another member may be asked as well
+	load         atomic.Int64 // requests that it was working on when it last said so
+	Unresponsive atomic.Bool  // it is out of the request path until it answers again
+	breaker      atomic.Pointer[breaker]
+	trips        atomic.Int64 // how often stuck was set
+	times        stats.Recorder
+	responses    atomic.Int64
+	failures     atomic.Int64
 
 	mu      sync.Mutex
 	pinging bool  // guarded by mu
-	credit  int64 // guarded by mu; of asked, what was used for hedges or is forfeited
+	spent   int64 // guarded by mu; of asked, what was used for hedges or is forfeited
 }
 
 // A breaker is open for as long as nothing comes over the connection on which
@@ -67,35 +67,35 @@ func (h *health) observe(d time.Duration) {
 	} else {
 		// The older what is known, the more weighs what is new: a peer that was
 		// slow is asked seldom.
-		weight := max(1.0/8, float64(age)/float64(age+int64(oldLatency)))
+		weight := max(1.0/8, float64(age)/float64(age+int64(latencyHalfLife)))
 		h.latency.Store(latency + int64(weight*float64(int64(d)-latency)))
 	}
 	// A quantile that is followed by steps: where the steps up and down
 	// balance, one in hedgeShare is above it (Tierney, "A Space-Efficient
 	// Recursive Procedure for Estimating a Quantile", 1983).
-	tail := int64(h.Patience())
+	tail := int64(h.HedgeDelay())
 	if int64(d) > tail {
 		tail += tail / 8
 	} else {
-		tail -= tail / (8 * (hedgeShare - 1))
+		tail -= tail / (8 * (requestsPerHedge - 1))
 	}
-	h.tail.Store(min(max(tail, int64(leastPatience)), int64(mostPatience)))
+	h.tail.Store(min(max(tail, int64(minHedgeDelay)), int64(maxHedgeDelay)))
 }
 
 // Patience returns how long a request may take before it has taken longer than
 // usual.
-func (h *health) Patience() time.Duration {
+func (h *health) HedgeDelay() time.Duration {
 	if tail := h.tail.Load(); tail != 0 {
 		return time.Duration(tail)
 	}
-	return FirstPatience
+	return DefaultHedgeDelay
 }
 
 // Bounds returns patience, and after how long without a sign of life the peer
 // counts as stuck.
-func (h *health) Bounds() (usual, stuck time.Duration) {
-	usual = h.Patience()
-	return usual, max(3*usual, LeastSilence)
+func (h *health) Timeouts() (hedgeDelay, stallTimeout time.Duration) {
+	hedgeDelay = h.HedgeDelay()
+	return hedgeDelay, max(3*hedgeDelay, MinStallTimeout)
 }
 
 // MayHedge reports whether one more request may go to another member because
@@ -103,26 +103,26 @@ func (h *health) Bounds() (usual, stuck time.Duration) {
 func (h *health) MayHedge() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	asked := h.Asked.Load()
-	h.credit = max(h.credit, asked-hedgeBurst*hedgeShare)
-	if asked-h.credit < 0 {
+	reads := h.Reads.Load()
+	h.spent = max(h.spent, reads-hedgeBurst*requestsPerHedge)
+	if reads-h.spent < 0 {
 		return false
 	}
-	h.credit += hedgeShare
+	h.spent += requestsPerHedge
 	return true
 }
 
 // IsStuck reports whether the peer owes answers and has not said anything for
 // much longer than usual.
-func (r *Peer) IsStuck() bool {
-	b := r.Health.stuck.Load()
+func (r *Peer) IsStalled() bool {
+	b := r.Health.breaker.Load()
 	if b == nil {
 		return false
 	}
-	if conn := r.Calls.Live.Load(); conn == b.conn && conn.LastHeard().Equal(b.heard) {
+	if conn := r.Calls.Live.Load(); conn == b.conn && conn.LastRead().Equal(b.heard) {
 		return true
 	}
-	r.Health.stuck.CompareAndSwap(b, nil)
+	r.Health.breaker.CompareAndSwap(b, nil)
 	return false
 }
 
@@ -130,22 +130,22 @@ func (r *Peer) IsStuck() bool {
 // request was sent to it, and reports whether it is open. That may not be known yet, as
 // what came may not have been read: later is then closed when it is time to ask again, as long
 // as a caller watches the peer.
-func (r *Peer) FoundStuck(sent time.Time) (stuck bool, later <-chan struct{}) {
+func (r *Peer) CheckStalled(sent time.Time) (stalled bool, recheck <-chan struct{}) {
 	conn := r.Calls.Live.Load()
 	if conn == nil {
 		return false, nil
 	}
-	heard := conn.LastHeard()
+	heard := conn.LastRead()
 	if heard.After(sent) {
 		return false, nil
 	}
-	later = r.vigil.hushed.Next()
-	if r.vigil.quiet.Load() < int64(leastQuiet) {
-		return false, later
+	recheck = r.monitor.quietSignal.Next()
+	if r.monitor.quiet.Load() < int64(minQuiet) {
+		return false, recheck
 	}
-	if !r.IsStuck() && r.Health.stuck.CompareAndSwap(nil, &breaker{conn, heard}) { // all callers find it at once
+	if !r.IsStalled() && r.Health.breaker.CompareAndSwap(nil, &breaker{conn, heard}) { // all callers find it at once
 		r.Health.trips.Add(1)
-		r.Gate.turnAway()
+		r.Limiter.rejectWaiters()
 	}
 	return true, nil
 }
@@ -161,13 +161,13 @@ func (p *Pool) Rank(m ring.Member) int {
 	if err != nil {
 		return 2
 	}
-	if r.route.through.Load() != nil {
+	if r.route.via.Load() != nil {
 		return 0
 	}
 	if r.Calls.failing() {
 		return 2
 	}
-	if r.Health.Silent.Load() {
+	if r.Health.Unresponsive.Load() {
 		return 1
 	}
 	return 0
@@ -175,22 +175,22 @@ func (p *Pool) Rank(m ring.Member) int {
 
 // Overdue returns how long to wait before another member is asked as well what one was asked at a time. 0: that
 // one is late, or there is no connection to it.
-func (p *Pool) Overdue(m ring.Member, asked time.Time) time.Duration {
+func (p *Pool) TimeUntilHedge(m ring.Member, sent time.Time) time.Duration {
 	r := p.Find(m.Incarnation)
-	if r == nil || r.Calls.Live.Load() == nil && r.route.through.Load() == nil {
+	if r == nil || r.Calls.Live.Load() == nil && r.route.via.Load() == nil {
 		return 0
 	}
-	usual, stuck := r.Health.Bounds()
-	switch passed := time.Since(asked); {
-	case passed < usual:
-		return usual - passed
+	hedgeDelay, stallTimeout := r.Health.Timeouts()
+	switch elapsed := time.Since(sent); {
+	case elapsed < hedgeDelay:
+		return hedgeDelay - elapsed
 	case r.Health.MayHedge():
 		p.Hedges.Add(1)
 		return 0
-	case passed < stuck:
-		return stuck - passed
-	case r.sinceHeard() < passed: // it has much to do
-		return stuck
+	case elapsed < stallTimeout:
+		return stallTimeout - elapsed
+	case r.sinceHeard() < elapsed: // it has much to do
+		return stallTimeout
 	default:
 		return 0
 	}
@@ -198,9 +198,9 @@ func (p *Pool) Overdue(m ring.Member, asked time.Time) time.Duration {
 
 // IsSilent reports whether a member is out of the request path until it answers
 // a ping.
-func (p *Pool) IsSilent(m ring.Member) bool {
+func (p *Pool) IsUnresponsive(m ring.Member) bool {
 	r := p.Find(m.Incarnation)
-	return r != nil && r.Health.Silent.Load()
+	return r != nil && r.Health.Unresponsive.Load()
 }
 
 // IsConnected reports whether there is a connection to a member, or to one that has left.
@@ -216,7 +216,7 @@ func (p *Pool) Suspect(m ring.Member) {
 	if err != nil {
 		return
 	}
-	if r.sinceHeard() < p.Times.Silence/2 {
+	if r.sinceHeard() < p.Timeouts.SilenceTimeout/2 {
 		return
 	}
 	p.CheckLink(m)
@@ -225,8 +225,8 @@ func (p *Pool) Suspect(m ring.Member) {
 	if r.Health.pinging {
 		return
 	}
-	r.Health.Silent.Store(true)
-	r.Gate.turnAway()
+	r.Health.Unresponsive.Store(true)
+	r.Limiter.rejectWaiters()
 	r.Health.pinging = p.Go(func(ctx context.Context) { p.pingUntilAnswered(ctx, m, r) })
 }
 
@@ -234,7 +234,7 @@ func (p *Pool) pingUntilAnswered(ctx context.Context, m ring.Member, r *Peer) {
 	defer func() {
 		r.Health.mu.Lock()
 		r.Health.pinging = false
-		r.Health.Silent.Store(false)
+		r.Health.Unresponsive.Store(false)
 		r.Health.mu.Unlock()
 	}()
 	for ctx.Err() == nil {
@@ -244,9 +244,9 @@ func (p *Pool) pingUntilAnswered(ctx context.Context, m ring.Member, r *Peer) {
 		ping, cancel := context.WithTimeout(ctx, pingTimeout)
 		_, err := p.Call(ping, m, mux.Request{Op: protocol.OpPing}, nil)
 		cancel()
-		if err == nil || IsFinal(err) { // a refusal is an answer as well
+		if err == nil || IsPermanent(err) { // a refusal is an answer as well
 			return
 		}
-		task.Sleep(ctx, pingEvery)
+		task.Sleep(ctx, pingInterval)
 	}
 }

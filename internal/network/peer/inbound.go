@@ -24,32 +24,32 @@ import (
 
 // Upgrade takes over the connection of a request. own says that it is of a server of the
 // node's own.
-func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, own bool) {
-	if fault := checkUpgrade(r); fault != nil {
+func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, ownListener bool) {
+	if rejection := checkUpgrade(r); rejection != nil {
 		in.countRefused()
-		fault.answer(w)
+		rejection.write(w)
 		return
 	}
-	if err := in.makeRoom(); err != nil {
+	if err := in.evictIfFull(); err != nil {
 		in.countRefused()
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return
 	}
-	conn, early, err := takeOver(w)
+	conn, early, err := hijack(w)
 	if err != nil {
 		in.warnHijack.Do(func() { in.Error("peers cannot connect", "err", fmt.Errorf("%w: %w", errNoHijack, err)) })
 		in.countRefused()
 		return
 	}
-	boundUnacknowledged(conn, in.p.Times.Timeout)
-	s := in.door.takeOver(conn, AddressOf(r.RemoteAddr), own)
+	boundUnacknowledged(conn, in.p.Timeouts.Failure)
+	s := in.admission.upgraded(conn, AdmissionKey(r.RemoteAddr), ownListener)
 	if s == nil {
 		conn.Close() // it had to make room for another one
 		return
 	}
-	c := &inboundConn{raw: withPrefix(conn, early), remote: r.RemoteAddr, stranger: s}
+	c := &inboundConn{raw: withPrefix(conn, early), remote: r.RemoteAddr, admission: s}
 	if !in.Go(func(context.Context) { in.accept(c) }) {
-		in.door.leave(s)
+		in.admission.remove(s)
 		conn.Close()
 	}
 }
@@ -61,72 +61,72 @@ type Inbound struct {
 	Hooks      InboundHooks // constant once the node serves
 	Serving    atomic.Int64 // requests under way
 	MaxConns   atomic.Int64 // limit on the connections of all peers
-	door       *door
+	admission  *admissionLimiter
 	warnHijack sync.Once
 
 	mu      sync.Mutex
 	conns   map[*inboundConn]struct{} // guarded by mu, like all below
 	refused uint64
-	said    map[string]struct{} // refusals that were logged, by host and reason
+	logged  map[string]struct{} // refusals that were logged, by host and reason
 	closed  bool
 }
 
 // makeRoom sees to it that there is room for one more connection. When there is
 // none, those go that are no member's, of the address that has the most, and some
 // more of them so that the next find room at once.
-func (in *Inbound) makeRoom() error {
+func (in *Inbound) evictIfFull() error {
 	in.mu.Lock()
 	if in.closed {
 		in.mu.Unlock()
 		return protocol.ErrClosed
 	}
-	var surplus []*inboundConn
+	var evict []*inboundConn
 	if limit := int(in.MaxConns.Load()); len(in.conns) >= limit {
-		most := max(limit/64, 1)
-		if surplus = in.greediestLocked(func(*inboundConn) bool { return true }); len(surplus) == 0 {
+		batch := max(limit/64, 1)
+		if evict = in.evictableLocked(func(*inboundConn) bool { return true }); len(evict) == 0 {
 			in.mu.Unlock()
-			return errInbound
+			return errTooManyConns
 		}
-		surplus = surplus[:min(len(surplus), most)]
-		for _, c := range surplus {
+		evict = evict[:min(len(evict), batch)]
+		for _, c := range evict {
 			delete(in.conns, c)
 		}
 	}
 	in.mu.Unlock()
-	for _, c := range surplus {
-		breakConn(c.raw)
+	for _, c := range evict {
+		abortConn(c.raw)
 	}
 	return nil
 }
 
 // greediestLocked returns connections that proved themselves and are no member's,
 // as far as pick wants them, of the address that has the most; the oldest first.
-func (in *Inbound) greediestLocked(pick func(*inboundConn) bool) []*inboundConn {
+func (in *Inbound) evictableLocked(pick func(*inboundConn) bool) []*inboundConn {
 	v := in.View.Load()
 	byAddress := make(map[string][]*inboundConn)
 	for c := range in.conns {
-		if _, member := v.Find(c.peer.Incarnation); c.proved && !member && !c.surplus && pick(c) {
-			byAddress[c.stranger.address] = append(byAddress[c.stranger.address], c)
+		if _, member := v.Find(c.peer.Incarnation); c.authenticated && !member && !c.evicted && pick(c) {
+			byAddress[c.admission.address] = append(byAddress[c.admission.address], c)
 		}
 	}
-	var greediest []*inboundConn
-	for _, same := range byAddress {
-		if len(same) > len(greediest) {
-			greediest = same
+	var largest []*inboundConn
+	for _, conns := range byAddress {
+		if len(conns) > len(largest) {
+			largest = conns
 		}
 	}
-	slices.SortFunc(greediest, func(a, b *inboundConn) int { return a.stranger.began.Compare(b.stranger.began) })
-	return greediest
+	slices.SortFunc(largest, func(a, b *inboundConn) int { return a.admission.start.Compare(b.admission.start) })
+	return largest
 }
 
 // Watch tells the door of connections on a listener of the node's own. It is a
 // hook of [http.Server].
-func (in *Inbound) Watch(conn net.Conn, state http.ConnState) {
+func (in *Inbound) ConnState(conn net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
-		in.door.enter(conn, AddressOf(remoteOf(conn)), true)
+		in.admission.add(conn, AdmissionKey(remoteAddr(conn)), true)
 	case http.StateClosed:
-		in.door.closed(conn)
+		in.admission.closed(conn)
 	}
 }
 
@@ -136,7 +136,7 @@ func (in *Inbound) accept(c *inboundConn) {
 	in.mu.Lock()
 	if in.closed {
 		in.mu.Unlock()
-		in.door.leave(c.stranger)
+		in.admission.remove(c.admission)
 		c.raw.Close()
 		return
 	}
@@ -145,17 +145,17 @@ func (in *Inbound) accept(c *inboundConn) {
 
 	err := confirmUpgrade(c.raw)
 	if err == nil {
-		err = in.shakeHands(c)
+		err = in.handshake(c)
 	}
-	in.door.leave(c.stranger)
+	in.admission.remove(c.admission)
 	if err == nil {
-		err = in.putToUse(c)
+		err = in.serveConn(c)
 	}
 	if err != nil {
-		in.forget(c)
+		in.untrack(c)
 		c.raw.Close()
 		in.countRefused()
-		in.tellRefused(c.remote, err)
+		in.logRefused(c.remote, err)
 	}
 }
 
@@ -167,7 +167,7 @@ func (in *Inbound) countRefused() {
 
 // tellRefused logs that a connection was refused: the first from a host for a
 // reason where it is seen, those that follow where they do not alarm.
-func (in *Inbound) tellRefused(remote string, err error) {
+func (in *Inbound) logRefused(remote string, err error) {
 	level, code, from := slog.LevelInfo, mux.Broken, mux.Identity{}
 	var refusal *mux.HandshakeError
 	if errors.As(err, &refusal) {
@@ -179,13 +179,13 @@ func (in *Inbound) tellRefused(remote string, err error) {
 	}
 	kind := fmt.Sprintf("%s %d", host, code)
 	in.mu.Lock()
-	if _, known := in.said[kind]; known {
+	if _, known := in.logged[kind]; known {
 		level = slog.LevelDebug
 	} else {
-		if len(in.said) >= maxRefusalsSaid {
-			clear(in.said)
+		if len(in.logged) >= maxRefusalsLogged {
+			clear(in.logged)
 		}
-		in.said[kind] = struct{}{}
+		in.logged[kind] = struct{}{}
 	}
 	in.mu.Unlock()
 	var peer slog.Attr   // which is not logged when it is zero
@@ -196,60 +196,60 @@ func (in *Inbound) tellRefused(remote string, err error) {
 		in.Warn("incoming connection refused", "remote", remote, "err", explainRefusal(err), peer)
 		return
 	}
-	in.Log.Log(in.Life, level, "incoming connection refused", "remote", remote, "err", explainRefusal(err), peer)
+	in.Log.Log(in.Ctx, level, "incoming connection refused", "remote", remote, "err", explainRefusal(err), peer)
 }
 
 // shakeHands finds out which node made a connection and for what.
-func (in *Inbound) shakeHands(c *inboundConn) error {
-	local, err := in.p.local(c.raw)
+func (in *Inbound) handshake(c *inboundConn) error {
+	local, err := in.p.handshakeConfig(c.raw)
 	if err != nil {
 		return err
 	}
-	session, err := mux.ServerHandshake(c.raw, c.stranger.began.Add(StrangerTime), local, func(_ mux.Identity, purpose mux.Purpose) error {
-		return in.Hooks.Refuses(purpose)
+	session, err := mux.ServerHandshake(c.raw, c.admission.start.Add(AuthTimeout), local, func(_ mux.Identity, purpose mux.Purpose) error {
+		return in.Hooks.CheckPurpose(purpose)
 	})
 	if err != nil {
 		return err
 	}
-	in.p.reached(session.Peer.Incarnation)
+	in.p.markReachable(session.Peer.Incarnation)
 	_, member := in.View.Load().Find(session.Peer.Incarnation)
 	if member {
-		in.door.count(c.stranger.address, 1)
+		in.admission.addMemberConns(c.admission.address, 1)
 	}
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	c.peer, c.purpose, c.talk = session.Peer, session.Purpose, session.Conn
-	c.proved, c.member = true, member
+	c.peer, c.purpose, c.session = session.Peer, session.Purpose, session.Conn
+	c.authenticated, c.member = true, member
 	return nil
 }
 
-func (in *Inbound) forget(c *inboundConn) {
+func (in *Inbound) untrack(c *inboundConn) {
 	in.mu.Lock()
 	delete(in.conns, c)
 	member := c.member
 	c.member = false
 	in.mu.Unlock()
 	if member {
-		in.door.count(c.stranger.address, -1)
+		in.admission.addMemberConns(c.admission.address, -1)
 	}
 }
 
 // putToUse starts what a connection that proved itself is for.
-func (in *Inbound) putToUse(c *inboundConn) error {
-	var surplus *inboundConn
+func (in *Inbound) serveConn(c *inboundConn) error {
+	var evict *inboundConn
 	switch c.purpose {
 	case mux.PurposeProbe:
-		in.forget(c)
+		in.untrack(c)
 		return c.raw.Close()
 	case mux.PurposeStream:
 		g := in.Hooks.Gossip()
 		if g == nil {
 			return ErrNotAnnounced
 		}
-		surplus = in.admit(c, maxStreamsPerPeer)
-		g.Stream(&streamConn{Conn: c.talk, closed: sync.OnceFunc(func() { in.forget(c) })})
+		evict = in.enforcePeerLimit(c, maxStreamsPerPeer)
+		g.Stream(&streamConn{Conn: c.session, closed: sync.OnceFunc(func() { in.untrack(c) })})
 	default:
-		options := mux.Options{Heard: in.Pauses.Guard()}
+		options := mux.Options{OnRead: in.Pauses.Guard()}
 		if c.purpose == mux.PurposeGossip {
 			g := in.Hooks.Gossip()
 			if g == nil {
@@ -257,9 +257,9 @@ func (in *Inbound) putToUse(c *inboundConn) error {
 			}
 			from := gossip.Peer{Name: local.GossipName(c.peer.Incarnation), Addr: c.peer.Addr}
 			var age packetAge
-			options.Packet = func(dated []byte, digest uint64) {
-				if packet, ok := age.fresh(in.Clock.Elapsed(), dated); ok {
-					in.Hooks.Tables(c.peer, digest)
+			options.OnPacket = func(stamped []byte, digest uint64) {
+				if packet, ok := age.fresh(in.Clock.Elapsed(), stamped); ok {
+					in.Hooks.ObserveDigest(c.peer, digest)
 					g.Packet(from, packet)
 				}
 			}
@@ -267,16 +267,16 @@ func (in *Inbound) putToUse(c *inboundConn) error {
 			if c.purpose == mux.PurposeCalls {
 				options.Fast = func(req *mux.Request) (mux.Reply, bool) { return in.Hooks.Fast(&c.peer, req) }
 			}
-			labels := labelsOf(c.peer.Name)
+			labels := newLabels(c.peer.Name)
 			options.Serve = func(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) (reply mux.Reply) {
-				pprof.Do(nested(ctx, c.purpose), labels.of(req.Op), func(ctx context.Context) {
+				pprof.Do(withNested(ctx, c.purpose), labels.forOp(req.Op), func(ctx context.Context) {
 					reply = in.Hooks.Serve(ctx, c.peer, req, progress)
 				})
 				return reply
 			}
 		}
-		surplus = in.admit(c, MaxPerPeer)
-		conn := in.p.newConn(c.talk, options)
+		evict = in.enforcePeerLimit(c, MaxPerPeer)
+		conn := in.p.newConn(c.session, options)
 		in.mu.Lock()
 		c.conn = conn
 		closed := in.closed
@@ -287,14 +287,14 @@ func (in *Inbound) putToUse(c *inboundConn) error {
 		if !in.Go(func(context.Context) {
 			<-conn.Done()
 			conn.Close()
-			in.forget(c)
+			in.untrack(c)
 		}) {
 			conn.Close()
-			in.forget(c)
+			in.untrack(c)
 		}
 	}
-	if surplus != nil {
-		breakConn(surplus.raw)
+	if evict != nil {
+		abortConn(evict.raw)
 	}
 	return nil
 }
@@ -302,12 +302,12 @@ func (in *Inbound) putToUse(c *inboundConn) error {
 // admit returns the oldest connection of the same peer for the same purpose if there are too many
 // with c: it is most likely a dead one. Of streams it returns one of another peer that is no member
 // if all such peers together have too many.
-func (in *Inbound) admit(c *inboundConn, most int) (surplus *inboundConn) {
+func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	count, streams := 0, 0
 	for other := range in.conns {
-		if other.purpose != c.purpose || other.surplus {
+		if other.purpose != c.purpose || other.evicted {
 			continue
 		}
 		streams++
@@ -315,22 +315,22 @@ func (in *Inbound) admit(c *inboundConn, most int) (surplus *inboundConn) {
 			continue
 		}
 		count++
-		if other != c && (surplus == nil || other.stranger.began.Before(surplus.stranger.began)) {
-			surplus = other
+		if other != c && (evict == nil || other.admission.start.Before(evict.admission.start)) {
+			evict = other
 		}
 	}
-	if count <= most {
-		surplus = nil
+	if count <= limit {
+		evict = nil
 		if c.purpose == mux.PurposeStream && streams > maxStreams {
-			if same := in.greediestLocked(func(o *inboundConn) bool { return o != c && o.purpose == mux.PurposeStream }); len(same) > 0 {
-				surplus = same[0]
+			if conns := in.evictableLocked(func(o *inboundConn) bool { return o != c && o.purpose == mux.PurposeStream }); len(conns) > 0 {
+				evict = conns[0]
 			}
 		}
 	}
-	if surplus != nil {
-		surplus.surplus = true
+	if evict != nil {
+		evict.evicted = true
 	}
-	return surplus
+	return evict
 }
 
 // Drain answers the requests under way and takes no more.
@@ -343,11 +343,11 @@ func (in *Inbound) Drain(ctx context.Context) error {
 		}
 	}
 	in.mu.Unlock()
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for _, conn := range conns {
-		wait.Go(func() { conn.Drain(ctx) })
+		wg.Go(func() { conn.Drain(ctx) })
 	}
-	wait.Wait()
+	wg.Wait()
 	return ctx.Err()
 }
 
@@ -359,7 +359,7 @@ func (in *Inbound) sinceBulk(incarnation uint64) time.Duration {
 	since := time.Hour
 	for c := range in.conns {
 		if c.conn != nil && c.purpose == mux.PurposeBulk && c.peer.Incarnation == incarnation {
-			since = min(since, c.conn.SinceHeard())
+			since = min(since, c.conn.SinceLastRead())
 		}
 	}
 	return since
@@ -384,14 +384,14 @@ func (in *Inbound) CloseAll() {
 	conns := slices.Collect(maps.Keys(in.conns))
 	in.mu.Unlock()
 	for _, c := range conns {
-		breakConn(c.raw)
+		abortConn(c.raw)
 	}
 }
 
 // Follow breaks the connections of members that are lost. They make new ones if
 // they are there after all, and those of before may be deaf.
-func (in *Inbound) Follow(before, after *cluster.View) {
-	in.door.follow(after)
+func (in *Inbound) ViewChanged(before, after *cluster.View) {
+	in.admission.updateMembers(after)
 	lost := after.Lost(before)
 	if len(lost) == 0 {
 		return
@@ -405,7 +405,7 @@ func (in *Inbound) Follow(before, after *cluster.View) {
 	}
 	in.mu.Unlock()
 	for _, c := range conns {
-		breakConn(c.raw)
+		abortConn(c.raw)
 	}
 }
 
@@ -419,8 +419,8 @@ func (in *Inbound) Close() {
 
 // hears reports whether a member has a connection to this node. Those of a
 // process that has just ended break within moments, which are waited for.
-func (in *Inbound) hears(ctx context.Context, incarnation uint64) bool {
-	until := time.Now().Add(hangupTime)
+func (in *Inbound) hasConnFrom(ctx context.Context, incarnation uint64) bool {
+	until := time.Now().Add(hangupGrace)
 	for {
 		open := false
 		in.mu.Lock()
@@ -437,10 +437,10 @@ func (in *Inbound) hears(ctx context.Context, incarnation uint64) bool {
 
 // Counts returns how many connections there are: those that have not proved themselves, and
 // all that were taken over from HTTP.
-func (in *Inbound) Counts() (strangers, all int) {
+func (in *Inbound) Counts() (unauthenticated, all int) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	return in.door.strangers(), len(in.conns)
+	return in.admission.size(), len(in.conns)
 }
 
 // RefusedCount returns how many connections were refused.
@@ -452,33 +452,33 @@ func (in *Inbound) RefusedCount() uint64 {
 
 // InboundHooks say what becomes of connections.
 type InboundHooks struct {
-	Refuses func(purpose mux.Purpose) error                              // why none for a purpose is taken now; nil: one is
-	Gossip  func() *gossip.Gossip                                        // nil: the node is not announced
-	Tables  func(from mux.Identity, digest uint64)                       // hears by which tables a packet was sent
-	Fast    func(from *mux.Identity, req *mux.Request) (mux.Reply, bool) // answers what takes no waiting
-	Serve   func(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
+	CheckPurpose  func(purpose mux.Purpose) error                              // why none for a purpose is taken now; nil: one is
+	Gossip        func() *gossip.Gossip                                        // nil: the node is not announced
+	ObserveDigest func(from mux.Identity, digest uint64)                       // hears by which tables a packet was sent
+	Fast          func(from *mux.Identity, req *mux.Request) (mux.Reply, bool) // answers what takes no waiting
+	Serve         func(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
 }
 
 type inboundConn struct {
-	raw      net.Conn
-	talk     net.Conn // what the conversation goes on over when the handshake is over
-	remote   string
-	stranger *stranger // what it is to the door; its address stays
-	conn     *mux.Conn // nil during the handshake, and for streams
-	peer     mux.Identity
-	purpose  mux.Purpose
-	proved   bool // the handshake is over
-	member   bool // it was a member's then
-	surplus  bool // it is about to be broken
+	raw           net.Conn
+	session       net.Conn // what the conversation goes on over when the handshake is over
+	remote        string
+	admission     *unauthConn // what it is to the door; its address stays
+	conn          *mux.Conn   // nil during the handshake, and for streams
+	peer          mux.Identity
+	purpose       mux.Purpose
+	authenticated bool // the handshake is over
+	member        bool // it was a member's then
+	evicted       bool // it is about to be broken
 }
 
 func newInbound(p *Pool) *Inbound {
-	in := &Inbound{Member: p.Member, p: p, door: newDoor(), conns: make(map[*inboundConn]struct{}), said: make(map[string]struct{})}
+	in := &Inbound{Member: p.Member, p: p, admission: newAdmissionLimiter(), conns: make(map[*inboundConn]struct{}), logged: make(map[string]struct{})}
 	in.MaxConns.Store(maxInbound)
 	return in
 }
 
-var errInbound = errors.New("peercache: too many connections")
+var errTooManyConns = errors.New("peercache: too many connections")
 
 var ErrNotAnnounced = errors.New("peercache: this node is not yet a part of the cluster")
 
@@ -500,13 +500,13 @@ const (
 	maxStreamsPerPeer = 16
 	maxInbound        = 1 << 14               // connections of all peers
 	maxStreams        = gossip.MaxStreams / 2 // of peers that are no members
-	hangupTime        = 50 * time.Millisecond // what the connections of a process that ended take to break
-	maxRefusalsSaid   = 256                   // kinds of refused connections that were logged
+	hangupGrace       = 50 * time.Millisecond // what the connections of a process that ended take to break
+	maxRefusalsLogged = 256                   // kinds of refused connections that were logged
 )
 
 // Sign puts into a reply what every reply tells: what time it is here, and how much is
 // under way.
-func (in *Inbound) Sign(reply *mux.Reply) {
+func (in *Inbound) SetReplyFields(reply *mux.Reply) {
 	reply.Fields.Clock = in.HLC.Read()
 	reply.Fields.Load = uint64(in.Serving.Load()) + 1
 }

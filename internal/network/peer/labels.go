@@ -8,9 +8,9 @@ import (
 
 // labels are what profiles say of goroutines that serve the requests of one peer, by operation. They
 // are made once for a connection, and not for each request.
-type labels [protocol.Operations]pprof.LabelSet
+type labels [protocol.NumOps]pprof.LabelSet
 
-func labelsOf(peer string) *labels {
+func newLabels(peer string) *labels {
 	l := new(labels)
 	for op := range l {
 		l[op] = pprof.Labels("peer", peer, "op", protocol.OpText(uint8(op)))
@@ -19,7 +19,7 @@ func labelsOf(peer string) *labels {
 }
 
 // of returns those of an operation. One that this node does not know has those of number 0.
-func (l *labels) of(op uint8) pprof.LabelSet {
+func (l *labels) forOp(op uint8) pprof.LabelSet {
 	if int(op) >= len(l) {
 		op = 0
 	}

@@ -31,13 +31,13 @@ import (
 
 // peerIdle is how long the connections to a peer that is in no view, such as a dead member that
 // gossip still tries to reach, are kept without use.
-const peerIdle = time.Minute
+const peerIdleTimeout = time.Minute
 
 // UntilAt returns what a member's clock shows when d has gone by. The member's clock counts only
 // while this node goes by it (IsClock): between two clocks that differ beyond belief there is no
 // time in which a write may be applied.
-func (p *Pool) UntilAt(m ring.Member, d time.Duration) uint64 {
-	if reading, known := p.clockOf(m); known && p.IsClock(reading) {
+func (p *Pool) DeadlineOn(m ring.Member, d time.Duration) uint64 {
+	if reading, known := p.estimateClock(m); known && p.AcceptsReading(reading) {
 		return version.After(reading, d)
 	}
 	return version.After(p.HLC.Read(), d)
@@ -62,12 +62,12 @@ type Pool struct {
 	received *mux.Budget // of bodies that come in
 	replies  *mux.Budget // of replies on their way
 	panics   panicLog
-	tampered clock.Rarely
+	tampered clock.Throttle
 
-	gate   gate // requests under way to all
-	Hedges atomic.Int64
+	limiter callLimiter // requests under way to all
+	Hedges  atomic.Int64
 
-	searches task.Signal // a look for a way around a link has ended
+	searchDone task.Signal // a look for a way around a link has ended
 
 	known atomic.Pointer[map[uint64]*Peer] // a copy of byIncarnation; never changed, but replaced with mu held
 
@@ -78,8 +78,8 @@ type Pool struct {
 
 // Underway returns the bytes of bodies that come in, those of replies on their way, and how many
 // there may be of each.
-func (p *Pool) Underway() (in, out, most int) {
-	return p.received.Used(), p.replies.Used(), p.hooks.Underway()
+func (p *Pool) BytesInFlight() (in, out, limit int) {
+	return p.received.Used(), p.replies.Used(), p.hooks.MaxBytesInFlight()
 }
 
 // Find returns the peer of an incarnation, or nil when no caller has wanted it yet. It takes no
@@ -108,12 +108,12 @@ func (p *Pool) get(incarnation uint64, addr string) (*Peer, error) {
 		p.byIncarnation[incarnation] = r
 		p.publishLocked()
 	}
-	r.used = p.Clock.Elapsed()
+	r.lastUsed = p.Clock.Elapsed()
 	return r, nil
 }
 
 func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
-	r := &Peer{Incarnation: incarnation, addr: addr, Gate: gate{most: MaxCallsPerPeer}, large: semaphore.NewWeighted(largeAtOnce)}
+	r := &Peer{Incarnation: incarnation, addr: addr, Limiter: callLimiter{limit: MaxCallsPerPeer}, largeWrites: semaphore.NewWeighted(maxLargeWriteBytes)}
 	for purpose, c := range map[mux.Purpose]*connector{mux.PurposeCalls: &r.Calls, mux.PurposeBulk: &r.Bulk, mux.PurposeGroup: &r.group} {
 		c.spawn = p.Go
 		c.dial = func(ctx context.Context) (*mux.Conn, error) {
@@ -130,10 +130,10 @@ func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
 
 // reached is called when a connection was made to a peer or by it. Others to it,
 // which could not be made so far, are tried at once.
-func (p *Pool) reached(incarnation uint64) {
+func (p *Pool) markReachable(incarnation uint64) {
 	if r := p.Find(incarnation); r != nil {
 		for _, c := range r.connectors() {
-			c.again()
+			c.retryNow()
 		}
 	}
 }
@@ -151,10 +151,10 @@ func (p *Pool) Conn(ctx context.Context, m ring.Member) (*mux.Conn, error) {
 // that. It closes the connections to members that are lost: what was written to these is late for
 // as long again as the link was cut. Gossip makes new ones, as it goes on trying to reach them: they
 // may be alive after all. A member that has left answers what it was asked, and closes them by itself.
-func (p *Pool) Follow(before, v *cluster.View) {
-	for _, m := range v.Came(before) {
+func (p *Pool) ViewChanged(before, v *cluster.View) {
+	for _, m := range v.Joined(before) {
 		if m.Incarnation != p.Incarnation {
-			p.meet(m.Member, len(v.Members))
+			p.preconnect(m.Member, len(v.Members))
 		}
 	}
 	for _, incarnation := range v.Lost(before) {
@@ -165,18 +165,18 @@ func (p *Pool) Follow(before, v *cluster.View) {
 }
 
 // meetEvery is how often a member that has come is connected to, on average.
-const meetEvery = 5 * time.Millisecond
+const preconnectSpacing = 5 * time.Millisecond
 
 // meet connects to a member that has come. It waits for a moment before: all others connect to it, too.
-func (p *Pool) meet(m ring.Member, members int) {
+func (p *Pool) preconnect(m ring.Member, members int) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
 		return
 	}
 	p.Go(func(ctx context.Context) {
-		task.Sleep(ctx, rand.N(time.Duration(members)*meetEvery))
+		task.Sleep(ctx, rand.N(time.Duration(members)*preconnectSpacing))
 		if _, err := r.Calls.get(ctx); err == nil && p.Addr != "" { // clients are many: each makes this one when it needs it
-			r.Bulk.want()
+			r.Bulk.connectAsync()
 		}
 	})
 }
@@ -188,7 +188,7 @@ func (p *Pool) Prune() {
 	p.mu.Lock()
 	var idle []*Peer
 	for incarnation, r := range p.byIncarnation {
-		if _, ok := v.Find(incarnation); !ok && now-r.used > peerIdle {
+		if _, ok := v.Find(incarnation); !ok && now-r.lastUsed > peerIdleTimeout {
 			delete(p.byIncarnation, incarnation)
 			idle = append(idle, r)
 		}
@@ -261,14 +261,14 @@ func (p *Pool) Send(to gossip.Peer, packet []byte) error {
 	if err != nil {
 		return err
 	}
-	if through := r.route.through.Load(); through != nil {
-		p.sendThrough(r, through, packet)
+	if via := r.route.via.Load(); via != nil {
+		p.sendVia(r, via, packet)
 		if r.gossip.Live.Load() == nil {
 			return nil
 		}
 		// The link may be whole by now, and the member in between may die before that is known.
 	}
-	if err := r.gossip.send(datePacket(p.Clock.Elapsed(), packet)); IsGone(err) {
+	if err := r.gossip.send(timestampPacket(p.Clock.Elapsed(), packet)); IsGone(err) {
 		if !r.gone.Swap(true) {
 			p.hooks.Lost()
 		}
@@ -295,7 +295,7 @@ func (p *Pool) Open(ctx context.Context, to gossip.Peer) (net.Conn, error) {
 }
 
 // CallsTo returns the connection for calls to a member, nil if there is none.
-func (p *Pool) CallsTo(m ring.Member) *mux.Conn {
+func (p *Pool) LiveConn(m ring.Member) *mux.Conn {
 	if r := p.Find(m.Incarnation); r != nil {
 		return r.Calls.Live.Load()
 	}
@@ -309,7 +309,7 @@ func (p *Pool) SinceHeard(name string) time.Duration {
 		if r := p.Find(incarnation); r != nil {
 			since := time.Duration(math.MaxInt64)
 			if conn := r.Calls.Live.Load(); conn != nil {
-				since = conn.SinceHeard()
+				since = conn.SinceLastRead()
 			}
 			if heard := r.route.heard.Load(); heard != 0 {
 				since = min(since, p.Clock.Elapsed()-time.Duration(heard))
@@ -328,15 +328,15 @@ type Peer struct {
 	Bulk        connector // what is large, so that it holds up no calls
 	group       connector // leases and the log of linearizable caches, so that no values hold them up
 	gossip      connector
-	large       *semaphore.Weighted       // bytes of large writes under way to it
+	largeWrites *semaphore.Weighted       // bytes of large writes under way to it
 	largeKeys   atomic.Pointer[largeKeys] // nil until it has given a large value
 	Health      health
 	gone        atomic.Bool // its process was found not to be there
 	route       route
-	vigil       vigil
-	Gate        gate          // requests under way to it
-	lead        atomic.Int64  // milliseconds that its clock is ahead of Elapsed of this node; 0: not known
-	used        time.Duration // guarded by Pool.mu; when a caller wanted it last
+	monitor     livenessMonitor
+	Limiter     callLimiter   // requests under way to it
+	clockLead   atomic.Int64  // milliseconds that its clock is ahead of Elapsed of this node; 0: not known
+	lastUsed    time.Duration // guarded by Pool.mu; when a caller wanted it last
 }
 
 func (r *Peer) connectors() []*connector { return []*connector{&r.gossip, &r.Calls, &r.Bulk, &r.group} }
@@ -357,21 +357,21 @@ func (r *Peer) close() {
 // Hooks connect a Pool to the parts of the node that deal with other members beside their
 // connections. None may block.
 type Hooks struct {
-	Lost         func()                                              // a member seems to be gone
-	Replaced     func(addr string, err error)                        // another process than the one that was expected answers at an address
-	CompareClock func(incarnation uint64, offset, rtt time.Duration) // a member's clock was compared with this one's
-	MaxBody      func() int                                          // the greatest body of a request or reply
-	Underway     func() int                                          // how many bytes of bodies there may be at a time, in each direction
-	Panicked     func(*task.PanicError)                              // a function that makes connections panicked
+	Lost             func()                                              // a member seems to be gone
+	Replaced         func(addr string, err error)                        // another process than the one that was expected answers at an address
+	CompareClock     func(incarnation uint64, offset, rtt time.Duration) // a member's clock was compared with this one's
+	MaxBody          func() int                                          // the greatest body of a request or reply
+	MaxBytesInFlight func() int                                          // how many bytes of bodies there may be at a time, in each direction
+	Panicked         func(*task.PanicError)                              // a function that makes connections panicked
 }
 
 // New returns a pool without connections.
 func New(l *local.Member, link Config, hooks Hooks) *Pool {
 	p := &Pool{
-		Member: l, link: link, hooks: hooks, gate: gate{most: maxCallsPerNode}, byIncarnation: make(map[uint64]*Peer),
-		received: mux.NewBudget(hooks.Underway), replies: mux.NewBudget(hooks.Underway),
+		Member: l, link: link, hooks: hooks, limiter: callLimiter{limit: maxCallsPerNode}, byIncarnation: make(map[uint64]*Peer),
+		received: mux.NewBudget(hooks.MaxBytesInFlight), replies: mux.NewBudget(hooks.MaxBytesInFlight),
 	}
-	p.panics.told = hooks.Panicked
+	p.panics.log = hooks.Panicked
 	p.Inbound = newInbound(p)
 	p.publishLocked()
 	return p

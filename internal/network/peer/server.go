@@ -26,8 +26,8 @@ func (in *Inbound) NewServer(handler http.Handler) *http.Server {
 		ReadTimeout:       headerTimeout,
 		WriteTimeout:      headerTimeout,
 		MaxHeaderBytes:    maxHeader,
-		ErrorLog:          log.New(quietWriter{in.Log}, "", 0),
-		ConnState:         in.Watch,
+		ErrorLog:          log.New(debugLogWriter{in.Log}, "", 0),
+		ConnState:         in.ConnState,
 	}
 	s.SetKeepAlivesEnabled(false)
 	return s
@@ -39,8 +39,8 @@ func (in *Inbound) Listen(s *http.Server, listener net.Listener, config *tls.Con
 	if config != nil {
 		listener = tls.NewListener(listener, config)
 	}
-	task.Call(in.Hosts, task.Func{Name: "the Listener's Accept"}, func() struct{} {
-		if err := s.Serve(listener); in.Life.Err() == nil {
+	task.Call(in.Callbacks, task.Func{Name: "the Listener's Accept"}, func() struct{} {
+		if err := s.Serve(listener); in.Ctx.Err() == nil {
 			in.Error("this node accepts no connections any more", "err", err)
 		}
 		return struct{}{}
@@ -63,10 +63,10 @@ func (l comparableListener) Accept() (net.Conn, error) {
 
 // quietWriter passes what net/http complains about, such as garbage on the
 // port, to the log where it does not alarm.
-type quietWriter struct{ log *slog.Logger }
+type debugLogWriter struct{ log *slog.Logger }
 
 // Write implements [io.Writer].
-func (w quietWriter) Write(p []byte) (int, error) {
+func (w debugLogWriter) Write(p []byte) (int, error) {
 	w.log.Debug("http", "text", strings.TrimSpace(string(p)))
 	return len(p), nil
 }

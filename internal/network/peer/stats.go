@@ -11,29 +11,29 @@ import (
 // Stats are what is known of the connections to a member, as [peercache.PeerStats] has
 // them.
 type Stats struct {
-	Connected      bool
-	Through        string
-	Err            error
-	LastHeard      time.Time
-	ClockOffset    time.Duration
-	BytesIn        int64
-	BytesOut       int64
-	DroppedPackets int64
-	Requests       int
-	Latency        time.Duration
-	Patience       time.Duration
-	Load           int
-	Silent         bool
-	Silences       int64
-	Answers        int64
-	Failures       int64
-	Time           stats.Histogram
+	Connected         bool
+	Via               string
+	Err               error
+	LastHeard         time.Time
+	ClockOffset       time.Duration
+	BytesIn           int64
+	BytesOut          int64
+	DroppedPackets    int64
+	Requests          int
+	Latency           time.Duration
+	HedgeDelay        time.Duration
+	Load              int
+	Unresponsive      bool
+	UnresponsiveCount int64
+	Answers           int64
+	Failures          int64
+	Time              stats.Histogram
 }
 
 // Stats returns what is known of the connections to a member.
 func (p *Pool) Stats(m ring.Member) Stats {
 	s := Stats{}
-	s.ClockOffset, _ = p.Skew.Of(m.Incarnation)
+	s.ClockOffset, _ = p.Skew.PeerOffset(m.Incarnation)
 	p.mu.Lock()
 	r := p.byIncarnation[m.Incarnation]
 	p.mu.Unlock()
@@ -51,16 +51,16 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	}
 	conn, _ := r.Calls.state()
 	s.Connected = conn != nil
-	if through := r.route.through.Load(); through != nil {
-		s.Through = through.String()
+	if via := r.route.via.Load(); via != nil {
+		s.Via = via.String()
 	}
-	s.Requests = int(r.Gate.Inside() + r.Gate.wait.Load())
+	s.Requests = int(r.Limiter.InFlight() + r.Limiter.waiters.Load())
 	s.Latency = time.Duration(r.Health.latency.Load())
-	s.Patience = r.Health.Patience()
+	s.HedgeDelay = r.Health.HedgeDelay()
 	s.Load = int(r.Health.load.Load())
-	s.Silent = r.Health.Silent.Load() || r.IsStuck()
-	s.Silences = r.Health.trips.Load()
-	s.Answers, s.Failures, s.Time = r.Health.answers.Load(), r.Health.failures.Load(), stats.Read(&r.Health.times)
+	s.Unresponsive = r.Health.Unresponsive.Load() || r.IsStalled()
+	s.UnresponsiveCount = r.Health.trips.Load()
+	s.Answers, s.Failures, s.Time = r.Health.responses.Load(), r.Health.failures.Load(), stats.Read(&r.Health.times)
 	return s
 }
 
@@ -69,13 +69,13 @@ func (s *Stats) add(conn *mux.Conn) {
 	s.BytesIn += stats.BytesIn
 	s.BytesOut += stats.BytesOut
 	s.DroppedPackets += stats.PacketsDropped
-	if heard := conn.LastHeard(); heard.After(s.LastHeard) {
+	if heard := conn.LastRead(); heard.After(s.LastHeard) {
 		s.LastHeard = heard
 	}
 }
 
 // Heard returns when something last came from each peer over its connections.
-func (in *Inbound) Heard() map[uint64]time.Time {
+func (in *Inbound) LastHeard() map[uint64]time.Time {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	last := make(map[uint64]time.Time)
@@ -83,7 +83,7 @@ func (in *Inbound) Heard() map[uint64]time.Time {
 		if c.conn == nil {
 			continue
 		}
-		if at := c.conn.LastHeard(); at.After(last[c.peer.Incarnation]) {
+		if at := c.conn.LastRead(); at.After(last[c.peer.Incarnation]) {
 			last[c.peer.Incarnation] = at
 		}
 	}

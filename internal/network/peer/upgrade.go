@@ -23,9 +23,9 @@ const (
 	UpgradeToken = "peercache/1"
 	ConnectPath  = "v1/connect"
 
-	maxResponseHeader = 8 << 10
-	maxRefusalText    = 256
-	refusalTextTime   = 250 * time.Millisecond // what follows a refusal's header later is not waited for
+	maxResponseHeader  = 8 << 10
+	maxRefusalText     = 256
+	refusalTextTimeout = 250 * time.Millisecond // what follows a refusal's header later is not waited for
 )
 
 var errNoConn = errors.New("neither a connection nor an error came of it")
@@ -35,7 +35,7 @@ type Config struct {
 	Path          string                                                               // before ConnectPath
 	Secret        string                                                               // empty: none
 	AcceptSecrets []string                                                             // accepted as well
-	Tls           *tls.Config                                                          // nil: plain TCP
+	TLS           *tls.Config                                                          // nil: plain TCP
 	Dial          func(ctx context.Context, network, address string) (net.Conn, error) // nil: a net.Dialer
 }
 
@@ -53,9 +53,9 @@ func (c *Config) dialUpgraded(ctx context.Context, addr string, timeout time.Dur
 	if conn == nil {
 		return nil, fmt.Errorf("dial %s: %w", addr, errNoConn)
 	}
-	stepped(ctx)
+	noteDialProgress(ctx)
 	boundUnacknowledged(conn, timeout)
-	if c.Tls != nil {
+	if c.TLS != nil {
 		conn = tls.Client(conn, c.clientTLS(addr))
 	}
 	// Ends whatever the connection is doing when ctx ends.
@@ -75,7 +75,7 @@ func (c *Config) dialUpgraded(ctx context.Context, addr string, timeout time.Dur
 }
 
 func (c *Config) clientTLS(addr string) *tls.Config {
-	t := c.Tls
+	t := c.TLS
 	if t.ServerName != "" {
 		return t
 	}
@@ -87,9 +87,9 @@ func (c *Config) clientTLS(addr string) *tls.Config {
 func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.Conn, error) {
 	if t, ok := conn.(*tls.Conn); ok {
 		if err := t.Handshake(); err != nil {
-			return nil, explainNoAnswer(err)
+			return nil, explainNoResponse(err)
 		}
-		stepped(ctx)
+		noteDialProgress(ctx)
 	}
 	request := "GET " + c.Path + ConnectPath + " HTTP/1.1\r\nHost: " + addr +
 		"\r\nConnection: Upgrade\r\nUpgrade: " + UpgradeToken + "\r\n\r\n"
@@ -97,7 +97,7 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.C
 	_, _ = io.WriteString(conn, request)
 	limited := &io.LimitedReader{R: conn, N: maxResponseHeader}
 	br := bufio.NewReader(limited)
-	if first, _ := br.Peek(1); len(first) == 1 && first[0] == tlsAlert && c.Tls == nil {
+	if first, _ := br.Peek(1); len(first) == 1 && first[0] == tlsAlert && c.TLS == nil {
 		return nil, errPeerHasTLS
 	}
 	response, err := http.ReadResponse(br, &http.Request{Method: http.MethodGet})
@@ -105,10 +105,10 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.C
 		return nil, fmt.Errorf("no HTTP answer: its header is longer than %d bytes", maxResponseHeader)
 	}
 	if err != nil {
-		return nil, explainNoAnswer(err)
+		return nil, explainNoResponse(err)
 	}
 	if !switched(response) {
-		conn.SetReadDeadline(time.Now().Add(refusalTextTime))
+		conn.SetReadDeadline(time.Now().Add(refusalTextTimeout))
 		text, _ := io.ReadAll(io.LimitReader(response.Body, maxRefusalText))
 		return nil, c.explainStatus(response, strings.TrimSpace(string(text)))
 	}
@@ -129,7 +129,7 @@ const tlsAlert = 21
 var errPeerHasTLS = errors.New("the other end speaks TLS and this node does not (Config.TLS)")
 
 // explainNoAnswer says what it means when there was no answer of HTTP.
-func explainNoAnswer(err error) error {
+func explainNoResponse(err error) error {
 	var header tls.RecordHeaderError
 	switch {
 	case errors.As(err, &header):
@@ -145,7 +145,7 @@ var errHangup = errors.New("the other end closed the connection")
 
 func (c *Config) explainStatus(response *http.Response, text string) error {
 	switch {
-	case response.StatusCode == http.StatusBadRequest && c.Tls == nil && strings.Contains(text, "HTTPS"):
+	case response.StatusCode == http.StatusBadRequest && c.TLS == nil && strings.Contains(text, "HTTPS"):
 		return errPeerHasTLS
 	case response.StatusCode == http.StatusNotFound:
 		return fmt.Errorf("no peer answers at %s%s there (Config.Path): %s: %q", c.Path, ConnectPath, status(response), text)
@@ -191,7 +191,7 @@ func (c *prefixedConn) NetConn() net.Conn {
 
 // channelOf returns what only the two ends of a TLS connection know (RFC 9266), if there is a
 // Secret that is to be bound to it, or nil without TLS.
-func (c *Config) channelOf(conn net.Conn) ([]byte, error) {
+func (c *Config) channelBinding(conn net.Conn) ([]byte, error) {
 	if p, ok := conn.(*prefixedConn); ok {
 		conn = p.Conn
 	}
@@ -209,7 +209,7 @@ func (c *Config) channelOf(conn net.Conn) ([]byte, error) {
 
 // breakConn closes a connection without saying goodbye: TLS would wait for
 // room to do so, up to seconds where the other end does not read.
-func breakConn(conn net.Conn) {
+func abortConn(conn net.Conn) {
 	if t, ok := conn.(interface{ NetConn() net.Conn }); ok {
 		t.NetConn().Close()
 	}
@@ -217,24 +217,24 @@ func breakConn(conn net.Conn) {
 }
 
 // A requestFault is why a request is not upgraded, and how it is answered.
-type requestFault struct {
+type upgradeRejection struct {
 	status int
 	text   string // for the client
-	why    string // for the log
+	reason string // for the log
 }
 
 // checkUpgrade reports what keeps a request from being upgraded (RFC 9110, section 7.8), or nil.
 // The sender of Upgrade has to name it in Connection. Otherwise it comes from a proxy that passed
 // on what was not meant for it. From a client that speaks HTTP/1.0 Upgrade does not count at all.
-func checkUpgrade(r *http.Request) *requestFault {
-	other := func(text, why string) *requestFault {
-		return &requestFault{http.StatusUpgradeRequired, "this node speaks " + UpgradeToken + text, why}
+func checkUpgrade(r *http.Request) *upgradeRejection {
+	other := func(text, reason string) *upgradeRejection {
+		return &upgradeRejection{http.StatusUpgradeRequired, "this node speaks " + UpgradeToken + text, reason}
 	}
 	switch {
 	case r.ProtoMajor > 1:
-		return &requestFault{http.StatusNotImplemented, "peers connect with HTTP/1.1", "asked over " + r.Proto}
+		return &upgradeRejection{http.StatusNotImplemented, "peers connect with HTTP/1.1", "asked over " + r.Proto}
 	case r.Method != http.MethodGet:
-		return &requestFault{http.StatusMethodNotAllowed, "GET only", "method " + r.Method}
+		return &upgradeRejection{http.StatusMethodNotAllowed, "GET only", "method " + r.Method}
 	case !r.ProtoAtLeast(1, 1):
 		return other(", and peers connect with HTTP/1.1", "asked over "+r.Proto)
 	case !hasToken(r.Header["Upgrade"], UpgradeToken):
@@ -243,7 +243,7 @@ func checkUpgrade(r *http.Request) *requestFault {
 		return other(", and peers say Connection: Upgrade", "asked without Connection: Upgrade")
 	case r.ContentLength != 0 || len(r.TransferEncoding) > 0:
 		// What comes next would be the body to one reader and frames to another.
-		return &requestFault{http.StatusBadRequest, "a request to be upgraded has no body", "asked with a body"}
+		return &upgradeRejection{http.StatusBadRequest, "a request to be upgraded has no body", "asked with a body"}
 	default:
 		return nil
 	}
@@ -263,7 +263,7 @@ func hasToken(values []string, token string) bool {
 }
 
 // answer tells the client.
-func (f *requestFault) answer(w http.ResponseWriter) {
+func (f *upgradeRejection) write(w http.ResponseWriter) {
 	switch f.status {
 	case http.StatusMethodNotAllowed:
 		w.Header().Set("Allow", http.MethodGet)
@@ -276,7 +276,7 @@ func (f *requestFault) answer(w http.ResponseWriter) {
 
 // takeOver takes the connection of a request that may be upgraded, and what was
 // read of it already. An error was told to the client.
-func takeOver(w http.ResponseWriter) (conn net.Conn, early []byte, err error) {
+func hijack(w http.ResponseWriter) (conn net.Conn, early []byte, err error) {
 	conn, buffered, err := http.NewResponseController(w).Hijack()
 	if err != nil {
 		http.Error(w, "peercache: the server that this node is mounted in does not let go of connections (http.Hijacker)", http.StatusNotImplemented)
@@ -301,12 +301,12 @@ func confirmUpgrade(conn net.Conn) error {
 
 // WarnOpen says once, at the start, that anybody may be a peer who reaches the node. One without a listener is served
 // by the program at the address that it announces, beside what that server is for.
-func (in *Inbound) WarnOpen(listener net.Listener, announced string) {
-	at, open := announced, announced != "" && !IsLoopback(announced)
+func (in *Inbound) WarnIfUnauthenticated(listener net.Listener, advertised string) {
+	at, open := advertised, advertised != "" && !IsLoopback(advertised)
 	if listener != nil {
-		at, open = listener.Addr().String(), IsEverywhere(listener.Addr())
+		at, open = listener.Addr().String(), IsWildcard(listener.Addr())
 	}
-	if !open || in.p.link.Secret != "" || asksCertificates(in.p.link.Tls) {
+	if !open || in.p.link.Secret != "" || verifiesClientCerts(in.p.link.TLS) {
 		return
 	}
 	in.Warn("whoever reaches this port can read and change what is cached: there is neither a Secret nor client certificates "+

@@ -13,40 +13,40 @@ import (
 
 // scripted is a connection on which the other end says what was written down,
 // whatever it is told.
-type scripted struct {
+type scriptedConn struct {
 	net.Conn // nil: nothing else is asked of it
-	says     *bytes.Reader
-	heard    bytes.Buffer
+	response *bytes.Reader
+	written  bytes.Buffer
 }
 
-func (s *scripted) Read(p []byte) (int, error)      { return s.says.Read(p) }
-func (s *scripted) Write(p []byte) (int, error)     { return s.heard.Write(p) }
-func (s *scripted) SetReadDeadline(time.Time) error { return nil }
+func (s *scriptedConn) Read(p []byte) (int, error)      { return s.response.Read(p) }
+func (s *scriptedConn) Write(p []byte) (int, error)     { return s.written.Write(p) }
+func (s *scriptedConn) SetReadDeadline(time.Time) error { return nil }
 
-func TestUpgradeKeepsWhatFollows(t *testing.T) {
+func TestUpgradeKeepsBufferedBytes(t *testing.T) {
 	c := Config{Path: "/a/b/"}
-	conn := &scripted{says: bytes.NewReader([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: PeerCache/1\r\n\r\nhello"))}
+	conn := &scriptedConn{response: bytes.NewReader([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: PeerCache/1\r\n\r\nhello"))}
 	upgraded, err := c.upgrade(t.Context(), conn, "a:1")
 	require.NoError(t, err)
 	rest, err := io.ReadAll(upgraded)
 	require.NoError(t, err)
 	require.Equal(t, "hello", string(rest))
-	require.Equal(t, "GET /a/b/v1/connect HTTP/1.1\r\nHost: a:1\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n", conn.heard.String())
+	require.Equal(t, "GET /a/b/v1/connect HTTP/1.1\r\nHost: a:1\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n", conn.written.String())
 }
 
-func TestUpgradeReadsNoEndlessHeader(t *testing.T) {
+func TestUpgradeLimitsHeaderSize(t *testing.T) {
 	c := Config{Path: "/_peercache/"}
-	conn := &scripted{says: bytes.NewReader([]byte("HTTP/1.1 101 x\r\n" + strings.Repeat("A: b\r\n", maxResponseHeader)))}
-	size := conn.says.Len()
+	conn := &scriptedConn{response: bytes.NewReader([]byte("HTTP/1.1 101 x\r\n" + strings.Repeat("A: b\r\n", maxResponseHeader)))}
+	size := conn.response.Len()
 	_, err := c.upgrade(t.Context(), conn, "a:1")
 	require.ErrorContains(t, err, "its header is longer than 8192 bytes")
-	require.LessOrEqual(t, size-conn.says.Len(), maxResponseHeader)
+	require.LessOrEqual(t, size-conn.response.Len(), maxResponseHeader)
 }
 
 // An answer that promises something else than frames is none.
-func TestUpgradeAnswersThatAreNone(t *testing.T) {
+func TestUpgradeRejectsInvalidResponses(t *testing.T) {
 	c := Config{Path: "/_peercache/"}
-	for answer, good := range map[string]bool{
+	for response, good := range map[string]bool{
 		"HTTP/1.1 101 x\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n":               true,
 		"HTTP/1.1 101 x\r\nConnection: a, upgrade\r\nUpgrade: Peercache/1\r\n\r\n":            true,
 		"HTTP/1.1 101 x\r\nUpgrade: peercache/1\r\n\r\n":                                      false,
@@ -56,42 +56,42 @@ func TestUpgradeAnswersThatAreNone(t *testing.T) {
 		"HTTP/1.1 101 x\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\nUpgrade: x\r\n\r\n": false,
 		"HTTP/1.1 200 x\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n":               false,
 	} {
-		_, err := c.upgrade(t.Context(), &scripted{says: bytes.NewReader([]byte(answer))}, "a:1")
+		_, err := c.upgrade(t.Context(), &scriptedConn{response: bytes.NewReader([]byte(response))}, "a:1")
 		if good {
-			require.NoError(t, err, "%q", answer)
+			require.NoError(t, err, "%q", response)
 		} else {
-			require.ErrorContains(t, err, "did not upgrade to peercache/1", "%q", answer)
+			require.ErrorContains(t, err, "did not upgrade to peercache/1", "%q", response)
 		}
 	}
 }
 
-func FuzzUpgradeAnswer(f *testing.F) {
+func FuzzUpgradeResponse(f *testing.F) {
 	const good = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n"
-	for _, answer := range []string{
+	for _, response := range []string{
 		good, good + "more", "", "\r\n\r\n", "HTTP/1.1 200 OK\r\n\r\nhello", "HTTP/1.0 404 Not Found\r\nContent-Length: 5\r\n\r\nhello",
 		"HTTP/1.1 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n", "\x15\x03\x01\x00\x02\x02\x46",
 		"HTTP/1.1 403 No\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n", "HTTP/1.1 101\r\nUpgrade: peercache/1\r\nContent-Length: 3\r\n\r\nabc",
 		"HTTP/1.1 100 Continue\r\n\r\n" + good, "HTTP/1.1 101 x\r\nUpgrade: websocket\r\n\r\n",
 	} {
-		f.Add([]byte(answer))
+		f.Add([]byte(response))
 	}
 	c := Config{Path: "/_peercache/"}
-	f.Fuzz(func(t *testing.T, answer []byte) {
-		conn := &scripted{says: bytes.NewReader(answer)}
+	f.Fuzz(func(t *testing.T, response []byte) {
+		conn := &scriptedConn{response: bytes.NewReader(response)}
 		upgraded, err := c.upgrade(t.Context(), conn, "a:1")
-		require.LessOrEqual(t, len(answer)-conn.says.Len(), maxResponseHeader, "no more is read than a header may have")
+		require.LessOrEqual(t, len(response)-conn.response.Len(), maxResponseHeader, "no more is read than a header may have")
 		if err != nil {
 			require.Nil(t, upgraded)
 			require.LessOrEqual(t, len(err.Error()), 4*maxResponseHeader)
 			return
 		}
 		// What follows the header, and nothing but that, is the peer's.
-		end := bytes.Index(bytes.ReplaceAll(answer, []byte("\r\n"), []byte("\n")), []byte("\n\n"))
+		end := bytes.Index(bytes.ReplaceAll(response, []byte("\r\n"), []byte("\n")), []byte("\n\n"))
 		require.NotEqual(t, -1, end)
 		rest, err := io.ReadAll(upgraded)
 		require.NoError(t, err)
-		require.True(t, bytes.HasSuffix(answer, rest))
-		header := answer[:len(answer)-len(rest)]
+		require.True(t, bytes.HasSuffix(response, rest))
+		header := response[:len(response)-len(rest)]
 		require.True(t, bytes.HasSuffix(header, []byte("\n\r\n")) || bytes.HasSuffix(header, []byte("\n\n")), "%q", header)
 		require.Contains(t, strings.ToLower(string(header)), "peercache/1")
 	})

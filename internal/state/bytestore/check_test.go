@@ -16,7 +16,7 @@ func check(t testing.TB, s *Store) {
 	for i := range s.segments {
 		g := &s.segments[i]
 		g.mu.Lock()
-		sh := g.shape
+		lay := g.layout
 		live := 0
 		var segInline, segExternal int64
 		type counts struct{ entries, bytes int64 }
@@ -24,31 +24,31 @@ func check(t testing.TB, s *Store) {
 		extents := 0
 		for ring := range g.rings {
 			r := &g.rings[ring]
-			segInline += int64(r.count) * sh.blockCost
+			segInline += int64(r.count) * lay.blockCost
 			chained := map[uint64]bool{}
 			if g.heads[ring] != nil {
 				for h, low := range g.heads[ring] {
 					if low == noLink {
 						continue
 					}
-					for pos, ok := r.full(low), true; ok; {
+					for pos, ok := r.expand(low), true; ok; {
 						require.False(t, chained[pos], "a record in two chains")
 						require.True(t, pos >= r.tail && pos < r.head, "a chain outside its ring")
 						chained[pos] = true
-						rec := r.at(sh, pos)
-						require.EqualValues(t, h, uint32(rec.shard())&sh.headMask)
-						pos, ok = r.before(pos, rec.link())
+						rec := r.at(lay, pos)
+						require.EqualValues(t, h, uint32(rec.shard())&lay.headMask)
+						pos, ok = r.follow(pos, rec.link())
 					}
 				}
 			}
 			blocks, dead := 0, uint64(0)
 			if !r.empty() {
 				require.NotEqual(t, r.tail, r.head)
-				blocks = int((r.head-1)>>sh.blockShift - r.tail>>sh.blockShift + 1)
+				blocks = int((r.head-1)>>lay.blockShift - r.tail>>lay.blockShift + 1)
 			}
 			require.Equal(t, blocks, r.count)
-			for pos := r.tail; !r.empty() && pos < r.head; pos = r.next(sh, pos) {
-				rec := r.at(sh, pos)
+			for pos := r.tail; !r.empty() && pos < r.head; pos = r.next(lay, pos) {
+				rec := r.at(lay, pos)
 				require.True(t, chained[pos], "a record in no chain")
 				delete(chained, pos)
 				if rec.dead() {
@@ -56,14 +56,14 @@ func check(t testing.TB, s *Store) {
 					continue
 				}
 				live++
-				require.Equal(t, i, s.presence.next(rec.shard(), i), "a live record of a shard that is not said to be here")
+				require.Equal(t, i, s.shardBitmap.next(rec.shard(), i), "a live record of a shard that is not said to be here")
 				ref := uint32(pos)&posMask | uint32(ring)<<31
 				slot := g.index.find(g.tagOf(s, rec), ref)
 				require.GreaterOrEqual(t, slot, 0, "a live record that the index lacks")
-				c := spaces[rec.space()]
+				c := spaces[rec.namespace()]
 				c.entries++
 				c.bytes += g.cost(rec)
-				spaces[rec.space()] = c
+				spaces[rec.namespace()] = c
 				if rec.external() {
 					extents++
 					cost := g.extents.cost(rec.extent())
@@ -85,8 +85,8 @@ func check(t testing.TB, s *Store) {
 		require.Equal(t, segInline, g.inline.Load())
 		require.Equal(t, segExternal, g.external.Load())
 		require.Equal(t, len(g.extents.list), extents+len(g.extents.free))
-		for j := range g.spaces.list {
-			c := &g.spaces.list[j]
+		for j := range g.namespaces.list {
+			c := &g.namespaces.list[j]
 			require.Equal(t, spaces[c.id], counts{c.entries, c.bytes}, "space %d", c.id)
 			require.Same(t, s.limitOf(c.id), c.limit)
 			limited[c.id] += c.bytes
@@ -94,9 +94,9 @@ func check(t testing.TB, s *Store) {
 		}
 		require.Empty(t, spaces)
 		inline += segInline
-		used += segInline + segExternal + g.extents.places()
+		used += segInline + segExternal + g.extents.tableBytes()
 		if g.heads[0] != nil {
-			used += sh.headBytes()
+			used += lay.headBytes()
 		}
 		if n := len(g.index.slots); n > 0 {
 			used += heapBytes(n * slotBytes)

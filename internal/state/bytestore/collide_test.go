@@ -13,10 +13,10 @@ import (
 )
 
 // looks counts the slots and the records that it takes to find a key.
-func looks(s *Store, k Key) (slots, records int) {
+func countProbes(s *Store, k Key) (slots, records int) {
 	h := s.mix(k.Hash)
 	places := []uint64{h}
-	if s.segment(h).crowds.has(h) {
+	if s.segment(h).overflow.has(h) {
 		places = []uint64{s.mixKey(&k), h}
 	}
 	for _, h := range places {
@@ -28,7 +28,7 @@ func looks(s *Store, k Key) (slots, records int) {
 				continue
 			}
 			records++
-			if r := g.at(uint32(x.slots[i])); k.is(g.key(r)) {
+			if r := g.at(uint32(x.slots[i])); k.equals(g.key(r)) {
 				return slots, records
 			}
 		}
@@ -56,12 +56,12 @@ func TestCollidingKeys(t *testing.T) {
 		"hashes, 3 each": func(i int) Key { return Key{Hash: mix(uint64(i / 3)), Name: fmt.Sprint("key ", i)} },
 		"one tag":        func(i int) Key { return Key{Hash: unmix(uint64(i)<<32 | 7), Name: fmt.Sprint("key ", i)} },
 		"one home":       func(i int) Key { return Key{Hash: unmix(uint64(i + 1)), Name: fmt.Sprint("key ", i)} },
-		"with one name":  func(i int) Key { return Key{Hash: 7, Space: uint32(i % 1000), Name: fmt.Sprint("key ", i/1000)} },
+		"with one name":  func(i int) Key { return Key{Hash: 7, Namespace: uint32(i % 1000), Name: fmt.Sprint("key ", i/1000)} },
 	}
 	for name, key := range kinds {
 		t.Run(name, func(t *testing.T) {
 			s := New(Options{MaxBytes: 64 << 20, Shards: 4, Segments: 16})
-			var slots, records, most int
+			var slots, records, maxRecords int
 			for i := range n {
 				k := key(i)
 				k.Shard = uint16(i % 4)
@@ -69,13 +69,13 @@ func TestCollidingKeys(t *testing.T) {
 			}
 			check(t, s)
 			for i := range n {
-				sl, rec := looks(s, key(i))
-				slots, records, most = slots+sl, records+rec, max(most, rec)
+				sl, rec := countProbes(s, key(i))
+				slots, records, maxRecords = slots+sl, records+rec, max(maxRecords, rec)
 				v, _, ok := s.Read(key(i), nil)
 				require.True(t, ok)
 				require.Equal(t, key(i).Name, string(v))
 			}
-			require.LessOrEqual(t, most, sameTag+2)
+			require.LessOrEqual(t, maxRecords, maxPerTag+2)
 			require.LessOrEqual(t, records, n+n/2)
 			require.LessOrEqual(t, slots, 40*n)
 			for i := range s.segments { // and no lock is taken for all of them
@@ -83,15 +83,15 @@ func TestCollidingKeys(t *testing.T) {
 			}
 			absent := key(0)
 			absent.Name = "absent"
-			sl, rec := looks(s, absent)
-			require.LessOrEqual(t, rec, sameTag+1)
+			sl, rec := countProbes(s, absent)
+			require.LessOrEqual(t, rec, maxPerTag+1)
 			require.LessOrEqual(t, sl, 2000)
 		})
 	}
 }
 
 // TestCollidingKeysStayRight runs all that can be done with keys of one hash.
-func TestCollidingKeysStayRight(t *testing.T) {
+func TestCollidingKeysAllOperations(t *testing.T) {
 	names := collide.Keys(42, 3000)
 	now := time.Duration(0)
 	s := New(Options{MaxBytes: 32 << 20, Shards: 16, Now: func() time.Duration { return now }})
@@ -170,14 +170,14 @@ func BenchmarkCollide(b *testing.B) {
 
 // TestCollidingKeysAtOnce: many goroutines put, replace and remove the keys of one hash while it becomes crowded; of
 // each key one entry is there at most, the last one put.
-func TestCollidingKeysAtOnce(t *testing.T) {
+func TestCollidingKeysConcurrent(t *testing.T) {
 	for range 50 {
 		const keys, writers = 6, 8
 		s := New(Options{MaxBytes: 4 << 20, Segments: 4})
 		names := collide.Keys(9, keys)
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for w := range writers {
-			wait.Go(func() {
+			wg.Go(func() {
 				for i := range 200 {
 					k := Key{Hash: 9, Name: names[(i*7+w)%keys]}
 					switch (i + w) % 5 {
@@ -186,14 +186,14 @@ func TestCollidingKeysAtOnce(t *testing.T) {
 					case 1:
 						s.Read(k, nil)
 					default:
-						version := Version{W: Stamp{byte(i >> 8), byte(i), byte(w)}}
+						version := Version{Write: Timestamp{byte(i >> 8), byte(i), byte(w)}}
 						_, _, err := s.putIfNewer(k, Meta{Version: version}, []byte{byte(i), byte(w)})
 						require.NoError(t, err)
 					}
 				}
 			})
 		}
-		wait.Wait()
+		wg.Wait()
 		check(t, s)
 		require.LessOrEqual(t, s.Len(), keys)
 		for _, name := range names {

@@ -6,20 +6,20 @@ import (
 )
 
 // Stamp is one half of a Version: 16 bytes, ordered as by bytes.Compare.
-type Stamp [16]byte
+type Timestamp [16]byte
 
 // Version orders the states of one key: by W, then by V. The Store compares versions and knows nothing else about them.
 // The zero Version means none and costs no room; one with W equal to V costs 16 bytes, any other 32.
 type Version struct {
-	W, V Stamp
+	Write, Load Timestamp
 }
 
 // Compare returns -1, 0 or +1 as v comes before, is equal to, or comes after o.
 func (v Version) Compare(o Version) int {
-	if c := bytes.Compare(v.W[:], o.W[:]); c != 0 {
+	if c := bytes.Compare(v.Write[:], o.Write[:]); c != 0 {
 		return c
 	}
-	return bytes.Compare(v.V[:], o.V[:])
+	return bytes.Compare(v.Load[:], o.Load[:])
 }
 
 // IsZero says whether v is the zero Version.
@@ -31,7 +31,7 @@ type Key struct {
 	// of equal hashes may be as many as one likes, and are found nearly as soon as others.
 	Hash uint64
 	// Space numbers the cache that the key belongs to. Each space has its own counts and may have its own limit.
-	Space uint32
+	Namespace uint32
 	// Shard is below Options.Shards; greater ones are taken modulo that.
 	Shard uint16
 	// Name is the key itself, 0 to MaxKeyBytes long.
@@ -62,7 +62,7 @@ func (k *Key) copyTo(dst []byte) int {
 	return copy(dst, k.Bytes)
 }
 
-func (k *Key) is(b []byte) bool {
+func (k *Key) equals(b []byte) bool {
 	if k.Name != "" {
 		return string(b) == k.Name
 	}
@@ -76,21 +76,21 @@ type Meta struct {
 	// milliseconds, rounded up. 0 means never; a negative moment is in the past.
 	Expires time.Duration
 	// Last is the same for an entry that has Idle: the moment to which Expires moves at most while the entry is read.
-	Last time.Duration
+	MaxExpires time.Duration
 	// Idle is how many milliseconds an entry that has Expires lives on after it was last read. 0 means that it expires
 	// whether it is read or not.
 	Idle uint32
 	// Tag and Flags are the caller's, kept as they are.
-	Tag   uint16
-	Flags uint8
+	CodecID uint16
+	Flags   uint8
 	// Heat, 0 to MaxHeat, says how well the entry has earned its place: it grows with reads and with survival. In a Put
 	// of a key that is absent it is where the entry begins; 0 for an ordinary new entry, the Heat of its copy for one
 	// that comes from another Store.
-	Heat uint8
+	Frequency uint8
 }
 
 // MaxHeat is the greatest Meta.Heat.
-const MaxHeat = 7
+const MaxFrequency = 7
 
 // Entry is an entry as iteration and hooks show it. Key.Bytes holds the key, Key.Name is empty.
 type Entry struct {
@@ -100,7 +100,7 @@ type Entry struct {
 }
 
 // Old is what Apply finds under a key.
-type Old struct {
+type Existing struct {
 	Meta
 	// Value is valid until decide returns and must not be changed.
 	Value []byte
@@ -112,11 +112,11 @@ type Old struct {
 }
 
 // Verdict is what a decide function wants done.
-type Verdict uint8
+type Action uint8
 
 const (
 	// Keep leaves things as they are.
-	Keep Verdict = iota
+	Keep Action = iota
 	// Put puts the new entry in place of the old.
 	Put
 	// Remove deletes the old entry.

@@ -12,20 +12,20 @@ package bytestore
 // remembers would ever get there, and each would be gone when its turn comes again. So a part of it stays, and is hit in
 // each round; and when the loop changes, or begins, that part does too. And the rings trade memory: see split.
 const (
-	youngPart = 0.05 // of the memory, in which reads do not count
-	dropOneIn = 10   // one in so many unread entries leaves before the main ring has its part
-	keepOneIn = 200  // one in so many goes on after that
+	youngFraction      = 0.05 // of the memory, in which reads do not count
+	warmupDropInterval = 10   // one in so many unread entries leaves before the main ring has its part
+	promoteInterval    = 200  // one in so many goes on after that
 )
 
 // adapt is called when a key comes that was absent.
-func (g *segment) adapt(tag uint32) {
-	left := -1
+func (g *segment) recordInsert(tag uint32) {
+	evictedFrom := -1
 	if g.ghost.remove(small, tag) {
-		left = small
+		evictedFrom = small
 	} else if g.ghost.remove(main, tag) {
-		left = main
+		evictedFrom = main
 	}
-	g.split.came(left, g.index.n)
+	g.split.recordInsert(evictedFrom, g.index.n)
 }
 
 // largeShare makes an entry large that takes more than one part in so many of its segment's memory.
@@ -33,45 +33,45 @@ const largeShare = 64
 
 // goesOn reports whether an entry that was not read goes on to the main ring all the same. A large one does not: it takes
 // the room of many.
-func (g *segment) goesOn(s *Store, r record) bool {
+func (g *segment) shouldPromoteUnread(s *Store, r record) bool {
 	if r.external() && g.extents.cost(r.extent())*largeShare*int64(len(s.segments)) > s.limit.Load() {
 		return false
 	}
 	g.unread++
-	if g.settled {
-		return g.unread%keepOneIn == 0
+	if g.warmedUp {
+		return g.unread%promoteInterval == 0
 	}
-	return g.unread%dropOneIn != 0
+	return g.unread%warmupDropInterval != 0
 }
 
 // age sets how far behind the head of the small ring reads begin to count. In its last quarter they always do, so that an
 // entry that is read all the time stays.
-func (g *segment) age() {
+func (g *segment) updateYoungWindow() {
 	r := &g.rings[small]
-	units := float64(r.count+g.rings[main].count) * float64(g.shape.blockMask+1)
-	g.young = uint32(min(uint64(youngPart*units), (r.head-r.tail)*3/4))
+	units := float64(r.count+g.rings[main].count) * float64(g.layout.blockMask+1)
+	g.youngUnits = uint32(min(uint64(youngFraction*units), (r.head-r.tail)*3/4))
 }
 
 // choose returns the ring to evict from, -1 if both are empty. What extents hold is averaged over the segments, lest one
 // large value turn a whole segment inside out.
-func (g *segment) choose(s *Store) int {
-	se, me := g.rings[small].empty(), g.rings[main].empty()
+func (g *segment) victimRing(s *Store) int {
+	smallEmpty, mainEmpty := g.rings[small].empty(), g.rings[main].empty()
 	switch {
-	case se && me:
+	case smallEmpty && mainEmpty:
 		return -1
-	case se:
-		g.settled = true
+	case smallEmpty:
+		g.warmedUp = true
 		return main
-	case me:
+	case mainEmpty:
 		return small
 	}
 	n := int64(len(s.segments))
-	sb := int64(g.rings[small].count)*g.shape.blockCost + s.external[small].Load()/n
-	mb := int64(g.rings[main].count)*g.shape.blockCost + s.external[main].Load()/n
-	if float64(sb) > g.split.part*float64(sb+mb) {
+	smallBytes := int64(g.rings[small].count)*g.layout.blockCost + s.external[small].Load()/n
+	mainBytes := int64(g.rings[main].count)*g.layout.blockCost + s.external[main].Load()/n
+	if float64(smallBytes) > g.split.fraction*float64(smallBytes+mainBytes) {
 		return small
 	}
-	g.settled = true
+	g.warmedUp = true
 	return main
 }
 
@@ -79,15 +79,15 @@ func (g *segment) choose(s *Store) int {
 // It returns the bytes given back, which may be negative for a moment, and whether it got anywhere.
 func (g *segment) reclaim(s *Store, want int64) (freed int64, progress bool) {
 	for step := 0; freed < want && step < reclaimSteps; step++ {
-		from, compact := g.littered()
+		from, compact := g.needsCompaction()
 		if !compact {
-			from = g.choose(s)
+			from = g.victimRing(s)
 		}
 		if from < 0 {
-			n := g.release(s)
+			n := g.releaseTables(s)
 			return freed + n, progress || n > 0
 		}
-		freed += g.step(s, from, compact)
+		freed += g.processTail(s, from, compact)
 		progress = true
 	}
 	return freed + g.shrink(), progress
@@ -98,25 +98,25 @@ const reclaimSteps = 4096
 
 // littered returns the ring with more dead records, and whether the dead take so much of the segment that the
 // living should be moved together before any of them is evicted.
-func (g *segment) littered() (ring int, yes bool) {
+func (g *segment) needsCompaction() (ring int, compact bool) {
 	if g.dead[main] > g.dead[small] {
 		ring = main
 	}
-	return ring, (g.dead[small]+g.dead[main])*unit*100 > uint64(g.inline.Load())*litter
+	return ring, (g.dead[small]+g.dead[main])*unit*100 > uint64(g.inline.Load())*maxDeadPercent
 }
 
 // litter is the part of a segment, percent, that dead records may take. At that part a byte is regained for four
 // that are moved.
-const litter = 20
+const maxDeadPercent = 20
 
 // step deals with the record at the tail of a ring; to compact is to keep it if it lives. It returns the bytes given
 // back.
-func (g *segment) step(s *Store, from int, compact bool) (freed int64) {
+func (g *segment) processTail(s *Store, from int, compact bool) (freed int64) {
 	r := &g.rings[from]
-	rec := r.at(g.shape, r.tail)
+	rec := r.at(g.layout, r.tail)
 	units := rec.units()
 	low := uint32(r.tail) & posMask
-	if head := &g.heads[from][uint32(rec.shard())&g.shape.headMask]; *head == low {
+	if head := &g.heads[from][uint32(rec.shard())&g.layout.headMask]; *head == low {
 		*head = noLink // nothing may name a position that the tail has passed for long
 	}
 	if !rec.dead() {
@@ -124,24 +124,24 @@ func (g *segment) step(s *Store, from int, compact bool) (freed int64) {
 		f := rec.freq()
 		switch {
 		case rec.expired(s.now):
-			freed += g.drop(s, rec, ref)
+			freed += g.evict(s, rec, ref)
 		case compact:
 			freed += g.move(s, rec, ref, from, f)
-		case from == small && (f > 0 || g.goesOn(s, rec)):
+		case from == small && (f > 0 || g.shouldPromoteUnread(s, rec)):
 			freed += g.move(s, rec, ref, main, max(f, 1)-1)
 		case from == main && f > 0:
 			freed += g.move(s, rec, ref, main, f-1)
 		default:
-			freed += g.drop(s, rec, ref)
+			freed += g.evict(s, rec, ref)
 		}
 	}
 	g.dead[from] -= units
-	if block := r.pop(g.shape, units); block != nil {
-		g.age()
-		g.inline.Add(-g.shape.blockCost)
-		s.inline.Add(-g.shape.blockCost)
+	if block := r.pop(g.layout, units); block != nil {
+		g.updateYoungWindow()
+		g.inline.Add(-g.layout.blockCost)
+		s.inline.Add(-g.layout.blockCost)
 		s.pool.put(block)
-		freed += g.shape.blockCost
+		freed += g.layout.blockCost
 	}
 	return freed
 }
@@ -168,23 +168,23 @@ func (g *segment) move(s *Store, rec record, ref uint32, to int, freq byte) (fre
 }
 
 // drop evicts a record, or expires it if its time has come. It returns the bytes given back.
-func (g *segment) drop(s *Store, rec record, ref uint32) (freed int64) {
+func (g *segment) evict(s *Store, rec record, ref uint32) (freed int64) {
 	from := int(ref >> 31)
 	tag := g.tagOf(s, rec)
-	why := Evicted
+	reason := Evicted
 	if rec.expired(s.now) {
-		why = Expired
+		reason = Expired
 	}
-	counts := g.spaces.of(s, rec.space())
-	if why == Expired {
+	counts := g.namespaces.getOrCreate(s, rec.namespace())
+	if reason == Expired {
 		counts.expirations++
 	} else {
 		counts.evictions++
-		g.pressed = true
+		g.hasEvicted = true
 		g.ghost.add(from, tag)
 	}
 	if s.onEvict != nil {
-		s.onEvict(g.entry(rec, from), why)
+		s.onEvict(g.entry(rec, from), reason)
 	}
 	return g.remove(s, g.index.find(tag, ref), rec)
 }
@@ -207,9 +207,9 @@ func (g *segment) shrink() (freed int64) {
 }
 
 // release gives back the tables of an empty segment.
-func (g *segment) release(s *Store) (freed int64) {
+func (g *segment) releaseTables(s *Store) (freed int64) {
 	if g.heads[0] != nil {
-		freed += g.shape.headBytes()
+		freed += g.layout.headBytes()
 	}
 	if n := len(g.index.slots); n > 0 {
 		freed += heapBytes(n * slotBytes)
@@ -218,14 +218,14 @@ func (g *segment) release(s *Store) (freed int64) {
 		freed += heapBytes(n * ghostTagBytes)
 	}
 	g.ghost = ghost{}
-	freed += g.extents.places()
+	freed += g.extents.tableBytes()
 	g.heads = [2][]uint32{}
-	g.index.use(nil)
+	g.index.reset(nil)
 	g.extents = extents{}
 	for i := range g.rings {
 		g.rings[i].blocks = nil
 	}
-	g.pressed, g.settled, g.split = false, false, newSplit()
+	g.hasEvicted, g.warmedUp, g.split = false, false, newSplit()
 	return freed
 }
 
@@ -235,7 +235,7 @@ func (s *Store) acquire(g *segment, n int64) bool {
 	for idle := 0; idle < 2*len(s.segments)+2; {
 		used := s.used.Load()
 		limit := s.limit.Load()
-		sh := s.shape.Load()
+		lay := s.layout.Load()
 		if used+n <= limit {
 			if s.used.CompareAndSwap(used, used+n) {
 				return true
@@ -245,13 +245,13 @@ func (s *Store) acquire(g *segment, n int64) bool {
 		victim := g
 		want := used + n - limit
 		switch fair := s.inline.Load() / int64(len(s.segments)); {
-		case idle > 0 || n > 2*sh.blockCost:
-			victim = s.inTurn()
-			want = min(want, max(n/int64(len(s.segments)), sh.blockCost))
+		case idle > 0 || n > 2*lay.blockCost:
+			victim = s.nextSegment()
+			want = min(want, max(n/int64(len(s.segments)), lay.blockCost))
 		case g.inline.Load() < fair:
 			victim = s.fullest()
 		}
-		progress := victim.yield(s, want)
+		progress := victim.lockAndReclaim(s, want)
 		if progress {
 			idle = 0
 		} else {
@@ -262,7 +262,7 @@ func (s *Store) acquire(g *segment, n int64) bool {
 }
 
 // yield takes the lock and reclaims. It returns whether it got anywhere.
-func (g *segment) yield(s *Store, want int64) bool {
+func (g *segment) lockAndReclaim(s *Store, want int64) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	freed, progress := g.reclaim(s, want)
@@ -271,8 +271,8 @@ func (g *segment) yield(s *Store, want int64) bool {
 }
 
 // inTurn returns one segment after the other, and of two neighbours the one that holds more.
-func (s *Store) inTurn() *segment {
-	i, n := s.turn.Add(1), uint64(len(s.segments))
+func (s *Store) nextSegment() *segment {
+	i, n := s.cursor.Add(1), uint64(len(s.segments))
 	a, b := &s.segments[i%n], &s.segments[(i+1)%n]
 	if b.inline.Load()+b.external.Load() > a.inline.Load()+a.external.Load() {
 		return b
@@ -282,10 +282,10 @@ func (s *Store) inTurn() *segment {
 
 // fullest returns the segment with the most in blocks.
 func (s *Store) fullest() *segment {
-	best, most := &s.segments[0], int64(-1)
+	best, bestBytes := &s.segments[0], int64(-1)
 	for i := range s.segments {
-		if b := s.segments[i].inline.Load(); b > most {
-			best, most = &s.segments[i], b
+		if b := s.segments[i].inline.Load(); b > bestBytes {
+			best, bestBytes = &s.segments[i], b
 		}
 	}
 	return best

@@ -9,9 +9,9 @@ import (
 )
 
 // key makes a Key as a cluster does: the hash covers space and name, the shard follows from the hash.
-func key(space uint32, name string) bytestore.Key {
-	h := xxhash.Sum64String(fmt.Sprint(space, "/", name))
-	return bytestore.Key{Hash: h, Space: space, Shard: uint16(h % 16), Name: name}
+func key(ns uint32, name string) bytestore.Key {
+	h := xxhash.Sum64String(fmt.Sprint(ns, "/", name))
+	return bytestore.Key{Hash: h, Namespace: ns, Shard: uint16(h % 16), Name: name}
 }
 
 func ExampleStore_Apply() {
@@ -19,7 +19,7 @@ func ExampleStore_Apply() {
 	k := key(1, "counter")
 	value := []byte{0}
 	for range 3 {
-		_, _ = store.Apply(&k, &bytestore.Meta{}, value, func(old bytestore.Old) bytestore.Verdict {
+		_, _ = store.Apply(&k, &bytestore.Meta{}, value, func(old bytestore.Existing) bytestore.Action {
 			if old.Exists {
 				value[0] = old.Value[0] + 1
 			}
@@ -48,14 +48,14 @@ func ExampleStore_Iterate() {
 	// 3 dropped
 }
 
-func ExampleStore_SetSpaceLimit() {
+func ExampleStore_SetNamespaceLimit() {
 	store := bytestore.New(bytestore.Options{MaxBytes: 16 << 20})
-	store.SetSpaceLimit(1, 100<<10)
+	store.SetNamespaceLimit(1, 100<<10)
 	for i := range 5000 {
 		_ = store.Put(key(1, fmt.Sprint(i)), bytestore.Meta{}, make([]byte, 100))
 		_ = store.Put(key(2, fmt.Sprint(i)), bytestore.Meta{}, make([]byte, 100))
 	}
-	limited, free := store.SpaceStats(1), store.SpaceStats(2)
+	limited, free := store.NamespaceStats(1), store.NamespaceStats(2)
 	fmt.Println(limited.Bytes <= limited.MaxBytes, limited.Entries < 1000, free.Entries)
 	// Output: true true 5000
 }
@@ -63,9 +63,9 @@ func ExampleStore_SetSpaceLimit() {
 func ExampleOptions() {
 	store := bytestore.New(bytestore.Options{
 		MaxBytes: 1 << 20,
-		OnEvict: func(e bytestore.Entry, why bytestore.Reason) {
+		OnEvict: func(e bytestore.Entry, reason bytestore.Reason) {
 			if e.Shard == 0 && string(e.Bytes) == "first" {
-				fmt.Printf("%s was %v\n", e.Bytes, why)
+				fmt.Printf("%s was %v\n", e.Bytes, reason)
 			}
 		},
 	})

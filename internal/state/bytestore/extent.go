@@ -13,16 +13,16 @@ type extent struct {
 }
 
 const (
-	extentRefBytes   = 4
-	extentPlaceBytes = 32 + 4 // in list and free
+	extentRefBytes  = 4
+	extentSlotBytes = 32 + 4 // in list and free
 )
 
 // room returns the bytes that one more extent adds to the lists, 0 if there is a free place.
-func (e *extents) room() int64 {
+func (e *extents) growthCost() int64 {
 	if len(e.free) > 0 || len(e.list) < cap(e.list) {
 		return 0
 	}
-	return int64(max(len(e.list), minExtents)) * extentPlaceBytes
+	return int64(max(len(e.list), minExtents)) * extentSlotBytes
 }
 
 const minExtents = 8
@@ -45,7 +45,7 @@ func (e *extents) add(data []byte, klen int) uint32 {
 }
 
 // places is what the lists take.
-func (e *extents) places() int64 { return int64(cap(e.list)) * extentPlaceBytes }
+func (e *extents) tableBytes() int64 { return int64(cap(e.list)) * extentSlotBytes }
 
 func (e *extents) remove(id uint32) (freed int64) {
 	freed = e.cost(id)

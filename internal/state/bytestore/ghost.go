@@ -38,7 +38,7 @@ func (g *ghost) add(ring int, tag uint32) {
 func (g *ghost) has(ring int, tag uint32) bool { return slices.Contains(g.queue(ring, tag), tag) }
 
 // remove forgets that a tag left a ring, and reports whether it had only just done so.
-func (g *ghost) remove(ring int, tag uint32) (just bool) {
+func (g *ghost) remove(ring int, tag uint32) (recent bool) {
 	q := g.queue(ring, tag)
 	i := slices.Index(q, tag)
 	if i < 0 {

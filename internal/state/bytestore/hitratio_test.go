@@ -48,7 +48,7 @@ func ratio(m model, trace []uint64) float64 {
 }
 
 // mixes are synthetic traces.
-func mixes(n int) map[string][]uint64 {
+func syntheticTraces(n int) map[string][]uint64 {
 	zipf := func(seed uint64, s float64, keys uint64) func() uint64 {
 		z := rand.NewZipf(rand.New(rand.NewPCG(seed, 1)), s, 1, keys-1)
 		return z.Uint64
@@ -94,11 +94,11 @@ func mixes(n int) map[string][]uint64 {
 }
 
 // files reads files from beginning to end, some more often than others, as programs that read disks do.
-func files(seed uint64, n, least, most, count int) (tr []uint64) {
+func files(seed uint64, n, minSize, maxSize, count int) (tr []uint64) {
 	r := rand.New(rand.NewPCG(seed, 1))
 	sizes := make([]int, count)
 	for i := range sizes {
-		sizes[i] = int(float64(least) * math.Pow(float64(most)/float64(least), r.Float64()))
+		sizes[i] = int(float64(minSize) * math.Pow(float64(maxSize)/float64(minSize), r.Float64()))
 	}
 	next := rand.NewZipf(r, 1.05, 1, uint64(count-1))
 	for len(tr) < n {
@@ -118,7 +118,7 @@ func TestHitRatio(t *testing.T) {
 	}
 	const n = 250_000
 	var own, lru, s3 float64
-	for name, tr := range mixes(n) {
+	for name, tr := range syntheticTraces(n) {
 		for _, percent := range []int{1, 10} {
 			capacity := distinct(tr) * percent / 100
 			l, f := ratio(newLRUModel(capacity), tr), ratio(newS3Model(capacity), tr)
@@ -141,7 +141,7 @@ func TestHitRatio(t *testing.T) {
 }
 
 // When new keys replace the old ones for good, it is wrong to let them prove themselves first.
-func TestSetsThatReplaceEachOther(t *testing.T) {
+func TestShiftingWorkingSet(t *testing.T) {
 	z := rand.NewZipf(rand.New(rand.NewPCG(6, 1)), 1.05, 1, 10_000)
 	trace := make([]uint64, 200_000)
 	for i := range trace {
@@ -202,7 +202,7 @@ func TestTraces(t *testing.T) {
 		traces[name] = tr
 		names = append(names, name)
 	}
-	for name, tr := range mixes(1_000_000) {
+	for name, tr := range syntheticTraces(1_000_000) {
 		traces[name] = tr
 		names = append(names, name)
 	}

@@ -4,7 +4,7 @@ package bytestore
 // the ref of the record in the lower half. A slot's home follows from its tag alone, so that
 // growing and deleting touch no record. Empty slots are 0, for which reason tags are not.
 type index struct {
-	where whereabouts // of slots
+	addr  slotsAddr // of slots
 	slots []uint64
 	n     int
 }
@@ -19,9 +19,9 @@ func (x *index) home(tag uint32) int { return homeOf(tag, len(x.slots)) }
 func homeOf(tag uint32, slots int) int { return int(uint64(tag) * uint64(slots) >> 32) }
 
 // use makes it an empty index with these slots, which are zero.
-func (x *index) use(slots []uint64) {
+func (x *index) reset(slots []uint64) {
 	x.slots, x.n = slots, 0
-	x.where.set(slots)
+	x.addr.set(slots)
 }
 
 // full says whether the next add needs a larger table.
@@ -29,7 +29,7 @@ func (x *index) full() bool { return x.n >= len(x.slots)-len(x.slots)/5 }
 
 // grown is the length of the next larger table. Lengths go 2, 3, 4, 6, 8, 12 ... times minSlots/2, which the allocator
 // serves without waste.
-func (x *index) grown() int {
+func (x *index) nextSize() int {
 	n := len(x.slots)
 	switch {
 	case n == 0:
@@ -44,7 +44,7 @@ func (x *index) grown() int {
 // resize moves the index to a table of the given length, which suffices.
 func (x *index) resize(length int) {
 	old := x.slots
-	x.use(make([]uint64, length))
+	x.reset(make([]uint64, length))
 	for _, s := range old {
 		if s != 0 {
 			x.add(uint32(s>>32), uint32(s))

@@ -14,22 +14,22 @@ import (
 // greater ones are gone through in several rounds. Iteration costs what the shard holds (with a great many shards in
 // a small Store a few shards together), and a visit to each segment that holds some of it.
 type Iterator struct {
-	s       *Store
-	shard   uint16
-	segment int // next to gather from
-	found   []sighting
-	next    int // in found
-	same    int // entries of the same tag already shown, when found[next] had moved
-	entry   Entry
-	buf     []byte
+	s          *Store
+	shard      uint16
+	segment    int // next to gather from
+	found      []candidate
+	next       int // in found
+	duplicates int // entries of the same tag already shown, when found[next] had moved
+	entry      Entry
+	buf        []byte
 }
 
 // sighting is an entry seen while gathering.
-type sighting struct {
-	segment uint32
-	tag     uint32
-	ref     uint32
-	heat    uint8
+type candidate struct {
+	segment   uint32
+	tag       uint32
+	ref       uint32
+	frequency uint8
 }
 
 const gatherEntries = 1 << 16
@@ -43,12 +43,12 @@ func (s *Store) Iterate(shard uint16) *Iterator {
 func (it *Iterator) Next() bool {
 	for {
 		for it.next < len(it.found) {
-			shown, more := it.show(it.found[it.next])
+			loaded, more := it.load(it.found[it.next])
 			if !more {
 				it.next++
-				it.same = 0
+				it.duplicates = 0
 			}
-			if shown {
+			if loaded {
 				return true
 			}
 		}
@@ -65,9 +65,9 @@ func (it *Iterator) Entry() Entry { return it.entry }
 // gather notes what the next segments hold of the shard.
 func (it *Iterator) gather() bool {
 	s := it.s
-	it.found, it.next, it.same = it.found[:0], 0, 0
+	it.found, it.next, it.duplicates = it.found[:0], 0, 0
 	for len(it.found) < gatherEntries {
-		i := s.presence.next(it.shard, it.segment)
+		i := s.shardBitmap.next(it.shard, it.segment)
 		if i == len(s.segments) {
 			it.segment = i
 			break
@@ -75,23 +75,23 @@ func (it *Iterator) gather() bool {
 		it.segment = i + 1
 		g := &s.segments[i]
 		g.walk(s, it.shard, func(r record, ref uint32) {
-			it.found = append(it.found, sighting{uint32(i), g.tagOf(s, r), ref, g.meta(r, int(ref>>31)).Heat})
+			it.found = append(it.found, candidate{uint32(i), g.tagOf(s, r), ref, g.meta(r, int(ref>>31)).Frequency})
 		})
 	}
-	slices.SortStableFunc(it.found, func(a, b sighting) int { return cmp.Compare(b.heat, a.heat) })
+	slices.SortStableFunc(it.found, func(a, b candidate) int { return cmp.Compare(b.frequency, a.frequency) })
 	return len(it.found) > 0
 }
 
 // show copies out the entry that was sighted, if it is still there, and says whether there may be more to show for the
 // sighting.
-func (it *Iterator) show(e sighting) (shown, more bool) {
+func (it *Iterator) load(e candidate) (loaded, more bool) {
 	g, tag := &it.s.segments[e.segment], e.tag
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if it.same == 0 {
+	if it.duplicates == 0 {
 		if i := g.index.find(tag, e.ref); i >= 0 {
 			if r := g.at(e.ref); r.shard() == it.shard {
-				return it.take(g, r, e.ref), false
+				return it.setEntry(g, r, e.ref), false
 			}
 		}
 	}
@@ -105,9 +105,9 @@ func (it *Iterator) show(e sighting) (shown, more bool) {
 		if slot := x.slots[i]; uint32(slot>>32) == tag {
 			r := g.at(uint32(slot))
 			if r.shard() == it.shard {
-				if n++; n > it.same {
-					it.same = n
-					return it.take(g, r, uint32(slot)), true
+				if n++; n > it.duplicates {
+					it.duplicates = n
+					return it.setEntry(g, r, uint32(slot)), true
 				}
 			}
 		}
@@ -118,7 +118,7 @@ func (it *Iterator) show(e sighting) (shown, more bool) {
 	return false, false
 }
 
-func (it *Iterator) take(g *segment, r record, ref uint32) bool {
+func (it *Iterator) setEntry(g *segment, r record, ref uint32) bool {
 	if r.expired(it.s.now) {
 		return false
 	}
@@ -137,7 +137,7 @@ func (it *Iterator) take(g *segment, r record, ref uint32) bool {
 // returns. Entries stored meanwhile may be seen or not. Expired entries are seen too.
 func (s *Store) RemoveIf(shard uint16, f func(e Entry) bool) (removed int) {
 	shard = s.shard(shard)
-	for i := s.presence.next(shard, 0); i < len(s.segments); i = s.presence.next(shard, i+1) {
+	for i := s.shardBitmap.next(shard, 0); i < len(s.segments); i = s.shardBitmap.next(shard, i+1) {
 		g := &s.segments[i]
 		g.walk(s, shard, func(r record, ref uint32) {
 			if f != nil && !f(g.entry(r, int(ref>>31))) {
@@ -164,8 +164,8 @@ func (s *Store) DropShard(shard uint16) int {
 }
 
 // Clear removes all entries of one space from a shard and returns how many there were. Those stored meanwhile may stay.
-func (s *Store) Clear(shard uint16, space uint32) int {
-	return s.RemoveIf(shard, func(e Entry) bool { return e.Space == space })
+func (s *Store) Clear(shard uint16, ns uint32) int {
+	return s.RemoveIf(shard, func(e Entry) bool { return e.Namespace == ns })
 }
 
 const (
@@ -189,21 +189,21 @@ func (g *segment) walkOnce(s *Store, shard uint16, seen *[2]uint64, hold bool, v
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	top := [2]uint64{g.rings[small].head, g.rings[main].head}
-	held, steps, met := true, 0, *seen != [2]uint64{}
+	held, steps, found := true, 0, *seen != [2]uint64{}
 	for ring := main; ring >= small; ring-- {
 		if g.heads[ring] == nil {
 			continue
 		}
 		r := &g.rings[ring]
-		low := g.heads[ring][uint32(shard)&g.shape.headMask]
+		low := g.heads[ring][uint32(shard)&g.layout.headMask]
 		if low == noLink {
 			continue
 		}
-		for pos, ok := r.full(low), true; ok && pos >= seen[ring]; {
-			rec := r.at(g.shape, pos)
-			before, in := r.before(pos, rec.link())
+		for pos, ok := r.expand(low), true; ok && pos >= seen[ring]; {
+			rec := r.at(g.layout, pos)
+			before, in := r.follow(pos, rec.link())
 			if !rec.dead() && rec.shard() == shard {
-				met = true
+				found = true
 				visit(rec, uint32(pos)&posMask|uint32(ring)<<31)
 			}
 			if steps++; steps == walkSteps && !hold {
@@ -216,8 +216,8 @@ func (g *segment) walkOnce(s *Store, shard uint16, seen *[2]uint64, hold bool, v
 		}
 	}
 	*seen = top
-	if held && !met {
-		s.presence.clear(shard, g.number)
+	if held && !found {
+		s.shardBitmap.clear(shard, g.id)
 	}
 	return held
 }

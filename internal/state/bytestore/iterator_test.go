@@ -18,17 +18,17 @@ func inShard(shard uint16, n int) Key {
 func TestIterateHotFirst(t *testing.T) {
 	s := New(Options{MaxBytes: 4 << 20, Shards: 8})
 	for i := range 8000 {
-		m := Meta{Heat: uint8(i / 8 % (MaxHeat + 1))}
+		m := Meta{Frequency: uint8(i / 8 % (MaxFrequency + 1))}
 		require.NoError(t, s.Put(inShard(uint16(i%8), i), m, nil))
 	}
-	heat := uint8(MaxHeat)
-	var counts [MaxHeat + 1]int
+	frequency := uint8(MaxFrequency)
+	var counts [MaxFrequency + 1]int
 	for it := s.Iterate(3); it.Next(); {
 		e := it.Entry()
 		require.EqualValues(t, 3, e.Shard)
-		require.LessOrEqual(t, e.Heat, heat)
-		heat = e.Heat
-		counts[heat]++
+		require.LessOrEqual(t, e.Frequency, frequency)
+		frequency = e.Frequency
+		counts[frequency]++
 	}
 	for _, n := range counts {
 		require.Equal(t, 125, n)
@@ -41,7 +41,7 @@ func TestIterateHotFirst(t *testing.T) {
 }
 
 // Reads make an entry hot, and hot entries survive a scan.
-func TestHeat(t *testing.T) {
+func TestFrequency(t *testing.T) {
 	s := New(Options{MaxBytes: 256 << 10})
 	for i := range 40_000 {
 		if _, _, ok := s.Read(numbered(i%100), nil); !ok {
@@ -51,7 +51,7 @@ func TestHeat(t *testing.T) {
 	}
 	hot := 0
 	for i := range 100 {
-		if s.Stat(numbered(i)).Heat > maxFreq {
+		if s.Stat(numbered(i)).Frequency > maxFreq {
 			hot++
 		}
 	}
@@ -59,7 +59,7 @@ func TestHeat(t *testing.T) {
 	for range 10 {
 		s.TouchHash(numbered(5).Hash)
 	}
-	require.EqualValues(t, MaxHeat, s.Stat(numbered(5)).Heat)
+	require.EqualValues(t, MaxFrequency, s.Stat(numbered(5)).Frequency)
 	check(t, s)
 }
 
@@ -70,7 +70,7 @@ func TestIterateUnderWrites(t *testing.T) {
 	var wg sync.WaitGroup
 	stop := make(chan struct{})
 	for i := range stay {
-		require.NoError(t, s.Put(inShard(1, i), Meta{Heat: MaxHeat}, fmt.Append(nil, i)))
+		require.NoError(t, s.Put(inShard(1, i), Meta{Frequency: MaxFrequency}, fmt.Append(nil, i)))
 	}
 	for w := range 2 {
 		wg.Go(func() {
@@ -100,7 +100,7 @@ func TestIterateUnderWrites(t *testing.T) {
 					require.Fail(t, "not shown", "%s in round %d", k.Name, round)
 				}
 				gone++
-				require.NoError(t, s.Put(k, Meta{Heat: MaxHeat}, fmt.Append(nil, i)))
+				require.NoError(t, s.Put(k, Meta{Frequency: MaxFrequency}, fmt.Append(nil, i)))
 			}
 		}
 		require.Less(t, gone, stay/2)
@@ -122,7 +122,7 @@ func TestWalkWhileMoving(t *testing.T) {
 	s := New(Options{MaxBytes: 16 << 20, Segments: 1})
 	const entries = 20_000
 	for i := range entries {
-		require.NoError(t, s.Put(numbered(i), Meta{Heat: MaxHeat}, nil))
+		require.NoError(t, s.Put(numbered(i), Meta{Frequency: MaxFrequency}, nil))
 	}
 	g := &s.segments[0]
 	var wg sync.WaitGroup
@@ -136,7 +136,7 @@ func TestWalkWhileMoving(t *testing.T) {
 			}
 			g.mu.Lock()
 			for range 500 {
-				s.used.Add(-g.step(s, main, true))
+				s.used.Add(-g.processTail(s, main, true))
 			}
 			g.mu.Unlock()
 			runtime.Gosched()
@@ -153,7 +153,7 @@ func TestWalkWhileMoving(t *testing.T) {
 }
 
 // Shards are found again after the layout changed, also by an iterator begun before.
-func TestIterateAcrossReshape(t *testing.T) {
+func TestIterateAcrossRelayout(t *testing.T) {
 	s := New(Options{MaxBytes: 1 << 20, Shards: 64, Segments: 4})
 	for i := range 2000 {
 		require.NoError(t, s.Put(inShard(uint16(i%64), i), Meta{}, make([]byte, i%300)))
@@ -174,7 +174,7 @@ func TestIterateAcrossReshape(t *testing.T) {
 			require.GreaterOrEqual(t, s.segments[i].rings[ring].tail, head, "an old position must not come again")
 		}
 	}
-	require.NotEqual(t, newShape(&s.geometry, 1<<20).blockBytes, s.shape.Load().blockBytes)
+	require.NotEqual(t, newLayout(&s.geometry, 1<<20).blockBytes, s.layout.Load().blockBytes)
 	check(t, s)
 	for it.Next() {
 		e := it.Entry()

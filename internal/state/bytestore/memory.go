@@ -27,18 +27,18 @@ func heapBytes(n int) int64 {
 // pool keeps a few free blocks, so that a full store does not make garbage of its own. They are not
 // charged; shape.reserve has room for them.
 type pool struct {
-	mu    sync.Mutex
-	shape *shape   // guarded by mu, as is free
-	free  [][]byte // blocks of that shape
+	mu     sync.Mutex
+	layout *layout  // guarded by mu, as is free
+	free   [][]byte // blocks of that shape
 }
 
 // get returns a block for the given shape.
-func (p *pool) get(sh *shape) []byte {
+func (p *pool) get(lay *layout) []byte {
 	p.mu.Lock()
 	n := len(p.free)
-	if n == 0 || p.shape != sh {
+	if n == 0 || p.layout != lay {
 		p.mu.Unlock()
-		return make([]byte, sh.blockBytes)
+		return make([]byte, lay.blockBytes)
 	}
 	b := p.free[n-1]
 	p.free[n-1] = nil
@@ -50,15 +50,15 @@ func (p *pool) get(sh *shape) []byte {
 // put takes a block that is no longer needed.
 func (p *pool) put(b []byte) {
 	p.mu.Lock()
-	if len(p.free) < p.shape.poolMax && len(b) == p.shape.blockBytes {
+	if len(p.free) < p.layout.poolMax && len(b) == p.layout.blockBytes {
 		p.free = append(p.free, b)
 	}
 	p.mu.Unlock()
 }
 
 // reset drops all blocks and turns to another shape.
-func (p *pool) reset(sh *shape) {
+func (p *pool) reset(lay *layout) {
 	p.mu.Lock()
-	p.shape, p.free = sh, nil
+	p.layout, p.free = lay, nil
 	p.mu.Unlock()
 }

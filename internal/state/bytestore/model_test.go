@@ -145,15 +145,15 @@ func newTinyModel(capacity int) *tinyModel {
 }
 
 func (m *tinyModel) count(k uint64, add bool) uint8 {
-	least := uint8(255)
+	minCount := uint8(255)
 	var at [4]int
 	for i := range at {
 		at[i] = int(mix(k+uint64(i)*0x9e3779b97f4a7c15) & uint64(len(m.sketch)-1))
-		least = min(least, m.sketch[at[i]])
+		minCount = min(minCount, m.sketch[at[i]])
 	}
-	if add && least < 15 {
+	if add && minCount < 15 {
 		for _, i := range at {
-			if m.sketch[i] == least {
+			if m.sketch[i] == minCount {
 				m.sketch[i]++
 			}
 		}
@@ -164,7 +164,7 @@ func (m *tinyModel) count(k uint64, add bool) uint8 {
 			}
 		}
 	}
-	return least
+	return minCount
 }
 
 func (m *tinyModel) move(e *list.Element, to int) {

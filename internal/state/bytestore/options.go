@@ -43,7 +43,7 @@ type Options struct {
 	// shard. It runs with the segment's lock held, before any caller can see that the entry is
 	// gone; it must be quick and must not call the Store. The entry's key and value are valid
 	// during the call only.
-	OnEvict func(e Entry, why Reason)
+	OnEvict func(e Entry, reason Reason)
 
 	// OnRenew is called with the Key.Hash of an entry that lives on because it was read (Meta.Idle), not at each read but
 	// when its expiry has moved by an eighth of Idle. It runs with the segment's lock held, as OnEvict does.
@@ -51,7 +51,7 @@ type Options struct {
 }
 
 // renewParts is in how many steps an entry that is read lives on.
-const renewParts = 8
+const renewSteps = 8
 
 // Reason says why an entry left the Store on its own.
 type Reason uint8
@@ -92,7 +92,7 @@ func newGeometry(o Options) geometry {
 }
 
 // bound turns a wanted MaxBytes into a legal one for this geometry.
-func (g *geometry) bound(n int64) int64 {
+func (g *geometry) clampMaxBytes(n int64) int64 {
 	if n <= 0 {
 		n = DefaultMaxBytes
 	}
@@ -100,7 +100,7 @@ func (g *geometry) bound(n int64) int64 {
 }
 
 // shape is how a segment lays out its memory. It follows from the bound and changes when that does so by much.
-type shape struct {
+type layout struct {
 	headMask   uint32 // chain heads - 1
 	blockShift uint   // log2 of units in a block
 	blockMask  uint64 // units in a block - 1
@@ -110,23 +110,23 @@ type shape struct {
 	poolMax    int   // free blocks kept by the Store for reuse
 }
 
-func newShape(g *geometry, maxBytes int64) *shape {
-	var sh shape
+func newLayout(g *geometry, maxBytes int64) *layout {
+	var lay layout
 	share := maxBytes / int64(g.segments)
 	// Half empty blocks weigh against what each block costs beyond its records; and there are not to be too many.
 	block := int64(math.Sqrt(40 * float64(share)))
 	block = min(max(block, share/256, minBlockBytes), maxBlockBytes)
 	block = min(int64(1)<<(bits.Len64(uint64(block+block/3))-1), maxBlockBytes)
-	sh.blockBytes = int(block)
-	sh.blockShift = uint(bits.Len(uint(sh.blockBytes/unit)) - 1)
-	sh.blockMask = 1<<sh.blockShift - 1
-	sh.blockCost = block + blockOverhead
-	sh.inlineMax = sh.blockBytes / 8
-	if sh.blockBytes <= 4<<10 {
-		sh.inlineMax = sh.blockBytes / 2
+	lay.blockBytes = int(block)
+	lay.blockShift = uint(bits.Len(uint(lay.blockBytes/unit)) - 1)
+	lay.blockMask = 1<<lay.blockShift - 1
+	lay.blockCost = block + blockOverhead
+	lay.inlineMax = lay.blockBytes / 8
+	if lay.blockBytes <= 4<<10 {
+		lay.inlineMax = lay.blockBytes / 2
 	}
 	if maxBytes >= 1<<20 {
-		sh.poolMax = max(g.segments/16, 1)
+		lay.poolMax = max(g.segments/16, 1)
 	}
 
 	// Chain heads may take 1/64 of the segment; shards share chains beyond that.
@@ -134,16 +134,16 @@ func newShape(g *geometry, maxBytes int64) *shape {
 	for heads < g.shards && int64(heads)*2*8*64 <= share {
 		heads *= 2
 	}
-	sh.headMask = uint32(heads - 1)
-	return &sh
+	lay.headMask = uint32(heads - 1)
+	return &lay
 }
 
 // headBytes is what the chain heads of a segment take.
-func (sh *shape) headBytes() int64 { return 2 * heapBytes(4*int(sh.headMask+1)) }
+func (lay *layout) headBytes() int64 { return 2 * heapBytes(4*int(lay.headMask+1)) }
 
 // reserve is the room that evictions in all segments at once may need before they free any, and the free blocks.
-func (sh *shape) reserve(segments int) int64 {
-	return int64(segments+sh.poolMax) * sh.blockCost
+func (lay *layout) reserve(segments int) int64 {
+	return int64(segments+lay.poolMax) * lay.blockCost
 }
 
 const (

@@ -24,45 +24,45 @@ type oracle struct {
 	mask    uint64 // of hashes: few bits make collisions
 	names   int
 	maxSize int
-	held    map[string]*held
+	entries map[string]*oracleEntry
 	evicted int
-	stamp   uint64
+	clock   uint64
 }
 
-type held struct {
+type oracleEntry struct {
 	key   Key
 	meta  Meta
 	value []byte
 }
 
 func newOracle(t testing.TB, o Options, mask uint64, names, maxSize int) *oracle {
-	m := &oracle{t: t, mask: mask, names: names, maxSize: maxSize, held: map[string]*held{}, now: time.Hour}
+	m := &oracle{t: t, mask: mask, names: names, maxSize: maxSize, entries: map[string]*oracleEntry{}, now: time.Hour}
 	o.Now = func() time.Duration { return m.now }
-	o.OnEvict = func(e Entry, why Reason) {
+	o.OnEvict = func(e Entry, reason Reason) {
 		m.evicted++
-		h := m.held[id(e.Key)]
+		h := m.entries[id(e.Key)]
 		require.NotNil(t, h, "an entry left that was not there")
 		require.Equal(t, h.key.Hash, e.Hash)
 		require.Equal(t, h.key.Shard, e.Shard)
 		require.Equal(t, h.meta.Version, e.Version)
 		require.Equal(t, h.meta.Flags, e.Flags)
 		require.True(t, bytes.Equal(h.value, e.Value))
-		require.Equal(t, m.expired(h), why == Expired)
-		delete(m.held, id(e.Key))
+		require.Equal(t, m.expired(h), reason == Expired)
+		delete(m.entries, id(e.Key))
 	}
 	m.s = New(o)
 	return m
 }
 
-func id(k Key) string { return fmt.Sprint(k.Space, "/", k.String()) }
+func id(k Key) string { return fmt.Sprint(k.Namespace, "/", k.String()) }
 
-func (m *oracle) expired(h *held) bool {
+func (m *oracle) expired(h *oracleEntry) bool {
 	return h.meta.Expires != 0 && m.now >= max(h.meta.Expires, 0)
 }
 
 func (m *oracle) key(rng *rand.Rand) Key {
 	n := rng.IntN(m.names)
-	k := Key{Space: uint32(n % 3), Name: fmt.Sprintf("%0*d", n%40, n)}
+	k := Key{Namespace: uint32(n % 3), Name: fmt.Sprintf("%0*d", n%40, n)}
 	if n == 0 {
 		k.Name = ""
 	}
@@ -74,20 +74,20 @@ func (m *oracle) key(rng *rand.Rand) Key {
 	return k
 }
 
-func (m *oracle) draw(rng *rand.Rand) (Meta, []byte) {
+func (m *oracle) randomEntry(rng *rand.Rand) (Meta, []byte) {
 	var meta Meta
 	meta.Flags = uint8(rng.Uint32())
-	meta.Tag = uint16(rng.Uint32())
-	m.stamp++
-	stamp := m.stamp
+	meta.CodecID = uint16(rng.Uint32())
+	m.clock++
+	stamp := m.clock
 	if rng.IntN(4) == 0 {
 		stamp = rng.Uint64N(stamp) + 1
 	}
 	if n := rng.IntN(4); n > 0 {
-		binary.BigEndian.PutUint64(meta.Version.W[:], stamp)
-		meta.Version.V = meta.Version.W
+		binary.BigEndian.PutUint64(meta.Version.Write[:], stamp)
+		meta.Version.Load = meta.Version.Write
 		if n == 1 {
-			meta.Version.V[15] = 1
+			meta.Version.Load[15] = 1
 		}
 	}
 	switch rng.IntN(4) {
@@ -96,7 +96,7 @@ func (m *oracle) draw(rng *rand.Rand) (Meta, []byte) {
 		if rng.IntN(2) == 0 {
 			meta.Idle = 1 + uint32(rng.IntN(5000))
 			if rng.IntN(2) == 0 {
-				meta.Last = time.Duration(max(m.now, meta.Expires)/time.Millisecond+time.Duration(rng.IntN(10000))+1) * time.Millisecond
+				meta.MaxExpires = time.Duration(max(m.now, meta.Expires)/time.Millisecond+time.Duration(rng.IntN(10000))+1) * time.Millisecond
 			}
 		}
 	case 1:
@@ -105,7 +105,7 @@ func (m *oracle) draw(rng *rand.Rand) (Meta, []byte) {
 		}
 	}
 	if rng.IntN(8) == 0 {
-		meta.Heat = uint8(rng.IntN(MaxHeat + 3))
+		meta.Frequency = uint8(rng.IntN(MaxFrequency + 3))
 	}
 	size := rng.IntN(100)
 	switch rng.IntN(20) {
@@ -116,40 +116,40 @@ func (m *oracle) draw(rng *rand.Rand) (Meta, []byte) {
 	}
 	v := make([]byte, size)
 	for i := range v {
-		v[i] = byte(m.stamp) + byte(i)
+		v[i] = byte(m.clock) + byte(i)
 	}
 	return meta, v
 }
 
 func (m *oracle) put(k Key, meta Meta, v []byte) {
-	meta.Heat = 0
+	meta.Frequency = 0
 	if meta.Expires > 0 {
 		meta.Expires = (meta.Expires + time.Millisecond - 1) / time.Millisecond * time.Millisecond
 	} else if meta.Expires < 0 {
 		meta.Expires = -1
 	}
 	k.Bytes = slices.Clone(k.Bytes)
-	m.held[id(k)] = &held{k, meta, v}
+	m.entries[id(k)] = &oracleEntry{k, meta, v}
 }
 
 // read lets an entry live on that is read, in steps of one part in so many of its idle time.
-func (m *oracle) read(k Key, parts uint32) {
-	h := m.held[id(k)]
+func (m *oracle) read(k Key, steps uint32) {
+	h := m.entries[id(k)]
 	if h == nil || h.meta.Idle == 0 || m.expired(h) {
 		return
 	}
 	now := (m.now + time.Millisecond - 1) / time.Millisecond * time.Millisecond
 	until := now + time.Duration(h.meta.Idle)*time.Millisecond
-	if last := h.meta.Last; last != 0 && until >= last {
-		until, parts = last, 0
+	if last := h.meta.MaxExpires; last != 0 && until >= last {
+		until, steps = last, 0
 	}
-	if parts == 0 || until-h.meta.Expires >= time.Duration(h.meta.Idle/parts)*time.Millisecond {
+	if steps == 0 || until-h.meta.Expires >= time.Duration(h.meta.Idle/steps)*time.Millisecond {
 		h.meta.Expires = max(h.meta.Expires, until)
 	}
 }
 
-func (m *oracle) same(h *held, meta Meta, v []byte) {
-	meta.Heat = 0
+func (m *oracle) requireEqual(h *oracleEntry, meta Meta, v []byte) {
+	meta.Frequency = 0
 	require.Equal(m.t, h.meta, meta)
 	if !bytes.Equal(h.value, v) {
 		require.Fail(m.t, "wrong value", "%d bytes, want %d", len(v), len(h.value))
@@ -161,20 +161,20 @@ func (m *oracle) step(rng *rand.Rand) {
 	k := m.key(rng)
 	switch op := rng.IntN(100); {
 	case op < 30:
-		meta, v := m.draw(rng)
+		meta, v := m.randomEntry(rng)
 		if err := s.Put(k, meta, v); err != nil {
 			require.Equal(t, ErrTooLarge, err)
 			return
 		}
 		m.put(k, meta, v)
 	case op < 40:
-		meta, v := m.draw(rng)
+		meta, v := m.randomEntry(rng)
 		found, stored, err := s.putIfNewer(k, meta, v)
 		if err != nil {
 			require.Equal(t, ErrTooLarge, err)
 			return
 		}
-		h := m.held[id(k)] // as it was when putIfNewer decided: evictions came before
+		h := m.entries[id(k)] // as it was when putIfNewer decided: evictions came before
 		if h != nil {
 			require.Equal(t, h.meta.Version, found)
 			require.Equal(t, h.meta.Version.Compare(meta.Version) < 0, stored)
@@ -186,17 +186,17 @@ func (m *oracle) step(rng *rand.Rand) {
 			m.put(k, meta, v)
 		}
 	case op < 47:
-		meta, v := m.draw(rng)
-		want := Verdict(rng.IntN(3))
+		meta, v := m.randomEntry(rng)
+		want := Action(rng.IntN(3))
 		changed := meta
-		changed.Flags, changed.Version.V[3] = 77, 9
+		changed.Flags, changed.Version.Load[3] = 77, 9
 		calls := 0
-		got, err := s.Apply(&k, &meta, v, func(old Old) Verdict {
+		got, err := s.Apply(&k, &meta, v, func(old Existing) Action {
 			calls++
-			h := m.held[id(k)]
+			h := m.entries[id(k)]
 			require.Equal(t, h != nil, old.Exists)
 			if h != nil {
-				m.same(h, old.Meta, old.Value)
+				m.requireEqual(h, old.Meta, old.Value)
 				require.Equal(t, m.expired(h), old.Expired)
 			}
 			meta = changed
@@ -213,7 +213,7 @@ func (m *oracle) step(rng *rand.Rand) {
 		case Put:
 			m.put(k, changed, v)
 		case Remove:
-			delete(m.held, id(k))
+			delete(m.entries, id(k))
 		}
 	case op < 80:
 		prefix := []byte("prefix")
@@ -221,7 +221,7 @@ func (m *oracle) step(rng *rand.Rand) {
 		if op%2 == 0 {
 			read = s.Peek
 		} else {
-			m.read(k, renewParts)
+			m.read(k, renewSteps)
 		}
 		v, meta, ok := read(k, prefix)
 		require.Equal(t, "prefix", string(v[:6]))
@@ -229,11 +229,11 @@ func (m *oracle) step(rng *rand.Rand) {
 	case op < 83:
 		var meta Meta
 		var v []byte
-		m.read(k, renewParts)
+		m.read(k, renewSteps)
 		ok := s.View(k, func(value []byte, found Meta) { meta, v = found, bytes.Clone(value) })
 		m.compare(k, ok, meta, v)
 	case op < 86:
-		h, old := m.held[id(k)], s.Stat(k)
+		h, old := m.entries[id(k)], s.Stat(k)
 		require.Equal(t, h != nil, old.Exists)
 		if h != nil {
 			require.Equal(t, m.expired(h), old.Expired)
@@ -243,13 +243,13 @@ func (m *oracle) step(rng *rand.Rand) {
 			m.read(k, 0)
 		}
 	case op < 93:
-		h := m.held[id(k)]
+		h := m.entries[id(k)]
 		require.Equal(t, h != nil && !m.expired(h), s.Remove(k))
-		delete(m.held, id(k))
+		delete(m.entries, id(k))
 	case op < 96:
 		m.now += time.Duration(rng.IntN(400)-100) * time.Millisecond
 	case op < 98:
-		m.rare(rng, k)
+		m.bulkOp(rng, k)
 	}
 	if s.Bytes() > s.maxBytes.Load() {
 		require.Fail(t, "over the bound")
@@ -257,60 +257,60 @@ func (m *oracle) step(rng *rand.Rand) {
 }
 
 func (m *oracle) compare(k Key, ok bool, meta Meta, v []byte) {
-	h := m.held[id(k)]
+	h := m.entries[id(k)]
 	require.Equal(m.t, h != nil && !m.expired(h), ok)
 	if ok {
-		m.same(h, meta, v)
+		m.requireEqual(h, meta, v)
 	}
 }
 
 // rare does what goes through much of the Store.
-func (m *oracle) rare(rng *rand.Rand, k Key) {
+func (m *oracle) bulkOp(rng *rand.Rand, k Key) {
 	t, s := m.t, m.s
 	if rng.IntN(20) != 0 {
 		return
 	}
-	match := func(f func(h *held) bool) map[string]*held {
-		out := map[string]*held{}
-		for name, h := range m.held {
+	match := func(f func(h *oracleEntry) bool) map[string]*oracleEntry {
+		out := map[string]*oracleEntry{}
+		for name, h := range m.entries {
 			if f(h) {
 				out[name] = h
 			}
 		}
 		return out
 	}
-	remove := func(which map[string]*held) int {
+	remove := func(which map[string]*oracleEntry) int {
 		for name := range which {
-			delete(m.held, name)
+			delete(m.entries, name)
 		}
 		return len(which)
 	}
-	inShard := func(h *held) bool { return h.key.Shard == k.Shard }
+	inShard := func(h *oracleEntry) bool { return h.key.Shard == k.Shard }
 	switch rng.IntN(7) {
 	case 0:
 		n := s.DropShard(k.Shard)
 		require.Equal(t, remove(match(inShard)), n)
 	case 1:
-		n := s.Clear(k.Shard, k.Space)
-		require.Equal(t, remove(match(func(h *held) bool { return inShard(h) && h.key.Space == k.Space })), n)
+		n := s.Clear(k.Shard, k.Namespace)
+		require.Equal(t, remove(match(func(h *oracleEntry) bool { return inShard(h) && h.key.Namespace == k.Namespace })), n)
 	case 2:
 		n := s.RemoveIf(k.Shard, func(e Entry) bool {
-			h := m.held[id(e.Key)]
+			h := m.entries[id(e.Key)]
 			require.NotNil(t, h)
-			m.same(h, e.Meta, e.Value)
+			m.requireEqual(h, e.Meta, e.Value)
 			return e.Flags%2 == 0
 		})
-		require.Equal(t, remove(match(func(h *held) bool { return inShard(h) && h.meta.Flags%2 == 0 })), n)
+		require.Equal(t, remove(match(func(h *oracleEntry) bool { return inShard(h) && h.meta.Flags%2 == 0 })), n)
 	case 3:
-		want := match(func(h *held) bool { return inShard(h) && !m.expired(h) })
-		heat := uint8(MaxHeat)
+		want := match(func(h *oracleEntry) bool { return inShard(h) && !m.expired(h) })
+		frequency := uint8(MaxFrequency)
 		for it := s.Iterate(k.Shard); it.Next(); {
 			e := it.Entry()
 			h := want[id(e.Key)]
 			require.NotNil(t, h, "%s", id(e.Key))
-			m.same(h, e.Meta, e.Value)
-			require.LessOrEqual(t, e.Heat, heat)
-			heat = e.Heat
+			m.requireEqual(h, e.Meta, e.Value)
+			require.LessOrEqual(t, e.Frequency, frequency)
+			frequency = e.Frequency
 			delete(want, id(e.Key))
 		}
 		require.Empty(t, want)
@@ -321,14 +321,14 @@ func (m *oracle) rare(rng *rand.Rand, k Key) {
 		require.LessOrEqual(t, s.Bytes(), s.maxBytes.Load())
 	case 5:
 		n := int64(rng.IntN(3)) * s.maxBytes.Load() / 8
-		s.SetSpaceLimit(k.Space, n)
+		s.SetNamespaceLimit(k.Namespace, n)
 		if n > 0 {
-			require.LessOrEqual(t, s.SpaceStats(k.Space).Bytes, n)
+			require.LessOrEqual(t, s.NamespaceStats(k.Namespace).Bytes, n)
 		}
 	case 6:
-		st := s.SpaceStats(k.Space)
-		require.EqualValues(t, len(match(func(h *held) bool { return h.key.Space == k.Space })), st.Entries)
-		require.Equal(t, len(m.held), s.Len())
+		st := s.NamespaceStats(k.Namespace)
+		require.EqualValues(t, len(match(func(h *oracleEntry) bool { return h.key.Namespace == k.Namespace })), st.Entries)
+		require.Equal(t, len(m.entries), s.Len())
 		check(t, s)
 	}
 }

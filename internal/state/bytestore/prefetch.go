@@ -11,7 +11,7 @@ import (
 // memory, and a part of the wait is then over while the caller does something else. It takes no lock and changes nothing.
 func (s *Store) Prefetch(hash uint64) {
 	h := s.mix(hash)
-	prefetch.ToRead(s.segment(h).index.where.home(tagOf(h)))
+	prefetch.ToRead(s.segment(h).index.addr.home(tagOf(h)))
 }
 
 // prefetch loads the cache lines after the head of a record. They hold the key and the value of a small record.
@@ -25,17 +25,17 @@ func prefetchNext(value []byte) {
 
 // A whereabouts tells where the slots of an index lie, to goroutines that do not hold its lock. It may be out of date, so
 // its addresses are only prefetched.
-type whereabouts struct {
+type slotsAddr struct {
 	first  atomic.Uintptr
 	length atomic.Int64
 }
 
-func (w *whereabouts) set(slots []uint64) {
+func (w *slotsAddr) set(slots []uint64) {
 	w.first.Store(uintptr(unsafe.Pointer(unsafe.SliceData(slots))))
 	w.length.Store(int64(len(slots)))
 }
 
 // home returns the address of the slot where the search for a tag begins.
-func (w *whereabouts) home(tag uint32) uintptr {
+func (w *slotsAddr) home(tag uint32) uintptr {
 	return w.first.Load() + uintptr(homeOf(tag, int(w.length.Load())))*slotBytes
 }

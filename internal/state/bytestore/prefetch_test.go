@@ -15,7 +15,7 @@ func TestPrefetch(t *testing.T) {
 		m.s.Prefetch(hash)
 		h := m.s.mix(hash)
 		x := &m.s.segment(h).index
-		require.Equal(t, uintptr(unsafe.Pointer(&x.slots[x.home(tagOf(h))])), x.where.home(tagOf(h)))
+		require.Equal(t, uintptr(unsafe.Pointer(&x.slots[x.home(tagOf(h))])), x.addr.home(tagOf(h)))
 	}
 	for key := range uint64(5000) {
 		m.access(key)

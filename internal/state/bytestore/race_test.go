@@ -14,11 +14,11 @@ import (
 // Everything at once. A value tells its key and version, so that readers can tell a torn one.
 func TestConcurrent(t *testing.T) {
 	var now atomic.Int64
-	var left atomic.Int64
+	var evicted atomic.Int64
 	s := New(Options{
 		MaxBytes: 512 << 10, Shards: 8, Segments: 4,
 		Now:     func() time.Duration { return time.Duration(now.Load()) },
-		OnEvict: func(e Entry, _ Reason) { left.Add(int64(len(e.Bytes)) & 1) },
+		OnEvict: func(e Entry, _ Reason) { evicted.Add(int64(len(e.Bytes)) & 1) },
 	})
 	const keys = 2000
 	value := func(dst []byte, k int, version uint64) []byte {
@@ -43,12 +43,12 @@ func TestConcurrent(t *testing.T) {
 	}
 	key := func(n int) Key {
 		k := inShard(uint16(n%8), n)
-		k.Space = uint32(n % 3)
+		k.Namespace = uint32(n % 3)
 		return k
 	}
 	stamp := func(n uint64) (v Version) {
-		binary.BigEndian.PutUint64(v.W[:], n)
-		v.V = v.W
+		binary.BigEndian.PutUint64(v.Write[:], n)
+		v.Load = v.Write
 		return v
 	}
 	rounds := 30_000
@@ -82,14 +82,14 @@ func TestConcurrent(t *testing.T) {
 					v, m, ok := s.Read(k, buf[:0])
 					buf = v
 					if ok {
-						version := binary.BigEndian.Uint64(m.Version.W[:])
+						version := binary.BigEndian.Uint64(m.Version.Write[:])
 						if !intact(n, version, v) {
 							t.Error("torn value")
 						}
 					}
 				case op == 16:
 					s.View(k, func(v []byte, m Meta) {
-						if !intact(n, binary.BigEndian.Uint64(m.Version.W[:]), v) {
+						if !intact(n, binary.BigEndian.Uint64(m.Version.Write[:]), v) {
 							t.Error("torn value")
 						}
 					})
@@ -113,7 +113,7 @@ func TestConcurrent(t *testing.T) {
 		for i := range rounds / 500 {
 			for it := s.Iterate(uint16(i % 8)); it.Next(); {
 				e := it.Entry()
-				if !intact(numberOf(e.Bytes), binary.BigEndian.Uint64(e.Version.W[:]), e.Value) {
+				if !intact(numberOf(e.Bytes), binary.BigEndian.Uint64(e.Version.Write[:]), e.Value) {
 					t.Error("torn value in iteration")
 				}
 			}
@@ -125,10 +125,10 @@ func TestConcurrent(t *testing.T) {
 			case 6:
 				s.SetMaxBytes(512 << 10)
 			case 7:
-				s.SetSpaceLimit(1, int64(i%3)*20<<10)
+				s.SetNamespaceLimit(1, int64(i%3)*20<<10)
 			case 8:
 				s.Clear(uint16(i%8), 2)
-				s.SpaceStats(1)
+				s.NamespaceStats(1)
 				s.Stats()
 			}
 		}
@@ -146,7 +146,7 @@ func TestApplyIsAtomic(t *testing.T) {
 		wg.Go(func() {
 			for range 2000 {
 				var v [8]byte
-				_, err := s.Apply(&k, &Meta{}, v[:], func(old Old) Verdict {
+				_, err := s.Apply(&k, &Meta{}, v[:], func(old Existing) Action {
 					if old.Exists {
 						binary.LittleEndian.PutUint64(v[:], binary.LittleEndian.Uint64(old.Value)+1)
 					}

@@ -24,38 +24,38 @@ import (
 //
 // all little-endian. What is left of size is slack for updates in place.
 const (
-	recLink   = 0
-	recSpace  = 4
-	recHash   = 8
-	recShard  = 16
-	recSize   = 18
-	recKeyLen = 20
-	recValLen = 22
-	recKind   = 24
-	recFlags  = 25
-	recTag    = 26
-	recHeader = 28
+	recLink      = 0
+	recNamespace = 4
+	recHash      = 8
+	recShard     = 16
+	recSize      = 18
+	recKeyLen    = 20
+	recValLen    = 22
+	recKind      = 24
+	recFlags     = 25
+	recCodecID   = 26
+	recHeader    = 28
 
-	expiryBytes = 6
-	idleBytes   = 4 + expiryBytes
-	stampBytes  = 16
+	expiryBytes    = 6
+	idleBytes      = 4 + expiryBytes
+	timestampBytes = 16
 	// recExtra is the most that lies between header and key.
-	recExtra = expiryBytes + idleBytes + 2*stampBytes
+	maxOptionBytes = expiryBytes + idleBytes + 2*timestampBytes
 
 	noLink = ^uint32(0)
 )
 
 // kind: two bits count reads, the others say what the record holds.
 const (
-	kindFreq     = 3
-	kindDead     = 1 << 2
-	kindExternal = 1 << 3
-	kindExpiry   = 1 << 4
-	kindW        = 1 << 5
-	kindV        = 1 << 6
-	kindSecond   = 1 << 7 // the index has it by its second tag
+	kindFreq      = 3
+	kindDead      = 1 << 2
+	kindExternal  = 1 << 3
+	kindExpiry    = 1 << 4
+	kindWrite     = 1 << 5
+	kindLoad      = 1 << 6
+	kindSecondary = 1 << 7 // the index has it by its second tag
 
-	kindOptions = kindExpiry | kindW | kindV
+	kindOptions = kindExpiry | kindWrite | kindLoad
 	maxFreq     = 3
 )
 
@@ -64,23 +64,23 @@ var le = binary.LittleEndian
 // record is a view of a block that begins with a record and may run beyond it.
 type record []byte
 
-func (r record) link() uint32     { return le.Uint32(r[recLink:]) }
-func (r record) space() uint32    { return le.Uint32(r[recSpace:]) }
-func (r record) hash() uint64     { return le.Uint64(r[recHash:]) }
-func (r record) shard() uint16    { return le.Uint16(r[recShard:]) }
-func (r record) units() uint64    { return uint64(le.Uint16(r[recSize:])) }
-func (r record) kind() byte       { return r[recKind] }
-func (r record) dead() bool       { return r[recKind]&kindDead != 0 }
-func (r record) external() bool   { return r[recKind]&kindExternal != 0 }
-func (r record) second() bool     { return r[recKind]&kindSecond != 0 }
-func (r record) freq() byte       { return r[recKind] & kindFreq }
-func (r record) setFreq(f byte)   { r[recKind] = r[recKind]&^kindFreq | f }
-func (r record) setLink(l uint32) { le.PutUint32(r[recLink:], l) }
+func (r record) link() uint32      { return le.Uint32(r[recLink:]) }
+func (r record) namespace() uint32 { return le.Uint32(r[recNamespace:]) }
+func (r record) hash() uint64      { return le.Uint64(r[recHash:]) }
+func (r record) shard() uint16     { return le.Uint16(r[recShard:]) }
+func (r record) units() uint64     { return uint64(le.Uint16(r[recSize:])) }
+func (r record) kind() byte        { return r[recKind] }
+func (r record) dead() bool        { return r[recKind]&kindDead != 0 }
+func (r record) external() bool    { return r[recKind]&kindExternal != 0 }
+func (r record) secondary() bool   { return r[recKind]&kindSecondary != 0 }
+func (r record) freq() byte        { return r[recKind] & kindFreq }
+func (r record) setFreq(f byte)    { r[recKind] = r[recKind]&^kindFreq | f }
+func (r record) setLink(l uint32)  { le.PutUint32(r[recLink:], l) }
 
 // body is the offset of the key, or of the extent's number.
 func (r record) body() int {
 	k := r[recKind]
-	n := recHeader + int(k/kindW&1+k/kindV&1)*stampBytes
+	n := recHeader + int(k/kindWrite&1+k/kindLoad&1)*timestampBytes
 	if k&kindExpiry != 0 {
 		n += r.expiryBytes()
 	}
@@ -102,11 +102,11 @@ func (r record) inlineValue() []byte {
 }
 
 // expires returns the moment of expiry in milliseconds; the record has kindExpiry.
-func (r record) expires() uint64 { return moment(r[recHeader:]) &^ idleBit }
+func (r record) expires() uint64 { return readMillis(r[recHeader:]) &^ idleBit }
 
-func moment(b []byte) uint64 { return uint64(le.Uint32(b)) | uint64(le.Uint16(b[4:]))<<32 }
+func readMillis(b []byte) uint64 { return uint64(le.Uint32(b)) | uint64(le.Uint16(b[4:]))<<32 }
 
-func putMoment(b []byte, ms uint64) {
+func putMillis(b []byte, ms uint64) {
 	le.PutUint32(b, uint32(ms))
 	le.PutUint16(b[4:], uint16(ms>>32))
 }
@@ -115,10 +115,10 @@ func putMoment(b []byte, ms uint64) {
 const idleBit = 1 << 47
 
 // idles says whether the record is one; it has kindExpiry.
-func (r record) idles() bool { return r[recHeader+expiryBytes-1]&(idleBit>>40) != 0 }
+func (r record) hasIdle() bool { return r[recHeader+expiryBytes-1]&(idleBit>>40) != 0 }
 
 func (r record) expiryBytes() int {
-	if r.idles() {
+	if r.hasIdle() {
 		return expiryBytes + idleBytes
 	}
 	return expiryBytes
@@ -127,21 +127,21 @@ func (r record) expiryBytes() int {
 // idle returns how long the record lives when nobody reads it, and when it expires in any case.
 func (r record) idle() (idle uint32, last uint64) {
 	r = r[recHeader+expiryBytes:]
-	return le.Uint32(r), moment(r[4:])
+	return le.Uint32(r), readMillis(r[4:])
 }
 
 // renew lets a record live on that was read, if its expiry moves by one part of the idle time in
 // so many at least. It returns whether it did.
-func (r record) renew(now time.Duration, parts uint32) bool {
+func (r record) renew(now time.Duration, steps uint32) bool {
 	idle, last := r.idle()
 	until, old := millis(now)+uint64(idle), r.expires()
 	if last != 0 {
 		until = min(until, last)
 	}
-	if until <= old || until-old < uint64(idle/parts) && until != last {
+	if until <= old || until-old < uint64(idle/steps) && until != last {
 		return false
 	}
-	putMoment(r[recHeader:], until|idleBit)
+	putMillis(r[recHeader:], until|idleBit)
 	return true
 }
 
@@ -163,25 +163,25 @@ func millis(d time.Duration) uint64 {
 // readVersion fills in a zero Version.
 func (r record) readVersion(v *Version) {
 	k := r[recKind]
-	if k&kindW == 0 {
+	if k&kindWrite == 0 {
 		return
 	}
 	n := recHeader
 	if k&kindExpiry != 0 {
 		n += r.expiryBytes()
 	}
-	v.W = Stamp(r[n : n+stampBytes])
-	v.V = v.W
-	if k&kindV != 0 {
-		v.V = Stamp(r[n+stampBytes : n+2*stampBytes])
+	v.Write = Timestamp(r[n : n+timestampBytes])
+	v.Load = v.Write
+	if k&kindLoad != 0 {
+		v.Load = Timestamp(r[n+timestampBytes : n+2*timestampBytes])
 	}
 }
 
 // readMeta fills in a zero Meta for a record in the given ring.
 func (r record) readMeta(m *Meta, ring int) {
-	m.Tag, m.Flags, m.Heat = le.Uint16(r[recTag:]), r[recFlags], r.freq()
+	m.CodecID, m.Flags, m.Frequency = le.Uint16(r[recCodecID:]), r[recFlags], r.freq()
 	if ring == main {
-		m.Heat += maxFreq + 1
+		m.Frequency += maxFreq + 1
 	}
 	if k := r[recKind]; k&kindOptions != 0 {
 		if k&kindExpiry != 0 {
@@ -189,9 +189,9 @@ func (r record) readMeta(m *Meta, ring int) {
 			if m.Expires == 0 {
 				m.Expires = -1
 			}
-			if r.idles() {
+			if r.hasIdle() {
 				idle, last := r.idle()
-				m.Idle, m.Last = idle, time.Duration(last)*time.Millisecond
+				m.Idle, m.MaxExpires = idle, time.Duration(last)*time.Millisecond
 			}
 		}
 		r.readVersion(&m.Version)
@@ -199,10 +199,10 @@ func (r record) readMeta(m *Meta, ring int) {
 }
 
 // readBrief fills in a zero Brief.
-func (r record) readBrief(b *Brief) {
-	b.Tag, b.Flags = le.Uint16(r[recTag:]), r[recFlags]
-	if r[recKind]&kindW != 0 {
-		b.V = Stamp(r[r.body()-stampBytes:]) // the last stamp
+func (r record) readBrief(b *BriefMeta) {
+	b.CodecID, b.Flags = le.Uint16(r[recCodecID:]), r[recFlags]
+	if r[recKind]&kindWrite != 0 {
+		b.Load = Timestamp(r[r.body()-timestampBytes:]) // the last stamp
 	}
 }
 
@@ -216,11 +216,11 @@ func optionsOf(m *Meta) (kind byte, n int) {
 		}
 	}
 	if !m.Version.IsZero() {
-		kind |= kindW
-		n += stampBytes
-		if m.Version.W != m.Version.V {
-			kind |= kindV
-			n += stampBytes
+		kind |= kindWrite
+		n += timestampBytes
+		if m.Version.Write != m.Version.Load {
+			kind |= kindLoad
+			n += timestampBytes
 		}
 	}
 	return kind, n
@@ -229,29 +229,29 @@ func optionsOf(m *Meta) (kind byte, n int) {
 // write fills in the whole record but for link. An external record gets the number of its extent, any other key and
 // value.
 func (r record) write(k *Key, m *Meta, kind byte, units uint64, value []byte, extent uint32) {
-	le.PutUint32(r[recSpace:], k.Space)
+	le.PutUint32(r[recNamespace:], k.Namespace)
 	le.PutUint64(r[recHash:], k.Hash)
 	le.PutUint16(r[recShard:], k.Shard)
 	le.PutUint16(r[recSize:], uint16(units))
 	r[recKind] = kind
 	r[recFlags] = m.Flags
-	le.PutUint16(r[recTag:], m.Tag)
+	le.PutUint16(r[recCodecID:], m.CodecID)
 	n := recHeader
 	if kind&kindExpiry != 0 {
-		putMoment(r[n:], millis(m.Expires))
+		putMillis(r[n:], millis(m.Expires))
 		n += expiryBytes
 		if m.Idle != 0 {
-			putMoment(r[recHeader:], millis(m.Expires)|idleBit)
+			putMillis(r[recHeader:], millis(m.Expires)|idleBit)
 			le.PutUint32(r[n:], m.Idle)
-			putMoment(r[n+4:], millis(m.Last))
+			putMillis(r[n+4:], millis(m.MaxExpires))
 			n += idleBytes
 		}
 	}
-	if kind&kindW != 0 {
-		n += copy(r[n:], m.Version.W[:])
+	if kind&kindWrite != 0 {
+		n += copy(r[n:], m.Version.Write[:])
 	}
-	if kind&kindV != 0 {
-		n += copy(r[n:], m.Version.V[:])
+	if kind&kindLoad != 0 {
+		n += copy(r[n:], m.Version.Load[:])
 	}
 	if kind&kindExternal != 0 {
 		le.PutUint32(r[recKeyLen:], 0)

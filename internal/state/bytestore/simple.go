@@ -31,13 +31,13 @@ func (s *Store) SetTTL(name string, value []byte, ttl time.Duration) error {
 // Get returns a copy of the value under a name. An empty value is not nil.
 func (s *Store) Get(name string) ([]byte, bool) {
 	k := s.KeyOf(name)
-	return s.ReadBrief(&k, new(Brief), nil)
+	return s.ReadBrief(&k, new(BriefMeta), nil)
 }
 
 // Append appends the value under a name to dst. It allocates only to grow dst.
 func (s *Store) Append(dst []byte, name string) ([]byte, bool) {
 	k := s.KeyOf(name)
-	return s.ReadBrief(&k, new(Brief), dst)
+	return s.ReadBrief(&k, new(BriefMeta), dst)
 }
 
 // Delete removes what is under a name and returns whether there was something.

@@ -37,7 +37,7 @@ func TestResidentMemory(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		limit int64 // of the runtime
-		most  int64
+		peak  int64
 	}{
 		{"limit", bound + bound/8 + other, bound + bound/8 + other + 16<<20},
 		{"no limit", math.MaxInt64, 2*bound + 2*other},
@@ -49,7 +49,7 @@ func TestResidentMemory(t *testing.T) {
 		value := make([]byte, 1<<20)
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		var most int64
+		var peak int64
 		var buf []byte
 		start := time.Now()
 		ops := 0
@@ -65,22 +65,22 @@ func TestResidentMemory(t *testing.T) {
 				require.NoError(t, s.Put(k, Meta{Expires: time.Since(start) + time.Duration(rng.IntN(20))*time.Second}, value[:size]))
 			}
 			if ops%100_000 == 0 {
-				most = max(most, residentBytes(t))
+				peak = max(peak, residentBytes(t))
 			}
 		}
 		runtime.ReadMemStats(&after)
 		debug.SetMemoryLimit(math.MaxInt64)
 		cycles := after.NumGC - before.NumGC
 		t.Logf("%s: %d operations, %d MiB charged, at most %d MiB resident, %d cycles of the collector, each second %.1f MiB allocated", c.name,
-			ops, s.Bytes()>>20, most>>20, cycles, float64(after.TotalAlloc-before.TotalAlloc)/(1<<20)/soak.Seconds())
+			ops, s.Bytes()>>20, peak>>20, cycles, float64(after.TotalAlloc-before.TotalAlloc)/(1<<20)/soak.Seconds())
 		require.LessOrEqual(t, s.Bytes(), int64(bound))
-		require.LessOrEqual(t, most, c.most, c.name)
+		require.LessOrEqual(t, peak, c.peak, c.name)
 		check(t, s)
 	}
 }
 
 // A tiny Store goes round and round.
-func TestManyLaps(t *testing.T) {
+func TestWraparoundSoak(t *testing.T) {
 	if *soak == 0 {
 		t.Skip("needs -soak")
 	}
@@ -95,10 +95,10 @@ func TestManyLaps(t *testing.T) {
 		k.Shard = uint16(k.Hash % 3)
 		v, m, ok := s.Read(k, buf[:0])
 		// require takes longer than the Store.
-		if ok && (m.Tag != uint16(k.Hash) || len(v) != int(k.Hash%64)) {
-			t.Fatalf("key %d: tag %d, %d bytes", k.Hash, m.Tag, len(v))
+		if ok && (m.CodecID != uint16(k.Hash) || len(v) != int(k.Hash%64)) {
+			t.Fatalf("key %d: tag %d, %d bytes", k.Hash, m.CodecID, len(v))
 		}
-		if !ok && s.Put(k, Meta{Tag: uint16(k.Hash)}, value[:k.Hash%64]) != nil {
+		if !ok && s.Put(k, Meta{CodecID: uint16(k.Hash)}, value[:k.Hash%64]) != nil {
 			t.Fatalf("key %d does not fit", k.Hash)
 		}
 		if i%1_000_000 == 0 {

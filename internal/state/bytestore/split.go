@@ -8,36 +8,36 @@ package bytestore
 // Steps are in proportion to the small ring, and bounded for each period. One pass of a loop brings thousands of such keys
 // in a row. To follow them all would empty the main ring, which alone can hold a part of a longer loop.
 type split struct {
-	part  float64 // of the memory, for the small ring
-	began float64 // part when the period began
+	fraction  float64 // of the memory, for the small ring
+	periodStart float64 // part when the period began
 	keys  int     // that came in the period
 }
 
 const (
-	firstSmall = 0.15
-	leastSmall = 0.03
-	mostSmall  = 0.80
+	initialSmallFraction = 0.15
+	minSmallFraction = 0.03
+	maxSmallFraction  = 0.80
 
 	// A step changes part by so much of itself, over the number of entries. A key that the main ring lost counts for more:
 	// it may miss twice on its way back.
 	growStep   = 24
 	shrinkStep = 29
 
-	periodOneIn  = 4    // a period ends when one key has come for so many entries
+	periodDivisor  = 4    // a period ends when one key has come for so many entries
 	periodFactor = 1.25 // the most by which part grows or shrinks in it
 )
 
-func newSplit() split { return split{part: firstSmall, began: firstSmall} }
+func newSplit() split { return split{fraction: initialSmallFraction, periodStart: initialSmallFraction} }
 
 // came notes that an absent key came to so many entries. left is the ring that has only just evicted it; -1: none has.
-func (s *split) came(left, entries int) {
-	if s.keys++; s.keys > entries/periodOneIn {
-		s.began, s.keys = s.part, 0
+func (s *split) recordInsert(evictedFrom, entries int) {
+	if s.keys++; s.keys > entries/periodDivisor {
+		s.periodStart, s.keys = s.fraction, 0
 	}
-	switch left {
+	switch evictedFrom {
 	case small:
-		s.part = min(s.part*(1+growStep/float64(entries)), s.began*periodFactor, mostSmall)
+		s.fraction = min(s.fraction*(1+growStep/float64(entries)), s.periodStart*periodFactor, maxSmallFraction)
 	case main:
-		s.part = max(s.part/(1+shrinkStep/float64(entries)), s.began/periodFactor, leastSmall)
+		s.fraction = max(s.fraction/(1+shrinkStep/float64(entries)), s.periodStart/periodFactor, minSmallFraction)
 	}
 }

@@ -8,29 +8,29 @@ import (
 
 func TestSplit(t *testing.T) {
 	const entries = 10_000
-	const period = entries / periodOneIn
-	after := func(left, keys int) float64 {
+	const period = entries / periodDivisor
+	after := func(evictedFrom, keys int) float64 {
 		s := newSplit()
 		for range keys {
-			s.came(left, entries)
+			s.recordInsert(evictedFrom, entries)
 		}
-		return s.part
+		return s.fraction
 	}
-	require.Equal(t, firstSmall, after(-1, 100*period), "keys that no ring has just evicted say nothing")
-	require.Greater(t, after(small, 1), firstSmall)
-	require.Less(t, after(main, 1), firstSmall)
-	require.InDelta(t, firstSmall*periodFactor, after(small, period), 1e-9, "one pass of a loop moves little")
-	require.InDelta(t, firstSmall/periodFactor, after(main, period), 1e-9)
-	require.Equal(t, mostSmall, after(small, 10*period), "what lasts moves all")
-	require.Equal(t, leastSmall, after(main, 10*period))
+	require.Equal(t, initialSmallFraction, after(-1, 100*period), "keys that no ring has just evicted say nothing")
+	require.Greater(t, after(small, 1), initialSmallFraction)
+	require.Less(t, after(main, 1), initialSmallFraction)
+	require.InDelta(t, initialSmallFraction*periodFactor, after(small, period), 1e-9, "one pass of a loop moves little")
+	require.InDelta(t, initialSmallFraction/periodFactor, after(main, period), 1e-9)
+	require.Equal(t, maxSmallFraction, after(small, 10*period), "what lasts moves all")
+	require.Equal(t, minSmallFraction, after(main, 10*period))
 }
 
 // The first reads of an entry do not count. However short the small ring is, some later ones do.
-func TestNewEntryThatIsReadAllTheTimeStays(t *testing.T) {
+func TestFrequentlyReadNewEntrySurvives(t *testing.T) {
 	for _, maxBytes := range []int64{64 << 10, 1 << 20, 8 << 20} {
 		m := &storeModel{s: New(Options{MaxBytes: maxBytes}), value: make([]byte, 64)}
 		for i := range m.s.segments {
-			m.s.segments[i].split.part = leastSmall
+			m.s.segments[i].split.fraction = minSmallFraction
 		}
 		key := uint64(1)
 		for ; key < uint64(maxBytes/50); key++ {
@@ -46,7 +46,7 @@ func TestNewEntryThatIsReadAllTheTimeStays(t *testing.T) {
 }
 
 // Reads of a copy are told now and then, so that one telling may be all that a new entry gets.
-func TestUseOfACopyCountsAtOnce(t *testing.T) {
+func TestTouchHashCountsImmediately(t *testing.T) {
 	m := &storeModel{s: New(Options{MaxBytes: 1 << 20}), value: make([]byte, 64)}
 	key := uint64(1)
 	for ; key < 30_000; key++ {

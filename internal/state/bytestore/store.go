@@ -11,25 +11,25 @@ import (
 type Store struct {
 	geometry
 	seeds
-	now      func() time.Duration
-	onEvict  func(Entry, Reason)
-	onRenew  func(hash uint64)
-	segments []segment
-	presence presence
+	now         func() time.Duration
+	onEvict     func(Entry, Reason)
+	onRenew     func(hash uint64)
+	segments    []segment
+	shardBitmap shardBitmap
 
-	maxBytes atomic.Int64
-	limit    atomic.Int64    // of used: MaxBytes less the reserve
-	used     atomic.Int64    // bytes charged
-	inline   atomic.Int64    // bytes of all blocks
-	external [2]atomic.Int64 // bytes of extents, by ring
-	shape    atomic.Pointer[shape]
-	turn     atomic.Uint64
-	charges  sync.RWMutex                           // see charge
-	limits   atomic.Pointer[map[uint32]*spaceLimit] // replaced under limitMu, never changed
+	maxBytes  atomic.Int64
+	limit     atomic.Int64    // of used: MaxBytes less the reserve
+	used      atomic.Int64    // bytes charged
+	inline    atomic.Int64    // bytes of all blocks
+	external  [2]atomic.Int64 // bytes of extents, by ring
+	layout    atomic.Pointer[layout]
+	cursor    atomic.Uint64
+	reserveMu sync.RWMutex                               // see charge
+	limits    atomic.Pointer[map[uint32]*namespaceLimit] // replaced under limitMu, never changed
 
-	limitMu sync.Mutex // one SetSpaceLimit at a time; taken before a segment's lock
-	boundMu sync.Mutex // one SetMaxBytes at a time; taken before a segment's lock
-	pool    pool       // its lock is taken after a segment's
+	limitMu  sync.Mutex // one SetSpaceLimit at a time; taken before a segment's lock
+	resizeMu sync.Mutex // one SetMaxBytes at a time; taken before a segment's lock
+	pool     pool       // its lock is taken after a segment's
 }
 
 // New returns an empty Store. Options out of range are moved into it, as Options says.
@@ -50,23 +50,23 @@ func New(o Options) *Store {
 		s.now = func() time.Duration { return time.Since(start) }
 	}
 	s.segments = make([]segment, s.geometry.segments)
-	s.presence = newPresence(&s.geometry)
-	n := s.bound(o.MaxBytes)
-	sh := newShape(&s.geometry, n)
-	s.setBound(n, sh)
-	s.pool.reset(sh)
+	s.shardBitmap = newShardBitmap(&s.geometry)
+	n := s.clampMaxBytes(o.MaxBytes)
+	lay := newLayout(&s.geometry, n)
+	s.setLimit(n, lay)
+	s.pool.reset(lay)
 	for i := range s.segments {
-		s.segments[i].number = i
-		s.segments[i].shape = sh
+		s.segments[i].id = i
+		s.segments[i].layout = lay
 		s.segments[i].split = newSplit()
 	}
 	return s
 }
 
-func (s *Store) setBound(n int64, sh *shape) {
-	s.shape.Store(sh)
+func (s *Store) setLimit(n int64, lay *layout) {
+	s.layout.Store(lay)
 	s.maxBytes.Store(n)
-	s.limit.Store(n - sh.reserve(s.geometry.segments))
+	s.limit.Store(n - lay.reserve(s.geometry.segments))
 }
 
 // shard brings a shard's number into range.
@@ -88,8 +88,8 @@ func (s *Store) Peek(k Key, dst []byte) (value []byte, m Meta, ok bool) {
 	return s.read(&k, dst, false)
 }
 
-func (s *Store) read(k *Key, dst []byte, use bool) (_ []byte, m Meta, _ bool) {
-	g, slot, r := s.lookup(k, use)
+func (s *Store) read(k *Key, dst []byte, countRead bool) (_ []byte, m Meta, _ bool) {
+	g, slot, r := s.lookup(k, countRead)
 	if slot < 0 {
 		g.mu.Unlock()
 		return dst, m, false
@@ -99,14 +99,14 @@ func (s *Store) read(k *Key, dst []byte, use bool) (_ []byte, m Meta, _ bool) {
 }
 
 // A Brief is the part of a [Meta] that a hit needs.
-type Brief struct {
-	V     Stamp // of the Version
-	Tag   uint16
-	Flags uint8
+type BriefMeta struct {
+	Load    Timestamp // of the Version
+	CodecID uint16
+	Flags   uint8
 }
 
 // ReadBrief is Read for callers that need no more than a Brief. *b is zero when it is called.
-func (s *Store) ReadBrief(k *Key, b *Brief, dst []byte) ([]byte, bool) {
+func (s *Store) ReadBrief(k *Key, b *BriefMeta, dst []byte) ([]byte, bool) {
 	g, slot, r := s.lookup(k, true)
 	if slot < 0 {
 		g.mu.Unlock()
@@ -118,7 +118,7 @@ func (s *Store) ReadBrief(k *Key, b *Brief, dst []byte) ([]byte, bool) {
 
 // Share is Read for callers that change nothing of the value: it copies none that has an allocation of its own. Others
 // go into room, which is empty.
-func (s *Store) Share(k Key, room []byte) ([]byte, Meta, bool) {
+func (s *Store) ReadShared(k Key, buf []byte) ([]byte, Meta, bool) {
 	g, slot, r := s.lookup(&k, true)
 	defer g.mu.Unlock()
 	if slot < 0 {
@@ -126,7 +126,7 @@ func (s *Store) Share(k Key, room []byte) ([]byte, Meta, bool) {
 	}
 	v := g.value(r)
 	if !r.external() {
-		v = append(room, v...)
+		v = append(buf, v...)
 	}
 	return v, g.meta(r, g.ringOf(slot)), true
 }
@@ -146,13 +146,13 @@ func (s *Store) View(k Key, f func(value []byte, m Meta)) bool {
 
 // Stat returns the metadata of the entry under k, without counting as a use. An expired entry counts as there until its
 // room is needed; Old.Value is nil.
-func (s *Store) Stat(k Key) Old {
+func (s *Store) Stat(k Key) Existing {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()
 	if slot < 0 {
-		return Old{}
+		return Existing{}
 	}
-	return Old{Meta: g.meta(r, g.ringOf(slot)), Exists: true, Expired: r.expired(s.now)}
+	return Existing{Meta: g.meta(r, g.ringOf(slot)), Exists: true, Expired: r.expired(s.now)}
 }
 
 // Put stores a value under k, whatever was there.
@@ -167,79 +167,79 @@ func (s *Store) Put(k Key, m Meta, value []byte) error {
 // call the Store. The Store keeps nothing of k, m and value.
 //
 // An entry that is overwritten keeps its Heat if that is greater than m's; a Put is not a use.
-func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Old) Verdict) (Verdict, error) {
+func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) Action) (Action, error) {
 	if shard := s.shard(k.Shard); shard != k.Shard {
 		own := *k // the caller may share it
 		own.Shard, k = shard, &own
 	}
-	d := &draft{key: k, meta: m, value: value, klen: k.len(), heat: min(m.Heat, MaxHeat)}
+	d := &pendingPut{key: k, meta: m, value: value, klen: k.len(), frequency: min(m.Frequency, MaxFrequency)}
 	if d.klen > MaxKeyBytes || int64(len(value)) > s.maxBytes.Load()/3 {
 		return Keep, ErrTooLarge
 	}
-	if l := s.limitOf(k.Space); l != nil {
-		if err := s.makeRoom(k.Space, l, s.segment(s.mix(k.Hash)), entryCost(d.klen+len(value))); err != nil {
+	if l := s.limitOf(k.Namespace); l != nil {
+		if err := s.makeRoom(k.Namespace, l, s.segment(s.mix(k.Hash)), entryCost(d.klen+len(value))); err != nil {
 			return Keep, err
 		}
 	}
-	var data []byte // key and value of an external record
-	var funds int64 // charged and not yet spent
-	var g, also *segment
-	var charge charge
-	defer charge.end()
+	var data []byte    // key and value of an external record
+	var reserved int64 // charged and not yet spent
+	var g, other *segment
+	var res reservation
+	defer res.end()
 	for {
-		g, also = d.lock(s)
+		g, other = d.lock(s)
 		need := g.plan(s, d)
-		if need <= funds && (data != nil || !d.apart) {
+		if need <= reserved && (data != nil || !d.external) {
 			break
 		}
 		// Charge what the entry may need, and copy what is large, without the lock; what is left is given back.
-		unlock(g, also)
+		unlock(g, other)
 		if need > s.limit.Load() {
-			s.used.Add(-funds)
+			s.used.Add(-reserved)
 			return Keep, ErrTooLarge
 		}
-		if need > funds {
-			if charge.begin(&s.charges); !s.acquire(g, need-funds) {
-				s.used.Add(-funds)
-				funds, data = 0, nil
-				if !charge.again() {
+		if need > reserved {
+			if res.begin(&s.reserveMu); !s.acquire(g, need-reserved) {
+				s.used.Add(-reserved)
+				reserved, data = 0, nil
+				if !res.upgrade() {
 					return Keep, ErrTooLarge
 				}
 				continue
 			}
-			funds = need
+			reserved = need
 		}
-		if d.apart && data == nil {
+		if d.external && data == nil {
 			name := make([]byte, d.klen)
 			k.copyTo(name)
 			data = bytes.Join([][]byte{name, value}, nil) // which clears no memory before the copy
 		}
 	}
 	defer func() {
-		if funds != 0 { // all writers share the count
-			s.used.Add(-funds)
+		if reserved != 0 { // all writers share the count
+			s.used.Add(-reserved)
 		}
-		unlock(g, also)
+		unlock(g, other)
 	}()
-	verdict := Put
+	action := Put
 	if decide != nil {
-		var o Old
+		var o Existing
 		if d.slot >= 0 {
 			old := g.at(uint32(g.index.slots[d.slot]))
-			old.readMeta(&o.Meta, d.to)
+			old.readMeta(&o.Meta, d.ring)
 			o.Value, o.Exists, o.Expired = g.value(old), true, old.expired(s.now)
 		}
-		verdict = decide(o)
+		action = decide(o)
 	}
-	switch verdict {
+	switch action {
 	case Put:
-		g.store(s, d, data, &funds)
+		g.store(s, d, data, &reserved)
 	case Remove:
 		if d.slot >= 0 {
-			funds += g.remove(s, d.slot, g.at(uint32(g.index.slots[d.slot])))
+			reserved += g.remove(s, d.slot, g.at(uint32(g.index.slots[d.slot])))
 		}
 	}
-	return verdict, nil
+	return action, nil
 }
 
 // Remove deletes the entry under k. It returns whether there was one that had not expired.
@@ -284,11 +284,11 @@ func (s *Store) Stats() Stats {
 		st.Entries += int64(g.index.n)
 		st.Hits += g.hits
 		st.Misses += g.misses
-		st.Evictions += g.spaces.goneEvictions
-		st.Expirations += g.spaces.goneExpirations
-		for j := range g.spaces.list {
-			st.Evictions += g.spaces.list[j].evictions
-			st.Expirations += g.spaces.list[j].expirations
+		st.Evictions += g.namespaces.removedEvictions
+		st.Expirations += g.namespaces.removedExpirations
+		for j := range g.namespaces.list {
+			st.Evictions += g.namespaces.list[j].evictions
+			st.Expirations += g.namespaces.list[j].expirations
 		}
 		g.mu.Unlock()
 	}

@@ -55,18 +55,18 @@ func TestSimple(t *testing.T) {
 }
 
 // What is shared stays what it was, whatever becomes of its entry.
-func TestShare(t *testing.T) {
+func TestReadShared(t *testing.T) {
 	s := New(Options{Now: func() time.Duration { return 0 }})
 	k := Key{Hash: 1, Name: "k"}
-	_, _, ok := s.Share(k, nil)
+	_, _, ok := s.ReadShared(k, nil)
 	require.False(t, ok)
 	for _, size := range []int{0, 10, 1 << 20} {
 		value := bytes.Repeat([]byte("v"), size)
-		require.NoError(t, s.Put(k, Meta{Heat: 2}, value))
-		one, m, ok := s.Share(k, nil)
+		require.NoError(t, s.Put(k, Meta{Frequency: 2}, value))
+		one, m, ok := s.ReadShared(k, nil)
 		require.True(t, ok)
-		require.Positive(t, m.Heat)
-		other, _, _ := s.Share(k, nil)
+		require.Positive(t, m.Frequency)
+		other, _, _ := s.ReadShared(k, nil)
 		if size > 0 {
 			require.Equal(t, size > 1000, &one[0] == &other[0], "only a large one is shared")
 			require.True(t, size < 1000 || cap(one) == size, "nobody appends to it")
@@ -102,34 +102,34 @@ func TestOptionsOutOfRange(t *testing.T) {
 
 func TestExpiry(t *testing.T) {
 	now := time.Duration(0)
-	left := map[string]Reason{}
-	s := New(Options{MaxBytes: 64 << 10, Now: func() time.Duration { return now }, OnEvict: func(e Entry, why Reason) {
-		left[string(e.Bytes)] = why
+	evicted := map[string]Reason{}
+	s := New(Options{MaxBytes: 64 << 10, Now: func() time.Duration { return now }, OnEvict: func(e Entry, reason Reason) {
+		evicted[string(e.Bytes)] = reason
 	}})
 	put := func(name string, at time.Duration) {
-		require.NoError(t, s.Put(Key{Name: name}, Meta{Expires: at, Version: Version{W: Stamp{1}}}, nil))
+		require.NoError(t, s.Put(Key{Name: name}, Meta{Expires: at, Version: Version{Write: Timestamp{1}}}, nil))
 	}
 	put("past", -time.Hour)
 	put("rounded up", time.Millisecond+1)
 	put("later", time.Minute)
-	there := func(name string) bool { _, _, ok := s.Read(Key{Name: name}, nil); return ok }
-	require.False(t, there("past"))
-	require.True(t, there("rounded up"))
+	present := func(name string) bool { _, _, ok := s.Read(Key{Name: name}, nil); return ok }
+	require.False(t, present("past"))
+	require.True(t, present("rounded up"))
 	now = 2*time.Millisecond - 1
-	require.True(t, there("rounded up"))
+	require.True(t, present("rounded up"))
 	now++
-	require.False(t, there("rounded up"))
-	require.Equal(t, Old{Meta: Meta{Expires: 2 * time.Millisecond, Version: Version{W: Stamp{1}}, Heat: s.Stat(Key{Name: "rounded up"}).Heat}, Exists: true, Expired: true},
+	require.False(t, present("rounded up"))
+	require.Equal(t, Existing{Meta: Meta{Expires: 2 * time.Millisecond, Version: Version{Write: Timestamp{1}}, Frequency: s.Stat(Key{Name: "rounded up"}).Frequency}, Exists: true, Expired: true},
 		s.Stat(Key{Name: "rounded up"}), "the version can still be compared")
 
 	// The clock steps back, even below zero: what has not been dropped is there again.
 	now = 0
-	require.True(t, there("rounded up"))
+	require.True(t, present("rounded up"))
 	now = -time.Hour
-	require.True(t, there("later"))
-	require.False(t, there("past"))
+	require.True(t, present("later"))
+	require.False(t, present("past"))
 	now = time.Hour
-	require.False(t, there("later"))
+	require.False(t, present("later"))
 
 	_, stored, err := s.putIfNewer(Key{Name: "later"}, Meta{Version: Version{}}, nil)
 	require.NoError(t, err)
@@ -138,41 +138,41 @@ func TestExpiry(t *testing.T) {
 	for i := range 5000 {
 		require.NoError(t, s.Put(numbered(i), Meta{}, make([]byte, 50)))
 	}
-	require.Equal(t, Expired, left["past"])
-	require.Equal(t, Expired, left["later"])
+	require.Equal(t, Expired, evicted["past"])
+	require.Equal(t, Expired, evicted["later"])
 	st := s.Stats()
 	require.Equal(t, uint64(3), st.Expirations)
-	require.Equal(t, uint64(len(left)-3), st.Evictions)
+	require.Equal(t, uint64(len(evicted)-3), st.Evictions)
 }
 
 func TestSizes(t *testing.T) {
 	s := New(Options{MaxBytes: 8 << 20, Segments: 2})
-	inline := s.shape.Load().inlineMax
-	block := s.shape.Load().blockBytes
+	inline := s.layout.Load().inlineMax
+	block := s.layout.Load().blockBytes
 	for _, klen := range []int{0, 1, 3, 4, 5, 255, inline - 66, inline, block, MaxKeyBytes - 1, MaxKeyBytes} {
 		for _, vlen := range []int{0, 1, 3, 4, 5, inline - klen - 67, inline - klen - 66, inline - klen - 65, inline, block - 1, block, block + 1, 65535, 65536, 1 << 20, 2 << 20} {
 			if vlen < 0 {
 				continue
 			}
 			for variant := range 4 {
-				m := Meta{Flags: 3, Tag: 9}
+				m := Meta{Flags: 3, CodecID: 9}
 				if variant > 0 {
-					m.Version.W[0] = 1
+					m.Version.Write[0] = 1
 					m.Expires = time.Hour
 				}
 				if variant > 1 {
-					m.Version.V[15] = 9
+					m.Version.Load[15] = 9
 				}
 				if variant == 3 {
-					m.Version.V = m.Version.W
+					m.Version.Load = m.Version.Write
 				}
-				k := Key{Name: strings.Repeat("k", klen), Hash: 77, Space: 4}
+				k := Key{Name: strings.Repeat("k", klen), Hash: 77, Namespace: 4}
 				v := bytes.Repeat([]byte{byte(vlen)}, vlen)
 				require.NoError(t, s.Put(k, m, v))
 				got, meta, ok := s.Read(k, nil)
 				require.True(t, ok)
 				require.True(t, bytes.Equal(v, got))
-				meta.Heat = 0
+				meta.Frequency = 0
 				require.Equal(t, m, meta)
 			}
 			check(t, s)
@@ -230,12 +230,12 @@ func TestCollisions(t *testing.T) {
 	s := New(Options{MaxBytes: 4 << 20})
 	for i := range 2000 {
 		k := numbered(i % 1000)
-		k.Hash, k.Space = 5, uint32(i/1000)
+		k.Hash, k.Namespace = 5, uint32(i/1000)
 		require.NoError(t, s.Put(k, Meta{}, fmt.Append(nil, i)))
 	}
 	for i := range 2000 {
 		k := numbered(i % 1000)
-		k.Hash, k.Space = 5, uint32(i/1000)
+		k.Hash, k.Namespace = 5, uint32(i/1000)
 		v, _, ok := s.Read(k, nil)
 		require.True(t, ok)
 		require.Equal(t, fmt.Sprint(i), string(v))
@@ -256,7 +256,7 @@ func TestCollisions(t *testing.T) {
 func TestPutIfNewer(t *testing.T) {
 	s := New(Options{})
 	k := Key{Name: "k"}
-	v := func(w, v byte) Version { return Version{W: Stamp{0: 1, 15: w}, V: Stamp{15: v}} }
+	v := func(w, v byte) Version { return Version{Write: Timestamp{0: 1, 15: w}, Load: Timestamp{15: v}} }
 	put := func(ver Version, value string) (Version, bool) {
 		found, stored, err := s.putIfNewer(k, Meta{Version: ver}, []byte(value))
 		require.NoError(t, err)
@@ -270,7 +270,7 @@ func TestPutIfNewer(t *testing.T) {
 		require.False(t, stored)
 		require.Equal(t, v(5, 5), found)
 	}
-	for _, higher := range []Version{v(5, 6), v(6, 0), {W: Stamp{2}}} {
+	for _, higher := range []Version{v(5, 6), v(6, 0), {Write: Timestamp{2}}} {
 		_, stored = put(higher, "c")
 		require.True(t, stored)
 	}
@@ -296,17 +296,17 @@ func TestUpdates(t *testing.T) {
 }
 
 // An update that leaves much room is not made in place, nor is one that names another shard; the heat is kept.
-func TestUpdatesElsewhere(t *testing.T) {
+func TestUpdatesNotInPlace(t *testing.T) {
 	s := New(Options{MaxBytes: 1 << 20, Shards: 4})
 	k := Key{Name: "k", Shard: 1}
-	require.NoError(t, s.Put(k, Meta{Heat: 6}, make([]byte, 1000)))
-	before := s.SpaceStats(0).Bytes
+	require.NoError(t, s.Put(k, Meta{Frequency: 6}, make([]byte, 1000)))
+	before := s.NamespaceStats(0).Bytes
 	require.NoError(t, s.Put(k, Meta{}, make([]byte, 500)))
-	require.Less(t, s.SpaceStats(0).Bytes, before-400)
-	require.EqualValues(t, 6, s.Stat(k).Heat)
+	require.Less(t, s.NamespaceStats(0).Bytes, before-400)
+	require.EqualValues(t, 6, s.Stat(k).Frequency)
 	k.Shard = 2
 	require.NoError(t, s.Put(k, Meta{}, make([]byte, 500)))
-	require.EqualValues(t, 6, s.Stat(k).Heat)
+	require.EqualValues(t, 6, s.Stat(k).Frequency)
 	require.False(t, s.Iterate(1).Next())
 	require.True(t, s.Iterate(2).Next())
 	require.Equal(t, 1, s.Len())
@@ -325,23 +325,23 @@ func TestYoungReads(t *testing.T) {
 	for range 5 {
 		require.True(t, read())
 	}
-	require.Zero(t, s.Stat(k).Heat)
-	for i := 5000; s.Stat(k).Heat == 0; i++ {
+	require.Zero(t, s.Stat(k).Frequency)
+	for i := 5000; s.Stat(k).Frequency == 0; i++ {
 		require.NoError(t, s.Put(numbered(i), Meta{}, make([]byte, 50)))
 		require.True(t, read(), "it left before a read counted")
 	}
 	for i := range 5000 {
 		require.NoError(t, s.Put(numbered(10_000+i), Meta{}, make([]byte, 50)))
 	}
-	require.Greater(t, s.Stat(k).Heat, uint8(maxFreq), "one read took it to the main ring")
+	require.Greater(t, s.Stat(k).Frequency, uint8(maxFreq), "one read took it to the main ring")
 }
 
 // Rings go round many times, and positions over the end of their 31 bits.
-func TestLaps(t *testing.T) {
+func TestPositionWraparound(t *testing.T) {
 	s := New(Options{MaxBytes: 32 << 10, Shards: 2})
 	g := &s.segments[0]
 	for i := range g.rings {
-		start := uint64(1)<<31 - uint64(i+1)<<g.shape.blockShift
+		start := uint64(1)<<31 - uint64(i+1)<<g.layout.blockShift
 		g.rings[i] = ring{head: start, tail: start}
 	}
 	draws := rand.NewZipf(rand.New(rand.NewPCG(1, 1)), 1.01, 1, 999)
@@ -374,7 +374,7 @@ func TestAllocations(t *testing.T) {
 	buf := make([]byte, 0, 1024)
 	i := 0
 	next := func() Key { i++; return keys[i%len(keys)] }
-	meta := Meta{Version: Version{W: Stamp{1}}, Expires: time.Hour}
+	meta := Meta{Version: Version{Write: Timestamp{1}}, Expires: time.Hour}
 	for name, f := range map[string]func(){
 		"Read":       func() { buf, _, _ = s.Read(next(), buf[:0]) },
 		"View":       func() { s.View(next(), func([]byte, Meta) {}) },
@@ -382,7 +382,7 @@ func TestAllocations(t *testing.T) {
 		"Put":        func() { _ = s.Put(next(), Meta{}, value) },
 		"Append":     func() { buf, _ = s.Append(buf[:0], "no such name") },
 		"putIfNewer": func() { _, _, _ = s.putIfNewer(next(), meta, value) },
-		"Apply":      func() { _, _ = s.Apply(new(next()), &meta, value, func(Old) Verdict { return Keep }) },
+		"Apply":      func() { _, _ = s.Apply(new(next()), &meta, value, func(Existing) Action { return Keep }) },
 		"PutRemove":  func() { k := next(); _ = s.Put(k, Meta{}, value); s.Remove(k) },
 	} {
 		require.Zero(t, testing.AllocsPerRun(1000, f), name)
@@ -396,7 +396,7 @@ func TestPanics(t *testing.T) {
 	s := New(Options{Segments: 1})
 	k := Key{Name: "k"}
 	require.NoError(t, s.Put(k, Meta{}, []byte("v")))
-	require.Panics(t, func() { _, _ = s.Apply(&k, &Meta{}, make([]byte, 1<<20), func(Old) Verdict { panic("x") }) })
+	require.Panics(t, func() { _, _ = s.Apply(&k, &Meta{}, make([]byte, 1<<20), func(Existing) Action { panic("x") }) })
 	require.Panics(t, func() { s.View(k, func([]byte, Meta) { panic("x") }) })
 	require.Panics(t, func() { s.RemoveIf(0, func(Entry) bool { panic("x") }) })
 	v, ok := s.Append(nil, "x")

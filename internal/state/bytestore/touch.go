@@ -18,7 +18,7 @@ func (s *Store) TouchHash(hash uint64) (found bool) {
 			return
 		}
 		found = true
-		if r.kind()&kindExpiry != 0 && r.idles() && r.renew(s.now(), renewParts) && s.onRenew != nil {
+		if r.kind()&kindExpiry != 0 && r.hasIdle() && r.renew(s.now(), renewSteps) && s.onRenew != nil {
 			s.onRenew(hash)
 		}
 		if f := r.freq(); f < maxFreq {
@@ -38,7 +38,7 @@ func (s *Store) RenewHash(hash uint64) (live, expired bool) {
 			return
 		}
 		live = true
-		if r.kind()&kindExpiry != 0 && r.idles() {
+		if r.kind()&kindExpiry != 0 && r.hasIdle() {
 			r.renew(s.now(), math.MaxUint32)
 		}
 	})
@@ -76,7 +76,7 @@ func (s *Store) eachWithHash(hash uint64, f func(record)) {
 func (s *Store) Extend(k Key, v Version, expires time.Duration) {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()
-	if slot < 0 || r.kind()&kindExpiry == 0 || !r.idles() || g.meta(r, g.ringOf(slot)).Version != v {
+	if slot < 0 || r.kind()&kindExpiry == 0 || !r.hasIdle() || g.meta(r, g.ringOf(slot)).Version != v {
 		return
 	}
 	until := millis(expires)
@@ -84,7 +84,7 @@ func (s *Store) Extend(k Key, v Version, expires time.Duration) {
 		until = min(until, last)
 	}
 	if until > r.expires() {
-		putMoment(r[recHeader:], until|idleBit)
+		putMillis(r[recHeader:], until|idleBit)
 	}
 }
 

@@ -20,12 +20,12 @@ func TestTouchHash(t *testing.T) {
 	for i := range 5000 { // they are young no more
 		require.NoError(t, s.Put(bytestore.Key{Hash: uint64(1000 + i), Name: "other"}, bytestore.Meta{}, nil))
 	}
-	heat := func(k bytestore.Key) uint8 { return s.Stat(k).Heat }
-	before := heat(bytestore.Key{Hash: 7, Name: "a"})
+	frequency := func(k bytestore.Key) uint8 { return s.Stat(k).Frequency }
+	before := frequency(bytestore.Key{Hash: 7, Name: "a"})
 	require.True(t, s.TouchHash(7))
-	require.Greater(t, heat(bytestore.Key{Hash: 7, Name: "a"}), before)
-	require.Greater(t, heat(bytestore.Key{Hash: 7, Name: "b"}), before)
-	require.Equal(t, before, heat(bytestore.Key{Hash: 8, Name: "c"}))
+	require.Greater(t, frequency(bytestore.Key{Hash: 7, Name: "a"}), before)
+	require.Greater(t, frequency(bytestore.Key{Hash: 7, Name: "b"}), before)
+	require.Equal(t, before, frequency(bytestore.Key{Hash: 8, Name: "c"}))
 	now = time.Second
 	require.False(t, s.TouchHash(7), "they have expired")
 }

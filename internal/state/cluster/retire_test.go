@@ -12,11 +12,11 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-func TestFormerTablesRetireByEvidence(t *testing.T) {
+func TestPreviousTablesRetireAfterAdoption(t *testing.T) {
 	var members []protocol.NodeMeta
 	for id := range uint64(3) {
 		m := ring.Member{Incarnation: id + 1, Addr: fmt.Sprint("host:", id), State: ring.Active, Weight: 1}
-		members = append(members, protocol.NodeMeta{Member: m, Copies: 2, Algorithm: ring.Algorithm})
+		members = append(members, protocol.NodeMeta{Member: m, ReplicationFactor: 2, Algorithm: ring.Algorithm})
 	}
 	changed := time.Now()
 	joining := slices.Clone(members)
@@ -25,21 +25,21 @@ func TestFormerTablesRetireByEvidence(t *testing.T) {
 		return Next(members, Next(before, nil, changed.Add(-time.Hour), time.Second), changed, time.Second)
 	}
 	v := after(joining)
-	takersAfter := func(d time.Duration) int { return len(v.AppendTakers(nil, 0, changed.Add(d))) }
-	seenBy := func(ids ...uint64) {
+	targetsAfter := func(d time.Duration) int { return len(v.AppendReplicationTargets(nil, 0, changed.Add(d))) }
+	adoptedBy := func(ids ...uint64) {
 		for _, id := range ids {
-			v.SeenBy(id, func() time.Time { return changed.Add(100 * time.Millisecond) })
+			v.AdoptedBy(id, func() time.Time { return changed.Add(100 * time.Millisecond) })
 		}
 	}
-	seenBy(1, 2, 2, 99)
-	require.Equal(t, 3, takersAfter(900*time.Millisecond), "one may still go by the table before")
-	require.Equal(t, 2, takersAfter(time.Second), "time is the bound")
-	seenBy(3)
-	require.Equal(t, 3, takersAfter(600*time.Millisecond), "a former owner counts on being told")
-	require.Equal(t, 2, takersAfter(601*time.Millisecond))
-	require.Len(t, v.RecentTakers(0, changed.Add(900*time.Millisecond)), 3, "it may know of an earlier attempt")
+	adoptedBy(1, 2, 2, 99)
+	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "one may still go by the table before")
+	require.Equal(t, 2, targetsAfter(time.Second), "time is the bound")
+	adoptedBy(3)
+	require.Equal(t, 3, targetsAfter(600*time.Millisecond), "a former owner counts on being told")
+	require.Equal(t, 2, targetsAfter(601*time.Millisecond))
+	require.Len(t, v.RecentReplicationTargets(0, changed.Add(900*time.Millisecond)), 3, "it may know of an earlier attempt")
 
 	v = after(joining[:2])
-	seenBy(1, 2, 3)
-	require.Equal(t, 3, takersAfter(900*time.Millisecond), "a member returns, and with it an old digest")
+	adoptedBy(1, 2, 3)
+	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a member returns, and with it an old digest")
 }

@@ -19,45 +19,45 @@ import (
 // A View is the cluster as one node sees it at one moment. It is immutable;
 // the node's loop swaps in a new one when something changed.
 type View struct {
-	Members []protocol.NodeMeta // by incarnation
-	Current *ring.Table         // over the active and leaving members: those that are read from
-	Target  *ring.Table         // over the active and joining ones: those that will be
-	Former  []formerTable       // the tables of the members that were read from until a moment ago
-	fresh   []recentMember      // the members that are in Current since a moment ago
-	left    []recentMember      // those that left in order a moment ago: they still answer what they are asked
-	Digest  uint64              // of current and target, and of the terms of the members
-	Serial  uint64              // counts the views of this node
-	Since   time.Time
-	grace   time.Duration // Times.Former
+	Members   []protocol.NodeMeta // by incarnation
+	Current   *ring.Table         // over the active and leaving members: those that are read from
+	Target    *ring.Table         // over the active and joining ones: those that will be
+	Previous  []previousTable     // the tables of the members that were read from until a moment ago
+	newcomers []recentMember      // the members that are in Current since a moment ago
+	departed  []recentMember      // those that left in order a moment ago: they still answer what they are asked
+	Digest    uint64              // of current and target, and of the terms of the members
+	Serial    uint64              // counts the views of this node
+	Since     time.Time
+	grace     time.Duration // Times.Former
 
-	met      []uint64      // the members that were on another side of a split
-	metUntil time.Duration // by when they have seen this side, too
+	healed      []uint64      // the members that were on another side of a split
+	healedUntil time.Duration // by when they have seen this side, too
 
-	algorithm uint8 // that the tables are made by
-	copies    int   // of each shard
+	algorithm         uint8 // that the tables are made by
+	replicationFactor int   // of each shard
 
-	LeastValue, MostValue int // the greatest sizes of a value that all members keep, and that any does
+	MinValueLimit, MaxValueLimit int // the greatest sizes of a value that all members keep, and that any does
 
-	differed atomic.Int64 // on the node's clock: since when another member sees other tables; 0: none does
+	mismatchSince atomic.Int64 // on the node's clock: since when another member sees other tables; 0: none does
 
-	evidence evidence
+	adoption adoption
 
-	relay   sync.Once
-	relayed []byte // the members as they are relayed, made when wanted
+	encodeOnce sync.Once
+	encoded    []byte // the members as they are relayed, made when wanted
 }
 
 // Came lists the members of this view that were not in the one before, if there was one, and stay.
-func (v *View) Came(before *View) (came []protocol.NodeMeta) {
+func (v *View) Joined(before *View) (joined []protocol.NodeMeta) {
 	for _, m := range v.Members {
 		known := false
 		if before != nil {
 			_, known = before.Find(m.Incarnation)
 		}
 		if !known && m.State != ring.Leaving {
-			came = append(came, m)
+			joined = append(joined, m)
 		}
 	}
-	return came
+	return joined
 }
 
 // Lost lists the members of the view before, if there was one, that are in this
@@ -77,13 +77,13 @@ func (v *View) Lost(before *View) []uint64 {
 
 // Differs notes that another member sees other tables, and reports whether that has lasted: the two should know of
 // each other's changes by now. It says so once in that time.
-func (v *View) Differs(now time.Duration) bool {
-	since := v.differed.Load()
-	lasted := now - time.Duration(since)
-	if since != 0 && lasted < v.grace {
+func (v *View) NoteMismatch(now time.Duration) bool {
+	since := v.mismatchSince.Load()
+	elapsed := now - time.Duration(since)
+	if since != 0 && elapsed < v.grace {
 		return false
 	}
-	return v.differed.CompareAndSwap(since, int64(now)) && since != 0 && lasted <= 2*v.grace // else they have agreed since
+	return v.mismatchSince.CompareAndSwap(since, int64(now)) && since != 0 && elapsed <= 2*v.grace // else they have agreed since
 }
 
 // Find returns the member of an incarnation.
@@ -104,7 +104,7 @@ func (v *View) index(incarnation uint64) (int, bool) {
 
 // A MemberChange is a member that came, announced something new, or is gone.
 type MemberChange struct {
-	Was, Is *ring.Member // Was is nil for one that came, Is for one that is gone
+	Old, New *ring.Member // Was is nil for one that came, Is for one that is gone
 }
 
 // MemberChanges compares the members of a view with those of the view before it, if there was one.
@@ -113,16 +113,16 @@ func (v *View) MemberChanges(before *View) (changes []MemberChange) {
 		before = new(View)
 	}
 	for i := range v.Members {
-		is := &v.Members[i].Member
-		if was, known := before.Find(is.Incarnation); !known {
-			changes = append(changes, MemberChange{Is: is})
-		} else if was.Member != *is {
-			changes = append(changes, MemberChange{&was.Member, is})
+		current := &v.Members[i].Member
+		if old, known := before.Find(current.Incarnation); !known {
+			changes = append(changes, MemberChange{New: current})
+		} else if old.Member != *current {
+			changes = append(changes, MemberChange{&old.Member, current})
 		}
 	}
 	for i := range before.Members {
-		if was := &before.Members[i].Member; before.Left(v, was.Incarnation) {
-			changes = append(changes, MemberChange{Was: was})
+		if old := &before.Members[i].Member; before.Left(v, old.Incarnation) {
+			changes = append(changes, MemberChange{Old: old})
 		}
 	}
 	return changes
@@ -139,17 +139,17 @@ type Change struct {
 func (v *View) Change(before *View, incarnation uint64) Change {
 	c := Change{Digest: v.Digest}
 	for shard := range ring.Shards {
-		was, is := -1, v.Current.Position(incarnation, shard)
+		oldIndex, newIndex := -1, v.Current.ReplicaIndex(incarnation, shard)
 		if before != nil {
-			was = before.Current.Position(incarnation, shard)
+			oldIndex = before.Current.ReplicaIndex(incarnation, shard)
 		}
 		switch {
-		case was < 0 && is >= 0:
+		case oldIndex < 0 && newIndex >= 0:
 			c.Gained++
-		case was >= 0 && is < 0:
+		case oldIndex >= 0 && newIndex < 0:
 			c.Lost++
 		}
-		if was != 0 && is == 0 {
+		if oldIndex != 0 && newIndex == 0 {
 			c.Promoted++
 		}
 	}
@@ -159,9 +159,9 @@ func (v *View) Change(before *View, incarnation uint64) Change {
 // Left reports whether a member of this view is none of the next one. That the clock
 // of one that joins is known before the member is, is no reason to forget it.
 func (v *View) Left(next *View, incarnation uint64) bool {
-	_, was := v.Find(incarnation)
-	_, is := next.Find(incarnation)
-	return was && !is
+	_, inOld := v.Find(incarnation)
+	_, inNext := next.Find(incarnation)
+	return inOld && !inNext
 }
 
 // When two sides of a split meet, one sees the other first.
@@ -175,22 +175,22 @@ func (v *View) Left(next *View, incarnation uint64) bool {
 
 // MetLately reports whether an owner of a shard was on another side until a
 // moment ago. now is on the clock that counts on in suspend.
-func (v *View) MetLately(shard int, now time.Duration) bool {
-	return now < v.metUntil && slices.ContainsFunc(v.Current.Owners(shard), func(i uint16) bool {
-		return slices.Contains(v.met, v.Current.Member(int(i)).Incarnation)
+func (v *View) RecentlyHealed(shard int, now time.Duration) bool {
+	return now < v.healedUntil && slices.ContainsFunc(v.Current.Owners(shard), func(i uint16) bool {
+		return slices.Contains(v.healed, v.Current.Member(int(i)).Incarnation)
 	})
 }
 
 // Meet notes in a view that is not in use yet which members were met, beside those that the view
 // before had met.
-func (v *View) Meet(before *View, met []ring.Member, now time.Duration) {
-	if now < before.metUntil {
-		v.met, v.metUntil = before.met, before.metUntil
+func (v *View) RecordHeal(before *View, healed []ring.Member, now time.Duration) {
+	if now < before.healedUntil {
+		v.healed, v.healedUntil = before.healed, before.healedUntil
 	}
-	if len(met) > 0 {
-		v.met, v.metUntil = slices.Clone(v.met), now+v.grace
-		for _, m := range met {
-			v.met = append(v.met, m.Incarnation)
+	if len(healed) > 0 {
+		v.healed, v.healedUntil = slices.Clone(v.healed), now+v.grace
+		for _, m := range healed {
+			v.healed = append(v.healed, m.Incarnation)
 		}
 	}
 }
@@ -198,7 +198,7 @@ func (v *View) Meet(before *View, met []ring.Member, now time.Duration) {
 // Active returns how many members are.
 func (v *View) Active() (count int) {
 	for i := range v.Members {
-		if v.Members[i].State == ring.Active && !v.Members[i].Outside {
+		if v.Members[i].State == ring.Active && !v.Members[i].ClockSkewed {
 			count++
 		}
 	}
@@ -207,14 +207,14 @@ func (v *View) Active() (count int) {
 
 // Encoded is EncodeMembers of a view, which all callers share.
 func (v *View) Encoded() []byte {
-	v.relay.Do(func() { v.relayed = protocol.EncodeMembers(v.Members) })
-	return v.relayed
+	v.encodeOnce.Do(func() { v.encoded = protocol.EncodeMembers(v.Members) })
+	return v.encoded
 }
 
 // Takes is the size of a value beyond which a member gets it without its bytes.
-func (v *View) Takes(incarnation uint64) int {
-	if m, ok := v.Find(incarnation); ok && m.MaxValue != 0 {
-		return m.MaxValue
+func (v *View) ValueLimit(incarnation uint64) int {
+	if m, ok := v.Find(incarnation); ok && m.MaxValueBytes != 0 {
+		return m.MaxValueBytes
 	}
 	return protocol.MaxValueBytes
 }
@@ -226,14 +226,14 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 	if before != nil && slices.Equal(members, before.Members) {
 		return before
 	}
-	v := &View{grace: grace, Members: members, Since: now, LeastValue: protocol.MaxValueBytes}
+	v := &View{grace: grace, Members: members, Since: now, MinValueLimit: protocol.MaxValueBytes}
 
 	algorithm, copies := uint8(ring.Algorithm), 1
 	var current, target []ring.Member
 	for _, m := range members {
-		v.LeastValue, v.MostValue = min(v.LeastValue, m.Keeps()), max(v.MostValue, m.Keeps())
-		algorithm, copies = min(algorithm, m.Algorithm), max(copies, m.Copies)
-		if m.Outside {
+		v.MinValueLimit, v.MaxValueLimit = min(v.MinValueLimit, m.ValueLimit()), max(v.MaxValueLimit, m.ValueLimit())
+		algorithm, copies = min(algorithm, m.Algorithm), max(copies, m.ReplicationFactor)
+		if m.ClockSkewed {
 			continue
 		}
 		if m.State != ring.Joining {
@@ -243,25 +243,25 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 			target = append(target, m.Member)
 		}
 	}
-	v.algorithm, v.copies = algorithm, copies
+	v.algorithm, v.replicationFactor = algorithm, copies
 	if before != nil {
 		v.Serial = before.Serial + 1
 	}
-	v.Current = tableLike(before, algorithm, copies, current)
+	v.Current = reuseOrBuildTable(before, algorithm, copies, current)
 	v.Target = v.Current
 	if !slices.Equal(current, target) {
-		v.Target = tableLike(before, algorithm, copies, target)
+		v.Target = reuseOrBuildTable(before, algorithm, copies, target)
 	}
-	v.Former, v.fresh = formerTables(before, v.Current, now, grace), freshMembers(before, v.Members, now, grace)
-	v.gatherEvidence(before)
-	v.left = leftMembers(before, v, now)
+	v.Previous, v.newcomers = previousTables(before, v.Current, now, grace), newMembers(before, v.Members, now, grace)
+	v.trackAdoption(before)
+	v.departed = departedMembers(before, v, now)
 	var both [16]byte
 	binary.BigEndian.PutUint64(both[:8], v.Current.Digest())
 	binary.BigEndian.PutUint64(both[8:], v.Target.Digest())
 	v.Digest = xxhash.Sum64(both[:])
 	for _, m := range members {
-		if m.Term > 0 {
-			v.Digest ^= ring.Mix(m.Incarnation ^ ring.Mix(uint64(m.Term)))
+		if m.Rejoins > 0 {
+			v.Digest ^= ring.Mix(m.Incarnation ^ ring.Mix(uint64(m.Rejoins)))
 		}
 	}
 	return v
@@ -269,10 +269,10 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 
 // tableLike builds a table, or returns the one of the view before that is over
 // the same members: most views differ in one of the two tables only.
-func tableLike(before *View, algorithm uint8, copies int, members []ring.Member) *ring.Table {
+func reuseOrBuildTable(before *View, algorithm uint8, copies int, members []ring.Member) *ring.Table {
 	if before != nil {
 		for _, t := range []*ring.Table{before.Current, before.Target} {
-			if t.MadeOf(algorithm, copies, members) {
+			if t.Matches(algorithm, copies, members) {
 				return t
 			}
 		}

@@ -11,11 +11,11 @@ import (
 )
 
 func member(incarnation uint64, addr, name string) protocol.NodeMeta {
-	return protocol.NodeMeta{Member: ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation}, Copies: 2, Algorithm: 1}
+	return protocol.NodeMeta{Member: ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation}, ReplicationFactor: 2, Algorithm: 1}
 }
 
 // One address has one process, one incarnation is one member.
-func TestViewLeavesOutTheReplacedAndTheDoubled(t *testing.T) {
+func TestViewOmitsReplacedAndDuplicateMembers(t *testing.T) {
 	v := Next([]protocol.NodeMeta{
 		member(5, "a:1", "new"), member(3, "a:1", "old"), member(4, "b:1", "first told"), member(4, "c:1", "told again"), member(1, "a:1", "older"),
 	}, nil, time.Time{}, time.Second)
@@ -32,33 +32,33 @@ func TestViewLeavesOutTheReplacedAndTheDoubled(t *testing.T) {
 	require.Equal(t, "new", m.Name)
 }
 
-func TestChangeOfAMember(t *testing.T) {
+func TestViewChange(t *testing.T) {
 	a, b, c := member(1, "a:1", "a"), member(2, "b:1", "b"), member(3, "c:1", "c")
 	three := Next([]protocol.NodeMeta{a, b, c}, nil, time.Time{}, time.Second)
 	copies, primaries := three.Current.Count(1)
 	require.Equal(t, Change{Digest: three.Digest, Gained: copies, Promoted: primaries}, three.Change(nil, 1))
 
 	two := Next([]protocol.NodeMeta{a, b}, three, time.Time{}, time.Second)
-	was, first := three.Current.Count(2)
-	is, now := two.Current.Count(2)
+	oldCopies, oldPrimaries := three.Current.Count(2)
+	newCopies, newPrimaries := two.Current.Count(2)
 	change := two.Change(three, 2)
-	require.Equal(t, is-was, change.Gained)
+	require.Equal(t, newCopies-oldCopies, change.Gained)
 	require.Zero(t, change.Lost)
-	require.GreaterOrEqual(t, change.Promoted, now-first)
+	require.GreaterOrEqual(t, change.Promoted, newPrimaries-oldPrimaries)
 	copies, _ = three.Current.Count(3)
 	require.Equal(t, Change{Digest: two.Digest, Lost: copies}, two.Change(three, 3))
 }
 
-func TestTablesThatDifferForLong(t *testing.T) {
+func TestNoteMismatch(t *testing.T) {
 	const grace = time.Second
 	v := Next([]protocol.NodeMeta{member(1, "a:1", "a")}, nil, time.Now(), grace)
-	require.False(t, v.Differs(grace), "gossip may be on its way")
-	require.False(t, v.Differs(2*grace-1))
-	require.True(t, v.Differs(2*grace))
-	require.False(t, v.Differs(2*grace+1), "it was acted on just now")
-	require.True(t, v.Differs(3*grace))
-	require.False(t, v.Differs(10*grace), "they have agreed since")
-	require.True(t, v.Differs(11*grace))
+	require.False(t, v.NoteMismatch(grace), "gossip may be on its way")
+	require.False(t, v.NoteMismatch(2*grace-1))
+	require.True(t, v.NoteMismatch(2*grace))
+	require.False(t, v.NoteMismatch(2*grace+1), "it was acted on just now")
+	require.True(t, v.NoteMismatch(3*grace))
+	require.False(t, v.NoteMismatch(10*grace), "they have agreed since")
+	require.True(t, v.NoteMismatch(11*grace))
 	later := Next(append(v.Members, member(2, "b:1", "b")), v, time.Now(), grace)
-	require.False(t, later.Differs(12*grace), "the view has changed since")
+	require.False(t, later.NoteMismatch(12*grace), "the view has changed since")
 }

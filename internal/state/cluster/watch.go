@@ -28,10 +28,10 @@ func (w *Watch) Changed() <-chan struct{} { return w.changed.Next() }
 
 // Await waits until something holds, of the view or of what Notify is called for. It returns false
 // when ctx ended first.
-func (w *Watch) Await(ctx context.Context, holds func(*View) bool) bool {
+func (w *Watch) Await(ctx context.Context, cond func(*View) bool) bool {
 	for {
 		changed := w.Changed()
-		if holds(w.Load()) {
+		if cond(w.Load()) {
 			return true
 		}
 		select {

@@ -17,74 +17,74 @@ import (
 // of a clock that is not believed.
 
 // clockTime is by when what one member believes all others do.
-const clockTime = 2 * clock.MaxSkew
+const clockConvergence = 2 * clock.MaxSkew
 
 // clockPause is how long a stamp that is just too far ahead is let be before it is looked
 // at again.
-const clockPause = 20 * time.Millisecond
+const clockPollInterval = 20 * time.Millisecond
 
 // IsClock reports whether a reading of another member's clock is one that this node
 // goes by. What its own clock showed before it was set does not count any more
 // when that is known to be wrong now.
-func (n *Member) IsClock(reading uint64) bool {
-	if n.Skew.Off() {
-		return n.HLC.Ahead(reading) <= version.MaxAhead
+func (l *Member) AcceptsReading(reading uint64) bool {
+	if l.Skew.Skewed() {
+		return l.HLC.Ahead(reading) <= version.MaxAhead
 	}
-	return n.HLC.Believes(reading)
+	return l.HLC.Accepts(reading)
 }
 
 // ClockFault is the error when a stamp of another member, or a reading of its
 // clock, is too far ahead of this node's clock to be believed. It says which of the
 // two clocks is wrong by the median of all, where that is known.
-func (n *Member) ClockFault(other ring.Member, reading uint64) error {
-	self, ahead := n.Self(), n.HLC.Ahead(reading).Round(100*time.Millisecond)
-	known, _ := n.View.Load().Find(other.Incarnation)
+func (l *Member) ClockSkewError(other ring.Member, reading uint64) error {
+	self, ahead := l.Self(), l.HLC.Ahead(reading).Round(100*time.Millisecond)
+	known, _ := l.View.Load().Find(other.Incarnation)
 	var err error
 	switch {
-	case n.Skew.Off():
-		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v behind that of %s", protocol.ErrClock, self, ahead, other)
-	case known.Outside:
-		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v ahead of that of %s", protocol.ErrClock, other, ahead, self)
+	case l.Skew.Skewed():
+		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v behind that of %s", protocol.ErrClockSkew, self, ahead, other)
+	case known.ClockSkewed:
+		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v ahead of that of %s", protocol.ErrClockSkew, other, ahead, self)
 	default:
-		err = fmt.Errorf("%w: the clock of %s is %v ahead of that of %s", protocol.ErrClock, other, ahead, self)
+		err = fmt.Errorf("%w: the clock of %s is %v ahead of that of %s", protocol.ErrClockSkew, other, ahead, self)
 	}
-	n.tellClock(err)
+	l.logClockSkew(err)
 	return err
 }
 
 // tellClock logs that clocks are too far apart, from time to time.
-func (n *Member) tellClock(err error) {
-	if n.Skew.Told.Due(n.Clock, 10*time.Second) {
-		n.Warn("clocks are too far apart", "err", err)
+func (l *Member) logClockSkew(err error) {
+	if l.Skew.LogThrottle.Allow(l.Clock, 10*time.Second) {
+		l.Warn("clocks are too far apart", "err", err)
 	}
 }
 
 // AcceptSoon moves the clock past a stamp. One that is just too far ahead for this
 // node's clock, and not for the clock of the member that has it, is accepted when a
 // moment has gone by.
-func (n *Member) AcceptSoon(ctx context.Context, stamp uint64) bool {
-	for began := n.Clock.Elapsed(); ctx.Err() == nil; {
-		if n.HLC.ObserveStamp(stamp) {
+func (l *Member) AwaitTimestamp(ctx context.Context, timestamp uint64) bool {
+	for start := l.Clock.Elapsed(); ctx.Err() == nil; {
+		if l.HLC.ObserveTimestamp(timestamp) {
 			return true
 		}
-		if n.HLC.Ahead(stamp) > version.MaxAhead+clockTime || n.Clock.Elapsed()-began > clockTime {
+		if l.HLC.Ahead(timestamp) > version.MaxAhead+clockConvergence || l.Clock.Elapsed()-start > clockConvergence {
 			return false
 		}
-		task.Sleep(ctx, clockPause)
+		task.Sleep(ctx, clockPollInterval)
 	}
 	return false
 }
 
 // MayBelieve reports whether it is worth asking a member again with a stamp that it has not
 // believed. reading is what the member's clock shows, and began is when it was first asked.
-func (n *Member) MayBelieve(stamp, reading uint64, began time.Duration) bool {
-	return stamp <= version.After(reading, version.MaxAhead+clockTime) && n.Clock.Elapsed()-began <= clockTime
+func (l *Member) ShouldRetryTimestamp(timestamp, reading uint64, start time.Duration) bool {
+	return timestamp <= version.After(reading, version.MaxAhead+clockConvergence) && l.Clock.Elapsed()-start <= clockConvergence
 }
 
 // StamperOf returns the member that gave an entry its version, as far as this
 // node knows it.
-func (n *Member) StamperOf(o version.Order) ring.Member {
-	if m, ok := n.View.Load().Find(o.Load.Incarnation); ok {
+func (l *Member) OriginOf(o version.Order) ring.Member {
+	if m, ok := l.View.Load().Find(o.Load.Incarnation); ok {
 		return m.Member
 	}
 	return ring.Member{Name: "a former member", Addr: GossipName(o.Load.Incarnation), Incarnation: o.Load.Incarnation}

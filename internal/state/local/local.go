@@ -28,31 +28,31 @@ type Member struct {
 	Addr        string // advertised; empty for a node alone or a client
 	weight      int
 	Incarnation uint64
-	Seat        uint64 // a ring.Member's
-	Standing
+	Token       uint64 // a ring.Member's
+	Status
 
-	Tasks  *task.Group
-	Life   context.Context // of tasks; ends at Close
-	Hosts  *task.Calls
-	Log    *slog.Logger
-	silent bool // the program gave no logger
+	Tasks     *task.Group
+	Ctx       context.Context // of tasks; ends at Close
+	Callbacks *task.Calls
+	Log       *slog.Logger
+	silent    bool // the program gave no logger
 
 	Tracer atomic.Pointer[tracing.Tracer] // nil: none
 
 	Clock  clock.Clock
 	Skew   clock.Skew
 	Pauses clock.Pauses
-	Awake  *clock.Awake
+	Awake  *clock.LagMonitor
 	HLC    *version.Clock
 
-	View  cluster.Watch
-	Times cluster.Times
+	View     cluster.Watch
+	Timeouts cluster.Timeouts
 }
 
 // A Standing is what changes of what a member says of itself.
-type Standing struct {
-	State atomic.Uint32 // a ring.State
-	Term  atomic.Uint32 // a protocol.Announcement's
+type Status struct {
+	State   atomic.Uint32 // a ring.State
+	Rejoins atomic.Uint32 // a protocol.Announcement's
 }
 
 // Go runs f in a goroutine that Close waits for. f returns soon after its
@@ -64,7 +64,7 @@ func (l *Member) Go(f func(ctx context.Context)) bool { return l.Tasks.Go(f) }
 func (l *Member) Self() ring.Member {
 	return ring.Member{
 		Name: l.Name, Addr: l.Addr, Zone: l.Zone, Weight: l.weight,
-		State: ring.State(l.State.Load()), Incarnation: l.Incarnation, Seat: l.Seat,
+		State: ring.State(l.State.Load()), Incarnation: l.Incarnation, Token: l.Token,
 	}
 }
 
@@ -72,7 +72,7 @@ func (l *Member) Self() ring.Member {
 type Options struct {
 	Name, Zone, Addr  string
 	Weight            int
-	Seat              uint64        // a ring.Member's
+	Token             uint64        // a ring.Member's
 	Interval, Timeout time.Duration // of heartbeats
 	Log               *slog.Logger  // nil: silent, but for warnings
 	Clock             clock.Clock
@@ -81,15 +81,15 @@ type Options struct {
 // New returns a member that is joining, with an incarnation of its own.
 func New(o Options) *Member {
 	l := &Member{
-		Name: o.Name, Zone: o.Zone, Addr: o.Addr, weight: o.Weight, Seat: o.Seat,
-		Tasks: task.NewGroup(), Hosts: task.NewCalls(), Clock: o.Clock,
-		Times: cluster.TimesOf(o.Interval, o.Timeout),
+		Name: o.Name, Zone: o.Zone, Addr: o.Addr, weight: o.Weight, Token: o.Token,
+		Tasks: task.NewGroup(), Callbacks: task.NewCalls(), Clock: o.Clock,
+		Timeouts: cluster.NewTimeouts(o.Interval, o.Timeout),
 	}
-	l.Life = l.Tasks.Life()
+	l.Ctx = l.Tasks.Ctx()
 	l.Incarnation = newIncarnation(l.Clock.Now())
 	l.State.Store(uint32(ring.Joining))
 	l.Skew.Init(l.Clock)
-	l.HLC = &version.Clock{Now: l.Clock.Now, Bound: l.Skew.Bound, Incarnation: l.Incarnation}
+	l.HLC = &version.Clock{Now: l.Clock.Now, Bound: l.Skew.UpperBound, Incarnation: l.Incarnation}
 	l.silent = o.Log == nil
 	if l.silent {
 		o.Log = slog.New(slog.DiscardHandler)
@@ -109,7 +109,7 @@ func newIncarnation(now time.Time) uint64 {
 }
 
 // Started returns when the member of an incarnation started, by its own clock.
-func Started(incarnation uint64) time.Time { return time.UnixMilli(int64(incarnation>>25) * 8) }
+func StartTime(incarnation uint64) time.Time { return time.UnixMilli(int64(incarnation>>25) * 8) }
 
 // GossipName returns a member's name in gossip: its incarnation in 16 hexadecimal digits.
 func GossipName(incarnation uint64) string { return fmt.Sprintf("%016x", incarnation) }
@@ -124,9 +124,9 @@ func ParseIncarnation(name string) (uint64, error) {
 }
 
 // AwaitOther waits for another view than v, for a moment.
-func (l *Member) AwaitOther(ctx context.Context, v *cluster.View) {
-	ctx, cancel := context.WithTimeout(ctx, l.Times.Silence)
+func (l *Member) AwaitViewChange(ctx context.Context, v *cluster.View) {
+	ctx, cancel := context.WithTimeout(ctx, l.Timeouts.SilenceTimeout)
 	defer cancel()
-	defer context.AfterFunc(l.Life, cancel)()
-	l.View.Await(ctx, func(now *cluster.View) bool { return now != v })
+	defer context.AfterFunc(l.Ctx, cancel)()
+	l.View.Await(ctx, func(current *cluster.View) bool { return current != v })
 }

@@ -17,9 +17,9 @@ func TestIncarnationsDiffer(t *testing.T) {
 	require.Less(t, newIncarnation(now), newIncarnation(now.Add(20*time.Millisecond)), "a later start has a greater one")
 	require.Greater(t, newIncarnation(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)), newIncarnation(now))
 	for incarnation := range seen {
-		back, err := ParseIncarnation(GossipName(incarnation))
+		parsed, err := ParseIncarnation(GossipName(incarnation))
 		require.NoError(t, err)
-		require.Equal(t, incarnation, back)
+		require.Equal(t, incarnation, parsed)
 	}
 	for _, name := range []string{"", "1", "000000000000000g", "00000000000000001", "+000000000000001", "ABCDEF0000000000"} {
 		_, err := ParseIncarnation(name)

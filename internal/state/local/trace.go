@@ -7,46 +7,46 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-func untraced(error) {}
+func noopEnd(error) {}
 
 // Trace begins a span, if there is a tracer. The caller goes on under the context, and calls end.
-func (l *Member) Trace(ctx context.Context, s tracing.Span) (under context.Context, end func(error)) {
+func (l *Member) Trace(ctx context.Context, s tracing.Span) (spanCtx context.Context, end func(error)) {
 	t := l.Tracer.Load()
 	if t == nil {
-		return ctx, untraced
+		return ctx, noopEnd
 	}
-	under, end = ctx, untraced
-	l.tell(t, func() {
+	spanCtx, end = ctx, noopEnd
+	l.callTracer(t, func() {
 		if c, e := t.Start(ctx, s); c != nil && e != nil {
-			under, end = c, func(err error) { l.tell(t, func() { e(err) }) }
+			spanCtx, end = c, func(err error) { l.callTracer(t, func() { e(err) }) }
 		}
 	})
-	return under, end
+	return spanCtx, end
 }
 
 // Carried returns what tells the receiver of a request under which span it was made.
-func (l *Member) Carried(ctx context.Context) (carried string) {
+func (l *Member) InjectTrace(ctx context.Context) (carrier string) {
 	if t := l.Tracer.Load(); t != nil {
-		l.tell(t, func() { carried = t.Inject(ctx) })
+		l.callTracer(t, func() { carrier = t.Inject(ctx) })
 	}
-	return carried
+	return carrier
 }
 
 // UnderPeersSpan returns the context for a request that carries a span.
-func (l *Member) UnderPeersSpan(ctx context.Context, carried string) context.Context {
-	under := ctx
-	if t := l.Tracer.Load(); t != nil && carried != "" {
-		l.tell(t, func() {
-			if c := t.Extract(ctx, carried); c != nil {
-				under = c
+func (l *Member) ExtractTrace(ctx context.Context, carrier string) context.Context {
+	spanCtx := ctx
+	if t := l.Tracer.Load(); t != nil && carrier != "" {
+		l.callTracer(t, func() {
+			if c := t.Extract(ctx, carrier); c != nil {
+				spanCtx = c
 			}
 		})
 	}
-	return under
+	return spanCtx
 }
 
 // tell calls a function of a tracer. One that panics is the tracer's last: requests go on without.
-func (l *Member) tell(t *tracing.Tracer, f func()) {
+func (l *Member) callTracer(t *tracing.Tracer, f func()) {
 	defer func() {
 		if p := recover(); p != nil {
 			l.Tracer.CompareAndSwap(t, nil)

@@ -8,57 +8,57 @@ import (
 )
 
 // Of keys that the store holds those get near that come more often than others.
-func TestNearVotes(t *testing.T) {
-	v := newVoteTable(32 << 10)
+func TestFrequencyTable(t *testing.T) {
+	v := newFrequencyTable(32 << 10)
 	require.Len(t, v.slots, 64)
-	won := 0
+	coldAdmitted := 0
 	for i := range uint64(20_000) { // each key once in a thousand
-		if v.wins(mixHash(i % 1000 * 0xd6e8feb86659fd93)) {
-			won++
+		if v.observe(mixHash(i % 1000 * 0xd6e8feb86659fd93)) {
+			coldAdmitted++
 		}
 	}
-	require.Less(t, won, 200, "cold keys")
+	require.Less(t, coldAdmitted, 200, "cold keys")
 	hot := mixHash(42)
-	wins := 0
+	admits := 0
 	for i := range uint64(20_000) { // and one that comes each tenth time
-		v.wins(mixHash(i % 1000 * 0xd6e8feb86659fd93))
-		if i%10 == 0 && v.wins(hot) {
-			wins++
+		v.observe(mixHash(i % 1000 * 0xd6e8feb86659fd93))
+		if i%10 == 0 && v.observe(hot) {
+			admits++
 		}
 	}
-	require.Greater(t, wins, 300, "a hot key")
+	require.Greater(t, admits, 300, "a hot key")
 }
 
 // A scan of what the store holds leaves a full near tier as it is.
 func TestNearAdmission(t *testing.T) {
 	n := New[[]byte](64<<10, stoppedClock)
-	require.True(t, n.wants(1, 100, 0), "there is room")
-	require.False(t, n.wants(1, 9<<10, 0), "more than its share")
+	require.True(t, n.sampleAndAdmit(1, 100, 0), "there is room")
+	require.False(t, n.sampleAndAdmit(1, 9<<10, 0), "more than its share")
 	for i := range uint64(2000) {
 		n.add(i*0xd6e8feb86659fd93, "a key", nil, 100)
 	}
 	admitted := 0
 	for i := range uint64(10_000) {
-		if n.wants((i+1<<40)*0xd6e8feb86659fd93, 100, 0) {
+		if n.sampleAndAdmit((i+1<<40)*0xd6e8feb86659fd93, 100, 0) {
 			admitted++
 		}
 	}
 	require.Zero(t, admitted)
 	for i := range 3 {
-		require.Equal(t, i == 2, n.wants(7, 100, 0))
+		require.Equal(t, i == 2, n.sampleAndAdmit(7, 100, 0))
 	}
 	// Keys that come in turn all get their votes, each a quarter of its reads.
-	wins := make(map[uint64]int)
+	admits := make(map[uint64]int)
 	for reads := range int64(4 * 120) {
-		if key := uint64(reads % 4); n.wants((key+9)*0xd6e8feb86659fd93, 100, reads) {
-			wins[key]++
+		if key := uint64(reads % 4); n.sampleAndAdmit((key+9)*0xd6e8feb86659fd93, 100, reads) {
+			admits[key]++
 		}
 	}
 	for key := range uint64(4) {
-		require.InDelta(t, 120/voteSample/votesWin, wins[key], 1)
+		require.InDelta(t, 120/sampleInterval/admitThreshold, admits[key], 1)
 	}
 	n.SetMaxBytes(1 << 20)
-	require.True(t, n.wants(8, 100, 0), "there is room again")
+	require.True(t, n.sampleAndAdmit(8, 100, 0), "there is room again")
 }
 
 // Raw values are seldom put while writes drop them unused, and again when the writes have ended.
@@ -69,14 +69,14 @@ func TestChurn(t *testing.T) {
 		hash, reads := n.Hash("key"), int64(0)
 		putsOf1000 := func(drop func()) (puts int) {
 			for range 1000 {
-				if reads++; n.wants(hash, 5, reads) && n.Put(hash, "key", "value", 5, 0, n.Token(hash), 0) {
+				if reads++; n.sampleAndAdmit(hash, 5, reads) && n.Put(hash, "key", "value", 5, 0, n.Generation(hash), 0) {
 					puts++
 				}
 				drop()
 			}
 			return puts
 		}
-		puts := putsOf1000(func() { n.Forget("key") })
+		puts := putsOf1000(func() { n.Invalidate("key") })
 		if raw {
 			require.Less(t, puts, 100)
 		} else {
@@ -88,24 +88,24 @@ func TestChurn(t *testing.T) {
 }
 
 // A full cache is slower to change for values that are cheap to read from the store.
-func TestCheapValuesVoteSeldom(t *testing.T) {
-	winsOf := func(raw bool, size int) (wins int) {
+func TestCheapValuesAreSampledLessOften(t *testing.T) {
+	admissions := func(raw bool, size int) (admits int) {
 		n := New[string](1<<20, func() time.Duration { return 0 })
 		n.Raw = raw
 		n.bytes.Store(1 << 20)
-		for reads := range int64(100 * votesWin * cheapSample) {
-			if n.wants(7, size, reads) {
-				wins++
+		for reads := range int64(100 * admitThreshold * cheapSampleInterval) {
+			if n.sampleAndAdmit(7, size, reads) {
+				admits++
 			}
 		}
-		return wins
+		return admits
 	}
-	require.InDelta(t, 100, winsOf(true, cheapCopy), 5)
-	require.InDelta(t, 100*cheapSample/voteSample, winsOf(true, cheapCopy+1), 5)
-	require.InDelta(t, 100*cheapSample/voteSample, winsOf(false, 1), 5)
+	require.InDelta(t, 100, admissions(true, maxCheapBytes), 5)
+	require.InDelta(t, 100*cheapSampleInterval/sampleInterval, admissions(true, maxCheapBytes+1), 5)
+	require.InDelta(t, 100*cheapSampleInterval/sampleInterval, admissions(false, 1), 5)
 }
 
 // wants is Admits for a reader who draws its lot only now.
-func (n *Index) wants(hash uint64, size int, reads int64) bool {
-	return n.Admits(hash, size, n.Draw(hash, reads))
+func (n *Index) sampleAndAdmit(hash uint64, size int, reads int64) bool {
+	return n.Admits(hash, size, n.Sample(hash, reads))
 }

@@ -9,17 +9,17 @@ import (
 // ageUnit is what the age of an entry is told to. Ages of up to a year fit.
 const ageUnit = 16 * time.Millisecond
 
-func bornAt(stamp uint64) uint32 {
-	return uint32(stamp >> version.CounterBits / uint64(ageUnit/time.Millisecond))
+func toAgeUnits(timestamp uint64) uint32 {
+	return uint32(timestamp >> version.CounterBits / uint64(ageUnit/time.Millisecond))
 }
 
 // Age returns how old the value is at a reading of the clock that stamps values.
 func (e *Entry) Age(now uint64) time.Duration {
-	return time.Duration(max(int32(bornAt(now)-e.born), 0)) * ageUnit
+	return time.Duration(max(int32(toAgeUnits(now)-e.created), 0)) * ageUnit
 }
 
 // Until returns until when a copy may live: where reads keep a value alive, its owner must hear of them.
-func (n *Index) Until(expires, idle, now time.Duration) time.Duration {
+func (n *Index) CopyExpiry(expires, idle, now time.Duration) time.Duration {
 	if idle == 0 {
 		return expires
 	}

@@ -53,7 +53,7 @@ func benchNear(keys []testKey, expires time.Duration, now func() time.Duration) 
 	n := New[[]byte](256<<20, now)
 	for i := len(keys) - 1; i >= 0; i-- {
 		k := keys[i]
-		n.Put(k.hash, k.key, make([]byte, 128), 128, expires, n.Token(k.hash), 0)
+		n.Put(k.hash, k.key, make([]byte, 128), 128, expires, n.Generation(k.hash), 0)
 	}
 	return n
 }
@@ -73,7 +73,7 @@ func benchmarkHit(b *testing.B, goroutines int, expires time.Duration) {
 		i, missed := int(starts.Add(1))*7919, int64(0)
 		for pb.Next() {
 			k := &keys[draws[i%benchDraws]]
-			if _, ok := n.get(k.hash, k.key, p.Glance()); !ok {
+			if _, ok := n.get(k.hash, k.key, p.CoarseNow()); !ok {
 				missed++
 			}
 			i++
@@ -98,7 +98,7 @@ func BenchmarkNearPut(b *testing.B) {
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {
 				k := &keys[i%benchKeys]
-				n.Put(k.hash, k.key, value, 128, 0, n.Token(k.hash), 0)
+				n.Put(k.hash, k.key, value, 128, 0, n.Generation(k.hash), 0)
 			}
 		})
 	}
@@ -135,7 +135,7 @@ func (c *nearLRU) access(k uint32) bool {
 
 // playNear plays accesses to the cache and to an LRU of as many entries as
 // the cache had at the end; it returns the hits of both.
-func playNear(n *Cache[uint32], accesses []uint32) (hits, lruHits int) {
+func replay(n *Cache[uint32], accesses []uint32) (hits, lruHits int) {
 	for _, a := range accesses {
 		hash := uint64(a) * 0xd6e8feb86659fd93
 		if _, ok := n.read(hash, "12345678"); ok {
@@ -180,7 +180,7 @@ func TestNearHitRatio(t *testing.T) {
 		{"shifting", shifting, 2},
 	} {
 		n := New[uint32](320<<10, stoppedClock)
-		hits, lru := playNear(n, c.accesses)
+		hits, lru := replay(n, c.accesses)
 		total := float64(len(c.accesses)) / 100
 		entries, _ := n.Stats()
 		t.Logf("%s: %d entries, %.1f %% hits, LRU %.1f %%", c.name, entries, float64(hits)/total, float64(lru)/total)

@@ -4,17 +4,17 @@ import "time"
 
 // reserve takes bytes and evicts entries until there are as many.
 func (n *Index) reserve(need int64, now time.Duration) bool {
-	ok := n.take(need)
+	ok := n.tryReserve(need)
 	for visits := 0; !ok && visits < evictVisits; visits++ {
 		n.evict(int(n.hand.Add(1)%stripeCount), need, now)
-		ok = n.take(need)
+		ok = n.tryReserve(need)
 	}
 	return ok
 }
 
 // take reserves bytes if there are as many.
-func (n *Index) take(need int64) bool {
-	for used := n.bytes.Load(); used+need <= n.max.Load(); used = n.bytes.Load() {
+func (n *Index) tryReserve(need int64) bool {
+	for used := n.bytes.Load(); used+need <= n.maxBytes.Load(); used = n.bytes.Load() {
 		if n.bytes.CompareAndSwap(used, used+need) {
 			return true
 		}
@@ -35,11 +35,11 @@ func (n *Index) evict(i int, need int64, now time.Duration) {
 	if t == nil {
 		return
 	}
-	for n.probation.Load() > n.max.Load()/probationShare && n.bytes.Load()+need > n.max.Load() {
+	for n.probationBytes.Load() > n.maxBytes.Load()/probationShare && n.bytes.Load()+need > n.maxBytes.Load() {
 		e, b, way := n.dequeueLocked(s, t)
 		if e == nil {
 			return
-		} else if e.wanted(now) > 0 {
+		} else if e.liveUses(now) > 0 {
 			e.uses.Store(0)
 			continue
 		}
@@ -47,14 +47,14 @@ func (n *Index) evict(i int, need int64, now time.Duration) {
 		n.removeLocked(s, b, way)
 	}
 	for range min(sweepWays, wayCount*len(t.buckets)) {
-		if n.bytes.Load()+need <= n.max.Load() {
+		if n.bytes.Load()+need <= n.maxBytes.Load() {
 			return
 		}
 		s.hand = (s.hand + 1) % (wayCount * len(t.buckets))
 		b, way := &t.buckets[s.hand/wayCount], s.hand%wayCount
 		if e := b.ways[way].Load(); e == nil || e.ticket != 0 {
 			continue
-		} else if u := e.wanted(now); u > 0 {
+		} else if u := e.liveUses(now); u > 0 {
 			e.uses.Store(u - 1)
 		} else {
 			n.removeLocked(s, b, way)

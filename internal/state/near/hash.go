@@ -21,7 +21,7 @@ const tagBits = 0x80808080808080
 
 // matches has the top bit of byte i set if way i may hold the tag: always
 // when it does, and seldom when it does not.
-func matches(tags, tag uint64) uint64 {
+func matchTag(tags, tag uint64) uint64 {
 	const ones = tagBits >> 7
 	x := tags ^ tag*ones
 	return (x - ones) &^ x & tagBits

@@ -15,7 +15,7 @@ import (
 // The geometry of a near cache. Stripes and words are powers of two.
 const (
 	stripeCount = 64      // tables that grow on their own, each with a mutex for changes
-	changeWords = 32      // change counters of a stripe
+	generationsPerStripe = 32      // change counters of a stripe
 	wayCount    = 7       // entries of a bucket: with the tags they fill a cache line of 64 bytes
 	maxBuckets  = 1 << 20 // buckets of a stripe
 
@@ -26,7 +26,7 @@ const (
 	probationShare = 10              // so is the part of it where new entries are on probation
 	evictVisits    = 2 * stripeCount // stripes that one put asks to evict before it gives up
 	sweepWays      = 4 * wayCount    // ways that each of them looks at
-	changeStep     = 2               // what a drop adds to a change counter
+	generationStep     = 2               // what a drop adds to a change counter
 	installingBit  = 1               // the bit in it that a put sets while it installs
 )
 
@@ -61,24 +61,24 @@ type Index struct {
 
 	tables    [stripeCount]atomic.Pointer[table]  // nil: empty
 	stripes   [stripeCount]atomic.Pointer[stripe] // nil until the first token: a near of few keys is small
-	Spend     func(bytes int64)                   // told what the stripes take, which is not in bytes; may be nil
-	max       atomic.Int64
-	probation atomic.Int64  // bytes of the entries on probation
+	AddOverhead     func(bytes int64)                   // told what the stripes take, which is not in bytes; may be nil
+	maxBytes       atomic.Int64
+	probationBytes atomic.Int64  // bytes of the entries on probation
 	bytes     atomic.Int64  // entries in place or about to be, and tables; never above max but by a lowered max
 	hand      atomic.Uint64 // the stripe to evict from next
-	votes     atomic.Pointer[voteTable]
+	frequencies     atomic.Pointer[frequencyTable]
 }
 
 // stripe is what a goroutine needs to change a part of a near cache.
 type stripe struct {
-	changes [changeWords]atomic.Uint64
+	generations [generationsPerStripe]atomic.Uint64
 	entries atomic.Int64 // changed under mu
 	churn   atomic.Int32 // changed under mu; see wastedPut
 
 	mu     sync.Mutex     // guards the stripe's table against other changers, and the fields below; no lock is taken under it
 	queue  []queuedTicket // of the entries on probation, oldest first, and of some that are gone
-	ticket uint32         // given last
-	ghosts ghosts
+	lastTicket uint32         // given last
+	ghosts ghostFilter
 	hand   int // the way of the table where the last sweep ended
 }
 
@@ -110,9 +110,9 @@ type Entry struct {
 	short   packedKey
 	long    string // the key, if it is not short
 	hash    uint64 // here
-	Told    uint64 // the key's hash as all members have it, for heat
+	RingHash    uint64 // the key's hash as all members have it, for heat
 	units   uint32 // of costUnit bytes that it takes
-	born    uint32 // when the value was stamped, in ageUnits since 1970, as far as there is room
+	created    uint32 // when the value was stamped, in ageUnits since 1970, as far as there is room
 }
 
 // costUnit divides what every entry takes.
@@ -121,7 +121,7 @@ const costUnit = 16
 func (e *Entry) cost() int64 { return int64(e.units) * costUnit }
 
 // wanted returns the uses of an entry, 0 if it has expired.
-func (e *Entry) wanted(now time.Duration) uint32 {
+func (e *Entry) liveUses(now time.Duration) uint32 {
 	if e.expires != 0 && now >= e.expires {
 		return 0
 	}
@@ -140,13 +140,13 @@ func (n *Index) Find(hash uint64, key string) (e *Entry, counted bool) {
 		return nil, false
 	}
 	b := t.bucket(mixed)
-	m := matches(b.tags.Load(), tagOf(mixed))
+	m := matchTag(b.tags.Load(), tagOf(mixed))
 	if m == 0 {
 		return nil, false
 	}
 	for packed := pack(key); m != 0; m &= m - 1 {
 		e := b.ways[bits.TrailingZeros64(m)/8].Load()
-		if e == nil || !e.is(key, packed) {
+		if e == nil || !e.hasKey(key, packed) {
 			continue
 		}
 		// Most uses of a hot entry find the count at its maximum and write
@@ -166,15 +166,15 @@ func (e *Entry) Expires() bool { return e.expires != 0 }
 // Expired reports whether an entry has expired. recent is a time on the cache's clock that is not yet
 // [clock.GlanceTime] ago: only near its end is an entry held against the clock itself.
 func (n *Index) Expired(e *Entry, recent time.Duration) bool {
-	return e.expires != 0 && recent+2*clock.GlanceTime >= e.expires && n.now() >= e.expires
+	return e.expires != 0 && recent+2*clock.CoarseResolution >= e.expires && n.now() >= e.expires
 }
 
 func (t *table) bucket(mixed uint64) *bucket { return &t.buckets[mixed>>20&t.mask] }
 
 // Token returns what put wants to know: the state of the changes to the key.
 // It is taken before the value is asked of a peer, or looked at in the store for the last time.
-func (n *Index) Token(hash uint64) uint64 {
-	if n.max.Load() == 0 {
+func (n *Index) Generation(hash uint64) uint64 {
+	if n.maxBytes.Load() == 0 {
 		return 0
 	}
 	mixed := mixHash(hash)
@@ -183,7 +183,7 @@ func (n *Index) Token(hash uint64) uint64 {
 		s = n.newStripe(mixed >> 58)
 	}
 	// No token is 0, which is what a disabled cache gives and no put takes.
-	return s.change(mixed).Load()&^installingBit + changeStep
+	return s.generation(mixed).Load()&^installingBit + generationStep
 }
 
 func (n *Index) newStripe(i uint64) *stripe {
@@ -191,59 +191,59 @@ func (n *Index) newStripe(i uint64) *stripe {
 	if !n.stripes[i].CompareAndSwap(nil, s) {
 		return n.stripes[i].Load()
 	}
-	if n.Spend != nil {
-		n.Spend(stripeBytes)
+	if n.AddOverhead != nil {
+		n.AddOverhead(stripeBytes)
 	}
 	return s
 }
 
-func (s *stripe) change(mixed uint64) *atomic.Uint64 { return &s.changes[mixed>>53%changeWords] }
+func (s *stripe) generation(mixed uint64) *atomic.Uint64 { return &s.generations[mixed>>53%generationsPerStripe] }
 
 // put is [Cache.Put]. It calls newEntry once there is room.
-func (n *Index) put(hash uint64, key string, newEntry func() *Entry, size int, expires time.Duration, token, stamp uint64) bool {
-	mixed, limit := mixHash(hash), n.max.Load()
+func (n *Index) put(hash uint64, key string, newEntry func() *Entry, size int, expires time.Duration, gen, timestamp uint64) bool {
+	mixed, limit := mixHash(hash), n.maxBytes.Load()
 	s := n.stripes[mixed>>58].Load()
 	if s == nil || size < 0 || int64(size) >= limit {
 		return false
 	}
-	change := s.change(mixed)
+	counter := s.generation(mixed)
 	cost := n.entryCost + roundUp(int64(size))
-	if len(key) > shortKey {
+	if len(key) > maxShortKey {
 		cost += roundUp(int64(len(key)))
 	}
 	now := n.now()
-	if change.Load()&^installingBit != token-changeStep || cost > limit/maxShare || expires != 0 && now >= expires {
+	if counter.Load()&^installingBit != gen-generationStep || cost > limit/maxShare || expires != 0 && now >= expires {
 		return false
 	}
 
 	seen := n.tables[mixed>>58].Load()
-	growth := n.growth(s, seen, mixed)
+	growth := n.growthCost(s, seen, mixed)
 	if !n.reserve(cost+growth, now) {
 		return false
 	}
 	e := newEntry()
 	e.setKey(hash, key)
-	e.Told, e.expires, e.units, e.born = ring.Hash(n.Keyspace, key), expires, uint32(cost/costUnit), bornAt(stamp)
+	e.RingHash, e.expires, e.units, e.created = ring.Hash(n.Keyspace, key), expires, uint32(cost/costUnit), toAgeUnits(timestamp)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	// A maximum that was lowered since the bytes were reserved: SetMaxBytes
 	// visits this stripe after us, or we see its maximum here.
 	t := n.tables[mixed>>58].Load()
-	if t != seen || n.bytes.Load() > n.max.Load() {
+	if t != seen || n.bytes.Load() > n.maxBytes.Load() {
 		n.bytes.Add(-growth) // another put has grown it, or the next will
 	} else if growth != 0 {
-		t = grown(t)
+		t = growTable(t)
 		n.tables[mixed>>58].Store(t)
 	}
-	if t == nil || n.bytes.Load() > n.max.Load() ||
-		!change.CompareAndSwap(token-changeStep, token-changeStep+installingBit) {
+	if t == nil || n.bytes.Load() > n.maxBytes.Load() ||
+		!counter.CompareAndSwap(gen-generationStep, gen-generationStep+installingBit) {
 		n.bytes.Add(-cost)
 		return false
 	}
 	s.addChurnLocked(-1)
 	ok := n.installLocked(s, t, mixed, key, e, now)
-	change.Add(^uint64(0)) // no longer installing
+	counter.Add(^uint64(0)) // no longer installing
 	if !ok {
 		n.bytes.Add(-cost)
 	}
@@ -252,12 +252,12 @@ func (n *Index) put(hash uint64, key string, newEntry func() *Entry, size int, e
 
 // growth is what it takes to make a stripe's table larger, 0 if it need not
 // be: it must be when the key's bucket is full and many others are well filled.
-func (n *Index) growth(s *stripe, t *table, mixed uint64) int64 {
+func (n *Index) growthCost(s *stripe, t *table, mixed uint64) int64 {
 	if t == nil {
 		return bucketBytes
 	}
 	dense := int64(5) // entries in two buckets
-	if limit := n.max.Load(); n.bytes.Load() > limit-limit/8 {
+	if limit := n.maxBytes.Load(); n.bytes.Load() > limit-limit/8 {
 		dense = 7 // the room would be taken from entries
 	}
 	if t.bucket(mixed).tags.Load()&tagBits != tagBits ||
@@ -269,7 +269,7 @@ func (n *Index) growth(s *stripe, t *table, mixed uint64) int64 {
 
 // grown returns a table of twice the size with the same entries. The old one
 // stays as it is for the goroutines that are reading it.
-func grown(old *table) *table {
+func growTable(old *table) *table {
 	if old == nil {
 		return &table{buckets: make([]bucket, 1)}
 	}
@@ -297,21 +297,21 @@ func (b *bucket) set(way int, e *Entry) {
 // the same key, else a free one, else that of the least used.
 func (n *Index) installLocked(s *stripe, t *table, mixed uint64, key string, e *Entry, now time.Duration) bool {
 	b := t.bucket(mixed)
-	free, least, leastUses := -1, 0, uint32(maxUses+1)
+	free, victim, victimUses := -1, 0, uint32(maxUses+1)
 	for w := range b.ways {
 		o := b.ways[w].Load()
 		if o == nil {
 			free = w
-		} else if o.hash == e.hash && o.is(key, e.short) {
+		} else if o.hash == e.hash && o.hasKey(key, e.short) {
 			e.uses.Store(o.uses.Load())
 			n.removeLocked(s, b, w)
 			n.placeLocked(s, t, w, e, o.ticket == 0)
 			return true
-		} else if u := o.wanted(now); u < leastUses {
-			least, leastUses = w, u
+		} else if u := o.liveUses(now); u < victimUses {
+			victim, victimUses = w, u
 		}
 	}
-	if free < 0 && leastUses > 0 { // a round of the hand for this bucket alone
+	if free < 0 && victimUses > 0 { // a round of the hand for this bucket alone
 		for w := range b.ways {
 			o := b.ways[w].Load()
 			o.uses.Store(max(o.uses.Load(), 1) - 1)
@@ -319,36 +319,36 @@ func (n *Index) installLocked(s *stripe, t *table, mixed uint64, key string, e *
 		return false
 	}
 	if free < 0 {
-		free = least
+		free = victim
 		n.removeLocked(s, b, free)
 	}
 	n.placeLocked(s, t, free, e, s.ghosts.has(mixed))
 	// While there is room to spare, an entry that has been through the queue is
 	// kept.
-	limit := n.max.Load()
-	for e != nil && n.probation.Load() > limit/probationShare && n.bytes.Load() < limit-limit/8 {
+	limit := n.maxBytes.Load()
+	for e != nil && n.probationBytes.Load() > limit/probationShare && n.bytes.Load() < limit-limit/8 {
 		e, _, _ = n.dequeueLocked(s, t)
 	}
 	return true
 }
 
-func (n *Index) placeLocked(s *stripe, t *table, way int, e *Entry, kept bool) {
-	if !kept {
-		s.ticket = max(s.ticket+1, 1)
-		e.ticket = s.ticket
+func (n *Index) placeLocked(s *stripe, t *table, way int, e *Entry, promoted bool) {
+	if !promoted {
+		s.lastTicket = max(s.lastTicket+1, 1)
+		e.ticket = s.lastTicket
 		if len(s.queue) == cap(s.queue) { // those that are gone leave it, and it grows if they were few
-			s.queue = slices.DeleteFunc(s.queue, func(q queuedTicket) bool { return t.queued(q) < 0 })
+			s.queue = slices.DeleteFunc(s.queue, func(q queuedTicket) bool { return t.findTicket(q) < 0 })
 			s.queue = slices.Grow(s.queue, 1+len(s.queue)/2)
 		}
 		s.queue = append(s.queue, queuedTicket{e.hash, e.ticket})
-		n.probation.Add(e.cost())
+		n.probationBytes.Add(e.cost())
 	}
 	t.bucket(mixHash(e.hash)).set(way, e)
 	s.entries.Add(1)
 }
 
 // queued returns the way of a ticket's entry, -1 if that is gone.
-func (t *table) queued(q queuedTicket) int {
+func (t *table) findTicket(q queuedTicket) int {
 	b := t.bucket(mixHash(q.hash))
 	for w := range b.ways {
 		if e := b.ways[w].Load(); e != nil && e.ticket == q.ticket && e.hash == q.hash {
@@ -364,10 +364,10 @@ func (n *Index) dequeueLocked(s *stripe, t *table) (*Entry, *bucket, int) {
 	for len(s.queue) > 0 {
 		q := s.queue[0]
 		s.queue = s.queue[1:]
-		if w := t.queued(q); w >= 0 {
+		if w := t.findTicket(q); w >= 0 {
 			b := t.bucket(mixHash(q.hash))
 			e := b.ways[w].Load()
-			n.probation.Add(-e.cost())
+			n.probationBytes.Add(-e.cost())
 			e.ticket = 0
 			return e, b, w
 		}
@@ -379,7 +379,7 @@ func (n *Index) removeLocked(s *stripe, b *bucket, way int) {
 	e := b.ways[way].Load()
 	b.set(way, nil)
 	if e.ticket != 0 {
-		n.probation.Add(-e.cost())
+		n.probationBytes.Add(-e.cost())
 	}
 	s.entries.Add(-1)
 	n.bytes.Add(-e.cost())
@@ -397,8 +397,8 @@ func (n *Index) drop(hash uint64, key string) {
 	// from here on. 2. One that is installing shows in the mark: its mutex is
 	// waited for below. 3. One that had ended has its entry in the table that
 	// is read now or in one made from it, as the table is read after.
-	installing := s.change(mixed).Add(changeStep) & installingBit
-	if installing == 0 && !n.holds(hash) {
+	installing := s.generation(mixed).Add(generationStep) & installingBit
+	if installing == 0 && !n.containsHash(hash) {
 		return
 	}
 	s.mu.Lock()
@@ -409,9 +409,9 @@ func (n *Index) drop(hash uint64, key string) {
 	}
 	b := t.bucket(mixed)
 	for way := range b.ways {
-		if e := b.ways[way].Load(); e != nil && e.hash == hash && e.is(key, pack(key)) {
+		if e := b.ways[way].Load(); e != nil && e.hash == hash && e.hasKey(key, pack(key)) {
 			if e.uses.Load() < maxUses {
-				s.addChurnLocked(wastedPut)
+				s.addChurnLocked(wastedPutPenalty)
 			}
 			if e.ticket == 0 || e.uses.Load() > 0 { // a hot key that was written stays hot
 				s.ghosts.add(mixed, len(t.buckets), int(s.entries.Load()))
@@ -422,26 +422,26 @@ func (n *Index) drop(hash uint64, key string) {
 }
 
 // Forget is drop by the key alone.
-func (n *Index) Forget(key string) {
+func (n *Index) Invalidate(key string) {
 	n.drop(n.Hash(key), key)
 }
 
 // MayHold is false for most hashes of which there is no entry, and for no others. It reads no entry.
-func (n *Index) MayHold(hash uint64) bool {
+func (n *Index) MayContain(hash uint64) bool {
 	mixed := mixHash(hash)
 	t := n.tables[mixed>>58].Load()
-	return t != nil && matches(t.bucket(mixed).tags.Load(), tagOf(mixed)) != 0
+	return t != nil && matchTag(t.bucket(mixed).tags.Load(), tagOf(mixed)) != 0
 }
 
 // holds tells whether there is an entry with the hash. It takes no lock.
-func (n *Index) holds(hash uint64) bool {
+func (n *Index) containsHash(hash uint64) bool {
 	mixed := mixHash(hash)
 	t := n.tables[mixed>>58].Load()
 	if t == nil {
 		return false
 	}
 	b := t.bucket(mixed)
-	for m := matches(b.tags.Load(), tagOf(mixed)); m != 0; m &= m - 1 {
+	for m := matchTag(b.tags.Load(), tagOf(mixed)); m != 0; m &= m - 1 {
 		if e := b.ways[bits.TrailingZeros64(m)/8].Load(); e != nil && e.hash == hash {
 			return true
 		}
@@ -457,8 +457,8 @@ func (n *Index) Clear() {
 			continue
 		}
 		s.mu.Lock()
-		for w := range s.changes {
-			s.changes[w].Add(changeStep) // none is marked: a put marks under mu
+		for w := range s.generations {
+			s.generations[w].Add(generationStep) // none is marked: a put marks under mu
 		}
 		if t := n.tables[i].Swap(nil); t != nil {
 			for i := range wayCount * len(t.buckets) {
@@ -468,7 +468,7 @@ func (n *Index) Clear() {
 			}
 			n.bytes.Add(-int64(len(t.buckets)) * bucketBytes)
 		}
-		s.queue, s.ghosts = nil, ghosts{}
+		s.queue, s.ghosts = nil, ghostFilter{}
 		s.mu.Unlock()
 	}
 }
@@ -487,9 +487,9 @@ func (n *Index) Stats() (entries, bytes int64) {
 // SetMaxBytes changes the maximum; zero or less empties and disables the
 // cache. What is above a lower one is evicted before it returns.
 func (n *Index) SetMaxBytes(maxBytes int64) {
-	n.max.Store(max(maxBytes, 0))
-	n.votes.Store(nil)
-	if n.take(0) {
+	n.maxBytes.Store(max(maxBytes, 0))
+	n.frequencies.Store(nil)
+	if n.tryReserve(0) {
 		return
 	}
 	// A few rounds of the hand are enough, unless readers keep using
@@ -502,9 +502,9 @@ func (n *Index) SetMaxBytes(maxBytes int64) {
 		}
 	}
 	for range 2*stripeCount + 5*buckets {
-		if n.take(0) {
+		if n.tryReserve(0) {
 			return
-		} else if buckets*bucketBytes > n.max.Load()/2 {
+		} else if buckets*bucketBytes > n.maxBytes.Load()/2 {
 			break
 		}
 		n.evict(int(n.hand.Add(1)%stripeCount), 0, n.now())

@@ -3,7 +3,7 @@ package near
 import "strings"
 
 // shortKey is the greatest length of a key that an entry holds inline, which saves a cache miss.
-const shortKey = 23
+const maxShortKey = 23
 
 // A packedKey is a short key and its length in three words, which are compared without a call. Two short keys are equal
 // if their packedKeys are. All long keys have the same one, which no short key has.
@@ -13,8 +13,8 @@ func pack(key string) packedKey {
 	n := len(key)
 	length := uint64(n) << 56
 	switch {
-	case n > shortKey:
-		return packedKey{rest: (shortKey + 1) << 56}
+	case n > maxShortKey:
+		return packedKey{rest: (maxShortKey + 1) << 56}
 	case n > 16:
 		return packedKey{word(key), word(key[8:]), length | word(key[n-8:])>>8}
 	case n >= 8:
@@ -36,14 +36,14 @@ func word(s string) uint64 {
 // setKey keeps no part of key, which may be a piece of something large.
 func (e *Entry) setKey(hash uint64, key string) {
 	e.hash, e.short = hash, pack(key)
-	if len(key) > shortKey {
+	if len(key) > maxShortKey {
 		e.long = strings.Clone(key)
 	}
 }
 
 // is reports whether the entry's key is the given one, of which packed was made.
-func (e *Entry) is(key string, packed packedKey) bool {
-	if len(key) > shortKey {
+func (e *Entry) hasKey(key string, packed packedKey) bool {
+	if len(key) > maxShortKey {
 		return e.long == key
 	}
 	return e.short.first == packed.first && e.short.second == packed.second && e.short.rest == packed.rest

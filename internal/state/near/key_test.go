@@ -8,9 +8,9 @@ import (
 )
 
 // Keys that differ in one bit, or in their length alone, are told apart.
-func TestEntryIsItsKeyAlone(t *testing.T) {
+func TestEntryMatchesOnlyItsKey(t *testing.T) {
 	var keys []string
-	for n := range shortKey + 3 {
+	for n := range maxShortKey + 3 {
 		for _, fill := range []string{"\x00", "\xff"} {
 			key := strings.Repeat(fill, n)
 			keys = append(keys, key)
@@ -25,7 +25,7 @@ func TestEntryIsItsKeyAlone(t *testing.T) {
 		var e Entry
 		e.setKey(1, key)
 		for _, other := range keys {
-			if e.is(other, pack(other)) != (key == other) {
+			if e.hasKey(other, pack(other)) != (key == other) {
 				require.Failf(t, "wrong answer", "entry %q, key %q", key, other)
 			}
 		}
@@ -34,15 +34,15 @@ func TestEntryIsItsKeyAlone(t *testing.T) {
 
 // Value finds the value of an entry whatever its size and alignment are.
 func TestValuesOfAnyType(t *testing.T) {
-	keeps(t, struct{}{})
-	keeps(t, byte(7))
-	keeps(t, [3]uint16{1, 2, 3})
-	keeps(t, any("v"))
-	keeps(t, new(7))
-	keeps(t, [100]string{0: "first", 99: "last"})
+	checkRoundTrip(t, struct{}{})
+	checkRoundTrip(t, byte(7))
+	checkRoundTrip(t, [3]uint16{1, 2, 3})
+	checkRoundTrip(t, any("v"))
+	checkRoundTrip(t, new(7))
+	checkRoundTrip(t, [100]string{0: "first", 99: "last"})
 }
 
-func keeps[V any](t *testing.T, v V) {
+func checkRoundTrip[V any](t *testing.T, v V) {
 	n := New[V](1<<20, stoppedClock)
 	require.True(t, n.add(1, "k", v, 1))
 	got, ok := n.read(1, "k")

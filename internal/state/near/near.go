@@ -25,7 +25,7 @@ type item[V any] struct {
 // beyond that is not known.
 func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 	n := &Cache[V]{Index{now: now, entryCost: roundUp(int64(unsafe.Sizeof(item[V]{}))), seed: maphash.MakeSeed()}}
-	n.max.Store(max(maxBytes, 0))
+	n.maxBytes.Store(max(maxBytes, 0))
 	return n
 }
 
@@ -34,8 +34,8 @@ func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 // counter), when it has expired, and when it is not hot enough for the room
 // there is. size is the encoded size of the value; expires is on the cache's
 // clock, 0 for never; stamp is when the value was made.
-func (n *Cache[V]) Put(hash uint64, key string, v V, size int, expires time.Duration, token, stamp uint64) bool {
-	return n.put(hash, key, func() *Entry { return &(&item[V]{value: v}).entry }, size, expires, token, stamp)
+func (n *Cache[V]) Put(hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64) bool {
+	return n.put(hash, key, func() *Entry { return &(&item[V]{value: v}).entry }, size, expires, gen, timestamp)
 }
 
 // Value returns the value of an entry that was found in this Cache.

@@ -30,7 +30,7 @@ func (n *Cache[V]) read(hash uint64, key string) (V, bool) { return n.get(hash, 
 
 // add puts a value with a fresh token.
 func (n *Cache[V]) add(hash uint64, key string, v V, size int) bool {
-	return n.Put(hash, key, v, size, 0, n.Token(hash), 0)
+	return n.Put(hash, key, v, size, 0, n.Generation(hash), 0)
 }
 
 // checkNear holds the counters of a near cache that nobody is using against
@@ -56,7 +56,7 @@ func checkNear[V any](t *testing.T, n *Cache[V]) {
 				mixed := mixHash(e.hash)
 				require.Equal(t, i, int(mixed>>58))
 				require.Same(t, b, nt.bucket(mixed))
-				require.NotZero(t, matches(b.tags.Load(), tagOf(mixed))&(0x80<<(8*w)))
+				require.NotZero(t, matchTag(b.tags.Load(), tagOf(mixed))&(0x80<<(8*w)))
 				inStripe++
 				bytes += e.cost()
 				if e.ticket != 0 {
@@ -70,11 +70,11 @@ func checkNear[V any](t *testing.T, n *Cache[V]) {
 	gotEntries, gotBytes := n.Stats()
 	require.Equal(t, entries, gotEntries)
 	require.Equal(t, bytes, gotBytes)
-	require.Equal(t, probation, n.probation.Load())
-	require.LessOrEqual(t, bytes, n.max.Load())
+	require.Equal(t, probation, n.probationBytes.Load())
+	require.LessOrEqual(t, bytes, n.maxBytes.Load())
 }
 
-func TestNearTokens(t *testing.T) {
+func TestNearGenerations(t *testing.T) {
 	const h, key = 42, "k"
 	other := uint64(h + 1) // another stripe
 	for _, c := range []struct {
@@ -95,9 +95,9 @@ func TestNearTokens(t *testing.T) {
 				if present {
 					require.True(t, n.add(h, key, "before", 6))
 				}
-				token := n.Token(h)
+				gen := n.Generation(h)
 				c.between(n)
-				require.Equal(t, c.installed, n.Put(h, key, "v", 1, 0, token, 0))
+				require.Equal(t, c.installed, n.Put(h, key, "v", 1, 0, gen, 0))
 				v, _ := n.read(h, key)
 				require.Equal(t, c.installed, v == "v")
 				checkNear(t, n)
@@ -106,7 +106,7 @@ func TestNearTokens(t *testing.T) {
 	}
 }
 
-func TestNearWithoutToken(t *testing.T) {
+func TestNearPutWithoutGeneration(t *testing.T) {
 	n := New[string](1<<20, stoppedClock)
 	require.False(t, n.Put(1, "a", "v", 1, 0, 0, 0))
 	n.drop(1, "a")
@@ -114,18 +114,18 @@ func TestNearWithoutToken(t *testing.T) {
 	for i := range n.stripes {
 		require.Nil(t, n.stripes[i].Load(), "an unused cache is small")
 	}
-	n.Token(1)
+	n.Generation(1)
 	require.False(t, n.Put(1, "a", "v", 1, 0, 0, 0))
 }
 
 func TestNearDisabled(t *testing.T) {
 	for _, size := range []int64{0, -1} {
 		n := New[string](size, stoppedClock)
-		token := n.Token(1)
-		require.False(t, n.Put(1, "a", "v", 1, 0, token, 0))
+		gen := n.Generation(1)
+		require.False(t, n.Put(1, "a", "v", 1, 0, gen, 0))
 		n.SetMaxBytes(1 << 20)
-		n.Token(2)
-		require.False(t, n.Put(1, "a", "v", 1, 0, token, 0), "the token of a disabled cache")
+		n.Generation(2)
+		require.False(t, n.Put(1, "a", "v", 1, 0, gen, 0), "the token of a disabled cache")
 		require.True(t, n.add(1, "a", "v", 1))
 		n.SetMaxBytes(size)
 		_, ok := n.read(1, "a")
@@ -141,9 +141,9 @@ func TestNearExpiry(t *testing.T) {
 	var clock atomic.Int64
 	n := New[string](1<<20, func() time.Duration { return time.Duration(clock.Load()) })
 	clock.Store(100)
-	require.False(t, n.Put(1, "a", "v", 1, 100, n.Token(1), 0), "expired already")
-	require.True(t, n.Put(1, "a", "v", 1, 101, n.Token(1), 0))
-	require.True(t, n.Put(2, "b", "w", 1, 0, n.Token(2), 0))
+	require.False(t, n.Put(1, "a", "v", 1, 100, n.Generation(1), 0), "expired already")
+	require.True(t, n.Put(1, "a", "v", 1, 101, n.Generation(1), 0))
+	require.True(t, n.Put(2, "b", "w", 1, 0, n.Generation(2), 0))
 	_, ok := n.read(1, "a")
 	require.True(t, ok)
 	clock.Store(101)
@@ -151,7 +151,7 @@ func TestNearExpiry(t *testing.T) {
 	require.False(t, ok)
 	_, ok = n.read(2, "b")
 	require.True(t, ok)
-	require.True(t, n.Put(1, "a", "again", 1, 200, n.Token(1), 0))
+	require.True(t, n.Put(1, "a", "again", 1, 200, n.Generation(1), 0))
 	v, ok := n.read(1, "a")
 	require.True(t, ok)
 	require.Equal(t, "again", v)
@@ -220,7 +220,7 @@ func TestNearModel(t *testing.T) {
 					t.Fatalf("seed %d op %d: got %d for key %d, the model has %v %v", seed, op, v, k, m, has)
 				}
 			case p < 650:
-				pend := pending{key: k, value: op, token: n.Token(hash(k))}
+				pend := pending{key: k, value: op, token: n.Generation(hash(k))}
 				if r.IntN(3) == 0 {
 					pend.expires = now + time.Duration(r.IntN(500))
 				}
@@ -268,7 +268,7 @@ func TestNearModel(t *testing.T) {
 			if op%200 == 0 {
 				checkNear(t, n)
 			}
-			if n.bytes.Load() > n.max.Load() {
+			if n.bytes.Load() > n.maxBytes.Load() {
 				t.Fatalf("seed %d op %d: %d bytes", seed, op, n.bytes.Load())
 			}
 		}
@@ -299,8 +299,8 @@ func TestNearStress(t *testing.T) {
 					i++
 				}
 			}
-			stored := make([]atomic.Uint64, c.keys) // the truth
-			floor := make([]atomic.Uint64, c.keys)  // what a drop has returned for
+			stored := make([]atomic.Uint64, c.keys)      // the truth
+			invalidated := make([]atomic.Uint64, c.keys) // what a drop has returned for
 			deadline := time.Now().Add(700 * time.Millisecond)
 			if !long.All() {
 				deadline = time.Now().Add(250 * time.Millisecond)
@@ -319,7 +319,7 @@ func TestNearStress(t *testing.T) {
 						} else {
 							n.drop(hashes[k], names[k])
 						}
-						for f := floor[k].Load(); f < v && !floor[k].CompareAndSwap(f, v); f = floor[k].Load() {
+						for f := invalidated[k].Load(); f < v && !invalidated[k].CompareAndSwap(f, v); f = invalidated[k].Load() {
 						}
 						if r.IntN(3) == 0 {
 							runtime.Gosched()
@@ -330,21 +330,21 @@ func TestNearStress(t *testing.T) {
 					r := rand.New(rand.NewPCG(uint64(g), 2))
 					for !stop.Load() {
 						k := r.IntN(c.keys)
-						least := floor[k].Load()
+						minValue := invalidated[k].Load()
 						if v, ok := n.read(hashes[k], names[k]); ok {
 							hits.Add(1)
-							if v < least {
+							if v < minValue {
 								stop.Store(true)
-								t.Errorf("key %d: %d after a drop for %d", k, v, least)
+								t.Errorf("key %d: %d after a drop for %d", k, v, minValue)
 							}
 							continue
 						}
-						token := n.Token(hashes[k])
+						gen := n.Generation(hashes[k])
 						v := stored[k].Load()
 						if r.IntN(4) == 0 {
 							runtime.Gosched()
 						}
-						if n.Put(hashes[k], names[k], v, 8, 0, token, 0) {
+						if n.Put(hashes[k], names[k], v, 8, 0, gen, 0) {
 							puts.Add(1)
 						}
 					}
@@ -376,8 +376,8 @@ func TestNearStress(t *testing.T) {
 
 // TestNearBounds watches the bytes while many put, and the maximum changes.
 func TestNearBounds(t *testing.T) {
-	const most = 200 << 10
-	n := New[[]byte](most, stoppedClock)
+	const limit = 200 << 10
+	n := New[[]byte](limit, stoppedClock)
 	var stop atomic.Bool
 	var wg sync.WaitGroup
 	for g := range 3 {
@@ -401,13 +401,13 @@ func TestNearBounds(t *testing.T) {
 			case <-done:
 				return
 			default:
-				n.SetMaxBytes(most / (i%4 + 1))
+				n.SetMaxBytes(limit / (i%4 + 1))
 				runtime.Gosched()
 			}
 		}
 	}()
 	for !stop.Load() {
-		if b := n.bytes.Load(); b > most || b < 0 {
+		if b := n.bytes.Load(); b > limit || b < 0 {
 			t.Errorf("%d bytes", b)
 			break
 		}
@@ -416,15 +416,15 @@ func TestNearBounds(t *testing.T) {
 	for !stop.Load() {
 		runtime.Gosched()
 	}
-	n.SetMaxBytes(n.max.Load())
+	n.SetMaxBytes(n.maxBytes.Load())
 	checkNear(t, n)
 	n.Clear()
 	checkNear(t, n)
 	require.Zero(t, n.bytes.Load())
-	require.Zero(t, n.probation.Load())
+	require.Zero(t, n.probationBytes.Load())
 }
 
-func TestNearRefusesWhatIsTooLarge(t *testing.T) {
+func TestNearRejectsOversizedValues(t *testing.T) {
 	n := New[[]byte](64<<10, stoppedClock)
 	require.True(t, n.add(1, "a", nil, 7<<10))
 	require.False(t, n.add(2, "b", nil, 8<<10))
@@ -450,7 +450,7 @@ func TestNearSetMaxBytes(t *testing.T) {
 }
 
 // While there is room nearly everything put is there, however much that is.
-func TestNearKeepsWhatFits(t *testing.T) {
+func TestNearKeepsEntriesBelowCapacity(t *testing.T) {
 	n := New[[]byte](64<<20, stoppedClock)
 	keys := testKeys(50_000)
 	for _, k := range keys {
@@ -504,7 +504,7 @@ func TestNearQueueIsBounded(t *testing.T) {
 		key := strconv.Itoa(i % 10)
 		n.add(uint64(i%10), key, i, 8)
 		n.drop(uint64(i%10), key)
-		n.stripes[mixHash(uint64(i%10))>>58].Load().ghosts = ghosts{} // else it is kept at once
+		n.stripes[mixHash(uint64(i%10))>>58].Load().ghosts = ghostFilter{} // else it is kept at once
 	}
 	for i := range n.stripes {
 		if s := n.stripes[i].Load(); s != nil {
@@ -516,7 +516,7 @@ func TestNearQueueIsBounded(t *testing.T) {
 
 // What was dropped, evicted or cleared is free for the collector, and a key
 // does not hold on to the larger string it was cut from.
-func TestNearHoldsNothingThatIsGone(t *testing.T) {
+func TestNearReleasesRemovedValues(t *testing.T) {
 	n := New[*[64]byte](1<<20, stoppedClock)
 	var refs []weak.Pointer[[64]byte]
 	for i := range 3 {
@@ -546,7 +546,7 @@ func TestNearAllocations(t *testing.T) {
 	for name, f := range map[string]func(){
 		"get":              func() { n.read(1, key) },
 		"get, absent":      func() { n.read(2, key) },
-		"token":            func() { n.Token(1) },
+		"token":            func() { n.Generation(1) },
 		"drop, absent":     func() { n.drop(2, key) },
 		"put, out of date": func() { n.Put(1, key, nil, 1, 0, 0, 0) },
 	} {

@@ -92,7 +92,7 @@ func (sv *shardVersions) latest() (v version.Version) {
 }
 
 // clears holds the clear watermarks and horizons of a store.
-type clears struct {
+type clearTable struct {
 	mu      sync.Mutex                               // serializes changes
 	byCache atomic.Pointer[map[uint32]*clearedCache] // by space ID; copied on write
 	horizon shardVersions
@@ -100,19 +100,19 @@ type clears struct {
 
 // A clearedCache is a cache that has a clear watermark in at least one shard.
 type clearedCache struct {
-	space      *Namespace
+	ns         *Namespace
 	watermarks shardVersions
 }
 
-func (c *clears) caches() map[uint32]*clearedCache {
+func (c *clearTable) caches() map[uint32]*clearedCache {
 	if m := c.byCache.Load(); m != nil {
 		return *m
 	}
 	return nil
 }
 
-func (c *clears) watermark(space uint32, shard int) version.Version {
-	if cache := c.caches()[space]; cache != nil {
+func (c *clearTable) watermark(nsID uint32, shard int) version.Version {
+	if cache := c.caches()[nsID]; cache != nil {
 		return cache.watermarks.get(shard)
 	}
 	return version.Version{}
@@ -120,10 +120,10 @@ func (c *clears) watermark(space uint32, shard int) version.Version {
 
 // setLocked sets a watermark, or removes it if v is zero. It returns the change
 // in memory use, which the caller must pass to Spaces.pay.
-func (c *clears) setLocked(ns *Namespace, shard int, v version.Version) (cost int64) {
+func (c *clearTable) setLocked(ns *Namespace, shard int, v version.Version) (cost int64) {
 	cache, known := c.caches()[ns.ID]
 	if !known {
-		cache = &clearedCache{space: ns}
+		cache = &clearedCache{ns: ns}
 	}
 	cost = cache.watermarks.set(shard, v)
 	if needed := !v.IsZero() || !cache.watermarks.latest().IsZero(); needed != known {
@@ -134,16 +134,16 @@ func (c *clears) setLocked(ns *Namespace, shard int, v version.Version) (cost in
 		}
 		c.byCache.Store(&caches)
 	}
-	return ns.charge(cost)
+	return ns.record(cost)
 }
 
-func (s *Store) clearFloor(k *bytestore.Key) version.Version {
-	return s.clears.watermark(k.Space, int(k.Shard))
+func (s *Store) keyClearWatermark(k *bytestore.Key) version.Version {
+	return s.clears.watermark(k.Namespace, int(k.Shard))
 }
 
 // ClearFloor returns the clear watermark of a cache in a shard, or the zero
 // version if there is none.
-func (s *Store) ClearFloor(ns *Namespace, shard int) version.Version {
+func (s *Store) ClearWatermark(ns *Namespace, shard int) version.Version {
 	return s.clears.watermark(ns.ID, shard)
 }
 
@@ -157,35 +157,35 @@ func (s *Store) Clear(ns *Namespace, shard int, watermark version.Version) (isNe
 	}
 	var cost int64
 	s.clears.mu.Lock()
-	if isNew = watermark.Compare(s.ClearFloor(ns, shard)) > 0; isNew {
+	if isNew = watermark.Compare(s.ClearWatermark(ns, shard)) > 0; isNew {
 		cost = s.clears.setLocked(ns, shard, watermark)
 	}
 	s.clears.mu.Unlock()
-	s.Spaces.pay(cost)
-	s.Spaces.filled(ns)
-	s.clock.ObserveStamp(watermark.Time)
+	s.Namespaces.addOverhead(cost)
+	s.Namespaces.retain(ns)
+	s.clock.ObserveTimestamp(watermark.Time)
 
 	// A concurrent call may have raised the watermark and not yet removed the entries.
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
-		return e.Space == ns.ID && OrderOf(e.Version).Under(watermark)
+		return e.Namespace == ns.ID && OrderOf(e.Version).CoveredBy(watermark)
 	})
 	return isNew
 }
 
 func (s *Store) isAbandoned(ns *Namespace) bool {
-	return ns.Registration.Load() == nil && s.LRU.SpaceStats(ns.ID).Entries == 0
+	return ns.Registration.Load() == nil && s.LRU.NamespaceStats(ns.ID).Entries == 0
 }
 
 // ClearedSince reports whether a key was cleared after a version.
 func (s *Store) ClearedSince(ns *Namespace, key string, w version.Version) bool {
-	floor := s.ClearFloor(ns, ring.ShardOf(ns.Keyspace, key))
-	return floor.Compare(w) > 0 && s.clock.Believes(floor.Time)
+	watermark := s.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key))
+	return watermark.Compare(w) > 0 && s.clock.Accepts(watermark.Time)
 }
 
 // cleared reports whether a Clear is about to drop an entry.
-func (s *Store) cleared(k *bytestore.Key, o version.Order) bool {
-	floor := s.clearFloor(k)
-	return o.Under(floor) && s.clock.Believes(floor.Time)
+func (s *Store) isCleared(k *bytestore.Key, o version.Order) bool {
+	watermark := s.keyClearWatermark(k)
+	return o.CoveredBy(watermark) && s.clock.Accepts(watermark.Time)
 }
 
 // ClearDigest returns a hash of the horizon of a shard and the clear watermarks
@@ -200,7 +200,7 @@ func (s *Store) ClearDigest(shard int) (digest uint64) {
 	}
 	for _, cache := range s.clears.caches() {
 		if v := cache.watermarks.get(shard); v.Compare(horizon) > 0 {
-			digest += hash(cache.space.Keyspace, v)
+			digest += hash(cache.ns.Keyspace, v)
 		}
 	}
 	return digest
@@ -219,7 +219,7 @@ func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
 		named[name] = v
 	}
 	for _, cache := range s.clears.caches() {
-		add(cache.space.Name, cache.watermarks.get(shard))
+		add(cache.ns.Name, cache.watermarks.get(shard))
 	}
 	add(HorizonName, s.clears.horizon.get(shard))
 	return named
@@ -234,7 +234,7 @@ func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bo
 		cost = s.clears.horizon.set(shard, horizon)
 	}
 	s.clears.mu.Unlock()
-	s.Spaces.pay(cost)
+	s.Namespaces.addOverhead(cost)
 	return raised
 }
 
@@ -243,10 +243,10 @@ func (s *Store) dropClears(shard int) {
 	s.clears.mu.Lock()
 	cost := s.clears.horizon.set(shard, version.Version{})
 	for _, cache := range s.clears.caches() {
-		cost += s.clears.setLocked(cache.space, shard, version.Version{})
+		cost += s.clears.setLocked(cache.ns, shard, version.Version{})
 	}
 	s.clears.mu.Unlock()
-	s.Spaces.pay(cost)
+	s.Namespaces.addOverhead(cost)
 }
 
 // maxAbandoned is the number of abandoned caches at which the older half of them
@@ -257,13 +257,13 @@ const maxAbandoned = 512
 // too many. A member that has missed one of these Clears, or an older snapshot, can
 // then bring the entries of that cache back. No other cache is affected.
 func (s *Store) DropExcessClears() {
-	limit := min(maxAbandoned, s.Spaces.maxForeign()/2)
+	limit := min(maxAbandoned, s.Namespaces.maxRemote()/2)
 	if len(s.clears.caches()) < limit {
 		return
 	}
 	var abandoned []*clearedCache
 	for _, cache := range s.clears.caches() {
-		if s.isAbandoned(cache.space) && s.clock.Believes(cache.watermarks.latest().Time) {
+		if s.isAbandoned(cache.ns) && s.clock.Accepts(cache.watermarks.latest().Time) {
 			abandoned = append(abandoned, cache)
 		}
 	}
@@ -279,15 +279,15 @@ func (s *Store) DropExcessClears() {
 		s.clears.mu.Lock()
 		for _, cache := range abandoned {
 			if v := cache.watermarks.get(shard); !v.IsZero() && v.Compare(horizon) <= 0 {
-				cost += s.clears.setLocked(cache.space, shard, version.Version{})
+				cost += s.clears.setLocked(cache.ns, shard, version.Version{})
 				raise = true
 			}
 		}
 		s.clears.mu.Unlock()
-		s.Spaces.pay(cost)
+		s.Namespaces.addOverhead(cost)
 		if raise && s.RaiseClearHorizon(shard, horizon) {
 			s.Vectors.Touch(shard) // the other owners adopt the horizon by repair
 		}
 	}
-	s.Spaces.Sweep()
+	s.Namespaces.Sweep()
 }

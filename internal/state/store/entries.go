@@ -9,14 +9,14 @@ func (s *Store) Bytes() int64 { return s.LRU.Bytes() }
 func (s *Store) SetMaxBytes(n int64) { s.LRU.SetMaxBytes(n) }
 
 // Limit returns the memory limit of a cache in bytes, or 0 if it has none.
-func (s *Store) Limit(ns *Namespace) int64 { return s.LRU.SpaceLimit(ns.ID) }
+func (s *Store) Limit(ns *Namespace) int64 { return s.LRU.NamespaceLimit(ns.ID) }
 
 // SetLimit sets the memory limit of a cache in bytes. 0 removes it.
-func (s *Store) SetLimit(ns *Namespace, n int64) { s.LRU.SetSpaceLimit(ns.ID, n) }
+func (s *Store) SetLimit(ns *Namespace, n int64) { s.LRU.SetNamespaceLimit(ns.ID, n) }
 
 // CanPutQuickly reports whether an entry of n bytes can be stored within
 // microseconds, that is, without evicting many other entries.
-func (s *Store) CanPutQuickly(ns *Namespace, n int) bool { return s.LRU.IsCheap(ns.ID, n) }
+func (s *Store) CanPutQuickly(ns *Namespace, n int) bool { return s.LRU.CanPutQuickly(ns.ID, n) }
 
 // Iterate returns an iterator over the entries of all caches in a shard.
 func (s *Store) Iterate(shard int) *bytestore.Iterator { return s.LRU.Iterate(uint16(shard)) }

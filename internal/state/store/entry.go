@@ -10,7 +10,7 @@ import (
 
 // OrderOf returns the order of an entry that the store holds.
 func OrderOf(v bytestore.Version) version.Order {
-	return version.Order{Write: version.FromBytes(v.W), Load: version.FromBytes(v.V)}
+	return version.Order{Write: version.FromBytes(v.Write), Load: version.FromBytes(v.Load)}
 }
 
 // MetaOf returns what the LRU keeps of an entry beside its value.
@@ -20,14 +20,14 @@ func MetaOf(e *protocol.Entry) (m bytestore.Meta) {
 }
 
 func setMeta(m *bytestore.Meta, e *protocol.Entry) {
-	e.Order.Write.Put(m.Version.W[:])
-	e.Order.Load.Put(m.Version.V[:])
-	m.Expires, m.Idle, m.Last = e.Expires, uint32(min(e.Idle, protocol.MaxIdle)/time.Millisecond), e.Last
-	m.Tag, m.Flags, m.Heat = e.Tag, e.Flags&^flagReports, e.Heat
+	e.Order.Write.Put(m.Version.Write[:])
+	e.Order.Load.Put(m.Version.Load[:])
+	m.Expires, m.Idle, m.MaxExpires = e.Expires, uint32(min(e.Idle, protocol.MaxIdle)/time.Millisecond), e.MaxExpires
+	m.CodecID, m.Flags, m.Frequency = e.CodecID, e.Flags&^flagReports, e.Frequency
 }
 
 // EntryOf undoes MetaOf.
 func EntryOf(m bytestore.Meta, value []byte) protocol.Entry {
 	return protocol.Entry{Order: OrderOf(m.Version), Expires: m.Expires,
-		Idle: time.Duration(m.Idle) * time.Millisecond, Last: m.Last, Flags: m.Flags &^ flagReports, Tag: m.Tag, Value: value}
+		Idle: time.Duration(m.Idle) * time.Millisecond, MaxExpires: m.MaxExpires, Flags: m.Flags &^ flagReports, CodecID: m.CodecID, Value: value}
 }

@@ -17,9 +17,9 @@ type Memory struct {
 	maxValue int          // Config.MaxValueBytes
 	size     atomic.Int64 // Config.MaxBytes, SetMaxBytes
 
-	cost   atomic.Int64 // what caches take beside their entries
-	fitted atomic.Int64 // what store and near caches were bounded for; changed under mu
-	mu     sync.Mutex   // held while they are bounded
+	overhead        atomic.Int64 // what caches take beside their entries
+	appliedOverhead atomic.Int64 // what store and near caches were bounded for; changed under mu
+	mu              sync.Mutex   // held while they are bounded
 }
 
 // NewMemory returns the memory of a node with so many bytes, in which a value has maxValue at most.
@@ -30,8 +30,8 @@ func NewMemory(member *local.Member, size int64, maxValue int) *Memory {
 }
 
 // Connect makes the store of the node, which MaxBytes and Spend of the options are set for.
-func (m *Memory) Connect(o Options) *Store {
-	o.MaxBytes, o.Most, o.Spend = storeShare(m.Size()), m.Size, m.Spend
+func (m *Memory) NewStore(o Options) *Store {
+	o.MaxBytes, o.NodeMaxBytes, o.AddOverhead = storeShare(m.Size()), m.Size, m.AddOverhead
 	m.store = New(o)
 	return m.store
 }
@@ -40,40 +40,40 @@ func (m *Memory) Connect(o Options) *Store {
 func (m *Memory) Size() int64 { return m.size.Load() }
 
 // Room returns how much of it entries may take.
-func (m *Memory) Room() int64 { return storeShare(m.Size()) }
+func (m *Memory) StoreBytes() int64 { return storeShare(m.Size()) }
 
 // Resize sets it.
 func (m *Memory) Resize(size int64) {
 	m.size.Store(size)
-	m.Fit()
+	m.Rebalance()
 }
 
 // Spend counts what a cache took, less than nothing for what it gave back. Bounds
 // change when that is a part in 128 of all. No lock may be held.
-func (m *Memory) Spend(bytes int64) {
-	off := m.cost.Add(bytes) - m.fitted.Load()
-	if max(off, -off) > m.Size()/128 {
-		m.Fit()
+func (m *Memory) AddOverhead(bytes int64) {
+	drift := m.overhead.Add(bytes) - m.appliedOverhead.Load()
+	if max(drift, -drift) > m.Size()/128 {
+		m.Rebalance()
 	}
 }
 
 // Fit divides the memory among the store and the caches of this process.
-func (m *Memory) Fit() {
+func (m *Memory) Rebalance() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	size, cost := m.Size(), m.cost.Load()
-	m.fitted.Store(cost)
+	size, cost := m.Size(), m.overhead.Load()
+	m.appliedOverhead.Store(cost)
 	m.store.SetMaxBytes(max(storeShare(size)-max(cost-nearShare(size), 0), bytestore.MinMaxBytes))
-	faces := m.store.Spaces.Faces()
-	if len(faces) == 0 {
+	regs := m.store.Namespaces.Registrations()
+	if len(regs) == 0 {
 		return
 	}
-	near := max(nearShare(size)-cost, 0) / int64(len(faces))
-	if near < nearLeast {
+	near := max(nearShare(size)-cost, 0) / int64(len(regs))
+	if near < minNearBytes {
 		near = 0
 	}
-	for _, f := range faces {
-		f.Resize(near)
+	for _, reg := range regs {
+		reg.ResizeNear(near)
 	}
 }
 
@@ -84,13 +84,13 @@ func storeShare(maxBytes int64) int64 { return maxBytes / 16 * 13 }
 func nearShare(maxBytes int64) int64 { return maxBytes / 8 }
 
 // nearLeast is the room of a near cache that is of use.
-const nearLeast = 1 << 10
+const minNearBytes = 1 << 10
 
 // Used returns what all caches take, and its bound.
-func (m *Memory) Used() (bytes, most int64) {
-	bytes = m.store.Bytes() + m.cost.Load()
-	for _, f := range m.store.Spaces.Faces() {
-		_, near := f.NearStats()
+func (m *Memory) Used() (bytes, limit int64) {
+	bytes = m.store.Bytes() + m.overhead.Load()
+	for _, reg := range m.store.Namespaces.Registrations() {
+		_, near := reg.NearStats()
 		bytes += near
 	}
 	return bytes, m.Size()

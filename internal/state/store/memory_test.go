@@ -13,22 +13,22 @@ import (
 )
 
 // What caches take is taken from what entries may.
-func TestCachesLeaveLessRoom(t *testing.T) {
+func TestOverheadReducesStoreLimit(t *testing.T) {
 	member := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
-	defer member.Tasks.End()
+	defer member.Tasks.Close()
 	m := NewMemory(member, 4<<20, 1<<20)
-	held := m.Connect(Options{Now: member.Clock.Elapsed, Clock: member.HLC, Told: func(*Namespace) bool { return false }})
-	before := held.LRU.Stats().MaxBytes
+	s := m.NewStore(Options{Now: member.Clock.Elapsed, Clock: member.HLC, HasLimit: func(*Namespace) bool { return false }})
+	before := s.LRU.Stats().MaxBytes
 	var near int64
 	for i := range 300 {
-		require.NoError(t, held.Spaces.Claim(fmt.Sprint("cache", i), func(*Namespace) *Registration {
-			return &Registration{Resize: func(size int64) { near = size }, NearStats: func() (entries, bytes int64) { return 0, 0 }}
+		require.NoError(t, s.Namespaces.Register(fmt.Sprint("cache", i), func(*Namespace) *Registration {
+			return &Registration{ResizeNear: func(size int64) { near = size }, NearStats: func() (entries, bytes int64) { return 0, 0 }}
 		}))
 	}
-	require.Equal(t, before-(m.fitted.Load()-nearShare(4<<20)), held.LRU.Stats().MaxBytes)
-	require.Less(t, m.cost.Load()-m.fitted.Load(), int64(4<<20)/128+1)
+	require.Equal(t, before-(m.appliedOverhead.Load()-nearShare(4<<20)), s.LRU.Stats().MaxBytes)
+	require.Less(t, m.overhead.Load()-m.appliedOverhead.Load(), int64(4<<20)/128+1)
 	require.Zero(t, near)
 	m.Resize(64 << 20)
-	require.Equal(t, storeShare(64<<20), held.LRU.Stats().MaxBytes)
-	require.Equal(t, (nearShare(64<<20)-m.cost.Load())/300, near)
+	require.Equal(t, storeShare(64<<20), s.LRU.Stats().MaxBytes)
+	require.Equal(t, (nearShare(64<<20)-m.overhead.Load())/300, near)
 }

@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	SyncBytes = 2 << 20 // of entries in one reply, unless one entry alone is larger
-	mostHave  = 1 << 20 // of one shard, half of what a request can carry; beyond it what is had travels again
+	MaxPageBytes    = 2 << 20 // of entries in one reply, unless one entry alone is larger
+	maxFingerprints = 1 << 20 // of one shard, half of what a request can carry; beyond it what is had travels again
 )
 
 // Fingerprint names an entry and its version.
@@ -24,27 +24,27 @@ func Fingerprint(e *bytestore.Entry) uint64 {
 }
 
 // Fingerprints lists what is held of a shard.
-func (s *Store) Fingerprints(shard int) (have []uint64) {
-	for it := s.LRU.Iterate(uint16(shard)); it.Next() && len(have) < mostHave; {
+func (s *Store) Fingerprints(shard int) (fingerprints []uint64) {
+	for it := s.LRU.Iterate(uint16(shard)); it.Next() && len(fingerprints) < maxFingerprints; {
 		e := it.Entry()
-		have = append(have, Fingerprint(&e))
+		fingerprints = append(fingerprints, Fingerprint(&e))
 	}
-	return have
+	return fingerprints
 }
 
 // DropIf drops the entries of a shard that pick names.
-func (s *Store) DropIf(shard int, pick func(e *bytestore.Entry) bool) {
+func (s *Store) DropIf(shard int, match func(e *bytestore.Entry) bool) {
 	var dropped []bytestore.Key
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
-		if !pick(&e) {
+		if !match(&e) {
 			return false
 		}
-		dropped = append(dropped, bytestore.Key{Hash: e.Hash, Space: e.Space, Name: string(e.Bytes)})
+		dropped = append(dropped, bytestore.Key{Hash: e.Hash, Namespace: e.Namespace, Name: string(e.Bytes)})
 		return true
 	})
 	for _, k := range dropped {
-		if ns := s.SpaceOf(k.Space); ns != nil {
-			ns.forget(k.Name)
+		if ns := s.NamespaceByID(k.Namespace); ns != nil {
+			ns.invalidateNear(k.Name)
 		}
 	}
 }
@@ -56,42 +56,42 @@ func (s *Store) DropIf(shard int, pick func(e *bytestore.Entry) bool) {
 // as the source has told it.
 
 // syncPlaces is above every place.
-const syncPlaces = 1 << 63
+const positionLimit = 1 << 63
 
 // SyncPlace returns the place of an entry, which is not zero.
-func (s *Store) SyncPlace(e *bytestore.Entry) uint64 {
-	return s.NameOf(e.Space, e.Bytes)%(syncPlaces-1) + 1
+func (s *Store) PagePosition(e *bytestore.Entry) uint64 {
+	return s.KeyID(e.Namespace, e.Bytes)%(positionLimit-1) + 1
 }
 
 // A ShardCut is what a page has of one shard.
-type ShardCut struct {
-	Room    int  // bytes
-	One     bool // one entry may be larger than the room
-	Records []byte
-	Parts   []cutPart
-	Limit   uint64 // places from here on are left to other pages; 0: none
+type ShardPage struct {
+	MaxBytes      int  // bytes
+	AllowOversize bool // one entry may be larger than the room
+	Records       []byte
+	Parts         []pagePart
+	Limit         uint64 // places from here on are left to other pages; 0: none
 }
 
 // Wants reports whether an entry of a place may be on the page.
-func (c *ShardCut) Wants(place uint64) bool { return c.Limit == 0 || place < c.Limit }
+func (c *ShardPage) Accepts(position uint64) bool { return c.Limit == 0 || position < c.Limit }
 
 // Add takes records with one more entry at their end, and now and then lets go
 // of what will not be on the page.
-func (c *ShardCut) Add(place uint64, records []byte) {
-	c.Parts = append(c.Parts, cutPart{place, len(records) - len(c.Records)})
+func (c *ShardPage) Add(position uint64, records []byte) {
+	c.Parts = append(c.Parts, pagePart{position, len(records) - len(c.Records)})
 	c.Records = records
-	if len(c.Records) > c.Room+SyncBytes {
-		c.Cut()
+	if len(c.Records) > c.MaxBytes+MaxPageBytes {
+		c.Trim()
 	}
 }
 
 // Cut keeps the entries of the lowest places, as many as there is room for.
-func (c *ShardCut) Cut() {
-	if len(c.Records) <= c.Room {
+func (c *ShardPage) Trim() {
+	if len(c.Records) <= c.MaxBytes {
 		return
 	}
 	type located struct {
-		cutPart
+		pagePart
 		from int
 	}
 	all := make([]located, len(c.Parts))
@@ -100,25 +100,25 @@ func (c *ShardCut) Cut() {
 		all[i] = located{p, from}
 		from += p.size
 	}
-	slices.SortFunc(all, func(a, b located) int { return cmp.Compare(a.place, b.place) })
+	slices.SortFunc(all, func(a, b located) int { return cmp.Compare(a.position, b.position) })
 	kept, size := 0, 0
-	for kept < len(all) && (size+all[kept].size <= c.Room || kept == 0 && c.One) {
+	for kept < len(all) && (size+all[kept].size <= c.MaxBytes || kept == 0 && c.AllowOversize) {
 		size += all[kept].size
 		kept++
 	}
 	if kept < len(all) {
-		c.Limit = all[kept].place
+		c.Limit = all[kept].position
 	}
 	records := make([]byte, 0, size)
 	c.Parts = c.Parts[:0]
 	for _, p := range all[:kept] {
 		records = append(records, c.Records[p.from:p.from+p.size]...)
-		c.Parts = append(c.Parts, p.cutPart)
+		c.Parts = append(c.Parts, p.pagePart)
 	}
 	c.Records = records
 }
 
-type cutPart struct {
-	place uint64
-	size  int
+type pagePart struct {
+	position uint64
+	size     int
 }

@@ -11,41 +11,41 @@ import (
 
 // TestPagesOfAShard: no page is larger than it may be, whatever the sizes of
 // the entries, and each entry is on one of them.
-func TestPagesOfAShard(t *testing.T) {
+func TestShardPaging(t *testing.T) {
 	long.Test(t)
-	chance := rand.New(rand.NewPCG(1, 1))
+	rng := rand.New(rand.NewPCG(1, 1))
 	for range 8 {
 		type item struct {
 			place uint64
 			size  int
 		}
 		var items []item
-		for range 1 + chance.IntN(150) {
-			size := 1 + chance.IntN(100<<10)
-			if chance.IntN(20) == 0 {
-				size = 1 + chance.IntN(6<<20)
+		for range 1 + rng.IntN(150) {
+			size := 1 + rng.IntN(100<<10)
+			if rng.IntN(20) == 0 {
+				size = 1 + rng.IntN(6<<20)
 			}
-			items = append(items, item{1 + chance.Uint64N(syncPlaces-1), size})
+			items = append(items, item{1 + rng.Uint64N(positionLimit-1), size})
 		}
 		seen := make(map[uint64]int)
 		for after, pages := uint64(0), 0; ; pages++ {
 			require.LessOrEqual(t, pages, len(items))
-			c := ShardCut{Room: SyncBytes, One: true}
+			c := ShardPage{MaxBytes: MaxPageBytes, AllowOversize: true}
 			for _, it := range items {
-				if it.place >= after && c.Wants(it.place) {
+				if it.place >= after && c.Accepts(it.place) {
 					c.Add(it.place, append(c.Records, make([]byte, it.size)...))
 				}
 			}
-			c.Cut()
+			c.Trim()
 			size := 0
 			for _, p := range c.Parts {
-				require.True(t, c.Limit == 0 || p.place < c.Limit)
-				require.GreaterOrEqual(t, p.place, after)
-				seen[p.place] = p.size
+				require.True(t, c.Limit == 0 || p.position < c.Limit)
+				require.GreaterOrEqual(t, p.position, after)
+				seen[p.position] = p.size
 				size += p.size
 			}
 			require.Len(t, c.Records, size)
-			require.True(t, size <= SyncBytes || len(c.Parts) == 1)
+			require.True(t, size <= MaxPageBytes || len(c.Parts) == 1)
 			if c.Limit == 0 {
 				break
 			}

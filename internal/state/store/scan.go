@@ -14,7 +14,7 @@ import (
 func (s *Store) eachValue(ns *Namespace, shard int, f func(e *bytestore.Entry)) {
 	now := s.now()
 	s.LRU.Visit(uint16(shard), func(e bytestore.Entry) {
-		if e.Space == ns.ID && e.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0 && (e.Expires == 0 || e.Expires > now) {
+		if e.Namespace == ns.ID && e.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0 && (e.Expires == 0 || e.Expires > now) {
 			f(&e)
 		}
 	})
@@ -39,24 +39,24 @@ func (s *Store) Count(ns *Namespace, shard int) protocol.ShardCount {
 
 // Keys returns the first keys of a cache that have a value in a shard, most of them at most, in
 // order from a place on. next is the place of the first one that is left out; zero: there is none.
-func (s *Store) Keys(ns *Namespace, shard int, from protocol.Cursor, most int) (keys []string, next protocol.Cursor) {
+func (s *Store) Keys(ns *Namespace, shard int, from protocol.Cursor, limit int) (keys []string, next protocol.Cursor) {
 	var found []protocol.Cursor
-	cut := func() {
+	trim := func() {
 		slices.SortFunc(found, protocol.Cursor.Compare)
 		found = slices.Compact(found)
-		found = found[:min(len(found), most+1)]
+		found = found[:min(len(found), limit+1)]
 	}
 	s.eachValue(ns, shard, func(e *bytestore.Entry) {
 		if p := (protocol.Cursor{Hash: e.Hash, Key: string(e.Bytes)}); p.Compare(from) >= 0 {
 			found = append(found, p)
 		}
-		if len(found) > 2*most+1024 { // many more than a shard usually has
-			cut()
+		if len(found) > 2*limit+1024 { // many more than a shard usually has
+			trim()
 		}
 	})
-	cut()
-	if len(found) > most {
-		next, found = found[most], found[:most]
+	trim()
+	if len(found) > limit {
+		next, found = found[limit], found[:limit]
 	}
 	keys = make([]string, len(found))
 	for i, p := range found {

@@ -38,24 +38,24 @@ type Store struct {
 	seed     maphash.Seed // of names
 	now      func() time.Duration
 	clock    *version.Clock
-	wrote    func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
-	Modified func()                         // see Options
-	Used     func(hash uint64)              // called when get finds something
+	onWrite  func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
+	OnModify func()                         // see Options
+	OnRead   func(hash uint64)              // called when get finds something
 	watch    *Watch                         // nil: the program asks for nothing
 
-	clears    clears
-	forgotten [ring.Shards]atomic.Pointer[forgotten] // nil: nothing
+	clears clearTable
+	gc     [ring.Shards]atomic.Pointer[gcState] // nil: nothing
 
-	Spaces spaces
+	Namespaces namespaceTable
 	// Linear has the caches that are linearizable on other members, by name, and for how long that is known. They say so
 	// again and again.
-	Linear atomic.Pointer[map[string]time.Duration]
+	PeerLinearCaches atomic.Pointer[map[string]time.Duration]
 }
 
 // NameOf names an entry in 64 bits. Of the hash that places keys it is easy to
 // make keys that collide; of this one, which no other process knows, it is not.
-func (s *Store) NameOf(space uint32, key []byte) uint64 {
-	return ring.Mix(maphash.Bytes(s.seed, key) + ring.Mix(uint64(space)))
+func (s *Store) KeyID(nsID uint32, key []byte) uint64 {
+	return ring.Mix(maphash.Bytes(s.seed, key) + ring.Mix(uint64(nsID)))
 }
 
 // Lookup returns the entry that answers a read of a key: a value, or a negative
@@ -64,22 +64,22 @@ func (s *Store) NameOf(space uint32, key []byte) uint64 {
 func (s *Store) Lookup(ns *Namespace, key string) (protocol.Entry, bool) {
 	k := ns.Key(key)
 	value, meta, ok := s.LRU.Read(k, nil)
-	return s.got(k.Hash, value, meta, ok)
+	return s.finishLookup(k.Hash, value, meta, ok)
 }
 
 // LookupShared is like Lookup, but does not copy a large value. The caller must not
 // modify the value.
 func (s *Store) LookupShared(ns *Namespace, key string) (protocol.Entry, bool) {
 	k := ns.Key(key)
-	value, meta, ok := s.LRU.Share(k, []byte{})
-	return s.got(k.Hash, value, meta, ok)
+	value, meta, ok := s.LRU.ReadShared(k, []byte{})
+	return s.finishLookup(k.Hash, value, meta, ok)
 }
 
-func (s *Store) got(hash uint64, value []byte, meta bytestore.Meta, ok bool) (protocol.Entry, bool) {
+func (s *Store) finishLookup(hash uint64, value []byte, meta bytestore.Meta, ok bool) (protocol.Entry, bool) {
 	if !ok {
 		return protocol.Entry{}, false
 	}
-	s.Used(hash)
+	s.OnRead(hash)
 	e := EntryOf(meta, value)
 	return e, !e.IsTombstone()
 }
@@ -95,78 +95,78 @@ func (s *Store) Peek(ns *Namespace, key string) (protocol.Entry, bool) {
 
 // Base returns the version that a fill of the key follows: that of the last
 // write, kept or forgotten.
-func (s *Store) Base(ns *Namespace, key string) version.Version {
-	return s.Standing(ns, key).Order.Write
+func (s *Store) BaseVersion(ns *Namespace, key string) version.Version {
+	return s.MinVersion(ns, key).Order.Write
 }
 
 // Apply takes an entry in unless something higher is held. It returns what
 // stands in the way, or the entry's own order.
-func (s *Store) Apply(ns *Namespace, key string, e protocol.Entry, from source) (held Standing, applied bool, err error) {
-	return s.ApplyOn(ns, key, e, from, nil)
+func (s *Store) Apply(ns *Namespace, key string, e protocol.Entry, from source) (current KeyVersion, applied bool, err error) {
+	return s.CompareAndApply(ns, key, e, from, nil)
 }
 
 // ApplyOn is apply for an entry that replaces what presence says and nothing else.
-func (s *Store) ApplyOn(ns *Namespace, key string, e protocol.Entry, from source, base *version.Order) (held Standing, applied bool, err error) {
+func (s *Store) CompareAndApply(ns *Namespace, key string, e protocol.Entry, from source, base *version.Order) (current KeyVersion, applied bool, err error) {
 	k := ns.Key(key)
-	applied, err = s.apply(ns, &k, &e, from, base, &held)
-	return held, applied, err
+	applied, err = s.apply(ns, &k, &e, from, base, &current)
+	return current, applied, err
 }
 
 // ApplyOwn is Apply for a write that this node has stamped. It returns the write's number; or 0, and the latest stamp of
 // what is in the way.
-func (s *Store) ApplyOwn(ns *Namespace, k *bytestore.Key, e *protocol.Entry) (number uint64, above version.Version, err error) {
-	var held Standing
-	applied, err := s.apply(ns, k, e, FromRequest, nil, &held)
+func (s *Store) ApplyLocal(ns *Namespace, k *bytestore.Key, e *protocol.Entry) (seq uint64, conflict version.Version, err error) {
+	var current KeyVersion
+	applied, err := s.apply(ns, k, e, FromRequest, nil, &current)
 	if applied { // only now: a member that copies the shard is told of the number first, and of the entry then
-		number = s.Vectors.Number(int(k.Shard))
+		seq = s.Vectors.NextSeq(int(k.Shard))
 	}
-	return number, version.Later(held.Order.Write, held.Order.Load), err
+	return seq, version.Later(current.Order.Write, current.Order.Load), err
 }
 
 // apply sets *held, which is zero, to what Apply returns.
-func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order, held *Standing) (applied bool, err error) {
+func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order, current *KeyVersion) (applied bool, err error) {
 	if e.Flags&protocol.FlagOmitted != 0 {
 		return false, fmt.Errorf("%w: more than is kept here", protocol.ErrTooLarge)
 	}
 	// What another holds with a stamp beyond belief is taken in, for its value,
 	// and does not move the clock.
-	if !s.clock.ObserveStamp(e.Order.Latest()) && from == FromRequest {
-		return false, protocol.ErrClock
+	if !s.clock.ObserveTimestamp(e.Order.Latest()) && from == FromRequest {
+		return false, protocol.ErrClockSkew
 	}
 	var meta bytestore.Meta
 	setMeta(&meta, e)
 	key := k.Name
-	verdict, err := s.LRU.Apply(k, &meta, e.Value, func(old bytestore.Old) bytestore.Verdict {
+	verdict, err := s.LRU.Apply(k, &meta, e.Value, func(old bytestore.Existing) bytestore.Action {
 		if base != nil {
-			if now := s.presenceOf(k, old); now.Order != *base {
-				*held = now
+			if now := s.currentVersion(k, old); now.Order != *base {
+				*current = now
 				return bytestore.Keep
 			}
 		}
-		cleared := s.bars(s.clearFloor(k), e, from)
-		floor := cleared
+		cleared := s.effectiveBound(s.keyClearWatermark(k), e, from)
+		watermark := cleared
 		// What this node lacks, at or below the floor, may have been deleted here
 		// and the deletion forgotten; unless it is of another holder that has seen
 		// all that this node has. Of a key that is here nothing later was forgotten.
-		if !old.Exists && from != FromAhead {
-			floor = version.Later(floor, s.bars(s.gcFloor(k), e, from))
+		if !old.Exists && from != FromPeerAhead {
+			watermark = version.Later(watermark, s.effectiveBound(s.gcWatermark(k), e, from))
 		}
-		if e.Order.Under(floor) {
-			*held = Standing{Order: version.OfWrite(floor), Floor: !e.Order.Under(cleared)}
+		if e.Order.CoveredBy(watermark) {
+			*current = KeyVersion{Order: version.OfWrite(watermark), IsGCWatermark: !e.Order.CoveredBy(cleared)}
 			return bytestore.Keep
 		}
 		if old.Exists {
 			o := OrderOf(old.Version)
 			// What is read at another holder lives on there, and may have expired here.
-			livesOn := o == e.Order && old.Expired && from != FromRequest && (e.Expires == 0 || e.Expires > s.now())
-			if !livesOn && o.Compare(e.Order) >= 0 && s.bars(o.Write, e, from) == o.Write {
-				*held = Standing{Order: o, Entry: true}
+			renewed := o == e.Order && old.Expired && from != FromRequest && (e.Expires == 0 || e.Expires > s.now())
+			if !renewed && o.Compare(e.Order) >= 0 && s.effectiveBound(o.Write, e, from) == o.Write {
+				*current = KeyVersion{Order: o, HasEntry: true}
 				return bytestore.Keep
 			}
 		}
-		ns.forget(key) // first, since a watcher reads as soon as it is told
+		ns.invalidateNear(key) // first, since a watcher reads as soon as it is told
 		if s.watch != nil {
-			s.watch.replaced(k, &old, e, from)
+			s.watch.onReplace(k, &old, e, from)
 		}
 		return bytestore.Put
 	})
@@ -177,16 +177,16 @@ func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from s
 		if e.Idle != 0 && from != FromRequest {
 			s.Extend(ns, key, e) // the other owner may have served reads since
 		}
-		return held.Entry && held.Order == e.Order, nil // what is held already was applied already
+		return current.HasEntry && current.Order == e.Order, nil // what is held already was applied already
 	}
-	s.Spaces.filled(ns)
+	s.Namespaces.retain(ns)
 	if e.Order.IsWrite() {
-		s.wrote(ns, key)
+		s.onWrite(ns, key)
 	}
 	if from == FromRequest && e.Order.IsWrite() {
-		s.Modified()
+		s.OnModify()
 	}
-	held.Order, held.Entry = e.Order, true
+	current.Order, current.HasEntry = e.Order, true
 	return true, nil
 }
 
@@ -204,38 +204,38 @@ func (s *Store) Extend(ns *Namespace, key string, e *protocol.Entry) {
 //
 // That write could not be above the one before for as long as the clock was
 // ahead. Only its stamp, which all members believe, counts.
-func (s *Store) bars(held version.Version, e *protocol.Entry, from source) version.Version {
-	if from == FromRequest && !held.IsZero() && !s.clock.Believes(held.Time) && s.clock.Believes(e.Order.Latest()) {
+func (s *Store) effectiveBound(bound version.Version, e *protocol.Entry, from source) version.Version {
+	if from == FromRequest && !bound.IsZero() && !s.clock.Accepts(bound.Time) && s.clock.Accepts(e.Order.Latest()) {
 		return version.Version{}
 	}
-	return held
+	return bound
 }
 
 // Forgo drops what is held of a key, for something later that cannot be held.
-func (s *Store) Forgo(ns *Namespace, key string, o version.Order) {
+func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 	k := ns.Key(key)
-	s.Forget(&k, o.Write)
-	s.removeIf(ns, key, func(old *bytestore.Old) bool { return OrderOf(old.Version).Compare(o) < 0 })
+	s.RaiseKeyWatermark(&k, o.Write)
+	s.removeIf(ns, key, func(old *bytestore.Existing) bool { return OrderOf(old.Version).Compare(o) < 0 })
 	if o.IsWrite() { // also when nothing was held: the key may be being loaded
-		s.wrote(ns, key)
+		s.onWrite(ns, key)
 	}
 }
 
 // DropUnder drops the value of a key if it follows a write at or below floor. A tombstone, and a value that has
 // expired, show nothing: they stay, and keep out what was before them.
-func (s *Store) DropUnder(ns *Namespace, key string, floor version.Version) {
-	if !floor.IsZero() {
-		s.removeIf(ns, key, func(old *bytestore.Old) bool {
-			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 && OrderOf(old.Version).Write.Compare(floor) <= 0
+func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Version) {
+	if !watermark.IsZero() {
+		s.removeIf(ns, key, func(old *bytestore.Existing) bool {
+			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 && OrderOf(old.Version).Write.Compare(watermark) <= 0
 		})
 	}
 }
 
-func (s *Store) removeIf(ns *Namespace, key string, pick func(old *bytestore.Old) bool) {
+func (s *Store) removeIf(ns *Namespace, key string, match func(old *bytestore.Existing) bool) {
 	k := ns.Key(key)
-	_, _ = s.LRU.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Old) bytestore.Verdict {
-		if old.Exists && pick(&old) {
-			ns.forget(key)
+	_, _ = s.LRU.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Existing) bytestore.Action {
+		if old.Exists && match(&old) {
+			ns.invalidateNear(key)
 			return bytestore.Remove
 		}
 		return bytestore.Keep
@@ -251,34 +251,34 @@ func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 		if e.Expires == 0 || e.Expires > now {
 			return false
 		}
-		if keep != nil && e.Idle != 0 && (e.Last == 0 || e.Last > now) && keep(&e) {
+		if keep != nil && e.Idle != 0 && (e.MaxExpires == 0 || e.MaxExpires > now) && keep(&e) {
 			return false
 		}
-		s.Forget(&e.Key, OrderOf(e.Version).Write)
+		s.RaiseKeyWatermark(&e.Key, OrderOf(e.Version).Write)
 		if s.watch != nil && isValue(e.Flags) {
-			s.watch.gone(&e.Key, &e.Meta, Expired)
+			s.watch.onRemove(&e.Key, &e.Meta, Expired)
 		}
 		return true
 	})
 }
 
 // evicted is called by the bytestore.Store for each entry that it drops.
-func (s *Store) evicted(e bytestore.Entry, why bytestore.Reason) {
+func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
 	o := OrderOf(e.Version)
-	s.Forget(&e.Key, o.Write)
+	s.RaiseKeyWatermark(&e.Key, o.Write)
 	change := Expired
-	if why == bytestore.Evicted && e.Flags&protocol.FlagTombstone == 0 {
+	if reason == bytestore.Evicted && e.Flags&protocol.FlagTombstone == 0 {
 		change = Evicted
-		if t := (*s.Spaces.times.Load())[e.Space]; t != nil {
-			t.Evicted(s.clock.Age(o.Load.Time))
+		if t := (*s.Namespaces.timings.Load())[e.Namespace]; t != nil {
+			t.RecordEviction(s.clock.Age(o.Load.Time))
 		}
 		// The near copy would keep a key readable that Keys does not list.
-		if f := (*s.Spaces.faces.Load())[e.Space]; f != nil {
-			f.Forget(unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes)))
+		if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil {
+			reg.Invalidate(unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes)))
 		}
 	}
 	if s.watch != nil && isValue(e.Flags) {
-		s.watch.gone(&e.Key, &e.Meta, change)
+		s.watch.onRemove(&e.Key, &e.Meta, change)
 	}
 }
 
@@ -286,67 +286,67 @@ func (s *Store) evicted(e bytestore.Entry, why bytestore.Reason) {
 func (s *Store) Drop(shard int) {
 	s.LRU.DropShard(uint16(shard))
 	s.dropClears(shard)
-	s.forgotten[shard].Store(nil)
+	s.gc[shard].Store(nil)
 }
 
 // Standing returns what a new entry of a key has to be above: what is held,
 // expired or not, or the floor that stands for what is not.
-func (s *Store) Standing(ns *Namespace, key string) Standing {
+func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 	k := ns.Key(key)
 	old := s.LRU.Stat(k)
-	floor := s.floor(&k)
-	if o := OrderOf(old.Version); old.Exists && !o.Under(floor) {
-		return Standing{Order: o, Entry: true}
+	watermark := s.watermark(&k)
+	if o := OrderOf(old.Version); old.Exists && !o.CoveredBy(watermark) {
+		return KeyVersion{Order: o, HasEntry: true}
 	}
-	return Standing{Order: version.OfWrite(floor)}
+	return KeyVersion{Order: version.OfWrite(watermark)}
 }
 
 // Presence returns what a key's value, or that it has none, goes back to: the entry
 // that is held, expired or not, or the floor that stands for what is not. Other keys'
 // writes that were forgotten since may raise the floor, and change nothing of an entry.
-func (s *Store) Presence(ns *Namespace, key string) Standing {
+func (s *Store) CurrentVersion(ns *Namespace, key string) KeyVersion {
 	k := ns.Key(key)
-	return s.presenceOf(&k, s.LRU.Stat(k))
+	return s.currentVersion(&k, s.LRU.Stat(k))
 }
 
-func (s *Store) presenceOf(k *bytestore.Key, old bytestore.Old) Standing {
-	if o := OrderOf(old.Version); old.Exists && !s.cleared(k, o) {
-		return Standing{Order: o, Entry: true}
+func (s *Store) currentVersion(k *bytestore.Key, old bytestore.Existing) KeyVersion {
+	if o := OrderOf(old.Version); old.Exists && !s.isCleared(k, o) {
+		return KeyVersion{Order: o, HasEntry: true}
 	}
-	return Standing{Order: version.OfWrite(s.floor(k))}
+	return KeyVersion{Order: version.OfWrite(s.watermark(k))}
 }
 
 // Options are what a store needs of its node. Its functions are called with no lock
 // held.
 type Options struct {
-	Self     uint64 // the incarnation of this node
-	MaxBytes int64  // for entries
-	Now      func() time.Duration
-	Clock    *version.Clock
-	Wrote    func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
-	Modified func()                         // called before a new write or Clear is acknowledged; may block briefly
-	Used     func(hash uint64)              // called when a key is read that is held
-	Renewed  func(hash uint64)              // called when a key lives on because it was read, with a lock held
-	Most     func() int64                   // MaxBytes of the node
-	Spend    func(bytes int64)              // told what caches take beside their entries
-	Told     func(*Namespace) bool          // whether a member told a bound of a cache, which holds for what comes
-	Watch    Watch
+	Self         uint64 // the incarnation of this node
+	MaxBytes     int64  // for entries
+	Now          func() time.Duration
+	Clock        *version.Clock
+	OnWrite      func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
+	OnModify     func()                         // called before a new write or Clear is acknowledged; may block briefly
+	OnRead       func(hash uint64)              // called when a key is read that is held
+	OnRenew      func(hash uint64)              // called when a key lives on because it was read, with a lock held
+	NodeMaxBytes func() int64                   // MaxBytes of the node
+	AddOverhead  func(bytes int64)              // told what caches take beside their entries
+	HasLimit     func(*Namespace) bool          // whether a member told a bound of a cache, which holds for what comes
+	Watch        Watch
 }
 
 // New returns an empty store.
 func New(o Options) *Store {
-	s := &Store{seed: maphash.MakeSeed(), now: o.Now, clock: o.Clock, wrote: o.Wrote, Used: o.Used, Modified: o.Modified}
-	if s.Modified == nil {
-		s.Modified = func() {}
+	s := &Store{seed: maphash.MakeSeed(), now: o.Now, clock: o.Clock, onWrite: o.OnWrite, OnRead: o.OnRead, OnModify: o.OnModify}
+	if s.OnModify == nil {
+		s.OnModify = func() {}
 	}
 	s.Vectors.self = o.Self
-	if o.Watch.asked() {
+	if o.Watch.enabled() {
 		w := o.Watch
 		w.self, w.feed = o.Self, task.NewFeed[event](maxQueuedEvents)
 		s.watch = &w
 	}
-	s.Spaces.init(s, o)
-	s.LRU = bytestore.New(bytestore.Options{MaxBytes: o.MaxBytes, Shards: ring.Shards, Now: o.Now, OnEvict: s.evicted, OnRenew: o.Renewed})
+	s.Namespaces.init(s, o)
+	s.LRU = bytestore.New(bytestore.Options{MaxBytes: o.MaxBytes, Shards: ring.Shards, Now: o.Now, OnEvict: s.onEvict, OnRenew: o.OnRenew})
 	return s
 }
 
@@ -354,16 +354,16 @@ func New(o Options) *Store {
 type source uint8
 
 const (
-	FromRequest source = iota // a write or a load, made now
-	FromOther                 // another holder's store
-	FromAhead                 // another holder's, which had applied all that this node has
+	FromRequest   source = iota // a write or a load, made now
+	FromPeer                    // another holder's store
+	FromPeerAhead               // another holder's, which had applied all that this node has
 )
 
 // A Standing is what a new entry of a key has to be above.
-type Standing struct {
-	Order version.Order
-	Entry bool // of an entry that is held
-	Floor bool // or of the floor that stands for forgotten writes, and no clear floor is in the way
+type KeyVersion struct {
+	Order         version.Order
+	HasEntry      bool // of an entry that is held
+	IsGCWatermark bool // or of the floor that stands for forgotten writes, and no clear floor is in the way
 }
 
 // The byte store must accept every key that the protocol allows.

@@ -20,13 +20,13 @@ const (
 	Deleted
 	Expired
 	Evicted
-	changes
+	numChanges
 )
 
 // An event is a change, as it waits to be told.
 type event struct {
 	change  Change
-	space   uint32
+	nsID    uint32
 	key     string
 	version version.Version
 }
@@ -34,8 +34,8 @@ type event struct {
 // A Watch tells the program what becomes of keys, as their first owner sees it. It is told under the lock
 // of the entry, so that what becomes of one key is told in its order.
 type Watch struct {
-	Tell  [changes]func(cache, key string, v version.Version) // nil: the program does not ask for it
-	First func(shard int) bool                                // whether this node is the first owner; locks are held
+	Callbacks [numChanges]func(cache, key string, v version.Version) // nil: the program does not ask for it
+	IsPrimary func(shard int) bool                                   // whether this node is the first owner; locks are held
 	// Synced reports whether this node has missed nothing of a shard.
 	Synced func(shard int) bool
 	// HandOff is called, with locks held, instead of reporting an eviction. It
@@ -49,35 +49,35 @@ type Watch struct {
 }
 
 // asked reports whether the program wants to be told of anything.
-func (w *Watch) asked() bool {
-	for _, tell := range w.Tell {
-		if tell != nil {
+func (w *Watch) enabled() bool {
+	for _, callback := range w.Callbacks {
+		if callback != nil {
 			return true
 		}
 	}
 	return false
 }
 
-func (w *Watch) push(c Change, space uint32, key string, v version.Version) {
-	w.feed.Push(event{c, space, key, v})
+func (w *Watch) push(c Change, nsID uint32, key string, v version.Version) {
+	w.feed.Push(event{c, nsID, key, v})
 }
 
 // replaced notes that an entry takes the place of another one, if there was one.
-func (w *Watch) replaced(k *bytestore.Key, old *bytestore.Old, e *protocol.Entry, from source) {
+func (w *Watch) onReplace(k *bytestore.Key, old *bytestore.Existing, e *protocol.Entry, from source) {
 	had := old.Exists && isValue(old.Flags)
 	if had && old.Expired && OrderOf(old.Version) != e.Order { // else another owner has renewed it
-		w.gone(k, &old.Meta, Expired)
+		w.onRemove(k, &old.Meta, Expired)
 	}
 	// The owner that assigned the version reports a write. If that owner has already
 	// evicted the value, the owner whose copy has flagReports reports the delete.
 	own := from == FromRequest && e.Order.IsWrite() && e.Order.Write.Incarnation == w.self
 	switch {
 	case e.Flags&protocol.FlagTombstone == 0:
-		if own && w.Tell[Set] != nil {
-			w.push(Set, k.Space, k.Name, e.Order.Write)
+		if own && w.Callbacks[Set] != nil {
+			w.push(Set, k.Namespace, k.Name, e.Order.Write)
 		}
-	case had && !old.Expired && (own || old.Flags&flagReports != 0) && w.Tell[Deleted] != nil:
-		w.push(Deleted, k.Space, k.Name, e.Order.Write)
+	case had && !old.Expired && (own || old.Flags&flagReports != 0) && w.Callbacks[Deleted] != nil:
+		w.push(Deleted, k.Namespace, k.Name, e.Order.Write)
 	}
 }
 
@@ -88,29 +88,29 @@ const flagReports = 1 << 7
 // An Eviction is a value that this node has evicted and that another owner may
 // still hold.
 type Eviction struct {
-	Space uint32
-	Shard int
-	Key   string
-	Order version.Order
+	Namespace uint32
+	Shard     int
+	Key       string
+	Order     version.Order
 }
 
 // watchesEnds reports whether the program wants to know when a value disappears.
-func (w *Watch) watchesEnds() bool {
-	return w.Tell[Evicted] != nil || w.Tell[Expired] != nil || w.Tell[Deleted] != nil
+func (w *Watch) watchesRemovals() bool {
+	return w.Callbacks[Evicted] != nil || w.Callbacks[Expired] != nil || w.Callbacks[Deleted] != nil
 }
 
 // gone reports that a value has expired or was evicted, if this node is
 // responsible for it.
-func (w *Watch) gone(k *bytestore.Key, m *bytestore.Meta, c Change) {
-	if !w.watchesEnds() || m.Flags&flagReports == 0 && !w.First(int(k.Shard)) {
+func (w *Watch) onRemove(k *bytestore.Key, m *bytestore.Meta, c Change) {
+	if !w.watchesRemovals() || m.Flags&flagReports == 0 && !w.IsPrimary(int(k.Shard)) {
 		return
 	}
 	order := OrderOf(m.Version)
-	if c == Evicted && w.HandOff(Eviction{k.Space, int(k.Shard), k.String(), order}) {
+	if c == Evicted && w.HandOff(Eviction{k.Namespace, int(k.Shard), k.String(), order}) {
 		return
 	}
-	if w.Tell[c] != nil {
-		w.push(c, k.Space, k.String(), order.Load)
+	if w.Callbacks[c] != nil {
+		w.push(c, k.Namespace, k.String(), order.Load)
 	}
 }
 
@@ -118,20 +118,20 @@ func (w *Watch) gone(k *bytestore.Key, m *bytestore.Meta, c Change) {
 // evicted. It returns false if this node does not hold the value, or has no
 // callbacks for it.
 func (s *Store) TakeOverEvents(ns *Namespace, key string, o version.Order) bool {
-	return s.watch != nil && s.watch.watchesEnds() &&
+	return s.watch != nil && s.watch.watchesRemovals() &&
 		s.LRU.AddFlags(ns.Key(key), MetaOf(&protocol.Entry{Order: o}).Version, flagReports)
 }
 
 // ReportEviction reports an eviction that no other owner has taken over, unless
 // the key has a value again.
 func (s *Store) ReportEviction(e Eviction) {
-	if ns := s.SpaceOf(e.Space); ns != nil {
+	if ns := s.NamespaceByID(e.Namespace); ns != nil {
 		if now := s.LRU.Stat(ns.Key(e.Key)); now.Exists && isValue(now.Flags) {
 			return
 		}
 	}
-	if s.watch.Tell[Evicted] != nil {
-		s.watch.push(Evicted, e.Space, e.Key, e.Order.Load)
+	if s.watch.Callbacks[Evicted] != nil {
+		s.watch.push(Evicted, e.Namespace, e.Key, e.Order.Load)
 	}
 }
 
@@ -152,43 +152,43 @@ func (s *Store) WatchDropped() uint64 {
 // as f.
 func (s *Store) RunWatch(ctx context.Context, running *task.Calls, f task.Func, report func(*task.PanicError)) {
 	if s.watch != nil {
-		s.watch.feed.Run(ctx, running, f, s.tell, report)
+		s.watch.feed.Run(ctx, running, f, s.dispatch, report)
 	}
 }
 
-func (s *Store) tell(e event) {
-	ns := s.SpaceOf(e.space)
+func (s *Store) dispatch(e event) {
+	ns := s.NamespaceByID(e.nsID)
 	if ns == nil { // this process did not make the cache, which was forgotten with its last key
 		s.watch.feed.Drop()
 		return
 	}
-	if f := ns.Registration.Load(); f != nil && e.change == Expired {
-		f.Forget(e.key) // the near cache reads a coarser clock
+	if reg := ns.Registration.Load(); reg != nil && e.change == Expired {
+		reg.Invalidate(e.key) // the near cache reads a coarser clock
 	}
-	s.watch.Tell[e.change](ns.Name, e.key, e.version)
+	s.watch.Callbacks[e.change](ns.Name, e.key, e.version)
 }
 
 const (
 	// Where the program asks for what expires, all entries are looked at about once a second: else what
 	// has expired stays until its room is needed.
-	expireEvery = time.Second
-	expireParts = 16
-	expireRest  = 50 // how many times as long as a look takes the next one is waited for, at least
+	expireInterval    = time.Second
+	expireParts       = 16
+	expireSleepFactor = 50 // how many times as long as a look takes the next one is waited for, at least
 )
 
 // Expire drops what has expired soon after its time, until ctx ends, if the program asks to be told.
-func (s *Store) Expire(ctx context.Context) {
-	if s.watch == nil || s.watch.Tell[Expired] == nil {
+func (s *Store) RunExpiry(ctx context.Context) {
+	if s.watch == nil || s.watch.Callbacks[Expired] == nil {
 		return
 	}
 	for part := 0; ctx.Err() == nil; part = (part + 1) % expireParts {
-		began := s.now()
+		start := s.now()
 		for shard := part; shard < ring.Shards; shard += expireParts {
 			if s.watch.Synced(shard) { // else it may have missed renewals
 				s.Purge(shard, nil)
 			}
 		}
-		task.Sleep(ctx, max(expireEvery/expireParts, expireRest*(s.now()-began)))
+		task.Sleep(ctx, max(expireInterval/expireParts, expireSleepFactor*(s.now()-start)))
 	}
 }
 

@@ -19,45 +19,45 @@ import (
 func TestWatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
-		var told []string // guarded by mu
-		tell := func(line string) {
+		var calls []string // guarded by mu
+		record := func(line string) {
 			mu.Lock()
 			defer mu.Unlock()
-			told = append(told, line)
+			calls = append(calls, line)
 		}
-		note := func(what string) func(string, string, version.Version) {
-			return func(_, key string, _ version.Version) { tell(what + " " + key) }
+		callback := func(event string) func(string, string, version.Version) {
+			return func(_, key string, _ version.Version) { record(event + " " + key) }
 		}
 		read := func() []string { // in no order: two goroutines tell
 			synctest.Wait()
 			mu.Lock()
 			defer mu.Unlock()
-			lines := told
-			told = nil
+			lines := calls
+			calls = nil
 			return lines
 		}
-		began := time.Now()
+		start := time.Now()
 		s := New(Options{
-			Self: 1, MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(began) },
-			Clock: &version.Clock{Now: time.Now, Incarnation: 1},
-			Wrote: func(*Namespace, string) {}, Used: func(uint64) {},
-			Most: func() int64 { return 256 << 20 }, Spend: func(int64) {}, Told: func(*Namespace) bool { return false },
+			Self: 1, MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(start) },
+			Clock:   &version.Clock{Now: time.Now, Incarnation: 1},
+			OnWrite: func(*Namespace, string) {}, OnRead: func(uint64) {},
+			NodeMaxBytes: func() int64 { return 256 << 20 }, AddOverhead: func(int64) {}, HasLimit: func(*Namespace) bool { return false },
 			Watch: Watch{
-				Tell:   [changes]func(string, string, version.Version){Set: note("set"), Deleted: note("deleted"), Expired: note("expired")},
-				Synced: func(int) bool { return true }, HandOff: func(Eviction) bool { return false },
-				First: func(int) bool { return true },
+				Callbacks: [numChanges]func(string, string, version.Version){Set: callback("set"), Deleted: callback("deleted"), Expired: callback("expired")},
+				Synced:    func(int) bool { return true }, HandOff: func(Eviction) bool { return false },
+				IsPrimary: func(int) bool { return true },
 			},
 		})
 		go s.RunWatch(t.Context(), task.NewCalls(), task.Func{}, nil)
-		require.NoError(t, s.Spaces.Claim("things", func(*Namespace) *Registration {
-			return &Registration{Forget: func(key string) { tell("near copy of " + key) }}
+		require.NoError(t, s.Namespaces.Register("things", func(*Namespace) *Registration {
+			return &Registration{Invalidate: func(key string) { record("near copy of " + key) }}
 		}))
-		ns, err := s.Space("things")
+		ns, err := s.Namespace("things")
 		require.NoError(t, err)
-		write := func(key string, stamper uint64, from source, expires time.Duration) {
-			stamp := s.clock.Next()
-			stamp.Incarnation = stamper
-			e := protocol.Entry{Order: version.OfWrite(stamp), Expires: expires}
+		write := func(key string, origin uint64, from source, expires time.Duration) {
+			ver := s.clock.Next()
+			ver.Incarnation = origin
+			e := protocol.Entry{Order: version.OfWrite(ver), Expires: expires}
 			_, applied, err := s.Apply(ns, key, e, from)
 			require.NoError(t, err)
 			require.True(t, applied)
@@ -65,7 +65,7 @@ func TestWatch(t *testing.T) {
 		write("mine", 1, FromRequest, 0)
 		require.ElementsMatch(t, []string{"near copy of mine", "set mine"}, read())
 		write("another's", 2, FromRequest, 0)
-		write("a copy", 1, FromOther, 0)
+		write("a copy", 1, FromPeer, 0)
 		require.ElementsMatch(t, []string{"near copy of another's", "near copy of a copy"}, read())
 
 		for i := range 3 {
@@ -78,8 +78,8 @@ func TestWatch(t *testing.T) {
 		require.ElementsMatch(t, []string{"near copy of 0", "near copy of 0", "expired 0"}, read())
 		s.Purge(int(ns.Key("1").Shard), nil)
 		require.ElementsMatch(t, []string{"near copy of 1", "expired 1"}, read())
-		go s.Expire(t.Context())
-		time.Sleep(2 * expireEvery)
+		go s.RunExpiry(t.Context())
+		time.Sleep(2 * expireInterval)
 		require.ElementsMatch(t, []string{"near copy of 2", "expired 2"}, read())
 	})
 }

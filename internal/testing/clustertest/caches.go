@@ -79,17 +79,17 @@ func NewCache[V any](t *testing.T, n *peercache.Node, opts peercache.Options[V])
 
 // Disagreements lists the keys of the cache "things" whose owners hold
 // different entries.
-func Disagreements(c *peercachetest.Cluster) []string {
+func Mismatches(c *peercachetest.Cluster) []string {
 	held := make(map[uint64]map[string]string)
 	keys := make(map[string]bool)
 	for _, n := range c.Running() {
-		dump := Inside(n).Dump("things")
+		dump := InternalsOf(n).Dump("things")
 		held[n.Self().Incarnation] = dump
 		for key := range dump {
 			keys[key] = true
 		}
 	}
-	var differ []string
+	var mismatches []string
 	for _, key := range slices.Sorted(maps.Keys(keys)) {
 		var lines []string
 		owners := c.Running()[0].Owners("things", key)
@@ -97,10 +97,10 @@ func Disagreements(c *peercachetest.Cluster) []string {
 			lines = append(lines, held[m.Incarnation][key])
 		}
 		if len(slices.Compact(slices.Clone(lines))) > 1 {
-			differ = append(differ, fmt.Sprintf("%s: %s", key, strings.Join(lines, " | ")))
+			mismatches = append(mismatches, fmt.Sprintf("%s: %s", key, strings.Join(lines, " | ")))
 		}
 	}
-	return differ
+	return mismatches
 }
 
 // RequireOwnersAgree waits briefly for replication, then fails the test if
@@ -108,8 +108,8 @@ func Disagreements(c *peercachetest.Cluster) []string {
 func RequireOwnersAgree(t *testing.T, c *peercachetest.Cluster) {
 	t.Helper()
 	time.Sleep(200 * time.Millisecond)
-	differ := Disagreements(c)
-	require.Empty(t, differ[:min(len(differ), 5)], "%d keys", len(differ))
+	mismatches := Mismatches(c)
+	require.Empty(t, mismatches[:min(len(mismatches), 5)], "%d keys", len(mismatches))
 }
 
 // RequireAll fails the test unless Get returns want from every cache.

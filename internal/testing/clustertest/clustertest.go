@@ -38,21 +38,21 @@ func Bubble(t *testing.T, test func(*testing.T)) {
 }
 
 // Patience is how long tests wait for something that must happen.
-const Patience = time.Minute
+const Timeout = time.Minute
 
 // Eventually waits until cond holds.
-func Eventually(t testing.TB, what string, cond func() bool) {
+func Eventually(t testing.TB, description string, cond func() bool) {
 	t.Helper()
-	for began := time.Now(); !cond(); time.Sleep(20 * time.Millisecond) {
-		if time.Since(began) > Patience {
-			require.FailNow(t, "it never came to this: "+what)
+	for start := time.Now(); !cond(); time.Sleep(20 * time.Millisecond) {
+		if time.Since(start) > Timeout {
+			require.FailNow(t, "it never came to this: "+description)
 		}
 	}
 }
 
 // GoroutinesBack returns a function that waits until there are no more
 // goroutines than there are now.
-func GoroutinesBack(t testing.TB) func() {
+func GoroutineLeakCheck(t testing.TB) func() {
 	before := runtime.NumGoroutine()
 	return func() {
 		t.Helper()

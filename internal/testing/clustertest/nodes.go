@@ -33,11 +33,11 @@ func SetClock(c *peercachetest.Cluster, i int, ahead time.Duration) {
 
 // How soon a cluster must know, in virtual time.
 const (
-	LeftKnown   = 500 * time.Millisecond // a member that left on purpose is in no table any more
-	DeathKnown  = 3 * time.Second        // neither is one that was killed or fell silent
-	JoinKnown   = time.Second            // one that joined is in every table
-	SeedsRound  = 15 * time.Second       // the longest pause between two rounds of seeds
-	RejoinKnown = SeedsRound + 5*time.Second
+	LeaveDetectionTime   = 500 * time.Millisecond // a member that left on purpose is in no table any more
+	FailureDetectionTime = 3 * time.Second        // neither is one that was killed or fell silent
+	JoinDetectionTime    = time.Second            // one that joined is in every table
+	MaxSeedInterval      = 15 * time.Second       // the longest pause between two rounds of seeds
+	RejoinDetectionTime  = MaxSeedInterval + 5*time.Second
 )
 
 // WithConsensus configures a node for Linearizable caches.

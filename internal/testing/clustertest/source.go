@@ -8,11 +8,11 @@ import (
 
 // Source is a data source for loaders that counts its loads.
 type Source struct {
-	Takes   time.Duration // of each load
-	Calls   atomic.Int64
-	Running atomic.Int64
-	Stopped atomic.Int64 // loads whose context ended first
-	value   atomic.Pointer[string]
+	Delay    time.Duration // of each load
+	Calls    atomic.Int64
+	Running  atomic.Int64
+	Canceled atomic.Int64 // loads whose context ended first
+	value    atomic.Pointer[string]
 }
 
 // Load returns the value given to Set, or else "value of " + key, after
@@ -26,10 +26,10 @@ func (s *Source) Load(ctx context.Context, key string) (string, error) {
 		value = *v
 	}
 	select {
-	case <-time.After(s.Takes):
+	case <-time.After(s.Delay):
 		return value, nil
 	case <-ctx.Done():
-		s.Stopped.Add(1)
+		s.Canceled.Add(1)
 		return "", ctx.Err()
 	}
 }

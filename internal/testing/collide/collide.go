@@ -21,7 +21,7 @@ const (
 
 // Keys returns n keys of 16 bytes whose xxhash64 is hash. They begin with their number, printed.
 func Keys(hash uint64, n int) []string {
-	target := unfold(before(hash))
+	target := unfold(undoAvalanche(hash))
 	keys := make([]string, n)
 	for i := range keys {
 		b := fmt.Appendf(make([]byte, 0, 16), "%08x", i)
@@ -32,7 +32,7 @@ func Keys(hash uint64, n int) []string {
 }
 
 // before undoes the last steps of xxhash64.
-func before(h uint64) uint64 {
+func undoAvalanche(h uint64) uint64 {
 	h ^= h >> 32
 	h *= inverse(prime3)
 	h ^= h>>29 ^ h>>58

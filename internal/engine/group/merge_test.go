@@ -1,0 +1,321 @@
+package group_test
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/engine/group"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/testing/grouptest"
+)
+
+// newYoung starts members that found a group of their own, since they see none of those that are there.
+func startSeparateGroup(w *grouptest.Cluster, count int) []*grouptest.Member {
+	first := len(w.Members)
+	for range count {
+		w.Start(&grouptest.Member{})
+		w.Partition(func(m *grouptest.Member) bool { return slices.Index(w.Members, m) < first })
+	}
+	newer := w.Members[first:]
+	w.Await(15*time.Second, "they have a group", grouptest.HaveLeases(newer...))
+	return newer
+}
+
+// TestTwoGroups: of two groups that meet the younger one yields, and its members are told.
+func TestTwoGroups(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		startSeparateGroup(w, 4)
+		require.NotEqual(t, w.Members[0].Group.Stats().Generation, w.Members[5].Group.Stats().Generation)
+		w.Heal()
+		w.Await(10*time.Second, "there is one", func() bool {
+			return grouptest.HaveLeases(w.Members...)() && w.Members[0].Group.Stats().Generation == w.Members[5].Group.Stats().Generation && len(w.Members[0].Group.Stats().Members) == 7
+		})
+		for i, m := range w.Members {
+			require.Len(t, m.LostGenerations, min(i/3, 1), m.Name)
+		}
+	})
+}
+
+// TestGroupWithoutAMajorityYields: a member that was cut off while all others were replaced goes over to their group. It does
+// not take them with it into its own, which can have no majority any more.
+func TestGroupWithoutAMajorityYields(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		old := w.Members[0]
+		before := old.Group.Stats().Generation
+		w.Partition(func(m *grouptest.Member) bool { return m == old })
+		w.Kill(w.Members[1])
+		w.Kill(w.Members[2])
+		others := startSeparateGroup(w, 3)
+		generation := others[0].Group.Stats().Generation
+		require.NotEqual(t, before, generation)
+		w.Heal()
+		w.Await(10*time.Second, "it is in their group", func() bool {
+			require.True(t, grouptest.HaveLeases(others...)())
+			return old.Group.HasLease()
+		})
+		require.Equal(t, generation, old.Group.Stats().Generation)
+		require.Equal(t, []uint64{before}, old.LostGenerations)
+		require.Empty(t, others[0].LostGenerations)
+	})
+}
+
+// TestGroupEndsBesideNewcomers: members that were about to join a group when its last member died found another one.
+func TestJoinersBootstrapAfterGroupDies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 0)
+		w.Delay = func() time.Duration { return 100 * time.Millisecond } // both hear of the group long before one has a lease
+		w.Start(&grouptest.Member{})
+		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(w.Members...))
+		generation := w.Members[0].Group.Stats().Generation
+		w.Start(&grouptest.Member{})
+		w.Start(&grouptest.Member{})
+		joiners := w.Members[1:]
+		w.Await(time.Second, "they have heard of it", func() bool {
+			return joiners[0].Group.Stats().Generation == generation && joiners[1].Group.Stats().Generation == generation
+		})
+		require.False(t, joiners[0].Group.HasLease() || joiners[1].Group.HasLease())
+		w.Kill(w.Members[0])
+		w.UpdateViews()
+		w.Await(12*time.Second, "they have a group", grouptest.HaveLeases(joiners...))
+		require.NotEqual(t, generation, joiners[0].Group.Stats().Generation)
+	})
+}
+
+// TestLeaveBesideNewcomers: the last member of a group does not leave before those that come have taken it over.
+func TestLastMemberWaitsForJoiners(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 1)
+		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(w.Members...))
+		last := w.Members[0]
+		joiner := w.Start(&grouptest.Member{})
+		last.State.Store(uint32(ring.Leaving))
+		require.NoError(t, last.Group.Leave(t.Context()))
+		w.Kill(last)
+		w.UpdateViews()
+		w.Await(3*time.Second, "the other one has a lease", grouptest.HaveLeases(joiner))
+		require.Equal(t, last.Group.Committed().Generation, joiner.Group.Stats().Generation)
+	})
+}
+
+// TestFollowersOverASlowLinkKeepTheLog: a voter keeps its log also when it gets no lease for many seconds.
+func TestFollowersOverASlowLinkKeepTheLog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 0)
+		start := time.Now()
+		w.Delay = func() time.Duration {
+			if d := time.Since(start); d > 2*time.Second && d < 20*time.Second {
+				return 70 * time.Millisecond
+			}
+			return time.Millisecond
+		}
+		for range 3 {
+			w.Start(&grouptest.Member{})
+		}
+		time.Sleep(20 * time.Second)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+	})
+}
+
+// A breaking algorithm panics when it is told to.
+type panickingAlgorithm struct {
+	group.Algorithm
+	enabled atomic.Bool
+}
+
+type panickingReplica struct {
+	group.Replica
+	algorithm *panickingAlgorithm
+}
+
+func (b *panickingAlgorithm) Start(o group.Options) (group.Replica, error) {
+	r, err := b.Algorithm.Start(o)
+	return panickingReplica{r, b}, err
+}
+
+func (r panickingReplica) Tick() {
+	if r.algorithm.enabled.Load() {
+		panic("broken")
+	}
+	r.Replica.Tick()
+}
+
+// TestLeaderBreaks: the others find the next one, though the process of the first still answers.
+func TestLeaderPanics(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 0)
+		algorithms := make(map[*grouptest.Member]*panickingAlgorithm)
+		w.OnCreate = func(m *grouptest.Member) {
+			algorithms[m] = &panickingAlgorithm{Algorithm: m.Group.Algorithm}
+			m.Group.Algorithm = algorithms[m]
+		}
+		for range 6 {
+			w.Start(&grouptest.Member{})
+		}
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		time.Sleep(5 * time.Second)
+		first := leaderOf(w)
+		algorithms[first].enabled.Store(true)
+		time.Sleep(2 * time.Second)
+		w.Await(10*time.Second, "the others have leases", grouptest.HaveLeases(slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == first })...))
+	})
+}
+
+// TestDyingGroupTakesNobodyWithIt: a group that lives meets one that lost its majority within the time of a lease.
+func TestHealthyGroupIgnoresDyingGroup(t *testing.T) {
+	for try := range 2 {
+		synctest.Test(t, func(t *testing.T) {
+			w := grouptest.New(t, 3)
+			w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+			newer := startSeparateGroup(w, 1+try%2)
+			time.Sleep(2*time.Second + time.Duration(try)*120*time.Millisecond)
+			w.Kill(w.Members[0])
+			w.Kill(w.Members[1])
+			w.Heal()
+			time.Sleep(time.Minute)
+			require.True(t, grouptest.HaveLeases(newer...)())
+		})
+	}
+}
+
+// TestFormerLeaderFindsAnotherGroup: a leader has given up its group for an older one, which died at once. It joins a third group,
+// though its former follower still names it as the leader.
+func TestFormerLeaderFindsAnotherGroup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 1)
+		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(w.Members...))
+		newer := startSeparateGroup(w, 2)
+		time.Sleep(2 * time.Second)
+		w.Heal()
+		w.Await(5*time.Second, "the younger ones go over", func() bool {
+			return newer[0].Group.Stats().Generation == w.Members[0].Group.Stats().Generation
+		})
+		w.Kill(w.Members[0])
+		w.UpdateViews()
+		time.Sleep(20 * time.Second)
+		startSeparateGroup(w, 3)
+		w.Heal()
+		w.Await(time.Minute, "all are in one group", grouptest.HaveLeases(w.Alive()...))
+	})
+}
+
+// TestLeaveWithoutAMajority: newcomers cannot take over what a group without a majority has.
+func TestLeaveWithoutAMajority(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		time.Sleep(time.Second)
+		w.Kill(w.Members[0])
+		w.Kill(w.Members[1])
+		w.UpdateViews()
+		time.Sleep(10 * time.Second)
+		w.Start(&grouptest.Member{})
+		time.Sleep(time.Second)
+		last := w.Members[2]
+		last.State.Store(uint32(ring.Leaving))
+		w.UpdateViews()
+		start := time.Now()
+		require.NoError(t, last.Group.Leave(t.Context()))
+		require.Less(t, time.Since(start), time.Second)
+	})
+}
+
+// TestResetTooLate: a reset fails when the majority comes back before it takes effect.
+func TestResetTooLate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		one := w.Members[0]
+		generation := one.Group.Stats().Generation
+		w.Partition(func(m *grouptest.Member) bool { return m == one })
+		time.Sleep(3 * time.Second)
+		require.False(t, one.Group.HasLease())
+		time.AfterFunc(200*time.Millisecond, w.Heal)
+		require.ErrorContains(t, one.Group.Reset(t.Context()), "majority")
+		require.Equal(t, generation, one.Group.Stats().Generation)
+	})
+}
+
+// TestResetIsHeardOf: a member that holds data of a group founds no other one when it is cut off right after that group was reset.
+func TestNoBootstrapAfterInterruptedReset(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 5)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		time.Sleep(time.Second)
+		voters := w.Members[0].Group.Stats().Voters
+		for _, m := range w.Members {
+			if slices.Contains(voters[1:], m.Incarnation) {
+				w.Kill(m)
+			}
+		}
+		w.UpdateViews()
+		time.Sleep(10 * time.Second)
+		left := w.Alive()
+		before := left[0].Group.Stats().Generation
+		left[0].Go(func(ctx context.Context) { _ = left[0].Group.Reset(ctx) })
+		for left[1].Group.Stats().Generation == before || left[2].Group.Stats().Generation == before {
+			time.Sleep(100 * time.Microsecond)
+		}
+		w.Partition(func(m *grouptest.Member) bool { return m == left[0] })
+		time.Sleep(20 * time.Second)
+		require.False(t, left[1].Group.HasLease() || left[2].Group.HasLease())
+	})
+}
+
+func TestNoResetWhileAnotherMemberHasALease(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		leader, one := leaderOf(w), w.Start(&grouptest.Member{})
+		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(one))
+		w.CutLinks(func(from, to *grouptest.Member) bool { return from == one && to == leader })
+		time.Sleep(3 * time.Second)
+		require.False(t, one.Group.HasLease())
+		require.ErrorContains(t, one.Group.Reset(t.Context()), "majority")
+	})
+}
+
+// Else each of its callers waits for seconds, for as long as the outage lasts.
+func TestJoinerDetectsQuorumLoss(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 3)
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Kill(w.Members[0])
+		w.Kill(w.Members[1])
+		one := w.Start(&grouptest.Member{})
+		w.Await(6*time.Second, "it is cut off", one.Group.QuorumLost)
+		require.NoError(t, w.Members[2].Group.Reset(t.Context()))
+		require.False(t, w.Members[2].Group.QuorumLost(), "calls wait for the first lease")
+		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(one))
+		require.False(t, one.Group.QuorumLost())
+	})
+}
+
+// A leaver that was left out for its silence may have the only copy of a shard.
+func TestRemovedLeaverWaitsUntilAllAreSynced(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := grouptest.New(t, 0)
+		for range 3 {
+			w.Start(&grouptest.Member{Synced: func() uint64 { return 1 }})
+		}
+		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		one := w.Members[2]
+		one.State.Store(uint32(ring.Leaving))
+		w.Partition(func(m *grouptest.Member) bool { return m == one })
+		time.Sleep(3 * time.Second)
+		w.Heal()
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		require.ErrorIs(t, one.Group.Leave(ctx), context.DeadlineExceeded)
+		require.False(t, one.Group.QuorumLost(), "its callers go on")
+	})
+}

@@ -1,0 +1,36 @@
+package inspect
+
+import (
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/base/clock"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/report"
+)
+
+// A write is on no owner for a while, as when each side of a split has its own values. When one of the
+// owners has a later write already, and the other one not yet, that is no reason to say that their
+// copies disagree.
+func TestAuditToleratesNewerWriteInFlight(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+		a := NewAuditor(AuditConfig{Local: member}) // it has nobody to tell
+		states := func(first, second string) []report.Holder {
+			return []report.Holder{{Owner: 1, Complete: true, Digest: "t", Written: first}, {Owner: 2, Complete: true, Digest: "t", Written: second}}
+		}
+		w := &sample{version: "5"}
+		time.Sleep(time.Second)
+		a.evaluate(w, states("0", "0"))
+		time.Sleep(member.Timeouts.Convergence)
+		a.evaluate(w, states("7", "0"))
+		require.False(t, w.reported)
+		a.evaluate(w, states("7", "7"))
+		require.EqualValues(t, 1, a.Stats()[0].Checked)
+		require.Zero(t, a.Stats()[0].Mismatches)
+	})
+}

@@ -1,0 +1,221 @@
+// Package inspect observes a running cluster. It collects the status of all members
+// on demand (survey.go), keeps a journal of recent events (journal.go), and checks
+// that replicas agree (audit.go).
+package inspect
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/engine/repair"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/network/membership"
+	"github.com/peercache/peercache/internal/network/mux"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/local"
+	"github.com/peercache/peercache/internal/state/store"
+	"github.com/peercache/peercache/report"
+)
+
+// askTime is how long a member has for its answer.
+const queryTimeout = 100 * time.Millisecond
+
+// A Survey gathers what members say of themselves. Its methods may be called concurrently.
+type Inspector struct {
+	Config
+	journal journal
+
+	hotMu    sync.Mutex
+	hotTimer *time.Timer // guarded by watching; ends the counting of hot keys. Nil: it never began
+}
+
+// Parts are what a survey looks at.
+type Config struct {
+	Local      *local.Member
+	Store      *store.Store
+	Peers      *peer.Pool
+	Shards     *repair.Shards
+	Replicator *replication.Replicator
+	Membership *membership.Membership
+	Memory     func() (bytes, limit int64) // what this node's caches take, and its bound
+	Group      func() *report.Group        // of linearizable caches; nil: there are none
+}
+
+// New returns a survey of the cluster that a node sees.
+func New(p Config) *Inspector { return &Inspector{Config: p} }
+
+// Report asks all members at once. keys says that keys may be shown and not only their hashes.
+func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluster {
+	v := s.Local.View.Load()
+	c := &report.Cluster{
+		Schema: report.Schema, Time: s.Local.Clock.Now(), By: idOf(s.Local.Incarnation), Digest: FormatDigest(v.Digest),
+		Members: make([]report.Member, len(v.Members)), Shards: make([][]int, ring.Shards),
+	}
+	indexes := make(map[uint64]int, len(v.Members))
+	for i, m := range v.Members {
+		indexes[m.Incarnation] = i
+		c.Members[i] = memberOf(m.Member)
+	}
+	for shard := range c.Shards {
+		owners := v.Current.Owners(shard)
+		c.Shards[shard] = make([]int, len(owners))
+		for i, o := range owners {
+			c.Shards[shard][i] = indexes[v.Current.Member(int(o)).Incarnation]
+		}
+	}
+	req := protocol.ReportRequest{Keys: includeKeys}
+	var wg sync.WaitGroup
+	for i, m := range v.Members {
+		member := &c.Members[i]
+		if m.Incarnation == s.Local.Incarnation {
+			member.Node = s.nodeReport(includeKeys)
+			continue
+		}
+		wg.Go(func() {
+			var err error
+			if member.Node, err = query[report.Node](ctx, s, m.Member, &req); err != nil {
+				member.Absent = errorText(err)
+			}
+		})
+	}
+	wg.Wait()
+	lastSeen := s.Peers.Inbound.LastHeard()
+	for i, m := range v.Members {
+		if m.Incarnation != s.Local.Incarnation {
+			seen := s.peerReport(m.Member, lastSeen)
+			c.Members[i].Seen = &seen
+		}
+	}
+	c.Caches = report.Sum(c.Members)
+	c.Events = s.collectEvents(c)
+	c.Problems = report.Diagnose(c)
+	return c
+}
+
+func memberOf(m ring.Member) report.Member {
+	return report.Member{
+		ID: idOf(m.Incarnation), Name: m.Name, Addr: m.Addr, Zone: m.Zone, Weight: m.Weight,
+		State: m.State.String(), Started: local.StartTime(m.Incarnation),
+	}
+}
+
+func idOf(incarnation uint64) string { return local.GossipName(incarnation) }
+
+// DigestOf returns the digest of a table, or the hash of a key, as reports have it.
+func FormatDigest(digest uint64) string { return fmt.Sprintf("%016x", digest) }
+
+// ask sends a question to a member.
+func query[T report.Node | report.Holder](ctx context.Context, s *Inspector, m ring.Member, q *protocol.ReportRequest) (*T, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, queryTimeout, errQueryTimeout)
+	defer cancel()
+	reply, err := s.Peers.Call(ctx, m, mux.Request{Op: protocol.OpReport, Body: q.Append(nil)}, nil)
+	switch {
+	case err != nil && context.Cause(ctx) == errQueryTimeout:
+		return nil, errQueryTimeout
+	case err != nil:
+		return nil, err
+	case reply.Code == protocol.ReplyUnsupported:
+		return nil, errUnsupported
+	case reply.Code != protocol.ReplyOK:
+		return nil, peer.ReplyError(reply)
+	}
+	return protocol.ReadReport[T](reply.Body)
+}
+
+var (
+	errQueryTimeout = fmt.Errorf("no answer within %v", queryTimeout)
+	errUnsupported  = errors.New(report.Older)
+)
+
+// absence says for people why a member did not answer.
+func errorText(err error) string { return protocol.TruncateText(err.Error()) }
+
+// Serve answers a member or a client that asks.
+func (s *Inspector) Serve(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+	q, err := protocol.ReadReportRequest(req.Body)
+	if err != nil {
+		return mux.Reply{Code: protocol.ReplyMalformed}
+	}
+	var body []byte
+	if q.Cache == "" {
+		body, err = protocol.EncodeReport(s.nodeReport(q.Keys))
+	} else {
+		body, err = protocol.EncodeReport(s.localKeyState(q.Cache, q.Key))
+	}
+	switch {
+	case err != nil:
+		return peer.ErrorReply(err)
+	case peer.IsFromCallsConn(ctx) && peer.IsBulk(len(body)):
+		return mux.Reply{Code: protocol.ReplyBulk}
+	}
+	if err := peer.ReserveReply(ctx, &req, len(body), progress); err != nil {
+		return peer.ErrorReply(err)
+	}
+	return mux.Reply{Body: body}
+}
+
+// Holders asks all members that hold a key, or are about to, what they have of it. Owners come
+// first, in their order.
+func (s *Inspector) InspectKey(ctx context.Context, cache, key string) []report.Holder {
+	v := s.Local.View.Load()
+	shard := ring.ShardOf(ring.Keyspace(cache), key)
+	members := v.WriteReplicas(shard)
+	replicas := make([]report.Holder, len(members))
+	var wg sync.WaitGroup
+	for i, m := range members {
+		wg.Go(func() {
+			h, err := s.localKeyState(cache, key), error(nil)
+			if m.Incarnation != s.Local.Incarnation {
+				h, err = query[report.Holder](ctx, s, m, &protocol.ReportRequest{Cache: cache, Key: key})
+			}
+			if err != nil {
+				h = &report.Holder{State: report.Unknown, Absent: errorText(err)}
+			}
+			h.Member, h.Name, h.Owner = idOf(m.Incarnation), m.Name, v.ReplicaIndex(m.Incarnation, shard)+1
+			replicas[i] = *h
+		})
+	}
+	wg.Wait()
+	return slices.Clip(replicas)
+}
+
+// holder tells what this node has of a key.
+func (s *Inspector) localKeyState(cache, key string) *report.Holder {
+	v, shard := s.Local.View.Load(), ring.ShardOf(ring.Keyspace(cache), key)
+	h := &report.Holder{
+		State: report.Nothing, Digest: FormatDigest(v.Digest), Complete: v.Owns(s.Local.Incarnation, shard) && s.Shards.Synced(shard),
+	}
+	ns := s.Store.LookupNamespace([]byte(cache))
+	if ns == nil {
+		h.Written = s.Store.GCWatermarks(shard).Of(protocol.ScopeOf(cache, key)).String()
+		return h
+	}
+	h.Written = s.Store.CurrentVersion(ns, key).Order.Write.String()
+	e, ok := s.Store.Peek(ns, key)
+	if !ok {
+		return h
+	}
+	h.Version, h.Size = e.Version().String(), len(e.Value)
+	if e.Expires != 0 {
+		h.TTLMs = max(ms(e.Expires-s.Local.Clock.Elapsed()), 0.001)
+	}
+	switch {
+	case e.IsTombstone():
+		h.State = report.Deleted
+	case e.Flags&protocol.FlagNegative != 0:
+		h.State = report.Negative
+	default:
+		h.State = report.Value
+	}
+	return h
+}
+
+func ms(d time.Duration) float64 {
+	return float64(d.Round(time.Microsecond)) / float64(time.Millisecond)
+}

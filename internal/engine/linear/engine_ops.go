@@ -1,0 +1,250 @@
+package linear
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/peercache/peercache/internal/base/codec"
+	"github.com/peercache/peercache/internal/engine/load"
+	"github.com/peercache/peercache/internal/engine/read"
+	"github.com/peercache/peercache/internal/engine/replication"
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/network/peer"
+	"github.com/peercache/peercache/internal/state/bytestore"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// What callers ask for, as read.Reader and replication.Writer have it for other caches.
+
+// keysAtOnce is how many keys of one call are asked for, or written, at a time.
+const maxConcurrentKeys = 1024
+
+// each calls f for so many places.
+func forEachConcurrently(count int, f func(i int)) {
+	if count == 1 {
+		f(0)
+		return
+	}
+	sem := make(chan struct{}, maxConcurrentKeys)
+	var wg sync.WaitGroup
+	for i := range count {
+		sem <- struct{}{}
+		wg.Go(func() {
+			defer func() { <-sem }()
+			f(i)
+		})
+	}
+	wg.Wait()
+}
+
+// A loader makes the value of a key.
+type loadFunc func(ctx context.Context, key string) protocol.Loaded
+
+// Find reads a key. If load is set, one of the callers that request a missing key
+// loads it. The last parameter is unused, because only one load runs at a time.
+func (s *Engine) Find(ctx context.Context, ns *store.Namespace, key string, load bool, _ time.Duration) read.Result {
+	start := time.Now()
+	return s.find(ctx, ns, key, load, func(loading context.Context, key string) protocol.Loaded {
+		return s.Loader.Begin(loading, ns, key)[0].Wait(loading, ctx, start)
+	})
+}
+
+// FindMany is Find for several keys. The loader gets those together that have no value.
+func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []string, mayLoad bool) []read.Result {
+	start := time.Now()
+	results := make([]read.Result, len(keys))
+	b := &loadBatch{unresolved: len(keys), waiting: make(map[string]chan load.Pending), load: func(keys ...string) []load.Pending {
+		return s.Loader.Begin(ctx, ns, keys...)
+	}}
+	forEachConcurrently(len(keys), func(i int) {
+		keyDone := sync.OnceFunc(b.keyDone)
+		defer keyDone()
+		results[i] = s.find(ctx, ns, keys[i], mayLoad, func(loading context.Context, key string) protocol.Loaded {
+			return b.add(key, keyDone).Wait(loading, ctx, start)
+		})
+	})
+	return results
+}
+
+func (s *Engine) find(ctx context.Context, ns *store.Namespace, key string, load bool, loadKey loadFunc) read.Result {
+	if load {
+		chain := peer.ChainFromContext(ctx)
+		if chain.Contains(ns.Keyspace, key) { // a loader asks for the key that it loads
+			r := s.find(ctx, ns, key, false, nil)
+			if r.Err == nil && !r.Found {
+				r.Err = protocol.ErrLoadCycle
+			}
+			return r
+		}
+		defer chain.Yield()()
+	}
+	var loadEntry Loader
+	var loaded protocol.Loaded // set before Get returns what was loaded
+	if load {
+		loadEntry = func(ctx context.Context) (protocol.LinearEntry, error) {
+			reg := ns.Loader()
+			l := loadKey(ctx, key)
+			if l.Err != nil && (reg == nil || reg.Ctx.Err() != nil) {
+				l.Err = protocol.ErrClosed // others have a loader still
+			}
+			loaded = l
+			return s.entryFromLoad(ns, key, &l)
+		}
+	}
+	got, err := s.start().Get(ctx, protocol.CacheKey{Cache: ns.Name, Key: key}, loadEntry)
+	if err != nil {
+		reg := ns.Registration.Load() // nil: the cache was closed meanwhile
+		if load && reg != nil && reg.LoadOnQuorumLoss && errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrLoad) {
+			return s.Reader.Reload(ctx, ns, key, 0)
+		}
+		return read.Result{Err: err}
+	}
+	r := read.Result{Found: got.Found, Local: got.Local, Loaded: got.Loaded, Entry: s.toCacheEntry(&got.LinearEntry)}
+	switch {
+	case got.Loaded && got.Found:
+		r.Decoded = loaded.Decoded
+	case got.Local && got.CodecID == codec.BytesID: // a caller may write into it
+		r.Entry.Value = bytes.Clone(got.Value)
+	}
+	return r
+}
+
+// cellOf returns what is kept of a load.
+func (s *Engine) entryFromLoad(ns *store.Namespace, key string, l *protocol.Loaded) (c protocol.LinearEntry, err error) {
+	c = protocol.LinearEntry{CodecID: l.CodecID, Value: l.Value, TTL: min(l.TTL, protocol.MaxTTL)}
+	switch {
+	case l.Err != nil:
+		return c, l.Err
+	case l.Absent:
+		c.Flags = protocol.FlagNegative
+	case s.Memory.CheckWrite(l.Value) != nil:
+		ns.Count.LoadsTooLarge.Add(1)
+		c.Flags, c.TTL = protocol.FlagTransient, 0
+	case l.TTL < 0:
+		c.Flags, c.TTL = protocol.FlagTransient, 0
+	}
+	return c, nil
+}
+
+func (s *Engine) toCacheEntry(c *protocol.LinearEntry) protocol.Entry {
+	e := protocol.Entry{Order: version.Order{Load: c.Version(), Write: c.Version()}, Flags: c.Flags & protocol.FlagNegative, CodecID: c.CodecID, Value: c.Value}
+	if c.TTL != 0 {
+		e.Expires = s.Local.Clock.Elapsed() + c.TTL
+	}
+	return e
+}
+
+// gatherTime is how long keys of one call that are to be loaded wait for others.
+const batchWindow = 2 * time.Millisecond
+
+// A batch gathers the keys that one call has to load.
+type loadBatch struct {
+	load func(keys ...string) []load.Pending
+
+	mu         sync.Mutex
+	unresolved int                          // guarded by mu; keys of the call that may come to be loaded
+	waiting    map[string]chan load.Pending // guarded by mu; those that wait for it
+}
+
+// add adds a key to the batch and returns its load, once the batch has begun. leave
+// records that the batch no longer has to wait for the key.
+func (b *loadBatch) add(key string, keyDone func()) load.Pending {
+	result := make(chan load.Pending, 1)
+	b.mu.Lock()
+	if b.waiting[key] != nil { // the call has the key twice
+		b.mu.Unlock()
+		return b.load(key)[0]
+	}
+	b.waiting[key] = result
+	first := len(b.waiting) == 1
+	b.mu.Unlock()
+	if first {
+		time.AfterFunc(batchWindow, b.flush)
+	}
+	keyDone()
+	return <-result
+}
+
+// leave notes that a key has a value, or waits to be loaded.
+func (b *loadBatch) keyDone() {
+	b.mu.Lock()
+	b.unresolved--
+	complete := b.unresolved == 0
+	b.mu.Unlock()
+	if complete {
+		time.AfterFunc(0, b.flush) // who leaves does not wait for the loads of others
+	}
+}
+
+// begin loads the keys that wait for it.
+func (b *loadBatch) flush() {
+	b.mu.Lock()
+	waiting := b.waiting
+	b.waiting = make(map[string]chan load.Pending)
+	b.mu.Unlock()
+	if len(waiting) == 0 {
+		return
+	}
+	keys := make([]string, 0, len(waiting))
+	for key := range waiting {
+		keys = append(keys, key)
+	}
+	for i, loaded := range b.load(keys...) {
+		waiting[keys[i]] <- loaded
+	}
+}
+
+// Write has writes decided by the primaries of their keys, and sets their outcomes.
+func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write) {
+	start, l := s.Local.Clock.Elapsed(), s.start()
+	forEachConcurrently(len(writes), func(i int) {
+		w := writes[i]
+		q := &protocol.LinearWrite{Cond: w.Cond, Base: w.Base, KeepTTL: w.KeepTTL, LinearEntry: protocol.LinearEntry{
+			CacheKey: protocol.CacheKey{Cache: ns.Name, Key: w.Key}, OpID: w.OpID, Flags: w.Flags, CodecID: w.CodecID, Value: w.Value, TTL: min(w.TTL, protocol.MaxTTL),
+		}}
+		if w.Flags == 0 && ns.CanLoad() {
+			q.Flags = protocol.FlagEvictable
+		}
+		v, err := l.Change(ctx, q)
+		w.SetResult(v.Version, err)
+	})
+	replication.RecordStats(ns, s.Local.Clock.Elapsed()-start, writes)
+}
+
+// Clear deletes all keys that a cache has now.
+func (s *Engine) Clear(ctx context.Context, ns *store.Namespace) error {
+	return s.start().Clear(ctx, ns.Name)
+}
+
+// Count returns how many keys of a cache have a value.
+func (s *Engine) Count(ctx context.Context, ns *store.Namespace) (int, error) {
+	return s.start().Count(ctx, ns.Name)
+}
+
+// Scan returns keys of a cache that have a value, in their order from a place on, and the place to go on from; zero:
+// that was all.
+func (s *Engine) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool) ([]read.ScanItem, protocol.Cursor, error) {
+	entries, next, err := s.start().Scan(ctx, ns.Name, from, limit, values)
+	found := make([]read.ScanItem, len(entries))
+	for i := range entries {
+		found[i].Cursor = protocol.Cursor{Hash: ring.Hash(ns.Keyspace, entries[i].Key), Key: entries[i].Key}
+		if values {
+			found[i].Entry = s.toCacheEntry(&entries[i])
+		}
+	}
+	return found, next, err
+}
+
+// Held returns what this node holds of a cache.
+func (s *Engine) LocalStats(cache string) (stats bytestore.NamespaceStats) {
+	if l := s.caches.Load(); l != nil {
+		a := l.Usage(cache)
+		stats = bytestore.NamespaceStats{Entries: a.Entries.Load(), Bytes: a.Bytes.Load(), MaxBytes: s.limitOf(cache), Evictions: uint64(a.Evictions.Load())}
+	}
+	return stats
+}

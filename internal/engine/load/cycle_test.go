@@ -1,0 +1,135 @@
+package load_test
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache"
+	"github.com/peercache/peercache/internal/testing/clustertest"
+	"github.com/peercache/peercache/peercachetest"
+)
+
+// loopOf makes a loader on every member that asks for the next key of a ring of
+// keys by ask.
+func cyclicLoader(keys []string, all *[]*peercache.Cache[string], member int, get func(ctx context.Context, c *peercache.Cache[string], key string) (string, error)) peercache.Options[string] {
+	next := make(map[string]string)
+	for i, key := range keys {
+		next[key] = keys[(i+1)%len(keys)]
+	}
+	return peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+		return get(ctx, (*all)[member], next[key])
+	}}
+}
+
+func byGet(ctx context.Context, c *peercache.Cache[string], key string) (string, error) {
+	return c.Get(ctx, key)
+}
+
+func byGetMany(ctx context.Context, c *peercache.Cache[string], key string) (string, error) {
+	values, err := c.GetMany(ctx, []string{key})
+	return values[key], err
+}
+
+// A load that waits for itself fails at once, over how many keys and members the
+// wait goes, and whichever member asks.
+func TestLoadCycle(t *testing.T) {
+	for name, get := range map[string]func(context.Context, *peercache.Cache[string], string) (string, error){"Get": byGet, "GetMany": byGetMany} {
+		for rings, owners := range map[string][]int{"one key": {0}, "one member": {0, 0}, "two members": {0, 1}, "three members": {0, 1, 2}} {
+			t.Run(name+", "+rings, func(t *testing.T) {
+				clustertest.Bubble(t, func(t *testing.T) {
+					c := peercachetest.NewCluster(t, 3)
+					var keys []string
+					for i, owner := range owners {
+						keys = append(keys, clustertest.KeysOf(c, i+1, owner, (owner+1)%3)[i])
+					}
+					all := make([]*peercache.Cache[string], 3)
+					for i, n := range c.Nodes {
+						var err error
+						all[i], err = peercache.New(n, "things", cyclicLoader(keys, &all, i, get))
+						require.NoError(t, err)
+					}
+					for _, cache := range all {
+						_, err := get(t.Context(), cache, keys[0])
+						require.ErrorIs(t, err, peercache.ErrLoadCycle)
+						require.ErrorIs(t, err, peercache.ErrLoad)
+						require.NotErrorIs(t, err, context.DeadlineExceeded)
+						require.ErrorContains(t, err, `cache "things"`)
+						require.ErrorContains(t, err, keys[0])
+					}
+				})
+			})
+		}
+	}
+}
+
+func TestLoadCycleAcrossCaches(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{})
+		var a, b *peercache.Cache[string]
+		a, err := peercache.New(n, "a", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) { return b.Get(ctx, key) }})
+		require.NoError(t, err)
+		b, err = peercache.New(n, "b", peercache.Options[string]{LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
+			return a.GetMany(ctx, keys)
+		}})
+		require.NoError(t, err)
+		_, err = a.Get(t.Context(), "k")
+		require.ErrorIs(t, err, peercache.ErrLoadCycle)
+		require.ErrorContains(t, err, `cache "a"`)
+	})
+}
+
+// The owners of a key that have no loader lend the load to the one that asks: it
+// waits for itself there.
+func TestDelegatedLoadCycle(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		c := peercachetest.NewCluster(t, 3)
+		key := clustertest.KeyOf(c, 0, 1)
+		var cache *peercache.Cache[string]
+		cache, err := peercache.New(c.Nodes[2], "things", peercache.Options[string]{
+			Load: func(ctx context.Context, key string) (string, error) { return cache.Get(ctx, key) },
+		})
+		require.NoError(t, err)
+		_, err = cache.Get(t.Context(), key)
+		require.ErrorIs(t, err, peercache.ErrLoadCycle)
+	})
+}
+
+// A loader may ask for its key when it has a value, and for other keys.
+func TestLoaderMayReadStoredKeys(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{})
+		var cache *peercache.Cache[string]
+		cache, err := peercache.New(n, "things", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+			if len(key) > 1 {
+				return cache.Get(ctx, key[1:])
+			}
+			if err := cache.Set(ctx, key, "written"); err != nil {
+				return "", err
+			}
+			return cache.Get(ctx, key)
+		}})
+		require.NoError(t, err)
+		v, err := cache.Get(t.Context(), "abcdef")
+		require.NoError(t, err)
+		require.Equal(t, "written", v)
+	})
+}
+
+// Without the loader's context it is not seen that it waits for itself: LoadTimeout
+// ends it.
+func TestUndetectedLoadCycleTimesOut(t *testing.T) {
+	clustertest.Bubble(t, func(t *testing.T) {
+		n := clustertest.StartNode(t, peercache.Config{})
+		var cache *peercache.Cache[string]
+		cache, err := peercache.New(n, "things", peercache.Options[string]{
+			LoadTimeout: 3 * time.Second,
+			Load:        func(_ context.Context, key string) (string, error) { return cache.Get(context.Background(), key) },
+		})
+		require.NoError(t, err)
+		_, err = cache.Get(t.Context(), "k")
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+	})
+}

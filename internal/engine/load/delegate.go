@@ -1,0 +1,135 @@
+package load
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/state/store"
+)
+
+// A primary whose process has no loader for a cache delegates the load to a peer
+// that requests the key. The peer delivers the outcome in a request of its own,
+// even if its caller has left by then. The primary cannot tell such a peer from
+// one that has died. So when the delegate's request ends, the flight is delegated
+// to the next waiter as well, and the first outcome to arrive counts.
+
+// delegate assigns a claimed flight to d. It returns false if the flight has
+// ended because its value has been found.
+func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
+	if l.phaseOf(f) == preparing {
+		ctx, cancel := context.WithTimeout(ctx, maxCallDelay)
+		defer cancel()
+		l.prepare(ctx, []*flight{f})
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f.phase, f.delegate = delegated, d
+	return !hasEnded(f)
+}
+
+// redelegate assigns a flight to d if it is delegated to an earlier request of the
+// same member. A member has one request per key in flight, so the connection of the
+// earlier request has broken, even if this node has not noticed yet.
+func (l *Loader) redelegate(f *flight, d *Delegate) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if hasEnded(f) || d == nil || d.Member == 0 || f.delegate == nil || f.delegate.Member != d.Member {
+		return false
+	}
+	f.delegate = d
+	return true
+}
+
+// waitForDelegate tells d to load, and waits for the outcome.
+func (l *Loader) waitForDelegate(ctx context.Context, f *flight, d *Delegate) Result {
+	err := fmt.Errorf("%w: the load could not be delegated", protocol.ErrUnavailable)
+	if ctx.Err() == nil && d.Start(f.id) {
+		select {
+		case <-f.ctx.Done():
+			return f.result
+		case <-ctx.Done():
+		}
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if f.delegate == d {
+		f.delegate = nil
+		f.unclaimed <- struct{}{}
+	}
+	if ctx.Err() != nil {
+		err = ctx.Err()
+	}
+	return Result{Err: err}
+}
+
+// KeepAlive records that a peer is still running a delegated load. It returns false
+// if the flight has ended, and the peer should then cancel the load.
+func (l *Loader) KeepAlive(id uint64) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	f := l.byID[id]
+	if f != nil {
+		l.renewDelegationLocked(f)
+	}
+	return f != nil
+}
+
+// renewDelegationLocked ends f after delegationTimeout, unless it is called again
+// or the flight has a waiter by then.
+func (l *Loader) renewDelegationLocked(f *flight) {
+	if f.expiry != nil {
+		f.expiry.Stop()
+	}
+	f.expiry = time.AfterFunc(delegationTimeout, func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if f.waiters == 0 && f.phase != running {
+			l.endLocked(f, Result{Err: errAbandoned})
+		}
+	})
+}
+
+// Complete ends a delegated flight with the outcome that the peer has delivered.
+// It returns false if the flight has already ended.
+func (l *Loader) Complete(ns *store.Namespace, key string, id uint64, outcome protocol.Loaded) bool {
+	l.mu.Lock()
+	f := l.byID[id]
+	l.mu.Unlock()
+	if f == nil || f.flightKey != (flightKey{cacheKey{ns, key}, false}) {
+		return false
+	}
+	l.finish(ns, []*flight{f}, []protocol.Loaded{outcome})
+	return true
+}
+
+// AwaitForPeer waits for this node's load of a key, on behalf of a peer that also
+// considers itself the primary and is about to load the key. It calls waiting
+// before it blocks. It returns false if the peer has to load the key itself.
+//
+// If neither member has committed to the load yet, the one with the greater
+// incarnation loads. So two members never wait for each other.
+func (l *Loader) AwaitForPeer(ctx context.Context, ns *store.Namespace, key string, peer uint64, waiting func()) (Result, bool) {
+	f := l.find(ctx, flightKey{cacheKey{ns, key}, false})
+	if f == nil {
+		return Result{}, false
+	}
+	defer l.leave(f)
+	if l.phaseOf(f) == preparing && l.local.Incarnation < peer {
+		return Result{}, false
+	}
+	waiting()
+	poll := time.NewTicker(l.local.Timeouts.SilenceTimeout)
+	defer poll.Stop()
+	for len(f.unclaimed) == 0 {
+		select {
+		case <-f.ctx.Done():
+			return f.result, f.result.Err == nil
+		case <-poll.C:
+		case <-ctx.Done():
+			return Result{}, false
+		}
+	}
+	return Result{}, false
+}

@@ -1,0 +1,35 @@
+package read
+
+import (
+	"context"
+	"errors"
+
+	"github.com/peercache/peercache/internal/state/cluster"
+)
+
+// latest returns an answer of the present owners of a key, unless they or the members that owned
+// it before two sides met hold something later: those members are not told of what is written
+// through the other side.
+func (rd *Reader) reconcileAfterPartition(ctx context.Context, s query, v *cluster.View, r Result) Result {
+	if r.Err != nil && !errors.Is(r.Err, errNoOwner) {
+		return r
+	}
+	owners := v.Owners(s.shard)
+	for _, f := range v.Previous {
+		owners = v.AppendMembers(owners, f.Table, s.shard)
+	}
+	found, watermark, _ := rd.lookupOnMembers(ctx, &s, owners)
+	if found.Entry.Order.Compare(r.Entry.Order) <= 0 {
+		found = r
+	}
+	switch deleted := watermark.Compare(found.Entry.Order.Write) > 0 || found.Entry.IsTombstone(); {
+	case !deleted:
+		return found
+	case !r.Found:
+		return r
+	case s.load && s.ns.CanLoad():
+		return rd.loadFallback(ctx, &s)
+	default:
+		return Result{}
+	}
+}

@@ -1,0 +1,206 @@
+package protocol
+
+import (
+	"encoding/binary"
+	"errors"
+	"math"
+
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/wire"
+)
+
+// Announcement is what a member tells all others about itself through
+// gossip.
+type NodeMeta struct {
+	ring.Member
+	ReplicationFactor int
+	Algorithm         uint8
+	ClockSkewed       bool   // its clock is too far from the others': it stays out of the tables
+	MaxValueBytes     int    // the greatest size of a value that it keeps; 0: it does not say
+	Rejoins           uint32 // how often it did not run for so long that others may have taken it for dead
+}
+
+// Encode returns what gossip carries of a member.
+func (a *NodeMeta) Encode() []byte {
+	b := []byte{nodeMetaVersion}
+	text := func(tag byte, s string) {
+		if s != "" {
+			b = append(append(b, tag, byte(len(s))), s...)
+		}
+	}
+	number := func(tag byte, v uint64) {
+		v8 := binary.AppendUvarint(nil, v)
+		b = append(append(b, tag, byte(len(v8))), v8...)
+	}
+	first := min(len(a.Addr), math.MaxUint8)
+	text(tagAddr, a.Addr[:first])
+	text(tagAddrEnd, a.Addr[first:])
+	text(tagName, a.Name)
+	text(tagZone, a.Zone)
+	number(tagWeight, uint64(a.Weight))
+	number(tagReplicationFactor, uint64(a.ReplicationFactor))
+	number(tagAlgorithm, uint64(a.Algorithm))
+	number(tagState, uint64(a.State))
+	if a.ClockSkewed {
+		number(tagClockSkewed, 1)
+	}
+	if a.MaxValueBytes != 0 {
+		number(tagMaxValue, uint64(a.MaxValueBytes))
+	}
+	if a.Token != 0 {
+		number(tagToken, a.Token)
+	}
+	if a.Rejoins > 0 {
+		number(tagRejoins, uint64(a.Rejoins))
+	}
+	return b
+}
+
+func (a *NodeMeta) decodeField(tag byte, value []byte) error {
+	text := func(upper int) (string, error) {
+		if len(value) > upper {
+			return "", errBadNodeMeta
+		}
+		return string(value), nil
+	}
+	number := func(lower, upper uint64) (uint64, error) {
+		v, n := binary.Uvarint(value)
+		if n != len(value) || n == 0 || v < lower || v > upper {
+			return 0, errBadNodeMeta
+		}
+		return v, nil
+	}
+	var err error
+	var v uint64
+	switch tag {
+	case tagAddr:
+		a.Addr, err = text(MaxAddrBytes)
+	case tagAddrEnd:
+		var end string
+		end, err = text(MaxAddrBytes - len(a.Addr))
+		a.Addr += end
+	case tagName:
+		a.Name, err = text(MaxNameBytes)
+	case tagZone:
+		a.Zone, err = text(MaxZoneBytes)
+	case tagWeight:
+		v, err = number(1, MaxWeight)
+		a.Weight = int(v)
+	case tagReplicationFactor:
+		v, err = number(1, MaxReplicationFactor)
+		a.ReplicationFactor = int(v)
+	case tagAlgorithm:
+		v, err = number(1, 255)
+		a.Algorithm = uint8(v)
+	case tagState:
+		v, err = number(uint64(ring.Joining), uint64(ring.Leaving))
+		a.State = ring.State(v)
+	case tagClockSkewed:
+		v, err = number(0, 1)
+		a.ClockSkewed = v == 1
+	case tagMaxValue:
+		v, err = number(1, MaxValueBytes)
+		a.MaxValueBytes = int(v)
+	case tagToken:
+		a.Token, err = number(1, math.MaxUint64)
+	case tagRejoins:
+		v, err = number(1, math.MaxUint32)
+		a.Rejoins = uint32(v)
+	}
+	return err
+}
+
+// Keeps is the greatest size of a value that a member keeps. One that does not
+// say so has the default.
+func (a *NodeMeta) ValueLimit() int {
+	if a.MaxValueBytes == 0 {
+		return DefaultMaxValueBytes
+	}
+	return a.MaxValueBytes
+}
+
+// An announcement travels as a version byte and a list of fields, each a tag,
+// a length byte and that many bytes, at most MaxAnnouncement in all. Unknown
+// tags are skipped, so that fields can be added without a new version.
+const (
+	nodeMetaVersion  = 1
+	MaxNodeMetaBytes = 410
+
+	tagAddr              = 1
+	tagName              = 2
+	tagZone              = 3
+	tagWeight            = 4
+	tagReplicationFactor = 5
+	tagAlgorithm         = 6
+	tagState             = 7
+	tagClockSkewed       = 8
+	tagAddrEnd           = 9 // what of the address does not fit in tagAddr
+	tagMaxValue          = 10
+	tagToken             = 11
+	tagRejoins           = 12
+)
+
+var errBadNodeMeta = errors.New("peercache: announcement of a member is malformed")
+
+// DecodeAnnouncement reads what the member of this incarnation announced. It
+// checks every value against the bounds of Config: a member must not be able
+// to break another's table.
+func DecodeNodeMeta(incarnation uint64, b []byte, checkAddr func(string) error) (NodeMeta, error) {
+	a := NodeMeta{Member: ring.Member{Incarnation: incarnation, Weight: DefaultWeight}, ReplicationFactor: 1, Algorithm: 1}
+	if len(b) == 0 || len(b) > MaxNodeMetaBytes || b[0] != nodeMetaVersion {
+		return a, errBadNodeMeta
+	}
+	for b = b[1:]; len(b) > 0; {
+		if len(b) < 2 || len(b) < 2+int(b[1]) {
+			return a, errBadNodeMeta
+		}
+		tag, value := b[0], b[2:2+int(b[1])]
+		b = b[2+len(value):]
+		if err := a.decodeField(tag, value); err != nil {
+			return a, err
+		}
+	}
+	if checkAddr(a.Addr) != nil || a.State < ring.Joining || a.State > ring.Leaving {
+		return a, errBadNodeMeta
+	}
+	// It is relayed with the fields that it left out. Were it too long then, the whole list of members would be refused.
+	if len(a.Encode()) > MaxNodeMetaBytes {
+		return a, errBadNodeMeta
+	}
+	return a, nil
+}
+
+// EncodeMembers is a view as it is relayed.
+func EncodeMembers(members []NodeMeta) []byte {
+	b := wire.AppendUvarint(nil, uint64(len(members)))
+	for _, m := range members {
+		b = wire.AppendUint64(b, m.Incarnation)
+		b = wire.AppendBytes(b, m.Encode())
+	}
+	return b
+}
+
+// DecodeMembers reads the reply to an OpView. checkAddr says what keeps an address from being
+// dialed.
+func DecodeMembers(b []byte, checkAddr func(string) error) ([]NodeMeta, error) {
+	r := wire.NewReader(b)
+	count := r.Count(maxMembers, 9)
+	members := make([]NodeMeta, 0, count)
+	for range count {
+		incarnation := r.Uint64()
+		encoded := r.Bytes(MaxNodeMetaBytes)
+		if r.Err() != nil {
+			break
+		}
+		a, err := DecodeNodeMeta(incarnation, encoded, checkAddr)
+		if err != nil {
+			return nil, err
+		}
+		members = append(members, a)
+	}
+	return members, r.End()
+}
+
+const (
+	maxMembers = 1 << 14 // members in one answer
+)

@@ -1,0 +1,129 @@
+package protocol
+
+import (
+	"errors"
+	"math"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/ring"
+)
+
+// checkAddr wants a host and a port. What else an address has to be the caller says.
+func checkAddr(addr string) error {
+	host, port, err := net.SplitHostPort(addr)
+	if err == nil && (host == "" || port == "") {
+		err = errors.New("no host and port")
+	}
+	return err
+}
+
+// greatest is an announcement in which all is as long as it may be beside an
+// address of full length.
+func largestNodeMeta() NodeMeta {
+	return NodeMeta{
+		Member: ring.Member{
+			Name: strings.Repeat("n", MaxNameBytes-90), Zone: strings.Repeat("z", MaxZoneBytes),
+			Token:  math.MaxUint64,
+			Addr:   strings.Repeat("a", MaxAddrBytes-len(":65535")) + ":65535",
+			Weight: MaxWeight, State: ring.Leaving, Incarnation: math.MaxUint64,
+		},
+		ReplicationFactor: MaxReplicationFactor, Algorithm: 255, ClockSkewed: true, Rejoins: math.MaxUint32,
+	}
+}
+
+func TestNodeMetaRoundTrip(t *testing.T) {
+	for _, a := range []NodeMeta{
+		{Member: ring.Member{Name: "n", Addr: "10.0.0.1:7600", Zone: "z", Weight: 1, State: ring.Joining, Incarnation: 1}, ReplicationFactor: 1, Algorithm: 1},
+		{Member: ring.Member{Addr: "[2001:db8::1]:1", Weight: 7, State: ring.Active}, ReplicationFactor: 2, Algorithm: 2},
+		{Member: ring.Member{Name: "ä\x00\xff", Addr: "a:1", Weight: 300, State: ring.Leaving, Incarnation: math.MaxUint64}, ReplicationFactor: 16, Algorithm: 1, ClockSkewed: true},
+		largestNodeMeta(),
+	} {
+		b := a.Encode()
+		require.LessOrEqual(t, len(b), MaxNodeMetaBytes)
+		decoded, err := DecodeNodeMeta(a.Incarnation, b, checkAddr)
+		require.NoError(t, err)
+		require.Equal(t, a, decoded)
+	}
+}
+
+// field is one field of an announcement as it travels.
+func field(tag byte, value ...byte) []byte { return append([]byte{tag, byte(len(value))}, value...) }
+
+func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
+	addr, active := field(tagAddr, []byte("a:1")...), field(tagState, byte(ring.Active))
+	good := slices.Concat([]byte{nodeMetaVersion}, addr, active)
+	_, err := DecodeNodeMeta(1, good, checkAddr)
+	require.NoError(t, err)
+
+	with := func(more ...byte) []byte { return slices.Concat(good, more) }
+	long := func(tag byte, size int) []byte { return field(tag, []byte(strings.Repeat("x", size))...) }
+	for name, b := range map[string][]byte{
+		"nothing":                    nil,
+		"no fields":                  {nodeMetaVersion},
+		"another version":            slices.Concat([]byte{2}, addr, active),
+		"no address":                 slices.Concat([]byte{nodeMetaVersion}, active),
+		"no state":                   slices.Concat([]byte{nodeMetaVersion}, addr),
+		"an address that is none":    slices.Concat([]byte{nodeMetaVersion}, field(tagAddr, []byte("a")...), active),
+		"an address too long":        with(slices.Concat(long(tagAddr, 255), long(tagAddrEnd, MaxAddrBytes-254))...),
+		"an end of no address":       slices.Concat([]byte{nodeMetaVersion}, field(tagAddrEnd, []byte("a")...), active),
+		"a name too long":            with(long(tagName, MaxNameBytes+1)...),
+		"a zone too long":            with(long(tagZone, MaxZoneBytes+1)...),
+		"weight 0":                   with(field(tagWeight, 0)...),
+		"a weight too great":         with(field(tagWeight, 0x81, 0x80, 0x04)...),
+		"a weight beyond 64 bits":    with(field(tagWeight, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 1)...),
+		"no copies":                  with(field(tagReplicationFactor, 0)...),
+		"too many copies":            with(field(tagReplicationFactor, MaxReplicationFactor+1)...),
+		"algorithm 0":                with(field(tagAlgorithm, 0)...),
+		"algorithm 256":              with(field(tagAlgorithm, 0x80, 0x02)...),
+		"state 0":                    with(field(tagState, 0)...),
+		"state 4":                    with(field(tagState, 4)...),
+		"a clock neither on nor off": with(field(tagClockSkewed, 2)...),
+		"a number of no bytes":       with(field(tagWeight)...),
+		"a number and more":          with(field(tagWeight, 1, 1)...),
+		"a tag without a length":     with(tagName),
+		"a field cut short":          with(tagName, 5, 'x'),
+		"too much of it":             with(slices.Concat(long(99, 250), long(99, 250))...),
+	} {
+		_, err := DecodeNodeMeta(1, b, checkAddr)
+		require.ErrorIs(t, err, errBadNodeMeta, name)
+	}
+
+	a, err := DecodeNodeMeta(1, with(slices.Concat(long(99, 100), field(0), field(255, 1))...), checkAddr)
+	require.NoError(t, err, "fields that are not known are skipped")
+	require.Equal(t, NodeMeta{Member: ring.Member{Addr: "a:1", Weight: 1, State: ring.Active, Incarnation: 1}, ReplicationFactor: 1, Algorithm: 1}, a)
+}
+
+func FuzzAnnouncement(f *testing.F) {
+	largest := largestNodeMeta()
+	f.Add(largest.Encode())
+	f.Add([]byte{nodeMetaVersion, tagAddr, 3, 'a', ':', '1', tagState, 1, 1})
+	f.Fuzz(func(t *testing.T, b []byte) {
+		a, err := DecodeNodeMeta(7, b, checkAddr)
+		if err != nil {
+			return
+		}
+		require.Equal(t, uint64(7), a.Incarnation)
+		require.NoError(t, checkAddr(a.Addr))
+		require.LessOrEqual(t, len(a.Name), MaxNameBytes)
+		require.LessOrEqual(t, len(a.Zone), MaxZoneBytes)
+		require.True(t, a.Weight >= 1 && a.Weight <= MaxWeight)
+		require.True(t, a.ReplicationFactor >= 1 && a.ReplicationFactor <= MaxReplicationFactor)
+		require.True(t, a.State >= ring.Joining && a.State <= ring.Leaving)
+		require.NotZero(t, a.Algorithm)
+		decoded, err := DecodeNodeMeta(7, a.Encode(), checkAddr)
+		require.NoError(t, err)
+		require.Equal(t, a, decoded)
+
+		// Whatever it says, a table can be made with it.
+		other := NodeMeta{Member: ring.Member{Addr: "b:1", Weight: 1, State: ring.Active, Incarnation: 9}, ReplicationFactor: 2, Algorithm: 1}
+		table := ring.New(a.Algorithm, a.ReplicationFactor, []ring.Member{a.Member, other.Member})
+		for shard := range ring.Shards {
+			require.Len(t, table.Owners(shard), min(a.ReplicationFactor, 2))
+		}
+	})
+}

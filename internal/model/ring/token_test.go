@@ -1,0 +1,39 @@
+package ring
+
+import (
+	"cmp"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// TestSeats starts all members again: each has the shards that it had before.
+func TestTokensPreservePlacement(t *testing.T) {
+	before := ringMembers(5, 3)
+	after := slices.Clone(before)
+	for i := range after {
+		after[i].Token, after[i].Incarnation = before[i].Incarnation, Mix(before[i].Incarnation)
+	}
+	oldTable, newTable := New(1, 2, before), New(1, 2, after)
+	moved := 0
+	for shard := range Shards {
+		for i := range before {
+			if oldTable.Owns(before[i].Incarnation, shard) != newTable.Owns(after[i].Incarnation, shard) {
+				moved++
+			}
+		}
+	}
+	require.Less(t, moved, 2*Shards/100, "but for what balance moves")
+
+	// Of several with one seat the first has it.
+	for i := range after {
+		after[i].Token = 7
+	}
+	shared := New(1, 2, after)
+	slices.SortFunc(after, func(a, b Member) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
+	for i := range after[1:] {
+		after[i+1].Token = 0
+	}
+	require.Equal(t, New(1, 2, after).flat, shared.flat)
+}

@@ -1,0 +1,265 @@
+package mux
+
+import (
+	"context"
+	"net"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/wire"
+	"github.com/peercache/peercache/peercachetest/memnet"
+)
+
+const testSilenceTimeout = 2 * time.Second
+
+// linked is pair over a network whose link can be cut.
+func memnetPair(t *testing.T, client, server Options) (nw *memnet.Network, c, s *Conn) {
+	nw = memnet.New()
+	ln, err := nw.Host("b").Listen("b:1")
+	require.NoError(t, err)
+	cn, err := nw.Host("a").DialContext(t.Context(), "tcp", "b:1")
+	require.NoError(t, err)
+	sn, err := ln.Accept()
+	require.NoError(t, err)
+	c, s = New(cn, client), New(sn, server)
+	t.Cleanup(func() {
+		c.Close()
+		s.Close()
+		ln.Close()
+	})
+	return nw, c, s
+}
+
+// alive fails the test when a connection has ended.
+func requireAlive(t *testing.T, conns ...*Conn) {
+	t.Helper()
+	synctest.Wait()
+	for _, c := range conns {
+		require.NoError(t, c.Err())
+	}
+}
+
+// A connection that takes packets and gives no sign of life is closed: the
+// kernel takes them for minutes, and delivers none.
+func TestKeepaliveAfterPackets(t *testing.T) {
+	for name, cut := range map[string]func(nw *memnet.Network){
+		"both ways": func(nw *memnet.Network) { nw.Cut("a", "b") },
+		"there":     func(nw *memnet.Network) { nw.CutOneWay("a", "b") },
+		"back":      func(nw *memnet.Network) { nw.CutOneWay("b", "a") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				packets := 0
+				nw, c, s := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{SilenceTimeout: testSilenceTimeout, OnPacket: func([]byte, uint64) { packets++ }})
+				for range 600 {
+					require.True(t, c.Send([]byte("x")))
+					time.Sleep(100 * time.Millisecond)
+				}
+				time.Sleep(time.Hour) // nothing to say
+				c.Send([]byte("x"))
+				time.Sleep(time.Hour)
+				requireAlive(t, c, s)
+				require.Equal(t, 601, packets)
+
+				cut(nw)
+				time.Sleep(time.Hour) // nobody waits for anything
+				requireAlive(t, c, s)
+				c.Send([]byte("x"))
+				start := time.Now()
+				require.ErrorIs(t, waitClosed(t, c), ErrSilent)
+				require.Equal(t, testSilenceTimeout, time.Since(start))
+			})
+		})
+	}
+}
+
+// A connection over which a handler sends an interim reply, and on which no sign
+// of life comes, is closed: the handler learns that its caller is out of reach.
+func TestKeepaliveAfterProgressReply(t *testing.T) {
+	for name, cut := range map[string]func(nw *memnet.Network){
+		"both ways": func(nw *memnet.Network) { nw.Cut("a", "b") },
+		"there":     func(nw *memnet.Network) { nw.CutOneWay("b", "a") },
+		"back":      func(nw *memnet.Network) { nw.CutOneWay("a", "b") },
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				took := make(chan time.Duration, 2)
+				nw, c, s := memnetPair(t, Options{}, Options{SilenceTimeout: testSilenceTimeout, Serve: func(ctx context.Context, _ Request, progress func(Reply) bool) Reply {
+					time.Sleep(time.Second)
+					start := time.Now()
+					progress(Reply{Code: 1})
+					select {
+					case <-ctx.Done():
+					case <-time.After(time.Hour):
+					}
+					took <- time.Since(start)
+					return Reply{}
+				}})
+				c.Call(t.Context(), Request{Op: 1}, nil)
+				require.Equal(t, time.Hour, <-took)
+				requireAlive(t, c, s)
+				go c.Call(t.Context(), Request{Op: 1}, nil)
+				time.Sleep(time.Second / 2)
+				cut(nw)
+				require.Equal(t, testSilenceTimeout, <-took)
+				require.ErrorIs(t, s.Err(), ErrSilent)
+			})
+		})
+	}
+}
+
+// It makes no difference that the peer is heard, which waits as well: what is
+// missing is its answer.
+func TestKeepaliveDetectsOneWayPartition(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		took := make(chan time.Duration, 1)
+		nw, c, s := memnetPair(t, Options{}, Options{SilenceTimeout: testSilenceTimeout, Serve: func(ctx context.Context, _ Request, progress func(Reply) bool) Reply {
+			time.Sleep(time.Second)
+			start := time.Now()
+			progress(Reply{Code: 1})
+			<-ctx.Done()
+			took <- time.Since(start)
+			return Reply{}
+		}})
+		go c.Call(t.Context(), Request{Op: 1}, nil)
+		time.Sleep(time.Second / 2)
+		nw.CutOneWay("b", "a")
+		time.Sleep(time.Second/2 + testSilenceTimeout*3/8) // it was asked for its sign
+		c.mu.Lock()
+		require.NoError(t, c.sendControlLocked(&wire.Header{Kind: wire.KindVoid, Flags: wire.FlagPing}, nil))
+		c.mu.Unlock()
+		require.LessOrEqual(t, <-took, 2*testSilenceTimeout)
+		require.ErrorIs(t, s.Err(), ErrSilent)
+	})
+}
+
+// Time in which this process was late is not the peer's silence.
+func TestKeepaliveExcludesSchedulerLag(t *testing.T) {
+	for _, late := range []time.Duration{0, testSilenceTimeout / 2, 3 * testSilenceTimeout} {
+		synctest.Test(t, func(t *testing.T) {
+			busy := late
+			opts := Options{SilenceTimeout: testSilenceTimeout, SchedulerLag: func(last time.Duration) time.Duration { return min(busy, last) }}
+			nw, c, _ := memnetPair(t, opts, Options{})
+			nw.Cut("a", "b")
+			c.Send([]byte("x"))
+			start := time.Now()
+			require.ErrorIs(t, waitClosed(t, c), ErrSilent)
+			require.Equal(t, testSilenceTimeout+late, time.Since(start))
+		})
+	}
+}
+
+// It makes no difference that more is sent all the time, or that the socket
+// takes no more.
+func TestKeepaliveUnderContinuousSends(t *testing.T) {
+	for _, size := range []int{10, 60 << 10} {
+		synctest.Test(t, func(t *testing.T) {
+			nw, c, _ := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{})
+			for range 33 {
+				c.Send(make([]byte, size))
+				time.Sleep(10 * time.Millisecond)
+			}
+			nw.Cut("a", "b")
+			start := time.Now()
+			for c.Err() == nil {
+				c.Send(make([]byte, size))
+				time.Sleep(10 * time.Millisecond)
+			}
+			require.ErrorIs(t, c.Err(), ErrSilent)
+			require.LessOrEqual(t, time.Since(start), testSilenceTimeout+10*time.Millisecond)
+			require.GreaterOrEqual(t, time.Since(start), testSilenceTimeout/2)
+		})
+	}
+}
+
+// A call may take long, as long as the peer lives.
+func TestKeepaliveDuringLongCall(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nw, c, s := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{
+			SilenceTimeout: testSilenceTimeout,
+			Serve: func(ctx context.Context, req Request, _ func(Reply) bool) Reply {
+				select {
+				case <-ctx.Done():
+				case <-time.After(time.Hour):
+				}
+				return Reply{}
+			},
+		})
+		_, err := c.Call(t.Context(), Request{}, nil)
+		require.NoError(t, err)
+		requireAlive(t, c, s)
+
+		time.AfterFunc(10*time.Minute, func() { nw.Cut("a", "b") })
+		start := time.Now()
+		_, err = c.Call(t.Context(), Request{}, nil)
+		requireSent(t, true, err, ErrSilent)
+		require.LessOrEqual(t, time.Since(start), 10*time.Minute+testSilenceTimeout+testSilenceTimeout/checksPerTimeout)
+	})
+}
+
+// A cut that is shorter than that does no harm.
+func TestKeepaliveToleratesShortPartition(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nw, c, s := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{})
+		for range 20 {
+			nw.Cut("a", "b")
+			for range 14 {
+				c.Send([]byte("x"))
+				time.Sleep(100 * time.Millisecond)
+			}
+			nw.HealAll()
+			time.Sleep(time.Second)
+		}
+		requireAlive(t, c, s)
+	})
+}
+
+// slowConn writes a few bytes at a time.
+type slowConn struct {
+	net.Conn
+	rate int // bytes a second
+}
+
+func (c slowConn) Write(b []byte) (n int, err error) {
+	for n < len(b) && err == nil {
+		var k int
+		k, err = c.Conn.Write(b[n:min(n+c.rate/100, len(b))])
+		n += k
+		time.Sleep(10 * time.Millisecond)
+	}
+	return n, err
+}
+
+// A large body over a slow link takes longer than that, either way.
+func TestKeepaliveDuringLargeTransfer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cn, sn := net.Pipe()
+		opts := Options{SilenceTimeout: testSilenceTimeout, WriteTimeout: time.Hour, Serve: echo}
+		c, s := New(slowConn{cn, 100_000}, opts), New(slowConn{sn, 100_000}, opts)
+		defer c.Close()
+		defer s.Close()
+		body := pattern(5 << 20)
+		reply, err := c.Call(t.Context(), Request{Body: body}, nil)
+		require.NoError(t, err)
+		requireBytes(t, body, reply.Body)
+	})
+}
+
+// What is looked for while this process does not run has not been looked for.
+func TestKeepaliveAfterProcessPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nw, c, _ := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{})
+		nw.Cut("a", "b")
+		c.Send([]byte("x"))
+		time.Sleep(testSilenceTimeout * 3 / 4)
+		c.mu.Lock()
+		c.keepalive.due -= time.Hour // as if the timer had come late
+		c.mu.Unlock()
+		start := time.Now()
+		require.ErrorIs(t, waitClosed(t, c), ErrSilent)
+		require.Greater(t, time.Since(start), testSilenceTimeout/2)
+	})
+}

@@ -1,0 +1,123 @@
+package peer
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+// Never are more inside than may be, nobody waits for nothing, and who came
+// first goes in first.
+func TestCallLimiter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := callLimiter{limit: 3}
+		var inFlight, entered atomic.Int64
+		var wg sync.WaitGroup
+		for i := range 100 {
+			wg.Go(func() {
+				ctx, cancel := context.WithTimeout(t.Context(), time.Duration(1+i%7)*5*time.Second)
+				defer cancel()
+				if err := g.acquire(ctx); err != nil {
+					require.ErrorIs(t, err, context.DeadlineExceeded)
+					return
+				}
+				entered.Add(1)
+				if inFlight.Add(1) > 3 {
+					t.Error("too many")
+				}
+				time.Sleep(time.Second)
+				inFlight.Add(-1)
+				g.release()
+			})
+			synctest.Wait()
+		}
+		wg.Wait()
+		require.Zero(t, g.InFlight())
+		require.Zero(t, g.waiters.Load())
+		require.GreaterOrEqual(t, entered.Load(), int64(3*20))
+
+		for range 3 {
+			require.NoError(t, g.acquire(t.Context()))
+		}
+		var order []int
+		for i := range 3 {
+			wg.Go(func() {
+				if g.acquire(t.Context()) == nil {
+					order = append(order, i)
+				}
+			})
+			synctest.Wait()
+		}
+		for range 2 {
+			g.release()
+			synctest.Wait()
+		}
+		g.rejectWaiters()
+		wg.Wait()
+		require.Equal(t, []int{0, 1}, order)
+		require.EqualValues(t, 3, g.InFlight())
+		g.forceAcquire()
+		require.EqualValues(t, 4, g.InFlight())
+		g.release()
+		require.False(t, g.tryAcquire())
+		g.release()
+		require.True(t, g.tryAcquire())
+	})
+}
+
+// The patience with a peer is what one request in fifty takes longer than.
+func TestHedgeDelay(t *testing.T) {
+	var h health
+	for i := range 50_000 {
+		d := 20 * time.Millisecond
+		if i%25 == 0 { // one in 25
+			d = 200 * time.Millisecond
+		}
+		h.observe(d)
+	}
+	require.Greater(t, h.HedgeDelay(), 150*time.Millisecond)
+	for i := range 50_000 {
+		d := 20 * time.Millisecond
+		if i%100 == 0 { // one in 100
+			d = 200 * time.Millisecond
+		}
+		h.observe(d)
+	}
+	require.Less(t, h.HedgeDelay(), 30*time.Millisecond)
+	for range 50_000 {
+		h.observe(time.Microsecond)
+	}
+	require.Equal(t, minHedgeDelay, h.HedgeDelay())
+	for range 1000 {
+		h.observe(time.Hour)
+	}
+	require.Equal(t, maxHedgeDelay, h.HedgeDelay())
+}
+
+// Hedges are at most their share of the requests, and not many more after a
+// time with none.
+func TestHedgeBudget(t *testing.T) {
+	var h health
+	drain := func() (n int) {
+		for h.MayHedge() {
+			n++
+		}
+		return n
+	}
+	require.LessOrEqual(t, drain(), 1)
+	h.Reads.Add(10 * requestsPerHedge)
+	require.LessOrEqual(t, drain(), 11)
+	h.Reads.Add(1_000_000)
+	require.LessOrEqual(t, drain(), hedgeBurst+1)
+	hedges := 0
+	for range 100_000 {
+		h.Reads.Add(1)
+		hedges += drain()
+	}
+	require.LessOrEqual(t, hedges, 100_000/requestsPerHedge)
+}

@@ -1,0 +1,53 @@
+package cluster
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+)
+
+// Who has just become active may see the tables that have it and not the others that
+// became active beside it, so for a while it gets all writes.
+func TestNewMembersReceiveAllWrites(t *testing.T) {
+	member := func(incarnation uint64, state ring.State) protocol.NodeMeta {
+		return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, ReplicationFactor: 1, Algorithm: ring.Algorithm}
+	}
+	const grace = time.Second
+	now := time.Now()
+	alone := Next([]protocol.NodeMeta{member(1, ring.Active)}, nil, now, grace)
+	joining := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Joining), member(3, ring.Joining)}, alone, now.Add(2*grace), grace)
+	at := now.Add(3 * grace)
+	both := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Active)}, joining, at, grace)
+	one := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Joining)}, joining, at, grace)
+	isTarget := func(v *View, shard int, incarnation uint64, at time.Time) (found, previous bool) {
+		targets := v.AppendReplicationTargets(nil, shard, at)
+		i := slices.IndexFunc(targets, func(t ReplicationTarget) bool { return t.Incarnation == incarnation })
+		return i >= 0, i >= 0 && targets[i].PreviousOwner
+	}
+	owned := 0
+	for shard := range ring.Shards {
+		if !one.Owns(2, shard) || both.Owns(2, shard) {
+			continue
+		}
+		owned++ // by member 2 alone, as long as it does not see member 3
+		found, previous := isTarget(both, shard, 2, at.Add(grace/2))
+		require.True(t, found && previous)
+		found, _ = isTarget(both, shard, 2, at.Add(grace))
+		require.False(t, found)
+		later := Next(append(slices.Clone(both.Members), member(4, ring.Joining)), both, at.Add(grace/2), grace)
+		found, _ = isTarget(later, shard, 2, at.Add(grace*3/4))
+		require.True(t, found, "in the next view, too")
+		found, _ = isTarget(later, shard, 2, at.Add(grace))
+		require.False(t, found, "and no longer for that")
+		if owned == 20 {
+			break
+		}
+	}
+	require.Equal(t, 20, owned)
+}

@@ -1,0 +1,133 @@
+package store
+
+import (
+	"fmt"
+	"runtime"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/peercache/peercache/internal/model/protocol"
+	"github.com/peercache/peercache/internal/model/ring"
+	"github.com/peercache/peercache/internal/model/version"
+	"github.com/peercache/peercache/internal/state/bytestore"
+)
+
+// newTestStore returns a store, and what its caches take beside their entries. A member
+// has told a bound of the cache "bounded".
+func newTestStore() (s *Store, cost *atomic.Int64) {
+	cost = new(atomic.Int64)
+	start := time.Now()
+	return New(Options{
+		MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(start) },
+		Clock:   &version.Clock{Now: time.Now, Incarnation: 1},
+		OnWrite: func(*Namespace, string) {}, OnRead: func(uint64) {},
+		NodeMaxBytes: func() int64 { return 256 << 20 }, AddOverhead: func(bytes int64) { cost.Add(bytes) },
+		HasLimit: func(ns *Namespace) bool { return ns.Name == "bounded" },
+	}), cost
+}
+
+func put(t *testing.T, s *Store, ns *Namespace, key string) {
+	t.Helper()
+	e := protocol.Entry{Order: version.Order{Write: s.clock.Next()}, Value: []byte("v")}
+	e.Order.Load = e.Order.Write
+	_, applied, err := s.Apply(ns, key, e, FromRequest)
+	require.NoError(t, err)
+	require.True(t, applied)
+}
+
+// Names that peers used are given back when nothing is held under them.
+func TestEmptyRemoteNamespacesAreReleased(t *testing.T) {
+	s, cost := newTestStore()
+	full, err := s.Namespace("full")
+	require.NoError(t, err)
+	put(t, s, full, "key")
+	cleared, err := s.Namespace("cleared")
+	require.NoError(t, err)
+	s.Clear(cleared, 7, s.clock.Next())
+	used, err := s.Namespace("in use")
+	require.NoError(t, err)
+	bounded, err := s.Namespace("bounded")
+	require.NoError(t, err)
+
+	long := strings.Repeat("x", 200)
+	for i := range 3 * protocol.MaxRemoteNamespaces {
+		_, err := s.Namespace(fmt.Sprint(long, i))
+		require.NoError(t, err)
+		if i%1000 == 0 {
+			runtime.GC()
+		}
+	}
+	runtime.GC()
+	require.Less(t, len(s.Namespaces.byName), protocol.MaxRemoteNamespaces)
+	require.Less(t, cost.Load(), int64(protocol.MaxRemoteNamespaces)*(namespaceBytes+200))
+	require.Equal(t, len(s.Namespaces.byName), len(s.Namespaces.byID))
+	for _, ns := range []*Namespace{full, cleared, used, bounded} {
+		again, err := s.Namespace(ns.Name)
+		require.NoError(t, err)
+		require.Same(t, ns, again)
+		require.Same(t, ns, s.NamespaceByID(ns.ID))
+	}
+	require.Len(t, s.clears.caches(), 1)
+}
+
+// A space that faded while somebody had it is the one of its name when it is
+// filled.
+func TestRetiredNamespaceIsRetainedOnWrite(t *testing.T) {
+	s, _ := newTestStore()
+	ns, err := s.Namespace("held")
+	require.NoError(t, err)
+	for i := range 2 * minSweepThreshold {
+		_, err := s.Namespace(fmt.Sprint(i))
+		require.NoError(t, err)
+	}
+	require.True(t, ns.retired.Load())
+	require.NotContains(t, s.Namespaces.All(), ns)
+	put(t, s, ns, "key")
+	require.False(t, ns.retired.Load())
+	require.Contains(t, s.Namespaces.All(), ns)
+	_, ok := s.Peek(ns, "key")
+	require.True(t, ok)
+	require.NoError(t, s.Namespaces.Register("held", func(same *Namespace) *Registration {
+		require.Same(t, ns, same)
+		return new(Registration)
+	}))
+	require.NotNil(t, ns.Registration.Load())
+}
+
+// Peers that fill names use up what is for peers and leave this process its own.
+func TestPeersCannotExhaustNamespaces(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, _ := newTestStore()
+		claim := func(name string) error {
+			return s.Namespaces.Register(name, func(*Namespace) *Registration { return new(Registration) })
+		}
+		var err error
+		named := 0
+		for ; err == nil; named++ {
+			var ns *Namespace
+			if ns, err = s.Namespace(fmt.Sprint(named)); err == nil {
+				put(t, s, ns, "key")
+			}
+		}
+		require.Equal(t, protocol.MaxRemoteNamespaces+1, named)
+		require.ErrorIs(t, err, protocol.ErrUnavailable)
+		for i := range 10 {
+			require.NoError(t, claim(fmt.Sprint("own", i)))
+		}
+		require.NoError(t, claim("7"), "a name that peers use can be made one of this process")
+
+		s.LRU.RemoveIf(uint16(ring.ShardOf(ring.Keyspace("8"), "key")), func(bytestore.Entry) bool { return true })
+		_, err = s.Namespace("new")
+		require.NoError(t, err, "the name that was taken over left room")
+		_, err = s.Namespace("newer")
+		require.Error(t, err, "a sweep that found no room was just now")
+		time.Sleep(sweepInterval)
+		_, err = s.Namespace("newer")
+		require.NoError(t, err)
+	})
+}
