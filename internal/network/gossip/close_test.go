@@ -13,12 +13,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The bubble of each of these tests panics if a goroutine of ours or of
-// memberlist's is left waiting for something; that Close took no time is
-// checked for every member of every test, see network.add.
+// These tests rely on synctest, which panics if a goroutine is still blocked
+// when the test ends. In addition, network.add checks for every member that
+// Close returns without advancing virtual time.
 
-// TestCloseWhileProbing closes members while their probes of a silent one, and
-// those that others asked them to relay, are at every stage.
+// TestCloseWhileProbing closes members at every stage of their direct and
+// relayed probes of an unresponsive member.
 func TestCloseWhileProbing(t *testing.T) {
 	for i := range 40 {
 		synctest.Test(t, func(t *testing.T) {
@@ -38,7 +38,7 @@ func TestCloseWhileJoining(t *testing.T) {
 		failed := make(chan error, 2)
 		go func() { failed <- all[1].Join(t.Context(), all[0].addr) }()
 
-		// One who takes the stream, and says nothing.
+		// This member's streams open but never receive a response.
 		stalled := n.add(func(c *Config) { c.Link = blackholeLink{} })
 		go func() { failed <- stalled.Join(t.Context(), "deaf.test:1") }()
 		time.Sleep(10 * time.Millisecond)
@@ -61,7 +61,8 @@ func TestJoinEndsWithContext(t *testing.T) {
 		require.ErrorIs(t, stalled.Join(ctx, "deaf.test:1"), context.DeadlineExceeded)
 		require.Equal(t, time.Second, time.Since(start))
 
-		// And without one, in some Timeouts.
+		// Without a deadline, Join fails after a small multiple of
+		// Config.Timeout.
 		start = time.Now()
 		require.Error(t, stalled.Join(t.Context(), "deaf.test:1"))
 		require.LessOrEqual(t, time.Since(start), 10*time.Second)
@@ -73,7 +74,7 @@ func TestJoinEndsWithContext(t *testing.T) {
 	})
 }
 
-// deafLink has streams that swallow everything.
+// A blackholeLink discards all packets and stream data, and never responds.
 type blackholeLink struct{}
 
 func (blackholeLink) Send(Peer, []byte) error { return nil }
@@ -91,15 +92,15 @@ func (blackholeLink) Open(ctx context.Context, _ Peer) (net.Conn, error) {
 	return a, nil
 }
 
-// TestCloseWithOpenStreams closes a member that has accepted streams whose
-// other ends say nothing, half of something, or wait for nothing.
+// TestCloseWithOpenStreams closes a member whose inbound streams are idle or
+// have received only part of a message.
 func TestCloseWithOpenStreams(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(2)
-		synctest.Wait() // the stream by which they met is closed
+		synctest.Wait() // Wait for the stream of the initial join to close.
 		var ends []net.Conn
-		for range 2 * MaxStreams { // more than it takes
+		for range 2 * MaxStreams { // exceed the limit
 			a, b := net.Pipe()
 			all[0].Stream(b)
 			ends = append(ends, a)
@@ -125,7 +126,8 @@ func TestCloseWithOpenStreams(t *testing.T) {
 	})
 }
 
-// TestSilentStreamIsGivenUp: a stream that says nothing frees its place.
+// TestIdleStreamTimesOut checks that an inbound stream that receives no data is
+// closed and stops counting toward MaxStreams.
 func TestIdleStreamTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -156,7 +158,7 @@ func TestCloseIsIdempotent(t *testing.T) {
 	})
 }
 
-// TestCloseAnyTime closes the members of a busy cluster one by one.
+// TestCloseAnyTime closes the members of a cluster one by one, at random times.
 func TestCloseAnyTime(t *testing.T) {
 	for range 5 {
 		synctest.Test(t, func(t *testing.T) {
@@ -176,7 +178,8 @@ func TestCloseAnyTime(t *testing.T) {
 	}
 }
 
-// TestNothingIsCalledAfterClose: what Config holds is the caller's again.
+// TestNoCallbacksAfterClose checks that neither the callbacks nor the Link are
+// called after Close has returned.
 func TestNoCallbacksAfterClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -200,7 +203,7 @@ func TestNoCallbacksAfterClose(t *testing.T) {
 		require.NoError(t, p.Join(t.Context(), all[0].addr))
 		n.waitConverged(time.Second, append(all[:3:3], p))
 		n.isolate(all[0], true)
-		time.Sleep(700 * time.Millisecond) // suspicions are under way
+		time.Sleep(700 * time.Millisecond) // long enough for suspicions to start
 		p.Close()
 		mu.Lock()
 		closed = true
@@ -220,13 +223,14 @@ func (l checkedLink) Open(ctx context.Context, to Peer) (net.Conn, error) {
 	return l.Link.Open(ctx, to)
 }
 
-// TestStorm: whoever delivers packets is never held up.
+// TestPacketFlood checks that Packet never blocks and that the number of
+// relayed pings stays bounded under a flood of packets.
 func TestPacketFlood(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(3)
 		from := Peer{Name: all[1].name, Addr: all[1].addr}
-		// Each asks for an answer, or for a goroutine.
+		// Each indirect ping makes memberlist start a goroutine.
 		ping := indirectPing(all[0].name, all[2].name)
 		start := time.Now()
 		for range 20000 {
@@ -248,13 +252,14 @@ func TestPacketFlood(t *testing.T) {
 	})
 }
 
-// indirectPing asks to ping somebody on behalf of origin.
+// indirectPing encodes a request to ping target on behalf of origin.
 func indirectPing(origin, target string) []byte {
 	return encode(kindIndirectPing, "SeqNo", 7, "Target", dummyIP, "Port", dummyPort, "Node", target,
 		"Nack", true, "SourceAddr", dummyIP, "SourcePort", dummyPort, "SourceNode", origin)
 }
 
-// encode writes a message; fields are names and values in turn.
+// encode encodes a memberlist message. fields alternates between keys and
+// values.
 func encode(kind byte, fields ...any) []byte {
 	b := []byte{kind, 0x80 | byte(len(fields)/2)}
 	for _, f := range fields {

@@ -10,124 +10,136 @@ import (
 	"time"
 )
 
-// Limits.
+// Limits on the resources that gossip uses.
 const (
-	// MaxMeta is the greatest size of a member's metadata, in bytes.
+	// MaxMeta is the maximum size of a member's metadata, in bytes.
 	MaxMeta = 400
-	// MaxPacket is the greatest size of a packet, in bytes: what Link.Send is
-	// given is never larger, what Gossip.Packet is given is dropped when it is.
+	// MaxPacket is the maximum size of a packet, in bytes. Link.Send is never
+	// called with a larger packet, and Gossip.Packet drops larger packets.
 	MaxPacket = 16 << 10
-	// MaxStream is the greatest size of the one message that a stream carries
-	// each way, in bytes: enough for 2,000 members with metadata of full size.
+	// MaxStream is the maximum size, in bytes, of the single message that a
+	// stream carries in each direction. It is enough for 2,000 members with
+	// MaxMeta bytes of metadata each.
 	MaxStream = 1 << 20
-	// MaxStreams is how many streams a member has open at once, accepted and
-	// opened. One more is closed at once.
+	// MaxStreams is the maximum number of open streams, inbound and outbound
+	// combined. Streams beyond the limit are closed immediately.
 	MaxStreams = 64
-	// MaxMembers is how many members are known at once, the dead that are
-	// still remembered included. One more is not taken in.
+	// MaxMembers is the maximum number of tracked members, including dead
+	// members that have not been pruned yet. Members beyond the limit are
+	// rejected.
 	MaxMembers = 4096
 )
 
-// Errors of Gossip's methods.
+// Errors returned by the methods of Gossip.
 var (
 	// ErrClosed is returned after Close.
 	ErrClosed = errors.New("peercache: gossip: closed")
-	// ErrReplaced is in the error of a Link's Open when another process lives at
-	// the address of the member, which is gone for good.
-	ErrReplaced = errors.New("peercache: gossip: another member lives there")
-	// ErrMeta is returned when Config.Meta gives more than MaxMeta bytes, or
-	// something that Config.AddrOf refuses.
-	ErrMeta = errors.New("peercache: gossip: own metadata is too large or has no address")
+	// ErrReplaced is wrapped by the error from Link.Open when a different
+	// process is now listening at the member's address, which means that the
+	// member is permanently gone.
+	ErrReplaced = errors.New("peercache: gossip: address belongs to a different member")
+	// ErrMeta is returned when the metadata from Config.Meta is longer than
+	// MaxMeta or is rejected by Config.ParseAddr.
+	ErrMeta = errors.New("peercache: gossip: local metadata is too large or has no valid address")
 )
 
-// Peer says where a packet or stream goes to or comes from.
+// A Peer identifies the remote end of a packet or stream.
 type Peer struct {
-	// Name is the member's gossip name; empty when unknown, which a seed's is.
+	// Name is the member's gossip name. It is empty if the name is unknown, as
+	// it is for a seed.
 	Name string
-	// Addr is the host:port that the member announces, which may hold a host
-	// name; empty when unknown, and for a member that no other can dial.
+	// Addr is the host:port that the member advertises. The host may be a DNS
+	// name. Addr is empty if it is unknown or the member cannot be dialed.
 	Addr string
 }
 
-// Link is the network. Its methods may be called concurrently, and are not
-// called any more when Close has returned.
+// A Link carries gossip traffic between members. Its methods may be called
+// concurrently. They are not called after Gossip.Close has returned.
 type Link interface {
-	// Send sends a packet of at most MaxPacket bytes, as well as it can: a
-	// packet may be lost, late or doubled, and is dropped rather than queued
-	// for long. It never blocks. The packet is shared and must not be written
-	// to, now or later; Send may keep it. An error means that the member is
-	// known not to be there (its address refuses connections, another
-	// incarnation answers): it counts as a probe that failed. Anything else
-	// that goes wrong is a lost packet and no error.
+	// Send sends a packet of at most MaxPacket bytes without blocking. Delivery
+	// is best effort: the packet may be lost, delayed or duplicated, and should
+	// be dropped rather than queued for long. Send may retain the packet but
+	// must never modify it.
+	//
+	// Send returns an error only if the member is known to be gone, for example
+	// because its address refuses connections or belongs to another
+	// incarnation. Such an error counts as a failed probe. After any other
+	// failure, Send drops the packet and returns nil.
 	Send(to Peer, packet []byte) error
-	// Open opens a stream to a member, or to any member that answers at to.Addr
-	// when to.Name is empty. ctx bounds the opening only; Open returns soon
-	// after it ends. The connection's deadlines must work.
+	// Open opens a stream to a member. If to.Name is empty, any member
+	// listening at to.Addr is accepted. ctx applies only to opening the stream,
+	// and Open must return promptly once ctx is done. The returned connection
+	// must support deadlines.
 	Open(ctx context.Context, to Peer) (net.Conn, error)
 }
 
-// Config is what Start needs. Zero values are defaults where one is named.
-// The functions must not block, but for Running and Meet, and must not call Close.
+// Config configures a Gossip. The callbacks must not call Gossip.Close and,
+// except for WaitRunning and BeforePushPull, must not block.
 type Config struct {
-	// Name is this member's gossip name: its incarnation as 16 lower-case hex
-	// digits. No two members ever have the same.
+	// Name is this member's gossip name, which is its process incarnation as 16
+	// lower-case hex digits. Names are never reused.
 	Name string
-	// Meta gives this member's metadata, at most MaxMeta bytes. It is called
-	// by Start and Update.
+	// Meta returns this member's metadata, which must be at most MaxMeta bytes
+	// long. It is called by Start and Update.
 	Meta func() []byte
-	// AddrOf finds the address in a member's metadata, "" for a member that
-	// cannot be dialled. A node is no member if AddrOf refuses its metadata
-	// (false). It is called under a lock: it must return at once and must not
-	// call back. It must not keep meta.
+	// ParseAddr extracts the address from a member's metadata. The address is
+	// empty if the member cannot be dialed. If ok is false, the node is not
+	// admitted as a member. ParseAddr is called with a lock held, so it must
+	// return quickly and must not call into the Gossip. It must not retain
+	// meta.
 	ParseAddr func(meta []byte) (addr string, ok bool)
 	// Link carries packets and streams.
 	Link Link
-	// Interval is the time from one probe to the next; default 200 ms.
+	// Interval is the time between probes. The default is 200 ms.
 	Interval time.Duration
-	// Timeout is how long a member that fell silent stays in the list of the
-	// others, on average; about half as long again at most. At least 5
-	// intervals; default 2 s.
+	// Timeout is the average time that it takes to remove an unresponsive
+	// member from the member lists. The worst case is about 1.5 times as long.
+	// Timeout must be at least 5 times Interval. The default is 2 s.
 	Timeout time.Duration
-	// Changed says that the list of live members or the metadata of one may
-	// have changed. Calls are coalesced and come from one goroutine. May be
-	// nil.
+	// OnChange, if not nil, is called when the list of live members or a
+	// member's metadata may have changed. Calls are coalesced and are made from
+	// a single goroutine.
 	OnChange func()
-	// Now is the wall clock that is compared with other members'; default
-	// time.Now.
+	// Now returns the wall-clock time that is used to measure clock offsets
+	// between members. The default is time.Now.
 	Now func() time.Time
-	// Running waits while this process is stopped, or until ctx ends, and
-	// reports whether it ran all the time. It is for tests that stop a process
-	// without its goroutines: nothing is sent before it returned. May be nil.
+	// WaitRunning, if not nil, blocks while this process is paused or until ctx
+	// is done, and reports whether the process ran without a pause. It is
+	// called before anything is sent, so that tests can simulate a paused
+	// process whose goroutines still run.
 	WaitRunning func(ctx context.Context) bool
-	// Offset tells how far ahead of ours the clock of a live member is,
-	// measured over a round trip of the given time; half of that is the
-	// greatest error. It is called at most once per Interval. May be nil.
+	// OnClockOffset, if not nil, is called with the amount by which a live
+	// member's clock is ahead of the local clock, and with the round-trip time
+	// of the measurement. The offset is accurate to within rtt/2. OnClockOffset
+	// is called at most once per Interval.
 	OnClockOffset func(name string, offset, rtt time.Duration)
-	// SinceHeard tells how long ago a member was last heard from in other ways
-	// than by gossip. A member that is heard from is not dead, whatever others
-	// say. May be nil.
+	// SinceLastSeen, if not nil, returns the time since non-gossip traffic was
+	// last received from a member. A member that was seen recently is not
+	// treated as dead merely because another member declares it dead.
 	SinceLastSeen func(name string) time.Duration
-	// Late tells for how much of the last time this process was late: it could
-	// not do at once what it had to, such as to read what had come. A member is
-	// not dead before it had that time in addition to object. May be nil.
+	// SchedulerLag, if not nil, returns for how much of the most recent window
+	// this process was too overloaded to handle incoming messages promptly. A
+	// suspect gets that much extra time to refute the suspicion.
 	SchedulerLag func(last time.Duration) time.Duration
-	// Suspected tells that this member did not get an answer from a live one,
-	// which may soon be dead. It is called again each Interval while that is so.
-	// May be nil.
+	// OnSuspect, if not nil, is called when a live member has failed a probe
+	// from this member and may soon be declared dead. The call is repeated
+	// every Interval while the suspicion lasts.
 	OnSuspect func(name string)
-	// CalledDead tells that another member has taken this one for dead. It is
-	// called once for each death, before this member objects. May be nil.
+	// OnDeclaredDead, if not nil, is called when another member has declared
+	// this member dead. It is called once per declaration, before this member
+	// refutes it.
 	OnDeclaredDead func()
-	// Meet is called before this member exchanges lists with one at an address,
-	// which may take it for dead or not know it. An error keeps it from that. It
-	// may block until ctx ends. May be nil.
+	// BeforePushPull, if not nil, is called before this member starts a
+	// push/pull with the member at addr, which may not know this member or may
+	// consider it dead. Returning an error cancels the push/pull.
+	// BeforePushPull may block until ctx is done.
 	BeforePushPull func(ctx context.Context, addr string) error
-	// Logger gets what memberlist has to say; nil: silence.
+	// Logger receives memberlist's log output. If nil, the output is discarded.
 	Logger *slog.Logger
 }
 
-// withDefaults returns a copy with every default filled in, or all that is
-// wrong with it.
+// withDefaults returns a copy of c with the defaults filled in. The error lists
+// every invalid field.
 func (c Config) withDefaults() (Config, error) {
 	if c.Interval == 0 {
 		c.Interval = 200 * time.Millisecond
@@ -167,15 +179,16 @@ func (c Config) withDefaults() (Config, error) {
 	}
 	failIf(!isValidName(c.Name), "Name %q is not 16 lower-case hex digits", c.Name)
 	failIf(c.Meta == nil, "Meta is nil")
-	failIf(c.ParseAddr == nil, "AddrOf is nil")
+	failIf(c.ParseAddr == nil, "ParseAddr is nil")
 	failIf(c.Link == nil, "Link is nil")
-	failIf(c.Interval < time.Millisecond, "Interval %v is below 1ms", c.Interval)
-	failIf(c.Timeout < 5*c.Interval, "Timeout %v is below 5 intervals of %v", c.Timeout, c.Interval)
+	failIf(c.Interval < time.Millisecond, "Interval %v is less than 1ms", c.Interval)
+	failIf(c.Timeout < 5*c.Interval,
+		"Timeout %v is less than 5 times Interval %v", c.Timeout, c.Interval)
 	return c, errors.Join(errs...)
 }
 
-// isName reports whether s can be a gossip name. An address or a join's key
-// never can, so the two are told apart by their form.
+// isValidName reports whether s is a well-formed gossip name. Addresses and
+// join keys are never valid names, so they cannot be mistaken for a member.
 func isValidName(s string) bool {
 	if len(s) != 16 {
 		return false

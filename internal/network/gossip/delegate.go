@@ -9,9 +9,9 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// delegate is what memberlist calls back. NotifyAlive, NotifyJoin,
-// NotifyUpdate and NotifyLeave come under memberlist's lock: they must not
-// wait and must not call memberlist.
+// delegate implements memberlist's callback interfaces. NotifyAlive,
+// NotifyJoin, NotifyUpdate and NotifyLeave run with memberlist's lock held, so
+// they must not block or call into memberlist.
 type delegate struct{ g *Gossip }
 
 var (
@@ -22,27 +22,33 @@ var (
 )
 
 var (
-	errInvalidName    = errors.New("not a member's name")
-	errUnexpectedAddr = errors.New("not the address that members announce")
-	errInvalidMeta    = errors.New("metadata is refused")
+	errInvalidName    = errors.New("invalid member name")
+	errUnexpectedAddr = errors.New("unexpected member address")
+	errInvalidMeta    = errors.New("invalid member metadata")
 	errTooManyMembers = errors.New("too many members")
 )
 
-// dummyIP is dummyHost as it travels.
+// dummyIP is the four-byte wire form of dummyHost.
 var dummyIP = net.IPv4(127, 0, 0, 1).To4()
 
-// NotifyAlive refuses a node that cannot be a member. It is called for every
-// message that says that a member is alive, old ones included, so it learns
-// nothing from it. What it lets pass has one address, so memberlist, which
-// trusts the first address it hears for a name, can be lied to about none.
+// NotifyAlive rejects nodes that are not valid members. Memberlist calls it for
+// every alive message, including stale messages, so it does not update the
+// member table.
+//
+// Memberlist trusts the first address that it sees for a name. Accepting only
+// the dummy address prevents a forged message from binding a name to a wrong
+// address.
 func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	if n.Name == d.g.cfg.Name {
-		return nil // it would be missing in memberlist's map, and LocalNode panic
+		// Rejecting the local node would leave it out of memberlist's map and
+		// make LocalNode panic.
+		return nil
 	}
 	switch {
 	case !isValidName(n.Name):
 		return errInvalidName
-	case string(n.Addr) != string(dummyIP) || n.Port != dummyPort: // byte for byte, as memberlist compares
+	case string(n.Addr) != string(dummyIP) || n.Port != dummyPort:
+		// Compare the raw bytes, as memberlist does.
 		return errUnexpectedAddr
 	case len(n.Meta) > MaxMeta:
 		return errInvalidMeta
@@ -63,14 +69,15 @@ func (d delegate) parseAddr(meta []byte) (string, bool) {
 	return d.g.cfg.ParseAddr(meta)
 }
 
-// NotifyJoin is called when a member became live, for the first time or again.
+// NotifyJoin is called when a member joins, or rejoins after being declared
+// dead.
 func (d delegate) NotifyJoin(n *memberlist.Node) { d.markUp(n) }
 
-// NotifyUpdate is called when a live member has new metadata.
+// NotifyUpdate is called when the metadata of a live member changes.
 func (d delegate) NotifyUpdate(n *memberlist.Node) { d.markUp(n) }
 
-// NotifyLeave is called when a member is dead or has left; which of the two,
-// memberlist does not tell.
+// NotifyLeave is called when a member is declared dead or leaves gracefully.
+// Memberlist does not distinguish between the two cases.
 func (d delegate) NotifyLeave(n *memberlist.Node) {
 	if lag := d.g.schedulerLag(d.g.timing.suspicion); lag >= d.g.timing.interval/2 {
 		if e := d.g.table.startGrace(n.Name); e != nil {
@@ -90,7 +97,8 @@ func (d delegate) markUp(n *memberlist.Node) {
 	d.g.signalChange()
 }
 
-// AckPayload sends our wall clock along with the answer to a ping.
+// AckPayload returns the local wall-clock time, which memberlist attaches to
+// each ack.
 func (d delegate) AckPayload() []byte {
 	if !d.g.callbacks.Enter() {
 		return nil
@@ -99,10 +107,13 @@ func (d delegate) AckPayload() []byte {
 	return binary.BigEndian.AppendUint64(nil, uint64(d.g.cfg.Now().UnixMicro()))
 }
 
-// NotifyPingComplete compares clocks: the peer read its own half a round trip
-// ago. It is called by the prober, under no lock. After a pause of this
-// process an ack may win over the timer that should have ended the wait for
-// it, with a round trip as long as the pause: that one says nothing.
+// NotifyPingComplete estimates the peer's clock offset, assuming that the peer
+// read its clock half a round trip ago. Memberlist's probe goroutine calls it
+// with no lock held.
+//
+// Samples whose round trip exceeds the ack timeout are ignored. They occur when
+// this process resumes from a pause and handles the ack before the expired
+// timer.
 func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
 	if len(payload) != 8 || rtt < 0 || rtt > d.g.timing.ack || !d.g.callbacks.Enter() {
 		return
@@ -112,11 +123,12 @@ func (d delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payl
 	d.g.cfg.OnClockOffset(n.Name, remote.Sub(d.g.cfg.Now().Add(-rtt/2)), rtt)
 }
 
-// NodeMeta returns what Start or Update got from Config.Meta; memberlist
-// panics when it is too long.
+// NodeMeta returns the metadata that Start or Update last read from
+// Config.Meta. Its size was checked then, because memberlist panics on
+// oversized metadata.
 func (d delegate) NodeMeta(int) []byte { return *d.g.meta.Load() }
 
-// Nothing but membership travels in gossip.
+// The remaining methods are no-ops because gossip carries no user data.
 
 func (delegate) NotifyMsg([]byte)                {}
 func (delegate) GetBroadcasts(_, _ int) [][]byte { return nil }

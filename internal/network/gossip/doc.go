@@ -1,42 +1,47 @@
-// Package gossip tells which nodes are members: SWIM with the Lifeguard
-// extensions, as hashicorp/memberlist implements them, over connections that
-// the caller supplies. It is the only importer of memberlist.
+// Package gossip tracks cluster membership with SWIM and the Lifeguard
+// extensions. It wraps hashicorp/memberlist, which no other package imports,
+// and runs it over connections that package membership supplies.
 //
-// A member has a name, 16 hex digits that are never used twice, and metadata
-// of up to MaxMeta bytes, which holds the address that others dial. The caller
-// gives a [Link] that carries packets and streams to members, hands what
-// arrives to [Gossip.Packet] and [Gossip.Stream], and is told by
-// Config.Changed that [Gossip.Members] has something new to say.
+// Each member has a name of 16 hex digits that is never reused, and up to
+// MaxMeta bytes of metadata that include its address. The caller provides a
+// [Link] for outgoing traffic and passes incoming traffic to [Gossip.Packet]
+// and [Gossip.Stream]. Config.OnChange is called when the result of
+// [Gossip.Members] may have changed.
 //
-// A member is live until it leaves or is found dead, dead until it is heard of
-// again or forgotten. Suspicion, the time in which a silent member may still
-// object, is memberlist's affair: a suspect is live.
+// A member is live until it leaves or is declared dead. A dead member is
+// tracked until it reappears or is pruned. A suspect, which is an unresponsive
+// member that still has time to refute the suspicion, counts as live. In this
+// package an accusation is a suspect or dead message, and an incarnation number
+// is SWIM's counter, which a member increments to refute an accusation.
 //
-// # What memberlist expects, and what it gets
+// # Adapting memberlist
 //
-//   - Nodes have IP addresses and ports; two nodes of one name with different
-//     addresses are in conflict. Ours have names and addresses that may be
-//     host names, so each one announces the same dummy address, and the name
-//     in a memberlist.Address is what a packet is routed by. Memberlist never
-//     resolves a name.
-//   - Callbacks come under its lock. They write into a table of ours and raise
-//     a flag; nothing of the caller's but Config.AddrOf runs there. Members
-//     reads that table, as the nodes that memberlist hands out are written to
-//     behind the reader's back.
-//   - Shutdown waits for none of its goroutines. Close ends every wait that
-//     one of them may be in; see there.
-//   - It decodes what it is sent, in goroutines where a panic could not be
-//     caught, and believes the sizes it reads. So nothing reaches it but what
-//     [check] has taken apart before: known types, flat maps, sizes that add
-//     up, nothing compressed, encrypted or nested.
-//   - It tells a suspect that it is one too seldom, and a dead member that is
-//     well never. We tell them, and start an exchange with members that are
-//     heard of but not listed.
+//   - Memberlist identifies nodes by IP address and port, and treats two
+//     addresses for one name as a conflict. Our members may have DNS names, so
+//     they all advertise the same dummy address to memberlist, and packets are
+//     routed by the name in a memberlist.Address. Memberlist never performs a
+//     DNS lookup.
+//   - Memberlist runs event callbacks with its lock held. They only update this
+//     package's member table and signal a goroutine; Config.ParseAddr and
+//     Config.SchedulerLag are the only caller code that they run. Members reads
+//     that table, because memberlist concurrently modifies the nodes that it
+//     returns.
+//   - Memberlist's Shutdown does not wait for its goroutines, so [Gossip.Close]
+//     unblocks each of them.
+//   - Memberlist trusts the sizes in the messages that it decodes, and decodes
+//     them in goroutines where a panic cannot be recovered. All input is
+//     therefore validated first (validate.go). Only flat maps of known types
+//     with consistent sizes are accepted, without compression, encryption or
+//     nesting.
+//   - Memberlist rarely notifies a suspect of the suspicion, and never notifies
+//     a healthy member that has been declared dead. This package resends
+//     accusations to the accused member, and starts a push/pull with any sender
+//     that is not in the member list.
 //
-// # Wire
+// # Wire format
 //
-// A packet is memberlist's (protocol 5, no compression, no encryption, no
-// label). A stream carries one memberlist message each way, preceded by its
-// length in 4 bytes, big endian. An ack carries the sender's wall clock:
-// microseconds since 1970, 8 bytes, big endian.
+// Packets use memberlist's protocol version 5, without compression, encryption
+// or labels. A stream carries one memberlist message in each direction,
+// prefixed with its length as a big-endian uint32. The payload of an ack is the
+// sender's wall-clock time in Unix microseconds, as a big-endian uint64.
 package gossip

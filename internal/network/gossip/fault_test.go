@@ -21,7 +21,7 @@ func TestHalfOfClusterFails(t *testing.T) {
 			n.isolate(p, true)
 		}
 		took := n.waitConverged(5*time.Second, all[:5])
-		t.Logf("after %v", took)
+		t.Logf("converged after %v", took)
 	})
 }
 
@@ -69,7 +69,8 @@ func TestPacketLossIsTolerated(t *testing.T) {
 	})
 }
 
-// TestOneLinkCutKillsNobody cuts one pair off each other: the others relay.
+// TestSingleLinkFailureIsTolerated checks that indirect probes keep two members
+// alive when the link between them fails.
 func TestSingleLinkFailureIsTolerated(t *testing.T) {
 	for _, f := range []linkAction{drop, refuse} {
 		t.Run(fmt.Sprint(f), func(t *testing.T) {
@@ -83,8 +84,9 @@ func TestSingleLinkFailureIsTolerated(t *testing.T) {
 	}
 }
 
-// TestFrozenMemberComesBack: the others have declared it dead, or forgotten it;
-// it counts them as live, as no time has passed for it.
+// TestFrozenMemberRejoins checks that a frozen member rejoins after the other
+// members have declared it dead or pruned it. The frozen member has a long
+// Timeout, so it still considers its peers live.
 func TestFrozenMemberRejoins(t *testing.T) {
 	for _, frozen := range []time.Duration{4 * time.Second, 25 * time.Second, 50 * time.Second, 4 * time.Minute} {
 		t.Run(frozen.String(), func(t *testing.T) {
@@ -99,15 +101,15 @@ func TestFrozenMemberRejoins(t *testing.T) {
 				n.waitConverged(0, all)
 				n.isolate(frozenPeer, false)
 				took := n.waitConverged(1500*time.Millisecond, append(all[:5:5], frozenPeer))
-				t.Logf("back after %v", took)
+				t.Logf("rejoined after %v", took)
 				n.requireStable(3*time.Second, append(all[:5:5], frozenPeer))
 			})
 		})
 	}
 }
 
-// TestStrangerIsTakenIn: whoever speaks to a member as to one it knows is asked
-// for its list.
+// TestUnknownSenderIsAdded checks that a packet from an unknown member triggers
+// a push/pull that adds the sender to the cluster.
 func TestUnknownSenderIsAdded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -116,9 +118,9 @@ func TestUnknownSenderIsAdded(t *testing.T) {
 		nack := encode(kindNack, "SeqNo", 1)
 		require.NoError(t, all[3].Send(Peer{Name: all[0].name, Addr: all[0].addr}, nack))
 		took := n.waitConverged(time.Second, all)
-		t.Logf("after %v", took)
+		t.Logf("converged after %v", took)
 
-		// But not one that has said that it goes.
+		// A member that has left gracefully is not added again.
 		require.NoError(t, all[3].Leave(t.Context()))
 		n.waitConverged(time.Second, all[:3])
 		opened := func() int { n.mu.Lock(); defer n.mu.Unlock(); return n.opened[all[3].addr] }
@@ -129,8 +131,8 @@ func TestUnknownSenderIsAdded(t *testing.T) {
 	})
 }
 
-// TestShortSplitHealsItself: no side sends the other anything any more, but the
-// dead are tried again.
+// TestShortPartitionHeals checks that periodic reconnects to dead members heal
+// a partition without a call to Join.
 func TestShortPartitionHeals(t *testing.T) {
 	for _, duration := range []time.Duration{4 * time.Second, 20 * time.Second, 80 * time.Second, 8 * time.Minute} {
 		t.Run(duration.String(), func(t *testing.T) {
@@ -142,8 +144,10 @@ func TestShortPartitionHeals(t *testing.T) {
 				n.waitConverged(0, all[:3])
 				n.waitConverged(0, all[3:])
 				n.partition(all[:3], all[3:], pass)
-				took := n.waitConverged(3500*time.Millisecond, all) // a try that hangs, the pause, and the next
-				t.Logf("one after %v", took)
+				// Allow time for a hung attempt, the reconnect delay and a second
+				// attempt.
+				took := n.waitConverged(3500*time.Millisecond, all)
+				t.Logf("partition healed after %v", took)
 				n.requireStable(3*time.Second, all)
 			})
 		})
@@ -169,16 +173,16 @@ func TestJoinHealsPartition(t *testing.T) {
 				}
 				require.NoError(t, all[2].Join(t.Context(), all[7].addr))
 				took := n.waitConverged(time.Second, all)
-				t.Logf("one after %v", took)
+				t.Logf("partition healed after %v", took)
 				n.requireStable(3*time.Second, all)
 			})
 		})
 	}
 }
 
-// TestEndOfSplitLosesNobody: while the sides still tell their own that the
-// others are dead, the split ends, and those hear it of themselves. Whoever has
-// heard from them knows better.
+// TestPartitionHealKeepsMembers heals a partition while each side is still
+// broadcasting that the other side is dead. Members must not drop peers on
+// their own side when they receive those dead messages.
 func TestPartitionHealKeepsMembers(t *testing.T) {
 	for duration := 1800 * time.Millisecond; duration < 3*time.Second; duration += 200 * time.Millisecond {
 		t.Run(duration.String(), func(t *testing.T) {
@@ -202,8 +206,8 @@ func TestPartitionHealKeepsMembers(t *testing.T) {
 	}
 }
 
-// TestHeardElsewhere: a member from which nothing came by gossip is believed
-// to live as long as it is heard from in another way.
+// TestNonGossipTrafficProvesLiveness checks that a dead message does not remove
+// a member that Config.SinceLastSeen reports as recently seen.
 func TestNonGossipTrafficProvesLiveness(t *testing.T) {
 	for _, sinceSeen := range []time.Duration{0, time.Minute} {
 		synctest.Test(t, func(t *testing.T) {
@@ -219,10 +223,12 @@ func TestNonGossipTrafficProvesLiveness(t *testing.T) {
 	}
 }
 
-// TestLate: a member from which nothing came while this process was late gets
-// the time that was lost in addition to object, and no more than that.
+// TestSchedulerLagExtendsSuspicion checks that a suspect's time to refute is
+// extended by the local scheduler lag, and by no more than that.
 func TestSchedulerLagExtendsSuspicion(t *testing.T) {
-	withLag := func(c *Config) { c.SchedulerLag = func(last time.Duration) time.Duration { return min(time.Second, last) } }
+	withLag := func(c *Config) {
+		c.SchedulerLag = func(last time.Duration) time.Duration { return min(time.Second, last) }
+	}
 	timeToDeath := func(t *testing.T, mutate ...func(*Config)) (after time.Duration) {
 		synctest.Test(t, func(t *testing.T) {
 			n := newNetwork(t)
@@ -245,6 +251,6 @@ func TestSchedulerLagExtendsSuspicion(t *testing.T) {
 			return all[0].table.members[all[2].name].inGrace
 		})
 		n.partition(all[:2], all[2:], pass)
-		n.requireStable(5*time.Second, all) // it has objected in time
+		n.requireStable(5*time.Second, all) // The suspect refutes within the grace period.
 	})
 }

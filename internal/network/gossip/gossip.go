@@ -17,59 +17,64 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// Gossip is this member's part in the gossip. Its methods may be called
-// concurrently.
+// A Gossip runs the gossip protocol for the local member. It is safe for
+// concurrent use.
 type Gossip struct {
 	cfg       Config
 	timing    timing
 	table     *table
 	transport *transport
 	list      *memberlist.Memberlist
-	conf      *memberlist.Config // list's own; see retune
+	conf      *memberlist.Config // shared with list; see updateSuspicionMult
 	sweeper   sweeper
 	lifecycle lifecycle
 	drops     dropCounts
 	lastDeath deathRecord
 	inbox     chan packet
-	lost      chan string   // members heard of that are not in the list
-	changed   chan struct{} // room for one
+	lost      chan string   // names of senders that are not in the member list
+	changed   chan struct{} // pending OnChange call; capacity 1
 
-	meta      atomic.Pointer[[]byte] // what is announced
-	left      atomic.Bool            // Leave was called
-	joinSeq   atomic.Uint64          // of joins
-	callbacks task.Gate              // calls to what Config holds
-	ops       task.Gate              // our own methods that use list
-	wg        sync.WaitGroup         // our own goroutines
+	meta      atomic.Pointer[[]byte] // advertised metadata
+	left      atomic.Bool            // whether Leave was called
+	joinSeq   atomic.Uint64          // counter for unique join keys
+	callbacks task.Gate              // in-flight calls to Config's callbacks and Link
+	ops       task.Gate              // in-flight method calls that use list
+	wg        sync.WaitGroup         // goroutines started by this package
 
-	updateSem chan struct{} // full while an Update or Leave is in memberlist, which waits there
+	// updateSem serializes the calls that Update and Leave make into
+	// memberlist. It is a channel rather than a mutex because those calls block
+	// on timers.
+	updateSem chan struct{}
 }
 
-// life is how a Gossip ends.
+// lifecycle holds the shutdown state of a Gossip.
 type lifecycle struct {
-	ctx     context.Context // ends with Close
+	ctx     context.Context // canceled by Close
 	cancel  context.CancelFunc
 	closing atomic.Bool
-	done    chan struct{} // closed when Close has done its work
+	done    chan struct{} // closed when shutdown is complete
 }
 
-// discarded counts what came and was not read.
+// dropCounts counts incoming traffic that was discarded.
 type dropCounts struct {
-	malformed atomic.Uint64 // packets and streams that check found wanting
-	overflow  atomic.Uint64 // packets
+	malformed atomic.Uint64 // packets and streams that failed validation
+	overflow  atomic.Uint64 // packets dropped because of overload
 }
 
-// packet is one that has arrived.
+// A packet is a received packet that is waiting to be processed.
 type packet struct {
 	from Peer
 	b    []byte
 	at   time.Time
 }
 
-// inboxSize is how many packets may wait; more are dropped.
+// inboxSize is the capacity of the queue of received packets. Packets that
+// arrive while the queue is full are dropped.
 const inboxSize = 256
 
-// Start begins to gossip, with a list of one. It returns all that is wrong
-// with cfg, joined, or ErrMeta.
+// Start starts gossiping, with the local member as the only member. It returns
+// an error that lists every invalid field of cfg, or ErrMeta if the metadata is
+// invalid.
 func Start(cfg Config) (*Gossip, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
@@ -98,7 +103,8 @@ func Start(cfg Config) (*Gossip, error) {
 		g.lifecycle.cancel()
 		return nil, fmt.Errorf("peercache: gossip: %w", err)
 	}
-	// Packets are taken from here on, as memberlist has its own node now.
+	// Memberlist has registered the local node, so it is now safe to deliver
+	// packets.
 	g.goFunc(g.receiveLoop)
 	g.goFunc(g.notifyLoop)
 	g.goFunc(g.resendSuspicionsLoop)
@@ -115,7 +121,7 @@ func (g *Gossip) goFunc(f func()) {
 	}()
 }
 
-// loadMeta takes what Config.Meta says.
+// loadMeta calls Config.Meta, validates the result and stores it in g.meta.
 func (g *Gossip) loadMeta() error {
 	meta := bytes.Clone(g.cfg.Meta())
 	if len(meta) > MaxMeta {
@@ -128,13 +134,14 @@ func (g *Gossip) loadMeta() error {
 	return nil
 }
 
-// retune sets the suspicion time for the number of members there are now. It
-// is called under memberlist's lock, under which alone memberlist reads it.
+// updateSuspicionMult adjusts memberlist's SuspicionMult to the current cluster
+// size. It must be called with memberlist's lock held, because memberlist reads
+// the field under that lock.
 func (g *Gossip) updateSuspicionMult() {
 	g.conf.SuspicionMult = g.timing.suspicionMult(g.table.countRecent(g.timing.dead))
 }
 
-// signal makes notify call Config.Changed.
+// signalChange schedules a call to Config.OnChange without blocking.
 func (g *Gossip) signalChange() {
 	select {
 	case g.changed <- struct{}{}:
@@ -153,11 +160,12 @@ func (g *Gossip) notifyLoop() {
 	}
 }
 
-// Join exchanges the lists of all members with the member that answers at addr,
-// a host:port, so that each knows the members that the other knew; the rest of
-// both sides hear of it by gossip. The Link looks up the name in addr. Join
-// ends when ctx does, and in any case within some Timeouts. It returns the
-// Link's error, ctx's, or ErrClosed.
+// Join performs a push/pull with the member at addr, so that the two members
+// merge their member lists. The other members learn of the change through
+// gossip. addr is a host:port, which the Link resolves.
+//
+// Join gives up when ctx is done or after a small multiple of Config.Timeout.
+// The error may be the Link's error, the context's error or ErrClosed.
 func (g *Gossip) Join(ctx context.Context, addr string) error {
 	if _, _, err := net.SplitHostPort(addr); err != nil || strings.Contains(addr, "/") {
 		return fmt.Errorf("peercache: gossip: join %q: not a host:port", addr)
@@ -165,9 +173,10 @@ func (g *Gossip) Join(ctx context.Context, addr string) error {
 	return g.pushPull(ctx, Peer{Addr: addr})
 }
 
-// pushPull does one exchange. Memberlist's Join takes "name/address" and hands
-// the name on to the transport, so the name is a key for what else there is to
-// know.
+// pushPull exchanges the full membership state with a peer. Memberlist's Join
+// accepts "name/address" and passes the name to the transport, so pushPull uses
+// the name as a key under which the transport looks up ctx and the real
+// destination.
 func (g *Gossip) pushPull(ctx context.Context, to Peer) error {
 	if !g.ops.Enter() {
 		return ErrClosed
@@ -211,27 +220,28 @@ func (g *Gossip) pushPull(ctx context.Context, to Peer) error {
 		err = j.err
 	default:
 		if first := errors.Unwrap(err); first != nil {
-			err = first // the only one of a list of errors
+			err = first // Memberlist returns a list that contains a single error.
 		}
 	}
 	return err
 }
 
-// Members returns the live members, by name: this one included, until it
-// leaves.
+// Members returns the live members, sorted by name. The local member is
+// included until it leaves.
 func (g *Gossip) Members() []Member { return g.table.live() }
 
-// Update announces new metadata of this member: Config.Meta is called, and
-// gossip tells the others; it does not wait for that. It returns ErrMeta, with
-// the old metadata kept, or ErrClosed. After Leave it does nothing.
+// Update calls Config.Meta and broadcasts the new metadata, without waiting for
+// other members to receive it. If the metadata is invalid, Update keeps the old
+// metadata and returns ErrMeta. It does nothing after Leave and returns
+// ErrClosed after Close.
 func (g *Gossip) Update() error {
 	if !g.ops.Enter() {
 		return ErrClosed
 	}
 	defer g.ops.Leave()
-	// Memberlist reads its own node without a lock here, so two at a time
-	// would race; and after Leave it forgets its own node some day, and would
-	// panic.
+	// UpdateNode reads the local node without a lock, so concurrent calls would
+	// race. It also panics after Leave, once memberlist has pruned the local
+	// node.
 	g.updateSem <- struct{}{}
 	defer func() { <-g.updateSem }()
 	if g.left.Load() {
@@ -240,11 +250,13 @@ func (g *Gossip) Update() error {
 	if err := g.loadMeta(); err != nil {
 		return err
 	}
-	// UpdateNode takes the next incarnation number before it takes the lock. If
-	// in between an accusation is refuted, with the number after and the old
-	// metadata, the update is dropped as outdated: so look, and try again.
+	// UpdateNode allocates an incarnation number before it takes memberlist's
+	// lock. A refutation in between carries a higher number and the old
+	// metadata, which makes memberlist discard the update as stale. Check the
+	// result and retry.
 	for range 10 {
-		_ = g.list.UpdateNode(time.Nanosecond) // waits no longer; its one error says so
+		// Do not wait for the broadcast. The only possible error is a timeout.
+		_ = g.list.UpdateNode(time.Nanosecond)
 		if g.table.hasMeta(g.cfg.Name, *g.meta.Load()) {
 			break
 		}
@@ -252,18 +264,22 @@ func (g *Gossip) Update() error {
 	return nil
 }
 
-// Leave tells the others that this member goes. It returns when each of them
-// was sent that, or when it has been sent as often as gossip sends anything,
-// when ctx ends (with its error), or after Timeout. The member answers probes
-// until Close, but is in no member's list any more, not in its own either.
+// Leave announces that this member is leaving the cluster. It returns when the
+// announcement has been sent to every member, when memberlist stops
+// retransmitting it, or after Config.Timeout. If ctx is done first, Leave
+// returns the context's error.
+//
+// Afterwards the member is no longer in any member list, including its own, but
+// it responds to probes until Close.
 func (g *Gossip) Leave(ctx context.Context) error {
-	if !g.ops.Enter() { // after its shutdown, memberlist's Leave panics
+	if !g.ops.Enter() { // Memberlist's Leave panics after Shutdown.
 		return ErrClosed
 	}
 	defer g.ops.Leave()
 	g.updateSem <- struct{}{}
 	g.left.Store(true)
-	_ = g.list.Leave(time.Nanosecond) // waits no longer; its one error says so
+	// Do not wait for the broadcast. The only possible error is a timeout.
+	_ = g.list.Leave(time.Nanosecond)
 	<-g.updateSem
 
 	timeout := time.NewTimer(g.cfg.Timeout)
@@ -272,7 +288,9 @@ func (g *Gossip) Leave(ctx context.Context) error {
 	defer tick.Stop()
 	for prevSent := 0; ; {
 		sent, all := g.transport.leaveProgress(g.table.live())
-		if all || sent > 0 && sent == prevSent { // two rounds without it came after its last
+		// If the announcement was not sent in the last two gossip rounds,
+		// memberlist has stopped retransmitting it.
+		if all || sent > 0 && sent == prevSent {
 			return nil
 		}
 		prevSent = sent
@@ -288,20 +306,20 @@ func (g *Gossip) Leave(ctx context.Context) error {
 	}
 }
 
-// Stats counts what did not get through, since Start.
+// Stats counts the incoming traffic that has been discarded since Start.
 type Stats struct {
-	// Refused counts packets and streams that were malformed.
+	// Malformed is the number of packets and streams that failed validation.
 	Malformed uint64
-	// Dropped counts packets that were not looked at because too many came.
+	// Dropped is the number of packets that were dropped because of overload.
 	Dropped uint64
 }
 
-// Stats returns the counts as they are now.
+// Stats returns the current values of the counters.
 func (g *Gossip) Stats() Stats { return Stats{g.drops.malformed.Load(), g.drops.overflow.Load()} }
 
-// Packet delivers a packet that came from a peer over the Link. It never
-// blocks and keeps nothing of b; a packet that is too large or too many is
-// dropped. From.Name must be what the connection's handshake has proved.
+// Packet delivers a packet that was received from a peer. It never blocks and
+// does not retain b. The packet is dropped if it is too large or the queue is
+// full. from.Name must have been authenticated by the connection's handshake.
 func (g *Gossip) Packet(from Peer, b []byte) {
 	if g.lifecycle.ctx.Err() != nil {
 		return
@@ -310,7 +328,7 @@ func (g *Gossip) Packet(from Peer, b []byte) {
 		g.drops.malformed.Add(1)
 		return
 	}
-	if len(g.inbox) < cap(g.inbox) { // else save the copy
+	if len(g.inbox) < cap(g.inbox) { // Avoid copying a packet that would be dropped.
 		select {
 		case g.inbox <- packet{from, bytes.Clone(b), time.Now()}:
 			return
@@ -320,7 +338,8 @@ func (g *Gossip) Packet(from Peer, b []byte) {
 	g.drops.overflow.Add(1)
 }
 
-// receive checks packets and hands them to memberlist.
+// receiveLoop validates queued packets and passes them to memberlist, until
+// Close.
 func (g *Gossip) receiveLoop() {
 	var refuted refutation
 	for {
@@ -355,22 +374,27 @@ func (g *Gossip) receiveLoop() {
 			}:
 			}
 			if resend {
-				_ = g.Update() // announces this member with a greater incarnation
+				// Broadcast an alive message with a higher incarnation number.
+				_ = g.Update()
 			}
 		}
 	}
 }
 
-// heard deals with a sender that should not be there, or not for long. Gossip
-// told it so once, perhaps at a time when it could not listen, and memberlist
-// tells a suspect only when it next probes it, and a dead member never.
+// recordSender records that a packet arrived from a peer. If the peer is
+// suspected or considered dead, recordSender resends the accusation so that the
+// peer can refute it. If the peer is not in the member list, a reconnect is
+// scheduled.
+//
+// The peer may have missed the original broadcast, and memberlist repeats an
+// accusation only when it next probes a suspect, and never to a dead member.
 func (g *Gossip) recordSender(from Peer) {
 	if !isValidName(from.Name) || from.Name == g.cfg.Name {
 		return
 	}
 	lost, accusation := g.table.recordPacket(from.Name, from.Addr)
 	if accusation != nil {
-		g.send(from.Name, accusation) // it objects, by gossip
+		g.send(from.Name, accusation) // The peer refutes the accusation by broadcast.
 	}
 	if lost {
 		select {
@@ -380,9 +404,10 @@ func (g *Gossip) recordSender(from Peer) {
 	}
 }
 
-// stopped waits while this process is stopped, and reports whether it was.
-// Memberlist's timers run on then. But its prober and its gossip send before
-// they judge, hold no lock meanwhile, and so stand still here.
+// waitIfPaused blocks while this process is paused and reports whether it was
+// paused. Memberlist's timers keep running during a simulated pause, but its
+// probe and gossip goroutines block here, with no lock held, before they can
+// suspect a member.
 func (g *Gossip) waitIfPaused() bool {
 	if !g.callbacks.Enter() {
 		return false
@@ -391,7 +416,8 @@ func (g *Gossip) waitIfPaused() bool {
 	return !g.cfg.WaitRunning(g.lifecycle.ctx)
 }
 
-// send sends a packet to a member, unless we are closing.
+// send sends a packet to the named member. It does nothing once Close has been
+// called.
 func (g *Gossip) send(name string, b []byte) {
 	g.waitIfPaused()
 	if g.callbacks.Enter() {
@@ -400,30 +426,33 @@ func (g *Gossip) send(name string, b []byte) {
 	}
 }
 
-// Stream delivers a stream that a peer opened over the Link. It never blocks;
-// the connection is Gossip's to close.
+// Stream delivers a stream that a peer has opened. It never blocks, and it
+// takes ownership of conn.
 func (g *Gossip) Stream(conn net.Conn) {
-	// Close empties the channel after the last Stream has ended.
+	// Close drains the accepts channel after the last call to Stream has
+	// returned.
 	if !g.ops.Enter() {
 		conn.Close()
 		return
 	}
 	defer g.ops.Leave()
 	if s, ok := g.transport.streams.add(g, conn, "accepted", true); ok {
-		g.transport.accepts <- s // has room for all that the set lets in
+		g.transport.accepts <- s // never blocks: the capacity is MaxStreams
 	}
 }
 
-// Close ends the gossip at once, as a crash would; to go in order, call Leave
-// before. It is idempotent, and returns when the work is done, to the second
-// caller too. Then no goroutine of ours is left, none of memberlist's waits
-// for anything, and nothing that Config holds is called any more.
+// Close stops gossiping without notifying other members. Call Leave first for a
+// graceful exit. Close is idempotent, and every call blocks until shutdown is
+// complete. At that point this package's goroutines have exited, no memberlist
+// goroutine is blocked, and neither the callbacks nor the Link will be called
+// again.
 //
-// Memberlist's own shutdown waits for nothing. So Close ends, in this order,
-// whatever one of its goroutines may be waiting for: streams to be opened, read
-// or written; answers to pings; and then its tickers and channels, which its
-// shutdown ends itself. Timers of suspicions may run after it: they find a list
-// that nothing reads.
+// Memberlist's Shutdown does not wait for its goroutines, so Close unblocks
+// them in this order: goroutines that are opening, reading or writing a stream,
+// goroutines that are waiting for an ack, and finally, through Shutdown,
+// goroutines that are waiting on memberlist's tickers and channels. Suspicion
+// timers may still fire afterwards, but they only modify state that is no
+// longer read.
 func (g *Gossip) Close() {
 	if g.lifecycle.closing.CompareAndSwap(false, true) {
 		g.shutdown()
@@ -440,10 +469,11 @@ func (g *Gossip) shutdown() {
 	g.ops.Wait(nil)
 	g.wg.Wait()
 	g.transport.releaseAckWaiters()
-	_ = g.list.Shutdown() // cannot fail: the transport's does not
+	_ = g.list.Shutdown() // The transport's Shutdown never returns an error.
 	for {
 		select {
-		case s := <-g.transport.accepts: // one that memberlist did not get to
+		case s := <-g.transport.accepts:
+			// Close the streams that memberlist never accepted.
 			s.Close()
 			continue
 		default:

@@ -26,13 +26,14 @@ func TestMembershipConverges(t *testing.T) {
 				n.cluster(count)
 				n.mu.Lock()
 				defer n.mu.Unlock()
-				t.Logf("%d agree after %v, %d packets", count, time.Since(start), n.sent)
+				t.Logf("%d members converged after %v, %d packets", count, time.Since(start), n.sent)
 			})
 		})
 	}
 }
 
-// TestAllJoinOne starts members at one moment, all of which know one seed.
+// TestConcurrentJoinsToOneSeed checks that membership converges when many
+// members join through the same seed at once.
 func TestConcurrentJoinsToOneSeed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -48,12 +49,13 @@ func TestConcurrentJoinsToOneSeed(t *testing.T) {
 			require.NoError(t, <-errs)
 		}
 		took := n.waitConverged(3*time.Second, all)
-		t.Logf("30 agree after %v", took)
+		t.Logf("30 members converged after %v", took)
 	})
 }
 
-// TestGoneMemberIsFound: the time until a first probe is random, and one
-// silence in a thousand lasts longer than 3 s.
+// TestFailureDetectionTime checks how long it takes to remove a failed member.
+// One slow trial is tolerated, because the wait for the first probe is random
+// and about one detection in a thousand takes longer than 3 s.
 func TestFailureDetectionTime(t *testing.T) {
 	long.Test(t)
 	const trials = 4
@@ -78,7 +80,7 @@ func TestFailureDetectionTime(t *testing.T) {
 				slices.Sort(took)
 				t.Log(took)
 				require.LessOrEqual(t, took[trials-2], 3*time.Second)
-				require.Greater(t, took[0], 1500*time.Millisecond, "it had its time to object")
+				require.Greater(t, took[0], 1500*time.Millisecond, "the suspect must have time to refute")
 			})
 		}
 	}
@@ -95,7 +97,7 @@ func TestLeaveRemovesMemberQuickly(t *testing.T) {
 		require.NoError(t, <-left)
 		t.Logf("dropped after %v, Leave took %v", took, time.Since(start))
 		require.NotContains(t, all[2].list(), all[2].name)
-		// It answers on, yet no member takes it back.
+		// The member still responds to probes, but must not be added again.
 		n.requireStable(5*time.Second, without(all, all[2]))
 		require.NoError(t, all[2].Leave(t.Context()))
 		require.NoError(t, all[2].Update())
@@ -145,7 +147,7 @@ func TestUpdateReachesAll(t *testing.T) {
 			}
 			return true
 		})
-		t.Logf("known to all after %v", took)
+		t.Logf("update reached all members after %v", took)
 
 		all[3].mu.Lock()
 		all[3].extra = string(make([]byte, MaxMeta))
@@ -162,7 +164,7 @@ func TestOnChangeIsCoalesced(t *testing.T) {
 		changed := func() int { all[0].mu.Lock(); defer all[0].mu.Unlock(); return all[0].changed }
 		before := changed()
 		time.Sleep(10 * time.Second)
-		require.Equal(t, before, changed(), "nothing changes, nothing is said")
+		require.Equal(t, before, changed(), "OnChange was called without a change")
 		n.kill(all[1])
 		n.waitConverged(3*time.Second, without(all, all[1]))
 		synctest.Wait()
@@ -185,7 +187,8 @@ func TestClockOffsetIsMeasured(t *testing.T) {
 	})
 }
 
-// TestOtherPace: everything scales with Interval and Timeout.
+// TestTimingScales checks that the failure detection time scales with Interval
+// and Timeout.
 func TestTimingScales(t *testing.T) {
 	for _, scale := range []time.Duration{20, 400} { // percent
 		synctest.Test(t, func(t *testing.T) {
@@ -211,8 +214,9 @@ func TestJoinSelf(t *testing.T) {
 	})
 }
 
-// TestUpdateBeatsObjections: an objection that overtakes the update carries the
-// old metadata and the higher number.
+// TestUpdateSurvivesConcurrentRefutations checks that Update takes effect even
+// if it races with a refutation, which carries the old metadata and a higher
+// incarnation number.
 func TestUpdateSurvivesConcurrentRefutations(t *testing.T) {
 	var meta atomic.Pointer[string]
 	set := func(s string) { meta.Store(&s) }
@@ -245,8 +249,8 @@ func TestUpdateSurvivesConcurrentRefutations(t *testing.T) {
 	}
 }
 
-// TestSuspicionTime: whatever memberlist's formula makes of it, it is near to
-// what was wanted.
+// TestSuspicionTime checks that memberlist's suspicion timeout stays close to
+// the configured value for every cluster size.
 func TestSuspicionTime(t *testing.T) {
 	p := newTiming(200*time.Millisecond, 2*time.Second)
 	for n := 1; n <= 2000; n++ {
@@ -268,7 +272,7 @@ func TestMembersReportsSuspects(t *testing.T) {
 		all := n.cluster(3)
 		suspect := func() bool {
 			for _, m := range all[0].Members() {
-				require.False(t, m.Suspect && m.Name == all[0].name, "nobody suspects itself")
+				require.False(t, m.Suspect && m.Name == all[0].name, "a member must not suspect itself")
 				if m.Suspect && m.Name == all[1].name {
 					return true
 				}

@@ -2,18 +2,20 @@ package gossip
 
 import "time"
 
-// A member that memberlist calls dead had its time to object by the clock. If
-// this process was late meanwhile, the objection may have come and not been
-// read, or the accusation may not have been sent:
+// Memberlist declares a suspect dead when a timer expires. If this process is
+// overloaded, that can remove a healthy member:
 //
-//  1. Thousands of callers make this process late. 2. It reads neither the
-//     answers to its probes in time nor the objections. 3. Its timers run.
+//  1. Thousands of callers delay this process's goroutines.
+//  2. The process does not send the accusation, or does not read acks and
+//     refutations, in time.
+//  3. The suspicion timer fires on schedule.
 //
-// So the member is overdue: it stays in the list for as long as this process was
-// late. Memberlist has it as dead meanwhile and takes it back as soon as it
-// objects.
+// The member therefore gets a grace period equal to the scheduler lag, during
+// which it stays in the member list. Memberlist considers the member dead in
+// the meantime, and revives it as soon as a refutation arrives.
 
-// late returns for how much of the last time this process was late.
+// schedulerLag returns for how much of the most recent window this process was
+// overloaded. It returns 0 after Close.
 func (g *Gossip) schedulerLag(window time.Duration) time.Duration {
 	if !g.callbacks.Enter() {
 		return 0
@@ -22,8 +24,9 @@ func (g *Gossip) schedulerLag(window time.Duration) time.Duration {
 	return g.cfg.SchedulerLag(window)
 }
 
-// downLater takes a member out of the list once it was overdue for some time,
-// unless it has objected: its entry is then another one.
+// markDownAfter removes a member from the member list when its grace period
+// ends. If the member refutes its death before then, its table entry is
+// replaced and the member stays.
 func (g *Gossip) markDownAfter(name string, e *entry, after time.Duration) {
 	time.AfterFunc(after, func() {
 		if g.lifecycle.ctx.Err() != nil || !g.table.stillInGrace(name, e) {
@@ -34,8 +37,9 @@ func (g *Gossip) markDownAfter(name string, e *entry, after time.Duration) {
 	})
 }
 
-// setOverdue keeps a dead member in the list and returns its entry; nil if it is
-// not in the list any more, or left on purpose.
+// startGrace starts the grace period of a member that memberlist has declared
+// dead, and returns its entry. It returns nil if the member is not live or left
+// gracefully.
 func (t *table) startGrace(name string) *entry {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -47,7 +51,8 @@ func (t *table) startGrace(name string) *entry {
 	return e
 }
 
-// stillOverdue reports whether an entry is in the list and overdue.
+// stillInGrace reports whether e is still the member's current entry and is in
+// its grace period.
 func (t *table) stillInGrace(name string, e *entry) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -7,8 +7,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestJoinIsKnownThere: when Join returns, the member that was joined knows of it. Else it could leave the next moment and
-// take with it what the other one was to have.
+// TestSeedKnowsJoinerWhenJoinReturns checks that the seed lists the new member
+// as soon as Join returns. Otherwise the seed could shut down without handing
+// its data off to the new member.
 func TestSeedKnowsJoinerWhenJoinReturns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)

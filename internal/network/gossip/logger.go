@@ -7,8 +7,9 @@ import (
 	"strings"
 )
 
-// newLogger returns what memberlist logs to: it would write to stderr if it
-// were given nothing.
+// newLogger returns a logger for memberlist that forwards to the given
+// slog.Logger, or discards the output if that is nil. Without a logger,
+// memberlist would write to stderr.
 func newLogger(to *slog.Logger) *log.Logger {
 	if to == nil {
 		return log.New(io.Discard, "", 0)
@@ -16,15 +17,23 @@ func newLogger(to *slog.Logger) *log.Logger {
 	return log.New(logWriter{to}, "", 0)
 }
 
-// logWriter takes memberlist's lines, "[LEVEL] memberlist: text".
+// A logWriter forwards memberlist's log lines, which have the form "[LEVEL]
+// memberlist: text", to a slog.Logger.
 type logWriter struct{ to *slog.Logger }
 
-// plain takes out of memberlist's text what is not so here: packets go over the connections between members, and the
-// address that memberlist knows is the same for all of them.
-var logCleaner = strings.NewReplacer("memberlist: ", "", "UDP ", "", " to "+dummyAddr, "", "write tcp ", "")
+// logCleaner removes misleading details from memberlist's log lines. Packets
+// are not sent over UDP, and the address that memberlist prints is the same
+// dummy address for every member.
+var logCleaner = strings.NewReplacer(
+	"memberlist: ", "",
+	"UDP ", "",
+	" to "+dummyAddr, "",
+	"write tcp ", "",
+)
 
-// Write logs one line at the level of Debug. Memberlist warns of each message that does not reach a member, which is
-// normal. The node itself logs that a member joined, left or died.
+// Write logs a line at debug level, whatever level memberlist chose. Memberlist
+// warns about every undeliverable message, which is routine, and the node logs
+// membership changes itself.
 func (w logWriter) Write(line []byte) (int, error) {
 	text := strings.TrimSpace(string(line))
 	if tag, rest, ok := strings.Cut(text, "] "); ok && strings.HasPrefix(tag, "[") {

@@ -19,35 +19,36 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	debug.SetGCPercent(400) // members live for a moment, and make much garbage
+	debug.SetGCPercent(400) // Short-lived members produce a lot of garbage.
 	goleak.VerifyTestMain(m)
 }
 
-// fate is what happens to what goes one way between two addresses.
+// A linkAction determines how the network treats traffic in one direction
+// between two addresses.
 type linkAction int
 
 const (
 	pass   linkAction = iota
-	refuse            // the sender is told that no member is there
-	drop              // neither side is told anything
+	refuse            // the sender gets a "connection refused" error
+	drop              // traffic is silently discarded
 )
 
-// network joins the members of a test, within a bubble.
+// A network connects the members of a test in memory, inside a synctest bubble.
 type network struct {
 	t        *testing.T
 	mu       sync.Mutex
-	byAddr   map[string]*peer         // by address
-	actions  map[[2]string]linkAction // from, to
-	isolated map[string]bool          // by address: nothing in, nothing out
-	dropNext map[[2]string]int        // drop so many packets
+	byAddr   map[string]*peer         // running members
+	actions  map[[2]string]linkAction // keyed by source and destination address
+	isolated map[string]bool          // addresses whose traffic is all dropped
+	dropNext map[[2]string]int        // number of packets to drop, per route
 	skew     map[string]time.Duration
-	loss     float64        // of all packets, dropped at random
-	sent     int            // packets
-	opened   map[string]int // streams, by address
+	loss     float64        // probability of dropping a packet
+	sent     int            // number of packets sent
+	opened   map[string]int // number of streams opened, by destination
 	last     int
 }
 
-// peer is a member of a test.
+// A peer is a member on a test network. It is also the member's Link.
 type peer struct {
 	net  *network
 	name string
@@ -55,7 +56,7 @@ type peer struct {
 	*Gossip
 
 	mu      sync.Mutex
-	extra   string // rest of the metadata
+	extra   string // metadata after the address
 	changed int
 	offsets map[string]time.Duration
 }
@@ -69,7 +70,7 @@ func newNetwork(t *testing.T) *network {
 	}
 }
 
-// add starts a member, which no other knows.
+// add starts a member without joining it to a cluster.
 func (n *network) add(mutate ...func(*Config)) *peer {
 	n.mu.Lock()
 	n.last++
@@ -111,8 +112,8 @@ func (n *network) add(mutate ...func(*Config)) *peer {
 	n.t.Cleanup(func() {
 		start := time.Now()
 		p.Close()
-		require.Zero(n.t, time.Since(start), "Close waits for nothing")
-		require.Zero(n.t, p.Stats().Malformed, "what memberlist sends is what check lets pass")
+		require.Zero(n.t, time.Since(start), "Close must not block")
+		require.Zero(n.t, p.Stats().Malformed, "memberlist's own messages must pass validation")
 	})
 	return p
 }
@@ -122,7 +123,8 @@ func parseTestAddr(meta []byte) (string, bool) {
 	return string(addr), ok
 }
 
-// cluster starts count members that know each other.
+// cluster starts count members, joins them and waits for their member lists to
+// converge.
 func (n *network) cluster(count int, mutate ...func(*Config)) []*peer {
 	n.t.Helper()
 	var all []*peer
@@ -137,7 +139,8 @@ func (n *network) cluster(count int, mutate ...func(*Config)) []*peer {
 	return all
 }
 
-// agree waits until all list exactly all, and returns how long that took.
+// waitConverged waits until the member list of each peer in all contains
+// exactly those peers, and returns the time that it waited.
 func (n *network) waitConverged(within time.Duration, all []*peer) time.Duration {
 	n.t.Helper()
 	want := names(all)
@@ -157,7 +160,8 @@ func (n *network) waitConverged(within time.Duration, all []*peer) time.Duration
 	})
 }
 
-// eventually waits until cond holds, and returns how long that took.
+// eventually waits until cond returns true and returns the time that it waited.
+// It fails the test if that takes longer than within.
 func (n *network) eventually(within time.Duration, cond func() bool, describe ...func() string) time.Duration {
 	n.t.Helper()
 	start := time.Now()
@@ -167,25 +171,26 @@ func (n *network) eventually(within time.Duration, cond func() bool, describe ..
 			for _, f := range describe {
 				why += f()
 			}
-			n.t.Fatalf("not within %v\n%s", within, why)
+			n.t.Fatalf("condition not met within %v\n%s", within, why)
 		}
 		time.Sleep(5 * time.Millisecond)
 	}
 	return time.Since(start)
 }
 
-// holds checks for a time that all list exactly all.
+// requireStable checks, for the given duration, that the member list of each
+// peer in all contains exactly those peers.
 func (n *network) requireStable(during time.Duration, all []*peer) {
 	n.t.Helper()
 	want := names(all)
 	for start := time.Now(); time.Since(start) < during; time.Sleep(10 * time.Millisecond) {
 		for _, p := range all {
-			require.Equal(n.t, want, p.list(), "list of %s after %v", p.name, time.Since(start))
+			require.Equal(n.t, want, p.list(), "member list of %s after %v", p.name, time.Since(start))
 		}
 	}
 }
 
-// kill ends a member; its address refuses connections.
+// kill closes a member and makes its address refuse connections.
 func (n *network) kill(p *peer) {
 	n.mu.Lock()
 	delete(n.byAddr, p.addr)
@@ -193,14 +198,16 @@ func (n *network) kill(p *peer) {
 	p.Close()
 }
 
-// silence lets nothing in or out of a member any more, or again.
+// isolate drops all traffic to and from p if silent is true, and restores the
+// traffic otherwise.
 func (n *network) isolate(p *peer, silent bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.isolated[p.addr] = silent
 }
 
-// split sets what happens between members of two sides, both ways.
+// partition applies f to the traffic between the groups a and b, in both
+// directions.
 func (n *network) partition(a, b []*peer, f linkAction) {
 	for _, x := range a {
 		for _, y := range b {
@@ -210,14 +217,15 @@ func (n *network) partition(a, b []*peer, f linkAction) {
 	}
 }
 
-// cut sets what happens one way.
+// setAction applies f to the traffic in one direction between two peers.
 func (n *network) setAction(from, to *peer, f linkAction) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.actions[[2]string{from.addr, to.addr}] = f
 }
 
-// route returns who is at an address and what happens on the way.
+// route returns the destination peer and the action to apply to traffic that is
+// sent to it.
 func (n *network) route(from *peer, to Peer) (*peer, linkAction) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -245,7 +253,7 @@ func (n *network) route(from *peer, to Peer) (*peer, linkAction) {
 
 func latency() time.Duration { return 100*time.Microsecond + rand.N(900*time.Microsecond) }
 
-// Send is Link's.
+// Send implements Link.
 func (p *peer) Send(to Peer, packet []byte) error {
 	target, f := p.net.route(p, to)
 	switch f {
@@ -269,7 +277,7 @@ func (p *peer) Send(to Peer, packet []byte) error {
 	return nil
 }
 
-// Open is Link's.
+// Open implements Link.
 func (p *peer) Open(ctx context.Context, to Peer) (net.Conn, error) {
 	p.net.mu.Lock()
 	p.net.opened[to.Addr]++
@@ -289,7 +297,7 @@ func (p *peer) Open(ctx context.Context, to Peer) (net.Conn, error) {
 	}
 	select {
 	case <-time.After(latency()):
-	case <-ctx.Done(): // Close waits for nothing
+	case <-ctx.Done(): // Close must not have to wait for the latency.
 		return nil, ctx.Err()
 	}
 	a, b := net.Pipe()
@@ -314,7 +322,7 @@ func names(all []*peer) []string {
 	return l
 }
 
-// without returns all but some.
+// without returns a copy of all with the given peers removed.
 func without(all []*peer, some ...*peer) []*peer {
 	return slices.DeleteFunc(slices.Clone(all), func(p *peer) bool { return slices.Contains(some, p) })
 }

@@ -7,14 +7,14 @@ import (
 	"time"
 )
 
-// accuse gives the members that we suspect the chance to object.
+// resendSuspicionsLoop sends each suspicion that this member raised directly to
+// the suspect, once per Interval, so that the suspect can refute it.
 //
-// Memberlist tells a suspect that it is one by gossip, once, and when it next
-// probes it, which among ten members may be after the time to object. If the
-// gossip of a suspicion was lost, with everything else that one of the two sent
-// in that moment, a member that is well dies because another one paused. So a
-// suspicion of ours is sent to the suspect each Interval. (What others accuse
-// it of, it is told when it is heard from: see heard.)
+// Memberlist broadcasts a suspicion once and repeats it only with the next
+// probe of the suspect, which in a cluster of ten members may come after the
+// suspicion timeout. If the broadcast is lost, for example because one of the
+// two members paused, a healthy member would be declared dead. Accusations
+// raised by other members are resent by recordSender.
 func (g *Gossip) resendSuspicionsLoop() {
 	tick := time.NewTicker(g.timing.interval)
 	defer tick.Stop()
@@ -38,21 +38,23 @@ func (g *Gossip) notifySuspect(name string) {
 	}
 }
 
-// meet brings back members that are there but not in the list.
+// reconnectLoop restores members that are running but are missing from the
+// member list.
 //
-// Memberlist probes the live only. A member that was dead for a while (frozen,
-// cut off) would learn of it by its own next full exchange with another member;
-// one that counts all others dead as well, never. So an exchange is started by
-// us, in which the other reads what is said of it and objects:
+// Memberlist probes only live members. A member that was declared dead during a
+// pause or partition would find out only at its next periodic push/pull, or
+// never if it also considers all other members dead. reconnectLoop therefore
+// starts a push/pull, which lets the peer see and refute the accusation, in two
+// cases:
 //
-//   - with a member that is heard of though it is dead or unknown, after an
-//     interval in which gossip may have told us;
-//   - with one of the dead, at random, now and then, as long as the table
-//     remembers them.
+//   - A dead or unknown member has sent a packet. The push/pull is delayed by
+//     at least one Interval, because gossip may restore the member first.
+//   - Periodically, a random dead member is tried, until it is pruned from the
+//     member table.
 //
-// Those that left on purpose are left alone.
+// Members that left gracefully are not contacted.
 func (g *Gossip) reconnectLoop() {
-	due := make(map[string]time.Time) // of those heard of
+	due := make(map[string]time.Time) // scheduled reconnects, by member name
 	tick := time.NewTimer(g.reconnectDelay())
 	defer tick.Stop()
 	dueTimer := time.NewTimer(time.Hour)
@@ -63,8 +65,8 @@ func (g *Gossip) reconnectLoop() {
 		case <-g.lifecycle.ctx.Done():
 			return
 		case name := <-g.lost:
-			// A member that every other one hears of at once need not talk to
-			// them all in one moment.
+			// Add jitter so that a returning member is not contacted by all
+			// other members at once.
 			if _, ok := due[name]; !ok && len(due) < MaxStreams {
 				due[name] = time.Now().Add(g.timing.interval + rand.N(g.timing.interval))
 			}
@@ -95,10 +97,14 @@ func (g *Gossip) reconnectLoop() {
 	}
 }
 
-// tryAgain returns the time until the next try.
-func (g *Gossip) reconnectDelay() time.Duration { return g.timing.reconnect + rand.N(g.timing.reconnect) }
+// reconnectDelay returns the jittered delay before the next periodic reconnect
+// attempt.
+func (g *Gossip) reconnectDelay() time.Duration {
+	return g.timing.reconnect + rand.N(g.timing.reconnect)
+}
 
-// meetOne exchanges lists with a member, unless it has come back or we go.
+// reconnect performs a push/pull with a lost member. It does nothing if that
+// member is live again or the local member has left.
 func (g *Gossip) reconnect(name string) {
 	if g.left.Load() || !g.table.isLost(name) {
 		return

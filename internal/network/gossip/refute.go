@@ -7,20 +7,22 @@ import (
 	"time"
 )
 
-// doubt makes a suspicion of the message that a member is dead, if that cannot
-// be so, and reports whether it did: memberlist does the same with what it
-// reads in a full exchange. The two messages have the same fields.
+// downgradeToSuspect rewrites a dead message as a suspect message if the member
+// was seen too recently to be dead, and reports whether it did so. The two
+// message types have the same fields. Memberlist applies the same downgrade to
+// the states in a push/pull.
 //
-// When a split ends, each side has the other's members as dead and may still be
-// telling so. Memberlist takes the word of any member for that: all members
-// would be lost to all others, until each has objected.
+// When a network partition heals, each side may still be broadcasting that the
+// members of the other side are dead. Memberlist accepts a dead message from
+// any member, so without the downgrade every member would disappear from every
+// list until it had refuted the message.
 func (g *Gossip) downgradeToSuspect(m *message) bool {
 	name := string(m.node)
 	if !m.dead || name == g.cfg.Name {
 		return false
 	}
-	// Before a member is called dead, it has not answered a probe, and was
-	// suspected for some time.
+	// A member that is really dead has been silent for at least a failed probe
+	// plus the suspicion timeout.
 	since := min(g.table.sinceLastSeen(name), g.cfg.SinceLastSeen(name)) - g.schedulerLag(g.timing.suspicion)
 	if since >= g.timing.suspicion-g.timing.interval {
 		return false
@@ -30,13 +32,16 @@ func (g *Gossip) downgradeToSuspect(m *message) bool {
 	return true
 }
 
-// A death is the last time that this member was called dead.
+// A deathRecord records the last time that this member was declared dead.
 type deathRecord struct {
-	mu          sync.Mutex // held while Config.CalledDead runs, so that no other goroutine lets memberlist object before
-	incarnation uint64     // guarded by mu; memberlist's incarnation, which counts from 1
+	// mu is held while Config.OnDeclaredDead runs, so that a concurrent message
+	// cannot trigger memberlist's refutation before the callback returns.
+	mu          sync.Mutex
+	incarnation uint64 // guarded by mu; SWIM incarnation numbers start at 1
 }
 
-// learn takes note of a message that came, before memberlist gets it.
+// observe records an incoming message before memberlist handles it, and calls
+// Config.OnDeclaredDead if the message newly declares this member dead.
 func (g *Gossip) observe(m message) {
 	g.table.observe(m)
 	if !m.dead || string(m.node) != g.cfg.Name || !g.callbacks.Enter() {
@@ -51,18 +56,20 @@ func (g *Gossip) observe(m message) {
 	}
 }
 
-// An objection is what memberlist has said to the latest accusation of this
-// member: by gossip, which may lose it. Its queue takes two messages of the
-// same length for one when they have the same number, and numbers begin anew
-// whenever the queue is empty for a moment. A member that still accuses this
-// one of the same must be told again.
+// A refutation tracks memberlist's response to the latest accusation against
+// this member, so that a lost response can be resent.
+//
+// Memberlist refutes only once, by broadcast, and its broadcast queue can drop
+// the message: the queue treats two messages with the same length and ID as
+// equal, and restarts the IDs whenever it becomes empty.
 type refutation struct {
-	incarnation uint64    // that it was accused with
-	at          time.Time // when it objected last; zero: never
+	incarnation uint64    // incarnation number in the accusation
+	at          time.Time // time of the last refutation, or zero if there was none
 }
 
-// unheard notes a message about this member. It reports whether that is an
-// accusation by a member that the objection should have reached by now.
+// needsResend records a message about this member. It reports whether the
+// message repeats an accusation whose refutation should have reached the sender
+// by now.
 func (o *refutation) needsResend(m message, now time.Time, p timing) bool {
 	switch {
 	case m.kind != kindSuspect && m.kind != kindDead || m.left:
@@ -77,7 +84,8 @@ func (o *refutation) needsResend(m message, now time.Time, p timing) bool {
 	return true
 }
 
-// seal makes the checksum of a packet right again.
+// updateChecksum recomputes the checksum of a modified packet, if the packet
+// has a checksum.
 func updateChecksum(packet []byte) {
 	if packet[0] == kindCRC {
 		binary.BigEndian.PutUint32(packet[1:], crc32.ChecksumIEEE(packet[5:]))

@@ -11,12 +11,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// recorder is a link that leads nowhere, and remembers with which incarnations a member
-// was said to be alive.
+// An aliveRecorder is a Link that delivers nothing and records the highest
+// incarnation number in the alive messages about one member.
 type aliveRecorder struct {
 	name string
 	mu   sync.Mutex
-	inc  uint64 // guarded by mu; the greatest
+	inc  uint64 // guarded by mu; highest incarnation number seen
 }
 
 func (r *aliveRecorder) Send(_ Peer, packet []byte) error {
@@ -31,8 +31,9 @@ func (r *aliveRecorder) Send(_ Peer, packet []byte) error {
 
 func (*aliveRecorder) Open(context.Context, Peer) (net.Conn, error) { return nil, errConnRefused }
 
-// Gossip may lose an objection: who accuses on is told again, with a greater
-// incarnation each time.
+// TestRefutationIsResent checks that each repeated accusation triggers a new
+// refutation with a higher incarnation number, in case gossip lost the previous
+// refutation.
 func TestRefutationIsResent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const self = "00000000000000ff"
@@ -50,12 +51,12 @@ func TestRefutationIsResent(t *testing.T) {
 			return r.inc
 		}
 		before := accuse(1)
-		require.Greater(t, before, uint64(1), "memberlist objects")
+		require.Greater(t, before, uint64(1), "memberlist must refute")
 		for range 3 {
 			now := accuse(1)
 			require.Greater(t, now, before)
 			before = now
 		}
-		require.Greater(t, accuse(int(before)), before, "memberlist objects")
+		require.Greater(t, accuse(int(before)), before, "memberlist must refute")
 	})
 }

@@ -9,29 +9,34 @@ import (
 	"sync"
 )
 
-// stream is a connection as memberlist sees it: it writes one message, with
-// one call, and reads one. It puts a length before what is written, and hands
-// out what is read only when the whole message is there and checked.
+// A stream is the net.Conn that is passed to memberlist, which writes one
+// message in a single call and reads one message. Write adds a length prefix.
+// Read returns no data until the whole message has been received and validated.
 //
-// Memberlist closes each stream when it has done all that it does with it, so
-// the set's wait is a wait for memberlist's goroutine too.
+// Memberlist closes a stream only when it has finished processing it, so
+// waiting for the streamSet also waits for memberlist's goroutines.
 type stream struct {
 	net.Conn
 	g     *Gossip
 	peer  logAddr
-	close func() error // closes the connection and takes the stream out of its set
+	close func() error // closes the connection and leaves the streamSet
 
-	// An answer leaves when the stream is closed. Memberlist answers an exchange before it has taken in what came:
+	// inbound is true if the peer opened the stream. The response on such a
+	// stream is buffered until Close, because memberlist responds to a
+	// push/pull before it merges the received state. Sending the response
+	// immediately would allow this race:
 	//
-	//  1. A node joins at another one, and has the answer. 2. The other one leaves. It does not know yet that
-	//     another member could take over what it holds.
-	inbound  bool // a peer has opened the stream
+	//  1. Node A joins through node B and receives the response, so Join
+	//     returns.
+	//  2. B shuts down before it has merged A's state, and does not hand its
+	//     data off to A.
+	inbound  bool
 	response []byte
 
-	// Used by the one goroutine that reads.
+	// The remaining fields are used only by the reading goroutine.
 	loaded bool
-	in     []byte // the message, as far as it is not read
-	err    error  // what ends it
+	in     []byte // unread part of the message
+	err    error  // error to return once in is empty
 }
 
 func (s *stream) Read(p []byte) (int, error) {
@@ -54,7 +59,8 @@ func (s *stream) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// readMessage reads a length and as many bytes. It allocates as they come.
+// readMessage reads a length-prefixed message. The buffer grows as data
+// arrives, so a forged length cannot force a large allocation.
 func readMessage(r io.Reader) ([]byte, error) {
 	var head [4]byte
 	if _, err := io.ReadFull(r, head[:]); err != nil {
@@ -62,7 +68,7 @@ func readMessage(r io.Reader) ([]byte, error) {
 	}
 	size := int64(binary.BigEndian.Uint32(head[:]))
 	if size > MaxStream {
-		return nil, fmt.Errorf("%w: %d bytes in a stream", errMalformed, size)
+		return nil, fmt.Errorf("%w: stream message of %d bytes is too large", errMalformed, size)
 	}
 	var body bytes.Buffer
 	if _, err := io.CopyN(&body, r, size); err != nil {
@@ -77,7 +83,7 @@ func (s *stream) Write(p []byte) (int, error) {
 	}
 	b := binary.BigEndian.AppendUint32(make([]byte, 0, 4+len(p)), uint32(len(p)))
 	if s.inbound {
-		s.response = append(b, p...) // there is one message
+		s.response = append(b, p...) // A stream carries only one response.
 		return len(p), nil
 	}
 	if _, err := s.Conn.Write(append(b, p...)); err != nil {
@@ -86,10 +92,12 @@ func (s *stream) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// Close closes the connection and takes the stream out of its set.
+// Close sends the buffered response, if any, closes the connection and removes
+// the stream from its streamSet.
 func (s *stream) Close() error { return s.close() }
 
-// RemoteAddr is what memberlist logs; it would panic on a nil address.
+// RemoteAddr returns the address that memberlist logs. It never returns nil,
+// which would make memberlist panic.
 func (s *stream) RemoteAddr() net.Addr {
 	if a := s.Conn.RemoteAddr(); a != nil {
 		return a
@@ -97,7 +105,7 @@ func (s *stream) RemoteAddr() net.Addr {
 	return s.peer
 }
 
-// logAddr is a peer as it stands in memberlist's log.
+// A logAddr is a net.Addr that identifies a peer in memberlist's log output.
 type logAddr string
 
 func (p Peer) logAddr() logAddr { return logAddr(p.Name + "@" + p.Addr) }
@@ -105,22 +113,24 @@ func (p Peer) logAddr() logAddr { return logAddr(p.Name + "@" + p.Addr) }
 func (logAddr) Network() string  { return "gossip" }
 func (a logAddr) String() string { return string(a) }
 
-// streamSet holds the open streams.
+// A streamSet tracks the open streams.
 type streamSet struct {
 	mu     sync.Mutex
-	open   map[*stream]struct{} // guarded by mu; nil once closed
+	open   map[*stream]struct{} // guarded by mu
 	closed bool                 // guarded by mu
-	wg     sync.WaitGroup       // added to under mu
+	wg     sync.WaitGroup       // Add is called with mu held
 }
 
-// add returns conn as a stream, or closes it and returns false when there are
-// too many or the set is closed. answers says that a peer has opened it.
+// add wraps conn in a stream and adds it to the set. If the set is full or
+// closed, add closes conn and returns false. inbound is true if the peer opened
+// conn.
 func (ss *streamSet) add(g *Gossip, conn net.Conn, peer logAddr, inbound bool) (*stream, bool) {
 	s := &stream{Conn: conn, g: g, peer: peer, inbound: inbound}
 	s.close = sync.OnceValue(func() error {
 		defer ss.remove(s)
 		if len(s.response) > 0 {
-			_, _ = conn.Write(s.response) // the peer notices if that fails
+			// The peer detects a failure as a missing response.
+			_, _ = conn.Write(s.response)
 		}
 		return conn.Close()
 	})
@@ -147,8 +157,8 @@ func (ss *streamSet) remove(s *stream) {
 	ss.wg.Done()
 }
 
-// cut closes the connection under every stream, and lets no more in. The
-// goroutines that use the streams notice and close them.
+// closeAll closes the underlying connection of every stream and rejects new
+// streams. The goroutines that use the streams then get errors and close them.
 func (ss *streamSet) closeAll() {
 	ss.mu.Lock()
 	ss.closed = true
@@ -162,5 +172,5 @@ func (ss *streamSet) closeAll() {
 	}
 }
 
-// wait waits until every stream is closed by its user.
+// wait blocks until every stream has been closed by the goroutine that uses it.
 func (ss *streamSet) wait() { ss.wg.Wait() }

@@ -9,29 +9,32 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// Memberlist probes one member at a time. That is enough while few die: the
-// others have noticed before it is this one's turn. But a member that is one of
-// few left of many, or the only one, would have to wait for each of the dead in
-// turn. So when one member owes the answer to a ping for an Interval, all that
-// were not heard just now are pinged at once, those that do not answer are
-// asked for through others, and those that do not answer then either are
-// suspected, as if memberlist had probed them.
+// Memberlist probes one member at a time, which is slow to detect a mass
+// failure because the few survivors must probe each dead member in turn. The
+// sweep probes members in parallel instead. When any ping has been unanswered
+// for an Interval, it pings every member that has not been seen recently.
+// Members that do not respond are pinged indirectly through relays. Members
+// that still do not respond are suspected, as if they had failed one of
+// memberlist's own probes.
 
-// A sweeper is what is known of the pings that are not memberlist's own.
+// A sweeper tracks the pings that the sweep sends in addition to memberlist's
+// probes.
 type sweeper struct {
 	mu    sync.Mutex
-	seq   uint32            // guarded by mu; the last one's number
-	pings map[uint32]string // guarded by mu; by number: the member that others were asked to ping
+	seq   uint32            // guarded by mu; last sequence number used
+	pings map[uint32]string // guarded by mu; indirect ping targets, by seq
 }
 
-// firstSweep marks the numbers of such pings. Memberlist counts from 1, a few
-// in a second.
+// sweepSeqBit is set in the sequence number of every sweep ping. Memberlist's
+// own sequence numbers start at 1 and grow by only a few per second, so the
+// ranges do not overlap.
 const sweepSeqBit = 1 << 31
 
-// relays is how many members are asked to ping one that does not answer.
+// indirectProbes is the number of relays that are asked to ping an unresponsive
+// member.
 const indirectProbes = 3
 
-// sweep looks for members that do not answer until Close.
+// sweepLoop checks for unresponsive members twice per Interval, until Close.
 func (g *Gossip) sweepLoop() {
 	every := g.timing.interval / 2
 	tick := time.NewTicker(every)
@@ -43,8 +46,12 @@ func (g *Gossip) sweepLoop() {
 		case <-tick.C:
 		}
 		if g.waitIfPaused() || time.Since(last) > 3*every {
-			g.table.resetPings() // this process did not run: the silence was its own
-		} else if len(g.inbox) == 0 { // else some may have been heard
+			// This process was paused, so missing acks do not indicate failed
+			// members.
+			g.table.resetPings()
+		} else if len(g.inbox) == 0 {
+			// Sweep only if no packet is queued, because a queued packet may be
+			// an ack.
 			g.sweepOnce()
 		}
 	}
@@ -73,7 +80,8 @@ func (g *Gossip) sweepOnce() {
 	}
 }
 
-// suspect lets memberlist suspect a member.
+// suspect passes a suspect message about the named member to the local
+// memberlist.
 func (g *Gossip) suspect(name string, inc uint32) {
 	b := suspectPacket(inc, name, g.cfg.Name)
 	_ = validatePacket(b, g.table.observe)
@@ -83,8 +91,9 @@ func (g *Gossip) suspect(name string, inc uint32) {
 	}
 }
 
-// next returns the number of another ping, which a relay is asked for unless
-// name is empty.
+// nextSeq returns the sequence number for a new sweep ping. For an indirect
+// ping, name is the target, which is recorded so that the relayed ack can be
+// matched. For a direct ping, name is empty.
 func (s *sweeper) nextSeq(name string) uint32 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -98,7 +107,8 @@ func (s *sweeper) nextSeq(name string) uint32 {
 	return s.seq
 }
 
-// relayed takes note of an ack, which a relay may have sent.
+// observeRelayedAck marks the target of an indirect sweep ping as responsive if
+// m acknowledges that ping.
 func (g *Gossip) observeRelayedAck(m message) {
 	if m.kind != kindAck || m.seq < sweepSeqBit {
 		return
@@ -113,15 +123,17 @@ func (g *Gossip) observeRelayedAck(m message) {
 	}
 }
 
-// silence is what is to be done about members that do not answer.
+// A sweepPlan lists the actions of one sweep round.
 type sweepPlan struct {
-	ping    []string          // they were not heard of lately
-	pingIndirect     []string          // they owe an answer
-	suspect map[string]uint32 // others did not get one either; with their incarnations
-	relays   []string          // they were heard of lately, in random order
+	ping         []string          // members not seen recently
+	pingIndirect []string          // members that did not ack a direct ping
+	suspect      map[string]uint32 // incarnation numbers of members to suspect
+	relays       []string          // recently seen members, in random order
 }
 
-// silent returns what is to be done, and takes it for done.
+// planSweep returns the actions for one sweep round and records the planned
+// pings as sent. The plan is empty unless a ping has been unanswered for an
+// Interval.
 func (t *table) planSweep(now time.Time) (s sweepPlan) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -156,7 +168,8 @@ func (t *table) planSweep(now time.Time) (s sweepPlan) {
 	return s
 }
 
-// asked notes that a member was sent a ping.
+// recordPing records that a ping was sent to a member, unless an earlier ping
+// is still unanswered.
 func (t *table) recordPing(name string, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -165,7 +178,8 @@ func (t *table) recordPing(name string, now time.Time) {
 	}
 }
 
-// answered notes that a member gave a sign of life.
+// recordAck records that a member is responsive by clearing its outstanding
+// ping.
 func (t *table) recordAck(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -174,7 +188,7 @@ func (t *table) recordAck(name string) {
 	}
 }
 
-// unask forgets which members owe an answer.
+// resetPings clears the outstanding pings of all members.
 func (t *table) resetPings() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -183,7 +197,7 @@ func (t *table) resetPings() {
 	}
 }
 
-// The following make messages as memberlist decodes them.
+// The following functions encode messages in memberlist's wire format.
 
 func pingPacket(seq uint32, node, source string) []byte {
 	b := appendUintField([]byte{kindPing, 0x83}, "SeqNo", seq)
@@ -209,7 +223,10 @@ func appendUintField(b []byte, key string, n uint32) []byte {
 	return binary.BigEndian.AppendUint32(append(appendString(b, key), 0xce), n)
 }
 
-func appendStringField(b []byte, key, text string) []byte { return appendString(appendString(b, key), text) }
+func appendStringField(b []byte, key, text string) []byte {
+	return appendString(appendString(b, key), text)
+}
 
-// appendString appends a string of less than 32 bytes.
+// appendString appends s as a MessagePack fixstr. s must be shorter than 32
+// bytes.
 func appendString(b []byte, s string) []byte { return append(append(b, 0xa0|byte(len(s))), s...) }

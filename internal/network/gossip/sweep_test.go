@@ -11,8 +11,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// TestManyDieAtOnce: however few are left, they do not probe the dead one by
-// one.
+// TestMassFailureIsDetectedQuickly checks that the survivors of a mass failure
+// probe the dead members in parallel, however few survivors there are.
 func TestMassFailureIsDetectedQuickly(t *testing.T) {
 	long.Test(t)
 	ends := map[string]func(n *network, p *peer){
@@ -38,13 +38,13 @@ func TestMassFailureIsDetectedQuickly(t *testing.T) {
 	}
 }
 
-// TestSweepBelievesRelays: with some links cut, members that answer others are
-// not suspected, though many pings fail.
+// TestSweepAcceptsRelayedAcks checks that members are not suspected when direct
+// pings fail but indirect pings succeed.
 func TestSweepAcceptsRelayedAcks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
 		all := n.cluster(6)
-		for i, p := range all { // a ring
+		for i, p := range all { // Cut the links between opposite members of a ring.
 			for j, q := range all {
 				if d := (i - j + 6) % 6; d != 1 && d != 5 && d != 0 && (i+j)%2 == 1 {
 					n.setAction(p, q, drop)
@@ -60,7 +60,8 @@ func TestSweepAcceptsRelayedAcks(t *testing.T) {
 	})
 }
 
-// TestSweepAfterAPause: a process that did not run takes no member for silent.
+// TestSweepAfterPause checks that resetPings, which runs after a process pause,
+// prevents the sweep from acting on pings that were sent before the pause.
 func TestSweepAfterPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -74,7 +75,8 @@ func TestSweepAfterPause(t *testing.T) {
 	})
 }
 
-// What sweep sends is what memberlist takes apart, and what others object to.
+// TestSweepMessages checks that the sweep's messages are valid, and that a
+// member refutes a suspicion that the sweep has raised.
 func TestSweepMessages(t *testing.T) {
 	for _, b := range [][]byte{
 		pingPacket(sweepSeqBit|7, testName, testName), indirectPingPacket(sweepSeqBit|7, testName, testName), suspectPacket(7, testName, testName),
@@ -100,7 +102,7 @@ func TestSweepMessages(t *testing.T) {
 		time.Sleep(time.Millisecond)
 		require.True(t, all[0].Members()[1].Suspect)
 		time.Sleep(time.Second)
-		require.Greater(t, inc(), was, "it has objected")
+		require.Greater(t, inc(), was, "the suspect must have refuted")
 		require.False(t, all[0].Members()[1].Suspect)
 		n.requireStable(3*time.Second, all)
 	})

@@ -10,68 +10,74 @@ import (
 	"time"
 )
 
-// Member is a live member.
+// A Member describes a live member of the cluster.
 type Member struct {
-	// Name is its gossip name.
+	// Name is the member's gossip name.
 	Name string
-	// Addr is its address, out of its metadata.
+	// Addr is the address parsed from the member's metadata.
 	Addr string
-	// Meta is its metadata, a copy.
+	// Meta is a copy of the member's metadata.
 	Meta []byte
-	// Suspect says that it did not answer some member lately and may soon be
-	// dead. It is a hint: it comes a little late, and Config.Changed is not
-	// called for it.
+	// Suspect reports whether the member recently failed a probe and may soon
+	// be declared dead. It is only a hint: it may lag, and changes to it do not
+	// trigger Config.OnChange.
 	Suspect bool
 }
 
-// table holds what is known of members: the live ones, as memberlist's
-// callbacks tell, and those that are not, for some time: a packet may have to
-// go to a dead one so that it can object, or to one that only asked something.
+// A table tracks the live members that memberlist's callbacks report. It also
+// keeps dead members and unknown senders for a while, because their addresses
+// are needed to send them accusations and replies.
 //
-// Its lock is taken under memberlist's, and nothing is called under it.
+// mu may be acquired while memberlist's lock is held. No callback is invoked
+// while mu is held.
 type table struct {
-	self         string
-	timing       timing
-	mu           sync.Mutex
-	members      map[string]*entry // guarded by mu
-	pendingAlive map[string]uint64 // guarded by mu; incarnations of those that were said to be alive before memberlist took them in
+	self    string
+	timing  timing
+	mu      sync.Mutex
+	members map[string]*entry // guarded by mu
+	// pendingAlive holds the incarnation numbers from alive messages about
+	// members that memberlist has not added yet. It is guarded by mu.
+	pendingAlive map[string]uint64
 }
 
-// entry is one member. It is live, or left on purpose, or otherwise lost: dead
-// or never a member in our eyes.
+// An entry is the state of one member. A member that is not live and did not
+// leave gracefully is called lost: it was either declared dead or never added
+// to the member list.
 type entry struct {
 	addr    string
 	meta    []byte
 	live    bool
 	left    bool
-	inGrace bool      // live, though memberlist calls it dead
-	since   time.Time // since when it is what it is
+	inGrace bool      // still listed although memberlist declared it dead
+	since   time.Time // time of the last state change
 
-	lastSeen time.Time // when it last sent something
-	pingedAt time.Time // when it was first sent a ping since; zero: it was not
-	relayed  bool      // others were asked to ping it since
+	lastSeen time.Time // time of the last packet from the member
+	pingedAt time.Time // time of the oldest unanswered ping, or zero
+	relayed  bool      // whether an indirect ping was sent after pingedAt
 
-	// The last message that suspects it or calls it dead, and its incarnation
-	// or that of a later message that says that it is alive.
+	// accusation is the latest suspect or dead message about the member.
+	// incarnation is the incarnation number of that message or of a newer alive
+	// message.
 	accusation       []byte
 	incarnation      uint64
 	accusedAt        time.Time
-	localSuspicion   bool      // the accusation is a suspicion of ours
-	accusationSentAt time.Time // when it was last sent the accusation
+	localSuspicion   bool      // whether this member raised the suspicion
+	accusationSentAt time.Time // time the accusation was last resent
 }
 
 func newTable(self string, p timing) *table {
 	return &table{self: self, timing: p, members: make(map[string]*entry), pendingAlive: make(map[string]uint64)}
 }
 
-// full reports whether a member of an unknown name has no place.
+// full reports whether name is unknown and the table has no room for another
+// member.
 func (t *table) full(name string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.members[name] == nil && len(t.members) >= MaxMembers
 }
 
-// up notes that a member is live, or has new metadata.
+// markUp records that a member is live, and stores its address and metadata.
 func (t *table) markUp(name, addr string, meta []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -84,7 +90,7 @@ func (t *table) markUp(name, addr string, meta []byte) {
 	t.members[name] = e
 }
 
-// down notes that a member is dead or has left.
+// markDown records that a member has died or left.
 func (t *table) markDown(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -93,14 +99,16 @@ func (t *table) markDown(name string) {
 	}
 }
 
-// learn notes what a message says that memberlist's callbacks will not tell.
-// Memberlist, which gets or made it, decides whether it is so.
+// observe records the details of an incoming or outgoing message that
+// memberlist's callbacks do not expose: incarnation numbers, accusations and
+// graceful leaves. Memberlist alone decides whether the member's state changes.
 func (t *table) observe(m message) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	e := t.members[string(m.node)]
 	switch {
-	case string(m.node) == t.self: // memberlist objects for us
+	case string(m.node) == t.self:
+		// Memberlist refutes accusations against the local member.
 	case e == nil:
 		if m.alive && len(t.pendingAlive) < MaxMembers {
 			t.pendingAlive[string(m.node)] = max(t.pendingAlive[string(m.node)], m.incarnation)
@@ -110,19 +118,25 @@ func (t *table) observe(m message) {
 	case m.alive && m.incarnation > e.incarnation:
 		e.incarnation, e.accusation = m.incarnation, nil
 	case (m.kind == kindSuspect || m.kind == kindDead) && m.incarnation >= e.incarnation:
-		ours := m.kind == kindSuspect && string(m.from) == t.self
-		if e.accusation != nil && e.localSuspicion && !ours && m.kind == kindSuspect && m.incarnation == e.incarnation {
-			return // another member confirms it
+		isLocal := m.kind == kindSuspect && string(m.from) == t.self
+		confirmation := !isLocal && m.kind == kindSuspect && m.incarnation == e.incarnation
+		if e.accusation != nil && e.localSuspicion && confirmation {
+			return // Keep the local suspicion when another member confirms it.
 		}
-		e.incarnation, e.accusation, e.accusedAt, e.localSuspicion = m.incarnation, bytes.Clone(m.raw), time.Now(), ours
+		e.incarnation = m.incarnation
+		e.accusation = bytes.Clone(m.raw)
+		e.accusedAt = time.Now()
+		e.localSuspicion = isLocal
 	}
 }
 
-// heard notes that a member sent something from addr. It reports whether the
-// member is lost: it is there, yet not in our list; and returns what it is
-// accused of, for it to object to, though not more often than each pause. A
-// live member's accusation is void after some time: it was overtaken by an
-// objection that we took no note of.
+// recordPacket records that a packet arrived from the named member at addr.
+// lost reports whether the member needs a reconnect because memberlist does not
+// consider it live. accusation, if not nil, should be sent to the member so
+// that it can refute it, and is returned at most once per gossip interval.
+//
+// An accusation against a member that is still live eventually expires, because
+// the member must have sent a refutation that the table missed.
 func (t *table) recordPacket(name, addr string) (lost bool, accusation []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -152,7 +166,8 @@ func (t *table) recordPacket(name, addr string) (lost bool, accusation []byte) {
 	return !e.live || e.inGrace, accusation
 }
 
-// sinceHeard returns how long ago a member last sent something.
+// sinceLastSeen returns the time since the last packet from a member, or the
+// maximum duration if no packet has arrived.
 func (t *table) sinceLastSeen(name string) time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -162,8 +177,8 @@ func (t *table) sinceLastSeen(name string) time.Duration {
 	return math.MaxInt64
 }
 
-// suspects returns the live members that we suspect ourselves, and the message
-// that says so.
+// suspects returns the suspect messages that this member has raised against
+// live members, keyed by the suspect's name.
 func (t *table) suspects() map[string][]byte {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -180,12 +195,12 @@ func (t *table) suspects() map[string][]byte {
 	return found
 }
 
-// suspect reports whether a live member is under suspicion.
+// isSuspect reports whether the member has an accusation that has not expired.
 func (e *entry) isSuspect(now time.Time, p timing) bool {
 	return e.accusation != nil && now.Sub(e.accusedAt) <= 2*p.suspicion
 }
 
-// addr returns a member's address, "" when unknown.
+// addr returns a member's address, or "" if it is unknown.
 func (t *table) addr(name string) string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -195,7 +210,8 @@ func (t *table) addr(name string) string {
 	return ""
 }
 
-// announces reports whether a member is live with that metadata.
+// hasMeta reports whether the named member is live and its metadata equals
+// meta.
 func (t *table) hasMeta(name string, meta []byte) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -203,7 +219,8 @@ func (t *table) hasMeta(name string, meta []byte) bool {
 	return e != nil && e.live && bytes.Equal(e.meta, meta)
 }
 
-// lost reports whether a known member is neither live nor left.
+// isLost reports whether the named member is in the table, is not live
+// according to memberlist, and did not leave gracefully.
 func (t *table) isLost(name string) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -211,7 +228,8 @@ func (t *table) isLost(name string) bool {
 	return e != nil && (!e.live || e.inGrace) && !e.left
 }
 
-// replaced notes that a lost member is gone for good.
+// markReplaced stops reconnect attempts to a lost member whose address now
+// belongs to another process.
 func (t *table) markReplaced(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -220,7 +238,8 @@ func (t *table) markReplaced(name string) {
 	}
 }
 
-// someLost returns a lost member that has an address, at random, or "".
+// randomLost returns the name of a random lost member with a known address, or
+// "" if there is none.
 func (t *table) randomLost() (name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -235,8 +254,9 @@ func (t *table) randomLost() (name string) {
 	return name
 }
 
-// known returns how many members are live or became something else at most
-// ago ago: how many memberlist counts, but for its laziness in forgetting.
+// countRecent returns the number of members that are live or changed state
+// within maxAge. This approximates memberlist's node count, which includes
+// recently dead members.
 func (t *table) countRecent(maxAge time.Duration) int {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -249,11 +269,11 @@ func (t *table) countRecent(maxAge time.Duration) int {
 	return n
 }
 
-// forget drops those that have not been live for longer than ago.
+// prune removes the members that have not been live for longer than maxAge.
 func (t *table) prune(maxAge time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	clear(t.pendingAlive) // memberlist did not take these in
+	clear(t.pendingAlive) // Memberlist never added these members.
 	for name, e := range t.members {
 		if !e.live && time.Since(e.since) > maxAge {
 			delete(t.members, name)
@@ -261,7 +281,7 @@ func (t *table) prune(maxAge time.Duration) {
 	}
 }
 
-// live returns the live members, by name.
+// live returns the live members, sorted by name.
 func (t *table) live() []Member {
 	t.mu.Lock()
 	defer t.mu.Unlock()

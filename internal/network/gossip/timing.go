@@ -8,49 +8,50 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// The address that every member announces to memberlist. All the same, so that
-// no two are ever in conflict; a literal IP address with a port, so that
-// memberlist's Join looks no name up.
+// Every member advertises this dummy address to memberlist. Sharing one address
+// prevents address conflicts, and using a literal IP address and port prevents
+// DNS lookups in memberlist's Join.
 const (
 	dummyHost = "127.0.0.1"
 	dummyPort = 1
 	dummyAddr = "127.0.0.1:1"
 )
 
-// pace is everything about time, derived from Config.Interval and
-// Config.Timeout.
+// timing holds the intervals and timeouts that are derived from Config.Interval
+// and Config.Timeout.
 //
-// A member that falls silent is gone from all lists after
+// The time to remove an unresponsive member from all member lists is the sum
+// of:
 //
-//	the first probe      one of the others probes it every Interval, so e^-t/Interval
-//	                     of silences are longer than t before their first probe
-//	+ that probe         Interval (twice that when the prober doubts itself)
-//	+ the suspicion      see suspicionMult; gossip reaches the others meanwhile
-//	+ telling the rest   a few gossip intervals
-//
-// of which the suspicion gets Timeout less 3 Intervals.
+//  1. The wait for the first probe. On average the member is probed once per
+//     Interval, so the wait exceeds t with probability exp(-t/Interval).
+//  2. The probe, which takes one Interval, or two if the prober's Lifeguard
+//     health score is degraded.
+//  3. The suspicion timeout, which is Timeout minus three Intervals. The
+//     suspicion spreads by gossip in the meantime. See suspicionMult.
+//  4. A few gossip intervals to broadcast the death.
 type timing struct {
-	interval  time.Duration // from probe to probe
-	ack       time.Duration // a direct or relayed ping's time; then others are asked
-	gossip    time.Duration // from gossip round to gossip round
-	suspicion time.Duration // how long a suspect may object
-	pushPull  time.Duration // from full exchange to full exchange
-	stream    time.Duration // bound on dialling, and on each way of a stream
-	dead      time.Duration // how long memberlist remembers a dead member
-	retention time.Duration // how long the table does, to meet again after a split
-	reconnect time.Duration // from try to try to meet a dead member again
+	interval  time.Duration // time between probes
+	ack       time.Duration // timeout for a direct or relayed ping
+	gossip    time.Duration // time between gossip rounds
+	suspicion time.Duration // time a suspect has to refute the suspicion
+	pushPull  time.Duration // time between periodic push/pulls
+	stream    time.Duration // timeout for dialing, reading or writing a stream
+	dead      time.Duration // how long memberlist keeps a dead member
+	retention time.Duration // how long dead members are kept for reconnects
+	reconnect time.Duration // minimum time between periodic reconnects
 }
 
-// maxAwareness is memberlist's AwarenessMaxMultiplier: a member takes up to
-// this many Intervals for a probe when its probes fail and no other member
-// confirms it. More would make a list late when many members die at once.
+// maxAwareness is memberlist's AwarenessMaxMultiplier. A member whose probes
+// fail without confirmation from relays stretches each probe to at most this
+// many Intervals. A higher value would slow the detection of mass failures.
 const maxAwareness = 2
 
 func newTiming(interval, timeout time.Duration) timing {
 	return timing{
 		interval: interval,
-		// A relay answers with a nack when it has waited as long, and its nack
-		// has to be back before the probe ends, or the prober doubts itself.
+		// A relay sends a nack after this timeout. The nack must arrive before
+		// the probe interval ends, or the prober degrades its own health score.
 		ack:       interval * 2 / 5,
 		gossip:    interval / 4,
 		suspicion: timeout - 3*interval,
@@ -62,23 +63,23 @@ func newTiming(interval, timeout time.Duration) timing {
 	}
 }
 
-// suspicionMult returns the SuspicionMult with which memberlist's formula
+// suspicionMult returns the SuspicionMult that brings memberlist's suspicion
+// timeout closest to p.suspicion in a cluster of n members. Memberlist computes
+// the timeout as
 //
 //	SuspicionMult * max(1, log10(n)) * ProbeInterval
-//
-// comes nearest to the wanted suspicion time among n members.
 func (p timing) suspicionMult(n int) int {
 	scale := math.Max(1, math.Log10(math.Max(1, float64(n))))
 	return max(1, int(math.Round(float64(p.suspicion)/float64(p.interval)/scale)))
 }
 
-// memberlistConfig returns a new configuration, each time, as memberlist
-// writes to what it is given.
+// memberlistConfig returns the configuration for memberlist. Each call returns
+// a new value, because memberlist modifies its configuration.
 func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Config {
 	return &memberlist.Config{
 		Name:            name,
 		BindAddr:        dummyHost,
-		BindPort:        dummyPort, // also what memberlist puts for a missing port
+		BindPort:        dummyPort, // also memberlist's default for a missing port
 		AdvertiseAddr:   dummyHost,
 		AdvertisePort:   dummyPort,
 		ProtocolVersion: memberlist.ProtocolVersionMax,
@@ -86,8 +87,8 @@ func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Co
 		ProbeInterval:  p.interval,
 		ProbeTimeout:   p.ack,
 		IndirectChecks: 3,
-		// The maximum equals the minimum: waiting longer for confirmations of
-		// others would take a member that is cut off past its Timeout.
+		// Use a fixed suspicion timeout. Waiting longer for confirmations would
+		// delay the removal of a partitioned member beyond Config.Timeout.
 		SuspicionMult:           p.suspicionMult(1),
 		SuspicionMaxTimeoutMult: 1,
 		AwarenessMaxMultiplier:  maxAwareness,
@@ -99,27 +100,28 @@ func (p timing) memberlistConfig(name string, logger *log.Logger) *memberlist.Co
 		PushPullInterval:    p.pushPull,
 		TCPTimeout:          p.stream,
 
-		// Packets travel over TCP, so more than an Ethernet frame is well. But
-		// memberlist counts the messages of a ping's packet in one byte without
-		// a look at it, and the smallest broadcast has some 60 bytes: 8 KiB is
-		// where 255 cannot be reached.
+		// Packets are sent over TCP, so they may exceed the Ethernet MTU.
+		// However, memberlist stores the number of messages in a ping packet in
+		// one byte, without checking for overflow. The smallest broadcast is
+		// about 60 bytes, so 8 KiB keeps the count below 255.
 		UDPBufferSize: 8 << 10,
-		// What is queued between memberlist's two packet goroutines; more is
-		// dropped. Together with its broadcast queue, which holds one message
-		// per member, that is all it keeps.
+		// Limit the queue between memberlist's two packet goroutines; excess
+		// messages are dropped. Memberlist's only other buffer is the broadcast
+		// queue, which holds one message per member.
 		HandoffQueueDepth: 512,
-		// A compressed message is refused by check.
+		// validatePacket rejects compressed messages.
 		EnableCompression:  false,
 		RequireNodeNames:   true,
-		QueueCheckInterval: time.Minute, // zero would spin
-		DNSConfigPath:      "/dev/null", // never read, as no name is looked up
+		QueueCheckInterval: time.Minute, // zero would cause a busy loop
+		DNSConfigPath:      "/dev/null", // unused, because there are no DNS lookups
 		Logger:             logger,
 	}
 }
 
-// retransmitMult times the digits of the member count is how often each member
-// sends a broadcast that is new to it, to members drawn at random. So a member
-// gets about as many copies of it, and none with a probability of e to the
-// minus that. With memberlist's usual 4, one start of 30 members in four left
-// a pair that did not know each other before the next full exchange.
+// retransmitMult, multiplied by the number of digits in the member count, is
+// the number of random members to which each member forwards a new broadcast.
+// If that product is k, a member misses the broadcast with a probability of
+// about exp(-k). With memberlist's default of 4, one in four starts of a
+// 30-member cluster left two members unaware of each other until the next
+// push/pull.
 const retransmitMult = 8

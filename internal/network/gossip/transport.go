@@ -10,35 +10,38 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// transport is memberlist's way out, over Config.Link. Packets and streams are
-// routed by the Name of an Address, never by its Addr.
+// transport implements memberlist's transport on top of Config.Link. It routes
+// packets and streams by the Name of a memberlist.Address and ignores the Addr.
 type transport struct {
-	g       *Gossip
-	packets chan *memberlist.Packet // unbuffered: the sender knows that the packet before is done with
-	accepts chan net.Conn           // has room for every stream there may be
+	g *Gossip
+	// packets is unbuffered, so a completed send implies that memberlist has
+	// finished handling the previous packet.
+	packets chan *memberlist.Packet
+	accepts chan net.Conn // capacity MaxStreams, so sends never block
 	streams streamSet
 
 	mu        sync.Mutex
-	pings     []pingSent       // guarded by mu; those that a goroutine may wait for, by time
-	joins     map[string]*join // guarded by mu; by key, which is no name
-	leaveSent map[string]int   // guarded by mu; number of packets sent that say that we left, by receiver
+	pings     []pingSent       // guarded by mu; recent pings, oldest first
+	joins     map[string]*join // guarded by mu; in-flight push/pulls, by join key
+	leaveSent map[string]int   // guarded by mu; leave messages sent, by recipient
 }
 
-// pingSent is a ping of ours, or one that we relayed.
+// A pingSent records a ping that memberlist sent, either as a probe or as a
+// relay for another member.
 type pingSent struct {
 	seq uint32
 	at  time.Time
 }
 
-// maxPings bounds the pings that wait for an answer: memberlist spends a
-// goroutine on each that it relays.
+// maxPings limits the number of outstanding pings, because memberlist starts a
+// goroutine for each ping that it relays.
 const maxPings = 512
 
-// join is one push/pull under way.
+// A join is a push/pull that is in flight.
 type join struct {
 	ctx context.Context
 	to  Peer
-	err error // why the stream could not be opened; set before memberlist's Join returns
+	err error // dial error; set before memberlist's Join returns
 }
 
 var _ memberlist.NodeAwareTransport = (*transport)(nil)
@@ -53,29 +56,31 @@ func newTransport(g *Gossip) *transport {
 	}
 }
 
-// FinalAdvertiseAddr returns the address that every member announces.
+// FinalAdvertiseAddr returns the dummy address that every member advertises.
 func (t *transport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return dummyIP, dummyPort, nil
 }
 
-// errUnnamed is returned for what memberlist would send without a name, which
-// it is configured not to do.
-var errUnnamed = errors.New("peercache: gossip: no name to send to")
+// errUnnamed is returned if memberlist sends to an address without a member
+// name. RequireNodeNames should prevent that.
+var errUnnamed = errors.New("peercache: gossip: destination has no member name")
 
-// WriteTo is not used: memberlist prefers WriteToAddress.
+// WriteTo always fails. Memberlist calls WriteToAddress instead.
 func (t *transport) WriteTo([]byte, string) (time.Time, error) { return time.Now(), errUnnamed }
 
-// DialTimeout is not used: memberlist prefers DialAddressTimeout.
+// DialTimeout always fails. Memberlist calls DialAddressTimeout instead.
 func (t *transport) DialTimeout(string, time.Duration) (net.Conn, error) { return nil, errUnnamed }
 
-// errStopped is returned for a packet that waited while this process was
-// stopped.
-var errPaused = errors.New("peercache: gossip: this process was stopped")
+// errPaused is returned for a packet that was delayed by a pause of this
+// process.
+var errPaused = errors.New("peercache: gossip: process was paused")
 
-// WriteToAddress sends a packet. A Link's error becomes a net.OpError, which is
-// what memberlist takes for a failed probe; any other error it takes for a
-// fault of its own and suspects no member, which is right when we are closing,
-// and when the time for the answer has passed while this process was stopped.
+// WriteToAddress sends a packet to the member a.Name.
+//
+// An error from the Link is wrapped in a net.OpError, which memberlist counts
+// as a failed probe. Memberlist treats other errors as local failures and
+// suspects no member. WriteToAddress returns such errors during Close, and
+// after a pause of this process that may have used up the ack timeout.
 func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, error) {
 	paused := t.g.waitIfPaused()
 	now := time.Now()
@@ -85,7 +90,7 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	}
 	defer t.g.callbacks.Leave()
 	if !isValidName(a.Name) || a.Name == t.g.cfg.Name {
-		return now, nil // an answer to a node that gave a wrong name
+		return now, nil // Drop replies to a node that supplied an invalid name.
 	}
 	to := Peer{Name: a.Name, Addr: t.g.table.addr(a.Name)}
 	if err := t.g.cfg.Link.Send(to, b); err != nil {
@@ -97,8 +102,10 @@ func (t *transport) WriteToAddress(b []byte, a memberlist.Address) (time.Time, e
 	return now, nil
 }
 
-// note remembers what Close and Leave need to know of a packet. It is called
-// before the gate: a ping is noted, or its sender is told that we are closing.
+// recordOutgoing records the pings and leave messages in an outgoing packet,
+// for Close and Leave. It runs before the callbacks gate is entered, so every
+// ping is either recorded in time for releaseAckWaiters or fails with
+// ErrClosed.
 func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
 	_ = validatePacket(b, func(m message) {
 		t.g.table.observe(m)
@@ -115,7 +122,8 @@ func (t *transport) recordOutgoing(b []byte, to string, now time.Time) {
 	})
 }
 
-// expireLocked drops the pings that nothing waits for any more.
+// expireLocked removes the pings whose ack timeout has passed. t.mu must be
+// held.
 func (t *transport) expireLocked(now time.Time) {
 	longest := max(maxAwareness*t.g.timing.interval, t.g.timing.ack)
 	i := 0
@@ -125,8 +133,7 @@ func (t *transport) expireLocked(now time.Time) {
 	t.pings = append(t.pings[:0], t.pings[i:]...)
 }
 
-// busy reports whether so many pings wait for an answer that no more should be
-// relayed.
+// busy reports whether too many pings are outstanding to relay another.
 func (t *transport) busy() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -134,8 +141,8 @@ func (t *transport) busy() bool {
 	return len(t.pings) >= maxPings
 }
 
-// leaveTold returns how many packets that say that we left were sent, and
-// whether each of the members was sent one.
+// leaveProgress returns the number of leave messages sent so far, and whether
+// each of the given members has been sent at least one.
 func (t *transport) leaveProgress(members []Member) (sent int, all bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -150,7 +157,8 @@ func (t *transport) leaveProgress(members []Member) (sent int, all bool) {
 	return sent, true
 }
 
-// DialAddressTimeout opens a stream to a member, or for a join.
+// DialAddressTimeout opens a stream. a.Name is either a member's name or the
+// key of an in-flight join.
 func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	t.g.waitIfPaused()
 	ctx, to := t.g.lifecycle.ctx, Peer{Name: a.Name}
@@ -170,7 +178,7 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 		return nil, &net.OpError{Op: "dial", Net: "tcp", Addr: logAddr(to.Name), Err: err}
 	}
 	if j != nil {
-		// The join's end cuts the exchange short.
+		// Abort the push/pull when the join's context is done.
 		stop := context.AfterFunc(ctx, func() { conn.Conn.Close() })
 		inner := conn.close
 		conn.close = func() error { stop(); return inner() }
@@ -199,27 +207,30 @@ func (t *transport) open(ctx context.Context, to Peer, timeout time.Duration) (*
 	return s, nil
 }
 
-// PacketCh is where memberlist gets packets from.
+// PacketCh returns the channel from which memberlist receives packets.
 func (t *transport) PacketCh() <-chan *memberlist.Packet { return t.packets }
 
-// StreamCh is where memberlist gets streams from. It is never closed:
-// memberlist would handle a nil connection.
+// StreamCh returns the channel from which memberlist receives inbound streams.
+// The channel is never closed, because memberlist would then try to handle a
+// nil connection.
 func (t *transport) StreamCh() <-chan net.Conn { return t.accepts }
 
-// Shutdown does nothing: Close has done it.
+// Shutdown does nothing, because Gossip.Close releases the transport's
+// resources.
 func (t *transport) Shutdown() error { return nil }
 
-// release ends every wait of memberlist's for the answer to a ping, by giving
-// it the answer. It is called when no packet comes in any more and the gate is
-// closed, before memberlist's own shutdown, while packets are still read.
+// releaseAckWaiters injects an ack for every outstanding ping, to unblock the
+// memberlist goroutines that are waiting for one. It must be called after
+// packet delivery has stopped and the callbacks gate is closed, but before
+// memberlist's Shutdown, while memberlist still reads packets.
 //
-// The prober waits for the answer to its ping for up to maxAwareness
-// intervals, and a goroutine per relayed ping for the ack time. Both noted
-// their ping before they began to wait. The first barrier makes sure that a
-// relaying under way has noted its own; the last, that all answers have been
-// handed on.
+// Without the acks, the probe goroutine would wait for up to maxAwareness
+// intervals, and each relay goroutine for the ack timeout. Both record their
+// ping before they wait. The first barrier ensures that a relay in progress has
+// recorded its ping. The second barrier ensures that all acks have been
+// handled.
 func (t *transport) releaseAckWaiters() {
-	const barrier = 0 // a sequence number that is never used: they begin with 1
+	const barrier = 0 // unused sequence number; memberlist starts at 1
 	t.injectAck(barrier)
 	t.mu.Lock()
 	pings := t.pings

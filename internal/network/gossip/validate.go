@@ -7,8 +7,9 @@ import (
 	"hash/crc32"
 )
 
-// Memberlist's message types, net.go. Those left out (user messages,
-// compression, encryption, labels) are not used here and refused.
+// Message types, as defined in memberlist's net.go. The types that are omitted
+// (user messages, compression, encryption and labels) are unused and are
+// rejected.
 const (
 	kindPing         = 0
 	kindIndirectPing = 1
@@ -23,42 +24,46 @@ const (
 	kindError        = 13
 )
 
-// Memberlist's NodeStateType as it travels.
+// Wire values of memberlist's NodeStateType.
 const (
 	stateAlive = 0
 	stateDead  = 2
 	stateLeft  = 3
 )
 
-// errRefused is what check and checkStream return, wrapped.
+// errMalformed is wrapped by every error that validatePacket and validateStream
+// return.
 var errMalformed = errors.New("peercache: gossip: malformed message")
 
-// message is what this package wants to know of one of memberlist's messages.
-// The slices point into what was checked.
+// A message holds the fields of a memberlist message that this package uses.
+// Its slices alias the buffer that was validated.
 type message struct {
 	kind        byte
-	raw         []byte // all of it, if it came in a packet
-	seq         uint64 // of a ping, ack or nack
-	incarnation uint64 // memberlist's incarnation of node: how often it objected
-	node        []byte // the member that it is about
-	from        []byte // the member that says so, of a suspect or dead message
-	alive       bool   // it says that node is alive
-	dead        bool   // it says that node was found dead
-	left        bool   // it says that node left on purpose
+	raw         []byte // whole encoded message; nil for stream messages
+	seq         uint64 // sequence number of a ping, ack or nack
+	incarnation uint64 // SWIM incarnation number of node
+	node        []byte // name of the member that the message is about
+	from        []byte // originator of a suspect or dead message
+	alive       bool   // whether node is declared alive
+	dead        bool   // whether node is declared dead
+	left        bool   // whether node left gracefully
 }
 
-// check takes a packet apart as memberlist will, and reports whether it may be
-// handed to it: it is a single message or one compound of them, its checksum
-// is right if it has one, sizes add up, and each message is of a kind that
-// travels in packets and a flat map. visit, unless nil, is called for each
-// message; also for those before the fault, if there is one.
+// validatePacket parses a packet as memberlist would and returns an error if
+// the packet is not safe to pass to memberlist. A valid packet is a single
+// message or one compound message, with consistent lengths and, optionally, a
+// correct checksum. Each message must be a flat map, of a type that is allowed
+// in packets.
+//
+// If visit is not nil, it is called for each valid message, even if a later
+// part of the packet turns out to be malformed.
 func validatePacket(packet []byte, visit func(message)) error {
 	if len(packet) > MaxPacket {
-		return fmt.Errorf("%w: packet of %d bytes", errMalformed, len(packet))
+		return fmt.Errorf("%w: packet of %d bytes is too large", errMalformed, len(packet))
 	}
 	if len(packet) >= 5 && packet[0] == kindCRC {
 		if crc32.ChecksumIEEE(packet[5:]) != binary.BigEndian.Uint32(packet[1:]) {
-			return fmt.Errorf("%w: wrong checksum", errMalformed)
+			return fmt.Errorf("%w: checksum mismatch", errMalformed)
 		}
 		packet = packet[5:]
 	}
@@ -66,20 +71,21 @@ func validatePacket(packet []byte, visit func(message)) error {
 		return validateMessage(packet, visit)
 	}
 
-	// A compound: count, 2 bytes of length for each, the messages.
+	// A compound message is a one-byte count, a two-byte length for each
+	// message, and then the messages.
 	if len(packet) < 2 {
-		return fmt.Errorf("%w: compound cut short", errMalformed)
+		return fmt.Errorf("%w: truncated compound message", errMalformed)
 	}
 	count := int(packet[1])
 	lengths := packet[2:]
 	if len(lengths) < 2*count {
-		return fmt.Errorf("%w: compound cut short", errMalformed)
+		return fmt.Errorf("%w: truncated compound message", errMalformed)
 	}
 	rest := lengths[2*count:]
 	for i := range count {
 		n := int(binary.BigEndian.Uint16(lengths[2*i:]))
 		if n > len(rest) {
-			return fmt.Errorf("%w: compound cut short", errMalformed)
+			return fmt.Errorf("%w: truncated compound message", errMalformed)
 		}
 		if err := validateMessage(rest[:n], visit); err != nil {
 			return err
@@ -87,20 +93,21 @@ func validatePacket(packet []byte, visit func(message)) error {
 		rest = rest[n:]
 	}
 	if len(rest) > 0 {
-		return fmt.Errorf("%w: %d bytes too many", errMalformed, len(rest))
+		return fmt.Errorf("%w: %d trailing bytes", errMalformed, len(rest))
 	}
 	return nil
 }
 
-// checkMessage is check for one message of a packet.
+// validateMessage validates a single message of a packet and passes it to
+// visit, if visit is not nil.
 func validateMessage(b []byte, visit func(message)) error {
 	if len(b) == 0 {
-		return fmt.Errorf("%w: empty", errMalformed)
+		return fmt.Errorf("%w: empty message", errMalformed)
 	}
 	switch b[0] {
 	case kindPing, kindIndirectPing, kindAck, kindNack, kindSuspect, kindAlive, kindDead:
 	default:
-		return fmt.Errorf("%w: kind %d in a packet", errMalformed, b[0])
+		return fmt.Errorf("%w: message type %d is not allowed in a packet", errMalformed, b[0])
 	}
 	m := message{kind: b[0], raw: b}
 	r := msgpackReader{b: b[1:]}
@@ -117,7 +124,7 @@ func validateMessage(b []byte, visit func(message)) error {
 		}
 	})
 	if r.failed || len(r.b) > 0 {
-		return fmt.Errorf("%w: kind %d", errMalformed, m.kind)
+		return fmt.Errorf("%w: invalid body for message type %d", errMalformed, m.kind)
 	}
 	m.alive = m.kind == kindAlive
 	m.left = m.kind == kindDead && string(m.node) == string(m.from)
@@ -128,11 +135,12 @@ func validateMessage(b []byte, visit func(message)) error {
 	return nil
 }
 
-// checkStream is check for the one message that a stream carries each way: a
-// ping, an ack, an error, or a full exchange of all members' states.
+// validateStream is like validatePacket, but for the single message that a
+// stream carries in each direction: a ping, an ack, an error or a push/pull of
+// the full membership state.
 func validateStream(b []byte, visit func(message)) error {
 	if len(b) == 0 || len(b) > MaxStream {
-		return fmt.Errorf("%w: %d bytes in a stream", errMalformed, len(b))
+		return fmt.Errorf("%w: invalid stream message size %d", errMalformed, len(b))
 	}
 	kind := b[0]
 	r := msgpackReader{b: b[1:]}
@@ -149,13 +157,14 @@ func validateStream(b []byte, visit func(message)) error {
 				user = v.n
 			}
 		})
-		// Memberlist allocates for as many states as the header announces and
-		// as many bytes of user state, which we do not have.
+		// Memberlist allocates memory for the counts in the header without
+		// checking them. This package never sends user state.
 		if states > MaxMembers || user != 0 {
-			return fmt.Errorf("%w: %d states, %d bytes of user state", errMalformed, states, user)
+			return fmt.Errorf("%w: push/pull exceeds limits: %d members, %d bytes of user state",
+				errMalformed, states, user)
 		}
 	default:
-		return fmt.Errorf("%w: kind %d in a stream", errMalformed, kind)
+		return fmt.Errorf("%w: message type %d is not allowed in a stream", errMalformed, kind)
 	}
 	for range states {
 		m := message{kind: kind}
@@ -176,26 +185,28 @@ func validateStream(b []byte, visit func(message)) error {
 		}
 	}
 	if r.failed || len(r.b) > 0 {
-		return fmt.Errorf("%w: kind %d in a stream", errMalformed, kind)
+		return fmt.Errorf("%w: invalid body for stream message type %d", errMalformed, kind)
 	}
 	return nil
 }
 
-// flat reads MessagePack maps of field names and plain values, which is all
-// that memberlist's messages are made of. See the MessagePack specification.
+// A msgpackReader decodes the subset of MessagePack that memberlist's messages
+// use: maps from string keys to scalar values.
 type msgpackReader struct {
-	b      []byte // what is left
-	failed bool   // something was wrong; nothing more is read
+	b      []byte // unread input
+	failed bool   // set on the first error; later reads return zero values
 }
 
-// scalar is a plain value: n of a number or boolean, bytes of a string. A
-// negative number has n beyond every bound.
+// A scalar is a decoded MessagePack value. Integers and booleans are stored in
+// n, strings and binary data in bytes. A negative integer is stored as the
+// maximum uint64, so that it fails every range check.
 type scalar struct {
 	n     uint64
 	bytes []byte
 }
 
-// maxFields bounds a map; memberlist's messages have at most 8 fields.
+// maxFields limits the number of fields in a map. Memberlist's messages have at
+// most 8.
 const maxFields = 16
 
 // fields reads one map and calls f for each field.
@@ -227,10 +238,10 @@ func (r *msgpackReader) fields(f func(key []byte, v scalar)) {
 	}
 }
 
-// isString reports whether a value that begins with c is a string.
+// isString reports whether the MessagePack type byte c introduces a string.
 func isString(c byte) bool { return c&0xe0 == 0xa0 || c >= 0xd9 && c <= 0xdb }
 
-// scalar reads the rest of a value that begins with c.
+// scalar reads a value whose type byte c has already been consumed.
 func (r *msgpackReader) scalar(c byte) scalar {
 	switch {
 	case c <= 0x7f: // positive fixint
@@ -257,7 +268,7 @@ func (r *msgpackReader) scalar(c byte) scalar {
 	case c >= 0xe0: // negative fixint
 		return scalar{n: ^uint64(0)}
 	}
-	r.failed = true // an array, a map, a float or an extension
+	r.failed = true // unsupported type: array, map, float or extension
 	return scalar{}
 }
 
@@ -277,7 +288,8 @@ func (r *msgpackReader) uint(size int) uint64 {
 	return n
 }
 
-// take returns the next n bytes.
+// next consumes and returns n bytes. If fewer remain, it sets r.failed and
+// returns nil.
 func (r *msgpackReader) next(n uint64) []byte {
 	if r.failed || n > uint64(len(r.b)) {
 		r.failed = true
@@ -288,7 +300,7 @@ func (r *msgpackReader) next(n uint64) []byte {
 	return b
 }
 
-// ackPacket returns an ack without payload, as memberlist decodes it.
+// ackPacket encodes a memberlist ack with sequence number seq and no payload.
 func ackPacket(seq uint32) []byte {
 	b := append([]byte{kindAck, 0x82, 0xa5}, "SeqNo"...)
 	b = binary.BigEndian.AppendUint32(append(b, 0xce), seq)

@@ -23,7 +23,7 @@ func aliveMessage(name string, ip net.IP, port int, meta string) []byte {
 		"Meta", []byte(meta), "Vsn", []byte{1, 5, 5, 0, 0, 0})
 }
 
-// compound packs messages.
+// compound encodes messages as one compound message.
 func compound(messages ...[]byte) []byte {
 	b := []byte{kindCompound, byte(len(messages))}
 	for _, m := range messages {
@@ -41,41 +41,41 @@ func TestValidatePacket(t *testing.T) {
 	dead := encode(kindDead, "Incarnation", 9, "Node", testName, "From", testName)
 	for name, c := range map[string]struct {
 		packet []byte
-		kinds  []byte // nil: refused
+		kinds  []byte // expected message types, or nil if the packet is invalid
 	}{
-		"ping":                     {ping, []byte{kindPing}},
-		"ack of ours":              {ackPacket(77), []byte{kindAck}},
-		"with a checksum":          {withCRC(ping), []byte{kindPing}},
-		"two":                      {compound(ping, dead), []byte{kindPing, kindDead}},
-		"two with a checksum":      {withCRC(compound(ping, dead)), []byte{kindPing, kindDead}},
-		"empty compound":           {compound(), []byte{}},
-		"empty":                    {nil, nil},
-		"wrong checksum":           {append(withCRC(ping), 0), nil},
-		"checksum cut short":       {[]byte{kindCRC, 0, 0, 0}, nil},
-		"two checksums":            {withCRC(withCRC(ping)), nil},
-		"cut short":                {ping[:len(ping)-1], nil},
-		"too long":                 {append(bytes.Clone(ping), 0xc0), nil},
-		"compound in a compound":   {compound(compound(ping)), nil},
-		"compound cut short":       {compound(ping)[:20], nil},
-		"compound too long":        {append(compound(ping), 0), nil},
-		"compound without sizes":   {[]byte{kindCompound, 200, 0, 0}, nil},
-		"compound without count":   {[]byte{kindCompound}, nil},
-		"empty part":               {compound(nil), nil},
-		"state exchange":           {encode(kindPushPull, "Nodes", 0), nil},
-		"user message":             {[]byte{8, 1, 2, 3}, nil},
-		"compressed":               {encode(9, "Algo", 0, "Buf", []byte("x")), nil},
-		"encrypted":                {[]byte{10, 0, 0, 0, 1, 0}, nil},
-		"label":                    {[]byte{244, 1, 'x', kindPing, 0x80}, nil},
-		"nested array":             {[]byte{kindPing, 0x81, 0xa1, 'x', 0x91, 0x01}, nil},
-		"nested map":               {[]byte{kindPing, 0x81, 0xa1, 'x', 0x81, 0xa1, 'y', 0x01}, nil},
-		"float":                    {[]byte{kindPing, 0x81, 0xa1, 'x', 0xca, 0, 0, 0, 0}, nil},
-		"extension":                {[]byte{kindPing, 0x81, 0xa1, 'x', 0xd4, 1, 1}, nil},
-		"number for a name":        {[]byte{kindPing, 0x81, 0x01, 0x01}, nil},
-		"no map":                   {[]byte{kindPing, 0x93, 1, 2, 3}, nil},
-		"nil":                      {[]byte{kindPing, 0xc0}, nil},
-		"string longer than it is": {[]byte{kindPing, 0x81, 0xdb, 0xff, 0xff, 0xff, 0xff, 'x'}, nil},
-		"map larger than it is":    {[]byte{kindPing, 0xde, 0xff, 0xff}, nil},
-		"too large":                {make([]byte, MaxPacket+1), nil},
+		"ping":                        {ping, []byte{kindPing}},
+		"injected ack":                {ackPacket(77), []byte{kindAck}},
+		"with a checksum":             {withCRC(ping), []byte{kindPing}},
+		"two":                         {compound(ping, dead), []byte{kindPing, kindDead}},
+		"two with a checksum":         {withCRC(compound(ping, dead)), []byte{kindPing, kindDead}},
+		"empty compound":              {compound(), []byte{}},
+		"empty":                       {nil, nil},
+		"wrong checksum":              {append(withCRC(ping), 0), nil},
+		"truncated checksum":          {[]byte{kindCRC, 0, 0, 0}, nil},
+		"two checksums":               {withCRC(withCRC(ping)), nil},
+		"truncated":                   {ping[:len(ping)-1], nil},
+		"too long":                    {append(bytes.Clone(ping), 0xc0), nil},
+		"compound in a compound":      {compound(compound(ping)), nil},
+		"truncated compound":          {compound(ping)[:20], nil},
+		"compound too long":           {append(compound(ping), 0), nil},
+		"compound without sizes":      {[]byte{kindCompound, 200, 0, 0}, nil},
+		"compound without count":      {[]byte{kindCompound}, nil},
+		"empty part":                  {compound(nil), nil},
+		"state exchange":              {encode(kindPushPull, "Nodes", 0), nil},
+		"user message":                {[]byte{8, 1, 2, 3}, nil},
+		"compressed":                  {encode(9, "Algo", 0, "Buf", []byte("x")), nil},
+		"encrypted":                   {[]byte{10, 0, 0, 0, 1, 0}, nil},
+		"label":                       {[]byte{244, 1, 'x', kindPing, 0x80}, nil},
+		"nested array":                {[]byte{kindPing, 0x81, 0xa1, 'x', 0x91, 0x01}, nil},
+		"nested map":                  {[]byte{kindPing, 0x81, 0xa1, 'x', 0x81, 0xa1, 'y', 0x01}, nil},
+		"float":                       {[]byte{kindPing, 0x81, 0xa1, 'x', 0xca, 0, 0, 0, 0}, nil},
+		"extension":                   {[]byte{kindPing, 0x81, 0xa1, 'x', 0xd4, 1, 1}, nil},
+		"numeric key":                 {[]byte{kindPing, 0x81, 0x01, 0x01}, nil},
+		"no map":                      {[]byte{kindPing, 0x93, 1, 2, 3}, nil},
+		"nil":                         {[]byte{kindPing, 0xc0}, nil},
+		"string length exceeds input": {[]byte{kindPing, 0x81, 0xdb, 0xff, 0xff, 0xff, 0xff, 'x'}, nil},
+		"map size exceeds input":      {[]byte{kindPing, 0xde, 0xff, 0xff}, nil},
+		"too large":                   {make([]byte, MaxPacket+1), nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			kinds := []byte{}
@@ -112,25 +112,25 @@ func TestValidateStream(t *testing.T) {
 	require.Equal(t, 2, left)
 	require.NoError(t, validateStream(encode(kindError, "Error", "no"), nil))
 	for name, b := range map[string][]byte{
-		"empty":              nil,
-		"fewer than it says": append(header(2, 0), state...),
-		"more than it says":  append(append(header(1, 0), state...), state...),
-		"a million states":   header(1<<20, 0),
-		"minus one state":    append([]byte{kindPushPull, 0x81, 0xa5}, "Nodes\xff"...),
-		"user state":         header(0, 1),
-		"user message":       encode(8, "UserMsgLen", 1<<24),
-		"compressed":         encode(9, "Algo", 0, "Buf", []byte("x")),
-		"encrypted":          {10, 0, 0, 0, 1, 0},
-		"label":              {244, 1, 'x'},
-		"suspicion":          encode(kindSuspect, "Node", testName),
-		"too large":          make([]byte, MaxStream+1),
+		"empty":                      nil,
+		"fewer states than declared": append(header(2, 0), state...),
+		"more states than declared":  append(append(header(1, 0), state...), state...),
+		"a million states":           header(1<<20, 0),
+		"minus one state":            append([]byte{kindPushPull, 0x81, 0xa5}, "Nodes\xff"...),
+		"user state":                 header(0, 1),
+		"user message":               encode(8, "UserMsgLen", 1<<24),
+		"compressed":                 encode(9, "Algo", 0, "Buf", []byte("x")),
+		"encrypted":                  {10, 0, 0, 0, 1, 0},
+		"label":                      {244, 1, 'x'},
+		"suspicion":                  encode(kindSuspect, "Node", testName),
+		"too large":                  make([]byte, MaxStream+1),
 	} {
 		require.ErrorIs(t, validateStream(b, nil), errMalformed, name)
 	}
 }
 
-// TestStreamIsBounded: what a peer announces is not allocated, and memberlist
-// sees nothing before all of it is there and in order.
+// TestStreamIsBounded checks that a forged length causes no large allocation,
+// and that Read returns no data from an incomplete or invalid message.
 func TestStreamIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := &Gossip{table: newTable(testName, newTiming(time.Second, time.Minute))}
@@ -159,7 +159,8 @@ func TestStreamIsBounded(t *testing.T) {
 
 func (g *Gossip) transportForTest() *transport { return newTransport(g) }
 
-// TestForgedMembersAreRefused: an authenticated peer tells lies.
+// TestForgedMembersAreRejected checks that forged messages from an
+// authenticated peer do not change the member list.
 func TestForgedMembersAreRejected(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newNetwork(t)
@@ -168,13 +169,15 @@ func TestForgedMembersAreRejected(t *testing.T) {
 		for _, b := range [][]byte{
 			aliveMessage("no hex", dummyIP, 1, "x:1|"),
 			aliveMessage("127.0.0.1", dummyIP, 1, "x:1|"),
-			aliveMessage(testName, net.IPv4(10, 0, 0, 1).To4(), 1, "x:1|"), // no member could correct it
+			// Memberlist would never correct this wrong address.
+			aliveMessage(testName, net.IPv4(10, 0, 0, 1).To4(), 1, "x:1|"),
 			aliveMessage(testName, net.IPv4(127, 0, 0, 1).To16(), 1, "x:1|"),
 			aliveMessage(testName, dummyIP, 2, "x:1|"),
 			aliveMessage(testName, nil, 1, "x:1|"),
 			aliveMessage(testName, dummyIP, 1, "no address"),
 			aliveMessage(testName, dummyIP, 1, "x:1|"+string(make([]byte, MaxMeta))),
-			aliveMessage(all[0].name, net.IPv4(10, 0, 0, 1).To4(), 7, "other"), // itself
+			// This message impersonates the receiver.
+			aliveMessage(all[0].name, net.IPv4(10, 0, 0, 1).To4(), 7, "other"),
 			encode(kindDead, "Incarnation", 1, "Node", all[0].name, "From", forger.Name),
 			encode(kindSuspect, "Incarnation", 1, "Node", all[2].name, "From", forger.Name),
 			encode(kindPing, "SeqNo", 1, "Node", all[0].name),
@@ -198,7 +201,7 @@ func TestForgedMembersAreRejected(t *testing.T) {
 
 func TestConfigValidation(t *testing.T) {
 	_, err := Start(Config{Name: "x", Interval: time.Second})
-	for _, field := range []string{"Name", "Meta", "AddrOf", "Link", "Timeout"} {
+	for _, field := range []string{"Name", "Meta", "ParseAddr", "Link", "Timeout"} {
 		require.ErrorContains(t, err, field)
 	}
 	_, err = Start(Config{
@@ -235,8 +238,8 @@ level=DEBUG msg="gossip: Failed to send gossip: 0123: dial tcp 10.0.0.2:7600: co
 	newLogger(nil).Print("nothing")
 }
 
-// FuzzPacket feeds a member, through the check and without it being asked: what
-// memberlist does with it must not panic.
+// FuzzPacket checks that no packet that passes validation makes memberlist
+// panic.
 func FuzzPacket(f *testing.F) {
 	g := startFuzzTarget(f)
 	ping := encode(kindPing, "SeqNo", 300, "Node", testName, "SourceAddr", dummyIP, "SourcePort", 1, "SourceNode", testName)
@@ -253,13 +256,14 @@ func FuzzPacket(f *testing.F) {
 		for len(g.inbox) > 0 {
 			time.Sleep(10 * time.Microsecond)
 		}
-		g.transport.injectAck(0) // the one before is done with
+		g.transport.injectAck(0) // Wait until memberlist has handled the packet.
 		g.transport.injectAck(0)
 		require.NotEmpty(t, g.Members())
 	})
 }
 
-// FuzzStream is FuzzPacket for streams.
+// FuzzStream checks that no stream message that passes validation makes
+// memberlist panic.
 func FuzzStream(f *testing.F) {
 	g := startFuzzTarget(f)
 	state := encode(0, "Name", testName, "Addr", dummyIP, "Port", 1, "Meta", []byte("x:1|"),
@@ -280,7 +284,7 @@ func FuzzStream(f *testing.F) {
 	})
 }
 
-// fuzzed starts a member that talks to no other.
+// startFuzzTarget starts a member that cannot reach any other member.
 func startFuzzTarget(f *testing.F) *Gossip {
 	g, err := Start(Config{
 		Name: "00000000000000ff", Link: discardLink{}, ParseAddr: parseTestAddr,
