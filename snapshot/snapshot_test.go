@@ -158,7 +158,7 @@ func TestCutOff(t *testing.T) {
 		if errors.As(err, &damage) {
 			require.EqualValues(t, n, damage.Offset)
 			require.Equal(t, len(keys)/3, damage.Shards)
-			require.Contains(t, err.Error(), fmt.Sprintf("cut off, from byte %d on; %d whole shards", n, len(keys)/3))
+			require.Contains(t, err.Error(), fmt.Sprintf("truncated at byte %d, after %d intact shards", n, len(keys)/3))
 		} else {
 			require.Less(t, n, 4, err)
 		}
@@ -184,7 +184,7 @@ func TestSecrets(t *testing.T) {
 func TestNoSnapshot(t *testing.T) {
 	for _, text := range []string{"", "PCS", "PCS2 of a later version", "anything else"} {
 		_, err := snapshot.Open(strings.NewReader(text))
-		require.ErrorContains(t, err, "no snapshot")
+		require.ErrorContains(t, err, "not a snapshot")
 	}
 	failed := errors.New("disk")
 	_, err := snapshot.Verify(io.MultiReader(bytes.NewReader(file(t, "", 1, 1, 1)[:20]), failing{failed}))

@@ -72,7 +72,7 @@ func TestBackup(t *testing.T) {
 	require.NoError(t, err)
 	code, _, errs = tell(t, string(whole[:len(whole)/2]), "verify", "-secret="+secret, "-")
 	require.Equal(t, 1, code)
-	require.Contains(t, errs, "the file is cut off, from byte ")
+	require.Contains(t, errs, "file is truncated at byte ")
 	left, err := filepath.Glob(file + "*")
 	require.NoError(t, err)
 	require.Equal(t, []string{file}, left, "nothing unfinished stays")

@@ -11,28 +11,36 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// A file is its magic and then blocks. A block is
+// A file consists of the magic string followed by blocks. Each block has this
+// layout:
 //
-//	kind (1 byte), coding (1), bytes of the payload before coding (4) and after it (4), the payload,
-//	and the CRC-32C of the block's number (8 bytes, which are not there) and all of this (4).
+//	kind          1 byte
+//	flags         1 byte
+//	raw size      4 bytes, before compression and encryption
+//	encoded size  4 bytes
+//	payload
+//	checksum      4 bytes
 //
-// So a block that is changed, left out, repeated or moved is noticed. What is sealed is encrypted and
-// authenticated by AES-GCM, with the number of the block as the nonce.
+// The checksum is the CRC-32C of the 8-byte block number, which is not stored,
+// and the preceding fields. It therefore detects blocks that are modified,
+// missing, duplicated or reordered. Encrypted files use AES-GCM, with the block
+// number as the nonce.
 const (
-	maxBlockSize    = 256 << 10 // of a payload before coding, at most
+	maxBlockSize    = 256 << 10 // maximum raw size of a payload
 	blockHeaderSize = 10
 	checksumSize    = 4
-	gcmTagSize      = 16 // what sealing adds
+	gcmTagSize      = 16 // bytes added by encryption
 )
 
-// Kinds of blocks. The numbers are fixed for ever.
+// Block kinds. The values are part of the file format and must not change.
 const (
-	kindHeader uint8 = iota + 1 // the first
-	kindData                    // a part of the shards, which lie one behind the other
-	kindEnd                     // the last: the totals
+	kindHeader uint8 = iota + 1 // first block; holds the Header
+	kindData                    // chunk of the concatenated shards and index
+	kindEnd                     // last block; holds the Totals
 )
 
-// Codings of a payload, which may be combined: it is compressed first, and then sealed.
+// Block flags. If both are set, the payload was compressed first and then
+// encrypted.
 const (
 	flagZstd      uint8 = 1 << 0
 	flagEncrypted uint8 = 1 << 1
@@ -40,7 +48,7 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// checksum returns the sum of a block's parts.
+// checksum returns the CRC-32C of a block number followed by parts.
 func checksum(number uint64, parts ...[]byte) uint32 {
 	var b [8]byte
 	binary.BigEndian.PutUint64(b[:], number)
@@ -51,21 +59,22 @@ func checksum(number uint64, parts ...[]byte) uint32 {
 	return sum
 }
 
-// nonce returns that of a block.
+// nonce returns the AES-GCM nonce for a block number.
 func nonce(number uint64) []byte {
 	return binary.BigEndian.AppendUint64(make([]byte, 4, 12), number)
 }
 
-// A blockWriter writes blocks. What is written to it goes into those of kindData.
+// A blockWriter writes a sequence of blocks. Data passed to Write is buffered
+// and split into kindData blocks.
 type blockWriter struct {
 	dst        io.Writer
-	aead       cipher.AEAD // nil: nothing is sealed
+	aead       cipher.AEAD // nil if the file is not encrypted
 	encoder    *zstd.Encoder
-	raw        []byte // of the block that is being filled
+	raw        []byte // buffered data for the next block
 	compressed []byte
-	blocks     uint64 // that were written
-	written    int64  // bytes
-	err        error  // what ended the writing
+	blocks     uint64 // number of blocks written
+	written    int64  // number of bytes written
+	err        error  // first write error
 }
 
 // Write implements [io.Writer].
@@ -80,7 +89,7 @@ func (w *blockWriter) Write(p []byte) (n int, err error) {
 	return n, w.err
 }
 
-// flush writes the block that is being filled, if anything is in it.
+// flush writes the buffered data, if any, as a block.
 func (w *blockWriter) flush() error {
 	if len(w.raw) == 0 || w.err != nil {
 		return w.err
@@ -94,7 +103,9 @@ func (w *blockWriter) flush() error {
 	return err
 }
 
-// block writes one block. That of the end stays readable when it is sealed: it is only authenticated.
+// writeBlock writes one block. In an encrypted file, the end block is
+// authenticated but not encrypted, so that the totals can be read without the
+// secret.
 func (w *blockWriter) writeBlock(kind, flags uint8, size int, payload []byte) error {
 	if w.err != nil {
 		return w.err
@@ -126,29 +137,29 @@ func (w *blockWriter) writeBlock(kind, flags uint8, size int, payload []byte) er
 	return nil
 }
 
-// A blockReader reads what a blockWriter wrote. What it returns of blocks of kindData is that of
-// Read, until the block of the end comes, which is io.EOF.
+// A blockReader reads the blocks written by a blockWriter. Read returns the
+// contents of the kindData blocks, and io.EOF at the end block.
 type blockReader struct {
 	src        io.Reader
-	aead       cipher.AEAD // nil: what is sealed cannot be read
+	aead       cipher.AEAD // nil if no decryption key is available
 	decoder    *zstd.Decoder
-	unread     []byte // of the block that is being read
-	size       int    // of that block
+	unread     []byte // unread data of the current block
+	size       int    // raw size of the current block
 	encoded    []byte
 	raw        []byte
-	blocks     uint64 // that were read
-	blockStart int64  // where the last of them begins
-	offset     int64  // how far the file was read
-	end        []byte // the payload of the last block, once it was read
+	blocks     uint64 // number of blocks read
+	blockStart int64  // file offset of the current block
+	offset     int64  // number of bytes read from the file
+	end        []byte // payload of the end block, once it has been read
 	err        error
 }
 
-// ErrTruncated is wrapped by the error for a file that ends too early.
-var ErrTruncated = errors.New("the file is cut off")
+// ErrTruncated is wrapped by the error for a file that ends prematurely.
+var ErrTruncated = errors.New("file is truncated")
 
 var (
-	errCorrupt   = errors.New("the file is damaged")
-	errEncrypted = errors.New("the file is encrypted: the cluster's secret is needed to read it")
+	errCorrupt   = errors.New("file is corrupt")
+	errEncrypted = errors.New("file is encrypted; the cluster's secret is needed to read it")
 )
 
 // Read implements [io.Reader].
@@ -164,7 +175,8 @@ func (r *blockReader) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// next reads a block that follows the header.
+// next reads and decompresses the next data block. It returns io.EOF at the end
+// block.
 func (r *blockReader) next() error {
 	kind, flags, size, payload, err := r.readBlock()
 	if err != nil {
@@ -175,7 +187,7 @@ func (r *blockReader) next() error {
 		r.end = payload
 		return io.EOF
 	case kind != kindData:
-		return fmt.Errorf("%w: block of kind %d", errCorrupt, kind)
+		return fmt.Errorf("%w: unexpected block kind %d", errCorrupt, kind)
 	case flags&flagZstd != 0:
 		if r.raw, err = r.decoder.DecodeAll(payload, r.raw[:0]); err != nil {
 			return fmt.Errorf("%w: %w", errCorrupt, err)
@@ -183,13 +195,14 @@ func (r *blockReader) next() error {
 		payload = r.raw
 	}
 	if len(payload) != size || size == 0 {
-		return fmt.Errorf("%w: length of a block", errCorrupt)
+		return fmt.Errorf("%w: invalid block length", errCorrupt)
 	}
 	r.unread, r.size = payload, size
 	return nil
 }
 
-// block reads one block, and opens it if it is sealed. The payload is valid until the next call.
+// readBlock reads one block, verifies its checksum and decrypts it if
+// necessary. The payload is valid until the next call.
 func (r *blockReader) readBlock() (kind, flags uint8, size int, payload []byte, err error) {
 	r.blockStart = r.offset
 	fail := func(err error) (uint8, uint8, int, []byte, error) { return 0, 0, 0, nil, err }
@@ -200,7 +213,7 @@ func (r *blockReader) readBlock() (kind, flags uint8, size int, payload []byte, 
 	kind, flags = head[0], head[1]
 	size, encodedSize := int(binary.BigEndian.Uint32(head[2:])), int(binary.BigEndian.Uint32(head[6:]))
 	if size > maxBlockSize || encodedSize > maxBlockSize+gcmTagSize {
-		return fail(fmt.Errorf("%w: length of a block", errCorrupt))
+		return fail(fmt.Errorf("%w: invalid block length", errCorrupt))
 	}
 	if cap(r.encoded) < encodedSize+checksumSize {
 		r.encoded = make([]byte, encodedSize+checksumSize)
@@ -211,20 +224,21 @@ func (r *blockReader) readBlock() (kind, flags uint8, size int, payload []byte, 
 	}
 	payload = b[:encodedSize]
 	if checksum(r.blocks, head[:], payload) != binary.BigEndian.Uint32(b[encodedSize:]) {
-		return fail(fmt.Errorf("%w: checksum of a block", errCorrupt))
+		return fail(fmt.Errorf("%w: block checksum mismatch", errCorrupt))
 	}
 	if flags&flagEncrypted != 0 {
 		if payload, err = r.decrypt(kind, head[:6], payload); err != nil {
 			return fail(err)
 		}
 	} else if r.aead != nil {
-		return fail(fmt.Errorf("%w: a block that is not encrypted, in a file that is", errCorrupt))
+		return fail(fmt.Errorf("%w: unencrypted block in an encrypted file", errCorrupt))
 	}
 	r.blocks++
 	return kind, flags, size, payload, nil
 }
 
-// open undoes the sealing of a block. Without a key only the end can be read.
+// decrypt authenticates and decrypts the payload of a block. Without a key,
+// only the end block can be read, and it is not authenticated.
 func (r *blockReader) decrypt(kind uint8, head, payload []byte) ([]byte, error) {
 	plain := payload[:max(len(payload)-gcmTagSize, 0)]
 	switch {
@@ -237,16 +251,18 @@ func (r *blockReader) decrypt(kind uint8, head, payload []byte) ([]byte, error) 
 	if kind == kindData {
 		payload, err = r.aead.Open(payload[:0], nonce(r.blocks), payload, head)
 	} else {
-		_, err = r.aead.Open(nil, nonce(r.blocks), payload[len(plain):], append(head[:len(head):len(head)], plain...))
+		signed := append(head[:len(head):len(head)], plain...)
+		_, err = r.aead.Open(nil, nonce(r.blocks), payload[len(plain):], signed)
 		payload = plain
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%w: it was changed by somebody who does not know the secret", errCorrupt)
+		return nil, fmt.Errorf("%w: block authentication failed", errCorrupt)
 	}
 	return payload, nil
 }
 
-// full reads all of b.
+// readFull fills b from the file. It returns ErrTruncated if the file ends
+// first.
 func (r *blockReader) readFull(b []byte) error {
 	n, err := io.ReadFull(r.src, b)
 	r.offset += int64(n)

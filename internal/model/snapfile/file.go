@@ -1,5 +1,9 @@
-// Package snapfile is the form of snapshots: a file that can be read while it is written, in which every byte
-// is checked, and which tells where it is damaged or cut off.
+// Package snapfile defines the snapshot file format. Package backup uses it to
+// write and restore snapshots, and package snapshot to inspect them.
+//
+// Files are written and read sequentially, so they can be streamed. Every block
+// is checksummed, and a reader reports the offset at which a file is corrupt or
+// truncated.
 package snapfile
 
 import (
@@ -17,14 +21,14 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Totals are what a file has in it.
+// Totals summarizes the contents of a file.
 type Totals struct {
 	Shards                     int
-	Entries, Tombstones, Bytes int64  // Bytes before compression
-	Oldest, Newest             uint64 // the least and the greatest time in a version of an entry
+	Entries, Tombstones, Bytes int64  // Bytes is the uncompressed size
+	Oldest, Newest             uint64 // range of the entries' version timestamps
 }
 
-// add counts a shard.
+// add adds the counts of s to the totals.
 func (t *Totals) add(s *Shard) {
 	if !s.Linear {
 		t.Shards++
@@ -38,7 +42,8 @@ func (t *Totals) add(s *Shard) {
 	}
 }
 
-// TimeOf returns the time in a version.
+// TimeOf converts a hybrid logical clock timestamp to wall-clock time. It
+// returns the zero time for 0.
 func TimeOf(timestamp uint64) time.Time {
 	if timestamp == 0 {
 		return time.Time{}
@@ -47,7 +52,10 @@ func TimeOf(timestamp uint64) time.Time {
 }
 
 func (t *Totals) append(b []byte) []byte {
-	for _, n := range []uint64{uint64(t.Shards), uint64(t.Entries), uint64(t.Tombstones), uint64(t.Bytes), t.Oldest, t.Newest} {
+	for _, n := range []uint64{
+		uint64(t.Shards), uint64(t.Entries), uint64(t.Tombstones), uint64(t.Bytes),
+		t.Oldest, t.Newest,
+	} {
 		b = wire.AppendUint64(b, n)
 	}
 	return b
@@ -55,19 +63,30 @@ func (t *Totals) append(b []byte) []byte {
 
 func readTotals(b []byte) (Totals, error) {
 	r := wire.NewReader(b)
-	return Totals{int(r.Uint64()), int64(r.Uint64()), int64(r.Uint64()), int64(r.Uint64()), r.Uint64(), r.Uint64()}, r.End()
+	return Totals{
+		Shards:     int(r.Uint64()),
+		Entries:    int64(r.Uint64()),
+		Tombstones: int64(r.Uint64()),
+		Bytes:      int64(r.Uint64()),
+		Oldest:     r.Uint64(),
+		Newest:     r.Uint64(),
+	}, r.End()
 }
 
-// A Writer writes a file. It is for one goroutine at a time.
+// A Writer writes a snapshot file. It is not safe for concurrent use.
 type Writer struct {
 	blocks blockWriter
 	index  index
-	Totals Totals // of what was written so far
+	Totals Totals // totals of the shards written so far
 }
 
-// NewWriter begins a file. An empty secret: it is not encrypted.
+// NewWriter writes the file header and returns a Writer for the rest of the
+// file. The file is encrypted unless secret is empty.
 func NewWriter(to io.Writer, h Header, secret string) (*Writer, error) {
-	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderLevel(zstd.SpeedFastest), zstd.WithEncoderConcurrency(1), zstd.WithEncoderCRC(false))
+	encoder, err := zstd.NewWriter(nil,
+		zstd.WithEncoderLevel(zstd.SpeedFastest),
+		zstd.WithEncoderConcurrency(1),
+		zstd.WithEncoderCRC(false))
 	if err != nil {
 		return nil, err
 	}
@@ -87,7 +106,7 @@ func NewWriter(to io.Writer, h Header, secret string) (*Writer, error) {
 	return w, nil
 }
 
-// Shard writes a shard.
+// WriteShard appends a shard to the file.
 func (w *Writer) WriteShard(s *Shard) error {
 	for name, c := range s.caches {
 		stats := w.index.caches[name]
@@ -109,10 +128,11 @@ func (w *Writer) WriteShard(s *Shard) error {
 // HasCache reports whether entries of a cache have been written.
 func (w *Writer) HasCache(name string) bool { return w.index.caches[name] != nil }
 
-// Written returns how many bytes the file has so far.
+// Written returns the number of bytes written to the file so far.
 func (w *Writer) Written() int64 { return w.blocks.written }
 
-// Close ends the file, which is not whole without that. It does not close what it was written to.
+// Close completes the file by writing the index and the end block. It does not
+// close the underlying writer.
 func (w *Writer) Close() error {
 	w.blocks.Write(w.index.append(nil))
 	w.blocks.flush()
@@ -120,47 +140,54 @@ func (w *Writer) Close() error {
 	return w.blocks.writeBlock(kindEnd, 0, len(payload), payload)
 }
 
-// A Damage is what is wrong with a file, and where.
+// A Damage is an error that describes where and how a file is corrupt or
+// truncated.
 type Damage struct {
-	Offset int64 // of the first byte that could not be used
-	Shards int   // that lie whole before it
+	Offset int64 // offset of the first unusable byte
+	Shards int   // number of intact shards before Offset
 	Err    error
 
-	Entries int64 // that were whole before it
+	Entries int64 // number of entries in the intact shards
 }
 
 // Error implements error.
 func (d *Damage) Error() string {
-	return fmt.Sprintf("peercache: snapshot: %v, from byte %d on; %d whole shards with %d entries are before that", d.Err, d.Offset, d.Shards, d.Entries)
+	return fmt.Sprintf("peercache: snapshot: %v at byte %d, after %d intact shards with %d entries",
+		d.Err, d.Offset, d.Shards, d.Entries)
 }
 
-// Unwrap returns what was wrong.
+// Unwrap returns the underlying error.
 func (d *Damage) Unwrap() error { return d.Err }
 
-// A Reader reads a file, shard by shard. It is for one goroutine at a time.
+// A Reader reads a snapshot file one shard at a time. It is not safe for
+// concurrent use.
 type Reader struct {
 	Header    Header
-	Caches    map[string]*CacheStats // once Next has returned io.EOF
-	Totals    Totals                 // of what was read so far
+	Caches    map[string]*CacheStats // set once Next has returned io.EOF
+	Totals    Totals                 // totals of the shards read so far
 	blocks    blockReader
 	data      *bufio.Reader
 	positions []Position
 	err       error
 }
 
-// NewReader reads the beginning of a file. secrets are those that the file may be encrypted with; with none,
-// one that is encrypted can only be skimmed.
+// NewReader reads the file header and returns a Reader for the rest of the
+// file. If the file is encrypted, each of the secrets is tried. Without any
+// secrets, an encrypted file can only be read with Skim.
 func NewReader(from io.Reader, secrets ...string) (*Reader, error) {
-	decoder, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxMemory(maxBlockSize), zstd.WithDecoderLowmem(true))
+	decoder, err := zstd.NewReader(nil,
+		zstd.WithDecoderConcurrency(1),
+		zstd.WithDecoderMaxMemory(maxBlockSize),
+		zstd.WithDecoderLowmem(true))
 	if err != nil {
 		return nil, err
 	}
 	r := &Reader{blocks: blockReader{src: from, decoder: decoder}}
 	var prefix [len(magic)]byte
 	if err := r.blocks.readFull(prefix[:]); err == ErrTruncated {
-		return nil, fmt.Errorf("peercache: this is no snapshot: %w", err)
+		return nil, fmt.Errorf("peercache: not a snapshot file: %w", err)
 	} else if err == nil && string(prefix[:]) != magic {
-		return nil, fmt.Errorf("peercache: this is no snapshot: it does not begin with %s", magic)
+		return nil, fmt.Errorf("peercache: not a snapshot file: missing %s prefix", magic)
 	} else if err != nil {
 		return nil, err
 	}
@@ -178,13 +205,14 @@ func NewReader(from io.Reader, secrets ...string) (*Reader, error) {
 	return r, nil
 }
 
-// fault returns the error of a file that cannot be read further.
+// wrapError converts a read error into the error that is returned to the
+// caller. Corruption and truncation are reported as a *Damage.
 func (r *Reader) wrapError(err error) error {
 	if errors.Is(err, errEncrypted) {
 		return protocol.Errorf("snapshot: %w", err)
 	}
 	if !errors.Is(err, ErrTruncated) && !errors.Is(err, errCorrupt) && !errors.Is(err, wire.ErrMessage) {
-		return err // of what it is read from
+		return err // error from the underlying reader
 	}
 	at := r.blocks.blockStart
 	if errors.Is(err, ErrTruncated) {
@@ -193,11 +221,11 @@ func (r *Reader) wrapError(err error) error {
 	return &Damage{Offset: at, Shards: r.Totals.Shards, Entries: r.Totals.Entries, Err: err}
 }
 
-// Read returns how many bytes of the file were read.
+// BytesRead returns the number of bytes read from the file so far.
 func (r *Reader) BytesRead() int64 { return r.blocks.offset }
 
-// Next returns the next shard. io.EOF: there is none, and all of the file is whole. It takes memory for one
-// shard.
+// Next reads the next shard into memory and returns it. After the last shard it
+// verifies the index and the totals, and returns io.EOF if the file is intact.
 func (r *Reader) Next() (*Shard, error) {
 	if r.err != nil {
 		return nil, r.err
@@ -211,7 +239,9 @@ func (r *Reader) Next() (*Shard, error) {
 }
 
 func (r *Reader) next() (*Shard, error) {
-	r.data.Peek(1) // of the next block, if one has just been read to its end
+	// Load the next block if the current block is exhausted, so that pos refers
+	// to the block in which the shard starts.
+	r.data.Peek(1)
 	pos := Position{Block: r.blocks.blockStart, Offset: r.blocks.size - len(r.blocks.unread) - r.data.Buffered()}
 	in := fieldReader{src: r.data}
 	kind := in.fixed(1)[0]
@@ -229,7 +259,7 @@ func (r *Reader) next() (*Shard, error) {
 		r.Totals.add(s)
 		return s, nil
 	case kind != partIndex:
-		return nil, fmt.Errorf("%w: part of kind %d", errCorrupt, kind)
+		return nil, fmt.Errorf("%w: unknown section type %d", errCorrupt, kind)
 	}
 	x, err := readIndex(&in)
 	if err != nil {
@@ -237,19 +267,21 @@ func (r *Reader) next() (*Shard, error) {
 	}
 	if _, err := r.data.ReadByte(); err != io.EOF {
 		if err == nil {
-			err = fmt.Errorf("%w: more than the index", errCorrupt)
+			err = fmt.Errorf("%w: unexpected data after the index", errCorrupt)
 		}
 		return nil, err
 	}
 	recorded, err := readTotals(r.blocks.end)
 	if err != nil || recorded != r.Totals || !slices.Equal(x.positions, r.positions) {
-		return nil, fmt.Errorf("%w: the end tells of %d shards and %d entries", errCorrupt, recorded.Shards, recorded.Entries)
+		return nil, fmt.Errorf("%w: contents do not match the trailer (%d shards, %d entries)",
+			errCorrupt, recorded.Shards, recorded.Entries)
 	}
 	r.Caches = x.caches
 	return nil, io.EOF
 }
 
-// Skim reads the rest of a file whose secret is not known: every block is checked, and not what is in it.
+// Skim reads the rest of an encrypted file without its secret. It verifies the
+// checksum of each block and sets r.Totals, but does not decode any shards.
 func (r *Reader) Skim() error {
 	for {
 		kind, _, _, payload, err := r.blocks.readBlock()

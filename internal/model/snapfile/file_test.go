@@ -31,7 +31,7 @@ func writeFile(t *testing.T, secret string, values ...[]byte) []byte {
 	return file.Bytes()
 }
 
-// readFile returns the values before the end or the first error.
+// readFile returns the values in a file, up to the first error.
 func readFile(file []byte, secrets ...string) (values [][]byte, err error) {
 	r, err := NewReader(bytes.NewReader(file), secrets...)
 	for err == nil {

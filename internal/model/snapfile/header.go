@@ -15,27 +15,31 @@ import (
 )
 
 const (
-	magic    = "PCS1" // the number is the version: a reader that does not know it refuses the file
-	hashXX   = 1      // xxhash64, by which keys are in shards
+	// magic ends in the format version. Readers reject versions that they do
+	// not support.
+	magic    = "PCS1"
+	hashXX   = 1 // ID of xxhash64, which maps keys to shards
 	saltSize = 16
 )
 
-// A Header says who wrote a file, and when.
+// A Header records which node wrote a file, and when.
 type Header struct {
-	Node        string // the writer's name
+	Node        string // name of the writing node
 	Incarnation uint64
-	Token       uint64    // by which the writer's shards were drawn
-	Time        time.Time // by the writer's wall clock, before it looked at anything
-	Clock       uint64    // what its clock of versions showed then
-	Cluster     bool      // all shards are there, and not those of one member
+	Token       uint64    // placement token of the writing node
+	Time        time.Time // writer's wall-clock time when the snapshot started
+	Clock       uint64    // writer's hybrid logical clock at Time
+	Cluster     bool      // whether the file covers the whole cluster
 	Encrypted   bool
 }
 
-// errSecret is the error when none of the secrets that are known is that of a file.
-var errWrongSecret = errors.New("the file is encrypted with another secret")
+// errWrongSecret is returned when none of the supplied secrets can decrypt a
+// file.
+var errWrongSecret = errors.New("file is encrypted with another secret")
 
-// encode returns the payload of the first block, and what seals the others. secret is empty when nothing is
-// to be sealed.
+// encode returns the payload of the header block and the cipher for the
+// remaining blocks. If secret is empty, the file is not encrypted and the
+// cipher is nil.
 func (h *Header) encode(secret string) (payload []byte, aead cipher.AEAD, err error) {
 	h.Encrypted = secret != ""
 	b := wire.AppendByte(nil, hashXX)
@@ -59,8 +63,9 @@ func (h *Header) encode(secret string) (payload []byte, aead cipher.AEAD, err er
 	return aead.Seal(b, nonce(0), nil, b), aead, nil
 }
 
-// readHeader reads the payload of the first block, and returns what opens the others. Without any secret
-// that is nothing.
+// readHeader decodes the payload of the header block and returns the cipher for
+// the remaining blocks. The cipher is nil if the file is not encrypted or
+// secrets is empty.
 func readHeader(payload []byte, secrets []string) (h Header, aead cipher.AEAD, err error) {
 	r := wire.NewReader(payload)
 	hash, shards := r.Byte(), r.Uint16()
@@ -68,7 +73,8 @@ func readHeader(payload []byte, secrets []string) (h Header, aead cipher.AEAD, e
 	h.Time, h.Clock = time.UnixMicro(int64(r.Uint64())), r.Uint64()
 	h.Cluster, h.Encrypted = r.Bool(), r.Bool()
 	if r.Err() == nil && (hash != hashXX || shards != ring.Shards) {
-		return h, nil, fmt.Errorf("the file is of another kind of cluster: hash %d, %d shards", hash, shards)
+		return h, nil, fmt.Errorf("incompatible shard layout: hash function %d, %d shards",
+			hash, shards)
 	}
 	if !h.Encrypted {
 		return h, nil, r.End()
@@ -91,7 +97,8 @@ func readHeader(payload []byte, secrets []string) (h Header, aead cipher.AEAD, e
 	return h, nil, errWrongSecret
 }
 
-// cipherOf returns the cipher of one file, whose header has a salt.
+// newCipher derives a file's AES-GCM cipher from the secret and the encoded
+// header, which contains a random salt.
 func newCipher(secret string, header []byte) (cipher.AEAD, error) {
 	key, err := hkdf.Key(sha256.New, []byte(secret), header, "peercache snapshot 1", 32)
 	if err != nil {

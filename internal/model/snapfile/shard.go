@@ -14,29 +14,37 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// What a block of data has in it. The numbers are fixed for ever.
+// Types of the sections in the data blocks. The values are part of the file
+// format and must not change.
 const (
-	partShard  uint8 = 1 // a shard
-	partIndex  uint8 = 2 // the last: where each shard begins, and what there is of each cache
-	partLinear uint8 = 3 // a part of what linearizable caches held, in the form of a shard
+	partShard  uint8 = 1 // shard of the Available caches
+	partIndex  uint8 = 2 // last section: shard positions and cache totals
+	partLinear uint8 = 3 // page of linearizable entries, encoded as a shard
 )
 
-// A Shard is what one holder of a shard had of it, or a part of what linearizable caches held.
+// A Shard is one replica's copy of a shard, or a page of entries from the
+// linearizable caches.
 type Shard struct {
-	Linear        bool // the latter: Number, Marks and Floors are zero
-	Number        int
-	Time          time.Time             // by the clock of the file's writer, before the holder was asked
-	VersionVector []version.VectorEntry // how far the holder was
+	// Linear marks a page of linearizable entries. In that case Number,
+	// VersionVector and Watermarks are zero.
+	Linear bool
+	Number int
+	// Time is the wall-clock time at which the file's writer requested the
+	// shard.
+	Time          time.Time
+	VersionVector []version.VectorEntry // writes that the replica had applied
 	Watermarks    protocol.SyncWatermarks
 
-	Records []byte // the entries as peers send them to each other, the hottest first
+	// Records holds the entries in the encoding used for shard transfers, most
+	// frequently accessed first.
+	Records []byte
 	counts
 }
 
-// counts are what a shard has in it.
+// counts summarizes the contents of a shard.
 type counts struct {
-	Entries, Tombstones int64  // Entries are values, and notes that there is none
-	Oldest, Newest      uint64 // the least and the greatest time in a version of an entry; 0: there is none
+	Entries, Tombstones int64  // Entries includes negative entries
+	Oldest, Newest      uint64 // range of version timestamps, or 0 if empty
 	caches              map[string]*CacheStats
 }
 
@@ -62,10 +70,11 @@ func (c *counts) add(rec *protocol.SyncRecord) {
 	stats.Bytes += int64(len(rec.Key) + len(rec.Entry.Value))
 }
 
-// mostRecords is more than fits into memory: what is announced to be larger is damage.
+// maxFieldSize is larger than any field that could fit in memory. A greater
+// length indicates a corrupt file.
 const maxFieldSize = 1 << 40
 
-// append appends all but the records.
+// append appends the encoded shard header, which precedes the records, to b.
 func (s *Shard) append(b []byte) []byte {
 	if s.Linear {
 		b = wire.AppendByte(b, partLinear)
@@ -78,14 +87,16 @@ func (s *Shard) append(b []byte) []byte {
 	return wire.AppendUvarint(b, uint64(len(s.Records)))
 }
 
-// appendEnd appends what follows the records.
+// appendEnd appends the shard trailer, which holds the entry counts and the
+// checksum of the records, to b.
 func (s *Shard) appendEnd(b []byte) []byte {
 	b = wire.AppendUvarint(b, uint64(s.Entries))
 	b = wire.AppendUvarint(b, uint64(s.Tombstones))
 	return wire.AppendUint64(b, xxhash.Sum64(s.Records))
 }
 
-// readShard reads a shard whose first byte was read.
+// readShard reads and verifies a shard whose type byte has already been
+// consumed.
 func readShard(r *fieldReader) (*Shard, error) {
 	s := &Shard{Time: time.UnixMicro(int64(r.uint64()))}
 	head := wire.NewReader(r.bytes(r.uvarint()))
@@ -98,10 +109,10 @@ func readShard(r *fieldReader) (*Shard, error) {
 		return nil, r.err
 	}
 	if head.End() != nil || first.Kind != protocol.SyncHead || first.Shard != second.Shard {
-		return nil, fmt.Errorf("%w: head of a shard", errCorrupt)
+		return nil, fmt.Errorf("%w: invalid shard header", errCorrupt)
 	}
 	if sum != xxhash.Sum64(s.Records) {
-		return nil, fmt.Errorf("%w: checksum of shard %d", errCorrupt, first.Shard)
+		return nil, fmt.Errorf("%w: checksum mismatch in shard %d", errCorrupt, first.Shard)
 	}
 	s.Number, s.VersionVector, s.Watermarks = first.Shard, first.VersionVector, second.Watermarks
 	for rec, err := range s.All() {
@@ -111,18 +122,21 @@ func readShard(r *fieldReader) (*Shard, error) {
 		s.add(rec)
 	}
 	if s.Entries != entries || s.Tombstones != tombstones {
-		return nil, fmt.Errorf("%w: entries of shard %d", errCorrupt, s.Number)
+		return nil, fmt.Errorf("%w: entry count mismatch in shard %d", errCorrupt, s.Number)
 	}
 	return s, nil
 }
 
-// Add adds an entry as a page of a sync has it.
+// Add appends an entry to the shard. record is the entry in the encoding used
+// for shard transfers, and rec is its decoded form.
 func (s *Shard) Add(record []byte, rec *protocol.SyncRecord) {
 	s.Records = append(s.Records, record...)
 	s.add(rec)
 }
 
-// SortByHeat puts the hottest entries first. Those that came in one page are in that order already.
+// SortByFrequency sorts the records by descending access frequency. It is
+// needed only for a shard that was copied in several pages, because each page
+// is already sorted.
 func (s *Shard) SortByFrequency() error {
 	type record struct {
 		heat  uint8
@@ -148,8 +162,8 @@ func (s *Shard) SortByFrequency() error {
 	return nil
 }
 
-// All goes through the entries. Their Expires and Last are times of the wall clock, since 1970. Values are
-// parts of Records.
+// All returns an iterator over the shard's entries. Their Expires and Last
+// fields are durations since the Unix epoch, and their values alias s.Records.
 func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 	return func(yield func(*protocol.SyncRecord, error) bool) {
 		r := wire.NewReader(s.Records)
@@ -157,7 +171,7 @@ func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 		for r.Len() > 0 {
 			rec := t.ReadSyncRecord(&r)
 			if r.Err() != nil || rec.Kind != protocol.SyncEntry && rec.Kind != protocol.SyncOmitted {
-				yield(nil, fmt.Errorf("%w: entry of shard %d", errCorrupt, s.Number))
+				yield(nil, fmt.Errorf("%w: invalid entry in shard %d", errCorrupt, s.Number))
 				return
 			}
 			if !yield(&rec, nil) {
@@ -167,26 +181,30 @@ func (s *Shard) All() func(yield func(*protocol.SyncRecord, error) bool) {
 	}
 }
 
-// fileTime is the moment at which a shard was written, for whoever reads when its entries expire: the
-// lesser of the moment that their holder named and of this one plus the time that was left.
+// A fileTime is a clock frozen at the time that a shard was written, in Unix
+// nanoseconds. An entry that is decoded with it expires at the earlier of its
+// recorded wall-clock expiry and the write time plus its remaining TTL.
 type fileTime int64
 
-// Elapsed, Wall and Lead are what a protocol.Timer asks clocks for. Elapsed is the wall clock.
+// Elapsed, Wall and Lead implement the clock of a protocol.EntryCodec. Elapsed
+// time is measured from the Unix epoch, so it equals wall-clock time.
 func (t fileTime) Elapsed() time.Duration                  { return time.Duration(t) }
 func (t fileTime) Wall(at time.Duration) time.Time         { return time.Unix(0, int64(at)) }
 func (t fileTime) WallOffset(uint64) (time.Duration, bool) { return 0, true }
 
-// A Place is where a shard begins: in which block, by its place in the file, and at which byte of that.
+// A Position locates the start of a shard. Block is the file offset of a block,
+// and Offset is the offset within that block's decoded payload.
 type Position struct {
 	Shard  int
 	Block  int64
 	Offset int
 }
 
-// A Cache is what there is of one.
+// CacheStats holds the number and total size of one cache's entries in a file.
 type CacheStats struct{ Entries, Bytes int64 }
 
-// An index is the end of the data.
+// An index is the last section of the data. It lists the shard positions and
+// the totals of each cache.
 type index struct {
 	positions []Position
 	caches    map[string]*CacheStats
@@ -220,7 +238,8 @@ func readIndex(r *fieldReader) (x index, err error) {
 	return x, r.err
 }
 
-// A stream reads numbers and strings that go over blocks. The first fault sticks.
+// A fieldReader decodes integers and byte strings that may span blocks. After
+// the first error, all reads return zero values.
 type fieldReader struct {
 	src interface {
 		io.Reader
@@ -232,7 +251,7 @@ type fieldReader struct {
 func (r *fieldReader) fail(err error) {
 	if r.err == nil {
 		if err == io.EOF || err == io.ErrUnexpectedEOF {
-			err = fmt.Errorf("%w: it ends within a shard", errCorrupt)
+			err = fmt.Errorf("%w: data ends in the middle of a shard", errCorrupt)
 		}
 		r.err = err
 	}
@@ -260,7 +279,7 @@ func (r *fieldReader) uvarint() (v uint64) {
 		case err != nil:
 			r.fail(err)
 		case shift == 63 && b > 1:
-			r.fail(fmt.Errorf("%w: number beyond 64 bits", errCorrupt))
+			r.fail(fmt.Errorf("%w: varint overflows 64 bits", errCorrupt))
 		default:
 			v |= uint64(b&0x7f) << shift
 		}
@@ -274,10 +293,11 @@ func (r *fieldReader) uvarint() (v uint64) {
 	return v
 }
 
-// bytes reads so many bytes. Room grows with what comes, whatever was announced.
+// bytes reads size bytes. The buffer grows as data arrives, so a corrupt size
+// cannot force a large allocation.
 func (r *fieldReader) bytes(size uint64) []byte {
 	if size > maxFieldSize {
-		r.fail(fmt.Errorf("%w: %d bytes in one piece", errCorrupt, size))
+		r.fail(fmt.Errorf("%w: field of %d bytes is too large", errCorrupt, size))
 	}
 	var b []byte
 	for left := size; left > 0 && r.err == nil; {
