@@ -1,4 +1,10 @@
-// Package backup writes snapshots of what members hold, and brings them back.
+// Package backup writes and restores snapshots of cached data, in the format of
+// package snapfile.
+//
+// A Backup implements Node.Snapshot and Node.Restore. Restored entries keep
+// their versions, so a restore never overwrites a newer write, and their TTLs
+// are never extended. A Restarter uses snapshots in Config.SnapshotDir to
+// preserve a node's data across restarts.
 package backup
 
 import (
@@ -22,41 +28,52 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// hereAtOnce is how many goroutines read this node's own shards: while one compresses, the other reads.
+// localConcurrency is the number of goroutines that copy local shards into a
+// snapshot. With two, reading overlaps with compression.
 const localConcurrency = 2
 
-// A Backup writes and reads snapshots for a node. Its methods may be called concurrently.
+// A Backup writes and restores snapshots for a node. It is safe for concurrent
+// use.
 type Backup struct {
 	Local   *local.Member
 	Shards  *repair.Shards
 	Reader  *read.Reader
-	Linear  Linear   // the linearizable caches
-	Secrets []string // that files may be encrypted with; the first is used for new ones
+	Linear  Linear   // access to the linearizable caches
+	Secrets []string // decryption secrets; the first also encrypts new files
 
-	heldAtLeave []int // the shards that this node held when it left; nil: it has not
+	heldAtLeave []int // shards held at BeginLeave, or nil before that call
 }
 
-// Leaves is called before this node leaves the tables. What it holds until then is in the last file.
+// BeginLeave records which shards this node holds, so that the final snapshot
+// includes them. It must be called before the node is removed from the routing
+// table.
 func (b *Backup) BeginLeave() { b.heldAtLeave = b.Shards.Held() }
 
-// A writing is one snapshot that is being written.
+// A writeJob holds the state of a snapshot that is being written.
 type writeJob struct {
 	*Backup
 	snapshot.Options
 	start      time.Duration
-	wantShards int // shards
+	wantShards int // number of shards in a complete snapshot
 
-	fileSem chan struct{}     // holds a token while a shard is written, which may take long
-	file    *snapfile.Writer  // used by the goroutine that has the turn
-	written protocol.ShardSet // the same
+	fileSem chan struct{}     // held while a shard is written, which may be slow
+	file    *snapfile.Writer  // guarded by fileSem
+	written protocol.ShardSet // guarded by fileSem
 }
 
-// Write writes a snapshot. hurried says that this node serves nobody any more: it need not read slowly.
-func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, unthrottled bool) (info snapshot.Info, err error) {
+// Write writes a snapshot. unthrottled is set for the final snapshot, when the
+// node no longer serves requests and can read its shards at full speed.
+func (b *Backup) Write(
+	ctx context.Context, to io.Writer, o snapshot.Options, unthrottled bool,
+) (info snapshot.Info, err error) {
 	w := &writeJob{Backup: b, Options: o, start: b.Local.Clock.Elapsed(), fileSem: make(chan struct{}, 1)}
 	h := snapfile.Header{
-		Node: b.Local.Name, Incarnation: b.Local.Incarnation, Token: cmp.Or(b.Local.Token, b.Local.Incarnation), Time: b.Local.Clock.Now(), Clock: b.Local.HLC.Read(),
-		Cluster: o.Scope == snapshot.Cluster,
+		Node:        b.Local.Name,
+		Incarnation: b.Local.Incarnation,
+		Token:       cmp.Or(b.Local.Token, b.Local.Incarnation),
+		Time:        b.Local.Clock.Now(),
+		Clock:       b.Local.HLC.Read(),
+		Cluster:     o.Scope == snapshot.Cluster,
 	}
 	secret := ""
 	if len(b.Secrets) > 0 && !o.Plain {
@@ -73,7 +90,8 @@ func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, un
 		err = w.writeLocal(ctx, unthrottled)
 	}
 	if err == nil && w.file.Totals.Shards != w.wantShards {
-		err = fmt.Errorf("%w: %d of %d shards were written", protocol.ErrUnavailable, w.file.Totals.Shards, w.wantShards)
+		err = fmt.Errorf("%w: only %d of %d shards were written",
+			protocol.ErrUnavailable, w.file.Totals.Shards, w.wantShards)
 	}
 	if err == nil {
 		err = w.file.Close()
@@ -83,12 +101,19 @@ func (b *Backup) Write(ctx context.Context, to io.Writer, o snapshot.Options, un
 	}
 	t := &w.file.Totals
 	return snapshot.Info{
-		Entries: t.Entries, Tombstones: t.Tombstones, Bytes: w.file.Written(), RawBytes: t.Bytes, Shards: t.Shards,
-		Oldest: snapfile.TimeOf(t.Oldest), Newest: snapfile.TimeOf(t.Newest), Took: b.Local.Clock.Elapsed() - w.start,
+		Entries:    t.Entries,
+		Tombstones: t.Tombstones,
+		Bytes:      w.file.Written(),
+		RawBytes:   t.Bytes,
+		Shards:     t.Shards,
+		Oldest:     snapfile.TimeOf(t.Oldest),
+		Newest:     snapfile.TimeOf(t.Newest),
+		Took:       b.Local.Clock.Elapsed() - w.start,
 	}, err
 }
 
-// writeCluster has one owner of each shard asked for it, all members at once.
+// writeCluster copies every shard from one of its owners, querying the members
+// in parallel.
 func (w *writeJob) writeCluster(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -97,12 +122,16 @@ func (w *writeJob) writeCluster(ctx context.Context) error {
 		all.Add(shard)
 	}
 	w.wantShards = ring.Shards
-	err := w.Reader.EachShard(ctx, all, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
+	err := w.Reader.EachShard(ctx, all, func(
+		ctx context.Context, m ring.Member, shards *protocol.ShardSet,
+	) ([]int, error) {
 		var requested, incomplete []int
 		for shard := range ring.Shards {
 			switch {
 			case !shards.Has(shard):
-			case m.Incarnation == w.Local.Incarnation && !w.Shards.OwnsSynced(shard): // others see to that themselves
+			case m.Incarnation == w.Local.Incarnation && !w.Shards.OwnsSynced(shard):
+				// Skip local shards that are not synced. Remote members perform
+				// this check themselves.
 				incomplete = append(incomplete, shard)
 			default:
 				requested = append(requested, shard)
@@ -111,7 +140,8 @@ func (w *writeJob) writeCluster(ctx context.Context) error {
 		skipped, err := w.copyFrom(ctx, m, requested, true, func(s *snapfile.Shard) error {
 			err := w.put(ctx, s)
 			if err != nil {
-				cancel(err) // no other member is asked for a file that cannot be written
+				// The file cannot be written, so do not retry with another owner.
+				cancel(err)
 			}
 			return err
 		})
@@ -123,7 +153,7 @@ func (w *writeJob) writeCluster(ctx context.Context) error {
 	return err
 }
 
-// writeHeld writes what this node has.
+// writeLocal writes the shards that this node holds.
 func (w *writeJob) writeLocal(ctx context.Context, unthrottled bool) error {
 	held := w.Shards.Held()
 	if unthrottled && w.heldAtLeave != nil {
@@ -135,16 +165,21 @@ func (w *writeJob) writeLocal(ctx context.Context, unthrottled bool) error {
 	for i := range errs {
 		part := held[len(held)*i/localConcurrency : len(held)*(i+1)/localConcurrency]
 		wg.Go(func() {
-			_, errs[i] = w.copyFrom(ctx, w.Local.Self(), part, !unthrottled, func(s *snapfile.Shard) error { return w.put(ctx, s) })
+			put := func(s *snapfile.Shard) error { return w.put(ctx, s) }
+			_, errs[i] = w.copyFrom(ctx, w.Local.Self(), part, !unthrottled, put)
 		})
 	}
 	wg.Wait()
 	return cmp.Or(errs...)
 }
 
-// copyFrom copies shards from a member, and puts each that it has wholly. It returns the others.
-func (w *writeJob) copyFrom(ctx context.Context, m ring.Member, shards []int, throttle bool, put func(*snapfile.Shard) error) (skipped []int, err error) {
-	var partial *snapfile.Shard // the first of shards, of which something has come
+// copyFrom copies shards from member m and calls put for each complete shard.
+// It returns the shards that were not copied.
+func (w *writeJob) copyFrom(
+	ctx context.Context, m ring.Member, shards []int, throttle bool,
+	put func(*snapfile.Shard) error,
+) (skipped []int, err error) {
+	var partial *snapfile.Shard // part of shards[0] received so far
 	after, limit := uint64(0), len(shards)
 	for len(shards) > 0 {
 		if ctx.Err() != nil {
@@ -156,7 +191,7 @@ func (w *writeJob) copyFrom(ctx context.Context, m ring.Member, shards []int, th
 		case err != nil:
 			return append(skipped, shards...), err
 		case !ok && limit > 1:
-			limit = 1 // which of them is it?
+			limit = 1 // Request one shard at a time to find the shard that m cannot serve.
 			continue
 		case !ok:
 			skipped, shards = append(skipped, shards[0]), shards[1:]
@@ -168,10 +203,13 @@ func (w *writeJob) copyFrom(ctx context.Context, m ring.Member, shards []int, th
 		}
 		read, err := w.readPage(page.Records, at, partial)
 		if err != nil || len(read) < page.Done {
-			return append(skipped, shards...), fmt.Errorf("%w: page of %s: %w", protocol.ErrUnavailable, m, err)
+			err = fmt.Errorf("%w: invalid page from %s: %w", protocol.ErrUnavailable, m, err)
+			return append(skipped, shards...), err
 		}
 		for i, s := range read[:page.Done] {
-			if i == 0 && after != 0 { // its pages were cut by keys
+			// The shard spanned several pages, which are split by key rather
+			// than by access frequency.
+			if i == 0 && after != 0 {
 				if err := s.SortByFrequency(); err != nil {
 					return append(skipped, shards...), err
 				}
@@ -189,8 +227,11 @@ func (w *writeJob) copyFrom(ctx context.Context, m ring.Member, shards []int, th
 	return skipped, nil
 }
 
-// readPage returns the shards that a page has something of. part is what earlier pages had of the first.
-func (w *writeJob) readPage(records []byte, at time.Time, partial *snapfile.Shard) (all []*snapfile.Shard, err error) {
+// readPage decodes a page of records into shards. partial, if not nil, holds
+// the records of the first shard that arrived in earlier pages.
+func (w *writeJob) readPage(
+	records []byte, at time.Time, partial *snapfile.Shard,
+) (all []*snapfile.Shard, err error) {
 	r, t := wire.NewReader(records), protocol.NewEntryCodec(&w.Local.Skew, 0)
 	var current *snapfile.Shard
 	for r.Len() > 0 {
@@ -206,7 +247,7 @@ func (w *writeJob) readPage(records []byte, at time.Time, partial *snapfile.Shar
 			current = &snapfile.Shard{Number: rec.Shard, Time: at, VersionVector: rec.VersionVector}
 			all = append(all, current)
 		case current == nil:
-			return nil, fmt.Errorf("%w: record of no shard", wire.ErrMessage)
+			return nil, fmt.Errorf("%w: record before the first shard header", wire.ErrMessage)
 		case rec.Kind == protocol.SyncEntry && w.includes(rec.Cache):
 			current.Add(rest[:len(rest)-r.Len()], &rec)
 		case rec.Kind == protocol.SyncEntry, rec.Kind == protocol.SyncOmitted:
@@ -217,7 +258,8 @@ func (w *writeJob) readPage(records []byte, at time.Time, partial *snapfile.Shar
 		}
 	}
 	if len(w.Caches) > 0 {
-		// What stands for all caches says nothing of some.
+		// Version vectors and GC watermarks cover all caches, so they are
+		// invalid in a snapshot of only some caches.
 		for _, s := range all {
 			s.VersionVector, s.Watermarks.GC = nil, version.Watermarks{}
 			for name := range s.Watermarks.Clear {
@@ -234,7 +276,7 @@ func (w *writeJob) includes(cache string) bool {
 	return len(w.Caches) == 0 || slices.Contains(w.Caches, cache)
 }
 
-// put writes a shard to the file.
+// put writes a shard to the file, reports progress and enforces MaxRate.
 func (w *writeJob) put(ctx context.Context, s *snapfile.Shard) error {
 	select {
 	case w.fileSem <- struct{}{}:
@@ -244,7 +286,7 @@ func (w *writeJob) put(ctx context.Context, s *snapfile.Shard) error {
 	defer func() { <-w.fileSem }()
 	if !s.Linear {
 		if w.written.Has(s.Number) {
-			return fmt.Errorf("%w: shard %d came twice", protocol.ErrUnavailable, s.Number)
+			return fmt.Errorf("%w: shard %d was received twice", protocol.ErrUnavailable, s.Number)
 		}
 		w.written.Add(s.Number)
 	}
@@ -253,7 +295,9 @@ func (w *writeJob) put(ctx context.Context, s *snapfile.Shard) error {
 	}
 	t := &w.file.Totals
 	if w.Progress != nil {
-		w.Progress(t.Bytes, t.Bytes*int64(w.wantShards)/int64(t.Shards)) // shards are about as large as each other
+		// Estimate the total size by assuming that all shards are about equally
+		// large.
+		w.Progress(t.Bytes, t.Bytes*int64(w.wantShards)/int64(t.Shards))
 	}
 	if w.MaxRate > 0 {
 		due := time.Duration(float64(t.Bytes) / float64(w.MaxRate) * float64(time.Second))

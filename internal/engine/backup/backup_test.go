@@ -61,7 +61,8 @@ func TestClusterSnapshotRoundTrip(t *testing.T) {
 				require.True(t, ok)
 				require.LessOrEqual(t, time.Until(e.Expires), 30*time.Second)
 				require.Greater(t, time.Until(e.Expires), 28*time.Second)
-				time.Sleep(2 * time.Second) // the replicas have copies
+				// Wait for the restored entries to be replicated.
+				time.Sleep(2 * time.Second)
 				if nodes > 1 {
 					d.Kill(nodes - 1)
 					n, err := b[0].Len(context.Background())
@@ -73,7 +74,8 @@ func TestClusterSnapshotRoundTrip(t *testing.T) {
 	}
 }
 
-// TestSnapshotHasHotEntriesFirst has a shard that travels in several pages.
+// TestSnapshotHasHotEntriesFirst checks that frequently accessed entries come
+// first in a shard, even if the shard is copied in several pages.
 func TestSnapshotHasHotEntriesFirst(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)

@@ -16,25 +16,25 @@ import (
 	"github.com/peercache/peercache/internal/model/snapfile"
 )
 
-// The files of a snapshot directory, besides the snapshots themselves. A node
-// touches no file that has another name.
+// Names of the auxiliary files in a snapshot directory. A node modifies only
+// these files and its snapshots.
 const (
 	// lockName is the file that a running node holds an exclusive lock on.
 	lockName = "lock"
-	// dirtyName exists while there may be writes that no snapshot contains: from
-	// the time a node accepts a write or sees another member until it has written
-	// its final snapshot.
+	// dirtyName is a marker file that exists while the snapshots may be missing
+	// writes. It is created when the node first accepts a write or sees another
+	// member, and removed after the final snapshot.
 	dirtyName = "dirty"
-	// unfinishedName is a snapshot that is being written.
+	// unfinishedName is the temporary name of a snapshot that is being written.
 	unfinishedName = "unfinished.tmp"
 )
 
-// The suffixes of snapshots that are set aside. Such a file is never loaded.
+// Suffixes of snapshots that have been set aside. These files are never loaded.
 const (
 	// unloadedSuffix marks a file that could not be loaded. It is never deleted.
 	unloadedSuffix = ".unloaded"
-	// outdatedSuffix marks a file that was not loaded because it misses later
-	// writes. It is deleted when the next crash leaves a newer one.
+	// outdatedSuffix marks a file that was not loaded because it is missing
+	// later writes. It is deleted when a newer file is marked as outdated.
 	outdatedSuffix = ".outdated"
 )
 
@@ -52,7 +52,7 @@ func (d dir) join(name string) string { return filepath.Join(string(d), name) }
 // A savedFile is a snapshot in a dir.
 type savedFile struct {
 	path   string
-	number int    // increases with each snapshot
+	number int    // sequence number of the snapshot
 	suffix string // not empty if the file is set aside
 }
 
@@ -134,14 +134,15 @@ func (d dir) setAside(files []savedFile, suffix string) error {
 		}
 		for _, f := range withSuffix(all, outdatedSuffix) {
 			if slices.ContainsFunc(files, func(own savedFile) bool { return own.number == f.number }) {
-				continue // set aside by an earlier attempt
+				continue // An earlier attempt already renamed this file.
 			}
 			if err := os.Remove(f.path); err != nil {
 				return err
 			}
 		}
 	}
-	// Oldest first, so that a crash in between cannot make an old file the newest.
+	// Rename the oldest file first, so that a crash during the loop cannot
+	// leave an old file as the newest snapshot.
 	for _, f := range slices.Backward(files) {
 		if err := os.Rename(f.path, f.path+suffix); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return err
@@ -150,8 +151,9 @@ func (d dir) setAside(files []savedFile, suffix string) error {
 	return d.sync()
 }
 
-// add writes a new snapshot, names it once it is completely on disk, and deletes
-// the snapshots that are no longer needed. It returns the path of the new file.
+// add writes a new snapshot to a temporary file, syncs and renames the file,
+// and deletes the snapshots that are no longer needed. It returns the path of
+// the new file.
 func (d dir) add(ctx context.Context, write func(io.Writer) error) (string, error) {
 	if err := os.MkdirAll(string(d), 0o700); err != nil {
 		return "", err
@@ -165,7 +167,7 @@ func (d dir) add(ctx context.Context, write func(io.Writer) error) (string, erro
 		err = f.Sync()
 	}
 	if err = cmp.Or(err, f.Close(), ctx.Err()); err != nil {
-		os.Remove(unfinished) // gives the space back if the disk is full
+		os.Remove(unfinished) // Free the space in case the disk is full.
 		return "", err
 	}
 	files, err := d.list()
@@ -192,8 +194,8 @@ func (d dir) add(ctx context.Context, write func(io.Writer) error) (string, erro
 	return path, nil
 }
 
-// sync makes changes to the directory entries durable. Windows does so by itself
-// and cannot sync a directory.
+// sync makes changes to the directory entries durable. It does nothing on
+// Windows, where directories cannot be synced and do not need to be.
 func (d dir) sync() error {
 	if runtime.GOOS == "windows" {
 		return nil
@@ -206,9 +208,9 @@ func (d dir) sync() error {
 	return f.Sync()
 }
 
-// SeatOf returns the placement token of the node that wrote the newest snapshot
-// in a directory, so that its successor is assigned the shards that it has data
-// for. It returns 0 if there is no such snapshot.
+// PlacementToken returns the placement token stored in the newest snapshot in a
+// directory, or 0 if there is none. A restarted node reuses the token so that
+// it is assigned the shards that the snapshot contains.
 func PlacementToken(path string) uint64 {
 	if path == "" {
 		return 0

@@ -11,19 +11,23 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// Linear is what a snapshot needs of linearizable caches.
+// Linear gives snapshots access to the linearizable caches.
 type Linear interface {
-	// Pages returns what all of them hold from a place on, and the place to go on from; zero: that was all.
+	// Pages returns the entries of all linearizable caches starting at a
+	// cursor, and the cursor of the next page. That cursor is zero after the
+	// last page.
 	Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error)
-	// Restore writes what a snapshot has of them, and says what became of it. With dry set it writes nothing.
+	// Restore writes entries from a snapshot and returns the counts of their
+	// outcomes. If dry is true, it only computes the counts.
 	Restore(ctx context.Context, entries []protocol.LinearEntry, dry bool) (protocol.RestoreResponse, error)
 	// ConsistencyOf returns the consistency with which the cluster uses a cache.
 	ConsistencyOf(ctx context.Context, cache string) protocol.Consistency
 }
 
-// writeWantedLinear writes the linearizable caches, unless none is wanted. Reading
-// them needs a quorum, which a snapshot of Available caches must not depend on. It
-// is called after the Available caches have been written.
+// writeWantedLinear writes the linearizable caches if the options may select
+// any of them. It skips them otherwise, because reading them requires a quorum
+// and a snapshot of only Available caches must succeed without a quorum. It
+// must be called after the Available caches have been written.
 func (w *writeJob) writeWantedLinear(ctx context.Context) error {
 	required, possible := len(w.Caches) == 0, false
 	for _, cache := range w.Caches {
@@ -50,7 +54,8 @@ type consistencyLookup struct {
 }
 
 // conflicts reports whether the cluster uses a cache with a different
-// consistency than the snapshot records. Restored entries could never be read.
+// consistency than the snapshot records. Entries restored into such a cache
+// would be unreadable.
 func (r *restoreJob) conflicts(ctx context.Context, cache string, inFile protocol.Consistency) bool {
 	if r.consistency == nil {
 		return false
@@ -74,13 +79,16 @@ func (r *restoreJob) conflicts(ctx context.Context, cache string, inFile protoco
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.conflict == nil {
-		r.conflict = fmt.Errorf("consistency mismatch: cache %q is %v in the snapshot and %v in the cluster", cache, inFile, inCluster)
+		r.conflict = fmt.Errorf(
+			"consistency mismatch: cache %q is %v in the snapshot and %v in the cluster",
+			cache, inFile, inCluster)
 	}
 	return true
 }
 
-// writeLinear writes what linearizable caches hold. One member alone does not know what of that is valid, so only a
-// snapshot of the cluster has it.
+// writeLinear writes the entries of the linearizable caches. Only cluster
+// snapshots include them, because a single member cannot determine which of its
+// entries are current.
 func (w *writeJob) writeLinear(ctx context.Context) error {
 	var from protocol.Cursor
 	for {
@@ -98,12 +106,14 @@ func (w *writeJob) writeLinear(ctx context.Context) error {
 			}
 			e := protocol.Entry{Order: version.Order{Load: c.Version()}, CodecID: c.CodecID, Value: c.Value}
 			if c.Flags&protocol.FlagEvictable == 0 {
-				e.Order.Write = c.Version() // it cannot be loaded again
+				// Record the entry as a write, because it cannot be reloaded.
+				e.Order.Write = c.Version()
 			}
 			if c.TTL != 0 {
 				e.Expires = start + c.TTL
 			}
-			s.Add(t.AppendSyncEntry(nil, c.Cache, []byte(c.Key), 0, &e), &protocol.SyncRecord{Cache: c.Cache, Key: c.Key, Entry: e})
+			record := t.AppendSyncEntry(nil, c.Cache, []byte(c.Key), 0, &e)
+			s.Add(record, &protocol.SyncRecord{Cache: c.Cache, Key: c.Key, Entry: e})
 		}
 		if len(s.Records) > 0 {
 			if err := w.put(ctx, s); err != nil {
@@ -117,14 +127,15 @@ func (w *writeJob) writeLinear(ctx context.Context) error {
 	}
 }
 
-// cells brings back a part of what linearizable caches held.
+// restoreLinear restores a page of linearizable entries.
 func (r *restoreJob) restoreLinear(ctx context.Context, s *snapfile.Shard) error {
 	if err := r.observe(s.Newest); err != nil {
 		return err
 	}
 	dropped := make(map[string]int64)
 	var result protocol.RestoreResponse
-	defer func() { r.addStats(&result, dropped) }() // also what came back before an error
+	// Count the restored entries even if a later batch fails.
+	defer func() { r.addStats(&result, dropped) }()
 	var entries []protocol.LinearEntry
 	size := 0
 	send := func() error {
@@ -152,7 +163,11 @@ func (r *restoreJob) restoreLinear(ctx context.Context, s *snapfile.Shard) error
 			dropped[reason]++
 			continue
 		}
-		c := protocol.LinearEntry{CacheKey: protocol.CacheKey{Cache: rec.Cache, Key: rec.Key}, CodecID: e.CodecID, Value: e.Value}
+		c := protocol.LinearEntry{
+			CacheKey: protocol.CacheKey{Cache: rec.Cache, Key: rec.Key},
+			CodecID:  e.CodecID,
+			Value:    e.Value,
+		}
 		if !e.Order.IsWrite() {
 			c.Flags = protocol.FlagEvictable
 		}

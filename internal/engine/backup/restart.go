@@ -20,28 +20,29 @@ import (
 )
 
 const (
-	stallTimeout = 30 * time.Second   // for a disk that makes no progress
-	saveTimeout  = 7 * 24 * time.Hour // for a whole snapshot
-	markTimeout  = time.Second        // how long the first write waits for the disk
+	stallTimeout = 30 * time.Second   // limit on time without disk progress
+	saveTimeout  = 7 * 24 * time.Hour // limit on writing one snapshot
+	markTimeout  = time.Second        // limit on writing the dirty marker
 )
 
 var (
-	errDiskStalled = errors.New("the disk makes no progress")
+	errDiskStalled = errors.New("disk I/O stalled")
 	errOutdated    = errors.New("the previous process did not shut down cleanly, so the snapshot " +
 		"may contain deleted keys; set SnapshotEvery to accept that")
 )
 
-// A Restarter carries a node's data over a restart, in Config.SnapshotDir. It
-// follows three rules:
+// A Restarter preserves a node's data across restarts by saving snapshots in
+// Config.SnapshotDir. It follows three rules:
 //
-//   - A good snapshot is never replaced by a worse one. A node writes snapshots
-//     only once it is in service, and never deletes a file that it failed to load.
-//   - Only the newest snapshot is loaded, because an older one contains keys that
-//     have been deleted since.
-//   - For the same reason a snapshot is not loaded again once writes have been
-//     accepted on top of it, unless the user has opted into periodic snapshots.
+//   - An incomplete data set never replaces a good snapshot. A node writes
+//     snapshots only after it has entered service, and never deletes a file
+//     that it failed to load.
+//   - Only the newest snapshot is loaded, because older snapshots may contain
+//     keys that have since been deleted.
+//   - For the same reason, a snapshot is not loaded if writes were accepted
+//     after it was taken, unless the user has enabled periodic snapshots.
 //
-// A nil *Restarter stands for a node without a SnapshotDir and does nothing.
+// A node without a SnapshotDir uses a nil *Restarter, whose methods do nothing.
 type Restarter struct {
 	backup *Backup
 	dir    dir
@@ -50,9 +51,9 @@ type Restarter struct {
 
 	// These fields are set by Load.
 	unlock      func() error // nil if the directory could not be locked
-	interrupted bool         // the context ended before the snapshot was loaded
+	interrupted bool         // whether the context was canceled during Load
 
-	inService atomic.Bool // the node's data supersedes the directory's
+	inService atomic.Bool // whether the in-memory data supersedes the snapshots
 	dirty     sync.Once
 
 	disk        chan struct{} // semaphore for changes to snapshots; guards the fields below
@@ -72,15 +73,18 @@ func NewRestarter(b *Backup, path string, every time.Duration, report func(error
 
 type progressKey struct{}
 
-// Shown returns a context that makes [Restarter.Load] report its progress in bytes.
+// WithProgress returns a context that makes [Restarter.Load] report its
+// progress, in bytes, to onProgress.
 func WithProgress(ctx context.Context, onProgress func(done, total int64)) context.Context {
 	return context.WithValue(ctx, progressKey{}, onProgress)
 }
 
-// Load locks the directory and loads its newest snapshot, until ctx ends. It is
-// called once, before the node joins the cluster. It returns an error only if
-// another node uses the directory; it reports all other failures, and the node
-// starts with the shards that were loaded before the failure.
+// Load locks the directory and loads its newest snapshot, stopping early if ctx
+// is done. It must be called once, before the node joins the cluster.
+//
+// Load returns an error only if another node is using the directory. Other
+// failures are passed to the report function, and the node starts with the
+// shards that were loaded before the failure.
 func (r *Restarter) Load(ctx context.Context) (err error) {
 	if r == nil {
 		return nil
@@ -90,9 +94,9 @@ func (r *Restarter) Load(ctx context.Context) (err error) {
 		return protocol.Errorf("SnapshotDir %s: %w", r.dir, err)
 	}
 	if unwritable := r.dir.probe(); unwritable != nil {
-		r.fail("no snapshot is written into SnapshotDir", string(r.dir), unwritable)
+		r.fail("cannot write snapshot to SnapshotDir", string(r.dir), unwritable)
 	} else if err != nil {
-		r.fail("SnapshotDir cannot be locked", string(r.dir), err)
+		r.fail("cannot lock SnapshotDir", string(r.dir), err)
 	}
 	files, err := r.dir.list()
 	if err != nil {
@@ -113,8 +117,8 @@ func (r *Restarter) Load(ctx context.Context) (err error) {
 	case errors.Is(err, errOutdated):
 		r.asideSuffix = outdatedSuffix
 	case errors.Is(err, snapfile.ErrTruncated) && crashed && r.every > 0 && len(files) > 1:
-		// The crash may have come before the file was complete, on a disk that
-		// reorders writes. Then the previous file is the last complete one.
+		// On a disk that reorders writes, a crash can leave the newest file
+		// incomplete. Fall back to the previous snapshot.
 		if err = r.loadFile(ctx, files[1].path, false, &loaded); err == nil {
 			r.aside = files[:1]
 		} else {
@@ -125,8 +129,9 @@ func (r *Restarter) Load(ctx context.Context) (err error) {
 	return nil
 }
 
-// loadFile loads the shards of a snapshot that are not in loaded, and adds them
-// to it. An outdated file is only checked for being readable.
+// loadFile loads the shards of a snapshot that are not yet in the loaded set,
+// and adds them to the set. If outdated is true, loadFile only checks the
+// file's header and returns errOutdated if the header is valid.
 func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, loaded *protocol.ShardSet) error {
 	f, err := os.Open(path)
 	if err != nil {
@@ -141,8 +146,12 @@ func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, lo
 	if outdated {
 		return errOutdated
 	}
-	restore.validUntil = restore.file.Header.Time // until then the node was a part of the cluster
-	restore.send = func(_ context.Context, _ int, parts []protocol.Restore) (result protocol.RestoreResponse, err error) {
+	// The node received invalidations until it wrote the snapshot, so loaded
+	// values were valid at that time.
+	restore.validUntil = restore.file.Header.Time
+	restore.send = func(
+		_ context.Context, _ int, parts []protocol.Restore,
+	) (result protocol.RestoreResponse, err error) {
 		for i := range parts {
 			part, err := r.backup.Shards.RestoreOwn(&parts[i])
 			if err != nil {
@@ -161,7 +170,8 @@ func (r *Restarter) loadFile(ctx context.Context, path string, outdated bool, lo
 		loaded.Add(s.Number)
 		return wanted
 	})
-	r.backup.Local.Log.Debug("snapshot loaded", "file", path, "entries", info.Entries, "bytes", info.Bytes, "duration", info.Took)
+	r.backup.Local.Log.Debug("snapshot loaded",
+		"file", path, "entries", info.Entries, "bytes", info.Bytes, "duration", info.Took)
 	return err
 }
 
@@ -176,11 +186,12 @@ func (r *Restarter) Start() {
 		if !local.View.Await(ctx, func(*cluster.View) bool { return r.checkInService() }) {
 			return
 		}
-		if err := r.withDisk(ctx, func(context.Context, *atomic.Int64) error { return r.setAside() }); err != nil && ctx.Err() == nil {
-			r.fail("no snapshot is written into SnapshotDir", string(r.dir), err)
+		err := r.withDisk(ctx, func(context.Context, *atomic.Int64) error { return r.setAside() })
+		if err != nil && ctx.Err() == nil {
+			r.fail("cannot write snapshot to SnapshotDir", string(r.dir), err)
 		}
-		// In a cluster, other members accept writes that never reach this node,
-		// for keys that its snapshot may contain.
+		// Once there are other members, they may accept writes that this node
+		// never sees but that make its snapshot outdated.
 		if local.View.Await(ctx, func(v *cluster.View) bool { return len(v.Members) > 1 }) {
 			r.Modified()
 		}
@@ -190,13 +201,14 @@ func (r *Restarter) Start() {
 			if task.Sleep(ctx, r.every); ctx.Err() != nil {
 				return
 			}
-			r.save(ctx, false) // reports its own failures
+			r.save(ctx, false) // save reports its own errors.
 		}
 	})
 }
 
-// checkInService reports whether the node is in service. That begins when it
-// becomes an active member after an uninterrupted start, or accepts a write.
+// checkInService reports whether the node has entered service, which happens
+// when it accepts a write or becomes an active member after an uninterrupted
+// Load.
 func (r *Restarter) checkInService() bool {
 	if !r.interrupted && r.backup.Local.Self().State == ring.Active {
 		r.inService.Store(true)
@@ -204,8 +216,8 @@ func (r *Restarter) checkInService() bool {
 	return r.inService.Load()
 }
 
-// Modified is called before a write is acknowledged. The first call records on
-// disk that the snapshots are outdated.
+// Modified must be called before a write is acknowledged. The first call
+// records on disk that the snapshots are outdated.
 func (r *Restarter) Modified() {
 	if r == nil {
 		return
@@ -220,21 +232,26 @@ func (r *Restarter) Modified() {
 			marked.V = errDiskStalled
 		}
 		if marked.V != nil {
-			// The logger is the program's, and may write to the cache.
-			local.Go(func(context.Context) { r.fail("cannot write dirty marker in SnapshotDir", string(r.dir), marked.V) })
+			// Log in another goroutine, because the application's logger may
+			// write to the cache and re-enter Modified.
+			local.Go(func(context.Context) {
+				r.fail("cannot write dirty marker in SnapshotDir", string(r.dir), marked.V)
+			})
 		}
 	})
 }
 
-// BeginShutdown is called before the node stops being an active member.
+// BeginShutdown records whether the node has entered service. It must be called
+// before the node leaves the active state.
 func (r *Restarter) BeginShutdown() {
 	if r != nil {
 		r.checkInService()
 	}
 }
 
-// SaveFinal writes the last snapshot, until ctx ends. The node must have stopped
-// serving. If it never was in service, the directory is left as it is.
+// SaveFinal writes the final snapshot, giving up when ctx is done. The node
+// must have stopped serving requests. If the node never entered service,
+// SaveFinal leaves the directory unchanged.
 func (r *Restarter) SaveFinal(ctx context.Context) error {
 	if r == nil {
 		return nil
@@ -242,7 +259,7 @@ func (r *Restarter) SaveFinal(ctx context.Context) error {
 	return r.save(ctx, true)
 }
 
-// Close releases the directory for the next node.
+// Close releases the lock on the directory.
 func (r *Restarter) Close() {
 	if r != nil && r.unlock != nil {
 		r.unlock() // closing the file releases the lock even if this fails
@@ -266,27 +283,30 @@ func (r *Restarter) save(ctx context.Context, final bool) error {
 		if err != nil {
 			return err
 		}
-		r.backup.Local.Log.Debug("snapshot written", "file", path, "entries", info.Entries, "bytes", info.Bytes, "duration", info.Took)
+		r.backup.Local.Log.Debug("snapshot written",
+			"file", path, "entries", info.Entries, "bytes", info.Bytes, "duration", info.Took)
 		if final {
 			return r.dir.markClean()
 		}
 		return nil
 	})
 	if err == nil || !final && ctx.Err() != nil {
-		return nil // the final snapshot replaces an interrupted periodic one
+		// A periodic snapshot that shutdown interrupts is not a failure,
+		// because the final snapshot follows.
+		return nil
 	}
-	r.fail("no snapshot is written into SnapshotDir", string(r.dir), err)
+	r.fail("cannot write snapshot to SnapshotDir", string(r.dir), err)
 	return protocol.Errorf("SnapshotDir %s: %w", r.dir, err)
 }
 
-// setAside sets aside the files that Load did not load, so that new snapshots do
-// not displace them. The caller holds r.disk.
+// setAside renames the files that Load did not load, so that they are not
+// deleted when new snapshots are written. The caller must hold r.disk.
 func (r *Restarter) setAside() error {
 	if len(r.aside) == 0 {
 		return nil
 	}
 	if err := r.dir.setAside(r.aside, r.asideSuffix); err != nil {
-		return fmt.Errorf("set aside a snapshot that was not loaded: %w", err)
+		return fmt.Errorf("cannot rename snapshot that was not loaded: %w", err)
 	}
 	r.backup.Local.Warn("snapshot set aside", "file", r.aside[0].path+r.asideSuffix)
 	r.aside = nil

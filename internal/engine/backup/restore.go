@@ -23,35 +23,39 @@ import (
 
 const (
 	defaultMaxAge      = 10 * time.Minute
-	restoreConcurrency = 8                // shards that are on their way to their owners
-	ownerTimeout       = 30 * time.Second // with a shard of which no owner holds all, or can be reached
+	restoreConcurrency = 8                // maximum number of shards in flight
+	ownerTimeout       = 30 * time.Second // how long to retry when no owner accepts a shard
 	ownerBackoff       = 50 * time.Millisecond
 )
 
-// A restoring is a snapshot that is being read back.
+// A restoreJob holds the state of a snapshot that is being restored.
 type restoreJob struct {
 	*Backup
 	snapshot.RestoreOptions
 	file      *snapfile.Reader
-	startTime time.Time     // when it began
-	start     time.Duration // the same by the clock that nobody sets
-	// known is until when the cluster was told of changes at the origin of loaded values. Zero: until they
-	// were loaded, which is all that is known of a file that anybody may have kept anywhere.
+	startTime time.Time     // wall-clock time at which the restore started
+	start     time.Duration // startTime on the monotonic clock
+	// validUntil is the time up to which loaded values are known to have been
+	// current, because the snapshot's writer was still receiving invalidations.
+	// It is zero for a file of unknown origin, in which case a value's age is
+	// measured from its load.
 	validUntil time.Time
 	send       func(ctx context.Context, shard int, parts []protocol.Restore) (protocol.RestoreResponse, error)
 
 	mu      sync.Mutex
 	info    snapshot.RestoreInfo // guarded by mu
-	failure error                // guarded by mu; the first
+	failure error                // guarded by mu; first error
 
 	// consistency has a lookup for each cache in the file. It is nil
 	// while a node loads its own snapshot, before any cache has been created.
 	consistency map[string]*consistencyLookup // guarded by mu
-	conflict    error                         // guarded by mu; the first mismatch
+	conflict    error                         // guarded by mu; first consistency mismatch
 }
 
-// Read brings a snapshot back into the cluster.
-func (b *Backup) Read(ctx context.Context, from io.Reader, o snapshot.RestoreOptions) (snapshot.RestoreInfo, error) {
+// Read restores a snapshot into the cluster.
+func (b *Backup) Read(
+	ctx context.Context, from io.Reader, o snapshot.RestoreOptions,
+) (snapshot.RestoreInfo, error) {
 	size := sizeOf(from)
 	r, err := b.open(from, o)
 	if err != nil {
@@ -67,7 +71,8 @@ func (b *Backup) Read(ctx context.Context, from io.Reader, o snapshot.RestoreOpt
 	})
 }
 
-// sizeOf returns how many bytes there are to read; 0: that is not known.
+// sizeOf returns the number of unread bytes in a seekable reader, or 0 if the
+// size is unknown.
 func sizeOf(from io.Reader) int64 {
 	s, ok := from.(io.Seeker)
 	if !ok {
@@ -84,20 +89,28 @@ func sizeOf(from io.Reader) int64 {
 	return end - at
 }
 
-// open reads the beginning of a snapshot, and refuses one of the future: by a clock that is behind, nothing in it
-// would expire in time, and what is written from now on would be older than it.
+// open reads the header of a snapshot and prepares a restoreJob. It rejects a
+// snapshot that is dated in the future, because its entries would expire too
+// late and would take precedence over new writes.
 func (b *Backup) open(from io.Reader, o snapshot.RestoreOptions) (*restoreJob, error) {
 	file, err := snapfile.NewReader(from, b.Secrets...)
 	if err != nil {
 		return nil, err
 	}
 	if file.Header.Encrypted && len(b.Secrets) == 0 {
-		_, err := file.Next() // says so
+		_, err := file.Next() // Next returns the error for a missing secret.
 		return nil, err
 	}
-	r := &restoreJob{Backup: b, RestoreOptions: o, file: file, startTime: b.Local.Clock.Now(), start: b.Local.Clock.Elapsed()}
+	r := &restoreJob{
+		Backup:         b,
+		RestoreOptions: o,
+		file:           file,
+		startTime:      b.Local.Clock.Now(),
+		start:          b.Local.Clock.Elapsed(),
+	}
 	if ahead := file.Header.Time.Sub(r.startTime); ahead > clock.MaxSkew {
-		return nil, fmt.Errorf("%w: the snapshot was written %v from now: this clock is behind, or that of %s was ahead",
+		return nil, fmt.Errorf(
+			"%w: snapshot is dated %v in the future; check the clocks of this node and of %s",
 			protocol.ErrClockSkew, ahead.Round(time.Millisecond), file.Header.Node)
 	}
 	if r.MaxAge == 0 {
@@ -106,15 +119,18 @@ func (b *Backup) open(from io.Reader, o snapshot.RestoreOptions) (*restoreJob, e
 	return r, r.observe(file.Header.Clock)
 }
 
-// observe moves the clock of this node past a stamp of the file.
+// observe advances the node's hybrid logical clock past a timestamp from the
+// file. It returns an error if the timestamp is too far ahead.
 func (r *restoreJob) observe(timestamp uint64) error {
 	if r.Local.HLC.ObserveTimestamp(timestamp) {
 		return nil
 	}
-	return fmt.Errorf("%w: the snapshot has versions that are %v ahead of this clock", protocol.ErrClockSkew, r.Local.HLC.Ahead(timestamp).Round(time.Millisecond))
+	return fmt.Errorf("%w: snapshot contains versions that are %v ahead of the local clock",
+		protocol.ErrClockSkew, r.Local.HLC.Ahead(timestamp).Round(time.Millisecond))
 }
 
-// run reads the file, and sends the shards that are wanted.
+// run reads the file and restores its linearizable entries and the shards for
+// which include returns true.
 func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool) (snapshot.RestoreInfo, error) {
 	r.info.Dropped = make(map[string]int64)
 	ctx, cancel := context.WithCancel(ctx)
@@ -156,7 +172,7 @@ func (r *restoreJob) run(ctx context.Context, include func(*snapfile.Shard) bool
 	case err == io.EOF:
 		return r.info, nil
 	case err != nil:
-		return r.info, err // what was whole before it has come back
+		return r.info, err // The intact shards before the error have been restored.
 	default:
 		return r.info, protocol.Errorf("restore: %w", ctx.Err())
 	}
@@ -170,7 +186,7 @@ func (r *restoreJob) fail(err error) {
 	}
 }
 
-// shard sends what is to come back of a shard.
+// restoreShard filters the entries of a shard and passes the result to r.send.
 func (r *restoreJob) restoreShard(ctx context.Context, s *snapfile.Shard) error {
 	if err := r.observe(s.Newest); err != nil {
 		return err
@@ -188,12 +204,15 @@ func (r *restoreJob) restoreShard(ctx context.Context, s *snapfile.Shard) error 
 	return nil
 }
 
-// count adds what became of entries.
+// addStats adds the counts of restored and dropped entries to r.info.
 func (r *restoreJob) addStats(result *protocol.RestoreResponse, dropped map[string]int64) {
 	for outcome, reason := range map[int]string{
-		protocol.RestoredPresent: snapshot.DroppedHeld, protocol.RestoredNewer: snapshot.DroppedNewer, protocol.RestoredCleared: snapshot.DroppedCleared,
-		protocol.RestoredBelowWatermark: snapshot.DroppedForgotten, protocol.RestoredTooLarge: snapshot.DroppedTooLarge,
-		protocol.RestoredInUse: snapshot.DroppedInUse,
+		protocol.RestoredPresent:        snapshot.DroppedHeld,
+		protocol.RestoredNewer:          snapshot.DroppedNewer,
+		protocol.RestoredCleared:        snapshot.DroppedCleared,
+		protocol.RestoredBelowWatermark: snapshot.DroppedForgotten,
+		protocol.RestoredTooLarge:       snapshot.DroppedTooLarge,
+		protocol.RestoredInUse:          snapshot.DroppedInUse,
 	} {
 		dropped[reason] += result.Counts[outcome]
 	}
@@ -208,12 +227,16 @@ func (r *restoreJob) addStats(result *protocol.RestoreResponse, dropped map[stri
 	}
 }
 
-// parts returns what an owner of a shard is sent: floors and tombstones first, then the rest. Nil: there is
-// nothing. What does not come back is as good as forgotten.
-func (r *restoreJob) buildRequests(ctx context.Context, s *snapfile.Shard, dropped map[string]int64) ([]protocol.Restore, error) {
+// buildRequests encodes a shard as a sequence of restore requests, with
+// watermarks and tombstones before the values. It returns nil if there is
+// nothing to send. Dropped entries are covered by a GC watermark, as if they
+// had been evicted.
+func (r *restoreJob) buildRequests(
+	ctx context.Context, s *snapfile.Shard, dropped map[string]int64,
+) ([]protocol.Restore, error) {
 	t := protocol.NewEntryCodec(&r.Local.Skew, 0)
 	var records []byte
-	var ends []int // of records, where one may be cut from the next
+	var ends []int // end offset of each record, where a request may be split
 	watermarks := protocol.SyncWatermarks{GC: s.Watermarks.GC.Clone(), Clear: make(map[string]version.Version)}
 	for name, watermark := range s.Watermarks.Clear {
 		if r.includes(name) {
@@ -249,7 +272,8 @@ func (r *restoreJob) buildRequests(ctx context.Context, s *snapfile.Shard, dropp
 	if len(ends) == 0 && len(s.VersionVector) == 0 && watermarks.GC.IsZero() && len(watermarks.Clear) == 0 {
 		return nil, nil
 	}
-	head := protocol.AppendSyncTail(protocol.AppendSyncHead(nil, s.Number, s.VersionVector), s.Number, watermarks, nil)
+	head := protocol.AppendSyncHead(nil, s.Number, s.VersionVector)
+	head = protocol.AppendSyncTail(head, s.Number, watermarks, nil)
 	q := protocol.Restore{ID: rand.Uint64(), Partial: len(r.Caches) > 0, DryRun: r.DryRun}
 	var parts []protocol.Restore
 	for from := 0; from < len(records) || len(parts) == 0; q.Part++ {
@@ -268,11 +292,14 @@ func (r *restoreJob) includes(cache string) bool {
 	return len(r.Caches) == 0 || slices.Contains(r.Caches, cache)
 }
 
-// outdated returns why an entry does not come back; "": it does. Its times are those of the file then, and are moved
-// to the clock of this node.
+// dropReason returns the reason for not restoring an entry, or "" if the entry
+// should be restored. In the latter case it also converts the entry's expiry
+// times from wall-clock time to the node's monotonic clock.
 func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason string) {
 	if e.IsTombstone() {
-		e.Expires = r.start + store.TombstoneTime // whatever is older may come back as well, from other files and members
+		// Restart the tombstone's lifetime, because older values may still
+		// arrive from other snapshots or members.
+		e.Expires = r.start + store.TombstoneTime
 		return ""
 	}
 	if !e.Order.IsWrite() {
@@ -288,7 +315,8 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 		if *until == 0 {
 			continue
 		}
-		// Clocks of two nodes may differ a little: nothing lives longer than it had left.
+		// Cap the TTL at its value when the snapshot was written, in case this
+		// node's clock is behind the writer's.
 		left := min(*until-time.Duration(r.startTime.UnixNano()), *until-time.Duration(s.Time.UnixNano()))
 		if left <= 0 {
 			return snapshot.DroppedExpired
@@ -298,8 +326,12 @@ func (r *restoreJob) dropReason(s *snapfile.Shard, e *protocol.Entry) (reason st
 	return ""
 }
 
-// toOwner sends a shard to the first of its owners that holds all of it. When one fails, the next gets it from the beginning.
-func (r *restoreJob) sendToOwner(ctx context.Context, shard int, parts []protocol.Restore) (result protocol.RestoreResponse, err error) {
+// sendToOwner sends a shard's restore requests to the first owner that accepts
+// them. If an owner fails, all requests are resent to the next owner. It
+// retries until ownerTimeout has passed.
+func (r *restoreJob) sendToOwner(
+	ctx context.Context, shard int, parts []protocol.Restore,
+) (result protocol.RestoreResponse, err error) {
 	for start := r.Local.Clock.Elapsed(); ; {
 		v := r.Local.View.Load()
 		lastErr := error(nil)
@@ -318,7 +350,7 @@ func (r *restoreJob) sendToOwner(ctx context.Context, shard int, parts []protoco
 			return result, protocol.ErrClosed
 		case r.Local.Clock.Elapsed()-start > ownerTimeout:
 			if lastErr == nil {
-				lastErr = errors.New("it has no owner")
+				lastErr = errors.New("shard has no owner")
 			}
 			return result, fmt.Errorf("%w: shard %d: %w", protocol.ErrUnavailable, shard, lastErr)
 		}
@@ -326,7 +358,9 @@ func (r *restoreJob) sendToOwner(ctx context.Context, shard int, parts []protoco
 	}
 }
 
-func (r *restoreJob) sendToMember(ctx context.Context, m ring.Member, parts []protocol.Restore) (result protocol.RestoreResponse, err error) {
+func (r *restoreJob) sendToMember(
+	ctx context.Context, m ring.Member, parts []protocol.Restore,
+) (result protocol.RestoreResponse, err error) {
 	for i := range parts {
 		part, err := r.Shards.SendRestore(ctx, m, &parts[i])
 		if err != nil {

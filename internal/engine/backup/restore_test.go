@@ -50,7 +50,8 @@ func TestRestoreKeepsNewerWrites(t *testing.T) {
 			clustertest.RequireHeld(t, a, "deleted", "")
 			clustertest.RequireHeld(t, b, "cleared", "")
 
-			// Later the delete itself is forgotten, when its shard is next looked through, and a floor stands for it.
+			// Let the tombstone expire. The next scan of its shard, which the
+			// snapshots below trigger, replaces it with a GC watermark.
 			time.Sleep(6 * time.Minute)
 			for _, n := range c.Nodes {
 				clustertest.Snapshot(t, n, peercache.SnapshotOptions{})
@@ -60,10 +61,13 @@ func TestRestoreKeepsNewerWrites(t *testing.T) {
 	})
 }
 
-// TestRestoreOfTwoFiles brings the newer one back first. The older one has what was deleted between the two.
+// TestRestoreOlderSnapshotAfterNewer checks that restoring an older snapshot
+// does not resurrect keys that were deleted before a newer, already restored
+// snapshot was taken.
 func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 	long.Test(t)
-	for _, wg := range []time.Duration{0, 6 * time.Minute} { // after which deletes are forgotten
+	// Tombstones have expired after 6 minutes.
+	for _, wg := range []time.Duration{0, 6 * time.Minute} {
 		t.Run(wg.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
@@ -96,7 +100,8 @@ func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 	}
 }
 
-// TestRestoreMovesTheClock writes keys at once, some anew: their versions are above all those of the file.
+// TestRestoreAdvancesClock checks that writes made right after a restore get
+// higher versions than every entry in the snapshot.
 func TestRestoreAdvancesClock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 2)
@@ -127,11 +132,13 @@ func TestRestoreRejectsSnapshotFromFuture(t *testing.T) {
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], clustertest.WholeCluster)
 		clustertest.SetClock(c, 0, -time.Hour)
 		_, err := c.Nodes[0].Restore(t.Context(), bytes.NewReader(file), peercache.RestoreOptions{})
-		require.ErrorContains(t, err, "the snapshot was written 1h0m0s from now")
+		require.ErrorContains(t, err, "snapshot is dated 1h0m0s in the future")
 	})
 }
 
-// TestRestoreOfVersionsOfTheFuture refuses what nothing could be written over: a member had a wrong clock when it wrote that.
+// TestRestoreRejectsFutureVersions checks that a snapshot is rejected if its
+// versions came from a clock that was far ahead. New writes could not overwrite
+// such entries.
 func TestRestoreRejectsFutureVersions(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
@@ -150,12 +157,13 @@ func TestRestoreRejectsFutureVersions(t *testing.T) {
 		require.NoError(t, w.Close())
 		d := peercachetest.NewCluster(t, 1)
 		_, err = d.Nodes[0].Restore(t.Context(), &later, peercache.RestoreOptions{})
-		require.ErrorContains(t, err, "versions that are 10m0s ahead of this clock")
+		require.ErrorContains(t, err, "versions that are 10m0s ahead of the local clock")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "k", "")
 	})
 }
 
-// TestRestoreNeverMakesAValueLiveLonger goes by the wall clock and by the time that was left, and the lesser counts.
+// TestRestoreNeverExtendsTTL checks that a restored entry expires at the
+// earlier of its wall-clock expiry and the end of its remaining TTL.
 func TestRestoreNeverExtendsTTL(t *testing.T) {
 	for _, ahead := range []time.Duration{0, -400 * time.Millisecond, 30 * time.Second} {
 		t.Run(ahead.String(), func(t *testing.T) {
@@ -181,7 +189,9 @@ func TestRestoreNeverExtendsTTL(t *testing.T) {
 	}
 }
 
-// TestRestoreByAClockThatIsBehind is by a node to which the file is of the future: nothing gets more time than it had then.
+// TestRestoreWithLaggingClock checks that a node whose clock is slightly behind
+// the writer's gives an entry no more TTL than the entry had when the snapshot
+// was taken.
 func TestRestoreWithLaggingClock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c, d := peercachetest.NewCluster(t, 1), peercachetest.NewCluster(t, 1)
@@ -240,7 +250,8 @@ func TestRestoreOfLoadedValues(t *testing.T) {
 	})
 }
 
-// TestSnapshotOfSomeCaches writes, and brings back, what was asked for and the deletes of that.
+// TestSnapshotOfSomeCaches checks that the Caches options limit a snapshot and
+// a restore to the entries and tombstones of the selected caches.
 func TestSnapshotOfSomeCaches(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
@@ -261,13 +272,15 @@ func TestSnapshotOfSomeCaches(t *testing.T) {
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "1", "")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "b"), "1", "b")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "c"), "1", "")
-		// The deletes of the rest are still unknown, and those of the first are not.
+		// A full restore adds the entries of cache "a", which the first restore
+		// skipped.
 		require.EqualValues(t, 49, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
 	})
 }
 
-// TestRestoreIsCompared brings back what both owners have evicted since. One of them takes it, and the other copies it,
-// though each has applied all writes that there were.
+// TestRestoredEntryIsReplicated restores an entry that both owners have
+// evicted. The replica must copy the entry from the primary, although their
+// version vectors show no missing writes.
 func TestRestoredEntryIsReplicated(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
@@ -289,7 +302,8 @@ func TestRestoredEntryIsReplicated(t *testing.T) {
 	})
 }
 
-// TestRestoreOfTypesThatNobodyHasYet keeps bytes until a cache is made for them.
+// TestRestoreBeforeCacheIsCreated checks that entries can be restored before
+// their cache exists, and are readable once it is created.
 func TestRestoreBeforeCacheIsCreated(t *testing.T) {
 	type user struct{ Name string }
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -307,7 +321,8 @@ func TestRestoreBeforeCacheIsCreated(t *testing.T) {
 	})
 }
 
-// killing kills a member when so much of a file was written.
+// A killingWriter is a buffer that calls kill once, when more than at bytes
+// have been written.
 type killingWriter struct {
 	bytes.Buffer
 	at   int
@@ -322,7 +337,9 @@ func (k *killingWriter) Write(p []byte) (int, error) {
 	return k.Buffer.Write(p)
 }
 
-// TestMemberDiesUnderASnapshot has each shard once all the same, by its next owner.
+// TestMemberFailsDuringSnapshot checks that a cluster snapshot contains every
+// shard exactly once when a member fails and its shards must be copied from
+// other owners.
 func TestMemberFailsDuringSnapshot(t *testing.T) {
 	long.Test(t)
 	for _, end := range []string{"kill", "vanish", "shutdown"} {
@@ -374,7 +391,8 @@ func TestMemberFailsDuringRestore(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		n, err := clustertest.NewStores(t, d, "a")[0].Len(t.Context())
 		require.NoError(t, err)
-		// What only the dead member had of it by then is lost, as writes are that were not confirmed.
+		// Entries that had reached only the killed member are lost, like
+		// unacknowledged writes. A second restore adds exactly those entries.
 		require.EqualValues(t, 1000-n, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{}).Entries)
 	})
 }
@@ -397,7 +415,7 @@ func TestRestoreTruncatedFile(t *testing.T) {
 		require.NoError(t, err)
 		require.EqualValues(t, n, info.Entries)
 		_, err = d.Nodes[0].Restore(t.Context(), strings.NewReader("text"), peercache.RestoreOptions{})
-		require.ErrorContains(t, err, "this is no snapshot")
+		require.ErrorContains(t, err, "not a snapshot file")
 	})
 }
 
@@ -429,7 +447,7 @@ func TestSnapshotsAreEncryptedWithTheSecret(t *testing.T) {
 				require.ErrorContains(t, err, d.err)
 			}
 			got := clustertest.Restore(t, n, plain, peercache.RestoreOptions{})
-			require.Equal(t, d.err != "", got.Entries == 1, "else it is there already")
+			require.Equal(t, d.err != "", got.Entries == 1, "the entry is new only if the first restore failed")
 		}
 	})
 }
@@ -459,7 +477,8 @@ type failingWriter struct{ err error }
 
 func (f failingWriter) Write([]byte) (int, error) { return 0, f.err }
 
-// TestSnapshotKeepsToItsRate reads no more than it may.
+// TestSnapshotRespectsMaxRate checks that MaxRate throttles a snapshot and that
+// the reported progress never decreases.
 func TestSnapshotRespectsMaxRate(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
