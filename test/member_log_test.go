@@ -26,7 +26,7 @@ func TestLogTellsWhichMembersComeAndGo(t *testing.T) {
 		c.Shutdown(2)
 		time.Sleep(time.Minute)
 		require.Len(t, book.Matching("member joined"), 2)
-		require.Len(t, book.Matching("member died, or is cut off", `peer="`+killed+`"`), 1)
+		require.Len(t, book.Matching("member declared dead", `peer="`+killed+`"`), 1)
 		require.Len(t, book.Matching("member left", `peer="`+left+`"`), 1)
 		require.Empty(t, book.Matching("gossip"), book.Text())
 	})

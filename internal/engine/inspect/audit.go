@@ -17,83 +17,94 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// The audit samples the writes of this process, reads them from all owners a little
-// later, and reports an owner that lacks a write. It follows Meta's Polaris ("Cache
-// made consistent", 2022).
+// The audit samples the writes of this process, reads them back from all owners
+// after a delay, and reports owners that are missing a write. It is modeled on
+// Meta's Polaris ("Cache made consistent", 2022).
 
-// after is when a write is read again.
+// auditDelays lists the delays after a write at which the write is checked.
 var auditDelays = [...]time.Duration{time.Second, 10 * time.Second, time.Minute}
 
 const (
-	pollInterval     = 250 * time.Millisecond // between two looks for writes that are due
-	auditConcurrency = 64                     // writes that are read again at a time
-	maxPendingBytes  = 1 << 20                // of the writes that wait, which is some 4,000
-	sampleOverhead   = 256                    // of one, beside its key
+	pollInterval     = 250 * time.Millisecond // time between polls for due samples
+	auditConcurrency = 64                     // maximum number of concurrent checks
+	maxPendingBytes  = 1 << 20                // memory limit for samples; about 4,000
+	sampleOverhead   = 256                    // bytes per sample, excluding the key
 	warnInterval     = time.Minute
 )
 
-// An Auditor reads writes again. Its methods may be called concurrently.
+// An Auditor checks that sampled writes have reached all of their owners. It is
+// safe for concurrent use.
 type Auditor struct {
 	AuditConfig
-	counts     [len(auditDelays)]struct{ checked, disagreed atomic.Int64 }
-	writes     atomic.Int64 // of this process, roughly
-	nextSample atomic.Int64 // the one of writes to be read again; changed with mu held
+	counts     [len(auditDelays)]struct{ checked, mismatches atomic.Int64 }
+	writes     atomic.Int64 // approximate number of writes by this process
+	nextSample atomic.Int64 // write count of the next sample; written under mu
 	wake       chan struct{}
 	warned     clock.Throttle
 
 	mu      sync.Mutex
 	pending []*sample // guarded by mu
-	bytes   int64     // guarded by mu; of those, and of the ones that are being read
+	bytes   int64     // guarded by mu; size of pending and in-flight samples
 }
 
-// AuditParts are what an auditor works with.
+// AuditConfig holds the dependencies and settings of an Auditor.
 type AuditConfig struct {
 	Local       *local.Member
 	Inspector   *Inspector
 	Memory      *store.Memory
-	SampleEvery int                       // of so many writes one is read again
-	OnMismatch  func(report.Disagreement) // must not block
+	SampleEvery int                       // average number of writes per sample
+	OnMismatch  func(report.Disagreement) // called once per missing write; must not block
 }
 
-// NewAuditor returns an auditor that knows of no writes.
+// NewAuditor returns a new Auditor. The caller must call Run to start the
+// checks.
 func NewAuditor(p AuditConfig) *Auditor {
 	a := &Auditor{AuditConfig: p, wake: make(chan struct{}, 1)}
 	a.nextSample.Store(a.sampleGap())
 	return a
 }
 
-// gap returns how many writes there are from one that is read again to the next. It differs, for
-// programs that write the same keys in turn.
+// sampleGap returns the number of writes until the next sample. The gap is
+// randomized so that a program that writes keys in a fixed cycle does not
+// always have the same keys sampled.
 func (a *Auditor) sampleGap() int64 {
 	every := min(max(int64(a.SampleEvery), 1), 1<<40)
 	minGap := (every + 1) / 2
 	return minGap + rand.Int64N(2*(every-minGap)+1)
 }
 
-// A write is one that is read again.
+// A sample is a write that has been selected for auditing.
 type sample struct {
 	cache, key, version string
 	writtenAt           time.Duration
-	expires             time.Duration // when it expires at the earliest; 0: it does not
-	round               int           // which of after is next
-	due                 time.Duration // when it is looked at next
-	missingSince        time.Duration // since when as many owners lack it as did when it was looked at last; 0: none did
-	missingCount        int           // how many those are
+	expires             time.Duration // earliest expiry, or 0 if there is none
+	round               int           // index of the next check in auditDelays
+	due                 time.Duration // time of the next check
+	missingSince        time.Duration // when missingCount was first seen, or 0
+	missingCount        int           // number of owners missing the write
 	reported            bool
 }
 
 func (w *sample) bytes() int64 { return sampleOverhead + int64(len(w.key)) }
 
-// Wrote is told of each write that all owners have confirmed, and how long its value lives at least. 0: until it is
-// written again.
+// RecordWrite counts a write that all owners have acknowledged, and may sample
+// it. minTTL is the minimum lifetime of the value, or 0 if the value does not
+// expire.
 func (a *Auditor) RecordWrite(cache, key string, v version.Version, minTTL time.Duration) {
-	// The counter is shared by all cores. To write it less often, one random write in step adds step to it.
+	// To reduce contention on the shared counter, increment it by step with
+	// probability 1/step.
 	step := min(max(int64(a.SampleEvery)/64, 1), 16)
 	if rand.Int64N(step) != 0 || a.writes.Add(step) < a.nextSample.Load() {
 		return
 	}
 	now := a.Local.Clock.Elapsed()
-	w := &sample{cache: cache, key: strings.Clone(key), version: v.String(), writtenAt: now, due: now + auditDelays[0]}
+	w := &sample{
+		cache:     cache,
+		key:       strings.Clone(key),
+		version:   v.String(),
+		writtenAt: now,
+		due:       now + auditDelays[0],
+	}
 	if minTTL != 0 {
 		w.expires = now + minTTL
 	}
@@ -107,7 +118,8 @@ func (a *Auditor) RecordWrite(cache, key string, v version.Version, minTTL time.
 	}
 }
 
-// add returns false if there is no room, or if another write was quicker.
+// add queues a sample. It returns false if the memory limit has been reached or
+// a concurrent write was sampled first.
 func (a *Auditor) add(w *sample) bool {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -123,7 +135,7 @@ func (a *Auditor) add(w *sample) bool {
 	return true
 }
 
-// Run reads writes again until ctx ends.
+// Run checks samples as they become due, until ctx is done.
 func (a *Auditor) Run(ctx context.Context) {
 	for ctx.Err() == nil {
 		due, idle := a.takeDue(a.Local.Clock.Elapsed())
@@ -159,7 +171,8 @@ func (a *Auditor) Run(ctx context.Context) {
 	}
 }
 
-// take returns some of the writes that are due. idle: there are none at all.
+// takeDue removes and returns up to auditConcurrency samples that are due. idle
+// reports whether the queue was empty.
 func (a *Auditor) takeDue(now time.Duration) (due []*sample, idle bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -187,11 +200,14 @@ func (a *Auditor) requeue(writes []*sample, freed int64) {
 	}
 }
 
-// judge goes on with a write by what its owners say.
+// evaluate updates the counters from the replicas' responses for a sample, and
+// schedules the sample's next check.
 func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
 	now, grace := a.Local.Clock.Elapsed(), a.Local.Timeouts.Convergence
 	retryAt := now + grace/5
-	if w.expires != 0 && now >= w.expires-grace/5 { // a member that copied the shard later has no trace of it
+	// Stop auditing a write that is about to expire. A member that syncs the
+	// shard after the expiry has no record of the write.
+	if w.expires != 0 && now >= w.expires-grace/5 {
 		w.round = len(auditDelays)
 		return
 	}
@@ -199,7 +215,9 @@ func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
 	switch verdict {
 	case verdictConsistent:
 		a.counts[w.round].checked.Add(1)
-	case verdictMissing: // repair has its time, and so has a later write that is at one owner and on its way to another
+	case verdictMissing:
+		// Allow a grace period for repair, and for a newer write that has
+		// reached only some of the owners.
 		if w.missingSince == 0 || w.missingCount != missing {
 			w.missingSince, w.missingCount = now, missing
 		}
@@ -208,7 +226,7 @@ func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
 			return
 		}
 		a.counts[w.round].checked.Add(1)
-		a.counts[w.round].disagreed.Add(1)
+		a.counts[w.round].mismatches.Add(1)
 		a.reportMismatch(w, replicas)
 	case verdictUnknown:
 		w.missingSince = 0
@@ -223,17 +241,20 @@ func (a *Auditor) evaluate(w *sample, replicas []report.Holder) {
 	}
 }
 
-// A verdict says which owners have a write or something later of its key.
+// A verdict is the result of checking whether the owners of a key have a write
+// or a newer version.
 type verdict uint8
 
 const (
-	verdictUnknown verdict = iota // not all can tell, and none is known to lack it
+	verdictUnknown verdict = iota // some owners could not be checked
 	verdictConsistent
-	verdictMissing // one lacks it, or each
+	verdictMissing // at least one owner is missing the write
 )
 
-// compare looks which owners have a write, or know that they forgot it, and how many lack it. They can
-// tell when they see one table, and hold all that they should by that.
+// compareReplicas determines whether the owners have the given version, and
+// returns the number of owners that are missing it. A newer version or a
+// watermark that covers the write also counts. The verdict is unknown unless
+// all responding owners are synced and use the same routing table.
 func compareReplicas(version string, replicas []report.Holder) (v verdict, missing int) {
 	table, unreachable := "", false
 	for _, h := range replicas {
@@ -245,7 +266,8 @@ func compareReplicas(version string, replicas []report.Holder) (v verdict, missi
 			return verdictUnknown, 0
 		default:
 			table = h.Digest
-			if h.Written < version { // both have one length, and the order of versions
+			// Version strings have a fixed length and sort in version order.
+			if h.Written < version {
 				missing++
 			}
 		}
@@ -260,7 +282,8 @@ func compareReplicas(version string, replicas []report.Holder) (v verdict, missi
 	}
 }
 
-// tell says once of a write that an owner lacks it.
+// reportMismatch reports that an owner is missing a write. Each sample is
+// reported at most once.
 func (a *Auditor) reportMismatch(w *sample, replicas []report.Holder) {
 	if w.reported {
 		return
@@ -274,21 +297,24 @@ func (a *Auditor) reportMismatch(w *sample, replicas []report.Holder) {
 	a.Inspector.RecordMismatch(d.String())
 	a.OnMismatch(d)
 	if a.warned.Allow(a.Local.Clock, warnInterval) {
-		a.Local.Warn("copies disagree: "+d.String(), "cache", d.Cache, "key", d.Hash, "version", d.Version)
+		a.Local.Warn("replica mismatch: "+d.String(),
+			"cache", d.Cache, "key", d.Hash, "version", d.Version)
 	}
 }
 
-// Reading is what came of reading writes again so long after they were made.
+// AuditStats counts the checks that were made at one delay after the write. It
+// is converted to peercache.AuditStats, so the two types must have the same
+// fields.
 type AuditStats struct {
 	After               time.Duration
 	Checked, Mismatches int64
 }
 
-// Stats returns what came of all readings, the earliest first.
+// Stats returns the counters for each audit delay, shortest delay first.
 func (a *Auditor) Stats() []AuditStats {
 	rounds := make([]AuditStats, len(auditDelays))
 	for i := range rounds {
-		rounds[i] = AuditStats{auditDelays[i], a.counts[i].checked.Load(), a.counts[i].disagreed.Load()}
+		rounds[i] = AuditStats{auditDelays[i], a.counts[i].checked.Load(), a.counts[i].mismatches.Load()}
 	}
 	return rounds
 }

@@ -27,7 +27,7 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// told gathers disagreements.
+// A mismatchLog collects the replica mismatches that the audit reports.
 type mismatchLog struct {
 	mu  sync.Mutex
 	all []report.Disagreement
@@ -45,7 +45,8 @@ func (t *mismatchLog) list() []report.Disagreement {
 	return append([]report.Disagreement(nil), t.all...)
 }
 
-// all has every write of a cluster read again.
+// everyWrite configures a node to audit every write and to report mismatches to
+// t.
 func (t *mismatchLog) everyWrite(_ int, c *peercache.Config) {
 	c.AuditSampleEvery, c.Events = 1, &peercache.Events{ReplicaMismatch: t.add}
 }
@@ -76,15 +77,15 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		require.Equal(t, []peercache.AuditStats{{After: time.Second, Checked: 1}, {After: 10 * time.Second, Checked: 1}, {After: time.Minute, Checked: 1}}, n.Stats().Audits)
 
-		// The replica has what was there before the write.
+		// Simulate a lost write by resetting the replica to the previous value.
 		require.NoError(t, users.Set(ctx, "42", "after"))
 		replica.Store.LRU.Remove(ns.Key("42"))
 		require.NoError(t, replica.Store.LRU.Put(ns.Key("42"), before, value))
-		c.WaitFor("the copy is told of", 10*time.Second, func() bool { return len(found.list()) == 1 })
+		c.WaitFor("the mismatch is reported", 10*time.Second, func() bool { return len(found.list()) == 1 })
 		d := found.list()[0]
 		require.Equal(t, "users", d.Cache)
 		require.Contains(t, d.String(), "is missing on "+owners[1].Name+", and is on "+owners[0].Name)
-		require.Equal(t, 1, strings.Count(log.String(), "copies disagree"), log.String())
+		require.Equal(t, 1, strings.Count(log.String(), "replica mismatch"), log.String())
 		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Mismatches: 1}, n.Stats().Audits[0])
 
 		r := c.Nodes[1].Report(ctx, report.Options{})
@@ -93,7 +94,9 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		require.Equal(t, report.Alarm, r.Problems[0].Severity)
 		require.Contains(t, r.Problems[0].What, owners[1].Name)
 
-		// Nothing is there, in a cache that the replica does not know. That is told, and logged a minute later.
+		// Lose a write in a second cache, leaving the replica with no entry at
+		// all. The mismatch is reported, but the rate-limited warning is not
+		// logged again.
 		others, err := peercache.New(n, "others", peercache.Options[string]{})
 		require.NoError(t, err)
 		key := ""
@@ -106,9 +109,9 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		replica.Store.LRU.Remove(replica.Store.LookupNamespace([]byte("others")).Key(key))
 		time.Sleep(10 * time.Second)
 		require.Len(t, found.list(), 2)
-		require.Equal(t, 1, strings.Count(log.String(), "copies disagree"))
+		require.Equal(t, 1, strings.Count(log.String(), "replica mismatch"))
 		time.Sleep(10 * time.Minute)
-		require.Len(t, found.list(), 2, "each is told once")
+		require.Len(t, found.list(), 2, "each mismatch is reported once")
 		require.Equal(t, int64(2), n.Stats().Audits[2].Mismatches)
 		require.Empty(t, c.Nodes[1].Report(ctx, report.Options{}).Problems)
 	})
@@ -135,7 +138,7 @@ func TestAuditSampleRate(t *testing.T) {
 			switch every {
 			case -1, math.MaxInt:
 				require.Zero(t, checked)
-			case 1: // so many are under way at a time
+			case 1: // The memory limit caps the number of pending samples.
 				require.Greater(t, checked, int64(4000))
 			default:
 				require.InEpsilon(t, writes/cmp.Or(every, 1000), checked, 0.3)
@@ -144,7 +147,8 @@ func TestAuditSampleRate(t *testing.T) {
 	}
 }
 
-// What docs/OPERATIONS.md advises makes the copies equal again.
+// TestRestartRepairsLostWrite checks that restarting a member restores a write
+// that it had lost, as docs/OPERATIONS.md recommends.
 func TestRestartRepairsLostWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -166,7 +170,8 @@ func TestRestartRepairsLostWrite(t *testing.T) {
 	})
 }
 
-// Whatever happens to keys and members, what was not lost is not told of.
+// TestNoFalseAlarm checks that the audit reports no mismatches during random
+// operations, evictions and membership changes.
 func TestNoFalseAlarm(t *testing.T) {
 	long.Test(t)
 	for _, size := range []int64{0, 64 << 10} {
@@ -220,7 +225,8 @@ func runWithChurn(t *testing.T, size int64, writes int64) {
 	}
 }
 
-// operate makes one call for one of so many keys, or clears the cache.
+// randomOp performs a random operation on one of the given number of keys, or
+// occasionally clears the cache.
 func randomOp(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand, includeKeys int) (err error) {
 	key := fmt.Sprint(r.IntN(includeKeys))
 	switch r.IntN(20) {

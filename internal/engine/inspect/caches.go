@@ -15,11 +15,14 @@ import (
 
 const (
 	maxCaches = 100
-	// unwatched is after how long without a question reads are counted no more.
+	// hotKeyIdleTimeout is how long hot-key tracking continues after the last
+	// status query.
 	hotKeyIdleTimeout = 10 * time.Second
 )
 
-// caches tells of the caches that this process made or holds a part of.
+// cacheReports returns the status of the caches that this process has created
+// or stores entries for, sorted by name. Only the maxCaches largest are
+// included.
 func (s *Inspector) cacheReports(includeKeys bool) []report.Cache {
 	s.extendHotKeyTracking()
 	caches := []report.Cache{}
@@ -36,7 +39,8 @@ func (s *Inspector) cacheReports(includeKeys bool) []report.Cache {
 	return caches
 }
 
-// watch has hot keys counted until nobody has asked for a while.
+// extendHotKeyTracking restarts the timer that stops hot-key tracking after
+// hotKeyIdleTimeout.
 func (s *Inspector) extendHotKeyTracking() {
 	s.hotMu.Lock()
 	defer s.hotMu.Unlock()
@@ -92,19 +96,22 @@ func (s *Inspector) cacheReport(ns *store.Namespace, includeKeys bool) report.Ca
 	return c
 }
 
-// optionsOf returns the options that were given a cache and can be compared as text, by the names
-// of their fields.
+// optionsOf returns a cache's non-zero options as strings, keyed by field name,
+// so that they can be compared across members. Options without a text form,
+// such as functions, are omitted.
 func optionsOf(f *store.Registration) map[string]string {
 	options := map[string]string{"Codec": f.Codec}
-	given := reflect.ValueOf(f.Options)
-	for i := range given.NumField() {
-		name, text := given.Type().Field(i).Name, ""
-		switch field := given.Field(i); v := field.Interface().(type) {
+	optionsValue := reflect.ValueOf(f.Options)
+	for i := range optionsValue.NumField() {
+		name, text := optionsValue.Type().Field(i).Name, ""
+		switch field := optionsValue.Field(i); v := field.Interface().(type) {
 		case time.Duration, int, int64, bool:
 			if !field.IsZero() {
 				text = fmt.Sprint(v)
 			}
-		case fmt.Stringer: // a Codec may be one as well
+		case fmt.Stringer:
+			// Accept only enum types, because a Codec may also implement
+			// fmt.Stringer.
 			if field.Kind() == reflect.Uint8 && !field.IsZero() {
 				text = v.String()
 			}

@@ -13,13 +13,16 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// A write is on no owner for a while, as when each side of a split has its own values. When one of the
-// owners has a later write already, and the other one not yet, that is no reason to say that their
-// copies disagree.
+// TestAuditToleratesNewerWriteInFlight starts with a write that is missing on
+// both owners, as can happen during a partition. When a newer write then
+// reaches only one owner, the audit must restart its grace period instead of
+// reporting a mismatch.
 func TestAuditToleratesNewerWriteInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
-		a := NewAuditor(AuditConfig{Local: member}) // it has nobody to tell
+		// Reporting a mismatch would panic, because Inspector and OnMismatch
+		// are nil.
+		a := NewAuditor(AuditConfig{Local: member})
 		states := func(first, second string) []report.Holder {
 			return []report.Holder{{Owner: 1, Complete: true, Digest: "t", Written: first}, {Owner: 2, Complete: true, Digest: "t", Written: second}}
 		}

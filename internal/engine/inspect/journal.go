@@ -14,15 +14,16 @@ import (
 
 const (
 	maxEvents = 256
-	// sameEvent is how far apart members may tell of one and the same.
+	// mergeWindow is the maximum time between matching reports from different
+	// members that are merged into one event.
 	mergeWindow = 10 * time.Second
 )
 
-// A journal has the last events of this node.
+// A journal holds this node's most recent events.
 type journal struct {
 	mu     sync.Mutex
-	events []report.Event // guarded by mu; a ring of mostEvents
-	count  int            // guarded by mu; of all there were
+	events []report.Event // guarded by mu; ring buffer of up to maxEvents
+	count  int            // guarded by mu; total number of events added
 }
 
 func (j *journal) add(e report.Event) {
@@ -36,7 +37,7 @@ func (j *journal) add(e report.Event) {
 	j.count++
 }
 
-// list returns the events, the first first.
+// list returns a copy of the events, oldest first.
 func (j *journal) list() []report.Event {
 	j.mu.Lock()
 	defer j.mu.Unlock()
@@ -47,11 +48,17 @@ func (j *journal) list() []report.Event {
 	return append(slices.Clone(j.events[from:]), j.events[:from]...)
 }
 
-// Viewed notes what changed between two views. before may be nil.
+// RecordViewChange records the membership changes and primary promotions
+// between two views. before is nil for the first view.
 func (s *Inspector) RecordViewChange(before, after *cluster.View) {
 	at := after.Since
 	record := func(kind report.Kind, m *ring.Member, text string) {
-		s.journal.add(report.Event{Time: at, Kind: kind, Member: idOf(m.Incarnation), Text: fmt.Sprintf("%s %s", m, text)})
+		s.journal.add(report.Event{
+			Time:   at,
+			Kind:   kind,
+			Member: idOf(m.Incarnation),
+			Text:   fmt.Sprintf("%s %s", m, text),
+		})
 	}
 	log := func(text string, m *ring.Member) {
 		if m.Incarnation != s.Local.Incarnation {
@@ -64,8 +71,8 @@ func (s *Inspector) RecordViewChange(before, after *cluster.View) {
 			record(report.Left, m.Old, "left")
 			log("member left", m.Old)
 		case m.New == nil:
-			record(report.Lost, m.Old, "is gone and had not said so: it was killed, crashed, or is cut off")
-			log("member died, or is cut off", m.Old)
+			record(report.Lost, m.Old, "was declared dead: it crashed, was killed or is unreachable")
+			log("member declared dead", m.Old)
 		case m.Old == nil:
 			record(report.Joined, m.New, "is "+m.New.State.String())
 			log("member joined", m.New)
@@ -75,47 +82,65 @@ func (s *Inspector) RecordViewChange(before, after *cluster.View) {
 	}
 	if before == nil || before.Current != after.Current {
 		if shards := after.Change(before, s.Local.Incarnation).Promoted; shards > 0 {
-			s.journal.add(report.Event{Time: at, Kind: report.Promoted, Digest: FormatDigest(after.Digest), Shards: shards})
+			s.journal.add(report.Event{
+				Time:   at,
+				Kind:   report.Promoted,
+				Digest: FormatDigest(after.Digest),
+				Shards: shards,
+			})
 		}
 	}
 }
 
-// Filled notes that this node holds all that it should again.
+// RecordSynced records that this node has finished syncing the given number of
+// shards and has none left to sync.
 func (s *Inspector) RecordSynced(shards int) {
-	s.journal.add(report.Event{Time: s.Local.Clock.Now(), Kind: report.Synced, Digest: FormatDigest(s.Local.View.Load().Digest), Shards: shards})
+	s.journal.add(report.Event{
+		Time:   s.Local.Clock.Now(),
+		Kind:   report.Synced,
+		Digest: FormatDigest(s.Local.View.Load().Digest),
+		Shards: shards,
+	})
 }
 
-// Paused notes that this process did not run for a while.
+// RecordPause records that this process was paused for d.
 func (s *Inspector) RecordPause(d time.Duration) {
 	self := s.Local.Self()
 	s.journal.add(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Paused, Member: idOf(self.Incarnation),
-		Text: fmt.Sprintf("%s did not run for %v", self, d.Round(time.Millisecond)),
+		Text: fmt.Sprintf("%s was paused for %v", self, d.Round(time.Millisecond)),
 	})
 }
 
-// Disagreed notes that an owner of a key lacks a write.
+// RecordMismatch records that the audit found an owner that is missing a write.
 func (s *Inspector) RecordMismatch(text string) {
 	s.journal.add(report.Event{Time: s.Local.Clock.Now(), Kind: report.Mismatch, Text: text})
 }
 
-// Replaced notes that this node was in a group of its own, and went over to another one.
+// RecordGroupReplaced records that this node has abandoned its Raft group and
+// joined another group.
 func (s *Inspector) RecordGroupReplaced() {
 	self := s.Local.Self()
 	s.journal.add(report.Event{
 		Time: s.Local.Clock.Now(), Kind: report.Replaced, Member: idOf(self.Incarnation),
-		Text: fmt.Sprintf("%s went over to another group: what it held of linearizable caches is gone", self),
+		Text: fmt.Sprintf("%s joined another Raft group and discarded its linearizable data", self),
 	})
 }
 
-// Unsaved notes that a file of SnapshotDir could not be written or read.
+// RecordSnapshotError records a failure to read or write a file in SnapshotDir.
 func (s *Inspector) RecordSnapshotError(text string) {
 	self := s.Local.Self()
-	s.journal.add(report.Event{Time: s.Local.Clock.Now(), Kind: report.Unsaved, Member: idOf(self.Incarnation), Text: fmt.Sprintf("%s: %s", self, text)})
+	s.journal.add(report.Event{
+		Time:   s.Local.Clock.Now(),
+		Kind:   report.Unsaved,
+		Member: idOf(self.Incarnation),
+		Text:   fmt.Sprintf("%s: %s", self, text),
+	})
 }
 
-// events takes the events out of what members said and puts them in one list, the latest first. What
-// several tell of is one event.
+// collectEvents removes the events from the member reports in c and returns
+// them as a single list, newest first. Times are converted to the local clock,
+// and duplicates are merged.
 func (s *Inspector) collectEvents(c *report.Cluster) []report.Event {
 	var all []report.Event
 	collect := func(by string, events []report.Event, offset time.Duration) {
@@ -138,26 +163,29 @@ func (s *Inspector) collectEvents(c *report.Cluster) []report.Event {
 		collect(m.ID, m.Node.Events, offset)
 		m.Node.Events = nil
 	}
-	if isClient { // a client is no member, and has seen things as well
+	if isClient { // A client is not in c.Members, so add its journal separately.
 		collect(c.By, s.journal.list(), 0)
 	}
 	slices.SortStableFunc(all, func(a, b report.Event) int { return a.Time.Compare(b.Time) })
 	return mergeEvents(all)
 }
 
-// merge makes one event of those that are the same.
+// mergeEvents combines the reports of the same event by different members. all
+// must be sorted oldest first. The result is sorted newest first and has at
+// most maxEvents entries.
 func mergeEvents(all []report.Event) []report.Event {
 	type eventKey struct {
 		kind                 report.Kind
 		member, text, digest string
 	}
-	last := make(map[eventKey]int) // of each its last place in merged
+	last := make(map[eventKey]int) // index in merged of the latest event with each key
 	merged := make([]report.Event, 0, len(all))
 	for _, e := range all {
 		key := eventKey{e.Kind, e.Member, e.Text, e.Digest}
 		i, ok := last[key]
 		duplicate := ok && slices.Contains(merged[i].By, e.By[0])
-		// What is copied after a change may come to an end more than once.
+		// A repeated report from the same member is a new event, except that a
+		// member may finish syncing several times after one membership change.
 		if !ok || e.Time.Sub(merged[i].Time) > mergeWindow || duplicate && e.Kind != report.Synced {
 			last[key] = len(merged)
 			merged = append(merged, e)
@@ -167,16 +195,17 @@ func mergeEvents(all []report.Event) []report.Event {
 			merged[i].By = append(merged[i].By, e.By...)
 		}
 		merged[i].Shards += e.Shards
-		if e.Kind == report.Synced { // it is over when the last has all
+		if e.Kind == report.Synced { // Syncing is complete when the last member finishes.
 			merged[i].Time = e.Time
 		}
 	}
 	for i := range merged {
 		switch e := &merged[i]; e.Kind {
 		case report.Promoted:
-			e.Text = fmt.Sprintf("%s another primary", pluralize(e.Shards, "shard has", "shards have"))
+			e.Text = fmt.Sprintf("%s a new primary", pluralize(e.Shards, "shard has", "shards have"))
 		case report.Synced:
-			e.Text = fmt.Sprintf("%s complete again: nothing is missing", pluralize(e.Shards, "copy of a shard is", "copies of shards are"))
+			replicas := pluralize(e.Shards, "shard replica", "shard replicas")
+			e.Text = fmt.Sprintf("%s finished syncing", replicas)
 		}
 	}
 	slices.SortStableFunc(merged, func(a, b report.Event) int {
@@ -192,7 +221,11 @@ func pluralize(n int, singular, plural string) string {
 	return fmt.Sprintf("%d %s", n, plural)
 }
 
-// rank orders events of one moment: what follows from another comes after it.
+// rank orders events that have the same timestamp. A cause has a lower rank
+// than its effects.
 func rank(k report.Kind) int {
-	return slices.Index([]report.Kind{report.Paused, report.Lost, report.Left, report.Joined, report.State, report.Promoted, report.Synced, report.Mismatch, report.Replaced, report.Unsaved}, k)
+	return slices.Index([]report.Kind{
+		report.Paused, report.Lost, report.Left, report.Joined, report.State,
+		report.Promoted, report.Synced, report.Mismatch, report.Replaced, report.Unsaved,
+	}, k)
 }

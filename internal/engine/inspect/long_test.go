@@ -18,9 +18,10 @@ import (
 	"github.com/peercache/peercache"
 )
 
-var operations = flag.Int64("audit.operations", 0, "how many operations to run on real ports; 0: no such run")
+var operations = flag.Int64("audit.operations", 0, "number of operations for TestLongRun, which is skipped if 0")
 
-// TestLongRun makes many operations on three nodes without faults, with the audit as it is by default.
+// TestLongRun runs many operations on a healthy three-node cluster with the
+// default audit settings, and checks that no mismatch is reported.
 func TestLongRun(t *testing.T) {
 	if *operations == 0 {
 		t.Skip("no -audit.operations")
@@ -51,7 +52,8 @@ func TestLongRun(t *testing.T) {
 			r := rand.New(rand.NewPCG(i, 1))
 			for done.Load() < *operations {
 				includeKeys, err := randomBatch(t.Context(), caches[i%3], r)
-				if done.Add(includeKeys); err != nil { // as when the machine is very busy
+				// Calls may fail when the machine is overloaded.
+				if done.Add(includeKeys); err != nil {
 					failed.Add(1)
 				}
 			}
@@ -59,14 +61,15 @@ func TestLongRun(t *testing.T) {
 	}
 	callers.Wait()
 	t.Logf("%d operations in %v; %d calls failed", done.Load(), time.Since(start), failed.Load())
-	time.Sleep(70 * time.Second) // so that the last ones are read again
+	time.Sleep(70 * time.Second) // Wait for the last audit round of the last samples.
 	for _, n := range nodes {
 		t.Log(n.Stats().Audits)
 	}
 	require.Empty(t, found.list())
 }
 
-// many reads, writes or deletes some keys, and returns how many.
+// randomBatch reads, writes or deletes a batch of random keys and returns the
+// number of keys.
 func randomBatch(ctx context.Context, cache *peercache.Cache[string], r *rand.Rand) (includeKeys int64, err error) {
 	const space = 1_000_000
 	values := make(map[string]string)

@@ -10,30 +10,55 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// mostPeers bounds the members that one tells of. Those with troubles come before others.
+// maxPeers limits the number of peers in a node's report. Unhealthy peers are
+// included first.
 const maxPeers = 100
 
 const (
 	maxDiscoveryErrors = 10
-	seedErrorDelay     = 5 * time.Minute // without a member there, after which an address to join by is told of
+	// seedErrorDelay is how long a seed must have been unreachable before its
+	// error is reported.
+	seedErrorDelay = 5 * time.Minute
 )
 
-// node is what this process says of itself.
+// nodeReport returns the status of the local node.
 func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 	v := s.Local.View.Load()
 	owned, primary := v.Current.Count(s.Local.Incarnation)
 	repaired := s.Shards.Stats()
 	bytes, limit := s.Memory()
 	n := &report.Node{
-		Digest: FormatDigest(v.Digest), Members: len(v.Members), ViewAgeMs: max(ms(s.Local.Clock.Now().Sub(v.Since)), 0),
-		Clock:  report.Clock{OffsetMs: ms(s.Local.Skew.Offset()), Off: s.Local.Skew.Skewed(), Pauses: s.Local.Pauses.Check()},
-		Memory: report.Memory{Bytes: bytes, MaxBytes: limit},
-		Shards: report.Shards{Owned: owned, Primary: primary, Missing: s.Shards.Missing(v), Syncing: repaired.Syncing},
-		Repair: report.Repair{BytesIn: repaired.Received, BytesOut: repaired.Sent, Omitted: repaired.Omitted, Pending: repaired.Pending, PartitionHeals: repaired.PartitionHeals},
-		Traffic: report.Traffic{
-			Hedges: s.Peers.Hedges.Load(), PartialWrites: s.Replicator.PartialCount(), ConnsRejected: s.Peers.Inbound.RefusedCount(), Views: v.Serial + 1,
+		Digest:    FormatDigest(v.Digest),
+		Members:   len(v.Members),
+		ViewAgeMs: max(ms(s.Local.Clock.Now().Sub(v.Since)), 0),
+		Clock: report.Clock{
+			OffsetMs: ms(s.Local.Skew.Offset()),
+			Off:      s.Local.Skew.Skewed(),
+			Pauses:   s.Local.Pauses.Check(),
 		},
-		Group: s.Group(), Faults: s.discoveryErrors(), Caches: s.cacheReports(includeKeys),
+		Memory: report.Memory{Bytes: bytes, MaxBytes: limit},
+		Shards: report.Shards{
+			Owned:   owned,
+			Primary: primary,
+			Missing: s.Shards.Missing(v),
+			Syncing: repaired.Syncing,
+		},
+		Repair: report.Repair{
+			BytesIn:        repaired.Received,
+			BytesOut:       repaired.Sent,
+			Omitted:        repaired.Omitted,
+			Pending:        repaired.Pending,
+			PartitionHeals: repaired.PartitionHeals,
+		},
+		Traffic: report.Traffic{
+			Hedges:        s.Peers.Hedges.Load(),
+			PartialWrites: s.Replicator.PartialCount(),
+			ConnsRejected: s.Peers.Inbound.RefusedCount(),
+			Views:         v.Serial + 1,
+		},
+		Group:  s.Group(),
+		Faults: s.discoveryErrors(),
+		Caches: s.cacheReports(includeKeys),
 		Events: s.journal.list(),
 	}
 	n.Peers = make([]report.Peer, 0, len(v.Members))
@@ -45,13 +70,16 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 	}
 	if len(n.Peers) > maxPeers {
 		healthy := func(p report.Peer) bool { return p.Connected && !p.Silent && p.Via == "" }
-		slices.SortStableFunc(n.Peers, func(a, b report.Peer) int { return cmp.Compare(boolToInt(healthy(a)), boolToInt(healthy(b))) })
+		slices.SortStableFunc(n.Peers, func(a, b report.Peer) int {
+			return cmp.Compare(boolToInt(healthy(a)), boolToInt(healthy(b)))
+		})
 		n.Peers = n.Peers[:maxPeers]
 	}
 	return n
 }
 
-// faults are what keeps this node from finding others, or these from finding it.
+// discoveryErrors returns the errors that prevent this node from finding peers
+// or from being reached by them.
 func (s *Inspector) discoveryErrors() (errs []string) {
 	seeds, err := s.Membership.Seeds()
 	if err != nil {
@@ -59,20 +87,22 @@ func (s *Inspector) discoveryErrors() (errs []string) {
 	}
 	v := s.Local.View.Load()
 	for _, seed := range seeds {
-		// One that failed may have a member by now, or had one a moment ago.
+		// Ignore the error if the seed is a member now or was reachable
+		// recently.
 		hasMember := slices.ContainsFunc(v.Members, func(m protocol.NodeMeta) bool { return m.Addr == seed.Addr })
-		if seed.Err != nil && !hasMember && s.Local.Clock.Now().Sub(seed.LastContact) > seedErrorDelay && len(errs) < maxDiscoveryErrors {
+		stale := s.Local.Clock.Now().Sub(seed.LastContact) > seedErrorDelay
+		if seed.Err != nil && !hasMember && stale && len(errs) < maxDiscoveryErrors {
 			errs = append(errs, protocol.TruncateText(seed.Addr+": "+seed.Err.Error()))
 		}
 	}
 	if err := s.Membership.AnnounceErr(); err != nil {
-		errs = append(errs, protocol.TruncateText("not announced: "+err.Error()))
+		errs = append(errs, protocol.TruncateText("node not announced to peers: "+err.Error()))
 	}
 	return errs
 }
 
-// peer is what this process knows of another member. heard is when something came last over the
-// connections that others made.
+// peerReport returns the state of this node's connection to m. lastSeen maps
+// incarnations to the time that data last arrived on an inbound connection.
 func (s *Inspector) peerReport(m ring.Member, lastSeen map[uint64]time.Time) report.Peer {
 	p := s.Peers.Stats(m)
 	last := p.LastHeard
@@ -80,8 +110,19 @@ func (s *Inspector) peerReport(m ring.Member, lastSeen map[uint64]time.Time) rep
 		last = at
 	}
 	status := report.Peer{
-		ID: idOf(m.Incarnation), Connected: p.Connected, Via: p.Via, Silent: p.Unresponsive, LastHeard: last,
-		ClockOffsetMs: ms(p.ClockOffset), LatencyMs: ms(p.Latency), P50Ms: ms(p.Time.Quantile(0.5)), P99Ms: ms(p.Time.Quantile(0.99)), Load: p.Load, Requests: p.Requests, BytesIn: p.BytesIn, BytesOut: p.BytesOut,
+		ID:            idOf(m.Incarnation),
+		Connected:     p.Connected,
+		Via:           p.Via,
+		Silent:        p.Unresponsive,
+		LastHeard:     last,
+		ClockOffsetMs: ms(p.ClockOffset),
+		LatencyMs:     ms(p.Latency),
+		P50Ms:         ms(p.Time.Quantile(0.5)),
+		P99Ms:         ms(p.Time.Quantile(0.99)),
+		Load:          p.Load,
+		Requests:      p.Requests,
+		BytesIn:       p.BytesIn,
+		BytesOut:      p.BytesOut,
 	}
 	if p.Err != nil {
 		status.Error = protocol.TruncateText(p.Err.Error())

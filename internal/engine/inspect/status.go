@@ -1,5 +1,6 @@
-// Package inspect observes a running cluster. It collects the status of all members
-// on demand (survey.go), keeps a journal of recent events (journal.go), and checks
+// Package inspect observes a running cluster on behalf of package peercache,
+// without modifying cached data. It collects the status of all members on
+// demand (status.go), keeps a journal of recent events (journal.go), and checks
 // that replicas agree (audit.go).
 package inspect
 
@@ -23,19 +24,20 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// askTime is how long a member has for its answer.
+// queryTimeout is how long to wait for a member's response to a status query.
 const queryTimeout = 100 * time.Millisecond
 
-// A Survey gathers what members say of themselves. Its methods may be called concurrently.
+// An Inspector collects status reports from the members of a cluster and serves
+// their status queries. It is safe for concurrent use.
 type Inspector struct {
 	Config
 	journal journal
 
 	hotMu    sync.Mutex
-	hotTimer *time.Timer // guarded by watching; ends the counting of hot keys. Nil: it never began
+	hotTimer *time.Timer // guarded by hotMu; stops hot-key tracking; initially nil
 }
 
-// Parts are what a survey looks at.
+// Config holds the node components that an Inspector reports on.
 type Config struct {
 	Local      *local.Member
 	Store      *store.Store
@@ -43,19 +45,28 @@ type Config struct {
 	Shards     *repair.Shards
 	Replicator *replication.Replicator
 	Membership *membership.Membership
-	Memory     func() (bytes, limit int64) // what this node's caches take, and its bound
-	Group      func() *report.Group        // of linearizable caches; nil: there are none
+	// Memory returns the memory used by the node's caches and its limit, in
+	// bytes.
+	Memory func() (bytes, limit int64)
+	// Group returns the status of the Raft group for linearizable caches, or
+	// nil if there is none.
+	Group func() *report.Group
 }
 
-// New returns a survey of the cluster that a node sees.
+// New returns an Inspector for a node.
 func New(p Config) *Inspector { return &Inspector{Config: p} }
 
-// Report asks all members at once. keys says that keys may be shown and not only their hashes.
+// Report queries all members in parallel and returns the status of the cluster.
+// Hot keys are identified only by their hashes unless includeKeys is true.
 func (s *Inspector) Report(ctx context.Context, includeKeys bool) *report.Cluster {
 	v := s.Local.View.Load()
 	c := &report.Cluster{
-		Schema: report.Schema, Time: s.Local.Clock.Now(), By: idOf(s.Local.Incarnation), Digest: FormatDigest(v.Digest),
-		Members: make([]report.Member, len(v.Members)), Shards: make([][]int, ring.Shards),
+		Schema:  report.Schema,
+		Time:    s.Local.Clock.Now(),
+		By:      idOf(s.Local.Incarnation),
+		Digest:  FormatDigest(v.Digest),
+		Members: make([]report.Member, len(v.Members)),
+		Shards:  make([][]int, ring.Shards),
 	}
 	indexes := make(map[uint64]int, len(v.Members))
 	for i, m := range v.Members {
@@ -107,11 +118,15 @@ func memberOf(m ring.Member) report.Member {
 
 func idOf(incarnation uint64) string { return local.GossipName(incarnation) }
 
-// DigestOf returns the digest of a table, or the hash of a key, as reports have it.
+// FormatDigest formats a routing table digest or a key hash as 16 hex digits,
+// the form used in reports.
 func FormatDigest(digest uint64) string { return fmt.Sprintf("%016x", digest) }
 
-// ask sends a question to a member.
-func query[T report.Node | report.Holder](ctx context.Context, s *Inspector, m ring.Member, q *protocol.ReportRequest) (*T, error) {
+// query sends a status query to m and decodes the response. It times out after
+// queryTimeout.
+func query[T report.Node | report.Holder](
+	ctx context.Context, s *Inspector, m ring.Member, q *protocol.ReportRequest,
+) (*T, error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, queryTimeout, errQueryTimeout)
 	defer cancel()
 	reply, err := s.Peers.Call(ctx, m, mux.Request{Op: protocol.OpReport, Body: q.Append(nil)}, nil)
@@ -129,14 +144,16 @@ func query[T report.Node | report.Holder](ctx context.Context, s *Inspector, m r
 }
 
 var (
-	errQueryTimeout = fmt.Errorf("no answer within %v", queryTimeout)
+	errQueryTimeout = fmt.Errorf("no response within %v", queryTimeout)
 	errUnsupported  = errors.New(report.Older)
 )
 
-// absence says for people why a member did not answer.
+// errorText returns the message of a failed query's error, shortened to fit in
+// a report.
 func errorText(err error) string { return protocol.TruncateText(err.Error()) }
 
-// Serve answers a member or a client that asks.
+// Serve handles a status query from a peer or client. The response describes
+// one key if the query names a cache, and the whole node otherwise.
 func (s *Inspector) Serve(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
 	q, err := protocol.ReadReportRequest(req.Body)
 	if err != nil {
@@ -160,8 +177,9 @@ func (s *Inspector) Serve(ctx context.Context, req mux.Request, progress func(mu
 	return mux.Reply{Body: body}
 }
 
-// Holders asks all members that hold a key, or are about to, what they have of it. Owners come
-// first, in their order.
+// InspectKey returns the state of a key on each of its write replicas,
+// including pending owners. The current owners come first, starting with the
+// primary.
 func (s *Inspector) InspectKey(ctx context.Context, cache, key string) []report.Holder {
 	v := s.Local.View.Load()
 	shard := ring.ShardOf(ring.Keyspace(cache), key)
@@ -185,11 +203,13 @@ func (s *Inspector) InspectKey(ctx context.Context, cache, key string) []report.
 	return slices.Clip(replicas)
 }
 
-// holder tells what this node has of a key.
+// localKeyState returns the state of a key on this node.
 func (s *Inspector) localKeyState(cache, key string) *report.Holder {
 	v, shard := s.Local.View.Load(), ring.ShardOf(ring.Keyspace(cache), key)
 	h := &report.Holder{
-		State: report.Nothing, Digest: FormatDigest(v.Digest), Complete: v.Owns(s.Local.Incarnation, shard) && s.Shards.Synced(shard),
+		State:    report.Nothing,
+		Digest:   FormatDigest(v.Digest),
+		Complete: v.Owns(s.Local.Incarnation, shard) && s.Shards.Synced(shard),
 	}
 	ns := s.Store.LookupNamespace([]byte(cache))
 	if ns == nil {

@@ -14,7 +14,8 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// kinds lists the kinds of events after a moment, the first first.
+// kinds returns the kinds of the events that occurred after since, oldest
+// first.
 func kinds(c *report.Cluster, since time.Time) (kinds []report.Kind) {
 	for i := len(c.Events) - 1; i >= 0; i-- {
 		if e := c.Events[i]; e.Time.After(since) {
@@ -85,7 +86,8 @@ func TestReportUnresponsiveMember(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		time.Sleep(10 * time.Second)
 		c.Pause(2)
-		time.Sleep(time.Second) // else it may be slow
+		// Wait until the member is reported as unresponsive rather than slow.
+		time.Sleep(time.Second)
 		start := time.Now()
 		r := c.Nodes[0].Report(t.Context(), report.Options{})
 		require.Equal(t, 100*time.Millisecond, time.Since(start))
@@ -169,7 +171,7 @@ func TestCachesAndHotKeys(t *testing.T) {
 			}
 		}
 		users := usersReport(report.Options{})
-		require.Empty(t, users.Hot) // reads are counted from now on
+		require.Empty(t, users.Hot) // The first report starts hot-key tracking.
 		require.Equal(t, int64(300), users.Reads.All)
 		require.Equal(t, int64(1), users.Loads.Calls)
 		require.Equal(t, 3, users.Members)
@@ -188,7 +190,7 @@ func TestCachesAndHotKeys(t *testing.T) {
 		require.Equal(t, "hot", *users.Hot[0].Key)
 		require.InEpsilon(t, 30_000, users.Hot[0].PerSecond, 0.1)
 		require.Nil(t, usersReport(report.Options{}).Hot[0].Key)
-		time.Sleep(time.Minute) // nobody asks
+		time.Sleep(time.Minute) // Hot-key tracking stops when there are no queries.
 		require.Empty(t, usersReport(report.Options{}).Hot)
 	})
 }
