@@ -28,7 +28,8 @@ func OwnersOf(c *peercachetest.Cluster, key string) []int {
 	return numbers
 }
 
-// KeysOf returns keys whose first owners are the given nodes, in that order.
+// KeysOf returns count keys of the cache "things" whose owner lists start with
+// the given node indexes, primary first.
 func KeysOf(c *peercachetest.Cluster, count int, owners ...int) []string {
 	var keys []string
 	for i := 0; len(keys) < count; i++ {
@@ -40,11 +41,11 @@ func KeysOf(c *peercachetest.Cluster, count int, owners ...int) []string {
 	return keys
 }
 
-// KeyOf returns a key whose first owners are the given nodes, in that order.
+// KeyOf is like KeysOf, but returns a single key.
 func KeyOf(c *peercachetest.Cluster, owners ...int) string { return KeysOf(c, 1, owners...)[0] }
 
-// GetAll gets a key from that many goroutines at once, spread over the caches,
-// and checks each result.
+// GetAll reads a key from the given number of concurrent callers, spread over
+// the caches, and fails the test unless every call returns want.
 func GetAll(t *testing.T, callers int, key, want string, all ...*peercache.Cache[string]) {
 	t.Helper()
 	var wg sync.WaitGroup
@@ -77,8 +78,8 @@ func NewCache[V any](t *testing.T, n *peercache.Node, opts peercache.Options[V])
 	return c
 }
 
-// Disagreements lists the keys of the cache "things" whose owners hold
-// different entries.
+// Mismatches lists the keys of the cache "things" whose owners hold different
+// entries.
 func Mismatches(c *peercachetest.Cluster) []string {
 	held := make(map[uint64]map[string]string)
 	keys := make(map[string]bool)
@@ -104,7 +105,7 @@ func Mismatches(c *peercachetest.Cluster) []string {
 }
 
 // RequireOwnersAgree waits briefly for replication, then fails the test if
-// there are any [Disagreements].
+// there are any [Mismatches].
 func RequireOwnersAgree(t *testing.T, c *peercachetest.Cluster) {
 	t.Helper()
 	time.Sleep(200 * time.Millisecond)

@@ -1,5 +1,5 @@
-// Package clustertest has the helpers that cluster tests in several packages
-// share. Only tests use it.
+// Package clustertest provides helpers for the cluster tests of several
+// packages. It must be imported only by tests.
 package clustertest
 
 import (
@@ -16,11 +16,11 @@ import (
 // Main is the TestMain of a package with cluster tests. It runs the tests and
 // fails if they leak a goroutine.
 func Main(m *testing.M) {
-	debug.SetGCPercent(400) // clusters are short-lived and make much garbage
+	debug.SetGCPercent(400) // Short-lived clusters produce a lot of garbage.
 	goleak.VerifyTestMain(m)
 }
 
-// UpTo returns the numbers below n.
+// UpTo returns the integers from 0 to n-1.
 func UpTo(n int) []int {
 	numbers := make([]int, n)
 	for i := range numbers {
@@ -37,25 +37,26 @@ func Bubble(t *testing.T, test func(*testing.T)) {
 	synctest.Test(t, test)
 }
 
-// Patience is how long tests wait for something that must happen.
+// Timeout is how long tests wait for an expected condition before they fail.
 const Timeout = time.Minute
 
-// Eventually waits until cond holds.
+// Eventually waits until cond returns true. It fails the test after Timeout.
 func Eventually(t testing.TB, description string, cond func() bool) {
 	t.Helper()
 	for start := time.Now(); !cond(); time.Sleep(20 * time.Millisecond) {
 		if time.Since(start) > Timeout {
-			require.FailNow(t, "it never came to this: "+description)
+			require.FailNow(t, "timed out waiting for condition: "+description)
 		}
 	}
 }
 
-// GoroutinesBack returns a function that waits until there are no more
-// goroutines than there are now.
+// GoroutineLeakCheck records the current number of goroutines. The returned
+// function waits until the number is no higher than that, and fails the test
+// after Timeout.
 func GoroutineLeakCheck(t testing.TB) func() {
 	before := runtime.NumGoroutine()
 	return func() {
 		t.Helper()
-		Eventually(t, "as many goroutines as before", func() bool { return runtime.NumGoroutine() <= before })
+		Eventually(t, "no leaked goroutines", func() bool { return runtime.NumGoroutine() <= before })
 	}
 }

@@ -20,22 +20,31 @@ import (
 	"github.com/peercache/peercache/internal/testing/parts"
 )
 
-// Internals gives tests access to the state of a node that its API hides.
+// Internals gives tests access to node state that the public API does not
+// expose.
 type Internals struct{ parts.Parts }
 
-// Inside returns the internals of a node.
+// InternalsOf returns the internals of a node.
 func InternalsOf(n *peercache.Node) Internals { return Internals{parts.Of(n)} }
 
 // ringMember converts a member to its internal form.
 func ringMember(m peercache.Member) ring.Member {
-	return ring.Member{Name: m.Name, Addr: m.Addr, Zone: m.Zone, Weight: m.Weight, State: ring.State(m.State), Incarnation: m.Incarnation}
+	return ring.Member{
+		Name:        m.Name,
+		Addr:        m.Addr,
+		Zone:        m.Zone,
+		Weight:      m.Weight,
+		State:       ring.State(m.State),
+		Incarnation: m.Incarnation,
+	}
 }
 
-// AskView asks a member for its view, over the node's connection for calls,
-// and leaves the answer.
+// RequestView requests m's view over the node's call connection and discards
+// the response.
 func (n Internals) RequestView(ctx context.Context, m peercache.Member) error {
 	conn, err := n.Peers.Conn(ctx, ringMember(m))
-	for errors.Is(err, peer.ErrDialAborted) { // calls ask again, too
+	// Retry a dropped connection, as regular calls do.
+	for errors.Is(err, peer.ErrDialAborted) {
 		conn, err = n.Peers.Conn(ctx, ringMember(m))
 	}
 	if err != nil {
@@ -43,50 +52,53 @@ func (n Internals) RequestView(ctx context.Context, m peercache.Member) error {
 	}
 	reply, err := conn.Call(ctx, mux.Request{Op: protocol.OpView, Body: wire.AppendUint64(nil, 0)}, nil)
 	if err == nil && reply.Code != protocol.ReplyOK {
-		err = fmt.Errorf("code %d", reply.Code)
+		err = fmt.Errorf("unexpected reply code %d", reply.Code)
 	}
 	return err
 }
 
-// Inbound returns how many connections of others there are: those that have
-// not proved themselves, and all that were taken over from HTTP.
+// Inbound returns the number of unauthenticated inbound connections and the
+// total number of inbound connections that were upgraded from HTTP.
 func (n Internals) Inbound() (unauthenticated, all int) { return n.Peers.Inbound.Counts() }
 
-// SetMaxInbound bounds the connections of others to the node.
+// SetMaxInbound limits the number of inbound connections.
 func (n Internals) SetMaxInbound(limit int) { n.Peers.Inbound.MaxConns.Store(int64(limit)) }
 
-// Received returns the bytes of the request bodies being received.
+// ReceivingBytes returns the total size of the request bodies being received.
 func (n Internals) ReceivingBytes() int { in, _, _ := n.Peers.BytesInFlight(); return in }
 
-// Replies returns the bytes of the replies being sent.
+// SendingBytes returns the total size of the replies being sent.
 func (n Internals) SendingBytes() int { _, out, _ := n.Peers.BytesInFlight(); return out }
 
-// UnderwayMost returns the limit on Received and on Replies.
+// InFlightLimit returns the limit that applies to each of ReceivingBytes and
+// SendingBytes.
 func (n Internals) InFlightLimit() int { _, _, limit := n.Peers.BytesInFlight(); return limit }
 
-// SendPacket sends a packet that says nothing to a member, as gossip does. An
-// error is proof that the member is gone.
+// SendPacket sends an empty gossip packet to m. An error means that m is known
+// to be gone.
 func (n Internals) SendPacket(m peercache.Member) error {
 	return n.Peers.Send(gossip.Peer{Name: local.GossipName(m.Incarnation), Addr: m.Addr}, nil)
 }
 
-// Disconnect breaks all connections that the node has made.
+// Disconnect closes all of the node's outbound connections.
 func (n Internals) Disconnect() { n.Peers.Disconnect() }
 
-// Reached reports whether a member is reached, once that is known.
+// Reachable reports whether m is reachable. It waits up to a second for a fresh
+// result.
 func (n Internals) Reachable(ctx context.Context, m peercache.Member) bool {
 	return n.Peers.AwaitReachable(ctx, []ring.Member{ringMember(m)}, n.Local.Clock.Elapsed(), time.Second)
 }
 
-// PeerCount returns how many other processes the node keeps connections to, or
-// would make them again.
+// PeerCount returns the number of peers in the node's connection pool,
+// including peers that are currently disconnected.
 func (n Internals) PeerCount() int { return len(n.Peers.All()) }
 
-// SetMaxBody makes the node take what is larger for too large to be sent to others
-// that lack something.
+// SetMaxBody sets the size above which the node omits values from shard
+// transfers and repairs.
 func (n Internals) SetMaxBody(limit int) { n.Shards.Hooks.MaxBody = func() int { return limit } }
 
-// Space returns a cache of the node, or nil where it has none of that name.
+// Namespace returns the node's namespace for a cache, creating it if necessary.
+// It returns nil if the namespace cannot be created.
 func (n Internals) Namespace(cache string) *store.Namespace {
 	ns, err := n.Store.Namespace(cache)
 	if err != nil {
@@ -95,7 +107,7 @@ func (n Internals) Namespace(cache string) *store.Namespace {
 	return ns
 }
 
-// Peek returns what the node holds of a key.
+// Peek returns the node's local entry for a key, if there is one.
 func (n Internals) Peek(cache, key string) (protocol.Entry, bool) {
 	if ns := n.Namespace(cache); ns != nil {
 		return n.Store.Peek(ns, key)
@@ -103,8 +115,8 @@ func (n Internals) Peek(cache, key string) (protocol.Entry, bool) {
 	return protocol.Entry{}, false
 }
 
-// BoundOf returns the bound that the node has for its part of a cache, and the
-// bytes that it holds of it.
+// CacheUsage returns the node's size limit for a cache and the number of bytes
+// that the cache uses on the node.
 func (n Internals) CacheUsage(cache string) (limit, held int64) {
 	ns := n.Namespace(cache)
 	if ns == nil {
@@ -114,8 +126,8 @@ func (n Internals) CacheUsage(cache string) (limit, held int64) {
 	return st.MaxBytes, st.Bytes
 }
 
-// Dump returns what the node holds of a cache in the shards that it owns, by
-// key: version, flags and value. Expired entries are left out.
+// Dump maps each key of a cache in the node's own shards to a description of
+// its version, flags and value. Expired entries are omitted.
 func (n Internals) Dump(cache string) map[string]string {
 	ns := n.Namespace(cache)
 	if ns == nil {
@@ -138,7 +150,8 @@ func (n Internals) Dump(cache string) map[string]string {
 	return held
 }
 
-// Holds tells what the node holds of a key: "" for nothing.
+// Describe returns the version, flags and value of the node's local entry for a
+// key, or "" if there is no entry.
 func (n Internals) Describe(cache, key string) string {
 	e, ok := n.Peek(cache, key)
 	if !ok {
@@ -151,7 +164,8 @@ func describe(o version.Order, flags uint8, value []byte) string {
 	return fmt.Sprintf("%v/%v flags %d: %q", o.Write, o.Load, flags, value)
 }
 
-// ExpiresIn returns how long the node would keep what it holds of a key.
+// ExpiresIn returns the remaining TTL of the node's local entry for a key, and
+// whether the entry exists. The TTL is 0 if the entry does not expire.
 func (n Internals) ExpiresIn(cache, key string) (time.Duration, bool) {
 	e, ok := n.Peek(cache, key)
 	if !ok || e.Expires == 0 {
@@ -160,33 +174,41 @@ func (n Internals) ExpiresIn(cache, key string) (time.Duration, bool) {
 	return e.Expires - n.Local.Clock.Elapsed(), true
 }
 
-// Filled reports whether no shard of the node has yet to be filled.
+// Synced reports whether all of the node's shards are synced.
 func (n Internals) Synced() bool { return n.Shards.TransferCount() == 0 }
 
-// FlightsUnderWay returns how many loads can be joined on the node.
+// LoadsInFlight returns the number of in-flight loads on the node that new
+// requests can share.
 func (n Internals) LoadsInFlight() int { return n.Loader.InFlight() }
 
-// ForgetOther does what the node does when it forgets a write that was made now, of
-// another key of a key's shard, and has no room for a floor of that key alone.
+// RaiseGCWatermark raises the GC watermark of a key's whole shard to the
+// current time. This simulates dropping a recent write of another key in the
+// shard when there is no room for a per-key watermark.
 func (n Internals) RaiseGCWatermark(cache, key string) {
-	n.Store.MergeGCWatermarks(ring.ShardOf(n.Namespace(cache).Keyspace, key), version.Watermarks{All: n.Local.HLC.Next()})
+	shard := ring.ShardOf(n.Namespace(cache).Keyspace, key)
+	n.Store.MergeGCWatermarks(shard, version.Watermarks{All: n.Local.HLC.Next()})
 }
 
-// Evict does what the node does when it makes room for others: it forgets what it holds of a key.
+// Evict simulates the eviction of a key from the node. It panics if the node
+// has no entry for the key.
 func (n Internals) Evict(cache, key string) {
 	ns := n.Namespace(cache)
 	e, ok := n.Store.Peek(ns, key)
 	if !ok {
-		panic("nothing to evict")
+		panic("clustertest: no entry to evict")
 	}
 	shard := ring.ShardOf(ns.Keyspace, key)
-	n.Store.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool { return e.Namespace == ns.ID && string(e.Bytes) == key })
-	n.Store.MergeGCWatermarks(shard, version.Watermarks{All: e.Order.Write}) // the widest that it may leave
+	n.Store.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+		return e.Namespace == ns.ID && string(e.Bytes) == key
+	})
+	// Use a shard-wide watermark, which is the worst case for an eviction.
+	n.Store.MergeGCWatermarks(shard, version.Watermarks{All: e.Order.Write})
 }
 
-// Plant makes the node hold an entry that no other node knows of, with the value
-// that it holds of the key like, stamped that much ahead of its clock: a write,
-// or else a fill.
+// InjectEntry stores an entry for key on this node only, copying the value of
+// the key valueFrom. The entry's version is the given duration ahead of the
+// node's clock. The entry is a write if write is true, and a loaded value
+// otherwise.
 func (n Internals) InjectEntry(cache, key, valueFrom string, write bool, ahead time.Duration) {
 	ns := n.Namespace(cache)
 	e, ok := n.Store.Peek(ns, valueFrom)
@@ -197,23 +219,26 @@ func (n Internals) InjectEntry(cache, key, valueFrom string, write bool, ahead t
 		e.Order.Write = n.Store.BaseVersion(ns, key)
 	}
 	if _, applied, err := n.Store.Apply(ns, key, e, store.FromRequest); !ok || !applied || err != nil {
-		panic(fmt.Sprint("not planted: ", err))
+		panic(fmt.Sprint("clustertest: cannot inject entry: ", err))
 	}
 }
 
-// BringAsToHolder lets the node bring what it holds of a key to a member, as by a table in
-// which that one holds the key.
+// ReplicateTo sends the node's entry for a key to a member, as if the node's
+// routing table listed that member as a replica. It panics on failure.
 func (n Internals) ReplicateTo(ctx context.Context, to peercache.Member, cache, key string) {
 	e, _ := n.Peek(cache, key)
 	t := protocol.NewEntryCodec(&n.Local.Skew, 0)
-	body := append(t.AppendItemHead(protocol.AppendApply(nil, false, 1), &protocol.ApplyItem{Cache: cache, Key: key, Entry: e}), e.Value...)
-	if reply, err := n.Peers.Call(ctx, ringMember(to), mux.Request{Op: protocol.OpApply, Body: body}, nil); err != nil || reply.Code != protocol.ReplyOK {
-		panic(fmt.Sprint("not brought: ", err, reply.Code))
+	item := &protocol.ApplyItem{Cache: cache, Key: key, Entry: e}
+	body := append(t.AppendItemHead(protocol.AppendApply(nil, false, 1), item), e.Value...)
+	reply, err := n.Peers.Call(ctx, ringMember(to), mux.Request{Op: protocol.OpApply, Body: body}, nil)
+	if err != nil || reply.Code != protocol.ReplyOK {
+		panic(fmt.Sprint("clustertest: replication failed: ", err, reply.Code))
 	}
 }
 
-// TakeFloor lets the node take a clear floor for a whole cache, as from a member that
-// sees tables of some digest; 0: those of this node.
+// ApplyClearWatermark makes the node handle a clear watermark for all shards of
+// a cache, as if the member from had sent it. digest is the sender's routing
+// table digest, or 0 to use the node's own digest.
 func (n Internals) ApplyClearWatermark(ctx context.Context, from peercache.Member, cache string, digest uint64) {
 	if digest == 0 {
 		digest = n.Local.View.Load().Digest
@@ -223,5 +248,6 @@ func (n Internals) ApplyClearWatermark(ctx context.Context, from peercache.Membe
 		shards[i] = i
 	}
 	body := protocol.EncodeWatermark(cache, n.Local.HLC.Next(), shards)
-	n.Writer.ServeWatermark(ctx, mux.Identity{Incarnation: from.Incarnation}, mux.Request{Body: body, Fields: wire.Fields{Digest: digest}})
+	req := mux.Request{Body: body, Fields: wire.Fields{Digest: digest}}
+	n.Writer.ServeWatermark(ctx, mux.Identity{Incarnation: from.Incarnation}, req)
 }

@@ -7,7 +7,7 @@ import (
 	"sync"
 )
 
-// Logbook records what a node logs. The zero value is ready to use.
+// A LogRecorder records a node's log output. The zero value is ready to use.
 type LogRecorder struct {
 	mu sync.Mutex
 	b  bytes.Buffer
@@ -32,7 +32,8 @@ func (l *LogRecorder) Text() string {
 	return l.b.String()
 }
 
-// Told returns the lines above debug level that contain all the words.
+// Matching returns the lines above debug level that contain all of the given
+// words.
 func (l *LogRecorder) Matching(words ...string) []string {
 	var lines []string
 	for line := range strings.Lines(l.Text()) {

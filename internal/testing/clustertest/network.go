@@ -14,7 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// RequestUpgrade sends a handler a request to upgrade to a protocol.
+// RequestUpgrade sends an HTTP upgrade request to h and returns the recorded
+// response.
 func RequestUpgrade(h http.Handler, path, upgrade string) *httptest.ResponseRecorder {
 	r := httptest.NewRequest(http.MethodGet, path, nil)
 	r.Header.Set("Connection", "Upgrade")
@@ -24,14 +25,14 @@ func RequestUpgrade(h http.Handler, path, upgrade string) *httptest.ResponseReco
 	return w
 }
 
-// AdvertiseAt returns cfg for a node whose endpoint the caller serves at addr
-// of an in-memory network.
+// AdvertiseAt returns a copy of cfg for a node that advertises addr on an
+// in-memory network. The caller must serve the node's handler at that address.
 func AdvertiseAt(nw *peercachetest.Network, addr string, cfg peercache.Config) peercache.Config {
 	cfg.Advertise, cfg.DialContext = addr, nw.Host(addr).DialContext
 	return cfg
 }
 
-// ServeHTTP serves a handler at addr until the test ends.
+// ServeHTTP runs server at addr on an in-memory network until the test ends.
 func ServeHTTP(t testing.TB, nw *peercachetest.Network, addr string, server *http.Server) *http.Server {
 	t.Helper()
 	listener, err := nw.Host(addr).Listen(addr)
@@ -47,7 +48,8 @@ func ServeHTTP(t testing.TB, nw *peercachetest.Network, addr string, server *htt
 	return server
 }
 
-// ListenAt returns cfg for a node that listens at addr of an in-memory network.
+// ListenAt returns a copy of cfg for a node that listens at addr on an
+// in-memory network.
 func ListenAt(t testing.TB, nw *peercachetest.Network, addr string, cfg peercache.Config) peercache.Config {
 	t.Helper()
 	host := nw.Host(addr)
@@ -90,7 +92,8 @@ func AfterUpgrade(f func(conn net.Conn)) func(testing.TB, net.Listener) {
 		if _, err := http.ReadRequest(bufio.NewReader(conn)); err != nil {
 			return
 		}
-		io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n")
+		io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\n"+
+			"Connection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n")
 		f(conn)
 	})
 }

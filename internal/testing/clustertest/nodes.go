@@ -31,19 +31,20 @@ func SetClock(c *peercachetest.Cluster, i int, ahead time.Duration) {
 	c.Network.Host(c.Host(i)).SetSkew(ahead)
 }
 
-// How soon a cluster must know, in virtual time.
+// Upper bounds, in virtual time, on how long membership changes take to reach
+// every routing table.
 const (
-	LeaveDetectionTime   = 500 * time.Millisecond // a member that left on purpose is in no table any more
-	FailureDetectionTime = 3 * time.Second        // neither is one that was killed or fell silent
-	JoinDetectionTime    = time.Second            // one that joined is in every table
-	MaxSeedInterval      = 15 * time.Second       // the longest pause between two rounds of seeds
+	LeaveDetectionTime   = 500 * time.Millisecond // after a graceful leave
+	FailureDetectionTime = 3 * time.Second        // after a crash or partition
+	JoinDetectionTime    = time.Second            // after a join
+	MaxSeedInterval      = 15 * time.Second       // maximum time between seed rounds
 	RejoinDetectionTime  = MaxSeedInterval + 5*time.Second
 )
 
 // WithConsensus configures a node for Linearizable caches.
 func WithConsensus(_ int, c *peercache.Config) { c.Consensus = consensus.New(consensus.Options{}) }
 
-// StartNode starts a node and closes it with the test.
+// StartNode starts a node that is closed when the test ends.
 func StartNode(t testing.TB, cfg peercache.Config) *peercache.Node {
 	t.Helper()
 	n, err := peercache.Start(context.Background(), cfg)
@@ -52,8 +53,8 @@ func StartNode(t testing.TB, cfg peercache.Config) *peercache.Node {
 	return n
 }
 
-// Agreed reports whether each of the nodes is ready and sees all of them and
-// no other, with the same table.
+// Agreed reports whether all nodes are ready, have exactly len(nodes) members
+// and use the same routing table.
 func Agreed(nodes ...*peercache.Node) bool {
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
@@ -66,7 +67,7 @@ func Agreed(nodes ...*peercache.Node) bool {
 	return !slices.ContainsFunc(nodes[1:], func(n *peercache.Node) bool { return n.Stats().TableDigest != digest })
 }
 
-// WaitAgreed waits until the nodes agree.
+// WaitAgreed waits until [Agreed] returns true for the nodes.
 func WaitAgreed(t testing.TB, nodes ...*peercache.Node) {
 	t.Helper()
 	Eventually(t, "the nodes agree", func() bool { return Agreed(nodes...) })

@@ -6,17 +6,17 @@ import (
 	"time"
 )
 
-// Source is a data source for loaders that counts its loads.
+// A Source is a fake data source that counts the calls to its Load method.
 type Source struct {
-	Delay    time.Duration // of each load
+	Delay    time.Duration // duration of each load
 	Calls    atomic.Int64
 	Running  atomic.Int64
-	Canceled atomic.Int64 // loads whose context ended first
+	Canceled atomic.Int64 // number of loads whose context was canceled
 	value    atomic.Pointer[string]
 }
 
-// Load returns the value given to Set, or else "value of " + key, after
-// s.Takes.
+// Load waits for s.Delay and returns the value passed to Set, or "value of " +
+// key if Set has not been called.
 func (s *Source) Load(ctx context.Context, key string) (string, error) {
 	s.Calls.Add(1)
 	s.Running.Add(1)

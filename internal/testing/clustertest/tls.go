@@ -41,8 +41,10 @@ func NewAuthority(t testing.TB) *Authority {
 
 func validCertificate(name string) *x509.Certificate {
 	return &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name},
-		NotBefore: time.Date(1999, 1, 1, 0, 0, 0, 0, time.UTC), NotAfter: time.Date(2199, 1, 1, 0, 0, 0, 0, time.UTC),
+		SerialNumber: big.NewInt(1),
+		Subject:      pkix.Name{CommonName: name},
+		NotBefore:    time.Date(1999, 1, 1, 0, 0, 0, 0, time.UTC),
+		NotAfter:     time.Date(2199, 1, 1, 0, 0, 0, 0, time.UTC),
 	}
 }
 
@@ -53,7 +55,8 @@ func (a *Authority) Pool() *x509.CertPool {
 	return pool
 }
 
-// certificate makes a certificate for hosts, names or addresses.
+// certificate issues a certificate for hosts, which may be DNS names or IP
+// addresses.
 func (a *Authority) certificate(t testing.TB, hosts ...string) tls.Certificate {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -86,7 +89,7 @@ func (a *Authority) Mutual(t testing.TB, hosts ...string) *tls.Config {
 	return c
 }
 
-// HostOf returns the host that a node of a cluster in memory listens on.
+// HostOf returns the host part of the address of cfg.Listener.
 func HostOf(t testing.TB, cfg *peercache.Config) string {
 	host, _, err := net.SplitHostPort(cfg.Listener.Addr().String())
 	require.NoError(t, err)

@@ -1,7 +1,8 @@
-// Package collide makes keys of one xxhash64, for tests of what must not get slow or large by them.
+// Package collide generates keys with the same xxhash64, for testing resistance
+// to hash flooding.
 //
-// The last 8 bytes of a key of 16 bytes can be reckoned from the first 8 and the hash, since every step of xxhash64 over
-// them can be undone.
+// Every step of xxhash64 on a 16-byte key is invertible, so the last 8 bytes of
+// a key can be computed from the first 8 bytes and the desired hash.
 package collide
 
 import (
@@ -10,7 +11,7 @@ import (
 	"math/bits"
 )
 
-// The primes of xxhash64 that short keys meet.
+// The prime constants of xxhash64.
 const (
 	prime1 uint64 = 0x9e3779b185ebca87
 	prime2 uint64 = 0xc2b2ae3d27d4eb4f
@@ -19,7 +20,8 @@ const (
 	prime5 uint64 = 0x27d4eb2f165667c5
 )
 
-// Keys returns n keys of 16 bytes whose xxhash64 is hash. They begin with their number, printed.
+// Keys returns n distinct 16-byte keys whose xxhash64 is hash. Each key starts
+// with its index as 8 hex digits.
 func Keys(hash uint64, n int) []string {
 	target := unfold(undoAvalanche(hash))
 	keys := make([]string, n)
@@ -31,7 +33,7 @@ func Keys(hash uint64, n int) []string {
 	return keys
 }
 
-// before undoes the last steps of xxhash64.
+// undoAvalanche inverts the final mixing step of xxhash64.
 func undoAvalanche(h uint64) uint64 {
 	h ^= h >> 32
 	h *= inverse(prime3)
@@ -40,17 +42,20 @@ func undoAvalanche(h uint64) uint64 {
 	return h ^ h>>33
 }
 
-// lane is what 8 bytes do to the state.
+// lane returns the value that xxhash64 XORs into its state for 8 bytes of
+// input.
 func lane(x uint64) uint64 { return bits.RotateLeft64(x*prime2, 31) * prime1 }
 
 func unlane(x uint64) uint64 { return bits.RotateLeft64(x*inverse(prime1), -31) * inverse(prime2) }
 
-// fold is what comes after each 8 bytes.
+// fold is the mixing step that xxhash64 applies to its state after each lane.
 func fold(h uint64) uint64 { return bits.RotateLeft64(h, 27)*prime1 + prime4 }
 
 func unfold(h uint64) uint64 { return bits.RotateLeft64((h-prime4)*inverse(prime1), -27) }
 
-// inverse returns the number whose product with an odd one is 1 (Newton's method; each round doubles the bits).
+// inverse returns the multiplicative inverse of an odd number modulo 2^64. It
+// uses Newton's method, in which each iteration doubles the number of correct
+// bits.
 func inverse(odd uint64) uint64 {
 	x := odd
 	for range 6 {

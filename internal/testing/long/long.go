@@ -1,4 +1,4 @@
-// Package long marks the tests that take long.
+// Package long marks slow tests, which are skipped by default.
 package long
 
 import (
@@ -6,14 +6,14 @@ import (
 	"testing"
 )
 
-// Test skips a test that takes longer than somebody who changes a line wants to wait, unless [All].
+// Test marks the calling test as slow and skips it unless [All] returns true.
 func Test(t testing.TB) {
 	t.Helper()
 	if !All() {
-		t.Skip("takes long: run it with PEERCACHE_TESTS=all")
+		t.Skip("slow test; set PEERCACHE_TESTS=all to run it")
 	}
 }
 
-// All reports whether tests may take their time: the environment has PEERCACHE_TESTS=all, as in CI, and
-// there is no -short.
+// All reports whether slow tests should run. They run if PEERCACHE_TESTS=all is
+// set, as it is in CI, and the -short flag is not.
 func All() bool { return !testing.Short() && os.Getenv("PEERCACHE_TESTS") == "all" }

@@ -1,4 +1,5 @@
-// Package parts shows tests outside of package peercache what a node is made of. Only tests use it.
+// Package parts exposes a node's internal components to tests outside package
+// peercache. Package peercache sets Of, and only tests call it.
 package parts
 
 import (
@@ -10,7 +11,7 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// Parts are those of one node.
+// Parts holds the internal components of a node.
 type Parts struct {
 	Local  *local.Member
 	Store  *store.Store
@@ -20,5 +21,6 @@ type Parts struct {
 	Writer *replication.Writer
 }
 
-// Of returns the parts of a *peercache.Node. Package peercache sets it.
+// Of returns the components of a *peercache.Node. It is set by package
+// peercache.
 var Of func(node any) Parts
