@@ -5,10 +5,11 @@ import (
 	"unsafe"
 )
 
-// Room returns an empty slice with room for n bytes. Unlike make it does not clear them, which takes a
-// good part of the time in which a large body is read. So only bytes that were written since may be read.
+// AllocUninitialized returns an empty slice with capacity n. Unlike make, it
+// does not zero the memory, which would account for much of the time needed to
+// read a large body. The caller must not read bytes that it has not written.
 func AllocUninitialized(n int) []byte {
-	var b strings.Builder // which alone gives such memory
+	var b strings.Builder // the only standard way to get unzeroed memory
 	b.Grow(max(n, 1))
 	b.WriteByte(0)
 	return unsafe.Slice(unsafe.StringData(b.String()), b.Cap())[:0:n]

@@ -5,25 +5,26 @@ import (
 	"time"
 )
 
-// The Append functions build message bodies; a Reader takes them apart in the
-// same order. They append to dst and return it, as append does.
+// The Append functions encode message bodies, and a Reader decodes the values
+// in the same order. Like the built-in append, each function returns the
+// extended buffer.
 
-// AppendUvarint appends v in 1 to 10 bytes.
+// AppendUvarint appends v as an unsigned varint of 1 to 10 bytes.
 func AppendUvarint(dst []byte, v uint64) []byte { return binary.AppendUvarint(dst, v) }
 
-// AppendUint64 appends v in 8 bytes.
+// AppendUint64 appends v as 8 big-endian bytes.
 func AppendUint64(dst []byte, v uint64) []byte { return binary.BigEndian.AppendUint64(dst, v) }
 
-// AppendUint32 appends v in 4 bytes.
+// AppendUint32 appends v as 4 big-endian bytes.
 func AppendUint32(dst []byte, v uint32) []byte { return binary.BigEndian.AppendUint32(dst, v) }
 
-// AppendUint16 appends v in 2 bytes.
+// AppendUint16 appends v as 2 big-endian bytes.
 func AppendUint16(dst []byte, v uint16) []byte { return binary.BigEndian.AppendUint16(dst, v) }
 
-// AppendByte appends v.
+// AppendByte appends the byte v.
 func AppendByte(dst []byte, v byte) []byte { return append(dst, v) }
 
-// AppendBool appends v in a byte.
+// AppendBool appends one byte: 1 for true or 0 for false.
 func AppendBool(dst []byte, v bool) []byte {
 	if v {
 		return append(dst, 1)
@@ -31,17 +32,18 @@ func AppendBool(dst []byte, v bool) []byte {
 	return append(dst, 0)
 }
 
-// AppendBytes appends v's length and v. Nil and empty are the same.
+// AppendBytes appends v, prefixed with its length as a uvarint. Nil and empty
+// slices have the same encoding.
 func AppendBytes(dst, v []byte) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(v))), v...)
 }
 
-// AppendString appends v's length and v.
+// AppendString appends v, prefixed with its length as a uvarint.
 func AppendString(dst []byte, v string) []byte {
 	return append(binary.AppendUvarint(dst, uint64(len(v))), v...)
 }
 
-// AppendDuration appends v, which may be negative, in 1 to 10 bytes.
+// AppendDuration appends v as a signed varint of 1 to 10 bytes.
 func AppendDuration(dst []byte, v time.Duration) []byte {
 	return binary.AppendVarint(dst, int64(v))
 }

@@ -1,23 +1,24 @@
-// Package wire holds the one framing that peers speak: for calls, replication,
-// sync and snapshots, and the primitives that message bodies are made of. It
-// does no I/O of its own but reading from an io.Reader, knows no message and
-// imports nothing of the project.
+// Package wire defines the frame format used for calls, replication, shard
+// transfers and snapshots, and the primitives for encoding message bodies. It
+// defines no messages itself, performs no I/O other than reading from an
+// io.Reader, and imports no other package of this module.
 //
-// A v1 frame, all integers big endian:
+// A version 1 frame has the following layout. All integers are big-endian.
 //
-//	offset  size  what
-//	0       4     length: bytes that follow, 12 at least
+//	offset  size  content
+//	0       4     length of the rest of the frame, at least 12
 //	4       1     kind
-//	5       1     code: the operation of a request, the outcome of a reply
-//	6       2     size of the fields
+//	5       1     code: a request's operation or a reply's status
+//	6       2     total size of the fields
 //	8       1     flags; unknown bits are ignored
-//	9       7     call id
-//	16      ...   fields: tag (1 byte), size (uvarint), value; each tag once
-//	...     ...   body: the rest
+//	9       7     call ID
+//	16      ...   fields: tag (1 byte), size (uvarint), value; tags are unique
+//	...     ...   body
 //
-// A tag with the highest bit set is critical: a receiver that does not know it
-// refuses the frame with ErrCritical. Any other unknown tag is skipped. That is
-// how v1 grows; the golden files in testdata keep what it is today.
+// A tag with the high bit set is critical: a receiver that does not recognize
+// it rejects the frame with [ErrCritical]. Other unknown tags are skipped,
+// which allows the format to be extended compatibly. The golden files in
+// testdata pin the current encoding.
 //
-// Every size is checked against a bound before anything is allocated for it.
+// Every size is checked against a limit before memory is allocated for it.
 package wire

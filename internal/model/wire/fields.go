@@ -6,62 +6,67 @@ import (
 	"time"
 )
 
-// MaxFields bounds the bytes of all fields of one frame.
+// MaxFields is the maximum total size, in bytes, of a frame's fields.
 const MaxFields = 1024
 
-// Tags of the fields. The highest bit says that a receiver must know the tag.
+// Field tags. The high bit (tagCritical) marks a field that the receiver must
+// understand.
 const (
-	tagDeadline = 1 // remaining time, microseconds, uint64
-	tagDigest   = 2 // digest of the sender's table, uint64
-	tagClock    = 3 // the sender's clock, uint64
-	tagOpID     = 4 // id shared by all attempts of one operation, uint64
+	tagDeadline = 1 // uint64: remaining time in microseconds
+	tagDigest   = 2 // uint64: digest of the sender's routing table
+	tagClock    = 3 // uint64: the sender's clock
+	tagOpID     = 4 // uint64: idempotency key
 	tagEpoch    = 5 // reserved
-	tagTrace    = 6 // the trace that the request belongs to, at most MaxTrace bytes
-	tagBodySize = 7 // bytes of a body that follows in chunks, uint64; critical
-	tagLoad     = 8 // requests that the sender is working on, uint64
-	tagChain    = 9 // loads for which the request is made, 8 bytes each, at most MaxChain bytes
+	tagTrace    = 6 // trace context, at most MaxTrace bytes
+	tagBodySize = 7 // uint64, critical: size of a chunked body
+	tagLoad     = 8 // uint64: the sender's in-flight requests plus one
+	tagChain    = 9 // 8-byte load IDs, at most MaxChain bytes
 
 	tagCritical = 0x80
 )
 
-// MaxChain bounds the bytes of Fields.Chain.
+// MaxChain is the maximum length of Fields.Chain in bytes.
 const MaxChain = 512
 
-// MaxTrace bounds the bytes of Fields.Trace.
+// MaxTrace is the maximum length of Fields.Trace in bytes.
 const MaxTrace = 256
 
-const fieldSize = 2 + 8 // a tag, a size and eight bytes
+const fieldSize = 2 + 8 // encoded size of a uint64 field: tag, size and value
 
-// Fields are a frame's optional header fields. Zero means absent, for each.
+// Fields holds a frame's optional header fields. A field with the zero value is
+// not sent.
 type Fields struct {
-	// Deadline is the time that was left when the frame was written. On the
-	// wire it is in microseconds, rounded up; a negative one is sent as 1.
+	// Deadline is the time remaining when the frame was written. It is encoded
+	// in microseconds, rounded up. A negative value is sent as one microsecond.
 	Deadline time.Duration
-	// Digest is the digest of the sender's table.
+	// Digest is the digest of the sender's routing table.
 	Digest uint64
-	// Clock is the sender's clock.
+	// Clock is a reading of the sender's hybrid logical clock.
 	Clock uint64
-	// Operation is the id that all attempts of one operation share.
+	// OpID is the idempotency key shared by all attempts of an operation.
 	OpID uint64
-	// BodySize announces a body of so many bytes that follows in chunks. It is
-	// critical: a receiver that does not know it must not take the empty body
-	// for real.
+	// BodySize is the size of a body that follows in chunks. The field is
+	// critical, so that a receiver without chunk support does not mistake the
+	// frame's empty body for the real one.
 	BodySize uint64
-	// Load is how many requests the sender is working on, and one.
+	// Load is the number of requests that the sender is serving, plus one to
+	// distinguish an idle sender from an absent field.
 	Load uint64
-	// Chain names the loads for which the request is made, 8 bytes each. It has at
-	// most MaxChain bytes; more are not sent.
+	// Chain lists the 8-byte IDs of the loads on whose behalf the request is
+	// made. It is truncated to MaxChain bytes when sent.
 	Chain string
-	// Trace says to which trace the request belongs, as the program's tracer puts it.
-	// What has more than MaxTrace bytes is not sent, and is skipped.
+	// Trace is the request's trace context, as encoded by the application's
+	// tracer. A value longer than MaxTrace bytes is omitted by the sender and
+	// ignored by the receiver.
 	Trace string
 }
 
-// maxDeadline is the longest deadline that is taken from the wire.
+// maxDeadline is the largest deadline, in microseconds, that fits in a
+// time.Duration. Larger received values are clamped.
 const maxDeadline = uint64(1<<63-1) / uint64(time.Microsecond)
 
-// micros returns d as it goes on the wire: at least 1, so that a deadline that
-// has passed is not taken for none.
+// micros converts d to microseconds, rounding up. The result is at least 1, so
+// that an expired deadline is not mistaken for no deadline.
 func micros(d time.Duration) uint64 {
 	if d <= 0 {
 		return 1
@@ -73,7 +78,7 @@ func micros(d time.Duration) uint64 {
 	return us
 }
 
-// size returns the bytes that f takes.
+// size returns the encoded size of f in bytes.
 func (f *Fields) size() int {
 	n := 0
 	if f.Deadline != 0 {
@@ -103,7 +108,8 @@ func (f *Fields) size() int {
 	return n
 }
 
-// append appends f to dst. The deadline comes first: PatchDeadline finds it.
+// append appends the encoding of f to dst. The deadline must come first,
+// because PatchDeadline expects it at a fixed offset.
 func (f *Fields) append(dst []byte) []byte {
 	if f.Deadline != 0 {
 		dst = appendField(dst, tagDeadline, micros(f.Deadline))
@@ -147,19 +153,19 @@ func appendField(dst []byte, tag byte, v uint64) []byte {
 	return binary.BigEndian.AppendUint64(append(dst, tag, 8), v)
 }
 
-// parse reads all of b into f.
+// parse decodes all the fields in b into f.
 func (f *Fields) parse(b []byte) error {
-	var seen [4]uint64 // a bit per tag
+	var seen [4]uint64 // bit set of the tags seen so far
 	for len(b) > 0 {
 		tag := b[0]
 		if bit := uint64(1) << (tag & 63); seen[tag>>6]&bit != 0 {
-			return fmt.Errorf("%w: field %d twice", ErrMalformed, tag)
+			return fmt.Errorf("%w: duplicate field %d", ErrMalformed, tag)
 		} else {
 			seen[tag>>6] |= bit
 		}
 		n, k := binary.Uvarint(b[1:])
 		if k <= 0 || n > uint64(len(b)-1-k) {
-			return fmt.Errorf("%w: field %d is cut short", ErrMalformed, tag)
+			return fmt.Errorf("%w: field %d is truncated", ErrMalformed, tag)
 		}
 		value := b[1+k : 1+k+int(n)]
 		b = b[1+k+int(n):]
@@ -168,12 +174,12 @@ func (f *Fields) parse(b []byte) error {
 		switch tag &^ tagCritical {
 		case tagDeadline, tagDigest, tagClock, tagOpID, tagBodySize, tagLoad:
 			if len(value) != 8 {
-				return fmt.Errorf("%w: field %d has %d bytes, not 8", ErrMalformed, tag, len(value))
+				return fmt.Errorf("%w: field %d has length %d, want 8", ErrMalformed, tag, len(value))
 			}
 			v = binary.BigEndian.Uint64(value)
 		case tagChain:
 			if len(value)%8 != 0 || len(value) > MaxChain {
-				return fmt.Errorf("%w: field %d has %d bytes", ErrMalformed, tag, len(value))
+				return fmt.Errorf("%w: field %d has invalid length %d", ErrMalformed, tag, len(value))
 			}
 		}
 		switch tag &^ tagCritical {
@@ -204,9 +210,9 @@ func (f *Fields) parse(b []byte) error {
 	return nil
 }
 
-// PatchDeadline rewrites the deadline of the encoded frame that frame begins
-// with, which must have been appended with a Deadline. It is for frames that
-// wait between being encoded and being written.
+// PatchDeadline overwrites the deadline of the encoded frame at the start of
+// frame, which must have been encoded with a non-zero Deadline. Senders use it
+// to account for the time that a frame spent in a queue.
 func PatchDeadline(frame []byte, remaining time.Duration) {
 	binary.BigEndian.PutUint64(frame[HeaderSize+2:], micros(remaining))
 }

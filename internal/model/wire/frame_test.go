@@ -14,12 +14,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-var update = flag.Bool("update", false, "write the golden files of frames that have none")
+var update = flag.Bool("update", false, "create missing golden files")
 
 const testMax = 1 << 20
 
-// goldenFrames are v1: their bytes in testdata must stay readable for ever, so
-// none is ever changed.
+// goldenFrames are sample version 1 frames. Their encodings in testdata must
+// remain readable, so existing entries must never change.
 var goldenFrames = map[string]Frame{
 	"request": {Header{Kind: KindRequest, Code: 7, Call: 0x01020304050607, Fields: Fields{
 		Deadline: 1500 * time.Microsecond, Digest: 0xd1, Clock: 0xc1, OpID: 0x01}}, []byte("body")},
@@ -53,7 +53,7 @@ func TestGolden(t *testing.T) {
 			require.NoError(t, err)
 			golden, err := hex.DecodeString(strings.TrimSpace(string(text)))
 			require.NoError(t, err)
-			require.Equal(t, golden, encoded, "v1 is written otherwise than it was")
+			require.Equal(t, golden, encoded, "version 1 encoding has changed")
 			requireFrame(t, f, golden)
 		})
 		kinds[f.Kind] = true
@@ -63,7 +63,8 @@ func TestGolden(t *testing.T) {
 	}
 }
 
-// requireFrame checks that b is exactly the frame want.
+// requireFrame checks that b holds exactly one frame and that the frame equals
+// want.
 func requireFrame(t testing.TB, want Frame, b []byte) {
 	t.Helper()
 	var got Frame
@@ -90,7 +91,7 @@ func TestParseIncompleteFrame(t *testing.T) {
 	}
 }
 
-// raw makes a frame with the given fields, whatever they are.
+// rawFrame builds a frame from pre-encoded fields, which may be invalid.
 func rawFrame(kind Kind, fields, body []byte) []byte {
 	b := binary.BigEndian.AppendUint32(nil, uint32(minLength+len(fields)+len(body)))
 	b = append(b, byte(kind), 0)
@@ -116,11 +117,11 @@ func TestFields(t *testing.T) {
 		"trace":                  {[]byte{tagTrace, 3, 'a', 'b', 'c'}, Fields{Trace: "abc"}, nil},
 		"unknown critical":       {[]byte{77 | tagCritical, 0}, Fields{}, ErrCritical},
 		"reserved, critical":     {append([]byte{tagEpoch | tagCritical, 8}, u64...), Fields{}, ErrCritical},
-		"size beyond the fields": {[]byte{77, 4, 1, 2, 3}, Fields{}, ErrMalformed},
+		"truncated value":        {[]byte{77, 4, 1, 2, 3}, Fields{}, ErrMalformed},
 		"no size":                {[]byte{77}, Fields{}, ErrMalformed},
 		"size never ends":        {[]byte{77, 0x80, 0x80}, Fields{}, ErrMalformed},
-		"known of another size":  {[]byte{tagDigest, 1, 1}, Fields{}, ErrMalformed},
-		"twice":                  {[]byte{77, 0, 77, 0}, Fields{}, ErrMalformed},
+		"known with wrong size":  {[]byte{tagDigest, 1, 1}, Fields{}, ErrMalformed},
+		"duplicate":              {[]byte{77, 0, 77, 0}, Fields{}, ErrMalformed},
 		"too many":               {append([]byte{tagTrace, 0xfe, 7}, make([]byte, 1022)...), Fields{}, ErrMalformed},
 		"deadline beyond int64": {[]byte{tagDeadline, 8, 255, 255, 255, 255, 255, 255, 255, 255},
 			Fields{Deadline: time.Duration(maxDeadline) * time.Microsecond}, nil},
@@ -131,7 +132,7 @@ func TestFields(t *testing.T) {
 			n, err := Parse(b, testMax, &f)
 			require.ErrorIs(t, err, c.err)
 			if c.err == nil || c.err == ErrCritical {
-				require.Equal(t, len(b), n, "the frame after it is lost")
+				require.Equal(t, len(b), n, "wrong size would desynchronize the stream")
 				require.Equal(t, "body", string(f.Body))
 			} else {
 				require.Zero(t, n)
@@ -158,12 +159,12 @@ func TestParseRejectsInvalidFrames(t *testing.T) {
 		frame []byte
 		err   error
 	}{
-		"longer than the bound":     {long[:4], ErrTooLarge},
-		"shorter than a header":     {short[:4], ErrMalformed},
-		"fields beyond the frame":   {fields, ErrMalformed},
-		"no kind":                   {rawFrame(0, nil, nil), ErrMalformed},
-		"a kind that is not known":  {rawFrame(kindEnd, nil, nil), ErrMalformed},
-		"as long as possible, HTTP": {[]byte("GET / HTTP/1.1\r\n"), ErrTooLarge},
+		"over the limit":          {long[:4], ErrTooLarge},
+		"shorter than a header":   {short[:4], ErrMalformed},
+		"fields beyond the frame": {fields, ErrMalformed},
+		"no kind":                 {rawFrame(0, nil, nil), ErrMalformed},
+		"unknown kind":            {rawFrame(kindEnd, nil, nil), ErrMalformed},
+		"HTTP request":            {[]byte("GET / HTTP/1.1\r\n"), ErrTooLarge},
 	} {
 		t.Run(name, func(t *testing.T) {
 			n, err := Parse(c.frame, testMax, new(Frame))

@@ -4,39 +4,41 @@ import (
 	"io"
 )
 
-// A FrameReader's buffer starts small, doubles up to ReadBuffer when reads fill
-// it, and grows beyond only for a frame that is larger. It shrinks again after
-// spareFills reads that did not need the size. For a frame it grows as that
-// comes, at most to twice of what there is: a peer that says that a frame is
-// large has to send it.
+// A FrameReader's buffer starts at initialBufferSize and doubles, up to
+// ReadBufferSize, whenever a read fills it. It grows further only for a larger
+// frame, and then only by doubling as data arrives, so a peer cannot force a
+// large allocation just by declaring a large frame. It shrinks back after
+// shrinkAfterFills reads that did not need the extra space.
 const (
 	initialBufferSize = 4 << 10
 	ReadBufferSize    = 64 << 10
 	shrinkAfterFills  = 64
 )
 
-// FrameReader reads frames from a stream. Many small frames take one Read and
-// are not copied. Its buffer is never larger than ReadBuffer or the greatest
-// frame. Not safe for concurrent use.
+// FrameReader reads frames from a stream. One Read of the stream can deliver
+// many small frames, which are parsed without copying. The buffer never exceeds
+// ReadBufferSize or the largest frame, whichever is larger. A FrameReader is
+// not safe for concurrent use.
 type FrameReader struct {
 	r              io.Reader
 	max            int
-	buf            []byte // frames are parsed from buf[at:end]
+	buf            []byte // buf[at:end] holds the unparsed data
 	at, end        int
-	full           bool // the last read filled the buffer
-	oversizedFills int  // reads in a row for which buf was larger than it need be
+	full           bool // whether the last read filled the buffer
+	oversizedFills int  // consecutive reads for which buf was larger than needed
 }
 
-// NewFrameReader returns a FrameReader that refuses frames larger than max
-// bytes, header included, before it makes room for them.
+// NewFrameReader returns a FrameReader that reads from r. Frames larger than
+// max bytes, including the header, are rejected before memory is allocated for
+// them.
 func NewFrameReader(r io.Reader, max int) *FrameReader {
 	return &FrameReader{r: r, max: max}
 }
 
-// Next gives the next frame that has been read from the stream already, and
-// false when there is none: then Fill must be called. f.Body is valid until
-// Fill. Of the errors only ErrCritical lets the stream go on; f is then good
-// but for its fields.
+// Next decodes the next buffered frame into f. It returns false if no complete
+// frame is buffered, in which case the caller must call Fill. f.Body is valid
+// until the next Fill. The only recoverable error is [ErrCritical], after which
+// f is valid except for f.Fields.
 func (r *FrameReader) Next(f *Frame) (bool, error) {
 	size, err := Parse(r.buf[r.at:r.end], r.max, f)
 	if size == 0 {
@@ -46,9 +48,10 @@ func (r *FrameReader) Next(f *Frame) (bool, error) {
 	return true, err
 }
 
-// Begun gives the frame of which only a part has been read, when Next has given
-// all before: f.Body is what there is of its body, and missing how much is not.
-// False: there is none, or not enough of it.
+// Partial decodes the incomplete frame that remains in the buffer after Next
+// has returned false. It sets f.Body to the part of the body received so far
+// and returns the number of missing bytes. It returns ok == false if there is
+// no such frame or its header and fields are incomplete.
 func (r *FrameReader) Partial(f *Frame) (missing int, ok bool) {
 	b := r.buf[r.at:r.end]
 	size, err := frameSize(b, r.max)
@@ -61,17 +64,18 @@ func (r *FrameReader) Partial(f *Frame) (missing int, ok bool) {
 	return size - len(b), true
 }
 
-// Skip drops what has been read and not parsed: the caller has taken the frame
-// that Begun gave, and reads what is missing of it with ReadInto.
+// Skip discards the buffered data. It is called after consuming the frame
+// returned by Partial; the rest of that frame must then be read with ReadInto.
 func (r *FrameReader) Skip() { r.at, r.end = 0, 0 }
 
-// ReadInto is Fill for a part of a frame's body, which goes to p. More than p
-// is not read.
+// ReadInto reads part of the current frame's body directly into p, bypassing
+// the buffer. It reads from the stream once and at most len(p) bytes.
 func (r *FrameReader) ReadInto(p []byte) (int, error) { return r.read(p, true) }
 
-// Fill reads from the stream once, at most so many bytes unless it is 0, and
-// returns how much came. It blocks as the stream does. The end of the stream
-// within a frame is io.ErrUnexpectedEOF.
+// Fill reads once from the stream into the buffer and returns the number of
+// bytes read. If limit is positive, it reads at most limit bytes. It blocks if
+// the stream does, and returns io.ErrUnexpectedEOF if the stream ends in the
+// middle of a frame.
 func (r *FrameReader) Fill(limit int) (int, error) {
 	if err := r.prepareBuffer(); err != nil {
 		return 0, err
@@ -86,12 +90,13 @@ func (r *FrameReader) Fill(limit int) (int, error) {
 	return n, err
 }
 
-// read reads once; within tells that a frame has begun.
+// read reads once from the stream into p. If midFrame is set, it converts
+// io.EOF to io.ErrUnexpectedEOF.
 func (r *FrameReader) read(p []byte, midFrame bool) (int, error) {
 	for range 100 {
 		n, err := r.r.Read(p)
 		if n > 0 {
-			return n, nil // an error comes again
+			return n, nil // the next Read will return any error again
 		}
 		if err == io.EOF && midFrame {
 			err = io.ErrUnexpectedEOF
@@ -103,7 +108,8 @@ func (r *FrameReader) read(p []byte, midFrame bool) (int, error) {
 	return 0, io.ErrNoProgress
 }
 
-// makeRoom sees to it that the frame under way fits and some room is left.
+// prepareBuffer grows, shrinks or compacts the buffer so that it has space for
+// more of the current frame.
 func (r *FrameReader) prepareBuffer() error {
 	need, err := frameSize(r.buf[r.at:r.end], r.max)
 	if err != nil {
@@ -133,7 +139,7 @@ func (r *FrameReader) prepareBuffer() error {
 	case kept == 0:
 		r.at, r.end = 0, 0
 	case r.at > 0 && (size-r.at < max(need, HeaderSize) || size-r.end < size/4):
-		// Only the part of a frame at the end of the buffer moves.
+		// Move the incomplete frame to the front of the buffer.
 		copy(r.buf, r.buf[r.at:r.end])
 		r.at, r.end = 0, kept
 	}
@@ -141,9 +147,9 @@ func (r *FrameReader) prepareBuffer() error {
 	return nil
 }
 
-// Read gives the next frame and reads from the stream as often as that takes.
-// f.Body is valid until the next call. The end of the stream between two
-// frames is io.EOF.
+// Read decodes the next frame into f, reading from the stream as needed. f.Body
+// is valid until the next call. Read returns io.EOF if the stream ends between
+// frames.
 func (r *FrameReader) Read(f *Frame) error {
 	for {
 		if ok, err := r.Next(f); ok || err != nil {
@@ -155,8 +161,8 @@ func (r *FrameReader) Read(f *Frame) error {
 	}
 }
 
-// Size returns how much memory the buffer takes.
+// Size returns the current size of the buffer in bytes.
 func (r *FrameReader) Size() int { return len(r.buf) }
 
-// Buffered returns the bytes that were read and not parsed.
+// Buffered returns the number of bytes that have been read but not yet parsed.
 func (r *FrameReader) Buffered() int { return r.end - r.at }

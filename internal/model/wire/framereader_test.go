@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// stream makes a stream of frames with bodies of the given sizes.
+// stream returns a sequence of encoded frames with the given body sizes.
 func stream(sizes ...int) []byte {
 	var b []byte
 	for i, n := range sizes {
@@ -46,8 +46,8 @@ func TestFrameReader(t *testing.T) {
 	}
 }
 
-// TestFrameReaderPieces: of a frame that is under way the rest can be read to
-// where it belongs, and the frames after it follow.
+// TestFrameReaderPartial checks that the rest of a partial frame can be read
+// with ReadInto and that later frames are parsed correctly.
 func TestFrameReaderPartial(t *testing.T) {
 	sizes := []int{0, 1, 5000, 0, 100_000, 3, 300_000, 65_536 - HeaderSize, 65_536, 10, 0}
 	for name, whole := range map[string]func(io.Reader) io.Reader{
@@ -123,8 +123,8 @@ type readerFunc func([]byte) (int, error)
 
 func (f readerFunc) Read(p []byte) (int, error) { return f(p) }
 
-// TestFrameReaderBound: a length beyond the bound is refused before there is
-// room for it.
+// TestFrameReaderLimit checks that an oversized frame is rejected before memory
+// is allocated for it.
 func TestFrameReaderLimit(t *testing.T) {
 	data := stream(10_000)
 	fr := NewFrameReader(bytes.NewReader(data), 8192)
@@ -135,8 +135,8 @@ func TestFrameReaderLimit(t *testing.T) {
 	require.ErrorIs(t, NewFrameReader(bytes.NewReader(data), len(data)-1).Read(new(Frame)), ErrTooLarge)
 }
 
-// TestFrameReaderBuffer: it starts small, grows for what comes, and gives a
-// large frame's room back.
+// TestFrameReaderBuffer checks that the buffer starts small, grows for a large
+// frame and later shrinks.
 func TestFrameReaderBuffer(t *testing.T) {
 	pr, pw := io.Pipe()
 	defer pw.Close()
@@ -150,7 +150,7 @@ func TestFrameReaderBuffer(t *testing.T) {
 
 	go send(stream(400_000))
 	require.NoError(t, fr.Read(&f))
-	require.Equal(t, 400_000+HeaderSize, len(fr.buf), "no more than the frame needs")
+	require.Equal(t, 400_000+HeaderSize, len(fr.buf), "buffer must not be larger than the frame")
 
 	small := stream(10)
 	for range shrinkAfterFills + 2 {

@@ -10,9 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// FuzzFrames reads arbitrary bytes as a stream: whatever they are, there is no
-// panic and no room made beyond the bound, and what can be read can be written
-// and read again.
+// FuzzFrames reads arbitrary bytes as a frame stream. The reader must not panic
+// or allocate beyond its limit, and every frame that parses must round-trip.
 func FuzzFrames(f *testing.F) {
 	var all []byte
 	for _, g := range goldenFrames {
@@ -47,7 +46,7 @@ func FuzzFrames(f *testing.F) {
 	})
 }
 
-// FuzzRoundTrip writes an arbitrary frame and reads it.
+// FuzzRoundTrip checks that an arbitrary frame survives encoding and decoding.
 func FuzzRoundTrip(f *testing.F) {
 	f.Add(uint8(1), uint8(2), uint8(0), uint64(3), int64(4), uint64(5), uint64(6), uint64(7), uint64(8), []byte("body"), []byte("tail"))
 	f.Fuzz(func(t *testing.T, kind, code, flags uint8, call uint64, deadline int64, digest, clock, operation, size uint64, body, tail []byte) {

@@ -2,67 +2,91 @@ package wire
 
 import "strconv"
 
-// Kind says what a frame is for. Zero is not a kind.
+// Kind is the type of a frame. The zero value is invalid.
 type Kind uint8
 
-// The kinds of v1. Their numbers are fixed for ever.
+// Frame kinds of version 1. The values are part of the wire format and must not
+// change.
 const (
-	KindRequest  Kind = 1  // asks for something; Code is the operation
-	KindReply    Kind = 2  // ends a call; Code is the application's
-	KindError    Kind = 3  // ends a call that was not served; Code is an ErrorCode, the body a text for people
-	KindProgress Kind = 4  // an interim answer of a call, such as "loading"
-	KindCancel   Kind = 5  // the caller of a call has left
-	KindPacket   Kind = 6  // a one-way datagram; no call
-	KindChunk    Kind = 7  // the next piece of a body announced by Fields.BodySize
-	KindGoaway   Kind = 8  // send no more requests; with FlagAck: seen, none follows
-	KindVoid     Kind = 9  // withdrawn before it was written, or a sign of life: skipped; with FlagAsk: asks for one
-	KindData     Kind = 10 // a record of a stream or a snapshot; no call
-	kindEnd      Kind = 11
+	// KindRequest starts a call. Code is the operation.
+	KindRequest Kind = 1
+	// KindReply completes a call. Code is application-defined.
+	KindReply Kind = 2
+	// KindError fails a call. Code is an ErrorCode, and the body is a
+	// human-readable message.
+	KindError Kind = 3
+	// KindProgress is a progress reply, such as "still loading", that precedes
+	// the final reply.
+	KindProgress Kind = 4
+	// KindCancel reports that the caller has abandoned a call.
+	KindCancel Kind = 5
+	// KindPacket is a one-way datagram, not part of a call.
+	KindPacket Kind = 6
+	// KindChunk carries the next part of a body announced by Fields.BodySize.
+	KindChunk Kind = 7
+	// KindGoaway asks the receiver to stop sending requests. With FlagAck, it
+	// confirms that no more requests will follow.
+	KindGoaway Kind = 8
+	// KindVoid is a withdrawn frame or a keepalive response, and its content is
+	// ignored. With FlagPing, it requests a keepalive response.
+	KindVoid Kind = 9
+	// KindData is a record in a stream or snapshot and is not part of a call.
+	KindData Kind = 10
+	kindEnd  Kind = 11
 )
 
-// Valid reports whether k is a kind of v1.
+// Valid reports whether k is a known frame kind.
 func (k Kind) Valid() bool { return k > 0 && k < kindEnd }
 
-// String returns k's name, for people.
+// String returns a human-readable name for k.
 func (k Kind) String() string {
-	names := [...]string{"", "request", "reply", "error", "progress", "cancel", "packet", "chunk", "goaway", "void", "data"}
+	names := [...]string{
+		"", "request", "reply", "error", "progress", "cancel",
+		"packet", "chunk", "goaway", "void", "data",
+	}
 	if k.Valid() {
 		return names[k]
 	}
 	return "kind " + strconv.Itoa(int(k))
 }
 
-// Flags of a frame. Unknown flags are ignored.
+// Flags is the set of flag bits in a frame header. Unknown flags are ignored.
 type Flags uint8
 
 const (
-	// FlagReply on a chunk: the call is the receiver's, the chunk is of its reply.
+	// FlagReply marks a chunk as part of a reply rather than a request.
 	FlagReply Flags = 1 << 0
-	// FlagAck on a goaway: it answers the receiver's goaway.
+	// FlagAck marks a goaway frame as the acknowledgement of the receiver's
+	// goaway.
 	FlagAck Flags = 1 << 1
-	// FlagAsk on a void: the receiver is to send one without it.
+	// FlagPing marks a void frame as a ping. The receiver responds with a void
+	// frame without the flag.
 	FlagPing Flags = 1 << 2
 )
 
-// ErrorCode is the Code of an error frame: why a call was not served. The
-// numbers are fixed for ever.
+// ErrorCode is the Code of an error frame and gives the reason the call failed.
+// The values are part of the wire format and must not change.
 type ErrorCode uint8
 
+// Error codes.
 const (
-	CodeInternal    ErrorCode = 1 // the receiver failed in a way that has no better name
-	CodeBusy        ErrorCode = 2 // too much at once; the request was not looked at
+	CodeInternal    ErrorCode = 1 // unspecified failure in the receiver
+	CodeBusy        ErrorCode = 2 // receiver overloaded; request not processed
 	CodePanic       ErrorCode = 3 // the handler panicked
-	CodeCanceled    ErrorCode = 4 // the call was cancelled before it was answered
-	CodeDeadline    ErrorCode = 5 // the request's deadline had passed before it was served
-	CodeTooLarge    ErrorCode = 6 // the request's body, or its reply's, is beyond the bound
-	CodeMalformed   ErrorCode = 7 // the request's frame or body cannot be read
-	CodeUnsupported ErrorCode = 8 // unknown operation, or a critical field that is not known here
-	CodeClosing     ErrorCode = 9 // the receiver takes no more requests; this one was not looked at
+	CodeCanceled    ErrorCode = 4 // call canceled before the reply was sent
+	CodeDeadline    ErrorCode = 5 // deadline passed before the request was served
+	CodeTooLarge    ErrorCode = 6 // request or reply body exceeds the size limit
+	CodeMalformed   ErrorCode = 7 // request frame or body cannot be decoded
+	CodeUnsupported ErrorCode = 8 // unknown operation or critical field
+	CodeClosing     ErrorCode = 9 // receiver shutting down; request not processed
 )
 
-// String returns c's name, for people.
+// String returns a human-readable name for c.
 func (c ErrorCode) String() string {
-	names := [...]string{"", "internal", "busy", "panic", "canceled", "deadline", "too large", "malformed", "unsupported", "closing"}
+	names := [...]string{
+		"", "internal", "busy", "panic", "canceled", "deadline",
+		"too large", "malformed", "unsupported", "closing",
+	}
 	if c > 0 && int(c) < len(names) {
 		return names[c]
 	}

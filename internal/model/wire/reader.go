@@ -7,33 +7,36 @@ import (
 	"time"
 )
 
-// ErrMessage is wrapped by every error of a Reader: the body is not what it
-// should be.
+// ErrMessage indicates a malformed message body. Every error returned by a
+// Reader wraps it.
 var ErrMessage = errors.New("wire: malformed message")
 
-// Reader takes a message body apart. The first fault sticks: from then on all
-// methods return zero values, and Err and End tell what it was. It allocates
-// nothing but the strings asked for. Not safe for concurrent use.
+// Reader decodes a message body. Errors are sticky: after the first one, all
+// reads return zero values, and Err and End return that error. A successful
+// read allocates only for the strings that it returns. A Reader is not safe for
+// concurrent use.
 type Reader struct {
 	b   []byte
 	err error
 }
 
-// NewReader returns a Reader of b, of which Bytes and Rest return parts.
+// NewReader returns a Reader that decodes b. The slices returned by Bytes and
+// Rest alias b.
 func NewReader(b []byte) Reader { return Reader{b: b} }
 
-// Err returns the first fault, or nil.
+// Err returns the first decoding error, or nil.
 func (r *Reader) Err() error { return r.err }
 
-// End returns the first fault; bytes that are left are one.
+// End is like Err, but also treats unread trailing bytes as an error.
 func (r *Reader) End() error {
 	if r.err == nil && len(r.b) > 0 {
-		r.Fail(fmt.Sprintf("%d bytes too many", len(r.b)))
+		r.Fail(fmt.Sprintf("%d trailing bytes", len(r.b)))
 	}
 	return r.err
 }
 
-// Fail records a fault that the caller found, unless there is one.
+// Fail records a validation error found by the caller, unless an error is
+// already recorded.
 func (r *Reader) Fail(reason string) {
 	if r.err == nil {
 		r.err = fmt.Errorf("%w: %s", ErrMessage, reason)
@@ -41,10 +44,11 @@ func (r *Reader) Fail(reason string) {
 	r.b = nil
 }
 
-// Len returns the number of bytes left.
+// Len returns the number of unread bytes.
 func (r *Reader) Len() int { return len(r.b) }
 
-// take returns the next n bytes, or nil when there are fewer.
+// take consumes and returns the next n bytes. If fewer remain, it records an
+// error and returns nil.
 func (r *Reader) take(n int) []byte {
 	if n > len(r.b) {
 		r.failTruncated()
@@ -55,9 +59,9 @@ func (r *Reader) take(n int) []byte {
 	return b
 }
 
-func (r *Reader) failTruncated() { r.Fail("cut short") }
+func (r *Reader) failTruncated() { r.Fail("unexpected end of data") }
 
-// Uvarint reads what AppendUvarint wrote.
+// Uvarint reads a value encoded by [AppendUvarint].
 func (r *Reader) Uvarint() uint64 {
 	v, n := binary.Uvarint(r.b)
 	if n <= 0 {
@@ -68,16 +72,17 @@ func (r *Reader) Uvarint() uint64 {
 	return v
 }
 
-// varint records the fault of a varint that took n bytes.
+// failVarint records the error for an invalid varint. n is the byte count
+// returned by binary.Uvarint or binary.Varint.
 func (r *Reader) failVarint(n int) {
 	if n == 0 {
 		r.failTruncated()
 		return
 	}
-	r.Fail("number beyond 64 bits")
+	r.Fail("varint overflows 64 bits")
 }
 
-// Uint64 reads what AppendUint64 wrote.
+// Uint64 reads a value encoded by [AppendUint64].
 func (r *Reader) Uint64() uint64 {
 	if b := r.take(8); b != nil {
 		return binary.BigEndian.Uint64(b)
@@ -85,7 +90,7 @@ func (r *Reader) Uint64() uint64 {
 	return 0
 }
 
-// Uint32 reads what AppendUint32 wrote.
+// Uint32 reads a value encoded by [AppendUint32].
 func (r *Reader) Uint32() uint32 {
 	if b := r.take(4); b != nil {
 		return binary.BigEndian.Uint32(b)
@@ -93,7 +98,7 @@ func (r *Reader) Uint32() uint32 {
 	return 0
 }
 
-// Uint16 reads what AppendUint16 wrote.
+// Uint16 reads a value encoded by [AppendUint16].
 func (r *Reader) Uint16() uint16 {
 	if b := r.take(2); b != nil {
 		return binary.BigEndian.Uint16(b)
@@ -101,7 +106,7 @@ func (r *Reader) Uint16() uint16 {
 	return 0
 }
 
-// Byte reads a byte.
+// Byte reads a single byte.
 func (r *Reader) Byte() byte {
 	if b := r.take(1); b != nil {
 		return b[0]
@@ -109,30 +114,33 @@ func (r *Reader) Byte() byte {
 	return 0
 }
 
-// Bool reads what AppendBool wrote; a byte other than 0 and 1 is a fault.
+// Bool reads a value encoded by [AppendBool]. A byte other than 0 or 1 is an
+// error.
 func (r *Reader) Bool() bool {
 	b := r.Byte()
 	if b > 1 {
-		r.Fail("neither true nor false")
+		r.Fail("invalid boolean")
 	}
 	return b == 1
 }
 
-// Bytes reads what AppendBytes wrote; more than max bytes are a fault. The
-// result is part of the Reader's buffer, without room to append.
+// Bytes reads a value encoded by [AppendBytes]. A length above max is an error.
+// The result aliases the Reader's buffer and has no spare capacity, so
+// appending to it is safe.
 func (r *Reader) Bytes(max int) []byte {
 	n := r.Uvarint()
 	if n > uint64(max) {
-		r.Fail(fmt.Sprintf("%d bytes where %d are the most", n, max))
+		r.Fail(fmt.Sprintf("length %d exceeds limit of %d", n, max))
 		return nil
 	}
 	return r.take(int(n))
 }
 
-// String reads what AppendString wrote; more than max bytes are a fault.
+// String reads a value encoded by [AppendString]. A length above max is an
+// error.
 func (r *Reader) String(max int) string { return string(r.Bytes(max)) }
 
-// Duration reads what AppendDuration wrote.
+// Duration reads a value encoded by [AppendDuration].
 func (r *Reader) Duration() time.Duration {
 	v, n := binary.Varint(r.b)
 	if n <= 0 {
@@ -143,13 +151,14 @@ func (r *Reader) Duration() time.Duration {
 	return time.Duration(v)
 }
 
-// Count reads an AppendUvarint that says how many elements follow, each of at
-// least size bytes (1 or more). More than max, or than the rest can hold, are
-// a fault: so a slice may be made for the result.
+// Count reads an element count encoded by [AppendUvarint]. Each element
+// occupies at least size bytes, and size must be positive. It is an error if
+// the count exceeds max or the elements cannot fit in the remaining data, so
+// the result is safe to pass to make.
 func (r *Reader) Count(max, size int) int {
 	n := r.Uvarint()
 	if n > uint64(max) {
-		r.Fail(fmt.Sprintf("%d elements where %d are the most", n, max))
+		r.Fail(fmt.Sprintf("element count %d exceeds limit of %d", n, max))
 		return 0
 	}
 	if n > uint64(len(r.b)/size) {
@@ -159,5 +168,6 @@ func (r *Reader) Count(max, size int) int {
 	return int(n)
 }
 
-// Rest reads all that is left, as part of the Reader's buffer.
+// Rest consumes and returns all remaining bytes. The result aliases the
+// Reader's buffer.
 func (r *Reader) Rest() []byte { return r.take(len(r.b)) }

@@ -52,23 +52,23 @@ func TestReaderErrors(t *testing.T) {
 		b    []byte
 		read func(*Reader)
 	}{
-		"uvarint, nothing there": {nil, func(r *Reader) { r.Uvarint() }},
+		"uvarint, empty input":   {nil, func(r *Reader) { r.Uvarint() }},
 		"uvarint beyond 64 bits": {endless, func(r *Reader) { r.Uvarint() }},
-		"duration, cut short":    {endless[:3], func(r *Reader) { r.Duration() }},
+		"duration, truncated":    {endless[:3], func(r *Reader) { r.Duration() }},
 		"duration too long":      {endless, func(r *Reader) { r.Duration() }},
 		"uint64, short":          {make([]byte, 7), func(r *Reader) { r.Uint64() }},
 		"uint32, short":          {make([]byte, 3), func(r *Reader) { r.Uint32() }},
 		"uint16, short":          {make([]byte, 1), func(r *Reader) { r.Uint16() }},
-		"byte, nothing there":    {nil, func(r *Reader) { r.Byte() }},
+		"byte, empty input":      {nil, func(r *Reader) { r.Byte() }},
 		"bool of two":            {[]byte{2}, func(r *Reader) { r.Bool() }},
-		"bytes beyond the most":  {AppendString(nil, "four"), func(r *Reader) { r.Bytes(3) }},
-		"bytes beyond the body":  {[]byte{5, 1}, func(r *Reader) { r.Bytes(100) }},
+		"bytes over limit":       {AppendString(nil, "four"), func(r *Reader) { r.Bytes(3) }},
+		"bytes past end of data": {[]byte{5, 1}, func(r *Reader) { r.Bytes(100) }},
 		"bytes, length of 2^63":  {AppendUvarint(nil, 1<<63), func(r *Reader) { r.Bytes(1 << 30) }},
-		"string beyond the most": {AppendString(nil, "four"), func(r *Reader) { _ = r.String(3) }},
-		"count beyond the most":  {[]byte{4, 0, 0, 0, 0}, func(r *Reader) { r.Count(3, 1) }},
-		"count beyond the body":  {[]byte{4, 0, 0, 0, 0}, func(r *Reader) { r.Count(100, 2) }},
+		"string over limit":      {AppendString(nil, "four"), func(r *Reader) { _ = r.String(3) }},
+		"count over limit":       {[]byte{4, 0, 0, 0, 0}, func(r *Reader) { r.Count(3, 1) }},
+		"count past end of data": {[]byte{4, 0, 0, 0, 0}, func(r *Reader) { r.Count(100, 2) }},
 		"bytes left over":        {[]byte{1}, func(*Reader) {}},
-		"the caller's own":       {nil, func(r *Reader) { r.Fail("odd") }},
+		"Fail by caller":         {nil, func(r *Reader) { r.Fail("odd") }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := NewReader(c.b)
@@ -86,12 +86,13 @@ func TestReaderErrors(t *testing.T) {
 			require.Zero(t, r.Count(9, 1))
 			require.Empty(t, r.Rest())
 			r.Fail("another")
-			require.Equal(t, first, r.Err(), "the first fault sticks")
+			require.Equal(t, first, r.Err(), "the first error must be sticky")
 		})
 	}
 }
 
-// TestReaderBytesCannotGrow: appending to a part does not overwrite the next.
+// TestReaderBytesCannotGrow checks that appending to the result of Bytes does
+// not overwrite the next value.
 func TestReaderBytesCannotGrow(t *testing.T) {
 	r := NewReader(AppendString(AppendString(nil, "one"), "two"))
 	_ = append(r.Bytes(3), 'x', 'y')
@@ -111,7 +112,8 @@ func TestReaderDoesNotAllocate(t *testing.T) {
 	}))
 }
 
-// FuzzReader reads arbitrary bytes in an arbitrary order.
+// FuzzReader calls the Reader's methods in an arbitrary order on arbitrary
+// data.
 func FuzzReader(f *testing.F) {
 	f.Add([]byte{0, 1, 2, 3, 4, 5, 6, 7, 8}, AppendString(AppendUvarint(nil, 7), "text"))
 	f.Fuzz(func(t *testing.T, order, b []byte) {
@@ -149,7 +151,7 @@ func FuzzReader(f *testing.F) {
 	})
 }
 
-// FuzzAppend reads what was appended.
+// FuzzAppend checks that arbitrary values survive encoding and decoding.
 func FuzzAppend(f *testing.F) {
 	f.Add(uint64(1), uint32(2), uint16(3), byte(4), true, []byte("five"), "six", int64(-7))
 	f.Fuzz(func(t *testing.T, a uint64, b uint32, c uint16, d byte, e bool, g []byte, h string, i int64) {
@@ -173,7 +175,7 @@ func FuzzAppend(f *testing.F) {
 		require.Equal(t, h, r.String(len(h)))
 		require.Equal(t, time.Duration(i), r.Duration())
 		require.NoError(t, r.End())
-		// Cut short anywhere it is a fault, never a panic.
+		// Reading truncated data must not panic.
 		cut := NewReader(buf[:binary.BigEndian.Uint16(append([]byte{d}, byte(c)))%uint16(min(len(buf), 1<<15))])
 		for range 9 {
 			cut.Uint64()
