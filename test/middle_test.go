@@ -137,11 +137,11 @@ func TestTLSThatEndsBetween(t *testing.T) {
 		secret, text             string
 	}{
 		{is: "in between", client: ours(), near: ours(), far: ours(), owner: ours(), secret: "a secret of sixteen",
-			text: "TLS ends between the two: somebody in between speaks TLS with each of the two (Config.TLS"},
+			text: "TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes (Config.TLS"},
 		{is: "in front of a node", client: ours(), near: ours(), secret: "a secret of sixteen",
-			text: "TLS ends between the two: no TLS there, TLS here (Config.TLS"},
+			text: "TLS is not end-to-end: this node uses TLS but the peer does not (Config.TLS"},
 		{is: "behind a node", far: ours(), owner: ours(), secret: "a secret of sixteen",
-			text: "TLS ends between the two: TLS there, none here (Config.TLS"},
+			text: "TLS is not end-to-end: peer uses TLS but this node does not (Config.TLS"},
 		{is: "without a secret", client: ours(), near: ours()},
 		{is: "passed on as it is", client: ours(), owner: ours(), secret: "a secret of sixteen"},
 		{is: "TLS 1.2", client: old, owner: ours(), secret: "a secret of sixteen"},

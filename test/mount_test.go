@@ -159,7 +159,7 @@ func TestMountedNodeWhereAnotherNodeAnswers(t *testing.T) {
 		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		time.Sleep(5 * time.Minute)
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
-		require.ErrorContains(t, second.Stats().AnnounceErr, "another incarnation")
+		require.ErrorContains(t, second.Stats().AnnounceErr, "incarnation mismatch")
 		require.ErrorContains(t, second.Stats().AnnounceErr, "10.1.0.1:80")
 		require.Len(t, book.Matching("not announced"), 1)
 

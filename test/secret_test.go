@@ -241,7 +241,7 @@ func TestNodeTellsNothingToAServerWithoutTheSecret(t *testing.T) {
 		})(t, listener)
 		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: "right", Join: []string{"10.0.0.2:7600"}}))
 		time.Sleep(time.Minute)
-		require.ErrorContains(t, n.Stats().Seeds[0].Err, "secrets differ")
+		require.ErrorContains(t, n.Stats().Seeds[0].Err, "secret mismatch")
 		mu.Lock()
 		defer mu.Unlock()
 		require.Empty(t, heard)
@@ -297,6 +297,6 @@ func TestSecretIsRotated(t *testing.T) {
 		})
 		require.NoError(t, err)
 		defer stale.Close()
-		require.ErrorContains(t, stale.Stats().Seeds[0].Err, "secrets differ", "the old secret is worth nothing any more")
+		require.ErrorContains(t, stale.Stats().Seeds[0].Err, "secret mismatch", "the old secret is worth nothing any more")
 	})
 }

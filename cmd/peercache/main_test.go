@@ -69,7 +69,7 @@ func TestCommands(t *testing.T) {
 		{args: "touch a 5x", code: 2, errs: `"5x" is no time to live such as 90s`},
 		{args: "set a 1 -ttl -5s", code: 2, errs: "-5s is negative"},
 		{args: "keys [", code: 2, errs: "no pattern"},
-		{args: "get -secret a-secret-that-is-wrong a", code: 1, errs: "no secret there, one here"},
+		{args: "get -secret a-secret-that-is-wrong a", code: 1, errs: "this node has a secret but the peer does not"},
 	} {
 		args := strings.Fields(c.args)
 		args = append(args[:1:1], append([]string{join}, args[1:]...)...)

@@ -83,16 +83,16 @@ var foreignServers = []foreignServer{
 	}), []string{"handshake", "malformed"}},
 	{"another version of the protocol", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 3, MaxVersion: 4,
-	}), []string{"no common version", "versions 3 to 4 there, 2 to 2 here"}},
+	}), []string{"no common version", "peer supports versions 3 to 4, this node supports 2 to 2"}},
 	{"the version before", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 1, MaxVersion: 1,
-	}), []string{"no common version", "versions 1 to 1 there, 2 to 2 here"}},
+	}), []string{"no common version", "peer supports versions 1 to 1, this node supports 2 to 2"}},
 	{"another number of shards", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: 16},
-	}), []string{"another number of shards", fmt.Sprintf("16 shards there, %d here", ring.Shards)}},
+	}), []string{"shard count mismatch", fmt.Sprintf("peer has 16 shards, this node has %d", ring.Shards)}},
 	{"another cluster", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/other/", Incarnation: 1, Shards: ring.Shards},
-	}), []string{"another cluster", `cluster "/other/" there, "/_peercache/" here`, "(Config.Path)"}},
+	}), []string{"cluster mismatch", `peer is in cluster "/other/", this node is in "/_peercache/"`, "(Config.Path)"}},
 }
 
 // Whatever is found at a seed's address, Start succeeds, Stats and the log say
@@ -223,18 +223,18 @@ func TestPeerWithMismatchedConfig(t *testing.T) {
 		{
 			"another secret",
 			peercache.Config{Secret: "secret a"}, peercache.Config{Secret: "secret b"},
-			"secrets differ: the secret is not accepted there (Config.Secret, AcceptSecrets)",
-			"secrets differ: the other side does not prove a secret that is accepted here (Config.Secret, AcceptSecrets)",
+			"secret mismatch: peer does not accept this node's secret (Config.Secret, AcceptSecrets)",
+			"secret mismatch: peer did not authenticate with an accepted secret (Config.Secret, AcceptSecrets)",
 		}, {
 			"a secret here only",
 			peercache.Config{Secret: "secret a"}, peercache.Config{},
-			"secrets differ: no secret there, one here (Config.Secret, AcceptSecrets)",
-			"secrets differ: a secret there, none here (Config.Secret, AcceptSecrets)",
+			"secret mismatch: this node has a secret but the peer does not (Config.Secret, AcceptSecrets)",
+			"secret mismatch: peer has a secret but this node does not (Config.Secret, AcceptSecrets)",
 		}, {
 			"a secret there only",
 			peercache.Config{}, peercache.Config{Secret: "secret a"},
-			"secrets differ: a secret there, none here (Config.Secret, AcceptSecrets)",
-			"secrets differ: no secret there, one here (Config.Secret, AcceptSecrets)",
+			"secret mismatch: peer has a secret but this node does not (Config.Secret, AcceptSecrets)",
+			"secret mismatch: this node has a secret but the peer does not (Config.Secret, AcceptSecrets)",
 		}, {
 			"TLS here only",
 			peercache.Config{TLS: ca.Mutual(t, "10.0.0.1")}, peercache.Config{},
@@ -291,9 +291,9 @@ func TestPeerOfAnotherCluster(t *testing.T) {
 		})})
 		require.NoError(t, other.WaitReady(t.Context()))
 		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Name: "mine", Path: "/a/", Join: []string{"10.0.0.2:80"}}))
-		require.ErrorContains(t, n.Stats().Seeds[0].Err, `another cluster: cluster "/b/" there, "/a/" here (Config.Path)`)
+		require.ErrorContains(t, n.Stats().Seeds[0].Err, `cluster mismatch: peer is in cluster "/b/", this node is in "/a/" (Config.Path)`)
 		synctest.Wait() // it refuses first, and logs then
-		require.Len(t, theirs.Matching("connection refused", `peer="mine (10.0.0.1:7600)"`, `cluster \"/a/\" there, \"/b/\" here (Config.Path)`), 1, theirs.Text())
+		require.Len(t, theirs.Matching("connection refused", `peer="mine (10.0.0.1:7600)"`, `peer is in cluster \"/a/\", this node is in \"/b/\" (Config.Path)`), 1, theirs.Text())
 		require.Len(t, other.Members(), 1)
 	})
 }
@@ -310,7 +310,7 @@ func TestClientWithFailingSeeds(t *testing.T) {
 		require.NoError(t, err)
 		defer client.Close()
 		require.ErrorContains(t, client.Stats().Seeds[0].Err, "peercache: join "+c.Addr(0)+": ")
-		require.ErrorContains(t, client.Stats().Seeds[0].Err, "secrets differ")
+		require.ErrorContains(t, client.Stats().Seeds[0].Err, "secret mismatch")
 		require.ErrorContains(t, client.Stats().Seeds[1].Err, "connection refused")
 		time.Sleep(5 * time.Minute)
 		require.Len(t, logs.Matching("cannot join through a seed"), 2)

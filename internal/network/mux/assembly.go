@@ -8,22 +8,28 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// assembly is a body being received in chunks. Its buffer grows with what comes:
-// what a peer says that it will send takes no memory, or about firstReply if it was asked for.
+// An assembly collects a body that arrives in chunks. Its buffer grows as data
+// arrives, so a peer cannot consume memory just by announcing a large body. The
+// buffer of a reply, which this side requested, starts at about
+// initialReplyBuffer bytes.
 type assembly struct {
-	header       wire.Header   // of the frame that announced it
-	arrived      time.Duration // when that was, since Conn.start
+	header       wire.Header   // header of the announcing frame
+	arrived      time.Duration // arrival of the header, since Conn.start
 	size         int
-	lastProgress atomic.Int64 // when it last got on, since Conn.start
+	lastProgress atomic.Int64 // time of last progress, since Conn.start
 
-	// Of the reading goroutine.
+	// The following fields are owned by the reader goroutine.
 	body               []byte
-	received           int  // bytes that came, of which body has all unless refused
-	receivedAtProgress int  // how many had come by moved
-	discard            bool // the rest is read and dropped
+	received           int  // bytes received, including discarded ones
+	receivedAtProgress int  // value of received at lastProgress
+	discard            bool // whether the remaining chunks are discarded
 
-	reserved  int  // guarded by Conn.mu: bytes of the budget
-	abandoned bool // guarded by Conn.mu: the body is no longer wanted
+	// reserved is the number of bytes reserved for the buffer. It is guarded by
+	// Conn.mu.
+	reserved int
+	// abandoned reports whether the body is no longer needed. It is guarded by
+	// Conn.mu.
+	abandoned bool
 }
 
 func newAssembly(f *wire.Frame, now time.Duration, size int) *assembly {
@@ -33,19 +39,26 @@ func newAssembly(f *wire.Frame, now time.Duration, size int) *assembly {
 }
 
 const (
-	initialBodyBuffer  = 16 << 10 // room that is made for a body at first; then it grows eightfold
-	initialReplyBuffer = 1 << 20  // the same for a reply, which this side has asked for
-	// bodyStep is how much has to come for a body, or a frame, to have got on. One
-	// byte now and then is no progress.
+	// initialBodyBuffer is the initial buffer size for a request body. The
+	// buffer grows eightfold each time it fills up.
+	initialBodyBuffer = 16 << 10
+	// initialReplyBuffer is the initial buffer size for a reply body. It is
+	// larger because this side requested the reply.
+	initialReplyBuffer = 1 << 20
+	// minProgressBytes is the number of bytes of a body or frame that must
+	// arrive to count as progress. A peer cannot avoid the stall timeout by
+	// trickling single bytes.
 	minProgressBytes = 16 << 10
 )
 
-// fits reports whether so many more bytes may come.
+// fits reports whether n is positive and n more bytes fit in the announced
+// size.
 func (a *assembly) fits(n int) bool { return n > 0 && n <= a.size-a.received }
 
 func (a *assembly) complete() bool { return a.received == a.size }
 
-// grow counts n bytes that were put where room said.
+// advance records that n bytes were written to the buffer returned by
+// Conn.nextBuffer.
 func (a *assembly) advance(n int, now time.Duration) {
 	if !a.discard {
 		a.body = a.body[:len(a.body)+n]
@@ -56,8 +69,9 @@ func (a *assembly) advance(n int, now time.Duration) {
 	}
 }
 
-// room returns what the next bytes of a body are to be put into, which has less
-// than n of them when it has to be asked again.
+// nextBuffer returns the buffer into which to read the next n bytes of a's
+// body. The buffer may be shorter than n, in which case the caller fills it and
+// calls nextBuffer again.
 func (c *Conn) nextBuffer(a *assembly, n int) ([]byte, error) {
 	if !a.fits(n) {
 		return nil, errBadChunk
@@ -77,15 +91,15 @@ func (c *Conn) nextBuffer(a *assembly, n int) ([]byte, error) {
 	return a.body[at : at+min(n, cap(a.body)-at)], nil
 }
 
-// enlarge makes a body's buffer larger. When there is no room for that the body is
-// refused.
+// growBuffer enlarges a's buffer. If the receive budget is exhausted, it
+// rejects the body and discards the remaining chunks.
 func (c *Conn) growBuffer(a *assembly) error {
 	next := min(a.size, max(8*cap(a.body), initialBodyBuffer))
 	if a.header.Kind == wire.KindReply {
 		next = min(a.size, max(next, initialReplyBuffer))
 	}
 	if a.size-next < next/2 {
-		next = a.size // rather than to copy it once more for little
+		next = a.size // avoid another copy for a small remainder
 	}
 	for retried := false; ; retried = true {
 		c.mu.Lock()
@@ -109,7 +123,9 @@ func (c *Conn) growBuffer(a *assembly) error {
 	return c.refuseBody(a)
 }
 
-// refuseBody gives up a body for which there is no room.
+// refuseBody rejects a body that does not fit in the receive budget. For a
+// reply, it fails the local call. For a request, it responds with
+// wire.CodeBusy.
 func (c *Conn) refuseBody(a *assembly) error {
 	c.mu.Lock()
 	if a.abandoned {
@@ -135,7 +151,7 @@ func (c *Conn) refuseBody(a *assembly) error {
 	return c.refuse(id, wire.CodeBusy, "")
 }
 
-// add appends a chunk.
+// appendChunk copies chunk to the end of a's body.
 func (c *Conn) appendChunk(a *assembly, chunk []byte) error {
 	for len(chunk) > 0 {
 		p, err := c.nextBuffer(a, len(chunk))
@@ -149,16 +165,19 @@ func (c *Conn) appendChunk(a *assembly, chunk []byte) error {
 	return nil
 }
 
-// maxHeld bounds the bytes of bodies that are announced and received, per
-// direction. A peer that keeps to maxActive never meets it with its replies.
+// maxAnnouncedBytes returns the limit on the total size of the bodies being
+// received. It applies separately to requests and replies. The replies of a
+// peer that respects maxActiveBytes never reach it.
 func (c *Conn) maxAnnouncedBytes() int { return 2 * maxActiveBytes(c.opts.MaxBody()) }
 
-// freeBodies is how many bytes of bodies each connection may hold beside the
-// budget, so that small requests need not ask it.
+// unbudgetedBodyBytes is the number of body bytes that each connection may hold
+// without charging the receive budget, so that small requests do not contend
+// for the shared budget.
 const unbudgetedBodyBytes = 16 << 10
 
-// bodyLocked takes room for n bytes of bodies. Replies, which this side asked for,
-// find some when requests do not any more.
+// reserveBodyLocked reserves n bytes for received bodies and reports whether it
+// succeeded. Replies may exceed the budget by a quarter, so that this side's
+// calls can complete even when the peer's requests have exhausted the budget.
 func (c *Conn) reserveBodyLocked(n int, reply bool) bool {
 	in, overdraft := &c.in, 0
 	if reply && c.accounts.received.budget != nil {
@@ -174,7 +193,7 @@ func (c *Conn) reserveBodyLocked(n int, reply bool) bool {
 	return true
 }
 
-// bodyDoneLocked gives room for n bytes of bodies back.
+// releaseBodyLocked releases n bytes reserved by reserveBodyLocked.
 func (c *Conn) releaseBodyLocked(n int) {
 	in := &c.in
 	in.bytes -= n
@@ -184,10 +203,11 @@ func (c *Conn) releaseBodyLocked(n int) {
 	}
 }
 
-// expectLocked prepares for the chunks of a reply.
+// startReplyAssemblyLocked prepares cl to receive the chunked reply that f
+// announces.
 func (c *Conn) startReplyAssemblyLocked(cl *call, f *wire.Frame) error {
 	if limit := c.opts.MaxBody(); f.Fields.BodySize > uint64(limit) {
-		return fmt.Errorf("%w: reply of %d bytes, at most %d", ErrTooLarge, f.Fields.BodySize, limit)
+		return fmt.Errorf("%w: reply is %d bytes, limit is %d", ErrTooLarge, f.Fields.BodySize, limit)
 	}
 	size := int(f.Fields.BodySize)
 	if c.in.announced+size > c.maxAnnouncedBytes() {
@@ -199,7 +219,8 @@ func (c *Conn) startReplyAssemblyLocked(cl *call, f *wire.Frame) error {
 	return nil
 }
 
-// dropLocked gives back the room of cl's reply under assembly.
+// dropReplyLocked detaches cl's reply assembly, if any, and releases its
+// reservation.
 func (c *Conn) dropReplyLocked(cl *call) {
 	if cl.in != nil {
 		c.in.announced -= cl.in.size
@@ -208,15 +229,15 @@ func (c *Conn) dropReplyLocked(cl *call) {
 	}
 }
 
-// leaveBodyLocked gives back the room of a body under assembly that is no
-// longer wanted.
+// abandonAssemblyLocked marks a as no longer needed and releases its
+// reservation.
 func (c *Conn) abandonAssemblyLocked(a *assembly) {
 	a.abandoned = true
 	c.releaseBodyLocked(a.reserved)
 	a.reserved = 0
 }
 
-// forgetLocked forgets a request that is not complete.
+// dropRequestLocked discards a request whose body has not fully arrived.
 func (c *Conn) dropRequestLocked(s *inboundCall) {
 	delete(c.requests.calls, s.id)
 	c.requests.bytes -= s.size
@@ -226,8 +247,8 @@ func (c *Conn) dropRequestLocked(s *inboundCall) {
 	}
 }
 
-// assemblyOf returns the body that a chunk is a part of, or nil: the caller
-// that waited for it has left, or this side refused it.
+// assemblyOf returns the assembly that chunk f belongs to. It returns nil if
+// the call was abandoned or this side rejected the body.
 func (c *Conn) assemblyOf(f *wire.Frame) *assembly {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -241,7 +262,7 @@ func (c *Conn) assemblyOf(f *wire.Frame) *assembly {
 	return nil
 }
 
-// onChunk handles a piece of a body.
+// onChunk handles a chunk frame.
 func (c *Conn) onChunk(f *wire.Frame) error {
 	a := c.assemblyOf(f)
 	if a == nil {
@@ -250,14 +271,16 @@ func (c *Conn) onChunk(f *wire.Frame) error {
 	if !a.fits(len(f.Body)) {
 		return errBadChunk
 	}
-	if err := c.appendChunk(a, f.Body); err != nil { // only this goroutine looks into a
+	// Only the reader goroutine touches a's buffer, so no lock is needed.
+	if err := c.appendChunk(a, f.Body); err != nil {
 		return err
 	}
 	c.afterChunk(f, a)
 	return nil
 }
 
-// onPiece looks whether a body is complete.
+// afterChunk is called after each chunk. If the body is now complete, it
+// delivers the reply or starts serving the request.
 func (c *Conn) afterChunk(f *wire.Frame, a *assembly) {
 	c.in.streaming = !a.complete()
 	if !c.in.streaming && a.size >= minProgressBytes {
@@ -272,13 +295,13 @@ func (c *Conn) afterChunk(f *wire.Frame, a *assembly) {
 	}
 }
 
-// onReplyBody ends a call: its reply is complete.
+// onReplyBody completes a call whose chunked reply has fully arrived.
 func (c *Conn) onReplyBody(id uint64, a *assembly) {
 	c.mu.Lock()
 	cl := c.calls.get(id)
 	if cl == nil || cl.in != a {
 		c.mu.Unlock()
-		return // the caller left just now
+		return // the caller has just abandoned the call
 	}
 	c.calls.remove(cl, &c.out)
 	c.dropReplyLocked(cl)
@@ -286,12 +309,18 @@ func (c *Conn) onReplyBody(id uint64, a *assembly) {
 		c.cancelLocked(cl)
 	}
 	c.mu.Unlock()
-	cl.reply = Reply{Code: a.header.Code, Fields: a.header.Fields, Body: a.body, Latency: a.arrived - cl.start, HadProgress: cl.hadProgress}
+	cl.reply = Reply{
+		Code:        a.header.Code,
+		Fields:      a.header.Fields,
+		Body:        a.body,
+		Latency:     a.arrived - cl.start,
+		HadProgress: cl.hadProgress,
+	}
 	cl.reply.Fields.BodySize = 0
 	cl.finish()
 }
 
-// onRequestBody begins to serve a request that is complete.
+// onRequestBody starts serving a request whose chunked body has fully arrived.
 func (c *Conn) onRequestBody(id uint64, a *assembly) {
 	c.mu.Lock()
 	s := c.requests.calls[id]
@@ -303,8 +332,9 @@ func (c *Conn) onRequestBody(id uint64, a *assembly) {
 	c.mu.Unlock()
 	h := a.header
 	if h.Fields.Deadline != 0 {
-		// It was counted from the announcement. If nothing is left the handler
-		// is not called; 0 would be no deadline.
+		// The deadline is relative to the announcing frame, so subtract the
+		// time spent receiving the body. Zero would mean no deadline; a
+		// negative value keeps the handler from being called.
 		if h.Fields.Deadline -= time.Since(c.start) - a.arrived; h.Fields.Deadline == 0 {
 			h.Fields.Deadline = -1
 		}

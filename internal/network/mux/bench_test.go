@@ -14,9 +14,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The floor: length-prefixed frames with a call id, multiplexed over one
-// connection, batched by a writing goroutine; no context, deadline, bound or
-// error. One side echoes value for every request.
+// bareConn is the baseline for the benchmarks: a minimal multiplexer with
+// length-prefixed frames, call IDs and a batching writer goroutine, but no
+// contexts, deadlines, limits or error handling. The server side replies to
+// every request with a fixed value.
 
 type bareConn struct {
 	nc   net.Conn
@@ -131,7 +132,7 @@ func tcpPair(t testing.TB) (client, server net.Conn) {
 	return client, server
 }
 
-// goroutines runs call from n goroutines, b.N times in all.
+// runConcurrently runs call b.N times in total, spread over n goroutines.
 func runConcurrently(b *testing.B, n int, call func()) {
 	var left atomic.Int64
 	left.Store(int64(b.N))
@@ -219,8 +220,8 @@ func BenchmarkLarge(b *testing.B) {
 	})
 }
 
-// BenchmarkRecords fetches values of some sizes from 16 goroutines, without a secret
-// and with one.
+// BenchmarkRecords fetches values of several sizes from 16 goroutines, with and
+// without record encryption.
 func BenchmarkRecords(b *testing.B) {
 	for _, size := range []int{128, 4 << 10, 1 << 20} {
 		for _, secret := range []string{"", "secret"} {
@@ -249,8 +250,8 @@ func BenchmarkRecords(b *testing.B) {
 	}
 }
 
-// BenchmarkBesideLarge makes small calls, one after the other, while 16 MiB
-// values travel on the same connection.
+// BenchmarkSmallCallsDuringLargeTransfers measures sequential small calls while
+// 16 MiB values are transferred on the same connection.
 func BenchmarkSmallCallsDuringLargeTransfers(b *testing.B) {
 	cn, sn := tcpPair(b)
 	value := make([]byte, 16<<20)

@@ -15,7 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// TestSizes: bodies around every bound, in two parts, both ways.
+// TestBodySizes round-trips bodies whose sizes are near each chunking
+// threshold, split in various ways between Body and Tail.
 func TestBodySizes(t *testing.T) {
 	t.Run("in memory", func(t *testing.T) { testSizes(t, pair) })
 	t.Run("over loopback", func(t *testing.T) { testSizes(t, loopback) })
@@ -38,7 +39,8 @@ func testSizes(t *testing.T, pair func(t testing.TB, client, server Options) (c,
 	eventually(t, func() bool { return announcedBytes(c) == 0 && announcedBytes(s) == 0 })
 }
 
-// TestFastLarge: a fast answer that has to be cut or to wait is copied.
+// TestLargeFastReplyIsCopied checks that a fast-path reply that must be chunked
+// is copied, so that the handler can reuse its buffer.
 func TestLargeFastReplyIsCopied(t *testing.T) {
 	shared := make([]byte, 3<<20)
 	c, _ := pair(t, Options{}, Options{Serve: echo, Fast: func(req *Request) (Reply, bool) {
@@ -58,7 +60,8 @@ func TestLargeFastReplyIsCopied(t *testing.T) {
 	wg.Wait()
 }
 
-// Portions grow while the socket takes them at once, and are small again when it does not.
+// TestNextPortion checks that the portion size grows after fast writes and
+// resets after a slow write.
 func TestNextPortion(t *testing.T) {
 	c := &Conn{direct: new(directWriter)}
 	size := 64 << 10
@@ -70,8 +73,8 @@ func TestNextPortion(t *testing.T) {
 	require.Equal(t, MaxFrameBody, new(Conn).nextPortion(MaxFrameBody, 0), "without a socket")
 }
 
-// TestInterleaved: while large bodies are sent, small frames go between their
-// chunks, and not too many large ones are under way.
+// TestSmallFramesInterleaveWithChunks checks that small frames are sent between
+// the chunks of large bodies, and that at most maxStreams bodies are active.
 func TestSmallFramesInterleaveWithChunks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{WriteTimeout: time.Hour})
@@ -111,7 +114,7 @@ func TestSmallFramesInterleaveWithChunks(t *testing.T) {
 	})
 }
 
-// TestLargeAndSmall: bodies of all sizes at the same time, both ways.
+// TestLargeAndSmall sends bodies of many sizes concurrently in both directions.
 func TestLargeAndSmall(t *testing.T) {
 	c, s := loopback(t, Options{Serve: echo}, Options{Serve: echo})
 	var wg sync.WaitGroup
@@ -132,8 +135,8 @@ func TestLargeAndSmall(t *testing.T) {
 	wg.Wait()
 }
 
-// TestReplyIsFreed: whatever becomes of a reply, it is told once that nothing
-// reads it any more.
+// TestReplyIsFreed checks that Reply.Free is called exactly once, whether the
+// reply is sent, rejected or canceled.
 func TestReplyIsFreed(t *testing.T) {
 	var freed atomic.Int64
 	serve := func(_ context.Context, req Request, _ func(Reply) bool) Reply {
@@ -152,8 +155,8 @@ func TestReplyIsFreed(t *testing.T) {
 		eventually(t, func() bool { return freed.Load() == 6 })
 	}
 
-	// A peer that reads nothing: while the writer stands in the middle of a
-	// body, the one who asked for it leaves.
+	// The peer reads nothing and cancels its call while the writer is blocked
+	// in the middle of the reply body.
 	freed.Store(0)
 	cn, sn := tcpPair(t)
 	defer cn.Close()
@@ -166,7 +169,7 @@ func TestReplyIsFreed(t *testing.T) {
 		return len(s.out.active) == 1 && s.out.active[0].writing
 	}
 	at := int64(-1)
-	eventually(t, func() bool { // the socket has taken all that it takes
+	eventually(t, func() bool { // wait until the socket buffer is full
 		now := s.traffic.bytesOut.Load()
 		blocked := writing() && now == at
 		at = now
@@ -180,13 +183,13 @@ func TestReplyIsFreed(t *testing.T) {
 		defer s.mu.Unlock()
 		return len(s.requests.calls) == 0
 	})
-	require.Zero(t, freed.Load(), "the writer still reads it")
+	require.Zero(t, freed.Load(), "reply was freed while the writer was reading it")
 	require.NoError(t, s.Close())
 	require.EqualValues(t, 1, freed.Load())
 }
 
-// TestLargeRequestAbandoned: a caller may leave in the middle of its large
-// body.
+// TestLargeRequestAbandoned checks that a caller can cancel a call while its
+// chunked body is being sent.
 func TestLargeRequestAbandoned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{WriteTimeout: time.Hour})
@@ -201,7 +204,8 @@ func TestLargeRequestAbandoned(t *testing.T) {
 		cancel()
 		wg.Wait()
 		for i, err := range errs {
-			// The first was being written alone; the writer took no more.
+			// The writer blocked on the first request, so the others were never
+			// sent.
 			requireSent(t, i == 0, err, context.Canceled)
 		}
 		id := r.next(wire.KindRequest).Call
@@ -214,7 +218,8 @@ func TestLargeRequestAbandoned(t *testing.T) {
 	})
 }
 
-// TestLargeRequestAnsweredEarly: a peer that refuses does not get the rest.
+// TestLargeRequestAnsweredEarly checks that the rest of a chunked request is
+// not sent after the peer rejects it.
 func TestLargeRequestAnsweredEarly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{})
@@ -230,7 +235,7 @@ func TestLargeRequestAnsweredEarly(t *testing.T) {
 				break
 			}
 			chunks++
-			time.Sleep(time.Nanosecond) // lets the refusal be read
+			time.Sleep(time.Nanosecond) // let the reader handle the error frame
 		}
 		require.Less(t, chunks, 10)
 		synctest.Wait()
@@ -238,12 +243,12 @@ func TestLargeRequestAnsweredEarly(t *testing.T) {
 	})
 }
 
-// TestLargeReplyAbandoned: the peer stops sending, and this side has its room
-// back.
+// TestLargeReplyAbandoned checks that canceling a call during a chunked reply
+// sends a cancel frame and releases the reply's memory.
 func TestLargeReplyAbandoned(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{MaxBody: fixedLimit(1 << 20)})
-		for range 10 { // more than there is room for at a time
+		for range 10 { // more replies than the limit allows at once
 			ctx, cancel := context.WithCancel(t.Context())
 			var err error
 			go func() { _, err = c.Call(ctx, Request{}, nil) }()
@@ -257,13 +262,15 @@ func TestLargeReplyAbandoned(t *testing.T) {
 			synctest.Wait()
 			requireSent(t, true, err, context.Canceled)
 			require.Zero(t, announcedBytes(c))
-			r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(1000)...) // crossed
+			// This chunk was already in flight when the call was canceled.
+			r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(1000)...)
 		}
 		require.NoError(t, c.Err())
 	})
 }
 
-// TestServerStopsLargeReply: of a reply whose caller left no more is sent.
+// TestServerStopsLargeReply checks that the server stops sending a chunked
+// reply when the call is canceled.
 func TestServerStopsLargeReply(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
@@ -288,8 +295,8 @@ func TestServerStopsLargeReply(t *testing.T) {
 	})
 }
 
-// TestDeadlineOfLargeReply: a reply that cannot be sent in time is given up,
-// and whoever still waits is told.
+// TestDeadlineOfLargeReply checks that a chunked reply is aborted with
+// wire.CodeDeadline when the request's deadline passes.
 func TestDeadlineOfLargeReply(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{Serve: func(context.Context, Request, func(Reply) bool) Reply {
@@ -310,7 +317,8 @@ func TestDeadlineOfLargeReply(t *testing.T) {
 	})
 }
 
-// TestRoomForRequests: bodies being received and served are bounded together.
+// TestRequestBytesAreLimited checks the limit on the total size of the requests
+// being received or served.
 func TestRequestBytesAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
@@ -322,12 +330,13 @@ func TestRequestBytesAreLimited(t *testing.T) {
 		}
 		synctest.Wait()
 		runtime.ReadMemStats(&after)
-		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(size), "room is made when the first chunk comes")
+		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(size), "buffers were allocated before the first chunk")
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 100, Fields: wire.Fields{BodySize: size}})
 		f := r.next(wire.KindError)
 		require.Equal(t, uint64(100), f.Call)
 		require.Equal(t, uint8(wire.CodeBusy), f.Code)
-		r.send(wire.Header{Kind: wire.KindChunk, Call: 100}, 1, 2, 3) // was on its way: ignored
+		// chunk of a rejected request; ignored
+		r.send(wire.Header{Kind: wire.KindChunk, Call: 100}, 1, 2, 3)
 		r.send(wire.Header{Kind: wire.KindCancel, Call: 0})
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 101, Fields: wire.Fields{BodySize: size}})
 		synctest.Wait()
@@ -338,8 +347,8 @@ func TestRequestBytesAreLimited(t *testing.T) {
 	})
 }
 
-// TestRoomForReplies: a peer that answers everything at once loses those that
-// find no room, and only those.
+// TestReplyBytesAreLimited checks that when a peer announces too many large
+// replies at once, only the calls over the limit fail.
 func TestReplyBytesAreLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
@@ -362,7 +371,8 @@ func TestReplyBytesAreLimited(t *testing.T) {
 	})
 }
 
-// TestViolations: what the protocol does not allow ends the connection.
+// TestProtocolViolations checks that a protocol violation closes the
+// connection.
 func TestProtocolViolations(t *testing.T) {
 	request := func(call uint64, size uint64) wire.Frame {
 		return wire.Frame{Header: wire.Header{Kind: wire.KindRequest, Call: call, Fields: wire.Fields{BodySize: size}}}
@@ -372,14 +382,14 @@ func TestProtocolViolations(t *testing.T) {
 	}
 	block := func(ctx context.Context, _ Request, _ func(Reply) bool) Reply { <-ctx.Done(); return Reply{} }
 	for name, frames := range map[string][]wire.Frame{
-		"call id twice":                 {request(1, 0), request(1, 0)},
-		"call id twice, large":          {request(1, 9), request(1, 9)},
-		"chunk beyond":                  {request(1, 9), chunk(1, 10)},
-		"chunks beyond":                 {request(1, 9), chunk(1, 5), chunk(1, 5)},
-		"empty chunk":                   {request(1, 9), chunk(1, 0)},
-		"body with the announcement":    {{Header: request(1, 9).Header, Body: []byte("x")}},
-		"a kind of snapshots":           {{Header: wire.Header{Kind: wire.KindData}}},
-		"critical field in the unknown": nil,
+		"duplicate call ID":           {request(1, 0), request(1, 0)},
+		"duplicate chunked call ID":   {request(1, 9), request(1, 9)},
+		"chunk exceeds body size":     {request(1, 9), chunk(1, 10)},
+		"chunks exceed body size":     {request(1, 9), chunk(1, 5), chunk(1, 5)},
+		"empty chunk":                 {request(1, 9), chunk(1, 0)},
+		"announcing frame has a body": {{Header: request(1, 9).Header, Body: []byte("x")}},
+		"snapshot frame":              {{Header: wire.Header{Kind: wire.KindData}}},
+		"critical field in a packet":  nil,
 	} {
 		t.Run(name, func(t *testing.T) {
 			c, r := newRawPeer(t, Options{Serve: block})
@@ -410,12 +420,13 @@ func TestProtocolViolations(t *testing.T) {
 	})
 }
 
-// critical is a frame with a critical field that nobody knows.
+// unknownCriticalFrame returns an encoded frame with an unknown critical field.
 func unknownCriticalFrame(kind wire.Kind, call byte) []byte {
 	return []byte{0, 0, 0, 14, byte(kind), 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, call, 0x80 | 99, 0}
 }
 
-// TestCritical: an unknown critical field costs that call and no other.
+// TestUnknownCriticalField checks that an unknown critical field fails only the
+// affected call.
 func TestUnknownCriticalField(t *testing.T) {
 	c, r := newRawPeer(t, Options{Serve: echo})
 	_, err := r.nc.Write(unknownCriticalFrame(wire.KindRequest, 9))
@@ -442,7 +453,8 @@ func TestUnknownCriticalField(t *testing.T) {
 	require.NoError(t, c.Err())
 }
 
-// TestForNobody: answers and pieces that nobody waits for are ignored.
+// TestFramesForUnknownCallsAreIgnored checks that replies and chunks with an
+// unknown call ID do not affect the connection.
 func TestFramesForUnknownCallsAreIgnored(t *testing.T) {
 	c, r := newRawPeer(t, Options{Serve: echo})
 	for _, h := range []wire.Header{
@@ -458,8 +470,9 @@ func TestFramesForUnknownCallsAreIgnored(t *testing.T) {
 	require.NoError(t, c.Err())
 }
 
-// TestSignsOfLife: a peer that sends a large request slowly hears of it while it
-// arrives, whether in whole chunks or in pieces of them, and not otherwise.
+// TestKeepalivesDuringLargeRequest checks that the receiver of a slow chunked
+// request sends periodic keepalive responses, whether chunks arrive whole or in
+// parts.
 func TestKeepalivesDuringLargeRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, r := newRawPeer(t, Options{Serve: echo, ChunkThreshold: 1})
@@ -507,8 +520,8 @@ func TestKeepalivesDuringLargeRequest(t *testing.T) {
 	})
 }
 
-// TestLargeBodiesTakeTurns: of bodies that are very large fewer are sent at a time,
-// so that the receiver, who bounds what it takes, refuses none.
+// TestActiveStreamBytesAreLimited checks that fewer than maxStreams very large
+// bodies are sent concurrently, so that the receiver's limit is not exceeded.
 func TestActiveStreamBytesAreLimited(t *testing.T) {
 	const limit, size = largeBody + 1<<20, 20 << 20
 	o := new(outbox)
@@ -536,7 +549,8 @@ func TestActiveStreamBytesAreLimited(t *testing.T) {
 	require.Empty(t, o.queue)
 }
 
-// The first bytes of a reply take 1.5 MiB at most, whatever size it announces.
+// TestInitialReplyBuffer checks that a reply's initial buffer is at most 1.5
+// MiB, regardless of the announced size.
 func TestInitialReplyBuffer(t *testing.T) {
 	cn, sn := tcpPair(t)
 	defer sn.Close()

@@ -8,53 +8,59 @@ import (
 	"time"
 )
 
-// A Budget bounds the bytes that connections which share it hold for their
-// peers at a time. When there is no room, it breaks the connection of the peer
-// that has kept its bytes waiting for the longest, if that is long: so a peer
-// that does not go on takes room only until others need it. A nil Budget bounds
-// nothing. It may be used concurrently.
+// A Budget limits the total memory that a group of connections holds on behalf
+// of their peers. When the budget is exhausted, it closes the connection whose
+// peer has been stalled the longest, provided that the stall has lasted
+// slowPeerTimeout. A stalled peer therefore keeps its memory only until another
+// connection needs it.
+//
+// A nil *Budget imposes no limit. A Budget is safe for concurrent use.
 type Budget struct {
 	limit func() int
 
-	mu            sync.Mutex
-	used          int               // guarded by mu, like all below
-	accounts      map[*account]bool // those that hold something
-	queue         []*waiter         // for room, in turn
-	lastEvictScan time.Time         // when relieve last looked
+	mu            sync.Mutex        // guards the fields below
+	used          int               // bytes held by all accounts
+	accounts      map[*account]bool // accounts that hold at least one byte
+	queue         []*waiter         // goroutines blocked in acquire, in FIFO order
+	lastEvictScan time.Time         // time of the last scan by evictSlowest
 }
 
-// A waiter waits for room.
+// A waiter is a goroutine blocked in account.acquire.
 type waiter struct {
 	account *account
 	n       int
-	ready   chan struct{} // closed when it has it
+	ready   chan struct{} // closed once the bytes are granted
 }
 
-// NewBudget returns a Budget of as many bytes as most returns, which may change
-// and must not block.
+// NewBudget returns a Budget whose size in bytes is the result of limit. The
+// result may change over time. The limit function must not block.
 func NewBudget(limit func() int) *Budget {
 	return &Budget{limit: limit, accounts: make(map[*account]bool)}
 }
 
-// Used returns the bytes that are held.
+// Used returns the number of bytes currently held.
 func (b *Budget) Used() int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.used
 }
 
-// A tab is what one connection holds of a Budget.
+// An account tracks one connection's usage of a Budget.
 type account struct {
-	budget       *Budget
-	stalledFor   func(now time.Duration) time.Duration // how long the peer has kept what is held waiting; it may lock Conn.mu
-	abort        func()                                // breaks the connection
-	start        time.Time                             // what now is relative to
-	shareDivisor int                                   // it holds at most the budget divided by that, or one thing; 0: no bound
-	held         int                                   // guarded by Budget.mu
+	budget *Budget
+	// stalledFor returns how long the peer has made no progress on the held
+	// bytes. It may lock Conn.mu.
+	stalledFor func(now time.Duration) time.Duration
+	abort      func()    // closes the connection
+	start      time.Time // base time for the argument of stalledFor
+	// shareDivisor limits the account to 1/shareDivisor of the budget, except
+	// that a single reservation may be larger. Zero means no per-account limit.
+	shareDivisor int
+	held         int // bytes held; guarded by Budget.mu
 }
 
-// take takes n bytes, if there is room; over says how many beyond the bound there
-// may be.
+// tryAcquire acquires n bytes without blocking and reports whether it
+// succeeded. The total may exceed the budget by up to overdraft bytes.
 func (t *account) tryAcquire(n, overdraft int) bool {
 	b := t.budget
 	if b == nil {
@@ -69,19 +75,22 @@ func (t *account) tryAcquire(n, overdraft int) bool {
 	return true
 }
 
-// fitsLocked reports whether there is room.
+// fitsLocked reports whether n more bytes fit in both the account's share and
+// the budget.
 func (t *account) fitsLocked(n, overdraft int) bool {
 	limit := t.budget.limit()
 	return t.withinShareLocked(n, limit) && (t.budget.used == 0 || t.budget.used+n <= limit+overdraft)
 }
 
-// ownFitsLocked reports whether the connection may hold n more.
+// withinShareLocked reports whether n more bytes fit in the account's share of
+// the budget.
 func (t *account) withinShareLocked(n, limit int) bool {
 	return t.shareDivisor == 0 || t.held == 0 || t.held+n <= limit/t.shareDivisor
 }
 
-// wait takes n bytes when there is room, in turn with the other goroutines that
-// wait, or returns ctx's error. The caller holds no lock.
+// acquire blocks until n bytes are available or ctx is done, in which case it
+// returns ctx.Err(). Waiters are served in FIFO order. The caller must not hold
+// any lock.
 func (t *account) acquire(ctx context.Context, n int) error {
 	b := t.budget
 	if t.tryAcquire(n, 0) {
@@ -90,7 +99,7 @@ func (t *account) acquire(ctx context.Context, n int) error {
 	w := &waiter{account: t, n: n, ready: make(chan struct{})}
 	b.mu.Lock()
 	b.queue = append(b.queue, w)
-	b.grantLocked() // some may have been given back just now
+	b.grantLocked() // bytes may have been released since tryAcquire
 	b.mu.Unlock()
 	ticker := time.NewTicker(slowPeerTimeout / 4)
 	defer ticker.Stop()
@@ -116,8 +125,9 @@ func (t *account) acquire(ctx context.Context, n int) error {
 	}
 }
 
-// grantLocked gives the room there is to the goroutines that wait. One that
-// waits for a connection that may hold no more does not hold up the others.
+// grantLocked grants available bytes to waiters in FIFO order. It skips waiters
+// whose connection has used up its share, so that they do not block other
+// connections.
 func (b *Budget) grantLocked() {
 	for i := 0; i < len(b.queue); {
 		w := b.queue[i]
@@ -134,7 +144,8 @@ func (b *Budget) grantLocked() {
 	}
 }
 
-// force takes n bytes, or gives them back, whatever the bound.
+// adjust adds n bytes to the account regardless of the limit. A negative n
+// releases bytes.
 func (t *account) adjust(n int) {
 	b := t.budget
 	if b == nil || n == 0 {
@@ -157,16 +168,17 @@ func (t *account) addLocked(n int) {
 	}
 }
 
-// slowTime is how long a peer may keep what is held for it waiting when others
-// need the room.
+// slowPeerTimeout is how long a peer may stall before its connection can be
+// closed to free memory for other connections.
 const slowPeerTimeout = 3 * time.Second
 
-// relieveEvery is the least time between two searches for a connection to
-// break. A goroutine that asks for room in between breaks none.
+// evictInterval is the minimum time between two scans for a connection to
+// evict. Calls to evictSlowest within the interval do nothing.
 const evictInterval = 10 * time.Millisecond
 
-// relieve breaks the connection of the peer that has kept its bytes waiting for
-// the longest, and reports whether there is one. The caller holds no lock.
+// evictSlowest closes the connection whose peer has been stalled the longest,
+// if the stall has lasted at least slowPeerTimeout. It reports whether it
+// closed a connection. The caller must not hold any lock.
 func (b *Budget) evictSlowest() bool {
 	if b == nil {
 		return false

@@ -14,29 +14,29 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// budgetOf is a Budget of so many bytes.
+// budgetOf returns a Budget with a fixed limit in bytes.
 func budgetOf(limit int) *Budget { return NewBudget(func() int { return limit }) }
 
-// announce says that a body comes.
+// announce sends a request frame that announces a chunked body of size bytes.
 func (r *rawPeer) announce(call uint64, size int) {
 	r.t.Helper()
 	r.send(wire.Header{Kind: wire.KindRequest, Call: call, Fields: wire.Fields{BodySize: uint64(size)}})
 }
 
-// chunk sends n bytes of a body.
+// chunk sends a request chunk of n bytes.
 func (r *rawPeer) chunk(call uint64, n int) {
 	r.t.Helper()
 	r.send(wire.Header{Kind: wire.KindChunk, Call: call}, pattern(n)...)
 }
 
-// block serves a request until its context ends.
+// block is a handler that blocks until its context is done.
 func block(ctx context.Context, _ Request, _ func(Reply) bool) Reply { <-ctx.Done(); return Reply{} }
 
-// swallow answers nothing to whatever came.
+// emptyReply is a handler that returns an empty reply.
 func emptyReply(context.Context, Request, func(Reply) bool) Reply { return Reply{} }
 
-// TestClaimsTakeNoRoom: what a peer says that it will send takes as much as it
-// has sent of it.
+// TestAnnouncedBytesAreNotAllocated checks that memory use depends on the bytes
+// that a peer has sent, not on the sizes that it has announced.
 func TestAnnouncedBytesAreNotAllocated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size, numConns = DefaultMaxBody, 20
@@ -49,7 +49,8 @@ func TestAnnouncedBytesAreNotAllocated(t *testing.T) {
 				r.announce(call, size)
 				r.chunk(call, 1)
 			}
-			// The head of a chunk, and of one that would be the largest.
+			// Send the header of a maximum-size chunk, but only 100 bytes of
+			// its body.
 			_, err := r.nc.Write(wire.AppendHeader(nil, &wire.Header{Kind: wire.KindChunk, Call: 1}, MaxFrameBody))
 			require.NoError(t, err)
 			_, err = r.nc.Write(pattern(100))
@@ -69,7 +70,7 @@ func TestAnnouncedBytesAreNotAllocated(t *testing.T) {
 		_, err := r.nc.Write(wire.AppendHeader(nil, &wire.Header{Kind: wire.KindRequest, Call: 1}, MaxFrameBody))
 		require.NoError(t, err)
 		synctest.Wait()
-		require.LessOrEqual(t, c.in.frames.Size(), 4<<10, "of a frame as well")
+		require.LessOrEqual(t, c.in.frames.Size(), 4<<10, "frame buffer grew before the data arrived")
 		_, err = r.nc.Write(pattern(100 << 10))
 		require.NoError(t, err)
 		synctest.Wait()
@@ -78,8 +79,9 @@ func TestAnnouncedBytesAreNotAllocated(t *testing.T) {
 	})
 }
 
-// TestRoomIsShared: connections share a budget. Who finds no room is told so and
-// may ask again; nobody who gets on is broken.
+// TestBudgetIsShared checks that a request is rejected while another connection
+// holds the shared budget, that a retry succeeds, and that neither connection
+// is closed.
 func TestBudgetIsShared(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
@@ -100,7 +102,7 @@ func TestBudgetIsShared(t *testing.T) {
 		}
 		rb.announce(7, size)
 		rb.chunk(7, MaxFrameBody)
-		go func() { // it is refused in the middle of a chunk, and of the body
+		go func() { // the rejection arrives in the middle of a chunk
 			rb.chunk(7, MaxFrameBody)
 			rb.chunk(7, MaxFrameBody)
 			rb.chunk(7, MaxFrameBody)
@@ -119,13 +121,14 @@ func TestBudgetIsShared(t *testing.T) {
 				rb.chunk(8, MaxFrameBody)
 			}
 		}()
-		require.Equal(t, uint64(8), rb.next(wire.KindReply).Call, "now there is")
+		require.Equal(t, uint64(8), rb.next(wire.KindReply).Call, "retry must succeed once the budget is free")
 		require.NoError(t, a.Err())
 		require.NoError(t, b.Err())
 	})
 }
 
-// TestSmallRequestsShareTheRoom: requests that are served count as well.
+// TestUnchunkedRequestsUseBudget checks that single-frame requests are charged
+// to the budget while they are served.
 func TestUnchunkedRequestsUseBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(1 << 20)
@@ -149,8 +152,9 @@ func TestUnchunkedRequestsUseBudget(t *testing.T) {
 	})
 }
 
-// TestSlowPeersMakeRoom: a peer that does not go on keeps its room until others
-// need it, whether it sends a request or a reply.
+// TestStalledPeerIsEvicted checks that a peer that stalls during a request or
+// reply keeps its memory until another connection needs it, and is then
+// disconnected.
 func TestStalledPeerIsEvicted(t *testing.T) {
 	for _, reply := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
@@ -188,7 +192,7 @@ func TestStalledPeerIsEvicted(t *testing.T) {
 				synctest.Wait()
 				return f
 			}
-			require.Equal(t, wire.KindError, request(1).Kind, "it may still go on")
+			require.Equal(t, wire.KindError, request(1).Kind, "stalled peer was evicted too early")
 			require.NoError(t, slow.Err())
 			time.Sleep(evictInterval)
 			require.Equal(t, wire.KindReply, request(2).Kind)
@@ -203,8 +207,8 @@ func TestStalledPeerIsEvicted(t *testing.T) {
 	}
 }
 
-// TestRepliesFindRoom: what this side asked for finds some when requests have
-// taken all.
+// TestRepliesMayExceedBudget checks that a reply can be received even when
+// requests have exhausted the budget.
 func TestRepliesMayExceedBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 1 << 20
@@ -231,27 +235,27 @@ func TestRepliesMayExceedBudget(t *testing.T) {
 	})
 }
 
-// TestStalled: what does not get on for long breaks the connection, byte by byte
-// or not; what is merely slow does not.
+// TestStalled checks that a transfer that stops or trickles single bytes closes
+// the connection, but a slow and steady transfer does not.
 func TestStalled(t *testing.T) {
 	frame := wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 9}, pattern(MaxFrameBody), nil)
 	for name, c := range map[string]struct {
 		send  func(r *rawPeer)
-		piece int // bytes that follow each second
+		piece int // bytes sent per second after send returns
 		limit time.Duration
-		slow  bool // it is not broken
+		slow  bool // whether the connection must stay open
 	}{
-		"nothing of a body":            {send: func(r *rawPeer) { r.announce(1, 1<<20) }, limit: 10 * time.Second},
-		"a byte of a body":             {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunk(1, 1) }, limit: 10 * time.Second},
-		"a body byte by byte":          {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 1, limit: 10 * time.Second},
-		"four bodies of which one is":  {send: func(r *rawPeer) { r.announce(1, 1<<20); r.announce(2, 1<<20); r.chunkHeader(2, MaxFrameBody) }, piece: 8 << 10, limit: 20 * time.Second},
-		"half a head":                  {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:3]) }, limit: 10 * time.Second},
-		"half a frame":                 {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:100<<10]) }, limit: 10 * time.Second},
-		"a frame byte by byte":         {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 1, limit: 10 * time.Second},
-		"a slow frame":                 {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 2 << 10, slow: true},
-		"a slow body":                  {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 2 << 10, slow: true},
-		"nothing":                      {send: func(r *rawPeer) {}, slow: true},
-		"a frame and nothing after it": {send: func(r *rawPeer) { _, _ = r.nc.Write(frame) }, slow: true},
+		"body announced only":         {send: func(r *rawPeer) { r.announce(1, 1<<20) }, limit: 10 * time.Second},
+		"one byte of a body":          {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunk(1, 1) }, limit: 10 * time.Second},
+		"a body byte by byte":         {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 1, limit: 10 * time.Second},
+		"one of two bodies stalls":    {send: func(r *rawPeer) { r.announce(1, 1<<20); r.announce(2, 1<<20); r.chunkHeader(2, MaxFrameBody) }, piece: 8 << 10, limit: 20 * time.Second},
+		"partial header":              {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:3]) }, limit: 10 * time.Second},
+		"half a frame":                {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:100<<10]) }, limit: 10 * time.Second},
+		"a frame byte by byte":        {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 1, limit: 10 * time.Second},
+		"a slow frame":                {send: func(r *rawPeer) { _, _ = r.nc.Write(frame[:20]) }, piece: 2 << 10, slow: true},
+		"a slow body":                 {send: func(r *rawPeer) { r.announce(1, 1<<20); r.chunkHeader(1, MaxFrameBody) }, piece: 2 << 10, slow: true},
+		"idle":                        {send: func(r *rawPeer) {}, slow: true},
+		"idle after a complete frame": {send: func(r *rawPeer) { _, _ = r.nc.Write(frame) }, slow: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -279,14 +283,14 @@ func TestStalled(t *testing.T) {
 	}
 }
 
-// head sends the head of a chunk.
+// chunkHeader sends the header of a chunk without its body.
 func (r *rawPeer) chunkHeader(call uint64, size int) {
 	r.t.Helper()
 	_, err := r.nc.Write(wire.AppendHeader(nil, &wire.Header{Kind: wire.KindChunk, Call: call}, size))
 	require.NoError(r.t, err)
 }
 
-// throttled lets so many bytes through in a second.
+// throttled is a net.Conn that writes at most rate bytes per second.
 type throttled struct {
 	net.Conn
 	rate int
@@ -302,8 +306,8 @@ func (c throttled) Write(b []byte) (n int, err error) {
 	return n, err
 }
 
-// TestSlowLink: several large bodies over a link that carries ten kilobytes a
-// second arrive, each way, however long it takes.
+// TestSlowLink checks that several large bodies round-trip over a 10 KiB/s link
+// without timing out.
 func TestSlowLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cn, sn := net.Pipe()
@@ -327,8 +331,8 @@ func TestSlowLink(t *testing.T) {
 	})
 }
 
-// TestSlowLinkOfFew: of large bodies that are sent in turn the last is not cut off
-// when the others are complete, whatever their size.
+// TestLastStreamSurvivesSlowLink checks that the last of several interleaved
+// bodies is not treated as stalled when the others complete.
 func TestLastStreamSurvivesSlowLink(t *testing.T) {
 	testSlowLink(t, func(cn, sn net.Conn) (net.Conn, net.Conn) { return cn, sn })
 }
@@ -355,7 +359,8 @@ func testSlowLink(t *testing.T, over func(cn, sn net.Conn) (net.Conn, net.Conn))
 	}
 }
 
-// TestRoomIsGivenBack: whatever becomes of bodies, their room is there again.
+// TestBudgetIsReleased checks that the memory of incomplete bodies is released
+// when the call is canceled or the connection closes.
 func TestBudgetIsReleased(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(64 << 20)
@@ -394,8 +399,8 @@ func TestBudgetIsReleased(t *testing.T) {
 	})
 }
 
-// maker serves requests with replies of their op in 64 KiB, for which it asks
-// for room.
+// reserveAndReply is a handler that reserves and returns a reply of req.Op
+// times 64 KiB.
 func reserveAndReply(ctx context.Context, req Request, _ func(Reply) bool) Reply {
 	size := int(req.Op) << 16
 	if req.Reserve(ctx, size) != nil {
@@ -404,10 +409,10 @@ func reserveAndReply(ctx context.Context, req Request, _ func(Reply) bool) Reply
 	return Reply{Body: make([]byte, size)}
 }
 
-// TestRepliesThatAreNotRead: they are made as far as there is room, a connection
-// has a quarter of it, and in the end the peer that does not read is cut off.
+// TestUnreadRepliesAreLimited checks that a peer that does not read its replies
+// holds at most a quarter of the budget and is eventually disconnected.
 func TestUnreadRepliesAreLimited(t *testing.T) {
-	for _, op := range []uint8{1, 4, 16} { // whole ones and those in chunks
+	for _, op := range []uint8{1, 4, 16} { // both single-frame and chunked replies
 		synctest.Test(t, func(t *testing.T) {
 			budget := budgetOf(8 << 20)
 			opts := Options{Serve: reserveAndReply, ReplyBudget: budget}
@@ -425,7 +430,7 @@ func TestUnreadRepliesAreLimited(t *testing.T) {
 			c, r := newRawPeer(t, opts)
 			start := time.Now()
 			r.send(wire.Header{Kind: wire.KindRequest, Code: 16, Call: 1})
-			require.Equal(t, uint64(1<<20), r.next(wire.KindReply).Fields.BodySize, "there is room for others")
+			require.Equal(t, uint64(1<<20), r.next(wire.KindReply).Fields.BodySize, "other connections must still be served")
 			require.Zero(t, time.Since(start))
 			for received := 0; received < 1<<20; {
 				received += len(r.next(wire.KindChunk).Body)
@@ -441,7 +446,9 @@ func TestUnreadRepliesAreLimited(t *testing.T) {
 	}
 }
 
-// TestWhoDoesNotReadMakesRoom: when others wait, three seconds are enough.
+// TestNonReadingPeerIsEvicted checks that a peer that does not read is
+// disconnected after slowPeerTimeout when other connections are waiting for the
+// budget.
 func TestNonReadingPeerIsEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(8 << 20)
@@ -473,7 +480,8 @@ func TestNonReadingPeerIsEvicted(t *testing.T) {
 	})
 }
 
-// TestWaitingForRoomEnds: with the request, the caller and the connection.
+// TestReserveIsCanceled checks that Reserve returns when the deadline passes,
+// the call is canceled or the connection closes.
 func TestReserveIsCanceled(t *testing.T) {
 	for name, end := range map[string]func(r *rawPeer){
 		"deadline":   func(*rawPeer) { time.Sleep(2 * time.Second) },
@@ -510,8 +518,8 @@ func TestReserveIsCanceled(t *testing.T) {
 	}
 }
 
-// TestFastAnswersNeedRoom: those that gather because the peer does not read are
-// refused beyond the room that there is.
+// TestFastRepliesUseBudget checks that fast-path requests are rejected once
+// unread replies fill the connection's share of the budget.
 func TestFastRepliesUseBudget(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		budget := budgetOf(1 << 20)
@@ -534,7 +542,7 @@ func TestFastRepliesUseBudget(t *testing.T) {
 				busy++
 			}
 		}
-		require.InDelta(t, (256<<10)/(30<<10), answered, 4, "a quarter, and what is being written")
+		require.InDelta(t, (256<<10)/(30<<10), answered, 4, "want a quarter of the budget plus the batch being written")
 		require.Positive(t, busy)
 		synctest.Wait()
 		require.Zero(t, budget.Used())

@@ -10,29 +10,38 @@ import (
 )
 
 const (
-	slotBits = 24 // of a call id; the rest counts calls
+	slotBits = 24 // low bits of a call ID; the high bits are a counter
 	maxSlots = 1 << slotBits
-	// maxProgress bounds the interim answers that a caller has not looked at;
-	// the oldest go.
+	// maxProgress is the maximum number of undelivered progress replies per
+	// call. Beyond that, the oldest is dropped.
 	maxProgress     = 8
 	maxProgressBody = 64 << 10
 )
 
-// call is a call of ours. It belongs to Conn.mu while it is in the table, then
-// to the goroutine that took it out, and after done to the caller.
+// A call is an outbound call. While it is in the call table, it is guarded by
+// Conn.mu. It is then owned by the goroutine that removed it, and by the caller
+// once done is signaled.
 type call struct {
-	id            uint64
-	done          chan struct{} // gets one token from the goroutine that took the call out, unless the caller did
-	notify        chan struct{} // gets a token when progress grows or the call is overdue
-	wantsProgress bool          // the caller wants progress
-	hadProgress   bool          // some came
+	id uint64
+	// done is signaled once by the goroutine that removes the call from the
+	// table, unless that goroutine is the caller.
+	done chan struct{}
+	// notify is signaled when a progress reply arrives or the call becomes
+	// overdue.
+	notify        chan struct{}
+	wantsProgress bool // whether to queue progress replies
+	hadProgress   bool // whether a progress reply has arrived
 
-	start     time.Duration // since Conn.start
-	overdueAt time.Duration // when the caller is told that it takes long, since Conn.start; 0: never
+	start time.Duration // time the call started, since Conn.start
+	// overdueAt is when the hedge delay expires, relative to Conn.start, or 0
+	// if there is no hedge delay.
+	overdueAt time.Duration
 
-	batch    uint64 // the batch that its frame is in; 0: none yet
-	offset   int    // and where there
-	sent     bool   // set when taken out: that batch was taken by the writer
+	batch  uint64 // batch holding the request frame, or 0 if not queued yet
+	offset int    // offset of the request frame in the batch
+	// sent reports whether the writer has picked up the batch. It is set when
+	// the call is removed from the table.
+	sent     bool
 	out      *stream
 	in       *assembly
 	progress []Reply
@@ -41,17 +50,19 @@ type call struct {
 	err   error
 }
 
-// callTable holds the calls that wait for an answer. Guarded by Conn.mu. A
-// call id is a slot and a count that makes it unique.
+// callTable holds the outbound calls that are waiting for a reply. A call ID
+// combines a slot index with a counter that makes the ID unique. The table is
+// guarded by Conn.mu.
 type callTable struct {
 	slots []*call
-	free  []uint32 // empty slots
+	free  []uint32 // indexes of unused slots
 	used  int
 	count uint64
 	pool  []*call
 }
 
-// put enters a new call and returns it, or nil when there is no slot.
+// add adds a new call to the table and returns it, or returns nil if the table
+// is full.
 func (t *callTable) add() *call {
 	var slot uint32
 	if n := len(t.free); n > 0 {
@@ -78,7 +89,7 @@ func (t *callTable) add() *call {
 	return cl
 }
 
-// get returns the call with the given id, or nil.
+// get returns the call with the given ID, or nil if there is none.
 func (t *callTable) get(id uint64) *call {
 	slot := id & (maxSlots - 1)
 	if slot >= uint64(len(t.slots)) {
@@ -90,7 +101,8 @@ func (t *callTable) get(id uint64) *call {
 	return nil
 }
 
-// take removes cl from the table and notes whether its frame may have left.
+// remove removes cl from the table and records whether its request may have
+// been sent.
 func (t *callTable) remove(cl *call, o *outbox) {
 	slot := uint32(cl.id & (maxSlots - 1))
 	t.slots[slot] = nil
@@ -99,7 +111,7 @@ func (t *callTable) remove(cl *call, o *outbox) {
 	cl.sent = cl.batch != 0 && cl.batch < o.batch
 }
 
-// takeAll empties the table.
+// removeAll removes and returns all calls.
 func (t *callTable) removeAll(o *outbox) []*call {
 	var all []*call
 	for _, cl := range t.slots {
@@ -111,13 +123,17 @@ func (t *callTable) removeAll(o *outbox) []*call {
 	return all
 }
 
-// Call asks the peer and waits for its answer. onProgress, if not nil, is called with interim
-// replies, in the caller's goroutine; when it is slow the older ones are lost, and once the answer
-// is there the rest may be. ctx's deadline travels with the request and bounds the handler; when
-// ctx ends first, the handler's context is cancelled.
+// Call sends a request to the peer and waits for the reply. The deadline of ctx
+// is sent with the request and applies to the peer's handler. If ctx is done
+// before the reply arrives, the handler's context is canceled.
 //
-// The error is a *RemoteError when the peer refused or failed, else a
-// *CallError, which tells whether the request may have reached the peer.
+// If onProgress is not nil, it is called on the caller's goroutine for each
+// progress reply. Progress replies may be dropped if onProgress is slow or the
+// final reply has already arrived.
+//
+// The error is a [*RemoteError] if the peer rejected the request or failed to
+// serve it. Otherwise it is a [*CallError], which reports whether the request
+// may have reached the peer.
 func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (Reply, error) {
 	cl, err := c.startCall(ctx, &req, callOptions{wantsProgress: onProgress != nil, blocking: true})
 	if err != nil {
@@ -126,16 +142,21 @@ func (c *Conn) Call(ctx context.Context, req Request, onProgress func(Reply)) (R
 	return Pending{c, cl}.Wait(ctx, onProgress)
 }
 
-// Try is Call for a caller that has something else to do when the answer takes
-// longer than patience, or an interim reply says that it will. Pending is then
-// the call, and the caller waits for its answer with Wait, once; as with Call,
-// Body and Tail must not change until Wait has returned. Else pending is zero.
-func (c *Conn) Try(ctx context.Context, req Request, hedgeDelay time.Duration) (reply Reply, pending Pending, err error) {
+// Try is like [Conn.Call], but returns early if a progress reply arrives or no
+// reply arrives within hedgeDelay. In that case pending is non-zero, and the
+// caller must call [Pending.Wait] exactly once. The request's Body and Tail
+// must not be modified until Wait returns.
+func (c *Conn) Try(
+	ctx context.Context, req Request, hedgeDelay time.Duration,
+) (reply Reply, pending Pending, err error) {
 	return c.try(ctx, &req, callOptions{hedgeDelay: max(hedgeDelay, 1), wantsProgress: true, blocking: true})
 }
 
-// Offer is Try that does not wait for room either: the error is [ErrFull] then. So it returns within patience.
-func (c *Conn) Offer(ctx context.Context, req Request, hedgeDelay time.Duration) (reply Reply, pending Pending, err error) {
+// Offer is like [Conn.Try], but fails with [ErrFull] instead of blocking when
+// the write queue is full. It therefore always returns within hedgeDelay.
+func (c *Conn) Offer(
+	ctx context.Context, req Request, hedgeDelay time.Duration,
+) (reply Reply, pending Pending, err error) {
 	return c.try(ctx, &req, callOptions{hedgeDelay: max(hedgeDelay, 1), wantsProgress: true})
 }
 
@@ -155,19 +176,19 @@ func (c *Conn) try(ctx context.Context, req *Request, opts callOptions) (reply R
 	return reply, Pending{}, err
 }
 
-// A Pending is a call under way. The zero Pending is none.
+// A Pending is a handle to a call in flight. The zero value refers to no call.
 type Pending struct {
 	c  *Conn
 	cl *call
 }
 
-// IsZero reports whether p is no call.
+// IsZero reports whether p is the zero value.
 func (p Pending) IsZero() bool { return p.cl == nil }
 
-// Began returns when the request was handed over for writing.
+// StartTime returns the time at which the call started.
 func (p Pending) StartTime() time.Time { return p.c.start.Add(p.cl.start) }
 
-// Wait waits for the answer, as [Conn.Call] does.
+// Wait waits for the reply. Its arguments and results are as for [Conn.Call].
 func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error) {
 	c, cl := p.c, p.cl
 	if onProgress == nil {
@@ -178,7 +199,7 @@ func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error
 		}
 		return c.takeResult(cl)
 	}
-	c.deliverProgress(cl, onProgress) // of what came before
+	c.deliverProgress(cl, onProgress) // progress replies that arrived before Wait
 	for {
 		select {
 		case <-cl.done:
@@ -192,37 +213,38 @@ func (p Pending) Wait(ctx context.Context, onProgress func(Reply)) (Reply, error
 	}
 }
 
-// asking is how a caller asks.
+// callOptions holds the settings that distinguish Call, Try and Offer.
 type callOptions struct {
-	hedgeDelay    time.Duration // it is told when the call has taken so long; 0: it is not
-	wantsProgress bool          // it wants interim replies
-	blocking      bool          // for room
+	hedgeDelay    time.Duration // delay until the call is overdue, or 0 for never
+	wantsProgress bool          // whether to deliver progress replies
+	blocking      bool          // whether to wait for space in the write queue
 }
 
-// ask hands a request over for writing.
+// startCall registers a call and queues its request for writing.
 func (c *Conn) startCall(ctx context.Context, req *Request, opts callOptions) (*call, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, &CallError{Err: err}
 	}
 	size := len(req.Body) + len(req.Tail)
 	if limit := c.opts.MaxBody(); size > limit {
-		return nil, &CallError{Err: fmt.Errorf("%w: request of %d bytes, at most %d", ErrTooLarge, size, limit)}
+		err := fmt.Errorf("%w: request is %d bytes, limit is %d", ErrTooLarge, size, limit)
+		return nil, &CallError{Err: err}
 	}
 	h := wire.Header{Kind: wire.KindRequest, Code: req.Op, Fields: req.Fields}
 	h.Fields.BodySize = 0
 	var patch deadlinePatch
 	if deadline, ok := ctx.Deadline(); ok {
 		if patch.deadline = deadline.Sub(c.start); patch.deadline == 0 {
-			patch.deadline = 1 // 0 is none
+			patch.deadline = 1 // 0 would mean no deadline
 		}
-		h.Fields.Deadline = 1 // the writer puts in what is left
+		h.Fields.Deadline = 1 // placeholder, patched just before the write
 	}
 	singleFrame := size <= c.opts.ChunkThreshold
 	now := time.Since(c.start)
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	queued := 0 // bytes that have to find room
+	queued := 0 // bytes needed in the write queue
 	if singleFrame {
 		queued = size
 	}
@@ -253,21 +275,30 @@ func (c *Conn) startCall(ctx context.Context, req *Request, opts callOptions) (*
 	return cl, nil
 }
 
-// appendCallLocked sees to it that a request is written, in chunks if its header says how long it is.
+// appendCallLocked queues a request for writing. If h.Fields.BodySize is set,
+// the body is sent in chunks.
 func (c *Conn) appendCallLocked(cl *call, h *wire.Header, req *Request, patch deadlinePatch) {
 	h.Call = cl.id
 	if size := int(h.Fields.BodySize); size == 0 {
 		cl.batch, cl.offset = c.out.batch, len(c.out.buf)
 		c.out.appendWithDeadline(h, req.Body, req.Tail, patch)
 	} else {
-		cl.out = &stream{header: *h, patch: patch, call: cl, body: req.Body, tail: req.Tail, size: size, done: make(chan struct{})}
+		cl.out = &stream{
+			header: *h,
+			patch:  patch,
+			call:   cl,
+			body:   req.Body,
+			tail:   req.Tail,
+			size:   size,
+			done:   make(chan struct{}),
+		}
 		c.out.add(cl.out)
 	}
 	c.startKeepaliveLocked()
 	c.flushLocked(c.calls.used <= 1+backgroundCalls)
 }
 
-// patrolLocked sees to it that patrol runs at a time, if not before.
+// scheduleOverdueLocked arranges for notifyOverdue to run no later than at.
 func (c *Conn) scheduleOverdueLocked(now, at time.Duration) {
 	if c.overdue.at != 0 && c.overdue.at <= at {
 		return
@@ -280,8 +311,8 @@ func (c *Conn) scheduleOverdueLocked(now, at time.Duration) {
 	c.overdue.timer.Reset(at - now)
 }
 
-// patrol tells callers that their calls are overdue. One timer serves all
-// calls.
+// notifyOverdue wakes the callers whose hedge delay has expired. All calls on
+// the connection share one timer.
 func (c *Conn) notifyOverdue() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -308,8 +339,10 @@ func (c *Conn) notifyOverdue() {
 	}
 }
 
-// leave takes cl out for the reason err, with a word to the peer, or waits for
-// the result if another goroutine has taken it out.
+// abandonCall fails cl with err and withdraws its request, or sends a cancel
+// frame if the request was already sent. If another goroutine has already
+// removed cl from the table, abandonCall waits for that goroutine's result
+// instead.
 func (c *Conn) abandonCall(cl *call, err error) {
 	c.mu.Lock()
 	if c.calls.get(cl.id) != cl {
@@ -322,8 +355,9 @@ func (c *Conn) abandonCall(cl *call, err error) {
 	case cl.sent:
 		c.cancelLocked(cl)
 	case cl.batch != 0:
-		// Its frame is still here. A stream's never is: it is announced as
-		// its batch is taken.
+		// The frame is still in the write buffer, so void it in place. This
+		// never happens to a chunked request, whose announcing frame is added
+		// only when the writer picks up the batch.
 		wire.Void(c.out.buf[cl.offset:])
 		c.removePatchLocked(cl.offset)
 	}
@@ -335,7 +369,8 @@ func (c *Conn) abandonCall(cl *call, err error) {
 	cl.err = &CallError{Sent: cl.sent, Err: err}
 }
 
-// unmarkLocked drops the mark of a withdrawn frame: it is never written.
+// removePatchLocked removes the deadline patch of the withdrawn frame at
+// offset.
 func (c *Conn) removePatchLocked(offset int) {
 	for i := range c.out.patches {
 		if c.out.patches[i].offset == offset {
@@ -346,17 +381,18 @@ func (c *Conn) removePatchLocked(offset int) {
 	}
 }
 
-// cancelLocked tells the peer that no caller waits for cl's answer any more.
+// cancelLocked queues a cancel frame for cl, so that the peer stops working on
+// the request.
 func (c *Conn) cancelLocked(cl *call) {
 	c.out.appendFrame(&wire.Header{Kind: wire.KindCancel, Call: cl.id}, nil, nil)
 	c.wakeWriterLocked()
 }
 
-// finish hands the result of a call, which is out of the table, to its caller.
+// finish wakes the caller. The call must already have been removed from the
+// table.
 func (cl *call) finish() { cl.done <- struct{}{} }
 
-// result takes the result out of cl, which is done, and keeps cl for another
-// call.
+// takeResult returns the result of the finished call cl and recycles cl.
 func (c *Conn) takeResult(cl *call) (Reply, error) {
 	reply, err := cl.reply, cl.err
 	select {
@@ -370,7 +406,7 @@ func (c *Conn) takeResult(cl *call) (Reply, error) {
 	return reply, err
 }
 
-// tell hands interim replies to the caller.
+// deliverProgress passes cl's queued progress replies to onProgress.
 func (c *Conn) deliverProgress(cl *call, onProgress func(Reply)) {
 	c.mu.Lock()
 	var replies []Reply
@@ -380,7 +416,7 @@ func (c *Conn) deliverProgress(cl *call, onProgress func(Reply)) {
 	c.mu.Unlock()
 	finished := false
 	defer func() {
-		if !finished { // the panic is the caller's own; the call goes with it
+		if !finished { // onProgress panicked; abandon the call and let the panic propagate
 			c.abandonCall(cl, context.Canceled)
 			_, _ = c.takeResult(cl)
 		}
@@ -391,15 +427,16 @@ func (c *Conn) deliverProgress(cl *call, onProgress func(Reply)) {
 	finished = true
 }
 
-// The following run on the reading goroutine.
+// The functions below run on the reader goroutine.
 
-// onReply handles a reply, an error or an interim answer to a call of ours.
+// onReply handles a reply, error or progress frame for an outbound call. A
+// non-nil frameErr means that the frame has an unknown critical field.
 func (c *Conn) onReply(f *wire.Frame, frameErr error) error {
 	chunked := f.Fields.BodySize != 0 && f.Kind == wire.KindReply
 	c.mu.Lock()
 	cl := c.calls.get(f.Call)
 	if cl == nil {
-		c.mu.Unlock() // the caller has left
+		c.mu.Unlock() // the call was abandoned
 		return nil
 	}
 	switch {
@@ -434,7 +471,7 @@ func (c *Conn) onReply(f *wire.Frame, frameErr error) error {
 	default:
 		c.calls.remove(cl, &c.out)
 		if cl.out != nil && c.out.remove(cl.out) {
-			c.cancelLocked(cl) // answered before it had all of the body
+			c.cancelLocked(cl) // the peer replied before receiving the whole request
 		}
 	}
 	c.dropReplyLocked(cl)
@@ -453,11 +490,11 @@ func (c *Conn) onReply(f *wire.Frame, frameErr error) error {
 	return nil
 }
 
-// makeReply makes a Reply of a frame, with a body of its own.
+// makeReply converts f to a Reply, copying the body.
 func makeReply(f *wire.Frame) Reply {
 	r := Reply{Code: f.Code, Fields: f.Fields}
 	if len(f.Body) > 0 {
-		r.Body = slices.Clip(slices.Clone(f.Body)) // which clears no memory before the copy
+		r.Body = slices.Clip(slices.Clone(f.Body)) // unlike make, Clone skips zeroing
 	}
 	return r
 }

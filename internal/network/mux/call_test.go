@@ -19,8 +19,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// TestManyCalls: a thousand callers on each side of one connection, each gets
-// its own answer.
+// TestManyCalls runs a thousand concurrent callers on each side of a connection
+// and checks that each receives its own reply.
 func TestManyCalls(t *testing.T) {
 	cn, sn := tcpPair(t)
 	fast := func(req *Request) (Reply, bool) {
@@ -46,7 +46,8 @@ func TestManyCalls(t *testing.T) {
 		}
 	}
 	wg.Wait()
-	// A writer counts after its Write, when the answers may have come already.
+	// The writer updates its counters after Write returns, which may be after
+	// the replies have arrived.
 	eventually(t, func() bool {
 		out, in := c.Stats(), s.Stats()
 		return out.FramesOut == in.FramesIn && out.BytesOut == in.BytesIn
@@ -77,8 +78,8 @@ func TestFieldsRoundTrip(t *testing.T) {
 	}
 }
 
-// TestDeadlineTravels: what is left when the frame is written is what the
-// handler gets, however long the frame waited.
+// TestDeadlinePropagates checks that a request carries the time remaining when
+// it is written, not when it was queued.
 func TestDeadlinePropagates(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{})
@@ -86,7 +87,7 @@ func TestDeadlinePropagates(t *testing.T) {
 		defer cancel()
 		for range 2 {
 			go func() { _, _ = c.Call(ctx, Request{}, nil) }()
-			synctest.Wait() // the first is being written, the second waits
+			synctest.Wait() // the first request blocks the writer; the second is queued
 		}
 		time.Sleep(4 * time.Second)
 		require.Equal(t, 10*time.Second, r.next(wire.KindRequest).Fields.Deadline)
@@ -94,7 +95,8 @@ func TestDeadlinePropagates(t *testing.T) {
 	})
 }
 
-// TestDeadlineBoundsHandler: the handler's context ends when the caller's does.
+// TestDeadlineBoundsHandler checks that the handler's context expires together
+// with the caller's.
 func TestDeadlineBoundsHandler(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var handler error
@@ -118,8 +120,8 @@ func TestDeadlineBoundsHandler(t *testing.T) {
 	})
 }
 
-// TestDeadlineOfTheFieldAlone bounds the handler when the caller has no
-// deadline of its own.
+// TestDeadlineFieldWithoutContextDeadline checks that Fields.Deadline applies
+// to the handler when the caller's context has no deadline.
 func TestDeadlineFieldWithoutContextDeadline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := pair(t, Options{}, Options{Serve: func(ctx context.Context, _ Request, _ func(Reply) bool) Reply {
@@ -153,13 +155,14 @@ func TestCancel(t *testing.T) {
 		require.Equal(t, context.Canceled, handler)
 		require.Zero(t, s.Stats().Serving)
 
-		_, err = c.Call(ctx, Request{}, nil) // over before it began
+		_, err = c.Call(ctx, Request{}, nil) // ctx is already canceled
 		requireSent(t, false, err, context.Canceled)
 	})
 }
 
-// TestWithdrawn: a request that its caller leaves before it was written never
-// reaches the peer, and the error says so. One that was being written may.
+// TestUnsentRequestIsWithdrawn checks that a request canceled while queued
+// never reaches the peer and fails with ErrNotSent. A request canceled during
+// the write counts as sent.
 func TestUnsentRequestIsWithdrawn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{})
@@ -181,15 +184,16 @@ func TestUnsentRequestIsWithdrawn(t *testing.T) {
 		require.Equal(t, uint8(1), r.next(wire.KindVoid).Code)
 		f := r.next(wire.KindRequest)
 		require.Equal(t, uint8(2), f.Code)
-		r.next(wire.KindCancel) // of the first
+		r.next(wire.KindCancel) // cancels the first call
 		r.send(wire.Header{Kind: wire.KindReply, Call: f.Call})
 		wg.Wait()
 		require.NoError(t, errs[2])
 	})
 }
 
-// TestBroken: when the connection breaks all calls fail at once, and each
-// knows whether its request may have been sent.
+// TestBrokenConnectionFailsCalls checks that all calls fail immediately when
+// the connection breaks, and that each error reports whether the request may
+// have been sent.
 func TestBrokenConnectionFailsCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{})
@@ -203,8 +207,8 @@ func TestBrokenConnectionFailsCalls(t *testing.T) {
 		r.nc.Close()
 		wg.Wait()
 		require.Zero(t, time.Since(begin))
-		// The pipe has no buffer: nothing of the first was read, but its
-		// batch was taken.
+		// The peer read no bytes of the first request, but it counts as sent
+		// because the writer had picked up its batch.
 		requireSent(t, true, errs[0], c.Err())
 		requireSent(t, false, errs[1], c.Err())
 		requireSent(t, false, errs[2], c.Err())
@@ -240,16 +244,17 @@ func TestProgress(t *testing.T) {
 		for i, r := range got {
 			require.Equal(t, Reply{Code: uint8(i), Body: []byte{byte(i)}, Fields: wire.Fields{Clock: 9}}, r)
 		}
-		require.False(t, late(Reply{}), "the call has ended")
+		require.False(t, late(Reply{}), "progress reply was accepted after the call ended")
 
-		r, err = c.Call(t.Context(), Request{Op: 2}, nil) // nobody listens
+		r, err = c.Call(t.Context(), Request{Op: 2}, nil) // no progress callback
 		require.NoError(t, err)
 		require.Equal(t, uint8(2), r.Code)
 		require.Zero(t, s.Stats().Serving)
 	})
 }
 
-// TestProgressIsBounded: a caller that does not look keeps the latest few.
+// TestProgressIsBounded checks that a slow caller receives only the most recent
+// progress replies.
 func TestProgressIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := pair(t, Options{}, Options{Serve: func(_ context.Context, _ Request, progress func(Reply) bool) Reply {
@@ -276,7 +281,8 @@ func TestProgressIsBounded(t *testing.T) {
 	})
 }
 
-// TestProgressPanics: a panic in onProgress is the caller's; the call goes.
+// TestProgressPanics checks that a panic in onProgress propagates to the caller
+// and cancels the call.
 func TestProgressPanics(t *testing.T) {
 	c, s := pair(t, Options{}, Options{Serve: func(ctx context.Context, _ Request, progress func(Reply) bool) Reply {
 		progress(Reply{})
@@ -310,7 +316,7 @@ func TestPanicBecomesErrorReply(t *testing.T) {
 			}
 			require.Equal(t, int32(3), calls.Load())
 			if name == "goexit" {
-				return // of the reading goroutine it is the end
+				return // Goexit in Fast ends the reader goroutine; tested below
 			}
 			opts.Fast = func(*Request) (Reply, bool) { f(); return Reply{}, true }
 			opts.Serve = nil
@@ -365,12 +371,12 @@ func TestNoHandler(t *testing.T) {
 	c, s := pair(t, Options{}, Options{})
 	_, err := c.Call(t.Context(), Request{}, nil)
 	requireRemote(t, wire.CodeUnsupported, err)
-	_, err = s.Call(t.Context(), Request{}, nil) // either side may call
+	_, err = s.Call(t.Context(), Request{}, nil) // the server can also call the client
 	requireRemote(t, wire.CodeUnsupported, err)
 }
 
-// TestQueueIsBounded: who finds no room waits within its context and was not
-// sent.
+// TestQueueIsBounded checks that a call blocks while the write queue is full,
+// and fails with ErrNotSent if its context expires first.
 func TestQueueIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{MaxQueue: 1000, WriteTimeout: time.Hour})
@@ -379,21 +385,22 @@ func TestQueueIsBounded(t *testing.T) {
 			synctest.Wait()
 		}
 		var errs [4]error
-		call(t.Context(), 10, &errs[0])  // is being written
-		call(t.Context(), 900, &errs[1]) // waits to be written
+		call(t.Context(), 10, &errs[0])  // blocks the writer
+		call(t.Context(), 900, &errs[1]) // fills the queue
 		begin := time.Now()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		_, err := c.Call(ctx, Request{Body: make([]byte, 900)}, nil) // finds no room
+		// blocks on the full queue
+		_, err := c.Call(ctx, Request{Body: make([]byte, 900)}, nil)
 		requireSent(t, false, err, context.DeadlineExceeded)
 		require.Equal(t, time.Second, time.Since(begin))
 		require.LessOrEqual(t, len(c.out.buf), 1000)
 
 		_, _, err = c.Offer(t.Context(), Request{Body: make([]byte, 900)}, time.Hour)
 		requireSent(t, false, err, ErrFull)
-		require.Equal(t, time.Second, time.Since(begin), "an offer does not wait")
+		require.Equal(t, time.Second, time.Since(begin), "Offer must not block")
 
-		call(t.Context(), 900, &errs[2]) // finds room when the second is written
+		call(t.Context(), 900, &errs[2]) // queued once the writer picks up the second call
 		require.Len(t, r.next(wire.KindRequest).Body, 10)
 		require.Len(t, r.next(wire.KindRequest).Body, 900)
 		require.Len(t, r.next(wire.KindRequest).Body, 900)
@@ -428,8 +435,8 @@ func TestTooLarge(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// TestReplyTooLarge: a reply beyond this side's bound fails its call and no
-// other, and the peer stops sending it.
+// TestReplyTooLarge checks that an oversized reply fails only its own call, and
+// that the peer stops sending it.
 func TestReplyTooLarge(t *testing.T) {
 	c, s := pair(t, Options{MaxBody: fixedLimit(MaxFrameBody)}, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
 		return Reply{Body: make([]byte, int(req.Op)*4<<20)}
@@ -441,17 +448,18 @@ func TestReplyTooLarge(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// TestCodesMatchContexts: an answer that the deadline passed is as good as the
-// context's own error.
+// TestCodesMatchContexts checks that remote deadline and cancellation errors
+// match the corresponding context errors.
 func TestCodesMatchContexts(t *testing.T) {
 	require.ErrorIs(t, &RemoteError{Code: wire.CodeDeadline}, context.DeadlineExceeded)
 	require.ErrorIs(t, &RemoteError{Code: wire.CodeCanceled}, context.Canceled)
 	require.False(t, errors.Is(&RemoteError{Code: wire.CodePanic}, context.Canceled))
-	require.Equal(t, "peercache: peer answers: panic: why", (&RemoteError{wire.CodePanic, "why"}).Error())
-	require.Equal(t, "peercache: peer answers: busy", (&RemoteError{Code: wire.CodeBusy}).Error())
+	require.Equal(t, "peercache: remote error: panic: why", (&RemoteError{wire.CodePanic, "why"}).Error())
+	require.Equal(t, "peercache: remote error: busy", (&RemoteError{Code: wire.CodeBusy}).Error())
 }
 
-// TestLateRequest: a request whose time was up on arrival is not served.
+// TestExpiredRequestIsNotServed checks that the handler is not called if the
+// deadline passes while the body is arriving.
 func TestExpiredRequestIsNotServed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		served := false
@@ -471,8 +479,8 @@ func TestExpiredRequestIsNotServed(t *testing.T) {
 	})
 }
 
-// Of a connection that fails in the middle of traffic nothing hangs and
-// nothing leaks.
+// TestConnectionFailsUnderLoad checks that no call hangs and no goroutine leaks
+// when a busy connection fails.
 func TestConnectionFailsUnderLoad(t *testing.T) {
 	for i := range 20 {
 		cn, sn := tcpPair(t)
@@ -499,7 +507,7 @@ func TestConnectionFailsUnderLoad(t *testing.T) {
 	}
 }
 
-// shortLived fails after so many bytes.
+// failingConn is a net.Conn whose writes fail after a given number of bytes.
 type failingConn struct {
 	net.Conn
 	left int64

@@ -12,28 +12,30 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Conn carries calls in both directions over one net.Conn. Safe for concurrent
-// use. It ends by Close, Abort, or when the net.Conn breaks, and then takes
-// its goroutines with it.
+// A Conn multiplexes calls in both directions over a single net.Conn. It is
+// safe for concurrent use. Its goroutines exit after Close or Abort is called
+// or the underlying connection fails.
 type Conn struct {
 	nc     net.Conn
 	opts   Options
-	ctx    context.Context // of all handlers; ends with the connection
+	ctx    context.Context // parent of handler contexts; canceled by Abort
 	cancel context.CancelCauseFunc
-	start  time.Time // what the times below are relative to
+	start  time.Time // base time for timestamps stored as durations
 
-	wake   chan struct{} // tells an idle writer that there is something to write
+	wake   chan struct{} // wakes the idle writer goroutine
 	broken chan struct{} // closed once err is set
 	wg     sync.WaitGroup
 
 	traffic  traffic
-	in       inbox // of the reading goroutine
+	in       inbox // state of the reader goroutine
 	accounts accounts
-	direct   *directWriter // nil: not possible; used by the goroutine that set outbox.idle to false
+	// direct is nil if the connection does not support non-blocking writes.
+	// Only the goroutine that set outbox.idle to false may use it.
+	direct *directWriter
 
-	// mu guards what follows. It is never held while anything blocks.
+	// mu guards the fields below. It is never held across a blocking operation.
 	mu        sync.Mutex
-	err       error // why the connection ended
+	err       error // reason the connection was closed
 	out       outbox
 	calls     callTable
 	overdue   overdueTimer
@@ -42,45 +44,50 @@ type Conn struct {
 	keepalive keepalive
 }
 
-// traffic is what goes over a connection, and when. Times are since Conn.start.
+// traffic holds a connection's I/O counters and timestamps. Timestamps are
+// relative to Conn.start.
 type traffic struct {
-	lastRead   atomic.Int64 // when something was read last
+	lastRead   atomic.Int64 // time of the last read
 	bytesIn    atomic.Int64
 	bytesOut   atomic.Int64
 	framesIn   atomic.Int64
-	pongs      atomic.Int64 // frames that say that what this side sends arrives
-	dropped    atomic.Int64 // packets
-	writeStart atomic.Int64 // since when a Write has been under way; 0: none is
+	pongs      atomic.Int64 // keepalive responses received
+	dropped    atomic.Int64 // packets dropped by Send
+	writeStart atomic.Int64 // start of the write in progress, or 0 if idle
 }
 
-// bodies are what a connection holds of the budgets that it shares with others.
+// accounts holds a connection's usage of the budgets that it shares with other
+// connections.
 type accounts struct {
-	received account // of Options.Received
-	replies  account // of Options.Replies
+	received account // usage of Options.ReceiveBudget
+	replies  account // usage of Options.ReplyBudget
 }
 
-// requests are those of the peer. Conn.mu guards them.
+// requests tracks the inbound requests being received or served. It is guarded
+// by Conn.mu.
 type requests struct {
-	calls map[uint64]*inboundCall // by call id
-	bytes int                     // of their bodies
+	calls map[uint64]*inboundCall // keyed by call ID
+	bytes int                     // total size of the request bodies
 }
 
-// overdue is when calls may be overdue. Conn.mu guards it.
+// overdueTimer is the timer that all calls share for their hedge delays. It is
+// guarded by Conn.mu.
 type overdueTimer struct {
-	timer *time.Timer   // nil until the first call of Try
-	at    time.Duration // when it fires, since Conn.start; 0: it does not
+	timer *time.Timer   // nil until the first Try or Offer
+	at    time.Duration // expiry, since Conn.start, or 0 if not armed
 }
 
-// goaway is how far the two sides are with ending the connection. Conn.mu guards it, but for changed.
+// goaway is the state of a graceful shutdown. All fields except changed are
+// guarded by Conn.mu.
 type goaway struct {
-	sent     bool          // this side takes no more requests
-	acked    bool          // and the peer knows: none will follow
-	received bool          // the peer takes no more requests
-	changed  chan struct{} // tells Drain to look again
+	sent     bool          // this side has sent a goaway frame
+	acked    bool          // the peer has acknowledged this side's goaway
+	received bool          // the peer has sent a goaway frame
+	changed  chan struct{} // wakes Drain to recheck its condition
 }
 
-// New returns a Conn over nc, which it owns from now on, and starts its
-// goroutines: a reader and a writer. nc is past its handshake and has no
+// New returns a Conn that takes ownership of nc, and starts its reader and
+// writer goroutines. The handshake on nc must be complete, and nc must have no
 // deadlines set.
 func New(nc net.Conn, opts Options) *Conn {
 	c := &Conn{
@@ -92,10 +99,21 @@ func New(nc net.Conn, opts Options) *Conn {
 	}
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
 	c.requests.calls, c.goaway.changed = make(map[uint64]*inboundCall), make(chan struct{}, 1)
-	c.out.batch = 1 // 0 is none
+	c.out.batch = 1 // batch 0 means "not queued"
 	c.direct = newDirectWriter(socketOf(nc))
-	c.accounts.received = account{budget: c.opts.ReceiveBudget, stalledFor: c.stalledFor, abort: func() { c.Abort(ErrStalled) }, start: c.start}
-	c.accounts.replies = account{budget: c.opts.ReplyBudget, stalledFor: c.writeBlockedFor, abort: func() { c.Abort(ErrSlow) }, start: c.start, shareDivisor: replyShareDivisor}
+	c.accounts.received = account{
+		budget:     c.opts.ReceiveBudget,
+		stalledFor: c.stalledFor,
+		abort:      func() { c.Abort(ErrStalled) },
+		start:      c.start,
+	}
+	c.accounts.replies = account{
+		budget:       c.opts.ReplyBudget,
+		stalledFor:   c.writeBlockedFor,
+		abort:        func() { c.Abort(ErrSlow) },
+		start:        c.start,
+		shareDivisor: replyShareDivisor,
+	}
 	c.in.frames = wire.NewFrameReader(c.source(), c.opts.MaxFrame)
 	c.spawn(c.writeLoop)
 	c.spawn(c.readLoop)
@@ -111,9 +129,9 @@ func (c *Conn) spawn(f func()) {
 	}()
 }
 
-// Abort breaks the connection for the given reason and fails all calls. It
-// does not wait for goroutines. Nil stands for ErrClosed. Only the first
-// reason counts.
+// Abort closes the connection and fails all calls with err, or with [ErrClosed]
+// if err is nil. Unlike Close, it does not wait for goroutines to exit. Only
+// the first call has any effect.
 func (c *Conn) Abort(err error) {
 	if err == nil {
 		err = ErrClosed
@@ -123,7 +141,9 @@ func (c *Conn) Abort(err error) {
 		c.mu.Unlock()
 		return
 	}
-	if IsHangup(err) { // the last that is heard from there, whether a read or a write meets it
+	// A hangup counts as activity from the peer, whether a read or a write
+	// detected it.
+	if IsHangup(err) {
 		c.traffic.lastRead.Store(int64(time.Since(c.start)))
 	}
 	c.err = err
@@ -143,15 +163,16 @@ func (c *Conn) Abort(err error) {
 		cl.err = &CallError{Sent: cl.sent, Err: err}
 		cl.finish()
 	}
-	// TLS would say goodbye first, and wait for a peer that may not listen.
+	// Close the underlying connection first. Closing a TLS connection sends
+	// close_notify, which blocks if the peer is not reading.
 	if n, ok := c.nc.(interface{ NetConn() net.Conn }); ok {
 		n.NetConn().Close()
 	}
 	c.nc.Close()
 }
 
-// giveUpLocked gives back the room of what will not be received or written any
-// more.
+// releaseBudgetsLocked releases the memory reserved for data that will no
+// longer be received or written because the connection is closed.
 func (c *Conn) releaseBudgetsLocked(failed []*call) {
 	for _, cl := range failed {
 		c.dropReplyLocked(cl)
@@ -167,19 +188,20 @@ func (c *Conn) releaseBudgetsLocked(failed []*call) {
 	c.out.queuedReplyBytes, c.out.writingReplyBytes, c.out.charged = 0, 0, 0
 }
 
-// Close breaks the connection with ErrClosed, ends the contexts of its handlers
-// and waits for its goroutines, handlers included. It is idempotent and returns
-// nil.
+// Close aborts the connection with [ErrClosed], cancels the handlers' contexts,
+// and waits for all goroutines, including handlers, to exit. It is idempotent
+// and always returns nil.
 func (c *Conn) Close() error {
 	c.Abort(ErrClosed)
 	c.wg.Wait()
 	return nil
 }
 
-// Done is closed when the connection has ended.
+// Done returns a channel that is closed when the connection is closed.
 func (c *Conn) Done() <-chan struct{} { return c.broken }
 
-// Ended reports whether the connection has ended. It takes no lock.
+// IsClosed reports whether the connection is closed. It does not acquire a
+// lock.
 func (c *Conn) IsClosed() bool {
 	select {
 	case <-c.broken:
@@ -189,17 +211,17 @@ func (c *Conn) IsClosed() bool {
 	}
 }
 
-// Err returns why the connection has ended, or nil.
+// Err returns the reason the connection was closed, or nil if it is still open.
 func (c *Conn) Err() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.err
 }
 
-// Drain tells the peer to send no more requests and waits until those under way
-// are answered and the answers written, or the connection or ctx ends: then it
-// returns the error of that one. Calls of this side go on. It does not close
-// the connection.
+// Drain asks the peer to stop sending requests and waits until the replies to
+// all in-flight requests have been written. If the connection closes or ctx is
+// done first, Drain returns the corresponding error. Drain does not close the
+// connection, and outbound calls keep working.
 func (c *Conn) Drain(ctx context.Context) error {
 	c.mu.Lock()
 	if !c.goaway.sent && c.err == nil {
@@ -214,7 +236,7 @@ func (c *Conn) Drain(ctx context.Context) error {
 		}
 		if c.goaway.acked && len(c.requests.calls) == 0 && c.out.idle && c.out.empty() {
 			c.mu.Unlock()
-			c.wakeDrain() // another Drain may wait
+			c.wakeDrain() // pass the signal on to any concurrent Drain
 			return nil
 		}
 		c.mu.Unlock()
@@ -229,7 +251,7 @@ func (c *Conn) Drain(ctx context.Context) error {
 	}
 }
 
-// hush makes Drain look again.
+// wakeDrain makes a waiting Drain recheck its condition.
 func (c *Conn) wakeDrain() {
 	select {
 	case c.goaway.changed <- struct{}{}:
@@ -237,28 +259,28 @@ func (c *Conn) wakeDrain() {
 	}
 }
 
-// SinceHeard returns how long ago something came from the peer, or the connection
-// began.
+// SinceLastRead returns the time elapsed since [Conn.LastRead].
 func (c *Conn) SinceLastRead() time.Duration {
 	return time.Since(c.start) - time.Duration(c.traffic.lastRead.Load())
 }
 
-// LastHeard returns when something came from the peer, be it the end of the connection, or when the
-// connection began.
+// LastRead returns the time at which data or a hangup was last received from
+// the peer. Before the first read, it returns the time at which c was created.
 func (c *Conn) LastRead() time.Time {
 	return c.start.Add(time.Duration(c.traffic.lastRead.Load()))
 }
 
-// Stats are counters of a Conn's life, and what is under way.
+// Stats holds a Conn's cumulative counters and its numbers of in-flight calls.
 type Stats struct {
 	FramesIn, FramesOut int64
 	BytesIn, BytesOut   int64
-	PacketsDropped      int64 // by Send
-	Calls               int   // ours, waiting for an answer
-	Serving             int   // the peer's requests, being received or served
+	PacketsDropped      int64 // packets dropped by Send
+	Calls               int   // outbound calls waiting for a reply
+	Serving             int   // inbound requests being received or served
 }
 
-// Stats returns the counters. They are not of one instant.
+// Stats returns the connection's statistics. The result is not an atomic
+// snapshot.
 func (c *Conn) Stats() Stats {
 	s := Stats{
 		FramesIn: c.traffic.framesIn.Load(), BytesIn: c.traffic.bytesIn.Load(), BytesOut: c.traffic.bytesOut.Load(),
@@ -270,9 +292,10 @@ func (c *Conn) Stats() Stats {
 	return s
 }
 
-// Send sends a one-way datagram. It never blocks: false means that the packet
-// was dropped, because too many wait, it is larger than MaxWhole, or the
-// connection has ended. True promises nothing. The packet is copied.
+// Send queues a copy of packet as a one-way datagram. It never blocks. It drops
+// the packet and returns false if the write queue is full, the packet is larger
+// than MaxFrameBody, or the connection is closed. A true result does not
+// guarantee delivery.
 func (c *Conn) Send(packet []byte) bool {
 	h := wire.Header{Kind: wire.KindPacket}
 	if c.opts.PacketDigest != nil {
@@ -293,7 +316,7 @@ func (c *Conn) Send(packet []byte) bool {
 	return true
 }
 
-// guard calls f, a function of the user's, and turns a panic or a Goexit into
+// guard calls the user callback f and converts a panic or runtime.Goexit into
 // an error.
 func (c *Conn) guard(f func()) (err error) {
 	finished := false
@@ -309,24 +332,26 @@ func (c *Conn) guard(f func()) (err error) {
 	return nil
 }
 
-// panicked tells of a panic and makes an error of it.
+// reportPanic passes the panic value v to Options.OnPanic and returns it as an
+// error.
 func (c *Conn) reportPanic(v any) error {
 	stack := debug.Stack()
 	if c.opts.OnPanic != nil {
 		func() {
-			defer func() { _ = recover() }() // nothing is left to tell
+			defer func() { _ = recover() }() // ignore a panic in OnPanic itself
 			c.opts.OnPanic(v, stack)
 		}()
 	}
 	return &panicError{v}
 }
 
-// panicError is what a panic in a function of the user's became.
+// panicError wraps a value recovered from a user callback. A nil value means
+// that the callback called runtime.Goexit.
 type panicError struct{ value any }
 
 func (e *panicError) Error() string {
 	if e.value == nil {
-		return "handler ended without an answer"
+		return "handler exited without returning a reply"
 	}
 	return truncateText(fmt.Sprintf("panic: %v", e.value))
 }

@@ -18,7 +18,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// TestClose: it ends handlers' contexts, waits for them, and may be repeated.
+// TestClose checks that Close cancels the handlers, waits for them, and is
+// idempotent.
 func TestClose(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var closed []error
@@ -84,8 +85,9 @@ func TestAbortFromCallbacks(t *testing.T) {
 	}
 }
 
-// TestNothingIsHandledAfterHeardFails: what a node read after a pause must not
-// be acted on.
+// TestNoFrameIsHandledAfterOnReadFails checks that an error from OnRead
+// discards the data just read. Nodes rely on this to ignore stale data after a
+// process pause.
 func TestNoFrameIsHandledAfterOnReadFails(t *testing.T) {
 	handled := false
 	paused := errors.New("paused")
@@ -99,7 +101,8 @@ func TestNoFrameIsHandledAfterOnReadFails(t *testing.T) {
 	require.False(t, handled)
 }
 
-// TestNothingIsHandledAfterAbort: frames of the same read included.
+// TestNoFrameIsHandledAfterAbort checks that Abort stops frame handling, even
+// for frames from the same read.
 func TestNoFrameIsHandledAfterAbort(t *testing.T) {
 	handled := 0
 	var c *Conn
@@ -115,8 +118,8 @@ func TestNoFrameIsHandledAfterAbort(t *testing.T) {
 	require.Equal(t, 1, handled)
 }
 
-// TestNothingIsServedAfterAbort: a request of which the last piece came with
-// the read that ended the connection.
+// TestNoRequestIsServedAfterAbort checks that a request is not served if the
+// connection is aborted during the read that completes its body.
 func TestNoRequestIsServedAfterAbort(t *testing.T) {
 	var c *Conn
 	served, ready := false, make(chan struct{})
@@ -157,7 +160,7 @@ func TestPackets(t *testing.T) {
 		for _, p := range []string{"one", "", "three"} {
 			b := []byte(p)
 			require.True(t, c.Send(b))
-			clear(b) // it was copied
+			clear(b) // safe because Send copies the packet
 		}
 		synctest.Wait()
 		require.Equal(t, []string{"one", "", "three"}, got)
@@ -167,12 +170,13 @@ func TestPackets(t *testing.T) {
 	})
 }
 
-// TestPacketsAreDropped: never queued beyond the bound, never in anybody's way.
+// TestPacketsAreDropped checks that Send drops packets beyond MaxPackets
+// instead of blocking.
 func TestPacketsAreDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{MaxPackets: 3})
 		require.True(t, c.Send([]byte{0}))
-		synctest.Wait() // it is being written, for ever
+		synctest.Wait() // the writer is now blocked on this packet
 		sent := 0
 		for i := range 10 {
 			if c.Send([]byte{byte(i)}) {
@@ -189,7 +193,8 @@ func TestPacketsAreDropped(t *testing.T) {
 	})
 }
 
-// TestPacketsAreDroppedByBytes: many bytes are too much as well.
+// TestPacketsAreDroppedByBytes checks that Send drops packets beyond MaxQueue
+// bytes.
 func TestPacketsAreDroppedByBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := newRawPeer(t, Options{MaxQueue: 1000})
@@ -217,11 +222,12 @@ func TestLastRead(t *testing.T) {
 		require.True(t, c.LastRead().Equal(begin.Add(time.Second)))
 		r.nc.Close()
 		synctest.Wait()
-		require.True(t, c.LastRead().Equal(begin.Add(3*time.Second)), "the end is heard, too")
+		require.True(t, c.LastRead().Equal(begin.Add(3*time.Second)), "a hangup must update LastRead")
 	})
 }
 
-// hungUp is the connection of a peer that has closed it, which only a write has met yet.
+// brokenPipeConn simulates a connection that the peer has closed, where a write
+// detects the hangup before a read does.
 type brokenPipeConn struct{ net.Conn }
 
 func (brokenPipeConn) Write([]byte) (int, error) { return 0, syscall.EPIPE }
@@ -240,13 +246,14 @@ func TestHangupOnWriteUpdatesLastRead(t *testing.T) {
 	})
 }
 
-// TestWriteTimeout: a peer that does not read loses the connection.
+// TestWriteTimeout checks that the connection is closed if the peer stops
+// reading.
 func TestWriteTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{WriteTimeout: 4 * time.Second})
 		go func() { r.next(wire.KindPacket) }()
 		c.Send(nil)
-		time.Sleep(time.Second / 2) // the deadline set then still stands
+		time.Sleep(time.Second / 2) // too short for the write deadline to be extended
 		begin := time.Now()
 		_, err := c.Call(t.Context(), Request{}, nil)
 		requireSent(t, true, err, os.ErrDeadlineExceeded)
@@ -255,8 +262,8 @@ func TestWriteTimeout(t *testing.T) {
 	})
 }
 
-// TestIdleIsNoTimeout: a deadline that passed while nothing was written harms
-// nobody.
+// TestIdleConnectionDoesNotTimeOut checks that a write deadline that expires
+// while the connection is idle does not affect later writes.
 func TestIdleConnectionDoesNotTimeOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := pair(t, Options{}, Options{Serve: echo})
@@ -268,7 +275,8 @@ func TestIdleConnectionDoesNotTimeOut(t *testing.T) {
 	})
 }
 
-// TestPeerAsksAndDoesNotRead: answers that nobody reads do not pile up.
+// TestPeerSendsRequestsWithoutReading checks that unread replies do not
+// accumulate without limit.
 func TestPeerSendsRequestsWithoutReading(t *testing.T) {
 	for name, opts := range map[string]Options{
 		"refusals": {},
@@ -287,7 +295,7 @@ func TestPeerSendsRequestsWithoutReading(t *testing.T) {
 					break
 				}
 				for i := range 100 {
-					b[i*wire.HeaderSize+13]++ // other call ids
+					b[i*wire.HeaderSize+13]++ // use new call IDs
 					if b[i*wire.HeaderSize+13] == 0 {
 						b[i*wire.HeaderSize+12]++
 					}
@@ -302,8 +310,8 @@ func TestPeerSendsRequestsWithoutReading(t *testing.T) {
 	}
 }
 
-// TestDrain: what is under way is answered, what comes later is refused on the
-// other side, unsent.
+// TestDrain checks that in-flight requests are answered and that later requests
+// fail on the peer without being sent.
 func TestDrain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, s := pair(t, Options{Serve: echo}, Options{Serve: func(ctx context.Context, req Request, _ func(Reply) bool) Reply {
@@ -331,7 +339,8 @@ func TestDrain(t *testing.T) {
 		require.Equal(t, time.Second, time.Since(begin))
 		_, err = c.Call(t.Context(), Request{}, nil)
 		requireSent(t, false, err, ErrGoingAway)
-		_, err = s.Call(t.Context(), Request{}, nil) // the other direction goes on
+		// the draining side can still make calls
+		_, err = s.Call(t.Context(), Request{}, nil)
 		require.NoError(t, err)
 		require.NoError(t, s.Drain(t.Context()))
 		s.Close()
@@ -339,8 +348,8 @@ func TestDrain(t *testing.T) {
 	})
 }
 
-// TestDrainWaitsForTheAck: until the peer has seen that it shall send no more,
-// a request may be on its way.
+// TestDrainWaitsForTheAck checks that Drain waits for the goaway
+// acknowledgement, because requests may be in transit until then.
 func TestDrainWaitsForTheAck(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{Serve: echo})
@@ -362,8 +371,8 @@ func TestDrainWaitsForTheAck(t *testing.T) {
 	})
 }
 
-// TestDrainAndLargeRequests: those that were announced come through, others
-// fail unsent.
+// TestDrainAndLargeRequests checks that after a goaway, announced chunked
+// requests complete and unannounced ones fail with ErrNotSent.
 func TestDrainAndLargeRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, r := newRawPeer(t, Options{})
@@ -409,8 +418,8 @@ func TestDrainAndLargeRequests(t *testing.T) {
 	})
 }
 
-// TestCloseSaysNoGoodbye: a connection that says goodbye when it is closed, as
-// TLS does, is closed at once although its peer reads nothing.
+// TestCloseSkipsCloseNotify checks that Close does not block on a TLS-style
+// closing message when the peer is not reading.
 func TestCloseSkipsCloseNotify(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cn, sn := net.Pipe()
@@ -422,7 +431,7 @@ func TestCloseSkipsCloseNotify(t *testing.T) {
 	})
 }
 
-// polite says goodbye when it is closed.
+// closeNotifyConn writes a final message on Close, as a TLS connection does.
 type closeNotifyConn struct{ net.Conn }
 
 func (p closeNotifyConn) NetConn() net.Conn { return p.Conn }

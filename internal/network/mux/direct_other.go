@@ -7,7 +7,8 @@ import (
 	"net"
 )
 
-// direct writes to a socket without waiting, which is not done here.
+// directWriter is a stub. Non-blocking writes are not supported on this
+// platform.
 type directWriter struct{}
 
 func newDirectWriter(net.Conn) *directWriter { return nil }

@@ -13,7 +13,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// overSockets runs a test on two ends of a socket with small buffers, with records and without.
+// runOverSockets runs test on a TCP connection with small socket buffers, with
+// and without record encryption.
 func runOverSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
 	for _, name := range []string{"plain", "records"} {
 		t.Run(name, func(t *testing.T) {
@@ -35,7 +36,8 @@ func runOverSockets(t *testing.T, test func(t *testing.T, cn, sn net.Conn)) {
 	}
 }
 
-// Bodies of several chunks at a time arrive whole, also between small ones that their callers write themselves.
+// TestPortionsOverASocket checks that multi-chunk batches arrive intact when
+// mixed with small requests that callers write directly.
 func TestPortionsOverASocket(t *testing.T) {
 	runOverSockets(t, func(t *testing.T, cn, sn net.Conn) {
 		server := New(sn, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
@@ -55,7 +57,8 @@ func TestPortionsOverASocket(t *testing.T) {
 	})
 }
 
-// A portion that the socket does not take at once goes on chunk by chunk.
+// TestPortionExceedsSocketBuffer checks that when a non-blocking write accepts
+// only part of a batch, the rest is written chunk by chunk.
 func TestPortionExceedsSocketBuffer(t *testing.T) {
 	runOverSockets(t, func(t *testing.T, cn, sn net.Conn) {
 		body := pattern(maxBatchChunks * MaxFrameBody)
@@ -77,8 +80,8 @@ func TestPortionExceedsSocketBuffer(t *testing.T) {
 	})
 }
 
-// TestSocketTakesAPart: what a full socket does not take of an answer is
-// written by the writer, and nothing overtakes it.
+// TestPartialDirectWrite checks that the writer goroutine sends the remainder
+// of a partial non-blocking write before any later frame.
 func TestPartialDirectWrite(t *testing.T) { runOverSockets(t, testPartialDirectWrite) }
 
 func testPartialDirectWrite(t *testing.T, cn, sn net.Conn) {
@@ -92,7 +95,7 @@ func testPartialDirectWrite(t *testing.T, cn, sn net.Conn) {
 		number := binary.BigEndian.AppendUint64(nil, uint64(i))
 		_, err := sn.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: uint64(i)}, number, nil))
 		require.NoError(t, err)
-		if i%3 == 0 { // so that they come one by one
+		if i%3 == 0 { // wait, so that requests are not all read in one batch
 			for c.traffic.framesIn.Load() <= int64(i) {
 				runtime.Gosched()
 			}

@@ -9,7 +9,8 @@ import (
 	"syscall"
 )
 
-// direct writes to a socket without waiting. One goroutine at a time uses it.
+// A directWriter writes to a socket without blocking. It is not safe for
+// concurrent use.
 type directWriter struct {
 	raw syscall.RawConn
 	buf []byte
@@ -17,7 +18,8 @@ type directWriter struct {
 	try func(fd uintptr) bool
 }
 
-// newDirect returns nil for connections that are no sockets, such as TLS.
+// newDirectWriter returns a directWriter for nc, or nil if nc is not a plain
+// TCP connection (for example, if it uses TLS).
 func newDirectWriter(nc net.Conn) *directWriter {
 	tcp, ok := nc.(*net.TCPConn)
 	if !ok {
@@ -35,8 +37,9 @@ func newDirectWriter(nc net.Conn) *directWriter {
 	return d
 }
 
-// write returns how many bytes of b the socket took. What keeps it from taking
-// all is for the next writer to find out.
+// write writes as much of b as the socket accepts and returns the number of
+// bytes written. Errors are ignored, because the blocking write of the
+// remainder will report them.
 func (d *directWriter) write(b []byte) int {
 	d.buf, d.n = b, 0
 	err := d.raw.Write(d.try)
@@ -47,7 +50,9 @@ func (d *directWriter) write(b []byte) int {
 	return max(d.n, 0)
 }
 
-// writeParts returns how many bytes of parts the socket took. A full socket is no error, nor is a deadline of earlier writes.
+// writeParts writes as much of parts as the socket accepts and returns the
+// number of bytes written. Neither a full socket buffer nor an expired deadline
+// from an earlier write is an error.
 func (d *directWriter) writeParts(parts [][]byte) (n int, err error) {
 	_ = d.raw.Write(func(fd uintptr) bool {
 		n, err = sysWritev(int(fd), parts)
@@ -59,7 +64,8 @@ func (d *directWriter) writeParts(parts [][]byte) (n int, err error) {
 	return n, os.NewSyscallError("writev", err)
 }
 
-// A directSocket reads or writes as its net.Conn would, by [sysRead] or [sysWrite]. One goroutine uses it.
+// A directSocket reads and writes like its net.Conn, but uses [sysRead] and
+// [sysWrite]. It is not safe for concurrent use.
 type directSocket struct {
 	raw  syscall.RawConn
 	call func(fd int, b []byte) (int, error)
@@ -97,7 +103,8 @@ func (s *directSocket) Write(b []byte) (written int, err error) {
 	return written, err
 }
 
-// result returns what came of a call. waited is the error of waiting for the socket.
+// result returns the outcome of the last system call. waitErr is the error, if
+// any, from waiting for the socket to become ready.
 func (s *directSocket) result(call string, waitErr error) (int, error) {
 	if s.buf = nil; waitErr != nil {
 		return 0, waitErr

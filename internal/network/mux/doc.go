@@ -1,18 +1,25 @@
-// Package mux carries many concurrent calls over one connection between two
-// peers, and opens such a connection with a handshake that identifies both.
+// Package mux multiplexes concurrent calls over a single connection between two
+// peers, and implements the handshake that authenticates such a connection. The
+// protocol is symmetric: either side may call the other. Package peer uses it
+// for all traffic between nodes.
 //
-// A caller appends its frame to a buffer that all callers share; one goroutine
-// writes whatever has gathered with one Write. One goroutine reads. Requests
-// are served on the reading goroutine when Options.Fast takes them and in a
-// goroutine each otherwise. Bodies beyond Options.ChunkAbove travel in chunks
-// between which other frames go first, so that a large value delays no small
-// call.
+// Callers append their frames to a shared buffer, and a writer goroutine sends
+// the accumulated frames with one Write. A reader goroutine handles incoming
+// frames. It serves a request inline if Options.Fast accepts it, and otherwise
+// starts a goroutine for it. Bodies larger than Options.ChunkThreshold are sent
+// in chunks interleaved with other frames, so that a large value does not delay
+// small calls.
 //
-// Both ends are equal: each may call the other. Words: a call is a request and
-// what comes back; a packet is a one-way datagram; a stream is a large body
-// being sent, an assembly one being received; a batch is what one Write takes.
+// The package uses these terms:
 //
-// Everything that comes from the network is bounded before room is made for
-// it. Nothing here blocks but on channels and on the net.Conn given, and no
-// lock is held meanwhile, so all of it works in a testing/synctest bubble.
+//   - A call is a request together with its replies.
+//   - A packet is a one-way datagram.
+//   - A stream is a large body being sent in chunks.
+//   - An assembly is a large body being received in chunks.
+//   - A batch is the data that the writer sends in one iteration.
+//
+// Every size read from the network is checked against a limit before memory is
+// allocated for it. The package blocks only on channels and on the given
+// net.Conn, and never while holding a lock, so it works inside a
+// testing/synctest bubble.
 package mux

@@ -9,38 +9,42 @@ import (
 )
 
 var (
-	// ErrNotSent is matched by the error of a call of which provably no byte
-	// was written to the socket: the peer cannot have acted on it.
+	// ErrNotSent matches the error of a call whose request was definitely not
+	// written to the socket, so the peer cannot have acted on it.
 	ErrNotSent = errors.New("peercache: request not sent")
-	// ErrClosed is the reason of a Conn that was closed on this side.
+	// ErrClosed indicates that the connection was closed locally.
 	ErrClosed = errors.New("peercache: connection closed")
-	// ErrGoingAway: the peer takes no more requests on this connection.
+	// ErrGoingAway indicates that the peer accepts no more requests on this
+	// connection.
 	ErrGoingAway = errors.New("peercache: peer is going away")
-	// ErrTooLarge: a body is beyond MaxBody.
+	// ErrTooLarge indicates that a body exceeds Options.MaxBody.
 	ErrTooLarge = errors.New("peercache: body too large")
-	// ErrFull: too much waits to be written, and the caller does not wait for room.
-	ErrFull = errors.New("peercache: no room for the request")
-	// ErrProtocol: the peer sent what the protocol does not allow.
-	ErrProtocol = errors.New("peercache: protocol violated")
-	// ErrSlow: the peer does not read what it asked for.
-	ErrSlow = errors.New("peercache: peer does not read")
-	// ErrSilent: nothing came from the peer for Options.Silence.
-	ErrSilent = errors.New("peercache: peer is silent")
-	// ErrStalled: the peer does not go on with what it has begun to send.
-	ErrStalled = errors.New("peercache: peer does not go on")
+	// ErrFull is returned by Conn.Offer when the write queue is full.
+	ErrFull = errors.New("peercache: write queue is full")
+	// ErrProtocol indicates that the peer violated the protocol.
+	ErrProtocol = errors.New("peercache: protocol violation")
+	// ErrSlow indicates that the peer is not reading the replies to its
+	// requests.
+	ErrSlow = errors.New("peercache: peer is not reading its replies")
+	// ErrSilent indicates that the peer sent no data, not even a keepalive
+	// response, within Options.SilenceTimeout.
+	ErrSilent = errors.New("peercache: keepalive timed out")
+	// ErrStalled indicates that the peer stopped sending in the middle of a
+	// frame or body.
+	ErrStalled = errors.New("peercache: peer stalled while sending a message")
 
-	errTooManyCalls    = errors.New("peercache: too many calls")
-	errReplyCapacity   = errors.New("peercache: too many large replies at once")
-	errDuplicateCallID = fmt.Errorf("%w: call id used twice", ErrProtocol)
-	errBadChunk        = fmt.Errorf("%w: chunk beyond the body announced", ErrProtocol)
-	errUnexpectedKind  = fmt.Errorf("%w: unexpected kind of frame", ErrProtocol)
+	errTooManyCalls    = errors.New("peercache: too many calls in flight")
+	errReplyCapacity   = errors.New("peercache: too many large replies in flight")
+	errDuplicateCallID = fmt.Errorf("%w: duplicate call ID", ErrProtocol)
+	errBadChunk        = fmt.Errorf("%w: chunk does not match the announced body size", ErrProtocol)
+	errUnexpectedKind  = fmt.Errorf("%w: unexpected frame kind", ErrProtocol)
 )
 
-// CallError is the error of a call that got no answer: the connection broke,
-// the context ended (Err is then the context's error), the body is too large.
-// It matches Err and, unless Sent, ErrNotSent.
+// CallError is the error of a call that received no reply, for example because
+// the connection failed, the context was done or the body was too large. It
+// wraps Err and, if Sent is false, [ErrNotSent].
 type CallError struct {
-	Sent bool // a byte of the request may have reached the socket
+	Sent bool // whether any part of the request may have been written
 	Err  error
 }
 
@@ -51,7 +55,7 @@ func (e *CallError) Error() string {
 	return fmt.Sprintf("%v: %v", ErrNotSent, e.Err)
 }
 
-// Unwrap returns Err, and ErrNotSent unless e.Sent.
+// Unwrap returns e.Err and, if the request was not sent, [ErrNotSent].
 func (e *CallError) Unwrap() []error {
 	if e.Sent {
 		return []error{e.Err}
@@ -59,7 +63,7 @@ func (e *CallError) Unwrap() []error {
 	return []error{e.Err, ErrNotSent}
 }
 
-// RemoteError is the peer's refusal or failure to serve a request.
+// RemoteError reports that the peer rejected a request or failed to serve it.
 type RemoteError struct {
 	Code wire.ErrorCode
 	Text string
@@ -67,25 +71,26 @@ type RemoteError struct {
 
 func (e *RemoteError) Error() string {
 	if e.Text == "" {
-		return fmt.Sprintf("peercache: peer answers: %v", e.Code)
+		return fmt.Sprintf("peercache: remote error: %v", e.Code)
 	}
-	return fmt.Sprintf("peercache: peer answers: %v: %s", e.Code, e.Text)
+	return fmt.Sprintf("peercache: remote error: %v: %s", e.Code, e.Text)
 }
 
-// Is makes the codes for an ended context match the context's errors.
+// Is matches wire.CodeDeadline to context.DeadlineExceeded and
+// wire.CodeCanceled to context.Canceled.
 func (e *RemoteError) Is(target error) bool {
 	return e.Code == wire.CodeDeadline && target == context.DeadlineExceeded ||
 		e.Code == wire.CodeCanceled && target == context.Canceled
 }
 
-// Refused reports whether the peer did not look at the request: it has had no
-// effect and may be made again.
+// Refused reports whether the peer rejected the request without processing it.
+// Such a request had no effect and is safe to retry.
 func (e *RemoteError) Refused() bool {
 	return e.Code == wire.CodeBusy || e.Code == wire.CodeClosing || e.Code == wire.CodeUnsupported
 }
 
-// maxText bounds the text of an error frame that is kept.
+// maxErrorText is the maximum length, in bytes, of the text in an error frame.
 const maxErrorText = 1 << 10
 
-// clip shortens a text to maxText.
+// truncateText truncates s to maxErrorText bytes.
 func truncateText(s string) string { return s[:min(len(s), maxErrorText)] }

@@ -13,8 +13,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// FuzzConn feeds arbitrary bytes to a Conn that has a call of its own under
-// way: no panic, nothing left behind, no room beyond the bounds.
+// FuzzConn feeds arbitrary bytes to a Conn that has a call in flight. The Conn
+// must not panic, leak calls or exceed its memory limits.
 func FuzzConn(f *testing.F) {
 	frames := func(headers ...wire.Header) (b []byte) {
 		for _, h := range headers {
@@ -26,7 +26,7 @@ func FuzzConn(f *testing.F) {
 		}
 		return b
 	}
-	const first = 1 << slotBits // the call id of the Conn's first call
+	const first = 1 << slotBits // ID of the Conn's first call
 	large := wire.Fields{BodySize: 8}
 	f.Add(frames(wire.Header{Kind: wire.KindRequest, Call: 1, Code: 1}, wire.Header{Kind: wire.KindCancel, Call: 1}, wire.Header{Kind: wire.KindPacket}))
 	f.Add(frames(wire.Header{Kind: wire.KindRequest, Call: 1, Fields: large}, wire.Header{Kind: wire.KindChunk, Call: 1}, wire.Header{Kind: wire.KindChunk, Call: 1}))
@@ -59,7 +59,7 @@ func FuzzConn(f *testing.F) {
 		require.LessOrEqual(t, s.Serving, opts.MaxInFlight)
 		require.LessOrEqual(t, announcedBytes(c), 2*maxStreams*opts.MaxBody())
 		sn.Close()
-		wg.Wait() // the call has failed or was answered
+		wg.Wait() // the call has failed or received a reply
 		c.Close()
 		require.Error(t, c.Err())
 		require.Zero(t, c.Stats().Calls)
@@ -67,7 +67,8 @@ func FuzzConn(f *testing.F) {
 	})
 }
 
-// unfinished returns how many requests of c's peer were never received whole.
+// incompleteRequests returns the number of inbound requests on c whose body
+// never fully arrived.
 func incompleteRequests(c *Conn) (n int) {
 	for _, s := range c.requests.calls {
 		if s.in != nil {
@@ -77,8 +78,8 @@ func incompleteRequests(c *Conn) (n int) {
 	return n
 }
 
-// FuzzServerHandshake feeds arbitrary bytes to the side that is dialed. With a
-// secret nobody gets in.
+// FuzzServerHandshake feeds arbitrary bytes to a server that has a secret. The
+// handshake must always fail.
 func FuzzServerHandshake(f *testing.F) {
 	c := record(f, local(1), local(2))
 	f.Add(c.client)
@@ -92,7 +93,8 @@ func FuzzServerHandshake(f *testing.F) {
 	})
 }
 
-// FuzzClientHandshake feeds arbitrary bytes to the side that dials.
+// FuzzClientHandshake feeds arbitrary bytes to a client that has a secret. The
+// handshake must always fail.
 func FuzzClientHandshake(f *testing.F) {
 	c := record(f, local(1), local(2))
 	f.Add(c.client)
@@ -105,7 +107,7 @@ func FuzzClientHandshake(f *testing.F) {
 	})
 }
 
-// FuzzHello reads an arbitrary hello; what can be read can be written.
+// FuzzHello checks that any hello message that parses also round-trips.
 func FuzzHello(f *testing.F) {
 	h := hello{min: 1, max: 2, features: 3, purpose: PurposeCalls, hasSecret: true, clock: 5}
 	f.Add(h.append(nil))
@@ -122,7 +124,8 @@ func FuzzHello(f *testing.F) {
 	})
 }
 
-// FuzzWords reads what goes with a proof; what can be read can be written.
+// FuzzAuthPayloads parses arbitrary authentication messages and payloads, and
+// checks that any valid clientPayload round-trips.
 func FuzzAuthPayloads(f *testing.F) {
 	w := clientPayload{id: local(1).Self, expect: 4, clock: 5}
 	f.Add(w.append(nil))

@@ -13,64 +13,70 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Version2 is the only version of the protocol that is spoken. Version 1 told
-// strangers the identity of a member. A peer that speaks nothing else is
-// refused, whatever the secret, so that no attacker can make two ends fall back
-// to it.
+// Version2 is the only supported protocol version. Version 1 revealed a
+// member's identity to unauthenticated peers. Peers that support only version 1
+// are rejected even if they know the secret, which prevents downgrade attacks.
 const Version2 = 2
 
-// Local is what one side brings to a handshake.
+// Local is the local side's configuration for a handshake.
 type Local struct {
 	Self Identity
-	// MinVersion and MaxVersion are the versions of the protocol that this side
-	// speaks. Default: Version2. The highest in common is spoken.
+	// MinVersion and MaxVersion are the range of supported protocol versions.
+	// Both default to Version2. The handshake selects the highest version that
+	// both sides support.
 	MinVersion, MaxVersion uint16
-	// Features are bits for what this side can do beyond its version.
+	// Features is a bit set of the optional features that this side supports.
 	Features uint64
-	// Secret is proven to the other side, and the other side has to prove it or
-	// one of AcceptSecrets. Empty: no proofs, and AcceptSecrets do not count.
-	// If only one side has a Secret, both refuse.
+	// Secret is the shared secret with which this side authenticates itself.
+	// The peer must authenticate with Secret or one of AcceptSecrets. If Secret
+	// is empty, authentication is disabled and AcceptSecrets is ignored. The
+	// handshake fails if only one side has a Secret.
 	Secret        string
 	AcceptSecrets []string
-	// Channel is what only the two ends of the channel below know, such as what TLS exports (RFC
-	// 9266). With a Secret both ends must have the same, or there is an attacker in between;
-	// without a Channel all that follows the handshake is encrypted and authenticated. Empty: the
-	// channel protects nothing.
+	// ChannelBinding is a value known only to the two ends of the underlying
+	// secure channel, such as the TLS exporter value (RFC 9266). If Secret is
+	// set, both sides must have the same binding; a mismatch indicates a man in
+	// the middle. An empty binding means that the channel is not secure. In
+	// that case, if Secret is set, this package encrypts and authenticates all
+	// traffic after the handshake.
 	ChannelBinding []byte
-	// Now is the wall clock. Default: time.Now.
+	// Now returns the wall-clock time. It defaults to time.Now.
 	Now func() time.Time
-	// Heard is called on the dialing side when the other one has answered and
-	// the handshake goes on. May be nil.
+	// OnServerHello, if not nil, is called on the dialing side when the
+	// server's hello arrives.
 	OnServerHello func()
 }
 
-// Session is what a handshake brought about.
+// Session is the result of a successful handshake.
 type Session struct {
 	Peer     Identity
 	Purpose  Purpose
 	Version  uint16
-	Features uint64 // those of both sides
-	// ClockOffset is the peer's wall clock minus this side's, from four
-	// readings as in NTP; it is off by at most half of RTT.
+	Features uint64 // features that both sides support
+	// ClockOffset is the peer's wall clock minus the local one, estimated from
+	// four timestamps as in NTP. Its error is at most half of RTT.
 	ClockOffset time.Duration
 	RTT         time.Duration
-	// Conn is what the conversation goes on over: the connection of the handshake,
-	// or one that protects what is written to it.
+	// Conn is the connection to use after the handshake. It is either the
+	// original connection or an encrypting wrapper around it.
 	Conn net.Conn
 }
 
-// ClientHandshake opens nc for a purpose, as the side that dialed. expect is
-// the incarnation that must be there; 0: any. All is done by the deadline (the
-// zero time: no deadline), which is cleared at the end. It reads nothing beyond
-// the handshake; the caller goes on with the session's Conn. Every error is a
-// *HandshakeError; the caller closes nc then.
+// ClientHandshake performs the dialing side of the handshake on nc. If expect
+// is not 0, the server must have that incarnation. The handshake must finish by
+// deadline, unless deadline is the zero time. On success, the deadline is
+// cleared, no bytes past the handshake have been read, and the caller continues
+// on Session.Conn. On failure, the error is a [*HandshakeError] and the caller
+// must close nc.
 //
-// The client proves its secret first, so that strangers get nothing computed
-// from the server's; the server's proof is checked before ClientHandshake
-// returns. The identity of either side travels with its proof, and with a
-// secret only a peer that knows the secret can read it. A refusal that tells
-// the identity of its sender is proven as well.
-func ClientHandshake(nc net.Conn, deadline time.Time, local Local, purpose Purpose, expect uint64) (*Session, error) {
+// The client authenticates first, so an unauthenticated peer never receives a
+// value derived from the server's secret. The server is authenticated before
+// ClientHandshake returns. Each side sends its identity in its authentication
+// message, encrypted if a secret is configured. A refusal that reveals the
+// sender's identity is also authenticated.
+func ClientHandshake(
+	nc net.Conn, deadline time.Time, local Local, purpose Purpose, expect uint64,
+) (*Session, error) {
 	s, err := newHandshake(nc, deadline, local)
 	if err == nil {
 		var session *Session
@@ -83,12 +89,17 @@ func ClientHandshake(nc net.Conn, deadline time.Time, local Local, purpose Purpo
 	return nil, err
 }
 
-// ServerHandshake is the other side of ClientHandshake. admit, if not nil, is
-// asked once the client has proved itself and before it is told that it is
-// welcome; an error of Refuse tells the client why, any other reaches it as
-// text. Before that the client is not told the server's identity, unless there
-// is no secret.
-func ServerHandshake(nc net.Conn, deadline time.Time, local Local, admit func(peer Identity, purpose Purpose) error) (*Session, error) {
+// ServerHandshake performs the accepting side of the handshake. See
+// [ClientHandshake].
+//
+// If admit is not nil, it is called after the client has authenticated and
+// decides whether to accept the connection. An error created by [Refuse]
+// reaches the client with its code; any other error is sent as text. If a
+// secret is configured, the server does not reveal its identity until the
+// client has authenticated.
+func ServerHandshake(
+	nc net.Conn, deadline time.Time, local Local, admit func(peer Identity, purpose Purpose) error,
+) (*Session, error) {
 	s, err := newHandshake(nc, deadline, local)
 	if err == nil {
 		var session *Session
@@ -101,17 +112,19 @@ func ServerHandshake(nc net.Conn, deadline time.Time, local Local, admit func(pe
 	return nil, err
 }
 
-// side is one side of a handshake under way.
+// handshake is one side's state during a handshake.
 type handshake struct {
-	nc     net.Conn
-	local  Local
-	peer   Identity         // what it says it is, once that is proven
-	transcript   digest           // once both hellos are there
-	clientAuth  []byte           // the client's statement
-	peerSecret string           // the secret that the other side has shown
-	key    *ecdh.PrivateKey // for this connection alone; nil: what follows is not encrypted
-	sharedKey []byte           // what the keys of both sides make; no third party can know it
-	authenticated bool             // the other side has shown a secret, or there is none
+	nc         net.Conn
+	local      Local
+	peer       Identity         // set once the peer is authenticated
+	transcript digest           // digest of both hello messages
+	clientAuth []byte           // the client's encoded authMessage
+	peerSecret string           // the secret that the peer authenticated with
+	key        *ecdh.PrivateKey // ephemeral key, or nil if records are not used
+	sharedKey  []byte           // X25519 shared secret
+	// authenticated is set once the peer's authMessage has been accepted, even
+	// if no secret is configured.
+	authenticated bool
 }
 
 func newHandshake(nc net.Conn, deadline time.Time, local Local) (*handshake, *HandshakeError) {
@@ -122,7 +135,9 @@ func newHandshake(nc net.Conn, deadline time.Time, local Local) (*handshake, *Ha
 		local.Now = time.Now
 	}
 	if id := &local.Self; max(len(id.Cluster), len(id.Name)) > maxIdentity || len(id.Addr) > maxAddr {
-		return nil, &HandshakeError{Code: RefusedOther, Text: fmt.Sprintf("cluster and name have at most %d bytes, the address %d", maxIdentity, maxAddr)}
+		text := fmt.Sprintf("cluster and node names are limited to %d bytes and the address to %d",
+			maxIdentity, maxAddr)
+		return nil, &HandshakeError{Code: RefusedOther, Text: text}
 	}
 	if err := nc.SetDeadline(deadline); err != nil {
 		return nil, &HandshakeError{Code: Broken, Err: err}
@@ -130,7 +145,7 @@ func newHandshake(nc net.Conn, deadline time.Time, local Local) (*handshake, *Ha
 	return &handshake{nc: nc, local: local}, nil
 }
 
-// end clears the deadline.
+// clearDeadline removes the handshake deadline from the connection.
 func (s *handshake) clearDeadline() *HandshakeError {
 	if err := s.nc.SetDeadline(time.Time{}); err != nil {
 		return s.withPeer(&HandshakeError{Code: Broken, Err: err})
@@ -138,7 +153,7 @@ func (s *handshake) clearDeadline() *HandshakeError {
 	return nil
 }
 
-// failed adds the identity of the other side to err.
+// withPeer sets err.Peer to the peer's identity unless it is already set.
 func (s *handshake) withPeer(err *HandshakeError) *HandshakeError {
 	if err != nil && err.Peer == (Identity{}) {
 		err.Peer = s.peer
@@ -146,30 +161,34 @@ func (s *handshake) withPeer(err *HandshakeError) *HandshakeError {
 	return err
 }
 
-// fail makes the error of a fault found on this side, of which the other side
-// is not told.
+// fail returns a handshake error without notifying the peer.
 func (s *handshake) fail(code HandshakeCode, text string) *HandshakeError {
 	return s.withPeer(&HandshakeError{Code: code, Text: text})
 }
 
-// refuse makes the same and tells the other side; here is what this side reads,
-// there what the other does. A peer that has proved itself is told the identity
-// of this side, with a proof.
+// refuse sends the peer a refusal containing remoteText and returns a handshake
+// error containing localText. If the peer has authenticated, the refusal is
+// authenticated too and includes this side's identity.
 func (s *handshake) refuse(code HandshakeCode, localText, remoteText string) *HandshakeError {
 	if !s.authenticated {
 		_ = sendMessage(s.nc, msgRefusal, appendRefusal(nil, code, remoteText, new(Identity)))
-	} else if payload, err := s.sealAuth(roleRefusal, appendRefusal(nil, code, remoteText, &s.local.Self)); err == nil {
-		_ = sendMessage(s.nc, msgAuthRefusal, payload)
+		return s.fail(code, localText)
+	}
+	refusal := appendRefusal(nil, code, remoteText, &s.local.Self)
+	if message, err := s.sealAuth(roleRefusal, refusal); err == nil {
+		_ = sendMessage(s.nc, msgAuthRefusal, message)
 	}
 	return s.fail(code, localText)
 }
 
-// agree notes what both sides have said.
+// setTranscript records the digest of the negotiated version and both hello
+// messages.
 func (s *handshake) setTranscript(version uint16, clientHello, serverHello []byte) {
 	s.transcript = newDigest([]byte(proofDomain), wire.AppendUint16(nil, version), clientHello, serverHello)
 }
 
-// state makes a statement of a role.
+// sealAuth returns an encoded authMessage that carries payload for the given
+// role.
 func (s *handshake) sealAuth(role string, payload []byte) ([]byte, *HandshakeError) {
 	secret := s.local.Secret
 	if secret != "" {
@@ -183,8 +202,9 @@ func (s *handshake) sealAuth(role string, payload []byte) ([]byte, *HandshakeErr
 	return m.append(nil), nil
 }
 
-// hear returns the word of a statement, and false when it does not show a secret
-// that this side accepts.
+// openAuth verifies an encoded authMessage and returns its decrypted payload.
+// It returns ok == false if the message was not authenticated with an accepted
+// secret.
 func (s *handshake) openAuth(role string, message []byte) (payload []byte, ok bool, parseErr *HandshakeError) {
 	var m authMessage
 	if err := m.parse(message); err != nil {
@@ -217,22 +237,33 @@ func (s *handshake) openAuth(role string, message []byte) (payload []byte, ok bo
 	return payload, true, nil
 }
 
-// hello returns this side's hello.
+// hello builds this side's hello message, generating an ephemeral key if one is
+// needed.
 func (s *handshake) hello() hello {
 	l := &s.local
-	h := hello{min: l.MinVersion, max: l.MaxVersion, features: l.Features, hasSecret: l.Secret != "", channel: channelDigest(l.ChannelBinding)}
-	_, _ = rand.Read(h.nonce[:]) // never fails
+	h := hello{
+		min:       l.MinVersion,
+		max:       l.MaxVersion,
+		features:  l.Features,
+		hasSecret: l.Secret != "",
+		channel:   channelDigest(l.ChannelBinding),
+	}
+	_, _ = rand.Read(h.nonce[:]) // rand.Read never fails
 	if s.usesRecords() {
-		s.key, _ = ecdh.X25519().GenerateKey(rand.Reader) // nor does that
+		s.key, _ = ecdh.X25519().GenerateKey(rand.Reader) // cannot fail with rand.Reader
 		h.keyShare = s.key.PublicKey().Bytes()
 	}
 	return h
 }
 
-// seals reports whether what follows the handshake is encrypted by this package.
-func (s *handshake) usesRecords() bool { return s.local.Secret != "" && len(s.local.ChannelBinding) == 0 }
+// usesRecords reports whether this package encrypts the traffic that follows
+// the handshake.
+func (s *handshake) usesRecords() bool {
+	return s.local.Secret != "" && len(s.local.ChannelBinding) == 0
+}
 
-// share takes the other side's share of what both keys make.
+// deriveSharedKey computes the X25519 shared secret from the key share in the
+// peer's hello.
 func (s *handshake) deriveSharedKey(h *hello) *HandshakeError {
 	if !s.usesRecords() {
 		return nil
@@ -247,9 +278,10 @@ func (s *handshake) deriveSharedKey(h *hello) *HandshakeError {
 	return nil
 }
 
-// read reads one of the messages that are due. A refusal without a proof is
-// believed only if it is about what comes before one: else an attacker on the
-// way could say that a member's process is another one now.
+// read reads the next handshake message, which must be of one of the wanted
+// kinds. If a secret is configured, an unauthenticated refusal is trusted only
+// for failures that can occur before authentication. Otherwise an attacker
+// could forge a refusal claiming that a member has restarted.
 func (s *handshake) read(want ...byte) (kind byte, body []byte, failed *HandshakeError) {
 	kind, body, failed = readMessage(s.nc, want...)
 	if failed == nil || !failed.Remote || s.local.Secret == "" {
@@ -259,14 +291,15 @@ func (s *handshake) read(want ...byte) (kind byte, body []byte, failed *Handshak
 	case RefusedSecret, RefusedVersion, RefusedMalformed, RefusedPurpose, RefusedChannel:
 		return 0, nil, failed
 	default:
-		return 0, nil, s.fail(RefusedMalformed, "a refusal that is not proven: "+failed.Text)
+		return 0, nil, s.fail(RefusedMalformed, "unauthenticated refusal: "+failed.Text)
 	}
 }
 
-// micros reads the wall clock.
+// nowMicros returns the wall-clock time in Unix microseconds.
 func (s *handshake) nowMicros() uint64 { return uint64(s.local.Now().UnixMicro()) }
 
-// common returns the highest version that both sides speak, or 0.
+// commonVersion returns the highest version in [low, high] that this side
+// supports, or 0 if there is none.
 func (s *handshake) commonVersion(low, high uint16) uint16 {
 	v := min(high, s.local.MaxVersion)
 	if v < low || v < s.local.MinVersion {
@@ -275,19 +308,24 @@ func (s *handshake) commonVersion(low, high uint16) uint16 {
 	return v
 }
 
-// checkSecrets reports that only one side has a secret.
+// checkSecrets refuses the connection if only one side has a secret.
 func (s *handshake) checkSecrets(h *hello) *HandshakeError {
+	const (
+		onlyPeer  = "peer has a secret but this node does not"
+		onlyLocal = "this node has a secret but the peer does not"
+	)
 	switch {
 	case h.hasSecret && s.local.Secret == "":
-		return s.refuse(RefusedSecret, "a secret there, none here", "no secret there, one here")
+		return s.refuse(RefusedSecret, onlyPeer, onlyLocal)
 	case !h.hasSecret && s.local.Secret != "":
-		return s.refuse(RefusedSecret, "no secret there, one here", "a secret there, none here")
+		return s.refuse(RefusedSecret, onlyLocal, onlyPeer)
 	}
 	return nil
 }
 
-// channelSign shows what this side knows of the channel below to a peer that
-// knows it as well. It is a part of what is proven.
+// channelDigest hashes a channel binding for inclusion in the hello message,
+// where it becomes part of the authenticated transcript. It returns nil for an
+// empty binding.
 func channelDigest(channel []byte) []byte {
 	if len(channel) == 0 {
 		return nil
@@ -296,57 +334,67 @@ func channelDigest(channel []byte) []byte {
 	return sign[:]
 }
 
-// checkChannel reports that the two ends are not those of one channel.
+// checkChannel refuses the connection if a secret is configured and the two
+// sides' channel bindings differ.
 func (s *handshake) checkChannel(h *hello) *HandshakeError {
+	const (
+		onlyPeer  = "peer uses TLS but this node does not"
+		onlyLocal = "this node uses TLS but the peer does not"
+	)
 	own := channelDigest(s.local.ChannelBinding)
 	switch {
 	case s.local.Secret == "" || bytes.Equal(own, h.channel):
 		return nil
 	case len(own) == 0:
-		return s.refuse(RefusedChannel, "TLS there, none here", "no TLS there, TLS here")
+		return s.refuse(RefusedChannel, onlyPeer, onlyLocal)
 	case len(h.channel) == 0:
-		return s.refuse(RefusedChannel, "no TLS there, TLS here", "TLS there, none here")
+		return s.refuse(RefusedChannel, onlyLocal, onlyPeer)
 	default:
-		const text = "somebody in between speaks TLS with each of the two"
+		const text = "TLS is terminated by a proxy or attacker between the nodes"
 		return s.refuse(RefusedChannel, text, text)
 	}
 }
 
-// A mismatch is why two ends do not belong together.
+// A mismatch describes why two nodes must not connect to each other.
 type mismatch struct {
-	code        HandshakeCode
-	localText, remoteText string // what each side reads
+	code                  HandshakeCode
+	localText, remoteText string // error text for this side and for the peer
 }
 
-// compare compares the peer's identity with this side's and with what this side
-// wants. expected is the incarnation that this side wants to meet, theirs the
-// one that the peer does.
+// checkIdentity checks that the peer's identity is compatible with this side's.
+// expected is the incarnation that this side expects the peer to have, and
+// remote is the incarnation that the peer expects this side to have. Zero
+// matches any incarnation.
 func (s *handshake) checkIdentity(purpose Purpose, expected, remote uint64) *mismatch {
 	self, peer := &s.local.Self, &s.peer
 	switch {
 	case peer.Cluster != self.Cluster:
+		const format = "peer is in cluster %q, this node is in %q"
 		return &mismatch{RefusedCluster,
-			fmt.Sprintf("cluster %q there, %q here", printable(peer.Cluster), self.Cluster),
-			fmt.Sprintf("cluster %q there, %q here", self.Cluster, peer.Cluster)}
+			fmt.Sprintf(format, printable(peer.Cluster), self.Cluster),
+			fmt.Sprintf(format, self.Cluster, peer.Cluster)}
 	case peer.Shards != self.Shards:
+		const format = "peer has %d shards, this node has %d"
 		return &mismatch{RefusedShards,
-			fmt.Sprintf("%d shards there, %d here", peer.Shards, self.Shards),
-			fmt.Sprintf("%d shards there, %d here", self.Shards, peer.Shards)}
+			fmt.Sprintf(format, peer.Shards, self.Shards),
+			fmt.Sprintf(format, self.Shards, peer.Shards)}
 	case peer.Incarnation == self.Incarnation && purpose != PurposeProbe:
 		const text = "both ends are the same process"
 		return &mismatch{RefusedSelf, text, text}
 	case expected != 0 && peer.Incarnation != expected:
 		return &mismatch{RefusedIncarnation,
-			fmt.Sprintf("%016x is there, %016x was expected", peer.Incarnation, expected),
-			fmt.Sprintf("%016x expected %016x here", self.Incarnation, expected)}
+			fmt.Sprintf("peer has incarnation %016x, expected %016x", peer.Incarnation, expected),
+			fmt.Sprintf("peer %016x expected this node to be %016x", self.Incarnation, expected)}
 	case remote != 0 && remote != self.Incarnation:
 		return &mismatch{RefusedIncarnation,
-			fmt.Sprintf("%016x was expected, this is %016x", remote, self.Incarnation),
-			fmt.Sprintf("%016x is there, %016x was expected", self.Incarnation, remote)}
+			fmt.Sprintf("peer expected incarnation %016x, this node is %016x", remote, self.Incarnation),
+			fmt.Sprintf("peer has incarnation %016x, expected %016x", self.Incarnation, remote)}
 	}
 	return nil
 }
 
+// runClient sends the client's hello and authMessage and verifies the server's
+// responses.
 func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *HandshakeError) {
 	own := s.hello()
 	own.purpose = purpose
@@ -366,7 +414,9 @@ func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *Handsh
 		s.local.OnServerHello()
 	}
 	var remote hello
-	known, parseErr := remote.parse(serverHello, func(low, high uint16) bool { return low == high && s.commonVersion(low, high) != 0 })
+	known, parseErr := remote.parse(serverHello, func(low, high uint16) bool {
+		return low == high && s.commonVersion(low, high) != 0
+	})
 	if parseErr != nil {
 		return nil, s.fail(RefusedMalformed, parseErr.Error())
 	}
@@ -374,7 +424,7 @@ func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *Handsh
 		return nil, s.fail(RefusedVersion, s.versionMismatchText(remote.min, remote.max))
 	}
 	if remote.purpose != purpose {
-		return nil, s.fail(RefusedMalformed, "the server answers for another purpose")
+		return nil, s.fail(RefusedMalformed, "server hello has the wrong connection purpose")
 	}
 	if err := s.checkSecrets(&remote); err != nil {
 		return nil, err
@@ -401,23 +451,24 @@ func (s *handshake) runClient(purpose Purpose, expect uint64) (*Session, *Handsh
 		return nil, err
 	}
 	if m := s.checkIdentity(purpose, expect, 0); m != nil {
-		return nil, s.fail(m.code, m.localText) // the server has seen nothing of it
+		return nil, s.fail(m.code, m.localText) // the server did not detect the mismatch
 	}
 	conn, err := s.secureConn(true, s.fullTranscript(accept))
 	if err != nil {
 		return nil, err
 	}
-	return s.session(conn, &own, &remote, remote.max,
-		meanOffset(clockDiff(remote.clock, own.clock), clockDiff(remote.clock, payload.clock)), receivedAt.Sub(sent)), nil
+	offset := meanOffset(clockDiff(remote.clock, own.clock), clockDiff(remote.clock, payload.clock))
+	return s.session(conn, &own, &remote, remote.max, offset, receivedAt.Sub(sent)), nil
 }
 
-// spoken is the digest of all that was said, the server's statement included.
+// fullTranscript returns the digest of the whole handshake, including the
+// server's accept message.
 func (s *handshake) fullTranscript(accept []byte) digest {
 	return newDigest([]byte(proofDomain), s.transcript[:], s.clientAuth, accept)
 }
 
-// welcome reads the server's answer to the client's proof, and with it the
-// server's identity.
+// readAccept reads and verifies the server's response to the client's
+// authMessage, and records the server's identity.
 func (s *handshake) readAccept() (message []byte, err *HandshakeError) {
 	kind, message, err := s.read(msgAccept, msgAuthRefusal)
 	if err != nil {
@@ -432,7 +483,7 @@ func (s *handshake) readAccept() (message []byte, err *HandshakeError) {
 		return nil, err
 	}
 	if !ok {
-		return nil, s.fail(RefusedSecret, "the other side does not prove a secret that is accepted here")
+		return nil, s.fail(RefusedSecret, "peer did not authenticate with an accepted secret")
 	}
 	s.authenticated = true
 	if kind == msgAuthRefusal {
@@ -445,6 +496,8 @@ func (s *handshake) readAccept() (message []byte, err *HandshakeError) {
 	return message, nil
 }
 
+// runServer responds to the client's hello, verifies the client's authMessage,
+// and accepts or refuses the connection.
 func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *HandshakeError) {
 	_, clientHello, err := s.read(msgClientHello)
 	if err != nil {
@@ -452,18 +505,21 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 	}
 	receivedAt := s.nowMicros()
 	var remote hello
-	known, parseErr := remote.parse(clientHello, func(low, high uint16) bool { return s.commonVersion(low, high) != 0 })
+	known, parseErr := remote.parse(clientHello, func(low, high uint16) bool {
+		return s.commonVersion(low, high) != 0
+	})
 	if parseErr != nil {
-		return nil, s.fail(RefusedMalformed, parseErr.Error()) // a stranger is not told
+		// The client does not speak this protocol, so do not send a refusal.
+		return nil, s.fail(RefusedMalformed, parseErr.Error())
 	}
 	if !known {
 		text := s.versionMismatchText(remote.min, remote.max)
-		return nil, s.refuse(RefusedVersion, text,
-			fmt.Sprintf("versions %d to %d there, %d to %d here", s.local.MinVersion, s.local.MaxVersion, remote.min, remote.max))
+		return nil, s.refuse(RefusedVersion, text, fmt.Sprintf(versionMismatchFormat,
+			s.local.MinVersion, s.local.MaxVersion, remote.min, remote.max))
 	}
 	version := s.commonVersion(remote.min, remote.max)
 	if remote.purpose == 0 || remote.purpose >= purposeEnd {
-		text := fmt.Sprintf("%v is unknown", remote.purpose)
+		text := fmt.Sprintf("unknown %v", remote.purpose)
 		return nil, s.refuse(RefusedPurpose, text, text)
 	}
 	if err := s.checkSecrets(&remote); err != nil {
@@ -493,7 +549,9 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 		return nil, err
 	}
 	if !ok {
-		return nil, s.refuse(RefusedSecret, "the other side does not prove a secret that is accepted here", "the secret is not accepted there")
+		return nil, s.refuse(RefusedSecret,
+			"peer did not authenticate with an accepted secret",
+			"peer does not accept this node's secret")
 	}
 	s.authenticated = true
 	var client clientPayload
@@ -531,7 +589,9 @@ func (s *handshake) runServer(admit func(Identity, Purpose) error) (*Session, *H
 		meanOffset(clockDiff(remote.clock, receivedAt), clockDiff(client.clock, own.clock)), max(rtt, 0)), nil
 }
 
-func (s *handshake) session(conn net.Conn, own, remote *hello, version uint16, clockOffset, rtt time.Duration) *Session {
+func (s *handshake) session(
+	conn net.Conn, own, remote *hello, version uint16, clockOffset, rtt time.Duration,
+) *Session {
 	return &Session{
 		Conn: conn,
 		Peer: s.peer, Purpose: own.purpose, Version: version, Features: own.features & remote.features,
@@ -539,19 +599,23 @@ func (s *handshake) session(conn net.Conn, own, remote *hello, version uint16, c
 	}
 }
 
+const versionMismatchFormat = "peer supports versions %d to %d, this node supports %d to %d"
+
 func (s *handshake) versionMismatchText(low, high uint16) string {
-	return fmt.Sprintf("versions %d to %d there, %d to %d here", low, high, s.local.MinVersion, s.local.MaxVersion)
+	return fmt.Sprintf(versionMismatchFormat, low, high, s.local.MinVersion, s.local.MaxVersion)
 }
 
-// maxClockDiff bounds what a clock reading from the network can bring about.
+// maxClockDiff caps differences computed from a peer's timestamps, so that they
+// cannot overflow.
 const maxClockDiff = 100 * 365 * 24 * time.Hour
 
-// clockDiff returns a minus b, two Unix times in microseconds, within bounds.
+// clockDiff returns a-b, clamped to ±maxClockDiff. Both arguments are Unix
+// times in microseconds.
 func clockDiff(a, b uint64) time.Duration {
 	d := int64(a - b)
 	return time.Duration(min(max(d, -maxClockDiff.Microseconds()), maxClockDiff.Microseconds())) * time.Microsecond
 }
 
-// offset returns the mean of two readings of how far the peer's clock is
-// ahead, one made on the way there and one on the way back.
+// meanOffset estimates the peer's clock offset by averaging one sample from
+// each direction, which cancels symmetric network delay.
 func meanOffset(remoteText, back time.Duration) time.Duration { return remoteText/2 + back/2 }

@@ -6,30 +6,43 @@ import (
 	"strings"
 )
 
-// HandshakeCode says why a handshake failed. The numbers are fixed for ever.
+// HandshakeCode is the reason a handshake failed. The values are part of the
+// wire protocol and must not change.
 type HandshakeCode uint8
 
+// Handshake failure codes.
 const (
-	Broken             HandshakeCode = 0  // the connection broke, or the time was up; never on the wire
+	Broken             HandshakeCode = 0  // I/O error or timeout; never sent
 	RefusedSecret      HandshakeCode = 1  // wrong secret, or only one side has one
-	RefusedVersion     HandshakeCode = 2  // no version in common
-	RefusedCluster     HandshakeCode = 3  // of another cluster
-	RefusedShards      HandshakeCode = 4  // of a cluster with another number of shards
-	RefusedIncarnation HandshakeCode = 5  // the expected one is not here; HandshakeError.Peer is the one that is
+	RefusedVersion     HandshakeCode = 2  // no common protocol version
+	RefusedCluster     HandshakeCode = 3  // cluster names differ
+	RefusedShards      HandshakeCode = 4  // shard counts differ
+	RefusedIncarnation HandshakeCode = 5  // unexpected incarnation; see HandshakeError.Peer
 	RefusedSelf        HandshakeCode = 6  // both ends are the same process
 	RefusedBusy        HandshakeCode = 7  // too many connections
-	RefusedLeaving     HandshakeCode = 8  // shutting down
-	RefusedMalformed   HandshakeCode = 9  // not a handshake of ours
-	RefusedPurpose     HandshakeCode = 10 // does not serve this purpose
-	RefusedOther       HandshakeCode = 11 // the text says why
-	RefusedChannel     HandshakeCode = 12 // TLS does not reach from one end to the other
+	RefusedLeaving     HandshakeCode = 8  // the node is shutting down
+	RefusedMalformed   HandshakeCode = 9  // invalid handshake message
+	RefusedPurpose     HandshakeCode = 10 // unsupported connection purpose
+	RefusedOther       HandshakeCode = 11 // see HandshakeError.Text
+	RefusedChannel     HandshakeCode = 12 // TLS is not end-to-end
 )
 
-// String returns c's meaning, for people.
+// String returns a human-readable description of c.
 func (c HandshakeCode) String() string {
 	names := [...]string{
-		"connection broke", "secrets differ", "no common version", "another cluster", "another number of shards",
-		"another incarnation", "self", "busy", "leaving", "malformed handshake", "purpose not served", "refused", "TLS ends between the two",
+		Broken:             "connection failed",
+		RefusedSecret:      "secret mismatch",
+		RefusedVersion:     "no common version",
+		RefusedCluster:     "cluster mismatch",
+		RefusedShards:      "shard count mismatch",
+		RefusedIncarnation: "incarnation mismatch",
+		RefusedSelf:        "connected to self",
+		RefusedBusy:        "busy",
+		RefusedLeaving:     "leaving",
+		RefusedMalformed:   "malformed handshake",
+		RefusedPurpose:     "unsupported purpose",
+		RefusedOther:       "refused",
+		RefusedChannel:     "TLS is not end-to-end",
 	}
 	if int(c) < len(names) {
 		return names[c]
@@ -37,20 +50,20 @@ func (c HandshakeCode) String() string {
 	return "code " + strconv.Itoa(int(c))
 }
 
-// HandshakeError is the error of every handshake that failed.
+// HandshakeError describes a failed handshake.
 type HandshakeError struct {
 	Code   HandshakeCode
-	Text   string   // for people
-	Remote bool     // the other side refused; else this side did
-	Peer   Identity // the identity that the other side claims, as far as it told; not proven
-	Err    error    // beneath, if Code is Broken
+	Text   string   // human-readable details
+	Remote bool     // whether the peer, rather than this side, refused
+	Peer   Identity // identity claimed by the peer; may be partial or unverified
+	Err    error    // underlying error, if Code is Broken
 }
 
 func (e *HandshakeError) Error() string {
 	var b strings.Builder
 	b.WriteString("peercache: handshake: ")
 	if e.Remote {
-		b.WriteString("refused by the other side: ")
+		b.WriteString("refused by peer: ")
 	}
 	b.WriteString(e.Code.String())
 	if e.Text != "" {
@@ -66,12 +79,14 @@ func (e *HandshakeError) Error() string {
 // Unwrap returns e.Err.
 func (e *HandshakeError) Unwrap() error { return e.Err }
 
-// Refuse returns an error for an admit function: the client gets code and text.
+// Refuse returns an error with which the admit function of [ServerHandshake]
+// can reject a connection. The client receives code and text.
 func Refuse(code HandshakeCode, text string) error {
 	return &HandshakeError{Code: code, Text: text}
 }
 
-// printable returns a text from the network as it may be logged.
+// printable replaces the non-printable characters in s with '?', so that text
+// from the network is safe to log.
 func printable(s string) string {
 	return strings.Map(func(r rune) rune {
 		if strconv.IsPrint(r) {

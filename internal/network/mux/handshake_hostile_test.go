@@ -15,19 +15,20 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// TestReplay: what a client once said proves nothing later, nor does what a
-// server said.
+// TestReplay checks that replaying either side of a recorded handshake fails
+// authentication.
 func TestReplay(t *testing.T) {
 	c := record(t, local(1), local(2))
 	got, err := runAgainstRecording(c.client, false, asServer(local(2)))
 	require.Equal(t, RefusedSecret, codeOf(err))
-	require.False(t, bytes.Contains(got, c.server[len(c.server)-43:]), "nor is the server's proof sent")
+	require.False(t, bytes.Contains(got, c.server[len(c.server)-43:]), "server sent its authMessage to an unauthenticated client")
 	_, err = runAgainstRecording(c.server, false, asClient(local(1)))
 	require.Equal(t, RefusedSecret, codeOf(err))
 	require.False(t, err.(*HandshakeError).Remote)
 }
 
-// TestReflection: a stranger that sends each side its own words back.
+// TestReflection checks that an attacker cannot authenticate by echoing the
+// client's own messages.
 func TestReflection(t *testing.T) {
 	mirror := func(modify func([]byte) []byte) func(side func(net.Conn) error) error {
 		return func(side func(net.Conn) error) error {
@@ -51,19 +52,20 @@ func TestReflection(t *testing.T) {
 			return err
 		}
 	}
-	// As they are, and with the types made to fit.
+	// Echo the messages unchanged, and with their types changed to the expected
+	// ones.
 	plain := mirror(func(b []byte) []byte { return b })
 	fit := mirror(func(b []byte) []byte {
 		return []byte{map[byte]byte{msgClientHello: msgServerHello, msgServerHello: msgProof, msgProof: msgAccept}[b[0]]}
 	})
 	require.Equal(t, RefusedMalformed, codeOf(plain(asClient(local(1)))))
 	err := fit(asClient(local(1)))
-	require.Equal(t, RefusedSecret, codeOf(err), "the client's proof is no server's")
+	require.Equal(t, RefusedSecret, codeOf(err), "client's authMessage was accepted as the server's")
 	require.False(t, err.(*HandshakeError).Remote)
 }
 
-// TestRelayedToAnother: a stranger between a client and two servers can pass all
-// on to the wrong one, which finds that out, and change nothing.
+// TestHandshakeRelayedToWrongServer checks that a man in the middle is detected
+// if it forwards the handshake to the wrong server or modifies any message.
 func TestHandshakeRelayedToWrongServer(t *testing.T) {
 	relayed := func(modify func(kind byte, body []byte)) (clientErr, serverErr error) {
 		ca, cb := net.Pipe()
@@ -94,7 +96,7 @@ func TestHandshakeRelayedToWrongServer(t *testing.T) {
 	clientErr, serverErr := relayed(func(byte, []byte) {})
 	require.Equal(t, RefusedIncarnation, codeOf(serverErr))
 	require.Equal(t, RefusedIncarnation, codeOf(clientErr))
-	require.Equal(t, uint64(3), clientErr.(*HandshakeError).Peer.Incarnation, "who is there says so, and proves it")
+	require.Equal(t, uint64(3), clientErr.(*HandshakeError).Peer.Incarnation, "refusal must identify the actual server")
 
 	for _, kind := range []byte{msgClientHello, msgServerHello, msgProof, msgAuthRefusal} {
 		clientErr, _ = relayed(func(k byte, body []byte) {
@@ -106,8 +108,8 @@ func TestHandshakeRelayedToWrongServer(t *testing.T) {
 	}
 }
 
-// TestForgedRefusals: who does not know the secret cannot say in a member's
-// place that it is gone, or leaving, or somebody else.
+// TestForgedRefusals checks that an attacker without the secret cannot forge a
+// refusal claiming that a member has restarted or is leaving.
 func TestForgedRefusals(t *testing.T) {
 	for code := RefusedSecret; code <= RefusedChannel; code++ {
 		_, refusal, err := forgeRefusal(local(1), code)
@@ -122,11 +124,11 @@ func TestForgedRefusals(t *testing.T) {
 		}
 		_, refusal, err = forgeRefusal(local(1, func(l *Local) { l.Secret = "" }), code)
 		require.Equal(t, code, refusal.Code, err)
-		require.Equal(t, uint64(9), refusal.Peer.Incarnation, "without a secret there is nothing to prove")
+		require.Equal(t, uint64(9), refusal.Peer.Incarnation, "refusals are trusted when no secret is configured")
 	}
 }
 
-// forge answers a client's hello with a refusal.
+// forgeRefusal responds to the client's hello with an unauthenticated refusal.
 func forgeRefusal(client Local, code HandshakeCode) (hello []byte, refusal *HandshakeError, err error) {
 	a, b := net.Pipe()
 	var wg sync.WaitGroup
@@ -141,7 +143,8 @@ func forgeRefusal(client Local, code HandshakeCode) (hello []byte, refusal *Hand
 	return hello, err.(*HandshakeError), err
 }
 
-// telling is a side whose identity can be found in what it sends.
+// identifiableLocal returns a Local whose identity is easy to search for in
+// captured traffic.
 func identifiableLocal(incarnation uint64, secret string) Local {
 	return local(incarnation, func(l *Local) {
 		l.Secret = secret
@@ -149,25 +152,26 @@ func identifiableLocal(incarnation uint64, secret string) Local {
 	})
 }
 
-// requireSilent checks that nothing of an identity can be found in bytes.
+// requireIdentityHidden checks that no part of id appears in sent.
 func requireIdentityHidden(t testing.TB, id Identity, sent []byte, name string) {
 	t.Helper()
 	for _, part := range [][]byte{[]byte(id.Cluster), []byte(id.Name), []byte(id.Addr), []byte("10.11.12.13"), wire.AppendUint64(nil, id.Incarnation), []byte(fmt.Sprintf("%016x", id.Incarnation))} {
-		require.False(t, bytes.Contains(sent, part), "%s: %q is told in %q", name, part, sent)
+		require.False(t, bytes.Contains(sent, part), "%s: %q leaked in %q", name, part, sent)
 	}
 }
 
-// TestStrangersLearnNothing: with a secret neither side tells who it is before
-// the other has proven it, nor anybody on the way at all.
+// TestIdentityIsHiddenFromUnauthenticatedPeers checks that with a secret,
+// neither side reveals its identity to an unauthenticated peer or an
+// eavesdropper.
 func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 	for name, outsider := range map[string]Local{
-		"no secret":       identifiableLocal(1, ""),
-		"another secret":  identifiableLocal(1, "other"),
-		"another version": local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 1, 1 }),
-		"a later version": local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 3, 9 }),
-		"another cluster": local(1, func(l *Local) { l.Secret, l.Self.Cluster = "other", "prod" }),
-		"the same again":  identifiableLocal(2, "other"),
-		"another number":  local(1, func(l *Local) { l.Secret, l.Self.Shards = "other", 1 }),
+		"no secret":         identifiableLocal(1, ""),
+		"another secret":    identifiableLocal(1, "other"),
+		"another version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 1, 1 }),
+		"a later version":   local(1, func(l *Local) { l.MinVersion, l.MaxVersion = 3, 9 }),
+		"another cluster":   local(1, func(l *Local) { l.Secret, l.Self.Cluster = "other", "prod" }),
+		"same incarnation":  identifiableLocal(2, "other"),
+		"wrong shard count": local(1, func(l *Local) { l.Secret, l.Self.Shards = "other", 1 }),
 	} {
 		for purpose := range purposeEnd + 1 {
 			for _, expect := range []uint64{0, 77} {
@@ -198,12 +202,12 @@ func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 		client, server := identifiableLocal(1, "secret"), identifiableLocal(2, "secret")
 		o := runHandshake(recorder{cn, &there}, recorder{sn, &back}, client, server, PurposeCalls, 0, func(Identity, Purpose) error { return admit })
 		require.Equal(t, admit == nil, o.clientErr == nil)
-		requireIdentityHidden(t, client.Self, there, "on the way")
-		requireIdentityHidden(t, server.Self, back, "on the way back")
+		requireIdentityHidden(t, client.Self, there, "client to server")
+		requireIdentityHidden(t, server.Self, back, "server to client")
 	}
 }
 
-// anyMessage reads a message of any type.
+// readAnyMessage reads a handshake message of any type.
 func readAnyMessage(nc net.Conn) (byte, []byte, error) {
 	var head [3]byte
 	if _, err := io.ReadFull(nc, head[:]); err != nil {
@@ -214,8 +218,8 @@ func readAnyMessage(nc net.Conn) (byte, []byte, error) {
 	return head[2], body, err
 }
 
-// TestProofCoversEverything: no byte of the hellos, nor the role, the version
-// or the word can be another without the proof being another.
+// TestMACCoversTranscript checks that the MAC changes with the secret, the
+// role, the version, the payload and every byte of both hello messages.
 func TestMACCoversTranscript(t *testing.T) {
 	h := hello{min: 2, max: 2, purpose: PurposeCalls}
 	a, b := h.append(nil), h.append(nil)
@@ -244,7 +248,8 @@ func TestMACCoversTranscript(t *testing.T) {
 	require.Nil(t, computeMAC("", roleClient, digest{}, nil))
 }
 
-// TestStrangers: what is no handshake gets no answer.
+// TestMalformedHelloGetsNoResponse checks that the server sends no response to
+// data that is not a handshake.
 func TestMalformedHelloGetsNoResponse(t *testing.T) {
 	for _, data := range []string{
 		"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
@@ -252,7 +257,7 @@ func TestMalformedHelloGetsNoResponse(t *testing.T) {
 		"\x00\x01\x07",
 		"\x00\x0a\x01notmagic!",
 		"\x00\x09\x01peercach",
-		"\x00\x03\x05\x01\x00", // a refusal cut short
+		"\x00\x03\x05\x01\x00", // truncated refusal
 	} {
 		got, err := runAgainstRecording([]byte(data), false, asServer(local(2)))
 		require.Equal(t, RefusedMalformed, codeOf(err), "%q: %v", data, err)

@@ -16,7 +16,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// local returns a side named by its incarnation.
+// local returns a handshake configuration whose node name is derived from
+// incarnation.
 func local(incarnation uint64, mutate ...func(*Local)) Local {
 	l := Local{Self: Identity{
 		Cluster: "test", Name: string(rune('a' - 1 + incarnation)), Incarnation: incarnation, Addr: "host:1", Shards: 4096,
@@ -27,7 +28,7 @@ func local(incarnation uint64, mutate ...func(*Local)) Local {
 	return l
 }
 
-// outcome is what both sides of a handshake get.
+// outcome holds the results of both sides of a handshake.
 type outcome struct {
 	client, server       *Session
 	clientErr, serverErr error
@@ -38,7 +39,8 @@ func (o *outcome) serverCode() HandshakeCode { return codeOf(o.serverErr) }
 
 func codeOf(err error) HandshakeCode { return err.(*HandshakeError).Code }
 
-// shake runs a handshake over nc, an end for each side.
+// runHandshake runs the client side of a handshake on cn and the server side on
+// sn.
 func runHandshake(cn, sn net.Conn, client, server Local, purpose Purpose, expect uint64, admit func(Identity, Purpose) error) (o outcome) {
 	deadline := time.Now().Add(5 * time.Second)
 	var wg sync.WaitGroup
@@ -83,7 +85,7 @@ func TestHandshake(t *testing.T) {
 	}
 	require.Equal(t, server.Self, o.client.Peer)
 	require.Equal(t, client.Self, o.server.Peer)
-	// It read nothing beyond, and left no deadline.
+	// The handshake must not have read extra bytes or left a deadline set.
 	c, s := New(cn, Options{}), New(sn, Options{Serve: echo})
 	defer c.Close()
 	defer s.Close()
@@ -105,15 +107,15 @@ func TestHandshakeTable(t *testing.T) {
 		expect         uint64
 		admit          error
 		version        uint16
-		fails          *sides // nil: it succeeds
-		remote         bool   // of the client's error
+		fails          *sides // expected error codes, or nil for success
+		remote         bool   // expected Remote field of the client's error
 	}{
-		"no secrets":            {client: local(1, secrets("")), server: local(2, secrets(""))},
-		"wrong secret":          {client: local(1), server: local(2, secrets("other")), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
-		"only the server has":   {client: local(1, secrets("")), server: local(2), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
-		"only the client has":   {client: local(1), server: local(2, secrets("")), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
-		"none, but accepts":     {client: local(1, secrets("", "secret")), server: local(2), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
-		"accepts the empty one": {client: local(1, secrets("x", "")), server: local(2, secrets("y", "")), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
+		"no secrets":                   {client: local(1, secrets("")), server: local(2, secrets(""))},
+		"wrong secret":                 {client: local(1), server: local(2, secrets("other")), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
+		"secret on server only":        {client: local(1, secrets("")), server: local(2), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
+		"secret on client only":        {client: local(1), server: local(2, secrets("")), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
+		"AcceptSecrets without Secret": {client: local(1, secrets("", "secret")), server: local(2), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
+		"empty accepted secret":        {client: local(1, secrets("x", "")), server: local(2, secrets("y", "")), fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
 		"rotation, both know both": {client: local(1, secrets("new", "old")),
 			server: local(2, secrets("old", "older", "new"))},
 		"rotation, other way": {client: local(1, secrets("old", "new")), server: local(2, secrets("new", "old"))},
@@ -122,24 +124,24 @@ func TestHandshakeTable(t *testing.T) {
 		"rotation, server does not know": {client: local(1, secrets("new", "old")), server: local(2, secrets("old")),
 			fails: &sides{RefusedSecret, RefusedSecret}, remote: true},
 
-		"highest common version": {client: local(1, versions(1, 5)), server: local(2, versions(3, 9)), version: 5},
-		"server is older":        {client: local(1, versions(2, 7)), server: local(2, versions(1, 2)), version: 2},
-		"client is too old":      {client: local(1, versions(1, 2)), server: local(2, versions(3, 4)), fails: &sides{RefusedVersion, RefusedVersion}, remote: true},
-		"client is too new":      {client: local(1, versions(5, 6)), server: local(2, versions(3, 4)), fails: &sides{RefusedVersion, RefusedVersion}, remote: true},
-		"expected incarnation":   {client: local(1), server: local(2), expect: 2},
-		"another incarnation":    {client: local(1), server: local(2), expect: 3, fails: &sides{RefusedIncarnation, RefusedIncarnation}, remote: true},
-		"self":                   {client: local(1), server: local(1), fails: &sides{RefusedSelf, RefusedSelf}, remote: true},
-		"self, expected":         {client: local(1), server: local(1), expect: 1, fails: &sides{RefusedSelf, RefusedSelf}, remote: true},
-		"self, probed":           {client: local(1), server: local(1), purpose: PurposeProbe},
-		"another, probed":        {client: local(1), server: local(2), purpose: PurposeProbe, expect: 1, fails: &sides{RefusedIncarnation, RefusedIncarnation}, remote: true},
-		"another cluster":        {client: local(1, func(l *Local) { l.Self.Cluster = "prod" }), server: local(2), fails: &sides{RefusedCluster, RefusedCluster}, remote: true},
-		"another number of shards": {client: local(1, func(l *Local) { l.Self.Shards = 1024 }), server: local(2), fails: &sides{RefusedShards, RefusedShards},
+		"highest common version":   {client: local(1, versions(1, 5)), server: local(2, versions(3, 9)), version: 5},
+		"server is older":          {client: local(1, versions(2, 7)), server: local(2, versions(1, 2)), version: 2},
+		"client is too old":        {client: local(1, versions(1, 2)), server: local(2, versions(3, 4)), fails: &sides{RefusedVersion, RefusedVersion}, remote: true},
+		"client is too new":        {client: local(1, versions(5, 6)), server: local(2, versions(3, 4)), fails: &sides{RefusedVersion, RefusedVersion}, remote: true},
+		"expected incarnation":     {client: local(1), server: local(2), expect: 2},
+		"wrong incarnation":        {client: local(1), server: local(2), expect: 3, fails: &sides{RefusedIncarnation, RefusedIncarnation}, remote: true},
+		"self":                     {client: local(1), server: local(1), fails: &sides{RefusedSelf, RefusedSelf}, remote: true},
+		"self, expected":           {client: local(1), server: local(1), expect: 1, fails: &sides{RefusedSelf, RefusedSelf}, remote: true},
+		"self, probed":             {client: local(1), server: local(1), purpose: PurposeProbe},
+		"probe, wrong incarnation": {client: local(1), server: local(2), purpose: PurposeProbe, expect: 1, fails: &sides{RefusedIncarnation, RefusedIncarnation}, remote: true},
+		"wrong cluster":            {client: local(1, func(l *Local) { l.Self.Cluster = "prod" }), server: local(2), fails: &sides{RefusedCluster, RefusedCluster}, remote: true},
+		"wrong shard count": {client: local(1, func(l *Local) { l.Self.Shards = 1024 }), server: local(2), fails: &sides{RefusedShards, RefusedShards},
 			remote: true},
-		"unknown purpose":   {client: local(1), server: local(2), purpose: 99, fails: &sides{RefusedPurpose, RefusedPurpose}, remote: true},
-		"busy":              {client: local(1), server: local(2), admit: Refuse(RefusedBusy, "full"), fails: &sides{RefusedBusy, RefusedBusy}, remote: true},
-		"leaving":           {client: local(1), server: local(2), admit: Refuse(RefusedLeaving, ""), fails: &sides{RefusedLeaving, RefusedLeaving}, remote: true},
-		"admit has a word":  {client: local(1), server: local(2), admit: errors.New("no\n\x1b[31mway"), fails: &sides{RefusedOther, RefusedOther}, remote: true},
-		"the longest names": {client: local(1, longNames), server: local(2, longNames)},
+		"unknown purpose":           {client: local(1), server: local(2), purpose: 99, fails: &sides{RefusedPurpose, RefusedPurpose}, remote: true},
+		"busy":                      {client: local(1), server: local(2), admit: Refuse(RefusedBusy, "full"), fails: &sides{RefusedBusy, RefusedBusy}, remote: true},
+		"leaving":                   {client: local(1), server: local(2), admit: Refuse(RefusedLeaving, ""), fails: &sides{RefusedLeaving, RefusedLeaving}, remote: true},
+		"admit returns plain error": {client: local(1), server: local(2), admit: errors.New("no\n\x1b[31mway"), fails: &sides{RefusedOther, RefusedOther}, remote: true},
+		"the longest names":         {client: local(1, longNames), server: local(2, longNames)},
 		"refusal of the longest names": {client: local(1, longNames), server: local(2, longNames, func(l *Local) { l.Self.Cluster = "x" }),
 			fails: &sides{RefusedCluster, RefusedCluster}, remote: true},
 	} {
@@ -167,17 +169,18 @@ func TestHandshakeTable(t *testing.T) {
 			var ce *HandshakeError
 			require.ErrorAs(t, o.clientErr, &ce)
 			require.Equal(t, c.remote, ce.Remote)
-			// What is refused before a proof is refused by nobody in particular.
+			// A refusal sent before authentication does not identify the
+			// sender.
 			unproven := c.fails.client == RefusedSecret || c.fails.client == RefusedVersion || c.fails.client == RefusedPurpose
 			if unproven {
 				require.Zero(t, ce.Peer)
 			} else {
-				require.Equal(t, c.server.Self.Incarnation, ce.Peer.Incarnation, "whom it met")
+				require.Equal(t, c.server.Self.Incarnation, ce.Peer.Incarnation, "error must identify the server")
 				require.Equal(t, c.server.Self.Name, ce.Peer.Name)
 			}
 			require.NotContains(t, ce.Error(), "\x1b")
 			if c.fails.server == 255 {
-				if o.serverErr != nil { // it may notice that the client hung up
+				if o.serverErr != nil { // the server may see the client hang up
 					require.Equal(t, Broken, o.serverCode())
 				}
 				return
@@ -193,7 +196,8 @@ func TestHandshakeTable(t *testing.T) {
 }
 
 func longNames(l *Local) {
-	long := string(bytes.Repeat([]byte{0}, maxIdentity)) // quoted it is four times as long
+	// quoting makes it four times as long
+	long := string(bytes.Repeat([]byte{0}, maxIdentity))
 	l.Self.Cluster, l.Self.Name, l.Self.Addr = long, long, long
 }
 
@@ -203,10 +207,10 @@ func TestHandshakeNamesTooLong(t *testing.T) {
 	require.Equal(t, Broken, o.serverCode())
 }
 
-// conversation is a recorded handshake: what each side sent.
+// conversation holds the bytes that each side sent during a handshake.
 type conversation struct{ client, server []byte }
 
-// recorder notes what is written.
+// recorder is a net.Conn that records all bytes written to it.
 type recorder struct {
 	net.Conn
 	to *[]byte
@@ -227,7 +231,8 @@ func record(t testing.TB, client, server Local) (c conversation) {
 	return c
 }
 
-// play writes data to nc, reads what comes, and closes it in the end.
+// play writes data to nc, reads until an error occurs, closes nc and returns
+// the bytes read.
 func play(nc net.Conn, data []byte) (got []byte) {
 	var wg sync.WaitGroup
 	wg.Go(func() { _, _ = nc.Write(data) })
@@ -244,8 +249,8 @@ func play(nc net.Conn, data []byte) (got []byte) {
 	return got
 }
 
-// facing runs f, a side of a handshake, against recorded data, after which
-// the recording hangs up if it is asked to.
+// runAgainstRecording runs one side of a handshake, f, against a fake peer that
+// sends data. If hangUp is set, the peer then closes the connection.
 func runAgainstRecording(data []byte, hangUp bool, f func(nc net.Conn) error) (got []byte, err error) {
 	a, b := net.Pipe()
 	var wg sync.WaitGroup
@@ -288,8 +293,8 @@ func asClient(l Local) func(net.Conn) error {
 	}
 }
 
-// TestTruncated: a conversation that ends anywhere is an error on the side
-// that still waited, and nothing else.
+// TestTruncatedHandshake checks that a handshake cut off at any byte fails with
+// code Broken.
 func TestTruncatedHandshake(t *testing.T) {
 	c := record(t, local(1), local(2))
 	for i := range c.client {
@@ -304,7 +309,8 @@ func TestTruncatedHandshake(t *testing.T) {
 	}
 }
 
-// TestSlow: whoever dribbles is cut off at the deadline, on either side.
+// TestSlowHandshakeTimesOut checks that both sides enforce the deadline against
+// a peer that trickles bytes.
 func TestSlowHandshakeTimesOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := record(t, local(1), local(2))
@@ -334,7 +340,8 @@ func TestSlowHandshakeTimesOut(t *testing.T) {
 	})
 }
 
-// TestFutureHello: a later version may add to a hello; the addition is proven.
+// TestFutureHello checks that trailing fields added by a later protocol version
+// are accepted and authenticated.
 func TestFutureHello(t *testing.T) {
 	a, b := net.Pipe()
 	defer a.Close()
@@ -357,7 +364,7 @@ func TestFutureHello(t *testing.T) {
 	require.NoError(t, err)
 }
 
-// slowWire delays what is written.
+// delayedConn is a net.Conn that delays every write.
 type delayedConn struct {
 	net.Conn
 	delay time.Duration
@@ -368,8 +375,8 @@ func (s delayedConn) Write(b []byte) (int, error) {
 	return s.Conn.Write(b)
 }
 
-// TestClocks: both sides learn how far the other's clock is ahead, to within
-// half of the round trip.
+// TestClockOffset checks that both sides estimate the clock offset to within
+// half the round-trip time.
 func TestClockOffset(t *testing.T) {
 	for _, ahead := range []time.Duration{0, time.Hour, -3 * time.Second, -200 * 365 * 24 * time.Hour} {
 		synctest.Test(t, func(t *testing.T) {
@@ -388,15 +395,15 @@ func TestClockOffset(t *testing.T) {
 			require.InDelta(t, float64(-want), float64(o.server.ClockOffset), float64(o.server.RTT/2))
 		})
 	}
-	// Readings from the network cannot overflow.
+	// Extreme timestamps from the peer must not overflow.
 	require.Equal(t, maxClockDiff, clockDiff(1<<62, 0))
 	require.Equal(t, -maxClockDiff, clockDiff(0, 1<<62))
 }
 
 func TestHandshakeErrorText(t *testing.T) {
-	require.Equal(t, "peercache: handshake: refused by the other side: secrets differ: why",
+	require.Equal(t, "peercache: handshake: refused by peer: secret mismatch: why",
 		(&HandshakeError{Code: RefusedSecret, Text: "why", Remote: true}).Error())
-	require.Equal(t, "peercache: handshake: connection broke: EOF", (&HandshakeError{Err: io.EOF}).Error())
+	require.Equal(t, "peercache: handshake: connection failed: EOF", (&HandshakeError{Err: io.EOF}).Error())
 	require.Equal(t, "code 99", HandshakeCode(99).String())
 	require.Equal(t, "refused", RefusedOther.String())
 	require.Equal(t, "probe", PurposeProbe.String())

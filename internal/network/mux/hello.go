@@ -12,39 +12,41 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// The messages of the handshake: a length (2 bytes), a type, a body. Bytes at
-// the end of a body that are not known here are ignored, but proven as well.
+// Each handshake message consists of a 2-byte length, a 1-byte type and a body.
+// Unknown trailing bytes in a body are ignored, but are still covered by
+// authentication.
 const (
 	helloMagic   = "peercach"
 	maxHandshake = 4 << 10
-	maxIdentity  = 255 // bytes of the cluster and the name in an Identity
-	maxAddr      = 259 // of the address: a host name of 253 bytes and a port
-	maxRefusal   = 512 // bytes of a refusal's text
-	shareSize    = 32  // of X25519
+	maxIdentity  = 255 // maximum length of a cluster or node name
+	maxAddr      = 259 // a 253-byte host name plus a port
+	maxRefusal   = 512 // maximum length of a refusal's text
+	shareSize    = 32  // length of an X25519 public key
 
 	msgClientHello = 1
 	msgServerHello = 2
 	msgProof       = 3
 	msgAccept      = 4
-	msgRefusal     = 5 // before anything is proven
-	msgAuthRefusal = 6 // a refusal that is proven
+	msgRefusal     = 5 // refusal sent before authentication
+	msgAuthRefusal = 6 // authenticated refusal
 )
 
-// Purpose is what a connection is for.
+// Purpose identifies the kind of traffic that a connection carries.
 type Purpose uint8
 
-// The purposes. Their numbers are fixed for ever.
+// Connection purposes. The values are part of the wire protocol and must not
+// change.
 const (
 	PurposeCalls  Purpose = 1 // requests and replies
-	PurposeGossip Purpose = 2 // packets
-	PurposeStream Purpose = 3 // bytes without frames, for gossip's state exchange
-	PurposeBulk   Purpose = 4 // sync and large values
-	PurposeProbe  Purpose = 5 // only to see which member is there: may be this one
-	PurposeGroup  Purpose = 6 // leases and the log of linearizable caches
+	PurposeGossip Purpose = 2 // gossip packets
+	PurposeStream Purpose = 3 // unframed bytes for gossip state exchange
+	PurposeBulk   Purpose = 4 // shard transfers and large values
+	PurposeProbe  Purpose = 5 // identifies the node at an address, possibly this one
+	PurposeGroup  Purpose = 6 // leases and the Raft log of linearizable caches
 	purposeEnd    Purpose = 7
 )
 
-// String returns p's name, for people.
+// String returns a human-readable name for p.
 func (p Purpose) String() string {
 	names := [...]string{"", "calls", "gossip", "stream", "bulk", "probe", "group"}
 	if p > 0 && p < purposeEnd {
@@ -53,17 +55,17 @@ func (p Purpose) String() string {
 	return fmt.Sprintf("purpose %d", uint8(p))
 }
 
-// hello is the first message of either side. Strangers get it: it does not tell
-// the identity of its sender.
+// hello is the first message that each side sends. It is sent before
+// authentication, so it does not include the sender's identity.
 type hello struct {
-	min, max  uint16 // versions; of a server both are the one chosen
+	min, max  uint16 // version range; the server sets both to its choice
 	features  uint64
-	purpose   Purpose // a server repeats the client's
-	hasSecret bool    // a proof is wanted and will be given
+	purpose   Purpose // echoed by the server
+	hasSecret bool    // whether the sender requires authentication
 	nonce     [32]byte
-	channel   []byte // shows what its sender knows of the channel below; empty: nothing
-	keyShare  []byte // X25519 public key for the keys of what follows; empty: that is not encrypted
-	clock     uint64 // Unix time, microseconds
+	channel   []byte // digest of the channel binding, or empty if none
+	keyShare  []byte // X25519 public key, or empty if records are not used
+	clock     uint64 // Unix time in microseconds
 }
 
 func (h *hello) append(b []byte) []byte {
@@ -79,11 +81,12 @@ func (h *hello) append(b []byte) []byte {
 	return wire.AppendUint64(b, h.clock)
 }
 
-// parse reads a hello. common tells from the range of versions whether the
-// rest can be read; if not, parse stops there and returns false.
+// parse decodes a hello message. It passes the sender's version range to
+// common. If common returns false, the rest of the message may have an unknown
+// format, so parse stops and returns false.
 func (h *hello) parse(b []byte, common func(min, max uint16) bool) (bool, error) {
 	if len(b) < len(helloMagic) || string(b[:len(helloMagic)]) != helloMagic {
-		return false, errors.New("not a peer of ours")
+		return false, errors.New("not a peercache handshake")
 	}
 	r := wire.NewReader(b[len(helloMagic):])
 	h.min, h.max = r.Uint16(), r.Uint16()
@@ -102,8 +105,8 @@ func (h *hello) parse(b []byte, common func(min, max uint16) bool) (bool, error)
 	return true, r.Err()
 }
 
-// appendRefusal appends a refusal: the reason, and the identity of the side
-// that refuses. A stranger gets it with an id that says nothing.
+// appendRefusal appends a refusal body, which holds the reason and the sender's
+// identity. Unauthenticated peers must be sent the zero Identity.
 func appendRefusal(b []byte, code HandshakeCode, text string, id *Identity) []byte {
 	b = wire.AppendByte(b, byte(code))
 	b = wire.AppendString(b, text[:min(len(text), maxRefusal)])
@@ -112,7 +115,7 @@ func appendRefusal(b []byte, code HandshakeCode, text string, id *Identity) []by
 	return wire.AppendString(b, id.Addr)
 }
 
-// parseRefusal makes the error of a refusal that came.
+// parseRefusal converts a received refusal body to an error.
 func parseRefusal(b []byte) *HandshakeError {
 	r := wire.NewReader(b)
 	e := &HandshakeError{Remote: true, Code: HandshakeCode(r.Byte())}
@@ -121,12 +124,12 @@ func parseRefusal(b []byte) *HandshakeError {
 	e.Peer.Incarnation = r.Uint64()
 	e.Peer.Addr = r.String(maxAddr)
 	if r.Err() != nil || e.Code == Broken {
-		return &HandshakeError{Code: RefusedMalformed, Text: "unreadable refusal"}
+		return &HandshakeError{Code: RefusedMalformed, Text: "malformed refusal message"}
 	}
 	return e
 }
 
-// sendMessage writes one message.
+// sendMessage writes one handshake message to nc.
 func sendMessage(nc net.Conn, kind byte, body []byte) *HandshakeError {
 	b := make([]byte, 0, 3+len(body))
 	b = wire.AppendUint16(b, uint16(1+len(body)))
@@ -137,8 +140,8 @@ func sendMessage(nc net.Conn, kind byte, body []byte) *HandshakeError {
 	return nil
 }
 
-// readMessage reads one message, of one of the kinds wanted, and nothing behind
-// it. A refusal is returned as the error that it is.
+// readMessage reads exactly one handshake message, which must be of one of the
+// wanted kinds. A refusal is returned as an error.
 func readMessage(nc net.Conn, want ...byte) (kind byte, body []byte, failed *HandshakeError) {
 	var head [2]byte
 	if _, err := io.ReadFull(nc, head[:]); err != nil {
@@ -146,7 +149,8 @@ func readMessage(nc net.Conn, want ...byte) (kind byte, body []byte, failed *Han
 	}
 	n := int(binary.BigEndian.Uint16(head[:]))
 	if n < 1 || n > maxHandshake {
-		return 0, nil, &HandshakeError{Code: RefusedMalformed, Text: fmt.Sprintf("message of %d bytes", n)}
+		text := fmt.Sprintf("invalid message length %d", n)
+		return 0, nil, &HandshakeError{Code: RefusedMalformed, Text: text}
 	}
 	b := make([]byte, n)
 	if _, err := io.ReadFull(nc, b); err != nil {
@@ -161,5 +165,6 @@ func readMessage(nc net.Conn, want ...byte) (kind byte, body []byte, failed *Han
 	case b[0] == msgRefusal:
 		return 0, nil, parseRefusal(b[1:])
 	}
-	return 0, nil, &HandshakeError{Code: RefusedMalformed, Text: fmt.Sprintf("message %d where %d was due", b[0], want[0])}
+	text := fmt.Sprintf("got message type %d, want %d", b[0], want[0])
+	return 0, nil, &HandshakeError{Code: RefusedMalformed, Text: text}
 }

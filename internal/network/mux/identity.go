@@ -9,13 +9,13 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Identity identifies one end of a connection. Where there is a secret, a peer
-// that does not know it does not learn the Identity.
+// Identity identifies one end of a connection. If a secret is configured, the
+// Identity is revealed only to peers that know the secret.
 type Identity struct {
-	Cluster     string // what tells clusters apart; at most 255 bytes
-	Name        string // for people; at most 255 bytes
+	Cluster     string // cluster name, at most 255 bytes
+	Name        string // human-readable node name, at most 255 bytes
 	Incarnation uint64
-	Addr        string // where peers dial it, at most 259 bytes; may be empty
+	Addr        string // advertised address, at most 259 bytes; may be empty
 	Shards      uint32
 }
 
@@ -35,11 +35,11 @@ func (id *Identity) read(r *wire.Reader) {
 	id.Shards = r.Uint32()
 }
 
-// clientWord is what a client says of itself with its proof.
+// clientPayload is the payload of the client's authMessage.
 type clientPayload struct {
 	id     Identity
-	expect uint64 // incarnation of the other side, if known
-	clock  uint64 // when the server's hello came
+	expect uint64 // expected incarnation of the server, or 0 for any
+	clock  uint64 // arrival of the server's hello, in Unix microseconds
 }
 
 func (w *clientPayload) append(b []byte) []byte {
@@ -55,20 +55,20 @@ func (w *clientPayload) parse(b []byte) error {
 	return r.Err()
 }
 
-// parseIdentity reads what a server says of itself.
+// parseIdentity decodes the payload of the server's authMessage.
 func parseIdentity(b []byte) (id Identity, err error) {
 	r := wire.NewReader(b)
 	id.read(&r)
 	return id, r.Err()
 }
 
-// A statement is a message that proves the secret, and says something that only
-// a peer that knows the secret can read. The sum covers all that was said
-// before, byte for byte, and with it nonces, versions and purpose, and the
-// word; the role keeps one side's statement from serving as the other's.
+// An authMessage proves knowledge of the secret and carries a payload that only
+// a holder of the secret can decrypt. The MAC covers the payload and every byte
+// of both hello messages, including the nonces, versions and purpose. It also
+// covers the sender's role, which prevents reflection attacks.
 type authMessage struct {
-	mac     []byte // empty: no secret
-	payload []byte // hidden, where there is a secret
+	mac     []byte // empty if no secret is configured
+	payload []byte // encrypted if a secret is configured
 }
 
 func (m *authMessage) append(b []byte) []byte {
@@ -89,10 +89,11 @@ const (
 	roleRefusal = "refusal"
 )
 
-// A digest stands for all that two ends have said before they prove anything.
+// A digest is a SHA-256 hash, typically of a handshake transcript.
 type digest [sha256.Size]byte
 
-// newDigest returns the digest of parts, each of which counts by itself.
+// newDigest hashes parts. Each part is length-prefixed, so the boundaries
+// between parts affect the result.
 func newDigest(parts ...[]byte) (d digest) {
 	h := sha256.New()
 	hashParts(h, parts...)
@@ -109,8 +110,8 @@ func hashParts(h hash.Hash, parts ...[]byte) {
 	}
 }
 
-// prove returns the sum that shows knowledge of the secret, or nil without
-// one.
+// computeMAC returns the HMAC that proves knowledge of secret, or nil if secret
+// is empty.
 func computeMAC(secret, role string, transcript digest, payload []byte) []byte {
 	if secret == "" {
 		return nil

@@ -12,49 +12,60 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// inbox is what the reading goroutine works with; what is said to be guarded by
-// Conn.mu is.
+// inbox is the state of the reader goroutine. Only that goroutine may access
+// the fields, unless they are atomic or documented as guarded by Conn.mu.
 type inbox struct {
 	frames             *wire.FrameReader
 	frame              wire.Frame
 	chunk              partialChunk
-	streaming          bool          // the last frame was a chunk and more are to come
-	req                Request       // for Fast
-	scratch            []byte        // of req
-	announced          int           // bytes of replies that are announced
-	lastChunkAck       time.Duration // when the peer was last told that its body arrives, since Conn.start
-	discardBuf         []byte        // where unwanted bytes are read to
-	bufferedAtProgress int           // bytes of a frame that had come by partial
-	partialProgress    atomic.Int64  // when a frame that has come in part last got on, since Conn.start; 0: none has
-	lastBodyDone       atomic.Int64  // when the last body was complete, since Conn.start
+	streaming          bool          // last frame was a non-final chunk
+	req                Request       // reused argument for Options.Fast
+	scratch            []byte        // backing array for req.Scratch
+	announced          int           // announced reply bytes; guarded by Conn.mu
+	lastChunkAck       time.Duration // last send by ackChunks, since Conn.start
+	discardBuf         []byte        // read buffer for discarded bytes
+	bufferedAtProgress int           // bytes buffered at partialProgress
+	// partialProgress is when the partially received frame last made progress,
+	// relative to Conn.start, or 0 if there is no such frame.
+	partialProgress atomic.Int64
+	// lastBodyDone is when a chunked body was last completed, relative to
+	// Conn.start.
+	lastBodyDone atomic.Int64
 
-	frameCharge int         // guarded by Conn.mu: bytes taken for a frame that is larger than usual, and has come in part
-	bytes       int         // guarded by Conn.mu: of bodies that are received or served
-	charged     int         // guarded by Conn.mu: of these, what was taken from the budget
-	timerArmed  bool        // guarded by Conn.mu: timer runs
-	timer       *time.Timer // guarded by Conn.mu: when it is looked whether all gets on
+	// The following fields are guarded by Conn.mu.
+	frameCharge int         // bytes charged for an oversized partial frame
+	bytes       int         // body bytes being received or served
+	charged     int         // part of bytes that is charged to the budget
+	timerArmed  bool        // whether timer is running
+	timer       *time.Timer // runs checkStalled
 }
 
-// A piece is a chunk that is read to where it belongs.
+// A partialChunk is a chunk whose remaining bytes are read directly into its
+// assembly, bypassing the frame buffer.
 type partialChunk struct {
 	frame    wire.Frame
-	assembly *assembly // nil: none is
+	assembly *assembly // nil if no chunk is being read
 	missing  int
 }
 
 const (
-	// headFill is how much is read at a time while chunks come: the head of
-	// one, and what follows goes to where it belongs.
+	// chunkHeaderReadSize limits the size of buffered reads while chunks are
+	// arriving. A small read picks up the next chunk's header and leaves most
+	// of its body to be read directly into the assembly.
 	chunkHeaderReadSize = 4 << 10
-	// minPiece is how much of a chunk is worth a read of its own.
+	// minDirectRead is the smallest remainder of a chunk that is worth a
+	// separate read.
 	minDirectRead = 8 << 10
 )
 
-// callsRaw reports whether the reader and the writer may pass the scheduler by. A single processor needs the runtime's monitor
-// awake: nothing else ends the turn of a loader, or of the writer, in time.
+// useRawSyscalls reports whether the reader and writer may make system calls
+// without notifying the Go scheduler. With a single processor they must not:
+// only the runtime's sysmon thread can preempt a long-running loader or the
+// writer, and raw system calls do not wake it.
 func (c *Conn) useRawSyscalls() bool { return c.direct != nil && runtime.GOMAXPROCS(0) > 1 }
 
-// socket returns the connection below any records, for one goroutine.
+// socket returns the connection beneath the record layer, if any. The result
+// must be used by only one goroutine.
 func (c *Conn) socket() io.ReadWriter {
 	if c.useRawSyscalls() {
 		return c.direct.socket()
@@ -62,7 +73,8 @@ func (c *Conn) socket() io.ReadWriter {
 	return socketOf(c.nc)
 }
 
-// source returns what frames are read from.
+// source returns the reader from which frames are read, which decrypts records
+// if necessary.
 func (c *Conn) source() io.Reader {
 	if r, ok := c.nc.(*recordConn); ok {
 		return recordReader{&r.in, c.socket()}
@@ -70,10 +82,10 @@ func (c *Conn) source() io.Reader {
 	return c.socket()
 }
 
-// read is the reading goroutine.
+// readLoop is the body of the reader goroutine.
 func (c *Conn) readLoop() {
 	err := errGoexit
-	defer func() { // also when a function of the user's calls Goexit
+	defer func() { // also runs if a callback calls runtime.Goexit
 		c.Abort(err)
 		if c.opts.OnClose != nil {
 			_ = c.guard(func() { c.opts.OnClose(c.Err()) })
@@ -82,14 +94,14 @@ func (c *Conn) readLoop() {
 	err = c.readFrames()
 }
 
-// IsHangup reports whether err says that the other end closed the connection.
-// In which of its ways it does so depends on chance.
+// IsHangup reports whether err indicates that the peer closed the connection.
+// Which of several errors a hangup produces depends on timing.
 func IsHangup(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) ||
 		errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 }
 
-// readAll reads and handles frames until the connection breaks.
+// readFrames reads and handles frames until the connection fails.
 func (c *Conn) readFrames() error {
 	for {
 		n, err := c.readOnce()
@@ -119,7 +131,8 @@ func (c *Conn) readFrames() error {
 	}
 }
 
-// fill reads once.
+// readOnce performs one read, into either the current chunk's assembly or the
+// frame buffer.
 func (c *Conn) readOnce() (int, error) {
 	p := &c.in.chunk
 	switch {
@@ -139,8 +152,9 @@ func (c *Conn) readOnce() (int, error) {
 	}
 }
 
-// beginPiece sees to it that what is missing of a chunk is read to where it
-// belongs.
+// beginPartialChunk checks whether the frame buffer ends in the middle of a
+// large chunk. If so, it arranges for the rest of the chunk to be read directly
+// into its assembly.
 func (c *Conn) beginPartialChunk() error {
 	p := &c.in.chunk
 	missing, ok := c.in.frames.Partial(&p.frame)
@@ -162,7 +176,8 @@ func (c *Conn) beginPartialChunk() error {
 	return nil
 }
 
-// endPiece handles a chunk of which nothing is missing any more.
+// endPartialChunk finishes handling a partial chunk after its last byte has
+// been read.
 func (c *Conn) endPartialChunk() {
 	p := &c.in.chunk
 	a := p.assembly
@@ -170,12 +185,12 @@ func (c *Conn) endPartialChunk() {
 	c.afterChunk(&p.frame, a)
 }
 
-// handleAll handles the frames that have been read.
+// handleBuffered handles all complete frames that have been read so far.
 func (c *Conn) handleBuffered() error {
 	frames := int64(0)
 	if p := &c.in.chunk; p.assembly != nil {
 		if p.missing > 0 {
-			return nil // stall.go looks after the body
+			return nil // the stall timer monitors the incomplete body
 		}
 		select {
 		case <-c.broken:
@@ -197,7 +212,7 @@ func (c *Conn) handleBuffered() error {
 			break
 		}
 		select {
-		case <-c.broken: // aborted by what came before
+		case <-c.broken: // an earlier frame aborted the connection
 			return c.Err()
 		default:
 		}
@@ -219,16 +234,16 @@ func (c *Conn) handleBuffered() error {
 		c.in.frameCharge = size
 	}
 	if c.err == nil && !c.out.empty() {
-		c.flushLocked(true) // fast answers have gathered for all that was read
+		c.flushLocked(true) // send the fast-path replies in one batch
 	}
 	c.mu.Unlock()
 	return nil
 }
 
-// handle handles a frame, of which bad says that it has a critical field that
-// is not known here.
+// handleFrame dispatches f by kind. A non-nil frameErr means that f has an
+// unknown critical field.
 func (c *Conn) handleFrame(f *wire.Frame, frameErr error) error {
-	c.in.streaming = false // onChunk knows better
+	c.in.streaming = false // onChunk sets it again if more chunks follow
 	switch f.Kind {
 	case wire.KindRequest:
 		return c.onRequest(f, frameErr)

@@ -6,41 +6,49 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// A connection may be deaf for minutes though the link is whole: what was
-// written while the link was cut is sent again at times that double, and
-// nothing overtakes it. So a side that waits for something, the answer to a
-// call or merely that packets or interim replies arrive, asks for a sign of life
-// when it has heard nothing for a while, and breaks a connection on which none
-// comes.
+// This file implements keepalives. After a network outage, a TCP connection can
+// stay unusable for minutes even though the link is back: data written during
+// the outage is retransmitted with exponential backoff and blocks all later
+// data. So while a side is waiting for a reply, or after it sends packets or
+// progress replies, it pings the peer and closes the connection if no response
+// arrives.
 //
-// Only the answer shows that the peer hears this side: where a link is cut one
-// way, the peer may still be heard. Before the answer there may be much else on its
-// way, however, so that the connection is not broken while bytes come in. They do
-// not for long when the peer is not heard itself, since TCP has to be told that they
-// arrive.
+// Only a ping response proves that the peer receives this side's data, because
+// data may still arrive from the peer during a one-way partition. However, the
+// response may be queued behind a lot of other data, so the connection stays
+// open as long as bytes keep arriving. During a one-way partition they soon
+// stop, because the peer's TCP stack receives no acknowledgements.
 
-// lookEvery is how often in Options.Silence is looked whether something came.
+// checksPerTimeout is the number of keepalive checks per
+// Options.SilenceTimeout.
 const checksPerTimeout = 4
 
-// silence is what is known of a peer that does not say anything. Guarded by
+// keepalive is the state of a connection's keepalive checks. It is guarded by
 // Conn.mu.
 type keepalive struct {
-	timer        *time.Timer   // nil until the first look is due
-	due          time.Duration // when the next look is, since Conn.start; 0: there is none
-	needsPing    bool          // a packet or an interim reply was, since a sign of life was asked for
-	waitingSince time.Duration // since when one is waited for, or since something else came; since Conn.start; 0: none is
-	bytesIn      int64         // Conn.BytesIn then
-	pongs        int64         // Conn.signs when it was asked for
+	timer *time.Timer   // nil until the first check is scheduled
+	due   time.Duration // next check, since Conn.start, or 0 if none
+	// needsPing reports whether a packet or progress reply was sent since the
+	// last ping.
+	needsPing bool
+	// waitingSince is when the outstanding ping was sent or, if later, when
+	// data last arrived. It is relative to Conn.start, and 0 if no ping is
+	// outstanding.
+	waitingSince time.Duration
+	bytesIn      int64 // traffic.bytesIn at waitingSince
+	pongs        int64 // traffic.pongs when the ping was sent
 }
 
-// expectSignLocked sees to it that a sign of life comes after what is sent now.
+// requirePingLocked makes the next keepalive check send a ping, to confirm that
+// the data just queued reaches the peer.
 func (c *Conn) requirePingLocked() {
 	c.keepalive.needsPing = true
 	c.startKeepaliveLocked()
 }
 
-// listenLocked sees to it that the peer's signs of life are looked for. It is
-// called when something is sent that has to arrive.
+// startKeepaliveLocked starts the periodic keepalive checks if they are enabled
+// and not already running. It is called whenever a request, packet or progress
+// reply is queued.
 func (c *Conn) startKeepaliveLocked() {
 	if c.opts.SilenceTimeout > 0 && c.keepalive.due == 0 && c.err == nil {
 		c.keepalive.waitingSince = 0
@@ -58,7 +66,8 @@ func (c *Conn) scheduleKeepaliveLocked(now time.Duration) {
 	s.timer.Reset(wait)
 }
 
-// look looks whether the peer has given a sign of life, and asks for one.
+// checkKeepalive runs on the keepalive timer. It sends a ping if one is needed,
+// and closes the connection if an earlier ping has timed out.
 func (c *Conn) checkKeepalive() {
 	c.mu.Lock()
 	err := c.checkKeepaliveLocked()
@@ -74,16 +83,20 @@ func (c *Conn) checkKeepaliveLocked() error {
 		return nil
 	}
 	now, interval := time.Since(c.start), c.opts.SilenceTimeout/checksPerTimeout
-	paused := now-s.due > interval // this process did not run, nor read what has come
+	// If the timer fired late, this process was paused and may have unread data
+	// waiting.
+	paused := now-s.due > interval
+	timeout := c.opts.SilenceTimeout - interval
 	switch {
 	case s.waitingSince != 0 && c.traffic.pongs.Load() == s.pongs:
 		if bytes := c.traffic.bytesIn.Load(); paused || bytes != s.bytesIn {
 			s.waitingSince, s.bytesIn = now, bytes
-		} else if elapsed := now - s.waitingSince; elapsed-c.opts.SchedulerLag(elapsed) >= c.opts.SilenceTimeout-interval {
+		} else if elapsed := now - s.waitingSince; elapsed-c.opts.SchedulerLag(elapsed) >= timeout {
 			return ErrSilent
 		}
 	case s.needsPing || c.calls.used > 0 && now-time.Duration(c.traffic.lastRead.Load()) >= interval:
-		s.needsPing, s.waitingSince, s.bytesIn, s.pongs = false, now, c.traffic.bytesIn.Load(), c.traffic.pongs.Load()
+		s.needsPing, s.waitingSince = false, now
+		s.bytesIn, s.pongs = c.traffic.bytesIn.Load(), c.traffic.pongs.Load()
 		if err := c.sendControlLocked(&wire.Header{Kind: wire.KindVoid, Flags: wire.FlagPing}, nil); err != nil {
 			return err
 		}
@@ -97,8 +110,8 @@ func (c *Conn) checkKeepaliveLocked() error {
 	return nil
 }
 
-// onVoid handles a frame that says nothing, but may ask for another one. One that
-// does not ask is a sign that what this side sends arrives.
+// onVoid handles a void frame. With wire.FlagPing, the frame is a ping and is
+// answered. Without the flag, it counts as a keepalive response.
 func (c *Conn) onVoid(f *wire.Frame) error {
 	if f.Flags&wire.FlagPing == 0 {
 		c.traffic.pongs.Add(1)
@@ -107,12 +120,14 @@ func (c *Conn) onVoid(f *wire.Frame) error {
 	return c.sendControl(&wire.Header{Kind: wire.KindVoid}, nil)
 }
 
-// signEvery is how often a peer that sends a large body is told that it
-// arrives.
+// chunkAckInterval is the minimum interval between the keepalive responses sent
+// while a chunked body is arriving.
 const chunkAckInterval = 50 * time.Millisecond
 
-// sign tells the peer that what it sends in pieces arrives: until the last one
-// has, it would hear nothing, and what it asks lies behind all that it wrote.
+// ackChunks sends unsolicited keepalive responses while a chunked body is
+// arriving. Without them, the sender could time out, because it gets no reply
+// until the last chunk and its pings are queued behind the chunks already
+// written.
 func (c *Conn) ackChunks() error {
 	if c.in.chunk.assembly == nil && !c.in.streaming {
 		return nil

@@ -15,7 +15,8 @@ import (
 
 const testSilenceTimeout = 2 * time.Second
 
-// linked is pair over a network whose link can be cut.
+// memnetPair is like pair, but uses a simulated network that can be
+// partitioned.
 func memnetPair(t *testing.T, client, server Options) (nw *memnet.Network, c, s *Conn) {
 	nw = memnet.New()
 	ln, err := nw.Host("b").Listen("b:1")
@@ -33,7 +34,7 @@ func memnetPair(t *testing.T, client, server Options) (nw *memnet.Network, c, s 
 	return nw, c, s
 }
 
-// alive fails the test when a connection has ended.
+// requireAlive fails the test if any of conns is closed.
 func requireAlive(t *testing.T, conns ...*Conn) {
 	t.Helper()
 	synctest.Wait()
@@ -42,13 +43,14 @@ func requireAlive(t *testing.T, conns ...*Conn) {
 	}
 }
 
-// A connection that takes packets and gives no sign of life is closed: the
-// kernel takes them for minutes, and delivers none.
+// TestKeepaliveAfterPackets checks that sending a packet during a partition
+// closes the connection. Without keepalives, the kernel would accept packets
+// for minutes without delivering them.
 func TestKeepaliveAfterPackets(t *testing.T) {
 	for name, cut := range map[string]func(nw *memnet.Network){
 		"both ways": func(nw *memnet.Network) { nw.Cut("a", "b") },
-		"there":     func(nw *memnet.Network) { nw.CutOneWay("a", "b") },
-		"back":      func(nw *memnet.Network) { nw.CutOneWay("b", "a") },
+		"outbound":  func(nw *memnet.Network) { nw.CutOneWay("a", "b") },
+		"inbound":   func(nw *memnet.Network) { nw.CutOneWay("b", "a") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -58,14 +60,14 @@ func TestKeepaliveAfterPackets(t *testing.T) {
 					require.True(t, c.Send([]byte("x")))
 					time.Sleep(100 * time.Millisecond)
 				}
-				time.Sleep(time.Hour) // nothing to say
+				time.Sleep(time.Hour) // an idle connection stays open
 				c.Send([]byte("x"))
 				time.Sleep(time.Hour)
 				requireAlive(t, c, s)
 				require.Equal(t, 601, packets)
 
 				cut(nw)
-				time.Sleep(time.Hour) // nobody waits for anything
+				time.Sleep(time.Hour) // an idle connection sends no pings
 				requireAlive(t, c, s)
 				c.Send([]byte("x"))
 				start := time.Now()
@@ -76,13 +78,13 @@ func TestKeepaliveAfterPackets(t *testing.T) {
 	}
 }
 
-// A connection over which a handler sends an interim reply, and on which no sign
-// of life comes, is closed: the handler learns that its caller is out of reach.
+// TestKeepaliveAfterProgressReply checks that sending a progress reply during a
+// partition closes the connection, which cancels the handler.
 func TestKeepaliveAfterProgressReply(t *testing.T) {
 	for name, cut := range map[string]func(nw *memnet.Network){
 		"both ways": func(nw *memnet.Network) { nw.Cut("a", "b") },
-		"there":     func(nw *memnet.Network) { nw.CutOneWay("b", "a") },
-		"back":      func(nw *memnet.Network) { nw.CutOneWay("a", "b") },
+		"outbound":  func(nw *memnet.Network) { nw.CutOneWay("b", "a") },
+		"inbound":   func(nw *memnet.Network) { nw.CutOneWay("a", "b") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -111,8 +113,8 @@ func TestKeepaliveAfterProgressReply(t *testing.T) {
 	}
 }
 
-// It makes no difference that the peer is heard, which waits as well: what is
-// missing is its answer.
+// TestKeepaliveDetectsOneWayPartition checks that the peer's own pings do not
+// count as keepalive responses.
 func TestKeepaliveDetectsOneWayPartition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		took := make(chan time.Duration, 1)
@@ -127,7 +129,8 @@ func TestKeepaliveDetectsOneWayPartition(t *testing.T) {
 		go c.Call(t.Context(), Request{Op: 1}, nil)
 		time.Sleep(time.Second / 2)
 		nw.CutOneWay("b", "a")
-		time.Sleep(time.Second/2 + testSilenceTimeout*3/8) // it was asked for its sign
+		// Sleep until the server has sent its ping.
+		time.Sleep(time.Second/2 + testSilenceTimeout*3/8)
 		c.mu.Lock()
 		require.NoError(t, c.sendControlLocked(&wire.Header{Kind: wire.KindVoid, Flags: wire.FlagPing}, nil))
 		c.mu.Unlock()
@@ -136,7 +139,8 @@ func TestKeepaliveDetectsOneWayPartition(t *testing.T) {
 	})
 }
 
-// Time in which this process was late is not the peer's silence.
+// TestKeepaliveExcludesSchedulerLag checks that local scheduler lag does not
+// count toward the timeout.
 func TestKeepaliveExcludesSchedulerLag(t *testing.T) {
 	for _, late := range []time.Duration{0, testSilenceTimeout / 2, 3 * testSilenceTimeout} {
 		synctest.Test(t, func(t *testing.T) {
@@ -152,8 +156,8 @@ func TestKeepaliveExcludesSchedulerLag(t *testing.T) {
 	}
 }
 
-// It makes no difference that more is sent all the time, or that the socket
-// takes no more.
+// TestKeepaliveUnderContinuousSends checks that the timeout fires even if
+// packets are sent continuously or the socket buffer is full.
 func TestKeepaliveUnderContinuousSends(t *testing.T) {
 	for _, size := range []int{10, 60 << 10} {
 		synctest.Test(t, func(t *testing.T) {
@@ -175,7 +179,8 @@ func TestKeepaliveUnderContinuousSends(t *testing.T) {
 	}
 }
 
-// A call may take long, as long as the peer lives.
+// TestKeepaliveDuringLongCall checks that a call may take arbitrarily long as
+// long as the peer responds to pings.
 func TestKeepaliveDuringLongCall(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw, c, s := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{
@@ -200,7 +205,8 @@ func TestKeepaliveDuringLongCall(t *testing.T) {
 	})
 }
 
-// A cut that is shorter than that does no harm.
+// TestKeepaliveToleratesShortPartition checks that a partition shorter than the
+// timeout does not close the connection.
 func TestKeepaliveToleratesShortPartition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw, c, s := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{})
@@ -217,10 +223,10 @@ func TestKeepaliveToleratesShortPartition(t *testing.T) {
 	})
 }
 
-// slowConn writes a few bytes at a time.
+// slowConn is a net.Conn that limits its write rate.
 type slowConn struct {
 	net.Conn
-	rate int // bytes a second
+	rate int // bytes per second
 }
 
 func (c slowConn) Write(b []byte) (n int, err error) {
@@ -233,7 +239,8 @@ func (c slowConn) Write(b []byte) (n int, err error) {
 	return n, err
 }
 
-// A large body over a slow link takes longer than that, either way.
+// TestKeepaliveDuringLargeTransfer checks that a large request or reply on a
+// slow link may take longer than the timeout.
 func TestKeepaliveDuringLargeTransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cn, sn := net.Pipe()
@@ -248,7 +255,8 @@ func TestKeepaliveDuringLargeTransfer(t *testing.T) {
 	})
 }
 
-// What is looked for while this process does not run has not been looked for.
+// TestKeepaliveAfterProcessPause checks that the timeout restarts after this
+// process was paused.
 func TestKeepaliveAfterProcessPause(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw, c, _ := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{})
@@ -256,7 +264,7 @@ func TestKeepaliveAfterProcessPause(t *testing.T) {
 		c.Send([]byte("x"))
 		time.Sleep(testSilenceTimeout * 3 / 4)
 		c.mu.Lock()
-		c.keepalive.due -= time.Hour // as if the timer had come late
+		c.keepalive.due -= time.Hour // simulate a timer that fired late
 		c.mu.Unlock()
 		start := time.Now()
 		require.ErrorIs(t, waitClosed(t, c), ErrSilent)

@@ -7,16 +7,16 @@ import (
 	"crypto/sha256"
 )
 
-// keySize is that of AES-128.
+// keySize is the AES-128 key size in bytes.
 const keySize = 16
 
-// deriveKey makes a key of a secret for one use in one conversation, of which
-// said is the digest: there are nonces of both ends in it.
+// deriveKey derives a key from secret for the given use. The transcript
+// contains nonces from both sides, so the key is unique to the connection.
 func deriveKey(secret, use string, transcript digest) ([]byte, error) {
 	return hkdf.Key(sha256.New, []byte(secret), transcript[:], proofDomain+" "+use, keySize)
 }
 
-// newGCM returns the cipher of a key.
+// newGCM returns an AES-GCM cipher for key.
 func newGCM(key []byte) (cipher.AEAD, error) {
 	block, err := aes.NewCipher(key)
 	if err != nil {
@@ -25,8 +25,9 @@ func newGCM(key []byte) (cipher.AEAD, error) {
 	return cipher.NewGCM(block)
 }
 
-// wordCipher returns what hides the word of a role. A role speaks once in a
-// conversation, so that its nonce is always the same.
+// payloadCipher returns the cipher and nonce for the payload of role's
+// authMessage. A fixed nonce is safe because each role sends at most one such
+// message per connection.
 func payloadCipher(secret, role string, transcript digest) (gcm cipher.AEAD, nonce []byte, err error) {
 	key, err := deriveKey(secret, role+" word", transcript)
 	if err != nil {

@@ -15,7 +15,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// pair returns two Conns over an in-memory connection without any buffer.
+// pair returns two Conns connected by an unbuffered in-memory pipe.
 func pair(t testing.TB, client, server Options) (c, s *Conn) {
 	cn, sn := net.Pipe()
 	c, s = New(cn, client), New(sn, server)
@@ -26,7 +26,7 @@ func pair(t testing.TB, client, server Options) (c, s *Conn) {
 	return c, s
 }
 
-// loopback is pair over TCP.
+// loopback is like pair, but uses a TCP connection.
 func loopback(t testing.TB, client, server Options) (c, s *Conn) {
 	cn, sn := tcpPair(t)
 	c, s = New(cn, client), New(sn, server)
@@ -37,19 +37,20 @@ func loopback(t testing.TB, client, server Options) (c, s *Conn) {
 	return c, s
 }
 
-// echo answers with what it got.
+// echo is a handler that replies with the request's operation, fields and body.
 func echo(_ context.Context, req Request, _ func(Reply) bool) Reply {
 	return Reply{Code: req.Op, Fields: req.Fields, Body: req.Body}
 }
 
-// rogue is the far end of a Conn in the hands of the test.
+// A rawPeer is the remote end of a Conn, on which a test reads and writes
+// frames directly.
 type rawPeer struct {
 	t  testing.TB
 	nc net.Conn
 	fr *wire.FrameReader
 }
 
-// withRogue returns a Conn and its far end.
+// newRawPeer returns a Conn and the rawPeer connected to it.
 func newRawPeer(t testing.TB, opts Options) (*Conn, *rawPeer) {
 	cn, sn := net.Pipe()
 	c := New(cn, opts)
@@ -66,7 +67,8 @@ func (r *rawPeer) send(h wire.Header, body ...byte) {
 	require.NoError(r.t, err)
 }
 
-// next reads a frame; its body is valid until the next call.
+// next reads a frame and checks its kind. The body is valid until the next
+// call.
 func (r *rawPeer) next(kind wire.Kind) wire.Frame {
 	r.t.Helper()
 	var f wire.Frame
@@ -75,26 +77,27 @@ func (r *rawPeer) next(kind wire.Kind) wire.Frame {
 	return f
 }
 
-// ended waits until c has ended and returns why.
+// waitClosed waits for c to close and returns the reason.
 func waitClosed(t testing.TB, c *Conn) error {
 	t.Helper()
 	select {
 	case <-c.Done():
 	case <-time.After(10 * time.Second):
-		require.Fail(t, "the connection has not ended")
+		require.Fail(t, "timed out waiting for the connection to close")
 	}
 	return c.Err()
 }
 
-// eventually waits for something that other goroutines bring about.
+// eventually polls f until it returns true, and fails the test after 10
+// seconds.
 func eventually(t testing.TB, f func() bool) {
 	t.Helper()
 	for deadline := time.Now().Add(10 * time.Second); !f(); time.Sleep(time.Millisecond) {
-		require.True(t, time.Now().Before(deadline), "it does not happen")
+		require.True(t, time.Now().Before(deadline), "timed out waiting for the condition")
 	}
 }
 
-// pattern is n bytes that differ by place.
+// pattern returns n bytes whose values depend on their position.
 func pattern(n int) []byte {
 	b := make([]byte, n)
 	for i := range b {
@@ -103,7 +106,8 @@ func pattern(n int) []byte {
 	return b
 }
 
-// requireSent checks err's kind and whether the request may have been sent.
+// requireSent checks that err is a *CallError that matches target and has the
+// given Sent value.
 func requireSent(t testing.TB, sent bool, err, target error) {
 	t.Helper()
 	require.ErrorIs(t, err, target)
@@ -127,15 +131,16 @@ func requireRemote(t testing.TB, code wire.ErrorCode, err error) *RemoteError {
 
 func requireBytes(t testing.TB, want, got []byte) {
 	t.Helper()
-	require.True(t, bytes.Equal(want, got), "%d bytes wanted, %d got, or they differ", len(want), len(got))
+	require.True(t, bytes.Equal(want, got), "bytes differ: want length %d, got length %d", len(want), len(got))
 }
 
-// held returns the bytes of bodies that c makes room for.
+// announcedBytes returns the total announced size of the bodies that c is
+// receiving or serving.
 func announcedBytes(c *Conn) int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.requests.bytes + c.in.announced
 }
 
-// atMost is a bound on bodies that stays as it is.
+// fixedLimit returns an Options.MaxBody function that always returns size.
 func fixedLimit(size int) func() int { return func() int { return size } }

@@ -7,100 +7,122 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Bounds that both ends rely on. They are part of the protocol.
+// These limits are part of the protocol, and both sides rely on them.
 const (
-	// MaxWhole is the largest body that travels in one frame.
+	// MaxFrameBody is the size of the largest body that can be sent in a single
+	// frame.
 	MaxFrameBody = 256 << 10
-	// DefaultMaxBody is what Options.MaxBody is unless it is given.
+	// DefaultMaxBody is the default for Options.MaxBody.
 	DefaultMaxBody = 17 << 20
-	// maxStreams is the most bodies that are sent in chunks at a time; others
-	// wait. A receiver makes room for as many.
+	// maxStreams is the maximum number of chunked bodies sent concurrently.
+	// Further bodies are queued. Receivers size their limits for this many.
 	maxStreams = 4
 )
 
-// Options say how a Conn behaves. The zero value is a Conn that serves
-// nothing. The functions must not call the Conn's Close or Drain, which wait
-// for them; Abort they may call. A panic in one of them does not reach the
-// host: in Serve and Fast it becomes an error reply, in others it breaks the
+// Options configures a Conn. With the zero value, the Conn rejects all inbound
+// requests.
+//
+// The callbacks may call Abort, but must not call Close or Drain, which wait
+// for them to return. Panics in callbacks are recovered. A panic in Serve or
+// Fast becomes an error reply, and a panic in another callback closes the
 // connection.
 type Options struct {
-	// MaxFrame bounds a frame that is received, header included. Default: what
-	// a peer with default options may send, MaxWhole + wire.MaxOverhead.
+	// MaxFrame is the maximum size of a received frame, including its header.
+	// The default is MaxFrameBody + wire.MaxOverhead, the largest frame that a
+	// peer with default options sends.
 	MaxFrame int
-	// MaxBody returns the bound on a body, sent or received, which may change
-	// while the connection lasts. It must not block. Nil: 17 MiB. Bodies being
-	// received are announced up to four times as much per direction (requests,
-	// replies), those above largeBody twice as much; memory they take as they come.
+	// MaxBody returns the maximum size of a sent or received body. The result
+	// may change during the connection's lifetime. MaxBody must not block. If
+	// it is nil, the limit is DefaultMaxBody.
+	//
+	// The announced sizes of the bodies being received may total four times
+	// this limit, separately for requests and replies. For limits above
+	// largeBody, the total is twice the limit plus twice largeBody. Memory is
+	// allocated only as data arrives.
 	MaxBody func() int
-	// ChunkAbove is the largest body sent in one frame; beyond, it travels in
-	// chunks. Default and maximum: MaxWhole.
+	// ChunkThreshold is the size above which a body is sent in chunks. The
+	// default and maximum is MaxFrameBody.
 	ChunkThreshold int
-	// ChunkSize is how much of a large body is written at a time; more while the link takes it at once. Default 64 KiB,
-	// maximum MaxWhole.
+	// ChunkSize is the initial number of bytes of a large body to write at a
+	// time. The amount grows while writes complete quickly. The default is 64
+	// KiB and the maximum is MaxFrameBody.
 	ChunkSize int
-	// MaxInFlight bounds the peer's requests that are received or served at a
-	// time; requests beyond are answered wire.CodeBusy. Default 4096.
+	// MaxInFlight limits the number of inbound requests being received or
+	// served. Further requests are rejected with wire.CodeBusy. The default is 4096.
 	MaxInFlight int
-	// MaxQueue bounds the bytes that wait to be written; a goroutine that wants
-	// to send more waits. Default 1 MiB.
+	// MaxQueue is the size of the write queue in bytes. Senders block while the
+	// queue is full. The default is 1 MiB.
 	MaxQueue int
-	// MaxPackets bounds the packets that wait to be written. Default 64.
+	// MaxPackets limits the number of packets in the write queue. The default
+	// is 64.
 	MaxPackets int
-	// Received, which connections share, bounds the memory of bodies that are
-	// received: from their first bytes until they are served, or the reply is the
-	// caller's. A request without room is answered wire.CodeBusy. Nil: no bound.
+	// ReceiveBudget limits the memory used by received bodies across all
+	// connections that share it. A body is charged from its first byte until
+	// the request has been served or the reply has been returned to the caller.
+	// A request that does not fit is rejected with wire.CodeBusy. Nil means no
+	// limit.
 	ReceiveBudget *Budget
-	// Replies, which connections share, bounds the memory of replies until they are
-	// written; what a connection may have of it is a quarter, or one reply. Handlers
-	// wait for room with Request.Room before they make what is large. Nil: no bound.
+	// ReplyBudget limits the memory used by unwritten replies across all
+	// connections that share it. One connection may use a quarter of the
+	// budget, or more for a single reply. Handlers call Request.Reserve before
+	// building a large reply. Nil means no limit.
 	ReplyBudget *Budget
-	// Stall bounds how long a body that is being received, or a frame, may not get
-	// on; then the connection is closed with ErrStalled. Default 10 s.
+	// StallTimeout is how long a partially received frame or body may make no
+	// progress before the connection is closed with ErrStalled. The default is
+	// 10 seconds.
 	StallTimeout time.Duration
-	// WriteTimeout bounds the time a Write may block; then the connection is
-	// closed. Default 10 s. It may strike after three quarters of that.
+	// WriteTimeout is how long a write may block before the connection is
+	// closed. The timeout may fire after as little as three quarters of this
+	// duration. The default is 10 seconds.
 	WriteTimeout time.Duration
-	// Silence bounds how long nothing may come from the peer while it owes an
-	// answer to a call or packets are sent to it; then the connection is closed
-	// with ErrSilent. The peer is asked for a sign of life meanwhile. Zero: no
-	// bound.
+	// SilenceTimeout is how long the peer may send nothing, while calls are
+	// outstanding or packets are being sent, before the connection is closed
+	// with ErrSilent. Keepalive pings are sent in the meantime. Zero disables
+	// the timeout.
 	SilenceTimeout time.Duration
-	// Late tells for how much of the last time this process was late, such as to
-	// read what had come. That does not count as silence. May be nil.
+	// SchedulerLag, if not nil, returns for how much of the most recent period
+	// of length last this process was delayed, for example by CPU starvation.
+	// That time does not count toward SilenceTimeout or StallTimeout.
 	SchedulerLag func(last time.Duration) time.Duration
 
-	// Serve answers a request, in a goroutine of its own. Its ctx ends at the
-	// request's deadline, when the caller leaves, and with the connection.
-	// Request.Body never changes, and counts against Received until Serve returns; the
-	// reply's body may be part of it. The reply's body must not change after Serve has returned.
-	// progress sends an interim reply; it never blocks, may be called by any
-	// goroutine, and returns false when the reply was not taken: the queue is
-	// full, the body is beyond 64 KiB, or the call has ended.
-	// Nil: every request that Fast does not take is refused.
+	// Serve handles a request on a new goroutine. Its ctx is canceled when the
+	// request's deadline passes, the caller abandons the call, or the
+	// connection closes. If Serve is nil, every request that Fast declines is
+	// rejected.
+	//
+	// The request's Body is never modified and is charged to ReceiveBudget
+	// until Serve returns. The reply's body may alias it, and must not be
+	// modified after Serve returns.
+	//
+	// The progress function sends a progress reply. It never blocks and may be
+	// called from any goroutine. It drops the reply and returns false if the
+	// write queue is full, the body exceeds 64 KiB, or the call has ended.
 	Serve func(ctx context.Context, req Request, progress func(Reply) bool) Reply
-	// Fast answers a request on the reading goroutine, or returns false and
-	// leaves it to Serve. It must not block. All of req is valid until Fast
-	// returns; the reply's body is copied then and may be part of req.Body or
-	// built in req.Scratch. It is not asked about bodies that came in chunks.
+	// Fast handles a request on the reader goroutine, or returns false to pass
+	// the request to Serve. It must not block, and req is valid only until it
+	// returns. The reply's body is copied, so it may alias req.Body or be built
+	// in req.Scratch. Fast is not called for chunked requests.
 	Fast func(req *Request) (Reply, bool)
-	// Packet takes a one-way datagram, on the reading goroutine: it must not
-	// block. The packet is valid until Packet returns; digest is what the
-	// other side's PacketDigest returned, or zero.
+	// OnPacket is called on the reader goroutine for each one-way datagram. It
+	// must not block or retain packet. The digest is the result of the sender's
+	// PacketDigest, or zero.
 	OnPacket func(packet []byte, digest uint64)
-	// PacketDigest returns the digest of this side's table, which is sent with
-	// each packet. It must not block. Nil: none is sent.
+	// PacketDigest, if not nil, returns the digest of this node's routing
+	// table, which is sent with each packet. It must not block.
 	PacketDigest func() uint64
-	// Heard is called after bytes came from the socket and before what is in
-	// them is handled, on the reading goroutine. An error breaks the connection.
+	// OnRead is called on the reader goroutine after each read from the socket,
+	// before the data is handled. Returning an error closes the connection.
 	OnRead func() error
-	// Closed is called once, after the connection broke or was closed and all
-	// calls have failed, with the reason.
+	// OnClose is called once, with the reason, after the connection has closed
+	// and all calls have failed.
 	OnClose func(err error)
-	// Panicked is told of a panic in one of the functions above.
+	// OnPanic is called with the value and stack trace of a panic in another
+	// callback.
 	OnPanic func(value any, stack []byte)
 }
 
-// fill returns o with defaults filled in and bounds kept.
+// withDefaults returns a copy of o with defaults applied and sizes clamped to
+// their maximums.
 func (o Options) withDefaults() Options {
 	def := func(p *int, v int) {
 		if *p <= 0 {
@@ -130,41 +152,42 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-// Request asks the peer for something.
+// Request is a request sent to or received from the peer.
 type Request struct {
-	// Op is the operation.
+	// Op is the application-defined operation code.
 	Op uint8
-	// Fields travel in the frame's header. In a Call, Deadline is taken from
-	// ctx when that has one; BodySize is the package's own.
+	// Fields are sent in the frame header. Call overrides Deadline if its
+	// context has a deadline. BodySize is reserved for use by this package.
 	Fields wire.Fields
-	// Body and Tail, one after the other, are the request's body: two, so that
-	// a value need not be copied behind its header. They must not change until
-	// Call has returned, and those beyond Options.ChunkAbove never: they are
-	// written from where they lie. A request received has no Tail.
+	// The request body is the concatenation of Body and Tail, which lets
+	// callers send a header and a value without copying them into one slice.
+	// The slices must not be modified until Call returns. A body larger than
+	// Options.ChunkThreshold is written without copying and must never be
+	// modified. Tail is always empty in a received request.
 	Body, Tail []byte
-	// Scratch is, in Fast, an empty buffer with some room to build a reply in.
+	// Scratch is an empty buffer in which Options.Fast may build its reply.
 	Scratch []byte
 
-	conn    *Conn        // of a request that is received
-	inbound *inboundCall // of one that Serve gets, for Room
+	conn    *Conn        // set for received requests
+	inbound *inboundCall // set for requests passed to Options.Serve
 }
 
-// Reply is an answer. Of a Reply that Call returned the caller owns Body, and
-// Tail is empty.
+// Reply is the response to a Request. In a Reply returned by Call, the caller
+// owns Body, and Tail is empty.
 type Reply struct {
-	// Code is the application's own.
+	// Code is the application-defined status code.
 	Code uint8
-	// Fields travel in the frame's header; BodySize is the package's own.
+	// Fields are sent in the frame header. BodySize is reserved for use by this
+	// package.
 	Fields wire.Fields
-	// Body and Tail, one after the other, are the reply's body.
+	// The reply body is the concatenation of Body and Tail.
 	Body, Tail []byte
-	// Free, in what Serve returns, is called once, when nothing reads Body and
-	// Tail any more. Nil: nothing is called.
+	// Free may be set in a Reply returned by Options.Serve. It is called
+	// exactly once, when the Conn has finished reading Body and Tail.
 	Free func()
-	// Took is, in a Reply that Call returned, how long the peer took, from
-	// when the request was handed over until the read that brought the reply's
-	// first frame.
+	// Latency is set in a Reply returned by Call. It is the time from the start
+	// of the call until the reply's first frame was read.
 	Latency time.Duration
-	// Interim says that interim replies came before.
+	// HadProgress reports whether a progress reply preceded this reply.
 	HadProgress bool
 }

@@ -13,66 +13,74 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// keepBuffer is the largest write buffer that a connection keeps for its next batch.
+// maxRetainedBuffer is the capacity of the largest write buffer that a
+// connection keeps for its next batch.
 const maxRetainedBuffer = 128 << 10
 
-// spareBuffers are write buffers that a connection does not keep, for any that has none: one that writes much would make
-// and fill a larger one again and again.
+// spareBuffers pools the write buffers that connections do not keep. Without
+// the pool, a busy connection would repeatedly allocate and grow large buffers.
 var spareBuffers sync.Pool
 
 func recycleBuffer(buf []byte) { spareBuffers.Put(&buf) }
 
-// outbox gathers what is to be written. Guarded by Conn.mu.
+// outbox holds the data waiting to be written. It is guarded by Conn.mu.
 type outbox struct {
-	buf               []byte          // frames of the next batch
-	patches           []deadlinePatch // what is still to be done to them
-	batch             uint64          // number of the next batch, from 1
-	packets           int             // packets in buf
-	frames            int64           // ever
-	idle              bool            // the writer waits for Conn.wake
-	unwritten         []byte          // of a batch that was written in part, as it goes to the socket
-	queuedReplyBytes  int             // bytes of replies in buf
-	writingReplyBytes int             // and in the batch that was taken and is not written yet
-	charged           int             // bytes taken from Options.Replies for both
+	buf     []byte          // encoded frames of the next batch
+	patches []deadlinePatch // deadlines to patch in buf
+	batch   uint64          // number of the next batch, starting at 1
+	packets int             // number of packets in buf
+	frames  int64           // total number of frames queued
+	idle    bool            // whether the writer is waiting on Conn.wake
+	// unwritten is the remainder of a partially written batch, already
+	// encrypted if the connection uses records.
+	unwritten         []byte
+	queuedReplyBytes  int // reply bytes in buf
+	writingReplyBytes int // reply bytes in the batch being written
+	charged           int // bytes charged to Options.ReplyBudget
 	spaceFreed        chan struct{}
 
-	portion     int       // how much of a stream the next batch has; at least Options.ChunkSize
-	active      []*stream // being sent, a portion of each in turn
-	activeBytes int       // bytes of their bodies
-	nextStream  int       // the index in active of the stream that is next
-	queue       []*stream // not announced yet
+	// portion is the number of stream bytes to put in the next batch.
+	// Options.ChunkSize is used instead if it is larger.
+	portion     int
+	active      []*stream // streams being sent, in round-robin order
+	activeBytes int       // total body size of the active streams
+	nextStream  int       // index in active of the next stream to send
+	queue       []*stream // streams that have not been announced yet
 }
 
-// mark is a frame in outbox.buf that gets what is left of its time when it is about to be written.
+// A deadlinePatch identifies a frame in outbox.buf whose deadline field is set
+// to the remaining time just before the frame is written.
 type deadlinePatch struct {
 	offset   int
-	deadline time.Duration // since Conn.start; 0: none
+	deadline time.Duration // since Conn.start, or 0 for no deadline
 }
 
-// stream is a body being sent in chunks.
+// A stream is a body being sent in chunks.
 type stream struct {
-	header       wire.Header   // of the frame that announces it
-	patch        deadlinePatch // for that frame
-	call         *call         // the call that this is the request of; nil: a reply
+	header       wire.Header   // header of the announcing frame
+	patch        deadlinePatch // deadline of the announcing frame
+	call         *call         // the outbound call, or nil for a reply
 	body, tail   []byte
 	offset, size int
-	done         chan struct{} // closed when the last chunk was written
-	free         func()        // Reply.Free, when nothing reads body and tail any more
-	writing      bool          // the writer reads them
-	abandoned    bool          // the goroutine that waited for done has left: the writer calls free
+	done         chan struct{} // closed after the last chunk is written
+	free         func()        // Reply.Free; called once body and tail are unused
+	writing      bool          // whether the writer is reading body and tail
+	// abandoned is set if the sender stopped waiting during a write. The writer
+	// must then call free.
+	abandoned bool
 }
 
 func (o *outbox) empty() bool {
 	return len(o.unwritten) == 0 && len(o.buf) == 0 && len(o.active) == 0 && len(o.queue) == 0
 }
 
-// clear forgets everything; streams stay unfinished.
+// clear discards all queued data. It does not close the streams' done channels.
 func (o *outbox) clear() {
 	o.unwritten, o.buf, o.patches, o.active, o.queue = nil, nil, nil, nil, nil
 	o.activeBytes = 0
 }
 
-// frame appends a frame to the next batch.
+// appendFrame appends a frame to the next batch.
 func (o *outbox) appendFrame(h *wire.Header, body, tail []byte) {
 	if o.buf == nil {
 		if spare, ok := spareBuffers.Get().(*[]byte); ok {
@@ -83,7 +91,8 @@ func (o *outbox) appendFrame(h *wire.Header, body, tail []byte) {
 	o.frames++
 }
 
-// marked appends a frame to the next batch, with a mark.
+// appendWithDeadline is like appendFrame, but also records the frame's deadline
+// patch, if it has a deadline.
 func (o *outbox) appendWithDeadline(h *wire.Header, body, tail []byte, patch deadlinePatch) {
 	if patch.deadline != 0 {
 		patch.offset = len(o.buf)
@@ -92,11 +101,11 @@ func (o *outbox) appendWithDeadline(h *wire.Header, body, tail []byte, patch dea
 	o.appendFrame(h, body, tail)
 }
 
-// add queues a stream.
+// add queues a stream for sending.
 func (o *outbox) add(s *stream) { o.queue = append(o.queue, s) }
 
-// remove takes out s, of which nothing more is sent. It reports whether the
-// stream had been announced and was unfinished.
+// remove stops sending s. It reports whether s was active, that is, announced
+// but not yet finished.
 func (o *outbox) remove(s *stream) bool {
 	if i := slices.Index(o.queue, s); i >= 0 {
 		o.queue = slices.Delete(o.queue, i, i+1)
@@ -110,15 +119,17 @@ func (o *outbox) remove(s *stream) bool {
 	return false
 }
 
-// largeBody is the largest body of which maxStreams are sent and received at a
-// time.
+// largeBody is the largest body size limit at which a receiver accepts
+// maxStreams maximum-size bodies concurrently.
 const largeBody = 32 << 20
 
-// maxActive bounds the bytes of the bodies that are being sent at a time, where
-// one has at most so many.
+// maxActiveBytes returns the maximum total size of the active streams, given
+// the size limit for a single body.
 func maxActiveBytes(limit int) int { return limit + min(limit, largeBody) }
 
-// announce announces streams that may begin, most bytes in all unless it is one alone.
+// announce activates queued streams and appends their announcing frames,
+// keeping the total size of the active streams within limit. A single stream
+// may exceed limit.
 func (o *outbox) announce(limit int) {
 	for len(o.active) < maxStreams && len(o.queue) > 0 {
 		s := o.queue[0]
@@ -135,7 +146,8 @@ func (o *outbox) announce(limit int) {
 	}
 }
 
-// advance gives a batch the chunks for a portion of the stream whose turn it is.
+// advance adds up to portion bytes of the next active stream to b, split into
+// chunks.
 func (o *outbox) advance(b *batch, portion int) {
 	o.nextStream %= len(o.active)
 	s := o.active[o.nextStream]
@@ -158,7 +170,7 @@ func (o *outbox) advance(b *batch, portion int) {
 	}
 }
 
-// next returns the next n bytes, or what is left.
+// next consumes and returns up to n bytes of the stream.
 func (s *stream) next(n int) (body, tail []byte) {
 	end := min(s.offset+n, s.size)
 	split := len(s.body)
@@ -168,12 +180,13 @@ func (s *stream) next(n int) (body, tail []byte) {
 	return body, tail
 }
 
-// maxYield is among how many calls the writer waits for others to add to a
-// batch.
+// maxCallsForYield is the largest number of in-flight calls at which the writer
+// yields so that other goroutines can add to the batch.
 const maxCallsForYield = 256
 
-// yield lets other goroutines run. An idle processor takes up one that yields at once, before they have: so it yields a
-// few times, but only once where that takes long.
+// yield lets other goroutines run. An idle processor may resume the yielding
+// goroutine before any others have run, so yield tries several times, stopping
+// early once enough time has passed.
 func yield() {
 	const times, long = 4, 20 * time.Microsecond
 	start := time.Now()
@@ -184,7 +197,7 @@ func yield() {
 	}
 }
 
-// kickLocked wakes the writer if it sleeps.
+// wakeWriterLocked wakes the writer goroutine if it is idle.
 func (c *Conn) wakeWriterLocked() {
 	if c.out.idle {
 		c.out.idle = false
@@ -195,13 +208,14 @@ func (c *Conn) wakeWriterLocked() {
 	}
 }
 
-// hasRoomLocked reports whether a frame of size bytes may be appended.
+// hasQueueSpaceLocked reports whether the write queue can accept a frame of
+// size bytes.
 func (c *Conn) hasQueueSpaceLocked(size int) bool {
 	return len(c.out.buf) == 0 || len(c.out.buf)+size <= c.opts.MaxQueue
 }
 
-// roomLocked waits until a frame of size bytes may be appended. It unlocks
-// Conn.mu while it waits.
+// waitQueueSpaceLocked blocks until the write queue can accept a frame of size
+// bytes. It releases Conn.mu while waiting.
 func (c *Conn) waitQueueSpaceLocked(ctx context.Context, size int) error {
 	for {
 		if c.err != nil {
@@ -229,8 +243,9 @@ func (c *Conn) waitQueueSpaceLocked(ctx context.Context, size int) error {
 	}
 }
 
-// control appends a small frame that the peer caused, without waiting. A peer
-// that causes many and reads none breaks the connection.
+// sendControl queues a small control frame without blocking. It returns ErrSlow
+// if the write queue is far over its limit, which happens when the peer
+// triggers many control frames but does not read them.
 func (c *Conn) sendControl(h *wire.Header, body []byte) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -248,33 +263,37 @@ func (c *Conn) sendControlLocked(h *wire.Header, body []byte) error {
 	return nil
 }
 
-// refuse ends a call of the peer's with an error frame.
+// refuse responds to an inbound call with an error frame.
 func (c *Conn) refuse(call uint64, code wire.ErrorCode, text string) error {
-	return c.sendControl(&wire.Header{Kind: wire.KindError, Code: uint8(code), Call: call}, []byte(truncateText(text)))
+	h := wire.Header{Kind: wire.KindError, Code: uint8(code), Call: call}
+	return c.sendControl(&h, []byte(truncateText(text)))
 }
 
-// A batch is what is written at a time: frames, and after them chunks of one stream.
+// A batch is the data that the writer sends in one iteration: the buffered
+// frames, followed by chunks of at most one stream.
 type batch struct {
 	frames      []byte
-	chunks      [][]byte      // the head of each, and its bytes where they lie
-	headers     []byte        // room for the heads
-	stream      *stream       // nil: there is no chunk
-	start       time.Duration // since Conn.start: when it was taken, if there is one
-	hasReplies  bool          // there are replies in it
-	isRemainder bool          // frames is outbox.rest
+	chunks      [][]byte      // header, body and tail of each chunk, not copied
+	headers     []byte        // backing array for the chunk headers
+	stream      *stream       // source of the chunks, or nil if there are none
+	start       time.Duration // when the chunks were added, since Conn.start
+	hasReplies  bool          // whether frames contains replies
+	isRemainder bool          // whether frames came from outbox.unwritten
 }
 
-// chunkParts is how many parts a chunk has in a batch: head, body and tail.
+// chunkParts is the number of slices per chunk in batch.chunks: header, body
+// and tail.
 const chunkParts = 3
 
-// take waits for something to write and puts it into b, with b's room reused.
-// False: the connection has ended.
+// nextBatch waits for data to write and stores it in b, reusing b's buffers. It
+// returns false if the connection is closed.
 func (c *Conn) nextBatch(b *batch) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.err == nil && c.out.empty() {
 		c.out.idle = true
-		// Among very many it may be long until the writer gets its turn again.
+		// Do not yield with very many calls in flight, because the writer might
+		// not be scheduled again for a long time.
 		inFlight := c.calls.used + len(c.requests.calls)
 		crowded := inFlight > 1 && inFlight <= maxCallsForYield
 		if c.goaway.sent {
@@ -283,8 +302,9 @@ func (c *Conn) nextBatch(b *batch) bool {
 		c.mu.Unlock()
 		select {
 		case <-c.wake:
-			// Goroutines that are about to send get to add to the batch: with
-			// many calls that halves their cost. Alone it would only delay.
+			// Let goroutines that are about to send add to the batch. With many
+			// concurrent calls, this halves the cost per call. With a single
+			// call, it would only add latency.
 			if crowded {
 				yield()
 			}
@@ -306,7 +326,9 @@ func (c *Conn) nextBatch(b *batch) bool {
 		o.advance(b, max(o.portion, c.opts.ChunkSize))
 		b.stream.writing, b.start = true, time.Since(c.start)
 	}
-	if c.direct == nil { // what is no socket takes one piece better than several
+	// Without a raw socket, one large write is cheaper than several small ones,
+	// so copy the chunks into the buffer.
+	if c.direct == nil {
 		for _, part := range b.chunks {
 			o.buf = append(o.buf, part...)
 		}
@@ -317,7 +339,8 @@ func (c *Conn) nextBatch(b *batch) bool {
 	return true
 }
 
-// written notes that a batch is on its way, or never will be.
+// finishBatch releases the resources of b after its write has succeeded or
+// failed.
 func (c *Conn) finishBatch(b *batch) {
 	s, hasReplies := b.stream, b.hasReplies
 	b.stream, b.hasReplies = nil, false
@@ -345,25 +368,33 @@ func (c *Conn) finishBatch(b *batch) {
 }
 
 const (
-	fastChunkWrite = time.Millisecond // how long it takes to write a chunk that the socket has room for
-	maxBatchChunks = 5                // of a batch: a value of 1 MiB with its head
+	// fastChunkWrite is the longest that writing a chunk should take if the
+	// socket buffer has space for it.
+	fastChunkWrite = time.Millisecond
+	// maxBatchChunks is the maximum number of chunks per batch, enough for a 1
+	// MiB value and its header.
+	maxBatchChunks = 5
 )
 
-// nextPortion is the size of the portion after one that took so long to write. Fewer and larger ones cost less: each
-// may wake the peer. Over a slow link small ones let what else is sent come in between.
+// nextPortion returns the number of stream bytes for the next batch, given the
+// size and duration of the last write. The portion doubles while writes are
+// fast, because each write may wake the peer and fewer writes cost less. After
+// a slow write it returns 0, which resets the portion to Options.ChunkSize so
+// that other frames can be interleaved.
 func (c *Conn) nextPortion(size int, elapsed time.Duration) int {
 	switch {
 	case elapsed > fastChunkWrite*time.Duration(max(size/MaxFrameBody, 1)):
 		return 0
-	case c.direct == nil: // it is copied first
+	case c.direct == nil: // chunks are copied, so keep the buffer small
 		return min(2*size, MaxFrameBody)
 	default:
 		return min(2*size, maxBatchChunks*MaxFrameBody)
 	}
 }
 
-// leaveLocked ends waiting for a stream. It returns what is to be called now
-// that nothing reads its body any more, if it is so.
+// abandonLocked records that the sender has stopped waiting for s. It returns
+// the free function for the caller to call, or nil if the writer is still
+// reading the body and will call the function itself.
 func (s *stream) abandonLocked() (free func()) {
 	if s.abandoned = s.writing; s.abandoned {
 		return nil
@@ -371,7 +402,8 @@ func (s *stream) abandonLocked() (free func()) {
 	return s.free
 }
 
-// takeLocked returns the batch that has gathered and begins the next.
+// swapBufferLocked patches the deadlines of the queued frames and returns the
+// frames. The next batch starts in spare.
 func (c *Conn) swapBufferLocked(spare []byte) []byte {
 	o := &c.out
 	if len(o.patches) > 0 {
@@ -395,24 +427,27 @@ func (c *Conn) swapBufferLocked(spare []byte) []byte {
 	return buf
 }
 
-// maxDirect is the largest batch that is written by the goroutine that made it.
+// maxDirectWrite is the size of the largest batch that a sender writes itself
+// instead of waking the writer goroutine.
 const maxDirectWrite = 64 << 10
 
-// waitingCalls is how many other calls may be under way beside one that counts as alone: a client always has one that
-// waits for the next view.
+// backgroundCalls is the number of in-flight calls to ignore when deciding
+// whether a call is the only active one. A client always has a long poll for
+// the next view in flight.
 const backgroundCalls = 1
 
-// flushLocked makes sure that what has gathered is written. complete says that
-// nothing more is about to gather. When in addition the writer sleeps, it
-// need not be woken: flushLocked gives the bytes to the socket itself, if that
-// takes them without waiting. It unlocks Conn.mu meanwhile.
+// flushLocked ensures that the queued frames get written. The caller sets
+// complete if it expects no more frames soon. In that case, if the writer
+// goroutine is idle, flushLocked avoids waking it by attempting a non-blocking
+// write itself. It releases Conn.mu during that write.
 func (c *Conn) flushLocked(complete bool) {
 	o := &c.out
-	if !complete || c.direct == nil || !o.idle || len(o.buf) > maxDirectWrite || len(o.active) > 0 || len(o.queue) > 0 {
+	if !complete || c.direct == nil || !o.idle ||
+		len(o.buf) > maxDirectWrite || len(o.active) > 0 || len(o.queue) > 0 {
 		c.wakeWriterLocked()
 		return
 	}
-	// The writer sleeps on: idle is false, so that no goroutine wakes it.
+	// Clear idle so that no other goroutine wakes the writer during this write.
 	o.idle = false
 	buf := c.swapBufferLocked(nil)
 	c.mu.Unlock()
@@ -442,7 +477,8 @@ func (c *Conn) flushLocked(complete bool) {
 	}
 }
 
-// writeNow gives frames to the socket without waiting, and returns what the socket has yet to get of them.
+// tryWrite writes frames without blocking and returns the bytes that the socket
+// did not accept, already encrypted if the connection uses records.
 func (c *Conn) tryWrite(frames []byte) (rest []byte) {
 	r, ok := c.nc.(*recordConn)
 	if !ok {
@@ -458,7 +494,8 @@ func (c *Conn) tryWrite(frames []byte) (rest []byte) {
 	return slices.Clone((*records)[c.direct.write(*records):])
 }
 
-// writeParts writes parts to the socket, at once where that can be done.
+// writeParts writes parts to the socket, using a single system call if
+// possible.
 func (c *Conn) writeParts(socket io.Writer, parts ...[]byte) (int, error) {
 	if r, ok := c.nc.(*recordConn); ok {
 		return r.out.write(socket, parts...)
@@ -471,7 +508,8 @@ func (c *Conn) writeParts(socket io.Writer, parts ...[]byte) (int, error) {
 	return int(n), err
 }
 
-// writeAtOnce writes what the socket takes of a batch without waiting. The rest stays in b.chunks.
+// tryWriteBatch writes as much of b as possible without blocking and leaves the
+// remainder in b.chunks.
 func (c *Conn) tryWriteBatch(b *batch) error {
 	b.frames, b.chunks = b.frames[:0], slices.Insert(b.chunks, 0, b.frames)
 	n, err := c.direct.writeParts(b.chunks)
@@ -486,16 +524,16 @@ func (c *Conn) tryWriteBatch(b *batch) error {
 	return err
 }
 
-// maxWrite is the most bytes of frames that are written at a time.
+// maxWrite is the maximum number of bytes of buffered frames per write.
 const maxWrite = 128 << 10
 
-// write is the writing goroutine.
+// writeLoop is the body of the writer goroutine.
 func (c *Conn) writeLoop() {
-	_, records := c.nc.(*recordConn) // of which a write cannot be taken up again
+	_, records := c.nc.(*recordConn) // tryWriteBatch cannot encrypt or resume records
 	socket := c.socket()
 	var b batch
 	var parts [1 + chunkParts][]byte
-	var limit time.Time // the write deadline that is set
+	var limit time.Time // current write deadline
 	for {
 		if cap(b.frames) > maxRetainedBuffer {
 			recycleBuffer(b.frames)
@@ -508,9 +546,11 @@ func (c *Conn) writeLoop() {
 		if len(b.chunks) > chunkParts && len(b.frames) <= maxWrite && !records && c.useRawSyscalls() {
 			err = c.tryWriteBatch(&b)
 		}
-		// Of many frames a piece at a time: that some were taken is a sign of life.
+		// Split a large batch into several writes, so that the write timeout is
+		// extended as long as the peer keeps reading.
 		for frames := b.frames; err == nil && len(frames)+len(b.chunks) > 0; {
-			// Setting a deadline costs: it is moved only when a quarter is gone.
+			// Setting a deadline is expensive, so extend it only after a
+			// quarter of the timeout has elapsed.
 			now := time.Now()
 			c.traffic.writeStart.Store(max(int64(now.Sub(c.start)), 1))
 			if limit.Sub(now) < c.opts.WriteTimeout*3/4 {
@@ -526,7 +566,7 @@ func (c *Conn) writeLoop() {
 				b.chunks = slices.Delete(b.chunks, 0, next)
 			}
 			var n int
-			if b.isRemainder { // sealed already, and without chunks
+			if b.isRemainder { // already encrypted, and has no chunks
 				n, err = socket.Write(piece[0])
 			} else {
 				n, err = c.writeParts(socket, piece...)

@@ -12,35 +12,43 @@ import (
 	"sync"
 )
 
-// What follows a handshake with a secret, on a connection without TLS, travels in
-// records: the length of the rest (2 bytes), and up to maxRecord bytes, of which
-// sealSize are put to use: over a slow link a record must not pass for silence, for
-// nothing of it is known before all of it is there. They are sealed with
-// AES-128-GCM. The length is authenticated with them. The nonce is the number of the
-// record under its key, so that one that is changed, repeated, left out or moved does
-// not open. Each direction has a key of its own, made of its sender's secret, of
-// what the keys that both ends drew for the connection make (X25519, RFC 7748), and of
-// all that the handshake said (HKDF, RFC 5869); after keyRecords records comes the
-// next one, made of the one before. Of a TLS record (RFC 8446, section 5) that is
-// what is needed here.
+// The record layer encrypts all traffic after the handshake on connections that
+// have a secret but no TLS. It is a minimal version of the TLS record protocol
+// (RFC 8446, section 5).
+//
+// A record is a 2-byte length followed by up to maxRecord bytes of content
+// sealed with AES-128-GCM. The length is authenticated as additional data. The
+// nonce is the record's sequence number under the current key, so a modified,
+// replayed, dropped or reordered record fails to decrypt. Senders put at most
+// recordPayloadSize bytes in a record: the receiver sees no content until the
+// whole record has arrived, so large records on a slow link would trigger the
+// keepalive timeout.
+//
+// Each direction has its own key, derived with HKDF (RFC 5869) from the
+// sender's secret, the ephemeral X25519 shared secret (RFC 7748) and the
+// handshake transcript. After recordsPerKey records, a new key is derived from
+// the current one.
 const (
-	maxRecord         = 16 << 10 // bytes in a record
+	maxRecord         = 16 << 10 // maximum content bytes in a received record
 	recordPayloadSize = 8 << 10
 	recordHeaderSize  = 2
-	recordTagSize     = 16 // of GCM
+	recordTagSize     = 16 // size of the GCM authentication tag
 	maxSealedSize     = recordHeaderSize + maxRecord + recordTagSize
 
-	recordsPerKey = 1 << 20   // with one key: 16 GiB at most, of some 380 that are safe with AES-GCM
-	sealBatchSize = 256 << 10 // about how many bytes of records are written at a time
-	minRawBuffer  = 4 << 10   // of the buffer for what comes in
+	// recordsPerKey limits each key to 16 GiB of content, well below the
+	// roughly 380 GiB that is safe for AES-GCM.
+	recordsPerKey = 1 << 20
+	sealBatchSize = 256 << 10 // approximate bytes of records per write
+	minRawBuffer  = 4 << 10   // initial size of the read buffer
 	maxRawBuffer  = 64 << 10
 )
 
-// ErrTampered is the error of a connection on which something came that the peer has
-// not sent so, or not there.
-var ErrTampered = errors.New("peercache: what came was changed, repeated, left out or moved on the way")
+// ErrTampered indicates that a record failed authentication because data was
+// modified, replayed, dropped or reordered in transit.
+var ErrTampered = errors.New("peercache: message authentication failed")
 
-// recordKey seals or opens the records of one direction.
+// A recordKey encrypts or decrypts the records of one direction of a
+// connection.
 type recordKey struct {
 	key   []byte
 	aead  cipher.AEAD
@@ -57,8 +65,8 @@ func newRecordKey(secret string, shared []byte, direction string, transcript dig
 	return &recordKey{key: key, aead: aead}, err
 }
 
-// next returns the nonce of the next record, and takes another key when it is time
-// for one.
+// next returns the nonce for the next record, first rotating the key if it has
+// been used recordsPerKey times.
 func (k *recordKey) next() ([]byte, error) {
 	if k.used == recordsPerKey {
 		key, err := hkdf.Expand(sha256.New, k.key, proofDomain+" next records", keySize)
@@ -75,18 +83,19 @@ func (k *recordKey) next() ([]byte, error) {
 	return k.nonce[:], nil
 }
 
-// A recordConn is a connection of which all bytes travel in records. One goroutine
-// at a time may read from it and one write.
+// A recordConn is a net.Conn that sends and receives all data in encrypted
+// records. It supports one concurrent reader and one concurrent writer.
 type recordConn struct {
 	net.Conn
 	in  opener
 	out sealer
 }
 
-// NetConn returns the connection below, as [crypto/tls.Conn] does.
+// NetConn returns the underlying connection, like [crypto/tls.Conn.NetConn].
 func (c *recordConn) NetConn() net.Conn { return c.Conn }
 
-// socketOf returns the connection below the records of nc, or nc if it has none.
+// socketOf returns the underlying connection if nc is a recordConn, and nc
+// otherwise.
 func socketOf(nc net.Conn) net.Conn {
 	if r, ok := nc.(*recordConn); ok {
 		return r.Conn
@@ -97,10 +106,10 @@ func socketOf(nc net.Conn) net.Conn {
 // Read implements [net.Conn].
 func (c *recordConn) Read(p []byte) (int, error) { return c.in.read(c.Conn, p) }
 
-// Write implements [net.Conn]. After an error nothing more can be written.
+// Write implements [net.Conn]. After an error, all further writes fail.
 func (c *recordConn) Write(p []byte) (int, error) { return c.out.write(c.Conn, p) }
 
-// A recordReader reads the content of the records that come from a socket.
+// A recordReader is an io.Reader that decrypts the records read from a socket.
 type recordReader struct {
 	in   *opener
 	from io.Reader
@@ -108,17 +117,17 @@ type recordReader struct {
 
 func (r recordReader) Read(p []byte) (int, error) { return r.in.read(r.from, p) }
 
-// sealer makes records.
+// A sealer encrypts outgoing data into records.
 type sealer struct {
 	key *recordKey
-	err error // what ended the writing
+	err error // first error; fails all later writes
 }
 
-// sealed are buffers for records that are written.
+// sealBuffers pools the buffers that hold outgoing records.
 var sealBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
-// write writes parts, one behind the other. It returns how many of their bytes have
-// been sent for sure.
+// write encrypts and writes parts in order. It returns the number of plaintext
+// bytes that were definitely written.
 func (s *sealer) write(to io.Writer, parts ...[]byte) (sent int, err error) {
 	buf := sealBuffers.Get().(*[]byte)
 	defer sealBuffers.Put(buf)
@@ -149,7 +158,8 @@ func (s *sealer) write(to io.Writer, parts ...[]byte) (sent int, err error) {
 	return sent, s.err
 }
 
-// sealAll appends the records for some bytes. They have to be sent before anything else is written.
+// sealAll encrypts content and appends the records to b. They must be sent
+// before any later records, because nonces are sequential.
 func (s *sealer) sealAll(b, content []byte) ([]byte, error) {
 	for ; len(content) > 0 && s.err == nil; content = content[min(len(content), recordPayloadSize):] {
 		b, s.err = s.key.seal(b, content[:min(len(content), recordPayloadSize)])
@@ -157,7 +167,7 @@ func (s *sealer) sealAll(b, content []byte) ([]byte, error) {
 	return b, s.err
 }
 
-// seal appends a record.
+// seal encrypts content as one record and appends it to b.
 func (k *recordKey) seal(b, content []byte) ([]byte, error) {
 	nonce, err := k.next()
 	if err != nil {
@@ -168,14 +178,14 @@ func (k *recordKey) seal(b, content []byte) ([]byte, error) {
 	return k.aead.Seal(b, nonce, content, b[at:]), nil
 }
 
-// opener reads records.
+// An opener reads and decrypts incoming records.
 type opener struct {
 	key   *recordKey
-	raw   []byte // what came: records, from start to end
+	raw   []byte // read buffer; raw[start:end] is not yet decrypted
 	start int
 	end   int
-	plain []byte // of the last record, in raw: what is not read yet
-	err   error  // what ended the reading
+	plain []byte // unread plaintext of the last record; aliases raw
+	err   error  // first decryption error; fails all later reads
 }
 
 func (o *opener) read(from io.Reader, p []byte) (int, error) {
@@ -201,8 +211,8 @@ func (o *opener) read(from io.Reader, p []byte) (int, error) {
 	return n, nil
 }
 
-// fill reads until there is a whole record, and returns its size. It may be called
-// again after an error of the connection's, such as a deadline's.
+// fill reads until a complete record is buffered and returns the record's size.
+// It may be called again after an I/O error such as a timeout.
 func (o *opener) fill(from io.Reader) (size int, err error) {
 	for {
 		size = recordHeaderSize
@@ -228,8 +238,9 @@ func (o *opener) fill(from io.Reader) (size int, err error) {
 	}
 }
 
-// makeRoom sees to it that a record of some size fits, and that what is left of
-// the buffer is worth a read. A buffer that was filled grows.
+// makeRoom grows or compacts the buffer so that a record of the given size
+// fits. If the last read filled the buffer, the buffer doubles, up to
+// maxRawBuffer.
 func (o *opener) makeRoom(size int) {
 	want := max(minRawBuffer, size)
 	if o.end == len(o.raw) {
@@ -245,7 +256,8 @@ func (o *opener) makeRoom(size int) {
 	o.start, o.raw = 0, to
 }
 
-// open appends the content of a record to b, which may be where it lies.
+// open decrypts record and appends the plaintext to b. To decrypt in place, b
+// may point at the record's ciphertext.
 func (k *recordKey) open(b, record []byte) ([]byte, error) {
 	nonce, err := k.next()
 	if err != nil {
@@ -258,9 +270,10 @@ func (k *recordKey) open(b, record []byte) ([]byte, error) {
 	return content, nil
 }
 
-// secured returns the connection that the conversation goes on over once both ends
-// have proven the secret: with records unless the channel below is safe. client says
-// that this side dialed; spoken is all that was said.
+// secureConn returns the connection to use after both sides have authenticated.
+// It adds the record layer if a secret is configured and the underlying channel
+// is not already secure. The client argument reports whether this side dialed,
+// and transcript is the digest of the whole handshake.
 func (s *handshake) secureConn(client bool, transcript digest) (net.Conn, *HandshakeError) {
 	if !s.usesRecords() {
 		return s.nc, nil
@@ -271,11 +284,11 @@ func (s *handshake) secureConn(client bool, transcript digest) (net.Conn, *Hands
 	}
 	out, err := newRecordKey(s.local.Secret, s.sharedKey, own, transcript)
 	if err != nil {
-		return nil, s.fail(RefusedOther, fmt.Sprint("keys: ", err))
+		return nil, s.fail(RefusedOther, fmt.Sprint("derive record keys: ", err))
 	}
 	in, err := newRecordKey(s.peerSecret, s.sharedKey, remote, transcript)
 	if err != nil {
-		return nil, s.fail(RefusedOther, fmt.Sprint("keys: ", err))
+		return nil, s.fail(RefusedOther, fmt.Sprint("derive record keys: ", err))
 	}
 	return &recordConn{Conn: s.nc, in: opener{key: in}, out: sealer{key: out}}, nil
 }

@@ -16,13 +16,15 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// recorded returns two ends past a handshake, and the connections below them: what
-// one end writes is read at the other's below and passed on by hand.
+// recordPair performs a handshake and returns the two encrypted connections, a
+// and b. They are not connected to each other: the test reads and injects their
+// raw records through belowA and belowB.
 func recordPair(t testing.TB, client, server Local) (a, b net.Conn, belowA, belowB net.Conn) {
 	return tappedRecordPair(t, client, server, func(byte, []byte) {})
 }
 
-// overheard is recorded, and tells what the handshake says, one message at a time.
+// tappedRecordPair is like recordPair, but passes each handshake message to
+// onMessage.
 func tappedRecordPair(t testing.TB, client, server Local, onMessage func(kind byte, body []byte)) (a, b net.Conn, belowA, belowB net.Conn) {
 	var mu sync.Mutex
 	ca, cb := net.Pipe()
@@ -61,7 +63,7 @@ func tappedRecordPair(t testing.TB, client, server Local, onMessage func(kind by
 	return session.Conn, served.Conn, cb, sa
 }
 
-// sent returns the records that a write makes.
+// captureRecords writes content to from and returns the resulting raw records.
 func captureRecords(t testing.TB, from, below net.Conn, content []byte) []byte {
 	t.Helper()
 	written := make(chan error, 1)
@@ -80,7 +82,8 @@ func captureRecords(t testing.TB, from, below net.Conn, content []byte) []byte {
 	return b
 }
 
-// read passes records on and returns what comes out, and the error after it.
+// deliverRecords injects raw records and returns the decrypted data and the
+// error that ended the read.
 func deliverRecords(to, below net.Conn, records []byte) ([]byte, error) {
 	go func() {
 		below.Write(records)
@@ -89,13 +92,13 @@ func deliverRecords(to, below net.Conn, records []byte) ([]byte, error) {
 	return io.ReadAll(to)
 }
 
-// What is written arrives, whatever its size and however it is read, both ways and
-// while a secret is replaced by another.
+// TestRecords checks that data of various sizes arrives intact in both
+// directions, including during secret rotation.
 func TestRecords(t *testing.T) {
 	older := local(1, func(l *Local) { l.Secret, l.AcceptSecrets = "older", []string{"newer"} })
 	newer := local(2, func(l *Local) { l.Secret, l.AcceptSecrets = "newer", []string{"older"} })
 	for name, sides := range map[string][2]Local{
-		"one secret": {local(1), local(2)}, "older asks newer": {older, newer}, "newer asks older": {newer, older},
+		"one secret": {local(1), local(2)}, "old secret dials new": {older, newer}, "new secret dials old": {newer, older},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, size := range []int{0, 1, 100, minRawBuffer, recordPayloadSize - 1, recordPayloadSize, recordPayloadSize + 1, 8<<20 + 3} {
@@ -119,8 +122,8 @@ func TestRecords(t *testing.T) {
 	}
 }
 
-// Somebody on the way who changes, repeats, leaves out, moves or makes up a record
-// ends the connection, and nothing comes through from there on.
+// TestTamperedRecords checks that a modified, replayed, dropped, reordered or
+// forged record fails the connection, and that no later data is delivered.
 func TestTamperedRecords(t *testing.T) {
 	const size = 100
 	const whole = recordHeaderSize + size + recordTagSize
@@ -128,17 +131,17 @@ func TestTamperedRecords(t *testing.T) {
 	other, _, belowOther, _ := recordPair(t, local(1), local(2))
 	elsewhere := captureRecords(t, other, belowOther, contents[0])
 	type tamper struct {
-		passed int // records that come through
+		passed int // number of records delivered before the failure
 		turn   func(r [][]byte) []byte
 	}
 	cases := map[string]tamper{
-		"repeated":           {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[0], r[1]}, nil) }},
-		"left out":           {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[2]}, nil) }},
-		"moved":              {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[2], r[1]}, nil) }},
-		"of another":         {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], elsewhere}, nil) }},
-		"made up":            {1, func(r [][]byte) []byte { return append(bytes.Clone(r[0]), make([]byte, whole)...) }},
-		"too short a length": {0, func(r [][]byte) []byte { return []byte{0, recordTagSize, 1, 2, 3} }},
-		"too long a length":  {0, func(r [][]byte) []byte { return append([]byte{0xff, 0xff}, make([]byte, 1<<16)...) }},
+		"replayed":         {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[0], r[1]}, nil) }},
+		"dropped":          {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[2]}, nil) }},
+		"reordered":        {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], r[2], r[1]}, nil) }},
+		"other connection": {1, func(r [][]byte) []byte { return bytes.Join([][]byte{r[0], elsewhere}, nil) }},
+		"forged":           {1, func(r [][]byte) []byte { return append(bytes.Clone(r[0]), make([]byte, whole)...) }},
+		"length too small": {0, func(r [][]byte) []byte { return []byte{0, recordTagSize, 1, 2, 3} }},
+		"length too large": {0, func(r [][]byte) []byte { return append([]byte{0xff, 0xff}, make([]byte, 1<<16)...) }},
 	}
 	for i := range whole {
 		cases[fmt.Sprint("bit of byte ", i)] = tamper{1, func(r [][]byte) []byte {
@@ -154,24 +157,26 @@ func TestTamperedRecords(t *testing.T) {
 				records = append(records, captureRecords(t, a, belowA, content))
 			}
 			got, err := deliverRecords(b, belowB, c.turn(records))
-			if !errors.Is(err, io.ErrUnexpectedEOF) { // the length says that more is to come
+			// a corrupted length can make the record look truncated
+			if !errors.Is(err, io.ErrUnexpectedEOF) {
 				require.ErrorIs(t, err, ErrTampered)
 			}
 			require.Equal(t, bytes.Join(contents[:c.passed], nil), got)
 			_, err = b.Read(make([]byte, 1))
-			require.Error(t, err, "and so it stays")
+			require.Error(t, err, "the error must be sticky")
 		})
 	}
 }
 
-// What one end wrote does not come back to it as the other's.
+// TestReflectedRecords checks that a connection rejects its own records.
 func TestReflectedRecords(t *testing.T) {
 	a, _, belowA, _ := recordPair(t, local(1), local(2))
 	_, err := deliverRecords(a, belowA, captureRecords(t, a, belowA, []byte("hello")))
 	require.ErrorIs(t, err, ErrTampered)
 }
 
-// Who has kept all that was said, and learns the secret later, cannot read it.
+// TestForwardSecrecy checks that an eavesdropper who learns the secret later
+// cannot decrypt recorded traffic.
 func TestForwardSecrecy(t *testing.T) {
 	transcript := make(map[byte][]byte)
 	a, _, belowA, _ := tappedRecordPair(t, local(1), local(2), func(kind byte, body []byte) { transcript[kind] = body })
@@ -180,14 +185,15 @@ func TestForwardSecrecy(t *testing.T) {
 	s.setTranscript(Version2, transcript[msgClientHello], transcript[msgServerHello])
 	_, known, failed := s.openAuth(roleClient, transcript[msgProof])
 	require.Nil(t, failed)
-	require.True(t, known, "it is what was said")
+	require.True(t, known, "recorded authMessage must verify with the secret")
 	key, err := newRecordKey(s.local.Secret, nil, roleClient, s.fullTranscript(transcript[msgAccept]))
 	require.NoError(t, err)
 	_, err = key.open(nil, record)
 	require.ErrorIs(t, err, ErrTampered)
 }
 
-// A connection that is cut within a record does not look as if it had ended.
+// TestTruncatedRecords checks that a connection closed in the middle of a
+// record returns io.ErrUnexpectedEOF.
 func TestTruncatedRecords(t *testing.T) {
 	for _, left := range []int{1, recordHeaderSize, recordHeaderSize + 20} {
 		a, b, belowA, belowB := recordPair(t, local(1), local(2))
@@ -196,7 +202,8 @@ func TestTruncatedRecords(t *testing.T) {
 	}
 }
 
-// A deadline that passes within a record loses nothing.
+// TestDeadlineWithinARecord checks that a read timeout in the middle of a
+// record loses no data.
 func TestDeadlineWithinARecord(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, belowA, belowB := recordPair(t, local(1), local(2))
@@ -219,8 +226,8 @@ func TestDeadlineWithinARecord(t *testing.T) {
 	})
 }
 
-// After so many records both ends take the next key, of which the one before tells
-// nothing that was not known.
+// TestRecordKeyRotation checks that both sides switch to the same new key after
+// recordsPerKey records.
 func TestRecordKeyRotation(t *testing.T) {
 	keys := make([]*recordKey, 2)
 	for i := range keys {
@@ -241,8 +248,8 @@ func TestRecordKeyRotation(t *testing.T) {
 	require.EqualValues(t, 2, keys[0].used)
 }
 
-// Where the channel below is safe it is not made so twice, and both ends must be
-// those of one channel.
+// TestChannelBinding checks that records are not used over a secure channel,
+// and that both sides must have the same channel binding.
 func TestChannelBinding(t *testing.T) {
 	with := func(incarnation uint64, channel string) Local {
 		return local(incarnation, func(l *Local) { l.ChannelBinding = []byte(channel) })
@@ -253,9 +260,9 @@ func TestChannelBinding(t *testing.T) {
 	require.False(t, usesRecords(o.server.Conn))
 
 	for name, sides := range map[string][3]string{
-		"none at the server":  {"tls", "", "TLS ends between the two: TLS there, none here"},
-		"none at the client":  {"", "tls", "TLS ends between the two: no TLS there, TLS here"},
-		"somebody in between": {"one", "another", "TLS ends between the two: somebody in between speaks TLS with each of the two"},
+		"no TLS on the server": {"tls", "", "TLS is not end-to-end: peer uses TLS but this node does not"},
+		"no TLS on the client": {"", "tls", "TLS is not end-to-end: this node uses TLS but the peer does not"},
+		"man in the middle":    {"one", "another", "TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := runPipeHandshake(with(1, sides[0]), with(2, sides[1]), PurposeCalls, 0, nil)
@@ -272,7 +279,7 @@ func TestChannelBinding(t *testing.T) {
 	})
 }
 
-// Calls go through records as they do without.
+// TestCallsOverRecords checks that calls work over an encrypted connection.
 func TestCallsOverRecords(t *testing.T) {
 	cn, sn := tcpPair(t)
 	o := runHandshake(cn, sn, local(1), local(2), PurposeCalls, 0, nil)
@@ -290,7 +297,8 @@ func TestCallsOverRecords(t *testing.T) {
 	}
 }
 
-// Over a slow link a peer that sends records is no silent one.
+// TestRecordsOverASlowLink checks that receiving records on a slow link does
+// not trigger the keepalive timeout.
 func TestRecordsOverASlowLink(t *testing.T) {
 	testSlowLink(t, func(cn, sn net.Conn) (net.Conn, net.Conn) {
 		o := runHandshake(cn, sn, local(1), local(2), PurposeBulk, 0, nil)
@@ -299,8 +307,8 @@ func TestRecordsOverASlowLink(t *testing.T) {
 	})
 }
 
-// FuzzRecords reads arbitrary bytes as records: nothing comes out of what was not
-// sealed, and the buffer stays small.
+// FuzzRecords reads arbitrary bytes as records. Only authentic content may be
+// returned, and the buffer must stay within maxRawBuffer.
 func FuzzRecords(f *testing.F) {
 	key, err := newRecordKey("secret", nil, "client", digest{})
 	require.NoError(f, err)
@@ -329,7 +337,7 @@ func FuzzRecords(f *testing.F) {
 	})
 }
 
-// steps gives some bytes at a time.
+// stepReader is an io.Reader that returns at most size bytes per read.
 type stepReader struct {
 	left []byte
 	size int

@@ -5,24 +5,29 @@ import (
 	"time"
 )
 
-// Replies wait until the peer reads them, and are copies of what this side keeps.
-// What they take is bounded by Options.Replies: handlers ask for room before they
-// make a large one, and those that gather to be written count as well.
+// This file implements accounting for Options.ReplyBudget. Replies are copies
+// of stored data that stay in memory until the peer reads them. Handlers
+// reserve memory before building a large reply, and replies in the write queue
+// are charged as well.
 
 const (
-	// SmallReply is the largest reply for which no room need be asked.
+	// SmallReply is the size of the largest reply that needs no reservation.
 	SmallReply = 4 << 10
-	// freeReplies is how many bytes of replies may wait to be written on each
-	// connection beside the budget.
+	// unbudgetedReplyBytes is the number of reply bytes that each connection
+	// may queue without charging the budget.
 	unbudgetedReplyBytes = 16 << 10
-	replyChargeStep      = 32 << 10 // what is taken from the budget at a time
-	replyShareDivisor    = 4        // a connection has at most a quarter of the budget
+	replyChargeStep      = 32 << 10 // minimum bytes charged to the budget at a time
+	replyShareDivisor    = 4        // one connection may use a quarter of the budget
 )
 
-// Room waits until there is room for n bytes of the reply, which a handler makes after that. The
-// error is ctx's: the handler gives up then. A handler that has some room must not wait for more,
-// or handlers that wait could keep room from each other: it calls TryRoom. A reply of SmallReply
-// bytes at most needs none, and a request that is no handler's finds it at once.
+// Reserve blocks until n bytes of the reply budget are available and reserves
+// them for the reply to r. A handler calls it before building a reply larger
+// than SmallReply. If ctx is done first, Reserve returns ctx.Err() and the
+// handler should give up.
+//
+// A handler that already holds a reservation must use [Request.TryReserve] for
+// more, because handlers that block while holding memory could deadlock.
+// Reserve does nothing for a request that was not passed to Options.Serve.
 func (r *Request) Reserve(ctx context.Context, n int) error {
 	if r.inbound == nil {
 		return nil
@@ -34,8 +39,8 @@ func (r *Request) Reserve(ctx context.Context, n int) error {
 	return nil
 }
 
-// TryRoom takes room for n more bytes of the reply if there is any, and reports
-// whether.
+// TryReserve reserves n more bytes for the reply to r without blocking and
+// reports whether it succeeded.
 func (r *Request) TryReserve(n int) bool {
 	if r.inbound == nil {
 		return true
@@ -47,17 +52,17 @@ func (r *Request) TryReserve(n int) bool {
 	return true
 }
 
-// made notes that room was taken for a reply.
+// addReservation records that n bytes were reserved for the reply to s.
 func (c *Conn) addReservation(s *inboundCall, n int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.replyReserved += n
 }
 
-// settleReply sees to it that a reply of a handler, of so many bytes, has room for
-// just these. What is a little more than the handler had room for is taken as it is.
-// It returns how much room the caller gives back when nothing reads the
-// reply any more.
+// adjustReservation resizes the reservation of s to the actual size of its
+// reply. An existing reservation is adjusted without blocking, even if that
+// slightly exceeds the budget. It returns the number of bytes that the caller
+// must release once the reply is no longer in use.
 func (c *Conn) adjustReservation(ctx context.Context, s *inboundCall, size int) (reserved int, err error) {
 	c.mu.Lock()
 	reserved = s.replyReserved
@@ -76,12 +81,12 @@ func (c *Conn) adjustReservation(ctx context.Context, s *inboundCall, size int) 
 	return 0, nil
 }
 
-// oweLocked counts n bytes of a reply that is about to be appended to the next
-// batch. It returns false when there is no room for it.
+// chargeReplyLocked charges the budget for n reply bytes that are about to be
+// queued. It returns false if the budget is exhausted.
 func (c *Conn) chargeReplyLocked(n int) bool {
 	o := &c.out
 	if c.err != nil {
-		return true // nothing is appended any more
+		return true // the connection is closed, so the reply is never sent
 	}
 	if more := o.queuedReplyBytes + o.writingReplyBytes + n - unbudgetedReplyBytes - o.charged; more > 0 {
 		if !c.accounts.replies.tryAcquire(max(more, replyChargeStep), 0) {
@@ -93,7 +98,8 @@ func (c *Conn) chargeReplyLocked(n int) bool {
 	return true
 }
 
-// oweTakenLocked is oweLocked for a reply for which room was taken before.
+// chargeReservedLocked is like chargeReplyLocked, but pays for the reply with
+// bytes that were already reserved.
 func (c *Conn) chargeReservedLocked(n, reserved int) {
 	o := &c.out
 	if c.err != nil {
@@ -105,7 +111,8 @@ func (c *Conn) chargeReservedLocked(n, reserved int) {
 	c.releaseExcessLocked()
 }
 
-// trimLocked gives back what was taken and is not needed.
+// releaseExcessLocked returns to the budget any charged bytes that the
+// unwritten replies do not need.
 func (c *Conn) releaseExcessLocked() {
 	o := &c.out
 	if excess := o.charged - max(o.queuedReplyBytes+o.writingReplyBytes-unbudgetedReplyBytes, 0); excess > 0 {
@@ -114,13 +121,15 @@ func (c *Conn) releaseExcessLocked() {
 	}
 }
 
-// paidLocked notes that the batch which was taken has been written.
+// releaseBatchLocked releases the reply bytes of the batch that was just
+// written.
 func (c *Conn) releaseBatchLocked() {
 	c.out.writingReplyBytes = 0
 	c.releaseExcessLocked()
 }
 
-// writingFor returns for how long the peer has not taken what is being written.
+// writeBlockedFor returns how long the current write has been blocked, or -1 if
+// no write is in progress.
 func (c *Conn) writeBlockedFor(now time.Duration) time.Duration {
 	if at := time.Duration(c.traffic.writeStart.Load()); at != 0 {
 		return now - at

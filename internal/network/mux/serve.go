@@ -11,23 +11,25 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// serving is a request of the peer's, from its first frame to the answer.
+// An inboundCall tracks a request from the peer, from its first frame until the
+// reply is sent.
 type inboundCall struct {
 	id            uint64
-	size          int                // bytes of its body, counted in requests.bytes
-	bodyReserved  int                // bytes of its body that room was taken for, while no assembly has them
-	replyReserved int                // bytes of its reply that room was taken for
-	in            *assembly          // while chunks of it are to come; then no handler runs yet
-	cancel        context.CancelFunc // ends the handler's context; set before the handler runs
-	canceled      bool               // the caller has left
-	ended         bool               // the handler has returned: no more progress
+	size          int                // body size, counted in requests.bytes
+	bodyReserved  int                // bytes reserved for the complete body
+	replyReserved int                // bytes reserved for the reply
+	in            *assembly          // non-nil while chunks are still arriving
+	cancel        context.CancelFunc // cancels the handler; set before it starts
+	canceled      bool               // whether the caller abandoned the call
+	ended         bool               // whether the handler has returned
 
 }
 
-// scratchSize is the room in Request.Scratch.
+// scratchSize is the capacity of Request.Scratch.
 const scratchSize = 8 << 10
 
-// onRequest handles a request.
+// onRequest handles a request frame. A non-nil frameErr means that the frame
+// has an unknown critical field.
 func (c *Conn) onRequest(f *wire.Frame, frameErr error) error {
 	if frameErr != nil {
 		return c.refuse(f.Call, wire.CodeUnsupported, frameErr.Error())
@@ -38,7 +40,8 @@ func (c *Conn) onRequest(f *wire.Frame, frameErr error) error {
 			return errBadChunk
 		}
 		if limit := c.opts.MaxBody(); f.Fields.BodySize > uint64(limit) {
-			return c.refuse(f.Call, wire.CodeTooLarge, fmt.Sprintf("request of %d bytes, at most %d", f.Fields.BodySize, limit))
+			text := fmt.Sprintf("request is %d bytes, limit is %d", f.Fields.BodySize, limit)
+			return c.refuse(f.Call, wire.CodeTooLarge, text)
 		}
 		size = int(f.Fields.BodySize)
 	} else if c.opts.Fast != nil {
@@ -63,8 +66,9 @@ func (c *Conn) onRequest(f *wire.Frame, frameErr error) error {
 	return nil
 }
 
-// admit makes room for a request, or refuses it and returns nil. in is for the
-// chunks of one that is to come.
+// admit registers an inbound request with a body of size bytes. If a limit
+// would be exceeded, it rejects the request and returns nil. The in argument is
+// the assembly of a chunked request, or nil.
 func (c *Conn) admit(id uint64, size int, in *assembly) (*inboundCall, error) {
 	for retried := false; ; retried = true {
 		c.mu.Lock()
@@ -95,7 +99,8 @@ func (c *Conn) admit(id uint64, size int, in *assembly) (*inboundCall, error) {
 	}
 }
 
-// fast offers a request to Options.Fast and reports whether it was answered.
+// serveFast offers a request to Options.Fast and reports whether the request
+// was handled.
 func (c *Conn) serveFast(f *wire.Frame) (handled bool, err error) {
 	if c.in.scratch == nil {
 		c.in.scratch = make([]byte, 0, scratchSize)
@@ -120,7 +125,9 @@ func (c *Conn) serveFast(f *wire.Frame) (handled bool, err error) {
 	return true, c.sendReplyAsync(f, reply)
 }
 
-// appendLocked appends a reply to the next batch, unless it would have to wait.
+// tryAppendReplyLocked appends a reply to the next batch. It returns false if
+// the reply needs chunking or does not fit in the write queue or the reply
+// budget.
 func (c *Conn) tryAppendReplyLocked(call uint64, r *Reply) bool {
 	size := len(r.Body) + len(r.Tail)
 	if size > c.opts.ChunkThreshold || len(c.out.buf)+size > c.opts.MaxQueue || !c.chargeReplyLocked(size) {
@@ -132,7 +139,9 @@ func (c *Conn) tryAppendReplyLocked(call uint64, r *Reply) bool {
 	return true
 }
 
-// answerLater sends a fast answer that has to wait, which the reading goroutine must not.
+// sendReplyAsync copies a fast-path reply that could not be queued immediately
+// and sends it from a new goroutine, because the reader goroutine must not
+// block.
 func (c *Conn) sendReplyAsync(f *wire.Frame, reply Reply) error {
 	size := len(reply.Body) + len(reply.Tail)
 	if !c.accounts.replies.tryAcquire(size, 0) {
@@ -154,7 +163,7 @@ func (c *Conn) sendReplyAsync(f *wire.Frame, reply Reply) error {
 	return nil
 }
 
-// askFast calls Options.Fast with c.in.req; a panic becomes an error.
+// callFast calls Options.Fast with c.in.req and converts a panic into an error.
 func (c *Conn) callFast() (reply Reply, handled bool, err error) {
 	finished := false
 	defer func() {
@@ -167,12 +176,12 @@ func (c *Conn) callFast() (reply Reply, handled bool, err error) {
 	return reply, handled, nil
 }
 
-// flushAt is how many bytes of fast answers may gather while the frames of one
-// read are handled.
+// fastFlushThreshold is the number of bytes of fast-path replies that may
+// accumulate during one read before they are flushed.
 const fastFlushThreshold = 16 << 10
 
-// context returns the context of a handler, which ends with the connection and
-// after the time that was left, if not 0.
+// handlerContext returns the context for a handler. The context is canceled
+// when the connection closes or, if timeout is not 0, when timeout expires.
 func (c *Conn) handlerContext(timeout time.Duration) (context.Context, context.CancelFunc) {
 	if timeout != 0 {
 		return context.WithTimeout(c.ctx, timeout)
@@ -180,7 +189,8 @@ func (c *Conn) handlerContext(timeout time.Duration) (context.Context, context.C
 	return context.WithCancel(c.ctx)
 }
 
-// begin starts the handler of s. The body is the handler's.
+// startHandler runs Options.Serve for s on a new goroutine. The handler takes
+// ownership of body.
 func (c *Conn) startHandler(s *inboundCall, h *wire.Header, body []byte) {
 	req := Request{Op: h.Code, Fields: h.Fields, Body: body, conn: c, inbound: s}
 	ctx, cancel := c.handlerContext(h.Fields.Deadline)
@@ -194,12 +204,12 @@ func (c *Conn) startHandler(s *inboundCall, h *wire.Header, body []byte) {
 		task.GrowStack()
 		var reply Reply
 		err := errGoexit
-		defer func() { // also when f calls Goexit
+		defer func() { // also runs if Serve calls runtime.Goexit
 			c.sendReply(ctx, s, reply, err)
 			cancel()
 		}()
 		if ctx.Err() == context.DeadlineExceeded {
-			err = errDeadlinePassed // it waited too long: the caller has gone
+			err = errDeadlinePassed // the caller is no longer waiting
 			return
 		}
 		err = c.guard(func() {
@@ -208,13 +218,15 @@ func (c *Conn) startHandler(s *inboundCall, h *wire.Header, body []byte) {
 	})
 }
 
-// errExit is the outcome of a handler that ended its goroutine.
+// errGoexit is the error reported when a callback calls runtime.Goexit.
 var errGoexit error = &panicError{}
 
-// errLate is the outcome of a handler that was not called any more.
+// errDeadlinePassed is the error reported when a request expires before its
+// handler starts.
 var errDeadlinePassed = errors.New("deadline passed before the request was served")
 
-// progress sends an interim answer.
+// sendProgress queues a progress reply for s without blocking and reports
+// whether it succeeded.
 func (c *Conn) sendProgress(s *inboundCall, r Reply) bool {
 	if len(r.Body)+len(r.Tail) > maxProgressBody {
 		return false
@@ -223,7 +235,8 @@ func (c *Conn) sendProgress(s *inboundCall, r Reply) bool {
 	h.Fields.BodySize = 0
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.err != nil || s.ended || s.canceled || len(c.out.buf) > c.opts.MaxQueue || !c.chargeReplyLocked(len(r.Body)+len(r.Tail)) {
+	if c.err != nil || s.ended || s.canceled ||
+		len(c.out.buf) > c.opts.MaxQueue || !c.chargeReplyLocked(len(r.Body)+len(r.Tail)) {
 		return false
 	}
 	c.out.appendFrame(&h, r.Body, r.Tail)
@@ -232,7 +245,8 @@ func (c *Conn) sendProgress(s *inboundCall, r Reply) bool {
 	return true
 }
 
-// answer sends what a handler returned and forgets s.
+// sendReply sends the handler's reply, or an error frame if failure is not nil,
+// and then unregisters s.
 func (c *Conn) sendReply(ctx context.Context, s *inboundCall, r Reply, failure error) {
 	h := wire.Header{Kind: wire.KindReply, Code: r.Code, Call: s.id, Fields: r.Fields}
 	h.Fields.BodySize = 0
@@ -243,7 +257,8 @@ func (c *Conn) sendReply(ctx context.Context, s *inboundCall, r Reply, failure e
 	case failure != nil:
 		h, r, size = errorFrame(s.id, wire.CodePanic, failure.Error())
 	case size > c.opts.MaxBody():
-		h, r, size = errorFrame(s.id, wire.CodeTooLarge, fmt.Sprintf("reply of %d bytes, at most %d", size, c.opts.MaxBody()))
+		text := fmt.Sprintf("reply is %d bytes, limit is %d", size, c.opts.MaxBody())
+		h, r, size = errorFrame(s.id, wire.CodeTooLarge, text)
 	}
 	reserved, waitErr := c.adjustReservation(ctx, s, size)
 	free := origFree
@@ -260,7 +275,7 @@ func (c *Conn) sendReply(ctx context.Context, s *inboundCall, r Reply, failure e
 	if waitErr == nil && size > c.opts.ChunkThreshold {
 		streamReserved := reserved
 		reserved = 0
-		r.Free = func() { // of the reply that it was
+		r.Free = func() { // also release the reservation when the stream ends
 			c.accounts.replies.adjust(-streamReserved)
 			if origFree != nil {
 				origFree()
@@ -282,7 +297,9 @@ func (c *Conn) sendReply(ctx context.Context, s *inboundCall, r Reply, failure e
 			break
 		}
 		c.mu.Unlock()
-		if waitErr = c.accounts.replies.acquire(ctx, size); waitErr == nil { // it has none: what has some is not asked
+		// Blocking is safe here, because a reply that holds a reservation has
+		// already left the loop.
+		if waitErr = c.accounts.replies.acquire(ctx, size); waitErr == nil {
 			reserved = size
 		}
 		c.mu.Lock()
@@ -297,7 +314,8 @@ func (c *Conn) sendReply(ctx context.Context, s *inboundCall, r Reply, failure e
 	}
 }
 
-// servedLocked forgets a request that was answered, or need not be.
+// finishRequestLocked unregisters a request that was answered or canceled and
+// releases the memory of its body.
 func (c *Conn) finishRequestLocked(s *inboundCall) {
 	delete(c.requests.calls, s.id)
 	c.requests.bytes -= s.size
@@ -307,9 +325,11 @@ func (c *Conn) finishRequestLocked(s *inboundCall) {
 	}
 }
 
-// streamLocked sends a large reply in chunks. It unlocks Conn.mu while it
-// waits. What it returns is to be called, without Conn.mu, unless nil.
-func (c *Conn) streamReplyLocked(ctx context.Context, s *inboundCall, h *wire.Header, r Reply, size int) (free func()) {
+// streamReplyLocked sends a large reply in chunks, releasing Conn.mu while it
+// waits. If free is not nil, the caller must call it after unlocking Conn.mu.
+func (c *Conn) streamReplyLocked(
+	ctx context.Context, s *inboundCall, h *wire.Header, r Reply, size int,
+) (free func()) {
 	if s.canceled || c.err != nil {
 		return r.Free
 	}
@@ -320,7 +340,7 @@ func (c *Conn) streamReplyLocked(ctx context.Context, s *inboundCall, h *wire.He
 	c.mu.Unlock()
 	select {
 	case <-out.done:
-	case <-ctx.Done(): // also when the connection breaks
+	case <-ctx.Done(): // also fires when the connection closes
 	}
 	c.mu.Lock()
 	if c.err == nil && out.offset < out.size {
@@ -332,8 +352,8 @@ func (c *Conn) streamReplyLocked(ctx context.Context, s *inboundCall, h *wire.He
 	return out.abandonLocked()
 }
 
-// lateLocked tells the caller that its deadline passed before the answer could
-// be sent.
+// sendContextErrorLocked sends an error frame reporting that the request
+// expired or was canceled before its reply could be sent.
 func (c *Conn) sendContextErrorLocked(s *inboundCall, err error) {
 	code := wire.CodeCanceled
 	if errors.Is(err, context.DeadlineExceeded) {
@@ -348,7 +368,8 @@ func errorFrame(id uint64, code wire.ErrorCode, text string) (wire.Header, Reply
 	return wire.Header{Kind: wire.KindError, Code: uint8(code), Call: id}, Reply{Body: []byte(text)}, len(text)
 }
 
-// onCancel handles that the caller of a request has left.
+// onCancel handles a cancel frame, which means that the peer has abandoned its
+// call.
 func (c *Conn) onCancel(f *wire.Frame) {
 	c.mu.Lock()
 	s := c.requests.calls[f.Call]
@@ -358,7 +379,7 @@ func (c *Conn) onCancel(f *wire.Frame) {
 	}
 	s.canceled = true
 	cancel := s.cancel
-	if s.in != nil { // no handler runs yet
+	if s.in != nil { // the body is incomplete, so no handler has started
 		c.dropRequestLocked(s)
 	}
 	c.mu.Unlock()
@@ -367,8 +388,8 @@ func (c *Conn) onCancel(f *wire.Frame) {
 	}
 }
 
-// onGoaway handles that the peer takes no more requests, or knows that this
-// side does not.
+// onGoaway handles a goaway frame. The frame either announces that the peer
+// accepts no more requests or acknowledges this side's goaway.
 func (c *Conn) onGoaway(f *wire.Frame) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -381,7 +402,8 @@ func (c *Conn) onGoaway(f *wire.Frame) {
 		return
 	}
 	c.goaway.received = true
-	// Large requests that were not announced yet never will be.
+	// Fail the chunked requests that have not been announced yet, since the
+	// peer will not accept them.
 	for _, s := range append([]*stream(nil), c.out.queue...) {
 		if cl := s.call; cl != nil {
 			c.out.remove(s)

@@ -2,11 +2,11 @@ package mux
 
 import "time"
 
-// What a peer has begun to send, a frame or a body in chunks, it has to go on with:
-// room is held for it. A body or a frame that does not get on for Options.Stall
-// breaks the connection. However long it takes in all does not matter.
+// This file detects stalled peers. A partially received frame or chunked body
+// holds memory, so the connection is closed if the transfer makes no progress
+// for Options.StallTimeout. The total duration of a transfer is not limited.
 
-// awaitLocked sees to it that what is being received is looked after.
+// watchStallLocked starts the stall timer if it is not already running.
 func (c *Conn) watchStallLocked() {
 	if c.in.timerArmed || c.err != nil {
 		return
@@ -19,7 +19,8 @@ func (c *Conn) watchStallLocked() {
 	c.in.timer.Reset(c.opts.StallTimeout)
 }
 
-// lookStalled breaks the connection if something has not got on.
+// checkStalled runs on the stall timer. It closes the connection if an incoming
+// frame or body has made no progress for Options.StallTimeout.
 func (c *Conn) checkStalled() {
 	c.mu.Lock()
 	stalled := c.stalledForLocked(time.Since(c.start))
@@ -38,10 +39,13 @@ func (c *Conn) checkStalled() {
 	}
 }
 
-// waitsLocked returns for how long what is being received has not got on, the
-// worst of it. Less than 0: nothing is. Bodies are sent in turn, so that each of
-// them has as many times longer as there are, and begins anew when another one is
-// complete: it had its turn last.
+// stalledForLocked returns the longest time that any incoming frame or body has
+// gone without progress, or a negative value if none is being received.
+//
+// The sender interleaves bodies in round-robin order, so a body's idle time is
+// divided by the number of open bodies. The idle time also restarts whenever
+// another body completes, because the remaining bodies were waiting for their
+// turn.
 func (c *Conn) stalledForLocked(now time.Duration) time.Duration {
 	stalled, open, oldest := time.Duration(-1), 0, now
 	if at := time.Duration(c.in.partialProgress.Load()); at != 0 {
@@ -70,15 +74,17 @@ func (c *Conn) stalledForLocked(now time.Duration) time.Duration {
 	return stalled
 }
 
-// receiving is waitsLocked for Options.Received.
+// stalledFor is like stalledForLocked, but acquires Conn.mu. The receive budget
+// uses it to choose a connection to evict.
 func (c *Conn) stalledFor(now time.Duration) time.Duration {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.stalledForLocked(now)
 }
 
-// notePartial notes whether the frames that have been read end in the middle of
-// one. handled is how many did not.
+// trackPartialFrame reports whether the frame buffer ends in an incomplete
+// frame and records that frame's progress. The handled argument is the number
+// of complete frames in the last read.
 func (c *Conn) trackPartialFrame(handled int64) (partial bool) {
 	in := &c.in
 	buffered := in.frames.Buffered()

@@ -7,10 +7,15 @@ import (
 	"unsafe"
 )
 
-// A process that waits for requests is idle in between, and its first ordinary system call then wakes the runtime's monitor
-// thread. That costs more than the call. So calls are made without telling the scheduler. The monitor
-// then wakes with the next timer; a node has one every 50 ms. The socket never blocks, so a call holds up the collector only
-// while it copies: at most one chunk when it reads, and one batch when it writes.
+// These functions use raw system calls, which bypass the Go scheduler. A server
+// is idle between requests, and the first ordinary system call after an idle
+// period wakes the runtime's sysmon thread, which costs more than the call
+// itself. With raw calls, sysmon instead wakes on the next timer, and a node
+// has a timer every 50 ms.
+//
+// The socket is non-blocking, so a raw call delays the garbage collector only
+// while the kernel copies data: at most one chunk for a read and one batch for
+// a write.
 
 func sysRead(fd int, b []byte) (int, error) {
 	if len(b) > MaxFrameBody {
@@ -32,7 +37,8 @@ func sysWritev(fd int, parts [][]byte) (int, error) {
 }
 
 func rawCall[T byte | syscall.Iovec](trap uintptr, fd int, b []T) (int, error) {
-	n, _, errno := syscall.RawSyscall(trap, uintptr(fd), uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
+	data := unsafe.Pointer(unsafe.SliceData(b))
+	n, _, errno := syscall.RawSyscall(trap, uintptr(fd), uintptr(data), uintptr(len(b)))
 	if errno != 0 {
 		return 0, errno
 	}

@@ -4,10 +4,13 @@ package mux
 
 import "syscall"
 
-// Other systems want their C library called, and the sanitizers have to see what is read and written.
+// These functions use ordinary system calls. Systems other than Linux require
+// calls to go through libc, and the sanitizers need to observe the memory that
+// is read and written.
 
 func sysRead(fd int, b []byte) (int, error)  { return syscall.Read(fd, b) }
 func sysWrite(fd int, b []byte) (int, error) { return syscall.Write(fd, b) }
 
-// sysWritev writes nothing here: package syscall has no such call, and package net makes one for each chunk.
+// sysWritev writes nothing, because package syscall has no portable writev. The
+// caller falls back to package net, which issues one writev per chunk.
 func sysWritev(int, [][]byte) (int, error) { return 0, nil }

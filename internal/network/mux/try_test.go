@@ -10,8 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestTry: a call is handed back when it takes longer than the caller's
-// patience or an interim reply comes, and can be waited for.
+// TestTry checks that Try returns a Pending when the hedge delay expires or a
+// progress reply arrives, and that Wait then returns the reply.
 func TestTry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := pair(t, Options{}, Options{
@@ -32,7 +32,7 @@ func TestTry(t *testing.T) {
 		require.True(t, pending.IsZero())
 		require.Equal(t, uint8(1), reply.Code)
 
-		// Many at once, each with a patience of its own: one timer serves all.
+		// Concurrent calls with different hedge delays share one timer.
 		var wg sync.WaitGroup
 		for i := range 20 {
 			wg.Go(func() {
@@ -68,7 +68,7 @@ func TestTry(t *testing.T) {
 		require.True(t, pending.IsZero())
 		requireSent(t, true, err, context.Canceled)
 
-		// What is pending fails with the connection, and the timer with it.
+		// Closing the connection fails pending calls and stops the timer.
 		_, pending, err = c.Try(t.Context(), Request{Op: 2}, time.Millisecond)
 		require.NoError(t, err)
 		c.Abort(nil)
