@@ -5,42 +5,53 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// An Item is an entry in the body of OpApply.
+// An ApplyItem is one replicated entry in the body of an OpApply.
 type ApplyItem struct {
 	Cache, Key string
-	OpID       uint64 // 0: not a write
-	Seq        uint64 // which of its stamper's writes and fills of the shard it is; 0: not known
-	Entry      Entry
+	OpID       uint64 // idempotency key of the write, or 0 if the entry is not a write
+	// Seq is the entry's sequence number among the writes and fills that its
+	// origin made in the shard, or 0 if the number is unknown.
+	Seq   uint64
+	Entry Entry
 }
 
-// AppendApply begins the body of OpApply: whether it goes to a former owner, and how
-// many items follow.
+// AppendApply appends the header of an OpApply body, which count items must
+// follow. previousOwner indicates that the receiver is a previous owner of the
+// items' shards.
 func AppendApply(b []byte, previousOwner bool, count int) []byte {
 	return wire.AppendUvarint(wire.AppendBool(b, previousOwner), uint64(count))
 }
 
-// ReadApply returns a reader of the items.
+// ReadApply decodes the header of an OpApply body and returns a reader
+// positioned at the first item.
 func ReadApply(body []byte) (r wire.Reader, previousOwner bool, count int) {
 	r = wire.NewReader(body)
 	previousOwner, count = r.Bool(), r.Count(MaxBatchItems, 20)
 	return r, previousOwner, count
 }
 
-// What is above an item, in the reply to OpApply. The numbers are fixed for ever.
+// Reasons for rejecting an item of an OpApply. The values are part of the wire
+// format and must not change.
 const (
-	RejectedByWatermark uint8 = iota // a floor or a stage
-	RejectedByEntry                  // an entry
-	RejectedSuperseded               // any of them, and the item was there before it
+	// RejectedByWatermark means that a watermark or a prepared write is newer
+	// than the item.
+	RejectedByWatermark uint8 = iota
+	// RejectedByEntry means that the stored entry is newer than the item.
+	RejectedByEntry
+	// RejectedSuperseded means that the receiver had already applied the item,
+	// and that an entry, a watermark or a prepared write has superseded it
+	// since.
+	RejectedSuperseded
 )
 
-// A Refused is an item of OpApply that was not applied, in the reply.
+// A Rejection describes an item of an OpApply that the receiver did not apply.
 type Rejection struct {
-	Item   int   // by its place in the request
-	Reason uint8 // what stands in the way, such as AboveEntry
+	Item   int   // index of the item in the request
+	Reason uint8 // one of the Rejected constants
 	By     version.Order
 }
 
-// AppendRefused appends the reply to an OpApply or OpFloor.
+// AppendRejections appends the reply to an OpApply or OpWatermark.
 func AppendRejections(b []byte, rejections []Rejection) []byte {
 	b = wire.AppendUvarint(b, uint64(len(rejections)))
 	for _, f := range rejections {
@@ -51,14 +62,15 @@ func AppendRejections(b []byte, rejections []Rejection) []byte {
 	return b
 }
 
-// ReadRefused reads the reply to a request with so many items.
+// ReadRejections decodes the reply to an OpApply or OpWatermark that carried
+// the given number of items.
 func ReadRejections(body []byte, items int) ([]Rejection, error) {
 	r := wire.NewReader(body)
 	rejections := make([]Rejection, r.Count(items, 19))
 	for i := range rejections {
 		rejections[i] = Rejection{int(min(r.Uvarint(), 1<<32)), r.Byte(), readOrder(&r)}
 		if rejections[i].Item >= items {
-			r.Fail("item that was not sent")
+			r.Fail("rejected item index out of range")
 		}
 	}
 	return rejections, r.End()

@@ -7,32 +7,40 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Flags of an entry. The numbers are fixed for ever.
+// Entry flags. The values are part of the wire format and must not change.
 const (
-	FlagTombstone = 1 << 0 // the key was deleted: nothing is there
-	FlagNegative  = 1 << 1 // the loader said that there is nothing
-	FlagOmitted   = 1 << 2 // on its way only: there is a value, larger than the receiver keeps
-	flagIdle      = 1 << 3 // on its way only: Idle and Last follow Expires
+	FlagTombstone = 1 << 0 // the key was deleted
+	FlagNegative  = 1 << 1 // the loader reported that the key does not exist
+	FlagOmitted   = 1 << 2 // wire only: the value exceeds the receiver's size limit
+	flagIdle      = 1 << 3 // wire only: Idle and MaxExpires follow Expires
 )
 
-// Version is the version of an entry as callers see it: that of a write is
-// its stamp, that of a load when it began.
+// Version returns the version that is exposed to callers. This is the timestamp
+// of a write, or the time at which the load of a loaded value started.
 func (e *Entry) Version() version.Version { return e.Order.Load }
 
-// An Entry is what an owner holds of a key.
+// An Entry is the state that an owner stores for a key: a value, a tombstone or
+// a cached "not found" result.
 type Entry struct {
-	Order      version.Order
-	Expires    time.Duration // on the node's clock; 0: never
-	Idle       time.Duration // how long it lives after it was read, which moves Expires; 0: reads do not; see Lives
-	MaxExpires time.Duration // where Expires ends up at most, if Idle is not 0; 0: nowhere
+	Order version.Order
+	// Expires is the expiry time on the node's monotonic clock, or 0 if the
+	// entry never expires.
+	Expires time.Duration
+	// Idle is the idle TTL. Each read moves Expires to this long after the
+	// read. If Idle is 0, reads do not affect the expiry. See SetExpiry.
+	Idle time.Duration
+	// MaxExpires is the limit up to which reads can extend Expires, or 0 if
+	// there is no limit. It is used only if Idle is nonzero.
+	MaxExpires time.Duration
 	Flags      uint8
-	Frequency  uint8  // how well it has earned its place; bytestore.Meta.Heat
-	CodecID    uint16 // the codec's id
+	Frequency  uint8  // access frequency; see bytestore.Meta.Frequency
+	CodecID    uint16 // ID of the codec that encoded Value
 	Value      []byte
 }
 
-// Lives has the entry expire at a moment on the node's clock, and when it was not read for idle. 0:
-// neither.
+// SetExpiry makes the entry expire at end, or earlier if it is not read for the
+// duration idle. Both now and end are times on the node's monotonic clock. A
+// zero end or idle disables the corresponding limit.
 func (e *Entry) SetExpiry(now, end, idle time.Duration) {
 	e.Expires, e.Idle, e.MaxExpires = end, idle, 0
 	if idle == 0 {
@@ -44,7 +52,8 @@ func (e *Entry) SetExpiry(now, end, idle time.Duration) {
 	}
 }
 
-// End returns when the entry expires though it is read. 0: never.
+// HardExpiry returns the time at which the entry expires even if it is read
+// continuously, or 0 if there is no such time.
 func (e *Entry) HardExpiry() time.Duration {
 	if e.Idle != 0 {
 		return e.MaxExpires
@@ -52,16 +61,17 @@ func (e *Entry) HardExpiry() time.Duration {
 	return e.Expires
 }
 
-// IsValue reports whether the entry is a value, and not the note that there is
-// none.
+// IsValue reports whether the entry holds a value, as opposed to a tombstone or
+// a cached "not found" result.
 func (e *Entry) IsValue() bool { return e.Flags&(FlagTombstone|FlagNegative) == 0 }
 
 // IsTombstone reports whether the entry records that its key was deleted. A
 // tombstone has a version like any write, so that an older value cannot return.
 func (e *Entry) IsTombstone() bool { return e.Flags&FlagTombstone != 0 }
 
-// Omitted returns an entry as it travels to a member that keeps values of so many
-// bytes.
+// OmitLargeValue prepares e for a member that stores values of up to limit
+// bytes. If the value is larger, the result has no value and has FlagOmitted
+// set.
 func OmitLargeValue(e Entry, limit int) Entry {
 	if len(e.Value) > limit {
 		e.Flags, e.Value = e.Flags|FlagOmitted, nil
@@ -69,7 +79,7 @@ func OmitLargeValue(e Entry, limit int) Entry {
 	return e
 }
 
-// AppendSyncEntry appends an entry to a page of a sync.
+// AppendSyncEntry appends a SyncEntry record to a sync page.
 func (t *EntryCodec) AppendSyncEntry(b []byte, cache string, key []byte, frequency uint8, e *Entry) []byte {
 	b = wire.AppendByte(b, SyncEntry)
 	b = wire.AppendString(b, cache)
@@ -78,7 +88,8 @@ func (t *EntryCodec) AppendSyncEntry(b []byte, cache string, key []byte, frequen
 	return t.AppendEntry(b, e)
 }
 
-// AppendSyncOmitted appends what stands for an entry that is too large for a page.
+// AppendSyncOmitted appends a SyncOmitted record to a sync page, as a
+// placeholder for an entry whose value is too large to send.
 func (t *EntryCodec) AppendSyncOmitted(b []byte, cache string, key []byte, o version.Order) []byte {
 	b = wire.AppendByte(b, SyncOmitted)
 	b = wire.AppendString(b, cache)
@@ -86,15 +97,19 @@ func (t *EntryCodec) AppendSyncOmitted(b []byte, cache string, key []byte, o ver
 	return t.AppendEntry(b, &Entry{Order: o})
 }
 
-// AppendSyncExpiry appends the expiry of an entry to a page of a sync.
-func (t *EntryCodec) AppendSyncExpiry(b []byte, cache string, key []byte, o version.Order, expires time.Duration) []byte {
+// AppendSyncExpiry appends a SyncExpiry record, which carries only the order
+// and expiry of an entry, to a sync page.
+func (t *EntryCodec) AppendSyncExpiry(
+	b []byte, cache string, key []byte, o version.Order, expires time.Duration,
+) []byte {
 	b = wire.AppendByte(b, SyncExpiry)
 	b = wire.AppendString(b, cache)
 	b = wire.AppendBytes(b, key)
 	return t.AppendEntry(b, &Entry{Order: o, Expires: expires})
 }
 
-// ReadSyncRecord reads the next record of a page. What is wrong with it is r's error.
+// ReadSyncRecord decodes the next record of a sync page. Decoding errors are
+// reported by r.Err.
 func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 	switch rec.Kind = r.Byte(); rec.Kind {
 	case SyncHead:
@@ -118,13 +133,13 @@ func (t *EntryCodec) ReadSyncRecord(r *wire.Reader) (rec SyncRecord) {
 			rec.Watermarks.GC.Scoped = readWatermarks(r)
 		}
 	default:
-		r.Fail("record of a sync")
+		r.Fail("unknown sync record kind")
 	}
 	return rec
 }
 
-// AppendItemHead appends one item of an OpApply, except for the bytes of its value,
-// which must follow.
+// AppendItemHead appends one item of an OpApply without the bytes of its value.
+// The caller must send the value immediately after the result.
 func (t *EntryCodec) AppendItemHead(b []byte, it *ApplyItem) []byte {
 	b = wire.AppendString(b, it.Cache)
 	b = wire.AppendString(b, it.Key)
@@ -133,26 +148,35 @@ func (t *EntryCodec) AppendItemHead(b []byte, it *ApplyItem) []byte {
 	return t.AppendEntryHead(b, &it.Entry)
 }
 
-// ReadItem reads one item of an OpApply.
+// ReadItem decodes one item of an OpApply.
 func (t *EntryCodec) ReadItem(r *wire.Reader) ApplyItem {
 	return ApplyItem{r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64(), r.Uvarint(), t.ReadEntry(r)}
 }
 
-// A Timer translates moments between this node's clock and the wire. Expiry
-// travels as the time that is left and as a moment on the sender's wall clock;
-// the receiver takes the lesser, so that a frame which lay around for a while
-// makes nothing live longer, and the former when it does not know the sender's clock.
-// Neither side's clock makes anything expire when it is set. A timer takes the time when
-// it is first needed, and then for all.
+// An EntryCodec encodes and decodes entries, converting their expiry times
+// between this node's monotonic clock and the wire format.
+//
+// An expiry is sent both as the remaining TTL and as a time on the sender's
+// wall clock. The receiver uses the earlier of the two, so that a delayed frame
+// does not extend an entry's lifetime. If the offset of the sender's clock is
+// unknown, the receiver uses only the remaining TTL. Setting the wall clock on
+// either node does not cause entries to expire.
+//
+// An EntryCodec reads the clocks once, on first use, and applies that reading
+// to all entries.
 type EntryCodec struct {
-	clocks    clocks
-	peer      uint64 // the sender of the frame that is read; 0: the frame is written
-	sampled   bool
-	elapsed   time.Duration // on this node's clock
-	wall      time.Time     // on this node's wall clock, as the others know it; when reading, on the peer's
-	wallKnown bool          // it is known what the peer's wall clock shows
+	clocks  clocks
+	peer    uint64 // sender's incarnation when decoding, or 0 when encoding
+	sampled bool
+	// elapsed is the sampled reading of this node's monotonic clock.
+	elapsed time.Duration
+	// wall is the sender's wall clock at elapsed. When encoding, it is this
+	// node's wall clock as advertised to peers.
+	wall      time.Time
+	wallKnown bool // whether the offset of the peer's wall clock is known
 }
 
+// sampleClocks reads the clocks on the first call and has no effect afterwards.
 func (t *EntryCodec) sampleClocks() {
 	if t.sampled {
 		return
@@ -193,12 +217,13 @@ func (t *EntryCodec) readExpiry(r *wire.Reader) (expires time.Duration) {
 
 func readIdle(r *wire.Reader) time.Duration { return min(max(r.Duration(), 0), MaxIdle) }
 
-// AppendEntry appends an entry. Its expiry travels as the time that is left.
+// AppendEntry appends the wire encoding of e.
 func (t *EntryCodec) AppendEntry(b []byte, e *Entry) []byte {
 	return append(t.AppendEntryHead(b, e), e.Value...)
 }
 
-// AppendEntryHead is AppendEntry but for the bytes of the value, which come last.
+// AppendEntryHead is like AppendEntry, but leaves out the bytes of the value,
+// which end the encoding.
 func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	flags := e.Flags
 	if e.Idle != 0 {
@@ -214,7 +239,7 @@ func (t *EntryCodec) AppendEntryHead(b []byte, e *Entry) []byte {
 	return wire.AppendUvarint(b, uint64(len(e.Value)))
 }
 
-// ReadEntry reads an entry. Its value is a part of what is read, not a copy.
+// ReadEntry decodes an entry. The entry's Value aliases the buffer of r.
 func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 	e := Entry{Flags: r.Byte(), CodecID: r.Uint16()}
 	e.Order = readOrder(r)
@@ -230,25 +255,28 @@ func (t *EntryCodec) ReadEntry(r *wire.Reader) Entry {
 	return e
 }
 
-// NewTimer returns what turns expiries into times that are left and back. peer is the incarnation
-// that sent what is read; 0: nothing is.
+// NewEntryCodec returns an EntryCodec that uses the clocks c. To decode
+// entries, peer must be the incarnation of their sender. To encode entries,
+// peer must be 0.
 func NewEntryCodec(c clocks, peer uint64) EntryCodec { return EntryCodec{clocks: c, peer: peer} }
 
-// clocks are what a timer has to know of this node's clocks and of others'.
+// clocks provides the local and remote clock readings that an EntryCodec needs.
 type clocks interface {
 	Elapsed() time.Duration
-	// Wall returns this node's wall clock at a moment, as others know it.
+	// Wall converts a reading of Elapsed to this node's wall clock, as
+	// advertised to peers.
 	Wall(elapsed time.Duration) time.Time
-	// Lead returns how far a peer's wall clock is ahead of Elapsed, if that is known.
+	// WallOffset returns how far a peer's wall clock is ahead of Elapsed. It
+	// returns false if the offset is unknown.
 	WallOffset(peer uint64) (time.Duration, bool)
 }
 
-// AppendVersion appends a version.
+// AppendVersion appends the 16-byte wire encoding of v.
 func AppendVersion(b []byte, v version.Version) []byte {
 	return wire.AppendUint64(wire.AppendUint64(b, v.Time), v.Incarnation)
 }
 
-// ReadVersion reads a version.
+// ReadVersion decodes a version encoded by AppendVersion.
 func ReadVersion(r *wire.Reader) version.Version {
 	return version.Version{Time: r.Uint64(), Incarnation: r.Uint64()}
 }

@@ -8,29 +8,32 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Kinds of errors on the wire. What is not among them travels as its text.
+// Error kinds on the wire. An error that matches no specific kind is sent as
+// wireOther, which preserves only its text.
 const (
 	wireNoError uint8 = iota
 	wireOther
-	wireLoad         // *LoadError around a text
-	wireLoadDeadline // *LoadError around context.DeadlineExceeded
-	wireLoadCanceled // *LoadError around context.Canceled
-	wireLoadSentinel // *LoadError around one of Options.Errors
+	wireLoad         // *LoadError wrapping an arbitrary error, sent as text
+	wireLoadDeadline // *LoadError wrapping context.DeadlineExceeded
+	wireLoadCanceled // *LoadError wrapping context.Canceled
+	wireLoadSentinel // *LoadError wrapping an error listed in Options.Errors
 	wireUnavailable
 	wireTooLarge
 	wireConflict
 	wireClosed
-	wireClockSkew // ErrClock
-	wireLoadCycle // *LoadError around ErrLoadCycle
+	wireClockSkew // ErrClockSkew
+	wireLoadCycle // *LoadError wrapping ErrLoadCycle
 	wireFull
 	wireNotFound
-	wireLoadQueued // *LoadError around ErrLoadQueued and context.DeadlineExceeded
-	wireDeadline   // the deadline of the request has passed
+	wireLoadQueued // *LoadError wrapping ErrLoadQueued and DeadlineExceeded
+	wireDeadline   // the request's deadline has passed
 )
 
+// MaxErrorText is the maximum length in bytes of an error text on the wire.
 const MaxErrorText = 4 << 10
 
-// AppendError appends an error as others read it: its kind and its text.
+// AppendError appends the wire encoding of err, which consists of its kind and
+// its text. err may be nil.
 func AppendError(b []byte, err error) []byte {
 	var load *LoadError
 	var sentinel *SentinelError
@@ -80,10 +83,11 @@ func AppendError(b []byte, err error) []byte {
 	return b
 }
 
-// Clip cuts a text to what an error may have of it.
+// TruncateText truncates s to at most MaxErrorText bytes.
 func TruncateText(s string) string { return s[:min(len(s), MaxErrorText)] }
 
-// ReadError reads an error. It is of the same kind as the one that was appended.
+// ReadError decodes an error encoded by AppendError. The result wraps the same
+// sentinel error as the original, except that ErrClosed becomes ErrUnavailable.
 func ReadError(r *wire.Reader) error {
 	kind := r.Byte()
 	if kind == wireNoError {
@@ -96,14 +100,19 @@ func ReadError(r *wire.Reader) error {
 	case wireLoadDeadline:
 		return &LoadError{Member: member, Err: &RemoteError{context.DeadlineExceeded, text}}
 	case wireLoadQueued:
-		return &LoadError{Member: member, Err: &RemoteError{errors.Join(ErrLoadQueued, context.DeadlineExceeded), text}}
+		cause := errors.Join(ErrLoadQueued, context.DeadlineExceeded)
+		return &LoadError{Member: member, Err: &RemoteError{cause, text}}
 	case wireLoadCycle:
 		return &LoadError{Member: member, Err: &RemoteError{ErrLoadCycle, text}}
 	case wireLoadCanceled:
 		return &LoadError{Member: member, Err: &RemoteError{context.Canceled, text}}
 	case wireLoadSentinel:
 		index := r.Uvarint()
-		return &LoadError{Member: member, Err: &SentinelError{Index: int(min(index, 1<<20)), Name: r.String(MaxErrorText), Text: text}}
+		return &LoadError{Member: member, Err: &SentinelError{
+			Index: int(min(index, 1<<20)),
+			Name:  r.String(MaxErrorText),
+			Text:  text,
+		}}
 	case wireUnavailable:
 		return &RemoteError{ErrUnavailable, text}
 	case wireDeadline:
@@ -119,7 +128,7 @@ func ReadError(r *wire.Reader) error {
 	case wireClockSkew:
 		return &RemoteError{ErrClockSkew, text}
 	case wireClosed:
-		return &RemoteError{ErrUnavailable, text} // that member is closed, not this node
+		return &RemoteError{ErrUnavailable, text} // the peer is closed, not this node
 	default:
 		return &RemoteError{nil, text}
 	}
@@ -138,7 +147,11 @@ func appendPartialWrite(b []byte, e *PartialWriteError) []byte {
 func readPartialWrite(r *wire.Reader) *PartialWriteError {
 	e := &PartialWriteError{Missing: make([]ring.Member, r.Count(2*MaxReplicationFactor, 10))}
 	for i := range e.Missing {
-		e.Missing[i] = ring.Member{Incarnation: r.Uint64(), Name: r.String(MaxNameBytes), Addr: r.String(MaxAddrBytes)}
+		e.Missing[i] = ring.Member{
+			Incarnation: r.Uint64(),
+			Name:        r.String(MaxNameBytes),
+			Addr:        r.String(MaxAddrBytes),
+		}
 	}
 	e.Err = &RemoteError{nil, r.String(MaxErrorText)}
 	return e

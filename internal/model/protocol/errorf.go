@@ -7,8 +7,9 @@ import (
 
 const errorPrefix = "peercache: "
 
-// Errorf is [fmt.Errorf] for what a user may read. The format has no prefix; the text gets one, and those of
-// wrapped errors are left out.
+// Errorf is like [fmt.Errorf], but for user-facing errors. It adds the
+// "peercache: " prefix to the message and removes that prefix from the messages
+// of wrapped errors. The format should not include the prefix.
 func Errorf(format string, args ...any) error { return &prefixedError{fmt.Errorf(format, args...)} }
 
 type prefixedError struct{ err error }
@@ -16,11 +17,13 @@ type prefixedError struct{ err error }
 // Error implements error.
 func (e *prefixedError) Error() string { return ErrorText(e.err.Error()) }
 
-// Unwrap returns what was made of the format.
+// Unwrap returns the error created by fmt.Errorf.
 func (e *prefixedError) Unwrap() error { return e.err }
 
-// repeatedPrefix matches the prefix where an error begins: not within a key, or the name of a host.
+// repeatedPrefix matches errorPrefix at the start of a message or of a nested
+// message, but not inside a quoted key or a host name.
 var repeatedPrefix = regexp.MustCompile("(^|[:;,] )(" + errorPrefix + ")+")
 
-// ErrorText returns a text with the prefix before it, and before no error in it.
+// ErrorText returns text with a single "peercache: " prefix. It removes the
+// prefix from any error messages nested in text.
 func ErrorText(text string) string { return errorPrefix + repeatedPrefix.ReplaceAllString(text, "$1") }

@@ -12,12 +12,12 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Errors that callers branch on. The root package has them under the same names, and
-// says what they mean.
+// Sentinel errors that callers can test for. The root package exports and
+// documents them under the same names.
 var (
 	ErrNotFound     = errors.New("peercache: not found")
 	ErrConflict     = errors.New("peercache: conflict")
-	ErrExists       = errors.New("peercache: exists already")
+	ErrExists       = errors.New("peercache: already exists")
 	ErrClosed       = errors.New("peercache: the node or the cache is closed")
 	ErrTooLarge     = errors.New("peercache: too large")
 	ErrUnavailable  = errors.New("peercache: unavailable")
@@ -27,42 +27,44 @@ var (
 	ErrLoadCycle    = errors.New("peercache: the load waits for itself")
 )
 
-// ErrClock says that two members' clocks are so far apart that one does not
-// believe the other's. It is final for as long as they are.
+// ErrClockSkew indicates that the clocks of two members differ by more than the
+// maximum clock offset. Retries fail until the clocks are corrected.
 var ErrClockSkew = fmt.Errorf("%w: clocks are too far apart", ErrUnavailable)
 
+// Errors that make the coordinator of a write retry it.
 var (
-	ErrNotOwner     = errors.New("peercache: not an owner in its own table")
-	ErrWriteExpired = errors.New("peercache: the write came too late")
-	ErrViewMismatch = errors.New("peercache: the sender, or another owner, sees another table")
+	ErrNotOwner     = errors.New("peercache: member does not own the key in its routing table")
+	ErrWriteExpired = errors.New("peercache: write arrived after its deadline")
+	ErrViewMismatch = errors.New("peercache: routing table differs from the sender's or another owner's")
 )
 
-// A PartialWriteError says that a write was applied, and that owners which may be living
-// did not confirm it.
+// A PartialWriteError reports that a write was applied, but was not
+// acknowledged by some owners that may still be alive.
 type PartialWriteError struct {
-	Missing []ring.Member // the owners that did not confirm
-	Err     error         // why the wait for them ended
+	Missing []ring.Member // owners that did not acknowledge the write
+	Err     error         // reason why the wait for acknowledgements ended
 }
 
-// Error names the members that are missing.
+// Error returns a message that lists the missing members.
 func (e *PartialWriteError) Error() string {
 	names := make([]string, len(e.Missing))
 	for i, m := range e.Missing {
 		names[i] = m.String()
 	}
-	return fmt.Sprintf("%v: not confirmed by %s: %v", ErrPartialWrite, strings.Join(names, ", "), e.Err)
+	return fmt.Sprintf("%v: not acknowledged by %s: %v", ErrPartialWrite, strings.Join(names, ", "), e.Err)
 }
 
-// Unwrap returns ErrPartialWrite and Err.
+// Unwrap returns ErrPartialWrite and e.Err.
 func (e *PartialWriteError) Unwrap() []error { return []error{ErrPartialWrite, e.Err} }
 
-// A LoadError is what a loader returned, or how it failed otherwise.
+// A LoadError reports that a loader returned an error or failed in another way,
+// such as by timing out.
 type LoadError struct {
-	Member string // the name of the member that ran the loader
+	Member string // name of the member that ran the loader
 	Err    error
 }
 
-// Error returns the member and what its loader returned.
+// Error returns a message with the member's name and the loader's error.
 func (e *LoadError) Error() string {
 	hint := ""
 	if errors.Is(e.Err, context.DeadlineExceeded) && !errors.Is(e.Err, ErrLoadQueued) {
@@ -71,38 +73,40 @@ func (e *LoadError) Error() string {
 	return ErrorText(fmt.Sprintf("load failed on %s: %v%s", e.Member, e.Err, hint))
 }
 
-// Unwrap returns ErrLoad and Err.
+// Unwrap returns ErrLoad and e.Err.
 func (e *LoadError) Unwrap() []error { return []error{ErrLoad, e.Err} }
 
-// A RemoteError is an error as it came from another member: a sentinel where
-// callers branch, and the text.
+// A RemoteError is an error received from a peer. It preserves the original
+// text and, if there was one, the sentinel error that callers can test for.
 type RemoteError struct {
-	Is   error // nil: none
+	Is   error // sentinel error, or nil if there is none
 	Text string
 }
 
 // Error implements error.
 func (e *RemoteError) Error() string { return e.Text }
 
-// Unwrap returns the sentinel.
+// Unwrap returns the sentinel error, if any.
 func (e *RemoteError) Unwrap() error { return e.Is }
 
-// A SentinelError is a loader's error that had an identity where it was
-// returned. The typed side puts the value of [Options].Errors in its place.
+// A SentinelError is a loader error that matched an element of Options.Errors
+// on the member that ran the loader. The calling Cache replaces it with the
+// corresponding element of its own Options.Errors.
 type SentinelError struct {
-	Index int    // in Options.Errors of the member that loaded
-	Name  string // the sentinel's own text there
-	Text  string // the error's
-	Local error  // an LocalError that it wraps, in the process that loaded
+	Index int    // index in the loading member's Options.Errors
+	Name  string // text of the matched sentinel error
+	Text  string // text of the error that the loader returned
+	Local error  // wrapped LocalError; set only in the process that ran the loader
 }
 
 // Error implements error.
 func (e *SentinelError) Error() string { return e.Text }
 
-// A WordsError is an error that marshals, to JSON for one, as its text.
+// A TextError wraps an error so that it is marshaled as its text, for example
+// in JSON.
 type TextError struct{ Err error }
 
-// InWords returns err as one. Nil stays nil.
+// AsTextError wraps err in a TextError. It returns nil if err is nil.
 func AsTextError(err error) error {
 	if err == nil {
 		return nil
@@ -113,22 +117,24 @@ func AsTextError(err error) error {
 // Error implements error.
 func (e *TextError) Error() string { return e.Err.Error() }
 
-// Unwrap returns the error itself.
+// Unwrap returns the wrapped error.
 func (e *TextError) Unwrap() error { return e.Err }
 
 // MarshalText implements [encoding.TextMarshaler].
 func (e *TextError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
-// UnmarshalText makes an error of its text.
+// UnmarshalText sets e.Err to a new error with the given text.
 func (e *TextError) UnmarshalText(text []byte) error {
 	e.Err = errors.New(string(text))
 	return nil
 }
 
-// UnmarshalWords decodes JSON into v, some fields of which are errors that became words.
+// UnmarshalTextErrors decodes JSON into v, whose error fields were marshaled as
+// TextErrors. errs must point to those fields. A field that is absent from the
+// JSON is set to nil.
 func UnmarshalTextErrors(data []byte, v any, errs ...*error) error {
 	for _, err := range errs {
-		*err = new(TextError) // which the decoder fills in
+		*err = new(TextError) // concrete type for the JSON decoder to fill in
 	}
 	decodeErr := json.Unmarshal(data, v)
 	for _, err := range errs {
@@ -139,10 +145,13 @@ func UnmarshalTextErrors(data []byte, v any, errs ...*error) error {
 	return decodeErr
 }
 
-// Told is what all callers get of a loader's error, those on the member that
-// ran the loader like those on others: a program that finds more in it where it
-// runs alone, or by chance on the owner, would fail among others. What a panic
-// was stays to be found in this process, as does what package groupcache tells itself.
+// NormalizeLoadError reduces a loader's error to the information that survives
+// transmission to a peer. Local and remote callers thus get the same error, and
+// a program that works on a single node cannot come to depend on details that
+// would be lost in a cluster.
+//
+// As an exception, errors.As still finds a task.PanicError or a [LocalError] in
+// the process that ran the loader. Package groupcache relies on the latter.
 func NormalizeLoadError(err error) error {
 	var p *task.PanicError
 	normalized := &RemoteError{nil, err.Error()}
@@ -161,7 +170,8 @@ func NormalizeLoadError(err error) error {
 	return normalized
 }
 
-// OwnOf returns the [LocalError] in err. Nil: there is none.
+// AsLocalError returns the first [LocalError] in err's tree, or nil if there is
+// none.
 func AsLocalError(err error) error {
 	var localErr LocalError
 	if errors.As(err, &localErr) {
@@ -170,18 +180,19 @@ func AsLocalError(err error) error {
 	return nil
 }
 
-// An AnsweredError is what a member answered, as opposed to why it could not
-// be asked.
+// A ResponseError is an error that a peer returned in a reply, as opposed to a
+// failure to reach the peer.
 type ResponseError struct{ Err error }
 
 // Error implements error.
 func (e *ResponseError) Error() string { return e.Err.Error() }
 
-// Unwrap returns the answer.
+// Unwrap returns the error that the peer sent.
 func (e *ResponseError) Unwrap() error { return e.Err }
 
-// AnswerOf returns what a member answered if others would answer the same. Nil: err is no answer, or says only that
-// this member cannot tell now.
+// DefinitiveError returns the error that a peer replied with, provided that a
+// retry on another member would fail in the same way. It returns nil if err is
+// not a ResponseError or if the peer was only temporarily unavailable.
 func DefinitiveError(err error) error {
 	var response *ResponseError
 	if !errors.As(err, &response) || errors.Is(err, ErrUnavailable) {
@@ -190,18 +201,21 @@ func DefinitiveError(err error) error {
 	return response.Err
 }
 
-// FailureOf makes an error of the code and the body of a reply that is no answer.
+// ErrorFromReply converts an unsuccessful reply to an error. The result is a
+// ResponseError for a well-formed ReplyError, and wraps ErrUnavailable for any
+// other reply.
 func ErrorFromReply(code uint8, body []byte) error {
 	if code != ReplyError {
-		return fmt.Errorf("%w: peer answers: %s", ErrUnavailable, ReplyText(code))
+		return fmt.Errorf("%w: unexpected reply from peer: %s", ErrUnavailable, ReplyText(code))
 	}
 	r := wire.NewReader(body)
 	err := ReadError(&r)
 	if decodeErr := r.End(); decodeErr != nil || err == nil {
-		return fmt.Errorf("%w: peer answers with a malformed error", ErrUnavailable)
+		return fmt.Errorf("%w: malformed error reply from peer", ErrUnavailable)
 	}
 	return &ResponseError{err}
 }
 
-// ErrLoadQueued is wrapped by the error of a load that could not start in time.
-var ErrLoadQueued = errors.New("MaxLoads reached, and the load was still queued")
+// ErrLoadQueued is wrapped by the error of a load that timed out before it
+// could start.
+var ErrLoadQueued = errors.New("load was still queued because MaxLoads was reached")

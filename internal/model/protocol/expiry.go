@@ -9,8 +9,8 @@ import (
 // The body of OpRenewals is a sequence of Renewals.
 type Renewals struct {
 	Shard  int
-	Seq    uint64   // the sender's sequence number for the shard; 0 if Hashes is incomplete
-	Hashes []uint64 // of the keys
+	Seq    uint64   // sender's sequence number for the shard; 0 if Hashes is incomplete
+	Hashes []uint64 // hashes of the renewed keys
 }
 
 // Append appends r to the body of an OpRenewals.
@@ -24,7 +24,7 @@ func (r *Renewals) Append(b []byte) []byte {
 	return b
 }
 
-// ReadRenewals reads the body of an OpRenewals.
+// ReadRenewals decodes the body of an OpRenewals.
 func ReadRenewals(body []byte) (all []Renewals, err error) {
 	r := wire.NewReader(body)
 	for r.Err() == nil && r.Len() > 0 && len(all) < MaxBatchItems {
@@ -50,7 +50,7 @@ func (e *Evicted) Append(b []byte) []byte {
 	return appendOrder(wire.AppendString(wire.AppendString(b, e.Cache), e.Key), e.Order)
 }
 
-// ReadEvicted reads the body of an OpEvicted.
+// ReadEvicted decodes the body of an OpEvicted.
 func ReadEvicted(body []byte) (all []Evicted, err error) {
 	r := wire.NewReader(body)
 	for r.Err() == nil && r.Len() > 0 && len(all) < MaxBatchItems {

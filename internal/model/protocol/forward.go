@@ -5,29 +5,33 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Requests go to a member directly. When the link to it is cut, or answers for
-// it with refusals, and another member reaches it, requests go through that
-// member. So a cluster in which some links are missing works like one in which
-// none is, as long as the members reach each other through MaxForwards others.
-// And a member that refuses connections at its address is gone only if no other
-// member reaches it, and if it has no connection open.
+// MaxForwards is the maximum number of relays that a request may pass through.
+//
+// Requests normally go directly to their destination. If the direct link is
+// down or connections are refused, requests are relayed by another member that
+// can reach the destination. A cluster with broken links therefore behaves like
+// a fully connected cluster, as long as every pair of members is connected via
+// at most MaxForwards relays. A member whose address refuses connections is
+// considered gone only if no relay can reach it and it has no open connection.
 
 const (
-	MaxForwards = 3 // members that a request may go through
+	MaxForwards = 3
 )
 
-// A Forward is the body of OpForward: a request on its way to a member that its
-// sender does not reach. The request's own body follows.
+// A Forward is the header of an OpForward, which asks the receiver to relay a
+// request to a member that the sender cannot reach. The body of the relayed
+// request follows the header.
 type Forward struct {
-	To     uint64      // incarnation of the member that the request is for
-	From   ring.Member // the sender; Incarnation, Name and Addr travel
-	Via    []uint64    // incarnations of the members that it went through
+	To     uint64      // incarnation of the destination
+	From   ring.Member // original sender; only Incarnation, Name and Addr are sent
+	Via    []uint64    // incarnations of the relays passed so far
 	Op     uint8
-	Digest uint64 // of the sender's tables
-	Clock  uint64 // the sender's
+	Digest uint64 // digest of the original sender's view
+	Clock  uint64 // reading of the original sender's hybrid logical clock
 }
 
-// Append appends the head of an OpForward. The body of the request follows.
+// Append appends the header of an OpForward. The caller appends the body of the
+// relayed request.
 func (f *Forward) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, f.To)
 	b = wire.AppendUint64(b, f.From.Incarnation)
@@ -42,8 +46,8 @@ func (f *Forward) Append(b []byte) []byte {
 	return wire.AppendUint64(b, f.Clock)
 }
 
-// ReadForward returns what body says of a request, and the request's own body,
-// which is a part of it.
+// ReadForward decodes the body of an OpForward. It returns the header and the
+// body of the relayed request, which aliases body.
 func ReadForward(body []byte) (f Forward, inner []byte, err error) {
 	r := wire.NewReader(body)
 	f.To = r.Uint64()
@@ -54,7 +58,7 @@ func ReadForward(body []byte) (f Forward, inner []byte, err error) {
 	}
 	f.Op, f.Digest, f.Clock = r.Byte(), r.Uint64(), r.Uint64()
 	if f.Op == OpForward {
-		r.Fail("operation of a forwarded request")
+		r.Fail("nested forward request")
 	}
 	if err := r.Err(); err != nil {
 		return f, nil, err
@@ -62,24 +66,25 @@ func ReadForward(body []byte) (f Forward, inner []byte, err error) {
 	return f, body[len(body)-r.Len():], nil
 }
 
-// Why a member did not get the answer to a forwarded request. The numbers are
-// fixed for ever.
+// Reasons why a relay received no reply to a forwarded request. The values are
+// part of the wire format and must not change.
 const (
-	UnreachableNotSent   uint8 = iota + 1 // the request cannot have come to the member it is for
-	UnreachableMaybeSent                  // it may have
-	UnreachableGone                       // that member's process is not there
-	UnreachableRejected                   // the member refused it: a code and a text follow
-	UnreachableAlive                      // that member is there, but its address refuses connections
+	UnreachableNotSent   uint8 = iota + 1 // the request was not delivered
+	UnreachableMaybeSent                  // the request may have been delivered
+	UnreachableGone                       // the destination process no longer exists
+	UnreachableRejected                   // the destination rejected the request
+	UnreachableAlive                      // the destination is alive but refuses connections
 )
 
-// An Unreached says why a forwarded request was not answered.
+// An Unreachable is the body of a ReplyUnreachable. It describes why a
+// forwarded request received no reply.
 type Unreachable struct {
-	Kind uint8  // such as UnreachedGone
-	Code uint8  // of UnreachedRefused
-	Text string // for people
+	Kind uint8  // one of the Unreachable constants
+	Code uint8  // wire.ErrorCode; set only if Kind is UnreachableRejected
+	Text string // human-readable description
 }
 
-// EncodeUnreached returns the body of a reply that says that a member was not reached.
+// EncodeUnreachable returns the body of a ReplyUnreachable.
 func EncodeUnreachable(u Unreachable) []byte {
 	b := wire.AppendByte(nil, u.Kind)
 	if u.Kind == UnreachableRejected {
@@ -88,7 +93,8 @@ func EncodeUnreachable(u Unreachable) []byte {
 	return wire.AppendString(b, TruncateText(u.Text))
 }
 
-// ReadUnreached takes for sent what cannot be read.
+// ReadUnreachable decodes the body of a ReplyUnreachable. A malformed body is
+// treated as UnreachableMaybeSent.
 func ReadUnreachable(body []byte) (u Unreachable) {
 	r := wire.NewReader(body)
 	if u.Kind = r.Byte(); u.Kind == UnreachableRejected {

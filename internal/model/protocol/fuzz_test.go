@@ -11,14 +11,15 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// stopped are clocks that stand still.
+// frozenClocks implements clocks with a time that never advances.
 type frozenClocks struct{}
 
 func (frozenClocks) Elapsed() time.Duration                  { return time.Hour }
 func (frozenClocks) Wall(at time.Duration) time.Time         { return time.Unix(1_700_000_000, 0).Add(at) }
 func (frozenClocks) WallOffset(uint64) (time.Duration, bool) { return 0, false }
 
-// again reads what a body that can be read is written as, which has to be the same.
+// checkRoundTrip verifies that a decoded body survives being encoded and
+// decoded again. It ignores bodies that fail to decode.
 func checkRoundTrip[T any](t *testing.T, body []byte, read func([]byte) (T, error), write func(T) []byte) {
 	v, err := read(body)
 	if err != nil {
@@ -29,7 +30,7 @@ func checkRoundTrip[T any](t *testing.T, body []byte, read func([]byte) (T, erro
 	require.Equal(t, v, decoded)
 }
 
-// FuzzBodies reads anything as the body of each request and reply.
+// FuzzBodies feeds arbitrary bytes to the decoder of every request and reply.
 func FuzzBodies(f *testing.F) {
 	for _, body := range goldenBodies() {
 		f.Add(body)
@@ -41,7 +42,7 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, func(b []byte) (ScanResponse, error) {
 			entryCodec := NewEntryCodec(frozenClocks{}, 1)
 			s, err := ReadScanResponse(b, &entryCodec)
-			s.Entries = nil // what is left of their time is not the same a moment later
+			s.Entries = nil // expiry times do not round-trip exactly
 			return s, err
 		}, func(s ScanResponse) []byte { return s.Append(nil, nil) })
 		checkRoundTrip(t, b, ReadReportRequest, func(q ReportRequest) []byte { return q.Append(nil) })
@@ -73,7 +74,7 @@ func FuzzBodies(f *testing.F) {
 			require.Equal(t, keys, decoded)
 		}
 
-		// The others only have to end.
+		// The remaining decoders only have to return without panicking.
 		_, _ = ReadResponse(b)
 		_, _ = ReadRenewals(b)
 		_, _ = ReadEvicted(b)
@@ -105,7 +106,9 @@ func FuzzBodies(f *testing.F) {
 	})
 }
 
-// TestLeastCell: a body with as many cells as fit can be read.
+// TestMinLinearEntryBytes checks the constant that decoders use to bound the
+// number of entries in a body. If it were too large, valid bodies would be
+// rejected.
 func TestMinLinearEntryBytes(t *testing.T) {
 	require.Len(t, (&LinearEntry{}).Append(nil), minLinearEntryBytes)
 }

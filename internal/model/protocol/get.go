@@ -8,24 +8,36 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Modes of opGet.
+// Modes of an OpGet.
 const (
-	GetLookup     uint8 = iota // what this very node holds, tombstones included
-	GetStored                  // what the key's owners hold, without loading
-	GetLoad                    // that, or what the loader gives
-	GetBeforeLoad              // GetLookup by a member that is about to load the key: a load under way is waited for
+	// GetLookup returns the entry in the receiver's local store, even if it is
+	// a tombstone.
+	GetLookup uint8 = iota
+	// GetStored returns the entry that the key's owners store, without loading
+	// it on a miss.
+	GetStored
+	// GetLoad is like GetStored, but runs the loader on a miss.
+	GetLoad
+	// GetBeforeLoad is like GetLookup, but waits for a load that is in flight.
+	// A member sends it before loading the key itself.
+	GetBeforeLoad
 )
 
-// A Get is the body of opGet.
+// A Get is the body of an OpGet.
 type Get struct {
-	Mode      uint8
-	CanLoad   bool // the asker has a loader and may be lent the load
-	FromOwner bool // the asker is an owner and asks those before this one by itself
+	Mode uint8
+	// CanLoad is set if the requester has a loader, so that the receiver may
+	// delegate the load to it.
+	CanLoad bool
+	// FromOwner is set if the requester is an owner of the key and queries the
+	// higher-ranked owners itself, so that the receiver need not.
+	FromOwner bool
 	Cache     string
 	Key       string
 }
 
-// AsksHere reports whether only what this very node holds is asked for.
+// LocalOnly reports whether the request must be served from the receiver's
+// local store alone.
 func (g *Get) LocalOnly() bool { return g.Mode != GetStored && g.Mode != GetLoad }
 
 // Append appends the body of an OpGet.
@@ -38,30 +50,31 @@ func (g *Get) Append(b []byte) []byte {
 	return wire.AppendString(b, g.Key)
 }
 
-// ReadGet reads the body of an OpGet.
+// ReadGet decodes the body of an OpGet.
 func ReadGet(body []byte) (Get, error) {
 	g, cache, key, err := ParseGet(body)
 	g.Cache, g.Key = string(cache), string(key)
 	return g, err
 }
 
-// ParseGet is ReadGet for callers that need no copies: cache and key are parts
-// of body.
+// ParseGet is like ReadGet, but does not allocate. It leaves g.Cache and g.Key
+// empty and returns the cache name and key as slices of body.
 func ParseGet(body []byte) (g Get, cache, key []byte, err error) {
 	r := wire.NewReader(body)
 	g = Get{Mode: r.Byte(), CanLoad: r.Bool(), FromOwner: r.Bool()}
 	cache, key = r.Bytes(MaxCacheName), r.Bytes(MaxKeyBytes)
 	if g.Mode > GetBeforeLoad {
-		r.Fail("mode of a get")
+		r.Fail("unknown get mode")
 	}
 	return g, cache, key, r.End()
 }
 
-// AppendLend appends the body of a ProgressLend: the flight that the lent load
-// belongs to.
+// AppendDelegation appends the body of a ProgressDelegate reply, which is the
+// ID of the singleflight call whose load is being delegated.
 func AppendDelegation(b []byte, flight uint64) []byte { return wire.AppendUint64(b, flight) }
 
-// A Lent is the body of OpLent.
+// A DelegatedResult is the body of an OpDelegatedResult. It returns the outcome
+// of a delegated load to the owner that delegated it.
 type DelegatedResult struct {
 	Cache  string
 	Key    string
@@ -77,7 +90,7 @@ const (
 	delegatedRunning
 )
 
-// Encode returns the body of an OpLent.
+// Encode returns the body of an OpDelegatedResult.
 func (m *DelegatedResult) Encode() []byte {
 	l := &m.Loaded
 	b := wire.AppendString(nil, m.Cache)
@@ -104,7 +117,7 @@ func (m *DelegatedResult) Encode() []byte {
 	return wire.AppendBytes(b, l.Value)
 }
 
-// ReadLent reads the body of an OpLent.
+// ReadDelegatedResult decodes the body of an OpDelegatedResult.
 func ReadDelegatedResult(body []byte) (m DelegatedResult, err error) {
 	r := wire.NewReader(body)
 	m = DelegatedResult{Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes), Flight: r.Uint64()}
@@ -123,19 +136,23 @@ func ReadDelegatedResult(body []byte) (m DelegatedResult, err error) {
 	return m, r.End()
 }
 
-// Loaded is what a loader made of a key.
+// Loaded is the result of running a loader for one key.
 type Loaded struct {
 	Value   []byte
 	CodecID uint16
-	TTL     time.Duration // 0: no expiry; negative: not to be kept
-	Idle    time.Duration // how long it lives when nobody reads it; 0: that does not matter
-	Absent  bool          // the loader said ErrNotFound; ttl is then NegativeTTL, 0: not to be remembered
-	Decoded any           // the value as the loader returned it
+	// TTL is the time to live. Zero means no expiry, and a negative TTL means
+	// that the value must not be cached.
+	TTL  time.Duration
+	Idle time.Duration // idle TTL, or 0 if there is none
+	// Absent is set if the loader returned ErrNotFound. TTL is then the cache's
+	// NegativeTTL, and zero means that the miss is not cached.
+	Absent  bool
+	Decoded any // value as returned by the loader, before encoding
 	Err     error
 }
 
-// AppendGetMany appends the body of OpGetMany: whether keys are to be loaded, and so
-// many keys of a cache.
+// AppendGetMany appends the body of an OpGetMany for count keys of a cache. If
+// load is true, the receiver loads the keys that are missing.
 func AppendGetMany(b []byte, load bool, cache string, count int, keys func(yield func(string) bool)) []byte {
 	b = wire.AppendBool(b, load)
 	b = wire.AppendString(b, cache)
@@ -146,7 +163,7 @@ func AppendGetMany(b []byte, load bool, cache string, count int, keys func(yield
 	return b
 }
 
-// ReadGetMany reads the body of an OpGetMany.
+// ReadGetMany decodes the body of an OpGetMany.
 func ReadGetMany(body []byte) (load bool, cache string, keys []string, err error) {
 	r := wire.NewReader(body)
 	load, cache = r.Bool(), r.String(MaxCacheName)
@@ -157,7 +174,8 @@ func ReadGetMany(body []byte) (load bool, cache string, keys []string, err error
 	return load, cache, keys, r.End()
 }
 
-// EncodeOwners is the reply that says that others own a key.
+// EncodeOwners returns the body of a ReplyNotOwner, which lists the owners of
+// the requested key.
 func EncodeOwners(owners []ring.Member) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(owners)))
 	for _, m := range owners {
@@ -167,7 +185,7 @@ func EncodeOwners(owners []ring.Member) []byte {
 	return b
 }
 
-// ReadOwners reads the body of a ReplyNotOwner.
+// ReadOwners decodes the body of a ReplyNotOwner.
 func ReadOwners(body []byte) ([]ring.Member, error) {
 	r := wire.NewReader(body)
 	owners := make([]ring.Member, r.Count(2*MaxReplicationFactor, 9))

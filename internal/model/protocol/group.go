@@ -4,21 +4,26 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// A Group is what members with linearizable caches agree on: who they are, in epochs.
+// A Group is the state that members with linearizable caches replicate with
+// Raft. It records the membership as a sequence of epochs.
 type Group struct {
-	Generation       uint64 // says which group it is
-	Serial           uint64 // counts what was agreed on in it; 0: nothing
-	FirstLeasedEpoch uint64 // the epoch from which on there are leases; 0: there are none yet
-	Truncated        bool   // an epoch is missing, as there were too many, of which members may have what others lack
+	Generation       uint64 // unique ID of the group
+	Serial           uint64 // number of state changes committed so far
+	FirstLeasedEpoch uint64 // first epoch with leases, or 0 if none has been granted yet
+	// Truncated is set if an epoch was dropped to stay within MaxEpochs,
+	// although its members may still have data that the current owners lack.
+	Truncated bool
 
-	// Epochs are the present one, last, and those before it that still matter.
+	// Epochs lists the earlier epochs that are still needed, followed by the
+	// current epoch.
 	Epochs []Epoch
 }
 
-// Present returns the present epoch.
+// Current returns the current epoch.
 func (g *Group) Current() *Epoch { return &g.Epochs[len(g.Epochs)-1] }
 
-// Find returns a member of the epoch, or nil.
+// Find returns the epoch's member with the given incarnation, or nil if there
+// is none.
 func (e *Epoch) Find(incarnation uint64) *GroupMember {
 	for i := range e.Members {
 		if e.Members[i].Incarnation == incarnation {
@@ -28,26 +33,33 @@ func (e *Epoch) Find(incarnation uint64) *GroupMember {
 	return nil
 }
 
-// An Epoch is a list of members that the group agreed on. Another list is another epoch.
+// An Epoch is a member list that the group has committed. Every membership
+// change starts a new epoch.
 type Epoch struct {
-	Number  uint64
-	Closed  bool          // no member goes by it any more. Its owners may have what others still lack
-	Members []GroupMember // by incarnation
+	Number uint64
+	// Closed is set once no member operates in this epoch any longer. The
+	// epoch's owners may still have data that the current owners lack.
+	Closed  bool
+	Members []GroupMember // sorted by incarnation
 }
 
-// A GroupMember is a member as the group knows it, whatever it says of itself now.
+// A GroupMember is a member as recorded in an epoch. Its metadata may differ
+// from the metadata that the member currently gossips.
 type GroupMember struct {
 	NodeMeta
-	Since uint64 // the epoch in which it came. One that was left out and came again has another
+	// Since is the epoch in which the member joined. It changes if the member
+	// is removed and joins again.
+	Since uint64
 }
 
 const (
+	// MaxEpochs is the maximum number of epochs in a Group.
 	MaxEpochs       = 16
 	maxGroupMembers = 1 << 12
 	maxVoters       = 1 << 8
 )
 
-// Append appends the group.
+// Append appends the wire encoding of g.
 func (g *Group) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, g.Generation)
 	b = wire.AppendUvarint(b, g.Serial)
@@ -69,7 +81,7 @@ func (m *GroupMember) append(b []byte) []byte {
 	return wire.AppendUvarint(b, m.Since)
 }
 
-// readAnnouncement reads what append wrote of an announcement.
+// readNodeMeta decodes an incarnation followed by the member's metadata.
 func readNodeMeta(r *wire.Reader, checkAddr func(string) error) NodeMeta {
 	incarnation, encoded := r.Uint64(), r.Bytes(MaxNodeMetaBytes)
 	if r.Err() != nil {
@@ -82,7 +94,8 @@ func readNodeMeta(r *wire.Reader, checkAddr func(string) error) NodeMeta {
 	return a
 }
 
-// ReadGroup reads a group. checkAddr says what keeps an address from being dialed.
+// ReadGroup decodes a group encoded by Group.Append. checkAddr returns an error
+// for an address that cannot be dialed.
 func ReadGroup(body []byte, checkAddr func(string) error) (*Group, error) {
 	r := wire.NewReader(body)
 	g := &Group{Generation: r.Uint64(), Serial: r.Uvarint(), FirstLeasedEpoch: r.Uvarint(), Truncated: r.Bool()}
@@ -94,34 +107,38 @@ func ReadGroup(body []byte, checkAddr func(string) error) (*Group, error) {
 				return nil, r.Err()
 			}
 			if len(e.Members) > 0 && e.Members[len(e.Members)-1].Incarnation >= m.Incarnation {
-				r.Fail("members are not in order")
+				r.Fail("group members are not sorted")
 			}
 			e.Members = append(e.Members, m)
 		}
 		if len(g.Epochs) > 0 && g.Epochs[len(g.Epochs)-1].Number >= e.Number {
-			r.Fail("epochs are not in order")
+			r.Fail("epochs are not sorted")
 		}
 		g.Epochs = append(g.Epochs, e)
 	}
 	if len(g.Epochs) == 0 {
-		r.Fail("a group without an epoch")
+		r.Fail("group has no epochs")
 	}
 	return g, r.End()
 }
 
-// A Renewal is the body of OpLease: what a member tells the one that leads, three times in the time of a
-// lease.
+// A LeaseRequest is the body of an OpLease. Each member sends one to the Raft
+// leader three times per lease period.
 type LeaseRequest struct {
-	Generation uint64 // the group that it knows; 0: none
-	Serial     uint64 // what it knows of that
-	Epoch      uint64 // goes by no earlier one
-	Synced     uint64 // the epoch in which it had all that it holds; 0: it never had
-	Stopped    bool   // it goes by no epoch any more, and wants no lease
+	Generation uint64 // requester's group, or 0 if it has none
+	Serial     uint64 // Group.Serial of the latest state known to the requester
+	Epoch      uint64 // oldest epoch that the requester may still operate in
+	Synced     uint64 // last epoch in which the requester was fully synced, or 0
+	// Stopped is set if the requester no longer operates in any epoch and does
+	// not need a lease.
+	Stopped bool
 
-	Member *NodeMeta // nil: the asker wants to know the group, and is no part of it
+	// Member is the requester's metadata. It is nil if the requester is not a
+	// member and only queries the group's state.
+	Member *NodeMeta
 }
 
-// Append appends the body.
+// Append appends the body of an OpLease.
 func (q *LeaseRequest) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, q.Generation)
 	for _, n := range []uint64{q.Serial, q.Epoch, q.Synced} {
@@ -136,10 +153,17 @@ func (q *LeaseRequest) Append(b []byte) []byte {
 	return b
 }
 
-// ReadLeaseRenewal reads it.
+// ReadLeaseRequest decodes the body of an OpLease. checkAddr returns an error
+// for an address that cannot be dialed.
 func ReadLeaseRequest(body []byte, checkAddr func(string) error) (q LeaseRequest, err error) {
 	r := wire.NewReader(body)
-	q = LeaseRequest{Generation: r.Uint64(), Serial: r.Uvarint(), Epoch: r.Uvarint(), Synced: r.Uvarint(), Stopped: r.Bool()}
+	q = LeaseRequest{
+		Generation: r.Uint64(),
+		Serial:     r.Uvarint(),
+		Epoch:      r.Uvarint(),
+		Synced:     r.Uvarint(),
+		Stopped:    r.Bool(),
+	}
 	if r.Bool() {
 		a := readNodeMeta(&r, checkAddr)
 		q.Member = &a
@@ -147,22 +171,28 @@ func ReadLeaseRequest(body []byte, checkAddr func(string) error) (q LeaseRequest
 	return q, r.End()
 }
 
-// A Lease is the reply to an OpLease.
+// A LeaseResponse is the reply to an OpLease.
 type LeaseResponse struct {
-	Generation   uint64 // the group that the receiver is in; 0: none, or it holds nothing of that and knows no leader
-	HasLease     bool   // the receiver has a lease: that group had a majority within the last second
-	Participates bool   // the receiver takes part in groups
-	ViewDigest   uint64 // the digest of the members that it sees
-	Leader       uint64 // the member that leads, as far as it knows; 0: none
-	Term         uint64 // in which that was elected
-	Granted      bool   // the asker has a lease
-	Released     bool   // the asker, which is leaving, is needed no more
+	// Generation identifies the responder's group. It is 0 if the responder is
+	// in no group, or if it has neither the group's state nor a known leader.
+	Generation uint64
+	// HasLease is set if the responder holds a lease, which proves that its
+	// group had a quorum within the last second.
+	HasLease     bool
+	Participates bool   // whether the responder takes part in Raft groups
+	ViewDigest   uint64 // digest of the responder's view
+	Leader       uint64 // incarnation of the leader, or 0 if it is unknown
+	Term         uint64 // Raft term in which Leader was elected
+	Granted      bool   // whether the requester was granted a lease
+	Released     bool   // whether a leaving requester is no longer needed
 
 	Voters []uint64
-	Group  []byte // as Group.Append wrote it; empty: the asker knows it
+	// Group is the group's state, encoded by Group.Append. It is empty if the
+	// requester is up to date.
+	Group []byte
 }
 
-// Append appends the reply.
+// Append appends the reply to an OpLease.
 func (a *LeaseResponse) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, a.Generation)
 	b = wire.AppendBool(b, a.HasLease)
@@ -178,10 +208,20 @@ func (a *LeaseResponse) Append(b []byte) []byte {
 	return append(b, a.Group...)
 }
 
-// ReadLease reads it. Group is a part of the body.
+// ReadLeaseResponse decodes the reply to an OpLease. The Group field aliases
+// body.
 func ReadLeaseResponse(body []byte) (a LeaseResponse, err error) {
 	r := wire.NewReader(body)
-	a = LeaseResponse{Generation: r.Uint64(), HasLease: r.Bool(), Participates: r.Bool(), ViewDigest: r.Uint64(), Leader: r.Uint64(), Term: r.Uvarint(), Granted: r.Bool(), Released: r.Bool()}
+	a = LeaseResponse{
+		Generation:   r.Uint64(),
+		HasLease:     r.Bool(),
+		Participates: r.Bool(),
+		ViewDigest:   r.Uint64(),
+		Leader:       r.Uint64(),
+		Term:         r.Uvarint(),
+		Granted:      r.Bool(),
+		Released:     r.Bool(),
+	}
 	for range r.Count(maxVoters, 8) {
 		a.Voters = append(a.Voters, r.Uint64())
 	}
@@ -189,12 +229,13 @@ func ReadLeaseResponse(body []byte) (a LeaseResponse, err error) {
 	return a, r.End()
 }
 
-// EncodeAgree is the body of OpAgree: a message of a group's log.
+// EncodeRaft returns the body of an OpRaft, which carries a Raft message for
+// the group with the given generation.
 func EncodeRaft(generation uint64, message []byte) []byte {
 	return append(wire.AppendUint64(make([]byte, 0, 8+len(message)), generation), message...)
 }
 
-// ReadAgree reads it. The message is a part of the body.
+// ReadRaft decodes the body of an OpRaft. The returned message aliases body.
 func ReadRaft(body []byte) (generation uint64, message []byte, err error) {
 	r := wire.NewReader(body)
 	generation, message = r.Uint64(), r.Rest()

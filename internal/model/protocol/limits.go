@@ -4,10 +4,11 @@ import (
 	"time"
 )
 
+// Limits and defaults for the configuration of a member.
 const (
 	MaxNameBytes         = 128
 	MaxZoneBytes         = 64
-	MaxHostBytes         = 253 // as long as a DNS name may be
+	MaxHostBytes         = 253 // maximum length of a DNS name
 	MaxAddrBytes         = MaxHostBytes + len(":65535")
 	MaxWeight            = 1 << 16
 	MaxReplicationFactor = 16
@@ -16,22 +17,27 @@ const (
 	DefaultWeight        = 1
 )
 
-// Bounds of what travels.
+// Size limits for requests and replies.
 const (
 	MaxKeyBytes   = 64 << 10
 	MaxCacheName  = 255
 	MaxBatchItems = 1 << 16
-	MaxBatchBytes = 8 << 20 // of one request or reply with several entries, unless one entry alone is larger
+	// MaxBatchBytes limits the size of a message with multiple entries. A
+	// message with a single entry may be larger.
+	MaxBatchBytes = 8 << 20
 )
 
+// Limits on the number of namespaces of a node.
 const (
-	MaxLocalNamespaces  = 1 << 12 // caches that this process made
-	MaxRemoteNamespaces = 1 << 12 // others that hold something here
+	MaxLocalNamespaces = 1 << 12 // caches created in this process
+	// MaxRemoteNamespaces limits the caches that store data on this node but
+	// were created only on its peers.
+	MaxRemoteNamespaces = 1 << 12
 	maxNamespaces       = MaxLocalNamespaces + MaxRemoteNamespaces
 )
 
-// MaxTTL is the longest time to live; a longer one is cut to it.
+// MaxTTL is the maximum time to live. Longer TTLs are clamped to MaxTTL.
 const MaxTTL = 100 * 365 * 24 * time.Hour
 
-// MaxIdle is the longest time for which an entry that nobody reads may live on for that reason.
+// MaxIdle is the maximum idle TTL.
 const MaxIdle = 30 * 24 * time.Hour

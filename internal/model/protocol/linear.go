@@ -10,12 +10,14 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// What members say to each other of linearizable caches.
+// This file defines the messages for linearizable caches.
 
-// A Stamp orders what was written to a key: by the epoch in which a primary sent it out, then by version.
+// A LinearVersion orders the writes to a key of a linearizable cache. Writes
+// are ordered first by the epoch in which the primary replicated them, and then
+// by version.
 type LinearVersion struct {
-	Epoch uint64
-	Version     version.Version
+	Epoch   uint64
+	Version version.Version
 }
 
 // Compare returns -1, 0 or 1 as s is before, equal to or after o.
@@ -27,34 +29,40 @@ func appendLinearVersion(b []byte, s LinearVersion) []byte {
 	return AppendVersion(wire.AppendUvarint(b, s.Epoch), s.Version)
 }
 
-func readLinearVersion(r *wire.Reader) LinearVersion { return LinearVersion{r.Uvarint(), ReadVersion(r)} }
-
-// A Name is a key of a cache.
-type CacheKey struct{ Cache, Key string }
-
-// Flags of a cell beside those of an entry. The numbers are fixed for ever.
-const (
-	FlagRestored  = 1 << 3 // it came from a snapshot
-	FlagEvictable = 1 << 4 // it can be loaded again: it may be dropped to make room
-	FlagPending   = 1 << 5 // it is not known that all holders of the key have it
-	FlagTransient   = 1 << 6 // it was loaded for callers that wait, and is not to be kept
-	FlagRollback      = 1 << 7 // it puts back what there was before a write that is refused
-)
-
-// A Cell is what is held of a key.
-type LinearEntry struct {
-	CacheKey
-	Stamp LinearVersion
-	OpID    uint64 // the operation that wrote it
-	Flags uint8
-	CodecID   uint16
-	TTL  time.Duration // until it expires; 0: it does not
-	Value []byte
-
-	RollbackVersion version.Version // with FlagBack: that of the value that it puts back
+func readLinearVersion(r *wire.Reader) LinearVersion {
+	return LinearVersion{r.Uvarint(), ReadVersion(r)}
 }
 
-// Version returns the version by which callers know the value.
+// A CacheKey identifies a key within a named cache.
+type CacheKey struct{ Cache, Key string }
+
+// Flags that a LinearEntry can have in addition to the Entry flags. The values
+// are part of the wire format and must not change.
+const (
+	FlagRestored  = 1 << 3 // restored from a snapshot
+	FlagEvictable = 1 << 4 // can be reloaded, and therefore evicted
+	FlagPending   = 1 << 5 // not yet known to have reached all replicas
+	FlagTransient = 1 << 6 // loaded for waiting callers only; must not be stored
+	FlagRollback  = 1 << 7 // restores the previous value after a rejected write
+)
+
+// A LinearEntry is the state that a member stores for a key of a linearizable
+// cache.
+type LinearEntry struct {
+	CacheKey
+	Stamp   LinearVersion
+	OpID    uint64 // idempotency key of the write that created the entry
+	Flags   uint8
+	CodecID uint16
+	TTL     time.Duration // remaining time to live, or 0 for no expiry
+	Value   []byte
+
+	// RollbackVersion is the original version of the restored value. It is set
+	// only if the entry has FlagRollback.
+	RollbackVersion version.Version
+}
+
+// Version returns the version that is exposed to callers.
 func (c *LinearEntry) Version() version.Version {
 	if c.Flags&FlagRollback != 0 {
 		return c.RollbackVersion
@@ -62,10 +70,11 @@ func (c *LinearEntry) Version() version.Version {
 	return c.Stamp.Version
 }
 
-// IsValue reports whether the key has a value by the cell.
+// IsValue reports whether the entry holds a value, as opposed to a tombstone or
+// a cached "not found" result.
 func (c *LinearEntry) IsValue() bool { return c.Flags&(FlagTombstone|FlagNegative) == 0 }
 
-// Append appends the cell.
+// Append appends the wire encoding of the entry.
 func (c *LinearEntry) Append(b []byte) []byte {
 	b = wire.AppendString(wire.AppendString(b, c.Cache), c.Key)
 	b = appendLinearVersion(b, c.Stamp)
@@ -79,14 +88,15 @@ func (c *LinearEntry) Append(b []byte) []byte {
 	return b
 }
 
-// leastCell is how many bytes a cell has at least.
+// minLinearEntryBytes is the minimum size of an encoded LinearEntry.
 const minLinearEntryBytes = 32
 
-// readCell reads a cell. Its value is a part of what is read.
+// readLinearEntry decodes a LinearEntry. The entry's Value aliases the buffer
+// of r.
 func readLinearEntry(r *wire.Reader) LinearEntry {
 	c := LinearEntry{
-		CacheKey:  CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
-		Stamp: readLinearVersion(r), OpID: r.Uint64(), Flags: r.Byte(), CodecID: r.Uint16(),
+		CacheKey: CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
+		Stamp:    readLinearVersion(r), OpID: r.Uint64(), Flags: r.Byte(), CodecID: r.Uint16(),
 		TTL: min(max(r.Duration(), 0), MaxTTL), Value: r.Bytes(MaxValueBytes),
 	}
 	if c.Flags&FlagRollback != 0 {
@@ -95,11 +105,12 @@ func readLinearEntry(r *wire.Reader) LinearEntry {
 	return c
 }
 
-// A Trace is an operation whose cell a member has got.
+// An OpRecord records that a member has received the entry of a write. It
+// allows retries of the write to be deduplicated.
 type OpRecord struct {
-	OpID   uint64
-	Version    version.Version // of the cell
-	Committed bool            // it is known that all holders got it
+	OpID      uint64
+	Version   version.Version // version of the written entry
+	Committed bool            // whether the entry is known to have reached all replicas
 }
 
 func appendOpRecords(b []byte, records []OpRecord) []byte {
@@ -117,59 +128,74 @@ func readOpRecords(r *wire.Reader) (records []OpRecord) {
 	return records
 }
 
-// A Hold is the body of OpHold: what a primary sends to all holders of a key.
+// A ReplicateRequest is the body of an OpReplicate, which a primary sends to
+// all replicas of a key.
 type ReplicateRequest struct {
-	Generation, Epoch uint64 // the primary goes by them
-	Final             bool   // the cell cannot be undone, so it is taken also where there is no room
-	Entry              LinearEntry
+	Generation, Epoch uint64 // primary's group and epoch
+	// Final is set if the entry cannot be rolled back. The replica must then
+	// accept the entry even if it is out of memory.
+	Final bool
+	Entry LinearEntry
 }
 
-// Append appends the body.
+// Append appends the body of an OpReplicate.
 func (q *ReplicateRequest) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendUint64(b, q.Generation), q.Epoch)
 	return q.Entry.Append(wire.AppendBool(b, q.Final))
 }
 
-// ReadHold reads it. The value is a part of the body.
+// ReadReplicateRequest decodes the body of an OpReplicate. The entry's Value
+// aliases body.
 func ReadReplicateRequest(body []byte) (q ReplicateRequest, err error) {
 	r := wire.NewReader(body)
 	q = ReplicateRequest{Generation: r.Uint64(), Epoch: r.Uvarint(), Final: r.Bool(), Entry: readLinearEntry(&r)}
 	return q, r.End()
 }
 
-// A Held is the reply to OpHold.
+// A ReplicateResponse is the reply to an OpReplicate.
 type ReplicateResponse struct {
-	Epoch uint64 // by which the receiver goes; 0: by one of another generation
-	Full  bool   // it has no room
+	Epoch uint64 // responder's epoch, or 0 if the responder is in another group
+	Full  bool   // whether the responder lacked memory for the entry
 }
 
-// Append appends the reply.
+// Append appends the reply to an OpReplicate.
 func (a *ReplicateResponse) Append(b []byte) []byte {
 	return wire.AppendBool(wire.AppendUvarint(b, a.Epoch), a.Full)
 }
 
-// ReadHeld reads it.
+// ReadReplicateResponse decodes the reply to an OpReplicate.
 func ReadReplicateResponse(body []byte) (a ReplicateResponse, err error) {
 	r := wire.NewReader(body)
 	a = ReplicateResponse{r.Uvarint(), r.Bool()}
 	return a, r.End()
 }
 
-// A Find is the body of OpFind: what is there of a key?
+// A LinearGet is the body of an OpLinearGet, which reads a key of a
+// linearizable cache.
 type LinearGet struct {
 	CacheKey
-	Generation uint64 // of the asker's group, if an answer by any epoch of it will do; else 0
-	Epoch      uint64 // by which the asker goes
-	PrimaryOnly      bool   // the primary shall answer, since another owner could not
-	LoadID       uint64 // names a call that can make the value if there is none, or with Loads its load; 0: it cannot
-	AwaitedLoad      uint64 // the load for which the asker has waited so far; 0: for none
-	Keepalive      bool   // the asker only says that its load still runs
+	// Generation identifies the requester's group if a response from any epoch
+	// of that group is acceptable. Otherwise it is 0.
+	Generation uint64
+	Epoch      uint64 // requester's epoch
+	// PrimaryOnly requires a response from the primary. It is set after a
+	// replica was unable to serve the read.
+	PrimaryOnly bool
+	// LoadID identifies a call that can load the value on a miss, or is 0 if
+	// the requester cannot load. If Keepalive is set, LoadID identifies the
+	// load in flight.
+	LoadID      uint64
+	AwaitedLoad uint64 // ID of the load that the requester has been waiting for, or 0
+	// Keepalive is set if the request only signals that the requester's load is
+	// still running.
+	Keepalive bool
 
-	// Stamp is that of a cell of which the asker wants to know whether the primary has it. Zero: of none.
+	// Stamp, if nonzero, asks whether the primary has the entry with this
+	// version.
 	Stamp LinearVersion
 }
 
-// Append appends the body.
+// Append appends the body of an OpLinearGet.
 func (q *LinearGet) Append(b []byte) []byte {
 	b = wire.AppendString(wire.AppendString(b, q.Cache), q.Key)
 	b = wire.AppendUvarint(b, q.Epoch)
@@ -178,39 +204,64 @@ func (q *LinearGet) Append(b []byte) []byte {
 	return wire.AppendUint64(appendLinearVersion(b, q.Stamp), q.Generation)
 }
 
-// ReadFind reads it.
+// ReadLinearGet decodes the body of an OpLinearGet.
 func ReadLinearGet(body []byte) (q LinearGet, err error) {
 	r := wire.NewReader(body)
-	q = LinearGet{CacheKey: CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)}, Epoch: r.Uvarint(), PrimaryOnly: r.Bool(), LoadID: r.Uint64(), AwaitedLoad: r.Uint64(), Keepalive: r.Bool(), Stamp: readLinearVersion(&r)}
+	q = LinearGet{
+		CacheKey:    CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
+		Epoch:       r.Uvarint(),
+		PrimaryOnly: r.Bool(),
+		LoadID:      r.Uint64(),
+		AwaitedLoad: r.Uint64(),
+		Keepalive:   r.Bool(),
+		Stamp:       readLinearVersion(&r),
+	}
 	q.Generation = r.Uint64()
 	return q, r.End()
 }
 
-// Answers to OpFind and OpChange. The numbers are fixed for ever.
+// Kinds of Response. The values are part of the wire format and must not
+// change.
 const (
-	ResponseNotOwner uint8 = iota // the receiver cannot answer; it goes by the epoch that follows
-	ResponseNeedPrimary                  // only the primary can
-	ResponseEntry                   // a cell follows
+	// ResponseNotOwner means that the responder cannot serve the key in its
+	// current epoch, which is Response.Epoch.
+	ResponseNotOwner uint8 = iota
+	// ResponseNeedPrimary means that only the primary can serve the request.
+	ResponseNeedPrimary
+	// ResponseEntry means that Response.Entry is the key's entry.
+	ResponseEntry
+	// ResponseAbsent means that the key has no entry.
 	ResponseAbsent
-	ResponseLoad    // the asker shall load the value; Cell.Op is the number of the load
-	ResponseLoading // another member does, and the asker asks again: the number of the load is the operation of the cell
-	ResponseRetry   // it takes a moment: the asker asks again
-	ResponseFailed  // an error follows
-	ResponseDone    // the version of the cell is that of the change
-	ResponseExpired // Change.Sent is too long ago; the receiver's clock follows
+	// ResponseLoad instructs the requester to load the value.
+	// Response.Entry.OpID is the ID of the load.
+	ResponseLoad
+	// ResponseLoading means that another member is loading the value and that
+	// the requester should retry. Response.Entry.OpID is the ID of the load.
+	ResponseLoading
+	// ResponseRetry means that the result is not available yet and that the
+	// requester should retry.
+	ResponseRetry
+	// ResponseFailed means that the request failed with Response.Err.
+	ResponseFailed
+	// ResponseDone means that the write succeeded. Response.Entry has the
+	// version of the write.
+	ResponseDone
+	// ResponseExpired means that LinearWrite.Sent is too far in the past.
+	// Response.Clock is the responder's current time.
+	ResponseExpired
 	numResponseKinds
 )
 
-// An Answer is the reply to OpFind and OpChange.
+// A Response is the reply to an OpLinearGet or OpLinearWrite.
 type Response struct {
 	Kind  uint8
 	Epoch uint64
-	Entry  LinearEntry
+	Entry LinearEntry
 	Err   error
-	Clock time.Duration // of AnswerExpired
+	Clock time.Duration // responder's monotonic clock; only for ResponseExpired
 }
 
-// Append appends the reply.
+// Append appends the reply to an OpLinearGet or OpLinearWrite.
 func (a *Response) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendByte(b, a.Kind), a.Epoch)
 	switch a.Kind {
@@ -224,40 +275,45 @@ func (a *Response) Append(b []byte) []byte {
 	return b
 }
 
-// ReadAnswer reads it.
+// ReadResponse decodes the reply to an OpLinearGet or OpLinearWrite.
 func ReadResponse(body []byte) (a Response, err error) {
 	r := wire.NewReader(body)
 	a = Response{Kind: r.Byte(), Epoch: r.Uvarint()}
 	switch {
 	case a.Kind >= numResponseKinds:
-		r.Fail("answer")
+		r.Fail("unknown response kind")
 	case slices.Contains([]uint8{ResponseEntry, ResponseLoad, ResponseLoading, ResponseDone}, a.Kind):
 		a.Entry = readLinearEntry(&r)
 	case a.Kind == ResponseExpired:
 		a.Clock = r.Duration()
 	case a.Kind == ResponseFailed:
 		if a.Err = ReadError(&r); a.Err == nil {
-			r.Fail("error of nothing")
+			r.Fail("failure response has no error")
 		}
 	}
 	return a, r.End()
 }
 
-// A Change is the body of OpChange: a write that the primary decides.
+// A LinearWrite is the body of an OpLinearWrite, which asks the primary to
+// write a key of a linearizable cache.
 type LinearWrite struct {
-	Epoch       uint64 // by which the asker goes
-	LinearEntry        // without a stamp. Left is from when the primary decides
+	Epoch uint64 // requester's epoch
+	// LinearEntry is the entry to write. Its Stamp is unset, and its TTL starts
+	// when the primary accepts the write.
+	LinearEntry
 
-	Retry   bool            // it was tried in another epoch before
-	Cond    bool            // only if the key's version is Base
-	Base    version.Version // zero: only if there is no value
-	KeepTTL bool            // it expires when the value before does
-	LoadID    uint64          // the load that made the value; 0: none did
-	LoadErr  error           // what became of the load instead
-	Sent    time.Duration   // a lower bound of the receiver's monotonic clock when this was sent
+	Retry   bool            // whether the write was attempted in an earlier epoch
+	Cond    bool            // whether to write only if the key's version equals Base
+	Base    version.Version // expected version; zero requires the key to be absent
+	KeepTTL bool            // whether to keep the expiry of the previous value
+	LoadID  uint64          // ID of the load that produced the value, or 0
+	LoadErr error           // error of the load, if it produced no value
+	// Sent is a lower bound on the receiver's monotonic clock at the time the
+	// request was sent.
+	Sent time.Duration
 }
 
-// Append appends the body.
+// Append appends the body of an OpLinearWrite.
 func (q *LinearWrite) Append(b []byte) []byte {
 	b = wire.AppendUvarint(b, q.Epoch)
 	b = q.LinearEntry.Append(b)
@@ -268,21 +324,31 @@ func (q *LinearWrite) Append(b []byte) []byte {
 	return wire.AppendDuration(b, q.Sent)
 }
 
-// ReadChange reads it. The value is a part of the body.
+// ReadLinearWrite decodes the body of an OpLinearWrite. The entry's Value
+// aliases body.
 func ReadLinearWrite(body []byte) (q LinearWrite, err error) {
 	r := wire.NewReader(body)
-	q = LinearWrite{Epoch: r.Uvarint(), LinearEntry: readLinearEntry(&r), Retry: r.Bool(), Cond: r.Bool(), Base: ReadVersion(&r), KeepTTL: r.Bool(), LoadID: r.Uint64()}
+	q = LinearWrite{
+		Epoch:       r.Uvarint(),
+		LinearEntry: readLinearEntry(&r),
+		Retry:       r.Bool(),
+		Cond:        r.Bool(),
+		Base:        ReadVersion(&r),
+		KeepTTL:     r.Bool(),
+		LoadID:      r.Uint64(),
+	}
 	q.LoadErr, q.Sent = ReadError(&r), r.Duration()
 	return q, r.End()
 }
 
-// A Known is a cell that all holders of its key have. OpKnown tells some of them.
+// A Commit identifies an entry that has reached all replicas of its key. An
+// OpCommit carries a batch of Commits.
 type Commit struct {
 	CacheKey
 	Stamp LinearVersion
 }
 
-// EncodeKnown returns the body of an OpKnown.
+// EncodeCommits returns the body of an OpCommit.
 func EncodeCommits(commits []Commit) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(commits)))
 	for _, k := range commits {
@@ -292,28 +358,38 @@ func EncodeCommits(commits []Commit) []byte {
 	return b
 }
 
-// ReadKnown reads it.
+// ReadCommits decodes the body of an OpCommit.
 func ReadCommits(body []byte) ([]Commit, error) {
 	r := wire.NewReader(body)
 	var commits []Commit
 	for range r.Count(MaxBatchItems, 19) {
-		commits = append(commits, Commit{CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)}, readLinearVersion(&r)})
+		commits = append(commits, Commit{
+			CacheKey: CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
+			Stamp:    readLinearVersion(&r),
+		})
 	}
 	return commits, r.End()
 }
 
-// A ShardPage is what one member gives another of a shard that this one comes to hold.
+// A ShardPage is one page of a shard transfer for linearizable caches.
 type ShardPage struct {
-	Epoch  uint64 // by which the sender goes; 0: by one of another generation
-	Complete    bool   // it has all that the asker lacks; else there are no cells
-	Since  uint64 // if it lacks something itself, from which epoch on it has all writes; else 0
-	Entries  []LinearEntry
-	OpRecords []OpRecord // in the last page
+	Epoch uint64 // responder's epoch, or 0 if the responder is in another group
+	// Complete is set if the responder has all the data that the requester is
+	// missing. Otherwise Entries is empty.
+	Complete bool
+	// Since is the epoch from which the responder has all writes, if its own
+	// copy of the shard is incomplete. Otherwise Since is 0.
+	Since     uint64
+	Entries   []LinearEntry
+	OpRecords []OpRecord // set only in the last page of the shard
 
-	Evicted bool // something was evicted that others may have
-	More    bool // the asker goes on after the last cell
+	Evicted bool // whether the responder evicted entries that other members may have
+	More    bool // whether another page follows the last of Entries
 
-	UsedCaches []string // on one page of each reply: caches that are in use, so that no snapshot may come back
+	// UsedCaches lists the caches that have been written to, into which a
+	// snapshot must therefore not be restored. Only one page of each reply has
+	// the list.
+	UsedCaches []string
 }
 
 func (p *ShardPage) append(b []byte) []byte {
@@ -337,7 +413,7 @@ func readShardPage(r *wire.Reader) (p ShardPage) {
 	}
 	p.OpRecords, p.More, p.Evicted = readOpRecords(r), r.Bool(), r.Bool()
 	if p.More && len(p.Entries) == 0 {
-		r.Fail("page of a shard")
+		r.Fail("non-final shard page has no entries")
 	}
 	for range r.Count(1<<16, 1) {
 		p.UsedCaches = append(p.UsedCaches, r.String(MaxCacheName))
@@ -347,7 +423,9 @@ func readShardPage(r *wire.Reader) (p ShardPage) {
 
 const minShardPageBytes = 7
 
-// EncodeShardPages is the reply to OpWant: one page of each of the first shards that were asked for.
+// EncodeShardPages returns the reply to an OpLinearSync. The reply has one page
+// per shard, in request order, and may cover only a prefix of the requested
+// shards.
 func EncodeShardPages(pages []ShardPage) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(pages)))
 	for i := range pages {
@@ -356,36 +434,39 @@ func EncodeShardPages(pages []ShardPage) []byte {
 	return b
 }
 
-// ReadShardPages reads them. There is one at least, and at most as many as shards were asked for. Values are parts of
-// the body.
+// ReadShardPages decodes the reply to an OpLinearSync. A valid reply has at
+// least one page and at most one page per requested shard. The values of the
+// entries alias body.
 func ReadShardPages(body []byte, requested int) (pages []ShardPage, err error) {
 	r := wire.NewReader(body)
 	for range r.Count(requested, minShardPageBytes) {
 		pages = append(pages, readShardPage(&r))
 	}
 	if len(pages) == 0 {
-		r.Fail("pages of shards")
+		r.Fail("reply has no shard pages")
 	}
 	return pages, r.End()
 }
 
-// A Want is the body of OpWant: shards that the asker holds, and of which it lacks something.
+// A LinearSync is the body of an OpLinearSync, which requests the data of
+// shards that the requester owns but has not synced yet.
 type LinearSync struct {
-	Generation, Epoch uint64 // by which the asker goes
+	Generation, Epoch uint64 // requester's group and epoch
 	Shards            []ShardRequest
 }
 
-// MaxWanted is how many shards one request may ask for.
+// MaxLinearSyncShards is the maximum number of shards in a LinearSync.
 const MaxLinearSyncShards = 256
 
-// A WantedShard is one that the asker holds since an epoch. It lacks what was written before.
+// A ShardRequest is one shard in a LinearSync. The requester has owned the
+// shard since the epoch Since and is missing the writes of earlier epochs.
 type ShardRequest struct {
 	Shard int
 	Since uint64
-	After CacheKey // zero: from the beginning
+	After CacheKey // key to resume after, or zero to start at the beginning
 }
 
-// Append appends the body.
+// Append appends the body of an OpLinearSync.
 func (q *LinearSync) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, q.Generation)
 	b = wire.AppendUvarint(wire.AppendUvarint(b, q.Epoch), uint64(len(q.Shards)))
@@ -396,30 +477,38 @@ func (q *LinearSync) Append(b []byte) []byte {
 	return b
 }
 
-// ReadWant reads it.
+// ReadLinearSync decodes the body of an OpLinearSync.
 func ReadLinearSync(body []byte) (q LinearSync, err error) {
 	r := wire.NewReader(body)
 	q.Generation, q.Epoch = r.Uint64(), r.Uvarint()
 	for range r.Count(MaxLinearSyncShards, 5) {
-		q.Shards = append(q.Shards, ShardRequest{readShard(&r), r.Uvarint(), CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)}})
+		q.Shards = append(q.Shards, ShardRequest{
+			Shard: readShard(&r),
+			Since: r.Uvarint(),
+			After: CacheKey{r.String(MaxCacheName), r.String(MaxKeyBytes)},
+		})
 	}
 	return q, r.End()
 }
 
-// A List is the body of OpList: keys of a cache that have a value.
+// A LinearScan is the body of an OpLinearScan, which lists or counts the keys
+// of a linearizable cache that have a value.
 type LinearScan struct {
-	Epoch uint64 // by which the asker goes
+	Epoch uint64 // requester's epoch
 	Scan
-	ForClear bool // what is being loaded is older than what will be there
+	// ForClear is set if the scan is part of a Clear. The receiver then
+	// invalidates the loads in flight, and also lists pending and negative
+	// entries.
+	ForClear bool
 }
 
-// Append appends the body.
+// Append appends the body of an OpLinearScan.
 func (q *LinearScan) Append(b []byte) []byte {
 	b = wire.AppendBool(wire.AppendUvarint(b, q.Epoch), q.ForClear)
 	return q.Scan.Append(b)
 }
 
-// ReadList reads it.
+// ReadLinearScan decodes the body of an OpLinearScan.
 func ReadLinearScan(body []byte) (q LinearScan, err error) {
 	r := wire.NewReader(body)
 	q.Epoch, q.ForClear = r.Uvarint(), r.Bool()
@@ -430,17 +519,19 @@ func ReadLinearScan(body []byte) (q LinearScan, err error) {
 	return q, err
 }
 
-// A Listed is the reply to OpList.
+// A LinearScanResponse is the reply to an OpLinearScan.
 type LinearScanResponse struct {
-	Epoch   uint64        // by which the receiver goes
-	Rejected []int         // shards that it does not decide about
-	Used    bool          // something was written to the cache that no snapshot brought back
-	Count   int           // of keys, when they are counted
-	Entries   []LinearEntry // without their values unless these are wanted, in the order of their places
-	Next    Cursor        // of the first that is not among them; zero: that was all
+	Epoch    uint64 // responder's epoch
+	Rejected []int  // shards for which the responder cannot act as primary
+	Used     bool   // whether the cache has had writes other than restores
+	Count    int    // number of keys, if the request was for a count
+	// Entries are in cursor order. They include values only if Scan.Values was
+	// set.
+	Entries []LinearEntry
+	Next    Cursor // position to resume at, or zero if the scan is complete
 }
 
-// Append appends the reply.
+// Append appends the reply to an OpLinearScan.
 func (a *LinearScanResponse) Append(b []byte) []byte {
 	b = wire.AppendUvarint(wire.AppendUvarint(b, a.Epoch), uint64(len(a.Rejected)))
 	for _, shard := range a.Rejected {
@@ -453,7 +544,8 @@ func (a *LinearScanResponse) Append(b []byte) []byte {
 	return appendCursor(b, a.Next)
 }
 
-// ReadListed reads it. Values are parts of the body.
+// ReadLinearScanResponse decodes the reply to an OpLinearScan. The values of
+// the entries alias body.
 func ReadLinearScanResponse(body []byte) (a LinearScanResponse, err error) {
 	r := wire.NewReader(body)
 	a.Epoch = r.Uvarint()
@@ -468,18 +560,21 @@ func ReadLinearScanResponse(body []byte) (a LinearScanResponse, err error) {
 	return a, r.End()
 }
 
-// ArchiveBytes is about how much one body has of linearizable caches for a snapshot, or from one. A cell may have more.
+// LinearSnapshotBytes is the approximate size limit of a message that carries
+// linearizable entries to or from a snapshot. A single entry may exceed it.
 const LinearSnapshotBytes = 4 << 20
 
-// An Archive is the body of OpArchive, which any member of the group answers: with a Listed, or with a Restored.
+// A LinearSnapshot is the body of an OpLinearSnapshot, which any member of the
+// group can serve. The request either reads entries for a snapshot and gets a
+// LinearScanResponse, or restores entries and gets a RestoreResponse.
 type LinearSnapshot struct {
-	From  Cursor // from which on cells are wanted, of all caches
-	Restore  bool   // these come from a snapshot instead
-	DryRun   bool   // nothing is to be written
+	From    Cursor // position at which to start reading, across all caches
+	Restore bool   // whether to restore Entries instead of reading
+	DryRun  bool   // whether to only simulate the restore
 	Entries []LinearEntry
 }
 
-// Append appends the body.
+// Append appends the body of an OpLinearSnapshot.
 func (q *LinearSnapshot) Append(b []byte) []byte {
 	b = wire.AppendBool(wire.AppendBool(appendCursor(b, q.From), q.Restore), q.DryRun)
 	b = wire.AppendUvarint(b, uint64(len(q.Entries)))
@@ -489,7 +584,8 @@ func (q *LinearSnapshot) Append(b []byte) []byte {
 	return b
 }
 
-// ReadArchive reads it. Values are parts of the body.
+// ReadLinearSnapshot decodes the body of an OpLinearSnapshot. The values of the
+// entries alias body.
 func ReadLinearSnapshot(body []byte) (q LinearSnapshot, err error) {
 	r := wire.NewReader(body)
 	q.From, q.Restore, q.DryRun = readCursor(&r), r.Bool(), r.Bool()

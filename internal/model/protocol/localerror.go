@@ -1,9 +1,13 @@
 package protocol
 
-// A LocalMark is what the method of an LocalError takes, so that no other package has one.
+// LocalMarker is the parameter type of LocalError's marker method. Because the
+// type is internal, errors defined outside this module cannot implement
+// LocalError.
 type LocalMarker struct{}
 
-// An LocalError is found by errors.As in what callers get in the process of its loader.
+// A LocalError is a loader error that callers can still find with errors.As,
+// provided that they are in the process that ran the loader. See
+// NormalizeLoadError.
 type LocalError interface {
 	error
 	Local(LocalMarker)

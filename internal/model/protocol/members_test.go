@@ -30,14 +30,14 @@ func TestDecodeMembersRejectsMalformedInput(t *testing.T) {
 	a := largestNodeMeta()
 	one := EncodeMembers([]NodeMeta{a})
 	for name, b := range map[string][]byte{
-		"nothing":            {},
-		"more than there is": append(wire.AppendUvarint(nil, 2), one[1:]...),
-		"too many":           append(wire.AppendUvarint(nil, maxMembers+1), one[1:]...),
-		"2^63":               append(wire.AppendUvarint(nil, 1<<63), one[1:]...),
-		"less than there is": append(wire.AppendUvarint(nil, 0), one[1:]...),
-		"cut short":          one[:len(one)-1],
-		"bytes too many":     append(append([]byte(nil), one...), 0),
-		"a bad one":          wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte{nodeMetaVersion}),
+		"empty":             {},
+		"count too high":    append(wire.AppendUvarint(nil, 2), one[1:]...),
+		"count above limit": append(wire.AppendUvarint(nil, maxMembers+1), one[1:]...),
+		"2^63":              append(wire.AppendUvarint(nil, 1<<63), one[1:]...),
+		"count too low":     append(wire.AppendUvarint(nil, 0), one[1:]...),
+		"truncated":         one[:len(one)-1],
+		"trailing bytes":    append(append([]byte(nil), one...), 0),
+		"malformed member":  wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte{nodeMetaVersion}),
 	} {
 		_, err := DecodeMembers(b, checkAddr)
 		require.Error(t, err, name)

@@ -5,7 +5,8 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// EncodeLimits is the body of OpLimits: bounds of caches in bytes, by name.
+// EncodeLimits returns the body of an OpLimits. limits maps cache names to size
+// limits in bytes.
 func EncodeLimits(limits map[string]int64) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(limits)))
 	for name, bytes := range limits {
@@ -15,7 +16,8 @@ func EncodeLimits(limits map[string]int64) []byte {
 	return b
 }
 
-// ReadLimits reads the body of an OpLimits: bounds in bytes, by cache.
+// ReadLimits decodes the body of an OpLimits into a map from cache names to
+// size limits in bytes.
 func ReadLimits(body []byte) (map[string]int64, error) {
 	r := wire.NewReader(body)
 	count := r.Count(maxNamespaces, 2)
@@ -23,14 +25,16 @@ func ReadLimits(body []byte) (map[string]int64, error) {
 	for range count {
 		name, bytes := r.String(MaxCacheName), int64(r.Uvarint())
 		if bytes <= 0 || name == "" {
-			r.Fail("bound of a cache")
+			r.Fail("invalid cache name or size limit")
 		}
 		limits[name] = bytes
 	}
 	return limits, r.End()
 }
 
-// EncodeNames is the body of OpLinear and of its reply: names of caches.
+// EncodeNames encodes a list of cache names as the body of an OpLinearCaches or
+// of its reply. The request lists the sender's linearizable caches, and the
+// reply lists the subset that is not linearizable on the responder.
 func EncodeNames(names []string) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(names)))
 	for _, name := range names {
@@ -39,7 +43,7 @@ func EncodeNames(names []string) []byte {
 	return b
 }
 
-// ReadNames reads it.
+// ReadNames decodes a list of cache names encoded by EncodeNames.
 func ReadNames(body []byte) ([]string, error) {
 	r := wire.NewReader(body)
 	names := make([]string, r.Count(maxNamespaces, 1))
@@ -49,19 +53,22 @@ func ReadNames(body []byte) ([]string, error) {
 	return names, r.End()
 }
 
-// EncodeRenewal is the body of OpRenew: until when a write may be stamped.
+// EncodeExtendDeadline returns the body of an OpExtendDeadline, which allows
+// the write with the idempotency key op to be assigned a version until the
+// given clock reading.
 func EncodeExtendDeadline(op, until uint64) []byte {
 	return wire.AppendUint64(wire.AppendUint64(nil, op), until)
 }
 
-// ReadRenewal reads the body of an OpRenew.
+// ReadExtendDeadline decodes the body of an OpExtendDeadline.
 func ReadExtendDeadline(body []byte) (op, until uint64, err error) {
 	r := wire.NewReader(body)
 	op, until = r.Uint64(), r.Uint64()
 	return op, until, r.End()
 }
 
-// EncodeAttempts is the body of OpAttempts and OpAbort: the ids of operations.
+// EncodeAttempts encodes a list of idempotency keys as the body of an
+// OpAttempts or OpAbort.
 func EncodeAttempts(ids []uint64) []byte {
 	b := wire.AppendUvarint(make([]byte, 0, 8*len(ids)+4), uint64(len(ids)))
 	for _, id := range ids {
@@ -70,7 +77,8 @@ func EncodeAttempts(ids []uint64) []byte {
 	return b
 }
 
-// ReadAttempts reads the body of an OpAttempts: ids of operations.
+// ReadAttempts decodes the idempotency keys in the body of an OpAttempts or
+// OpAbort.
 func ReadAttempts(body []byte) ([]uint64, error) {
 	r := wire.NewReader(body)
 	ids := make([]uint64, r.Count(MaxBatchItems, 8))
@@ -80,8 +88,8 @@ func ReadAttempts(body []byte) ([]uint64, error) {
 	return ids, r.End()
 }
 
-// EncodeVersions is the reply to OpAttempts: a version for each operation, zero where
-// none is known.
+// EncodeVersions returns the reply to an OpAttempts. It has one version per
+// requested write, which is zero if the responder has no record of the write.
 func EncodeVersions(versions []version.Version) []byte {
 	b := make([]byte, 0, 16*len(versions))
 	for _, v := range versions {
@@ -90,7 +98,7 @@ func EncodeVersions(versions []version.Version) []byte {
 	return b
 }
 
-// ReadVersions reads so many versions, the reply to an OpAttempts.
+// ReadVersions decodes the reply to an OpAttempts for count writes.
 func ReadVersions(body []byte, count int) ([]version.Version, error) {
 	r := wire.NewReader(body)
 	versions := make([]version.Version, count)
@@ -100,34 +108,36 @@ func ReadVersions(body []byte, count int) ([]version.Version, error) {
 	return versions, r.End()
 }
 
-// EncodeText is the body of OpDialBack: what is wrong with the receiver's address.
+// EncodeText encodes a single string, truncated to MaxErrorText. OpDialBack
+// uses it to describe why an advertised address is unreachable.
 func EncodeText(text string) []byte { return wire.AppendString(nil, TruncateText(text)) }
 
-// ReadText reads a body that is one text.
+// ReadText decodes a body encoded by EncodeText.
 func ReadText(body []byte) (string, error) {
 	r := wire.NewReader(body)
 	text := r.String(MaxErrorText)
 	return text, r.End()
 }
 
-// EncodeDigest is the body of OpView, the hash of the members that the asker knows, and
-// the reply to OpSettled, the digest of tables.
+// EncodeDigest encodes a single digest. In the body of an OpView, this is the
+// hash of the requester's member list. In the reply to an OpAwaitHandoff, it is
+// the digest of the responder's view.
 func EncodeDigest(digest uint64) []byte { return wire.AppendUint64(nil, digest) }
 
-// ReadDigest reads a body that is one digest.
+// ReadDigest decodes a body encoded by EncodeDigest.
 func ReadDigest(body []byte) (uint64, error) {
 	r := wire.NewReader(body)
 	digest := r.Uint64()
 	return digest, r.End()
 }
 
-// A Consistency is the reply to OpConsistency, whose body is the name of a cache.
-// The numbers never change.
+// A Consistency is the reply to an OpConsistency, whose body is the name of a
+// cache. The values are part of the wire format and must not change.
 type Consistency uint8
 
-// The consistencies that a member can report.
+// Consistency modes that a member can report.
 const (
-	UnknownConsistency Consistency = iota // the member does not know the cache
+	UnknownConsistency Consistency = iota // the cache does not exist on the member
 	Available
 	Linearizable
 )
@@ -137,8 +147,8 @@ func (c Consistency) String() string {
 	return [...]string{"unknown", "Available", "Linearizable"}[c]
 }
 
-// ReadConsistency reads the reply to an OpConsistency. A malformed reply yields
-// UnknownConsistency.
+// ReadConsistency decodes the reply to an OpConsistency. A malformed reply
+// yields UnknownConsistency.
 func ReadConsistency(body []byte) Consistency {
 	if len(body) != 1 || Consistency(body[0]) > Linearizable {
 		return UnknownConsistency

@@ -9,18 +9,24 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// Announcement is what a member tells all others about itself through
-// gossip.
+// NodeMeta is the metadata that a member publishes about itself through gossip.
 type NodeMeta struct {
 	ring.Member
 	ReplicationFactor int
 	Algorithm         uint8
-	ClockSkewed       bool   // its clock is too far from the others': it stays out of the tables
-	MaxValueBytes     int    // the greatest size of a value that it keeps; 0: it does not say
-	Rejoins           uint32 // how often it did not run for so long that others may have taken it for dead
+	// ClockSkewed is set if the member's clock is too far from the cluster's
+	// clocks. Such a member is excluded from the routing tables.
+	ClockSkewed bool
+	// MaxValueBytes is the size of the largest value that the member stores, or
+	// 0 if the member does not publish a limit.
+	MaxValueBytes int
+	// Rejoins is the number of times the member was paused for so long that its
+	// peers may have declared it dead.
+	Rejoins uint32
 }
 
-// Encode returns what gossip carries of a member.
+// Encode returns the wire encoding of the metadata. It does not include the
+// incarnation.
 func (a *NodeMeta) Encode() []byte {
 	b := []byte{nodeMetaVersion}
 	text := func(tag byte, s string) {
@@ -56,6 +62,8 @@ func (a *NodeMeta) Encode() []byte {
 	return b
 }
 
+// decodeField validates one tagged field and stores it in a. It ignores unknown
+// tags.
 func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	text := func(upper int) (string, error) {
 		if len(value) > upper {
@@ -110,8 +118,8 @@ func (a *NodeMeta) decodeField(tag byte, value []byte) error {
 	return err
 }
 
-// Keeps is the greatest size of a value that a member keeps. One that does not
-// say so has the default.
+// ValueLimit returns the size in bytes of the largest value that the member
+// stores. It returns DefaultMaxValueBytes if the member published no limit.
 func (a *NodeMeta) ValueLimit() int {
 	if a.MaxValueBytes == 0 {
 		return DefaultMaxValueBytes
@@ -119,9 +127,10 @@ func (a *NodeMeta) ValueLimit() int {
 	return a.MaxValueBytes
 }
 
-// An announcement travels as a version byte and a list of fields, each a tag,
-// a length byte and that many bytes, at most MaxAnnouncement in all. Unknown
-// tags are skipped, so that fields can be added without a new version.
+// Node metadata is encoded as a version byte followed by a list of fields, at
+// most MaxNodeMetaBytes in total. Each field consists of a tag byte, a length
+// byte and the value. Decoders skip unknown tags, so fields can be added
+// without changing the version.
 const (
 	nodeMetaVersion  = 1
 	MaxNodeMetaBytes = 410
@@ -134,19 +143,24 @@ const (
 	tagAlgorithm         = 6
 	tagState             = 7
 	tagClockSkewed       = 8
-	tagAddrEnd           = 9 // what of the address does not fit in tagAddr
+	tagAddrEnd           = 9 // address bytes that do not fit in the tagAddr field
 	tagMaxValue          = 10
 	tagToken             = 11
 	tagRejoins           = 12
 )
 
-var errBadNodeMeta = errors.New("peercache: announcement of a member is malformed")
+var errBadNodeMeta = errors.New("peercache: malformed node metadata")
 
-// DecodeAnnouncement reads what the member of this incarnation announced. It
-// checks every value against the bounds of Config: a member must not be able
-// to break another's table.
+// DecodeNodeMeta decodes the metadata published by the member with the given
+// incarnation. It checks every field against the limits that Config enforces,
+// so that a faulty member cannot corrupt a peer's routing table. checkAddr
+// returns an error for an address that cannot be dialed.
 func DecodeNodeMeta(incarnation uint64, b []byte, checkAddr func(string) error) (NodeMeta, error) {
-	a := NodeMeta{Member: ring.Member{Incarnation: incarnation, Weight: DefaultWeight}, ReplicationFactor: 1, Algorithm: 1}
+	a := NodeMeta{
+		Member:            ring.Member{Incarnation: incarnation, Weight: DefaultWeight},
+		ReplicationFactor: 1,
+		Algorithm:         1,
+	}
 	if len(b) == 0 || len(b) > MaxNodeMetaBytes || b[0] != nodeMetaVersion {
 		return a, errBadNodeMeta
 	}
@@ -163,14 +177,16 @@ func DecodeNodeMeta(incarnation uint64, b []byte, checkAddr func(string) error) 
 	if checkAddr(a.Addr) != nil || a.State < ring.Joining || a.State > ring.Leaving {
 		return a, errBadNodeMeta
 	}
-	// It is relayed with the fields that it left out. Were it too long then, the whole list of members would be refused.
+	// Relaying re-encodes the metadata and adds the fields that the sender
+	// omitted. If that exceeded the size limit, the receiver would reject the
+	// entire member list.
 	if len(a.Encode()) > MaxNodeMetaBytes {
 		return a, errBadNodeMeta
 	}
 	return a, nil
 }
 
-// EncodeMembers is a view as it is relayed.
+// EncodeMembers encodes a member list as the reply to an OpView.
 func EncodeMembers(members []NodeMeta) []byte {
 	b := wire.AppendUvarint(nil, uint64(len(members)))
 	for _, m := range members {
@@ -180,8 +196,8 @@ func EncodeMembers(members []NodeMeta) []byte {
 	return b
 }
 
-// DecodeMembers reads the reply to an OpView. checkAddr says what keeps an address from being
-// dialed.
+// DecodeMembers decodes the reply to an OpView. checkAddr returns an error for
+// an address that cannot be dialed.
 func DecodeMembers(b []byte, checkAddr func(string) error) ([]NodeMeta, error) {
 	r := wire.NewReader(b)
 	count := r.Count(maxMembers, 9)
@@ -202,5 +218,5 @@ func DecodeMembers(b []byte, checkAddr func(string) error) ([]NodeMeta, error) {
 }
 
 const (
-	maxMembers = 1 << 14 // members in one answer
+	maxMembers = 1 << 14 // maximum number of members in one message
 )

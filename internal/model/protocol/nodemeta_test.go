@@ -13,17 +13,17 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// checkAddr wants a host and a port. What else an address has to be the caller says.
+// checkAddr is a minimal address validator that requires a host and a port.
 func checkAddr(addr string) error {
 	host, port, err := net.SplitHostPort(addr)
 	if err == nil && (host == "" || port == "") {
-		err = errors.New("no host and port")
+		err = errors.New("missing host or port")
 	}
 	return err
 }
 
-// greatest is an announcement in which all is as long as it may be beside an
-// address of full length.
+// largestNodeMeta returns metadata with an address of maximum length and with
+// the other fields as large as the total size limit allows.
 func largestNodeMeta() NodeMeta {
 	return NodeMeta{
 		Member: ring.Member{
@@ -51,7 +51,7 @@ func TestNodeMetaRoundTrip(t *testing.T) {
 	}
 }
 
-// field is one field of an announcement as it travels.
+// field encodes one tagged field of node metadata.
 func field(tag byte, value ...byte) []byte { return append([]byte{tag, byte(len(value))}, value...) }
 
 func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
@@ -63,42 +63,42 @@ func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
 	with := func(more ...byte) []byte { return slices.Concat(good, more) }
 	long := func(tag byte, size int) []byte { return field(tag, []byte(strings.Repeat("x", size))...) }
 	for name, b := range map[string][]byte{
-		"nothing":                    nil,
-		"no fields":                  {nodeMetaVersion},
-		"another version":            slices.Concat([]byte{2}, addr, active),
-		"no address":                 slices.Concat([]byte{nodeMetaVersion}, active),
-		"no state":                   slices.Concat([]byte{nodeMetaVersion}, addr),
-		"an address that is none":    slices.Concat([]byte{nodeMetaVersion}, field(tagAddr, []byte("a")...), active),
-		"an address too long":        with(slices.Concat(long(tagAddr, 255), long(tagAddrEnd, MaxAddrBytes-254))...),
-		"an end of no address":       slices.Concat([]byte{nodeMetaVersion}, field(tagAddrEnd, []byte("a")...), active),
-		"a name too long":            with(long(tagName, MaxNameBytes+1)...),
-		"a zone too long":            with(long(tagZone, MaxZoneBytes+1)...),
-		"weight 0":                   with(field(tagWeight, 0)...),
-		"a weight too great":         with(field(tagWeight, 0x81, 0x80, 0x04)...),
-		"a weight beyond 64 bits":    with(field(tagWeight, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 1)...),
-		"no copies":                  with(field(tagReplicationFactor, 0)...),
-		"too many copies":            with(field(tagReplicationFactor, MaxReplicationFactor+1)...),
-		"algorithm 0":                with(field(tagAlgorithm, 0)...),
-		"algorithm 256":              with(field(tagAlgorithm, 0x80, 0x02)...),
-		"state 0":                    with(field(tagState, 0)...),
-		"state 4":                    with(field(tagState, 4)...),
-		"a clock neither on nor off": with(field(tagClockSkewed, 2)...),
-		"a number of no bytes":       with(field(tagWeight)...),
-		"a number and more":          with(field(tagWeight, 1, 1)...),
-		"a tag without a length":     with(tagName),
-		"a field cut short":          with(tagName, 5, 'x'),
-		"too much of it":             with(slices.Concat(long(99, 250), long(99, 250))...),
+		"empty":                        nil,
+		"no fields":                    {nodeMetaVersion},
+		"unknown version":              slices.Concat([]byte{2}, addr, active),
+		"no address":                   slices.Concat([]byte{nodeMetaVersion}, active),
+		"no state":                     slices.Concat([]byte{nodeMetaVersion}, addr),
+		"invalid address":              slices.Concat([]byte{nodeMetaVersion}, field(tagAddr, []byte("a")...), active),
+		"address too long":             with(slices.Concat(long(tagAddr, 255), long(tagAddrEnd, MaxAddrBytes-254))...),
+		"address suffix only":          slices.Concat([]byte{nodeMetaVersion}, field(tagAddrEnd, []byte("a")...), active),
+		"name too long":                with(long(tagName, MaxNameBytes+1)...),
+		"zone too long":                with(long(tagZone, MaxZoneBytes+1)...),
+		"weight 0":                     with(field(tagWeight, 0)...),
+		"weight too large":             with(field(tagWeight, 0x81, 0x80, 0x04)...),
+		"weight overflows 64 bits":     with(field(tagWeight, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 1)...),
+		"replication factor 0":         with(field(tagReplicationFactor, 0)...),
+		"replication factor too large": with(field(tagReplicationFactor, MaxReplicationFactor+1)...),
+		"algorithm 0":                  with(field(tagAlgorithm, 0)...),
+		"algorithm 256":                with(field(tagAlgorithm, 0x80, 0x02)...),
+		"state 0":                      with(field(tagState, 0)...),
+		"state 4":                      with(field(tagState, 4)...),
+		"invalid clock skew flag":      with(field(tagClockSkewed, 2)...),
+		"empty number":                 with(field(tagWeight)...),
+		"trailing bytes after number":  with(field(tagWeight, 1, 1)...),
+		"tag without length":           with(tagName),
+		"truncated field":              with(tagName, 5, 'x'),
+		"total size too large":         with(slices.Concat(long(99, 250), long(99, 250))...),
 	} {
 		_, err := DecodeNodeMeta(1, b, checkAddr)
 		require.ErrorIs(t, err, errBadNodeMeta, name)
 	}
 
 	a, err := DecodeNodeMeta(1, with(slices.Concat(long(99, 100), field(0), field(255, 1))...), checkAddr)
-	require.NoError(t, err, "fields that are not known are skipped")
+	require.NoError(t, err, "unknown fields must be skipped")
 	require.Equal(t, NodeMeta{Member: ring.Member{Addr: "a:1", Weight: 1, State: ring.Active, Incarnation: 1}, ReplicationFactor: 1, Algorithm: 1}, a)
 }
 
-func FuzzAnnouncement(f *testing.F) {
+func FuzzNodeMeta(f *testing.F) {
 	largest := largestNodeMeta()
 	f.Add(largest.Encode())
 	f.Add([]byte{nodeMetaVersion, tagAddr, 3, 'a', ':', '1', tagState, 1, 1})
@@ -119,7 +119,7 @@ func FuzzAnnouncement(f *testing.F) {
 		require.NoError(t, err)
 		require.Equal(t, a, decoded)
 
-		// Whatever it says, a table can be made with it.
+		// Any metadata that passes validation must yield a valid routing table.
 		other := NodeMeta{Member: ring.Member{Addr: "b:1", Weight: 1, State: ring.Active, Incarnation: 9}, ReplicationFactor: 2, Algorithm: 1}
 		table := ring.New(a.Algorithm, a.ReplicationFactor, []ring.Member{a.Member, other.Member})
 		for shard := range ring.Shards {

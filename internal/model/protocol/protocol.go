@@ -1,64 +1,73 @@
-// Package protocol is what peers say to each other: the numbers of operations and replies,
-// and the body of each. It sends nothing and waits for nothing.
+// Package protocol defines the messages that peers exchange: the operation and
+// reply codes, the encoding of each body, and the errors that can cross the
+// network. The network and engine layers use it to build and parse messages. It
+// performs no I/O and never blocks.
+//
+// Codes and encodings are part of the wire format and are pinned by golden
+// tests. Decoders validate their input and enforce size limits.
 package protocol
 
 import (
 	"fmt"
 )
 
-// Operations that one node asks of another. The numbers are fixed for ever.
+// Operation codes of peer requests. The values are part of the wire format and
+// must not change.
 const (
-	OpView            = 1  // the members, once they differ from what the asker knows
-	OpPing            = 2  // nothing: to see whether an answer comes
-	OpGet             = 3  // what is held of a key, loaded if need be
-	OpDelegatedResult = 4  // the outcome of a load that was lent to the asker
-	OpGetMany         = 5  // opGet for several keys
-	OpWrite           = 6  // writes to be stamped
-	OpApply           = 7  // entries that their stamper sends to the other owners
-	OpPrepare         = 8  // whether conditional writes may be committed
-	OpClear           = 9  // a cache to be cleared in some shards
-	OpWatermark       = 10 // clear floors that their stamper sends to the other owners
-	OpSync            = 11 // all that is held of some shards
-	OpAwaitHandoff    = 12 // nothing: answered when the asker, which is leaving, is needed no more
-	OpCompare         = 13 // how far the asker is with shards that both hold
-	OpHotKeys         = 14 // keys that were read where reads go
-	OpForward         = 15 // a request for another member, which its sender does not reach
-	OpPacket          = 16 // a packet of gossip, where it does not go directly
-	OpLimits          = 17 // the bounds of the asker's caches
-	OpExtendDeadline  = 18 // until when a large write that came late may be stamped
-	OpAttempts        = 19 // what became of earlier attempts of writes
-	OpDialBack        = 20 // whether the asker is reached at the address that it announces
-	OpScan            = 21 // keys of a cache that have a value, or how many there are
-	OpReport          = 22 // what the receiver says of itself to people, or has of a key
-	OpSnapshot        = 23 // all that is held of some shards, for a snapshot
-	OpRestore         = 24 // what a snapshot has of a shard
-	OpLease           = 25 // the lease of a member with linearizable caches, and which group it is in
-	OpRaft            = 26 // a message of the log by which a group agrees
-	OpEpoch           = 27 // what a group has agreed on
-	OpLinearGet       = 28 // what there is of a key of a linearizable cache
-	OpLinearWrite     = 29 // a write to one
-	OpReplicate       = 30 // what its primary sends to all holders of the key
-	OpCommit          = 31 // that all of them have it
-	OpLinearSync      = 32 // what a shard has, for one that comes to hold it
-	OpLinearScan      = 33 // keys of one, or how many there are
-	OpLinearCaches    = 34 // which caches are linearizable for the asker, and which of those are not for the receiver
-	OpLinearSnapshot  = 36 // what linearizable caches hold, for a snapshot or from one
-	OpDeclareDead     = 35 // nothing: a person says that members which the receiver does not see are dead
+	OpView            = 1  // fetches the member list once it differs from the requester's
+	OpPing            = 2  // checks that the peer responds
+	OpGet             = 3  // reads a key, loading it if necessary
+	OpDelegatedResult = 4  // returns the result of a delegated load
+	OpGetMany         = 5  // reads several keys
+	OpWrite           = 6  // asks an owner to version and replicate writes
+	OpApply           = 7  // replicates entries to the other owners
+	OpPrepare         = 8  // prepares a conditional write on a replica
+	OpClear           = 9  // clears a cache in a set of shards
+	OpWatermark       = 10 // replicates a clear watermark to the other owners
+	OpSync            = 11 // transfers the entries of a set of shards
+	OpAwaitHandoff    = 12 // waits until a leaving requester is no longer needed
+	OpCompare         = 13 // compares version vectors for anti-entropy
+	OpHotKeys         = 14 // reports key accesses to the other owners
+	OpForward         = 15 // relays a request to another member
+	OpPacket          = 16 // tunnels a gossip packet that cannot be sent directly
+	OpLimits          = 17 // announces the size limits of the sender's caches
+	OpExtendDeadline  = 18 // extends the deadline of a large, slow write
+	OpAttempts        = 19 // queries the outcome of earlier write attempts
+	OpDialBack        = 20 // checks that the sender's advertised address is reachable
+	OpScan            = 21 // lists or counts the keys of a cache
+	OpReport          = 22 // fetches a status report for a node or a key
+	OpSnapshot        = 23 // reads the entries of a set of shards for a snapshot
+	OpRestore         = 24 // restores a shard from a snapshot
+	OpLease           = 25 // renews a lease or queries the Raft group
+	OpRaft            = 26 // carries a Raft message
+	OpEpoch           = 27 // broadcasts the committed state of the Raft group
+	OpLinearGet       = 28 // reads a key of a linearizable cache
+	OpLinearWrite     = 29 // writes a key of a linearizable cache
+	OpReplicate       = 30 // replicates a linearizable entry from its primary
+	OpCommit          = 31 // announces that entries have reached all replicas
+	OpLinearSync      = 32 // transfers linearizable shards to a new owner
+	OpLinearScan      = 33 // lists or counts the keys of a linearizable cache
+	OpLinearCaches    = 34 // checks that peers agree on which caches are linearizable
+	OpLinearSnapshot  = 36 // reads or restores linearizable entries for a snapshot
+	OpDeclareDead     = 35 // declares unreachable members dead on an operator's request
 
-	OpConsistency = 37 // the consistency of a cache on the receiver
-	OpRenewals    = 38 // keys whose idle expiry has been extended by a read
-	OpEvicted     = 39 // asks an owner to take over the key events of values that the sender evicted
+	OpConsistency = 37 // queries the consistency mode of a cache
+	OpRenewals    = 38 // reports keys whose idle expiry was extended by a read
+	OpEvicted     = 39 // hands the key events of evicted values to another owner
 	OpAbort       = 40 // prevents abandoned writes from executing later
 
-	NumOps = 41 // above all of them
+	NumOps = 41 // one more than the highest operation code
 )
 
-// OpText returns an operation in words.
+// OpText returns a human-readable name for an operation code.
 func OpText(op uint8) string {
 	names := [NumOps]string{
-		"unknown", "view", "ping", "get", "lent", "get many", "write", "apply", "prepare", "clear", "floor", "sync", "settled", "compare",
-		"hot", "forward", "packet", "limits", "renew", "attempts", "dial back", "scan", "report", "copy", "restore", "lease", "agree", "epoch", "find", "change", "hold", "known", "want", "list", "linear", "give up", "archive",
-		"consistency", "renewals", "evicted", "abort",
+		"unknown", "view", "ping", "get", "delegated result", "get many", "write", "apply",
+		"prepare", "clear", "watermark", "sync", "await handoff", "compare", "hot keys",
+		"forward", "packet", "limits", "extend deadline", "attempts", "dial back", "scan",
+		"report", "snapshot", "restore", "lease", "raft", "epoch", "linear get", "linear write",
+		"replicate", "commit", "linear sync", "linear scan", "linear caches", "declare dead",
+		"linear snapshot", "consistency", "renewals", "evicted", "abort",
 	}
 	if op >= NumOps {
 		op = 0
@@ -66,40 +75,62 @@ func OpText(op uint8) string {
 	return names[op]
 }
 
-// Codes of replies. The numbers are fixed for ever.
+// Reply codes. The values are part of the wire format and must not change.
 const (
 	ReplyOK          = 0
-	ReplyUnchanged   = 1  // to OpView: nothing new
-	ReplyMalformed   = 2  // the request's body cannot be read
-	ReplyUnsupported = 3  // this node does not know the operation
-	ReplyAbsent      = 4  // nothing is there
-	ReplyEntry       = 5  // an entry follows
-	ReplyError       = 6  // an error follows
-	ReplyNotOwner    = 7  // the owners in the answering node's tables follow
-	ReplyBulk        = 8  // the answer is large: the asker shall ask over a connection for bulk
-	ReplyUnreachable = 9  // to OpForward: the member that the request is for was not reached; why follows
-	ReplyNoSpace     = 10 // to OpGetMany, of a key: there is no room left in this reply
-	ReplyLoaded      = 11 // an entry follows, which no member held: it was loaded
+	ReplyUnchanged   = 1  // OpView: the member list has not changed
+	ReplyMalformed   = 2  // the request body could not be decoded
+	ReplyUnsupported = 3  // the responder does not support the operation
+	ReplyAbsent      = 4  // the key has no entry
+	ReplyEntry       = 5  // the body is an entry
+	ReplyError       = 6  // the body is an error
+	ReplyNotOwner    = 7  // the body lists the owners in the responder's view
+	ReplyBulk        = 8  // the reply is large; retry on a bulk connection
+	ReplyUnreachable = 9  // OpForward: the relay could not reach the destination
+	ReplyNoSpace     = 10 // OpGetMany: the key's entry does not fit in this reply
+	ReplyLoaded      = 11 // the body is an entry that was loaded after a miss
 
-	numReplyCodes = 12 // above all of them
+	numReplyCodes = 12 // one more than the highest reply code
 )
 
-// Codes of interim replies.
+// Codes of progress replies, which may precede the final reply to a request.
 const (
-	ProgressLoading  = 1 // the key is being loaded
-	ProgressDelegate = 2 // the asker shall load it; the flight's id follows
-	ProgressExpired  = 3 // a large write took longer than it may be stamped: the sender shall say whether it still waits
-	ProgressWorking  = 4 // the answer takes its time to arrive, and nothing is loaded
+	// ProgressLoading means that the key is being loaded.
+	ProgressLoading = 1
+	// ProgressDelegate asks the requester to load the key. The body is the ID
+	// of the singleflight call.
+	ProgressDelegate = 2
+	// ProgressExpired means that a large write arrived after its deadline. A
+	// sender that is still waiting responds with an OpExtendDeadline.
+	ProgressExpired = 3
+	// ProgressWorking means that the reply is slow for a reason other than a
+	// load.
+	ProgressWorking = 4
 
-	ProgressBulk = 255 // never sent: what a caller is told when the answer is large and is being fetched
+	// ProgressBulk notifies a local caller that a large reply is being fetched
+	// over a bulk connection. It is never sent on the wire.
+	ProgressBulk = 255
 )
 
-// IsReply reports whether a reply may have a code.
+// IsReply reports whether code is a valid reply code.
 func IsReply(code uint8) bool { return code < numReplyCodes }
 
-// ReplyText returns for people what a reply code says.
+// ReplyText returns a human-readable description of a reply code.
 func ReplyText(code uint8) string {
-	names := [numReplyCodes]string{"ok", "nothing new", "request malformed", "operation not supported", "absent", "entry", "error", "not an owner", "too large for this connection", "member not reached", "no room in this reply", "loaded"}
+	names := [numReplyCodes]string{
+		ReplyOK:          "ok",
+		ReplyUnchanged:   "unchanged",
+		ReplyMalformed:   "malformed request",
+		ReplyUnsupported: "operation not supported",
+		ReplyAbsent:      "absent",
+		ReplyEntry:       "entry",
+		ReplyError:       "error",
+		ReplyNotOwner:    "not an owner",
+		ReplyBulk:        "reply too large for this connection",
+		ReplyUnreachable: "member unreachable",
+		ReplyNoSpace:     "no space left in reply",
+		ReplyLoaded:      "loaded",
+	}
 	if IsReply(code) {
 		return names[code]
 	}

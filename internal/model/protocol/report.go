@@ -9,17 +9,19 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// MaxReport bounds the reply to an OpReport.
+// MaxReport is the maximum size in bytes of the reply to an OpReport.
 const MaxReport = 4 << 20
 
-// reportVersion is that of questions and of the JSON in replies. Who knows a later one still reads
-// this one, and the receiver of a later question answers as well as it can.
+// reportVersion is the format version of report requests and of the JSON in
+// their replies. Later versions must still accept this version. A node that
+// receives a request with a later version serves the part that it can decode.
 const reportVersion = 1
 
-// A Question is the body of OpReport: what the receiver is to tell.
+// A ReportRequest is the body of an OpReport. It selects the contents of the
+// report.
 type ReportRequest struct {
-	Keys  bool   // the names of keys, and not only their hashes
-	Cache string // not empty: what it has of Key, and nothing else
+	Keys  bool   // whether to include key names in addition to their hashes
+	Cache string // if not empty, the report covers only Key in this cache
 	Key   string
 }
 
@@ -29,13 +31,13 @@ func (q *ReportRequest) Append(b []byte) []byte {
 	return wire.AppendString(wire.AppendString(b, q.Cache), q.Key)
 }
 
-// ReadQuestion reads the body of an OpReport.
+// ReadReportRequest decodes the body of an OpReport.
 func ReadReportRequest(body []byte) (ReportRequest, error) {
 	r := wire.NewReader(body)
 	version := r.Byte()
 	q := ReportRequest{Keys: r.Bool(), Cache: r.String(MaxCacheName), Key: r.String(MaxKeyBytes)}
 	if version > reportVersion {
-		return q, r.Err() // more may follow
+		return q, r.Err() // later versions may have additional fields
 	}
 	return q, r.End()
 }
@@ -44,24 +46,24 @@ func ReadReportRequest(body []byte) (ReportRequest, error) {
 func EncodeReport[T report.Node | report.Holder](v *T) ([]byte, error) {
 	text, err := json.Marshal(v)
 	if err == nil && len(text) >= MaxReport {
-		err = fmt.Errorf("%w: a report of %d bytes", ErrTooLarge, len(text))
+		err = fmt.Errorf("%w: status report has %d bytes", ErrTooLarge, len(text))
 	}
 	return append([]byte{reportVersion}, text...), err
 }
 
-// ReadReport reads the reply to an OpReport.
+// ReadReport decodes the reply to an OpReport.
 func ReadReport[T report.Node | report.Holder](body []byte) (*T, error) {
 	if len(body) == 0 || len(body) > MaxReport || body[0] != reportVersion {
-		return nil, fmt.Errorf("%w: not a report of version %d", ErrUnavailable, reportVersion)
+		return nil, fmt.Errorf("%w: reply is not a version %d status report", ErrUnavailable, reportVersion)
 	}
 	v := new(T)
 	if err := json.Unmarshal(body[1:], v); err != nil {
-		return nil, fmt.Errorf("%w: a report: %w", ErrUnavailable, err)
+		return nil, fmt.Errorf("%w: decode status report: %w", ErrUnavailable, err)
 	}
 	if n, ok := any(v).(*report.Node); ok {
 		for _, shard := range n.Shards.Missing {
 			if shard < 0 || shard >= ring.Shards {
-				return nil, fmt.Errorf("%w: a report with shard %d", ErrUnavailable, shard)
+				return nil, fmt.Errorf("%w: status report has invalid shard %d", ErrUnavailable, shard)
 			}
 		}
 	}

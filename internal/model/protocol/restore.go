@@ -2,17 +2,18 @@ package protocol
 
 import "github.com/peercache/peercache/internal/model/wire"
 
-// A Restore is the body of OpRestore: what a snapshot has of a shard, or a part of that.
+// A Restore is the body of an OpRestore. It carries one shard of a snapshot, or
+// one part of a large shard.
 type Restore struct {
-	ID      uint64 // the same in all parts
-	Part    int    // 0 is the first
+	ID      uint64 // identifier shared by all parts of the shard
+	Part    int    // zero-based part number
 	Last    bool
-	Partial bool   // there is more in the file than comes back
-	DryRun  bool   // nothing is to be changed
-	Records []byte // a page of a sync
+	Partial bool   // whether only a subset of the snapshot's caches is restored
+	DryRun  bool   // whether to only simulate the restore
+	Records []byte // records in the format of a sync page
 }
 
-// Append appends the body.
+// Append appends the body of an OpRestore.
 func (q *Restore) Append(b []byte) []byte {
 	b = wire.AppendUint64(b, q.ID)
 	b = wire.AppendUvarint(b, uint64(q.Part))
@@ -22,7 +23,7 @@ func (q *Restore) Append(b []byte) []byte {
 	return append(b, q.Records...)
 }
 
-// ReadRestore reads it. Records are a part of the body.
+// ReadRestore decodes the body of an OpRestore. The Records field aliases body.
 func ReadRestore(body []byte) (q Restore, err error) {
 	r := wire.NewReader(body)
 	q.ID, q.Part = r.Uint64(), int(min(r.Uvarint(), 1<<32))
@@ -31,26 +32,28 @@ func ReadRestore(body []byte) (q Restore, err error) {
 	return q, r.End()
 }
 
-// What became of an entry of a snapshot. The numbers are fixed for ever.
+// Outcomes of restoring a snapshot entry. The values are part of the wire
+// format and must not change.
 const (
-	RestoredNew            = iota // it is held now
-	RestoredPresent               // it was
-	RestoredNewer                 // something later is
-	RestoredCleared               // its cache was cleared since
-	RestoredBelowWatermark        // it may have been deleted since
+	RestoredNew            = iota // the entry was stored
+	RestoredPresent               // the entry was already present
+	RestoredNewer                 // a newer entry is present
+	RestoredCleared               // the cache was cleared after the entry was written
+	RestoredBelowWatermark        // the key may have been deleted since the snapshot
 	RestoredTooLarge
-	RestoredInUse // its cache is linearizable, and was written to
+	RestoredInUse // the cache is linearizable and has already been written to
 	RestoredKinds
 )
 
-// A Restored is the reply to OpRestore: how many entries, deletes left out, had each fate, and the bytes of those
-// that are held now.
+// A RestoreResponse is the reply to an OpRestore. Counts holds the number of
+// entries with each outcome, excluding tombstones. Bytes is the total size of
+// the entries that were stored.
 type RestoreResponse struct {
 	Counts [RestoredKinds]int64
 	Bytes  int64
 }
 
-// Add adds what became of another part.
+// Add adds the counts and bytes of part to a.
 func (a *RestoreResponse) Add(part *RestoreResponse) {
 	for outcome := range part.Counts {
 		a.Counts[outcome] += part.Counts[outcome]
@@ -58,7 +61,7 @@ func (a *RestoreResponse) Add(part *RestoreResponse) {
 	a.Bytes += part.Bytes
 }
 
-// Append appends the reply.
+// Append appends the reply to an OpRestore.
 func (a *RestoreResponse) Append(b []byte) []byte {
 	for _, n := range a.Counts {
 		b = wire.AppendUvarint(b, uint64(n))
@@ -66,7 +69,7 @@ func (a *RestoreResponse) Append(b []byte) []byte {
 	return wire.AppendUvarint(b, uint64(a.Bytes))
 }
 
-// ReadRestored reads it.
+// ReadRestoreResponse decodes the reply to an OpRestore.
 func ReadRestoreResponse(body []byte) (a RestoreResponse, err error) {
 	r := wire.NewReader(body)
 	for i := range a.Counts {

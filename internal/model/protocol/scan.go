@@ -9,11 +9,12 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// MaxScanned is how many keys one reply to an OpScan has at most.
+// MaxScanKeys is the maximum number of keys in the reply to an OpScan.
 const MaxScanKeys = 1 << 12
 
-// A Place is a point in the order in which the keys of a cache are gone through: by their hashes,
-// and those of one hash as strings. The zero Place is before all keys.
+// A Cursor is a position in the scan order of a cache's keys. Keys are ordered
+// by hash, and keys with equal hashes are ordered as strings. The zero Cursor
+// precedes all keys.
 type Cursor struct {
 	Hash uint64
 	Key  string
@@ -24,13 +25,13 @@ func (p Cursor) Compare(q Cursor) int {
 	return cmp.Or(cmp.Compare(p.Hash, q.Hash), cmp.Compare(p.Key, q.Key))
 }
 
-// A ShardSet is some of all shards.
+// A ShardSet is a set of shards, stored as a bitmap.
 type ShardSet [ring.Shards / 8]byte
 
-// Add adds a shard.
+// Add adds shard to the set.
 func (s *ShardSet) Add(shard int) { s[shard/8] |= 1 << (shard % 8) }
 
-// Remove removes a shard.
+// Remove removes shard from the set.
 func (s *ShardSet) Remove(shard int) { s[shard/8] &^= 1 << (shard % 8) }
 
 // Has reports whether a shard is in the set.
@@ -49,7 +50,7 @@ func (s *ShardSet) All() iter.Seq[int] {
 	}
 }
 
-// Len returns how many shards there are in the set.
+// Len returns the number of shards in the set.
 func (s *ShardSet) Len() (count int) {
 	for _, b := range s {
 		count += bits.OnesCount8(b)
@@ -57,13 +58,13 @@ func (s *ShardSet) Len() (count int) {
 	return count
 }
 
-// A Scan is the body of OpScan.
+// A Scan is the body of an OpScan.
 type Scan struct {
 	Cache  string
-	From   Cursor   // the first that is of interest
-	Limit  int      // keys in the reply; 0: keys are counted instead, in whole shards
-	Shards ShardSet // that the receiver is to look into
-	Values bool     // what is held of the keys is wanted as well
+	From   Cursor   // position at which to start, inclusive
+	Limit  int      // maximum number of keys, or 0 to count the keys of whole shards
+	Shards ShardSet // shards to scan
+	Values bool     // whether to return entries along with the keys
 }
 
 // Append appends the body of an OpScan.
@@ -78,7 +79,7 @@ func (s *Scan) Append(b []byte) []byte {
 	return b
 }
 
-// ReadScan reads the body of an OpScan.
+// ReadScan decodes the body of an OpScan.
 func ReadScan(body []byte) (s Scan, err error) {
 	r := wire.NewReader(body)
 	s.Cache, s.From = r.String(MaxCacheName), readCursor(&r)
@@ -92,20 +93,20 @@ func ReadScan(body []byte) (s Scan, err error) {
 	return s, r.End()
 }
 
-// A Scanned is the reply to an OpScan.
+// A ScanResponse is the reply to an OpScan.
 type ScanResponse struct {
-	Next     Cursor       // nothing was looked at from there on; zero: all was
-	Rejected []int        // shards that the answerer does not hold, or not all of
-	Counts   []ShardCount // of the shards that have keys, when keys are counted
+	Next     Cursor       // position to resume at, or zero if the scan is complete
+	Rejected []int        // shards that the responder does not own or has not synced
+	Counts   []ShardCount // counts of the non-empty shards, if Scan.Limit was 0
 	Keys     []string
-	Entries  []Entry // of these keys, when they are wanted
+	Entries  []Entry // entries for Keys, if Scan.Values was set
 }
 
 // A ShardCount summarizes the keys of a cache in one shard.
 type ShardCount struct {
 	Shard  int
 	Keys   int
-	Digest uint64 // of the set of keys
+	Digest uint64 // digest of the set of keys
 }
 
 // Append appends the reply to an OpScan.
@@ -131,7 +132,8 @@ func (s *ScanResponse) Append(b []byte, t *EntryCodec) []byte {
 	return b
 }
 
-// ReadScanned reads the reply to an OpScan. Values are parts of it, not copies.
+// ReadScanResponse decodes the reply to an OpScan. The values of the entries
+// alias body.
 func ReadScanResponse(body []byte, t *EntryCodec) (s ScanResponse, err error) {
 	r := wire.NewReader(body)
 	s.Next = readCursor(&r)

@@ -9,38 +9,46 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// A holder that lacks something of a shard asks another one for it, page by
-// page: a joiner, one that takes over from a leaver or from the dead, one that
-// was paused or cut off, and one that missed a write. It tells what it has, as
-// a list of fingerprints, and gets what differs: so a copy that was broken off
-// goes on where it was, and a second source sends what the first did not have.
-// Versions decide what wins, never the sender.
+// A replica that is missing data of a shard pulls it from another replica, one
+// page at a time. This happens when a member joins, takes over from a leaving
+// or dead member, resumes after a pause or a network partition, or misses a
+// write.
+//
+// The request lists the fingerprints of the entries that the requester already
+// has, and the reply contains only the entries that differ. An interrupted
+// transfer therefore resumes where it stopped, and a second source sends only
+// the entries that the first source lacked. Conflicts are resolved by version,
+// regardless of the sender.
 
 const (
-	MaxSyncShards   = 1024    // in one request at most
-	maxFingerprints = 1 << 22 // of one shard that are read
+	MaxSyncShards   = 1024    // maximum number of shards in a Sync
+	maxFingerprints = 1 << 22 // maximum number of fingerprints per shard
 )
 
+// MaxCompareShards is the maximum number of shards in a Compare.
 const (
-	MaxCompareShards = 1024 // shards in one request
+	MaxCompareShards = 1024
 )
 
-// A ShardHave is one shard in a request, and what the asker has of it.
+// A ShardInventory describes the data that the sender of a Sync already has for
+// one shard.
 type ShardInventory struct {
 	Shard        int
-	Fingerprints []uint64                   // fingerprints
-	Cleared      map[string]version.Version // when each cache was cleared last, so that both sides know it afterwards
+	Fingerprints []uint64 // one fingerprint per stored entry
+	// Cleared maps cache names to their clear watermarks. Both sides send
+	// theirs, so that they agree after the sync.
+	Cleared map[string]version.Version
 }
 
-// A Sync is the body of OpSync and OpCopy.
+// A Sync is the body of an OpSync or OpSnapshot.
 type Sync struct {
-	Rejoins uint32           // the asker's; OpCopy has none
-	Shards  []ShardInventory // what the asker has of them
-	After   uint64           // from which place on it asks for the first
-	Hot     bool             // it asks only for what is hot
+	Rejoins uint32           // requester's rejoin count; unused by OpSnapshot
+	Shards  []ShardInventory // requested shards
+	After   uint64           // position at which to resume the first shard
+	Hot     bool             // whether to send only frequently accessed entries
 }
 
-// Append appends the body.
+// Append appends the body of an OpSync or OpSnapshot.
 func (q *Sync) Append(b []byte) []byte {
 	size := 20
 	for _, s := range q.Shards {
@@ -61,7 +69,7 @@ func (q *Sync) Append(b []byte) []byte {
 	return b
 }
 
-// ReadSync reads the body of an OpSync or OpCopy.
+// ReadSync decodes the body of an OpSync or OpSnapshot.
 func ReadSync(body []byte) (q Sync, err error) {
 	r := wire.NewReader(body)
 	q.Rejoins, q.After, q.Hot = readRejoins(&r), r.Uint64(), r.Bool()
@@ -103,7 +111,7 @@ func readCleared(r *wire.Reader) map[string]version.Version {
 func readRejoins(r *wire.Reader) uint32 {
 	rejoins := r.Uvarint()
 	if rejoins > math.MaxUint32 {
-		r.Fail("term")
+		r.Fail("rejoin count out of range")
 	}
 	return uint32(rejoins)
 }
@@ -127,7 +135,7 @@ func readIncarnations(r *wire.Reader) []uint64 {
 func readShard(r *wire.Reader) int {
 	shard := int(r.Uint16())
 	if shard >= ring.Shards {
-		r.Fail("shard")
+		r.Fail("shard out of range")
 		return 0
 	}
 	return shard
@@ -155,7 +163,7 @@ func readVersionVector(r *wire.Reader) []version.VectorEntry {
 		for range r.Count(version.MaxSpans, 2) {
 			first, more := r.Uvarint(), r.Uvarint()
 			if first+more < first {
-				r.Fail("run of writes")
+				r.Fail("sequence number span overflows")
 			}
 			m.Add(version.Span{First: first, Last: first + more})
 		}
@@ -163,49 +171,66 @@ func readVersionVector(r *wire.Reader) []version.VectorEntry {
 	return vector
 }
 
-// Records of a page. The numbers are fixed for ever.
+// Kinds of records in a sync page. The values are part of the wire format and
+// must not change.
 const (
-	SyncHead     uint8 = iota + 1 // a shard begins: how far its source is
-	SyncEntry                     // an entry of it
-	syncTail                      // its floors, and what the source lacks
-	SyncOmitted                   // an entry of it without its value, which is too large
-	SyncAwaiting                  // members that its source has yet to hear itself
-	syncLongTail                  // syncTail, and then GC floors of caches and keys
-	SyncExpiry                    // the current expiry of an idle-TTL entry that the requester already holds
+	// SyncHead starts a shard and carries the source's version vector.
+	SyncHead uint8 = iota + 1
+	// SyncEntry carries one entry of the shard.
+	SyncEntry
+	// syncTail ends a shard. It carries the shard's watermarks and the
+	// fingerprints that the source is missing.
+	syncTail
+	// SyncOmitted carries an entry without its value, which is too large.
+	SyncOmitted
+	// SyncAwaiting lists the members that the source itself has yet to sync
+	// with.
+	SyncAwaiting
+	// syncLongTail is like syncTail, but also carries the GC watermarks of
+	// individual caches and keys.
+	syncLongTail
+	// SyncExpiry carries the current expiry of an idle-TTL entry that the
+	// requester already has.
+	SyncExpiry
 )
 
-// A SyncFloors is the bounds below which a shard refuses entries.
+// SyncWatermarks holds the watermarks of a shard. The shard rejects entries at
+// or below them.
 type SyncWatermarks struct {
-	GC    version.Watermarks         // what was forgotten
-	Clear map[string]version.Version // when each cache was cleared last
+	GC    version.Watermarks         // watermarks left by expired and evicted entries
+	Clear map[string]version.Version // version of the last Clear, by cache name
 }
 
-// A SyncRecord is one part of a page of a sync.
+// A SyncRecord is a decoded record of a sync page. Kind determines which fields
+// are set.
 type SyncRecord struct {
 	Kind          uint8
-	Shard         int                   // of SyncHead, SyncWaits and syncTail
-	VersionVector []version.VectorEntry // of SyncHead
+	Shard         int                   // set for SyncHead, SyncAwaiting and syncTail
+	VersionVector []version.VectorEntry // set for SyncHead
 
-	Cache, Key string // of SyncEntry, SyncOmitted and SyncExpiry
-	Frequency  uint8  // of SyncEntry
+	Cache, Key string // set for SyncEntry, SyncOmitted and SyncExpiry
+	Frequency  uint8  // set for SyncEntry
 	Entry      Entry
 
-	Watermarks SyncWatermarks // of syncTail
-	Missing    []uint64       // of syncTail; what the asker has and the source has not, by fingerprint
-	Awaiting   []uint64       // of SyncWaits; incarnations
+	Watermarks SyncWatermarks // set for syncTail
+	// Missing lists the fingerprints of entries that the requester has and the
+	// source does not. It is set for syncTail.
+	Missing  []uint64
+	Awaiting []uint64 // member incarnations; set for SyncAwaiting
 }
 
-// AppendSyncHead begins a shard on a page of a sync.
+// AppendSyncHead appends the record that starts a shard in a sync page.
 func AppendSyncHead(b []byte, shard int, vector []version.VectorEntry) []byte {
 	return appendVersionVector(wire.AppendUint16(wire.AppendByte(b, SyncHead), uint16(shard)), vector)
 }
 
-// AppendSyncWaits says which members the source of a shard has yet to hear itself. It follows the head.
+// AppendSyncAwaiting appends a record that lists the members with which the
+// source has yet to sync the shard. It must follow the shard's SyncHead record.
 func AppendSyncAwaiting(b []byte, shard int, awaiting []uint64) []byte {
 	return appendIncarnations(wire.AppendUint16(wire.AppendByte(b, SyncAwaiting), uint16(shard)), awaiting)
 }
 
-// AppendSyncTail ends a shard on a page of a sync.
+// AppendSyncTail appends the record that ends a shard in a sync page.
 func AppendSyncTail(b []byte, shard int, f SyncWatermarks, missing []uint64) []byte {
 	kind := syncTail
 	if len(f.GC.Scoped) > 0 {
@@ -242,32 +267,34 @@ func readWatermarks(r *wire.Reader) []version.Watermark {
 	return watermarks
 }
 
-// Forget leaves a floor in place of an entry that is left out.
+// RaiseFor raises the GC watermark of rec's key to the version of rec's entry.
+// It is called when that entry is discarded instead of stored.
 func (f *SyncWatermarks) RaiseFor(rec *SyncRecord) {
-	f.GC.Raise(version.Watermark{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.Write}, version.MaxWatermarks)
+	watermark := version.Watermark{Scope: ScopeOf(rec.Cache, rec.Key), At: rec.Entry.Order.Write}
+	f.GC.Raise(watermark, version.MaxWatermarks)
 }
 
-// ScopeOf names a key to the floors of its shard.
+// ScopeOf returns the watermark scope of a key in a cache.
 func ScopeOf(cache, key string) version.Scope {
 	keyspace := ring.Keyspace(cache)
 	return version.ScopeOf(keyspace, ring.Hash(keyspace, key))
 }
 
-// A ShardMarks is how far a holder of a shard is.
+// A ShardVector summarizes the writes that a replica has applied to a shard.
 type ShardVector struct {
 	Shard         int
-	Cleared       uint64 // digest of its clear floors
+	Cleared       uint64 // digest of the shard's clear watermarks
 	VersionVector []version.VectorEntry
 }
 
-// A Compare is the body of OpCompare.
+// A Compare is the body of an OpCompare, the anti-entropy request.
 type Compare struct {
-	Rejoins uint32 // the asker's
-	Notify  bool   // the answerer is to fetch what it lacks
+	Rejoins uint32 // requester's rejoin count
+	Notify  bool   // whether the responder should fetch the data it is missing
 	Shards  []ShardVector
 }
 
-// Append appends the body.
+// Append appends the body of an OpCompare.
 func (q *Compare) Append(b []byte) []byte {
 	b = wire.AppendUvarint(b, uint64(q.Rejoins))
 	b = wire.AppendBool(b, q.Notify)
@@ -280,7 +307,7 @@ func (q *Compare) Append(b []byte) []byte {
 	return b
 }
 
-// ReadCompare reads the body of an OpCompare.
+// ReadCompare decodes the body of an OpCompare.
 func ReadCompare(body []byte) (q Compare, err error) {
 	r := wire.NewReader(body)
 	q.Rejoins, q.Notify = readRejoins(&r), r.Bool()
@@ -291,10 +318,10 @@ func ReadCompare(body []byte) (q Compare, err error) {
 	return q, r.End()
 }
 
-// A Verdict is the answer to a comparison of one shard.
+// A Verdict is the result of an OpCompare for one shard.
 type Verdict struct {
-	Flags    uint8    // YouLack and those after it, together
-	Awaiting []uint64 // the members that the answerer has yet to hear itself, by incarnation
+	Flags    uint8    // bitwise OR of ResponderBehind and the related flags
+	Awaiting []uint64 // incarnations of members the responder has yet to sync with
 }
 
 // EncodeVerdicts returns the reply to an OpCompare.
@@ -310,7 +337,7 @@ func EncodeVerdicts(verdicts []Verdict) []byte {
 	return b
 }
 
-// ReadVerdicts reads the reply to an OpCompare of so many shards.
+// ReadVerdicts decodes the reply to an OpCompare for count shards.
 func ReadVerdicts(body []byte, count int) ([]Verdict, error) {
 	r := wire.NewReader(body)
 	verdicts := make([]Verdict, count)
@@ -319,19 +346,30 @@ func ReadVerdicts(body []byte, count int) ([]Verdict, error) {
 		if v.Flags = r.Byte(); v.Flags&verdictAwaiting != 0 {
 			v.Flags &^= verdictAwaiting
 			if v.Awaiting = readIncarnations(&r); len(v.Awaiting) == 0 {
-				r.Fail("members")
+				r.Fail("verdict has an empty member list")
 			}
 		}
 	}
 	return verdicts, r.End()
 }
 
-// What the answer to a comparison says of a shard, as the asker sees it. The
-// numbers are fixed for ever.
+// Flags of a Verdict. The values are part of the wire format and must not
+// change.
 const (
-	ResponderBehind  uint8 = 1 << iota // the answerer lacks something that the asker has
-	RequesterBehind                    // the asker lacks something
-	NotReplica                         // the answerer does not hold the shard
-	RequesterUnknown                   // the answerer does not see that the asker holds it, in its term: writes are not sent to the asker
-	verdictAwaiting                    // a list follows: members that the answerer has yet to hear
+	// ResponderBehind means that the responder is missing data that the
+	// requester has.
+	ResponderBehind uint8 = 1 << iota
+	// RequesterBehind means that the requester is missing data that the
+	// responder has.
+	RequesterBehind
+	// NotReplica means that the responder is not a write replica of the shard.
+	NotReplica
+	// RequesterUnknown means that the responder's view does not list the
+	// requester, with its current rejoin count, as a write replica of the
+	// shard. The responder therefore does not replicate writes to the
+	// requester.
+	RequesterUnknown
+	// verdictAwaiting is used only on the wire and indicates that
+	// Verdict.Awaiting follows.
+	verdictAwaiting
 )

@@ -9,19 +9,20 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// A Write is one key's Set or Delete as it travels to an owner.
+// A Write is a Set or Delete of one key, as sent by the coordinator to an
+// owner.
 type Write struct {
 	Key     string
-	OpID    uint64 // the same in all attempts
+	OpID    uint64 // idempotency key, shared by all attempts
 	Flags   uint8  // FlagTombstone for a Delete
 	CodecID uint16
 	Value   []byte
-	TTL     time.Duration // 0: none
-	Idle    time.Duration // how long it lives when nobody reads it; 0: that does not matter
-	KeepTTL bool          // the expiry that the key has is kept instead
-	Cond    bool          // only if the key's version is base
+	TTL     time.Duration // time to live, or 0 for no expiry
+	Idle    time.Duration // idle TTL, or 0 if there is none
+	KeepTTL bool          // whether to keep the key's current expiry
+	Cond    bool          // whether to write only if the key's version equals Base
 	Base    version.Version
-	Retry   bool // an earlier attempt of it may have been stamped by another owner
+	Retry   bool // whether another owner may have applied an earlier attempt
 }
 
 const (
@@ -31,15 +32,18 @@ const (
 	writeIdle
 )
 
-// AppendWrites begins the body of OpWrite: until when so many writes may be stamped. These follow.
+// AppendWrites appends the header of an OpWrite body, which count writes must
+// follow. until is the clock reading after which the receiver must not assign
+// versions to the writes.
 func AppendWrites(b []byte, cache string, until uint64, count int) []byte {
 	return wire.AppendUvarint(wire.AppendUint64(wire.AppendString(b, cache), until), uint64(count))
 }
 
-// Append appends a write to the body of OpWrite.
+// Append appends w to the body of an OpWrite.
 func (w *Write) Append(b []byte) []byte { return append(w.AppendHead(b), w.Value...) }
 
-// AppendHead is Append but for the bytes of the value, which come last.
+// AppendHead is like Append, but leaves out the bytes of the value, which end
+// the encoding.
 func (w *Write) AppendHead(b []byte) []byte {
 	var options uint8
 	if w.KeepTTL {
@@ -69,18 +73,21 @@ func (w *Write) AppendHead(b []byte) []byte {
 	return wire.AppendUvarint(b, uint64(len(w.Value)))
 }
 
-// ReadWrites begins to read the body of OpWrite, and returns a reader of its writes. cache is a part of the body.
+// ReadWrites decodes the header of an OpWrite body and returns a reader
+// positioned at the first write. The returned cache name aliases body.
 func ReadWrites(body []byte) (r wire.Reader, cache []byte, until uint64, count int) {
 	r = wire.NewReader(body)
 	cache, until, count = r.Bytes(MaxCacheName), r.Uint64(), r.Count(MaxBatchItems, 14)
 	return r, cache, until, count
 }
 
-// Read reads the next write into a zero one. Its value is a part of what is read.
+// Read decodes the next write into w, which must be zero. w.Value aliases the
+// buffer of r.
 func (w *Write) Read(r *wire.Reader) {
 	options := r.Byte()
 	w.KeepTTL, w.Cond, w.Retry = options&writeKeepTTL != 0, options&writeConditional != 0, options&writeRetry != 0
-	w.OpID, w.Key, w.Flags, w.CodecID, w.TTL = r.Uint64(), r.String(MaxKeyBytes), r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
+	w.OpID, w.Key = r.Uint64(), r.String(MaxKeyBytes)
+	w.Flags, w.CodecID, w.TTL = r.Byte()&FlagTombstone, r.Uint16(), r.Duration()
 	if options&writeIdle != 0 {
 		w.Idle = readIdle(r)
 	}
@@ -90,25 +97,29 @@ func (w *Write) Read(r *wire.Reader) {
 	w.Value = r.Bytes(MaxValueBytes)
 }
 
-// Outcomes of one write in the reply to OpWrite. The numbers are fixed for
-// ever.
+// Outcomes of a write in the reply to an OpWrite. The values are part of the
+// wire format and must not change.
 const (
-	outcomeDone         uint8 = iota + 1 // its version follows
-	outcomePartial                       // its version and the missing members follow
-	OutcomeNotOwner                      // this node does not own the key
-	outcomeError                         // an error follows
-	OutcomeExpired                       // not applied: this node's clock is past the time in which it may be
-	OutcomeViewMismatch                  // not applied: this node and the sender, or another owner, see different tables
+	outcomeDone     uint8 = iota + 1 // applied; the version follows
+	outcomePartial                   // applied; the version and the missing owners follow
+	OutcomeNotOwner                  // not applied: the responder does not own the key
+	outcomeError                     // failed; an error follows
+	OutcomeExpired                   // not applied: the deadline passed on the responder's clock
+	// OutcomeViewMismatch means that the write was not applied because the
+	// responder's routing table differs from the sender's or from another
+	// owner's.
+	OutcomeViewMismatch
 )
 
-// A WriteOutcome is what came of one write, in the reply to OpWrite.
+// A WriteOutcome is the result of one write in the reply to an OpWrite.
 type WriteOutcome struct {
-	Kind    uint8 // such as outcomeDone
+	Kind    uint8 // one of the outcome constants
 	Version version.Version
 	Err     error
 }
 
-// OutcomeOf returns the kind of outcome that an error is.
+// OutcomeOf returns the WriteOutcome kind that corresponds to err, which may be
+// nil.
 func OutcomeOf(err error) uint8 {
 	switch _, partial := errors.AsType[*PartialWriteError](err); {
 	case err == nil:
@@ -145,7 +156,7 @@ func EncodeOutcomes(outcomes []WriteOutcome) []byte {
 	return b
 }
 
-// ReadOutcomes reads the reply to an OpWrite of so many writes.
+// ReadOutcomes decodes the reply to an OpWrite that carried count writes.
 func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 	if code != ReplyOK {
 		return nil, ErrorFromReply(code, body)
@@ -162,25 +173,26 @@ func ReadOutcomes(code uint8, body []byte, count int) ([]WriteOutcome, error) {
 			o.Err = readPartialWrite(&r)
 		case outcomeError:
 			if o.Err = ReadError(&r); o.Err == nil {
-				r.Fail("outcome of a write")
+				r.Fail("failed write outcome has no error")
 			}
 		case OutcomeNotOwner, OutcomeExpired, OutcomeViewMismatch:
 		default:
-			r.Fail("outcome of a write")
+			r.Fail("unknown write outcome")
 		}
 	}
 	if len(outcomes) != count {
-		r.Fail("number of outcomes")
+		r.Fail("wrong number of write outcomes")
 	}
 	return outcomes, r.End()
 }
 
-// A Prepare is the body of OpPrepare.
+// A Prepare is the body of an OpPrepare, which asks a replica whether a
+// conditional write may be committed.
 type Prepare struct {
 	Cache, Key string
 	OpID       uint64
-	Base       version.Order   // of what the write replaces
-	Version    version.Version // that it will have
+	Base       version.Order   // order of the entry that the write replaces
+	Version    version.Version // version that the write will have
 }
 
 // EncodePrepare returns the body of an OpPrepare.
@@ -192,7 +204,7 @@ func EncodePrepare(p Prepare) []byte {
 	return AppendVersion(b, p.Version)
 }
 
-// ReadPrepare reads the body of an OpPrepare.
+// ReadPrepare decodes the body of an OpPrepare.
 func ReadPrepare(body []byte) (p Prepare, err error) {
 	r := wire.NewReader(body)
 	p.Cache, p.Key, p.OpID = r.String(MaxCacheName), r.String(MaxKeyBytes), r.Uint64()
@@ -200,14 +212,15 @@ func ReadPrepare(body []byte) (p Prepare, err error) {
 	return p, r.End()
 }
 
-// EncodeClear returns the body of OpClear: the operation ID, followed by the body
-// of an OpFloor. In place of the floor, that has the time until which the receiver
-// may assign a floor.
+// EncodeClear returns the body of an OpClear. The body consists of the
+// idempotency key followed by an OpWatermark body. The watermark field holds
+// until, the clock reading after which the receiver must not assign a
+// watermark.
 func EncodeClear(op uint64, cache string, until uint64, shards []int) []byte {
 	return append(wire.AppendUint64(nil, op), EncodeWatermark(cache, version.Version{Time: until}, shards)...)
 }
 
-// ReadClear reads the body of an OpClear.
+// ReadClear decodes the body of an OpClear.
 func ReadClear(body []byte) (op uint64, cache string, until uint64, shards []int, err error) {
 	r := wire.NewReader(body)
 	op = r.Uint64()
@@ -215,7 +228,8 @@ func ReadClear(body []byte) (op uint64, cache string, until uint64, shards []int
 	return op, cache, limit.Time, shards, r.End()
 }
 
-// EncodeShards returns the body of OpFloor.
+// EncodeWatermark returns the body of an OpWatermark, which sets the clear
+// watermark of a cache in the given shards.
 func EncodeWatermark(cache string, watermark version.Version, shards []int) []byte {
 	b := wire.AppendString(nil, cache)
 	b = AppendVersion(b, watermark)
@@ -226,7 +240,7 @@ func EncodeWatermark(cache string, watermark version.Version, shards []int) []by
 	return b
 }
 
-// ReadShards reads the body of an OpFloor.
+// ReadWatermark decodes the body of an OpWatermark.
 func ReadWatermark(body []byte) (cache string, watermark version.Version, shards []int, err error) {
 	r := wire.NewReader(body)
 	cache, watermark, shards = readWatermarkBody(&r)
@@ -238,13 +252,14 @@ func readWatermarkBody(r *wire.Reader) (cache string, watermark version.Version,
 	shards = make([]int, r.Count(ring.Shards, 2))
 	for i := range shards {
 		if shards[i] = int(r.Uint16()); shards[i] >= ring.Shards {
-			r.Fail("shard")
+			r.Fail("shard out of range")
 		}
 	}
 	return cache, watermark, shards
 }
 
-// EncodeCleared is the reply to OpClear: nothing, or which owners did not confirm.
+// EncodeClearResponse returns the reply to an OpClear. partial lists the owners
+// that did not acknowledge the clear, and is nil if all owners did.
 func EncodeClearResponse(partial *PartialWriteError) []byte {
 	if partial == nil {
 		return wire.AppendBool(nil, false)
@@ -252,7 +267,8 @@ func EncodeClearResponse(partial *PartialWriteError) []byte {
 	return appendPartialWrite(wire.AppendBool(nil, true), partial)
 }
 
-// ReadCleared reads the reply to an OpClear. partial is nil when all owners confirmed it.
+// ReadClearResponse decodes the reply to an OpClear. partial is nil if all
+// owners acknowledged the clear.
 func ReadClearResponse(body []byte) (partial *PartialWriteError, err error) {
 	r := wire.NewReader(body)
 	if r.Bool() {
