@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Hashes are part of version 1 of the protocol: members that disagree on them ask each other in vain.
+// Key hashes are part of protocol version 1. Members that disagreed on them
+// would send requests to the wrong owners.
 func TestRingHashGolden(t *testing.T) {
 	for _, tt := range []struct {
 		cache, key string
@@ -28,7 +29,8 @@ func TestRingHashGolden(t *testing.T) {
 	}
 }
 
-// Keys spread over all shards, and the same key in two caches shares its shard no more often than by chance.
+// Keys must be distributed uniformly over the shards, and the shards of equal
+// keys in different caches must be independent.
 func TestRingHashIsUniform(t *testing.T) {
 	const keys = 64 * Shards
 	users, orders := Keyspace("users"), Keyspace("orders")
@@ -41,7 +43,8 @@ func TestRingHashIsUniform(t *testing.T) {
 			same++
 		}
 	}
-	// The counts of a fair hash have mean and variance 64, and this statistic has mean 4,095 and deviation 90.
+	// For a uniform hash, each count has mean and variance 64, and the
+	// chi-squared statistic has mean 4,095 and standard deviation 90.
 	chi := 0.0
 	for _, c := range count {
 		chi += float64((c-64)*(c-64)) / 64

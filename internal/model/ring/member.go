@@ -5,20 +5,20 @@ import (
 	"slices"
 )
 
-// A State says what part a member has in the cluster.
+// A State is the lifecycle stage of a member.
 type State uint8
 
-// The states of a member, in the order in which it goes through them.
+// Member states, in lifecycle order.
 const (
-	// Joining: it is listed and gets writes, and is not read from yet.
+	// Joining members receive writes but do not serve reads yet.
 	Joining State = iota + 1
-	// Active: it owns its share of the shards.
+	// Active members own their share of the shards.
 	Active
-	// Leaving: it hands its shards over and will be gone.
+	// Leaving members are handing off their shards before they shut down.
 	Leaving
 )
 
-// stateNames are those of the states from Joining on.
+// stateNames holds the names of the states, starting with Joining.
 var stateNames = [...]string{"joining", "active", "leaving"}
 
 // String returns "joining", "active" or "leaving".
@@ -29,34 +29,42 @@ func (s State) String() string {
 	return fmt.Sprintf("MemberState(%d)", uint8(s))
 }
 
-// StateOf undoes String. The error says what there is to choose from.
+// ParseState is the inverse of State.String. The error for an unknown name
+// lists the valid names.
 func ParseState(name string) (State, error) {
 	if i := slices.Index(stateNames[:], name); i >= 0 {
 		return Joining + State(i), nil
 	}
-	return 0, fmt.Errorf("peercache: %q is no state of a member: these are %q", name, stateNames)
+	return 0, fmt.Errorf("peercache: unknown member state %q; valid states are %q", name, stateNames)
 }
 
-// A Member is one process of the cluster, as one node sees it.
+// A Member describes one process in the cluster.
 type Member struct {
-	Name        string // Config.Name; not unique
-	Addr        string // Config.Advertise: host:port
-	Zone        string // Config.Zone
-	Weight      int    // Config.Weight
-	State       State  // as it says itself
-	Incarnation uint64 // unique, drawn at Start; the greater of two is the later start, if they are 8 ms apart
+	Name   string // Config.Name; not unique
+	Addr   string // Config.Advertise: host:port
+	Zone   string // Config.Zone
+	Weight int    // Config.Weight
+	State  State  // state published by the member
+	// Incarnation uniquely identifies one run of the process and is generated
+	// at Start. If two members started at least 8 ms apart, the later member
+	// has the greater incarnation.
+	Incarnation uint64
 
-	// Seat is the incarnation by which shards are drawn for it: that of a process before it, whose data it has. 0: its own.
+	// Token is the placement token, which determines the shards that the member
+	// owns. It is the incarnation of an earlier process whose data the member
+	// has restored. If Token is 0, the member's own Incarnation is used.
 	Token uint64
 }
 
 // String returns the member's name and address.
 func (m Member) String() string { return m.Name + " (" + m.Addr + ")" }
 
-// Same reports whether m is the process that o is, whatever was announced of it meanwhile.
+// Same reports whether m and o are the same process, even if their other
+// metadata differs.
 func (m Member) Same(o Member) bool { return m.Incarnation == o.Incarnation }
 
-// Contains reports whether a member of some incarnation is in a list.
+// Contains reports whether members includes a member with the given
+// incarnation.
 func Contains(members []Member, incarnation uint64) bool {
 	return slices.ContainsFunc(members, func(m Member) bool { return m.Incarnation == incarnation })
 }

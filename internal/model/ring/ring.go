@@ -1,4 +1,9 @@
-// Package ring says which members own each shard, and to which shard a key belongs.
+// Package ring maps keys to shards and shards to their owners.
+//
+// A routing table is a pure function of the member list. It does not depend on
+// the network, the clock or earlier tables, so members with the same view
+// compute identical tables on every architecture. Package cluster builds the
+// tables of each view, and the engine packages use them to route requests.
 package ring
 
 import (
@@ -11,67 +16,88 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// The ring is a pure function from the members to a table of each shard's owners. It knows no network, no clock and no
-// earlier table: members with the same view have the same table, bit for bit, on every architecture.
+// Placement algorithm 1 has three parts:
 //
-// How algorithm 1 places copies, and why:
-//
-//  1. Rendezvous hashing (Thaler and Ravishankar 1998): each member scores each shard by itself, the keenest members own
-//     it. A member that comes or goes changes nothing between the others.
-//  2. Scores are weighted by the logarithmic method (Schindelhauer and Schomaker 2005): an exponential draw divided by the
-//     weight. A member's draws are not independent, though: they are one random permutation of 4,096 fixed quantiles.
-//     Every member is then keen on the same number of shards, which takes away half of the variance of its load.
-//  3. What variance remains is cut at bounds (Mirrokni, Thorup and Zadimoghaddam 2016): copies, then primaries, move from
-//     members above their bound, and to members below theirs. See placement.balance for which ones, which matters more
-//     for stability than how many.
+//  1. Rendezvous hashing (Thaler and Ravishankar 1998). Each member has an
+//     independent score for each shard, and the members with the lowest scores
+//     own the shard. Adding or removing a member moves no shards between the
+//     other members.
+//  2. Weighting by the logarithmic method (Schindelhauer and Schomaker 2005). A
+//     score is an exponentially distributed draw divided by the member's
+//     weight. A member's draws are not independent, but a random permutation of
+//     4,096 fixed quantiles. Every member thus has the same number of low
+//     scores, which halves the variance of its load.
+//  3. Bounded loads (Mirrokni, Thorup and Zadimoghaddam 2016). To cap the
+//     remaining variance, first copies and then primaries are moved away from
+//     members above their upper bound and to members below their lower bound.
+//     For stability, the choice of moves matters more than their number; see
+//     placement.balance.
 
 const (
-	// Shards is the number of fixed slices of the key space. It is part of the protocol: the handshake compares it.
+	// Shards is the fixed number of partitions of the key space. It is part of
+	// the protocol, and peers verify it in the handshake.
 	Shards = 1 << shardBits
 
-	// Algorithm is the newest version of the placement that this code knows. Any change to a table is a new version.
+	// Algorithm is the newest placement algorithm that this package implements.
+	// Any change to the resulting tables requires a new algorithm number.
 	Algorithm = 1
 
-	maxRingMembers = 1 << 16 // owners are 16-bit indices
-	maxRingWeight  = 1 << 16 // scores of greater weights would not fit 64 bits
+	maxRingMembers = 1 << 16 // owners are stored as 16-bit indices
+	maxRingWeight  = 1 << 16 // greater weights would overflow 64-bit scores
 
-	hasToken = 1 << 7 // beside a state that is hashed: a seat follows
+	hasToken = 1 << 7 // set in a digest's state byte if a token follows
 )
 
-// A Table maps each shard to its owners. It is immutable; all methods may be called concurrently.
+// A Table is a routing table, which maps each shard to its owners. It is
+// immutable and safe for concurrent use.
 type Table struct {
-	Members []Member // sorted by incarnation
-	replicationFactor  int      // length of every owner list: the copies asked for, or all members if there are fewer
-	flat    []uint16 // owner lists of all shards, one after the other
-	counts  [][2]int // by member: the shards that it owns, and those of them that it is the primary of
-	digest     uint64
+	Members           []Member // sorted by incarnation
+	replicationFactor int      // length of each owner list; at most len(Members)
+	flat              []uint16 // concatenated owner lists of all shards
+	counts            [][2]int // number of owned shards and of primary shards, by member
+	digest            uint64
 }
 
-// New places copies of each shard on members. The result depends on nothing but the arguments, and not on the order of
-// members, of which it keeps no part. An unknown algorithm means the newest known one below it; copies below 1 count as 1.
-// Without members no shard has owners. Of more than 65,536 members the first 65,536 by incarnation are owners.
+// New returns a table that assigns the given number of copies of each shard to
+// members. The result depends only on the arguments, and not on the order of
+// members. New does not retain the slice. An unknown algorithm selects the
+// newest known algorithm below it, and copies below 1 is treated as 1. If
+// members is empty, shards have no owners. At most 65,536 members, those with
+// the lowest incarnations, become owners.
 //
-// No member holds more than 1.13 times its share of copies or of primaries, nor, in clusters of up to 64 members, less than
-// 0.87 times; in larger ones it may fall short by 1.5 times the square root of its share. Tiny shares have a shard of play.
-// (Zones that leave too little choice could prevent it; none that was tried did.) Shares are proportional to weights, but a
-// member holds one copy of a shard at most, and a zone no more than it must: of weights 100, 1 and 1 with two copies, the
-// first holds all shards, the others half of them each, while the first is the primary of 98 %.
+// No member gets more than 1.13 times its fair share of copies or of primaries.
+// In clusters of up to 64 members, no member gets less than 0.87 times its
+// share. In larger clusters, a member may fall short by 1.5 times the square
+// root of its share. Very small shares may be off by one shard. Restrictive
+// zone layouts could in theory violate these bounds, but no tested layout has.
 //
-// Copies of a shard are in distinct zones if there are enough zones; else no zone holds more of them than it must. This
-// comes before balance: a zone with one member beside another zone gives that member a copy of every shard. State is
-// covered by the digest and does not move anything.
+// Shares are proportional to weights, except that a member holds at most one
+// copy of a shard and a zone holds no more copies than necessary. For example,
+// with weights 100, 1 and 1 and two copies, the first member owns all shards
+// and is the primary of 98% of them, and the other two members own half of the
+// shards each.
 //
-// A member with the Seat of one that is gone gets the shards that this one would have, if all else is as it was.
+// The copies of a shard are placed in distinct zones if there are enough zones,
+// and are otherwise spread as evenly as possible. Zone diversity takes
+// precedence over balance: if one of two zones has a single member, that member
+// gets a copy of every shard. A member's State affects the digest but not the
+// placement.
 //
-// When a member dies, the next primary of its shards is one of the owners that are left in 99 % of the cases. Zones weaken
-// this: the copy that is made up for is in the zone of the dead member, and with z zones it is the primary in one of z
-// cases. (That a member is new to a shard cannot be seen in the members alone, and no zone is better than another.)
+// A member whose Token is the incarnation of a departed member gets that
+// member's shards, provided that the rest of the cluster is unchanged.
+//
+// When a member dies, the new primary of each of its shards is a surviving
+// owner in 99% of cases. Zones weaken this property. The replacement copy is
+// placed in the dead member's zone, and with z zones it becomes the primary in
+// one of z cases. This is unavoidable, because the member list does not reveal
+// which owner is new to a shard and all zones are treated alike.
 func New(algorithm uint8, copies int, members []Member) *Table {
 	t := &Table{}
 	t.Members, t.digest = canonical(algorithm, copies, members)
 	t.Members = t.Members[:min(len(t.Members), maxRingMembers)]
 	if t.replicationFactor = min(max(copies, 1), len(t.Members)); t.replicationFactor > 0 {
-		t.flat = placeShards(t.Members, t.replicationFactor) // by the only algorithm yet
+		// Algorithm 1 is the only placement algorithm so far.
+		t.flat = placeShards(t.Members, t.replicationFactor)
 	}
 	t.counts = make([][2]int, len(t.Members))
 	for p, o := range t.flat {
@@ -83,27 +109,37 @@ func New(algorithm uint8, copies int, members []Member) *Table {
 	return t
 }
 
-// MadeOf tells whether New would return an equal table for these arguments, without building it.
+// Matches reports whether New would return a table equal to t for these
+// arguments. It is much cheaper than building the table.
 func (t *Table) Matches(algorithm uint8, copies int, members []Member) bool {
 	_, sum := canonical(algorithm, copies, members)
 	return sum == t.digest
 }
 
-// canonical returns the members sorted by incarnation, with their effective weights, and the digest of a table over them.
+// canonical returns a copy of members, sorted by incarnation and with weights
+// clamped to the valid range, and the digest of their table.
 func canonical(algorithm uint8, copies int, members []Member) ([]Member, uint64) {
 	sorted := slices.Clone(members)
 	for i := range sorted {
 		sorted[i].Weight = min(max(sorted[i].Weight, 1), maxRingWeight)
 	}
-	// Equal incarnations do not occur; the further fields only keep the result independent of the order if they do.
+	// Incarnations should be unique. The other fields break ties so that the
+	// result is independent of the input order even if they are not.
 	slices.SortFunc(sorted, func(a, b Member) int {
-		return cmp.Or(cmp.Compare(a.Incarnation, b.Incarnation), cmp.Compare(a.Name, b.Name),
-			cmp.Compare(a.Zone, b.Zone), cmp.Compare(a.Weight, b.Weight), cmp.Compare(a.State, b.State), cmp.Compare(a.Token, b.Token))
+		return cmp.Or(
+			cmp.Compare(a.Incarnation, b.Incarnation),
+			cmp.Compare(a.Name, b.Name),
+			cmp.Compare(a.Zone, b.Zone),
+			cmp.Compare(a.Weight, b.Weight),
+			cmp.Compare(a.State, b.State),
+			cmp.Compare(a.Token, b.Token),
+		)
 	})
 	return sorted, digestOf(max(1, min(algorithm, Algorithm)), max(copies, 1), sorted)
 }
 
-// digestOf hashes all that a table depends on, and states. Texts carry their length: no two inputs give the same bytes.
+// digestOf hashes all inputs of a table and the members' states. Strings are
+// length-prefixed so that distinct inputs never have the same encoding.
 func digestOf(algorithm uint8, copies int, members []Member) uint64 {
 	text := func(b []byte, s string) []byte {
 		return append(binary.LittleEndian.AppendUint64(b, uint64(len(s))), s...)
@@ -124,27 +160,31 @@ func digestOf(algorithm uint8, copies int, members []Member) uint64 {
 	return xxhash.Sum64(b)
 }
 
-// Digest identifies the table: members compare it to know whether they agree on every owner.
+// Digest returns a hash that identifies the table. Members with equal digests
+// agree on the owners of every shard.
 func (t *Table) Digest() uint64 { return t.digest }
 
-// Owners returns the indices of the shard's owners, the primary first and then in the order in which they would follow it.
-// The slice is the table's own: callers do not change it.
+// Owners returns the member indices of the shard's owners. The primary comes
+// first, followed by the replicas in failover order. The caller must not modify
+// the slice.
 func (t *Table) Owners(shard int) []uint16 {
 	lo, hi := shard*t.replicationFactor, (shard+1)*t.replicationFactor
 	return t.flat[lo:hi:hi]
 }
 
-// Member returns the member with an index that owners or index returned.
+// Member returns the member with index i, as returned by Owners or Index.
 func (t *Table) Member(i int) Member { return t.Members[i] }
 
-// Index returns the index of the member with that incarnation.
+// Index returns the index of the member with the given incarnation, and reports
+// whether the table has such a member.
 func (t *Table) Index(incarnation uint64) (int, bool) {
 	return slices.BinarySearchFunc(t.Members, incarnation, func(m Member, want uint64) int {
 		return cmp.Compare(m.Incarnation, want)
 	})
 }
 
-// Position returns the member's place among the shard's owners, 0 for the primary, or -1 if it is none of them.
+// ReplicaIndex returns the member's position in the shard's owner list. It
+// returns 0 for the primary and -1 if the member is not an owner.
 func (t *Table) ReplicaIndex(incarnation uint64, shard int) int {
 	for p, o := range t.Owners(shard) {
 		if t.Members[o].Incarnation == incarnation {
@@ -154,10 +194,13 @@ func (t *Table) ReplicaIndex(incarnation uint64, shard int) int {
 	return -1
 }
 
-// Owns tells whether the member is an owner of the shard.
-func (t *Table) Owns(incarnation uint64, shard int) bool { return t.ReplicaIndex(incarnation, shard) >= 0 }
+// Owns reports whether the member is an owner of the shard.
+func (t *Table) Owns(incarnation uint64, shard int) bool {
+	return t.ReplicaIndex(incarnation, shard) >= 0
+}
 
-// Count returns how many shards the member owns, and of how many of them it is the primary.
+// Count returns the number of shards that the member owns and the number of
+// shards for which it is the primary.
 func (t *Table) Count(incarnation uint64) (copies, primaries int) {
 	i, ok := t.Index(incarnation)
 	if !ok {
@@ -166,39 +209,43 @@ func (t *Table) Count(incarnation uint64) (copies, primaries int) {
 	return t.counts[i][0], t.counts[i][1]
 }
 
-// Keyspace returns what a cache's name adds to the hash of its keys, so that a key lands independently in each cache.
-// Keyspace and Hash are part of version 1 of the protocol: every member must compute the same.
+// Keyspace returns the hash seed for the keys of a cache, so that equal keys in
+// different caches map to independent shards. Keyspace and Hash are part of
+// protocol version 1 and must give the same results on every member.
 func Keyspace(cache string) uint64 { return Mix(xxhash.Sum64String(cache)) }
 
-// Hash returns the 64-bit hash of a key in a cache: the mixed exclusive or of xxhash64(key) and the keyspace.
+// Hash returns the 64-bit hash of a key in the cache with the given keyspace.
 func Hash(keyspace uint64, key string) uint64 { return Mix(xxhash.Sum64String(key) ^ keyspace) }
 
-// ShardOfHash returns the shard of a key with that hash: its top bits.
+// ShardOfHash returns the shard for a key hash, which is given by the top bits
+// of the hash.
 func ShardOfHash(hash uint64) int { return int(hash >> (64 - shardBits)) }
 
-// FirstHash returns the least hash of a key in a shard.
+// FirstHash returns the smallest key hash that maps to the shard.
 func FirstHash(shard int) uint64 { return uint64(shard) << (64 - shardBits) }
 
 // ShardOf returns the shard of a key in a cache.
 func ShardOf(keyspace uint64, key string) int { return ShardOfHash(Hash(keyspace, key)) }
 
-// Mix is a bijection after which every bit depends on every bit (Stafford's Mix13, the finalizer of SplitMix64 in
-// Steele, Lea and Flood 2014).
+// Mix is a bijective hash in which every output bit depends on every input bit.
+// It is Stafford's Mix13, the finalizer of SplitMix64 (Steele, Lea and Flood
+// 2014).
 func Mix(x uint64) uint64 {
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb
 	return x ^ x>>31
 }
 
-// Fixed-point formats. There are no floating-point scores: their last bit might depend on the
-// architecture.
+// Fixed-point formats. Scores avoid floating point because its rounding can
+// differ between architectures.
 const (
-	drawBits  = 32 - shardBits // fraction of a draw below its rank
-	curveBits = 32             // fraction of an exponential quantile
-	shareBits = 16             // fraction of a share in shards
+	drawBits  = 32 - shardBits // fractional bits of a draw; the integer part is its rank
+	curveBits = 32             // fractional bits of an exponential quantile
+	shareBits = 16             // fractional bits of a share, measured in shards
 )
 
-// placeShards returns the owner lists of all shards, copies to each. There are at least as many members as copies.
+// placeShards returns the concatenated owner lists of all shards, each of
+// length copies. It requires len(members) >= copies.
 func placeShards(members []Member, copies int) []uint16 {
 	b := newPlacement(members, copies)
 	b.pickOwners()
@@ -224,31 +271,46 @@ func placeShards(members []Member, copies int) []uint16 {
 	return b.flat
 }
 
-// A placement is the scratch space of one placement. Slices without another comment are indexed by member.
+// A placement holds the working state of placeShards. Slices are indexed by
+// member unless noted otherwise.
 type placement struct {
-	copies    int
-	draws     [][Shards]uint32   // a permutation of the ranks, each with a random fraction: rank 0 is the keenest
-	curve     [Shards + 1]uint64 // rank to quantile of the exponential distribution
-	allMembers  []int              // all indices
-	weights   []uint64
-	inverseWeights      []uint64 // reciprocal of the weight
-	zones     []int
-	zoneCount int
-	zoneLimit int // greatest number of copies of one shard in one zone
+	copies int
+	// draws holds a random permutation of the ranks for each member, with a
+	// random fraction added to each rank. Rank 0 yields the lowest score.
+	draws          [][Shards]uint32
+	curve          [Shards + 1]uint64 // quantiles of the exponential distribution, by rank
+	allMembers     []int              // indices of all members
+	weights        []uint64
+	inverseWeights []uint64 // fixed-point reciprocals of weights
+	zones          []int
+	zoneCount      int
+	zoneLimit      int // maximum number of copies of a shard per zone
 
-	flat   []uint16 // owner lists, as in the table; sorted by score but for what balance moves
-	shares []uint64 // proportional share in shards, fixed point: of copies, later of primaries
-	lo, hi []int    // bounds of load
-	load   []int    // shards held: copies, later primaries
+	// flat holds the owner lists, as in Table.flat. Each list is sorted by
+	// score, except for the moves made by balance.
+	flat []uint16
+	// shares holds each member's fair share in shards, in fixed point. Like
+	// load, it counts copies in the first pass and primaries in the second.
+	shares []uint64
+	lo, hi []int // lower and upper bounds for load
+	load   []int // number of copies or primaries currently assigned
 }
 
 func newPlacement(members []Member, copies int) *placement {
 	n := len(members)
 	b := &placement{
-		copies: copies, draws: make([][Shards]uint32, n), weights: make([]uint64, n), inverseWeights: make([]uint64, n),
-		zones: make([]int, n), shares: make([]uint64, n), lo: make([]int, n), hi: make([]int, n), load: make([]int, n),
+		copies:         copies,
+		draws:          make([][Shards]uint32, n),
+		weights:        make([]uint64, n),
+		inverseWeights: make([]uint64, n),
+		zones:          make([]int, n),
+		shares:         make([]uint64, n),
+		lo:             make([]int, n),
+		hi:             make([]int, n),
+		load:           make([]int, n),
 	}
-	// The expected values of 4,096 ordered exponential draws are sums of reciprocals (Rényi 1953): no logarithm needed.
+	// The expected values of 4,096 sorted exponential draws are partial sums of
+	// reciprocals (Rényi 1953), so no logarithm is needed.
 	for j := range uint64(Shards) {
 		b.curve[j+1] = b.curve[j] + (1<<curveBits)/(Shards-j)
 	}
@@ -257,7 +319,9 @@ func newPlacement(members []Member, copies int) *placement {
 	tokens := make(map[uint64]bool)
 	for i, m := range members {
 		token := m.Token
-		if token == 0 || tokens[token] { // it is the first one's: of two members with the same draws neither could stand in for the other
+		// If several members have the same token, only the first uses it.
+		// Members with identical draws could not take over each other's shards.
+		if token == 0 || tokens[token] {
 			token = m.Incarnation
 		}
 		tokens[token] = true
@@ -269,8 +333,9 @@ func newPlacement(members []Member, copies int) *placement {
 		if !ok {
 			zone = len(sizes)
 			sizes = append(sizes, 0)
-			// Were all members without a zone one zone, the first that gets one in a rolling change of configuration
-			// would have to hold a copy of everything.
+			// Each member without a zone forms its own zone. If they shared a
+			// zone, the first member to get a zone in a rolling configuration
+			// change would have to hold a copy of every shard.
 			if m.Zone != "" {
 				zoneIndex[m.Zone] = zone
 			}
@@ -289,7 +354,8 @@ func newPlacement(members []Member, copies int) *placement {
 	return b
 }
 
-// drawShards fills draws with a permutation (Fisher and Yates, inside out) made by SplitMix64 from the seat.
+// drawShards fills draws with a random permutation, using the inside-out
+// Fisher-Yates shuffle and a SplitMix64 generator seeded with token.
 func drawShards(draws *[Shards]uint32, token uint64) {
 	state := Mix(token)
 	for i := range draws {
@@ -301,8 +367,9 @@ func drawShards(draws *[Shards]uint32, token uint64) {
 	}
 }
 
-// score tells how far the member is from wanting the shard; the lowest scores own it. It is an exponential draw with the
-// member's weight as its rate, and depends on no other member.
+// score returns the rendezvous score of member m for the shard. The members
+// with the lowest scores own the shard. The score is an exponential draw whose
+// rate is the member's weight, and is independent of all other members.
 func (b *placement) score(shard int, m uint16) uint64 {
 	d := b.draws[m][shard]
 	rank, fraction := d>>drawBits, uint64(d&(1<<drawBits-1))
@@ -312,14 +379,16 @@ func (b *placement) score(shard int, m uint16) uint64 {
 
 func (b *placement) owners(shard int) []uint16 { return b.flat[shard*b.copies : (shard+1)*b.copies] }
 
-// pick gives each shard the members with the lowest scores that the zone limit allows. The sets that it allows are a
-// matroid, so that looking at members one by one and exchanging the worst finds the best set, whatever the order.
+// pickOwners assigns each shard to the members with the lowest scores, subject
+// to the zone limit. The permitted owner sets form a matroid, so greedily
+// replacing the worst owner finds the optimal set regardless of the order of
+// the members.
 func (b *placement) pickOwners() {
 	type candidate struct {
 		score uint64
 		m     uint16
 	}
-	const free = math.MaxUint64 // no member's score
+	const free = math.MaxUint64 // marks an empty slot; greater than any score
 	best := slices.Repeat([]candidate{{score: free}}, Shards*b.copies)
 	for i := range b.zones {
 		m := uint16(i)
@@ -328,7 +397,9 @@ func (b *placement) pickOwners() {
 			if score >= set[b.copies-1].score {
 				continue
 			}
-			at, inZone := b.copies-1, 0 // the place to vacate: the last, or the last of a zone that is at its limit
+			// Find the slot to vacate. This is the last slot or, if m's zone is
+			// at its limit, the last slot that the zone occupies.
+			at, inZone := b.copies-1, 0
 			for p := b.copies - 1; p >= 0; p-- {
 				if set[p].score != free && b.zones[set[p].m] == b.zones[m] {
 					if inZone++; inZone == 1 {
@@ -354,8 +425,10 @@ func (b *placement) pickOwners() {
 	}
 }
 
-// setShares sets the shares of copies: proportional to weight, at most one copy of each shard to a member, and zoneLimit
-// copies of each shard to a zone. What a limit cuts off goes to the others in proportion.
+// setShares computes each member's fair share of copies. Shares are
+// proportional to weight, but are capped at one copy of each shard per member
+// and zoneLimit copies per zone. The excess is redistributed to the other
+// members by weight.
 func (b *placement) setShares() {
 	perMember := func(int) uint64 { return Shards << shareBits }
 	perZone := uint64(b.zoneLimit) * Shards << shareBits
@@ -388,13 +461,15 @@ func (b *placement) setShares() {
 	}
 }
 
-// setPrimaryShares replaces the shares of copies by those of primaries: proportional to weight, and not above the former.
+// setPrimaryShares replaces each member's share of copies with its share of
+// primaries, which is proportional to weight and capped at the share of copies.
 func (b *placement) setPrimaryShares() {
 	copies := slices.Clone(b.shares)
 	b.distribute(b.allMembers, Shards<<shareBits, func(i int) uint64 { return copies[i] })
 }
 
-// fill divides total between members by weight, none above its limit. The limits together are at least total.
+// distribute divides total among members in proportion to their weights,
+// capping each share at its limit. The limits must sum to at least total.
 func (b *placement) distribute(members []int, total uint64, limit func(int) uint64) {
 	for {
 		var weight uint64
@@ -419,40 +494,49 @@ func (b *placement) distribute(members []int, total uint64, limit func(int) uint
 	}
 }
 
-// setBounds sets the loads that balance allows, within 13 % of the share, or one shard if that is more. With many members
-// shares are small, and would fall short so often that to prevent it moved more shards at each join and leave than it is
-// worth; their lower bound is 1.5 square roots of the share.
+// setBounds computes the range of loads that balance allows for each member.
+// The range is within 13% of the member's share, or within one shard if that is
+// wider.
+//
+// In large clusters, shares are small and often fall short, and correcting that
+// would move too many shards on every join and leave. The lower bound is then
+// relaxed to 1.5 times the square root of the share below the share.
 func (b *placement) setBounds() {
 	const fractionMask = 1<<shareBits - 1
 	for i, share := range b.shares {
 		up, down := int((share+fractionMask)>>shareBits), int(share>>shareBits)
 		slack := 1
 		if len(b.shares) > 64 {
-			slack = max(1, int(math.Sqrt(float64(9*down/4)))) // Sqrt rounds correctly everywhere
+			// Sqrt is correctly rounded on all architectures
+			slack = max(1, int(math.Sqrt(float64(9*down/4))))
 		}
 		b.hi[i] = min(Shards, max(int(share*113/100>>shareBits), up+1))
 		b.lo[i] = max(0, min(int((share*87/100+fractionMask)>>shareBits), down-slack))
 	}
 }
 
-// A transfer takes a copy of a shard, or its primacy, from one member and gives it to another.
+// A transfer moves a copy of a shard, or the role of primary, from one member
+// to another.
 type transfer struct {
 	key      uint64
 	shard    int
 	from, to uint16
 }
 
-// balance moves copies (or primaries, between the owners of a shard) until loads are within bounds:
-// first from members above theirs to any with room, then to members below theirs from any that can
-// spare. No move breaks the bound of another member, so nothing cascades. A bound that no single
-// move can reach is left.
+// balance moves copies between members until all loads are within bounds. If
+// primaries is true, it instead moves the role of primary among each shard's
+// owners. It first relieves members above their upper bound, and then tops up
+// members below their lower bound. A move never violates another member's
+// bounds, so moves do not cascade. A violation that no single move can fix is
+// left in place.
 //
-// Of all possible moves those to the receiver with the lowest score come first, that is, where the
-// shard's owners before and after are all keen. This keeps tables stable: a copy that has just been
-// filled in for a dead owner is held by the least keen of the shard's owners; the keener the
-// receiver of a primacy, the less likely it is that it came last, and has no data yet. (By the
-// difference of scores, twice as many primaries are without data after a death; by the giver's
-// score, eight times as many.)
+// Moves are made in ascending order of the receiver's score, which favors
+// shards whose old and new owners all have low scores. This keeps tables
+// stable. The member that replaces a dead owner has the highest score among the
+// shard's owners, so a receiver with a low score is unlikely to be a new owner
+// without data. Ordering by score difference leaves twice as many primaries
+// without data after a failure, and ordering by the donor's score leaves eight
+// times as many.
 func (b *placement) balance(primaries bool) {
 	for i := range b.zones {
 		from := uint16(i)
@@ -483,17 +567,18 @@ func (b *placement) balance(primaries bool) {
 	}
 }
 
-// moveAll makes the best moves, at most one per shard, until missing is zero or no move is left.
+// moveAll applies the best moves, at most one per shard in each round, until
+// missing returns zero or no move is possible.
 func (b *placement) moveAll(missing func() int, best func(shard int) (transfer, bool), primaries bool) {
 	for n := missing(); n > 0; n = missing() {
-		var list []transfer // the n lowest keys, sorted
+		var list []transfer // the n moves with the lowest keys, sorted
 		for s := range Shards {
 			move, ok := best(s)
 			if !ok || len(list) == n && move.key >= list[n-1].key {
 				continue
 			}
 			at, _ := slices.BinarySearchFunc(list, move.key, func(m transfer, key uint64) int {
-				return cmp.Or(cmp.Compare(m.key, key), -1) // behind equal keys: by ascending shard
+				return cmp.Or(cmp.Compare(m.key, key), -1) // break ties by ascending shard
 			})
 			list = slices.Insert(list[:min(len(list), n-1)], at, move)
 		}
@@ -502,7 +587,9 @@ func (b *placement) moveAll(missing func() int, best func(shard int) (transfer, 
 		}
 		for _, m := range list {
 			if b.load[m.from] <= b.lo[m.from] || b.load[m.to] >= b.hi[m.to] {
-				continue // earlier moves have used up the play; the next round looks for another
+				// An earlier move used up the slack. The next round looks for
+				// another move.
+				continue
 			}
 			set := b.owners(m.shard)
 			if primaries {
@@ -518,7 +605,8 @@ func (b *placement) moveAll(missing func() int, best func(shard int) (transfer, 
 	}
 }
 
-// allowed tells whether the shard (or its primacy) may go from one member to another, loads aside.
+// allowed reports whether a copy of the shard, or its role of primary, may move
+// from one member to another. It does not consider loads.
 func (b *placement) allowed(primaries bool, shard int, from, to uint16) bool {
 	set := b.owners(shard)
 	if primaries {

@@ -15,7 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// ringMembers returns n equal members with random incarnations, the same for the same seed.
+// ringMembers returns n members of equal weight, with pseudo-random
+// incarnations determined by seed.
 func ringMembers(n int, seed uint64) []Member {
 	r := rand.New(rand.NewPCG(seed, uint64(n)))
 	members := make([]Member, n)
@@ -29,7 +30,8 @@ func ringWithout(members []Member, i int) []Member {
 	return slices.Delete(slices.Clone(members), i, i+1)
 }
 
-// ringLoads returns how many copies and primaries each member has, by index.
+// ringLoads returns the number of copies and primaries of each member, by
+// member index.
 func ringLoads(t *Table) (copies, primaries []int) {
 	copies, primaries = make([]int, len(t.Members)), make([]int, len(t.Members))
 	for s := range Shards {
@@ -43,7 +45,8 @@ func ringLoads(t *Table) (copies, primaries []int) {
 	return copies, primaries
 }
 
-// requireSoundTable checks what holds for every table.
+// requireValidTable checks that every shard has the expected number of distinct
+// owners.
 func requireValidTable(t *testing.T, tb *Table, copies, members int) {
 	t.Helper()
 	require.Len(t, tb.Members, members)
@@ -57,16 +60,22 @@ func requireValidTable(t *testing.T, tb *Table, copies, members int) {
 	}
 }
 
-// ringTransition is what happens to a table when one member, gone, leaves it, or seen backwards joins it.
+// A ringTransition measures how a table changes when one member leaves or,
+// equivalently, joins.
 type ringTransition struct {
-	// held is the number of (shard, copy) placements of the member: what its leaving, or its joining, must move. moved is
-	// the number of pairs (shard, owner) of the table without it that the table with it lacks: what its leaving does move.
-	// Both tables have as many pairs in all, so that this is also the number of pairs that its joining does move. Places
-	// in the order of a shard's owners do not count, for no data moves when they change.
+	// owned is the number of copies that the member holds, and thus the minimum
+	// number of copies that must move. moved is the number of copies that
+	// actually move, that is, the (shard, owner) pairs that exist only in the
+	// table without the member. Both tables have the same number of pairs, so a
+	// join and a leave move equally many. The order of a shard's owners is
+	// ignored, because changing it moves no data.
 	owned, moved int
-	// primaries counts the member's primary shards; cold those of them whose next primary was not an owner before.
+	// primaries is the number of shards for which the member is the primary.
+	// cold is the number of these shards whose new primary was not an owner
+	// before.
 	primaries, cold int
-	// elsewhere counts other shards whose primary in the table without the member was not an owner before.
+	// otherCold is the number of other shards whose new primary was not an
+	// owner before.
 	otherCold int
 }
 
@@ -78,7 +87,7 @@ func (tr *ringTransition) add(o ringTransition) {
 	tr.otherCold += o.otherCold
 }
 
-// incarnations lists the owners of a shard.
+// incarnations returns the incarnations of a shard's owners.
 func incarnations(t *Table, shard int) (owners []uint64) {
 	for _, i := range t.Owners(shard) {
 		owners = append(owners, t.Member(int(i)).Incarnation)
@@ -112,8 +121,8 @@ func ringTransitionOf(with, without *Table, gone uint64) ringTransition {
 	return tr
 }
 
-// ringSizes are the cluster sizes of the targets, with how many sets of incarnations are tried, and every which member
-// leaves.
+// ringSizes lists the cluster sizes to test. For each size, sets is the number
+// of random member sets, and every step-th member is removed in turn.
 var ringSizes = []struct{ members, sets, step int }{
 	{3, 5, 1}, {4, 4, 1}, {5, 4, 1}, {7, 3, 1}, {10, 3, 1}, {16, 2, 2}, {23, 2, 5}, {30, 3, 5}, {50, 2, 9}, {65, 2, 13}, {100, 2, 13},
 }
@@ -132,8 +141,9 @@ func TestRingBalanceOfEqualMembers(t *testing.T) {
 	}
 }
 
-// A join or a leave moves little more than it must. When a member dies its replicas become primaries, and hardly any other
-// shard gets a primary without data.
+// A join or a leave must move few more copies than the minimum. When a member
+// dies, its replicas must become the primaries, and almost no other shard may
+// get a primary without data.
 func TestRingTransitions(t *testing.T) {
 	long.Test(t)
 	for _, size := range ringSizes {
@@ -143,7 +153,7 @@ func TestRingTransitions(t *testing.T) {
 				limit = 1.05
 			}
 			if copies == 1 && size.members > 16 {
-				limit = 1.10 // shares are half those of two copies
+				limit = 1.10 // shares are half as large as with two copies
 				if size.members > 30 {
 					limit = 1.60
 				}
@@ -166,7 +176,9 @@ func TestRingTransitions(t *testing.T) {
 					all.add(tr)
 				}
 			}
-			// With many members one has a few dozen primary shards, and one percent of them is none: count them together.
+			// In a large cluster, each member has only a few dozen primary
+			// shards. That is too few for a 1% limit, so check the total over
+			// all members.
 			if copies > 1 {
 				require.LessOrEqual(t, all.cold*100, all.primaries, "%d members, %d copies", size.members, copies)
 			}
@@ -183,7 +195,7 @@ func TestRingWeights(t *testing.T) {
 		{"double", 2, []int{1, 1, 1, 1, 2, 2}},
 		{"one copy", 1, []int{1, 2, 3, 4, 5}},
 		{"one to four", 2, []int{1, 2, 3, 4, 1, 2, 3, 4, 1, 2, 3, 4}},
-		{"just feasible", 2, []int{1, 1, 2}}, // a copy of every shard on the last
+		{"just feasible", 2, []int{1, 1, 2}}, // the last member owns every shard
 		{"one heavy", 2, []int{8, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1, 1}},
 		{"one light", 2, []int{8, 8, 8, 8, 1}},
 		{"three copies", 3, []int{1, 2, 3, 4, 5, 6, 7, 8}},
@@ -214,7 +226,8 @@ func TestRingWeights(t *testing.T) {
 	}
 }
 
-// Weights that ask for more than one copy of each shard: the rest is shared by the others, primaries stay proportional.
+// If a weight calls for more than one copy of each shard, the excess goes to
+// the other members. Primaries remain proportional to weight.
 func TestRingInfeasibleWeights(t *testing.T) {
 	members := ringMembers(3, 1)
 	members[0].Weight = 100
@@ -236,8 +249,8 @@ func TestRingZones(t *testing.T) {
 	tests := []struct {
 		name   string
 		copies int
-		sizes  []int // members of each zone
-		most   int   // copies of a shard in one zone
+		sizes  []int // number of members in each zone
+		most   int   // maximum number of copies of a shard per zone
 	}{
 		{"two zones", 2, []int{5, 5}, 1},
 		{"three zones", 2, []int{3, 3, 3}, 1},
@@ -274,7 +287,8 @@ func TestRingZones(t *testing.T) {
 						}
 					}
 				}
-				// Whatever its size, a zone balances what it holds.
+				// Within each zone, the load must be balanced regardless of the
+				// zone's size.
 				inZone := make(map[string][]int)
 				for _, m := range members {
 					c, _ := tb.Count(m.Incarnation)
@@ -288,7 +302,8 @@ func TestRingZones(t *testing.T) {
 					mean := float64(sum) / float64(len(copies))
 					require.LessOrEqual(t, float64(slices.Max(copies)), 1.30*mean, zone)
 				}
-				// As large a part as the zones allow is in proportion to size.
+				// As far as the zone limit allows, a zone's load must be
+				// proportional to its size.
 				if tt.name == "unequal three" {
 					c, p := ringLoads(tb)
 					require.LessOrEqual(t, float64(slices.Max(c)), 1.13*Shards/5)
@@ -299,15 +314,16 @@ func TestRingZones(t *testing.T) {
 	}
 }
 
-// A member without a zone is a zone of its own: without any zones nothing is limited, and a member that gets the first one
-// gets no more work by it.
+// A member without a zone forms its own zone. A cluster without zones is
+// therefore unconstrained, and the first member to get a zone does not receive
+// extra load.
 func TestRingUnknownZones(t *testing.T) {
 	members := ringMembers(8, 1)
 	none := New(1, 2, members)
 	for i := range members {
 		members[i].Zone = "z" + strconv.Itoa(i)
 	}
-	require.Equal(t, none.flat, New(1, 2, members).flat, "all different is the same as none")
+	require.Equal(t, none.flat, New(1, 2, members).flat, "one zone per member must give the same table as no zones")
 
 	members = ringMembers(8, 1)
 	members[3].Zone = "a"
@@ -373,10 +389,11 @@ func TestRingIndexPositionCount(t *testing.T) {
 	require.Zero(t, c0+p0)
 
 	owners := tb.Owners(0)
-	require.Equal(t, 3, cap(owners), "appending to a list must not write into the next one")
+	require.Equal(t, 3, cap(owners), "appending to a list must not overwrite the next shard's list")
 }
 
-// Only its arguments matter to New, not their order, nor what happens to the slice.
+// The result of New must not depend on the order of the members or on later
+// changes to the slice.
 func TestRingIsPure(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	members := ringMembers(12, 1)
@@ -389,11 +406,11 @@ func TestRingIsPure(t *testing.T) {
 		r.Shuffle(len(shuffled), func(i, j int) { shuffled[i], shuffled[j] = shuffled[j], shuffled[i] })
 		given := slices.Clone(shuffled)
 		got := New(1, 2, shuffled)
-		require.Equal(t, given, shuffled, "the argument is not sorted in place")
+		require.Equal(t, given, shuffled, "New must not sort its argument")
 		clear(shuffled)
 		require.Equal(t, want, got)
 	}
-	require.Equal(t, want, New(7, 2, members), "an unknown algorithm is the newest known one")
+	require.Equal(t, want, New(7, 2, members), "an unknown algorithm must select the newest known algorithm")
 	require.Equal(t, want, New(0, 2, members))
 }
 
@@ -409,14 +426,14 @@ func TestRingDigest(t *testing.T) {
 		require.True(t, tb.Matches(1, copies, edited))
 		return tb.Digest()
 	}
-	seen := map[uint64]string{digest(2, nil): "as it is"}
+	seen := map[uint64]string{digest(2, nil): "unchanged"}
 	for name, edit := range map[string]func(m []Member){
 		"name":        func(m []Member) { m[1].Name = "x" },
 		"incarnation": func(m []Member) { m[1].Incarnation++ },
 		"weight":      func(m []Member) { m[1].Weight = 2 },
 		"zone":        func(m []Member) { m[1].Zone = "a" },
 		"state":       func(m []Member) { m[1].State = Leaving },
-		"seat":        func(m []Member) { m[1].Token = 7 },
+		"token":       func(m []Member) { m[1].Token = 7 },
 		"joining":     func(m []Member) { m[1].State = Joining },
 		"zone moved":  func(m []Member) { m[0].Zone, m[1].Zone = "", "a" },
 		"other names": func(m []Member) { m[0].Name, m[1].Name = m[1].Name, m[0].Name },
@@ -428,7 +445,7 @@ func TestRingDigest(t *testing.T) {
 	}
 	require.NotContains(t, seen, digest(1, nil))
 	require.NotContains(t, seen, digest(3, nil))
-	require.NotEqual(t, digest(3, nil), digest(4, nil), "the copies asked for count, not those that are possible")
+	require.NotEqual(t, digest(3, nil), digest(4, nil), "the digest must cover the requested number of copies, not the effective number")
 	require.NotContains(t, seen, New(1, 2, members[:2]).Digest())
 
 	tb := New(1, 2, members)
@@ -440,10 +457,11 @@ func TestRingDigest(t *testing.T) {
 
 	leaving := slices.Clone(members)
 	leaving[0].State = Leaving
-	require.Equal(t, tb.flat, New(1, 2, leaving).flat, "a state moves nothing")
+	require.Equal(t, tb.flat, New(1, 2, leaving).flat, "a state change must not move shards")
 }
 
-// Algorithm 1 as it is for ever. Other results are another algorithm, which needs another number.
+// The output of algorithm 1 must never change. A different placement requires a
+// new algorithm number.
 func TestRingGolden(t *testing.T) {
 	members := make([]Member, 12)
 	for i := range members {
@@ -468,7 +486,7 @@ func TestRingGolden(t *testing.T) {
 	require.Equal(t, uint64(0x9534af60dfe2a5e6), tb.Digest())
 	require.Equal(t, uint64(0xa0acc1a6733061a5), flat(tb))
 
-	// So many members that balance has moved copies and primaries.
+	// Use enough members that balance moves both copies and primaries.
 	many := make([]Member, 100)
 	for i := range many {
 		many[i].Incarnation = Mix(uint64(i))
@@ -495,7 +513,7 @@ func FuzzRingTable(f *testing.F) {
 	f.Fuzz(func(t *testing.T, seed uint64, n, copies, zones, weights uint8) {
 		r := rand.New(rand.NewPCG(seed, 0))
 		members := ringMembers(int(n)%32, seed)
-		copies %= 10 // beyond the members in every other table
+		copies %= 10 // sometimes exceeds the number of members
 		zoneSizes := make(map[string]int)
 		zoneless := 0
 		for i := range members {

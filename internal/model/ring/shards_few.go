@@ -2,5 +2,6 @@
 
 package ring
 
-// Tests of whole clusters take a fraction of the time with fewer shards. Nothing else is built with this tag.
+// The fewshards build tag reduces the number of shards to speed up cluster
+// tests. It is not for production use.
 const shardBits = 9

@@ -8,7 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestSeats starts all members again: each has the shards that it had before.
+// TestTokensPreservePlacement restarts all members with their old incarnations
+// as tokens and checks that they keep their shards.
 func TestTokensPreservePlacement(t *testing.T) {
 	before := ringMembers(5, 3)
 	after := slices.Clone(before)
@@ -24,9 +25,9 @@ func TestTokensPreservePlacement(t *testing.T) {
 			}
 		}
 	}
-	require.Less(t, moved, 2*Shards/100, "but for what balance moves")
+	require.Less(t, moved, 2*Shards/100, "only balancing may move shards")
 
-	// Of several with one seat the first has it.
+	// If several members have the same token, only the first one uses it.
 	for i := range after {
 		after[i].Token = 7
 	}
