@@ -7,36 +7,44 @@ import (
 )
 
 const (
+	// CounterBits is the number of low bits of a timestamp that hold the
+	// logical counter. The remaining bits hold milliseconds since the Unix
+	// epoch.
 	CounterBits = 16
-	// MaxAhead is how far ahead of the own clock a stamp may be and still be taken in. A member
-	// with a clock that is off by more than MaxSkew is in no table, so anything beyond this is not
-	// a clock.
+	// MaxAhead is the maximum clock offset: a timestamp that is further ahead
+	// of the local clock is rejected. Members whose clocks are off by more than
+	// clock.MaxSkew are excluded from the routing tables, so such a timestamp
+	// must be corrupt.
 	MaxAhead = time.Minute
-	// maxFollow is the same for a mere reading of a clock, which comes with every request and
-	// reply. It is so far below MaxAhead that a stamp made after such a reading is taken in by
-	// every member with a clock that is not off.
+	// maxFollow is like MaxAhead, but applies to the clock readings that
+	// accompany every request and reply. It is far enough below MaxAhead that
+	// every member with a correct clock accepts a timestamp issued after
+	// following such a reading.
 	maxFollow = 5 * time.Second
 )
 
-// Clock stamps versions: it follows the wall clock, and is never behind
-// a stamp that it was shown.
+// A Clock is a hybrid logical clock that issues versions. It follows the wall
+// clock, but never falls behind a timestamp that it has observed. It is safe
+// for concurrent use.
 type Clock struct {
-	Now         func() time.Time
-	Bound       func() int64 // the greatest reading of now, in milliseconds, that is no wrong clock's; nil: none is wrong
+	Now func() time.Time
+	// Bound returns the highest plausible value of Now, in Unix milliseconds.
+	// If Bound is nil, Now is always trusted.
+	Bound       func() int64
 	Incarnation uint64
-	maxWall     atomic.Uint64 // the greatest reading of the wall clock that was within bound
-	Rejected    atomic.Int64  // readings of others that were not followed
+	maxWall     atomic.Uint64 // highest wall clock reading seen, capped by Bound
+	Rejected    atomic.Int64  // number of peer readings rejected as too far ahead
 
-	_    [64]byte // each stamp writes last, and only reads the rest
+	_    [64]byte // padding: keeps the frequently written last on its own cache line
 	last atomic.Uint64
 }
 
-// shows returns the wall clock's reading.
+// rawWall returns the wall clock as a timestamp, ignoring Bound.
 func (c *Clock) rawWall() uint64 { return uint64(max(c.Now().UnixMilli(), 0)) << CounterBits }
 
-// wall returns the wall clock's reading, or the bound when it is ahead of that: a
-// clock that was set ahead stamps nothing that others do not take in, and makes
-// this node believe nothing that others do not.
+// wall returns the wall clock as a timestamp, capped by Bound. The cap prevents
+// a clock that was set forward from issuing timestamps that peers would reject,
+// and from permanently raising this node's limit for accepting timestamps.
 func (c *Clock) wall() uint64 {
 	wall := c.rawWall()
 	for {
@@ -53,16 +61,17 @@ func (c *Clock) wall() uint64 {
 	}
 }
 
-// limit is the greatest reading that is at most so far ahead of the wall clock,
-// or of what that showed before it was set back: clocks that are set back together
-// go on to believe each other.
+// limit returns the timestamp that is offset ahead of the wall clock. If the
+// wall clock was set back, limit uses its highest earlier reading, so that
+// members whose clocks are set back together keep accepting each other's
+// timestamps.
 func (c *Clock) limit(offset time.Duration) uint64 {
 	c.wall()
 	return After(max(c.rawWall(), c.maxWall.Load()), offset)
 }
 
-// Next returns a version greater than all that this clock returned or was
-// shown.
+// Next returns a version greater than every version that the clock has issued
+// or observed.
 func (c *Clock) Next() Version {
 	for wall := c.wall(); ; {
 		last := c.last.Load()
@@ -73,16 +82,21 @@ func (c *Clock) Next() Version {
 	}
 }
 
-// Read returns the present time without making a version of it.
+// Read returns the current timestamp without advancing the clock.
 func (c *Clock) Read() uint64 { return max(c.last.Load(), c.wall()) }
 
-// ObserveStamp moves the clock past a stamp of another, and reports whether it is
-// one that a clock can have made.
+// ObserveTimestamp advances the clock to a timestamp issued by a peer. It
+// returns false and leaves the clock unchanged if the timestamp is more than
+// MaxAhead in the future.
 func (c *Clock) ObserveTimestamp(timestamp uint64) bool { return c.advanceTo(timestamp, MaxAhead) }
 
-// ObserveReading moves the clock past a reading of another, unless that is far ahead.
-// A reading may also show that this clock is ahead of all others though its wall
-// clock is not: that was, and has been set right.
+// ObserveReading advances the clock to a peer's clock reading. It returns false
+// and does not advance the clock if the reading is more than maxFollow in the
+// future.
+//
+// The reading may also reveal that the logical clock is far ahead of the peer
+// although the wall clock is not. This happens after a fast wall clock has been
+// corrected, and ObserveReading then rewinds the logical clock.
 func (c *Clock) ObserveReading(reading uint64) bool {
 	if c.last.Load() > After(reading, MaxAhead) && c.wall() <= After(reading, MaxAhead) {
 		c.rewind()
@@ -106,14 +120,15 @@ func (c *Clock) advanceTo(reading uint64, offset time.Duration) bool {
 	}
 }
 
-// Believes reports whether a clock can have made a stamp.
+// Accepts reports whether timestamp is within the maximum clock offset. Unlike
+// ObserveTimestamp, it does not advance the clock.
 func (c *Clock) Accepts(timestamp uint64) bool {
 	return timestamp <= c.last.Load() || timestamp <= c.limit(MaxAhead)
 }
 
-// fallBack sets a clock back that is so far ahead of its wall clock that no other
-// takes its stamps in. It stays above what it stamped before the wall clock was
-// ahead.
+// rewind resets the logical clock if it is so far ahead of the wall clock that
+// peers reject its timestamps. The new value is still above the timestamps
+// issued before the wall clock jumped forward.
 func (c *Clock) rewind() {
 	for wall := c.wall(); ; {
 		last := c.last.Load()
@@ -134,10 +149,12 @@ func (c *Clock) Ahead(reading uint64) time.Duration {
 	return time.Duration(max(min(ms, maxMillis), -maxMillis)) * time.Millisecond
 }
 
-// Age returns how long ago a stamp was made, to a millisecond. 0: it is ahead of the wall clock.
+// Age returns the time since timestamp was issued, with millisecond precision.
+// It returns 0 if timestamp is ahead of the wall clock.
 func (c *Clock) Age(timestamp uint64) time.Duration { return max(-c.Ahead(timestamp), 0) }
 
-// After returns the reading that is d after one.
+// After returns the clock reading that is d later than reading. A negative d is
+// treated as 0.
 func After(reading uint64, d time.Duration) uint64 {
 	return reading + uint64(max(d, 0).Milliseconds())<<CounterBits
 }

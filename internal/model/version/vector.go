@@ -4,25 +4,29 @@ import (
 	"slices"
 )
 
+// Size limits of a version vector.
 const (
-	MaxOrigins = 32 // marks of one shard
-	MaxSpans   = 16 // runs beyond the first gap that one mark has
+	MaxOrigins = 32 // maximum number of entries in the vector of a shard
+	MaxSpans   = 16 // maximum length of VectorEntry.Beyond
 )
 
-// A Mark says which writes of one stamper a holder of a shard has applied, or
-// something later of the same keys: all up to a number, and some beyond it. The
-// stamper of a fill is the owner that kept it first, whichever member ran the loader.
+// A VectorEntry is one element of a shard's version vector. It records the
+// sequence numbers of one origin's writes that a replica has applied, or has
+// superseded with newer writes to the same keys. The origin of a loaded value
+// is the owner that stored it first, regardless of which member ran the loader.
 //
-// What is beyond counts: a number may be missing for ever, because its stamper died before the
-// write reached any member.
+// The entry includes all numbers up to UpTo and the spans in Beyond. The spans
+// are needed because a gap can be permanent: the origin may have died before a
+// write reached any other member.
 type VectorEntry struct {
-	Origin uint64 // an incarnation
+	Origin uint64 // incarnation of the member that assigned the numbers
 	UpTo   uint64
-	Beyond []Span // in order; never next to each other, nor to upTo
+	Beyond []Span // sorted; not adjacent to each other or to UpTo
 }
 
-// Add notes a run of writes. A run that does not fit is forgotten: the gap
-// stays, is found, and what seems to be missing is compared.
+// Add records a span of sequence numbers as applied. If Beyond is full, the
+// span may be dropped. That is safe, because anti-entropy detects the gap and
+// compares the entries.
 func (m *VectorEntry) Add(n Span) {
 	if n.First > m.UpTo+1 {
 		m.insert(n)
@@ -40,7 +44,7 @@ func (m *VectorEntry) insert(n Span) {
 	for i < len(m.Beyond) && m.Beyond[i].Last+1 < n.First {
 		i++
 	}
-	j := i // those that n touches are [i, j)
+	j := i // Beyond[i:j] are the spans that overlap or adjoin n
 	for j < len(m.Beyond) && m.Beyond[j].First <= n.Last+1 {
 		n.First, n.Last = min(n.First, m.Beyond[j].First), max(n.Last, m.Beyond[j].Last)
 		j++
@@ -51,16 +55,18 @@ func (m *VectorEntry) insert(n Span) {
 	m.Beyond = slices.Replace(m.Beyond, i, j, n)
 }
 
-// has reports whether a run of writes was applied.
+// has reports whether all sequence numbers in n have been applied.
 func (m *VectorEntry) has(n Span) bool {
-	return n.Last <= m.UpTo || slices.ContainsFunc(m.Beyond, func(b Span) bool { return b.First <= n.First && n.Last <= b.Last })
+	return n.Last <= m.UpTo || slices.ContainsFunc(m.Beyond, func(b Span) bool {
+		return b.First <= n.First && n.Last <= b.Last
+	})
 }
 
-// A Span is a run of numbers, both ends included.
+// A Span is an inclusive range of sequence numbers.
 type Span struct{ First, Last uint64 }
 
-// Covers reports whether a holder with the marks mine has applied everything that
-// one with theirs has.
+// Covers reports whether the version vector mine includes every write in the
+// version vector theirs.
 func Covers(mine, theirs []VectorEntry) bool {
 	return !slices.ContainsFunc(theirs, func(t VectorEntry) bool {
 		i := slices.IndexFunc(mine, func(m VectorEntry) bool { return m.Origin == t.Origin })

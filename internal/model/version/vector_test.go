@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestMarksAreSets compares a mark with a set, whatever the order.
+// TestVectorEntryMatchesSet adds spans in random order and compares the result
+// with a plain set of numbers.
 func TestVectorEntryMatchesSet(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for range 2000 {
@@ -32,7 +33,7 @@ func TestVectorEntryMatchesSet(t *testing.T) {
 		}
 		last := s.UpTo
 		for _, b := range s.Beyond {
-			require.Greater(t, b.First, last+1, "runs do not touch")
+			require.Greater(t, b.First, last+1, "spans must not be adjacent")
 			for last = b.First; last < b.Last; last++ {
 				held[last] = true
 			}
@@ -49,5 +50,5 @@ func TestVectorEntryDropsExcessSpans(t *testing.T) {
 	}
 	require.Len(t, s.Beyond, MaxSpans)
 	s.Add(Span{1, 9 + 2*MaxSpans})
-	require.Equal(t, uint64(9+2*MaxSpans), s.UpTo, "what was forgotten is a gap")
+	require.Equal(t, uint64(9+2*MaxSpans), s.UpTo, "dropped spans must leave a gap")
 }

@@ -1,6 +1,8 @@
-// Package version has the stamps that tell which of two states of a key is the later
-// one, the clock that makes them, and the marks that tell which writes the holder of a
-// shard has applied. It knows no time but that which its clock is given.
+// Package version orders the writes to a key and tracks which writes a replica
+// has seen. It provides versions, the hybrid logical clock that issues them,
+// and the version vectors and GC watermarks that the store and anti-entropy
+// keep for each shard. It reads the time only through the function supplied to
+// a Clock.
 package version
 
 import (
@@ -9,14 +11,15 @@ import (
 	"errors"
 )
 
-// A Version says which state of a key a value is: each write has a greater one
-// than the writes before it. Versions are comparable with == and totally
-// ordered. The zero Version is that of an absent key.
+// A Version identifies one state of a key. Each write has a greater version
+// than the writes before it. Versions are totally ordered and can be compared
+// with ==. An absent key has the zero Version.
 //
-// A version is a reading of a hybrid logical clock (Kulkarni et al., "Logical
-// Physical Clocks", 2014) and the incarnation of the member that made it.
+// A version consists of a hybrid logical clock timestamp (Kulkarni et al.,
+// "Logical Physical Clocks", 2014) and the incarnation of the member that
+// issued it.
 type Version struct {
-	Time        uint64 // 48 bits of milliseconds since 1970, 16 bits of a counter
+	Time        uint64 // 48 bits of Unix milliseconds, then a 16-bit counter
 	Incarnation uint64
 }
 
@@ -41,8 +44,8 @@ func (v Version) String() string {
 	return hex.EncodeToString(b[:])
 }
 
-// MarshalText implements [encoding.TextMarshaler]. The text is fit for an
-// HTTP ETag.
+// MarshalText implements [encoding.TextMarshaler]. The text is suitable for use
+// in an HTTP ETag.
 func (v Version) MarshalText() ([]byte, error) { return []byte(v.String()), nil }
 
 // AppendText implements [encoding.TextAppender].
@@ -64,21 +67,21 @@ func (v *Version) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// Bytes returns the version as bytes that compare as versions do.
+// Bytes returns a big-endian encoding of v that sorts in version order.
 func (v Version) Bytes() (b [16]byte) {
 	v.Put(b[:])
 	return b
 }
 
-// Put writes the 16 bytes that Bytes returns.
+// Put writes the result of Bytes to the first 16 bytes of b.
 func (v Version) Put(b []byte) {
 	binary.BigEndian.PutUint64(b, v.Time)
 	binary.BigEndian.PutUint64(b[8:], v.Incarnation)
 }
 
-var errBadVersion = errors.New("peercache: a version has 32 hexadecimal digits")
+var errBadVersion = errors.New("peercache: invalid version: must be 32 hexadecimal digits")
 
-// FromBytes returns the version that bytes was called on.
+// FromBytes is the inverse of Version.Bytes.
 func FromBytes(b [16]byte) Version {
 	return Version{binary.BigEndian.Uint64(b[:8]), binary.BigEndian.Uint64(b[8:])}
 }
@@ -91,15 +94,17 @@ func Later(a, b Version) Version {
 	return a
 }
 
-// Order is what an entry is compared by: first by the write that it is or
-// follows, then, among the fills after one write, by when their load began.
-// Of a write both are its stamp.
+// An Order determines which of two entries for a key is newer. For a write,
+// both fields are the write's version. For a fill (a loaded value), Write is
+// the version of the last write before the load, and Load is the time at which
+// the load started.
 type Order struct{ Write, Load Version }
 
-// IsWrite reports whether the entry is a write, and not a fill.
+// IsWrite reports whether o belongs to a write rather than a fill.
 func (o Order) IsWrite() bool { return o.Write == o.Load }
 
-// Compare returns -1, 0 or 1: by the write first, then by the value.
+// Compare returns -1, 0 or +1 as o is before, equal to or after p. It compares
+// Write first and then Load.
 func (o Order) Compare(p Order) int {
 	if c := o.Write.Compare(p.Write); c != 0 {
 		return c
@@ -107,11 +112,14 @@ func (o Order) Compare(p Order) int {
 	return o.Load.Compare(p.Load)
 }
 
-// Under reports whether a floor keeps an entry out. The zero floor keeps nothing out.
-func (o Order) CoveredBy(watermark Version) bool { return !watermark.IsZero() && o.Compare(OfWrite(watermark)) <= 0 }
+// CoveredBy reports whether o is at or below the watermark, in which case the
+// entry must be rejected. The zero watermark covers no entry.
+func (o Order) CoveredBy(watermark Version) bool {
+	return !watermark.IsZero() && o.Compare(OfWrite(watermark)) <= 0
+}
 
-// Latest returns the greater of the two times.
+// Latest returns the later of the Write and Load timestamps.
 func (o Order) Latest() uint64 { return max(o.Write.Time, o.Load.Time) }
 
-// OfWrite returns the order of a write with that stamp.
+// OfWrite returns the Order of a write with the given version.
 func OfWrite(timestamp Version) Order { return Order{timestamp, timestamp} }

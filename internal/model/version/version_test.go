@@ -35,8 +35,8 @@ func TestVersionsAreTotallyOrdered(t *testing.T) {
 	}
 }
 
-// A fill follows the write that its owner held; a later write beats it, and so
-// does a fill that began later.
+// A fill is ordered after the write that preceded its load, but before any
+// later write and before any fill whose load started later.
 func TestOrderOfWritesAndFills(t *testing.T) {
 	at := func(ms uint64) Version { return Version{ms << CounterBits, 1} }
 	write := func(ms uint64) Order { return Order{at(ms), at(ms)} }
@@ -53,20 +53,20 @@ func TestHybridClock(t *testing.T) {
 	now := time.UnixMilli(1_000_000)
 	c := &Clock{Now: func() time.Time { return now }, Incarnation: 7}
 	a, b := c.Next(), c.Next()
-	require.Positive(t, b.Compare(a), "within one millisecond")
+	require.Positive(t, b.Compare(a), "versions must increase within one millisecond")
 	now = now.Add(-time.Hour)
 	d := c.Next()
-	require.Positive(t, d.Compare(b), "a clock that goes back")
+	require.Positive(t, d.Compare(b), "versions must increase after the wall clock is set back")
 	now = time.UnixMilli(1_000_000)
 	ahead := After(c.Read(), 400*time.Millisecond)
 	require.True(t, c.ObserveReading(ahead))
-	require.Positive(t, c.Next().Compare(Version{ahead, ^uint64(0)}), "never behind what it was shown")
-	require.False(t, c.ObserveTimestamp(After(c.Read(), 2*MaxAhead)), "that is no clock")
+	require.Positive(t, c.Next().Compare(Version{ahead, ^uint64(0)}), "versions must exceed an observed reading")
+	require.False(t, c.ObserveTimestamp(After(c.Read(), 2*MaxAhead)), "a timestamp beyond MaxAhead must be rejected")
 	require.Less(t, c.Read(), After(ahead, time.Second))
 }
 
-// A wall clock that is set ahead moves no stamp beyond what others believe, and
-// leaves nothing behind when it is set right.
+// A wall clock that jumps forward must not produce timestamps that peers
+// reject, and must have no lasting effect once it is corrected.
 func TestHybridClockRespectsBound(t *testing.T) {
 	const maxSkew = 500 * time.Millisecond
 	start := time.UnixMilli(1_000_000)
@@ -77,10 +77,10 @@ func TestHybridClockRespectsBound(t *testing.T) {
 		now = start.Add(ahead)
 		require.LessOrEqual(t, c.Next().Time, After(correct, maxSkew)+1)
 		require.LessOrEqual(t, c.Read(), After(correct, maxSkew)+1)
-		require.True(t, c.ObserveTimestamp(After(correct, ahead+30*time.Second)), "while it is ahead it takes in what is near to it")
+		require.True(t, c.ObserveTimestamp(After(correct, ahead+30*time.Second)), "a fast clock must accept timestamps near its own reading")
 		c.last.Store(correct)
 		now = start
-		require.False(t, c.ObserveTimestamp(After(correct, MaxAhead+2*maxSkew)), "which others do not take in")
+		require.False(t, c.ObserveTimestamp(After(correct, MaxAhead+2*maxSkew)), "a corrected clock must reject timestamps that its peers reject")
 		require.True(t, c.ObserveTimestamp(After(correct, MaxAhead-maxSkew)))
 	}
 }

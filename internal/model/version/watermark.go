@@ -5,45 +5,55 @@ import (
 	"slices"
 )
 
-// MaxFloors is how many floors of caches and keys a shard has at most.
+// MaxWatermarks is the maximum number of per-cache and per-key watermarks in a
+// shard.
 const MaxWatermarks = 31
 
-// A Scope is one key of a shard, or all keys of a cache in it. Both are named by hashes: keys that share one share a
-// floor, which is safe.
+// A Scope is the set of keys that a watermark applies to: either one key or all
+// keys of a cache within a shard. Caches and keys are identified by their
+// hashes. Keys with colliding hashes share a watermark, which is safe.
 type Scope struct {
 	Cache uint32
-	Key   uint32 // 0: all
+	Key   uint32 // key hash, or 0 for all keys of the cache
 }
 
-// ScopeOf returns the scope of one key, from the hash of its cache's name and its own.
+// ScopeOf returns the scope of a single key, given its cache's keyspace and the
+// key's hash.
 func ScopeOf(keyspace, hash uint64) Scope { return Scope{uint32(keyspace), max(uint32(hash), 1)} }
 
 func (s Scope) includes(t Scope) bool { return s.Cache == t.Cache && (s.Key == 0 || s.Key == t.Key) }
 
-// A Floor is at or above every write of its scope that it stands for.
+// A Watermark is an upper bound on the versions of the discarded writes in a
+// scope.
 type Watermark struct {
 	Scope
 	At Version
 }
 
-// Floors stand for the writes to a shard that a holder has forgotten, because they expired or were evicted. What
-// another holder has of a key at or below its floor may have been replaced by such a write, and must not come back. So a
-// floor that is wider than it has to be costs other keys their values. Floors are those of single keys while there is room,
-// then those of a cache, and that of the whole shard last.
+// Watermarks holds the GC watermarks of a shard. They summarize the writes that
+// a replica has discarded because of expiry or eviction.
 //
-// The zero value says that nothing was forgotten. Copies share Some.
+// An entry at or below its key's watermark may have been overwritten by a
+// discarded write, so it must not be accepted from another replica. A watermark
+// with an unnecessarily wide scope therefore makes unrelated keys lose their
+// values. Watermarks are kept per key while capacity allows, then per cache,
+// and for the whole shard as a last resort.
+//
+// The zero value means that no write has been discarded. Copies of a Watermarks
+// share the Scoped slice.
 type Watermarks struct {
-	All    Version     // of every key
-	Scoped []Watermark // each is above the floors that include it
+	All    Version     // watermark for every key of the shard
+	Scoped []Watermark // each higher than any wider watermark that covers it
 }
 
-// IsZero reports whether nothing was forgotten.
+// IsZero reports whether no watermark is set.
 func (f Watermarks) IsZero() bool { return f.All.IsZero() && len(f.Scoped) == 0 }
 
-// Clone returns a copy that shares nothing.
+// Clone returns a deep copy of f.
 func (f Watermarks) Clone() Watermarks { return Watermarks{f.All, slices.Clone(f.Scoped)} }
 
-// Of returns the floor of a scope. Zero: nothing of it was forgotten.
+// Of returns the effective watermark for a scope, or the zero Version if no
+// watermark covers the scope.
 func (f Watermarks) Of(s Scope) Version {
 	watermark := f.All
 	for i := range f.Scoped {
@@ -54,7 +64,8 @@ func (f Watermarks) Of(s Scope) Version {
 	return watermark
 }
 
-// Raise adds a floor. Some keeps no more than room floors, and has one more for a moment.
+// Raise adds a watermark, and then widens watermarks until Scoped has at most
+// capacity elements. Scoped temporarily grows by one element.
 func (f *Watermarks) Raise(to Watermark, capacity int) {
 	if capacity == 0 {
 		f.raiseAll(to.At)
@@ -67,10 +78,12 @@ func (f *Watermarks) Raise(to Watermark, capacity int) {
 	}
 }
 
-// Merge adds the floors of another holder, as Raise does.
+// Merge adds the watermarks of another replica, as if by calling Raise for
+// each.
 func (f *Watermarks) Merge(other Watermarks, capacity int) {
 	f.raiseAll(other.All)
-	for _, wide := range []bool{true, false} { // wide ones make room
+	// Add cache-wide watermarks first, because they can free capacity.
+	for _, wide := range []bool{true, false} {
 		for _, watermark := range other.Scoped {
 			if wide == (watermark.Key == 0) {
 				f.Raise(watermark, capacity)
@@ -84,15 +97,23 @@ func (f *Watermarks) raiseAll(to Version) {
 	f.Scoped = slices.DeleteFunc(f.Scoped, func(o Watermark) bool { return o.At.Compare(to) <= 0 })
 }
 
-// dropUnder drops the floors that another one stands for.
+// dropCoveredBy removes the scoped watermarks that the given watermark makes
+// redundant.
 func (f *Watermarks) dropCoveredBy(watermark Watermark) {
-	f.Scoped = slices.DeleteFunc(f.Scoped, func(o Watermark) bool { return watermark.includes(o.Scope) && o.At.Compare(watermark.At) <= 0 })
+	f.Scoped = slices.DeleteFunc(f.Scoped, func(o Watermark) bool {
+		return watermark.includes(o.Scope) && o.At.Compare(watermark.At) <= 0
+	})
 }
 
-// widen makes room. The cache with the most floors gets one in place of the older half of them, so that a cache that
-// forgets much does no harm to the others. If no cache has two, the oldest floor becomes that of the shard.
+// widen reduces the number of scoped watermarks. It replaces the older half of
+// the watermarks of the cache that has the most with one cache-wide watermark,
+// so that a cache with many evictions does not affect other caches. If no cache
+// has more than one watermark, the oldest watermark is applied to the whole
+// shard.
 func (f *Watermarks) widen() {
-	slices.SortFunc(f.Scoped, func(a, b Watermark) int { return cmp.Or(cmp.Compare(a.Cache, b.Cache), a.At.Compare(b.At)) })
+	slices.SortFunc(f.Scoped, func(a, b Watermark) int {
+		return cmp.Or(cmp.Compare(a.Cache, b.Cache), a.At.Compare(b.At))
+	})
 	var longest []Watermark
 	first := 0
 	for i := range f.Scoped {

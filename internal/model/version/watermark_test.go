@@ -11,7 +11,8 @@ func watermarkAt(cache, key uint32, time uint64) Watermark {
 	return Watermark{Scope{cache, key}, Version{Time: time}}
 }
 
-// Whatever is widened or merged, the floor of a key is never below what was forgotten of it. While there is room it is just that.
+// After any widening or merging, a key's watermark must be at least the key's
+// latest discarded version. While capacity suffices, the two must be equal.
 func TestWatermarksMatchModel(t *testing.T) {
 	for seed := range uint64(300) {
 		r := rand.New(rand.NewPCG(seed, 0))
@@ -44,5 +45,5 @@ func TestBusyCacheDoesNotRaiseOtherWatermarks(t *testing.T) {
 	}
 	require.EqualValues(t, 1, f.Of(Scope{quiet, 1}).Time)
 	require.Zero(t, f.Of(Scope{quiet, 2}))
-	require.Less(t, f.Of(Scope{busy, 5000}).Time, uint64(1000), "the last ones are still those of their keys")
+	require.Less(t, f.Of(Scope{busy, 5000}).Time, uint64(1000), "the newest watermarks must still be per key")
 }
