@@ -2,22 +2,27 @@ package cluster
 
 import "slices"
 
-// A Group is what one member gets together.
+// A Batch is a list of items for one destination.
 type Batch[M, T any] struct {
 	To    M
 	Items []T
-	Size  int // of all items together
+	Size  int // total size of Items
 }
 
-// Groups sorts things by the member that gets them: M is that member, or stands for it. Groups
-// come in the order of their first items. The zero Groups is ready.
+// Batches groups items by destination. M is a member or a type that identifies
+// a member. Batches are ordered by their first items. The zero value is ready
+// to use.
 type Batches[M interface{ Same(M) bool }, T any] struct {
-	MaxItems int // of one group, and MaxSize bounds their size; a member gets another group for more. 0: no bound
+	// MaxItems and MaxSize limit the number of items and the total size of a
+	// batch. An item that would exceed a limit starts a new batch for its
+	// destination. Zero means no limit.
+	MaxItems int
 	MaxSize  int
 	All      []Batch[M, T]
 }
 
-// Add adds an item to the last group of a member, or to a new one.
+// Add appends item to the last batch for the destination, or starts a new batch
+// if there is none or it is full.
 func (bs *Batches[M, T]) Add(to M, item T, size int) {
 	for i := range slices.Backward(bs.All) {
 		g := &bs.All[i]

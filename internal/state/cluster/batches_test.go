@@ -12,9 +12,9 @@ func TestBatches(t *testing.T) {
 	a, b := ring.Member{Incarnation: 1, State: ring.Joining}, ring.Member{Incarnation: 2}
 	all := Batches[ring.Member, string]{MaxItems: 2, MaxSize: 10}
 	all.Add(a, "1", 4)
-	all.Add(b, "2", 20) // alone it may be larger
+	all.Add(b, "2", 20) // a single item may exceed MaxSize
 	all.Add(b, "3", 1)
-	a.State = ring.Active // it is the same member
+	a.State = ring.Active // a state change does not make it a different member
 	all.Add(a, "4", 6)
 	all.Add(a, "5", 0)
 	all.Add(b, "6", 9)

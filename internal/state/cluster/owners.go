@@ -8,20 +8,22 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// Which members own which shards, as a view sees it. The owners of a shard are those of the current
-// table; its holders are those of the target table as well, which get writes and are not read from
-// yet.
+// The owners of a shard are the members that own it in the current table. Its
+// write replicas are the owners plus the pending owners, which own the shard
+// only in the target table. Pending owners receive writes but do not serve
+// reads yet.
 
-// Owners lists the owners of a shard, the primary first.
+// Owners returns the owners of a shard, starting with the primary.
 func (v *View) Owners(shard int) []ring.Member {
 	return v.AppendMembers(make([]ring.Member, 0, v.replicationFactor), v.Current, shard)
 }
 
-// Holders lists the members that hold a shard, or are about to.
+// WriteReplicas returns the owners of a shard, followed by its pending owners.
 func (v *View) WriteReplicas(shard int) []ring.Member {
 	return v.writeReplicasInto(make([]ring.Member, 0, v.replicationFactor), shard)
 }
 
+// writeReplicasInto is like WriteReplicas, but reuses the storage of buf.
 func (v *View) writeReplicasInto(buf []ring.Member, shard int) []ring.Member {
 	replicas := v.AppendMembers(buf[:0], v.Current, shard)
 	if v.Target != v.Current {
@@ -30,19 +32,24 @@ func (v *View) writeReplicasInto(buf []ring.Member, shard int) []ring.Member {
 	return replicas
 }
 
-// Heirs lists the members that are about to own a shard and do not yet.
+// PendingOwners returns the members that own a shard in the target table but
+// not in the current table.
 func (v *View) PendingOwners(shard int) []ring.Member {
 	return v.WriteReplicas(shard)[len(v.Owners(shard)):]
 }
 
-// A formerTable is a current table of earlier views.
+// A previousTable is the current table of an earlier view, retained until its
+// grace period ends.
 type previousTable struct {
 	*ring.Table
 	until time.Time
 }
 
-// formerTables lists what was current before a view and within the grace.
-func previousTables(before *View, current *ring.Table, now time.Time, grace time.Duration) (previous []previousTable) {
+// previousTables returns the tables that were replaced by current or by its
+// predecessors and are still within their grace period.
+func previousTables(
+	before *View, current *ring.Table, now time.Time, grace time.Duration,
+) (previous []previousTable) {
 	if before == nil {
 		return nil
 	}
@@ -57,19 +64,25 @@ func previousTables(before *View, current *ring.Table, now time.Time, grace time
 	return previous
 }
 
-// A recentMember is one that came or left a moment ago.
+// A recentMember is a member that joined or left within the grace period.
 type recentMember struct {
 	ring.Member
 	until time.Time
 }
 
-// freshMembers lists those that came into the current table within the grace. By tables that this
-// node never saw one of them may own what it does not own by this one.
+// newMembers returns the members that entered the current table within the
+// grace period. These members receive all writes, because they may own
+// additional shards in a table that this node has never seen. That prevents
+// this race:
 //
-//  1. Two members join. 2. One sees itself active, and the other not yet: it owns a key, and is
-//     read from. 3. The other one and all members that have seen both active do not count it among
-//     the key's owners, and write.
-func newMembers(before *View, members []protocol.NodeMeta, now time.Time, grace time.Duration) (newcomers []recentMember) {
+//  1. Members A and B join at the same time.
+//  2. A sees itself as active, but not yet B. In that table A owns a key and
+//     serves reads for it.
+//  3. Members that see both A and B as active do not consider A an owner of the
+//     key. They write the key without A, and A serves a stale value.
+func newMembers(
+	before *View, members []protocol.NodeMeta, now time.Time, grace time.Duration,
+) (newcomers []recentMember) {
 	for _, m := range members {
 		if m.State == ring.Joining || m.ClockSkewed {
 			continue
@@ -77,7 +90,9 @@ func newMembers(before *View, members []protocol.NodeMeta, now time.Time, grace 
 		until := now.Add(grace)
 		if before != nil {
 			if old, ok := before.Find(m.Incarnation); ok && old.State != ring.Joining && !old.ClockSkewed {
-				i := slices.IndexFunc(before.newcomers, func(f recentMember) bool { return f.Incarnation == m.Incarnation })
+				i := slices.IndexFunc(before.newcomers, func(f recentMember) bool {
+					return f.Incarnation == m.Incarnation
+				})
 				if i < 0 || !before.newcomers[i].until.After(now) {
 					continue
 				}
@@ -89,7 +104,8 @@ func newMembers(before *View, members []protocol.NodeMeta, now time.Time, grace 
 	return newcomers
 }
 
-// leftMembers lists those that left in order within the grace.
+// departedMembers returns the members that left gracefully within the grace
+// period.
 func departedMembers(before, v *View, now time.Time) (departed []recentMember) {
 	if before == nil {
 		return nil
@@ -107,17 +123,20 @@ func departedMembers(before, v *View, now time.Time) (departed []recentMember) {
 	return departed
 }
 
-// A Taker is a member that writes to a shard are sent to: to keep them, or
-// because it may still be read from though it is a former owner.
+// A ReplicationTarget is a member that receives the writes to a shard. It is
+// either a write replica, which stores the writes, or a previous owner that may
+// still be serving reads.
 type ReplicationTarget struct {
 	ring.Member
 	PreviousOwner bool
 }
 
-// Same reports whether t is u, for the same reason.
-func (t ReplicationTarget) Same(u ReplicationTarget) bool { return t.Incarnation == u.Incarnation && t.PreviousOwner == u.PreviousOwner }
+// Same reports whether t and u are the same member in the same role.
+func (t ReplicationTarget) Same(u ReplicationTarget) bool {
+	return t.Incarnation == u.Incarnation && t.PreviousOwner == u.PreviousOwner
+}
 
-// Keepers returns members as takers that keep what they are sent.
+// ReplicationTargets converts a list of write replicas to replication targets.
 func ReplicationTargets(members []ring.Member) []ReplicationTarget {
 	targets := make([]ReplicationTarget, len(members))
 	for i, m := range members {
@@ -126,8 +145,9 @@ func ReplicationTargets(members []ring.Member) []ReplicationTarget {
 	return targets
 }
 
-// AppendTakers appends the members that get the writes to a shard: its holders, and until the former tables retire those that
-// owned it before, and those that are new.
+// AppendReplicationTargets appends the members that must receive the writes to
+// a shard. These are the write replicas and, until the previous tables are
+// retired, the previous owners and the newly active members.
 func (v *View) AppendReplicationTargets(dst []ReplicationTarget, shard int, now time.Time) []ReplicationTarget {
 	if now.Sub(v.Since) < v.grace && !v.retired(now) {
 		return append(dst, v.RecentReplicationTargets(shard, now)...)
@@ -139,7 +159,10 @@ func (v *View) AppendReplicationTargets(dst []ReplicationTarget, shard int, now 
 	return dst
 }
 
-// RecentTakers lists the takers for the whole grace: what these members began by a former table may still be under way.
+// RecentReplicationTargets is like AppendReplicationTargets, but includes
+// previous owners and newly active members for the full grace period, even
+// after the previous tables are retired. Operations that these members started
+// under a previous table may still be in flight.
 func (v *View) RecentReplicationTargets(shard int, now time.Time) []ReplicationTarget {
 	members := v.WriteReplicas(shard)
 	replicas := len(members)
@@ -162,8 +185,11 @@ func (v *View) RecentReplicationTargets(shard int, now time.Time) []ReplicationT
 	return targets
 }
 
-// MayLoad lists the members that may still take themselves for the primary of a shard, or were it
-// until they left, and load what none holds: for a while after its primary has changed.
+// PossibleLoaders returns the members that may be loading missing keys of a
+// shard whose primary has changed within the grace period. These are the
+// members that may still consider themselves the primary, and previous
+// primaries that have left gracefully. It returns nil if there was no recent
+// change.
 func (v *View) PossibleLoaders(shard int, now time.Time) (members []ring.Member) {
 	if now.Sub(v.Since) >= v.grace || len(v.Current.Members) == 0 {
 		return nil
@@ -188,7 +214,9 @@ func (v *View) PossibleLoaders(shard int, now time.Time) (members []ring.Member)
 	for _, t := range v.RecentReplicationTargets(shard, now) {
 		members = append(members, t.Member)
 	}
-	for i := range v.Members { // one that joins may be active by now, and own the shard by a table of its own
+	// A joining member may have become active by now and own the shard in its
+	// own table.
+	for i := range v.Members {
 		if m := &v.Members[i]; m.State == ring.Joining && !m.ClockSkewed && !ring.Contains(members, m.Incarnation) {
 			members = append(members, m.Member)
 		}
@@ -196,7 +224,8 @@ func (v *View) PossibleLoaders(shard int, now time.Time) (members []ring.Member)
 	return members
 }
 
-// Recent lists the members of the current table and of the former ones.
+// RecentMembers returns the incarnations of the members in the current table
+// and in the unexpired previous tables.
 func (v *View) RecentMembers(now time.Time) []uint64 {
 	tables := []*ring.Table{v.Current}
 	for _, f := range v.Previous {
@@ -215,15 +244,16 @@ func (v *View) RecentMembers(now time.Time) []uint64 {
 	return members
 }
 
-// AppendMembers appends the owners of a shard in a table that are members in this view
-// and are not in the list yet.
+// AppendMembers appends the shard's owners in table t to list. It skips owners
+// that are already in list or are no longer in this view.
 func (v *View) AppendMembers(list []ring.Member, t *ring.Table, shard int) []ring.Member {
 	for _, i := range t.Owners(shard) {
 		m := t.Member(int(i))
 		if ring.Contains(list, m.Incarnation) {
 			continue
 		}
-		if t != v.Current && t != v.Target { // it may be gone, or have another state by now
+		// A member of an older table may have left or changed its state.
+		if t != v.Current && t != v.Target {
 			current, ok := v.Find(m.Incarnation)
 			if !ok {
 				continue
@@ -235,7 +265,7 @@ func (v *View) AppendMembers(list []ring.Member, t *ring.Table, shard int) []rin
 	return list
 }
 
-// Alone reports whether a member is the only one.
+// Alone reports whether the given member is the only member of the view.
 func (v *View) Alone(incarnation uint64) bool {
 	return len(v.Members) == 1 && v.Members[0].Incarnation == incarnation
 }
@@ -245,17 +275,20 @@ func (v *View) Owns(incarnation uint64, shard int) bool {
 	return v.Current.Owns(incarnation, shard)
 }
 
-// Holds reports whether writes to a shard go to a member.
+// IsWriteReplica reports whether a member is an owner or a pending owner of a
+// shard.
 func (v *View) IsWriteReplica(incarnation uint64, shard int) bool {
 	return v.Current.Owns(incarnation, shard) || v.Target != v.Current && v.Target.Owns(incarnation, shard)
 }
 
-// Place returns which owner of a shard a member is: 0 the primary, -1 none.
+// ReplicaIndex returns the member's position among the shard's owners. It
+// returns 0 for the primary and -1 if the member is not an owner.
 func (v *View) ReplicaIndex(incarnation uint64, shard int) int {
 	return v.Current.ReplicaIndex(incarnation, shard)
 }
 
-// HolderIncarnations is Holders without the members.
+// WriteReplicaIncarnations is like WriteReplicas, but returns only the
+// incarnations.
 func (v *View) WriteReplicaIncarnations(shard int) []uint64 {
 	return v.appendWriteReplicas(make([]uint64, 0, v.replicationFactor), shard)
 }
@@ -264,8 +297,8 @@ func (v *View) appendWriteReplicas(list []uint64, shard int) []uint64 {
 	return appendIncarnations(appendIncarnations(list, v.Current, shard), v.Target, shard)
 }
 
-// AppendMayHold appends the members that hold a shard, and those that owned it by the tables of a moment ago,
-// to a list that has none of them.
+// AppendPossibleReplicas appends the incarnations of the shard's write replicas
+// and previous owners to list, skipping duplicates.
 func (v *View) AppendPossibleReplicas(list []uint64, shard int) []uint64 {
 	list = v.appendWriteReplicas(list, shard)
 	for _, f := range v.Previous {
@@ -274,7 +307,8 @@ func (v *View) AppendPossibleReplicas(list []uint64, shard int) []uint64 {
 	return list
 }
 
-// appendIncarnations appends the owners of a shard in a table that are not in the list yet.
+// appendIncarnations appends the incarnations of the shard's owners in table t
+// to list, skipping duplicates.
 func appendIncarnations(list []uint64, t *ring.Table, shard int) []uint64 {
 	for _, i := range t.Owners(shard) {
 		if incarnation := t.Member(int(i)).Incarnation; !slices.Contains(list, incarnation) {

@@ -12,8 +12,9 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// Who has just become active may see the tables that have it and not the others that
-// became active beside it, so for a while it gets all writes.
+// A newly active member may use a table that lacks other members that became
+// active at the same time. It must therefore receive all writes during the
+// grace period.
 func TestNewMembersReceiveAllWrites(t *testing.T) {
 	member := func(incarnation uint64, state ring.State) protocol.NodeMeta {
 		return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, ReplicationFactor: 1, Algorithm: ring.Algorithm}
@@ -35,16 +36,16 @@ func TestNewMembersReceiveAllWrites(t *testing.T) {
 		if !one.Owns(2, shard) || both.Owns(2, shard) {
 			continue
 		}
-		owned++ // by member 2 alone, as long as it does not see member 3
+		owned++ // member 2 owns this shard only while it does not see member 3
 		found, previous := isTarget(both, shard, 2, at.Add(grace/2))
 		require.True(t, found && previous)
 		found, _ = isTarget(both, shard, 2, at.Add(grace))
 		require.False(t, found)
 		later := Next(append(slices.Clone(both.Members), member(4, ring.Joining)), both, at.Add(grace/2), grace)
 		found, _ = isTarget(later, shard, 2, at.Add(grace*3/4))
-		require.True(t, found, "in the next view, too")
+		require.True(t, found, "the new member must remain a target in the next view")
 		found, _ = isTarget(later, shard, 2, at.Add(grace))
-		require.False(t, found, "and no longer for that")
+		require.False(t, found, "the next view must not extend the grace period")
 		if owned == 20 {
 			break
 		}

@@ -7,31 +7,37 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// evidence is which members were seen to go by a view. When all were, none of them reads by a former table any more.
+// adoption tracks which members are known to use a view. Once all members do,
+// no member reads according to a previous table, and the previous tables can be
+// retired early.
 type adoption struct {
-	seen     []atomic.Bool // by the index in View.Members; nil: only time counts
-	count    atomic.Int32  // of those
+	seen     []atomic.Bool // indexed like View.Members; nil if tracking is disabled
+	count    atomic.Int32  // number of true elements in seen
 	retireAt atomic.Pointer[time.Time]
 }
 
-// gatherEvidence lets a new view take evidence, unless a member returns with it. Then an earlier view had the same
-// digest, and what was sent by that one may still arrive.
+// trackAdoption enables adoption tracking for a new view, unless the view
+// readmits a member. In that case an earlier view had the same digest, and a
+// delayed message from that view would be mistaken for adoption of this view.
 func (v *View) trackAdoption(before *View) {
 	if before == nil {
 		return
 	}
 	for _, m := range v.Members {
-		if old, known := before.Find(m.Incarnation); !known && m.State != ring.Joining || old.ClockSkewed && !m.ClockSkewed {
+		old, known := before.Find(m.Incarnation)
+		if !known && m.State != ring.Joining || old.ClockSkewed && !m.ClockSkewed {
 			return
 		}
 	}
 	v.adoption.seen = make([]atomic.Bool, len(v.Members))
 }
 
-// SeenBy notes that a member goes by this view: it is this node, or has sent something with the view's digest.
+// AdoptedBy records that a member uses this view. The member is either this
+// node or a peer that has sent a message with the view's digest.
 //
-// The former tables retire half a grace after the last one was seen. For so long a former owner takes what is left of its
-// shard for current, in case it gets the shard back.
+// The previous tables are retired half a grace period after the last member has
+// adopted the view. The delay is needed because a previous owner treats its
+// orphaned shard as up to date for that long, in case it regains the shard.
 func (v *View) AdoptedBy(incarnation uint64, now func() time.Time) {
 	e := &v.adoption
 	if e.seen == nil || e.retireAt.Load() != nil {
@@ -43,7 +49,9 @@ func (v *View) AdoptedBy(incarnation uint64, now func() time.Time) {
 	}
 }
 
-// retired reports whether evidence has retired the former tables. Without it, each retires when its grace is over.
+// retired reports whether the previous tables were retired early because all
+// members adopted the view. Otherwise each table expires at the end of its
+// grace period.
 func (v *View) retired(now time.Time) bool {
 	at := v.adoption.retireAt.Load()
 	return at != nil && now.After(*at)

@@ -32,14 +32,14 @@ func TestPreviousTablesRetireAfterAdoption(t *testing.T) {
 		}
 	}
 	adoptedBy(1, 2, 2, 99)
-	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "one may still go by the table before")
-	require.Equal(t, 2, targetsAfter(time.Second), "time is the bound")
+	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a member may still use the previous table")
+	require.Equal(t, 2, targetsAfter(time.Second), "the previous table must expire after the grace period")
 	adoptedBy(3)
-	require.Equal(t, 3, targetsAfter(600*time.Millisecond), "a former owner counts on being told")
+	require.Equal(t, 3, targetsAfter(600*time.Millisecond), "a previous owner must receive writes for half a grace period after adoption")
 	require.Equal(t, 2, targetsAfter(601*time.Millisecond))
-	require.Len(t, v.RecentReplicationTargets(0, changed.Add(900*time.Millisecond)), 3, "it may know of an earlier attempt")
+	require.Len(t, v.RecentReplicationTargets(0, changed.Add(900*time.Millisecond)), 3, "a previous owner may have a record of an earlier attempt")
 
 	v = after(joining[:2])
 	adoptedBy(1, 2, 3)
-	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a member returns, and with it an old digest")
+	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a view that readmits a member must not retire tables early")
 }

@@ -2,39 +2,46 @@ package cluster
 
 import "time"
 
-// Times say how patient members are with each other. They follow from how soon the
-// heartbeats find out that a member is dead, and how soon all have heard of a change.
+// Timeouts holds the timeouts for communication between members. They are
+// derived from the time it takes to detect a failure and to propagate a
+// membership change.
 type Timeouts struct {
-	// Timeout is how long a member may be silent before it is taken for dead.
+	// Failure is how long a member may be unresponsive before it is declared
+	// dead.
 	Failure time.Duration
-	// Silence is how long a member may say nothing at all to a request before another one
-	// is asked, or another way to it is looked for.
+	// SilenceTimeout is how long a request may go without any response before
+	// the caller tries another member or looks for a relay.
 	SilenceTimeout time.Duration
-	// Route is how long other members may take to say whether they reach one, and how often
-	// a link that is cut is tried.
+	// Route is the timeout for asking peers whether they can reach a member. It
+	// is also the interval between probes of a broken link.
 	Route time.Duration
-	// Attempt is the budget of one attempt at a write. Its owner does not apply it later
-	// than that, so that after it another owner may be asked.
+	// Attempt is the deadline for one attempt of a write. The owner does not
+	// apply the write after the deadline, so the coordinator can then safely
+	// retry on another owner.
 	Attempt time.Duration
-	// Delivery is how long one attempt to bring entries to an owner may go on without a
-	// sign of life.
+	// Delivery is how long an attempt to replicate entries to an owner may go
+	// without progress.
 	Delivery time.Duration
-	// Owners is how long a call waits for other owners of its key while none answers: by
-	// then the dead are out of all tables, and those that take over have begun.
+	// Failover is how long a call waits for new owners while no owner of its
+	// key responds. By then, dead members have been removed from all routing
+	// tables and their successors have taken over.
 	Failover time.Duration
-	// Former is how long writes still go to members that owned a shard in the tables
-	// before: members that have not seen the present ones yet read from them. Members that
-	// see other tables for longer are told what they missed.
+	// Grace is how long previous owners continue to receive writes, because
+	// members that have not yet seen the current table still read from them.
+	// Members whose tables differ for longer catch up through anti-entropy.
 	Grace time.Duration
-	// Agree is how long all members may take to see the same tables.
+	// Convergence is the maximum time for all members to arrive at the same
+	// routing tables.
 	Convergence time.Duration
-	// Reunite is how long after a pause of this process the others are waited for: those
-	// that died meanwhile are in no table then. Rest is how much longer the rest of them,
-	// once one was found.
+	// Rejoin is how long this node waits for its peers after the process was
+	// paused. By then, peers that died during the pause have been removed from
+	// all tables. RejoinExtra is how long the node waits for the remaining
+	// peers once it has found the first peer.
 	Rejoin, RejoinExtra time.Duration
 }
 
-// TimesOf returns the times that go with the interval and the timeout of heartbeats.
+// NewTimeouts derives the timeouts from the heartbeat interval and the failure
+// detection timeout.
 func NewTimeouts(interval, timeout time.Duration) Timeouts {
 	return Timeouts{
 		Failure:        timeout,

@@ -16,7 +16,7 @@ func TestTimeouts(t *testing.T) {
 
 	for _, timeout := range []time.Duration{50 * ms, 500 * ms, 6 * time.Second, time.Minute, time.Hour} {
 		times := NewTimeouts(timeout/10, timeout)
-		require.Greater(t, times.Failover, timeout+timeout/4, "the dead are out of the tables by then")
+		require.Greater(t, times.Failover, timeout+timeout/4, "failover must outlast failure detection")
 		require.Greater(t, times.Rejoin, timeout+timeout/4)
 		require.Less(t, times.SilenceTimeout, times.Attempt)
 		require.Less(t, times.Attempt, times.Failover)

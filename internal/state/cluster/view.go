@@ -1,5 +1,9 @@
-// Package cluster is the cluster as one node sees it: its members, the tables that they
-// make, and which members may still be read from or written to after a change.
+// Package cluster represents the cluster as seen by one node. A View holds the
+// members and their routing tables, and tracks the members that must still be
+// read from or written to for a grace period after a change.
+//
+// The membership loop builds each view with Next and publishes it in a Watch.
+// The network and engine layers read views without locking.
 package cluster
 
 import (
@@ -16,37 +20,44 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// A View is the cluster as one node sees it at one moment. It is immutable;
-// the node's loop swaps in a new one when something changed.
+// A View is a snapshot of the membership and its routing tables. It is
+// immutable once published, apart from internal bookkeeping that is safe for
+// concurrent use. The membership loop replaces the view whenever the membership
+// changes.
 type View struct {
-	Members   []protocol.NodeMeta // by incarnation
-	Current   *ring.Table         // over the active and leaving members: those that are read from
-	Target    *ring.Table         // over the active and joining ones: those that will be
-	Previous  []previousTable     // the tables of the members that were read from until a moment ago
-	newcomers []recentMember      // the members that are in Current since a moment ago
-	departed  []recentMember      // those that left in order a moment ago: they still answer what they are asked
-	Digest    uint64              // of current and target, and of the terms of the members
-	Serial    uint64              // counts the views of this node
+	Members   []protocol.NodeMeta // sorted by incarnation
+	Current   *ring.Table         // table of the active and leaving members; routes reads
+	Target    *ring.Table         // table of the active and joining members
+	Previous  []previousTable     // earlier values of Current, kept for the grace period
+	newcomers []recentMember      // members that recently entered Current
+	departed  []recentMember      // members that recently left but still serve requests
+	Digest    uint64              // hash of Current, Target and the rejoin counts
+	Serial    uint64              // sequence number of the view on this node
 	Since     time.Time
-	grace     time.Duration // Times.Former
+	grace     time.Duration // Timeouts.Grace
 
-	healed      []uint64      // the members that were on another side of a split
-	healedUntil time.Duration // by when they have seen this side, too
+	healed      []uint64      // members from the other side of a healed partition
+	healedUntil time.Duration // end of the grace period for healed members
 
-	algorithm         uint8 // that the tables are made by
-	replicationFactor int   // of each shard
+	algorithm         uint8 // placement algorithm of the tables
+	replicationFactor int   // number of copies of each shard
 
-	MinValueLimit, MaxValueLimit int // the greatest sizes of a value that all members keep, and that any does
+	// MinValueLimit and MaxValueLimit are the lowest and highest value size
+	// limits among the members.
+	MinValueLimit, MaxValueLimit int
 
-	mismatchSince atomic.Int64 // on the node's clock: since when another member sees other tables; 0: none does
+	// mismatchSince is the time on the monotonic clock at which a peer was
+	// first seen with a different digest, or 0 if no mismatch has been seen.
+	mismatchSince atomic.Int64
 
 	adoption adoption
 
 	encodeOnce sync.Once
-	encoded    []byte // the members as they are relayed, made when wanted
+	encoded    []byte // cached result of Encoded
 }
 
-// Came lists the members of this view that were not in the one before, if there was one, and stay.
+// Joined returns the members that are in v but not in before, excluding members
+// that are leaving. before may be nil.
 func (v *View) Joined(before *View) (joined []protocol.NodeMeta) {
 	for _, m := range v.Members {
 		known := false
@@ -60,8 +71,8 @@ func (v *View) Joined(before *View) (joined []protocol.NodeMeta) {
 	return joined
 }
 
-// Lost lists the members of the view before, if there was one, that are in this
-// one no more and had not said that they would leave.
+// Lost returns the incarnations of the members that are in before but not in v
+// and did not announce that they were leaving. before may be nil.
 func (v *View) Lost(before *View) []uint64 {
 	if before == nil {
 		return nil
@@ -75,18 +86,22 @@ func (v *View) Lost(before *View) []uint64 {
 	return lost
 }
 
-// Differs notes that another member sees other tables, and reports whether that has lasted: the two should know of
-// each other's changes by now. It says so once in that time.
+// NoteMismatch records that a peer has different routing tables. It reports
+// whether the mismatch has lasted a full grace period, by which time gossip
+// should have resolved it. It returns true at most once per grace period.
 func (v *View) NoteMismatch(now time.Duration) bool {
 	since := v.mismatchSince.Load()
 	elapsed := now - time.Duration(since)
 	if since != 0 && elapsed < v.grace {
 		return false
 	}
-	return v.mismatchSince.CompareAndSwap(since, int64(now)) && since != 0 && elapsed <= 2*v.grace // else they have agreed since
+	// After a gap of more than two grace periods, assume that the earlier
+	// mismatch was resolved and that this is a new one.
+	return v.mismatchSince.CompareAndSwap(since, int64(now)) && since != 0 && elapsed <= 2*v.grace
 }
 
-// Find returns the member of an incarnation.
+// Find returns the member with the given incarnation, and reports whether it is
+// in the view.
 func (v *View) Find(incarnation uint64) (protocol.NodeMeta, bool) {
 	i, ok := v.index(incarnation)
 	if !ok {
@@ -95,19 +110,21 @@ func (v *View) Find(incarnation uint64) (protocol.NodeMeta, bool) {
 	return v.Members[i], true
 }
 
-// index returns the place of an incarnation in Members.
+// index returns the index in v.Members of the member with the given
+// incarnation.
 func (v *View) index(incarnation uint64) (int, bool) {
 	return slices.BinarySearchFunc(v.Members, incarnation, func(m protocol.NodeMeta, incarnation uint64) int {
 		return cmp.Compare(m.Incarnation, incarnation)
 	})
 }
 
-// A MemberChange is a member that came, announced something new, or is gone.
+// A MemberChange describes a member that joined, changed its metadata or left.
 type MemberChange struct {
-	Old, New *ring.Member // Was is nil for one that came, Is for one that is gone
+	Old, New *ring.Member // Old is nil if the member joined, New if it left
 }
 
-// MemberChanges compares the members of a view with those of the view before it, if there was one.
+// MemberChanges returns the differences between the members of before and the
+// members of v. before may be nil.
 func (v *View) MemberChanges(before *View) (changes []MemberChange) {
 	if before == nil {
 		before = new(View)
@@ -128,14 +145,15 @@ func (v *View) MemberChanges(before *View) (changes []MemberChange) {
 	return changes
 }
 
-// A Change is what a table changed for one member, as [peercache.TableChange] has it.
+// A Change summarizes how a new routing table affects one member. See
+// [peercache.TableChange].
 type Change struct {
 	Digest                 uint64
 	Gained, Lost, Promoted int
 }
 
-// Change compares the current table of a view with that of the view before it, if there was one, for
-// a member.
+// Change counts the shards that a member gained, lost or became the primary of
+// between the current tables of before and v. before may be nil.
 func (v *View) Change(before *View, incarnation uint64) Change {
 	c := Change{Digest: v.Digest}
 	for shard := range ring.Shards {
@@ -156,33 +174,39 @@ func (v *View) Change(before *View, incarnation uint64) Change {
 	return c
 }
 
-// Left reports whether a member of this view is none of the next one. That the clock
-// of one that joins is known before the member is, is no reason to forget it.
+// Left reports whether a member is in v but not in next. It returns false for a
+// node that is in neither view, so that callers keep state such as the clock
+// offset of a node that is about to join.
 func (v *View) Left(next *View, incarnation uint64) bool {
 	_, inOld := v.Find(incarnation)
 	_, inNext := next.Find(incarnation)
 	return inOld && !inNext
 }
 
-// When two sides of a split meet, one sees the other first.
+// When a network partition heals, one side sees the other first, which allows
+// this race:
 //
-//  1. A member is cut off, and its keys are written without it. 2. The link heals, and another
-//     member sees it again: it is the first owner, as it was. 3. It does not see the others yet,
-//     takes what it holds for good, and is asked.
+//  1. A member is partitioned away, and the other side keeps writing its keys.
+//  2. The partition heals. A peer sees the member again and restores it as the
+//     primary.
+//  3. The member has not seen its peers yet. It considers its data current and
+//     serves a stale value.
 //
-// So for a while the members that owned the key before are asked as well, and the latest answer
-// counts.
+// For a grace period after the heal, reads therefore also query the previous
+// owners and use the newest response.
 
-// MetLately reports whether an owner of a shard was on another side until a
-// moment ago. now is on the clock that counts on in suspend.
+// RecentlyHealed reports whether an owner of the shard was on the other side of
+// a network partition that healed within the grace period. now is a reading of
+// the monotonic clock, which includes time spent suspended.
 func (v *View) RecentlyHealed(shard int, now time.Duration) bool {
 	return now < v.healedUntil && slices.ContainsFunc(v.Current.Owners(shard), func(i uint16) bool {
 		return slices.Contains(v.healed, v.Current.Member(int(i)).Incarnation)
 	})
 }
 
-// Meet notes in a view that is not in use yet which members were met, beside those that the view
-// before had met.
+// RecordHeal records the members that have just become reachable after a
+// network partition, and carries over the unexpired records of before. It must
+// be called before v is published.
 func (v *View) RecordHeal(before *View, healed []ring.Member, now time.Duration) {
 	if now < before.healedUntil {
 		v.healed, v.healedUntil = before.healed, before.healedUntil
@@ -195,7 +219,8 @@ func (v *View) RecordHeal(before *View, healed []ring.Member, now time.Duration)
 	}
 }
 
-// Active returns how many members are.
+// Active returns the number of active members, excluding members with clock
+// skew.
 func (v *View) Active() (count int) {
 	for i := range v.Members {
 		if v.Members[i].State == ring.Active && !v.Members[i].ClockSkewed {
@@ -205,13 +230,15 @@ func (v *View) Active() (count int) {
 	return count
 }
 
-// Encoded is EncodeMembers of a view, which all callers share.
+// Encoded returns the member list as encoded by protocol.EncodeMembers. The
+// result is cached and must not be modified.
 func (v *View) Encoded() []byte {
 	v.encodeOnce.Do(func() { v.encoded = protocol.EncodeMembers(v.Members) })
 	return v.encoded
 }
 
-// Takes is the size of a value beyond which a member gets it without its bytes.
+// ValueLimit returns the size in bytes of the largest value that may be sent to
+// a member. Larger entries are sent without their value.
 func (v *View) ValueLimit(incarnation uint64) int {
 	if m, ok := v.Find(incarnation); ok && m.MaxValueBytes != 0 {
 		return m.MaxValueBytes
@@ -219,8 +246,9 @@ func (v *View) ValueLimit(incarnation uint64) int {
 	return protocol.MaxValueBytes
 }
 
-// Next makes the view over the live members. before, the view so far, may
-// be nil; when nothing changed it is returned.
+// Next returns the view for the given live members, which it sorts and filters
+// in place. before is the preceding view and may be nil. If the membership has
+// not changed, Next returns before.
 func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.Duration) *View {
 	members = withoutReplaced(members)
 	if before != nil && slices.Equal(members, before.Members) {
@@ -231,7 +259,8 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 	algorithm, copies := uint8(ring.Algorithm), 1
 	var current, target []ring.Member
 	for _, m := range members {
-		v.MinValueLimit, v.MaxValueLimit = min(v.MinValueLimit, m.ValueLimit()), max(v.MaxValueLimit, m.ValueLimit())
+		v.MinValueLimit = min(v.MinValueLimit, m.ValueLimit())
+		v.MaxValueLimit = max(v.MaxValueLimit, m.ValueLimit())
 		algorithm, copies = min(algorithm, m.Algorithm), max(copies, m.ReplicationFactor)
 		if m.ClockSkewed {
 			continue
@@ -252,7 +281,8 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 	if !slices.Equal(current, target) {
 		v.Target = reuseOrBuildTable(before, algorithm, copies, target)
 	}
-	v.Previous, v.newcomers = previousTables(before, v.Current, now, grace), newMembers(before, v.Members, now, grace)
+	v.Previous = previousTables(before, v.Current, now, grace)
+	v.newcomers = newMembers(before, v.Members, now, grace)
 	v.trackAdoption(before)
 	v.departed = departedMembers(before, v, now)
 	var both [16]byte
@@ -267,8 +297,9 @@ func Next(members []protocol.NodeMeta, before *View, now time.Time, grace time.D
 	return v
 }
 
-// tableLike builds a table, or returns the one of the view before that is over
-// the same members: most views differ in one of the two tables only.
+// reuseOrBuildTable returns the table for members, reusing a matching table of
+// before if there is one. Most membership changes affect only one of the two
+// tables.
 func reuseOrBuildTable(before *View, algorithm uint8, copies int, members []ring.Member) *ring.Table {
 	if before != nil {
 		for _, t := range []*ring.Table{before.Current, before.Target} {
@@ -280,9 +311,11 @@ func reuseOrBuildTable(before *View, algorithm uint8, copies int, members []ring
 	return ring.New(algorithm, copies, members)
 }
 
-// withoutReplaced sorts members by incarnation, leaves out all but the first of an incarnation, and
-// those with an address that a later incarnation announces: one address has one process, so the
-// earlier one is gone, whether or not the heartbeats have noticed yet.
+// withoutReplaced sorts members by incarnation and keeps only the first member
+// with each incarnation. It also removes members whose address is advertised by
+// a later incarnation. Only one process can listen on an address, so the
+// earlier process must be gone even if the failure detector has not noticed
+// yet.
 func withoutReplaced(members []protocol.NodeMeta) []protocol.NodeMeta {
 	slices.SortStableFunc(members, func(a, b protocol.NodeMeta) int {
 		switch {
@@ -294,7 +327,9 @@ func withoutReplaced(members []protocol.NodeMeta) []protocol.NodeMeta {
 			return 0
 		}
 	})
-	members = slices.CompactFunc(members, func(a, b protocol.NodeMeta) bool { return a.Incarnation == b.Incarnation })
+	members = slices.CompactFunc(members, func(a, b protocol.NodeMeta) bool {
+		return a.Incarnation == b.Incarnation
+	})
 	latest := make(map[string]uint64, len(members))
 	for _, m := range members {
 		latest[m.Addr] = m.Incarnation

@@ -14,16 +14,16 @@ func member(incarnation uint64, addr, name string) protocol.NodeMeta {
 	return protocol.NodeMeta{Member: ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation}, ReplicationFactor: 2, Algorithm: 1}
 }
 
-// One address has one process, one incarnation is one member.
+// A view must have at most one member per address and per incarnation.
 func TestViewOmitsReplacedAndDuplicateMembers(t *testing.T) {
 	v := Next([]protocol.NodeMeta{
-		member(5, "a:1", "new"), member(3, "a:1", "old"), member(4, "b:1", "first told"), member(4, "c:1", "told again"), member(1, "a:1", "older"),
+		member(5, "a:1", "new"), member(3, "a:1", "old"), member(4, "b:1", "first"), member(4, "c:1", "duplicate"), member(1, "a:1", "older"),
 	}, nil, time.Time{}, time.Second)
 	var names []string
 	for _, m := range v.Members {
 		names = append(names, m.Name)
 	}
-	require.Equal(t, []string{"first told", "new"}, names, "by incarnation")
+	require.Equal(t, []string{"first", "new"}, names, "members must be sorted by incarnation")
 	require.Len(t, v.Current.Owners(0), 2)
 	_, ok := v.Find(3)
 	require.False(t, ok)
@@ -52,13 +52,13 @@ func TestViewChange(t *testing.T) {
 func TestNoteMismatch(t *testing.T) {
 	const grace = time.Second
 	v := Next([]protocol.NodeMeta{member(1, "a:1", "a")}, nil, time.Now(), grace)
-	require.False(t, v.NoteMismatch(grace), "gossip may be on its way")
+	require.False(t, v.NoteMismatch(grace), "a new mismatch may still be resolved by gossip")
 	require.False(t, v.NoteMismatch(2*grace-1))
 	require.True(t, v.NoteMismatch(2*grace))
-	require.False(t, v.NoteMismatch(2*grace+1), "it was acted on just now")
+	require.False(t, v.NoteMismatch(2*grace+1), "a mismatch must be reported only once per grace period")
 	require.True(t, v.NoteMismatch(3*grace))
-	require.False(t, v.NoteMismatch(10*grace), "they have agreed since")
+	require.False(t, v.NoteMismatch(10*grace), "a mismatch after a long gap must count as new")
 	require.True(t, v.NoteMismatch(11*grace))
 	later := Next(append(v.Members, member(2, "b:1", "b")), v, time.Now(), grace)
-	require.False(t, later.NoteMismatch(12*grace), "the view has changed since")
+	require.False(t, later.NoteMismatch(12*grace), "a new view must reset the mismatch timer")
 }
