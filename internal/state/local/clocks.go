@@ -12,20 +12,22 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// Members go by each other's clocks as long as those are near enough: what one member believes, all
-// others with right clocks believe a moment later at most. Nothing is asked again at once because
-// of a clock that is not believed.
+// Members accept each other's timestamps within the maximum clock offset. A
+// timestamp that one member accepts becomes acceptable to all members with
+// correct clocks shortly afterwards. A request that is rejected for its
+// timestamp is therefore never retried without a delay.
 
-// clockTime is by when what one member believes all others do.
+// clockConvergence is the maximum time until a timestamp accepted by one member
+// is acceptable to all members.
 const clockConvergence = 2 * clock.MaxSkew
 
-// clockPause is how long a stamp that is just too far ahead is let be before it is looked
-// at again.
+// clockPollInterval is the delay before rechecking a timestamp that was
+// slightly too far ahead.
 const clockPollInterval = 20 * time.Millisecond
 
-// IsClock reports whether a reading of another member's clock is one that this node
-// goes by. What its own clock showed before it was set does not count any more
-// when that is known to be wrong now.
+// AcceptsReading reports whether a peer's clock reading is within the maximum
+// clock offset. If this node's clock is known to be skewed, only its current
+// wall clock is considered, and not any higher readings from before it was set.
 func (l *Member) AcceptsReading(reading uint64) bool {
 	if l.Skew.Skewed() {
 		return l.HLC.Ahead(reading) <= version.MaxAhead
@@ -33,41 +35,46 @@ func (l *Member) AcceptsReading(reading uint64) bool {
 	return l.HLC.Accepts(reading)
 }
 
-// ClockFault is the error when a stamp of another member, or a reading of its
-// clock, is too far ahead of this node's clock to be believed. It says which of the
-// two clocks is wrong by the median of all, where that is known.
+// ClockSkewError returns the error for a peer's timestamp or clock reading that
+// is too far ahead of the local clock, and logs it at a limited rate. If the
+// cluster's median clock shows which of the two clocks is wrong, the message
+// names it.
 func (l *Member) ClockSkewError(other ring.Member, reading uint64) error {
 	self, ahead := l.Self(), l.HLC.Ahead(reading).Round(100*time.Millisecond)
 	known, _ := l.View.Load().Find(other.Incarnation)
 	var err error
 	switch {
 	case l.Skew.Skewed():
-		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v behind that of %s", protocol.ErrClockSkew, self, ahead, other)
+		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v behind the clock of %s",
+			protocol.ErrClockSkew, self, ahead, other)
 	case known.ClockSkewed:
-		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v ahead of that of %s", protocol.ErrClockSkew, other, ahead, self)
+		err = fmt.Errorf("%w: the clock of %s is wrong: it is %v ahead of the clock of %s",
+			protocol.ErrClockSkew, other, ahead, self)
 	default:
-		err = fmt.Errorf("%w: the clock of %s is %v ahead of that of %s", protocol.ErrClockSkew, other, ahead, self)
+		err = fmt.Errorf("%w: the clock of %s is %v ahead of the clock of %s",
+			protocol.ErrClockSkew, other, ahead, self)
 	}
 	l.logClockSkew(err)
 	return err
 }
 
-// tellClock logs that clocks are too far apart, from time to time.
+// logClockSkew logs a clock skew warning at most once every ten seconds.
 func (l *Member) logClockSkew(err error) {
 	if l.Skew.LogThrottle.Allow(l.Clock, 10*time.Second) {
 		l.Warn("clocks are too far apart", "err", err)
 	}
 }
 
-// AcceptSoon moves the clock past a stamp. One that is just too far ahead for this
-// node's clock, and not for the clock of the member that has it, is accepted when a
-// moment has gone by.
+// AwaitTimestamp advances the clock to timestamp and reports whether it
+// succeeded. If the timestamp is only slightly beyond the maximum clock offset,
+// AwaitTimestamp waits up to clockConvergence for the local clock to catch up.
 func (l *Member) AwaitTimestamp(ctx context.Context, timestamp uint64) bool {
 	for start := l.Clock.Elapsed(); ctx.Err() == nil; {
 		if l.HLC.ObserveTimestamp(timestamp) {
 			return true
 		}
-		if l.HLC.Ahead(timestamp) > version.MaxAhead+clockConvergence || l.Clock.Elapsed()-start > clockConvergence {
+		tooFarAhead := l.HLC.Ahead(timestamp) > version.MaxAhead+clockConvergence
+		if tooFarAhead || l.Clock.Elapsed()-start > clockConvergence {
 			return false
 		}
 		task.Sleep(ctx, clockPollInterval)
@@ -75,17 +82,24 @@ func (l *Member) AwaitTimestamp(ctx context.Context, timestamp uint64) bool {
 	return false
 }
 
-// MayBelieve reports whether it is worth asking a member again with a stamp that it has not
-// believed. reading is what the member's clock shows, and began is when it was first asked.
+// ShouldRetryTimestamp reports whether a peer that rejected timestamp as too
+// far ahead is likely to accept it soon. reading is the peer's clock reading,
+// and start is the monotonic time of the first attempt.
 func (l *Member) ShouldRetryTimestamp(timestamp, reading uint64, start time.Duration) bool {
-	return timestamp <= version.After(reading, version.MaxAhead+clockConvergence) && l.Clock.Elapsed()-start <= clockConvergence
+	return timestamp <= version.After(reading, version.MaxAhead+clockConvergence) &&
+		l.Clock.Elapsed()-start <= clockConvergence
 }
 
-// StamperOf returns the member that gave an entry its version, as far as this
-// node knows it.
+// OriginOf returns the member that assigned an entry's version. If that member
+// is not in the current view, OriginOf returns a placeholder with its
+// incarnation.
 func (l *Member) OriginOf(o version.Order) ring.Member {
 	if m, ok := l.View.Load().Find(o.Load.Incarnation); ok {
 		return m.Member
 	}
-	return ring.Member{Name: "a former member", Addr: GossipName(o.Load.Incarnation), Incarnation: o.Load.Incarnation}
+	return ring.Member{
+		Name:        "a former member",
+		Addr:        GossipName(o.Load.Incarnation),
+		Incarnation: o.Load.Incarnation,
+	}
 }

@@ -1,5 +1,7 @@
-// Package local is this process as a member of the cluster: what it says of itself, what time
-// it is here, what runs here, and which members it sees.
+// Package local holds the state that all components of a node share: its
+// identity, clocks, goroutines, logger, tracer and current view of the cluster.
+// The root package creates one Member per node and passes it to the network and
+// engine layers.
 package local
 
 import (
@@ -20,24 +22,23 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A Member is this process as a member of the cluster: what it says of itself, what
-// time it is, what runs here, and which members there are. What it holds and how it reaches
-// others is no part of it.
+// A Member is this process's identity and runtime environment in the cluster.
+// It does not include the node's stored data or its connections.
 type Member struct {
 	Name, Zone  string
-	Addr        string // advertised; empty for a node alone or a client
+	Addr        string // advertised address; empty for a standalone node or a client
 	weight      int
 	Incarnation uint64
-	Token       uint64 // a ring.Member's
+	Token       uint64 // placement token; see ring.Member.Token
 	Status
 
 	Tasks     *task.Group
-	Ctx       context.Context // of tasks; ends at Close
+	Ctx       context.Context // context of Tasks; canceled when the node closes
 	Callbacks *task.Calls
 	Log       *slog.Logger
-	silent    bool // the program gave no logger
+	silent    bool // whether the application provided no logger
 
-	Tracer atomic.Pointer[tracing.Tracer] // nil: none
+	Tracer atomic.Pointer[tracing.Tracer] // nil if tracing is disabled
 
 	Clock  clock.Clock
 	Skew   clock.Skew
@@ -49,18 +50,19 @@ type Member struct {
 	Timeouts cluster.Timeouts
 }
 
-// A Standing is what changes of what a member says of itself.
+// Status holds the parts of a member's metadata that change at run time.
 type Status struct {
-	State   atomic.Uint32 // a ring.State
-	Rejoins atomic.Uint32 // a protocol.Announcement's
+	State   atomic.Uint32 // holds a ring.State
+	Rejoins atomic.Uint32 // see protocol.NodeMeta.Rejoins
 }
 
-// Go runs f in a goroutine that Close waits for. f returns soon after its
-// ctx ended, so it waits for no function of the program's own but by task.Call.
-// After Close nothing is started and spawn returns false.
+// Go runs f in a goroutine that Node.Close waits for. f must return soon after
+// its ctx is done, so it may invoke application callbacks only through
+// task.Call. If the node is already closed, Go does not run f and returns
+// false.
 func (l *Member) Go(f func(ctx context.Context)) bool { return l.Tasks.Go(f) }
 
-// Self returns this process as the others see it.
+// Self returns this node's description as published to its peers.
 func (l *Member) Self() ring.Member {
 	return ring.Member{
 		Name: l.Name, Addr: l.Addr, Zone: l.Zone, Weight: l.weight,
@@ -68,17 +70,17 @@ func (l *Member) Self() ring.Member {
 	}
 }
 
-// Options are what a program says of its member.
+// Options configures a Member.
 type Options struct {
 	Name, Zone, Addr  string
 	Weight            int
-	Token             uint64        // a ring.Member's
-	Interval, Timeout time.Duration // of heartbeats
-	Log               *slog.Logger  // nil: silent, but for warnings
+	Token             uint64        // placement token; see ring.Member.Token
+	Interval, Timeout time.Duration // heartbeat interval and failure detection timeout
+	Log               *slog.Logger  // if nil, only warnings and errors are logged
 	Clock             clock.Clock
 }
 
-// New returns a member that is joining, with an incarnation of its own.
+// New returns a Member in the Joining state with a new incarnation.
 func New(o Options) *Member {
 	l := &Member{
 		Name: o.Name, Zone: o.Zone, Addr: o.Addr, weight: o.Weight, Token: o.Token,
@@ -98,9 +100,9 @@ func New(o Options) *Member {
 	return l
 }
 
-// newIncarnation draws a number that no other start of a node has, and that
-// is greater than those of earlier starts: 39 bits count 8 ms since 1970,
-// 25 bits are random.
+// newIncarnation generates a unique incarnation that is greater than the
+// incarnations of earlier starts. The high 39 bits hold the Unix time in units
+// of 8 ms, and the low 25 bits are random.
 func newIncarnation(now time.Time) uint64 {
 	var b [4]byte
 	rand.Read(b[:]) // never fails
@@ -108,22 +110,25 @@ func newIncarnation(now time.Time) uint64 {
 	return uint64(now.UnixMilli()/8)<<25 | random
 }
 
-// Started returns when the member of an incarnation started, by its own clock.
+// StartTime returns the start time encoded in an incarnation, as measured by
+// that member's clock.
 func StartTime(incarnation uint64) time.Time { return time.UnixMilli(int64(incarnation>>25) * 8) }
 
-// GossipName returns a member's name in gossip: its incarnation in 16 hexadecimal digits.
+// GossipName returns the name that identifies a member in gossip, which is its
+// incarnation as 16 hexadecimal digits.
 func GossipName(incarnation uint64) string { return fmt.Sprintf("%016x", incarnation) }
 
-// ParseIncarnation undoes GossipName.
+// ParseIncarnation is the inverse of GossipName.
 func ParseIncarnation(name string) (uint64, error) {
 	incarnation, err := strconv.ParseUint(name, 16, 64)
 	if err != nil || GossipName(incarnation) != name {
-		return 0, fmt.Errorf("peercache: %q is not the name of a member in gossip", name)
+		return 0, fmt.Errorf("peercache: invalid gossip member name %q", name)
 	}
 	return incarnation, nil
 }
 
-// AwaitOther waits for another view than v, for a moment.
+// AwaitViewChange blocks until the current view differs from v. It returns
+// early if SilenceTimeout elapses, ctx is done or the node is closed.
 func (l *Member) AwaitViewChange(ctx context.Context, v *cluster.View) {
 	ctx, cancel := context.WithTimeout(ctx, l.Timeouts.SilenceTimeout)
 	defer cancel()

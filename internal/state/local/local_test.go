@@ -10,11 +10,11 @@ import (
 func TestIncarnationsDiffer(t *testing.T) {
 	now := time.Now()
 	seen := make(map[uint64]bool)
-	for range 3 { // of 100 two are the same once in 7,000 runs
+	for range 3 { // with 100 samples, 1 in 7,000 runs would have a collision
 		seen[newIncarnation(now)] = true
 	}
-	require.Len(t, seen, 3, "at the same moment")
-	require.Less(t, newIncarnation(now), newIncarnation(now.Add(20*time.Millisecond)), "a later start has a greater one")
+	require.Len(t, seen, 3, "incarnations generated at the same time must differ")
+	require.Less(t, newIncarnation(now), newIncarnation(now.Add(20*time.Millisecond)), "a later start must have a greater incarnation")
 	require.Greater(t, newIncarnation(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)), newIncarnation(now))
 	for incarnation := range seen {
 		parsed, err := ParseIncarnation(GossipName(incarnation))

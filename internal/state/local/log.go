@@ -6,7 +6,8 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// Logger returns a logger of this member that writes where another one does.
+// Logger returns a logger that adds this member's name and address to each
+// record and writes to the handler of to.
 func (l *Member) Logger(to *slog.Logger) *slog.Logger {
 	if handler := to.Handler(); handler != slog.DiscardHandler {
 		to = slog.New(task.Handler{Next: handler, Calls: l.Callbacks, Ctx: l.Ctx})
@@ -14,13 +15,15 @@ func (l *Member) Logger(to *slog.Logger) *slog.Logger {
 	return to.With("node", l.Name, "addr", l.Addr)
 }
 
-// Warn logs what an operator has to know. Without a logger of the program it goes to [slog.Default], and
-// everything else is silent.
+// Warn logs a condition that an operator should know about. If the application
+// provided no logger, the message goes to [slog.Default], whereas messages sent
+// to l.Log are discarded.
 func (l *Member) Warn(msg string, args ...any) { l.alertLogger().Warn(msg, args...) }
 
-// Error is Warn for what an operator or a developer has to mend.
+// Error is like Warn, but for problems that an operator or developer must fix.
 func (l *Member) Error(msg string, args ...any) { l.alertLogger().Error(msg, args...) }
 
+// alertLogger returns the logger for warnings and errors.
 func (l *Member) alertLogger() *slog.Logger {
 	if l.silent {
 		return l.Logger(slog.Default())

@@ -9,7 +9,8 @@ import (
 
 func noopEnd(error) {}
 
-// Trace begins a span, if there is a tracer. The caller goes on under the context, and calls end.
+// Trace starts a span if a tracer is set. The caller must use the returned
+// context for the traced operation and call end when the operation completes.
 func (l *Member) Trace(ctx context.Context, s tracing.Span) (spanCtx context.Context, end func(error)) {
 	t := l.Tracer.Load()
 	if t == nil {
@@ -24,7 +25,8 @@ func (l *Member) Trace(ctx context.Context, s tracing.Span) (spanCtx context.Con
 	return spanCtx, end
 }
 
-// Carried returns what tells the receiver of a request under which span it was made.
+// InjectTrace serializes the span context of ctx for propagation to a peer. It
+// returns "" if no tracer is set.
 func (l *Member) InjectTrace(ctx context.Context) (carrier string) {
 	if t := l.Tracer.Load(); t != nil {
 		l.callTracer(t, func() { carrier = t.Inject(ctx) })
@@ -32,7 +34,8 @@ func (l *Member) InjectTrace(ctx context.Context) (carrier string) {
 	return carrier
 }
 
-// UnderPeersSpan returns the context for a request that carries a span.
+// ExtractTrace returns ctx with the span context that a peer serialized in
+// carrier. It returns ctx unchanged if carrier is empty or no tracer is set.
 func (l *Member) ExtractTrace(ctx context.Context, carrier string) context.Context {
 	spanCtx := ctx
 	if t := l.Tracer.Load(); t != nil && carrier != "" {
@@ -45,12 +48,14 @@ func (l *Member) ExtractTrace(ctx context.Context, carrier string) context.Conte
 	return spanCtx
 }
 
-// tell calls a function of a tracer. One that panics is the tracer's last: requests go on without.
+// callTracer runs f, which calls a method of the tracer t. If f panics,
+// callTracer logs the panic and disables the tracer, and requests continue
+// untraced.
 func (l *Member) callTracer(t *tracing.Tracer, f func()) {
 	defer func() {
 		if p := recover(); p != nil {
 			l.Tracer.CompareAndSwap(t, nil)
-			l.Error("panic in the Tracer, which is called no more", task.NewPanicError(p).Attrs())
+			l.Error("tracer panicked; tracing disabled", task.NewPanicError(p).Attrs())
 		}
 	}()
 	f()
