@@ -40,7 +40,7 @@ func TestReadsAndWritesEveryCodec(t *testing.T) {
 		check(t, nil, "text", "a string", "text")
 		check(t, nil, []byte("bytes"), "bytes", "bytes")
 		check(t, nil, time.Unix(5, 0).UTC(), "MarshalBinary (3)", "")
-		check(t, upper{}, "shout", "a Codec of its own (", "SHOUT")
+		check(t, upper{}, "shout", "a custom Codec (", "SHOUT")
 	})
 }
 
@@ -78,7 +78,7 @@ func TestWhatAProgramMakesIsBytes(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "bytes: v", got.String())
 		_, err = raw.Decode[user](got, nil)
-		require.EqualError(t, err, "raw: decode: it was written as bytes, and this cache reads JSON: give it one type and one Options.Codec on all members")
+		require.EqualError(t, err, "raw: decode: value was encoded as bytes, but this cache decodes JSON; use the same value type and Options.Codec on all members")
 		_, err = raw.Decode[any](got, nil)
 		require.ErrorContains(t, err, "need Options.Codec")
 	})

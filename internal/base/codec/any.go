@@ -2,27 +2,31 @@ package codec
 
 import "fmt"
 
-// Any is a Codec that reads what all others have written. It does not panic.
+// Any is a Codec that can decode values written by any other codec. Its methods
+// must not panic.
 type Any[V any] interface {
 	Codec[V]
 	DecodeOf(id uint16, data []byte) (V, error)
-	IDOf(v V) uint16 // 0: its own
+	IDOf(v V) uint16 // codec ID to store v under, or 0 for the codec's own ID
 }
 
-// DecodeOf makes a value of what a codec of some id wrote. c is the codec to read with, and own its id.
+// DecodeOf uses c to decode data that was written by the codec with the given
+// id. ownID is the ID of c. Unless c implements Any, the two IDs must be equal.
 func DecodeOf[V any](c Codec[V], ownID, id uint16, data []byte) (v V, err error) {
 	if anyCodec, ok := c.(Any[V]); ok {
 		return anyCodec.DecodeOf(id, data)
 	}
 	if id != ownID {
-		return v, fmt.Errorf("it was written as %s, and this cache reads %s: give it one type and one Options.Codec on all members", NameOf(id), NameOf(ownID))
+		return v, fmt.Errorf("value was encoded as %s, but this cache decodes %s; "+
+			"use the same value type and Options.Codec on all members", NameOf(id), NameOf(ownID))
 	}
 	return Decode(c, data)
 }
 
-// IDOf returns the id under which a codec is to write a value. own is the codec's.
+// IDOf returns the codec ID to store with v when it is encoded by c. ownID is
+// the ID of c.
 func IDOf[V any](c Codec[V], ownID uint16, v V) uint16 {
-	if ownID < MinCustomID { // none of the built-in ones is an Any
+	if ownID < MinCustomID { // built-in codecs do not implement Any
 		return ownID
 	}
 	if anyCodec, ok := c.(Any[V]); ok {

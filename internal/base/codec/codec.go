@@ -13,7 +13,7 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// ClipKey shortens a key for an error's text.
+// ClipKey truncates a long key for use in an error message.
 func ClipKey(key string) string {
 	const limit = 64
 	if len(key) <= limit {
@@ -22,14 +22,14 @@ func ClipKey(key string) string {
 	return key[:limit] + "..."
 }
 
-// A Codec turns values into bytes and back, as [peercache.Codec] says.
+// A Codec converts values to bytes and back. See [peercache.Codec].
 type Codec[V any] interface {
 	Append(dst []byte, v V) ([]byte, error)
 	Decode(data []byte) (V, error)
 }
 
-// The numbers of the built-in codecs. They travel between members and never
-// change. Those of given codecs are above.
+// IDs of the built-in codecs. They are part of the wire format and must not
+// change. The IDs of custom codecs start at MinCustomID.
 const (
 	BytesID         uint16 = 1
 	StringID        uint16 = 2
@@ -41,11 +41,11 @@ const (
 
 // For returns the codec of a cache and the ID that its entries carry.
 //
-// If given is nil, For picks the default codec: byte slices and strings are
+// If custom is nil, For picks the default codec: byte slices and strings are
 // stored as they are, types with MarshalBinary and UnmarshalBinary use these
-// methods, and all other types use JSON. It returns an error for a type that the
-// default codec cannot preserve. Problems that depend on the value are reported
-// by the codec's Append.
+// methods, and all other types use JSON. It returns an error for a type that
+// the default codec cannot preserve. Problems that depend on the value are
+// reported by the codec's Append.
 //
 // The ID identifies the encoding and not the type V, so that entries remain
 // readable when a struct gains a field.
@@ -95,11 +95,11 @@ func NameOf(id uint16) string {
 	case JSONID:
 		return "JSON"
 	}
-	return fmt.Sprintf("a Codec of its own (%d)", id)
+	return fmt.Sprintf("a custom Codec (%d)", id)
 }
 
-// givenCodecID makes a number from the full name of a codec's type, the same
-// for a type and a pointer to it.
+// customCodecID derives a codec ID from the fully qualified name of the codec's
+// type. A type and a pointer to it have the same ID.
 func customCodecID(t reflect.Type) uint16 {
 	for t.Kind() == reflect.Pointer && t.Name() == "" {
 		t = t.Elem()
@@ -111,8 +111,8 @@ func customCodecID(t reflect.Type) uint16 {
 	return MinCustomID + uint16(xxhash.Sum64String(name)%uint64(1<<16-int(MinCustomID)))
 }
 
-// Encode appends a value. dst is returned as it was beside an error; a panic
-// of the codec is an error.
+// Encode appends the encoding of v to dst. On error, it returns dst unchanged.
+// A panic in the codec is returned as an error.
 func Encode[V any](c Codec[V], dst []byte, v V) (out []byte, err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -121,7 +121,7 @@ func Encode[V any](c Codec[V], dst []byte, v V) (out []byte, err error) {
 	}()
 	out, err = c.Append(dst, v)
 	if err == nil && len(out) < len(dst) {
-		err = errors.New("the Codec's Append returned less than it was given")
+		err = errors.New("Codec.Append returned a slice shorter than dst")
 	}
 	if err != nil {
 		return dst, fmt.Errorf("encode %T: %w", v, err)
@@ -129,7 +129,7 @@ func Encode[V any](c Codec[V], dst []byte, v V) (out []byte, err error) {
 	return out, nil
 }
 
-// Decode decodes a value; a panic of the codec is an error.
+// Decode decodes data with c. A panic in the codec is returned as an error.
 func Decode[V any](c Codec[V], data []byte) (v V, err error) {
 	defer func() {
 		if p := recover(); p != nil {
@@ -151,7 +151,7 @@ func (bytesCodec) Decode(data []byte) ([]byte, error)   { return clone(data), ni
 
 // clone returns a copy of data. It is never nil.
 func clone(data []byte) []byte {
-	v := make([]byte, len(data)) // which clears no memory before the copy
+	v := make([]byte, len(data)) // the compiler skips zeroing when copy follows make
 	copy(v, data)
 	return v
 }
@@ -201,7 +201,8 @@ func binaryFormat(t reflect.Type) *Format {
 			}
 			m, ok := ptr.(encoding.BinaryMarshaler)
 			if !ok {
-				return dst, errors.ErrUnsupported // a map key inside t
+				// Here ptr points to a map key inside t rather than to a t.
+				return dst, errors.ErrUnsupported
 			}
 			data, err := m.MarshalBinary()
 			return append(dst, data...), err
@@ -230,8 +231,9 @@ func (c binaryCodec[V]) Decode(data []byte) (v V, err error) {
 	return v, err
 }
 
-// binaryPointerCodec is for pointers to such types. The first byte is 0 for a
-// nil pointer and 1 otherwise.
+// binaryPointerCodec is for pointers to types with MarshalBinary and
+// UnmarshalBinary methods. The first encoded byte is 0 for a nil pointer and 1
+// otherwise.
 type binaryPointerCodec[V any] struct{ format *Format }
 
 func (c binaryPointerCodec[V]) Append(dst []byte, v V) ([]byte, error) {

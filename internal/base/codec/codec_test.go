@@ -109,7 +109,7 @@ type (
 	oldStyle   struct {
 		time.Time
 		Note string
-	} // has AppendBinary, of time.Time
+	} // inherits AppendBinary from time.Time
 )
 
 func (writeOnly) MarshalText() ([]byte, error)          { return []byte("x"), nil }
@@ -130,7 +130,7 @@ func refusal[V any]() string {
 	return ""
 }
 
-// The fields that no test touches.
+// Reference the otherwise unused fields to satisfy linters.
 var _ = []any{setsMutexAside{}.mu, setsMutexAside{}.no, halfSeen{}.b, embedsSelf{}.embedsSelf}
 
 func loses(field string) string {
@@ -192,7 +192,8 @@ func codecID[V any](t *testing.T) uint16 {
 	return id
 }
 
-// The numbers are on the wire: what is changed here makes old entries misses.
+// Codec IDs are part of the wire format. Changing an ID would turn existing
+// entries into misses.
 func TestCodecIDs(t *testing.T) {
 	for want, got := range map[uint16][]uint16{
 		1: {codecID[[]byte](t), codecID[namedBytes](t), codecID[json.RawMessage](t)},
@@ -227,7 +228,7 @@ func roundTrip[V any](t *testing.T, values ...V) {
 		got, err := Decode(c, data)
 		require.NoError(t, err)
 		for i := range data {
-			data[i] = 0xaa // what Decode returned must not feel it
+			data[i] = 0xaa // the decoded value must not alias data
 		}
 		require.Equal(t, v, got)
 	}
@@ -265,7 +266,7 @@ func TestCodecRoundTrips(t *testing.T) {
 	require.NoError(t, err)
 	v, err := Decode(c, nil)
 	require.NoError(t, err)
-	require.Equal(t, []byte{}, v, "a nil slice comes back as an empty one")
+	require.Equal(t, []byte{}, v, "a nil slice must decode as an empty slice")
 }
 
 func TestCodecBadInput(t *testing.T) {
@@ -298,7 +299,7 @@ func TestCustomCodec(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, custom, c.(oddCodec[chan int]).same())
 	require.GreaterOrEqual(t, id, MinCustomID)
-	require.EqualValues(t, 0xa733, id, "made from the name, the same in every process")
+	require.EqualValues(t, 0xa733, id, "the ID must depend only on the type name")
 	_, pointer, _ := For[chan int](&custom)
 	require.Equal(t, id, pointer)
 	_, other, _ := For[chan string](oddCodec[chan string]{})
@@ -328,7 +329,7 @@ func TestCodecPanicsAndErrors(t *testing.T) {
 	require.ErrorIs(t, err, sentinel)
 
 	_, err = Encode(short, []byte("dst"), 1)
-	require.EqualError(t, err, "encode int: the Codec's Append returned less than it was given")
+	require.EqualError(t, err, "encode int: Codec.Append returned a slice shorter than dst")
 }
 
 func TestCodecAllocations(t *testing.T) {
@@ -358,7 +359,8 @@ func FuzzCodecBytesAndStrings(f *testing.F) {
 	})
 }
 
-// No bytes, whoever sent them, may panic or be read as something half.
+// Decoding arbitrary bytes must not panic or yield a value that cannot be
+// encoded again.
 func FuzzCodecDecode(f *testing.F) {
 	f.Add([]byte(`{"Name":"x","Tags":null,"Next":{},"Any":[1]}`))
 	f.Add([]byte{1, 2, 3})

@@ -47,11 +47,12 @@ type comparer struct {
 	visited map[[2]reference]bool
 }
 
-// compare compares the original a with the decoded b. custom says that they are
-// inside a type that encodes itself.
+// compare compares the original a with the decoded b. custom indicates that
+// both are inside a type that encodes itself.
 func (c *comparer) compare(a, b reflect.Value, custom bool) *difference {
 	t := a.Type()
-	if t.PkgPath() == "" && t.Kind() != reflect.Struct { // cannot have methods
+	// Predeclared types and unnamed non-struct types have no methods.
+	if t.PkgPath() == "" && t.Kind() != reflect.Struct {
 		return c.compareParts(a, b, nil, custom)
 	}
 	info := c.format.info(t)
@@ -60,7 +61,7 @@ func (c *comparer) compare(a, b reflect.Value, custom bool) *difference {
 	}
 	d := c.compareParts(a, b, info, custom)
 	if d == nil || !info.encodes && !(custom && info.private) {
-		return d // an Equal method of plain data may well compare only IDs
+		return d // an Equal method on plain data might compare only IDs
 	}
 	switch {
 	case info.equal != nil:
@@ -216,7 +217,8 @@ func (c *comparer) compareMaps(a, b reflect.Value, custom bool) *difference {
 					byEncoding[c.encode(k)] = k
 				}
 			}
-			if k, ok := byEncoding[c.encode(key)]; ok && c.compare(addressable(key), addressable(k), custom) == nil {
+			k, ok := byEncoding[c.encode(key)]
+			if ok && c.compare(addressable(key), addressable(k), custom) == nil {
 				elem = b.MapIndex(k)
 			}
 		}
@@ -249,11 +251,11 @@ func (c *comparer) encode(v reflect.Value) string {
 // typeInfo is the information about a type that comparisons need.
 type typeInfo struct {
 	marshals  bool        // the type has marshal methods
-	encodes   bool        // one of them encodes it
-	hasLock   bool        // it is a struct with a mutex or similar
-	isTime    bool        // it is time.Time or is defined as time.Time
+	encodes   bool        // the type has a method that encodes it
+	hasLock   bool        // the type is a struct with a mutex or sync.Once
+	isTime    bool        // the type is time.Time or is defined as time.Time
 	unbounded bool        // see hasUnboundedDepth; set only if the Format has a MaxDepth
-	private   bool        // some of fields are unexported
+	private   bool        // at least one element of fields is unexported
 	fields    []fieldInfo // the struct fields that must survive a round trip
 	equal     func(a, b reflect.Value) bool
 }
@@ -261,8 +263,8 @@ type typeInfo struct {
 type fieldInfo struct {
 	index    int
 	name     string
-	exported bool // or embedded, so that its fields may be exported
-	optional bool // it may be dropped or filled in, but not changed
+	exported bool // the field is exported or embedded
+	optional bool // the field may be dropped or filled in, but not changed
 }
 
 func (f *Format) info(t reflect.Type) *typeInfo {
@@ -270,8 +272,9 @@ func (f *Format) info(t reflect.Type) *typeInfo {
 		return info.(*typeInfo)
 	}
 	info := &typeInfo{
-		marshals:  hasMarshalMethods(t),
-		encodes:   hasMethod(t, "MarshalJSON", "MarshalJSONTo", "MarshalText", "AppendText", "MarshalBinary", "MarshalCBOR"),
+		marshals: hasMarshalMethods(t),
+		encodes: hasMethod(t, "MarshalJSON", "MarshalJSONTo", "MarshalText", "AppendText",
+			"MarshalBinary", "MarshalCBOR"),
 		unbounded: f.MaxDepth > 0 && hasUnboundedDepth(t, nil),
 		isTime:    t.Kind() == reflect.Struct && t.ConvertibleTo(timeType),
 	}
@@ -288,7 +291,8 @@ func (f *Format) info(t reflect.Type) *typeInfo {
 			case f.drops(field):
 				dropped = append(dropped, fieldInfo{index: i, name: field.Name, optional: true})
 			default:
-				kept = append(kept, fieldInfo{index: i, name: field.Name, exported: field.IsExported() || field.Anonymous})
+				exported := field.IsExported() || field.Anonymous
+				kept = append(kept, fieldInfo{index: i, name: field.Name, exported: exported})
 				info.private = info.private || !field.IsExported()
 			}
 		}

@@ -91,7 +91,8 @@ func (c jsonCodec[V]) Decode(data []byte) (v V, err error) {
 	return v, errors.New("value of another type: no field in common")
 }
 
-// hasJSONField asks encoding/json whether the struct V has a field of that name.
+// hasJSONField reports whether encoding/json maps name to a field of the struct
+// V.
 func hasJSONField[V any](name string) bool {
 	object, _ := json.Marshal(map[string]any{name: nil}) // cannot fail
 	if json.Unmarshal(object, new(V)) != nil {

@@ -17,7 +17,7 @@ import (
 const notUTF8 = "caf\xe9"
 
 type (
-	// anyParts has a part of each kind that JSON may change.
+	// anyParts has a field of each kind that JSON may change.
 	anyParts struct {
 		Name    string
 		Tags    []string
@@ -49,7 +49,7 @@ type (
 func (b badText) MarshalText() ([]byte, error)     { return []byte(b.s), nil }
 func (b *badText) UnmarshalText(data []byte) error { b.s = string(data); return nil }
 
-// What encodes without an error decodes to the same value.
+// Any value that encodes without an error must decode to the same value.
 func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 	nilSlice, noMap, one := []int(nil), map[string]any(nil), 1
 	one1, none := &one, (*int)(nil)
@@ -64,7 +64,7 @@ func TestCodecJSONKeepsOrRefuses(t *testing.T) {
 	require.NoError(t, err)
 	for _, c := range []struct {
 		change func(w *anyParts)
-		fault  string // empty: it is kept
+		fault  string // expected error text, or empty if the value is accepted
 	}{
 		{func(w *anyParts) {}, ""},
 		{func(w *anyParts) { w.Name = notUTF8 }, "anyParts.Name: JSON would change the value: the string is not valid UTF-8"},
@@ -148,7 +148,8 @@ func encodeErrorOf[V any](t *testing.T, v V) string {
 	return text
 }
 
-// The path begins with the type where it has a name.
+// The path in an error starts with the name of the value's type, if the type is
+// named.
 func TestCodecJSONPaths(t *testing.T) {
 	const bad = ": JSON would change the value: the string is not valid UTF-8; make it a []byte, or " + useCBOR
 	name := notUTF8
@@ -165,7 +166,7 @@ func TestCodecJSONPaths(t *testing.T) {
 	require.Contains(t, encodeErrorOf(t, map[string]*big.Int{notUTF8: nil}), `["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`)
 }
 
-// Of what a tag or a type's own method drops the codec says nothing.
+// Data that is dropped deliberately by a struct tag is not an error.
 func TestCodecJSONTags(t *testing.T) {
 	type tagged struct {
 		Dropped int                `json:"-"`
@@ -184,7 +185,7 @@ func TestCodecJSONTags(t *testing.T) {
 	require.Equal(t, tagged{Zero: []int{}, Quoted: math.MaxInt64}, got)
 }
 
-// Two times are the same when they are the same instant at the same offset.
+// A decoded time must have the same instant and zone offset as the original.
 func TestCodecTimes(t *testing.T) {
 	now := time.Now().In(time.FixedZone("here", 3600))
 	type at struct{ At time.Time }
@@ -199,7 +200,8 @@ func TestCodecTimes(t *testing.T) {
 	require.Equal(t, 3600, offset)
 }
 
-// A value with no string at fault costs one look at what JSON wrote.
+// Checking a value whose strings are valid must add at most one allocation to
+// the JSON encoding.
 func TestCodecJSONAllocations(t *testing.T) {
 	long.Test(t)
 	codec, _, err := For[plainUser](nil)

@@ -7,7 +7,7 @@ import (
 	"strings"
 )
 
-// The advice in errors about types and values that JSON cannot preserve.
+// Hints for errors about types and values that JSON cannot preserve.
 const (
 	useCBOR  = "use the Codec of package codec/cborcodec"
 	useProto = "use the Codec of package codec/protocodec"
@@ -24,7 +24,8 @@ func checkJSONType(t reflect.Type) error {
 // A jsonTypeChecker is the set of types that have been checked.
 type jsonTypeChecker map[reflect.Type]bool
 
-// check checks the type t, which path leads to from the type of the cache.
+// check checks the type t. path is the location of t within the cache's value
+// type.
 func (seen jsonTypeChecker) check(t reflect.Type, path string) error {
 	if seen[t] {
 		return nil
@@ -64,7 +65,8 @@ func (seen jsonTypeChecker) check(t reflect.Type, path string) error {
 		}
 		if marshal := jsonMarshalMethod(t.Elem()); marshal != "" {
 			if _, byValue := method(t.Elem(), marshal); !byValue {
-				return typeError(t.Elem(), path+"[]", "its %s needs a pointer; make the map's values pointers", marshal)
+				return typeError(t.Elem(), path+"[]",
+					"its %s needs a pointer; make the map's values pointers", marshal)
 			}
 		}
 		return seen.check(t.Elem(), path+"[]")
@@ -99,7 +101,7 @@ type jsonFields struct {
 	encoded   []reflect.StructField
 	lost      string                // the first unexported field that holds data
 	names     map[string]string     // Go name by JSON name
-	embedding map[reflect.Type]bool // the structs that add is working on
+	embedding map[reflect.Type]bool // structs that add is currently visiting
 }
 
 func (fs *jsonFields) add(t reflect.Type, prefix string) error {

@@ -7,9 +7,9 @@ import (
 	"slices"
 )
 
-// method is t.MethodByName for the methods that this package looks for. Every
-// call names its method with a constant, because otherwise the linker keeps all
-// exported methods of the importing program.
+// method is like t.MethodByName, but supports only the methods that this
+// package looks for. Every call names its method with a constant, because
+// otherwise the linker keeps all exported methods of the importing program.
 func method(t reflect.Type, name string) (reflect.Method, bool) {
 	switch name {
 	case "AppendBinary":

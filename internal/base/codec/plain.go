@@ -181,7 +181,7 @@ func isPlainField(f reflect.StructField) bool {
 		switch option {
 		case "", "omitempty":
 		case "omitzero":
-			// An IsZero method may call any value zero.
+			// A custom IsZero method may report a nonzero value as zero.
 			if f.Type != timeType && hasMethod(indirect(f.Type), "IsZero") {
 				return false
 			}

@@ -139,9 +139,9 @@ descend:
 // A step leads from a value to one of its parts. The zero step follows a
 // pointer or an interface.
 type step struct {
-	field string        // of a struct
-	key   reflect.Value // of a map
-	index int           // of a slice or array, plus one
+	field string        // struct field name
+	key   reflect.Value // map key
+	index int           // slice or array index plus one
 }
 
 func (s step) String() string {
@@ -247,7 +247,7 @@ func referenceOf(v reflect.Value) reference {
 // copies the parts of a value that lead to such a time and shares the rest.
 type utcConverter struct {
 	format *Format
-	open   map[reference]bool // the references that convert is inside of
+	open   map[reference]bool // references that convert is currently visiting
 	cyclic bool               // a cycle was found, so no copy can be complete
 }
 
@@ -265,7 +265,7 @@ func (c *utcConverter) convert(v reflect.Value) (converted reflect.Value, change
 		c.open[ref] = true
 		defer delete(c.open, ref)
 	}
-	// target returns the copy of v, which is made for the first change.
+	// target returns the copy of v, creating it on the first change.
 	target := func() reflect.Value {
 		if !changed {
 			converted, changed = cloneTopLevel(v), true
@@ -298,7 +298,8 @@ func (c *utcConverter) convert(v reflect.Value) (converted reflect.Value, change
 				target().SetMapIndex(key, elem)
 			}
 		}
-		changed = changed && converted.Len() == v.Len() // or two keys have become equal
+		// Give up if the conversion made two map keys equal.
+		changed = changed && converted.Len() == v.Len()
 	case reflect.Struct:
 		info := c.format.info(v.Type())
 		if info.hasLock {

@@ -77,7 +77,7 @@ func (r *rounded) UnmarshalText(text []byte) (err error) {
 	return err
 }
 
-// nonNegative calls all negative numbers zero.
+// nonNegative has an IsZero method that also returns true for negative numbers.
 type nonNegative int
 
 func (n nonNegative) IsZero() bool { return n <= 0 }
@@ -191,7 +191,7 @@ func (c *counters) MarshalJSON() ([]byte, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	data, err := json.Marshal(c.m)
-	c.m["encodings"]++ // stands for another goroutine
+	c.m["encodings"]++ // simulates a write by another goroutine
 	return data, err
 }
 
