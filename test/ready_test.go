@@ -180,11 +180,11 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 				if !cfg.Client {
 					require.NoError(t, n.WaitReady(t.Context()))
 				}
-				told := book.Matching(append(c.text, "level=WARN", "member is reached")...)
+				told := book.Matching(append(c.text, "level=WARN", "no member reachable")...)
 				require.Len(t, told, 1, book.Text())
 
 				time.Sleep(5 * time.Minute)
-				told = book.Matching(append(c.text, "level=WARN", "member is reached")...)
+				told = book.Matching(append(c.text, "level=WARN", "no member reachable")...)
 				require.GreaterOrEqual(t, len(told), 4, "it says so again")
 				require.LessOrEqual(t, len(told), 6)
 			})
@@ -208,6 +208,6 @@ func TestNodeThatIsNotToFindAnybodySaysNothing(t *testing.T) {
 		c.WaitAgree()
 		time.Sleep(5 * time.Minute)
 		require.Empty(t, book.Matching("level=WARN"))
-		require.False(t, strings.Contains(book.Text(), "member is reached"))
+		require.False(t, strings.Contains(book.Text(), "no member reachable"))
 	})
 }

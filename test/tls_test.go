@@ -129,7 +129,7 @@ func TestTLSThatDoesNotMatch(t *testing.T) {
 				time.Sleep(5 * time.Minute)
 				require.Len(t, n.Members(), 1)
 				require.Len(t, other.Members(), 1)
-				require.Len(t, book.Matching("cannot join through a seed"), 1, "once, not per round")
+				require.Len(t, book.Matching("failed to join seed"), 1, "once, not per round")
 			})
 		})
 	}

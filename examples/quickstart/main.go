@@ -271,7 +271,7 @@ func alone(ctx context.Context, _ *cluster) error {
 	}
 	node.Close() // nothing is logged after that
 	for line := range strings.Lines(said.String()) {
-		if _, text, ok := strings.Cut(line, "level=WARN "); ok && strings.Contains(text, "a cluster of its own") {
+		if _, text, ok := strings.Cut(line, "level=WARN "); ok && strings.Contains(text, "single-node cluster") {
 			fmt.Printf("\ndora, told of a wrong address, says:\n%s", text)
 			return nil
 		}

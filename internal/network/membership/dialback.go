@@ -13,33 +13,37 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 )
 
-// A member with an address that leads elsewhere, or nowhere, would own keys that no other member
-// can ask it for. So before a node joins the first member that it meets, each of the two looks
-// whether the address that the other one announces leads back to it: the node connects there
-// itself, and asks the member to do so. When one does not, they do not join: both say so, and
-// each goes on by itself until the address is right. One member that reaches the node is enough;
-// others reach it through that one.
+// A member that advertises a wrong address would own keys that no other member
+// can request. Before a node joins its first member, the two therefore verify
+// each other's advertised addresses. The node probes the member's address and
+// asks the member to dial back. If either check fails, both nodes log the
+// problem and stay separate until the address is corrected. One successful
+// dial-back is enough, because other members can use that member as a relay.
 //
-// It does so again before it meets others after it has lost some:
+// The check is repeated after members have been lost, to prevent this loop:
 //
-//  1. A member's address refuses connections, and those that it made itself are whole. 2. The others
-//     do not reach it, and take it out of their tables; nor do their answers reach it, so it takes
-//     them for dead. 3. It asks them what they say of it, over connections of its own, and objects:
-//     it is there. 4. They take it back, and do not reach it.
+//  1. A member's address starts refusing connections, but its outbound
+//     connections still work.
+//  2. The other members cannot reach it and remove it from their routing
+//     tables. It receives no responses from them and declares them dead.
+//  3. It contacts them over new outbound connections and refutes its own death.
+//  4. They add it back, but still cannot reach it.
 
-// errNotReached says that an announced address does not lead to the node that announces it.
-var errBadAdvertise = errors.New("does not lead back (Config.Advertise)")
+// errBadAdvertise means that dialing an advertised address did not reach the
+// node that advertises it.
+var errBadAdvertise = errors.New("does not reach the node that advertises it (Config.Advertise)")
 
-const maxConcurrentDialBacks = 16 // for others; more wait
+const maxConcurrentDialBacks = 16 // further dial-back requests wait
 
-// A dialBack is what a node does for others that want to know whether they are reached. The zero
-// value is not ready.
+// dialBack limits the number of concurrent dial-backs that this node performs
+// for peers. Use newDialBack to create one.
 type dialBack struct{ sem *semaphore.Weighted }
 
 func newDialBack() dialBack { return dialBack{semaphore.NewWeighted(maxConcurrentDialBacks)} }
 
-// proveReached finds out at the member that answers at addr whether this node and that one are
-// reached where they say. It does so until one member says yes.
+// verifyAddresses checks that this node and the member at addr can reach each
+// other at their advertised addresses. After one successful check, it does
+// nothing until MembersLost is called.
 func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
 	if ms.addrVerified.Load() {
 		return nil
@@ -60,10 +64,12 @@ func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
 	case err != nil:
 		return err
 	case problem != "":
-		return fmt.Errorf("%s, which the member there advertises, %w: %s", session.Peer.Addr, errBadAdvertise, problem)
+		return fmt.Errorf("peer's address %s %w: %s",
+			session.Peer.Addr, errBadAdvertise, problem)
 	case reply.Code == protocol.ReplyError:
 		r := wire.NewReader(reply.Body)
-		return fmt.Errorf("%s, which this node advertises, %w: %s says: %w", ms.local.Addr, errBadAdvertise, session.Peer.Name, protocol.ReadError(&r))
+		return fmt.Errorf("local address %s %w: %s reported: %w",
+			ms.local.Addr, errBadAdvertise, session.Peer.Name, protocol.ReadError(&r))
 	case reply.Code != protocol.ReplyOK:
 		return peer.ReplyError(reply)
 	}
@@ -71,28 +77,31 @@ func (ms *Membership) verifyAddresses(ctx context.Context, addr string) error {
 	return nil
 }
 
-// checkOwnAddress returns an error if another node answers at the address that this
-// one announces. Whether it is reached there by others only they can tell.
+// checkOwnAddress returns an error if a different node responds at this node's
+// advertised address. Other failures are ignored, because only a peer can
+// determine whether the address is reachable from outside.
 func (ms *Membership) checkOwnAddress(ctx context.Context) error {
 	if ms.addrVerified.Load() || ms.gossip.Load() == nil {
 		return nil
 	}
 	var refusal *mux.HandshakeError
-	if err := ms.peers.Probe(ctx, ms.local.Incarnation, ms.local.Addr); errors.As(err, &refusal) && refusal.Code == mux.RefusedIncarnation {
-		return protocol.Errorf("%s, which this node advertises, %w: %w", ms.local.Addr, errBadAdvertise, err)
+	err := ms.peers.Probe(ctx, ms.local.Incarnation, ms.local.Addr)
+	if errors.As(err, &refusal) && refusal.Code == mux.RefusedIncarnation {
+		return protocol.Errorf("local address %s %w: %w", ms.local.Addr, errBadAdvertise, err)
 	}
 	return nil
 }
 
-// ServeDialBack connects to the address that a node announces. The request says what
-// is wrong with this node's own, as the asker found it.
+// ServeDialBack handles an OpDialBack request by probing the sender's
+// advertised address. If the sender failed to reach this node's advertised
+// address, the request carries that error, which is logged instead.
 func (ms *Membership) ServeDialBack(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	problem, err := protocol.ReadText(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
 	if problem != "" {
-		ms.local.Warn("a peer does not reach this node at the address that it announces: it is no part of the peer's cluster until that is right (Config.Advertise)",
+		ms.local.Warn("peer cannot reach this node's advertised address; not joining (Config.Advertise)",
 			"peer", peer.MemberOf(from).String(), "err", problem)
 		return mux.Reply{}
 	}

@@ -12,20 +12,21 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A node that announces an address which does not lead back to it joins no member, and
-// both it and those whom it meets say so. It joins when the address leads to it.
+// TestWrongAdvertiseAddressPreventsJoin checks that a node with a wrong
+// advertised address does not join the cluster and that the problem is logged.
+// The node joins once the address reaches it.
 func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
 	for name, c := range map[string]struct {
-		wrong int // the node that announces another address: the first, or the one that joins it
+		wrong int // index of the node with the wrong address (0: seed, 1: joiner)
 		addr  string
 		text  string
 	}{
-		"nobody is there, at the joiner":       {1, "10.9.9.9:7600", "refused"},
-		"another port, at the joiner":          {1, "10.0.0.2:7601", "refused"},
-		"the other's address, at the joiner":   {1, "10.0.0.1:7600", "Config.Advertise"},
-		"nobody is there, at the first":        {0, "10.9.9.9:7600", "refused"},
-		"the joiner's address, at the first":   {0, "10.0.0.2:7600", "Config.Advertise"},
-		"no such host, announced by the first": {0, "nowhere.example:7600", "nowhere"},
+		"joiner advertises an unused address":  {1, "10.9.9.9:7600", "refused"},
+		"joiner advertises the wrong port":     {1, "10.0.0.2:7601", "refused"},
+		"joiner advertises the seed's address": {1, "10.0.0.1:7600", "Config.Advertise"},
+		"seed advertises an unused address":    {0, "10.9.9.9:7600", "refused"},
+		"seed advertises the joiner's address": {0, "10.0.0.2:7600", "Config.Advertise"},
+		"seed advertises an unknown host":      {0, "nowhere.example:7600", "nowhere"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -44,21 +45,22 @@ func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
 				time.Sleep(30 * time.Second)
 				require.Len(t, first.Members(), 1)
 				require.Len(t, second.Members(), 1)
-				require.NotEmpty(t, logs[1].Matching("level=WARN", "cluster of its own", "Config.Advertise", c.text), logs[1].Text())
+				require.NotEmpty(t, logs[1].Matching("level=WARN", "single-node cluster", "Config.Advertise", c.text), logs[1].Text())
 				if c.wrong == 0 {
-					require.NotEmpty(t, logs[0].Matching("level=WARN", "does not reach this node", c.text), logs[0].Text())
+					require.NotEmpty(t, logs[0].Matching("level=WARN", "cannot reach this node", c.text), logs[0].Text())
 				}
 
-				if c.wrong == 1 && c.addr == "10.9.9.9:7600" { // somebody forwards it
+				// Make the wrong address work by forwarding it to the node.
+				if c.wrong == 1 && c.addr == "10.9.9.9:7600" {
 					forward(t, cl, c.addr, "10.0.0.2:7600")
-					cl.WaitFor("they have met", time.Minute, func() bool { return len(first.Members()) == 2 && len(second.Members()) == 2 })
+					cl.WaitFor("both nodes have joined", time.Minute, func() bool { return len(first.Members()) == 2 && len(second.Members()) == 2 })
 				}
 			})
 		})
 	}
 }
 
-// forward makes what connects to one address arrive at another.
+// forward proxies connections from the address from to the address to.
 func forward(t *testing.T, c *peercachetest.Cluster, from, to string) {
 	listener, err := c.Network.Listen(from)
 	require.NoError(t, err)

@@ -6,13 +6,15 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Members that see different tables agree within moments, when gossip has reached both. Gossip
-// may miss one of them, and its next full exchange may be seconds away: for so long that member
-// would answer for keys that others own, though it is not sent the writes to them any more. So
-// requests and the packets of gossip say by which tables they were sent.
+// Members with different routing tables normally converge quickly through
+// gossip. If gossip misses a member, however, its next full state sync may be
+// seconds away. Until then, the member would serve keys that it no longer owns
+// or receives writes for. To detect this sooner, requests and gossip packets
+// carry a digest of the sender's routing tables.
 
-// CompareTables looks at the tables that a peer's request or packet was sent by. With one
-// that disagrees for long it exchanges what both know of all members.
+// CompareDigest compares the digest from a peer's request or gossip packet with
+// the digest of this node's view. If they keep differing, it starts a full
+// membership sync with the peer.
 func (ms *Membership) CompareDigest(from mux.Identity, digest uint64) {
 	v := ms.local.View.Load()
 	if digest == v.Digest {
@@ -27,7 +29,8 @@ func (ms *Membership) CompareDigest(from mux.Identity, digest uint64) {
 		ctx, cancel := context.WithTimeout(ctx, ms.local.Timeouts.Convergence)
 		defer cancel()
 		if err := ms.join(ctx, m.Addr); err != nil {
-			ms.local.Log.Debug("a member sees another table", "peer", m.String(), "err", err)
+			ms.local.Log.Debug("membership sync after routing table mismatch failed",
+				"peer", m.String(), "err", err)
 		}
 	})
 }

@@ -22,41 +22,57 @@ import (
 )
 
 const (
-	seedInterval     = 10 * time.Second       // a regular round, with jitter of a half both ways
-	seedMinBackoff   = 100 * time.Millisecond // the first repetition while no peer is known, or after some were lost; it doubles up to seedsEvery
-	seedAloneBackoff = time.Second            // the longest while no peer has been known for less than aloneTime
+	// seedInterval is the normal time between discovery rounds, with 50% jitter
+	// in either direction.
+	seedInterval = 10 * time.Second
+	// seedMinBackoff is the initial time between rounds while no peer is known
+	// or after members were lost. It doubles up to seedInterval.
+	seedMinBackoff = 100 * time.Millisecond
+	// seedAloneBackoff caps the time between rounds during the first
+	// alonePeriod in which no peer is known.
+	seedAloneBackoff = time.Second
 	alonePeriod      = 30 * time.Second
-	seedTimeout      = 4500 * time.Millisecond // for one address that answers; what does not is given up after peer.DialTimeout
-	seedConcurrency  = 16                      // addresses asked at the same time
-	lookupTimeout    = 3 * time.Second
+	// seedTimeout bounds joining through one address. An address that does not
+	// respond at all fails sooner, after peer.DialTimeout.
+	seedTimeout = 4500 * time.Millisecond
+	// seedConcurrency limits the seeds that are contacted concurrently.
+	seedConcurrency = 16
+	lookupTimeout   = 3 * time.Second
 )
 
-// A Seed is one address of Join or Discover, and how it does.
+// A Seed is the status of one address from Config.Join or Config.Discover.
 type Seed struct {
-	Addr        string    // as it was given
-	LastContact time.Time // when a member last answered there, or was known to live there; zero: never
-	Err         error     // why the last attempt failed; nil: it did not
+	Addr        string    // address as configured or discovered
+	LastContact time.Time // last time a member was seen at Addr, or zero if never
+	Err         error     // error of the last attempt, or nil
 }
 
-// discovery asks the seeds for the cluster, at the start and then for ever:
-// two halves that have forgotten each other find together again only so.
+// discovery contacts the seeds at startup and periodically for the life of the
+// node. The periodic rounds are the only way to heal a partition whose sides
+// have forgotten each other.
 type discovery struct {
 	ms     *Membership
-	wake   chan struct{} // holds a token when a round is wanted now
-	joined atomic.Int64  // how often another member answered
-	lost   chan struct{} // holds a token when members are lost
+	wake   chan struct{} // signaled to start a round immediately
+	joined atomic.Int64  // number of successful joins
+	lost   chan struct{} // signaled when members are lost
 
+	// mu guards the fields below.
 	mu       sync.Mutex
-	seeds    []Seed              // guarded by mu, like all below; those of the last round
-	found    []string            // what Discover said last
-	foundErr error               // why it failed last; nil: it did not
-	inFlight *discoverCall       // the call under way; nil: none is
-	joining  map[string]struct{} // addresses at which another process was found, while it is joined
-	warnedAt time.Time           // when tellAlone last warned; zero: never, or one is reached since
+	seeds    []Seed              // results of the last round
+	found    []string            // last successful result of Discover
+	foundErr error               // error of the last Discover call, or nil
+	inFlight *discoverCall       // running Discover call, or nil
+	joining  map[string]struct{} // addresses that replaced is currently joining
+	warnedAt time.Time           // time of the last warnIfAlone warning, or zero
 }
 
 func newDiscovery(ms *Membership) *discovery {
-	d := &discovery{ms: ms, wake: make(chan struct{}, 1), lost: make(chan struct{}, 1), joining: make(map[string]struct{})}
+	d := &discovery{
+		ms:      ms,
+		wake:    make(chan struct{}, 1),
+		lost:    make(chan struct{}, 1),
+		joining: make(map[string]struct{}),
+	}
 	for _, addr := range ms.cfg.Join {
 		if !slices.ContainsFunc(d.seeds, func(s Seed) bool { return s.Addr == addr }) {
 			d.seeds = append(d.seeds, Seed{Addr: addr})
@@ -67,11 +83,12 @@ func newDiscovery(ms *Membership) *discovery {
 
 func (d *discovery) wakeUp() { trySignal(d.wake) }
 
-// lostSome is called when members are lost. Those that are started in their place may know no
-// member here, and are found at the seeds.
+// membersLost shortens the time between rounds after members are lost. Their
+// replacements may not know any existing member and can only be found through
+// the seeds.
 func (d *discovery) membersLost() { trySignal(d.lost) }
 
-// token puts a token into a channel that has room for one.
+// trySignal sends on c without blocking.
 func trySignal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -85,9 +102,10 @@ func (d *discovery) stats() (seeds []Seed, discoverErr error) {
 	return slices.Clone(d.seeds), d.foundErr
 }
 
-// run repeats rounds until ctx ends. While this node knows no other member, and when members were
-// lost, the next follows soon, else with long jittered pauses, so that members started together
-// do not ask together.
+// run performs discovery rounds until ctx is done. Rounds are frequent while no
+// other member is known and after members are lost. Otherwise they are
+// seedInterval apart, with jitter so that nodes that started together do not
+// contact the seeds in lockstep.
 func (d *discovery) run(ctx context.Context) {
 	schedule := roundSchedule{backoff: seedMinBackoff, aloneSince: time.Now()}
 	for {
@@ -109,17 +127,18 @@ func (d *discovery) run(ctx context.Context) {
 	}
 }
 
-// A roundPace says when the next round of seeds is due.
+// A roundSchedule computes the delays between discovery rounds.
 type roundSchedule struct {
-	backoff    time.Duration // until the next, while rounds follow soon
-	fast       bool          // they do though this node knows a member
-	aloneSince time.Time     // since when it has known no member; zero: it knows one
+	backoff    time.Duration // next delay while rounds are frequent
+	fast       bool          // whether rounds are frequent even if a member is known
+	aloneSince time.Time     // start of the time without peers, or zero
 }
 
-// hurry makes the next rounds follow soon.
+// resetBackoff restarts the schedule at seedMinBackoff.
 func (p *roundSchedule) resetBackoff() { p.backoff, p.fast = seedMinBackoff, true }
 
-// next returns the time until the next round.
+// next returns the delay until the next round. alone reports whether this node
+// currently knows no other member.
 func (p *roundSchedule) next(alone bool) time.Duration {
 	switch {
 	case !alone:
@@ -142,7 +161,7 @@ func (p *roundSchedule) next(alone bool) time.Duration {
 	return task.Jitter(seedInterval)
 }
 
-// round asks every seed once. It returns when all answered or failed.
+// round contacts every seed once and returns when all attempts have finished.
 func (d *discovery) round(ctx context.Context) {
 	addrs, joined := d.addrs(ctx), d.joined.Load()
 	results := make([]Seed, len(addrs))
@@ -164,7 +183,8 @@ func (d *discovery) round(ctx context.Context) {
 	}
 }
 
-// addrs returns what Join and Discover name, each once.
+// addrs returns the addresses from Config.Join and Config.Discover, sorted and
+// without duplicates.
 func (d *discovery) addrs(ctx context.Context) []string {
 	addrs := slices.Clone(d.ms.cfg.Join)
 	if d.ms.cfg.Discover != nil {
@@ -180,16 +200,16 @@ func (d *discovery) addrs(ctx context.Context) []string {
 	return slices.Compact(addrs)
 }
 
-// A discoverCall is one call of Config.Discover.
+// A discoverCall holds the result of one call to Config.Discover.
 type discoverCall struct {
-	done  chan struct{} // closed when it has returned
+	done  chan struct{} // closed when the call returns
 	found []string
 	err   error
 }
 
-// discover asks Config.Discover. It does not wait longer than ctx and
-// lookupTimeout say for a function that does not heed its context: such a
-// call goes on, and no other is made until it has returned.
+// discover calls Config.Discover and waits until it returns, ctx is done or
+// lookupTimeout passes. A call that ignores its context keeps running, and
+// later rounds wait for that call instead of starting another.
 func (d *discovery) discover(ctx context.Context) ([]string, error) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
@@ -213,7 +233,7 @@ func (d *discovery) discover(ctx context.Context) ([]string, error) {
 	case <-call.done:
 		return call.found, call.err
 	case <-ctx.Done():
-		return nil, protocol.Errorf("Discover has not returned: %w", ctx.Err())
+		return nil, protocol.Errorf("Discover did not return in time: %w", ctx.Err())
 	}
 }
 
@@ -224,7 +244,7 @@ func (d *discovery) callDiscover(call *discoverCall) {
 	d.endDiscover(call, slices.Clone(found), err)
 }
 
-// endDiscover notes what a call ended with. Another one may be made then.
+// endDiscover publishes the result of call and allows the next call to start.
 func (d *discovery) endDiscover(call *discoverCall, found []string, err error) {
 	if err != nil {
 		found, err = nil, protocol.Errorf("Discover: %w", err)
@@ -236,7 +256,8 @@ func (d *discovery) endDiscover(call *discoverCall, found []string, err error) {
 	close(call.done)
 }
 
-// recordFound keeps what Discover said and logs what is new about its failing.
+// recordFound stores the result of Config.Discover. It logs err unless the
+// previous call failed in the same way.
 func (d *discovery) recordFound(found []string, err error) {
 	d.mu.Lock()
 	before := d.foundErr
@@ -248,14 +269,14 @@ func (d *discovery) recordFound(found []string, err error) {
 	if err == nil || sameError(before, err) {
 		return
 	}
-	var stack slog.Attr // which is not logged when it is zero
+	var stack slog.Attr // slog omits a zero Attr
 	if p := new(task.PanicError); errors.As(err, &p) {
 		stack = p.Attrs()
 	}
 	d.ms.local.Log.Warn("Discover failed", "err", err, stack)
 }
 
-// record keeps the results of a round and logs what is new about them.
+// record stores the results of a round and logs the seeds whose status changed.
 func (d *discovery) record(results []Seed) {
 	d.mu.Lock()
 	earlier := d.seeds
@@ -275,18 +296,20 @@ func (d *discovery) record(results []Seed) {
 	for _, r := range results {
 		switch was := before(r.Addr); {
 		case r.Err == nil && was.Err != nil:
-			d.ms.local.Log.Debug("a seed answers again", "seed", r.Addr)
+			d.ms.local.Log.Debug("seed reachable again", "seed", r.Addr)
 		case r.Err != nil && !sameError(was.Err, r.Err):
-			d.ms.local.Log.Warn("cannot join through a seed", "seed", r.Addr, "err", r.Err)
+			d.ms.local.Log.Warn("failed to join seed", "seed", r.Addr, "err", r.Err)
 		}
 	}
 }
 
-// aloneEvery is how often it is said that a node reaches no other member.
+// aloneWarnInterval is the minimum time between warnings that this node cannot
+// reach the cluster.
 const aloneWarnInterval = time.Minute
 
-// tellAlone says, after a round in which seeds failed, if this node knows no other member: it
-// goes on by itself then, and what others have it does not see.
+// warnIfAlone logs a rate-limited warning if seeds failed and this node knows
+// no other member. Such a node runs on its own and does not see the cluster's
+// data.
 func (d *discovery) warnIfAlone(alone bool) {
 	failures := d.failures()
 	d.mu.Lock()
@@ -302,19 +325,19 @@ func (d *discovery) warnIfAlone(alone bool) {
 	d.mu.Unlock()
 	switch {
 	case !alone && !warnedAt.IsZero():
-		d.ms.local.Log.Debug("other members were reached")
+		d.ms.local.Log.Debug("connected to the cluster")
 	case alone && failures != "" && d.ms.cfg.Client:
-		d.ms.local.Warn("no member is reached: this client loads by itself, and can read and write nothing else", "err", failures)
+		d.ms.local.Warn("no member reachable; client is limited to its own loaders", "err", failures)
 	case alone && failures != "":
-		d.ms.local.Warn("no other member is reached: this node is a cluster of its own until one is", "err", failures)
+		d.ms.local.Warn("no member reachable; running as a single-node cluster", "err", failures)
 	}
 }
 
-// localEnd matches this end of a connection in the text of a network error.
+// localEnd matches the local address in the text of a network error.
 var localEnd = regexp.MustCompile(`\S+->`)
 
-// sameFault reports whether two errors say the same; that the system picked
-// another port for this end of a connection is no difference.
+// sameError reports whether a and b have the same message, ignoring the local
+// address, whose ephemeral port changes with every connection.
 func sameError(a, b error) bool {
 	if a == nil || b == nil {
 		return a == b
@@ -322,8 +345,8 @@ func sameError(a, b error) bool {
 	return localEnd.ReplaceAllString(a.Error(), "") == localEnd.ReplaceAllString(b.Error(), "")
 }
 
-// ask joins the members at one seed. A name is asked at all of its addresses; one that answers is
-// enough for the seed to be well.
+// joinSeed resolves seed and tries to join through each of its addresses. It
+// succeeds if at least one address responds.
 func (d *discovery) joinSeed(ctx context.Context, seed string) error {
 	if err := peer.CheckHostPort(seed); err != nil {
 		return protocol.Errorf("join: %w", err)
@@ -347,7 +370,7 @@ func (d *discovery) joinSeed(ctx context.Context, seed string) error {
 	return errors.Join(errs...)
 }
 
-// lookup returns the host:port of all addresses of a seed.
+// lookup resolves seed to a list of host:port addresses.
 func (d *discovery) lookup(ctx context.Context, seed string) ([]string, error) {
 	host, port, err := net.SplitHostPort(seed)
 	if err != nil {
@@ -363,9 +386,9 @@ func (d *discovery) lookup(ctx context.Context, seed string) ([]string, error) {
 		return nil, err
 	}
 	if len(ips) == 0 {
-		return nil, fmt.Errorf("%s has no address", host)
+		return nil, fmt.Errorf("no IP addresses found for %s", host)
 	}
-	slices.Sort(ips) // an answer in another order is no other answer
+	slices.Sort(ips) // keep error messages stable when DNS reorders its results
 	addrs := make([]string, len(ips))
 	for i, ip := range ips {
 		addrs[i] = net.JoinHostPort(ip, port)
@@ -373,15 +396,16 @@ func (d *discovery) lookup(ctx context.Context, seed string) ([]string, error) {
 	return addrs, nil
 }
 
-// askAddr joins the member at one address, unless it is in the view already
-// or is this node. After a pause the view says nothing: another process may live
-// at the address by now.
+// joinAddr joins the member at addr, unless addr belongs to this node or to a
+// member of the view. After a process pause the view is not trusted, because a
+// different process may now listen at addr.
 func (d *discovery) joinAddr(ctx context.Context, addr string) error {
 	if addr == d.ms.local.Addr {
 		return d.ms.checkOwnAddress(ctx)
 	}
-	// A node that is being announced knows the members by the word of one of
-	// them only, and gossip does not.
+	// While this node is announcing itself, its view comes from polling a
+	// member. Gossip does not know those members yet, so they must still be
+	// joined.
 	announcing := d.ms.gossip.Load() != nil && !d.ms.announced.Load()
 	if d.ms.peers.KnowsAddr(addr) && !announcing && !d.ms.shards.IsRejoining() {
 		return nil
@@ -389,8 +413,9 @@ func (d *discovery) joinAddr(ctx context.Context, addr string) error {
 	ctx, cancel := context.WithTimeout(ctx, seedTimeout)
 	defer cancel()
 	err := d.ms.join(ctx, addr)
-	if dial := new(net.OpError); errors.As(err, &dial) && dial.Op == "dial" && dial.Addr != nil && dial.Addr.String() == addr {
-		err = dial.Err // without the address, which the text has already
+	if dial := new(net.OpError); errors.As(err, &dial) && dial.Op == "dial" &&
+		dial.Addr != nil && dial.Addr.String() == addr {
+		err = dial.Err // the message below already includes the address
 	}
 	switch {
 	case err == nil:
@@ -398,16 +423,17 @@ func (d *discovery) joinAddr(ctx context.Context, addr string) error {
 		return nil
 	case peer.IsSelf(err):
 		return nil
-	case task.IsTimeout(err): // whichever of the timeouts on the way was first
-		return protocol.Errorf("join %s: no answer: %w", addr, context.DeadlineExceeded)
+	case task.IsTimeout(err): // report all kinds of timeout in the same way
+		return protocol.Errorf("join %s: no response: %w", addr, context.DeadlineExceeded)
 	default:
 		return protocol.Errorf("join %s: %w", addr, err)
 	}
 }
 
-// replaced is called with the error of a handshake that expected a certain process. Another one
-// that is met at its address is joined: it may be of a cluster that was started in the place of
-// the one that this node knows, and know no member here.
+// replaced handles a failed handshake with addr. If err shows that an unknown
+// process now listens at addr, replaced joins that process in the background.
+// The process may belong to a restarted cluster that knows none of this node's
+// members.
 func (d *discovery) replaced(addr string, err error) {
 	var refusal *mux.HandshakeError
 	if !errors.As(err, &refusal) || refusal.Code != mux.RefusedIncarnation || addr == d.ms.local.Addr {
@@ -435,7 +461,8 @@ func (d *discovery) replaced(addr string, err error) {
 	}
 }
 
-// failures says for people which seeds do not answer, and why; empty: all do.
+// failures returns a human-readable summary of the current Discover and seed
+// errors, or "" if there are none.
 func (d *discovery) failures() string {
 	seeds, err := d.stats()
 	var problems []string

@@ -14,17 +14,27 @@ import (
 )
 
 const (
-	firstRoundTimeout   = 5 * time.Second       // bounds the first attempt to reach the seeds, which Start waits for
-	selfCheckMinBackoff = 20 * time.Millisecond // after a mounted node did not reach itself; doubles up to lastCheck
+	// firstRoundTimeout bounds the first discovery round, which Start waits
+	// for.
+	firstRoundTimeout = 5 * time.Second
+	// A node that is mounted in the application's HTTP server probes its own
+	// advertised address, with exponential backoff between these bounds.
+	selfCheckMinBackoff = 20 * time.Millisecond
 	selfCheckMaxBackoff = 2 * time.Second
-	selfCheckWarnAfter  = 10 * time.Second // by then a program serves its node, or hears that none reaches it
-	maxJoinTime         = 10 * time.Minute
-	joinIdleTimeout     = 30 * time.Second // for so long nothing may come of what is to be filled; after that it is active all the same, and asks the others for what it lacks
+	// selfCheckWarnAfter is how long that probe may fail before the node warns
+	// that it is not part of the cluster.
+	selfCheckWarnAfter = 10 * time.Second
+	// maxJoinTime bounds the total wait for shard transfers while joining.
+	maxJoinTime = 10 * time.Minute
+	// joinIdleTimeout is how long a joining node waits for shard transfers that
+	// make no progress. It then becomes active anyway and fetches missing
+	// entries from other members.
+	joinIdleTimeout = 30 * time.Second
 )
 
-// Join makes the node a part of the cluster, or its client. It waits
-// for one round of seeds or for the end of ctx; the rest goes on in the
-// background.
+// Join connects this node to the cluster as a member or a client. It waits
+// until the first discovery round finishes or ctx is done. Joining then
+// continues in the background.
 func (ms *Membership) Join(ctx context.Context) error {
 	if ms.cfg.Standalone {
 		ms.SetState(ring.Active)
@@ -48,7 +58,7 @@ func (ms *Membership) Join(ctx context.Context) error {
 	if !ms.cfg.Listens && !ms.cfg.Client {
 		ms.local.Go(ms.announceWhenReachable)
 	}
-	// Names that are slow to look up hold up the round, but not Start.
+	// Slow DNS lookups may prolong the round, but must not block Start.
 	ctx, cancel := context.WithTimeout(ctx, firstRoundTimeout)
 	defer cancel()
 	select {
@@ -58,8 +68,9 @@ func (ms *Membership) Join(ctx context.Context) error {
 	return nil
 }
 
-// joinOnce asks all seeds once. A node that is announced becomes active after that: at once when
-// no member answered, else when it holds what it will own.
+// joinOnce runs the first discovery round and then activates the node if it has
+// been announced. The node becomes active immediately if no member responded,
+// and otherwise once its shards are synced.
 func (ms *Membership) joinOnce(ctx context.Context) {
 	round, cancel := context.WithTimeout(ctx, firstRoundTimeout)
 	defer cancel()
@@ -72,8 +83,8 @@ func (ms *Membership) joinOnce(ctx context.Context) {
 	ms.hooks.Refresh(round)
 }
 
-// activate makes a node active that has joined. It does not wait for that
-// when there are shards to be filled first.
+// activate moves this node to the active state. If shards must be transferred
+// first, it returns immediately and completes the transition in the background.
 func (ms *Membership) activate() {
 	if ms.shards.TransferCount() == 0 {
 		ms.becomeActive()
@@ -89,14 +100,15 @@ func (ms *Membership) activate() {
 	})
 }
 
-// becomeActive ends the joining of this node, unless it is leaving already.
+// becomeActive changes this node's state from joining to active. It does
+// nothing in any other state.
 func (ms *Membership) becomeActive() {
 	if ms.local.State.CompareAndSwap(uint32(ring.Joining), uint32(ring.Active)) {
 		ms.Reannounce()
 	}
 }
 
-// announce starts gossip: from now on the others can learn of this node.
+// announce starts gossip, which makes this node visible to other members.
 func (ms *Membership) announce() error {
 	g, err := gossip.Start(gossip.Config{
 		Name: local.GossipName(ms.local.Incarnation),
@@ -133,25 +145,29 @@ func (ms *Membership) announce() error {
 	return nil
 }
 
-// CompareClock notes how far a member's clock is ahead of this node's.
+// CompareClock records that a member's clock is ahead of this node's by offset,
+// as measured with round-trip time rtt. It calls ClockChanged if this node's
+// clock skew status changes as a result.
 func (ms *Membership) CompareClock(incarnation uint64, offset, rtt time.Duration) {
 	if ms.local.Skew.Observe(incarnation, offset, rtt) {
 		ms.ClockChanged()
 	}
 }
 
-// ClockChanged tells all members that this node's clock is now off, or is not any more.
+// ClockChanged logs and gossips that this node's clock has become skewed or has
+// recovered.
 func (ms *Membership) ClockChanged() {
 	if ahead := ms.local.Skew.Offset().Round(time.Millisecond); ms.local.Skew.Skewed() {
-		ms.local.Warn("this node's clock is wrong: it owns no shards until that is right", "ahead", ahead)
+		ms.local.Warn("clock skew detected; node owns no shards until its clock is corrected", "ahead", ahead)
 	} else {
-		ms.local.Warn("this node's clock is right again", "ahead", ahead)
+		ms.local.Warn("clock skew resolved", "ahead", ahead)
 	}
 	ms.Reannounce()
 }
 
-// awaitAnnounce announces a node that the caller serves, once its own
-// incarnation answers at the address that it would announce.
+// announceWhenReachable is used by a node that is mounted in the application's
+// HTTP server. It waits until the node responds at its own advertised address,
+// and then starts gossip and joins the cluster.
 func (ms *Membership) announceWhenReachable(ctx context.Context) {
 	warnAt := time.Now().Add(selfCheckWarnAfter)
 	for backoff := selfCheckMinBackoff; ; backoff = min(2*backoff, selfCheckMaxBackoff) {
@@ -164,17 +180,18 @@ func (ms *Membership) announceWhenReachable(ctx context.Context) {
 			break
 		}
 		if before == nil || !sameError(*before, err) {
-			ms.local.Log.Warn("not announced: this node does not answer at the address it would advertise", "err", err)
+			ms.local.Log.Warn("not announced: node is unreachable at its advertised address", "err", err)
 		}
 		if now := time.Now(); !now.Before(warnAt) {
 			warnAt = now.Add(aloneWarnInterval)
-			ms.local.Warn("this node is no part of the cluster: others would not reach it where it is to be served (Config.Advertise)", "err", err)
+			ms.local.Warn("cannot join the cluster: advertised address is unreachable (Config.Advertise)",
+				"err", err)
 		}
 		task.Sleep(ctx, task.Jitter(backoff))
 	}
 	if err := ms.announce(); err != nil {
 		ms.announceErr.Store(&err)
-		ms.local.Error("not announced", "err", err)
+		ms.local.Error("not announced: failed to start gossip", "err", err)
 		return
 	}
 	ms.discovery.round(ctx)
@@ -184,8 +201,8 @@ func (ms *Membership) announceWhenReachable(ctx context.Context) {
 	ms.activate()
 }
 
-// reachSelf connects to the advertised address and succeeds when this very
-// node answers.
+// probeSelf connects to the advertised address and returns nil if this node's
+// own incarnation responds.
 func (ms *Membership) probeSelf(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, peer.DialTimeout)
 	defer cancel()
@@ -195,7 +212,8 @@ func (ms *Membership) probeSelf(ctx context.Context) error {
 	return nil
 }
 
-// join joins the member that answers at addr.
+// join joins the cluster through the member at addr. If gossip is not running,
+// it only fetches that member's view.
 func (ms *Membership) join(ctx context.Context, addr string) error {
 	if g := ms.gossip.Load(); g != nil {
 		return g.Join(ctx, addr)

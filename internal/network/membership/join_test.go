@@ -18,12 +18,12 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// seeds gives node i the Join that it has in the map, and no other.
+// seeds returns an option that sets Config.Join of node i to join[i].
 func seeds(join map[int][]string) func(int, *peercache.Config) {
 	return func(i int, c *peercache.Config) { c.Join = join[i] }
 }
 
-// seed returns what a node says of one of its seeds.
+// seed returns n's statistics for the seed at addr.
 func seed(t *testing.T, n *peercache.Node, addr string) peercache.SeedStats {
 	t.Helper()
 	for _, s := range n.Stats().Seeds {
@@ -41,13 +41,13 @@ func TestSeedStartsLater(t *testing.T) {
 		require.Equal(t, "10.0.0.1:7600", c.Addr(0))
 
 		early := c.Start(1)
-		require.Zero(t, c.WaitAgree(), "alone it is active when Start returns")
+		require.Zero(t, c.WaitAgree(), "a lone node should be active when Start returns")
 		s := seed(t, early, c.Addr(0))
 		require.ErrorIs(t, s.Err, syscall.ECONNREFUSED)
 		require.Zero(t, s.LastContact)
 
 		time.Sleep(time.Minute)
-		c.Start(0) // it knows no other and waits to be found
+		c.Start(0) // node 0 has no seeds, so node 1 must find it
 		require.LessOrEqual(t, c.WaitAgree(), clustertest.MaxSeedInterval)
 		s = seed(t, early, c.Addr(0))
 		require.NoError(t, s.Err)
@@ -61,12 +61,12 @@ func TestSeedHangsInitially(t *testing.T) {
 		c.Network.Cut(c.Host(0), c.Host(1))
 		start := time.Now()
 		late := c.Start(1)
-		require.Equal(t, 2*time.Second, time.Since(start), "what Start waits for one address")
+		require.Equal(t, 2*time.Second, time.Since(start), "Start should wait for one dial timeout")
 		c.WaitAgreeAmong(late)
 		require.ErrorIs(t, seed(t, late, c.Addr(0)).Err, context.DeadlineExceeded)
 
 		c.Network.HealAll()
-		require.LessOrEqual(t, c.WaitAgree(), time.Second, "who knows nobody asks again soon")
+		require.LessOrEqual(t, c.WaitAgree(), time.Second, "a node without peers should retry its seeds quickly")
 	})
 }
 
@@ -85,7 +85,7 @@ func TestWaitReadyWaitsForTheFirstRound(t *testing.T) {
 		})
 		require.NoError(t, err)
 		defer n.Close()
-		require.Equal(t, 100*time.Millisecond, time.Since(start), "ctx bounds Start and nothing else")
+		require.Equal(t, 100*time.Millisecond, time.Since(start), "ctx should bound only Start")
 		require.ErrorIs(t, n.WaitReady(ctx), context.DeadlineExceeded)
 		require.NoError(t, n.WaitReady(context.Background()))
 		require.Equal(t, 2*time.Second, time.Since(start))
@@ -149,7 +149,7 @@ func TestDiscoverRecoversFromErrorsAndWrongAddresses(t *testing.T) {
 		phase.Store(0)
 		time.Sleep(2 * clustertest.MaxSeedInterval)
 		require.Error(t, late.Stats().DiscoverErr)
-		require.Equal(t, c.Addr(0), late.Stats().Seeds[0].Addr, "an error keeps what it said before")
+		require.Equal(t, c.Addr(0), late.Stats().Seeds[0].Addr, "a Discover error should keep the previous seeds")
 		require.NoError(t, late.Stats().Seeds[0].Err)
 	})
 }
@@ -167,22 +167,22 @@ func TestDiscoverThatPanicsOrHangs(t *testing.T) {
 			cfg.Discover = func(ctx context.Context) ([]string, error) {
 				switch phase.Load() {
 				case 0:
-					panic("of the user's")
+					panic("user panic")
 				case 1:
-					time.Sleep(time.Hour) // does not look at ctx
+					time.Sleep(time.Hour) // deliberately ignores ctx
 				}
 				return join, nil
 			}
 		})
 		late := c.Start(1)
 		c.WaitAgreeAmong(late)
-		require.ErrorContains(t, late.Stats().DiscoverErr, "of the user's")
+		require.ErrorContains(t, late.Stats().DiscoverErr, "user panic")
 
 		c.Kill(1)
 		phase.Store(1)
 		start := time.Now()
 		late = c.Start(1)
-		require.LessOrEqual(t, time.Since(start), 5*time.Second, "Start returns")
+		require.LessOrEqual(t, time.Since(start), 5*time.Second, "Start should not block on Discover")
 		c.WaitAgreeAmong(late)
 		require.ErrorIs(t, late.Stats().DiscoverErr, context.DeadlineExceeded)
 
@@ -218,7 +218,7 @@ func TestSeedNameResolvesLater(t *testing.T) {
 		}
 
 		c.Network.SetName("cache.test", c.Hosts(0)...)
-		require.LessOrEqual(t, c.WaitAgree(), 3*time.Second, "node 0 is in the name, so the others find it")
+		require.LessOrEqual(t, c.WaitAgree(), 3*time.Second, "the name resolves to node 0, so the other nodes should find it")
 		c.Network.SetName("cache.test", c.Hosts(0, 1, 2)...)
 		time.Sleep(clustertest.MaxSeedInterval)
 		for _, n := range c.Nodes {
@@ -228,7 +228,7 @@ func TestSeedNameResolvesLater(t *testing.T) {
 		c.Network.SetName("cache.test")
 		time.Sleep(clustertest.MaxSeedInterval)
 		require.Error(t, seed(t, c.Nodes[0], name).Err)
-		require.Zero(t, c.WaitAgree(), "members are not lost with the name")
+		require.Zero(t, c.WaitAgree(), "members should remain when the name stops resolving")
 	})
 }
 
@@ -241,13 +241,13 @@ func TestSeedNameExpandsToAllAddresses(t *testing.T) {
 				cfg.Join = []string{name}
 			}
 		})
-		// Three that do not know each other, and addresses where none is.
+		// The name resolves to three unconnected nodes and two dead addresses.
 		c.StartTogether(0, 1, 2)
 		c.Network.Host("10.9.0.2").Vanish()
 		c.Network.SetName("cache.test", append(c.Hosts(0, 1, 2), "10.9.0.1", "10.9.0.2")...)
 		c.Start(3)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime, "the fourth has made them one cluster")
-		require.NoError(t, seed(t, c.Nodes[3], name).Err, "one that answers is enough")
+		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime, "node 3 should merge all nodes into one cluster")
+		require.NoError(t, seed(t, c.Nodes[3], name).Err, "one responding address should be enough")
 	})
 }
 
@@ -280,8 +280,8 @@ func TestSeedErrors(t *testing.T) {
 		for _, s := range n.Stats().Seeds {
 			addrs = append(addrs, s.Addr)
 		}
-		require.Equal(t, []string{"10.0.0.1:7600", "10.0.0.2:7600", refuses, hangs, bad}, addrs, "each once, in order")
-		require.NoError(t, seed(t, n, c.Addr(0)).Err, "this node itself is no error")
+		require.Equal(t, []string{"10.0.0.1:7600", "10.0.0.2:7600", refuses, hangs, bad}, addrs, "seeds should be sorted and unique")
+		require.NoError(t, seed(t, n, c.Addr(0)).Err, "the node's own address should not be an error")
 		require.NoError(t, seed(t, n, c.Addr(1)).Err)
 		require.ErrorIs(t, seed(t, n, refuses).Err, syscall.ECONNREFUSED)
 		require.ErrorIs(t, seed(t, n, hangs).Err, context.DeadlineExceeded)
@@ -297,12 +297,12 @@ func TestSeedErrors(t *testing.T) {
 		time.Sleep(clustertest.MaxSeedInterval + 3*time.Second)
 		gone := seed(t, n, c.Addr(1))
 		require.ErrorIs(t, gone.Err, syscall.ECONNREFUSED)
-		require.False(t, gone.LastContact.Before(met), "when it was last there is kept")
+		require.False(t, gone.LastContact.Before(met), "LastContact should be kept after a failure")
 	})
 }
 
-// A node that meets itself under an address that it does not announce has met
-// no stranger.
+// TestOwnAddressUnderAnotherName checks that a node does not report a seed
+// error when it reaches itself at an address other than the advertised one.
 func TestOwnAddressUnderAnotherName(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0, func(_ int, cfg *peercache.Config) { cfg.Advertise = "node.test:7600" })
@@ -335,8 +335,9 @@ func TestUnresponsivePeerReportsTimeout(t *testing.T) {
 	})
 }
 
-// A seed that answers is a member, however long its answers take to come: a node that gave it up would begin a cluster of its
-// own, and load again what the others hold.
+// TestJoinOverHighLatencyLink checks that Start waits for a slow but responsive
+// seed. A node that gave up on the seed would form its own cluster and reload
+// values that are already cached.
 func TestJoinOverHighLatencyLink(t *testing.T) {
 	for _, latency := range []time.Duration{50 * time.Millisecond, 150 * time.Millisecond} {
 		t.Run(latency.String(), func(t *testing.T) {

@@ -12,42 +12,48 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// stale is when a limit that is not told again counts no more, unless none else is told.
+// limitTTL is how long a peer's limit remains valid without being rebroadcast.
+// An expired limit stays in effect until another limit is received.
 const limitTTL = 3*peer.BroadcastInterval + 10*time.Second
 
-// Limits are the bounds of caches. A node that made a cache goes by its own. It tells all
-// others, which hold parts of the cache as well: one that did not make the cache goes by the
-// greatest bound that it is told.
+// Limits distributes the size limits of caches across the cluster. A node that
+// created a cache uses its own limit and broadcasts it. Members that store
+// entries of a cache without having created it use the largest limit that they
+// have received.
 type Limits struct {
 	local     *local.Member
 	store     *store.Store
 	broadcast *peer.Broadcast
 
-	mu     sync.Mutex                        // the bytestore.Store's lock of limits is taken after it
-	own    map[string]int64                  // guarded by mu; of caches of this process
-	remote map[uint32]map[uint64]remoteLimit // guarded by mu; by space and incarnation
+	// mu guards the fields below. It is acquired before the limits lock of
+	// bytestore.Store.
+	mu     sync.Mutex
+	own    map[string]int64                  // limits of local caches, by name
+	remote map[uint32]map[uint64]remoteLimit // by namespace ID and peer incarnation
 }
 
-// A foreignLimit is what another member said.
+// A remoteLimit is a cache size limit received from a peer, with its arrival
+// time.
 type remoteLimit struct {
 	bytes int64
 	at    time.Duration
 }
 
-// NewLimits returns the limits of a member, which knows none yet.
+// NewLimits returns an empty Limits for member.
 func NewLimits(member *local.Member) *Limits {
 	return &Limits{
 		local: member, own: make(map[string]int64), remote: make(map[uint32]map[uint64]remoteLimit),
 	}
 }
 
-// Connect gives the limits what they hold for, and the way to others. It comes before all
-// else but Holds.
+// Connect sets the store that the limits apply to and the pool used to
+// broadcast them. It must be called before any other method except HasRemote.
 func (l *Limits) Connect(st *store.Store, peers *peer.Pool) {
 	l.store, l.broadcast = st, peers.NewBroadcast(protocol.OpLimits, l.encode, nil)
 }
 
-// Own sets the bound of a cache of this process. 0: it has none.
+// SetLocal sets the size limit of a cache created on this node and broadcasts
+// it. A limit of 0 means unlimited.
 func (l *Limits) SetLocal(ns *store.Namespace, bytes int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -60,19 +66,23 @@ func (l *Limits) SetLocal(ns *store.Namespace, bytes int64) {
 	l.broadcast.Changed()
 }
 
-// Disown forgets the bound that a cache of this process had. It holds until others tell one.
+// RemoveLocal stops broadcasting the limit of a local cache. The limit stays in
+// effect until a peer sends another one.
 func (l *Limits) RemoveLocal(ns *store.Namespace) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.own, ns.Name)
 }
 
-// take notes the bound that a member told of a cache.
+// setRemote records the limit for ns received from the peer with incarnation
+// from, and applies the largest unexpired limit.
 func (l *Limits) setRemote(from uint64, ns *store.Namespace, bytes int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if ns.Registration.Load() != nil {
-		return // NewLimits came first, or waits for the lock and has the last word
+		// The cache exists locally, so its own limit takes precedence. SetLocal
+		// has already run or is about to.
+		return
 	}
 	now := l.local.Clock.Elapsed()
 	limits := l.remote[ns.ID]
@@ -94,8 +104,8 @@ func (l *Limits) setRemote(from uint64, ns *store.Namespace, bytes int64) {
 	}
 }
 
-// Holds reports whether a member told a bound of a space lately. If not, what was
-// told is forgotten.
+// HasRemote reports whether a peer has sent a limit for ns within limitTTL. If
+// not, it discards the expired limits.
 func (l *Limits) HasRemote(ns *store.Namespace) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -109,8 +119,8 @@ func (l *Limits) HasRemote(ns *store.Namespace) bool {
 	return false
 }
 
-// list returns the request that tells the bounds of this process. Nil: it has
-// none.
+// encode returns the broadcast body that lists the local limits, or nil if
+// there are none.
 func (l *Limits) encode() []byte {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -120,7 +130,7 @@ func (l *Limits) encode() []byte {
 	return protocol.EncodeLimits(l.own)
 }
 
-// Serve takes the bounds of a peer's caches.
+// Serve handles an OpLimits request, which lists the limits of a peer's caches.
 func (l *Limits) Serve(from mux.Identity, req mux.Request) mux.Reply {
 	limits, err := protocol.ReadLimits(req.Body)
 	if err != nil {
@@ -134,5 +144,5 @@ func (l *Limits) Serve(from mux.Identity, req mux.Request) mux.Reply {
 	return mux.Reply{}
 }
 
-// Run tells the others until ctx ends.
+// Run broadcasts the local limits until ctx is done.
 func (l *Limits) Run(ctx context.Context) { l.broadcast.Run(ctx) }

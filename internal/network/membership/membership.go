@@ -1,5 +1,14 @@
-// Package membership makes this process a part of the cluster, or its client: it finds the others, is announced to
-// them, and knows which members there are.
+// Package membership joins this node to the cluster and tracks the cluster's
+// members.
+//
+// It contacts the seeds, verifies advertised addresses, starts gossip, and
+// moves the node from joining to active once its shards are synced. A node
+// announces itself only when it is accepting connections. Clients, and nodes
+// that are not yet announced, do not gossip and poll a member for the member
+// list instead. The package also distributes the size limits of caches.
+//
+// The root package builds the view from [Membership.LiveMembers] and routes
+// membership requests to the Serve methods.
 package membership
 
 import (
@@ -15,8 +24,8 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// A Membership makes this node a part of the cluster, or its client, and says which other members
-// there are.
+// Membership joins this node to the cluster, as a member or a client, and
+// tracks the other members.
 type Membership struct {
 	local  *local.Member
 	cfg    Config
@@ -24,54 +33,72 @@ type Membership struct {
 	peers  *peer.Pool
 	shards Shards
 
-	discovery      *discovery
-	gossip         atomic.Pointer[gossip.Gossip]       // nil for a client, and until the node may be announced
-	polled         atomic.Pointer[[]protocol.NodeMeta] // the members as another member told
-	announced      atomic.Bool                         // the members are those of gossip, not relayed
-	left           atomic.Bool                         // this node has handed over what it held
-	firstRoundDone atomic.Bool                         // the first round of seeds is over
-	announceErr    atomic.Pointer[error]               // why a mounted node could not be announced when last tried
+	discovery *discovery
+	// gossip is nil for a client, and until the node can be announced.
+	gossip atomic.Pointer[gossip.Gossip]
+	// polled is the member list most recently fetched from another member.
+	polled         atomic.Pointer[[]protocol.NodeMeta]
+	announced      atomic.Bool           // whether the member list comes from gossip
+	left           atomic.Bool           // whether this node has handed off its shards
+	firstRoundDone atomic.Bool           // whether the first discovery round has finished
+	announceErr    atomic.Pointer[error] // result of the last attempt to announce
 
-	replaced     replacedSet     // of the goroutine that calls LiveMembers
-	unreadable   map[uint64]bool // of the same: members with an unreadable announcement
+	replaced replacedSet // accessed only by LiveMembers
+	// unreadable is the set of members whose metadata could not be decoded. It
+	// is accessed only by LiveMembers.
+	unreadable   map[uint64]bool
 	dialBack     dialBack
-	addrVerified atomic.Bool // a peer has reached this node at the address that it announces
+	addrVerified atomic.Bool // whether a peer has verified the advertised address
 }
 
-// A Config is what of a node's configuration says how it becomes a member.
+// Config holds the node settings that control how it joins the cluster.
 type Config struct {
-	Join              []string
-	Discover          func(ctx context.Context) ([]string, error)              // nil: there is none
-	Resolve           func(ctx context.Context, host string) ([]string, error) // nil: names are for the dialer
-	Client            bool                                                     // it never becomes one
-	Listens           bool                                                     // it listens itself, and need not look whether it is served
-	Standalone        bool                                                     // it reaches no member, and none reaches it
-	HeartbeatInterval time.Duration                                            // of heartbeats
+	// Join lists the static seed addresses.
+	Join []string
+	// Discover returns additional seed addresses. It may be nil.
+	Discover func(ctx context.Context) ([]string, error)
+	// Resolve resolves the host names of seeds. If it is nil, names are passed
+	// to the dialer unresolved.
+	Resolve func(ctx context.Context, host string) ([]string, error)
+	// Client is true if the node stores no data and never becomes a member.
+	Client bool
+	// Listens is true if the node has its own listener, so that it can announce
+	// itself without first probing its advertised address.
+	Listens bool
+	// Standalone is true if the node runs without networking.
+	Standalone bool
+	// HeartbeatInterval is the time between gossip heartbeats.
+	HeartbeatInterval time.Duration
 }
 
-// Hooks are what a membership needs of the node. All are called concurrently.
+// Hooks are the callbacks from a Membership to the node. They may be called
+// concurrently.
 type Hooks struct {
-	NodeMeta     func() *protocol.NodeMeta // what this node tells others about itself at this moment
-	Wake         func()                    // the members may have changed
-	Refresh      func(ctx context.Context) // Wake, and waits until that has been looked at
-	DeclaredDead func()                    // as in gossip.Config
+	// NodeMeta returns the node's current metadata for gossip.
+	NodeMeta func() *protocol.NodeMeta
+	Wake     func() // Wake signals that the member list may have changed.
+	// Refresh is like Wake, but waits until the view has been updated.
+	Refresh func(ctx context.Context)
+	// DeclaredDead is called when a peer has declared this node dead.
+	DeclaredDead func()
 }
 
-// New returns the membership of a node that has yet to be connected.
+// New returns a Membership. The caller must call Connect before using it.
 func New(member *local.Member, cfg Config, hooks Hooks) *Membership {
 	ms := &Membership{local: member, cfg: cfg, hooks: hooks, dialBack: newDialBack()}
 	ms.discovery = newDiscovery(ms)
 	return ms
 }
 
-// Connect says how the others are reached, and what this node holds. It is called once,
-// before anything else.
+// Connect sets the connection pool and the source of shard transfer progress.
+// It must be called once, before any other method.
 func (ms *Membership) Connect(peers *peer.Pool, shards Shards) {
 	ms.peers, ms.shards = peers, shards
 }
 
-// LiveMembers lists the members of the cluster now: by gossip once this node is a part of it, by
-// another member's word until then. It is for one goroutine at a time.
+// LiveMembers returns the current members of the cluster. The list comes from
+// gossip once this node is announced, and from polling another member until
+// then. LiveMembers must not be called concurrently.
 func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	var members []protocol.NodeMeta
 	if !ms.cfg.Client && !ms.left.Load() {
@@ -96,7 +123,7 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 		a, err := protocol.DecodeNodeMeta(incarnation, m.Meta, peer.CheckDialable)
 		if err != nil {
 			if unreadable[incarnation] = true; !ms.unreadable[incarnation] {
-				ms.local.Warn("member left out of the view", "peer", m.Name, "err", err)
+				ms.local.Warn("ignoring member with invalid metadata", "peer", m.Name, "err", err)
 			}
 			continue
 		}
@@ -106,7 +133,7 @@ func (ms *Membership) LiveMembers() []protocol.NodeMeta {
 	return ms.replaced.filter(members, ms.local.Incarnation)
 }
 
-// SetState announces another state of this node.
+// SetState sets this node's state and gossips the change.
 func (ms *Membership) SetState(s ring.State) {
 	if ring.State(ms.local.State.Swap(uint32(s))) == s {
 		return
@@ -114,7 +141,8 @@ func (ms *Membership) SetState(s ring.State) {
 	ms.Reannounce()
 }
 
-// Reannounce tells the others, and the own view, what changed about this node.
+// Reannounce gossips this node's current metadata and triggers an update of the
+// local view.
 func (ms *Membership) Reannounce() {
 	if g := ms.gossip.Load(); g != nil {
 		g.Update()
@@ -122,13 +150,14 @@ func (ms *Membership) Reannounce() {
 	ms.hooks.Wake()
 }
 
-// CameBack tells the others that this node did not run for a while, and returns when its own view has that.
+// Rejoin gossips this node's metadata after a process pause and waits until the
+// local view reflects it.
 func (ms *Membership) Rejoin(ctx context.Context) {
 	ms.Reannounce()
 	ms.hooks.Refresh(ctx)
 }
 
-// ServePacket takes a packet of gossip that came through another member.
+// ServePacket handles a gossip packet that arrived through a relay.
 func (ms *Membership) ServePacket(from mux.Identity, req mux.Request) mux.Reply {
 	g := ms.gossip.Load()
 	if g == nil {
@@ -138,14 +167,16 @@ func (ms *Membership) ServePacket(from mux.Identity, req mux.Request) mux.Reply 
 	return mux.Reply{}
 }
 
-// Seeds returns how the addresses of Join and Discover do, and why Discover failed last.
+// Seeds returns the status of each seed and the error of the last Discover
+// call.
 func (ms *Membership) Seeds() ([]Seed, error) { return ms.discovery.stats() }
 
-// Failures says for people which of them do not answer, and why; empty: all do.
+// SeedFailures returns a human-readable summary of the current Discover and
+// seed errors, or "" if there are none.
 func (ms *Membership) SeedFailures() string { return ms.discovery.failures() }
 
-// Unannounced returns why a node that the program serves could not be announced when that
-// was last tried.
+// AnnounceErr returns the error of the last attempt to announce a node that is
+// mounted in the application's HTTP server, or nil.
 func (ms *Membership) AnnounceErr() error {
 	if err := ms.announceErr.Load(); err != nil {
 		return *err
@@ -153,27 +184,30 @@ func (ms *Membership) AnnounceErr() error {
 	return nil
 }
 
-// Rediscover asks the seeds now.
+// Rediscover triggers a discovery round without waiting for it.
 func (ms *Membership) Rediscover() { ms.discovery.wakeUp() }
 
-// LostSome is called when members are lost. Those that are started in their place may know no
-// member here, and are found at the seeds.
+// MembersLost is called when members have failed. It requires the advertised
+// address to be verified again and makes discovery rounds more frequent,
+// because replacement nodes may be reachable only through the seeds.
 func (ms *Membership) MembersLost() {
 	ms.addrVerified.Store(false)
 	ms.discovery.membersLost()
 }
 
-// Replaced is called with the error of a handshake that expected a certain process at an
-// address.
+// Replaced is called when a handshake with addr fails. If err shows that an
+// unknown process now listens at addr, this node joins it.
 func (ms *Membership) Replaced(addr string, err error) { ms.discovery.replaced(addr, err) }
 
-// Search asks all seeds once.
+// JoinSeeds runs a discovery round and waits for it to finish.
 func (ms *Membership) JoinSeeds(ctx context.Context) { ms.discovery.round(ctx) }
 
-// Met returns how often another member answered at a seed.
+// JoinCount returns the number of times discovery has successfully joined
+// another member.
 func (ms *Membership) JoinCount() int64 { return ms.discovery.joined.Load() }
 
-// Refuses returns why no connection for a purpose is taken now; nil: one is.
+// CheckPurpose returns an error if this node does not currently accept
+// connections for purpose.
 func (ms *Membership) CheckPurpose(purpose mux.Purpose) error {
 	switch {
 	case ms.local.Ctx.Err() != nil:
@@ -181,31 +215,38 @@ func (ms *Membership) CheckPurpose(purpose mux.Purpose) error {
 	case ms.gossip.Load() == nil && (purpose == mux.PurposeGossip || purpose == mux.PurposeStream):
 		return mux.Refuse(mux.RefusedPurpose, peer.ErrNotAnnounced.Error())
 	case ms.left.Load() && purpose == mux.PurposeStream:
-		// 1. A node leaves, and finishes what it was asked. 2. Others leave, of which it is not
-		// told. 3. A new node joins by its table, and takes from those others what has been
-		// replaced since.
+		// A node that has left must not serve joins, because its member list
+		// goes stale:
+		//
+		//  1. This node leaves and keeps running to finish its requests.
+		//  2. Other members leave, and this node is not notified.
+		//  3. A new node joins with this node's member list and copies outdated
+		//     entries from the members that left.
 		return mux.Refuse(mux.RefusedLeaving, "this node has left the cluster")
 	default:
 		return nil
 	}
 }
 
-// IsAnnounced reports whether the others are told of this node.
+// IsAnnounced reports whether this node has been announced to the cluster
+// through gossip.
 func (ms *Membership) IsAnnounced() bool { return ms.announced.Load() }
 
-// Leaves notes that this node has handed over what it held, to members if there are any.
+// MarkLeft records that this node has handed off its shards, which removes it
+// from its own member list. It has no effect if there are no other members.
 func (ms *Membership) MarkLeft() { ms.left.Store(len(ms.peers.Members()) > 0) }
 
-// Gossip returns the gossip of this node; nil for a client, and until the node may be
-// announced.
+// Gossip returns this node's gossip instance. It returns nil for a client, and
+// until the node can be announced.
 func (ms *Membership) Gossip() *gossip.Gossip { return ms.gossip.Load() }
 
 // Shards reports the progress of this node's shard transfers.
 type Shards interface {
-	// UnfilledCount returns the number of owned shards that are still syncing.
+	// TransferCount returns the number of owned shards that are still syncing.
 	TransferCount() int
-	// Incoming returns a count that grows while shard data arrives.
+	// IncomingProgress returns a counter that increases while shard data
+	// arrives.
 	IncomingProgress() int64
-	// IsAway reports whether this node has yet to rejoin after a pause.
+	// IsRejoining reports whether this node has yet to rejoin after a pause.
 	IsRejoining() bool
 }

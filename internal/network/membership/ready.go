@@ -14,18 +14,23 @@ import (
 )
 
 const (
-	digestPollMinBackoff = 5 * time.Millisecond // after a member did not see the same table; doubles up to mostAskAgain
+	// Bounds of the exponential backoff for polling a member whose view digest
+	// differs from this node's.
+	digestPollMinBackoff = 5 * time.Millisecond
 	digestPollMaxBackoff = 50 * time.Millisecond
 )
 
-// AwaitReady waits until this node holds what it owns, at least so many members are active, and
-// they see the same tables. 0 members: as many as there are.
+// AwaitReady waits until this node's shards are synced, at least the given
+// number of members are active, and all members have the same routing tables.
+// If members is 0, any cluster size is accepted. If the routing tables do not
+// converge within Timeouts.Convergence, AwaitReady logs a warning and returns
+// nil.
 func (ms *Membership) AwaitReady(ctx context.Context, members int) error {
 	noWait := ctx.Err() != nil
 	agreeCtx, stop := context.WithCancel(ctx)
 	defer stop()
-	var limit *time.Timer    // stops agreeing; nil: no member was asked yet
-	var others []ring.Member // that do not see the same table
+	var limit *time.Timer    // cancels agreeCtx; nil until polling starts
+	var others []ring.Member // members whose routing tables differ
 	for {
 		changed := ms.local.View.Changed()
 		v := ms.local.View.Load()
@@ -46,7 +51,7 @@ func (ms *Membership) AwaitReady(ctx context.Context, members int) error {
 				return nil
 			}
 			if agreeCtx.Err() != nil && ctx.Err() == nil {
-				ms.local.Log.Warn("ready, though members do not see the same table", "peers", fmt.Sprint(others))
+				ms.local.Log.Warn("ready, but routing tables have not converged", "peers", fmt.Sprint(others))
 				return nil
 			}
 		}
@@ -60,9 +65,12 @@ func (ms *Membership) AwaitReady(ctx context.Context, members int) error {
 	}
 }
 
-// disagreeing asks the other members of a view until all of them see its tables, and
-// returns those that do not when this node has another view, or ctx ends.
-func (ms *Membership) awaitAgreement(ctx context.Context, v *cluster.View, changed <-chan struct{}) []ring.Member {
+// awaitAgreement polls the other members of v until all of them report v's
+// digest, changed is closed or ctx is done. It returns the members that have
+// not reported that digest.
+func (ms *Membership) awaitAgreement(
+	ctx context.Context, v *cluster.View, changed <-chan struct{},
+) []ring.Member {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(ms.local.Ctx, cancel)()
@@ -103,15 +111,17 @@ func (ms *Membership) awaitAgreement(ctx context.Context, v *cluster.View, chang
 	return others
 }
 
-// unready says for people why the node is not ready, or too few members are active.
+// notReadyReason returns a human-readable explanation of why AwaitReady is
+// still waiting.
 func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring.Member) string {
 	switch left := ms.shards.TransferCount(); {
 	case len(others) > 0:
-		return fmt.Sprintf("not all members see the same table as this node: %v", others)
+		return fmt.Sprintf("members with a different routing table: %v", others)
 	case ms.local.Skew.Skewed():
-		return fmt.Sprintf("this node's clock is wrong: it is ahead of the others' by %v", ms.local.Skew.Offset().Round(time.Millisecond))
+		return fmt.Sprintf("clock skew: this node's clock is ahead of the cluster's by %v",
+			ms.local.Skew.Offset().Round(time.Millisecond))
 	case !ms.cfg.Client && !ms.cfg.Standalone && !ms.IsAnnounced():
-		return "not announced: the node does not answer at the address it would advertise"
+		return "not announced: node is unreachable at its advertised address"
 	case ms.ready() || ms.cfg.Client:
 		active := fmt.Sprintf("%d of %d members are active", v.Active(), max(members, 1))
 		if failures := ms.SeedFailures(); failures != "" {
@@ -119,12 +129,14 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 		}
 		return active
 	case left > 0:
-		return fmt.Sprintf("%d shards are still to be filled", left)
+		return fmt.Sprintf("%d shards are still syncing", left)
 	default:
 		return "the node is " + ms.local.Self().State.String()
 	}
 }
 
+// ready reports whether this node is active and has synced its shards. A client
+// is ready as soon as it knows a member.
 func (ms *Membership) ready() bool {
 	v := ms.local.View.Load()
 	if ms.cfg.Client {

@@ -7,17 +7,24 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// replaced are the members that are listed though a later process has left their address in order.
-// One address has one process, so they are gone, and stay gone before the heartbeats have noticed:
+// replacedSet holds the members that gossip still lists even though a later
+// incarnation at the same address is leaving or has left. Only one process can
+// listen on an address, so these members must be dead. Excluding them before
+// the failure detector notices prevents this data loss:
 //
-//  1. A process crashes, and is started again. 2. The new one ends in order. 3. The one that crashed
-//     is listed still: as an owner it would get copies that nobody has then.
+//  1. A process crashes and is restarted at the same address.
+//  2. The new process shuts down gracefully.
+//  3. The crashed process is still listed, so it is chosen as an owner, and the
+//     replicas sent to it are lost.
 //
-// Each is here as it was announced when that was noticed. One that announces something else since
-// lives: its clock was set back before it started, so that its incarnation is the earlier one.
+// The set stores each member's metadata at the time it was excluded. A member
+// whose metadata changes afterwards is alive and is included again. This
+// happens if its clock was set back before it started, which gave the newer
+// process the lower incarnation.
 type replacedSet map[uint64]protocol.NodeMeta
 
-// leaveOut returns the listed members without those that were replaced. This node is none of them.
+// filter updates the set and returns listed without the replaced members. It
+// modifies listed in place and never removes self.
 func (r *replacedSet) filter(listed []protocol.NodeMeta, self uint64) []protocol.NodeMeta {
 	now := make(replacedSet)
 	for _, m := range listed {
@@ -30,5 +37,8 @@ func (r *replacedSet) filter(listed []protocol.NodeMeta, self uint64) []protocol
 		}
 	}
 	*r = now
-	return slices.DeleteFunc(listed, func(m protocol.NodeMeta) bool { was, known := now[m.Incarnation]; return known && was == m })
+	return slices.DeleteFunc(listed, func(m protocol.NodeMeta) bool {
+		was, known := now[m.Incarnation]
+		return known && was == m
+	})
 }

@@ -25,14 +25,15 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A stranger is a program that is found where a peer was expected.
+// A foreignServer is a server at a seed's address that is not a compatible
+// peer.
 type foreignServer struct {
 	name  string
-	serve func(t testing.TB, listener net.Listener) // returns at once
-	texts []string                                  // of the seed's error, beside the address
+	serve func(t testing.TB, listener net.Listener) // starts the server without blocking
+	texts []string                                  // expected substrings of the seed's error
 }
 
-// program serves HTTP.
+// httpServer returns a function that serves h on a listener.
 func httpServer(h http.HandlerFunc) func(testing.TB, net.Listener) {
 	return func(t testing.TB, listener net.Listener) {
 		server := &http.Server{Handler: h, ErrorLog: log.New(io.Discard, "", 0)}
@@ -41,7 +42,8 @@ func httpServer(h http.HandlerFunc) func(testing.TB, net.Listener) {
 	}
 }
 
-// says answers whatever comes first with a text and closes.
+// respondWith returns a server that reads one request, writes text and closes
+// the connection.
 func respondWith(text string) func(testing.TB, net.Listener) {
 	return clustertest.EachConn(func(conn net.Conn) {
 		defer conn.Close()
@@ -50,41 +52,42 @@ func respondWith(text string) func(testing.TB, net.Listener) {
 	})
 }
 
-// handshakes as a peer with other ideas.
+// handshakesAs returns a server that accepts the upgrade and performs the
+// handshake with the settings in local.
 func handshakesAs(local mux.Local) func(testing.TB, net.Listener) {
 	return clustertest.AfterUpgrade(func(conn net.Conn) { mux.ServerHandshake(conn, time.Time{}, local, nil) })
 }
 
 var foreignServers = []foreignServer{
-	{"it accepts and says nothing", clustertest.EachConn(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no answer"}},
-	{"it accepts and hangs up", clustertest.EachConn(func(conn net.Conn) { conn.Close() }), []string{"the other end closed the connection"}},
-	{"it hangs up after the request", respondWith(""), []string{"the other end closed the connection"}},
-	{"it stops in the middle of a line", respondWith("HTTP/1.1 101 Switch"), []string{"the other end closed the connection"}},
-	{"it never ends its header", respondWith("HTTP/1.1 101 Switching Protocols\r\n" + strings.Repeat("X: y\r\n", 1<<14)), []string{"its header is longer than 8192 bytes"}},
-	{"it speaks something else", respondWith("SSH-2.0-OpenSSH_9.7\r\n"), []string{"no HTTP answer", "SSH-2.0"}},
-	{"another program, 404", httpServer(http.NotFound), []string{"no peer answers at /_peercache/v1/connect there (Config.Path): 404 Not Found", "404 page not found"}},
-	{"another program, 200", httpServer(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "hello\x1b[31m") }), []string{"did not upgrade to peercache/1: 200 OK", `"hello\x1b[31m"`}},
-	{"another program, a redirect", httpServer(http.RedirectHandler("/login", http.StatusFound).ServeHTTP), []string{"did not upgrade to peercache/1: 302 Found"}},
-	{"another program, websockets", respondWith("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n"), []string{"did not upgrade to peercache/1: 101"}},
+	{"accepts and never responds", clustertest.EachConn(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no response"}},
+	{"accepts and closes", clustertest.EachConn(func(conn net.Conn) { conn.Close() }), []string{"connection closed by peer"}},
+	{"closes after the request", respondWith(""), []string{"connection closed by peer"}},
+	{"truncated status line", respondWith("HTTP/1.1 101 Switch"), []string{"connection closed by peer"}},
+	{"oversized header", respondWith("HTTP/1.1 101 Switching Protocols\r\n" + strings.Repeat("X: y\r\n", 1<<14)), []string{"header is longer than 8192 bytes"}},
+	{"not HTTP", respondWith("SSH-2.0-OpenSSH_9.7\r\n"), []string{"no valid HTTP response", "SSH-2.0"}},
+	{"other HTTP server, 404", httpServer(http.NotFound), []string{"no peercache endpoint at /_peercache/v1/connect (Config.Path): 404 Not Found", "404 page not found"}},
+	{"other HTTP server, 200", httpServer(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "hello\x1b[31m") }), []string{"did not upgrade to peercache/1: 200 OK", `"hello\x1b[31m"`}},
+	{"other HTTP server, a redirect", httpServer(http.RedirectHandler("/login", http.StatusFound).ServeHTTP), []string{"did not upgrade to peercache/1: 302 Found"}},
+	{"other HTTP server, websockets", respondWith("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n"), []string{"did not upgrade to peercache/1: 101"}},
 	{"a newer peercache", respondWith("HTTP/1.1 426 Upgrade Required\r\nUpgrade: peercache/2\r\nContent-Length: 22\r\n\r\nspeaks peercache/2 now"), []string{"did not upgrade to peercache/1: 426 Upgrade Required", "speaks peercache/2 now"}},
 	{"a body that never ends", clustertest.EachConn(func(conn net.Conn) {
 		io.WriteString(conn, "HTTP/1.1 503 No\r\nContent-Length: 100\r\n\r\nlater")
 		io.Copy(io.Discard, conn)
 	}), []string{"503 Service Unavailable", "later"}},
-	{"TLS, and HTTP behind it", func(t testing.TB, listener net.Listener) {
+	{"HTTPS server", func(t testing.TB, listener net.Listener) {
 		httpServer(http.NotFound)(t, tls.NewListener(listener, clustertest.NewAuthority(t).OneWay(t, "10.0.0.2")))
-	}, []string{"the other end speaks TLS and this node does not (Config.TLS)"}},
-	{"TLS that answers with an alert", respondWith("\x15\x03\x01\x00\x02\x02\x46"), []string{"the other end speaks TLS and this node does not (Config.TLS)"}},
-	{"it hangs in the handshake", clustertest.AfterUpgrade(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no answer"}},
-	{"it hangs up in the handshake", clustertest.AfterUpgrade(func(net.Conn) {}), []string{"handshake", "the other end closed the connection"}},
-	{"nonsense in the handshake", clustertest.AfterUpgrade(func(conn net.Conn) {
+	}, []string{"peer uses TLS but this node does not (Config.TLS)"}},
+	{"TLS alert", respondWith("\x15\x03\x01\x00\x02\x02\x46"), []string{"peer uses TLS but this node does not (Config.TLS)"}},
+	{"stalls during the handshake", clustertest.AfterUpgrade(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no response"}},
+	{"closes during the handshake", clustertest.AfterUpgrade(func(net.Conn) {}), []string{"handshake", "connection closed by peer"}},
+	{"malformed handshake", clustertest.AfterUpgrade(func(conn net.Conn) {
 		io.WriteString(conn, strings.Repeat("nonsense", 1000))
 		io.Copy(io.Discard, conn)
 	}), []string{"handshake", "malformed"}},
-	{"another version of the protocol", handshakesAs(mux.Local{
+	{"newer protocol version", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 3, MaxVersion: 4,
 	}), []string{"no common version", "versions 3 to 4 there, 2 to 2 here"}},
-	{"the version before", handshakesAs(mux.Local{
+	{"older protocol version", handshakesAs(mux.Local{
 		Self: mux.Identity{Cluster: "/_peercache/", Incarnation: 1, Shards: ring.Shards}, MinVersion: 1, MaxVersion: 1,
 	}), []string{"no common version", "versions 1 to 1 there, 2 to 2 here"}},
 	{"another number of shards", handshakesAs(mux.Local{
@@ -95,8 +98,9 @@ var foreignServers = []foreignServer{
 	}), []string{"another cluster", `cluster "/other/" there, "/_peercache/" here`, "(Config.Path)"}},
 }
 
-// Whatever is found at a seed's address, Start succeeds, Stats and the log say
-// what is wrong, the log once, and when a peer is there instead it is joined.
+// TestForeignServerAtSeedAddress checks that Start succeeds regardless of what
+// is listening at a seed's address, that Stats reports the problem, and that it
+// is logged once. The node joins as soon as a real peer takes over the address.
 func TestForeignServerAtSeedAddress(t *testing.T) {
 	long.Test(t)
 	for _, s := range foreignServers {
@@ -111,7 +115,7 @@ func TestForeignServerAtSeedAddress(t *testing.T) {
 
 				var logs clustertest.LogRecorder
 				n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Join: []string{addr}, Logger: logs.Logger()}))
-				require.NoError(t, n.WaitReady(t.Context()), "it is active, alone")
+				require.NoError(t, n.WaitReady(t.Context()), "the node should be active on its own")
 				seed := n.Stats().Seeds[0]
 				require.Equal(t, addr, seed.Addr)
 				require.Zero(t, seed.LastContact)
@@ -119,29 +123,30 @@ func TestForeignServerAtSeedAddress(t *testing.T) {
 					require.ErrorContains(t, seed.Err, text)
 				}
 				time.Sleep(5 * time.Minute)
-				require.Len(t, logs.Matching("cannot join through a seed", "seed="+addr), 1, "once, not per round")
+				require.Len(t, logs.Matching("failed to join seed", "seed="+addr), 1, "should be logged once, not every round")
 
 				require.NoError(t, listener.Close())
 				time.Sleep(20 * time.Second)
 				require.ErrorContains(t, n.Stats().Seeds[0].Err, "connection refused")
-				require.Len(t, logs.Matching("cannot join through a seed", "seed="+addr), 2, "it is another fault now")
+				require.Len(t, logs.Matching("failed to join seed", "seed="+addr), 2, "a different error should be logged again")
 
 				other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, addr, peercache.Config{}))
 				clustertest.WaitAgreed(t, n, other)
-				clustertest.Eventually(t, "the seed is well", func() bool { return n.Stats().Seeds[0].Err == nil })
-				require.Equal(t, 1, strings.Count(logs.Text(), "a seed answers again"))
+				clustertest.Eventually(t, "the seed error is cleared", func() bool { return n.Stats().Seeds[0].Err == nil })
+				require.Equal(t, 1, strings.Count(logs.Text(), "seed reachable again"))
 				require.NotZero(t, n.Stats().Seeds[0].LastContact)
 			})
 		})
 	}
 }
 
-// The same where the real network words the errors: they hold the port that
-// the system picked for each attempt.
+// TestForeignServerAtSeedAddressOnLoopback is like
+// TestForeignServerAtSeedAddress, but uses the real network, whose error
+// messages contain a different ephemeral port for each attempt.
 func TestForeignServerAtSeedAddressOnLoopback(t *testing.T) {
 	for _, s := range foreignServers {
-		if s.name == "it accepts and says nothing" || s.name == "it hangs in the handshake" || s.name == "a body that never ends" {
-			continue // they take their time
+		if s.name == "accepts and never responds" || s.name == "stalls during the handshake" || s.name == "a body that never ends" {
+			continue // these cases wait for a real timeout
 		}
 		t.Run(s.name, func(t *testing.T) {
 			t.Parallel()
@@ -162,7 +167,7 @@ func TestForeignServerAtSeedAddressOnLoopback(t *testing.T) {
 				time.Sleep(time.Millisecond)
 			}
 			require.NoError(t, n.Close())
-			require.Len(t, logs.Matching("cannot join through a seed", "seed="+addr), 1, "once, not per round")
+			require.Len(t, logs.Matching("failed to join seed", "seed="+addr), 1, "should be logged once, not every round")
 		})
 	}
 }
@@ -184,7 +189,7 @@ func TestSeedThatRefuses(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: logs.Logger()})
 	require.EqualError(t, n.Stats().Seeds[0].Err,
 		fmt.Sprintf("peercache: join %s: connect: connection refused", addr))
-	require.Len(t, logs.Matching("cannot join through a seed", "seed="+addr, "connection refused"), 1)
+	require.Len(t, logs.Matching("failed to join seed", "seed="+addr, "connection refused"), 1)
 }
 
 func TestSeedThatDoesNotResolve(t *testing.T) {
@@ -195,30 +200,31 @@ func TestSeedThatDoesNotResolve(t *testing.T) {
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "peercache: join cache.example:7600: lookup cache.example")
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "no such host")
 		time.Sleep(5 * time.Minute)
-		require.Len(t, logs.Matching("cannot join through a seed"), 1)
+		require.Len(t, logs.Matching("failed to join seed"), 1)
 
-		// Of several addresses each has its own fault, told once, in whatever
-		// order the name service gives them.
-		idleHost := nw.Host("10.0.0.9") // a host where no member listens
+		// If the name has several addresses, their errors are logged once,
+		// regardless of the order in which DNS returns the addresses.
+		idleHost := nw.Host("10.0.0.9") // no member listens on this host
 		nw.SetName("cache.example", "10.0.0.8", idleHost.Name())
 		time.Sleep(20 * time.Second)
 		nw.SetName("cache.example", idleHost.Name(), "10.0.0.8")
 		time.Sleep(20 * time.Second)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "join 10.0.0.8:7600: ")
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "join 10.0.0.9:7600: ")
-		require.Len(t, logs.Matching("cannot join through a seed"), 2)
+		require.Len(t, logs.Matching("failed to join seed"), 2)
 	})
 }
 
-// Two nodes that are not set up alike. Each says so.
+// TestPeerWithMismatchedConfig checks the errors and log messages of two nodes
+// with incompatible configurations.
 func TestPeerWithMismatchedConfig(t *testing.T) {
 	long.Test(t)
 	ca := clustertest.NewAuthority(t)
 	for _, c := range []struct {
 		is           string
 		mine, theirs peercache.Config
-		text         string // of the seed's error
-		theirLog     string // what the other end logs; empty: nothing
+		text         string // expected substring of the seed's error
+		theirLog     string // expected log text on the peer, or "" for none
 	}{
 		{
 			"another secret",
@@ -226,27 +232,27 @@ func TestPeerWithMismatchedConfig(t *testing.T) {
 			"secrets differ: the secret is not accepted there (Config.Secret, AcceptSecrets)",
 			"secrets differ: the other side does not prove a secret that is accepted here (Config.Secret, AcceptSecrets)",
 		}, {
-			"a secret here only",
+			"secret on the joiner only",
 			peercache.Config{Secret: "secret a"}, peercache.Config{},
 			"secrets differ: no secret there, one here (Config.Secret, AcceptSecrets)",
 			"secrets differ: a secret there, none here (Config.Secret, AcceptSecrets)",
 		}, {
-			"a secret there only",
+			"secret on the seed only",
 			peercache.Config{}, peercache.Config{Secret: "secret a"},
 			"secrets differ: a secret there, none here (Config.Secret, AcceptSecrets)",
 			"secrets differ: no secret there, one here (Config.Secret, AcceptSecrets)",
 		}, {
-			"TLS here only",
+			"TLS on the joiner only",
 			peercache.Config{TLS: ca.Mutual(t, "10.0.0.1")}, peercache.Config{},
-			"the other end does not speak TLS and this node does (Config.TLS)", "",
+			"this node uses TLS but the peer does not (Config.TLS)", "",
 		}, {
-			"TLS there only",
+			"TLS on the seed only",
 			peercache.Config{}, peercache.Config{TLS: ca.Mutual(t, "10.0.0.2")},
-			"the other end speaks TLS and this node does not (Config.TLS)", "",
+			"peer uses TLS but this node does not (Config.TLS)", "",
 		}, {
 			"another path",
 			peercache.Config{Path: "/a/"}, peercache.Config{Path: "/b/"},
-			`no peer answers at /a/v1/connect there (Config.Path): 404 Not Found: "peercache: peers connect at /b/v1/connect"`, "",
+			`no peercache endpoint at /a/v1/connect (Config.Path): 404 Not Found: "peercache: peers connect at /b/v1/connect"`, "",
 		},
 	} {
 		t.Run(c.is, func(t *testing.T) {
@@ -264,22 +270,22 @@ func TestPeerWithMismatchedConfig(t *testing.T) {
 				time.Sleep(5 * time.Minute)
 				require.Len(t, n.Members(), 1)
 				require.Len(t, other.Members(), 1)
-				require.Len(t, mine.Matching("cannot join through a seed", "seed=10.0.0.2:7600"), 1, "once, not per round")
+				require.Len(t, mine.Matching("failed to join seed", "seed=10.0.0.2:7600"), 1, "should be logged once, not every round")
 				if c.theirLog == "" {
 					require.Empty(t, theirs.Matching("connection refused"))
 					return
 				}
 				require.Len(t, theirs.Matching("connection refused", "remote=10.0.0.1:", c.theirLog), 1, theirs.Text())
-				require.Empty(t, theirs.Matching("connection refused", "mine"), "it has not told who it is")
-				require.Len(t, theirs.Matching("connection refused"), 1, "once, not per round")
+				require.Empty(t, theirs.Matching("connection refused", "mine"), "an unauthenticated peer's name should not be logged")
+				require.Len(t, theirs.Matching("connection refused"), 1, "should be logged once, not every round")
 				require.Greater(t, other.Stats().ConnsRejected, uint64(5))
 			})
 		})
 	}
 }
 
-// A handler that serves a node below a path other than its own. Path says which
-// cluster it is, too.
+// TestPeerOfAnotherCluster checks that Config.Path identifies the cluster. The
+// handshake fails even if a handler rewrites the request to the peer's path.
 func TestPeerOfAnotherCluster(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
@@ -292,13 +298,14 @@ func TestPeerOfAnotherCluster(t *testing.T) {
 		require.NoError(t, other.WaitReady(t.Context()))
 		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Name: "mine", Path: "/a/", Join: []string{"10.0.0.2:80"}}))
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, `another cluster: cluster "/b/" there, "/a/" here (Config.Path)`)
-		synctest.Wait() // it refuses first, and logs then
+		synctest.Wait() // the peer logs after it has sent the rejection
 		require.Len(t, theirs.Matching("connection refused", `peer="mine (10.0.0.1:7600)"`, `cluster \"/a/\" there, \"/b/\" here (Config.Path)`), 1, theirs.Text())
 		require.Len(t, other.Members(), 1)
 	})
 }
 
-// A client says the same of its seeds as a member does.
+// TestClientWithFailingSeeds checks that a client reports seed errors in the
+// same way as a member.
 func TestClientWithFailingSeeds(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.Secret = "secret a" })
@@ -313,7 +320,7 @@ func TestClientWithFailingSeeds(t *testing.T) {
 		require.ErrorContains(t, client.Stats().Seeds[0].Err, "secrets differ")
 		require.ErrorContains(t, client.Stats().Seeds[1].Err, "connection refused")
 		time.Sleep(5 * time.Minute)
-		require.Len(t, logs.Matching("cannot join through a seed"), 2)
+		require.Len(t, logs.Matching("failed to join seed"), 2)
 		require.Empty(t, client.Members())
 		require.Empty(t, client.Owners("users", "42"))
 		waiting, cancel := context.WithTimeout(t.Context(), time.Minute)

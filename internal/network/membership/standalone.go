@@ -7,16 +7,18 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// A node that the program serves is told by others which members there are until it is announced
-// itself. While no member tells it anything, because it is the first or because it cannot be
-// reached where it would be announced, it goes by a table of its own, of itself alone: what it
-// loads it keeps.
+// A node that is mounted in the application's HTTP server polls other members
+// for the member list until it is announced. If no member responds before then,
+// for example because it is the first node and does not yet serve its
+// advertised address, the node is isolated. An isolated node uses a routing
+// table that contains only itself, so it can cache the values that it loads.
 //
-// It takes no writes then: when it meets the others it forgets what it has, and a write that was
-// acknowledged must not be forgotten so.
+// An isolated node rejects writes. It discards its data when it joins the
+// cluster, and an acknowledged write must not be lost that way.
 
-// sole reports whether this node is such a one. The first round of seeds is to
-// end first, as it is for a node that listens itself.
+// isIsolated reports whether this node is unannounced and knows no other
+// member. It returns false until the first discovery round has finished, which
+// a node with its own listener also waits for.
 func (ms *Membership) isIsolated() bool {
 	if ms.cfg.Client || !ms.firstRoundDone.Load() || ms.announced.Load() {
 		return false
@@ -25,7 +27,9 @@ func (ms *Membership) isIsolated() bool {
 	return polled == nil || len(*polled) == 0
 }
 
-// selfInView is this node as its own view has it before the node is announced.
+// selfInView adjusts this node's metadata for its own view while it is not yet
+// announced. An isolated node appears as active. A node that knows other
+// members is excluded from the routing table.
 func (ms *Membership) selfInView(self protocol.NodeMeta) protocol.NodeMeta {
 	switch {
 	case ms.cfg.Standalone:
@@ -37,20 +41,22 @@ func (ms *Membership) selfInView(self protocol.NodeMeta) protocol.NodeMeta {
 	return self
 }
 
-// RefuseSole returns why this node takes no write now; nil: it does.
+// CheckWritable returns an error if this node is isolated and must reject
+// writes.
 func (ms *Membership) CheckWritable() error {
 	if !ms.isIsolated() {
 		return nil
 	}
-	return fmt.Errorf("%w: no owner took it: this node is not announced and knows of no member", protocol.ErrUnavailable)
+	return fmt.Errorf("%w: write rejected: node has not joined the cluster and knows no members",
+		protocol.ErrUnavailable)
 }
 
-// meetsNobody ends the joining of a node that has just been announced to no
-// one, before its view is made of the members of gossip: its table stays what
-// it is.
+// activateIfAlone activates a newly announced node if gossip found no other
+// member. It must run before the view switches to the gossip member list, so
+// that the routing table does not change.
 func (ms *Membership) activateIfAlone() {
 	if g := ms.gossip.Load(); len(g.Members()) <= 1 {
 		ms.becomeActive()
-		ms.local.View.Notify() // the view stays what it is, and the node is ready
+		ms.local.View.Notify() // The view is unchanged, so wake AwaitReady explicitly.
 	}
 }

@@ -18,18 +18,22 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// A node that is no part of the cluster, a client or one that has not yet announced itself,
-// learns the members from one of them: it asks a member, which answers when its view differs from
-// what the asker has, or after relayHold.
+// Clients and nodes that are not yet announced do not gossip. They learn the
+// member list by long polling a member, which responds when its view differs
+// from the caller's or after viewPollHold.
 
 const (
-	viewPollHold    = time.Second     // how long a member keeps the question when nothing changes
-	viewPollTimeout = 3 * time.Second // how long the asker waits before it asks another member
+	viewPollHold    = time.Second     // maximum time a member holds a poll open
+	viewPollTimeout = 3 * time.Second // time before the caller tries another member
 	viewPollRetry   = 200 * time.Millisecond
-	viewPollRounds  = 2 // how often all members that the asker knows are asked in vain before it forgets them
+	// viewPollRounds is the number of times the caller retries all known
+	// members before it discards its member list.
+	viewPollRounds = 2
 )
 
-// ServeView answers a question for the view: the hash of what the asker has.
+// ServeView handles an OpView long poll. The request carries the hash of the
+// caller's member list. ServeView returns the current list as soon as it
+// differs, or ReplySame after viewPollHold.
 func (ms *Membership) ServeView(ctx context.Context, req mux.Request) mux.Reply {
 	known, err := protocol.ReadDigest(req.Body)
 	if err != nil {
@@ -47,8 +51,9 @@ func (ms *Membership) ServeView(ctx context.Context, req mux.Request) mux.Reply 
 	return mux.Reply{Body: body}
 }
 
-// askView asks over conn and keeps the answer. It returns the hash of what
-// this node knows then.
+// fetchView polls for the member list on conn and stores the result. known is
+// the hash of the list that this node already has. fetchView returns the hash
+// of the latest list.
 func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, known uint64) (uint64, error) {
 	ctx, cancel := context.WithTimeout(ctx, viewPollTimeout)
 	defer cancel()
@@ -59,7 +64,7 @@ func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, known uint6
 	case reply.Code == protocol.ReplyUnchanged:
 		return known, nil
 	case reply.Code != protocol.ReplyOK:
-		return 0, fmt.Errorf("peercache: question for the members: %v", protocol.ReplyText(reply.Code))
+		return 0, fmt.Errorf("peercache: fetch member list: %v", protocol.ReplyText(reply.Code))
 	}
 	members, err := protocol.DecodeMembers(reply.Body, peer.CheckDialable)
 	if err != nil {
@@ -70,7 +75,7 @@ func (ms *Membership) fetchView(ctx context.Context, conn *mux.Conn, known uint6
 	return xxhash.Sum64(reply.Body), nil
 }
 
-// joinRelayed fetches the members from the one that answers at addr.
+// fetchViewFrom fetches the member list from the member at addr.
 func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 	conn, _, err := ms.peers.DialCalls(ctx, mux.PurposeCalls, 0, addr)
 	if err != nil {
@@ -81,22 +86,26 @@ func (ms *Membership) fetchViewFrom(ctx context.Context, addr string) error {
 	return err
 }
 
-// followRelayed keeps the members up to date through one of them after the
-// other, until ctx ends or the node announced itself.
+// pollView keeps the member list up to date by polling a random member, and
+// switches to another member when a poll fails. It runs until ctx is done or
+// this node is announced.
 func (ms *Membership) pollView(ctx context.Context) {
-	failed := make(map[uint64]bool) // those asked in this round, until the connection broke
-	rounds := 0                     // in which no member answered
+	failed := make(map[uint64]bool) // members already tried in this round
+	rounds := 0                     // consecutive rounds without a response
 	for ctx.Err() == nil && !ms.announced.Load() {
 		members := ms.peers.Members()
 		if len(members) == 0 {
-			ms.local.View.Await(ctx, func(*cluster.View) bool { return len(ms.peers.Members()) > 0 || ms.announced.Load() })
+			ms.local.View.Await(ctx, func(*cluster.View) bool {
+				return len(ms.peers.Members()) > 0 || ms.announced.Load()
+			})
 			continue
 		}
 		members = slices.DeleteFunc(members, func(m ring.Member) bool { return failed[m.Incarnation] })
 		if len(members) == 0 {
 			clear(failed)
 			if rounds++; rounds > viewPollRounds {
-				// No member that this node knows is there: begin again with the seeds.
+				// None of the known members responds, so start over from the
+				// seeds.
 				rounds = 0
 				ms.polled.Store(nil)
 				ms.hooks.Refresh(ctx)
@@ -106,7 +115,7 @@ func (ms *Membership) pollView(ctx context.Context) {
 		}
 		m := members[rand.N(len(members))]
 		if err := ms.pollMember(ctx, m); err != nil {
-			ms.local.Log.Debug("a member does not send the list of members", "peer", m.String(), "err", err)
+			ms.local.Log.Debug("failed to fetch member list", "peer", m.String(), "err", err)
 		} else {
 			rounds = 0
 			clear(failed)
@@ -116,8 +125,8 @@ func (ms *Membership) pollView(ctx context.Context) {
 	}
 }
 
-// followMember asks one member again and again until it fails or is gone. It
-// returns nil when it answered at least once.
+// pollMember polls m repeatedly until a poll fails, ctx is done or this node is
+// announced. It returns an error only if the first poll fails.
 func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
 	var known uint64
 	for responses := 0; ; responses++ {
@@ -125,8 +134,9 @@ func (ms *Membership) pollMember(ctx context.Context, m ring.Member) error {
 		if err == nil {
 			known, err = ms.fetchView(ctx, conn, known)
 		}
-		if conn != nil && errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && conn.SinceLastRead() >= viewPollTimeout {
-			conn.Abort(err) // it is silent: a new connection may do better
+		if conn != nil && errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil &&
+			conn.SinceLastRead() >= viewPollTimeout {
+			conn.Abort(err) // the connection may be half-open, so force a redial
 		}
 		if ctx.Err() != nil || ms.announced.Load() {
 			return nil
