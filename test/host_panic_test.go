@@ -98,7 +98,7 @@ func TestDialContextThatReturnsNothing(t *testing.T) {
 		cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: slog.New(slog.DiscardHandler)})
 		cfg.DialContext = func(context.Context, string, string) (net.Conn, error) { return nil, nil }
 		n := clustertest.StartNode(t, cfg)
-		require.ErrorContains(t, n.Stats().Seeds[0].Err, "10.0.0.2:7600: neither a connection nor an error")
+		require.ErrorContains(t, n.Stats().Seeds[0].Err, "10.0.0.2:7600: dialer returned a nil connection")
 	})
 }
 
@@ -123,7 +123,7 @@ func TestLoggerAndListenerThatDoNotReturn(t *testing.T) {
 				cfg.Listener = fallingListener{cfg.Listener, end}
 				clustertest.StartNode(t, cfg)
 				synctest.Wait()
-				require.Len(t, book.Matching("accepts no connections any more", "host_panic_test.go"), 1)
+				require.Len(t, book.Matching("stopped accepting peer connections", "host_panic_test.go"), 1)
 			})
 		})
 	}

@@ -109,7 +109,7 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 			cancel()
 		}
 		require.NotZero(t, turned.Load())
-		require.NotEmpty(t, book.Matching("somebody on the way changes"))
+		require.NotEmpty(t, book.Matching("message authentication failed"))
 		turning.Store(false)
 		time.Sleep(10 * time.Second)
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")

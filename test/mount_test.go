@@ -127,7 +127,7 @@ func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
 	before := slog.Default()
 	slog.SetDefault(book.Logger())
 	defer slog.SetDefault(before)
-	const text = "no part of the cluster"
+	const text = "cannot join the cluster"
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		late := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
@@ -305,9 +305,9 @@ func TestRequestsThatAreNotUpgraded(t *testing.T) {
 		{"a path behind", "GET", connect + "/x", upgradeHeader, 404, "peers connect at", [2]string{}},
 		{"another method", "POST", connect, upgradeHeader, 405, "GET only", [2]string{"Allow", "GET"}},
 		{"another method without a body", "HEAD", connect, upgradeHeader, 405, "", [2]string{"Allow", "GET"}},
-		{"no upgrade", "GET", connect, "", 426, "this node speaks peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"another protocol", "GET", connect, "websocket", 426, "this node speaks peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"another version", "GET", connect, "peercache/2", 426, "this node speaks peercache/1", [2]string{"Upgrade", "peercache/1"}},
+		{"no upgrade", "GET", connect, "", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
+		{"another protocol", "GET", connect, "websocket", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
+		{"another version", "GET", connect, "peercache/2", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
 		{"a server that does not let go", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
 	} {
 		t.Run(c.is, func(t *testing.T) {

@@ -51,7 +51,7 @@ func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
 			things.Update(ctx, "w", func(string, bool) (string, error) { return "x", nil }),
 		} {
 			require.ErrorIs(t, err, peercache.ErrUnavailable)
-			require.ErrorContains(t, err, "no owner took it")
+			require.ErrorContains(t, err, "node has not joined the cluster")
 		}
 		get()
 

@@ -103,7 +103,7 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		"another network": {textAddr("a-name"), peercache.Config{}, false},
 	} {
 		t.Run(is, func(t *testing.T) {
-			const text = "whoever reaches this port can read and change what is cached"
+			const text = "peer port is unauthenticated"
 			logged, toDefault := startsOn(t, c.addr, c.cfg)
 			require.Empty(t, toDefault, "there is a logger")
 			if c.warns {

@@ -139,7 +139,7 @@ func TestRequestsInFlightAreBounded(t *testing.T) {
 			require.ErrorIs(t, err, context.DeadlineExceeded)
 			if e := fmt.Sprint(err); errors.Is(err, peercache.ErrUnavailable) {
 				rejected++
-				require.Contains(t, e, "requests to "+c.Addr(0)+" are under way")
+				require.Contains(t, e, "requests to "+c.Addr(0)+" reached")
 			}
 		}
 		require.Equal(t, beyond, rejected)

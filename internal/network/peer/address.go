@@ -12,13 +12,14 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// CheckHostPort reports what keeps addr from being dialed.
+// CheckHostPort returns an error if addr is not a well-formed host:port.
 func CheckHostPort(addr string) error {
 	if len(addr) > protocol.MaxAddrBytes {
-		return fmt.Errorf("address %q...: %d bytes, more than a host of %d bytes and a port", addr[:20], len(addr), protocol.MaxHostBytes)
+		return fmt.Errorf("address %q...: %d bytes is too long for a host (maximum %d bytes) and a port",
+			addr[:20], len(addr), protocol.MaxHostBytes)
 	}
 	if strings.Contains(addr, "://") {
-		return fmt.Errorf("address %s: a URL; only host:port is wanted", addr)
+		return fmt.Errorf("address %s: must be host:port, not a URL", addr)
 	}
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -28,11 +29,13 @@ func CheckHostPort(addr string) error {
 		return fmt.Errorf("address %s: no host", addr)
 	}
 	if len(host) > protocol.MaxHostBytes {
-		return fmt.Errorf("address %q...: a host of %d bytes, at most %d are possible", addr[:20], len(host), protocol.MaxHostBytes)
+		return fmt.Errorf("address %q...: host is %d bytes long, maximum is %d",
+			addr[:20], len(host), protocol.MaxHostBytes)
 	}
 	for _, b := range []byte(host) {
+		// Whitespace and control characters would corrupt the HTTP Host header.
 		if b <= ' ' || b == 0x7f {
-			return fmt.Errorf("address %q: bad host", addr) // it would end the line of a request's header
+			return fmt.Errorf("address %q: bad host", addr)
 		}
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
@@ -41,7 +44,8 @@ func CheckHostPort(addr string) error {
 	return nil
 }
 
-// CheckDialable reports what keeps peers on other hosts from dialing addr.
+// CheckDialable returns an error if addr is malformed or does not identify a
+// single host that peers could dial.
 func CheckDialable(addr string) error {
 	if err := CheckHostPort(addr); err != nil {
 		return err
@@ -49,22 +53,22 @@ func CheckDialable(addr string) error {
 	host, _, _ := net.SplitHostPort(addr)
 	ip, err := netip.ParseAddr(host)
 	if err != nil {
-		return nil // a name
+		return nil // host is a DNS name
 	}
 	switch ip = ip.Unmap(); {
 	case ip.IsUnspecified():
-		return fmt.Errorf("address %s: stands for any address, peers need a certain one", addr)
+		return fmt.Errorf("address %s: wildcard address; peers need a specific IP address or host name", addr)
 	case ip.IsMulticast() || ip == netip.AddrFrom4([4]byte{255, 255, 255, 255}):
-		return fmt.Errorf("address %s: stands for many hosts, peers need that of this one", addr)
+		return fmt.Errorf("address %s: multicast or broadcast address; peers need a unicast address", addr)
 	case ip.Is6() && ip.IsLinkLocalUnicast() && ip.Zone() == "":
-		return fmt.Errorf("address %s: is of one link and does not say of which, so nobody can dial it", addr)
+		return fmt.Errorf("address %s: link-local address without a zone cannot be dialed", addr)
 	default:
 		return nil
 	}
 }
 
-// IsEverywhere reports whether a listener at addr is reached at all addresses of
-// its host.
+// IsWildcard reports whether addr is a wildcard address, which accepts
+// connections on all of the host's interfaces.
 func IsWildcard(addr net.Addr) bool {
 	if tcp, ok := addr.(*net.TCPAddr); ok {
 		return len(tcp.IP) == 0 || tcp.IP.IsUnspecified()
@@ -77,14 +81,16 @@ func IsWildcard(addr net.Addr) bool {
 	return host == "" || ip != nil && ip.IsUnspecified()
 }
 
-// IsLoopback reports whether only this host reaches a host:port.
+// IsLoopback reports whether the host in addr is localhost or a loopback IP
+// address.
 func IsLoopback(addr string) bool {
 	host, _, _ := net.SplitHostPort(addr)
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && ip.IsLoopback()
 }
 
-// CheckPath reports what keeps path from being asked for as it is.
+// CheckPath returns an error unless p is a clean URL path that begins and ends
+// with a slash and needs no escaping.
 func CheckPath(p string) error {
 	switch {
 	case !strings.HasPrefix(p, "/") || !strings.HasSuffix(p, "/"):
@@ -92,7 +98,8 @@ func CheckPath(p string) error {
 	case (&url.URL{Path: p}).EscapedPath() != p:
 		return fmt.Errorf("%q has a character that needs escaping", p)
 	case p != "/" && path.Clean(p)+"/" != p:
-		return fmt.Errorf("%q is not the shortest way to write that path", p) // a ServeMux would redirect
+		// http.ServeMux would redirect it
+		return fmt.Errorf("%q is not a clean path", p)
 	default:
 		return nil
 	}

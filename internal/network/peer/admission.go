@@ -10,48 +10,61 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// Bounds on what strangers can make a node hold. A stranger is a connection of which the other end
-// has not proved itself yet.
+// Limits on unauthenticated connections, which are inbound connections that
+// have not completed the handshake.
 const (
-	MaxUnauthenticated = 512             // of addresses where no member is known to be
-	MaxPerAddress      = 128             // of one address; those of members' addresses have these places beside MaxStrangers
-	maxFromMembers     = 4096            // of members' addresses, all in all
-	AuthTimeout        = 5 * time.Second // for TLS, the request and the handshake together
+	// MaxUnauthenticated limits the total from addresses where no member is
+	// known.
+	MaxUnauthenticated = 512
+	// MaxPerAddress limits the connections from a single address. Connections
+	// from a member's address do not count toward MaxUnauthenticated.
+	MaxPerAddress  = 128
+	maxFromMembers = 4096 // maxFromMembers limits the total from members' addresses.
+	// AuthTimeout bounds the TLS handshake, the HTTP request and the peer
+	// handshake combined.
+	AuthTimeout = 5 * time.Second
 )
 
-// A door counts strangers, by address. When one address has too many, its oldest
-// is closed. When all addresses together have too many, the oldest of the address
-// that has the most is closed. An attacker that opens silent connections therefore
-// closes its own, and a peer gets in if it proves itself before that many more have
-// come. A door may be used concurrently.
+// An admissionLimiter bounds the number of unauthenticated connections. When an
+// address reaches its limit, its oldest connection is closed. When the total
+// reaches its limit, the oldest connection of the address with the most
+// connections is closed. An attacker who opens idle connections therefore only
+// evicts their own, and a peer is admitted as long as it authenticates before
+// its connection becomes the oldest.
+//
+// An admissionLimiter is safe for concurrent use.
 type admissionLimiter struct {
+	// mu guards the fields below.
 	mu          sync.Mutex
-	pending     map[string][]*unauthConn // guarded by mu, like all below; by address, oldest first
-	unknown     int                      // of them, those from addresses that were not known
-	known       int                      // the others
-	memberAddrs map[string]struct{}      // addresses that members announce
-	memberConns map[string]int           // connections of members, by the address that they come from
-	inHTTP      map[net.Conn]*unauthConn // those that the node's own server has not handed over yet
+	pending     map[string][]*unauthConn // connections by address, oldest first
+	unknown     int                      // number pending from non-member addresses
+	known       int                      // number pending from member addresses
+	memberAddrs map[string]struct{}      // addresses that members advertise
+	memberConns map[string]int           // member connection count by source address
+	inHTTP      map[net.Conn]*unauthConn // connections still owned by the HTTP server
 }
 
-// A stranger is one such connection.
+// An unauthConn is an inbound connection that has not completed the handshake.
 type unauthConn struct {
 	conn    net.Conn
 	address string
 	start   time.Time
-	known   bool // a member is known to be at its address
-	removed bool // guarded by door.mu
+	known   bool // whether address belongs to a known member
+	removed bool // guarded by admissionLimiter.mu
 	timer   *time.Timer
 }
 
 func newAdmissionLimiter() *admissionLimiter {
 	return &admissionLimiter{
-		pending: make(map[string][]*unauthConn), memberConns: make(map[string]int), inHTTP: make(map[net.Conn]*unauthConn),
+		pending:     make(map[string][]*unauthConn),
+		memberConns: make(map[string]int),
+		inHTTP:      make(map[net.Conn]*unauthConn),
 	}
 }
 
-// AddressOf returns what counts as the address of a connection from remote: that
-// of its host, and for IPv6 the network of 64 bits that hosts have for themselves.
+// AdmissionKey returns the key under which connections from remote are counted.
+// The key is the IP address for IPv4, and the /64 prefix for IPv6, where a
+// single host usually controls a whole /64.
 func AdmissionKey(remote string) string {
 	host, _, err := net.SplitHostPort(remote)
 	if err != nil {
@@ -69,7 +82,7 @@ func AdmissionKey(remote string) string {
 	return ip.String()
 }
 
-// remoteOf returns the address that a connection comes from, for people and for AddressOf.
+// remoteAddr returns conn's remote address, or "" if it has none.
 func remoteAddr(conn net.Conn) string {
 	if a := conn.RemoteAddr(); a != nil {
 		return a.String()
@@ -77,8 +90,9 @@ func remoteAddr(conn net.Conn) string {
 	return ""
 }
 
-// enter lets in a stranger, and breaks the connection of another one if that
-// takes its place.
+// add starts tracking conn. If a limit has been reached, it closes an older
+// connection to make room. If http is true, conn belongs to the node's HTTP
+// server and is closed unless it is upgraded within AuthTimeout.
 func (l *admissionLimiter) add(conn net.Conn, address string, http bool) *unauthConn {
 	u := &unauthConn{conn: conn, address: address, start: time.Now()}
 	l.mu.Lock()
@@ -106,8 +120,9 @@ func (l *admissionLimiter) add(conn net.Conn, address string, http bool) *unauth
 	return u
 }
 
-// greediestLocked returns the oldest stranger of the address that has the most, of
-// those that are not known. Of addresses that have as many it is the oldest of all.
+// victimLocked returns the connection to evict, which is the oldest one from
+// the non-member address with the most connections. Ties between addresses go
+// to the oldest connection. l.mu must be held.
 func (l *admissionLimiter) victimLocked() (oldest *unauthConn) {
 	maxCount := 0
 	for _, conns := range l.pending {
@@ -127,7 +142,8 @@ func (l *admissionLimiter) victimLocked() (oldest *unauthConn) {
 	return oldest
 }
 
-// removeLocked takes a stranger out, and reports whether it was in.
+// removeLocked stops tracking u and reports whether u was still tracked. l.mu
+// must be held.
 func (l *admissionLimiter) removeLocked(u *unauthConn) bool {
 	if u.removed {
 		return false
@@ -153,14 +169,14 @@ func (l *admissionLimiter) countLocked(u *unauthConn, delta int) {
 	}
 }
 
-// leave is called when a stranger has proved itself, or is none any more.
+// remove stops tracking u. It is called when the handshake succeeds or fails.
 func (l *admissionLimiter) remove(u *unauthConn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.removeLocked(u)
 }
 
-// expel breaks the connection of a stranger that has used up its time.
+// expire closes a connection that was not upgraded within AuthTimeout.
 func (l *admissionLimiter) expire(u *unauthConn) {
 	l.mu.Lock()
 	in := l.removeLocked(u)
@@ -170,9 +186,10 @@ func (l *admissionLimiter) expire(u *unauthConn) {
 	}
 }
 
-// takeOver returns the stranger of a connection that was asked to be upgraded, own
-// says over a listener of the node's own, or nil when it has been broken. From then
-// on the handshake bounds its time.
+// upgraded returns the tracking record of a hijacked connection, or nil if the
+// connection has already been evicted. From then on, the handshake deadline
+// enforces AuthTimeout. If ownListener is false, conn came from the
+// application's HTTP server, and tracking starts here.
 func (l *admissionLimiter) upgraded(conn net.Conn, address string, ownListener bool) *unauthConn {
 	if !ownListener {
 		return l.add(conn, address, false)
@@ -187,7 +204,7 @@ func (l *admissionLimiter) upgraded(conn net.Conn, address string, ownListener b
 	return u
 }
 
-// closed is called when the node's own server has closed a connection.
+// closed stops tracking a connection that the node's HTTP server has closed.
 func (l *admissionLimiter) closed(conn net.Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -196,8 +213,9 @@ func (l *admissionLimiter) closed(conn net.Conn) {
 	}
 }
 
-// count counts the connections of members, by where they come from, which need
-// not be what they announce: 1 more or less.
+// addMemberConns adds delta to the number of authenticated member connections
+// from address. A member's source address can differ from the address that it
+// advertises.
 func (l *admissionLimiter) addMemberConns(address string, delta int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -206,7 +224,7 @@ func (l *admissionLimiter) addMemberConns(address string, delta int) {
 	}
 }
 
-// follow notes where members are.
+// updateMembers records the advertised addresses of the members in v.
 func (l *admissionLimiter) updateMembers(v *cluster.View) {
 	members := make(map[string]struct{}, len(v.Members))
 	for i := range v.Members {
@@ -217,7 +235,7 @@ func (l *admissionLimiter) updateMembers(v *cluster.View) {
 	l.memberAddrs = members
 }
 
-// strangers returns how many there are.
+// size returns the number of unauthenticated connections.
 func (l *admissionLimiter) size() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()

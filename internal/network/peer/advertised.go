@@ -11,8 +11,9 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// Advertised returns the host:port at which peers can dial a listener: where it has
-// no address of its own, one of this host's.
+// AdvertiseAddr returns the host:port at which peers can dial listener. If the
+// listener is bound to a wildcard address, AdvertiseAddr picks one of this
+// host's IP addresses.
 func AdvertiseAddr(listener net.Listener) (string, error) {
 	addr := listener.Addr()
 	tcp, ok := addr.(*net.TCPAddr)
@@ -27,7 +28,7 @@ func AdvertiseAddr(listener net.Listener) (string, error) {
 	}
 	addrs, err := hostAddresses()
 	if err != nil {
-		return "", protocol.Errorf("Advertise: this host's addresses: %w", err)
+		return "", protocol.Errorf("Advertise: list network interfaces: %w", err)
 	}
 	accepted := families{v4: true, v6: true}
 	switch {
@@ -38,32 +39,35 @@ func AdvertiseAddr(listener net.Listener) (string, error) {
 	}
 	best := bestAddress(addrs, accepted)
 	if !best.IsValid() {
-		return "", errors.New("peercache: Advertise: not given, and this host has no address that peers could dial: no network is up in the listener's family")
+		return "", errors.New("peercache: Advertise: not set, and no network interface " +
+			"with a dialable address is up in the listener's address family")
 	}
 	return net.JoinHostPort(best.String(), strconv.Itoa(tcp.Port)), nil
 }
 
-// ErrNotDialable says that a listener's address is none that peers could dial.
-var ErrNotDialable = errors.New("the listener's address is none that peers could dial")
+// ErrNotDialable is returned by AdvertiseAddr if peers could not dial the
+// listener's address.
+var ErrNotDialable = errors.New("listener address cannot be dialed by peers")
 
-// families are the kinds of addresses at which a listener is reached.
+// families is the set of IP address families that a listener accepts.
 type families struct{ v4, v6 bool }
 
-// A hostAddress is one of this host's addresses.
+// A hostAddress is an IP address of one of this host's network interfaces.
 type hostAddress struct {
 	ip           netip.Addr
-	running      bool // its interface is up and has a carrier
-	defaultRoute bool // the host's connections to far away come from it
+	running      bool // whether the interface is up and has a carrier
+	defaultRoute bool // whether ip is the default route's source address
 }
 
-// hostAddresses lists this host's addresses.
+// hostAddresses returns the IP addresses of all network interfaces.
 func hostAddresses() ([]hostAddress, error) {
 	interfaces, err := net.Interfaces()
 	if err != nil {
 		return nil, err
 	}
-	// Nothing is sent: the system looks up from where it would be. The addresses are
-	// for documentation, so that no more specific route leads to them.
+	// Find the source addresses of the default routes. Dialing UDP only
+	// performs a route lookup and sends no packets. The destinations are
+	// reserved for documentation, so no more specific route matches them.
 	routes := []netip.Addr{sourceAddrFor("udp4", "192.0.2.1:9"), sourceAddrFor("udp6", "[2001:db8::1]:9")}
 	var all []hostAddress
 	for _, i := range interfaces {
@@ -71,7 +75,8 @@ func hostAddresses() ([]hostAddress, error) {
 		if err != nil {
 			return nil, err
 		}
-		const up = net.FlagUp | net.FlagRunning // a bridge without a member is up and does not run
+		// A bridge with no ports attached is up but not running.
+		const up = net.FlagUp | net.FlagRunning
 		for _, a := range addrs {
 			ipNet, ok := a.(*net.IPNet)
 			if !ok {
@@ -82,14 +87,18 @@ func hostAddresses() ([]hostAddress, error) {
 				continue
 			}
 			ip = ip.Unmap()
-			all = append(all, hostAddress{ip: ip, running: i.Flags&up == up, defaultRoute: ip == routes[0] || ip == routes[1]})
+			all = append(all, hostAddress{
+				ip:           ip,
+				running:      i.Flags&up == up,
+				defaultRoute: ip == routes[0] || ip == routes[1],
+			})
 		}
 	}
 	return all, nil
 }
 
-// sourceFor returns the address from which this host would connect to another one; the
-// zero Addr when there is no route.
+// sourceAddrFor returns the source address that this host would use to reach
+// the address to, or the zero Addr if there is no route.
 func sourceAddrFor(network, to string) netip.Addr {
 	conn, err := net.Dial(network, to)
 	if err != nil {
@@ -102,10 +111,11 @@ func sourceAddrFor(network, to string) netip.Addr {
 	return netip.Addr{}
 }
 
-// bestAddress picks the address that peers most likely reach, or the zero Addr if
-// there is none: one of an interface that is up, and of a family that the listener
-// takes; that of the default route, else a private IPv4 address, another one of IPv4,
-// one of IPv6, and loopback last. Of several that are alike it is the first.
+// bestAddress returns the address that peers are most likely to reach, or the
+// zero Addr if none is usable. It considers only addresses of running
+// interfaces in an accepted family. It prefers, in order, the source address of
+// the default route, private IPv4, other IPv4, IPv6 and loopback addresses.
+// Ties go to the earliest address in addrs.
 func bestAddress(addrs []hostAddress, accepted families) (best netip.Addr) {
 	bestRank := 0
 	for _, a := range addrs {
@@ -116,7 +126,8 @@ func bestAddress(addrs []hostAddress, accepted families) (best netip.Addr) {
 	return best
 }
 
-// rank is the greater the better an address is; 0: it is of no use.
+// rank scores the address for bestAddress. Higher is better, and 0 means that
+// the address is unusable.
 func (a *hostAddress) rank(accepted families) int {
 	v4 := a.ip.Is4()
 	switch {
@@ -137,11 +148,11 @@ func (a *hostAddress) rank(accepted families) int {
 	case a.ip.IsLoopback():
 		return 2
 	default:
-		return 0 // of one link only
+		return 0 // link-local address
 	}
 }
 
-// Listen listens on an address that a program gave.
+// Listen opens a TCP listener on addr, the configured listen address.
 func Listen(ctx context.Context, addr string) (net.Listener, error) {
 	ln, err := new(net.ListenConfig).Listen(ctx, "tcp", addr)
 	if err != nil {

@@ -9,23 +9,28 @@ import (
 )
 
 const (
-	// zoneBias is how much costlier than another member one in another zone
-	// seems: only when those in this node's zone are so much slower is it asked.
+	// crossZonePenalty multiplies the cost of members in other zones, so that
+	// they are chosen only if the members in this node's zone are that many
+	// times slower.
 	crossZonePenalty = 4
-	// oldLatency is when a measured latency counts half: a member that has not been asked for long
-	// may have become faster.
+	// latencyHalfLife is the age at which a latency measurement has half its
+	// weight. Measurements decay because a slow member that has received no
+	// recent requests may have recovered.
 	latencyHalfLife = time.Second
-	// clearlyLess is what part of another's cost one may have to be taken instead:
-	// what differs by less is noise, and would turn all requests to one side.
+	// switchCostRatio is the cost ratio below which Pick prefers its second
+	// candidate. Smaller differences are noise, and acting on them would send
+	// all requests to the same member.
 	switchCostRatio = 0.95
-	// busyCalls is how many requests under way make a member twice as costly.
+	// busyCalls is the number of in-flight requests that doubles a member's
+	// cost.
 	busyCalls = 8
 )
 
-// Pick returns which of a shard's owners, by place, is asked first for what it
-// holds: of two at random the one that is likely to answer sooner (Mitzenmacher,
-// "The Power of Two Choices in Randomized Load Balancing", 2001). 0 is the
-// primary.
+// Pick chooses the owner of a shard that a read should try first and returns
+// its index in owners. It samples two responsive, connected owners at random
+// and picks the one that is expected to respond sooner (Mitzenmacher, "The
+// Power of Two Choices in Randomized Load Balancing", 2001). If no remote owner
+// is usable, Pick returns 0, the index of the primary.
 func (p *Pool) Pick(v *cluster.View, owners []uint16) int {
 	var buf [protocol.MaxReplicationFactor]int
 	candidates := buf[:0]
@@ -62,9 +67,9 @@ func (p *Pool) Pick(v *cluster.View, owners []uint16) int {
 	return a
 }
 
-// cost estimates how long a member takes for one more request: by how long one
-// takes, how many it has been sent and not answered, and how many it said it is
-// working on.
+// cost estimates how long a member would take to serve another request. The
+// estimate combines the member's measured latency, this node's in-flight
+// requests to it, its self-reported load and its zone.
 func (p *Pool) cost(v *cluster.View, member uint16) float64 {
 	m := v.Current.Member(int(member))
 	r := p.Find(m.Incarnation)

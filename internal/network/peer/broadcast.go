@@ -11,30 +11,35 @@ import (
 )
 
 const (
-	// NoticeEvery is how often a member is told a notice again.
+	// BroadcastInterval is how often an unchanged broadcast is resent to each
+	// member.
 	BroadcastInterval = 30 * time.Second
 
-	broadcastRetry       = time.Second     // how soon one is that was not reached
-	broadcastTimeout     = 2 * time.Second // of one request
-	broadcastConcurrency = 16              // members that are told at the same time
+	broadcastRetry       = time.Second     // delay before resending after a failure
+	broadcastTimeout     = 2 * time.Second // timeout of each request
+	broadcastConcurrency = 16              // maximum number of concurrent requests
 )
 
-// A Notice is what this member tells all others: when it changes, when one of them comes, and now and then.
+// A Broadcast keeps all other members informed of a piece of this node's state.
+// It sends the state when it changes, when a member joins, and every
+// BroadcastInterval.
 type Broadcast struct {
 	pool    *Pool
 	op      uint8
 	body    func() []byte
 	onReply func(ring.Member, mux.Reply)
-	wake    chan struct{} // holds a token when it has changed
+	wake    chan struct{} // signaled by Changed
 }
 
-// NewNotice returns a notice with the operation and the body of the request. body may return nil: there is
-// nothing to tell. heard gets the replies; nil: nobody does.
+// NewBroadcast returns a Broadcast that sends requests of type op. body returns
+// the current request body, or nil if there is nothing to send. If onReply is
+// not nil, it is called with each member's reply.
 func (p *Pool) NewBroadcast(op uint8, body func() []byte, onReply func(ring.Member, mux.Reply)) *Broadcast {
 	return &Broadcast{pool: p, op: op, body: body, onReply: onReply, wake: make(chan struct{}, 1)}
 }
 
-// Changed says that there is something else to tell.
+// Changed signals that the body has changed and must be resent to all members.
+// It does not block.
 func (b *Broadcast) Changed() {
 	select {
 	case b.wake <- struct{}{}:
@@ -42,9 +47,9 @@ func (b *Broadcast) Changed() {
 	}
 }
 
-// Run tells the others until ctx ends.
+// Run sends the broadcast to the other members as needed until ctx is done.
 func (b *Broadcast) Run(ctx context.Context) {
-	sentAt := make(map[uint64]time.Duration) // when each member was told
+	sentAt := make(map[uint64]time.Duration) // last send time by incarnation
 	for ctx.Err() == nil {
 		changed := b.pool.View.Changed()
 		body := b.body()
@@ -71,14 +76,17 @@ func (b *Broadcast) Run(ctx context.Context) {
 	}
 }
 
-// Tell tells all others now.
+// Send sends the broadcast to all other members immediately and waits for the
+// requests to finish.
 func (b *Broadcast) Send(ctx context.Context) {
 	if body := b.body(); body != nil {
 		b.sendDue(ctx, body, make(map[uint64]time.Duration))
 	}
 }
 
-// tell tells the members that are due, and reports whether all were reached.
+// sendDue sends body to each member that has not received it within
+// BroadcastInterval, and updates sentAt. It reports whether all requests
+// succeeded.
 func (b *Broadcast) sendDue(ctx context.Context, body []byte, sentAt map[uint64]time.Duration) bool {
 	others := b.pool.Members()
 	for member := range sentAt {
@@ -111,7 +119,7 @@ func (b *Broadcast) sendDue(ctx context.Context, body []byte, sentAt map[uint64]
 				all = false
 				return
 			}
-			sentAt[m.Incarnation] = now // also a member that does not know the operation
+			sentAt[m.Incarnation] = now // even if the member does not support the operation
 		})
 	}
 	wg.Wait()

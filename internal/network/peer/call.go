@@ -15,21 +15,24 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-const MaxBusyBackoff = 100 * time.Millisecond // between two attempts to ask a member that has too much to do
+// MaxBusyBackoff is the maximum delay before retrying a request that a busy
+// member rejected.
+const MaxBusyBackoff = 100 * time.Millisecond
 
-// Bounds on the requests under way from this node. They do not hold up the requests that a node
-// makes to answer a peer's request: that request bounds them, and two nodes must not wait for each
-// other.
+// Limits on this node's in-flight requests. Requests made while serving a
+// peer's request are exempt. They are already bounded by the incoming request,
+// and queueing them could deadlock two nodes.
 const (
 	MaxCallsPerPeer      = 2048
 	maxCallsPerNode      = 8192
-	ReservedCallsPerPeer = 64 // to one peer, whatever is under way to others
+	ReservedCallsPerPeer = 64 // calls per peer that are exempt from maxCallsPerNode
 )
 
-// maxLoadSaid bounds what a peer can say of its load.
+// maxReportedLoad caps the load value accepted from a peer's reply.
 const maxReportedLoad = 1 << 20
 
-// mayWait reports whether a request waits when too many are under way.
+// mayQueue reports whether requests of type op are queued when an in-flight
+// limit is reached. Other requests bypass the limits.
 func mayQueue(op uint8) bool {
 	switch op {
 	case protocol.OpGet, protocol.OpGetMany, protocol.OpWrite, protocol.OpClear:
@@ -39,20 +42,23 @@ func mayQueue(op uint8) bool {
 	}
 }
 
-// A nestedKey marks the contexts of requests that are made to answer others'.
-// Its value is the purpose of the connection over which that came.
+// nestedKey is the context key that marks requests made while serving a peer's
+// request. Its value is the mux.Purpose of the connection on which the peer's
+// request arrived.
 type nestedKey struct{}
 
-// nested returns a context under which requests never wait for other requests of this node.
+// withNested returns a context for serving a peer's request. Calls made with
+// that context bypass the in-flight limits.
 func withNested(ctx context.Context, purpose mux.Purpose) context.Context {
 	return context.WithValue(ctx, nestedKey{}, purpose)
 }
 
-// OverCalls reports whether ctx is of a request that came over a connection
-// for calls, where large values are not to travel.
+// IsFromCallsConn reports whether ctx belongs to a request that arrived on a
+// calls connection, which must not carry large values.
 func IsFromCallsConn(ctx context.Context) bool { return ctx.Value(nestedKey{}) == mux.PurposeCalls }
 
-// Enter waits until a request to r may be made. The caller leaves in the end.
+// Acquire blocks until the in-flight limits allow another request to r. If it
+// returns nil, the caller must call Release when the request finishes.
 func (p *Pool) Acquire(ctx context.Context, r *Peer, op uint8) error {
 	if p.tryAcquire(r) {
 		return nil
@@ -64,7 +70,8 @@ func (p *Pool) Acquire(ctx context.Context, r *Peer, op uint8) error {
 	if err := r.Limiter.acquire(ctx); err == ErrQueueRejected {
 		return err
 	} else if err != nil {
-		return fmt.Errorf("%w: %d requests to %s are under way: %w", protocol.ErrUnavailable, MaxCallsPerPeer, r.addr, err)
+		return fmt.Errorf("%w: limit of %d in-flight requests to %s reached: %w",
+			protocol.ErrUnavailable, MaxCallsPerPeer, r.addr, err)
 	}
 	if r.Limiter.InFlight() <= ReservedCallsPerPeer {
 		p.limiter.forceAcquire()
@@ -72,12 +79,13 @@ func (p *Pool) Acquire(ctx context.Context, r *Peer, op uint8) error {
 	}
 	if err := p.limiter.acquire(ctx); err != nil {
 		r.Limiter.release()
-		return fmt.Errorf("%w: %d requests to others are under way: %w", protocol.ErrUnavailable, maxCallsPerNode, err)
+		return fmt.Errorf("%w: limit of %d in-flight requests to all peers reached: %w",
+			protocol.ErrUnavailable, maxCallsPerNode, err)
 	}
 	return nil
 }
 
-// tryEnter is Enter if that need not wait.
+// tryAcquire is like Acquire, but returns false instead of blocking.
 func (p *Pool) tryAcquire(r *Peer) bool {
 	if p.limiter.waiters.Load() == 0 && p.limiter.tryAcquire() {
 		if r.Limiter.waiters.Load() == 0 && r.Limiter.tryAcquire() {
@@ -88,29 +96,32 @@ func (p *Pool) tryAcquire(r *Peer) bool {
 	return false
 }
 
-// force is Enter beyond the bounds.
+// forceAcquire is like Acquire, but ignores the in-flight limits.
 func (p *Pool) forceAcquire(r *Peer) {
 	r.Limiter.forceAcquire()
 	p.limiter.forceAcquire()
 }
 
-// Leave ends a call that was let in.
+// Release frees the in-flight slot that Acquire reserved for a request to r.
 func (p *Pool) Release(r *Peer) {
 	r.Limiter.release()
 	p.limiter.release()
 }
 
-// Stamp fills in what every request says of this node, and under which loads and which span
-// it is made.
+// SetRequestFields sets the header fields that every request carries: the load
+// chain and trace context from ctx, and this node's clock and view digest.
 func (p *Pool) SetRequestFields(ctx context.Context, req *mux.Request) {
 	req.Fields.Chain, req.Fields.Trace = ChainFromContext(ctx).Encode(), p.InjectTrace(ctx)
 	req.Fields.Clock = p.HLC.Read()
 	req.Fields.Digest = p.View.Load().Digest
 }
 
-// Answered notes what an answer says of its sender.
+// ObserveReply updates the latency, load and clock estimates for r from one of
+// its replies.
 func (p *Pool) ObserveReply(r *Peer, op uint8, reply *mux.Reply) {
-	if op <= protocol.OpGet && !reply.HadProgress { // else it took the time of a load
+	// A request that received progress replies may have waited for a loader, so
+	// its latency is not representative.
+	if op <= protocol.OpGet && !reply.HadProgress {
 		r.Health.observe(reply.Latency)
 	}
 	if load := reply.Fields.Load; load > 0 {
@@ -119,8 +130,8 @@ func (p *Pool) ObserveReply(r *Peer, op uint8, reply *mux.Reply) {
 	p.observeClock(r, reply.Fields.Clock)
 }
 
-// Count notes that a request was answered, or failed. It did neither when its caller had the answer
-// from another member first, or gave up.
+// CountResult records a request to r as a success or a failure. Canceled
+// requests, such as a hedged read that lost the race, count as neither.
 func (p *Pool) CountResult(ctx context.Context, r *Peer, err error) {
 	switch {
 	case err == nil:
@@ -130,14 +141,14 @@ func (p *Pool) CountResult(ctx context.Context, r *Peer, err error) {
 	}
 }
 
-// heardClock notes what a peer's clock shows now.
+// observeClock records a clock reading that was just received from r.
 func (p *Pool) observeClock(r *Peer, reading uint64) {
 	p.HLC.ObserveReading(reading)
 	r.clockLead.Store(int64(reading>>version.CounterBits) - p.Clock.Elapsed().Milliseconds())
 }
 
-// clockOf returns what a member's clock shows now at least, as far as is known
-// from its answers.
+// estimateClock returns a lower bound on m's current hybrid logical clock,
+// extrapolated from its last reply. known is false if m has not yet replied.
 func (p *Pool) estimateClock(m ring.Member) (reading uint64, known bool) {
 	r := p.Find(m.Incarnation)
 	if r == nil {
@@ -147,9 +158,11 @@ func (p *Pool) estimateClock(m ring.Member) (reading uint64, known bool) {
 	return uint64(max(lead+p.Clock.Elapsed().Milliseconds(), 0)) << version.CounterBits, lead != 0
 }
 
-// Call asks a member something. told, if not nil, is called with interim
-// replies.
-func (p *Pool) Call(ctx context.Context, m ring.Member, req mux.Request, onProgress func(mux.Reply)) (reply mux.Reply, err error) {
+// Call sends req to m, directly or through a relay, and waits for the reply. If
+// onProgress is not nil, it is called for each progress reply.
+func (p *Pool) Call(
+	ctx context.Context, m ring.Member, req mux.Request, onProgress func(mux.Reply),
+) (reply mux.Reply, err error) {
 	r := p.Find(m.Incarnation)
 	if r == nil {
 		if r, err = p.get(m.Incarnation, m.Addr); err != nil {
@@ -180,11 +193,15 @@ func (p *Pool) Call(ctx context.Context, m ring.Member, req mux.Request, onProgr
 			break
 		}
 	}
-	return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %w", protocol.ErrUnavailable, m, ErrRefusedButAlive)}
+	return mux.Reply{}, &mux.CallError{
+		Err: fmt.Errorf("%w: %s: %w", protocol.ErrUnavailable, m, ErrRefusedButAlive),
+	}
 }
 
-// watched reports whether the link to a member is checked while a request takes
-// long. Reads look for another owner instead, and some are meant to take long.
+// needsLinkWatch reports whether a slow request of type op should trigger a
+// check of the link to the member. Reads do not, because they fail over to
+// another owner instead. Neither do pings or requests that are expected to
+// block.
 func needsLinkWatch(op uint8) bool {
 	switch op {
 	case protocol.OpView, protocol.OpPing, protocol.OpGet, protocol.OpGetMany, protocol.OpAwaitHandoff:
@@ -194,49 +211,67 @@ func needsLinkWatch(op uint8) bool {
 	}
 }
 
-// isOfGroup reports whether requests are for leases, or of the log of a group.
+// isGroupOp reports whether op is a lease or Raft log operation.
 func isGroupOp(op uint8) bool {
 	return op == protocol.OpLease || op == protocol.OpRaft || op == protocol.OpEpoch
 }
 
-// wayOf returns the connection that a request takes.
+// connectorFor returns the connector that should carry req.
 func (r *Peer) connectorFor(req *mux.Request) *connector {
 	switch op := req.Op; {
 	case hasBulkResponse(op) || IsBulk(len(req.Body)+len(req.Tail)):
 		return &r.Bulk
 	case isGroupOp(op) && r.group.connectAsync():
-		return &r.group // once it is there: an election does not wait for it
+		// Use the group connection only once it is established, so that an
+		// election never waits for the dial.
+		return &r.group
 	default:
 		return &r.Calls
 	}
 }
 
-// callDirect is call over the link to the member, whatever its route.
-func (p *Pool) callDirect(ctx context.Context, r *Peer, req mux.Request, onProgress func(mux.Reply)) (mux.Reply, error) {
+// callDirect is like Call, but uses the direct link even if r has a relay, and
+// does not apply the in-flight limits.
+func (p *Pool) callDirect(
+	ctx context.Context, r *Peer, req mux.Request, onProgress func(mux.Reply),
+) (mux.Reply, error) {
 	return p.callWithConnector(ctx, r, r.connectorFor(&req), req, onProgress)
 }
 
-// callOver is callDirect over one of the connections.
-func (p *Pool) callWithConnector(ctx context.Context, r *Peer, link *connector, req mux.Request, onProgress func(mux.Reply)) (mux.Reply, error) {
+// callWithConnector sends req on link's connection and waits for the reply. It
+// retries reads with exponential backoff while the peer is busy.
+func (p *Pool) callWithConnector(
+	ctx context.Context, r *Peer, link *connector, req mux.Request, onProgress func(mux.Reply),
+) (mux.Reply, error) {
 	for backoff := MinBusyBackoff; ; backoff = min(2*backoff, MaxBusyBackoff) {
 		conn, err := link.get(ctx)
 		if err != nil {
 			return mux.Reply{}, &mux.CallError{Err: err}
 		}
 		reply, err := p.callOnConn(ctx, conn, r, req, onProgress)
-		if link == &r.group && errors.Is(err, context.DeadlineExceeded) && conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
-			conn.Abort(err) // checks of the link do not look at it, and a lease is over before it is found deaf
+		if link == &r.group && errors.Is(err, context.DeadlineExceeded) &&
+			conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
+			// Link checks do not cover the group connection, and a lease would
+			// expire before the keepalive found it half-open.
+			conn.Abort(err)
 		}
 		if !isBusy(err) || req.Op != protocol.OpGet && req.Op != protocol.OpGetMany {
 			return reply, err
 		}
 		if task.Sleep(ctx, backoff); ctx.Err() != nil {
-			return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s has too much to do: %w", protocol.ErrUnavailable, r.addr, ctx.Err())}
+			return mux.Reply{}, &mux.CallError{
+				Err: fmt.Errorf("%w: %s is overloaded: %w", protocol.ErrUnavailable, r.addr, ctx.Err()),
+			}
 		}
 	}
 }
 
-func (p *Pool) callOnConn(ctx context.Context, conn *mux.Conn, r *Peer, req mux.Request, onProgress func(mux.Reply)) (mux.Reply, error) {
+// callOnConn sends req on conn and waits for the reply. If the peer responds
+// that the value is too large for conn, the request is repeated on the bulk
+// connection.
+func (p *Pool) callOnConn(
+	ctx context.Context, conn *mux.Conn, r *Peer, req mux.Request, onProgress func(mux.Reply),
+) (mux.Reply, error) {
 	p.SetRequestFields(ctx, &req)
 	if req.Op == protocol.OpGet || req.Op == protocol.OpLinearGet {
 		r.Health.Reads.Add(1)
@@ -251,10 +286,13 @@ func (p *Pool) callOnConn(ctx context.Context, conn *mux.Conn, r *Peer, req mux.
 	return reply, err
 }
 
-// CallBulk makes a request to which the answer is too large for the
-// connection for calls. It ends when nothing more comes; told, if not nil, hears at
-// once that the answer is on its way.
-func (p *Pool) CallBulk(ctx context.Context, r *Peer, req mux.Request, onProgress func(mux.Reply)) (mux.Reply, error) {
+// CallBulk sends req on the bulk connection, for responses that are too large
+// for the calls connection. The call is canceled if the bulk connection is idle
+// for bulkIdleTimeout. If onProgress is not nil, it is called immediately with
+// ProgressBulk, and then for each progress reply.
+func (p *Pool) CallBulk(
+	ctx context.Context, r *Peer, req mux.Request, onProgress func(mux.Reply),
+) (mux.Reply, error) {
 	if onProgress != nil {
 		onProgress(mux.Reply{Code: protocol.ProgressBulk})
 	}
@@ -267,7 +305,9 @@ func (p *Pool) CallBulk(ctx context.Context, r *Peer, req mux.Request, onProgres
 		return mux.Reply{}, &mux.CallError{Err: err}
 	}
 	reply, err := conn.Call(ctx, req, func(progress mux.Reply) {
-		idle.Stop() // it loads the key once more: what it held is gone
+		// The peer no longer has the value and is loading it again, so the
+		// connection may legitimately be idle.
+		idle.Stop()
 		if onProgress != nil {
 			onProgress(progress)
 		}
@@ -281,8 +321,8 @@ func (p *Pool) CallBulk(ctx context.Context, r *Peer, req mux.Request, onProgres
 	return reply, err
 }
 
-// isBusy reports whether err says that a member has too much to do to look at
-// a request.
+// isBusy reports whether err means that the peer rejected the request because
+// it is overloaded.
 func isBusy(err error) bool {
 	var remote *mux.RemoteError
 	return errors.As(err, &remote) && remote.Code == wire.CodeBusy

@@ -15,22 +15,38 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// Got is the answer to OpGet.
+// GetResult is the decoded response to an OpGet request.
 type GetResult struct {
-	Entry          protocol.Entry
-	Found          bool            // entry is what the member holds, a tombstone even
-	Loaded         bool            // or what it had to load
-	Watermark      version.Version // when it was asked for what it holds, and that is nothing: what stands for what it forgot
-	ClearWatermark version.Version // and when the cache was cleared there
-	NotOwner       []ring.Member   // the owners of the key in the member's tables
+	Entry  protocol.Entry
+	Found  bool // whether Entry is set; it may be a tombstone
+	Loaded bool // whether the member had to load Entry
+	// Watermark is the member's GC watermark for the key. It is set only if the
+	// request was for the stored entry and the member has none.
+	Watermark      version.Version
+	ClearWatermark version.Version // cache's clear watermark, set along with Watermark
+	NotOwner       []ring.Member   // key's owners, if the member is not an owner
 }
 
-// CallGet asks a member for a key. told, if not nil, is called with interim
-// replies.
-func (p *Pool) CallGet(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8, asked bool, onProgress func(mux.Reply)) (result GetResult, err error) {
+// CallGet requests key from m. If onProgress is not nil, it is called for each
+// progress reply.
+func (p *Pool) CallGet(
+	ctx context.Context,
+	m ring.Member,
+	ns *store.Namespace,
+	key string,
+	mode uint8,
+	fromOwner bool,
+	onProgress func(mux.Reply),
+) (result GetResult, err error) {
 	ctx, end := p.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: m.Name, Key: key, Keys: 1})
 	defer func() { end(err) }()
-	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && ns.CanLoad(), FromOwner: asked, Cache: ns.Name, Key: key}
+	g := protocol.Get{
+		Mode:      mode,
+		CanLoad:   mode == protocol.GetLoad && ns.CanLoad(),
+		FromOwner: fromOwner,
+		Cache:     ns.Name,
+		Key:       key,
+	}
 	reply, err := p.Call(ctx, m, mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}, onProgress)
 	if err != nil {
 		return GetResult{}, err
@@ -38,7 +54,8 @@ func (p *Pool) CallGet(ctx context.Context, m ring.Member, ns *store.Namespace, 
 	return p.DecodeGetResult(m.Incarnation, &reply)
 }
 
-// ReadGot reads a member's answer to OpGet.
+// DecodeGetResult decodes the reply to an OpGet request. from is the
+// incarnation of the member that sent the reply.
 func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error) {
 	switch reply.Code {
 	case protocol.ReplyAbsent:
@@ -63,16 +80,22 @@ func (p *Pool) DecodeGetResult(from uint64, reply *mux.Reply) (GetResult, error)
 	}
 }
 
-// CallLent sends the outcome or a keepalive of a delegated load to the primary. It
-// reports whether the primary still needed the load.
-func (p *Pool) CallDelegated(ctx context.Context, m ring.Member, delegated *protocol.DelegatedResult) (needed bool, err error) {
-	reply, err := p.CallWithIdleTimeout(ctx, delegatedTimeout, m, mux.Request{Op: protocol.OpDelegatedResult, Body: delegated.Encode()})
+// CallDelegated sends the result of a delegated load, or a keepalive for it, to
+// the primary m. It reports whether the primary still needed the load.
+func (p *Pool) CallDelegated(
+	ctx context.Context, m ring.Member, delegated *protocol.DelegatedResult,
+) (needed bool, err error) {
+	req := mux.Request{Op: protocol.OpDelegatedResult, Body: delegated.Encode()}
+	reply, err := p.CallWithIdleTimeout(ctx, delegatedTimeout, m, req)
 	return err == nil && reply.Code != protocol.ReplyAbsent, err
 }
 
-// CallCompare compares how far a member and this node are with shards, and returns a verdict for each. If it
-// tells, the member fetches what it lacks.
-func (p *Pool) CallCompare(ctx context.Context, m ring.Member, notify bool, shards []protocol.ShardVector) ([]protocol.Verdict, error) {
+// CallCompare sends this node's version vectors for shards to m and returns m's
+// verdict for each shard. If notify is true, m also fetches the entries that it
+// is missing.
+func (p *Pool) CallCompare(
+	ctx context.Context, m ring.Member, notify bool, shards []protocol.ShardVector,
+) ([]protocol.Verdict, error) {
 	ctx, cancel := context.WithTimeout(ctx, compareTimeout)
 	defer cancel()
 	q := protocol.Compare{Rejoins: p.Rejoins.Load(), Notify: notify, Shards: shards}
@@ -86,34 +109,35 @@ func (p *Pool) CallCompare(ctx context.Context, m ring.Member, notify bool, shar
 	return protocol.ReadVerdicts(reply.Body, len(shards))
 }
 
-// ReplyFailure makes an error of a reply that is no answer.
+// ReplyError converts an unsuccessful reply to an error.
 func ReplyError(reply mux.Reply) error { return protocol.ErrorFromReply(reply.Code, reply.Body) }
 
-// lentTime is how long it may take without a sign of life to bring a load to its
-// owner.
+// delegatedTimeout is the idle timeout for sending the result of a delegated
+// load to the primary.
 const delegatedTimeout = 5 * time.Second
 
-// ErrorReply returns the reply that carries an error.
+// ErrorReply returns a reply that carries err.
 func ErrorReply(err error) mux.Reply {
 	return mux.Reply{Code: protocol.ReplyError, Body: protocol.AppendError(nil, err)}
 }
 
-// MakeRoom waits until a reply of so many bytes may be made. The bytes on their way are bounded, so
-// that a peer that asks and does not read has no more than these. The peer is told that the answer
-// takes its time.
+// ReserveReply blocks until size bytes of the reply budget are reserved for the
+// reply to req. The budget bounds the memory held for peers that send requests
+// but do not read the replies. If ReserveReply has to wait, it first sends the
+// peer a progress reply.
 func ReserveReply(ctx context.Context, req *mux.Request, size int, progress func(mux.Reply) bool) error {
 	if size <= mux.SmallReply || req.TryReserve(size) {
 		return nil
 	}
 	progress(mux.Reply{Code: protocol.ProgressWorking})
 	if err := req.Reserve(ctx, size); err != nil {
-		return fmt.Errorf("%w: there is no room for the answer: %w", protocol.ErrUnavailable, err)
+		return fmt.Errorf("%w: reply memory budget exhausted: %w", protocol.ErrUnavailable, err)
 	}
 	return nil
 }
 
-// IsFinal reports whether err is a member's, or this node's, word on a request
-// that will be the same when it is asked again.
+// IsPermanent reports whether err is a rejection, by the peer or by this node,
+// that would recur if the request were retried.
 func IsPermanent(err error) bool {
 	var remote *mux.RemoteError
 	if !errors.As(err, &remote) {
@@ -127,7 +151,8 @@ func IsPermanent(err error) bool {
 	}
 }
 
-// FinalError makes an error for callers of one for which no other member is asked.
+// PermanentError converts a permanent error from a request to m into the error
+// that is returned to the application.
 func PermanentError(m ring.Member, err error) error {
 	if protocol.DefinitiveError(err) != nil {
 		return err
@@ -138,28 +163,35 @@ func PermanentError(m ring.Member, err error) error {
 	return fmt.Errorf("%w: %s: %w", protocol.ErrUnavailable, m, err)
 }
 
-// IsTooLarge reports whether err says that a request or its reply can never be
-// sent.
+// IsTooLarge reports whether err means that a request or its reply is too large
+// to send.
 func IsTooLarge(err error) bool {
 	var remote *mux.RemoteError
 	return errors.Is(err, mux.ErrTooLarge) || errors.Is(err, ErrPageTooLarge) ||
 		errors.As(err, &remote) && remote.Code == wire.CodeTooLarge
 }
 
-// IsBroken reports whether err says that a source failed to serve a request, or
-// that its reply cannot be read: it is of no use to ask the same again at once.
+// IsSourceFailure reports whether err means that the source of a shard transfer
+// failed to serve a request or sent a malformed reply. Retrying immediately
+// will not help.
 func IsSourceFailure(err error) bool {
 	var remote *mux.RemoteError
 	return errors.Is(err, ErrMalformedPage) ||
-		errors.As(err, &remote) && (remote.Code == wire.CodePanic || remote.Code == wire.CodeInternal || remote.Code == wire.CodeMalformed)
+		errors.As(err, &remote) && (remote.Code == wire.CodePanic ||
+			remote.Code == wire.CodeInternal ||
+			remote.Code == wire.CodeMalformed)
 }
 
+// Errors for unusable pages in a shard transfer.
 var (
-	ErrMalformedPage = fmt.Errorf("%w: page of a sync is malformed", protocol.ErrUnavailable)
-	ErrPageTooLarge  = fmt.Errorf("%w: page of a sync is too large", protocol.ErrUnavailable)
+	ErrMalformedPage = fmt.Errorf("%w: malformed shard transfer page", protocol.ErrUnavailable)
+	ErrPageTooLarge  = fmt.Errorf("%w: shard transfer page too large", protocol.ErrUnavailable)
 )
 
+// MinBusyBackoff is the initial delay before retrying a request that a busy
+// member rejected.
 const MinBusyBackoff = 5 * time.Millisecond
 
-// compareTimeout is for members that live and have much to do: the calls to one that is lost end with it.
+// compareTimeout bounds an OpCompare request to a live but overloaded member.
+// Calls to a failed member end as soon as it is removed from the view.
 const compareTimeout = 5 * time.Second

@@ -13,55 +13,69 @@ import (
 )
 
 const (
-	DialTimeout      = 2 * time.Second // TCP, TLS, upgrade and handshake together
-	DialBackoff      = 50 * time.Millisecond
-	maxBackoff       = 500 * time.Millisecond
-	dialStallTimeout = 500 * time.Millisecond // an attempt that has met no answer is begun anew after that, when there is a reason
-	maxQueuedBytes   = 32 << 10               // packets that wait for the connection that is being made
+	// DialTimeout bounds a connection attempt, including TCP, TLS, the HTTP
+	// upgrade and the handshake.
+	DialTimeout = 2 * time.Second
+	// DialBackoff is the delay after a failed dial. It doubles with each
+	// consecutive failure, up to maxBackoff.
+	DialBackoff = 50 * time.Millisecond
+	maxBackoff  = 500 * time.Millisecond
+	// dialStallTimeout is the age after which retryNow restarts a dial that has
+	// received no response.
+	dialStallTimeout = 500 * time.Millisecond
+	// maxQueuedBytes limits the packets that are queued during a dial.
+	maxQueuedBytes = 32 << 10
 )
 
-// A connector keeps one connection for one purpose to one peer. It is made
-// when it is wanted and made again after it broke, with growing pauses while
-// that fails. It may be used concurrently.
+// A connector maintains a single connection to a peer for one purpose. It dials
+// on demand, redials after the connection breaks, and backs off exponentially
+// while dials fail. It is safe for concurrent use.
 type connector struct {
-	dial  func(ctx context.Context) (*mux.Conn, error) // takes a bounded time
+	// dial opens a new connection. It must enforce its own timeout.
+	dial  func(ctx context.Context) (*mux.Conn, error)
 	spawn func(func(ctx context.Context)) bool
-	eager bool // make it again as soon as it broke: whether that is refused says whether the peer is there
+	// eager makes the connector redial as soon as the connection breaks. A
+	// refused redial quickly reveals that the peer's process has exited.
+	eager bool
 
-	Live atomic.Pointer[mux.Conn] // the connection; nil: none; changed with mu held
+	// Live is the current connection, or nil. Writes require mu.
+	Live atomic.Pointer[mux.Conn]
 
+	// mu guards the fields below.
 	mu          sync.Mutex
-	dialing     *dialAttempt // guarded by mu, like all below; the attempt under way; nil: none is
-	progressAt  time.Time    // when the other end was last heard of in an attempt
-	err         error        // why the last attempt failed; nil: it did not, or was given up
-	attemptedAt time.Time    // when that attempt began
-	connectedAt time.Time    // when there last came to be a connection
-	failures    int          // in a row
-	retryAt     time.Time    // no attempt before that
-	queued      [][]byte     // packets for the connection that is being made
+	dialing     *dialAttempt // dial in progress, or nil
+	progressAt  time.Time    // when the peer last responded during a dial
+	err         error        // last dial's error; nil if it succeeded or was aborted
+	attemptedAt time.Time    // start time of the last completed dial
+	connectedAt time.Time    // time of the last successful dial
+	failures    int          // number of consecutive failed dials
+	retryAt     time.Time    // end of the current backoff
+	queued      [][]byte     // packets to send when the dial completes
 	queuedBytes int
 	closed      bool
 }
 
-// A dialing is an attempt to connect. What it brings counts only while it is the
-// one its connector has under way.
+// A dialAttempt is a single attempt to connect. Its result is discarded if it
+// is no longer the connector's current attempt.
 type dialAttempt struct {
-	start  time.Time          // constant
-	cancel context.CancelFunc // constant
+	start  time.Time          // immutable
+	cancel context.CancelFunc // immutable
 
-	done chan struct{} // closed when the callers that wait for it need not any more
-	conn *mux.Conn     // what came of it, for the callers that waited; written before ended is closed, like err
-	err  error         // why it failed
+	done chan struct{} // closed when the dial completes or is aborted
+	conn *mux.Conn     // new connection, set before done is closed
+	err  error         // dial error, set before done is closed
 }
 
-// ErrDropped is what the callers that wait for a connection get when it is known that they have to
-// ask in another way.
-var ErrDialAborted = errors.New("the attempt to connect was given up")
+// ErrDialAborted is returned to callers that are waiting for a dial when the
+// dial is aborted, for example because requests now go through a relay.
+var ErrDialAborted = errors.New("dial aborted")
 
-// live returns the connection; nil: there is none that works.
+// live returns the current connection, or nil if there is none or it has
+// failed. It checks the connection itself to prevent this race:
 //
-//  1. A connection breaks, and with it a call. 2. The caller asks again before watch has had its
-//     turn.
+//  1. The connection breaks, and a call on it fails.
+//  2. The caller retries before watch has cleared Live, and gets the same
+//     broken connection.
 func (c *connector) live() *mux.Conn {
 	if conn := c.Live.Load(); conn != nil && !conn.IsClosed() {
 		return conn
@@ -69,9 +83,9 @@ func (c *connector) live() *mux.Conn {
 	return nil
 }
 
-// get returns the connection, making it if there is none. Callers that come
-// while it is being made share the attempt, which their contexts do not end.
-// During the pause after a failed attempt it fails at once with that error.
+// get returns the connection, dialing if necessary. Concurrent callers share a
+// single dial, which is not canceled by their contexts. During the backoff
+// after a failed dial, get immediately returns that dial's error.
 func (c *connector) get(ctx context.Context) (*mux.Conn, error) {
 	for {
 		if conn := c.live(); conn != nil {
@@ -91,7 +105,9 @@ func (c *connector) get(ctx context.Context) (*mux.Conn, error) {
 		select {
 		case <-d.done:
 			if d.err != nil || d.conn != nil {
-				return d.conn, d.err // one that has ended again already, too: its caller knows whether to try once more
+				// Return the connection even if it has already closed. The caller
+				// decides whether to retry.
+				return d.conn, d.err
 			}
 		case <-ctx.Done():
 			return nil, ctx.Err()
@@ -99,8 +115,8 @@ func (c *connector) get(ctx context.Context) (*mux.Conn, error) {
 	}
 }
 
-// want begins to make the connection if there is none, and reports whether
-// there is one.
+// connectAsync reports whether the connector has a live connection. If not, it
+// starts a dial in the background.
 func (c *connector) connectAsync() bool {
 	if c.live() != nil {
 		return true
@@ -114,9 +130,9 @@ func (c *connector) connectAsync() bool {
 	return false
 }
 
-// send sends a packet, or keeps it for the connection that is being made. It
-// never blocks: what does not fit is dropped. An error says that the last
-// attempt to connect failed and none is due.
+// send sends packet, or queues it until the current dial completes. It never
+// blocks and drops the packet if the queue is full. It returns an error if the
+// connector is closed or is backing off after a failed dial.
 func (c *connector) send(packet []byte) error {
 	c.mu.Lock()
 	if conn := c.live(); conn != nil {
@@ -134,7 +150,8 @@ func (c *connector) send(packet []byte) error {
 	return nil
 }
 
-// startLocked begins an attempt unless one is under way or not due yet.
+// startLocked starts a dial unless one is already in progress. During a backoff
+// it returns the last dial error instead. c.mu must be held.
 func (c *connector) startLocked() error {
 	switch {
 	case c.closed:
@@ -159,8 +176,9 @@ func (c *connector) startLocked() error {
 	return nil
 }
 
-// giveUpLocked ends the attempt under way. It is no failure of the other end. The callers that wait
-// for it get err; nil: they wait for the attempt that is begun next.
+// abortDialLocked cancels the current dial without counting it as a failure.
+// Callers that are waiting for the dial receive err. If err is nil, they wait
+// for the next dial instead. c.mu must be held.
 func (c *connector) abortDialLocked(err error) {
 	d := c.dialing
 	c.dialing = nil
@@ -169,6 +187,7 @@ func (c *connector) abortDialLocked(err error) {
 	close(d.done)
 }
 
+// attempt performs the dial d and publishes its result.
 func (c *connector) attempt(ctx context.Context, d *dialAttempt) {
 	conn, err := c.dial(context.WithValue(ctx, connectorKey{}, c))
 
@@ -208,11 +227,11 @@ func (c *connector) attempt(ctx context.Context, d *dialAttempt) {
 	}
 }
 
-// stepKey is the key under which the context of an attempt to connect holds the
-// connector that makes it.
+// connectorKey is the context key for the connector that started a dial.
 type connectorKey struct{}
 
-// stepped notes that the other end has answered in an attempt to connect.
+// noteDialProgress records that the peer has responded to a step of the dial
+// that ctx belongs to.
 func noteDialProgress(ctx context.Context) {
 	if c, ok := ctx.Value(connectorKey{}).(*connector); ok {
 		c.mu.Lock()
@@ -221,25 +240,26 @@ func noteDialProgress(ctx context.Context) {
 	}
 }
 
-// sinceStep returns how long ago the other end last gave a sign.
+// sinceProgress returns the time since the peer last responded during a dial.
 func (c *connector) sinceProgress() time.Duration { return time.Since(c.lastProgress()) }
 
-// lastStep returns when the other end last gave a sign while the connection was
-// made, which takes several round trips.
+// lastProgress returns when the peer last responded during a dial. A dial takes
+// several round trips, and each one counts as progress.
 func (c *connector) lastProgress() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.progressAt
 }
 
-// lastMade returns when there last came to be a connection.
+// lastConnected returns the time of the last successful dial.
 func (c *connector) lastConnected() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.connectedAt
 }
 
-// watch waits until the connection broke and makes room for the next.
+// watch waits for conn to close and then clears Live. An eager connector
+// redials immediately.
 func (c *connector) watch(conn *mux.Conn) {
 	<-conn.Done()
 	c.mu.Lock()
@@ -252,9 +272,9 @@ func (c *connector) watch(conn *mux.Conn) {
 	conn.Close()
 }
 
-// again is called when the other end has been reached in another way: what kept
-// the last attempts from it is over. The pause after them ends, and an attempt
-// that seems to hang is begun anew.
+// retryNow ends the backoff and restarts a stalled dial. It is called when
+// another connection to or from the peer succeeds, which shows that the peer is
+// reachable again.
 func (c *connector) retryNow() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -271,8 +291,9 @@ func (c *connector) retryNow() {
 	}
 }
 
-// refuses reports whether the other end refuses connections, by an attempt that began at a moment or
-// later: what an older one met says nothing of the time since.
+// refusedSince reports whether the peer refuses connections, based on a dial
+// that started no earlier than since. It dials again if the last result is
+// older.
 func (c *connector) refusedSince(ctx context.Context, since time.Time) bool {
 	for {
 		c.resetBackoff(since)
@@ -283,7 +304,8 @@ func (c *connector) refusedSince(ctx context.Context, since time.Time) bool {
 	}
 }
 
-// renew ends the pause after an attempt that failed and began before a moment, and reports whether it did.
+// resetBackoff ends the backoff if the last dial failed and started before
+// since. It reports whether it did so.
 func (c *connector) resetBackoff(since time.Time) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -294,8 +316,8 @@ func (c *connector) resetBackoff(since time.Time) bool {
 	return true
 }
 
-// drop breaks the connection, or gives up the attempt to make it and tells the callers that wait
-// for it. The next get makes a new one at once.
+// drop closes the connection and aborts any dial in progress, whose waiters
+// receive ErrDialAborted. The next call to get dials without a backoff.
 func (c *connector) drop() {
 	c.mu.Lock()
 	conn := c.Live.Swap(nil)
@@ -310,7 +332,7 @@ func (c *connector) drop() {
 	}
 }
 
-// close ends the connector for good.
+// close closes the connection and prevents further dials.
 func (c *connector) close() {
 	c.mu.Lock()
 	c.closed = true
@@ -318,15 +340,15 @@ func (c *connector) close() {
 	c.drop()
 }
 
-// state returns the live connection, or why there is none.
+// state returns the live connection, if any, and the error of the last dial.
 func (c *connector) state() (*mux.Conn, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.live(), c.err
 }
 
-// failing reports whether the last attempt to connect failed. It begins
-// another in the background when one is due.
+// failing reports whether the last dial failed. If the backoff has expired, it
+// also starts a new dial in the background.
 func (c *connector) failing() bool {
 	if c.live() != nil {
 		return false

@@ -15,8 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Who waits for an attempt to connect learns that it was given up, and who comes
-// after that begins another one at once: giving up is no failure of the other end.
+// TestAbortedDial checks that aborting a dial fails its waiters but does not
+// count as a dial failure, so that the next caller dials without a backoff.
 func TestAbortedDial(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		refused := errors.New("refused")
@@ -48,23 +48,24 @@ func TestAbortedDial(t *testing.T) {
 
 		waits = get()
 		require.Equal(t, 2, attempts)
-		c.retryNow() // it is young: it may come about
+		c.retryNow() // the dial is too recent to be restarted
 		synctest.Wait()
 		require.Equal(t, 2, attempts)
 		time.Sleep(dialStallTimeout + time.Millisecond)
 		c.retryNow()
-		require.ErrorIs(t, <-waits, refused, "they wait for the next attempt")
+		require.ErrorIs(t, <-waits, refused, "waiters should receive the result of the restarted dial")
 		require.Equal(t, 3, attempts)
 		require.True(t, c.failing())
 		_, err := c.get(t.Context())
 		require.ErrorIs(t, err, refused)
-		require.Equal(t, 3, attempts, "no attempt is due")
+		require.Equal(t, 3, attempts, "must not dial during the backoff")
 		c.close()
 	})
 }
 
-// A caller whose call failed with its connection gets another one at once, whether or not the broken one has been
-// cleared away.
+// TestBrokenConnectionIsNotReturned checks that get returns a new connection
+// immediately after the previous one breaks, even if watch has not yet cleared
+// it.
 func TestBrokenConnectionIsNotReturned(t *testing.T) {
 	var tasks sync.WaitGroup
 	c := &connector{
@@ -85,7 +86,8 @@ func TestBrokenConnectionIsNotReturned(t *testing.T) {
 	tasks.Wait()
 }
 
-// A peer that hangs up after each handshake is not dialled again and again by one caller.
+// TestNoRedialLoopWhenPeerHangsUp checks that get dials only once if the peer
+// closes the connection right after the handshake.
 func TestNoRedialLoopWhenPeerHangsUp(t *testing.T) {
 	var tasks sync.WaitGroup
 	var dials atomic.Int64

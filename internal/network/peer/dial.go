@@ -16,7 +16,8 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// local is what this node brings to a handshake over a connection.
+// handshakeConfig returns this node's identity and credentials for a handshake
+// on conn.
 func (p *Pool) handshakeConfig(conn net.Conn) (mux.Local, error) {
 	channel, err := p.link.channelBinding(conn)
 	return mux.Local{
@@ -34,13 +35,17 @@ func (p *Pool) handshakeConfig(conn net.Conn) (mux.Local, error) {
 	}, err
 }
 
-// dial connects to addr for a purpose. incarnation is that of the node that must be there, 0 for
-// any node that answers. It takes no longer than DialTimeout, in which time that this process was
-// late does not count.
-func (p *Pool) dial(ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string) (net.Conn, *mux.Session, error) {
+// dial connects to addr and performs the handshake for purpose. The peer must
+// have the given incarnation, unless incarnation is 0. The dial times out after
+// DialTimeout, not counting this process's scheduler lag.
+func (p *Pool) dial(
+	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string,
+) (net.Conn, *mux.Session, error) {
 	ctx, cancel := p.Awake.WithTimeout(ctx, DialTimeout)
 	defer cancel()
-	var claimed atomic.Bool // by the call, or by its caller, which then does not wait for it
+	// claimed decides who owns the connection. If dial gives up and sets it
+	// first, the dialing goroutine closes the connection.
+	var claimed atomic.Bool
 	done := task.Call(p.Callbacks, hostDial, func() dialResult {
 		d := p.connect(ctx, purpose, incarnation, addr)
 		if !claimed.CompareAndSwap(false, true) && d.err == nil {
@@ -51,7 +56,7 @@ func (p *Pool) dial(ctx context.Context, purpose mux.Purpose, incarnation uint64
 	o, ok := task.Await(ctx, done, task.ReturnGrace)
 	if !ok {
 		if claimed.CompareAndSwap(false, true) {
-			return nil, nil, fmt.Errorf("a call of %v has not returned: %w", hostDial, context.Cause(ctx))
+			return nil, nil, fmt.Errorf("call to %v did not return in time: %w", hostDial, context.Cause(ctx))
 		}
 		o = <-done
 	}
@@ -72,23 +77,24 @@ func (p *Pool) dial(ctx context.Context, purpose mux.Purpose, incarnation uint64
 	return d.conn, d.session, nil
 }
 
-// hostDial is all that makes a connection: the program brings the dialer, the
-// connection, and the functions of [Config].TLS.
-var hostDial = task.Func{Name: "DialContext (or of TLS)"}
+// hostDial names the application code that runs during a dial: the dialer, the
+// net.Conn that it returns, and the callbacks in [Config].TLS.
+var hostDial = task.Func{Name: "DialContext (or a TLS callback)"}
 
-// dialed is what came of an attempt to connect. Beside an error conn says that
-// the handshake was begun; it is closed then.
+// dialResult is the result of connect. If both conn and err are set, the
+// handshake failed and conn is already closed.
 type dialResult struct {
 	conn    net.Conn
 	session *mux.Session
 	err     error
 }
 
-// connect makes a connection and shows which node this is.
+// connect dials addr, upgrades the connection and performs the handshake.
 func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string) dialResult {
 	conn, err := p.link.dialUpgraded(ctx, addr, p.Timeouts.Failure)
 	if errors.Is(err, context.Canceled) && errors.Is(context.Cause(ctx), context.DeadlineExceeded) {
-		err = fmt.Errorf("dial %s: %w", addr, context.DeadlineExceeded) // see awake.WithTimeout
+		// LagMonitor.WithTimeout signals a timeout by canceling ctx.
+		err = fmt.Errorf("dial %s: %w", addr, context.DeadlineExceeded)
 	}
 	if err != nil {
 		return dialResult{err: err}
@@ -113,15 +119,15 @@ func (p *Pool) connect(ctx context.Context, purpose mux.Purpose, incarnation uin
 	return dialResult{session.Conn, session, nil}
 }
 
-// mostPanicsTold bounds how many panics of one function are logged.
+// maxPanicsLogged limits the number of distinct panics that a panicLog logs.
 const maxPanicsLogged = 16
 
-// panicLog logs panics of a function that is called again and again: each text
-// once.
+// panicLog logs the panics of a frequently called function, once per distinct
+// message.
 type panicLog struct {
 	log  func(*task.PanicError)
 	mu   sync.Mutex
-	seen map[string]struct{} // guarded by mu
+	seen map[string]struct{} // messages already logged; guarded by mu
 }
 
 func (l *panicLog) report(p *task.PanicError) {
@@ -141,7 +147,8 @@ func (l *panicLog) report(p *task.PanicError) {
 	}
 }
 
-// explainRefusal says what to look at when two ends do not agree.
+// explainRefusal annotates a handshake error with its likely cause, such as the
+// Config field to check.
 func explainRefusal(err error) error {
 	var refusal *mux.HandshakeError
 	if !errors.As(err, &refusal) {
@@ -153,24 +160,27 @@ func explainRefusal(err error) error {
 			return fmt.Errorf("handshake: %w", errHangup)
 		}
 		if task.IsTimeout(err) {
-			return fmt.Errorf("no answer: %w", os.ErrDeadlineExceeded)
+			return fmt.Errorf("no response: %w", os.ErrDeadlineExceeded)
 		}
 		return err
 	case mux.RefusedSecret:
 		return fmt.Errorf("%w (Config.Secret, AcceptSecrets)", err)
 	case mux.RefusedChannel:
-		return fmt.Errorf("%w (Config.TLS, or what ends TLS in front of a peer)", err)
+		return fmt.Errorf("%w (Config.TLS, or a TLS-terminating proxy in front of the peer)", err)
 	case mux.RefusedCluster:
 		return fmt.Errorf("%w (Config.Path)", err)
 	case mux.RefusedIncarnation:
-		return fmt.Errorf("%w (another process lives at that address, or another member advertises it)", err)
+		return fmt.Errorf("%w (a different process listens at the address, or two members advertise it)", err)
 	default:
 		return err
 	}
 }
 
-// DialCalls makes a connection for calls, small or large.
-func (p *Pool) DialCalls(ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string) (*mux.Conn, *mux.Session, error) {
+// DialCalls opens a multiplexed connection for requests to the node at addr.
+// The node must have the given incarnation, unless incarnation is 0.
+func (p *Pool) DialCalls(
+	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string,
+) (*mux.Conn, *mux.Session, error) {
 	options := mux.Options{OnRead: p.Pauses.Guard()}
 	conn, session, err := p.dial(ctx, purpose, incarnation, addr)
 	if err != nil {
@@ -179,8 +189,8 @@ func (p *Pool) DialCalls(ctx context.Context, purpose mux.Purpose, incarnation u
 	return p.newConn(conn, options), session, nil
 }
 
-// dialGossip makes a connection for gossip's packets to a member. The member
-// uses one of its own to answer.
+// dialGossip opens a connection for sending gossip packets to a member. The
+// connection is one-way, and the member responds on a connection of its own.
 func (p *Pool) dialGossip(ctx context.Context, incarnation uint64, addr string) (*mux.Conn, error) {
 	options := mux.Options{
 		OnRead:       p.Pauses.Guard(),
@@ -193,7 +203,7 @@ func (p *Pool) dialGossip(ctx context.Context, incarnation uint64, addr string) 
 	return p.newConn(conn, options), nil
 }
 
-// newConn starts the frames on a connection past its handshake.
+// newConn wraps conn, which has completed its handshake, in a mux.Conn.
 func (p *Pool) newConn(conn net.Conn, options mux.Options) *mux.Conn {
 	options.OnPanic = func(value any, stack []byte) {
 		p.Error("panic while serving a peer", "panic", fmt.Sprint(value), "stack", string(stack))
@@ -204,15 +214,16 @@ func (p *Pool) newConn(conn net.Conn, options mux.Options) *mux.Conn {
 	return mux.New(conn, options)
 }
 
-// tellTampered tells why a connection ended if it was tampered with.
+// logTampered logs a rate-limited warning if err is a message authentication
+// failure.
 func (p *Pool) logTampered(err error) {
 	if errors.Is(err, mux.ErrTampered) && p.tampered.Allow(p.Clock, time.Minute) {
-		p.Warn("somebody on the way changes what peers say to each other: such connections are closed, and made again", "err", err)
+		p.Warn("message authentication failed; reconnecting", "err", err)
 	}
 }
 
-// asksCertificates reports whether peers that connect have to show a certificate
-// that somebody checks, as far as can be told.
+// verifiesClientCerts reports whether c requires and verifies client
+// certificates. It assumes that custom callbacks do so.
 func verifiesClientCerts(c *tls.Config) bool {
 	switch {
 	case c == nil:
@@ -220,6 +231,7 @@ func verifiesClientCerts(c *tls.Config) bool {
 	case c.ClientAuth == tls.RequireAndVerifyClientCert, c.GetConfigForClient != nil:
 		return true
 	default:
-		return c.ClientAuth == tls.RequireAnyClientCert && (c.VerifyPeerCertificate != nil || c.VerifyConnection != nil)
+		return c.ClientAuth == tls.RequireAnyClientCert &&
+			(c.VerifyPeerCertificate != nil || c.VerifyConnection != nil)
 	}
 }

@@ -4,6 +4,6 @@ package peer
 
 import "net"
 
-// onlyIPv6 reports whether a listener on all addresses takes no connections of IPv4,
-// which cannot be told here.
+// onlyIPv6 reports whether a wildcard listener rejects IPv4 connections. This
+// platform offers no way to check, so it returns false.
 func onlyIPv6(net.Listener) bool { return false }

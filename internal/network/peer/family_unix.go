@@ -9,8 +9,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// onlyIPv6 reports whether a listener on all addresses takes no connections of IPv4,
-// as far as can be told.
+// onlyIPv6 reports whether a wildcard listener rejects IPv4 connections. It
+// returns false if the socket option cannot be read.
 func onlyIPv6(listener net.Listener) bool {
 	socket, ok := listener.(syscall.Conn)
 	if !ok {

@@ -9,7 +9,9 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// AtHand returns a connection for calls to a member that seems to answer, and nil when there is none.
+// Connected returns the Peer with the given incarnation and its calls
+// connection, without dialing. The connection is nil if the peer is not
+// connected, or is unresponsive or stalled.
 func (p *Pool) Connected(incarnation uint64) (*Peer, *mux.Conn) {
 	r := p.Find(incarnation)
 	if r == nil || r.Health.Unresponsive.Load() || r.IsStalled() {
@@ -18,7 +20,8 @@ func (p *Pool) Connected(incarnation uint64) (*Peer, *mux.Conn) {
 	return r, r.Calls.live()
 }
 
-// directWay is AtHand for a request of some size that goes through no other member, and is not large.
+// directConn is like Connected, but also returns nil if the peer is behind a
+// relay or a request of size bytes needs the bulk connection.
 func (p *Pool) directConn(incarnation uint64, size int) (*Peer, *mux.Conn) {
 	r, conn := p.Connected(incarnation)
 	if conn == nil || r.route.via.Load() != nil || IsBulk(size) {
@@ -27,22 +30,30 @@ func (p *Pool) directConn(incarnation uint64, size int) (*Peer, *mux.Conn) {
 	return r, conn
 }
 
-// An Answer is the rest of a [Pool.Call] that has begun: it waits, and returns what that would. It is called once.
+// A Response completes a call that [Pool.Try] or a similar function prepared.
+// It blocks until the call finishes and returns the same results as
+// [Pool.Call]. It must be called exactly once.
 type Response func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error)
 
-// Given returns an Answer that has come already.
+// Completed returns a Response that immediately returns reply and err.
 func Completed(reply mux.Reply, err error) Response {
 	return func(context.Context, func(mux.Reply)) (mux.Reply, error) { return reply, err }
 }
 
-// Calling returns the Answer to a request that is yet to be made.
+// DeferredCall returns a Response that sends req to m when it is called.
 func (p *Pool) DeferredCall(m ring.Member, req mux.Request) Response {
-	return func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) { return p.Call(ctx, m, req, onProgress) }
+	return func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) {
+		return p.Call(ctx, m, req, onProgress)
+	}
 }
 
-// Try is [Pool.Call] for a request with a small answer, as far as it gets within patience. Most are answered by then, and
-// have needed no timer and no context of their own. Else rest is not nil, and the caller calls it.
-func (p *Pool) Try(ctx context.Context, m ring.Member, req mux.Request, timeout time.Duration) (reply mux.Reply, rest Response) {
+// Try is the fast path of [Pool.Call] for requests with small replies. It waits
+// up to timeout without allocating a timer or a context, which is enough for
+// most requests. If the call has not succeeded by then, rest is not nil, and
+// the caller must call it to get the result.
+func (p *Pool) Try(
+	ctx context.Context, m ring.Member, req mux.Request, timeout time.Duration,
+) (reply mux.Reply, rest Response) {
 	r, conn := p.directConn(m.Incarnation, len(req.Body)+len(req.Tail))
 	if conn == nil || !p.tryAcquire(r) {
 		return reply, p.DeferredCall(m, req)
@@ -61,7 +72,8 @@ func (p *Pool) Try(ctx context.Context, m ring.Member, req mux.Request, timeout 
 	return reply, nil
 }
 
-// waitFor returns the Answer to a small request that takes its time.
+// pendingResponse returns a Response that waits for a request that is still in
+// flight after the timeout of Try.
 func (p *Pool) pendingResponse(m ring.Member, r *Peer, op uint8, pending mux.Pending) Response {
 	return func(ctx context.Context, onProgress func(mux.Reply)) (mux.Reply, error) {
 		defer p.Release(r)
@@ -73,7 +85,7 @@ func (p *Pool) pendingResponse(m ring.Member, r *Peer, op uint8, pending mux.Pen
 	}
 }
 
-// ended notes how a request ended.
+// recordResult updates r's statistics with the result of a finished request.
 func (p *Pool) recordResult(ctx context.Context, r *Peer, op uint8, reply *mux.Reply, err error) {
 	if p.CountResult(ctx, r, err); err == nil {
 		p.ObserveReply(r, op, reply)

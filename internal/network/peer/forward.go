@@ -13,9 +13,16 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// callThrough asks a member something through another one. An error never says
-// that the member is gone.
-func (p *Pool) callVia(ctx context.Context, via ring.Member, f protocol.Forward, r *Peer, body []byte, onProgress func(mux.Reply)) (mux.Reply, error) {
+// callVia sends a request to r through the relay via. Its errors never satisfy
+// IsGone, because a relay's failure does not prove that r has exited.
+func (p *Pool) callVia(
+	ctx context.Context,
+	via ring.Member,
+	f protocol.Forward,
+	r *Peer,
+	body []byte,
+	onProgress func(mux.Reply),
+) (mux.Reply, error) {
 	relay, err := p.get(via.Incarnation, via.Addr)
 	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
@@ -27,7 +34,9 @@ func (p *Pool) callVia(ctx context.Context, via ring.Member, f protocol.Forward,
 	} else {
 		req.Tail = body
 	}
-	link := &relay.Bulk // it holds up none of the calls that are meant for the other one
+	// Use the bulk connection so that relayed traffic does not delay calls to
+	// the relay itself.
+	link := &relay.Bulk
 	if f.Op == protocol.OpPing || f.Op == protocol.OpPacket {
 		link = &relay.Calls
 	} else if isGroupOp(f.Op) && relay.group.connectAsync() {
@@ -41,8 +50,11 @@ func (p *Pool) callVia(ctx context.Context, via ring.Member, f protocol.Forward,
 	reply, err := conn.Call(ctx, req, onProgress)
 	var remote *mux.RemoteError
 	switch {
-	case errors.As(err, &remote): // the other one's, not that of the member that is asked
-		return mux.Reply{}, &mux.CallError{Sent: !remote.Refused(), Err: fmt.Errorf("%w: %s: %v", errRelayFailed, via, err)}
+	case errors.As(err, &remote): // the error is from the relay, not from r
+		return mux.Reply{}, &mux.CallError{
+			Sent: !remote.Refused(),
+			Err:  fmt.Errorf("%w: %s: %v", errRelayFailed, via, err),
+		}
 	case err != nil:
 		return reply, err
 	}
@@ -50,21 +62,28 @@ func (p *Pool) callVia(ctx context.Context, via ring.Member, f protocol.Forward,
 	switch {
 	case reply.Code == protocol.ReplyUnreachable:
 		return mux.Reply{}, readUnreached(via, &reply)
-	case reply.Code == protocol.ReplyUnsupported || reply.Code == protocol.ReplyMalformed || f.Op == protocol.OpPing && reply.Code != protocol.ReplyOK:
-		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s: %s", errRelayFailed, via, protocol.ReplyText(reply.Code))}
+	case reply.Code == protocol.ReplyUnsupported ||
+		reply.Code == protocol.ReplyMalformed ||
+		f.Op == protocol.OpPing && reply.Code != protocol.ReplyOK:
+		return mux.Reply{}, &mux.CallError{
+			Err: fmt.Errorf("%w: %s: %s", errRelayFailed, via, protocol.ReplyText(reply.Code)),
+		}
 	}
 	r.route.heard.Store(int64(p.Clock.Elapsed()))
 	return reply, nil
 }
 
-// newForward describes a request of this node.
+// newForward returns the forwarding header for a request from this node.
 func (p *Pool) newForward(req *mux.Request) protocol.Forward {
 	return protocol.Forward{From: p.Self(), Op: req.Op, Digest: p.View.Load().Digest, Clock: p.HLC.Read()}
 }
 
-// callRouted asks a member something through the one that its route names, if
-// there is such a one. ok is false when the request is to go directly.
-func (p *Pool) callRelayed(ctx context.Context, r *Peer, req *mux.Request, onProgress func(mux.Reply)) (reply mux.Reply, ok bool, err error) {
+// callRelayed sends req to r through its relay. ok is false if r has no relay
+// or the request could not be sent through it, in which case the caller should
+// use the direct link.
+func (p *Pool) callRelayed(
+	ctx context.Context, r *Peer, req *mux.Request, onProgress func(mux.Reply),
+) (reply mux.Reply, ok bool, err error) {
 	via := r.route.via.Load()
 	if via == nil {
 		return mux.Reply{}, false, nil
@@ -80,32 +99,37 @@ func (p *Pool) callRelayed(ctx context.Context, r *Peer, req *mux.Request, onPro
 	return reply, true, err
 }
 
-// ServeForward answers a request that came through other members, or sends it
-// on.
-func (p *Pool) ServeForward(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+// ServeForward handles an OpForward request. It serves the wrapped request if
+// this node is the destination, and relays it otherwise.
+func (p *Pool) ServeForward(
+	ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
 	f, body, err := protocol.ReadForward(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	inner := req // with its room for the reply
+	inner := req // the copy shares req's reply reservation
 	inner.Op, inner.Body = f.Op, body
 	inner.Fields.Digest, inner.Fields.Clock = f.Digest, f.Clock
 	if f.To == p.Incarnation {
 		if m, ok := p.View.Load().Find(f.From.Incarnation); ok {
-			p.CheckLink(m.Member) // what one direction is cut for the other mostly is as well
+			// The sender could not reach this node directly, so the reverse
+			// direction is probably down as well.
+			p.CheckLink(m.Member)
 		}
-		return p.Inbound.Hooks.Serve(ctx, mux.Identity{Incarnation: f.From.Incarnation, Name: f.From.Name, Addr: f.From.Addr}, inner, progress)
+		origin := mux.Identity{Incarnation: f.From.Incarnation, Name: f.From.Name, Addr: f.From.Addr}
+		return p.Inbound.Hooks.Serve(ctx, origin, inner, progress)
 	}
 	if len(f.Via) == 0 {
 		f.From = ring.Member{Incarnation: from.Incarnation, Name: from.Name, Addr: from.Addr}
 	}
 	m, ok := p.View.Load().Find(f.To)
 	if !ok {
-		return unreachedReply(&mux.CallError{Err: fmt.Errorf("no member %016x", f.To)})
+		return unreachedReply(&mux.CallError{Err: fmt.Errorf("unknown member %016x", f.To)})
 	}
 	reply, err := p.forward(ctx, m.Member, f, body, func(r mux.Reply) { progress(r) })
 	if err == nil && !req.TryReserve(len(reply.Body)) {
-		err = &mux.RemoteError{Code: wire.CodeBusy, Text: "there is no room for the answer"}
+		err = &mux.RemoteError{Code: wire.CodeBusy, Text: "reply memory budget exhausted"}
 	}
 	if err != nil {
 		return unreachedReply(err)
@@ -113,9 +137,11 @@ func (p *Pool) ServeForward(ctx context.Context, from mux.Identity, req mux.Requ
 	return reply
 }
 
-// forward sends a request of another member on: directly, or through a member
-// that it has not gone through yet.
-func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, body []byte, onProgress func(mux.Reply)) (mux.Reply, error) {
+// forward relays another node's request to m, either directly or through a
+// further relay that the request has not yet visited.
+func (p *Pool) forward(
+	ctx context.Context, m ring.Member, f protocol.Forward, body []byte, onProgress func(mux.Reply),
+) (mux.Reply, error) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
 		return mux.Reply{}, &mux.CallError{Err: err}
@@ -131,8 +157,13 @@ func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, b
 			return reply, err
 		}
 	}
-	if len(f.Via) >= protocol.MaxForwards || via.Incarnation == f.From.Incarnation || slices.Contains(f.Via, via.Incarnation) {
-		return mux.Reply{}, &mux.CallError{Err: fmt.Errorf("%w: %s reaches it through %s", errRelayFailed, p.Self(), via)}
+	if len(f.Via) >= protocol.MaxForwards ||
+		via.Incarnation == f.From.Incarnation ||
+		slices.Contains(f.Via, via.Incarnation) {
+		return mux.Reply{}, &mux.CallError{
+			Err: fmt.Errorf("%w: route from %s via %s loops or has too many hops",
+				errRelayFailed, p.Self(), via),
+		}
 	}
 	reply, err := p.callVia(ctx, *via, f, r, body, onProgress)
 	var call *mux.CallError
@@ -142,10 +173,17 @@ func (p *Pool) forward(ctx context.Context, m ring.Member, f protocol.Forward, b
 	return reply, err
 }
 
-// forwardDirect sends a request of another member on over the link to the one that it
-// is for. A ping waits for a way around the link if that is cut: by it the others find
-// out which members reach one.
-func (p *Pool) forwardDirect(ctx context.Context, m ring.Member, r *Peer, f protocol.Forward, body []byte, onProgress func(mux.Reply)) (mux.Reply, error) {
+// forwardDirect relays another node's request over the direct link to m. Other
+// nodes use forwarded pings to search for relays, so a ping starts a link check
+// immediately and can continue through a second relay if the link is down.
+func (p *Pool) forwardDirect(
+	ctx context.Context,
+	m ring.Member,
+	r *Peer,
+	f protocol.Forward,
+	body []byte,
+	onProgress func(mux.Reply),
+) (mux.Reply, error) {
 	req := mux.Request{Op: protocol.OpForward, Body: append(f.Append(make([]byte, 0, 128+len(body))), body...)}
 	link, timeout := r.connectorFor(&req), p.Timeouts.SilenceTimeout
 	switch {
@@ -167,7 +205,7 @@ func (p *Pool) forwardDirect(ctx context.Context, m ring.Member, r *Peer, f prot
 	case IsGone(err) && p.Inbound.hasConnFrom(ctx, m.Incarnation):
 		err = &mux.CallError{Err: ErrRefusedButAlive}
 	case err != nil && ctx.Err() != nil:
-		p.CheckLink(m) // it is silent
+		p.CheckLink(m) // m did not respond in time
 	}
 	return reply, err
 }

@@ -14,50 +14,56 @@ import (
 )
 
 const (
-	DefaultHedgeDelay = 10 * time.Millisecond // with a peer that has not been measured yet
+	// DefaultHedgeDelay is the hedge delay for a peer with no latency
+	// measurements.
+	DefaultHedgeDelay = 10 * time.Millisecond
 	minHedgeDelay     = 5 * time.Millisecond
 	maxHedgeDelay     = time.Second
 
-	// hedgeShare is how many requests there are to a hedge, 2 %; hedgeBurst is
-	// how many hedges may have been saved up.
+	// requestsPerHedge limits hedged reads to 2% of all reads. hedgeBurst is
+	// the number of unused hedges that can accumulate.
 	requestsPerHedge = 50
 	hedgeBurst       = 32
 
-	MinStallTimeout = 30 * time.Millisecond // before a peer counts as stuck
+	// MinStallTimeout is the minimum time without a response before a peer is
+	// considered stalled.
+	MinStallTimeout = 30 * time.Millisecond
 	pingInterval    = 50 * time.Millisecond
 	pingTimeout     = time.Second
 )
 
 var processStart = time.Now()
 
-// health is what a node thinks of a peer's answers. It may be used
-// concurrently.
+// health tracks a peer's latency, load and responsiveness. It is safe for
+// concurrent use.
 type health struct {
-	latency      atomic.Int64 // smoothed time of a request that needed no load, nanoseconds
-	observed     atomic.Int64 // when latency changed last, nanoseconds after processStart
-	tail         atomic.Int64 // the time that one request in hedgeShare takes longer than
-	Reads        atomic.Int64 // reads: of one in hedgeShare another member may be asked as well
-	load         atomic.Int64 // requests that it was working on when it last said so
-	Unresponsive atomic.Bool  // it is out of the request path until it answers again
+	latency      atomic.Int64 // moving average in nanoseconds, excluding loads
+	observed     atomic.Int64 // time of the last sample, in nanoseconds since processStart
+	tail         atomic.Int64 // estimated 98th percentile latency in nanoseconds
+	Reads        atomic.Int64 // number of reads sent, which funds the hedge budget
+	load         atomic.Int64 // in-flight request count last reported by the peer
+	Unresponsive atomic.Bool  // whether requests avoid the peer until a ping succeeds
 	breaker      atomic.Pointer[breaker]
-	trips        atomic.Int64 // how often stuck was set
+	trips        atomic.Int64 // number of times the breaker has opened
 	times        stats.Recorder
 	responses    atomic.Int64
 	failures     atomic.Int64
 
 	mu      sync.Mutex
-	pinging bool  // guarded by mu
-	spent   int64 // guarded by mu; of asked, what was used for hedges or is forfeited
+	pinging bool // guarded by mu
+	// spent is the part of Reads that has been spent on hedges or forfeited. It
+	// is guarded by mu.
+	spent int64
 }
 
-// A breaker is open for as long as nothing comes over the connection on which
-// a peer owes answers.
+// A breaker is the open circuit breaker of a stalled peer. It stays open until
+// conn receives data or is replaced.
 type breaker struct {
 	conn  *mux.Conn
 	heard time.Time
 }
 
-// observe notes how long a request took.
+// observe records the latency of a request.
 func (h *health) observe(d time.Duration) {
 	h.times.Add(d, 1)
 	now := int64(time.Since(processStart))
@@ -65,14 +71,16 @@ func (h *health) observe(d time.Duration) {
 	if latency := h.latency.Load(); latency == 0 {
 		h.latency.Store(int64(d))
 	} else {
-		// The older what is known, the more weighs what is new: a peer that was
-		// slow is asked seldom.
+		// The older the estimate, the more weight the new sample gets. A slow
+		// peer receives few requests, so its average would otherwise be slow to
+		// recover.
 		weight := max(1.0/8, float64(age)/float64(age+int64(latencyHalfLife)))
 		h.latency.Store(latency + int64(weight*float64(int64(d)-latency)))
 	}
-	// A quantile that is followed by steps: where the steps up and down
-	// balance, one in hedgeShare is above it (Tierney, "A Space-Efficient
-	// Recursive Procedure for Estimating a Quantile", 1983).
+	// Track the tail latency by stochastic approximation. The up and down steps
+	// balance when one in requestsPerHedge samples exceeds the estimate
+	// (Tierney, "A Space-Efficient Recursive Procedure for Estimating a
+	// Quantile", 1983).
 	tail := int64(h.HedgeDelay())
 	if int64(d) > tail {
 		tail += tail / 8
@@ -82,8 +90,8 @@ func (h *health) observe(d time.Duration) {
 	h.tail.Store(min(max(tail, int64(minHedgeDelay)), int64(maxHedgeDelay)))
 }
 
-// Patience returns how long a request may take before it has taken longer than
-// usual.
+// HedgeDelay returns how long to wait for the peer before hedging a read. It
+// approximates the peer's 98th percentile latency.
 func (h *health) HedgeDelay() time.Duration {
 	if tail := h.tail.Load(); tail != 0 {
 		return time.Duration(tail)
@@ -91,15 +99,15 @@ func (h *health) HedgeDelay() time.Duration {
 	return DefaultHedgeDelay
 }
 
-// Bounds returns patience, and after how long without a sign of life the peer
-// counts as stuck.
+// Timeouts returns the hedge delay, and how long the peer may send no data
+// before it is considered stalled.
 func (h *health) Timeouts() (hedgeDelay, stallTimeout time.Duration) {
 	hedgeDelay = h.HedgeDelay()
 	return hedgeDelay, max(3*hedgeDelay, MinStallTimeout)
 }
 
-// MayHedge reports whether one more request may go to another member because
-// this one takes long, and counts it.
+// MayHedge reports whether the hedge budget allows hedging a slow read to this
+// peer. If so, it charges the hedge to the budget.
 func (h *health) MayHedge() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -112,8 +120,9 @@ func (h *health) MayHedge() bool {
 	return true
 }
 
-// IsStuck reports whether the peer owes answers and has not said anything for
-// much longer than usual.
+// IsStalled reports whether the peer's circuit breaker is open, which means
+// that the peer has outstanding requests and has sent no data for much longer
+// than its usual latency.
 func (r *Peer) IsStalled() bool {
 	b := r.Health.breaker.Load()
 	if b == nil {
@@ -126,10 +135,13 @@ func (r *Peer) IsStalled() bool {
 	return false
 }
 
-// FoundStuck opens the breaker unless something has come from the peer since a
-// request was sent to it, and reports whether it is open. That may not be known yet, as
-// what came may not have been read: later is then closed when it is time to ask again, as long
-// as a caller watches the peer.
+// CheckStalled opens the peer's circuit breaker if no data has arrived from the
+// peer since sent, and reports whether the breaker is open.
+//
+// Data may have arrived without being read yet, so the liveness monitor must
+// first confirm the silence. Until it has, CheckStalled returns false and a
+// channel that is closed when the caller should check again. The channel is
+// closed only while a Watch on the peer is active.
 func (r *Peer) CheckStalled(sent time.Time) (stalled bool, recheck <-chan struct{}) {
 	conn := r.Calls.Live.Load()
 	if conn == nil {
@@ -143,19 +155,21 @@ func (r *Peer) CheckStalled(sent time.Time) (stalled bool, recheck <-chan struct
 	if r.monitor.quiet.Load() < int64(minQuiet) {
 		return false, recheck
 	}
-	if !r.IsStalled() && r.Health.breaker.CompareAndSwap(nil, &breaker{conn, heard}) { // all callers find it at once
+	// Many callers detect the stall at once. Only the first opens the breaker.
+	if !r.IsStalled() && r.Health.breaker.CompareAndSwap(nil, &breaker{conn, heard}) {
 		r.Health.trips.Add(1)
 		r.Limiter.rejectWaiters()
 	}
 	return true, nil
 }
 
-// Healthy reports whether a member seems to be within reach: it neither
-// refused the last connection nor is silent.
+// Healthy reports whether m appears to be reachable, that is, whether its Rank
+// is 0.
 func (p *Pool) Healthy(m ring.Member) bool { return p.Rank(m) == 0 }
 
-// Rank orders members by how likely they answer: 0 for those within reach, 1 for silent ones, 2 for
-// those to which there is no connection.
+// Rank orders members by how likely they are to respond. It returns 0 if m
+// appears to be reachable, 1 if m is unresponsive, and 2 if the last dial to m
+// failed.
 func (p *Pool) Rank(m ring.Member) int {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
@@ -173,8 +187,9 @@ func (p *Pool) Rank(m ring.Member) int {
 	return 0
 }
 
-// Overdue returns how long to wait before another member is asked as well what one was asked at a time. 0: that
-// one is late, or there is no connection to it.
+// TimeUntilHedge returns how much longer to wait before hedging a request that
+// was sent to m at time sent. It returns 0 if the request should be hedged now,
+// because m is slow or not connected.
 func (p *Pool) TimeUntilHedge(m ring.Member, sent time.Time) time.Duration {
 	r := p.Find(m.Incarnation)
 	if r == nil || r.Calls.Live.Load() == nil && r.route.via.Load() == nil {
@@ -189,28 +204,30 @@ func (p *Pool) TimeUntilHedge(m ring.Member, sent time.Time) time.Duration {
 		return 0
 	case elapsed < stallTimeout:
 		return stallTimeout - elapsed
-	case r.sinceHeard() < elapsed: // it has much to do
+	case r.sinceHeard() < elapsed: // the peer is alive but busy
 		return stallTimeout
 	default:
 		return 0
 	}
 }
 
-// IsSilent reports whether a member is out of the request path until it answers
-// a ping.
+// IsUnresponsive reports whether m has been marked unresponsive. Requests avoid
+// such a member until it responds to a ping.
 func (p *Pool) IsUnresponsive(m ring.Member) bool {
 	r := p.Find(m.Incarnation)
 	return r != nil && r.Health.Unresponsive.Load()
 }
 
-// IsConnected reports whether there is a connection to a member, or to one that has left.
+// IsConnected reports whether this node has a calls connection to m, which may
+// already have left the cluster.
 func (p *Pool) IsConnected(m ring.Member) bool {
 	r := p.Find(m.Incarnation)
 	return r != nil && r.Calls.Live.Load() != nil
 }
 
-// Suspect takes a silent member out of the request path, until it answers a
-// ping. One from which something else came meanwhile only takes its time.
+// Suspect marks m as unresponsive, so that requests avoid it until it responds
+// to a ping. It does nothing if data has recently arrived from m, because m is
+// then merely slow.
 func (p *Pool) Suspect(m ring.Member) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
@@ -230,6 +247,8 @@ func (p *Pool) Suspect(m ring.Member) {
 	r.Health.pinging = p.Go(func(ctx context.Context) { p.pingUntilAnswered(ctx, m, r) })
 }
 
+// pingUntilAnswered pings m until it responds or leaves the view, and then
+// clears its unresponsive flag.
 func (p *Pool) pingUntilAnswered(ctx context.Context, m ring.Member, r *Peer) {
 	defer func() {
 		r.Health.mu.Lock()
@@ -244,7 +263,7 @@ func (p *Pool) pingUntilAnswered(ctx context.Context, m ring.Member, r *Peer) {
 		ping, cancel := context.WithTimeout(ctx, pingTimeout)
 		_, err := p.Call(ping, m, mux.Request{Op: protocol.OpPing}, nil)
 		cancel()
-		if err == nil || IsPermanent(err) { // a refusal is an answer as well
+		if err == nil || IsPermanent(err) { // a rejection also shows that m is alive
 			return
 		}
 		task.Sleep(ctx, pingInterval)

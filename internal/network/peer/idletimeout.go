@@ -11,41 +11,43 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// A large request or answer takes its time on a slow link, and behind another large one. So its
-// time is not bounded as a whole, but the time in which nothing of it moves: bytes that come over
-// the connection for bulk are signs of life. The receiver of a large request gives such signs while
-// the request comes in (mux), and a large answer is such a sign itself.
+// A large request or response can take arbitrarily long on a slow link or
+// behind another large transfer. Such calls therefore use an idle timeout
+// instead of a deadline, and any data received on the bulk connection extends
+// it. A large response provides that data itself. During a large request,
+// package mux on the receiving side sends keepalives.
 
 const (
-	// bulkSilence is how long a member that is asked for something large may
-	// send nothing of it.
+	// bulkIdleTimeout is how long a member may send no data while a large
+	// response from it is outstanding.
 	bulkIdleTimeout = 500 * time.Millisecond
-	// leastRate is what a link is taken to carry at least, in bytes a second, where
-	// something has to have an end all the same.
+	// minBandwidth is the assumed minimum link speed in bytes per second. It is
+	// used for transfers that need a fixed deadline.
 	minBandwidth = 64 << 10
 )
 
-// SlowTime is how long so many bytes take at leastRate.
+// MaxTransferTime returns the time needed to send size bytes at minBandwidth.
 func MaxTransferTime(size int) time.Duration {
 	return time.Duration(size) * time.Second / minBandwidth
 }
 
-// TravelsAsBulk reports whether a body of some size takes the connection for bulk.
+// IsBulk reports whether a body of size bytes must use the bulk connection.
 func IsBulk(size int) bool { return size > mux.MaxFrameBody }
 
-// answersInBulk reports whether the answers to requests are pages of entries.
+// hasBulkResponse reports whether the response to op is a page of entries,
+// which must use the bulk connection.
 func hasBulkResponse(op uint8) bool {
 	return op == protocol.OpSync || op == protocol.OpSnapshot || op == protocol.OpLinearSnapshot
 }
 
-// largeAtOnce is how many bytes of large writes of this process's own callers are under way to one
-// member at a time, unless one alone has more; the others wait. The member has room for as much
-// again, so that copies of what it sends out itself always find some: no request may wait for these
-// in turn.
+// maxLargeWriteBytes limits the total size of the large writes that this node
+// coordinates and has in flight to one member. A single larger write is sent on
+// its own. The member's receive budget is twice this size, so that replication
+// traffic, which must never queue behind these writes, always finds room.
 const maxLargeWriteBytes = 32 << 20
 
-// Turn waits until a large write may be sent to a member. The caller calls done when
-// it is over.
+// AcquireLargeWrite blocks until a large write of size bytes may be sent to m.
+// The caller must call release when the write finishes.
 func (p *Pool) AcquireLargeWrite(ctx context.Context, m ring.Member, size int) (release func(), err error) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
@@ -53,14 +55,15 @@ func (p *Pool) AcquireLargeWrite(ctx context.Context, m ring.Member, size int) (
 	}
 	weight := int64(min(size, maxLargeWriteBytes))
 	if err := r.largeWrites.Acquire(ctx, weight); err != nil {
-		return nil, fmt.Errorf("%w: large writes to %s are under way: %w", protocol.ErrUnavailable, m, err)
+		return nil, fmt.Errorf("%w: too many large writes in flight to %s: %w", protocol.ErrUnavailable, m, err)
 	}
 	return func() { r.largeWrites.Release(weight) }, nil
 }
 
-// sinceMoved returns how long ago something came over a connection for bulk to a member, or in the
-// attempt to make it. Where requests to the member go through another one now, both ways count:
-// what was sent before is on the direct one.
+// sinceBulkProgress returns the time since data last arrived on the bulk
+// connection to a member. If the member has a relay, the relay's bulk
+// connection also counts. The direct connection still counts because it carries
+// requests that were sent before the switch to the relay.
 func (p *Pool) sinceBulkProgress(incarnation uint64) time.Duration {
 	r := p.Find(incarnation)
 	if r == nil {
@@ -75,8 +78,8 @@ func (p *Pool) sinceBulkProgress(incarnation uint64) time.Duration {
 	return since
 }
 
-// sinceBulk returns how long ago something came over the connection for bulk, or in the attempt to
-// make it.
+// sinceBulk returns the time since data last arrived on the bulk connection, or
+// since its dial last made progress if it is not connected.
 func (r *Peer) sinceBulk() time.Duration {
 	if conn := r.Bulk.Live.Load(); conn != nil {
 		return conn.SinceLastRead()
@@ -84,8 +87,8 @@ func (r *Peer) sinceBulk() time.Duration {
 	return r.Bulk.sinceProgress()
 }
 
-// sinceHeard returns how long ago something came from a peer, by any connection
-// for calls.
+// sinceHeard returns the time since data last arrived on the calls or bulk
+// connection, or an hour if neither is open.
 func (r *Peer) sinceHeard() time.Duration {
 	since := time.Hour
 	for _, c := range []*connector{&r.Calls, &r.Bulk} {
@@ -96,20 +99,24 @@ func (r *Peer) sinceHeard() time.Duration {
 	return since
 }
 
-// A quietTimer calls end when a bound has passed in which there was no sign of
-// life. It may be used concurrently.
+// An idleTimer calls onIdle once a timeout passes without activity. It is safe
+// for concurrent use.
 type idleTimer struct {
-	remaining func() time.Duration // how much longer it may be quiet, when the bound has passed; 0 or less: not at all
+	// remaining is called when the timer expires. A positive result extends the
+	// timer by that duration.
+	remaining func() time.Duration
 	onIdle    func()
 
+	// mu guards the fields below.
 	mu      sync.Mutex
-	timer   *time.Timer // guarded by mu, as are the others
+	timer   *time.Timer
 	stopped bool
 	fired   bool
 }
 
-// NewQuietTimer returns a timer that calls end after bound, unless left says by then that there is
-// still time.
+// NewIdleTimer returns a timer that calls remaining after timeout. If remaining
+// returns a positive duration, the timer waits that long and checks again.
+// Otherwise it calls onIdle.
 func NewIdleTimer(timeout time.Duration, remaining func() time.Duration, onIdle func()) *idleTimer {
 	t := &idleTimer{remaining: remaining, onIdle: onIdle}
 	t.mu.Lock()
@@ -122,7 +129,7 @@ func (t *idleTimer) fire() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.stopped {
-		return // the member has said something just now
+		return // Stop was called just as the timer expired
 	}
 	if rest := t.remaining(); rest > 0 {
 		t.timer.Reset(rest)
@@ -132,7 +139,7 @@ func (t *idleTimer) fire() {
 	t.onIdle()
 }
 
-// Stop ends the watching.
+// Stop stops the timer.
 func (t *idleTimer) Stop() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -140,7 +147,7 @@ func (t *idleTimer) Stop() {
 	t.timer.Stop()
 }
 
-// Again begins to watch anew.
+// Reset restarts the timer with a new timeout, unless it has already fired.
 func (t *idleTimer) Reset(timeout time.Duration) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -150,15 +157,16 @@ func (t *idleTimer) Reset(timeout time.Duration) {
 	}
 }
 
-// struck reports whether end was called.
+// hasFired reports whether onIdle was called.
 func (t *idleTimer) hasFired() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.fired
 }
 
-// QuietLeft returns a function for a quietTimer: how much longer a request, large or
-// not, may be without a sign of life, which has a bound.
+// IdleRemaining returns the remaining function for an idle timer on a request
+// to the given member. If large is true, activity on the bulk connection
+// extends the timeout. Otherwise the timeout is never extended.
 func (p *Pool) IdleRemaining(incarnation uint64, large bool, timeout time.Duration) func() time.Duration {
 	return func() time.Duration {
 		if !large {
@@ -168,14 +176,22 @@ func (p *Pool) IdleRemaining(incarnation uint64, large bool, timeout time.Durati
 	}
 }
 
-// CallWithin is call for a request that may take so long without a sign of life.
-func (p *Pool) CallWithIdleTimeout(ctx context.Context, timeout time.Duration, m ring.Member, req mux.Request) (mux.Reply, error) {
+// CallWithIdleTimeout is like Call, but cancels the request after timeout. For
+// a large request or response, the timeout restarts whenever the bulk
+// connection receives data.
+func (p *Pool) CallWithIdleTimeout(
+	ctx context.Context, timeout time.Duration, m ring.Member, req mux.Request,
+) (mux.Reply, error) {
 	large := hasBulkResponse(req.Op) || IsBulk(len(req.Body)+len(req.Tail))
 	return p.AwaitWithIdleTimeout(ctx, timeout, m.Incarnation, large, p.DeferredCall(m, req))
 }
 
-// Within waits for an answer of a member, which may take so long without a sign of life. large says that it, or the request, is.
-func (p *Pool) AwaitWithIdleTimeout(ctx context.Context, timeout time.Duration, incarnation uint64, large bool, response Response) (mux.Reply, error) {
+// AwaitWithIdleTimeout waits for a member's response and cancels the request
+// after timeout. If large is true, the timeout restarts whenever the bulk
+// connection receives data.
+func (p *Pool) AwaitWithIdleTimeout(
+	ctx context.Context, timeout time.Duration, incarnation uint64, large bool, response Response,
+) (mux.Reply, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	timer := NewIdleTimer(timeout, p.IdleRemaining(incarnation, large, timeout), cancel)
@@ -183,9 +199,14 @@ func (p *Pool) AwaitWithIdleTimeout(ctx context.Context, timeout time.Duration, 
 	return response(ctx, nil)
 }
 
-// Brief returns a context that ends after a bound, unless told hears that an answer is large
-// or that it waits for a load. The caller bounds the time of these.
-func WithResponseTimeout(ctx context.Context, timeout time.Duration) (bounded context.Context, onProgress func(mux.Reply), end func()) {
+// WithResponseTimeout returns a context that is canceled after timeout, and a
+// progress callback to pass to the call. The timeout is disabled if the peer
+// reports that the response is large or is waiting for a load, so the caller
+// must bound those cases itself. The caller must call end to release the
+// context.
+func WithResponseTimeout(
+	ctx context.Context, timeout time.Duration,
+) (bounded context.Context, onProgress func(mux.Reply), end func()) {
 	bounded, cancel := context.WithCancel(ctx)
 	timer := NewIdleTimer(timeout, func() time.Duration { return 0 }, cancel)
 	onProgress = func(r mux.Reply) {
@@ -199,9 +220,12 @@ func WithResponseTimeout(ctx context.Context, timeout time.Duration) (bounded co
 	}
 }
 
-// WhileMoving returns a context that ends after most, or when what moved returns has
-// been the same for the time idle.
-func WithProgressTimeout(ctx context.Context, idle, limit time.Duration, progress func() int64) (context.Context, context.CancelFunc) {
+// WithProgressTimeout returns a context that is canceled when the value
+// returned by progress has not changed for the duration idle, or after limit at
+// the latest.
+func WithProgressTimeout(
+	ctx context.Context, idle, limit time.Duration, progress func() int64,
+) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	last := progress()
 	timer := NewIdleTimer(idle, func() time.Duration {

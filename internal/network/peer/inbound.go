@@ -22,8 +22,9 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// Upgrade takes over the connection of a request. own says that it is of a server of the
-// node's own.
+// Upgrade hijacks the connection of an HTTP upgrade request and serves the peer
+// protocol on it. ownListener reports whether the request came from the node's
+// own HTTP server rather than the application's.
 func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, ownListener bool) {
 	if rejection := checkUpgrade(r); rejection != nil {
 		in.countRefused()
@@ -44,7 +45,7 @@ func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, ownListener b
 	boundUnacknowledged(conn, in.p.Timeouts.Failure)
 	s := in.admission.upgraded(conn, AdmissionKey(r.RemoteAddr), ownListener)
 	if s == nil {
-		conn.Close() // it had to make room for another one
+		conn.Close() // already evicted by the admission limiter
 		return
 	}
 	c := &inboundConn{raw: withPrefix(conn, early), remote: r.RemoteAddr, admission: s}
@@ -54,26 +55,28 @@ func (in *Inbound) Upgrade(w http.ResponseWriter, r *http.Request, ownListener b
 	}
 }
 
-// Inbound holds the connections that others made to this node.
+// Inbound accepts and tracks the connections that peers open to this node.
 type Inbound struct {
 	*local.Member
 	p          *Pool
-	Hooks      InboundHooks // constant once the node serves
-	Serving    atomic.Int64 // requests under way
-	MaxConns   atomic.Int64 // limit on the connections of all peers
+	Hooks      InboundHooks // immutable once the node is serving
+	Serving    atomic.Int64 // number of requests being served
+	MaxConns   atomic.Int64 // maximum number of inbound connections
 	admission  *admissionLimiter
 	warnHijack sync.Once
 
+	// mu guards the fields below.
 	mu      sync.Mutex
-	conns   map[*inboundConn]struct{} // guarded by mu, like all below
+	conns   map[*inboundConn]struct{}
 	refused uint64
-	logged  map[string]struct{} // refusals that were logged, by host and reason
+	logged  map[string]struct{} // rejections already logged, by host and reason
 	closed  bool
 }
 
-// makeRoom sees to it that there is room for one more connection. When there is
-// none, those go that are no member's, of the address that has the most, and some
-// more of them so that the next find room at once.
+// evictIfFull makes room for a new connection if MaxConns has been reached. It
+// closes non-member connections from the address that has the most of them. It
+// closes a batch at a time so that the following connections do not each need
+// an eviction.
 func (in *Inbound) evictIfFull() error {
 	in.mu.Lock()
 	if in.closed {
@@ -99,8 +102,9 @@ func (in *Inbound) evictIfFull() error {
 	return nil
 }
 
-// greediestLocked returns connections that proved themselves and are no member's,
-// as far as pick wants them, of the address that has the most; the oldest first.
+// evictableLocked groups the authenticated non-member connections that satisfy
+// pick by source address, and returns the largest group, oldest first. in.mu
+// must be held.
 func (in *Inbound) evictableLocked(pick func(*inboundConn) bool) []*inboundConn {
 	v := in.View.Load()
 	byAddress := make(map[string][]*inboundConn)
@@ -119,8 +123,8 @@ func (in *Inbound) evictableLocked(pick func(*inboundConn) bool) []*inboundConn 
 	return largest
 }
 
-// Watch tells the door of connections on a listener of the node's own. It is a
-// hook of [http.Server].
+// ConnState is the [http.Server] ConnState hook of the node's own server. It
+// reports new and closed connections to the admission limiter.
 func (in *Inbound) ConnState(conn net.Conn, state http.ConnState) {
 	switch state {
 	case http.StateNew:
@@ -130,8 +134,7 @@ func (in *Inbound) ConnState(conn net.Conn, state http.ConnState) {
 	}
 }
 
-// accept shakes hands over a connection that was upgraded, and puts it to its
-// purpose.
+// accept completes the upgrade and the handshake on c, and starts serving it.
 func (in *Inbound) accept(c *inboundConn) {
 	in.mu.Lock()
 	if in.closed {
@@ -165,8 +168,8 @@ func (in *Inbound) countRefused() {
 	in.mu.Unlock()
 }
 
-// tellRefused logs that a connection was refused: the first from a host for a
-// reason where it is seen, those that follow where they do not alarm.
+// logRefused logs a rejected connection. Repeated rejections with the same host
+// and reason are logged at debug level.
 func (in *Inbound) logRefused(remote string, err error) {
 	level, code, from := slog.LevelInfo, mux.Broken, mux.Identity{}
 	var refusal *mux.HandshakeError
@@ -188,26 +191,27 @@ func (in *Inbound) logRefused(remote string, err error) {
 		in.logged[kind] = struct{}{}
 	}
 	in.mu.Unlock()
-	var peer slog.Attr   // which is not logged when it is zero
-	if from.Name != "" { // else it has not come so far as to say
+	var peer slog.Attr   // slog omits a zero Attr
+	if from.Name != "" { // empty if the peer never identified itself
 		peer = slog.String("peer", MemberOf(from).String())
 	}
-	if code == mux.RefusedSecret && level != slog.LevelDebug { // somebody has to mend that, here or there
+	// A secret mismatch needs an operator's attention, so log it as a warning.
+	if code == mux.RefusedSecret && level != slog.LevelDebug {
 		in.Warn("incoming connection refused", "remote", remote, "err", explainRefusal(err), peer)
 		return
 	}
 	in.Log.Log(in.Ctx, level, "incoming connection refused", "remote", remote, "err", explainRefusal(err), peer)
 }
 
-// shakeHands finds out which node made a connection and for what.
+// handshake authenticates the peer on c and records its identity and the
+// connection's purpose.
 func (in *Inbound) handshake(c *inboundConn) error {
 	local, err := in.p.handshakeConfig(c.raw)
 	if err != nil {
 		return err
 	}
-	session, err := mux.ServerHandshake(c.raw, c.admission.start.Add(AuthTimeout), local, func(_ mux.Identity, purpose mux.Purpose) error {
-		return in.Hooks.CheckPurpose(purpose)
-	})
+	check := func(_ mux.Identity, purpose mux.Purpose) error { return in.Hooks.CheckPurpose(purpose) }
+	session, err := mux.ServerHandshake(c.raw, c.admission.start.Add(AuthTimeout), local, check)
 	if err != nil {
 		return err
 	}
@@ -234,7 +238,8 @@ func (in *Inbound) untrack(c *inboundConn) {
 	}
 }
 
-// putToUse starts what a connection that proved itself is for.
+// serveConn starts serving an authenticated connection according to its
+// purpose.
 func (in *Inbound) serveConn(c *inboundConn) error {
 	var evict *inboundConn
 	switch c.purpose {
@@ -268,7 +273,9 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 				options.Fast = func(req *mux.Request) (mux.Reply, bool) { return in.Hooks.Fast(&c.peer, req) }
 			}
 			labels := newLabels(c.peer.Name)
-			options.Serve = func(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) (reply mux.Reply) {
+			options.Serve = func(
+				ctx context.Context, req mux.Request, progress func(mux.Reply) bool,
+			) (reply mux.Reply) {
 				pprof.Do(withNested(ctx, c.purpose), labels.forOp(req.Op), func(ctx context.Context) {
 					reply = in.Hooks.Serve(ctx, c.peer, req, progress)
 				})
@@ -299,9 +306,11 @@ func (in *Inbound) serveConn(c *inboundConn) error {
 	return nil
 }
 
-// admit returns the oldest connection of the same peer for the same purpose if there are too many
-// with c: it is most likely a dead one. Of streams it returns one of another peer that is no member
-// if all such peers together have too many.
+// enforcePeerLimit returns a connection that the caller must close to make room
+// for c, or nil. If c's peer has more than limit connections for c's purpose,
+// it returns the oldest, which is most likely dead. Otherwise, if c is a gossip
+// stream and more than maxStreams are open, it returns a stream of a
+// non-member.
 func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundConn) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -322,7 +331,8 @@ func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundCo
 	if count <= limit {
 		evict = nil
 		if c.purpose == mux.PurposeStream && streams > maxStreams {
-			if conns := in.evictableLocked(func(o *inboundConn) bool { return o != c && o.purpose == mux.PurposeStream }); len(conns) > 0 {
+			otherStream := func(o *inboundConn) bool { return o != c && o.purpose == mux.PurposeStream }
+			if conns := in.evictableLocked(otherStream); len(conns) > 0 {
 				evict = conns[0]
 			}
 		}
@@ -333,7 +343,8 @@ func (in *Inbound) enforcePeerLimit(c *inboundConn, limit int) (evict *inboundCo
 	return evict
 }
 
-// Drain answers the requests under way and takes no more.
+// Drain stops accepting requests and waits until in-flight requests finish or
+// ctx is done.
 func (in *Inbound) Drain(ctx context.Context) error {
 	in.mu.Lock()
 	var conns []*mux.Conn
@@ -351,8 +362,8 @@ func (in *Inbound) Drain(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// sinceBulk returns how long ago something came over the connections for bulk that a
-// member made.
+// sinceBulk returns the time since data last arrived on an inbound bulk
+// connection from the given peer, or an hour if there is no such connection.
 func (in *Inbound) sinceBulk(incarnation uint64) time.Duration {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -365,8 +376,8 @@ func (in *Inbound) sinceBulk(incarnation uint64) time.Duration {
 	return since
 }
 
-// BulkSent returns how many bytes went out over the connections for bulk that there
-// are.
+// BulkSent returns the number of bytes sent on the inbound bulk connections
+// that are currently open.
 func (in *Inbound) BulkSent() (sent int64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
@@ -378,7 +389,8 @@ func (in *Inbound) BulkSent() (sent int64) {
 	return sent
 }
 
-// CloseAll breaks all connections, those in the handshake included.
+// CloseAll closes all inbound connections, including connections that are still
+// in the handshake.
 func (in *Inbound) CloseAll() {
 	in.mu.Lock()
 	conns := slices.Collect(maps.Keys(in.conns))
@@ -388,8 +400,9 @@ func (in *Inbound) CloseAll() {
 	}
 }
 
-// Follow breaks the connections of members that are lost. They make new ones if
-// they are there after all, and those of before may be deaf.
+// ViewChanged updates the known member addresses and closes the connections of
+// members that have failed. Their connections may be half-open, and a member
+// that is still alive will reconnect.
 func (in *Inbound) ViewChanged(before, after *cluster.View) {
 	in.admission.updateMembers(after)
 	lost := after.Lost(before)
@@ -409,7 +422,7 @@ func (in *Inbound) ViewChanged(before, after *cluster.View) {
 	}
 }
 
-// Close ends all connections from others, and takes none any more.
+// Close closes all inbound connections and rejects new ones.
 func (in *Inbound) Close() {
 	in.mu.Lock()
 	in.closed = true
@@ -417,8 +430,9 @@ func (in *Inbound) Close() {
 	in.CloseAll()
 }
 
-// hears reports whether a member has a connection to this node. Those of a
-// process that has just ended break within moments, which are waited for.
+// hasConnFrom reports whether the given peer has a connection open to this
+// node. It waits up to hangupGrace for such connections to close, in case the
+// peer's process has just exited.
 func (in *Inbound) hasConnFrom(ctx context.Context, incarnation uint64) bool {
 	until := time.Now().Add(hangupGrace)
 	for {
@@ -435,54 +449,71 @@ func (in *Inbound) hasConnFrom(ctx context.Context, incarnation uint64) bool {
 	}
 }
 
-// Counts returns how many connections there are: those that have not proved themselves, and
-// all that were taken over from HTTP.
+// Counts returns the number of unauthenticated connections and the number of
+// upgraded connections.
 func (in *Inbound) Counts() (unauthenticated, all int) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.admission.size(), len(in.conns)
 }
 
-// RefusedCount returns how many connections were refused.
+// RefusedCount returns the number of inbound connections that were rejected.
 func (in *Inbound) RefusedCount() uint64 {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.refused
 }
 
-// InboundHooks say what becomes of connections.
+// InboundHooks are the callbacks that handle inbound connections and requests.
 type InboundHooks struct {
-	CheckPurpose  func(purpose mux.Purpose) error                              // why none for a purpose is taken now; nil: one is
-	Gossip        func() *gossip.Gossip                                        // nil: the node is not announced
-	ObserveDigest func(from mux.Identity, digest uint64)                       // hears by which tables a packet was sent
-	Fast          func(from *mux.Identity, req *mux.Request) (mux.Reply, bool) // answers what takes no waiting
-	Serve         func(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
+	// CheckPurpose returns an error if the node does not currently accept
+	// connections for purpose.
+	CheckPurpose func(purpose mux.Purpose) error
+	// Gossip returns the gossip instance, or nil if gossip has not started.
+	Gossip func() *gossip.Gossip
+	// ObserveDigest is called with the sender's view digest for each gossip
+	// packet.
+	ObserveDigest func(from mux.Identity, digest uint64)
+	// Fast serves a request that needs no blocking, or returns false to pass
+	// the request to Serve.
+	Fast func(from *mux.Identity, req *mux.Request) (mux.Reply, bool)
+	// Serve handles a request and may block.
+	Serve func(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply
 }
 
+// An inboundConn is an upgraded connection that a peer opened to this node.
 type inboundConn struct {
 	raw           net.Conn
-	session       net.Conn // what the conversation goes on over when the handshake is over
+	session       net.Conn // connection to use after the handshake
 	remote        string
-	admission     *unauthConn // what it is to the door; its address stays
-	conn          *mux.Conn   // nil during the handshake, and for streams
+	admission     *unauthConn // source address and accept time
+	conn          *mux.Conn   // nil during the handshake and for gossip streams
 	peer          mux.Identity
 	purpose       mux.Purpose
-	authenticated bool // the handshake is over
-	member        bool // it was a member's then
-	evicted       bool // it is about to be broken
+	authenticated bool // whether the handshake has completed
+	member        bool // whether the peer was a member at handshake time
+	evicted       bool // whether the connection is about to be closed
 }
 
 func newInbound(p *Pool) *Inbound {
-	in := &Inbound{Member: p.Member, p: p, admission: newAdmissionLimiter(), conns: make(map[*inboundConn]struct{}), logged: make(map[string]struct{})}
+	in := &Inbound{
+		Member:    p.Member,
+		p:         p,
+		admission: newAdmissionLimiter(),
+		conns:     make(map[*inboundConn]struct{}),
+		logged:    make(map[string]struct{}),
+	}
 	in.MaxConns.Store(maxInbound)
 	return in
 }
 
 var errTooManyConns = errors.New("peercache: too many connections")
 
-var ErrNotAnnounced = errors.New("peercache: this node is not yet a part of the cluster")
+// ErrNotAnnounced is the reason for rejecting a gossip connection before this
+// node has started gossip.
+var ErrNotAnnounced = errors.New("peercache: node has not joined the cluster yet")
 
-// streamConn tells when gossip is done with a stream.
+// streamConn is a gossip stream that calls closed when it is closed.
 type streamConn struct {
 	net.Conn
 	closed func()
@@ -494,18 +525,23 @@ func (c *streamConn) Close() error {
 	return c.Conn.Close()
 }
 
-// Bounds on what others can make a node hold; those on strangers are the door's.
+// Limits on inbound connections. See admissionLimiter for the limits on
+// unauthenticated connections.
 const (
-	MaxPerPeer        = 4 // connections of one peer for one purpose; a new one beyond ends the oldest
+	// MaxPerPeer limits the connections per peer and purpose. A new connection
+	// beyond the limit evicts the oldest.
+	MaxPerPeer        = 4
 	maxStreamsPerPeer = 16
-	maxInbound        = 1 << 14               // connections of all peers
-	maxStreams        = gossip.MaxStreams / 2 // of peers that are no members
-	hangupGrace       = 50 * time.Millisecond // what the connections of a process that ended take to break
-	maxRefusalsLogged = 256                   // kinds of refused connections that were logged
+	maxInbound        = 1 << 14 // default for Inbound.MaxConns
+	// gossip stream count above which non-members are evicted
+	maxStreams = gossip.MaxStreams / 2
+	// time for an exited process's connections to close
+	hangupGrace       = 50 * time.Millisecond
+	maxRefusalsLogged = 256 // maximum size of Inbound.logged
 )
 
-// Sign puts into a reply what every reply tells: what time it is here, and how much is
-// under way.
+// SetReplyFields sets the header fields that every reply carries: this node's
+// clock and the number of requests that it is serving.
 func (in *Inbound) SetReplyFields(reply *mux.Reply) {
 	reply.Fields.Clock = in.HLC.Read()
 	reply.Fields.Load = uint64(in.Serving.Load()) + 1

@@ -6,8 +6,9 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// labels are what profiles say of goroutines that serve the requests of one peer, by operation. They
-// are made once for a connection, and not for each request.
+// labels holds the pprof labels for goroutines that serve one peer's requests,
+// indexed by operation. They are built once per connection to avoid allocating
+// for each request.
 type labels [protocol.NumOps]pprof.LabelSet
 
 func newLabels(peer string) *labels {
@@ -18,7 +19,8 @@ func newLabels(peer string) *labels {
 	return l
 }
 
-// of returns those of an operation. One that this node does not know has those of number 0.
+// forOp returns the labels for op. Unknown operations get the labels of
+// operation 0.
 func (l *labels) forOp(op uint8) pprof.LabelSet {
 	if int(op) >= len(l) {
 		op = 0

@@ -5,18 +5,21 @@ import (
 	"time"
 )
 
-// A request goes straight to the connection for bulk only if that received something within largeLately. Such a request
-// is not hedged, so the peer must be known to be alive.
+// bulkActiveWindow is how recently the bulk connection must have received data
+// for a read to be sent on it directly. Such a read is not hedged, so the peer
+// must be known to be alive.
 const bulkActiveWindow = 10 * time.Millisecond
 
-// largeKeys are hashes of keys of which a peer gave large values. A key takes the slot of an earlier one.
+// largeKeys is a direct-mapped table of the hashes of keys for which a peer
+// returned large values. A colliding key overwrites the earlier one.
 type largeKeys [1024]atomic.Uint32
 
 func (l *largeKeys) slot(hash uint64) (slot *atomic.Uint32, tag uint32) {
 	return &l[hash%uint64(len(l))], uint32(hash>>16) | 1
 }
 
-// NoteSize notes how large a value was that was asked for over the connection for bulk.
+// RecordSize records the size of a value that was requested on the bulk
+// connection, for use by ExpectsLarge. hash is the hash of the value's key.
 func (r *Peer) RecordSize(hash uint64, size int) {
 	if r.largeKeys.Load() == nil {
 		r.largeKeys.CompareAndSwap(nil, new(largeKeys))
@@ -28,7 +31,9 @@ func (r *Peer) RecordSize(hash uint64, size int) {
 	}
 }
 
-// ExpectsLarge reports whether a key is best asked for over the connection for bulk, which saves a round trip.
+// ExpectsLarge reports whether the key with the given hash should be requested
+// directly on the bulk connection, which saves a round trip if its value is
+// still large.
 func (r *Peer) ExpectsLarge(hash uint64) bool {
 	keys := r.largeKeys.Load()
 	if keys == nil {

@@ -8,20 +8,25 @@ import (
 	"sync/atomic"
 )
 
-// A gate bounds how many callers are inside at a time. Those beyond wait outside, and the one that
-// came first goes in first. It may be used concurrently.
+// A callLimiter is a semaphore that limits the number of in-flight calls.
+// Callers beyond the limit wait in FIFO order. It is safe for concurrent use.
 type callLimiter struct {
-	limit   int64 // constant
+	limit   int64 // immutable
 	used    atomic.Int64
-	waiters atomic.Int64 // callers that wait, for one that leaves to see without the lock
+	waiters atomic.Int64 // len(queue), readable without holding mu
 
-	mu    sync.Mutex
-	queue []chan bool // guarded by mu; gets true when its owner is in, false when it is turned away
+	mu sync.Mutex
+	// queue holds a channel for each waiter, which receives true when the
+	// waiter is admitted and false when it is rejected. It is guarded by mu.
+	queue []chan bool
 }
 
-var ErrQueueRejected = errors.New("peercache: there is no use in waiting")
+// ErrQueueRejected is returned for a request that was waiting for an in-flight
+// slot when its peer became unresponsive.
+var ErrQueueRejected = errors.New("peercache: peer is unresponsive; queued request rejected")
 
-// enter goes in, or waits until it may. The error is ctx's, or ErrTurnedAway.
+// acquire takes a slot, blocking until one is free. It returns ctx.Err() if ctx
+// is done first, or ErrQueueRejected if rejectWaiters is called.
 func (l *callLimiter) acquire(ctx context.Context) error {
 	if l.waiters.Load() == 0 && l.tryAcquire() {
 		return nil
@@ -30,7 +35,7 @@ func (l *callLimiter) acquire(ctx context.Context) error {
 	l.mu.Lock()
 	l.waiters.Add(1)
 	l.queue = append(l.queue, ready)
-	l.admitLocked() // a caller may have left before it could see that one waits
+	l.admitLocked() // A slot may have been released before waiters was incremented.
 	l.mu.Unlock()
 	select {
 	case admitted := <-ready:
@@ -44,7 +49,7 @@ func (l *callLimiter) acquire(ctx context.Context) error {
 		l.waiters.Add(-1)
 		return ctx.Err()
 	}
-	return admissionError(<-ready) // just now
+	return admissionError(<-ready) // admitted or rejected just as ctx ended
 }
 
 func admissionError(admitted bool) error {
@@ -54,7 +59,7 @@ func admissionError(admitted bool) error {
 	return nil
 }
 
-// turnAway ends the waiting of all callers that wait.
+// rejectWaiters fails all blocked acquire calls with ErrQueueRejected.
 func (l *callLimiter) rejectWaiters() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -65,7 +70,7 @@ func (l *callLimiter) rejectWaiters() {
 	l.queue = nil
 }
 
-// try goes in if there is room.
+// tryAcquire takes a slot without blocking and reports whether it succeeded.
 func (l *callLimiter) tryAcquire() bool {
 	if l.used.Add(1) <= l.limit {
 		return true
@@ -74,10 +79,10 @@ func (l *callLimiter) tryAcquire() bool {
 	return false
 }
 
-// force goes in although there may be no room.
+// forceAcquire takes a slot even if that exceeds the limit.
 func (l *callLimiter) forceAcquire() { l.used.Add(1) }
 
-// leave goes out.
+// release frees a slot and admits the next waiter, if any.
 func (l *callLimiter) release() {
 	l.used.Add(-1)
 	if l.waiters.Load() > 0 {
@@ -95,5 +100,5 @@ func (l *callLimiter) admitLocked() {
 	}
 }
 
-// Inside returns how many are in.
+// InFlight returns the number of slots in use.
 func (l *callLimiter) InFlight() int64 { return l.used.Load() }

@@ -11,8 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Never are more inside than may be, nobody waits for nothing, and who came
-// first goes in first.
+// TestCallLimiter checks that the limit is never exceeded, that waiters get
+// slots as they become free, and that waiters are admitted in FIFO order.
 func TestCallLimiter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := callLimiter{limit: 3}
@@ -28,7 +28,7 @@ func TestCallLimiter(t *testing.T) {
 				}
 				entered.Add(1)
 				if inFlight.Add(1) > 3 {
-					t.Error("too many")
+					t.Error("in-flight limit exceeded")
 				}
 				time.Sleep(time.Second)
 				inFlight.Add(-1)
@@ -70,12 +70,13 @@ func TestCallLimiter(t *testing.T) {
 	})
 }
 
-// The patience with a peer is what one request in fifty takes longer than.
+// TestHedgeDelay checks that the hedge delay tracks the 98th percentile latency
+// and stays within its bounds.
 func TestHedgeDelay(t *testing.T) {
 	var h health
 	for i := range 50_000 {
 		d := 20 * time.Millisecond
-		if i%25 == 0 { // one in 25
+		if i%25 == 0 { // 4% of requests are slow
 			d = 200 * time.Millisecond
 		}
 		h.observe(d)
@@ -83,7 +84,7 @@ func TestHedgeDelay(t *testing.T) {
 	require.Greater(t, h.HedgeDelay(), 150*time.Millisecond)
 	for i := range 50_000 {
 		d := 20 * time.Millisecond
-		if i%100 == 0 { // one in 100
+		if i%100 == 0 { // 1% of requests are slow
 			d = 200 * time.Millisecond
 		}
 		h.observe(d)
@@ -99,8 +100,8 @@ func TestHedgeDelay(t *testing.T) {
 	require.Equal(t, maxHedgeDelay, h.HedgeDelay())
 }
 
-// Hedges are at most their share of the requests, and not many more after a
-// time with none.
+// TestHedgeBudget checks that hedges are limited to their share of all reads,
+// and that at most hedgeBurst unused hedges accumulate.
 func TestHedgeBudget(t *testing.T) {
 	var h health
 	drain := func() (n int) {

@@ -14,49 +14,55 @@ import (
 )
 
 const (
-	// silencePerCall is how much longer it may be silent for each request that
-	// it owes, and mostSilence how much longer at most: by then the heartbeats
-	// have found out whether it lives.
+	// silencePerCall extends a peer's silence timeout for each outstanding
+	// request. maxExtraSilence caps the extension, because by then the failure
+	// detector has determined whether the peer is alive.
 	silencePerCall  = time.Millisecond
 	maxExtraSilence = 2 * time.Second
 
-	// leastQuiet is how long a vigil must have heard nothing before a peer may
-	// count as stuck.
+	// minQuiet is how long the liveness monitor must observe silence before a
+	// peer can be considered stalled.
 	minQuiet = 2 * clock.LagInterval
 )
 
-// A vigil watches over a peer while a caller waits for an answer of it. A peer is silent when this
-// process heard nothing from it although it would have. Time in which this process itself was late
-// does not count:
+// A livenessMonitor detects that a peer has gone silent while callers are
+// waiting for its responses. It does not count this process's own scheduler lag
+// as silence, which prevents this false positive:
 //
-//  1. Thousands of callers ask at once. 2. The answers wait in the socket, as
-//     the reader of the connection waits for its turn among the callers. 3. The
-//     timers of the callers run out.
+//  1. Thousands of callers send requests at once.
+//  2. The responses sit in the socket buffer, because the connection's reader
+//     goroutine is competing with the callers for CPU time.
+//  3. The callers' timers expire, although the peer responded promptly.
 //
-// A peer need not have answered the request that is waited for: any frame is a
-// sign of life. One that has nothing to say for a while is asked for a sign.
-// The zero vigil is ready.
+// Any frame from the peer counts as activity, not only the awaited response.
+// The monitor pings a peer that has been quiet for a while. The zero value is
+// ready to use.
 type livenessMonitor struct {
-	quiet       atomic.Int64 // for how long nothing was heard, nanoseconds; 0: no caller watches, or just now
-	quietSignal task.Signal  // fired at each look at which that is leastQuiet or more
+	// quiet is the observed silence in nanoseconds. It is 0 if there are no
+	// watches or the peer has just sent data.
+	quiet atomic.Int64
+	// quietSignal fires on every tick at which quiet is at least minQuiet.
+	quietSignal task.Signal
 
 	mu      sync.Mutex
 	watches map[*Watch]struct{} // guarded by mu
-	running bool                // guarded by mu: a goroutine keeps it
+	running bool                // whether runMonitor is running; guarded by mu
 }
 
-// A Watch is one caller's part in a vigil.
+// A Watch is a caller's subscription to a peer's liveness monitor.
 type Watch struct {
 	monitor   *livenessMonitor
-	onTimeout func(*Watch) // is called once, when the peer is silent
+	onTimeout func(*Watch) // called at most once, when the peer times out
 }
 
-// Watch calls silent when a member says nothing for too long, unless the watch
-// is stopped before. silent must not block.
+// Watch calls onTimeout if m stays silent for longer than its silence timeout,
+// unless the watch is stopped first. onTimeout must not block.
 func (p *Pool) Watch(m ring.Member, onTimeout func(*Watch)) *Watch {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
-		return &Watch{monitor: new(livenessMonitor), onTimeout: onTimeout} // the request fails for the same reason
+		// The caller's request will fail with the same error, so return an
+		// inactive watch.
+		return &Watch{monitor: new(livenessMonitor), onTimeout: onTimeout}
 	}
 	v := &r.monitor
 	w := &Watch{monitor: v, onTimeout: onTimeout}
@@ -72,8 +78,7 @@ func (p *Pool) Watch(m ring.Member, onTimeout func(*Watch)) *Watch {
 	return w
 }
 
-// Stop ends the watch, if there is one: the peer has said something to the
-// caller, or need not.
+// Stop cancels the watch. It does nothing if w is nil.
 func (w *Watch) Stop() {
 	if w == nil {
 		return
@@ -83,16 +88,17 @@ func (w *Watch) Stop() {
 	delete(w.monitor.watches, w)
 }
 
-// A sign is the last that was heard of a peer.
+// activity is a snapshot of when data was last received from a peer. Any
+// difference between two snapshots shows that the peer is alive.
 type activity struct {
-	conn      *mux.Conn // for calls; nil: there is none, at is of the last attempt to make one
-	at        time.Time
-	bulkAt    time.Time // when something last came over its connection for bulk, or in the attempt to make it
-	relayedAt int64     // when an answer of it came through another member, by route.heard
+	conn      *mux.Conn // calls connection, or nil if not connected
+	at        time.Time // last read or dial progress on the calls connection
+	bulkAt    time.Time // last read or dial progress on the bulk connection
+	relayedAt int64     // value of route.heard
 }
 
-// lastSign returns the last sign of life. To connect takes several round
-// trips, each of which is one.
+// lastActivity returns a snapshot of the peer's latest activity. Each round
+// trip of a dial counts as activity.
 func (r *Peer) lastActivity() activity {
 	s := activity{conn: r.Calls.Live.Load(), relayedAt: r.route.heard.Load()}
 	if s.conn != nil {
@@ -108,11 +114,11 @@ func (r *Peer) lastActivity() activity {
 	return s
 }
 
-// keepVigil keeps the vigil over a peer for as long as a caller watches.
+// runMonitor runs the liveness monitor for r until no watches remain.
 func (p *Pool) runMonitor(ctx context.Context, r *Peer) {
 	v := &r.monitor
 	last, a := r.lastActivity(), p.Awake.Clock(clock.LagInterval)
-	pinged := false // for a sign
+	pinged := false // whether a keepalive was sent during this silence
 	for {
 		quiet := time.Duration(v.quiet.Load()) + a.Wait(ctx)
 		if s := r.lastActivity(); s != last {
@@ -135,18 +141,21 @@ func (p *Pool) runMonitor(ctx context.Context, r *Peer) {
 	}
 }
 
-// mostQuiet is how long the peer may say nothing. The more requests it was sent
-// at once, the more there is to do on both sides before the first answer is read.
+// silenceTimeout returns how long r may stay silent before it is considered
+// unresponsive. The timeout grows with the number of outstanding requests,
+// because a burst delays the first response on both nodes.
 func (p *Pool) silenceTimeout(r *Peer) time.Duration {
 	_, stallTimeout := r.Health.Timeouts()
 	r.monitor.mu.Lock()
-	waiting := len(r.monitor.watches) // some of which have yet to send their requests
+	waiting := len(r.monitor.watches) // includes callers that have not yet sent a request
 	r.monitor.mu.Unlock()
 	outstanding := time.Duration(max(r.Limiter.InFlight()+r.Limiter.waiters.Load(), int64(waiting)))
 	return max(p.Timeouts.SilenceTimeout, stallTimeout) + min(outstanding*silencePerCall, maxExtraSilence)
 }
 
-// look tells the callers that watch when the peer is silent, and reports whether the vigil goes on.
+// notify fires quietSignal if the peer has been quiet for minQuiet. If timedOut
+// is true, it also removes all watches and runs their callbacks. It reports
+// whether the monitor should keep running.
 func (v *livenessMonitor) notify(timedOut, closed bool) bool {
 	if v.quiet.Load() >= int64(minQuiet) {
 		v.quietSignal.Fire()
@@ -171,8 +180,8 @@ func (v *livenessMonitor) notify(timedOut, closed bool) bool {
 	return running
 }
 
-// askForSign sends a request that a peer answers at once, whatever else it has
-// to do.
+// sendKeepalive pings r in the background. A peer responds to pings
+// immediately, even when it is busy.
 func (p *Pool) sendKeepalive(r *Peer) {
 	p.Go(func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, pingTimeout)

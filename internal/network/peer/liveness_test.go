@@ -6,7 +6,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Thousands of callers may wait for one late peer. None of them wakes before the peer may count as stuck.
+// TestMonitorSignalsOnlyAfterMinQuiet checks that the callers waiting on a slow
+// peer, possibly thousands, are not woken until the peer can be considered
+// stalled.
 func TestMonitorSignalsOnlyAfterMinQuiet(t *testing.T) {
 	var v livenessMonitor
 	one, other := v.quietSignal.Next(), v.quietSignal.Next()
@@ -14,7 +16,7 @@ func TestMonitorSignalsOnlyAfterMinQuiet(t *testing.T) {
 	v.notify(false, false)
 	select {
 	case <-one:
-		require.Fail(t, "told too early")
+		require.Fail(t, "signal fired before minQuiet")
 	default:
 	}
 	v.watches = map[*Watch]struct{}{{monitor: &v}: {}}

@@ -10,29 +10,37 @@ import (
 	"github.com/peercache/peercache/internal/model/wire"
 )
 
-// A loader that asks for the key that it loads would wait for itself, also where other loaders
-// stand in between, in this process or another one. So the context of a loader says which keys are
-// loaded, and for which other loads, and requests to peers carry that.
+// A loader that requests the key it is loading would deadlock, even if the
+// request goes through other loaders or other nodes. To detect such cycles, a
+// loader's context records the keys of all enclosing loads, and requests to
+// peers carry that chain.
 
-// mostChain is how many loads a request names, the innermost first.
+// maxChainLen is the maximum number of key hashes that a request carries. The
+// innermost loads are kept.
 const maxChainLen = wire.MaxChain / 8
 
-// A LoadChain is the loads under which a call is made.
+// A LoadChain is the stack of loads that enclose a call, innermost first. A nil
+// *LoadChain is an empty chain.
 type LoadChain struct {
-	Slot   *task.Slot // of the innermost load, if it runs in this process and is bounded
-	hashes []uint64   // of the keys that one call of a loader is for, or of a peer's request
-	outer  *LoadChain // nil: none
+	// Slot is the concurrency slot of the innermost load. It is nil if that
+	// load runs on another node or has no concurrency limit.
+	Slot   *task.Slot
+	hashes []uint64   // key hashes of one loader call or peer request
+	outer  *LoadChain // enclosing load, or nil
 }
 
 type chainKey struct{}
 
-// ChainOf returns the loads under which a call is made; nil: there are none.
+// ChainFromContext returns the load chain in ctx, or nil if ctx does not belong
+// to a loader.
 func ChainFromContext(ctx context.Context) *LoadChain {
 	c, _ := ctx.Value(chainKey{}).(*LoadChain)
 	return c
 }
 
-// UnderLoad returns the context for a loader that is called for keys, in a place if it is bounded.
+// WithLoad returns the context for a loader call, with keys added to the load
+// chain. slot is the loader's concurrency slot, or nil if loads are not
+// limited.
 func WithLoad(ctx context.Context, slot *task.Slot, keyspace uint64, keys ...string) context.Context {
 	c := &LoadChain{Slot: slot, hashes: make([]uint64, len(keys)), outer: ChainFromContext(ctx)}
 	for i, key := range keys {
@@ -41,8 +49,9 @@ func WithLoad(ctx context.Context, slot *task.Slot, keyspace uint64, keys ...str
 	return context.WithValue(ctx, chainKey{}, c)
 }
 
-// Waits is called when a loader begins to wait for another key, and what it returns when that is
-// over. Meanwhile others may have its place.
+// Yield lets other loads use the innermost load's concurrency slot while its
+// loader waits for another key. The caller must call resume when the wait is
+// over.
 func (c *LoadChain) Yield() (resume func()) {
 	if c == nil {
 		return func() {}
@@ -50,7 +59,7 @@ func (c *LoadChain) Yield() (resume func()) {
 	return c.Slot.Yield()
 }
 
-// Has reports whether a key is loaded by one of the loads.
+// Contains reports whether a load in the chain is loading key.
 func (c *LoadChain) Contains(keyspace uint64, key string) bool {
 	if c == nil {
 		return false
@@ -64,7 +73,8 @@ func (c *LoadChain) Contains(keyspace uint64, key string) bool {
 	return false
 }
 
-// Encode returns the chain as a request carries it.
+// Encode returns the wire encoding of the chain, truncated to maxChainLen
+// hashes.
 func (c *LoadChain) Encode() string {
 	if c == nil {
 		return ""
@@ -81,7 +91,8 @@ func (c *LoadChain) Encode() string {
 	return string(b)
 }
 
-// UnderPeersLoad returns the context for a request that carries a chain.
+// WithRemoteChain returns a context that holds the encoded load chain from a
+// peer's request.
 func WithRemoteChain(ctx context.Context, encoded string) context.Context {
 	if encoded == "" {
 		return ctx

@@ -6,36 +6,43 @@ import (
 	"time"
 )
 
-// What members tell each other by gossip is news. When a link was cut, packets wait in the buffers
-// of its connections for as long as that takes, and arrive together when it is back. Such a packet
-// may say, for example, that a member is dead that was alive all the time. So packets are dated,
-// and old ones are not believed.
+// Gossip is only valid while it is recent. During a network partition, packets
+// sit in TCP buffers, and they all arrive when the partition heals. Such a
+// packet might, for example, declare a healthy member dead. Each packet
+// therefore carries a timestamp, and the receiver drops stale packets.
 
-// maxPacketAge is how much longer than the quickest a packet may take.
+// maxPacketAge is how much a packet's delay may exceed the lowest delay seen on
+// its connection before the packet is dropped.
 const maxPacketAge = 2 * time.Second
 
-// driftOneIn allows for clocks that run apart: by one part in so many.
+// driftDivisor sets the tolerated drift between the sender's and the receiver's
+// clocks to 1/driftDivisor of the elapsed time.
 const driftDivisor = 20
 
-// datePacket puts the moment on the sender's clock before a packet.
+// timestampPacket returns a copy of packet prefixed with now, the sender's
+// monotonic time.
 func timestampPacket(now time.Duration, packet []byte) []byte {
 	b := make([]byte, 0, 8+len(packet))
 	b = binary.BigEndian.AppendUint64(b, uint64(now))
 	return append(b, packet...)
 }
 
-// A packetAge judges the packets of one connection. The clocks of both ends
-// run on, and have nothing else in common: the quickest packet so far shows
-// what is between them. That changes as they drift, so it counts for less as time
-// goes by. The zero packetAge is ready. It may be used concurrently.
+// A packetAge detects stale packets on one connection. The monotonic clocks of
+// the sender and the receiver have unrelated origins, so the lowest delay seen
+// so far serves as the baseline. The baseline rises slowly to allow for clock
+// drift.
+//
+// The zero value is ready to use. A packetAge is safe for concurrent use.
 type packetAge struct {
+	// mu guards the fields below.
 	mu       sync.Mutex
-	known    bool          // guarded by mu
-	minDelay time.Duration // guarded by mu; from the sender's moment to the receiver's
-	at       time.Duration // guarded by mu; when that packet came
+	known    bool          // whether any packet has arrived
+	minDelay time.Duration // lowest receive time minus send time
+	at       time.Duration // arrival time of the packet that set minDelay
 }
 
-// fresh returns what is in a dated packet, and whether it is to be believed.
+// fresh strips the timestamp from a packet and reports whether the packet is
+// recent enough to process.
 func (a *packetAge) fresh(now time.Duration, stamped []byte) (packet []byte, ok bool) {
 	if len(stamped) < 8 {
 		return nil, false

@@ -14,13 +14,13 @@ func TestStalePacketsAreRejected(t *testing.T) {
 		require.Equal(t, "news", string(packet))
 		return ok
 	}
-	const apart = 10 * time.Hour // the sender's clock began so much earlier
+	const apart = 10 * time.Hour // offset between the sender's and the receiver's clocks
 	require.True(t, at(apart, 5*time.Second))
 	require.True(t, at(apart+time.Second, 6*time.Second+time.Millisecond))
 	require.True(t, at(apart+2*time.Second, 7*time.Second+maxPacketAge))
-	require.False(t, at(apart+2*time.Second, 7*time.Second+maxPacketAge*11/10), "it waited somewhere")
+	require.False(t, at(apart+2*time.Second, 7*time.Second+maxPacketAge*11/10), "a delayed packet should be stale")
 	require.False(t, at(apart+3*time.Second, 5*time.Minute))
-	require.True(t, at(apart+5*time.Minute, 5*time.Minute+5*time.Second), "what is sent now is news again")
+	require.True(t, at(apart+5*time.Minute, 5*time.Minute+5*time.Second), "a new packet should be fresh after stale packets")
 	_, ok := age.fresh(0, []byte("short"))
 	require.False(t, ok)
 }

@@ -1,6 +1,17 @@
-// Package peer is the way to the other processes and back: it makes connections and takes
-// them, calls other members, directly or through others, and knows how patient to be with
-// each.
+// Package peer manages the connections between this node and its peers.
+//
+// A [Pool] owns the outbound connections. It dials them on demand and keeps at
+// most one per peer for each of calls, bulk transfers, Raft traffic and gossip,
+// so that large values never delay small requests. It also limits in-flight
+// requests, tracks each peer's latency and liveness for load balancing and
+// hedged reads, and relays requests through other members while a direct link
+// is down. [Inbound] accepts, authenticates and limits the connections that
+// peers open to this node.
+//
+// Peers are identified by incarnation, so a restarted process is a new peer
+// even if its address is unchanged. The engine packages and package membership
+// send their requests through the Pool, and package gossip uses it as its
+// transport.
 package peer
 
 import (
@@ -29,13 +40,14 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// peerIdle is how long the connections to a peer that is in no view, such as a dead member that
-// gossip still tries to reach, are kept without use.
+// peerIdleTimeout is how long unused connections are kept to a peer that is not
+// in the view, such as a dead member that gossip still tries to reach.
 const peerIdleTimeout = time.Minute
 
-// UntilAt returns what a member's clock shows when d has gone by. The member's clock counts only
-// while this node goes by it (IsClock): between two clocks that differ beyond belief there is no
-// time in which a write may be applied.
+// DeadlineOn returns the reading that m's hybrid logical clock will have after
+// d. It uses this node's clock instead if m's clock is unknown or exceeds the
+// maximum clock offset, because a write cannot be applied safely between nodes
+// whose clocks differ that much.
 func (p *Pool) DeadlineOn(m ring.Member, d time.Duration) uint64 {
 	if reading, known := p.estimateClock(m); known && p.AcceptsReading(reading) {
 		return version.After(reading, d)
@@ -43,56 +55,61 @@ func (p *Pool) DeadlineOn(m ring.Member, d time.Duration) uint64 {
 	return version.After(p.HLC.Read(), d)
 }
 
-// Probe connects to an address and succeeds when a certain node answers.
+// Probe connects to addr and returns nil if the node there has the given
+// incarnation.
 func (p *Pool) Probe(ctx context.Context, incarnation uint64, addr string) error {
 	conn, _, err := p.dial(ctx, mux.PurposeProbe, incarnation, addr)
 	if err == nil {
-		conn.Close() // the other end has done so already
+		conn.Close() // the peer has already closed its end
 	}
 	return err
 }
 
-// Pool holds the connections that this node makes to others. It is the
-// network side of gossip.
+// Pool manages this node's outbound connections and implements [gossip.Link].
+// It is safe for concurrent use.
 type Pool struct {
 	*local.Member
 	link     Config
 	hooks    Hooks
 	Inbound  *Inbound
-	received *mux.Budget // of bodies that come in
-	replies  *mux.Budget // of replies on their way
+	received *mux.Budget // memory budget for incoming bodies
+	replies  *mux.Budget // memory budget for outgoing replies
 	panics   panicLog
 	tampered clock.Throttle
 
-	limiter callLimiter // requests under way to all
+	limiter callLimiter // limit on in-flight requests across all peers
 	Hedges  atomic.Int64
 
-	searchDone task.Signal // a look for a way around a link has ended
+	searchDone task.Signal // fired when a relay search finishes
 
-	known atomic.Pointer[map[uint64]*Peer] // a copy of byIncarnation; never changed, but replaced with mu held
+	// known is an immutable copy of byIncarnation for lock-free reads. It is
+	// replaced with mu held.
+	known atomic.Pointer[map[uint64]*Peer]
 
 	mu            sync.Mutex
 	byIncarnation map[uint64]*Peer // guarded by mu
 	closed        bool             // guarded by mu
 }
 
-// Underway returns the bytes of bodies that come in, those of replies on their way, and how many
-// there may be of each.
+// BytesInFlight returns the number of bytes held by incoming bodies and by
+// outgoing replies, and the limit that applies to each.
 func (p *Pool) BytesInFlight() (in, out, limit int) {
 	return p.received.Used(), p.replies.Used(), p.hooks.MaxBytesInFlight()
 }
 
-// Find returns the peer of an incarnation, or nil when no caller has wanted it yet. It takes no
-// lock, and does not count as a use.
+// Find returns the Peer with the given incarnation, or nil if the pool has
+// none. It is lock-free and does not reset the peer's idle timeout.
 func (p *Pool) Find(incarnation uint64) *Peer { return (*p.known.Load())[incarnation] }
 
-// publishLocked shows Find what byIncarnation holds.
+// publishLocked makes changes to byIncarnation visible to Find. p.mu must be
+// held.
 func (p *Pool) publishLocked() {
 	known := maps.Clone(p.byIncarnation)
 	p.known.Store(&known)
 }
 
-// get returns the peer of an incarnation; addr is where it lives.
+// get returns the Peer with the given incarnation, creating it with addr if
+// necessary.
 func (p *Pool) get(incarnation uint64, addr string) (*Peer, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -102,7 +119,7 @@ func (p *Pool) get(incarnation uint64, addr string) (*Peer, error) {
 	r := p.byIncarnation[incarnation]
 	if r == nil {
 		if addr == "" {
-			return nil, fmt.Errorf("peercache: the address of %016x is not known", incarnation)
+			return nil, fmt.Errorf("peercache: no address known for peer %016x", incarnation)
 		}
 		r = p.newPeer(incarnation, addr)
 		p.byIncarnation[incarnation] = r
@@ -113,8 +130,18 @@ func (p *Pool) get(incarnation uint64, addr string) (*Peer, error) {
 }
 
 func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
-	r := &Peer{Incarnation: incarnation, addr: addr, Limiter: callLimiter{limit: MaxCallsPerPeer}, largeWrites: semaphore.NewWeighted(maxLargeWriteBytes)}
-	for purpose, c := range map[mux.Purpose]*connector{mux.PurposeCalls: &r.Calls, mux.PurposeBulk: &r.Bulk, mux.PurposeGroup: &r.group} {
+	r := &Peer{
+		Incarnation: incarnation,
+		addr:        addr,
+		Limiter:     callLimiter{limit: MaxCallsPerPeer},
+		largeWrites: semaphore.NewWeighted(maxLargeWriteBytes),
+	}
+	byPurpose := map[mux.Purpose]*connector{
+		mux.PurposeCalls: &r.Calls,
+		mux.PurposeBulk:  &r.Bulk,
+		mux.PurposeGroup: &r.group,
+	}
+	for purpose, c := range byPurpose {
 		c.spawn = p.Go
 		c.dial = func(ctx context.Context) (*mux.Conn, error) {
 			conn, _, err := p.DialCalls(ctx, purpose, incarnation, addr)
@@ -128,8 +155,8 @@ func (p *Pool) newPeer(incarnation uint64, addr string) *Peer {
 	return r
 }
 
-// reached is called when a connection was made to a peer or by it. Others to it,
-// which could not be made so far, are tried at once.
+// markReachable is called when a connection to or from a peer succeeds. It ends
+// the dial backoff of the peer's other connections.
 func (p *Pool) markReachable(incarnation uint64) {
 	if r := p.Find(incarnation); r != nil {
 		for _, c := range r.connectors() {
@@ -138,7 +165,7 @@ func (p *Pool) markReachable(incarnation uint64) {
 	}
 }
 
-// Conn returns the connection for calls to a member.
+// Conn returns the calls connection to m, dialing if necessary.
 func (p *Pool) Conn(ctx context.Context, m ring.Member) (*mux.Conn, error) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
@@ -147,10 +174,14 @@ func (p *Pool) Conn(ctx context.Context, m ring.Member) (*mux.Conn, error) {
 	return r.Calls.get(ctx)
 }
 
-// Follow connects to members that have come, so that the first requests to them do not wait for
-// that. It closes the connections to members that are lost: what was written to these is late for
-// as long again as the link was cut. Gossip makes new ones, as it goes on trying to reach them: they
-// may be alive after all. A member that has left answers what it was asked, and closes them by itself.
+// ViewChanged updates the pool after a view change.
+//
+// It connects to members that have joined, so that the first requests to them
+// do not wait for a dial. It closes the connections to members that have
+// failed, because TCP retransmission backoff could delay their data for as long
+// again as the outage lasted. Gossip keeps dialing those members in case they
+// are still alive. Connections to a member that left gracefully stay open,
+// since it finishes its in-flight requests and then closes them itself.
 func (p *Pool) ViewChanged(before, v *cluster.View) {
 	for _, m := range v.Joined(before) {
 		if m.Incarnation != p.Incarnation {
@@ -164,10 +195,12 @@ func (p *Pool) ViewChanged(before, v *cluster.View) {
 	}
 }
 
-// meetEvery is how often a member that has come is connected to, on average.
+// preconnectSpacing is the average interval between the connections that a
+// newly joined member receives from the rest of the cluster.
 const preconnectSpacing = 5 * time.Millisecond
 
-// meet connects to a member that has come. It waits for a moment before: all others connect to it, too.
+// preconnect connects to a newly joined member in the background. It waits for
+// a random delay first, because every other node connects to that member too.
 func (p *Pool) preconnect(m ring.Member, members int) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
@@ -175,13 +208,16 @@ func (p *Pool) preconnect(m ring.Member, members int) {
 	}
 	p.Go(func(ctx context.Context) {
 		task.Sleep(ctx, rand.N(time.Duration(members)*preconnectSpacing))
-		if _, err := r.Calls.get(ctx); err == nil && p.Addr != "" { // clients are many: each makes this one when it needs it
+		// Clients can be numerous, so they open the bulk connection only on
+		// demand.
+		if _, err := r.Calls.get(ctx); err == nil && p.Addr != "" {
 			r.Bulk.connectAsync()
 		}
 	})
 }
 
-// Prune forgets the peers that are in no view and have not been wanted for a while.
+// Prune closes and removes the peers that are not in the view and have been
+// unused for peerIdleTimeout.
 func (p *Pool) Prune() {
 	v := p.View.Load()
 	now := p.Clock.Elapsed()
@@ -202,7 +238,7 @@ func (p *Pool) Prune() {
 	}
 }
 
-// All returns the members that connections are kept to, or would be made to again.
+// All returns all peers in the pool, whether or not they are connected.
 func (p *Pool) All() []*Peer {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -213,14 +249,14 @@ func (p *Pool) All() []*Peer {
 	return all
 }
 
-// Disconnect breaks all connections; they are made anew when wanted.
+// Disconnect closes all outbound connections. They are redialed on demand.
 func (p *Pool) Disconnect() {
 	for _, r := range p.All() {
 		r.drop()
 	}
 }
 
-// Close ends all connections. None is made after it.
+// Close closes all outbound connections and prevents new ones.
 func (p *Pool) Close() {
 	p.mu.Lock()
 	p.closed = true
@@ -230,7 +266,7 @@ func (p *Pool) Close() {
 	}
 }
 
-// Members lists the members in the view other than this node.
+// Members returns the members of the current view, excluding this node.
 func (p *Pool) Members() []ring.Member {
 	var others []ring.Member
 	for _, m := range p.View.Load().Members {
@@ -241,7 +277,7 @@ func (p *Pool) Members() []ring.Member {
 	return others
 }
 
-// KnowsAddr reports whether a member other than this node lives at addr.
+// KnowsAddr reports whether addr is the address of another member of the view.
 func (p *Pool) KnowsAddr(addr string) bool {
 	for _, m := range p.Members() {
 		if m.Addr == addr {
@@ -266,7 +302,8 @@ func (p *Pool) Send(to gossip.Peer, packet []byte) error {
 		if r.gossip.Live.Load() == nil {
 			return nil
 		}
-		// The link may be whole by now, and the member in between may die before that is known.
+		// Also send the packet directly. The link may have recovered, and the
+		// relay could fail before the link check notices the recovery.
 	}
 	if err := r.gossip.send(timestampPacket(p.Clock.Elapsed(), packet)); IsGone(err) {
 		if !r.gone.Swap(true) {
@@ -274,7 +311,7 @@ func (p *Pool) Send(to gossip.Peer, packet []byte) error {
 		}
 		return err
 	}
-	return nil // only silent: the heartbeats find out
+	return nil // other errors are left to the failure detector
 }
 
 // Open implements [gossip.Link].
@@ -294,7 +331,8 @@ func (p *Pool) Open(ctx context.Context, to gossip.Peer) (net.Conn, error) {
 	return conn, err
 }
 
-// CallsTo returns the connection for calls to a member, nil if there is none.
+// LiveConn returns the calls connection to m, or nil if there is none. It does
+// not dial.
 func (p *Pool) LiveConn(m ring.Member) *mux.Conn {
 	if r := p.Find(m.Incarnation); r != nil {
 		return r.Calls.Live.Load()
@@ -302,8 +340,9 @@ func (p *Pool) LiveConn(m ring.Member) *mux.Conn {
 	return nil
 }
 
-// SinceHeard returns how long ago a member of a name in gossip last answered a
-// call.
+// SinceHeard returns the time since the member with the given gossip name last
+// responded to a call, directly or through a relay. It returns the maximum
+// Duration if that time is unknown.
 func (p *Pool) SinceHeard(name string) time.Duration {
 	if incarnation, err := local.ParseIncarnation(name); err == nil {
 		if r := p.Find(incarnation); r != nil {
@@ -320,28 +359,31 @@ func (p *Pool) SinceHeard(name string) time.Duration {
 	return math.MaxInt64
 }
 
-// A Peer is one other process, by incarnation.
+// A Peer holds the connections to one incarnation of another node, and its
+// health and routing state.
 type Peer struct {
 	Incarnation uint64
 	addr        string
 	Calls       connector
-	Bulk        connector // what is large, so that it holds up no calls
-	group       connector // leases and the log of linearizable caches, so that no values hold them up
+	Bulk        connector // large bodies, which would delay other calls
+	group       connector // lease and Raft messages, which values must not delay
 	gossip      connector
-	largeWrites *semaphore.Weighted       // bytes of large writes under way to it
-	largeKeys   atomic.Pointer[largeKeys] // nil until it has given a large value
+	largeWrites *semaphore.Weighted       // limit on bytes of in-flight large writes
+	largeKeys   atomic.Pointer[largeKeys] // nil until the peer returns a large value
 	Health      health
-	gone        atomic.Bool // its process was found not to be there
+	gone        atomic.Bool // whether the peer's process is known to have exited
 	route       route
 	monitor     livenessMonitor
-	Limiter     callLimiter   // requests under way to it
-	clockLead   atomic.Int64  // milliseconds that its clock is ahead of Elapsed of this node; 0: not known
-	lastUsed    time.Duration // guarded by Pool.mu; when a caller wanted it last
+	Limiter     callLimiter // limit on in-flight requests to the peer
+	// clockLead is the peer's clock minus this node's Clock.Elapsed in
+	// milliseconds, or 0 if unknown.
+	clockLead atomic.Int64
+	lastUsed  time.Duration // time of the last Pool.get; guarded by Pool.mu
 }
 
 func (r *Peer) connectors() []*connector { return []*connector{&r.gossip, &r.Calls, &r.Bulk, &r.group} }
 
-// drop breaks all connections; they are made anew when wanted.
+// drop closes all connections to the peer. They are redialed on demand.
 func (r *Peer) drop() {
 	for _, c := range r.connectors() {
 		c.drop()
@@ -354,22 +396,37 @@ func (r *Peer) close() {
 	}
 }
 
-// Hooks connect a Pool to the parts of the node that deal with other members beside their
-// connections. None may block.
+// Hooks are the callbacks from a Pool to the rest of the node. They must not
+// block.
 type Hooks struct {
-	Lost             func()                                              // a member seems to be gone
-	Replaced         func(addr string, err error)                        // another process than the one that was expected answers at an address
-	CompareClock     func(incarnation uint64, offset, rtt time.Duration) // a member's clock was compared with this one's
-	MaxBody          func() int                                          // the greatest body of a request or reply
-	MaxBytesInFlight func() int                                          // how many bytes of bodies there may be at a time, in each direction
-	Panicked         func(*task.PanicError)                              // a function that makes connections panicked
+	// Lost is called when a member's process appears to have exited.
+	Lost func()
+	// Replaced is called when a handshake with addr fails. err shows whether a
+	// different process now listens at addr.
+	Replaced func(addr string, err error)
+	// CompareClock is called with the clock offset and round-trip time measured
+	// during a handshake.
+	CompareClock func(incarnation uint64, offset, rtt time.Duration)
+	// MaxBody returns the maximum size of a request or reply body.
+	MaxBody func() int
+	// MaxBytesInFlight returns the limit on buffered body bytes in each
+	// direction.
+	MaxBytesInFlight func() int
+	// Panicked is called when the application's dialer or a TLS callback
+	// panics.
+	Panicked func(*task.PanicError)
 }
 
-// New returns a pool without connections.
+// New returns an empty Pool for the node l.
 func New(l *local.Member, link Config, hooks Hooks) *Pool {
 	p := &Pool{
-		Member: l, link: link, hooks: hooks, limiter: callLimiter{limit: maxCallsPerNode}, byIncarnation: make(map[uint64]*Peer),
-		received: mux.NewBudget(hooks.MaxBytesInFlight), replies: mux.NewBudget(hooks.MaxBytesInFlight),
+		Member:        l,
+		link:          link,
+		hooks:         hooks,
+		limiter:       callLimiter{limit: maxCallsPerNode},
+		byIncarnation: make(map[uint64]*Peer),
+		received:      mux.NewBudget(hooks.MaxBytesInFlight),
+		replies:       mux.NewBudget(hooks.MaxBytesInFlight),
 	}
 	p.panics.log = hooks.Panicked
 	p.Inbound = newInbound(p)
@@ -377,8 +434,8 @@ func New(l *local.Member, link Config, hooks Hooks) *Pool {
 	return p
 }
 
-// IsGone reports whether err proves that the process which was dialed is not
-// there: its host refused the connection, or another one lives at its address.
+// IsGone reports whether err proves that the dialed process no longer exists,
+// because the connection was refused or a different incarnation responded.
 func IsGone(err error) bool {
 	if errors.Is(err, syscall.ECONNREFUSED) {
 		return true
@@ -387,7 +444,7 @@ func IsGone(err error) bool {
 	return errors.As(err, &refusal) && refusal.Code == mux.RefusedIncarnation
 }
 
-// IsSelf reports whether err says that a node dialed itself.
+// IsSelf reports whether err means that this node dialed itself.
 func IsSelf(err error) bool {
 	var refusal *mux.HandshakeError
 	return errors.As(err, &refusal) && refusal.Code == mux.RefusedSelf

@@ -9,25 +9,27 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// A reach says how a member that has not answered is reached.
+// reachability is the result of checking whether a member that did not respond
+// can be reached.
 type reachability uint8
 
 const (
-	reachUnknown reachability = iota // that is still to be found out
-	reachYes                         // directly again, or through another member
-	reachNo                          // by no member, as far as the others know
+	reachUnknown reachability = iota // the check is still in progress
+	reachYes                         // reachable directly or through a relay
+	reachNo                          // not reachable directly or through any relay
 )
 
-// AwaitReach waits, for a while, until it is known of members whether they are
-// reached, and reports whether one of them is. What was found out before since does
-// not count.
+// AwaitReachable waits until one of members is found to be reachable, directly
+// or through a relay, and returns true. It returns false if all of them are
+// unreachable, the view changes, timeout passes or ctx is done. Results from
+// before since, a Clock.Elapsed value, are ignored.
 func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since, timeout time.Duration) bool {
 	deadline := time.NewTimer(timeout)
 	defer deadline.Stop()
 	for v := p.View.Load(); ; {
 		found, changed := p.searchDone.Next(), p.View.Changed()
 		if p.View.Load() != v {
-			return false // others may be to be asked
+			return false // the caller should pick members from the new view
 		}
 		undecided := false
 		for _, m := range members {
@@ -41,7 +43,8 @@ func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since,
 		if !undecided {
 			return false
 		}
-		retry := time.NewTimer(directPingGrace) // a member may answer directly
+		// Poll as well, because a direct response is not signaled.
+		retry := time.NewTimer(directPingGrace)
 		select {
 		case <-found:
 		case <-changed:
@@ -60,12 +63,12 @@ func (p *Pool) AwaitReachable(ctx context.Context, members []ring.Member, since,
 	}
 }
 
-// reachOf says how a member is reached, and sees to it that what is not known is
-// found out.
+// checkReachability returns the reachability of m, ignoring results from before
+// since. It starts a link check if there is no such result yet.
 func (p *Pool) checkReachability(ctx context.Context, m ring.Member, since time.Duration) reachability {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if _, inView := p.View.Load().Find(m.Incarnation); err != nil || !inView || m.Incarnation == p.Incarnation {
-		return reachNo // no way is looked for to one that is lost
+		return reachNo // relays are only searched for members of the view
 	}
 	conn, failed := r.Calls.state()
 	switch {
@@ -90,8 +93,9 @@ func (p *Pool) checkReachability(ctx context.Context, m ring.Member, since time.
 	return reachUnknown
 }
 
-// look looks for a way to a member around the link to it, notes when there is none, and tells the
-// callers that wait for the outcome. A look that ctx ends has none.
+// searchRelay calls findRelay, records the result and wakes the callers of
+// AwaitReachable. A search that is canceled by ctx is not recorded as a
+// failure.
 func (p *Pool) searchRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring.Member, gone bool) {
 	start := max(p.Clock.Elapsed(), 1)
 	via, gone = p.findRelay(ctx, m, r)
@@ -106,6 +110,6 @@ func (p *Pool) searchRelay(ctx context.Context, m ring.Member, r *Peer) (via *ri
 	return via, gone
 }
 
-// ReachHolds is how long it is gone by that a search found no way to a member. The
-// next one has ended by then.
+// UnreachableTTL returns how long the result of a failed relay search remains
+// valid. The next search finishes within that time.
 func (p *Pool) UnreachableTTL() time.Duration { return p.Timeouts.Route + 2*p.Timeouts.SilenceTimeout }

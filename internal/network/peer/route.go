@@ -21,40 +21,53 @@ import (
 )
 
 const (
-	maxRelayCandidates = 32                    // members that are asked whether they reach another one
-	maxRouteAttempts   = 4                     // ways to a member that one request tries
-	directPingGrace    = 50 * time.Millisecond // how long a ping over a link in doubt has before others are asked
+	// maxRelayCandidates limits the members that one relay search contacts.
+	maxRelayCandidates = 32
+	// maxRouteAttempts limits the routes to a member that one request tries.
+	maxRouteAttempts = 4
+	// directPingGrace is how long a link check waits for a direct ping before
+	// it searches for a relay.
+	directPingGrace = 50 * time.Millisecond
 )
 
-// A route is how requests reach a peer. It may be used concurrently.
+// A route records whether requests reach a peer directly or through a relay. It
+// is safe for concurrent use.
 type route struct {
-	via       atomic.Pointer[ring.Member] // the member that requests go through; nil: they go directly
-	heard     atomic.Int64                // clock.Elapsed when an answer last came that way; 0: never
-	relayLost task.Signal                 // through leads there no more
+	via       atomic.Pointer[ring.Member] // current relay, or nil for the direct link
+	heard     atomic.Int64                // Clock.Elapsed at the last relayed reply, or 0
+	relayLost task.Signal                 // fired when the relay is dropped
 
-	mu             sync.Mutex
-	checking       bool          // guarded by mu; a goroutine looks after the link
-	searchFailedAt time.Duration // guarded by mu; clock.Elapsed when a look for a way around the link began that found none; 0: the last found one
-	verdictAt      time.Time     // guarded by mu; when it was found out what a refusal means
-	verdict        int           // guarded by mu; what that was
-	diagnosing     chan struct{} // guarded by mu; closed when that has been found out anew; nil: no goroutine is at it
+	// mu guards the fields below.
+	mu       sync.Mutex
+	checking bool // checking reports whether a runLinkCheck goroutine is running.
+	// searchFailedAt is the Clock.Elapsed value at the start of the last relay
+	// search if that search failed, and 0 otherwise.
+	searchFailedAt time.Duration
+	verdictAt      time.Time // verdictAt is the time at which verdict was determined.
+	verdict        int       // verdict is the cached result of diagnoseRefusal.
+	// diagnosing is closed when the running refusal diagnosis finishes. It is
+	// nil if no diagnosis is running.
+	diagnosing chan struct{}
 }
 
-// leave gives up the way through another member: followLink looks for another one.
+// dropRelay stops using via if it is still the current relay. runLinkCheck then
+// searches for a replacement.
 func (t *route) dropRelay(via *ring.Member) {
 	if t.via.CompareAndSwap(via, nil) {
 		t.relayLost.Fire()
 	}
 }
 
-// ErrHeard says that a member cannot be connected to but has a connection open.
-var ErrRefusedButAlive = errors.New("peercache: it refuses connections, but is there")
+// ErrRefusedButAlive means that a member refuses connections but may still be
+// running, for example because it has a connection open to this node.
+var ErrRefusedButAlive = errors.New("peercache: peer refuses connections but may still be running")
 
-// errGoneThere says that the address of a member refuses the connections of
-// another one, to which the member has none open.
-var errRelayRefused = errors.New("peercache: it refuses another member's connections, too")
+// errRelayRefused means that a member also refuses the relay's connections and
+// has no connection open to the relay.
+var errRelayRefused = errors.New("peercache: peer also refuses connections from the relay")
 
-// unreachedReply says why a forwarded request was not answered.
+// unreachedReply returns the reply that a relay sends when forwarding a request
+// failed with err.
 func unreachedReply(err error) mux.Reply {
 	var remote *mux.RemoteError
 	var call *mux.CallError
@@ -72,15 +85,15 @@ func unreachedReply(err error) mux.Reply {
 	return mux.Reply{Code: protocol.ReplyUnreachable, Body: protocol.EncodeUnreachable(u)}
 }
 
-// errUnreached says that a member that was to forward a request did not reach
-// the one it is for.
-var errRelayFailed = errors.New("peercache: not reached through another member either")
+// errRelayFailed means that a relay could not deliver a request to its
+// destination.
+var errRelayFailed = errors.New("peercache: relay could not reach peer")
 
-// readUnreached is the error that unreachedReply was made of, as the sender of
-// the request sees it.
+// readUnreached decodes a reply built by unreachedReply into an error for the
+// original sender of the request.
 func readUnreached(via ring.Member, reply *mux.Reply) error {
 	u := protocol.ReadUnreachable(reply.Body)
-	err := fmt.Errorf("%w: %s says: %s", errRelayFailed, via, u.Text)
+	err := fmt.Errorf("%w: %s reported: %s", errRelayFailed, via, u.Text)
 	switch u.Kind {
 	case protocol.UnreachableNotSent:
 		return &mux.CallError{Err: err}
@@ -95,7 +108,7 @@ func readUnreached(via ring.Member, reply *mux.Reply) error {
 	}
 }
 
-// whole is the body of a request in one piece.
+// fullBody returns req.Body followed by req.Tail as a single slice.
 func fullBody(req *mux.Request) []byte {
 	if len(req.Tail) == 0 {
 		return req.Body
@@ -103,22 +116,23 @@ func fullBody(req *mux.Request) []byte {
 	return slices.Concat(req.Body, req.Tail)
 }
 
-// What is known of a member when its address refuses connections.
+// Results of diagnoseRefusal.
 const (
-	refusedGone       = iota // its process is not there
-	refusedReachable         // its route names a way to it, or it takes connections again
-	refusedMaybeAlive        // it is there, or may be, and no member knows a way to it
+	refusedGone       = iota // the member's process has exited
+	refusedReachable         // the member is reachable directly or through a relay
+	refusedMaybeAlive        // the member may be running, but no route was found
 )
 
-// bulkPatience is p.Times.Silence, and silence, where something large is on its way, which holds up
-// what comes after it on a slow link.
+// bulkLinkTimeout replaces Timeouts.SilenceTimeout in link checks during a
+// large transfer, which delays the traffic behind it on a slow link.
 const bulkLinkTimeout = time.Second
 
-// A linkWatch is a request that takes its time.
+// A linkWatch periodically checks the link to a member while a slow request is
+// in flight.
 type linkWatch struct {
 	p        *Pool
 	m        ring.Member
-	interval time.Duration // between two checks
+	interval time.Duration // time between checks
 
 	mu    sync.Mutex
 	timer *time.Timer // guarded by mu; nil after stop
@@ -140,10 +154,10 @@ func (w *linkWatch) stop() {
 	w.timer = nil
 }
 
-// findThrough asks the other members whether they reach one. It returns the first
-// that does, or nil when all have said no or Times.Route is over. gone says then
-// that as far as the others know the member's process is not there; those that were
-// silent before have no say.
+// findRelay pings m through other members and returns the first member through
+// which m responds. It returns nil if all pings fail or Timeouts.Route passes.
+// In that case, gone reports whether the other members agree that m's process
+// has exited. Members that were already unresponsive are not consulted.
 func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring.Member, gone bool) {
 	ctx, cancel := p.Awake.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
@@ -161,7 +175,9 @@ func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring
 		case err != nil || other.Health.Unresponsive.Load():
 			continue
 		case other.route.via.Load() != nil:
-			gone = false // it may reach the member, but a way through two is found by the first of them
+			// o may be able to reach m, but is itself behind a relay. Routes
+			// with two hops are found by the first relay.
+			gone = false
 			continue
 		}
 		pending++
@@ -173,7 +189,7 @@ func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring
 				p.Suspect(o)
 			}
 			if err != nil && other.Calls.refusedSince(ctx, start) {
-				err = errRelayRefused // so is that one
+				err = errRelayRefused // the candidate relay has exited as well
 			}
 			results <- err
 		}) {
@@ -190,9 +206,11 @@ func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring
 	return nil, gone
 }
 
-// lookForRefused finds out what it means that the address of a member refuses
-// connections. A process that is gone keeps no connection open, and no other
-// member reaches it.
+// diagnoseRefusal determines why m refuses connections and returns refusedGone,
+// refusedReachable or refusedMaybeAlive. The process is considered gone only if
+// it has no connection open to this node and no other member can reach it.
+// Concurrent callers share a single diagnosis, and its result is cached
+// briefly.
 func (p *Pool) diagnoseRefusal(ctx context.Context, m ring.Member, r *Peer) int {
 	for {
 		r.route.mu.Lock()
@@ -200,7 +218,8 @@ func (p *Pool) diagnoseRefusal(ctx context.Context, m ring.Member, r *Peer) int 
 		case r.route.via.Load() != nil || r.Calls.Live.Load() != nil:
 			r.route.mu.Unlock()
 			return refusedReachable
-		case !r.route.verdictAt.Before(r.Calls.lastConnected()) && time.Since(r.route.verdictAt) < p.Timeouts.SilenceTimeout:
+		case !r.route.verdictAt.Before(r.Calls.lastConnected()) &&
+			time.Since(r.route.verdictAt) < p.Timeouts.SilenceTimeout:
 			defer r.route.mu.Unlock()
 			return r.route.verdict
 		case r.route.diagnosing == nil:
@@ -221,11 +240,12 @@ func (p *Pool) diagnoseRefusal(ctx context.Context, m ring.Member, r *Peer) int 
 	}
 }
 
-// askAboutRefused finds out what lookForRefused wants to know, and closes asking.
+// runRefusalDiagnosis performs the diagnosis for diagnoseRefusal, stores the
+// result in r.route and closes done.
 func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, done chan struct{}) {
 	start := time.Now()
 	r.Calls.resetBackoff(start)
-	r.Calls.connectAsync() // while the others are asked
+	r.Calls.connectAsync() // redial concurrently with the relay search
 	via, gone := p.searchRelay(ctx, m, r)
 	verdict := refusedMaybeAlive
 	dialCtx, cancel := p.Awake.WithTimeout(ctx, p.Timeouts.Route)
@@ -245,8 +265,8 @@ func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, 
 	close(done)
 }
 
-// setThrough sends what is for a member through another one, until it is reached
-// directly again.
+// setRelay routes traffic for m through the relay via until the direct link
+// recovers.
 func (p *Pool) setRelay(m ring.Member, r *Peer, via *ring.Member) {
 	r.route.mu.Lock()
 	first := r.route.via.Swap(via) == nil
@@ -254,9 +274,10 @@ func (p *Pool) setRelay(m ring.Member, r *Peer, via *ring.Member) {
 	r.route.mu.Unlock()
 	p.searchDone.Fire()
 	if first {
-		p.Log.Warn("a member is not reached directly", "peer", m.String(), "through", via.String())
+		p.Log.Warn("peer unreachable directly; using a relay", "peer", m.String(), "through", via.String())
 	}
-	// What is under way is asked again.
+	// Fail the calls in flight on the direct link so that they are retried
+	// through the relay.
 	r.Calls.drop()
 	r.group.drop()
 	if conn := r.Bulk.Live.Load(); conn == nil || conn.SinceLastRead() >= p.Timeouts.SilenceTimeout {
@@ -264,8 +285,9 @@ func (p *Pool) setRelay(m ring.Member, r *Peer, via *ring.Member) {
 	}
 }
 
-// watchLink has the link to a member checked while a request of some size takes
-// longer than silence. The caller ends that with the function returned.
+// watchLink periodically checks the link to m once a request of size bytes has
+// been in flight for longer than the silence timeout. The caller must call stop
+// when the request finishes.
 func (p *Pool) watchLink(m ring.Member, size int) (stop func()) {
 	timeout := p.Timeouts.SilenceTimeout
 	if IsBulk(size) {
@@ -274,8 +296,8 @@ func (p *Pool) watchLink(m ring.Member, size int) (stop func()) {
 	return p.watchLinkAfter(m, timeout, 0)
 }
 
-// watchLinkFrom is watchLink for a request that may take so long before the link is
-// checked, and has taken some of that.
+// watchLinkAfter is like watchLink, but takes an explicit timeout and the time
+// for which the request has already been in flight.
 func (p *Pool) watchLinkAfter(m ring.Member, timeout, elapsed time.Duration) (stop func()) {
 	w := &linkWatch{p: p, m: m, interval: min(timeout, p.Timeouts.SilenceTimeout)}
 	w.mu.Lock()
@@ -284,7 +306,7 @@ func (p *Pool) watchLinkAfter(m ring.Member, timeout, elapsed time.Duration) (st
 	return w.stop
 }
 
-// Suspected starts a check of the link to the member with the given name in gossip.
+// Suspected starts a link check for the member with the given gossip name.
 func (p *Pool) Suspected(name string) {
 	if incarnation, err := local.ParseIncarnation(name); err == nil {
 		if m, ok := p.View.Load().Find(incarnation); ok {
@@ -293,9 +315,9 @@ func (p *Pool) Suspected(name string) {
 	}
 }
 
-// CheckLink finds out in the background whether the link to a member is cut,
-// unless something came over it just now. While it is, another member through
-// which the member is reached is looked for, and the link is tried again.
+// CheckLink starts a background check of the direct link to m, unless data has
+// recently arrived on it. While the link is down, the check searches for a
+// relay and keeps retrying the link.
 func (p *Pool) CheckLink(m ring.Member) {
 	r, err := p.get(m.Incarnation, m.Addr)
 	if err != nil {
@@ -307,21 +329,24 @@ func (p *Pool) CheckLink(m ring.Member) {
 	p.ForceCheckLink(m, r)
 }
 
-// FollowStuck is CheckLink whatever came over the link just now.
+// ForceCheckLink is like CheckLink, but starts the check even if data has
+// recently arrived on the link.
 func (p *Pool) ForceCheckLink(m ring.Member, r *Peer) {
 	r.route.mu.Lock()
 	defer r.route.mu.Unlock()
 	p.startLinkCheckLocked(m, r)
 }
 
-// followLocked sees to it that a goroutine looks after the link to a member.
+// startLinkCheckLocked starts runLinkCheck for m unless it is already running.
+// r.route.mu must be held.
 func (p *Pool) startLinkCheckLocked(m ring.Member, r *Peer) {
 	if !r.route.checking {
 		r.route.checking = p.Go(func(ctx context.Context) { p.runLinkCheck(ctx, m, r) })
 	}
 }
 
-// followLink runs until a member answers directly or is in the view no more.
+// runLinkCheck pings m over the direct link until m responds or leaves the
+// view. While the pings fail, it maintains a relay for m.
 func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 	defer func() {
 		r.route.mu.Lock()
@@ -337,7 +362,8 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 		sent := time.Now()
 		pingResult := make(chan error, 1)
 		ping, cancel := context.WithTimeout(ctx, pingTimeout)
-		search, stopSearch := context.WithCancel(ctx) // for other ways, until the ping is answered
+		// The relay search is canceled as soon as the direct ping succeeds.
+		search, stopSearch := context.WithCancel(ctx)
 		if !p.Go(func(context.Context) {
 			_, err := p.callDirect(ping, r, mux.Request{Op: protocol.OpPing}, nil)
 			if err == nil {
@@ -360,7 +386,9 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 				p.diagnoseRefusal(ctx, m, r)
 			default:
 				if via, _ := p.searchRelay(search, m, r); via != nil {
-					if !ended { // it is there, and answers a member that has asked it later
+					// m responded through the relay. Give the direct ping, which was
+					// sent earlier, the rest of its timeout.
+					if !ended {
 						ended, err = p.waitError(ctx, pingResult, p.linkTimeout(r)-waited)
 					}
 					conn := r.Calls.Live.Load()
@@ -378,7 +406,7 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 		stopSearch()
 		if ended && err == nil {
 			if r.route.via.Load() != nil {
-				p.Log.Debug("a member is reached directly again", "peer", m.String())
+				p.Log.Debug("direct link to peer restored", "peer", m.String())
 			}
 			return
 		}
@@ -396,16 +424,17 @@ func (p *Pool) runLinkCheck(ctx context.Context, m ring.Member, r *Peer) {
 	}
 }
 
-// patienceWith is how long a ping over a link may stay unanswered that is not cut.
+// linkTimeout returns how long a direct ping to r may take before the link is
+// considered down.
 func (p *Pool) linkTimeout(r *Peer) time.Duration {
 	limit := p.Timeouts.SilenceTimeout
 	if p.Inbound.sinceBulk(r.Incarnation) < p.Timeouts.SilenceTimeout {
-		limit = bulkLinkTimeout // its answer lies behind something large
+		limit = bulkLinkTimeout // the reply may be queued behind a large transfer
 	}
 	return max(limit, p.silenceTimeout(r))
 }
 
-// leadsTo reports whether a member is reached through another one.
+// reachableVia reports whether r responds to a ping through the relay via.
 func (p *Pool) reachableVia(ctx context.Context, via ring.Member, r *Peer) bool {
 	ctx, cancel := context.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
@@ -413,7 +442,8 @@ func (p *Pool) reachableVia(ctx context.Context, via ring.Member, r *Peer) bool 
 	return err == nil
 }
 
-// waitError waits for an error, for some time in which this process is awake.
+// waitError waits up to d, not counting this process's scheduler lag, to
+// receive from errs. It reports whether a value was received.
 func (p *Pool) waitError(ctx context.Context, errs <-chan error, d time.Duration) (received bool, err error) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -427,7 +457,7 @@ func (p *Pool) waitError(ctx context.Context, errs <-chan error, d time.Duration
 			return false, nil
 		}
 	}
-	select { // it may have come while this process was late
+	select { // The result may have arrived while this goroutine was not scheduled.
 	case err := <-errs:
 		return true, err
 	default:
@@ -435,7 +465,8 @@ func (p *Pool) waitError(ctx context.Context, errs <-chan error, d time.Duration
 	}
 }
 
-// sendThrough sends a packet of gossip through another member, as well as it can.
+// sendVia sends a gossip packet to r through the relay via. Delivery is
+// asynchronous and best effort.
 func (p *Pool) sendVia(r *Peer, via *ring.Member, packet []byte) {
 	p.Go(func(ctx context.Context) {
 		ctx, cancel := context.WithTimeout(ctx, p.Timeouts.Failure/2)

@@ -18,7 +18,7 @@ const (
 	maxHeader     = 8 << 10
 )
 
-// NewServer returns the HTTP server of a node that listens itself.
+// NewServer returns the HTTP server for a node that has its own listener.
 func (in *Inbound) NewServer(handler http.Handler) *http.Server {
 	s := &http.Server{
 		Handler:           handler,
@@ -33,23 +33,25 @@ func (in *Inbound) NewServer(handler http.Handler) *http.Server {
 	return s
 }
 
-// Listen has a server accept connections until it is closed. A nil config: without TLS.
+// Listen serves s on listener in the background until s is closed. It uses TLS
+// if config is not nil.
 func (in *Inbound) Listen(s *http.Server, listener net.Listener, config *tls.Config) {
 	listener = comparableListener{listener}
 	if config != nil {
 		listener = tls.NewListener(listener, config)
 	}
-	task.Call(in.Callbacks, task.Func{Name: "the Listener's Accept"}, func() struct{} {
+	task.Call(in.Callbacks, task.Func{Name: "Listener.Accept"}, func() struct{} {
 		if err := s.Serve(listener); in.Ctx.Err() == nil {
-			in.Error("this node accepts no connections any more", "err", err)
+			in.Error("stopped accepting peer connections", "err", err)
 		}
 		return struct{}{}
 	}, func(p *task.PanicError) {
-		in.Error("this node accepts no connections any more", "err", p, p.Attrs())
+		in.Error("stopped accepting peer connections", "err", p, p.Attrs())
 	})
 }
 
-// A comparableListener's connections can be keys of a map.
+// A comparableListener wraps accepted connections where necessary so that they
+// can be used as map keys.
 type comparableListener struct{ net.Listener }
 
 // Accept implements [net.Listener].
@@ -61,8 +63,8 @@ func (l comparableListener) Accept() (net.Conn, error) {
 	return conn, err
 }
 
-// quietWriter passes what net/http complains about, such as garbage on the
-// port, to the log where it does not alarm.
+// debugLogWriter logs net/http's error messages, such as reports of malformed
+// requests, at debug level.
 type debugLogWriter struct{ log *slog.Logger }
 
 // Write implements [io.Writer].

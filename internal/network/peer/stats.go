@@ -8,8 +8,8 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Stats are what is known of the connections to a member, as [peercache.PeerStats] has
-// them.
+// Stats describes the connections to a member. The fields are documented on
+// [peercache.PeerStats].
 type Stats struct {
 	Connected         bool
 	Via               string
@@ -30,7 +30,7 @@ type Stats struct {
 	Time              stats.Histogram
 }
 
-// Stats returns what is known of the connections to a member.
+// Stats returns connection and request statistics for m.
 func (p *Pool) Stats(m ring.Member) Stats {
 	s := Stats{}
 	s.ClockOffset, _ = p.Skew.PeerOffset(m.Incarnation)
@@ -42,7 +42,9 @@ func (p *Pool) Stats(m ring.Member) Stats {
 	}
 	for _, c := range r.connectors() {
 		conn, err := c.state()
-		if err != nil && c != &r.group { // that one may never be tried again
+		// The group connection may never be redialed, so its error can be
+		// stale.
+		if err != nil && c != &r.group {
 			s.Err = err
 		}
 		if conn != nil {
@@ -74,7 +76,8 @@ func (s *Stats) add(conn *mux.Conn) {
 	}
 }
 
-// Heard returns when something last came from each peer over its connections.
+// LastHeard returns when data last arrived on each peer's inbound connections,
+// by incarnation.
 func (in *Inbound) LastHeard() map[uint64]time.Time {
 	in.mu.Lock()
 	defer in.mu.Unlock()

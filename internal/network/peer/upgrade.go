@@ -18,29 +18,37 @@ import (
 )
 
 const (
-	// UpgradeToken is what an HTTP connection is upgraded to. The protocol's
-	// version is agreed on by the handshake that follows.
+	// UpgradeToken is the value of the HTTP Upgrade header. The protocol
+	// version is negotiated in the handshake that follows the upgrade.
 	UpgradeToken = "peercache/1"
-	ConnectPath  = "v1/connect"
+	// ConnectPath is the path of the upgrade endpoint, relative to Config.Path.
+	ConnectPath = "v1/connect"
 
-	maxResponseHeader  = 8 << 10
-	maxRefusalText     = 256
-	refusalTextTimeout = 250 * time.Millisecond // what follows a refusal's header later is not waited for
+	maxResponseHeader = 8 << 10
+	maxRefusalText    = 256
+	// refusalTextTimeout bounds reading the body of an HTTP error response.
+	refusalTextTimeout = 250 * time.Millisecond
 )
 
-var errNoConn = errors.New("neither a connection nor an error came of it")
+var errNoConn = errors.New("dialer returned a nil connection and a nil error")
 
-// A Config is what connections between peers are made with.
+// Config holds the settings for connections between peers.
 type Config struct {
-	Path          string                                                               // before ConnectPath
-	Secret        string                                                               // empty: none
-	AcceptSecrets []string                                                             // accepted as well
-	TLS           *tls.Config                                                          // nil: plain TCP
-	Dial          func(ctx context.Context, network, address string) (net.Conn, error) // nil: a net.Dialer
+	// Path is the URL path prefix that precedes ConnectPath.
+	Path string
+	// Secret is the shared secret for authentication, or "" for none.
+	Secret string
+	// AcceptSecrets lists additional secrets that peers may authenticate with.
+	AcceptSecrets []string
+	// TLS is the TLS configuration, or nil for plain TCP.
+	TLS *tls.Config
+	// Dial opens network connections. If it is nil, a net.Dialer is used.
+	Dial func(ctx context.Context, network, address string) (net.Conn, error)
 }
 
-// dialUpgraded connects to addr, speaks TLS where configured, and upgrades the
-// connection. ctx bounds all of it. timeout is that of the heartbeats.
+// dialUpgraded connects to addr, performs the TLS handshake if TLS is
+// configured, and upgrades the HTTP connection. ctx bounds all of these steps.
+// timeout is the heartbeat timeout.
 func (c *Config) dialUpgraded(ctx context.Context, addr string, timeout time.Duration) (net.Conn, error) {
 	dial := c.Dial
 	if dial == nil {
@@ -58,7 +66,7 @@ func (c *Config) dialUpgraded(ctx context.Context, addr string, timeout time.Dur
 	if c.TLS != nil {
 		conn = tls.Client(conn, c.clientTLS(addr))
 	}
-	// Ends whatever the connection is doing when ctx ends.
+	// Interrupt any blocked read or write when ctx is done.
 	stop := context.AfterFunc(ctx, func() { conn.SetDeadline(time.Unix(1, 0)) })
 	upgraded, err := c.upgrade(ctx, conn, addr)
 	if !stop() && err == nil {
@@ -67,7 +75,7 @@ func (c *Config) dialUpgraded(ctx context.Context, addr string, timeout time.Dur
 	if err != nil {
 		conn.Close()
 		if ctx.Err() != nil && task.IsTimeout(err) {
-			err = fmt.Errorf("no answer: %w", context.Cause(ctx))
+			err = fmt.Errorf("no response: %w", context.Cause(ctx))
 		}
 		return nil, err
 	}
@@ -93,7 +101,8 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.C
 	}
 	request := "GET " + c.Path + ConnectPath + " HTTP/1.1\r\nHost: " + addr +
 		"\r\nConnection: Upgrade\r\nUpgrade: " + UpgradeToken + "\r\n\r\n"
-	// A peer that refuses may close before it has read, and has said why before that.
+	// Ignore write errors. A peer that rejects the request may close the
+	// connection before reading it, and its response explains the reason.
 	_, _ = io.WriteString(conn, request)
 	limited := &io.LimitedReader{R: conn, N: maxResponseHeader}
 	br := bufio.NewReader(limited)
@@ -102,7 +111,7 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.C
 	}
 	response, err := http.ReadResponse(br, &http.Request{Method: http.MethodGet})
 	if err != nil && limited.N == 0 {
-		return nil, fmt.Errorf("no HTTP answer: its header is longer than %d bytes", maxResponseHeader)
+		return nil, fmt.Errorf("invalid HTTP response: header is longer than %d bytes", maxResponseHeader)
 	}
 	if err != nil {
 		return nil, explainNoResponse(err)
@@ -116,50 +125,56 @@ func (c *Config) upgrade(ctx context.Context, conn net.Conn, addr string) (net.C
 	return withPrefix(conn, early), nil
 }
 
-// switched reports whether a response says that frames follow, and nothing else.
+// switched reports whether r is a valid 101 response that upgrades to exactly
+// UpgradeToken.
 func switched(r *http.Response) bool {
 	to := r.Header["Upgrade"]
 	return r.StatusCode == http.StatusSwitchingProtocols && r.ProtoAtLeast(1, 1) &&
 		len(to) == 1 && strings.EqualFold(to[0], UpgradeToken) && hasToken(r.Header["Connection"], "Upgrade")
 }
 
-// tlsAlert is the first byte of what TLS says to a client that does not speak it.
+// tlsAlert is the record type of a TLS alert, the first byte that a TLS server
+// sends in response to a plaintext request.
 const tlsAlert = 21
 
-var errPeerHasTLS = errors.New("the other end speaks TLS and this node does not (Config.TLS)")
+var errPeerHasTLS = errors.New("peer uses TLS but this node does not (Config.TLS)")
 
-// explainNoAnswer says what it means when there was no answer of HTTP.
+// explainNoResponse describes the likely cause of err, a failure to read the
+// HTTP response.
 func explainNoResponse(err error) error {
 	var header tls.RecordHeaderError
 	switch {
 	case errors.As(err, &header):
-		return fmt.Errorf("the other end does not speak TLS and this node does (Config.TLS): %w", err)
+		return fmt.Errorf("this node uses TLS but the peer does not (Config.TLS): %w", err)
 	case mux.IsHangup(err):
 		return errHangup
 	default:
-		return fmt.Errorf("no HTTP answer: %w", err)
+		return fmt.Errorf("no valid HTTP response: %w", err)
 	}
 }
 
-var errHangup = errors.New("the other end closed the connection")
+var errHangup = errors.New("connection closed by peer")
 
 func (c *Config) explainStatus(response *http.Response, text string) error {
 	switch {
 	case response.StatusCode == http.StatusBadRequest && c.TLS == nil && strings.Contains(text, "HTTPS"):
 		return errPeerHasTLS
 	case response.StatusCode == http.StatusNotFound:
-		return fmt.Errorf("no peer answers at %s%s there (Config.Path): %s: %q", c.Path, ConnectPath, status(response), text)
+		return fmt.Errorf("no peercache endpoint at %s%s (Config.Path): %s: %q",
+			c.Path, ConnectPath, status(response), text)
 	default:
-		return fmt.Errorf("the other end did not upgrade to %s: %s: %q", UpgradeToken, status(response), text)
+		return fmt.Errorf("server did not upgrade to %s: %s: %q", UpgradeToken, status(response), text)
 	}
 }
 
-// status is a response's status in words that are not the other end's.
+// status formats the response's status code with its standard text. It ignores
+// the status text sent by the server, which is untrusted.
 func status(response *http.Response) string {
 	return strings.TrimSpace(fmt.Sprint(response.StatusCode, " ", http.StatusText(response.StatusCode)))
 }
 
-// withPrefix returns a connection on which some bytes come before all others.
+// withPrefix returns a connection whose reads return early before reading from
+// conn.
 func withPrefix(conn net.Conn, early []byte) net.Conn {
 	if len(early) == 0 {
 		return conn
@@ -167,7 +182,8 @@ func withPrefix(conn net.Conn, early []byte) net.Conn {
 	return &prefixedConn{Conn: conn, prefix: bytes.NewReader(early)}
 }
 
-// prefixedConn is a connection of which some bytes were read already.
+// prefixedConn is a connection that replays bytes that were already buffered
+// from it.
 type prefixedConn struct {
 	net.Conn
 	prefix *bytes.Reader
@@ -181,7 +197,8 @@ func (c *prefixedConn) Read(p []byte) (int, error) {
 	return c.Conn.Read(p)
 }
 
-// NetConn returns the connection below TLS, as [tls.Conn] does.
+// NetConn returns the underlying connection, unwrapping TLS like
+// [tls.Conn.NetConn].
 func (c *prefixedConn) NetConn() net.Conn {
 	if t, ok := c.Conn.(interface{ NetConn() net.Conn }); ok {
 		return t.NetConn()
@@ -189,8 +206,9 @@ func (c *prefixedConn) NetConn() net.Conn {
 	return c.Conn
 }
 
-// channelOf returns what only the two ends of a TLS connection know (RFC 9266), if there is a
-// Secret that is to be bound to it, or nil without TLS.
+// channelBinding returns the TLS channel binding (RFC 9266) of conn, which ties
+// the proof of the secret to this TLS session. It returns nil if conn does not
+// use TLS or no secret is configured.
 func (c *Config) channelBinding(conn net.Conn) ([]byte, error) {
 	if p, ok := conn.(*prefixedConn); ok {
 		conn = p.Conn
@@ -202,13 +220,14 @@ func (c *Config) channelBinding(conn net.Conn) ([]byte, error) {
 	state := t.ConnectionState()
 	channel, err := state.ExportKeyingMaterial("EXPORTER-Channel-Binding", nil, 32)
 	if err != nil {
-		return nil, fmt.Errorf("Config.Secret cannot be bound to a TLS connection of this kind (it takes TLS 1.3, set MinVersion of Config.TLS): %w", err)
+		return nil, fmt.Errorf("Config.Secret cannot be bound to this TLS connection "+
+			"(TLS 1.3 is required; set MinVersion in Config.TLS): %w", err)
 	}
 	return channel, nil
 }
 
-// breakConn closes a connection without saying goodbye: TLS would wait for
-// room to do so, up to seconds where the other end does not read.
+// abortConn closes conn without sending a TLS close_notify alert, which can
+// block for seconds if the peer is not reading.
 func abortConn(conn net.Conn) {
 	if t, ok := conn.(interface{ NetConn() net.Conn }); ok {
 		t.NetConn().Close()
@@ -216,41 +235,49 @@ func abortConn(conn net.Conn) {
 	conn.Close()
 }
 
-// A requestFault is why a request is not upgraded, and how it is answered.
+// An upgradeRejection describes why an HTTP request cannot be upgraded.
 type upgradeRejection struct {
 	status int
-	text   string // for the client
-	reason string // for the log
+	text   string // response body for the client
+	reason string // reason for logging
 }
 
-// checkUpgrade reports what keeps a request from being upgraded (RFC 9110, section 7.8), or nil.
-// The sender of Upgrade has to name it in Connection. Otherwise it comes from a proxy that passed
-// on what was not meant for it. From a client that speaks HTTP/1.0 Upgrade does not count at all.
+// checkUpgrade returns nil if r is a valid upgrade request (RFC 9110, section
+// 7.8), or else the reason for rejecting it. The Connection header must list
+// Upgrade, since otherwise a proxy has forwarded a hop-by-hop header by
+// mistake. The Upgrade header is not valid in HTTP/1.0.
 func checkUpgrade(r *http.Request) *upgradeRejection {
 	other := func(text, reason string) *upgradeRejection {
-		return &upgradeRejection{http.StatusUpgradeRequired, "this node speaks " + UpgradeToken + text, reason}
+		return &upgradeRejection{
+			http.StatusUpgradeRequired, "expected an upgrade to " + UpgradeToken + text, reason,
+		}
 	}
 	switch {
 	case r.ProtoMajor > 1:
-		return &upgradeRejection{http.StatusNotImplemented, "peers connect with HTTP/1.1", "asked over " + r.Proto}
+		return &upgradeRejection{
+			http.StatusNotImplemented, "peer connections require HTTP/1.1", "request used " + r.Proto,
+		}
 	case r.Method != http.MethodGet:
 		return &upgradeRejection{http.StatusMethodNotAllowed, "GET only", "method " + r.Method}
 	case !r.ProtoAtLeast(1, 1):
-		return other(", and peers connect with HTTP/1.1", "asked over "+r.Proto)
+		return other(" over HTTP/1.1", "request used "+r.Proto)
 	case !hasToken(r.Header["Upgrade"], UpgradeToken):
-		return other("", "asked for another protocol")
+		return other("", "unsupported upgrade protocol")
 	case !hasToken(r.Header["Connection"], "Upgrade"):
-		return other(", and peers say Connection: Upgrade", "asked without Connection: Upgrade")
+		return other(" with the header Connection: Upgrade", "missing Connection: Upgrade header")
 	case r.ContentLength != 0 || len(r.TransferEncoding) > 0:
-		// What comes next would be the body to one reader and frames to another.
-		return &upgradeRejection{http.StatusBadRequest, "a request to be upgraded has no body", "asked with a body"}
+		// The bytes after the header would be ambiguous, since they could be
+		// parsed either as the body or as frames.
+		return &upgradeRejection{
+			http.StatusBadRequest, "upgrade request must not have a body", "request has a body",
+		}
 	default:
 		return nil
 	}
 }
 
-// hasToken reports whether a header's values, which are lists, have a token,
-// however it is written.
+// hasToken reports whether the comma-separated header values contain token,
+// ignoring case.
 func hasToken(values []string, token string) bool {
 	for _, value := range values {
 		for part := range strings.SplitSeq(value, ",") {
@@ -262,7 +289,7 @@ func hasToken(values []string, token string) bool {
 	return false
 }
 
-// answer tells the client.
+// write sends the rejection as an HTTP error response.
 func (f *upgradeRejection) write(w http.ResponseWriter) {
 	switch f.status {
 	case http.StatusMethodNotAllowed:
@@ -274,15 +301,17 @@ func (f *upgradeRejection) write(w http.ResponseWriter) {
 	http.Error(w, "peercache: "+f.text, f.status)
 }
 
-// takeOver takes the connection of a request that may be upgraded, and what was
-// read of it already. An error was told to the client.
+// hijack takes over the connection behind w and returns it along with any bytes
+// that the server has already buffered. On failure, it sends an error response
+// to the client.
 func hijack(w http.ResponseWriter) (conn net.Conn, early []byte, err error) {
 	conn, buffered, err := http.NewResponseController(w).Hijack()
 	if err != nil {
-		http.Error(w, "peercache: the server that this node is mounted in does not let go of connections (http.Hijacker)", http.StatusNotImplemented)
+		http.Error(w, "peercache: HTTP server does not support connection hijacking (http.Hijacker)",
+			http.StatusNotImplemented)
 		return nil, nil, err
 	}
-	// The server's timeouts were for a request; this is a connection now.
+	// Clear the deadlines that the HTTP server set for the request.
 	conn.SetDeadline(time.Time{})
 	if n := buffered.Reader.Buffered(); n > 0 {
 		early, _ = buffered.Reader.Peek(n)
@@ -291,16 +320,20 @@ func hijack(w http.ResponseWriter) (conn net.Conn, early []byte, err error) {
 	return conn, early, nil
 }
 
-var errNoHijack = errors.New("the HTTP server does not let go of connections; mount the node outside of wrappers such as http.TimeoutHandler")
+var errNoHijack = errors.New("HTTP server does not support connection hijacking; " +
+	"mount the node outside of wrappers such as http.TimeoutHandler")
 
-// confirmUpgrade sends the answer after which both ends speak frames.
+// confirmUpgrade sends the 101 Switching Protocols response.
 func confirmUpgrade(conn net.Conn) error {
-	_, err := io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: "+UpgradeToken+"\r\n\r\n")
+	_, err := io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\n"+
+		"Connection: Upgrade\r\nUpgrade: "+UpgradeToken+"\r\n\r\n")
 	return err
 }
 
-// WarnOpen says once, at the start, that anybody may be a peer who reaches the node. One without a listener is served
-// by the program at the address that it announces, beside what that server is for.
+// WarnIfUnauthenticated logs a warning if the peer port is exposed and requires
+// neither a secret nor client certificates. It is called once at startup. If
+// listener is nil, the node is mounted in the application's HTTP server, and
+// the advertised address is checked instead.
 func (in *Inbound) WarnIfUnauthenticated(listener net.Listener, advertised string) {
 	at, open := advertised, advertised != "" && !IsLoopback(advertised)
 	if listener != nil {
@@ -309,6 +342,6 @@ func (in *Inbound) WarnIfUnauthenticated(listener net.Listener, advertised strin
 	if !open || in.p.link.Secret != "" || verifiesClientCerts(in.p.link.TLS) {
 		return
 	}
-	in.Warn("whoever reaches this port can read and change what is cached: there is neither a Secret nor client certificates "+
+	in.Warn("peer port is unauthenticated; anyone who can connect can read and modify cached data "+
 		"(Config.Secret, Config.TLS; SECURITY.md)", "listen", at)
 }

@@ -11,10 +11,10 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// scripted is a connection on which the other end says what was written down,
-// whatever it is told.
+// scriptedConn is a fake connection that returns a fixed response and records
+// the bytes written to it.
 type scriptedConn struct {
-	net.Conn // nil: nothing else is asked of it
+	net.Conn // nil, because no other methods are called
 	response *bytes.Reader
 	written  bytes.Buffer
 }
@@ -39,11 +39,12 @@ func TestUpgradeLimitsHeaderSize(t *testing.T) {
 	conn := &scriptedConn{response: bytes.NewReader([]byte("HTTP/1.1 101 x\r\n" + strings.Repeat("A: b\r\n", maxResponseHeader)))}
 	size := conn.response.Len()
 	_, err := c.upgrade(t.Context(), conn, "a:1")
-	require.ErrorContains(t, err, "its header is longer than 8192 bytes")
+	require.ErrorContains(t, err, "header is longer than 8192 bytes")
 	require.LessOrEqual(t, size-conn.response.Len(), maxResponseHeader)
 }
 
-// An answer that promises something else than frames is none.
+// TestUpgradeRejectsInvalidResponses checks that the client accepts only a 101
+// response that upgrades to exactly the peercache protocol.
 func TestUpgradeRejectsInvalidResponses(t *testing.T) {
 	c := Config{Path: "/_peercache/"}
 	for response, good := range map[string]bool{
@@ -79,13 +80,14 @@ func FuzzUpgradeResponse(f *testing.F) {
 	f.Fuzz(func(t *testing.T, response []byte) {
 		conn := &scriptedConn{response: bytes.NewReader(response)}
 		upgraded, err := c.upgrade(t.Context(), conn, "a:1")
-		require.LessOrEqual(t, len(response)-conn.response.Len(), maxResponseHeader, "no more is read than a header may have")
+		require.LessOrEqual(t, len(response)-conn.response.Len(), maxResponseHeader, "must not read beyond the header limit")
 		if err != nil {
 			require.Nil(t, upgraded)
 			require.LessOrEqual(t, len(err.Error()), 4*maxResponseHeader)
 			return
 		}
-		// What follows the header, and nothing but that, is the peer's.
+		// The upgraded connection must return exactly the bytes after the
+		// header.
 		end := bytes.Index(bytes.ReplaceAll(response, []byte("\r\n"), []byte("\n")), []byte("\n\n"))
 		require.NotEqual(t, -1, end)
 		rest, err := io.ReadAll(upgraded)

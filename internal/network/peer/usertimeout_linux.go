@@ -8,20 +8,24 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// unreadFactor is how many times the heartbeats' timeout the kernel waits before it breaks a
-// connection. It counts the time in which the peer acknowledges everything and reads nothing as well:
+// userTimeoutFactor is TCP_USER_TIMEOUT as a multiple of the heartbeat timeout.
+// The kernel also counts time in which the peer acknowledges packets but does
+// not read from its socket, so a shorter timeout would cause this failure:
 //
-//  1. Thousands of callers ask at once, and the peer's process does not come to read for two
-//     seconds. 2. The kernel breaks the connection, and the calls on it fail. 3. What the peer loads
-//     for them is loaded once more.
+//  1. Thousands of callers send requests at once, and the peer's process does
+//     not get to read for two seconds.
+//  2. The kernel closes the connection, and the calls on it fail.
+//  3. The calls are retried, and the keys that the peer was loading are loaded
+//     again.
 //
-// So where this side waits for something, mux.Options.Silence strikes first: it knows when a process was late.
+// With this factor, mux.Options.SilenceTimeout expires first whenever a reply
+// is outstanding. Unlike the kernel's timeout, it accounts for scheduler lag.
 const userTimeoutFactor = 5
 
-// boundUnacknowledged bounds how long what is written to a connection may stay
-// unacknowledged before the kernel breaks it, where conn is a socket or is made
-// of one. Else the kernel would send it again for a quarter of an hour, at times
-// that are farther and farther apart. timeout is that of the heartbeats.
+// boundUnacknowledged sets TCP_USER_TIMEOUT on conn's underlying socket, if it
+// has one, to limit how long written data may remain unacknowledged. By
+// default, the kernel retransmits with exponential backoff for about 15
+// minutes. timeout is the heartbeat timeout.
 func boundUnacknowledged(conn net.Conn, timeout time.Duration) {
 	if below, ok := conn.(interface{ NetConn() net.Conn }); ok {
 		conn = below.NetConn()
@@ -34,8 +38,10 @@ func boundUnacknowledged(conn net.Conn, timeout time.Duration) {
 	if err != nil {
 		return
 	}
-	// Where it cannot be set, mux.Options.Silence does as well, if not in all cases.
+	// Errors are ignored because mux.Options.SilenceTimeout detects most dead
+	// connections without this option.
 	raw.Control(func(fd uintptr) {
-		unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(max(userTimeoutFactor*timeout.Milliseconds(), 1)))
+		millis := int(max(userTimeoutFactor*timeout.Milliseconds(), 1))
+		unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, millis)
 	})
 }

@@ -13,8 +13,8 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// TestLostPacketsBreakNoConnection: the kernel gives up a connection only when what was sent stays unacknowledged for
-// much longer than it takes to send it again.
+// TestTCPUserTimeout checks that peer connections have a TCP_USER_TIMEOUT that
+// is long enough for lost packets to be retransmitted.
 func TestTCPUserTimeout(t *testing.T) {
 	var mu sync.Mutex
 	var made []*net.TCPConn
@@ -47,7 +47,7 @@ func TestTCPUserTimeout(t *testing.T) {
 			require.NoError(t, err)
 			require.Equal(t, 10*time.Second, time.Duration(ms)*time.Millisecond)
 		}) != nil {
-			continue // it was closed
+			continue // the connection is already closed
 		}
 	}
 	require.NotZero(t, checked)

@@ -7,5 +7,6 @@ import (
 	"time"
 )
 
-// boundUnacknowledged does nothing: the bound is mux.Options.Silence here.
+// boundUnacknowledged is a no-op on this platform. Dead connections are
+// detected only by mux.Options.SilenceTimeout.
 func boundUnacknowledged(net.Conn, time.Duration) {}
