@@ -10,13 +10,19 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// clearsAtOnce is how many keys are deleted at a time.
+// maxConcurrentWrites limits the number of concurrent writes issued by one
+// Clear or Restore call.
 const maxConcurrentWrites = 64
 
-// Clear deletes all keys that a cache has now, and has nothing kept that is being loaded.
+// Clear deletes every key currently in the cache and invalidates the loads in
+// flight, so that their results are not stored.
 //
-// The primaries delete what they have, and then all members evict the rest. Both steps go by one epoch, or are repeated
-// for what is evictable: a new primary may bring a copy to all holders that the one before it had evicted.
+// It works in two steps. First the primaries delete the keys they store. Then
+// every member evicts its remaining evictable entries, which their primaries
+// may have evicted earlier. If the epoch changes between the start of the first
+// step and the end of the second, both are repeated for evictable entries,
+// because a new primary may re-replicate an entry that its predecessor had
+// evicted.
 func (l *Caches) Clear(ctx context.Context, cache string) error {
 	if err := l.abandoned.BeforeClear(ctx, cache); err != nil {
 		return err
@@ -26,14 +32,17 @@ func (l *Caches) Clear(ctx context.Context, cache string) error {
 		if err := l.deleteAll(ctx, cache, retry); err != nil {
 			return err
 		}
-		endEpoch, err := l.evictAll(ctx, cache) // last, when no load from before is kept any more
+		// Evict last, once loads that started before Clear can no longer be
+		// stored.
+		endEpoch, err := l.evictAll(ctx, cache)
 		if err != nil || startPlacement != nil && startPlacement.epochNumber() == endEpoch {
 			return err
 		}
 	}
 }
 
-// deleteAll deletes each key of a cache once that its primary has.
+// deleteAll scans the cache on the primaries and deletes each key once. If
+// onlyEvictable is set, it skips entries that are not evictable.
 func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool) error {
 	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache, Limit: protocol.MaxScanKeys}, ForClear: true}
 	for {
@@ -48,7 +57,8 @@ func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool
 				continue
 			}
 			g.Go(func() error {
-				_, err := l.Change(ctx, &protocol.LinearWrite{LinearEntry: protocol.LinearEntry{CacheKey: e.CacheKey, Flags: protocol.FlagTombstone}})
+				tombstone := protocol.LinearEntry{CacheKey: e.CacheKey, Flags: protocol.FlagTombstone}
+				_, err := l.Change(ctx, &protocol.LinearWrite{LinearEntry: tombstone})
 				return err
 			})
 		}
@@ -59,8 +69,10 @@ func (l *Caches) deleteAll(ctx context.Context, cache string, onlyEvictable bool
 	}
 }
 
-// evictAll has all members that may answer drop what they can of a cache: a primary that has evicted a value does not
-// know any more that others have it. It returns the epoch in which they did.
+// evictAll makes every member that may serve reads drop its evictable entries
+// of the cache, and returns the epoch in which they all did so. This is
+// necessary because a primary that has evicted a value has no record that
+// replicas still store it.
 func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err error) {
 	for start := l.Clock.Elapsed(); ; {
 		changed := l.Group.Changed()
@@ -72,7 +84,11 @@ func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err 
 			var wg sync.WaitGroup
 			for _, m := range p.possibleReaders() {
 				wg.Go(func() {
-					a, err := l.listAt(ctx, m, &protocol.LinearScan{Epoch: p.epochNumber(), Scan: protocol.Scan{Cache: cache}, ForClear: true})
+					a, err := l.scanAt(ctx, m, &protocol.LinearScan{
+						Epoch:    p.epochNumber(),
+						Scan:     protocol.Scan{Cache: cache},
+						ForClear: true,
+					})
 					if err != nil || len(a.Rejected) > 0 {
 						incomplete.Store(true)
 					}
@@ -86,16 +102,22 @@ func (l *Caches) evictAll(ctx context.Context, cache string) (epoch uint64, err 
 	}
 }
 
-// evictShards drops what can be loaded again of a cache. It returns the shards that this member has yet to get, or holds
-// by another epoch than the asker's.
+// evictShards drops the evictable entries of the cache named in q. It returns
+// the shards that it could not process because they are still syncing or are in
+// a different epoch than the request.
 //
-// What a primary has was written after Clear began. What is pending elsewhere may be older: its note can be late.
-func (l *Caches) evictShards(q *protocol.LinearScan) (refused []int) {
+// Shards for which this member is the primary are skipped, since their entries
+// were written after Clear started. On a replica, pending entries are dropped
+// as well: they may predate the Clear, because commit notifications can be
+// delayed.
+func (l *Caches) evictShards(q *protocol.LinearScan) (rejected []int) {
 	for shardID := range l.shards {
 		sh := &l.shards[shardID]
 		sh.mu.Lock()
-		if p := l.placement.Load(); p == nil || p.epochNumber() != q.Epoch || sh.epoch != q.Epoch || sh.since != 0 && !sh.synced {
-			refused = append(refused, shardID)
+		p := l.placement.Load()
+		syncing := sh.since != 0 && !sh.synced
+		if p == nil || p.epochNumber() != q.Epoch || sh.epoch != q.Epoch || syncing {
+			rejected = append(rejected, shardID)
 		} else if !p.isPrimary(l.Incarnation, shardID) {
 			for n, e := range sh.entries {
 				if n.Cache == q.Cache && (e.evictable() || e.previous != nil && e.previous.evictable()) {
@@ -105,5 +127,5 @@ func (l *Caches) evictShards(q *protocol.LinearScan) (refused []int) {
 		}
 		sh.mu.Unlock()
 	}
-	return refused
+	return rejected
 }

@@ -16,13 +16,15 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// What callers of this process ask for.
+// This file implements the coordinator side of reads, writes and loads.
 
-// A Loader makes the value of a key that has none, as a cell without name and stamp. It is called in a goroutine of its
-// own.
+// A Loader produces the value of a missing key. The key and version of the
+// returned entry are left unset. A Loader is called in its own goroutine.
 type Loader func(ctx context.Context) (protocol.LinearEntry, error)
 
-// stopped returns why a caller that began to ask at a time has to give up. Nil: it has not.
+// checkRetry returns nil if a request that began at start may be retried.
+// Otherwise it returns the reason to stop: cancellation, shutdown, quorum loss
+// or timeout.
 func (l *Caches) checkRetry(ctx context.Context, start time.Duration) error {
 	switch {
 	case ctx.Err() != nil:
@@ -30,25 +32,27 @@ func (l *Caches) checkRetry(ctx context.Context, start time.Duration) error {
 	case l.Ctx.Err() != nil:
 		return protocol.ErrClosed
 	case l.Group.QuorumLost():
-		return fmt.Errorf("%w: %s is cut off from the majority of the cluster, or that is gone (Node.Group)", protocol.ErrUnavailable, l.Self())
+		return fmt.Errorf("%w: %s cannot reach a majority of the cluster (see Node.Group)",
+			protocol.ErrUnavailable, l.Self())
 	case l.Clock.Elapsed()-start > l.Timeout:
 		return errTimeout
 	}
 	return nil
 }
 
-var errTimeout = fmt.Errorf("%w: no owner answers", protocol.ErrUnavailable)
+var errTimeout = fmt.Errorf("%w: timed out waiting for an owner", protocol.ErrUnavailable)
 
-// A Got is what there is of a key.
+// A GetResult is the result of [Caches.Get].
 type GetResult struct {
 	protocol.LinearEntry
-	Found  bool // there is a value
-	Local  bool // this member held it
-	Loaded bool // this call had it loaded
+	Found  bool // whether the key has a value
+	Local  bool // whether the read was served from local memory
+	Loaded bool // whether this call ran the loader
 }
 
-// Get returns what the cluster holds of a key, or else what the loader makes, unless that is nil. The value is shared
-// with others.
+// Get reads a key. If the key is missing and loader is not nil, Get loads it,
+// or waits for a load that is already in flight. The returned value is shared
+// and must not be modified.
 func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (got GetResult, err error) {
 	shardID := shardOf(n)
 	q := protocol.LinearGet{CacheKey: n}
@@ -62,12 +66,15 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 		}
 	}
 	restarts := 0
-	err = l.callOwners(ctx, shardID, true, func(p *placement, to ring.Member, primaryOnly bool) (protocol.Response, error) {
+	err = l.callOwners(ctx, shardID, true, func(
+		p *placement, to ring.Member, primaryOnly bool,
+	) (protocol.Response, error) {
 		q.Generation, q.Epoch, q.PrimaryOnly = p.Generation, p.epochNumber(), primaryOnly
-		if other, _ := l.pickOwner(p, shardID, primaryOnly, to.Incarnation); !primaryOnly && other.Incarnation != to.Incarnation {
-			return l.findHedged(ctx, to, other, &q)
+		other, _ := l.pickOwner(p, shardID, primaryOnly, to.Incarnation)
+		if !primaryOnly && other.Incarnation != to.Incarnation {
+			return l.readHedged(ctx, to, other, &q)
 		}
-		return l.findAt(ctx, to, &q)
+		return l.readAt(ctx, to, &q)
 	}, func(a *protocol.Response) error {
 		switch a.Kind {
 		case protocol.ResponseLoad:
@@ -95,14 +102,16 @@ func (l *Caches) Get(ctx context.Context, n protocol.CacheKey, loader Loader) (g
 	return got, err
 }
 
-// Change has the primary of a key decide a write, and returns the key's new version.
-// A write whose outcome remains unknown never overtakes a later write of this node;
-// see package fence.
+// Change sends a write to the key's primary and returns the key's new version.
+// A write whose outcome remains unknown never overtakes a later write from this
+// node; see package fence.
 func (l *Caches) Change(ctx context.Context, q *protocol.LinearWrite) (v protocol.LinearVersion, err error) {
 	if q.OpID == 0 {
 		q.OpID = newID()
 	}
-	if q.LoadID != 0 { // any write invalidates a load, so its value cannot overtake one
+	// A loaded value needs no fencing. Any write invalidates the load, so the
+	// value cannot overtake a later write.
+	if q.LoadID != 0 {
 		v, _, err = l.submit(ctx, q)
 		return v, err
 	}
@@ -111,41 +120,57 @@ func (l *Caches) Change(ctx context.Context, q *protocol.LinearWrite) (v protoco
 	}
 	v, state, err := l.submit(ctx, q)
 	if state == unanswered {
-		// All attempts of an operation get the outcome of the first to arrive, so an
-		// attempt that fails by itself aborts the operation.
-		abort := protocol.LinearWrite{LinearEntry: protocol.LinearEntry{CacheKey: q.CacheKey, OpID: q.OpID}, LoadErr: errAborted}
-		l.abandoned.Add(&fence.Abandoned{Cache: q.Cache, Keys: []string{q.Key}, TTL: operationTTL, Abort: func(ctx context.Context) error {
-			_, state, err := l.submit(ctx, new(abort))
-			if state == answered {
-				return nil
-			}
-			return err
-		}})
+		// Every attempt of an operation gets the outcome of the first attempt
+		// to arrive, so sending an attempt that is marked as failed aborts the
+		// operation.
+		abort := protocol.LinearWrite{
+			LinearEntry: protocol.LinearEntry{CacheKey: q.CacheKey, OpID: q.OpID},
+			LoadErr:     errAborted,
+		}
+		l.abandoned.Add(&fence.Abandoned{
+			Cache: q.Cache,
+			Keys:  []string{q.Key},
+			TTL:   operationTTL,
+			Abort: func(ctx context.Context) error {
+				_, state, err := l.submit(ctx, new(abort))
+				if state == answered {
+					return nil
+				}
+				return err
+			},
+		})
 	}
 	return v, err
 }
 
-var errAborted = fmt.Errorf("%w: the write was aborted by its sender", protocol.ErrUnavailable)
+var errAborted = fmt.Errorf("%w: write aborted by its coordinator", protocol.ErrUnavailable)
 
-// A requestState says how far a Change has got.
+// A requestState records the progress of a write request.
 type requestState uint8
 
 const (
 	unsent     requestState = iota
-	unanswered              // it may still take effect
+	unanswered              // sent without a response; may still take effect
 	answered
 )
 
-// submit sends a Change to the primary until a primary has decided it.
-func (l *Caches) submit(ctx context.Context, q *protocol.LinearWrite) (v protocol.LinearVersion, state requestState, err error) {
-	var firstEpoch uint64 // the epoch of the first attempt
-	err = l.callOwners(ctx, shardOf(q.CacheKey), false, func(p *placement, to ring.Member, _ bool) (protocol.Response, error) {
+// submit sends a write to the key's primary, retrying until a primary responds
+// with the outcome or the request times out.
+func (l *Caches) submit(
+	ctx context.Context, q *protocol.LinearWrite,
+) (v protocol.LinearVersion, state requestState, err error) {
+	var firstEpoch uint64 // epoch in which the write was first sent
+	err = l.callOwners(ctx, shardOf(q.CacheKey), false, func(
+		p *placement, to ring.Member, _ bool,
+	) (protocol.Response, error) {
 		firstEpoch, state = cmp.Or(firstEpoch, p.epochNumber()), unanswered
 		q.Epoch, q.Retry = p.epochNumber(), firstEpoch != p.epochNumber()
 		if to.Incarnation == l.Incarnation {
-			return l.change(ctx, new(*q)), nil // a copy, because the attempt may outlive this call
+			// Pass a copy of the request, because the attempt may outlive this
+			// call.
+			return l.serveWrite(ctx, new(*q)), nil
 		}
-		return l.sendChange(ctx, p, to, q)
+		return l.sendWrite(ctx, p, to, q)
 	}, func(a *protocol.Response) error {
 		v, state = a.Entry.Stamp, answered
 		return a.Err
@@ -153,11 +178,20 @@ func (l *Caches) submit(ctx context.Context, q *protocol.LinearWrite) (v protoco
 	return v, state, err
 }
 
-// ask asks owners of a shard until one has an answer: the primary first if only that can answer, and else once
-// another one could not.
-func (l *Caches) callOwners(ctx context.Context, shardID int, anyOwner bool, send func(p *placement, m ring.Member, primaryOnly bool) (protocol.Response, error), handle func(*protocol.Response) error) error {
+// callOwners sends a request to the owners of a shard and retries until handle
+// accepts a response. If anyOwner is set, any owner may be tried, and the
+// request goes to the primary once a replica has redirected it there. Otherwise
+// only the primary is tried. If handle returns errRetry, the request is sent to
+// the primary again and the timeout restarts.
+func (l *Caches) callOwners(
+	ctx context.Context,
+	shardID int,
+	anyOwner bool,
+	send func(p *placement, m ring.Member, primaryOnly bool) (protocol.Response, error),
+	handle func(*protocol.Response) error,
+) error {
 	var lastErr error
-	var failed uint64 // the member that has just not answered; 0: none
+	var failed uint64 // incarnation of the owner that just failed, or 0
 	primaryOnly, backoff := !anyOwner, minBackoff
 	for start := l.Clock.Elapsed(); ; {
 		changed := l.Group.Changed()
@@ -182,7 +216,7 @@ func (l *Caches) callOwners(ctx context.Context, shardID int, anyOwner bool, sen
 			if a.Epoch > p.epochNumber() {
 				l.Group.Renew()
 			}
-			if !primaryOnly && failed == 0 { // another one may answer
+			if !primaryOnly && failed == 0 { // try another owner before backing off
 				failed = m.Incarnation
 				continue
 			}
@@ -190,28 +224,36 @@ func (l *Caches) callOwners(ctx context.Context, shardID int, anyOwner bool, sen
 			backoff = waitBackoff(ctx, changed, backoff)
 		case a.Kind == protocol.ResponseNeedPrimary:
 			primaryOnly = true
-		case a.Kind == protocol.ResponseRetry: // and the primary goes on, whether or not the caller waits
+		case a.Kind == protocol.ResponseRetry:
+			// The primary continues with the operation even if the caller stops
+			// waiting.
 			lastErr = errInProgress
 		default:
 			if err := handle(&a); err != errRetry {
 				return err
 			}
-			start, primaryOnly = l.Clock.Elapsed(), true // for a load, of which only the primary knows
+			// Poll the primary from now on, since only the primary tracks loads
+			// in flight.
+			start, primaryOnly = l.Clock.Elapsed(), true
 		}
 	}
 }
 
-// errAgain says that an answer is none yet.
-var errRetry = errors.New("peercache: ask again")
+// errRetry is returned by a callOwners handler to have the request sent again.
+var errRetry = errors.New("peercache: request must be retried")
 
 var (
-	errNoOwner    = errors.New("none is known yet, or the members have no Config.Consensus")
-	errWrongOwner = errors.New("members do not agree yet who it is")
-	errInProgress = errors.New("a write has yet to reach all owners, and may have been applied")
+	errNoOwner    = errors.New("no owner is known yet; check that the members set Config.Consensus")
+	errWrongOwner = errors.New("members do not yet agree on the key's owner")
+	errInProgress = errors.New("write has not reached all replicas yet and may still be applied")
 )
 
-// owner returns the member to ask about a shard. It is not the member but, unless only the primary is left. This process
-// has looked at what it holds already, so it asks itself only as the primary, which knows what other owners do not.
+// pickOwner chooses the member to which a request for the shard is sent. Unless
+// primaryOnly is set, it picks a random healthy owner other than exclude, and
+// falls back to the primary.
+//
+// The caller has already checked the local entries, so this node picks itself
+// only if it is the primary, which can serve requests that a replica cannot.
 func (l *Caches) pickOwner(p *placement, shardID int, primaryOnly bool, exclude uint64) (m ring.Member, ok bool) {
 	if p == nil {
 		return m, false
@@ -226,32 +268,41 @@ func (l *Caches) pickOwner(p *placement, shardID int, primaryOnly bool, exclude 
 		return primary, true
 	}
 	for i, from := 0, rand.N(len(owners)); i < len(owners); i++ {
-		if m = t.Member(int(owners[(from+i)%len(owners)])); m.Incarnation != l.Incarnation && m.Incarnation != exclude && l.Healthy(m) {
+		m = t.Member(int(owners[(from+i)%len(owners)]))
+		if m.Incarnation != l.Incarnation && m.Incarnation != exclude && l.Healthy(m) {
 			return m, true
 		}
 	}
 	return primary, true
 }
 
-// findAt asks a member for a key.
-func (l *Caches) findAt(ctx context.Context, m ring.Member, q *protocol.LinearGet) (protocol.Response, error) {
+// readAt sends a read request to m, or serves it locally if m is this node.
+func (l *Caches) readAt(ctx context.Context, m ring.Member, q *protocol.LinearGet) (protocol.Response, error) {
 	if m.Incarnation == l.Incarnation {
-		return l.find(ctx, q), nil
+		return l.serveRead(ctx, q), nil
 	}
 	return l.callForResponse(ctx, m, protocol.OpLinearGet, q.Append(nil))
 }
 
-// findAtEither asks a member for a key, and another one as well when that takes longer than usual. The first answer that
-// is enough counts: both members look at their leases after the question has come.
-func (l *Caches) findHedged(ctx context.Context, m, other ring.Member, q *protocol.LinearGet) (protocol.Response, error) {
+// readHedged performs a hedged read. It sends q to m, and also to other if m
+// takes longer than usual. The first usable response wins. Either response is
+// linearizable, because each member checks its lease after it receives the
+// request.
+func (l *Caches) readHedged(
+	ctx context.Context, m, other ring.Member, q *protocol.LinearGet,
+) (protocol.Response, error) {
 	if m.Incarnation == l.Incarnation {
-		return l.findAt(ctx, m, q)
+		return l.readAt(ctx, m, q)
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	var hedgeResp atomic.Pointer[protocol.Response]
-	sentAt, hedgeReq, hasLoader := time.Now(), *q, q.LoadID != 0 // copies: the caller may go on, and change q
-	hedgeReq.LoadID = 0                                          // an answer that is not heard must not leave a load to this member
+	// Copy the request, because the hedge may still be running when the caller
+	// modifies q.
+	sentAt, hedgeReq, hasLoader := time.Now(), *q, q.LoadID != 0
+	// The hedged response may be discarded, so it must not delegate a load to
+	// this member.
+	hedgeReq.LoadID = 0
 	var hedge func()
 	hedge = func() {
 		if ctx.Err() != nil {
@@ -262,7 +313,8 @@ func (l *Caches) findHedged(ctx context.Context, m, other ring.Member, q *protoc
 			return
 		}
 		l.Go(func(context.Context) {
-			if a, err := l.findAt(ctx, other, &hedgeReq); err == nil && l.acceptHedged(&a, m, &hedgeReq, hasLoader) {
+			a, err := l.readAt(ctx, other, &hedgeReq)
+			if err == nil && l.acceptHedged(&a, m, &hedgeReq, hasLoader) {
 				hedgeResp.Store(&a)
 				cancel()
 			}
@@ -270,15 +322,17 @@ func (l *Caches) findHedged(ctx context.Context, m, other ring.Member, q *protoc
 	}
 	timer := time.AfterFunc(l.HedgeDelay(m, sentAt), hedge)
 	defer timer.Stop()
-	a, err := l.findAt(ctx, m, q)
+	a, err := l.readAt(ctx, m, q)
 	if resp := hedgeResp.Load(); err != nil && resp != nil {
 		return *resp, nil
 	}
 	return a, err
 }
 
-// isEnough reports whether one member's answer to a question is enough while another member is late. "Only the primary
-// can answer" is enough when the late one is not the primary: the caller asks that next. loads: the caller has a loader.
+// acceptHedged reports whether the hedged response a can be used without
+// waiting for the slow member. A redirect to the primary is usable unless the
+// slow member is the primary. If the key is absent and the caller has a loader,
+// acceptHedged turns a into such a redirect.
 func (l *Caches) acceptHedged(a *protocol.Response, slow ring.Member, q *protocol.LinearGet, hasLoader bool) bool {
 	switch a.Kind {
 	case protocol.ResponseEntry:
@@ -289,7 +343,8 @@ func (l *Caches) acceptHedged(a *protocol.Response, slow ring.Member, q *protoco
 		if !hasLoader {
 			return true
 		}
-		a.Kind = protocol.ResponseNeedPrimary // the caller asks the primary next, which decides what process loads the key
+		// Only the primary can choose which process loads the key.
+		a.Kind = protocol.ResponseNeedPrimary
 	case protocol.ResponseNeedPrimary:
 	default:
 		return false
@@ -298,7 +353,9 @@ func (l *Caches) acceptHedged(a *protocol.Response, slow ring.Member, q *protoco
 	return p != nil && !p.isPrimary(slow.Incarnation, shardOf(q.CacheKey))
 }
 
-func (l *Caches) callForResponse(ctx context.Context, to ring.Member, op uint8, body []byte) (a protocol.Response, err error) {
+func (l *Caches) callForResponse(
+	ctx context.Context, to ring.Member, op uint8, body []byte,
+) (a protocol.Response, err error) {
 	reply, err := l.call(ctx, to, op, body)
 	if err != nil {
 		return a, err
@@ -306,19 +363,23 @@ func (l *Caches) callForResponse(ctx context.Context, to ring.Member, op uint8, 
 	return protocol.ReadResponse(reply.Body)
 }
 
-// errLarge is what others hear of a value that some members cannot take at all: a caller that waits for it makes it again.
-var errValueTooLarge = fmt.Errorf("%w: what was loaded is too large to be sent", protocol.ErrUnavailable)
+// errValueTooLarge is sent in place of a loaded value that exceeds the size
+// every member accepts. Callers waiting for that load then run the loader
+// themselves.
+var errValueTooLarge = fmt.Errorf("%w: loaded value is too large to send", protocol.ErrUnavailable)
 
 var (
 	errInvalidated = fmt.Errorf("%w: load invalidated by a write", protocol.ErrUnavailable)
 	errNotStarted  = fmt.Errorf("%w: load dropped before it started", protocol.ErrUnavailable)
 )
 
-// load runs the load that the primary has assigned to this call, and has its value
-// stored unless the key has been written meanwhile. A load that has started
-// continues after the caller has left. If cancellable is set, a write of the key
-// cancels the load, and the error is errInvalidated.
-func (l *Caches) runLoad(ctx context.Context, n protocol.CacheKey, id uint64, loader Loader, cancellable bool) (e protocol.LinearEntry, err error) {
+// runLoad runs a load that the primary has delegated to this call, and stores
+// the value unless the key has been written in the meantime. Once started, the
+// load continues even if the caller returns. If cancellable is set, a write to
+// the key cancels the load, and runLoad returns errInvalidated.
+func (l *Caches) runLoad(
+	ctx context.Context, n protocol.CacheKey, id uint64, loader Loader, cancellable bool,
+) (e protocol.LinearEntry, err error) {
 	done := make(chan struct{})
 	var loaded protocol.LinearEntry
 	var loadErr error
@@ -343,10 +404,13 @@ func (l *Caches) runLoad(ctx context.Context, n protocol.CacheKey, id uint64, lo
 		}
 		loaded.CacheKey, loaded.OpID = n, id
 		loaded.Flags |= protocol.FlagEvictable
-		// After ErrUnavailable, the primary assigns the load to another waiter.
+		// If the load fails with ErrUnavailable, the primary delegates it to
+		// another waiting caller.
 		q := &protocol.LinearWrite{LinearEntry: loaded, LoadID: id, LoadErr: loadErr}
 		switch {
-		case errors.Is(loadErr, protocol.ErrLoadQueued), loadErr == context.Canceled, loadErr == context.DeadlineExceeded:
+		case errors.Is(loadErr, protocol.ErrLoadQueued),
+			loadErr == context.Canceled,
+			loadErr == context.DeadlineExceeded:
 			q.LoadErr = errNotStarted
 		case loaded.Flags&protocol.FlagTransient != 0 && len(loaded.Value) > protocol.DefaultMaxValueBytes:
 			q.Value, q.LoadErr = nil, errValueTooLarge
@@ -365,14 +429,21 @@ func (l *Caches) runLoad(ctx context.Context, n protocol.CacheKey, id uint64, lo
 	}
 }
 
-// keepLoadAlive periodically tells the primary of a key that a load is still
-// running, until ctx ends. It calls invalidated if the key has been written since.
+// keepLoadAlive sends periodic keepalives for a load to the key's primary until
+// ctx is done. It calls invalidated if the key has been written since the load
+// started.
 func (l *Caches) keepLoadAlive(ctx context.Context, n protocol.CacheKey, id uint64, invalidated func()) {
 	l.Go(func(context.Context) {
 		for ctx.Err() == nil {
 			if p := l.placement.Load(); p != nil {
 				if m, ok := p.primary(shardOf(n)); ok {
-					a, err := l.findAt(ctx, m, &protocol.LinearGet{CacheKey: n, Epoch: p.epochNumber(), PrimaryOnly: true, LoadID: id, Keepalive: true})
+					a, err := l.readAt(ctx, m, &protocol.LinearGet{
+						CacheKey:    n,
+						Epoch:       p.epochNumber(),
+						PrimaryOnly: true,
+						LoadID:      id,
+						Keepalive:   true,
+					})
 					if err == nil && a.Kind == protocol.ResponseAbsent {
 						invalidated()
 					}
@@ -383,5 +454,5 @@ func (l *Caches) keepLoadAlive(ctx context.Context, n protocol.CacheKey, id uint
 	})
 }
 
-// newID returns a number for an operation or a load.
+// newID returns a random nonzero ID for an operation or a load.
 func newID() uint64 { return rand.Uint64() | 1 }

@@ -13,11 +13,11 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// parts are the members of a cluster of four by what they are to one key.
+// keyRoles identifies the members of a test cluster by their role for one key.
 type keyRoles struct {
 	*testCluster
 	name                       protocol.CacheKey
-	shardID                    int // of its shard
+	shardID                    int // shard that contains the key
 	primary, replica, nonOwner *Caches
 }
 
@@ -46,7 +46,8 @@ func slowLoader(duration time.Duration, loads *atomic.Int64) Loader {
 	}
 }
 
-// TestLoadBesideAFill: an owner that has yet to get the key's shard does not end the wait for a load.
+// TestLoadWhileReplicaIsSyncing checks that callers keep waiting for a slow
+// load while one of the key's replicas is still syncing the shard.
 func TestLoadWhileReplicaIsSyncing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
@@ -69,16 +70,17 @@ func TestLoadWhileReplicaIsSyncing(t *testing.T) {
 	})
 }
 
-// An earlier attempt of a Get arrives while its load runs, and after a Delete. The load is not kept for that.
+// TestDelayedFindDoesNotRevalidateLoad delivers a duplicate read request while
+// its load is running and after a Delete. The loaded value must not be stored.
 func TestDelayedFindDoesNotRevalidateLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, ps := t.Context(), rolesOf(t, newTestCluster(t, 4))
 		q := &protocol.LinearGet{CacheKey: ps.name, Epoch: ps.primary.placement.Load().epochNumber(), PrimaryOnly: true, LoadID: newID()}
-		a := ps.primary.find(ctx, q)
+		a := ps.primary.serveRead(ctx, q)
 		require.EqualValues(t, protocol.ResponseLoad, a.Kind)
 		_, err := ps.nonOwner.runLoad(ctx, ps.name, a.Entry.OpID, func(context.Context) (protocol.LinearEntry, error) {
 			_, err := ps.replica.Change(ctx, &protocol.LinearWrite{LinearEntry: protocol.LinearEntry{CacheKey: ps.name, Flags: protocol.FlagTombstone}})
-			ps.primary.find(ctx, q)
+			ps.primary.serveRead(ctx, q)
 			return protocol.LinearEntry{Value: []byte("old")}, err
 		}, true)
 		require.NoError(t, err)
@@ -88,7 +90,8 @@ func TestDelayedFindDoesNotRevalidateLoad(t *testing.T) {
 	})
 }
 
-// TestMissBesideASilentReplica: the primary has a key loaded at once, whichever owner says nothing.
+// TestMissWithUnresponsiveReplica checks that an unresponsive replica does not
+// delay the load of a missing key.
 func TestMissWithUnresponsiveReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
@@ -112,7 +115,8 @@ func TestMissWithUnresponsiveReplica(t *testing.T) {
 	})
 }
 
-// TestLoadWhoseStoreTakesLong: no other member loads a key while its value is on its way to all owners.
+// TestSingleLoadDuringSlowReplication checks that no second load starts while
+// the first loaded value is still being replicated.
 func TestSingleLoadDuringSlowReplication(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
@@ -136,7 +140,8 @@ func TestSingleLoadDuringSlowReplication(t *testing.T) {
 	})
 }
 
-// TestNoTimerStaysBehind: a read that took long leaves nothing behind when it has its answer.
+// TestHedgeTimerStops checks that the hedge timer of a slow read stops firing
+// once the read has returned.
 func TestHedgeTimerStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))
@@ -159,8 +164,8 @@ func TestHedgeTimerStops(t *testing.T) {
 	})
 }
 
-// TestLoadAcrossEpochs: when a member dies, a long load begins once more at most, however many steps the group takes to
-// remove that member.
+// TestLoadAcrossEpochs checks that a long load restarts at most once when a
+// member dies, no matter how many epochs it takes to remove the member.
 func TestLoadAcrossEpochs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)

@@ -10,21 +10,26 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// noteTime is for how long notes are gathered.
+// commitBatchWindow is how long commit notifications are batched before they
+// are sent.
 const commitBatchWindow = time.Millisecond
 
-// Notes tell the members that hold a key that all of them have the same. They may be lost: who wants to
-// know asks the primary.
+// A commitQueue holds outgoing commit notifications, which inform replicas that
+// a pending entry has reached all write replicas. Delivery is best effort: a
+// replica that misses a notification queries the primary.
 type commitQueue struct {
-	mu      sync.Mutex
-	pending map[uint64][]protocol.Commit // guarded by mu, as to; by the member that is to be told
+	mu sync.Mutex
+	// pending holds the queued notifications by recipient incarnation. mu
+	// guards pending and members.
+	pending map[uint64][]protocol.Commit
 	members map[uint64]ring.Member
-	wake    chan struct{} // holds a token when there are some
+	wake    chan struct{} // signaled when notifications are queued
 }
 
-const maxQueuedCommits = 1 << 12 // for one member
+const maxQueuedCommits = 1 << 12 // queue limit per recipient
 
-// add has all that hold a shard but this member told of a cell.
+// add queues a commit notification for every write replica of the shard except
+// self.
 func (cq *commitQueue) add(p *placement, shard int, k protocol.Commit, self uint64) {
 	cq.mu.Lock()
 	defer cq.mu.Unlock()
@@ -40,7 +45,8 @@ func (cq *commitQueue) add(p *placement, shard int, k protocol.Commit, self uint
 	}
 }
 
-// take returns all notes.
+// drain empties the queue and returns the notifications and their recipients,
+// both keyed by incarnation.
 func (cq *commitQueue) drain() (pending map[uint64][]protocol.Commit, to map[uint64]ring.Member) {
 	cq.mu.Lock()
 	defer cq.mu.Unlock()
@@ -49,6 +55,8 @@ func (cq *commitQueue) drain() (pending map[uint64][]protocol.Commit, to map[uin
 	return pending, to
 }
 
+// runCommitNotifier sends queued commit notifications in batches until ctx is
+// done.
 func (l *Caches) runCommitNotifier(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
@@ -59,7 +67,9 @@ func (l *Caches) runCommitNotifier(ctx context.Context) {
 		task.Sleep(ctx, commitBatchWindow)
 		pending, to := l.commits.drain()
 		for id, list := range pending {
-			l.Go(func(ctx context.Context) { _, _ = l.call(ctx, to[id], protocol.OpCommit, protocol.EncodeCommits(list)) })
+			l.Go(func(ctx context.Context) {
+				_, _ = l.call(ctx, to[id], protocol.OpCommit, protocol.EncodeCommits(list))
+			})
 		}
 	}
 }

@@ -8,9 +8,10 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// ConsistencyOf returns the consistency with which the cluster uses a cache. It
-// does not need a quorum: it queries the healthy members, and ignores those that do not
-// answer within a second. If members disagree, Linearizable wins.
+// ConsistencyOf returns the consistency level with which the cluster uses a
+// cache. It does not need a quorum: it queries the healthy members and ignores
+// any that do not respond within a second. If members disagree, it returns
+// Linearizable.
 func (s *Engine) ConsistencyOf(ctx context.Context, cache string) protocol.Consistency {
 	ctx, cancel := context.WithTimeout(ctx, consistencyCheckTimeout)
 	defer cancel()

@@ -21,13 +21,15 @@ import (
 )
 
 const (
-	// soon is how long a member has to answer about the group.
+	// groupCallTimeout is the timeout for Raft messages, lease renewals and
+	// other calls made by package group.
 	groupCallTimeout = 250 * time.Millisecond
-	// patience is how long a caller waits for members that do not answer. A group is founded within that.
+	// retryTimeout is how long a request is retried while members are
+	// unresponsive. It is long enough for a new group to form.
 	retryTimeout = 5 * time.Second
 )
 
-// Parts are what linearizable caches work with.
+// EngineConfig holds the dependencies of an [Engine].
 type EngineConfig struct {
 	Local  *local.Member
 	Store  *store.Store
@@ -36,23 +38,32 @@ type EngineConfig struct {
 	Reader *read.Reader
 	Loader *load.Loader
 
-	Algorithm   group.Algorithm           // nil: this process has no such caches, and no part in them
-	NodeMeta    func() *protocol.NodeMeta // nil: a client
-	SettleTime  time.Duration             // for how long members see each other before they found a group
-	OnGroupLost func(generation uint64)   // hears that all that a group held is gone, since another one goes on
+	// Algorithm is the consensus algorithm. If it is nil, this node neither
+	// uses nor stores linearizable caches.
+	Algorithm group.Algorithm
+	// NodeMeta returns this node's metadata. It is nil on a client.
+	NodeMeta func() *protocol.NodeMeta
+	// SettleTime is how long membership must be stable before the members
+	// create a group.
+	SettleTime time.Duration
+	// OnGroupLost is called when this node's group is superseded by another
+	// group, and all of its data has been discarded.
+	OnGroupLost func(generation uint64)
 }
 
-// Engine are those of this process, and what it holds of those of others. Its methods may be called concurrently.
+// An Engine serves a node's linearizable caches and stores the node's share of
+// their data. It is safe for concurrent use.
 type Engine struct {
 	EngineConfig
 	broadcast *peer.Broadcast
 	registry  registry
 
-	mu     sync.Mutex             // held while they begin
-	caches atomic.Pointer[Caches] // nil: there is no such cache yet
+	mu     sync.Mutex             // serializes calls to start
+	caches atomic.Pointer[Caches] // nil until a linearizable cache is first used
 }
 
-// NewEngine returns the linearizable caches of a node, of which there are none.
+// NewEngine returns an idle Engine. The node joins a group only when a
+// linearizable cache is first used.
 func NewEngine(p EngineConfig) *Engine {
 	s := &Engine{EngineConfig: p}
 	s.registry.lists, s.registry.mismatches = make(map[uint64]cacheList), make(map[string]ring.Member)
@@ -60,7 +71,8 @@ func NewEngine(p EngineConfig) *Engine {
 	return s
 }
 
-// begin starts the group and what is held, if that is not done yet.
+// start returns the node's Caches. The first call creates them and starts the
+// group and the background goroutines.
 func (s *Engine) start() *Caches {
 	if l := s.caches.Load(); l != nil {
 		return l
@@ -74,7 +86,12 @@ func (s *Engine) start() *Caches {
 		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
 			return s.Peers.Call(ctx, to, req, nil)
 		},
-		Capacity: s.Memory.StoreBytes, CacheLimit: s.limitOf, OnUsageChange: s.Memory.AddOverhead, Timeout: retryTimeout, Healthy: s.Peers.Healthy, HedgeDelay: s.Peers.TimeUntilHedge,
+		Capacity:      s.Memory.StoreBytes,
+		CacheLimit:    s.limitOf,
+		OnUsageChange: s.Memory.AddOverhead,
+		Timeout:       retryTimeout,
+		Healthy:       s.Peers.Healthy,
+		HedgeDelay:    s.Peers.TimeUntilHedge,
 		OnInvalidate: func(n protocol.CacheKey) {
 			if f := s.registrationOf(n.Cache); f != nil {
 				f.Invalidate(n.Key)
@@ -108,7 +125,8 @@ func (s *Engine) start() *Caches {
 	return l
 }
 
-// faceOf returns the face of a linearizable cache that this process has made. Nil: it has not.
+// registrationOf returns the local registration of a linearizable cache, or nil
+// if this node has not opened the cache as linearizable.
 func (s *Engine) registrationOf(cache string) *store.Registration {
 	if ns := s.Store.LookupNamespace([]byte(cache)); ns != nil {
 		if f := ns.Registration.Load(); f != nil && f.Linear {
@@ -118,7 +136,8 @@ func (s *Engine) registrationOf(cache string) *store.Registration {
 	return nil
 }
 
-// LeasedAt reports whether this member may answer by what it holds a call that began at a moment on its clock.
+// HasLeaseAt reports whether this member's lease is valid at the given time on
+// its clock, so that a read that started then may be served locally.
 func (s *Engine) HasLeaseAt(at time.Duration) bool {
 	l := s.caches.Load()
 	return l != nil && l.Group.HasLeaseAt(at)
@@ -131,7 +150,7 @@ func (s *Engine) limitOf(cache string) int64 {
 	return 0
 }
 
-// Serve answers another member.
+// Serve handles a peer's request concerning linearizable caches or the group.
 func (s *Engine) Serve(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	switch {
 	case req.Op == protocol.OpLinearCaches:
@@ -154,7 +173,8 @@ func (s *Engine) Serve(ctx context.Context, from mux.Identity, req mux.Request) 
 	}
 }
 
-// ServeFast is Serve for what takes no waiting.
+// ServeFast is like Serve, but never blocks. It returns false if the request
+// must go through Serve.
 func (s *Engine) ServeFast(req *mux.Request) (mux.Reply, bool) {
 	if l := s.caches.Load(); l != nil {
 		return l.ServeFast(req)
@@ -162,16 +182,17 @@ func (s *Engine) ServeFast(req *mux.Request) (mux.Reply, bool) {
 	return mux.Reply{}, false
 }
 
-// Stats is what this member knows of the group.
+// Stats describes the consensus group as seen by this node.
 type Stats struct {
 	Generation, Epoch uint64
-	Leader            ring.Member // zero: none is known
+	Leader            ring.Member // current leader, or the zero value if unknown
 	Voters            []ring.Member
-	LeaseLeft         time.Duration // 0: this member has none
-	ShardsLost        int64         // of which all owners were gone at once
+	LeaseLeft         time.Duration // remaining lease time, or 0 without a lease
+	ShardsLost        int64         // number of shards that lost all owners at once
 }
 
-// Stats returns it. It is zero when there is no such cache yet.
+// Stats returns the state of the group, or the zero value if no linearizable
+// cache has been used yet.
 func (s *Engine) Stats() (stats Stats) {
 	l := s.caches.Load()
 	if l == nil {
@@ -188,15 +209,20 @@ func (s *Engine) Stats() (stats Stats) {
 	return stats
 }
 
-// Report returns what a report has of that. Nil: there is no such cache yet.
+// Report returns the group section of a status report, or nil if no
+// linearizable cache has been used yet.
 func (s *Engine) Report() *report.Group {
 	if s.caches.Load() == nil {
 		return nil
 	}
 	g := s.Stats()
 	out := &report.Group{
-		Generation: fmt.Sprintf("%016x", g.Generation), Epoch: g.Epoch, Voters: make([]string, len(g.Voters)),
-		LeaseMs: g.LeaseLeft.Seconds() * 1000, ShardsLost: g.ShardsLost, ShardsUnavailable: s.caches.Load().UnavailableShards(),
+		Generation:        fmt.Sprintf("%016x", g.Generation),
+		Epoch:             g.Epoch,
+		Voters:            make([]string, len(g.Voters)),
+		LeaseMs:           g.LeaseLeft.Seconds() * 1000,
+		ShardsLost:        g.ShardsLost,
+		ShardsUnavailable: s.caches.Load().UnavailableShards(),
 	}
 	if g.Leader.Incarnation != 0 {
 		out.Leader = local.GossipName(g.Leader.Incarnation)
@@ -207,8 +233,11 @@ func (s *Engine) Report() *report.Group {
 	return out
 }
 
-// Reset goes on without the members that this one does not see, since a person says that they are dead: it founds the
-// group anew if that has no majority without them, and has what they held begun anew if no other member has it.
+// Reset recovers from the permanent loss of members. By calling it, the
+// operator asserts that all members missing from this node's view are dead. If
+// the group has lost its quorum, Reset re-creates it from the remaining
+// members. Otherwise, shards that were stored only on the dead members restart
+// empty.
 func (s *Engine) Reset(ctx context.Context) error {
 	l := s.caches.Load()
 	if l == nil {
@@ -224,20 +253,25 @@ func (s *Engine) Reset(ctx context.Context) error {
 		wg.Go(func() {
 			if m.Incarnation == s.Local.Incarnation {
 				unavailable.Add(int64(l.DeclareUnreachableDead()))
-			} else if reply, err := s.Peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpDeclareDead}, nil); err == nil {
+				return
+			}
+			reply, err := s.Peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpDeclareDead}, nil)
+			if err == nil {
 				count, _ := protocol.ReadDigest(reply.Body)
 				unavailable.Add(int64(count))
 			}
 		})
 	}
 	if wg.Wait(); unavailable.Load() == 0 {
-		return errors.New("peercache: the group has a majority, and what its members hold is there: nothing is to be reset")
+		return errors.New("peercache: reset not needed: " +
+			"the group has a majority and all shards are available")
 	}
 	return nil
 }
 
-// AwaitReady waits until this member may answer for the keys that it holds, and has all that is to be had of them; one
-// that is a client, until it knows the group. It returns at once when there is no such cache.
+// AwaitReady blocks until this member has a lease and has synced every shard
+// that has a reachable source. On a client, it blocks until the group is known.
+// It returns immediately if no linearizable cache has been used.
 func (s *Engine) AwaitReady(ctx context.Context) error {
 	l := s.caches.Load()
 	if l == nil {
@@ -259,7 +293,8 @@ func (s *Engine) AwaitReady(ctx context.Context) error {
 	}
 }
 
-// checkAddr says what keeps members of the group from being reached at an address. A node alone has none.
+// checkAddr returns an error if addr is not a valid address for a group member.
+// The empty address is valid only on a standalone node.
 func (s *Engine) checkAddr(addr string) error {
 	if addr == "" && s.NodeMeta != nil && s.Local.Self().Addr == "" {
 		return nil
@@ -267,22 +302,24 @@ func (s *Engine) checkAddr(addr string) error {
 	return peer.CheckDialable(addr)
 }
 
-// unready says what this member lacks to answer for linearizable caches; empty: nothing.
+// notReadyReason returns the reason this node cannot serve linearizable caches
+// yet, or "" if it is ready.
 func (s *Engine) notReadyReason(l *Caches) string {
 	switch g := l.Group.Committed(); {
 	case g == nil || g.FirstLeasedEpoch == 0:
-		return "no group of members has agreed on anything yet"
+		return "consensus group has not formed yet"
 	case s.NodeMeta == nil:
 		return ""
 	case !l.Group.HasLease():
-		return "a majority of the group's voters has not confirmed this member"
+		return "this member has no lease from a majority of the voters"
 	case l.SyncAttempted() != g.Current().Number:
-		return "not all that others have is here yet"
+		return "shards are still syncing"
 	}
 	return ""
 }
 
-// Leave waits until others hold what this member does, which says that it is leaving.
+// Leave blocks until this member's data has been handed off to other members.
+// The member must already be in the Leaving state.
 func (s *Engine) Leave(ctx context.Context) error {
 	if l := s.caches.Load(); l != nil && s.NodeMeta != nil {
 		return l.Group.Leave(ctx)

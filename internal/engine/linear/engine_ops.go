@@ -19,12 +19,15 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// What callers ask for, as read.Reader and replication.Writer have it for other caches.
+// This file implements the cache operations of Engine. They mirror the methods
+// that read.Reader and replication.Writer provide for Available caches.
 
-// keysAtOnce is how many keys of one call are asked for, or written, at a time.
+// maxConcurrentKeys limits how many keys of one batch call are read or written
+// concurrently.
 const maxConcurrentKeys = 1024
 
-// each calls f for so many places.
+// forEachConcurrently calls f for each index in [0, count), at most
+// maxConcurrentKeys at a time, and waits for all calls to return.
 func forEachConcurrently(count int, f func(i int)) {
 	if count == 1 {
 		f(0)
@@ -42,25 +45,33 @@ func forEachConcurrently(count int, f func(i int)) {
 	wg.Wait()
 }
 
-// A loader makes the value of a key.
+// A loadFunc loads the value of a key.
 type loadFunc func(ctx context.Context, key string) protocol.Loaded
 
-// Find reads a key. If load is set, one of the callers that request a missing key
-// loads it. The last parameter is unused, because only one load runs at a time.
-func (s *Engine) Find(ctx context.Context, ns *store.Namespace, key string, load bool, _ time.Duration) read.Result {
+// Find reads a key. If load is set and the key is missing, one of the callers
+// in the cluster that request the key loads it. The last parameter is unused,
+// because only one load of a key runs at a time.
+func (s *Engine) Find(
+	ctx context.Context, ns *store.Namespace, key string, load bool, _ time.Duration,
+) read.Result {
 	start := time.Now()
 	return s.find(ctx, ns, key, load, func(loading context.Context, key string) protocol.Loaded {
 		return s.Loader.Begin(loading, ns, key)[0].Wait(loading, ctx, start)
 	})
 }
 
-// FindMany is Find for several keys. The loader gets those together that have no value.
+// FindMany is like Find, but reads several keys. Missing keys are passed to the
+// loader in batches.
 func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []string, mayLoad bool) []read.Result {
 	start := time.Now()
 	results := make([]read.Result, len(keys))
-	b := &loadBatch{unresolved: len(keys), waiting: make(map[string]chan load.Pending), load: func(keys ...string) []load.Pending {
-		return s.Loader.Begin(ctx, ns, keys...)
-	}}
+	b := &loadBatch{
+		unresolved: len(keys),
+		waiting:    make(map[string]chan load.Pending),
+		load: func(keys ...string) []load.Pending {
+			return s.Loader.Begin(ctx, ns, keys...)
+		},
+	}
 	forEachConcurrently(len(keys), func(i int) {
 		keyDone := sync.OnceFunc(b.keyDone)
 		defer keyDone()
@@ -71,10 +82,12 @@ func (s *Engine) FindMany(ctx context.Context, ns *store.Namespace, keys []strin
 	return results
 }
 
-func (s *Engine) find(ctx context.Context, ns *store.Namespace, key string, load bool, loadKey loadFunc) read.Result {
+func (s *Engine) find(
+	ctx context.Context, ns *store.Namespace, key string, load bool, loadKey loadFunc,
+) read.Result {
 	if load {
 		chain := peer.ChainFromContext(ctx)
-		if chain.Contains(ns.Keyspace, key) { // a loader asks for the key that it loads
+		if chain.Contains(ns.Keyspace, key) { // the loader is requesting its own key
 			r := s.find(ctx, ns, key, false, nil)
 			if r.Err == nil && !r.Found {
 				r.Err = protocol.ErrLoadCycle
@@ -84,13 +97,16 @@ func (s *Engine) find(ctx context.Context, ns *store.Namespace, key string, load
 		defer chain.Yield()()
 	}
 	var loadEntry Loader
-	var loaded protocol.Loaded // set before Get returns what was loaded
+	// Get returns a loaded value only after loadEntry has set this variable.
+	var loaded protocol.Loaded
 	if load {
 		loadEntry = func(ctx context.Context) (protocol.LinearEntry, error) {
 			reg := ns.Loader()
 			l := loadKey(ctx, key)
 			if l.Err != nil && (reg == nil || reg.Ctx.Err() != nil) {
-				l.Err = protocol.ErrClosed // others have a loader still
+				// The local cache is closed, but another node may be able to load
+				// the key.
+				l.Err = protocol.ErrClosed
 			}
 			loaded = l
 			return s.entryFromLoad(ns, key, &l)
@@ -98,24 +114,34 @@ func (s *Engine) find(ctx context.Context, ns *store.Namespace, key string, load
 	}
 	got, err := s.start().Get(ctx, protocol.CacheKey{Cache: ns.Name, Key: key}, loadEntry)
 	if err != nil {
-		reg := ns.Registration.Load() // nil: the cache was closed meanwhile
-		if load && reg != nil && reg.LoadOnQuorumLoss && errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrLoad) {
+		reg := ns.Registration.Load() // nil if the cache has been closed
+		if load && reg != nil && reg.LoadOnQuorumLoss &&
+			errors.Is(err, protocol.ErrUnavailable) && !errors.Is(err, protocol.ErrLoad) {
 			return s.Reader.Reload(ctx, ns, key, 0)
 		}
 		return read.Result{Err: err}
 	}
-	r := read.Result{Found: got.Found, Local: got.Local, Loaded: got.Loaded, Entry: s.toCacheEntry(&got.LinearEntry)}
+	r := read.Result{
+		Found:  got.Found,
+		Local:  got.Local,
+		Loaded: got.Loaded,
+		Entry:  s.toCacheEntry(&got.LinearEntry),
+	}
 	switch {
 	case got.Loaded && got.Found:
 		r.Decoded = loaded.Decoded
-	case got.Local && got.CodecID == codec.BytesID: // a caller may write into it
+	case got.Local && got.CodecID == codec.BytesID:
+		// Copy the stored bytes, because the caller may modify them.
 		r.Entry.Value = bytes.Clone(got.Value)
 	}
 	return r
 }
 
-// cellOf returns what is kept of a load.
-func (s *Engine) entryFromLoad(ns *store.Namespace, key string, l *protocol.Loaded) (c protocol.LinearEntry, err error) {
+// entryFromLoad converts the result of a load to an entry. Values that must not
+// be stored are marked with FlagTransient.
+func (s *Engine) entryFromLoad(
+	ns *store.Namespace, key string, l *protocol.Loaded,
+) (c protocol.LinearEntry, err error) {
 	c = protocol.LinearEntry{CodecID: l.CodecID, Value: l.Value, TTL: min(l.TTL, protocol.MaxTTL)}
 	switch {
 	case l.Err != nil:
@@ -132,31 +158,38 @@ func (s *Engine) entryFromLoad(ns *store.Namespace, key string, l *protocol.Load
 }
 
 func (s *Engine) toCacheEntry(c *protocol.LinearEntry) protocol.Entry {
-	e := protocol.Entry{Order: version.Order{Load: c.Version(), Write: c.Version()}, Flags: c.Flags & protocol.FlagNegative, CodecID: c.CodecID, Value: c.Value}
+	e := protocol.Entry{
+		Order:   version.Order{Load: c.Version(), Write: c.Version()},
+		Flags:   c.Flags & protocol.FlagNegative,
+		CodecID: c.CodecID,
+		Value:   c.Value,
+	}
 	if c.TTL != 0 {
 		e.Expires = s.Local.Clock.Elapsed() + c.TTL
 	}
 	return e
 }
 
-// gatherTime is how long keys of one call that are to be loaded wait for others.
+// batchWindow is how long a missing key waits for other keys of the same call,
+// so that they can be loaded together.
 const batchWindow = 2 * time.Millisecond
 
-// A batch gathers the keys that one call has to load.
+// A loadBatch collects the keys that one FindMany call has to load.
 type loadBatch struct {
 	load func(keys ...string) []load.Pending
 
 	mu         sync.Mutex
-	unresolved int                          // guarded by mu; keys of the call that may come to be loaded
-	waiting    map[string]chan load.Pending // guarded by mu; those that wait for it
+	unresolved int                          // number of keys that may still join the batch; guarded by mu
+	waiting    map[string]chan load.Pending // keys waiting to be loaded; guarded by mu
 }
 
-// add adds a key to the batch and returns its load, once the batch has begun. leave
-// records that the batch no longer has to wait for the key.
+// add adds a key to the batch, waits for the batch to start, and returns the
+// key's pending load. It calls keyDone to record that the batch no longer needs
+// to wait for this key.
 func (b *loadBatch) add(key string, keyDone func()) load.Pending {
 	result := make(chan load.Pending, 1)
 	b.mu.Lock()
-	if b.waiting[key] != nil { // the call has the key twice
+	if b.waiting[key] != nil { // duplicate key in the same call
 		b.mu.Unlock()
 		return b.load(key)[0]
 	}
@@ -170,18 +203,21 @@ func (b *loadBatch) add(key string, keyDone func()) load.Pending {
 	return <-result
 }
 
-// leave notes that a key has a value, or waits to be loaded.
+// keyDone records that a key has either been resolved or joined the batch. The
+// batch is flushed when no unresolved keys remain.
 func (b *loadBatch) keyDone() {
 	b.mu.Lock()
 	b.unresolved--
 	complete := b.unresolved == 0
 	b.mu.Unlock()
 	if complete {
-		time.AfterFunc(0, b.flush) // who leaves does not wait for the loads of others
+		// Flush in another goroutine, so that this caller is not blocked by the
+		// loads of other keys.
+		time.AfterFunc(0, b.flush)
 	}
 }
 
-// begin loads the keys that wait for it.
+// flush starts loading all keys that are waiting in the batch.
 func (b *loadBatch) flush() {
 	b.mu.Lock()
 	waiting := b.waiting
@@ -199,14 +235,25 @@ func (b *loadBatch) flush() {
 	}
 }
 
-// Write has writes decided by the primaries of their keys, and sets their outcomes.
+// Write sends each write to its key's primary and records the outcome in the
+// write.
 func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write) {
 	start, l := s.Local.Clock.Elapsed(), s.start()
 	forEachConcurrently(len(writes), func(i int) {
 		w := writes[i]
-		q := &protocol.LinearWrite{Cond: w.Cond, Base: w.Base, KeepTTL: w.KeepTTL, LinearEntry: protocol.LinearEntry{
-			CacheKey: protocol.CacheKey{Cache: ns.Name, Key: w.Key}, OpID: w.OpID, Flags: w.Flags, CodecID: w.CodecID, Value: w.Value, TTL: min(w.TTL, protocol.MaxTTL),
-		}}
+		q := &protocol.LinearWrite{
+			Cond:    w.Cond,
+			Base:    w.Base,
+			KeepTTL: w.KeepTTL,
+			LinearEntry: protocol.LinearEntry{
+				CacheKey: protocol.CacheKey{Cache: ns.Name, Key: w.Key},
+				OpID:     w.OpID,
+				Flags:    w.Flags,
+				CodecID:  w.CodecID,
+				Value:    w.Value,
+				TTL:      min(w.TTL, protocol.MaxTTL),
+			},
+		}
 		if w.Flags == 0 && ns.CanLoad() {
 			q.Flags = protocol.FlagEvictable
 		}
@@ -216,19 +263,22 @@ func (s *Engine) Write(ctx context.Context, ns *store.Namespace, writes []*repli
 	replication.RecordStats(ns, s.Local.Clock.Elapsed()-start, writes)
 }
 
-// Clear deletes all keys that a cache has now.
+// Clear deletes every key currently in the cache.
 func (s *Engine) Clear(ctx context.Context, ns *store.Namespace) error {
 	return s.start().Clear(ctx, ns.Name)
 }
 
-// Count returns how many keys of a cache have a value.
+// Count returns the number of keys in the cache that have a value.
 func (s *Engine) Count(ctx context.Context, ns *store.Namespace) (int, error) {
 	return s.start().Count(ctx, ns.Name)
 }
 
-// Scan returns keys of a cache that have a value, in their order from a place on, and the place to go on from; zero:
-// that was all.
-func (s *Engine) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool) ([]read.ScanItem, protocol.Cursor, error) {
+// Scan returns one page of the cache's keys in cursor order, starting at from.
+// It also returns the cursor of the next page, or the zero Cursor after the
+// last page.
+func (s *Engine) Scan(
+	ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
+) ([]read.ScanItem, protocol.Cursor, error) {
 	entries, next, err := s.start().Scan(ctx, ns.Name, from, limit, values)
 	found := make([]read.ScanItem, len(entries))
 	for i := range entries {
@@ -240,11 +290,16 @@ func (s *Engine) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cu
 	return found, next, err
 }
 
-// Held returns what this node holds of a cache.
+// LocalStats returns the storage statistics of a cache on this node.
 func (s *Engine) LocalStats(cache string) (stats bytestore.NamespaceStats) {
 	if l := s.caches.Load(); l != nil {
 		a := l.Usage(cache)
-		stats = bytestore.NamespaceStats{Entries: a.Entries.Load(), Bytes: a.Bytes.Load(), MaxBytes: s.limitOf(cache), Evictions: uint64(a.Evictions.Load())}
+		stats = bytestore.NamespaceStats{
+			Entries:   a.Entries.Load(),
+			Bytes:     a.Bytes.Load(),
+			MaxBytes:  s.limitOf(cache),
+			Evictions: uint64(a.Evictions.Load()),
+		}
 	}
 	return stats
 }

@@ -12,13 +12,18 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 )
 
-// What snapshots have of linearizable caches. Any member of the group gathers it and writes it back, so that a client
-// that has no such cache can ask for it as well.
+// This file routes snapshot requests for linearizable caches. Any group member
+// can collect or restore the entries on behalf of another node, so snapshots
+// also work from a client that has no linearizable cache.
 
-// errNoGroup is the error of a restore where no member may have linearizable caches.
-var errNoGroup = errors.New("the file has linearizable caches, and no member can hold them: set Config.Consensus")
+// errNoGroup is returned by Restore if no member is configured to store
+// linearizable caches.
+var errNoGroup = errors.New(
+	"snapshot contains linearizable caches, but no member supports them; set Config.Consensus")
 
-// Pages returns what all linearizable caches hold from a place on, and the place to go on from; zero: that was all.
+// Pages returns one page of the entries of all linearizable caches, starting at
+// from. It also returns the cursor of the next page, or the zero Cursor after
+// the last page.
 func (s *Engine) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error) {
 	if l := s.caches.Load(); l != nil && s.NodeMeta != nil {
 		return l.Pages(ctx, from)
@@ -31,13 +36,16 @@ func (s *Engine) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.Li
 	return a.Entries, a.Next, err
 }
 
-// Restore writes what a snapshot has of linearizable caches, and says what became of it. With dry set it writes
-// nothing.
-func (s *Engine) Restore(ctx context.Context, entries []protocol.LinearEntry, dryRun bool) (result protocol.RestoreResponse, err error) {
+// Restore writes snapshot entries to linearizable caches and counts the
+// outcomes. If dryRun is set, it only reports what it would do.
+func (s *Engine) Restore(
+	ctx context.Context, entries []protocol.LinearEntry, dryRun bool,
+) (result protocol.RestoreResponse, err error) {
 	if s.Algorithm != nil && s.NodeMeta != nil {
 		return s.start().Restore(ctx, entries, dryRun)
 	}
-	reply, ok, err := s.callAnyMember(ctx, &protocol.LinearSnapshot{Restore: true, DryRun: dryRun, Entries: entries})
+	q := &protocol.LinearSnapshot{Restore: true, DryRun: dryRun, Entries: entries}
+	reply, ok, err := s.callAnyMember(ctx, q)
 	switch {
 	case err != nil:
 		return result, err
@@ -48,9 +56,12 @@ func (s *Engine) Restore(ctx context.Context, entries []protocol.LinearEntry, dr
 	}
 }
 
-// askMember asks one member after the other until one answers that may have linearizable caches. ok is false when none
-// may.
-func (s *Engine) callAnyMember(ctx context.Context, q *protocol.LinearSnapshot) (reply mux.Reply, ok bool, err error) {
+// callAnyMember sends q to one member after another until a member that
+// supports linearizable caches handles it. It returns ok == false and a nil
+// error if no member supports them.
+func (s *Engine) callAnyMember(
+	ctx context.Context, q *protocol.LinearSnapshot,
+) (reply mux.Reply, ok bool, err error) {
 	body := q.Append(nil)
 	for start := s.Local.Clock.Elapsed(); ; {
 		err = nil
@@ -58,9 +69,11 @@ func (s *Engine) callAnyMember(ctx context.Context, q *protocol.LinearSnapshot) 
 			if m.Incarnation == s.Local.Incarnation {
 				continue
 			}
-			reply, callErr := s.Peers.Call(ctx, m.Member, mux.Request{Op: protocol.OpLinearSnapshot, Body: body}, nil)
+			req := mux.Request{Op: protocol.OpLinearSnapshot, Body: body}
+			reply, callErr := s.Peers.Call(ctx, m.Member, req, nil)
 			switch {
-			case peer.IsGone(callErr): // and so is what it held
+			case peer.IsGone(callErr):
+				// A member that has exited has no data to contribute.
 			case callErr != nil:
 				err = fmt.Errorf("%w: %s: %w", protocol.ErrUnavailable, m.Member, callErr)
 			case reply.Code == protocol.ReplyOK:
@@ -72,11 +85,12 @@ func (s *Engine) callAnyMember(ctx context.Context, q *protocol.LinearSnapshot) 
 		if err == nil || ctx.Err() != nil || s.Local.Clock.Elapsed()-start > retryTimeout {
 			return reply, false, err
 		}
-		task.Sleep(ctx, groupCallTimeout) // a member that does not answer is soon none any more
+		// Wait for the failure detector to remove unresponsive members.
+		task.Sleep(ctx, groupCallTimeout)
 	}
 }
 
-// serveArchive does for another process what Pages and Restore do.
+// serveSnapshot performs Pages or Restore on behalf of a peer.
 func (s *Engine) serveSnapshot(ctx context.Context, req mux.Request) mux.Reply {
 	q, err := protocol.ReadLinearSnapshot(req.Body)
 	if err != nil {
@@ -91,7 +105,8 @@ func (s *Engine) serveSnapshot(ctx context.Context, req mux.Request) mux.Reply {
 		}
 		return mux.Reply{Body: result.Append(nil)}
 	case l == nil:
-		return mux.Reply{Body: new(protocol.LinearScanResponse).Append(nil)} // there is no such cache
+		// No linearizable cache has been used, so the page is empty.
+		return mux.Reply{Body: new(protocol.LinearScanResponse).Append(nil)}
 	default:
 		return servePage(ctx, l, q.From)
 	}
@@ -104,7 +119,8 @@ func servePage(ctx context.Context, l *Caches, from protocol.Cursor) mux.Reply {
 	}
 	size := 0
 	for i := range entries {
-		if size += len(entries[i].Value); i == protocol.MaxScanKeys || size > protocol.LinearSnapshotBytes && i > 0 {
+		size += len(entries[i].Value)
+		if i == protocol.MaxScanKeys || size > protocol.LinearSnapshotBytes && i > 0 {
 			entries, next = entries[:i], CursorOf(entries[i].CacheKey)
 			break
 		}

@@ -13,7 +13,8 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// newEvicted returns caches with a key that its primary has evicted, and another owner that still has it.
+// newEvicted returns a cluster in which the primary has evicted key, while the
+// other owner still stores it.
 func newEvicted(t *testing.T, key string) (cs *testCluster, primary, other *Caches) {
 	cs = newTestCluster(t, 3)
 	q := set(key, "1")
@@ -29,7 +30,8 @@ func newEvicted(t *testing.T, key string) (cs *testCluster, primary, other *Cach
 	return cs, primary, other
 }
 
-// TestUpdateOfEvicted: who has read a value that the primary evicted can replace it, if not at once.
+// TestUpdateOfEvicted checks that a compare-and-swap of a value that the
+// primary has evicted succeeds on the second try at the latest.
 func TestUpdateOfEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, other := newEvicted(t, "a")
@@ -46,7 +48,8 @@ func TestUpdateOfEvicted(t *testing.T) {
 	})
 }
 
-// TestClearOfEvicted: nobody shows what the primary had evicted before Clear.
+// TestClearOfEvicted checks that Clear removes a replica's copy of a value that
+// the primary has already evicted.
 func TestClearOfEvicted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, primary, other := newEvicted(t, "a")
@@ -56,7 +59,8 @@ func TestClearOfEvicted(t *testing.T) {
 	})
 }
 
-// TestClearOfNothing: that there is no value is forgotten by Clear as well, and loaded again.
+// TestClearRemovesNegativeEntries checks that Clear also removes cached "not
+// found" results, so that the key is loaded again.
 func TestClearRemovesNegativeEntries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 3)
@@ -76,13 +80,14 @@ func TestClearRemovesNegativeEntries(t *testing.T) {
 	})
 }
 
-// What arrives late does not take the place of a later value that was evicted.
+// TestDelayedEntryAfterEviction checks that a delayed old entry does not
+// replace a newer value that has been evicted.
 func TestDelayedEntryAfterEviction(t *testing.T) {
 	for name, arrive := range map[string]func(l *Caches, sh *shard, c protocol.LinearEntry){
-		"a write that comes again": func(l *Caches, _ *shard, c protocol.LinearEntry) {
+		"duplicate write": func(l *Caches, _ *shard, c protocol.LinearEntry) {
 			deliver(l, c)
 		},
-		"a page of a copy": func(l *Caches, sh *shard, c protocol.LinearEntry) {
+		"shard transfer page": func(l *Caches, sh *shard, c protocol.LinearEntry) {
 			l.applyPage(l.placement.Load(), sh, &protocol.ShardPage{Epoch: c.Stamp.Epoch, Entries: []protocol.LinearEntry{c}})
 		},
 	} {
@@ -102,7 +107,9 @@ func TestDelayedEntryAfterEviction(t *testing.T) {
 	}
 }
 
-// The note that all have a value comes after the primary has evicted it, and after a Clear.
+// TestClearOfPendingCopy delivers a commit notification after the primary has
+// evicted the value and the cache has been cleared. The value must not
+// reappear.
 func TestClearOfPendingCopy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, primary, other := newEvicted(t, "a")
@@ -115,7 +122,8 @@ func TestClearOfPendingCopy(t *testing.T) {
 	})
 }
 
-// The owner that still has a value becomes the primary between the two steps of a Clear.
+// TestClearAcrossEpochs checks that Clear removes a value whose only remaining
+// replica becomes the primary between the delete and evict steps.
 func TestClearAcrossEpochs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs, primary, other := newEvicted(t, "a")
@@ -135,11 +143,13 @@ func TestClearAcrossEpochs(t *testing.T) {
 		cs.kill(primary)
 		require.NoError(t, <-cleared)
 		require.Empty(t, get(t, other, "a"))
-		require.Equal(t, "mine", get(t, other, "lock"), "a Clear takes effect once")
+		require.Equal(t, "mine", get(t, other, "lock"), "Clear must not delete a later write")
 	})
 }
 
-// A write that is being decided shows the value before it to readers, so a Clear has to find that.
+// TestNoEvictionWhileKeyIsLocked checks that an entry is not evicted during a
+// write to its key. Readers still see that entry, so Clear must be able to find
+// it.
 func TestNoEvictionWhileKeyIsLocked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, _, l := newEvicted(t, "a")
@@ -155,7 +165,9 @@ func TestNoEvictionWhileKeyIsLocked(t *testing.T) {
 	})
 }
 
-// Else a restore under way could write a key between the two steps of a Clear.
+// TestClearEndsARestoreFirst checks that the first step of Clear stops a
+// restore in progress. Otherwise the restore could write a key between the two
+// steps.
 func TestClearEndsARestoreFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newTestCluster(t, 3).all()[0]

@@ -14,8 +14,10 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// Members join faster than others copy. No shard may pass through owners of which none ever had it: nobody could tell
-// then that what its last true owner kept is all there is.
+// TestJoinsOutpaceShardTransfer adds members faster than shards can be
+// transferred. A shard must never move to a set of owners that are all
+// unsynced, because it would then be impossible to tell whether the last synced
+// copy is complete.
 func TestJoinsOutpaceShardTransfer(t *testing.T) {
 	long.Test(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -26,7 +28,7 @@ func TestJoinsOutpaceShardTransfer(t *testing.T) {
 			_, err := first.Change(t.Context(), set(fmt.Sprint(i), "v"))
 			require.NoError(t, err)
 		}
-		var stalled sync.Map // members that copy nothing, by incarnation
+		var stalled sync.Map // incarnations of the members whose transfers are stalled
 		cs.delay.Store(new(func(from, _ uint64, op uint8) time.Duration {
 			if _, is := stalled.Load(from); is && op == protocol.OpLinearSync {
 				return 2 * callTimeout

@@ -17,7 +17,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// all returns the caches of the members that live.
+// all returns the Caches of every live member.
 func (cs *testCluster) all() (all []*Caches) {
 	for _, m := range cs.Alive() {
 		all = append(all, cs.of[m])
@@ -25,7 +25,7 @@ func (cs *testCluster) all() (all []*Caches) {
 	return all
 }
 
-// owners returns the caches of the first owner of a key, and of the second.
+// owners returns the Caches of the key's primary and of its first replica.
 func (cs *testCluster) owners(key string) (primary, other *Caches) {
 	t := cs.all()[0].placement.Load().current().view.Current
 	for _, l := range cs.all() {
@@ -48,7 +48,8 @@ func get(t *testing.T, l *Caches, key string) string {
 	return string(c.Value)
 }
 
-// TestOwnersDie: no value is lost while one owner of each key lives, one dies after the other, and others come.
+// TestOwnersDie replaces members one at a time and checks that no value is lost
+// as long as one owner of each key survives.
 func TestOwnersDie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
@@ -60,8 +61,8 @@ func TestOwnersDie(t *testing.T) {
 			cs.Kill(cs.Alive()[0])
 			cs.UpdateViews()
 			cs.Start(&grouptest.Member{})
-			cs.Await(10*time.Second, "all is filled", cs.allSynced)
-			time.Sleep(6 * time.Second) // another one votes in its place
+			cs.Await(10*time.Second, "all shards are synced", cs.allSynced)
+			time.Sleep(6 * time.Second) // wait for the dead voter to be replaced
 		}
 		for _, l := range cs.all() {
 			require.Zero(t, l.LostShards())
@@ -72,7 +73,8 @@ func TestOwnersDie(t *testing.T) {
 	})
 }
 
-// TestAllOwnersDie: what no member has any more is begun anew, and counted.
+// TestAllOwnersDie checks that shards that lose all their owners restart empty
+// and are counted as lost.
 func TestAllOwnersDie(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 7)
@@ -84,7 +86,7 @@ func TestAllOwnersDie(t *testing.T) {
 		cs.Kill(cs.Alive()[5])
 		cs.Kill(cs.Alive()[5])
 		cs.UpdateViews()
-		cs.Await(10*time.Second, "all is filled", cs.allSynced)
+		cs.Await(10*time.Second, "all shards are synced", cs.allSynced)
 		lost, held := int64(0), 0
 		for _, l := range cs.all() {
 			lost += l.LostShards()
@@ -102,14 +104,15 @@ func TestAllOwnersDie(t *testing.T) {
 	})
 }
 
-// TestExpiry: a value expires for all at once, whatever their clocks say.
+// TestExpiry checks that a value expires on all members at the same instant,
+// even if their clocks drift.
 func TestExpiry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 0)
 		for i := range 5 {
 			cs.Start(&grouptest.Member{ClockRate: 0.99 + float64(i)*0.005})
 		}
-		cs.Await(10*time.Second, "all have leases", grouptest.HaveLeases(cs.Members...))
+		cs.Await(10*time.Second, "all members have leases", grouptest.HaveLeases(cs.Members...))
 		all, rounds := cs.all(), 10
 		if !long.All() {
 			rounds = 2
@@ -124,7 +127,7 @@ func TestExpiry(t *testing.T) {
 			for gone := false; !gone; time.Sleep(5 * time.Millisecond) {
 				for _, l := range all {
 					is := get(t, l, key) == ""
-					require.False(t, gone && !is, "it is there again")
+					require.False(t, gone && !is, "expired value reappeared")
 					gone = is
 				}
 			}
@@ -142,8 +145,8 @@ func TestExpiry(t *testing.T) {
 	})
 }
 
-// TestOneLoad: of all that ask for a key without a value one loads it, and what was loaded before a write is kept
-// nowhere.
+// TestLoadsAreDeduplicated checks that concurrent reads of a missing key share
+// one load, and that a value loaded before a write is not stored.
 func TestLoadsAreDeduplicated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
@@ -192,7 +195,8 @@ func TestLoadsAreDeduplicated(t *testing.T) {
 	})
 }
 
-// TestLoaderDies: when the member dies that loads a key, another one does.
+// TestLoaderDies checks that another member takes over a load when the loading
+// member dies.
 func TestLoaderDies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 4)
@@ -227,8 +231,9 @@ func TestLoaderDies(t *testing.T) {
 	})
 }
 
-// TestLentLoadIsLost: a member that was to load a key never heard of that, or its caller has gone. Another one loads it
-// soon, but not beside one that takes long.
+// TestDelegatedLoadIsLost delegates a load to a caller that never starts it.
+// Another member must take over promptly, and its slow load must not be
+// duplicated.
 func TestDelegatedLoadIsLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 3)
@@ -240,8 +245,8 @@ func TestDelegatedLoadIsLost(t *testing.T) {
 		for _, l := range all {
 			if l.Incarnation == primary.Incarnation {
 				q := &protocol.LinearGet{CacheKey: name, Epoch: p.epochNumber(), LoadID: newID()}
-				for range 2 { // the first answer may be lost
-					a := l.find(t.Context(), q)
+				for range 2 { // simulate a retry after a lost response
+					a := l.serveRead(t.Context(), q)
 					require.Equal(t, protocol.ResponseLoad, a.Kind)
 				}
 			}
@@ -266,7 +271,8 @@ func TestDelegatedLoadIsLost(t *testing.T) {
 	})
 }
 
-// TestFull: a store that is full says so and loses nothing; values that were loaded make room.
+// TestFull checks that a full store evicts loaded values first, then rejects
+// writes with ErrFull, and never loses a written value.
 func TestFull(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 3)
@@ -275,7 +281,7 @@ func TestFull(t *testing.T) {
 		load := func(context.Context) (protocol.LinearEntry, error) {
 			return protocol.LinearEntry{Value: []byte(value)}, nil
 		}
-		for i := range 300 { // more than there is room for
+		for i := range 300 { // exceed the capacity
 			c, err := all[i%3].Get(t.Context(), protocol.CacheKey{Cache: "loaded", Key: fmt.Sprint(i)}, load)
 			require.NoError(t, err)
 			require.True(t, c.Found)
@@ -307,7 +313,8 @@ func TestFull(t *testing.T) {
 	})
 }
 
-// TestWholeCache: keys are listed, counted and cleared, also while a member dies.
+// TestScanCountAndClear checks Scan, Count and Clear right after a member has
+// died.
 func TestScanCountAndClear(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 4)
@@ -333,7 +340,7 @@ func TestScanCountAndClear(t *testing.T) {
 				found, next, err = l.Scan(t.Context(), "c", next, 37, true)
 				require.NoError(t, err)
 				for _, c := range found {
-					require.Empty(t, seen[c.Key], "once")
+					require.Empty(t, seen[c.Key], "key returned twice")
 					seen[c.Key] = string(c.Value)
 				}
 				if next == (protocol.Cursor{}) {

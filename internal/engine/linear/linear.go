@@ -1,7 +1,16 @@
-// Package linear keeps the caches that are linearizable. What a primary writes is acknowledged when all
-// members have it that may answer for the key, so each of these answers reads from memory: the
-// primary-backup scheme of PacificA (Lin et al., MSR-TR-2008-25), with reads at all copies as in Hermes
-// (Katsarakis et al., ASPLOS 2020). Who may answer is for package group to say.
+// Package linear implements linearizable caches. The root package calls it
+// through [Engine].
+//
+// Each key has a primary that orders its writes. A write is acknowledged only
+// after it has reached every member that may serve reads of the key, so each of
+// those members can serve reads from memory. This is the primary-backup scheme
+// of PacificA (Lin et al., MSR-TR-2008-25), with reads at all replicas as in
+// Hermes (Katsarakis et al., ASPLOS 2020).
+//
+// An entry is pending until all of its write replicas are known to have it, and
+// committed afterwards. Pending entries are never returned to readers. Package
+// group provides the epochs and leases that determine which members may serve
+// reads.
 package linear
 
 import (
@@ -19,67 +28,79 @@ import (
 )
 
 const (
-	// callTime is how long a member may take for an answer before it is asked again, or another one is.
+	// callTimeout is how long to wait for a member's response before retrying
+	// or trying another member.
 	callTimeout = 250 * time.Millisecond
-	// workTime is how long a member waits for something before it answers that it takes longer.
+	// progressInterval is how long a request handler blocks before it replies
+	// that the operation is still in progress.
 	progressInterval = callTimeout / 2
-	// againTime is how soon a member is asked again that could not answer, and mostAgainTime how soon after many attempts.
+	// minBackoff and maxBackoff bound the exponential backoff between retries.
 	minBackoff = 5 * time.Millisecond
 	maxBackoff = 80 * time.Millisecond
-	// rememberTime is for how long deletes are remembered: longer than anything else of a key may be on its way.
+	// tombstoneTTL is how long tombstones are kept. It must exceed the time for
+	// which an older message about the same key can be in flight.
 	tombstoneTTL = time.Minute
-	// operationTime is the same for operations: longer than their callers try.
+	// operationTTL is how long the outcome of an operation is kept for
+	// deduplication. It must exceed the time for which callers retry.
 	operationTTL = 15 * time.Second
 )
 
-// Config is what the caches need of the node.
+// Config holds the dependencies and settings of [Caches].
 type Config struct {
-	// Call asks a member something.
+	// Call sends a request to a member and returns its reply.
 	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
-	// Healthy reports whether a member answers, as far as is known.
+	// Healthy reports whether a member is believed to be responsive.
 	Healthy func(ring.Member) bool
-	// Overdue returns how long to wait before another member is asked what one was asked at a time. 0: it is late.
+	// HedgeDelay returns how much longer to wait before hedging a request that
+	// was sent to m at the given time. It returns 0 if the response is overdue.
 	HedgeDelay func(m ring.Member, asked time.Time) time.Duration
-	// Room is how many bytes there may be, and Limit how many of one cache; 0: as many. Spent hears now and then
-	// how many more there are, or less.
-	Capacity      func() int64
-	CacheLimit    func(cache string) int64
+	// Capacity returns the byte limit for all caches together.
+	Capacity func() int64
+	// CacheLimit returns the byte limit for one cache, or 0 if only Capacity
+	// applies.
+	CacheLimit func(cache string) int64
+	// OnUsageChange is called periodically with the change in memory usage,
+	// which may be negative.
 	OnUsageChange func(bytes int64)
-	// Wrote hears of each key that is evicted, and of each write before it is acknowledged; Moved when keys may have gone
-	// elsewhere: copies of their values that others have made are old then. Neither may call the caches.
-	OnInvalidate    func(protocol.CacheKey)
+	// OnInvalidate is called for each evicted key, and for each write before it
+	// is acknowledged, so that the near cache can drop the key. It must not
+	// call back into Caches.
+	OnInvalidate func(protocol.CacheKey)
+	// OnInvalidateAll is called when key ownership may have changed, which
+	// makes all near cache entries stale. It must not call back into Caches.
 	OnInvalidateAll func()
-	// Patience is how long a caller waits for members that do not answer.
+	// Timeout is how long a request is retried while members are unresponsive.
 	Timeout time.Duration
 }
 
-// Caches are the linearizable caches of one member. Their methods may be called concurrently.
+// Caches stores one member's share of all linearizable caches and coordinates
+// requests for them. It is safe for concurrent use.
 type Caches struct {
 	*local.Member
 	Config
 	Group *group.Group
 
 	placement atomic.Pointer[placement]
-	applied   atomic.Pointer[placement] // the same, once all shards go by it
+	applied   atomic.Pointer[placement] // latest placement applied to every shard
 	shards    [ring.Shards]shard
 	bytes     atomic.Int64
-	nextSweep earliestDeadline // of the shards' own
+	nextSweep earliestDeadline // earliest sweep deadline of any shard
 
-	evictable atomic.Int64 // how many cells are
+	evictable atomic.Int64 // number of evictable entries
 
-	usage   sync.Map // of *Account, by cache
+	usage   sync.Map // maps cache names to *Usage
 	commits commitQueue
 
 	abandoned fence.Table
 
-	synced     atomic.Pointer[placement] // the last by which all that is held here was there
-	attempted  atomic.Pointer[placement] // the same, but for shards that are away
-	dead       sync.Map                  // members that a person takes for dead, by incarnation
-	lostShards atomic.Int64              // shards of which no member had anything any more
-	syncNeeded chan struct{}             // holds a token when there is something to fill
+	synced     atomic.Pointer[placement] // latest placement in which all shards were synced
+	attempted  atomic.Pointer[placement] // like synced, but ignoring unavailable shards
+	dead       sync.Map                  // set of incarnations known to be dead
+	lostShards atomic.Int64              // number of shards whose data was lost
+	syncNeeded chan struct{}             // wakes runTransfers
 }
 
-// New returns caches that hold nothing. Group is set before Run.
+// New returns an empty Caches. The caller must set Group before calling Run.
 func New(l *local.Member, c Config) *Caches {
 	caches := &Caches{Member: l, Config: c, syncNeeded: make(chan struct{}, 1)}
 	for i := range caches.shards {
@@ -90,23 +111,28 @@ func New(l *local.Member, c Config) *Caches {
 	return caches
 }
 
-// Run does what no caller waits for, until ctx ends.
+// Run runs the sweeper, commit notifications and shard transfers until ctx is
+// done.
 func (l *Caches) Run(ctx context.Context) {
 	l.Go(l.runSweeper)
 	l.Go(l.runCommitNotifier)
 	l.runTransfers(ctx)
 }
 
-// Lost returns of how many shards no member had anything any more.
+// LostShards returns the number of shards that this member restarted empty
+// because no member had their data.
 func (l *Caches) LostShards() int64 { return l.lostShards.Load() }
 
-// Filled returns the latest epoch in which this member had all that it holds.
+// Synced returns the latest epoch in which all of this member's shards were
+// synced, or 0 if there is none.
 func (l *Caches) Synced() uint64 { return l.epochOf(l.synced.Load()) }
 
-// Tried returns the latest epoch in which this member had all that it holds and that was to be had.
+// SyncAttempted is like Synced, but ignores shards that are unavailable because
+// their sources are unresponsive.
 func (l *Caches) SyncAttempted() uint64 { return l.epochOf(l.attempted.Load()) }
 
-// numberOf returns the epoch of a plan; 0: it is none of the present group's.
+// epochOf returns the epoch number of p, or 0 if p is nil or does not belong to
+// the current group.
 func (l *Caches) epochOf(p *placement) uint64 {
 	if now := l.placement.Load(); p == nil || now == nil || !sameGroup(p, now) {
 		return 0
@@ -114,7 +140,8 @@ func (l *Caches) epochOf(p *placement) uint64 {
 	return p.epochNumber()
 }
 
-// Away returns how many shards this member lacks since those that have them do not answer.
+// UnavailableShards returns the number of shards that this member cannot sync
+// because the members that may have them are unresponsive.
 func (l *Caches) UnavailableShards() (unavailable int) {
 	for shardID := range l.shards {
 		sh := &l.shards[shardID]
@@ -127,7 +154,7 @@ func (l *Caches) UnavailableShards() (unavailable int) {
 	return unavailable
 }
 
-// Bytes returns what the caches take here.
+// Bytes returns the memory used by all linearizable caches on this member.
 func (l *Caches) Bytes() int64 { return l.bytes.Load() }
 
 func shardOf(n protocol.CacheKey) int { return ring.ShardOf(ring.Keyspace(n.Cache), n.Key) }

@@ -29,21 +29,23 @@ import (
 )
 
 var (
-	firstSeed = flag.Uint64("linear.first", 1, "the first seed of histories")
-	seeds     = flag.Int("linear.seeds", 20, "how many histories")
+	firstSeed = flag.Uint64("linear.first", 1, "first seed for TestHistories")
+	seeds     = flag.Int("linear.seeds", 20, "number of seeds for TestHistories")
 )
 
-// caches are those of all members.
+// A testCluster is a simulated cluster with one Caches per member.
 type testCluster struct {
 	*grouptest.Cluster
 	mu sync.Mutex
 	of map[*grouptest.Member]*Caches // guarded by mu
 
-	delay      atomic.Pointer[func(from, to uint64, op uint8) time.Duration] // of each request; nil: none
-	hedgeDelay atomic.Pointer[func(asked time.Time) time.Duration]           // Config.Overdue; nil: 5 ms after that
+	// delay, if set, returns the extra latency of each request.
+	delay atomic.Pointer[func(from, to uint64, op uint8) time.Duration]
+	// hedgeDelay, if set, overrides the default hedge delay of 5 ms.
+	hedgeDelay atomic.Pointer[func(asked time.Time) time.Duration]
 }
 
-// some returns the caches of one of the members that live.
+// random returns the Caches of a random live member.
 func (cs *testCluster) random(r *rand.Rand) *Caches {
 	living := cs.Alive()
 	cs.mu.Lock()
@@ -51,7 +53,7 @@ func (cs *testCluster) random(r *rand.Rand) *Caches {
 	return cs.of[living[r.IntN(len(living))]]
 }
 
-// kill ends the member that has some caches.
+// kill kills the member that l belongs to and removes it from all views.
 func (cs *testCluster) kill(l *Caches) {
 	for _, m := range cs.Alive() {
 		if m.Incarnation == l.Incarnation {
@@ -92,7 +94,7 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 	for range members {
 		cs.Start(&grouptest.Member{})
 	}
-	cs.Await(10*time.Second, "all have leases", grouptest.HaveLeases(cs.Members...))
+	cs.Await(10*time.Second, "all members have leases", grouptest.HaveLeases(cs.Members...))
 	return cs
 }
 
@@ -146,21 +148,22 @@ func TestSetAndGet(t *testing.T) {
 	}
 }
 
-// An op is what a client did with a key, and what came of it.
+// An op is the input of one client operation in a history.
 type op struct {
-	kind     string // get, set, delete, swap
+	kind     string // "get", "set", "delete" or "swap"
 	key      string
-	old, new string // of a swap; new is also what was set
+	old, new string // value expected by a swap, and value written by a set or swap
 }
 
 type result struct {
-	value   string // of a get; "": none
-	failed  bool   // a swap found something else
-	instant bool   // it took no time
-	unknown bool   // it may have taken place, or may yet
+	value   string // value returned by a get, or "" if the key was absent
+	failed  bool   // whether a swap failed with a conflict
+	instant bool   // whether the call returned in zero virtual time
+	unknown bool   // whether the outcome is unknown; a write may still take effect
 }
 
-// register is a key that has a value or none.
+// register is the sequential specification of a key: a register that holds a
+// value or is empty.
 var register = (&porcupine.NondeterministicModel{
 	Partition: func(history []porcupine.Operation) (parts [][]porcupine.Operation) {
 		by := make(map[string][]porcupine.Operation)
@@ -201,8 +204,8 @@ var register = (&porcupine.NondeterministicModel{
 	DescribeOperation: func(input, output any) string { return fmt.Sprintf("%+v -> %+v", input, output) },
 }).ToModel()
 
-// TestHistories has clients read and write while members are killed, cut off, paused and started, and looks
-// whether what they saw is what one copy could have shown.
+// TestHistories runs concurrent clients while members are killed, partitioned
+// and started, and checks that the resulting history is linearizable.
 func TestHistories(t *testing.T) {
 	if !long.All() {
 		*seeds = min(*seeds, 2)
@@ -217,11 +220,14 @@ func TestHistories(t *testing.T) {
 	}
 }
 
-// checkTime bounds one search for an order of a key's history, which mostly takes some milliseconds.
+// checkTimeout bounds one linearizability check of a key's history, which
+// usually takes a few milliseconds.
 const checkTimeout = 10 * time.Second
 
-// check searches an order of one key's history. With many writes of unknown outcome that can take hours, so it first allows
-// them less: an order that it finds then is an order all the same.
+// check searches for a linearization of one key's history. With many writes of
+// unknown outcome the search can take hours, so check first assumes that some
+// of them never took effect. A linearization found that way is also valid for
+// the full history.
 func check(history []porcupine.Operation) porcupine.CheckResult {
 	seen := make(map[string]bool)
 	for _, o := range history {
@@ -243,20 +249,22 @@ func check(history []porcupine.Operation) porcupine.CheckResult {
 	return porcupine.CheckOperationsTimeout(register, history, checkTimeout)
 }
 
-// illegal returns the first operation on a key that one copy could not have shown, with what came before
-// it; empty: there is none.
+// findViolation describes the first operation that violates linearizability,
+// together with the operations leading up to it. It returns "" if the history
+// is linearizable.
 func findViolation(ops []porcupine.Operation) string {
 	for _, part := range register.Partition(ops) {
 		switch check(part) {
 		case porcupine.Ok:
 			continue
 		case porcupine.Unknown:
-			return fmt.Sprintf("no order of %d calls was found within %v", len(part), checkTimeout)
+			return fmt.Sprintf("no linearization of %d calls found within %v", len(part), checkTimeout)
 		}
 		slices.SortFunc(part, func(a, b porcupine.Operation) int { return cmp.Compare(a.Return, b.Return) })
 		end, _ := slices.BinarySearchFunc(part, true, func(o porcupine.Operation, _ bool) int {
 			start := slices.DeleteFunc(slices.Clone(part), func(p porcupine.Operation) bool { return p.Call > o.Return })
-			for i := range start { // what had not ended may have any outcome
+			// Operations that had not returned yet may have any outcome.
+			for i := range start {
 				if out := start[i].Output.(result); start[i].Return > o.Return {
 					out.unknown = true
 					start[i].Output, start[i].Return = out, math.MaxInt64
@@ -331,7 +339,8 @@ func runHistory(t *testing.T, seed uint64, events io.Writer) []porcupine.Operati
 	return ops
 }
 
-// delays are short, but for some: so one member hears something before another.
+// delays returns a source of network latencies that are mostly short but
+// occasionally long, so that messages reach members in different orders.
 func delays(seed uint64) func() time.Duration {
 	var mu sync.Mutex
 	r := rand.New(rand.NewPCG(seed, 4))
@@ -345,7 +354,8 @@ func delays(seed uint64) func() time.Duration {
 	}
 }
 
-// act does one thing with a key.
+// runRandomOp performs a random operation on in.key and records its kind and
+// arguments in *in.
 func runRandomOp(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out result) {
 	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
@@ -381,7 +391,8 @@ func runRandomOp(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out resu
 	return result{failed: errors.Is(err, protocol.ErrConflict), unknown: err != nil && !errors.Is(err, protocol.ErrConflict)}
 }
 
-// trouble is one thing that goes wrong, or comes right again. It returns what.
+// injectFault injects a random fault or heals the cluster, and returns a
+// description of the event.
 func injectFault(cs *testCluster, r *rand.Rand) string {
 	living := cs.Alive()
 	m := living[r.IntN(len(living))]
@@ -398,20 +409,21 @@ func injectFault(cs *testCluster, r *rand.Rand) string {
 		}
 	case 2:
 		cs.Partition(func(b *grouptest.Member) bool { return b == m })
-		return m.Name + " is cut off"
+		return m.Name + " is partitioned"
 	case 3:
 		cs.CutLinks(func(from, _ *grouptest.Member) bool { return from == m })
-		return m.Name + " is not heard"
+		return m.Name + " cannot send"
 	case 4:
 		other := living[r.IntN(len(living))]
 		cs.CutLinks(func(from, to *grouptest.Member) bool { return from == m && to == other })
-		return other.Name + " does not hear " + m.Name
+		return other.Name + " cannot receive from " + m.Name
 	}
 	cs.Heal()
-	return "all is well"
+	return "network heals"
 }
 
-// isFilled reports whether each member that lives has all that it holds, so that one may die.
+// allSynced reports whether every live member has a lease and has synced all
+// its shards, so that one member can be killed without losing data.
 func (cs *testCluster) allSynced() bool {
 	living := cs.Alive()
 	cs.mu.Lock()

@@ -8,25 +8,35 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// A flight is the load of a key that has no value. One of those that ask for the key makes the value, and
-// the others wait for it.
+// A loadCall is the primary's record of a load in flight. One of the callers
+// that request a missing key runs the loader, and the other callers wait for
+// the result.
 //
-// The primary gives the id. With the asker's: 1. A call asks twice, and loads. 2. The key is deleted, which ends the flight.
-// 3. The first question arrives and begins another flight, which would take the old value.
+// The primary generates the load's ID. Using the requester's ID instead would
+// allow this race:
+//
+//  1. A caller sends its request twice, and starts loading after the second.
+//  2. The key is deleted, which invalidates the load.
+//  3. The first request arrives and starts a new load with the same ID, under
+//     which the stale value is accepted.
 type loadCall struct {
-	requester uint64            // Find.Load of the call that makes the value
-	id        uint64            // of the load, and of the operation that stores the value
-	deadline  time.Duration     // then another member loads, unless the one that does says before that the load still runs
-	done      chan struct{}     // closed when the rest is known
-	response  protocol.Response // AnswerWorks: nobody makes the value any more
-	finished  bool              // ended is closed; guarded by shard.mu
+	requester uint64 // LinearGet.LoadID of the caller that runs the loader
+	id        uint64 // id identifies both the load and the write that stores its value.
+	// deadline is when the load may be delegated to another caller. Keepalives
+	// extend it.
+	deadline time.Duration
+	done     chan struct{}     // closed once response is set
+	response protocol.Response // result, or ResponseRetry if the load was abandoned
+	finished bool              // whether done is closed; guarded by shard.mu
 }
 
-// lentTime is for how long others wait for a load of which they hear nothing: the answer that left it to a member may
-// be lost, or the member's caller gone.
+// delegationTimeout is how long the primary waits for a keepalive before it
+// delegates a load to another caller. The response that delegated the load may
+// have been lost, or the chosen caller may have returned.
 const delegationTimeout = 4 * callTimeout
 
-// end gives those that wait an answer. The caller holds the shard's mu.
+// finish delivers a response to the callers waiting for the load. Only the
+// first call has an effect. The shard's mu must be held.
 func (f *loadCall) finish(a protocol.Response) {
 	if !f.finished {
 		f.finished, f.response = true, a
@@ -34,16 +44,20 @@ func (f *loadCall) finish(a protocol.Response) {
 	}
 }
 
-// giveUp has those that wait ask again. The caller holds the shard's mu.
+// abandon makes the callers waiting for the load retry. The shard's mu must be
+// held.
 func (f *loadCall) abandon() { f.finish(protocol.Response{Kind: protocol.ResponseRetry}) }
 
-// isOver reports whether it is of no use any more to wait for a flight. The caller holds the shard's mu.
+// isStale reports whether the load has timed out or been abandoned. The shard's
+// mu must be held.
 func (f *loadCall) isStale(now time.Duration) bool {
 	return now >= f.deadline || f.finished && f.response.Kind == protocol.ResponseRetry
 }
 
-// find answers a member that asks for a key.
-func (l *Caches) find(ctx context.Context, q *protocol.LinearGet) protocol.Response {
+// serveRead handles a read request. If the key is missing and the requester has a
+// loader, the primary either delegates the load to the requester or waits for
+// the load in flight.
+func (l *Caches) serveRead(ctx context.Context, q *protocol.LinearGet) protocol.Response {
 	shardID := shardOf(q.CacheKey)
 	sh := &l.shards[shardID]
 	if q.Keepalive {
@@ -70,7 +84,7 @@ func (l *Caches) find(ctx context.Context, q *protocol.LinearGet) protocol.Respo
 			return protocol.Response{Kind: protocol.ResponseRetry, Epoch: q.Epoch}
 		}
 		if e != nil && e.pending() && e.decidedHere {
-			e = e.previous // until all have the new one
+			e = e.previous // Use the previous entry until the new one is committed.
 		}
 		if e != nil && (e.pending() || e.expired(now)) {
 			sh.mu.Unlock()
@@ -87,7 +101,9 @@ func (l *Caches) find(ctx context.Context, q *protocol.LinearGet) protocol.Respo
 			sh.mu.Unlock()
 			return protocol.Response{Kind: protocol.ResponseAbsent, Epoch: q.Epoch}
 		}
-		f := sh.loadsByID[q.AwaitedLoad] // also if the key was written since: the asker began before that
+		// Keep waiting for the same load even if the key has been written
+		// since, because the read started before that write.
+		f := sh.loadsByID[q.AwaitedLoad]
 		if f == nil || f.isStale(now) {
 			f = sh.loadsByKey[q.CacheKey]
 		}
@@ -101,19 +117,25 @@ func (l *Caches) find(ctx context.Context, q *protocol.LinearGet) protocol.Respo
 			}
 			sh.loadsByKey[q.CacheKey], sh.loadsByID[f.id] = f, f
 		}
-		if f.requester == q.LoadID { // which did not hear of it before, if it was told
+		// The requester owns this load. If the load was delegated earlier, that
+		// response was lost, so send it again.
+		if f.requester == q.LoadID {
 			f.deadline = now + delegationTimeout
 			sh.scheduleSweep(f.deadline)
 			sh.mu.Unlock()
-			return protocol.Response{Kind: protocol.ResponseLoad, Epoch: q.Epoch, Entry: protocol.LinearEntry{OpID: f.id}}
+			return protocol.Response{
+				Kind:  protocol.ResponseLoad,
+				Epoch: q.Epoch,
+				Entry: protocol.LinearEntry{OpID: f.id},
+			}
 		}
 		sh.mu.Unlock()
 		return awaitLoad(ctx, f, q.Epoch)
 	}
 }
 
-// goesOn notes that a load still runs. It answers AnswerAbsent if a write has
-// invalidated the load.
+// renewLoad handles a keepalive by extending the load's deadline. It returns
+// ResponseAbsent if a write has invalidated the load.
 func (l *Caches) renewLoad(sh *shard, q *protocol.LinearGet) protocol.Response {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
@@ -126,7 +148,8 @@ func (l *Caches) renewLoad(sh *shard, q *protocol.LinearGet) protocol.Response {
 	return protocol.Response{Kind: protocol.ResponseRetry, Epoch: q.Epoch}
 }
 
-// heldAnswer is cellAnswer for what may be that the key was deleted.
+// readResponse is like entryResponse, but returns ResponseAbsent for a
+// tombstone.
 func readResponse(epoch uint64, e *entry, now time.Duration) protocol.Response {
 	if visible(e) == nil {
 		return protocol.Response{Kind: protocol.ResponseAbsent, Epoch: epoch}
@@ -138,7 +161,8 @@ func entryResponse(epoch uint64, e *entry, now time.Duration) protocol.Response 
 	return protocol.Response{Kind: protocol.ResponseEntry, Epoch: epoch, Entry: e.toWire(now)}
 }
 
-// awaitLoad waits for a load for a moment.
+// awaitLoad waits up to progressInterval for a load to finish. It returns the
+// load's result, or ResponseLoading if the load is still running.
 func awaitLoad(ctx context.Context, f *loadCall, epoch uint64) protocol.Response {
 	timer := time.NewTimer(progressInterval)
 	defer timer.Stop()
@@ -153,11 +177,18 @@ func awaitLoad(ctx context.Context, f *loadCall, epoch uint64) protocol.Response
 	return protocol.Response{Kind: protocol.ResponseLoading, Epoch: epoch, Entry: protocol.LinearEntry{OpID: f.id}}
 }
 
-// awaitSettled has a key settled that may have been written by a primary before this one, or has expired.
-func (l *Caches) awaitCommitted(ctx context.Context, sh *shard, shardID int, q *protocol.LinearGet) (protocol.Response, bool) {
-	result, name, epoch := make(chan error, 1), q.CacheKey, q.Epoch // the asker may go on, and change q
+// awaitCommitted commits an entry that an earlier primary left pending, or
+// deletes an expired entry, waiting up to progressInterval. If that does not
+// succeed in time, it returns false and the response to send to the requester.
+func (l *Caches) awaitCommitted(
+	ctx context.Context, sh *shard, shardID int, q *protocol.LinearGet,
+) (protocol.Response, bool) {
+	// Copy the fields, because the caller may modify q while the goroutine is
+	// running.
+	result, name, epoch := make(chan error, 1), q.CacheKey, q.Epoch
 	if !l.Go(func(ctx context.Context) {
-		lockCtx, cancel := context.WithTimeout(ctx, progressInterval) // the asker comes again
+		// Do not queue for the key lock indefinitely. The requester will retry.
+		lockCtx, cancel := context.WithTimeout(ctx, progressInterval)
 		unlock, err := sh.lockKey(lockCtx, name)
 		cancel()
 		if err == nil {
@@ -179,7 +210,8 @@ func (l *Caches) awaitCommitted(ctx context.Context, sh *shard, shardID int, q *
 	return protocol.Response{Kind: protocol.ResponseRetry, Epoch: q.Epoch}, false
 }
 
-// endLoad answers those that wait for a load that has become something.
+// finishLoad delivers the result of a load to the callers waiting for it. It
+// does nothing if q is an ordinary write.
 func (l *Caches) finishLoad(sh *shard, q *protocol.LinearWrite, e *entry, err error) {
 	if q.LoadID == 0 {
 		return
@@ -193,10 +225,14 @@ func (l *Caches) finishLoad(sh *shard, q *protocol.LinearWrite, e *entry, err er
 	if sh.loadsByKey[q.CacheKey] == f {
 		delete(sh.loadsByKey, q.CacheKey)
 	}
-	f.deadline = l.Clock.Elapsed() + 2*callTimeout // by then all that wait have asked again
+	// Keep the result long enough for every waiting caller to poll again.
+	f.deadline = l.Clock.Elapsed() + 2*callTimeout
 	sh.scheduleSweep(f.deadline)
-	if errors.Is(err, errNotPrimary) || (errors.Is(err, protocol.ErrClosed) || errors.Is(err, protocol.ErrUnavailable)) && !errors.Is(err, protocol.ErrLoad) {
-		f.abandon() // another primary decides; or its cache was closed here, and others have one
+	interrupted := errors.Is(err, protocol.ErrClosed) || errors.Is(err, protocol.ErrUnavailable)
+	if errors.Is(err, errNotPrimary) || interrupted && !errors.Is(err, protocol.ErrLoad) {
+		// The primary has changed or the loading node cannot continue. Another
+		// caller may still be able to load the key.
+		f.abandon()
 	} else if err != nil {
 		f.finish(protocol.Response{Kind: protocol.ResponseFailed, Err: err})
 	} else {
@@ -204,14 +240,16 @@ func (l *Caches) finishLoad(sh *shard, q *protocol.LinearWrite, e *entry, err er
 	}
 }
 
-// absent stands for a key of which nothing is held.
+// absentEntry is the tombstone that readLocal returns for a key with no entry.
 var absentEntry = &entry{LinearEntry: protocol.LinearEntry{Flags: protocol.FlagTombstone}}
 
-// read returns what this member holds of a key, if it may answer by it. That there is nothing is an answer for one that
-// would not load it.
+// readLocal returns the local entry for a key, and reports whether this member
+// may serve the read from it. A missing key is served only if the requester has
+// no loader.
 //
-// For a caller's read the asker's epoch does not matter: the one by which the shard goes here is not closed before this
-// member has left it or lost its lease. So reads do not wait while members hear of an epoch one after the other.
+// If q names the shard's generation, the requester's epoch does not matter. The
+// shard's epoch cannot be closed until this member has moved past it or lost
+// its lease. Reads therefore do not block while a new epoch propagates.
 func (l *Caches) readLocal(sh *shard, q *protocol.LinearGet) (*entry, bool) {
 	now := l.Clock.Elapsed()
 	if !l.Group.HasLeaseAt(now) {
@@ -232,5 +270,6 @@ func (l *Caches) readLocal(sh *shard, q *protocol.LinearGet) (*entry, bool) {
 	return e, true
 }
 
-// answers reports whether this member is an owner of a shard that has all of it. The caller holds mu.
+// servesReads reports whether this member owns the shard and has synced it.
+// sh.mu must be held.
 func (sh *shard) servesReads() bool { return sh.owned && sh.synced }

@@ -6,15 +6,17 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// An Account is what one cache takes on this member.
+// Usage tracks the memory used by one cache on this member.
 type Usage struct {
 	Entries, Bytes, Evictions atomic.Int64
 
-	evictable atomic.Int64 // of the entries
-	inUse     atomic.Bool  // something came that was from no snapshot, since the group began
+	evictable atomic.Int64 // number of evictable entries
+	// inUse is set once the cache has been modified, other than by a snapshot
+	// restore, since the group was created.
+	inUse atomic.Bool
 }
 
-// Account returns that of a cache.
+// Usage returns the usage counters of a cache, creating them if necessary.
 func (l *Caches) Usage(cache string) *Usage {
 	if a, ok := l.usage.Load(cache); ok {
 		return a.(*Usage)
@@ -23,7 +25,8 @@ func (l *Caches) Usage(cache string) *Usage {
 	return a.(*Usage)
 }
 
-// count notes that cells came, 1, or went, -1.
+// addUsage updates the usage counters for an entry that was added (delta 1) or
+// removed (delta -1).
 func (l *Caches) addUsage(e *entry, delta int64) {
 	a := l.Usage(e.Cache)
 	if e.Flags&protocol.FlagRestored == 0 && !a.inUse.Load() {
@@ -38,22 +41,23 @@ func (l *Caches) addUsage(e *entry, delta int64) {
 	}
 }
 
-// free notes that cells went.
+// releaseUsage subtracts the given entries from the usage counters.
 func (l *Caches) releaseUsage(entries map[protocol.CacheKey]*entry) {
 	for _, e := range entries {
 		l.addUsage(e, -1)
 	}
 }
 
-// isFull reports whether there are too many bytes for so many more of a cache: all together, or those of the
-// cache alone.
+// isFull reports whether adding extra bytes to a cache would exceed the node's
+// capacity, and whether it would exceed the cache's own limit.
 func (l *Caches) isFull(cache string, extra int64) (nodeFull, cacheFull bool) {
 	limit := l.CacheLimit(cache)
 	return l.bytes.Load()+extra > l.Capacity(), limit != 0 && l.Usage(cache).Bytes.Load()+extra > limit
 }
 
-// hasRoom reports whether a cell may be put in the place of another one: what makes nothing larger always
-// may. The caller holds the shard's mu.
+// fits reports whether there is enough memory to replace old, which may be nil,
+// with e. Tombstones and entries no larger than old always fit. The shard's mu
+// must be held.
 func (l *Caches) fits(e, old *entry) bool {
 	size := e.size()
 	if old != nil {
@@ -66,19 +70,24 @@ func (l *Caches) fits(e, old *entry) bool {
 	return !nodeFull && !cacheFull
 }
 
-// makeRoom drops values that can be loaded again until there are so many more bytes for a cell, or no such
-// value is left. One that a write is being decided on stays: that write may show it again, so a Clear has to find it.
+// evictFor evicts entries that can be reloaded until extra more bytes fit in
+// e's cache or no candidates remain. It skips locked keys: a write in progress
+// may expose the previous value again, so Clear must be able to find it.
 func (l *Caches) evictFor(e *entry, extra int64) {
 	first := shardOf(e.CacheKey) + 1
 	for shardID := range l.shards {
 		nodeFull, cacheFull := l.isFull(e.Cache, extra)
-		if !nodeFull && !cacheFull || l.evictable.Load() == 0 || !nodeFull && l.Usage(e.Cache).evictable.Load() == 0 {
+		if !nodeFull && !cacheFull ||
+			l.evictable.Load() == 0 ||
+			!nodeFull && l.Usage(e.Cache).evictable.Load() == 0 {
 			return
 		}
 		sh := &l.shards[(first+shardID)%len(l.shards)]
 		sh.mu.Lock()
 		for _, victim := range sh.entries {
-			if victim.evictable() && !victim.pending() && sh.keyLocks[victim.CacheKey] == nil && (nodeFull || victim.Cache == e.Cache) {
+			if victim.evictable() && !victim.pending() &&
+				sh.keyLocks[victim.CacheKey] == nil &&
+				(nodeFull || victim.Cache == e.Cache) {
 				l.evict(sh, victim)
 				l.Usage(victim.Cache).Evictions.Add(1)
 			}

@@ -9,7 +9,8 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// TestFullStoreIsNotSearched: a write looks for what can be dropped only when there is something.
+// TestFullStoreIsNotSearched checks that a write to a full store scans the
+// shards only if evictable entries exist.
 func TestFullStoreIsNotSearched(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		l := newTestCluster(t, 1).all()[0]
@@ -29,12 +30,13 @@ func TestFullStoreIsNotSearched(t *testing.T) {
 			l.shards[i].mu.Lock()
 			defer l.shards[i].mu.Unlock()
 		}
-		l.evictFor(c, c.size()) // needs none of them
+		l.evictFor(c, c.size()) // deadlocks if it locks any shard
 	})
 }
 
-// TestFullKeepsVersion: a write for which there is no room leaves the key's version as it was. Who holds a lock releases
-// it by that.
+// TestFullKeepsVersion checks that a write rejected with ErrFull leaves the
+// key's version unchanged. A lock holder needs that version to release its
+// lock.
 func TestFullKeepsVersion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 3)
@@ -54,7 +56,8 @@ func TestFullKeepsVersion(t *testing.T) {
 	})
 }
 
-// The cell that undid a write comes once more, when the next write is pending.
+// TestLateUndo checks that a duplicate rollback entry does not overwrite a
+// later pending write.
 func TestLateUndo(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
 		rollback := pendingEntry(l, set("k", "1"))
@@ -66,7 +69,9 @@ func TestLateUndo(t *testing.T) {
 	})
 }
 
-// What a dead primary left may have been acknowledged. A holder that is full takes it, or the key would be stuck.
+// TestReplayIgnoresCapacity checks that a full replica accepts an entry left
+// pending by a dead primary. The write may have been acknowledged, so rejecting
+// it would block the key indefinitely.
 func TestReplayIgnoresCapacity(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		primary, other := newTestCluster(t, 3).owners("a")

@@ -11,25 +11,27 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// operations are the latest of a shard, by id.
+// operations holds a shard's recent operations, keyed by idempotency key.
 //
-// An operation is a write that a caller asks for, once or more, and perhaps of one primary after the other. It takes
-// place once at most: then all holders got its cell, so the next primary has a trace of it.
+// An operation is one logical write. The caller may send it several times,
+// possibly to successive primaries, but it takes effect at most once. If it has
+// taken effect, its entry has reached all write replicas, so the next primary
+// has a record of it.
 type operations struct {
-	attempts map[uint64]*attempt // those that run, and those that failed
+	attempts map[uint64]*attempt // running and failed attempts
 	records  map[uint64]opRecord
 }
 
-// An attempt carries an operation out at this member.
+// An attempt is one execution of an operation on this member.
 type attempt struct {
 	epoch      uint64
-	done       chan struct{} // closed when the rest is known
+	done       chan struct{} // closed once the outcome is set
 	v          version.Version
 	err        error
 	finishedAt time.Duration
 }
 
-// runs reports whether it has no outcome yet.
+// running reports whether the attempt is still in progress.
 func (a *attempt) running() bool {
 	select {
 	case <-a.done:
@@ -39,7 +41,7 @@ func (a *attempt) running() bool {
 	}
 }
 
-// begin notes that an operation is carried out here. The caller holds mu.
+// beginAttempt registers a new attempt to execute q. sh.mu must be held.
 func (sh *shard) beginAttempt(q *protocol.LinearWrite) *attempt {
 	if sh.attempts == nil {
 		sh.attempts = make(map[uint64]*attempt)
@@ -49,18 +51,22 @@ func (sh *shard) beginAttempt(q *protocol.LinearWrite) *attempt {
 	return a
 }
 
-// A trace says that the cell of an operation has come to this member. That alone is no proof that the operation took
-// place: the next primary may have gone on without it.
+// An opRecord records that this member has received the entry written by an
+// operation. This alone does not prove that the operation took effect, because
+// the next primary may have continued without the entry.
 type opRecord struct {
 	v         version.Version
-	committed bool // all holders got the cell
+	committed bool // whether the entry reached all write replicas
 	at        time.Duration
 }
 
-// errInDoubt is the outcome of an operation of which the primary has a trace, but neither the cell nor a proof.
-var errInDoubt = fmt.Errorf("%w: the members changed during a write, which may have been applied", protocol.ErrUnavailable)
+// errInDoubt is returned for a retried operation if the primary has a record of
+// it, but no longer has its entry and cannot tell whether it was committed.
+var errInDoubt = fmt.Errorf("%w: membership changed during the write; it may have been applied",
+	protocol.ErrUnavailable)
 
-// remember keeps a trace of an operation, unless it is known to be done. The caller holds mu.
+// recordOp stores a record of an operation, unless the operation is already
+// recorded as committed. sh.mu must be held.
 func (sh *shard) recordOp(op uint64, t opRecord) {
 	if op == 0 || sh.records[op].committed {
 		return
@@ -72,7 +78,7 @@ func (sh *shard) recordOp(op uint64, t opRecord) {
 	sh.scheduleSweep(t.at + operationTTL)
 }
 
-// traceOf returns the trace of an operation.
+// lookupOp returns the record of an operation, if there is one.
 func (sh *shard) lookupOp(op uint64) (t opRecord, ok bool) {
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
@@ -80,23 +86,30 @@ func (sh *shard) lookupOp(op uint64) (t opRecord, ok bool) {
 	return t, ok
 }
 
-// confirms reports whether a cell proves that all holders got the one before it. A primary goes on with a key only after
-// that, or to undo the write; and an epoch has one primary.
+// impliesCommitOf reports whether the existence of e proves that the key's
+// preceding entry was committed. Each epoch has one primary for a key, and that
+// primary writes the key again only after committing the preceding entry or in
+// order to roll it back.
 func (e *entry) impliesCommitOf(before *entry) bool {
 	return e.Stamp.Epoch == before.Stamp.Epoch && e.Flags&protocol.FlagRollback == 0
 }
 
-// latestTraces returns as many traces as fit a page: the latest operations are those that may be tried again. The caller
-// holds mu.
-func (sh *shard) recentOps() (traces []protocol.OpRecord) {
-	ops := slices.SortedFunc(maps.Keys(sh.records), func(a, b uint64) int { return cmp.Compare(sh.records[b].at, sh.records[a].at) })
+// recentOps returns as many operation records as fit in a transfer page. It
+// prefers the newest, since those operations may still be retried. sh.mu must
+// be held.
+func (sh *shard) recentOps() (records []protocol.OpRecord) {
+	ops := slices.SortedFunc(maps.Keys(sh.records), func(a, b uint64) int {
+		return cmp.Compare(sh.records[b].at, sh.records[a].at)
+	})
 	for _, op := range ops[:min(len(ops), protocol.MaxBatchItems)] {
-		traces = append(traces, protocol.OpRecord{OpID: op, Version: sh.records[op].v, Committed: sh.records[op].committed})
+		r := sh.records[op]
+		records = append(records, protocol.OpRecord{OpID: op, Version: r.v, Committed: r.committed})
 	}
-	return traces
+	return records
 }
 
-// sweepOperations forgets the operations that no caller tries any more. The caller holds mu.
+// sweepOperations removes the records and finished attempts that are older than
+// operationTTL. sh.mu must be held.
 func (sh *shard) sweepOperations(now time.Duration) {
 	expired := func(at time.Duration) bool {
 		if now >= at+operationTTL {

@@ -10,7 +10,7 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// decided returns the pending cell that a member would make of a write.
+// pendingEntry returns the pending entry that l would create for q as primary.
 func pendingEntry(l *Caches, q *protocol.LinearWrite) protocol.LinearEntry {
 	c, sh := entry{LinearEntry: q.LinearEntry}, &l.shards[shardOf(q.CacheKey)]
 	sh.mu.Lock()
@@ -19,13 +19,15 @@ func pendingEntry(l *Caches, q *protocol.LinearWrite) protocol.LinearEntry {
 	return c.LinearEntry
 }
 
-// deliver gives a member a cell as a primary does.
+// deliver replicates an entry to l as if a primary had sent it.
 func deliver(l *Caches, c protocol.LinearEntry) {
 	l.serveReplicate(l.Ctx, new(l.replicateRequest(l.placement.Load(), &entry{LinearEntry: c, final: true})))
 }
 
-// A member got the cell of an operation, and another cell after it. Then it became the primary, and the caller tries
-// again. The operation must not take place twice, nor count as done unless it is.
+// TestRetryAtTheNextPrimary retries an operation on a new primary that has
+// received both the operation's entry and a later entry for the key. The
+// operation must not be applied twice, and must not be reported as successful
+// unless it was committed.
 func TestRetryAtTheNextPrimary(t *testing.T) {
 	for name, c := range map[string]struct {
 		arrange func(first, hedgeResp *protocol.LinearEntry)
@@ -59,7 +61,8 @@ func TestRetryAtTheNextPrimary(t *testing.T) {
 	}
 }
 
-// A write that counted as evicted when it came does not take place again.
+// TestRetryOfAnEvictedWrite checks that a retry does not reapply a write whose
+// entry was treated as evicted on arrival.
 func TestRetryOfAnEvictedWrite(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
 		q := set("a", "2")
@@ -73,7 +76,9 @@ func TestRetryOfAnEvictedWrite(t *testing.T) {
 	})
 }
 
-// A write outlasts an epoch in which another primary left a cell with one holder. It goes on with a later stamp.
+// TestWriteEndsWithItsEpoch covers a write that outlasts an epoch in which
+// another primary left an entry on one replica. The write must be completed
+// under a version higher than that entry's.
 func TestWriteEndsWithItsEpoch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		primary, other := newTestCluster(t, 3).owners("a")
@@ -91,7 +96,9 @@ func TestWriteEndsWithItsEpoch(t *testing.T) {
 	})
 }
 
-// The first attempt at a write came to one replica only, which must not complete it once the second one is refused.
+// TestRejectionOverwritesEarlierAttempt covers a write whose first attempt
+// reached only one replica. Once the retry has been rejected, that replica must
+// not commit the first attempt.
 func TestRejectionOverwritesEarlierAttempt(t *testing.T) {
 	for _, refusal := range []error{protocol.ErrFull, protocol.ErrConflict} {
 		synctest.Test(t, func(t *testing.T) {
@@ -103,14 +110,15 @@ func TestRejectionOverwritesEarlierAttempt(t *testing.T) {
 			q.OpID, q.Epoch, q.Retry, q.Cond = newID(), primary.placement.Load().epochNumber(), true, refusal == protocol.ErrConflict
 			deliver(other, pendingEntry(primary, q))
 			primary.Capacity = func() int64 { return 0 }
-			require.ErrorIs(t, primary.change(t.Context(), q).Err, refusal)
+			require.ErrorIs(t, primary.serveWrite(t.Context(), q).Err, refusal)
 			cs.kill(primary)
 			require.Equal(t, "1", get(t, other, "a"))
 		})
 	}
 }
 
-// Callers that wait for a lock try again and again.
+// TestConflictsDoNotLeakAttempts checks that failed conditional writes are
+// cleaned up. Callers that poll for a lock produce many of them.
 func TestConflictsDoNotLeakAttempts(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
 		time.Sleep(tombstoneTTL)

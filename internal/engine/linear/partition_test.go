@@ -15,7 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
-// TestOwnerIsNotReached: a caller is told when a write does not reach an owner that the group still has.
+// TestWriteFailsWhenReplicaIsUnreachable checks that a write fails with
+// ErrUnavailable if it cannot reach a replica that is still in the group.
 func TestWriteFailsWhenReplicaIsUnreachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
@@ -39,7 +40,8 @@ func TestWriteFailsWhenReplicaIsUnreachable(t *testing.T) {
 	})
 }
 
-// TestOwnersAreCutOffForAMoment: what both owners of a key have is not given up while they are seen to live.
+// TestBriefPartitionOfOwnersLosesNoData checks that a shard is not declared
+// lost while its owners are unreachable but still in the membership view.
 func TestBriefPartitionOfOwnersLosesNoData(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
@@ -53,14 +55,15 @@ func TestBriefPartitionOfOwnersLosesNoData(t *testing.T) {
 		cs.CutLinks(func(a, b *grouptest.Member) bool { return votes(a) != votes(b) })
 		time.Sleep(3 * time.Second)
 		cs.Heal()
-		cs.Await(10*time.Second, "all is filled", cs.allSynced)
+		cs.Await(10*time.Second, "all shards are synced", cs.allSynced)
 		for i := range 100 {
 			require.Equal(t, "1", get(t, cs.all()[i%5], fmt.Sprint(i)))
 		}
 	})
 }
 
-// TestCallsOfOneThatLeft: callers of a process that has left the group and runs on are answered, also when members come and go.
+// TestCallsAfterLeavingGroup checks that a node that has left the group can
+// still read and write as a client, even as membership changes.
 func TestCallsAfterLeavingGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 4)
@@ -81,11 +84,12 @@ func TestCallsAfterLeavingGroup(t *testing.T) {
 	})
 }
 
-// TestOwnersVanish: what those have who do not answer is not given up, as they may live, until a person says that they
-// are dead. Callers are told at once.
+// TestAllOwnersUnreachable checks that shards whose owners are all unreachable
+// are not declared lost until the operator declares the owners dead. In the
+// meantime, requests for those shards must fail fast.
 func TestAllOwnersUnreachable(t *testing.T) {
 	for _, recovers := range []bool{true, false} {
-		t.Run(fmt.Sprint("they come again: ", recovers), func(t *testing.T) {
+		t.Run(fmt.Sprint("owners recover: ", recovers), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cs := newTestCluster(t, 5)
 				time.Sleep(5 * time.Second)
@@ -112,7 +116,7 @@ func TestAllOwnersUnreachable(t *testing.T) {
 							absent++
 						} else if !errors.Is(err, protocol.ErrConflict) {
 							require.ErrorIs(t, err, protocol.ErrUnavailable)
-							require.Regexp(t, `no answer from \S+ \(.+; if that stays so, call Node.ResetGroup`, err.Error())
+							require.Regexp(t, `no response from \S+ \(.+; if the failure is permanent, call Node.ResetGroup`, err.Error())
 							require.Less(t, time.Since(start), 100*time.Millisecond)
 						}
 					}
@@ -121,7 +125,7 @@ func TestAllOwnersUnreachable(t *testing.T) {
 				require.Zero(t, countAbsent())
 				if recovers {
 					cs.Heal()
-					cs.Await(20*time.Second, "all is filled", cs.allSynced)
+					cs.Await(20*time.Second, "all shards are synced", cs.allSynced)
 					require.Zero(t, countAbsent())
 					return
 				}
@@ -140,7 +144,8 @@ func TestAllOwnersUnreachable(t *testing.T) {
 	}
 }
 
-// TestReadersOfAnOpenWrite: readers of a key wait for a write that a primary before this one left, and leave nothing behind.
+// TestReadersOfPendingWrite checks that reads wait for an entry left pending by
+// the previous primary, and that their retries do not pile up on the key lock.
 func TestReadersOfPendingWrite(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
@@ -166,15 +171,16 @@ func TestReadersOfPendingWrite(t *testing.T) {
 		sh.mu.Lock()
 		waiters := sh.keyLocks[name].refs
 		sh.mu.Unlock()
-		require.Less(t, waiters, 20, "and not one for each time that somebody asked")
+		require.Less(t, waiters, 20, "retries must not pile up on the key lock")
 		cs.Heal()
 		time.Sleep(time.Second)
 		require.Equal(t, "1", get(t, other, name.Key))
 	})
 }
 
-// TestSlowOwnerIsNoLostOne: a shard of which one owner is out of reach is not given up while another one, which has it,
-// only takes long to hand it on.
+// TestSlowTransferKeepsShardAvailable checks that a shard with one unreachable
+// owner is not marked unavailable while the other owner is merely slow to
+// transfer it.
 func TestSlowTransferKeepsShardAvailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ps := rolesOf(t, newTestCluster(t, 4))

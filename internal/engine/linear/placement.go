@@ -11,20 +11,23 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// A plan is what follows for keys from what the group has agreed on. It is immutable.
+// A placement maps shards to members for each epoch of a committed group state.
+// It is immutable, except for clocks.
 type placement struct {
 	*protocol.Group
-	epochs []epoch  // as those of the group
-	clocks sync.Map // of clockReading, by the incarnation of a primary
+	epochs []epoch  // one element for each of Group.Epochs
+	clocks sync.Map // maps a primary's incarnation to its clockReading
 }
 
-// An epoch has the owners of one.
+// An epoch pairs a group epoch with the routing tables computed from its
+// members.
 type epoch struct {
 	*protocol.Epoch
 	view *cluster.View
 }
 
-// newPlan makes a plan, with the tables of the one before as far as they are the same.
+// newPlacement computes the placement for g. It reuses the routing tables of
+// unchanged epochs from before, which may be nil.
 func newPlacement(g *protocol.Group, before *placement) *placement {
 	p := &placement{Group: g}
 	var last *cluster.View
@@ -56,7 +59,8 @@ func (p *placement) current() *epoch { return &p.epochs[len(p.epochs)-1] }
 
 func (p *placement) epochNumber() uint64 { return p.current().Number }
 
-// primary returns the member that decides the writes to a shard.
+// primary returns the shard's primary in the current epoch, or false if the
+// shard has no owners.
 func (p *placement) primary(shard int) (ring.Member, bool) {
 	t := p.current().view.Current
 	owners := t.Owners(shard)
@@ -66,36 +70,40 @@ func (p *placement) primary(shard int) (ring.Member, bool) {
 	return t.Member(int(owners[0])), true
 }
 
-// isPrimary reports whether a member decides the writes to a shard.
+// isPrimary reports whether member id is the shard's primary in the current
+// epoch.
 func (p *placement) isPrimary(id uint64, shard int) bool {
 	m, ok := p.primary(shard)
 	return ok && m.Incarnation == id
 }
 
-// isDead reports whether a member is taken for dead since a person founded the group anew without it.
+// isDead reports whether member id is presumed dead because an operator reset
+// the group without it.
 func (p *placement) isDead(id uint64) bool {
 	return p.current().Find(id) == nil && slices.ContainsFunc(p.epochs, func(e epoch) bool {
 		return e.Find(id) != nil && group.IsReset(e.Number, p.epochNumber())
 	})
 }
 
-// holders lists the members that have to have what is written to a shard: those that hold it, and those
-// that may still answer for it by an epoch that is not closed.
-func (p *placement) writeReplicas(shard int) (holders []ring.Member) {
+// writeReplicas returns the members that a write to the shard must reach. These
+// are the shard's owners and pending owners in every epoch that is not closed,
+// since they may still serve reads.
+func (p *placement) writeReplicas(shard int) (replicas []ring.Member) {
 	for _, e := range slices.Backward(p.epochs) {
 		if e.Closed {
 			continue
 		}
 		for _, m := range e.view.WriteReplicas(shard) {
-			if !ring.Contains(holders, m.Incarnation) {
-				holders = append(holders, m)
+			if !ring.Contains(replicas, m.Incarnation) {
+				replicas = append(replicas, m)
 			}
 		}
 	}
-	return holders
+	return replicas
 }
 
-// answering lists the members that may answer for anything: those of all epochs that are not closed.
+// possibleReaders returns the members of all epochs that are not closed. Any of
+// them may still serve reads.
 func (p *placement) possibleReaders() (members []ring.Member) {
 	for _, e := range slices.Backward(p.epochs) {
 		for _, m := range e.Members {
@@ -107,7 +115,8 @@ func (p *placement) possibleReaders() (members []ring.Member) {
 	return members
 }
 
-// Adopt goes by what the group has agreed on from now on. Only one call runs at a time.
+// Adopt switches all shards to a newly committed group state and starts the
+// necessary shard transfers. It must not be called concurrently.
 func (l *Caches) Adopt(g *protocol.Group) {
 	before := l.placement.Load()
 	p := newPlacement(g, before)
@@ -129,11 +138,14 @@ func (l *Caches) Adopt(g *protocol.Group) {
 	}
 }
 
-// sameGroup reports whether plans are of one group, whatever a person did to it.
+// sameGroup reports whether two placements belong to the same group, ignoring
+// resets.
 func sameGroup(a, b *placement) bool { return a.Generation>>16 == b.Generation>>16 }
 
-// follows reports whether a plan has all epochs after one, so that it shows whether a shard was held all
-// the time. It has not when a person founded the group anew who did not know of that one.
+// hasAllEpochsAfter reports whether p contains every epoch after last, and thus
+// shows whether this member has stored a shard without interruption. Epochs are
+// missing if, for example, the group was reset on a member that had not seen
+// epoch last.
 func hasAllEpochsAfter(p *placement, last uint64) bool {
 	for i := len(p.epochs) - 1; i >= 0 && p.epochs[i].Number > last; i-- {
 		n := p.epochs[i].Number
@@ -150,29 +162,34 @@ func hasAllEpochsAfter(p *placement, last uint64) bool {
 	return last <= p.epochNumber()
 }
 
-// follow changes what this member has to do for a shard. went is the epoch by which it went until now, and
-// last the same if all epochs since then are known; 0: it went by none.
+// applyPlacement updates this member's role for one shard. prevEpoch is the
+// epoch that the member had adopted until now, or 0 if there is none. last
+// equals prevEpoch if p contains every epoch since then, and is 0 otherwise.
 //
-// What is written has to reach all holders. So one that is new to the group has nothing to fill when the
-// group began with it: had there been a write, it would have heard of it. And what a member had when it was
-// left out is all that was written until then.
+// Every write must reach all write replicas, which has two consequences. A
+// member that has stored the shard since before the first lease was granted
+// starts out synced, because it cannot have missed a write. And a synced member
+// that loses the shard has every write up to that epoch.
 func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prevEpoch uint64) {
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	if last == 0 && sh.since != 0 {
 		l.releaseShard(sh, prevEpoch+1)
 	}
-	// A load stays valid only if every write of its key has passed through this member.
+	// A load stays valid only if every write to its key has passed through this
+	// member.
 	stayedPrimary := last != 0 && sh.generation == p.Generation
 	for _, e := range p.epochs {
 		if e.Number <= last {
 			continue
 		}
 		stayedPrimary = stayedPrimary && e.view.ReplicaIndex(l.Incarnation, shardID) == 0
-		switch holds := e.view.IsWriteReplica(l.Incarnation, shardID); {
-		case holds && sh.since == 0:
-			sh.since, sh.synced = e.Number, (prevEpoch == 0 || last != 0) && (p.FirstLeasedEpoch == 0 || e.Number <= p.FirstLeasedEpoch)
-		case !holds && sh.since != 0:
+		switch stores := e.view.IsWriteReplica(l.Incarnation, shardID); {
+		case stores && sh.since == 0:
+			noGap := prevEpoch == 0 || last != 0
+			beforeFirstWrite := p.FirstLeasedEpoch == 0 || e.Number <= p.FirstLeasedEpoch
+			sh.since, sh.synced = e.Number, noGap && beforeFirstWrite
+		case !stores && sh.since != 0:
 			l.releaseShard(sh, e.Number)
 		}
 	}
@@ -187,8 +204,9 @@ func (l *Caches) applyPlacement(sh *shard, shardID int, p *placement, last, prev
 	sh.owned = p.current().view.Owns(l.Incarnation, shardID)
 }
 
-// lose notes that a shard is held no more since an epoch. What it has is kept, as others may lack it. The
-// caller holds mu.
+// releaseShard records that this member no longer stores the shard as of the
+// given epoch. If the shard was synced, its entries are kept as a transfer
+// source for the new owners. sh.mu must be held.
 func (l *Caches) releaseShard(sh *shard, epoch uint64) {
 	if sh.synced {
 		l.releaseUsage(sh.orphaned)
@@ -199,7 +217,8 @@ func (l *Caches) releaseShard(sh *shard, epoch uint64) {
 	sh.entries, sh.since, sh.synced = nil, 0, false
 }
 
-// ground ends all loads: another member may have to decide. The caller holds mu.
+// abandonLoads abandons all of the shard's loads, because the primary may have
+// changed. sh.mu must be held.
 func (sh *shard) abandonLoads() {
 	for _, f := range sh.loadsByID {
 		f.abandon()
@@ -207,7 +226,8 @@ func (sh *shard) abandonLoads() {
 	sh.loadsByKey, sh.loadsByID = nil, nil
 }
 
-// Forget drops everything, since the group that held it is no more.
+// DropAll discards all data. It is called when this member's group has been
+// superseded by another group.
 func (l *Caches) DropAll() {
 	l.placement.Store(nil)
 	for i := range l.shards {
@@ -216,7 +236,8 @@ func (l *Caches) DropAll() {
 		l.releaseUsage(sh.entries)
 		l.releaseUsage(sh.orphaned)
 		sh.abandonLoads()
-		sh.entries, sh.orphaned, sh.since, sh.synced, sh.orphanedAt, sh.epoch, sh.records = nil, nil, 0, false, 0, 0, nil
+		sh.entries, sh.orphaned, sh.records = nil, nil, nil
+		sh.epoch, sh.since, sh.orphanedAt, sh.synced = 0, 0, 0, false
 		sh.owned, sh.unavailable, sh.evictedWatermark = false, false, protocol.LinearVersion{}
 		sh.mu.Unlock()
 	}

@@ -13,21 +13,27 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// What the primary of a key does: it decides writes one after the other, and knows what there is when
-// another owner does not.
+// This file implements the primary's role. The primary executes the writes to a
+// key one at a time, and resolves reads that a replica cannot serve.
 
-// decides reports whether this member may decide about a shard for one that goes by an epoch. The caller
-// holds the shard's mu.
+// canActAsPrimary reports whether this member may act as the shard's primary
+// for a request made in the given epoch. It also returns the current placement.
+// sh.mu must be held.
 func (l *Caches) canActAsPrimary(sh *shard, shardID int, epoch uint64) (p *placement, ok bool) {
 	p = l.placement.Load()
-	return p, p != nil && l.Group.HasLease() && sh.synced && p.epochNumber() == epoch && sh.epoch == epoch && p.isPrimary(l.Incarnation, shardID)
+	ok = p != nil && l.Group.HasLease() && sh.synced &&
+		p.epochNumber() == epoch && sh.epoch == epoch &&
+		p.isPrimary(l.Incarnation, shardID)
+	return p, ok
 }
 
-// change decides a write. Attempts at one operation get one outcome.
+// serveWrite handles a write request on the primary. It responds with ResponseRetry
+// if the write takes longer than progressInterval.
 //
-// One that comes late, after another attempt had its outcome, has the same, or comes by an epoch that is
-// over: else what its caller was told has failed could still take place.
-func (l *Caches) change(ctx context.Context, q *protocol.LinearWrite) protocol.Response {
+// All attempts of an operation get the same outcome. A delayed duplicate either
+// receives the recorded outcome or is rejected because its epoch has ended.
+// Otherwise a write could take effect after its caller had received an error.
+func (l *Caches) serveWrite(ctx context.Context, q *protocol.LinearWrite) protocol.Response {
 	shardID := shardOf(q.CacheKey)
 	sh := &l.shards[shardID]
 	sh.mu.Lock()
@@ -41,7 +47,9 @@ func (l *Caches) change(ctx context.Context, q *protocol.LinearWrite) protocol.R
 		return p.writeResponse(t.v, nil)
 	}
 	a := sh.attempts[q.OpID]
-	if a == nil || !a.running() && a.epoch != q.Epoch { // it may have taken place at another primary since
+	// An attempt that failed in another epoch is not final, because the
+	// operation may have succeeded on a different primary since.
+	if a == nil || !a.running() && a.epoch != q.Epoch {
 		a = sh.beginAttempt(q)
 		if !l.Go(func(ctx context.Context) {
 			task.GrowStack()
@@ -66,14 +74,18 @@ func (l *Caches) change(ctx context.Context, q *protocol.LinearWrite) protocol.R
 	return protocol.Response{Kind: protocol.ResponseRetry, Epoch: q.Epoch}
 }
 
-// elsewhereOr says that another member decides about a shard, or that none can. The caller holds the shard's mu.
+// redirectOrFail returns the response to a request that this member cannot
+// serve as primary. The response is an error if this member is the primary but
+// the shard is unavailable, and a redirect otherwise. sh.mu must be held.
 func (l *Caches) redirectOrFail(sh *shard, shardID int, epoch uint64) protocol.Response {
-	if p := l.placement.Load(); sh.unavailable && sh.epoch == epoch && p != nil && p.isPrimary(l.Incarnation, shardID) {
-		holders := "the members that hold the key"
+	p := l.placement.Load()
+	if sh.unavailable && sh.epoch == epoch && p != nil && p.isPrimary(l.Incarnation, shardID) {
+		names := "the key's previous owners"
 		if len(sh.unresponsive) > 0 {
-			holders = strings.Join(sh.unresponsive, " and ")
+			names = strings.Join(sh.unresponsive, " and ")
 		}
-		err := fmt.Errorf("%w: no answer from %s; if that stays so, call Node.ResetGroup", protocol.ErrUnavailable, holders)
+		err := fmt.Errorf("%w: no response from %s; if the failure is permanent, call Node.ResetGroup",
+			protocol.ErrUnavailable, names)
 		return protocol.Response{Kind: protocol.ResponseFailed, Epoch: epoch, Err: err}
 	}
 	return l.redirect()
@@ -94,19 +106,28 @@ func (p *placement) writeResponse(v version.Version, err error) protocol.Respons
 	case err != nil:
 		return protocol.Response{Kind: protocol.ResponseFailed, Epoch: p.epochNumber(), Err: err}
 	default:
-		return protocol.Response{Kind: protocol.ResponseDone, Epoch: p.epochNumber(), Entry: protocol.LinearEntry{Stamp: protocol.LinearVersion{Version: v}}}
+		return protocol.Response{
+			Kind:  protocol.ResponseDone,
+			Epoch: p.epochNumber(),
+			Entry: protocol.LinearEntry{Stamp: protocol.LinearVersion{Version: v}},
+		}
 	}
 }
 
-// end gives an attempt its outcome.
+// finishAttempt records the outcome of an attempt and wakes the requests
+// waiting for it.
 func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v version.Version, err error) {
 	if l.Ctx.Err() != nil && (errors.Is(err, context.Canceled) || errors.Is(err, protocol.ErrClosed)) {
-		err = errNotPrimary // this node is closed, not the caller's
+		// This node is shutting down, so the caller should retry at the next
+		// primary.
+		err = errNotPrimary
 	}
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
 	a.v, a.err, a.finishedAt = v, err, l.Clock.Elapsed()
-	if err == nil || errors.Is(err, errNotPrimary) { // the next attempt goes by the trace
+	// Retries are deduplicated by the operation record, so the attempt is no
+	// longer needed.
+	if err == nil || errors.Is(err, errNotPrimary) {
 		delete(sh.attempts, q.OpID)
 	} else {
 		sh.scheduleSweep(a.finishedAt + operationTTL)
@@ -114,11 +135,17 @@ func (l *Caches) finishAttempt(sh *shard, q *protocol.LinearWrite, a *attempt, v
 	close(a.done)
 }
 
-// carryOut decides an operation in the epoch by which it came, or not at all.
+// execute evaluates a write and replicates the resulting entry. The write runs
+// only in the epoch in which it was sent, which prevents it from being applied
+// twice in this race:
 //
-//  1. An operation waits for its turn. 2. In the next epoch another member is the primary, and another attempt takes
-//     place there. 3. By the epoch after that this member is the primary again.
-func (l *Caches) execute(ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite) (v version.Version, err error) {
+//  1. An operation waits for the key lock.
+//  2. In the next epoch, another member is the primary and executes a retry of
+//     the operation.
+//  3. In the epoch after that, this member is the primary again.
+func (l *Caches) execute(
+	ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite,
+) (v version.Version, err error) {
 	unlock, err := sh.lockKey(ctx, q.CacheKey)
 	if err != nil {
 		return v, protocol.ErrClosed
@@ -159,12 +186,14 @@ func (l *Caches) execute(ctx context.Context, sh *shard, shardID int, q *protoco
 		return v, errNotPrimary
 	}
 	if q.LoadID != 0 && (sh.loadsByKey[q.CacheKey] == nil || sh.loadsByKey[q.CacheKey].id != q.LoadID) {
-		sh.mu.Unlock() // it was written since the load began
+		// The key was written after the load started, so return the value
+		// without storing it.
+		sh.mu.Unlock()
 		l.finishLoad(sh, q, next, nil)
 		return v, nil
 	}
 	if q.Flags&protocol.FlagRestored != 0 && l.Usage(q.Cache).inUse.Load() {
-		sh.mu.Unlock() // by others, while it is restored
+		sh.mu.Unlock() // The application has written to the cache during the restore.
 		return v, reject(protocol.ErrConflict)
 	}
 	if !l.fits(next, sh.entries[q.CacheKey]) {
@@ -177,12 +206,16 @@ func (l *Caches) execute(ctx context.Context, sh *shard, shardID int, q *protoco
 	return l.commitOrUndo(ctx, sh, shardID, q, next, current)
 }
 
-// complete brings the cell of an operation, which is pending here, to all holders, or takes it back. The caller has the
-// key's turn.
-func (l *Caches) commitOrUndo(ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite, e, before *entry) (version.Version, error) {
+// commitOrUndo replicates the pending entry e to all write replicas, or rolls
+// it back if a replica is full. The key lock must be held.
+func (l *Caches) commitOrUndo(
+	ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite, e, before *entry,
+) (version.Version, error) {
 	err := l.replicate(ctx, sh, shardID, e)
 	if errors.Is(err, errReplicaFull) {
-		if err = l.undo(ctx, sh, shardID, q, before); err == nil { // else the next primary may bring it to all
+		// Report ErrFull only if the rollback succeeded. Otherwise the next
+		// primary may still commit the entry.
+		if err = l.undo(ctx, sh, shardID, q, before); err == nil {
 			return version.Version{}, l.rejectFull(sh, q, e)
 		}
 	}
@@ -190,8 +223,9 @@ func (l *Caches) commitOrUndo(ctx context.Context, sh *shard, shardID int, q *pr
 	return e.Stamp.Version, err
 }
 
-// noRoom ends an operation whose cell does not fit. A write fails with ErrFull. A load succeeds: its callers get the
-// value, and it is not stored.
+// rejectFull finishes an operation whose entry does not fit in memory. A write
+// fails with ErrFull. A load succeeds, and its callers receive the value even
+// though it is not stored.
 func (l *Caches) rejectFull(sh *shard, q *protocol.LinearWrite, e *entry) error {
 	if q.LoadID == 0 {
 		return fmt.Errorf("%w: cache %q", protocol.ErrFull, q.Cache)
@@ -200,7 +234,8 @@ func (l *Caches) rejectFull(sh *shard, q *protocol.LinearWrite, e *entry) error 
 	return nil
 }
 
-// stamp gives a cell the next version of its shard. The caller holds mu.
+// assignVersion gives e the shard's next version and marks it as pending. sh.mu
+// must be held.
 func (l *Caches) assignVersion(sh *shard, e, before *entry) {
 	v := l.HLC.Next()
 	if v.Time <= sh.maxVersionTime {
@@ -211,7 +246,8 @@ func (l *Caches) assignVersion(sh *shard, e, before *entry) {
 	e.decidedHere, e.previous = true, before
 }
 
-// next returns what a change makes of what there is.
+// evaluate checks the write's condition against the key's current entry, which
+// may be nil, and returns the entry to store.
 func (l *Caches) evaluate(q *protocol.LinearWrite, current *entry) (*entry, error) {
 	exists := current != nil && current.IsValue()
 	if q.Cond {
@@ -227,7 +263,7 @@ func (l *Caches) evaluate(q *protocol.LinearWrite, current *entry) (*entry, erro
 		return nil, q.LoadErr
 	}
 	if q.Flags&protocol.FlagNegative != 0 && q.TTL == 0 {
-		return nil, protocol.ErrNotFound // which is not remembered
+		return nil, protocol.ErrNotFound // A negative result without a TTL is not cached.
 	}
 	e := fromWire(q.LinearEntry, l.Clock.Elapsed())
 	e.Flags &^= protocol.FlagPending
@@ -237,9 +273,13 @@ func (l *Caches) evaluate(q *protocol.LinearWrite, current *entry) (*entry, erro
 	return e, nil
 }
 
-// settled returns what there is of a key, after all that hold it have that. What an earlier epoch
-// left is brought to them, and what has expired is deleted. The caller has the key's turn, and goes by an epoch.
-func (l *Caches) committedEntry(ctx context.Context, sh *shard, shardID int, n protocol.CacheKey, epoch uint64) (*entry, error) {
+// committedEntry returns the key's committed entry, or nil if the key is absent
+// or deleted. It first replicates an entry left pending by an earlier epoch,
+// and deletes an entry that has expired. It returns errNotPrimary unless this
+// member is the primary in the given epoch. The key lock must be held.
+func (l *Caches) committedEntry(
+	ctx context.Context, sh *shard, shardID int, n protocol.CacheKey, epoch uint64,
+) (*entry, error) {
 	sh.mu.Lock()
 	if _, ok := l.canActAsPrimary(sh, shardID, epoch); !ok {
 		sh.mu.Unlock()
@@ -252,12 +292,17 @@ func (l *Caches) committedEntry(ctx context.Context, sh *shard, shardID int, n p
 		return visible(e), nil
 	}
 	next := *e
-	next.storedAt, next.final = now, true // it may have been acknowledged
+	// The write may already have been acknowledged, so it must not be rolled
+	// back.
+	next.storedAt, next.final = now, true
 	next.Flags |= protocol.FlagPending
 	if e.pending() {
-		next.Stamp.Epoch = sh.epoch // above what others may have of the primary before, and this one has not
+		// Move the entry to the current epoch, so that it supersedes any
+		// entries of the previous primary that reached only other replicas.
+		next.Stamp.Epoch = sh.epoch
 	} else {
-		next.Flags, next.Value, next.expires, next.OpID = e.Flags&protocol.FlagRestored|protocol.FlagTombstone|protocol.FlagPending, nil, 0, 0
+		next.Flags = e.Flags&protocol.FlagRestored | protocol.FlagTombstone | protocol.FlagPending
+		next.Value, next.expires, next.OpID = nil, 0, 0
 		l.assignVersion(sh, &next, nil)
 		next.decidedHere = false
 	}
@@ -274,7 +319,7 @@ func (l *Caches) committedEntry(ctx context.Context, sh *shard, shardID int, n p
 	return visible(sh.entries[n]), nil
 }
 
-// visible returns a cell unless it stands for nothing.
+// visible returns e, or nil if e is a tombstone.
 func visible(e *entry) *entry {
 	if e == nil || e.Flags&protocol.FlagTombstone != 0 {
 		return nil
@@ -282,8 +327,10 @@ func visible(e *entry) *entry {
 	return e
 }
 
-// undo gives all holders what there was before an operation that is refused. They may have something else: the cell of
-// this attempt, that of an attempt in another epoch, or a value that was evicted here. The caller has the key's turn.
+// undo rolls back a rejected operation by replicating the key's previous entry
+// under a new version. Replicas may otherwise keep the entry of this attempt,
+// the entry of an attempt in another epoch, or a value that the primary has
+// evicted. The key lock must be held.
 func (l *Caches) undo(ctx context.Context, sh *shard, shardID int, q *protocol.LinearWrite, before *entry) error {
 	rollback := &entry{storedAt: l.Clock.Elapsed(), final: true}
 	rollback.CacheKey, rollback.Flags = q.CacheKey, q.Flags&protocol.FlagRestored|protocol.FlagTombstone

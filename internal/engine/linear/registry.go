@@ -16,26 +16,34 @@ import (
 )
 
 const (
-	cacheListTTL            = 3*peer.BroadcastInterval + 10*time.Second // when what a member told and does not tell again counts no more
-	consistencyCheckTimeout = time.Second                               // that others have to say how they have a cache that is made
+	// cacheListTTL is how long a peer's cache list stays valid without being
+	// refreshed.
+	cacheListTTL = 3*peer.BroadcastInterval + 10*time.Second
+	// consistencyCheckTimeout is how long to wait for peers to report the
+	// consistency level of a cache.
+	consistencyCheckTimeout = time.Second
 	warnInterval            = time.Minute
 )
 
-// Names say which caches are linearizable for whom. A cache is that for all members, or for none.
+// A registry tracks which caches are linearizable on which peers, in order to
+// detect mismatches. A cache must be linearizable on all nodes or on none.
 type registry struct {
-	mu         sync.Mutex
-	lists      map[uint64]cacheList   // guarded by mu; by member
-	mismatches map[string]ring.Member // guarded by mu; caches of this process that a member has otherwise
+	mu    sync.Mutex
+	lists map[uint64]cacheList // cache lists by peer incarnation; guarded by mu
+	// mismatches maps each local linearizable cache to a peer on which it is
+	// not linearizable. It is guarded by mu.
+	mismatches map[string]ring.Member
 	warned     clock.Throttle
 }
 
-// A told is what a member said last.
+// A cacheList is the latest list of linearizable caches received from a peer.
 type cacheList struct {
-	names    []string // of caches that are linearizable there
+	names    []string
 	received time.Duration
 }
 
-// list returns the request that tells which caches of this process are linearizable.
+// encodeCacheList returns a request body that lists this node's linearizable
+// caches.
 func (s *Engine) encodeCacheList() []byte {
 	var list []string
 	for _, ns := range s.Store.Namespaces.All() {
@@ -46,7 +54,8 @@ func (s *Engine) encodeCacheList() []byte {
 	return protocol.EncodeNames(list)
 }
 
-// serveNames notes which caches of another member are linearizable, and answers which of them are not so here.
+// serveCacheList records a peer's list of linearizable caches. It replies with
+// the listed caches that are open on this node but not linearizable.
 func (s *Engine) serveCacheList(from mux.Identity, req mux.Request) mux.Reply {
 	list, err := protocol.ReadNames(req.Body)
 	if err != nil {
@@ -67,7 +76,9 @@ func (s *Engine) serveCacheList(from mux.Identity, req mux.Request) mux.Reply {
 	return mux.Reply{Body: protocol.EncodeNames(other)}
 }
 
-// tellStoreLocked has the store refuse calls that take a linearizable cache for another one.
+// updateStoreLocked passes the names of the peers' linearizable caches to the
+// store, which then rejects requests that treat them as Available.
+// s.registry.mu must be held.
 func (s *Engine) updateStoreLocked() {
 	linear := make(map[string]time.Duration)
 	for id, t := range s.registry.lists {
@@ -82,7 +93,9 @@ func (s *Engine) updateStoreLocked() {
 	s.Store.PeerLinearCaches.Store(&linear)
 }
 
-// differs hears which caches are linearizable here and not on another member.
+// recordMismatches handles a peer's reply to the cache list broadcast. The
+// reply names the caches that are linearizable on this node but not on the
+// peer.
 func (s *Engine) recordMismatches(m ring.Member, reply mux.Reply) {
 	list, err := protocol.ReadNames(reply.Body)
 	if err != nil || reply.Code != protocol.ReplyOK || len(list) == 0 {
@@ -94,12 +107,14 @@ func (s *Engine) recordMismatches(m ring.Member, reply mux.Reply) {
 		s.registry.mismatches[name] = m
 	}
 	if s.registry.warned.Allow(s.Local.Clock, warnInterval) {
-		s.Local.Warn("a cache is linearizable here and not on another member: they share nothing of it", "cache", list[0], "peer", m.String())
+		s.Local.Warn("consistency mismatch: cache is Linearizable locally but not on peer; data is not shared",
+			"cache", list[0], "peer", m.String())
 	}
 }
 
-// Claim has a cache that this process has just made known to all members. It fails when another one has it with the
-// other consistency.
+// Claim checks a newly opened cache against the other nodes, and announces it
+// if it is linearizable. It returns an error if a peer uses the same cache with
+// a different consistency level.
 func (s *Engine) Claim(ns *store.Namespace) error {
 	if ns.Registration.Load().Linear {
 		s.start()
@@ -113,7 +128,7 @@ func (s *Engine) Claim(ns *store.Namespace) error {
 		s.registry.mu.Lock()
 		defer s.registry.mu.Unlock()
 		if m, ok := s.registry.mismatches[ns.Name]; ok {
-			return fmt.Errorf("another consistency: %s has the cache, and it is not linearizable there", m)
+			return fmt.Errorf("consistency mismatch: cache is not Linearizable on %s", m)
 		}
 		return nil
 	}
@@ -125,11 +140,12 @@ func (s *Engine) Claim(ns *store.Namespace) error {
 		case !ok || s.Local.Clock.Elapsed()-t.received > cacheListTTL:
 			delete(s.registry.lists, id)
 		case slices.Contains(t.names, ns.Name):
-			return fmt.Errorf("another consistency: %s has the cache, and it is linearizable there", m.Member)
+			return fmt.Errorf("consistency mismatch: cache is Linearizable on %s", m.Member)
 		}
 	}
 	return nil
 }
 
-// Released notes that a cache of this process was closed.
+// Released must be called after a local cache is closed. It triggers a
+// broadcast of the updated cache list.
 func (s *Engine) Released() { s.broadcast.Changed() }

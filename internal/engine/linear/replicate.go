@@ -14,15 +14,19 @@ import (
 )
 
 var (
-	// errMoved says that the epoch is over in which this member decided about the key.
-	errNotPrimary  = errors.New("peercache: another member decides about the key")
-	errReplicaFull = errors.New("peercache: no room")
+	// errNotPrimary means that the epoch in which this member was the key's
+	// primary has ended.
+	errNotPrimary  = errors.New("peercache: member is not the key's primary")
+	errReplicaFull = errors.New("peercache: replica has reached its memory limit")
 )
 
-// bring has all members hold a cell that this one, the primary, has put in as pending, and notes then that
-// they do. The caller has the key's turn.
+// replicate sends a pending entry from the primary to all write replicas,
+// retrying until each has acknowledged it, and then commits it. The key lock
+// must be held.
 //
-// It ends with the cell's epoch, since other primaries may decide after that. [Caches.settled] goes on with what is left.
+// It returns errNotPrimary when the entry's epoch ends, because another member
+// may be the primary from then on. The entry then stays pending until
+// [Caches.committedEntry] completes the write.
 func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry) error {
 	acked, backoff := make(map[uint64]bool), minBackoff
 	for ctx.Err() == nil {
@@ -42,7 +46,7 @@ func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry
 			if l.commit(sh, p, e) {
 				return nil
 			}
-			continue // what was agreed on is another by now
+			continue // The placement has changed, so recompute the write replicas.
 		}
 		newAcks, full := l.sendToReplicas(ctx, p, missing, e)
 		for _, m := range newAcks {
@@ -59,8 +63,9 @@ func (l *Caches) replicate(ctx context.Context, sh *shard, shardID int, e *entry
 	return ctx.Err()
 }
 
-// finish notes that all hold a cell, if this member still goes by the plan by which it found out which these are.
-// They are told.
+// commit marks e as committed and queues notifications for the replicas. It
+// returns false if the shard is no longer in the epoch of p, from which the
+// write replicas were computed.
 func (l *Caches) commit(sh *shard, p *placement, e *entry) bool {
 	sh.mu.Lock()
 	if sh.epochIn(p.Generation) != p.epochNumber() {
@@ -68,7 +73,9 @@ func (l *Caches) commit(sh *shard, p *placement, e *entry) bool {
 		return false
 	}
 	sh.markCommitted(e.CacheKey, e.Stamp)
-	if f := sh.loadsByKey[e.CacheKey]; f != nil && f.id != e.OpID { // its value is older than what was written
+	// Invalidate the load in flight, since its value would be older than this
+	// write.
+	if f := sh.loadsByKey[e.CacheKey]; f != nil && f.id != e.OpID {
 		delete(sh.loadsByKey, e.CacheKey)
 	}
 	sh.mu.Unlock()
@@ -76,13 +83,22 @@ func (l *Caches) commit(sh *shard, p *placement, e *entry) bool {
 	return true
 }
 
-// holdOf returns the request that brings a cell to a holder.
+// replicateRequest returns the request that sends e to a write replica.
 func (l *Caches) replicateRequest(p *placement, e *entry) protocol.ReplicateRequest {
-	return protocol.ReplicateRequest{Generation: p.Generation, Epoch: p.epochNumber(), Final: e.final, Entry: e.toWire(l.Clock.Elapsed())}
+	return protocol.ReplicateRequest{
+		Generation: p.Generation,
+		Epoch:      p.epochNumber(),
+		Final:      e.final,
+		Entry:      e.toWire(l.Clock.Elapsed()),
+	}
 }
 
-// send sends a cell to members, and returns those that have it now.
-func (l *Caches) sendToReplicas(ctx context.Context, p *placement, to []ring.Member, e *entry) (acked []ring.Member, full bool) {
+// sendToReplicas sends e to the given members in parallel. It returns the
+// members that acknowledged it, and reports whether any member rejected it for
+// lack of memory.
+func (l *Caches) sendToReplicas(
+	ctx context.Context, p *placement, to []ring.Member, e *entry,
+) (acked []ring.Member, full bool) {
 	q := l.replicateRequest(p, e)
 	body := q.Append(nil)
 	var mu sync.Mutex
@@ -111,7 +127,8 @@ func (l *Caches) sendToReplicas(ctx context.Context, p *placement, to []ring.Mem
 	return acked, full
 }
 
-// call asks a member something that takes no time.
+// call sends a request to a member with a short timeout that grows with the
+// size of the body. Error replies are returned as errors.
 func (l *Caches) call(ctx context.Context, to ring.Member, op uint8, body []byte) (mux.Reply, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout+time.Duration(len(body))*time.Microsecond)
 	defer cancel()
@@ -122,7 +139,8 @@ func (l *Caches) call(ctx context.Context, to ring.Member, op uint8, body []byte
 	return reply, err
 }
 
-// out returns a cell as it travels.
+// toWire returns the wire form of e, in which the local expiry time is replaced
+// by the remaining TTL.
 func (e *entry) toWire(now time.Duration) protocol.LinearEntry {
 	sent := e.LinearEntry
 	if e.expires != 0 {
@@ -131,10 +149,12 @@ func (e *entry) toWire(now time.Duration) protocol.LinearEntry {
 	return sent
 }
 
-// noTimeLeft is sent for a cell that has expired, since 0 means that it never does.
+// expiredTTL is the TTL sent for an entry that has already expired, since a TTL
+// of 0 means no expiry.
 const expiredTTL = time.Nanosecond
 
-// in returns a cell that came.
+// fromWire converts a received entry to its stored form, in which the TTL is
+// replaced by an expiry time on the local clock.
 func fromWire(e protocol.LinearEntry, now time.Duration) *entry {
 	stored := &entry{LinearEntry: e, storedAt: now}
 	if e.TTL == expiredTTL {
@@ -145,8 +165,10 @@ func fromWire(e protocol.LinearEntry, now time.Duration) *entry {
 	return stored
 }
 
-// wait waits until a channel is closed, for a time at most. It returns how long to wait after the next failure, which is
-// longer: hundreds of writes may wait until the group has removed a dead member, and each of them asks that again.
+// waitBackoff sleeps for about limit, or until changed is closed or ctx is
+// done, and returns the next, longer backoff. The backoff grows because
+// hundreds of writes may be retrying against a dead member until the group
+// removes it.
 func waitBackoff(ctx context.Context, changed <-chan struct{}, limit time.Duration) (next time.Duration) {
 	timer := time.NewTimer(task.Jitter(limit))
 	defer timer.Stop()

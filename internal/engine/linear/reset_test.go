@@ -13,8 +13,10 @@ import (
 	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
-// TestReset: a person founds the group anew while the others live after all, and have agreed on more. When they meet, those
-// drop what they hold, and all show what was written since.
+// TestReset resets the group on a partitioned member while the majority is
+// still alive and accepting writes. When the partition heals, the majority must
+// discard its data, and all members must return the values written after the
+// reset.
 func TestReset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 5)
@@ -36,10 +38,10 @@ func TestReset(t *testing.T) {
 			}
 		}
 		require.NoError(t, one.Group.Reset(t.Context()))
-		cs.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(one))
+		cs.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(one))
 		setAll(cs.of[one], "3")
 		cs.Heal()
-		cs.Await(20*time.Second, "all is filled", cs.allSynced)
+		cs.Await(20*time.Second, "all shards are synced", cs.allSynced)
 		for i := range 100 {
 			for _, l := range cs.all() {
 				require.Equal(t, "3", get(t, l, fmt.Sprint(i)))
@@ -48,11 +50,12 @@ func TestReset(t *testing.T) {
 	})
 }
 
-// TestForgottenGroup: what a member had of a group that is lost is not what it has of the next one, whose epochs begin anew.
+// TestSyncStateResetsWithGroup checks that sync progress does not carry over to
+// a new group, whose epoch numbers start over.
 func TestSyncStateResetsWithGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 3)
-		cs.Await(5*time.Second, "all is filled", cs.allSynced)
+		cs.Await(5*time.Second, "all shards are synced", cs.allSynced)
 		l := cs.all()[0]
 		next := *l.Group.Committed()
 		require.Equal(t, next.Current().Number, l.SyncAttempted())
@@ -64,7 +67,8 @@ func TestSyncStateResetsWithGroup(t *testing.T) {
 	})
 }
 
-// TestFollows: a plan shows what a member missed, or does not.
+// TestHasAllEpochsAfter checks the detection of gaps in a placement's epochs,
+// with and without resets.
 func TestHasAllEpochsAfter(t *testing.T) {
 	const anew = 5 << 16
 	for _, c := range []struct {

@@ -14,7 +14,8 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// next returns what the group of one member agrees on when others take its place in another epoch.
+// withNextEpoch returns a copy of g with an additional epoch that consists of
+// the given members.
 func withNextEpoch(g *protocol.Group, members ...protocol.GroupMember) *protocol.Group {
 	after := *g
 	after.Serial++
@@ -22,7 +23,8 @@ func withNextEpoch(g *protocol.Group, members ...protocol.GroupMember) *protocol
 	return &after
 }
 
-// other returns a member that started after the only one of a group.
+// newMember returns a member that joins the single-member group g in its next
+// epoch.
 func newMember(g *protocol.Group) protocol.GroupMember {
 	m := g.Current().Members[0]
 	m.Incarnation++
@@ -30,7 +32,8 @@ func newMember(g *protocol.Group) protocol.GroupMember {
 	return m
 }
 
-// alone calls f with the caches of the only member of a group, which have a value.
+// withSingleMember calls f with a single-member cluster in which key "k" has
+// the value "1".
 func withSingleMember(t *testing.T, f func(t *testing.T, l *Caches, g *protocol.Group)) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 1)
@@ -41,7 +44,8 @@ func withSingleMember(t *testing.T, f func(t *testing.T, l *Caches, g *protocol.
 	})
 }
 
-// TestWhoMayAnswerHasAWrite: a write goes to those who go by an epoch before, too, until that is closed.
+// TestWriteReplicasIncludeOpenEpochs checks that writes also go to the owners
+// of an earlier epoch until that epoch is closed.
 func TestWriteReplicasIncludeOpenEpochs(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		after := withNextEpoch(g, newMember(g))
@@ -51,7 +55,8 @@ func TestWriteReplicasIncludeOpenEpochs(t *testing.T) {
 	})
 }
 
-// TestAnEarlierEpochWritesNoMore: what a primary of an earlier epoch sends is refused.
+// TestReplicaRejectsEarlierEpoch checks that a replica rejects entries sent by
+// the primary of an earlier epoch.
 func TestReplicaRejectsEarlierEpoch(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		l.Adopt(withNextEpoch(g, g.Current().Members[0]))
@@ -63,22 +68,24 @@ func TestReplicaRejectsEarlierEpoch(t *testing.T) {
 	})
 }
 
-// TestOwnerAnswersByItsOwnEpoch: a read does not wait until asker and owner have heard of the same epoch.
+// TestOwnerServesReadsInItsOwnEpoch checks that a read succeeds even if the
+// requester and the owner have adopted different epochs.
 func TestOwnerServesReadsInItsOwnEpoch(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		q := protocol.LinearGet{CacheKey: set("k", "").CacheKey, Epoch: g.Current().Number + 1}
-		require.Equal(t, protocol.ResponseNotOwner, l.find(t.Context(), &q).Kind, "an owner that resolves a pending cell asks so")
+		require.Equal(t, protocol.ResponseNotOwner, l.serveRead(t.Context(), &q).Kind, "a request without a generation needs a matching epoch")
 		q.Generation = g.Generation + 1
-		require.Equal(t, protocol.ResponseNotOwner, l.find(t.Context(), &q).Kind, "another group")
+		require.Equal(t, protocol.ResponseNotOwner, l.serveRead(t.Context(), &q).Kind, "another group")
 		q.Generation = g.Generation
-		require.Equal(t, "1", string(l.find(t.Context(), &q).Entry.Value))
+		require.Equal(t, "1", string(l.serveRead(t.Context(), &q).Entry.Value))
 		l.Adopt(withNextEpoch(g, newMember(g)))
 		q.Epoch = g.Current().Number
-		require.Equal(t, protocol.ResponseNotOwner, l.find(t.Context(), &q).Kind, "it is no owner any more")
+		require.Equal(t, protocol.ResponseNotOwner, l.serveRead(t.Context(), &q).Kind, "member is no longer an owner")
 	})
 }
 
-// TestFormerOwnerGivesAnEmptyShard: else it counts as lost.
+// TestPreviousOwnerTransfersEmptyShard checks that a previous owner also serves
+// transfers of empty shards, which would otherwise be counted as lost.
 func TestPreviousOwnerTransfersEmptyShard(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		l.Adopt(withNextEpoch(g, newMember(g)))
@@ -88,7 +95,9 @@ func TestPreviousOwnerTransfersEmptyShard(t *testing.T) {
 	})
 }
 
-// TestProcessBeforeThisOneIsDead: else a restarted member waits for ever for what that one had.
+// TestPreviousIncarnationIsDead checks that a restarted member treats its
+// previous incarnation as dead. Otherwise it would wait forever for that
+// incarnation's shards.
 func TestPreviousIncarnationIsDead(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, _ *protocol.Group) {
 		require.False(t, l.isDead(l.placement.Load(), 7, errUnresponsive))
@@ -96,7 +105,9 @@ func TestPreviousIncarnationIsDead(t *testing.T) {
 	})
 }
 
-// TestNextPrimarySettlesBeforeItAnswers: other owners may lack what the primary before left pending.
+// TestNewPrimaryCommitsBeforeRead checks that a new primary replicates an entry
+// left pending by its predecessor before returning it, since other owners may
+// not have the entry.
 func TestNewPrimaryCommitsBeforeRead(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := newTestCluster(t, 2).all()
@@ -113,19 +124,22 @@ func TestNewPrimaryCommitsBeforeRead(t *testing.T) {
 	})
 }
 
-// TestClosedPrimaryLeavesWritesToTheNext: its end is no outcome for callers elsewhere.
+// TestClosedPrimaryRedirectsWrites checks that a primary that is shutting down
+// redirects writes instead of failing them.
 func TestClosedPrimaryRedirectsWrites(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all, q := newTestCluster(t, 2).all(), set("k", "v")
 		for _, l := range all {
 			l.Tasks.Close()
 			q.Epoch, q.OpID = l.placement.Load().epochNumber(), newID()
-			require.Equal(t, protocol.ResponseNotOwner, l.change(t.Context(), new(*q)).Kind)
+			require.Equal(t, protocol.ResponseNotOwner, l.serveWrite(t.Context(), new(*q)).Kind)
 		}
 	})
 }
 
-// TestAnOperationIsOfOneEpoch: one that waited for its turn may have taken place elsewhere since.
+// TestOperationIsBoundToItsEpoch checks that an operation does not execute
+// after its epoch has ended. It may have run on another primary while it was
+// waiting for the key lock.
 func TestOperationIsBoundToItsEpoch(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		q := set("k", "late")
@@ -137,7 +151,8 @@ func TestOperationIsBoundToItsEpoch(t *testing.T) {
 	})
 }
 
-// Two groups that are about to meet may have epochs of the same number.
+// TestOtherGroupCannotReplicateOrTransfer checks that requests from a different
+// group are rejected, even if the epoch numbers happen to match.
 func TestOtherGroupCannotReplicateOrTransfer(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		c, foreign := pendingEntry(l, set("k", "foreign")), g.Generation+1<<32
@@ -148,8 +163,10 @@ func TestOtherGroupCannotReplicateOrTransfer(t *testing.T) {
 	})
 }
 
-// TestWhoGivesACopy: only who has everything does, and only in the asker's epoch, as it could take a write of an
-// earlier one afterwards.
+// TestTransferSourceMustBeSyncedAndCurrent checks that a member serves a shard
+// transfer only if it is synced and has adopted the requester's epoch.
+// Otherwise it could still accept a write from an earlier epoch after the
+// transfer.
 func TestTransferSourceMustBeSyncedAndCurrent(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		q := &protocol.LinearSync{Generation: g.Generation, Epoch: g.Current().Number, Shards: []protocol.ShardRequest{{Shard: shardOf(set("k", "").CacheKey), Since: g.Current().Number}}}
@@ -158,7 +175,7 @@ func TestTransferSourceMustBeSyncedAndCurrent(t *testing.T) {
 		l.shards[unsynced].synced = false
 		pages := l.serveTransfer(t.Context(), &protocol.LinearSync{Generation: g.Generation, Epoch: q.Epoch, Shards: []protocol.ShardRequest{{Shard: unsynced, Since: q.Epoch}, q.Shards[0]}})
 		require.False(t, pages[0].Complete)
-		require.NotEmpty(t, pages[1].UsedCaches, "what the asker takes in says which caches are in use")
+		require.NotEmpty(t, pages[1].UsedCaches, "the first complete page lists the caches in use")
 		q.Epoch++
 		page := l.serveTransfer(t.Context(), q)[0]
 		require.False(t, page.Complete)
@@ -176,8 +193,9 @@ func TestTransferSourceMustBeSyncedAndCurrent(t *testing.T) {
 	})
 }
 
-// TestWhoIsLeftOutKnowsSinceWhen: a member hears late of epochs in which it was, and of one in which it is not.
-// It has all that was written before that one, since nobody could write without it.
+// TestRemovedMemberIsTransferSource has a member adopt several epochs at once,
+// the last of which removes it. The member is still a valid transfer source,
+// because no write before its removal could commit without it.
 func TestRemovedMemberIsTransferSource(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		own := g.Current().Members[0]

@@ -10,18 +10,21 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// Keys of a whole cache: the primary of each shard says what there is.
+// This file implements operations on all keys of a cache. Each shard is read
+// from its primary.
 
-// PlaceOf returns the place of a key in the order in which keys are gone through.
+// CursorOf returns the position of a key in scan order.
 func CursorOf(n protocol.CacheKey) protocol.Cursor {
 	return protocol.Cursor{Hash: ring.Hash(ring.Keyspace(n.Cache), n.Key), Key: n.Key}
 }
 
-// list answers a member that goes through a cache, or through all: then it names none.
-func (l *Caches) list(q *protocol.LinearScan) protocol.LinearScanResponse {
+// serveScan handles a scan, count or clear request for the shards in q. An empty
+// cache name selects all caches.
+func (l *Caches) serveScan(q *protocol.LinearScan) protocol.LinearScanResponse {
 	a := protocol.LinearScanResponse{Epoch: l.redirect().Epoch}
 	if q.ForClear {
-		l.Usage(q.Cache).inUse.Store(true) // which ends a restore
+		// Mark the cache as in use, which stops any restore in progress.
+		l.Usage(q.Cache).inUse.Store(true)
 	}
 	if q.ForClear && q.Limit == 0 {
 		a.Rejected = l.evictShards(q)
@@ -43,13 +46,15 @@ func (l *Caches) list(q *protocol.LinearScan) protocol.LinearScanResponse {
 		}
 		for n, e := range sh.entries {
 			if e.pending() && e.decidedHere && (!q.ForClear || e.previous != nil) {
-				e = e.previous // until all have the new one
+				e = e.previous // Use the previous entry until the new one is committed.
 			}
 			if e == nil || q.Cache != "" && n.Cache != q.Cache || CursorOf(n).Compare(q.From) < 0 {
 				continue
 			}
-			// What is to be deleted is all by which a member may answer, also that there is nothing.
-			if e.IsValue() && !e.expired(now) || q.ForClear && (e.pending() || e.Flags&protocol.FlagTombstone == 0) {
+			// Clear must delete every entry that a member could serve,
+			// including negative entries.
+			if e.IsValue() && !e.expired(now) ||
+				q.ForClear && (e.pending() || e.Flags&protocol.FlagTombstone == 0) {
 				found = append(found, e)
 				size += len(e.Key)
 				if q.Values {
@@ -66,7 +71,9 @@ func (l *Caches) list(q *protocol.LinearScan) protocol.LinearScanResponse {
 		}
 		sh.mu.Unlock()
 		if q.Limit > 0 && (len(found) >= q.Limit || size > pageBytes) && shardID < ring.Shards-1 {
-			a.Next = protocol.Cursor{Hash: ring.FirstHash(shardID + 1)} // places are in the order of shards
+			// Cursors are ordered by shard, so the next page starts at the next
+			// shard.
+			a.Next = protocol.Cursor{Hash: ring.FirstHash(shardID + 1)}
 			break
 		}
 	}
@@ -81,7 +88,8 @@ func (l *Caches) list(q *protocol.LinearScan) protocol.LinearScanResponse {
 		if !q.Values {
 			sent.Value = nil
 		}
-		if size += len(sent.Value) + len(sent.Key); len(a.Entries) == q.Limit || size > pageBytes && len(a.Entries) > 0 {
+		size += len(sent.Value) + len(sent.Key)
+		if len(a.Entries) == q.Limit || size > pageBytes && len(a.Entries) > 0 {
 			a.Next = CursorOf(e.CacheKey)
 			break
 		}
@@ -90,15 +98,25 @@ func (l *Caches) list(q *protocol.LinearScan) protocol.LinearScanResponse {
 	return a
 }
 
-// Scan returns keys of a cache that have a value, in their order from a place on, and the place to go on from;
-// zero: that was all. Of each member come most at most.
-func (l *Caches) Scan(ctx context.Context, cache string, from protocol.Cursor, limit int, values bool) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
-	return l.scan(ctx, protocol.LinearScan{Scan: protocol.Scan{Cache: cache, From: from, Limit: min(limit, protocol.MaxScanKeys), Values: values}})
+// Scan returns one page of the cache's keys in cursor order, starting at from.
+// It also returns the cursor of the next page, or the zero Cursor after the
+// last page. Each member contributes at most limit keys to a page.
+func (l *Caches) Scan(
+	ctx context.Context, cache string, from protocol.Cursor, limit int, values bool,
+) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
+	return l.scan(ctx, protocol.LinearScan{Scan: protocol.Scan{
+		Cache:  cache,
+		From:   from,
+		Limit:  min(limit, protocol.MaxScanKeys),
+		Values: values,
+	}})
 }
 
-func (l *Caches) scan(ctx context.Context, q protocol.LinearScan) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
+func (l *Caches) scan(
+	ctx context.Context, q protocol.LinearScan,
+) (found []protocol.LinearEntry, next protocol.Cursor, err error) {
 	var mu sync.Mutex
-	err = l.listAll(ctx, q, func(a *protocol.LinearScanResponse) {
+	err = l.scanAllShards(ctx, q, func(a *protocol.LinearScanResponse) {
 		mu.Lock()
 		defer mu.Unlock()
 		found = append(found, a.Entries...)
@@ -109,17 +127,22 @@ func (l *Caches) scan(ctx context.Context, q protocol.LinearScan) (found []proto
 	if err != nil {
 		return nil, protocol.Cursor{}, err
 	}
-	slices.SortFunc(found, func(a, b protocol.LinearEntry) int { return CursorOf(a.CacheKey).Compare(CursorOf(b.CacheKey)) })
+	slices.SortFunc(found, func(a, b protocol.LinearEntry) int {
+		return CursorOf(a.CacheKey).Compare(CursorOf(b.CacheKey))
+	})
 	if next != (protocol.Cursor{}) {
-		found = slices.DeleteFunc(found, func(e protocol.LinearEntry) bool { return CursorOf(e.CacheKey).Compare(next) >= 0 })
+		found = slices.DeleteFunc(found, func(e protocol.LinearEntry) bool {
+			return CursorOf(e.CacheKey).Compare(next) >= 0
+		})
 	}
 	return found, next, nil
 }
 
-// Count returns how many keys of a cache have a value.
+// Count returns the number of keys in the cache that have a value.
 func (l *Caches) Count(ctx context.Context, cache string) (count int, err error) {
 	var mu sync.Mutex
-	err = l.listAll(ctx, protocol.LinearScan{Scan: protocol.Scan{Cache: cache}}, func(a *protocol.LinearScanResponse) {
+	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache}}
+	err = l.scanAllShards(ctx, q, func(a *protocol.LinearScanResponse) {
 		mu.Lock()
 		defer mu.Unlock()
 		count += a.Count
@@ -127,8 +150,12 @@ func (l *Caches) Count(ctx context.Context, cache string) (count int, err error)
 	return count, err
 }
 
-// askAll asks the primary of each shard about a cache. heed is called for each answer, by several goroutines.
-func (l *Caches) listAll(ctx context.Context, q protocol.LinearScan, handle func(*protocol.LinearScanResponse)) error {
+// scanAllShards sends q to the primary of every shard from q.From on, retrying until
+// all shards are covered. It calls handle for each response, possibly
+// concurrently.
+func (l *Caches) scanAllShards(
+	ctx context.Context, q protocol.LinearScan, handle func(*protocol.LinearScanResponse),
+) error {
 	var remaining []int
 	for shardID := ring.ShardOfHash(q.From.Hash); shardID < ring.Shards; shardID++ {
 		remaining = append(remaining, shardID)
@@ -136,12 +163,12 @@ func (l *Caches) listAll(ctx context.Context, q protocol.LinearScan, handle func
 	for start := l.Clock.Elapsed(); len(remaining) > 0; {
 		changed := l.Group.Changed()
 		if err := l.checkRetry(ctx, start); err == errTimeout {
-			return fmt.Errorf("%w for %d shards", err, len(remaining))
+			return fmt.Errorf("%w (%d shards remaining)", err, len(remaining))
 		} else if err != nil {
 			return err
 		}
 		before := len(remaining)
-		remaining = l.listShards(ctx, q, remaining, handle)
+		remaining = l.scanShards(ctx, q, remaining, handle)
 		if len(remaining) == before {
 			waitBackoff(ctx, changed, minBackoff)
 		} else {
@@ -151,8 +178,11 @@ func (l *Caches) listAll(ctx context.Context, q protocol.LinearScan, handle func
 	return nil
 }
 
-// askSome asks the primaries of some shards, and returns the shards of which nothing was heard.
-func (l *Caches) listShards(ctx context.Context, q protocol.LinearScan, shards []int, handle func(*protocol.LinearScanResponse)) (remaining []int) {
+// scanShards sends q to the primaries of the given shards. It returns the
+// shards for which the request failed or was rejected.
+func (l *Caches) scanShards(
+	ctx context.Context, q protocol.LinearScan, shards []int, handle func(*protocol.LinearScanResponse),
+) (remaining []int) {
 	p := l.placement.Load()
 	if p == nil {
 		return shards
@@ -177,7 +207,7 @@ func (l *Caches) listShards(ctx context.Context, q protocol.LinearScan, shards [
 		wg.Go(func() {
 			req := q
 			req.Shards = *part
-			a, err := l.listAt(ctx, members[id], &req)
+			a, err := l.scanAt(ctx, members[id], &req)
 			if err == nil {
 				handle(&a)
 			}
@@ -194,9 +224,11 @@ func (l *Caches) listShards(ctx context.Context, q protocol.LinearScan, shards [
 	return remaining
 }
 
-func (l *Caches) listAt(ctx context.Context, m ring.Member, q *protocol.LinearScan) (a protocol.LinearScanResponse, err error) {
+func (l *Caches) scanAt(
+	ctx context.Context, m ring.Member, q *protocol.LinearScan,
+) (a protocol.LinearScanResponse, err error) {
 	if m.Incarnation == l.Incarnation {
-		return l.list(q), nil
+		return l.serveScan(q), nil
 	}
 	reply, err := l.call(ctx, m, protocol.OpLinearScan, q.Append(nil))
 	if err != nil {

@@ -9,7 +9,8 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Serve answers another member.
+// Serve handles a peer's read, write, replication, scan, commit or shard
+// transfer request.
 func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	var body []byte
 	var err error
@@ -17,16 +18,16 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	case protocol.OpLinearGet:
 		var q protocol.LinearGet
 		if q, err = protocol.ReadLinearGet(req.Body); err == nil {
-			a := l.find(ctx, &q)
+			a := l.serveRead(ctx, &q)
 			body = a.Append(nil)
 		}
 	case protocol.OpLinearWrite:
 		var q protocol.LinearWrite
 		if q, err = protocol.ReadLinearWrite(req.Body); err == nil {
-			q.Value = slices.Clone(q.Value) // it outlives the request
+			q.Value = slices.Clone(q.Value) // The value outlives the request buffer.
 			a := protocol.Response{Kind: protocol.ResponseExpired, Clock: l.Clock.Elapsed()}
 			if !l.isRequestExpired(&q) {
-				a = l.change(ctx, &q)
+				a = l.serveWrite(ctx, &q)
 			}
 			body = a.Append(nil)
 		}
@@ -39,7 +40,7 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	case protocol.OpLinearScan:
 		var q protocol.LinearScan
 		if q, err = protocol.ReadLinearScan(req.Body); err == nil {
-			a := l.list(&q)
+			a := l.serveScan(&q)
 			body = a.Append(nil)
 		}
 	case protocol.OpCommit:
@@ -59,11 +60,14 @@ func (l *Caches) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	return mux.Reply{Body: body}
 }
 
-// fastValue is the largest value that is handed out by the goroutine that reads a connection: larger ones would
-// hold up the requests behind.
+// maxFastValueBytes is the size of the largest value that ServeFast returns.
+// ServeFast runs on the connection's reader goroutine, where larger values
+// would delay the following requests.
 const maxFastValueBytes = 32 << 10
 
-// ServeFast is Serve for what takes no waiting: a value that is here, a write that there is room for, and notes.
+// ServeFast is like Serve, but never blocks. It handles local read hits, load
+// keepalives, commit notifications and replicated writes that need no eviction.
+// For other requests it returns false.
 func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 	switch req.Op {
 	case protocol.OpLinearGet:
@@ -72,7 +76,9 @@ func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 			return reply, false
 		}
 		shardID := shardOf(q.CacheKey)
-		if q.Keepalive { // also when others wait for room for their requests
+		// Handle keepalives on the fast path, so that they get through even
+		// when other requests are queued.
+		if q.Keepalive {
 			a := l.renewLoad(&l.shards[shardID], &q)
 			return mux.Reply{Body: a.Append(req.Scratch)}, true
 		}
@@ -94,16 +100,20 @@ func (l *Caches) ServeFast(req *mux.Request) (reply mux.Reply, ok bool) {
 		if err != nil || p == nil || p.epochNumber() < q.Epoch {
 			return reply, false
 		}
-		if nodeFull, cacheFull := l.isFull(q.Entry.Cache, int64(entryOverhead+len(req.Body))); nodeFull || cacheFull {
+		nodeFull, cacheFull := l.isFull(q.Entry.Cache, int64(entryOverhead+len(req.Body)))
+		if nodeFull || cacheFull {
 			return reply, false
 		}
-		a := l.serveReplicate(context.Background(), &q) // it does not wait for a later epoch
+		// This call cannot block, because the request's epoch has already been
+		// adopted.
+		a := l.serveReplicate(context.Background(), &q)
 		return mux.Reply{Body: a.Append(req.Scratch)}, true
 	}
 	return reply, false
 }
 
-// await waits for a moment until this member goes by an epoch of which another one told.
+// awaitEpoch waits up to progressInterval for this member to adopt an epoch
+// seen in a peer's request.
 func (l *Caches) awaitEpoch(ctx context.Context, epoch uint64) {
 	for end := l.Clock.Elapsed() + progressInterval; ctx.Err() == nil && l.Clock.Elapsed() < end; {
 		changed := l.Group.Changed()
@@ -115,8 +125,9 @@ func (l *Caches) awaitEpoch(ctx context.Context, epoch uint64) {
 	}
 }
 
-// hold takes a cell that a primary sends. It takes none of a primary that goes by an earlier epoch: other
-// members may have got their copies from this one by now.
+// serveReplicate stores an entry sent by a primary. It rejects entries from any
+// epoch other than the shard's, because new owners may already have copied the
+// shard from this member and would miss a write from an earlier epoch.
 func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateRequest) (a protocol.ReplicateResponse) {
 	l.awaitEpoch(ctx, q.Epoch)
 	e := fromWire(q.Entry, l.Clock.Elapsed())
@@ -130,7 +141,9 @@ func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateReques
 	a.Epoch = sh.epochIn(q.Generation)
 	switch {
 	case a.Epoch != q.Epoch:
-	case sh.since == 0: // it answers by this epoch, in which it does not hold the shard
+	case sh.since == 0:
+		// This member does not store the shard in this epoch, so it
+		// acknowledges the entry without storing it.
 	case !q.Final && !l.fits(e, sh.entries[e.CacheKey]):
 		a.Full = true
 	default:
@@ -139,7 +152,7 @@ func (l *Caches) serveReplicate(ctx context.Context, q *protocol.ReplicateReques
 	return a
 }
 
-// know notes which cells all their holders have.
+// applyCommits marks the listed entries as committed.
 func (l *Caches) applyCommits(commits []protocol.Commit) {
 	for _, k := range commits {
 		sh := &l.shards[shardOf(k.CacheKey)]
@@ -151,8 +164,10 @@ func (l *Caches) applyCommits(commits []protocol.Commit) {
 
 const pageBytes = 256 << 10
 
-// give gives a member what it lacks of shards that it comes to hold, as much as fits a reply. From then on this
-// member takes nothing that was sent by an earlier epoch than the asker's: so the asker misses nothing.
+// serveTransfer returns as many pages of the requested shards as fit in one
+// reply. A page has entries only once this member has adopted the requester's
+// epoch. From then on it rejects writes from earlier epochs, so the requester
+// cannot miss a write.
 func (l *Caches) serveTransfer(ctx context.Context, q *protocol.LinearSync) (pages []protocol.ShardPage) {
 	l.awaitEpoch(ctx, q.Epoch)
 	sentInUse := false
@@ -167,20 +182,24 @@ func (l *Caches) serveTransfer(ctx context.Context, q *protocol.LinearSync) (pag
 	return pages
 }
 
-// pageHead is about what a page takes beside its cells, and each operation on it.
+// pageOverhead is the approximate encoded size in bytes of a page header, and
+// of each operation record in a page.
 const pageOverhead = 16
 
-// page returns what a member lacks of one shard, with cells of as many bytes as there is room for, or one, and about
-// how many bytes it has.
-func (l *Caches) buildPage(want *protocol.LinearSync, q *protocol.ShardRequest, budget int) (page protocol.ShardPage, size int) {
+// buildPage returns the next transfer page of a shard and its approximate size
+// in bytes. The page holds as many entries as fit in budget, but at least one
+// if any remain.
+func (l *Caches) buildPage(
+	req *protocol.LinearSync, q *protocol.ShardRequest, budget int,
+) (page protocol.ShardPage, size int) {
 	size = pageOverhead
 	sh := &l.shards[q.Shard]
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
-	page = protocol.ShardPage{Epoch: sh.epochIn(want.Generation), Evicted: sh.incomplete}
+	page = protocol.ShardPage{Epoch: sh.epochIn(req.Generation), Evicted: sh.incomplete}
 	entries := sh.entries
 	switch {
-	case page.Epoch < want.Epoch:
+	case page.Epoch < req.Epoch:
 		return page, size
 	case sh.synced:
 	case sh.orphanedAt != 0 && q.Since <= sh.orphanedAt:

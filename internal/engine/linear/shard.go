@@ -8,45 +8,69 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// A shard is what this member holds of one.
+// A shard holds this member's entries and replication state for one partition
+// of the key space.
 type shard struct {
-	mu sync.RWMutex // guards all below. It is held for a moment, and no other lock is taken under it
+	// mu guards all fields below. It is held only briefly, and no other lock is
+	// acquired while it is held.
+	mu sync.RWMutex
 
-	epoch      uint64 // by which the member goes here
+	epoch      uint64 // latest epoch applied to this shard
 	generation uint64
-	owned      bool // by that epoch
+	owned      bool // whether this member is an owner in the applied epoch
 
-	entries          map[protocol.CacheKey]*entry
-	incomplete       bool                   // something may be missing that others have, since it was evicted here or where a copy is from
-	evictedWatermark protocol.LinearVersion // the latest that was evicted here
-	since            uint64                 // from which epoch on all writes have come here; 0: it is not held
-	synced           bool                   // those before are here as well
-	unavailable      bool                   // they are not, and the members that have them may live and do not answer
-	unresponsive     []string               // those members, as far as they are known
+	entries map[protocol.CacheKey]*entry
+	// incomplete is true if entries have been evicted here or on the transfer
+	// source, so a missing key may still exist on other replicas.
+	incomplete bool
+	// evictedWatermark is the highest version evicted from this shard.
+	evictedWatermark protocol.LinearVersion
+	// since is the epoch from which this member has received all writes, or 0
+	// if it does not store the shard.
+	since uint64
+	// synced is true if this member also has all writes that preceded epoch
+	// since.
+	synced bool
+	// unavailable is true if the shard cannot be synced because the members
+	// that have it are unresponsive but possibly alive.
+	unavailable bool
+	// unresponsive names the members that make the shard unavailable, if they
+	// are known.
+	unresponsive []string
 
-	orphaned   map[protocol.CacheKey]*entry // what was held until the epoch until, for those that lack it
-	orphanedAt uint64                       // 0: nothing is kept. That a shard was empty is kept, too
+	// orphaned holds the entries that this member had when it lost the shard.
+	// They are kept for transfer to the new owners.
+	orphaned map[protocol.CacheKey]*entry
+	// orphanedAt is the epoch in which this member lost the shard, or 0 if no
+	// orphaned copy is kept. It is set even if the shard was empty.
+	orphanedAt uint64
 
-	maxVersionTime uint64 // the greatest version's time so far
+	maxVersionTime uint64 // highest version timestamp seen in this shard
 	operations
-	loadsByKey map[protocol.CacheKey]*loadCall // loads of keys that have no value, where this member is the primary
-	loadsByID  map[uint64]*loadCall            // the same by number, with those of keys that were written since
-	keyLocks   map[protocol.CacheKey]*keyLock
-	sweepAt    time.Duration     // when something is to be looked at; 0: nothing is
-	nextSweep  *earliestDeadline // of all shards
+	// loadsByKey holds the valid loads in flight. Only the primary tracks
+	// loads.
+	loadsByKey map[protocol.CacheKey]*loadCall
+	// loadsByID holds all recent loads, including those invalidated by a write.
+	loadsByID map[uint64]*loadCall
+	keyLocks  map[protocol.CacheKey]*keyLock
+	sweepAt   time.Duration     // time of the next sweep, or 0 if none is scheduled
+	nextSweep *earliestDeadline // earliest sweep deadline, shared by all shards
 }
 
-// A cell is what is held of a key. It is immutable.
+// An entry is the stored state of a key. It is immutable once stored.
 type entry struct {
 	protocol.LinearEntry
-	expires  time.Duration // on this node's clock; 0: never
-	storedAt time.Duration // when it came
+	expires  time.Duration // expiry time on the local clock, or 0 for no expiry
+	storedAt time.Duration // local time at which the entry was received
 
-	// before is what there was before a cell that is pending here, where this member decided it: what
-	// there is until all have the new one. Nil: nothing.
-	previous    *entry
+	// previous is the entry that this pending entry replaces, or nil if the key
+	// was absent. It is set only on the primary that created the entry, which
+	// serves reads from previous until the entry is committed.
+	previous *entry
+	// decidedHere is true for a pending entry that this member created as
+	// primary.
 	decidedHere bool
-	final       bool // it cannot be undone
+	final       bool // whether the entry can no longer be rolled back
 }
 
 func (e *entry) pending() bool { return e.Flags&protocol.FlagPending != 0 }
@@ -55,12 +79,14 @@ func (e *entry) evictable() bool { return e.Flags&protocol.FlagEvictable != 0 }
 
 func (e *entry) expired(now time.Duration) bool { return e.expires != 0 && now >= e.expires }
 
-// cellBytes is about what a cell takes beside key and value.
+// entryOverhead is the approximate memory used by an entry in addition to its
+// key and value, in bytes.
 const entryOverhead = 250
 
 func (e *entry) size() int64 { return int64(entryOverhead + len(e.Key) + len(e.Value)) }
 
-// epochIn returns the epoch by which the member goes here; 0: it is of another generation. The caller holds mu.
+// epochIn returns the shard's epoch, or 0 if the shard belongs to a different
+// generation. sh.mu must be held.
 func (sh *shard) epochIn(generation uint64) uint64 {
 	if sh.generation != generation {
 		return 0
@@ -68,12 +94,14 @@ func (sh *shard) epochIn(generation uint64) uint64 {
 	return sh.epoch
 }
 
-// put puts a cell in the place of what is held of its key, unless that is later. If a later one may have been evicted
-// here, this one counts as evicted, too. The caller holds mu.
+// put stores e unless the key already has the same or a newer version. If a
+// newer version may have been evicted, e is treated as evicted and is not
+// stored. sh.mu must be held.
 func (l *Caches) put(sh *shard, e *entry) {
 	sh.recordOp(e.OpID, opRecord{v: e.Stamp.Version, committed: !e.pending(), at: e.storedAt})
 	old := sh.entries[e.CacheKey]
-	if old != nil && e.Stamp.Compare(old.Stamp) <= 0 || old == nil && e.evictable() && e.Stamp.Compare(sh.evictedWatermark) <= 0 {
+	if old != nil && e.Stamp.Compare(old.Stamp) <= 0 ||
+		old == nil && e.evictable() && e.Stamp.Compare(sh.evictedWatermark) <= 0 {
 		return
 	}
 	if old != nil && old.pending() && e.impliesCommitOf(old) {
@@ -92,7 +120,9 @@ func (l *Caches) put(sh *shard, e *entry) {
 	l.OnInvalidate(e.CacheKey)
 }
 
-// plan has the sweeper look at a cell when its time comes.
+// scheduleEntry schedules a sweep for the time when e needs attention: when it
+// expires, when it has been pending for too long, or when it is a tombstone
+// that can be removed.
 func (sh *shard) scheduleEntry(e *entry) {
 	due := e.expires
 	switch {
@@ -106,7 +136,8 @@ func (sh *shard) scheduleEntry(e *entry) {
 	}
 }
 
-// wake has the sweeper look at the shard at a time. The caller holds mu.
+// scheduleSweep ensures that the shard is swept once the time due is reached.
+// sh.mu must be held.
 func (sh *shard) scheduleSweep(due time.Duration) {
 	if sh.sweepAt == 0 || due < sh.sweepAt {
 		sh.sweepAt = due
@@ -114,24 +145,28 @@ func (sh *shard) scheduleSweep(due time.Duration) {
 	}
 }
 
-// knows reports whether anything is held of a key, if only that it was deleted.
+// hasEntry reports whether the shard has an entry for the key, including a
+// tombstone.
 func (sh *shard) hasEntry(n protocol.CacheKey) bool {
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
 	return sh.entries[n] != nil
 }
 
-// evict drops a cell of which others may have a copy. The caller holds mu.
+// evict removes an entry that other replicas may still store. sh.mu must be
+// held.
 func (l *Caches) evict(sh *shard, e *entry) {
 	sh.incomplete = true
 	if e.Stamp.Compare(sh.evictedWatermark) > 0 {
 		sh.evictedWatermark = e.Stamp
 	}
 	l.drop(sh, e)
-	l.OnInvalidate(e.CacheKey) // a Clear would not find its near copy
+	// Invalidate the near cache now, because a later Clear would not find this
+	// key.
+	l.OnInvalidate(e.CacheKey)
 }
 
-// drop removes a cell. The caller holds mu.
+// drop removes e if it is still the key's current entry. sh.mu must be held.
 func (l *Caches) drop(sh *shard, e *entry) {
 	if sh.entries[e.CacheKey] == e {
 		delete(sh.entries, e.CacheKey)
@@ -139,7 +174,8 @@ func (l *Caches) drop(sh *shard, e *entry) {
 	}
 }
 
-// settle notes that all that hold a key have a cell. The caller holds mu.
+// markCommitted marks the key's entry as committed if it is pending and has
+// version s. sh.mu must be held.
 func (sh *shard) markCommitted(n protocol.CacheKey, s protocol.LinearVersion) {
 	e := sh.entries[n]
 	if e == nil || e.Stamp != s || !e.pending() {
@@ -153,13 +189,14 @@ func (sh *shard) markCommitted(n protocol.CacheKey, s protocol.LinearVersion) {
 	sh.recordOp(e.OpID, opRecord{v: s.Version, committed: true, at: e.storedAt})
 }
 
-// A turn lets one at a time decide what becomes of a key.
+// A keyLock serializes the writes to one key on its primary.
 type keyLock struct {
-	token chan struct{} // holds a token when no goroutine has it
-	refs  int           // guarded by shard.mu
+	token chan struct{} // holds a token while the lock is free
+	refs  int           // number of holders and waiters; guarded by shard.mu
 }
 
-// enter waits for the turn of a key. leave gives it to the next.
+// lockKey acquires the lock for a key and returns a function that releases it.
+// It returns an error if ctx is done first.
 func (sh *shard) lockKey(ctx context.Context, n protocol.CacheKey) (unlock func(), err error) {
 	sh.mu.Lock()
 	t := sh.refKeyLock(n)
@@ -173,7 +210,8 @@ func (sh *shard) lockKey(ctx context.Context, n protocol.CacheKey) (unlock func(
 	}
 }
 
-// queue notes that one more goroutine wants the turn of a key. The caller holds mu.
+// refKeyLock returns the lock for a key, creating it if necessary, and
+// increments its reference count. sh.mu must be held.
 func (sh *shard) refKeyLock(n protocol.CacheKey) *keyLock {
 	t := sh.keyLocks[n]
 	if t == nil {
@@ -196,7 +234,7 @@ func (sh *shard) unrefKeyLock(n protocol.CacheKey, t *keyLock) {
 	}
 }
 
-// pass gives the turn of a key to the next.
+// unlockKey releases a key lock and drops the caller's reference to it.
 func (sh *shard) unlockKey(n protocol.CacheKey, t *keyLock) {
 	t.token <- struct{}{}
 	sh.unrefKeyLock(n, t)

@@ -9,17 +9,24 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// What snapshots have of linearizable caches, and how that comes back: by writes, and only into a cache that has
-// not been written to since the group began. Nobody remembers for long what was deleted, so it could come back
-// otherwise.
+// This file reads and restores snapshots of linearizable caches. Entries are
+// restored with ordinary writes, and only into caches that have not been
+// written to since the group was created. Tombstones are short-lived, so
+// restoring into a cache that is in use could resurrect deleted keys.
 
-// Pages goes through what all caches hold, from a place on, and returns the place to go on from; zero: that was all.
+// Pages returns one page of the entries of all caches, starting at from. It
+// also returns the cursor of the next page, or the zero Cursor after the last
+// page.
 func (l *Caches) Pages(ctx context.Context, from protocol.Cursor) ([]protocol.LinearEntry, protocol.Cursor, error) {
 	return l.Scan(ctx, "", from, protocol.MaxScanKeys, true)
 }
 
-// Restore writes cells of a snapshot, and says what became of them. With dry set it writes nothing.
-func (l *Caches) Restore(ctx context.Context, entries []protocol.LinearEntry, dryRun bool) (result protocol.RestoreResponse, err error) {
+// Restore writes entries from a snapshot and counts the outcomes. Entries of
+// caches that are already in use are skipped. If dryRun is set, Restore only
+// reports what it would do.
+func (l *Caches) Restore(
+	ctx context.Context, entries []protocol.LinearEntry, dryRun bool,
+) (result protocol.RestoreResponse, err error) {
 	used := make(map[string]bool)
 	for i := range entries {
 		cache := entries[i].Cache
@@ -63,7 +70,8 @@ func (l *Caches) Restore(ctx context.Context, entries []protocol.LinearEntry, dr
 	return result, nil
 }
 
-// restore writes one cell, unless there is a value.
+// restoreEntry writes one snapshot entry. It returns ErrConflict if the key
+// already has a value, or errInUse if the cache has been written to.
 func (l *Caches) restoreEntry(ctx context.Context, e protocol.LinearEntry, dryRun bool) error {
 	if dryRun {
 		got, err := l.Get(ctx, e.CacheKey, nil)
@@ -75,22 +83,25 @@ func (l *Caches) restoreEntry(ctx context.Context, e protocol.LinearEntry, dryRu
 	e.Flags = e.Flags&protocol.FlagEvictable | protocol.FlagRestored
 	_, err := l.Change(ctx, &protocol.LinearWrite{Cond: true, LinearEntry: e})
 	if errors.Is(err, protocol.ErrConflict) {
-		if used, usedErr := l.isInUse(ctx, e.Cache); usedErr == nil && used { // others have begun meanwhile
+		// The conflict may mean that the application started writing to the
+		// cache during the restore.
+		if used, usedErr := l.isInUse(ctx, e.Cache); usedErr == nil && used {
 			return errInUse
 		}
 	}
 	return err
 }
 
-// Holds reports whether this member has entries of a cache.
+// HasEntries reports whether this member stores any entries of the cache.
 func (l *Caches) HasEntries(cache string) bool {
 	usage, ok := l.usage.Load(cache)
 	return ok && usage.(*Usage).Entries.Load() > 0
 }
 
-var errInUse = errors.New("peercache: the cache is in use")
+var errInUse = errors.New("peercache: cannot restore into a cache that is in use")
 
-// usedCaches lists the caches that were used as far as this member knows.
+// cachesInUse returns the names of the caches that this member has marked as in
+// use.
 func (l *Caches) cachesInUse() (names []string) {
 	l.usage.Range(func(cache, a any) bool {
 		if a.(*Usage).inUse.Load() {
@@ -101,11 +112,12 @@ func (l *Caches) cachesInUse() (names []string) {
 	return names
 }
 
-// isUsed reports whether something was written to a cache since the group began, or loaded, but for what a snapshot
-// brought back.
+// isInUse reports whether any write or load has gone to the cache since the
+// group was created. Entries restored from a snapshot do not count.
 func (l *Caches) isInUse(ctx context.Context, cache string) (bool, error) {
 	var used atomic.Bool
-	err := l.listAll(ctx, protocol.LinearScan{Scan: protocol.Scan{Cache: cache}}, func(a *protocol.LinearScanResponse) {
+	q := protocol.LinearScan{Scan: protocol.Scan{Cache: cache}}
+	err := l.scanAllShards(ctx, q, func(a *protocol.LinearScanResponse) {
 		if a.Used {
 			used.Store(true)
 		}

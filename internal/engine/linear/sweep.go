@@ -10,12 +10,13 @@ import (
 
 const sweepInterval = 100 * time.Millisecond
 
-// runSweeper looks after what no caller asks for: what has expired, what was deleted, and writes of which it is
-// not known here what became of them.
+// runSweeper performs periodic maintenance until ctx is done. It deletes
+// expired entries, removes old tombstones, resolves entries that have been
+// pending for too long, and reports memory usage.
 func (l *Caches) runSweeper(ctx context.Context) {
 	ticker := time.NewTicker(sweepInterval)
 	defer ticker.Stop()
-	reported := int64(0) // bytes, of which Spent heard
+	reported := int64(0) // bytes reported to OnUsageChange so far
 	defer func() { l.OnUsageChange(-reported) }()
 	for {
 		select {
@@ -39,8 +40,9 @@ func (l *Caches) runSweeper(ctx context.Context) {
 	}
 }
 
-// takeDue reports whether something is to be looked at now. If it is later, it has the sweeper come again for it, which
-// each shard has to after [earliest.take].
+// sweepDue reports whether the shard should be swept now. If its deadline is in
+// the future, sweepDue registers the deadline again, as every shard must after
+// [earliestDeadline.resetIfDue] has cleared it.
 func (sh *shard) sweepDue(now time.Duration) bool {
 	sh.mu.RLock()
 	defer sh.mu.RUnlock()
@@ -50,7 +52,8 @@ func (sh *shard) sweepDue(now time.Duration) bool {
 	return sh.sweepAt != 0 && now >= sh.sweepAt
 }
 
-// earliest is the earliest of some times. The zero value has none.
+// An earliestDeadline atomically tracks the minimum of a set of deadlines. The
+// zero value has no deadline.
 type earliestDeadline struct{ at atomic.Int64 }
 
 func (e *earliestDeadline) add(at time.Duration) {
@@ -62,16 +65,21 @@ func (e *earliestDeadline) add(at time.Duration) {
 	}
 }
 
-// take reports whether one of the times has come. If so it forgets all of them.
+// resetIfDue reports whether the earliest deadline has passed, and if so clears
+// all deadlines.
 func (e *earliestDeadline) resetIfDue(now time.Duration) bool {
 	at := e.at.Load()
 	if at == 0 || at > int64(now) {
 		return false
 	}
-	e.at.Store(0) // a time that is added just now is added again by takeDue, which looks later
+	// A deadline that is added concurrently may be erased here, but sweepDue
+	// runs afterwards and adds it again.
+	e.at.Store(0)
 	return true
 }
 
+// sweep removes a shard's old tombstones, operation records and loads, and
+// starts resolving its expired and long-pending entries.
 func (l *Caches) sweep(ctx context.Context, sh *shard, shardID int) {
 	now := l.Clock.Elapsed()
 	p := l.placement.Load()
@@ -111,8 +119,10 @@ func (l *Caches) sweep(ctx context.Context, sh *shard, shardID int) {
 	}
 }
 
-// resolve finds out what became of a cell. What the primary does not have was evicted, or never acknowledged.
-// Only an answer by this epoch counts: by an earlier one the primary may still take the cell.
+// resolve determines the outcome of a pending or expired entry by consulting
+// the primary. An entry that the primary does not have was either evicted or
+// never acknowledged. Only a response from the current epoch counts, because a
+// primary in an earlier epoch may still accept the entry.
 func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placement, e *entry) {
 	if p == nil {
 		return
@@ -134,7 +144,7 @@ func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placeme
 	q := protocol.LinearGet{CacheKey: e.CacheKey, Epoch: p.epochNumber(), PrimaryOnly: true, Stamp: e.Stamp}
 	a, err := l.callForResponse(ctx, m, protocol.OpLinearGet, q.Append(nil))
 	if err != nil || a.Kind != protocol.ResponseEntry && a.Kind != protocol.ResponseAbsent {
-		return // later
+		return // the next sweep retries
 	}
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
@@ -151,7 +161,9 @@ func (l *Caches) resolve(ctx context.Context, sh *shard, shardID int, p *placeme
 	} else {
 		l.drop(sh, e)
 	}
-	if a.Kind == protocol.ResponseEntry && !primaryEntry.evictable() { // else the answer may be from before an eviction and a Clear
+	// Do not store an evictable entry from the response, since it may predate
+	// an eviction and a Clear.
+	if a.Kind == protocol.ResponseEntry && !primaryEntry.evictable() {
 		l.put(sh, primaryEntry)
 	}
 }

@@ -13,7 +13,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
-// TestLoadsLeaveNothing: nothing is remembered for good of loads whose value was not kept, or whose loader is gone.
+// TestLoadsDoNotLeakState checks that the sweeper removes all state of loads
+// whose value was not stored or whose caller disappeared.
 func TestLoadsDoNotLeakState(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 1)
@@ -23,7 +24,7 @@ func TestLoadsDoNotLeakState(t *testing.T) {
 				return protocol.LinearEntry{Flags: protocol.FlagTransient}, nil
 			})
 			require.NoError(t, err)
-			a := l.find(t.Context(), &protocol.LinearGet{CacheKey: protocol.CacheKey{Cache: "gone", Key: fmt.Sprint(i)}, Epoch: l.placement.Load().epochNumber(), LoadID: newID()})
+			a := l.serveRead(t.Context(), &protocol.LinearGet{CacheKey: protocol.CacheKey{Cache: "gone", Key: fmt.Sprint(i)}, Epoch: l.placement.Load().epochNumber(), LoadID: newID()})
 			require.Equal(t, protocol.ResponseLoad, a.Kind)
 		}
 		time.Sleep(tombstoneTTL + time.Second)
@@ -40,7 +41,8 @@ func TestLoadsDoNotLeakState(t *testing.T) {
 	})
 }
 
-// TestManyWritesOfOneKey: another member gets a shard however often it was written in the last minute.
+// TestManyWritesOfOneKey checks that a shard can be transferred even if it has
+// more operation records than fit in a page.
 func TestManyWritesOfOneKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		cs := newTestCluster(t, 1)
@@ -54,11 +56,12 @@ func TestManyWritesOfOneKey(t *testing.T) {
 		}
 		sh.mu.Unlock()
 		cs.Start(&grouptest.Member{})
-		cs.Await(5*time.Second, "all is filled", cs.allSynced)
+		cs.Await(5*time.Second, "all shards are synced", cs.allSynced)
 	})
 }
 
-// A copy of an expired cell is expired when it arrives, however coarse the clock is.
+// TestExpiredEntryArrivesExpired checks that an expired entry is still expired
+// after a round trip through the wire form, however coarse the clock is.
 func TestExpiredEntryArrivesExpired(t *testing.T) {
 	c := &entry{expires: time.Second}
 	require.True(t, fromWire(c.toWire(time.Minute), time.Hour).expired(time.Hour))

@@ -16,18 +16,20 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// Shards are asked for in small groups that begin one after the other. All at once they keep the processors of both
-// members busy, and reads wait.
+// Shards are transferred in small, staggered batches. Transferring them all at
+// once would saturate the CPUs of both members and delay reads.
 const (
-	maxConcurrentTransfers = 16                   // requests
-	shardsPerTransfer      = 64                   // in one of them
-	transferStagger        = 5 * time.Millisecond // between the beginnings of two groups
+	maxConcurrentTransfers = 16                   // maximum number of transfer requests in flight
+	shardsPerTransfer      = 64                   // maximum number of shards in one request
+	transferStagger        = 5 * time.Millisecond // delay between the starts of two batches
 )
 
-// awayTime is how soon members are asked again for what they have and others lack, when they did not answer.
+// unavailableRetryInterval is how often a transfer is retried when every member
+// that may have the shard is unresponsive.
 const unavailableRetryInterval = 2 * time.Second
 
-// runFiller gets what this member lacks of the shards that it holds.
+// runTransfers syncs this member's unsynced shards whenever it is signaled,
+// until ctx is done.
 func (l *Caches) runTransfers(ctx context.Context) {
 	for ctx.Err() == nil {
 		select {
@@ -49,16 +51,21 @@ func (l *Caches) runTransfers(ctx context.Context) {
 	}
 }
 
-// fillAll gets what is missing, and returns how many shards still are: those that others have, and those that are away.
+// syncAll tries to transfer every unsynced shard. It returns the number of
+// shards that should be retried soon, and the number that are unavailable
+// because their possible sources are unresponsive.
 func (l *Caches) syncAll(ctx context.Context) (syncing, unavailable int) {
 	p := l.applied.Load()
 	switch {
 	case l.placement.Load() == nil:
 		return 0, 0
-	case p != l.placement.Load(): // what this member holds by that is not known yet
+	case p != l.placement.Load():
+		// The latest placement has not been applied to all shards yet.
 		return 1, 0
 	}
-	unresponsive := make(map[uint64]bool) // members that did not answer: to wait for them again for other shards takes seconds
+	// Remember which members did not respond. Waiting for them again for every
+	// other shard would take seconds.
+	unresponsive := make(map[uint64]bool)
 	for rest := l.unsyncedShards(p); len(rest) > 0 && ctx.Err() == nil && l.placement.Load() == p; {
 		rest = l.syncRound(ctx, p, rest, unresponsive)
 	}
@@ -74,33 +81,48 @@ func (l *Caches) syncAll(ctx context.Context) (syncing, unavailable int) {
 	if unavailable == 0 {
 		changed = changed || l.Synced() != p.epochNumber()
 		l.synced.Store(p)
-		l.dead.Clear() // a person's word does not hold for the next outage
+		// The operator's declaration that members are dead must not carry over
+		// to the next outage.
+		l.dead.Clear()
 	}
 	if changed {
-		l.Group.NotifyChanged() // others wait for it
+		// The leader and AwaitReady callers are waiting for this progress.
+		l.Group.NotifyChanged()
 	}
 	return 0, unavailable
 }
 
-// A lack is a shard that this member holds and lacks something of.
+// A shardTransfer tracks the search for a source of one unsynced shard.
 type shardTransfer struct {
 	protocol.ShardRequest
-	sources []ring.Member // members that may have it and are still to be asked, the likeliest first
+	// sources lists the members that may have the shard and have not been tried
+	// yet, most likely first.
+	sources []ring.Member
 
-	lost         bool     // no member that was asked has it, nor will have it
-	retryable    bool     // a member of the present epoch may give it, asked again
-	unavailable  bool     // else one may have it that does not answer
-	unresponsive []string // these are
+	// lost is true as long as no member tried so far has the shard or can
+	// obtain it.
+	lost bool
+	// retryable is true if a member of the current epoch may provide the shard
+	// on a later attempt.
+	retryable bool
+	// unavailable is true if an unresponsive former member may have the shard.
+	unavailable bool
+	// unresponsive holds the names of the former members that did not respond.
+	unresponsive []string
 }
 
-// missing lists the shards that this member holds by a plan and lacks something of. Those of which it is the primary
-// come first: their writes wait.
+// unsyncedShards returns a transfer for each shard that this member stores but
+// has not synced. Shards for which it is the primary come first, because their
+// writes are blocked.
 func (l *Caches) unsyncedShards(p *placement) (missing []*shardTransfer) {
 	for shardID := range l.shards {
 		sh := &l.shards[shardID]
 		sh.mu.RLock()
 		if sh.since != 0 && !sh.synced {
-			missing = append(missing, &shardTransfer{ShardRequest: protocol.ShardRequest{Shard: shardID, Since: sh.since}, lost: true})
+			missing = append(missing, &shardTransfer{
+				ShardRequest: protocol.ShardRequest{Shard: shardID, Since: sh.since},
+				lost:         true,
+			})
 		}
 		sh.mu.RUnlock()
 	}
@@ -113,7 +135,8 @@ func (l *Caches) unsyncedShards(p *placement) (missing []*shardTransfer) {
 			s.addSources(l.Incarnation, m.Member)
 		}
 	}
-	rank := func(s *shardTransfer) uint { return uint(p.current().view.ReplicaIndex(l.Incarnation, s.Shard)) } // -1, no owner yet, is last
+	// A pending owner has replica index -1, which sorts last as a uint.
+	rank := func(s *shardTransfer) uint { return uint(p.current().view.ReplicaIndex(l.Incarnation, s.Shard)) }
 	slices.SortStableFunc(missing, func(a, b *shardTransfer) int { return cmp.Compare(rank(a), rank(b)) })
 	return missing
 }
@@ -126,9 +149,12 @@ func (s *shardTransfer) addSources(self uint64, members ...ring.Member) {
 	}
 }
 
-// fillSome asks one member for each of some shards, and returns those that are still lacking and of which somebody is
-// left to be asked.
-func (l *Caches) syncRound(ctx context.Context, p *placement, transfers []*shardTransfer, unresponsive map[uint64]bool) (rest []*shardTransfer) {
+// syncRound requests each shard from its next candidate source. It returns the
+// transfers that did not complete. Transfers that have run out of sources are
+// passed to handleNoSource instead.
+func (l *Caches) syncRound(
+	ctx context.Context, p *placement, transfers []*shardTransfer, unresponsive map[uint64]bool,
+) (rest []*shardTransfer) {
 	batches := cluster.Batches[ring.Member, *shardTransfer]{MaxItems: shardsPerTransfer}
 	for _, s := range transfers {
 		if len(s.sources) == 0 {
@@ -139,8 +165,10 @@ func (l *Caches) syncRound(ctx context.Context, p *placement, transfers []*shard
 		s.sources = s.sources[1:]
 	}
 	errs := make([]error, len(batches.All))
-	unanswered := make([][]*shardTransfer, len(batches.All)) // for which a member did not answer
-	notFound := make([][]*shardTransfer, len(batches.All))   // which it does not have
+	// shards whose request failed, per batch
+	unanswered := make([][]*shardTransfer, len(batches.All))
+	// shards that the source did not provide, per batch
+	notFound := make([][]*shardTransfer, len(batches.All))
 	sem := make(chan struct{}, maxConcurrentTransfers)
 	var wg sync.WaitGroup
 	for i, g := range batches.All {
@@ -174,16 +202,24 @@ func (l *Caches) syncRound(ctx context.Context, p *placement, transfers []*shard
 			}
 		}
 		for _, s := range slices.Concat(notFound[i], unanswered[i]) {
-			s.After = protocol.CacheKey{} // another member gives all of it, or nothing
+			// Restart from the beginning, since a shard must come entirely from
+			// one source.
+			s.After = protocol.CacheKey{}
 			rest = append(rest, s)
 		}
 	}
 	return rest
 }
 
-// giveUpShard is called when no member has a shard. When all that could have it are dead, and none can have written to it by
-// an epoch before, it is gone: the member that holds it for longest begins anew, and the others get what that has. Those
-// that do not answer may live, and come again with what they have: until then the shard is away.
+// handleNoSource handles a shard that no member could provide.
+//
+// If every member that could have the shard is dead, and no earlier epoch can
+// still write to it, the shard is lost. The member that has stored it the
+// longest then declares it synced, and the other owners copy it from that
+// member.
+//
+// An unresponsive member may still be alive and return with the data. In that
+// case the shard is marked unavailable until it does.
 func (l *Caches) handleNoSource(p *placement, s *shardTransfer) {
 	if _, declared := l.dead.Load(uint64(0)); !declared && p.Truncated && s.lost {
 		s.lost, s.unavailable = false, true
@@ -194,29 +230,39 @@ func (l *Caches) handleNoSource(p *placement, s *shardTransfer) {
 	sh := &l.shards[s.Shard]
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
-	sh.unavailable, sh.unresponsive = s.unavailable && !s.retryable && sh.epoch == p.epochNumber() && sh.since != 0 && !sh.synced, s.unresponsive
+	syncing := sh.epoch == p.epochNumber() && sh.since != 0 && !sh.synced
+	sh.unavailable = syncing && s.unavailable && !s.retryable
+	sh.unresponsive = s.unresponsive
 }
 
-var errUnresponsive = errors.New("peercache: it did not answer a moment ago")
+var errUnresponsive = errors.New("peercache: member skipped because an earlier request to it failed")
 
-// isDead reports whether a member that is none of the group any more, and was asked in vain, is dead: nobody is at its
-// address, or another process is, be it this one, or a person says so.
+// isDead reports whether a former group member is known to be dead, given the
+// error from a failed call to it. A member is dead if its address refuses
+// connections, if another process (possibly this one) now listens there, or if
+// the operator has declared it dead.
 func (l *Caches) isDead(p *placement, id uint64, err error) bool {
 	var refusal *mux.HandshakeError
-	if errors.Is(err, syscall.ECONNREFUSED) || errors.As(err, &refusal) && (refusal.Code == mux.RefusedIncarnation || refusal.Code == mux.RefusedSelf) {
+	if errors.Is(err, syscall.ECONNREFUSED) ||
+		errors.As(err, &refusal) &&
+			(refusal.Code == mux.RefusedIncarnation || refusal.Code == mux.RefusedSelf) {
 		l.dead.Store(id, true)
 	}
 	_, declared := l.dead.Load(id)
 	return declared || p.isDead(id)
 }
 
-// GiveUp takes for dead who is not seen any more, since a person says so, and returns how many shards were away.
+// DeclareUnreachableDead marks all members missing from the current view as
+// dead, at the operator's request. It returns the number of shards that were
+// unavailable.
 func (l *Caches) DeclareUnreachableDead() int {
 	p := l.placement.Load()
 	if p == nil {
 		return 0
 	}
-	l.dead.Store(uint64(0), true) // also those of which this member does not know
+	// ID 0 stands for the members of epochs that were truncated from the group
+	// state.
+	l.dead.Store(uint64(0), true)
 	for _, e := range p.epochs {
 		for _, m := range e.Members {
 			if _, seen := l.View.Load().Find(m.Incarnation); !seen {
@@ -231,9 +277,12 @@ func (l *Caches) DeclareUnreachableDead() int {
 	return l.UnavailableShards()
 }
 
-// copyFrom gets all that a member has of some shards. It returns those that the member does not have, and with an error
-// those for which it did not answer.
-func (l *Caches) pullShards(ctx context.Context, p *placement, transfers []*shardTransfer, from ring.Member) (notFound, unanswered []*shardTransfer, err error) {
+// pullShards transfers shards from one member, page by page. It returns the
+// shards that the member did not provide. If a call fails, it also returns the
+// shards that were still outstanding, along with the error.
+func (l *Caches) pullShards(
+	ctx context.Context, p *placement, transfers []*shardTransfer, from ring.Member,
+) (notFound, unanswered []*shardTransfer, err error) {
 	for len(transfers) > 0 && ctx.Err() == nil && l.placement.Load() == p {
 		q := protocol.LinearSync{Generation: p.Generation, Epoch: p.epochNumber()}
 		for _, s := range transfers {
@@ -259,17 +308,23 @@ func (l *Caches) pullShards(ctx context.Context, p *placement, transfers []*shar
 			if usable && page.More {
 				if next := page.Entries[len(page.Entries)-1].CacheKey; compareNames(next, s.After) > 0 {
 					s.After = next
-					break // the shard goes on in the next reply
+					break // the next reply continues this shard
 				}
-				usable = false // it would for ever
+				// The cursor did not advance, so the transfer would never finish.
+				usable = false
 			}
 			switch {
 			case usable && l.markSynced(p, s.Shard):
 			case page.Complete || page.Epoch != p.epochNumber():
 				s.lost, s.retryable = false, true
 				notFound = append(notFound, s)
-			default: // if it lacks something itself, since an epoch it does not
-				s.lost = s.lost && (page.Since == 0 || s.Since < page.Since || s.Since == page.Since && l.Incarnation < from.Incarnation)
+			default:
+				// The source cannot provide the shard. If it is syncing too, the
+				// member that has stored the shard the longest decides whether
+				// the shard is lost.
+				storedLonger := s.Since < page.Since ||
+					s.Since == page.Since && l.Incarnation < from.Incarnation
+				s.lost = s.lost && (page.Since == 0 || storedLonger)
 				notFound = append(notFound, s)
 			}
 			transfers = transfers[1:]
@@ -278,10 +333,14 @@ func (l *Caches) pullShards(ctx context.Context, p *placement, transfers []*shar
 	return append(notFound, transfers...), nil, nil
 }
 
-// take puts in what another member has, unless something later came meanwhile. A page counts in its epoch alone.
+// applyPage stores the entries of a transferred page, except where a newer
+// entry has arrived in the meantime. A page is valid only in the epoch in which
+// it was sent, which prevents this race:
 //
-//  1. This member asks for a shard. 2. By the next epochs it does not hold that, and then does again: it has nothing
-//     of it. 3. The answer comes. What is on it may have been deleted since, and no member remembers that.
+//  1. This member requests a shard.
+//  2. In later epochs it loses the shard and then regains it, empty.
+//  3. The response arrives. Its entries may have been deleted since, and no
+//     member has their tombstones anymore.
 func (l *Caches) applyPage(p *placement, sh *shard, page *protocol.ShardPage) {
 	now := l.Clock.Elapsed()
 	sh.mu.Lock()
@@ -303,7 +362,8 @@ func (l *Caches) applyPage(p *placement, sh *shard, page *protocol.ShardPage) {
 	}
 }
 
-// isFilled notes that this member has all of a shard, if it goes by the same epoch still.
+// markSynced marks a shard as synced and returns true, unless the shard has
+// moved to a different epoch than p or is no longer stored here.
 func (l *Caches) markSynced(p *placement, shardID int) bool {
 	sh := &l.shards[shardID]
 	sh.mu.Lock()
