@@ -2,69 +2,89 @@ package group
 
 import "log/slog"
 
-// An Algorithm starts replicas of a log of commands, on which a majority of those that vote agrees.
+// An Algorithm is a consensus algorithm. It creates replicas of a command log,
+// in which a command is committed once a majority of the voters has accepted
+// it.
 type Algorithm interface {
+	// Start creates a replica with the given options.
 	Start(Options) (Replica, error)
 }
 
-// Options are what a replica begins with.
+// Options configures a new [Replica].
 type Options struct {
-	Self uint64 // who it is; no other replica ever is, of this log or another
+	// Self is the replica's ID. IDs are never reused, not even in a different
+	// log.
+	Self uint64
 
-	// Voters and State begin a new log: all of its voters start with the same. Without voters the
-	// replica is empty, until a replica that leads has it in Configure and sends it the log.
+	// Voters and State bootstrap a new log, and must be identical on all
+	// initial voters. If Voters is empty, the replica starts empty and receives
+	// the log once a leader adds it with Configure.
 	Voters []uint64
 	State  []byte
 
 	Log *slog.Logger
 }
 
-// A Replica is one member's part in the log. It has no goroutine, no clock and no connection: it is told
-// what happens, and Output says what follows from that. Its methods are called by one goroutine at a time.
+// A Replica is one member's instance of the replicated log. It is a state
+// machine without goroutines, clocks or connections: the caller feeds it events
+// and collects the resulting work from Output. A Replica is not safe for
+// concurrent use.
 type Replica interface {
-	// Tick tells that some time went by. An election takes 10 to 20 of these.
+	// Tick advances the replica's logical clock. The election timeout is 10 to
+	// 20 ticks.
 	Tick()
-	// Step takes a message that another replica has for this one.
+	// Step processes a message from another replica.
 	Step(message []byte) error
-	// Propose asks for a command to be put into the log. Without an error it may come into it, or not.
+	// Propose proposes appending a command to the log. A nil error does not
+	// guarantee that the command will be committed.
 	Propose(command []byte) error
-	// Configure asks for other replicas to vote, and for others to follow the log and not vote.
+	// Configure proposes a new set of voters and learners. Learners receive the
+	// log but do not vote.
 	Configure(voters, learners []uint64) error
-	// Confirm asks the voters whether this replica leads still. When a majority has said so, token is in
-	// Output.Confirmed, after all commands that were in the log when Confirm was called.
+	// Confirm starts a check that this replica is still the leader. Once a
+	// majority of the voters has confirmed that, token appears in
+	// Output.Confirmed, after all commands that were committed when Confirm was
+	// called.
 	Confirm(token uint64)
-	// Transfer asks another voter to lead.
+	// Transfer starts transferring leadership to another voter.
 	Transfer(to uint64)
-	// Output returns what there is to do since the last call.
+	// Output returns the work that has accumulated since the previous call.
 	Output() Output
-	// Keep gives the replica the state that all commands of Output have led to. It stands for these from now
-	// on, for replicas that come later.
+	// Keep stores a snapshot of the state that results from all commands
+	// returned by Output so far. The replica may then discard those commands
+	// and send the snapshot to new or lagging replicas instead.
 	Keep(state []byte)
-	// Status tells how the log stands.
+	// Status returns the replica's current term, leader and configuration.
 	Status() Status
 }
 
-// Output is what follows from what a replica was told, in the order in which it is done.
+// Output is the work produced by a [Replica]. The caller must process the
+// fields in order.
 type Output struct {
-	State     []byte   // if not nil, takes the place of what earlier commands have led to
-	Commands  [][]byte // on which the voters have agreed
-	Applied   bool     // Keep is to be called, even if there was no command
-	Confirmed []uint64 // tokens of Confirm
+	State     []byte   // snapshot that replaces the current state, or nil
+	Commands  [][]byte // newly committed commands
+	Applied   bool     // whether Keep must be called, even without commands
+	Confirmed []uint64 // tokens of the Confirm calls that have succeeded
 	Messages  []Message
 }
 
-// A Message is one that a replica has for another. It may be lost, or come twice, or late.
+// A Message is sent from one replica to another. It may be lost, duplicated or
+// delayed.
 type Message struct {
 	To   uint64
 	Body []byte
 }
 
-// Status is what a replica knows of the log.
+// Status describes the replicated log as seen by one replica.
 type Status struct {
-	Term     uint64 // counts the leaders
-	Leader   uint64 // 0: none is known
+	Term     uint64 // current election term
+	Leader   uint64 // ID of the leader, or 0 if unknown
 	Voters   []uint64
 	Learners []uint64
-	Changing bool     // other voters were agreed on, and those of before vote as well
-	Current  []uint64 // learners that have the log, if this replica leads
+	// Changing is true during a joint configuration, in which the outgoing
+	// voters still vote.
+	Changing bool
+	// Current lists the learners that have caught up with the log. It is set
+	// only on the leader.
+	Current []uint64
 }

@@ -9,47 +9,51 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// This file decides what the leader of a group proposes: its members, its voters,
-// and which epochs are closed. It does no I/O.
+// This file computes the leader's proposals: which members are in the group and
+// which epochs are closed. It does no I/O.
 //
-// A member may answer reads while it has a lease, according to the epoch that it
-// has adopted. A write must therefore reach the owners in all epochs that are not
-// closed. An epoch is closed when each of its members has adopted a later epoch or
-// has lost its lease. Reads depend on nothing else in this file, so members can be
-// added and removed at any time.
+// A member may serve reads while it has a lease, using the epoch that it has
+// adopted. A write must therefore reach the owners in all epochs that are not
+// closed. An epoch is closed once each of its members has adopted a later epoch
+// or lost its lease. The safety of reads depends only on that rule, so members
+// can be added and removed at any time.
 
 const (
-	// LeaseTime is for how long a member may go by its epoch, counted from before it asked.
+	// LeaseTime is the duration of a lease, measured by its holder from just
+	// before it sent the request.
 	LeaseTime = time.Second
-	// Over is when the member that granted a lease takes it for over, counted from when it was asked
-	// for. The difference allows for clocks that are each fast or slow by 2 %.
+	// LeaseExpiry is how long after receiving a lease request the leader
+	// considers the lease expired. The margin over LeaseTime allows for 2%
+	// drift on each clock.
 	LeaseExpiry = LeaseTime * 105 / 100
-	// Silent is for how long a voter may say nothing before another member votes in its place.
+	// SilenceTimeout is how long a voter may be unresponsive before it is
+	// replaced.
 	SilenceTimeout = 5 * time.Second
 )
 
-// A Ledger is what the member that leads knows of the others, since it leads.
+// A Tracker holds the leader's record of each member's lease and sync progress.
+// It covers only the current term.
 type Tracker struct {
-	electedAt time.Duration // leads since
+	electedAt time.Duration // when this member became the leader
 	records   map[uint64]*memberRecord
 }
 
-// A record is what one member said.
+// A memberRecord is the state that one member has reported to the leader.
 type memberRecord struct {
 	member        protocol.NodeMeta
 	epoch, synced uint64
 	gone          bool
-	lastRenewal   time.Duration // when it asked last for a lease
-	leaseExpiry   time.Duration // by when it has none; 0: it got none
+	lastRenewal   time.Duration // time of the member's latest lease request
+	leaseExpiry   time.Duration // when the member's lease expires, or 0 if none was granted
 }
 
-// NewLedger returns the ledger of a member that leads from now on. It counts leases that the one before
-// it may have granted until a moment ago.
+// NewTracker returns a Tracker for a leader elected at time now. It assumes
+// that the previous leader may have granted leases up to that time.
 func NewTracker(now time.Duration) *Tracker {
 	return &Tracker{electedAt: now, records: make(map[uint64]*memberRecord)}
 }
 
-// Heard notes what a member says that asks for a lease.
+// RecordRenewal records the state that a member reported in a lease request.
 func (l *Tracker) RecordRenewal(q *protocol.LeaseRequest, now time.Duration) {
 	r := l.records[q.Member.Incarnation]
 	if r == nil {
@@ -60,7 +64,8 @@ func (l *Tracker) RecordRenewal(q *protocol.LeaseRequest, now time.Duration) {
 	r.epoch, r.synced = max(r.epoch, q.Epoch), max(r.synced, q.Synced)
 }
 
-// Adopted notes that a member goes by no earlier epoch. It reports whether that is new.
+// RecordAdoption records that a member has adopted the given epoch. It reports
+// whether the member's recorded epoch advanced.
 func (l *Tracker) RecordAdoption(id, epoch uint64) bool {
 	r := l.records[id]
 	if r == nil || r.epoch >= epoch {
@@ -70,31 +75,43 @@ func (l *Tracker) RecordAdoption(id, epoch uint64) bool {
 	return true
 }
 
-// Granted notes that a member gets a lease for which it asked at a time.
+// RecordGrant records that a lease was granted for a request received at the
+// given time.
 func (l *Tracker) RecordGrant(id uint64, received time.Duration) {
 	l.records[id].leaseExpiry = max(l.records[id].leaseExpiry, received+LeaseExpiry)
 }
 
-// leased reports whether a member may have a lease.
+// mayHaveLease reports whether a member may hold a valid lease from this leader
+// or a previous leader.
 func (l *Tracker) mayHaveLease(id uint64, now time.Duration) bool {
 	r := l.records[id]
 	return now < l.electedAt+LeaseExpiry || r != nil && !r.gone && now < r.leaseExpiry
 }
 
-// alive reports whether a member said something within a time. What was said to the one that led before
-// is not known.
+// alive reports whether a member has requested a lease within the given
+// duration. A new leader has not seen earlier requests, so it assumes that
+// every member sent one at the time of the election.
 func (l *Tracker) alive(id uint64, within, now time.Duration) bool {
 	r := l.records[id]
 	return now < l.electedAt+within || r != nil && now < r.lastRenewal+within
 }
 
-// Next returns what the group should agree on after g, or nil when that is right as it is.
+// Next returns the group state to propose after g, or nil if no change is
+// needed.
 func (l *Tracker) Next(g *protocol.Group, voters []uint64, now time.Duration) *protocol.Group {
 	allSynced := l.allSynced(g)
-	next := &protocol.Group{Generation: g.Generation, Serial: g.Serial + 1, FirstLeasedEpoch: g.FirstLeasedEpoch, Epochs: l.retainedEpochs(g, allSynced, now)}
+	next := &protocol.Group{
+		Generation:       g.Generation,
+		Serial:           g.Serial + 1,
+		FirstLeasedEpoch: g.FirstLeasedEpoch,
+		Epochs:           l.retainedEpochs(g, allSynced, now),
+	}
 	next.Truncated = !allSynced && (g.Truncated || len(next.Epochs) < len(g.Epochs))
-	changed := !slices.EqualFunc(next.Epochs, g.Epochs, func(a, b protocol.Epoch) bool { return a.Number == b.Number && a.Closed == b.Closed })
-	if members := l.nextMembers(g, voters, allSynced, now); members != nil && len(next.Epochs) < protocol.MaxEpochs {
+	changed := !slices.EqualFunc(next.Epochs, g.Epochs, func(a, b protocol.Epoch) bool {
+		return a.Number == b.Number && a.Closed == b.Closed
+	})
+	members := l.nextMembers(g, voters, allSynced, now)
+	if members != nil && len(next.Epochs) < protocol.MaxEpochs {
 		next.Epochs = append(next.Epochs, protocol.Epoch{Number: g.Current().Number + 1, Members: members})
 		changed = true
 	}
@@ -108,11 +125,16 @@ func (l *Tracker) Next(g *protocol.Group, voters []uint64, now time.Duration) *p
 	return next
 }
 
-// members returns the members of another epoch, or nil when there are no others. all: all members have what they hold.
+// nextMembers returns the members of the next epoch, or nil if membership is
+// unchanged.
 //
-// Only then do joiners become owners, active or leaving, and do leavers go. Else a shard could pass through
-// owners of which none had it, and nobody could tell that what the last one kept is all there is.
-func (l *Tracker) nextMembers(g *protocol.Group, voters []uint64, allSynced bool, now time.Duration) []protocol.GroupMember {
+// Joining members become owners, and leaving members are removed, only when
+// allSynced is true. Otherwise a shard could move to a set of owners that are
+// all unsynced, and it would be impossible to tell whether the last synced copy
+// is complete.
+func (l *Tracker) nextMembers(
+	g *protocol.Group, voters []uint64, allSynced bool, now time.Duration,
+) []protocol.GroupMember {
 	current := g.Current()
 	var members []protocol.GroupMember
 	changed := false
@@ -140,20 +162,25 @@ func (l *Tracker) nextMembers(g *protocol.Group, voters []uint64, allSynced bool
 			continue
 		}
 		m := protocol.GroupMember{NodeMeta: r.member, Since: current.Number + 1}
-		m.State, m.ClockSkewed = ring.Joining, false // the time of day says nothing here
+		// Wall clock skew does not affect linearizable caches.
+		m.State, m.ClockSkewed = ring.Joining, false
 		if g.FirstLeasedEpoch == 0 {
-			m.State = ring.Active // there is nothing yet that it could lack
+			// No lease has been granted yet, so there is no data to sync.
+			m.State = ring.Active
 		}
 		members, changed = append(members, m), true
 	}
 	if !changed || len(members) == 0 {
 		return nil
 	}
-	slices.SortFunc(members, func(a, b protocol.GroupMember) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
+	slices.SortFunc(members, func(a, b protocol.GroupMember) int {
+		return cmp.Compare(a.Incarnation, b.Incarnation)
+	})
 	return members
 }
 
-// epochs returns those that still matter, with whether they are closed. all: all members have what they hold.
+// retainedEpochs returns the epochs of g that are still needed, with their
+// Closed flags updated. Closed epochs are dropped once all members are synced.
 func (l *Tracker) retainedEpochs(g *protocol.Group, allSynced bool, now time.Duration) []protocol.Epoch {
 	epochs := slices.Clone(g.Epochs)
 	for i := range epochs[:len(epochs)-1] {
@@ -164,13 +191,15 @@ func (l *Tracker) retainedEpochs(g *protocol.Group, allSynced bool, now time.Dur
 		})
 	}
 	return slices.DeleteFunc(epochs, func(e protocol.Epoch) bool {
-		// Of too many the second goes: members of the first may have what all others lack.
+		// If there are too many epochs, drop the second oldest. Members of the
+		// oldest may have the only copy of a shard.
 		return e.Closed && (allSynced || len(epochs) >= protocol.MaxEpochs && e.Number == epochs[1].Number)
 	})
 }
 
-// filled reports whether all members have what they hold in the present epoch. It is false while all of them leave:
-// those that are about to join have nothing yet.
+// allSynced reports whether all members that are not leaving have synced their
+// shards in the current epoch. It returns false if every member is leaving,
+// because their successors have no data yet.
 func (l *Tracker) allSynced(g *protocol.Group) (allSynced bool) {
 	current := g.Current()
 	for _, m := range current.Members {

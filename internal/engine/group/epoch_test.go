@@ -10,7 +10,7 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// A script is a group whose members say what a test has them say.
+// A script drives a Tracker with scripted lease requests and a manual clock.
 type script struct {
 	*Tracker
 	group  *protocol.Group
@@ -22,7 +22,8 @@ func nodeMeta(id uint64, state ring.State) *protocol.NodeMeta {
 	return &protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: state, Weight: 1}, ReplicationFactor: 2, Algorithm: 1}
 }
 
-// found returns a group that some members founded, of which the first leads and votes.
+// newScript returns a script for a new group with the given members. The first
+// member is the leader and only voter.
 func newScript(ids ...uint64) *script {
 	e := protocol.Epoch{Number: 1}
 	for _, id := range ids {
@@ -31,7 +32,8 @@ func newScript(ids ...uint64) *script {
 	return &script{Tracker: NewTracker(0), group: &protocol.Group{Generation: 1, Serial: 1, Epochs: []protocol.Epoch{e}}, voters: ids[:1]}
 }
 
-// renew has members renew their leases by the present epoch, in which they have all that they hold.
+// renew renews the leases of the given members, which report being synced in
+// the current epoch.
 func (s *script) renew(ids ...uint64) {
 	number := s.group.Current().Number
 	for _, id := range ids {
@@ -40,7 +42,8 @@ func (s *script) renew(ids ...uint64) {
 	}
 }
 
-// pass lets time go by, and goes by what the ledger proposes. It reports whether that was anything.
+// advance moves the clock forward by d and commits the tracker's next proposal.
+// It reports whether there was a proposal.
 func (s *script) advance(d time.Duration) bool {
 	s.now += d
 	next := s.Next(s.group, s.voters, s.now)
@@ -60,7 +63,7 @@ func (s *script) members() (ids []uint64) {
 func TestOpen(t *testing.T) {
 	s := newScript(1, 2, 3)
 	s.renew(1, 2, 3)
-	require.False(t, s.advance(0), "one votes and three should")
+	require.False(t, s.advance(0), "no leases until there are three voters")
 	require.Equal(t, []uint64{1, 2, 3}, s.Voters(s.group, 1, s.voters, s.now))
 	s.voters = []uint64{1, 2, 3}
 	require.True(t, s.advance(0))
@@ -68,8 +71,9 @@ func TestOpen(t *testing.T) {
 	require.False(t, s.advance(0))
 }
 
-// TestDeathAndClosing: a member that says nothing is left out, and its epoch is closed when it has no lease and the
-// others have adopted the next one.
+// TestDeadMemberIsRemovedAndEpochClosed checks that an unresponsive member is
+// removed, and that its epoch is closed once its lease has expired and the
+// other members have adopted the next epoch.
 func TestDeadMemberIsRemovedAndEpochClosed(t *testing.T) {
 	s := newScript(1, 2, 3)
 	s.voters = []uint64{1, 2, 3}
@@ -81,7 +85,7 @@ func TestDeadMemberIsRemovedAndEpochClosed(t *testing.T) {
 	}
 	require.True(t, s.advance(0))
 	require.Equal(t, []uint64{1, 2}, s.members())
-	require.False(t, s.group.Epochs[0].Closed, "1 and 2 go by it still")
+	require.False(t, s.group.Epochs[0].Closed, "members 1 and 2 still use the first epoch")
 	require.True(t, s.RecordAdoption(1, 2))
 	require.False(t, s.advance(0))
 	require.True(t, s.RecordAdoption(2, 2))
@@ -89,27 +93,28 @@ func TestDeadMemberIsRemovedAndEpochClosed(t *testing.T) {
 	require.True(t, s.group.Epochs[0].Closed)
 	s.renew(1, 2)
 	require.True(t, s.advance(0))
-	require.Len(t, s.group.Epochs, 1, "nobody lacks anything any more")
+	require.Len(t, s.group.Epochs, 1, "closed epochs are dropped once all members are synced")
 
 	s.RecordRenewal(&protocol.LeaseRequest{Member: nodeMeta(3, ring.Active)}, s.now)
 	require.True(t, s.advance(0))
 	require.Equal(t, []uint64{1, 2, 3}, s.members())
 	m := s.group.Current().Find(3)
 	require.Equal(t, ring.Joining, m.State)
-	require.Equal(t, s.group.Current().Number, m.Since, "it is not what it was")
+	require.Equal(t, s.group.Current().Number, m.Since, "a readmitted member counts as new")
 	s.renew(1, 3)
 	s.advance(0)
-	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "2 may lack something")
-	require.Len(t, s.Voters(s.group, 1, s.voters, s.now), 3, "it may vote meanwhile")
+	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "member 2 is not synced yet")
+	require.Len(t, s.Voters(s.group, 1, s.voters, s.now), 3, "a synced joiner may vote")
 	s.RecordRenewal(&protocol.LeaseRequest{Member: nodeMeta(3, ring.Leaving)}, s.now)
 	s.advance(0)
-	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "one that leaves would be an owner, too")
+	require.Equal(t, ring.Joining, s.group.Current().Find(3).State, "Leaving would also make the joiner an owner")
 	s.renew(1, 2, 3)
 	require.True(t, s.advance(0))
 	require.Equal(t, ring.Active, s.group.Current().Find(3).State)
 }
 
-// TestNextLeader: one that leads from now on knows nothing of the leases that the one before it granted.
+// TestNewLeaderWaitsOutOldLeases checks that a new leader removes no member
+// until all leases granted by its predecessor have expired.
 func TestNewLeaderWaitsOutOldLeases(t *testing.T) {
 	s := newScript(1, 2, 3)
 	s.voters = []uint64{1, 2, 3}
@@ -118,7 +123,7 @@ func TestNewLeaderWaitsOutOldLeases(t *testing.T) {
 	s.Tracker = NewTracker(s.now)
 	s.now += LeaseTime
 	s.renew(1, 2)
-	require.False(t, s.advance(0), "3 may have a lease")
+	require.False(t, s.advance(0), "member 3 may still have a lease")
 	require.True(t, s.advance(LeaseExpiry-LeaseTime))
 	require.Equal(t, []uint64{1, 2}, s.members())
 }
@@ -136,9 +141,9 @@ func TestLeaving(t *testing.T) {
 		next := s.Next(s.group, voters, s.now)
 		return next == nil || next.Current().Find(3) != nil
 	}
-	require.True(t, stays(1, 2, 4), "the others lack what it has")
+	require.True(t, stays(1, 2, 4), "the other members are not synced yet")
 	s.renew(1, 2, 4)
-	require.True(t, stays(1, 2, 3), "it votes")
+	require.True(t, stays(1, 2, 3), "member 3 is still a voter")
 	s.voters = []uint64{1, 2, 4}
 	require.True(t, s.advance(0))
 	require.Equal(t, []uint64{1, 2, 4}, s.members())
@@ -146,13 +151,13 @@ func TestLeaving(t *testing.T) {
 
 func TestVoters(t *testing.T) {
 	for _, c := range []struct {
-		zones string // of members 1, 2 and so on; " ": none
+		zones string // one zone letter per member, or a space for no zone
 		now   []uint64
 		want  []uint64
 	}{
 		{" ", []uint64{1}, []uint64{1}},
 		{"  ", []uint64{2}, []uint64{2}},
-		{"  ", []uint64{1, 2}, []uint64{2}}, // the last of those that vote leads
+		{"  ", []uint64{1, 2}, []uint64{2}}, // the last voter listed is the leader
 		{"   ", []uint64{2}, []uint64{1, 2, 3}},
 		{"      ", []uint64{4, 5, 6}, []uint64{4, 5, 6}},
 		{"       ", []uint64{4, 5, 6}, []uint64{1, 2, 4, 5, 6}},
@@ -173,7 +178,8 @@ func TestVoters(t *testing.T) {
 	}
 }
 
-// Their heirs may be about to join.
+// TestNoRemovalWhileAllMembersLeave checks that no member is removed while all
+// members are leaving, since their successors may be about to join.
 func TestNoRemovalWhileAllMembersLeave(t *testing.T) {
 	s := newScript(1, 2, 3)
 	for _, id := range s.members() {

@@ -6,16 +6,23 @@ import (
 	"time"
 )
 
-// A generation says which group it is. 39 bits count 8 ms since 1970, and 9 are random: these stay. 6 count
-// how often a person founded the group anew, and 10 are drawn each time, since two persons may.
+// A generation is a 64-bit group ID. From the most significant bit, it consists
+// of:
+//
+//   - 39 bits of creation time, in units of 8 ms since the Unix epoch
+//   - 9 random bits
+//   - 6 bits that count the operator's resets of the group
+//   - 10 random bits, redrawn on each reset to distinguish concurrent resets
+//
+// The first two fields never change during the life of a group.
 const (
 	resetBits      = 16
-	resetNonceBits = 10 // where the bits that count begin
+	resetNonceBits = 10 // number of random bits below the reset counter
 )
 
 func randomBits(bits int) uint64 {
 	var b [2]byte
-	rand.Read(b[:]) // never fails
+	rand.Read(b[:]) // crypto/rand.Read never fails
 	return uint64(binary.BigEndian.Uint16(b[:])) & (1<<bits - 1)
 }
 
@@ -23,8 +30,8 @@ func newGeneration(now time.Time) uint64 {
 	return uint64(now.UnixMilli()/8)<<25 | randomBits(9)<<resetBits | randomBits(resetNonceBits)
 }
 
-// resetGeneration returns the next generation of a group that a person founds anew. It is 0 when that was
-// done too often.
+// resetGeneration returns the generation that follows g after a reset, or 0 if
+// the reset counter would overflow.
 func resetGeneration(g uint64) uint64 {
 	next := (g>>resetNonceBits + 1) << resetNonceBits
 	if !sameGroup(g, next) {
@@ -33,11 +40,13 @@ func resetGeneration(g uint64) uint64 {
 	return next | randomBits(resetNonceBits)
 }
 
-// sameGroup reports whether generations are of one group, but for what a person did.
+// sameGroup reports whether two generations belong to the same group, ignoring
+// resets.
 func sameGroup(a, b uint64) bool { return a>>resetBits == b>>resetBits }
 
-// stays reports whether the group of generation a goes on when it meets that of b: of two groups the one that
-// was founded first, and of one group what a person founded last.
+// supersedes reports whether generation a wins when it encounters generation b.
+// Between different groups the older group wins. Within one group the latest
+// reset wins.
 func supersedes(a, b uint64) bool {
 	if sameGroup(a, b) {
 		return a > b
@@ -45,13 +54,17 @@ func supersedes(a, b uint64) bool {
 	return a < b
 }
 
-// Epochs of a group that a person founded anew begin at another multiple of 1<<resetEpochs, and at a place behind it
-// that two persons do not share. So no member takes what others agreed on meanwhile for a part of it.
+// After a reset, epoch numbers jump to the next multiple of 1<<resetEpochBits,
+// plus a random offset that distinguishes concurrent resets. This keeps members
+// from mistaking epochs committed elsewhere in the meantime for epochs of the
+// reset group.
 const resetEpochBits = 16
 
 func resetEpoch(last, generation uint64) uint64 {
-	return (last>>resetEpochBits+1)<<resetEpochBits | generation&(1<<resetNonceBits-1)<<(resetEpochBits-resetNonceBits)
+	base := (last>>resetEpochBits + 1) << resetEpochBits
+	nonce := generation & (1<<resetNonceBits - 1)
+	return base | nonce<<(resetEpochBits-resetNonceBits)
 }
 
-// IsReset reports whether a person founded the group anew between two epochs that follow each other.
+// IsReset reports whether the group was reset between two consecutive epochs.
 func IsReset(before, after uint64) bool { return before>>resetEpochBits != after>>resetEpochBits }

@@ -1,6 +1,12 @@
-// Package group keeps this process in the group of members that have linearizable caches. It finds the
-// group or founds one, renews this member's lease, and does its part if it votes or leads. What the
-// group agrees on is decided in epoch.go; how it agrees, by an Algorithm.
+// Package group maintains this node's membership in the consensus group that
+// manages linearizable caches. It discovers or bootstraps the group, renews
+// this member's lease, and acts as a voter or leader when required. Package
+// linear uses the resulting epochs and leases to route requests.
+//
+// The group replicates only its membership, as a sequence of epochs, and never
+// cache data. The main invariant is that no member with a valid lease uses a
+// closed epoch. epoch.go computes the leader's proposals, and an [Algorithm]
+// commits them.
 package group
 
 import (
@@ -19,131 +25,160 @@ import (
 )
 
 const (
-	tickInterval  = 25 * time.Millisecond // so that another member leads before the leases are over when one dies
+	// tickInterval is short enough that a failed leader is replaced before the
+	// leases expire.
+	tickInterval  = 25 * time.Millisecond
 	renewInterval = LeaseTime / 3
-	retryInterval = LeaseTime / 20 // how soon a member is asked after one that did not grant a lease
+	retryInterval = LeaseTime / 20 // delay after a failed lease request
 
-	// cutTime is for how long a member without a lease has to have asked in vain before it is taken to be cut
-	// off: another one may be about to lead.
+	// quorumLossDelay is how long lease requests must keep failing after the
+	// lease has expired before QuorumLost returns true. The delay leaves time
+	// for a leader election.
 	quorumLossDelay = 500 * time.Millisecond
 )
 
-// Config is what a group needs of the node. None of the functions may call the group, but Filled may
-// have done so before.
+// Config holds the dependencies and settings of a [Group]. Its functions must
+// not call back into the Group.
 type Config struct {
 	Algorithm Algorithm
-	// Call asks a member something, which has a moment for its answer.
+	// Call sends a request to a member and returns its reply. It must apply a
+	// short timeout.
 	Call func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error)
-	// Announcement is what this member says of itself. Nil: it is a client, and no part of the group.
-	NodeMeta  func() *protocol.NodeMeta
+	// NodeMeta returns this member's metadata. It is nil on a client, which
+	// follows the group without joining it.
+	NodeMeta func() *protocol.NodeMeta
+	// CheckAddr validates a member address received from a peer.
 	CheckAddr func(string) error
-	// Settle is for how long members have to see each other before they found a group.
+	// SettleTime is how long membership must be stable before the members
+	// bootstrap a group.
 	SettleTime time.Duration
 
-	// Adopted hears of all that the group agrees on, before this member tells that it goes by it.
+	// OnAdopt is called with each newly committed group state, before this
+	// member reports that it has adopted the state.
 	OnAdopt func(*protocol.Group)
-	// Filled returns the latest epoch in which this member had all that it holds; 0: it never had.
+	// Synced returns the latest epoch in which all of this member's shards were
+	// synced, or 0 if there is none.
 	Synced func() uint64
-	// Lost hears that what the group held here is void, since another one goes on.
+	// OnLost is called when this member's group is superseded by another group.
+	// All data stored under the given generation must be discarded.
 	OnLost func(generation uint64)
 }
 
-// A Group is this member's part in one. Its methods may be called concurrently.
+// A Group is this node's participant in the consensus group. It is safe for
+// concurrent use.
 type Group struct {
 	*local.Member
 	Config
 
-	lease        atomic.Pointer[Lease]
-	failingSince atomic.Int64  // since when this member asks for leases in vain, on its clock; 0: it got the last one
-	changed      task.Signal   // fired when the lease, or what the group agreed on, is another
-	wake         chan struct{} // holds a token when the lease is to be renewed at once
+	lease atomic.Pointer[Lease]
+	// failingSince is the local time since which lease requests have been
+	// failing, or 0 if the last request succeeded.
+	failingSince atomic.Int64
+	// changed fires when a lease is acquired or dropped, or a new state is
+	// adopted.
+	changed task.Signal
+	wake    chan struct{} // wake triggers an immediate lease renewal.
 
+	// mu guards all fields below.
 	mu         sync.Mutex
-	generation uint64          // guarded by mu, as all below; of the group that this member is in, or heard of; 0: of none
-	latest     *protocol.Group // the latest that the group is known to have agreed on; nil: nothing
-	election                   // the last one
-	hadLease   bool            // this member had a lease in the group, and so may hold something of it
-	rival      rivalGroup      // with another group that lives
-	released   bool            // this member is leaving, and needed no more
+	generation uint64          // ID of the current group, or 0 if there is none
+	latest     *protocol.Group // latest committed state seen from any source, or nil
+	election                   // most recent known election
+	hadLease   bool            // whether this member has had a lease and may store data
+	rival      rivalGroup      // other group with a quorum that was last observed
+	released   bool            // whether the leader has allowed this member to leave
 	logState
-	leaderState  *leaderState   // nil: another member leads
-	dormant      dormantGroup   // of the group that was forgotten last
-	confirmToken uint64         // of the last question to the log whether this member leads
-	broken       error          // why this member is in no group any more
-	inflight     map[uint64]int // messages of the log on their way, by the member that gets them
+	leaderState  *leaderState   // nil unless this member is the leader
+	dormant      dormantGroup   // group that was most recently set aside
+	confirmToken uint64         // token of the latest Replica.Confirm call
+	broken       error          // fatal error that removed this member from the group
+	inflight     map[uint64]int // number of Raft messages in flight, by recipient
 }
 
-// A part is what this member has of the log.
+// logState is this member's state of the replicated log.
 type logState struct {
-	replica    Replica         // nil: it has none
-	leaderTerm uint64          // the last term whose leader the replica has named
-	committed  *protocol.Group // what the log has led to here; nil: nothing
+	replica    Replica         // nil if this member has no replica of the log
+	leaderTerm uint64          // latest term in which the replica reported a leader
+	committed  *protocol.Group // state produced by the local log, or nil
 }
 
-// A shelved is a member's part in a group that it has forgotten. If that group lives after all, the member goes on with the
-// same log: Raft allows no voter to lose its entries or its vote.
+// A dormantGroup holds this member's state for a group that it has set aside as
+// presumably dead. If the group turns out to be alive, the member resumes with
+// the same log, because Raft does not allow a voter to lose its entries or its
+// vote.
 type dormantGroup struct {
 	generation uint64
 	log        logState
 	latest     *protocol.Group
 }
 
-// An election is what a member knows of one.
+// An election holds the latest known result of a leader election.
 type election struct {
-	leader       uint64        // the member that leads, as far as is known; 0: none is known
-	term         uint64        // in which it was elected. One of an earlier term leads no more
-	leaderSeenAt time.Duration // when the group was last known to have a leader, or when this member came to it
-	voters       []uint64      // the members that vote, as far as is known
+	leader uint64 // ID of the leader, or 0 if unknown
+	term   uint64 // leader's term; leaders of earlier terms are stale
+	// leaderSeenAt is when the group was last known to have a leader, or when
+	// this member joined it.
+	leaderSeenAt time.Duration
+	voters       []uint64 // last known set of voters
 }
 
-// A Lease lets this member answer by what the group agreed on. It is immutable.
+// A Lease allows this member to serve reads under a committed group state. It
+// is immutable.
 type Lease struct {
 	Group *protocol.Group
-	Until time.Duration // on the clock that runs on in suspend
+	Until time.Duration // expiry time, on a clock that keeps running during suspend
 }
 
-// New returns the group of a member. It does nothing before Run.
+// New returns a Group for the local member. It is inactive until Run is called.
 func New(l *local.Member, c Config) *Group {
 	return &Group{Member: l, Config: c, wake: make(chan struct{}, 1), inflight: make(map[uint64]int)}
 }
 
-// Lease returns the lease of this member. Nil: it has none. One whose time is over is still returned.
+// Lease returns this member's lease, or nil if it has none. The returned lease
+// may have expired.
 func (g *Group) Lease() *Lease { return g.lease.Load() }
 
-// Leased reports whether this member has a lease now.
+// HasLease reports whether this member currently has a valid lease.
 func (g *Group) HasLease() bool { return g.HasLeaseAt(g.Clock.Elapsed()) }
 
-// LeasedAt reports whether this member had a lease at a moment on its clock, that of a call that is being answered.
+// HasLeaseAt reports whether this member's lease is valid at the given time on
+// its clock, typically the start of the request being served.
 func (g *Group) HasLeaseAt(at time.Duration) bool {
 	l := g.lease.Load()
 	return l != nil && at < l.Until
 }
 
-// IsCut reports whether this member has asked in vain for a lease for a while: it is cut off from the majority, or that is
-// gone. One that was paused has yet to ask. A client is cut off when it finds no member that has a lease.
+// QuorumLost reports whether this member's lease requests have been failing for
+// a while, which means that it is partitioned from the majority or that the
+// majority is down. An expired lease alone, for example after a process pause,
+// is not enough. On a client, QuorumLost reports whether no member with a lease
+// is reachable.
 func (g *Group) QuorumLost() bool {
 	l, failingSince := g.lease.Load(), time.Duration(g.failingSince.Load())
 	switch {
 	case failingSince == 0:
 		return false
-	case l == nil: // the first one takes longer
+	case l == nil: // Allow more time for the first lease.
 		return g.Clock.Elapsed() > failingSince+SilenceTimeout
 	default:
 		return g.Clock.Elapsed() > max(l.Until, failingSince)+quorumLossDelay
 	}
 }
 
-// Agreed returns the latest that the group is known to have agreed on. Nil: nothing.
+// Committed returns the latest group state known to be committed, or nil if
+// there is none.
 func (g *Group) Committed() *protocol.Group {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.latest
 }
 
-// Changed returns a channel that is closed when there is another lease, or something new was agreed on.
+// Changed returns a channel that is closed when this member next acquires or
+// drops a lease, or adopts a new group state.
 func (g *Group) Changed() <-chan struct{} { return g.changed.Next() }
 
-// Renew renews the lease at once, since there is something to tell.
+// Renew triggers an immediate lease renewal, which also exchanges the latest
+// state with the leader. It does not block.
 func (g *Group) Renew() {
 	select {
 	case g.wake <- struct{}{}:
@@ -151,19 +186,21 @@ func (g *Group) Renew() {
 	}
 }
 
-// News has all hear that there is something to tell, and the member that leads as well.
+// NotifyChanged wakes the goroutines waiting on Changed and triggers a lease
+// renewal, so that the leader receives this member's new state.
 func (g *Group) NotifyChanged() {
 	g.changed.Fire()
 	g.Renew()
 }
 
-// Run does this member's part until ctx ends.
+// Run participates in the group and renews this member's lease until ctx is
+// done.
 func (g *Group) Run(ctx context.Context) {
 	g.Go(g.runTicker)
 	r := renewer{Group: g}
 	for ctx.Err() == nil && !g.isBroken() {
 		if !r.stopped && !g.isEligible() {
-			r.releaseLease(ctx) // callers of this process go on, as those of a client
+			r.releaseLease(ctx) // From now on this node follows the group as a client.
 		}
 		delay := r.step(ctx)
 		timer := time.NewTimer(delay)
@@ -186,15 +223,18 @@ func (g *Group) isBroken() bool {
 	return g.broken != nil
 }
 
-// isIn reports whether this member may be in a group.
+// isEligible reports whether this member may be part of a group. It returns
+// false after the member has been released or its consensus algorithm has
+// panicked.
 func (g *Group) isEligible() bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.broken == nil && !g.released
 }
 
-// runLog lets time go by for the log. No two members do it in step: else both may want to lead at the same moment, and
-// neither is elected.
+// runTicker ticks the replica and drives the leader's proposals until ctx is
+// done. Ticks are jittered so that members do not campaign simultaneously and
+// split the vote.
 func (g *Group) runTicker(ctx context.Context) {
 	timer := time.NewTimer(task.Jitter(tickInterval))
 	defer timer.Stop()
@@ -216,17 +256,20 @@ func (g *Group) runTicker(ctx context.Context) {
 	}
 }
 
-// ErrBroken is why a member is in no group any more after the algorithm panicked.
+// ErrBroken indicates that this member left the group because the consensus
+// algorithm panicked.
 var ErrBroken = errors.New("peercache: the consensus algorithm panicked")
 
-// with calls a function that uses the replica, under the lock. One that panics is the replica's last:
-// this member is in no group any more, and the process goes on.
+// withLock calls f with g.mu held. If f panics, withLock recovers, discards the
+// replica and permanently removes this member from the group, so that the host
+// process keeps running.
 func (g *Group) withLock(f func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	defer func() {
 		if p := recover(); p != nil {
-			g.Error("panic in the consensus algorithm: this node has no part in linearizable caches any more", task.NewPanicError(p).Attrs())
+			g.Error("consensus algorithm panicked; linearizable caches are disabled on this node",
+				task.NewPanicError(p).Attrs())
 			g.broken = ErrBroken
 			g.clearState()
 		}
@@ -234,7 +277,9 @@ func (g *Group) withLock(f func()) {
 	f()
 }
 
-// Leave waits until this member, which says that it is leaving, is needed no more.
+// Leave blocks until the group has released this member, or until no other
+// member can take over its data. The member must already be in the Leaving
+// state.
 func (g *Group) Leave(ctx context.Context) error {
 	for {
 		changed, viewChanged := g.changed.Next(), g.View.Changed()
@@ -255,8 +300,9 @@ func (g *Group) Leave(ctx context.Context) error {
 	}
 }
 
-// hasHeirs reports whether other members can take over what this one holds: they stay, and are in the group or are about to
-// join it. A group without a leader admits nobody.
+// hasSuccessors reports whether any member can take over this member's data. A
+// successor is not leaving, and is either in the group or about to join it.
+// Members cannot join a leaderless group.
 func (g *Group) hasSuccessors(ctx context.Context) bool {
 	latest := g.Committed()
 	if latest == nil {
@@ -282,7 +328,8 @@ func (g *Group) hasSuccessors(ctx context.Context) bool {
 	for _, m := range others {
 		if !g.Go(func(context.Context) {
 			a, err := g.sendRenewal(ctx, m, &protocol.LeaseRequest{Generation: latest.Generation})
-			willJoin <- a.Participates || err != nil // one that does not answer may be
+			// Assume that an unresponsive member may still join.
+			willJoin <- a.Participates || err != nil
 		}) {
 			return false
 		}
@@ -295,7 +342,8 @@ func (g *Group) hasSuccessors(ctx context.Context) bool {
 	return false
 }
 
-// drop ends this member's part in the log and its lease. The caller holds mu.
+// clearState discards this member's replica, group state and lease. g.mu must
+// be held.
 func (g *Group) clearState() {
 	if g.leaderState != nil {
 		g.leaderState.stepDown()
@@ -306,9 +354,14 @@ func (g *Group) clearState() {
 	g.changed.Fire()
 }
 
-// join moves this member to another group of which it heard; lives: that has a majority. A member without a group takes any. A
-// member of one leaves it only for a group that lives, and that stays of the two, unless its own has had no leader for long.
-// Else one member of a group without a majority would draw all others into it. The caller holds mu.
+// maybeJoin switches this member to a newly discovered group, if appropriate.
+// hasQuorum reports whether that group is known to have a quorum. g.mu must be
+// held.
+//
+// A member without a group joins any group. Otherwise it switches only if the
+// other group has a quorum, and either supersedes the current group or the
+// current group has been leaderless for too long. Without the quorum check, a
+// single survivor of a dead group would pull all other members into it.
 func (g *Group) maybeJoin(generation uint64, hasQuorum bool) {
 	if generation == 0 || generation == g.generation {
 		return
@@ -331,21 +384,26 @@ func (g *Group) maybeJoin(generation uint64, hasQuorum bool) {
 	}
 	g.Renew()
 	if before != 0 && !reset {
-		g.Warn("another group of members with linearizable caches goes on: what this one held is void", "generation", generation)
+		g.Warn("consensus group superseded by another group; discarding linearizable cache data",
+			"generation", generation)
 		if hadData {
 			g.OnLost(before)
 		}
 	}
 }
 
-// A meeting is with another group that has a majority.
+// A rivalGroup tracks observations of another group that has a quorum.
 type rivalGroup struct {
-	generation  uint64
-	first, last time.Duration // when a member of it had a lease, on this member's clock
+	generation uint64
+	// first and last are the local times at which a member of that group was
+	// first and last seen with a lease.
+	first, last time.Duration
 }
 
-// lasts is called with each answer of a member that has a lease in another group. It returns true once the first of them is
-// older than a lease: else that group may have lost its majority since.
+// observe records a response from a member that has a lease in another group.
+// It returns true once such responses span more than one lease duration. A
+// single lease is not proof of a quorum, because the group may have lost its
+// quorum after granting it.
 func (m *rivalGroup) observe(generation uint64, now time.Duration) bool {
 	if m.generation != generation || now-m.last > SilenceTimeout {
 		*m = rivalGroup{generation: generation, first: now}
@@ -354,10 +412,12 @@ func (m *rivalGroup) observe(generation uint64, now time.Duration) bool {
 	return now-m.first > LeaseExpiry
 }
 
-// isLost reports whether nobody has led this member's group for long. The caller holds mu.
+// isLeaderless reports whether the group has had no known leader for longer
+// than SilenceTimeout. g.mu must be held.
 func (g *Group) isLeaderless() bool { return g.Clock.Elapsed()-g.leaderSeenAt > SilenceTimeout }
 
-// adopt goes by what the group has agreed on, if it is later than what is known. The caller holds mu.
+// adopt installs a committed group state if it belongs to the current group and
+// is newer than the latest known state. g.mu must be held.
 func (g *Group) adopt(next *protocol.Group) {
 	if next.Generation != g.generation || g.latest != nil && next.Serial <= g.latest.Serial {
 		return
@@ -370,7 +430,8 @@ func (g *Group) adopt(next *protocol.Group) {
 	g.changed.Fire()
 }
 
-// follow does what follows from what the replica was told. The caller holds mu.
+// processOutput applies the replica's committed commands, sends its messages
+// and handles leadership changes. g.mu must be held.
 func (g *Group) processOutput() {
 	for more := true; more; {
 		out := g.replica.Output()
@@ -379,7 +440,8 @@ func (g *Group) processOutput() {
 			g.committed = g.decodeState(out.State)
 		}
 		for _, c := range out.Commands {
-			if next := g.decodeState(c); next.Serial == g.committed.Serial+1 { // else it was made in view of something else
+			// Skip proposals that were based on an outdated state.
+			if next := g.decodeState(c); next.Serial == g.committed.Serial+1 {
 				g.committed = next
 			}
 		}
@@ -396,15 +458,18 @@ func (g *Group) processOutput() {
 	}
 }
 
-// followLeader begins or ends to lead, and grants the leases that were confirmed. It reports whether the
-// replica was told something.
+// updateLeadership starts or stops acting as leader according to the replica's
+// status, and grants the leases whose leadership check has succeeded. It
+// reports whether the replica may have new output.
 func (g *Group) updateLeadership(confirmed []uint64) bool {
 	s := g.replica.Status()
 	isLeader := s.Leader == g.Incarnation
 	if !isLeader && g.leader == g.Incarnation {
 		g.leader, g.term = 0, g.term+1
 	}
-	if s.Leader != 0 && s.Term != g.leaderTerm { // once: a replica that is no part of the log any more hears of no other
+	// Record each term's leader only once. A replica that has been removed from
+	// the configuration keeps reporting a stale leader.
+	if s.Leader != 0 && s.Term != g.leaderTerm {
 		g.leaderTerm = s.Term
 		g.observeLeader(s.Leader, s.Term)
 	}
@@ -429,8 +494,9 @@ func (g *Group) updateLeadership(confirmed []uint64) bool {
 	return g.leaderState.grantConfirmed(g, confirmed)
 }
 
-// elected hears that a member leads since an election, and reports whether it does, as far as is known.
-// leader may be 0: none is known. The caller holds mu.
+// observeLeader records that leader was elected in term. It returns false and
+// records nothing if leader is 0 or a later term is already known. g.mu must be
+// held.
 func (g *Group) observeLeader(leader, term uint64) bool {
 	if leader == 0 || term < g.term {
 		return false
@@ -439,17 +505,24 @@ func (g *Group) observeLeader(leader, term uint64) bool {
 	return true
 }
 
-// deposed hears from a member that it does not lead, and that all elections before a term are over. The caller holds mu.
+// observeNotLeader records that member id has reported not being the leader,
+// and that all terms before term have ended. g.mu must be held.
 //
-// The term has to be that member's word: 1. It answers that it does not lead. 2. It is elected, and the log says so here.
-// 3. The answer arrives.
+// The term must come from the member's response. Incrementing the local term
+// instead would discard a valid leader in this race:
+//
+//  1. The member responds that it is not the leader.
+//  2. It is elected, and the local replica reports the election.
+//  3. The response arrives.
 func (g *Group) observeNotLeader(id, term uint64) {
-	if g.leader == id && id != g.Incarnation { // of this member the log knows better
+	// For this member's own leadership, the local replica is authoritative.
+	if g.leader == id && id != g.Incarnation {
 		g.leader, g.term = 0, max(g.term, term)
 	}
 }
 
-// read reads what the log has. It was written by a member of this group.
+// decodeState decodes a group state from the log. It panics on malformed data,
+// since only group members write to the log.
 func (g *Group) decodeState(state []byte) *protocol.Group {
 	next, err := protocol.ReadGroup(state, g.CheckAddr)
 	if err != nil {
@@ -458,9 +531,12 @@ func (g *Group) decodeState(state []byte) *protocol.Group {
 	return next
 }
 
-const maxInflight = 32 // messages to one member; more are lost
+// maxInflight limits the Raft messages in flight to one member. Further
+// messages are dropped.
+const maxInflight = 32
 
-// send sends a message of the log to another replica. The caller holds mu.
+// send sends a Raft message to another replica asynchronously. g.mu must be
+// held.
 func (g *Group) send(m Message) {
 	to, ok := g.find(m.To)
 	if !ok || g.inflight[m.To] >= maxInflight {
@@ -469,7 +545,8 @@ func (g *Group) send(m Message) {
 	g.inflight[m.To]++
 	body := protocol.EncodeRaft(g.generation, m.Body)
 	started := g.Go(func(ctx context.Context) {
-		_, _ = g.Call(ctx, to, mux.Request{Op: protocol.OpRaft, Body: body}) // what is lost is sent again
+		// Ignore errors, because Raft retransmits lost messages.
+		_, _ = g.Call(ctx, to, mux.Request{Op: protocol.OpRaft, Body: body})
 		g.mu.Lock()
 		defer g.mu.Unlock()
 		if g.inflight[m.To]--; g.inflight[m.To] == 0 {
@@ -481,14 +558,15 @@ func (g *Group) send(m Message) {
 	}
 }
 
-// Find returns a member as it was last seen.
+// Find looks up a member by incarnation, first in the current view and then in
+// the group's epochs.
 func (g *Group) Find(id uint64) (ring.Member, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return g.find(id)
 }
 
-// find is Find for a caller that holds mu.
+// find is like Find, but g.mu must be held.
 func (g *Group) find(id uint64) (ring.Member, bool) {
 	if a, ok := g.View.Load().Find(id); ok {
 		return a.Member, true

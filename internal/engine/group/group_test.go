@@ -18,7 +18,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// leaderOf returns the member that leads, as far as the others know.
+// leaderOf returns the leader according to the first live member.
 func leaderOf(w *grouptest.Cluster) *grouptest.Member {
 	living := w.Alive()
 	id := living[0].Group.Stats().Leader
@@ -30,7 +30,7 @@ func TestBootstrap(t *testing.T) {
 		t.Run(fmt.Sprint(members), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := grouptest.New(t, members)
-				took := w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+				took := w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 				t.Log(took)
 				s := w.Members[0].Group.Stats()
 				require.Len(t, s.Voters, expectedVoters(members))
@@ -57,14 +57,14 @@ func expectedVoters(members int) int {
 	return 1
 }
 
-// TestDeath: a member that dies is left out when its lease is over, whoever it is, and the others have
-// theirs all the time.
+// TestDeath checks that a dead member, leader or not, is removed once its lease
+// expires, and that the other members keep their leases throughout.
 func TestDeath(t *testing.T) {
 	for _, leader := range []bool{false, true} {
 		t.Run(fmt.Sprint("leader ", leader), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := grouptest.New(t, 5)
-				w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+				w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 				time.Sleep(10 * time.Second)
 				victim := leaderOf(w)
 				if !leader {
@@ -73,12 +73,12 @@ func TestDeath(t *testing.T) {
 				left := victim.Group.Lease().Until - victim.Clock.Elapsed()
 				w.Kill(victim)
 				others := slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == victim })
-				took := w.Await(3*time.Second, "the dead one is out", func() bool {
-					require.True(t, grouptest.HaveLeases(others...)(), "the others have their leases")
+				took := w.Await(3*time.Second, "dead member is removed", func() bool {
+					require.True(t, grouptest.HaveLeases(others...)(), "the other members keep their leases")
 					return !slices.Contains(others[0].Group.Stats().Members, victim.Incarnation)
 				})
 				t.Log(took, left)
-				took += w.Await(time.Second, "its epoch is closed", func() bool {
+				took += w.Await(time.Second, "old epoch is closed", func() bool {
 					return !slices.ContainsFunc(others, func(m *grouptest.Member) bool {
 						epochs := m.Group.Committed().Epochs
 						return slices.ContainsFunc(epochs[:len(epochs)-1], func(e protocol.Epoch) bool { return !e.Closed })
@@ -86,7 +86,7 @@ func TestDeath(t *testing.T) {
 				})
 				t.Log(took)
 				w.UpdateViews()
-				w.Await(10*time.Second, "another one votes", func() bool {
+				w.Await(10*time.Second, "dead voter is replaced", func() bool {
 					return !slices.Contains(others[0].Group.Stats().Voters, victim.Incarnation) && len(others[0].Group.Stats().Voters) == 3
 				})
 			})
@@ -94,33 +94,35 @@ func TestDeath(t *testing.T) {
 	}
 }
 
-// TestMinority: the lesser side of a split has no leases, the greater one goes on, and all are one group again.
+// TestMinority checks that only the majority side of a partition keeps its
+// leases, and that both sides form one group again after it heals.
 func TestMinority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 5)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		voters := w.Members[0].Group.Stats().Voters
 		lone := func(m *grouptest.Member) bool { return slices.Contains(voters[:1], m.Incarnation) }
 		w.Partition(lone)
-		w.Await(3*time.Second, "the lesser side has no lease", func() bool {
+		w.Await(3*time.Second, "only the majority side has leases", func() bool {
 			return !slices.ContainsFunc(w.Members, func(m *grouptest.Member) bool { return lone(m) == m.Group.HasLease() })
 		})
 		time.Sleep(20 * time.Second)
 		w.Check()
 		w.Heal()
-		w.Await(3*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(3*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		for _, m := range w.Members {
 			require.Empty(t, m.LostGenerations)
 		}
 	})
 }
 
-// TestMajorityLost: nobody has a lease any more until a person says so.
+// TestMajorityLost checks that after a majority of the voters dies, no member
+// gets a lease until an operator resets the group.
 func TestMajorityLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 5)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		generation, voters := w.Members[0].Group.Stats().Generation, w.Members[0].Group.Stats().Voters
 		var left []*grouptest.Member
 		for _, m := range w.Members {
@@ -138,16 +140,17 @@ func TestMajorityLost(t *testing.T) {
 		}
 		late := w.Start(&grouptest.Member{})
 		time.Sleep(10 * time.Second)
-		require.False(t, late.Group.HasLease(), "one that comes later founds no other group")
+		require.False(t, late.Group.HasLease(), "a new member must not bootstrap a second group")
 		require.NoError(t, left[1].Group.Reset(t.Context()))
-		w.Await(3*time.Second, "those that are left have leases", grouptest.HaveLeases(append(left, late)...))
+		w.Await(3*time.Second, "surviving members have leases", grouptest.HaveLeases(append(left, late)...))
 		require.True(t, generation>>16 == left[0].Group.Stats().Generation>>16)
 		require.Empty(t, left[0].LostGenerations)
-		w.Await(3*time.Second, "three vote", func() bool { return len(left[0].Group.Stats().Voters) == 3 })
+		w.Await(3*time.Second, "group has three voters", func() bool { return len(left[0].Group.Stats().Voters) == 3 })
 	})
 }
 
-// TestLeave: a member that leaves is let go when it votes no more and the others have what it held.
+// TestLeave checks that a leaving member is released once it is no longer a
+// voter and the other members have synced its shards.
 func TestLeave(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
@@ -166,7 +169,7 @@ func TestLeave(t *testing.T) {
 		for range 4 {
 			w.Start(&grouptest.Member{})
 		}
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		for range 3 {
 			leaver := leaderOf(w)
@@ -180,7 +183,7 @@ func TestLeave(t *testing.T) {
 			start := time.Now()
 			require.NoError(t, leaver.Group.Leave(t.Context()))
 			t.Log(time.Since(start))
-			w.Await(time.Second, "it is gone", func() bool {
+			w.Await(time.Second, "leaving member is removed", func() bool {
 				require.True(t, grouptest.HaveLeases(others...)())
 				return !slices.Contains(others[0].Group.Stats().Members, leaver.Incarnation)
 			})
@@ -190,15 +193,15 @@ func TestLeave(t *testing.T) {
 	})
 }
 
-// TestZones: voters are in as many zones as there are.
+// TestZones checks that voters are spread across all zones.
 func TestZones(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
 		for _, zone := range []string{"a", "a", "a", "b", "b", "c"} {
 			w.Start(&grouptest.Member{Zone: zone})
 		}
-		w.Await(6*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
-		w.Await(3*time.Second, "one of each zone votes", func() bool {
+		w.Await(6*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(3*time.Second, "each zone has a voter", func() bool {
 			var zones []string
 			for _, m := range w.Members {
 				if slices.Contains(w.Members[0].Group.Stats().Voters, m.Incarnation) {
@@ -210,9 +213,10 @@ func TestZones(t *testing.T) {
 	})
 }
 
-// TestNobodyAnswersByAClosedEpoch kills, cuts off, pauses and starts members whose clocks run apart.
+// TestNoLeaseInClosedEpoch checks that no member with a lease uses a closed
+// epoch while members with drifting clocks are killed, partitioned and started.
 func TestNoLeaseInClosedEpoch(t *testing.T) {
-	const drift = 0.02 // each clock is that fast or that slow
+	const drift = 0.02 // each clock runs 2% fast or 2% slow
 	seeds := uint64(30)
 	if !long.All() {
 		seeds = 2
@@ -225,7 +229,7 @@ func TestNoLeaseInClosedEpoch(t *testing.T) {
 			for range 3 + r.IntN(4) {
 				begin()
 			}
-			w.Await(6*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+			w.Await(6*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 			for range 30 {
 				alive := w.Alive()
 				m := alive[r.IntN(len(alive))]
@@ -244,7 +248,7 @@ func TestNoLeaseInClosedEpoch(t *testing.T) {
 					}
 				case 2:
 					w.Partition(func(b *grouptest.Member) bool { return b == m })
-				case 3: // one direction
+				case 3: // one-way partition
 					w.CutLinks(func(from, _ *grouptest.Member) bool { return from == m })
 				default:
 					w.Heal()
@@ -256,7 +260,7 @@ func TestNoLeaseInClosedEpoch(t *testing.T) {
 			}
 			w.Heal()
 			alive := w.Alive()
-			w.Await(20*time.Second, "all have leases again", grouptest.HaveLeases(alive...))
+			w.Await(20*time.Second, "all members have leases again", grouptest.HaveLeases(alive...))
 		})
 	}
 }

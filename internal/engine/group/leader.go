@@ -12,36 +12,45 @@ import (
 const (
 	leaseTime = LeaseTime
 
-	reproposeInterval = 5 * tickInterval // how soon what was proposed and not agreed on is proposed again
-	probeInterval     = time.Second      // how often members that are not in the group are asked for another one
+	// reproposeInterval is how long the leader waits before it repeats an
+	// uncommitted proposal.
+	reproposeInterval = 5 * tickInterval
+	// probeInterval is how often the leader checks whether members outside the
+	// group belong to another group.
+	probeInterval = time.Second
 )
 
-// A lead is what this member does while it leads. All of it is guarded by Group.mu.
+// leaderState is the state that this member keeps while it is the leader. It is
+// guarded by Group.mu.
 type leaderState struct {
 	term    uint64
 	tracker *Tracker
 
-	confirming, waiting []*leaseRequest // for leases: those that are being confirmed, and those that came later
+	// confirming holds the lease requests covered by the leadership check in
+	// flight. waiting holds the requests that arrived after that check started.
+	confirming, waiting []*leaseRequest
 
-	proposedAt      time.Duration // when something was last proposed; 0: nothing is under way
-	proposedSerial  uint64        // of that
-	configuredAt    time.Duration // the same for voters
+	proposedAt      time.Duration // time of the latest proposal, or 0 if there is none
+	proposedSerial  uint64        // serial number of the latest proposal
+	configuredAt    time.Duration // time of the latest voter change request
 	probedAt        time.Duration
-	broadcastSerial uint64 // the last of what was agreed on that the members were told
+	broadcastSerial uint64 // serial number of the latest state broadcast
 }
 
-// A request is one for a lease that waits until it is confirmed that this member leads.
+// A leaseRequest is a lease request that is waiting for a quorum to confirm
+// this member's leadership.
 type leaseRequest struct {
 	*protocol.LeaseRequest
 	received time.Duration
-	done     chan bool // whether this member leads; has room for one
+	done     chan bool // receives whether the lease was granted; buffered
 }
 
 func newLeaderState(term uint64, now time.Duration) *leaderState {
 	return &leaderState{term: term, tracker: NewTracker(now), probedAt: now}
 }
 
-// resign answers all that wait: this member leads no more.
+// stepDown denies all outstanding lease requests when this member loses
+// leadership.
 func (l *leaderState) stepDown() {
 	for _, r := range slices.Concat(l.confirming, l.waiting) {
 		r.done <- false
@@ -49,8 +58,8 @@ func (l *leaderState) stepDown() {
 	l.confirming, l.waiting = nil, nil
 }
 
-// confirm asks the voters whether this member leads still, for all requests at a time. It reports
-// whether it did.
+// startConfirm starts one leadership check for all waiting lease requests,
+// unless a check is already in flight. It reports whether it started a check.
 func (l *leaderState) startConfirm(g *Group) bool {
 	if len(l.confirming) > 0 || len(l.waiting) == 0 {
 		return false
@@ -61,7 +70,8 @@ func (l *leaderState) startConfirm(g *Group) bool {
 	return true
 }
 
-// confirmed grants the leases that wait for a token. It reports whether it asks for more.
+// grantConfirmed grants the pending leases if tokens includes the current
+// leadership check. It reports whether it started another check.
 func (l *leaderState) grantConfirmed(g *Group, tokens []uint64) bool {
 	if slices.Contains(tokens, g.confirmToken) {
 		for _, r := range l.confirming {
@@ -73,13 +83,16 @@ func (l *leaderState) grantConfirmed(g *Group, tokens []uint64) bool {
 	return l.startConfirm(g)
 }
 
-// steer proposes what the group should agree on next.
+// propose performs the leader's periodic work. It proposes the next group
+// state, adjusts the voters and probes for other groups.
 func (l *leaderState) propose(g *Group) {
 	now := g.Clock.Elapsed()
 	s := g.replica.Status()
-	if next := l.tracker.Next(g.committed, s.Voters, now); next != nil && (next.Serial != l.proposedSerial || now-l.proposedAt >= reproposeInterval) {
+	next := l.tracker.Next(g.committed, s.Voters, now)
+	if next != nil && (next.Serial != l.proposedSerial || now-l.proposedAt >= reproposeInterval) {
 		l.proposedSerial, l.proposedAt = next.Serial, now
-		_ = g.replica.Propose(next.Append(nil)) // else in the next tick
+		// A failed proposal is retried on a later tick.
+		_ = g.replica.Propose(next.Append(nil))
 	}
 	if !s.Changing && now-l.configuredAt >= reproposeInterval {
 		l.reconfigureVoters(g, now)
@@ -91,8 +104,10 @@ func (l *leaderState) propose(g *Group) {
 	}
 }
 
-// arrange has other members vote, one step at a time: they follow the log first, then vote, and the one
-// that leads and shall vote no more has another lead before.
+// reconfigureVoters moves the configuration one step toward the desired set of
+// voters. New voters are first added as learners and promoted once they have
+// caught up. A leader that should no longer vote transfers leadership before it
+// is removed.
 func (l *leaderState) reconfigureVoters(g *Group, now time.Duration) {
 	s := g.replica.Status()
 	want := l.tracker.Voters(g.committed, g.Incarnation, s.Voters, now)
@@ -106,7 +121,7 @@ func (l *leaderState) reconfigureVoters(g *Group, now time.Duration) {
 	case anyMissingFrom(s.Learners):
 		err = g.replica.Configure(s.Voters, missing)
 	case anyMissingFrom(s.Current):
-		return // it takes a moment
+		return // wait for the learners to catch up
 	case !slices.Contains(want, g.Incarnation):
 		if len(missing) > 0 {
 			err = g.replica.Configure(append(slices.Clone(want), g.Incarnation), nil)
@@ -121,8 +136,8 @@ func (l *leaderState) reconfigureVoters(g *Group, now time.Duration) {
 	}
 }
 
-// spread tells all members what was agreed on, if they were not told yet. Each says by which epoch it goes
-// then.
+// broadcast sends a newly committed group state to the members of all epochs
+// that are not closed. Each member replies with the epoch that it has adopted.
 func (l *leaderState) broadcast(g *Group) {
 	if g.committed.Serial == l.broadcastSerial {
 		return
@@ -140,12 +155,12 @@ func (l *leaderState) broadcast(g *Group) {
 			g.Go(func(ctx context.Context) {
 				reply, err := g.Call(ctx, m.Member, mux.Request{Op: protocol.OpEpoch, Body: body})
 				if err != nil || reply.Code != protocol.ReplyOK {
-					return // it hears of it with its next lease
+					return // The member will receive the state with its next lease renewal.
 				}
 				if number, err := protocol.ReadDigest(reply.Body); err == nil {
 					g.withLock(func() {
 						if g.leaderState == l && l.tracker.RecordAdoption(m.Incarnation, number) {
-							l.propose(g) // an epoch may be closed now
+							l.propose(g) // The adoption may allow an epoch to be closed.
 						}
 					})
 				}
@@ -154,7 +169,8 @@ func (l *leaderState) broadcast(g *Group) {
 	}
 }
 
-// probe asks members that are not in the group whether they know another one.
+// probe queries the members that are in the view but not in the group, in order
+// to discover other groups.
 func (l *leaderState) probe(g *Group) {
 	q := &protocol.LeaseRequest{Generation: g.generation, Serial: g.committed.Serial}
 	for _, m := range g.View.Load().Members {

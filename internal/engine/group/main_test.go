@@ -8,6 +8,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	debug.SetGCPercent(400) // members live for a moment, and make much garbage
+	// Collect garbage less often, since the short-lived test members allocate
+	// heavily.
+	debug.SetGCPercent(400)
 	goleak.VerifyTestMain(m)
 }

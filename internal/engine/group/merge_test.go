@@ -15,7 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/grouptest"
 )
 
-// newYoung starts members that found a group of their own, since they see none of those that are there.
+// startSeparateGroup starts count members that are partitioned from the
+// existing members, and waits until they have formed their own group.
 func startSeparateGroup(w *grouptest.Cluster, count int) []*grouptest.Member {
 	first := len(w.Members)
 	for range count {
@@ -23,19 +24,20 @@ func startSeparateGroup(w *grouptest.Cluster, count int) []*grouptest.Member {
 		w.Partition(func(m *grouptest.Member) bool { return slices.Index(w.Members, m) < first })
 	}
 	newer := w.Members[first:]
-	w.Await(15*time.Second, "they have a group", grouptest.HaveLeases(newer...))
+	w.Await(15*time.Second, "new members form a group", grouptest.HaveLeases(newer...))
 	return newer
 }
 
-// TestTwoGroups: of two groups that meet the younger one yields, and its members are told.
+// TestTwoGroups checks that when two groups discover each other, the members of
+// the newer group join the older group and report their data as lost.
 func TestTwoGroups(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		startSeparateGroup(w, 4)
 		require.NotEqual(t, w.Members[0].Group.Stats().Generation, w.Members[5].Group.Stats().Generation)
 		w.Heal()
-		w.Await(10*time.Second, "there is one", func() bool {
+		w.Await(10*time.Second, "groups have merged", func() bool {
 			return grouptest.HaveLeases(w.Members...)() && w.Members[0].Group.Stats().Generation == w.Members[5].Group.Stats().Generation && len(w.Members[0].Group.Stats().Members) == 7
 		})
 		for i, m := range w.Members {
@@ -44,12 +46,13 @@ func TestTwoGroups(t *testing.T) {
 	})
 }
 
-// TestGroupWithoutAMajorityYields: a member that was cut off while all others were replaced goes over to their group. It does
-// not take them with it into its own, which can have no majority any more.
+// TestGroupWithoutAMajorityYields partitions one member while all other members
+// are replaced. That member must join the new group instead of pulling the new
+// members into its own group, which can never regain a quorum.
 func TestGroupWithoutAMajorityYields(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		old := w.Members[0]
 		before := old.Group.Stats().Generation
 		w.Partition(func(m *grouptest.Member) bool { return m == old })
@@ -59,7 +62,7 @@ func TestGroupWithoutAMajorityYields(t *testing.T) {
 		generation := others[0].Group.Stats().Generation
 		require.NotEqual(t, before, generation)
 		w.Heal()
-		w.Await(10*time.Second, "it is in their group", func() bool {
+		w.Await(10*time.Second, "old member joins the new group", func() bool {
 			require.True(t, grouptest.HaveLeases(others...)())
 			return old.Group.HasLease()
 		})
@@ -69,45 +72,50 @@ func TestGroupWithoutAMajorityYields(t *testing.T) {
 	})
 }
 
-// TestGroupEndsBesideNewcomers: members that were about to join a group when its last member died found another one.
+// TestJoinersBootstrapAfterGroupDies checks that members that were about to
+// join a group bootstrap a new group if its last member dies.
 func TestJoinersBootstrapAfterGroupDies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
-		w.Delay = func() time.Duration { return 100 * time.Millisecond } // both hear of the group long before one has a lease
+		// With this latency, both joiners discover the group well before either
+		// gets a lease.
+		w.Delay = func() time.Duration { return 100 * time.Millisecond }
 		w.Start(&grouptest.Member{})
-		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(w.Members...))
 		generation := w.Members[0].Group.Stats().Generation
 		w.Start(&grouptest.Member{})
 		w.Start(&grouptest.Member{})
 		joiners := w.Members[1:]
-		w.Await(time.Second, "they have heard of it", func() bool {
+		w.Await(time.Second, "joiners discover the group", func() bool {
 			return joiners[0].Group.Stats().Generation == generation && joiners[1].Group.Stats().Generation == generation
 		})
 		require.False(t, joiners[0].Group.HasLease() || joiners[1].Group.HasLease())
 		w.Kill(w.Members[0])
 		w.UpdateViews()
-		w.Await(12*time.Second, "they have a group", grouptest.HaveLeases(joiners...))
+		w.Await(12*time.Second, "new members form a group", grouptest.HaveLeases(joiners...))
 		require.NotEqual(t, generation, joiners[0].Group.Stats().Generation)
 	})
 }
 
-// TestLeaveBesideNewcomers: the last member of a group does not leave before those that come have taken it over.
+// TestLastMemberWaitsForJoiners checks that the last member of a group does not
+// leave until a joining member has taken over.
 func TestLastMemberWaitsForJoiners(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 1)
-		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(w.Members...))
 		last := w.Members[0]
 		joiner := w.Start(&grouptest.Member{})
 		last.State.Store(uint32(ring.Leaving))
 		require.NoError(t, last.Group.Leave(t.Context()))
 		w.Kill(last)
 		w.UpdateViews()
-		w.Await(3*time.Second, "the other one has a lease", grouptest.HaveLeases(joiner))
+		w.Await(3*time.Second, "joiner has a lease", grouptest.HaveLeases(joiner))
 		require.Equal(t, last.Group.Committed().Generation, joiner.Group.Stats().Generation)
 	})
 }
 
-// TestFollowersOverASlowLinkKeepTheLog: a voter keeps its log also when it gets no lease for many seconds.
+// TestFollowersOverASlowLinkKeepTheLog checks that a voter keeps its log even
+// if it gets no lease for many seconds.
 func TestFollowersOverASlowLinkKeepTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
@@ -122,11 +130,12 @@ func TestFollowersOverASlowLinkKeepTheLog(t *testing.T) {
 			w.Start(&grouptest.Member{})
 		}
 		time.Sleep(20 * time.Second)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 	})
 }
 
-// A breaking algorithm panics when it is told to.
+// A panickingAlgorithm wraps an Algorithm whose replicas panic once enabled is
+// set.
 type panickingAlgorithm struct {
 	group.Algorithm
 	enabled atomic.Bool
@@ -149,7 +158,8 @@ func (r panickingReplica) Tick() {
 	r.Replica.Tick()
 }
 
-// TestLeaderBreaks: the others find the next one, though the process of the first still answers.
+// TestLeaderPanics checks that the members find a new leader after the old
+// leader's algorithm panics, even though its process still responds.
 func TestLeaderPanics(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
@@ -161,21 +171,22 @@ func TestLeaderPanics(t *testing.T) {
 		for range 6 {
 			w.Start(&grouptest.Member{})
 		}
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(5 * time.Second)
 		first := leaderOf(w)
 		algorithms[first].enabled.Store(true)
 		time.Sleep(2 * time.Second)
-		w.Await(10*time.Second, "the others have leases", grouptest.HaveLeases(slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == first })...))
+		w.Await(10*time.Second, "the other members have leases", grouptest.HaveLeases(slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == first })...))
 	})
 }
 
-// TestDyingGroupTakesNobodyWithIt: a group that lives meets one that lost its majority within the time of a lease.
+// TestHealthyGroupIgnoresDyingGroup checks that a healthy group does not yield
+// to an older group that has just lost its quorum but still has a valid lease.
 func TestHealthyGroupIgnoresDyingGroup(t *testing.T) {
 	for try := range 2 {
 		synctest.Test(t, func(t *testing.T) {
 			w := grouptest.New(t, 3)
-			w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+			w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 			newer := startSeparateGroup(w, 1+try%2)
 			time.Sleep(2*time.Second + time.Duration(try)*120*time.Millisecond)
 			w.Kill(w.Members[0])
@@ -187,16 +198,17 @@ func TestHealthyGroupIgnoresDyingGroup(t *testing.T) {
 	}
 }
 
-// TestFormerLeaderFindsAnotherGroup: a leader has given up its group for an older one, which died at once. It joins a third group,
-// though its former follower still names it as the leader.
+// TestFormerLeaderFindsAnotherGroup covers a leader that switches to an older
+// group, which then dies. It must be able to join a third group, even though
+// its former follower still reports it as the leader.
 func TestFormerLeaderFindsAnotherGroup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 1)
-		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(w.Members...))
 		newer := startSeparateGroup(w, 2)
 		time.Sleep(2 * time.Second)
 		w.Heal()
-		w.Await(5*time.Second, "the younger ones go over", func() bool {
+		w.Await(5*time.Second, "newer group yields to the older group", func() bool {
 			return newer[0].Group.Stats().Generation == w.Members[0].Group.Stats().Generation
 		})
 		w.Kill(w.Members[0])
@@ -204,15 +216,16 @@ func TestFormerLeaderFindsAnotherGroup(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		startSeparateGroup(w, 3)
 		w.Heal()
-		w.Await(time.Minute, "all are in one group", grouptest.HaveLeases(w.Alive()...))
+		w.Await(time.Minute, "all members are in one group", grouptest.HaveLeases(w.Alive()...))
 	})
 }
 
-// TestLeaveWithoutAMajority: newcomers cannot take over what a group without a majority has.
+// TestLeaveWithoutAMajority checks that Leave does not wait for joining members
+// if the group has no quorum, since they cannot take over its data.
 func TestLeaveWithoutAMajority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		w.Kill(w.Members[0])
 		w.Kill(w.Members[1])
@@ -229,11 +242,12 @@ func TestLeaveWithoutAMajority(t *testing.T) {
 	})
 }
 
-// TestResetTooLate: a reset fails when the majority comes back before it takes effect.
+// TestResetTooLate checks that a reset fails if the quorum is restored before
+// the reset takes effect.
 func TestResetTooLate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		one := w.Members[0]
 		generation := one.Group.Stats().Generation
 		w.Partition(func(m *grouptest.Member) bool { return m == one })
@@ -245,11 +259,12 @@ func TestResetTooLate(t *testing.T) {
 	})
 }
 
-// TestResetIsHeardOf: a member that holds data of a group founds no other one when it is cut off right after that group was reset.
+// TestNoBootstrapAfterInterruptedReset checks that members with data do not
+// bootstrap a new group if they are partitioned right after a reset.
 func TestNoBootstrapAfterInterruptedReset(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 5)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		time.Sleep(time.Second)
 		voters := w.Members[0].Group.Stats().Voters
 		for _, m := range w.Members {
@@ -274,9 +289,9 @@ func TestNoBootstrapAfterInterruptedReset(t *testing.T) {
 func TestNoResetWhileAnotherMemberHasALease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		leader, one := leaderOf(w), w.Start(&grouptest.Member{})
-		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(one))
+		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(one))
 		w.CutLinks(func(from, to *grouptest.Member) bool { return from == one && to == leader })
 		time.Sleep(3 * time.Second)
 		require.False(t, one.Group.HasLease())
@@ -284,30 +299,34 @@ func TestNoResetWhileAnotherMemberHasALease(t *testing.T) {
 	})
 }
 
-// Else each of its callers waits for seconds, for as long as the outage lasts.
+// TestJoinerDetectsQuorumLoss checks that a member that starts during a quorum
+// loss reports QuorumLost. Otherwise each of its requests would block for
+// seconds throughout the outage.
 func TestJoinerDetectsQuorumLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 3)
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		w.Kill(w.Members[0])
 		w.Kill(w.Members[1])
 		one := w.Start(&grouptest.Member{})
-		w.Await(6*time.Second, "it is cut off", one.Group.QuorumLost)
+		w.Await(6*time.Second, "joiner detects quorum loss", one.Group.QuorumLost)
 		require.NoError(t, w.Members[2].Group.Reset(t.Context()))
-		require.False(t, w.Members[2].Group.QuorumLost(), "calls wait for the first lease")
-		w.Await(5*time.Second, "it has a lease", grouptest.HaveLeases(one))
+		require.False(t, w.Members[2].Group.QuorumLost(), "requests wait for the first lease after a reset")
+		w.Await(5*time.Second, "member has a lease", grouptest.HaveLeases(one))
 		require.False(t, one.Group.QuorumLost())
 	})
 }
 
-// A leaver that was left out for its silence may have the only copy of a shard.
+// TestRemovedLeaverWaitsUntilAllAreSynced checks that a leaving member that was
+// removed as unresponsive is not released early, since it may have the only
+// copy of a shard.
 func TestRemovedLeaverWaitsUntilAllAreSynced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := grouptest.New(t, 0)
 		for range 3 {
 			w.Start(&grouptest.Member{Synced: func() uint64 { return 1 }})
 		}
-		w.Await(5*time.Second, "all have leases", grouptest.HaveLeases(w.Members...))
+		w.Await(5*time.Second, "all members have leases", grouptest.HaveLeases(w.Members...))
 		one := w.Members[2]
 		one.State.Store(uint32(ring.Leaving))
 		w.Partition(func(m *grouptest.Member) bool { return m == one })
@@ -316,6 +335,6 @@ func TestRemovedLeaverWaitsUntilAllAreSynced(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 		require.ErrorIs(t, one.Group.Leave(ctx), context.DeadlineExceeded)
-		require.False(t, one.Group.QuorumLost(), "its callers go on")
+		require.False(t, one.Group.QuorumLost(), "a leaving member still serves its callers")
 	})
 }

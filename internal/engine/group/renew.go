@@ -12,127 +12,142 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// A finder renews the lease of this member, and finds out where. One goroutine has it.
+// A renewer discovers the group and its leader, and renews this member's lease.
+// It is used only by the goroutine that runs [Group.Run].
 type renewer struct {
 	*Group
-	failures int // counts the members that were asked in vain
+	failures int // number of failed requests; selects the next member to try
 
-	digest      uint64        // of the view when it was last looked at
-	stableSince time.Duration // since when it is the same
-	stopped     bool          // this member wants no lease any more
+	digest      uint64        // digest of the view at the last check
+	stableSince time.Duration // when the view last changed
+	stopped     bool          // whether this member has given up its lease for good
 }
 
-// step does what is due, and returns when the next step is.
-func (f *renewer) step(ctx context.Context) time.Duration {
-	if !f.hasGroup() {
-		return f.discover()
+// step makes one attempt to discover the group or renew the lease, and returns
+// the delay until the next attempt.
+func (r *renewer) step(ctx context.Context) time.Duration {
+	if !r.hasGroup() {
+		return r.discover()
 	}
-	to, ok := f.target()
+	to, ok := r.target()
 	if !ok {
 		return task.Jitter(retryInterval)
 	}
-	sentAt := f.Clock.Elapsed()
-	resp, err := f.requestLease(ctx, to)
-	client := f.NodeMeta == nil || f.stopped
-	if err == nil && resp.HasLease && (client || f.State.Load() == uint32(ring.Leaving)) {
-		f.failingSince.Store(0) // its callers ask others
+	sentAt := r.Clock.Elapsed()
+	resp, err := r.requestLease(ctx, to)
+	client := r.NodeMeta == nil || r.stopped
+	if err == nil && resp.HasLease && (client || r.State.Load() == uint32(ring.Leaving)) {
+		// This node needs no lease of its own, because it forwards requests to
+		// other members.
+		r.failingSince.Store(0)
 	} else {
-		f.failingSince.CompareAndSwap(0, int64(sentAt))
+		r.failingSince.CompareAndSwap(0, int64(sentAt))
 	}
 	if err != nil {
-		f.failures++
-		f.markUnresponsive(to.Incarnation)
+		r.failures++
+		r.markUnresponsive(to.Incarnation)
 		return task.Jitter(retryInterval)
 	}
 	isLeader := resp.Leader == to.Incarnation
-	granted, leaderKnown := f.handleLease(&resp, to.Incarnation, sentAt)
+	granted, leaderKnown := r.handleLease(&resp, to.Incarnation, sentAt)
 	switch {
 	case client && isLeader:
 		return renewInterval
 	case granted:
-		f.failures = 0
-		f.failingSince.Store(0)
-		return renewInterval - min(renewInterval, f.Clock.Elapsed()-sentAt)
+		r.failures = 0
+		r.failingSince.Store(0)
+		return renewInterval - min(renewInterval, r.Clock.Elapsed()-sentAt)
 	case leaderKnown && !isLeader:
-		return 0 // the one that leads is asked next
+		return 0 // contact the leader immediately
 	}
-	f.failures++
+	r.failures++
 	return task.Jitter(retryInterval)
 }
 
-// hasGroup reports whether this member is in a group or has heard of one. One of which it holds nothing is forgotten when
-// nobody leads it for a while: its members may be dead.
-func (f *renewer) hasGroup() bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.generation != 0 && !f.hadLease && f.isLeaderless() {
-		f.dormant = dormantGroup{f.generation, f.logState, f.latest}
-		f.clearState()
-		f.generation = 0
+// hasGroup reports whether this member is in a group or has discovered one. If
+// the member never had a lease in that group and the group has been leaderless
+// for too long, hasGroup sets the group aside as dormant, since its members may
+// all be dead.
+func (r *renewer) hasGroup() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.generation != 0 && !r.hadLease && r.isLeaderless() {
+		r.dormant = dormantGroup{r.generation, r.logState, r.latest}
+		r.clearState()
+		r.generation = 0
 	}
-	return f.generation != 0
+	return r.generation != 0
 }
 
-// end tells the one that leads that this member is gone.
-func (f *renewer) releaseLease(ctx context.Context) {
-	f.stopped = true
-	f.mu.Lock()
-	released, leader := f.released, f.leader
-	to, ok := f.find(leader)
-	f.lease.Store(nil)
-	f.mu.Unlock()
-	f.changed.Fire()
+// releaseLease gives up this member's lease for good. If the group has released
+// the member, releaseLease also notifies the leader.
+func (r *renewer) releaseLease(ctx context.Context) {
+	r.stopped = true
+	r.mu.Lock()
+	released, leader := r.released, r.leader
+	to, ok := r.find(leader)
+	r.lease.Store(nil)
+	r.mu.Unlock()
+	r.changed.Fire()
 	if released && ok {
-		q := f.newRenewal()
-		q.Member, q.Stopped = f.NodeMeta(), true
-		_, _ = f.sendRenewal(ctx, to, q) // else it finds out by itself
+		q := r.newRenewal()
+		q.Member, q.Stopped = r.NodeMeta(), true
+		// If this call fails, the leader waits for the lease to expire.
+		_, _ = r.sendRenewal(ctx, to, q)
 	}
 }
 
-// target returns the member to ask: the one that leads, or else one after the other that may know it. Of those that
-// vote as far as is known some may be gone, and no member knows where they were.
-func (f *renewer) target() (ring.Member, bool) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if m, ok := f.find(f.leader); ok {
+// target returns the member to send the next lease request to. That is the
+// leader if it is known. Otherwise target cycles through the members that may
+// know the leader, skipping voters whose address is unknown.
+func (r *renewer) target() (ring.Member, bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if m, ok := r.find(r.leader); ok {
 		return m, true
 	}
 	var candidates []ring.Member
-	leaderless := f.isLeaderless() // then its members may be dead, and there may be another group
-	for _, id := range f.voters {
-		if m, ok := f.find(id); ok && !leaderless {
+	// The members of a leaderless group may be dead, so search the view for
+	// another group instead.
+	leaderless := r.isLeaderless()
+	for _, id := range r.voters {
+		if m, ok := r.find(id); ok && !leaderless {
 			candidates = append(candidates, m)
 		}
 	}
-	if f.latest != nil && !leaderless {
-		for _, m := range f.latest.Current().Members {
+	if r.latest != nil && !leaderless {
+		for _, m := range r.latest.Current().Members {
 			candidates = append(candidates, m.Member)
 		}
 	}
-	for _, m := range f.View.Load().Members {
+	for _, m := range r.View.Load().Members {
 		candidates = append(candidates, m.Member)
 	}
 	if len(candidates) == 0 {
 		return ring.Member{}, false
 	}
-	return candidates[f.failures%len(candidates)], true
+	return candidates[r.failures%len(candidates)], true
 }
 
-// missed notes that a member did not answer: others may know of a later election.
-func (f *renewer) markUnresponsive(id uint64) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.leader == id {
-		f.leader = 0
+// markUnresponsive forgets the leader if it is the member that failed to
+// respond. Other members may have seen a later election.
+func (r *renewer) markUnresponsive(id uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.leader == id {
+		r.leader = 0
 	}
 }
 
-// renewal is what this member tells the one that leads.
+// newRenewal returns a lease request that describes this member's current
+// state.
 func (g *Group) newRenewal() *protocol.LeaseRequest {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	q := new(protocol.LeaseRequest)
-	if g.hadLease || g.leader != 0 { // else the group's members may be dead, and others would wait for them, too
+	// Do not advertise a leaderless group in which this member has no data. Its
+	// members may be dead, and other nodes would wait for them too.
+	if g.hadLease || g.leader != 0 {
 		q.Generation = g.generation
 	}
 	if g.latest != nil {
@@ -144,12 +159,15 @@ func (g *Group) newRenewal() *protocol.LeaseRequest {
 	return q
 }
 
-// ask asks a member for a lease, or for what it knows of a group.
+// requestLease sends a lease request to a member. A member that is not the
+// leader responds with its own information about the group.
 func (g *Group) requestLease(ctx context.Context, to ring.Member) (protocol.LeaseResponse, error) {
 	return g.sendRenewal(ctx, to, g.newRenewal())
 }
 
-func (g *Group) sendRenewal(ctx context.Context, to ring.Member, q *protocol.LeaseRequest) (protocol.LeaseResponse, error) {
+func (g *Group) sendRenewal(
+	ctx context.Context, to ring.Member, q *protocol.LeaseRequest,
+) (protocol.LeaseResponse, error) {
 	if to.Incarnation == g.Incarnation {
 		return g.serveRenewal(ctx, q), nil
 	}
@@ -157,15 +175,18 @@ func (g *Group) sendRenewal(ctx context.Context, to ring.Member, q *protocol.Lea
 	if err != nil {
 		return protocol.LeaseResponse{}, err
 	}
-	if reply.Code != protocol.ReplyOK { // a version that knows no groups
+	if reply.Code != protocol.ReplyOK { // The peer does not support consensus groups.
 		return protocol.LeaseResponse{}, nil
 	}
 	return protocol.ReadLeaseResponse(reply.Body)
 }
 
-// heed takes the answer of a member for what it is. It reports whether this member has a lease by it, and
-// whether it knows a member that leads. asked is when it asked.
-func (g *Group) handleLease(a *protocol.LeaseResponse, from uint64, sentAt time.Duration) (granted, leaderKnown bool) {
+// handleLease processes the response to a lease request that was sent at
+// sentAt. It reports whether a lease was granted, and whether this member now
+// has the address of a leader.
+func (g *Group) handleLease(
+	a *protocol.LeaseResponse, from uint64, sentAt time.Duration,
+) (granted, leaderKnown bool) {
 	g.withLock(func() {
 		g.maybeJoin(a.Generation, a.HasLease)
 		if a.Generation != g.generation || g.generation == 0 {
@@ -180,7 +201,8 @@ func (g *Group) handleLease(a *protocol.LeaseResponse, from uint64, sentAt time.
 		if g.leaderState == nil && a.Leader != g.Incarnation && g.observeLeader(a.Leader, a.Term) {
 			g.voters = a.Voters
 		}
-		_, leaderKnown = g.find(g.leader) // else there is nobody to ask next
+		// A leader whose address is unknown cannot be contacted next.
+		_, leaderKnown = g.find(g.leader)
 		if len(a.Group) > 0 {
 			if next, err := protocol.ReadGroup(a.Group, g.CheckAddr); err == nil {
 				g.adopt(next)
@@ -202,45 +224,49 @@ func (g *Group) handleLease(a *protocol.LeaseResponse, from uint64, sentAt time.
 	return granted, leaderKnown
 }
 
-// look asks all members whether there is a group, and founds one when there is none and it is this
-// member's turn.
-func (f *renewer) discover() time.Duration {
-	v := f.View.Load()
-	now := f.Clock.Elapsed()
-	if v.Digest != f.digest || f.stableSince == 0 {
-		f.digest, f.stableSince = v.Digest, now
+// discover queries all members for an existing group. If there is none,
+// membership is stable, and this member has the lowest incarnation among the
+// eligible members, it bootstraps a new group. It returns the delay until the
+// next step.
+func (r *renewer) discover() time.Duration {
+	v := r.View.Load()
+	now := r.Clock.Elapsed()
+	if v.Digest != r.digest || r.stableSince == 0 {
+		r.digest, r.stableSince = v.Digest, now
 	}
-	type told struct {
+	type result struct {
 		protocol.LeaseResponse
 		from protocol.NodeMeta
 		err  error
 	}
-	responses := make(chan told, len(v.Members))
+	responses := make(chan result, len(v.Members))
 	sent := 0
 	for _, m := range v.Members {
-		if m.Incarnation == f.Incarnation {
+		if m.Incarnation == r.Incarnation {
 			continue
 		}
 		sent++
-		if !f.Go(func(ctx context.Context) {
-			a, err := f.sendRenewal(ctx, m.Member, &protocol.LeaseRequest{})
-			responses <- told{a, m, err}
+		if !r.Go(func(ctx context.Context) {
+			a, err := r.sendRenewal(ctx, m.Member, &protocol.LeaseRequest{})
+			responses <- result{a, m, err}
 		}) {
 			return retryInterval
 		}
 	}
 	eligible := []protocol.NodeMeta{}
-	if f.NodeMeta != nil {
-		eligible = append(eligible, *f.NodeMeta())
+	if r.NodeMeta != nil {
+		eligible = append(eligible, *r.NodeMeta())
 	}
-	viewsMatch, unconfirmed := true, told{} // doubtful: the last answer that names a group without showing that it has a majority
+	// unconfirmed is the last response that named a group without proving that
+	// the group has a quorum.
+	viewsMatch, unconfirmed := true, result{}
 	for range sent {
 		a := <-responses
 		switch {
 		case a.err != nil:
-			viewsMatch = false // it may know a group
+			viewsMatch = false // The unreachable member may already be in a group.
 		case a.HasLease:
-			f.handleLease(&a.LeaseResponse, a.from.Incarnation, now)
+			r.handleLease(&a.LeaseResponse, a.from.Incarnation, now)
 			return 0
 		case a.Generation != 0:
 			unconfirmed = a
@@ -250,26 +276,30 @@ func (f *renewer) discover() time.Duration {
 		}
 	}
 	if unconfirmed.Generation != 0 {
-		f.handleLease(&unconfirmed.LeaseResponse, unconfirmed.from.Incarnation, now)
+		r.handleLease(&unconfirmed.LeaseResponse, unconfirmed.from.Incarnation, now)
 		return 0
 	}
-	if !viewsMatch || f.NodeMeta == nil || f.State.Load() != uint32(ring.Active) || now-f.stableSince < f.SettleTime {
+	stable := viewsMatch && now-r.stableSince >= r.SettleTime
+	if !stable || r.NodeMeta == nil || r.State.Load() != uint32(ring.Active) {
 		return task.Jitter(2 * retryInterval)
 	}
-	first := slices.MinFunc(eligible, func(a, b protocol.NodeMeta) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
-	if first.Incarnation != f.Incarnation {
+	first := slices.MinFunc(eligible, func(a, b protocol.NodeMeta) int {
+		return cmp.Compare(a.Incarnation, b.Incarnation)
+	})
+	if first.Incarnation != r.Incarnation {
 		return task.Jitter(2 * retryInterval)
 	}
-	f.bootstrap(eligible)
+	r.bootstrap(eligible)
 	return 0
 }
 
-// found begins a group. This member is the only one that votes, and has others vote before there is
-// anything to lose.
+// bootstrap creates a new group with this member as its only voter. The other
+// voters are added before any lease is granted, and thus before any data is
+// stored.
 func (g *Group) bootstrap(members []protocol.NodeMeta) {
 	g.withLock(func() {
 		if g.generation != 0 {
-			return // a member told of another one meanwhile
+			return // another group was discovered in the meantime
 		}
 		generation := newGeneration(g.Clock.Now())
 		e := protocol.Epoch{Number: 1}
@@ -277,22 +307,32 @@ func (g *Group) bootstrap(members []protocol.NodeMeta) {
 			m.State, m.ClockSkewed = ring.Active, false
 			e.Members = append(e.Members, protocol.GroupMember{NodeMeta: m, Since: 1})
 		}
-		slices.SortFunc(e.Members, func(a, b protocol.GroupMember) int { return cmp.Compare(a.Incarnation, b.Incarnation) })
+		slices.SortFunc(e.Members, func(a, b protocol.GroupMember) int {
+			return cmp.Compare(a.Incarnation, b.Incarnation)
+		})
 		g.generation = generation
 		g.startLog(&protocol.Group{Generation: generation, Serial: 1, Epochs: []protocol.Epoch{e}})
 	})
 }
 
-// begin starts the log of a group with this member as the only one that votes. The caller holds mu.
+// startLog starts a new replicated log with this member as the only voter. g.mu
+// must be held.
 func (g *Group) startLog(first *protocol.Group) {
-	replica, err := g.Algorithm.Start(Options{Self: g.Incarnation, Voters: []uint64{g.Incarnation}, State: first.Append(nil), Log: g.Log})
+	replica, err := g.Algorithm.Start(Options{
+		Self:   g.Incarnation,
+		Voters: []uint64{g.Incarnation},
+		State:  first.Append(nil),
+		Log:    g.Log,
+	})
 	if err != nil {
 		panic(err)
 	}
 	g.replica, g.committed, g.leaderSeenAt = replica, first, g.Clock.Elapsed()
 	g.failingSince.Store(0)
 	g.adopt(first)
-	for range 100 { // no other one could be elected
+	// This member is the only voter, so fast-forward through the election
+	// timeout.
+	for range 100 {
 		if g.leaderState != nil {
 			break
 		}

@@ -13,7 +13,9 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// TestLeaderThatNobodyFinds: one that is in no list any more is not to be asked next, and again and again without a pause.
+// TestLeaderWithUnknownAddress checks that a leader missing from the view and
+// from all epochs counts as unknown. Otherwise the renewer would retry in a
+// tight loop.
 func TestLeaderWithUnknownAddress(t *testing.T) {
 	l := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Clock: clock.NewSystem()})
 	defer l.Tasks.Close()
@@ -24,7 +26,8 @@ func TestLeaderWithUnknownAddress(t *testing.T) {
 	require.False(t, leaderKnown)
 }
 
-// An answer from before a member's election must not make its term count as over.
+// TestResponseFromBeforeElection checks that a response sent before a member
+// was elected does not invalidate that member's term.
 func TestResponseFromBeforeElection(t *testing.T) {
 	l := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Clock: clock.NewSystem()})
 	defer l.Tasks.Close()
@@ -38,14 +41,15 @@ func TestResponseFromBeforeElection(t *testing.T) {
 
 	g.handleLease(&protocol.LeaseResponse{Generation: 7, Term: 4}, 5, 0)
 	g.handleLease(isLeader, 6, 0)
-	require.Zero(t, g.Stats().Leader, "it has stepped down, and another member does not know yet")
+	require.Zero(t, g.Stats().Leader, "a stale response must not restore a leader that stepped down")
 
 	g.leader = g.Incarnation
 	g.handleLease(&protocol.LeaseResponse{Generation: 7, Term: 4}, g.Incarnation, 0)
-	require.Equal(t, g.Incarnation, g.Stats().Leader, "it asked itself")
+	require.Equal(t, g.Incarnation, g.Stats().Leader, "a member's own response must not depose it")
 }
 
-// TestVoterThatNobodyFinds: one that voted and is gone keeps nobody from asking the others.
+// TestVoterWithUnknownAddress checks that a voter whose address is unknown does
+// not prevent lease requests to the other members.
 func TestVoterWithUnknownAddress(t *testing.T) {
 	l := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Clock: clock.NewSystem()})
 	defer l.Tasks.Close()
@@ -63,7 +67,8 @@ func TestVoterWithUnknownAddress(t *testing.T) {
 	}
 }
 
-// A voter may be cut off before its first lease.
+// TestDormantGroupKeepsItsLog checks that a voter that is partitioned before
+// its first lease still has its log when it rejoins the group.
 func TestDormantGroupKeepsItsLog(t *testing.T) {
 	l := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Clock: clock.NewSystem()})
 	defer l.Tasks.Close()
@@ -71,7 +76,7 @@ func TestDormantGroupKeepsItsLog(t *testing.T) {
 	f.generation, f.replica, f.leaderSeenAt = 7, replica, -time.Minute
 	require.False(t, f.hasGroup())
 	f.Group.step(7, nil)
-	require.False(t, f.hasGroup(), "another voter asks for a vote")
+	require.False(t, f.hasGroup(), "a Raft message must not revive a dormant group")
 	f.maybeJoin(7, false)
 	require.Same(t, replica, f.replica)
 }

@@ -12,13 +12,16 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// ErrNone says that there is no group.
-var ErrNoGroup = errors.New("peercache: this node knows of no group: there is no linearizable cache, or its members have yet to find each other")
+// ErrNoGroup is returned by Reset if this node has not joined or discovered a
+// group.
+var ErrNoGroup = errors.New("peercache: no consensus group: " +
+	"no linearizable cache exists, or the members have not discovered each other yet")
 
-var errHasQuorum = errors.New("peercache: the group has a majority, and nothing is to be reset")
+var errHasQuorum = errors.New("peercache: reset not needed: the group has a majority")
 
-// Reset founds the group anew from the members that this one sees, since a person says that those that it
-// does not see are dead.
+// Reset re-creates a group that has lost its quorum, using the members in this
+// node's view. By calling it, the operator asserts that all other members are
+// dead. Reset fails if the group still has a quorum.
 func (g *Group) Reset(ctx context.Context) error {
 	g.mu.Lock()
 	leased, before := g.HasLease(), g.generation
@@ -29,7 +32,7 @@ func (g *Group) Reset(ctx context.Context) error {
 	case leased:
 		return errHasQuorum
 	}
-	task.Sleep(ctx, LeaseExpiry) // by then no member has a lease of before
+	task.Sleep(ctx, LeaseExpiry) // wait for all existing leases to expire
 	if ctx.Err() != nil {
 		return protocol.Errorf("reset: %w", ctx.Err())
 	}
@@ -40,7 +43,9 @@ func (g *Group) Reset(ctx context.Context) error {
 		case hasQuorum || g.HasLease():
 			err = errHasQuorum
 			return
-		case g.generation != before && g.generation != 0: // another person was faster, or this member has found others that go on
+		case g.generation != before && g.generation != 0:
+			// The group was reset concurrently, or this member has joined
+			// another group.
 			err = nil
 			return
 		case g.latest == nil || g.NodeMeta == nil:
@@ -48,7 +53,7 @@ func (g *Group) Reset(ctx context.Context) error {
 		}
 		next := resetGeneration(before)
 		if next == 0 {
-			err = errors.New("peercache: the group was reset too often: restart its members")
+			err = errors.New("peercache: group has been reset too many times; restart its members")
 			return
 		}
 		last := g.latest
@@ -59,22 +64,30 @@ func (g *Group) Reset(ctx context.Context) error {
 				current.Members = append(current.Members, m)
 			}
 		}
-		// Members of the first epoch may have what all others lack.
+		// Always keep the oldest epoch, since its members may have the only
+		// copy of a shard.
 		epochs := slices.Concat(last.Epochs[:1], last.Epochs[max(1, len(last.Epochs)-protocol.MaxEpochs/2):])
 		for i := range epochs {
 			epochs[i].Closed = true
 		}
 		g.clearState()
 		g.generation = next
-		g.startLog(&protocol.Group{Generation: next, Serial: 1, FirstLeasedEpoch: max(last.FirstLeasedEpoch, 1), Epochs: append(epochs, current)})
+		g.startLog(&protocol.Group{
+			Generation:       next,
+			Serial:           1,
+			FirstLeasedEpoch: max(last.FirstLeasedEpoch, 1),
+			Epochs:           append(epochs, current),
+		})
 		err = nil
 	})
 	g.Renew()
 	return err
 }
 
-// learn asks the members that this one sees for the latest that the group has agreed on: what they have written by
-// an epoch that this member does not know would be void. It reports whether one of them has a lease in a generation.
+// fetchLatest fetches the latest committed group state from all members in the
+// view. Without it, a reset would discard writes made in epochs that this
+// member has not seen. It reports whether any of the members has a lease in the
+// given generation.
 func (g *Group) fetchLatest(ctx context.Context, generation uint64) bool {
 	var hasQuorum atomic.Bool
 	q := g.newRenewal()

@@ -9,7 +9,7 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// Serve answers another member.
+// Serve handles a lease request, Raft message or epoch broadcast from a peer.
 func (g *Group) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	switch req.Op {
 	case protocol.OpLease:
@@ -35,7 +35,9 @@ func (g *Group) Serve(ctx context.Context, req mux.Request) mux.Reply {
 	}
 }
 
-// answer answers a member that asks for a lease, or for a group.
+// serveRenewal handles a lease request. The leader grants a lease once a quorum
+// has confirmed its leadership. Every member, leader or not, responds with its
+// information about the group.
 func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) protocol.LeaseResponse {
 	var pending *leaseRequest
 	g.withLock(func() {
@@ -45,7 +47,8 @@ func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) prot
 		}
 		now := g.Clock.Elapsed()
 		g.leaderState.tracker.RecordRenewal(q, now)
-		if g.committed.FirstLeasedEpoch == 0 || q.Stopped || g.committed.Current().Find(q.Member.Incarnation) == nil {
+		if g.committed.FirstLeasedEpoch == 0 || q.Stopped ||
+			g.committed.Current().Find(q.Member.Incarnation) == nil {
 			return
 		}
 		pending = &leaseRequest{q, now, make(chan bool, 1)}
@@ -64,26 +67,40 @@ func (g *Group) serveRenewal(ctx context.Context, q *protocol.LeaseRequest) prot
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	a := protocol.LeaseResponse{
-		Generation: g.generation, HasLease: g.HasLease(), Participates: g.NodeMeta != nil && g.broken == nil, ViewDigest: g.View.Load().Digest,
-		Leader: g.leader, Term: g.term, Granted: granted, Voters: g.voters,
+		Generation:   g.generation,
+		HasLease:     g.HasLease(),
+		Participates: g.NodeMeta != nil && g.broken == nil,
+		ViewDigest:   g.View.Load().Digest,
+		Leader:       g.leader,
+		Term:         g.term,
+		Granted:      granted,
+		Voters:       g.voters,
 	}
 	if !g.hadLease && g.leader == 0 {
-		a.Generation = 0 // its members may be dead
+		a.Generation = 0 // Do not advertise a group whose members may all be dead.
 	}
 	if g.latest != nil && (q.Serial < g.latest.Serial || q.Generation != g.generation) {
 		a.Group = g.latest.Append(nil)
 	}
 	if g.leaderState != nil && q.Member != nil && q.Member.State == ring.Leaving {
-		// An epoch is listed until all are filled: one that was left out for its silence may have the only copy.
-		a.Released = !slices.ContainsFunc(g.committed.Epochs, func(e protocol.Epoch) bool { return e.Find(q.Member.Incarnation) != nil })
+		// Release a leaving member only when no retained epoch lists it. Epochs
+		// are retained until all members are synced, because a member that was
+		// removed as unresponsive may have the only copy of a shard.
+		a.Released = !slices.ContainsFunc(g.committed.Epochs, func(e protocol.Epoch) bool {
+			return e.Find(q.Member.Incarnation) != nil
+		})
 	}
 	return a
 }
 
-// step takes a message of the log. The first one makes this member a part of it.
+// step passes a Raft message to the local replica, creating the replica on the
+// first message.
 func (g *Group) step(generation uint64, message []byte) {
 	g.withLock(func() {
-		if generation != g.dormant.generation { // else voters without a majority would remind each other of it for ever
+		// A Raft message alone does not revive a dormant group. Otherwise
+		// voters without a quorum would keep reviving it for each other
+		// forever.
+		if generation != g.dormant.generation {
 			g.maybeJoin(generation, false)
 		}
 		if generation != g.generation || g.broken != nil {
@@ -96,7 +113,7 @@ func (g *Group) step(generation uint64, message []byte) {
 			}
 			g.replica = replica
 		}
-		_ = g.replica.Step(message) // one that does not fit any more is dropped
+		_ = g.replica.Step(message) // Stale or invalid messages are dropped.
 		if g.replica.Status().Leader != 0 {
 			g.leaderSeenAt = g.Clock.Elapsed()
 		}
@@ -104,7 +121,8 @@ func (g *Group) step(generation uint64, message []byte) {
 	})
 }
 
-// hear adopts what the group has agreed on, and returns the epoch by which this member goes now.
+// serveEpoch adopts a committed group state broadcast by the leader. It returns
+// this member's current epoch, or 0 if the member is in a different group.
 func (g *Group) serveEpoch(next *protocol.Group) (number uint64) {
 	g.withLock(func() {
 		g.maybeJoin(next.Generation, true)

@@ -5,16 +5,16 @@ import (
 	"time"
 )
 
-// Stats is what this member knows of the group.
+// Stats describes the group as seen by this member.
 type Stats struct {
 	Generation, Epoch uint64
-	Leader            uint64 // 0: none is known
+	Leader            uint64 // ID of the leader, or 0 if unknown
 	Voters            []uint64
 	Members           []uint64
-	LeaseLeft         time.Duration // 0: this member has no lease
+	LeaseLeft         time.Duration // remaining lease time, or 0 without a lease
 }
 
-// Stats returns it.
+// Stats returns a snapshot of this member's view of the group.
 func (g *Group) Stats() Stats {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -9,7 +9,8 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// wantedVoters returns how many vote among so many members.
+// wantedVoters returns the number of voters for a group with the given number
+// of members.
 func wantedVoters(members int) int {
 	switch {
 	case members >= 7:
@@ -17,12 +18,14 @@ func wantedVoters(members int) int {
 	case members >= 3:
 		return 3
 	default:
-		return 1 // two would have to live both
+		return 1 // With two voters, the failure of either would lose the quorum.
 	}
 }
 
-// candidates lists the members that may vote: those that neither leave nor are silent, nor have yet to be
-// filled for the first time. A joiner that only waits for others may: else the voters would shrink meanwhile.
+// candidates returns the members that are eligible to vote. It excludes members
+// that are leaving, are unresponsive or have never been synced. A synced joiner
+// that is only waiting for other members is eligible, so that the set of voters
+// does not shrink in the meantime.
 func (l *Tracker) candidates(g *protocol.Group, now time.Duration) (candidates []protocol.GroupMember) {
 	for _, m := range g.Current().Members {
 		r := l.records[m.Incarnation]
@@ -34,9 +37,10 @@ func (l *Tracker) candidates(g *protocol.Group, now time.Duration) (candidates [
 	return candidates
 }
 
-// Voters returns the members that should vote, given the leader and the present voters. It prefers, in this order,
-// distinct zones, the leader (a new one has to wait until the leases are over that this one granted), present voters, and
-// members that started earlier.
+// Voters returns the desired voters, given the leader and the current voters.
+// In order of priority, it prefers distinct zones, the leader, current voters,
+// and older members. Keeping the leader matters because a new leader must wait
+// out the leases granted by its predecessor.
 func (l *Tracker) Voters(g *protocol.Group, leader uint64, voters []uint64, now time.Duration) []uint64 {
 	candidates := l.candidates(g, now)
 	zones := make(map[string]int)
@@ -50,11 +54,13 @@ func (l *Tracker) Voters(g *protocol.Group, leader uint64, voters []uint64, now 
 				cmp.Compare(a.Incarnation, b.Incarnation),
 			)
 		})
-		if best.Zone != "" { // a member that names none is in a zone of its own
+		if best.Zone != "" { // A member without a zone counts as a zone of its own.
 			zones[best.Zone]++
 		}
 		chosen = append(chosen, best.Incarnation)
-		candidates = slices.DeleteFunc(candidates, func(m protocol.GroupMember) bool { return m.Incarnation == best.Incarnation })
+		candidates = slices.DeleteFunc(candidates, func(m protocol.GroupMember) bool {
+			return m.Incarnation == best.Incarnation
+		})
 	}
 	slices.Sort(chosen)
 	return chosen

@@ -1,5 +1,7 @@
-// Package grouptest has members of a group for tests. Each has a clock and links of its own; heartbeats and
-// connections are no part of it.
+// Package grouptest simulates the members of a consensus group for the tests of
+// packages group and linear. Each member has its own clock and network links.
+// Failure detection and connections are not simulated: tests set the membership
+// views directly.
 package grouptest
 
 import (
@@ -24,48 +26,59 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// A World is some members, and the links between them. It is made in a testing/synctest bubble.
+// A Cluster is a set of simulated members and the links between them. It must
+// be created in a testing/synctest bubble.
 type Cluster struct {
-	T                 *testing.T
-	OnCreate          func(*Member)        // called with each member before it runs, if it is not nil
-	Delay             func() time.Duration // of each request and of each answer; nil: a millisecond for a request
-	ReplicationFactor int                  // of each key; 0: 2
-	Members           []*Member            // changed by Start alone, with mu held
+	T *testing.T
+	// OnCreate, if not nil, is called with each new member before it starts
+	// running.
+	OnCreate func(*Member)
+	// Delay returns the latency of each request and each response. If it is
+	// nil, requests take a millisecond and responses are instant.
+	Delay func() time.Duration
+	// ReplicationFactor is the number of owners per key. Zero means 2.
+	ReplicationFactor int
+	// Members lists all members, including dead ones. Only Start modifies it,
+	// with mu held.
+	Members []*Member
 
 	mu  sync.Mutex
-	cut map[[2]uint64]bool // guarded by mu; by sender and receiver
+	cut map[[2]uint64]bool // broken links by sender and receiver; guarded by mu
 }
 
-// A Member is one process.
+// A Member is one simulated process.
 type Member struct {
 	*local.Member
 	Group     *group.Group
 	Zone      string
-	ClockRate float64 // how fast its clock runs; 0: as fast as others
+	ClockRate float64 // relative speed of the member's clock; 0 means 1
 
-	// What stands for the rest of the node. Nil: nothing does.
+	// These optional hooks stand in for the rest of the node.
 	OnAdopt func(*protocol.Group)
 	Synced  func() uint64
 	Serve   func(ctx context.Context, req mux.Request) mux.Reply
 
-	LostGenerations []uint64 // generations of groups
+	LostGenerations []uint64 // generations passed to Config.OnLost
 
 	latest            *protocol.Group
 	replicationFactor int
-	dead              bool          // guarded by World.mu
-	paused            chan struct{} // guarded by World.mu; closed when the process goes on; nil: it runs
+	dead              bool // guarded by Cluster.mu
+	// paused is closed when a paused process resumes, and is nil for a running
+	// process. It is guarded by Cluster.mu.
+	paused chan struct{}
 }
 
-// A clock is a member's.
+// A clock is a member's clock, whose elapsed time runs at the given rate.
 type clock struct{ rate float64 }
 
-var origin = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC) // when a bubble begins
+// origin is the initial time in a synctest bubble.
+var origin = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
 
 func (c clock) Now() time.Time               { return time.Now() }
 func (c clock) Running(context.Context) bool { return true }
 func (c clock) Elapsed() time.Duration       { return time.Duration(float64(time.Since(origin)) * c.rate) }
 
-// New returns a world with so many members, which see each other.
+// New returns a fully connected cluster with the given number of members.
 func New(t *testing.T, members int) *Cluster {
 	w := &Cluster{T: t, cut: make(map[[2]uint64]bool)}
 	for range members {
@@ -74,9 +87,11 @@ func New(t *testing.T, members int) *Cluster {
 	return w
 }
 
-// Start starts a member.
+// Start initializes m, adds it to the cluster and to all views, and returns it.
 func (w *Cluster) Start(m *Member) *Member {
-	time.Sleep(10 * time.Millisecond) // incarnations follow each other
+	// Advance the time, so that each member gets a higher incarnation than the
+	// last.
+	time.Sleep(10 * time.Millisecond)
 	if m.ClockRate == 0 {
 		m.ClockRate = 1
 	}
@@ -88,8 +103,10 @@ func (w *Cluster) Start(m *Member) *Member {
 	})
 	m.State.Store(uint32(ring.Active))
 	m.Group = group.New(m.Member, group.Config{
-		Algorithm: consensus.New(consensus.Options{}), SettleTime: 2 * time.Second, CheckAddr: func(string) error { return nil },
-		NodeMeta: func() *protocol.NodeMeta { a := m.nodeMeta(); return &a },
+		Algorithm:  consensus.New(consensus.Options{}),
+		SettleTime: 2 * time.Second,
+		CheckAddr:  func(string) error { return nil },
+		NodeMeta:   func() *protocol.NodeMeta { a := m.nodeMeta(); return &a },
 		Call: func(ctx context.Context, to ring.Member, req mux.Request) (mux.Reply, error) {
 			ctx, cancel := context.WithTimeout(ctx, 250*time.Millisecond)
 			defer cancel()
@@ -125,10 +142,11 @@ func (m *Member) nodeMeta() protocol.NodeMeta {
 	return protocol.NodeMeta{Member: m.Self(), ReplicationFactor: m.replicationFactor, Algorithm: ring.Algorithm}
 }
 
-// See has all members that live see each other.
+// UpdateViews sets every member's view to the set of all live members.
 func (w *Cluster) UpdateViews() { w.SetViews(func(*Member, *Member) bool { return true }) }
 
-// SeeOnly says which members see which.
+// SetViews sets the view of each member a to a itself and the live members b
+// for which sees(a, b) is true.
 func (w *Cluster) SetViews(sees func(a, b *Member) bool) {
 	for _, a := range w.Members {
 		var seen []protocol.NodeMeta
@@ -144,19 +162,26 @@ func (w *Cluster) SetViews(sees func(a, b *Member) bool) {
 
 var errRefused = fmt.Errorf("dial: %w", syscall.ECONNREFUSED)
 
-// Call brings a request from one member to another, and the answer back.
-func (w *Cluster) Call(ctx context.Context, from *Member, to ring.Member, req mux.Request) (reply mux.Reply, err error) {
-	w.sleepLatency(time.Millisecond) // what was sent arrives whether or not its sender still waits
+// Call delivers a request from one member to another and returns the reply,
+// subject to latency and broken links.
+func (w *Cluster) Call(
+	ctx context.Context, from *Member, to ring.Member, req mux.Request,
+) (reply mux.Reply, err error) {
+	// A request that has been sent is delivered even if its sender stops
+	// waiting.
+	w.sleepLatency(time.Millisecond)
 	w.mu.Lock()
 	m := w.Members[slices.IndexFunc(w.Members, func(m *Member) bool { return m.Incarnation == to.Incarnation })]
-	forwardOK, returnOK := !w.cut[[2]uint64{from.Incarnation, to.Incarnation}], !w.cut[[2]uint64{to.Incarnation, from.Incarnation}]
+	forwardOK := !w.cut[[2]uint64{from.Incarnation, to.Incarnation}]
+	returnOK := !w.cut[[2]uint64{to.Incarnation, from.Incarnation}]
 	dead, paused := m.dead, m.paused
 	w.mu.Unlock()
 	if dead {
 		return reply, errRefused
 	}
 	replies := make(chan mux.Reply, 1)
-	if forwardOK && !m.Go(func(ctx context.Context) { // also when the asker has gone
+	// The handler keeps running even if the caller has returned.
+	if forwardOK && !m.Go(func(ctx context.Context) {
 		if paused != nil {
 			select {
 			case <-paused:
@@ -188,7 +213,8 @@ func (w *Cluster) Call(ctx context.Context, from *Member, to ring.Member, req mu
 	}
 }
 
-// travel waits for as long as something is on its way.
+// sleepLatency sleeps for the latency of one message. The argument is the
+// default, used if w.Delay is nil.
 func (w *Cluster) sleepLatency(latency time.Duration) {
 	if w.Delay != nil {
 		latency = w.Delay()
@@ -196,7 +222,8 @@ func (w *Cluster) sleepLatency(latency time.Duration) {
 	time.Sleep(latency)
 }
 
-// Kill ends a member at once. The others see it until See.
+// Kill stops a member abruptly. The member stays in the other members' views
+// until UpdateViews is called.
 func (w *Cluster) Kill(m *Member) {
 	w.mu.Lock()
 	m.dead = true
@@ -204,20 +231,22 @@ func (w *Cluster) Kill(m *Member) {
 	m.Tasks.Cancel()
 }
 
-// Living lists the members that were not killed.
+// Alive returns the members that have not been killed.
 func (w *Cluster) Alive() []*Member {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(w.Members), func(m *Member) bool { return m.dead })
 }
 
-// Split cuts all links between the members of two sides, which do not see each other then.
+// Partition splits the cluster into two sides. It cuts all links between the
+// sides and removes each side from the other's views.
 func (w *Cluster) Partition(side func(*Member) bool) {
 	w.CutLinks(func(a, b *Member) bool { return side(a) != side(b) })
 	w.SetViews(func(a, b *Member) bool { return side(a) == side(b) })
 }
 
-// CutLinks cuts links in one direction, and mends all others.
+// CutLinks breaks the one-way links for which cut returns true, and restores
+// all other links.
 func (w *Cluster) CutLinks(cut func(from, to *Member) bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -231,20 +260,21 @@ func (w *Cluster) CutLinks(cut func(from, to *Member) bool) {
 	}
 }
 
-// IsWhole reports whether all links are.
+// FullyConnected reports whether no link is broken.
 func (w *Cluster) FullyConnected() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return len(w.cut) == 0
 }
 
-// Heal mends all links, and all members see each other.
+// Heal restores all links and adds all live members to every view.
 func (w *Cluster) Heal() {
 	w.CutLinks(func(*Member, *Member) bool { return false })
 	w.UpdateViews()
 }
 
-// Await waits until something holds, and returns how long that took.
+// Await polls until cond returns true, and returns the elapsed time. It fails
+// the test with msg if that takes longer than timeout.
 func (w *Cluster) Await(timeout time.Duration, msg string, cond func() bool) time.Duration {
 	start := time.Now()
 	for !cond() {
@@ -255,19 +285,24 @@ func (w *Cluster) Await(timeout time.Duration, msg string, cond func() bool) tim
 	return time.Since(start)
 }
 
-// Leased returns a function that reports whether members have leases.
+// HaveLeases returns a condition for Await that is true when all the given
+// members have a lease.
 func HaveLeases(members ...*Member) func() bool {
 	return func() bool {
 		return !slices.ContainsFunc(members, func(m *Member) bool { return !m.Group.HasLease() })
 	}
 }
 
-// Check looks at the one thing that matters: no member with a lease goes by an epoch that is closed.
+// Check verifies the group's safety invariant: no member with a valid lease
+// uses a closed epoch.
 func (w *Cluster) Check() {
-	synctest.Wait() // else a member adopts an epoch between the two looks
+	// Wait until all goroutines are blocked, so that no member adopts an epoch
+	// between the two loops below.
+	synctest.Wait()
 	latest := make(map[uint64]*protocol.Group)
 	for _, m := range w.Members {
-		if g := m.Group.Committed(); g != nil && (latest[g.Generation] == nil || g.Serial > latest[g.Generation].Serial) {
+		g := m.Group.Committed()
+		if g != nil && (latest[g.Generation] == nil || g.Serial > latest[g.Generation].Serial) {
 			latest[g.Generation] = g
 		}
 	}
@@ -278,6 +313,6 @@ func (w *Cluster) Check() {
 		}
 		number, epochs := l.Group.Current().Number, latest[l.Group.Generation].Epochs
 		i := slices.IndexFunc(epochs, func(e protocol.Epoch) bool { return e.Number == number })
-		require.True(w.T, i >= 0 && !epochs[i].Closed, "%s goes by epoch %d, which is closed", m.Name, number)
+		require.True(w.T, i >= 0 && !epochs[i].Closed, "%s has a lease in closed epoch %d", m.Name, number)
 	}
 }
