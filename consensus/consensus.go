@@ -1,13 +1,14 @@
-// Package consensus lets the members of a cluster agree, for caches that are
-// linearizable. It is a package of its own so that programs which have none do not link it:
+// Package consensus provides the consensus algorithm that linearizable caches
+// require. It is a separate package so that programs without linearizable
+// caches do not link it. To enable it, set Config.Consensus:
 //
 //	node, err := peercache.Start(ctx, peercache.Config{
 //		Consensus: consensus.New(consensus.Options{}),
 //		...
 //	})
 //
-// The algorithm is Raft (Ongaro and Ousterhout, "In Search of an Understandable Consensus
-// Algorithm", 2014), as go.etcd.io/raft implements it.
+// The algorithm is Raft (Ongaro and Ousterhout, "In Search of an Understandable
+// Consensus Algorithm", 2014), as implemented by go.etcd.io/raft.
 package consensus
 
 import (
@@ -23,10 +24,11 @@ import (
 	"github.com/peercache/peercache/internal/engine/group"
 )
 
-// Options are for what may be configured one day. The zero value is right.
+// Options is reserved for future settings. The zero value is valid.
 type Options struct{}
 
-// New returns the algorithm, for [peercache.Config].Consensus. Several nodes may share it.
+// New returns the Raft algorithm for use as [peercache.Config].Consensus. The
+// result may be shared by several nodes.
 func New(Options) group.Algorithm { return algorithm{} }
 
 type algorithm struct{}
@@ -35,10 +37,13 @@ const (
 	electionTicks  = 10
 	heartbeatTicks = 2
 
-	retainedEntries = 64 // behind the last state, for replicas that are a little late
-	// messageBytes is when a message is large enough. One entry may be larger.
+	// retainedEntries is the number of log entries kept after a snapshot, so
+	// that slightly lagging replicas can catch up without one.
+	retainedEntries = 64
+	// maxMessageBytes limits the size of an append message. A single entry may
+	// exceed it.
 	maxMessageBytes = 64 << 10
-	maxInflight     = 64 // messages to one replica that it has not answered
+	maxInflight     = 64 // maximum unacknowledged append messages per replica
 )
 
 // Start implements group.Algorithm.
@@ -46,7 +51,9 @@ func (algorithm) Start(o group.Options) (group.Replica, error) {
 	r := &replica{storage: raft.NewMemoryStorage()}
 	if len(o.Voters) > 0 {
 		initial := &raftpb.Snapshot{Data: o.State, Metadata: &raftpb.SnapshotMetadata{
-			Index: new(uint64(1)), Term: new(uint64(1)), ConfState: &raftpb.ConfState{Voters: slices.Sorted(slices.Values(o.Voters))},
+			Index:     new(uint64(1)),
+			Term:      new(uint64(1)),
+			ConfState: &raftpb.ConfState{Voters: slices.Sorted(slices.Values(o.Voters))},
 		}}
 		if err := r.storage.ApplySnapshot(initial); err != nil {
 			return nil, err
@@ -54,9 +61,18 @@ func (algorithm) Start(o group.Options) (group.Replica, error) {
 		r.conf, r.applied = initial.Metadata.ConfState, 1
 	}
 	node, err := raft.NewRawNode(&raft.Config{
-		ID: o.Self, ElectionTick: electionTicks, HeartbeatTick: heartbeatTicks, Storage: r.storage, Applied: r.applied,
-		MaxSizePerMsg: maxMessageBytes, MaxInflightMsgs: maxInflight, MaxCommittedSizePerReady: math.MaxUint64,
-		CheckQuorum: true, PreVote: true, StepDownOnRemoval: true, Logger: logger{o.Log},
+		ID:                       o.Self,
+		ElectionTick:             electionTicks,
+		HeartbeatTick:            heartbeatTicks,
+		Storage:                  r.storage,
+		Applied:                  r.applied,
+		MaxSizePerMsg:            maxMessageBytes,
+		MaxInflightMsgs:          maxInflight,
+		MaxCommittedSizePerReady: math.MaxUint64,
+		CheckQuorum:              true,
+		PreVote:                  true,
+		StepDownOnRemoval:        true,
+		Logger:                   logger{o.Log},
 	})
 	if err != nil {
 		return nil, fmt.Errorf("consensus: %w", err)
@@ -65,16 +81,16 @@ func (algorithm) Start(o group.Options) (group.Replica, error) {
 	return r, nil
 }
 
-// A replica is a RawNode with its log in memory.
+// A replica implements group.Replica with a raft.RawNode and an in-memory log.
 type replica struct {
 	node    *raft.RawNode
 	storage *raft.MemoryStorage
 
-	conf    *raftpb.ConfState // as of applied
-	applied uint64            // the last entry that Output gave
+	conf    *raftpb.ConfState // configuration as of the applied index
+	applied uint64            // index of the last entry processed by Output
 
-	pendingTokens []uint64         // tokens of Confirm that are not in confirmed yet
-	readStates    []raft.ReadState // whose commands were not given yet
+	pendingTokens []uint64         // Confirm tokens still waiting for a quorum
+	readStates    []raft.ReadState // confirmed tokens whose read index is not yet applied
 }
 
 func (r *replica) Tick() { r.node.Tick() }
@@ -96,8 +112,9 @@ func (r *replica) Confirm(token uint64) {
 	r.node.ReadIndex(binary.BigEndian.AppendUint64(nil, token))
 }
 
-// confirmAgain asks the present voters what others were asked. Raft counts only answers that come after the
-// change, and a single voter gets none.
+// resubmitConfirms reissues the pending ReadIndex requests after a
+// configuration change. Raft reevaluates a pending request only when a
+// heartbeat response arrives, and a sole voter never receives one.
 func (r *replica) resubmitConfirms() {
 	tokens := r.pendingTokens
 	r.pendingTokens = nil
@@ -133,7 +150,9 @@ func (r *replica) Configure(voters, learners []uint64) error {
 		}
 	}
 	if len(change.Changes) == 0 {
-		return nil // raft would take it for the end of a change
+		// Raft interprets an empty change as a request to leave the joint
+		// configuration.
+		return nil
 	}
 	return r.node.ProposeConfChange(change)
 }
@@ -154,7 +173,8 @@ func (r *replica) Output() (out group.Output) {
 			}
 		}
 		for _, s := range ready.ReadStates {
-			if i := slices.Index(r.pendingTokens, binary.BigEndian.Uint64(s.RequestCtx)); i >= 0 { // else it was asked twice
+			// A resubmitted token may be confirmed twice, so ignore duplicates.
+			if i := slices.Index(r.pendingTokens, binary.BigEndian.Uint64(s.RequestCtx)); i >= 0 {
 				r.pendingTokens = slices.Delete(r.pendingTokens, i, i+1)
 				r.readStates = append(r.readStates, s)
 			}
@@ -163,12 +183,15 @@ func (r *replica) Output() (out group.Output) {
 			if body, err := proto.Marshal(m); err == nil {
 				out.Messages = append(out.Messages, group.Message{To: m.GetTo(), Body: body})
 			}
-			if m.GetType() == raftpb.MsgSnap { // it is sent again when it is lost: the receiver's answer to a heartbeat shows that
+			// Report success right away. If the snapshot is lost, the
+			// follower's next heartbeat response makes Raft send it again.
+			if m.GetType() == raftpb.MsgSnap {
 				r.node.ReportSnapshot(m.GetTo(), raft.SnapshotFinish)
 			}
 		}
 		r.node.Advance(ready)
-		if slices.ContainsFunc(ready.CommittedEntries, func(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal }) {
+		isConfChange := func(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal }
+		if slices.ContainsFunc(ready.CommittedEntries, isConfChange) {
 			r.resubmitConfirms()
 		}
 	}
@@ -183,8 +206,9 @@ func (r *replica) Output() (out group.Output) {
 	return out
 }
 
-// store keeps what raft wants to find again: in memory, since a process that is gone never comes back
-// as the same replica.
+// persist saves the snapshot, entries and hard state of a Ready. Memory is
+// sufficient, because a restarted process never rejoins under the same replica
+// ID.
 func (r *replica) persist(ready raft.Ready) {
 	if !raft.IsEmptySnap(ready.Snapshot) {
 		must(r.storage.ApplySnapshot(ready.Snapshot))
@@ -195,7 +219,8 @@ func (r *replica) persist(ready raft.Ready) {
 	}
 }
 
-// apply returns the command of an entry. One with another configuration has none.
+// apply applies a committed entry and returns its command, or nil if the entry
+// is a configuration change.
 func (r *replica) apply(e *raftpb.Entry) []byte {
 	r.applied = e.GetIndex()
 	switch e.GetType() {
@@ -215,15 +240,18 @@ func (r *replica) apply(e *raftpb.Entry) []byte {
 
 func (r *replica) Keep(state []byte) {
 	if _, err := r.storage.CreateSnapshot(r.applied, r.conf, state); err != nil {
-		return // nothing new
+		return // the latest snapshot is already up to date
 	}
 	if r.applied > retainedEntries {
-		_ = r.storage.Compact(r.applied - retainedEntries) // an error says that it was done before
+		// Compact fails only if the log has already been compacted this far.
+		_ = r.storage.Compact(r.applied - retainedEntries)
 	}
 }
 
 func (r *replica) Status() group.Status {
-	status := r.node.BasicStatus() // Status copies what is under way to each replica, and this is called for every message
+	// Use BasicStatus, because this method runs for every message and
+	// RawNode.Status copies the progress of every replica.
+	status := r.node.BasicStatus()
 	s := group.Status{
 		Term: status.GetTerm(), Leader: status.Lead, Changing: len(r.conf.GetVotersOutgoing()) > 0,
 		Voters: slices.Clone(r.conf.GetVoters()), Learners: slices.Clone(r.conf.GetLearners()),
@@ -241,8 +269,8 @@ func (r *replica) Status() group.Status {
 	return s
 }
 
-// must panics when memory fails to keep what it is given, which is a fault of this package. The group
-// goes on without the replica then.
+// must panics if err is not nil, which indicates a bug in this package. Package
+// group recovers from the panic and discards the replica.
 func must(err error) {
 	if err != nil {
 		panic(err)

@@ -14,7 +14,8 @@ import (
 	"github.com/peercache/peercache/internal/engine/group"
 )
 
-// A network carries messages between replicas, in any order, and loses some.
+// A network delivers messages between replicas in random order and drops some
+// of them.
 type network struct {
 	t        *testing.T
 	rand     *rand.Rand
@@ -24,7 +25,8 @@ type network struct {
 	cut      map[uint64]bool
 }
 
-// A member is a replica, and what its commands have led to: their text, one after the other.
+// A member is a replica with a state machine that concatenates the committed
+// commands.
 type member struct {
 	group.Replica
 	state     string
@@ -47,7 +49,8 @@ func (n *network) start(id uint64, voters ...uint64) *member {
 	return m
 }
 
-// run lets some ticks go by.
+// run advances all replicas by the given number of ticks and delivers their
+// messages.
 func (n *network) run(ticks int) {
 	for range ticks {
 		for _, id := range n.ids() {
@@ -62,7 +65,7 @@ func (n *network) run(ticks int) {
 			if to == nil || n.cut[m.To] || n.rand.Float64() < n.loss {
 				continue
 			}
-			_ = to.Step(m.Body) // one that is no part of the log any more says so
+			_ = to.Step(m.Body) // Step returns an error for messages from removed replicas.
 			n.processOutput(m.To)
 		}
 	}
@@ -76,7 +79,8 @@ func (n *network) ids() (ids []uint64) {
 	return ids
 }
 
-// follow does what a replica has to be done.
+// processOutput applies a replica's committed commands and queues its outgoing
+// messages.
 func (n *network) processOutput(id uint64) {
 	m := n.replicas[id]
 	out := m.Output()
@@ -95,7 +99,7 @@ func (n *network) processOutput(id uint64) {
 	}
 }
 
-// leader returns the replica that leads, after an election if need be.
+// leader returns the current leader, running the network until one is elected.
 func (n *network) leader() (uint64, *member) {
 	for range 200 {
 		best, term := uint64(0), uint64(0)
@@ -109,7 +113,7 @@ func (n *network) leader() (uint64, *member) {
 		}
 		n.run(5)
 	}
-	require.FailNow(n.t, "nobody leads")
+	require.FailNow(n.t, "no leader was elected")
 	return 0, nil
 }
 
@@ -124,7 +128,8 @@ func TestOneVoter(t *testing.T) {
 	require.Equal(t, []uint64{5}, one.confirmed)
 }
 
-// TestConfirmWhileVotersChange: nobody is left who could answer what the voters before were asked.
+// TestConfirmWhileVotersChange checks that pending Confirm calls complete even
+// if all other voters are removed before they respond.
 func TestConfirmWhileVotersChange(t *testing.T) {
 	for seed := range uint64(50) {
 		n := newNetwork(t, seed)
@@ -148,12 +153,13 @@ func TestConfirmWhileVotersChange(t *testing.T) {
 	}
 }
 
-// TestGrowAndReplace: a log of one voter gets two more, loses its first one, and gets another.
+// TestGrowAndReplace grows a single-voter log to three voters and then replaces
+// the original voter.
 func TestGrowAndReplace(t *testing.T) {
 	n := newNetwork(t, 2)
 	n.start(1, 1)
 	_, leader := n.leader()
-	for i := range 200 { // more than is kept
+	for i := range 200 { // exceed retainedEntries to force a snapshot
 		require.NoError(t, leader.Propose(fmt.Append(nil, i)))
 		n.run(1)
 	}
@@ -192,8 +198,8 @@ func TestGrowAndReplace(t *testing.T) {
 	require.Equal(t, uint64(4), id)
 }
 
-// TestConfirm: what is confirmed was true when it was asked for, and a leader that is cut off is not
-// told so.
+// TestConfirm checks that Confirm succeeds on a leader with a quorum, and never
+// on a partitioned leader.
 func TestConfirm(t *testing.T) {
 	n := newNetwork(t, 3)
 	for id := range uint64(3) {
@@ -216,8 +222,9 @@ func TestConfirm(t *testing.T) {
 	require.Equal(t, next.state, old.state)
 }
 
-// TestReplicasAgree loses messages, cuts replicas off and changes the voters: what replicas have seen
-// is always the beginning of what others have, and each command that was proposed comes once at most.
+// TestReplicasAgree drops messages, partitions replicas and changes the voters
+// at random. Each replica's log must be a prefix of the longest log, and no
+// command may be committed twice.
 func TestReplicasAgree(t *testing.T) {
 	for seed := range uint64(60) {
 		n := newNetwork(t, seed)
@@ -259,7 +266,7 @@ func TestReplicasAgree(t *testing.T) {
 			}
 		}
 		for id, m := range n.replicas {
-			require.True(t, strings.HasPrefix(longest, m.state), "seed %d: %d has %q, and another %q", seed, id, m.state, longest)
+			require.True(t, strings.HasPrefix(longest, m.state), "seed %d: replica %d has %q, which is not a prefix of %q", seed, id, m.state, longest)
 		}
 		commands := strings.Fields(longest)
 		require.Greater(t, len(commands), 20, "seed %d", seed)
@@ -268,7 +275,7 @@ func TestReplicasAgree(t *testing.T) {
 	}
 }
 
-// TestBadMessages: what no replica sends changes nothing.
+// TestBadMessages checks that malformed messages do not affect a replica.
 func TestBadMessages(t *testing.T) {
 	n := newNetwork(t, 4)
 	m := n.start(1, 1)

@@ -9,7 +9,8 @@ import (
 	"github.com/peercache/peercache/consensus"
 )
 
-// A lock that two never hold.
+// This example uses a linearizable cache as a lock that only one worker can
+// hold at a time.
 func ExampleNew() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{Consensus: consensus.New(consensus.Options{})})

@@ -5,8 +5,9 @@ import (
 	"log/slog"
 )
 
-// A logger is where raft writes. Nothing that it says is for an operator, and what it calls fatal ends
-// this replica and not the process.
+// A logger adapts slog to raft.Logger. Raft's messages are not useful to
+// operators, so they are all logged at debug level. Fatal errors panic instead
+// of exiting, which stops the replica but not the process.
 type logger struct{ log *slog.Logger }
 
 func (l logger) Debug(v ...any)                   { l.log.Debug(fmt.Sprint(v...)) }
