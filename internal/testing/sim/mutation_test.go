@@ -464,7 +464,7 @@ var table = []mutation{
 		{"internal/engine/linear/primary.go", "l.undo(ctx, sh, shardID, q, before)", "nil"},
 	}},
 	{name: "linear: a copy is of the same epoch", test: []string{"./internal/engine/linear", "TestWhoGives"}, edits: []edit{
-		{"internal/engine/linear/serve.go", "case page.Epoch < want.Epoch:", "case false:"},
+		{"internal/engine/linear/serve.go", "case page.Epoch < req.Epoch:", "case false:"},
 	}},
 	{name: "linear: who lacks something gives no copy", test: []string{"./internal/engine/linear", "TestWhoGives"}, edits: []edit{
 		{"internal/engine/linear/serve.go", "case sh.synced:", "case true:"},
