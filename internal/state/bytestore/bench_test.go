@@ -11,7 +11,8 @@ import (
 
 const benchKeys = 100_000
 
-// benchStore returns a store with all keys in it, and a zipf sequence of keys.
+// benchStore returns a Store that contains benchKeys entries, their keys, and a
+// Zipf-distributed sequence of key indexes.
 func benchStore(b *testing.B) (*Store, []Key, []uint32) {
 	b.Helper()
 	s := New(Options{MaxBytes: 64 << 20})
@@ -46,7 +47,8 @@ func BenchmarkHit(b *testing.B) {
 	}
 }
 
-// BenchmarkHitName is the path of a user without spaces and versions: hash, look up, copy out.
+// BenchmarkHitName measures a hit through Get, which includes hashing the key
+// and allocating a copy of the value.
 func BenchmarkHitName(b *testing.B) {
 	s, keys, seq := benchStore(b)
 	for i := range keys {
@@ -98,7 +100,8 @@ func BenchmarkOverwrite(b *testing.B) {
 	}
 }
 
-// BenchmarkInsert puts new keys into a full store, so that each evicts.
+// BenchmarkInsert measures inserting new keys into a full Store, where every
+// insert causes an eviction.
 func BenchmarkInsert(b *testing.B) {
 	s := New(Options{MaxBytes: 16 << 20})
 	var name [16]byte
@@ -112,7 +115,8 @@ func BenchmarkInsert(b *testing.B) {
 	}
 }
 
-// BenchmarkMixed reads through: a miss is followed by a put. The store holds a tenth of the keys.
+// BenchmarkMixed measures a read-through workload, in which each miss is
+// followed by a Put. A tenth of the keys fit in the Store.
 func BenchmarkMixed(b *testing.B) {
 	s := New(Options{MaxBytes: 16 << 20})
 	z := rand.NewZipf(rand.New(rand.NewPCG(1, 2)), 1.01, 1, 1_000_000)

@@ -6,8 +6,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// check verifies what must hold in a Store that nobody is using: index, rings, chains and counts agree, and the
-// bytes charged are those of what is there.
+// check verifies the invariants of s, which must not be in concurrent use. The
+// index, rings, chains and counters must agree, and the accounted bytes must
+// match the allocated memory.
 func check(t testing.TB, s *Store) {
 	t.Helper()
 	var used, inline int64
@@ -32,8 +33,8 @@ func check(t testing.TB, s *Store) {
 						continue
 					}
 					for pos, ok := r.expand(low), true; ok; {
-						require.False(t, chained[pos], "a record in two chains")
-						require.True(t, pos >= r.tail && pos < r.head, "a chain outside its ring")
+						require.False(t, chained[pos], "record is in two chains")
+						require.True(t, pos >= r.tail && pos < r.head, "chain points outside its ring")
 						chained[pos] = true
 						rec := r.at(lay, pos)
 						require.EqualValues(t, h, uint32(rec.shard())&lay.headMask)
@@ -49,17 +50,17 @@ func check(t testing.TB, s *Store) {
 			require.Equal(t, blocks, r.count)
 			for pos := r.tail; !r.empty() && pos < r.head; pos = r.next(lay, pos) {
 				rec := r.at(lay, pos)
-				require.True(t, chained[pos], "a record in no chain")
+				require.True(t, chained[pos], "record is not in any chain")
 				delete(chained, pos)
 				if rec.dead() {
 					dead += rec.units()
 					continue
 				}
 				live++
-				require.Equal(t, i, s.shardBitmap.next(rec.shard(), i), "a live record of a shard that is not said to be here")
+				require.Equal(t, i, s.shardBitmap.next(rec.shard(), i), "shard of a live record is missing from the shard bitmap")
 				ref := uint32(pos)&posMask | uint32(ring)<<31
 				slot := g.index.find(g.tagOf(s, rec), ref)
-				require.GreaterOrEqual(t, slot, 0, "a live record that the index lacks")
+				require.GreaterOrEqual(t, slot, 0, "live record is missing from the index")
 				c := spaces[rec.namespace()]
 				c.entries++
 				c.bytes += g.cost(rec)
@@ -72,7 +73,7 @@ func check(t testing.TB, s *Store) {
 				}
 			}
 			require.Equal(t, dead, g.dead[ring])
-			require.Empty(t, chained, "chains with records that are not there")
+			require.Empty(t, chained, "chains refer to nonexistent records")
 		}
 		require.Equal(t, live, g.index.n)
 		filled := 0
@@ -114,7 +115,7 @@ func check(t testing.TB, s *Store) {
 	require.LessOrEqual(t, s.Bytes(), s.Stats().MaxBytes)
 	if limits := s.limits.Load(); limits != nil {
 		for id, l := range *limits {
-			require.Equal(t, limited[id], l.bytes.Load(), "bytes of space %d", id)
+			require.Equal(t, limited[id], l.bytes.Load(), "bytes of namespace %d", id)
 		}
 	}
 }

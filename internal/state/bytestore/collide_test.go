@@ -12,7 +12,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// looks counts the slots and the records that it takes to find a key.
+// countProbes returns the number of index slots and records that a lookup of k
+// examines.
 func countProbes(s *Store, k Key) (slots, records int) {
 	h := s.mix(k.Hash)
 	places := []uint64{h}
@@ -36,7 +37,8 @@ func countProbes(s *Store, k Key) (slots, records int) {
 	return slots, records
 }
 
-// unmix undoes what a Store would do to hashes if it had no secrets.
+// unmix is the inverse of mix. It lets tests craft hashes that would collide in
+// a Store without secret seeds.
 func unmix(h uint64) uint64 {
 	h ^= h>>31 ^ h>>62
 	h *= 0x319642b2d24d8ec3
@@ -45,13 +47,14 @@ func unmix(h uint64) uint64 {
 	return h ^ h>>30 ^ h>>60
 }
 
-// TestCollidingKeys: keys that somebody chose to be slow are found by about as few looks as others.
+// TestCollidingKeys checks that adversarially chosen keys need about as few
+// probes as ordinary keys.
 func TestCollidingKeys(t *testing.T) {
 	long.Test(t)
 	require.Equal(t, uint64(12345), unmix(mix(12345)))
 	const n = 20_000
 	kinds := map[string]func(i int) Key{
-		"others":         func(i int) Key { return Key{Hash: mix(uint64(i)), Name: fmt.Sprint("key ", i)} },
+		"ordinary":       func(i int) Key { return Key{Hash: mix(uint64(i)), Name: fmt.Sprint("key ", i)} },
 		"one hash":       func(i int) Key { return Key{Hash: 7, Name: fmt.Sprint("key ", i)} },
 		"hashes, 3 each": func(i int) Key { return Key{Hash: mix(uint64(i / 3)), Name: fmt.Sprint("key ", i)} },
 		"one tag":        func(i int) Key { return Key{Hash: unmix(uint64(i)<<32 | 7), Name: fmt.Sprint("key ", i)} },
@@ -78,7 +81,8 @@ func TestCollidingKeys(t *testing.T) {
 			require.LessOrEqual(t, maxRecords, maxPerTag+2)
 			require.LessOrEqual(t, records, n+n/2)
 			require.LessOrEqual(t, slots, 40*n)
-			for i := range s.segments { // and no lock is taken for all of them
+			// The keys must also be spread evenly over the segments.
+			for i := range s.segments {
 				require.Less(t, s.segments[i].index.n, 2*n/len(s.segments))
 			}
 			absent := key(0)
@@ -90,7 +94,8 @@ func TestCollidingKeys(t *testing.T) {
 	}
 }
 
-// TestCollidingKeysStayRight runs all that can be done with keys of one hash.
+// TestCollidingKeysAllOperations exercises the Store's operations on keys that
+// all have the same hash.
 func TestCollidingKeysAllOperations(t *testing.T) {
 	names := collide.Keys(42, 3000)
 	now := time.Duration(0)
@@ -99,14 +104,15 @@ func TestCollidingKeysAllOperations(t *testing.T) {
 	for i := range names {
 		require.NoError(t, s.Put(key(i), Meta{Expires: time.Duration(1+i%2) * time.Second}, []byte{byte(i)}))
 	}
-	for i := range names { // larger: they move
+	for i := range names { // Overwrite with larger values, which moves the records.
 		require.NoError(t, s.Put(key(i), Meta{Expires: time.Duration(1+i%2) * time.Second}, make([]byte, 200+i%7)))
 	}
 	seen := map[string]int{}
 	for it := s.Iterate(5); it.Next(); {
 		e := it.Entry()
 		seen[string(e.Bytes)]++
-		if len(seen)%100 == 0 { // what has moved when its turn comes is shown all the same
+		// A record that moves during the iteration must still be returned.
+		if len(seen)%100 == 0 {
 			require.NoError(t, s.Put(key(len(seen)-1), Meta{Expires: 2 * time.Second}, make([]byte, 400)))
 		}
 	}
@@ -133,7 +139,8 @@ func TestCollidingKeysAllOperations(t *testing.T) {
 	check(t, s)
 }
 
-// BenchmarkCollide compares keys of one hash with others.
+// BenchmarkCollide compares the performance of colliding keys with that of
+// ordinary keys.
 func BenchmarkCollide(b *testing.B) {
 	const n = 50_000
 	others := make([]string, n)
@@ -143,7 +150,7 @@ func BenchmarkCollide(b *testing.B) {
 	for _, k := range []struct {
 		name string
 		keys []string
-	}{{"others", others}, {"colliding", collide.Keys(42, n)}} {
+	}{{"ordinary", others}, {"colliding", collide.Keys(42, n)}} {
 		s := New(Options{MaxBytes: 64 << 20})
 		for _, key := range k.keys {
 			if err := s.Set(key, make([]byte, 128)); err != nil {
@@ -168,8 +175,9 @@ func BenchmarkCollide(b *testing.B) {
 	}
 }
 
-// TestCollidingKeysAtOnce: many goroutines put, replace and remove the keys of one hash while it becomes crowded; of
-// each key one entry is there at most, the last one put.
+// TestCollidingKeysConcurrent concurrently stores, replaces and removes keys
+// with the same hash while they overflow to their secondary locations. Each key
+// must have at most one entry, which holds the value stored last.
 func TestCollidingKeysConcurrent(t *testing.T) {
 	for range 50 {
 		const keys, writers = 6, 8

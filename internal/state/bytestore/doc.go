@@ -1,41 +1,53 @@
-// Package bytestore is a cache of byte strings in memory: bounded in bytes, expiring, resistant to
-// scans, and made so that the garbage collector hardly sees it. It is the local store of a node, and
-// what package lru gives to programs that need no more.
+// Package bytestore implements an in-memory cache of byte slices with a hard
+// memory limit, expiry, scan resistance and very low garbage collection
+// overhead. Package store uses it for a node's entries, and package lru exposes
+// a subset of it to applications.
 //
-// Set, SetTTL, Get, Append and Delete take a name. The other methods take a [Key], which names a space
-// and a shard beside the key itself and brings its hash along, and a [Meta] with version, expiry and
-// some bits for the caller.
+// Set, SetTTL, Get, Append and Delete take a string key. The other methods take
+// a [Key], which adds a namespace, a shard and a precomputed hash, and a
+// [Meta], which holds the version, the expiry and caller-defined flags.
 //
-// # Words
+// # Terminology
 //
-// An entry is a key, its value and its Meta. A space is one of several caches that share a Store,
-// with counts and, if wanted, a limit of its own. A shard is a slice of the keys that can be
-// iterated over or dropped at the cost of what it holds. A segment is one of the parts that the
-// Store is divided into by hash, each with its own lock.
+// An entry consists of a key, a value and a Meta. A namespace is one of several
+// caches that share a Store, and has its own statistics and an optional memory
+// limit. A shard is a subset of the keys that can be iterated over or dropped
+// in time proportional to its size. A segment is an independently locked
+// partition of the Store, selected by key hash.
 //
-// # What it does
+// # Memory limit and eviction
 //
-// The memory bound is hard: records, index, and all else that grows with use are counted as the
-// allocator counts them, and charged before they are taken. Memory is taken as entries come.
-// Evicting makes room by whole blocks, oldest first, so that a full Store holds a few percent less
-// than its bound. An entry costs about 40 bytes beyond key and value, plus 6 for an expiry and 16
-// or 32 for a version, and about 6 more once the Store evicts. A key and value that together exceed
-// 256 bytes to 32 KiB, by the size of the Store (2 KiB at 256 MiB), are kept in an allocation of
-// their own.
+// MaxBytes is a hard limit. It covers the records, the index and every other
+// structure that grows with use, including the allocator's rounding. Memory is
+// reserved before it is allocated, and is allocated on demand. Eviction frees
+// whole blocks, oldest first, so a full Store uses a few percent less than its
+// limit.
 //
-// Which entries stay is decided by a variant of S3-FIFO; its details are in evict.go. It keeps what
-// is read again and again, and lets go early of what is read once; a write does not count as a
-// read. An entry that is overwritten by one of another size, or deleted, leaves a gap, which is
-// closed when it comes to be evicted, or when gaps take more than a fifth of a segment.
+// Each entry needs about 40 bytes in addition to its key and value, plus 6
+// bytes for an expiry, 16 or 32 bytes for a version, and about 6 more once the
+// Store starts evicting. A large key and value are kept in a separate
+// allocation. The threshold ranges from 256 bytes to 32 KiB depending on the
+// size of the Store, and is 2 KiB for a 256 MiB Store.
 //
-// Expired entries are not to be seen but by [Store.Stat], [Store.Apply] and [Store.RemoveIf], and
-// give their room back when their turn comes. There are no goroutines and no timers.
+// The eviction policy is a variant of S3-FIFO, described in evict.go. It
+// retains entries that are read repeatedly and quickly evicts entries that are
+// read only once. Writes do not count as reads. Deleting an entry or
+// overwriting it with a value of a different size leaves a dead record. Its
+// space is reclaimed when eviction reaches it, or by compaction when dead
+// records take more than a fifth of a segment.
 //
-// What the collector makes of the blocks, and which GOMEMLIMIT goes with them, is told in package lru.
-// TestResidentMemory measures it: go test -run ResidentMemory -soak 1m ./internal/state/bytestore.
+// Expired entries are visible only to [Store.Stat], [Store.Apply] and
+// [Store.RemoveIf]. Their memory is reclaimed when eviction reaches them. A
+// Store uses no goroutines or timers.
 //
-// # What it does not promise
+// Package lru documents the effect on the garbage collector and how to choose
+// GOMEMLIMIT. To measure the effect, run:
 //
-// Any entry may leave at any time, with a call of OnEvict. A Put may evict and then not store, when
-// its decide function says so. Iteration shows each entry at some moment, not all at one moment.
+//	go test -run ResidentMemory -soak 1m ./internal/state/bytestore
+//
+// # Limitations
+//
+// Any entry may be evicted at any time, in which case OnEvict is called. Apply
+// may evict other entries even if its decide function then declines to store
+// the new entry. Iteration does not produce a consistent snapshot.
 package bytestore

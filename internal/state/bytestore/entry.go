@@ -5,16 +5,20 @@ import (
 	"time"
 )
 
-// Stamp is one half of a Version: 16 bytes, ordered as by bytes.Compare.
+// A Timestamp is one of the two components of a Version. Timestamps are ordered
+// by bytes.Compare.
 type Timestamp [16]byte
 
-// Version orders the states of one key: by W, then by V. The Store compares versions and knows nothing else about them.
-// The zero Version means none and costs no room; one with W equal to V costs 16 bytes, any other 32.
+// A Version orders the entries of one key, first by Write and then by Load. It
+// is otherwise opaque to the Store. The zero Version means that the entry is
+// unversioned and takes no space. A Version takes 16 bytes if Write equals
+// Load, and 32 bytes otherwise.
 type Version struct {
 	Write, Load Timestamp
 }
 
-// Compare returns -1, 0 or +1 as v comes before, is equal to, or comes after o.
+// Compare returns -1 if v is older than o, 0 if they are equal, and +1 if v is
+// newer.
 func (v Version) Compare(o Version) int {
 	if c := bytes.Compare(v.Write[:], o.Write[:]); c != 0 {
 		return c
@@ -22,25 +26,29 @@ func (v Version) Compare(o Version) int {
 	return bytes.Compare(v.Load[:], o.Load[:])
 }
 
-// IsZero says whether v is the zero Version.
+// IsZero reports whether v is the zero Version.
 func (v Version) IsZero() bool { return v == Version{} }
 
-// Key names an entry. Two keys are the same if Space and name are; Hash and Shard must follow from these.
+// A Key identifies an entry. Two keys are equal if they have the same namespace
+// and name. Hash and Shard must be derived from the namespace and name.
 type Key struct {
-	// Hash is a 64-bit hash of Space and name, made by the caller so that it is made once. Any bits may be weak. Keys
-	// of equal hashes may be as many as one likes, and are found nearly as soon as others.
+	// Hash is a 64-bit hash of the namespace and name. The caller supplies it
+	// so that it is computed only once. The hash may be weak, because the Store
+	// handles any number of collisions with little slowdown.
 	Hash uint64
-	// Space numbers the cache that the key belongs to. Each space has its own counts and may have its own limit.
+	// Namespace is the ID of the cache that the key belongs to. Each namespace
+	// has its own statistics and an optional memory limit.
 	Namespace uint32
-	// Shard is below Options.Shards; greater ones are taken modulo that.
+	// Shard is the key's shard number. It is taken modulo Options.Shards.
 	Shard uint16
-	// Name is the key itself, 0 to MaxKeyBytes long.
+	// Name is the key as a string of at most MaxKeyBytes bytes.
 	Name string
-	// Bytes is the key itself if Name is empty. The Store keeps nothing of it.
+	// Bytes is the key as a byte slice, and is used if Name is empty. The Store
+	// does not retain it.
 	Bytes []byte
 }
 
-// String returns the key itself as a string.
+// String returns the key's name, from either Name or Bytes.
 func (k Key) String() string {
 	if k.Name != "" {
 		return k.Name
@@ -69,66 +77,76 @@ func (k *Key) equals(b []byte) bool {
 	return string(b) == string(k.Bytes)
 }
 
-// Meta is what an entry carries beside key and value.
+// Meta is the metadata of an entry.
 type Meta struct {
 	Version Version
-	// Expires is the moment on the clock of Options.Now from which the entry is no longer there, kept in whole
-	// milliseconds, rounded up. 0 means never; a negative moment is in the past.
+	// Expires is the time on the Options.Now clock at which the entry expires,
+	// rounded up to a millisecond. Zero means no expiry, and a negative value
+	// means that the entry has already expired.
 	Expires time.Duration
-	// Last is the same for an entry that has Idle: the moment to which Expires moves at most while the entry is read.
+	// MaxExpires is the latest time to which reads can extend Expires if Idle
+	// is set. Zero means no limit.
 	MaxExpires time.Duration
-	// Idle is how many milliseconds an entry that has Expires lives on after it was last read. 0 means that it expires
-	// whether it is read or not.
+	// Idle is the idle timeout in milliseconds. Each read extends Expires,
+	// which must be nonzero, to Idle milliseconds after the read. Zero means
+	// that reads do not extend the expiry.
 	Idle uint32
-	// Tag and Flags are the caller's, kept as they are.
+	// CodecID and Flags are opaque to the Store and are returned unchanged.
 	CodecID uint16
 	Flags   uint8
-	// Heat, 0 to MaxHeat, says how well the entry has earned its place: it grows with reads and with survival. In a Put
-	// of a key that is absent it is where the entry begins; 0 for an ordinary new entry, the Heat of its copy for one
-	// that comes from another Store.
+	// Frequency is the entry's access frequency, from 0 to MaxFrequency. It
+	// increases when the entry is read or promoted to the main ring. When a new
+	// key is stored, Frequency sets the initial value, which should be 0 unless
+	// the entry is copied from another Store.
 	Frequency uint8
 }
 
-// MaxHeat is the greatest Meta.Heat.
+// MaxFrequency is the maximum value of Meta.Frequency.
 const MaxFrequency = 7
 
-// Entry is an entry as iteration and hooks show it. Key.Bytes holds the key, Key.Name is empty.
+// An Entry is a stored entry as presented to iterators and callbacks. The key
+// is in Key.Bytes, and Key.Name is empty.
 type Entry struct {
 	Key
 	Meta
 	Value []byte
 }
 
-// Old is what Apply finds under a key.
+// Existing describes the entry that is currently stored under a key, as seen by
+// Apply or Stat.
 type Existing struct {
 	Meta
-	// Value is valid until decide returns and must not be changed.
+	// Value is valid only until the decide function returns, and must not be
+	// modified.
 	Value []byte
-	// Exists says that there is an entry at all. An expired one exists until its room is needed, so that its version
-	// can be compared.
+	// Exists reports whether the key has an entry. An expired entry exists
+	// until its memory is reclaimed, so its version can still be compared.
 	Exists bool
-	// Expired says that the entry exists but is not to be seen any more.
+	// Expired reports whether the entry exists but has expired.
 	Expired bool
 }
 
-// Verdict is what a decide function wants done.
+// An Action is returned by the decide function of Apply to select the change to
+// make.
 type Action uint8
 
 const (
-	// Keep leaves things as they are.
+	// Keep leaves the existing entry unchanged.
 	Keep Action = iota
-	// Put puts the new entry in place of the old.
+	// Put stores the new entry, replacing any existing entry.
 	Put
-	// Remove deletes the old entry.
+	// Remove deletes the existing entry.
 	Remove
 )
 
-// Error is an error of this package, comparable with ==.
+// Error is the type of the errors returned by this package. Errors can be
+// compared with ==.
 type Error string
 
-// Error returns the message.
+// Error returns the error message.
 func (e Error) Error() string { return string(e) }
 
-// ErrTooLarge says that a key is longer than MaxKeyBytes, that a value is larger than a third of the bound, or that an
-// entry does not fit in the limit of its space or beside what the Store needs for itself.
+// ErrTooLarge is returned when a key is longer than MaxKeyBytes, a value is
+// larger than a third of the memory limit, or an entry does not fit within its
+// namespace's limit or the memory left after the Store's overhead.
 const ErrTooLarge = Error("lru: entry too large")

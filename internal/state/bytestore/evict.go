@@ -1,23 +1,38 @@
 package bytestore
 
-// Eviction follows S3-FIFO (Yang, Zhang, Qiu, Yue, Rashmi: FIFO queues are all you need for cache eviction, SOSP 2023).
-// New entries enter a small ring; those that were read while they crossed it go on to the main ring, the others leave
-// and are remembered by a ghost, which sends them to the main ring at once if they come back. In the main ring entries
-// that were read go round again.
+// Eviction follows S3-FIFO (Yang, Zhang, Qiu, Yue and Rashmi, "FIFO queues are
+// all you need for cache eviction", SOSP 2023). New entries enter the small
+// ring. An entry that reaches the tail of the small ring is promoted to the
+// main ring if it has been read. Otherwise it is evicted and recorded in the
+// ghost table, which sends the key directly to the main ring if it is inserted
+// again. An entry that reaches the tail of the main ring is reinserted if it
+// has been read.
 //
-// Four things differ from the paper. Reads that follow the arrival closely are taken for one use and do not count (as in
-// 2Q; Johnson, Shasha, VLDB 1994). An entry takes its reads but one along to the main ring, or it would leave before
-// those that were hot long ago. Some entries go on that were not read: most of them until the main ring has its
-// part of the memory for the first time, then one in 200. Else none of a loop that is longer than the ghost
-// remembers would ever get there, and each would be gone when its turn comes again. So a part of it stays, and is hit in
-// each round; and when the loop changes, or begins, that part does too. And the rings trade memory: see split.
+// The implementation differs from the paper in four ways:
+//
+//  1. Reads shortly after insertion are treated as part of the same access and
+//     are not counted, as in 2Q (Johnson and Shasha, VLDB 1994).
+//  2. A promoted entry keeps its read count, less one. Otherwise it would be
+//     evicted before entries that were hot long ago.
+//  3. Some unread entries are promoted: most of them until the main ring first
+//     reaches its target size, and one in 200 after that. Without this, a
+//     cyclic scan that is longer than the ghost table's history would never get
+//     a hit. With it, part of the cycle stays cached and adapts when the cycle
+//     changes.
+//  4. The sizes of the two rings adapt to the workload. See split.
 const (
-	youngFraction      = 0.05 // of the memory, in which reads do not count
-	warmupDropInterval = 10   // one in so many unread entries leaves before the main ring has its part
-	promoteInterval    = 200  // one in so many goes on after that
+	// youngFraction is the fraction of a segment's memory, at the head of the
+	// small ring, in which reads are not counted.
+	youngFraction = 0.05
+	// During warm-up, one in warmupDropInterval unread entries is evicted and
+	// the rest are promoted.
+	warmupDropInterval = 10
+	// After warm-up, one in promoteInterval unread entries is promoted.
+	promoteInterval = 200
 )
 
-// adapt is called when a key comes that was absent.
+// recordInsert updates the ghost table and the target ring sizes when a new key
+// is inserted.
 func (g *segment) recordInsert(tag uint32) {
 	evictedFrom := -1
 	if g.ghost.remove(small, tag) {
@@ -28,11 +43,13 @@ func (g *segment) recordInsert(tag uint32) {
 	g.split.recordInsert(evictedFrom, g.index.n)
 }
 
-// largeShare makes an entry large that takes more than one part in so many of its segment's memory.
+// largeShare defines a large entry as one that takes more than 1/largeShare of
+// its segment's memory.
 const largeShare = 64
 
-// goesOn reports whether an entry that was not read goes on to the main ring all the same. A large one does not: it takes
-// the room of many.
+// shouldPromoteUnread reports whether the unread record r should be promoted to
+// the main ring anyway. Large records never are, because each would displace
+// many other entries.
 func (g *segment) shouldPromoteUnread(s *Store, r record) bool {
 	if r.external() && g.extents.cost(r.extent())*largeShare*int64(len(s.segments)) > s.limit.Load() {
 		return false
@@ -44,16 +61,17 @@ func (g *segment) shouldPromoteUnread(s *Store, r record) bool {
 	return g.unread%warmupDropInterval != 0
 }
 
-// age sets how far behind the head of the small ring reads begin to count. In its last quarter they always do, so that an
-// entry that is read all the time stays.
+// updateYoungWindow recomputes youngUnits. Reads in the last quarter of the
+// small ring always count, so that a continuously read entry is never evicted.
 func (g *segment) updateYoungWindow() {
 	r := &g.rings[small]
 	units := float64(r.count+g.rings[main].count) * float64(g.layout.blockMask+1)
 	g.youngUnits = uint32(min(uint64(youngFraction*units), (r.head-r.tail)*3/4))
 }
 
-// choose returns the ring to evict from, -1 if both are empty. What extents hold is averaged over the segments, lest one
-// large value turn a whole segment inside out.
+// victimRing returns the ring to evict from, or -1 if both rings are empty. It
+// averages the size of extents over all segments, so that a single large value
+// cannot skew the ring sizes of its segment.
 func (g *segment) victimRing(s *Store) int {
 	smallEmpty, mainEmpty := g.rings[small].empty(), g.rings[main].empty()
 	switch {
@@ -75,8 +93,9 @@ func (g *segment) victimRing(s *Store) int {
 	return main
 }
 
-// reclaim evicts until at least want bytes are given back, the segment is empty, or a good many records were looked at.
-// It returns the bytes given back, which may be negative for a moment, and whether it got anywhere.
+// reclaim evicts records until it has freed want bytes, emptied the segment or
+// examined reclaimSteps records. It returns the number of bytes freed, which
+// may be negative, and reports whether it made progress.
 func (g *segment) reclaim(s *Store, want int64) (freed int64, progress bool) {
 	for step := 0; freed < want && step < reclaimSteps; step++ {
 		from, compact := g.needsCompaction()
@@ -93,11 +112,13 @@ func (g *segment) reclaim(s *Store, want int64) (freed int64, progress bool) {
 	return freed + g.shrink(), progress
 }
 
-// reclaimSteps bounds the records looked at under one hold of the lock.
+// reclaimSteps is the maximum number of records that reclaim examines per lock
+// acquisition.
 const reclaimSteps = 4096
 
-// littered returns the ring with more dead records, and whether the dead take so much of the segment that the
-// living should be moved together before any of them is evicted.
+// needsCompaction returns the ring with more dead space. It also reports
+// whether dead records take so much of the segment that it should be compacted
+// before any live record is evicted.
 func (g *segment) needsCompaction() (ring int, compact bool) {
 	if g.dead[main] > g.dead[small] {
 		ring = main
@@ -105,19 +126,23 @@ func (g *segment) needsCompaction() (ring int, compact bool) {
 	return ring, (g.dead[small]+g.dead[main])*unit*100 > uint64(g.inline.Load())*maxDeadPercent
 }
 
-// litter is the part of a segment, percent, that dead records may take. At that part a byte is regained for four
-// that are moved.
+// maxDeadPercent is the percentage of a segment that dead records may occupy
+// before it is compacted. At this threshold, compaction moves four bytes for
+// each byte it frees.
 const maxDeadPercent = 20
 
-// step deals with the record at the tail of a ring; to compact is to keep it if it lives. It returns the bytes given
-// back.
+// processTail evicts, promotes or reinserts the record at the tail of a ring.
+// If compact is true, a live, unexpired record is always reinserted. It returns
+// the number of bytes freed.
 func (g *segment) processTail(s *Store, from int, compact bool) (freed int64) {
 	r := &g.rings[from]
 	rec := r.at(g.layout, r.tail)
 	units := rec.units()
 	low := uint32(r.tail) & posMask
 	if head := &g.heads[from][uint32(rec.shard())&g.layout.headMask]; *head == low {
-		*head = noLink // nothing may name a position that the tail has passed for long
+		// Clear the chain head. A stale 31-bit position would eventually alias
+		// a new record.
+		*head = noLink
 	}
 	if !rec.dead() {
 		ref := low | uint32(from)<<31
@@ -146,8 +171,9 @@ func (g *segment) processTail(s *Store, from int, compact bool) (freed int64) {
 	return freed
 }
 
-// move appends a copy of a record to the given ring; the old one is about to leave. It returns the bytes given back,
-// negative if it took a block.
+// move appends a copy of rec to the given ring and marks the original as dead.
+// It returns the number of bytes freed, which is negative if a block was
+// allocated.
 func (g *segment) move(s *Store, rec record, ref uint32, to int, freq byte) (freed int64) {
 	tag := g.tagOf(s, rec)
 	slot := g.index.find(tag, ref)
@@ -167,7 +193,8 @@ func (g *segment) move(s *Store, rec record, ref uint32, to int, freq byte) (fre
 	return freed
 }
 
-// drop evicts a record, or expires it if its time has come. It returns the bytes given back.
+// evict removes a record, counts it as evicted or expired, and calls OnEvict.
+// It returns the number of bytes freed.
 func (g *segment) evict(s *Store, rec record, ref uint32) (freed int64) {
 	from := int(ref >> 31)
 	tag := g.tagOf(s, rec)
@@ -189,7 +216,8 @@ func (g *segment) evict(s *Store, rec record, ref uint32) (freed int64) {
 	return g.remove(s, g.index.find(tag, ref), rec)
 }
 
-// shrink gives back tables that have become much too large.
+// shrink shrinks the index and the ghost table if they are mostly unused. It
+// returns the number of bytes freed.
 func (g *segment) shrink() (freed int64) {
 	if n := len(g.index.slots); n > minSlots && g.index.n < n/4 {
 		next := minSlots
@@ -206,7 +234,8 @@ func (g *segment) shrink() (freed int64) {
 	return freed
 }
 
-// release gives back the tables of an empty segment.
+// releaseTables frees the tables of an empty segment. It returns the number of
+// bytes freed.
 func (g *segment) releaseTables(s *Store) (freed int64) {
 	if g.heads[0] != nil {
 		freed += g.layout.headBytes()
@@ -229,8 +258,13 @@ func (g *segment) releaseTables(s *Store) (freed int64) {
 	return freed
 }
 
-// acquire charges n bytes, for which it evicts: from g if that has its share of all blocks, else from the fullest
-// segment; for larger sums from all in turn. It returns false when nothing is left to evict. No lock is held.
+// acquire reserves n bytes, evicting entries if necessary. It returns false if
+// the memory is not available and there are no entries left to evict. The
+// caller must not hold a segment lock.
+//
+// Entries are evicted from g if g holds at least its fair share of blocks, and
+// from the fullest segment otherwise. Large reservations evict from all
+// segments in round-robin order.
 func (s *Store) acquire(g *segment, n int64) bool {
 	for idle := 0; idle < 2*len(s.segments)+2; {
 		used := s.used.Load()
@@ -261,7 +295,8 @@ func (s *Store) acquire(g *segment, n int64) bool {
 	return false
 }
 
-// yield takes the lock and reclaims. It returns whether it got anywhere.
+// lockAndReclaim locks the segment and tries to free want bytes. It reports
+// whether it made progress.
 func (g *segment) lockAndReclaim(s *Store, want int64) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -270,7 +305,8 @@ func (g *segment) lockAndReclaim(s *Store, want int64) bool {
 	return progress
 }
 
-// inTurn returns one segment after the other, and of two neighbours the one that holds more.
+// nextSegment advances the round-robin cursor and returns the fuller of the two
+// adjacent segments at the cursor.
 func (s *Store) nextSegment() *segment {
 	i, n := s.cursor.Add(1), uint64(len(s.segments))
 	a, b := &s.segments[i%n], &s.segments[(i+1)%n]
@@ -280,7 +316,7 @@ func (s *Store) nextSegment() *segment {
 	return a
 }
 
-// fullest returns the segment with the most in blocks.
+// fullest returns the segment that has the most bytes in blocks.
 func (s *Store) fullest() *segment {
 	best, bestBytes := &s.segments[0], int64(-1)
 	for i := range s.segments {

@@ -8,7 +8,8 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
-// key makes a Key as a cluster does: the hash covers space and name, the shard follows from the hash.
+// key builds a Key the way a cluster node does. The hash covers the namespace
+// and name, and the shard is derived from the hash.
 func key(ns uint32, name string) bytestore.Key {
 	h := xxhash.Sum64String(fmt.Sprint(ns, "/", name))
 	return bytestore.Key{Hash: h, Namespace: ns, Shard: uint16(h % 16), Name: name}

@@ -1,7 +1,8 @@
 package bytestore
 
-// putIfNewer stores a value under k if there is no entry or one with a lesser version, expired or not. It returns whether
-// it did, and the version it found: the one that stands if it did not.
+// putIfNewer stores value under k unless the existing entry, even if expired,
+// has the same or a newer version. It returns the version of the existing entry
+// and reports whether value was stored.
 func (s *Store) putIfNewer(k Key, m Meta, value []byte) (found Version, stored bool, err error) {
 	v, err := s.Apply(&k, &m, value, func(old Existing) Action {
 		found = old.Version

@@ -1,23 +1,25 @@
 package bytestore
 
-// extents hold the keys and values of external records, those too large for a block: each an allocation of its own,
-// never changed once stored, so that a reader may go on with it after the lock is released.
+// extents holds the keys and values of external records, which are too large to
+// store in a block. Each extent is a separate, immutable allocation, so a
+// reader may keep using it after releasing the segment's lock.
 type extents struct {
 	list []extent
-	free []uint32 // numbers of unused places
+	free []uint32 // indexes of unused elements of list
 }
 
 type extent struct {
-	data []byte // key, then value
+	data []byte // key followed by value
 	klen int
 }
 
 const (
 	extentRefBytes  = 4
-	extentSlotBytes = 32 + 4 // in list and free
+	extentSlotBytes = 32 + 4 // one element each of list and free
 )
 
-// room returns the bytes that one more extent adds to the lists, 0 if there is a free place.
+// growthCost returns the number of bytes by which list and free must grow to
+// hold another extent, or 0 if they have spare capacity.
 func (e *extents) growthCost() int64 {
 	if len(e.free) > 0 || len(e.list) < cap(e.list) {
 		return 0
@@ -44,7 +46,7 @@ func (e *extents) add(data []byte, klen int) uint32 {
 	return uint32(len(e.list) - 1)
 }
 
-// places is what the lists take.
+// tableBytes returns the memory used by list and free.
 func (e *extents) tableBytes() int64 { return int64(cap(e.list)) * extentSlotBytes }
 
 func (e *extents) remove(id uint32) (freed int64) {

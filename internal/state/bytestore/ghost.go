@@ -2,19 +2,23 @@ package bytestore
 
 import "slices"
 
-// ghost remembers the tags of entries that were evicted not long ago. It is a table of sets of one cache line each. A set
-// has a queue for each ring, newest first, the oldest falling off its end.
+// A ghost table remembers the tags of recently evicted entries. It is
+// set-associative, and each set fills one cache line. A set has one FIFO queue
+// per ring, ordered from newest to oldest.
 type ghost struct {
 	tags []uint32
 }
 
 const (
-	ghostWays     = 16
-	shadowWays    = 1 // the queue of the main ring, and as much of that of the small one: what has only just left
+	ghostWays = 16
+	// shadowWays is the number of tags at the front of each queue that count as
+	// just evicted. It is also the full length of the main ring's queue.
+	shadowWays    = 1
 	ghostTagBytes = 4
 )
 
-// queue returns the one that a tag of a ring belongs in. It is empty while the ghost is.
+// queue returns the queue for a tag that was evicted from the given ring, or
+// nil if the table is empty.
 func (g *ghost) queue(ring int, tag uint32) []uint32 {
 	if len(g.tags) == 0 {
 		return nil
@@ -26,7 +30,7 @@ func (g *ghost) queue(ring int, tag uint32) []uint32 {
 	return set[shadowWays:ghostWays]
 }
 
-// add remembers a tag that left a ring.
+// add records that the entry with the given tag was evicted from ring.
 func (g *ghost) add(ring int, tag uint32) {
 	if q := g.queue(ring, tag); len(q) > 0 {
 		copy(q[1:], q)
@@ -34,32 +38,36 @@ func (g *ghost) add(ring int, tag uint32) {
 	}
 }
 
-// has says whether a tag is remembered to have left a ring.
+// has reports whether the entry with the given tag was recently evicted from
+// ring.
 func (g *ghost) has(ring int, tag uint32) bool { return slices.Contains(g.queue(ring, tag), tag) }
 
-// remove forgets that a tag left a ring, and reports whether it had only just done so.
+// remove removes a tag from the queue of ring, and reports whether the tag was
+// among the shadowWays most recent evictions in that queue.
 func (g *ghost) remove(ring int, tag uint32) (recent bool) {
 	q := g.queue(ring, tag)
 	i := slices.Index(q, tag)
 	if i < 0 {
 		return false
 	}
-	q[i] = 0 // the others keep their places, which tell their age
+	q[i] = 0 // Leave a hole, because the positions of the other tags indicate their age.
 	return i < shadowWays
 }
 
-// resize moves what fits to a table for about n tags.
+// resize reallocates the table for about n tags, keeping as many tags of the
+// small ring as fit.
 func (g *ghost) resize(n int) {
 	old := g.tags
 	g.tags = make([]uint32, ghostLen(n))
-	for i, tag := range slices.Backward(old) { // oldest first within each queue
+	// Add the tags of each queue from oldest to newest.
+	for i, tag := range slices.Backward(old) {
 		if tag != 0 && i%ghostWays >= shadowWays {
 			g.add(small, tag)
 		}
 	}
 }
 
-// ghostLen is the length of a table for about n tags.
+// ghostLen returns the length of a ghost table that holds about n tags.
 func ghostLen(n int) int {
 	return (max(n, 1) + ghostWays - 1) / ghostWays * ghostWays
 }

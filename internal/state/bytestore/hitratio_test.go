@@ -16,7 +16,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// storeModel plays a Store as a model. Values are of one size.
+// storeModel adapts a Store to the model interface. All values have the same
+// size.
 type storeModel struct {
 	s     *Store
 	value []byte
@@ -47,7 +48,7 @@ func ratio(m model, trace []uint64) float64 {
 	return 100 * float64(hits) / float64(len(trace))
 }
 
-// mixes are synthetic traces.
+// syntheticTraces returns generated access traces of length n, keyed by name.
 func syntheticTraces(n int) map[string][]uint64 {
 	zipf := func(seed uint64, s float64, keys uint64) func() uint64 {
 		z := rand.NewZipf(rand.New(rand.NewPCG(seed, 1)), s, 1, keys-1)
@@ -71,7 +72,7 @@ func syntheticTraces(n int) map[string][]uint64 {
 	}
 	next := zipf(9, 1.05, 50_000)
 	var tr []uint64
-	for i := 0; i < n; i++ { // the popular keys shift
+	for i := 0; i < n; i++ { // The set of popular keys shifts over time.
 		tr = append(tr, next()+uint64(i/100_000)*500)
 	}
 	out["shifting"] = tr
@@ -93,7 +94,8 @@ func syntheticTraces(n int) map[string][]uint64 {
 	return out
 }
 
-// files reads files from beginning to end, some more often than others, as programs that read disks do.
+// files returns a trace that simulates sequential reads of whole files with
+// Zipf-distributed popularity.
 func files(seed uint64, n, minSize, maxSize, count int) (tr []uint64) {
 	r := rand.New(rand.NewPCG(seed, 1))
 	sizes := make([]int, count)
@@ -110,11 +112,12 @@ func files(seed uint64, n, minSize, maxSize, count int) (tr []uint64) {
 	return tr[:n]
 }
 
-// The Store does at least as well as the models for which its policy is an improvement, given as many entries.
+// With the same number of entries, the Store's hit ratio must be about as high
+// as that of LRU and plain S3-FIFO, or higher.
 func TestHitRatio(t *testing.T) {
 	long.Test(t)
 	if raceEnabled {
-		t.Skip("takes some seconds, and nothing runs at the same time")
+		t.Skip("slow and single-threaded, so skipped under the race detector")
 	}
 	const n = 250_000
 	var own, lru, s3 float64
@@ -123,7 +126,8 @@ func TestHitRatio(t *testing.T) {
 			capacity := distinct(tr) * percent / 100
 			l, f := ratio(newLRUModel(capacity), tr), ratio(newS3Model(capacity), tr)
 			o := 0.0
-			// Find the bound that holds the same number of entries.
+			// Find the memory limit at which the Store holds as many entries as
+			// the models.
 			for perEntry := int64(150); ; perEntry -= 8 {
 				s := New(Options{MaxBytes: int64(capacity) * perEntry})
 				o = ratio(&storeModel{s: s, value: make([]byte, 64)}, tr)
@@ -140,7 +144,8 @@ func TestHitRatio(t *testing.T) {
 	require.Greater(t, own, s3-1)
 }
 
-// When new keys replace the old ones for good, it is wrong to let them prove themselves first.
+// When the working set is replaced periodically, probation for new keys hurts,
+// so the Store must adapt to match LRU.
 func TestShiftingWorkingSet(t *testing.T) {
 	z := rand.NewZipf(rand.New(rand.NewPCG(6, 1)), 1.05, 1, 10_000)
 	trace := make([]uint64, 200_000)
@@ -152,7 +157,8 @@ func TestShiftingWorkingSet(t *testing.T) {
 	require.Greater(t, own, ratio(newLRUModel(s.Len()), trace)-1)
 }
 
-// LRU has lost each key of a loop when its turn comes again. A part has to stay.
+// A cyclic scan larger than the cache gets no hits under LRU. The Store must
+// retain part of the cycle.
 func TestLoops(t *testing.T) {
 	long.Test(t)
 	fresh := func() *storeModel { return &storeModel{s: New(Options{MaxBytes: 500_000}), value: make([]byte, 64)} }
@@ -179,8 +185,9 @@ func distinct(trace []uint64) int {
 	return len(m)
 }
 
-// TestTraces prints the hit ratios of the Store and of the models on the traces (*.trace.xz, big-endian uint32) in the
-// directory that LRU_TRACES names.
+// TestTraces logs the hit ratios of the Store and the reference models for the
+// trace files in the directory $LRU_TRACES. Each *.trace.xz file is a sequence
+// of big-endian uint32 keys.
 func TestTraces(t *testing.T) {
 	dir := os.Getenv("LRU_TRACES")
 	if dir == "" {

@@ -1,10 +1,11 @@
 package bytestore
 
-// index finds records by tag: a table with linear probing. Each slot holds the tag in the upper and
-// the ref of the record in the lower half. A slot's home follows from its tag alone, so that
-// growing and deleting touch no record. Empty slots are 0, for which reason tags are not.
+// An index is a linear-probing hash table that maps tags to records. Each slot
+// holds a tag in its upper 32 bits and a ref, which locates the record, in its
+// lower 32 bits. The home slot depends only on the tag, so resizing and
+// deleting do not read any record. An empty slot is 0, so tags are never 0.
 type index struct {
-	addr  slotsAddr // of slots
+	addr  slotsAddr // address of slots, for prefetching
 	slots []uint64
 	n     int
 }
@@ -18,17 +19,18 @@ func (x *index) home(tag uint32) int { return homeOf(tag, len(x.slots)) }
 
 func homeOf(tag uint32, slots int) int { return int(uint64(tag) * uint64(slots) >> 32) }
 
-// use makes it an empty index with these slots, which are zero.
+// reset empties the index and makes it use slots, which must be zeroed.
 func (x *index) reset(slots []uint64) {
 	x.slots, x.n = slots, 0
 	x.addr.set(slots)
 }
 
-// full says whether the next add needs a larger table.
+// full reports whether the table must grow before the next add.
 func (x *index) full() bool { return x.n >= len(x.slots)-len(x.slots)/5 }
 
-// grown is the length of the next larger table. Lengths go 2, 3, 4, 6, 8, 12 ... times minSlots/2, which the allocator
-// serves without waste.
+// nextSize returns the next larger table length. Lengths follow the sequence 2,
+// 3, 4, 6, 8, 12, ... times minSlots/2, which matches the allocator's size
+// classes.
 func (x *index) nextSize() int {
 	n := len(x.slots)
 	switch {
@@ -41,7 +43,8 @@ func (x *index) nextSize() int {
 	}
 }
 
-// resize moves the index to a table of the given length, which suffices.
+// resize rehashes the index into a table of the given length, which must be
+// large enough.
 func (x *index) resize(length int) {
 	old := x.slots
 	x.reset(make([]uint64, length))
@@ -63,7 +66,7 @@ func (x *index) add(tag, ref uint32) {
 	x.n++
 }
 
-// find returns the slot that holds exactly tag and ref, or -1.
+// find returns the slot that holds both tag and ref, or -1 if there is none.
 func (x *index) find(tag, ref uint32) int {
 	if len(x.slots) == 0 {
 		return -1
@@ -82,7 +85,7 @@ func (x *index) find(tag, ref uint32) int {
 	}
 }
 
-// count returns how many slots have a tag.
+// count returns the number of slots with the given tag.
 func (x *index) count(tag uint32) (n int) {
 	if len(x.slots) == 0 {
 		return 0
@@ -98,12 +101,13 @@ func (x *index) count(tag uint32) (n int) {
 	return n
 }
 
-// set gives slot i another ref.
+// set replaces the ref in slot i.
 func (x *index) set(i int, ref uint32) {
 	x.slots[i] = x.slots[i]&^(1<<32-1) | uint64(ref)
 }
 
-// remove empties slot i and closes the gap (Knuth, The Art of Computer Programming, volume 3, algorithm 6.4R).
+// remove empties slot i and shifts later slots back to close the gap (Knuth,
+// The Art of Computer Programming, vol. 3, Algorithm 6.4R).
 func (x *index) remove(i int) {
 	n := len(x.slots)
 	for j := i; ; {

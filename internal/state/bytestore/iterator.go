@@ -5,26 +5,33 @@ import (
 	"slices"
 )
 
-// Iterator goes through the entries of one shard. It holds no lock between calls, may be kept as long as one likes, and is
-// for one goroutine at a time.
+// An Iterator iterates over the entries of one shard. It holds no lock between
+// calls and may be kept indefinitely. It is not safe for concurrent use.
 //
-// An entry that is in the Store from before the first call of Next to after the last is shown at least once, as it is at
-// that moment; one that came, went or was replaced meanwhile may be shown or not. Expired entries are left
-// out. Hot entries come first, by Heat, as far as they are gathered at once: a shard of up to 65,536 entries is,
-// greater ones are gone through in several rounds. Iteration costs what the shard holds (with a great many shards in
-// a small Store a few shards together), and a visit to each segment that holds some of it.
+// An entry that is in the Store for the whole iteration is returned at least
+// once, with its value at that time. An entry that is added, removed or
+// replaced during the iteration may or may not be returned. Expired entries are
+// skipped. Entries are collected in batches of about 65,536, and each batch is
+// returned in descending order of Frequency.
+//
+// The cost is proportional to the size of the shard plus the number of segments
+// that contain its entries. In a small Store with many shards, several shards
+// share a chain, and the cost is proportional to their combined size.
 type Iterator struct {
-	s          *Store
-	shard      uint16
-	segment    int // next to gather from
-	found      []candidate
-	next       int // in found
-	duplicates int // entries of the same tag already shown, when found[next] had moved
+	s       *Store
+	shard   uint16
+	segment int // next segment to collect entries from
+	found   []candidate
+	next    int // index of the next candidate in found
+	// duplicates is the number of entries with the tag of found[next] that have
+	// already been returned. It is used only if that record has moved.
+	duplicates int
 	entry      Entry
 	buf        []byte
 }
 
-// sighting is an entry seen while gathering.
+// A candidate is the location of a record at the time it was collected by
+// gather.
 type candidate struct {
 	segment   uint32
 	tag       uint32
@@ -39,7 +46,7 @@ func (s *Store) Iterate(shard uint16) *Iterator {
 	return &Iterator{s: s, shard: s.shard(shard)}
 }
 
-// Next goes on to the next entry and says whether there is one.
+// Next advances to the next entry and reports whether there is one.
 func (it *Iterator) Next() bool {
 	for {
 		for it.next < len(it.found) {
@@ -59,10 +66,12 @@ func (it *Iterator) Next() bool {
 	}
 }
 
-// Entry returns the current entry. Its slices are valid until the next call of Next.
+// Entry returns the current entry. Its slices are valid until the next call to
+// Next.
 func (it *Iterator) Entry() Entry { return it.entry }
 
-// gather notes what the next segments hold of the shard.
+// gather collects the next batch of candidates and reports whether it found
+// any.
 func (it *Iterator) gather() bool {
 	s := it.s
 	it.found, it.next, it.duplicates = it.found[:0], 0, 0
@@ -82,8 +91,9 @@ func (it *Iterator) gather() bool {
 	return len(it.found) > 0
 }
 
-// show copies out the entry that was sighted, if it is still there, and says whether there may be more to show for the
-// sighting.
+// load makes the candidate's entry the current entry if it still exists. It
+// reports whether it loaded an entry, and whether it must be called again for
+// the same candidate.
 func (it *Iterator) load(e candidate) (loaded, more bool) {
 	g, tag := &it.s.segments[e.segment], e.tag
 	g.mu.Lock()
@@ -95,7 +105,8 @@ func (it *Iterator) load(e candidate) (loaded, more bool) {
 			}
 		}
 	}
-	// It has moved or gone: show all entries of its tag, which are few, one at a call.
+	// The record has moved or was removed. Return every entry with the same
+	// tag, one per call. There are only a few.
 	n := 0
 	x := &g.index
 	if len(x.slots) == 0 {
@@ -124,7 +135,7 @@ func (it *Iterator) setEntry(g *segment, r record, ref uint32) bool {
 	}
 	it.entry = g.entry(r, int(ref>>31))
 	if r.external() {
-		return true // extents do not change
+		return true // extents are immutable and need no copy
 	}
 	it.buf = append(append(it.buf[:0], it.entry.Bytes...), it.entry.Value...)
 	n := len(it.entry.Bytes)
@@ -132,9 +143,13 @@ func (it *Iterator) setEntry(g *segment, r record, ref uint32) bool {
 	return true
 }
 
-// RemoveIf removes the entries of a shard for which f returns true, and returns how many. f runs with a lock held: it
-// must be quick, must not call the Store, and may see an entry more than once; the entry's slices are valid until it
-// returns. Entries stored meanwhile may be seen or not. Expired entries are seen too.
+// RemoveIf removes the entries of a shard for which f returns true, and returns
+// the number removed. Expired entries are included, and concurrently stored
+// entries may or may not be.
+//
+// The function f runs with a lock held, so it must be fast and must not call
+// the Store. It may be called more than once for an entry, and must not retain
+// the entry's slices.
 func (s *Store) RemoveIf(shard uint16, f func(e Entry) bool) (removed int) {
 	shard = s.shard(shard)
 	for i := s.shardBitmap.next(shard, 0); i < len(s.segments); i = s.shardBitmap.next(shard, i+1) {
@@ -150,7 +165,8 @@ func (s *Store) RemoveIf(shard uint16, f func(e Entry) bool) (removed int) {
 	return removed
 }
 
-// Visit calls f for the entries of a shard, as RemoveIf does, and removes none.
+// Visit calls f for each entry of a shard. The rules for f are the same as in
+// RemoveIf.
 func (s *Store) Visit(shard uint16, f func(e Entry)) {
 	s.RemoveIf(shard, func(e Entry) bool {
 		f(e)
@@ -158,34 +174,43 @@ func (s *Store) Visit(shard uint16, f func(e Entry)) {
 	})
 }
 
-// DropShard removes all entries of a shard and returns how many there were. Those stored meanwhile may stay.
+// DropShard removes all entries of a shard and returns the number removed.
+// Concurrently stored entries may remain.
 func (s *Store) DropShard(shard uint16) int {
 	return s.RemoveIf(shard, nil)
 }
 
-// Clear removes all entries of one space from a shard and returns how many there were. Those stored meanwhile may stay.
+// Clear removes all entries of one namespace from a shard and returns the
+// number removed. Concurrently stored entries may remain.
 func (s *Store) Clear(shard uint16, ns uint32) int {
 	return s.RemoveIf(shard, func(e Entry) bool { return e.Namespace == ns })
 }
 
 const (
-	walkSteps  = 1024 // records gone by under one hold of the lock
-	walkRounds = 4    // after which the lock is held to the end
+	walkSteps  = 1024 // records visited per lock acquisition
+	walkRounds = 4    // round in which walk stops releasing the lock
 )
 
-// walk calls visit, with the lock held, for every live record of a shard. It lets go of the lock now and then. Records
-// may move to the head of a ring meanwhile, so it comes back for what was appended since it began, until it has seen
-// that without letting go; a record that stays in the segment is therefore seen at least once.
+// walk calls visit, with the segment's lock held, for every live record of a
+// shard. It releases the lock periodically, and records may move to the head of
+// a ring in the meantime. It therefore walks the newly appended records again
+// until it completes a round without releasing the lock. Every record that
+// remains in the segment is visited at least once.
 func (g *segment) walk(s *Store, shard uint16, visit func(r record, ref uint32)) {
-	var seen [2]uint64 // positions below it were seen in an earlier round
+	// seen holds, for each ring, the position below which all records were
+	// visited in an earlier round.
+	var seen [2]uint64
 	for round, done := 1, false; !done; round++ {
 		done = g.walkOnce(s, shard, &seen, round >= walkRounds, visit)
 	}
 }
 
-// walkOnce visits what lies at seen or above, and sets seen for the next round. It returns whether it held the lock
-// all the time.
-func (g *segment) walkOnce(s *Store, shard uint16, seen *[2]uint64, hold bool, visit func(r record, ref uint32)) bool {
+// walkOnce visits the records at or above the positions in seen, and advances
+// seen for the next round. It reports whether it held the lock throughout,
+// which is guaranteed if hold is true.
+func (g *segment) walkOnce(
+	s *Store, shard uint16, seen *[2]uint64, hold bool, visit func(r record, ref uint32),
+) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	top := [2]uint64{g.rings[small].head, g.rings[main].head}

@@ -40,7 +40,7 @@ func TestIterateHotFirst(t *testing.T) {
 	require.Zero(t, it.Entry())
 }
 
-// Reads make an entry hot, and hot entries survive a scan.
+// Reads raise an entry's frequency, and frequently read entries survive a scan.
 func TestFrequency(t *testing.T) {
 	s := New(Options{MaxBytes: 256 << 10})
 	for i := range 40_000 {
@@ -63,7 +63,8 @@ func TestFrequency(t *testing.T) {
 	check(t, s)
 }
 
-// What stays in the store is shown, whatever else comes, goes and moves meanwhile.
+// An iterator returns every entry that remains in the Store, even while other
+// goroutines add, evict and move entries.
 func TestIterateUnderWrites(t *testing.T) {
 	s := New(Options{MaxBytes: 1 << 20, Shards: 2})
 	const stay = 2000
@@ -81,7 +82,9 @@ func TestIterateUnderWrites(t *testing.T) {
 				default:
 				}
 				_ = s.Put(inShard(uint16(i%2), 10_000+w*1_000_000+i), Meta{}, make([]byte, 100))
-				for j := range 3 { // keep them hot, so that they move and none leaves
+				// Keep the entries hot, so that they are moved rather than
+				// evicted.
+				for j := range 3 {
 					s.TouchHash(inShard(1, (i*3+j)%stay).Hash)
 				}
 			}
@@ -97,7 +100,7 @@ func TestIterateUnderWrites(t *testing.T) {
 			k := inShard(1, i)
 			if !seen[k.Name] {
 				if s.Stat(k).Exists {
-					require.Fail(t, "not shown", "%s in round %d", k.Name, round)
+					require.Fail(t, "iterator skipped an entry", "%s in round %d", k.Name, round)
 				}
 				gone++
 				require.NoError(t, s.Put(k, Meta{Frequency: MaxFrequency}, fmt.Append(nil, i)))
@@ -117,7 +120,8 @@ func TestIterateUnderWrites(t *testing.T) {
 	check(t, s)
 }
 
-// A walk sees all that stays, though records move to the head of the ring behind its back.
+// A walk visits every record, even while records are concurrently moved to the
+// head of the ring.
 func TestWalkWhileMoving(t *testing.T) {
 	s := New(Options{MaxBytes: 16 << 20, Segments: 1})
 	const entries = 20_000
@@ -152,7 +156,8 @@ func TestWalkWhileMoving(t *testing.T) {
 	check(t, s)
 }
 
-// Shards are found again after the layout changed, also by an iterator begun before.
+// An iterator that was started before a layout change still returns all entries
+// of its shard.
 func TestIterateAcrossRelayout(t *testing.T) {
 	s := New(Options{MaxBytes: 1 << 20, Shards: 64, Segments: 4})
 	for i := range 2000 {
@@ -171,7 +176,7 @@ func TestIterateAcrossRelayout(t *testing.T) {
 	s.SetMaxBytes(1 << 30)
 	for i := range heads {
 		for ring, head := range heads[i] {
-			require.GreaterOrEqual(t, s.segments[i].rings[ring].tail, head, "an old position must not come again")
+			require.GreaterOrEqual(t, s.segments[i].rings[ring].tail, head, "positions must not be reused")
 		}
 	}
 	require.NotEqual(t, newLayout(&s.geometry, 1<<20).blockBytes, s.layout.Load().blockBytes)

@@ -6,21 +6,25 @@ import (
 	"sync/atomic"
 )
 
-// The keys of a Store may be chosen by an attacker who wants it to be slow, and a caller's hash may
-// be one of which it is easy to find keys with equal hashes, or with hashes that are near each
-// other. So where a record is depends on secrets of the Store. A keyed permutation of the hash
-// gives the first place of a key: a segment and a tag in its index. When sameTag others have the
-// same first place, or once had, the key goes to its second place, which a keyed hash of the key
-// itself gives. Of crowds it is known by the hash alone that second places have to be looked at,
-// and are looked at first.
+// An attacker may choose keys to slow the Store down, and the caller's hash
+// function may make it easy to find keys with equal or similar hashes. The
+// location of a record therefore depends on secret seeds.
+//
+// A key's primary location, which consists of a segment and a tag in that
+// segment's index, is a keyed permutation of Key.Hash. If maxPerTag other keys
+// have, or once had, the same primary location, the key is stored at its
+// secondary location, which is a keyed hash of the key's name. Each segment's
+// overflowBits record the hashes that have overflowed. For those hashes, the
+// secondary location is searched first.
 
-// sameTag is how many records an index has by the same first tag.
+// maxPerTag is the maximum number of records in an index that share a primary
+// tag.
 const maxPerTag = 2
 
-// seeds are the secrets of a Store.
+// seeds holds the random hash seeds of a Store.
 type seeds struct {
 	xor    uint64
-	factor uint64 // odd
+	factor uint64 // must be odd
 	keys   maphash.Seed
 }
 
@@ -28,7 +32,8 @@ func newSeeds() seeds {
 	return seeds{xor: rand.Uint64(), factor: rand.Uint64() | 1, keys: maphash.MakeSeed()}
 }
 
-// mix spreads a caller's hash: the finalizer of splitmix64, with a key in place of its first constant.
+// mix scrambles a caller-supplied hash. It is the splitmix64 finalizer with a
+// secret factor in place of the first constant.
 func (s *seeds) mix(h uint64) uint64 {
 	h ^= s.xor
 	h = (h ^ h>>30) * s.factor
@@ -36,10 +41,10 @@ func (s *seeds) mix(h uint64) uint64 {
 	return h ^ h>>31
 }
 
-// tagOf returns the tag that belongs to a mixed hash. A tag is not 0.
+// tagOf returns the index tag for a mixed hash. The result is never 0.
 func tagOf(h uint64) uint32 { return max(uint32(h), 1) }
 
-// mixKey is what takes the place of a mixed hash for the second place of a key.
+// mixKey returns the mixed hash that determines the secondary location of k.
 func (s *seeds) mixKey(k *Key) uint64 {
 	var h uint64
 	if k.Name != "" {
@@ -50,8 +55,10 @@ func (s *seeds) mixKey(k *Key) uint64 {
 	return s.mix(h + uint64(k.Namespace)*0x9e3779b97f4a7c15)
 }
 
-// crowds tells of which hashes of a segment keys may be at their second places: one of its bits belongs to a hash. They are
-// set with the segment's lock held, for good, and may be read without.
+// overflowBits is a per-segment bitmap, indexed by mixed hash, in which a set
+// bit means that keys with that hash may be at their secondary locations. Bits
+// are set under the segment's lock and are never cleared. They may be read
+// without the lock.
 type overflowBits [4]atomic.Uint64
 
 func (c *overflowBits) bit(h uint64) (word *atomic.Uint64, bit uint64) {
@@ -68,7 +75,8 @@ func (c *overflowBits) set(h uint64) {
 	w.Or(1 << bit)
 }
 
-// locate returns the segment of a key, locked, and the slot and record that are there, or -1.
+// locate finds k and returns its segment, index slot and record. The slot is -1
+// if k is absent. The segment is returned locked in either case.
 func (s *Store) locate(k *Key) (*segment, int, record) {
 	h := s.mix(k.Hash)
 	g := s.segment(h)
@@ -80,7 +88,9 @@ func (s *Store) locate(k *Key) (*segment, int, record) {
 		}
 		g.mu.Unlock()
 	}
-	// A key that is at neither place when that is looked at was absent in between: it never goes from one to the other.
+	// The two locations need not be checked atomically. A key never moves
+	// between them, so if both lookups miss, the key was absent at some point
+	// in between.
 	h2 := s.mixKey(k)
 	g2 := s.segment(h2)
 	g2.mu.Lock()
@@ -93,8 +103,10 @@ func (s *Store) locate(k *Key) (*segment, int, record) {
 	return g, slot, r
 }
 
-// lock locks the segment where the key is, or is to be, which it returns first, and another one as well where both places
-// of an absent key must not change.
+// lock locks and returns the segment in which the key is stored or will be
+// stored. If the key is absent and its two locations are in different segments,
+// lock also locks and returns the other segment, so that the key cannot be
+// inserted there concurrently.
 func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	h := s.mix(d.key.Hash)
 	g := s.segment(h)
@@ -122,7 +134,8 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 		}
 		return g, nil
 	}
-	// Two locks are taken in the order of the segments. Meanwhile the key may have come.
+	// Acquire both locks in segment order to avoid deadlock. Then repeat the
+	// lookups, because the key may have been inserted in the meantime.
 	g2.mu.Unlock()
 	first, last := g, g2
 	if g.id > g2.id {
@@ -142,7 +155,7 @@ func (d *pendingPut) lock(s *Store) (in, other *segment) {
 	return g2, g
 }
 
-// unlock undoes draft.lock.
+// unlock releases the locks acquired by pendingPut.lock.
 func unlock(in, other *segment) {
 	in.mu.Unlock()
 	if other != nil {

@@ -12,7 +12,8 @@ import (
 
 var bigMemory = flag.Bool("bigmemory", false, "measure overhead and GC with 5 million entries")
 
-// BenchmarkMemory reports the bytes beyond key and value that an entry takes, and the time of one garbage collection.
+// BenchmarkMemory reports the memory overhead per entry and the duration of one
+// garbage collection.
 func BenchmarkMemory(b *testing.B) {
 	if !*bigMemory {
 		b.Skip("needs -bigmemory")

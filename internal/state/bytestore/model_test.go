@@ -2,9 +2,11 @@ package bytestore
 
 import "container/list"
 
-// Textbook models of replacement policies over keys of equal size, to compare hit ratios with.
+// This file contains reference implementations of eviction policies for equally
+// sized entries. They serve as baselines for hit ratios.
 
-// model is a cache of uint64 keys: access returns whether the key was there and makes it be there.
+// A model is a cache of uint64 keys. Its access method reports whether the key
+// was cached, and inserts the key on a miss.
 type model interface {
 	access(k uint64) bool
 }
@@ -34,7 +36,7 @@ func (m *lruModel) access(k uint64) bool {
 	return false
 }
 
-// s3Model is S3-FIFO as in algorithm 1 of the paper.
+// s3Model implements S3-FIFO as given in Algorithm 1 of Yang et al., SOSP 2023.
 type s3Model struct {
 	smallCap, mainCap, ghostCap int
 	small, main, ghost          *list.List
@@ -118,8 +120,9 @@ func (m *s3Model) evictMain() {
 	}
 }
 
-// tinyModel is W-TinyLFU: a window of 1 %, a main part of segmented LRU, and admission by a count-min sketch (Einziger,
-// Friedman, Manes: TinyLFU, ACM TOS 2017).
+// tinyModel implements W-TinyLFU with a 1% window, a segmented LRU main area,
+// and admission by a count-min sketch (Einziger, Friedman and Manes, "TinyLFU",
+// ACM TOS 2017).
 type tinyModel struct {
 	windowCap, probationCap, protectedCap int
 	lists                                 [3]*list.List // window, probation, protected

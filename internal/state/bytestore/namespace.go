@@ -5,15 +5,18 @@ import (
 	"sync/atomic"
 )
 
-// spaceCounts are the counts of one space in one segment. They are guarded by the segment's lock.
+// namespaceCounts holds the statistics of one namespace in one segment. It is
+// guarded by the segment's lock.
 type namespaceCounts struct {
 	id          uint32
 	entries     int64
 	bytes       int64
 	evictions   uint64
 	expirations uint64
-	limit       *namespaceLimit // nil: none
-	hand        [2]uint64       // positions in the rings where the search for victims goes on
+	limit       *namespaceLimit // nil if the namespace has no limit
+	// hand is the position in each ring at which evictNamespace resumes its
+	// scan.
+	hand [2]uint64
 }
 
 func (c *namespaceCounts) add(entries, bytes int64) {
@@ -24,22 +27,27 @@ func (c *namespaceCounts) add(entries, bytes int64) {
 	}
 }
 
-// spaceLimit is the limit of one space in the whole store.
+// A namespaceLimit holds the memory limit and memory use of one namespace
+// across the whole Store.
 type namespaceLimit struct {
 	max   atomic.Int64
-	bytes atomic.Int64 // held by the space, in all segments
+	bytes atomic.Int64 // memory used in all segments
 }
 
-// spaceTable holds the counts of all spaces seen in a segment.
+// A namespaceTable holds the statistics of every namespace that has been used
+// in a segment.
 type namespaceTable struct {
 	list      []namespaceCounts
 	indexByID map[uint32]int
 	last      int
 
-	removedEvictions, removedExpirations uint64 // of spaces that were forgotten
+	// removedEvictions and removedExpirations accumulate the counts of
+	// namespaces that were removed from the table.
+	removedEvictions, removedExpirations uint64
 }
 
-// lookup returns the counts of a space, nil if it was never seen.
+// lookup returns the statistics of a namespace, or nil if the namespace is not
+// in the table.
 func (t *namespaceTable) lookup(id uint32) *namespaceCounts {
 	if t.last < len(t.list) && t.list[t.last].id == id {
 		return &t.list[t.last]
@@ -52,7 +60,8 @@ func (t *namespaceTable) lookup(id uint32) *namespaceCounts {
 	return &t.list[i]
 }
 
-// of returns the counts of a space, which it adds if need be. They are valid until the next call.
+// getOrCreate returns the statistics of a namespace, adding the namespace to
+// the table if necessary. The result is valid until the next call.
 func (t *namespaceTable) getOrCreate(s *Store, id uint32) *namespaceCounts {
 	if c := t.lookup(id); c != nil {
 		return c
@@ -66,7 +75,7 @@ func (t *namespaceTable) getOrCreate(s *Store, id uint32) *namespaceCounts {
 	return &t.list[t.last]
 }
 
-// forget removes the counts of a space that has no entries.
+// remove deletes a namespace from the table, unless it still has entries.
 func (t *namespaceTable) remove(id uint32) {
 	i, ok := t.indexByID[id]
 	if !ok || t.list[i].entries != 0 {
@@ -83,8 +92,9 @@ func (t *namespaceTable) remove(id uint32) {
 	t.last = 0
 }
 
-// ForgetSpace frees what is kept of a space that has no entries, its limit and its counts. The evictions and expirations
-// of it still count for the store. The space can be used again.
+// RemoveNamespace discards the limit and statistics of an empty namespace. Its
+// evictions and expirations remain included in Stats. The namespace ID may be
+// used again.
 func (s *Store) RemoveNamespace(ns uint32) {
 	s.limitMu.Lock()
 	defer s.limitMu.Unlock()
@@ -101,16 +111,19 @@ func (s *Store) RemoveNamespace(ns uint32) {
 	}
 }
 
-// SpaceStats describe one space. All but MaxBytes are sums over the segments, taken one after the other.
+// NamespaceStats holds the statistics of one namespace. The counters are summed
+// segment by segment, so they are not an atomic snapshot.
 type NamespaceStats struct {
-	Entries     int64
-	Bytes       int64 // records with their share of the index, expired ones that still are in place included
-	MaxBytes    int64 // limit of the space; 0: none
+	Entries int64
+	// Bytes is the size of the namespace's records and their share of the
+	// index, including expired records that have not been reclaimed.
+	Bytes       int64
+	MaxBytes    int64 // memory limit, or 0 if there is none
 	Evictions   uint64
 	Expirations uint64
 }
 
-// SpaceStats returns the counts of a space.
+// NamespaceStats returns the statistics of a namespace.
 func (s *Store) NamespaceStats(ns uint32) NamespaceStats {
 	var st NamespaceStats
 	for i := range s.segments {
@@ -128,7 +141,7 @@ func (s *Store) NamespaceStats(ns uint32) NamespaceStats {
 	return st
 }
 
-// SpaceLimit returns the limit of a space. 0: it has none.
+// NamespaceLimit returns the memory limit of a namespace, or 0 if it has none.
 func (s *Store) NamespaceLimit(ns uint32) int64 {
 	if l := s.limitOf(ns); l != nil {
 		return l.max.Load()
@@ -136,12 +149,16 @@ func (s *Store) NamespaceLimit(ns uint32) int64 {
 	return 0
 }
 
-// SetSpaceLimit bounds the bytes of one space within the bound of the whole store; 0 takes the limit away. A space
-// above its limit is brought below it before SetSpaceLimit returns. From then on a Put into it first evicts others of
-// the same space, those that were not read first. It finds them by walking over the records of all spaces in a segment, so
-// that a Put into a space at its limit costs as many steps as there are records for each one of that space: cheap
-// for a space that holds a good part of the store, some microseconds for one that holds a hundredth. Puts under way at
-// the same time may exceed the limit by their entries until they return.
+// SetNamespaceLimit sets the memory limit of one namespace, which applies in
+// addition to the limit of the Store. A maxBytes of 0 removes the limit. Excess
+// entries are evicted before SetNamespaceLimit returns.
+//
+// A Put into a namespace at its limit first evicts other entries of that
+// namespace, preferring unread entries. It finds them by scanning the records
+// of all namespaces in a segment, so its cost is inversely proportional to the
+// namespace's share of the Store. The cost is negligible for a large share, and
+// a few microseconds for a share of 1%. Concurrent Puts may exceed the limit by
+// the size of their entries until they return.
 func (s *Store) SetNamespaceLimit(ns uint32, maxBytes int64) {
 	s.limitMu.Lock()
 	defer s.limitMu.Unlock()
@@ -174,14 +191,17 @@ func (s *Store) SetNamespaceLimit(ns uint32, maxBytes int64) {
 	s.trimNamespace(ns, l, nil, 0)
 }
 
-// IsCheap reports whether to put an entry of n bytes into a space takes no more than some microseconds: neither has the store
-// just got a smaller bound, nor are entries of that space alone to be found, which may be far between others.
+// CanPutQuickly reports whether an entry of n bytes can be stored in a
+// namespace within a few microseconds. It returns false if the Store is still
+// above a recently lowered limit, or if the namespace is at its own limit,
+// which requires a possibly long scan for entries to evict.
 func (s *Store) CanPutQuickly(ns uint32, n int) bool {
 	l := s.limitOf(ns)
-	return s.used.Load() <= s.limit.Load() && (l == nil || l.max.Load() == 0 || l.bytes.Load()+int64(n) <= l.max.Load())
+	return s.used.Load() <= s.limit.Load() &&
+		(l == nil || l.max.Load() == 0 || l.bytes.Load()+int64(n) <= l.max.Load())
 }
 
-// limitOf returns the limit of a space, nil if it never had one.
+// limitOf returns the limit of a namespace, or nil if no limit was ever set.
 func (s *Store) limitOf(ns uint32) *namespaceLimit {
 	m := s.limits.Load()
 	if m == nil {
@@ -190,7 +210,9 @@ func (s *Store) limitOf(ns uint32) *namespaceLimit {
 	return (*m)[ns]
 }
 
-// makeRoom evicts from a space so that n more bytes fit in its limit. The entry is for the given segment.
+// makeRoom evicts entries of a namespace until n more bytes fit within its
+// limit. The segment g is the destination of the new entry. It returns
+// ErrTooLarge if n exceeds the limit.
 func (s *Store) makeRoom(ns uint32, l *namespaceLimit, g *segment, n int64) error {
 	if limit := l.max.Load(); limit > 0 && n > limit {
 		return ErrTooLarge
@@ -199,8 +221,9 @@ func (s *Store) makeRoom(ns uint32, l *namespaceLimit, g *segment, n int64) erro
 	return nil
 }
 
-// trimSpace evicts from a space until n more bytes fit in its limit, first in the given segment if it has its share of
-// the space.
+// trimNamespace evicts entries of a namespace until n more bytes fit within its
+// limit. It prefers to evict from g, which may be nil, as long as g holds at
+// least its fair share of the namespace.
 func (s *Store) trimNamespace(ns uint32, l *namespaceLimit, g *segment, n int64) {
 	for idle := 0; idle < 2; {
 		limit := l.max.Load()
@@ -219,7 +242,8 @@ func (s *Store) trimNamespace(ns uint32, l *namespaceLimit, g *segment, n int64)
 	}
 }
 
-// yieldSpace takes the lock and evicts from a space. It returns whether it got anywhere.
+// lockAndEvictNamespace locks the segment and tries to evict want bytes of a
+// namespace. It reports whether it made progress.
 func (g *segment) lockAndEvictNamespace(s *Store, ns uint32, want int64) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -228,7 +252,9 @@ func (g *segment) lockAndEvictNamespace(s *Store, ns uint32, want int64) bool {
 	return progress
 }
 
-// richest returns the segment that holds the most bytes of a space, or g if that holds at least fair.
+// fullestForNamespace returns g if g holds at least fair bytes of the
+// namespace. Otherwise it returns the segment that holds the most bytes of the
+// namespace, or nil if the namespace is empty.
 func (s *Store) fullestForNamespace(ns uint32, g *segment, fair int64) *segment {
 	if g != nil {
 		g.mu.Lock()
@@ -252,8 +278,10 @@ func (s *Store) fullestForNamespace(ns uint32, g *segment, fair int64) *segment 
 	return best
 }
 
-// evictSpace evicts entries of one space until want bytes of it are gone or a good many records were looked at. It
-// returns the bytes given back to the store, which are those of extents only, and whether it got anywhere.
+// evictNamespace evicts entries of one namespace until it has removed want
+// bytes or examined namespaceEvictSteps records. It returns the number of bytes
+// freed and reports whether it made progress. Only extents are freed
+// immediately, because dead records remain in their blocks.
 func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, progress bool) {
 	c := g.namespaces.lookup(ns)
 	if c == nil || c.entries == 0 {
@@ -261,7 +289,8 @@ func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, 
 	}
 	goal := c.bytes - want
 	for step := 0; step < namespaceEvictSteps && c.entries > 0 && c.bytes > goal; {
-		// The small ring is gone through as long as it has more than its part of the store, as in an ordinary eviction.
+		// As in ordinary eviction, scan the small ring while it exceeds its
+		// target size.
 		from := g.victimRing(s)
 		if from < 0 {
 			break
@@ -287,7 +316,7 @@ func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, 
 				pos = r.next(g.layout, pos)
 			}
 			if r.empty() || pos >= r.head {
-				pos = 0 // begin again at the tail
+				pos = 0 // wrap around to the tail
 			}
 			c.hand[from] = pos
 			if moved {
@@ -299,5 +328,6 @@ func (g *segment) evictNamespace(s *Store, ns uint32, want int64) (freed int64, 
 	return freed, true
 }
 
-// spaceSteps bounds the records looked at under one hold of the lock.
+// namespaceEvictSteps is the maximum number of records that evictNamespace
+// examines per lock acquisition.
 const namespaceEvictSteps = 4096

@@ -27,12 +27,12 @@ func TestNamespaceLimit(t *testing.T) {
 	require.LessOrEqual(t, st.Bytes, int64(limit))
 	require.Greater(t, st.Bytes, int64(limit*9/10))
 	require.EqualValues(t, 20_000-st.Entries, st.Evictions)
-	require.EqualValues(t, 20_000, s.NamespaceStats(2).Entries, "others are left alone")
+	require.EqualValues(t, 20_000, s.NamespaceStats(2).Entries, "other namespaces must not be affected")
 	check(t, s)
-	require.False(t, s.CanPutQuickly(1, limit/10), "others of the space have to go for it")
+	require.False(t, s.CanPutQuickly(1, limit/10), "the put would have to evict from the namespace")
 	require.True(t, s.CanPutQuickly(2, limit/10))
 
-	// A few keys that are read stay among many that are not.
+	// A few frequently read keys survive among many unread keys.
 	for i := range 20_000 {
 		require.NoError(t, s.Put(inNamespace(1, 100_000+i), Meta{}, value))
 		if i%10 == 0 {
@@ -67,7 +67,8 @@ func TestNamespaceLimit(t *testing.T) {
 	check(t, s)
 }
 
-// A space with few entries among many others, in a store of many segments.
+// A limit is enforced for a namespace whose few entries are scattered over a
+// large Store with many segments.
 func TestNamespaceLimitFewEntries(t *testing.T) {
 	s := New(Options{MaxBytes: 64 << 20})
 	for i := range 100_000 {

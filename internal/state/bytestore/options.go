@@ -7,63 +7,77 @@ import (
 )
 
 const (
-	// DefaultMaxBytes is the bound of a Store when its Options name none.
+	// DefaultMaxBytes is the memory limit used when Options.MaxBytes is zero.
 	DefaultMaxBytes = 64 << 20
-	// MinMaxBytes is the least bound of a Store; a smaller one is raised to it.
+	// MinMaxBytes is the minimum memory limit. Smaller limits are raised to
+	// this value.
 	MinMaxBytes = 8 << 10
-	// MaxKeyBytes is the greatest length of a key.
+	// MaxKeyBytes is the maximum length of a key.
 	MaxKeyBytes = 64 << 10
-	// MaxShards is the greatest number of shards.
+	// MaxShards is the maximum number of shards.
 	MaxShards = 1 << 16
-	// MaxSegments is the greatest number of segments.
+	// MaxSegments is the maximum number of segments.
 	MaxSegments = 1 << 10
 )
 
-// Options configure a Store. The zero value works.
+// Options configures a Store. The zero value selects the defaults.
 type Options struct {
-	// MaxBytes bounds the memory of the Store: records, index, ghosts and all else that grows with use. 0 means
-	// DefaultMaxBytes, less than MinMaxBytes means MinMaxBytes. Memory is taken as entries come, not at once. The
-	// fixed size of the Store itself (under 1 KiB for each segment, and a bit for each of its shards) comes on top.
+	// MaxBytes is the memory limit for the records, the index, the ghost tables
+	// and every other structure that grows with use. If zero, DefaultMaxBytes
+	// is used. Values below MinMaxBytes are raised to MinMaxBytes. Memory is
+	// allocated on demand. The limit excludes the Store's fixed overhead, which
+	// is under 1 KiB per segment plus one bit per shard and segment.
 	MaxBytes int64
 
-	// Shards is the number of shards that keys may name, 1 to MaxShards. 0 means 1.
+	// Shards is the number of shards, from 1 to MaxShards. If zero, there is
+	// one shard.
 	Shards int
 
-	// Segments is the number of independently locked parts, rounded up to a power of two and at most MaxSegments. 0
-	// means a number that suits MaxBytes: one for each MiB up to 64, more from 2 GiB on. It is fixed for the life of the Store.
+	// Segments is the number of independently locked partitions. It is rounded
+	// up to a power of two and capped at MaxSegments. If zero, the Store uses
+	// one segment per MiB of MaxBytes up to 64 segments, and more if MaxBytes
+	// exceeds 2 GiB. The number cannot be changed later.
 	Segments int
 
-	// Now is the clock that expiry is measured on: the time since some fixed moment, never negative (a negative
-	// time counts as 0). It is called often, from any goroutine and with a lock held; it must not call the Store. A
-	// clock that steps back lets entries live longer by that step, nothing worse. nil means the time since New.
+	// Now returns the current time for expiry, as the duration since an
+	// arbitrary fixed point. Negative results are treated as 0. If the clock
+	// steps backwards, entries merely live longer by the size of the step. If
+	// Now is nil, the time since New is used.
+	//
+	// Now is called frequently, from any goroutine and with a lock held. It
+	// must not call the Store.
 	Now func() time.Duration
 
-	// OnEvict is called for each entry that the Store drops on its own: to make room, or because it
-	// expired. It is not called for entries that are overwritten, deleted, or removed with their
-	// shard. It runs with the segment's lock held, before any caller can see that the entry is
-	// gone; it must be quick and must not call the Store. The entry's key and value are valid
-	// during the call only.
+	// OnEvict is called for each entry that the Store evicts or drops as
+	// expired. It is not called for entries that are overwritten, deleted or
+	// removed with their shard. It runs with the segment's lock held, before
+	// any caller can observe the removal, so it must be fast and must not call
+	// the Store. The entry's key and value are valid only during the call.
 	OnEvict func(e Entry, reason Reason)
 
-	// OnRenew is called with the Key.Hash of an entry that lives on because it was read (Meta.Idle), not at each read but
-	// when its expiry has moved by an eighth of Idle. It runs with the segment's lock held, as OnEvict does.
+	// OnRenew is called with an entry's Key.Hash when a read extends the
+	// entry's expiry (see Meta.Idle). The expiry moves in steps of at least an
+	// eighth of Idle, so most reads do not trigger a call. Like OnEvict, it
+	// runs with the segment's lock held.
 	OnRenew func(hash uint64)
 }
 
-// renewParts is in how many steps an entry that is read lives on.
+// renewSteps limits how often reads extend an entry's expiry. An extension must
+// be at least 1/renewSteps of the idle timeout.
 const renewSteps = 8
 
-// Reason says why an entry left the Store on its own.
+// A Reason indicates why the Store removed an entry.
 type Reason uint8
 
 const (
-	// Evicted entries made room for others.
+	// Evicted means that the entry was removed to free memory.
 	Evicted Reason = iota
-	// Expired entries had outlived their Expires when their turn came.
+	// Expired means that the entry had already expired when eviction reached
+	// it.
 	Expired
 )
 
-// String returns the reason's name.
+// String returns "evicted" or "expired".
 func (r Reason) String() string {
 	if r == Expired {
 		return "expired"
@@ -71,11 +85,11 @@ func (r Reason) String() string {
 	return "evicted"
 }
 
-// geometry is what follows from the options and never changes.
+// geometry holds the immutable parameters that are derived from Options.
 type geometry struct {
 	shards   int
 	segments int
-	segShift uint // a mixed hash shifted right by it gives the segment
+	segShift uint // right shift from mixed hash to segment index
 }
 
 func newGeometry(o Options) geometry {
@@ -91,7 +105,8 @@ func newGeometry(o Options) geometry {
 	return g
 }
 
-// bound turns a wanted MaxBytes into a legal one for this geometry.
+// clampMaxBytes returns the supported memory limit closest to n, or the default
+// limit if n is not positive.
 func (g *geometry) clampMaxBytes(n int64) int64 {
 	if n <= 0 {
 		n = DefaultMaxBytes
@@ -99,21 +114,25 @@ func (g *geometry) clampMaxBytes(n int64) int64 {
 	return min(max(n, MinMaxBytes), int64(g.segments)*maxSegmentBytes)
 }
 
-// shape is how a segment lays out its memory. It follows from the bound and changes when that does so by much.
+// A layout holds the block size and related parameters of a segment. It is
+// derived from the memory limit, and is replaced when the limit changes
+// substantially.
 type layout struct {
-	headMask   uint32 // chain heads - 1
-	blockShift uint   // log2 of units in a block
-	blockMask  uint64 // units in a block - 1
+	headMask   uint32 // number of chain heads minus 1
+	blockShift uint   // log2 of the units per block
+	blockMask  uint64 // units per block minus 1
 	blockBytes int
-	blockCost  int64 // bytes charged for a block: itself and its place in the table
-	inlineMax  int   // greatest record kept in a block, in bytes
-	poolMax    int   // free blocks kept by the Store for reuse
+	blockCost  int64 // block size plus blockOverhead
+	inlineMax  int   // largest record stored in a block, in bytes
+	poolMax    int   // maximum number of pooled free blocks
 }
 
 func newLayout(g *geometry, maxBytes int64) *layout {
 	var lay layout
 	share := maxBytes / int64(g.segments)
-	// Half empty blocks weigh against what each block costs beyond its records; and there are not to be too many.
+	// The square root balances the waste in partly filled blocks against the
+	// fixed overhead per block. The lower bound of share/256 limits the number
+	// of blocks.
 	block := int64(math.Sqrt(40 * float64(share)))
 	block = min(max(block, share/256, minBlockBytes), maxBlockBytes)
 	block = min(int64(1)<<(bits.Len64(uint64(block+block/3))-1), maxBlockBytes)
@@ -129,7 +148,8 @@ func newLayout(g *geometry, maxBytes int64) *layout {
 		lay.poolMax = max(g.segments/16, 1)
 	}
 
-	// Chain heads may take 1/64 of the segment; shards share chains beyond that.
+	// Chain heads may use up to 1/64 of the segment's memory. If that is not
+	// enough for one chain per shard, shards share chains.
 	heads := 1
 	for heads < g.shards && int64(heads)*2*8*64 <= share {
 		heads *= 2
@@ -138,19 +158,25 @@ func newLayout(g *geometry, maxBytes int64) *layout {
 	return &lay
 }
 
-// headBytes is what the chain heads of a segment take.
+// headBytes returns the memory used by the chain heads of one segment.
 func (lay *layout) headBytes() int64 { return 2 * heapBytes(4*int(lay.headMask+1)) }
 
-// reserve is the room that evictions in all segments at once may need before they free any, and the free blocks.
+// reserve returns the memory that is set aside from the limit. It covers the
+// pooled blocks and one block per segment, which eviction may allocate before
+// it frees any memory.
 func (lay *layout) reserve(segments int) int64 {
 	return int64(segments+lay.poolMax) * lay.blockCost
 }
 
 const (
-	unit            = 4   // records are placed at multiples of it
-	minBlockBytes   = 512 // of a block of records
-	maxBlockBytes   = 256 << 10
-	blockOverhead   = 48      // of the block table, which may be half empty
-	maxSegmentBytes = 6 << 30 // positions have 31 bits, in units of 4 bytes
+	unit          = 4 // record alignment in bytes
+	minBlockBytes = 512
+	maxBlockBytes = 256 << 10
+	// blockOverhead is the memory per block in a ring's block table, which may
+	// be half empty.
+	blockOverhead = 48
+	// maxSegmentBytes is limited by the 31-bit positions, which count 4-byte
+	// units.
+	maxSegmentBytes = 6 << 30
 	maxDuration     = time.Duration(math.MaxInt64)
 )

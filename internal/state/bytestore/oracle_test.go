@@ -15,13 +15,14 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// oracle drives a Store and a map side by side. Since OnEvict tells of every entry that leaves on its own, the map knows
-// exactly what the Store must hold.
+// An oracle applies the same operations to a Store and to a map. OnEvict
+// reports every eviction and expiry, so the map predicts the contents of the
+// Store exactly.
 type oracle struct {
 	t       testing.TB
 	s       *Store
 	now     time.Duration
-	mask    uint64 // of hashes: few bits make collisions
+	mask    uint64 // hash mask; fewer bits cause more collisions
 	names   int
 	maxSize int
 	entries map[string]*oracleEntry
@@ -41,7 +42,7 @@ func newOracle(t testing.TB, o Options, mask uint64, names, maxSize int) *oracle
 	o.OnEvict = func(e Entry, reason Reason) {
 		m.evicted++
 		h := m.entries[id(e.Key)]
-		require.NotNil(t, h, "an entry left that was not there")
+		require.NotNil(t, h, "OnEvict called for an unknown entry")
 		require.Equal(t, h.key.Hash, e.Hash)
 		require.Equal(t, h.key.Shard, e.Shard)
 		require.Equal(t, h.meta.Version, e.Version)
@@ -132,7 +133,8 @@ func (m *oracle) put(k Key, meta Meta, v []byte) {
 	m.entries[id(k)] = &oracleEntry{k, meta, v}
 }
 
-// read lets an entry live on that is read, in steps of one part in so many of its idle time.
+// read models the effect of a read on an entry's idle timeout. The expiry moves
+// only by at least 1/steps of the timeout, or by any amount if steps is 0.
 func (m *oracle) read(k Key, steps uint32) {
 	h := m.entries[id(k)]
 	if h == nil || h.meta.Idle == 0 || m.expired(h) {
@@ -174,7 +176,9 @@ func (m *oracle) step(rng *rand.Rand) {
 			require.Equal(t, ErrTooLarge, err)
 			return
 		}
-		h := m.entries[id(k)] // as it was when putIfNewer decided: evictions came before
+		// This is the entry that putIfNewer saw, because evictions happen
+		// before it decides.
+		h := m.entries[id(k)]
 		if h != nil {
 			require.Equal(t, h.meta.Version, found)
 			require.Equal(t, h.meta.Version.Compare(meta.Version) < 0, stored)
@@ -238,7 +242,8 @@ func (m *oracle) step(rng *rand.Rand) {
 		if h != nil {
 			require.Equal(t, m.expired(h), old.Expired)
 		}
-		if m.mask == math.MaxUint64 { // or others would be touched too
+		// With hash collisions, TouchHash would also affect other entries.
+		if m.mask == math.MaxUint64 {
 			require.Equal(t, h != nil && !m.expired(h), s.TouchHash(k.Hash))
 			m.read(k, 0)
 		}
@@ -252,7 +257,7 @@ func (m *oracle) step(rng *rand.Rand) {
 		m.bulkOp(rng, k)
 	}
 	if s.Bytes() > s.maxBytes.Load() {
-		require.Fail(t, "over the bound")
+		require.Fail(t, "memory limit exceeded")
 	}
 }
 
@@ -264,7 +269,8 @@ func (m *oracle) compare(k Key, ok bool, meta Meta, v []byte) {
 	}
 }
 
-// rare does what goes through much of the Store.
+// bulkOp occasionally runs an operation that affects a whole shard, a namespace
+// or the Store.
 func (m *oracle) bulkOp(rng *rand.Rand, k Key) {
 	t, s := m.t, m.s
 	if rng.IntN(20) != 0 {
@@ -369,7 +375,7 @@ func TestModel(t *testing.T) {
 	}
 }
 
-// FuzzStore lets the fuzzer choose the random numbers of the oracle.
+// FuzzStore runs the oracle with random numbers supplied by the fuzzer.
 func FuzzStore(f *testing.F) {
 	f.Add(uint64(1), uint16(0), []byte("any bytes will do, they choose the steps"))
 	f.Add(uint64(2), uint16(0xffff), bytes.Repeat([]byte{0, 200, 130, 7}, 400))
@@ -384,7 +390,8 @@ func FuzzStore(f *testing.F) {
 	})
 }
 
-// byteSource takes random numbers from data and goes on at random.
+// byteSource is a rand.Source that derives its numbers from data, and falls
+// back to rest when data is exhausted.
 type byteSource struct {
 	data []byte
 	rest rand.Source
@@ -396,5 +403,6 @@ func (s *byteSource) Uint64() uint64 {
 	}
 	n := uint64(s.data[0])
 	s.data = s.data[1:]
-	return n<<56 | n<<48 | n<<24 | n // the upper bits choose, the lower ones vary little
+	// Repeat the byte so that it affects both the high and the low bits.
+	return n<<56 | n<<48 | n<<24 | n
 }

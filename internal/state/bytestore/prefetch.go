@@ -7,24 +7,30 @@ import (
 	"github.com/peercache/peercache/internal/base/prefetch"
 )
 
-// Prefetch tells the Store that a key with this hash is about to be looked for. Most of that time is spent waiting for
-// memory, and a part of the wait is then over while the caller does something else. It takes no lock and changes nothing.
+// Prefetch starts loading the index slot for a key hash into the CPU cache.
+// Lookups are dominated by memory latency, so calling Prefetch early overlaps
+// part of that latency with other work. It takes no lock and does not modify
+// the Store.
 func (s *Store) Prefetch(hash uint64) {
 	h := s.mix(hash)
 	prefetch.ToRead(s.segment(h).index.addr.home(tagOf(h)))
 }
 
-// prefetch loads the cache lines after the head of a record. They hold the key and the value of a small record.
+// prefetch prefetches the cache lines after the record's header, which hold the
+// key and value of a small record.
 func (r record) prefetch() { prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceData(r)))) }
 
-// prefetchNext loads the memory after a small value that was just allocated. The allocator is likely to give it to the next
-// value of that size, and the release of a lock waits until the copy has reached the processor's cache.
+// prefetchNext prefetches the memory after a newly allocated small value, which
+// the allocator is likely to use for the next value of that size. This shortens
+// the next read's critical section, because releasing a lock waits for the copy
+// to reach the CPU cache.
 func prefetchNext(value []byte) {
 	prefetch.After(uintptr(unsafe.Pointer(unsafe.SliceData(value))) + uintptr(len(value)) - 1)
 }
 
-// A whereabouts tells where the slots of an index lie, to goroutines that do not hold its lock. It may be out of date, so
-// its addresses are only prefetched.
+// A slotsAddr publishes the address and length of an index's slots to
+// goroutines that do not hold the segment's lock. The address may be stale, so
+// it must be used only for prefetching.
 type slotsAddr struct {
 	first  atomic.Uintptr
 	length atomic.Int64
@@ -35,7 +41,7 @@ func (w *slotsAddr) set(slots []uint64) {
 	w.length.Store(int64(len(slots)))
 }
 
-// home returns the address of the slot where the search for a tag begins.
+// home returns the address of the first slot that is probed for tag.
 func (w *slotsAddr) home(tag uint32) uintptr {
 	return w.first.Load() + uintptr(homeOf(tag, int(w.length.Load())))*slotBytes
 }

@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// What is prefetched is where the search begins, while an index grows and shrinks. An empty Store has no such place.
+// The prefetched address is that of the first slot probed, even as the index
+// grows and shrinks. Prefetch is also safe on an empty Store.
 func TestPrefetch(t *testing.T) {
 	m := &storeModel{s: New(Options{MaxBytes: 1 << 20}), value: make([]byte, 64)}
 	m.s.Prefetch(1)
@@ -30,7 +31,7 @@ func TestPrefetch(t *testing.T) {
 
 func TestSegmentTakesAnOddNumberOfCacheLines(t *testing.T) {
 	if unsafe.Sizeof(uintptr(0)) != 8 {
-		t.Skip("the padding is for 64 bits")
+		t.Skip("the padding is tuned for 64-bit platforms")
 	}
 	require.EqualValues(t, 64, unsafe.Sizeof(segment{})%128)
 }

@@ -11,7 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Everything at once. A value tells its key and version, so that readers can tell a torn one.
+// TestConcurrent runs all operations concurrently. Each value encodes its key
+// and version, so that readers can detect torn values.
 func TestConcurrent(t *testing.T) {
 	var now atomic.Int64
 	var evicted atomic.Int64
@@ -69,7 +70,9 @@ func TestConcurrent(t *testing.T) {
 					version := clock.Add(1)
 					buf = value(buf, n, version)
 					found, stored, err := s.putIfNewer(k, Meta{Version: stamp(version)}, buf)
-					if err != nil { // the bound or the limit of the space is small at the moment
+					// The limit of the Store or of the namespace may be temporarily
+					// low.
+					if err != nil {
 						if len(buf) < 10_000 {
 							t.Error(err)
 						}
@@ -104,7 +107,7 @@ func TestConcurrent(t *testing.T) {
 					now.Add(int64(time.Millisecond))
 				}
 				if b := s.Bytes(); b > 512<<10 {
-					t.Error("over the bound", b)
+					t.Error("memory limit exceeded", b)
 				}
 			}
 		})
@@ -137,7 +140,7 @@ func TestConcurrent(t *testing.T) {
 	check(t, s)
 }
 
-// Concurrent decisions about one key never lose one.
+// Concurrent read-modify-write calls to Apply on one key must not lose updates.
 func TestApplyIsAtomic(t *testing.T) {
 	s := New(Options{MaxBytes: 1 << 20})
 	k := Key{Name: "counter"}

@@ -5,24 +5,31 @@ import (
 	"time"
 )
 
-// A record is an entry in a block:
+// A record is the encoding of an entry in a block. All integers are
+// little-endian. The fixed header is:
 //
-//	 0 link  uint32  position of the record before it in its chain, or noLink
-//	 4 space uint32
-//	 8 hash  uint64
-//	16 shard uint16
-//	18 size  uint16  of the whole record, in units
-//	20 klen  uint16
-//	22 vlen  uint16
-//	24 kind  uint8
-//	25 flags uint8
-//	26 tag   uint16
-//	28 expiry, if kindExpiry: milliseconds, 6 bytes; if its highest bit is set
-//	   idle: milliseconds, 4 bytes, and last: milliseconds, 6 bytes, 0 for never
-//	   W, if kindW: 16 bytes; V, if kindV: 16 bytes, else V is W
-//	   key and value; if kindExternal the number of an extent that holds both, 4 bytes
+//	 0 link       uint32  position of the previous record in the chain, or noLink
+//	 4 namespace  uint32
+//	 8 hash       uint64
+//	16 shard      uint16
+//	18 size       uint16  size of the whole record, in units
+//	20 klen       uint16
+//	22 vlen       uint16
+//	24 kind       uint8
+//	25 flags      uint8
+//	26 codec ID   uint16
 //
-// all little-endian. What is left of size is slack for updates in place.
+// The following fields start at offset 28. Times are in milliseconds.
+//
+//	expiry           6 bytes   if kindExpiry
+//	idle timeout     4 bytes   if the expiry has idleBit set
+//	maximum expiry   6 bytes   if the expiry has idleBit set; 0 means no limit
+//	Version.Write    16 bytes  if kindWrite
+//	Version.Load     16 bytes  if kindLoad; otherwise equal to Version.Write
+//	key and value              unless kindExternal
+//	extent index     4 bytes   if kindExternal
+//
+// Any remaining bytes are padding that in-place updates can use.
 const (
 	recLink      = 0
 	recNamespace = 4
@@ -39,13 +46,15 @@ const (
 	expiryBytes    = 6
 	idleBytes      = 4 + expiryBytes
 	timestampBytes = 16
-	// recExtra is the most that lies between header and key.
+	// maxOptionBytes is the maximum size of the optional fields between the
+	// header and the key.
 	maxOptionBytes = expiryBytes + idleBytes + 2*timestampBytes
 
 	noLink = ^uint32(0)
 )
 
-// kind: two bits count reads, the others say what the record holds.
+// Bits of a record's kind byte. The low two bits count reads, and the rest are
+// flags.
 const (
 	kindFreq      = 3
 	kindDead      = 1 << 2
@@ -53,7 +62,7 @@ const (
 	kindExpiry    = 1 << 4
 	kindWrite     = 1 << 5
 	kindLoad      = 1 << 6
-	kindSecondary = 1 << 7 // the index has it by its second tag
+	kindSecondary = 1 << 7 // indexed by the key's secondary tag
 
 	kindOptions = kindExpiry | kindWrite | kindLoad
 	maxFreq     = 3
@@ -61,7 +70,8 @@ const (
 
 var le = binary.LittleEndian
 
-// record is a view of a block that begins with a record and may run beyond it.
+// A record is a slice of a block that starts at an encoded entry. The slice may
+// extend past the end of the entry.
 type record []byte
 
 func (r record) link() uint32      { return le.Uint32(r[recLink:]) }
@@ -77,7 +87,8 @@ func (r record) freq() byte        { return r[recKind] & kindFreq }
 func (r record) setFreq(f byte)    { r[recKind] = r[recKind]&^kindFreq | f }
 func (r record) setLink(l uint32)  { le.PutUint32(r[recLink:], l) }
 
-// body is the offset of the key, or of the extent's number.
+// body returns the offset of the key, or of the extent index if the record is
+// external.
 func (r record) body() int {
 	k := r[recKind]
 	n := recHeader + int(k/kindWrite&1+k/kindLoad&1)*timestampBytes
@@ -101,7 +112,8 @@ func (r record) inlineValue() []byte {
 	return r[r.body()+int(le.Uint16(r[recKeyLen:])):][:n:n]
 }
 
-// expires returns the moment of expiry in milliseconds; the record has kindExpiry.
+// expires returns the expiry time in milliseconds. The record must have
+// kindExpiry set.
 func (r record) expires() uint64 { return readMillis(r[recHeader:]) &^ idleBit }
 
 func readMillis(b []byte) uint64 { return uint64(le.Uint32(b)) | uint64(le.Uint16(b[4:]))<<32 }
@@ -111,10 +123,11 @@ func putMillis(b []byte, ms uint64) {
 	le.PutUint16(b[4:], uint16(ms>>32))
 }
 
-// idleBit is set in the expiry of a record that lives on while it is read.
+// idleBit is set in the expiry field of a record that has an idle timeout.
 const idleBit = 1 << 47
 
-// idles says whether the record is one; it has kindExpiry.
+// hasIdle reports whether the record has an idle timeout. The record must have
+// kindExpiry set.
 func (r record) hasIdle() bool { return r[recHeader+expiryBytes-1]&(idleBit>>40) != 0 }
 
 func (r record) expiryBytes() int {
@@ -124,35 +137,38 @@ func (r record) expiryBytes() int {
 	return expiryBytes
 }
 
-// idle returns how long the record lives when nobody reads it, and when it expires in any case.
-func (r record) idle() (idle uint32, last uint64) {
+// idle returns the record's idle timeout and maximum expiry time, in
+// milliseconds.
+func (r record) idle() (idle uint32, maxExpires uint64) {
 	r = r[recHeader+expiryBytes:]
 	return le.Uint32(r), readMillis(r[4:])
 }
 
-// renew lets a record live on that was read, if its expiry moves by one part of the idle time in
-// so many at least. It returns whether it did.
+// renew restarts the record's idle timeout and reports whether the expiry
+// changed. It skips extensions of less than 1/steps of the timeout, unless they
+// reach the maximum expiry time.
 func (r record) renew(now time.Duration, steps uint32) bool {
-	idle, last := r.idle()
+	idle, maxExpires := r.idle()
 	until, old := millis(now)+uint64(idle), r.expires()
-	if last != 0 {
-		until = min(until, last)
+	if maxExpires != 0 {
+		until = min(until, maxExpires)
 	}
-	if until <= old || until-old < uint64(idle/steps) && until != last {
+	if until <= old || until-old < uint64(idle/steps) && until != maxExpires {
 		return false
 	}
 	putMillis(r[recHeader:], until|idleBit)
 	return true
 }
 
-// expired says whether the record is past its time on the given clock.
+// expired reports whether the record has expired according to the given clock.
 func (r record) expired(now func() time.Duration) bool {
 	return r[recKind]&kindExpiry != 0 && uint64(max(now(), 0)) >= r.expires()*uint64(time.Millisecond)
 }
 
 const maxExpiry = uint64(maxDuration / time.Millisecond)
 
-// millis turns a moment into what a record keeps of it.
+// millis converts d to the stored time format. It rounds up to milliseconds and
+// clamps the result to [0, maxExpiry].
 func millis(d time.Duration) uint64 {
 	if d < 0 {
 		return 0
@@ -160,7 +176,7 @@ func millis(d time.Duration) uint64 {
 	return min((uint64(d)+uint64(time.Millisecond)-1)/uint64(time.Millisecond), maxExpiry)
 }
 
-// readVersion fills in a zero Version.
+// readVersion decodes the record's version into *v, which must be zero.
 func (r record) readVersion(v *Version) {
 	k := r[recKind]
 	if k&kindWrite == 0 {
@@ -177,7 +193,8 @@ func (r record) readVersion(v *Version) {
 	}
 }
 
-// readMeta fills in a zero Meta for a record in the given ring.
+// readMeta decodes the metadata of a record in the given ring into *m, which
+// must be zero.
 func (r record) readMeta(m *Meta, ring int) {
 	m.CodecID, m.Flags, m.Frequency = le.Uint16(r[recCodecID:]), r[recFlags], r.freq()
 	if ring == main {
@@ -190,23 +207,26 @@ func (r record) readMeta(m *Meta, ring int) {
 				m.Expires = -1
 			}
 			if r.hasIdle() {
-				idle, last := r.idle()
-				m.Idle, m.MaxExpires = idle, time.Duration(last)*time.Millisecond
+				idle, maxExpires := r.idle()
+				m.Idle, m.MaxExpires = idle, time.Duration(maxExpires)*time.Millisecond
 			}
 		}
 		r.readVersion(&m.Version)
 	}
 }
 
-// readBrief fills in a zero Brief.
+// readBrief decodes the record's BriefMeta into *b, which must be zero.
 func (r record) readBrief(b *BriefMeta) {
 	b.CodecID, b.Flags = le.Uint16(r[recCodecID:]), r[recFlags]
 	if r[recKind]&kindWrite != 0 {
-		b.Load = Timestamp(r[r.body()-timestampBytes:]) // the last stamp
+		// The last timestamp before the body is Version.Load, whether or not
+		// kindLoad is set.
+		b.Load = Timestamp(r[r.body()-timestampBytes:])
 	}
 }
 
-// optionsOf returns the kind bits that m asks for and the bytes they take.
+// optionsOf returns the kind bits and the total size of the optional fields
+// needed to encode m.
 func optionsOf(m *Meta) (kind byte, n int) {
 	if m.Expires != 0 {
 		kind |= kindExpiry
@@ -226,8 +246,8 @@ func optionsOf(m *Meta) (kind byte, n int) {
 	return kind, n
 }
 
-// write fills in the whole record but for link. An external record gets the number of its extent, any other key and
-// value.
+// write encodes all fields of the record except link. It stores the extent
+// index if the record is external, and the key and value otherwise.
 func (r record) write(k *Key, m *Meta, kind byte, units uint64, value []byte, extent uint32) {
 	le.PutUint32(r[recNamespace:], k.Namespace)
 	le.PutUint64(r[recHash:], k.Hash)

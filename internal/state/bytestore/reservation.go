@@ -2,16 +2,23 @@ package bytestore
 
 import "sync"
 
-// A charge is one Apply that takes memory for an entry which is not in place yet. Many of them together may have taken
-// all that there is, and nothing can be evicted:
+// A reservation tracks one Apply call that has reserved memory for an entry but
+// has not stored the entry yet. Reserved memory cannot be evicted, so
+// concurrent calls could fail spuriously:
 //
-//  1. Eight callers store an entry of a quarter of the bound each. 2. Four have charged for theirs, and copy them.
-//  3. The others find the store empty, and no room in it.
+//  1. Eight callers each store an entry that takes a quarter of the memory
+//     limit.
+//  2. Four of them reserve memory and start copying their values.
+//  3. The other four find no free memory and no entries to evict.
 //
-// So all share a lock. One that finds no room gives back what it has charged, and takes the lock for itself: then all
-// other entries are in place and can be evicted, and an entry without room is too large.
+// To prevent this, every reservation holds Store.reserveMu in shared mode. A
+// caller that finds no memory releases its reserved bytes and retries with the
+// lock held exclusively. At that point all other entries are stored and can be
+// evicted, so an entry that still does not fit is too large.
 type reservation struct {
-	mu        *sync.RWMutex // nil: it has not begun; taken before all other locks
+	// mu is nil until begin is called. It must be acquired before any other
+	// lock.
+	mu        *sync.RWMutex
 	exclusive bool
 }
 
@@ -22,8 +29,9 @@ func (c *reservation) begin(mu *sync.RWMutex) {
 	}
 }
 
-// again waits until there is no other charge, and returns false if there was none already. The caller has given back
-// what it had charged.
+// upgrade waits for all other reservations to end and acquires the lock
+// exclusively. It returns false if the lock was already held exclusively. The
+// caller must first release its reserved bytes.
 func (c *reservation) upgrade() bool {
 	if c.exclusive {
 		return false

@@ -11,7 +11,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Values that fit one by one fit when many are stored at once as well.
+// Values that fit in the Store individually must not be rejected when they are
+// stored concurrently.
 func TestConcurrentLargePuts(t *testing.T) {
 	for _, maxBytes := range []int64{64 << 10, 1 << 20} {
 		s := New(Options{MaxBytes: maxBytes})
@@ -35,7 +36,8 @@ func TestConcurrentLargePuts(t *testing.T) {
 	}
 }
 
-// An entry that never fits is told so though others are stored all the time.
+// An entry that can never fit is rejected with ErrTooLarge, even while other
+// entries are being stored continuously.
 func TestOversizedPutFailsUnderLoad(t *testing.T) {
 	s := New(Options{MaxBytes: 64 << 10})
 	var ended atomic.Bool

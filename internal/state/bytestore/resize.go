@@ -1,9 +1,13 @@
 package bytestore
 
-// SetMaxBytes changes the bound, as Options.MaxBytes says. If it became smaller, entries have been evicted by the time
-// SetMaxBytes returns. Where the bound changes by much, the segments are laid out anew, one after the other: each is
-// locked for the time it takes to copy its records. The number of segments stays as it was made, so that a Store
-// that is to grow a hundredfold had better be made with more (Options.Segments); one segment holds up to 6 GiB.
+// SetMaxBytes changes the memory limit, with the same semantics as
+// Options.MaxBytes. If the limit is lowered, excess entries are evicted before
+// SetMaxBytes returns.
+//
+// A large change rebuilds the segments one at a time with a new block size, and
+// each segment is locked while its records are copied. The number of segments
+// never changes and each segment holds at most 6 GiB, so a Store that may grow
+// a hundredfold should be created with a larger Options.Segments.
 func (s *Store) SetMaxBytes(n int64) {
 	s.resizeMu.Lock()
 	defer s.resizeMu.Unlock()
@@ -14,7 +18,8 @@ func (s *Store) SetMaxBytes(n int64) {
 		s.enforceLimit()
 		return
 	}
-	// A smaller bound holds from now on; a greater one only helps when the new blocks have room.
+	// A lower limit takes effect immediately. A higher limit becomes usable
+	// only as the segments switch to the new block size.
 	s.setLimit(n, lay)
 	s.pool.reset(lay)
 	share := s.limit.Load() / int64(len(s.segments))
@@ -33,17 +38,18 @@ func (s *Store) SetMaxBytes(n int64) {
 	s.enforceLimit()
 }
 
-// settle evicts until the bound holds.
+// enforceLimit evicts entries until memory use is within the limit.
 func (s *Store) enforceLimit() {
 	_ = s.acquire(s.fullest(), 0)
 }
 
-// reshape lays a segment out anew. It returns the bytes this frees, which may be less than none.
+// relayout rebuilds the segment with a new layout. It returns the number of
+// bytes freed, which may be negative.
 func (g *segment) relayout(s *Store, lay *layout) (freed int64) {
 	if g.index.n == 0 {
 		for i := range g.rings {
 			for !g.rings[i].empty() {
-				freed += g.processTail(s, i, false) // there are dead records only
+				freed += g.processTail(s, i, false) // only dead records remain
 			}
 		}
 		freed += g.releaseTables(s)
@@ -57,7 +63,8 @@ func (g *segment) relayout(s *Store, lay *layout) (freed int64) {
 	g.startRings(rings)
 	g.heads = newHeads(lay)
 	g.dead = [2]uint64{}
-	// The new index takes the place of the old one, since refs into the old rings and into the new may be alike.
+	// Start with an empty index, because refs into the old and new rings could
+	// collide.
 	slots := g.index.slots
 	g.index.reset(make([]uint64, len(slots)))
 	for i := range rings {
@@ -77,7 +84,8 @@ func (g *segment) relayout(s *Store, lay *layout) (freed int64) {
 	return freed
 }
 
-// startRings begins empty rings beyond the positions of the old ones, so that no old position is taken for a new one.
+// startRings resets the rings to empty, starting after the last positions of
+// the old rings so that no position is reused.
 func (g *segment) startRings(old [2]ring) {
 	for i := range g.rings {
 		n := (old[i].head + g.layout.blockMask) &^ g.layout.blockMask
@@ -85,7 +93,8 @@ func (g *segment) startRings(old [2]ring) {
 	}
 }
 
-// adopt appends a copy of a record of the old layout to a ring. It returns the bytes this frees.
+// migrate copies a record from the old layout to the given ring. It returns the
+// number of bytes freed, which may be negative.
 func (g *segment) migrate(s *Store, rec record, to int) (freed int64) {
 	tag := g.tagOf(s, rec)
 	units := rec.units()

@@ -43,11 +43,12 @@ func TestSetMaxBytes(t *testing.T) {
 		verify()
 		check(t, s)
 		require.Positive(t, s.Len(), fmt.Sprint(n))
-		t.Logf("bound %10d: %10d bytes in %6d entries", n, s.Bytes(), s.Len())
+		t.Logf("limit %10d: %10d bytes in %6d entries", n, s.Bytes(), s.Len())
 	}
 }
 
-// A bound of next to nothing for many segments: puts may fail, nothing else may.
+// If the limit is too small for the number of segments, Puts may fail, but the
+// Store must stay consistent and within the limit.
 func TestLimitTooSmallForSegments(t *testing.T) {
 	s := New(Options{MaxBytes: 16 << 20, Segments: 512, Shards: 4096})
 	for i := range 100_000 {

@@ -1,21 +1,25 @@
 package bytestore
 
-// ring is a queue of records in blocks. Records are appended at the head and leave at the tail; none straddles two
-// blocks. Positions count units, grow for ever and never name two records: a block's place in the table is its number
-// modulo the table's length.
+// A ring is a FIFO queue of records stored in fixed-size blocks. Records are
+// appended at the head and removed at the tail, and never span two blocks.
+// Positions are measured in units, increase monotonically and are never reused.
+// A block's index in the block table is its block number modulo the table's
+// length.
 type ring struct {
-	blocks     [][]byte // those that are closed end with their last record
+	// blocks is the block table. A closed block is resliced to end at its last
+	// record.
+	blocks     [][]byte
 	head, tail uint64
-	count      int // blocks held
+	count      int // number of blocks in use
 }
 
-// fits says whether n units can be appended without another block.
+// fits reports whether a record of n units fits in the current head block.
 func (r *ring) fits(lay *layout, n uint64) bool {
 	off := r.head & lay.blockMask
 	return off != 0 && off+n <= lay.blockMask+1
 }
 
-// open closes the block at the head and begins the given one.
+// open closes the current head block and makes block the new head block.
 func (r *ring) open(lay *layout, block []byte) {
 	if off := r.head & lay.blockMask; off != 0 {
 		b := r.block(lay, r.head)
@@ -37,31 +41,33 @@ func (r *ring) open(lay *layout, block []byte) {
 	r.count++
 }
 
-// push makes room for a record of n units, which fits, and returns it and its position.
+// push allocates n units at the head, and returns the new record and its
+// position. The record must fit in the head block.
 func (r *ring) push(lay *layout, n uint64) (record, uint64) {
 	pos := r.head
 	r.head += n
 	return r.at(lay, pos), pos
 }
 
-// at returns the record at a position, of which the low 31 bits suffice.
+// at returns the record at pos. Only the low 31 bits of pos are needed.
 func (r *ring) at(lay *layout, pos uint64) record {
 	return record((*r.block(lay, pos))[(pos&lay.blockMask)*unit:])
 }
 
-// block returns the place of the block that a position is in.
+// block returns a pointer to the block table element that contains pos.
 func (r *ring) block(lay *layout, pos uint64) *[]byte {
 	return &r.blocks[pos>>lay.blockShift&uint64(len(r.blocks)-1)]
 }
 
-// last reports whether a record that ends at pos was the last of its closed block, which has the
-// given number.
+// isBlockEnd reports whether pos is the end of the closed block with the given
+// number.
 func (r *ring) isBlockEnd(lay *layout, number, pos uint64) bool {
 	b := r.blocks[number&uint64(len(r.blocks)-1)]
 	return pos-number<<lay.blockShift == uint64(len(b)/unit)
 }
 
-// pop drops n units at the tail. It returns the block that this leaves empty, if any.
+// pop removes n units from the tail. If that empties a block, pop returns the
+// block. Otherwise it returns nil.
 func (r *ring) pop(lay *layout, n uint64) []byte {
 	number := r.tail >> lay.blockShift
 	r.tail += n
@@ -79,7 +85,7 @@ func (r *ring) pop(lay *layout, n uint64) []byte {
 	return block
 }
 
-// next returns the position of the record after the one at pos.
+// next returns the position of the record that follows the record at pos.
 func (r *ring) next(lay *layout, pos uint64) uint64 {
 	number := pos >> lay.blockShift
 	pos += r.at(lay, pos).units()
@@ -89,15 +95,18 @@ func (r *ring) next(lay *layout, pos uint64) uint64 {
 	return pos
 }
 
-// empty says whether the ring holds no record, live or dead; it then holds no block.
+// empty reports whether the ring has no records, live or dead. An empty ring
+// has no blocks.
 func (r *ring) empty() bool { return r.count == 0 }
 
-// full returns the whole position of which low is the low 31 bits. The record is in the ring.
+// expand converts the low 31 bits of a position to the full position. The
+// record must still be in the ring.
 func (r *ring) expand(low uint32) uint64 {
 	return r.tail + uint64((low-uint32(r.tail))&posMask)
 }
 
-// before returns the whole position of a chain link found at pos, and whether it still is in the ring.
+// follow resolves the chain link of the record at pos to a full position, and
+// reports whether the linked record is still in the ring.
 func (r *ring) follow(pos uint64, link uint32) (uint64, bool) {
 	if link == noLink {
 		return 0, false
@@ -107,7 +116,7 @@ func (r *ring) follow(pos uint64, link uint32) (uint64, bool) {
 }
 
 const (
-	minBlocks = 4 // places in a block table
+	minBlocks = 4 // initial length of a block table
 	posMask   = 1<<31 - 1
-	mainBit   = 1 << 31 // of a ref: the record is in the main ring
+	mainBit   = 1 << 31 // set in refs to records in the main ring
 )

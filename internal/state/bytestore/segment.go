@@ -5,59 +5,77 @@ import (
 	"sync/atomic"
 )
 
-// The two rings of a segment.
+// Indexes of the two S3-FIFO rings of a segment.
 const (
 	small = 0
 	main  = 1
 )
 
-// segment is one independently locked part of a Store. Segments are chosen by hash, so that they fill evenly.
+// A segment is an independently locked partition of a Store. Keys are assigned
+// to segments by hash, so segments fill evenly.
 //
-// A record is in one of the rings; it is live if the index points to it, dead otherwise, and a dead one says so. Every
-// record, live or dead, is in the chain of its shard in its ring, which runs from the newest to the oldest. A chain needs
-// no unlinking, since records leave a ring in the order in which they came: links past the tail are the end of the chain.
+// Each record is in one of the two rings. A record is live if the index refers
+// to it, and is marked with kindDead otherwise. Within a ring, all records of a
+// shard, live or dead, form a chain from newest to oldest. Records never need
+// to be unlinked, because they leave a ring in FIFO order and a link to a
+// position before the tail ends the chain.
 type segment struct {
-	mu sync.Mutex // guards all below but the atomics
+	mu sync.Mutex // guards all non-atomic fields
 
-	readCounts // beside mu, so that a read writes one cache line
+	readCounts // readCounts is adjacent to mu so that a read writes to only one cache line.
 
-	// What each read needs, in few cache lines.
-	overflow   overflowBits
-	layout     *layout
-	youngUnits uint32 // units behind the head of the small ring in which reads do not count
+	// The fields needed by every read are grouped to span few cache lines.
+	overflow overflowBits
+	layout   *layout
+	// youngUnits is the distance from the head of the small ring within which
+	// reads are not counted.
+	youngUnits uint32
 	index      index
 	rings      [2]ring
 
-	id         int         // in the Store
-	dead       [2]uint64   // units of dead records in each ring
-	heads      [2][]uint32 // low 31 bits of the position of the newest record of each chain, or noLink
-	ghost      ghost       // of entries that were evicted
-	split      split       // of the memory between the rings
+	id   int       // index in Store.segments
+	dead [2]uint64 // size of each ring's dead records, in units
+	// heads holds, for each ring and chain, the low 31 bits of the newest
+	// record's position, or noLink if the chain is empty.
+	heads      [2][]uint32
+	ghost      ghost // tags of recently evicted entries
+	split      split // target sizes of the two rings
 	extents    extents
 	namespaces namespaceTable
-	hasEvicted bool   // has evicted since it was empty, so a ghost is of use
-	warmedUp   bool   // the main ring has had its part of the memory since then
-	unread     uint32 // entries that were not read and came to the end of the small ring
+	// hasEvicted reports whether the segment has evicted an entry since it was
+	// last empty. No ghost table is needed until then.
+	hasEvicted bool
+	// warmedUp reports whether the main ring has reached its target size since
+	// the segment was last empty.
+	warmedUp bool
+	// unread counts the entries that reached the tail of the small ring without
+	// being read.
+	unread uint32
 
-	// What the segment holds; written under mu, read by any goroutine.
-	inline   atomic.Int64 // bytes of the blocks of both rings
-	external atomic.Int64 // bytes of extents
+	// The size counters are written under mu and may be read without it.
+	inline   atomic.Int64 // bytes in the blocks of both rings
+	external atomic.Int64 // bytes in extents
 
-	_ [72]byte // to whole cache lines, and an odd number of them: else all locks fall into few sets of the cache
+	// Pad the segment to an odd number of cache lines. Otherwise the locks of
+	// all segments would map to only a few CPU cache sets.
+	_ [72]byte
 }
 
-// readCounts are what each read of a segment writes. They keep what it only reads off their cache line.
+// readCounts holds the counters that every read updates. The padding keeps the
+// segment's read-mostly fields off their cache line.
 type readCounts struct {
 	hits, misses uint64
 	_            [40]byte
 }
 
-// at returns the record that a ref names.
+// at returns the record that ref points to. A ref consists of mainBit, which
+// selects the ring, and the low 31 bits of a position.
 func (g *segment) at(ref uint32) record {
 	return g.rings[ref>>31].at(g.layout, uint64(ref&posMask))
 }
 
-// find returns the slot and record of a key that the index has by a tag, or -1.
+// find returns the index slot and record of k, which is looked up under tag.
+// The slot is -1 if k is absent.
 func (g *segment) find(tag uint32, k *Key) (int, record) {
 	x := &g.index
 	if len(x.slots) == 0 {
@@ -81,7 +99,9 @@ func (g *segment) find(tag uint32, k *Key) (int, record) {
 	}
 }
 
-// lookup is [Store.locate] for readers: an expired entry is none, and use counts a use.
+// lookup is like [Store.locate], but treats an expired entry as absent. If
+// countRead is true, it also updates the hit and miss counters and the entry's
+// access frequency and idle timeout.
 func (s *Store) lookup(k *Key, countRead bool) (g *segment, i int, r record) {
 	g, i, r = s.locate(k)
 	if i >= 0 && r.kind()&kindExpiry != 0 {
@@ -102,7 +122,8 @@ func (s *Store) lookup(k *Key, countRead bool) (g *segment, i int, r record) {
 	return g, i, r
 }
 
-// use counts a read of the record at a slot, unless that is young.
+// recordRead increments the access frequency of r, the record at the given
+// index slot, unless the record was inserted very recently.
 func (g *segment) recordRead(slot int, r record) {
 	f := r.freq()
 	if f == maxFreq {
@@ -115,7 +136,7 @@ func (g *segment) recordRead(slot int, r record) {
 	r.setFreq(f + 1)
 }
 
-// ringOf returns the ring of the record at a slot.
+// ringOf returns the ring that contains the record at the given index slot.
 func (g *segment) ringOf(slot int) int {
 	return int(uint32(g.index.slots[slot]) >> 31)
 }
@@ -134,11 +155,12 @@ func (g *segment) value(r record) []byte {
 	return r.inlineValue()
 }
 
-// copyAndUnlock appends the value of a record to dst, and releases the segment's lock. The result is not nil.
+// copyAndUnlock appends the value of r to dst and releases the segment's lock.
+// The result is never nil.
 func (g *segment) copyAndUnlock(r record, dst []byte) []byte {
 	if r.external() {
 		v := g.extents.value(r.extent())
-		g.mu.Unlock() // an extent does not change
+		g.mu.Unlock() // extents are immutable, so copy without the lock
 		if dst == nil {
 			dst = []byte{}
 		}
@@ -163,7 +185,8 @@ func (g *segment) meta(r record, ring int) (m Meta) {
 	return m
 }
 
-// entry shows a record; its slices are the segment's.
+// entry returns r as an Entry. The slices of the Entry point into the segment's
+// memory.
 func (g *segment) entry(r record, ring int) Entry {
 	return Entry{
 		Key:   Key{Hash: r.hash(), Namespace: r.namespace(), Shard: r.shard(), Bytes: g.key(r)},
@@ -172,7 +195,7 @@ func (g *segment) entry(r record, ring int) Entry {
 	}
 }
 
-// tagOf returns the tag by which the index has a record.
+// tagOf returns the tag under which r is indexed.
 func (g *segment) tagOf(s *Store, r record) uint32 {
 	if r.secondary() {
 		return tagOf(s.mixKey(&Key{Namespace: r.namespace(), Bytes: g.key(r)}))
@@ -180,7 +203,8 @@ func (g *segment) tagOf(s *Store, r record) uint32 {
 	return tagOf(s.mix(r.hash()))
 }
 
-// cost is what a record counts for in its space: itself, its extent and its share of the index.
+// cost returns the number of bytes that r counts toward its namespace,
+// including its extent and its share of the index.
 func (g *segment) cost(r record) int64 {
 	n := int64(r.units())*unit + slotBytes*5/4
 	if r.external() {
@@ -189,7 +213,7 @@ func (g *segment) cost(r record) int64 {
 	return n
 }
 
-// draft is an entry about to be stored.
+// A pendingPut holds the state of an entry that Apply is about to store.
 type pendingPut struct {
 	key       *Key
 	meta      *Meta
@@ -197,17 +221,17 @@ type pendingPut struct {
 	klen      int
 	frequency byte
 
-	// What lock found.
-	tag       uint32 // by which the index has it or is to have it
-	secondary bool   // that is its second one
-	slot      int    // of the entry that is there, or -1
+	// The following fields are set by lock.
+	tag       uint32 // index tag of the key
+	secondary bool   // whether tag is the secondary tag
+	slot      int    // index slot of the existing entry, or -1
 
-	// What plan found.
-	ring     int  // ring
-	external bool // the record is external
+	// The following fields are set by plan.
+	ring     int  // destination ring
+	external bool // whether the key and value go in an extent
 }
 
-// size returns the options and the units of the record for d.
+// size returns the kind bits and the size in units of the record for d.
 func (d *pendingPut) size() (kind byte, units uint64) {
 	kind, n := optionsOf(d.meta)
 	if d.external {
@@ -222,13 +246,15 @@ func (d *pendingPut) size() (kind byte, units uint64) {
 	return kind, uint64(n+unit-1) / unit
 }
 
-// entryCost is about what an entry with n bytes of key and value counts for in its space, and not less.
+// entryCost returns an upper bound on the bytes that an entry counts toward its
+// namespace, given the combined length n of its key and value.
 func entryCost(n int) int64 {
 	return recHeader + maxOptionBytes + extentRefBytes + unit + slotBytes*5/4 + heapBytes(n)
 }
 
-// plan decides where d is to go and returns the bytes that have to be charged before it is stored, whatever its options
-// turn out to be.
+// plan chooses the ring and the storage form for d, and returns the number of
+// bytes that must be reserved before storing it. The result assumes that all
+// optional fields are present, because decide may still change the metadata.
 func (g *segment) plan(s *Store, d *pendingPut) (need int64) {
 	maxSize := recHeader + maxOptionBytes + d.klen + len(d.value)
 	if d.external = maxSize > g.layout.inlineMax; d.external {
@@ -258,7 +284,8 @@ func (g *segment) plan(s *Store, d *pendingPut) (need int64) {
 	return need
 }
 
-// wantGhost is how many tags a larger ghost should hold; 0: the one there is will do.
+// ghostTarget returns the number of tags that the ghost table should be resized
+// for, or 0 if the table is large enough.
 func (g *segment) ghostTarget() int {
 	if want := g.index.n; g.hasEvicted && len(g.ghost.tags) < want-want/4 {
 		return want
@@ -266,7 +293,9 @@ func (g *segment) ghostTarget() int {
 	return 0
 }
 
-// prepare makes the tables ready for one more record, from the given funds, which suffice.
+// prepare allocates or grows the segment's tables for one more record. It
+// deducts the memory from *reserved, which must cover the amount returned by
+// plan.
 func (g *segment) prepare(s *Store, exists bool, reserved *int64) {
 	if g.heads[0] == nil {
 		*reserved -= g.layout.headBytes()
@@ -302,7 +331,8 @@ func newHeads(lay *layout) (heads [2][]uint32) {
 	return heads
 }
 
-// push appends an empty record to a ring and to the chain of its shard.
+// push appends an uninitialized record to a ring and links it into its shard's
+// chain. It returns the record and its ref.
 func (g *segment) push(s *Store, to int, units uint64, shard uint16, reserved *int64) (record, uint32) {
 	r := &g.rings[to]
 	if !r.fits(g.layout, units) {
@@ -321,7 +351,8 @@ func (g *segment) push(s *Store, to int, units uint64, shard uint16, reserved *i
 	return rec, low | uint32(to)<<31
 }
 
-// store puts d where plan found that it belongs. For an external record data holds key and value.
+// store writes d to the location chosen by plan. If the record is external,
+// data holds its key and value.
 func (g *segment) store(s *Store, d *pendingPut, data []byte, reserved *int64) {
 	kind, units := d.size()
 	k := d.key
@@ -360,7 +391,8 @@ func (g *segment) store(s *Store, d *pendingPut, data []byte, reserved *int64) {
 	counts.add(1, g.cost(rec))
 }
 
-// charge counts an extent as held by a ring, and returns what it costs.
+// chargeExtent adds an extent to the size counters of the given ring, and
+// returns the extent's size.
 func (g *segment) chargeExtent(s *Store, extent uint32, ring int) int64 {
 	cost := g.extents.cost(extent)
 	s.external[ring].Add(cost)
@@ -368,7 +400,8 @@ func (g *segment) chargeExtent(s *Store, extent uint32, ring int) int64 {
 	return cost
 }
 
-// bury marks a record dead and lets go of its extent. It returns the bytes this frees.
+// markDead marks r as dead and releases its extent, if any. It returns the
+// number of bytes freed.
 func (g *segment) markDead(s *Store, r record, ring int) (freed int64) {
 	if r.external() {
 		freed = g.extents.remove(r.extent())
@@ -380,7 +413,8 @@ func (g *segment) markDead(s *Store, r record, ring int) (freed int64) {
 	return freed
 }
 
-// remove takes the record at slot out. It returns the bytes this frees.
+// remove deletes r, the record at the given index slot. It returns the number
+// of bytes freed.
 func (g *segment) remove(s *Store, slot int, r record) int64 {
 	ring := g.ringOf(slot)
 	g.namespaces.getOrCreate(s, r.namespace()).add(-1, -g.cost(r))

@@ -5,12 +5,14 @@ import (
 	"sync/atomic"
 )
 
-// presence says which segments may hold entries of a shard, so that to go through a shard costs a visit to those alone.
-// There is a bit for each shard and segment. It is set with the segment's lock held whenever a record of the shard is
-// appended there, and cleared with the lock held by a walk that met no live one; it may be read without.
+// A shardBitmap records which segments may contain entries of each shard, so
+// that iterating over a shard can skip the other segments. It has one bit per
+// shard and segment. A bit is set when a record of the shard is appended to the
+// segment, and cleared when a walk finds no live record. Bits are modified
+// under the segment's lock and may be read without it.
 type shardBitmap struct {
 	words    []atomic.Uint64
-	segShift uint // log2 of the segments
+	segShift uint // log2 of the number of segments
 }
 
 func newShardBitmap(g *geometry) shardBitmap {
@@ -20,7 +22,7 @@ func newShardBitmap(g *geometry) shardBitmap {
 	}
 }
 
-// place returns where the bit of a shard and a segment is.
+// bit returns the word and bit offset for a shard and segment.
 func (p *shardBitmap) bit(shard uint16, segment int) (word *atomic.Uint64, bit uint) {
 	i := uint(shard)<<p.segShift | uint(segment)
 	return &p.words[i/64], i % 64
@@ -37,12 +39,13 @@ func (p *shardBitmap) clear(shard uint16, segment int) {
 	w.And(^(uint64(1) << bit))
 }
 
-// next returns the first segment, not below from, that may hold entries of a shard; the number of segments if none does.
+// next returns the index of the first segment at or after from that may contain
+// entries of shard. It returns the number of segments if there is none.
 func (p *shardBitmap) next(shard uint16, from int) int {
 	for all := 1 << p.segShift; from < all; {
 		w, bit := p.bit(shard, from)
 		if rest := w.Load() >> bit; rest != 0 {
-			// The bits beyond the last segment are the next shard's.
+			// The bits after the last segment belong to the next shard.
 			return min(from+bits.TrailingZeros64(rest), all)
 		}
 		from += 64 - int(bit)

@@ -6,19 +6,21 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// KeyOf returns the Key of a name in space 0, as Set and Get use it: hashed with xxhash, its shard taken from the hash.
+// KeyOf returns the Key that Set and Get use for name. The Key is in namespace
+// 0, and its hash and shard are derived from the xxhash of name.
 func (s *Store) KeyOf(name string) Key {
 	h := xxhash.Sum64String(name)
 	return Key{Hash: h, Name: name, Shard: uint16(h % uint64(s.shards))}
 }
 
-// Set stores a copy of value under a name, for good: until it is overwritten, deleted or evicted. The error is ErrTooLarge
-// or nil.
+// Set stores a copy of value under name. The entry does not expire, but may be
+// evicted. The only possible error is ErrTooLarge.
 func (s *Store) Set(name string, value []byte) error {
 	return s.Put(s.KeyOf(name), Meta{}, value)
 }
 
-// SetTTL stores a copy of value under a name for the given time; without end if that is not positive.
+// SetTTL is like Set, but the entry expires after ttl. If ttl is zero or
+// negative, the entry does not expire.
 func (s *Store) SetTTL(name string, value []byte, ttl time.Duration) error {
 	var m Meta
 	if ttl > 0 {
@@ -28,19 +30,22 @@ func (s *Store) SetTTL(name string, value []byte, ttl time.Duration) error {
 	return s.Put(s.KeyOf(name), m, value)
 }
 
-// Get returns a copy of the value under a name. An empty value is not nil.
+// Get returns a copy of the value stored under name and reports whether it was
+// found. An empty value is returned as a non-nil slice.
 func (s *Store) Get(name string) ([]byte, bool) {
 	k := s.KeyOf(name)
 	return s.ReadBrief(&k, new(BriefMeta), nil)
 }
 
-// Append appends the value under a name to dst. It allocates only to grow dst.
+// Append appends the value stored under name to dst and reports whether it was
+// found. It allocates only if dst has to grow.
 func (s *Store) Append(dst []byte, name string) ([]byte, bool) {
 	k := s.KeyOf(name)
 	return s.ReadBrief(&k, new(BriefMeta), dst)
 }
 
-// Delete removes what is under a name and returns whether there was something.
+// Delete removes the entry stored under name and reports whether an unexpired
+// entry existed.
 func (s *Store) Delete(name string) bool {
 	return s.Remove(s.KeyOf(name))
 }

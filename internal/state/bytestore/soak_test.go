@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-var soak = flag.Duration("soak", 0, "length of each part of the tests that take as long as one likes")
+var soak = flag.Duration("soak", 0, "duration of each phase of the soak tests; 0 skips them")
 
 func residentBytes(t *testing.T) int64 {
 	data, err := os.ReadFile("/proc/self/statm")
@@ -27,8 +27,9 @@ func residentBytes(t *testing.T) int64 {
 	return pages * int64(os.Getpagesize())
 }
 
-// The memory of the whole process is bounded while a full Store is churned and the program makes garbage of its own: by
-// the collector's pacing without a limit, by the limit with one.
+// The resident memory of the process stays bounded while a full Store is
+// churned and the program generates garbage. The bound is the runtime's memory
+// limit if one is set, and follows from the collector's pacing otherwise.
 func TestResidentMemory(t *testing.T) {
 	if *soak == 0 {
 		t.Skip("needs -soak")
@@ -36,7 +37,7 @@ func TestResidentMemory(t *testing.T) {
 	const bound, other = 512 << 20, 48 << 20
 	for _, c := range []struct {
 		name  string
-		limit int64 // of the runtime
+		limit int64 // runtime memory limit
 		peak  int64
 	}{
 		{"limit", bound + bound/8 + other, bound + bound/8 + other + 16<<20},
@@ -71,7 +72,7 @@ func TestResidentMemory(t *testing.T) {
 		runtime.ReadMemStats(&after)
 		debug.SetMemoryLimit(math.MaxInt64)
 		cycles := after.NumGC - before.NumGC
-		t.Logf("%s: %d operations, %d MiB charged, at most %d MiB resident, %d cycles of the collector, each second %.1f MiB allocated", c.name,
+		t.Logf("%s: %d operations, %d MiB accounted, %d MiB peak resident, %d GC cycles, %.1f MiB/s allocated", c.name,
 			ops, s.Bytes()>>20, peak>>20, cycles, float64(after.TotalAlloc-before.TotalAlloc)/(1<<20)/soak.Seconds())
 		require.LessOrEqual(t, s.Bytes(), int64(bound))
 		require.LessOrEqual(t, peak, c.peak, c.name)
@@ -79,7 +80,8 @@ func TestResidentMemory(t *testing.T) {
 	}
 }
 
-// A tiny Store goes round and round.
+// TestWraparoundSoak cycles through the rings of a minimal Store for the
+// duration given by -soak.
 func TestWraparoundSoak(t *testing.T) {
 	if *soak == 0 {
 		t.Skip("needs -soak")
@@ -94,9 +96,9 @@ func TestWraparoundSoak(t *testing.T) {
 		k := numbered(rng.IntN(1000))
 		k.Shard = uint16(k.Hash % 3)
 		v, m, ok := s.Read(k, buf[:0])
-		// require takes longer than the Store.
+		// Avoid package require here, because it is slower than the Store.
 		if ok && (m.CodecID != uint16(k.Hash) || len(v) != int(k.Hash%64)) {
-			t.Fatalf("key %d: tag %d, %d bytes", k.Hash, m.CodecID, len(v))
+			t.Fatalf("key %d: codec ID %d, %d bytes", k.Hash, m.CodecID, len(v))
 		}
 		if !ok && s.Put(k, Meta{CodecID: uint16(k.Hash)}, value[:k.Hash%64]) != nil {
 			t.Fatalf("key %d does not fit", k.Hash)

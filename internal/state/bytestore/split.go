@@ -1,35 +1,48 @@
 package bytestore
 
-// A split divides the memory of a segment between its rings. When a key comes that has only just been evicted from a ring,
-// a little more memory there would have kept it, and that ring gets some from the other. So memory goes to where it brings
-// more hits (hill climbing by shadow queues; Cidon, Eisenman, Alizadeh, Katti: Cliffhanger, NSDI 2016). A large small ring
-// acts as LRU does, which is right when new keys replace the old ones for good.
+// A split adaptively divides a segment's memory between its two rings. If an
+// inserted key was only just evicted from a ring, a slightly larger ring would
+// have produced a hit, so that ring grows at the expense of the other. This is
+// hill climbing with shadow queues (Cidon, Eisenman, Alizadeh and Katti,
+// "Cliffhanger", NSDI 2016). When the small ring is large, the policy behaves
+// like LRU, which suits a shifting working set.
 //
-// Steps are in proportion to the small ring, and bounded for each period. One pass of a loop brings thousands of such keys
-// in a row. To follow them all would empty the main ring, which alone can hold a part of a longer loop.
+// Each adjustment is proportional to the size of the small ring, and the total
+// adjustment per period is bounded. One pass of a cyclic scan reinserts
+// thousands of just-evicted keys in a row. Without the bound, such a pass would
+// empty the main ring, which is the only ring that can retain part of a longer
+// cycle.
 type split struct {
-	fraction  float64 // of the memory, for the small ring
-	periodStart float64 // part when the period began
-	keys  int     // that came in the period
+	fraction    float64 // small ring's share of the memory
+	periodStart float64 // fraction at the start of the period
+	keys        int     // keys inserted during the period
 }
 
 const (
 	initialSmallFraction = 0.15
-	minSmallFraction = 0.03
-	maxSmallFraction  = 0.80
+	minSmallFraction     = 0.03
+	maxSmallFraction     = 0.80
 
-	// A step changes part by so much of itself, over the number of entries. A key that the main ring lost counts for more:
-	// it may miss twice on its way back.
+	// Each adjustment changes the fraction by a relative amount of
+	// growStep/entries or shrinkStep/entries. An eviction from the main ring
+	// has more weight, because the key may miss twice before it returns to that
+	// ring.
 	growStep   = 24
 	shrinkStep = 29
 
-	periodDivisor  = 4    // a period ends when one key has come for so many entries
-	periodFactor = 1.25 // the most by which part grows or shrinks in it
+	periodDivisor = 4 // A period lasts for entries/periodDivisor insertions.
+	// periodFactor is the maximum factor by which the fraction changes in one
+	// period.
+	periodFactor = 1.25
 )
 
-func newSplit() split { return split{fraction: initialSmallFraction, periodStart: initialSmallFraction} }
+func newSplit() split {
+	return split{fraction: initialSmallFraction, periodStart: initialSmallFraction}
+}
 
-// came notes that an absent key came to so many entries. left is the ring that has only just evicted it; -1: none has.
+// recordInsert adjusts the split after a new key is inserted into a segment
+// with the given number of entries. The evictedFrom argument is the ring that
+// just evicted the key, or -1 if neither ring did.
 func (s *split) recordInsert(evictedFrom, entries int) {
 	if s.keys++; s.keys > entries/periodDivisor {
 		s.periodStart, s.keys = s.fraction, 0

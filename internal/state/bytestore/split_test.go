@@ -16,16 +16,17 @@ func TestSplit(t *testing.T) {
 		}
 		return s.fraction
 	}
-	require.Equal(t, initialSmallFraction, after(-1, 100*period), "keys that no ring has just evicted say nothing")
+	require.Equal(t, initialSmallFraction, after(-1, 100*period), "keys that were not just evicted must not change the split")
 	require.Greater(t, after(small, 1), initialSmallFraction)
 	require.Less(t, after(main, 1), initialSmallFraction)
-	require.InDelta(t, initialSmallFraction*periodFactor, after(small, period), 1e-9, "one pass of a loop moves little")
+	require.InDelta(t, initialSmallFraction*periodFactor, after(small, period), 1e-9, "the change per period is bounded")
 	require.InDelta(t, initialSmallFraction/periodFactor, after(main, period), 1e-9)
-	require.Equal(t, maxSmallFraction, after(small, 10*period), "what lasts moves all")
+	require.Equal(t, maxSmallFraction, after(small, 10*period), "sustained pressure reaches the maximum")
 	require.Equal(t, minSmallFraction, after(main, 10*period))
 }
 
-// The first reads of an entry do not count. However short the small ring is, some later ones do.
+// Reads shortly after insertion are not counted, but later reads must count
+// even when the small ring is at its minimum size.
 func TestFrequentlyReadNewEntrySurvives(t *testing.T) {
 	for _, maxBytes := range []int64{64 << 10, 1 << 20, 8 << 20} {
 		m := &storeModel{s: New(Options{MaxBytes: maxBytes}), value: make([]byte, 64)}
@@ -45,7 +46,8 @@ func TestFrequentlyReadNewEntrySurvives(t *testing.T) {
 	}
 }
 
-// Reads of a copy are told now and then, so that one telling may be all that a new entry gets.
+// Remote reads are reported in infrequent batches, so a single TouchHash must
+// be enough to keep a new entry.
 func TestTouchHashCountsImmediately(t *testing.T) {
 	m := &storeModel{s: New(Options{MaxBytes: 1 << 20}), value: make([]byte, 64)}
 	key := uint64(1)

@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// Store is a cache of byte strings, bounded in bytes. All methods may be called concurrently.
+// A Store is an in-memory cache of byte slices with a memory limit. It is safe
+// for concurrent use.
 type Store struct {
 	geometry
 	seeds
@@ -18,21 +19,28 @@ type Store struct {
 	shardBitmap shardBitmap
 
 	maxBytes  atomic.Int64
-	limit     atomic.Int64    // of used: MaxBytes less the reserve
-	used      atomic.Int64    // bytes charged
-	inline    atomic.Int64    // bytes of all blocks
-	external  [2]atomic.Int64 // bytes of extents, by ring
+	limit     atomic.Int64    // limit for used: maxBytes minus layout.reserve
+	used      atomic.Int64    // bytes allocated or reserved
+	inline    atomic.Int64    // bytes in the blocks of all segments
+	external  [2]atomic.Int64 // bytes in extents, by ring
 	layout    atomic.Pointer[layout]
 	cursor    atomic.Uint64
-	reserveMu sync.RWMutex                               // see charge
-	limits    atomic.Pointer[map[uint32]*namespaceLimit] // replaced under limitMu, never changed
+	reserveMu sync.RWMutex // see reservation
+	// limits maps namespace IDs to their limits. The map is copied on write
+	// while limitMu is held.
+	limits atomic.Pointer[map[uint32]*namespaceLimit]
 
-	limitMu  sync.Mutex // one SetSpaceLimit at a time; taken before a segment's lock
-	resizeMu sync.Mutex // one SetMaxBytes at a time; taken before a segment's lock
-	pool     pool       // its lock is taken after a segment's
+	// limitMu serializes changes to limits. It must be acquired before a
+	// segment's lock.
+	limitMu sync.Mutex
+	// resizeMu serializes SetMaxBytes. It must be acquired before a segment's
+	// lock.
+	resizeMu sync.Mutex
+	pool     pool // The pool's lock must be acquired after a segment's lock.
 }
 
-// New returns an empty Store. Options out of range are moved into it, as Options says.
+// New returns an empty Store. Out-of-range options are clamped as described in
+// Options.
 func New(o Options) *Store {
 	if o.MaxBytes <= 0 {
 		o.MaxBytes = DefaultMaxBytes
@@ -69,7 +77,7 @@ func (s *Store) setLimit(n int64, lay *layout) {
 	s.limit.Store(n - lay.reserve(s.geometry.segments))
 }
 
-// shard brings a shard's number into range.
+// shard returns n modulo the number of shards.
 func (s *Store) shard(n uint16) uint16 {
 	if int(n) >= s.shards {
 		n = uint16(int(n) % s.shards)
@@ -79,11 +87,13 @@ func (s *Store) shard(n uint16) uint16 {
 
 func (s *Store) segment(h uint64) *segment { return &s.segments[h>>s.segShift] }
 
-// Read appends the value under k to dst and counts as a use. Without an entry it returns dst as it was. It allocates only
-// to grow dst. A value that is found is not nil.
+// Read appends the value stored under k to dst, and counts as an access for the
+// eviction policy. If k is absent, Read returns dst unchanged. If k is found,
+// the result is never nil. Read allocates only if dst has to grow.
 func (s *Store) Read(k Key, dst []byte) (value []byte, m Meta, ok bool) { return s.read(&k, dst, true) }
 
-// Peek is Read without counting as a use, nor as a hit or a miss.
+// Peek is like Read, but does not count as an access or update the hit and miss
+// counters.
 func (s *Store) Peek(k Key, dst []byte) (value []byte, m Meta, ok bool) {
 	return s.read(&k, dst, false)
 }
@@ -98,14 +108,15 @@ func (s *Store) read(k *Key, dst []byte, countRead bool) (_ []byte, m Meta, _ bo
 	return g.copyAndUnlock(r, dst), m, true
 }
 
-// A Brief is the part of a [Meta] that a hit needs.
+// A BriefMeta is the subset of [Meta] that is needed to serve a cache hit.
 type BriefMeta struct {
-	Load    Timestamp // of the Version
+	Load    Timestamp // copy of Version.Load
 	CodecID uint16
 	Flags   uint8
 }
 
-// ReadBrief is Read for callers that need no more than a Brief. *b is zero when it is called.
+// ReadBrief is like Read, but decodes only a BriefMeta into *b, which must be
+// zero.
 func (s *Store) ReadBrief(k *Key, b *BriefMeta, dst []byte) ([]byte, bool) {
 	g, slot, r := s.lookup(k, true)
 	if slot < 0 {
@@ -116,8 +127,9 @@ func (s *Store) ReadBrief(k *Key, b *BriefMeta, dst []byte) ([]byte, bool) {
 	return g.copyAndUnlock(r, dst), true
 }
 
-// Share is Read for callers that change nothing of the value: it copies none that has an allocation of its own. Others
-// go into room, which is empty.
+// ReadShared is like Read, but returns a large value without copying it. Small
+// values are copied into buf, which must be empty. The caller must not modify
+// the returned value.
 func (s *Store) ReadShared(k Key, buf []byte) ([]byte, Meta, bool) {
 	g, slot, r := s.lookup(&k, true)
 	defer g.mu.Unlock()
@@ -131,9 +143,10 @@ func (s *Store) ReadShared(k Key, buf []byte) ([]byte, Meta, bool) {
 	return v, g.meta(r, g.ringOf(slot)), true
 }
 
-// View calls f with the value under k and counts as a use. It returns false, without a call, if there is none. The value
-// is valid until f returns and must not be changed. f runs with a lock held: it must be quick and must not call the
-// Store.
+// View calls f with the value stored under k, and counts as an access. If k is
+// absent, View returns false without calling f. The function f must not modify
+// or retain the value. It runs with a lock held, so it must be fast and must
+// not call the Store.
 func (s *Store) View(k Key, f func(value []byte, m Meta)) bool {
 	g, slot, r := s.lookup(&k, true)
 	defer g.mu.Unlock()
@@ -144,8 +157,9 @@ func (s *Store) View(k Key, f func(value []byte, m Meta)) bool {
 	return true
 }
 
-// Stat returns the metadata of the entry under k, without counting as a use. An expired entry counts as there until its
-// room is needed; Old.Value is nil.
+// Stat returns the metadata of the entry stored under k, without counting as an
+// access. It also reports expired entries that have not been reclaimed. The
+// Value field of the result is nil.
 func (s *Store) Stat(k Key) Existing {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()
@@ -155,22 +169,26 @@ func (s *Store) Stat(k Key) Existing {
 	return Existing{Meta: g.meta(r, g.ringOf(slot)), Exists: true, Expired: r.expired(s.now)}
 }
 
-// Put stores a value under k, whatever was there.
+// Put stores value under k, replacing any existing entry.
 func (s *Store) Put(k Key, m Meta, value []byte) error {
 	_, err := s.Apply(&k, &m, value, nil)
 	return err
 }
 
-// Apply calls decide with what is stored under k and does what it says, all in one step that no other call for the key
-// sees the middle of. With verdict Put it stores value and *m, which decide may change before it returns. decide
-// is called once, unless there is an error; nil means Put. It runs with a lock held: it must be quick and must not
-// call the Store. The Store keeps nothing of k, m and value.
+// Apply atomically calls decide with the entry stored under k and performs the
+// returned Action. If the Action is Put, Apply stores value and *m, both of
+// which decide may modify. A nil decide means Put. The Store does not retain k,
+// m or value.
 //
-// An entry that is overwritten keeps its Heat if that is greater than m's; a Put is not a use.
+// The decide function is called exactly once, unless Apply returns an error. It
+// runs with a lock held, so it must be fast and must not call the Store.
+//
+// A write does not count as an access. An overwritten entry keeps its Frequency
+// if that is higher than m.Frequency.
 func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) Action) (Action, error) {
 	if shard := s.shard(k.Shard); shard != k.Shard {
-		own := *k // the caller may share it
-		own.Shard, k = shard, &own
+		clamped := *k // copy, because the caller may share *k
+		clamped.Shard, k = shard, &clamped
 	}
 	d := &pendingPut{key: k, meta: m, value: value, klen: k.len(), frequency: min(m.Frequency, MaxFrequency)}
 	if d.klen > MaxKeyBytes || int64(len(value)) > s.maxBytes.Load()/3 {
@@ -182,7 +200,7 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 		}
 	}
 	var data []byte    // key and value of an external record
-	var reserved int64 // charged and not yet spent
+	var reserved int64 // bytes reserved but not yet used
 	var g, other *segment
 	var res reservation
 	defer res.end()
@@ -192,7 +210,8 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 		if need <= reserved && (data != nil || !d.external) {
 			break
 		}
-		// Charge what the entry may need, and copy what is large, without the lock; what is left is given back.
+		// Reserve memory and copy a large value without holding the lock. Any
+		// unused part of the reservation is released at the end.
 		unlock(g, other)
 		if need > s.limit.Load() {
 			s.used.Add(-reserved)
@@ -212,11 +231,14 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 		if d.external && data == nil {
 			name := make([]byte, d.klen)
 			k.copyTo(name)
-			data = bytes.Join([][]byte{name, value}, nil) // which clears no memory before the copy
+			// bytes.Join does not zero the memory before copying.
+			data = bytes.Join([][]byte{name, value}, nil)
 		}
 	}
 	defer func() {
-		if reserved != 0 { // all writers share the count
+		// Skip the atomic add if possible, because all writers contend on the
+		// counter.
+		if reserved != 0 {
 			s.used.Add(-reserved)
 		}
 		unlock(g, other)
@@ -242,7 +264,8 @@ func (s *Store) Apply(k *Key, m *Meta, value []byte, decide func(old Existing) A
 	return action, nil
 }
 
-// Remove deletes the entry under k. It returns whether there was one that had not expired.
+// Remove deletes the entry stored under k and reports whether an unexpired
+// entry existed.
 func (s *Store) Remove(k Key) bool {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()
@@ -254,28 +277,31 @@ func (s *Store) Remove(k Key) bool {
 	return live
 }
 
-// Len returns the number of entries, expired ones that still are in place included.
+// Len returns the number of entries, including expired entries that have not
+// been reclaimed.
 func (s *Store) Len() int {
 	return int(s.Stats().Entries)
 }
 
-// Bytes returns the memory that the Store has taken, never more than MaxBytes.
+// Bytes returns the number of bytes that the Store uses, which never exceeds
+// MaxBytes.
 func (s *Store) Bytes() int64 {
 	return s.used.Load()
 }
 
-// Stats describe a Store. The counts are sums over the segments, taken one after the other.
+// Stats holds the statistics of a Store. The counters are summed segment by
+// segment, so they are not an atomic snapshot.
 type Stats struct {
-	Entries     int64  // expired ones that still are in place included
-	Bytes       int64  // memory taken: records, index, ghosts and all
-	MaxBytes    int64  // the bound in force
-	Hits        uint64 // of Read, View and Get
+	Entries     int64  // includes expired entries not yet reclaimed
+	Bytes       int64  // memory in use, including overhead
+	MaxBytes    int64  // current memory limit
+	Hits        uint64 // reads that found an entry, excluding Peek
 	Misses      uint64
 	Evictions   uint64
 	Expirations uint64
 }
 
-// Stats returns the counts of the Store.
+// Stats returns the current statistics of the Store.
 func (s *Store) Stats() Stats {
 	st := Stats{Bytes: s.used.Load(), MaxBytes: s.maxBytes.Load()}
 	for i := range s.segments {

@@ -54,7 +54,7 @@ func TestSimple(t *testing.T) {
 	check(t, s)
 }
 
-// What is shared stays what it was, whatever becomes of its entry.
+// A value returned by ReadShared does not change when its entry is overwritten.
 func TestReadShared(t *testing.T) {
 	s := New(Options{Now: func() time.Duration { return 0 }})
 	k := Key{Hash: 1, Name: "k"}
@@ -68,8 +68,8 @@ func TestReadShared(t *testing.T) {
 		require.Positive(t, m.Frequency)
 		other, _, _ := s.ReadShared(k, nil)
 		if size > 0 {
-			require.Equal(t, size > 1000, &one[0] == &other[0], "only a large one is shared")
-			require.True(t, size < 1000 || cap(one) == size, "nobody appends to it")
+			require.Equal(t, size > 1000, &one[0] == &other[0], "only large values are shared")
+			require.True(t, size < 1000 || cap(one) == size, "a shared value must have no spare capacity")
 		}
 		require.NoError(t, s.Put(k, Meta{}, bytes.Repeat([]byte("w"), size)))
 		require.True(t, bytes.Equal(value, one))
@@ -122,7 +122,8 @@ func TestExpiry(t *testing.T) {
 	require.Equal(t, Existing{Meta: Meta{Expires: 2 * time.Millisecond, Version: Version{Write: Timestamp{1}}, Frequency: s.Stat(Key{Name: "rounded up"}).Frequency}, Exists: true, Expired: true},
 		s.Stat(Key{Name: "rounded up"}), "the version can still be compared")
 
-	// The clock steps back, even below zero: what has not been dropped is there again.
+	// When the clock steps backwards, even below zero, expired entries that
+	// have not been reclaimed become visible again.
 	now = 0
 	require.True(t, present("rounded up"))
 	now = -time.Hour
@@ -133,7 +134,7 @@ func TestExpiry(t *testing.T) {
 
 	_, stored, err := s.putIfNewer(Key{Name: "later"}, Meta{Version: Version{}}, nil)
 	require.NoError(t, err)
-	require.False(t, stored, "an expired version still stands")
+	require.False(t, stored, "an expired entry still blocks older versions")
 
 	for i := range 5000 {
 		require.NoError(t, s.Put(numbered(i), Meta{}, make([]byte, 50)))
@@ -183,7 +184,8 @@ func TestSizes(t *testing.T) {
 	require.EqualError(t, ErrTooLarge, "lru: entry too large")
 }
 
-// A value of a third of the bound fits, however many segments there are and whatever else is in the store.
+// A value of a third of the memory limit fits, regardless of the number of
+// segments and the other entries in the Store.
 func TestLargestValue(t *testing.T) {
 	long.Test(t)
 	for _, maxBytes := range []int64{MinMaxBytes, 64 << 10, 1 << 20, 8 << 20, 64 << 20} {
@@ -208,7 +210,7 @@ func TestLargestValue(t *testing.T) {
 	}
 }
 
-// Values of all sizes share the store: large ones that nobody reads do not stay for ever.
+// Large values that are never read are eventually displaced by small values.
 func TestLargeValuesAge(t *testing.T) {
 	long.Test(t)
 	s := New(Options{MaxBytes: 16 << 20})
@@ -277,7 +279,8 @@ func TestPutIfNewer(t *testing.T) {
 	require.Zero(t, v(1, 1).Compare(v(1, 1)))
 }
 
-// An update that fits is made in place and takes no room; any other leaves a dead record, whose room comes back.
+// An update of similar size is made in place and uses no extra memory. Any
+// other update leaves a dead record, whose space is later reclaimed.
 func TestUpdates(t *testing.T) {
 	s := New(Options{MaxBytes: 1 << 20})
 	k := Key{Name: "k"}
@@ -290,12 +293,13 @@ func TestUpdates(t *testing.T) {
 	for i := range 100_000 {
 		require.NoError(t, s.Put(numbered(i%3000), Meta{}, make([]byte, 20+(i/3000)%7*20)))
 	}
-	require.Zero(t, s.Stats().Evictions, "the dead make room before the living")
+	require.Zero(t, s.Stats().Evictions, "dead records must be reclaimed before live entries are evicted")
 	require.Equal(t, 3001, s.Len())
 	check(t, s)
 }
 
-// An update that leaves much room is not made in place, nor is one that names another shard; the heat is kept.
+// An update is not made in place if the value is much smaller or the shard
+// differs. The entry keeps its frequency in both cases.
 func TestUpdatesNotInPlace(t *testing.T) {
 	s := New(Options{MaxBytes: 1 << 20, Shards: 4})
 	k := Key{Name: "k", Shard: 1}
@@ -313,7 +317,8 @@ func TestUpdatesNotInPlace(t *testing.T) {
 	check(t, s)
 }
 
-// Reads that follow the arrival closely do not count, later ones do.
+// Reads shortly after insertion do not raise an entry's frequency, but later
+// reads do.
 func TestYoungReads(t *testing.T) {
 	s := New(Options{MaxBytes: 256 << 10})
 	for i := range 5000 {
@@ -328,15 +333,15 @@ func TestYoungReads(t *testing.T) {
 	require.Zero(t, s.Stat(k).Frequency)
 	for i := 5000; s.Stat(k).Frequency == 0; i++ {
 		require.NoError(t, s.Put(numbered(i), Meta{}, make([]byte, 50)))
-		require.True(t, read(), "it left before a read counted")
+		require.True(t, read(), "entry was evicted before a read was counted")
 	}
 	for i := range 5000 {
 		require.NoError(t, s.Put(numbered(10_000+i), Meta{}, make([]byte, 50)))
 	}
-	require.Greater(t, s.Stat(k).Frequency, uint8(maxFreq), "one read took it to the main ring")
+	require.Greater(t, s.Stat(k).Frequency, uint8(maxFreq), "one counted read must promote the entry to the main ring")
 }
 
-// Rings go round many times, and positions over the end of their 31 bits.
+// The Store keeps working when ring positions overflow 31 bits.
 func TestPositionWraparound(t *testing.T) {
 	s := New(Options{MaxBytes: 32 << 10, Shards: 2})
 	g := &s.segments[0]
@@ -391,7 +396,7 @@ func TestAllocations(t *testing.T) {
 	require.Equal(t, 1.0, testing.AllocsPerRun(1000, func() { _, _ = s.Get("name") }), "Get")
 }
 
-// What a callback throws leaves no lock behind.
+// A panic in a callback must not leave a lock held.
 func TestPanics(t *testing.T) {
 	s := New(Options{Segments: 1})
 	k := Key{Name: "k"}
@@ -413,10 +418,11 @@ func heapInUse() int64 {
 	return int64(m.HeapAlloc)
 }
 
-// The bound is that of the heap, not of some idea of it; and memory is taken only as it is needed.
+// The memory limit holds for actual heap usage, and memory is allocated only on
+// demand.
 func TestHeap(t *testing.T) {
 	if testing.Short() {
-		t.Skip("one goroutine, and slow")
+		t.Skip("slow and single-threaded")
 	}
 	before := heapInUse()
 	s := New(Options{MaxBytes: 10 << 30, Shards: 4096})
@@ -437,7 +443,7 @@ func TestHeap(t *testing.T) {
 			}
 		}
 		held := heapInUse() - before
-		t.Logf("values of %6d bytes: heap %8d, charged %8d, bound %8d, entries %d", size.value, held, s.Bytes(), bound, s.Len())
+		t.Logf("values of %6d bytes: heap %8d, accounted %8d, limit %8d, entries %d", size.value, held, s.Bytes(), bound, s.Len())
 		require.Less(t, held, int64(bound+bound/100))
 		require.Greater(t, s.Bytes(), int64(bound*90/100))
 		runtime.KeepAlive(s)

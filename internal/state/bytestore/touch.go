@@ -5,13 +5,14 @@ import (
 	"time"
 )
 
-// TouchHash counts a read of the entries with the given Key.Hash that was served
-// from a copy elsewhere. A hash is cheaper to send than a key, and a collision
-// only makes another entry look used. It reports whether there is such an entry.
+// TouchHash records a read of the entries with the given Key.Hash that was
+// served from a near cache or another node. It reports whether an unexpired
+// entry has that hash. A hash is cheaper to send than a key, and a collision
+// merely makes another entry appear to be in use.
 //
-// Unlike a local read, it raises the access frequency even of a recently inserted
-// entry. Remote reads arrive late and in batches, so the entry could be evicted
-// before the next batch.
+// Unlike a local read, TouchHash raises the access frequency even of a recently
+// inserted entry. Remote reads are reported late and in batches, so the entry
+// could otherwise be evicted before the next batch arrives.
 func (s *Store) TouchHash(hash uint64) (found bool) {
 	s.eachWithHash(hash, func(r record) {
 		if r.expired(s.now) {
@@ -28,9 +29,9 @@ func (s *Store) TouchHash(hash uint64) (found bool) {
 	return found
 }
 
-// RenewHash restarts the idle time of the entries with the given Key.Hash, without
-// calling Options.OnRenew. It reports whether it found a live entry, and whether it
-// found an expired entry, which stays expired.
+// RenewHash restarts the idle timeout of the entries with the given Key.Hash,
+// without calling Options.OnRenew. It reports whether it found a live entry and
+// whether it found an expired entry. Expired entries are not revived.
 func (s *Store) RenewHash(hash uint64) (live, expired bool) {
 	s.eachWithHash(hash, func(r record) {
 		if r.expired(s.now) {
@@ -45,9 +46,9 @@ func (s *Store) RenewHash(hash uint64) (live, expired bool) {
 	return live, expired
 }
 
-// eachWithHash calls f, with the lock held, for the records with the given hash.
-// If more than two records share the hash, the index files the others under a
-// second tag, and they are not visited.
+// eachWithHash calls f, with the segment's lock held, for each record with the
+// given hash. Records that have overflowed to their secondary location are not
+// visited.
 func (s *Store) eachWithHash(hash uint64, f func(record)) {
 	h := s.mix(hash)
 	tag := tagOf(h)
@@ -70,9 +71,9 @@ func (s *Store) eachWithHash(hash uint64, f func(record)) {
 	}
 }
 
-// Extend postpones the expiry of the entry under k, if it has version v and an idle
-// time. It never moves the expiry past Meta.Last. It also applies to an expired
-// entry that is still in place.
+// Extend postpones the expiry of the entry stored under k to expires, if the
+// entry has version v and an idle timeout. It never moves the expiry past
+// Meta.MaxExpires. It can revive an expired entry that has not been reclaimed.
 func (s *Store) Extend(k Key, v Version, expires time.Duration) {
 	g, slot, r := s.locate(&k)
 	defer g.mu.Unlock()
@@ -80,16 +81,17 @@ func (s *Store) Extend(k Key, v Version, expires time.Duration) {
 		return
 	}
 	until := millis(expires)
-	if _, last := r.idle(); last != 0 {
-		until = min(until, last)
+	if _, maxExpires := r.idle(); maxExpires != 0 {
+		until = min(until, maxExpires)
 	}
 	if until > r.expires() {
 		putMillis(r[recHeader:], until|idleBit)
 	}
 }
 
-// AddFlags sets bits in Meta.Flags of the entry under k, if it has version v and
-// has not expired. It reports whether there is such an entry.
+// AddFlags sets bits in the Meta.Flags of the entry stored under k, if the
+// entry has version v and has not expired. It reports whether it found such an
+// entry.
 func (s *Store) AddFlags(k Key, v Version, flags uint8) bool {
 	g, slot, r := s.lookup(&k, false)
 	defer g.mu.Unlock()
