@@ -1,31 +1,40 @@
-// Package lru is a cache of byte strings in memory: bounded in bytes, expiring, resistant to scans,
-// and made so that the garbage collector hardly sees it. A peercache node keeps its entries in the
-// same store; this package is for a program that needs no more than that.
+// Package lru provides an in-memory cache of byte slices with a hard memory
+// limit, per-entry expiry, scan resistance and very low garbage collection
+// overhead. It is the storage engine of a peercache node, made available to
+// programs that need only a local cache.
 //
 //	store := lru.New(lru.Options{MaxBytes: 64 << 20})
 //	err := store.Set("greeting", []byte("hello"))
 //	value, ok := store.Get("greeting")
 //
-// # What it does
+// # Memory limit and eviction
 //
-// The memory bound is hard: records, index, and all else that grows with use are counted as the
-// allocator counts them, and charged before they are taken. Memory is taken as entries come. A full
-// Store holds a few percent less than its bound. An entry costs about 40 bytes beyond key and value,
-// plus 6 for an expiry, and about 6 more once the Store evicts.
+// MaxBytes is a hard limit. It covers the entries, the index and every other
+// structure that grows with use, including the allocator's rounding. Memory is
+// counted before it is allocated, and is allocated on demand. A full Store uses
+// a few percent less than its limit. Each entry needs about 40 bytes in
+// addition to its key and value, plus 6 bytes if it has a TTL and about 6 more
+// once the Store starts evicting.
 //
-// Any entry may leave at any time to make room. Which ones stay is decided by a variant of S3-FIFO
-// (Yang et al., "FIFO queues are all you need for cache eviction", 2023). It keeps what is read again
-// and again, and lets go early of what is read once; a write does not count as a read. There are no
-// goroutines and no timers.
+// Any entry may be evicted at any time. The eviction policy is a variant of
+// S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction",
+// 2023), which retains entries that are read repeatedly and quickly evicts
+// entries that are read only once. Writes do not count as reads. A Store uses
+// no goroutines or timers.
 //
-// # Memory and the collector
+// # Garbage collection
 //
-// The store is memory of Go's heap without pointers: a cycle of the collector goes by it in about a
-// millisecond, whatever it holds. But it counts in the collector's pacing. With GOGC at its default
-// of 100 the collector lets the garbage of the whole program grow to as much as there is live
-// memory, and a full Store is live: a program with one of 512 MiB that made garbage fast took 1,044
-// MiB at most. Give such a program a limit, with GOMEMLIMIT or debug.SetMemoryLimit: MaxBytes, an
-// eighth of it, and what the program needs for itself. Under a limit of 624 MiB the same program took
-// 624 MiB, and the collector ran twice a second rather than once in two. A store of 10 GiB needs a
-// limit of 11.25 GiB and the rest of the program; without one be prepared for 20 GiB.
+// Entries are stored in pointer-free blocks on the Go heap, so a Store adds
+// only about a millisecond to a garbage collection cycle regardless of its
+// size. The blocks do affect the collector's pacing, however. With the default
+// GOGC of 100, the heap grows to twice the live memory, and a full Store is
+// live memory. For example, a program with a 512 MiB Store and a high
+// allocation rate peaked at 1,044 MiB.
+//
+// To avoid this, use GOMEMLIMIT or debug.SetMemoryLimit to set a limit of 1.125
+// times MaxBytes plus the memory that the rest of the program needs. With a
+// limit of 624 MiB, the example program used 624 MiB, and the collector ran
+// twice per second instead of once every two seconds. A 10 GiB Store needs a
+// limit of 11.25 GiB plus the rest of the program, and may use 20 GiB without a
+// limit.
 package lru

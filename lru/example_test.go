@@ -26,7 +26,7 @@ func Example() {
 func ExampleStore_SetTTL() {
 	store := lru.New(lru.Options{})
 	_ = store.SetTTL("session", []byte("42"), time.Minute)
-	value, ok := store.Get("session") // a minute later there would be none
+	value, ok := store.Get("session") // the entry expires after one minute
 	fmt.Printf("%s %t\n", value, ok)
 	// Output: 42 true
 }
@@ -35,7 +35,7 @@ func ExampleStore_Append() {
 	store := lru.New(lru.Options{})
 	_ = store.Set("a", []byte("apple"))
 	buf := make([]byte, 0, 64)
-	buf, ok := store.Append(buf, "a") // no allocation
+	buf, ok := store.Append(buf, "a") // does not allocate
 	fmt.Printf("%s %t\n", buf, ok)
 	// Output: apple true
 }

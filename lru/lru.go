@@ -7,24 +7,26 @@ import (
 )
 
 const (
-	// DefaultMaxBytes is the bound of a Store when its Options name none: 64 MiB.
+	// DefaultMaxBytes is the memory limit used when Options.MaxBytes is zero.
+	// It is 64 MiB.
 	DefaultMaxBytes = bytestore.DefaultMaxBytes
-	// MaxKeyBytes is the greatest length of a key: 64 KiB.
+	// MaxKeyBytes is the maximum length of a key, 64 KiB.
 	MaxKeyBytes = bytestore.MaxKeyBytes
 )
 
-// ErrTooLarge says that a key is longer than MaxKeyBytes, or that a value is larger than a third of
-// the bound.
+// ErrTooLarge is returned when a key is longer than MaxKeyBytes or a value is
+// larger than a third of the memory limit.
 var ErrTooLarge error = bytestore.ErrTooLarge
 
-// Options configure a Store. The zero value works.
+// Options configures a Store. The zero value selects the defaults.
 type Options struct {
-	// MaxBytes bounds the memory of the Store, with all that it takes beside keys and values. 0: the
-	// default, 64 MiB. Less than 8 KiB counts as 8 KiB.
+	// MaxBytes is the memory limit of the Store, including its overhead. If
+	// zero, DefaultMaxBytes is used. Values below 8 KiB are raised to 8 KiB.
 	MaxBytes int64
 }
 
-// A Store is a cache of byte strings, bounded in bytes. All methods may be called concurrently.
+// A Store is an in-memory cache of byte slices with a memory limit. It is safe
+// for concurrent use.
 type Store struct{ entries *bytestore.Store }
 
 // New returns an empty Store.
@@ -32,37 +34,44 @@ func New(o Options) *Store {
 	return &Store{bytestore.New(bytestore.Options{MaxBytes: o.MaxBytes})}
 }
 
-// Set stores a copy of value under a key, for good: until it is overwritten, deleted or evicted. The
-// error is ErrTooLarge or nil.
+// Set stores a copy of value under key. The entry does not expire, but may be
+// evicted. The only possible error is ErrTooLarge.
 func (s *Store) Set(key string, value []byte) error { return s.entries.Set(key, value) }
 
-// SetTTL is Set for the given time only; without end if that is not positive.
+// SetTTL is like Set, but the entry expires after ttl. If ttl is zero or
+// negative, the entry does not expire.
 func (s *Store) SetTTL(key string, value []byte, ttl time.Duration) error {
 	return s.entries.SetTTL(key, value, ttl)
 }
 
-// Get returns a copy of the value under a key, and whether there is one. An empty value is not nil.
+// Get returns a copy of the value stored under key and reports whether the key
+// was found. An empty value is returned as a non-nil slice.
 func (s *Store) Get(key string) ([]byte, bool) { return s.entries.Get(key) }
 
-// Append appends the value under a key to dst. It allocates only to grow dst.
+// Append appends the value stored under key to dst. It returns the extended
+// slice and reports whether the key was found. It allocates only if dst has to
+// grow.
 func (s *Store) Append(dst []byte, key string) ([]byte, bool) { return s.entries.Append(dst, key) }
 
-// Delete removes what is under a key and returns whether there was something.
+// Delete removes the entry for key and reports whether an unexpired entry
+// existed.
 func (s *Store) Delete(key string) bool { return s.entries.Delete(key) }
 
-// Len returns the number of entries. An expired one counts until its room is used again.
+// Len returns the number of entries, including expired entries whose memory has
+// not been reclaimed yet.
 func (s *Store) Len() int { return s.entries.Len() }
 
-// Stats describe a Store. The counts are since New.
+// Stats holds the statistics of a Store. The counters are cumulative since the
+// Store was created.
 type Stats struct {
-	Entries     int64  // as Len returns them
-	Bytes       int64  // memory taken
-	MaxBytes    int64  // the bound
-	Hits        uint64 // of Get and Append
-	Misses      uint64 // the same that found nothing
-	Evictions   uint64 // entries that had to make room
-	Expirations uint64 // entries that expired and whose room was used again
+	Entries     int64  // number of entries, as returned by Len
+	Bytes       int64  // memory in use
+	MaxBytes    int64  // memory limit
+	Hits        uint64 // Get and Append calls that found the key
+	Misses      uint64 // Get and Append calls that did not find the key
+	Evictions   uint64 // entries evicted to free memory
+	Expirations uint64 // expired entries that have been reclaimed
 }
 
-// Stats returns the present figures.
+// Stats returns the current statistics of the Store.
 func (s *Store) Stats() Stats { return Stats(s.entries.Stats()) }
