@@ -5,34 +5,43 @@ import (
 	"sync/atomic"
 )
 
-// A Lot is what a read of the own store has drawn: not each read of a key gets its value near.
+// A Sample is the pseudo-random draw that decides whether a local store hit is
+// considered for admission to the near cache.
 type Sample struct {
 	random  uint64
-	minSize int // size of a value that may be admitted
+	minSize int // smallest value size eligible for admission
 }
 
-// Draw returns the lot of a read; reads is how many there were. While the tier is full, or writes churn, only one read in
-// cheapSample may admit a cheap value. Draw needs no value, so it can run while that is on its way from memory.
+// Sample draws the admission sample for a read, given the number of reads so
+// far. While the near cache is full or has high write churn, only one in
+// cheapSampleInterval reads may admit a cheap value. Sample does not need the
+// value, so it can run while the value is being prefetched from memory.
 func (n *Index) Sample(hash uint64, reads int64) Sample {
-	sample := Sample{random: mixHash(uint64(reads))} // spread, lest keys that come in turn meet the same count each time
-	if n.Raw && sample.random > math.MaxUint64/cheapSampleInterval && (!n.hasSpareCapacity(n.entryCost) || n.isChurning(hash)) {
+	// Mix the read count so that keys read in round-robin order do not always
+	// get the same sample.
+	sample := Sample{random: mixHash(uint64(reads))}
+	if n.Raw && sample.random > math.MaxUint64/cheapSampleInterval &&
+		(!n.hasSpareCapacity(n.entryCost) || n.isChurning(hash)) {
 		sample.minSize = maxCheapBytes + 1
 	}
 	return sample
 }
 
-// spares reports whether there is room to spare for so many bytes.
+// hasSpareCapacity reports whether adding bytes would leave more than
+// 1/maxShare of the capacity free.
 func (n *Index) hasSpareCapacity(bytes int64) bool {
 	limit := n.maxBytes.Load()
 	return n.bytes.Load()+bytes < limit-limit/maxShare
 }
 
-// Admits tells whether a value that its reader found in this node's own store
-// is worth a put: there is room to spare, or the key is one that comes often.
-// What is near has to be decoded and copied once more and pushes something
-// else out, and a miss of it costs little as long as the store has it. One
-// reader in voteSample has a vote, which finds the same keys at a fraction of
-// the cost.
+// Admits reports whether a value that was read from the local store should be
+// put in the near cache. A value is admitted if there is spare capacity or if
+// its key is read frequently.
+//
+// Admission is selective because a put costs an extra decode and copy and
+// evicts another entry, while a miss is cheap as long as the local store has
+// the value. Only one in sampleInterval reads is counted, which finds the same
+// hot keys at a fraction of the cost.
 func (n *Index) Admits(hash uint64, size int, sample Sample) bool {
 	return size >= sample.minSize && n.admits(hash, size, sample.random)
 }
@@ -57,16 +66,23 @@ func (n *Index) admits(hash uint64, size int, sample uint64) bool {
 	return v.observe(mixHash(hash))
 }
 
-// A put is wasted when its key is written before the entry was used maxUses times. Each put takes one from the churn of its
-// stripe, and a wasted one adds wastedPut: so churn grows when more than one put in so many is wasted.
+// A put is wasted if its key is overwritten before the entry has been read
+// maxUses times. Each put decrements the churn score of its stripe, and each
+// wasted put adds wastedPutPenalty. The score therefore rises when more than
+// one in wastedPutPenalty puts is wasted.
 const (
-	wastedPutPenalty    = 3
-	maxChurn            = 64
-	cheapSampleInterval = 32      // of cheap values one read in so many has a vote; or puts where writes churn, which shows when that is over
-	maxCheapBytes       = 1 << 10 // a raw value of up to so many bytes is cheap: it is copied in less time than a put takes
+	wastedPutPenalty = 3
+	maxChurn         = 64
+	// cheapSampleInterval is the admission sampling interval for cheap values.
+	// During high churn, the few sampled puts detect when the churn ends.
+	cheapSampleInterval = 32
+	// maxCheapBytes is the size of the largest cheap value. A value is cheap if
+	// it is raw and copying it from the store is faster than a put.
+	maxCheapBytes = 1 << 10
 )
 
-// churns reports whether it costs less to read a cheap value from the store each time than to put it between writes.
+// isChurning reports whether keys in the stripe of hash are overwritten so
+// often that reading cheap values from the store is faster than caching them.
 func (n *Index) isChurning(hash uint64) bool {
 	s := n.stripes[mixHash(hash)>>58].Load()
 	return s != nil && s.churn.Load() > maxChurn/2
@@ -76,16 +92,19 @@ func (s *stripe) addChurnLocked(by int32) {
 	s.churn.Store(min(max(s.churn.Load()+by, 0), maxChurn))
 }
 
-// voteTable tells keys that come often from those that do not. Keys share
-// slots; in each slot one key holds the vote, which all others vote down
-// (Boyer and Moore 1991, Misra and Gries 1982). So a key wins only when it
-// comes several times while the others of its slot come less often.
+// A frequencyTable detects frequently read keys. Keys share slots, and each
+// slot tracks one candidate key with a counter that the other keys decrement,
+// as in the majority vote algorithm (Boyer and Moore 1991; Misra and Gries
+// 1982). A key is admitted only if it is read several times and more often than
+// the other keys in its slot.
 type frequencyTable struct {
-	slots []atomic.Uint32 // key's tag, then its votes; a power of two of them
+	// slots holds the candidate key's tag in the high bits of each element and
+	// its count in the low countBits bits. The length is a power of two.
+	slots []atomic.Uint32
 }
 
 const (
-	bytesPerSlot   = 512 // of the maximum, for each slot
+	bytesPerSlot   = 512 // bytes of cache capacity per slot
 	countBits      = 4
 	admitThreshold = 3
 	sampleInterval = 4
@@ -99,8 +118,8 @@ func newFrequencyTable(maxBytes int64) *frequencyTable {
 	return &frequencyTable{make([]atomic.Uint32, n)}
 }
 
-// wins counts a vote and tells whether it was the last that the key needed.
-// Votes that are lost to others at the same time do no harm.
+// observe counts a read of a key and reports whether the key has reached
+// admitThreshold. Concurrent calls may lose updates, which is harmless.
 func (v *frequencyTable) observe(mixed uint64) bool {
 	slot := &v.slots[mixed>>20&uint64(len(v.slots)-1)]
 	tag := uint32(mixed>>40)<<countBits | 1<<countBits
@@ -120,17 +139,19 @@ func (v *frequencyTable) observe(mixed uint64) bool {
 	return false
 }
 
-// ghosts are the keys that were evicted lately, in a Bloom filter of two-bit
-// cells that forgets: a key sets its cells to two, and they are halved each
-// time that two thirds as many keys as the stripe has entries were added.
+// A ghostFilter remembers recently evicted keys. It is a decaying Bloom filter
+// of two-bit counters. Adding a key sets its counters to two, and all counters
+// are halved whenever the number of added keys exceeds two thirds of the
+// stripe's entry count.
 type ghostFilter struct {
-	words []uint64 // one for each bucket of the table
-	adds  int      // since the last halving
+	words []uint64 // one word per bucket of the stripe's table
+	adds  int      // keys added since the last halving
 }
 
-const ghostHashes = 4 // of a key
+const ghostHashes = 4 // ghostHashes is the number of ghostFilter counters per key.
 
-// add remembers a key. A filter that does not fit the table is begun anew.
+// add adds a key to the filter. It resets the filter first if the number of
+// buckets has changed.
 func (g *ghostFilter) add(mixed uint64, buckets, entries int) {
 	if len(g.words) != buckets {
 		*g = ghostFilter{words: make([]uint64, buckets)}
@@ -147,7 +168,7 @@ func (g *ghostFilter) add(mixed uint64, buckets, entries int) {
 	}
 }
 
-// has tells whether a key was probably added lately.
+// has reports whether a key was added recently. False positives are possible.
 func (g *ghostFilter) has(mixed uint64) bool {
 	if len(g.words) == 0 {
 		return false

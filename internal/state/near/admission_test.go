@@ -7,12 +7,12 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Of keys that the store holds those get near that come more often than others.
+// The frequency table admits keys that are read more often than other keys.
 func TestFrequencyTable(t *testing.T) {
 	v := newFrequencyTable(32 << 10)
 	require.Len(t, v.slots, 64)
 	coldAdmitted := 0
-	for i := range uint64(20_000) { // each key once in a thousand
+	for i := range uint64(20_000) { // Each key accounts for one in a thousand reads.
 		if v.observe(mixHash(i % 1000 * 0xd6e8feb86659fd93)) {
 			coldAdmitted++
 		}
@@ -20,7 +20,7 @@ func TestFrequencyTable(t *testing.T) {
 	require.Less(t, coldAdmitted, 200, "cold keys")
 	hot := mixHash(42)
 	admits := 0
-	for i := range uint64(20_000) { // and one that comes each tenth time
+	for i := range uint64(20_000) { // Add a hot key that accounts for one in ten reads.
 		v.observe(mixHash(i % 1000 * 0xd6e8feb86659fd93))
 		if i%10 == 0 && v.observe(hot) {
 			admits++
@@ -29,11 +29,11 @@ func TestFrequencyTable(t *testing.T) {
 	require.Greater(t, admits, 300, "a hot key")
 }
 
-// A scan of what the store holds leaves a full near tier as it is.
+// A scan of the store does not displace the entries of a full near cache.
 func TestNearAdmission(t *testing.T) {
 	n := New[[]byte](64<<10, stoppedClock)
-	require.True(t, n.sampleAndAdmit(1, 100, 0), "there is room")
-	require.False(t, n.sampleAndAdmit(1, 9<<10, 0), "more than its share")
+	require.True(t, n.sampleAndAdmit(1, 100, 0), "cache has spare capacity")
+	require.False(t, n.sampleAndAdmit(1, 9<<10, 0), "value exceeds the per-entry size limit")
 	for i := range uint64(2000) {
 		n.add(i*0xd6e8feb86659fd93, "a key", nil, 100)
 	}
@@ -47,7 +47,8 @@ func TestNearAdmission(t *testing.T) {
 	for i := range 3 {
 		require.Equal(t, i == 2, n.sampleAndAdmit(7, 100, 0))
 	}
-	// Keys that come in turn all get their votes, each a quarter of its reads.
+	// When keys are read in round-robin order, a quarter of each key's reads
+	// are sampled.
 	admits := make(map[uint64]int)
 	for reads := range int64(4 * 120) {
 		if key := uint64(reads % 4); n.sampleAndAdmit((key+9)*0xd6e8feb86659fd93, 100, reads) {
@@ -58,10 +59,11 @@ func TestNearAdmission(t *testing.T) {
 		require.InDelta(t, 120/sampleInterval/admitThreshold, admits[key], 1)
 	}
 	n.SetMaxBytes(1 << 20)
-	require.True(t, n.sampleAndAdmit(8, 100, 0), "there is room again")
+	require.True(t, n.sampleAndAdmit(8, 100, 0), "cache has spare capacity again")
 }
 
-// Raw values are seldom put while writes drop them unused, and again when the writes have ended.
+// Raw values are rarely admitted while writes invalidate them before they are
+// read. Admission resumes when the writes stop.
 func TestChurn(t *testing.T) {
 	for _, raw := range []bool{true, false} {
 		n := New[string](1<<20, func() time.Duration { return 0 })
@@ -80,14 +82,15 @@ func TestChurn(t *testing.T) {
 		if raw {
 			require.Less(t, puts, 100)
 		} else {
-			require.Equal(t, 1000, puts, "to decode costs more than to put")
+			require.Equal(t, 1000, puts, "values that need decoding are admitted despite churn")
 		}
 		putsOf1000(n.Clear)
 		require.Greater(t, putsOf1000(n.Clear), 900)
 	}
 }
 
-// A full cache is slower to change for values that are cheap to read from the store.
+// A full cache admits cheap values less often than values that are large or
+// need decoding.
 func TestCheapValuesAreSampledLessOften(t *testing.T) {
 	admissions := func(raw bool, size int) (admits int) {
 		n := New[string](1<<20, func() time.Duration { return 0 })
@@ -105,7 +108,7 @@ func TestCheapValuesAreSampledLessOften(t *testing.T) {
 	require.InDelta(t, 100*cheapSampleInterval/sampleInterval, admissions(false, 1), 5)
 }
 
-// wants is Admits for a reader who draws its lot only now.
+// sampleAndAdmit calls Admits with a newly drawn Sample.
 func (n *Index) sampleAndAdmit(hash uint64, size int, reads int64) bool {
 	return n.Admits(hash, size, n.Sample(hash, reads))
 }

@@ -6,19 +6,23 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// ageUnit is what the age of an entry is told to. Ages of up to a year fit.
+// ageUnit is the resolution of entry ages. At this resolution, ages of up to a
+// year fit in an int32.
 const ageUnit = 16 * time.Millisecond
 
 func toAgeUnits(timestamp uint64) uint32 {
 	return uint32(timestamp >> version.CounterBits / uint64(ageUnit/time.Millisecond))
 }
 
-// Age returns how old the value is at a reading of the clock that stamps values.
+// Age returns the age of the entry's value at the hybrid logical clock time
+// now.
 func (e *Entry) Age(now uint64) time.Duration {
 	return time.Duration(max(int32(toAgeUnits(now)-e.created), 0)) * ageUnit
 }
 
-// Until returns until when a copy may live: where reads keep a value alive, its owner must hear of them.
+// CopyExpiry returns the expiry time for a near copy of an entry. If the entry
+// has an idle timeout, the copy expires after an eighth of that timeout, so
+// that reads keep reaching the owner and renewing the entry.
 func (n *Index) CopyExpiry(expires, idle, now time.Duration) time.Duration {
 	if idle == 0 {
 		return expires

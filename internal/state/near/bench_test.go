@@ -15,8 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/base/clock"
 )
 
-// zipfKeys returns draws of key numbers below n: i with a probability as
-// 1/(i+1)^s.
+// zipfKeys returns draws key indexes in [0, n). Index i is chosen with
+// probability proportional to 1/(i+1)^s.
 func zipfKeys(seed uint64, n, draws int, s float64) []uint32 {
 	z := rand.NewZipf(rand.New(rand.NewPCG(seed, 1)), s, 1, uint64(n-1))
 	out := make([]uint32, draws)
@@ -47,8 +47,8 @@ const (
 
 func stoppedClock() time.Duration { return time.Second }
 
-// benchNear returns a near cache that has room for all the keys, filled with
-// them, each with a value of 128 bytes that expires as given.
+// benchNear returns a near cache that contains all the given keys, each with a
+// 128-byte value and the given expiry time.
 func benchNear(keys []testKey, expires time.Duration, now func() time.Duration) *Cache[[]byte] {
 	n := New[[]byte](256<<20, now)
 	for i := len(keys) - 1; i >= 0; i-- {
@@ -114,7 +114,8 @@ func BenchmarkNearDropAbsent(b *testing.B) {
 	}
 }
 
-// nearLRU is the yardstick: a plain LRU of so many entries.
+// nearLRU is a plain LRU cache of size entries, used as a baseline for hit
+// ratios.
 type nearLRU struct {
 	size  int
 	order list.List
@@ -133,8 +134,8 @@ func (c *nearLRU) access(k uint32) bool {
 	return false
 }
 
-// playNear plays accesses to the cache and to an LRU of as many entries as
-// the cache had at the end; it returns the hits of both.
+// replay runs accesses against n, and then against an LRU cache with as many
+// entries as n holds at the end. It returns the number of hits of each cache.
 func replay(n *Cache[uint32], accesses []uint32) (hits, lruHits int) {
 	for _, a := range accesses {
 		hash := uint64(a) * 0xd6e8feb86659fd93
@@ -156,7 +157,7 @@ func replay(n *Cache[uint32], accesses []uint32) (hits, lruHits int) {
 
 func TestNearHitRatio(t *testing.T) {
 	if testing.Short() {
-		t.Skip("one goroutine, and slow")
+		t.Skip("slow and single-threaded")
 	}
 	zipf := zipfKeys(1, 50_000, 300_000, 1.01)
 	scans := make([]uint32, 0, len(zipf)*2)
@@ -173,7 +174,7 @@ func TestNearHitRatio(t *testing.T) {
 	for _, c := range []struct {
 		name     string
 		accesses []uint32
-		margin   float64 // least lead over LRU in percentage points
+		margin   float64 // required lead over LRU, in percentage points
 	}{
 		{"zipf", zipf, 3},
 		{"zipf and scans", scans, 2},

@@ -2,7 +2,8 @@ package near
 
 import "time"
 
-// reserve takes bytes and evicts entries until there are as many.
+// reserve reserves need bytes, evicting entries if necessary. It reports
+// whether it succeeded.
 func (n *Index) reserve(need int64, now time.Duration) bool {
 	ok := n.tryReserve(need)
 	for visits := 0; !ok && visits < evictVisits; visits++ {
@@ -12,7 +13,8 @@ func (n *Index) reserve(need int64, now time.Duration) bool {
 	return ok
 }
 
-// take reserves bytes if there are as many.
+// tryReserve reserves need bytes if they are available without eviction. It
+// reports whether it succeeded.
 func (n *Index) tryReserve(need int64) bool {
 	for used := n.bytes.Load(); used+need <= n.maxBytes.Load(); used = n.bytes.Load() {
 		if n.bytes.CompareAndSwap(used, used+need) {
@@ -22,8 +24,8 @@ func (n *Index) tryReserve(need int64) bool {
 	return false
 }
 
-// evict evicts entries of a stripe until there is room, or all that it looks at
-// are to be kept.
+// evict evicts entries from stripe i until need bytes are available. It gives
+// up after examining a bounded number of entries.
 func (n *Index) evict(i int, need int64, now time.Duration) {
 	s := n.stripes[i].Load()
 	if s == nil || s.entries.Load() == 0 {

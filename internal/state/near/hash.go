@@ -4,23 +4,25 @@ import (
 	"hash/maphash"
 )
 
-// Hash returns the hash of a key that the other methods take. It is not the one
-// that places keys: for that one an attacker can make keys that collide, and
-// they would share one bucket here.
+// Hash returns the key hash that the other methods of Index expect. It is
+// seeded and differs from the placement hash, for which an attacker could craft
+// colliding keys that would all share one bucket.
 func (n *Index) Hash(key string) uint64 { return maphash.String(n.seed, key) }
 
-// mixHash spreads a key's hash (Knuth, The Art of Computer Programming 3, 6.4).
-// From the top there are 6 bits for the stripe, 5 for the change counter, 7 for
-// the tag; 20 bits from bit 20 are the bucket's.
+// mixHash spreads the bits of a key hash by multiplicative hashing (Knuth, The
+// Art of Computer Programming, vol. 3, section 6.4). Starting at the most
+// significant bit, 6 bits select the stripe, 5 select the generation counter
+// and 7 form the tag. Bits 20 to 39 select the bucket.
 func mixHash(hash uint64) uint64 { return hash * 0x9e3779b97f4a7c15 }
 
 func tagOf(mixed uint64) uint64 { return mixed>>46&0x7f | 0x80 }
 
-// tagBits are the bits that every tag has set.
+// tagBits has the top bit of each of a bucket's seven tag bytes set. Every tag
+// has its top bit set.
 const tagBits = 0x80808080808080
 
-// matches has the top bit of byte i set if way i may hold the tag: always
-// when it does, and seldom when it does not.
+// matchTag returns a mask in which the top bit of byte i is set if way i may
+// have the given tag. There are no false negatives and few false positives.
 func matchTag(tags, tag uint64) uint64 {
 	const ones = tagBits >> 7
 	x := tags ^ tag*ones

@@ -12,115 +12,151 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// The geometry of a near cache. Stripes and words are powers of two.
+// Dimensions of the hash table. The numbers of stripes and generation counters
+// must be powers of two.
 const (
-	stripeCount = 64      // tables that grow on their own, each with a mutex for changes
-	generationsPerStripe = 32      // change counters of a stripe
-	wayCount    = 7       // entries of a bucket: with the tags they fill a cache line of 64 bytes
-	maxBuckets  = 1 << 20 // buckets of a stripe
+	stripeCount          = 64 // independently locked and resized tables
+	generationsPerStripe = 32 // generation counters per stripe
+	// wayCount is the number of entries per bucket. Seven pointers and the tags
+	// fill a 64-byte cache line.
+	wayCount   = 7
+	maxBuckets = 1 << 20 // maximum buckets per stripe
 
-	bucketBytes    = 64 + 8 // a bucket and its word of the stripe's ghosts
-	stripeBytes    = 352    // about what the allocator makes of a stripe
-	maxUses        = 3
-	maxShare       = 8               // an entry may take one part in so many of the whole
-	probationShare = 10              // so is the part of it where new entries are on probation
-	evictVisits    = 2 * stripeCount // stripes that one put asks to evict before it gives up
-	sweepWays      = 4 * wayCount    // ways that each of them looks at
-	generationStep     = 2               // what a drop adds to a change counter
-	installingBit  = 1               // the bit in it that a put sets while it installs
+	bucketBytes = 64 + 8 // a bucket plus its ghost filter word
+	stripeBytes = 352    // approximate heap size of a stripe
+	maxUses     = 3
+	maxShare    = 8 // maxShare limits a single entry to 1/maxShare of the capacity.
+	// probationShare limits the probation queues to 1/probationShare of the
+	// capacity.
+	probationShare = 10
+	// evictVisits is the maximum number of stripes that one put visits to evict
+	// entries.
+	evictVisits = 2 * stripeCount
+	// sweepWays is the maximum number of ways examined per visit to a stripe.
+	sweepWays = 4 * wayCount
+	// generationStep is the amount that an invalidation adds to a generation
+	// counter.
+	generationStep = 2
+	// installingBit is set in a generation counter while a put installs its
+	// entry.
+	installingBit = 1
 )
 
-// An Index is all of a [Cache] that does not depend on the type of its values.
+// An Index is the part of a [Cache] that does not depend on the value type. It
+// is safe for concurrent use.
 //
-// A reader takes no lock: tables and entries are reached through atomic
-// pointers, and key and value of an entry do not change. A goroutine that
-// changes a stripe holds its mutex.
+// Reads are lock-free. Tables and entries are reached through atomic pointers,
+// and an entry's key and value are immutable. A goroutine that modifies a
+// stripe holds the stripe's mutex.
 //
-// What keeps an old value out: a value is put with a token that was taken
-// before it was last seen to be current. A token is a change counter that the key shares with
-// some others; drop and clear move it on. A put marks the counter while it
-// installs, which succeeds only if it still equals the token. So a drop either
-// moved the counter first, and the put is refused, or it sees the mark or the
-// entry itself, and then takes the mutex and removes the entry. A drop of a
-// key that is absent costs one addition and one look.
+// Generation counters keep stale values out. Each key shares a counter with
+// some other keys, and Invalidate and Clear advance it. The caller of Put
+// passes a generation that it read before it last saw the value to be current.
+// Put sets installingBit in the counter with a compare-and-swap, which succeeds
+// only if the generation is unchanged. A concurrent invalidation therefore
+// either advances the counter first, so that Put fails, or sees the bit or the
+// installed entry, and then acquires the mutex and removes the entry.
+// Invalidating an absent key costs one atomic add and one lookup.
 //
-// What stays (S3-FIFO; Yang et al., SOSP 2023): a new entry is on probation, in a queue that gets a
-// tenth of the room. At its end an entry that was used is kept, another one is
-// evicted and remembered as a ghost for a while; a key that comes back in that
-// time is kept at once. So a scan passes through the queue only. Over the kept
-// entries goes a hand that counts their uses down and evicts at zero (CLOCK);
-// it walks the table itself, so that they are in no list.
-//
-// All methods may be called concurrently.
+// Eviction follows S3-FIFO (Yang et al., SOSP 2023). A new entry starts in a
+// probation queue that gets a tenth of the capacity. At the end of the queue,
+// the entry is promoted if it has been read. Otherwise it is evicted and its
+// key is added to a ghost filter. A key that returns while it is in the filter
+// is promoted immediately. A scan therefore displaces only the entries on
+// probation. Promoted entries are evicted by the CLOCK algorithm: a hand walks
+// the table, decrements each entry's use count, and evicts the entry at zero.
+// No linked list is needed.
 type Index struct {
 	now       func() time.Duration
-	entryCost int64 // of an entry beside its key and encoded value
+	entryCost int64 // fixed overhead per entry, in bytes
 	seed      maphash.Seed
-	Keyspace  uint64 // of the cache
-	Raw       bool   // to decode a value is merely to copy it
+	Keyspace  uint64 // keyspace of the cache, for Entry.RingHash
+	Raw       bool   // whether decoding a value is a plain copy
 
-	tables    [stripeCount]atomic.Pointer[table]  // nil: empty
-	stripes   [stripeCount]atomic.Pointer[stripe] // nil until the first token: a near of few keys is small
-	AddOverhead     func(bytes int64)                   // told what the stripes take, which is not in bytes; may be nil
+	// tables holds the hash table of each stripe, or nil if the stripe is
+	// empty.
+	tables [stripeCount]atomic.Pointer[table]
+	// stripes are allocated on first use, so that a near cache with few keys
+	// stays small.
+	stripes [stripeCount]atomic.Pointer[stripe]
+	// AddOverhead, if not nil, is called with the size of each newly allocated
+	// stripe. Stripes do not count toward maxBytes.
+	AddOverhead    func(bytes int64)
 	maxBytes       atomic.Int64
-	probationBytes atomic.Int64  // bytes of the entries on probation
-	bytes     atomic.Int64  // entries in place or about to be, and tables; never above max but by a lowered max
-	hand      atomic.Uint64 // the stripe to evict from next
-	frequencies     atomic.Pointer[frequencyTable]
+	probationBytes atomic.Int64 // total size of the entries on probation
+	// bytes is the total size of the tables and entries, including reservations
+	// for puts in progress. It exceeds maxBytes only just after maxBytes is
+	// lowered.
+	bytes       atomic.Int64
+	hand        atomic.Uint64 // selects the next stripe to evict from
+	frequencies atomic.Pointer[frequencyTable]
 }
 
-// stripe is what a goroutine needs to change a part of a near cache.
+// A stripe holds the write-side state for one partition of an Index.
 type stripe struct {
 	generations [generationsPerStripe]atomic.Uint64
-	entries atomic.Int64 // changed under mu
-	churn   atomic.Int32 // changed under mu; see wastedPut
+	entries     atomic.Int64 // number of entries; written under mu
+	churn       atomic.Int32 // see wastedPutPenalty; written under mu
 
-	mu     sync.Mutex     // guards the stripe's table against other changers, and the fields below; no lock is taken under it
-	queue  []queuedTicket // of the entries on probation, oldest first, and of some that are gone
-	lastTicket uint32         // given last
-	ghosts ghostFilter
-	hand   int // the way of the table where the last sweep ended
+	// mu serializes changes to the stripe's table and guards the fields below.
+	// No other lock may be acquired while mu is held.
+	mu sync.Mutex
+	// queue is the probation queue, oldest first. It may contain tickets of
+	// entries that have been removed.
+	queue      []queuedTicket
+	lastTicket uint32 // most recently issued ticket
+	ghosts     ghostFilter
+	hand       int // position of the CLOCK hand in the table
 }
 
-// A queuedTicket is an entry's place in the queue. It holds no pointer, lest an
-// entry that is gone is kept from the collector.
+// A queuedTicket identifies an entry in the probation queue. It holds no
+// pointer, so that a removed entry can be garbage collected.
 type queuedTicket struct {
 	hash   uint64
 	ticket uint32
 }
 
+// A table is the set-associative hash table of one stripe.
 type table struct {
 	mask    uint64
-	buckets []bucket // 1 << n of them
+	buckets []bucket // length is a power of two
 }
 
-// A bucket is one set of entries. Byte i of tags is a hint of what may be
-// in way i, 0 for nothing; the entry itself decides.
+// A bucket holds up to wayCount entries. Byte i of tags is the hash tag of the
+// entry in way i, or 0 if the way is empty. Tags are only hints, so a lookup
+// must also compare the key.
 type bucket struct {
 	tags atomic.Uint64
 	ways [wayCount]atomic.Pointer[Entry]
 }
 
-// An Entry is what is kept beside a value. The fields that a hit reads come first, right after the value; with a []byte
-// they take 64 bytes.
+// An Entry holds the key and metadata of a cached value. The fields needed for
+// a hit come first and directly follow the value in memory. Together with a
+// []byte value they fill 64 bytes.
 type Entry struct {
-	expires time.Duration // 0: never
+	expires time.Duration // expiry time, or 0 for no expiry
 	uses    atomic.Uint32
-	ticket  uint32 // guarded by the stripe's mutex: in the queue; 0: kept
-	short   packedKey
-	long    string // the key, if it is not short
-	hash    uint64 // here
-	RingHash    uint64 // the key's hash as all members have it, for heat
-	units   uint32 // of costUnit bytes that it takes
-	created    uint32 // when the value was stamped, in ageUnits since 1970, as far as there is room
+	// ticket identifies the entry in the probation queue, or is 0 once the
+	// entry is promoted. It is guarded by the stripe's mutex.
+	ticket uint32
+	short  packedKey
+	long   string // the key, if longer than maxShortKey
+	hash   uint64 // result of Index.Hash
+	// RingHash is the key's cluster-wide placement hash, which is used to
+	// report accesses to the owners.
+	RingHash uint64
+	units    uint32 // size in multiples of costUnit
+	// created is the value's timestamp in ageUnits since the Unix epoch,
+	// truncated to 32 bits.
+	created uint32
 }
 
-// costUnit divides what every entry takes.
+// costUnit is the granularity of entry sizes, in bytes.
 const costUnit = 16
 
 func (e *Entry) cost() int64 { return int64(e.units) * costUnit }
 
-// wanted returns the uses of an entry, 0 if it has expired.
+// liveUses returns the use count of the entry, or 0 if the entry has expired.
 func (e *Entry) liveUses(now time.Duration) uint32 {
 	if e.expires != 0 && now >= e.expires {
 		return 0
@@ -128,11 +164,13 @@ func (e *Entry) liveUses(now time.Duration) uint32 {
 	return e.uses.Load()
 }
 
-// roundUp is about what the allocator makes of a size.
+// roundUp rounds size up to a multiple of costUnit, which approximates the
+// allocator's size classes.
 func roundUp(size int64) int64 { return (size + costUnit - 1) &^ (costUnit - 1) }
 
-// Find returns the entry of a key, and counts the use unless it was used much already. The caller
-// asks Expired of one that expires. Nil: there is none.
+// Find returns the entry for key, or nil if there is none. It increments the
+// entry's use count unless the count is already at maxUses, and reports whether
+// it did. Find may return an expired entry, so the caller must check Expired.
 func (n *Index) Find(hash uint64, key string) (e *Entry, counted bool) {
 	mixed := mixHash(hash)
 	t := n.tables[mixed>>58].Load()
@@ -149,8 +187,8 @@ func (n *Index) Find(hash uint64, key string) (e *Entry, counted bool) {
 		if e == nil || !e.hasKey(key, packed) {
 			continue
 		}
-		// Most uses of a hot entry find the count at its maximum and write
-		// nothing, so that readers share the line. A lost count is no harm.
+		// The count of a hot entry is usually saturated, so readers do not
+		// write to its cache line. An increment lost to a race is harmless.
 		u := e.uses.Load()
 		if u < maxUses {
 			e.uses.Store(u + 1)
@@ -160,19 +198,21 @@ func (n *Index) Find(hash uint64, key string) (e *Entry, counted bool) {
 	return nil, false
 }
 
-// Expires reports whether the entry does some day.
+// Expires reports whether the entry has an expiry time.
 func (e *Entry) Expires() bool { return e.expires != 0 }
 
-// Expired reports whether an entry has expired. recent is a time on the cache's clock that is not yet
-// [clock.GlanceTime] ago: only near its end is an entry held against the clock itself.
+// Expired reports whether e has expired. The recent argument is a coarse
+// reading of the cache's clock that is less than [clock.CoarseResolution] old.
+// The precise clock is read only if the entry is close to expiry.
 func (n *Index) Expired(e *Entry, recent time.Duration) bool {
 	return e.expires != 0 && recent+2*clock.CoarseResolution >= e.expires && n.now() >= e.expires
 }
 
 func (t *table) bucket(mixed uint64) *bucket { return &t.buckets[mixed>>20&t.mask] }
 
-// Token returns what put wants to know: the state of the changes to the key.
-// It is taken before the value is asked of a peer, or looked at in the store for the last time.
+// Generation returns the current generation for a key hash, to be passed to
+// Put. The caller must obtain it before requesting the value from a peer, or
+// before its final read of the value from the store.
 func (n *Index) Generation(hash uint64) uint64 {
 	if n.maxBytes.Load() == 0 {
 		return 0
@@ -182,7 +222,8 @@ func (n *Index) Generation(hash uint64) uint64 {
 	if s == nil {
 		s = n.newStripe(mixed >> 58)
 	}
-	// No token is 0, which is what a disabled cache gives and no put takes.
+	// Adding generationStep keeps the result nonzero. Generation 0 is reserved
+	// for a disabled cache, and Put always rejects it.
 	return s.generation(mixed).Load()&^installingBit + generationStep
 }
 
@@ -197,10 +238,16 @@ func (n *Index) newStripe(i uint64) *stripe {
 	return s
 }
 
-func (s *stripe) generation(mixed uint64) *atomic.Uint64 { return &s.generations[mixed>>53%generationsPerStripe] }
+func (s *stripe) generation(mixed uint64) *atomic.Uint64 {
+	return &s.generations[mixed>>53%generationsPerStripe]
+}
 
-// put is [Cache.Put]. It calls newEntry once there is room.
-func (n *Index) put(hash uint64, key string, newEntry func() *Entry, size int, expires time.Duration, gen, timestamp uint64) bool {
+// put implements [Cache.Put]. It calls newEntry only after it has reserved
+// memory for the entry.
+func (n *Index) put(
+	hash uint64, key string, newEntry func() *Entry,
+	size int, expires time.Duration, gen, timestamp uint64,
+) bool {
 	mixed, limit := mixHash(hash), n.maxBytes.Load()
 	s := n.stripes[mixed>>58].Load()
 	if s == nil || size < 0 || int64(size) >= limit {
@@ -212,7 +259,8 @@ func (n *Index) put(hash uint64, key string, newEntry func() *Entry, size int, e
 		cost += roundUp(int64(len(key)))
 	}
 	now := n.now()
-	if counter.Load()&^installingBit != gen-generationStep || cost > limit/maxShare || expires != 0 && now >= expires {
+	stale := counter.Load()&^installingBit != gen-generationStep
+	if stale || cost > limit/maxShare || expires != 0 && now >= expires {
 		return false
 	}
 
@@ -223,15 +271,18 @@ func (n *Index) put(hash uint64, key string, newEntry func() *Entry, size int, e
 	}
 	e := newEntry()
 	e.setKey(hash, key)
-	e.RingHash, e.expires, e.units, e.created = ring.Hash(n.Keyspace, key), expires, uint32(cost/costUnit), toAgeUnits(timestamp)
+	e.RingHash, e.expires = ring.Hash(n.Keyspace, key), expires
+	e.units, e.created = uint32(cost/costUnit), toAgeUnits(timestamp)
 
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// A maximum that was lowered since the bytes were reserved: SetMaxBytes
-	// visits this stripe after us, or we see its maximum here.
+	// The limit may have been lowered since the bytes were reserved. In that
+	// case, either the checks below see the new limit or SetMaxBytes visits
+	// this stripe after the entry is installed.
 	t := n.tables[mixed>>58].Load()
 	if t != seen || n.bytes.Load() > n.maxBytes.Load() {
-		n.bytes.Add(-growth) // another put has grown it, or the next will
+		// Another put has already grown the table, or a later put will.
+		n.bytes.Add(-growth)
 	} else if growth != 0 {
 		t = growTable(t)
 		n.tables[mixed>>58].Store(t)
@@ -243,22 +294,25 @@ func (n *Index) put(hash uint64, key string, newEntry func() *Entry, size int, e
 	}
 	s.addChurnLocked(-1)
 	ok := n.installLocked(s, t, mixed, key, e, now)
-	counter.Add(^uint64(0)) // no longer installing
+	counter.Add(^uint64(0)) // clear installingBit
 	if !ok {
 		n.bytes.Add(-cost)
 	}
 	return ok
 }
 
-// growth is what it takes to make a stripe's table larger, 0 if it need not
-// be: it must be when the key's bucket is full and many others are well filled.
+// growthCost returns the number of bytes needed to grow the stripe's table, or
+// 0 if it should not grow. A table grows when the key's bucket is full and the
+// load factor is high.
 func (n *Index) growthCost(s *stripe, t *table, mixed uint64) int64 {
 	if t == nil {
 		return bucketBytes
 	}
-	dense := int64(5) // entries in two buckets
+	dense := int64(5) // minimum entries per two buckets
 	if limit := n.maxBytes.Load(); n.bytes.Load() > limit-limit/8 {
-		dense = 7 // the room would be taken from entries
+		// Require a higher load factor, because a larger table would displace
+		// entries.
+		dense = 7
 	}
 	if t.bucket(mixed).tags.Load()&tagBits != tagBits ||
 		2*s.entries.Load() < dense*int64(len(t.buckets)) || len(t.buckets) == maxBuckets {
@@ -267,8 +321,8 @@ func (n *Index) growthCost(s *stripe, t *table, mixed uint64) int64 {
 	return int64(len(t.buckets)) * bucketBytes
 }
 
-// grown returns a table of twice the size with the same entries. The old one
-// stays as it is for the goroutines that are reading it.
+// growTable returns a table with twice as many buckets as old and the same
+// entries. It does not modify old, which concurrent readers may still be using.
 func growTable(old *table) *table {
 	if old == nil {
 		return &table{buckets: make([]bucket, 1)}
@@ -276,14 +330,17 @@ func growTable(old *table) *table {
 	t := &table{mask: old.mask<<1 | 1, buckets: make([]bucket, 2*len(old.buckets))}
 	for i := range wayCount * len(old.buckets) {
 		if e := old.buckets[i/wayCount].ways[i%wayCount].Load(); e != nil {
-			t.bucket(mixHash(e.hash)).set(i%wayCount, e) // free: a bucket's entries come from one old bucket
+			// The way is free, because all entries of a new bucket come from
+			// the same old bucket.
+			t.bucket(mixHash(e.hash)).set(i%wayCount, e)
 		}
 	}
 	return t
 }
 
-// set puts an entry into a way, nil to free it; the stripe's mutex is held. A
-// reader that sees the tag of one and the way of another misses.
+// set stores e in the given way, or empties the way if e is nil. The caller
+// must hold the stripe's mutex. A concurrent reader that sees a mismatched tag
+// and entry gets a miss.
 func (b *bucket) set(way int, e *Entry) {
 	tags := b.tags.Load() &^ (0xff << (8 * way))
 	if e != nil {
@@ -293,8 +350,9 @@ func (b *bucket) set(way int, e *Entry) {
 	b.tags.Store(tags)
 }
 
-// installLocked gives the entry a way in its bucket: that of an older entry of
-// the same key, else a free one, else that of the least used.
+// installLocked stores e in its bucket and reports whether it succeeded. It
+// replaces an existing entry for the key if there is one. Otherwise it uses a
+// free way, or evicts an entry whose use count is zero.
 func (n *Index) installLocked(s *stripe, t *table, mixed uint64, key string, e *Entry, now time.Duration) bool {
 	b := t.bucket(mixed)
 	free, victim, victimUses := -1, 0, uint32(maxUses+1)
@@ -311,7 +369,9 @@ func (n *Index) installLocked(s *stripe, t *table, mixed uint64, key string, e *
 			victim, victimUses = w, u
 		}
 	}
-	if free < 0 && victimUses > 0 { // a round of the hand for this bucket alone
+	// All entries in the bucket are in use. Decrement their use counts, as a
+	// pass of the CLOCK hand would, and reject the new entry.
+	if free < 0 && victimUses > 0 {
 		for w := range b.ways {
 			o := b.ways[w].Load()
 			o.uses.Store(max(o.uses.Load(), 1) - 1)
@@ -323,8 +383,8 @@ func (n *Index) installLocked(s *stripe, t *table, mixed uint64, key string, e *
 		n.removeLocked(s, b, free)
 	}
 	n.placeLocked(s, t, free, e, s.ghosts.has(mixed))
-	// While there is room to spare, an entry that has been through the queue is
-	// kept.
+	// While there is spare capacity, entries that overflow the probation queue
+	// are promoted instead of evicted.
 	limit := n.maxBytes.Load()
 	for e != nil && n.probationBytes.Load() > limit/probationShare && n.bytes.Load() < limit-limit/8 {
 		e, _, _ = n.dequeueLocked(s, t)
@@ -336,7 +396,9 @@ func (n *Index) placeLocked(s *stripe, t *table, way int, e *Entry, promoted boo
 	if !promoted {
 		s.lastTicket = max(s.lastTicket+1, 1)
 		e.ticket = s.lastTicket
-		if len(s.queue) == cap(s.queue) { // those that are gone leave it, and it grows if they were few
+		// The queue is full. Discard the tickets of removed entries, and grow
+		// the queue if that frees too little space.
+		if len(s.queue) == cap(s.queue) {
 			s.queue = slices.DeleteFunc(s.queue, func(q queuedTicket) bool { return t.findTicket(q) < 0 })
 			s.queue = slices.Grow(s.queue, 1+len(s.queue)/2)
 		}
@@ -347,7 +409,8 @@ func (n *Index) placeLocked(s *stripe, t *table, way int, e *Entry, promoted boo
 	s.entries.Add(1)
 }
 
-// queued returns the way of a ticket's entry, -1 if that is gone.
+// findTicket returns the way of the entry that q refers to, or -1 if the entry
+// has been removed.
 func (t *table) findTicket(q queuedTicket) int {
 	b := t.bucket(mixHash(q.hash))
 	for w := range b.ways {
@@ -358,8 +421,9 @@ func (t *table) findTicket(q queuedTicket) int {
 	return -1
 }
 
-// dequeueLocked ends the probation of the oldest entry in the queue and returns
-// it and its place, nil if there is none.
+// dequeueLocked removes the oldest entry from the probation queue, which
+// promotes it. It returns the entry with its bucket and way, or nil if the
+// queue is empty.
 func (n *Index) dequeueLocked(s *stripe, t *table) (*Entry, *bucket, int) {
 	for len(s.queue) > 0 {
 		q := s.queue[0]
@@ -385,18 +449,23 @@ func (n *Index) removeLocked(s *stripe, b *bucket, way int) {
 	n.bytes.Add(-e.cost())
 }
 
-// drop removes a key at once: after it returned, no get returns a value that
-// was put with a token taken before.
+// drop removes a key from the cache. After drop returns, Find never returns a
+// value that was put with an earlier generation of the key.
 func (n *Index) drop(hash uint64, key string) {
 	mixed := mixHash(hash)
 	s := n.stripes[mixed>>58].Load()
 	if s == nil {
-		return // no token has been given
+		// No generation has been issued for this stripe, so no put can be in
+		// progress.
+		return
 	}
-	// 1. Any put with an older token that has not begun to install is refused
-	// from here on. 2. One that is installing shows in the mark: its mutex is
-	// waited for below. 3. One that had ended has its entry in the table that
-	// is read now or in one made from it, as the table is read after.
+	// Advancing the generation handles a concurrent put at each of its stages:
+	//
+	//  1. A put that has not started installing will fail.
+	//  2. A put that is installing has set installingBit, so drop waits for the
+	//     mutex below.
+	//  3. A put that has finished has its entry in the current table, because
+	//     the table is loaded after the generation is advanced.
 	installing := s.generation(mixed).Add(generationStep) & installingBit
 	if installing == 0 && !n.containsHash(hash) {
 		return
@@ -413,7 +482,9 @@ func (n *Index) drop(hash uint64, key string) {
 			if e.uses.Load() < maxUses {
 				s.addChurnLocked(wastedPutPenalty)
 			}
-			if e.ticket == 0 || e.uses.Load() > 0 { // a hot key that was written stays hot
+			// Remember a hot key in the ghost filter, so that its next value
+			// skips probation.
+			if e.ticket == 0 || e.uses.Load() > 0 {
 				s.ghosts.add(mixed, len(t.buckets), int(s.entries.Load()))
 			}
 			n.removeLocked(s, b, way)
@@ -421,19 +492,23 @@ func (n *Index) drop(hash uint64, key string) {
 	}
 }
 
-// Forget is drop by the key alone.
+// Invalidate removes key from the cache and makes puts with an earlier
+// generation of the key fail.
 func (n *Index) Invalidate(key string) {
 	n.drop(n.Hash(key), key)
 }
 
-// MayHold is false for most hashes of which there is no entry, and for no others. It reads no entry.
+// MayContain reports whether the cache may have an entry with the given hash.
+// It checks only the tags, so it can return false positives but no false
+// negatives.
 func (n *Index) MayContain(hash uint64) bool {
 	mixed := mixHash(hash)
 	t := n.tables[mixed>>58].Load()
 	return t != nil && matchTag(t.bucket(mixed).tags.Load(), tagOf(mixed)) != 0
 }
 
-// holds tells whether there is an entry with the hash. It takes no lock.
+// containsHash reports whether the cache has an entry with the given hash. It
+// takes no lock.
 func (n *Index) containsHash(hash uint64) bool {
 	mixed := mixHash(hash)
 	t := n.tables[mixed>>58].Load()
@@ -449,7 +524,7 @@ func (n *Index) containsHash(hash uint64) bool {
 	return false
 }
 
-// Clear drops all keys.
+// Clear removes all entries and makes puts with an earlier generation fail.
 func (n *Index) Clear() {
 	for i := range n.stripes {
 		s := n.stripes[i].Load()
@@ -458,7 +533,9 @@ func (n *Index) Clear() {
 		}
 		s.mu.Lock()
 		for w := range s.generations {
-			s.generations[w].Add(generationStep) // none is marked: a put marks under mu
+			// No counter has installingBit set, because puts set the bit only
+			// while they hold mu.
+			s.generations[w].Add(generationStep)
 		}
 		if t := n.tables[i].Swap(nil); t != nil {
 			for i := range wayCount * len(t.buckets) {
@@ -473,8 +550,8 @@ func (n *Index) Clear() {
 	}
 }
 
-// Stats returns how many entries there are, expired ones included, and the
-// bytes they and their tables take.
+// Stats returns the number of entries, including expired entries, and the
+// number of bytes used by the entries and tables.
 func (n *Index) Stats() (entries, bytes int64) {
 	for i := range n.stripes {
 		if s := n.stripes[i].Load(); s != nil {
@@ -484,17 +561,17 @@ func (n *Index) Stats() (entries, bytes int64) {
 	return entries, n.bytes.Load()
 }
 
-// SetMaxBytes changes the maximum; zero or less empties and disables the
-// cache. What is above a lower one is evicted before it returns.
+// SetMaxBytes sets the capacity and evicts any excess entries before returning.
+// A capacity of zero or less empties and disables the cache.
 func (n *Index) SetMaxBytes(maxBytes int64) {
 	n.maxBytes.Store(max(maxBytes, 0))
 	n.frequencies.Store(nil)
 	if n.tryReserve(0) {
 		return
 	}
-	// A few rounds of the hand are enough, unless readers keep using
-	// everything. Tables do not become smaller; they start anew when they are
-	// out of proportion.
+	// A few passes of the CLOCK hand are enough unless readers keep using all
+	// entries, in which case the cache is cleared. Tables never shrink, so the
+	// cache is also cleared if they take more than half of the new capacity.
 	buckets := int64(0)
 	for i := range n.tables {
 		if t := n.tables[i].Load(); t != nil {

@@ -2,11 +2,14 @@ package near
 
 import "strings"
 
-// shortKey is the greatest length of a key that an entry holds inline, which saves a cache miss.
+// maxShortKey is the length of the longest key that is stored inline in an
+// Entry. Inline keys save a CPU cache miss.
 const maxShortKey = 23
 
-// A packedKey is a short key and its length in three words, which are compared without a call. Two short keys are equal
-// if their packedKeys are. All long keys have the same one, which no short key has.
+// A packedKey holds a short key and its length in three words, so that keys can
+// be compared without a function call. Two short keys are equal if and only if
+// their packedKeys are equal. All long keys share one packedKey, which differs
+// from that of every short key.
 type packedKey struct{ first, second, rest uint64 }
 
 func pack(key string) packedKey {
@@ -26,14 +29,16 @@ func pack(key string) packedKey {
 	return packedKey{rest: length}
 }
 
-// word returns the first eight bytes of s, little-endian. The compiler makes one load of it.
+// word returns the first eight bytes of s as a little-endian integer. It
+// compiles to a single load.
 func word(s string) uint64 {
 	_ = s[7]
 	return uint64(s[0]) | uint64(s[1])<<8 | uint64(s[2])<<16 | uint64(s[3])<<24 |
 		uint64(s[4])<<32 | uint64(s[5])<<40 | uint64(s[6])<<48 | uint64(s[7])<<56
 }
 
-// setKey keeps no part of key, which may be a piece of something large.
+// setKey sets the entry's hash and key. It copies key, which may be a substring
+// of a much larger string.
 func (e *Entry) setKey(hash uint64, key string) {
 	e.hash, e.short = hash, pack(key)
 	if len(key) > maxShortKey {
@@ -41,7 +46,8 @@ func (e *Entry) setKey(hash uint64, key string) {
 	}
 }
 
-// is reports whether the entry's key is the given one, of which packed was made.
+// hasKey reports whether the entry's key equals key. The packed argument must
+// be pack(key).
 func (e *Entry) hasKey(key string, packed packedKey) bool {
 	if len(key) > maxShortKey {
 		return e.long == key

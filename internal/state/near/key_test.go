@@ -7,7 +7,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Keys that differ in one bit, or in their length alone, are told apart.
+// hasKey distinguishes keys that differ in a single bit or only in length.
 func TestEntryMatchesOnlyItsKey(t *testing.T) {
 	var keys []string
 	for n := range maxShortKey + 3 {
@@ -26,13 +26,13 @@ func TestEntryMatchesOnlyItsKey(t *testing.T) {
 		e.setKey(1, key)
 		for _, other := range keys {
 			if e.hasKey(other, pack(other)) != (key == other) {
-				require.Failf(t, "wrong answer", "entry %q, key %q", key, other)
+				require.Failf(t, "wrong hasKey result", "entry %q, key %q", key, other)
 			}
 		}
 	}
 }
 
-// Value finds the value of an entry whatever its size and alignment are.
+// Value works for value types of any size and alignment.
 func TestValuesOfAnyType(t *testing.T) {
 	checkRoundTrip(t, struct{}{})
 	checkRoundTrip(t, byte(7))

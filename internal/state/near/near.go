@@ -1,4 +1,10 @@
-// Package near keeps decoded values beside their callers, for a moment or until they are written.
+// Package near implements the near cache, an in-process cache of decoded values
+// for hot keys. A hit avoids the network, the local store and the codec.
+//
+// Each peercache.Cache owns a near cache. Package read fills it, and package
+// store invalidates a key when its entry changes. After an invalidation
+// returns, the near cache never serves a value that was read before the
+// invalidation.
 package near
 
 import (
@@ -7,38 +13,48 @@ import (
 	"unsafe"
 )
 
-// Cache keeps the decoded values of one cache's hot keys. All methods may be called concurrently.
+// A Cache holds the decoded values of the hot keys of one peercache.Cache. It
+// is safe for concurrent use.
 //
-// Little of it is generic. Go compiles generic code in the program's package, where our small functions are not inlined.
+// Most of the implementation is in the non-generic Index. Go compiles generic
+// code in the package that instantiates it, where the small helper functions of
+// this package would not be inlined.
 type Cache[V any] struct{ Index }
 
-// An item is an entry with its value. Each entry of a Cache[V] is part of an item[V].
+// An item is a value together with its Entry. Every Entry of a Cache[V] is a
+// field of an item[V].
 type item[V any] struct {
 	value V
 	entry Entry
 }
 
-// New returns an empty near cache of at most MaxBytes; zero or less
-// disables it. Beside that it takes some 350 bytes for each of the stripes that its
-// keys fall into and, when it is full, one part in 128 of MaxBytes. An entry is
-// reckoned with the encoded size of its value: what a decoded value refers to
-// beyond that is not known.
+// New returns an empty near cache with a capacity of maxBytes. A capacity of
+// zero or less disables the cache.
+//
+// In addition to maxBytes, the cache uses about 350 bytes per stripe in use
+// and, once it is full, 1/128 of maxBytes for admission. Entries are charged by
+// the encoded size of their values, because the size of a decoded value is
+// unknown.
 func New[V any](maxBytes int64, now func() time.Duration) *Cache[V] {
 	n := &Cache[V]{Index{now: now, entryCost: roundUp(int64(unsafe.Sizeof(item[V]{}))), seed: maphash.MakeSeed()}}
 	n.maxBytes.Store(max(maxBytes, 0))
 	return n
 }
 
-// Put installs a value and tells whether it did. It is refused when the key
-// was dropped since the token was taken (or another key with the same change
-// counter), when it has expired, and when it is not hot enough for the room
-// there is. size is the encoded size of the value; expires is on the cache's
-// clock, 0 for never; stamp is when the value was made.
+// Put stores v under key and reports whether it succeeded. It fails if the
+// key's generation is no longer gen, if the value has already expired, or if
+// the value is too large or not hot enough to displace other entries.
+// Invalidating another key that shares the generation counter also changes the
+// generation.
+//
+// The size argument is the encoded size of v. The expires argument is a time on
+// the cache's clock, or 0 for no expiry. The timestamp argument is the hybrid
+// logical clock time at which the value was created.
 func (n *Cache[V]) Put(hash uint64, key string, v V, size int, expires time.Duration, gen, timestamp uint64) bool {
 	return n.put(hash, key, func() *Entry { return &(&item[V]{value: v}).entry }, size, expires, gen, timestamp)
 }
 
-// Value returns the value of an entry that was found in this Cache.
+// Value returns the value of e, which must have been returned by n.Find.
 func (n *Cache[V]) Value(e *Entry) V {
 	return (*item[V])(unsafe.Add(unsafe.Pointer(e), -int(unsafe.Offsetof(item[V]{}.entry)))).value
 }

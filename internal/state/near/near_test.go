@@ -17,7 +17,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// get is find for those who want the value.
+// get returns the value for key, unless it is absent or has expired.
 func (n *Cache[V]) get(hash uint64, key string, recent time.Duration) (v V, ok bool) {
 	if e, _ := n.Find(hash, key); e != nil && !n.Expired(e, recent) {
 		return n.Value(e), true
@@ -25,16 +25,16 @@ func (n *Cache[V]) get(hash uint64, key string, recent time.Duration) (v V, ok b
 	return v, false
 }
 
-// read is get by a caller who has just looked at the clock.
+// read calls get with the current time.
 func (n *Cache[V]) read(hash uint64, key string) (V, bool) { return n.get(hash, key, n.now()) }
 
-// add puts a value with a fresh token.
+// add puts a value using the key's current generation.
 func (n *Cache[V]) add(hash uint64, key string, v V, size int) bool {
 	return n.Put(hash, key, v, size, 0, n.Generation(hash), 0)
 }
 
-// checkNear holds the counters of a near cache that nobody is using against
-// what is in it.
+// checkNear verifies that the counters of n match its contents. The cache must
+// not be in concurrent use.
 func checkNear[V any](t *testing.T, n *Cache[V]) {
 	t.Helper()
 	var entries, bytes, probation int64
@@ -76,10 +76,10 @@ func checkNear[V any](t *testing.T, n *Cache[V]) {
 
 func TestNearGenerations(t *testing.T) {
 	const h, key = 42, "k"
-	other := uint64(h + 1) // another stripe
+	other := uint64(h + 1) // hash in a different stripe
 	for _, c := range []struct {
 		name      string
-		between   func(n *Cache[string]) // between token and put
+		between   func(n *Cache[string]) // runs between Generation and Put
 		installed bool
 	}{
 		{"nothing", func(*Cache[string]) {}, true},
@@ -125,7 +125,7 @@ func TestNearDisabled(t *testing.T) {
 		require.False(t, n.Put(1, "a", "v", 1, 0, gen, 0))
 		n.SetMaxBytes(1 << 20)
 		n.Generation(2)
-		require.False(t, n.Put(1, "a", "v", 1, 0, gen, 0), "the token of a disabled cache")
+		require.False(t, n.Put(1, "a", "v", 1, 0, gen, 0), "generation obtained while the cache was disabled")
 		require.True(t, n.add(1, "a", "v", 1))
 		n.SetMaxBytes(size)
 		_, ok := n.read(1, "a")
@@ -158,7 +158,7 @@ func TestNearExpiry(t *testing.T) {
 	checkNear(t, n)
 }
 
-// Keys with one hash share a bucket: seven of them fit.
+// Keys with the same hash share a bucket, which holds seven entries.
 func TestNearHashCollisions(t *testing.T) {
 	n := New[int](1<<20, stoppedClock)
 	for i := range 20 {
@@ -183,8 +183,8 @@ func TestNearHashCollisions(t *testing.T) {
 	checkNear(t, n)
 }
 
-// TestNearModel plays random operations against a map. The cache may have
-// forgotten a key; what it has is what the map has.
+// TestNearModel runs random operations against the cache and a map. The cache
+// may evict keys, but every value it returns must match the map.
 func TestNearModel(t *testing.T) {
 	type pending struct {
 		key     int
@@ -249,7 +249,7 @@ func TestNearModel(t *testing.T) {
 					if o.key != k {
 						kept = append(kept, o)
 					} else if n.Put(hash(k), key, o.value, 1, 0, o.token, 0) {
-						t.Fatalf("seed %d op %d: put with a token from before the drop", seed, op)
+						t.Fatalf("seed %d op %d: Put accepted a generation from before the drop", seed, op)
 					}
 				}
 				open = kept
@@ -275,8 +275,9 @@ func TestNearModel(t *testing.T) {
 	}
 }
 
-// TestNearStress has writers that count a key up and then drop it, and readers
-// that never may see less than a drop had returned for.
+// TestNearStress runs writers that increment a key's value and then invalidate
+// the key. Readers must never see a value older than the last completed
+// invalidation.
 func TestNearStress(t *testing.T) {
 	for _, c := range []struct {
 		name     string
@@ -291,7 +292,7 @@ func TestNearStress(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := New[uint64](c.maxBytes, stoppedClock)
-			// All keys in one stripe, so that they meet.
+			// Put all keys in one stripe to maximize contention.
 			names, hashes := make([]string, c.keys), make([]uint64, c.keys)
 			for i, h := 0, uint64(1); i < c.keys; h++ {
 				if hash := h * 0xd6e8feb86659fd93 % c.hashes; c.hashes == 1 || mixHash(hash)>>58 == 5 {
@@ -299,8 +300,8 @@ func TestNearStress(t *testing.T) {
 					i++
 				}
 			}
-			stored := make([]atomic.Uint64, c.keys)      // the truth
-			invalidated := make([]atomic.Uint64, c.keys) // what a drop has returned for
+			stored := make([]atomic.Uint64, c.keys)      // current value of each key
+			invalidated := make([]atomic.Uint64, c.keys) // value at the last completed drop
 			deadline := time.Now().Add(700 * time.Millisecond)
 			if !long.All() {
 				deadline = time.Now().Add(250 * time.Millisecond)
@@ -335,7 +336,7 @@ func TestNearStress(t *testing.T) {
 							hits.Add(1)
 							if v < minValue {
 								stop.Store(true)
-								t.Errorf("key %d: %d after a drop for %d", k, v, minValue)
+								t.Errorf("key %d: read stale value %d, want at least %d", k, v, minValue)
 							}
 							continue
 						}
@@ -350,14 +351,14 @@ func TestNearStress(t *testing.T) {
 					}
 				})
 			}
-			wg.Go(func() { // everything else
+			wg.Go(func() { // monitors the size and clears the cache
 				for i := 0; !stop.Load(); i++ {
 					if b := n.bytes.Load(); b > c.maxBytes {
 						stop.Store(true)
 						t.Errorf("%d bytes", b)
 					}
 					if i%64 == 0 {
-						n.Clear() // so that the table grows again
+						n.Clear() // forces the table to grow again
 					}
 					n.Stats()
 					time.Sleep(200 * time.Microsecond)
@@ -374,7 +375,8 @@ func TestNearStress(t *testing.T) {
 	}
 }
 
-// TestNearBounds watches the bytes while many put, and the maximum changes.
+// TestNearBounds checks that the size stays within the limit during concurrent
+// puts and calls to SetMaxBytes.
 func TestNearBounds(t *testing.T) {
 	const limit = 200 << 10
 	n := New[[]byte](limit, stoppedClock)
@@ -433,7 +435,8 @@ func TestNearRejectsOversizedValues(t *testing.T) {
 	checkNear(t, n)
 }
 
-// A lower maximum evicts and keeps the rest; a much lower one starts anew.
+// Lowering the limit slightly evicts only some entries. Lowering it drastically
+// clears the cache.
 func TestNearSetMaxBytes(t *testing.T) {
 	n := New[[]byte](1<<20, stoppedClock)
 	for _, k := range testKeys(2000) {
@@ -449,7 +452,7 @@ func TestNearSetMaxBytes(t *testing.T) {
 	checkNear(t, n)
 }
 
-// While there is room nearly everything put is there, however much that is.
+// Nearly all entries are retained as long as the cache is below capacity.
 func TestNearKeepsEntriesBelowCapacity(t *testing.T) {
 	n := New[[]byte](64<<20, stoppedClock)
 	keys := testKeys(50_000)
@@ -468,7 +471,8 @@ func TestNearKeepsEntriesBelowCapacity(t *testing.T) {
 	require.Less(t, bytes/int64(found), n.entryCost+16+128+64, "tables take at most 64 bytes an entry")
 }
 
-// A scan of many times what there is room for leaves the hot keys in place.
+// A scan that is many times larger than the capacity does not evict the hot
+// keys.
 func TestNearScanResistance(t *testing.T) {
 	n := New[int](256<<10, stoppedClock)
 	hot, scanned := testKeys(500), testKeys(50_000)[500:]
@@ -497,14 +501,15 @@ func TestNearScanResistance(t *testing.T) {
 	checkNear(t, n)
 }
 
-// Keys that come and are dropped leave nothing behind.
+// Repeatedly adding and invalidating keys does not grow the probation queue.
 func TestNearQueueIsBounded(t *testing.T) {
 	n := New[int](1<<20, stoppedClock)
 	for i := range 20_000 {
 		key := strconv.Itoa(i % 10)
 		n.add(uint64(i%10), key, i, 8)
 		n.drop(uint64(i%10), key)
-		n.stripes[mixHash(uint64(i%10))>>58].Load().ghosts = ghostFilter{} // else it is kept at once
+		// Reset the ghost filter so that the key does not skip probation.
+		n.stripes[mixHash(uint64(i%10))>>58].Load().ghosts = ghostFilter{}
 	}
 	for i := range n.stripes {
 		if s := n.stripes[i].Load(); s != nil {
@@ -514,8 +519,8 @@ func TestNearQueueIsBounded(t *testing.T) {
 	checkNear(t, n)
 }
 
-// What was dropped, evicted or cleared is free for the collector, and a key
-// does not hold on to the larger string it was cut from.
+// Removed values can be garbage collected, and an entry does not retain a
+// larger string of which its key is a substring.
 func TestNearReleasesRemovedValues(t *testing.T) {
 	n := New[*[64]byte](1<<20, stoppedClock)
 	var refs []weak.Pointer[[64]byte]
@@ -544,11 +549,11 @@ func TestNearAllocations(t *testing.T) {
 	key := "a key of more than thirty-two bytes, absent or not"
 	require.True(t, n.add(1, key, []byte("v"), 1))
 	for name, f := range map[string]func(){
-		"get":              func() { n.read(1, key) },
-		"get, absent":      func() { n.read(2, key) },
-		"token":            func() { n.Generation(1) },
-		"drop, absent":     func() { n.drop(2, key) },
-		"put, out of date": func() { n.Put(1, key, nil, 1, 0, 0, 0) },
+		"get":          func() { n.read(1, key) },
+		"get, absent":  func() { n.read(2, key) },
+		"token":        func() { n.Generation(1) },
+		"drop, absent": func() { n.drop(2, key) },
+		"put, stale":   func() { n.Put(1, key, nil, 1, 0, 0, 0) },
 	} {
 		require.Zero(t, testing.AllocsPerRun(100, f), name)
 	}
