@@ -509,7 +509,7 @@ func TestClientWithAnotherConsistency(t *testing.T) {
 		} {
 			began := time.Now()
 			err := call()
-			require.ErrorContains(t, err, "the cache is Linearizable, and not where it is used", what)
+			require.ErrorContains(t, err, "cache is Linearizable on the owner and Available on the caller", what)
 			require.NotErrorIs(t, err, peercache.ErrUnavailable, "%s: to try again is of no use", what)
 			require.Less(t, time.Since(began), time.Second, what)
 		}

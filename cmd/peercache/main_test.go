@@ -47,7 +47,7 @@ func TestCommands(t *testing.T) {
 		{args: "get -- user:1", out: "ada\n"},
 		{args: "get user:2", out: "from standard input\n"},
 		{args: "get -cache users 1", out: `{"Name":"Ada"}` + "\n"},
-		{args: "get -cache locks door", code: 1, errs: "the cache is Linearizable, and not where it is used"},
+		{args: "get -cache locks door", code: 1, errs: "cache is Linearizable on the owner and Available on the caller"},
 		{args: "get -cache locks -linearizable door", out: "mine\n"},
 		{args: "get none", code: 1, errs: "the key has no value"},
 		{args: "keys user:*1", out: "user:1\n"},

@@ -2,20 +2,26 @@ package store
 
 import "sync"
 
-// An account is what a part of the store takes beside entries. It counts while it is open. It may be
-// used concurrently.
+// A memAccount tracks the memory overhead of a namespace or registration, that
+// is, the bytes it uses in addition to its entries. The overhead counts toward
+// the node's memory limit only while the account is open. A memAccount is safe
+// for concurrent use.
 type memAccount struct {
-	report func(bytes int64) // told what is taken, less than nothing for what is given back, with no lock held
+	// report receives each change in overhead, which is negative when memory is
+	// freed. It must be called with no lock held.
+	report func(bytes int64)
 
 	mu     sync.Mutex
-	used   int64 // guarded by mu
+	used   int64 // total overhead in bytes; guarded by mu
 	closed bool  // guarded by mu
 }
 
-// Spend notes and pays what was taken. No lock may be held.
+// AddOverhead adds bytes to the account and reports the change to the node. The
+// caller must not hold any lock.
 func (a *memAccount) AddOverhead(bytes int64) { a.report(a.record(bytes)) }
 
-// charge notes what was taken, and returns what the caller is to pay for it.
+// record adds bytes to the account. It returns the amount that the caller must
+// report to the node, which is 0 if the account is closed.
 func (a *memAccount) record(bytes int64) int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -26,7 +32,9 @@ func (a *memAccount) record(bytes int64) int64 {
 	return bytes
 }
 
-// close returns what the account comes to. It does not count any more, and the caller pays that back.
+// close stops the account from counting toward the node's memory limit. It
+// returns the account's total, which the caller must subtract from the node's
+// overhead.
 func (a *memAccount) close() int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -34,7 +42,9 @@ func (a *memAccount) close() int64 {
 	return a.used
 }
 
-// reopen lets a closed account count again. The caller pays what it returns.
+// reopen makes a closed account count toward the node's memory limit again. It
+// returns the account's total, which the caller must add to the node's
+// overhead.
 func (a *memAccount) reopen() int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()

@@ -14,34 +14,38 @@ import (
 )
 
 // A Clear leaves a clear watermark for its cache in every shard. The shard
-// refuses entries of that cache at or below the watermark, and its owners compare
-// their watermarks to detect a missed Clear.
+// rejects entries of that cache at or below the watermark, and the shard's
+// owners compare their watermarks to detect a missed Clear.
 //
 // A program may create, clear and abandon any number of caches, so the oldest
-// watermarks of abandoned caches are dropped when there are too many. A cache is
-// abandoned if it is empty and not open in this process. Owners may disagree on
-// that, so each shard has a clear horizon, which is replicated like a watermark:
-// watermarks at or below it may be missing and are left out of the digest.
+// watermarks of abandoned caches are dropped when there are too many. A cache
+// is abandoned if it is empty and not open in this process. Owners may disagree
+// on which caches are abandoned, so each shard also has a clear horizon, which
+// is replicated like a watermark. Watermarks at or below the horizon may have
+// been dropped and are excluded from the digest.
 
-// HorizonName stands for the clear horizon in a map of watermarks by cache name.
-// No cache has this name.
+// HorizonName is the key of the clear horizon in a map from cache names to
+// clear watermarks. It is not a valid cache name.
 const HorizonName = ""
 
-// A shardVersions holds one version per shard. One Clear assigns as many versions
-// as there are primaries, so it stores each distinct version once, with a bitmap
-// of its shards. The zero value has the zero version for every shard.
+// A shardVersions maps each shard to a version. A Clear produces only one
+// version per primary, so each distinct version is stored once, with a bitmap
+// of its shards. The zero value maps every shard to the zero version.
 type shardVersions struct {
-	mu     sync.RWMutex // may be taken under the locks of the bytestore
+	mu     sync.RWMutex // mu may be acquired while a bytestore lock is held.
 	groups []*shardGroup
 }
 
+// A shardGroup is a set of shards that have the same version.
 type shardGroup struct {
 	version version.Version
 	shards  protocol.ShardSet
-	count   int // of shards
+	count   int // number of shards in the set
 }
 
-const shardGroupBytes = int64(unsafe.Sizeof(shardGroup{})) + 64 // with its size class and pointer
+// shardGroupBytes is the memory used by a shardGroup, including allocator
+// rounding and the pointer to the group.
+const shardGroupBytes = int64(unsafe.Sizeof(shardGroup{})) + 64
 
 func (sv *shardVersions) get(shard int) version.Version {
 	sv.mu.RLock()
@@ -91,10 +95,11 @@ func (sv *shardVersions) latest() (v version.Version) {
 	return v
 }
 
-// clears holds the clear watermarks and horizons of a store.
+// A clearTable holds the clear watermarks and clear horizons of a Store.
 type clearTable struct {
-	mu      sync.Mutex                               // serializes changes
-	byCache atomic.Pointer[map[uint32]*clearedCache] // by space ID; copied on write
+	mu sync.Mutex // serializes updates
+	// byCache is a copy-on-write map keyed by namespace ID.
+	byCache atomic.Pointer[map[uint32]*clearedCache]
 	horizon shardVersions
 }
 
@@ -118,8 +123,9 @@ func (c *clearTable) watermark(nsID uint32, shard int) version.Version {
 	return version.Version{}
 }
 
-// setLocked sets a watermark, or removes it if v is zero. It returns the change
-// in memory use, which the caller must pass to Spaces.pay.
+// setLocked sets a cache's clear watermark in a shard, or removes the watermark
+// if v is zero. It returns the change in memory use, which the caller must pass
+// to Namespaces.addOverhead.
 func (c *clearTable) setLocked(ns *Namespace, shard int, v version.Version) (cost int64) {
 	cache, known := c.caches()[ns.ID]
 	if !known {
@@ -141,15 +147,15 @@ func (s *Store) keyClearWatermark(k *bytestore.Key) version.Version {
 	return s.clears.watermark(k.Namespace, int(k.Shard))
 }
 
-// ClearFloor returns the clear watermark of a cache in a shard, or the zero
+// ClearWatermark returns the clear watermark of a cache in a shard, or the zero
 // version if there is none.
 func (s *Store) ClearWatermark(ns *Namespace, shard int) version.Version {
 	return s.clears.watermark(ns.ID, shard)
 }
 
-// Clear drops the entries of a cache in a shard that are at or below watermark,
-// and refuses such entries from now on. It reports whether the Clear was new to
-// this node.
+// Clear removes a cache's entries at or below watermark from a shard, and
+// rejects such entries from then on. It reports whether the shard's clear
+// watermark was raised.
 func (s *Store) Clear(ns *Namespace, shard int, watermark version.Version) (isNew bool) {
 	isDroppable := watermark.Compare(s.clears.horizon.get(shard)) <= 0 && s.isAbandoned(ns)
 	if watermark.IsZero() || isDroppable {
@@ -165,7 +171,8 @@ func (s *Store) Clear(ns *Namespace, shard int, watermark version.Version) (isNe
 	s.Namespaces.retain(ns)
 	s.clock.ObserveTimestamp(watermark.Time)
 
-	// A concurrent call may have raised the watermark and not yet removed the entries.
+	// Remove the entries even if the watermark is not new. A concurrent call
+	// may have raised it without having removed them yet.
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		return e.Namespace == ns.ID && OrderOf(e.Version).CoveredBy(watermark)
 	})
@@ -176,20 +183,22 @@ func (s *Store) isAbandoned(ns *Namespace) bool {
 	return ns.Registration.Load() == nil && s.LRU.NamespaceStats(ns.ID).Entries == 0
 }
 
-// ClearedSince reports whether a key was cleared after a version.
-func (s *Store) ClearedSince(ns *Namespace, key string, w version.Version) bool {
+// ClearedSince reports whether the clear watermark that covers key is above
+// version w. It ignores a watermark that exceeds the maximum clock offset.
+func (s *Store) ClearedSince(ns *Namespace, key string, since version.Version) bool {
 	watermark := s.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key))
-	return watermark.Compare(w) > 0 && s.clock.Accepts(watermark.Time)
+	return watermark.Compare(since) > 0 && s.clock.Accepts(watermark.Time)
 }
 
-// cleared reports whether a Clear is about to drop an entry.
+// isCleared reports whether the clear watermark for k covers an entry with
+// order o. It ignores a watermark that exceeds the maximum clock offset.
 func (s *Store) isCleared(k *bytestore.Key, o version.Order) bool {
 	watermark := s.keyClearWatermark(k)
 	return o.CoveredBy(watermark) && s.clock.Accepts(watermark.Time)
 }
 
-// ClearDigest returns a hash of the horizon of a shard and the clear watermarks
-// above it.
+// ClearDigest returns a hash of a shard's clear horizon and of the clear
+// watermarks above that horizon.
 func (s *Store) ClearDigest(shard int) (digest uint64) {
 	hash := func(keyspace uint64, v version.Version) uint64 {
 		return ring.Mix(keyspace ^ ring.Mix(v.Time^ring.Mix(v.Incarnation)))
@@ -206,8 +215,8 @@ func (s *Store) ClearDigest(shard int) (digest uint64) {
 	return digest
 }
 
-// ClearsByName returns the clear watermarks of a shard by cache name, and its
-// horizon under HorizonName.
+// ClearsByName returns the clear watermarks of a shard, keyed by cache name.
+// The shard's clear horizon is included under HorizonName.
 func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
 	add := func(name string, v version.Version) {
 		if v.IsZero() {
@@ -225,8 +234,8 @@ func (s *Store) ClearsByName(shard int) (named map[string]version.Version) {
 	return named
 }
 
-// RaiseClearHorizon raises the clear horizon of a shard, and reports whether it
-// was lower.
+// RaiseClearHorizon advances the clear horizon of a shard to horizon, and
+// reports whether it changed.
 func (s *Store) RaiseClearHorizon(shard int, horizon version.Version) (raised bool) {
 	var cost int64
 	s.clears.mu.Lock()
@@ -249,13 +258,14 @@ func (s *Store) dropClears(shard int) {
 	s.Namespaces.addOverhead(cost)
 }
 
-// maxAbandoned is the number of abandoned caches at which the older half of them
-// lose their watermarks.
+// maxAbandoned is the number of abandoned caches at which DropExcessClears
+// drops the clear watermarks of the older half.
 const maxAbandoned = 512
 
-// DropExcessClears drops the watermarks of the oldest abandoned caches if there are
-// too many. A member that has missed one of these Clears, or an older snapshot, can
-// then bring the entries of that cache back. No other cache is affected.
+// DropExcessClears drops the clear watermarks of the oldest abandoned caches if
+// there are too many abandoned caches. Afterwards, a member that missed one of
+// those Clears, or an older snapshot, can resurrect the cleared entries. Other
+// caches are not affected.
 func (s *Store) DropExcessClears() {
 	limit := min(maxAbandoned, s.Namespaces.maxRemote()/2)
 	if len(s.clears.caches()) < limit {
@@ -270,7 +280,9 @@ func (s *Store) DropExcessClears() {
 	if len(abandoned) < limit {
 		return
 	}
-	slices.SortFunc(abandoned, func(a, b *clearedCache) int { return a.watermarks.latest().Compare(b.watermarks.latest()) })
+	slices.SortFunc(abandoned, func(a, b *clearedCache) int {
+		return a.watermarks.latest().Compare(b.watermarks.latest())
+	})
 	abandoned = abandoned[:len(abandoned)/2+1]
 	horizon := abandoned[len(abandoned)-1].watermarks.latest()
 	for shard := range ring.Shards {
@@ -286,7 +298,9 @@ func (s *Store) DropExcessClears() {
 		s.clears.mu.Unlock()
 		s.Namespaces.addOverhead(cost)
 		if raise && s.RaiseClearHorizon(shard, horizon) {
-			s.Vectors.Touch(shard) // the other owners adopt the horizon by repair
+			// Trigger anti-entropy, which spreads the new horizon to the other
+			// owners.
+			s.Vectors.Touch(shard)
 		}
 	}
 	s.Namespaces.Sweep()

@@ -6,13 +6,17 @@ import (
 	"github.com/peercache/peercache/internal/base/stats"
 )
 
-// Counters count what happens to one cache on one node.
+// Counters holds the event counters of one cache on one node. They are the
+// source of the counters in peercache.CacheStats.
 type Counters struct {
 	NearHits, OwnHits stats.Counter
-	Gets              atomic.Int64 // beside those that hit near copies or count as OwnHits
+	// Gets counts the reads that are not counted in NearHits or OwnHits.
+	Gets atomic.Int64
 
-	Hits, PeerLoads, PeerErrors, Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors, DecodeErrors, LoadsTooLarge, ServerRequests atomic.Int64
+	Hits, PeerLoads, PeerErrors                        atomic.Int64
+	Loads, Coalesced, LoadsOK, LoadsAbsent, LoadErrors atomic.Int64
+	DecodeErrors, LoadsTooLarge, ServerRequests        atomic.Int64
 
 	LoadsQueued, LoadsWaiting atomic.Int64
-	Loading                   atomic.Int64 // keys that loaders are called for and have not returned
+	Loading                   atomic.Int64 // number of keys being loaded
 }

@@ -12,33 +12,35 @@ import (
 )
 
 const (
-	maxHotKeys     = 512              // keys of a cache that are counted at a time
-	maxHotKeyBytes = 128              // bytes that are kept of a key
-	hotWindow      = 10 * time.Second // after which what was read earlier counts half
+	maxHotKeys     = 512              // maximum keys tracked per cache
+	maxHotKeyBytes = 128              // keys are truncated to this length
+	hotWindow      = 10 * time.Second // age at which read counts are halved
 )
 
-// Hot finds the keys of a cache that are read most, while somebody asks for them. Until then a read
-// costs one look at most.
+// A HotKeyTracker finds the most frequently read keys of a cache. It is
+// inactive until Top is called, and costs at most one atomic load per read
+// while inactive.
 //
-// It counts by Misra and Gries (Finding repeated elements, 1982): a key that finds no room takes from
-// all others what it has itself. So one that has more than a part in 512 of all reads is found, and
-// none is counted too high.
+// It uses the Misra-Gries algorithm (Misra and Gries, "Finding repeated
+// elements", 1982). When the table is full, a new key decrements all counts,
+// including its own. Every key that accounts for more than 1/512 of all reads
+// is therefore found, and no count is an overestimate.
 type HotKeyTracker struct{ keys atomic.Pointer[hotKeyCounts] }
 
 type hotKeyCounts struct {
 	mu    sync.Mutex
-	start time.Duration      // guarded by mu, like counts
-	reads map[uint64]*HotKey // by hash
+	start time.Duration      // start of the window; guarded by mu
+	reads map[uint64]*HotKey // keyed by hash; guarded by mu
 }
 
-// A HotKey is one that was read so many times.
+// A HotKey is a frequently read key with its estimated number of reads.
 type HotKey struct {
 	Hash  uint64
-	Name  string // its first 128 bytes
+	Name  string // the key, truncated to 128 bytes
 	Reads int64
 }
 
-// NoteRead counts reads of a key by this process, if somebody wants to know.
+// RecordRead adds reads to the read count of key if hot key tracking is active.
 func (s *Namespace) RecordRead(key string, reads int64) {
 	if k := s.Hot.keys.Load(); k != nil {
 		k.add(ring.Hash(s.Keyspace, key), key, reads)
@@ -69,8 +71,9 @@ func (k *hotKeyCounts) add(hash uint64, key string, reads int64) {
 	k.reads[hash] = &HotKey{hash, strings.Clone(key[:min(len(key), maxHotKeyBytes)]), reads}
 }
 
-// Top returns the keys that were read most, the first most, and for how long they were counted. The
-// first call begins to count, and finds none.
+// Top returns up to limit keys in descending order of reads, and the length of
+// the window over which the reads were counted. The first call starts tracking
+// and returns no keys.
 func (h *HotKeyTracker) Top(limit int, now time.Duration) (top []HotKey, window time.Duration) {
 	k := h.keys.Load()
 	if k == nil {
@@ -82,7 +85,9 @@ func (h *HotKeyTracker) Top(limit int, now time.Duration) (top []HotKey, window 
 	for _, key := range k.reads {
 		top = append(top, *key)
 	}
-	slices.SortFunc(top, func(a, b HotKey) int { return cmp.Or(cmp.Compare(b.Reads, a.Reads), cmp.Compare(a.Hash, b.Hash)) })
+	slices.SortFunc(top, func(a, b HotKey) int {
+		return cmp.Or(cmp.Compare(b.Reads, a.Reads), cmp.Compare(a.Hash, b.Hash))
+	})
 	top = top[:min(len(top), limit)]
 	if window = now - k.start; window > hotWindow {
 		k.start += window / 2
@@ -95,5 +100,5 @@ func (h *HotKeyTracker) Top(limit int, now time.Duration) (top []HotKey, window 
 	return top, window
 }
 
-// Stop forgets all, and counts no more.
+// Stop stops tracking and discards all counts.
 func (h *HotKeyTracker) Stop() { h.keys.Store(nil) }

@@ -20,9 +20,9 @@ func TestHotKeysAreFoundAmongMany(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	truth := make(map[string]int64)
 	for range 200_000 {
-		key := r.Uint64N(100_000) // each is read twice or so
+		key := r.Uint64N(100_000) // cold keys, read about twice each
 		if r.IntN(2) == 0 {
-			key = r.Uint64N(10) // ten take half of all reads
+			key = r.Uint64N(10) // ten keys get half of all reads
 		}
 		truth[fmt.Sprint(key)] += 64
 		ns.RecordRead(fmt.Sprint(key), 64)
@@ -37,7 +37,7 @@ func TestHotKeysAreFoundAmongMany(t *testing.T) {
 		require.InEpsilon(t, truth[k.Name], k.Reads, 0.05)
 	}
 
-	// What was read long ago counts less and less.
+	// Read counts decay over time.
 	again, _ := h.Top(1, 21*time.Second)
 	later, counted := h.Top(1, 22*time.Second)
 	require.Equal(t, again[0].Reads/2, later[0].Reads)

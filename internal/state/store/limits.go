@@ -7,29 +7,34 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// What may be as large as Config says is bounded here, and nowhere else:
+// This file defines all size limits that are derived from Config:
 //
-//   - ValueLimit is what this node keeps of one value. It is announced. What is
-//     larger comes without its value, and is as good as evicted here; what is
-//     loaded and larger is handed out.
-//   - writeLimit is what may be written: what all members keep. So a write is
-//     refused at once, wherever it is asked for, or comes to all owners.
-//   - MaxBody is what may travel in one body: the largest value that a member
-//     keeps, or a batch, and room for what goes with either.
+//   - ValueLimit is the largest value that this node stores. It is published in
+//     the node metadata. A larger entry is sent to this node without its value
+//     and is treated as evicted. A larger loaded value is returned to the
+//     caller but not stored.
+//   - CheckWrite limits writes to the smallest ValueLimit of all members, so a
+//     write either fails immediately on any node or fits on all owners.
+//   - MaxBody is the largest message body. It covers a batch or the largest
+//     value that any member stores, plus metadata.
 //
-// A batch is cut at MaxBatchBytes, and has more only where one entry has.
+// A batch is limited to MaxBatchBytes unless it consists of a single larger
+// entry.
 
-// bodySlack is the room in a body beside a value or a batch: heads, keys, floors,
-// and the fingerprints of a request or page of a sync.
+// bodySlack is the space that a message body needs in addition to a value or a
+// batch. It covers headers, keys, watermarks and the fingerprints of a shard
+// transfer.
 const bodySlack = 8 << 20
 
-// ValueLimit is the greatest size of a value that this node keeps.
+// ValueLimit returns the size in bytes of the largest value that this node
+// stores.
 func (m *Memory) ValueLimit() int {
 	return int(min(int64(m.maxValue), m.Size()/4))
 }
 
-// MaxBody bounds a body that this node sends or takes. A node reads values that
-// it would not keep itself.
+// MaxBody returns the size limit for message bodies that this node sends or
+// receives. It accounts for the limits of other members, because a node can
+// read values that are too large for its own store.
 func (m *Memory) MaxBody() int {
 	limit := max(m.maxValue, protocol.DefaultMaxValueBytes)
 	if v := m.member.View.Load(); v != nil {
@@ -38,22 +43,25 @@ func (m *Memory) MaxBody() int {
 	return max(limit, protocol.MaxBatchBytes) + bodySlack
 }
 
-// UnderwayMost bounds the bytes of bodies that come in from all peers, and by
-// itself those of replies on their way to them: half of what the caches may have,
-// and as much as four of the largest bodies.
+// MaxInFlightBytes returns the limit on the total size of the message bodies
+// being received from all peers. The same limit applies separately to replies
+// being sent. It is half the memory limit, but at least four times MaxBody.
 func (m *Memory) MaxInFlightBytes() int {
 	return int(min(max(m.Size()/2, 4*int64(m.MaxBody())), math.MaxInt/2))
 }
 
-// CheckValue reports whether a value may be kept on this node.
+// CheckValue returns an error wrapping protocol.ErrTooLarge if value is too
+// large to be stored on this node.
 func (m *Memory) CheckValue(value []byte) error {
 	if limit := m.ValueLimit(); len(value) > limit {
-		return fmt.Errorf("%w: a value of %d bytes, at most %d are possible", protocol.ErrTooLarge, len(value), limit)
+		return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d bytes",
+			protocol.ErrTooLarge, len(value), limit)
 	}
 	return nil
 }
 
-// CheckWrite reports whether a value may be written: whether all members keep it.
+// CheckWrite returns an error wrapping protocol.ErrTooLarge if value is too
+// large for this node or for any member.
 func (m *Memory) CheckWrite(value []byte) error {
 	if err := m.CheckValue(value); err != nil {
 		return err
@@ -64,7 +72,8 @@ func (m *Memory) CheckWrite(value []byte) error {
 	}
 	for i := range v.Members {
 		if limit := v.Members[i].ValueLimit(); len(value) > limit {
-			return fmt.Errorf("%w: a value of %d bytes, at most %d are possible on %s", protocol.ErrTooLarge, len(value), limit, v.Members[i].Member)
+			return fmt.Errorf("%w: value of %d bytes exceeds the limit of %d bytes on %s",
+				protocol.ErrTooLarge, len(value), limit, v.Members[i].Member)
 		}
 	}
 	return nil

@@ -8,48 +8,53 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// Memory is what the caches of a node may take. What they take beside their entries, for
-// themselves and because they are used much, is taken from the decoded values first, which are a
-// gain and no more, and then from the store.
+// Memory divides a node's memory limit between the store and the near caches.
+// Overhead, which is the memory that caches use in addition to their entries,
+// is deducted from the near caches first because they are only an optimization.
+// Any remaining overhead is deducted from the store.
 type Memory struct {
 	member   *local.Member
 	store    *Store
 	maxValue int          // Config.MaxValueBytes
-	size     atomic.Int64 // Config.MaxBytes, SetMaxBytes
+	size     atomic.Int64 // Config.MaxBytes, updated by Resize
 
-	overhead        atomic.Int64 // what caches take beside their entries
-	appliedOverhead atomic.Int64 // what store and near caches were bounded for; changed under mu
-	mu              sync.Mutex   // held while they are bounded
+	overhead        atomic.Int64 // total overhead of all caches, in bytes
+	appliedOverhead atomic.Int64 // overhead at the last Rebalance; written under mu
+	mu              sync.Mutex   // serializes Rebalance
 }
 
-// NewMemory returns the memory of a node with so many bytes, in which a value has maxValue at most.
+// NewMemory returns a Memory with a limit of size bytes in total and maxValue
+// bytes per value.
 func NewMemory(member *local.Member, size int64, maxValue int) *Memory {
 	m := &Memory{member: member, maxValue: maxValue}
 	m.size.Store(size)
 	return m
 }
 
-// Connect makes the store of the node, which MaxBytes and Spend of the options are set for.
+// NewStore creates the node's Store. It overrides the MaxBytes, NodeMaxBytes
+// and AddOverhead fields of o.
 func (m *Memory) NewStore(o Options) *Store {
 	o.MaxBytes, o.NodeMaxBytes, o.AddOverhead = storeShare(m.Size()), m.Size, m.AddOverhead
 	m.store = New(o)
 	return m.store
 }
 
-// Size returns the bound of all caches together.
+// Size returns the memory limit for all caches combined, in bytes.
 func (m *Memory) Size() int64 { return m.size.Load() }
 
-// Room returns how much of it entries may take.
+// StoreBytes returns the part of Size that is available to stored entries.
 func (m *Memory) StoreBytes() int64 { return storeShare(m.Size()) }
 
-// Resize sets it.
+// Resize sets the memory limit for all caches combined, and redistributes the
+// memory.
 func (m *Memory) Resize(size int64) {
 	m.size.Store(size)
 	m.Rebalance()
 }
 
-// Spend counts what a cache took, less than nothing for what it gave back. Bounds
-// change when that is a part in 128 of all. No lock may be held.
+// AddOverhead adds bytes, which may be negative, to the total overhead of the
+// caches. It calls Rebalance once the total has drifted by more than 1/128 of
+// the memory limit. The caller must not hold any lock.
 func (m *Memory) AddOverhead(bytes int64) {
 	drift := m.overhead.Add(bytes) - m.appliedOverhead.Load()
 	if max(drift, -drift) > m.Size()/128 {
@@ -57,7 +62,7 @@ func (m *Memory) AddOverhead(bytes int64) {
 	}
 }
 
-// Fit divides the memory among the store and the caches of this process.
+// Rebalance recomputes the size limits of the store and of each near cache.
 func (m *Memory) Rebalance() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -77,16 +82,20 @@ func (m *Memory) Rebalance() {
 	}
 }
 
-// storeShare is what of MaxBytes is for the store; nearShare is for decoded
-// values and the caches themselves; the rest is for floors and for what is on its way.
+// storeShare returns the part of maxBytes that is allotted to the store. The
+// memory left after storeShare and nearShare is for watermarks and in-flight
+// data.
 func storeShare(maxBytes int64) int64 { return maxBytes / 16 * 13 }
 
+// nearShare returns the part of maxBytes that is allotted to the near caches
+// and to overhead.
 func nearShare(maxBytes int64) int64 { return maxBytes / 8 }
 
-// nearLeast is the room of a near cache that is of use.
+// minNearBytes is the smallest useful size of a near cache. Smaller near caches
+// are disabled.
 const minNearBytes = 1 << 10
 
-// Used returns what all caches take, and its bound.
+// Used returns the number of bytes used by all caches, and the memory limit.
 func (m *Memory) Used() (bytes, limit int64) {
 	bytes = m.store.Bytes() + m.overhead.Load()
 	for _, reg := range m.store.Namespaces.Registrations() {

@@ -12,7 +12,7 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// What caches take is taken from what entries may.
+// The memory overhead of caches reduces the memory available to entries.
 func TestOverheadReducesStoreLimit(t *testing.T) {
 	member := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
 	defer member.Tasks.Close()

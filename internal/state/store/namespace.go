@@ -16,64 +16,88 @@ import (
 )
 
 const (
-	minSweepThreshold  = 64          // foreign names from which on those that hold nothing are given back
-	sweepInterval = time.Second // how often that is tried when there is no room
-	// What a space takes by itself beside its entries, and a cache of this process
-	// beside its space.
-	namespaceBytes = int64(unsafe.Sizeof(Namespace{})) + 400
-	registrationBytes  = 1792
+	// minSweepThreshold is the lowest number of remote-only namespaces that
+	// triggers a sweep for empty namespaces.
+	minSweepThreshold = 64
+	// sweepInterval is the minimum time between sweeps while the namespace
+	// table is full.
+	sweepInterval = time.Second
+	// namespaceBytes and registrationBytes estimate the fixed memory overhead
+	// of a Namespace and of a Registration.
+	namespaceBytes    = int64(unsafe.Sizeof(Namespace{})) + 400
+	registrationBytes = 1792
 )
 
-// A Space is one cache as a node holds it, by name: it exists for the caches
-// of this process and for those that only others have.
+// A Namespace is the untyped storage of one named cache on a node. A node has a
+// Namespace for each cache that is open in this process, and for each
+// remote-only cache, which only peers have opened.
 type Namespace struct {
-	Name         string
-	ID           uint32
-	Keyspace     uint64
-	Count        Counters
-	Hot          HotKeyTracker
-	Registration atomic.Pointer[Registration] // nil unless this process has made the cache
-	Timings        atomic.Pointer[Timings]        // nil until it has made it once
-	retired        atomic.Bool                  // the name was given back, see [spaces]
-	memAccount                                   // what the space takes beside its entries, while it is kept
+	Name     string
+	ID       uint32
+	Keyspace uint64
+	Count    Counters
+	Hot      HotKeyTracker
+	// Registration is nil unless the cache is open in this process.
+	Registration atomic.Pointer[Registration]
+	// Timings is nil until the cache is first opened in this process.
+	Timings atomic.Pointer[Timings]
+	// retired is set when a sweep releases the namespace. See namespaceTable.
+	retired atomic.Bool
+	// The account tracks the namespace's memory overhead. It is closed while
+	// the namespace is retired.
+	memAccount
 }
 
-// Key names a key to the bytestore.Store.
+// Key returns the bytestore key for a key in this namespace.
 func (s *Namespace) Key(key string) bytestore.Key {
 	hash := ring.Hash(s.Keyspace, key)
 	return bytestore.Key{Hash: hash, Namespace: s.ID, Shard: uint16(ring.ShardOfHash(hash)), Name: key}
 }
 
-// spaces are the caches of a node by name.
+// A namespaceTable maps cache names and IDs to the namespaces of a node.
 //
-// Those that this process made stay until they are closed. A name that only peers use is given back
-// when nothing is held under it. A space under way in a request, a load or a staged write must stay the one of its name,
-// or two would stand for one cache: so a name that is given back fades only, which is that the
-// table refers to its space weakly. A caller that asks for the name gets the same space as long as
-// any goroutine has it.
+// The namespace of an open cache stays in the table until the cache is closed.
+// A remote-only namespace is released once it is empty. However, a request, a
+// load or a prepared write may still refer to the namespace, and a cache must
+// never have two namespaces. A released namespace is therefore only retired,
+// which means that the table holds a weak pointer to it. Lookups return the
+// same Namespace as long as any goroutine references it.
 //
-// A space fades only while it is empty, and what fills it brings it back: 1. The sweep marks the
-// space. 2. The sweep looks for what the space holds. An entry that is put between the two is
-// found; a caller that puts one later finds the mark, and waits for the sweep's lock.
+// Storing an entry in a retired namespace reactivates it. To avoid retiring a
+// namespace during a concurrent write, a sweep works in two steps:
+//
+//  1. It sets the namespace's retired flag.
+//  2. It checks whether the namespace is empty.
+//
+// An entry stored before step 2 is found by the check. A writer that stores an
+// entry later sees the flag, waits for the sweep to release the lock, and
+// reactivates the namespace.
 type namespaceTable struct {
-	store *Store
-	maxBytes   func() int64          // MaxBytes of the node
-	addOverhead   func(bytes int64)     // told what spaces take, with no lock held
-	hasLimit  func(*Namespace) bool // whether a member told a bound of it, which holds for what comes
+	store       *Store
+	maxBytes    func() int64          // returns the node's MaxBytes
+	addOverhead func(bytes int64)     // see Options.AddOverhead
+	hasLimit    func(*Namespace) bool // see Options.HasLimit
 
-	timings     atomic.Pointer[map[uint32]*Timings]        // of caches of this process by id; replaced with mu held, never changed
-	registrations     atomic.Pointer[map[uint32]*Registration] // the same for the open caches
-	keyspaces sync.Map                                 // of all spaces by id, for callers that cannot take mu
+	// timings holds the Timings of the caches that have been opened in this
+	// process, by namespace ID. The map is copied on write while mu is held.
+	timings atomic.Pointer[map[uint32]*Timings]
+	// registrations holds the registrations of the open caches, by namespace
+	// ID. The map is copied on write while mu is held.
+	registrations atomic.Pointer[map[uint32]*Registration]
+	// keyspaces maps each namespace ID to its keyspace, for callers that cannot
+	// acquire mu.
+	keyspaces sync.Map
 
-	mu      sync.RWMutex
-	byName  map[string]*namespaceRef // guarded by mu
-	byID    map[uint32]*namespaceRef // guarded by mu
-	lastID  uint32                // guarded by mu
-	numLocal     int                   // guarded by mu; of this process
-	numRemote int                   // guarded by mu; others, but for those that faded
-	sweepAt int                   // guarded by mu; foreign
-	lastSweep   time.Duration         // guarded by mu; when no room was found last
-	retiredRequests  int64                 // guarded by mu; requests for spaces that faded
+	// mu guards the fields below.
+	mu              sync.RWMutex
+	byName          map[string]*namespaceRef
+	byID            map[uint32]*namespaceRef
+	lastID          uint32        // most recently assigned namespace ID
+	numLocal        int           // number of open caches
+	numRemote       int           // remote-only namespaces not retired
+	sweepAt         int           // numRemote that triggers a sweep
+	lastSweep       time.Duration // time of the last sweep for a peer
+	retiredRequests int64         // peer requests to retired namespaces
 }
 
 func (s *namespaceTable) init(st *Store, o Options) {
@@ -84,7 +108,9 @@ func (s *namespaceTable) init(st *Store, o Options) {
 	s.registrations.Store(&map[uint32]*Registration{})
 }
 
-// foreigner returns the space of a name that peers use, and what it cost to make.
+// getOrCreateRemote returns the namespace for a cache name received from a
+// peer, creating it if necessary. It also returns the change in memory
+// overhead, which the caller must report even on error.
 func (s *namespaceTable) getOrCreateRemote(name string) (ns *Namespace, cost int64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -92,21 +118,27 @@ func (s *namespaceTable) getOrCreateRemote(name string) (ns *Namespace, cost int
 		return ns, cost, nil
 	}
 	limit := s.maxRemote()
-	if now := s.store.now(); s.numRemote >= min(s.sweepAt, limit) && (s.numRemote < limit || now-s.lastSweep >= sweepInterval) {
+	now := s.store.now()
+	sweepAllowed := s.numRemote < limit || now-s.lastSweep >= sweepInterval
+	if s.numRemote >= min(s.sweepAt, limit) && sweepAllowed {
 		cost = s.sweepLocked()
 		s.lastSweep = now
 	}
 	if s.numRemote >= limit {
-		return nil, cost, fmt.Errorf("%w: cache %q: this node holds entries of %d caches that it did not make itself, and can hold no more", protocol.ErrUnavailable, name, s.numRemote)
+		return nil, cost, fmt.Errorf(
+			"%w: cache %q: node has reached its limit of %d remote-only caches",
+			protocol.ErrUnavailable, name, s.numRemote)
 	}
 	ns, createCost := s.createLocked(name)
 	return ns, cost + createCost, nil
 }
 
-// maxForeign returns the limit on caches that are not open in this process.
-func (s *namespaceTable) maxRemote() int { return min(protocol.MaxRemoteNamespaces, int(s.maxBytes()/4/namespaceBytes)) }
+// maxRemote returns the limit on the number of remote-only namespaces.
+func (s *namespaceTable) maxRemote() int {
+	return min(protocol.MaxRemoteNamespaces, int(s.maxBytes()/4/namespaceBytes))
+}
 
-// Sweep releases the empty caches that are not open in this process.
+// Sweep retires the empty namespaces whose caches are not open in this process.
 func (s *namespaceTable) Sweep() {
 	s.mu.Lock()
 	cost := s.sweepLocked()
@@ -114,26 +146,35 @@ func (s *namespaceTable) Sweep() {
 	s.addOverhead(cost)
 }
 
-// Claim makes the space of a name one of this process, with the face that show
-// returns.
+// Register opens the named cache in this process, using the Registration
+// returned by newRegistration. It returns an error if the cache is already open
+// or if too many caches are open.
 func (s *namespaceTable) Register(name string, newRegistration func(*Namespace) *Registration) error {
 	cost, err := s.register(name, newRegistration)
 	s.addOverhead(cost)
 	return err
 }
 
-func (s *namespaceTable) register(name string, newRegistration func(*Namespace) *Registration) (cost int64, err error) {
+func (s *namespaceTable) register(
+	name string, newRegistration func(*Namespace) *Registration,
+) (cost int64, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	ns, cost := s.lookupLocked(name)
 	if ns != nil && ns.Registration.Load() != nil {
-		return cost, fmt.Errorf("%w: cache %q (peercache.Existing returns it)", protocol.ErrExists, name)
+		return cost, fmt.Errorf("%w: cache %q (use peercache.LookupCache to get it)",
+			protocol.ErrExists, name)
 	}
-	if limit := min(protocol.MaxLocalNamespaces, int(s.maxBytes()/2/(namespaceBytes+registrationBytes+timingsBytes))); s.numLocal >= limit {
-		return cost, fmt.Errorf("peercache: cache %q: a node with a MaxBytes of %d has at most %d caches", name, s.maxBytes(), limit)
+	const cacheBytes = namespaceBytes + registrationBytes + timingsBytes
+	limit := min(protocol.MaxLocalNamespaces, int(s.maxBytes()/2/cacheBytes))
+	if s.numLocal >= limit {
+		return cost, fmt.Errorf("peercache: cache %q: a node with a MaxBytes of %d can open at most %d caches",
+			name, s.maxBytes(), limit)
 	}
 	if ns == nil {
-		if s.numRemote >= s.sweepAt { // a program may give up one name after the other
+		// Sweep here as well, because a program may open and close any number
+		// of differently named caches.
+		if s.numRemote >= s.sweepAt {
 			cost += s.sweepLocked()
 		}
 		var createCost int64
@@ -152,15 +193,16 @@ func (s *namespaceTable) register(name string, newRegistration func(*Namespace) 
 	return cost + reg.record(registrationBytes), nil
 }
 
-// measureLocked makes the Times of a space, and returns what they cost.
+// initTimingsLocked creates the Timings of ns and returns the added memory
+// overhead.
 func (s *namespaceTable) initTimingsLocked(ns *Namespace) int64 {
 	ns.Timings.Store(&Timings{addOverhead: ns.AddOverhead})
 	setEntry(&s.timings, ns.ID, ns.Timings.Load())
 	return ns.record(timingsBytes)
 }
 
-// setEntry sets an entry of a copy-on-write map, or deletes it if v is nil. The
-// caller holds spaces.mu.
+// setEntry sets an entry of a copy-on-write map, or deletes the entry if v is
+// nil. The caller must hold namespaceTable.mu.
 func setEntry[V any](m *atomic.Pointer[map[uint32]*V], id uint32, v *V) {
 	if (*m.Load())[id] == v {
 		return
@@ -172,7 +214,8 @@ func setEntry[V any](m *atomic.Pointer[map[uint32]*V], id uint32, v *V) {
 	m.Store(&next)
 }
 
-// Release makes a space one that only others have. Its entries stay.
+// Unregister removes the registration of ns, which makes the namespace
+// remote-only. Its entries remain in the store.
 func (s *namespaceTable) Unregister(ns *Namespace) {
 	s.mu.Lock()
 	reg := ns.Registration.Swap(nil)
@@ -185,8 +228,9 @@ func (s *namespaceTable) Unregister(ns *Namespace) {
 	ns.Count.OwnHits.Fold()
 }
 
-// knownLocked returns the space of a name, which is kept then, and what that costs. Nil: there is
-// none.
+// lookupLocked returns the namespace with the given name, or nil if there is
+// none. It reactivates a retired namespace and returns the added memory
+// overhead.
 func (s *namespaceTable) lookupLocked(name string) (ns *Namespace, cost int64) {
 	ref := s.byName[name]
 	if ref == nil {
@@ -199,7 +243,8 @@ func (s *namespaceTable) lookupLocked(name string) (ns *Namespace, cost int64) {
 }
 
 func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
-	if s.byName[name] != nil { // it is gone
+	// The previous namespace with this name has been garbage collected.
+	if s.byName[name] != nil {
 		s.deleteLocked(name)
 	}
 	s.lastID++
@@ -213,7 +258,7 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 	return ns, ns.record(namespaceBytes + int64(len(name)))
 }
 
-// forgetLocked removes the slot of a space that is gone.
+// deleteLocked removes a garbage-collected namespace from the table.
 func (s *namespaceTable) deleteLocked(name string) {
 	ref := s.byName[name]
 	delete(s.byName, name)
@@ -222,25 +267,29 @@ func (s *namespaceTable) deleteLocked(name string) {
 	s.store.LRU.RemoveNamespace(ref.id)
 }
 
-// keyspace returns that of a space which is in use. It takes no lock.
+// keyspace returns the keyspace of the namespace with the given ID, which must
+// be in use. It takes no lock.
 func (s *namespaceTable) keyspace(id uint32) uint64 {
 	found, _ := s.keyspaces.Load(id)
 	keyspace, _ := found.(uint64)
 	return keyspace
 }
 
-// filled is called after something was put into a space.
+// retain reactivates ns if it is retired. It must be called after an entry or a
+// clear watermark is stored in ns.
 func (s *namespaceTable) retain(ns *Namespace) {
 	if !ns.retired.Load() {
 		return
 	}
 	s.mu.Lock()
-	cost := s.retainLocked(s.byName[ns.Name], ns) // the slot is that of this space, which lives
+	// The caller references ns, so the table still maps the name to ns.
+	cost := s.retainLocked(s.byName[ns.Name], ns)
 	s.mu.Unlock()
 	s.addOverhead(cost)
 }
 
-// keepLocked keeps a space that may have faded, and returns what that costs.
+// retainLocked reactivates ns if it is retired, and returns the added memory
+// overhead.
 func (s *namespaceTable) retainLocked(ref *namespaceRef, ns *Namespace) int64 {
 	if ref.strong != nil {
 		return 0
@@ -252,8 +301,8 @@ func (s *namespaceTable) retainLocked(ref *namespaceRef, ns *Namespace) int64 {
 	return ns.reopen()
 }
 
-// sweepLocked lets the spaces fade that peers named and that hold nothing, and
-// returns what that costs, less than nothing.
+// sweepLocked retires the empty remote-only namespaces. It returns the change
+// in memory overhead, which is zero or negative.
 func (s *namespaceTable) sweepLocked() (cost int64) {
 	var marked []*namespaceRef
 	for name, ref := range s.byName {
@@ -281,7 +330,7 @@ func (s *namespaceTable) sweepLocked() (cost int64) {
 	return cost
 }
 
-// All lists the spaces that have not faded.
+// All returns all namespaces that are not retired.
 func (s *namespaceTable) All() []*Namespace {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -294,7 +343,8 @@ func (s *namespaceTable) All() []*Namespace {
 	return all
 }
 
-// Faces lists what this process shows of the caches that it has made.
+// Registrations returns the registrations of all caches that are open in this
+// process.
 func (s *namespaceTable) Registrations() (regs []*Registration) {
 	for _, ns := range s.All() {
 		if reg := ns.Registration.Load(); reg != nil {
@@ -304,7 +354,8 @@ func (s *namespaceTable) Registrations() (regs []*Registration) {
 	return regs
 }
 
-// Requests returns how many requests of peers for keys there were.
+// Requests returns the total number of key requests received from peers, across
+// all namespaces.
 func (s *namespaceTable) Requests() int64 {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -317,14 +368,15 @@ func (s *namespaceTable) Requests() int64 {
 	return requests
 }
 
-// A spaceSlot refers to a space, weakly when it has faded.
+// A namespaceRef points to a Namespace. The pointer is weak while the namespace
+// is retired.
 type namespaceRef struct {
-	id    uint32
+	id      uint32
 	strong  *Namespace
 	retired weak.Pointer[Namespace]
 }
 
-// get returns the space, nil if it is gone.
+// get returns the namespace, or nil if it has been garbage collected.
 func (s *namespaceRef) get() *Namespace {
 	if s.strong != nil {
 		return s.strong
@@ -332,7 +384,8 @@ func (s *namespaceRef) get() *Namespace {
 	return s.retired.Value()
 }
 
-// Space returns the space of a name for a peer, making it if need be.
+// Namespace returns the namespace with the given name, creating a remote-only
+// namespace if necessary.
 func (s *Store) Namespace(name string) (*Namespace, error) {
 	s.Namespaces.mu.RLock()
 	ref := s.Namespaces.byName[name]
@@ -346,10 +399,14 @@ func (s *Store) Namespace(name string) (*Namespace, error) {
 	return ns, err
 }
 
-var errConsistencyMismatch = errors.New("peercache: the cache is Linearizable, and not where it is used (Options.Consistency, Config.Consensus)")
+var errConsistencyMismatch = errors.New("peercache: consistency mismatch: " +
+	"cache is Linearizable on the owner and Available on the caller " +
+	"(check Options.Consistency and Config.Consensus)")
 
-// SpaceAsked is Space for what another member's caller reads or writes. It fails when the cache is linearizable: what
-// the caller gets by this way is another cache.
+// NamespaceForRequest is like Namespace, but is used to serve a peer's read or
+// write of an Available cache. It returns an error if the cache is
+// Linearizable, because the request would bypass the cache's Raft groups and
+// access different data.
 func (s *Store) NamespaceForRequest(name string) (*Namespace, error) {
 	ns, err := s.Namespace(name)
 	if err == nil && s.IsLinear(ns) {
@@ -358,7 +415,8 @@ func (s *Store) NamespaceForRequest(name string) (*Namespace, error) {
 	return ns, err
 }
 
-// IsLinear reports whether a cache is linearizable: here, or on another member if this process has not made it.
+// IsLinear reports whether a cache is Linearizable. If the cache is not open in
+// this process, the result is based on reports from other members.
 func (s *Store) IsLinear(ns *Namespace) bool {
 	if reg := ns.Registration.Load(); reg != nil {
 		return reg.Linear
@@ -366,7 +424,8 @@ func (s *Store) IsLinear(ns *Namespace) bool {
 	return s.isLinearOnPeer(ns.Name)
 }
 
-// IsLinearName is like IsLinear for a cache that may have no Space on this node.
+// IsLinearName is like IsLinear, but takes the name of a cache that may have no
+// Namespace on this node.
 func (s *Store) IsLinearName(name string) bool {
 	if ns := s.LookupNamespace([]byte(name)); ns != nil {
 		return s.IsLinear(ns)
@@ -379,8 +438,9 @@ func (s *Store) isLinearOnPeer(name string) bool {
 	return others != nil && (*others)[name] > s.now()
 }
 
-// SpaceOf returns the space of an entry or a floor, which keep it. Nil: what it was
-// read from is gone by now.
+// NamespaceByID returns the namespace with the given ID, which usually comes
+// from an entry or a watermark. It returns nil if the namespace has since been
+// emptied and garbage collected.
 func (s *Store) NamespaceByID(id uint32) *Namespace {
 	s.Namespaces.mu.RLock()
 	defer s.Namespaces.mu.RUnlock()
@@ -390,8 +450,9 @@ func (s *Store) NamespaceByID(id uint32) *Namespace {
 	return nil
 }
 
-// Known is [store.space] for a name that is a part of a request. Nil: there is
-// none.
+// LookupNamespace returns the namespace with the given name, or nil if there is
+// none. It takes a byte slice so that callers can pass part of a request
+// without allocating.
 func (s *Store) LookupNamespace(name []byte) *Namespace {
 	s.Namespaces.mu.RLock()
 	defer s.Namespaces.mu.RUnlock()

@@ -17,8 +17,8 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
-// newTestStore returns a store, and what its caches take beside their entries. A member
-// has told a bound of the cache "bounded".
+// newTestStore returns a Store and a counter of its memory overhead. The cache
+// named "bounded" is treated as having a memory limit announced by a member.
 func newTestStore() (s *Store, cost *atomic.Int64) {
 	cost = new(atomic.Int64)
 	start := time.Now()
@@ -40,12 +40,12 @@ func put(t *testing.T, s *Store, ns *Namespace, key string) {
 	require.True(t, applied)
 }
 
-// Names that peers used are given back when nothing is held under them.
+// Remote-only namespaces are released once they are empty and unreferenced.
 func TestEmptyRemoteNamespacesAreReleased(t *testing.T) {
 	s, cost := newTestStore()
-	full, err := s.Namespace("full")
+	nonEmpty, err := s.Namespace("full")
 	require.NoError(t, err)
-	put(t, s, full, "key")
+	put(t, s, nonEmpty, "key")
 	cleared, err := s.Namespace("cleared")
 	require.NoError(t, err)
 	s.Clear(cleared, 7, s.clock.Next())
@@ -66,7 +66,7 @@ func TestEmptyRemoteNamespacesAreReleased(t *testing.T) {
 	require.Less(t, len(s.Namespaces.byName), protocol.MaxRemoteNamespaces)
 	require.Less(t, cost.Load(), int64(protocol.MaxRemoteNamespaces)*(namespaceBytes+200))
 	require.Equal(t, len(s.Namespaces.byName), len(s.Namespaces.byID))
-	for _, ns := range []*Namespace{full, cleared, used, bounded} {
+	for _, ns := range []*Namespace{nonEmpty, cleared, used, bounded} {
 		again, err := s.Namespace(ns.Name)
 		require.NoError(t, err)
 		require.Same(t, ns, again)
@@ -75,8 +75,8 @@ func TestEmptyRemoteNamespacesAreReleased(t *testing.T) {
 	require.Len(t, s.clears.caches(), 1)
 }
 
-// A space that faded while somebody had it is the one of its name when it is
-// filled.
+// A namespace that is retired while still referenced is reactivated by a write
+// and remains the only namespace with its name.
 func TestRetiredNamespaceIsRetainedOnWrite(t *testing.T) {
 	s, _ := newTestStore()
 	ns, err := s.Namespace("held")
@@ -99,11 +99,12 @@ func TestRetiredNamespaceIsRetainedOnWrite(t *testing.T) {
 	require.NotNil(t, ns.Registration.Load())
 }
 
-// Peers that fill names use up what is for peers and leave this process its own.
+// Peers can exhaust the quota of remote-only namespaces, but this process can
+// still open its own caches.
 func TestPeersCannotExhaustNamespaces(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, _ := newTestStore()
-		claim := func(name string) error {
+		register := func(name string) error {
 			return s.Namespaces.Register(name, func(*Namespace) *Registration { return new(Registration) })
 		}
 		var err error
@@ -117,15 +118,15 @@ func TestPeersCannotExhaustNamespaces(t *testing.T) {
 		require.Equal(t, protocol.MaxRemoteNamespaces+1, named)
 		require.ErrorIs(t, err, protocol.ErrUnavailable)
 		for i := range 10 {
-			require.NoError(t, claim(fmt.Sprint("own", i)))
+			require.NoError(t, register(fmt.Sprint("own", i)))
 		}
-		require.NoError(t, claim("7"), "a name that peers use can be made one of this process")
+		require.NoError(t, register("7"), "a remote-only cache can be opened locally")
 
 		s.LRU.RemoveIf(uint16(ring.ShardOf(ring.Keyspace("8"), "key")), func(bytestore.Entry) bool { return true })
 		_, err = s.Namespace("new")
-		require.NoError(t, err, "the name that was taken over left room")
+		require.NoError(t, err, "opening a remote-only cache frees a slot")
 		_, err = s.Namespace("newer")
-		require.Error(t, err, "a sweep that found no room was just now")
+		require.Error(t, err, "sweeps are rate-limited while the table is full")
 		time.Sleep(sweepInterval)
 		_, err = s.Namespace("newer")
 		require.NoError(t, err)

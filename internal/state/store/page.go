@@ -9,11 +9,16 @@ import (
 )
 
 const (
-	MaxPageBytes    = 2 << 20 // of entries in one reply, unless one entry alone is larger
-	maxFingerprints = 1 << 20 // of one shard, half of what a request can carry; beyond it what is had travels again
+	// MaxPageBytes limits the total size of the entries in one page of a shard
+	// transfer. A page exceeds it only if it consists of a single larger entry.
+	MaxPageBytes = 2 << 20
+	// maxFingerprints limits the fingerprints sent for one shard to half the
+	// capacity of a request. Entries beyond the limit are transferred again
+	// even though the requester has them.
+	maxFingerprints = 1 << 20
 )
 
-// Fingerprint names an entry and its version.
+// Fingerprint returns a hash of an entry's key and version.
 func Fingerprint(e *bytestore.Entry) uint64 {
 	o := OrderOf(e.Version)
 	h := e.Hash
@@ -23,7 +28,8 @@ func Fingerprint(e *bytestore.Entry) uint64 {
 	return h
 }
 
-// Fingerprints lists what is held of a shard.
+// Fingerprints returns the fingerprints of up to maxFingerprints entries stored
+// in a shard.
 func (s *Store) Fingerprints(shard int) (fingerprints []uint64) {
 	for it := s.LRU.Iterate(uint16(shard)); it.Next() && len(fingerprints) < maxFingerprints; {
 		e := it.Entry()
@@ -32,7 +38,8 @@ func (s *Store) Fingerprints(shard int) (fingerprints []uint64) {
 	return fingerprints
 }
 
-// DropIf drops the entries of a shard that pick names.
+// DropIf removes the entries of a shard for which match returns true, and
+// invalidates their near copies.
 func (s *Store) DropIf(shard int, match func(e *bytestore.Entry) bool) {
 	var dropped []bytestore.Key
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
@@ -49,34 +56,41 @@ func (s *Store) DropIf(shard int, match func(e *bytestore.Entry) bool) {
 	}
 }
 
-// A page of a sync has the entries of some shards, at most SyncBytes of them
-// unless it is one entry alone. A shard that does not fit is cut by the places of
-// its entries, which are hashes of the keys with a seed that only the source
-// knows: whatever the keys, no two have one place. An asker says where to go on
-// as the source has told it.
+// A shard transfer is split into pages. A page holds entries from one or more
+// shards, up to MaxPageBytes in total unless it consists of a single entry. A
+// shard that does not fit is split by entry position. A position is a hash of
+// the key with a seed that is private to the source node, so keys cannot be
+// crafted to share a position. The source returns the position at which the
+// next page starts, and the requester sends it back in its next request.
 
-// syncPlaces is above every place.
+// positionLimit is the exclusive upper bound of entry positions.
 const positionLimit = 1 << 63
 
-// SyncPlace returns the place of an entry, which is not zero.
+// PagePosition returns the position of e in the transfer order of its shard.
+// The result is never zero.
 func (s *Store) PagePosition(e *bytestore.Entry) uint64 {
 	return s.KeyID(e.Namespace, e.Bytes)%(positionLimit-1) + 1
 }
 
-// A ShardCut is what a page has of one shard.
+// A ShardPage collects the encoded entries that one shard contributes to a
+// page.
 type ShardPage struct {
-	MaxBytes      int  // bytes
-	AllowOversize bool // one entry may be larger than the room
+	MaxBytes      int  // size limit for Records
+	AllowOversize bool // lets a single entry exceed MaxBytes
 	Records       []byte
 	Parts         []pagePart
-	Limit         uint64 // places from here on are left to other pages; 0: none
+	// Limit is the first position that is deferred to a later page, or 0 if no
+	// entry has been deferred.
+	Limit uint64
 }
 
-// Wants reports whether an entry of a place may be on the page.
+// Accepts reports whether an entry at the given position can still be part of
+// the page.
 func (c *ShardPage) Accepts(position uint64) bool { return c.Limit == 0 || position < c.Limit }
 
-// Add takes records with one more entry at their end, and now and then lets go
-// of what will not be on the page.
+// Add adds the entry at the given position to the page. The records argument
+// must be c.Records with the encoded entry appended. Add trims the page
+// periodically to bound its memory use.
 func (c *ShardPage) Add(position uint64, records []byte) {
 	c.Parts = append(c.Parts, pagePart{position, len(records) - len(c.Records)})
 	c.Records = records
@@ -85,7 +99,8 @@ func (c *ShardPage) Add(position uint64, records []byte) {
 	}
 }
 
-// Cut keeps the entries of the lowest places, as many as there is room for.
+// Trim discards the entries with the highest positions until the page fits in
+// MaxBytes, and sets Limit to the first discarded position.
 func (c *ShardPage) Trim() {
 	if len(c.Records) <= c.MaxBytes {
 		return
@@ -118,6 +133,7 @@ func (c *ShardPage) Trim() {
 	c.Records = records
 }
 
+// A pagePart is the position and encoded size of one entry in a ShardPage.
 type pagePart struct {
 	position uint64
 	size     int

@@ -9,8 +9,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// TestPagesOfAShard: no page is larger than it may be, whatever the sizes of
-// the entries, and each entry is on one of them.
+// TestShardPaging checks that pages respect the size limit for any mix of entry
+// sizes, and that every entry appears on a page.
 func TestShardPaging(t *testing.T) {
 	long.Test(t)
 	rng := rand.New(rand.NewPCG(1, 1))

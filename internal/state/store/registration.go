@@ -10,36 +10,52 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
-// A Face is what New registers: the typed side of a space. The context of a load has the
-// values of the call that began it, and nothing of its end.
+// A Registration connects a Namespace to the typed Cache that is open for it in
+// this process. It holds the Cache's hooks and settings, and is created by
+// peercache.New.
 type Registration struct {
-	Load          func(ctx context.Context, key string) protocol.Loaded // nil: a plain store
-	LoadMany      func(ctx context.Context, keys []string) map[string]protocol.Loaded
-	MaxBatchKeys  int // of one call of LoadMany
-	Timeout       time.Duration
-	Invalidate    func(key string) // drops a near copy; called with locks held, and must not retain key
+	// Load runs the cache's loader for one key. It is nil if the cache has no
+	// loader. The context carries the values of the call that started the load,
+	// but not that call's deadline or cancellation.
+	Load         func(ctx context.Context, key string) protocol.Loaded
+	LoadMany     func(ctx context.Context, keys []string) map[string]protocol.Loaded
+	MaxBatchKeys int // maximum keys per LoadMany call
+	Timeout      time.Duration
+	// Invalidate removes a key from the near cache. It is called with locks
+	// held and must not retain key.
+	Invalidate    func(key string)
 	InvalidateAll func()
-	ResizeNear    func(maxBytes int64) // bounds the near copies
+	ResizeNear    func(maxBytes int64) // sets the near cache's size limit
 	NearStats     func() (entries, bytes int64)
 
-	ReadReplicas     bool                            // Options.ReadReplicas
-	Linear           bool                            // all owners answer, and never with what is old
-	LoadOnQuorumLoss bool                            // the same, and the values are loaded here while this node is cut off
-	StorageStats     func() bytestore.NamespaceStats // what this node holds, where that is not in the Store; nil: it is
-	Cache            any                             // the *peercache.Cache[V]
-	Options          any                             // peercache.Options[V], for people
-	Codec            string                          // the name of the one that is used
+	ReadReplicas bool // copy of Options.ReadReplicas
+	Linear       bool // Linear reports whether the cache is Linearizable.
+	// LoadOnQuorumLoss makes a Linearizable cache call the local loader when no
+	// quorum is reachable.
+	LoadOnQuorumLoss bool
+	// StorageStats returns the local statistics of a cache whose entries are
+	// kept outside the Store. It is nil if the entries are in the Store.
+	StorageStats func() bytestore.NamespaceStats
+	Cache        any // the *peercache.Cache[V]
+	// Options is the cache's peercache.Options[V], for display only.
+	Options any
+	Codec   string // name of the cache's codec
 
-	LoadSlots *task.Semaphore // for these calls; nil: as many as are asked for
-	LoadTimes stats.Window    // durations of the latest successful loads
+	// LoadSlots limits the number of concurrent loader calls. Nil means no
+	// limit.
+	LoadSlots *task.Semaphore
+	LoadTimes stats.Window // durations of recent successful loads
 
-	Ctx   context.Context // ends when the cache is closed, or the node
-	Loads task.Gate       // for Load and LoadMany; shut when the cache is closed
+	Ctx context.Context // Ctx is canceled when the cache or the node is closed.
+	// Loads tracks the running Load and LoadMany calls. It stops admitting
+	// calls when the cache is closed.
+	Loads task.Gate
 
-	memAccount // what the near copies take beside their entries
+	memAccount // memory overhead of the near cache
 }
 
-// StatsOf returns what this node holds of a space.
+// StatsOf returns statistics about the entries of ns that are stored on this
+// node.
 func (s *Store) StatsOf(ns *Namespace) bytestore.NamespaceStats {
 	if reg := ns.Registration.Load(); reg != nil && reg.StorageStats != nil {
 		return reg.StorageStats()
@@ -47,16 +63,18 @@ func (s *Store) StatsOf(ns *Namespace) bytestore.NamespaceStats {
 	return s.LRU.NamespaceStats(ns.ID)
 }
 
-// forget drops the near copy of a key that is about to change. The lock of the entry is held: a
-// reader that looks for the key from here on waits for the change, so that none sees the new value
-// and then a copy of the old one.
+// invalidateNear removes a key from the near cache before the key's entry
+// changes. The caller must hold the entry's lock, so that readers of the store
+// block until the change is complete. As a result, no reader can see the new
+// value and then a near copy of the old value.
 func (s *Namespace) invalidateNear(key string) {
 	if reg := s.Registration.Load(); reg != nil {
 		reg.Invalidate(key)
 	}
 }
 
-// Loader returns what makes values of the space in this process. Nil: nothing does.
+// Loader returns the namespace's registration if the cache is open in this
+// process and has a loader. Otherwise it returns nil.
 func (s *Namespace) Loader() *Registration {
 	if reg := s.Registration.Load(); reg != nil && reg.Load != nil && reg.Ctx.Err() == nil {
 		return reg
@@ -64,18 +82,18 @@ func (s *Namespace) Loader() *Registration {
 	return nil
 }
 
-// CanLoad reports whether this process can make a value of the space.
+// CanLoad reports whether this process has a loader for the namespace.
 func (s *Namespace) CanLoad() bool { return s.Loader() != nil }
 
-// ReadsReplicas reports whether all owners of a key are asked for it, not only
-// the primary.
+// ReadsReplicas reports whether reads may be sent to any owner of a key rather
+// than only to the primary.
 func (s *Namespace) ReadsReplicas() bool {
 	reg := s.Registration.Load()
 	return reg != nil && reg.ReadReplicas
 }
 
-// LoadLimit is how long callers of this process wait for a load of a space. 0: no
-// limit, as nothing is known of its loader here.
+// LoadTimeout returns how long callers in this process wait for a load. It
+// returns 0, meaning no timeout, if the cache is not open in this process.
 func (s *Namespace) LoadTimeout() time.Duration {
 	if reg := s.Registration.Load(); reg != nil {
 		return reg.Timeout

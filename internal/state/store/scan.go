@@ -9,23 +9,26 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
-// eachValue calls f for the entries of a cache in a shard that are values. f runs with a lock
-// held, may see one more than once, and sees its key only while it runs.
+// eachValue calls f for each entry of ns in a shard, skipping tombstones,
+// negative entries and expired entries. The function f runs with a lock held,
+// may be called more than once for an entry, and must not retain the entry's
+// key.
 func (s *Store) eachValue(ns *Namespace, shard int, f func(e *bytestore.Entry)) {
 	now := s.now()
 	s.LRU.Visit(uint16(shard), func(e bytestore.Entry) {
-		if e.Namespace == ns.ID && e.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0 && (e.Expires == 0 || e.Expires > now) {
+		if e.Namespace == ns.ID && isValue(e.Flags) && (e.Expires == 0 || e.Expires > now) {
 			f(&e)
 		}
 	})
 }
 
-// Count returns the number of keys of a cache that have a value in a shard, and a
-// digest of these keys that is the same on every member.
+// Count returns the number of keys of a cache that have a value in a shard, and
+// a digest of those keys. Members that store the same keys compute the same
+// digest.
 func (s *Store) Count(ns *Namespace, shard int) protocol.ShardCount {
 	var hashes []uint64
 	s.eachValue(ns, shard, func(e *bytestore.Entry) {
-		// The second hash keeps keys apart whose placement hashes collide.
+		// Mix in a CRC to distinguish keys whose placement hashes collide.
 		hashes = append(hashes, ring.Mix(e.Hash^ring.Mix(uint64(crc32.ChecksumIEEE(e.Bytes)))))
 	})
 	slices.Sort(hashes)
@@ -37,9 +40,12 @@ func (s *Store) Count(ns *Namespace, shard int) protocol.ShardCount {
 	return count
 }
 
-// Keys returns the first keys of a cache that have a value in a shard, most of them at most, in
-// order from a place on. next is the place of the first one that is left out; zero: there is none.
-func (s *Store) Keys(ns *Namespace, shard int, from protocol.Cursor, limit int) (keys []string, next protocol.Cursor) {
+// Keys returns up to limit keys of a cache that have a value in a shard, in
+// cursor order starting at from. It also returns the cursor of the next key, or
+// the zero Cursor if there are no more keys.
+func (s *Store) Keys(
+	ns *Namespace, shard int, from protocol.Cursor, limit int,
+) (keys []string, next protocol.Cursor) {
 	var found []protocol.Cursor
 	trim := func() {
 		slices.SortFunc(found, protocol.Cursor.Compare)
@@ -50,7 +56,8 @@ func (s *Store) Keys(ns *Namespace, shard int, from protocol.Cursor, limit int) 
 		if p := (protocol.Cursor{Hash: e.Hash, Key: string(e.Bytes)}); p.Compare(from) >= 0 {
 			found = append(found, p)
 		}
-		if len(found) > 2*limit+1024 { // many more than a shard usually has
+		// Bound the memory used for an unusually large shard.
+		if len(found) > 2*limit+1024 {
 			trim()
 		}
 	})

@@ -1,6 +1,12 @@
-// Package store is what one node holds: the entries of all caches with their versions, the
-// floors that stand for what was forgotten, and the marks that tell how far the node is with
-// each shard. It sends nothing.
+// Package store implements a node's local storage. It holds the versioned
+// entries of all caches, the GC and clear watermarks that cover removed
+// entries, and a version vector for each shard. It also divides the node's
+// memory limit among the caches and reports key events to the application.
+//
+// An entry replaces only an older entry, and a watermark is raised before an
+// entry expires or is evicted, so a delayed write cannot resurrect an old
+// value. The root package creates the Store, and the engine packages read and
+// write it. The package does no network I/O.
 package store
 
 import (
@@ -18,49 +24,55 @@ import (
 )
 
 const (
-	// TombstoneTime is how long a deleted key's version is kept: longer than
-	// any load, retry or sync that could bring the old value back. Memory
-	// permitting; after that a GC floor stands for it.
+	// TombstoneTime is how long the tombstone of a deleted key is kept, unless
+	// it is evicted earlier. It is longer than any load, retry or shard
+	// transfer that could resurrect the old value. After the tombstone is
+	// dropped, a GC watermark takes its place.
 	TombstoneTime = 5 * time.Minute
 )
 
-// SizeOf returns how many bytes the value of a key has.
+// SizeOf returns the size in bytes of the value stored for key, or 0 if there
+// is none.
 func (s *Store) SizeOf(ns *Namespace, key string) (size int) {
 	s.LRU.View(ns.Key(key), func(value []byte, _ bytestore.Meta) { size = len(value) })
 	return size
 }
 
-// Store is the local store of a node: an bytestore.Store that knows versions,
-// tombstones and floors.
+// A Store is the local store of a node. It adds version ordering, tombstones
+// and watermarks to a bytestore.Store. It is safe for concurrent use.
 type Store struct {
 	LRU      *bytestore.Store
 	Vectors  Vectors
-	seed     maphash.Seed // of names
+	seed     maphash.Seed // seed for KeyID
 	now      func() time.Duration
 	clock    *version.Clock
-	onWrite  func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
-	OnModify func()                         // see Options
-	OnRead   func(hash uint64)              // called when get finds something
-	watch    *Watch                         // nil: the program asks for nothing
+	onWrite  func(s *Namespace, key string) // see Options.OnWrite
+	OnModify func()                         // see Options.OnModify
+	OnRead   func(hash uint64)              // see Options.OnRead
+	watch    *Watch                         // nil if no event callback is set
 
 	clears clearTable
-	gc     [ring.Shards]atomic.Pointer[gcState] // nil: nothing
+	// gc holds the GC watermarks of each shard. An element is nil if the shard
+	// has none.
+	gc [ring.Shards]atomic.Pointer[gcState]
 
 	Namespaces namespaceTable
-	// Linear has the caches that are linearizable on other members, by name, and for how long that is known. They say so
-	// again and again.
+	// PeerLinearCaches maps the names of caches that are Linearizable on other
+	// members to the time at which that information expires. Members resend the
+	// names periodically.
 	PeerLinearCaches atomic.Pointer[map[string]time.Duration]
 }
 
-// NameOf names an entry in 64 bits. Of the hash that places keys it is easy to
-// make keys that collide; of this one, which no other process knows, it is not.
+// KeyID returns a 64-bit identifier for a key in a namespace. Unlike the
+// placement hash, it uses a seed that is private to this process, so collisions
+// are hard to craft.
 func (s *Store) KeyID(nsID uint32, key []byte) uint64 {
 	return ring.Mix(maphash.Bytes(s.seed, key) + ring.Mix(uint64(nsID)))
 }
 
-// Lookup returns the entry that answers a read of a key: a value, or a negative
-// entry. Expired entries and tombstones are misses. A hit counts as a use for
-// eviction. The value is a copy.
+// Lookup returns the value or negative entry stored for key. Expired entries
+// and tombstones are misses. A hit counts as an access for the eviction policy.
+// The returned value is a copy.
 func (s *Store) Lookup(ns *Namespace, key string) (protocol.Entry, bool) {
 	k := ns.Key(key)
 	value, meta, ok := s.LRU.Read(k, nil)
@@ -84,7 +96,8 @@ func (s *Store) finishLookup(hash uint64, value []byte, meta bytestore.Meta, ok 
 	return e, !e.IsTombstone()
 }
 
-// Peek is get without counting as a use.
+// Peek is like Lookup, but also returns tombstones and does not count as an
+// access.
 func (s *Store) Peek(ns *Namespace, key string) (protocol.Entry, bool) {
 	value, meta, ok := s.LRU.Peek(ns.Key(key), nil)
 	if !ok {
@@ -93,43 +106,61 @@ func (s *Store) Peek(ns *Namespace, key string) (protocol.Entry, bool) {
 	return EntryOf(meta, value), true
 }
 
-// Base returns the version that a fill of the key follows: that of the last
-// write, kept or forgotten.
+// BaseVersion returns the write version on which a fill of key is based. This
+// is the version of the key's last write, or the watermark if that write has
+// been dropped.
 func (s *Store) BaseVersion(ns *Namespace, key string) version.Version {
 	return s.MinVersion(ns, key).Order.Write
 }
 
-// Apply takes an entry in unless something higher is held. It returns what
-// stands in the way, or the entry's own order.
-func (s *Store) Apply(ns *Namespace, key string, e protocol.Entry, from source) (current KeyVersion, applied bool, err error) {
+// Apply stores e unless the key has a newer entry or a watermark covers e. It
+// returns the version that blocked e, or the version of e if it was stored. If
+// e was already stored, Apply reports it as applied.
+func (s *Store) Apply(
+	ns *Namespace, key string, e protocol.Entry, from source,
+) (current KeyVersion, applied bool, err error) {
 	return s.CompareAndApply(ns, key, e, from, nil)
 }
 
-// ApplyOn is apply for an entry that replaces what presence says and nothing else.
-func (s *Store) CompareAndApply(ns *Namespace, key string, e protocol.Entry, from source, base *version.Order) (current KeyVersion, applied bool, err error) {
+// CompareAndApply is like Apply, but stores e only if the key's CurrentVersion
+// equals *base. A nil base disables the check.
+func (s *Store) CompareAndApply(
+	ns *Namespace, key string, e protocol.Entry, from source, base *version.Order,
+) (current KeyVersion, applied bool, err error) {
 	k := ns.Key(key)
 	applied, err = s.apply(ns, &k, &e, from, base, &current)
 	return current, applied, err
 }
 
-// ApplyOwn is Apply for a write that this node has stamped. It returns the write's number; or 0, and the latest stamp of
-// what is in the way.
-func (s *Store) ApplyLocal(ns *Namespace, k *bytestore.Key, e *protocol.Entry) (seq uint64, conflict version.Version, err error) {
+// ApplyLocal is like Apply, but for a write whose version was assigned by this
+// node. It returns the sequence number assigned to the write. If the write is
+// rejected, it returns 0 and the highest version that blocked the write.
+func (s *Store) ApplyLocal(
+	ns *Namespace, k *bytestore.Key, e *protocol.Entry,
+) (seq uint64, conflict version.Version, err error) {
 	var current KeyVersion
 	applied, err := s.apply(ns, k, e, FromRequest, nil, &current)
-	if applied { // only now: a member that copies the shard is told of the number first, and of the entry then
+	// Assign the sequence number only after the entry is stored. A shard
+	// transfer reads the version vector before the entries, so the vector must
+	// not include a write that is not yet stored.
+	if applied {
 		seq = s.Vectors.NextSeq(int(k.Shard))
 	}
 	return seq, version.Later(current.Order.Write, current.Order.Load), err
 }
 
-// apply sets *held, which is zero, to what Apply returns.
-func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from source, base *version.Order, current *KeyVersion) (applied bool, err error) {
+// apply implements Apply, CompareAndApply and ApplyLocal. It returns the key's
+// version in *current, which must be zero on entry.
+func (s *Store) apply(
+	ns *Namespace, k *bytestore.Key, e *protocol.Entry,
+	from source, base *version.Order, current *KeyVersion,
+) (applied bool, err error) {
 	if e.Flags&protocol.FlagOmitted != 0 {
-		return false, fmt.Errorf("%w: more than is kept here", protocol.ErrTooLarge)
+		return false, fmt.Errorf("%w: value exceeds this node's size limit", protocol.ErrTooLarge)
 	}
-	// What another holds with a stamp beyond belief is taken in, for its value,
-	// and does not move the clock.
+	// A timestamp beyond the maximum clock offset never advances the clock. A
+	// new write with such a timestamp is rejected, but a peer's stored entry is
+	// accepted so that its value is not lost.
 	if !s.clock.ObserveTimestamp(e.Order.Latest()) && from == FromRequest {
 		return false, protocol.ErrClockSkew
 	}
@@ -145,9 +176,11 @@ func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from s
 		}
 		cleared := s.effectiveBound(s.keyClearWatermark(k), e, from)
 		watermark := cleared
-		// What this node lacks, at or below the floor, may have been deleted here
-		// and the deletion forgotten; unless it is of another holder that has seen
-		// all that this node has. Of a key that is here nothing later was forgotten.
+		// If the key is absent and e is at or below the GC watermark, the key
+		// may have been deleted and its tombstone dropped, so e is rejected.
+		// The check is unnecessary if the key is present, because then no later
+		// write of it was dropped, or if the sender has applied every write
+		// that this node has.
 		if !old.Exists && from != FromPeerAhead {
 			watermark = version.Later(watermark, s.effectiveBound(s.gcWatermark(k), e, from))
 		}
@@ -157,14 +190,17 @@ func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from s
 		}
 		if old.Exists {
 			o := OrderOf(old.Version)
-			// What is read at another holder lives on there, and may have expired here.
+			// Reads on another owner may have renewed an entry that has already
+			// expired on this node. Accept the renewed copy.
 			renewed := o == e.Order && old.Expired && from != FromRequest && (e.Expires == 0 || e.Expires > s.now())
 			if !renewed && o.Compare(e.Order) >= 0 && s.effectiveBound(o.Write, e, from) == o.Write {
 				*current = KeyVersion{Order: o, HasEntry: true}
 				return bytestore.Keep
 			}
 		}
-		ns.invalidateNear(key) // first, since a watcher reads as soon as it is told
+		// Invalidate the near copy before queuing the event, because the event
+		// callback may read the key immediately.
+		ns.invalidateNear(key)
 		if s.watch != nil {
 			s.watch.onReplace(k, &old, e, from)
 		}
@@ -175,9 +211,12 @@ func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from s
 	}
 	if verdict != bytestore.Put {
 		if e.Idle != 0 && from != FromRequest {
-			s.Extend(ns, key, e) // the other owner may have served reads since
+			// Reads on the other owner may have extended the entry's idle
+			// timeout.
+			s.Extend(ns, key, e)
 		}
-		return current.HasEntry && current.Order == e.Order, nil // what is held already was applied already
+		// An entry that is already stored counts as applied.
+		return current.HasEntry && current.Order == e.Order, nil
 	}
 	s.Namespaces.retain(ns)
 	if e.Order.IsWrite() {
@@ -190,20 +229,25 @@ func (s *Store) apply(ns *Namespace, k *bytestore.Key, e *protocol.Entry, from s
 	return true, nil
 }
 
-// Extend postpones the expiry of an entry with an idle TTL to that of e, which is
-// another owner's copy of it.
+// Extend postpones the expiry of a stored entry that has an idle TTL to the
+// expiry of e, which is another owner's copy of the same entry.
 func (s *Store) Extend(ns *Namespace, key string, e *protocol.Entry) {
 	s.LRU.Extend(ns.Key(key), MetaOf(e).Version, e.Expires)
 }
 
-// bars returns a version that is held, or the zero Version when what is to be
-// applied need not be above it.
+// effectiveBound returns bound, which is a stored version or watermark that e
+// must exceed, or the zero Version if e may ignore the bound. A new write with
+// a valid timestamp ignores a bound that exceeds the maximum clock offset. This
+// prevents a key from becoming unwritable:
 //
-//  1. A member's clock is set ahead for a moment. 2. It stamps a write, which no
-//     other member takes in. 3. The clock is set right. 4. The key is written.
+//  1. A member's clock briefly jumps ahead.
+//  2. The member stores a write with a future timestamp, which all other
+//     members reject.
+//  3. The clock is corrected.
+//  4. The key is written again.
 //
-// That write could not be above the one before for as long as the clock was
-// ahead. Only its stamp, which all members believe, counts.
+// Without the exception, the second write would be rejected until the clock
+// caught up with the future timestamp.
 func (s *Store) effectiveBound(bound version.Version, e *protocol.Entry, from source) version.Version {
 	if from == FromRequest && !bound.IsZero() && !s.clock.Accepts(bound.Time) && s.clock.Accepts(e.Order.Latest()) {
 		return version.Version{}
@@ -211,22 +255,28 @@ func (s *Store) effectiveBound(bound version.Version, e *protocol.Entry, from so
 	return bound
 }
 
-// Forgo drops what is held of a key, for something later that cannot be held.
+// Supersede handles an entry with order o that is too large to store. It raises
+// the key's GC watermark and removes any older entry, as if the new entry had
+// been stored and then evicted.
 func (s *Store) Supersede(ns *Namespace, key string, o version.Order) {
 	k := ns.Key(key)
 	s.RaiseKeyWatermark(&k, o.Write)
 	s.removeIf(ns, key, func(old *bytestore.Existing) bool { return OrderOf(old.Version).Compare(o) < 0 })
-	if o.IsWrite() { // also when nothing was held: the key may be being loaded
+	// Notify even if no entry was stored, because a load of the key may be in
+	// flight.
+	if o.IsWrite() {
 		s.onWrite(ns, key)
 	}
 }
 
-// DropUnder drops the value of a key if it follows a write at or below floor. A tombstone, and a value that has
-// expired, show nothing: they stay, and keep out what was before them.
+// DropAtOrBelow removes the value of key if its write version is at or below
+// watermark. Tombstones and expired entries are kept, because they are
+// invisible to readers and still block older writes.
 func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Version) {
 	if !watermark.IsZero() {
 		s.removeIf(ns, key, func(old *bytestore.Existing) bool {
-			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 && OrderOf(old.Version).Write.Compare(watermark) <= 0
+			return !old.Expired && old.Flags&protocol.FlagTombstone == 0 &&
+				OrderOf(old.Version).Write.Compare(watermark) <= 0
 		})
 	}
 }
@@ -242,9 +292,10 @@ func (s *Store) removeIf(ns *Namespace, key string, match func(old *bytestore.Ex
 	})
 }
 
-// Purge drops the expired entries of a shard and raises its GC watermarks for
-// them. If keep is not nil, it is asked about each entry that has expired only for
-// being idle, because another owner may have renewed that entry.
+// Purge removes the expired entries of a shard and raises the GC watermarks to
+// cover them. If keep is not nil, Purge calls it for each entry that expired
+// only because of its idle timeout, and leaves the entry in place if keep
+// returns true. Another owner may have renewed such an entry.
 func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 	now := s.now()
 	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
@@ -262,7 +313,8 @@ func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 	})
 }
 
-// evicted is called by the bytestore.Store for each entry that it drops.
+// onEvict is called by the bytestore for each entry that it evicts or drops as
+// expired.
 func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
 	o := OrderOf(e.Version)
 	s.RaiseKeyWatermark(&e.Key, o.Write)
@@ -272,7 +324,8 @@ func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
 		if t := (*s.Namespaces.timings.Load())[e.Namespace]; t != nil {
 			t.RecordEviction(s.clock.Age(o.Load.Time))
 		}
-		// The near copy would keep a key readable that Keys does not list.
+		// Invalidate the near copy. Otherwise the key would remain readable
+		// although Keys no longer lists it.
 		if reg := (*s.Namespaces.registrations.Load())[e.Namespace]; reg != nil {
 			reg.Invalidate(unsafe.String(unsafe.SliceData(e.Bytes), len(e.Bytes)))
 		}
@@ -282,15 +335,17 @@ func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
 	}
 }
 
-// Drop empties a shard that this node owns no more, floors included.
+// Drop removes all entries and watermarks of a shard that this node no longer
+// owns.
 func (s *Store) Drop(shard int) {
 	s.LRU.DropShard(uint16(shard))
 	s.dropClears(shard)
 	s.gc[shard].Store(nil)
 }
 
-// Standing returns what a new entry of a key has to be above: what is held,
-// expired or not, or the floor that stands for what is not.
+// MinVersion returns the version that a new entry for key must exceed. This is
+// the version of the stored entry, even if it has expired, or the key's
+// watermark if there is no entry or the watermark is higher.
 func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 	k := ns.Key(key)
 	old := s.LRU.Stat(k)
@@ -301,9 +356,10 @@ func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 	return KeyVersion{Order: version.OfWrite(watermark)}
 }
 
-// Presence returns what a key's value, or that it has none, goes back to: the entry
-// that is held, expired or not, or the floor that stands for what is not. Other keys'
-// writes that were forgotten since may raise the floor, and change nothing of an entry.
+// CurrentVersion returns the version of the entry stored for key, even if it
+// has expired, or the key's watermark if the entry is absent or cleared. Unlike
+// MinVersion, the result for a stored entry does not change when dropping other
+// keys raises the GC watermark.
 func (s *Store) CurrentVersion(ns *Namespace, key string) KeyVersion {
 	k := ns.Key(key)
 	return s.currentVersion(&k, s.LRU.Stat(k))
@@ -316,26 +372,44 @@ func (s *Store) currentVersion(k *bytestore.Key, old bytestore.Existing) KeyVers
 	return KeyVersion{Order: version.OfWrite(s.watermark(k))}
 }
 
-// Options are what a store needs of its node. Its functions are called with no lock
-// held.
+// Options configures a Store. Unless noted otherwise, its functions are called
+// with no lock held.
 type Options struct {
-	Self         uint64 // the incarnation of this node
-	MaxBytes     int64  // for entries
-	Now          func() time.Duration
-	Clock        *version.Clock
-	OnWrite      func(s *Namespace, key string) // called after a write was applied, before it is acknowledged
-	OnModify     func()                         // called before a new write or Clear is acknowledged; may block briefly
-	OnRead       func(hash uint64)              // called when a key is read that is held
-	OnRenew      func(hash uint64)              // called when a key lives on because it was read, with a lock held
-	NodeMaxBytes func() int64                   // MaxBytes of the node
-	AddOverhead  func(bytes int64)              // told what caches take beside their entries
-	HasLimit     func(*Namespace) bool          // whether a member told a bound of a cache, which holds for what comes
-	Watch        Watch
+	Self     uint64 // incarnation of this node
+	MaxBytes int64  // memory limit for entries
+	Now      func() time.Duration
+	Clock    *version.Clock
+	// OnWrite is called after a write is applied and before it is acknowledged.
+	OnWrite func(s *Namespace, key string)
+	// OnModify is called before a new write or Clear is acknowledged. It may
+	// block briefly.
+	OnModify func()
+	// OnRead is called with the key hash when a lookup finds an entry.
+	OnRead func(hash uint64)
+	// OnRenew is called with the key hash when a read extends an entry's idle
+	// timeout. It is called with a lock held.
+	OnRenew      func(hash uint64)
+	NodeMaxBytes func() int64 // NodeMaxBytes returns the memory limit of the whole node.
+	// AddOverhead receives changes in the memory that caches use in addition to
+	// their entries.
+	AddOverhead func(bytes int64)
+	// HasLimit reports whether a member has announced a memory limit for the
+	// cache. Such a namespace is kept even when empty, so that the limit
+	// applies to future entries.
+	HasLimit func(*Namespace) bool
+	Watch    Watch
 }
 
-// New returns an empty store.
+// New returns an empty Store.
 func New(o Options) *Store {
-	s := &Store{seed: maphash.MakeSeed(), now: o.Now, clock: o.Clock, onWrite: o.OnWrite, OnRead: o.OnRead, OnModify: o.OnModify}
+	s := &Store{
+		seed:     maphash.MakeSeed(),
+		now:      o.Now,
+		clock:    o.Clock,
+		onWrite:  o.OnWrite,
+		OnRead:   o.OnRead,
+		OnModify: o.OnModify,
+	}
 	if s.OnModify == nil {
 		s.OnModify = func() {}
 	}
@@ -346,25 +420,39 @@ func New(o Options) *Store {
 		s.watch = &w
 	}
 	s.Namespaces.init(s, o)
-	s.LRU = bytestore.New(bytestore.Options{MaxBytes: o.MaxBytes, Shards: ring.Shards, Now: o.Now, OnEvict: s.onEvict, OnRenew: o.OnRenew})
+	s.LRU = bytestore.New(bytestore.Options{
+		MaxBytes: o.MaxBytes,
+		Shards:   ring.Shards,
+		Now:      o.Now,
+		OnEvict:  s.onEvict,
+		OnRenew:  o.OnRenew,
+	})
 	return s
 }
 
-// source says where an entry comes from, which decides what may keep it out.
+// A source identifies where an entry came from, which determines the checks
+// that Apply performs.
 type source uint8
 
 const (
-	FromRequest   source = iota // a write or a load, made now
-	FromPeer                    // another holder's store
-	FromPeerAhead               // another holder's, which had applied all that this node has
+	// FromRequest is the source of a new write or a newly loaded value.
+	FromRequest source = iota
+	FromPeer           // FromPeer is the source of an entry copied from another owner's store.
+	// FromPeerAhead is like FromPeer, but the other owner has applied every
+	// write that this node has, so the GC watermark is not checked.
+	FromPeerAhead
 )
 
-// A Standing is what a new entry of a key has to be above.
+// A KeyVersion is the version of a key in the store. It comes from either a
+// stored entry or a watermark.
 type KeyVersion struct {
-	Order         version.Order
-	HasEntry      bool // of an entry that is held
-	IsGCWatermark bool // or of the floor that stands for forgotten writes, and no clear floor is in the way
+	Order    version.Order
+	HasEntry bool // HasEntry reports whether Order belongs to a stored entry.
+	// IsGCWatermark reports whether Apply rejected an entry only because of the
+	// GC watermark, and not because of the clear watermark.
+	IsGCWatermark bool
 }
 
-// The byte store must accept every key that the protocol allows.
+// Assert at compile time that the bytestore accepts the longest key that the
+// protocol allows.
 const _ = uint(bytestore.MaxKeyBytes - protocol.MaxKeyBytes)

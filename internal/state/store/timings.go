@@ -7,24 +7,25 @@ import (
 	"github.com/peercache/peercache/internal/base/stats"
 )
 
-// SampledHits is of how many hits one is measured, which then counts for so many.
+// HitSampleInterval is the sampling interval for timing cache hits. One in
+// HitSampleInterval hits is timed, and is recorded with that weight.
 const HitSampleInterval = 64
 
-// An Outcome is how a request of this process for one key ended.
+// An Outcome is the result of a single-key request made by this process.
 type Outcome uint8
 
-// The outcomes of requests. The first two are sampled.
+// Request outcomes. The latencies of GotNear and GotLocal are sampled.
 const (
-	GotNear     Outcome = iota
-	GotLocal             // what this node holds
-	GotLocalSlow           // the same, where there was more to do than to read it
-	GotPeer             // another member held it
-	GotNegative         // it was held that there is no value
-	GotLoad             // it was loaded, here or by another member
-	GotAbsent           // the cluster holds nothing, and there was no value to load
+	GotNear      Outcome = iota
+	GotLocal             // local store hit on the fast path
+	GotLocalSlow         // local store hit on the slow path
+	GotPeer              // hit on another member
+	GotNegative          // hit on a negative entry
+	GotLoad              // loaded by this node or another member
+	GotAbsent            // not cached, and no value was loaded
 	GotError
 	SetOK
-	SetConflict // a condition was not met
+	SetConflict // the write's condition was not met
 	SetError
 	DeleteOK
 	DeleteConflict
@@ -32,42 +33,54 @@ const (
 	numOutcomes
 )
 
-// Times are how long things took in a cache of this process, and how old its entries were.
+// Timings holds the latency and entry age histograms of a cache that was opened
+// in this process.
 type Timings struct {
-	requests   [numOutcomes]stats.Recorder
-	Loads      stats.Recorder
-	AgeAtHit      stats.Recorder // the age of an entry; sampled
+	requests      [numOutcomes]stats.Recorder
+	Loads         stats.Recorder
+	AgeAtHit      stats.Recorder // age of entries when hit; sampled
 	AgeAtEviction stats.Recorder
 
-	addOverhead func(bytes int64) // told what memory the histograms take, with no lock held
-	unreported  atomic.Int64      // what it was not told yet
+	// addOverhead receives the memory allocated by the histograms. It must be
+	// called with no lock held.
+	addOverhead func(bytes int64)
+	// unreported is the number of allocated bytes not yet passed to
+	// addOverhead.
+	unreported atomic.Int64
 }
 
-// timesBytes is what Times take in which nothing was counted.
+// timingsBytes is the memory used by a Timings with empty histograms.
 const timingsBytes = 640
 
-// Took notes how long a request took that stands for so many.
-func (t *Timings) RecordRequest(o Outcome, d time.Duration, weight int64) { t.Add(&t.requests[o], d, weight) }
+// RecordRequest records weight requests with outcome o and latency d.
+func (t *Timings) RecordRequest(o Outcome, d time.Duration, weight int64) {
+	t.Add(&t.requests[o], d, weight)
+}
 
-// Add adds to one of the recorders. No lock may be held.
+// Add records weight samples of d in r, which must belong to t. The caller must
+// not hold any lock.
 func (t *Timings) Add(r *stats.Recorder, d time.Duration, weight int64) {
 	if allocated := r.Add(d, weight); allocated != 0 || t.unreported.Load() != 0 {
 		t.addOverhead(allocated + t.unreported.Swap(0))
 	}
 }
 
-// Evicted notes the age of an entry that was evicted. Locks may be held.
+// RecordEviction records the age of an evicted entry. It may be called with
+// locks held.
 func (t *Timings) RecordEviction(age time.Duration) { t.unreported.Add(t.AgeAtEviction.Add(age, 1)) }
 
-// Misses returns how many requests no member held an answer to.
+// Misses returns the number of reads that were not answered from any member's
+// cache.
 func (t *Timings) Misses() int64 {
 	return stats.Read(&t.requests[GotLoad], &t.requests[GotAbsent], &t.requests[GotError]).Count
 }
 
-// Sets returns how many keys callers of this process have set, or tried to.
+// Sets returns the number of keys that this process has tried to set, including
+// failed attempts.
 func (s *Namespace) Sets() int64 { return s.countOutcomes(SetOK, SetConflict, SetError) }
 
-// Deletes is the same for deletes.
+// Deletes returns the number of keys that this process has tried to delete,
+// including failed attempts.
 func (s *Namespace) Deletes() int64 { return s.countOutcomes(DeleteOK, DeleteConflict, DeleteError) }
 
 func (s *Namespace) countOutcomes(outcomes ...Outcome) (count int64) {
@@ -79,14 +92,16 @@ func (s *Namespace) countOutcomes(outcomes ...Outcome) (count int64) {
 	return count
 }
 
-// Requests are those that ended in one way.
+// RequestStats summarizes the requests with one combination of operation and
+// result.
 type RequestStats struct {
 	Op, Result string
 	Count      int64
 	Time       stats.Histogram
 }
 
-// endings says for people what outcomes are.
+// outcomeLabels maps outcomes to the operation and result labels used in
+// statistics.
 var outcomeLabels = [...]struct {
 	op, result string
 	of         []Outcome
@@ -106,8 +121,9 @@ var outcomeLabels = [...]struct {
 	{"delete", "error", []Outcome{DeleteError}},
 }
 
-// Requests returns how the requests of this process for keys of a space ended, without what did not
-// occur.
+// Requests returns statistics for the key requests that this process has made
+// to the namespace, grouped by operation and result. Groups with no requests
+// are omitted.
 func (s *Namespace) Requests() (all []RequestStats) {
 	t := s.Timings.Load()
 	if t == nil {

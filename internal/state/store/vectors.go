@@ -9,27 +9,34 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// Vectors tell, for each shard, how much of each stamper's writes this node
-// has applied. A stamper numbers its writes to a shard 1, 2, 3, so a holder
-// that missed one sees a gap, and two holders see by comparing their marks
-// which of them lacks something (version vectors; Parker et al., "Detection of
-// Mutual Inconsistency in Distributed Systems", 1983). Fills are numbered as
-// writes are.
+// Vectors holds one version vector per shard, which records the writes that
+// this node has applied from each origin. An origin is the node that assigned a
+// write its version. It gives its writes to a shard consecutive sequence
+// numbers starting at 1, so a replica that misses a write sees a gap, and two
+// owners can compare vectors to find out which of them is missing writes. Fills
+// are numbered like writes.
+//
+// See Parker et al., "Detection of Mutual Inconsistency in Distributed
+// Systems", 1983.
 type Vectors struct {
-	self   uint64
-	dirty  atomic.Bool // something may have changed in some shard since News was called
+	self uint64
+	// dirty is set if any shard may have changed since the last call to
+	// TakeDirty.
+	dirty  atomic.Bool
 	shards [ring.Shards]Vector
 }
 
-// Number gives a write that this node has applied its number. It takes no lock: the write is marked when the marks
-// are needed.
+// NextSeq returns the next sequence number of a shard, for a write that
+// originates on this node and has already been applied. It takes no lock,
+// because the number is added to the version vector lazily.
 func (vs *Vectors) NextSeq(shard int) uint64 {
 	seq := vs.shards[shard].lastSeq.Add(1)
 	vs.setDirty()
 	return seq
 }
 
-// lock locks the vector of a shard, and marks the writes that were numbered since it was locked last.
+// lock locks and returns the vector of a shard. It first adds the sequence
+// numbers that NextSeq has assigned since the vector was last locked.
 func (vs *Vectors) lock(shard int) *Vector {
 	v := &vs.shards[shard]
 	v.mu.Lock()
@@ -40,11 +47,15 @@ func (vs *Vectors) lock(shard int) *Vector {
 	return v
 }
 
-// Dropped counts how often a shard was.
+// DropCount returns the number of times the shard has been dropped.
 func (vs *Vectors) DropCount(shard int) uint32 { return vs.shards[shard].drops.Load() }
 
-// Saw notes that another stamper's write was applied. The number 0 is none. dropped is what Dropped returned before that:
-// a write that went with its shard leaves no mark.
+// Record adds a write from another origin to the shard's version vector after
+// the write has been applied. It does nothing if seq is 0.
+//
+// The dropped argument is the result of DropCount from before the write was
+// applied. If the shard has been dropped since then, the write may be lost and
+// is not recorded.
 func (vs *Vectors) Record(shard int, dropped uint32, origin, seq uint64) {
 	if seq == 0 || origin == vs.self {
 		return
@@ -57,7 +68,8 @@ func (vs *Vectors) Record(shard int, dropped uint32, origin, seq uint64) {
 	}
 }
 
-// Adopt notes that all that marks tell of was applied.
+// Merge adds all writes in vector to the shard's version vector. The caller
+// must have applied those writes.
 func (vs *Vectors) Merge(shard int, vector []version.VectorEntry) {
 	v := vs.lock(shard)
 	defer v.mu.Unlock()
@@ -73,14 +85,14 @@ func (vs *Vectors) Merge(shard int, vector []version.VectorEntry) {
 	vs.markChanged(v)
 }
 
-// IsBare reports whether nothing was applied.
+// IsEmpty reports whether the shard's version vector is empty.
 func (vs *Vectors) IsEmpty(shard int) bool {
 	v := vs.lock(shard)
 	defer v.mu.Unlock()
 	return len(v.origins) == 0
 }
 
-// Marks returns how far this node is.
+// VersionVector returns a copy of the shard's version vector.
 func (vs *Vectors) VersionVector(shard int) []version.VectorEntry {
 	v := vs.lock(shard)
 	defer v.mu.Unlock()
@@ -91,7 +103,8 @@ func (vs *Vectors) VersionVector(shard int) []version.VectorEntry {
 	return vector
 }
 
-// Drop forgets what was applied. It is called when the shard has been emptied.
+// Drop resets the shard's version vector. It is called after the shard's
+// entries have been removed.
 func (vs *Vectors) Drop(shard int) {
 	v := vs.lock(shard)
 	defer v.mu.Unlock()
@@ -100,46 +113,58 @@ func (vs *Vectors) Drop(shard int) {
 	vs.markChanged(v)
 }
 
-// Touch makes the others compare a shard although no write came.
+// Touch marks a shard as changed without recording a write, which triggers
+// anti-entropy for the shard.
 func (vs *Vectors) Touch(shard int) { vs.markChanged(&vs.shards[shard]) }
 
-// changed makes the others compare a shard. The shard's count goes first: a goroutine that is told of
-// news sees it too.
+// markChanged triggers anti-entropy for the shard of v. It increments the
+// change count before it sets the dirty flag, so a goroutine that observes the
+// flag also observes the new count.
 func (vs *Vectors) markChanged(v *Vector) {
 	v.changes.Add(1)
 	vs.setDirty()
 }
 
-// tell notes that there is news. What is noted already is not written again, or all writes would share it.
+// setDirty sets the dirty flag. It skips the store if the flag is already set,
+// to avoid cache-line contention between writers.
 func (vs *Vectors) setDirty() {
 	if !vs.dirty.Load() {
 		vs.dirty.Store(true)
 	}
 }
 
-// News reports whether something may have changed in some shard since it was called last.
+// TakeDirty reports whether any shard may have changed since the previous call,
+// and resets the dirty flag.
 func (vs *Vectors) TakeDirty() bool { return vs.dirty.Swap(false) }
 
-// Changes returns a number that is another one whenever the marks of a shard changed.
+// ChangeCount returns a counter that changes whenever the shard's version
+// vector changes.
 func (vs *Vectors) ChangeCount(shard int) uint32 {
 	v := &vs.shards[shard]
 	return v.changes.Load() + uint32(v.lastSeq.Load())
 }
 
-// A Vector is that of one shard. The zero vector holds nothing.
+// A Vector is the version vector of one shard. The zero value is an empty
+// vector.
 type Vector struct {
-	lastSeq atomic.Uint64 // the greatest number that this node gave, kept when the shard is dropped
-	changes atomic.Uint32 // counts what may have changed beside last, for the goroutines that compare
-	drops   atomic.Uint32 // counts how often it was dropped
+	// lastSeq is the highest sequence number assigned by this node. It is not
+	// reset when the shard is dropped.
+	lastSeq atomic.Uint64
+	// changes counts the changes that do not advance lastSeq. See ChangeCount.
+	changes atomic.Uint32
+	drops   atomic.Uint32 // number of times the shard was dropped
 
-	mu          sync.Mutex
-	recordedSeq uint64                // guarded by mu; up to which number these were marked
+	mu sync.Mutex
+	// recordedSeq is the value of lastSeq when it was last added to origins. It
+	// is guarded by mu.
+	recordedSeq uint64
 	origins     []version.VectorEntry // guarded by mu
 }
 
-// ofLocked returns the mark of a stamper. When there are too many
-// stampers it forgets the one that started first: the members are asked about
-// its writes once more if need be.
+// originLocked returns the vector entry for an origin, creating it if
+// necessary. If the vector is full, the entry of the oldest incarnation is
+// replaced. At worst, this node then requests that origin's writes from other
+// members again.
 func (v *Vector) originLocked(origin uint64) *version.VectorEntry {
 	i := slices.IndexFunc(v.origins, func(m version.VectorEntry) bool { return m.Origin == origin })
 	if i >= 0 {

@@ -24,14 +24,15 @@ func TestVectors(t *testing.T) {
 
 	a.Drop(7)
 	require.Empty(t, a.VersionVector(7))
-	require.Equal(t, uint64(4), a.NextSeq(7), "a number is not given twice")
-	require.Equal(t, []version.VectorEntry{{Origin: 1, Beyond: []version.Span{{First: 4, Last: 4}}}}, a.VersionVector(7), "those before it are gone")
-	require.False(t, version.Covers(b.VersionVector(7), a.VersionVector(7)), "what is out of turn counts")
+	require.Equal(t, uint64(4), a.NextSeq(7), "sequence numbers must not be reused")
+	require.Equal(t, []version.VectorEntry{{Origin: 1, Beyond: []version.Span{{First: 4, Last: 4}}}}, a.VersionVector(7), "earlier writes were dropped with the shard")
+	require.False(t, version.Covers(b.VersionVector(7), a.VersionVector(7)), "writes after a gap must be compared")
 	a.Merge(7, b.VersionVector(7))
 	require.Equal(t, []version.VectorEntry{{Origin: 1, UpTo: 4, Beyond: []version.Span{}}}, a.VersionVector(7))
 }
 
-// 1. A write is applied. 2. Its shard is dropped. 3. It is marked.
+// A write must not be added to the version vector if its shard is dropped
+// between applying the write and recording it.
 func TestWriteDroppedWithShardIsNotRecorded(t *testing.T) {
 	v := &Vectors{self: 1}
 	before := v.DropCount(7)

@@ -11,10 +11,10 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
-// A Change is what became of the value of a key.
+// A Change is the kind of a key event.
 type Change uint8
 
-// The changes of a value.
+// Kinds of key events.
 const (
 	Set Change = iota
 	Deleted
@@ -23,7 +23,7 @@ const (
 	numChanges
 )
 
-// An event is a change, as it waits to be told.
+// An event is a key event that is queued for delivery to the application.
 type event struct {
 	change  Change
 	nsID    uint32
@@ -31,24 +31,29 @@ type event struct {
 	version version.Version
 }
 
-// A Watch tells the program what becomes of keys, as their first owner sees it. It is told under the lock
-// of the entry, so that what becomes of one key is told in its order.
+// A Watch reports key events to the application, as observed by each key's
+// primary. Events are queued while the entry's lock is held, so the events of
+// one key are delivered in order.
 type Watch struct {
-	Callbacks [numChanges]func(cache, key string, v version.Version) // nil: the program does not ask for it
-	IsPrimary func(shard int) bool                                   // whether this node is the first owner; locks are held
-	// Synced reports whether this node has missed nothing of a shard.
+	// Callbacks holds the application's callback for each kind of event. Events
+	// with a nil callback are not reported.
+	Callbacks [numChanges]func(cache, key string, v version.Version)
+	// IsPrimary reports whether this node is the primary of a shard. It is
+	// called with locks held.
+	IsPrimary func(shard int) bool
+	// Synced reports whether this node's copy of a shard is up to date.
 	Synced func(shard int) bool
 	// HandOff is called, with locks held, instead of reporting an eviction. It
-	// returns false if the shard has no other owner. If it returns true, it must
-	// pass the event to another owner (TakeOverEvents), report it (ReportEviction)
-	// or count it as lost (DropEvent).
+	// returns false if the shard has no other owner. If it returns true, it
+	// must eventually transfer the event to another owner (TakeOverEvents),
+	// report the event (ReportEviction) or count it as lost (DropEvent).
 	HandOff func(Eviction) bool
 
-	self uint64 // the incarnation of this node
+	self uint64 // incarnation of this node
 	feed *task.Feed[event]
 }
 
-// asked reports whether the program wants to be told of anything.
+// enabled reports whether at least one callback is set.
 func (w *Watch) enabled() bool {
 	for _, callback := range w.Callbacks {
 		if callback != nil {
@@ -62,14 +67,18 @@ func (w *Watch) push(c Change, nsID uint32, key string, v version.Version) {
 	w.feed.Push(event{c, nsID, key, v})
 }
 
-// replaced notes that an entry takes the place of another one, if there was one.
+// onReplace queues the events caused by storing e in place of old, which may be
+// absent.
 func (w *Watch) onReplace(k *bytestore.Key, old *bytestore.Existing, e *protocol.Entry, from source) {
 	had := old.Exists && isValue(old.Flags)
-	if had && old.Expired && OrderOf(old.Version) != e.Order { // else another owner has renewed it
+	// If the versions are equal, e is a copy that another owner renewed, so the
+	// value has not expired.
+	if had && old.Expired && OrderOf(old.Version) != e.Order {
 		w.onRemove(k, &old.Meta, Expired)
 	}
-	// The owner that assigned the version reports a write. If that owner has already
-	// evicted the value, the owner whose copy has flagReports reports the delete.
+	// A write is reported by the owner that assigned its version. If that owner
+	// has already evicted the value, a delete is reported by the owner whose
+	// copy has flagReports set.
 	own := from == FromRequest && e.Order.IsWrite() && e.Order.Write.Incarnation == w.self
 	switch {
 	case e.Flags&protocol.FlagTombstone == 0:
@@ -82,11 +91,12 @@ func (w *Watch) onReplace(k *bytestore.Key, old *bytestore.Existing, e *protocol
 }
 
 // flagReports marks an entry whose Deleted, Expired or Evicted event this node
-// must report, even if it is not the primary. The flag never leaves the store.
+// must report, even if it is not the primary. The flag is internal to this
+// package and is never sent to peers.
 const flagReports = 1 << 7
 
-// An Eviction is a value that this node has evicted and that another owner may
-// still hold.
+// An Eviction identifies a value that this node has evicted and that another
+// owner may still store.
 type Eviction struct {
 	Namespace uint32
 	Shard     int
@@ -94,13 +104,14 @@ type Eviction struct {
 	Order     version.Order
 }
 
-// watchesEnds reports whether the program wants to know when a value disappears.
+// watchesRemovals reports whether a callback is set for Evicted, Expired or
+// Deleted events.
 func (w *Watch) watchesRemovals() bool {
 	return w.Callbacks[Evicted] != nil || w.Callbacks[Expired] != nil || w.Callbacks[Deleted] != nil
 }
 
-// gone reports that a value has expired or was evicted, if this node is
-// responsible for it.
+// onRemove queues an Expired or Evicted event for a value, if this node is
+// responsible for reporting it.
 func (w *Watch) onRemove(k *bytestore.Key, m *bytestore.Meta, c Change) {
 	if !w.watchesRemovals() || m.Flags&flagReports == 0 && !w.IsPrimary(int(k.Shard)) {
 		return
@@ -114,16 +125,16 @@ func (w *Watch) onRemove(k *bytestore.Key, m *bytestore.Meta, c Change) {
 	}
 }
 
-// TakeOverEvents makes this node report the removal of a value that another owner has
-// evicted. It returns false if this node does not hold the value, or has no
-// callbacks for it.
+// TakeOverEvents makes this node responsible for reporting the removal of a
+// value that another owner has evicted. It returns false if this node does not
+// store the value or has no removal callbacks.
 func (s *Store) TakeOverEvents(ns *Namespace, key string, o version.Order) bool {
 	return s.watch != nil && s.watch.watchesRemovals() &&
 		s.LRU.AddFlags(ns.Key(key), MetaOf(&protocol.Entry{Order: o}).Version, flagReports)
 }
 
-// ReportEviction reports an eviction that no other owner has taken over, unless
-// the key has a value again.
+// ReportEviction queues an Evicted event that no other owner has taken over. It
+// does nothing if the key has been given a new value in the meantime.
 func (s *Store) ReportEviction(e Eviction) {
 	if ns := s.NamespaceByID(e.Namespace); ns != nil {
 		if now := s.LRU.Stat(ns.Key(e.Key)); now.Exists && isValue(now.Flags) {
@@ -140,7 +151,8 @@ func (s *Store) DropEvent() { s.watch.feed.Drop() }
 
 func isValue(flags uint8) bool { return flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0 }
 
-// WatchDropped returns how many changes were not told, as the program was too slow.
+// WatchDropped returns the number of key events that were dropped, usually
+// because the application's callbacks were too slow.
 func (s *Store) WatchDropped() uint64 {
 	if s.watch == nil {
 		return 0
@@ -148,8 +160,9 @@ func (s *Store) WatchDropped() uint64 {
 	return s.watch.feed.Dropped()
 }
 
-// RunWatch tells the program what becomes of keys until ctx ends. The calls are counted in running,
-// as f.
+// RunWatch delivers key events to the application's callbacks until ctx is
+// done. Each callback invocation is tracked in running under the label f, and
+// panics are passed to report.
 func (s *Store) RunWatch(ctx context.Context, running *task.Calls, f task.Func, report func(*task.PanicError)) {
 	if s.watch != nil {
 		s.watch.feed.Run(ctx, running, f, s.dispatch, report)
@@ -158,25 +171,34 @@ func (s *Store) RunWatch(ctx context.Context, running *task.Calls, f task.Func, 
 
 func (s *Store) dispatch(e event) {
 	ns := s.NamespaceByID(e.nsID)
-	if ns == nil { // this process did not make the cache, which was forgotten with its last key
+	// The cache is remote-only, and its namespace was released after its last
+	// key was removed.
+	if ns == nil {
 		s.watch.feed.Drop()
 		return
 	}
 	if reg := ns.Registration.Load(); reg != nil && e.change == Expired {
-		reg.Invalidate(e.key) // the near cache reads a coarser clock
+		// The near cache uses a coarser clock and could still return the
+		// expired value.
+		reg.Invalidate(e.key)
 	}
 	s.watch.Callbacks[e.change](ns.Name, e.key, e.version)
 }
 
 const (
-	// Where the program asks for what expires, all entries are looked at about once a second: else what
-	// has expired stays until its room is needed.
-	expireInterval    = time.Second
-	expireParts       = 16
-	expireSleepFactor = 50 // how many times as long as a look takes the next one is waited for, at least
+	// expireInterval is the approximate time in which RunExpiry scans all
+	// entries. Without an Expired callback there is no scan, and expired
+	// entries remain until their memory is needed.
+	expireInterval = time.Second
+	expireParts    = 16
+	// expireSleepFactor is the minimum ratio of sleep time to scan time in
+	// RunExpiry.
+	expireSleepFactor = 50
 )
 
-// Expire drops what has expired soon after its time, until ctx ends, if the program asks to be told.
+// RunExpiry periodically removes expired entries until ctx is done, so that
+// Expired events are reported promptly. It returns immediately if there is no
+// Expired callback.
 func (s *Store) RunExpiry(ctx context.Context) {
 	if s.watch == nil || s.watch.Callbacks[Expired] == nil {
 		return
@@ -184,7 +206,9 @@ func (s *Store) RunExpiry(ctx context.Context) {
 	for part := 0; ctx.Err() == nil; part = (part + 1) % expireParts {
 		start := s.now()
 		for shard := part; shard < ring.Shards; shard += expireParts {
-			if s.watch.Synced(shard) { // else it may have missed renewals
+			// Skip a syncing shard, which may have missed idle timeout
+			// renewals.
+			if s.watch.Synced(shard) {
 				s.Purge(shard, nil)
 			}
 		}
@@ -192,5 +216,5 @@ func (s *Store) RunExpiry(ctx context.Context) {
 	}
 }
 
-// maxQueuedEvents is the number of key events that can wait for the program.
+// maxQueuedEvents is the capacity of the queue of undelivered key events.
 const maxQueuedEvents = 1 << 14

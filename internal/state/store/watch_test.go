@@ -14,8 +14,9 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// TestWatch: only what this node stamped is told as set, near copies of a value go before its end is
-// told, and a value that has expired ends once, whoever comes across it.
+// TestWatch checks that Set events are reported only for writes that originate
+// on this node, that near copies are invalidated before a removal is reported,
+// and that an expiry is reported exactly once, whichever operation detects it.
 func TestWatch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var mu sync.Mutex
@@ -28,7 +29,9 @@ func TestWatch(t *testing.T) {
 		callback := func(event string) func(string, string, version.Version) {
 			return func(_, key string, _ version.Version) { record(event + " " + key) }
 		}
-		read := func() []string { // in no order: two goroutines tell
+		// The order of the lines is undefined because two goroutines record
+		// them.
+		read := func() []string {
 			synctest.Wait()
 			mu.Lock()
 			defer mu.Unlock()

@@ -10,24 +10,30 @@ import (
 	"github.com/peercache/peercache/internal/state/bytestore"
 )
 
-// floorsShare bounds the floors of caches and keys to one part in so many of MaxBytes.
+// watermarkShare limits the per-cache and per-key GC watermarks to
+// 1/watermarkShare of the node's MaxBytes.
 const watermarkShare = 32
 
-// forgotten holds the GC watermarks of a shard. When a tombstone or another entry
-// expires or is evicted, the watermark rises to its version, so that an older value
-// of the key is still refused.
+// A gcState holds the GC watermarks of a shard. When a tombstone or any other
+// entry expires or is evicted, a watermark rises to the entry's version, so
+// that older values of the key are still rejected.
 type gcState struct {
-	mu         sync.Mutex         // may be taken under the locks of the bytestore.Store, and no lock under it
+	// mu may be acquired while a bytestore lock is held. No other lock may be
+	// acquired while mu is held.
+	mu         sync.Mutex
 	watermarks version.Watermarks // guarded by mu
 }
 
-// Scope names a key to the floors of its shard. It takes no lock.
+// Scope returns the scope that identifies k in the GC watermarks of its shard.
+// It takes no lock.
 func (s *Store) Scope(k *bytestore.Key) version.Scope {
 	return version.ScopeOf(s.Namespaces.keyspace(k.Namespace), k.Hash)
 }
 
-// Forget leaves a floor in place of a write of a key, before the write is dropped: a holder that missed it, or a member
-// that was away, must not bring back what was before it.
+// RaiseKeyWatermark raises the GC watermark of k to the version of a write. It
+// must be called before that write is dropped. The watermark prevents a replica
+// that missed the write, or a rejoining member, from resurrecting an older
+// value.
 func (s *Store) RaiseKeyWatermark(k *bytestore.Key, write version.Version) {
 	if write.IsZero() || s.isCleared(k, version.OfWrite(write)) {
 		return
@@ -38,7 +44,8 @@ func (s *Store) RaiseKeyWatermark(k *bytestore.Key, write version.Version) {
 	f.watermarks.Raise(watermark, s.maxWatermarks())
 }
 
-// RaiseGC takes over what another holder of a shard has forgotten.
+// MergeGCWatermarks merges another owner's GC watermarks for a shard into the
+// local watermarks.
 func (s *Store) MergeGCWatermarks(shard int, to version.Watermarks) {
 	if to.IsZero() {
 		return
@@ -49,7 +56,7 @@ func (s *Store) MergeGCWatermarks(shard int, to version.Watermarks) {
 	f.watermarks.Merge(to, s.maxWatermarks())
 }
 
-// GCFloors returns a copy of the GC floors of a shard.
+// GCWatermarks returns a copy of the GC watermarks of a shard.
 func (s *Store) GCWatermarks(shard int) version.Watermarks {
 	f := s.gc[shard].Load()
 	if f == nil {
@@ -60,7 +67,8 @@ func (s *Store) GCWatermarks(shard int) version.Watermarks {
 	return f.watermarks.Clone()
 }
 
-// gcFloor returns a version at or above each write of a key that was forgotten.
+// gcWatermark returns a version that is at or above every write of k that this
+// node has dropped.
 func (s *Store) gcWatermark(k *bytestore.Key) version.Version {
 	f := s.gc[k.Shard].Load()
 	if f == nil {
@@ -72,8 +80,9 @@ func (s *Store) gcWatermark(k *bytestore.Key) version.Version {
 	return f.watermarks.Of(scope)
 }
 
-// floor returns the greater of a key's two floors. A floor is raised before what it stands for is dropped, so callers
-// look for the entry first.
+// watermark returns the higher of the GC watermark and the clear watermark of
+// k. A watermark is raised before the entries it covers are dropped, so callers
+// must look up the entry first and read the watermark second.
 func (s *Store) watermark(k *bytestore.Key) version.Version {
 	return version.Later(s.gcWatermark(k), s.keyClearWatermark(k))
 }
@@ -87,8 +96,11 @@ func (s *Store) gcStateOf(shard int) *gcState {
 	}
 }
 
-// floorsRoom returns how many floors of caches and keys a shard may have.
+// maxWatermarks returns the limit on per-cache and per-key GC watermarks in one
+// shard.
 func (s *Store) maxWatermarks() int {
 	fit := s.Namespaces.maxBytes() / watermarkShare / ring.Shards / int64(unsafe.Sizeof(version.Watermark{}))
-	return min(1<<bits.Len64(uint64(fit/2))-1, version.MaxWatermarks) // a slice grows by doubling, and one place stays free
+	// Round down to a power of two because slices grow by doubling, and leave
+	// one element free.
+	return min(1<<bits.Len64(uint64(fit/2))-1, version.MaxWatermarks)
 }

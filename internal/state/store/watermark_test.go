@@ -11,22 +11,25 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// What is dropped for one key must neither let in what was before it, nor keep out another key of the shard.
+// Dropping a key's entry must not let an older write of that key back in, and
+// must not block writes of other keys in the shard.
 func TestWatermarkOfDroppedWrite(t *testing.T) {
 	written := func(ms uint64) version.Order { return version.OfWrite(version.Version{Time: ms << 16, Incarnation: 7}) }
 	later := protocol.Entry{Order: written(3), Value: []byte("later")}
 	expired, deleted := later, protocol.Entry{Order: written(3), Flags: protocol.FlagTombstone}
-	expired.Expires = -time.Second // in the past
-	dropUnder := func(s *Store, ns *Namespace) { s.DropAtOrBelow(ns, "key", written(5).Write) }
+	expired.Expires = -time.Second // already expired
+	dropOld := func(s *Store, ns *Namespace) { s.DropAtOrBelow(ns, "key", written(5).Write) }
 	for name, c := range map[string]struct {
-		held   protocol.Entry
-		drop   func(*Store, *Namespace)
-		before bool // comes back, until the fill of the shard raises its floor
+		held protocol.Entry
+		drop func(*Store, *Namespace)
+		// before reports whether the older write is accepted. This is possible
+		// only until a shard transfer raises the watermark.
+		before bool
 	}{
-		"a value that may be deleted elsewhere": {later, dropUnder, true},
-		"an expired value":                      {expired, dropUnder, false},
-		"a deleted one":                         {deleted, dropUnder, false},
-		"a later one that is too large":         {later, func(s *Store, ns *Namespace) { s.Supersede(ns, "key", written(4)) }, false},
+		"a value that may be deleted on a peer": {later, dropOld, true},
+		"an expired value":                      {expired, dropOld, false},
+		"a tombstone":                           {deleted, dropOld, false},
+		"a newer value that is too large":       {later, func(s *Store, ns *Namespace) { s.Supersede(ns, "key", written(4)) }, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s, _ := newTestStore()
@@ -38,12 +41,12 @@ func TestWatermarkOfDroppedWrite(t *testing.T) {
 
 			c.drop(s, ns)
 			_, held := s.Peek(ns, "key")
-			require.Equal(t, name == "a deleted one", held)
+			require.Equal(t, name == "a tombstone", held)
 			before := protocol.Entry{Order: written(2), Value: []byte("before")}
-			for i := 0; ; i++ { // of the same shard
+			for i := 0; ; i++ { // Find another key in the same shard.
 				other := string(rune('a' + i))
 				if i > 1<<20 {
-					t.Fatal("no other key of the shard")
+					t.Fatal("found no other key in the same shard")
 				}
 				if ring.ShardOf(ns.Keyspace, other) == ring.ShardOf(ns.Keyspace, "key") {
 					_, applied, err = s.Apply(ns, other, before, FromPeer)
@@ -59,26 +62,28 @@ func TestWatermarkOfDroppedWrite(t *testing.T) {
 	}
 }
 
-// A value that is read at another holder lives on there. When it comes from there, it is shown again.
+// A value that has expired locally becomes visible again when another owner
+// sends a copy that was renewed by reads.
 func TestValueRenewedByPeerIsRevived(t *testing.T) {
 	s, _ := newTestStore()
 	ns, err := s.Namespace("things")
 	require.NoError(t, err)
 	e := protocol.Entry{Order: version.OfWrite(version.Version{Time: 1 << 16, Incarnation: 7}), Value: []byte("v"), Expires: -time.Second}
-	shownAfter := func(from source) bool {
+	visibleAfter := func(from source) bool {
 		_, _, err := s.Apply(ns, "key", e, from)
 		require.NoError(t, err)
-		_, shown := s.Peek(ns, "key")
-		return shown
+		_, visible := s.Peek(ns, "key")
+		return visible
 	}
-	require.False(t, shownAfter(FromRequest))
-	require.False(t, shownAfter(FromPeer), "the copy has expired, too")
+	require.False(t, visibleAfter(FromRequest))
+	require.False(t, visibleAfter(FromPeer), "the peer's copy has also expired")
 	e.Expires = time.Hour
-	require.False(t, shownAfter(FromRequest), "the write comes once more")
-	require.True(t, shownAfter(FromPeer))
+	require.False(t, visibleAfter(FromRequest), "a retried write must not revive the entry")
+	require.True(t, visibleAfter(FromPeer))
 }
 
-// A Clear that was stamped by a clock far ahead counts for no other member, so it cannot stand for later writes.
+// Other members ignore a Clear whose timestamp is far in the future, so its
+// watermark must not replace the GC watermark of later writes.
 func TestSkewedClearDoesNotReplaceGCWatermark(t *testing.T) {
 	s, _ := newTestStore()
 	ns, err := s.Namespace("things")
@@ -89,7 +94,8 @@ func TestSkewedClearDoesNotReplaceGCWatermark(t *testing.T) {
 	require.Equal(t, write, s.gcWatermark(&k))
 }
 
-// A write that is too large to be held ends the loads of its key all the same.
+// A write that is too large to store must still invalidate in-flight loads of
+// its key.
 func TestSupersedeCallsOnWrite(t *testing.T) {
 	s, _ := newTestStore()
 	ns, err := s.Namespace("things")
