@@ -14,12 +14,16 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// errAborted is the outcome of an operation whose abort arrived first.
-var errAborted = fmt.Errorf("%w: the write was aborted by its sender", protocol.ErrUnavailable)
+// errAborted is the result of a write that its coordinator aborted or abandoned
+// before the write took effect.
+var errAborted = fmt.Errorf("%w: write abandoned by its coordinator", protocol.ErrUnavailable)
 
-// abandon records a request that owner may still execute within ttl. keys is nil
-// for a Clear. See package fence.
-func (wr *Writer) abandon(owner ring.Member, ns *store.Namespace, keys []string, ops []uint64, ttl time.Duration) *fence.Abandoned {
+// abandon records a request that owner may still execute within ttl, so that
+// this node can abort the request before it writes the same keys again. keys is
+// nil for a Clear. See package fence.
+func (wr *Writer) abandon(
+	owner ring.Member, ns *store.Namespace, keys []string, ops []uint64, ttl time.Duration,
+) *fence.Abandoned {
 	// Keep ttl positive, so that an abort is attempted even after the deadline. Clocks
 	// may be skewed, and an owner that has started the request continues until it
 	// sees the cancellation.
@@ -43,7 +47,7 @@ func (wr *Writer) abandon(owner ring.Member, ns *store.Namespace, keys []string,
 	return a
 }
 
-// abandonWrites is abandon for the writes of a request.
+// abandonWrites calls abandon with the keys and operation IDs of writes.
 func (wr *Writer) abandonWrites(owner ring.Member, ns *store.Namespace, writes []*Write, ttl time.Duration) {
 	keys, ops := make([]string, len(writes)), make([]uint64, len(writes))
 	for i, w := range writes {
@@ -52,7 +56,8 @@ func (wr *Writer) abandonWrites(owner ring.Member, ns *store.Namespace, writes [
 	wr.abandon(owner, ns, keys, ops, ttl)
 }
 
-// abortEarlier aborts the abandoned requests that could overtake writes.
+// abortAbandoned aborts this node's abandoned requests for the same keys, which
+// could otherwise take effect after writes.
 func (wr *Writer) abortAbandoned(ctx context.Context, ns *store.Namespace, writes []*Write) error {
 	if wr.abandoned.Empty() {
 		return nil
@@ -64,8 +69,9 @@ func (wr *Writer) abortAbandoned(ctx context.Context, ns *store.Namespace, write
 	return wr.abandoned.BeforeWrite(ctx, ns.Name, keys...)
 }
 
-// ServeAbort ensures that operations which have not arrived yet never execute. It
-// replies when the operations that have arrived are complete.
+// ServeAbort handles OpAbort. It ensures that the listed operations never
+// execute if they have not arrived yet, and waits for the completion of any
+// that have.
 func (wr *Writer) ServeAbort(ctx context.Context, req mux.Request) mux.Reply {
 	ids, err := protocol.ReadAttempts(req.Body)
 	if err != nil {
@@ -79,8 +85,8 @@ func (wr *Writer) ServeAbort(ctx context.Context, req mux.Request) mux.Reply {
 	return mux.Reply{}
 }
 
-// abort makes an operation fail if it is unknown, and otherwise waits for its
-// outcome.
+// abort waits for the operation to finish if it has started on this node.
+// Otherwise it records the operation as failed, so that it cannot start later.
 func (o *operationLog) abort(ctx context.Context, id uint64) error {
 	for ctx.Err() == nil {
 		if op := o.begin(id); op != nil {
@@ -91,12 +97,15 @@ func (o *operationLog) abort(ctx context.Context, id uint64) error {
 		if op == nil {
 			continue
 		}
-		op.waiters.Add(-1) // an abort is not an attempt that wants the write to succeed
+		// An abort must not count as a retry that is waiting for the write to
+		// succeed.
+		op.waiters.Add(-1)
 		if done == nil {
 			return nil
 		}
-		// Check again afterwards. An operation that is refused without being stamped
-		// is forgotten, and another attempt of it may still arrive.
+		// Check again after waiting. An operation that is rejected before it
+		// gets a version is removed from the log, and a retry of it may still
+		// arrive.
 		select {
 		case <-done:
 		case <-ctx.Done():

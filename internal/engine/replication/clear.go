@@ -18,12 +18,13 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A cache is cleared shard by shard: an owner stamps a floor, drops what is
-// at or below it, and brings the floor to the other owners as it would a
-// write.
+// A cache is cleared shard by shard. An owner of the shard picks a clear
+// watermark from its clock, drops all entries at or below the watermark, and
+// replicates the watermark to the other owners like a write.
 
-// Clear clears a cache in all shards. Each shard's floor is stamped by the
-// first of its owners that can be reached.
+// Clear removes all entries of a cache from all shards. The first reachable
+// owner of each shard picks that shard's clear watermark. Clear returns a
+// [protocol.PartialWriteError] if a replica did not acknowledge the watermark.
 func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 	if wr.local.Ctx.Err() != nil {
 		return protocol.ErrClosed
@@ -31,7 +32,9 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 	if err := wr.abandoned.BeforeClear(ctx, ns.Name); err != nil {
 		return err
 	}
-	pending := make(map[int]map[uint64]error, ring.Shards) // shard -> owners that failed
+	// pending maps each uncleared shard to the errors of the owners that failed
+	// to clear it, by incarnation.
+	pending := make(map[int]map[uint64]error, ring.Shards)
 	for shard := range ring.Shards {
 		pending[shard] = nil
 	}
@@ -49,7 +52,7 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 			return err
 		case len(v.Target.Members) == 0 || wr.local.Clock.Elapsed()-start > wr.local.Timeouts.Failover:
 			return err
-		default: // until it is known that the owners are dead
+		default: // Wait for the failure detector to remove the dead owners, then retry.
 			wr.local.AwaitViewChange(ctx, v)
 			for shard := range pending {
 				pending[shard] = nil
@@ -89,29 +92,35 @@ func (wr *Writer) Clear(ctx context.Context, ns *store.Namespace) error {
 	return nil
 }
 
-// groupToClear sorts shards by the owner that is to clear them: the first that
-// has not failed to. When all owners of one have there are no groups.
-func groupShardsByOwner(v *cluster.View, pending map[int]map[uint64]error) (groups cluster.Batches[ring.Member, int], err error) {
+// groupShardsByOwner groups the pending shards by their first owner that has
+// not failed yet. It returns an error and no groups if all owners of any shard
+// have failed.
+func groupShardsByOwner(
+	v *cluster.View, pending map[int]map[uint64]error,
+) (groups cluster.Batches[ring.Member, int], err error) {
 	for shard, failed := range pending {
 		owners := v.Owners(shard)
 		i := slices.IndexFunc(owners, func(m ring.Member) bool { return failed[m.Incarnation] == nil })
 		if i < 0 {
-			return cluster.Batches[ring.Member, int]{}, unavailableError(fmt.Sprintf("no owner of shard %d clears it", shard), owners, failed)
+			msg := fmt.Sprintf("all owners failed to clear shard %d", shard)
+			return cluster.Batches[ring.Member, int]{}, unavailableError(msg, owners, failed)
 		}
 		groups.Add(owners[i], shard, 0)
 	}
 	return groups, nil
 }
 
-// clearAt has one owner clear shards. If the outcome is unknown, it ensures that
-// the request does not execute after Clear has succeeded on another owner, after
-// the caller's deadline, or after a later write of this node.
+// clearVia asks owner to clear shards. If the outcome is unknown, it ensures
+// that the request does not execute after Clear has succeeded on another owner,
+// after the caller's deadline, or after a later write by this node.
 func (wr *Writer) clearVia(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) error {
 	if owner.Incarnation == wr.local.Incarnation {
 		return wr.executeClear(ctx, ns, shards, 0)
 	}
 	reply, late, err := wr.sendClear(ctx, owner, ns, shards)
-	if late { // possibly because the owner's clock was unknown before this reply
+	// Retry once. The deadline may have been wrong because the owner's clock
+	// offset was unknown before this reply.
+	if late {
 		reply, _, err = wr.sendClear(ctx, owner, ns, shards)
 	}
 	if err != nil {
@@ -130,28 +139,33 @@ func (wr *Writer) clearVia(ctx context.Context, owner ring.Member, ns *store.Nam
 	return err
 }
 
-// sendClear sends one OpClear. late reports that the owner has refused it after
-// the time until which it was valid.
-func (wr *Writer) sendClear(ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int) (reply mux.Reply, late bool, err error) {
+// sendClear sends one OpClear request. late reports whether the owner rejected
+// the request after its deadline had passed on the owner's clock.
+func (wr *Writer) sendClear(
+	ctx context.Context, owner ring.Member, ns *store.Namespace, shards []int,
+) (reply mux.Reply, late bool, err error) {
 	attempt, cancel := context.WithTimeout(ctx, wr.local.Timeouts.Attempt)
 	defer cancel()
 	deadline, _ := attempt.Deadline()
 	op, until := newOperationID(), wr.peers.DeadlineOn(owner, time.Until(deadline))
 	attempt, end := wr.local.Trace(attempt, tracing.Span{Op: "clear", Cache: ns.Name, Peer: owner.Name})
-	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: protocol.EncodeClear(op, ns.Name, until, shards)}, nil)
+	body := protocol.EncodeClear(op, ns.Name, until, shards)
+	reply, err = wr.peers.Call(attempt, owner, mux.Request{Op: protocol.OpClear, Body: body}, nil)
 	end(err)
 	var call *mux.CallError
 	if errors.As(err, &call) && call.Sent {
 		request := wr.abandon(owner, ns, nil, []uint64{op}, time.Until(deadline))
 		if wr.abandoned.Abort(ctx, request) != nil {
-			// The caller has left. Abort anyway, to protect the writes of other nodes.
+			// The caller's context has ended. Abort in the background, so that
+			// the delayed Clear cannot remove later writes by other nodes.
 			wr.local.Go(func(ctx context.Context) { _ = wr.abandoned.Abort(ctx, request) })
 		}
 	}
 	return reply, err == nil && reply.Code != protocol.ReplyOK && reply.Fields.Clock > until, err
 }
 
-// ServeClear clears shards that this node owns for a peer.
+// ServeClear handles OpClear. It clears the listed shards, all of which this
+// node must own.
 func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	id, cache, until, shards, err := protocol.ReadClear(req.Body)
 	if err != nil {
@@ -164,7 +178,8 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	v := wr.local.View.Load()
 	for _, shard := range shards {
 		if !v.Owns(wr.local.Incarnation, shard) {
-			return peer.ErrorReply(fmt.Errorf("%w: not an owner of shard %d", protocol.ErrUnavailable, shard))
+			err := fmt.Errorf("%w: node is not an owner of shard %d", protocol.ErrUnavailable, shard)
+			return peer.ErrorReply(err)
 		}
 	}
 	op := wr.operations.begin(id)
@@ -184,26 +199,34 @@ func (wr *Writer) ServeClear(ctx context.Context, req mux.Request) mux.Reply {
 	}
 }
 
-// stampClear stamps one floor for shards, applies it and brings it to their
-// other owners. After until, if that is not zero, it does not.
+// executeClear picks one clear watermark for all of shards, applies it locally,
+// and replicates it to the other owners. It fails if until is nonzero and the
+// hybrid logical clock has passed it. The deadline prevents this race:
 //
-//  1. A Clear is on its way to a slow owner, and asked of another one. 2. That
-//     one acknowledges it, and later writes are. 3. The slow one gets it.
+//  1. A Clear is delayed on its way to one owner, so the coordinator sends it
+//     to another owner.
+//  2. The second owner acknowledges the Clear, and later writes are
+//     acknowledged.
+//  3. The delayed Clear reaches the first owner and removes those writes.
 func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards []int, until uint64) error {
 	if wr.shards.WaitRejoined(ctx); ctx.Err() != nil {
-		return ctx.Err() // by this node's table it may reach no owner that counts
+		// This node has not rejoined yet, so its routing table may list none of
+		// the current owners.
+		return ctx.Err()
 	}
 	wr.replicator.SyncClock(ctx, shards)
 	watermark := wr.local.HLC.Next()
 	if until != 0 && watermark.Time > until {
-		return fmt.Errorf("%w: the clear: %w", protocol.ErrUnavailable, protocol.ErrWriteExpired)
+		return fmt.Errorf("%w: clear rejected: %w", protocol.ErrUnavailable, protocol.ErrWriteExpired)
 	}
 	wr.shards.ApplyClear(ns, watermark, shards)
 	wr.store.OnModify()
 	defer wr.store.DropExcessClears()
 	missing, cause := wr.replicator.ReplicateWatermark(ctx, ns, watermark, shards)
 	if errors.Is(cause, protocol.ErrClockSkew) && watermark.Time > wr.local.HLC.Read() {
-		return wr.executeClear(ctx, ns, shards, until) // the clock was ahead, and has been set right
+		// The local clock was ahead and has been corrected. Pick a new
+		// watermark.
+		return wr.executeClear(ctx, ns, shards, until)
 	}
 	if len(missing) > 0 {
 		return &protocol.PartialWriteError{Missing: missing, Err: cause}
@@ -211,8 +234,10 @@ func (wr *Writer) executeClear(ctx context.Context, ns *store.Namespace, shards 
 	return nil
 }
 
-// ServeFloor takes clear floors that another owner stamped. When that owner sees other tables,
-// the floors go on to the members that it may not know of, as writes do.
+// ServeWatermark handles OpWatermark. It applies a clear watermark that another
+// owner has picked. If the sender has a different view, the watermark is
+// forwarded to the replicas in this node's view, which the sender may have
+// missed.
 func (wr *Writer) ServeWatermark(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	cache, watermark, shards, err := protocol.ReadWatermark(req.Body)
 	if err != nil {

@@ -18,46 +18,58 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// The first owner of the view alone decides conditional writes. It asks the other owners whether
-// they agree that it is the first and whether they hold nothing later than the base. An owner
-// that agrees stages the version to come, so that a write stamped elsewhere meanwhile goes past
-// it. Then the write is committed as any other is.
+// Only the primary of a key evaluates conditional writes. It first sends a
+// prepare request to each replica. The replica checks that the sender is the
+// primary in its own view and that it holds no version newer than the write's
+// base. It then records the write as prepared, which forces a concurrent write
+// from another owner to take a higher version. Once all replicas have accepted,
+// the primary commits and replicates the write like an unconditional one.
 
 const (
-	preparedTTL       = 10 * time.Second // a stage that was not committed is forgotten after that
+	preparedTTL       = 10 * time.Second // lifetime of an uncommitted prepared write
 	maxPrepared       = 1 << 14
 	prepareTimeout    = time.Second
-	prepareRetryDelay = 20 * time.Millisecond // between two attempts to have a write confirmed
+	prepareRetryDelay = 20 * time.Millisecond // delay between prepare attempts
 )
 
-// stages are the conditional writes that this node was asked to confirm, by
-// key, and the turns of those that it decides itself.
+// A preparedTable holds the state of conditional writes in progress: the writes
+// that this node has prepared as a replica, and the per-key locks that it takes
+// as a primary.
 type preparedTable struct {
 	now func() time.Duration
 
-	mu       sync.Mutex
-	writes   map[preparedKey]preparedWrite // guarded by mu
-	keyLocks map[preparedKey]chan struct{} // guarded by mu; closed when the turn is over
+	mu     sync.Mutex
+	writes map[preparedKey]preparedWrite // guarded by mu
+	// keyLocks has a channel for each locked key, which is closed on unlock. It
+	// is guarded by mu.
+	keyLocks map[preparedKey]chan struct{}
 }
 
-// A stageKey names the key of a write. It holds the space, which keeps its id then.
+// A preparedKey identifies a key in a namespace. It points to the namespace so
+// that the namespace stays alive and keeps its ID.
 type preparedKey struct {
 	ns  *store.Namespace
 	key string
 }
 
+// A preparedWrite is a conditional write that this replica has accepted but
+// that the primary has not committed yet.
 type preparedWrite struct {
 	opID    uint64
-	version version.Version // the version to come
+	version version.Version // version that the write will commit with
 	expires time.Duration
 }
 
 func newPreparedTable(now func() time.Duration) *preparedTable {
-	return &preparedTable{now: now, writes: make(map[preparedKey]preparedWrite), keyLocks: make(map[preparedKey]chan struct{})}
+	return &preparedTable{
+		now:      now,
+		writes:   make(map[preparedKey]preparedWrite),
+		keyLocks: make(map[preparedKey]chan struct{}),
+	}
 }
 
-// turn waits until no other conditional write of the key is being decided
-// here. The caller ends its turn with the function returned.
+// lockKey waits until no other conditional write of key is in progress on this
+// node, and locks the key. The caller must call unlock unless err is non-nil.
 func (s *preparedTable) lockKey(ctx context.Context, key preparedKey) (unlock func(), err error) {
 	for {
 		s.mu.Lock()
@@ -82,9 +94,9 @@ func (s *preparedTable) lockKey(ctx context.Context, key preparedKey) (unlock fu
 	}
 }
 
-// put stages a version in place of any other: the key's first owner decides
-// one write after the other, so an earlier one is over. It returns false when
-// too many are staged.
+// put records a prepared write, replacing any earlier one for the key. This is
+// safe because the primary executes the conditional writes of a key one at a
+// time. put returns false if the table is full.
 func (s *preparedTable) put(key preparedKey, st preparedWrite) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -104,9 +116,10 @@ func (s *preparedTable) put(key preparedKey, st preparedWrite) bool {
 	return true
 }
 
-// bars returns the staged version that an entry must go past, if there is one
-// above it that is not its own. What the key's first owner has stamped itself
-// need not: it knew of that when it decided.
+// blocks reports whether a prepared write with a higher version prevents e from
+// being applied, and if so returns that version. A prepared write blocks
+// neither its own commit nor other writes from the same primary, because the
+// primary took those writes into account when it evaluated the condition.
 func (s *preparedTable) blocks(key preparedKey, op uint64, e *protocol.Entry) (version.Version, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -114,20 +127,27 @@ func (s *preparedTable) blocks(key preparedKey, op uint64, e *protocol.Entry) (v
 		return version.Version{}, false
 	}
 	st, ok := s.writes[key]
-	if !ok || st.expires <= s.now() || st.opID == op || st.version.Incarnation == e.Order.Write.Incarnation || !e.Order.IsWrite() || e.Order.Write.Compare(st.version) > 0 {
+	if !ok || st.expires <= s.now() || st.opID == op {
+		return version.Version{}, false
+	}
+	samePrimary := st.version.Incarnation == e.Order.Write.Incarnation
+	if samePrimary || !e.Order.IsWrite() || e.Order.Write.Compare(st.version) > 0 {
 		return version.Version{}, false
 	}
 	return st.version, true
 }
 
-// open reports whether another write that this node has confirmed may still come. A node that
-// becomes the first owner decides after it.
+// hasPending reports whether a prepared write of key other than op may still be
+// committed. A replica that becomes the primary must wait for such a write, to
+// prevent this race:
 //
-//  1. The first owner decides a write, and the next one confirms it. 2. The first leaves, and
-//     the next one is the first by its own table. 3. It decides another write by the same value,
-//     and the first one comes.
+//  1. The primary prepares a conditional write, and a replica accepts it.
+//  2. The primary leaves, and the replica becomes the primary in its own view.
+//  3. The new primary commits another conditional write against the same base,
+//     and then the first write arrives. Both writes succeed.
 //
-// When a decider was not heard from for prepareTime, nothing comes from it any more.
+// A prepared write is assumed to have failed if it is not committed within
+// prepareTimeout.
 func (s *preparedTable) hasPending(key preparedKey, op uint64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -135,7 +155,7 @@ func (s *preparedTable) hasPending(key preparedKey, op uint64) bool {
 	return ok && st.opID != op && st.expires-preparedTTL+prepareTimeout > s.now()
 }
 
-// end forgets what an operation staged.
+// remove deletes the prepared write of key if it belongs to operation op.
 func (s *preparedTable) remove(key preparedKey, op uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -144,9 +164,12 @@ func (s *preparedTable) remove(key preparedKey, op uint64) {
 	}
 }
 
-// applyStaged is store.Apply for what a stamper sent: a write below a version
-// that is staged has to go past it.
-func (wr *Writer) applyUnlessBlocked(ns *store.Namespace, key string, op uint64, e protocol.Entry) (held store.KeyVersion, applied bool, err error) {
+// applyUnlessBlocked stores an entry received from a primary. If a prepared
+// write blocks the entry, it returns the prepared version instead, and the
+// primary must retry with a higher version.
+func (wr *Writer) applyUnlessBlocked(
+	ns *store.Namespace, key string, op uint64, e protocol.Entry,
+) (held store.KeyVersion, applied bool, err error) {
 	k := preparedKey{ns, key}
 	if minVersion, ok := wr.prepared.blocks(k, op, &e); ok {
 		return store.KeyVersion{Order: version.OfWrite(minVersion)}, false, nil
@@ -158,7 +181,8 @@ func (wr *Writer) applyUnlessBlocked(ns *store.Namespace, key string, op uint64,
 	return held, applied, err
 }
 
-// stampConditional decides a conditional write and brings it to all owners.
+// executeConditional executes a conditional write on the primary, replicates
+// it, and sets its result.
 func (wr *Writer) executeConditional(ctx context.Context, ns *store.Namespace, w *Write) {
 	shard := ring.ShardOf(ns.Keyspace, w.Key)
 	pauses := wr.local.Pauses.Check()
@@ -184,22 +208,28 @@ func (wr *Writer) executeConditional(ctx context.Context, ns *store.Namespace, w
 }
 
 var (
-	// errBehind says that another owner holds something later than this node.
-	errStaleBase = fmt.Errorf("%w: another owner holds a later version", protocol.ErrConflict)
-	// errForgotten says that this node shows nothing of the key, which another owner may show.
-	errKeyMissing = fmt.Errorf("%w: the key is not held any more", protocol.ErrConflict)
-	// errChanged says that what this node holds of a key is not what it was when
-	// the condition was looked at.
-	errConcurrentWrite = errors.New("peercache: the key was written meanwhile")
+	// errStaleBase means that another owner holds a newer version of the key
+	// than this node does.
+	errStaleBase = fmt.Errorf("%w: another owner holds a newer version of the key", protocol.ErrConflict)
+	// errKeyMissing means that the condition failed because this node has no
+	// entry for the key. Another owner may still have one.
+	errKeyMissing = fmt.Errorf("%w: key is no longer present on the primary", protocol.ErrConflict)
+	// errConcurrentWrite means that the key changed between the evaluation of
+	// the condition and the commit.
+	errConcurrentWrite = errors.New("peercache: key was modified concurrently")
 )
 
-// decide looks at a write's condition and commits it, unless this process was
-// stopped since there were so many pauses. The condition is about the key's
-// value, or that there is none, and not about how that came to be: when the key
-// was written meanwhile the condition is looked at again.
+// evaluateAndCommit evaluates the condition of w and commits the write if the
+// condition holds. It fails if the process's pause count no longer equals
+// pauses.
 //
-//  1. A key is absent, and is to be written if it is. 2. It is deleted, while
-//     the other owners are asked. 3. It is still absent.
+// The condition refers only to the key's current value or absence, so a
+// concurrent write leads to a new evaluation rather than a conflict. For
+// example:
+//
+//  1. The key is absent, and an IfAbsent write starts.
+//  2. A Delete stores a tombstone while the replicas are preparing the write.
+//  3. The key is still absent, so the write must succeed.
 func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w *Write, pauses uint64) error {
 	for repaired, round := false, 0; ; round++ {
 		if round > maxReassignments {
@@ -209,7 +239,7 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 		base, err := wr.tryCommit(ctx, ns, w, pauses)
 		stale := errors.Is(err, errStaleBase)
 		if errors.Is(err, protocol.ErrClockSkew) && wr.local.HLC.Read() < clock {
-			continue // it was ahead, and has been set right
+			continue // The local clock was ahead and has been corrected.
 		}
 		switch {
 		case ctx.Err() != nil && (stale || err == errConcurrentWrite):
@@ -219,10 +249,13 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 			repaired = true
 		case !stale:
 			return err
-		case wr.store.CurrentVersion(ns, w.Key).Order != base: // what the other owner holds has come here by now
+		case wr.store.CurrentVersion(ns, w.Key).Order != base:
+			// The other owner's newer version has arrived since, so evaluate
+			// the condition again.
 		case !repaired:
-			// Something did not reach this node, a copy of a load say. The condition
-			// may be about that.
+			// This node missed an entry, such as a loaded value, that the
+			// condition may refer to. Fetch the key from the other owners and
+			// retry.
 			wr.shards.CopyFromCoOwners(ctx, ns, w.Key, true)
 			repaired = true
 		default:
@@ -231,9 +264,11 @@ func (wr *Writer) evaluateAndCommit(ctx context.Context, ns *store.Namespace, w 
 	}
 }
 
-// decideOnce is decide for what this node holds of the key at the moment. base
-// is the order of that.
-func (wr *Writer) tryCommit(ctx context.Context, ns *store.Namespace, w *Write, pauses uint64) (base version.Order, err error) {
+// tryCommit makes one attempt to evaluate, prepare and commit w. base is the
+// order of the local entry that the condition was evaluated against.
+func (wr *Writer) tryCommit(
+	ctx context.Context, ns *store.Namespace, w *Write, pauses uint64,
+) (base version.Order, err error) {
 	var e protocol.Entry
 	wr.initEntry(&e, w)
 	base, ok := wr.meetsCondition(ns, w, &e)
@@ -253,12 +288,15 @@ func (wr *Writer) tryCommit(ctx context.Context, ns *store.Namespace, w *Write, 
 		return base, err
 	}
 	if wr.local.Pauses.Check() != pauses {
-		return base, protocol.ErrViewMismatch // the others confirmed it a while ago, and decide by themselves since
+		// The process was paused after the replicas accepted the write, and a
+		// new primary may have taken over since.
+		return base, protocol.ErrViewMismatch
 	}
 	if w.abandoned(wr.local.HLC.Read()) {
 		return base, errAborted
 	}
-	// A plain write may have come since the condition was looked at.
+	// Compare with base again, because an unconditional write may have arrived
+	// since the condition was evaluated.
 	held, applied, err := wr.store.CompareAndApply(ns, w.Key, e, store.FromRequest, &base)
 	if err != nil {
 		return base, err
@@ -271,14 +309,19 @@ func (wr *Writer) tryCommit(ctx context.Context, ns *store.Namespace, w *Write, 
 	}
 	w.version = ver
 	seq := wr.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, w.Key))
-	return base, wr.replicator.Replicate(ctx, []Item{{Namespace: ns, Key: w.Key, OpID: w.OpID, Seq: seq, Entry: e}}).ErrorOf(0)
+	items := []Item{{Namespace: ns, Key: w.Key, OpID: w.OpID, Seq: seq, Entry: e}}
+	return base, wr.replicator.Replicate(ctx, items).ErrorOf(0)
 }
 
-// meetsCondition reports whether the key's version is the write's base, and
-// the order of what is held. With KeepTTL, e gets the expiry of that.
-func (wr *Writer) meetsCondition(ns *store.Namespace, w *Write, e *protocol.Entry) (base version.Order, ok bool) {
-	// The order comes first: what is written between the two looks counts for the
-	// condition, or makes the order differ when the write is applied.
+// meetsCondition reports whether the key's current version equals w.Base, and
+// returns the key's current order. If w.KeepTTL is set, it copies the current
+// expiry to e.
+func (wr *Writer) meetsCondition(
+	ns *store.Namespace, w *Write, e *protocol.Entry,
+) (base version.Order, ok bool) {
+	// Read the order before the entry. A write between the two reads is then
+	// either seen by the condition or detected by the comparison at commit
+	// time.
 	base = wr.store.CurrentVersion(ns, w.Key).Order
 	old, held := wr.store.Peek(ns, w.Key)
 	if held && old.IsValue() {
@@ -287,20 +330,31 @@ func (wr *Writer) meetsCondition(ns *store.Namespace, w *Write, e *protocol.Entr
 		}
 		return old.Order, old.Version() == w.Base
 	}
-	// Absent: deleted, expired, remembered as absent, or never there.
+	// The key has no value: it was deleted, has expired, is cached as not
+	// found, or was never written.
 	return base, w.Base.IsZero()
 }
 
-// prepare asks the other owners to confirm a conditional write. It fails with
-// ErrConflict when one holds something later than the base, with ErrEarly when
-// one sees another first owner, and with ErrUnavailable when one may be living
-// and does not answer.
-func (wr *Writer) prepare(ctx context.Context, ns *store.Namespace, w *Write, base version.Order, ver version.Version) error {
+// prepare asks all other replicas to accept a conditional write. It returns
+// ErrConflict if a replica holds a version newer than base, ErrViewMismatch if
+// a replica sees a different primary, and ErrUnavailable if a replica that may
+// be alive does not respond.
+func (wr *Writer) prepare(
+	ctx context.Context, ns *store.Namespace, w *Write, base version.Order, ver version.Version,
+) error {
 	var wg sync.WaitGroup
 	replicas := wr.local.View.Load().WriteReplicas(ring.ShardOf(ns.Keyspace, w.Key))
-	replicas = slices.DeleteFunc(replicas, func(m ring.Member) bool { return m.Incarnation == wr.local.Incarnation })
+	replicas = slices.DeleteFunc(replicas, func(m ring.Member) bool {
+		return m.Incarnation == wr.local.Incarnation
+	})
 	errs := make([]error, len(replicas))
-	body := protocol.EncodePrepare(protocol.Prepare{Cache: ns.Name, Key: w.Key, OpID: w.OpID, Base: base, Version: ver})
+	body := protocol.EncodePrepare(protocol.Prepare{
+		Cache:   ns.Name,
+		Key:     w.Key,
+		OpID:    w.OpID,
+		Base:    base,
+		Version: ver,
+	})
 	for i, m := range replicas {
 		wg.Go(func() { errs[i] = wr.prepareAt(ctx, m, body, ver) })
 	}
@@ -313,6 +367,8 @@ func (wr *Writer) prepare(ctx context.Context, ns *store.Namespace, w *Write, ba
 	return nil
 }
 
+// prepareAt sends a prepare request to m, and retries until m responds or ctx
+// ends. It returns nil if m accepts the write or is no longer a member.
 func (wr *Writer) prepareAt(ctx context.Context, m ring.Member, body []byte, ver version.Version) error {
 	for start := wr.local.Clock.Elapsed(); ; {
 		if _, alive := wr.local.View.Load().Find(m.Incarnation); !alive {
@@ -330,12 +386,14 @@ func (wr *Writer) prepareAt(ctx context.Context, m ring.Member, body []byte, ver
 			r := wire.NewReader(reply.Body)
 			if e := protocol.ReadError(&r); errors.Is(e, protocol.ErrConflict) {
 				return errStaleBase
-			} else if errors.Is(e, protocol.ErrClockSkew) && wr.local.ShouldRetryTimestamp(ver.Time, reply.Fields.Clock, start) {
-				break // it comes again
+			} else if errors.Is(e, protocol.ErrClockSkew) &&
+				wr.local.ShouldRetryTimestamp(ver.Time, reply.Fields.Clock, start) {
+				break // retry once the peer's clock has caught up
 			} else if e != nil {
 				return e
 			}
-			return fmt.Errorf("%w: %s does not confirm: %s", protocol.ErrUnavailable, m, protocol.ReplyText(reply.Code))
+			return fmt.Errorf("%w: replica %s rejected the conditional write: %s",
+				protocol.ErrUnavailable, m, protocol.ReplyText(reply.Code))
 		case peer.IsGone(err):
 			return nil
 		case wr.local.Ctx.Err() != nil:
@@ -343,13 +401,15 @@ func (wr *Writer) prepareAt(ctx context.Context, m ring.Member, body []byte, ver
 		case peer.IsPermanent(err):
 			return peer.PermanentError(m, err)
 		case ctx.Err() != nil:
-			return fmt.Errorf("%w: %s does not confirm: %w", protocol.ErrUnavailable, m, ctx.Err())
+			return fmt.Errorf("%w: replica %s did not acknowledge the conditional write: %w",
+				protocol.ErrUnavailable, m, ctx.Err())
 		}
 		task.Sleep(ctx, prepareRetryDelay)
 	}
 }
 
-// ServePrepare confirms a conditional write that another member decides.
+// ServePrepare handles OpPrepare. It records a conditional write as prepared if
+// the sender is the key's primary and this node holds no conflicting version.
 func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	p, err := protocol.ReadPrepare(req.Body)
 	if err != nil {
@@ -365,31 +425,37 @@ func (wr *Writer) ServePrepare(_ context.Context, from mux.Identity, req mux.Req
 		return wr.local.View.Load().ReplicaIndex(from.Incarnation, ring.ShardOf(ns.Keyspace, key)) == 0
 	}
 	if wr.shards.IsRejoining() || !senderIsPrimary() {
-		// It is not the first owner, or not for this node, which may have been
-		// stopped while others came to own the key.
+		// The sender is not the primary in this node's view, or the view may be
+		// stale because this process was paused.
 		return mux.Reply{Code: protocol.ReplyNotOwner}
 	}
 	if !wr.local.HLC.ObserveTimestamp(ver.Time) {
 		return peer.ErrorReply(wr.local.ClockSkewError(peer.MemberOf(from), ver.Time))
 	}
 	if !wr.prepared.put(preparedKey{ns, key}, preparedWrite{opID: op, version: ver}) {
-		return peer.ErrorReply(fmt.Errorf("%w: too many conditional writes at once", protocol.ErrUnavailable))
+		err := fmt.Errorf("%w: too many concurrent conditional writes", protocol.ErrUnavailable)
+		return peer.ErrorReply(err)
 	}
-	if !senderIsPrimary() { // this node may decide by now, and have seen nothing staged
+	// Check again. This node may have become the primary and started a
+	// conditional write before the prepared write was recorded.
+	if !senderIsPrimary() {
 		wr.prepared.remove(preparedKey{ns, key}, op)
 		return mux.Reply{Code: protocol.ReplyNotOwner}
 	}
-	// A floor says only that something at or below it was forgotten here; but
-	// this node takes no write below it.
+	// A GC watermark above the base is not a conflict, because it may stem from
+	// another key. However, the new version must be above the watermark, or the
+	// store would reject the commit.
 	held, minVersion := wr.store.CurrentVersion(ns, key), wr.store.MinVersion(ns, key).Order.Write
-	if held.HasEntry && held.Order.Compare(base) > 0 || minVersion.Compare(ver) >= 0 && wr.local.HLC.Accepts(minVersion.Time) {
+	hasNewer := held.HasEntry && held.Order.Compare(base) > 0
+	if hasNewer || minVersion.Compare(ver) >= 0 && wr.local.HLC.Accepts(minVersion.Time) {
 		wr.prepared.remove(preparedKey{ns, key}, op)
 		return peer.ErrorReply(protocol.ErrConflict)
 	}
 	return mux.Reply{}
 }
 
-// Backoff waits before a conditional write that met another one is tried again. round counts from 0.
+// Backoff sleeps before a conditional write is retried after a conflict. The
+// jittered delay grows exponentially with round, which starts at 0.
 func Backoff(ctx context.Context, round int) {
 	task.Sleep(ctx, task.Jitter(min(time.Millisecond<<min(round, 6), 50*time.Millisecond)))
 }

@@ -52,8 +52,8 @@ func TestOneOfManyIfAbsentWins(t *testing.T) {
 	})
 }
 
-// A Set and a Set with IfAbsent at once: whichever comes first, the value of the Set
-// is there afterwards.
+// When a Set races with an IfAbsent Set, the value of the unconditional Set
+// wins in either order.
 func TestIfAbsentConcurrentWithSet(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -159,8 +159,7 @@ func TestUpdateKeepsTheExpiry(t *testing.T) {
 	})
 }
 
-// A reply that got lost never makes an Update count twice, and its outcome is
-// found out.
+// An Update whose reply is lost succeeds and is applied exactly once.
 func TestUpdateWithLostReply(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -184,8 +183,9 @@ func TestUpdateWithLostReply(t *testing.T) {
 	})
 }
 
-// A counter that all nodes add to while one is killed and others join: what was
-// acknowledged is in it, and what failed as unavailable may be.
+// All nodes increment counters while one node is killed and others join. Each
+// counter must include every acknowledged increment, and may include increments
+// that returned an error.
 func TestUpdatesDuringKillAndJoin(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -239,7 +239,7 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 			require.True(t, ok)
 			a, u := acked[k].Load(), unknown[k].Load()
 			require.GreaterOrEqual(t, int64(e.Value), a, "acknowledged updates are lost")
-			require.LessOrEqual(t, int64(e.Value), a+u, "updates count twice")
+			require.LessOrEqual(t, int64(e.Value), a+u, "updates were applied twice")
 			sumAcked, sumUnknown = sumAcked+a, sumUnknown+u
 		}
 		t.Log(sumAcked, "acknowledged,", sumUnknown, "unknown")
@@ -248,8 +248,8 @@ func TestUpdatesDuringKillAndJoin(t *testing.T) {
 	})
 }
 
-// An owner that may be living and does not confirm makes a conditional write
-// fail, and nothing of it stays.
+// A conditional write fails without any effect if a replica that may be alive
+// does not respond to the prepare request.
 func TestConditionalWriteWithUnresponsiveReplica(t *testing.T) {
 	for name, from := range map[string]int{"primary": 0, "other": 2} {
 		t.Run(name, func(t *testing.T) {
@@ -278,8 +278,8 @@ func TestConditionalWriteWithUnresponsiveReplica(t *testing.T) {
 	}
 }
 
-// What a replica alone holds, a copy that got lost on its way to the primary
-// say, does not keep conditional writes from coming to an end.
+// An Update completes even if a replica holds an entry that the primary never
+// received.
 func TestUpdateWhenReplicaIsAhead(t *testing.T) {
 	for _, write := range []bool{false, true} {
 		for from := range 3 {
@@ -306,8 +306,8 @@ func TestUpdateWhenReplicaIsAhead(t *testing.T) {
 	}
 }
 
-// The floor of a shard goes up when a write to any of its keys is forgotten. That
-// changes nothing of the other keys.
+// Discarding a write raises the GC watermark of its whole shard. That must not
+// affect conditional writes of the shard's other keys.
 func TestConditionalWritesAroundGCWatermark(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

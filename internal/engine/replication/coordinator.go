@@ -1,12 +1,18 @@
-// Package replication implements the writes of Available caches.
+// Package replication implements the writes of Available caches. The root
+// package calls it for Set, Update, Delete and Clear, and to serve the
+// corresponding peer requests.
 //
 // A write passes through three roles, which may be on the same node:
 //
-//   - The coordinator is the caller's node. It picks the primary, sends the write,
-//     retries and fails over (coordinator.go, send.go, abort.go).
-//   - The primary assigns a version, stores the write and waits for the replicas
-//     (primary.go, conditional.go, deliver.go).
+//   - The coordinator is the caller's node. It picks the primary, sends the
+//     write, retries and fails over (coordinator.go, send.go, abort.go).
+//   - The primary assigns a version, stores the write and waits for the
+//     replicas (primary.go, conditional.go, replicator.go).
 //   - A replica stores the write unless it holds a later version (replica.go).
+//
+// A write succeeds only after all live replicas have acknowledged it. All
+// attempts of a write share an operation ID, which makes retries idempotent
+// (operation.go, recovery.go).
 //
 // A Delete is a write of a tombstone. A Clear sets a watermark in each shard
 // (clear.go). Loaded values are replicated in the background (fills.go).
@@ -36,39 +42,56 @@ import (
 )
 
 const (
-	viewRetryDelay = 20 * time.Millisecond // until views that differ are looked at again
-	// maxReplyTime is what a reply may take on its way.
+	// viewRetryDelay is the delay before a write is retried because the
+	// coordinator and the owner have different views.
+	viewRetryDelay = 20 * time.Millisecond
+	// maxReplyMargin is the most time that a primary reserves before the
+	// caller's deadline for its reply to reach the coordinator.
 	maxReplyMargin = 100 * time.Millisecond
-	// writeSign is after how long an owner that waits for others tells the sender of a
-	// write that it is at it.
+	// progressDelay is how long a primary works on a write before it sends a
+	// progress reply to the coordinator.
 	progressDelay = 100 * time.Millisecond
-	// settleAtOnce is how many keys of one request are settled at a time.
+	// maxConcurrentRepairs limits the concurrent read repairs for the keys of
+	// one request.
 	maxConcurrentRepairs = 64
 )
 
-// A Writer brings writes to the owners of their keys, and stamps, decides and confirms
-// those that come to this node as an owner.
+// A Writer coordinates the writes of this node, and serves the writes of its
+// peers as a primary or replica. It is safe for concurrent use.
 type Writer struct {
 	local      *local.Member
 	store      *store.Store
 	peers      *peer.Pool
 	shards     *repair.Shards
 	replicator *Replicator
-	checkSize  func(value []byte) error // whether all members keep a value
+	// checkSize returns an error if a value exceeds the size limit of any
+	// member.
+	checkSize func(value []byte) error
 
 	operations *operationLog
-	forwarded  *operationLog // writes that were sent to this node and are not kept: told on once
+	// forwarded records the writes that this node received only as a previous
+	// owner, so that it forwards each of them at most once.
+	forwarded  *operationLog
 	prepared   *preparedTable
 	extensions deadlineExtensions
 	abandoned  fence.Table
 
-	// Confirmed is told of each write of this process that all owners have confirmed, if it is not nil, and how long
-	// the value lives at least. 0: until it is written again.
+	// OnAcknowledged, if non-nil, is called for each write of this node that
+	// all owners have acknowledged. lifetime is the minimum time until the
+	// value expires, or 0 if it never expires.
 	OnAcknowledged func(cache, key string, v version.Version, lifetime time.Duration)
 }
 
-// NewWriter returns a writer.
-func NewWriter(member *local.Member, st *store.Store, peers *peer.Pool, shards *repair.Shards, replicator *Replicator, checkSize func(value []byte) error) *Writer {
+// NewWriter returns a Writer for the local member. checkSize must return an
+// error for a value that is too large to be stored on all members.
+func NewWriter(
+	member *local.Member,
+	st *store.Store,
+	peers *peer.Pool,
+	shards *repair.Shards,
+	replicator *Replicator,
+	checkSize func(value []byte) error,
+) *Writer {
 	now := member.Clock.Elapsed
 	return &Writer{
 		local: member, store: st, peers: peers, shards: shards, replicator: replicator, checkSize: checkSize,
@@ -76,48 +99,65 @@ func NewWriter(member *local.Member, st *store.Store, peers *peer.Pool, shards *
 	}
 }
 
-// A Write is one key's Set or Delete on its way to an owner.
+// A Write is a Set or Delete of one key, together with its retry state and
+// result.
 type Write struct {
 	protocol.Write
-	Borrowed bool // Value may change when the write has ended; any other never does
+	// Borrowed is true if the caller may modify Value after the write has
+	// finished. Otherwise Value is immutable.
+	Borrowed bool
 
-	deadline   uint64      // the clock until which an owner may stamp it for another node; 0: it is this node's
-	senderGone func() bool // tells whether that node waits no more
-	op         *operation  // while it is stamped here
+	// deadline is the hybrid logical clock time after which the primary must
+	// not execute the write. It is 0 if this node is the coordinator.
+	deadline uint64
+	// senderGone reports whether the coordinator has stopped waiting.
+	senderGone func() bool
+	// op is the write's record in the operation log while this node executes
+	// it.
+	op *operation
 
-	version      version.Version // the outcome, like err
-	Err          error
-	needsBackoff bool             // it is asked for again after a pause: its owner has another view than this node
-	lateCount    int              // how often in a row an owner got it too late
-	failedOwners map[uint64]error // owners that cannot be asked for this write, by incarnation
+	version version.Version // version assigned by the primary
+	Err     error
+	// needsBackoff is true if the next attempt must be delayed, usually because
+	// the owner has a different view.
+	needsBackoff bool
+	// lateCount is the number of consecutive attempts that arrived after their
+	// deadline.
+	lateCount int
+	// failedOwners maps the incarnation of each owner that must be skipped to
+	// its error.
+	failedOwners map[uint64]error
 	single       [1]*Write
 }
 
-// NewWrite returns a Write for a request, with a new operation ID.
+// NewWrite returns a Write for req with a new operation ID.
 func NewWrite(req protocol.Write) *Write {
 	req.OpID = newOperationID()
 	return &Write{Write: req}
 }
 
-// Only returns a list of this write alone, which takes no memory of its own.
+// AsBatch returns a slice that contains only w. It does not allocate.
 func (w *Write) AsBatch() []*Write {
 	w.single[0] = w
 	return w.single[:]
 }
 
-// End sets the outcome of a write that no Writer brings to its owner.
+// SetResult sets the result of a write that was executed without a Writer.
 func (w *Write) SetResult(v version.Version, err error) { w.version, w.Err = v, err }
 
-// Stamp returns the version that the write was given. It is zero while it has none.
+// Version returns the version assigned to the write, or the zero version if it
+// has none yet.
 func (w *Write) Version() version.Version { return w.version }
 
-var errUnresponsive = errors.New("silent")
+var errUnresponsive = errors.New("unresponsive")
 
-// newOperationID returns a random id for all attempts of one write.
+// newOperationID returns a random, nonzero idempotency key, which all attempts
+// of one write share.
 func newOperationID() uint64 { return rand.Uint64() | 1 }
 
-// Write brings writes to the first owners of their keys that can be reached,
-// and sets their outcomes. It returns when all have one.
+// Write sends each write to the first reachable owner of its key, retrying and
+// failing over as needed. It returns after it has set the result of every
+// write.
 func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	if wr.local.Ctx.Err() != nil {
 		fail(writes, protocol.ErrClosed)
@@ -137,7 +177,9 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 		return
 	}
 	limit := operationTTL + peer.MaxTransferTime(sizeOf(writes))
-	ownersLost := time.Duration(-1) // since when no owner has taken some of them
+	// ownersLost is the time since which some writes have had no usable owner,
+	// or -1 if all have one.
+	ownersLost := time.Duration(-1)
 	for pending := writes; ; {
 		v := wr.local.View.Load()
 		groups, early, lost := wr.groupByOwner(ns, v, pending)
@@ -147,8 +189,11 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 		} else if ownersLost < 0 {
 			ownersLost = wr.local.Clock.Elapsed()
 		}
-		if len(lost) > 0 && len(v.Target.Members) > 0 && wr.local.Clock.Elapsed()-ownersLost <= wr.local.Timeouts.Failover && wr.local.Ctx.Err() == nil {
-			// Others will own the keys once it is known that the owners are dead.
+		if len(lost) > 0 && len(v.Target.Members) > 0 &&
+			wr.local.Clock.Elapsed()-ownersLost <= wr.local.Timeouts.Failover &&
+			wr.local.Ctx.Err() == nil {
+			// Wait for a new view. The keys get new owners once the current
+			// owners are declared dead.
 			wr.local.AwaitViewChange(ctx, v)
 			pending = append(pending, wr.resetFailures(lost)...)
 		}
@@ -163,7 +208,7 @@ func (wr *Writer) Write(ctx context.Context, ns *store.Namespace, writes []*Writ
 			return
 		}
 		if wr.local.Clock.Elapsed()-start.Coarse > limit {
-			fail(pending, fmt.Errorf("%w: the members do not agree on who owns the key", protocol.ErrUnavailable))
+			fail(pending, fmt.Errorf("%w: members disagree on the key's owner", protocol.ErrUnavailable))
 			return
 		}
 	}
@@ -175,8 +220,9 @@ func fail(writes []*Write, err error) {
 	}
 }
 
-// failClosed makes [ErrClosed] of what became of writes because this node was
-// closed under them: all its connections are.
+// failClosed replaces ErrUnavailable with ErrClosed in the results of writes if
+// this node has been closed. Closing the node breaks its connections, which
+// makes the owners look unavailable.
 func (wr *Writer) failClosed(writes []*Write) {
 	if wr.local.Ctx.Err() == nil {
 		return
@@ -188,11 +234,14 @@ func (wr *Writer) failClosed(writes []*Write) {
 	}
 }
 
-// owned are writes by the owner that is to stamp them.
+// writesByOwner groups writes by the owner that will execute them.
 type writesByOwner = cluster.Batches[ring.Member, *Write]
 
-// writeToEach is writeTo for several owners at once.
-func (wr *Writer) writeToEach(ctx context.Context, ns *store.Namespace, groups writesByOwner) (retry []*Write) {
+// writeToEach calls writeTo concurrently for each owner in groups, and returns
+// the writes that must be retried.
+func (wr *Writer) writeToEach(
+	ctx context.Context, ns *store.Namespace, groups writesByOwner,
+) (retry []*Write) {
 	if len(groups.All) == 1 {
 		return wr.writeTo(ctx, ns, groups.All[0].To, groups.All[0].Items)
 	}
@@ -205,11 +254,13 @@ func (wr *Writer) writeToEach(ctx context.Context, ns *store.Namespace, groups w
 	return slices.Concat(retries...)
 }
 
-// groupByOwner sorts writes by the owner that is to stamp them: the first that
-// has not failed them. A conditional write has only the first of all. Those that
-// all owners in the view have failed are lost, and say why; if that was only
-// because others own the key they are to be asked again.
-func (wr *Writer) groupByOwner(ns *store.Namespace, v *cluster.View, writes []*Write) (groups writesByOwner, retry, lost []*Write) {
+// groupByOwner groups writes by their first owner that has not failed yet. A
+// conditional write can go only to the primary. A write for which all owners
+// have failed is returned in lost with its error set, unless all of them
+// replied ErrNotOwner, in which case it is returned in retry.
+func (wr *Writer) groupByOwner(
+	ns *store.Namespace, v *cluster.View, writes []*Write,
+) (groups writesByOwner, retry, lost []*Write) {
 	var buf [4]ring.Member
 	for _, w := range writes {
 		owners := v.AppendMembers(buf[:0], v.Current, ring.ShardOf(ns.Keyspace, w.Key))
@@ -222,7 +273,7 @@ func (wr *Writer) groupByOwner(ns *store.Namespace, v *cluster.View, writes []*W
 			continue
 		}
 		if i < 0 {
-			w.Err = unavailableError("no owner of the key takes the write", owners, w.failedOwners)
+			w.Err = unavailableError("no owner of the key accepted the write", owners, w.failedOwners)
 			lost = append(lost, w)
 			continue
 		}
@@ -231,22 +282,27 @@ func (wr *Writer) groupByOwner(ns *store.Namespace, v *cluster.View, writes []*W
 	return groups, retry, lost
 }
 
-// forgetFailures lets all owners be asked again for writes that none took, but for the owners
-// that may have taken them without an answer: all owners may have died together, and others are about to
-// take over. Writes that none takes because this node's own clock is wrong stay lost.
+// resetFailures clears the errors of writes that no owner accepted, and returns
+// the writes to retry. All owners may have died at once, and new owners are
+// about to take over. Owners that timed out stay excluded, because they may
+// have applied the write. Writes that failed because the local clock is skewed
+// are not retried.
 func (wr *Writer) resetFailures(writes []*Write) []*Write {
 	if wr.local.Skew.Skewed() {
 		writes = slices.DeleteFunc(writes, func(w *Write) bool { return errors.Is(w.Err, protocol.ErrClockSkew) })
 	}
 	for _, w := range writes {
 		w.Err = nil
-		maps.DeleteFunc(w.failedOwners, func(_ uint64, cause error) bool { return !errors.Is(cause, errUnresponsive) })
+		maps.DeleteFunc(w.failedOwners, func(_ uint64, cause error) bool {
+			return !errors.Is(cause, errUnresponsive)
+		})
 	}
 	return writes
 }
 
-// onlyElsewhere reports whether all owners of a key said that others own it:
-// they see a later table, and so will this node. They are then asked anew.
+// resetIfAllRedirected reports whether all owners replied ErrNotOwner. In that
+// case they have a newer routing table that this node will soon receive, so the
+// failures are cleared and the write is retried after a delay.
 func (w *Write) resetIfAllRedirected(owners []ring.Member) bool {
 	for _, m := range owners {
 		if w.failedOwners[m.Incarnation] != protocol.ErrNotOwner {
@@ -258,9 +314,9 @@ func (w *Write) resetIfAllRedirected(owners []ring.Member) bool {
 	return w.needsBackoff
 }
 
-// firstToAsk returns the first owner that has not failed a write, and that
-// seems to be within reach if there is such a one: what is not sent to a silent
-// owner cannot be applied by it later.
+// pickOwner returns the index of the first owner that has not failed for w, or
+// -1 if there is none. It prefers healthy owners, because an unresponsive owner
+// could apply the request long after it was sent.
 func (wr *Writer) pickOwner(owners []ring.Member, w *Write) int {
 	first := -1
 	for i, m := range owners {
@@ -277,7 +333,8 @@ func (wr *Writer) pickOwner(owners []ring.Member, w *Write) int {
 	return first
 }
 
-// unavailable is an error that says what no owner did, and why each did not.
+// unavailableError returns an ErrUnavailable that contains msg and the failure
+// of each owner.
 func unavailableError(msg string, owners []ring.Member, failures map[uint64]error) error {
 	err := fmt.Errorf("%w: %s", protocol.ErrUnavailable, msg)
 	for _, m := range owners {
@@ -290,7 +347,7 @@ func unavailableError(msg string, owners []ring.Member, failures map[uint64]erro
 	return err
 }
 
-// avoid notes that an owner cannot be asked.
+// markFailed excludes owner m from further attempts of w.
 func (w *Write) markFailed(m ring.Member, cause error) {
 	if w.failedOwners == nil {
 		w.failedOwners = make(map[uint64]error)
@@ -298,9 +355,11 @@ func (w *Write) markFailed(m ring.Member, cause error) {
 	w.failedOwners[m.Incarnation] = cause
 }
 
-// writeTo lets one owner stamp writes, and returns those for which another is
-// to be asked.
-func (wr *Writer) writeTo(ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write) (retry []*Write) {
+// writeTo executes writes on owner, which may be this node. It returns the
+// writes that must be retried.
+func (wr *Writer) writeTo(
+	ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write,
+) (retry []*Write) {
 	if owner.Incarnation == wr.local.Incarnation {
 		wr.execute(ctx, ns, writes)
 		for _, w := range writes {
@@ -323,12 +382,15 @@ func (wr *Writer) writeTo(ctx context.Context, ns *store.Namespace, owner ring.M
 	return retry
 }
 
-// chunks cuts writes into requests of bounded size.
+// chunks splits writes into batches that each fit into one request.
 func chunks(writes []*Write) func(yield func([]*Write) bool) {
 	return func(yield func([]*Write) bool) {
 		for len(writes) > 0 {
 			size, i := 0, 0
-			for ; i < len(writes) && i < protocol.MaxBatchItems && (i == 0 || size+writes[i].size() <= protocol.MaxBatchBytes); i++ {
+			for ; i < len(writes) && i < protocol.MaxBatchItems; i++ {
+				if i > 0 && size+writes[i].size() > protocol.MaxBatchBytes {
+					break
+				}
 				size += writes[i].size()
 			}
 			if !yield(writes[:i]) {
@@ -339,10 +401,10 @@ func chunks(writes []*Write) func(yield func([]*Write) bool) {
 	}
 }
 
-// size is about how much of a body a write takes.
+// size returns the approximate encoded size of w in bytes.
 func (w *Write) size() int { return 64 + len(w.Key) + len(w.Value) }
 
-// sizeOf is about how much of a body several writes take.
+// sizeOf returns the approximate total encoded size of writes in bytes.
 func sizeOf(writes []*Write) (size int) {
 	for _, w := range writes {
 		size += w.size()
@@ -350,7 +412,8 @@ func sizeOf(writes []*Write) (size int) {
 	return size
 }
 
-// ServeWrite stamps writes for a peer.
+// ServeWrite handles OpWrite. It executes a coordinator's writes as their
+// primary and replies with the result of each write.
 func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
 	r, cache, until, count := protocol.ReadWrites(req.Body)
 	all, writes := make([]Write, count), make([]*Write, count)
@@ -366,9 +429,15 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 		return peer.ErrorReply(err)
 	}
 	ns.Count.ServerRequests.Add(1)
-	// 1. The sender gave up on this node and asked another owner; what that one wrote was
-	// overwritten since. 2. This node goes on, with the frame from before. It must not apply it
-	// then. A write that it applied earlier it knows by its id, and answers for.
+	// Reject requests that arrive after their deadline, to prevent this race:
+	//
+	//  1. The coordinator times out on this node and fails over to another
+	//     owner.
+	//  2. That owner applies the write, and a later write overwrites it.
+	//  3. This node receives the delayed request and brings the old value back.
+	//
+	// A write that this node has already executed is recognized by its
+	// operation ID and gets its original result.
 	known := slices.ContainsFunc(writes, func(w *Write) bool { return wr.operations.contains(w.OpID) })
 	if wr.local.HLC.Read() > until && !peer.IsFromCallsConn(ctx) && !known && len(writes) > 0 {
 		until = max(until, wr.requestExtension(ctx, writes[0].OpID, progress))
@@ -381,14 +450,23 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	for _, w := range writes {
 		switch tooLarge := wr.checkSize(w.Value); {
 		case tooLarge != nil:
-			w.Err = tooLarge // its sender knows other members
+			// The coordinator's view may lack the member with the lowest size
+			// limit.
+			w.Err = tooLarge
 		case late && !wr.operations.contains(w.OpID):
 			w.Err = protocol.ErrWriteExpired
 		case !v.Owns(wr.local.Incarnation, ring.ShardOf(ns.Keyspace, w.Key)):
 			w.Err = protocol.ErrNotOwner
 		case w.Cond && req.Fields.Digest != v.Digest && !wr.operations.contains(w.OpID):
-			// 1. This node was cut off or paused, and sees itself alone. 2. The others have
-			// another first owner by now. 3. A member still asks this one. Both would decide.
+			// A conditional write requires that the coordinator and the primary
+			// have the same view. This prevents two primaries from evaluating
+			// conditions:
+			//
+			//  1. This node is partitioned or paused, and believes that it is
+			//     alone.
+			//  2. The other members choose a new primary.
+			//  3. One of those members still sends a conditional write to this
+			//     node.
 			w.Err = protocol.ErrViewMismatch
 		default:
 			w.deadline, w.senderGone = until, senderGone
@@ -401,19 +479,21 @@ func (wr *Writer) ServeWrite(ctx context.Context, req mux.Request, progress func
 	return wr.writeReply(writes)
 }
 
-// late reports whether the node that sent a write may have asked another owner
-// to stamp it.
+// pastDeadline reports whether the write's deadline has passed, in which case
+// the coordinator may have failed over to another owner.
 func (w *Write) pastDeadline(now uint64) bool { return w.deadline != 0 && now > w.deadline }
 
-// abandoned reports whether the node that sent a write has stopped waiting for it,
-// and may have started a later write of the key without aborting this write.
+// abandoned reports whether the coordinator has stopped waiting for the write.
+// If so, the coordinator may have started a later write of the key without
+// aborting this one.
 func (w *Write) abandoned(now uint64) bool {
 	return w.pastDeadline(now) && w.senderGone() && w.op.waiters.Load() == 0
 }
 
-// stamping returns the context of writes, of some size, that are stamped for a peer: a broken
-// connection does not end them, for the peer asks again, and they end early
-// enough for the reply to be there before the peer's caller gives up.
+// executionContext returns the context in which to execute a peer's write
+// request of size bytes. A broken connection does not cancel the context,
+// because the coordinator will retry. The context expires early enough for the
+// reply to arrive before the caller's deadline.
 func (wr *Writer) executionContext(ctx context.Context, size int) (context.Context, context.CancelFunc) {
 	timeout := operationTTL + peer.MaxTransferTime(size)
 	if deadline, ok := ctx.Deadline(); ok {
@@ -427,10 +507,12 @@ func (wr *Writer) executionContext(ctx context.Context, size int) (context.Conte
 	}
 }
 
-// forSender returns an error as another member is told it. The time that ended here is not that of its caller, which still waits.
+// remoteError converts a local context error to ErrUnavailable before it is
+// sent to a peer. The peer's own context is still active, so a bare context
+// error would mislead its caller.
 func (wr *Writer) remoteError(err error) error {
 	if err == context.DeadlineExceeded || err == context.Canceled {
-		return fmt.Errorf("%w: %s was not done in time: %w", protocol.ErrUnavailable, wr.local.Name, err)
+		return fmt.Errorf("%w: request timed out on %s: %w", protocol.ErrUnavailable, wr.local.Name, err)
 	}
 	return err
 }
@@ -438,13 +520,17 @@ func (wr *Writer) remoteError(err error) error {
 func (wr *Writer) writeReply(writes []*Write) mux.Reply {
 	outcomes := make([]protocol.WriteOutcome, 0, 1)
 	for _, w := range writes {
-		outcomes = append(outcomes, protocol.WriteOutcome{Kind: protocol.OutcomeOf(w.Err), Version: w.version, Err: wr.remoteError(w.Err)})
+		outcomes = append(outcomes, protocol.WriteOutcome{
+			Kind:    protocol.OutcomeOf(w.Err),
+			Version: w.version,
+			Err:     wr.remoteError(w.Err),
+		})
 	}
 	return mux.Reply{Body: protocol.EncodeOutcomes(outcomes)}
 }
 
-// tellSoon tells the sender of a write that the owner is working on it, unless
-// stop is called first.
+// scheduleProgress sends a progress reply to the coordinator after
+// progressDelay, unless stop is called first.
 func scheduleProgress(progress func(mux.Reply) bool) (stop func() bool) {
 	return time.AfterFunc(progressDelay, func() { progress(mux.Reply{Code: protocol.ProgressLoading}) }).Stop
 }

@@ -10,23 +10,32 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// A write may be stamped until a time that its sender names, so that another owner
-// can be asked after that. What is large may take longer to arrive. Its sender
-// waits, as bytes flow; but these may have lain in a buffer since it gave up. So the
-// owner asks, and the sender that still waits names another time.
+// The coordinator gives each write a deadline, after which the primary must not
+// execute it and the coordinator can safely fail over. A large write can take
+// longer than that to arrive. The coordinator keeps waiting while bytes are
+// flowing, but the primary cannot tell whether the bytes merely sat in a buffer
+// after the coordinator gave up. The primary therefore requests an extension,
+// which the coordinator grants if it is still waiting.
 
-// renewals are the large writes that came late to this node, which asked their senders.
+// deadlineExtensions tracks the late writes for which this node is waiting for
+// a new deadline from the coordinator.
 type deadlineExtensions struct {
-	mu   sync.Mutex
-	byOp map[uint64]chan uint64 // guarded by mu; by the id of a request's first write; each gets one time
+	mu sync.Mutex
+	// byOp is keyed by the operation ID of a request's first write. Each
+	// channel receives at most one deadline. It is guarded by mu.
+	byOp map[uint64]chan uint64
 }
 
-// askRenewal asks the sender of a large write that came late until when it may be
-// stamped, and returns that, or 0.
+// requestExtension asks the coordinator of a large, late write for a new
+// deadline. It returns the deadline, or 0 if none is granted. Executing the
+// write without an extension would allow this race:
 //
-//  1. A large write is on its way, and its sender gives it up, since nothing moves any more. 2. Another owner
-//     takes it, and a later one. 3. The rest arrives.
-func (wr *Writer) requestExtension(ctx context.Context, op uint64, progress func(mux.Reply) bool) (until uint64) {
+//  1. A large write stalls in transit, and its coordinator fails over.
+//  2. Another owner applies the write, and then a newer write of the same key.
+//  3. The rest of the original request arrives and overwrites the newer write.
+func (wr *Writer) requestExtension(
+	ctx context.Context, op uint64, progress func(mux.Reply) bool,
+) (until uint64) {
 	response := make(chan uint64, 1)
 	r := &wr.extensions
 	r.mu.Lock()
@@ -57,12 +66,15 @@ func (wr *Writer) requestExtension(ctx context.Context, op uint64, progress func
 	return until
 }
 
-// renew tells an owner until when it may stamp a write.
+// extendDeadline sends owner a new deadline for the request whose first
+// operation is op.
 func (wr *Writer) extendDeadline(ctx context.Context, owner ring.Member, op, until uint64) {
-	wr.peers.Call(ctx, owner, mux.Request{Op: protocol.OpExtendDeadline, Body: protocol.EncodeExtendDeadline(op, until)}, nil)
+	req := mux.Request{Op: protocol.OpExtendDeadline, Body: protocol.EncodeExtendDeadline(op, until)}
+	wr.peers.Call(ctx, owner, req, nil)
 }
 
-// ServeRenew takes the answer of a write's sender.
+// ServeExtendDeadline handles OpExtendDeadline. It passes the new deadline to
+// the write that is waiting in requestExtension.
 func (wr *Writer) ServeExtendDeadline(req mux.Request) mux.Reply {
 	op, until, err := protocol.ReadExtendDeadline(req.Body)
 	if err != nil {

@@ -12,21 +12,25 @@ import (
 )
 
 const (
-	FillDelay       = 20 * time.Millisecond // loads are sent to the replicas together, after that
+	// FillDelay is how long loaded values are queued, so that they can be sent
+	// to the replicas in batches.
+	FillDelay       = 20 * time.Millisecond
 	maxPendingFills = 4096
 )
 
-// fills gathers what was loaded and sends it to the other owners a moment later, many entries
-// together. No caller waits for that, and nothing is sent twice: a copy that gets lost is found
-// missing when the owners compare.
+// A fillQueue batches loaded values and sends them to the other owners in the
+// background. Failed requests are not retried, because anti-entropy repairs the
+// missing entries.
 type fillQueue struct {
 	r *Replicator
 
 	mu             sync.Mutex
 	pending        []Item // guarded by mu
-	flushScheduled bool   // guarded by mu: a flush is due
+	flushScheduled bool   // guarded by mu
 }
 
+// add queues an item and schedules a flush. It drops the item if the queue is
+// full.
 func (f *fillQueue) add(it Item) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -40,7 +44,9 @@ func (f *fillQueue) add(it Item) {
 }
 
 func (f *fillQueue) flush(ctx context.Context) {
-	if ring.State(f.r.local.State.Load()) != ring.Leaving { // else others own it at once
+	// A leaving node flushes immediately, because other members are about to
+	// take over its shards.
+	if ring.State(f.r.local.State.Load()) != ring.Leaving {
 		task.Sleep(ctx, FillDelay)
 	}
 	for _, send := range f.take() {
@@ -48,7 +54,8 @@ func (f *fillQueue) flush(ctx context.Context) {
 	}
 }
 
-// drain sends what is waiting, and returns when it has arrived or ctx ended: a load may end while its owner leaves.
+// drain sends all queued items, and waits until they have been sent or ctx
+// ends. It is needed because a load can finish while the node is leaving.
 func (f *fillQueue) drain(ctx context.Context) error {
 	var wg sync.WaitGroup
 	for _, send := range f.take() {
@@ -58,8 +65,9 @@ func (f *fillQueue) drain(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// bring brings items to the other owners, and returns when those that are within reach have them or
-// ctx ended.
+// sendNow sends items to the other owners without queueing them. It waits for
+// the healthy owners until ctx ends, and sends to the remaining owners in the
+// background.
 func (f *fillQueue) sendNow(ctx context.Context, items []Item) {
 	var wg sync.WaitGroup
 	for _, d := range f.r.deliveriesFor(items, nil) {
@@ -72,8 +80,8 @@ func (f *fillQueue) sendNow(ctx context.Context, items []Item) {
 	wg.Wait()
 }
 
-// take returns what is waiting as functions that each bring some of it to an
-// owner.
+// take empties the queue. It returns one function for each request that is
+// needed to send the queued items.
 func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 	f.mu.Lock()
 	items := f.pending
@@ -93,8 +101,8 @@ func (f *fillQueue) take() (sends []func(ctx context.Context)) {
 	return sends
 }
 
-// send brings fills to one owner, those that it does not take at first once
-// more.
+// send sends loaded values to one owner. Values that the owner's GC watermark
+// rejects are raised above the watermark and sent a second time.
 func (f *fillQueue) send(ctx context.Context, items []Item, d *delivery) {
 	retry := f.raiseAboveWatermark(items, d, f.deliver(ctx, d))
 	if len(retry) == 0 {
@@ -107,31 +115,34 @@ func (f *fillQueue) send(ctx context.Context, items []Item, d *delivery) {
 	f.deliver(ctx, f.r.newDelivery(f.r.local.View.Load(), d.to, retry, all))
 }
 
-// deliver brings fills to one owner, and returns those that it did not take.
+// deliver makes one attempt to send d, and returns the items that the owner
+// rejected. It returns nil if the request fails.
 func (f *fillQueue) deliver(ctx context.Context, d *delivery) []Rejection {
 	reply, err := f.r.sendOnce(ctx, d)
 	if err != nil || reply.Code != protocol.ReplyOK {
 		return nil
 	}
-	refused, err := f.r.decodeApplyReply(ctx, reply.Body, d)
+	rejected, err := f.r.decodeApplyReply(ctx, reply.Body, d)
 	if err != nil {
 		return nil
 	}
-	return refused
+	return rejected
 }
 
-// restamp lifts fills that an owner did not take above its floor, and returns them. The floor
-// stands for writes to other keys that were forgotten there: a key that is still held here as it
-// was loaded was not written since.
-func (f *fillQueue) raiseAboveWatermark(items []Item, d *delivery, refused []Rejection) (retry []Item) {
-	for _, r := range refused {
+// raiseAboveWatermark raises the order of rejected loaded values above the
+// owner's GC watermark, and returns the items to resend. This is safe if the
+// local entry is unchanged since the load, because then the key has not been
+// written and the watermark stems from other keys.
+func (f *fillQueue) raiseAboveWatermark(items []Item, d *delivery, rejected []Rejection) (retry []Item) {
+	for _, r := range rejected {
 		it := items[d.indexes[r.item]]
 		before := it.Entry.Order
 		if r.clockErr != nil || it.Entry.Order.Load.Compare(r.By.Write) <= 0 {
 			continue
 		}
 		it.Entry.Order.Write = r.By.Write
-		if _, applied, err := f.r.store.CompareAndApply(it.Namespace, it.Key, it.Entry, store.FromRequest, &before); applied && err == nil {
+		_, applied, err := f.r.store.CompareAndApply(it.Namespace, it.Key, it.Entry, store.FromRequest, &before)
+		if applied && err == nil {
 			retry = append(retry, it)
 		}
 	}

@@ -13,50 +13,71 @@ import (
 )
 
 const (
-	operationTTL = 30 * time.Second // longer than any attempt of an operation can take
+	// operationTTL is how long an operation is remembered. It exceeds the
+	// duration of any attempt.
+	operationTTL  = 30 * time.Second
 	maxOperations = 1 << 17
 )
 
-// operations remembers the writes that this node stamped or got from their stamper, by the id
-// that all attempts of one write share. When the reply to an attempt was lost, the next attempt
-// is answered with what became of the first, and not applied again.
+// An operationLog makes retries idempotent. It records, by operation ID, the
+// recent writes that this node executed as a primary or received as a replica.
+// A retry after a lost reply gets the result of the first attempt instead of
+// being applied again.
 type operationLog struct {
 	now func() time.Duration
 
-	mu      sync.Mutex
-	byID    map[uint64]*operation // guarded by mu
-	completed map[uint64]completedOperation    // guarded by mu; none of them is in byID
-	queue   []operationStart               // guarded by mu; the oldest first
+	mu        sync.Mutex
+	byID      map[uint64]*operation         // guarded by mu
+	completed map[uint64]completedOperation // guarded by mu; disjoint from byID
+	queue     []operationStart              // guarded by mu; oldest first
 }
 
-// A begun names an operation and says when it began here.
+// An operationStart records when an operation was added to the log.
 type operationStart struct {
 	id uint64
 	at time.Duration
 }
 
-// A settled operation has ended well, and nothing has asked about it since: so it is with nearly all. It has no pointer,
-// or the program's collector would follow maxOperations of them in each cycle.
+// A completedOperation is the compact form of an operation that succeeded and
+// has not been looked up since, which is the common case. It contains no
+// pointers, so that the garbage collector need not scan up to maxOperations
+// records in each cycle.
 type completedOperation struct {
-	version version.Version
-	replicated  bool
+	version    version.Version
+	replicated bool
 }
 
+// An operation is the state of one write in an operationLog.
 type operation struct {
-	replicated  bool            // it came from its stamper
-	replicatedVersion    version.Version // guarded by operations.mu; of what came from another stamper while it was stamped here
-	waiters atomic.Int64    // attempts that wait for the outcome of the first
-	done    chan struct{}   // guarded by operations.mu until closed, with the outcome; nil: none waits
-	ended   bool            // guarded by operations.mu: the outcome is known
-	version version.Version // constant when ended, like err
+	// replicated is true if this node received the write from a primary instead
+	// of executing it.
+	replicated bool
+	// replicatedVersion is the version with which another primary replicated
+	// the write while this node was also executing it. It is guarded by
+	// operationLog.mu.
+	replicatedVersion version.Version
+	// waiters is the number of retries that are waiting for the result.
+	waiters atomic.Int64
+	// done is closed when the result is set. The first waiter creates it while
+	// holding operationLog.mu.
+	done chan struct{}
+	// ended is true once the result is set. It is guarded by operationLog.mu.
+	ended bool
+	// version and err are the result. They are immutable once ended is true.
+	version version.Version
 	err     error
 }
 
 func newOperationLog(now func() time.Duration) *operationLog {
-	return &operationLog{now: now, byID: make(map[uint64]*operation), completed: make(map[uint64]completedOperation)}
+	return &operationLog{
+		now:       now,
+		byID:      make(map[uint64]*operation),
+		completed: make(map[uint64]completedOperation),
+	}
 }
 
-// findLocked returns an operation that has begun here, or nil.
+// findLocked returns the operation with the given ID, or nil if it is unknown.
+// It converts a completedOperation back to a full operation.
 func (o *operationLog) findLocked(id uint64) *operation {
 	if s, ok := o.completed[id]; ok {
 		delete(o.completed, id)
@@ -65,13 +86,14 @@ func (o *operationLog) findLocked(id uint64) *operation {
 	return o.byID[id]
 }
 
+// completeLocked replaces the operation with its compact form.
 func (o *operationLog) completeLocked(id uint64, s completedOperation) {
 	delete(o.byID, id)
 	o.completed[id] = s
 }
 
-// begin returns an operation that is new here, which the caller then ends, or
-// nil.
+// begin adds a new operation, for which the caller must later call end. It
+// returns nil if the ID is already in the log.
 func (o *operationLog) begin(id uint64) *operation {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -84,14 +106,15 @@ func (o *operationLog) begin(id uint64) *operation {
 	return op
 }
 
-// knows reports whether an operation has begun here.
+// contains reports whether the operation ID is in the log.
 func (o *operationLog) contains(id uint64) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	return o.findLocked(id) != nil
 }
 
-// queueLocked notes when a new operation began, and forgets those that are too old or too many.
+// enqueueLocked records the start time of a new operation. It evicts the oldest
+// operations if they have exceeded operationTTL or the log is full.
 func (o *operationLog) enqueueLocked(id uint64) {
 	now := o.now()
 	o.queue = append(o.queue, operationStart{id, now})
@@ -99,7 +122,9 @@ func (o *operationLog) enqueueLocked(id uint64) {
 		oldest := o.queue[0]
 		o.queue = o.queue[1:]
 		if old := o.byID[oldest.id]; old != nil && !old.ended && len(o.queue) < maxOperations {
-			o.queue = append(o.queue, operationStart{oldest.id, now}) // it is large, or waits for a silent owner
+			// Keep an operation that is still running, such as a large write or
+			// a write that is waiting for an unresponsive replica.
+			o.queue = append(o.queue, operationStart{oldest.id, now})
 			continue
 		}
 		delete(o.byID, oldest.id)
@@ -107,8 +132,9 @@ func (o *operationLog) enqueueLocked(id uint64) {
 	}
 }
 
-// end notes the outcome of a write that begin returned. One that was not stamped
-// here is forgotten: another attempt may be.
+// end records the result of w for an operation returned by begin. If the write
+// was rejected before it got a version, the operation is removed so that a
+// retry can execute it.
 func (o *operationLog) end(op *operation, w *Write) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -129,7 +155,8 @@ func (o *operationLog) end(op *operation, w *Write) {
 		o.completeLocked(w.OpID, replicatedOperation(op.replicatedVersion))
 		return
 	}
-	for i := len(o.queue) - 1; i >= 0; i-- { // it is one of the last
+	// Search backwards, because the operation is recent.
+	for i := len(o.queue) - 1; i >= 0; i-- {
 		if o.queue[i].id == w.OpID {
 			o.queue = slices.Delete(o.queue, i, i+1)
 			delete(o.byID, w.OpID)
@@ -138,11 +165,15 @@ func (o *operationLog) end(op *operation, w *Write) {
 	}
 }
 
-// copyOf is an operation that came from its stamper.
-func replicatedOperation(v version.Version) completedOperation { return completedOperation{version: v, replicated: true} }
+// replicatedOperation returns the record of a write that was received from its
+// primary with version v.
+func replicatedOperation(v version.Version) completedOperation {
+	return completedOperation{version: v, replicated: true}
+}
 
-// applied notes that a write came from its stamper, and reports whether it is
-// new here.
+// recordReplicated records that a write was received from its primary with
+// version v. It reports whether the operation or the version is new to this
+// node.
 func (o *operationLog) recordReplicated(id uint64, v version.Version) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -152,10 +183,13 @@ func (o *operationLog) recordReplicated(id uint64, v version.Version) bool {
 		o.completeLocked(id, replicatedOperation(v))
 		o.enqueueLocked(id)
 		return true
-	case op.replicated && op.version.Compare(v) < 0: // its stamper moved past something
+	case op.replicated && op.version.Compare(v) < 0:
+		// The primary has reassigned the write a higher version.
 		o.completeLocked(id, replicatedOperation(v))
 		return true
-	case !op.replicated && op.replicatedVersion.Compare(v) < 0: // this node may not stamp it after all
+	case !op.replicated && op.replicatedVersion.Compare(v) < 0:
+		// This node is also executing the write. Keep the replicated version in
+		// case the local attempt is rejected.
 		op.replicatedVersion = v
 		return true
 	default:
@@ -163,8 +197,10 @@ func (o *operationLog) recordReplicated(id uint64, v version.Version) bool {
 	}
 }
 
-// waitFor counts one more attempt that waits for the outcome of an operation. It returns a
-// channel that is closed when the outcome is known; nil: it is known already.
+// waitFor registers a waiter for an operation, and returns the operation and a
+// channel that is closed when it ends. The channel is nil if the operation has
+// already ended, and both results are nil if the ID is unknown. The caller must
+// decrement the operation's waiters when it is done.
 func (o *operationLog) waitFor(id uint64) (*operation, <-chan struct{}) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -182,12 +218,13 @@ func (o *operationLog) waitFor(id uint64) (*operation, <-chan struct{}) {
 	return op, op.done
 }
 
-// await sets the outcome of a write when an earlier attempt of it is known here. copied says that
-// this node has the write from a stamper that may have told no other member.
+// await waits for the earlier attempt of w and copies its result to w. It
+// reports whether this node received that attempt as a replica, in which case
+// the other replicas may not have received it.
 func (o *operationLog) await(ctx context.Context, w *Write) (replicated bool) {
 	op, done := o.waitFor(w.OpID)
 	if op == nil {
-		w.Err = fmt.Errorf("%w: the outcome of the write is forgotten", protocol.ErrUnavailable)
+		w.Err = fmt.Errorf("%w: result of the write's earlier attempt is unknown", protocol.ErrUnavailable)
 		return false
 	}
 	defer op.waiters.Add(-1)

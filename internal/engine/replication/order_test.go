@@ -17,7 +17,7 @@ import (
 )
 
 // A slowClient is a client whose requests can be delayed, and whose connections
-// can break while the bytes that it has sent still arrive.
+// can be closed while the bytes already sent are still in flight.
 type slowClient struct {
 	cluster *peercachetest.Cluster
 	cache   *peercache.Cache[string]
@@ -48,7 +48,7 @@ func startSlowClient(t *testing.T, consistency peercache.Consistency) (*slowClie
 	})
 	s.cache = clustertest.NewCache(t, node, opts)
 	require.NoError(t, node.WaitReady(t.Context()))
-	for i := range 30 { // opens all connections
+	for i := range 30 { // Write small and large values, to open all connections.
 		require.NoError(t, s.cache.Set(t.Context(), fmt.Sprint(i), strings.Repeat("x", i%2*300<<10)))
 	}
 	return s, members
@@ -60,9 +60,11 @@ func (s *slowClient) delay(d time.Duration) {
 	}
 }
 
-// reconnect closes the connections, and makes new connections fast.
+// reconnect closes the client's connections and removes the delay for new
+// connections.
 func (s *slowClient) reconnect() {
-	defer s.delay(0) // last, so that the members see the close as late as the data
+	// Remove the delay last, so that the close is delayed as long as the data.
+	defer s.delay(0)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, conn := range s.conns {
@@ -70,7 +72,7 @@ func (s *slowClient) reconnect() {
 	}
 }
 
-// The ways in which a caller can stop waiting after 10 ms.
+// abandonments lists the ways in which a caller can stop waiting after 10 ms.
 var abandonments = map[string]func(context.Context) (context.Context, context.CancelFunc){
 	"cancelled": func(ctx context.Context) (context.Context, context.CancelFunc) {
 		ctx, cancel := context.WithCancel(ctx)
@@ -94,7 +96,7 @@ func TestAbandonedWriteDoesNotOvertake(t *testing.T) {
 	}
 	cases := map[string]struct {
 		first, second call
-		want          string // empty: absent
+		want          string // empty if the key must be absent
 	}{
 		"Set, Delete":       {set("first"), remove, ""},
 		"large Set, Delete": {set(strings.Repeat("x", 100<<10)), remove, ""},
@@ -129,7 +131,8 @@ func TestAbandonedWriteDoesNotOvertake(t *testing.T) {
 	}
 }
 
-// requireWritesSurvive writes keys, and checks them after delayed requests have arrived.
+// requireWritesSurvive writes 100 keys and checks that they still exist after
+// all delayed requests have arrived.
 func requireWritesSurvive(t *testing.T, cache *peercache.Cache[string]) {
 	t.Helper()
 	for i := range 100 {
@@ -164,7 +167,8 @@ func TestAbandonedClearSparesWritesOfOtherProcesses(t *testing.T) {
 				ctx, cancel := abandon(t.Context())
 				defer cancel()
 				require.Error(t, client.cache.Clear(ctx))
-				if how == "cancelled" { // the abort needs a faster way than the Clear
+				// The abort needs a new connection to overtake the Clear.
+				if how == "cancelled" {
 					client.reconnect()
 				}
 				require.NoError(t, members[1].Clear(t.Context()))
@@ -174,8 +178,8 @@ func TestAbandonedClearSparesWritesOfOtherProcesses(t *testing.T) {
 	}
 }
 
-// A request is refused if it arrives after the primary has forgotten its abort, or
-// has forgotten that a retry of it succeeded.
+// A delayed request is rejected even if it arrives after the primary has
+// discarded the record of its abort or of its successful retry.
 func TestVeryLateWriteIsRefused(t *testing.T) {
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		for _, cancelled := range []bool{false, true} {

@@ -6,27 +6,39 @@ import (
 	"github.com/peercache/peercache/internal/model/version"
 )
 
-// An Outranked is an item that an owner did not apply, and what is above it
-// there.
+// A Rejection describes an item that a replica did not apply, and the newer
+// version that prevented it.
 type Rejection struct {
-	item          int
-	member        ring.Member
-	By            version.Order
-	IsEntry       bool  // of an entry, and not of a floor or of a stage
-	AppliedBefore bool  // which came there after the item
-	clockErr      error // that is beyond belief: nothing can be stamped past it
+	item   int
+	member ring.Member
+	By     version.Order
+	// IsEntry is true if By belongs to a stored entry, rather than to a
+	// watermark or a prepared write.
+	IsEntry bool
+	// AppliedBefore is true if the replica had applied the write before the
+	// newer version replaced it.
+	AppliedBefore bool
+	// clockErr is non-nil if By exceeds the maximum clock offset, so that this
+	// node cannot assign a higher version.
+	clockErr error
 }
 
-// Outcome says what became of entries that were sent to their other
-// owners.
+// An Outcome is the result of replicating a batch of items. Its maps are keyed
+// by item index.
 type Outcome struct {
-	Rejections    map[int][]Rejection   // items of which some owner holds something later
-	missing       map[int][]ring.Member // items that owners which may be living did not confirm
-	ClockRejected map[int]bool          // those of them of which an owner does not believe the stamp
-	cause         error                 // why the waiting for those ended
+	// Rejections lists the items for which a replica holds a newer version.
+	Rejections map[int][]Rejection
+	// missing lists the replicas that may be alive but did not acknowledge an
+	// item.
+	missing map[int][]ring.Member
+	// ClockRejected marks the items whose timestamp a replica rejected as too
+	// far ahead of its clock.
+	ClockRejected map[int]bool
+	// cause is the reason for the missing acknowledgements.
+	cause error
 }
 
-// outrank notes that an owner holds something later than an item.
+// addRejection records that a replica holds a newer version than item.
 func (o *Outcome) addRejection(item int, a Rejection) {
 	if o.Rejections == nil {
 		o.Rejections = make(map[int][]Rejection)
@@ -34,7 +46,7 @@ func (o *Outcome) addRejection(item int, a Rejection) {
 	o.Rejections[item] = append(o.Rejections[item], a)
 }
 
-// miss notes that an owner has not confirmed an item.
+// addMissing records that m did not acknowledge item.
 func (o *Outcome) addMissing(item int, m ring.Member) {
 	if o.missing == nil {
 		o.missing = make(map[int][]ring.Member)
@@ -42,7 +54,7 @@ func (o *Outcome) addMissing(item int, m ring.Member) {
 	o.missing[item] = append(o.missing[item], m)
 }
 
-// refuse notes that an owner does not believe the stamps of items.
+// addClockRejected records that a replica rejected the timestamps of items.
 func (o *Outcome) addClockRejected(items []int) {
 	if o.ClockRejected == nil {
 		o.ClockRejected = make(map[int]bool)
@@ -52,7 +64,8 @@ func (o *Outcome) addClockRejected(items []int) {
 	}
 }
 
-// ErrorOf returns a PartialWriteError for an item that some owner did not confirm; nil: all did.
+// ErrorOf returns a [protocol.PartialWriteError] if any replica did not
+// acknowledge item i, and nil otherwise.
 func (o *Outcome) ErrorOf(i int) error {
 	if len(o.missing[i]) == 0 {
 		return nil

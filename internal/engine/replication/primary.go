@@ -19,26 +19,28 @@ import (
 
 const (
 	maxReassignments = 16
-	minSupersedeWait = 50 * time.Millisecond // between the arrivals of a write at two owners
+	// minSupersedeWait is the minimum time that a primary waits for a newer
+	// write that one of its replicas has already received.
+	minSupersedeWait = 50 * time.Millisecond
 )
 
-// stamp gives writes their versions, applies them here, and brings them to
-// every other owner. This node owns all their keys.
+// execute assigns versions to writes, applies them locally, replicates them,
+// and sets their results. This node must own all of their keys.
 func (wr *Writer) execute(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	wr.recoverAttempts(ctx, ns, writes)
-	plain := make([]*Write, 0, len(writes))
+	unconditional := make([]*Write, 0, len(writes))
 	var others []*Write
 	for _, w := range writes {
 		if w.op = wr.operations.begin(w.OpID); w.op != nil && !w.Cond {
-			plain = append(plain, w)
+			unconditional = append(unconditional, w)
 		} else {
 			others = append(others, w)
 		}
 	}
 	if len(others) == 0 {
-		wr.executeUnconditional(ctx, ns, plain)
+		wr.executeUnconditional(ctx, ns, unconditional)
 	} else {
-		wr.executeConcurrently(ctx, ns, others, func() { wr.executeUnconditional(ctx, ns, plain) })
+		wr.executeConcurrently(ctx, ns, others, func() { wr.executeUnconditional(ctx, ns, unconditional) })
 	}
 	for _, w := range writes {
 		if w.op != nil {
@@ -47,9 +49,12 @@ func (wr *Writer) execute(ctx context.Context, ns *store.Namespace, writes []*Wr
 	}
 }
 
-// stampBeside stamps conditional writes, and waits for the writes of operations that have begun
-// already, while plain runs.
-func (wr *Writer) executeConcurrently(ctx context.Context, ns *store.Namespace, writes []*Write, plain func()) {
+// executeConcurrently executes conditional writes and waits for the earlier
+// attempts of retried writes, each on its own goroutine. Meanwhile it calls
+// plain, which executes the unconditional writes.
+func (wr *Writer) executeConcurrently(
+	ctx context.Context, ns *store.Namespace, writes []*Write, runUnconditional func(),
+) {
 	var wg sync.WaitGroup
 	for _, w := range writes {
 		wg.Go(func() {
@@ -60,32 +65,36 @@ func (wr *Writer) executeConcurrently(ctx context.Context, ns *store.Namespace, 
 			}
 		})
 	}
-	plain()
+	runUnconditional()
 	wg.Wait()
 }
 
-// finishForStamper brings a write to the owners that its stamper may not have
-// reached before it died.
+// finishReplication replicates a write that this node received as a replica,
+// because the original primary may have died before it reached all replicas.
 func (wr *Writer) finishReplication(ctx context.Context, ns *store.Namespace, w *Write) {
-	wr.reapply(ns, w, w.version) // it may have gone from here with its shard
+	wr.reapply(ns, w, w.version) // The entry may have been dropped together with its shard.
 	e, ok := wr.store.Peek(ns, w.Key)
 	if !ok || e.Order.Write != w.version {
-		return // a later write stands, here and by its own stamper elsewhere
+		// A newer write has replaced the entry, and that write's primary
+		// replicates it.
+		return
 	}
 	outcome := wr.replicator.Replicate(ctx, []Item{{Namespace: ns, Key: w.Key, OpID: w.OpID, Entry: e}})
 	w.Err = outcome.ErrorOf(0)
 }
 
-// A stamping is a plain write that this node stamps.
+// A localWrite is an unconditional write that this node executes as the
+// primary.
 type localWrite struct {
 	write *Write
 	key   bytestore.Key
 	item  Item
 }
 
-// stampHere stamps a plain write of this process where this node is the first owner of the key and has all of its
-// shard. It returns false when it did nothing. There is no second attempt of such a write that another
-// member could ask about, so it is not remembered as an operation.
+// tryExecuteLocal is the fast path for a write whose coordinator is also the
+// primary. It returns false, without side effects, if canExecuteLocal does not
+// allow the write. Such a write is never retried, so it is not recorded in the
+// operation log.
 func (wr *Writer) tryExecuteLocal(ctx context.Context, ns *store.Namespace, w *Write) bool {
 	var s localWrite
 	if wr.initLocalWrite(&s, ns, w); !wr.canExecuteLocal(wr.local.View.Load(), &s) {
@@ -97,14 +106,18 @@ func (wr *Writer) tryExecuteLocal(ctx context.Context, ns *store.Namespace, w *W
 	return true
 }
 
-// isPlainHere reports whether this node can stamp a write without asking another: it has no condition and no earlier
-// attempt, and this node is the first owner of its key and has all of its shard.
+// canExecuteLocal reports whether this node can assign a version to the write
+// without querying a peer. The write must be an unconditional first attempt,
+// this node must be the primary, and the shard must be synced.
 func (wr *Writer) canExecuteLocal(v *cluster.View, s *localWrite) bool {
 	shard := int(s.key.Shard)
-	return !s.write.Cond && !s.write.Retry && v.ReplicaIndex(wr.local.Incarnation, shard) == 0 && wr.shards.Synced(shard)
+	return !s.write.Cond && !s.write.Retry &&
+		v.ReplicaIndex(wr.local.Incarnation, shard) == 0 &&
+		wr.shards.Synced(shard)
 }
 
-// stampPlain stamps writes whatever is there.
+// executeUnconditional assigns versions to unconditional writes, applies them
+// locally, and replicates them.
 func (wr *Writer) executeUnconditional(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	wr.readRepairKeys(ctx, ns, writes)
 	v := wr.local.View.Load()
@@ -112,7 +125,8 @@ func (wr *Writer) executeUnconditional(ctx context.Context, ns *store.Namespace,
 	for _, w := range writes {
 		var s localWrite
 		wr.initLocalWrite(&s, ns, w)
-		// To settle a key may have taken a while.
+		// Read repair may have taken a while, so check the context, the
+		// ownership and the deadline again.
 		shard := int(s.key.Shard)
 		if ctx.Err() != nil && !wr.shards.Synced(shard) {
 			w.Err = ctx.Err()
@@ -133,8 +147,9 @@ func (wr *Writer) executeUnconditional(ctx context.Context, ns *store.Namespace,
 	wr.replicate(ctx, pending)
 }
 
-// confirm replicates writes to the other owners of their keys. A write gets a new
-// version if one of these owners holds a later version.
+// replicate sends writes to the other owners of their keys and sets their
+// results. If an owner holds a newer version, the write is reassigned a higher
+// version and sent again.
 func (wr *Writer) replicate(ctx context.Context, pending []localWrite) {
 	for round := 0; len(pending) > 0; round++ {
 		items := make([]Item, len(pending))
@@ -142,27 +157,30 @@ func (wr *Writer) replicate(ctx context.Context, pending []localWrite) {
 			items[i] = pending[i].item
 		}
 		outcome := wr.replicator.Replicate(ctx, items)
-		// What another owner has may be on its way to this node still: over a slow link it arrives
-		// long after it did there.
+		// A newer write that a replica reports may still be in flight to this
+		// node over a slower link. Allow it time to arrive.
 		until := wr.local.Clock.Elapsed() + max(wr.local.Timeouts.SilenceTimeout, minSupersedeWait)
 		var retry []localWrite
 		for i := range pending {
 			s := &pending[i]
 			s.write.Err = outcome.ErrorOf(i)
-			if timestamp := s.item.Entry.Order.Write.Time; outcome.ClockRejected[i] && timestamp > wr.local.HLC.Read() && round < maxReassignments {
-				// The clock was ahead, and has been set right.
+			timestamp := s.item.Entry.Order.Write.Time
+			if outcome.ClockRejected[i] && timestamp > wr.local.HLC.Read() && round < maxReassignments {
+				// The local clock was ahead and has been corrected.
 				if wr.reassignVersion(ctx, s) {
 					retry = append(retry, *s)
 				}
 				continue
 			}
-			// Another owner holds something later than the stamp: move past it, or the write
-			// would be acknowledged and not be there.
+			// If a replica holds a newer version that does not supersede the
+			// write, assign a higher version. Otherwise the write would be
+			// acknowledged but invisible.
 			if round == maxReassignments || wr.superseded(ctx, &s.item, outcome.Rejections[i], until) {
 				continue
 			}
 			if w := s.write; w.abandoned(wr.local.HLC.Read()) {
-				// By now it is what another owner has made of it.
+				// The coordinator may have failed over, and a higher version
+				// could overwrite its later writes.
 				w.Err = errAborted
 				continue
 			}
@@ -174,8 +192,8 @@ func (wr *Writer) replicate(ctx context.Context, pending []localWrite) {
 	}
 }
 
-// stampOne stamps a write and applies it here. It returns false when that
-// failed.
+// assignVersion assigns a version to the write and applies it locally. On
+// failure it sets the write's error and returns false.
 func (wr *Writer) assignVersion(ctx context.Context, s *localWrite) bool {
 	if s.write.Err = wr.applyLocal(ctx, s); s.write.Err != nil {
 		return false
@@ -184,19 +202,21 @@ func (wr *Writer) assignVersion(ctx context.Context, s *localWrite) bool {
 	return true
 }
 
-// restamp is stampOne for a write that was there with an earlier stamp, and may have been read. If there is no room for it any
-// more, it is as good as evicted.
+// reassignVersion is like assignVersion, but for a write that has already been
+// applied with a lower version and may have been read. If the entry no longer
+// fits in the store, it is treated as evicted and the write does not fail.
 func (wr *Writer) reassignVersion(ctx context.Context, s *localWrite) bool {
 	before := s.write.Err
-	stamped := wr.assignVersion(ctx, s)
+	assigned := wr.assignVersion(ctx, s)
 	if errors.Is(s.write.Err, protocol.ErrTooLarge) {
 		s.write.Err = before
 	}
-	return stamped
+	return assigned
 }
 
-// settleEach settles what this node holds of the keys that are written, so
-// that their stamps go past what others know and this node has yet to learn.
+// readRepairKeys runs read repair for each written key whose shard is still
+// syncing, so that the new versions are higher than any version on the other
+// owners.
 func (wr *Writer) readRepairKeys(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	var wg sync.WaitGroup
 	var limit chan struct{}
@@ -217,26 +237,32 @@ func (wr *Writer) readRepairKeys(ctx context.Context, ns *store.Namespace, write
 	}
 }
 
-// followed reports whether nothing that other owners hold makes it necessary
-// to stamp a write anew. It need not be when a later write of the key, or a
-// Clear, has come since: this node applied its own first, where it could be
-// seen, and then the later one.
+// superseded reports whether the write can keep its version despite the
+// replicas' rejections. That is the case if a Clear or a newer write of the key
+// has replaced it after it became visible on this node. Assigning a higher
+// version would then undo the newer write:
 //
-//  1. A write is stamped here, and waits for a silent owner. 2. It is read, and
-//     replaced by a conditional write. 3. The owner wakes up, and gets the
-//     conditional write first. 4. It says that it holds something later.
+//  1. This node applies a write and waits for an unresponsive replica.
+//  2. A caller reads the value and replaces it with a conditional write.
+//  3. The replica recovers and receives the conditional write first.
+//  4. The replica rejects the first write because it holds a newer version.
 //
-// A stamp past that would undo the conditional write. The later write may also be
-// of another owner, which replaced this node while it was silent itself, and be
-// known to others only: then one of these has had the first. It may take until a given time to come
-// here.
-func (wr *Writer) superseded(ctx context.Context, it *Item, rejections []Rejection, until time.Duration) bool {
-	if wr.store.ClearedSince(it.Namespace, it.Key, it.Entry.Order.Write) || slices.ContainsFunc(rejections, func(a Rejection) bool { return a.AppliedBefore }) {
+// The newer write can also come from an owner that took over while this node
+// was unresponsive. In that case a replica reports that it had applied the
+// first write, or the newer write is still in flight to this node. superseded
+// waits for it until the clock's elapsed time reaches until.
+func (wr *Writer) superseded(
+	ctx context.Context, it *Item, rejections []Rejection, until time.Duration,
+) bool {
+	if wr.store.ClearedSince(it.Namespace, it.Key, it.Entry.Order.Write) ||
+		slices.ContainsFunc(rejections, func(a Rejection) bool { return a.AppliedBefore }) {
 		return true
 	}
 	for _, a := range rejections {
 		if !a.IsEntry {
-			return false // a floor or a stage, not a write that is there
+			// The write was rejected by a watermark or a prepared write, not by
+			// a newer entry.
+			return false
 		}
 		for {
 			held := wr.store.MinVersion(it.Namespace, it.Key)
@@ -252,14 +278,15 @@ func (wr *Writer) superseded(ctx context.Context, it *Item, rejections []Rejecti
 	return true
 }
 
-// fillStamping fills in a zero stamping where it is: to copy one that was just written stalls the processor.
+// initLocalWrite initializes the zero value s from w. It works in place because
+// copying a struct right after writing its fields stalls the CPU.
 func (wr *Writer) initLocalWrite(s *localWrite, ns *store.Namespace, w *Write) {
 	s.write, s.item.Namespace, s.item.Key, s.item.OpID, s.item.Borrowed = w, ns, w.Key, w.OpID, w.Borrowed
 	s.key = ns.Key(w.Key)
 	wr.initEntry(&s.item.Entry, w)
 }
 
-// fillEntry makes a zero entry that of a write, but for its order.
+// initEntry initializes the zero value e from w, except for its order.
 func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 	e.Flags, e.CodecID, e.Value = w.Flags, w.CodecID, w.Value
 	switch {
@@ -274,12 +301,13 @@ func (wr *Writer) initEntry(e *protocol.Entry, w *Write) {
 	}
 }
 
-// applyOwn stamps a write and applies it here, past all that this node holds.
+// applyLocal applies the write to the local store with a version that is higher
+// than the key's current version.
 func (wr *Writer) applyLocal(ctx context.Context, s *localWrite) error {
 	for {
 		newer, applied, err := wr.tryApplyLocal(s)
 		if errors.Is(err, protocol.ErrClockSkew) {
-			continue // the clock has been set back since
+			continue // The clock was set back after the version was assigned.
 		}
 		if err != nil || applied {
 			return err
@@ -290,7 +318,8 @@ func (wr *Writer) applyLocal(ctx context.Context, s *localWrite) error {
 	}
 }
 
-// applyNext stamps a write with the next stamp, and applies it here unless something later is held.
+// tryApplyLocal assigns the next clock value to the write and applies it
+// locally. If the store holds a newer version, it returns that version instead.
 func (wr *Writer) tryApplyLocal(s *localWrite) (newer version.Version, applied bool, err error) {
 	it := &s.item
 	it.Entry.Order = version.OfWrite(wr.local.HLC.Next())

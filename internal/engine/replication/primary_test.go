@@ -22,18 +22,20 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-const primaryID = 77 // an incarnation
+const primaryID = 77 // incarnation of the remote primary
 
-// attempted is a member that is alone, and a write as its stamper sends it.
-type attempted struct {
+// A writerFixture is the Writer of a single member, and a write that the member
+// can receive from a remote primary.
+type writerFixture struct {
 	*Writer
-	sp    *store.Namespace
+	ns    *store.Namespace
 	shard int
 	item  protocol.ApplyItem
 }
 
-// newAttempt returns it for a member that holds all shards, or none.
-func newWriterFixture(t *testing.T, holds bool) *attempted {
+// newWriterFixture returns a fixture whose member owns all shards if holds is
+// true, and no shards otherwise.
+func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 	member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
 	member.Pauses.Init(member.Clock, time.Hour, func(time.Duration) {})
 	held := store.New(store.Options{
@@ -63,73 +65,75 @@ func newWriterFixture(t *testing.T, holds bool) *attempted {
 	require.NoError(t, err)
 	ver := version.Version{Time: member.HLC.Read(), Incarnation: primaryID}
 	item := protocol.ApplyItem{Cache: ns.Name, Key: "k", OpID: 5, Entry: protocol.Entry{Value: []byte("first"), Order: version.OfWrite(ver)}}
-	return &attempted{wr, ns, ring.ShardOf(ns.Keyspace, "k"), item}
+	return &writerFixture{wr, ns, ring.ShardOf(ns.Keyspace, "k"), item}
 }
 
-// comes brings the write from its stamper, which takes this member for a former owner or
-// for a holder.
-func (a *attempted) comes(t *testing.T, previousOwner bool) {
+// receive delivers the fixture's write to the member, addressing the member
+// either as a previous owner or as a replica.
+func (a *writerFixture) receive(t *testing.T, previousOwner bool) {
 	timer := protocol.NewEntryCodec(&a.local.Skew, 0)
 	body := append(timer.AppendItemHead(protocol.AppendApply(nil, previousOwner, 1), &a.item), a.item.Entry.Value...)
 	reply := a.ServeApply(t.Context(), mux.Identity{Incarnation: primaryID}, mux.Request{Body: body, Fields: wire.Fields{Digest: a.local.View.Load().Digest}})
 	require.EqualValues(t, protocol.ReplyOK, reply.Code, string(reply.Body))
 }
 
-// What is dropped when the shard is taken over has not taken place: an attempt that
-// comes to its new owner is a write of its own.
+// A previous owner drops its entries after the handoff, so it must not record a
+// write as applied. If it becomes an owner again, it has to execute a retry as
+// a new write.
 func TestForwardedWriteIsNotRecordedAsApplied(t *testing.T) {
 	a := newWriterFixture(t, false)
-	a.comes(t, true)
+	a.receive(t, true)
 	require.False(t, a.operations.contains(a.item.OpID))
-	require.False(t, a.forwarded.recordReplicated(a.item.OpID, a.item.Entry.Order.Write), "it is passed on once")
-	a.comes(t, false)
-	require.True(t, a.operations.contains(a.item.OpID), "by the stamper's table this member is a holder")
+	require.False(t, a.forwarded.recordReplicated(a.item.OpID, a.item.Entry.Order.Write), "the write must be forwarded only once")
+	a.receive(t, false)
+	require.True(t, a.operations.contains(a.item.OpID), "the primary addressed this member as a replica")
 
 	held := newWriterFixture(t, true)
-	held.comes(t, true)
-	require.True(t, held.operations.contains(held.item.OpID), "it holds the shard by its own table")
+	held.receive(t, true)
+	require.True(t, held.operations.contains(held.item.OpID), "the member is a replica in its own view")
 }
 
-// A write that is known, and gone with the shard that this member did not hold for a
-// while, is put back with the stamp that it has by the attempt that asks for it.
+// If a write is in the operation log but its shard has been dropped since, a
+// retry stores the write again with its original version.
 func TestRetryReappliesDroppedWrite(t *testing.T) {
 	a := newWriterFixture(t, true)
-	a.comes(t, false)
+	a.receive(t, false)
 	a.store.Drop(a.shard)
-	_, ok := a.store.Peek(a.sp, "k")
+	_, ok := a.store.Peek(a.ns, "k")
 	require.False(t, ok)
 
 	w := &Write{Write: protocol.Write{Key: "k", OpID: a.item.OpID, Value: a.item.Entry.Value, Retry: true}}
-	a.execute(t.Context(), a.sp, []*Write{w})
+	a.execute(t.Context(), a.ns, []*Write{w})
 	require.NoError(t, w.Err)
-	e, ok := a.store.Peek(a.sp, "k")
+	e, ok := a.store.Peek(a.ns, "k")
 	require.True(t, ok)
 	require.Equal(t, a.item.Entry.Order, e.Order)
 	require.Equal(t, a.item.Entry.Value, e.Value)
 }
 
-// A member that has confirmed a conditional write, and comes to be the first owner,
-// decides the next one by what that leaves; or without it, when it does not come.
+// A replica that prepared a conditional write and then becomes the primary
+// waits for that write before it evaluates the next condition. It stops waiting
+// if the commit does not arrive.
 func TestNewPrimaryWaitsForPreparedWrite(t *testing.T) {
-	for _, comes := range []bool{true, false} {
+	for _, arrives := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
 			a := newWriterFixture(t, true)
 			before := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("before")}}
-			a.execute(t.Context(), a.sp, []*Write{before})
+			a.execute(t.Context(), a.ns, []*Write{before})
 			require.NoError(t, before.Err)
 
 			ver := version.Version{Time: a.local.HLC.Next().Time, Incarnation: primaryID}
 			a.item.Entry.Order = version.OfWrite(ver)
-			require.True(t, a.prepared.put(preparedKey{a.sp, "k"}, preparedWrite{opID: a.item.OpID, version: ver}))
-			if comes {
-				time.AfterFunc(20*time.Millisecond, func() { a.comes(t, false) })
+			require.True(t, a.prepared.put(preparedKey{a.ns, "k"}, preparedWrite{opID: a.item.OpID, version: ver}))
+			if arrives {
+				time.AfterFunc(20*time.Millisecond, func() { a.receive(t, false) })
 			}
 			start := time.Now()
 			next := &Write{Write: protocol.Write{Key: "k", OpID: 2, Value: []byte("next"), Cond: true, Base: before.version}}
-			a.execute(t.Context(), a.sp, []*Write{next})
+			a.execute(t.Context(), a.ns, []*Write{next})
 			require.LessOrEqual(t, time.Since(start), prepareTimeout+peer.MinBusyBackoff)
-			e, _ := a.store.Peek(a.sp, "k")
-			if comes {
+			e, _ := a.store.Peek(a.ns, "k")
+			if arrives {
 				require.ErrorIs(t, next.Err, protocol.ErrConflict)
 				require.Equal(t, "first", string(e.Value))
 				return
@@ -140,28 +144,30 @@ func TestNewPrimaryWaitsForPreparedWrite(t *testing.T) {
 	}
 }
 
-// A later write of another owner is at a third one already, and on its way to this member over
-// a slow link. This member's own write came before it, and is not made once more.
+// A replica reports a newer write from another owner, which is still in flight
+// to this member over a slow link. The member must wait for that write instead
+// of giving its own write a higher version.
 func TestDelayedNewerWriteSupersedes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newWriterFixture(t, true)
 		own := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("own")}}
-		a.execute(t.Context(), a.sp, []*Write{own})
+		a.execute(t.Context(), a.ns, []*Write{own})
 		require.NoError(t, own.Err)
-		e, _ := a.store.Peek(a.sp, "k")
+		e, _ := a.store.Peek(a.ns, "k")
 
 		a.item.Entry.Order = version.OfWrite(version.Version{Time: a.local.HLC.Next().Time, Incarnation: primaryID})
-		time.AfterFunc(150*time.Millisecond, func() { a.comes(t, false) })
-		it := Item{Namespace: a.sp, Key: "k", OpID: 1, Entry: e}
+		time.AfterFunc(150*time.Millisecond, func() { a.receive(t, false) })
+		it := Item{Namespace: a.ns, Key: "k", OpID: 1, Entry: e}
 		require.True(t, a.superseded(t.Context(), &it, []Rejection{{By: a.item.Entry.Order, IsEntry: true}}, a.local.Clock.Elapsed()+a.local.Timeouts.SilenceTimeout))
 	})
 }
 
-// A write that was there and may have been read, and for which there is no room when it is stamped anew, was not refused: it was evicted.
+// A write that was already visible must not fail with ErrTooLarge if it no
+// longer fits when it gets a new version. It counts as evicted.
 func TestReassignVersionIgnoresTooLarge(t *testing.T) {
 	a := newWriterFixture(t, true)
 	s := new(localWrite)
-	a.initLocalWrite(s, a.sp, &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: make([]byte, 2<<20)}})
+	a.initLocalWrite(s, a.ns, &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: make([]byte, 2<<20)}})
 	require.False(t, a.assignVersion(t.Context(), s))
 	require.ErrorIs(t, s.write.Err, protocol.ErrTooLarge)
 	s.write.Err = nil
@@ -169,14 +175,16 @@ func TestReassignVersionIgnoresTooLarge(t *testing.T) {
 	require.NoError(t, s.write.Err)
 }
 
-// A member that sees itself alone decides no conditional write for a sender that sees others: these decide as well.
+// A member that believes it is alone rejects a conditional write from a
+// coordinator with a different view, because that view may have another
+// primary.
 func TestConditionalWriteRequiresMatchingView(t *testing.T) {
 	a := newWriterFixture(t, true)
 	w := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("v"), Cond: true}}
 	writtenBy := func(digest uint64) bool {
-		body := w.Append(protocol.AppendWrites(nil, a.sp.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
+		body := w.Append(protocol.AppendWrites(nil, a.ns.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
 		a.ServeWrite(t.Context(), mux.Request{Body: body, Fields: wire.Fields{Digest: digest}}, func(mux.Reply) bool { return true })
-		_, held := a.store.Peek(a.sp, "k")
+		_, held := a.store.Peek(a.ns, "k")
 		return held
 	}
 	own := a.local.View.Load().Digest
@@ -184,22 +192,23 @@ func TestConditionalWriteRequiresMatchingView(t *testing.T) {
 	require.True(t, writtenBy(own))
 }
 
-// An owner gives up a little before the sender's caller would. What it says then is an error that callers know.
+// The primary times out shortly before the caller's deadline. It must return
+// ErrUnavailable rather than its own context error.
 func TestOwnerTimeoutIsErrUnavailable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := newWriterFixture(t, true)
 		w := protocol.Write{Key: "k", OpID: 1, Value: []byte("v")}
-		require.NotNil(t, a.operations.begin(w.OpID), "an earlier attempt, which does not end")
+		require.NotNil(t, a.operations.begin(w.OpID), "start an earlier attempt that never finishes")
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		body := w.Append(protocol.AppendWrites(nil, a.sp.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
+		body := w.Append(protocol.AppendWrites(nil, a.ns.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
 		reply := a.ServeWrite(ctx, mux.Request{Body: body}, func(mux.Reply) bool { return true })
 		outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, 1)
 		require.NoError(t, err)
 		require.ErrorIs(t, outcomes[0].Err, protocol.ErrUnavailable)
 
 		<-ctx.Done()
-		reply = a.ServeClear(ctx, mux.Request{Body: protocol.EncodeClear(7, a.sp.Name, 0, []int{a.shard})})
-		require.ErrorIs(t, peer.ReplyError(reply), protocol.ErrUnavailable, "of a Clear too")
+		reply = a.ServeClear(ctx, mux.Request{Body: protocol.EncodeClear(7, a.ns.Name, 0, []int{a.shard})})
+		require.ErrorIs(t, peer.ReplyError(reply), protocol.ErrUnavailable, "a Clear must also return ErrUnavailable")
 	})
 }

@@ -13,14 +13,18 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// An owner that dies, or stays silent, may have stamped a write all the same. The write may have
-// come to some of the other owners, where it was read and maybe overwritten. The next owner that
-// is asked may be one that it did not come to, and copies that are made of an entry later do not
-// say which operation it is from. So an owner that is asked with a later attempt, and does not
-// know the operation, first asks the other holders whether they do.
+// This file keeps writes idempotent across a failover.
+//
+// A primary that died or stopped responding may already have assigned a version
+// to a write and sent it to some replicas, where the value may have been read
+// and then overwritten. The coordinator's retry can reach an owner that never
+// received the original write. Repair does not help, because repaired entries
+// carry no operation ID. An owner that receives a retry with an unknown
+// operation ID therefore asks the other replicas about the ID before it
+// executes the write.
 
-// learnAttempts finds out what became of earlier attempts of writes, those that say
-// that there were some.
+// recoverAttempts looks up the results of earlier attempts for all retried
+// writes whose operation ID is unknown to this node.
 func (wr *Writer) recoverAttempts(ctx context.Context, ns *store.Namespace, writes []*Write) {
 	var unknown []*Write
 	for _, w := range writes {
@@ -28,7 +32,8 @@ func (wr *Writer) recoverAttempts(ctx context.Context, ns *store.Namespace, writ
 			unknown = append(unknown, w)
 		}
 	}
-	// Around a pause of this process no holder answers in time, which says nothing of the write.
+	// Repeat the query if this process was paused during it. A pause makes all
+	// calls time out, which does not prove that the write was never applied.
 	for len(unknown) > 0 && ctx.Err() == nil {
 		pauses := wr.local.Pauses.Check()
 		wr.shards.WaitRejoined(ctx)
@@ -39,7 +44,8 @@ func (wr *Writer) recoverAttempts(ctx context.Context, ns *store.Namespace, writ
 	}
 }
 
-// askHolders asks the other holders of their keys what became of writes.
+// queryAttempts concurrently asks the other replicas of each key whether they
+// have applied the write.
 func (wr *Writer) queryAttempts(ctx context.Context, ns *store.Namespace, unknown []*Write) {
 	v, now := wr.local.View.Load(), wr.local.Clock.Now()
 	var groups cluster.Batches[ring.Member, *Write]
@@ -61,14 +67,18 @@ func (wr *Writer) queryAttempts(ctx context.Context, ns *store.Namespace, unknow
 	wg.Wait()
 }
 
-// learnFrom is learnAttempts from one holder. One that is silent is not waited for:
-// it may be the one that the writer has given up.
-func (wr *Writer) queryAttemptsFrom(ctx context.Context, from ring.Member, ns *store.Namespace, writes []*Write) {
+// queryAttemptsFrom asks one replica for the versions that it has recorded for
+// writes, and adopts those versions. It uses a short timeout, because the
+// replica may be the unresponsive owner that caused the failover.
+func (wr *Writer) queryAttemptsFrom(
+	ctx context.Context, from ring.Member, ns *store.Namespace, writes []*Write,
+) {
 	ids := make([]uint64, len(writes))
 	for i, w := range writes {
 		ids[i] = w.OpID
 	}
-	reply, err := wr.peers.CallWithIdleTimeout(ctx, wr.local.Timeouts.SilenceTimeout, from, mux.Request{Op: protocol.OpAttempts, Body: protocol.EncodeAttempts(ids)})
+	req := mux.Request{Op: protocol.OpAttempts, Body: protocol.EncodeAttempts(ids)}
+	reply, err := wr.peers.CallWithIdleTimeout(ctx, wr.local.Timeouts.SilenceTimeout, from, req)
 	if err != nil || reply.Code != protocol.ReplyOK {
 		return
 	}
@@ -84,19 +94,21 @@ func (wr *Writer) queryAttemptsFrom(ctx context.Context, from ring.Member, ns *s
 	}
 }
 
-// takeAttempt takes in a write as its earlier attempt was stamped: the holder that
-// knows of it may have dropped it since. What is later stands. The write is stamped
-// anew if it cannot be held with that version because others were forgotten.
+// adoptAttempt applies w with the version that an earlier attempt was assigned,
+// and records the operation. The write is stored here because the replica that
+// reported the version may have dropped the entry since. A newer entry is not
+// overwritten. If the GC watermark rejects the version, the operation is not
+// recorded, so the write is executed again with a new version.
 func (wr *Writer) adoptAttempt(ns *store.Namespace, w *Write, ver version.Version) {
 	if wr.reapply(ns, w, ver) {
 		wr.operations.recordReplicated(w.OpID, ver)
 	}
 }
 
-// restore puts a write where it was, as its earlier attempt was stamped, unless there
-// is something later. It returns false if it is not there for another reason. A write
-// that keeps the expiry of what it replaced stays away if that is not here: as if it
-// had been evicted.
+// reapply stores w with the version of its earlier attempt. It returns true if
+// the write was stored or has been superseded by a newer entry or a Clear. A
+// KeepTTL write needs the expiry of its base entry. If the base is missing,
+// reapply treats the write as evicted and returns true without storing it.
 func (wr *Writer) reapply(ns *store.Namespace, w *Write, ver version.Version) bool {
 	var e protocol.Entry
 	wr.initEntry(&e, w)
@@ -112,8 +124,9 @@ func (wr *Writer) reapply(ns *store.Namespace, w *Write, ver version.Version) bo
 	return err == nil && (applied || held.HasEntry || wr.store.ClearedSince(ns, w.Key, ver))
 }
 
-// ServeAttempts answers with the versions of operations that came here or were stamped here: zero
-// for an operation that is not known, or that has no known outcome.
+// ServeAttempts handles OpAttempts. It replies with the version of each listed
+// operation that this node has executed or received as a replica. The version
+// is zero if the operation is unknown or does not finish in time.
 func (wr *Writer) ServeAttempts(ctx context.Context, req mux.Request) mux.Reply {
 	ids, err := protocol.ReadAttempts(req.Body)
 	if err != nil {
@@ -128,7 +141,8 @@ func (wr *Writer) ServeAttempts(ctx context.Context, req mux.Request) mux.Reply 
 	return mux.Reply{Body: protocol.EncodeVersions(versions)}
 }
 
-// versionOf returns the version that an operation has, when that is known, or zero.
+// versionOf waits for the operation to finish and returns its version. It
+// returns the zero version if the operation is unknown or ctx ends first.
 func (o *operationLog) versionOf(ctx context.Context, id uint64) version.Version {
 	op, done := o.waitFor(id)
 	if op == nil {
@@ -145,7 +159,8 @@ func (o *operationLog) versionOf(ctx context.Context, id uint64) version.Version
 	return op.version
 }
 
-// took reports whether an operation has taken place here, with whatever version.
+// wasApplied reports whether this node has applied the operation with any
+// version.
 func (o *operationLog) wasApplied(id uint64) bool {
 	o.mu.Lock()
 	defer o.mu.Unlock()

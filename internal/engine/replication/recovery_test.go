@@ -14,35 +14,35 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// attempted is a cluster in which a write is about to be made by a node that does not
-// own its key, and its value is replaced while its writer waits.
-type attempted struct {
+// A retryFixture is a cluster in which a value is overwritten while the
+// coordinator of the original write is still waiting for its result.
+type retryFixture struct {
 	*peercachetest.Cluster
 	all   []*peercache.Cache[string]
-	key   string // node 0 owns it, then 1, then 2
-	clear bool   // the cache is cleared before the value is replaced
+	key   string // owned by nodes 0, 1 and 2, in that order
+	clear bool   // whether to clear the cache before overwriting
 	ended chan error
 }
 
-func newRetryFixture(t *testing.T) *attempted {
+func newRetryFixture(t *testing.T) *retryFixture {
 	c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 	c.Network.DelayAll(10 * time.Millisecond)
-	a := &attempted{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1, 2), ended: make(chan error, 1)}
+	a := &retryFixture{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1, 2), ended: make(chan error, 1)}
 	require.NoError(t, a.all[3].Set(t.Context(), a.key, "before"))
 	return a
 }
 
-// begin makes the write, and returns when its copies have come to the other owners
-// and their confirmations are on their way.
-func (a *attempted) begin() {
+// begin starts the write. It returns after the write has reached the replicas,
+// while their acknowledgements are still in flight.
+func (a *retryFixture) begin() {
 	go func() { a.ended <- a.all[3].Set(context.Background(), a.key, "first") }()
 	time.Sleep(25 * time.Millisecond)
 }
 
-// replace replaces the value when node 0 is taken for dead, by way of an owner that
-// has it. The writer waits for node 0 a little longer.
-func (a *attempted) replace(t *testing.T, by int) {
-	a.WaitFor("node 0 is taken for dead", 3*time.Second, func() bool {
+// replace waits until node 0 is declared dead, and then overwrites the value
+// through node by. The coordinator is still waiting for node 0 at that time.
+func (a *retryFixture) replace(t *testing.T, by int) {
+	a.WaitFor("node 0 is declared dead", 3*time.Second, func() bool {
 		for _, n := range a.Nodes[1:] {
 			if len(n.Members()) > 3 {
 				return false
@@ -59,7 +59,7 @@ func (a *attempted) replace(t *testing.T, by int) {
 	require.NoError(t, a.all[by].Set(t.Context(), a.key, "second"))
 }
 
-func (a *attempted) requireSecond(t *testing.T) {
+func (a *retryFixture) requireSecond(t *testing.T) {
 	require.NoError(t, <-a.ended)
 	time.Sleep(5 * time.Second)
 	for i, cache := range a.all {
@@ -72,9 +72,13 @@ func (a *attempted) requireSecond(t *testing.T) {
 	}
 }
 
-// 1. An owner stamps a write, and dies when one of the two others has its copy. 2. It
-// is read there, and replaced. 3. The writer asks the other one, which never heard of
-// the operation.
+// A retry must not restore an overwritten value:
+//
+//  1. The primary applies a write and dies after reaching one of its two
+//     replicas.
+//  2. The value is read and overwritten on that replica.
+//  3. The coordinator retries on the other replica, which never saw the
+//     operation.
 func TestRetryAfterPrimaryDiesIsIdempotent(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		a := newRetryFixture(t)
@@ -86,9 +90,13 @@ func TestRetryAfterPrimaryDiesIsIdempotent(t *testing.T) {
 	})
 }
 
-// 1. An owner stamps a write, the others have it, and the owner is stopped before they
-// have confirmed. 2. It is taken for dead, and the write is replaced. 3. The owner goes
-// on, and is told that there is something later that it knows nothing of.
+// A primary that resumes after a pause must not restore an overwritten value:
+//
+//  1. The primary replicates a write and is paused before the acknowledgements
+//     arrive.
+//  2. The primary is declared dead, and the value is overwritten.
+//  3. The primary resumes, and its replicas report a newer version that it has
+//     not seen.
 func TestPausedPrimaryDoesNotRepeatWrite(t *testing.T) {
 	rounds := 10
 	if !long.All() {
@@ -109,15 +117,16 @@ func TestPausedPrimaryDoesNotRepeatWrite(t *testing.T) {
 	}
 }
 
-// The writer is the key's replica, and is stopped when its request is on the way. When it goes on its time for the
-// primary is over, and it is the next owner itself.
+// The coordinator is also the key's replica, and is paused while its request is
+// in flight. When it resumes, the request has timed out and the coordinator
+// fails over to itself. It must not apply the write a second time.
 func TestPausedCoordinatorDoesNotRepeatWrite(t *testing.T) {
 	for _, pauseTime := range []time.Duration{2600 * time.Millisecond, 4 * time.Second} {
 		t.Run(pauseTime.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(10 * time.Millisecond)
-				a := &attempted{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1), ended: make(chan error, 1)}
+				a := &retryFixture{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1), ended: make(chan error, 1)}
 				require.NoError(t, a.all[1].Set(t.Context(), a.key, "before"))
 				go func() { a.ended <- a.all[1].Set(context.Background(), a.key, "first") }()
 				time.Sleep(5 * time.Millisecond)

@@ -12,16 +12,19 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// ServeApply takes entries that another owner has stamped or loaded. The reply
-// names those of which this node holds something later. When the sender sees
-// other tables, writes go on to those owners that it may not know of yet: this
-// node may have given them their copy before the write.
+// ServeApply handles OpApply. It stores entries that another owner has written
+// or loaded, and replies with the entries that it rejected because of a newer
+// version.
+//
+// If the sender has a different view, new writes are forwarded to the replicas
+// in this node's view. The sender may have missed a new owner that copied the
+// shard from this node before the write arrived.
 func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Request) mux.Reply {
 	got, previousOwner, ok := wr.decodeApply(nil, &from, req.Body)
 	if !ok {
 		return mux.Reply{Code: protocol.ReplyMalformed}
 	}
-	var refused []protocol.Rejection
+	var rejected []protocol.Rejection
 	var changed []Item
 	for i := range got {
 		var it Item
@@ -34,21 +37,22 @@ func (wr *Writer) ServeApply(ctx context.Context, from mux.Identity, req mux.Req
 		}
 		if rejection != nil {
 			rejection.Item = i
-			refused = append(refused, *rejection)
+			rejected = append(rejected, *rejection)
 		}
 	}
 	if len(changed) > 0 && req.Fields.Digest != wr.local.View.Load().Digest {
 		wr.replicator.Forward(ctx, changed, from.Incarnation)
 	}
-	return mux.Reply{Body: protocol.AppendRejections(nil, refused)}
+	return mux.Reply{Body: protocol.AppendRejections(nil, rejected)}
 }
 
-// maxFastBody is the largest request that ApplyFast answers. A larger request
-// would delay the requests behind it.
+// maxFastBody is the size of the largest request that ApplyFast handles. A
+// larger request would delay the requests behind it on the connection.
 const maxFastBody = 8 << 10
 
-// ApplyFast answers an OpApply with one small entry on the goroutine that reads the
-// connection, or declines and leaves it to [Writer.ServeApply]. It does not block.
+// ApplyFast is the fast path for an OpApply request with one small entry. It
+// runs on the goroutine that reads the connection and does not block. If
+// answered is false, the request must be passed to [Writer.ServeApply].
 func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Reply, answered bool) {
 	if len(req.Body) > maxFastBody || req.Fields.Digest != wr.local.View.Load().Digest {
 		return reply, false
@@ -58,27 +62,32 @@ func (wr *Writer) ApplyFast(from *mux.Identity, req *mux.Request) (reply mux.Rep
 	if !ok || previousOwner || len(got) != 1 || !wr.local.HLC.Accepts(got[0].Entry.Order.Latest()) {
 		return reply, false
 	}
-	if ns := wr.store.LookupNamespace([]byte(got[0].Cache)); ns == nil || !wr.store.CanPutQuickly(ns, len(req.Body)) {
+	ns := wr.store.LookupNamespace([]byte(got[0].Cache))
+	if ns == nil || !wr.store.CanPutQuickly(ns, len(req.Body)) {
 		return reply, false
 	}
 	var it Item
-	refused, log, err := wr.receiveItem(&it, from, &got[0], previousOwner)
+	rejected, log, err := wr.receiveItem(&it, from, &got[0], previousOwner)
 	switch {
 	case err != nil:
 		return peer.ErrorReply(err), true
 	case req.Fields.Digest != wr.local.View.Load().Digest:
-		return reply, false // the view has just changed, so ServeApply has to forward the write
+		// The view has just changed, so ServeApply must forward the write.
+		return reply, false
 	case log != nil:
 		log.recordReplicated(it.OpID, it.Entry.Order.Write)
 	}
-	if refused != nil {
-		return mux.Reply{Body: protocol.AppendRejections(req.Scratch, []protocol.Rejection{*refused})}, true
+	if rejected != nil {
+		return mux.Reply{Body: protocol.AppendRejections(req.Scratch, []protocol.Rejection{*rejected})}, true
 	}
 	return mux.Reply{Body: protocol.AppendRejections(req.Scratch, nil)}, true
 }
 
-// readApply reads the body of OpApply, into room if that is enough. Values are parts of the body.
-func (wr *Writer) decodeApply(buf []protocol.ApplyItem, from *mux.Identity, body []byte) (got []protocol.ApplyItem, previousOwner, ok bool) {
+// decodeApply decodes an OpApply request, using buf if it is large enough. The
+// values of the returned items alias body.
+func (wr *Writer) decodeApply(
+	buf []protocol.ApplyItem, from *mux.Identity, body []byte,
+) (got []protocol.ApplyItem, previousOwner, ok bool) {
 	t := protocol.NewEntryCodec(&wr.local.Skew, from.Incarnation)
 	r, previousOwner, count := protocol.ReadApply(body)
 	got = slices.Grow(buf[:0], count)[:count]
@@ -88,10 +97,13 @@ func (wr *Writer) decodeApply(buf []protocol.ApplyItem, from *mux.Identity, body
 	return got, previousOwner, r.End() == nil
 }
 
-// takeApplied applies an entry from another owner, and fills in the zero item with
-// it. refused is the reply for an entry that is not applied. If the entry is a write
-// that the store now holds, the caller must record its operation in log.
-func (wr *Writer) receiveItem(it *Item, from *mux.Identity, got *protocol.ApplyItem, previousOwner bool) (refused *protocol.Rejection, log *operationLog, err error) {
+// receiveItem applies an entry from another owner and copies it into *it, which
+// must be zero. rejected is non-nil if the reply must report the entry as
+// rejected. If the entry is a write that the store now holds, log is non-nil
+// and the caller must record the operation in that log.
+func (wr *Writer) receiveItem(
+	it *Item, from *mux.Identity, got *protocol.ApplyItem, previousOwner bool,
+) (rejected *protocol.Rejection, log *operationLog, err error) {
 	it.Key, it.OpID, it.Seq, it.Entry = got.Key, got.OpID, got.Seq, got.Entry
 	if it.Namespace, err = wr.store.Namespace(got.Cache); err != nil {
 		return nil, nil, err
@@ -101,42 +113,51 @@ func (wr *Writer) receiveItem(it *Item, from *mux.Identity, got *protocol.ApplyI
 	}
 	opLog := wr.operations
 	if shard := ring.ShardOf(it.Namespace.Keyspace, it.Key); !wr.shards.RetainOrphan(shard, previousOwner) {
-		opLog = wr.forwarded // the write took place at the members that keep it, and not here
+		// This node is only a previous owner, so the write must not be recorded
+		// as applied here.
+		opLog = wr.forwarded
 	}
 	held, applied := wr.applyReplicated(it)
 	if !applied && (it.OpID != 0 || held.IsGCWatermark) {
-		refused = &protocol.Rejection{Reason: rejectionReason(held.HasEntry, wr.operations.wasApplied(it.OpID)), By: held.Order}
+		reason := rejectionReason(held.HasEntry, wr.operations.wasApplied(it.OpID))
+		rejected = &protocol.Rejection{Reason: reason, By: held.Order}
 	}
 	if it.OpID != 0 && (applied || held.HasEntry && held.Order == it.Entry.Order) {
 		log = opLog
 	}
-	return refused, log, nil
+	return rejected, log, nil
 }
 
-// applyFrom applies an entry that was sent by the member that stamped or loaded it.
+// applyReplicated stores an entry received from the member that wrote or loaded
+// it, and updates the shard's version vector.
 func (wr *Writer) applyReplicated(it *Item) (held store.KeyVersion, applied bool) {
 	shard := ring.ShardOf(it.Namespace.Keyspace, it.Key)
 	dropped := wr.store.Vectors.DropCount(shard)
 	held, applied, err := wr.applyUnlessBlocked(it.Namespace, it.Key, it.OpID, it.Entry)
 	if err != nil && !errors.Is(err, protocol.ErrClockSkew) {
-		// It cannot be held here, where there is less memory than at its
-		// stamper, or smaller values are kept: it is as good as evicted.
+		// The entry does not fit, because this node has less memory or a lower
+		// size limit than the sender. Treat it as applied and evicted.
 		wr.store.Supersede(it.Namespace, it.Key, it.Entry.Order)
 		applied = true
 	}
-	// What a floor or a stage keeps out comes again with a later stamp, or its
-	// stamper dies: then it is missing here.
+	// Leave a gap in the version vector if a watermark or a prepared write
+	// rejected the entry. The primary normally resends it with a higher
+	// version. If the primary dies first, the gap triggers a repair.
 	if applied || held.HasEntry && held.Order.Compare(it.Entry.Order) >= 0 {
 		wr.store.Vectors.Record(shard, dropped, it.Entry.Order.Load.Incarnation, it.Seq)
 	}
 	return held, applied
 }
 
-// outranks returns what is said of an item that was not applied. A stamper need not go past what came here after the
-// item itself:
+// rejectionReason returns the reason to report for an item that was not
+// applied. RejectedSuperseded means that this replica had already applied the
+// write, so the primary must not assign a higher version. This prevents the
+// following race:
 //
-//  1. An owner is stopped when its write has come to all others. 2. These replace it. 3. The owner goes on, and hears of
-//     something later, which has not reached it yet.
+//  1. The primary is paused after its write has reached all replicas.
+//  2. A newer write replaces the value on the replicas.
+//  3. The primary resumes, resends its write, and is rejected. With a higher
+//     version, it would overwrite the newer write.
 func rejectionReason(isEntry, appliedBefore bool) uint8 {
 	switch {
 	case appliedBefore:

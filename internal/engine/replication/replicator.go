@@ -21,53 +21,68 @@ import (
 )
 
 const (
-	// Patience is how long the first attempt of a request may take before it needs
-	// timers and a context of its own; see [peer.Pool.Try].
+	// InlineTimeout is how long the first attempt of a request may wait on the
+	// fast path. A slower request gets its own timers and context; see
+	// [peer.Pool.Try].
 	InlineTimeout = 20 * time.Millisecond
-	// deliveryPause is the delay between two attempts.
+	// deliveryRetryDelay is the delay between attempts to send entries to a
+	// replica.
 	deliveryRetryDelay = 20 * time.Millisecond
 )
 
-// A Replicator brings what was stamped or loaded on this node to all members that hold it.
+// A Replicator sends writes, loaded values and clear watermarks from this node
+// to the other replicas, and collects their acknowledgements. It is safe for
+// concurrent use.
 type Replicator struct {
-	local   *local.Member
-	store   *store.Store
-	peers   *peer.Pool
-	shards  *repair.Shards
-	fills   fillQueue
-	partial atomic.Int64 // writes of which an owner did not confirm its copy in time
+	local  *local.Member
+	store  *store.Store
+	peers  *peer.Pool
+	shards *repair.Shards
+	fills  fillQueue
+	// partial is the number of writes that a replica did not acknowledge in
+	// time.
+	partial atomic.Int64
 }
 
-// New returns a replicator that has nothing to bring.
+// New returns a Replicator for the local member.
 func New(member *local.Member, st *store.Store, peers *peer.Pool, shards *repair.Shards) *Replicator {
 	r := &Replicator{local: member, store: st, peers: peers, shards: shards}
 	r.fills.r = r
 	return r
 }
 
-// PartialCount returns of how many writes an owner did not confirm its copy in time.
+// PartialCount returns the number of writes that at least one replica did not
+// acknowledge in time.
 func (r *Replicator) PartialCount() int64 { return r.partial.Load() }
 
-// An Item is a write that this node has stamped, or an entry to be copied.
+// An Item is an entry to replicate, either a write or a loaded value.
 type Item struct {
 	Namespace *store.Namespace
 	Key       string
-	OpID      uint64 // 0: not a write
-	Seq       uint64 // which of its stamper's writes and fills of the shard it is; 0: not known
-	Entry     protocol.Entry
+	// OpID is the idempotency key of the write, or 0 if the item is not a
+	// write.
+	OpID uint64
+	// Seq is the sequence number that the originating node gave the entry
+	// within its shard, or 0 if it is unknown.
+	Seq   uint64
+	Entry protocol.Entry
 
-	Borrowed bool // the value may change when the write's caller has returned; any other never does
+	// Borrowed is true if the caller may modify the value after the write has
+	// returned. Otherwise the value is immutable.
+	Borrowed bool
 }
 
-// Spread replicates entries to the other owners in the current and target tables.
-// It waits until each owner has confirmed, refused a connection or left the view.
-// If ctx ends first, replication continues in the background.
+// Replicate sends items to the other owners in the current and target routing
+// tables. It waits until each owner has acknowledged them, refused a connection
+// or left the view. If ctx ends first, replication continues in the background.
 func (r *Replicator) Replicate(ctx context.Context, items []Item) *Outcome {
 	outcome, sent := new(Outcome), make(sentSet)
 	for {
-		r.shards.WaitRejoined(ctx) // this process may have been stopped, and be in no table
-		// The tables are read again before the end: an owner that appeared while the others were
-		// being told has not got it from any member.
+		// After a pause, the local routing table is stale until this node has
+		// rejoined.
+		r.shards.WaitRejoined(ctx)
+		// Recompute the targets after each round. A member that became an owner
+		// in the meantime has not received the items from any node.
 		deliveries := r.deliveriesFor(items, sent)
 		if len(deliveries) == 0 {
 			return outcome
@@ -81,8 +96,8 @@ func (r *Replicator) Replicate(ctx context.Context, items []Item) *Outcome {
 	}
 }
 
-// PassOn brings entries that came from a member to the members that hold them by this node's
-// tables. What becomes of that does not matter.
+// Forward sends items that were received from the member with incarnation from
+// to the other replicas in this node's view. Failures are ignored.
 func (r *Replicator) Forward(ctx context.Context, items []Item, from uint64) {
 	sent := make(sentSet)
 	for i := range items {
@@ -91,11 +106,13 @@ func (r *Replicator) Forward(ctx context.Context, items []Item, from uint64) {
 	r.deliver(ctx, r.deliveriesFor(items, sent), new(Outcome))
 }
 
-// A sentTo notes which items a member was sent: true if to keep them, false if as a former owner of their shards.
+// A sentSet records which items have been sent to which members. The value is
+// true if the member received the item as a replica, and false if it received
+// the item as a previous owner.
 type sentSet map[sentItem]bool
 
 type sentItem struct {
-	to   uint64 // incarnation
+	to   uint64 // incarnation of the recipient
 	item int
 }
 
@@ -109,42 +126,68 @@ func (s sentSet) addAll(deliveries []*delivery) {
 	}
 }
 
-// lacks reports whether a taker is still to be sent an item.
+// needs reports whether item must still be sent to t. A member that received
+// the item as a previous owner needs it again if it has become a replica.
 func (s sentSet) needs(t cluster.ReplicationTarget, item int) bool {
 	kept, sent := s[sentItem{t.Incarnation, item}]
 	return !sent || !kept && !t.PreviousOwner
 }
 
-// A delivery is what one member gets of some entries.
+// A delivery is a replication request to one member, together with its retry
+// state and result.
 type delivery struct {
-	to           cluster.ReplicationTarget
-	op           uint8
-	batch        []Item // the entries, while the body has values of them
-	indexes      []int  // which of the entries
-	shards       []int  // the shards of those, if they are large
-	body         []byte
-	tail         []byte // of the body: the last value, where it lies
-	large        bool   // the body as it was at first
-	maxTimestamp uint64 // the greatest of theirs
+	to cluster.ReplicationTarget
+	op uint8
+	// batch holds the items that indexes refers to. It is nil once the request
+	// has been re-encoded without values.
+	batch   []Item
+	indexes []int // positions in batch of the items to send
+	// shards lists the shards of the items. It is set only for large requests.
+	shards []int
+	body   []byte
+	// tail is the last value of the request, which is sent after body without
+	// being copied.
+	tail []byte
+	// large is true if the request, as first encoded, needs the bulk
+	// connection.
+	large        bool
+	maxTimestamp uint64 // highest timestamp in the request
 
-	detached atomic.Bool        // no caller waits: there is no further attempt
-	grace    time.Duration      // how long attempts go on then, set by start
-	stalled  bool               // it has made no progress for a while
-	cancel   context.CancelFunc // ends the attempts, set by start
-	done     chan struct{}      // set by start
+	// detached stops further attempts. It is set a grace period after the
+	// caller has stopped waiting.
+	detached atomic.Bool
+	// grace is how long attempts continue after the caller has stopped waiting.
+	grace time.Duration
+	// stalled is true if the request has made no progress for SilenceTimeout.
+	stalled bool
+	// cancel stops the delivery. It is set by start.
+	cancel context.CancelFunc
+	// done is closed when the delivery has finished. It is set by start.
+	done chan struct{}
 
-	inFlight peer.Response // the remainder of an attempt that was made inline, or nil
+	// inFlight resumes the first attempt if tryInline did not complete the
+	// delivery. Otherwise it is nil.
+	inFlight peer.Response
 
-	rejections []Rejection // constant after done, like err: which of items it holds something later of
-	err        error       // nil: confirmed; or it is known not to be there
+	// rejections lists the items for which the member holds a newer version. It
+	// is valid once done is closed.
+	rejections []Rejection
+	// err is nil if the member acknowledged the request or is known to be gone.
+	// It is valid once done is closed.
+	err error
 }
 
 func (d *delivery) request() mux.Request { return mux.Request{Op: d.op, Body: d.body, Tail: d.tail} }
 
-// deliveriesFor lists what has to be sent beyond what was sent, and to which members. sent may be nil.
+// deliveriesFor returns the deliveries that send items to all their replication
+// targets, except where sent shows that a target already has an item. sent may
+// be nil.
 func (r *Replicator) deliveriesFor(items []Item, sent sentSet) []*delivery {
 	v, now := r.local.View.Load(), r.local.Clock.Now()
-	groups := cluster.Batches[cluster.ReplicationTarget, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
+	groups := cluster.Batches[cluster.ReplicationTarget, int]{
+		MaxItems: protocol.MaxBatchItems,
+		MaxSize:  protocol.MaxBatchBytes,
+	}
 	var buf [4]cluster.ReplicationTarget
 	for i := range items {
 		for _, to := range r.remoteTargets(buf[:], v, &items[i], now) {
@@ -160,17 +203,25 @@ func (r *Replicator) deliveriesFor(items []Item, sent sentSet) []*delivery {
 	return deliveries
 }
 
-// otherTakers lists the other members that get an item, in room if that is enough.
-func (r *Replicator) remoteTargets(buf []cluster.ReplicationTarget, v *cluster.View, it *Item, now time.Time) []cluster.ReplicationTarget {
+// remoteTargets returns the replication targets of an item, excluding this
+// node. The result uses buf if it is large enough.
+func (r *Replicator) remoteTargets(
+	buf []cluster.ReplicationTarget, v *cluster.View, it *Item, now time.Time,
+) []cluster.ReplicationTarget {
 	if v.Alone(r.local.Incarnation) {
 		return nil
 	}
 	targets := v.AppendReplicationTargets(buf[:0], ring.ShardOf(it.Namespace.Keyspace, it.Key), now)
-	return slices.DeleteFunc(targets, func(t cluster.ReplicationTarget) bool { return t.Incarnation == r.local.Incarnation })
+	return slices.DeleteFunc(targets, func(t cluster.ReplicationTarget) bool {
+		return t.Incarnation == r.local.Incarnation
+	})
 }
 
-// newDelivery returns the delivery of some of the items to a member.
-func (r *Replicator) newDelivery(v *cluster.View, to cluster.ReplicationTarget, items []Item, indexes []int) *delivery {
+// newDelivery returns a delivery that sends the items at the given indexes to
+// one member.
+func (r *Replicator) newDelivery(
+	v *cluster.View, to cluster.ReplicationTarget, items []Item, indexes []int,
+) *delivery {
 	d := &delivery{to: to, op: protocol.OpApply, batch: items, indexes: indexes}
 	r.encodeApply(d, v.ValueLimit(to.Incarnation))
 	d.large = peer.IsBulk(len(d.body) + len(d.tail))
@@ -183,10 +234,11 @@ func (r *Replicator) newDelivery(v *cluster.View, to cluster.ReplicationTarget, 
 	return d
 }
 
-// size is about how much of a body the entry takes.
+// size returns the approximate encoded size of the item in bytes.
 func (it *Item) size() int { return 96 + len(it.Namespace.Name) + len(it.Key) + len(it.Entry.Value) }
 
-// deliver runs deliveries and notes what came of them in outcome.
+// deliver runs deliveries concurrently, waits for them, and records their
+// results in outcome.
 func (r *Replicator) deliver(ctx context.Context, deliveries []*delivery, outcome *Outcome) {
 	for i, d := range deliveries {
 		if i == len(deliveries)-1 && r.tryInline(ctx, d) {
@@ -236,9 +288,10 @@ func (r *Replicator) deliver(ctx context.Context, deliveries []*delivery, outcom
 	}
 }
 
-// tryInline makes the first attempt of a small delivery on the calling goroutine,
-// which is cheaper than starting one. It waits for at most Patience, and reports
-// whether the owner has applied all entries. If not, runDelivery takes over.
+// tryInline makes the first attempt of a small delivery on the calling
+// goroutine, which is cheaper than starting a new goroutine. It waits for at
+// most InlineTimeout, and reports whether the replica applied all entries.
+// Otherwise runDelivery must take over.
 func (r *Replicator) tryInline(ctx context.Context, d *delivery) (applied bool) {
 	if d.large {
 		return false
@@ -247,17 +300,21 @@ func (r *Replicator) tryInline(ctx context.Context, d *delivery) (applied bool) 
 	if d.inFlight = rest; rest != nil {
 		return false
 	}
-	if refused, err := protocol.ReadRejections(reply.Body, len(d.indexes)); reply.Code == protocol.ReplyOK && err == nil && len(refused) == 0 {
+	rejected, err := protocol.ReadRejections(reply.Body, len(d.indexes))
+	if reply.Code == protocol.ReplyOK && err == nil && len(rejected) == 0 {
 		return true
 	}
 	d.inFlight = peer.Completed(reply, nil)
 	return false
 }
 
-// await waits for a delivery. It returns false when the caller need not wait for it, because the
-// delivery takes long and goes to a former owner, which finds out that its time is over. look is
-// called when patience ends, and returns how long the next patience lasts.
-func (r *Replicator) await(ctx context.Context, d *delivery, stallTimer *time.Timer, checkStalled func() time.Duration) bool {
+// await waits until d finishes or ctx ends, and returns true. It returns false
+// early if d has stalled and its target is only a previous owner, whose
+// acknowledgement is not required. Whenever stallTimer fires, await calls
+// checkStalled and resets the timer to the returned duration.
+func (r *Replicator) await(
+	ctx context.Context, d *delivery, stallTimer *time.Timer, checkStalled func() time.Duration,
+) bool {
 	for {
 		select {
 		case <-d.done:
@@ -278,8 +335,8 @@ func (r *Replicator) await(ctx context.Context, d *delivery, stallTimer *time.Ti
 	}
 }
 
-// lookQuiet marks the deliveries that have made no progress for a while, and returns
-// when others may be so.
+// markStalled marks the deliveries that have made no progress for
+// SilenceTimeout. It returns the time until the next delivery could stall.
 func (r *Replicator) markStalled(deliveries []*delivery) (next time.Duration) {
 	next = time.Hour
 	for _, d := range deliveries {
@@ -300,7 +357,7 @@ func (r *Replicator) markStalled(deliveries []*delivery) (next time.Duration) {
 	return next
 }
 
-// start begins to bring a delivery to its owner.
+// start runs d on a new goroutine.
 func (r *Replicator) start(d *delivery) {
 	ctx, end := context.WithCancel(r.local.Ctx)
 	d.cancel, d.grace, d.done = end, r.local.Timeouts.Delivery, make(chan struct{})
@@ -310,9 +367,9 @@ func (r *Replicator) start(d *delivery) {
 	}
 }
 
-// leave ends the attempts soon, when no caller waits for them any more: so that a silent owner
-// does not make its peers gather what it has not confirmed. The owner gets what it missed when
-// the two of them compare.
+// detach is called when the caller stops waiting for d. It stops the retries
+// after a grace period, so that requests to an unresponsive replica do not pile
+// up. Anti-entropy later repairs the entries that the replica missed.
 func (d *delivery) detach() {
 	select {
 	case <-d.done:
@@ -322,14 +379,17 @@ func (d *delivery) detach() {
 	}
 }
 
-// runDelivery tries until the owner has confirmed or refused, or is known to be gone. A stamp
-// that is just too far ahead for the owner's clock is brought again when a moment has gone by:
-// clocks that are right differ a little, and what this node believes the owner will, too. An
-// owner with a wrong clock is soon out of the tables, and is not waited for then.
+// runDelivery retries d until the replica acknowledges or rejects it, or is
+// known to be gone.
+//
+// If the replica rejects a timestamp that is only slightly too far ahead of its
+// clock, the request is retried, because the replica will soon accept the
+// timestamp. A replica whose own clock is skewed is soon excluded from the
+// routing table, which also ends the retries.
 func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 	defer close(d.done)
 	defer func() {
-		if d.inFlight != nil { // withdraws the request
+		if d.inFlight != nil { // Cancel the inline attempt if it was never resumed.
 			ctx, cancel := context.WithCancel(nodeCtx)
 			cancel()
 			_, _ = d.inFlight(ctx, nil)
@@ -338,7 +398,9 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 	for start := r.local.Clock.Elapsed(); nodeCtx.Err() == nil && !d.detached.Load(); {
 		if m, alive := r.local.View.Load().Find(d.to.Incarnation); !alive || m.ClockSkewed {
 			d.err = nil
-			return // the table without it is what counts now
+			// The member has left the routing table, so its acknowledgement is
+			// not needed.
+			return
 		}
 		reply, err := r.sendOnce(nodeCtx, d)
 		switch {
@@ -349,12 +411,16 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 			return
 		case err == nil:
 			d.err = peer.ReplyError(reply)
-			mayBeExcluded := !r.local.Skew.Skewed() && r.local.Clock.Elapsed()-start < r.local.Timeouts.Failure // it may soon be
-			if !errors.Is(d.err, protocol.ErrClockSkew) || !mayBeExcluded && !r.local.ShouldRetryTimestamp(d.maxTimestamp, reply.Fields.Clock, start) {
+			// If the replica's clock is the skewed one, the replica is about to
+			// be excluded. Keep retrying until then.
+			mayBeExcluded := !r.local.Skew.Skewed() && r.local.Clock.Elapsed()-start < r.local.Timeouts.Failure
+			if !errors.Is(d.err, protocol.ErrClockSkew) ||
+				!mayBeExcluded && !r.local.ShouldRetryTimestamp(d.maxTimestamp, reply.Fields.Clock, start) {
 				return
 			}
 		case peer.IsTooLarge(err) && d.batch != nil:
-			// It keeps less than this node knows.
+			// The replica's size limit is lower than this node's view
+			// indicates. Resend the entries without their values.
 			r.encodeApply(d, 0)
 			d.batch = nil
 			continue
@@ -367,7 +433,7 @@ func (r *Replicator) runDelivery(nodeCtx context.Context, d *delivery) {
 	d.err = protocol.ErrClosed
 }
 
-// bring makes one attempt at a delivery.
+// sendOnce makes one attempt to send d and returns the reply.
 func (r *Replicator) sendOnce(ctx context.Context, d *delivery) (mux.Reply, error) {
 	r.shards.InFlight.Add(d.to.Incarnation, d.shards, 1)
 	defer r.shards.InFlight.Add(d.to.Incarnation, d.shards, -1)
@@ -378,7 +444,8 @@ func (r *Replicator) sendOnce(ctx context.Context, d *delivery) (mux.Reply, erro
 	return r.peers.CallWithIdleTimeout(ctx, r.local.Timeouts.Delivery, d.to.Member, d.request())
 }
 
-// encodeApply makes the body of a delivery of entries, without those values of which there are more bytes than most.
+// encodeApply encodes the OpApply request of d. Values larger than limit bytes
+// are omitted.
 func (r *Replicator) encodeApply(d *delivery, limit int) {
 	size, last := 16, &d.batch[d.indexes[len(d.indexes)-1]]
 	for _, i := range d.indexes {
@@ -389,10 +456,17 @@ func (r *Replicator) encodeApply(d *delivery, limit int) {
 	}
 	t := protocol.NewEntryCodec(&r.local.Skew, 0)
 	b := protocol.AppendApply(wire.AllocUninitialized(size), d.to.PreviousOwner, len(d.indexes))
-	var value []byte // whose head is the end of b
+	// value is the value of the previous item, which is not yet appended to b.
+	var value []byte
 	for _, i := range d.indexes {
 		it := &d.batch[i]
-		sent := protocol.ApplyItem{Cache: it.Namespace.Name, Key: it.Key, OpID: it.OpID, Seq: it.Seq, Entry: protocol.OmitLargeValue(it.Entry, limit)}
+		sent := protocol.ApplyItem{
+			Cache: it.Namespace.Name,
+			Key:   it.Key,
+			OpID:  it.OpID,
+			Seq:   it.Seq,
+			Entry: protocol.OmitLargeValue(it.Entry, limit),
+		}
 		b, value = t.AppendItemHead(append(b, value...), &sent), sent.Entry.Value
 	}
 	if last.Borrowed {
@@ -401,12 +475,20 @@ func (r *Replicator) encodeApply(d *delivery, limit int) {
 	d.body, d.tail = b, value
 }
 
-// readApplied reads the reply to OpApply and moves the clock past what the
-// other owner holds.
-func (r *Replicator) decodeApplyReply(ctx context.Context, body []byte, d *delivery) (rejections []Rejection, err error) {
-	refused, err := protocol.ReadRejections(body, len(d.indexes))
-	for _, f := range refused {
-		a := Rejection{item: f.Item, member: d.to.Member, By: f.By, IsEntry: f.Reason >= protocol.RejectedByEntry, AppliedBefore: f.Reason == protocol.RejectedSuperseded}
+// decodeApplyReply returns the rejections in a reply to OpApply, and advances
+// the local clock past the newer versions that they report.
+func (r *Replicator) decodeApplyReply(
+	ctx context.Context, body []byte, d *delivery,
+) (rejections []Rejection, err error) {
+	rejected, err := protocol.ReadRejections(body, len(d.indexes))
+	for _, f := range rejected {
+		a := Rejection{
+			item:          f.Item,
+			member:        d.to.Member,
+			By:            f.By,
+			IsEntry:       f.Reason >= protocol.RejectedByEntry,
+			AppliedBefore: f.Reason == protocol.RejectedSuperseded,
+		}
 		if !r.local.AwaitTimestamp(ctx, a.By.Latest()) {
 			a.clockErr = r.local.ClockSkewError(r.local.OriginOf(a.By), a.By.Latest())
 		}
@@ -415,9 +497,10 @@ func (r *Replicator) decodeApplyReply(ctx context.Context, body []byte, d *deliv
 	return rejections, err
 }
 
-// Replicate sends loaded values to the other owners. Normally that happens in the
-// background. If another member has become the primary during the load, Replicate
-// waits briefly: the callers turn to that member next, and it would load again.
+// ReplicateFills sends loaded values to the other owners, normally in the
+// background. If another member became the primary during the load,
+// ReplicateFills briefly waits for the values to arrive. Later reads go to that
+// member, which would otherwise load the keys again.
 func (r *Replicator) ReplicateFills(ns *store.Namespace, fills []load.Fill) {
 	var urgent []Item
 	v := r.local.View.Load()
@@ -437,5 +520,6 @@ func (r *Replicator) ReplicateFills(ns *store.Namespace, fills []load.Fill) {
 	}
 }
 
-// Drain brings what waits at once. It returns when that has arrived, or ctx ended.
+// Drain immediately sends all queued loaded values. It returns when they have
+// been sent or ctx ends.
 func (r *Replicator) Drain(ctx context.Context) error { return r.fills.drain(ctx) }

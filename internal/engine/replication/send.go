@@ -18,7 +18,7 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A sending is a request that lets another owner stamp writes.
+// A writeCall is an OpWrite request from this node to a remote owner.
 type writeCall struct {
 	owner  ring.Member
 	ns     *store.Namespace
@@ -27,16 +27,25 @@ type writeCall struct {
 	large  bool
 	start  time.Time
 
-	// budget bounds the silence of the owner, and when it may apply the writes; once it said that it is at it, it is waited
-	// for. It is not silent while large writes arrive there.
+	// timeout limits how long the owner may be idle, and also sets the deadline
+	// for executing the writes. It no longer applies after a progress reply,
+	// and the owner does not count as idle while it is receiving large writes.
 	timeout time.Duration
 }
 
-// attempt asks one owner to stamp writes until it answered, or provably has
-// not and will not.
-func (wr *Writer) attempt(ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write) (retry []*Write) {
+// attempt sends writes to one owner and waits until the owner responds, fails,
+// or can no longer execute them. It returns the writes that must be retried.
+func (wr *Writer) attempt(
+	ctx context.Context, ns *store.Namespace, owner ring.Member, writes []*Write,
+) (retry []*Write) {
 	size := sizeOf(writes)
-	s := writeCall{owner: owner, ns: ns, writes: writes, large: peer.IsBulk(size), timeout: wr.local.Timeouts.Attempt}
+	s := writeCall{
+		owner:   owner,
+		ns:      ns,
+		writes:  writes,
+		large:   peer.IsBulk(size),
+		timeout: wr.local.Timeouts.Attempt,
+	}
 	if s.large {
 		done, err := wr.peers.AcquireLargeWrite(ctx, owner, size)
 		if err != nil {
@@ -49,7 +58,13 @@ func (wr *Writer) attempt(ctx context.Context, ns *store.Namespace, owner ring.M
 		s.timeout = min(s.timeout, time.Until(deadline))
 	}
 	s.req, s.start = newWriteRequest(ns, writes, wr.peers.DeadlineOn(owner, s.timeout)), time.Now()
-	ctx, end := wr.local.Trace(ctx, tracing.Span{Op: "write", Cache: ns.Name, Peer: owner.Name, Key: writes[0].Key, Keys: len(writes)})
+	ctx, end := wr.local.Trace(ctx, tracing.Span{
+		Op:    "write",
+		Cache: ns.Name,
+		Peer:  owner.Name,
+		Key:   writes[0].Key,
+		Keys:  len(writes),
+	})
 	reply, rest := wr.peers.Try(ctx, owner, s.req, min(s.timeout, InlineTimeout))
 	if rest == nil {
 		end(nil)
@@ -60,7 +75,8 @@ func (wr *Writer) attempt(ctx context.Context, ns *store.Namespace, owner ring.M
 	return retry
 }
 
-// requestOf returns the request that lets an owner stamp writes until a time. Its last value stays where it lies, if it may.
+// newWriteRequest encodes an OpWrite request with the deadline until. The last
+// value is referenced rather than copied, unless it is borrowed.
 func newWriteRequest(ns *store.Namespace, writes []*Write, until uint64) mux.Request {
 	size, last := 64+sizeOf(writes), writes[len(writes)-1]
 	if !last.Borrowed {
@@ -76,20 +92,27 @@ func newWriteRequest(ns *store.Namespace, writes []*Write, until uint64) mux.Req
 	return mux.Request{Op: protocol.OpWrite, Body: last.AppendHead(b), Tail: last.Value}
 }
 
-// persist goes on with an attempt that was not answered at once. err is that of its last request.
-func (wr *Writer) awaitAttempt(ctx context.Context, s *writeCall, response peer.Response) (retry []*Write, err error) {
+// awaitAttempt continues a call that did not complete on the fast path, and
+// resends the request after connection errors. It returns the writes that must
+// be retried and the error of the last request.
+func (wr *Writer) awaitAttempt(
+	ctx context.Context, s *writeCall, response peer.Response,
+) (retry []*Write, err error) {
 	owner, writes, timeout, op := s.owner, s.writes, s.timeout, s.writes[0].OpID
 	callCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	remaining := timeout - time.Since(s.start)
 	idleTimer := peer.NewIdleTimer(remaining, wr.peers.IdleRemaining(owner.Incarnation, s.large, timeout), cancel)
 	defer idleTimer.Stop()
-	var validUntil atomic.Int64 // clock.Elapsed when the owner may apply them no more
+	// validUntil is the elapsed clock time after which the owner will no longer
+	// execute the writes.
+	var validUntil atomic.Int64
 	validUntil.Store(int64(wr.local.Clock.Elapsed() + remaining))
 	var gotProgress atomic.Bool
 	onProgress := func(r mux.Reply) {
 		if r.Code == protocol.ProgressExpired {
-			// No other owner is asked before the time that it is given now.
+			// The owner requests a later deadline. Grant it, and do not fail
+			// over before that deadline.
 			wr.local.HLC.ObserveReading(r.Fields.Clock)
 			until := wr.peers.DeadlineOn(owner, timeout)
 			validUntil.Store(int64(wr.local.Clock.Elapsed() + timeout))
@@ -120,18 +143,23 @@ func (wr *Writer) awaitAttempt(ctx context.Context, s *writeCall, response peer.
 			fail(writes, peer.PermanentError(owner, err))
 			return nil, err
 		case errors.As(err, &call) && call.Sent:
-			// It may have been read. Only the owner can tell: it is asked
-			// again, and knows the operation by its id.
+			// The owner may have executed the request. Resend it to the same
+			// owner, which deduplicates it by operation ID.
 			maybeSent = true
 		}
 		_, alive := wr.local.View.Load().Find(owner.Incarnation)
-		gone := peer.IsGone(err) || peer.IsPermanent(err) || writes[0].Cond && !alive // another owner may know the operation
-		// Only the first owner decides a conditional write: there is no other
-		// to ask, and a connection that failed is made again.
-		if (gone || !maybeSent && remote == nil && !writes[0].Cond) && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
+		// If the owner is gone, another owner may have received the write as a
+		// replica.
+		gone := peer.IsGone(err) || peer.IsPermanent(err) || writes[0].Cond && !alive
+		// Fail over if the owner is gone or the request was never sent. A
+		// conditional write can go only to the primary, so it reconnects
+		// instead while the primary is alive.
+		canFailOver := gone || !maybeSent && remote == nil && !writes[0].Cond
+		if canFailOver && !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, context.Canceled) {
 			for _, w := range writes {
 				if w.Cond && maybeSent {
-					w.Err = fmt.Errorf("%w: %s died with the write; whether it was applied is not known", protocol.ErrUnavailable, owner)
+					w.Err = fmt.Errorf("%w: primary %s died during the write; the outcome is unknown",
+						protocol.ErrUnavailable, owner)
 					continue
 				}
 				w.Retry = w.Retry || maybeSent
@@ -146,7 +174,7 @@ func (wr *Writer) awaitAttempt(ctx context.Context, s *writeCall, response peer.
 			}
 			for _, w := range writes {
 				if w.Cond {
-					w.Err = fmt.Errorf("%w: %s is silent", protocol.ErrUnavailable, owner)
+					w.Err = fmt.Errorf("%w: primary %s is unresponsive", protocol.ErrUnavailable, owner)
 					continue
 				}
 				w.Retry = w.Retry || maybeSent
@@ -156,10 +184,12 @@ func (wr *Writer) awaitAttempt(ctx context.Context, s *writeCall, response peer.
 			return retry, err
 		}
 		switch {
-		case !alive: // the writer waits for it no longer than it may apply them
+		case !alive: // The owner has left the view. Wait only until the writes' deadline.
 			idleTimer.Reset(max(time.Duration(validUntil.Load())-wr.local.Clock.Elapsed(), 0))
 		case gotProgress.Swap(false):
-			idleTimer.Reset(timeout) // what it said before is of no use any more
+			// The connection failed after a progress reply, so restart the idle
+			// timer.
+			idleTimer.Reset(timeout)
 		}
 		task.Sleep(callCtx, backoff)
 		response = wr.peers.DeferredCall(owner, s.req)
@@ -168,7 +198,8 @@ func (wr *Writer) awaitAttempt(ctx context.Context, s *writeCall, response peer.
 
 func hasFailed(w *Write) bool { return w.Err != nil }
 
-// takeOutcomes sets what an owner answered.
+// handleWriteReply sets the results of writes from the owner's reply, and
+// returns the writes that must be retried.
 func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux.Reply) (retry []*Write) {
 	outcomes, err := protocol.ReadOutcomes(reply.Code, reply.Body, len(writes))
 	if err != nil {
@@ -191,7 +222,9 @@ func (wr *Writer) handleWriteReply(owner ring.Member, writes []*Write, reply mux
 				continue
 			}
 			w.lateCount = lateCount + 1
-			w.needsBackoff = lateCount > 0 // the first time it was because of its clock, which is known now
+			// Retry immediately the first time. The likely cause was the
+			// owner's clock offset, which is now known.
+			w.needsBackoff = lateCount > 0
 		case protocol.OutcomeViewMismatch:
 			w.needsBackoff = true
 			retry = append(retry, w)

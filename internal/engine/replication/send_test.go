@@ -10,8 +10,8 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A large request may be read after its caller has returned, so it has a copy of what is borrowed. Else it has none of the
-// last value.
+// A large request can still be in the send queue after its caller has returned,
+// so a borrowed value must be copied. Otherwise the last value is not copied.
 func TestRequestCopiesBorrowedValue(t *testing.T) {
 	ns := &store.Namespace{Name: "users"}
 	first := &Write{Write: protocol.Write{Key: "a", OpID: 1, Value: []byte("first")}}

@@ -9,14 +9,16 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// took counts writes that began at some time, and notes how long they took.
+// recordResults records the statistics of finished writes, and calls
+// OnAcknowledged for each write that succeeded.
 func (wr *Writer) recordResults(ns *store.Namespace, start clock.Instant, writes []*Write) {
 	RecordStats(ns, wr.local.Pauses.Since(start), writes)
 	if wr.OnAcknowledged == nil {
 		return
 	}
 	for _, w := range writes {
-		if w.Err != nil || w.KeepTTL { // then that is not known here
+		// The lifetime of a KeepTTL write is unknown to the coordinator.
+		if w.Err != nil || w.KeepTTL {
 			continue
 		}
 		lifetime := w.TTL
@@ -27,7 +29,8 @@ func (wr *Writer) recordResults(ns *store.Namespace, start clock.Instant, writes
 	}
 }
 
-// Count counts writes that have an outcome, and took a time.
+// RecordStats records the outcome and latency of finished writes in the
+// statistics of ns.
 func RecordStats(ns *store.Namespace, elapsed time.Duration, writes []*Write) {
 	t := ns.Timings.Load()
 	for _, w := range writes {

@@ -13,9 +13,11 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// SpreadFloor brings a floor to all other holders of shards. It returns those that did
-// not confirm it, and why.
-func (r *Replicator) ReplicateWatermark(ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int) (missing []ring.Member, cause error) {
+// ReplicateWatermark sends a clear watermark to all other replicas of shards.
+// It returns the replicas that did not acknowledge it, and the reason.
+func (r *Replicator) ReplicateWatermark(
+	ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int,
+) (missing []ring.Member, cause error) {
 	sent := make(sentSet)
 	for len(missing) == 0 {
 		groups := r.groupShardsByTarget(shards, sent)
@@ -27,8 +29,11 @@ func (r *Replicator) ReplicateWatermark(ctx context.Context, ns *store.Namespace
 	return missing, cause
 }
 
-// PassOnFloor is PassOn for a floor.
-func (r *Replicator) ForwardWatermark(ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int, from uint64) {
+// ForwardWatermark is like Forward, but sends a clear watermark instead of
+// entries.
+func (r *Replicator) ForwardWatermark(
+	ctx context.Context, ns *store.Namespace, watermark version.Version, shards []int, from uint64,
+) {
 	sent := make(sentSet)
 	for _, shard := range shards {
 		sent.add(from, shard, true)
@@ -36,12 +41,20 @@ func (r *Replicator) ForwardWatermark(ctx context.Context, ns *store.Namespace, 
 	r.deliverWatermark(ctx, ns, watermark, r.groupShardsByTarget(shards, sent))
 }
 
-// bringFloor brings a floor to members, and returns those that did not confirm it and
-// why. For former owners it waits a moment only.
-func (r *Replicator) deliverWatermark(ctx context.Context, ns *store.Namespace, watermark version.Version, groups shardsByTarget) (missing []ring.Member, cause error) {
+// deliverWatermark sends a clear watermark to each member in groups. It returns
+// the replicas that did not acknowledge it, and the reason. It waits at most
+// SilenceTimeout for previous owners and ignores their failures.
+func (r *Replicator) deliverWatermark(
+	ctx context.Context, ns *store.Namespace, watermark version.Version, groups shardsByTarget,
+) (missing []ring.Member, cause error) {
 	deliveries := make([]*delivery, 0, len(groups))
 	for _, g := range groups {
-		d := &delivery{to: g.To, op: protocol.OpWatermark, body: protocol.EncodeWatermark(ns.Name, watermark, g.Items), maxTimestamp: watermark.Time}
+		d := &delivery{
+			to:           g.To,
+			op:           protocol.OpWatermark,
+			body:         protocol.EncodeWatermark(ns.Name, watermark, g.Items),
+			maxTimestamp: watermark.Time,
+		}
 		deliveries = append(deliveries, d)
 		r.start(d)
 		defer d.detach()
@@ -68,13 +81,13 @@ func (r *Replicator) deliverWatermark(ctx context.Context, ns *store.Namespace, 
 	return missing, cause
 }
 
-// HearClocks asks the other holders of shards that are not filled here, so that the clock of this
-// node is past theirs.
+// SyncClock advances the local clock past the clocks of the other replicas of
+// any shards that are still syncing. This prevents a Clear from missing an
+// earlier write:
 //
-//  1. Another owner, with a clock that is ahead, stamps a write. 2. It does not come
-//     here. 3. This node stamps a Clear.
-//
-// The Clear would be older than the write.
+//  1. Another owner, whose clock is ahead, assigns a version to a write.
+//  2. The write does not reach this node.
+//  3. This node picks a clear watermark that is below the write's version.
 func (r *Replicator) SyncClock(ctx context.Context, shards []int) {
 	syncing := slices.DeleteFunc(slices.Clone(shards), r.shards.Synced)
 	ctx, cancel := context.WithTimeout(ctx, r.local.Timeouts.SilenceTimeout)
@@ -82,7 +95,8 @@ func (r *Replicator) SyncClock(ctx context.Context, shards []int) {
 	var wg sync.WaitGroup
 	for _, g := range r.groupShardsByTarget(syncing, make(sentSet)) {
 		wg.Go(func() {
-			// The clock is in every reply. It may have been moved by a stamp.
+			// Every reply carries the peer's clock, which is at least as high
+			// as any version that the peer has seen.
 			if reply, err := r.peers.Call(ctx, g.To.Member, mux.Request{Op: protocol.OpPing}, nil); err == nil {
 				r.local.HLC.ObserveTimestamp(reply.Fields.Clock)
 			}
@@ -91,11 +105,13 @@ func (r *Replicator) SyncClock(ctx context.Context, shards []int) {
 	wg.Wait()
 }
 
-// takerGroups are shards by the members that get what is said of them.
+// shardsByTarget groups shard numbers by replication target.
 type shardsByTarget = []cluster.Batch[cluster.ReplicationTarget, int]
 
-// takersOfShards lists the members that get what is said of shards, each with its shards, as far
-// as it was not sent to them yet. Former owners are among them: a member with an older table may ask one.
+// groupShardsByTarget returns the shards to send to each replication target,
+// skipping the pairs that are already in sent and adding the new pairs to sent.
+// Previous owners are included, because a member with an older routing table
+// may still read from them.
 func (r *Replicator) groupShardsByTarget(shards []int, sent sentSet) shardsByTarget {
 	var groups cluster.Batches[cluster.ReplicationTarget, int]
 	v, now := r.local.View.Load(), r.local.Clock.Now()

@@ -26,7 +26,8 @@ func TestConcurrentSetsFromSeveralNodes(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		c.Network.DelayAll(time.Millisecond)
-		// Node 2 reaches the primary through the others, or asks another owner.
+		// Node 2 must reach the primary through a relay or fail over to another
+		// owner.
 		key := clustertest.KeyOf(c, 0, 1)
 		c.Network.Cut(c.Host(2), c.Host(0))
 		var wg sync.WaitGroup
@@ -55,7 +56,8 @@ func TestConcurrentSetsFromSeveralNodes(t *testing.T) {
 	})
 }
 
-// The stamper moves past what another owner holds before it acknowledges.
+// If a replica holds a higher version, the primary gives the write a version
+// above it before acknowledging the write.
 func TestWriteGetsVersionAboveReplicas(t *testing.T) {
 	for _, del := range []bool{false, true} {
 		t.Run(fmt.Sprint("deleted ", del), func(t *testing.T) {
@@ -82,8 +84,8 @@ func TestWriteGetsVersionAboveReplicas(t *testing.T) {
 	}
 }
 
-// What keeps a value alive beside a Clear does not bring it through: the first owner of a key clears it, between two decisions
-// about it.
+// A Touch that runs concurrently with a Clear must not let the value survive.
+// The primary applies the Clear between two Touch calls.
 func TestTouchConcurrentWithClear(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -112,8 +114,8 @@ func TestTouchConcurrentWithClear(t *testing.T) {
 	})
 }
 
-// A write that waits for an owner which holds something later, and is cleared
-// meanwhile, does not come back.
+// A write is cleared while it waits for a replica that holds a newer version.
+// The write must not reappear with a higher version.
 func TestClearedWriteGetsNoNewVersion(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -164,8 +166,8 @@ func TestLaterWriteWinsDespiteClockSkew(t *testing.T) {
 	})
 }
 
-// A write whose caller gave up long ago, and whose frame lay around, does
-// nothing when it arrives.
+// A write that is delayed in the network until after its deadline has no effect
+// when it arrives.
 func TestLateWriteIsRefused(t *testing.T) {
 	for _, skew := range []time.Duration{0, -400 * time.Millisecond} {
 		t.Run(skew.String(), func(t *testing.T) {
@@ -209,7 +211,9 @@ func TestSetWithPausedPrimary(t *testing.T) {
 				clustertest.RequireAll(t, key, "two", all[1:]...)
 				time.Sleep(rest)
 				c.Resume(0)
-				c.WaitAgree() // until then the node may not see its co-owner, whom it has lost in its sleep
+				// The resumed node may not see the other owner until the views
+				// converge.
+				c.WaitAgree()
 				time.Sleep(5 * time.Second)
 				clustertest.RequireAll(t, key, "two", all...)
 				clustertest.RequireOwnersAgree(t, c)
@@ -287,14 +291,15 @@ func TestPartialWrite(t *testing.T) {
 	}
 }
 
-// TestWriteIsSentOnce: to each owner, also when an answer takes long, or one of the owners is reached through another member.
+// A write is sent to each replica exactly once, even if the reply is slow or a
+// replica is reachable only through a relay.
 func TestWriteIsSentOnce(t *testing.T) {
 	for name, inject := range map[string]func(c *peercachetest.Cluster){
 		"none":        func(*peercachetest.Cluster) {},
 		"a slow link": func(c *peercachetest.Cluster) { c.Network.Delay(c.Host(0), c.Host(2), 100*time.Millisecond) },
-		"a link is cut": func(c *peercachetest.Cluster) {
+		"a failed link": func(c *peercachetest.Cluster) {
 			c.Network.Cut(c.Host(0), c.Host(1))
-			c.Network.Cut(c.Host(1), c.Host(2)) // so the way around leads through node 3
+			c.Network.Cut(c.Host(1), c.Host(2)) // forces node 3 to be the relay
 			time.Sleep(time.Second)
 		},
 	} {
@@ -317,15 +322,16 @@ func TestWriteIsSentOnce(t *testing.T) {
 	}
 }
 
-// silence keeps what a node sends from others, which it goes on hearing.
+// dropOutgoing blocks the traffic from node to others, but not the traffic in
+// the opposite direction.
 func dropOutgoing(c *peercachetest.Cluster, node int, others ...int) {
 	for _, other := range others {
 		c.Network.CutOneWay(c.Host(node), c.Host(other))
 	}
 }
 
-// A write that comes while a key is being loaded keeps the load from bringing
-// the old value back. Those that asked before it may get the old value.
+// A load that is in flight during a write must not overwrite the write with the
+// old value. Reads that started before the write may return the old value.
 func TestWriteDuringLoad(t *testing.T) {
 	long.Test(t)
 	type cache = peercache.Cache[string]
@@ -392,7 +398,8 @@ func TestWriteDuringLoad(t *testing.T) {
 	}
 }
 
-// The same for a load that is lent, whose owner learns of the value later.
+// A delegated load that is in flight during a Delete must not store the old
+// value when its result reaches the owner.
 func TestWriteDuringDelegatedLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -500,13 +507,14 @@ func TestUnusualKeys(t *testing.T) {
 	})
 }
 
-// text is a codec for strings as they are.
+// rawStringCodec encodes a string as its bytes.
 type rawStringCodec struct{}
 
 func (rawStringCodec) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
 func (rawStringCodec) Decode(data []byte) (string, error)          { return string(data), nil }
 
-// A connection that has just broken says nothing of its owner: the next request makes a new one.
+// A broken connection does not mark its peer as failed. The next request
+// reconnects without delay.
 func TestSetJustAfterAConnectionBroke(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
@@ -523,7 +531,8 @@ func TestSetJustAfterAConnectionBroke(t *testing.T) {
 	})
 }
 
-// Writes to an owner that is silent keep their places among the requests under way.
+// Writes to an unresponsive owner count towards the limit on in-flight calls to
+// that peer.
 func TestInFlightWritesAreBounded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
