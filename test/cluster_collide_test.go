@@ -122,7 +122,7 @@ func TestMemberThatKeepsSmallerValuesIsFilled(t *testing.T) {
 		requireReady(t, c.Nodes[1])
 		require.GreaterOrEqual(t, all[1].Stats().Entries, int64(2990), "all but what shares its shard")
 		require.Zero(t, c.Nodes[1].Stats().SyncOmitted, "what it would not keep is not sent to it")
-		require.Zero(t, log.count("cannot be copied"))
+		require.Zero(t, log.count("shard transfer failed"))
 		before := c.Nodes[1].Stats().SyncBytes
 		time.Sleep(30 * time.Second)
 		require.Less(t, c.Nodes[1].Stats().SyncBytes-before, int64(1<<20))
@@ -155,7 +155,7 @@ func TestEntryThatIsTooLargeHoldsUpNoOther(t *testing.T) {
 			c.WaitAgree()
 			requireReady(t, c.Nodes[i])
 			require.EqualValues(t, 1, c.Nodes[0].Stats().SyncOmitted)
-			require.Equal(t, 1, log.count("too large to be copied"))
+			require.Equal(t, 1, log.count("too large for shard transfer"))
 		}
 		holders := 0
 		for i, cache := range all {

@@ -16,30 +16,38 @@ import (
 
 const (
 	accessReportInterval = 250 * time.Millisecond
-	accessSlots          = 1 << 13 // keys that are told of at a time, a power of two
-	maxReportedHashes    = 2 * accessSlots
+	// accessSlots is the number of key hashes per table of an AccessReporter.
+	// It must be a power of two.
+	accessSlots       = 1 << 13
+	maxReportedHashes = 2 * accessSlots
 )
 
-// Heat tells the holders of keys what was read. Reads happen where the value is
-// near, or else at the primary; the stores of the other holders see none of
-// them, and under pressure would let go of what matters most. Keys travel as
-// hashes, at most heatSlots of each kind at a time: of two that fall into one
-// slot the earlier is told.
+// An AccessReporter periodically reports recently read keys to their replicas.
+// Reads are served by a near cache or the primary, so without these reports the
+// replicas would consider hot entries unused and evict them.
+//
+// Keys are recorded as hashes in fixed-size tables. If two keys map to the same
+// slot within one interval, only the first is reported.
 type AccessReporter struct {
 	shards *Shards
-	stored [accessSlots]atomic.Uint64 // hashes of what was read from the store
-	near   [accessSlots]atomic.Uint64 // hashes of what was read near, which the own store has not seen either
-	dirty  atomic.Bool                // there is something to tell
+	// stored holds the hashes of keys read from the local store.
+	stored [accessSlots]atomic.Uint64
+	// near holds the hashes of keys read from the near cache. The local store
+	// has not seen these reads either.
+	near [accessSlots]atomic.Uint64
+	// dirty is true if a slot has been set since the last report.
+	dirty atomic.Bool
 }
 
-// Note notes a read from the own store.
+// Record records a read from the local store. hash is the key's ring hash.
 func (h *AccessReporter) Record(hash uint64) { h.recordIn(&h.stored, hash) }
 
-// NoteNear notes a read of a near value.
+// RecordNear records a read from the near cache. hash is the key's ring hash.
 func (h *AccessReporter) RecordNear(hash uint64) { h.recordIn(&h.near, hash) }
 
 func (h *AccessReporter) recordIn(slots *[accessSlots]atomic.Uint64, hash uint64) {
-	// A slot is written once between two tellings: a cache line that is only read can be everywhere.
+	// Write each slot at most once per interval, so that its cache line can
+	// stay shared between CPUs.
 	if slot := &slots[hash%accessSlots]; slot.Load() == 0 {
 		slot.Store(hash)
 		if !h.dirty.Load() {
@@ -48,7 +56,7 @@ func (h *AccessReporter) recordIn(slots *[accessSlots]atomic.Uint64, hash uint64
 	}
 }
 
-// run sends the access counts and renewals periodically until ctx ends.
+// run periodically sends the recorded reads and renewals until ctx ends.
 func (h *AccessReporter) run(ctx context.Context) {
 	for {
 		if task.Sleep(ctx, accessReportInterval); ctx.Err() != nil {
@@ -58,12 +66,14 @@ func (h *AccessReporter) run(ctx context.Context) {
 	}
 }
 
-// send sends each owner the renewals and reads of its keys. It passes the calls
-// for each owner to start, which runs them concurrently.
+// send sends each owner the renewals and recorded reads of its keys. It calls
+// start once per owner with a function that makes the requests. start must run
+// that function on another goroutine.
 func (h *AccessReporter) send(start func(call func(context.Context))) {
 	s := h.shards
 	v := s.local.View.Load()
-	reads := h.takeReads(v) // first, because it can renew entries
+	// Take the reads first, because counting them can renew entries.
+	reads := h.takeReads(v)
 	renewals := s.takeRenewals(v)
 	if len(reads) == 0 && len(renewals) == 0 {
 		return
@@ -73,12 +83,14 @@ func (h *AccessReporter) send(start func(call func(context.Context))) {
 		if reads == nil && renewals == nil || !s.peers.Healthy(m) {
 			continue
 		}
-		// Neither call is retried: repair makes up for lost renewals, and a hot key
-		// is read again. Renewals go first. Otherwise the access counts would make
-		// the peer renew the same entries and send those renewals back.
+		// Neither call is retried, because repair makes up for lost renewals
+		// and a hot key will be reported again. Renewals are sent first.
+		// Otherwise the reported reads would make the peer renew the same
+		// entries and send those renewals back.
 		start(func(ctx context.Context) {
 			if renewals != nil {
-				s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Attempt, m, mux.Request{Op: protocol.OpRenewals, Body: renewals})
+				req := mux.Request{Op: protocol.OpRenewals, Body: renewals}
+				s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Attempt, m, req)
 			}
 			ctx, cancel := context.WithTimeout(ctx, accessReportInterval)
 			defer cancel()
@@ -89,8 +101,9 @@ func (h *AccessReporter) send(start func(call func(context.Context))) {
 	}
 }
 
-// takeReads returns the hashes of the keys that have been read since the last
-// call, for each other owner by incarnation.
+// takeReads resets the tables and returns the encoded key hashes to send to
+// each other owner, by incarnation. It also counts near cache reads as accesses
+// in the local store.
 func (h *AccessReporter) takeReads(v *cluster.View) map[uint64][]byte {
 	if !h.dirty.Swap(false) {
 		return nil
@@ -116,7 +129,8 @@ func (h *AccessReporter) takeReads(v *cluster.View) map[uint64][]byte {
 	return byOwner
 }
 
-// Serve counts as used what a peer saw used.
+// Serve handles OpHotKeys. It marks the keys that a peer has reported as
+// recently used in the local store.
 func (h *AccessReporter) Serve(req mux.Request) mux.Reply {
 	r := wire.NewReader(req.Body)
 	for range min(r.Len()/8, maxReportedHashes) {

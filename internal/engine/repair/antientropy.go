@@ -16,31 +16,47 @@ import (
 
 const (
 	antiEntropyInterval = 400 * time.Millisecond
-	antiEntropyDelay    = 100 * time.Millisecond // what is on its way has that long to arrive before it counts as missing
+	// antiEntropyDelay gives in-flight writes time to arrive before a
+	// comparison reports them as missing.
+	antiEntropyDelay = 100 * time.Millisecond
 )
 
-// compares lets the holders of a shard find out which of them missed a write. A
-// write is missed when a link was cut, a connection refused, a stamper died, a
-// caller did not wait or a copy of a load was not sent again. All of that shows as
-// a difference of their vectors.
+// antiEntropy detects missed writes by comparing version vectors between the
+// replicas of a shard. A replica can miss a write because of a network failure,
+// the death of the primary, a caller that stopped waiting, or a lost request
+// with loaded values.
 //
-// A holder tells the others how far it is, of the shards that changed since they
-// last agreed. One that is behind fetches what it lacks from the holder that told
-// it. A member that held a shard on another side of a split tells the holders, too,
-// until they have what it has: they may not know that there was another side.
+// Each replica sends the other replicas its version vector for every shard that
+// has changed since they last confirmed being up to date. A replica that is
+// behind fetches the missing entries from the sender. After a partition heals,
+// a previous owner also sends its version vector until the current owners have
+// caught up, because they may be unaware of the partition.
 type antiEntropy struct {
-	shards         *Shards
-	pending        atomic.Int64             // shards, counted once for each other holder that may lack something of them
-	pendingHandoff [ring.Shards]atomic.Bool // the holders may lack something of these, which is of another side of a split or of a snapshot
+	shards *Shards
+	// pending is the number of (shard, replica) pairs in which the replica may
+	// be behind this node.
+	pending atomic.Int64
+	// pendingHandoff marks the shards for which this node may have data that
+	// the current owners lack, such as data from a partition or a snapshot.
+	pendingHandoff [ring.Shards]atomic.Bool
 
-	mu         sync.Mutex                      // held for a whole round
-	acked      map[uint64]*[ring.Shards]uint32 // guarded by mu; by member, the changes at which it lacked nothing
-	done       [ring.Shards]uint32             // guarded by mu; the changes at which none lacked anything, in this view:
-	viewSerial uint64                          // guarded by mu
-	incomplete bool                            // guarded by mu; a member lacked something in the last round, or did not answer
+	// mu is held for a whole round and guards the fields below.
+	mu sync.Mutex
+	// acked holds, by member and shard, the change count at which the member
+	// was last up to date.
+	acked map[uint64]*[ring.Shards]uint32
+	// done holds, by shard, the change count at which all replicas in the view
+	// viewSerial were up to date.
+	done [ring.Shards]uint32
+	// viewSerial is the serial number of the view used in the last round.
+	viewSerial uint64
+	// incomplete is true if a member was behind or did not respond in the last
+	// round.
+	incomplete bool
 }
 
-// run compares now and then, and when the view changed, until ctx ends.
+// run starts an anti-entropy round periodically and after each view change,
+// until ctx ends.
 func (c *antiEntropy) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		changed := c.shards.local.View.Changed()
@@ -56,21 +72,22 @@ func (c *antiEntropy) run(ctx context.Context) {
 	}
 }
 
-// A change is how far this node is with a shard, and by how many changes.
+// A shardChange is the version vector of a shard together with the shard's
+// change count at that time.
 type shardChange struct {
 	protocol.ShardVector
 	changes uint32
 }
 
-// A comparison is what one member is told in a round.
+// A comparison lists the shards to compare with one member in a round.
 type comparison = cluster.Batch[ring.Member, shardChange]
 
-// round compares what changed with the other members that hold it.
+// round compares each changed shard with its other replicas.
 func (c *antiEntropy) round(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.shards.store.Vectors.TakeDirty() && !c.incomplete && c.shards.local.View.Load().Serial == c.viewSerial {
-		return // nothing is new
+		return // no changes since the last round
 	}
 	comparisons := c.dueLocked()
 	if len(comparisons) > 0 {
@@ -97,8 +114,9 @@ func (c *antiEntropy) round(ctx context.Context) {
 	c.incomplete = lagging > 0
 }
 
-// dueLocked lists what is to be compared, by the member to compare it with. It takes all of it
-// for done already.
+// dueLocked returns the shards that need a comparison, grouped by member. It
+// optimistically marks them as done, and round reverts the mark if a comparison
+// fails.
 func (c *antiEntropy) dueLocked() []comparison {
 	v := c.shards.local.View.Load()
 	for incarnation := range c.acked {
@@ -128,7 +146,7 @@ func (c *antiEntropy) dueLocked() []comparison {
 				if !c.pendingHandoff[shard].Load() {
 					continue
 				}
-				*acked = changes - 1 // it has to say so once more
+				*acked = changes - 1 // A pending handoff needs a fresh acknowledgement.
 			}
 			due.Add(m, shardChange{vector, changes}, 0)
 		}
@@ -137,18 +155,23 @@ func (c *antiEntropy) dueLocked() []comparison {
 	return due.All
 }
 
-// compare tells one member how far this node is, and notes of which shards it lacks nothing.
+// compare sends this node's version vectors to one member, and records the
+// shards for which the member is up to date.
 func (c *antiEntropy) compare(ctx context.Context, k comparison, acked *[ring.Shards]uint32) {
 	var shards []protocol.ShardVector
 	var changes []uint32
 	for _, s := range k.Items {
-		if !c.shards.InFlight.has(k.To.Incarnation, s.Shard) { // else in another round
+		// Postpone the comparison while a large write to the shard is in
+		// flight.
+		if !c.shards.InFlight.has(k.To.Incarnation, s.Shard) {
 			shards, changes = append(shards, s.ShardVector), append(changes, s.changes)
 		}
 	}
 	for first := 0; first < len(shards); first += protocol.MaxCompareShards {
 		part := shards[first:min(first+protocol.MaxCompareShards, len(shards))]
-		for i := range part { // a Clear may have come since they were due
+		// Refresh the clear digests, because a Clear may have arrived since the
+		// round started.
+		for i := range part {
 			part[i].Cleared = c.shards.store.ClearDigest(part[i].Shard)
 		}
 		verdicts, err := c.shards.peers.CallCompare(ctx, k.To, true, part)
@@ -163,14 +186,17 @@ func (c *antiEntropy) compare(ctx context.Context, k comparison, acked *[ring.Sh
 	}
 }
 
-// agree notes that a member lacks nothing of what it was told of a shard, at so many changes. If that is
-// all that this node has, it owes the holders nothing any more.
+// markAcked records that a member is up to date with a shard as of the given
+// change count. If the shard has not changed since, any pending handoff is
+// complete.
 //
-//  1. This node is about to tell another one how far it is. 2. A write comes, and a view by
-//     which neither holds the shard any more. 3. The other one, which still has the view from
-//     before, lacks nothing of what it is told.
+// The acknowledgement is ignored unless the member is a replica in the current
+// view. Otherwise this race could lose a write:
 //
-// So the member that says that has to be a holder now, or it is asked again when it is one.
+//  1. This node prepares to send its version vector to the member.
+//  2. A write arrives, followed by a view in which neither node holds the
+//     shard.
+//  3. The member, which still has the old view, replies that it is up to date.
 func (c *antiEntropy) markAcked(with ring.Member, shard int, changes uint32, acked *[ring.Shards]uint32) {
 	if !c.shards.local.View.Load().IsWriteReplica(with.Incarnation, shard) {
 		return
@@ -181,12 +207,19 @@ func (c *antiEntropy) markAcked(with ring.Member, shard int, changes uint32, ack
 	}
 }
 
-// howFar returns how far this node is with a shard.
+// shardVector returns the local version vector and clear digest of a shard.
 func (s *Shards) shardVector(shard int) protocol.ShardVector {
-	return protocol.ShardVector{Shard: shard, Cleared: s.store.ClearDigest(shard), VersionVector: s.store.Vectors.VersionVector(shard)}
+	return protocol.ShardVector{
+		Shard:         shard,
+		Cleared:       s.store.ClearDigest(shard),
+		VersionVector: s.store.Vectors.VersionVector(shard),
+	}
 }
 
-// ServeCompare answers a member that tells how far it is with some shards.
+// ServeCompare handles OpCompare. It compares the requester's version vectors
+// with the local ones, and replies for each shard whether either side is
+// behind. If the request has Notify set, this node starts to repair the shards
+// in which it is behind.
 func (s *Shards) ServeCompare(from mux.Identity, req mux.Request) mux.Reply {
 	q, err := protocol.ReadCompare(req.Body)
 	if err != nil {
@@ -196,8 +229,8 @@ func (s *Shards) ServeCompare(from mux.Identity, req mux.Request) mux.Reply {
 	requester, known := v.Find(from.Incarnation)
 	verdicts := make([]protocol.Verdict, len(q.Shards))
 	var behind []int
-	for i, theirs := range q.Shards {
-		shard, verdict := theirs.Shard, &verdicts[i]
+	for i, remote := range q.Shards {
+		shard, verdict := remote.Shard, &verdicts[i]
 		if requester.Rejoins != q.Rejoins || !v.IsWriteReplica(from.Incarnation, shard) {
 			verdict.Flags |= protocol.RequesterUnknown
 		}
@@ -210,15 +243,19 @@ func (s *Shards) ServeCompare(from mux.Identity, req mux.Request) mux.Reply {
 		}
 		verdict.Awaiting = s.pendingSources(shard)
 		if !q.Notify {
-			s.coverUntracked(shard, nil) // the marks have to cover all that is here, or the asker misses it
+			// The version vector must cover all local entries, or the requester
+			// would not fetch them.
+			s.coverUntracked(shard, nil)
 		}
-		mine := s.store.Vectors.VersionVector(shard)
-		differ := theirs.Cleared != s.store.ClearDigest(shard) // either may be behind
-		if isReplica && (differ || !version.Covers(mine, theirs.VersionVector)) {
+		localVector := s.store.Vectors.VersionVector(shard)
+		// If the clear digests differ, either side may have missed a Clear.
+		differ := remote.Cleared != s.store.ClearDigest(shard)
+		if isReplica && (differ || !version.Covers(localVector, remote.VersionVector)) {
 			verdict.Flags |= protocol.ResponderBehind
 			behind = append(behind, shard)
 		}
-		if differ || !version.Covers(theirs.VersionVector, mine) || !q.Notify && len(theirs.VersionVector) == 0 && !s.isPristine(shard) {
+		if differ || !version.Covers(remote.VersionVector, localVector) ||
+			!q.Notify && len(remote.VersionVector) == 0 && !s.isPristine(shard) {
 			verdict.Flags |= protocol.RequesterBehind
 		}
 	}
@@ -228,7 +265,8 @@ func (s *Shards) ServeCompare(from mux.Identity, req mux.Request) mux.Reply {
 	return mux.Reply{Body: protocol.EncodeVerdicts(verdicts)}
 }
 
-// waits lists the members that this node has yet to hear of a shard.
+// pendingSources returns the members that this node must still sync a shard
+// from, or nil if the shard is synced.
 func (s *Shards) pendingSources(shard int) []uint64 {
 	if s.Synced(shard) {
 		return nil

@@ -20,7 +20,7 @@ func TestDeflate(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			sent := deflate(body)
-			require.LessOrEqual(t, len(sent), len(body)+1, "what does not shrink is sent as it is")
+			require.LessOrEqual(t, len(sent), len(body)+1, "an incompressible body must be sent uncompressed")
 			got, err := inflate(sent, len(body))
 			require.NoError(t, err)
 			require.Equal(t, body, append([]byte{}, got...))
@@ -29,15 +29,15 @@ func TestDeflate(t *testing.T) {
 	require.Less(t, len(deflate(bytes.Repeat([]byte("value "), 10_000))), 1000)
 }
 
-// What comes from a peer is bounded before memory is taken for it.
+// inflate checks the declared size of a peer's page before it allocates memory.
 func TestInflateIsBounded(t *testing.T) {
 	body := make([]byte, 1<<20)
 	sent := deflate(body)
 	_, err := inflate(sent, len(body)-1)
-	require.ErrorIs(t, err, peer.ErrPageTooLarge, "it says that it is too large")
+	require.ErrorIs(t, err, peer.ErrPageTooLarge, "the declared size exceeds the limit")
 	lying := append(wire.AppendUvarint([]byte{bodyDeflated}, 1000), sent[4:]...)
 	_, err = inflate(lying, len(body))
-	require.ErrorIs(t, err, peer.ErrMalformedPage, "it is more than it says")
+	require.ErrorIs(t, err, peer.ErrMalformedPage, "the body is larger than its declared size")
 	_, err = inflate([]byte{7}, 100)
 	require.ErrorIs(t, err, peer.ErrMalformedPage)
 	_, err = inflate(nil, 100)

@@ -13,35 +13,39 @@ import (
 )
 
 // Each owner evicts independently, so a value that its primary has evicted may
-// still be in the cache. Exactly one owner is responsible for the event that
-// reports the removal of a value; at first that is the primary. When that owner
-// evicts the value, it hands the responsibility off to another owner that still
-// holds it. Only if there is none does it report the eviction.
+// still be in the cache. Exactly one owner, initially the primary, is
+// responsible for the event that reports the removal of a value. When that
+// owner evicts the value, it hands the responsibility off to another owner that
+// still holds the value. It reports the eviction only if there is no such
+// owner.
 
 const (
-	// evictionDelay lets the copies of a new value reach the other owners before
-	// they are asked for it. The delay ends early once evictionBatch newer
-	// evictions are waiting.
+	// evictionDelay gives a new value time to reach the other owners before its
+	// eviction is offered to them. The delay ends early once evictionBatch
+	// newer evictions are queued.
 	evictionDelay = 200 * time.Millisecond
 	evictionBatch = 4096
-	// maxEvictions bounds the queue; the events for further evictions are dropped.
+	// maxEvictions limits the length of the queue. The events for further
+	// evictions are dropped.
 	maxEvictions = 1 << 16
-	// evictionRequestBytes is the size at which a request is sent.
+	// evictionRequestBytes is the approximate maximum size of an OpEvicted
+	// request.
 	evictionRequestBytes = 64 << 10
 )
 
-// evictions is the queue of evictions that are waiting for their handoff.
+// evictions is the queue of evictions that are waiting to be handed off to
+// another owner.
 type evictions struct {
 	mu    sync.Mutex
 	queue []store.Eviction
 
-	nonEmpty chan struct{} // holds a token after an eviction has been queued
-	full     chan struct{} // holds a token after a batch has filled up
+	nonEmpty chan struct{} // signaled when an eviction is queued
+	full     chan struct{} // signaled when a batch is full
 }
 
-// HandOffEviction queues an eviction for which this node is responsible. It
-// returns false if the shard has no other owner. It is called with the entry's
-// lock held.
+// HandOffEviction queues an eviction whose event this node is responsible for,
+// so that it can be offered to the other owners. It returns false if the shard
+// has no other owner. It is called with the entry's lock held.
 func (s *Shards) HandOffEviction(e store.Eviction) bool {
 	isOther := func(id uint64) bool { return id != s.local.Incarnation }
 	if !slices.ContainsFunc(s.local.View.Load().WriteReplicaIncarnations(e.Shard), isOther) {
@@ -62,6 +66,7 @@ func (s *Shards) HandOffEviction(e store.Eviction) bool {
 	return true
 }
 
+// signal sends on c without blocking.
 func signal(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -82,7 +87,7 @@ func (s *Shards) runEvictions(ctx context.Context) {
 		batch := q.queue
 		q.queue = nil
 		select {
-		case <-q.full: // refers to the batch just taken
+		case <-q.full: // Discard a stale signal for the batch that was just taken.
 		default:
 		}
 		q.mu.Unlock()
@@ -95,7 +100,8 @@ func (s *Shards) runEvictions(ctx context.Context) {
 		v := s.local.View.Load()
 		for _, m := range s.peers.Members() {
 			if s.peers.Healthy(m) {
-				batch = s.offerEvictions(ctx, m, batch, func(shard int) bool { return v.IsWriteReplica(m.Incarnation, shard) })
+				holds := func(shard int) bool { return v.IsWriteReplica(m.Incarnation, shard) }
+				batch = s.offerEvictions(ctx, m, batch, holds)
 			}
 		}
 		for _, e := range batch {
@@ -104,9 +110,11 @@ func (s *Shards) runEvictions(ctx context.Context) {
 	}
 }
 
-// offerEvictions offers a member the evictions in the shards that it holds, and
-// returns the evictions that it has not taken over.
-func (s *Shards) offerEvictions(ctx context.Context, m ring.Member, batch []store.Eviction, holds func(shard int) bool) (rest []store.Eviction) {
+// offerEvictions asks m to take over the evictions in the shards that m holds.
+// It returns the evictions that m did not take over.
+func (s *Shards) offerEvictions(
+	ctx context.Context, m ring.Member, batch []store.Eviction, holds func(shard int) bool,
+) (rest []store.Eviction) {
 	for len(batch) > 0 {
 		var body []byte
 		var offered []store.Eviction
@@ -121,7 +129,8 @@ func (s *Shards) offerEvictions(ctx context.Context, m ring.Member, batch []stor
 		if len(offered) == 0 {
 			break
 		}
-		reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Attempt, m, mux.Request{Op: protocol.OpEvicted, Body: body})
+		req := mux.Request{Op: protocol.OpEvicted, Body: body}
+		reply, err := s.peers.CallWithIdleTimeout(ctx, s.local.Timeouts.Attempt, m, req)
 		if err != nil || reply.Code != protocol.ReplyOK || len(reply.Body) != len(offered) {
 			return slices.Concat(rest, offered, batch)
 		}
@@ -134,8 +143,9 @@ func (s *Shards) offerEvictions(ctx context.Context, m ring.Member, batch []stor
 	return rest
 }
 
-// ServeEvicted takes over the responsibility for the offered values that this
-// node holds. The reply has one byte per value, which is 1 if it has.
+// ServeEvicted handles OpEvicted. For each offered value that this node still
+// holds, it takes over the responsibility for the removal event. The reply has
+// one byte per value, which is 1 if the value was taken over.
 func (s *Shards) ServeEvicted(req mux.Request) mux.Reply {
 	offered, err := protocol.ReadEvicted(req.Body)
 	if err != nil {

@@ -13,38 +13,55 @@ import (
 )
 
 const (
-	tooLargeRetryDelay = time.Minute      // how long a shard that is too large for a request or reply is not asked for again
-	brokenRetryDelay   = 10 * time.Second // how long one is not that the source cannot give, or gives in a way that cannot be read
-	maxOmittedEntries  = 1 << 10          // of which it is known that they were logged
+	// tooLargeRetryDelay is the delay before retrying a shard whose request or
+	// reply exceeded the size limit.
+	tooLargeRetryDelay = time.Minute
+	// brokenRetryDelay is the delay before retrying a shard for which the
+	// source returned an error or a malformed page.
+	brokenRetryDelay = 10 * time.Second
+	// maxOmittedEntries limits how many oversized entries are remembered to
+	// avoid logging them twice.
+	maxOmittedEntries = 1 << 10
 )
 
-// A badShard is a shard that one source cannot give.
+// A sourceShard identifies a shard on one source.
 type sourceShard struct {
-	source uint64 // its incarnation
+	source uint64 // incarnation of the source
 	shard  int
 }
 
-// A fault is what is wrong with it.
+// A transferFailure records that a shard could not be copied from a source.
 type transferFailure struct {
-	until time.Duration // it is not asked for before then
-	final bool          // what is asked or answered is too large: what the source has counts as given
+	until time.Duration // earliest time for a retry
+	// final is true if the request or reply was too large. The shard then
+	// counts as synced with the source.
+	final bool
 }
 
-// faults are what cannot be copied, or not now. They may be used concurrently.
+// transferFailures tracks the shards and entries that could not be copied. It
+// is safe for concurrent use.
 type transferFailures struct {
 	local *local.Member
-	count atomic.Int64 // shards and entries that were logged
+	count atomic.Int64 // number of shards and entries logged
 
-	mu     sync.Mutex
-	shards map[sourceShard]transferFailure // guarded by mu; of not long ago
-	large  map[uint64]bool                 // guarded by mu; fingerprints of entries that were too large to be sent
+	mu sync.Mutex
+	// shards holds the recent failures. It is guarded by mu.
+	shards map[sourceShard]transferFailure
+	// large holds the fingerprints of the entries that were too large to send.
+	// It is guarded by mu.
+	large map[uint64]bool
 }
 
 func newTransferFailures(member *local.Member) transferFailures {
-	return transferFailures{local: member, shards: make(map[sourceShard]transferFailure), large: make(map[uint64]bool)}
+	return transferFailures{
+		local:  member,
+		shards: make(map[sourceShard]transferFailure),
+		large:  make(map[uint64]bool),
+	}
 }
 
-// of returns what is wrong with a shard of a source, if it was not long ago.
+// lookup returns the failure of a shard on a source, and reports whether its
+// retry delay is still running.
 func (fs *transferFailures) lookup(source uint64, shard int) (transferFailure, bool) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
@@ -55,7 +72,8 @@ func (fs *transferFailures) lookup(source uint64, shard int) (transferFailure, b
 	return f, bad && fs.local.Clock.Elapsed() < f.until
 }
 
-// failed notes why a source did not give a shard that it was asked for alone.
+// recordShard records that a request for a single shard failed with err. It
+// logs only the first of repeated failures.
 func (fs *transferFailures) recordShard(source ring.Member, shard int, err error) {
 	now := fs.local.Clock.Elapsed()
 	f := transferFailure{now + brokenRetryDelay, false}
@@ -73,12 +91,15 @@ func (fs *transferFailures) recordShard(source ring.Member, shard int, err error
 	fs.mu.Unlock()
 	if !known {
 		fs.count.Add(1)
-		fs.local.Log.Warn("shard cannot be copied", "shard", shard, "peer", source.String(), "err", err)
+		fs.local.Log.Warn("shard transfer failed", "shard", shard, "peer", source.String(), "err", err)
 	}
 }
 
-// leftOut notes that an entry, by its fingerprint, is too large to be sent to a member.
-func (fs *transferFailures) recordOmitted(fingerprint uint64, cache string, e *bytestore.Entry, to *ring.Member) {
+// recordOmitted logs and counts an entry that is too large to send to a member,
+// unless its fingerprint has been recorded before.
+func (fs *transferFailures) recordOmitted(
+	fingerprint uint64, cache string, e *bytestore.Entry, to *ring.Member,
+) {
 	fs.mu.Lock()
 	known := fs.large[fingerprint]
 	if !known && len(fs.large) < maxOmittedEntries {
@@ -87,11 +108,13 @@ func (fs *transferFailures) recordOmitted(fingerprint uint64, cache string, e *b
 	fs.mu.Unlock()
 	if !known {
 		fs.count.Add(1)
-		fs.local.Log.Warn("entry is too large to be copied", "cache", cache, "key", codec.ClipKey(string(e.Bytes)), "shard", e.Shard, "bytes", len(e.Value), "peer", to.String())
+		fs.local.Log.Warn("entry too large for shard transfer",
+			"cache", cache, "key", codec.ClipKey(string(e.Bytes)), "shard", e.Shard,
+			"bytes", len(e.Value), "peer", to.String())
 	}
 }
 
-// syncBeside is what a page has beside its entries, at most, but for the floors
-// of many caches and what the source lacks, which are not there when one entry
-// is that large.
+// maxPageOverhead is the space that a page reserves for data other than
+// entries. It excludes long lists of watermarks and missing fingerprints, which
+// are not expected in a page that one entry fills.
 const maxPageOverhead = 64 << 10

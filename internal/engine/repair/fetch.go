@@ -17,45 +17,68 @@ import (
 )
 
 const (
-	maxRequestFingerprints = 1 << 15  // fingerprints in one request, unless one shard has more: a small part of what a page brings
-	maxSyncRest            = 64 << 20 // in one reply beside two values
+	// maxRequestFingerprints limits the fingerprints in one sync request, so
+	// that the request is much smaller than a page. The last shard may exceed
+	// it.
+	maxRequestFingerprints = 1 << 15
+	// maxSyncRest is the maximum size of a sync reply in bytes, not counting
+	// two values.
+	maxSyncRest = 64 << 20
 )
 
-// note notes an entry that the source sent.
+// recordReceived records in f that the source sent an entry.
 func (s *Shards) recordReceived(f *shardFetch, ns *store.Namespace, key string, e *protocol.Entry) {
 	f.received = append(f.received, store.Fingerprint(&bytestore.Entry{Key: ns.Key(key), Meta: store.MetaOf(e)}))
-	if len(f.localPrints) > 0 { // else there is nothing to compare it with
-		if f.keys == nil {
-			f.keys = make(map[uint64]struct{})
+	// Key IDs are needed only for comparisons with existing local entries.
+	if len(f.localPrints) > 0 {
+		if f.keyIDs == nil {
+			f.keyIDs = make(map[uint64]struct{})
 		}
-		f.keys[s.store.KeyID(ns.ID, []byte(key))] = struct{}{}
+		f.keyIDs[s.store.KeyID(ns.ID, []byte(key))] = struct{}{}
 	}
 }
 
-// A shardFetch is what came of one shard from one source.
+// A shardFetch is the state of the transfer of one shard from one source.
 type shardFetch struct {
-	shard    int
-	source   uint64 // its incarnation
-	applied  bool   // something of it was applied
-	rejected bool   // something was not: it may have been deleted here, and that forgotten
+	shard  int
+	source uint64 // incarnation of the source
+	// applied is true if at least one entry was stored.
+	applied bool
+	// rejected is true if the local GC watermark rejected an entry.
+	rejected bool
 
-	vector         []version.VectorEntry // how far the source was before it sent anything
-	ahead          bool                  // the source had applied all that this node has
-	gc             version.Watermarks    // the source's floors, after it sent everything
-	localPrints    []uint64              // fingerprints of what this node had when it asked
-	sourceLacks    []uint64              // of that, what the source did not have
-	pendingSources []uint64              // members that the source had yet to hear itself
-	received       []uint64              // what the source sent
-	keys           map[uint64]struct{}   // names of the keys of that
+	// vector is the source's version vector before it sent any entries.
+	vector []version.VectorEntry
+	// ahead is true if the source's version vector covers the local one.
+	ahead bool
+	// gc holds the source's GC watermarks after it sent all entries.
+	gc version.Watermarks
+	// localPrints holds the fingerprints of the local entries when the transfer
+	// started.
+	localPrints []uint64
+	// sourceLacks is the subset of localPrints that the source did not have.
+	sourceLacks []uint64
+	// pendingSources lists the members that the source itself had yet to sync
+	// from.
+	pendingSources []uint64
+	// received holds the fingerprints of the entries that the source sent.
+	received []uint64
+	// keyIDs holds the key IDs of the entries that the source sent.
+	keyIDs map[uint64]struct{}
 }
 
-// dropped reports whether the source, which is as far as marks say now, has dropped what it had when it began. It may
-// have forgotten single stampers since.
+// sourceDropped reports whether the source has dropped the shard since the
+// transfer started, given its current version vector. A vector may lose
+// individual origins over time, so the shard counts as dropped only if no entry
+// of the initial vector is still covered.
 func (f *shardFetch) sourceDropped(vector []version.VectorEntry) bool {
-	return len(f.vector) > 0 && !slices.ContainsFunc(f.vector, func(m version.VectorEntry) bool { return version.Covers(vector, []version.VectorEntry{m}) })
+	return len(f.vector) > 0 && !slices.ContainsFunc(f.vector, func(m version.VectorEntry) bool {
+		return version.Covers(vector, []version.VectorEntry{m})
+	})
 }
 
-// holds returns the fingerprints of all that the source has.
+// sourceFingerprints returns the fingerprints of all entries that the source
+// has in the shard.
 func (f *shardFetch) sourceFingerprints() map[uint64]bool {
 	holds := make(map[uint64]bool, len(f.localPrints)+len(f.received))
 	for _, h := range f.localPrints {
@@ -70,14 +93,19 @@ func (f *shardFetch) sourceFingerprints() map[uint64]bool {
 	return holds
 }
 
-// fetchFrom copies shards from one source, the hot entries of all first, and
-// calls given for each that the source has given wholly, or cannot give.
-func (s *Shards) fetchFrom(ctx context.Context, source ring.Member, shards []int, onDone func(int, *shardFetch)) {
+// fetchFrom copies shards from source in two passes, the frequently read
+// entries first. It calls onDone for each shard that was copied completely or
+// is too large to copy.
+func (s *Shards) fetchFrom(
+	ctx context.Context, source ring.Member, shards []int, onDone func(int, *shardFetch),
+) {
 	for _, hot := range []bool{true, false} {
 		for rest := shards; len(rest) > 0; {
 			fetches, done, err := s.fetchBatch(ctx, source, rest, hot)
 			if err != nil || done == 0 {
-				return // with no error the source sees another table yet
+				// If err is nil, the source has not adopted this node's routing
+				// table yet.
+				return
 			}
 			if !hot {
 				for _, shard := range rest[:done] {
@@ -91,10 +119,13 @@ func (s *Shards) fetchFrom(ctx context.Context, source ring.Member, shards []int
 	}
 }
 
-// compared tells a member how far this node is with shards, and returns those of which the member has
-// something that this node lacks. One that does not see yet that this node holds a shard says nothing about
-// what comes next.
-func (s *Shards) compareWith(ctx context.Context, m ring.Member, shards []int, req syncRequest) (ahead []int) {
+// compareWith compares the version vectors of shards with m, and returns the
+// shards for which m has data that this node lacks. The other shards are
+// recorded as synced with m. A shard is skipped if m does not yet see this node
+// as a replica, because m would not send it later writes.
+func (s *Shards) compareWith(
+	ctx context.Context, m ring.Member, shards []int, req syncRequest,
+) (ahead []int) {
 	for part := range slices.Chunk(shards, protocol.MaxCompareShards) {
 		vectors := make([]protocol.ShardVector, len(part))
 		for i, shard := range part {
@@ -118,17 +149,24 @@ func (s *Shards) compareWith(ctx context.Context, m ring.Member, shards []int, r
 	return ahead
 }
 
-// fetchBatch copies the first of some shards, and returns what came of those
-// that have begun and how many of them are complete or cannot be had. A page
-// that fails for what is on it is asked for again with its first shard alone, so
-// that no shard holds up the others.
-func (s *Shards) fetchBatch(ctx context.Context, source ring.Member, shards []int, hot bool) (fetches map[int]*shardFetch, done int, err error) {
+// fetchBatch copies up to MaxSyncShards of shards from source. It returns the
+// state of each transfer that has started, and the number of leading shards
+// that are complete or have failed. If a page fails because of its contents,
+// the first shard is retried alone, so that one bad shard does not block the
+// rest.
+func (s *Shards) fetchBatch(
+	ctx context.Context, source ring.Member, shards []int, hot bool,
+) (fetches map[int]*shardFetch, done int, err error) {
 	var after uint64
 	limit := min(len(shards), protocol.MaxSyncShards)
 	fetches = make(map[int]*shardFetch, limit)
 	for done < limit {
 		part := shards[done:limit]
-		if bad := slices.IndexFunc(part, func(shard int) bool { _, bad := s.failures.lookup(source.Incarnation, shard); return bad }); bad == 0 {
+		bad := slices.IndexFunc(part, func(shard int) bool {
+			_, failed := s.failures.lookup(source.Incarnation, shard)
+			return failed
+		})
+		if bad == 0 {
 			delete(fetches, part[0])
 			done++
 			continue
@@ -139,7 +177,7 @@ func (s *Shards) fetchBatch(ctx context.Context, source ring.Member, shards []in
 		if len(part) > 1 && (peer.IsTooLarge(err) || peer.IsSourceFailure(err)) {
 			for i, shard := range part {
 				if i > 0 || after == 0 {
-					delete(fetches, shard) // it begins anew
+					delete(fetches, shard) // restart this shard's transfer
 				}
 			}
 			part = part[:1]
@@ -161,22 +199,39 @@ func (s *Shards) fetchBatch(ctx context.Context, source ring.Member, shards []in
 	return fetches, done, nil
 }
 
-// A syncPage is a part of what a source holds of some shards.
+// A syncPage describes how far one reply advanced a shard transfer.
 type syncPage struct {
-	refused bool   // the source does not see this node as an owner yet
-	done    int    // how many of the shards are complete with this page
-	after   uint64 // of the next shard, the hash where to go on
+	// refused is true if the source does not yet see this node as an owner.
+	refused bool
+	// done is the number of requested shards that this page completes.
+	done int
+	// after is the position at which to resume in the next shard.
+	after uint64
 }
 
-func (s *Shards) fetchPage(ctx context.Context, source ring.Member, shards []int, after uint64, hot bool, fetches map[int]*shardFetch) (p syncPage, err error) {
+// fetchPage requests one page of shards from source, starting at position
+// after, and applies it.
+func (s *Shards) fetchPage(
+	ctx context.Context,
+	source ring.Member,
+	shards []int,
+	after uint64,
+	hot bool,
+	fetches map[int]*shardFetch,
+) (p syncPage, err error) {
 	var requested []protocol.ShardInventory
 	for size := 0; len(requested) < len(shards) && size < maxRequestFingerprints; {
 		shard := shards[len(requested)]
-		requested = append(requested, protocol.ShardInventory{Shard: shard, Fingerprints: s.store.Fingerprints(shard), Cleared: s.store.ClearsByName(shard)})
+		requested = append(requested, protocol.ShardInventory{
+			Shard:        shard,
+			Fingerprints: s.store.Fingerprints(shard),
+			Cleared:      s.store.ClearsByName(shard),
+		})
 		size += len(requested[len(requested)-1].Fingerprints) + 4*len(requested[len(requested)-1].Cleared)
 	}
 	q := protocol.Sync{Rejoins: s.local.Rejoins.Load(), Shards: requested, After: after, Hot: hot}
-	reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, source, mux.Request{Op: protocol.OpSync, Body: q.Append(nil)})
+	req := mux.Request{Op: protocol.OpSync, Body: q.Append(nil)}
+	reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, source, req)
 	if err != nil {
 		return p, err
 	}
@@ -184,7 +239,7 @@ func (s *Shards) fetchPage(ctx context.Context, source ring.Member, shards []int
 		return syncPage{refused: true}, nil
 	}
 	if reply.Code == protocol.ReplyMalformed {
-		return p, fmt.Errorf("%w: peer answers: %s", peer.ErrMalformedPage, protocol.ReplyText(reply.Code))
+		return p, fmt.Errorf("%w: peer replied: %s", peer.ErrMalformedPage, protocol.ReplyText(reply.Code))
 	}
 	if reply.Code != protocol.ReplyOK {
 		return p, peer.ReplyError(reply)
@@ -194,17 +249,20 @@ func (s *Shards) fetchPage(ctx context.Context, source ring.Member, shards []int
 	if err != nil {
 		return p, err
 	}
-	if p, err = s.applyPage(body, source.Incarnation, requested, fetches); err == nil && p.done == 0 && p.after <= after {
-		err = fmt.Errorf("%w: it does not go on", peer.ErrMalformedPage)
+	p, err = s.applyPage(body, source.Incarnation, requested, fetches)
+	if err == nil && p.done == 0 && p.after <= after {
+		err = fmt.Errorf("%w: page does not advance the transfer", peer.ErrMalformedPage)
 	}
 	return p, err
 }
 
-// ServeSync gives a peer what it lacks of shards that it owns, tombstones and
-// floors included. The peer must be an owner in this node's view: from then on
-// what is written here is sent to it as well, so that nothing falls between the
-// copy and the writes.
-func (s *Shards) ServeSync(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+// ServeSync handles OpSync. It replies with a page of the entries, tombstones
+// and watermarks that the peer lacks. The peer must be a write replica in this
+// node's view. That guarantees that it receives all later writes, so that no
+// write falls between the transfer and replication.
+func (s *Shards) ServeSync(
+	ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
 	q, err := protocol.ReadSync(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
@@ -222,8 +280,11 @@ func (s *Shards) ServeSync(ctx context.Context, from mux.Identity, req mux.Reque
 	return s.servePage(ctx, req, progress, func() []byte { return s.buildPage(&q, &to.Member, s.HasDataFor) })
 }
 
-// servePage answers with a page of entries when its turn has come.
-func (s *Shards) servePage(ctx context.Context, req mux.Request, progress func(mux.Reply) bool, page func() []byte) mux.Reply {
+// servePage reserves memory for a reply, builds and compresses the page, and
+// returns it once the rate limiter allows.
+func (s *Shards) servePage(
+	ctx context.Context, req mux.Request, progress func(mux.Reply) bool, page func() []byte,
+) mux.Reply {
 	if err := peer.ReserveReply(ctx, &req, 2*store.MaxPageBytes, progress); err != nil {
 		return peer.ErrorReply(err)
 	}
@@ -234,17 +295,20 @@ func (s *Shards) servePage(ctx context.Context, req mux.Request, progress func(m
 	return mux.Reply{Body: body, Free: func() { s.traffic.sending.Add(-1) }}
 }
 
-// snapshotPatience is how much longer than a copy for another member a snapshot takes while the node is busy:
-// nobody waits for it.
+// snapshotSlowdown is the factor by which a snapshot is slower than a shard
+// transfer while the node is busy. Snapshots are less urgent, because no
+// request waits for them.
 const snapshotSlowdown = 4
 
-// PaceSnapshot waits until so many more bytes of entries may go into a snapshot.
+// PaceSnapshot blocks until the rate limiter allows size more bytes to be
+// written to a snapshot, or ctx ends.
 func (s *Shards) PaceSnapshot(ctx context.Context, size int) {
 	s.throttle(ctx, size, snapshotSlowdown, func() {})
 }
 
-// pace waits until so many bytes of entries may be copied, so that the node's callers do not feel it: while it is
-// busy, as long as for so many times as many. Now and then it calls sign.
+// throttle blocks until the rate limiter allows size bytes to be sent, so that
+// transfers do not slow down the node's requests. While the node is busy, size
+// is multiplied by slowdown. onProgress is called periodically during the wait.
 func (s *Shards) throttle(ctx context.Context, size, slowdown int, onProgress func()) {
 	busy := s.traffic.limiter.busy(s.Hooks.Serving(), s.store.Namespaces.Requests())
 	if busy {
@@ -253,10 +317,13 @@ func (s *Shards) throttle(ctx context.Context, size, slowdown int, onProgress fu
 	s.traffic.limiter.wait(ctx, size, busy, onProgress)
 }
 
-// page makes a page of what this node has of shards and the asker has not: how many of them are complete
-// with it, where to go on in the next one, and the records. A shard for which
-// has returns false gets no record, unless the asker has begun to copy it.
-func (s *Shards) buildPage(q *protocol.Sync, to *ring.Member, has func(member uint64, shard int) bool) []byte {
+// buildPage encodes one page of the entries that the requester lacks. A page
+// consists of the number of completed shards, the position at which to resume
+// in the next shard, and the records. A shard for which has returns false is
+// skipped, unless its transfer has already started.
+func (s *Shards) buildPage(
+	q *protocol.Sync, to *ring.Member, has func(member uint64, shard int) bool,
+) []byte {
 	done, next, after := 0, uint64(0), q.After
 	t := protocol.NewEntryCodec(&s.local.Skew, 0)
 	var records []byte
@@ -278,8 +345,9 @@ func (s *Shards) buildPage(q *protocol.Sync, to *ring.Member, has func(member ui
 	return append(wire.AppendUint64(head, next), records...)
 }
 
-// isBare reports whether nothing was ever written to a shard, as far as this node knows. Not all that it has need
-// have marks.
+// isPristine reports whether a shard shows no sign of ever having been written
+// to. An empty version vector is not sufficient, because the vector may not
+// cover all entries.
 func (s *Shards) isPristine(shard int) bool {
 	if !s.store.Vectors.IsEmpty(shard) {
 		return false
@@ -288,31 +356,42 @@ func (s *Shards) isPristine(shard int) bool {
 	if entries := s.store.Iterate(shard); entries.Next() {
 		return false
 	}
-	return s.store.GCWatermarks(shard).IsZero() // last: what leaves raises them
+	// Check the watermarks last, because an entry that is removed during the
+	// scan raises them.
+	return s.store.GCWatermarks(shard).IsZero()
 }
 
-// readSync takes a page in.
-func (s *Shards) applyPage(body []byte, source uint64, requested []protocol.ShardInventory, fetches map[int]*shardFetch) (p syncPage, err error) {
+// applyPage decodes a page from source, applies its records to the store, and
+// updates fetches.
+func (s *Shards) applyPage(
+	body []byte, source uint64, requested []protocol.ShardInventory, fetches map[int]*shardFetch,
+) (p syncPage, err error) {
 	r := wire.NewReader(body)
 	p.done, p.after = int(r.Uvarint()), r.Uint64()
 	if p.done > len(requested) || p.done == 0 && p.after == 0 {
-		r.Fail("page of a sync")
+		r.Fail("invalid sync page header")
 	}
 	t := protocol.NewEntryCodec(&s.local.Skew, source)
 	var current *shardFetch
-	at := 0 // in asked: shards come in that order
+	// at indexes the current shard in requested. Shards arrive in request
+	// order.
+	at := 0
 	for r.Err() == nil && r.Len() > 0 {
 		switch rec := t.ReadSyncRecord(&r); {
 		case r.Err() != nil:
 		case rec.Kind == protocol.SyncHead:
-			if i := slices.IndexFunc(requested[at:], func(a protocol.ShardInventory) bool { return a.Shard == rec.Shard }); i >= 0 {
+			i := slices.IndexFunc(requested[at:], func(a protocol.ShardInventory) bool {
+				return a.Shard == rec.Shard
+			})
+			if i >= 0 {
 				at += i
-				if current = s.beginFetch(fetches, requested[at], source, rec.VersionVector); current.sourceDropped(rec.VersionVector) {
-					r.Fail("page of a shard that was dropped since the last one")
+				current = s.beginFetch(fetches, requested[at], source, rec.VersionVector)
+				if current.sourceDropped(rec.VersionVector) {
+					r.Fail("source dropped the shard during the transfer")
 				}
 			}
 		case current == nil:
-			r.Fail("record of a shard that has not begun")
+			r.Fail("sync record without a shard header")
 		case rec.Kind == protocol.SyncAwaiting:
 			current.pendingSources = append(current.pendingSources, rec.Awaiting...)
 		case rec.Kind == protocol.SyncEntry:
@@ -324,7 +403,7 @@ func (s *Shards) applyPage(body []byte, source uint64, requested []protocol.Shar
 				s.store.Extend(ns, rec.Key, &rec.Entry)
 			}
 		case fetches[rec.Shard] == nil:
-			r.Fail("end of a shard that has not begun")
+			r.Fail("shard trailer without a shard header")
 		default:
 			s.applyTail(&rec, fetches[rec.Shard])
 		}
@@ -335,8 +414,14 @@ func (s *Shards) applyPage(body []byte, source uint64, requested []protocol.Shar
 	return p, nil
 }
 
-// beginFetch notes how far a source was when it began to send a shard.
-func (s *Shards) beginFetch(fetches map[int]*shardFetch, requested protocol.ShardInventory, source uint64, vector []version.VectorEntry) *shardFetch {
+// beginFetch returns the transfer state of a shard. On the shard's first page,
+// it creates the state and records the source's version vector.
+func (s *Shards) beginFetch(
+	fetches map[int]*shardFetch,
+	requested protocol.ShardInventory,
+	source uint64,
+	vector []version.VectorEntry,
+) *shardFetch {
 	f := fetches[requested.Shard]
 	if f == nil {
 		f = &shardFetch{shard: requested.Shard, source: source, vector: vector, localPrints: requested.Fingerprints}
@@ -346,7 +431,7 @@ func (s *Shards) beginFetch(fetches map[int]*shardFetch, requested protocol.Shar
 	return f
 }
 
-// takeSynced applies an entry that a source sent.
+// applyEntry stores an entry received in a shard transfer.
 func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
 	key, e := rec.Key, rec.Entry
 	ns, err := s.store.Namespace(rec.Cache)
@@ -354,7 +439,8 @@ func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
 		return
 	}
 	if timestamp := e.Order.Latest(); !s.local.HLC.Accepts(timestamp) {
-		s.local.ClockSkewError(s.local.OriginOf(e.Order), timestamp) // says so; the value counts all the same
+		// Log the clock skew, but still store the entry.
+		s.local.ClockSkewError(s.local.OriginOf(e.Order), timestamp)
 	}
 	e.Frequency = min(rec.Frequency, bytestore.MaxFrequency)
 	from := store.FromPeer
@@ -363,7 +449,8 @@ func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
 	}
 	held, applied, err := s.store.Apply(ns, key, e, from)
 	if errors.Is(err, protocol.ErrTooLarge) {
-		s.store.Supersede(ns, key, e.Order) // larger than this node keeps: as good as evicted
+		// The entry exceeds the local size limit. Treat it as evicted.
+		s.store.Supersede(ns, key, e.Order)
 	}
 	f.rejected = f.rejected || !applied && held.IsGCWatermark
 	if applied && !f.applied {
@@ -373,8 +460,8 @@ func (s *Shards) applyEntry(rec *protocol.SyncRecord, f *shardFetch) {
 	s.recordReceived(f, ns, key, &e)
 }
 
-// takeOmitted takes note of an entry that is too large to be sent: for this
-// node it is as good as evicted.
+// applyOmitted handles the record of an entry that was too large to send. The
+// entry supersedes any older local value and is then treated as evicted.
 func (s *Shards) applyOmitted(rec *protocol.SyncRecord, f *shardFetch) {
 	key, e := rec.Key, rec.Entry
 	ns, err := s.store.Namespace(rec.Cache)
@@ -385,50 +472,65 @@ func (s *Shards) applyOmitted(rec *protocol.SyncRecord, f *shardFetch) {
 	s.recordReceived(f, ns, key, &e)
 }
 
-// takeTail ends a page of a shard. A floor that no clock bears out is left out.
+// applyTail applies the record that ends a shard's part of a page. Watermarks
+// beyond the maximum clock offset are ignored.
 func (s *Shards) applyTail(rec *protocol.SyncRecord, f *shardFetch) {
 	gc := rec.Watermarks.GC
 	if !s.local.HLC.ObserveTimestamp(gc.All.Time) {
 		gc.All = version.Version{}
 	}
-	gc.Scoped = slices.DeleteFunc(gc.Scoped, func(watermark version.Watermark) bool { return !s.local.HLC.ObserveTimestamp(watermark.At.Time) })
+	gc.Scoped = slices.DeleteFunc(gc.Scoped, func(watermark version.Watermark) bool {
+		return !s.local.HLC.ObserveTimestamp(watermark.At.Time)
+	})
 	f.gc.Merge(gc, version.MaxWatermarks)
 	f.sourceLacks = append(f.sourceLacks, rec.Missing...)
 	s.applyClears(rec.Shard, rec.Watermarks.Clear)
 }
 
-// takeCleared clears caches in a shard as another holder of it did.
+// applyClears applies another replica's clear watermarks, keyed by cache name,
+// to a shard.
 func (s *Shards) applyClears(shard int, cleared map[string]version.Version) {
 	for name, watermark := range cleared {
 		if name == store.HorizonName {
 			continue
 		}
 		ns, err := s.store.Namespace(name)
-		if err == nil && watermark.Compare(s.store.ClearWatermark(ns, shard)) > 0 && s.local.HLC.ObserveTimestamp(watermark.Time) {
+		if err == nil && watermark.Compare(s.store.ClearWatermark(ns, shard)) > 0 &&
+			s.local.HLC.ObserveTimestamp(watermark.Time) {
 			s.ApplyClear(ns, watermark, []int{shard})
 		}
 	}
-	// The horizon comes last, because it hides the watermarks from the digest.
+	// Apply the clear horizon last, because raising it hides the older
+	// watermarks from the clear digest.
 	horizon := cleared[store.HorizonName]
 	if s.local.HLC.ObserveTimestamp(horizon.Time) && s.store.RaiseClearHorizon(shard, horizon) {
 		s.store.Vectors.Touch(shard)
 	}
 }
 
-// adoptShard ends the filling of a shard, of which all sources gave what they
-// had: this node is now as far as they were.
+// finishSync completes the sync of a shard after all sources have sent their
+// entries. It merges their GC watermarks and version vectors into the local
+// ones.
 //
-// What this node has and a source has not, at or below the source's floor of the key, may
-// have been deleted there and the deletion forgotten. It is dropped; unless this
-// node has applied all that the source had, or another source has it that had
-// applied all that. A source that has something earlier of the key has not
-// deleted it since.
+// A local entry that a source lacks, and that is at or below the source's GC
+// watermark, may have been deleted by a tombstone that has since been
+// discarded. finishSync drops such an entry, unless one of these conditions
+// holds:
+//
+//   - The local version vector covers the source's vector.
+//   - Another source has the entry, and its vector covers the first source's
+//     vector.
+//   - The source has an older entry for the key, so it has not deleted the key.
 func (s *Shards) finishSync(shard int, fetches []*shardFetch) {
-	for _, f := range fetches { // first: a copy that is on its way must not bring back what is dropped
+	// Raise the watermarks first, so that a copy in flight cannot restore an
+	// entry that is dropped below.
+	for _, f := range fetches {
 		s.store.MergeGCWatermarks(shard, f.gc)
 	}
-	mine := s.store.Vectors.VersionVector(shard)
-	mayHaveDeletes := slices.ContainsFunc(fetches, func(f *shardFetch) bool { return !f.gc.IsZero() && !version.Covers(mine, f.vector) })
+	localVector := s.store.Vectors.VersionVector(shard)
+	mayHaveDeletes := slices.ContainsFunc(fetches, func(f *shardFetch) bool {
+		return !f.gc.IsZero() && !version.Covers(localVector, f.vector)
+	})
 	if mayHaveDeletes {
 		holds := make([]map[uint64]bool, len(fetches))
 		for i, f := range fetches {
@@ -438,7 +540,9 @@ func (s *Shards) finishSync(shard int, fetches []*shardFetch) {
 			fingerprint, order, scope := store.Fingerprint(e), store.OrderOf(e.Version), s.store.Scope(&e.Key)
 			name := s.store.KeyID(e.Namespace, e.Bytes)
 			for i, f := range fetches {
-				if _, earlier := f.keys[name]; earlier || !order.CoveredBy(f.gc.Of(scope)) || version.Covers(mine, f.vector) || holds[i][fingerprint] {
+				_, hasOlder := f.keyIDs[name]
+				if hasOlder || !order.CoveredBy(f.gc.Of(scope)) ||
+					version.Covers(localVector, f.vector) || holds[i][fingerprint] {
 					continue
 				}
 				confirmed := false

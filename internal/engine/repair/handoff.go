@@ -15,22 +15,28 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// handOverTime bounds how long Shutdown waits for others to take over while they
-// copy nothing.
+// handoffTimeout is how long Handoff waits while no peer is copying data from
+// this node.
 const handoffTimeout = 30 * time.Second
 
-// HandOver waits until every other member that will own what this node owns holds it. The node
-// has announced that it is leaving.
+// Handoff waits until the other members have synced all shards that they take
+// over from this node. The node must already have announced that it is leaving.
 //
-//  1. Several members leave at once. 2. One of them has yet to hear that some of the others
-//     leave, and expects these to own the shard. 3. These know that they leave, and expect that one
-//     to own it. Each of them has all that it will own, and none has the shard.
+// Handoff also waits, for up to the convergence timeout, until all members have
+// the same routing table. This prevents the following race:
 //
-// So all have to see the same table, unless they do not agree for long.
+//  1. Several members leave at the same time.
+//  2. Member A has not learned that B is leaving, and expects B to take over a
+//     shard.
+//  3. B expects A to take over the shard. Both report that they are synced, but
+//     neither has copied it.
 func (s *Shards) Handoff(ctx context.Context) error {
-	ctx, cancel := peer.WithProgressTimeout(ctx, handoffTimeout, handoffTimeout+peer.MaxTransferTime(int(s.store.Bytes())), s.outgoingProgress)
+	limit := handoffTimeout + peer.MaxTransferTime(int(s.store.Bytes()))
+	ctx, cancel := peer.WithProgressTimeout(ctx, handoffTimeout, limit, s.outgoingProgress)
 	defer cancel()
-	var takenOverAt time.Duration // when all had first taken over what they own; 0: they have not
+	// takenOverAt is when all members first reported being synced, or 0 if they
+	// have not yet.
+	var takenOverAt time.Duration
 	for backoff := minSyncBackoff; ; backoff = min(2*backoff, maxSyncBackoff) {
 		v := s.local.View.Load()
 		members := s.peers.Members()
@@ -55,16 +61,20 @@ func (s *Shards) Handoff(ctx context.Context) error {
 	}
 }
 
-// outgoing grows while others copy from here.
+// outgoingProgress returns a counter that increases while peers are copying
+// shards from this node.
 func (s *Shards) outgoingProgress() int64 {
 	moved := s.traffic.sent.Load()
-	if s.traffic.sending.Load() > 0 { // a large page takes its time on a slow link
+	// Count the bytes of partially sent pages, because a large page takes a
+	// long time on a slow link.
+	if s.traffic.sending.Load() > 0 {
 		moved += s.peers.Inbound.BulkSent()
 	}
 	return moved
 }
 
-// Incoming grows while this node copies from others.
+// IncomingProgress returns a counter that increases while this node is copying
+// shards from its peers.
 func (s *Shards) IncomingProgress() int64 {
 	moved := s.traffic.received.Load()
 	for _, r := range s.peers.All() {
@@ -75,8 +85,8 @@ func (s *Shards) IncomingProgress() int64 {
 	return moved
 }
 
-// askSettled waits until one member holds what it will own, and returns the digest of
-// the tables by which it does; 0: it is gone.
+// awaitTakeover waits until m has synced all shards that it will own. It
+// returns the digest of m's routing tables, or 0 if m is gone.
 func (s *Shards) awaitTakeover(ctx context.Context, m ring.Member) (table uint64, err error) {
 	for {
 		if _, alive := s.local.View.Load().Find(m.Incarnation); !alive {
@@ -99,17 +109,20 @@ func (s *Shards) awaitTakeover(ctx context.Context, m ring.Member) (table uint64
 			err = ctx.Err()
 		}
 		if err != nil {
-			return 0, protocol.Errorf("%s has not taken over all shards: %w", m, err)
+			return 0, protocol.Errorf("shard handoff to %s did not complete: %w", m, err)
 		}
 		return table, nil
 	}
 }
 
-// ServeSettled answers a leaving member once this node has seen that it leaves and
-// has filled its shards, with the digest of the tables that say which these are.
+// ServeAwaitHandoff handles OpAwaitHandoff from a leaving member. It waits
+// until the local view shows the member as leaving and no shard transfer is
+// pending, and then replies with the view's digest.
 func (s *Shards) ServeAwaitHandoff(ctx context.Context, from mux.Identity) mux.Reply {
 	var digest uint64
-	if !s.local.View.Await(ctx, func(v *cluster.View) bool { // what it makes this node fill was marked before
+	// Shards are marked as syncing before a view is published, so the count
+	// includes the transfers that v causes.
+	if !s.local.View.Await(ctx, func(v *cluster.View) bool {
 		digest = v.Digest
 		m, listed := v.Find(from.Incarnation)
 		return !listed || m.State == ring.Leaving && s.TransferCount() == 0

@@ -4,20 +4,22 @@ import (
 	"sync"
 )
 
-// Underway are the shards of which something large is on its way from here to a
-// member. What it lacks of them it is about to have: to compare them would make it
-// fetch the same a second time, over the same link.
+// InFlight counts the large replication requests in flight from this node, by
+// recipient and shard. Anti-entropy skips these shards, because a comparison
+// would make the recipient fetch the same data a second time over the same
+// link. It is safe for concurrent use, and the zero value is ready to use.
 type InFlight struct {
 	mu    sync.Mutex
 	count map[memberShard]int // guarded by mu
 }
 
 type memberShard struct {
-	member uint64 // an incarnation
+	member uint64 // incarnation of the recipient
 	shard  int
 }
 
-// Add counts shards to a member, by one or by minus one.
+// Add adjusts the number of in-flight requests to member for each of shards. by
+// is 1 when a request starts and -1 when it ends.
 func (u *InFlight) Add(member uint64, shards []int, by int) {
 	if len(shards) == 0 {
 		return
@@ -35,7 +37,7 @@ func (u *InFlight) Add(member uint64, shards []int, by int) {
 	}
 }
 
-// has reports whether something of a shard is on its way to a member.
+// has reports whether a large request for shard is in flight to member.
 func (u *InFlight) has(member uint64, shard int) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -5,32 +5,51 @@ import (
 	"time"
 )
 
-// What is left of a shard that this node holds no more is soon outdated, since writes go past this node. It
-// counts for the members that took the shard over, which have had all writes since; this node itself may only
-// go on with it if it holds the shard again at once. But the holders may lack something of it. Then it is owed
-// to them, and counts until one of them has all of it:
+// An orphaned shard is the data that remains after this node stops being a
+// replica of the shard. The data soon becomes outdated, because writes no
+// longer reach this node. It stays a valid source for the members that took the
+// shard over, since they have received all later writes. This node may reuse it
+// only if it becomes a replica again shortly afterwards.
 //
-//  1. Two sides of a split meet member by member. 2. By the first view this node holds a shard, by the
-//     next one it does not. 3. It is cut off again, before another member has copied anything.
+// If the current replicas may lack some of the data, the orphan has a pending
+// handoff, and stays valid until one of them has caught up. This prevents data
+// loss in the following case:
+//
+//  1. A partition heals, and the two sides discover each other member by
+//     member.
+//  2. This node holds a shard in the first merged view, but not in the next.
+//  3. The network partitions again before another member has copied the shard.
 
 const (
-	orphanRetention = 30 * time.Second // how long what is left is kept
-	longAgo         = -time.Hour       // when something ended of which that is not known
+	// orphanRetention is how long the data of an orphaned shard is kept.
+	orphanRetention = 30 * time.Second
+	// longAgo is the lastHeld time of a shard that this node has not held
+	// recently.
+	longAgo = -time.Hour
 )
 
-// leftOver is what is left of a shard that this node does not hold.
+// An orphan describes a shard for which this node has data but is not a
+// replica.
 type orphan struct {
-	lastHeld     time.Duration // when this node held it last
-	lastReceived time.Duration // when something came last
-	successors   []uint64      // the members that have held it ever since
+	lastHeld     time.Duration // when this node was last a replica
+	lastReceived time.Duration // when the last entry arrived
+	// successors lists the members that have been replicas of the shard ever
+	// since it was orphaned.
+	successors []uint64
 }
 
-// KeepForAWhile is called before an entry is applied, for this node may not hold its shard: the sender sees
-// another table, or knows that this node was an owner until a moment ago. It returns false if the entry is not
-// kept: the holders have it. Else they may lack it, and are told:
+// RetainOrphan must be called before an entry from a peer is applied. If this
+// node is not a replica of the shard, it tracks the shard as an orphan. That
+// happens if the sender has a different routing table, or addresses this node
+// as a previous owner.
 //
-//  1. A write comes by a table that this node does not see yet. 2. Its stamper dies. 3. This node sees that table, and
-//     has nothing of the shard but that write.
+// RetainOrphan returns false if this node is only a previous owner, in which
+// case the current replicas have the entry. An entry that was meant for a
+// replica gets a pending handoff instead, so that it is not lost in this case:
+//
+//  1. A write arrives under a routing table that this node has not seen yet.
+//  2. The write's primary dies before it reaches the other replicas.
+//  3. This node adopts the routing table, and has the only copy of the write.
 func (s *Shards) RetainOrphan(shard int, previousOwner bool) bool {
 	if s.holds(shard) {
 		return true
@@ -47,7 +66,9 @@ func (s *Shards) RetainOrphan(shard int, previousOwner bool) bool {
 		s.dropOutdatedLocked(shard)
 		l = orphan{lastHeld: now}
 		s.antiEntropy.pendingHandoff[shard].Store(true)
-		s.store.Vectors.Touch(shard) // so that it is compared, also if the entry has no number
+		// Make anti-entropy compare the shard even if the entry has no sequence
+		// number.
+		s.store.Vectors.Touch(shard)
 	case !orphaned:
 		l.lastHeld = longAgo
 	}
@@ -56,16 +77,20 @@ func (s *Shards) RetainOrphan(shard int, previousOwner bool) bool {
 	return !previousOwner
 }
 
-// outdatedLocked reports whether what is left of a shard may have been replaced without this node being
-// told: former owners are told for a while.
+// outdatedLocked reports whether an orphaned shard may have missed writes.
+// Previous owners receive writes only for a grace period. An orphan with a
+// pending handoff never counts as outdated.
 func (s *Shards) outdatedLocked(shard int, l orphan) bool {
-	return !s.antiEntropy.pendingHandoff[shard].Load() && s.local.Clock.Elapsed()-l.lastHeld > s.local.Timeouts.Grace/2
+	return !s.antiEntropy.pendingHandoff[shard].Load() &&
+		s.local.Clock.Elapsed()-l.lastHeld > s.local.Timeouts.Grace/2
 }
 
-// dropOutdatedLocked drops what is left of a shard if it is outdated.
+// dropOutdatedLocked drops the data of an orphaned shard if it may have missed
+// writes. This prevents stale reads in the following case:
 //
-//  1. This node holds a shard no more. 2. The members that took it over acknowledge writes, and are gone. 3. This node
-//     holds it again.
+//  1. This node stops being a replica of the shard.
+//  2. The new owners acknowledge writes and then die.
+//  3. This node becomes a replica again and serves its old entries.
 func (s *Shards) dropOutdatedLocked(shard int) {
 	if l, orphaned := s.orphans[shard]; orphaned && s.outdatedLocked(shard, l) {
 		s.store.Drop(shard)
@@ -73,7 +98,10 @@ func (s *Shards) dropOutdatedLocked(shard int) {
 	}
 }
 
-// HasFor reports whether there is something of a shard here that counts for a member that asks.
+// HasDataFor reports whether this node has data for a shard that member may
+// copy. That is the case if this node is a replica, if the orphaned data is
+// still current, or if member has been a replica ever since the shard was
+// orphaned.
 func (s *Shards) HasDataFor(member uint64, shard int) bool {
 	if s.holds(shard) {
 		return true
@@ -84,7 +112,9 @@ func (s *Shards) HasDataFor(member uint64, shard int) bool {
 	return orphaned && (slices.Contains(l.successors, member) || !s.outdatedLocked(shard, l))
 }
 
-// dropLeft drops what has been left for long. A node that has not met the others yet keeps what it came with.
+// dropOrphans drops the orphaned shards that are older than orphanRetention. A
+// node that has not joined the cluster yet keeps the shards that it restored
+// from a snapshot.
 func (s *Shards) dropOrphans() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -97,7 +127,9 @@ func (s *Shards) dropOrphans() {
 			continue
 		}
 		s.antiEntropy.pendingHandoff[shard].Store(false)
-		if now-l.lastReceived > s.local.Timeouts.Grace { // what has just come may not be there yet
+		// Keep an orphan that has just received an entry, because the entry may
+		// not be in the store yet.
+		if now-l.lastReceived > s.local.Timeouts.Grace {
 			s.dropOutdatedLocked(shard)
 			delete(s.orphans, shard)
 		}

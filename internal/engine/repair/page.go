@@ -7,17 +7,28 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// appendShard appends to a page what a shard has that the asker has not, from
-// the place after on. When that is too much for the page, it appends what is
-// below some place, which it returns, and 0 when it appended all. It returns
-// false, and the page as it was, when nothing of the shard fits beside what is
-// on it.
-func (s *Shards) appendShard(page []byte, t protocol.EntryCodec, requested *protocol.ShardInventory, after uint64, hot bool, to *ring.Member) (extended []byte, next uint64, fits bool) {
-	have := make(map[uint64]bool, len(requested.Fingerprints)) // false: not met here
+// appendShard appends the entries of a shard that the requester lacks to page,
+// starting at position after. If hot is true, it appends only entries that have
+// been read recently. next is the position at which to resume if the page is
+// full, or 0 if the shard is complete. If no entry fits, appendShard returns
+// the unchanged page and false.
+func (s *Shards) appendShard(
+	page []byte,
+	t protocol.EntryCodec,
+	requested *protocol.ShardInventory,
+	after uint64,
+	hot bool,
+	to *ring.Member,
+) (extended []byte, next uint64, fits bool) {
+	// have maps each of the requester's fingerprints to whether the entry has
+	// been found locally.
+	have := make(map[uint64]bool, len(requested.Fingerprints))
 	for _, f := range requested.Fingerprints {
 		have[f] = false
 	}
-	// An idle entry that has expired only here must not look deleted.
+	// Purge expired entries, except for entries that the requester still has.
+	// An entry whose idle TTL has expired only on this node must not look
+	// deleted.
 	s.store.Purge(requested.Shard, func(e *bytestore.Entry) bool {
 		f := store.Fingerprint(e)
 		_, live := have[f]
@@ -26,9 +37,10 @@ func (s *Shards) appendShard(page []byte, t protocol.EntryCodec, requested *prot
 		}
 		return live
 	})
-	// How far this node is goes first, and its floors last: an entry that
-	// comes or goes meanwhile is then sent twice rather than never.
-	s.coverUntracked(requested.Shard, nil) // the marks have to cover all that is sent
+	// Read the version vector before the entries, and the watermarks after
+	// them. A concurrent change is then sent twice rather than missed.
+	// The version vector must cover all entries that are sent.
+	s.coverUntracked(requested.Shard, nil)
 	pending := s.pendingSources(requested.Shard)
 	b := protocol.AppendSyncHead(page, requested.Shard, s.store.Vectors.VersionVector(requested.Shard))
 	if len(pending) > 0 {
@@ -46,9 +58,9 @@ func (s *Shards) appendShard(page []byte, t protocol.EntryCodec, requested *prot
 		}
 		pos := s.store.PagePosition(&e)
 		if hot && e.Frequency == 0 || pos < after || !c.Accepts(pos) {
-			continue // looked at all the same, for what the asker has
+			continue // Skip the entry. It has still been marked as found in have.
 		}
-		if had { // but perhaps with an earlier expiry
+		if had { // The requester has the entry, but its copy may expire earlier.
 			c.Add(pos, s.appendExpiry(c.Records, t, &e))
 		} else {
 			c.Add(pos, s.appendEntry(c.Records, t, &e, f, to))
@@ -68,18 +80,21 @@ func (s *Shards) appendShard(page []byte, t protocol.EntryCodec, requested *prot
 		}
 	}
 	watermarks := protocol.SyncWatermarks{Clear: s.store.ClearsByName(requested.Shard)}
-	if !hot { // the asker adopts nothing before it has the rest
+	if !hot { // The requester needs the GC watermarks only after the second, complete pass.
 		watermarks.GC = s.store.GCWatermarks(requested.Shard)
 	}
 	return protocol.AppendSyncTail(b, requested.Shard, watermarks, lacks), c.Limit, true
 }
 
-// appendSynced appends the record of an entry. Of one that is too large for any
-// reply, or for what the asker keeps, it says that it is left out.
-func (s *Shards) appendEntry(b []byte, t protocol.EntryCodec, e *bytestore.Entry, fingerprint uint64, to *ring.Member) []byte {
+// appendEntry appends the sync record of e to b. If the entry is too large for
+// a reply or exceeds the requester's size limit, it appends a record that marks
+// the value as omitted.
+func (s *Shards) appendEntry(
+	b []byte, t protocol.EntryCodec, e *bytestore.Entry, fingerprint uint64, to *ring.Member,
+) []byte {
 	ns := s.store.NamespaceByID(e.Namespace)
 	if ns == nil {
-		return b // nothing of the cache is held any more
+		return b // the namespace has been removed
 	}
 	held, name := store.EntryOf(e.Meta, e.Value), ns.Name
 	extended := t.AppendSyncEntry(b, name, e.Bytes, e.Frequency, &held)
@@ -92,7 +107,8 @@ func (s *Shards) appendEntry(b []byte, t protocol.EntryCodec, e *bytestore.Entry
 	return t.AppendSyncOmitted(b, name, e.Bytes, held.Order)
 }
 
-// appendExpiry appends the expiry of an entry with an idle TTL.
+// appendExpiry appends a record with the current expiry time of an entry that
+// has an idle TTL.
 func (s *Shards) appendExpiry(b []byte, t protocol.EntryCodec, e *bytestore.Entry) []byte {
 	ns := s.store.NamespaceByID(e.Namespace)
 	if ns == nil {

@@ -14,30 +14,42 @@ import (
 )
 
 const (
-	idleBytesPerSecond = 256 << 20              // bytes a second for all members that copy from a node
-	busyBytesPerSecond = 32 << 20               // the same, while it serves many requests
-	busyInFlight       = 32                     // under way
-	busyRate           = 5000                   // or answered in a second
-	rateWindow         = 100 * time.Millisecond // over which those are counted, at least
+	// idleBytesPerSecond limits the total rate of a node's outgoing transfers.
+	idleBytesPerSecond = 256 << 20
+	// busyBytesPerSecond replaces idleBytesPerSecond while the node is busy.
+	busyBytesPerSecond = 32 << 20
+	// busyInFlight is the number of in-flight requests above which a node is
+	// busy.
+	busyInFlight = 32
+	// busyRate is the number of requests per second above which a node is busy.
+	busyRate = 5000
+	// rateWindow is the minimum interval over which the request rate is
+	// measured.
+	rateWindow = 100 * time.Millisecond
 
-	progressInterval = time.Second // between two signs that a waiting member is not forgotten
+	// progressInterval is the interval between progress replies to a peer whose
+	// request is being throttled.
+	progressInterval = time.Second
 
-	minDeflateSize    = 4 << 10 // pages below are sent as they are
-	deflateSampleSize = 4 << 10 // how much of a page tells whether it pays
+	// minDeflateSize is the size in bytes below which pages are not compressed.
+	minDeflateSize = 4 << 10
+	// deflateSampleSize is the number of bytes that are compressed as a sample
+	// to decide whether to compress a page.
+	deflateSampleSize = 4 << 10
 )
 
-// A pace spreads what a node sends for copies over time. The zero pace is
-// ready. It may be used concurrently.
+// A rateLimiter limits the bandwidth of shard transfers and snapshots. It is
+// safe for concurrent use, and the zero value is ready to use.
 type rateLimiter struct {
-	mu        sync.Mutex
-	nextSend  time.Time // guarded by mu; when what was sent so far is worked off
-	sampledAt time.Time // guarded by mu; when served was read
-	served    int64     // guarded by mu; requests answered until then
-	rate      float64   // guarded by mu; requests a second before that
+	mu        sync.Mutex // guards the fields below
+	nextSend  time.Time  // earliest time for the next send
+	sampledAt time.Time  // time of the last request rate sample
+	served    int64      // total requests served at sampledAt
+	rate      float64    // requests per second in the last window
 }
 
-// busy reports whether a node is, which has so many requests under way and has
-// answered so many since it started.
+// busy reports whether the node is under heavy load, given the number of
+// requests in flight and the total number served since it started.
 func (p *rateLimiter) busy(inFlight, served int64) bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -49,7 +61,8 @@ func (p *rateLimiter) busy(inFlight, served int64) bool {
 	return inFlight > busyInFlight || p.rate > busyRate
 }
 
-// wait waits until size bytes may be sent, or ctx ends. Now and then it calls sign.
+// wait blocks until size bytes may be sent or ctx ends. It calls onProgress
+// every progressInterval while it waits.
 func (p *rateLimiter) wait(ctx context.Context, size int, busy bool, onProgress func()) {
 	rate := idleBytesPerSecond
 	if busy {
@@ -71,10 +84,11 @@ func (p *rateLimiter) wait(ctx context.Context, size int, busy bool, onProgress 
 
 const (
 	bodyPlain    uint8 = 0
-	bodyDeflated uint8 = 1 // the length of what it inflates to follows
+	bodyDeflated uint8 = 1 // followed by the uncompressed length
 )
 
-// deflate compresses a body when it pays.
+// deflate returns body prefixed with an encoding byte. It compresses the body
+// if that saves enough space.
 func deflate(body []byte) []byte {
 	if len(body) >= minDeflateSize && compressesWell(body[:min(len(body), deflateSampleSize)]) {
 		b := wire.AppendByte(make([]byte, 0, len(body)/2), bodyDeflated)
@@ -86,12 +100,14 @@ func deflate(body []byte) []byte {
 	return append(wire.AppendByte(make([]byte, 0, len(body)+1), bodyPlain), body...)
 }
 
-// pays reports whether a part of a body shrinks by a quarter.
+// compressesWell reports whether compression shrinks part by more than a
+// quarter.
 func compressesWell(part []byte) bool { return len(deflateTo(nil, part)) < len(part)*3/4 }
 
-// compressors are kept because a new one clears more than a megabyte.
+// compressors pools flate writers, because each new writer allocates and zeroes
+// more than a megabyte.
 var compressors = sync.Pool{New: func() any {
-	w, _ := flate.NewWriter(nil, flate.BestSpeed) // fails for another level only
+	w, _ := flate.NewWriter(nil, flate.BestSpeed) // fails only for an invalid level
 	return w
 }}
 
@@ -100,13 +116,14 @@ func deflateTo(dst, body []byte) []byte {
 	w := compressors.Get().(*flate.Writer)
 	defer compressors.Put(w)
 	w.Reset(buf)
-	w.Write(body) // never fails, like the buffer
+	w.Write(body) // writes to a bytes.Buffer cannot fail
 	w.Close()
-	w.Reset(nil) // keeps nothing of the buffer
+	w.Reset(nil) // release the buffer before pooling the writer
 	return buf.Bytes()
 }
 
-// inflate undoes deflate for a body of at most most bytes.
+// inflate decodes the output of deflate. It returns ErrPageTooLarge if a
+// compressed body would expand to more than limit bytes.
 func inflate(body []byte, limit int) ([]byte, error) {
 	r := wire.NewReader(body)
 	switch kind := r.Byte(); {

@@ -13,14 +13,14 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// Settle makes what this node holds of a key good to be served. A shard that
-// may have missed writes is compared with the other owners' first, and so is
-// one that is being filled: what it holds may have been copied from an owner
-// that did not know yet that later writes have to come here. It reports whether
-// all of them answered.
+// ReadRepair brings the local entry for key up to date if its shard is still
+// syncing, by fetching the key from the other owners. Even an entry that has
+// already been transferred may be stale, because its source may not have been
+// forwarding writes to this node yet. ReadRepair reports whether the shard is
+// synced or all owners responded.
 //
-// After a pause nothing is served before the others have answered, for as long
-// as it takes them to be found or to leave the table.
+// After a process pause, ReadRepair retries until each owner has responded or
+// left the view, or the rejoin timeout expires.
 func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string, shard int) bool {
 	for !s.Synced(shard) {
 		if s.WaitRejoined(ctx); ctx.Err() != nil || s.local.Ctx.Err() != nil {
@@ -38,9 +38,12 @@ func (s *Shards) ReadRepair(ctx context.Context, ns *store.Namespace, key string
 	return true
 }
 
-// AskCoOwners asks the other owners of a key for what they have of it, and keeps that, if this
-// node has not filled the key's shard yet. ok is false when that is nothing.
-func (s *Shards) FetchIfSyncing(ctx context.Context, ns *store.Namespace, key string) (e protocol.Entry, ok bool) {
+// FetchIfSyncing fetches key from the other owners, stores the newest entry and
+// returns it. ok is false if the key is absent or deleted, or if its shard is
+// already synced.
+func (s *Shards) FetchIfSyncing(
+	ctx context.Context, ns *store.Namespace, key string,
+) (e protocol.Entry, ok bool) {
 	if s.Synced(ring.ShardOf(ns.Keyspace, key)) {
 		return protocol.Entry{}, false
 	}
@@ -51,13 +54,17 @@ func (s *Shards) FetchIfSyncing(ctx context.Context, ns *store.Namespace, key st
 	return protocol.Entry{}, false
 }
 
-// takeBackRounds is how often an owner is asked for an entry while other keys of its shard are evicted here.
+// maxRecoverAttempts limits the attempts to recover a key from one owner. An
+// attempt fails if a concurrent eviction raises the shard's GC watermark.
 const maxRecoverAttempts = 8
 
-// TakeBack takes over what another owner holds of a key of which this node has nothing any more, because it
-// made room or restarted. Only an owner that has seen all writes that this node has is asked: else the key may have
-// been deleted here, and that forgotten. It reports whether the key is held again. Without
-// this, each change that is based on what the other owner shows is refused.
+// RecoverKey copies a key from another owner after this node has lost it to an
+// eviction or a restart, and reports whether the key is present again. Without
+// it, every conditional write based on the other owner's value would fail.
+//
+// Only owners whose version vector covers the local one are used. Any other
+// owner could hold a value that this node has deleted and whose tombstone it
+// has discarded.
 func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string) bool {
 	for _, m := range s.local.View.Load().WriteReplicas(ring.ShardOf(ns.Keyspace, key)) {
 		retry := m.Incarnation != s.local.Incarnation && s.peers.Healthy(m)
@@ -71,14 +78,20 @@ func (s *Shards) RecoverKey(ctx context.Context, ns *store.Namespace, key string
 	return false
 }
 
-// takeBackFrom is TakeBack from one owner. again says that something of the shard was forgotten here before the
-// answer came: a later write of the key, or one of another key.
-func (s *Shards) recoverKeyFrom(ctx context.Context, m ring.Member, ns *store.Namespace, key string) (held, retry bool) {
+// recoverKeyFrom makes one attempt to recover key from m. retry is true if the
+// key's local version changed during the request, for example because the GC
+// watermark rose. The change may stem from a newer write of this key or of
+// another key.
+func (s *Shards) recoverKeyFrom(
+	ctx context.Context, m ring.Member, ns *store.Namespace, key string,
+) (held, retry bool) {
 	ctx, onProgress, end := peer.WithResponseTimeout(ctx, s.local.Timeouts.SilenceTimeout)
 	defer end()
 	before := s.store.CurrentVersion(ns, key).Order
-	verdicts, err := s.peers.CallCompare(ctx, m, false, []protocol.ShardVector{s.shardVector(ring.ShardOf(ns.Keyspace, key))})
-	if err != nil || verdicts[0].Flags&(protocol.ResponderBehind|protocol.NotReplica|protocol.RequesterUnknown) != 0 {
+	vectors := []protocol.ShardVector{s.shardVector(ring.ShardOf(ns.Keyspace, key))}
+	verdicts, err := s.peers.CallCompare(ctx, m, false, vectors)
+	const unusable = protocol.ResponderBehind | protocol.NotReplica | protocol.RequesterUnknown
+	if err != nil || verdicts[0].Flags&unusable != 0 {
 		return false, false
 	}
 	got, err := s.peers.CallGet(ctx, m, ns, key, protocol.GetLookup, false, onProgress)
@@ -89,9 +102,12 @@ func (s *Shards) recoverKeyFrom(ctx context.Context, m ring.Member, ns *store.Na
 	return applied || now.HasEntry, err == nil && s.store.CurrentVersion(ns, key).Order != before
 }
 
-// AskBeforeLoad is AskCoOwners for a key that is about to be loaded here. The members that took
-// themselves for its primary until a moment ago are asked as well, and waited for while they load it.
-func (s *Shards) FindBeforeLoad(ctx context.Context, ns *store.Namespace, key string) (e protocol.Entry, ok bool) {
+// FindBeforeLoad is like FetchIfSyncing, but for a key that this node is about
+// to load. Even if the shard is synced, it also queries the members that were
+// recently the key's primary, and waits for any load that they have in flight.
+func (s *Shards) FindBeforeLoad(
+	ctx context.Context, ns *store.Namespace, key string,
+) (e protocol.Entry, ok bool) {
 	shard := ring.ShardOf(ns.Keyspace, key)
 	var sources []ring.Member
 	if !s.Synced(shard) {
@@ -102,7 +118,9 @@ func (s *Shards) FindBeforeLoad(ctx context.Context, ns *store.Namespace, key st
 		if m.Incarnation == s.local.Incarnation || ring.Contains(sources, m.Incarnation) {
 			continue
 		}
-		if _, is := v.Find(m.Incarnation); is || s.peers.IsConnected(m) { // one that left answers for a moment only
+		// A member that has left keeps responding only briefly, so query it
+		// only if it is still connected.
+		if _, is := v.Find(m.Incarnation); is || s.peers.IsConnected(m) {
 			sources = append(sources, m)
 		}
 	}
@@ -115,52 +133,71 @@ func (s *Shards) FindBeforeLoad(ctx context.Context, ns *store.Namespace, key st
 	}
 	for _, c := range copies {
 		if e := c.applied; e != nil && !e.IsTombstone() && e.Expires != 0 && e.Expires <= s.local.Clock.Elapsed() {
-			return *e, true // a load that is not to be kept
+			// The value was just loaded but is not cacheable. Return it anyway
+			// to avoid a second load.
+			return *e, true
 		}
 	}
 	return protocol.Entry{}, false
 }
 
-// CopyFromCoOwners takes over what the other owners hold of a key, the former owners included
-// while the shard is being filled. Owners that do not answer soon are left out. away says that
-// this node was paused: then the owners that seem to be out of reach are asked as well, and what
-// is in doubt does not count as an answer. It reports whether all answered.
-func (s *Shards) CopyFromCoOwners(ctx context.Context, ns *store.Namespace, key string, afterPause bool) bool {
+// CopyFromCoOwners fetches key from the other owners, or from the pending
+// sources if the shard is syncing, and stores the newest entry. It reports
+// whether all of them responded in time.
+//
+// afterPause must be true if this node has resumed from a pause. Unhealthy
+// owners are then queried too, and the result is false if the entry may have
+// been deleted.
+func (s *Shards) CopyFromCoOwners(
+	ctx context.Context, ns *store.Namespace, key string, afterPause bool,
+) bool {
 	shard := ring.ShardOf(ns.Keyspace, key)
 	v, sources := s.local.View.Load(), s.sources(shard)
 	copies := s.copyFromEach(ctx, sources, ns, key, protocol.GetLookup, afterPause)
 	all, held, watermark := true, false, version.Version{}
 	for i, c := range copies {
 		all, held = all && c.responded, held || c.held
-		if v.IsWriteReplica(sources[i].Incarnation, shard) { // another one may have forgotten what it had to
+		// Use only the watermarks of current replicas. A previous owner's
+		// watermark may have risen because it dropped the shard.
+		if v.IsWriteReplica(sources[i].Incarnation, shard) {
 			watermark = version.Later(watermark, c.watermark)
 		}
 	}
 	if !held && (all || !afterPause) {
-		// What is held here, and nowhere else, may have been deleted elsewhere
-		// meanwhile, and the deletion forgotten. After a pause nothing is served before all have
-		// answered: one that has not may hold what was before that.
+		// An entry that only this node holds may have been deleted elsewhere,
+		// and the tombstone discarded. After a pause, drop it only if all
+		// owners responded, because an owner that did not respond may hold an
+		// even older value.
 		s.store.DropAtOrBelow(ns, key, watermark)
 	}
 	return all && !(afterPause && held && s.possiblyDeleted(ns, key, watermark))
 }
 
-// doubtful reports whether what is held here of a key may have been deleted by
-// an owner that has nothing of it, though another one has.
+// possiblyDeleted reports whether the local entry for key is at or below
+// another owner's watermark. Such an entry may have been deleted even if a
+// second owner also has it:
 //
-//  1. Two owners of three are stopped. 2. The third deletes the key and forgets
-//     that, or clears the cache. 3. The two go on, and each finds at the other
-//     what it holds itself.
+//  1. Two of three owners are paused.
+//  2. The third owner deletes the key and discards the tombstone, or clears the
+//     cache.
+//  3. The paused owners resume, and each confirms the other's stale entry.
 //
-// Which of the owners has seen all, only the filling of the shard tells.
+// Only a full sync of the shard can determine which owner is up to date.
 func (s *Shards) possiblyDeleted(ns *store.Namespace, key string, watermark version.Version) bool {
 	e, ok := s.store.Peek(ns, key)
 	return ok && e.Order.CoveredBy(watermark)
 }
 
-// copyFromEach takes over what members hold of a key, and returns what came of each. Those that seem to be out of
-// reach are asked only if all is set.
-func (s *Shards) copyFromEach(ctx context.Context, members []ring.Member, ns *store.Namespace, key string, mode uint8, all bool) []copyResult {
+// copyFromEach calls copyFrom concurrently for each member, and returns the
+// results in the same order. Unhealthy members are skipped unless all is true.
+func (s *Shards) copyFromEach(
+	ctx context.Context,
+	members []ring.Member,
+	ns *store.Namespace,
+	key string,
+	mode uint8,
+	all bool,
+) []copyResult {
 	copies := make([]copyResult, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
@@ -176,18 +213,31 @@ func (s *Shards) copyFromEach(ctx context.Context, members []ring.Member, ns *st
 	return copies
 }
 
-// copied says what came of copying a key from one member.
+// A copyResult is the result of fetching a key from one member.
 type copyResult struct {
-	responded bool            // or the member is gone
-	held      bool            // it holds something of the key
-	watermark version.Version // else: what stands for what it forgot
-	applied   *protocol.Entry // what was new here
+	// responded is true if the member responded or is known to be gone.
+	responded bool
+	// held is true if the member has an entry for the key.
+	held bool
+	// watermark is the member's watermark for the key if it has no entry.
+	watermark version.Version
+	// applied is the member's entry if it was stored locally, and nil
+	// otherwise.
+	applied *protocol.Entry
 }
 
-// copyFrom takes over what one member holds of a key. A connection that broke
-// is made again: after a pause of this node all do. told hears that the answer is
-// large.
-func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespace, key string, mode uint8, onProgress func(mux.Reply)) copyResult {
+// copyFrom fetches key from m and stores the entry if it is newer than the
+// local one. It retries after connection errors, which are expected after a
+// process pause. onProgress receives the progress replies that precede a large
+// response.
+func (s *Shards) copyFrom(
+	ctx context.Context,
+	m ring.Member,
+	ns *store.Namespace,
+	key string,
+	mode uint8,
+	onProgress func(mux.Reply),
+) copyResult {
 	var accepted *protocol.Entry
 	shard := ring.ShardOf(ns.Keyspace, key)
 	for ctx.Err() == nil {
@@ -198,27 +248,33 @@ func (s *Shards) copyFrom(ctx context.Context, m ring.Member, ns *store.Namespac
 				accepted = &got.Entry
 			}
 		}
-		if err == nil && got.ClearWatermark.Compare(s.store.ClearWatermark(ns, shard)) > 0 && s.local.HLC.ObserveTimestamp(got.ClearWatermark.Time) {
-			// 1. A member that sees a later table asks an owner to clear a cache. 2. The owner
-			// does, together with the owners that it sees, and this node is none of them.
+		if err == nil && got.ClearWatermark.Compare(s.store.ClearWatermark(ns, shard)) > 0 &&
+			s.local.HLC.ObserveTimestamp(got.ClearWatermark.Time) {
+			// Apply a Clear that this node has missed. An owner with a newer
+			// routing table replicates a Clear only to the owners in that
+			// table, which may not include this node.
 			s.ApplyClear(ns, got.ClearWatermark, []int{shard})
 		}
 		if err == nil || peer.IsGone(err) {
 			return copyResult{responded: true, held: got.Found, watermark: got.Watermark, applied: accepted}
 		}
 		if mode == protocol.GetBeforeLoad {
-			return copyResult{} // it may have waited for long
+			// Do not retry, because the request may already have waited a long
+			// time for a load.
+			return copyResult{}
 		}
 		if peer.IsPermanent(err) {
-			return copyResult{responded: peer.IsTooLarge(err)} // what cannot come here is as good as evicted
+			// An entry that is too large to fetch is treated as evicted.
+			return copyResult{responded: peer.IsTooLarge(err)}
 		}
 		task.Sleep(ctx, peer.MinBusyBackoff)
 	}
 	return copyResult{}
 }
 
-// ClearHere applies a floor in shards, drops what was derived from the values before,
-// and returns the shards in which it is new.
+// ApplyClear applies a clear watermark to shards in the local store, and
+// invalidates the near cache and the affected loads. It returns the shards
+// whose watermark was raised.
 func (s *Shards) ApplyClear(ns *store.Namespace, watermark version.Version, shards []int) (changed []int) {
 	cleared := make(map[int]bool, len(shards))
 	for _, shard := range shards {

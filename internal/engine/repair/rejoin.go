@@ -14,23 +14,31 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// A process that was stopped goes on with the table that it had. The other members may have taken
-// it out of theirs, and have written to the members that stood in for it; and nothing on its side
-// tells so. What follows is how it finds back.
+// This file handles rejoining the cluster after a process pause.
+//
+// A process that resumes still has its old routing table. In the meantime the
+// other members may have declared it dead and sent writes to new owners, and
+// its local state shows no sign of that. It must therefore agree on a view with
+// the other members and sync its shards again.
 
-// Stale marks all shards that this node owns as perhaps outdated, and returns
-// the number of the pause.
+// MarkStale starts the rejoin after a process pause by marking all local shards
+// as possibly outdated. It returns a number that identifies the pause, to be
+// passed to Rejoin.
 func (s *Shards) MarkStale() (pause uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.pause.stage.Store(stageRejoining) // first: a caller that finds a shard stale is to wait
+	// Set the stage first, so that a caller that sees a stale shard waits for
+	// the rejoin.
+	s.pause.stage.Store(stageRejoining)
 	s.pause.count++
 	s.local.Rejoins.Add(1)
 	s.machine.Resumed()
 	return s.pause.count
 }
 
-// CalledDead has all shards compared with their other holders, which may have gone on without this node.
+// DeclaredDead is called when a peer has declared this node dead. It syncs all
+// local shards again, because the other replicas may have accepted writes
+// without this node.
 func (s *Shards) DeclaredDead() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -38,7 +46,8 @@ func (s *Shards) DeclaredDead() {
 	s.wakeUp()
 }
 
-// Reunited waits while the others are asked for after a pause.
+// WaitRejoined blocks while this node is rejoining after a pause. It returns
+// early if ctx ends or the node is closed.
 func (s *Shards) WaitRejoined(ctx context.Context) {
 	for s.IsRejoining() {
 		rejoined := s.pause.rejoined.Next()
@@ -46,7 +55,7 @@ func (s *Shards) WaitRejoined(ctx context.Context) {
 			return
 		}
 		select {
-		case <-rejoined: // perhaps of an earlier pause
+		case <-rejoined: // The signal may belong to an earlier pause, so check again.
 		case <-ctx.Done():
 			return
 		case <-s.local.Ctx.Done():
@@ -55,20 +64,26 @@ func (s *Shards) WaitRejoined(ctx context.Context) {
 	}
 }
 
-// IsAway reports whether this node was paused and has not heard the others since: they
-// may see other owners than it does.
+// IsRejoining reports whether this node has resumed from a pause and has not
+// yet agreed on a view with its peers. Until then its routing table may be
+// stale.
 func (s *Shards) IsRejoining() bool { return s.pause.stage.Load() == stageRejoining }
 
-// Reunite waits after a pause until this node and all others see the same owners: until then what
-// is written goes to others, which may be members that this node has not heard of. It does not
-// notice by itself that it was taken out of the tables, for its own has not changed. before are
-// the members at the end of the pause. Reunite returns when no key waits for all members any more.
+// Rejoin waits after a pause until this node and its peers have the same
+// routing table, and then releases the callers of WaitRejoined. It has to query
+// the peers, because the local view does not show whether they have removed
+// this node or added new members.
+//
+// pause is the result of MarkStale, and before lists the incarnations in the
+// view when the pause ended. Rejoin returns after the rejoin timeout, when read
+// repair stops requiring a response from every member.
 func (s *Shards) Rejoin(ctx context.Context, pause uint64, before []uint64) {
 	ctx, cancel := context.WithTimeout(ctx, s.local.Timeouts.Rejoin)
 	defer cancel()
 	if s.awaitAgreement(ctx) {
-		// The member that comes first may know nothing of a key. The owner that does comes
-		// moments later, unless it died meanwhile.
+		// Wait briefly for the members from before the pause. The first member
+		// to reconnect may not have a key, and the owner that has it follows
+		// shortly unless it has died.
 		ctx, cancel := context.WithTimeout(ctx, s.local.Timeouts.RejoinExtra)
 		defer cancel()
 		s.local.View.Await(ctx, func(v *cluster.View) bool {
@@ -81,11 +96,12 @@ func (s *Shards) Rejoin(ctx context.Context, pause uint64, before []uint64) {
 	s.setStage(pause, stageRejoined)
 	s.pause.rejoined.Fire()
 	s.wakeUp()
-	<-ctx.Done() // a member that does not answer is not waited for any longer
+	<-ctx.Done() // After the timeout, read repair stops waiting for unresponsive members.
 	s.setStage(pause, stageNormal)
 }
 
-// setStage sets the stage after a pause, unless there was another one, which is waited for by itself.
+// setStage sets the rejoin stage, unless a later pause has started a new
+// rejoin.
 func (s *Shards) setStage(pause uint64, stage int32) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -94,8 +110,9 @@ func (s *Shards) setStage(pause uint64, stage int32) {
 	}
 }
 
-// agree waits until all members that live see the table that this node sees. It returns false
-// when ctx has ended, or when there is no other member.
+// awaitAgreement contacts the seeds and waits until all live members have the
+// same routing table as this node. It returns false if ctx ends first or there
+// is no other member.
 func (s *Shards) awaitAgreement(ctx context.Context) bool {
 	contacts, discovered := s.Hooks.Contacts(), make(chan struct{})
 	if !s.local.Go(func(nodeCtx context.Context) {
@@ -128,13 +145,17 @@ func (s *Shards) awaitAgreement(ctx context.Context) bool {
 	return false
 }
 
-// agreed reports whether there are other members in a view, and whether all of them see its
-// table. Those that are gone have no say once the seeds were searched for their successors.
+// checkAgreement pings the other members of v. others reports whether any of
+// them may be alive, and agreed reports whether they all have v's routing
+// table.
 //
-//  1. This process is stopped, perhaps with another one. 2. All others are replaced, one by one. 3. It goes on, and has a
-//     table of members that are gone, or know no more than it does.
+// Members that are gone count as disagreeing until searched is true, which
+// means that the seeds have been contacted. This prevents the following race:
 //
-// No member disagrees then, and the members that know better are still to be found.
+//  1. This process is paused, possibly together with a second process.
+//  2. All other members are replaced, one at a time.
+//  3. This process resumes. Every member in its view is gone or equally
+//     outdated, so they appear to agree before the new members are discovered.
 func (s *Shards) checkAgreement(ctx context.Context, v *cluster.View, searched bool) (others, agreed bool) {
 	ctx, cancel := context.WithTimeout(ctx, s.local.Timeouts.SilenceTimeout)
 	defer cancel()
@@ -160,7 +181,8 @@ func (s *Shards) checkAgreement(ctx context.Context, v *cluster.View, searched b
 	return alive.Load(), !differ.Load()
 }
 
-// wasAway reports whether a shard is to be filled since this node was paused.
+// syncingAfterPause reports whether a shard is syncing because of a pause whose
+// rejoin timeout has not expired yet.
 func (s *Shards) syncingAfterPause(shard int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -10,29 +10,30 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// A read of an entry with an idle TTL extends its expiry on the owner that serves
-// the read. That is a renewal. The other owners must renew the entry too, or they
-// would expire it while it is in use.
+// A read of an entry with an idle TTL renews the entry, which extends its
+// expiry on the owner that serves the read. The other owners must renew the
+// entry too, or they would expire it while it is in use.
 //
-// Renewals are replicated asynchronously, in batches. Each shard's batch takes a
-// sequence number, as a write does. An owner that misses a batch, because it was
-// paused, cut off or restarted, therefore has a gap in its version vector. The
-// repair that follows brings it the current expiry times.
+// Renewals are replicated asynchronously, in batches. Each shard's batch takes
+// a sequence number, as a write does. An owner that misses a batch because of a
+// pause, a partition or a restart therefore has a gap in its version vector.
+// The resulting repair transfers the current expiry times.
 
-// maxRenewals bounds the renewals that wait to be sent. The owners learn of
-// further renewals by repair.
+// maxRenewals limits the number of queued renewals. Further renewals reach the
+// other owners through repair.
 const maxRenewals = 1 << 17
 
-// renewals collects the renewals since the last batch. The zero value is ready.
+// renewals collects the renewals since the last batch. The zero value is ready
+// to use.
 type renewals struct {
 	mu         sync.Mutex
-	hashes     map[int][]uint64 // by shard
+	hashes     map[int][]uint64 // hashes of the renewed keys, by shard
 	count      int
-	incomplete protocol.ShardSet // shards of which a renewal did not fit
+	incomplete protocol.ShardSet // shards with dropped renewals
 }
 
-// NoteRenewed records that a read has renewed the entry with the given hash. It
-// is called with the entry's lock held.
+// RecordRenewal records that a read has renewed the entry with the given hash.
+// It is called with the entry's lock held.
 func (s *Shards) RecordRenewal(hash uint64) {
 	r, shard := &s.renewals, ring.ShardOfHash(hash)
 	r.mu.Lock()
@@ -49,8 +50,8 @@ func (s *Shards) RecordRenewal(hash uint64) {
 	r.hashes[shard] = hashes
 }
 
-// takeRenewals numbers the collected renewals and returns the body of the request
-// for each other owner, by incarnation.
+// takeRenewals empties the queue and assigns a sequence number to each shard's
+// batch. It returns the request body for each other owner, by incarnation.
 func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
 	r := &s.renewals
 	r.mu.Lock()
@@ -62,7 +63,9 @@ func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
 	for shard, hashes := range byShard {
 		batch := protocol.Renewals{Shard: shard, Seq: s.store.Vectors.NextSeq(shard), Hashes: hashes}
 		if incomplete.Has(shard) {
-			batch.Seq = 0 // so that receivers see a gap and run a repair
+			// Omit the sequence number, so that the receivers see a gap and run
+			// a repair.
+			batch.Seq = 0
 		}
 		for _, owner := range v.WriteReplicaIncarnations(shard) {
 			if owner != s.local.Incarnation {
@@ -73,7 +76,8 @@ func (s *Shards) takeRenewals(v *cluster.View) map[uint64][]byte {
 	return bodies
 }
 
-// ServeRenewals applies the renewals of another owner.
+// ServeRenewals handles OpRenewals. It extends the expiry of the entries that
+// were read on another owner.
 func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 	batches, err := protocol.ReadRenewals(req.Body)
 	if err != nil {
@@ -83,8 +87,9 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 		dropped := s.store.Vectors.DropCount(batch.Shard)
 		complete, synced := s.holds(batch.Shard), s.Synced(batch.Shard)
 		for _, hash := range batch.Hashes {
-			// A synced shard lacks an entry only if it has evicted it. An entry that
-			// has expired or is still in transfer is left to repair.
+			// If an entry is missing from a synced shard, it was evicted and
+			// needs no renewal. If it has expired or has not been transferred
+			// yet, leave a gap in the version vector so that repair fetches it.
 			renewed, expired := s.store.RenewHash(hash)
 			complete = complete && !expired && (renewed || synced)
 		}
@@ -95,8 +100,8 @@ func (s *Shards) ServeRenewals(from mux.Identity, req mux.Request) mux.Reply {
 	return mux.Reply{}
 }
 
-// FlushReads sends the pending renewals and access counts, and waits for the
-// responses until ctx ends. A node calls it before it leaves.
+// FlushReads sends the pending renewals and recorded reads, and waits for the
+// responses until ctx ends. A node calls it before it leaves the cluster.
 func (s *Shards) FlushReads(ctx context.Context) {
 	var calls sync.WaitGroup
 	s.Accesses.send(func(call func(context.Context)) { calls.Go(func() { call(ctx) }) })

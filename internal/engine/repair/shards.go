@@ -1,5 +1,19 @@
-// Package repair makes what this node holds of each shard complete: it copies what the node has
-// come to hold, compares it with the other holders, and mends what was missed.
+// Package repair keeps this node's shards consistent with their other replicas
+// in Available caches. It implements:
+//
+//   - shard transfer to new owners (transfer.go, fetch.go, page.go)
+//   - anti-entropy and read repair (antientropy.go, readrepair.go)
+//   - handoff from leaving members and previous owners (handoff.go, orphans.go)
+//   - rejoining after a process pause (rejoin.go)
+//   - reading and restoring shards for snapshots (snapshot.go)
+//   - replication of reads, TTL renewals and evictions (accesses.go,
+//     renewals.go, evictions.go)
+//
+// The state machine in package shard decides which shards are synced, and this
+// package performs the I/O for it. A key in a syncing shard must be
+// read-repaired before it is served. The root package passes each new view to
+// [Shards.ApplyView] before it publishes the view. Packages read and
+// replication call [Shards.ReadRepair].
 package repair
 
 import (
@@ -20,14 +34,19 @@ import (
 )
 
 const (
-	syncTimeout          = 10 * time.Second      // of one request
-	minSyncBackoff       = 20 * time.Millisecond // doubles up to lastSyncRetry
-	maxSyncBackoff       = 500 * time.Millisecond
-	maxConcurrentSources = 4 // sources that are asked at the same time
+	syncTimeout = 10 * time.Second // timeout of one sync request
+	// minSyncBackoff is the initial retry delay, which doubles up to
+	// maxSyncBackoff.
+	minSyncBackoff = 20 * time.Millisecond
+	maxSyncBackoff = 500 * time.Millisecond
+	// maxConcurrentSources limits how many members a syncWorker syncs from at a
+	// time.
+	maxConcurrentSources = 4
 )
 
-// Shards fills the shards that this node has come to own from the members that had them, mends
-// those of which it missed something, and drops those that it owns no more.
+// Shards manages the shards of this node. It transfers newly owned shards from
+// their previous owners, repairs shards that have missed writes, and drops
+// shards that the node no longer owns. It is safe for concurrent use.
 type Shards struct {
 	local       *local.Member
 	store       *store.Store
@@ -43,64 +62,91 @@ type Shards struct {
 	pause       pauseState
 	traffic     traffic
 
-	transfers syncWorker // of the shards that have to be heard of from others
-	repairs   syncWorker // of those of which something was missed
+	transfers syncWorker // syncs shards that need a transfer
+	repairs   syncWorker // syncs shards that only missed writes
 
 	partitionHeals atomic.Int64
 
-	mu         sync.Mutex
-	machine    *shard.Machine        // guarded by mu, but for Phase: says what may be served
-	progress   map[int]*syncProgress // guarded by mu; of shards that are behind
-	orphans    map[int]orphan        // guarded by mu; of shards of which there is something all the same
-	viewSerial uint64                // guarded by mu; of the view that was followed last
-	synced     syncTotals            // guarded by mu
+	mu sync.Mutex
+	// machine tracks which shards are synced. All of its methods except Phase
+	// require mu.
+	machine *shard.Machine
+	// progress holds the state of the shards that are syncing. It is guarded by
+	// mu.
+	progress map[int]*syncProgress
+	// orphans holds the shards that have local data although this node is not a
+	// replica. It is guarded by mu.
+	orphans map[int]orphan
+	// viewSerial is the serial number of the last applied view. It is guarded
+	// by mu.
+	viewSerial uint64
+	synced     syncTotals // guarded by mu
 }
 
-// filling is what came of a shard that is behind.
+// syncProgress is the state of a shard that is syncing.
 type syncProgress struct {
-	retries int           // how often it was copied in vain
-	round   shard.Round   // in which heard came
-	fetches []*shardFetch // the last of each source
+	// retries is the number of times that the shard was fetched again because
+	// entries were rejected.
+	retries int
+	// round is the sync round that fetches belongs to.
+	round shard.Round
+	// fetches holds the latest completed transfer from each source.
+	fetches []*shardFetch
 }
 
-// A pause is what is known of the last time this process did not run.
+// pauseState tracks the rejoin after the most recent process pause.
 type pauseState struct {
-	stage    atomic.Int32 // such as away
-	rejoined task.Signal  // fired when the stage is not away any more
-	count    uint64       // guarded by Shards.mu; of all pauses
+	stage    atomic.Int32 // one of the stage constants
+	rejoined task.Signal  // fired when stageRejoining ends
+	count    uint64       // number of pauses; guarded by Shards.mu
 }
 
-// Stages after a pause.
+// Stages of the rejoin after a process pause.
 const (
-	stageNormal    int32 = iota // it is over
-	stageRejoined               // all others see the same tables, and are to answer before a key is served
-	stageRejoining              // the others may see other owners than this node
+	// stageNormal means that no rejoin is in progress.
+	stageNormal int32 = iota
+	// stageRejoined means that the views agree, but read repair still requires
+	// a response from every member.
+	stageRejoined
+	// stageRejoining means that the other members may have a different view.
+	stageRejoining
 )
 
-// traffic is what other members copy from here, and this node from them.
+// traffic holds the rate limiter and the counters of shard transfers.
 type traffic struct {
-	limiter        rateLimiter  // of what others copy
-	received, sent atomic.Int64 // bytes
-	sending        atomic.Int64 // pages that are being sent
+	limiter        rateLimiter  // limits outgoing transfers
+	received, sent atomic.Int64 // total bytes transferred
+	sending        atomic.Int64 // number of pages being sent
 }
 
-// filled is what Hooks.Filled is told.
+// syncTotals accumulates the arguments for the next call of Hooks.Synced.
 type syncTotals struct {
-	shards int   // that were filled since nothing was missing
-	bytes  int64 // that were received by then
+	shards int   // shards synced since the last call
+	bytes  int64 // total bytes received at the last call
 }
 
-// Hooks are what the shards need of the node. All are called concurrently.
+// Hooks are the callbacks from Shards to the node. They may be called
+// concurrently.
 type Hooks struct {
-	MaxBody  func() int                                          // the largest body of a request or reply
-	Serving  func() int64                                        // requests of peers under way
-	Synced   func(shards int, bytes int64)                       // nothing is missing any more; must not block
-	Cleared  func(ns *store.Namespace, is func(key string) bool) // what was loaded of some keys is outdated
-	Discover func(ctx context.Context)                           // asks for other members at all addresses that are known
-	Contacts func() int64                                        // how often another member answered there
+	// MaxBody returns the maximum size in bytes of a request or reply body.
+	MaxBody func() int
+	// Serving returns the number of peer requests that are in flight on this
+	// node.
+	Serving func() int64
+	// Synced is called when the last syncing shard becomes synced, with the
+	// number of shards and bytes transferred. It must not block.
+	Synced func(shards int, bytes int64)
+	// Cleared is called after a Clear, so that in-flight loads of the keys for
+	// which is returns true can be invalidated.
+	Cleared func(ns *store.Namespace, is func(key string) bool)
+	// Discover contacts all known seed addresses to find other members.
+	Discover func(ctx context.Context)
+	// Contacts returns the number of times that another member has responded at
+	// a seed address.
+	Contacts func() int64
 }
 
-// New returns the shards of a member, which holds none yet.
+// New returns the Shards of the local member, which initially holds no shard.
 func New(member *local.Member, st *store.Store, peers *peer.Pool, hooks Hooks) *Shards {
 	s := &Shards{
 		local: member, store: st, peers: peers, Hooks: hooks, failures: newTransferFailures(member),
@@ -116,7 +162,8 @@ func New(member *local.Member, st *store.Store, peers *peer.Pool, hooks Hooks) *
 	return s
 }
 
-// Start fills, mends and compares shards until the node ends.
+// Start starts the background goroutines for shard transfer, repair,
+// anti-entropy, read reports and evictions. They run until the node is closed.
 func (s *Shards) Start() {
 	s.local.Go(func(ctx context.Context) { s.run(ctx, &s.transfers) })
 	s.local.Go(func(ctx context.Context) { s.run(ctx, &s.repairs) })
@@ -125,10 +172,10 @@ func (s *Shards) Start() {
 	s.local.Go(s.runEvictions)
 }
 
-// seen is a view as the rule wants it.
+// machineView adapts a cluster.View to the shard.View interface.
 type machineView struct {
-	view   *cluster.View
-	lasted bool
+	view              *cluster.View
+	previousConverged bool
 }
 
 func (v machineView) Members() []shard.Member {
@@ -139,7 +186,7 @@ func (v machineView) Members() []shard.Member {
 	return members
 }
 
-func (v machineView) PreviousConverged() bool { return v.lasted }
+func (v machineView) PreviousConverged() bool { return v.previousConverged }
 
 func (v machineView) Holds(id uint64, shard int) bool { return v.view.IsWriteReplica(id, shard) }
 
@@ -147,22 +194,28 @@ func (v machineView) AppendHolders(list []uint64, shard int) []uint64 {
 	return v.view.AppendPossibleReplicas(list, shard)
 }
 
-// ruled is a member as the rule wants it.
+// machineMember converts a member's metadata to a shard.Member.
 func machineMember(m *protocol.NodeMeta) shard.Member {
-	return shard.Member{ID: m.Incarnation, Rejoins: uint64(m.Rejoins) + 1, New: m.State == ring.Joining && m.Rejoins == 0}
+	return shard.Member{
+		ID:      m.Incarnation,
+		Rejoins: uint64(m.Rejoins) + 1,
+		New:     m.State == ring.Joining && m.Rejoins == 0,
+	}
 }
 
-// Follow marks what a new view makes this node fill or drop, and reports whether there is
-// something to drop. It is called before the view is swapped in, so that no caller takes a shard
-// for filled that was not.
+// ApplyView marks the shards that this node gains in the view after as syncing,
+// and the shards that it loses as orphans. It reports whether any shard was
+// lost. It must be called before the view is published, so that no caller
+// mistakes a newly gained shard for a synced one.
 //
-// A table without an owner is followed as well, once there were owners: they may all have died, and what this node
-// waits for goes to others that join.
+// A view without owners is ignored only until the first view with owners. After
+// that it means that all owners have died, and the shards that this node was
+// waiting for may be assigned to other joining members.
 func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if before == nil || len(after.Current.Members) == 0 && s.viewSerial == 0 {
-		return false // a joiner that has not seen the others yet owns nothing
+		return false // A joining node owns no shards until it has discovered the cluster.
 	}
 	healed := newlySeenActive(before, after)
 	if _, active := before.Current.Index(s.local.Incarnation); !active {
@@ -173,10 +226,14 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 		s.partitionHeals.Add(1)
 	}
 	for shard, l := range s.orphans {
-		if s.viewSerial == 0 { // of a snapshot: from now on the others copy it
+		// The shard was restored from a snapshot. Start its retention period
+		// now that peers can copy it.
+		if s.viewSerial == 0 {
 			l.lastHeld = s.local.Clock.Elapsed()
 		}
-		l.successors = slices.DeleteFunc(l.successors, func(id uint64) bool { return !after.IsWriteReplica(id, shard) })
+		l.successors = slices.DeleteFunc(l.successors, func(id uint64) bool {
+			return !after.IsWriteReplica(id, shard)
+		})
 		s.orphans[shard] = l
 	}
 	for shard := range ring.Shards {
@@ -191,7 +248,11 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 		case was && !is:
 			lost = true
 			now := s.local.Clock.Elapsed()
-			s.orphans[shard] = orphan{lastHeld: now, lastReceived: now, successors: after.WriteReplicaIncarnations(shard)}
+			s.orphans[shard] = orphan{
+				lastHeld:     now,
+				lastReceived: now,
+				successors:   after.WriteReplicaIncarnations(shard),
+			}
 			delete(s.progress, shard)
 		}
 	}
@@ -202,8 +263,9 @@ func (s *Shards) ApplyView(before, after *cluster.View) (lost bool) {
 	return lost
 }
 
-// seenActive lists the members that were active already when this node first saw
-// them. If it was active itself, two sides of a split meet.
+// newlySeenActive returns the members that are new in after but are already
+// past the joining state. If this node was active too, such members indicate
+// that a partition has healed.
 func newlySeenActive(before, after *cluster.View) (seen []ring.Member) {
 	for _, m := range after.Members {
 		if _, known := before.Find(m.Incarnation); !known && m.State != ring.Joining {
@@ -213,19 +275,22 @@ func newlySeenActive(before, after *cluster.View) (seen []ring.Member) {
 	return seen
 }
 
-// holds reports whether writes of a shard go to this node.
-func (s *Shards) holds(number int) bool { return s.machine.Phase(number) != shard.NotHeld }
+// holds reports whether this node is a write replica of the shard.
+func (s *Shards) holds(shardNum int) bool { return s.machine.Phase(shardNum) != shard.NotHeld }
 
-// Filled reports whether this node holds all of a shard that it should.
-func (s *Shards) Synced(number int) bool { return s.machine.Phase(number) != shard.Syncing }
+// Synced reports whether the shard needs no transfer or repair. It also returns
+// true for a shard that this node does not hold.
+func (s *Shards) Synced(shardNum int) bool { return s.machine.Phase(shardNum) != shard.Syncing }
 
-// HoldsAll reports whether this node owns a shard and has all of it: then every write of it comes here.
+// OwnsSynced reports whether this node owns the shard and has synced it. If so,
+// it has all acknowledged writes of the shard and receives all new ones.
 func (s *Shards) OwnsSynced(shard int) bool {
-	// The view before the shard's state: a shard is marked before the view in which it has to be filled is there to see.
+	// Load the view before the shard's phase. A shard is marked as syncing
+	// before the view that assigns it to this node is published.
 	return s.local.View.Load().Owns(s.local.Incarnation, shard) && s.Synced(shard)
 }
 
-// Missing lists the shards that this node owns by a view and of which it does not hold all yet.
+// Missing returns the shards that this node owns in v but has not synced yet.
 func (s *Shards) Missing(v *cluster.View) []int {
 	missing := []int{}
 	for shard := range ring.Shards {
@@ -236,8 +301,9 @@ func (s *Shards) Missing(v *cluster.View) []int {
 	return missing
 }
 
-// behind notes that another member has something of shards that this node has not. Until it has, it
-// does not serve them without asking there.
+// markBehind records that the member ahead has data for shards that this node
+// lacks. Reads of these shards need read repair until the data has been
+// fetched.
 func (s *Shards) markBehind(ahead *protocol.NodeMeta, shards []int) {
 	if len(shards) == 0 {
 		return
@@ -252,7 +318,8 @@ func (s *Shards) markBehind(ahead *protocol.NodeMeta, shards []int) {
 	s.wakeUp()
 }
 
-// UnfilledCount returns how many shards are being filled.
+// TransferCount returns the number of shards that need a transfer. It excludes
+// shards that have only missed individual writes.
 func (s *Shards) TransferCount() (count int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -264,7 +331,7 @@ func (s *Shards) TransferCount() (count int) {
 	return count
 }
 
-// syncingCount returns how many shards are being filled or mended.
+// syncingCount returns the number of shards that need a transfer or a repair.
 func (s *Shards) syncingCount() int {
 	s.mu.Lock()
 	defer s.mu.Unlock()

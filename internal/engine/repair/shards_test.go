@@ -19,7 +19,7 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// newTestShards returns the shards of a member that sees no other yet and reaches none.
+// newTestShards returns the Shards of a member that has no view and no network.
 func newTestShards() *Shards {
 	member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
 	held := store.New(store.Options{
@@ -33,7 +33,7 @@ func newTestShards() *Shards {
 	})
 }
 
-// see makes the shards follow a view of some members.
+// installMembers applies and publishes a view that consists of members.
 func (s *Shards) installMembers(members ...protocol.NodeMeta) *cluster.View {
 	before := s.local.View.Load()
 	v := cluster.Next(members, before, time.Now(), time.Second)
@@ -46,9 +46,12 @@ func testMeta(incarnation uint64, state ring.State) protocol.NodeMeta {
 	return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, ReplicationFactor: 2, Algorithm: ring.Algorithm}
 }
 
-// 1. A node joins. 2. Others do, and all owners die. 3. What the node was to hold
-// goes to the others by the new tables, who would give it nothing of that, so it
-// must not wait for it.
+// A joining node must stop waiting for shards that it no longer holds:
+//
+//  1. The node joins and starts to sync all shards.
+//  2. Two more nodes join, and all owners die.
+//  3. The new routing table assigns some shards to the other nodes, which would
+//     refuse to transfer them.
 func TestJoinerAfterAllOwnersDie(t *testing.T) {
 	h := newTestShards()
 	self := h.local.Incarnation
@@ -60,15 +63,19 @@ func TestJoinerAfterAllOwnersDie(t *testing.T) {
 	}
 	h.installMembers(testMeta(self, ring.Joining))
 	h.installMembers(testMeta(self-1, ring.Joining), testMeta(self, ring.Joining))
-	require.Zero(t, h.TransferCount(), "nobody owns anything yet")
+	require.Zero(t, h.TransferCount(), "no shard has an owner yet")
 	requireFills(h.installMembers(testMeta(self-1, ring.Active), testMeta(self, ring.Joining)))
 	require.Equal(t, ring.Shards, h.TransferCount())
 	requireFills(h.installMembers(testMeta(self, ring.Joining), testMeta(self+1, ring.Joining), testMeta(self+2, ring.Joining)))
 	require.Less(t, h.TransferCount(), ring.Shards)
 }
 
-// 1. A node goes on with what the process before it held. 2. It sees one of two holders, and is to hold
-// all. 3. It sees the other one, and is to hold a part. None has copied anything from it yet.
+// A restored shard must be kept until its owners have copied it:
+//
+//  1. A node restores all shards from its own snapshot.
+//  2. It discovers one of two members, and becomes a replica of all shards.
+//  3. It discovers the second member and loses some shards before any peer has
+//     copied them.
 func TestRestoredShardIsKeptUntilHandoff(t *testing.T) {
 	h := newTestShards()
 	self := testMeta(h.local.Incarnation, ring.Joining)
@@ -89,8 +96,9 @@ func TestRestoredShardIsKeptUntilHandoff(t *testing.T) {
 	}
 }
 
-// What was copied of a shard counts in comparisons with the marks of its source, and
-// with a number of this node's when the source was not heard to the end.
+// Copied entries are normally covered by merging the source's version vector.
+// If the transfer from that source never completes, the shard gets a local
+// sequence number instead.
 func TestUntrackedEntriesGetSequenceNumber(t *testing.T) {
 	h := newTestShards()
 	h.installMembers(testMeta(h.local.Incarnation, ring.Active))
@@ -98,25 +106,27 @@ func TestUntrackedEntriesGetSequenceNumber(t *testing.T) {
 	numbered := func() bool {
 		before := h.store.Vectors.ChangeCount(shard)
 		h.finishSync(shard, []*shardFetch{{shard: shard, source: source}})
-		return h.store.Vectors.ChangeCount(shard) > before+1 // the marks of the source are one
+		// Merging the source's version vector counts as one change.
+		return h.store.Vectors.ChangeCount(shard) > before+1
 	}
 	require.False(t, numbered())
 	h.untracked.add(shard, source)
-	require.False(t, numbered(), "its marks were taken over")
+	require.False(t, numbered(), "the source's version vector was merged")
 	h.untracked.add(shard, source)
 	h.untracked.add(shard, other)
 	h.untracked.add(shard+1, other)
 	require.True(t, numbered())
-	require.False(t, numbered(), "once")
+	require.False(t, numbered(), "the sequence number must be taken only once")
 
 	h.untracked.add(shard, source)
 	page, _, _ := h.appendShard(nil, protocol.NewEntryCodec(&h.local.Skew, 0), &protocol.ShardInventory{Shard: shard}, 0, false, &ring.Member{})
 	require.NotEmpty(t, page)
-	require.False(t, numbered(), "it had its number before the shard was copied from here")
+	require.False(t, numbered(), "appendShard must already have taken the sequence number")
 }
 
-// A shard gets such a number while it is filled only for a member that asks what it lacks: one that
-// tells how far it is itself would find that it lacks something, for a moment.
+// A syncing shard gets a sequence number for its untracked entries only when a
+// peer compares in order to fetch. Doing so for an anti-entropy notification
+// would briefly make the sender appear to be behind.
 func TestOnlyPullCompareCoversUntrackedEntries(t *testing.T) {
 	h := newTestShards()
 	self, other := testMeta(h.local.Incarnation, ring.Joining), testMeta(h.local.Incarnation-1, ring.Active)
@@ -125,16 +135,17 @@ func TestOnlyPullCompareCoversUntrackedEntries(t *testing.T) {
 	const shard = 5
 	require.False(t, h.Synced(shard))
 	h.untracked.add(shard, 77)
-	for _, tells := range []bool{true, false} {
-		q := protocol.Compare{Notify: tells, Shards: []protocol.ShardVector{h.shardVector(shard)}}
+	for _, notify := range []bool{true, false} {
+		q := protocol.Compare{Notify: notify, Shards: []protocol.ShardVector{h.shardVector(shard)}}
 		reply := h.ServeCompare(mux.Identity{Incarnation: other.Incarnation}, mux.Request{Body: q.Append(nil)})
 		require.Zero(t, reply.Code)
-		require.Equal(t, tells, len(h.store.Vectors.VersionVector(shard)) == 0)
+		require.Equal(t, notify, len(h.store.Vectors.VersionVector(shard)) == 0)
 	}
 }
 
-// A member that has nothing of a shard hears that there is something, also if that has no mark: an entry, or the floor that it
-// left when it expired.
+// A member with an empty shard is reported as behind even if the responder's
+// version vector is empty, provided that the responder has an entry or a GC
+// watermark.
 func TestCompareDetectsDataWithoutVector(t *testing.T) {
 	h := newTestShards()
 	self, other := testMeta(h.local.Incarnation, ring.Active), testMeta(h.local.Incarnation+1, ring.Active)
@@ -159,7 +170,8 @@ func TestCompareDetectsDataWithoutVector(t *testing.T) {
 	}
 }
 
-// After a pause no member is sure of anything before the others have answered.
+// After a pause, no shard counts as synced until the other members have
+// responded.
 func TestShardsAreSyncingAfterPause(t *testing.T) {
 	h := newTestShards()
 	self := testMeta(h.local.Incarnation, ring.Active)

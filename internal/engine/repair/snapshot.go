@@ -17,36 +17,46 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A snapshot is a member that was away: it had applied what its marks tell, it has forgotten what its floors
-// stand for, and nothing that happened since has reached it. An owner takes in what comes of it as from such a
-// member, by docs/PROTOCOL.md, Snapshots.
+// A snapshot is restored as if it were a member that returns from a partition.
+// Its version vectors describe the writes that it has applied, its watermarks
+// cover the entries that it has discarded, and it has missed all later writes.
+// See "Snapshots" in docs/PROTOCOL.md.
 
-// returnTime is how long the next part of a shard may take to come.
+// restorePartTimeout is how long a partially restored shard waits for its next
+// part.
 const restorePartTimeout = time.Minute
 
-// returns are the shards of snapshots that come to this node in parts. The zero value is ready.
+// A restoreTable tracks the shards that are being restored in several parts.
+// The zero value is ready to use.
 type restoreTable struct {
-	mu     sync.Mutex // held while a part is taken in: two snapshots do not mix within one
+	// mu is held while a part is applied, so that parts of different snapshots
+	// do not interleave.
+	mu     sync.Mutex
 	active map[restoreKey]*restoreProgress
 }
 
+// A restoreKey identifies one shard of one restore.
 type restoreKey struct {
 	id    uint64
 	shard int
 }
 
-// A returned is what has come of a shard.
+// restoreProgress is the state of a shard that is being restored.
 type restoreProgress struct {
 	shardFetch
-	behind bool // this node had applied nothing that the snapshot had not, whenever a part came
-	next   int  // the part that comes next
+	// behind is true if the snapshot's version vector covered the local one at
+	// every part so far.
+	behind bool
+	next   int // index of the next expected part
 	at     time.Duration
 }
 
-// errNotHere is the error when this node does not hold all of a shard, or not the parts before.
-var errCannotRestore = fmt.Errorf("%w: no owner that holds all of the shard", protocol.ErrUnavailable)
+// errCannotRestore means that this node is not a synced owner of the shard, or
+// has not received the preceding parts.
+var errCannotRestore = fmt.Errorf("%w: no synced owner for the shard", protocol.ErrUnavailable)
 
-// ServeRestore takes in what a peer read in a snapshot.
+// ServeRestore handles OpRestore. It applies one part of a shard that a peer
+// has read from a snapshot.
 func (s *Shards) ServeRestore(req mux.Request) mux.Reply {
 	q, err := protocol.ReadRestore(req.Body)
 	if err != nil {
@@ -64,12 +74,16 @@ func (s *Shards) ServeRestore(req mux.Request) mux.Reply {
 	return mux.Reply{Body: a.Append(nil)}
 }
 
-// SendRestore brings a part of a shard to an owner, which may be this node.
-func (s *Shards) SendRestore(ctx context.Context, m ring.Member, q *protocol.Restore) (protocol.RestoreResponse, error) {
+// SendRestore sends one part of a snapshot's shard to the owner m, which may be
+// this node.
+func (s *Shards) SendRestore(
+	ctx context.Context, m ring.Member, q *protocol.Restore,
+) (protocol.RestoreResponse, error) {
 	if m.Incarnation == s.local.Incarnation {
 		return s.Restore(q)
 	}
-	reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, m, mux.Request{Op: protocol.OpRestore, Body: q.Append(nil)})
+	req := mux.Request{Op: protocol.OpRestore, Body: q.Append(nil)}
+	reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, m, req)
 	switch {
 	case err != nil:
 		return protocol.RestoreResponse{}, err
@@ -81,13 +95,15 @@ func (s *Shards) SendRestore(ctx context.Context, m ring.Member, q *protocol.Res
 	return protocol.ReadRestoreResponse(reply.Body)
 }
 
-// Restore takes in a part of a shard of a snapshot, if this node is an owner of the shard and holds all of it.
+// Restore applies one part of a snapshot's shard. It fails unless this node
+// owns the shard and has synced it.
 func (s *Shards) Restore(q *protocol.Restore) (a protocol.RestoreResponse, err error) {
 	return s.restore(q, false)
 }
 
-// Return takes in a part of a shard of the snapshot that an earlier process of this node left, before this one has
-// met anybody. It has the shard then as a side of a split has it that meets the others.
+// RestoreOwn applies one part of a shard from the snapshot that this node wrote
+// before it restarted. It must be called before the node joins the cluster. The
+// shard is later merged with its owners' data, as after a partition.
 func (s *Shards) RestoreOwn(q *protocol.Restore) (a protocol.RestoreResponse, err error) {
 	return s.restore(q, true)
 }
@@ -99,10 +115,10 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.RestoreRespo
 	head := t.ReadSyncRecord(&r)
 	watermarks := t.ReadSyncRecord(&r)
 	if r.Err() != nil || head.Kind != protocol.SyncHead || head.Shard != watermarks.Shard {
-		return a, fmt.Errorf("%w: head of a restored shard", wire.ErrMessage)
+		return a, fmt.Errorf("%w: invalid shard header in restore request", wire.ErrMessage)
 	}
 	if own {
-		s.RetainOrphan(head.Shard, false) // the others have to hear of it
+		s.RetainOrphan(head.Shard, false) // Mark the shard for handoff to its owners.
 	} else if !s.OwnsSynced(head.Shard) {
 		return a, errCannotRestore
 	}
@@ -116,12 +132,14 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.RestoreRespo
 		s.store.OnModify()
 	}
 	if !q.DryRun {
-		s.applyTail(&watermarks, &f.shardFetch) // first: what was cleared stays away though the rest does not come
+		// Apply the watermarks first, so that cleared entries stay cleared even
+		// if the remaining parts never arrive.
+		s.applyTail(&watermarks, &f.shardFetch)
 	}
 	for r.Len() > 0 {
 		rec := t.ReadSyncRecord(&r)
 		if r.Err() != nil || rec.Kind != protocol.SyncEntry {
-			return a, fmt.Errorf("%w: entry of a restored shard", wire.ErrMessage)
+			return a, fmt.Errorf("%w: invalid entry in restore request", wire.ErrMessage)
 		}
 		result, err := s.restoreEntry(&rec, f, q.DryRun)
 		if err != nil {
@@ -143,8 +161,11 @@ func (s *Shards) restore(q *protocol.Restore, own bool) (a protocol.RestoreRespo
 	return a, nil
 }
 
-// part returns what has come of a shard before a part of it, and nil if that is not here.
-func (rs *restoreTable) advance(q *protocol.Restore, head *protocol.SyncRecord, now time.Duration) *restoreProgress {
+// advance returns the restore state for the part q and moves it on to the next
+// part. It returns nil if q is out of order or the state has expired.
+func (rs *restoreTable) advance(
+	q *protocol.Restore, head *protocol.SyncRecord, now time.Duration,
+) *restoreProgress {
 	for k, f := range rs.active {
 		if now-f.at > restorePartTimeout {
 			delete(rs.active, k)
@@ -153,7 +174,10 @@ func (rs *restoreTable) advance(q *protocol.Restore, head *protocol.SyncRecord, 
 	key := restoreKey{q.ID, head.Shard}
 	f := rs.active[key]
 	if q.Part == 0 {
-		f = &restoreProgress{shardFetch: shardFetch{shard: head.Shard, source: q.ID, vector: head.VersionVector}, behind: true}
+		f = &restoreProgress{
+			shardFetch: shardFetch{shard: head.Shard, source: q.ID, vector: head.VersionVector},
+			behind:     true,
+		}
 		if !q.Last {
 			if rs.active == nil {
 				rs.active = make(map[restoreKey]*restoreProgress)
@@ -168,8 +192,11 @@ func (rs *restoreTable) advance(q *protocol.Restore, head *protocol.SyncRecord, 
 	return f
 }
 
-// takeRestored takes in an entry of a snapshot, and returns what became of it.
-func (s *Shards) restoreEntry(rec *protocol.SyncRecord, f *restoreProgress, dry bool) (result int, err error) {
+// restoreEntry applies one entry of a snapshot and returns the result as a
+// protocol.Restored constant. If dry is true, it does not modify the store.
+func (s *Shards) restoreEntry(
+	rec *protocol.SyncRecord, f *restoreProgress, dry bool,
+) (result int, err error) {
 	key, e := rec.Key, rec.Entry
 	ns, err := s.store.Namespace(rec.Cache)
 	if err != nil {
@@ -177,7 +204,9 @@ func (s *Shards) restoreEntry(rec *protocol.SyncRecord, f *restoreProgress, dry 
 	}
 	e.Frequency = min(rec.Frequency, bytestore.MaxFrequency)
 	for _, until := range []*time.Duration{&e.Expires, &e.MaxExpires} {
-		*until -= *until % time.Millisecond // the store rounds up, and nothing lives longer than it had left
+		// Round down to a millisecond. The store rounds up, which would extend
+		// the entry's lifetime.
+		*until -= *until % time.Millisecond
 	}
 	if !dry {
 		s.recordReceived(&f.shardFetch, ns, key, &e)
@@ -192,8 +221,9 @@ func (s *Shards) restoreEntry(rec *protocol.SyncRecord, f *restoreProgress, dry 
 		case held.HasEntry && held.Order == e.Order:
 			return protocol.RestoredPresent, nil
 		case held.HasEntry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):
-			// By the order a write is above a load that does not follow it. But what was loaded since
-			// is newer than what a file has.
+			// A write normally outranks a load that did not observe it. Here
+			// the load wins, because a value that was loaded later is fresher
+			// than the snapshot.
 			return protocol.RestoredNewer, nil
 		case e.Order.Compare(version.OfWrite(s.store.ClearWatermark(ns, f.shard))) <= 0:
 			return protocol.RestoredCleared, nil
@@ -204,7 +234,7 @@ func (s *Shards) restoreEntry(rec *protocol.SyncRecord, f *restoreProgress, dry 
 		}
 		_, applied, err := s.store.CompareAndApply(ns, key, e, from, &held.Order)
 		if err != nil {
-			s.store.Supersede(ns, key, e.Order) // as good as evicted
+			s.store.Supersede(ns, key, e.Order) // treat the entry as evicted
 			return protocol.RestoredTooLarge, nil
 		}
 		if applied {
@@ -212,16 +242,22 @@ func (s *Shards) restoreEntry(rec *protocol.SyncRecord, f *restoreProgress, dry 
 			f.applied = true
 			return protocol.RestoredNew, nil
 		}
-		if s.store.CurrentVersion(ns, key) == held { // nothing came in between: the store knows better
+		// The key did not change concurrently, so the store itself rejected the
+		// entry and a retry would fail too.
+		if s.store.CurrentVersion(ns, key) == held {
 			return protocol.RestoredNewer, nil
 		}
 	}
 }
 
-// returnedAll is called when all of a shard has come. If this node had applied nothing that the snapshot had not, it
-// is now as far as that was, and what the snapshot had forgotten stays away. Else it lacks only
-// what it did not take, and what it holds itself is none of the snapshot's. own says that the snapshot is this
-// node's: another holder that was as far has forgotten nothing that it was not to forget.
+// finishRestore is called after the last part of a shard has been applied. If
+// the snapshot is complete and its version vector covers the local one, the
+// shard is finished like a transfer, which adopts the snapshot's vector and GC
+// watermarks. Otherwise the restored entries only get a local sequence number.
+//
+// own is true for this node's own snapshot. No extra sequence number is needed
+// then, because a replica with the same version vector lacks only entries that
+// it has legitimately removed.
 func (s *Shards) finishRestore(q *protocol.Restore, f *restoreProgress, own bool) {
 	if !f.behind || q.Partial {
 		s.coverUntracked(f.shard, nil)
@@ -229,24 +265,38 @@ func (s *Shards) finishRestore(q *protocol.Restore, f *restoreProgress, own bool
 	}
 	s.finishSync(f.shard, []*shardFetch{&f.shardFetch})
 	if f.applied && !own {
-		s.store.Vectors.NextSeq(f.shard) // the other holders may be as far as the snapshot was, and have forgotten what it has
+		// Take a sequence number so that the other replicas fetch the restored
+		// entries. They may have the snapshot's version vector but have evicted
+		// its entries.
+		s.store.Vectors.NextSeq(f.shard)
 	}
 }
 
-// anyHas lets a snapshot have all that is here.
+// includeAll is the shard filter that buildPage uses for snapshots. It accepts
+// every shard.
 func includeAll(uint64, int) bool { return true }
 
-// A CopiedPage is a part of what an owner holds of some shards.
+// A CopiedPage is one page of shard data that is read from an owner for a
+// snapshot.
 type CopiedPage struct {
-	Done    int    // how many of the shards are complete with it
-	After   uint64 // of the next one, where to go on
-	Records []byte // those of a sync
+	// Done is the number of requested shards that this page completes.
+	Done int
+	// After is the position at which to resume in the next shard.
+	After uint64
+	// Records holds the encoded sync records.
+	Records []byte
 }
 
-// CopyPage copies a page of shards from an owner of them, or from what this node has. ok is false when the owner
-// does not hold all of them.
-func (s *Shards) CopyPage(ctx context.Context, m ring.Member, shards []int, after uint64) (p CopiedPage, ok bool, err error) {
-	q := protocol.Sync{Shards: make([]protocol.ShardInventory, min(len(shards), protocol.MaxSyncShards)), After: after}
+// CopyPage reads one page of shards from m, which may be this node, starting at
+// position after. ok is false if m is a peer and is not a synced owner of all
+// the shards.
+func (s *Shards) CopyPage(
+	ctx context.Context, m ring.Member, shards []int, after uint64,
+) (p CopiedPage, ok bool, err error) {
+	q := protocol.Sync{
+		Shards: make([]protocol.ShardInventory, min(len(shards), protocol.MaxSyncShards)),
+		After:  after,
+	}
 	for i := range q.Shards {
 		q.Shards[i].Shard = shards[i]
 	}
@@ -254,7 +304,8 @@ func (s *Shards) CopyPage(ctx context.Context, m ring.Member, shards []int, afte
 	if m.Incarnation == s.local.Incarnation {
 		body = s.buildPage(&q, &m, includeAll)
 	} else {
-		reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, m, mux.Request{Op: protocol.OpSnapshot, Body: q.Append(nil)})
+		req := mux.Request{Op: protocol.OpSnapshot, Body: q.Append(nil)}
+		reply, err := s.peers.CallWithIdleTimeout(ctx, syncTimeout, m, req)
 		switch {
 		case err != nil:
 			return p, false, err
@@ -275,7 +326,8 @@ func (s *Shards) CopyPage(ctx context.Context, m ring.Member, shards []int, afte
 	return p, true, nil
 }
 
-// ServeCopy gives a node that writes a snapshot what this one holds of shards that it owns.
+// ServeCopy handles OpSnapshot. It returns one page of shard data to a node
+// that is writing a snapshot.
 func (s *Shards) ServeCopy(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
 	q, err := protocol.ReadSync(req.Body)
 	if err != nil {
@@ -291,7 +343,8 @@ func (s *Shards) ServeCopy(ctx context.Context, req mux.Request, progress func(m
 	})
 }
 
-// Held lists the shards that this node holds, be it not all of them wholly.
+// Held returns the shards for which this node is a write replica, including
+// shards that are still syncing.
 func (s *Shards) Held() (held []int) {
 	for shard := range ring.Shards {
 		if s.holds(shard) {

@@ -1,15 +1,23 @@
 package repair
 
-// Stats says how far copying is, and what it moved since the start.
+// Stats describes the progress of shard transfer and repair. The totals count
+// from the start of the node.
 type Stats struct {
-	Syncing        int   // shards being filled or mended
-	Pending        int   // shards, counted once for each other holder that may lack something of them
-	Received, Sent int64 // bytes
-	Omitted        int64 // shards and entries that could not be copied
-	PartitionHeals int64 // how often another side of a split was met
+	// Syncing is the number of shards that need a transfer or a repair.
+	Syncing int
+	// Pending is the number of (shard, replica) pairs in which the replica may
+	// be behind this node.
+	Pending int
+	// Received and Sent are the total bytes of shard transfers.
+	Received, Sent int64
+	// Omitted is the number of shards and entries that could not be copied.
+	Omitted int64
+	// PartitionHeals is the number of times that this node has merged with the
+	// other side of a partition.
+	PartitionHeals int64
 }
 
-// Stats returns them.
+// Stats returns the current transfer and repair statistics.
 func (s *Shards) Stats() Stats {
 	return Stats{
 		Syncing: s.syncingCount(), Pending: int(s.antiEntropy.pending.Load()),

@@ -12,27 +12,30 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// A round is what fills shards, or what mends them: neither waits for the
-// other.
+// A syncWorker is a background loop that syncs shards. Transfers and repairs
+// have separate workers, so that neither delays the other.
 type syncWorker struct {
 	repair bool
-	wake   chan struct{} // holds a token when there is something to do
+	wake   chan struct{} // signaled when there is new work
 }
 
+// wakeUp signals both sync workers.
 func (s *Shards) wakeUp() {
 	signal(s.transfers.wake)
 	signal(s.repairs.wake)
 }
 
-// sources lists the members that may hold something of a shard that this node lacks, or all other
-// holders if it lacks nothing.
+// sources returns the members that this node must still sync a shard from. If
+// there are none, it returns the shard's other replicas.
 func (s *Shards) sources(shard int) (sources []ring.Member) {
 	s.mu.Lock()
 	missing := s.machine.PendingSources(shard)
 	s.mu.Unlock()
 	v := s.local.View.Load()
 	if len(missing) == 0 {
-		return slices.DeleteFunc(v.WriteReplicas(shard), func(m ring.Member) bool { return m.Incarnation == s.local.Incarnation })
+		return slices.DeleteFunc(v.WriteReplicas(shard), func(m ring.Member) bool {
+			return m.Incarnation == s.local.Incarnation
+		})
 	}
 	for _, id := range missing {
 		if m, alive := v.Find(id); alive {
@@ -42,7 +45,8 @@ func (s *Shards) sources(shard int) (sources []ring.Member) {
 	return sources
 }
 
-// run fills or mends shards until ctx ends.
+// run runs the worker r until ctx ends. Incomplete passes are retried with
+// exponential backoff.
 func (s *Shards) run(ctx context.Context, r *syncWorker) {
 	backoff := minSyncBackoff
 	for {
@@ -65,7 +69,8 @@ func (s *Shards) run(ctx context.Context, r *syncWorker) {
 	}
 }
 
-// fill hears all members that are still to be heard of some shard, and reports whether none is left.
+// syncOnce syncs the worker's shards from all their pending sources, and
+// reports whether no pending source remains.
 func (s *Shards) syncOnce(ctx context.Context, r *syncWorker) bool {
 	sources, ok := s.dueSources(r)
 	if !ok || len(sources) == 0 {
@@ -81,33 +86,37 @@ func (s *Shards) syncOnce(ctx context.Context, r *syncWorker) bool {
 		})
 	}
 	wg.Wait()
-	// WaitReady looks again, also when something is left:
+	// Wake WaitReady even if some shards are still syncing. Otherwise it could
+	// block forever:
 	//
-	//  1. A source gives some shards and not another one. 2. This node does not own that one any more, and
-	//     WaitReady looks. 3. The others are filled. There is no further round.
+	//  1. A source sends all shards but one, so the pass is incomplete.
+	//  2. This node loses that shard. WaitReady checks before the other shards
+	//     are marked as synced.
+	//  3. The other shards become synced, and no further pass runs.
 	s.local.View.Notify()
 	sources, ok = s.dueSources(r)
 	return ok && len(sources) == 0
 }
 
-// A hearing is a member that is to be heard of some shards.
+// sourceShards lists the shards to sync from one member.
 type sourceShards struct {
 	member protocol.NodeMeta
 	shards []int
 }
 
-// An incarnation is that of a member.
+// An incarnation identifies one run of a member's process.
 type incarnation uint64
 
-// Same reports whether i and o are one member.
+// Same reports whether i and o identify the same member.
 func (i incarnation) Same(o incarnation) bool { return i == o }
 
-// toHear lists the members that are to be heard in a round. ok is false while it is not known where they are.
+// dueSources returns the members that the worker r must sync from. ok is false
+// while this node is rejoining or the latest view has not been published.
 func (s *Shards) dueSources(r *syncWorker) (sources []sourceShards, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// 1. Follow marks a shard. 2. The members are looked up in the view from
-	// before. 3. The new view is swapped in. So wait for it.
+	// ApplyView marks shards as syncing before the new view is published. Wait
+	// for that view, because the old view may not contain the sources.
 	v := s.local.View.Load()
 	if s.IsRejoining() || v.Serial < s.viewSerial {
 		return nil, false
@@ -129,31 +138,39 @@ func (s *Shards) dueSources(r *syncWorker) (sources []sourceShards, ok bool) {
 	return sources, true
 }
 
-// hear compares shards with a member, and copies those of which it has something that this node lacks.
+// syncFrom compares shards with m, and fetches the shards for which m has data
+// that this node lacks.
 func (s *Shards) syncFrom(ctx context.Context, m *protocol.NodeMeta, shards []int) {
 	req := s.newSyncRequest(m, shards)
 	ahead := s.compareWith(ctx, m.Member, shards, req)
-	s.fetchFrom(ctx, m.Member, ahead, func(number int, f *shardFetch) {
-		if f != nil && f.rejected && s.shouldRefetch(number) {
+	s.fetchFrom(ctx, m.Member, ahead, func(shardNum int, f *shardFetch) {
+		if f != nil && f.rejected && s.shouldRefetch(shardNum) {
 			return
 		}
 		var pending []uint64
 		if f != nil {
 			pending = f.pendingSources
 		}
-		s.handleResponse(req.response(number, pending), f)
+		s.handleResponse(req.response(shardNum, pending), f)
 	})
 }
 
-// mostAgain is how often a shard is copied again of which something was not taken.
+// maxRefetches limits how often a shard is fetched again because the local GC
+// watermark rejected some of its entries.
 const maxRefetches = 8
 
-// asksAgain reports whether a shard is to be copied again of which something was not taken.
+// shouldRefetch counts a transfer in which entries were rejected, and reports
+// whether to fetch the shard again. A valid entry can be rejected in this race:
 //
-//  1. A member sends what it has of a shard. 2. A write comes here, and expires. It leaves its version in the floor. 3. What was
-//     sent arrives. It is older than the floor, and may have been deleted, as far as this node can tell.
+//  1. The source sends a page of the shard.
+//  2. A newer write reaches this node and expires, which raises the GC
+//     watermark.
+//  3. The page arrives. Its entries are below the watermark, so they may have
+//     been deleted.
 //
-// Mostly the member knows of the write, too, when it is asked again. One that never does lacks writes itself.
+// On the next attempt the source has usually seen the newer write, and its
+// entries are accepted. The limit applies to a source that has itself missed
+// writes.
 func (s *Shards) shouldRefetch(shard int) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -166,29 +183,32 @@ func (s *Shards) shouldRefetch(shard int) bool {
 	return c.retries <= maxRefetches
 }
 
-// A request is what this node knew when it asked a member for shards.
+// A syncRequest captures the source and each shard's sync round when a sync
+// starts, so that outdated responses can be detected.
 type syncRequest struct {
 	source shard.Member
 	rounds map[int]shard.Round
 }
 
-// answer returns what the rule is told when the member has answered for a shard.
-func (r syncRequest) response(number int, pending []uint64) shard.Response {
-	return shard.Response{Shard: number, From: r.source, Round: r.rounds[number], Pending: pending}
+// response returns the input for the state machine after the shard has been
+// synced from the request's source.
+func (r syncRequest) response(shardNum int, pending []uint64) shard.Response {
+	return shard.Response{Shard: shardNum, From: r.source, Round: r.rounds[shardNum], Pending: pending}
 }
 
-// ask begins to ask a member for shards.
+// newSyncRequest returns a syncRequest for syncing shards from m.
 func (s *Shards) newSyncRequest(m *protocol.NodeMeta, shards []int) syncRequest {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	req := syncRequest{machineMember(m), make(map[int]shard.Round, len(shards))}
-	for _, number := range shards {
-		req.rounds[number] = s.machine.Round(number)
+	for _, shardNum := range shards {
+		req.rounds[shardNum] = s.machine.Round(shardNum)
 	}
 	return req
 }
 
-// told takes the answer of a member, and what was copied from there; nil: nothing.
+// handleResponse records that a shard has been synced from one source. f is the
+// completed transfer, or nil if no data had to be copied.
 func (s *Shards) handleResponse(a shard.Response, f *shardFetch) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -201,13 +221,15 @@ func (s *Shards) handleResponse(a shard.Response, f *shardFetch) {
 		if c.round != a.Round {
 			c.round, c.fetches = a.Round, nil
 		}
-		c.fetches = append(slices.DeleteFunc(c.fetches, func(o *shardFetch) bool { return o.source == f.source }), f)
+		c.fetches = slices.DeleteFunc(c.fetches, func(o *shardFetch) bool { return o.source == f.source })
+		c.fetches = append(c.fetches, f)
 	}
 	s.machine.HandleResponse(a)
 	s.reportLocked()
 }
 
-// reportLocked says that nothing is missing any more, when something was.
+// reportLocked calls Hooks.Synced if shards have been synced since the last
+// call and no shard is still syncing.
 func (s *Shards) reportLocked() {
 	if s.synced.shards > 0 && s.machine.SyncingCount() == 0 {
 		received := s.traffic.received.Load()
@@ -216,7 +238,8 @@ func (s *Shards) reportLocked() {
 	}
 }
 
-// adoptLocked is called when this node has heard all of a shard, before it serves it.
+// finishSyncLocked is the state machine's OnSynced callback. It runs after a
+// shard has been synced from all sources and before the shard is served.
 func (s *Shards) finishSyncLocked(shard int) {
 	var fetches []*shardFetch
 	if f := s.progress[shard]; f != nil && f.round == s.machine.Round(shard) {
@@ -224,7 +247,9 @@ func (s *Shards) finishSyncLocked(shard int) {
 	}
 	s.finishSync(shard, fetches)
 	delete(s.progress, shard)
-	if !s.Synced(shard) { // else there is no other member
+	// Do not count a shard that never entered the syncing phase because it had
+	// no sources.
+	if !s.Synced(shard) {
 		s.synced.shards++
 	}
 }

@@ -5,23 +5,26 @@ import (
 	"sync"
 )
 
-// Entries of a shard that is not filled yet are copied from several members, key by
-// key or page by page, and count in no comparison before this node has heard all of
-// them and takes over their marks. A source that dies before that takes its marks with
-// it: the entry is here then, another holder may lack it, and the marks of the two are
-// the same. So this node gives one more number of its own to a shard that holds
-// something of such a source, and the others ask what it stands for.
+// A syncing shard receives entries from several sources, through read repair
+// and shard transfer. The local version vector does not cover these entries
+// until the sync finishes and the sources' vectors are merged. If a source dies
+// before then, its vector is lost. Another replica could then lack the entries
+// and still have the same version vector as this node. To expose the
+// difference, this node takes a new sequence number for the shard, which makes
+// the other replicas fetch from it.
 
-// unmarked are the members from which something of a shard was copied, but from which the marks
-// were not taken over yet. The zero value is ready. It may be used concurrently.
+// untrackedSources records the members from which entries were copied but whose
+// version vectors have not been merged yet. It is safe for concurrent use, and
+// the zero value is ready to use.
 type untrackedSources struct {
-	mu      sync.Mutex
-	sources map[int][]uint64 // guarded by mu; incarnations, by shard
+	mu sync.Mutex
+	// sources holds the members' incarnations, by shard. It is guarded by mu.
+	sources map[int][]uint64
 
-	restores restoreTable // from snapshots
+	restores restoreTable // snapshot restores in progress
 }
 
-// copied notes that something of a shard was copied from a member.
+// add records that an entry of shard was copied from source.
 func (u *untrackedSources) add(shard int, source uint64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -34,7 +37,7 @@ func (u *untrackedSources) add(shard int, source uint64) {
 	u.sources[shard] = append(u.sources[shard], source)
 }
 
-// take forgets the sources of a shard, and returns them.
+// take removes and returns the sources recorded for shard.
 func (u *untrackedSources) take(shard int) []uint64 {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -43,8 +46,10 @@ func (u *untrackedSources) take(shard int) []uint64 {
 	return sources
 }
 
-// settleUnmarked is called when a shard is filled, with the sources that were heard
-// to the end, and before it is copied from here, with none.
+// coverUntracked takes a new sequence number for a shard if it has entries from
+// a source that is not in fetches. It is called with the completed transfers
+// when the shard becomes synced, and with nil before a peer copies the shard
+// from this node.
 func (s *Shards) coverUntracked(shard int, fetches []*shardFetch) {
 	for _, source := range s.untracked.take(shard) {
 		if !slices.ContainsFunc(fetches, func(f *shardFetch) bool { return f.source == source }) {
