@@ -1,17 +1,18 @@
-// Package shard decides for each shard whether this node may serve what it holds of it, and which
-// members it has yet to hear before that.
+// Package shard implements the state machine that decides whether this node may
+// serve each shard, and which members it must sync from first.
 //
-// There is one rule. A node may serve a shard when it has heard every member that may hold
-// something of it: it has compared the shard with that member since either of them last came back,
-// and has copied what it lacked. What a member is itself waiting for counts as not heard yet, so
-// the rule closes over the members that others name.
+// A shard is synced once this node has synced it from every member that may
+// hold data for it. Syncing from a member means comparing the shard and copying
+// any missing entries, after the most recent rejoin of either node. The rule is
+// transitive: if a source is itself still syncing, its pending sources become
+// this node's sources too.
 //
-// While a node holds a shard, all that is acknowledged comes to it. So a node that had heard all has
-// to hear only the members that come back later. One that comes to hold a shard has to hear those
-// that hold it, and those that did a moment ago.
+// A replica receives every acknowledged write, so a synced node needs to sync
+// again only from members that rejoin later. A node that becomes a replica must
+// sync from the shard's current and recent replicas.
 //
-// The package knows no clock, no network and no goroutine. One goroutine at a time tells a [Machine]
-// what happened, and does what [Machine.Missing] says.
+// The package has no clock, I/O or goroutines. Package repair feeds events into
+// a [Machine] and contacts the members that [Machine.PendingSources] returns.
 package shard
 
 import (
@@ -20,125 +21,165 @@ import (
 	"sync/atomic"
 )
 
-// A Member is one process and its term: how often it came back after a pause, from 1. What is known of a
-// member counts for one term.
+// A Member identifies a process and its rejoin count. The count starts at 1 and
+// increases each time the process rejoins after a pause. A response from a
+// member is valid only while its rejoin count is unchanged.
 type Member struct {
-	ID   uint64
+	ID      uint64
 	Rejoins uint64
-	New  bool // it is joining, and brings nothing with it
+	// New is true if the member is joining for the first time and has no data.
+	New bool
 }
 
-// A View is the cluster as this node sees it at one moment. It does not change.
+// A View is an immutable snapshot of the cluster as seen by this node.
 type View interface {
-	// Members lists those that live, this node among them.
+	// Members returns the live members, including this node.
 	Members() []Member
-	// Holds reports whether writes of a shard go to a member: it is an owner, or is to be one.
+	// Holds reports whether a member receives the writes of a shard, as either
+	// an owner or a pending owner.
 	Holds(id uint64, shard int) bool
-	// AppendHolders appends to a list the members that hold a shard, and those that did by the views of a
-	// moment ago, by which others may still go.
+	// AppendHolders appends the shard's replicas to list. It includes the
+	// replicas in recent views, which other members may still be using.
 	AppendHolders(list []uint64, shard int) []uint64
-	// Lasted reports whether the view before this one was there for so long that all have seen it.
+	// PreviousConverged reports whether the previous view lasted long enough
+	// for all members to adopt it.
 	PreviousConverged() bool
 }
 
-// A Phase says what may be done with what this node holds of a shard.
+// A Phase is the sync state of a shard on this node.
 type Phase uint32
 
 const (
-	NotHeld Phase = iota // nothing: this node does not hold the shard
-	Synced                // it may be served
-	Syncing               // the members that Missing lists are asked for a key first
+	// NotHeld means that this node is not a replica of the shard.
+	NotHeld Phase = iota
+	// Synced means that the shard can be served from the local store.
+	Synced
+	// Syncing means that a key must be fetched from the shard's pending sources
+	// before it is served.
+	Syncing
 )
 
-// A Round is the time in which answers about a shard count. Another one begins when this node comes
-// back, is called dead or comes to hold the shard, and when a member that it had yet to hear is gone.
+// A Round numbers the sync attempts of a shard. Responses from an earlier round
+// are ignored. A new round starts when this node resumes from a pause, is
+// declared dead or becomes a replica, and when a pending source leaves the
+// view.
 type Round int
 
-// An Answer says that this node has all that another member had of a shard: the two have compared
-// it, or this node has copied it.
+// A Response reports that this node has all of another member's data for a
+// shard, either because a comparison found no difference or because the data
+// has been copied.
 type Response struct {
 	Shard int
-	From  Member   // as this node saw it when it asked
-	Round Round    // Machine.Round at that time
-	Pending []uint64 // the members that it has yet to hear itself, if it holds the shard
+	// From is the source, as seen by this node when it sent the request.
+	From Member
+	// Round is the shard's round when the request was sent.
+	Round Round
+	// Pending lists the members that the source itself must still sync from.
+	Pending []uint64
 }
 
-// A Machine has the state of all shards of one node. Its methods are not safe for concurrent use,
-// but for Phase.
+// A Machine tracks the sync state of all shards of one node. Except for Phase,
+// its methods are not safe for concurrent use.
 type Machine struct {
 	self   uint64
 	phases []atomic.Uint32
 	shards []state
 	view   View
-	serial int               // of view, from 1
-	alive map[uint64]member // those of view
-	ids    []uint64          // theirs
-	lastRejoin   int               // the last view in which one came
-	converged int               // the last view that all others have seen, too
-	syncing int               // shards
+	serial int               // number of views applied so far
+	alive  map[uint64]member // members of the current view, by ID
+	ids    []uint64          // sorted keys of alive
+	// lastRejoin is the serial of the last view in which a member rejoined.
+	lastRejoin int
+	// converged is the serial of the last view that all members have adopted.
+	converged int
+	syncing   int // number of shards in phase Syncing
 
-	missing, sources, holders []uint64 // used again and again
+	missing, sources, holders []uint64 // reusable scratch buffers
 
-	// Filled is called when this node has heard all that it has to of a shard, before the shard may be
-	// served.
+	// OnSynced is called when a shard has been synced from all its sources,
+	// just before its phase becomes Synced.
 	OnSynced func(shard int)
 }
 
-// member is what the machine knows of another member.
+// member is the Machine's record of a live member.
 type member struct {
 	rejoins uint64
-	rejoinedAt int // the view in which it came back, or came with another side of a split; else 0
+	// rejoinedAt is the serial of the view in which the member returned from a
+	// pause or a partition, or 0 if it never has.
+	rejoinedAt int
 }
 
-// state is that of one shard.
+// state is the sync state of one shard.
 type state struct {
-	held  bool
-	transfer bool // it is behind for another reason than a write that it missed
-	round Round
-	responses []lastResponse // in this round
+	held bool
+	// transfer is true if the shard is syncing for a reason other than a missed
+	// write.
+	transfer  bool
+	round     Round
+	responses []lastResponse // responses received in the current round
 
-	// The members to hear are those that came after the view since; all others if any is set, since this
-	// node came back; and if all is set, since this node came to hold the shard or was called dead, the holders,
-	// those in may, and the members for which they wait.
-	since    int
+	// The following fields determine the shard's sources:
+	//
+	//   - Members that rejoined after the view with serial since are always
+	//     sources.
+	//   - If afterPause is set, this node has resumed from a pause, and all
+	//     other members are sources.
+	//   - If fullSync is set, this node has become a replica or was declared
+	//     dead. The candidates, which are the current and recent replicas, are
+	//     sources, and so are their own pending sources.
+	since                int
 	afterPause, fullSync bool
-	candidates      []uint64
+	candidates           []uint64
 }
 
-// heard is the last answer of a member.
+// A lastResponse is the most recent sync result from one member. ahead is true
+// if the member has since reported data that this node lacks.
 type lastResponse struct {
-	from  Member
-	ahead bool
+	from    Member
+	ahead   bool
 	pending []uint64
 }
 
-// New returns the machine of a member that has just started.
+// New returns a Machine for the member with ID self and the given number of
+// shards. All shards start in phase NotHeld.
 func New(self uint64, shards int) *Machine {
-	return &Machine{self: self, shards: make([]state, shards), phases: make([]atomic.Uint32, shards), OnSynced: func(int) {}}
+	return &Machine{
+		self:     self,
+		shards:   make([]state, shards),
+		phases:   make([]atomic.Uint32, shards),
+		OnSynced: func(int) {},
+	}
 }
 
-// Phase returns what may be done with a shard. It is safe for concurrent use, and takes no lock.
+// Phase returns the phase of a shard. It is lock-free and safe for concurrent
+// use.
 func (m *Machine) Phase(shard int) Phase { return Phase(m.phases[shard].Load()) }
 
-// Round returns the present one of a shard.
+// Round returns the current sync round of a shard.
 func (m *Machine) Round(shard int) Round { return m.shards[shard].round }
 
-// Fills reports whether a shard is behind, and not only for a write that this node missed.
+// NeedsTransfer reports whether a shard is syncing for a reason other than a
+// missed write, such as a change of ownership or a rejoin.
 func (m *Machine) NeedsTransfer(shard int) bool { return m.shards[shard].transfer }
 
-// WasAway reports whether this node has come back, and has not heard all of a shard since.
+// SyncingAfterPause reports whether this node has resumed from a pause and has
+// not synced the shard since.
 func (m *Machine) SyncingAfterPause(shard int) bool { return m.shards[shard].afterPause }
 
-// Behind returns how many shards are.
+// SyncingCount returns the number of shards in phase Syncing.
 func (m *Machine) SyncingCount() int { return m.syncing }
 
-// Follow takes a new view. It is called before other members can learn that this node sees it.
+// ApplyView updates all shards for a new view. It must be called before other
+// members can learn that this node has adopted the view.
 func (m *Machine) ApplyView(v View) {
 	before, now := m.alive, make(map[uint64]member)
 	members := v.Members()
-	// What a node learns first, it learns from one side of a split. Later, one that is seen for the
-	// first time and is no new member is of another side, and so are those that come with it.
-	healed := m.view != nil && slices.ContainsFunc(members, func(o Member) bool { return before[o.ID].rejoins == 0 && !o.New })
+	// The first view comes from a single side of any partition. In later views,
+	// an unknown member that is not newly joining indicates a healed partition.
+	// All members that appear together with it are treated as rejoining.
+	healed := m.view != nil && slices.ContainsFunc(members, func(o Member) bool {
+		return before[o.ID].rejoins == 0 && !o.New
+	})
 	changed := false
 	for _, o := range members {
 		known := before[o.ID]
@@ -159,18 +200,25 @@ func (m *Machine) ApplyView(v View) {
 		held := v.Holds(m.self, i)
 		switch {
 		case held != s.held:
-			// 1. This node has heard all. 2. It holds the shard no more, and writes go past
-			// it. 3. It holds the shard again: all have to be heard anew.
+			// This node has gained or lost the shard. Discard all earlier
+			// responses, because a node misses writes while it is not a
+			// replica.
 			s.held = held
 			if s.reset(); held && m.view != nil {
 				s.candidates = m.view.AppendHolders(nil, i)
 			}
 		case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):
-			// 1. This node hears a second member. 2. That one hears a third, and has what it had.
-			// 3. The third dies before this node has heard it.
+			// A pending source is gone, so sync from the other sources again:
+			//
+			//  1. This node syncs from member B, while member C is still
+			//     pending.
+			//  2. B then syncs from C and receives data that this node lacks.
+			//  3. C dies, which leaves B with the only copy of that data.
 			s.reset()
 		case changed:
-			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool { return now[h.from.ID].rejoins != h.from.Rejoins })
+			s.responses = slices.DeleteFunc(s.responses, func(h lastResponse) bool {
+				return now[h.from.ID].rejoins != h.from.Rejoins
+			})
 		}
 	}
 	if v.PreviousConverged() {
@@ -186,8 +234,9 @@ func (m *Machine) ApplyView(v View) {
 	}
 }
 
-// CameBack notes that this process did not run for a while. It is called before the next request is
-// answered.
+// Resumed records that this process has resumed from a pause, so that every
+// shard must be synced again from all members. It must be called before the
+// node serves another request.
 func (m *Machine) Resumed() {
 	for i := range m.shards {
 		s := &m.shards[i]
@@ -199,8 +248,10 @@ func (m *Machine) Resumed() {
 	}
 }
 
-// CalledDead notes that another member has taken this node for dead. Writes may have gone past it though its own view
-// did not change, so it hears the other holders again. Their answers count once they send it the writes again.
+// DeclaredDead records that another member has declared this node dead. The
+// node may have missed writes even though its own view is unchanged, so it must
+// sync from the other replicas again. Their responses are valid only once they
+// have resumed sending it writes.
 func (m *Machine) DeclaredDead() {
 	for i := range m.shards {
 		if s := &m.shards[i]; s.held {
@@ -214,8 +265,9 @@ func (m *Machine) DeclaredDead() {
 	}
 }
 
-// Told takes an answer of a member that has seen this node come back, and sends it the writes of the
-// shard. One of another round changes nothing.
+// HandleResponse records that a shard has been synced from a member. That
+// member must have seen this node's latest rejoin and must be sending it the
+// shard's writes. Responses from an earlier round are ignored.
 func (m *Machine) HandleResponse(a Response) {
 	s := &m.shards[a.Shard]
 	if !s.held || a.Round != s.round || m.alive[a.From.ID].rejoins != a.From.Rejoins {
@@ -226,8 +278,8 @@ func (m *Machine) HandleResponse(a Response) {
 	m.updatePhase(a.Shard)
 }
 
-// Ahead notes that another member says that it has something of a shard that this node lacks. While the
-// shard is filled that is no news.
+// PeerAhead records that the member from has data for a shard that this node
+// lacks. It has no effect while the shard needs a transfer anyway.
 func (m *Machine) PeerAhead(shard int, from Member) {
 	s := &m.shards[shard]
 	if !s.held || s.transfer || m.alive[from.ID].rejoins != from.Rejoins {
@@ -241,7 +293,8 @@ func (m *Machine) PeerAhead(shard int, from Member) {
 	m.updatePhase(shard)
 }
 
-// addHolders adds those that hold a shard by the present view to the members that may have something of it.
+// addHolders adds the shard's replicas in the current view to its candidate
+// sources, if the shard needs a full sync.
 func (m *Machine) addHolders(shard int) {
 	if s := &m.shards[shard]; s.held && s.fullSync {
 		m.holders = m.view.AppendHolders(m.holders[:0], shard)
@@ -249,10 +302,14 @@ func (m *Machine) addHolders(shard int) {
 	}
 }
 
-// Missing lists the members that this node has yet to hear before it may serve a shard.
-func (m *Machine) PendingSources(shard int) []uint64 { return slices.Clone(m.pendingSources(&m.shards[shard])) }
+// PendingSources returns the members that this node must still sync a shard
+// from before it can serve the shard.
+func (m *Machine) PendingSources(shard int) []uint64 {
+	return slices.Clone(m.pendingSources(&m.shards[shard]))
+}
 
-// lacks is Missing until it is called again.
+// pendingSources is like PendingSources, but its result is valid only until the
+// next call.
 func (m *Machine) pendingSources(s *state) []uint64 {
 	missing, sources := m.missing[:0], m.appendCandidates(m.sources[:0], s)
 	for i := 0; i < len(sources); i++ {
@@ -260,7 +317,9 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 		if h == nil || h.ahead {
 			missing = append(missing, sources[i])
 		}
-		if h != nil && s.fullSync { // else this node has what these had
+		// Only a full sync inherits a source's pending sources. Otherwise this
+		// node already has their data.
+		if h != nil && s.fullSync {
 			sources = m.appendPeers(sources, h.pending...)
 		}
 	}
@@ -268,8 +327,8 @@ func (m *Machine) pendingSources(s *state) []uint64 {
 	return missing
 }
 
-// mayHold appends the members that may hold something of a shard that this node lacks, as far as it
-// knows by itself.
+// appendCandidates appends the members that may have data for the shard that
+// this node lacks. It does not include the pending sources of those members.
 func (m *Machine) appendCandidates(list []uint64, s *state) []uint64 {
 	if !s.held {
 		return list
@@ -292,7 +351,8 @@ func (m *Machine) appendCandidates(list []uint64, s *state) []uint64 {
 	return list
 }
 
-// add adds the living ones of members to a list that has each once. This node is none of them.
+// appendPeers appends members to list, skipping duplicates, members that are
+// not alive, and this node.
 func (m *Machine) appendPeers(list []uint64, members ...uint64) []uint64 {
 	if list == nil {
 		list = make([]uint64, 0, len(members))
@@ -305,7 +365,8 @@ func (m *Machine) appendPeers(list []uint64, members ...uint64) []uint64 {
 	return list
 }
 
-// forget makes all answers void, also those that are on their way.
+// reset starts a full sync in a new round, which invalidates all responses,
+// including any that are in flight.
 func (s *state) reset() {
 	s.responses, s.candidates, s.fullSync = nil, nil, true
 	s.round++
@@ -319,12 +380,14 @@ func (s *state) find(id uint64) *lastResponse {
 	return &s.responses[i]
 }
 
-// judge sets the phase of a shard.
+// updatePhase recomputes the phase of a shard from its pending sources.
 func (m *Machine) updatePhase(shard int) {
 	s, phase := &m.shards[shard], Synced
 	switch {
 	case !s.held:
-		// What is still to be heard its holders know, once they have seen all that this node has.
+		// The shard's replicas take care of members that rejoined up to the
+		// last converged view. If this node becomes a replica, it needs to sync
+		// directly only from members that rejoined later.
 		phase, s.since = NotHeld, m.converged
 	case len(m.pendingSources(s)) > 0:
 		phase = Syncing

@@ -2,20 +2,22 @@ package shard
 
 import "slices"
 
-// The model plays the rule on a small cluster, one step at a time and without a goroutine. There
-// is one shard with a few keys. What members know of each other spreads by gossip, in any order.
-// They are stopped, die, join, leave, are taken for dead while they live, and lose a link in one
-// direction. Keys are written, deleted, cleared and evicted, and deletions are forgotten at once.
+// The model runs the state machine on a small simulated cluster, one step at a
+// time on a single goroutine. It has one shard with a few keys. Membership
+// changes spread by gossip in any order. Nodes pause, die, join, leave, are
+// falsely declared dead, and lose links in one direction. Keys are written,
+// deleted, cleared and evicted, and tombstones are discarded immediately.
 //
-// A node that may serve the shard never has an older value than one that was acknowledged, and
-// never lacks a write that a living member has. When the faults end, every holder may serve.
+// The model checks that a synced node never serves a value older than an
+// acknowledged write, and never lacks a write that a live member has. After the
+// faults end, every replica must become synced.
 
 const (
 	keys     = 3
 	maxNodes = 8
 )
 
-// A standing is what members say of one.
+// A status is the membership status of a node.
 type status uint8
 
 const (
@@ -26,7 +28,7 @@ const (
 	gone
 )
 
-// A fact is the latest that is known of a member.
+// A memberState is the latest gossiped state of a member.
 type memberState struct {
 	rejoins uint64
 	status  status
@@ -38,10 +40,10 @@ func (f memberState) before(o memberState) bool {
 	return f.rejoins < o.rejoins || f.rejoins == o.rejoins && f.status < o.status
 }
 
-// facts are what one member knows of all, by their numbers.
+// memberStates is one node's knowledge of all members, indexed by ID.
 type memberStates [maxNodes]memberState
 
-// merge takes what another member knows.
+// merge updates f with the newer states in o.
 func (f *memberStates) merge(o *memberStates) {
 	for id := range f {
 		if f[id].before(o[id]) {
@@ -50,13 +52,13 @@ func (f *memberStates) merge(o *memberStates) {
 	}
 }
 
-// A picture is the cluster as one node sees it. It does not change.
+// A modelView is one node's immutable view of the cluster. It implements View.
 type modelView struct {
 	w                 *world
 	states            memberStates
 	digest            uint64
-	owners            []uint64 // that are read from
-	target            []uint64 // that will be
+	owners            []uint64 // current owners, which serve reads
+	target            []uint64 // owners in the target routing table
 	node              *node
 	previousConverged bool
 }
@@ -84,7 +86,8 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// best returns the members that like the shard best, as many as there are copies.
+// pickOwners chooses up to replicationFactor owners from members by rendezvous
+// hashing.
 func (w *world) pickOwners(members []uint64) []uint64 {
 	slices.SortFunc(members, func(a, b uint64) int {
 		if mix(a+w.seed) < mix(b+w.seed) {
@@ -108,7 +111,7 @@ func (p *modelView) Members() (members []Member) {
 	return members
 }
 
-// holders are the owners, now and then.
+// holders returns the current and pending owners.
 func (p *modelView) holders() []uint64 {
 	holders := slices.Clone(p.owners)
 	for _, id := range p.target {
@@ -122,7 +125,7 @@ func (p *modelView) holders() []uint64 {
 // Holds implements View.
 func (p *modelView) Holds(id uint64, _ int) bool { return slices.Contains(p.holders(), id) }
 
-// Lasted implements View.
+// PreviousConverged implements View.
 func (p *modelView) PreviousConverged() bool { return p.previousConverged }
 
 // AppendHolders implements View.
@@ -130,7 +133,7 @@ func (p *modelView) AppendHolders(list []uint64, _ int) []uint64 {
 	return slices.Concat(list, p.holders(), p.node.previousOwners)
 }
 
-// takers lists the members that get the writes of a node.
+// replicationTargets returns the other members to which n sends its writes.
 func (n *node) replicationTargets() []uint64 {
 	list := n.view.holders()
 	for _, id := range n.previousOwners {
@@ -141,7 +144,7 @@ func (n *node) replicationTargets() []uint64 {
 	return slices.DeleteFunc(list, func(id uint64) bool { return id == n.id })
 }
 
-// knows reports whether this picture has all that another one has.
+// includes reports whether p is at least as recent as o for every member.
 func (p *modelView) includes(o *modelView) bool {
 	for id, f := range o.states {
 		if p.states[id].before(f) {
@@ -151,31 +154,33 @@ func (p *modelView) includes(o *modelView) bool {
 	return true
 }
 
-// A write is one of a key, or a Clear. Its version is its place in world.writes: all clocks are
-// right.
+// A write is a Set, a Delete or a Clear. Its version is its index in
+// world.writes, because the model has no clock skew.
 type write struct {
-	key     int // keys: a Clear
+	// key is the index of the key, or the constant keys for a Clear.
+	key     int
 	delete  bool
 	primary *node
-	ackedBy uint64 // the nodes that have confirmed it
-	seenBy  uint64 // those that knew of it at some time
+	ackedBy uint64 // bitmask of nodes that acknowledged the write
+	seenBy  uint64 // bitmask of nodes that ever received the write
 	ackView *modelView
-	// forgiven: so many members were out at once that all copies may be lost.
+	// mayBeLost is true if so many members were unavailable at once that all
+	// copies of the write may have been lost.
 	mayBeLost bool
 }
 
-// of reports whether a write is about a key.
+// affects reports whether the write changes key.
 func (wr *write) affects(key int) bool { return wr.key == key || wr.key == keys }
 
-// data is what a node has of the shard.
+// data is a node's copy of the shard.
 type data struct {
-	seen      uint64    // the writes that it knows of
-	entries   [keys]int // the write that stands; -1: none
-	watermark int       // the latest write that is forgotten
+	seen      uint64    // bitmask of the writes that were applied
+	entries   [keys]int // current write of each key, or -1
+	watermark int       // newest deleted or evicted write
 }
 
-// apply takes a write. It returns false if it is at or below what was forgotten: it may have been
-// replaced, and has to be made anew.
+// apply applies a write. It returns false if the write is at or below the
+// watermark, in which case it must be reissued with a new version.
 func (d *data) apply(w *world, number int) bool {
 	wr := w.writes[number]
 	if d.seen&(1<<number) != 0 {
@@ -201,21 +206,24 @@ func (d *data) apply(w *world, number int) bool {
 	return true
 }
 
-// merge takes over what another member has.
+// merge merges another member's copy of the shard into d.
 func (d *data) merge(o data) {
 	for key := range keys {
 		mine, theirs := d.entries[key], o.entries[key]
 		switch {
 		case theirs > mine && d.seen&(1<<theirs) == 0:
-			// New here. Below the floor it may have been deleted by a write that the other
-			// one never saw.
+			// The entry is new to this node. If it is at or below the
+			// watermark, it may have been deleted by a write that the other
+			// node never saw.
 			if mine >= 0 || theirs > d.watermark || d.seen&^o.seen == 0 {
 				d.entries[key] = theirs
 			}
 		case mine > theirs && o.seen&(1<<mine) != 0:
-			d.entries[key] = theirs // the other one has seen it, and it is gone there
+			// The other node saw this entry and has since removed it.
+			d.entries[key] = theirs
 		case mine > theirs && mine <= o.watermark && o.seen&^d.seen != 0:
-			d.entries[key] = -1 // it may have been deleted by a write that was not seen here
+			// The entry may have been deleted by a write that this node missed.
+			d.entries[key] = -1
 		}
 	}
 	d.seen |= o.seen
@@ -223,14 +231,16 @@ func (d *data) merge(o data) {
 }
 
 type node struct {
-	w              *world
-	id             uint64
-	m              *Machine
-	view           *modelView
-	paused, dead   bool
-	left           bool     // it ended in order
-	rejoining      bool     // it came back, and has not heard all
-	previousOwners []uint64 // holders by the views before, until all agree
+	w            *world
+	id           uint64
+	m            *Machine
+	view         *modelView
+	paused, dead bool
+	left         bool // left the cluster gracefully
+	rejoining    bool // resumed from a pause and not yet synced
+	// previousOwners lists the replicas in earlier views. It is cleared when
+	// the views converge.
+	previousOwners []uint64
 	data
 }
 
@@ -238,8 +248,10 @@ func (n *node) isRunning() bool { return !n.paused && !n.dead }
 
 func (n *node) bit() uint64 { return 1 << n.id }
 
-// learn takes what another member knows. A member that hears of its own death comes back. (In the product it keeps its term and
-// hears only the holders, see [Machine.CalledDead]; docs/PROTOCOL.md says what that leaves to the next comparison.)
+// mergeView merges another member's view into n's view. A node that learns that
+// it was declared dead rejoins as if it had been paused. The real
+// implementation instead keeps its rejoin count and syncs only from the other
+// replicas; see [Machine.DeclaredDead] and docs/PROTOCOL.md.
 func (n *node) mergeView(o *modelView) {
 	if n.view.includes(o) {
 		return
@@ -251,14 +263,16 @@ func (n *node) mergeView(o *modelView) {
 
 func (n *node) updateView(states memberStates) {
 	if me := states[n.id]; me.status == gone {
-		n.w.logf("n%d hears that it is gone", n.id)
+		n.w.logf("n%d learns that it was declared dead", n.id)
 		n.rejoin(states)
 		return
 	}
 	had := len(n.view.owners) > 0
 	n.installView(states)
 	if had && len(n.view.owners) == 0 {
-		n.rejoin(states) // the others are gone, or on another side: what there is is with those that join
+		// All owners are dead or partitioned away, so any remaining data is on
+		// the joining nodes.
+		n.rejoin(states)
 		return
 	}
 	n.w.logf("n%d sees owners %v and %v: phase %d", n.id, n.view.owners, n.view.target, n.m.Phase(0))
@@ -285,7 +299,8 @@ func (n *node) rejoin(states memberStates) {
 	n.w.logf("n%d sees owners %v and %v: phase %d", n.id, n.view.owners, n.view.target, n.m.Phase(0))
 }
 
-// set changes what all are to know of a member.
+// setStatus changes a member's status in n's view, from where it spreads by
+// gossip.
 func (n *node) setStatus(id uint64, s status) {
 	states := n.view.states
 	states[id].status = s
@@ -293,7 +308,8 @@ func (n *node) setStatus(id uint64, s status) {
 	n.updateView(states)
 }
 
-// reaches reports whether a question of one node comes to another, and the answer back.
+// reaches reports whether o is running and the links between n and o work in
+// both directions.
 func (n *node) reaches(o *node) bool {
 	return o.isRunning() && n.w.cut&(1<<(n.id*8+o.id)|1<<(o.id*8+n.id)) == 0
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// table is a view in which all shards have the same holders.
+// A scriptView is a View in which all shards have the same replicas.
 type scriptView struct {
 	members         []Member
 	holders, before []uint64
@@ -23,8 +23,8 @@ func (v scriptView) AppendHolders(list []uint64, _ int) []uint64 {
 	return slices.Concat(list, v.holders, v.before)
 }
 
-// TestScripts plays the scripts of testdata: each says what happens to node 1, and what it may do
-// after that.
+// TestScripts runs testdata/scripts.txt. Each script applies events to the
+// Machine of node 1 and checks the resulting state.
 func TestScripts(t *testing.T) {
 	text, err := os.ReadFile("testdata/scripts.txt")
 	require.NoError(t, err)
@@ -40,21 +40,21 @@ func TestScripts(t *testing.T) {
 			m = New(1, 1)
 		case "view":
 			m.ApplyView(parseView(strings.Split(strings.TrimPrefix(line, "view "), ":")))
-		case "back":
+		case "resume":
 			m.Resumed()
 		case "dead":
 			m.DeclaredDead()
-		case "ask":
+		case "request":
 			asked = m.Round(0)
 		case "ahead":
 			m.PeerAhead(0, parseMember(words[1]))
-		case "answer":
+		case "response":
 			a := Response{From: parseMember(words[1]), Round: m.Round(0)}
 			for _, w := range words[2:] {
 				switch w {
 				case "late":
 					a.Round = asked
-				case "waits":
+				case "pending":
 				default:
 					a.Pending = append(a.Pending, parseMember(w).ID)
 				}
@@ -63,7 +63,7 @@ func TestScripts(t *testing.T) {
 		case ">":
 			require.Equal(t, strings.TrimPrefix(line, "> "), describe(m), "line %d", i+1)
 		default:
-			require.Fail(t, "no command: "+line)
+			require.Fail(t, "unknown command: "+line)
 		}
 	}
 }
@@ -90,21 +90,21 @@ func parseMember(s string) Member {
 		_, err = fmt.Sscanf(s, "%d", &m.ID)
 	}
 	if err != nil {
-		panic("no member: " + s)
+		panic("invalid member: " + s)
 	}
 	return m
 }
 
-// describe says what the machine does with its only shard.
+// describe returns the state of m's only shard in the notation of the scripts.
 func describe(m *Machine) string {
 	switch {
 	case m.Phase(0) == NotHeld:
-		return "foreign"
+		return "not held"
 	case m.Phase(0) == Synced:
-		return "whole"
+		return "synced"
 	case m.NeedsTransfer(0):
-		return fmt.Sprint("fills from ", m.PendingSources(0))
+		return fmt.Sprint("transfer from ", m.PendingSources(0))
 	default:
-		return fmt.Sprint("mends from ", m.PendingSources(0))
+		return fmt.Sprint("repair from ", m.PendingSources(0))
 	}
 }

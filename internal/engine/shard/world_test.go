@@ -13,13 +13,14 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// An answer is on its way.
+// A pendingResponse is a sync response that is in flight.
 type pendingResponse struct {
 	to *node
 	Response
 	copied *data
 }
 
+// A world is a simulated cluster.
 type world struct {
 	rules
 	seed              uint64
@@ -28,12 +29,14 @@ type world struct {
 	nodes             []*node
 	writes            []*write
 	responses         []pendingResponse
-	cut               uint64     // links, each way by itself
-	unavailable       uint64     // the nodes that were out since all was well last
-	t                 *testing.T // hears all that happens, if there is one
+	cut               uint64 // bitmask of failed one-way links
+	// unavailable is a bitmask of the nodes that have been unavailable since
+	// the cluster was last healthy.
+	unavailable uint64
+	t           *testing.T // receives the event log if non-nil
 }
 
-// rules can be taken out.
+// rules has one flag to disable each protocol rule.
 type rules struct{ noRejoins, noReplicaCheck, noPreviousOwners, noPending, noRounds bool }
 
 func (w *world) logf(format string, args ...any) {
@@ -46,7 +49,8 @@ func (w *world) join() {
 	id := uint64(len(w.nodes))
 	n := &node{w: w, id: id, m: New(id, 1), data: data{entries: [keys]int{-1, -1, -1}, watermark: -1}}
 	var seed *node
-	if alone := len(w.nodes) > 2 && w.rand.IntN(8) == 0; !alone { // else it finds nobody, and is a cluster of its own
+	// Occasionally a node finds no seed and forms its own cluster.
+	if alone := len(w.nodes) > 2 && w.rand.IntN(8) == 0; !alone {
 		for _, o := range w.nodes {
 			if o.isRunning() {
 				seed = o
@@ -70,8 +74,8 @@ func (w *world) join() {
 	}
 }
 
-// take gives a write to a node. One that sees another view brings it on to the holders that it
-// sees, before it confirms.
+// receive delivers a write to n. If n's view differs from the sender's, n
+// forwards the write to the replicas in its own view before acknowledging it.
 func (w *world) receive(from, n *node, number int, asked uint64) (confirmed, refused bool) {
 	if !from.reaches(n) {
 		return false, false
@@ -91,13 +95,15 @@ func (w *world) receive(from, n *node, number int, asked uint64) (confirmed, ref
 	return true, false
 }
 
-// deliver brings a write to one holder more, and acknowledges it when all have it.
+// deliver sends a write to one more replica, or acknowledges the write if all
+// replicas have it.
 func (w *world) deliver(number int) {
 	wr := w.writes[number]
 	if wr.ackView != nil || !wr.primary.isRunning() || wr.primary.rejoining {
 		return
 	}
-	if !wr.primary.apply(w, number) { // it may have gone from here with the shard
+	// The primary may have dropped the write together with the shard.
+	if !wr.primary.apply(w, number) {
 		w.reissue(wr)
 		return
 	}
@@ -118,7 +124,7 @@ func (w *world) deliver(number int) {
 	w.logf("write %d is acknowledged by n%d: %b", number, wr.primary.id, wr.ackedBy)
 }
 
-// stampAgain makes a write that a member refused anew.
+// reissue replaces a rejected write with a new write that has a higher version.
 func (w *world) reissue(wr *write) {
 	w.startWrite(wr.primary, wr.key, wr.delete)
 	wr.primary = &node{dead: true}
@@ -131,10 +137,12 @@ func (w *world) startWrite(n *node, key int, delete bool) {
 	number := len(w.writes)
 	w.writes = append(w.writes, &write{key: key, delete: delete, primary: n, ackedBy: n.bit()})
 	n.apply(w, number)
-	w.logf("write %d: n%d stamps key %d, delete: %v", number, n.id, key, delete)
+	w.logf("write %d: n%d writes key %d, delete: %v", number, n.id, key, delete)
 }
 
-// ask sends the questions that a node has, and lets it do what it need not ask for.
+// sendRequests sends sync requests to n's pending sources. It also performs the
+// local transitions that are due: becoming active, leaving, and dropping an
+// orphaned shard.
 func (w *world) sendRequests(n *node) {
 	if n.m.Phase(0) != Syncing {
 		n.rejoining = false
@@ -153,13 +161,14 @@ func (w *world) sendRequests(n *node) {
 		}
 		n.dead, n.left = true, true
 		if len(n.view.target) < w.replicationFactor {
-			w.unavailable |= n.bit() // a copy goes with it
+			// Too few members remain, so one copy of the data is lost.
+			w.unavailable |= n.bit()
 		}
 		w.logf("n%d has left", n.id)
 		return
 	}
 	if n.m.Phase(0) == NotHeld && n.seen != 0 && w.handoffComplete(n) {
-		w.logf("n%d drops what is left", n.id)
+		w.logf("n%d drops its orphaned shard", n.id)
 		n.data = data{entries: [keys]int{-1, -1, -1}, watermark: -1}
 	}
 	for _, id := range n.m.PendingSources(0) {
@@ -186,7 +195,8 @@ func (w *world) sendRequests(n *node) {
 	}
 }
 
-// handedOver reports whether all others see what a node sees, and hold all that they will.
+// handoffComplete reports whether all other live members are reachable, share
+// n's view, and have finished syncing.
 func (w *world) handoffComplete(n *node) bool {
 	for id, f := range n.view.states {
 		if o := uint64(id); o != n.id && f.isAlive() && (!n.reaches(w.nodes[id]) || w.nodes[id].view.digest != n.view.digest || w.nodes[id].m.Phase(0) == Syncing) {
@@ -196,7 +206,7 @@ func (w *world) handoffComplete(n *node) bool {
 	return true
 }
 
-// arrive brings an answer.
+// deliverResponse delivers the in-flight response at index i.
 func (w *world) deliverResponse(i int) {
 	a := w.responses[i]
 	w.responses = slices.Delete(w.responses, i, i+1)
@@ -210,10 +220,10 @@ func (w *world) deliverResponse(i int) {
 		a.to.merge(*a.copied)
 	}
 	a.to.m.HandleResponse(a.Response)
-	w.logf("n%d hears n%d: copied %v, waits %v: phase %d", a.to.id, a.From.ID, a.copied != nil, a.Pending, a.to.m.Phase(0))
+	w.logf("n%d synced from n%d: copied %v, pending %v: phase %d", a.to.id, a.From.ID, a.copied != nil, a.Pending, a.to.m.Phase(0))
 }
 
-// agree tells a node that all living members see what it sees.
+// checkConverged clears n's previous owners if all live members share n's view.
 func (w *world) checkConverged(n *node) {
 	for id, f := range n.view.states {
 		if !f.isAlive() {
@@ -226,7 +236,7 @@ func (w *world) checkConverged(n *node) {
 	n.previousOwners = nil
 }
 
-// fault does something bad to a node.
+// injectFault applies a random fault or membership change that involves n.
 func (w *world) injectFault(n *node) {
 	running := 0
 	for _, o := range w.nodes {
@@ -243,14 +253,14 @@ func (w *world) injectFault(n *node) {
 	case 1:
 		if running > 1 {
 			n.paused = true
-			w.logf("n%d is stopped", n.id)
+			w.logf("n%d is paused", n.id)
 		}
 	case 2, 3:
 		if o != n {
 			w.cut |= 1 << (n.id*8 + o.id)
-			w.logf("nothing of n%d comes to n%d", n.id, o.id)
+			w.logf("link from n%d to n%d fails", n.id, o.id)
 		}
-	case 4: // taken for dead, though it lives
+	case 4: // declare a possibly live member dead
 		if o != n && n.view.states[o.id].isAlive() && w.cut != 0 {
 			n.setStatus(o.id, gone)
 		}
@@ -269,7 +279,7 @@ func (w *world) step() {
 	n := w.nodes[w.rand.IntN(len(w.nodes))]
 	if n.paused && !n.dead && w.rand.IntN(12) == 0 {
 		n.paused = false
-		w.logf("n%d goes on", n.id)
+		w.logf("n%d resumes", n.id)
 		n.rejoin(n.view.states)
 	}
 	if !n.isRunning() {
@@ -283,7 +293,7 @@ func (w *world) step() {
 		if w.rand.IntN(2) == 0 {
 			w.cut = 0
 		}
-	case roll < 8: // heartbeats find what does not run
+	case roll < 8: // the failure detector finds a dead or paused node
 		if !o.isRunning() && n.view.states[o.id].isAlive() {
 			n.setStatus(o.id, gone)
 		}
@@ -304,7 +314,7 @@ func (w *world) step() {
 			key := w.rand.IntN(8 * keys)
 			w.startWrite(n, min(key%(keys+1), keys), key%(keys+1) == keys || key < keys)
 		}
-	case roll < 85: // makes room
+	case roll < 85: // evict an entry
 		if key := w.rand.IntN(keys); n.entries[key] >= 0 {
 			n.watermark = max(n.watermark, n.entries[key])
 			n.entries[key] = -1
@@ -316,8 +326,9 @@ func (w *world) step() {
 	}
 }
 
-// judge forgives what was acknowledged before as many members were out as there are copies, or all
-// that had it.
+// markLosable marks the acknowledged writes that the cluster is allowed to
+// lose. A write may be lost once replicationFactor members, or all members that
+// received it, have been unavailable at the same time.
 func (w *world) markLosable() {
 	healthy := true
 	for _, n := range w.nodes {
@@ -344,7 +355,8 @@ func (w *world) markLosable() {
 	}
 }
 
-// settled reports whether all know that a dead node is gone, and hold what it held.
+// recoveredFrom reports whether all running nodes have removed the dead node
+// from their views and finished syncing.
 func (w *world) recoveredFrom(dead *node) bool {
 	for _, n := range w.nodes {
 		if n.isRunning() && (n.view.states[dead.id].isAlive() || n.m.Phase(0) == Syncing || n.rejoining) {
@@ -354,7 +366,8 @@ func (w *world) recoveredFrom(dead *node) bool {
 	return true
 }
 
-// wrong returns what a reader could see that is wrong.
+// violation describes a consistency violation that a reader could observe, or
+// returns "" if there is none.
 func (w *world) violation() string {
 	w.markLosable()
 	for _, n := range w.nodes {
@@ -378,8 +391,9 @@ func (w *world) violation() string {
 	return ""
 }
 
-// onOtherSide reports whether a write is with living members, and a node takes all of them for
-// dead: each side of a split has its own values.
+// onOtherSide reports whether a write exists on running nodes, but only on
+// nodes that n considers dead. Each side of a partition may serve its own
+// values.
 func (w *world) onOtherSide(n *node, number int) bool {
 	other := false
 	for _, o := range w.nodes {
@@ -393,7 +407,8 @@ func (w *world) onOtherSide(n *node, number int) bool {
 	return other
 }
 
-// end lets all go on, ends the faults, and returns what does not come right.
+// heal resumes all nodes, restores all links, and lets the cluster converge. It
+// describes any violation or failure to converge, or returns "".
 func (w *world) heal() string {
 	w.cut = 0
 	for _, n := range w.nodes {
@@ -426,15 +441,16 @@ func (w *world) heal() string {
 	}
 	for _, n := range w.nodes {
 		if n.isRunning() && (n.m.Phase(0) != Synced && n.m.Phase(0) != NotHeld || n.view.states[n.id].status == joining) {
-			return fmt.Sprintf("n%d does not come right: phase %d, missing %v", n.id, n.m.Phase(0), n.m.PendingSources(0))
+			return fmt.Sprintf("n%d did not converge: phase %d, pending sources %v", n.id, n.m.Phase(0), n.m.PendingSources(0))
 		}
 	}
 	return ""
 }
 
-const steps = 600 // of a script
+const steps = 600 // number of steps per script
 
-// play plays one script. served counts nodes that may serve, a step each.
+// runScript runs one random script and returns the first violation, if any.
+// served is the number of synced nodes, summed over all steps.
 func runScript(t *testing.T, seed uint64, r rules) (w *world, violation string, served int) {
 	w = &world{t: t, rules: r, seed: seed, replicationFactor: 2 + int(seed%2), rand: rand.New(rand.NewPCG(seed, 1))}
 	for range 3 {
@@ -454,7 +470,7 @@ func runScript(t *testing.T, seed uint64, r rules) (w *world, violation string, 
 	return w, w.heal(), served
 }
 
-var scripts = flag.Uint64("scripts", 0, "how many scripts the model plays; 0: 1,000, or 10,000 with PEERCACHE_TESTS=all")
+var scripts = flag.Uint64("scripts", 0, "number of model scripts to run; default 1,000, or 10,000 with PEERCACHE_TESTS=all")
 
 func TestModel(t *testing.T) {
 	count := *scripts
@@ -477,21 +493,22 @@ func TestModel(t *testing.T) {
 			}
 		}
 	}
-	t.Logf("%.2f nodes may serve at a time, %.1f acknowledged writes of a script are judged", float64(served)/float64(count*steps), float64(checked)/float64(count))
+	t.Logf("%.2f synced nodes per step, %.1f acknowledged writes checked per script", float64(served)/float64(count*steps), float64(checked)/float64(count))
 }
 
-// TestModelRules takes out one rule after the other, which shows.
+// TestModelRules disables each protocol rule in turn, and checks that the model
+// then finds a violation.
 func TestModelRules(t *testing.T) {
 	long.Test(t)
 	for _, c := range []struct {
 		name  string
-		first uint64 // so that it shows soon
+		first uint64 // first seed, chosen to find a violation quickly
 		rules
 	}{
-		{"terms", 0, rules{noRejoins: true}},
-		{"being counted", 0, rules{noReplicaCheck: true}},
-		{"earlier views", 0, rules{noPreviousOwners: true}},
-		{"what others wait for", 10_000, rules{noPending: true}},
+		{"rejoin counts", 0, rules{noRejoins: true}},
+		{"replica check", 0, rules{noReplicaCheck: true}},
+		{"previous owners", 0, rules{noPreviousOwners: true}},
+		{"transitive sources", 10_000, rules{noPending: true}},
 		{"rounds", 27_000, rules{noRounds: true}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -501,7 +518,7 @@ func TestModelRules(t *testing.T) {
 					return
 				}
 			}
-			require.Fail(t, "nothing shows that the rule is needed")
+			require.Fail(t, "no script fails without the rule")
 		})
 	}
 }
