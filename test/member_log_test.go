@@ -39,7 +39,7 @@ func TestUnreachedOwnersAreNamed(t *testing.T) {
 		stranger := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }), peercache.Options[string]{})
 		_, err := stranger.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
-		require.ErrorContains(t, err, "reaches no member of the cluster; Node.Stats().Seeds says why")
+		require.ErrorContains(t, err, "no cluster member is reachable; see Node.Stats().Seeds for details")
 
 		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of this cluster" }), peercache.Options[string]{})
 		for i := range 2 {
@@ -48,7 +48,7 @@ func TestUnreachedOwnersAreNamed(t *testing.T) {
 		_, err = client.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
 		for _, n := range c.Nodes {
-			require.ErrorContains(t, err, n.String()+": no answer")
+			require.ErrorContains(t, err, n.String()+": no response")
 		}
 	})
 }

@@ -19,17 +19,18 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// clientHost is where a cluster's StartClient lives.
+// clientHost is the address of the node created by Cluster.StartClient.
 const clientHost = "10.255.0.1"
 
-// link delays all between node i and another host, in both directions.
+// setLinkDelay delays all traffic between node i and host by d, in both
+// directions.
 func setLinkDelay(c *peercachetest.Cluster, i int, host string, d time.Duration) {
 	c.Network.Delay(c.Host(i), host, d)
 	c.Network.Delay(host, c.Host(i), d)
 }
 
-// A peer that is always as slow as this is not a slow one: it is not hedged
-// against for long, and never for more than its share.
+// The hedge delay adapts to a peer with consistently high latency, and the
+// number of hedges stays within the rate limit.
 func TestHedgeRateIsLimited(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -51,7 +52,7 @@ func TestHedgeRateIsLimited(t *testing.T) {
 		stats := c.Nodes[2].Stats()
 		t.Log(stats.Hedges, "hedges for", reads, "reads")
 		require.LessOrEqual(t, stats.Hedges, int64(reads/50+1))
-		require.Equal(t, 80*time.Millisecond, last, "by now it is known that this is usual")
+		require.Equal(t, 80*time.Millisecond, last, "the hedge delay should have adapted to the latency")
 		for _, p := range stats.Peers {
 			if p.Name == c.Nodes[0].Self().Name {
 				require.Equal(t, 80*time.Millisecond, p.Latency)
@@ -62,8 +63,8 @@ func TestHedgeRateIsLimited(t *testing.T) {
 	})
 }
 
-// Reads that begin while an owner is silent cost little, however many they
-// are, and none of them is more than its share of hedges.
+// Reads stay fast while the primary is unresponsive, regardless of their
+// number, and do not exceed the hedge rate limit.
 func TestManyReadsWithUnresponsivePrimary(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -101,8 +102,8 @@ func TestManyReadsWithUnresponsivePrimary(t *testing.T) {
 	})
 }
 
-// Requests to a peer that does not get on with them wait for each other, and
-// say in the end why; those to others go on.
+// Requests beyond the limit for a slow peer are queued, and their timeout error
+// names the cause. Requests to other peers are not affected.
 func TestRequestsInFlightAreBounded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		src := &clustertest.Source{Delay: time.Minute}
@@ -147,8 +148,8 @@ func TestRequestsInFlightAreBounded(t *testing.T) {
 	})
 }
 
-// slowest returns how long the slowest 1 % of reads take at least, made by
-// several callers.
+// p99Latency reads keys from several goroutines and returns the 99th percentile
+// latency.
 func p99Latency(t *testing.T, cache *peercache.Cache[string], keys []string, callers, reads int) time.Duration {
 	var mu sync.Mutex
 	var took []time.Duration
@@ -187,24 +188,24 @@ func TestReadsAvoidSlowPeer(t *testing.T) {
 		p99Latency(t, cache, keys, 8, 100)
 		healthy := p99Latency(t, cache, keys, 8, 500)
 		setLinkDelay(c, 1, clientHost, 3*time.Millisecond)
-		p99Latency(t, cache, keys, 8, 100) // it has to be noticed
+		p99Latency(t, cache, keys, 8, 100) // let the client detect the slow peer
 		slow := p99Latency(t, cache, keys, 8, 500)
 		t.Log("healthy", healthy, "with one slow peer", slow)
 		require.LessOrEqual(t, slow, healthy*3/2)
 		setLinkDelay(c, 1, clientHost, time.Millisecond)
-		p99Latency(t, cache, keys, 8, 500) // it has to be noticed again, which takes some of this round
+		p99Latency(t, cache, keys, 8, 500) // let the client detect the recovery
 		const rounds = 4
 		before := all[1].Stats().ServerRequests
 		for range rounds {
 			p99Latency(t, cache, keys, 8, 500)
 			time.Sleep(time.Second)
 		}
-		require.Greater(t, all[1].Stats().ServerRequests-before, int64(rounds*8*500/8), "it is asked again")
+		require.Greater(t, all[1].Stats().ServerRequests-before, int64(rounds*8*500/8), "the recovered peer should receive reads again")
 	})
 }
 
-// What a replica does not have yet is not taken for absent, and is not loaded
-// again.
+// A miss on a replica neither reports the key as absent nor loads it a second
+// time.
 func TestReplicaMissFallsBackToPrimary(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		src := new(clustertest.Source)
@@ -221,7 +222,8 @@ func TestReplicaMissFallsBackToPrimary(t *testing.T) {
 			require.EqualValues(t, len(keys), src.Calls.Load())
 			time.Sleep(time.Second)
 		}
-		// A delete that was acknowledged is seen whichever member answers.
+		// An acknowledged delete is visible regardless of which owner serves
+		// the read.
 		for _, key := range keys {
 			require.NoError(t, all[0].Delete(t.Context(), key))
 			_, ok, err := all[2].Lookup(t.Context(), key)
@@ -237,7 +239,8 @@ func TestReplicaMissFallsBackToPrimary(t *testing.T) {
 	})
 }
 
-// The copy in the own zone is read until its member is much slower.
+// Reads go to the owner in the caller's zone, unless that owner becomes much
+// slower than the other owners.
 func TestReadsPreferLocalZone(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		zones := []string{"a", "b", "a", "b"}
@@ -245,7 +248,7 @@ func TestReadsPreferLocalZone(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true})
 		c.Network.DelayAll(time.Millisecond)
 		var keys []string
-		for i := 0; len(keys) < 100; i++ { // which node 0 does not own
+		for i := 0; len(keys) < 100; i++ { // Collect keys that node 0 does not own.
 			if o := clustertest.OwnersOf(c, fmt.Sprint("key-", i)); !slices.Contains(o, 0) {
 				keys = append(keys, fmt.Sprint("key-", i))
 			}
@@ -273,8 +276,8 @@ func TestReadsPreferLocalZone(t *testing.T) {
 	})
 }
 
-// One key that gets nine of ten reads: its owner answers them all, unless near
-// copies or the replicas do.
+// When one key receives 90% of the reads, both ReadReplicas and the near cache
+// reduce the load on its primary.
 func TestHotKey(t *testing.T) {
 	long.Test(t)
 	const nodes, reads = 5, 1000
@@ -309,7 +312,7 @@ func TestHotKey(t *testing.T) {
 				hottest, all = max(hottest, served), all+served
 			}
 		})
-		t.Log("requests served by the hottest of", nodes, "members:", hottest, "by all:", all)
+		t.Log("requests served by the hottest of", nodes, "members:", hottest, "total:", all)
 		return hottest, all
 	}
 	plain, _ := run(peercache.Options[string]{})

@@ -20,9 +20,9 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// FindMany is like Find for several keys, with one request to each owner. The
-// results are in the order of keys. Keys that a batch request did not resolve are
-// retried individually.
+// FindMany is like Find, but reads several keys and sends one request to each
+// owner. The results are in the same order as keys. Keys that a batch request
+// did not resolve are retried individually.
 func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []Result {
 	results := make([]Result, len(keys))
 	if rd.local.Ctx.Err() != nil {
@@ -39,12 +39,13 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 		defer chain.Yield()()
 	}
 	var local, primaries, replicas, single []int
-	var picked []uint16 // of each of replicas
+	var picked []uint16 // owner chosen for each key in replicas
 	for i, key := range keys {
 		shard := ring.ShardOf(ns.Keyspace, key)
 		replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
 		if replicaIndex >= 0 && !rd.shards.Synced(shard) {
-			single = append(single, i) // it has to be compared with the other owners
+			// The shard is still syncing, so the key needs a read repair.
+			single = append(single, i)
 			continue
 		}
 		if replicaIndex >= 0 {
@@ -58,7 +59,9 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 		case chain.Contains(ns.Keyspace, key):
 			single = append(single, i)
 		case v.RecentlyHealed(shard, rd.local.Pauses.CoarseNow()):
-			single = append(single, i) // more than the owners have to be asked
+			// A partition has just healed, so the previous owners must be
+			// queried as well.
+			single = append(single, i)
 		case replicaIndex == 0:
 			local = append(local, i)
 		case len(owners) == 0:
@@ -73,7 +76,8 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 			primaries = append(primaries, i)
 		}
 	}
-	// No load waits for others: all of them together have LoadTimeout.
+	// The groups of keys are read concurrently, because all of their loads
+	// share a single LoadTimeout.
 	var wg sync.WaitGroup
 	if len(local) > 0 {
 		wg.Go(func() { rd.findManyAsPrimary(ctx, ns, keys, local, load, results) })
@@ -83,14 +87,18 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 	}
 	primaryOf := func(i int) uint16 { return v.Current.Owners(ring.ShardOf(ns.Keyspace, keys[i]))[0] }
 	findIndividually := func(rest []int) { rd.findEach(ctx, ns, keys, rest, load, results) }
-	if len(replicas) > 0 { // what a replica has not, the primary may have loaded just now
+	// Keys that a replica does not have are requested from the primary, which
+	// may have loaded them too recently for the replica to have a copy.
+	if len(replicas) > 0 {
 		wg.Go(func() {
 			owners := make(map[int]uint16, len(replicas))
 			for k, i := range replicas {
 				owners[i] = picked[k]
 			}
 			rd.fetchByOwner(ctx, ns, v, keys, replicas, load, results, func(i int) uint16 { return owners[i] },
-				func(rest []int) { rd.fetchByOwner(ctx, ns, v, keys, rest, load, results, primaryOf, findIndividually) })
+				func(rest []int) {
+					rd.fetchByOwner(ctx, ns, v, keys, rest, load, results, primaryOf, findIndividually)
+				})
 		})
 	}
 	rd.fetchByOwner(ctx, ns, v, keys, primaries, load, results, primaryOf, findIndividually)
@@ -98,24 +106,37 @@ func (rd *Reader) FindMany(ctx context.Context, ns *store.Namespace, keys []stri
 	return results
 }
 
-// askGroups asks owners for the keys at these places. whom returns the owner to ask
-// for one, by its number in the table. Each owner gets one request, or several if
-// they are too large for one. The places of keys that their owner did not settle go
-// to others, a few at a time and concurrently.
-func (rd *Reader) fetchByOwner(ctx context.Context, ns *store.Namespace, v *cluster.View, keys []string, indexes []int, load bool, results []Result, ownerOf func(i int) uint16, fallback func(indexes []int)) {
+// fetchByOwner groups the keys at the given indexes by owner and fetches the
+// groups concurrently. ownerOf maps a key's index to the owner's index in the
+// current routing table. Each owner receives one request, or several if its
+// keys exceed the batch limits.
+//
+// The indexes of unresolved keys are passed to fallback, which may be called
+// several times and concurrently.
+func (rd *Reader) fetchByOwner(
+	ctx context.Context,
+	ns *store.Namespace,
+	v *cluster.View,
+	keys []string,
+	indexes []int,
+	load bool,
+	results []Result,
+	ownerOf func(i int) uint16,
+	fallback func(indexes []int),
+) {
 	groups := cluster.Batches[memberIndex, int]{MaxItems: protocol.MaxBatchItems, MaxSize: protocol.MaxBatchBytes}
 	for _, i := range indexes {
 		groups.Add(memberIndex(ownerOf(i)), i, len(keys[i])+5)
 	}
 	var wg sync.WaitGroup
-	var last func() // for this goroutine
+	var last func() // The last request runs on the calling goroutine.
 	schedule := func(f func()) {
 		if last != nil {
 			wg.Go(last)
 		}
 		last = f
 	}
-	var rest []int // of owners that are out of reach
+	var rest []int // indexes of keys whose owner is unreachable
 	for _, g := range groups.All {
 		owner, ok := v.Find(v.Current.Member(int(g.To)).Incarnation)
 		if !ok || !rd.peers.Healthy(owner.Member) {
@@ -137,14 +158,21 @@ func (rd *Reader) fetchByOwner(ctx context.Context, ns *store.Namespace, v *clus
 	wg.Wait()
 }
 
-// An ownerNumber is that of an owner in the current table.
+// A memberIndex is the index of a member in the current routing table.
 type memberIndex uint16
 
-// Same reports whether n is o.
+// Same reports whether n and o identify the same member.
 func (n memberIndex) Same(o memberIndex) bool { return n == o }
 
-// findEach asks for keys one by one, many at a time.
-func (rd *Reader) findEach(ctx context.Context, ns *store.Namespace, keys []string, indexes []int, mayLoad bool, results []Result) {
+// findEach calls Find concurrently for each of the keys at the given indexes.
+func (rd *Reader) findEach(
+	ctx context.Context,
+	ns *store.Namespace,
+	keys []string,
+	indexes []int,
+	mayLoad bool,
+	results []Result,
+) {
 	within := time.Duration(0)
 	if mayLoad {
 		spent := time.Duration(0)
@@ -168,8 +196,17 @@ func (rd *Reader) findEach(ctx context.Context, ns *store.Namespace, keys []stri
 	wg.Wait()
 }
 
-// findOwn answers for keys of which this node is the first owner and holds nothing.
-func (rd *Reader) findManyAsPrimary(ctx context.Context, ns *store.Namespace, keys []string, indexes []int, mayLoad bool, results []Result) {
+// findManyAsPrimary resolves the keys at the given indexes, for which this node
+// is the primary and has no stored entry. It uses the cache's LoadMany if
+// possible.
+func (rd *Reader) findManyAsPrimary(
+	ctx context.Context,
+	ns *store.Namespace,
+	keys []string,
+	indexes []int,
+	mayLoad bool,
+	results []Result,
+) {
 	reg := ns.Loader()
 	if !mayLoad || reg == nil || reg.LoadMany == nil {
 		rd.findEach(ctx, ns, keys, indexes, mayLoad, results)
@@ -184,14 +221,24 @@ func (rd *Reader) findManyAsPrimary(ctx context.Context, ns *store.Namespace, ke
 	}
 }
 
-// askMany asks one owner for keys. rest are the places of those that have to
-// be asked for one by one: the owner did not answer, does not own them, or
-// cannot load them.
-func (rd *Reader) fetchBatch(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, indexes []int, size int, load bool, results []Result) (rest []int) {
+// fetchBatch requests the keys at the given indexes from one owner, repeating
+// the request for keys that did not fit in the reply. It returns the indexes of
+// the keys that must be retried individually because the owner did not respond,
+// does not own them or cannot load them.
+func (rd *Reader) fetchBatch(
+	ctx context.Context,
+	ns *store.Namespace,
+	owner ring.Member,
+	keys []string,
+	indexes []int,
+	size int,
+	load bool,
+	results []Result,
+) (rest []int) {
 	for len(indexes) > 0 {
 		left, deferred := rd.fetchBatchOnce(ctx, ns, owner, keys, indexes, size, load, results)
 		rest = append(rest, left...)
-		if len(deferred) == len(indexes) { // which does not get on like that
+		if len(deferred) == len(indexes) { // Stop if the request made no progress.
 			return append(rest, deferred...)
 		}
 		indexes = deferred
@@ -199,16 +246,28 @@ func (rd *Reader) fetchBatch(ctx context.Context, ns *store.Namespace, owner rin
 	return rest
 }
 
-// askManyOnce is askMany with one request. later are the places of keys for which
-// there was no room in the reply.
-func (rd *Reader) fetchBatchOnce(ctx context.Context, ns *store.Namespace, owner ring.Member, keys []string, indexes []int, size int, load bool, results []Result) (rest, deferred []int) {
-	b := protocol.AppendGetMany(make([]byte, 0, size+len(ns.Name)+16), load, ns.Name, len(indexes), func(yield func(string) bool) {
+// fetchBatchOnce is like fetchBatch, but sends a single request. deferred holds
+// the indexes of the keys that did not fit in the reply.
+func (rd *Reader) fetchBatchOnce(
+	ctx context.Context,
+	ns *store.Namespace,
+	owner ring.Member,
+	keys []string,
+	indexes []int,
+	size int,
+	load bool,
+	results []Result,
+) (rest, deferred []int) {
+	b := make([]byte, 0, size+len(ns.Name)+16)
+	b = protocol.AppendGetMany(b, load, ns.Name, len(indexes), func(yield func(string) bool) {
 		for _, i := range indexes {
 			yield(keys[i])
 		}
 	})
 	ns.Count.PeerLoads.Add(int64(len(indexes)))
-	// The owner says at once if it has to load; only silence ends the wait.
+	// The request has no fixed timeout. An owner that has to load keys sends a
+	// progress reply immediately, so the request is cancelled only if the owner
+	// sends nothing.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(rd.lifetimeCtx(ns, load), cancel)()
@@ -216,7 +275,13 @@ func (rd *Reader) fetchBatchOnce(ctx context.Context, ns *store.Namespace, owner
 	defer monitor.Stop()
 	timer := loadTimer{limit: ns.LoadTimeout()}
 	defer timer.stop()
-	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: ns.Name, Peer: owner.Name, Key: keys[indexes[0]], Keys: len(indexes)})
+	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{
+		Op:    "get",
+		Cache: ns.Name,
+		Peer:  owner.Name,
+		Key:   keys[indexes[0]],
+		Keys:  len(indexes),
+	})
 	reply, err := rd.peers.Call(ctx, owner, mux.Request{Op: protocol.OpGetMany, Body: b}, func(progress mux.Reply) {
 		monitor.Stop()
 		if load && progress.Code == protocol.ProgressLoading {
@@ -256,26 +321,29 @@ func (rd *Reader) fetchBatchOnce(ctx context.Context, ns *store.Namespace, owner
 	return rest, deferred
 }
 
-// An inquiry is one request for several keys as its receiver answers it. What
-// it holds is written to body in one go; the rest leaves gaps.
+// A batchRequest is the server-side state of an OpGetMany request. Entries
+// found in the local store are encoded directly into body. The results for the
+// remaining keys are merged in later by encodeBatchReply.
 type batchRequest struct {
-	keys []string
-	body []byte // the answers for what is held
-	ends []int  // where the answer for each key ends in body
-	states []uint8
-	missing []int // the keys that have to be looked for
+	keys    []string
+	body    []byte // encoded entries of the keys found in the store
+	ends    []int  // end offset in body of each key's entry
+	states  []uint8
+	missing []int // indexes of the keys in state keyMissing
 }
 
-// What becomes of a key of an inquiry.
+// States of a key in a batchRequest.
 const (
-	keyFound    uint8 = iota // its answer is in body
-	keyMissing              // it has to be loaded, or is absent
-	keySkipped              // it is to be asked for by itself
-	keyDeferred                // there is no room for it in one reply with the others
+	keyFound    uint8 = iota // the entry is encoded in body
+	keyMissing               // the key is absent or must be loaded
+	keySkipped               // the caller must request the key individually
+	keyDeferred              // the entry does not fit in this reply
 )
 
-// ServeGetMany answers a peer that asks for several keys.
-func (rd *Reader) ServeGetMany(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+// ServeGetMany handles a peer's OpGetMany request.
+func (rd *Reader) ServeGetMany(
+	ctx context.Context, req mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
 	load, cache, keys, err := protocol.ReadGetMany(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
@@ -286,8 +354,15 @@ func (rd *Reader) ServeGetMany(ctx context.Context, req mux.Request, progress fu
 		return peer.ErrorReply(err)
 	}
 	ns.Count.ServerRequests.Add(1)
-	budget := replyBudget{req: &req, limit: mux.SmallReply - len(q.keys), unreserved: mux.SmallReply, reserve: func(size int) error { return peer.ReserveReply(ctx, &req, size, progress) }}
-	if budget.limit < 0 { // at least for what is said of keys that have to be asked for again
+	budget := replyBudget{
+		req:        &req,
+		limit:      mux.SmallReply - len(q.keys),
+		unreserved: mux.SmallReply,
+		reserve:    func(size int) error { return peer.ReserveReply(ctx, &req, size, progress) },
+	}
+	// Every key takes at least one status byte in the reply. Reserve memory if
+	// the status bytes alone exceed the size of a small reply.
+	if budget.limit < 0 {
 		if err := budget.reserve(mux.SmallReply + len(q.keys)); err != nil {
 			return peer.ErrorReply(err)
 		}
@@ -322,7 +397,8 @@ func (rd *Reader) ServeGetMany(ctx context.Context, req mux.Request, progress fu
 	return mux.Reply{Body: rd.encodeBatchReply(&q, results, budget.limit)}
 }
 
-// size is about what a result takes in a reply with several.
+// encodedSize returns the approximate number of bytes that r takes in a batch
+// reply.
 func (r *Result) encodedSize() int {
 	if r.Err != nil {
 		return min(len(r.Err.Error()), protocol.MaxErrorText) + protocol.MaxNameBytes + entryOverhead
@@ -330,18 +406,23 @@ func (r *Result) encodedSize() int {
 	return len(r.Entry.Value) + entryOverhead
 }
 
-// A replyRoom is the room that there is for a reply with several entries.
+// A replyBudget tracks the memory reserved for a batch reply.
 type replyBudget struct {
-	req  *mux.Request
-	limit int                  // bytes that the reply may have, beside one for each key
-	unreserved int                  // of these, what need not be taken while the reply is no larger
-	reserved  bool                 // it has taken some
-	reserve func(size int) error // until there is room
+	req *mux.Request
+	// limit is the allowed size of the reply in bytes, excluding one status
+	// byte per key.
+	limit int
+	// unreserved is the allowance for small replies, which need no reservation.
+	// It must be reserved as soon as the reply grows beyond it.
+	unreserved int
+	reserved   bool                 // reserved reports whether any memory has been reserved.
+	reserve    func(size int) error // reserve blocks until size bytes have been reserved.
 }
 
-// grow lets the reply have size bytes, if there is room for them, or else part more.
-// A reply that has no room yet waits until there is room for part. One that has some
-// stays as it is.
+// grow tries to raise the limit to size bytes or, failing that, by part bytes.
+// If the memory is not available and the reply has no reservation yet, grow
+// blocks until it can reserve part bytes. A reply that already has a
+// reservation never blocks and keeps its current limit.
 func (r *replyBudget) grow(size, part int) error {
 	if size <= r.limit {
 		return nil
@@ -362,12 +443,17 @@ func (r *replyBudget) grow(size, part int) error {
 	return nil
 }
 
-// took notes that the reply may have so many bytes more.
-func (r *replyBudget) addReserved(more int) { r.limit, r.unreserved, r.reserved = r.limit+more, 0, true }
+// addReserved raises the limit after a successful reservation.
+func (r *replyBudget) addReserved(more int) {
+	r.limit, r.unreserved, r.reserved = r.limit+more, 0, true
+}
 
-// look answers for the keys of an inquiry that this node holds, as far as there is
-// room.
-func (rd *Reader) lookupBatch(ns *store.Namespace, q *batchRequest, canLoad bool, budget *replyBudget) error {
+// lookupBatch looks up the keys of q in the local store and sets their states.
+// It encodes the entries that it finds into q.body, as far as the budget
+// allows.
+func (rd *Reader) lookupBatch(
+	ns *store.Namespace, q *batchRequest, canLoad bool, budget *replyBudget,
+) error {
 	q.ends, q.states = make([]int, len(q.keys)), make([]uint8, len(q.keys))
 	v, t := rd.local.View.Load(), protocol.NewEntryCodec(&rd.local.Skew, 0)
 	for i, name := range q.keys {
@@ -389,7 +475,8 @@ func (rd *Reader) lookupBatch(ns *store.Namespace, q *batchRequest, canLoad bool
 			if full || grown || before+size <= budget.limit {
 				break
 			}
-			// For this one, and a few times for all keys.
+			// Make room for this entry. The budget grows geometrically so that
+			// a batch needs only a few reservations.
 			if err := budget.grow(before+max(size, min(2*before, protocol.MaxBatchBytes/4)), size); err != nil {
 				return err
 			}
@@ -403,7 +490,9 @@ func (rd *Reader) lookupBatch(ns *store.Namespace, q *batchRequest, canLoad bool
 		switch {
 		case len(q.body) > before:
 			rd.store.OnRead(key.Hash)
-			if want := min(len(q.body)*len(q.keys), protocol.MaxBatchBytes); i == 0 { // the others may be as large
+			// Preallocate the reply on the assumption that all entries are as
+			// large as the first.
+			if want := min(len(q.body)*len(q.keys), protocol.MaxBatchBytes); i == 0 {
 				if err := budget.grow(want, 0); err != nil {
 					return err
 				}
@@ -415,52 +504,64 @@ func (rd *Reader) lookupBatch(ns *store.Namespace, q *batchRequest, canLoad bool
 			q.states[i] = keyMissing
 			q.missing = append(q.missing, i)
 		default:
-			q.states[i] = keySkipped // not owned, or to be compared with other owners
+			// This node does not own the key, cannot load it, or must run a
+			// read repair first.
+			q.states[i] = keySkipped
 		}
 	}
 	return nil
 }
 
-// entrySlack is more than an entry takes beside its value in a reply with several.
+// entryOverhead is an upper bound on the encoded size of an entry in a batch
+// reply, excluding its value.
 const entryOverhead = 64
 
-// fits reports whether there is room in a reply of so many bytes for a value.
-func fitsInBatch(size, value int) bool { return size == 0 || size+value+entryOverhead <= protocol.MaxBatchBytes }
+// fitsInBatch reports whether a value of the given length can be added to a
+// reply that already has size bytes. The first value always fits.
+func fitsInBatch(size, value int) bool {
+	return size == 0 || size+value+entryOverhead <= protocol.MaxBatchBytes
+}
 
-// isKept reports whether what was found for a key can be asked for once more. What
-// is kept nowhere would be loaded once more.
+// isCached reports whether a repeated request can get the same result from the
+// store. Deferring an uncached result to a later request would run the loader
+// again.
 func (rd *Reader) isCached(r *Result) bool {
 	return r.Err == nil && (r.Entry.Expires == 0 || r.Entry.Expires > rd.local.Clock.Elapsed())
 }
 
-// whole reports whether body is the answer.
+// allFound reports whether every key was found in the store, in which case
+// q.body is the complete reply.
 func (q *batchRequest) allFound() bool {
 	return !slices.ContainsFunc(q.states, func(k uint8) bool { return k != keyFound })
 }
 
-// fillIn makes the answer of what is held and what was found for the gaps, of most
-// bytes and what says that there is no room for more.
+// encodeBatchReply builds the reply from the stored entries in q.body and the
+// results for the missing keys. Entries that would take the reply beyond budget
+// bytes are replaced by ReplyNoSpace, so that the caller requests them again.
 func (rd *Reader) encodeBatchReply(q *batchRequest, results []Result, budget int) []byte {
 	var body []byte
 	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	from := 0
-	limit := rd.maxBody() - len(q.keys) - entryOverhead // each key has a byte at least
+	// Every key takes at least one status byte.
+	limit := rd.maxBody() - len(q.keys) - entryOverhead
 	for i := range q.keys {
-		held := q.body[from:q.ends[i]]
+		encoded := q.body[from:q.ends[i]]
 		from = q.ends[i]
 		r := &results[i]
-		size := max(len(held), r.encodedSize())
+		size := max(len(encoded), r.encodedSize())
 		switch {
 		case q.states[i] == keySkipped || r.Err == errCacheClosed:
 			body = wire.AppendByte(body, protocol.ReplyNotOwner)
 		case r.Err == nil && size-entryOverhead > limit:
-			err := fmt.Errorf("%w: key %q: a value of %d bytes was loaded, an answer has at most %d", protocol.ErrTooLarge, codec.ClipKey(q.keys[i]), size-entryOverhead, limit)
+			err := fmt.Errorf("%w: key %q: loaded value of %d bytes exceeds the reply limit of %d",
+				protocol.ErrTooLarge, codec.ClipKey(q.keys[i]), size-entryOverhead, limit)
 			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), err)
-		case q.states[i] == keyDeferred || !fitsInBatch(len(body), size) && (rd.isCached(r) || len(body)+size > limit) ||
+		case q.states[i] == keyDeferred,
+			!fitsInBatch(len(body), size) && (rd.isCached(r) || len(body)+size > limit),
 			len(body)+size > budget && size > entryOverhead:
 			body = wire.AppendByte(body, protocol.ReplyNoSpace)
 		case q.states[i] == keyFound:
-			body = append(body, held...)
+			body = append(body, encoded...)
 		case r.Err != nil:
 			body = protocol.AppendError(wire.AppendByte(body, protocol.ReplyError), r.Err)
 		case r.hasNoEntry():

@@ -148,7 +148,8 @@ func TestCacheStats(t *testing.T) {
 	})
 }
 
-// Replicas answer for what they hold, and do not load what they do not.
+// With ReadReplicas, replicas serve the keys that they have stored and never
+// load missing keys.
 func TestGetManyReadsFromReplicas(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

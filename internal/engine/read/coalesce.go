@@ -10,29 +10,37 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// fetchStripes is over how many locks the fetches are spread.
+// fetchStripes is the number of lock stripes in a coalescer.
 const fetchStripes = 64
 
-// fetches lets the callers of this process share requests to owners. Of each key at most one
-// request is under way; the callers that come meanwhile share the next one, which is sent after
-// that. No caller joins a request that was sent before it came: the request may have been
-// answered before a write that the caller knows of. Only the failure of a load is shared by the
-// callers that came while it ran.
+// A coalescer merges concurrent remote reads of the same key. At most one
+// request per key is in flight. Callers that arrive in the meantime share the
+// next request, which is sent when the current request finishes.
+//
+// Unlike in singleflight, a caller never joins a request that has already been
+// sent, because the response could predate a write that the caller has
+// observed. The one exception is a failed load, whose error is also returned to
+// the callers that arrived while it ran.
 type coalescer struct {
 	rd      *Reader
 	stripes [fetchStripes]fetchStripe
 }
 
 type fetchStripe struct {
-	mu    sync.Mutex
-	byKey map[fetchKey]inFlight // guarded by mu; the keys with a request under way
-	_     [48]byte              // to a cache line
+	mu sync.Mutex
+	// byKey holds the keys that have a request in flight. It is guarded by mu.
+	byKey map[fetchKey]inFlight
+	_     [48]byte // padding to fill a cache line
 }
 
-// underWay is what there is of a request under way.
+// inFlight is the state of a key that has a request in flight.
 type inFlight struct {
-	next    *sharedFetch // the next one, which other callers wait for; nil: none does
-	loading bool         // a member said that it loads
+	// next is the request to send after the current request, or nil if no
+	// caller is waiting.
+	next *sharedFetch
+	// loading reports whether the owner is loading the key for the current
+	// request.
+	loading bool
 }
 
 type fetchKey struct {
@@ -40,20 +48,32 @@ type fetchKey struct {
 	load bool
 }
 
-// A fetch is a request that several callers share, and which is yet to be
-// sent.
+// A sharedFetch is a request shared by the callers that arrived while the
+// previous request for the key was in flight.
 type sharedFetch struct {
 	run  func(ctx context.Context) Result
 	done chan struct{}
 
-	result Result // constant after done
+	result Result // read-only once done is closed
 
-	prevLoading   chan struct{}      // closed when the one before waits for a load
-	prevSucceeded bool               // guarded by fetchStripe.mu; that one ended well
-	waiters       int                // guarded by fetchStripe.mu
-	callers       []context.Context  // guarded by fetchStripe.mu, until it is sent; of all that joined
-	ctx           context.Context    // constant; of the first caller, without its end
-	cancel        context.CancelFunc // guarded by fetchStripe.mu; nil until it is sent
+	// prevLoading is closed when the previous request starts waiting for a
+	// load.
+	prevLoading chan struct{}
+	// prevSucceeded reports whether the previous request finished without an
+	// error. It is guarded by fetchStripe.mu.
+	prevSucceeded bool
+	// waiters is the number of callers still waiting. It is guarded by
+	// fetchStripe.mu.
+	waiters int
+	// callers holds the context of every caller that has joined, until the
+	// request is sent. It is guarded by fetchStripe.mu.
+	callers []context.Context
+	// ctx carries the values of the first caller's context, but not its
+	// deadline or cancellation. It is immutable.
+	ctx context.Context
+	// cancel cancels the request, and is nil until the request is sent. It is
+	// guarded by fetchStripe.mu.
+	cancel context.CancelFunc
 }
 
 func newCoalescer(rd *Reader) *coalescer {
@@ -66,8 +86,9 @@ func newCoalescer(rd *Reader) *coalescer {
 
 func (fs *coalescer) stripe(shard int) *fetchStripe { return &fs.stripes[shard%fetchStripes] }
 
-// enter reports whether no request for the key, which is of a shard, is under
-// way: the caller then makes one and calls leave.
+// tryStart marks key as having a request in flight. It returns false if there
+// already is such a request. If it returns true, the caller must send the
+// request and then call finish.
 func (fs *coalescer) tryStart(shard int, key fetchKey) bool {
 	s := fs.stripe(shard)
 	s.mu.Lock()
@@ -79,10 +100,13 @@ func (fs *coalescer) tryStart(shard int, key fetchKey) bool {
 	return true
 }
 
-// leave ends a request, and sends the next one if the callers that came meanwhile still wait for
-// it. If the request ended with a load that failed, they share that: they came while it ran, and
-// no write can have made it outdated. A load that was shed is not shared, because it
-// failed for the deadline of another caller.
+// finish marks the request in flight for key as complete, and sends the next
+// request if any caller is still waiting for it.
+//
+// If r is a load error, the waiting callers receive that error instead, since
+// they arrived while the load ran and a write cannot make an error stale.
+// ErrLoadQueued is not shared, because the load was shed on account of another
+// caller's deadline.
 func (fs *coalescer) finish(shard int, key fetchKey, r Result) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
@@ -100,8 +124,9 @@ func (fs *coalescer) finish(shard int, key fetchKey, r Result) {
 	fs.startNextLocked(s, shard, key)
 }
 
-// loads notes that the request under way for a key waits for a load: the callers that wait for
-// its end wait for that load as well.
+// markLoading records that the request in flight for key is waiting for a load.
+// From then on, the time that queued callers wait counts toward their
+// LoadTimeout.
 func (fs *coalescer) markLoading(shard int, key fetchKey) {
 	s := fs.stripe(shard)
 	s.mu.Lock()
@@ -144,23 +169,39 @@ func (fs *coalescer) startNextLocked(s *fetchStripe, shard int, key fetchKey) {
 	}
 }
 
-// wanted reports whether a caller with a live context waits for f: callers that leave together
-// with the request before must not make a request of their own.
+// hasLiveWaiter reports whether any caller waiting for f has a context that is
+// not done. It avoids sending a request for callers that were cancelled
+// together with the previous request but have not returned yet.
 func (f *sharedFetch) hasLiveWaiter() bool {
-	return f.waiters > 0 && slices.ContainsFunc(f.callers, func(ctx context.Context) bool { return ctx.Err() == nil })
+	return f.waiters > 0 &&
+		slices.ContainsFunc(f.callers, func(ctx context.Context) bool { return ctx.Err() == nil })
 }
 
-// share returns the result of run, or of another caller's, which begins after
-// the request under way has ended. run ends when all its callers have left. They
-// wait for a load of that request and for their own for limit, all in all, unless
-// the former ended well; 0: no limit.
-func (fs *coalescer) joinNext(ctx context.Context, shard int, key fetchKey, limit time.Duration, run func(ctx context.Context) Result) Result {
+// joinNext waits for the next request for key and returns its result. The
+// request calls the run function of the first caller to join, after the request
+// in flight has finished. It is cancelled when all of its callers have
+// returned.
+//
+// If the request in flight waits for a load and does not succeed, limit bounds
+// the total wait for both requests. A limit of 0 means no bound.
+func (fs *coalescer) joinNext(
+	ctx context.Context,
+	shard int,
+	key fetchKey,
+	limit time.Duration,
+	run func(ctx context.Context) Result,
+) Result {
 	s := fs.stripe(shard)
 	s.mu.Lock()
 	u, busy := s.byKey[key]
 	f := u.next
 	if f == nil {
-		f = &sharedFetch{run: run, done: make(chan struct{}), prevLoading: make(chan struct{}), ctx: context.WithoutCancel(ctx)}
+		f = &sharedFetch{
+			run:         run,
+			done:        make(chan struct{}),
+			prevLoading: make(chan struct{}),
+			ctx:         context.WithoutCancel(ctx),
+		}
 		u.next = f
 		s.byKey[key] = u
 		if u.loading {
@@ -169,7 +210,9 @@ func (fs *coalescer) joinNext(ctx context.Context, shard int, key fetchKey, limi
 	}
 	f.waiters++
 	f.callers = append(f.callers, ctx)
-	if !busy { // the request under way has just ended
+	// The previous request finished after the caller's tryStart, so send this
+	// request now.
+	if !busy {
 		fs.startNextLocked(s, shard, key)
 	}
 	s.mu.Unlock()

@@ -15,11 +15,12 @@ import (
 	"github.com/peercache/peercache/internal/state/local"
 )
 
-// A coalescing has one request in flight, and callers that have arrived after it.
+// A coalescerFixture is a coalescer with one request in flight and several
+// callers queued behind it.
 type coalescerFixture struct {
 	coalescer *coalescer
 	key       fetchKey
-	requests  atomic.Int64 // sent on behalf of the callers
+	requests  atomic.Int64 // number of requests sent for the queued callers
 	results   chan Result
 }
 
@@ -43,7 +44,8 @@ func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
 	return c
 }
 
-// The request in flight may have been answered before a write that the callers know of.
+// Queued callers must not use the request in flight, because its response may
+// predate a write that they have observed.
 func TestCallersShareTheNextRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCoalescerFixture(t.Context(), t)

@@ -16,7 +16,7 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// An answer is what came of asking one member.
+// A response is the outcome of a request to one member.
 type response struct {
 	reply peer.GetResult
 	err   error
@@ -24,34 +24,41 @@ type response struct {
 	index int
 }
 
-// A hedgedRead requests one key from several members. If a member takes longer
-// than usual, the next member is requested as well, and the first reply counts (Dean
-// and Barroso, "The Tail at Scale", 2013). It belongs to one goroutine.
+// A hedgedRead requests one key from a list of members. If a member takes
+// longer than usual, the request is also sent to the next member, and the first
+// useful response wins (Dean and Barroso, "The Tail at Scale", 2013). It is not
+// safe for concurrent use.
 type hedgedRead struct {
-	rd          *Reader
-	ns          *store.Namespace
-	key         string
-	mode        uint8
-	forwarded   bool          // this node asks those before a member by itself
-	members     []ring.Member // in the order in which they are asked
-	responses   chan response
-	progress    chan progressReply
-	timedOut    chan *peer.Watch // gets watching when the member is silent
-	monitor     *peer.Watch      // over the member that was asked last
-	outstanding int              // members that have not answered
-	next        int              // the next member to ask
-	nextHedge   int              // the next member to ask for what it holds only
-	retries     int              // how often members were asked again
-	redirected  bool             // another member's owners have been added
+	rd   *Reader
+	ns   *store.Namespace
+	key  string
+	mode uint8
+	// forwarded is set if this node is an owner forwarding a peer's request.
+	// The receiving member does not forward the request again.
+	forwarded bool
+	members   []ring.Member // candidates, in the order they are tried
+	responses chan response
+	progress  chan progressReply
+	// timedOut receives a member's liveness monitor when that member times out.
+	timedOut chan *peer.Watch
+	// monitor is the liveness monitor of the member that was tried last.
+	monitor     *peer.Watch
+	outstanding int  // number of requests awaiting a response
+	next        int  // index of the next member to fail over to
+	nextHedge   int  // index of the next member to send a hedge to
+	retries     int  // number of retries after connection errors
+	redirected  bool // whether a not-owner redirect was followed
 
-	sent      time.Time // when the first member was asked
+	sent      time.Time // time the first request was sent
 	calls     []memberCall
 	loadTimer loadTimer
 	// cancelLoad cancels the load that an owner has delegated to this process.
+	// It is nil if no load has been delegated.
 	cancelLoad context.CancelFunc
 }
 
-// loadDelegated starts the load that an owner delegates with an interim reply.
+// loadDelegated starts a load that an owner has delegated to this process in a
+// progress reply.
 func (q *hedgedRead) loadDelegated(ctx context.Context, t progressReply) {
 	r := wire.NewReader(t.reply.Body)
 	if flight := r.Uint64(); r.End() == nil {
@@ -59,7 +66,8 @@ func (q *hedgedRead) loadDelegated(ctx context.Context, t progressReply) {
 	}
 }
 
-// noteLoad notes that a member says that it loads, or has loaded what is large.
+// noteLoad updates the load timer when a progress reply shows that a member has
+// started a load, or has finished it and is sending a large value.
 func (q *hedgedRead) noteLoad(t progressReply, shard int) {
 	switch {
 	case q.loadTimer.limit == 0:
@@ -71,40 +79,57 @@ func (q *hedgedRead) noteLoad(t progressReply, shard int) {
 		return
 	}
 	q.loadTimer.loadStarted(t.index, q.rd.peers.LiveConn(q.members[t.index]), t.reply.Code)
-	if !q.forwarded { // else it is asked for another process
+	if !q.forwarded { // Forwarded requests do not go through the coalescer.
 		q.rd.coalescer.markLoading(shard, fetchKey{flightKey{q.ns, q.key}, true})
 	}
 }
 
-// asking is a request to one member.
+// A memberCall is a request that a hedgedRead has sent to one member.
 type memberCall struct {
 	index       int
-	cancel      context.CancelFunc // ends it
-	sawProgress bool               // the member said that it is at it
+	cancel      context.CancelFunc // cancels the request
+	sawProgress bool               // whether a progress reply has arrived
 }
 
-// An interim is an interim reply of a member.
+// A progressReply is an interim reply from the member at the given index.
 type progressReply struct {
 	index int
 	reply mux.Reply
 }
 
-// askThese asks members for a key, the first that can be reached. When one is silent for longer
-// than usual, the next one is asked for what it holds (a hedge, if there is one left; when it is
-// silent for much longer, in any case). When one stays silent, the next one is asked in its
-// place. first, which may be nil, is a request that one of the members got already. The error is
-// errNoOwner when no member answered.
-func (rd *Reader) readHedged(ctx context.Context, s *query, forwarded bool, members []ring.Member, first *firstAttempt) (r Result) {
+// readHedged requests a key from members, starting with the first reachable
+// member. It returns errNoOwner if no member responds. If first is not nil, it
+// is a request that has already been sent to one of the members.
+//
+// When a member is slower than usual, readHedged sends a hedge to the next
+// member, subject to the hedge rate limit. A hedge only reads stored entries
+// and never starts a load. When the member is much slower than usual, the rate
+// limit is ignored. When the member times out, the read fails over to the next
+// member.
+func (rd *Reader) readHedged(
+	ctx context.Context, s *query, forwarded bool, members []ring.Member, first *firstAttempt,
+) (r Result) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(rd.lifetimeCtx(s.ns, s.load && !forwarded), cancel)()
 	ns, key := s.ns, s.key
-	q := &hedgedRead{rd: rd, ns: ns, key: key, mode: s.mode(), forwarded: forwarded,
-		responses: make(chan response, 4*protocol.MaxReplicationFactor), progress: make(chan progressReply, 4), timedOut: make(chan *peer.Watch, 4*protocol.MaxReplicationFactor), sent: time.Now()}
+	q := &hedgedRead{
+		rd:        rd,
+		ns:        ns,
+		key:       key,
+		mode:      s.mode(),
+		forwarded: forwarded,
+		responses: make(chan response, 4*protocol.MaxReplicationFactor),
+		progress:  make(chan progressReply, 4),
+		timedOut:  make(chan *peer.Watch, 4*protocol.MaxReplicationFactor),
+		sent:      time.Now(),
+	}
 	defer func() {
 		q.cancelCalls(ctx)
 		if r.Err == nil && q.cancelLoad != nil {
-			q.cancelLoad() // it has been delivered, or a write has made it unnecessary
+			// The delegated load has been delivered, or a write has made it
+			// unnecessary.
+			q.cancelLoad()
 		}
 	}()
 	if s.load {
@@ -133,14 +158,21 @@ func (rd *Reader) readHedged(ctx context.Context, s *query, forwarded bool, memb
 			if r, final := q.handleResponse(ctx, a); final {
 				return r
 			}
-			// 1. A hedge is sent. 2. The member says that it loads. 3. The
-			// hedge's answer comes: it must not end the patience with the load.
+			// Restart the liveness monitor only after a failover. Otherwise a
+			// slow load could time out:
+			//
+			//  1. A hedge is sent.
+			//  2. The first member reports that it is loading, which stops the
+			//     monitor.
+			//  3. The response to the hedge arrives and restarts the monitor.
 			if q.next > before {
 				q.monitorLatest()
 			}
 		case t := <-q.progress:
 			q.markProgress(t.index)
-			hedge.Stop() // a member is at it
+			// A member is working on the request, so there is no need to hedge
+			// or time out.
+			hedge.Stop()
 			unresponsive.Stop()
 			recheck = nil
 			q.monitor.Stop()
@@ -156,13 +188,17 @@ func (rd *Reader) readHedged(ctx context.Context, s *query, forwarded bool, memb
 			recheck = q.checkUnresponsive(ctx)
 		case w := <-q.timedOut:
 			if w != q.monitor {
-				continue // another member has been asked meanwhile
+				// Ignore the timeout of a member that the read has already failed
+				// over from.
+				continue
 			}
 			if q.next == len(q.members) {
 				return Result{Err: noOwnerError(ctx), Spent: q.loadTimer.spent}
 			}
 			for _, m := range q.members[q.next:] {
-				rd.peers.CheckLink(m) // should it not answer either, the outcome is known sooner
+				// Probe the remaining members now, to fail sooner if they are
+				// also unreachable.
+				rd.peers.CheckLink(m)
 			}
 			q.sendNext(ctx)
 			q.monitorLatest()
@@ -175,7 +211,8 @@ func (rd *Reader) readHedged(ctx context.Context, s *query, forwarded bool, memb
 	return Result{Err: noOwnerError(ctx), Spent: q.loadTimer.spent}
 }
 
-// nobody returns the error of a hedged read that no member answered.
+// noOwnerError returns the error for a hedged read that received no response
+// from any member.
 func noOwnerError(ctx context.Context) error {
 	if task.DeadlinePassed(ctx) {
 		return context.DeadlineExceeded
@@ -183,11 +220,14 @@ func noOwnerError(ctx context.Context) error {
 	return errNoOwner
 }
 
-// begin asks the first member, or goes on with the request that it got.
+// start sends the request to the first member, or takes over the first attempt
+// if it went to one of the members.
 func (q *hedgedRead) start(ctx context.Context, first *firstAttempt) {
 	index := -1
 	if first != nil && first.peer != nil {
-		index = slices.IndexFunc(q.members, func(m ring.Member) bool { return m.Incarnation == first.peer.Incarnation })
+		index = slices.IndexFunc(q.members, func(m ring.Member) bool {
+			return m.Incarnation == first.peer.Incarnation
+		})
 	}
 	if index < 0 {
 		first.abandon(q.rd)
@@ -215,9 +255,12 @@ func (q *hedgedRead) start(ctx context.Context, first *firstAttempt) {
 	q.adopt(ctx, 0, q.mode, first)
 }
 
-// goOn waits for the answer to a request that a member got already.
+// adopt waits in the background for the response to a first attempt that is
+// still in flight.
 func (q *hedgedRead) adopt(ctx context.Context, index int, mode uint8, first *firstAttempt) {
-	q.spawn(ctx, index, mode, func(ctx context.Context, onProgress func(mux.Reply)) (got peer.GetResult, err error) {
+	q.spawn(ctx, index, mode, func(
+		ctx context.Context, onProgress func(mux.Reply),
+	) (got peer.GetResult, err error) {
 		defer q.rd.peers.Release(first.peer)
 		defer func() { first.endSpan(err) }()
 		reply, err := first.pending.Wait(ctx, onProgress)
@@ -230,9 +273,10 @@ func (q *hedgedRead) adopt(ctx context.Context, index int, mode uint8, first *fi
 	})
 }
 
-// goOnBeside asks the first member while another one, which was asked only for
-// what it holds, takes longer than usual. Where there is no hedge left it is
-// given some more time.
+// adoptReplicaRead takes over a slow first attempt that was sent to a replica,
+// and also sends the request to the first member. If the hedge rate limit has
+// been reached, it first waits until the replica either responds or is
+// considered stalled.
 func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *firstAttempt) {
 	r := first.peer
 	_, unresponsiveAfter := r.Health.Timeouts()
@@ -245,7 +289,7 @@ func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *fir
 		defer timer.Stop()
 		select {
 		case a := <-q.responses:
-			q.responses <- a // for askThese
+			q.responses <- a // Put the response back for readHedged to handle.
 			if a.err == nil && a.reply.Found {
 				return
 			}
@@ -260,8 +304,8 @@ func (q *hedgedRead) adoptReplicaRead(ctx context.Context, index int, first *fir
 	q.nextHedge = len(q.members)
 }
 
-// patience is how long the first member may take before it is slower than
-// usual, and before it is much slower.
+// delays returns how long to wait for the first member before sending a hedge,
+// and before checking whether the member is unresponsive.
 func (q *hedgedRead) delays() (hedgeDelay, unresponsive time.Duration) {
 	if q.next == 0 {
 		return q.rd.local.Timeouts.SilenceTimeout, q.rd.local.Timeouts.SilenceTimeout
@@ -272,8 +316,8 @@ func (q *hedgedRead) delays() (hedgeDelay, unresponsive time.Duration) {
 	return peer.DefaultHedgeDelay, peer.MinStallTimeout
 }
 
-// hedge asks another member for what it holds because the first takes longer
-// than usual, if that is not so too often.
+// maybeHedge sends a hedge to the next member, if there is one and the hedge
+// rate limit allows it.
 func (q *hedgedRead) maybeHedge(ctx context.Context) {
 	r := q.rd.peers.Find(q.members[0].Incarnation)
 	if r == nil || q.nextHedge == len(q.members) {
@@ -285,8 +329,10 @@ func (q *hedgedRead) maybeHedge(ctx context.Context) {
 	}
 }
 
-// doubt does so in any case when nothing at all comes from the first member. While that is not
-// known yet, later is closed when it is time to doubt again.
+// checkUnresponsive sends a hedge, regardless of the rate limit, if no data at
+// all has arrived from the first member since the request was sent. If it is
+// too early to decide, it returns a channel that is closed when the check
+// should be repeated.
 func (q *hedgedRead) checkUnresponsive(ctx context.Context) (recheck <-chan struct{}) {
 	r := q.rd.peers.Find(q.members[0].Incarnation)
 	if r == nil {
@@ -297,41 +343,51 @@ func (q *hedgedRead) checkUnresponsive(ctx context.Context) (recheck <-chan stru
 		q.sendHedge(ctx)
 	}
 	if unresponsive && q.mode == protocol.GetLoad {
-		q.rd.peers.ForceCheckLink(q.members[0], r) // so that it is known soon whether others reach it
+		// Find out early whether the member is reachable through a relay.
+		q.rd.peers.ForceCheckLink(q.members[0], r)
 	}
 	return recheck
 }
 
-// watch watches over the member that was asked last, and over no other.
+// monitorLatest stops the current liveness monitor and starts a new monitor for
+// the member that was tried last.
 func (q *hedgedRead) monitorLatest() {
 	q.monitor.Stop()
 	if q.next == 0 {
-		return // no member was asked
+		return // no request has been sent
 	}
 	q.monitor = q.rd.peers.Watch(q.members[q.next-1], func(w *peer.Watch) {
 		select {
 		case q.timedOut <- w:
-		default: // it has room for one of each member
+		default: // The channel has capacity for one timeout per member.
 		}
 	})
 }
 
-// mayAskAgain reports whether a member that did not answer is to be asked again: the connection
-// failed, which proves nothing, and the member is to load what no member holds. If it loads that
-// already another load would be one too many. A member that died refuses the next connection, or
-// is silent.
+// shouldRetry reports whether a failed load request should be sent to the same
+// member again instead of failing over. A broken connection does not prove that
+// the member is dead, and if the member is already loading the key, failing
+// over would load it twice. A dead member will refuse the next connection or
+// time out.
 func (q *hedgedRead) shouldRetry(ctx context.Context, a response) bool {
 	var call *mux.CallError
 	m := q.members[a.index]
-	if a.mode != protocol.GetLoad || a.index != q.next-1 || q.retries == maxRetries || ctx.Err() != nil ||
-		!errors.As(a.err, &call) || peer.IsGone(a.err) || errors.Is(a.err, peer.ErrRefusedButAlive) || q.rd.peers.IsUnresponsive(m) {
+	if a.mode != protocol.GetLoad || a.index != q.next-1 || q.retries == maxRetries {
+		return false
+	}
+	if ctx.Err() != nil ||
+		!errors.As(a.err, &call) ||
+		peer.IsGone(a.err) ||
+		errors.Is(a.err, peer.ErrRefusedButAlive) ||
+		q.rd.peers.IsUnresponsive(m) {
 		return false
 	}
 	_, isMember := q.rd.local.View.Load().Find(m.Incarnation)
 	return isMember
 }
 
-// mostAgain bounds how often a hedged read asks members again.
+// maxRetries is the maximum number of retries after connection errors in one
+// hedged read.
 const maxRetries = 8
 
 func (q *hedgedRead) retry(ctx context.Context, index int) {
@@ -345,7 +401,8 @@ func (q *hedgedRead) retry(ctx context.Context, index int) {
 	})
 }
 
-// add appends members to ask, those that seem to be out of reach last.
+// addMembers appends members to the list of candidates, placing members that
+// appear to be unreachable last.
 func (q *hedgedRead) addMembers(members []ring.Member) {
 	first := len(q.members)
 	q.members = append(q.members, members...)
@@ -371,15 +428,24 @@ func (q *hedgedRead) sendHedge(ctx context.Context) {
 
 func (q *hedgedRead) send(ctx context.Context, index int, mode uint8) {
 	m, forwarded := q.members[index], q.forwarded
-	wireMode := max(mode, protocol.GetStored) // not GetLookup: what it answers is served
+	// GetLookup only marks a request as a hedge locally. The member is sent
+	// GetStored, because its response is returned to the caller and must come
+	// from an owner.
+	wireMode := max(mode, protocol.GetStored)
 	q.spawn(ctx, index, mode, func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error) {
 		q.ns.Count.PeerLoads.Add(1)
 		return q.rd.peers.CallGet(ctx, m, q.ns, q.key, wireMode, forwarded, onProgress)
 	})
 }
 
-// spawn runs a request to a member. It ends with the hedged read, or soon after.
-func (q *hedgedRead) spawn(ctx context.Context, index int, mode uint8, run func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error)) {
+// spawn runs a request to a member in a new goroutine. The request is cancelled
+// when the hedged read ends, or shortly afterwards; see cancelCalls.
+func (q *hedgedRead) spawn(
+	ctx context.Context,
+	index int,
+	mode uint8,
+	run func(ctx context.Context, onProgress func(mux.Reply)) (peer.GetResult, error),
+) {
 	request, cancel := task.Detached(ctx)
 	var onProgress func(mux.Reply)
 	if mode != protocol.GetLookup {
@@ -405,7 +471,7 @@ func (q *hedgedRead) spawn(ctx context.Context, index int, mode uint8, run func(
 	}
 }
 
-// works notes that a member said that it is at it.
+// markProgress records that the member at index has sent a progress reply.
 func (q *hedgedRead) markProgress(index int) {
 	for i := range q.calls {
 		if q.calls[i].index == index {
@@ -414,12 +480,14 @@ func (q *hedgedRead) markProgress(index int) {
 	}
 }
 
-// leave ends the requests under way: at once when the asker left, when a member works on the
-// request, or when no answer is to be expected; else a little later.
+// cancelCalls cancels the requests in flight. A request is cancelled
+// immediately if ctx is done, if the member is still working on it, or if no
+// response is expected. Other requests may run for another lateResponseGrace.
 func (q *hedgedRead) cancelCalls(ctx context.Context) {
 	for _, a := range q.calls {
 		r := q.rd.peers.Find(q.members[a.index].Incarnation)
-		if ctx.Err() != nil || a.sawProgress || r == nil || r.IsStalled() && r.Limiter.InFlight() > peer.ReservedCallsPerPeer {
+		if ctx.Err() != nil || a.sawProgress || r == nil ||
+			r.IsStalled() && r.Limiter.InFlight() > peer.ReservedCallsPerPeer {
 			a.cancel()
 		} else {
 			time.AfterFunc(lateResponseGrace, a.cancel)
@@ -427,8 +495,9 @@ func (q *hedgedRead) cancelCalls(ctx context.Context) {
 	}
 }
 
-// whyEnded returns the error of a hedged read that its asker leaves: ctx's, or what kept a request
-// from being sent.
+// cancellationError cancels the requests in flight after ctx is done, and
+// returns the error for the caller. This is ctx.Err(), unless a request could
+// not be sent and has a more specific error.
 func (q *hedgedRead) cancellationError(ctx context.Context) error {
 	q.cancelCalls(ctx)
 	cause := ctx.Err()
@@ -440,25 +509,31 @@ func (q *hedgedRead) cancellationError(ctx context.Context) error {
 	return cause
 }
 
-// judge decides what an answer means. final is false when others have to be
-// heard.
+// handleResponse processes the response of one member, sending further requests
+// if necessary. final reports whether r is the result of the read.
 func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, final bool) {
 	remoteErr := protocol.DefinitiveError(a.err)
 	switch {
 	case remoteErr != nil && a.mode != protocol.GetLookup:
 		if task.DeadlinePassed(ctx) {
-			return Result{Err: context.DeadlineExceeded}, true // which is what it says, too
+			// The member's error is most likely caused by the same deadline.
+			return Result{Err: context.DeadlineExceeded}, true
 		}
 		return Result{Err: remoteErr}, true
 	case peer.IsTooLarge(a.err):
-		return Result{Err: peer.PermanentError(q.members[a.index], a.err)}, true // and so it is at every owner
-	case errors.Is(a.err, peer.ErrQueueRejected) && a.mode != protocol.GetLookup && q.rd.peers.Rank(q.members[a.index]) == 0:
-		// Other requests waited long for this member. Another member may tell what it holds; only
-		// this one is to load what no member holds.
+		// Every other owner would return the same error.
+		return Result{Err: peer.PermanentError(q.members[a.index], a.err)}, true
+	case errors.Is(a.err, peer.ErrQueueRejected) &&
+		a.mode != protocol.GetLookup &&
+		q.rd.peers.Rank(q.members[a.index]) == 0:
+		// The request was rejected because the queue for this member is too
+		// slow. Another member may have the value stored, but only this member
+		// should load it, so send both a hedge and a retry.
 		q.sendHedge(ctx)
 		q.send(ctx, a.index, a.mode)
 	case q.shouldRetry(ctx, a):
-		q.rd.peers.CheckLink(q.members[a.index]) // another member may reach it
+		// The member may still be reachable through a relay.
+		q.rd.peers.CheckLink(q.members[a.index])
 		q.sendHedge(ctx)
 		q.retry(ctx, a.index)
 	case a.err != nil:
@@ -468,7 +543,8 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, 
 	case a.reply.Found && a.reply.Entry.IsValue():
 		return resultOfReply(&a.reply), true
 	case a.mode == protocol.GetLookup:
-		// A hedge that found nothing proves nothing.
+		// A miss on a hedge does not prove that the key is absent, so keep
+		// waiting.
 	case ring.Contains(a.reply.NotOwner, q.rd.local.Incarnation):
 		return q.readLocal(ctx, a.reply.NotOwner)
 	case a.reply.NotOwner != nil:
@@ -479,11 +555,14 @@ func (q *hedgedRead) handleResponse(ctx context.Context, a response) (r Result, 
 	return Result{}, false
 }
 
-// answerSelf looks into the store of this node: another member, which left or sees a later view,
-// says that this node is an owner already. final is false when this node does not hold the key,
-// and others have to be heard.
+// readLocal handles a redirect that names this node as an owner, which happens
+// when the responding member has left or has a newer view. It tries the local
+// store, and resolves the key if this node is the new primary. Otherwise it
+// follows the redirect and returns false for final.
 func (q *hedgedRead) readLocal(ctx context.Context, owners []ring.Member) (r Result, final bool) {
-	if shard := ring.ShardOf(q.ns.Keyspace, q.key); q.rd.local.View.Load().IsWriteReplica(q.rd.local.Incarnation, shard) && q.rd.shards.Synced(shard) {
+	shard := ring.ShardOf(q.ns.Keyspace, q.key)
+	if q.rd.local.View.Load().IsWriteReplica(q.rd.local.Incarnation, shard) &&
+		q.rd.shards.Synced(shard) {
 		if e, ok := q.rd.store.Lookup(q.ns, q.key); ok {
 			return resultOf(e), true
 		}
@@ -497,8 +576,9 @@ func (q *hedgedRead) readLocal(ctx context.Context, owners []ring.Member) (r Res
 	return Result{}, false
 }
 
-// follow asks the owners that another member named, once: views that differ
-// cost one more hop.
+// followRedirect sends the request to the owners listed in a not-owner reply.
+// Only the first redirect is followed, so a difference between views costs at
+// most one extra hop.
 func (q *hedgedRead) followRedirect(ctx context.Context, owners []ring.Member) {
 	if q.redirected {
 		q.sendNext(ctx)
@@ -507,9 +587,11 @@ func (q *hedgedRead) followRedirect(ctx context.Context, owners []ring.Member) {
 	q.redirected = true
 	owners = slices.DeleteFunc(owners, func(m ring.Member) bool {
 		return m.Incarnation == q.rd.local.Incarnation ||
-			slices.ContainsFunc(q.members, func(known ring.Member) bool { return known.Incarnation == m.Incarnation })
+			slices.ContainsFunc(q.members, func(known ring.Member) bool {
+				return known.Incarnation == m.Incarnation
+			})
 	})
-	// They go before the members that come after the one that named them.
+	// Try the new owners before the remaining candidates.
 	rest := slices.Clone(q.members[q.next:])
 	q.members = q.members[:q.next]
 	q.addMembers(owners)

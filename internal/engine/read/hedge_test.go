@@ -14,8 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A hedge's answer that comes after the owner said that it loads must not
-// make the asker take the owner for silent.
+// A hedge response that arrives after the primary has reported a load must not
+// cause the request to the primary to time out.
 func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -28,7 +28,8 @@ func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 				return "value", nil
 			},
 		})
-		// Node 0 asks, 1 is the primary, 2 the replica.
+		// Find a key whose primary is node 1 and whose replica is node 2. Node
+		// 0 is the caller.
 		key := ""
 		for i := 0; key == ""; i++ {
 			k := fmt.Sprint("key-", i)
@@ -36,7 +37,7 @@ func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 				key = k
 			}
 		}
-		for i := range 100 { // all are connected
+		for i := range 100 { // Establish connections to all nodes.
 			_, _, err := all[0].Lookup(ctx, fmt.Sprint("warm-", i))
 			require.NoError(t, err)
 		}
@@ -48,8 +49,9 @@ func TestLateHedgeResponseDoesNotTimeOutLoad(t *testing.T) {
 	})
 }
 
-// To connect takes several round trips. Far away that is longer than an owner
-// may be silent, and yet none of them is.
+// Connecting takes several round trips, which on a high-latency link exceeds
+// the silence timeout. The owners must not be considered unresponsive during
+// that time.
 func TestDistantOwnersDoNotTimeOutWhileConnecting(t *testing.T) {
 	for _, delay := range []time.Duration{20, 40, 60, 80} {
 		for _, secure := range []bool{false, true} {
@@ -87,5 +89,5 @@ func requireNoTimeout(t *testing.T, delay time.Duration, secure bool) {
 		require.Equal(t, "stored", v)
 	}
 	require.Zero(t, src.Calls.Load())
-	require.Zero(t, all[2].Stats().PeerErrors, "no owner was given up")
+	require.Zero(t, all[2].Stats().PeerErrors, "no request to an owner should have failed")
 }

@@ -16,64 +16,81 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// LookedHits is of how many near hits of a goroutine one looks whether this process was paused, in a rush; else each does.
-// The look reads the processor's counter, which keeps the cache misses of two hits from overlapping and takes longer than
-// the rest. It divides [store.SampledHits]: a hit that is sampled needs the time.
+// PauseCheckInterval is the number of near cache hits per goroutine between
+// checks for a process pause under high load. At lower rates every hit checks.
+//
+// The check reads the CPU cycle counter, which costs more than the rest of the
+// hit and prevents the CPU from overlapping the cache misses of consecutive
+// hits. The interval must divide [store.HitSampleInterval], because a sampled
+// hit needs the start time from the check.
 const PauseCheckInterval = 16
 
-// Hits finds and counts the hits of one cache: in its near tier, and in the store of this node. It does all of a hit that
-// does not depend on the type of the values, since the compiler inlines more outside of generic code. All methods may be
-// called concurrently.
+// Hits implements the fast path for reads of one cache, which serves and counts
+// hits in the near cache and the local store. It contains all the logic that is
+// independent of the value type, because the compiler inlines better outside
+// generic code. It is safe for concurrent use.
 type Hits struct {
 	HitOptions
 	local  *local.Member
 	lru    *bytestore.Store
 	shards *repair.Shards
 
-	Burst clock.BurstDetector // of near hits
+	Burst clock.BurstDetector // Burst detects a high rate of near cache hits.
 }
 
-// HitOptions describe a cache.
+// HitOptions describes the cache that a Hits serves.
 type HitOptions struct {
 	Namespace *store.Namespace
 	Index     *near.Index
-	CodecID   uint16                      // its id
-	Ctx       context.Context             // ends with the cache
-	HasLease  func(at time.Duration) bool // whether this node may answer at that time; nil: the cache is not linearizable
+	CodecID   uint16          // CodecID identifies the cache's codec.
+	Ctx       context.Context // Ctx is cancelled when the cache is closed.
+	// HasLease reports whether this node holds a read lease at the given time.
+	// It is nil unless the cache is linearizable.
+	HasLease func(at time.Duration) bool
 }
 
-// NewHits returns the Hits of a cache.
+// NewHits returns the read fast path for the cache described by o.
 func (rd *Reader) NewHits(o HitOptions) *Hits {
 	return &Hits{HitOptions: o, local: rd.local, lru: rd.store.LRU, shards: rd.shards}
 }
 
-// Near returns the near entry of a key, or nil, and the key's hash in the near tier.
+// Near looks up key in the near cache. It returns the entry, or nil on a miss,
+// and the key's near cache hash.
 //
-// A hit mostly waits for its entry to come from memory. The fewer instructions follow, the more of the caller's next
-// cache miss the processor overlaps with that wait. So all that can be decided before the entry is found is decided then.
+// A hit spends most of its time waiting for the entry to arrive from memory.
+// The fewer instructions follow the lookup, the better the CPU can overlap that
+// wait with the caller's next cache miss, so as much work as possible is done
+// before the lookup.
 func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
 	hash = h.Index.Hash(key)
 	var now clock.Instant
 	pauses := &h.local.Pauses
 	cell := h.Namespace.Count.NearHits.Cell()
 	hit := cell.Load() + 1
-	checkPause := h.HasLease != nil || pauses.CheckCycles == 0 || hit%PauseCheckInterval == 0 || !h.Burst.Active(pauses.Ticks())
+	checkPause := h.HasLease != nil ||
+		pauses.CheckCycles == 0 ||
+		hit%PauseCheckInterval == 0 ||
+		!h.Burst.Active(pauses.Ticks())
 	if checkPause {
 		if !h.Index.MayContain(hash) {
-			return nil, hash // the way past the near tier looks by itself
+			return nil, hash // The slow path does its own pause check.
 		}
 		now = pauses.Instant()
 		if h.HasLease != nil && !h.HasLease(now.Coarse+clock.CoarseResolution) {
-			return nil, hash // before it is looked for: what is found then was valid when the call began, or came since
+			// The lease is checked before the lookup, so any entry found below
+			// was either valid when the call began or added later.
+			return nil, hash
 		}
 	}
 	e, counted := h.Index.Find(hash, key)
 	if e == nil || e.Expires() && h.Index.Expired(e, pauses.CoarseNow()) {
 		return nil, hash
 	}
-	sum := cell.Add(1) // more than hit if another goroutine has counted in this cell
+	// sum exceeds hit if another goroutine has incremented the same counter
+	// cell.
+	sum := cell.Add(1)
 	if !checkPause && !counted {
-		return e, hash // there is a rush already, and this hit is no sample
+		return e, hash // A burst is already active and this hit is not sampled.
 	}
 	if sum%PauseCheckInterval == 0 {
 		h.Burst.Count(pauses.Ticks(), PauseCheckInterval)
@@ -85,7 +102,8 @@ func (h *Hits) Near(key string) (_ *near.Entry, hash uint64) {
 	return e, hash
 }
 
-// sample notes a hit that stands for others: its key, how long it took, and how old the entry is.
+// sample records the key, latency and entry age of a sampled hit, weighted by
+// the sampling interval.
 func (h *Hits) sample(key string, o store.Outcome, start clock.Instant, age time.Duration) {
 	t := h.Namespace.Timings.Load()
 	t.RecordRequest(o, h.local.Pauses.Since(start), store.HitSampleInterval)
@@ -93,23 +111,28 @@ func (h *Hits) sample(key string, o store.Outcome, start clock.Instant, age time
 	h.Namespace.RecordRead(key, store.HitSampleInterval)
 }
 
-// An OwnHit is a read of the own store.
+// A LocalHit holds the state of a fast-path read from the local store.
 type LocalHit struct {
 	key       bytestore.Key
-	nearHash  uint64 // the key's hash in the near tier
+	nearHash  uint64 // hash of the key in the near cache
 	brief     bytestore.BriefMeta
 	start     clock.Instant
-	counter   *atomic.Int64 // where it is counted
+	counter   *atomic.Int64 // counter cell to increment for the hit
 	admission near.Sample
 }
 
-// Own appends to room the value that this node holds as an owner of a key, and fills in a zero OwnHit. It gives up where
-// there is more to do than to read the value. nearHash is what [Hits.Near] returned.
+// Local appends the value of key in the local store to buf and fills in o,
+// which must be zero. nearHash is the hash returned by [Hits.Near]. Local
+// returns false if the read needs the slow path, for example because this node
+// does not own the key or its shard is still syncing.
 func (h *Hits) Local(o *LocalHit, nearHash uint64, key string, buf []byte) (value []byte, ok bool) {
 	hash := ring.Hash(h.Namespace.Keyspace, key)
 	shard := ring.ShardOfHash(hash)
-	h.lru.Prefetch(hash)               // all that needs no value is done while the store's index comes from memory
-	o.start = h.local.Pauses.Instant() // a pause makes shards stale
+	// Prefetch the store's index, and do the work that does not need the value
+	// while it arrives from memory.
+	h.lru.Prefetch(hash)
+	// This also checks for a process pause, which marks the shards as stale.
+	o.start = h.local.Pauses.Instant()
 	if h.HasLease != nil || h.Ctx.Err() != nil || !h.shards.OwnsSynced(shard) {
 		return nil, false
 	}
@@ -117,11 +140,13 @@ func (h *Hits) Local(o *LocalHit, nearHash uint64, key string, buf []byte) (valu
 	o.admission = h.Index.Sample(nearHash, o.counter.Load()+1)
 	o.key.Hash, o.key.Namespace, o.key.Shard, o.key.Name = hash, h.Namespace.ID, uint16(shard), key
 	value, ok = h.lru.ReadBrief(&o.key, &o.brief, buf)
-	return value, ok && o.brief.CodecID == h.CodecID && o.brief.Flags&(protocol.FlagTombstone|protocol.FlagNegative) == 0
+	const noValue = protocol.FlagTombstone | protocol.FlagNegative
+	return value, ok && o.brief.CodecID == h.CodecID && o.brief.Flags&noValue == 0
 }
 
-// Count counts a hit whose value has been decoded, and reports whether the near tier admits it. size is that of the
-// encoded value.
+// Count records a local hit after its value has been decoded, and reports
+// whether the value should be added to the near cache. size is the length of
+// the encoded value.
 func (h *Hits) Count(o *LocalHit, size int) (admitted bool) {
 	if o.counter.Add(1)%store.HitSampleInterval == 0 {
 		h.sample(o.key.Name, store.GotLocal, o.start, h.local.HLC.Age(o.Timestamp()))
@@ -130,14 +155,20 @@ func (h *Hits) Count(o *LocalHit, size int) (admitted bool) {
 	return h.Index.Admits(o.nearHash, size, o.admission)
 }
 
-// Stamp returns when the value was made.
+// Timestamp returns the hybrid logical clock time at which the value was
+// written or loaded.
 func (o *LocalHit) Timestamp() uint64 { return version.FromBytes(o.brief.Load).Time }
 
-// Token returns the token with which the value of a hit may be put near, and until when. ok is false if the store no
-// longer has that value, or this node may no longer serve it. Most hits are not put near, and a token costs a cache miss.
-// So it is taken only now, and the shard and the store are looked at again.
+// Generation returns the generation and expiry time with which to add the value
+// of a local hit to the near cache. It returns false if the stored value has
+// changed or this node may no longer serve it.
+//
+// Reading the generation costs a CPU cache miss, and most hits are never added
+// to the near cache. It is therefore read only after admission, which requires
+// checking the shard and the store again.
 func (h *Hits) Generation(o *LocalHit) (token uint64, until time.Duration, ok bool) {
-	// The token first. A write or the loss of the shard then either shows below, or comes later and voids the token.
+	// Read the generation first. A concurrent write or loss of the shard is
+	// then either visible to the checks below or invalidates the generation.
 	token = h.Index.Generation(o.nearHash)
 	now := h.local.Pauses.CoarseNow()
 	if !h.shards.OwnsSynced(int(o.key.Shard)) {
@@ -145,6 +176,7 @@ func (h *Hits) Generation(o *LocalHit) (token uint64, until time.Duration, ok bo
 	}
 	held := h.lru.Stat(o.key)
 	until = h.Index.CopyExpiry(held.Expires, time.Duration(held.Idle)*time.Millisecond, now)
-	// Each write and each load of a key has a V of its own.
+	// Every write and every load of a key has a distinct Load version, so
+	// comparing that field is enough.
 	return token, until, held.Exists && !held.Expired && held.Version.Load == o.brief.Load
 }

@@ -17,7 +17,7 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// errDropped reports that the cache has been closed in this process.
+// errCacheClosed is returned when the cache has been closed in this process.
 var errCacheClosed = load.ErrNoLoader
 
 func resultOfLoad(r load.Result) Result {
@@ -31,26 +31,33 @@ func resultOfLoad(r load.Result) Result {
 	return result
 }
 
-// loadHere loads a key as its owner. d is the requesting peer if it can load.
-func (rd *Reader) loadAsOwner(ctx context.Context, ns *store.Namespace, key string, d *load.Delegate) Result {
+// loadAsOwner loads a key, then stores and replicates the value. d is the
+// requesting peer if that peer has a loader, and nil otherwise.
+func (rd *Reader) loadAsOwner(
+	ctx context.Context, ns *store.Namespace, key string, d *load.Delegate,
+) Result {
 	return resultOfLoad(rd.loader.Load(ctx, ns, []string{key}, load.Request{Delegate: d})[0])
 }
 
-// loadAlone loads a key for this process only, because no owner is reachable.
+// loadFallback loads a key in this process without storing it. It is used when
+// no owner is reachable.
 func (rd *Reader) loadFallback(ctx context.Context, s *query) Result {
 	return rd.loadLocally(ctx, s.ns, s.key, s.spent, load.Fallback)
 }
 
-// LoadAgain loads a key in this process without storing it, in place of a value
-// that is unusable. spent is how long the call has already waited for loads.
+// Reload loads a key in this process without storing it. It is used when the
+// stored value is unusable. spent is how long the call has already waited for
+// loads.
 func (rd *Reader) Reload(ctx context.Context, ns *store.Namespace, key string, spent time.Duration) Result {
 	defer peer.ChainFromContext(ctx).Yield()()
-	// It may wait for an earlier load and then for its own. A non-zero spent
-	// applies one LoadTimeout to both.
+	// The call may wait for an earlier load before it starts a new load. A
+	// non-zero spent makes both waits share one LoadTimeout.
 	return rd.loadLocally(ctx, ns, key, max(spent, 1), load.Fresh)
 }
 
-func (rd *Reader) loadLocally(ctx context.Context, ns *store.Namespace, key string, spent time.Duration, mode load.Mode) Result {
+func (rd *Reader) loadLocally(
+	ctx context.Context, ns *store.Namespace, key string, spent time.Duration, mode load.Mode,
+) Result {
 	return rd.withLoadTimeout(ctx, ns, spent, func(ctx context.Context) Result {
 		if peer.ChainFromContext(ctx).Contains(ns.Keyspace, key) {
 			return Result{Err: protocol.ErrLoadCycle}
@@ -59,8 +66,8 @@ func (rd *Reader) loadLocally(ctx context.Context, ns *store.Namespace, key stri
 	})
 }
 
-// delegations are the loads that this process runs for primaries that have no
-// loader. The zero value is ready to use.
+// delegations tracks the loads that this process runs on behalf of primaries
+// that have no loader. The zero value is ready to use.
 type delegations struct {
 	mu    sync.Mutex
 	byKey map[flightKey]*delegation
@@ -71,11 +78,15 @@ type delegation struct {
 	cancel        context.CancelFunc
 }
 
-// loadDelegated starts a load for a primary and delivers the outcome, unless that
-// load is already running. request is the context of the Get that the primary has
-// answered with the delegation; the load outlives it once the loader is called.
-// The returned function cancels the load.
-func (rd *Reader) loadDelegated(request context.Context, ns *store.Namespace, key string, flight uint64, owner ring.Member) context.CancelFunc {
+// loadDelegated starts a load on behalf of a primary and sends the result to
+// the primary. It does nothing if the same flight is already running here. The
+// returned function cancels the load.
+//
+// request is the context of the Get that received the delegation. Once the
+// loader has been called, the load continues even if request is cancelled.
+func (rd *Reader) loadDelegated(
+	request context.Context, ns *store.Namespace, key string, flight uint64, owner ring.Member,
+) context.CancelFunc {
 	ds, k := &rd.delegations, flightKey{ns, key}
 	ds.mu.Lock()
 	defer ds.mu.Unlock()
@@ -83,7 +94,7 @@ func (rd *Reader) loadDelegated(request context.Context, ns *store.Namespace, ke
 		if old.flight == flight {
 			return old.cancel
 		}
-		old.cancel() // the primary has invalidated it
+		old.cancel() // the primary has invalidated the old flight
 	}
 	ctx, cancel := context.WithCancel(context.WithoutCancel(request))
 	d := &delegation{owner.Incarnation, flight, cancel}
@@ -97,14 +108,18 @@ func (rd *Reader) loadDelegated(request context.Context, ns *store.Namespace, ke
 		keepalive := time.AfterFunc(load.KeepaliveInterval, func() {
 			rd.local.Go(func(context.Context) {
 				defer cancel()
-				rd.keepDelegationAlive(ctx, owner, &protocol.DelegatedResult{Cache: ns.Name, Key: key, Flight: flight, Running: true})
+				rd.keepDelegationAlive(ctx, owner, &protocol.DelegatedResult{
+					Cache: ns.Name, Key: key, Flight: flight, Running: true,
+				})
 			})
 		})
 		defer keepalive.Stop()
 		outcome := rd.loader.Begin(ctx, ns, key)[0].Wait(ctx, request, time.Now())
 		dropped := outcome.Err != nil && !errors.Is(outcome.Err, protocol.ErrLoad)
 		if !dropped && ctx.Err() == nil {
-			rd.deliver(ctx, owner, &protocol.DelegatedResult{Cache: ns.Name, Key: key, Flight: flight, Loaded: outcome})
+			rd.deliver(ctx, owner, &protocol.DelegatedResult{
+				Cache: ns.Name, Key: key, Flight: flight, Loaded: outcome,
+			})
 		}
 		ds.mu.Lock()
 		defer ds.mu.Unlock()
@@ -115,9 +130,11 @@ func (rd *Reader) loadDelegated(request context.Context, ns *store.Namespace, ke
 	return cancel
 }
 
-// keepDelegationAlive periodically tells the primary that a delegated load is still
-// running. It returns when ctx ends or the primary no longer needs the load.
-func (rd *Reader) keepDelegationAlive(ctx context.Context, owner ring.Member, keepalive *protocol.DelegatedResult) {
+// keepDelegationAlive sends periodic keepalives for a delegated load to the
+// primary. It returns when ctx is done or the primary no longer needs the load.
+func (rd *Reader) keepDelegationAlive(
+	ctx context.Context, owner ring.Member, keepalive *protocol.DelegatedResult,
+) {
 	for ctx.Err() == nil {
 		if needed, err := rd.peers.CallDelegated(ctx, owner, keepalive); err == nil && !needed {
 			return
@@ -126,8 +143,9 @@ func (rd *Reader) keepDelegationAlive(ctx context.Context, owner ring.Member, ke
 	}
 }
 
-// deliver sends the outcome of a delegated load to the primary. It retries if the
-// connection breaks, because all requests for the key wait for the outcome.
+// deliver sends the result of a delegated load to the primary. It retries on
+// connection errors, because all requests for the key are waiting for the
+// result.
 func (rd *Reader) deliver(ctx context.Context, owner ring.Member, msg *protocol.DelegatedResult) {
 	for {
 		_, err := rd.peers.CallDelegated(ctx, owner, msg)
@@ -136,8 +154,10 @@ func (rd *Reader) deliver(ctx context.Context, owner ring.Member, msg *protocol.
 		switch {
 		case err == nil:
 			return
-		case peer.IsTooLarge(err) && msg.Loaded.Err == nil: // an error fits
-			err = fmt.Errorf("%w: a value of %d bytes was loaded: %w", protocol.ErrTooLarge, len(msg.Loaded.Value), err)
+		case peer.IsTooLarge(err) && msg.Loaded.Err == nil:
+			// The value is too large to send, so send an error instead.
+			err = fmt.Errorf("%w: cannot send loaded value of %d bytes: %w",
+				protocol.ErrTooLarge, len(msg.Loaded.Value), err)
 			msg.Loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
 		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
 			rd.local.Log.Debug("delegated load not delivered", "peer", owner.String(), "err", err)
@@ -148,7 +168,8 @@ func (rd *Reader) deliver(ctx context.Context, owner ring.Member, msg *protocol.
 	}
 }
 
-// ServeLent receives the outcome or a keepalive of a load that this node has delegated.
+// ServeDelegated handles the result of, or a keepalive for, a load that this
+// node has delegated to a peer.
 func (rd *Reader) ServeDelegated(req mux.Request) mux.Reply {
 	m, err := protocol.ReadDelegatedResult(req.Body)
 	if err != nil {
@@ -158,8 +179,11 @@ func (rd *Reader) ServeDelegated(req mux.Request) mux.Reply {
 	if err != nil {
 		return peer.ErrorReply(err)
 	}
-	m.Loaded.Value = bytes.Clone(m.Loaded.Value) // the waiters read it after the request has ended
-	if m.Running && !rd.loader.KeepAlive(m.Flight) || !m.Running && !rd.loader.Complete(ns, m.Key, m.Flight, m.Loaded) {
+	// Copy the value, because the flight's waiters read it after the request
+	// buffer has been released.
+	m.Loaded.Value = bytes.Clone(m.Loaded.Value)
+	if m.Running && !rd.loader.KeepAlive(m.Flight) ||
+		!m.Running && !rd.loader.Complete(ns, m.Key, m.Flight, m.Loaded) {
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
 	return mux.Reply{}

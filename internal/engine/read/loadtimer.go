@@ -10,33 +10,36 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A call waits for loads for LoadTimeout in all. Mostly the member that loads ends the wait. When
-// several members load for one call, one after the other, because one died or because the member
-// that was lent a load has left, the caller measures the time itself. Other waits of the call do
-// not count, such as the wait to find out that an owner died.
+// The total time that a read waits for loads is limited by LoadTimeout. Usually
+// the loading member enforces the limit. A read can also wait for several loads
+// in sequence, if a loading member dies or a delegate leaves, so the caller
+// tracks the total as well. Other waits, such as the time to detect a dead
+// owner, do not count.
 
-// loadSlack is how much longer than LoadTimeout a caller waits for a member that
-// loads, which says so itself when its time is up.
+// loadGrace is how long a caller waits beyond LoadTimeout, to give the loading
+// member time to report the timeout itself.
 const loadGrace = 100 * time.Millisecond
 
-// loadTimedOut is the result of a call that has waited for loads for LoadTimeout.
+// loadTimedOut returns the result of a read that exceeded LoadTimeout while
+// waiting for a load on the named member.
 func loadTimedOut(member string) Result {
 	return Result{Err: &protocol.LoadError{Member: member, Err: context.DeadlineExceeded}}
 }
 
-// A loadClock measures how long one call waits for loads. It may not be used
-// concurrently.
+// A loadTimer measures the total time that one read waits for loads. It is not
+// safe for concurrent use.
 type loadTimer struct {
-	limit time.Duration // 0: nothing is measured
-	spent time.Duration // on loads that came to nothing
+	limit time.Duration // LoadTimeout, or 0 to disable the timer
+	spent time.Duration // time spent on loads that never finished
 
-	member int // that loads, by its place in the hedged read
+	member int // index of the loading member in hedgedRead.members
 	conn   *mux.Conn
-	since  time.Time   // when it said so; zero: no member loads
-	timer  *time.Timer // until the time is up; nil: no member has loaded yet
+	since  time.Time   // start of the current load, or zero if none is running
+	timer  *time.Timer // fires at the limit; nil before the first load
 }
 
-// up is ready when the time is up.
+// expired returns a channel that receives a value when the limit is exceeded.
+// It returns nil if no load has started.
 func (c *loadTimer) expired() <-chan time.Time {
 	if c.timer == nil {
 		return nil
@@ -44,10 +47,13 @@ func (c *loadTimer) expired() <-chan time.Time {
 	return c.timer.C
 }
 
-// says notes that a member says that it loads, or lends a load.
+// loadStarted starts the timer when a member reports that it is loading or
+// delegating the key. code is the code of the progress reply.
 func (c *loadTimer) loadStarted(member int, conn *mux.Conn, code uint8) {
 	if c.limit == 0 || !c.since.IsZero() && (member != c.member || code != protocol.ProgressLoading) {
-		return // a load that is lent once more is the same
+		// The timer is disabled or already running. A repeated delegation
+		// continues the same load.
+		return
 	}
 	c.member, c.conn, c.since = member, conn, time.Now()
 	rest := max(c.limit-c.spent, 0) + loadGrace
@@ -58,8 +64,9 @@ func (c *loadTimer) loadStarted(member int, conn *mux.Conn, code uint8) {
 	}
 }
 
-// breaks notes that a member will not answer. It loaded for as long as it was
-// heard from.
+// loadFailed stops the timer when the request to the loading member fails. The
+// load counts toward the limit only up to the last time that data arrived from
+// the member.
 func (c *loadTimer) loadFailed(member int) {
 	if c.since.IsZero() || member != c.member {
 		return
@@ -73,7 +80,8 @@ func (c *loadTimer) loadFailed(member int) {
 	c.timer.Stop()
 }
 
-// ends notes that a member has loaded, and its answer is on its way.
+// loadFinished stops the timer when the member has finished its load and is
+// sending the value.
 func (c *loadTimer) loadFinished(member int) {
 	if !c.since.IsZero() && member == c.member {
 		c.since = time.Time{}
@@ -87,9 +95,16 @@ func (c *loadTimer) stop() {
 	}
 }
 
-// within runs the part of a call that loads in this process, where it has waited
-// for loads before.
-func (rd *Reader) withLoadTimeout(ctx context.Context, ns *store.Namespace, spent time.Duration, load func(ctx context.Context) Result) Result {
+// withLoadTimeout calls load with a context that expires after the remainder of
+// the cache's LoadTimeout. spent is how long the read has already waited for
+// loads. If spent is 0, the loader's own timeout suffices and ctx is passed
+// unchanged.
+func (rd *Reader) withLoadTimeout(
+	ctx context.Context,
+	ns *store.Namespace,
+	spent time.Duration,
+	load func(ctx context.Context) Result,
+) Result {
 	limit := ns.LoadTimeout()
 	if spent == 0 || limit == 0 {
 		return load(ctx)

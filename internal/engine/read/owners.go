@@ -16,17 +16,23 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// lateAnswer is how much longer a request may take when its asker has got the answer from another
-// member: how long it took tells how patient to be.
+// lateResponseGrace is how long a request may keep running after another member
+// has answered the read. The latency of the late response is used to adjust the
+// hedge delay.
 const lateResponseGrace = time.Second
 
-// askOwners asks the owners of a key in the table of this node.
+// fetchFromOwners requests a key from its owners in the current routing table.
 func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 	v := rd.local.View.Load()
 	if v != s.checkedView && v.Owns(rd.local.Incarnation, s.shard) {
-		// 1. This node is a joiner, or the others leave, and it is no owner. 2. A caller looks
-		// for a key. 3. This node becomes an owner, and all former owners are gone. The key is
-		// here.
+		// Make the caller check the local store again. Otherwise it would miss
+		// the key in this race:
+		//
+		//  1. This node is not an owner yet, because it is joining or the
+		//     owners are leaving.
+		//  2. A read skips the local store.
+		//  3. This node becomes an owner and all previous owners leave, so only
+		//     this node has the key.
 		return Result{Err: errBecameOwner}
 	}
 	ownerIndexes := v.Current.Owners(s.shard)
@@ -39,7 +45,8 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 				first.toReplica = true
 				return rd.continueRead(ctx, new(s), v.Owners(s.shard), first)
 			}
-			// It may not have what the primary has loaded just now.
+			// On a miss, fall through to the primary, which may have loaded the
+			// key too recently for the replica to have it.
 		}
 	}
 	var first firstAttempt
@@ -52,14 +59,16 @@ func (rd *Reader) fetchFromOwners(ctx context.Context, s query) Result {
 	return rd.continueRead(ctx, new(s), v.Owners(s.shard), first)
 }
 
-// askHeirs asks the members that are about to own a key what they hold of it, when no present
-// owner answers.
+// fetchFromPendingOwners looks up a key on the pending owners of its shard. It
+// is used when no current owner responds, as in this sequence:
 //
-//  1. All owners but one leave, and others join. 2. What is written comes to these as well, and
-//     the last owner dies. 3. Before that is known, a caller looks for a key.
+//  1. All owners but one are leaving, and new members are joining.
+//  2. Writes are replicated to the new members, and then the last owner dies.
+//  3. A read starts before the failure has been detected.
 //
-// One of them may have missed a write that another has, so all have to answer. What none of them
-// has another owner may have had.
+// All pending owners must respond, because any one of them may have missed a
+// write. A miss is reported as errNoOwner, since a current owner may still have
+// had the key.
 func (rd *Reader) fetchFromPendingOwners(ctx context.Context, s *query, v *cluster.View) Result {
 	pendingOwners := v.PendingOwners(s.shard)
 	if len(pendingOwners) == 0 {
@@ -72,26 +81,28 @@ func (rd *Reader) fetchFromPendingOwners(ctx context.Context, s *query, v *clust
 	return r
 }
 
-// lookAt asks members what they hold of a key. It returns the latest of that,
-// the highest of the floors that stand for what the others forgot, and whether
-// all answered.
-func (rd *Reader) lookupOnMembers(ctx context.Context, s *query, members []ring.Member) (r Result, watermark version.Version, all bool) {
-	held, errs := make([]peer.GetResult, len(members)), make([]error, len(members))
+// lookupOnMembers looks up a key in the store of each member. It returns the
+// newest entry, the highest watermark among the members that have no entry, and
+// whether every member that is still running responded.
+func (rd *Reader) lookupOnMembers(
+	ctx context.Context, s *query, members []ring.Member,
+) (r Result, watermark version.Version, all bool) {
+	replies, errs := make([]peer.GetResult, len(members)), make([]error, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
 		if m.Incarnation != rd.local.Incarnation {
 			wg.Go(func() {
 				ctx, onProgress, end := peer.WithResponseTimeout(ctx, rd.local.Timeouts.SilenceTimeout)
 				defer end()
-				held[i], errs[i] = rd.peers.CallGet(ctx, m, s.ns, s.key, protocol.GetLookup, false, onProgress)
+				replies[i], errs[i] = rd.peers.CallGet(ctx, m, s.ns, s.key, protocol.GetLookup, false, onProgress)
 			})
-		} else if held[i].Entry, held[i].Found = rd.store.Peek(s.ns, s.key); !held[i].Found {
-			held[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write
+		} else if replies[i].Entry, replies[i].Found = rd.store.Peek(s.ns, s.key); !replies[i].Found {
+			replies[i].Watermark = rd.store.MinVersion(s.ns, s.key).Order.Write
 		}
 	}
 	wg.Wait()
 	all = true
-	for i, g := range held {
+	for i, g := range replies {
 		all = all && (errs[i] == nil || peer.IsGone(errs[i]))
 		if watermark = version.Later(watermark, g.Watermark); g.Found && g.Entry.Order.Compare(r.Entry.Order) > 0 {
 			r = resultOf(g.Entry)
@@ -100,16 +111,24 @@ func (rd *Reader) lookupOnMembers(ctx context.Context, s *query, members []ring.
 	return r, watermark, all
 }
 
-// askOn continues a read whose first attempt has not produced a result.
-func (rd *Reader) continueRead(ctx context.Context, s *query, owners []ring.Member, first firstAttempt) Result {
+// continueRead turns a first attempt that produced no result into a hedged
+// read.
+func (rd *Reader) continueRead(
+	ctx context.Context, s *query, owners []ring.Member, first firstAttempt,
+) Result {
 	self := slices.IndexFunc(owners, func(m ring.Member) bool { return m.Incarnation == rd.local.Incarnation })
 	if self < 0 {
 		return rd.readWithRelay(ctx, s, false, owners, &first)
 	}
-	// This node is an owner, and has nothing: those before it are asked.
+	// This node is a replica without the key, so query the owners that precede
+	// it.
 	preceding, read := owners[:self], rd.readWithRelay
-	if !s.load && rd.isKnownAbsent(s) { // an owner that is out of reach need not be looked for
-		preceding, read = slices.DeleteFunc(preceding, func(m ring.Member) bool { return !rd.peers.Healthy(m) }), rd.readHedged
+	// Unreachable owners can be skipped if the key is known to be absent.
+	if !s.load && rd.isKnownAbsent(s) {
+		preceding = slices.DeleteFunc(preceding, func(m ring.Member) bool {
+			return !rd.peers.Healthy(m)
+		})
+		read = rd.readHedged
 	}
 	r := read(ctx, s, false, preceding, &first)
 	if !errors.Is(r.Err, errNoOwner) {
@@ -119,41 +138,49 @@ func (rd *Reader) continueRead(ctx context.Context, s *query, owners []ring.Memb
 		return Result{}
 	}
 	if s.ns.CanLoad() {
-		return rd.withLoadTimeout(ctx, s.ns, r.Spent, func(ctx context.Context) Result { return rd.loadAsOwner(ctx, s.ns, s.key, nil) })
+		return rd.withLoadTimeout(ctx, s.ns, r.Spent, func(ctx context.Context) Result {
+			return rd.loadAsOwner(ctx, s.ns, s.key, nil)
+		})
 	}
 	return r
 }
 
-// knowsAbsent reports whether this node, an owner, knows that a key was deleted or never written: it
-// has all of its shard, and neither evicted nor forgot anything that may have been the key.
+// isKnownAbsent reports whether this node, an owner of the key, can prove that
+// the key was deleted or never written. That requires a synced shard and either
+// a tombstone, or neither an entry nor a watermark that could cover an evicted
+// entry.
 func (rd *Reader) isKnownAbsent(s *query) bool {
 	if !rd.shards.Synced(s.shard) {
 		return false
 	}
-	e, held := rd.store.Peek(s.ns, s.key)
-	return held && e.IsTombstone() || !held && rd.store.MinVersion(s.ns, s.key).Order.Write.IsZero()
+	e, found := rd.store.Peek(s.ns, s.key)
+	return found && e.IsTombstone() || !found && rd.store.MinVersion(s.ns, s.key).Order.Write.IsZero()
 }
 
-// A firstAttempt is a request to one owner, made on the caller's goroutine. Most
-// reads end with it. If it fails or is slow, a hedgedRead takes over.
+// A firstAttempt is a request to one owner, made on the caller's goroutine.
+// Most reads need no other request. If it fails or is slow, a hedgedRead takes
+// over.
 type firstAttempt struct {
-	peer      *peer.Peer     // the owner that was asked; nil: none
-	toReplica bool           // it was not the first owner, and was asked for what it holds only
-	pending   mux.Pending    // the request, when it takes its time
-	get       protocol.Get   // what it asks
-	reply     peer.GetResult // the answer, else
-	err       error          // or why there is none
-	rejected  error          // why it was not even sent
-	endSpan   func(error)    // of the request's span, when it takes its time
+	peer      *peer.Peer     // target of the request, or nil if none was sent
+	toReplica bool           // whether this is a lookup on a replica
+	pending   mux.Pending    // non-zero if the request is still in flight
+	get       protocol.Get   // body of the pending request
+	reply     peer.GetResult // response to a completed request
+	err       error          // error from a completed request
+	rejected  error          // error that prevented sending the request
+	endSpan   func(error)    // ends the trace span of a pending request
 }
 
-// requests are buffers for requests. What is in one was copied when the
-// request was handed over.
+// requestBuffers pools the buffers for encoding requests. The connection copies
+// the request body, so a buffer can be reused as soon as Try returns.
 var requestBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
-// ask asks an owner of a key, by its number in the table, if that is within
-// reach.
-func (rd *Reader) tryOwner(ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8) (o firstAttempt) {
+// tryOwner sends a request to the owner with the given index in the routing
+// table, and waits for up to the hedge delay. It sends nothing if the owner is
+// this node or is not connected.
+func (rd *Reader) tryOwner(
+	ctx context.Context, s *query, v *cluster.View, owner uint16, mode uint8,
+) (o firstAttempt) {
 	m := v.Current.Member(int(owner))
 	if m.Incarnation == rd.local.Incarnation {
 		return o
@@ -170,11 +197,16 @@ func (rd *Reader) tryOwner(ctx context.Context, s *query, v *cluster.View, owner
 	}
 	o.peer = r
 	g := protocol.Get{Mode: mode, CanLoad: mode == protocol.GetLoad && s.ns.CanLoad(), Cache: s.ns.Name, Key: s.key}
-	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1})
+	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{
+		Op: "get", Cache: s.ns.Name, Peer: m.Name, Key: s.key, Keys: 1,
+	})
 	s.ns.Count.PeerLoads.Add(1)
 	r.Health.Reads.Add(1)
-	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) { // if it is gone, a load takes the usual way
-		o.reply, o.err = rd.fetchBulk(ctx, r, protocol.Get{Mode: protocol.GetStored, Cache: g.Cache, Key: g.Key}, nil)
+	// If the value was large last time, go straight to the bulk connection. On
+	// a miss, the regular request below loads the key.
+	if r.ExpectsLarge(ring.Hash(s.ns.Keyspace, s.key)) {
+		stored := protocol.Get{Mode: protocol.GetStored, Cache: g.Cache, Key: g.Key}
+		o.reply, o.err = rd.fetchBulk(ctx, r, stored, nil)
 		rd.peers.CountResult(ctx, r, o.err)
 	}
 	if o.err == nil && !o.reply.Found {
@@ -198,8 +230,11 @@ func (rd *Reader) tryOwner(ctx context.Context, s *query, v *cluster.View, owner
 	return o
 }
 
-// getRequest encodes g into buffer and returns the request.
-func (rd *Reader) getRequest(ctx context.Context, buffer *[]byte, g *protocol.Get, digest uint64) mux.Request {
+// getRequest encodes g into buffer and returns a request whose body aliases
+// buffer.
+func (rd *Reader) getRequest(
+	ctx context.Context, buffer *[]byte, g *protocol.Get, digest uint64,
+) mux.Request {
 	*buffer = g.Append((*buffer)[:0])
 	req := mux.Request{Op: protocol.OpGet, Body: *buffer}
 	req.Fields.Clock, req.Fields.Digest = rd.local.HLC.Read(), digest
@@ -207,17 +242,22 @@ func (rd *Reader) getRequest(ctx context.Context, buffer *[]byte, g *protocol.Ge
 	return req
 }
 
-// takeGot reads an answer to OpGet. One that is too large for the connection for calls it fetches over that for bulk:
-// told, if not nil, hears of it.
-func (rd *Reader) readGetReply(ctx context.Context, r *peer.Peer, g protocol.Get, reply *mux.Reply, onProgress func(mux.Reply)) (peer.GetResult, error) {
+// readGetReply decodes a reply to OpGet. If the value is too large for the call
+// connection, it fetches the value over the bulk connection. onProgress, if not
+// nil, receives the progress replies of that transfer.
+func (rd *Reader) readGetReply(
+	ctx context.Context, r *peer.Peer, g protocol.Get, reply *mux.Reply, onProgress func(mux.Reply),
+) (peer.GetResult, error) {
 	if reply.Code != protocol.ReplyBulk {
 		return rd.peers.DecodeGetResult(r.Incarnation, reply)
 	}
 	return rd.fetchBulk(ctx, r, g, onProgress)
 }
 
-// askBulk asks for a key over the connection for bulk.
-func (rd *Reader) fetchBulk(ctx context.Context, r *peer.Peer, g protocol.Get, onProgress func(mux.Reply)) (got peer.GetResult, err error) {
+// fetchBulk requests a key over the peer's bulk connection.
+func (rd *Reader) fetchBulk(
+	ctx context.Context, r *peer.Peer, g protocol.Get, onProgress func(mux.Reply),
+) (got peer.GetResult, err error) {
 	defer func() { r.RecordSize(ring.Hash(ring.Keyspace(g.Cache), g.Key), len(got.Entry.Value)) }()
 	req := mux.Request{Op: protocol.OpGet, Body: g.Append(nil)}
 	rd.peers.SetRequestFields(ctx, &req)
@@ -228,7 +268,8 @@ func (rd *Reader) fetchBulk(ctx context.Context, r *peer.Peer, g protocol.Get, o
 	return rd.peers.DecodeGetResult(r.Incarnation, &large)
 }
 
-// result returns what the key's read ends with, if it does.
+// result returns the result of the attempt. final is false if the read must
+// continue with further requests.
 func (o *firstAttempt) result() (r Result, final bool) {
 	switch {
 	case o.rejected != nil:
@@ -242,7 +283,7 @@ func (o *firstAttempt) result() (r Result, final bool) {
 	}
 }
 
-// abandon ends the request if it is still under way.
+// abandon cancels the request if it is still in flight. o may be nil.
 func (o *firstAttempt) abandon(rd *Reader) {
 	if o != nil && !o.pending.IsZero() {
 		ended, cancel := context.WithCancel(context.Background())

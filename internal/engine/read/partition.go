@@ -7,9 +7,10 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// latest returns an answer of the present owners of a key, unless they or the members that owned
-// it before two sides met hold something later: those members are not told of what is written
-// through the other side.
+// reconcileAfterPartition checks the result r of a read shortly after a network
+// partition has healed. It queries the current and previous owners of the key,
+// which may have missed the writes made on the other side of the partition, and
+// returns the newest result.
 func (rd *Reader) reconcileAfterPartition(ctx context.Context, s query, v *cluster.View, r Result) Result {
 	if r.Err != nil && !errors.Is(r.Err, errNoOwner) {
 		return r

@@ -1,9 +1,11 @@
-// Package read implements the reads of Available caches.
+// Package read implements reads and scans of Available caches. The root package
+// calls it both for local callers and to serve the requests of peers.
 //
-// A read looks in the local store if this node owns the key, and otherwise requests
-// the key from its primary (read.go, owners.go). Concurrent reads of a key share
-// requests (coalesce.go). A slow request is hedged with a request to a replica
-// (hedge.go). A key that no owner holds is passed to package load.
+// A read uses the local store if this node owns the key, and otherwise requests
+// the key from its primary (read.go, owners.go). Concurrent reads of a key
+// share requests, but never a request that was sent before the read began
+// (coalesce.go). A slow request is hedged with a request to a replica
+// (hedge.go). A key that no owner has is passed to package load.
 package read
 
 import (
@@ -24,46 +26,58 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A Reader finds keys: in the store, at their owners, or by loading them.
+// A Reader reads keys from the local store, from their owners or from a loader.
+// It is safe for concurrent use.
 type Reader struct {
 	local   *local.Member
 	store   *store.Store
 	peers   *peer.Pool
 	shards  *repair.Shards
 	loader  *load.Loader
-	maxBody func() int // the largest body of a request or reply
+	maxBody func() int // returns the size limit for message bodies
 
 	coalescer   *coalescer
 	delegations delegations
 }
 
-// New returns a reader.
-func New(member *local.Member, st *store.Store, peers *peer.Pool, shards *repair.Shards, loader *load.Loader, maxBody func() int) *Reader {
+// New returns a Reader for the given node. maxBody returns the maximum size in
+// bytes of a request or reply body.
+func New(
+	member *local.Member,
+	st *store.Store,
+	peers *peer.Pool,
+	shards *repair.Shards,
+	loader *load.Loader,
+	maxBody func() int,
+) *Reader {
 	rd := &Reader{local: member, store: st, peers: peers, shards: shards, loader: loader, maxBody: maxBody}
 	rd.coalescer = newCoalescer(rd)
 	return rd
 }
 
-// A Result is the outcome of a read of one key.
+// A Result is the outcome of reading one key.
 type Result struct {
 	Entry   protocol.Entry
-	Found   bool          // Entry is a value; otherwise the key is absent
-	Local   bool          // this node held it
-	Loaded  bool          // no member held it
-	Decoded any           // the value, if this process has loaded it
-	TTL     time.Duration // that the loader returned, as in [protocol.Loaded]
+	Found   bool          // whether Entry holds a value
+	Local   bool          // whether Entry came from the local store
+	Loaded  bool          // whether Entry came from a loader
+	Decoded any           // decoded value, if loaded in this process
+	TTL     time.Duration // TTL from the loader; see [protocol.Loaded]
 	Err     error
-	Spent   time.Duration // waiting for loads that did not complete; see loadClock
+	Spent   time.Duration // time spent on unfinished loads; see loadTimer
 }
 
-// A flightKey identifies a key of a cache.
+// A flightKey identifies a key within a cache.
 type flightKey struct {
-	ns  *store.Namespace // a pointer, so that the space keeps its identity
+	// ns is compared by pointer. Holding the pointer keeps the namespace's
+	// identity stable.
+	ns  *store.Namespace
 	key string
 }
 
-// lifeOf returns the context that a request of this process ends with: that of the cache, if it
-// may be lent a load.
+// lifetimeCtx returns the context that bounds an outgoing request. A request
+// that may receive a delegated load is cancelled when the cache is closed. Any
+// other request is cancelled when the node is closed.
 func (rd *Reader) lifetimeCtx(ns *store.Namespace, load bool) context.Context {
 	if f := ns.Registration.Load(); load && f != nil {
 		return f.Ctx
@@ -71,14 +85,17 @@ func (rd *Reader) lifetimeCtx(ns *store.Namespace, load bool) context.Context {
 	return rd.local.Ctx
 }
 
-// Find reads a key for a caller in this process. If load is set, the primary loads
-// a key that no member holds. spent is how long the call has already waited for
-// loads.
+// Find reads a key for a caller in this process. If load is set and no member
+// has the key, the primary loads it. spent is how long the call has already
+// waited for loads.
 //
-// Find tries the local store, then the owners, then the pending owners. If none of
-// them is reachable, it loads the key for this process only. Without a loader it
-// retries until the failure detector has replaced the dead owners.
-func (rd *Reader) Find(ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration) Result {
+// Find tries the local store, then the owners, then the pending owners. If no
+// owner is reachable, it loads the key in this process without storing it.
+// Without a loader, it retries until the failure detector has replaced the dead
+// owners.
+func (rd *Reader) Find(
+	ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration,
+) Result {
 	if load {
 		chain := peer.ChainFromContext(ctx)
 		if chain.Contains(ns.Keyspace, key) {
@@ -93,7 +110,8 @@ func (rd *Reader) Find(ctx context.Context, ns *store.Namespace, key string, loa
 		}
 		v, pauses, rejoining := rd.local.View.Load(), rd.local.Pauses.Count(), rd.shards.IsRejoining()
 		r := rd.fetch(ctx, s)
-		if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses && !rejoining {
+		if errors.Is(r.Err, errNoOwner) &&
+			rd.local.View.Load() == v && rd.local.Pauses.Check() == pauses && !rejoining {
 			r = rd.fetchFromPendingOwners(ctx, new(s), v)
 		}
 		s.spent = max(s.spent, r.Spent)
@@ -105,7 +123,9 @@ func (rd *Reader) Find(ctx context.Context, ns *store.Namespace, key string, loa
 		case r.Err != nil && rd.local.Ctx.Err() != nil:
 			return Result{Err: protocol.ErrClosed}
 		case load && !r.Found && !ns.CanLoad():
-			return Result{Err: errCacheClosed} // the owner was told that no loader is here
+			// The cache was closed during the read, so the owner could not
+			// delegate the load to this process.
+			return Result{Err: errCacheClosed}
 		case r.Err == errBecameOwner:
 			continue
 		case !errors.Is(r.Err, errNoOwner):
@@ -113,11 +133,12 @@ func (rd *Reader) Find(ctx context.Context, ns *store.Namespace, key string, loa
 		case ctx.Err() != nil:
 			return Result{Err: ctx.Err()}
 		case rd.local.View.Load() != v, rd.local.Pauses.Check() != pauses:
-			// The owners have changed, or the request timed out only because this
-			// process was paused.
+			// Retry, because the owners have changed or the request timed out
+			// only because this process was paused.
 			continue
 		case rejoining, rd.shards.IsRejoining():
-			// A pause closes all connections, including the one of this request.
+			// A process pause closes all connections, including the connection
+			// of this request. Retry after rejoining the cluster.
 			rd.shards.WaitRejoined(ctx)
 			continue
 		case load && ns.CanLoad():
@@ -130,14 +151,15 @@ func (rd *Reader) Find(ctx context.Context, ns *store.Namespace, key string, loa
 	}
 }
 
-// Took counts the result of a read and records its latency.
+// RecordGet counts a completed read and records its latency d.
 func (rd *Reader) RecordGet(ns *store.Namespace, d time.Duration, r *Result) {
 	ns.Count.Gets.Add(1)
 	ns.Timings.Load().RecordRequest(r.outcome(), d, 1)
 }
 
-// findUnderLoad is Find for a loader that reads a key which it is loading, directly
-// or through other loaders. Loading the key again would deadlock.
+// findReentrant is like Find, but for a loader that reads the key it is
+// loading, directly or through other loaders. Loading the key again would
+// deadlock, so a miss returns ErrLoadCycle.
 func (rd *Reader) findReentrant(ctx context.Context, ns *store.Namespace, key string) Result {
 	r := rd.Find(ctx, ns, key, false, 0)
 	if r.Err == nil && r.hasNoEntry() {
@@ -146,12 +168,13 @@ func (rd *Reader) findReentrant(ctx context.Context, ns *store.Namespace, key st
 	return r
 }
 
-// errBecameOwner reports that this node has become an owner of the key since it
-// checked its store.
+// errBecameOwner is returned when this node became an owner of the key after
+// the read checked the local store.
 var errBecameOwner = errors.New("peercache: this node became an owner of the key")
 
-// findLocal completes a read if this node holds the key or is its primary.
-// Otherwise it records the view that it used in s.looked.
+// findLocal completes the read if this node has the key or is its primary.
+// Otherwise it returns false and records the view that it used in
+// s.checkedView.
 func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool) {
 	ns, key, load := s.ns, s.key, s.load
 	switch {
@@ -179,16 +202,20 @@ func (rd *Reader) findLocal(ctx context.Context, s *query) (r Result, done bool)
 		}
 	}
 	if replicaIndex == 0 {
-		return rd.withLoadTimeout(ctx, ns, s.spent, func(ctx context.Context) Result { return rd.findAsPrimary(ctx, ns, key, load) }), true
+		return rd.withLoadTimeout(ctx, ns, s.spent, func(ctx context.Context) Result {
+			return rd.findAsPrimary(ctx, ns, key, load)
+		}), true
 	}
 	s.checkedView = v
 	return Result{}, false
 }
 
-// settle is [repair.Shards.Settle] for a key that this node owns in a view, and in the
-// views that come up meanwhile. It returns the last one: by that others may own
-// the key.
-func (rd *Reader) readRepair(ctx context.Context, ns *store.Namespace, key string, v *cluster.View) (repaired bool, now *cluster.View) {
+// readRepair calls [repair.Shards.ReadRepair] for a key that this node owns in
+// view v, and repeats the call if the view changes in the meantime. It returns
+// the latest view, in which this node may no longer own the key.
+func (rd *Reader) readRepair(
+	ctx context.Context, ns *store.Namespace, key string, v *cluster.View,
+) (repaired bool, now *cluster.View) {
 	shard := ring.ShardOf(ns.Keyspace, key)
 	for {
 		repaired = rd.shards.ReadRepair(ctx, ns, key, shard)
@@ -207,17 +234,17 @@ func resultOf(e protocol.Entry) Result {
 	return Result{Entry: e, Found: true}
 }
 
-// resultOfGot is resultOf for an answer with an entry.
+// resultOfReply converts a peer's reply that contains an entry to a Result.
 func resultOfReply(g *peer.GetResult) Result {
 	r := resultOf(g.Entry)
 	r.Loaded = g.Loaded
 	return r
 }
 
-// absent reports whether nothing is known of the key, not even that it is absent.
+// hasNoEntry reports whether r has no value, negative entry or tombstone.
 func (r *Result) hasNoEntry() bool { return !r.Found && r.Entry.Flags == 0 }
 
-// outcome says how a request ended.
+// outcome classifies r for the request statistics.
 func (r *Result) outcome() store.Outcome {
 	switch {
 	case r.Err != nil:
@@ -235,14 +262,15 @@ func (r *Result) outcome() store.Outcome {
 	}
 }
 
-// ownResult is resultOf for what this node holds.
+// localResult returns the Result for an entry from the local store.
 func localResult(e protocol.Entry) Result {
 	r := resultOf(e)
 	r.Local = true
 	return r
 }
 
-// findAsPrimary answers for a key of which this node is the first owner and holds nothing.
+// findAsPrimary resolves a key for which this node is the primary and has no
+// stored entry.
 func (rd *Reader) findAsPrimary(ctx context.Context, ns *store.Namespace, key string, load bool) Result {
 	if load {
 		return rd.loadAsOwner(ctx, ns, key, nil)
@@ -253,17 +281,17 @@ func (rd *Reader) findAsPrimary(ctx context.Context, ns *store.Namespace, key st
 	return Result{}
 }
 
-// A search is for a key that this node does not hold as an owner.
+// A query describes a read of a key that was not found in the local store.
 type query struct {
 	ns          *store.Namespace
 	key         string
 	shard       int
-	load        bool          // the primary loads what no member holds
-	checkedView *cluster.View // by which this node has looked into its own store
-	spent       time.Duration // on loads that came to nothing
+	load        bool          // whether to load the key on a miss
+	checkedView *cluster.View // view at the time of the local lookup
+	spent       time.Duration // time spent on loads that never finished
 }
 
-// mode is what owners are asked for.
+// mode returns the Get mode to send to the owners.
 func (s *query) mode() uint8 {
 	if s.load {
 		return protocol.GetLoad
@@ -272,11 +300,12 @@ func (s *query) mode() uint8 {
 }
 
 // fetch requests a key from its owners. Concurrent callers share requests; see
-// fetches.
+// coalescer.
 func (rd *Reader) fetch(ctx context.Context, s query) Result {
 	k := fetchKey{flightKey{s.ns, s.key}, s.load}
 	if rd.coalescer.tryStart(s.shard, k) {
-		r := Result{Err: protocol.ErrUnavailable} // should it panic
+		// This result is passed to finish if fetchFromOwners panics.
+		r := Result{Err: protocol.ErrUnavailable}
 		defer func() { rd.coalescer.finish(s.shard, k, r) }()
 		r = rd.fetchFromOwners(ctx, s)
 		return r
@@ -285,15 +314,18 @@ func (rd *Reader) fetch(ctx context.Context, s query) Result {
 	if s.load {
 		limit = s.ns.LoadTimeout()
 	}
-	return rd.coalescer.joinNext(ctx, s.shard, k, limit, func(ctx context.Context) Result { return rd.fetchFromOwners(ctx, s) })
+	return rd.coalescer.joinNext(ctx, s.shard, k, limit, func(ctx context.Context) Result {
+		return rd.fetchFromOwners(ctx, s)
+	})
 }
 
-var errNoOwner = fmt.Errorf("%w: no owner of the key answers", protocol.ErrUnavailable)
+var errNoOwner = fmt.Errorf("%w: no owner of the key responded", protocol.ErrUnavailable)
 
-// unreached is errNoOwner with what is known of each owner.
+// unreachableError wraps errNoOwner with the last error of each owner.
 func (rd *Reader) unreachableError(owners []ring.Member) error {
 	if len(owners) == 0 {
-		return fmt.Errorf("%w: this node reaches no member of the cluster; Node.Stats().Seeds says why", protocol.ErrUnavailable)
+		return fmt.Errorf("%w: no cluster member is reachable; see Node.Stats().Seeds for details",
+			protocol.ErrUnavailable)
 	}
 	err := errNoOwner
 	for _, m := range owners {
@@ -306,17 +338,20 @@ func (rd *Reader) unreachableError(owners []ring.Member) error {
 	return err
 }
 
-var errNoResponse = errors.New("no answer")
+var errNoResponse = errors.New("no response")
 
-// fastValue is the largest value that is handed out by the goroutine that
-// reads a connection: larger ones would hold up the requests behind.
+// maxFastValue is the size of the largest value that is served on a
+// connection's read goroutine. Larger values would delay the requests queued
+// behind them.
 const maxFastValue = 32 << 10
 
-// headRoom is enough for what comes before a value in a reply.
+// replyHeaderSize is an upper bound on the number of bytes that precede the
+// value in a reply.
 const replyHeaderSize = 128
 
-// GetFast is ServeGet for keys that are held, and for those that are not but
-// need not be loaded.
+// GetFast is the non-blocking fast path of ServeGet. It serves small stored
+// values and misses that need no load, and returns false if the request must go
+// to ServeGet.
 func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	g, cache, name, err := protocol.ParseGet(req.Body)
 	if err != nil || g.LocalOnly() {
@@ -330,18 +365,18 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	shard := int(key.Shard)
 	v := rd.local.View.Load()
 	if v.ReplicaIndex(rd.local.Incarnation, shard) < 0 || !rd.shards.Synced(shard) {
-		return mux.Reply{}, false // what is held here may be outdated
+		return mux.Reply{}, false // The local copy may be stale.
 	}
 	scratch := slices.Grow(req.Scratch, replyHeaderSize)
 	head, buf := scratch[:0:replyHeaderSize], scratch[replyHeaderSize:replyHeaderSize]
-	value, meta, held := rd.store.LRU.ReadShared(key, buf)
+	value, meta, found := rd.store.LRU.ReadShared(key, buf)
 	e, size := store.EntryOf(meta, value), len(value)
-	switch held = held && !e.IsTombstone(); {
+	switch found = found && !e.IsTombstone(); {
 	case size > mux.MaxFrameBody:
 		return mux.Reply{Code: protocol.ReplyBulk}, true
-	case size > maxFastValue || !held && g.Mode == protocol.GetLoad:
+	case size > maxFastValue || !found && g.Mode == protocol.GetLoad:
 		return mux.Reply{}, false
-	case !held:
+	case !found:
 		ns.Count.ServerRequests.Add(1)
 		return mux.Reply{Code: protocol.ReplyAbsent}, true
 	}
@@ -350,8 +385,10 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	return rd.entryReplyIn(head, &e), true
 }
 
-// ServeGet answers a peer that asks for a key.
-func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+// ServeGet handles a peer's OpGet request. from is the peer's incarnation.
+func (rd *Reader) ServeGet(
+	ctx context.Context, from uint64, req mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
 	g, err := protocol.ReadGet(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}
@@ -383,17 +420,19 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 	shard := ring.ShardOf(ns.Keyspace, g.Key)
 	replicaIndex := v.ReplicaIndex(rd.local.Incarnation, shard)
 	if replicaIndex < 0 && req.Fields.Digest != v.Digest && rd.shards.Synced(shard) {
-		// The asker already counts a member that will be an owner as one: a leaver does so once
-		// it has handed over. All writes come here.
+		// The caller's view may already list this pending owner as an owner, as
+		// a leaving member's view does after handoff. It is safe to serve the
+		// read, because all writes are already replicated to this node.
 		replicaIndex = v.Target.ReplicaIndex(rd.local.Incarnation, shard)
 	}
 	if replicaIndex < 0 {
-		// What is left here of an earlier ownership may be outdated.
+		// Any data left over from an earlier ownership may be stale.
 		return rd.notOwnerReply(v, shard)
 	}
 	repaired := true
 	if !rd.shards.Synced(shard) {
-		progress(mux.Reply{Code: protocol.ProgressLoading}) // the others may take their time
+		// The read repair waits for other members and may be slow.
+		progress(mux.Reply{Code: protocol.ProgressLoading})
 		repaired, v = rd.readRepair(ctx, ns, g.Key, v)
 		if replicaIndex = v.ReplicaIndex(rd.local.Incarnation, shard); replicaIndex < 0 {
 			return rd.notOwnerReply(v, shard)
@@ -415,7 +454,7 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 			}
 		}
 		if !repaired {
-			return peer.ErrorReply(fmt.Errorf("%w: the shard is not filled yet", protocol.ErrUnavailable))
+			return peer.ErrorReply(fmt.Errorf("%w: shard is still syncing", protocol.ErrUnavailable))
 		}
 		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
@@ -425,9 +464,11 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 		r := rd.forwardToPrecedingOwners(ctx, &s, precedingOwners(v, rd.local.Incarnation, shard))
 		switch {
 		case r.Err == nil && r.hasNoEntry() && g.CanLoad && !ns.CanLoad():
-			// The owner could not lend the load to this node. It can lend it to the asker, which
-			// reaches the owner as this node does.
-			return peer.ErrorReply(fmt.Errorf("%w: an owner before this one is to lend the load", protocol.ErrUnavailable))
+			// The preceding owner could not delegate the load, because this
+			// node has no loader. Return an error so that the caller, which has
+			// a loader, retries at that owner directly.
+			return peer.ErrorReply(fmt.Errorf(
+				"%w: replica has no loader; request the key from its primary", protocol.ErrUnavailable))
 		case !errors.Is(r.Err, errNoOwner):
 			return rd.resultReply(r)
 		}
@@ -442,13 +483,15 @@ func (rd *Reader) ServeGet(ctx context.Context, from uint64, req mux.Request, pr
 		}
 	}
 	if !ns.CanLoad() && delegate == nil {
-		return mux.Reply{Code: protocol.ReplyAbsent} // neither here nor there can it be loaded
+		// Neither this node nor the caller has a loader.
+		return mux.Reply{Code: protocol.ReplyAbsent}
 	}
 	return rd.resultReply(rd.loadAsOwner(ctx, ns, g.Key, delegate))
 }
 
-// nothingReply says that nothing is held of a key, what stands for what was
-// forgotten of it, and when the cache was cleared, if it was.
+// missReply returns the reply for a key that is not in the local store. It
+// carries the key's watermark and, if the cache has been cleared, the clear
+// watermark.
 func (rd *Reader) missReply(ns *store.Namespace, key string) mux.Reply {
 	b := protocol.AppendVersion(nil, rd.store.MinVersion(ns, key).Order.Write)
 	if cleared := rd.store.ClearWatermark(ns, ring.ShardOf(ns.Keyspace, key)); !cleared.IsZero() {
@@ -457,14 +500,15 @@ func (rd *Reader) missReply(ns *store.Namespace, key string) mux.Reply {
 	return mux.Reply{Code: protocol.ReplyAbsent, Body: b}
 }
 
-// readReply answers with what this node holds of a key. ok is false when that
-// is nothing.
+// storedReply returns a reply with the key's entry in the local store. It
+// returns false if there is no entry.
 func (rd *Reader) storedReply(ns *store.Namespace, key string) (reply mux.Reply, ok bool) {
 	e, ok := rd.store.LookupShared(ns, key)
 	return rd.entryReply(&e), ok
 }
 
-// ownersBefore lists the owners of a shard that come before a member.
+// precedingOwners returns the owners of a shard that rank before member, or all
+// owners if member does not own the shard.
 func precedingOwners(v *cluster.View, member uint64, shard int) []ring.Member {
 	owners := v.Owners(shard)
 	if i := slices.IndexFunc(owners, func(m ring.Member) bool { return m.Incarnation == member }); i >= 0 {

@@ -7,12 +7,14 @@ import (
 	"github.com/peercache/peercache/internal/state/cluster"
 )
 
-// entryReply carries an entry. Its value is not copied.
+// entryReply returns a reply that contains e. The reply references e.Value
+// without copying it.
 func (rd *Reader) entryReply(e *protocol.Entry) mux.Reply {
 	return rd.entryReplyIn(make([]byte, 0, 64), e)
 }
 
-// entryReplyIn is entryReply with room for what comes before the value.
+// entryReplyIn is like entryReply, but appends the entry header to head instead
+// of allocating a buffer.
 func (rd *Reader) entryReplyIn(head []byte, e *protocol.Entry) mux.Reply {
 	t := protocol.NewEntryCodec(&rd.local.Skew, 0)
 	return mux.Reply{Code: protocol.ReplyEntry, Body: t.AppendEntryHead(head, e), Tail: e.Value}
@@ -21,7 +23,8 @@ func (rd *Reader) entryReplyIn(head []byte, e *protocol.Entry) mux.Reply {
 func (rd *Reader) resultReply(r Result) mux.Reply {
 	switch {
 	case r.Err == errCacheClosed:
-		return mux.Reply{Code: protocol.ReplyAbsent} // neither here nor there can it be loaded
+		// Neither this node nor the caller has a loader.
+		return mux.Reply{Code: protocol.ReplyAbsent}
 	case r.Err != nil:
 		return peer.ErrorReply(r.Err)
 	case r.hasNoEntry():
@@ -33,7 +36,7 @@ func (rd *Reader) resultReply(r Result) mux.Reply {
 	}
 }
 
-// code is that of a reply with the entry.
+// replyCode returns the code for a reply that contains r.Entry.
 func (r *Result) replyCode() uint8 {
 	if r.Loaded {
 		return protocol.ReplyLoaded
@@ -42,7 +45,7 @@ func (r *Result) replyCode() uint8 {
 }
 
 func (rd *Reader) notOwnerReply(v *cluster.View, shard int) mux.Reply {
-	// The members that will own it are named as well: some of the present owners may have left by
-	// now.
+	// Include the pending owners, because some of the current owners may have
+	// left by now.
 	return mux.Reply{Code: protocol.ReplyNotOwner, Body: protocol.EncodeOwners(v.WriteReplicas(shard))}
 }

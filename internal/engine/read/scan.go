@@ -17,44 +17,64 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A cache is listed in the order of the hashes of its keys, which is the order of
-// the shards and is the same on all members. The owners of a shard evict
-// independently, so all of them are asked and their answers are merged.
+// A scan returns keys in hash order, which is also shard order and is the same
+// on all members. The owners of a shard evict independently, so a scan queries
+// all of them and merges their responses.
 
 const (
-	maxScanTime  = 20 * time.Millisecond // after which a member answers with what it has
-	maxScanBytes = 128 << 10             // of keys and values in one reply, unless one alone is larger
-	// scanSpare is how many more keys than its share a member is asked for: what others have
-	// beyond the last of them is of no use.
+	// maxScanTime is how long a member scans before it returns a partial page.
+	maxScanTime = 20 * time.Millisecond
+	// maxScanBytes limits the total size of the keys and values in one reply. A
+	// reply with a single entry may exceed it.
+	maxScanBytes = 128 << 10
+	// scanExtraKeys is the number of keys requested from each member beyond its
+	// proportional share. The merged page ends where the shortest response
+	// ends, so a short response wastes the keys returned by the other members.
 	scanExtraKeys = 16
 )
 
-// A Found is a key that has a value.
+// A ScanItem is a key returned by Scan.
 type ScanItem struct {
 	protocol.Cursor
-	Entry protocol.Entry // zero unless values were wanted
+	Entry protocol.Entry // zero unless values were requested
 }
 
-// Scan returns keys of a cache that have a value, in their order from a place on, and the place to
-// go on from; zero: that was all. There are about as many as most, or as one reply has. That their
-// values are wanted is no use of them.
-func (rd *Reader) Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool) (found []ScanItem, next protocol.Cursor, err error) {
+// Scan returns one page of the keys that have a value, in hash order starting
+// at from. It also returns the cursor of the next page, which is zero at the
+// end of the cache. A page has roughly limit keys, or fewer if a reply is full.
+// If values is set, the entries are returned too, which does not count as an
+// access.
+func (rd *Reader) Scan(
+	ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
+) (found []ScanItem, next protocol.Cursor, err error) {
 	return rd.scanShards(ctx, ns, shardsFrom(from), from, limit, values)
 }
 
-// scanShards is Scan for the given shards, none of which lies before from.
-func (rd *Reader) scanShards(ctx context.Context, ns *store.Namespace, shardSet protocol.ShardSet, from protocol.Cursor, limit int, values bool) (found []ScanItem, next protocol.Cursor, err error) {
+// scanShards is like Scan, but covers only the shards in shardSet, none of
+// which may precede from.
+func (rd *Reader) scanShards(
+	ctx context.Context,
+	ns *store.Namespace,
+	shardSet protocol.ShardSet,
+	from protocol.Cursor,
+	limit int,
+	values bool,
+) (found []ScanItem, next protocol.Cursor, err error) {
 	var mu sync.Mutex
 	all := shardSet.Len()
 	limit = min(limit, protocol.MaxScanKeys)
-	err = rd.eachOwner(ctx, shardSet, func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) ([]int, error) {
+	err = rd.eachOwner(ctx, shardSet, func(
+		ctx context.Context, m ring.Member, shards *protocol.ShardSet,
+	) ([]int, error) {
 		share := limit*shards.Len()/all + scanExtraKeys
-		s, err := rd.scanMember(ctx, m, ns, &protocol.Scan{Cache: ns.Name, From: from, Limit: share, Shards: *shards, Values: values})
+		s, err := rd.scanMember(ctx, m, ns, &protocol.Scan{
+			Cache: ns.Name, From: from, Limit: share, Shards: *shards, Values: values,
+		})
 		if err != nil {
 			return nil, err
 		}
 		if values && len(s.Entries) != len(s.Keys) {
-			return nil, fmt.Errorf("%w: %s gives no values with keys", protocol.ErrUnavailable, m)
+			return nil, fmt.Errorf("%w: scan response from %s is missing values", protocol.ErrUnavailable, m)
 		}
 		mu.Lock()
 		defer mu.Unlock()
@@ -74,33 +94,38 @@ func (rd *Reader) scanShards(ctx context.Context, ns *store.Namespace, shardSet 
 		return nil, protocol.Cursor{}, err
 	}
 	slices.SortFunc(found, func(a, b ScanItem) int {
-		return cmp.Or(a.Compare(b.Cursor), b.Entry.Order.Compare(a.Entry.Order)) // the newest copy first
+		// Sort the newest copy of a key first, so that CompactFunc keeps it.
+		return cmp.Or(a.Compare(b.Cursor), b.Entry.Order.Compare(a.Entry.Order))
 	})
 	found = slices.CompactFunc(found, func(a, b ScanItem) bool { return a.Cursor == b.Cursor })
 	if next != (protocol.Cursor{}) {
-		end, _ := slices.BinarySearchFunc(found, next, func(f ScanItem, p protocol.Cursor) int { return f.Compare(p) })
+		end, _ := slices.BinarySearchFunc(found, next, func(f ScanItem, p protocol.Cursor) int {
+			return f.Compare(p)
+		})
 		clear(found[end:])
 		found = found[:end]
 	}
 	return found, next, nil
 }
 
-// Count returns the number of keys of a cache that have a value on some owner.
-// Each owner counts its shards. The keys of a shard are listed only if its owners
-// hold different keys.
+// Count returns the number of keys in a cache that have a value on at least one
+// owner. Each owner counts the keys in its shards. A shard is scanned key by
+// key only if its owners have different sets of keys.
 func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, err error) {
 	var mu sync.Mutex
 	var answered, differing protocol.ShardSet
 	counts := make([]protocol.ShardCount, ring.Shards)
-	err = rd.eachOwner(ctx, shardsFrom(protocol.Cursor{}), func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error) {
-		here, counted := make(map[int]protocol.ShardCount), *shards
+	err = rd.eachOwner(ctx, shardsFrom(protocol.Cursor{}), func(
+		ctx context.Context, m ring.Member, shards *protocol.ShardSet,
+	) (refused []int, err error) {
+		memberCounts, counted := make(map[int]protocol.ShardCount), *shards
 		for q := (protocol.Scan{Cache: ns.Name, Shards: *shards}); ; {
 			s, err := rd.scanMember(ctx, m, ns, &q)
 			if err != nil {
 				return nil, err
 			}
 			for _, c := range s.Counts {
-				here[c.Shard] = c
+				memberCounts[c.Shard] = c
 			}
 			refused = append(refused, s.Rejected...)
 			if q.From = s.Next; s.Next == (protocol.Cursor{}) {
@@ -113,11 +138,11 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 		mu.Lock()
 		defer mu.Unlock()
 		for shard := range counted.All() {
-			if answered.Has(shard) && counts[shard] != here[shard] {
+			if answered.Has(shard) && counts[shard] != memberCounts[shard] {
 				differing.Add(shard)
 			}
 			answered.Add(shard)
-			counts[shard] = here[shard]
+			counts[shard] = memberCounts[shard]
 		}
 		return refused, nil
 	})
@@ -144,13 +169,14 @@ func (rd *Reader) Count(ctx context.Context, ns *store.Namespace) (total int, er
 	return total, nil
 }
 
-// A shardQuery asks a member about some of its shards. It returns the shards that
-// the member has not synced. With an error it returns the shards that remain
-// unanswered, or nil for all of them.
+// A shardQuery sends a request about some shards to a member, and returns the
+// shards that the member refused because it has not synced them. On error it
+// returns the shards that remain unanswered, where nil means all of them.
 type shardQuery func(ctx context.Context, m ring.Member, shards *protocol.ShardSet) (refused []int, err error)
 
-// eachOwner runs a query on all reachable owners of the given shards. It succeeds
-// if at least one owner of each shard answers, and retries as EachShard does.
+// eachOwner runs query on all reachable owners of the given shards. It succeeds
+// if at least one owner of each shard responds. The remaining shards are
+// retried with EachShard.
 func (rd *Reader) eachOwner(ctx context.Context, shards protocol.ShardSet, query shardQuery) error {
 	rd.local.Pauses.Check()
 	v := rd.local.View.Load()
@@ -198,12 +224,12 @@ func shardsFrom(from protocol.Cursor) (shards protocol.ShardSet) {
 	return shards
 }
 
-// EachShard runs a query on one owner of each shard, the first that answers. The
-// primary is tried first, because a value that it has just loaded may not have
-// reached the replicas.
+// EachShard runs query on one owner of each shard, failing over to the next
+// owner until a query succeeds. The primary is tried first, because a value
+// that it has just loaded may not have reached the replicas.
 func (rd *Reader) EachShard(ctx context.Context, pending protocol.ShardSet, query shardQuery) error {
 	var last, remoteErr error
-	tried := make(map[int]int) // how many owners of a shard were asked in vain
+	tried := make(map[int]int) // number of failed owners per shard
 	for start := rd.local.Clock.Elapsed(); ; {
 		if rd.local.Ctx.Err() != nil {
 			return protocol.ErrClosed
@@ -237,7 +263,8 @@ func (rd *Reader) EachShard(ctx context.Context, pending protocol.ShardSet, quer
 			})
 		}
 		wg.Wait()
-		if pending.Len() < before { // some owners answer, however long that takes
+		// Restart the timeout as long as the queries make progress.
+		if pending.Len() < before {
 			start = rd.local.Clock.Elapsed()
 		}
 		switch {
@@ -249,19 +276,22 @@ func (rd *Reader) EachShard(ctx context.Context, pending protocol.ShardSet, quer
 			return ctx.Err()
 		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover:
 			if last == nil {
-				last = fmt.Errorf("%w: no owner of %d shards holds all of them", protocol.ErrUnavailable, pending.Len())
+				last = fmt.Errorf("%w: %d shards have no synced owner",
+					protocol.ErrUnavailable, pending.Len())
 			}
 			return last
-		case len(groups.All) == 0: // all owners were asked
+		case len(groups.All) == 0: // every owner has been tried
 			rd.local.AwaitViewChange(ctx, v)
 			clear(tried)
 		}
 	}
 }
 
-// shardsByOwner sorts shards by the owner that is to be asked about them. lost are those of which
-// all owners were asked.
-func (rd *Reader) shardsByOwner(v *cluster.View, pending *protocol.ShardSet, tried map[int]int) (groups cluster.Batches[ring.Member, int], exhausted protocol.ShardSet) {
+// shardsByOwner groups the pending shards by the next owner to try. exhausted
+// holds the shards whose owners have all been tried.
+func (rd *Reader) shardsByOwner(
+	v *cluster.View, pending *protocol.ShardSet, tried map[int]int,
+) (groups cluster.Batches[ring.Member, int], exhausted protocol.ShardSet) {
 	var buf [protocol.MaxReplicationFactor]ring.Member
 	for shard := range ring.Shards {
 		if !pending.Has(shard) {
@@ -277,8 +307,10 @@ func (rd *Reader) shardsByOwner(v *cluster.View, pending *protocol.ShardSet, tri
 	return groups, exhausted
 }
 
-// scanAt asks a member, or this node.
-func (rd *Reader) scanMember(ctx context.Context, m ring.Member, ns *store.Namespace, q *protocol.Scan) (protocol.ScanResponse, error) {
+// scanMember runs a scan request on member m, which may be this node.
+func (rd *Reader) scanMember(
+	ctx context.Context, m ring.Member, ns *store.Namespace, q *protocol.Scan,
+) (protocol.ScanResponse, error) {
 	if m.Incarnation == rd.local.Incarnation {
 		return rd.scanLocal(ns, q), nil
 	}
@@ -287,7 +319,8 @@ func (rd *Reader) scanMember(ctx context.Context, m ring.Member, ns *store.Names
 	monitor := rd.peers.Watch(m, func(*peer.Watch) { cancel() })
 	defer monitor.Stop()
 	ctx, endSpan := rd.local.Trace(ctx, tracing.Span{Op: "scan", Cache: ns.Name, Peer: m.Name})
-	reply, err := rd.peers.Call(ctx, m, mux.Request{Op: protocol.OpScan, Body: q.Append(nil)}, func(mux.Reply) { monitor.Stop() })
+	req := mux.Request{Op: protocol.OpScan, Body: q.Append(nil)}
+	reply, err := rd.peers.Call(ctx, m, req, func(mux.Reply) { monitor.Stop() })
 	endSpan(err)
 	switch {
 	case err == nil && reply.Code != protocol.ReplyOK:
@@ -299,7 +332,7 @@ func (rd *Reader) scanMember(ctx context.Context, m ring.Member, ns *store.Names
 	return protocol.ScanResponse{}, peer.PermanentError(m, err)
 }
 
-// ServeScan answers a peer that goes through a cache.
+// ServeScan handles a peer's OpScan request.
 func (rd *Reader) ServeScan(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
 	q, err := protocol.ReadScan(req.Body)
 	if err != nil {
@@ -320,7 +353,8 @@ func (rd *Reader) ServeScan(ctx context.Context, req mux.Request, progress func(
 	return mux.Reply{Body: body}
 }
 
-// scanHere looks into the shards of this node.
+// scanLocal runs a scan request against the local store. If q.Limit is 0, it
+// returns the number of keys in each shard instead of the keys.
 func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.ScanResponse) {
 	v, start := rd.local.View.Load(), rd.local.Clock.Elapsed()
 	size, scanned := 0, false
@@ -346,9 +380,9 @@ func (rd *Reader) scanLocal(ns *store.Namespace, q *protocol.Scan) (s protocol.S
 		for _, key := range keys {
 			var e protocol.Entry
 			if q.Values {
-				held := false
-				if e, held = rd.store.Peek(ns, key); !held || !e.IsValue() {
-					continue // it is gone since
+				found := false
+				if e, found = rd.store.Peek(ns, key); !found || !e.IsValue() {
+					continue // removed since the keys were listed
 				}
 			}
 			if size += len(key) + len(e.Value); size > maxScanBytes && len(s.Keys) > 0 {

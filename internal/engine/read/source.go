@@ -5,10 +5,11 @@ import (
 	"slices"
 )
 
-// The sources of a value, as [peercache.Source] has them.
+// Sources of a value. The numbers must match the constants of
+// [peercache.Source].
 const (
 	sourceNone uint8 = iota
-	_                // near: what is found there is no result of this package
+	_                // near cache; never returned by this package
 	sourceStore
 	sourcePeer
 	sourceLoad
@@ -16,7 +17,7 @@ const (
 
 var sourceNames = [...]string{"none", "near", "store", "peer", "load"}
 
-// SourceName returns what people read for a source.
+// SourceName returns the human-readable name of a source.
 func SourceName(s uint8) string {
 	if int(s) < len(sourceNames) {
 		return sourceNames[s]
@@ -24,16 +25,18 @@ func SourceName(s uint8) string {
 	return fmt.Sprintf("Source(%d)", s)
 }
 
-// SourceNamed undoes SourceName.
+// ParseSource returns the source with the given name. It is the inverse of
+// SourceName.
 func ParseSource(name string) (uint8, error) {
 	i := slices.Index(sourceNames[:], name)
 	if i < 0 {
-		return 0, fmt.Errorf("peercache: %q is no Source: these are %q", name, sourceNames)
+		return 0, fmt.Errorf("peercache: unknown Source %q; valid values are %q", name, sourceNames)
 	}
 	return uint8(i), nil
 }
 
-// Source says where what was found came from.
+// Source returns the origin of the value in r, as the number of a
+// [peercache.Source].
 func (r *Result) Source() uint8 {
 	switch {
 	case !r.Found:
