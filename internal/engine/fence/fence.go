@@ -1,15 +1,16 @@
-// Package fence orders the writes of a node after its abandoned writes.
+// Package fence prevents a node's abandoned writes from overwriting its later
+// writes.
 //
-// A write is abandoned when its caller stops waiting while the request may still
-// be in the network or in progress on the primary. Without further care it could
-// overtake the caller's next write:
+// A write is abandoned when its caller stops waiting while the request may
+// still be in the network or in progress on the primary. Without fencing, it
+// could be applied after the caller's next write:
 //
 //  1. A large Set is sent, and its context is cancelled.
 //  2. The caller deletes the key. The small request arrives first.
 //  3. The Set arrives and gets the later version.
 //
-// The node therefore records abandoned writes. Before it starts another write of
-// the key, it has the primary abort them.
+// The node therefore records abandoned writes in a Table. Before it starts
+// another write of the same key, it asks the primary to abort them.
 package fence
 
 import (
@@ -22,18 +23,22 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// maxAborts bounds the concurrent aborts of one call.
+// maxAborts limits the concurrent aborts in one call of BeforeWrite or
+// BeforeClear.
 const maxAborts = 64
 
-// An Abandoned is a request that may still take effect.
+// An Abandoned is a write request whose caller has stopped waiting, but which
+// may still take effect.
 type Abandoned struct {
 	Cache string
-	// Keys are the keys that the request writes. Nil means all keys, for a Clear.
+	// Keys are the keys that the request writes. It is nil for a Clear, which
+	// affects all keys.
 	Keys []string
 	// TTL is the time after which the request can no longer take effect.
 	TTL time.Duration
-	// Abort returns nil once the request either has taken effect or never will. It
-	// may be called repeatedly and concurrently, and must return when ctx ends.
+	// Abort cancels the request. It returns nil once the request either has
+	// taken effect or never will. It may be called repeatedly and concurrently,
+	// and must return when ctx is done.
 	Abort func(ctx context.Context) error
 
 	expires time.Time
@@ -42,14 +47,16 @@ type Abandoned struct {
 // A Table holds the abandoned requests of a node. It is safe for concurrent use,
 // and the zero value is an empty table.
 type Table struct {
-	size atomic.Int64 // len(requests), so that writes need not lock mu
+	// size equals len(requests). It lets writes skip locking mu when the table
+	// is empty.
+	size atomic.Int64
 
 	mu       sync.Mutex
 	requests map[*Abandoned]*time.Timer
 	byTarget map[target][]*Abandoned
 }
 
-// A target is a key, or a whole cache.
+// A target is the key, or the whole cache, that a request affects.
 type target struct {
 	cache, key string
 	whole      bool
@@ -67,7 +74,8 @@ func (a *Abandoned) targets() []target {
 }
 
 // Add records a request until it has been aborted or its TTL has passed. The
-// table keeps a.
+// table retains the pointer, so the caller must not modify the request
+// afterwards.
 func (t *Table) Add(a *Abandoned) {
 	a.expires = time.Now().Add(a.TTL)
 	t.mu.Lock()
@@ -101,7 +109,7 @@ func (t *Table) remove(a *Abandoned) {
 	}
 }
 
-// Empty reports whether the table has no requests. It does not lock.
+// Empty reports whether the table has no requests. It does not take the lock.
 func (t *Table) Empty() bool { return t.size.Load() == 0 }
 
 // BeforeWrite aborts the abandoned requests that affect any of keys. If it returns
@@ -124,7 +132,8 @@ func (t *Table) BeforeWrite(ctx context.Context, cache string, keys ...string) e
 	return t.abortAll(ctx, found)
 }
 
-// BeforeClear is like BeforeWrite for all keys of a cache.
+// BeforeClear is like BeforeWrite, but aborts all abandoned requests for the
+// cache.
 func (t *Table) BeforeClear(ctx context.Context, cache string) error {
 	t.mu.Lock()
 	found := make(map[*Abandoned]bool)
@@ -146,8 +155,8 @@ func (t *Table) abortAll(ctx context.Context, requests map[*Abandoned]bool) erro
 	return group.Wait()
 }
 
-// Abort returns nil once a request that was passed to Add has been aborted or has
-// expired.
+// Abort aborts a request that was passed to Add and removes it from the table.
+// It returns nil if the request has been aborted or has expired.
 func (t *Table) Abort(ctx context.Context, a *Abandoned) error {
 	ctx, cancel := context.WithDeadline(ctx, a.expires)
 	defer cancel()

@@ -12,8 +12,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// loopOf makes a loader on every member that asks for the next key of a ring of
-// keys by ask.
+// cyclicLoader returns options with a loader that calls get for the next key in
+// keys, wrapping around at the end.
 func cyclicLoader(keys []string, all *[]*peercache.Cache[string], member int, get func(ctx context.Context, c *peercache.Cache[string], key string) (string, error)) peercache.Options[string] {
 	next := make(map[string]string)
 	for i, key := range keys {
@@ -33,8 +33,8 @@ func byGetMany(ctx context.Context, c *peercache.Cache[string], key string) (str
 	return values[key], err
 }
 
-// A load that waits for itself fails at once, over how many keys and members the
-// wait goes, and whichever member asks.
+// A load cycle fails immediately, regardless of how many keys and members it
+// spans and which member starts it.
 func TestLoadCycle(t *testing.T) {
 	for name, get := range map[string]func(context.Context, *peercache.Cache[string], string) (string, error){"Get": byGet, "GetMany": byGetMany} {
 		for rings, owners := range map[string][]int{"one key": {0}, "one member": {0, 0}, "two members": {0, 1}, "three members": {0, 1, 2}} {
@@ -81,8 +81,8 @@ func TestLoadCycleAcrossCaches(t *testing.T) {
 	})
 }
 
-// The owners of a key that have no loader lend the load to the one that asks: it
-// waits for itself there.
+// A load cycle is also detected when the owners have no loader and delegate the
+// load to the caller.
 func TestDelegatedLoadCycle(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -97,7 +97,8 @@ func TestDelegatedLoadCycle(t *testing.T) {
 	})
 }
 
-// A loader may ask for its key when it has a value, and for other keys.
+// A loader may read other keys, and may read its own key once that key has a
+// value.
 func TestLoaderMayReadStoredKeys(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := clustertest.StartNode(t, peercache.Config{})
@@ -118,8 +119,8 @@ func TestLoaderMayReadStoredKeys(t *testing.T) {
 	})
 }
 
-// Without the loader's context it is not seen that it waits for itself: LoadTimeout
-// ends it.
+// A cycle cannot be detected if the loader does not pass on its context, so the
+// load fails after LoadTimeout.
 func TestUndetectedLoadCycleTimesOut(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := clustertest.StartNode(t, peercache.Config{})

@@ -9,14 +9,15 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A primary whose process has no loader for a cache delegates the load to a peer
-// that requests the key. The peer delivers the outcome in a request of its own,
-// even if its caller has left by then. The primary cannot tell such a peer from
-// one that has died. So when the delegate's request ends, the flight is delegated
-// to the next waiter as well, and the first outcome to arrive counts.
+// A primary that has no loader for a cache delegates the load to a peer that
+// requests the key. The peer delivers the result in a separate request, even if
+// its original request has been cancelled. The primary cannot distinguish a
+// cancelled request from a dead peer, so when the delegate's request ends, it
+// delegates the flight to the next waiter as well. The first result to arrive
+// wins.
 
 // delegate assigns a claimed flight to d. It returns false if the flight has
-// ended because its value has been found.
+// ended, for example because another owner already has the value.
 func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
 	if l.phaseOf(f) == preparing {
 		ctx, cancel := context.WithTimeout(ctx, maxCallDelay)
@@ -29,9 +30,10 @@ func (l *Loader) delegate(ctx context.Context, f *flight, d *Delegate) bool {
 	return !hasEnded(f)
 }
 
-// redelegate assigns a flight to d if it is delegated to an earlier request of the
-// same member. A member has one request per key in flight, so the connection of the
-// earlier request has broken, even if this node has not noticed yet.
+// redelegate assigns f to d if f is delegated to an earlier request from the
+// same member, and reports whether it did. A member has at most one request per
+// key in flight, so the connection of the earlier request must have broken,
+// even if this node has not detected that yet.
 func (l *Loader) redelegate(f *flight, d *Delegate) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -42,7 +44,7 @@ func (l *Loader) redelegate(f *flight, d *Delegate) bool {
 	return true
 }
 
-// waitForDelegate tells d to load, and waits for the outcome.
+// waitForDelegate asks d to run the load and waits for the result.
 func (l *Loader) waitForDelegate(ctx context.Context, f *flight, d *Delegate) Result {
 	err := fmt.Errorf("%w: the load could not be delegated", protocol.ErrUnavailable)
 	if ctx.Err() == nil && d.Start(f.id) {
@@ -76,8 +78,9 @@ func (l *Loader) KeepAlive(id uint64) bool {
 	return f != nil
 }
 
-// renewDelegationLocked ends f after delegationTimeout, unless it is called again
-// or the flight has a waiter by then.
+// renewDelegationLocked restarts the timer that abandons f after
+// delegationTimeout. The timer has no effect if f has a waiter or is running
+// locally when it fires.
 func (l *Loader) renewDelegationLocked(f *flight) {
 	if f.expiry != nil {
 		f.expiry.Stop()
@@ -91,8 +94,8 @@ func (l *Loader) renewDelegationLocked(f *flight) {
 	})
 }
 
-// Complete ends a delegated flight with the outcome that the peer has delivered.
-// It returns false if the flight has already ended.
+// Complete ends a delegated flight with the result delivered by the peer. It
+// returns false if the flight has already ended.
 func (l *Loader) Complete(ns *store.Namespace, key string, id uint64, outcome protocol.Loaded) bool {
 	l.mu.Lock()
 	f := l.byID[id]
@@ -104,13 +107,17 @@ func (l *Loader) Complete(ns *store.Namespace, key string, id uint64, outcome pr
 	return true
 }
 
-// AwaitForPeer waits for this node's load of a key, on behalf of a peer that also
-// considers itself the primary and is about to load the key. It calls waiting
-// before it blocks. It returns false if the peer has to load the key itself.
+// AwaitForPeer waits for this node's load of a key on behalf of a peer that
+// also considers itself the primary and is about to load the key. It calls
+// waiting before it blocks. It returns false if the peer must load the key
+// itself.
 //
-// If neither member has committed to the load yet, the one with the greater
-// incarnation loads. So two members never wait for each other.
-func (l *Loader) AwaitForPeer(ctx context.Context, ns *store.Namespace, key string, peer uint64, waiting func()) (Result, bool) {
+// If neither member has committed to the load yet, the member with the greater
+// incarnation loads the key. This prevents two members from waiting for each
+// other.
+func (l *Loader) AwaitForPeer(
+	ctx context.Context, ns *store.Namespace, key string, peer uint64, waiting func(),
+) (Result, bool) {
 	f := l.find(ctx, flightKey{cacheKey{ns, key}, false})
 	if f == nil {
 		return Result{}, false

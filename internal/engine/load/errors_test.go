@@ -14,7 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// What callers find in a loader's error is the same on the owner and on others.
+// A loader's error matches the same errors.Is and errors.As targets on the
+// owner as on every other member.
 func TestLoadErrorsAreTheSameOnAllMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -48,7 +49,7 @@ func TestLoadErrorsAreTheSameOnAllMembers(t *testing.T) {
 			caches = append(caches, all...)
 		}
 		for kind, want := range loaded {
-			for i := range 6 { // keys of several owners
+			for i := range 6 { // Use several keys to cover different owners.
 				key := fmt.Sprint(i, kind)
 				for _, cache := range caches {
 					_, one := cache.Get(ctx, key)

@@ -12,18 +12,18 @@ import (
 )
 
 const (
-	// maxCallsPerKey bounds the concurrent calls for one key, as long as none has
-	// exceeded LoadTimeout. There are several if loads are cancelled and the loader
-	// is slow to notice.
+	// maxCallsPerKey limits the concurrent loader calls for one key while no
+	// call has exceeded LoadTimeout. Calls overlap when a load is cancelled and
+	// the loader is slow to return.
 	maxCallsPerKey = 4
-	// maxCallDelay bounds the backoff for a loader that hangs, unless LoadTimeout
-	// is longer.
+	// maxCallDelay is the maximum backoff for a hanging loader. If LoadTimeout
+	// is longer, LoadTimeout is the maximum.
 	maxCallDelay = time.Minute
 )
 
-// keyCalls tracks the loader calls that have not returned, by key, whether or not
-// their flights have ended. It keeps a loader that ignores its context from being
-// called for the same key without bound.
+// keyCalls tracks the running loader calls for each key, including calls whose
+// flights have already ended. It prevents an unbounded number of calls for one
+// key when a loader ignores its context.
 type keyCalls struct {
 	now func() time.Duration
 
@@ -32,14 +32,16 @@ type keyCalls struct {
 }
 
 type runningCalls struct {
-	starts   []time.Duration // in increasing order
+	starts   []time.Duration // start times, in increasing order
 	returned chan struct{}   // closed and replaced when a call returns
 }
 
-// delay returns how long the next call has to wait if no running call returns.
+// delay returns how long the next call must wait, assuming that no running call
+// returns first.
 //
-// Once a call has exceeded the timeout, the loader is presumed to hang. While n
-// calls are running, the next one then starts 2^(n-1) timeouts after the last.
+// Once a call has exceeded the timeout, the loader is presumed to hang and
+// calls back off exponentially. With n calls running, the next call starts
+// 2^(n-1) timeouts after the most recent call.
 func (r *runningCalls) delay(now, timeout time.Duration) time.Duration {
 	if r == nil {
 		return 0
@@ -64,7 +66,7 @@ func (c *keyCalls) delay(key cacheKey, timeout time.Duration) time.Duration {
 	return c.byKey[key].delay(now, timeout)
 }
 
-// wait waits until the loader may be called for a key.
+// wait blocks until the loader may be called for key, or until ctx is done.
 func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration) error {
 	for {
 		now := c.now()
@@ -86,7 +88,8 @@ func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration
 	}
 }
 
-// begin records a call for keys, and returns a function that records its return.
+// begin records the start of a loader call for keys. The caller must call the
+// returned function when the loader returns.
 func (c *keyCalls) begin(ns *store.Namespace, keys []string) (returned func()) {
 	now := c.now()
 	records := make([]*runningCalls, len(keys))
@@ -116,7 +119,7 @@ func (c *keyCalls) begin(ns *store.Namespace, keys []string) (returned func()) {
 	}
 }
 
-// forget stops tracking the calls of a cache.
+// forget stops tracking all loader calls of a cache.
 func (c *keyCalls) forget(ns *store.Namespace) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

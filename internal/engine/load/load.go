@@ -1,18 +1,20 @@
-// Package load runs the loaders of a node's caches.
+// Package load runs the loaders of a node's caches. It is called by the read
+// paths of both Available and Linearizable caches.
 //
-// Concurrent requests for a key share one load, as in groupcache's singleflight;
-// the shared load is called a flight. The node owns a flight, not the request
-// that started it:
+// Concurrent requests for a key share one load, as in groupcache's
+// singleflight. The shared load is called a flight. A flight belongs to the
+// node, not to the request that started it:
 //
 //   - A flight that is still queued is dropped when its last waiter leaves.
-//   - Once the loader has been called, the flight runs until the loader returns,
-//     LoadTimeout passes or the cache is closed, and its value is stored. A slow
-//     load therefore completes even if every caller's deadline is shorter.
+//   - Once the loader has been called, the flight runs until the loader
+//     returns, LoadTimeout passes or the cache is closed, and its value is
+//     stored. A slow load therefore completes even if every caller's deadline
+//     is shorter.
 //   - A write, Delete or Clear of the key invalidates the flight. Its loader is
 //     cancelled, and its waiters start over.
 //
-// Every load takes the same path, in which a single key is a batch of one:
-// Loader.run prepares the flights, and Loader.call calls the loader.
+// All loads take the same code path, which treats a single key as a batch of
+// one. Loader.run prepares the flights, and Loader.call calls the loader.
 package load
 
 import (
@@ -32,48 +34,51 @@ import (
 )
 
 const (
-	// MaxRestarts is how often invalidations can make a request start over. After
-	// that its flight is no longer cancelled. The request gets the loaded value,
-	// which is stored only if the flight is still valid. Otherwise a key that is
-	// deleted more often than it can be loaded would never be read.
+	// MaxRestarts is the number of times that invalidations can restart a
+	// request. After that, an invalidation no longer cancels the request's
+	// flight. The request receives the loaded value, but the value is not
+	// stored. Without this limit, reads would starve on a key that is deleted
+	// faster than it can be loaded.
 	MaxRestarts = 5
 
-	// KeepaliveInterval is how often a peer reports that it is still running a
-	// delegated load; see Loader.KeepAlive.
+	// KeepaliveInterval is the interval at which a peer reports that it is
+	// still running a delegated load. See [Loader.KeepAlive].
 	KeepaliveInterval = 500 * time.Millisecond
 
-	// delegationTimeout is how long a delegated flight without waiters remains after
-	// the last keepalive, for the peer to deliver its value.
+	// delegationTimeout is how long a delegated flight without waiters is kept
+	// after the last keepalive, so that the peer can still deliver the value.
 	delegationTimeout = time.Minute
 
-	// maxReplyMargin bounds the time that is reserved for a shed request's error to
-	// reach the caller.
+	// maxReplyMargin is the maximum time reserved for returning the error of a
+	// shed request to its caller before the deadline.
 	maxReplyMargin = 100 * time.Millisecond
 )
 
 var (
-	// ErrNoLoader reports that this process has no loader for the cache, usually
-	// because the cache has been closed. It is not sent to peers, which may have a
-	// loader of their own.
-	ErrNoLoader = fmt.Errorf("%w: the cache", protocol.ErrClosed)
+	// ErrNoLoader is returned when this process has no loader for the cache,
+	// usually because the cache has been closed. It is never sent to peers,
+	// which may have their own loader.
+	ErrNoLoader = fmt.Errorf("%w: cache has no loader in this process", protocol.ErrClosed)
 
 	errInvalidated = errors.New("peercache: load invalidated by a write")
 	errAbandoned   = errors.New("peercache: load abandoned by its callers")
 )
 
-// A Cluster connects a Loader to the other owners of a key.
+// A Cluster gives a Loader access to the other owners of a key.
 type Cluster interface {
-	// AskBeforeLoad returns a value that another member holds or is loading, while
-	// the owners of the key are changing.
+	// FindBeforeLoad returns the value of key if another member has stored it
+	// or is loading it. It avoids duplicate loads while the key's owners are
+	// changing.
 	FindBeforeLoad(ctx context.Context, ns *store.Namespace, key string) (protocol.Entry, bool)
-	// Replicate sends stored fills to the other owners. It may wait briefly.
+	// ReplicateFills sends newly stored fills to the other owners. It may block
+	// briefly.
 	ReplicateFills(ns *store.Namespace, fills []Fill)
 }
 
 // A Fill is a loaded value that has been stored.
 type Fill struct {
 	Key   string
-	Seq   uint64 // its sequence number in the shard
+	Seq   uint64 // sequence number within the key's shard
 	Entry protocol.Entry
 }
 
@@ -82,21 +87,29 @@ type Loader struct {
 	local      *local.Member
 	store      *store.Store
 	cluster    Cluster
-	checkValue func(value []byte) error // fails for a value that is too large to store
-	slots      *task.Semaphore          // Config.MaxLoads
+	checkValue func(value []byte) error // rejects values that are too large to store
+	slots      *task.Semaphore          // enforces Config.MaxLoads
 	calls      keyCalls
 
-	joinable atomic.Int64 // at least len(flights), so that writes need not lock mu
+	// joinable is never less than len(flights). It lets Invalidate skip locking
+	// mu when there are no flights.
+	joinable atomic.Int64
 
 	mu      sync.Mutex
-	flights map[flightKey]*flight // the flights that requests can join
+	flights map[flightKey]*flight // flights that new requests can join
 	byID    map[uint64]*flight    // all flights that have not ended
 	lastID  uint64
 }
 
-// New returns a Loader that runs at most maxLoads loader calls at a time, or any
-// number if maxLoads is 0.
-func New(member *local.Member, st *store.Store, cluster Cluster, maxLoads int, checkValue func([]byte) error) *Loader {
+// New returns a Loader that runs at most maxLoads loader calls at a time. If
+// maxLoads is 0, there is no limit.
+func New(
+	member *local.Member,
+	st *store.Store,
+	cluster Cluster,
+	maxLoads int,
+	checkValue func([]byte) error,
+) *Loader {
 	return &Loader{
 		local: member, store: st, cluster: cluster, checkValue: checkValue, slots: task.NewSemaphore(maxLoads),
 		calls:   keyCalls{now: member.Clock.Elapsed, byKey: make(map[cacheKey]*runningCalls)},
@@ -104,88 +117,99 @@ func New(member *local.Member, st *store.Store, cluster Cluster, maxLoads int, c
 	}
 }
 
-// A Mode says who shares a load and what becomes of its value.
+// A Mode determines which requests share a load and whether its value is
+// stored.
 type Mode uint8
 
 const (
-	// Owner loads on behalf of the cluster, and stores and replicates the value.
+	// Owner loads a key on behalf of the cluster. The value is stored and
+	// replicated.
 	Owner Mode = iota
-	// Fallback loads for this process only, because no owner is reachable. The
-	// value is not stored.
+	// Fallback loads a key for this process only, when no owner is reachable.
+	// The value is not stored.
 	Fallback
-	// Fresh is like Fallback, but never joins a load that began before the request.
-	// Writes do not invalidate local loads, so an earlier load could be stale.
+	// Fresh is like Fallback, but never joins a load that began before the
+	// request. Writes do not invalidate local loads, so an earlier load could
+	// be stale.
 	Fresh
-	// private loads are not shared; see Pending.
+	// private is the mode of loads started by Begin, which are never shared.
 	private
 )
 
-// A Request describes how Load is to load its keys.
+// A Request holds the options for a call of [Loader.Load].
 type Request struct {
 	Mode Mode
-	// Batch selects the cache's LoadMany, if it has one.
+	// Batch selects the cache's LoadMany function, if the cache has one.
 	Batch bool
-	// Delegate is the requesting peer, if it can load. It is used if this process
-	// has no loader for the cache.
+	// Delegate is the requesting peer, or nil if there is no peer with a
+	// loader. The load is delegated to it if this process has no loader for the
+	// cache.
 	Delegate *Delegate
 }
 
-// A Delegate is the request of a peer that can run a load for this node.
+// A Delegate represents a requesting peer that can run a load on behalf of this
+// node.
 type Delegate struct {
-	// Member is the peer's incarnation, or 0 if it forwards another peer's request.
+	// Member is the peer's incarnation, or 0 if the peer is forwarding another
+	// node's request.
 	Member uint64
-	// Start tells the peer to load the key and to pass the outcome to
-	// [Loader.Complete] under the given flight ID. It reports whether it could.
+	// Start asks the peer to load the key. The peer's result must be passed to
+	// [Loader.Complete] with the given flight ID. Start reports whether the
+	// message could be sent.
 	Start func(flight uint64) bool
 }
 
 // A Result is the outcome of a load.
 type Result struct {
-	// Entry is the value, or a negative entry if the loader found none.
+	// Entry holds the value, or is a negative entry if the loader found no
+	// value.
 	Entry protocol.Entry
-	// Loaded is what the loader returned. It is nil if Entry was found without
+	// Loaded is the loader's result. It is nil if Entry was found without
 	// calling the loader.
 	Loaded *protocol.Loaded
-	// Own says that Entry was found in this node's store.
+	// Local reports whether Entry was found in this node's store.
 	Local bool
 	Err   error
 }
 
 type cacheKey struct {
-	ns  *store.Namespace // a pointer, so that the space keeps its identity
+	// ns is compared by pointer. Holding the pointer keeps the namespace's
+	// identity stable.
+	ns  *store.Namespace
 	key string
 }
 
 type flightKey struct {
 	cacheKey
-	local bool // Fallback and Fresh share their flights
+	local bool // set for every mode except Owner
 }
 
-// A flight is one load of one key.
+// A flight is a load of one key, shared by all requests that wait for it.
 type flight struct {
 	flightKey
 	id   uint64
 	mode Mode
 
-	// unclaimed holds a token while nobody runs the load or has been delegated it.
+	// unclaimed holds a token while the load is neither running nor delegated.
+	// The waiter that receives the token must start or delegate the load.
 	unclaimed chan struct{}
-	// queued is closed when the flight has to wait for MaxLoads.
+	// queued is closed if the flight has to wait for a MaxLoads slot.
 	queued chan struct{}
-	// ctx ends with the flight; result is constant from then on.
+	// ctx is cancelled when the flight ends. After that, result is read-only.
 	ctx    context.Context
 	cancel context.CancelFunc
 	result Result
 
 	// The remaining fields are guarded by Loader.mu.
-	order     version.Order // under which the value is stored
+	order     version.Order // version under which the value is stored
 	phase     phase
 	waiters   int
-	detached  bool        // it outlives its waiters once it is running
-	invalid   bool        // the key was written after it began
-	protected bool        // it is not cancelled when invalidated; see MaxRestarts
-	urgent    bool        // another load waits for it
-	slot      *task.Slot  // that it waits for or holds
-	delegate  *Delegate   // that it is currently delegated to
+	detached  bool        // whether a running load outlives its waiters
+	invalid   bool        // whether the key was written during the load
+	protected bool        // whether it survives invalidation; see MaxRestarts
+	urgent    bool        // whether another load is waiting for this load
+	slot      *task.Slot  // MaxLoads slot, set if the flight was queued
+	delegate  *Delegate   // peer that the load is delegated to, or nil
 	expiry    *time.Timer // ends a delegated flight that has no waiters
 }
 
@@ -193,14 +217,14 @@ type phase uint8
 
 const (
 	preparing phase = iota // checking whether a member already has the value
-	committed              // this node will load it
-	queued                 // waiting for MaxLoads
+	committed              // this node has decided to load the key
+	queued                 // waiting for a MaxLoads slot
 	running                // the loader has been called
-	delegated              // a peer has been told to call its loader
+	delegated              // a peer has been asked to call its loader
 )
 
-// Load loads keys, or waits for the flights that are loading them, and returns
-// the results in the order of keys.
+// Load loads keys, joining any flights that are already loading them. The
+// results are in the same order as keys.
 func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, req Request) []Result {
 	if req.Mode == Fresh {
 		l.awaitEarlier(ctx, ns, keys)
@@ -212,7 +236,8 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 	}
 	start, caller := time.Now(), ctx
 	for restarts := 0; len(pending) > 0; restarts++ {
-		if limit := ns.LoadTimeout(); restarts == 1 && limit > 0 { // for all attempts together
+		// All attempts share one LoadTimeout.
+		if limit := ns.LoadTimeout(); restarts == 1 && limit > 0 {
 			var cancel context.CancelFunc
 			ctx, cancel = context.WithDeadline(ctx, start.Add(limit))
 			defer cancel()
@@ -225,7 +250,9 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 		for i, r := range l.await(ctx, start, ns, flights, req) {
 			switch {
 			case r.Err == errInvalidated, r.Err == ErrNoLoader && (ns.CanLoad() || req.Delegate != nil):
-				retry = append(retry, pending[i]) // the cache may have been created again
+				// Retry after an invalidation, or if the cache has been closed
+				// and created again.
+				retry = append(retry, pending[i])
 			case r.Err != nil && r.Err == ctx.Err() && caller.Err() == nil:
 				r.Err = l.loadError(r.Err)
 			}
@@ -236,15 +263,16 @@ func (l *Loader) Load(ctx context.Context, ns *store.Namespace, keys []string, r
 	return results
 }
 
-// A Pending is a load for a caller that stores the value elsewhere. It is not
-// shared with other callers.
+// A Pending is a load in progress whose caller is responsible for storing the
+// value. It is not shared with other callers.
 type Pending struct {
 	loader *Loader
 	flight *flight
 }
 
-// Begin starts to load keys, with as few calls of the loader as possible. The
-// loader's context has the values of ctx. The caller must call Wait on each result.
+// Begin starts loading keys with as few loader calls as possible. The loader's
+// context carries the values of ctx. The caller must call Wait on each returned
+// Pending.
 func (l *Loader) Begin(ctx context.Context, ns *store.Namespace, keys ...string) []Pending {
 	flights, pending := make([]*flight, len(keys)), make([]Pending, len(keys))
 	for i, key := range keys {
@@ -255,14 +283,17 @@ func (l *Loader) Begin(ctx context.Context, ns *store.Namespace, keys ...string)
 	return pending
 }
 
-// Wait returns the outcome of the load. A load that is still queued when wanted
-// ends is dropped. A load that has started is cancelled only if ctx ends. began is
-// when the caller of wanted started its request.
+// Wait blocks until the load ends and returns its result. If requestCtx is done
+// while the load is still queued, the load is dropped. Once the load has
+// started, only ctx can cancel it. start is the time at which the request
+// began.
 func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol.Loaded {
 	l, f := p.loader, p.flight
 	defer context.AfterFunc(ctx, func() { l.end(f, Result{Err: ctx.Err()}) })()
 	r := l.await(requestCtx, start, f.ns, []*flight{f}, Request{})[0]
-	if <-f.ctx.Done(); f.result.Err != errAbandoned { // it may have outlived its waiter
+	// A load that has started keeps running after await returns, so wait for
+	// its result.
+	if <-f.ctx.Done(); f.result.Err != errAbandoned {
 		r = f.result
 	}
 	if r.Err != nil {
@@ -271,7 +302,7 @@ func (p Pending) Wait(ctx, requestCtx context.Context, start time.Time) protocol
 	return *r.Loaded
 }
 
-// join returns the flight of a key, creating it if necessary. The caller becomes
+// join returns the flight for key, creating it if necessary. The caller becomes
 // a waiter and must call leave.
 func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool) *flight {
 	k := flightKey{key, mode != Owner}
@@ -280,14 +311,21 @@ func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool
 	f := l.flights[k]
 	if f == nil || mode == private {
 		l.lastID++
-		f = &flight{flightKey: k, id: l.lastID, mode: mode, unclaimed: make(chan struct{}, 1), queued: make(chan struct{})}
+		f = &flight{
+			flightKey: k,
+			id:        l.lastID,
+			mode:      mode,
+			unclaimed: make(chan struct{}, 1),
+			queued:    make(chan struct{}),
+		}
 		f.ctx, f.cancel = context.WithCancel(context.Background())
 		f.unclaimed <- struct{}{}
 		l.byID[f.id] = f
 		if mode != private {
 			l.flights[k] = f
-			// Before reading the store: a write either is in the store by then, or
-			// sees the count and invalidates the flight.
+			// Publish the count before reading the store. A concurrent write is
+			// then either visible in the store or sees the count and
+			// invalidates the flight.
 			l.joinable.Store(int64(len(l.flights)))
 		}
 		if mode == Owner {
@@ -295,7 +333,9 @@ func (l *Loader) join(ctx context.Context, key cacheKey, mode Mode, protect bool
 		}
 	}
 	f.protected = f.protected || protect
-	f.detached = f.detached || mode != Fresh // no later request could use a Fresh value
+	// A Fresh load is not detached, because no later request could use its
+	// value.
+	f.detached = f.detached || mode != Fresh
 	l.addWaiterLocked(ctx, f)
 	return f
 }
@@ -319,7 +359,8 @@ func (l *Loader) addWaiterLocked(ctx context.Context, f *flight) {
 	}
 }
 
-// leave ends the wait of one waiter.
+// leave removes one waiter from f. When the last waiter leaves, the flight is
+// abandoned unless it can still produce a useful value.
 func (l *Loader) leave(f *flight) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -364,9 +405,12 @@ func (l *Loader) unlistLocked(f *flight) {
 	}
 }
 
-// startUnclaimed starts the flights that nobody has started, if this process has a
-// loader, and reports which flights these were.
-func (l *Loader) startUnclaimed(ctx context.Context, ns *store.Namespace, flights []*flight, useLoadMany bool) []bool {
+// startUnclaimed claims and starts the flights that have not been started yet,
+// provided that this process has a loader. It reports for each flight whether
+// this call claimed it.
+func (l *Loader) startUnclaimed(
+	ctx context.Context, ns *store.Namespace, flights []*flight, useLoadMany bool,
+) []bool {
 	claimed := make([]bool, len(flights))
 	if reg := ns.Loader(); reg != nil {
 		var batch []*flight
@@ -382,9 +426,10 @@ func (l *Loader) startUnclaimed(ctx context.Context, ns *store.Namespace, flight
 	return claimed
 }
 
-// await starts the flights that nobody has started, waits for all flights and
-// leaves them.
-func (l *Loader) await(ctx context.Context, start time.Time, ns *store.Namespace, flights []*flight, req Request) []Result {
+// await starts any unclaimed flights, then waits for each flight and leaves it.
+func (l *Loader) await(
+	ctx context.Context, start time.Time, ns *store.Namespace, flights []*flight, req Request,
+) []Result {
 	claimed := l.startUnclaimed(ctx, ns, flights, req.Batch)
 
 	shed := context.Background()
@@ -401,18 +446,18 @@ func (l *Loader) await(ctx context.Context, start time.Time, ns *store.Namespace
 	return results
 }
 
-// shedMargin returns how long before its deadline a queued request fails, given the
-// total time that the request has.
+// shedMargin returns how long before its deadline a queued request is shed.
+// total is the time from the start of the request to its deadline.
 //
-// A load that cannot finish in time would only take a slot from a load that can, so
-// the margin is the shortest recent duration of a load. The margin also leaves time
-// for the error to reach a caller on another member, which then learns the reason
-// instead of only timing out.
+// A load that cannot finish in time would waste a slot, so the margin is the
+// shortest recent load duration. The margin also leaves time for the error to
+// reach a remote caller, which would otherwise see only a timeout.
 func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 	margin := min(total/10, maxReplyMargin)
 	if reg := ns.Loader(); reg != nil {
-		// If no load ever finishes in time, queued loads are still worth running: their
-		// values are stored for later requests.
+		// If even the fastest load exceeds the deadline, do not shed early. The
+		// loads are still useful, because their values are stored for later
+		// requests.
 		if fastest := reg.LoadTimes.Min(); fastest < total-margin {
 			margin = max(margin, fastest)
 		}
@@ -420,8 +465,11 @@ func shedMargin(ns *store.Namespace, total time.Duration) time.Duration {
 	return margin
 }
 
-// wait waits for one flight, and takes it over if it becomes unclaimed.
-func (l *Loader) wait(ctx context.Context, shed <-chan struct{}, f *flight, d *Delegate, claimed bool) Result {
+// wait waits for f to end. If f becomes unclaimed, wait starts or delegates the
+// load.
+func (l *Loader) wait(
+	ctx context.Context, shed <-chan struct{}, f *flight, d *Delegate, claimed bool,
+) Result {
 	if l.redelegate(f, d) {
 		return l.waitForDelegate(ctx, f, d)
 	}
@@ -433,11 +481,13 @@ func (l *Loader) wait(ctx context.Context, shed <-chan struct{}, f *flight, d *D
 			shed, shedIfQueued = nil, f.queued
 		case <-shedIfQueued:
 			if shedIfQueued = nil; l.phaseOf(f) == queued {
-				return Result{Err: l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded))}
+				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, context.DeadlineExceeded)
+				return Result{Err: l.loadError(err)}
 			}
 		case <-ctx.Done():
 			if ctx.Err() == context.DeadlineExceeded && l.phaseOf(f) == queued {
-				return Result{Err: l.loadError(fmt.Errorf("%w: %w", protocol.ErrLoadQueued, ctx.Err()))}
+				err := fmt.Errorf("%w: %w", protocol.ErrLoadQueued, ctx.Err())
+				return Result{Err: l.loadError(err)}
 			}
 			return Result{Err: ctx.Err()}
 		case <-f.unclaimed:
@@ -464,7 +514,8 @@ func (l *Loader) phaseOf(f *flight) phase {
 	return f.phase
 }
 
-// awaitEarlier waits for the local flights that are already loading keys.
+// awaitEarlier waits for any Fallback or Fresh flights that are already loading
+// keys.
 func (l *Loader) awaitEarlier(ctx context.Context, ns *store.Namespace, keys []string) {
 	for _, key := range keys {
 		if f := l.find(ctx, flightKey{cacheKey{ns, key}, true}); f != nil {
@@ -477,8 +528,9 @@ func (l *Loader) awaitEarlier(ctx context.Context, ns *store.Namespace, keys []s
 	}
 }
 
-// Invalidate is called after a key has been written or deleted. A load in flight
-// may have read the source before that, so its value must not be stored.
+// Invalidate must be called after a key is written or deleted. A load in flight
+// may have read its data source before the write, so Invalidate prevents the
+// loaded value from being stored.
 func (l *Loader) Invalidate(ns *store.Namespace, key string) {
 	if l.joinable.Load() == 0 {
 		return
@@ -490,7 +542,8 @@ func (l *Loader) Invalidate(ns *store.Namespace, key string) {
 	}
 }
 
-// InvalidateIf is Invalidate for all keys of a cache that match.
+// InvalidateIf is like Invalidate, but applies to every key of the cache for
+// which match returns true.
 func (l *Loader) InvalidateIf(ns *store.Namespace, match func(key string) bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -508,8 +561,8 @@ func (l *Loader) invalidateLocked(f *flight) {
 	}
 }
 
-// CacheClosed lets a cache that is created again load the keys for which the
-// previous cache's loader has not returned.
+// CacheClosed stops tracking the running loader calls of a closed cache, so
+// that they do not delay loads if the cache is created again.
 func (l *Loader) CacheClosed(ns *store.Namespace) { l.calls.forget(ns) }
 
 // InFlight returns the number of loads that have not ended.

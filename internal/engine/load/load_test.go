@@ -31,7 +31,7 @@ type fixture struct {
 	mu         sync.Mutex
 	calls      [][]string // the keys of each loader call
 	replicated []string
-	peerKey    string // a key that another owner has
+	peerKey    string // key that another owner already has
 }
 
 func (f *fixture) FindBeforeLoad(_ context.Context, _ *store.Namespace, key string) (protocol.Entry, bool) {
@@ -46,7 +46,8 @@ func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) {
 	}
 }
 
-// run runs a test with a loader that calls work and then returns the key.
+// run runs test against a fixture whose loader calls work and then returns the
+// key as the value.
 func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		member := local.New(local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 3 * time.Second})
@@ -92,14 +93,15 @@ func ignoresContextFor(d time.Duration) func(context.Context) {
 	return func(context.Context) { time.Sleep(d) }
 }
 
-// get loads one key with a deadline.
+// get loads one key with the given timeout.
 func (f *fixture) get(key string, within time.Duration, req Request) Result {
 	ctx, cancel := context.WithTimeout(f.t.Context(), within)
 	defer cancel()
 	return f.Load(ctx, f.ns, []string{key}, req)[0]
 }
 
-// begin is get in the background.
+// getAsync calls get in a new goroutine and returns once that goroutine is
+// blocked.
 func (f *fixture) getAsync(key string, req Request) <-chan Result {
 	result := make(chan Result, 1)
 	go func() { result <- f.get(key, time.Hour, req) }()
@@ -210,7 +212,8 @@ func TestHangingLoaderIsRetriedWithBackoff(t *testing.T) {
 		for start := time.Now(); time.Since(start) < 3*time.Minute; {
 			require.ErrorIs(f.t, f.get("k", time.Hour, Request{}).Err, protocol.ErrLoad)
 		}
-		require.Equal(f.t, 5, f.callCount()) // after 0, 10, 30, 70 and 130 s
+		// Calls start at 0, 10, 30, 70 and 130 seconds.
+		require.Equal(f.t, 5, f.callCount())
 	})
 }
 

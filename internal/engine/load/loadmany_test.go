@@ -18,16 +18,17 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// manyLoads is a LoadMany of one process that keeps account of its calls.
+// A batchLoader is a LoadMany implementation that records statistics about its
+// calls.
 type batchLoader struct {
 	duration func(keys []string) time.Duration
-	fail     func(keys []string) error // may panic
+	fail     func(keys []string) error // returns the error of a call, or panics
 
 	mu           sync.Mutex
 	calls        int
-	running      int // calls that run
-	peakRunning  int // that ever ran
-	largestBatch int // most keys of one call
+	running      int // number of calls in progress
+	peakRunning  int // highest value of running
+	largestBatch int // largest number of keys in one call
 	count        map[string]int
 }
 
@@ -74,8 +75,8 @@ func numberedKeys(n int) []string {
 	return keys
 }
 
-// One call of LoadMany gets LoadManyMax keys at most, wherever the keys are asked
-// for, and each key once.
+// LoadMany receives at most LoadManyMax keys per call, and each key is loaded
+// once, regardless of which node requests it.
 func TestLoadManyMax(t *testing.T) {
 	for _, tc := range []struct{ nodes, keys, max, want int }{
 		{1, 10_000, 0, 1000}, {1, 999, 0, 999}, {1, 1000, 0, 1000}, {1, 1001, 0, 1000}, {1, 100, 7, 7}, {1, 20, 1, 1}, {1, 3000, 1 << 30, 3000},
@@ -100,7 +101,7 @@ func TestLoadManyMax(t *testing.T) {
 				count := make(map[string]int)
 				for _, m := range loads {
 					require.LessOrEqual(t, m.largestBatch, tc.want)
-					require.LessOrEqual(t, m.peakRunning, 4, "calls at a time")
+					require.LessOrEqual(t, m.peakRunning, 4, "concurrent calls")
 					for key, n := range m.count {
 						count[key] += n
 					}
@@ -118,8 +119,8 @@ func TestLoadManyMax(t *testing.T) {
 	}
 }
 
-// All calls of LoadMany for one GetMany have LoadTimeout together: slow ones give
-// all values by that, and those that hang end then.
+// All LoadMany calls for one GetMany share a single LoadTimeout. Slow calls
+// must all complete within it, and hanging calls must fail when it expires.
 func TestLoadManyCallsShareLoadTimeout(t *testing.T) {
 	for _, hangs := range []bool{false, true} {
 		t.Run(fmt.Sprint("hang ", hangs), func(t *testing.T) {
@@ -156,8 +157,8 @@ func TestLoadManyCallsShareLoadTimeout(t *testing.T) {
 	}
 }
 
-// A call of LoadMany that fails does so for its own keys, and one that has ended is
-// not waited for by who wants its keys only.
+// A failed LoadMany call affects only its own keys, and a Get waits only for
+// the call that loads its key.
 func TestLoadManyCallsAreIndependent(t *testing.T) {
 	errLoader := errors.New("mine")
 	for name, fail := range map[string]func() error{
@@ -166,7 +167,7 @@ func TestLoadManyCallsAreIndependent(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var slow, bad []string // the keys of the second and the third call
+				var slow, bad []string // keys of the second and third calls
 				m := &batchLoader{}
 				m.duration = func(keys []string) time.Duration {
 					m.mu.Lock()
@@ -227,7 +228,7 @@ func TestLoadManyCallsAreIndependent(t *testing.T) {
 	}
 }
 
-// When the caller leaves, no further call is made.
+// No further LoadMany calls start after the caller's context is done.
 func TestQueuedLoadManyCallsAreDroppedOnCancel(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -272,7 +273,7 @@ func TestLoadMany(t *testing.T) {
 				}
 				if failing.Load() {
 					clear(values)
-					return values, fmt.Errorf("all of it: %w", errLoader)
+					return values, fmt.Errorf("batch failed: %w", errLoader)
 				}
 				return values, nil
 			},
@@ -312,7 +313,7 @@ func TestLoadMany(t *testing.T) {
 	})
 }
 
-// GetMany and Get of the same keys at the same time share loads.
+// Concurrent GetMany and Get calls for the same keys share loads.
 func TestGetManyAndGetShareLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var loads atomic.Int64
@@ -360,7 +361,8 @@ func TestGetManyAndGetShareLoads(t *testing.T) {
 	})
 }
 
-// A call of LoadMany continues after its callers have left, until LoadTimeout.
+// A LoadMany call keeps running until LoadTimeout after all of its callers have
+// been cancelled.
 func TestLoadManyOutlivesItsCallers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var running, stopped atomic.Int64

@@ -18,7 +18,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A shield notes the most loaders that work at the same time.
+// A concurrencyMeter records the peak number of loaders working at the same
+// time.
 type concurrencyMeter struct{ working, peak atomic.Int64 }
 
 func (s *concurrencyMeter) work(ctx context.Context, d time.Duration) {
@@ -32,8 +33,9 @@ func (s *concurrencyMeter) work(ctx context.Context, d time.Duration) {
 	}
 }
 
-// TestMaxLoads: 10,000 cold keys, each of which needs a key of another cache and that one a third
-// one, on three nodes. On none do more loaders work than may, and all get through.
+// TestMaxLoads loads 10,000 keys on three nodes, each with two levels of nested
+// loads in another cache. All loads must succeed without any node exceeding
+// MaxLoads.
 func TestMaxLoads(t *testing.T) {
 	long.Test(t)
 	const limit, keys = 10, 10_000
@@ -92,8 +94,9 @@ func TestMaxLoads(t *testing.T) {
 	})
 }
 
-// TestMaxLoadsOfOneCache: what waits too long fails, LoadMany counts as one, and a loader that
-// does not return has its place for a minute.
+// TestMaxLoadsPerCache checks that a LoadMany call takes one slot, that a load
+// fails if it is queued for too long, and that a hanging loader loses its slot
+// after a minute.
 func TestMaxLoadsPerCache(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -135,7 +138,9 @@ func TestMaxLoadsPerCache(t *testing.T) {
 	})
 }
 
-// TestMaxLoadsOfValuesThatAreLoadedAgain: a loader may need a key whose value another type wrote.
+// TestMaxLoadsWithNestedReload checks that a loader does not deadlock on
+// MaxLoads when it reads a key that must be reloaded because the stored value
+// has a different type.
 func TestMaxLoadsWithNestedReload(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -163,8 +168,9 @@ func TestMaxLoadsWithNestedReload(t *testing.T) {
 	})
 }
 
-// TestMaxLoadsOfBriefWaits: a loader that no longer waits for another key has a place again before it
-// goes on, however little time it gave that key.
+// TestMaxLoadsReacquiresSlotAfterNestedTimeout checks that a loader gets its
+// slot back before it continues after a nested read, even if that read timed
+// out.
 func TestMaxLoadsReacquiresSlotAfterNestedTimeout(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -205,8 +211,8 @@ func TestMaxLoadsReacquiresSlotAfterNestedTimeout(t *testing.T) {
 	})
 }
 
-// TestMaxLoadsOfLoadsThatAreNeeded: a load that waits for its place goes first as soon as another
-// load waits for it.
+// TestMaxLoadsPrioritizesNestedLoads checks that a queued load moves to the
+// front of the queue as soon as another load waits for it.
 func TestMaxLoadsPrioritizesNestedLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -217,7 +223,8 @@ func TestMaxLoadsPrioritizesNestedLoads(t *testing.T) {
 		require.NoError(t, err)
 		go users.Get(ctx, "first")
 		synctest.Wait()
-		// In the middle of the queue, the load would be late in FIFO and in LIFO order.
+		// Put the key in the middle of the queue, where it would be served late
+		// in both FIFO and LIFO order.
 		for i := range 100 {
 			if i == 50 {
 				go users.Get(ctx, "last")

@@ -14,8 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A key whose first owner changes while it is loaded is not loaded again by the new one: neither
-// for callers that come during the load, nor for those that come right after it.
+// If a key's primary changes during a load, the new primary does not load the
+// key again, either for reads during the load or for reads just after it.
 func TestPrimaryChangesDuringLoad(t *testing.T) {
 	long.Test(t)
 	joins := func(c *peercachetest.Cluster) { c.Start(3) }
@@ -64,8 +64,8 @@ func TestPrimaryChangesDuringLoad(t *testing.T) {
 	}
 }
 
-// What one node has loaded when another one has long been the key's first owner is there for the
-// next call.
+// A load that finishes long after the key has moved to a new primary is still
+// visible to the next read.
 func TestValueLoadedByPreviousOwnerIsFound(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 300

@@ -2,25 +2,27 @@ package load
 
 import "time"
 
-// The number of loader calls that one request for many keys runs concurrently on
-// a member, unless the calls are slow.
+// Limits on the concurrent loader calls that one batch request makes on a
+// member. A Pacer exceeds them if the calls are slow.
 const (
-	Concurrency      = 64 // calls of Load
-	batchConcurrency = 4  // calls of LoadMany
+	Concurrency      = 64 // limit for Load
+	batchConcurrency = 4  // limit for LoadMany
 )
 
-// A Pacer decides when the loads of one request start. It limits their
-// concurrency, but exceeds the limit when that is necessary to start all loads in
-// time, because they share one LoadTimeout. It is not safe for concurrent use.
+// A Pacer schedules the loads of one request. It limits their concurrency, but
+// because the loads share one LoadTimeout, it exceeds the limit if a load would
+// otherwise start too late. It is not safe for concurrent use.
 type Pacer struct {
-	running  chan struct{} // semaphore
-	start    time.Time
-	interval time.Duration // between the latest start times of two loads; 0 for none
+	running chan struct{} // semaphore that enforces the concurrency limit
+	start   time.Time
+	// interval is the spacing between the start deadlines of consecutive loads,
+	// or 0 if there are no deadlines.
+	interval time.Duration
 	started  int
 }
 
-// NewPacer returns a Pacer for the given number of loads. If within is not zero,
-// all of them start within that time.
+// NewPacer returns a Pacer for the given number of loads. If within is not
+// zero, every load starts within that duration.
 func NewPacer(loads, concurrency int, within time.Duration) *Pacer {
 	return &Pacer{
 		running:  make(chan struct{}, concurrency),
@@ -29,8 +31,8 @@ func NewPacer(loads, concurrency int, within time.Duration) *Pacer {
 	}
 }
 
-// Next waits until the next load may start. It returns how long that load has
-// been delayed, and a function to call when the load has finished.
+// Next blocks until the next load may start. It returns how long the load was
+// delayed, and a function to call when the load has finished.
 func (p *Pacer) Next() (delay time.Duration, done func()) {
 	index := p.started
 	p.started++

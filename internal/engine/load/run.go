@@ -21,9 +21,15 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// start runs claimed flights in the background. The loader's context has the
-// values of caller, but neither its deadline nor its cancellation.
-func (l *Loader) start(caller context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
+// start runs claimed flights in the background. The loader's context inherits
+// the values of caller, but not its deadline or cancellation.
+func (l *Loader) start(
+	caller context.Context,
+	reg *store.Registration,
+	ns *store.Namespace,
+	flights []*flight,
+	batch bool,
+) {
 	if len(flights) == 0 {
 		return
 	}
@@ -40,7 +46,13 @@ func (l *Loader) start(caller context.Context, reg *store.Registration, ns *stor
 
 // run loads the keys of flights with as few loader calls as possible, and ends
 // the flights.
-func (l *Loader) run(ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
+func (l *Loader) run(
+	ctx context.Context,
+	reg *store.Registration,
+	ns *store.Namespace,
+	flights []*flight,
+	batch bool,
+) {
 	flights = l.prepare(ctx, flights)
 	if err := ctx.Err(); err != nil {
 		l.fail(reg, flights, l.loadError(err))
@@ -53,8 +65,8 @@ func (l *Loader) run(ctx context.Context, reg *store.Registration, ns *store.Nam
 	var calls sync.WaitGroup
 	defer calls.Wait()
 
-	// A key whose earlier calls have not returned waits by itself, so that it does
-	// not hold up the other keys.
+	// A key that is throttled by its earlier loader calls waits in a separate
+	// goroutine, so that it does not delay the other keys.
 	flights = slices.DeleteFunc(flights, func(f *flight) bool {
 		if l.calls.delay(f.cacheKey, reg.Timeout) <= 0 {
 			return false
@@ -80,8 +92,8 @@ func (l *Loader) run(ctx context.Context, reg *store.Registration, ns *store.Nam
 	}
 }
 
-// prepare ends the flights whose value this node or another owner has by now. It
-// commits to loading the others and returns them.
+// prepare ends the flights whose value is already available on this node or
+// another owner. It marks the remaining flights as committed and returns them.
 func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 	var next atomic.Int64
 	check := func() {
@@ -98,7 +110,9 @@ func (l *Loader) prepare(ctx context.Context, flights []*flight) []*flight {
 	check()
 	workers.Wait()
 
-	// Only now, when it no longer waits for any peer, may peers wait for this batch.
+	// Commit only after all lookups have finished. Peers wait for committed
+	// flights, so committing while this batch still waits for a peer could
+	// deadlock.
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	flights = slices.DeleteFunc(slices.Clone(flights), hasEnded)
@@ -135,7 +149,8 @@ func wasQueued(f *flight) bool {
 	}
 }
 
-// whileNeeded returns a context that is also cancelled when all flights have ended.
+// whileNeeded returns a child of ctx that is cancelled when all of the flights
+// have ended.
 func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancel(ctx)
 	var remaining atomic.Int64
@@ -156,9 +171,15 @@ func whileNeeded(ctx context.Context, flights ...*flight) (context.Context, cont
 	}
 }
 
-// call makes one call of the cache's Load, or of LoadMany if batch is set, and
-// ends the flights with its outcome.
-func (l *Loader) call(ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight, batch bool) {
+// call invokes the cache's Load function once, or LoadMany if batch is set, and
+// ends the flights with the results.
+func (l *Loader) call(
+	ctx context.Context,
+	reg *store.Registration,
+	ns *store.Namespace,
+	flights []*flight,
+	batch bool,
+) {
 	ctx, cancel := whileNeeded(ctx, flights...)
 	defer cancel()
 	slot, err := l.acquire(ctx, reg, ns, flights)
@@ -174,7 +195,8 @@ func (l *Loader) call(ctx context.Context, reg *store.Registration, ns *store.Na
 		slot.Release()
 		return
 	}
-	ctx, cancelCall := whileNeeded(ctx, flights...) // without the flights that have been dropped
+	// Derive a context that depends only on the flights that are still active.
+	ctx, cancelCall := whileNeeded(ctx, flights...)
 	defer cancelCall()
 	keys := make([]string, len(flights))
 	for i, f := range flights {
@@ -183,7 +205,7 @@ func (l *Loader) call(ctx context.Context, reg *store.Registration, ns *store.Na
 	ns.Count.Loads.Add(int64(len(keys)))
 	returned := l.calls.begin(ns, keys)
 
-	// The loader gets a goroutine of its own, because it may panic, call
+	// Run the loader in its own goroutine, because it may panic, call
 	// runtime.Goexit or ignore its context.
 	name := task.Func{Name: "the loader", Cache: ns.Name}
 	outcome, ok := task.Await(ctx, task.Call(l.local.Callbacks, name, func() []protocol.Loaded {
@@ -194,7 +216,7 @@ func (l *Loader) call(ctx context.Context, reg *store.Registration, ns *store.Na
 	switch {
 	case !ok:
 		outcome.V = failures(len(keys), ctx.Err())
-		if slot != nil { // a loader that never returns must not keep its slot
+		if slot != nil { // A loader that never returns must not hold its slot forever.
 			time.AfterFunc(max(maxCallDelay, reg.Timeout), slot.Release)
 		}
 	case outcome.Panicked != nil:
@@ -217,9 +239,11 @@ func (l *Loader) call(ctx context.Context, reg *store.Registration, ns *store.Na
 	l.finish(ns, flights, outcome.V)
 }
 
-// acquire waits until MaxLoads allows another call. The slot is nil if there is
-// no limit.
-func (l *Loader) acquire(ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight) (*task.Slot, error) {
+// acquire blocks until MaxLoads allows another loader call. The returned slot
+// is nil if there is no limit.
+func (l *Loader) acquire(
+	ctx context.Context, reg *store.Registration, ns *store.Namespace, flights []*flight,
+) (*task.Slot, error) {
 	slot := task.NewSlot(ctx, reg.LoadSlots, l.slots)
 	if slot.TryAcquire() {
 		return slot, nil
@@ -238,7 +262,8 @@ func (l *Loader) acquire(ctx context.Context, reg *store.Registration, ns *store
 	return slot, slot.Acquire()
 }
 
-// advance moves the flights that have not ended to the next phase and returns them.
+// advance moves the flights that have not ended to the given phase and returns
+// them.
 func (l *Loader) advance(flights []*flight, to phase) []*flight {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -249,8 +274,11 @@ func (l *Loader) advance(flights []*flight, to phase) []*flight {
 	return flights
 }
 
-// invoke calls the program's loader, with metrics, a trace span and profiler labels.
-func (l *Loader) invoke(ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool) (outcomes []protocol.Loaded) {
+// invoke calls the user's loader, adding metrics, a trace span and profiler
+// labels.
+func (l *Loader) invoke(
+	ctx context.Context, reg *store.Registration, ns *store.Namespace, keys []string, batch bool,
+) (outcomes []protocol.Loaded) {
 	if !reg.Loads.Enter() {
 		return failures(len(keys), ErrNoLoader)
 	}
@@ -297,8 +325,9 @@ func (l *Loader) fail(reg *store.Registration, flights []*flight, err error) {
 	}
 }
 
-// orClosed returns err, unless the node or the cache has been closed, which is
-// then the likely cause of err.
+// orClosed returns ErrClosed if the node is closed, ErrNoLoader if the cache is
+// closed, and err otherwise. A failure during shutdown was most likely caused
+// by the shutdown.
 func (l *Loader) orClosed(reg *store.Registration, err error) error {
 	switch {
 	case l.local.Ctx.Err() != nil:
@@ -309,7 +338,7 @@ func (l *Loader) orClosed(reg *store.Registration, err error) error {
 	return err
 }
 
-// LogPanic logs a panic during the load of a key.
+// LogPanic logs a panic that occurred while loading key.
 func (l *Loader) LogPanic(ns *store.Namespace, key string, p *task.PanicError) {
 	l.local.Log.Error("panic in a loader", "cache", ns.Name, "key", codec.ClipKey(key), p.Attrs())
 }
@@ -342,7 +371,8 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 		if f.mode == Owner && cacheable && l.storeFill(f, &r.Entry) {
 			fills = append(fills, Fill{f.key, l.store.Vectors.NextSeq(ring.ShardOf(ns.Keyspace, f.key)), r.Entry})
 		} else {
-			r.Entry.Expires = max(now, 1) // so that no other member keeps it either
+			// Mark the entry as expired, so that no other member caches it.
+			r.Entry.Expires = max(now, 1)
 		}
 	}
 	if len(fills) > 0 {
@@ -353,8 +383,9 @@ func (l *Loader) finish(ns *store.Namespace, flights []*flight, outcomes []proto
 	}
 }
 
-// storeFill stores a loaded value, unless it is too large or its flight has been
-// invalidated. It may raise e.Order.
+// storeFill stores a loaded value and reports whether it succeeded. The value
+// is not stored if it is too large or its flight has been invalidated.
+// storeFill may increase e.Order.
 func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 	for l.isValid(f) {
 		err := l.checkValue(e.Value)
@@ -369,8 +400,9 @@ func (l *Loader) storeFill(f *flight, e *protocol.Entry) bool {
 		if stored || err != nil || !current.IsGCWatermark || e.Order.Load.Compare(current.Order.Write) <= 0 {
 			return stored
 		}
-		// The GC watermark has risen during the load, for a write of another key. A
-		// write of this key would have invalidated the flight.
+		// The GC watermark rose during the load. That was caused by another
+		// key, since a write of this key would have invalidated the flight, so
+		// retry at the watermark.
 		e.Order.Write = current.Order.Write
 	}
 	return false

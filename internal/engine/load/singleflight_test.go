@@ -17,8 +17,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// Callers that keep coming on members that do not own the key, while it is
-// being loaded, share the load.
+// Reads that keep arriving on non-owners while a key is being loaded all share
+// that load.
 func TestHotKeyOnNonOwnersIsLoadedOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		src := &clustertest.Source{Delay: 100 * time.Millisecond}
@@ -54,10 +54,10 @@ func TestCancelledCallerDoesNotAffectOtherCallers(t *testing.T) {
 				first := all[map[string]int{"primary": 0, "replica": 1, "other": 2}[at]]
 
 				ctx, cancel := context.WithCancel(t.Context())
-				gaveUp := make(chan error, 1)
+				cancelled := make(chan error, 1)
 				go func() {
 					_, err := first.Get(ctx, key)
-					gaveUp <- err
+					cancelled <- err
 				}()
 				time.Sleep(100 * time.Millisecond)
 				var wg sync.WaitGroup
@@ -65,8 +65,8 @@ func TestCancelledCallerDoesNotAffectOtherCallers(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				start := time.Now()
 				cancel()
-				require.ErrorIs(t, <-gaveUp, context.Canceled)
-				require.Zero(t, time.Since(start), "who gives up waits for nothing")
+				require.ErrorIs(t, <-cancelled, context.Canceled)
+				require.Zero(t, time.Since(start), "a cancelled Get should return immediately")
 				wg.Wait()
 				require.EqualValues(t, 1, src.Calls.Load())
 				require.Zero(t, src.Canceled.Load())
@@ -75,8 +75,8 @@ func TestCancelledCallerDoesNotAffectOtherCallers(t *testing.T) {
 	}
 }
 
-// A load that has started continues after its callers have left, and its value
-// is stored.
+// A load that has started continues after its callers are cancelled, and its
+// value is stored.
 func TestLoadContinuesAfterItsCallersLeave(t *testing.T) {
 	for _, delegated := range []bool{false, true} {
 		t.Run(fmt.Sprint("lent ", delegated), func(t *testing.T) {
@@ -229,8 +229,8 @@ func TestLoadContextHasValuesOfFirstCaller(t *testing.T) {
 	})
 }
 
-// A cache that only one process has made, a client even, is loaded there and
-// kept by the owners.
+// If only one process has created a cache, that process runs the loads and the
+// owners store the values. This holds even if the process is a client.
 func TestCacheRegisteredInOneProcess(t *testing.T) {
 	for _, client := range []bool{false, true} {
 		t.Run(fmt.Sprint("client ", client), func(t *testing.T) {
@@ -264,7 +264,8 @@ func TestCacheRegisteredInOneProcess(t *testing.T) {
 	}
 }
 
-// While New was not called on the owner yet, of many askers one loads.
+// A primary that has not created the cache yet delegates the load to exactly
+// one of the requesting peers.
 func TestOwnerDelegatesLoadToOnePeer(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		src := &clustertest.Source{Delay: 200 * time.Millisecond}
@@ -295,7 +296,7 @@ func TestDelegateDiesDuringLoad(t *testing.T) {
 		wg.Go(func() {
 			_, err := delegate.Get(t.Context(), key)
 			if !errors.Is(err, peercache.ErrClosed) {
-				t.Errorf("Get on a node that was closed meanwhile: %v", err)
+				t.Errorf("Get on a node that was closed during the load: %v", err)
 			}
 		})
 		time.Sleep(100 * time.Millisecond)
@@ -347,15 +348,15 @@ func TestOwnerDiesDuringLoad(t *testing.T) {
 	}
 }
 
-// A connection that broke says nothing about the process at its other end: the
-// request is made again, and finds the load that it began.
+// A broken connection does not mean that the owner is dead. The request is
+// retried and joins the load that it started earlier.
 func TestConnectionBreaksDuringLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		src := &clustertest.Source{Delay: time.Second}
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 		key := clustertest.KeyOf(c, 0, 1)
-		for _, caller := range []int{1, 2} { // a replica, and one that owns nothing of it
+		for _, caller := range []int{1, 2} { // a replica and a non-owner
 			before := src.Calls.Load()
 			var wg sync.WaitGroup
 			start := time.Now()
@@ -391,7 +392,8 @@ func TestLoadOutlivesItsCaller(t *testing.T) {
 	})
 }
 
-// Coalesced counts those that shared a load, not the one that began it.
+// Stats.Coalesced counts the callers that joined a load, but not the caller
+// that started it.
 func TestCoalescedCallersAreCounted(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
