@@ -2,29 +2,36 @@ package clock
 
 import "sync/atomic"
 
-// rushCalls is how many calls within one [PauseBeat] make a rush: 200,000 a second.
+// burstCalls is the number of calls within one [PauseInterval] that starts a
+// burst. It corresponds to 200,000 calls per second.
 const burstCalls = 10_000
 
-// A Rush tells whether calls come so fast that a glance at the clock for each of them is a cost. It counts the calls
-// of each beat, and a rush ends with its beat. The zero value is ready, and may be used concurrently.
+// A BurstDetector detects call rates so high that even a coarse clock read per
+// call is a significant cost. It counts the calls in each tick of [Pauses], and
+// a burst lasts until the end of the tick. It is safe for concurrent use, and
+// the zero value is ready to use.
 type BurstDetector struct {
-	until atomic.Uint64 // the rush lasts while fewer beats have passed
+	until atomic.Uint64 // first tick after the current burst
 
-	_     [64]byte      // all calls read until
-	tick  atomic.Uint64 // in which calls were counted
+	_     [64]byte      // keeps the read-mostly until on its own cache line
+	tick  atomic.Uint64 // tick that the calls counter belongs to
 	calls atomic.Int64
 }
 
-// On reports whether there is a rush. beat is [Pauses.Beats].
+// Active reports whether a burst is in progress. tick is the current value of
+// [Pauses.Ticks].
 func (r *BurstDetector) Active(tick uint64) bool { return tick < r.until.Load() }
 
-// Count adds calls to those of a beat. During a rush it writes nothing.
+// Count records calls in the given tick. During a burst it does nothing, to
+// avoid contended writes.
 func (r *BurstDetector) Count(tick uint64, calls int64) {
 	if r.Active(tick) {
 		return
 	}
 	if r.tick.Load() != tick {
-		r.calls.Store(0) // first, so that no goroutine adds to the calls of an earlier beat
+		// Reset the count before publishing the tick, so that no goroutine adds
+		// to the previous tick's count.
+		r.calls.Store(0)
 		r.tick.Store(tick)
 	}
 	if r.calls.Add(calls) >= burstCalls {

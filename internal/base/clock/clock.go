@@ -1,5 +1,7 @@
-// Package clock tells what time it is, whether this process ran all the time, and how far its
-// clock is from those of others.
+// Package clock provides a node's time sources. A [Clock] supplies wall and
+// monotonic time, [Pauses] detects process pauses, a [LagMonitor] discounts
+// scheduler lag from timeouts, and [Skew] compares the wall clock with the
+// clocks of peers.
 package clock
 
 import (
@@ -8,50 +10,55 @@ import (
 	"time"
 )
 
-// A Clock tells a node the time. It is the system's unless the node's
-// listener brings its own, as the in-memory network's does so that a test can
-// set two nodes' clocks apart or stop one of them.
+// A Clock is a node's source of time. A node uses the system clock unless its
+// listener provides a Clock. The in-memory test network does so, which lets
+// tests skew the clocks of nodes or pause a node.
 type Clock interface {
-	// Now is the wall clock, which others can be compared with.
+	// Now returns the wall clock time, which is comparable across nodes.
 	Now() time.Time
-	// Elapsed is the time since some fixed moment. It never goes back, and
-	// goes on while the machine is suspended.
+	// Elapsed returns the time since an arbitrary fixed origin. It never
+	// decreases, and includes time during which the machine was suspended.
 	Elapsed() time.Duration
-	// Running waits while this process is stopped, or until ctx ends, and
-	// reports whether it ran all the time. There is something to wait for only
-	// where a test's network stops a process and its goroutines go on.
+	// Running blocks while the process is paused, or until ctx is done, and
+	// reports whether the process ran without interruption. It only blocks in
+	// tests, where the goroutines of a node keep running during a simulated
+	// pause.
 	Running(ctx context.Context) bool
 }
 
-// System is the operating system's clock.
+// System is a [Clock] backed by the operating system.
 type System struct {
 	origin  time.Time
-	suspend func() time.Duration // how long the machine has been suspended since it was started
+	suspend func() time.Duration // returns the total suspended time since boot
 
-	suspended        atomic.Int64 // what suspend gave when last asked, relative to the first answer
-	wallOffset       atomic.Int64 // of the wall clock over the monotonic one, at that time
+	// suspended is the time in nanoseconds that the machine has been suspended
+	// since origin, as of the last call of suspend.
+	suspended atomic.Int64
+	// wallOffset is the wall time minus the monotonic time in nanoseconds, as
+	// of the last call of suspend.
+	wallOffset       atomic.Int64
 	initialSuspended time.Duration
 }
 
-// suspendHint is how far the wall clock may move against the monotonic one
-// before the system is asked whether the machine slept.
+// suspendThreshold is how far the wall clock must jump relative to the
+// monotonic clock before Elapsed checks whether the machine was suspended.
 const suspendThreshold = 50 * time.Millisecond
 
-// NewSystem returns the clock of this host, which begins now.
+// NewSystem returns a system clock whose elapsed time starts at zero.
 func NewSystem() *System {
 	return &System{origin: time.Now(), suspend: timeSuspended, initialSuspended: timeSuspended()}
 }
 
-// Now implements [clock].
+// Now implements [Clock].
 func (c *System) Now() time.Time { return time.Now() }
 
-// Running implements [Clock]: a process that calls it runs.
+// Running implements [Clock]. It always returns true.
 func (c *System) Running(context.Context) bool { return true }
 
-// Elapsed implements [clock]. Go's monotonic clock stands still while the
-// machine is suspended; the wall clock does not, so that a wall clock which
-// jumped is the sign to ask the system how long it slept. A wall clock
-// that was merely set changes nothing.
+// Elapsed implements [Clock]. Go's monotonic clock stops while the machine is
+// suspended, but the wall clock does not. When the two diverge, Elapsed queries
+// the operating system for the suspended time and adds it. Setting the wall
+// clock does not affect the result.
 func (c *System) Elapsed() time.Duration {
 	now := time.Now()
 	monotonic := now.Sub(c.origin)

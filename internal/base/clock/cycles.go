@@ -4,23 +4,26 @@ import (
 	"time"
 )
 
-// GlanceTime is how long a glance at the clock may lag behind it.
+// CoarseResolution is the maximum amount by which [Pauses.CoarseNow] lags
+// behind the clock.
 const CoarseResolution = 5 * time.Millisecond
 
-// cyclesIn returns of how many cycles of the processor's counter one may be
-// sure that they take no longer than d, or 0 if cycles are of no use: there is
-// no counter, it is slower than the clock (some virtual machines trap it), or
-// time is not real (testing/synctest).
+// cyclesIn returns a number of CPU cycles that is guaranteed to take no longer
+// than d. It returns 0 if the cycle counter is unusable because the CPU has
+// none, because reading it is slower than reading the clock (some virtual
+// machines trap the instruction), or because time is virtual
+// (testing/synctest).
 //
-// The counter only tells when to look at the clock again, so it need not be
-// exact, nor the same on all cores: one that is behind the last look seems far
-// ahead of it. One that stood still while the machine slept delays the look
-// until the machine has run for d.
+// The counter only decides when to read the clock again, so it need not be
+// exact or synchronized across cores. A reading that is lower than the previous
+// reading wraps around and forces a clock read. If the counter stops during
+// suspend, the next clock read is delayed by at most d after the machine
+// resumes.
 func cyclesIn(d time.Duration) uint64 {
 	const reads = 100
-	for range 3 { // should this be interrupted
-		// A pause anywhere makes the time longer and not the cycles more, for
-		// which reason the time is read first and last.
+	for range 3 { // Retry in case the measurement is interrupted.
+		// Read the time both first and last, so that an interruption can only
+		// make the estimate too low.
 		t0 := time.Now()
 		first := cycles()
 		for range reads {

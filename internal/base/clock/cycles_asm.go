@@ -2,7 +2,7 @@
 
 package clock
 
-// cycles returns a counter of the processor that goes on at a steady rate and
-// costs a few nanoseconds to read: RDTSC, CNTVCT_EL0. It differs between cores
-// of some machines.
+// cycles reads the CPU's constant-rate cycle counter (RDTSC on amd64,
+// CNTVCT_EL0 on arm64), which takes a few nanoseconds. On some machines the
+// counter differs between cores.
 func cycles() uint64

@@ -2,5 +2,6 @@
 
 package clock
 
-// cycles counts nothing here, which [cyclesIn] finds out.
+// cycles always returns 0 on this architecture, which makes [cyclesIn] report
+// the counter as unusable.
 func cycles() uint64 { return 0 }

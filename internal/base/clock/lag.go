@@ -10,24 +10,26 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// An AwakeClock measures time in which this process could do what it had to. When
-// a look is late, so is all else here, such as the readers of connections: of the
-// time since the look before less than a beat counts, and the less the later it
-// is. It belongs to one goroutine.
+// A LagClock measures elapsed time, discounting periods of scheduler lag. When
+// a tick is late, the goroutines that read connections are probably late too,
+// so a timeout should not blame the peer for that time. The later the tick, the
+// smaller the share of the elapsed time that counts. A LagClock is not safe for
+// concurrent use.
 type LagClock struct {
-	Interval time.Duration // constant: between two looks
-	probe    *pollProbe    // constant
+	Interval time.Duration // expected time between ticks; immutable
+	probe    *pollProbe    // detects network poller lag; immutable, may be nil
 	lastTick time.Time
 }
 
-// An Awake makes what measures such time. It may be used concurrently.
+// A LagMonitor creates clocks and timeouts that discount scheduler lag. It is
+// safe for concurrent use.
 type LagMonitor struct {
 	tasks *task.Group
-	probe func() *pollProbe // makes it when it is wanted
+	probe func() *pollProbe // returns the shared probe, creating it on first use
 }
 
-// NewAwake returns an Awake. real says that the time of the process is real,
-// and not a test's.
+// NewLagMonitor returns a LagMonitor that runs its goroutines in tasks.
+// realTime must be false in tests that use virtual time.
 func NewLagMonitor(tasks *task.Group, realTime bool) *LagMonitor {
 	w := &LagMonitor{tasks: tasks, probe: func() *pollProbe { return nil }}
 	if realTime {
@@ -36,31 +38,32 @@ func NewLagMonitor(tasks *task.Group, realTime bool) *LagMonitor {
 	return w
 }
 
-// Clock returns a clock that is looked at each beat.
+// Clock returns a LagClock that expects a tick once per interval.
 func (w *LagMonitor) Clock(interval time.Duration) LagClock {
 	return LagClock{Interval: interval, probe: w.probe(), lastTick: time.Now()}
 }
 
-// Wait waits for a beat, or until ctx ends, and returns how much of the time
-// since the last look counts.
+// Wait sleeps for one interval or until ctx is done, and then returns the
+// result of Tick.
 func (a *LagClock) Wait(ctx context.Context) time.Duration {
 	task.Sleep(ctx, a.Interval)
 	return a.Tick()
 }
 
-// Look returns how much of the time since the last call counts.
+// Tick returns the time since the previous tick, discounted for scheduler lag.
 func (a *LagClock) Tick() time.Duration {
-	// Those that were ready to run before, such as the reader of a connection on
-	// which something came, have run when this returns.
+	// Let runnable goroutines go first, in particular the readers of
+	// connections that have received data.
 	a.probe.wait()
 	runtime.Gosched()
 	now := time.Now()
 	passed := now.Sub(a.lastTick)
 	a.lastTick = now
 	if passed > a.Interval*3/2 {
-		// It takes several turns of goroutines to read, to answer and to read
-		// that: the longer each of them takes, the less this one proves. But
-		// something counts, or a busy process would wait for the dead for ever.
+		// A request and its response pass through several goroutines, so the
+		// greater the lag, the less a missing response means. Some of the time
+		// must still count, or an overloaded process would never time out a
+		// dead peer.
 		counts := time.Duration(float64(a.Interval) * float64(a.Interval) / float64(passed))
 		return max(counts, passed/maxSlowdown)
 	}
@@ -68,17 +71,18 @@ func (a *LagClock) Tick() time.Duration {
 }
 
 const (
-	// AwakeBeat is the beat of what counts time in which this process is awake.
+	// LagInterval is the tick interval for timeouts that discount scheduler
+	// lag.
 	LagInterval = 10 * time.Millisecond
 
-	// leastCounts is which part of its time counts for a process at least, however
-	// late it is.
+	// maxSlowdown is the largest factor by which a LagClock can run slower than
+	// real time.
 	maxSlowdown = 8
 )
 
-// WithTimeout is [context.WithTimeout], but that only time counts in which this
-// process was awake. The context that ran out says that it was cancelled, for the
-// cause [context.DeadlineExceeded].
+// WithTimeout is like [context.WithTimeout], but discounts scheduler lag. When
+// the timeout expires, the context's error is [context.Canceled] and its cause
+// is [context.DeadlineExceeded].
 func (w *LagMonitor) WithTimeout(ctx context.Context, d time.Duration) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	if !w.tasks.Go(func(context.Context) {
@@ -93,24 +97,26 @@ func (w *LagMonitor) WithTimeout(ctx context.Context, d time.Duration) (context.
 	return ctx, func() { cancel(nil) }
 }
 
-// lateMemory is how long it is remembered when this process was late.
+// lagRetention is how long a lagHistory keeps a period of scheduler lag.
 const lagRetention = 10 * time.Second
 
-// A lateness remembers when this process was late. The zero lateness knows of
-// none. It may be used concurrently.
+// A lagHistory records recent periods of scheduler lag. It is safe for
+// concurrent use, and the zero value is an empty history.
 type lagHistory struct {
 	mu       sync.Mutex
-	spans    []lagSpan // guarded by mu; in order
-	lastTick time.Time // guarded by mu; when it was last known; zero: never
+	spans    []lagSpan // periods of lag, oldest first; guarded by mu
+	lastTick time.Time // time of the last record call, or zero; guarded by mu
 }
 
-// A lateSpan is time that does not count, and when it ended.
+// A lagSpan is a period of scheduler lag, described by its end time and its
+// length.
 type lagSpan struct {
 	at   time.Time
 	lost time.Duration
 }
 
-// note adds the time that was lost between the last two looks of an AwakeClock.
+// record adds the time lost to scheduler lag between the last two ticks of a
+// LagClock.
 func (l *lagHistory) record(now time.Time, lost time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -121,8 +127,9 @@ func (l *lagHistory) record(now time.Time, lost time.Duration) {
 	}
 }
 
-// within returns for how much of the last time, some seconds at most, this
-// process was late. beat is between two looks.
+// within returns the total scheduler lag during the most recent window,
+// including lag that is still ongoing. window should not exceed lagRetention.
+// interval is the expected time between ticks.
 func (l *lagHistory) within(window, interval time.Duration) (lag time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -8,8 +8,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// When two looks lie too far apart, part of the time between them counts: the
-// farther apart they are, the smaller the part, but never none.
+// The later a tick is, the smaller the share of the elapsed time that counts,
+// down to a fixed minimum.
 func TestLagClock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const ms = time.Millisecond
@@ -23,24 +23,25 @@ func TestLagClock(t *testing.T) {
 	})
 }
 
-// What was lost counts for those that ask about a time that it is a part of.
+// Recorded lag is reported only for windows that overlap it.
 func TestLagHistory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const ms = time.Millisecond
 		var l lagHistory
-		require.Zero(t, l.within(time.Second, PauseInterval)) // it has not begun
+		// no tick has been recorded yet
+		require.Zero(t, l.within(time.Second, PauseInterval))
 		tick := func(lost time.Duration) { l.record(time.Now(), lost) }
 		tick(0)
 		time.Sleep(400 * ms)
-		require.Equal(t, 300*ms, l.within(time.Second, PauseInterval), "it is late now")
+		require.Equal(t, 300*ms, l.within(time.Second, PauseInterval), "ongoing lag should count")
 		tick(350 * ms)
 		require.Equal(t, 350*ms, l.within(time.Second, PauseInterval))
-		require.Equal(t, 200*ms, l.within(200*ms, PauseInterval), "no more than was asked for")
+		require.Equal(t, 200*ms, l.within(200*ms, PauseInterval), "lag should be capped at the window")
 		for range 10 {
 			time.Sleep(PauseInterval)
 			tick(0)
 		}
-		require.Zero(t, l.within(500*ms, PauseInterval), "it was late before that")
+		require.Zero(t, l.within(500*ms, PauseInterval), "lag before the window should not count")
 		require.Equal(t, 350*ms, l.within(time.Second, PauseInterval))
 		time.Sleep(lagRetention)
 		tick(0)

@@ -10,35 +10,45 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// PauseBeat is how often a running process notes that it runs.
+// PauseInterval is the interval at which [Pauses.Run] records that the process
+// is running.
 const PauseInterval = 50 * time.Millisecond
 
-var errPaused = errors.New("peercache: connection is from before a pause of this process")
+var errPaused = errors.New("peercache: connection is stale because the process was paused")
 
-// Pauses notices that this process did not run for a while, because it was
-// stopped or the machine slept. The first goroutine that looks after such a gap
-// notices it: each connection looks after it read something and before it
-// believes what it read, since by then the others may have taken this node out
-// of their tables.
+// Pauses detects process pauses, such as those caused by SIGSTOP or a suspended
+// machine. A pause is detected by the first goroutine that calls Check
+// afterwards. Connections check after every read and before acting on the data,
+// because peers may have removed this node from their routing tables during the
+// pause.
+//
+// Pauses also serves as a cheap coarse clock. It is safe for concurrent use
+// after Init.
 type Pauses struct {
-	clock        Clock
-	limit        time.Duration
-	onPause      func(time.Duration) // must not block
-	CheckCycles  uint64              // cycles for which a look holds; 0: none
-	cycleNanos   float64             // of a cycle, in nanoseconds
-	maxStaleness int64               // how far beat may be behind a look, in nanoseconds: or each look would write to it
+	clock Clock
+	limit time.Duration
+	// onPause is called with the length of each pause. It must not block.
+	onPause func(time.Duration)
+	// CheckCycles is the number of CPU cycles for which a clock reading may be
+	// reused, or 0 if the cycle counter is unusable.
+	CheckCycles uint64
+	cycleNanos  float64 // cycleNanos is the length of a CPU cycle in nanoseconds.
+	// maxStaleness is how many nanoseconds lastCheck may fall behind before
+	// Check updates it. It avoids a contended write on every check.
+	maxStaleness int64
 
-	lastCheck       atomic.Int64  // clock.Elapsed at the last look
-	lastCheckCycles atomic.Uint64 // cycles when a glance last led to a look
-	ticks           atomic.Uint64 // how often Run has looked
-	count           atomic.Uint64 // pauses so far; a connection belongs to the count it began with
+	lastCheck       atomic.Int64  // value of clock.Elapsed at the last check
+	lastCheckCycles atomic.Uint64 // cycle counter when Instant last called Check
+	ticks           atomic.Uint64 // number of iterations of Run
+	count           atomic.Uint64 // number of pauses detected so far
 
-	lags lagHistory // of this process
+	lags lagHistory // recent scheduler lag
 
-	mu sync.Mutex // held while a pause is counted
+	mu sync.Mutex // serializes recordPause
 }
 
-// Init begins to watch a clock. notice is called with each pause that is longer than limit.
+// Init prepares p to detect pauses on c. onPause is called for each pause
+// longer than limit, and must not block.
 func (p *Pauses) Init(c Clock, limit time.Duration, onPause func(time.Duration)) {
 	p.clock, p.limit, p.onPause = c, limit, onPause
 	if _, ok := c.(*System); ok {
@@ -51,8 +61,8 @@ func (p *Pauses) Init(c Clock, limit time.Duration, onPause func(time.Duration))
 	p.lastCheck.Store(int64(c.Elapsed()))
 }
 
-// Run looks now and then until ctx ends, so that a node at rest does not seem
-// to have been paused, and notes when this process is late.
+// Run calls Check periodically until ctx is done, so that an idle node does not
+// appear to have been paused. It also records scheduler lag for LagWithin.
 func (p *Pauses) Run(ctx context.Context) {
 	for a := (LagClock{Interval: PauseInterval, lastTick: time.Now()}); ctx.Err() == nil; {
 		before, pauses := a.lastTick, p.count.Load()
@@ -62,22 +72,23 @@ func (p *Pauses) Run(ctx context.Context) {
 		counted := a.Tick()
 		lost := a.lastTick.Sub(before) - counted
 		if p.count.Load() != pauses {
-			lost = 0 // a pause has its own rules
+			lost = 0 // a pause does not count as scheduler lag
 		}
 		p.lags.record(a.lastTick, lost)
 	}
 }
 
-// Beats returns a number that grows each [PauseBeat].
+// Ticks returns a counter that Run increments once per [PauseInterval].
 func (p *Pauses) Ticks() uint64 { return p.ticks.Load() }
 
-// LateWithin returns for how much of the last time, some seconds at most, this
-// process was late without being paused.
+// LagWithin returns the total scheduler lag, excluding pauses, during the most
+// recent window. Only the last ten seconds are recorded.
 func (p *Pauses) LagWithin(window time.Duration) time.Duration {
 	return p.lags.within(window, PauseInterval)
 }
 
-// Look notices a pause that has just ended and returns how many there were.
+// Check reads the clock to detect a pause that has just ended, and returns the
+// number of pauses so far.
 func (p *Pauses) Check() uint64 {
 	now := int64(p.clock.Elapsed())
 	before := p.lastCheck.Load()
@@ -89,26 +100,31 @@ func (p *Pauses) Check() uint64 {
 	return p.count.Load()
 }
 
-// Glance is Look for callers that come too often to read the clock each time.
-// It returns a time on the clock that is not yet [GlanceTime] ago.
+// CoarseNow returns the clock's elapsed time, at most [CoarseResolution] out of
+// date. It detects pauses like Check, but is cheap enough for hot paths because
+// it rarely reads the clock.
 func (p *Pauses) CoarseNow() time.Duration { return p.Instant().Coarse }
 
-// Count is Look at the cost of a glance.
+// Count is like Check, but uses the coarse clock.
 func (p *Pauses) Count() uint64 {
 	p.CoarseNow()
 	return p.count.Load()
 }
 
-// A Moment is when something short began.
+// An Instant marks the start of a short operation, to be measured with
+// [Pauses.Since].
 type Instant struct {
-	Coarse time.Duration // on the clock, not yet [GlanceTime] ago
+	// Coarse is the elapsed time, at most [CoarseResolution] out of date.
+	Coarse time.Duration
 	cycles uint64
 }
 
-// Moment is Glance for what is measured with [Pauses.Since].
+// Instant is like CoarseNow, but also captures the cycle counter for
+// [Pauses.Since].
 func (p *Pauses) Instant() Instant {
-	// 1. The cycles are read. 2. The clock is. So no more than span has passed
-	// since the beat for a goroutine that finds these cycles.
+	// Read the cycle counter before the clock. A goroutine that sees the stored
+	// counter value then knows that the clock was read within the last
+	// CheckCycles cycles.
 	now := cycles()
 	if now-p.lastCheckCycles.Load() >= p.CheckCycles {
 		p.Check()
@@ -117,8 +133,10 @@ func (p *Pauses) Instant() Instant {
 	return Instant{time.Duration(p.lastCheck.Load()), now}
 }
 
-// Since returns about how long ago a moment was, to a few percent, and costs as little as a
-// glance. Beyond [GlanceTime] it reads the clock, and is off by no more than that.
+// Since returns the approximate time since m. Short durations are computed from
+// the cycle counter and are accurate to a few percent. Durations beyond
+// [CoarseResolution] require a clock read and are accurate to within
+// CoarseResolution.
 func (p *Pauses) Since(m Instant) time.Duration {
 	if p.CheckCycles == 0 {
 		return p.clock.Elapsed() - m.Coarse
@@ -132,7 +150,8 @@ func (p *Pauses) Since(m Instant) time.Duration {
 	return max(min(counted, upper), upper-CoarseResolution, 0)
 }
 
-// ended counts the pause that ended now, unless another looker was faster.
+// recordPause records a pause that ended at now, unless another goroutine has
+// already recorded it.
 func (p *Pauses) recordPause(now int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -140,15 +159,16 @@ func (p *Pauses) recordPause(now int64) {
 	if gap <= p.limit {
 		return
 	}
-	// The beat goes last: a goroutine that sees it sees the new count, and what
-	// notice did as well.
+	// Update lastCheck last, so that a goroutine that sees the new value also
+	// sees the new count and the effects of onPause.
 	p.count.Add(1)
 	p.onPause(gap)
 	p.lastCheck.Store(now)
 }
 
-// Guard returns a check for a connection that begins now: it fails once a
-// pause has happened since.
+// Guard returns a function that returns an error if the process has been paused
+// since Guard was called. It is used to reject data from connections that
+// predate a pause.
 func (p *Pauses) Guard() func() error {
 	initial := p.Check()
 	return func() error {

@@ -9,7 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A glance is never older than it says, and never from the future.
+// CoarseNow is never more than CoarseResolution behind the clock, and never
+// ahead of it.
 func TestCoarseNow(t *testing.T) {
 	sys := NewSystem()
 	var p Pauses
@@ -22,7 +23,8 @@ func TestCoarseNow(t *testing.T) {
 	}
 }
 
-// Where time is not real the counter is of no use: every glance looks.
+// The cycle counter is unusable in virtual time, so every call of CoarseNow
+// reads the clock.
 func TestCoarseNowInVirtualTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var paused time.Duration
@@ -38,17 +40,17 @@ func TestCoarseNowInVirtualTime(t *testing.T) {
 	})
 }
 
-// A pause shows in the first glance after it, however short a time a look
-// holds, and only after what notice does is done does another one miss it.
+// The first CoarseNow after a pause detects the pause, and lastCheck is not
+// updated until onPause has returned.
 func TestCoarseNowDetectsPause(t *testing.T) {
 	elapsed := time.Duration(0)
 	noticed := 0
 	var p Pauses
 	p.Init(fakeElapsed{&elapsed}, time.Second, func(time.Duration) {
 		noticed++
-		require.Zero(t, p.lastCheck.Load(), "a glance meanwhile would find all well")
+		require.Zero(t, p.lastCheck.Load(), "lastCheck was updated before onPause returned")
 	})
-	p.CheckCycles = 1 << 10 // as if the counter were of use
+	p.CheckCycles = 1 << 10 // pretend that the cycle counter is usable
 	p.CoarseNow()
 	elapsed = time.Minute
 	for start := cycles(); cycles()-start < 1<<10 && start != 0; {
@@ -70,7 +72,8 @@ func TestSinceIncludesSuspendedTime(t *testing.T) {
 	p.Init(c, time.Hour, nil)
 	before := c.Elapsed()
 	m := p.Instant()
-	c.suspended.Add(int64(time.Minute)) // which no cycles count
+	// Simulate a suspend, during which the cycle counter stops.
+	c.suspended.Add(int64(time.Minute))
 	m.cycles -= p.CheckCycles
 	took := p.Since(m)
 	require.GreaterOrEqual(t, took, time.Minute-CoarseResolution)

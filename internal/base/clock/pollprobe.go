@@ -8,19 +8,20 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// An echo tells how soon this process reads what comes to it: it sends itself a
-// byte, which takes the way that what others send takes, through the system and
-// the run time's poller. That may be late when all else is not. A nil echo
-// answers at once. It may be used concurrently.
+// A pollProbe detects delays in the runtime's network poller, which can lag
+// even when timers fire on time. It sends a byte through a pipe, which takes
+// the same path through the kernel and the poller as data from a peer. It is
+// safe for concurrent use. A nil *pollProbe never blocks.
 type pollProbe struct {
-	received chan struct{} // gets a token for each byte that was read
-	done     chan struct{} // closed when the reading goroutine ends
+	received chan struct{} // receives a value for each byte read
+	done     chan struct{} // closed when the reader goroutine exits
 
-	mu sync.Mutex // held while a byte is under way
-	w  *os.File   // guarded by mu
+	mu sync.Mutex // held while a byte is in flight
+	w  *os.File   // write end of the pipe; guarded by mu
 }
 
-// newEcho returns nil where there is none to be had.
+// newPollProbe starts a probe. It returns nil if the pipe cannot be created or
+// tasks is closed.
 func newPollProbe(tasks *task.Group) *pollProbe {
 	r, w, err := os.Pipe()
 	if err != nil {
@@ -46,7 +47,8 @@ func newPollProbe(tasks *task.Group) *pollProbe {
 	return e
 }
 
-// wait sends a byte and waits until it was read.
+// wait writes a byte to the pipe and blocks until the reader goroutine has
+// received it.
 func (e *pollProbe) wait() {
 	if e == nil {
 		return

@@ -8,56 +8,80 @@ import (
 	"time"
 )
 
+// Limits for comparing the clocks of members.
 const (
-	MaxSkew      = 500 * time.Millisecond // further off the others' median, a member stays out of the tables
-	recoverySkew = 400 * time.Millisecond // this near, it is let in again
-	maxSkewRTT   = 250 * time.Millisecond // a slower answer tells too little of the other's clock: it may be off by half of that
+	// MaxSkew is the largest allowed distance between a member's clock and the
+	// cluster median. A member that exceeds it is excluded from the routing
+	// tables.
+	MaxSkew = 500 * time.Millisecond
+	// recoverySkew is the distance from the median at which an excluded member
+	// is admitted again.
+	recoverySkew = 400 * time.Millisecond
+	// maxSkewRTT is the longest round trip that yields a usable sample. The
+	// error of a sample is up to half of its round-trip time.
+	maxSkewRTT = 250 * time.Millisecond
 
-	// clockMemory is how long a member goes by a reading of another member's clock. For as long, it
-	// judges the times that the other one writes by that reading.
+	// sampleTTL is how long a sample of a peer's clock remains valid. During
+	// that time, the sample is used to interpret the timestamps that the peer
+	// sends.
 	sampleTTL = 5 * time.Minute
 
-	offsetTolerance = time.Millisecond // leads nearer than this are one, so that a clock that is being adjusted is few of them
+	// offsetTolerance is the difference below which advertised offsets are
+	// merged. It keeps their number small while the clock is being slewed.
+	offsetTolerance = time.Millisecond
 )
 
-// Skew compares this node's wall clock with the others'. Versions are stamped
-// with wall clocks, so a member with a clock that is far off would win or lose
-// against all others: it says so itself, and stays out of the tables.
+// Skew compares this node's wall clock with the clocks of its peers. Versions
+// are based on wall time, so a member with a badly skewed clock would win or
+// lose every write conflict. Such a member reports itself as skewed and is
+// excluded from the routing tables.
 //
-// A wall clock may be set at any time, between two comparisons as well. So each
-// is known by its lead: how far it is ahead of Elapsed of this node, which is
-// never set.
+// A wall clock can be set at any time, including between two samples. Each
+// clock is therefore tracked as a wall offset, which is its Unix time minus
+// this node's monotonic Clock.Elapsed. Skew is safe for concurrent use after
+// Init.
 type Skew struct {
-	skewed        atomic.Bool
-	ahead         atomic.Int64 // of the median, in nanoseconds
-	median        atomic.Int64 // the lead of all clocks' median, this node's included
-	known         atomic.Bool  // there are others' clocks in it
-	maxAdvertised atomic.Int64 // the greatest lead of this node's clock that others may go by
-	LogThrottle   Throttle     // that clocks are far apart
+	skewed atomic.Bool
+	ahead  atomic.Int64 // ahead is the local clock minus the median, in nanoseconds.
+	// median is the median wall offset of all members, including this node.
+	median atomic.Int64
+	// known reports whether the median includes at least one peer.
+	known atomic.Bool
+	// maxAdvertised is the largest local wall offset that a peer may still be
+	// using.
+	maxAdvertised atomic.Int64
+	LogThrottle   Throttle // LogThrottle limits the rate of log messages about clock skew.
 
-	clock Clock // constant after init
+	clock Clock // immutable after Init
 
-	mu         sync.Mutex
-	samples    map[uint64]offsetSample // guarded by mu; by incarnation
-	advertised []offsetSample          // guarded by mu; what this node's clock showed to others, the greatest first
+	mu sync.Mutex
+	// samples holds the latest sample of each peer, keyed by incarnation. It is
+	// guarded by mu.
+	samples map[uint64]offsetSample
+	// advertised holds the local wall offsets recently sent to peers, largest
+	// first. It is guarded by mu.
+	advertised []offsetSample
 }
 
-// A seenLead is a clock's lead, and when it was seen, as Elapsed.
+// An offsetSample is a clock's wall offset and the Clock.Elapsed time at which
+// it was observed.
 type offsetSample struct{ offset, at time.Duration }
 
-// Init sets the clock that s compares with the others'.
+// Init prepares s to compare c with the clocks of peers.
 func (s *Skew) Init(c Clock) {
 	s.clock = c
 	s.samples = make(map[uint64]offsetSample)
 	s.maxAdvertised.Store(math.MinInt64)
 }
 
-// Elapsed is that of the clock.
+// Elapsed returns the elapsed time of the local clock.
 func (s *Skew) Elapsed() time.Duration { return s.clock.Elapsed() }
 
-// own returns the lead of this node's clock.
+// localOffset returns the wall offset of the local clock, and the elapsed time
+// at which it was measured.
 func (s *Skew) localOffset() (offset, elapsed time.Duration) {
-	const maxReadTime = 10 * time.Millisecond // else this process was stopped in between
+	// A slower measurement was probably interrupted, and is repeated.
+	const maxReadTime = 10 * time.Millisecond
 	for range 3 {
 		elapsed = s.clock.Elapsed()
 		offset = wallOffset(s.clock.Now(), elapsed)
@@ -68,12 +92,13 @@ func (s *Skew) localOffset() (offset, elapsed time.Duration) {
 	return offset, elapsed
 }
 
-// leadOf returns the lead of a clock that shows now. It counts from 1970.
+// wallOffset returns the Unix time of now minus elapsed.
 func wallOffset(now time.Time, elapsed time.Duration) time.Duration {
 	return time.Duration(now.UnixNano()) - elapsed
 }
 
-// Show returns the wall clock's reading for others to compare theirs with.
+// Advertise returns the current wall time to send to a peer for clock
+// comparison, and records the offset for Wall.
 func (s *Skew) Advertise() time.Time {
 	offset, elapsed := s.localOffset()
 	s.mu.Lock()
@@ -91,18 +116,23 @@ func (s *Skew) Advertise() time.Time {
 	return s.clock.Now()
 }
 
-// Wall returns a reading of this node's clock for members that take from it how
-// much time has gone by since. It is never behind the reading that they go by:
+// Wall returns the wall time to put in a message whose receiver computes the
+// transit time from it. The result is never behind the clock that peers have
+// sampled, which prevents entries from expiring early:
 //
-//  1. A clock is set back. 2. An entry that expires is sent, to a member that has
-//     not compared clocks since. 3. It seems to have been on its way for as long.
+//  1. The local clock is set back.
+//  2. An entry with a TTL is sent to a peer that has not sampled the clock
+//     since.
+//  3. The peer mistakes the adjustment for transit time and shortens the TTL.
 func (s *Skew) Wall(elapsed time.Duration) time.Time {
 	offset := wallOffset(s.clock.Now(), elapsed)
 	return time.Unix(0, int64(max(offset, time.Duration(s.maxAdvertised.Load()))+elapsed))
 }
 
-// Bound returns the greatest reading, in milliseconds since 1970, that a clock can
-// have which is not off: this node's own may have been set.
+// UpperBound returns the latest time, in Unix milliseconds, that a clock within
+// MaxSkew of the median can show. It is based on the median because the local
+// wall clock may have been set. It returns math.MaxInt64 if no peer has been
+// sampled.
 func (s *Skew) UpperBound() int64 {
 	if !s.known.Load() {
 		return math.MaxInt64
@@ -110,8 +140,9 @@ func (s *Skew) UpperBound() int64 {
 	return (time.Duration(s.median.Load()) + s.clock.Elapsed() + MaxSkew).Milliseconds()
 }
 
-// Observe notes how far another member's clock is from this node's, and
-// reports whether this node's being off changed with it.
+// Observe records how far a peer's clock is ahead of the local clock, as
+// measured in a round trip that took rtt. It reports whether the result of
+// Skewed has changed.
 func (s *Skew) Observe(incarnation uint64, offset, rtt time.Duration) (changed bool) {
 	if rtt < 0 || rtt > maxSkewRTT {
 		return false
@@ -123,8 +154,9 @@ func (s *Skew) Observe(incarnation uint64, offset, rtt time.Duration) (changed b
 	return s.updateLocked(local)
 }
 
-// Forget forgets the clocks of members that are gone, and reports whether this node's
-// being off changed with it: one that is left alone is right.
+// Forget drops the samples of the members for which gone returns true, and
+// reports whether the result of Skewed has changed. A node without peers is
+// never skewed.
 func (s *Skew) Forget(gone func(incarnation uint64) bool) (changed bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -137,9 +169,9 @@ func (s *Skew) Forget(gone func(incarnation uint64) bool) (changed bool) {
 	return s.updateLocked(local)
 }
 
-// judgeLocked decides whether this node's clock is too far from the median. Of
-// an even number the slower of the two in the middle counts, so that of two
-// members with different clocks one is right and both agree which.
+// updateLocked recomputes the median and whether the local clock is skewed.
+// With an even number of clocks it uses the lower median, so that two members
+// with different clocks agree on which of them is skewed.
 func (s *Skew) updateLocked(local time.Duration) (changed bool) {
 	all := make([]time.Duration, 0, len(s.samples)+1)
 	all = append(all, local)
@@ -158,13 +190,14 @@ func (s *Skew) updateLocked(local time.Duration) (changed bool) {
 	return is != was
 }
 
-// Off reports whether this clock is too far from those of the other members.
+// Skewed reports whether the local clock is too far from the cluster median.
 func (s *Skew) Skewed() bool { return s.skewed.Load() }
 
-// Offset returns how far this node's clock is ahead of the median.
+// Offset returns how far the local clock is ahead of the cluster median.
 func (s *Skew) Offset() time.Duration { return time.Duration(s.ahead.Load()) }
 
-// Of returns how far a member's clock is ahead of this node's, when known.
+// PeerOffset returns how far a peer's clock is ahead of the local clock. It
+// returns false if there is no recent sample.
 func (s *Skew) PeerOffset(incarnation uint64) (time.Duration, bool) {
 	peer, ok := s.WallOffset(incarnation)
 	if !ok {
@@ -174,8 +207,8 @@ func (s *Skew) PeerOffset(incarnation uint64) (time.Duration, bool) {
 	return peer - local, true
 }
 
-// Lead returns the lead of a member's clock, when it is known and has been seen not
-// too long ago.
+// WallOffset returns a peer's Unix time minus the local elapsed time. It
+// returns false if there is no recent sample.
 func (s *Skew) WallOffset(incarnation uint64) (time.Duration, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -7,7 +7,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A settableClock is a clock that is set, or adjusted.
+// A settableClock is a fake Clock whose wall time can be set independently of
+// its elapsed time.
 type settableClock struct {
 	Clock
 	elapsed time.Duration
@@ -18,8 +19,8 @@ func (c *settableClock) Elapsed() time.Duration { return c.elapsed }
 
 func (c *settableClock) Now() time.Time { return time.Unix(0, int64(c.offset+c.elapsed)) }
 
-// A clock that runs too slow, or is adjusted down, is remembered by few readings,
-// the greatest of which counts as long as others may go by it.
+// A clock that drifts backwards accumulates only a bounded number of advertised
+// offsets, and the largest offset is kept for as long as peers may use it.
 func TestAdvertisedOffsetsAreBounded(t *testing.T) {
 	const start = 1000 * time.Hour
 	c := &settableClock{offset: start}
@@ -39,8 +40,8 @@ func TestAdvertisedOffsetsAreBounded(t *testing.T) {
 	before := s.maxAdvertised.Load()
 	c.offset -= time.Hour
 	s.Advertise()
-	require.Equal(t, before, s.maxAdvertised.Load(), "forgotten at once")
+	require.Equal(t, before, s.maxAdvertised.Load(), "the earlier offset should be retained")
 	c.elapsed += sampleTTL + time.Second
 	s.Advertise()
-	require.Equal(t, c.offset, time.Duration(s.maxAdvertised.Load()), "not forgotten")
+	require.Equal(t, c.offset, time.Duration(s.maxAdvertised.Load()), "the earlier offset should have expired")
 }

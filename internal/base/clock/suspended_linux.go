@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// timeSuspended tells how long the machine has slept since it was started:
-// the boot-time clock counts the sleep, the monotonic one does not.
+// timeSuspended returns the total time that the machine has been suspended
+// since boot. CLOCK_BOOTTIME includes that time and CLOCK_MONOTONIC does not.
 func timeSuspended() time.Duration {
 	var boot, monotonic unix.Timespec
 	if unix.ClockGettime(unix.CLOCK_BOOTTIME, &boot) != nil ||

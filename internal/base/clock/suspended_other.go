@@ -4,6 +4,6 @@ package clock
 
 import "time"
 
-// timeSuspended is not known here: a suspended laptop's entries live longer
-// by the time that it slept.
+// timeSuspended always returns 0 on this platform. Entries therefore outlive
+// their TTL by the time that the machine was suspended.
 func timeSuspended() time.Duration { return 0 }

@@ -1,3 +1,4 @@
-// Package prefetch has the processor bring a cache line while the caller does something else. Any address will do:
-// nothing is read, and nothing faults.
+// Package prefetch issues CPU prefetch instructions, so that a cache line can
+// be loaded while the caller does other work. Any address is safe to pass,
+// because a prefetch never faults.
 package prefetch

@@ -2,8 +2,9 @@
 
 package prefetch
 
-// ToRead asks for the line of an address.
+// ToRead prefetches the cache line that contains address, for reading.
 func ToRead(address uintptr)
 
-// After asks for the three lines of 64 bytes after that of an address.
+// After prefetches the three 64-byte cache lines that follow the line
+// containing address.
 func After(address uintptr)

@@ -2,8 +2,8 @@
 
 package prefetch
 
-// ToRead does nothing here.
+// ToRead is a no-op on this architecture.
 func ToRead(uintptr) {}
 
-// After does nothing here.
+// After is a no-op on this architecture.
 func After(uintptr) {}

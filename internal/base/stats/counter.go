@@ -8,13 +8,17 @@ import (
 	"unsafe"
 )
 
-// A Counter is cheap to add to from many goroutines at once: once it is used much it is spread
-// over cache lines, of which each goroutine keeps to one for long. Until then it is small.
+// A Counter is a counter that many goroutines can increment without contention.
+// It starts as a single integer to save memory. Once it is used heavily, it is
+// striped over cells of one cache line each, and a goroutine mostly keeps using
+// the same cell. The zero value is ready to use.
 type Counter struct {
-	base  atomic.Int64 // what was counted before there were cells
+	base  atomic.Int64 // count that is not held in any cell
 	cells atomic.Pointer[[]counterCell]
 
-	OnAlloc func(bytes int64) // told what the cells take, less than nothing when they go; may be nil
+	// OnAlloc, if not nil, is called with the size of the cells in bytes when
+	// they are allocated, and with the negated size when they are freed.
+	OnAlloc func(bytes int64)
 }
 
 type counterCell struct {
@@ -23,14 +27,19 @@ type counterCell struct {
 }
 
 const (
-	cellBytes   = 64
-	cellsPerProc   = 16 // for each processor: so one running goroutine in 16 shares its cell
-	maxCells   = 512
-	stripeThreshold = 256 // before there are cells, again after these were let go of
+	cellBytes = 64
+	// cellsPerProc is the number of cells per processor. About one running
+	// goroutine in 16 shares its cell with another.
+	cellsPerProc = 16
+	maxCells     = 512
+	// stripeThreshold is the number of increments after which cells are
+	// allocated, both initially and after Fold.
+	stripeThreshold = 256
 )
 
-// Cell returns where the calling goroutine counts. A caller that looks at the count before it adds asks once: which
-// cell it gets depends on the depth of its stack.
+// Cell returns the cell that the calling goroutine should increment. The choice
+// depends on the stack depth, so a caller that reads the cell before adding to
+// it must call Cell only once.
 func (c *Counter) Cell() *atomic.Int64 {
 	cells := c.cells.Load()
 	if cells == nil {
@@ -40,7 +49,8 @@ func (c *Counter) Cell() *atomic.Int64 {
 	return &(*cells)[stackHash(unsafe.Pointer(&marker))>>32*uint64(len(*cells))>>32].Int64
 }
 
-// first is Cell while there are no cells, and makes them in time.
+// baseCell returns the unstriped counter, and allocates the cells when the
+// count reaches a multiple of stripeThreshold.
 func (c *Counter) baseCell() *atomic.Int64 {
 	if (c.base.Load()+1)%stripeThreshold == 0 {
 		cells := make([]counterCell, min(cellsPerProc*runtime.GOMAXPROCS(0), maxCells))
@@ -51,12 +61,16 @@ func (c *Counter) baseCell() *atomic.Int64 {
 	return &c.base
 }
 
-// place returns a number that is mostly the same for one goroutine and another one for others. here
-// is on the caller's stack: stacks have 2 KiB at least, on multiples of that. The address is a
-// number here: nothing is reached through it, and it does not matter that a stack may move.
-func stackHash(marker unsafe.Pointer) uint64 { return uint64(uintptr(marker)) >> 11 * 0x9e3779b97f4a7c15 }
+// stackHash returns a hash that is mostly stable within a goroutine and differs
+// between goroutines. marker must point into the caller's stack. Stacks are at
+// least 2 KiB in size and alignment, so the low 11 bits are dropped. The
+// address is never dereferenced, so it is harmless if the stack moves.
+func stackHash(marker unsafe.Pointer) uint64 {
+	return uint64(uintptr(marker)) >> 11 * 0x9e3779b97f4a7c15
+}
 
-// Fold lets go of the cells. What is added meanwhile may be lost.
+// Fold adds the cells to the base count and frees them. Concurrent increments
+// may be lost.
 func (c *Counter) Fold() {
 	cells := c.cells.Swap(nil)
 	if cells == nil {
@@ -70,7 +84,7 @@ func (c *Counter) Fold() {
 	}
 }
 
-// Sum returns what was counted.
+// Sum returns the total count.
 func (c *Counter) Sum() (n int64) {
 	n = c.base.Load()
 	if cells := c.cells.Load(); cells != nil {

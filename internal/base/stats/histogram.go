@@ -8,22 +8,24 @@ import (
 	"unsafe"
 )
 
-// The geometry of a Recorder. Buckets are log-linear: each power of two is cut into 1 << stepBits
-// equal ones, so that a bucket is at most an eighth as wide as the durations in it are long (Gil
-// Tene's HdrHistogram does it so). A page has the buckets of four powers of two: what is measured
-// mostly falls into two or three.
+// Bucket layout of a Recorder. As in Gil Tene's HdrHistogram, buckets are
+// log-linear. Each power of two is divided into 1<<stepBits equal buckets,
+// which limits the relative error to one eighth. Buckets are allocated in pages
+// that cover four powers of two, and typical latencies fall into two or three
+// pages.
 const (
 	stepBits   = 3
 	pageBits   = 5
 	pageCount  = ((64-stepBits)<<stepBits + 1<<pageBits - 1) >> pageBits
 	stripeBits = 2
 
-	stripeBytes = 144 // as the allocator makes them
+	stripeBytes = 144 // size of a stripe, rounded up to its size class
 	pageBytes   = 8 << pageBits
 )
 
-// A Recorder counts durations by their length. It is spread as a Counter is, and has memory for
-// the lengths that came. The zero Recorder is empty.
+// A Recorder records durations in a histogram. Like a Counter, it is striped to
+// avoid contention, and it allocates buckets only for the ranges that occur. It
+// is safe for concurrent use, and the zero value is empty.
 type Recorder struct {
 	stripes [1 << stripeBits]atomic.Pointer[stripe]
 }
@@ -35,8 +37,8 @@ type stripe struct {
 
 type page [1 << pageBits]atomic.Int64
 
-// Add counts a duration so many times, one below zero as zero. It returns the bytes of memory
-// that were taken for it.
+// Add records d the given number of times, treating a negative duration as
+// zero. It returns the number of bytes that it allocated.
 func (r *Recorder) Add(d time.Duration, times int64) (allocated int64) {
 	d = max(d, 0)
 	var marker byte
@@ -63,7 +65,7 @@ func (r *Recorder) Add(d time.Duration, times int64) (allocated int64) {
 	return allocated
 }
 
-// bucketOf returns the number of the bucket of a duration.
+// bucketOf returns the index of the bucket that contains d.
 func bucketOf(d time.Duration) int {
 	if d < 1<<stepBits {
 		return int(d)
@@ -72,7 +74,7 @@ func bucketOf(d time.Duration) int {
 	return (shift+1)<<stepBits + int(d>>shift)&(1<<stepBits-1)
 }
 
-// lowest returns the shortest duration of a bucket.
+// lowerBound returns the shortest duration that falls into the given bucket.
 func lowerBound(bucket int) time.Duration {
 	if bucket < 1<<stepBits {
 		return time.Duration(bucket)
@@ -84,21 +86,22 @@ func lowerBound(bucket int) time.Duration {
 	return time.Duration(1<<stepBits+bucket&(1<<stepBits-1)) << shift
 }
 
-// A Histogram is what recorders counted, as [peercache.Histogram] describes it.
+// A Histogram is a snapshot of one or more Recorders. See [peercache.Histogram]
+// for its fields.
 type Histogram struct {
 	Count   int64
 	Sum     time.Duration
 	Buckets []Bucket
 }
 
-// A Bucket counts the durations from From on that are shorter than Below.
+// A Bucket holds the number of durations in the range [From, Below).
 type Bucket struct {
 	From, Below time.Duration
 	Count       int64
 }
 
-// Read returns what several recorders counted. What is counted meanwhile may be in Sum and not
-// in Count, or the other way round.
+// Read returns the merged contents of the recorders. The snapshot is not
+// atomic, so a concurrent Add may be reflected in only one of Sum and Count.
 func Read(recorders ...*Recorder) (h Histogram) {
 	var counts [pageCount << pageBits]int64
 	for _, r := range recorders {
@@ -128,8 +131,9 @@ func (p *stripe) addTo(counts *[pageCount << pageBits]int64) {
 	}
 }
 
-// Quantile returns the duration that a part q of all is not longer than, as if those of a bucket
-// were spread evenly over it. q is from 0 to 1. 0: nothing was counted.
+// Quantile returns the q-quantile of the durations, for q between 0 and 1,
+// interpolating linearly within a bucket. It returns 0 if the histogram is
+// empty.
 func (h Histogram) Quantile(q float64) time.Duration {
 	rest := min(max(q, 0), 1) * float64(h.Count)
 	for i, b := range h.Buckets {

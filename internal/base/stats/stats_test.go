@@ -9,7 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// Every duration is in its bucket, and buckets leave nothing out.
+// The buckets cover all durations without gaps, and bucketOf agrees with their
+// bounds.
 func TestBuckets(t *testing.T) {
 	for i := range bucketOf(math.MaxInt64) {
 		from, below := lowerBound(i), lowerBound(i+1)
@@ -52,7 +53,8 @@ func TestHistogram(t *testing.T) {
 	require.Less(t, both.Quantile(0), time.Nanosecond+1)
 }
 
-// A Recorder tells what memory it takes, which is for a few lengths at a few places.
+// A Recorder reports its allocations, and allocates only the stripes and pages
+// that it uses.
 func TestMemory(t *testing.T) {
 	var r Recorder
 	allocated := r.Add(time.Millisecond, 1)

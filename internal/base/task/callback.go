@@ -9,24 +9,26 @@ import (
 	"time"
 )
 
-// CloseGrace is how long Close waits for functions of the program's own that have
-// not returned yet. Their contexts have ended.
+// CloseGrace is how long Node.Close waits for running user callbacks to return
+// after it has cancelled their contexts.
 const CloseGrace = time.Second
 
-// ShutdownGrace is how long Shutdown waits for them at most.
+// ShutdownGrace is the maximum time that Node.Shutdown waits for running user
+// callbacks.
 const ShutdownGrace = 30 * time.Second
 
-// ReturnGrace is how long a function of the program's own may take to return after
-// the context that it was given ended, until the call goes on without it.
+// ReturnGrace is how long a caller keeps waiting for a user callback after the
+// callback's context is done.
 const ReturnGrace = 10 * time.Millisecond
 
-// A Func names a function of the program's own, for people.
+// A Func identifies a user callback in logs and error messages.
 type Func struct {
 	Name  string
-	Cache string // the cache that it belongs to; empty: it is the node's
+	Cache string // name of the cache, or empty for a node-level callback
 }
 
-// String returns the name, and that of the cache.
+// String returns the name of the callback, followed by the name of its cache if
+// it has one.
 func (f Func) String() string {
 	if f.Cache == "" {
 		return f.Name
@@ -34,14 +36,19 @@ func (f Func) String() string {
 	return fmt.Sprintf("%s of cache %q", f.Name, f.Cache)
 }
 
-// Calls are the calls of functions of the program's own that the node makes
-// in goroutines for nothing else. Such a function may panic, end its goroutine,
-// never return or close the node: no goroutine of the node's own depends on it.
+// Calls tracks the running user callbacks of a node. Each callback runs in a
+// dedicated goroutine, so it can panic, call runtime.Goexit, block forever or
+// close the node without affecting the node's own goroutines. Calls is safe for
+// concurrent use.
 type Calls struct {
-	mu      sync.Mutex
-	running map[Func]int  // guarded by mu; how many calls have not returned
-	total   int           // guarded by mu; the sum of running
-	idleCh  chan struct{} // guarded by mu; closed when all is 0; nil: no goroutine waits
+	mu sync.Mutex
+	// running is the number of running calls of each callback. It is guarded by
+	// mu.
+	running map[Func]int
+	total   int // total is the sum of the counts in running. It is guarded by mu.
+	// idleCh is closed when total drops to 0, and is nil if there is no waiter.
+	// It is guarded by mu.
+	idleCh chan struct{}
 }
 
 func (h *Calls) enter(f Func) {
@@ -63,23 +70,24 @@ func (h *Calls) leave(f Func) {
 	}
 }
 
-// idle returns a channel that is closed when no call runs.
+// idle returns a channel that is closed when no callback is running.
 func (h *Calls) idle() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.idleCh == nil {
 		h.idleCh = make(chan struct{})
 		if h.total == 0 {
-			none := h.idleCh
+			idle := h.idleCh
 			h.idleCh = nil
-			close(none)
-			return none
+			close(idle)
+			return idle
 		}
 	}
 	return h.idleCh
 }
 
-// pending says for people which calls have not returned; empty: all have.
+// pending returns a human-readable list of the running callbacks, or "" if
+// there are none.
 func (h *Calls) pending() string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -95,8 +103,9 @@ func (h *Calls) pending() string {
 	return strings.Join(parts, ", ")
 }
 
-// Wait waits until no call runs, for at most d and until ctx ends, and returns
-// what is pending then.
+// Wait blocks until all callbacks have returned, d has elapsed or ctx is done.
+// It returns a description of the callbacks that are still running, or "" if
+// there are none.
 func (h *Calls) Wait(ctx context.Context, d time.Duration) string {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -109,18 +118,19 @@ func (h *Calls) Wait(ctx context.Context, d time.Duration) string {
 	return h.pending()
 }
 
-// NewCalls returns calls of which none runs.
+// NewCalls returns a Calls with no running callbacks.
 func NewCalls() *Calls { return &Calls{running: make(map[Func]int)} }
 
-// An Outcome is what a call of a function of the program's own ended with.
+// An Outcome is the result of a user callback run by [Call].
 type Outcome[T any] struct {
 	V        T
-	Panicked *PanicError // not nil: it panicked or ended its goroutine instead of returning
+	Panicked *PanicError // non-nil after a panic or runtime.Goexit
 }
 
-// Call calls a function of the program's own in a goroutine of its own. The outcome is sent to the
-// channel, which has room for it. panicked, if not nil, is called in that goroutine before the
-// outcome is sent, whether or not a caller still waits.
+// Call runs a user callback in a new goroutine and returns a buffered channel
+// that receives its outcome. If the callback panics or calls runtime.Goexit and
+// panicked is not nil, panicked is called on that goroutine before the outcome
+// is sent, even if the caller has stopped waiting.
 func Call[T any](h *Calls, f Func, call func() T, panicked func(*PanicError)) <-chan Outcome[T] {
 	done := make(chan Outcome[T], 1)
 	h.enter(f)
@@ -145,8 +155,8 @@ func Call[T any](h *Calls, f Func, call func() T, panicked func(*PanicError)) <-
 	return done
 }
 
-// Await returns the outcome of a call, or ok false when it has not returned
-// soon after ctx ended.
+// Await waits for the outcome of a [Call]. It returns false if the callback has
+// not returned within grace after ctx is done.
 func Await[T any](ctx context.Context, done <-chan Outcome[T], grace time.Duration) (o Outcome[T], ok bool) {
 	select {
 	case o = <-done:

@@ -5,8 +5,9 @@ import (
 	"sync/atomic"
 )
 
-// A Feed passes values to a function of the program's own, one after the other, in their order.
-// When too many wait the oldest are dropped for newer ones. It may be used concurrently.
+// A Feed is a bounded queue that delivers values to a user callback, in order
+// and one at a time. When the queue is full, the oldest value is dropped. A
+// Feed is safe for concurrent use.
 type Feed[T any] struct {
 	queue   chan T
 	dropped atomic.Uint64
@@ -15,7 +16,8 @@ type Feed[T any] struct {
 // NewFeed returns an empty Feed that buffers up to size values.
 func NewFeed[T any](size int) *Feed[T] { return &Feed[T]{queue: make(chan T, size)} }
 
-// Push adds a value. It waits for nothing, so locks may be held.
+// Push adds v to the queue. It never blocks, so it may be called with locks
+// held.
 func (f *Feed[T]) Push(v T) {
 	for {
 		select {
@@ -31,15 +33,16 @@ func (f *Feed[T]) Push(v T) {
 	}
 }
 
-// Drop counts a value that was not passed on.
+// Drop counts a value that the caller discarded instead of pushing it.
 func (f *Feed[T]) Drop() { f.dropped.Add(1) }
 
-// Dropped returns how many values were never passed on.
+// Dropped returns the number of values that have been dropped.
 func (f *Feed[T]) Dropped() uint64 { return f.dropped.Load() }
 
-// Run passes the values on until ctx ends. All that wait are passed in one call of running, as one
-// of the function that is named. What pass panics with is reported through report, and the next
-// value is passed.
+// Run calls deliver for each queued value until ctx is done. Consecutive values
+// are delivered on one goroutine, which is tracked in running under the name
+// fn. If deliver panics, Run passes the panic to report and continues with the
+// next value.
 func (f *Feed[T]) Run(ctx context.Context, running *Calls, fn Func, deliver func(T), report func(*PanicError)) {
 	for {
 		var next T

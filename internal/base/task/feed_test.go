@@ -26,13 +26,13 @@ func TestFeedDropsOldestValues(t *testing.T) {
 			delivered = append(delivered, i)
 			switch i {
 			case 20:
-				panic("of the program's")
+				panic("callback panic")
 			case 21:
 				runtime.Goexit()
 			}
 		}, func(p *PanicError) { panics = append(panics, p.Value) })
 		f.Push(-1)
-		synctest.Wait() // it is being passed
+		synctest.Wait() // wait until the callback blocks on the first value
 		for i := range size + 10 {
 			f.Push(i)
 		}
@@ -42,6 +42,6 @@ func TestFeedDropsOldestValues(t *testing.T) {
 		require.Len(t, delivered, size+1)
 		require.Equal(t, 10, delivered[1])
 		require.True(t, slices.IsSorted(delivered))
-		require.Equal(t, []any{"of the program's", ErrGoexit}, panics)
+		require.Equal(t, []any{"callback panic", ErrGoexit}, panics)
 	})
 }

@@ -11,7 +11,8 @@ type Gate struct {
 	mu      sync.Mutex
 	closed  bool
 	running int
-	idle    chan struct{} // closed when running drops to 0; nil if nobody waits
+	// idle is closed when running drops to 0. It is nil if there is no waiter.
+	idle chan struct{}
 }
 
 // Enter reports whether a call may begin. If so, the caller must call Leave.

@@ -1,6 +1,7 @@
-// Package task runs goroutines and user callbacks. A Group owns goroutines that end
-// together. Call runs a function of the program so that a panic, a call of
-// runtime.Goexit or a function that never returns does not affect the cache.
+// Package task provides the concurrency helpers shared by the other packages. A
+// [Group] owns goroutines that are stopped together. [Call] runs a user
+// callback so that a panic, runtime.Goexit or a call that never returns cannot
+// affect the node. A [Semaphore] limits concurrent loads.
 package task
 
 import (
@@ -8,21 +9,23 @@ import (
 	"sync"
 )
 
-// A Group is goroutines that end together. Each gets a context that ends when
-// the group is stopped, and returns soon after that. It may be used concurrently.
+// A Group is a set of goroutines that are stopped together. Each goroutine
+// receives the group's context and must return promptly when it is cancelled. A
+// Group is safe for concurrent use.
 type Group struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 	tasks  sync.WaitGroup
 
 	mu     sync.Mutex
-	closed bool // guarded by mu: no task is started any more
+	closed bool // whether Close has been called; guarded by mu
 }
 
-// Life returns the context of the tasks.
+// Ctx returns the context that is passed to the group's goroutines.
 func (g *Group) Ctx() context.Context { return g.ctx }
 
-// Go starts a task. It returns false when the group has ended.
+// Go runs f in a new goroutine. If the group is closed, it returns false
+// without calling f.
 func (g *Group) Go(f func(ctx context.Context)) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -33,10 +36,11 @@ func (g *Group) Go(f func(ctx context.Context)) bool {
 	return true
 }
 
-// Stop ends the context of the tasks.
+// Cancel cancels the group's context. Unlike Close, it still allows new
+// goroutines to start.
 func (g *Group) Cancel() { g.cancel() }
 
-// End stops the tasks, and lets none be started any more.
+// Close cancels the group's context and makes all later calls of Go fail.
 func (g *Group) Close() {
 	g.mu.Lock()
 	g.closed = true
@@ -44,10 +48,11 @@ func (g *Group) Close() {
 	g.cancel()
 }
 
-// Wait waits until all tasks have returned. The group has ended.
+// Wait blocks until all goroutines in the group have returned. It must be
+// called after Close.
 func (g *Group) Wait() { g.tasks.Wait() }
 
-// NewGroup returns a group without tasks.
+// NewGroup returns an empty Group.
 func NewGroup() *Group {
 	g := new(Group)
 	g.ctx, g.cancel = context.WithCancel(context.Background())

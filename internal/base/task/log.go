@@ -5,16 +5,17 @@ import (
 	"log/slog"
 )
 
-// A Handler passes records to a handler of the program's own. One that panics
-// or ends its goroutine loses the record, and one that does not return holds
-// nothing up once the node is closed.
+// A Handler is a [slog.Handler] that isolates the node from a user-supplied
+// handler. If Next panics or calls runtime.Goexit, the record is lost. If Next
+// blocks, the caller stops waiting CloseGrace after the node is closed.
 type Handler struct {
 	Next  slog.Handler
 	Calls *Calls
-	Ctx   context.Context // the node's
+	Ctx   context.Context // cancelled when the node is closed
 }
 
-// Enabled implements [slog.Handler]. Handle asks, where it can go wrong.
+// Enabled implements [slog.Handler]. It always returns true. Handle calls
+// Next.Enabled instead, on a goroutine where a panic is recovered.
 func (h Handler) Enabled(context.Context, slog.Level) bool { return true }
 
 // Handle implements [slog.Handler].
@@ -46,7 +47,8 @@ func (h Handler) WithGroup(name string) slog.Handler {
 	return h.derive(func() slog.Handler { return h.Next.WithGroup(name) })
 }
 
-// derive returns h with another handler, or as it is when that is not to be had.
+// derive returns a copy of h that wraps the handler returned by build. If build
+// panics, hangs or returns nil, derive returns h unchanged.
 func (h Handler) derive(build func() slog.Handler) slog.Handler {
 	o, ok := Await(h.Ctx, Call(h.Calls, logHandlerFunc, build, nil), CloseGrace)
 	if ok && o.Panicked == nil && o.V != nil {

@@ -7,28 +7,32 @@ import (
 	"runtime/debug"
 )
 
-// A PanicError is what a panic in a function of the program's own became, or a call
-// of runtime.Goexit in one that the node called in a goroutine of its own: in a
-// loader, a Codec, a TTLFor, a Clone or an Update's function, in Config.Discover and
-// Config.DialContext. The node logs one of a loader, with its stack, each time, and
-// one of DialContext or Discover when it is new. [errors.As] finds it in errors of
-// the process in which it happened; other members get its text.
+// A PanicError is a panic recovered from a user callback, such as a loader, a
+// Codec, TTLFor, Clone, the function passed to Update, Config.Discover or
+// Config.DialContext. It also represents a call of runtime.Goexit in a callback
+// that runs in a dedicated goroutine.
+//
+// The node logs every loader panic with its stack trace. A panic in DialContext
+// or Discover is logged only if it is not a repeat. [errors.As] finds a
+// PanicError only in the process that panicked. Other members receive just the
+// error text.
 type PanicError struct {
-	Value any    // what panic was called with; an error that names runtime.Goexit
-	Stack []byte // of the goroutine, as [runtime/debug.Stack] gives it
+	Value any    // argument of panic, or ErrGoexit
+	Stack []byte // stack trace from [runtime/debug.Stack]
 }
 
-// Error returns the value, without the stack.
+// Error returns the panic value as text, without the stack trace.
 func (e *PanicError) Error() string { return fmt.Sprintf("panic: %v", e.Value) }
 
-// Attrs are what is logged of a panic.
+// Attrs returns the panic value and stack trace as log attributes.
 func (e *PanicError) Attrs() slog.Attr {
 	return slog.Group("", "panic", fmt.Sprint(e.Value), "stack", string(e.Stack))
 }
 
-// NewPanicError is called by the function that recovered a value.
+// NewPanicError returns a PanicError with the current stack trace. It must be
+// called from the deferred function that recovered value.
 func NewPanicError(value any) *PanicError { return &PanicError{Value: value, Stack: debug.Stack()} }
 
-// ErrGoexit is the value of a [PanicError] that stands for a call of
+// ErrGoexit is the Value of a [PanicError] for a callback that called
 // runtime.Goexit.
-var ErrGoexit = errors.New("the function ended its goroutine (runtime.Goexit)")
+var ErrGoexit = errors.New("callback called runtime.Goexit")

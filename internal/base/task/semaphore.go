@@ -8,21 +8,27 @@ import (
 	"time"
 )
 
-// Places is a semaphore that bounds the calls that run at a time. It is safe for
-// concurrent use; a nil *Places has no bound.
+// A Semaphore limits the number of concurrent calls. It is safe for concurrent
+// use. A nil *Semaphore imposes no limit.
 //
-// Calls that other calls wait for go first. The rest are served in adaptive LIFO
-// order (Maurer, "Fail at Scale", ACM Queue 2015): first in, first out while the
-// queue drains quickly, and newest first once it does not. Under overload the
-// oldest calls are close to their deadlines, so serving them would waste the slot.
+// Prioritized waiters are served first. The other waiters are served in
+// adaptive LIFO order (Maurer, "Fail at Scale", ACM Queue 2015), which is FIFO
+// while the queue drains quickly and LIFO once it backs up. Under overload the
+// oldest waiters are close to their deadlines, so serving them would waste the
+// permit.
 type Semaphore struct {
-	mu       sync.Mutex
-	free     int       // guarded by mu; 0 while a call waits
-	priority list.List // guarded by mu; of *claim
-	normal   list.List // guarded by mu; the same
+	mu sync.Mutex
+	// free is the number of available permits, which is 0 whenever there is a
+	// waiter. It is guarded by mu.
+	free int
+	// priority is the queue of prioritized *waiter values. It is guarded by mu.
+	priority list.List
+	// normal is the queue of all other *waiter values. It is guarded by mu.
+	normal list.List
 }
 
-// NewPlaces returns so many places. 0: nil.
+// NewSemaphore returns a Semaphore with size permits. If size is 0, it returns
+// nil, which means no limit.
 func NewSemaphore(size int) *Semaphore {
 	if size == 0 {
 		return nil
@@ -68,17 +74,17 @@ func (p *Semaphore) releaseLocked() {
 	close(c.granted)
 }
 
-// lifoAfter is the queueing delay at which Places switches to LIFO order.
+// lifoAfter is the queueing delay at which a Semaphore switches to LIFO order.
 const lifoAfter = 10 * time.Millisecond
 
-// A claim is that of one call to one of some places.
+// A waiter is one call's request for a permit from a Semaphore.
 type waiter struct {
 	sem *Semaphore
 
-	since    time.Time     // when it began to wait
-	granted  chan struct{} // closed when the call has its place
-	elem     *list.Element // guarded by of.mu; in a queue of the places; nil: it does not wait
-	priority bool          // guarded by of.mu; that queue is the one which goes first
+	since    time.Time     // time at which the waiter was queued
+	granted  chan struct{} // closed when the permit is granted
+	elem     *list.Element // queue element, or nil if not queued; guarded by sem.mu
+	priority bool          // whether elem is in sem.priority; guarded by sem.mu
 }
 
 func (c *waiter) acquire(ctx context.Context, urgent *atomic.Bool) error {
@@ -110,13 +116,15 @@ func (c *waiter) acquire(ctx context.Context, urgent *atomic.Bool) error {
 		p.releaseLocked()
 		return ctx.Err()
 	}
-	p.priority.Remove(c.elem) // it is in one of them
+	// Remove does nothing if the element belongs to the other list.
+	p.priority.Remove(c.elem)
 	p.normal.Remove(c.elem)
 	c.elem = nil
 	return ctx.Err()
 }
 
-// hurry has a claim go first that waits.
+// prioritize moves c to the priority queue if it is waiting in the normal
+// queue.
 func (c *waiter) prioritize() {
 	if c.sem == nil {
 		return
@@ -129,26 +137,34 @@ func (c *waiter) prioritize() {
 	}
 }
 
-// awayAfter is how long a call waits for another one until it gives its place to others.
+// yieldAfter is how long a call may wait for another call before it releases
+// its slot.
 const yieldAfter = 10 * time.Millisecond
 
-// A Place is what one call has of the places of its cache and of those of its node. While the call
-// waits for another one it has none: so no two calls wait for each other's. It may be used
-// concurrently; a nil Place is of a call that is not bounded.
+// A Slot holds one call's permits from two semaphores, the cache's and the
+// node's. The call releases both permits while it waits for another call, so
+// nested calls cannot deadlock. A Slot is safe for concurrent use. A nil *Slot
+// represents a call without limits.
 type Slot struct {
-	ctx         context.Context // of the call
+	ctx         context.Context // context of the call that owns the slot
 	cache, node waiter
-	urgent      atomic.Bool // others wait for the call, or it has begun
+	urgent      atomic.Bool // set by Prioritize
 
-	mu          sync.Mutex
-	held        bool          // guarded by mu
-	released    bool          // guarded by mu; the call has returned
-	yields      int           // guarded by mu; parts of the call that wait for others
-	reacquiring chan struct{} // guarded by mu; closed when the call has a place again, or its time is up; nil: it asks for none
+	mu sync.Mutex
+	// held reports whether the call holds both permits. It is guarded by mu.
+	held bool
+	// released reports whether Release has been called. It is guarded by mu.
+	released bool
+	// yields is the number of the call's goroutines that have yielded the slot.
+	// It is guarded by mu.
+	yields int
+	// reacquiring is non-nil while a goroutine is reacquiring the permits, and
+	// is closed when that attempt ends. It is guarded by mu.
+	reacquiring chan struct{}
 }
 
-// NewPlace returns the place of a call, which has yet to take it. The call's context is life. Nil:
-// nothing bounds the call.
+// NewSlot returns a Slot, not yet acquired, for a call with the given context.
+// It returns nil if both semaphores are nil.
 func NewSlot(ctx context.Context, cache, node *Semaphore) *Slot {
 	if cache == nil && node == nil {
 		return nil
@@ -156,7 +172,8 @@ func NewSlot(ctx context.Context, cache, node *Semaphore) *Slot {
 	return &Slot{ctx: ctx, cache: waiter{sem: cache}, node: waiter{sem: node}}
 }
 
-// Try takes the place if it is free.
+// TryAcquire acquires the slot without blocking and reports whether it
+// succeeded.
 func (p *Slot) TryAcquire() bool {
 	if p == nil {
 		return true
@@ -174,8 +191,8 @@ func (p *Slot) TryAcquire() bool {
 	return true
 }
 
-// Hurry has the call go before those that nobody waits for, also when it waits already: another call
-// needs it.
+// Prioritize moves the slot ahead of all normal waiters, even if it is already
+// queued. It is used when another call is waiting for this call.
 func (p *Slot) Prioritize() {
 	if p != nil && !p.urgent.Swap(true) {
 		p.cache.prioritize()
@@ -183,12 +200,13 @@ func (p *Slot) Prioritize() {
 	}
 }
 
-// Take waits for the place until the call's context ends.
+// Acquire blocks until the slot is acquired or the call's context is done.
 func (p *Slot) Acquire() error {
 	if err := p.cache.acquire(p.ctx, &p.urgent); err != nil {
 		return err
 	}
-	// That of the node comes last: a call that has it waits for no other place.
+	// Acquire the node's permit last, so that a call never holds it while
+	// waiting for another permit.
 	if err := p.node.acquire(p.ctx, &p.urgent); err != nil {
 		p.cache.sem.release()
 		return err
@@ -206,7 +224,7 @@ func (p *Slot) releaseBoth() {
 	p.cache.sem.release()
 }
 
-// Free gives the place back for good. Only the first call counts.
+// Release releases the slot permanently. Further calls have no effect.
 func (p *Slot) Release() {
 	if p == nil {
 		return
@@ -224,9 +242,11 @@ func (p *Slot) releaseIfHeldLocked() {
 	}
 }
 
-// Away is called when the call, or a part of it, begins to wait for another one, and what it
-// returns when that is over. If it takes long others have the place meanwhile, and the call waits
-// for it again, however short its part was to wait: what it does next needs the place.
+// Yield must be called before the slot's owner waits for another call, and the
+// returned function must be called when the wait ends. If the wait lasts longer
+// than yieldAfter, the slot is released in the meantime. resume then blocks
+// until the slot is reacquired or the slot's context is done, even if the wait
+// itself had a shorter deadline.
 func (p *Slot) Yield() (resume func()) {
 	if p == nil {
 		return func() {}
@@ -239,7 +259,8 @@ func (p *Slot) Yield() (resume func()) {
 		}
 	})
 	return func() {
-		if !timer.Stop() { // it has gone away, or is about to
+		// The timer has fired, so the slot has been released or is about to be.
+		if !timer.Stop() {
 			p.resume()
 		}
 	}
@@ -251,7 +272,9 @@ func (p *Slot) resume() {
 	defer p.mu.Unlock()
 	p.yields--
 	for !p.held && !p.released && p.yields <= 0 && p.ctx.Err() == nil {
-		if reacquiring := p.reacquiring; reacquiring != nil { // another part of the call asks
+		// Wait if another goroutine of the same call is already reacquiring the
+		// slot.
+		if reacquiring := p.reacquiring; reacquiring != nil {
 			p.mu.Unlock()
 			<-reacquiring
 			p.mu.Lock()
@@ -259,7 +282,7 @@ func (p *Slot) resume() {
 		}
 		p.reacquiring = make(chan struct{})
 		p.mu.Unlock()
-		_ = p.Acquire() // else the call's time is up
+		_ = p.Acquire() // Acquire fails only if the context is done, which ends the loop.
 		p.mu.Lock()
 		close(p.reacquiring)
 		p.reacquiring = nil

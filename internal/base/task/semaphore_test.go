@@ -10,8 +10,9 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestPlacesOfCallsThatWait: a call that waits for others has no place for that time, whichever of
-// its parts wait, and takes no more than one.
+// TestSlotIsReleasedWhileYielded checks that a slot is released while any
+// goroutine of its call has yielded, and that the call reacquires exactly one
+// permit afterwards.
 func TestSlotIsReleasedWhileYielded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -20,7 +21,7 @@ func TestSlotIsReleasedWhileYielded(t *testing.T) {
 		require.True(t, p.TryAcquire())
 		require.False(t, NewSlot(ctx, nil, sem).TryAcquire())
 
-		p.Yield()() // not for long
+		p.Yield()() // A short yield keeps the permit.
 		require.False(t, sem.tryAcquire())
 		var parts sync.WaitGroup
 		for i := range 5 {
@@ -35,7 +36,7 @@ func TestSlotIsReleasedWhileYielded(t *testing.T) {
 		time.Sleep(time.Second)
 		sem.release()
 		parts.Wait()
-		require.False(t, sem.tryAcquire(), "it goes on")
+		require.False(t, sem.tryAcquire(), "the call should have reacquired its permit")
 		p.Release()
 		p.Release()
 		require.True(t, sem.tryAcquire())
@@ -43,8 +44,8 @@ func TestSlotIsReleasedWhileYielded(t *testing.T) {
 	})
 }
 
-// TestPlacesAreGivenInTurn, but that calls go first that others wait for. One that gives up takes
-// none.
+// TestSemaphoreGrantOrder checks that permits go to prioritized waiters first
+// and then in FIFO order, and that a cancelled waiter takes no permit.
 func TestSemaphoreGrantOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		sem := NewSemaphore(1)

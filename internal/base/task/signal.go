@@ -4,15 +4,17 @@ import (
 	"sync"
 )
 
-// A Signal wakes every goroutine that waits for the next change of something. The zero signal is
-// ready. It may be used concurrently.
+// A Signal broadcasts a state change to all waiting goroutines. It is safe for
+// concurrent use, and the zero value is ready to use.
 type Signal struct {
 	mu sync.Mutex
-	ch chan struct{} // guarded by mu; closed by the next Fire; nil: no goroutine waits
+	// ch is closed by the next call of Fire, and is nil if there is no waiter.
+	// It is guarded by mu.
+	ch chan struct{}
 }
 
-// Next returns a channel that the next Fire closes. To miss no change, take
-// it first and look at the state after that.
+// Next returns a channel that is closed by the next call of Fire. To avoid
+// missing a change, call Next before checking the state.
 func (s *Signal) Next() <-chan struct{} {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -22,7 +24,7 @@ func (s *Signal) Next() <-chan struct{} {
 	return s.ch
 }
 
-// Fire wakes them.
+// Fire wakes all goroutines that are waiting on a channel returned by Next.
 func (s *Signal) Fire() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

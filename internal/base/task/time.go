@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-// Sleep waits for d or until ctx ends.
+// Sleep blocks until d has elapsed or ctx is done.
 func Sleep(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -18,23 +18,25 @@ func Sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-// Jitter returns something between half of d and one and a half.
+// Jitter returns a random duration in the range [d/2, 3d/2). d must be
+// positive.
 func Jitter(d time.Duration) time.Duration { return d/2 + rand.N(d) }
 
-// IsOver reports whether ctx's time is over. Members may see that before it
-// does.
+// DeadlinePassed reports whether the deadline of ctx has passed. This can be
+// true before ctx is done, for example when a peer reports the timeout before
+// the local timer fires.
 func DeadlinePassed(ctx context.Context) bool {
 	deadline, ok := ctx.Deadline()
 	return ok && time.Until(deadline) <= 0
 }
 
-// IsTimeout reports whether err says that a time was over.
+// IsTimeout reports whether err is a context or I/O deadline error.
 func IsTimeout(err error) bool {
 	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded)
 }
 
-// Detached returns a context with ctx's values and deadline that does not end
-// with it.
+// Detached returns a context that has the values and deadline of ctx, but is
+// not cancelled when ctx is cancelled.
 func Detached(ctx context.Context) (context.Context, context.CancelFunc) {
 	deadline, ok := ctx.Deadline()
 	if ctx = context.WithoutCancel(ctx); ok {
