@@ -14,28 +14,29 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A loop is a client that sends one request again and again, and reads nothing.
-type loop struct {
+// A replayConn is a fake client connection that sends the same request
+// repeatedly and discards the replies.
+type replayConn struct {
 	net.Conn
-	request []byte
-	left    int
-	end     func() error
+	request   []byte
+	remaining int
+	end       func() error
 }
 
-func (l *loop) Read(b []byte) (int, error) {
-	if l.left == 0 {
+func (l *replayConn) Read(b []byte) (int, error) {
+	if l.remaining == 0 {
 		return 0, l.end()
 	}
-	l.left--
+	l.remaining--
 	return copy(b, l.request), nil
 }
 
-func (l *loop) Write(b []byte) (int, error)      { return len(b), nil }
-func (l *loop) SetReadDeadline(time.Time) error  { return nil }
-func (l *loop) SetWriteDeadline(time.Time) error { return nil }
-func (l *loop) Close() error                     { return nil }
+func (l *replayConn) Write(b []byte) (int, error)      { return len(b), nil }
+func (l *replayConn) SetReadDeadline(time.Time) error  { return nil }
+func (l *replayConn) SetWriteDeadline(time.Time) error { return nil }
+func (l *replayConn) Close() error                     { return nil }
 
-func newLoop(t testing.TB, request string) *conn {
+func newReplayConn(t testing.TB, request string) *conn {
 	node, err := peercache.Start(context.Background(), peercache.Config{})
 	require.NoError(t, err)
 	t.Cleanup(func() { node.Close() })
@@ -43,43 +44,46 @@ func newLoop(t testing.TB, request string) *conn {
 	require.NoError(t, err)
 	require.NoError(t, cache.Set(t.Context(), "user:00000000001", Item{Value: make([]byte, 128)}))
 	s := &Server{Cache: cache}
-	s.begin()
+	s.initState()
 	t.Cleanup(func() { s.Close() })
-	return &conn{net: &loop{request: []byte(request), end: func() error { return errEnding }}, server: s, known: true}
+	return &conn{net: &replayConn{request: []byte(request), end: func() error { return errClosing }}, server: s, authenticated: true}
 }
 
 const (
-	oneGet  = "get user:00000000001\r\n"
-	oneGET  = "*2\r\n$3\r\nGET\r\n$16\r\nuser:00000000001\r\n"
-	atATime = 16
+	oneGet    = "get user:00000000001\r\n"
+	oneGET    = "*2\r\n$3\r\nGET\r\n$16\r\nuser:00000000001\r\n"
+	batchSize = 16
 )
 
-// TestAllocations: a read of what is held costs the key and nothing more.
+// TestAllocations checks that reading a locally stored item allocates only the
+// key string.
 func TestAllocations(t *testing.T) {
 	if raceEnabled {
-		t.Skip("with the race detector a sync.Pool forgets some of what it is given")
+		t.Skip("sync.Pool drops items at random under the race detector")
 	}
 	for request, serve := range map[string]func(*conn) error{oneGet: (*conn).serveMemcached, oneGET: (*conn).serveRESP} {
-		c := newLoop(t, strings.Repeat(request, atATime))
-		c.net.(*loop).left = 100
-		require.ErrorIs(t, serve(c), errEnding)
-		const times = 1000 / atATime
-		least := math.Inf(1) // what goes on beside the reads adds to some runs
+		c := newReplayConn(t, strings.Repeat(request, batchSize))
+		c.net.(*replayConn).remaining = 100
+		require.ErrorIs(t, serve(c), errClosing)
+		const times = 1000 / batchSize
+		// Take the minimum over several runs, because background goroutines add
+		// allocations to some runs.
+		minAllocs := math.Inf(1)
 		for range 10 {
-			least = min(least, testing.AllocsPerRun(1, func() {
-				c.net.(*loop).left = times
+			minAllocs = min(minAllocs, testing.AllocsPerRun(1, func() {
+				c.net.(*replayConn).remaining = times
 				serve(c)
 			}))
 		}
-		require.Less(t, least/(times*atATime), 1.1, request)
+		require.Less(t, minAllocs/(times*batchSize), 1.1, request)
 	}
 }
 
 func BenchmarkGet(b *testing.B) {
 	for name, serve := range map[string]func(*conn) error{oneGet: (*conn).serveMemcached, oneGET: (*conn).serveRESP} {
 		b.Run(fmt.Sprintf("%.3q", strings.TrimLeft(name, "*2\r\n$")), func(b *testing.B) {
-			c := newLoop(b, strings.Repeat(name, atATime))
-			c.net.(*loop).left = b.N/atATime + 1
+			c := newReplayConn(b, strings.Repeat(name, batchSize))
+			c.net.(*replayConn).remaining = b.N/batchSize + 1
 			b.ReportAllocs()
 			b.ResetTimer()
 			serve(c)

@@ -25,8 +25,9 @@ import (
 
 const port = "11211"
 
-// fronts serves a cache on every node of a cluster.
-func fronts(t *testing.T, c *peercachetest.Cluster, change ...func(*front.Server)) []*front.Server {
+// startFronts starts a Server for the cache "shared" on every node of c. Each
+// function in change is applied to each Server before it starts.
+func startFronts(t *testing.T, c *peercachetest.Cluster, change ...func(*front.Server)) []*front.Server {
 	servers := make([]*front.Server, len(c.Nodes))
 	for i, node := range c.Nodes {
 		cache, err := peercache.New(node, "shared", peercache.Options[front.Item]{Codec: front.Codec{}})
@@ -43,7 +44,7 @@ func fronts(t *testing.T, c *peercachetest.Cluster, change ...func(*front.Server
 	return servers
 }
 
-// A client speaks line by line.
+// A client is a test connection that reads replies line by line.
 type client struct {
 	net.Conn
 	lines *bufio.Reader
@@ -56,8 +57,9 @@ func dial(t *testing.T, c *peercachetest.Cluster, i int) *client {
 	return &client{nc, bufio.NewReader(nc)}
 }
 
-// ask sends a request and returns so many lines.
-func (c *client) ask(lines int, format string, args ...any) (string, error) {
+// roundTrip sends a request and reads the given number of reply lines. It
+// returns the lines joined by "|".
+func (c *client) roundTrip(lines int, format string, args ...any) (string, error) {
 	if _, err := fmt.Fprintf(c, format+"\r\n", args...); err != nil {
 		return "", err
 	}
@@ -74,15 +76,15 @@ func (c *client) ask(lines int, format string, args ...any) (string, error) {
 
 func requireReply(t *testing.T, c *client, want, format string, args ...any) {
 	t.Helper()
-	reply, err := c.ask(strings.Count(want, "|")+1, format, args...)
+	reply, err := c.roundTrip(strings.Count(want, "|")+1, format, args...)
 	require.NoError(t, err)
 	require.Equal(t, want, reply, fmt.Sprintf(format, args...))
 }
 
-func TestEachPortShowsTheSame(t *testing.T) {
+func TestAllServersSeeSameData(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		fronts(t, c)
+		startFronts(t, c)
 		for i := range 60 {
 			requireReply(t, dial(t, c, i%3), "STORED", "set key-%d 7 0 2\r\n%02d", i, i)
 		}
@@ -94,7 +96,7 @@ func TestEachPortShowsTheSame(t *testing.T) {
 		for i := range 60 {
 			all += fmt.Sprint(" key-", i)
 		}
-		reply, err := dial(t, c, 0).ask(121, "%s", all)
+		reply, err := dial(t, c, 0).roundTrip(121, "%s", all)
 		require.NoError(t, err)
 		require.Equal(t, 60, strings.Count(reply, "VALUE"))
 		requireReply(t, dial(t, c, 1), ":60", "DBSIZE")
@@ -107,41 +109,43 @@ func TestEachPortShowsTheSame(t *testing.T) {
 	})
 }
 
-// Clients of all peers count one key up. Each step counts once.
-func TestCountingIsAtomic(t *testing.T) {
+// TestIncrIsAtomic increments one key concurrently through all members and
+// checks that each increment is applied exactly once.
+func TestIncrIsAtomic(t *testing.T) {
 	long.Test(t)
 	synctest.Test(t, func(t *testing.T) {
 		const clients, steps = 8, 1250
 		c := peercachetest.NewCluster(t, 3)
-		fronts(t, c)
+		startFronts(t, c)
 		requireReply(t, dial(t, c, 0), "STORED", "set n 0 0 1\r\n0")
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for i := range clients {
 			conn := dial(t, c, i%3)
-			wait.Go(func() {
+			wg.Go(func() {
 				for k := range steps {
 					request := []string{"incr n 1", "INCR n", "ma n"}[i%3]
-					if reply, err := conn.ask(1, "%s", request); err != nil || strings.Contains(reply, "ERR") {
+					if reply, err := conn.roundTrip(1, "%s", request); err != nil || strings.Contains(reply, "ERR") {
 						t.Errorf("step %d of client %d: %q %v", k, i, reply, err)
 						return
 					}
 				}
 			})
 		}
-		wait.Wait()
+		wg.Wait()
 		requireReply(t, dial(t, c, 1), fmt.Sprintf("VALUE n 0 %d|%d|END", len(fmt.Sprint(clients*steps)), clients*steps), "get n")
 	})
 }
 
-// The member that decides each step is killed in the middle: what a client was told counts once, and
-// a step that ended in an error once at most.
-func TestCountingWhileAPeerIsKilled(t *testing.T) {
+// TestIncrWhilePrimaryIsKilled kills the primary of a key while clients are
+// incrementing the key. Each acknowledged increment must be applied exactly
+// once, and each failed increment at most once.
+func TestIncrWhilePrimaryIsKilled(t *testing.T) {
 	long.Test(t)
 	synctest.Test(t, func(t *testing.T) {
 		const clients, steps = 8, 250
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(time.Millisecond)
-		fronts(t, c)
+		startFronts(t, c)
 		key := ""
 		for i := 0; key == ""; i++ {
 			if name := fmt.Sprint("n-", i); c.Nodes[0].Owners("shared", name)[0].Name == c.Nodes[3].Self().Name {
@@ -149,42 +153,45 @@ func TestCountingWhileAPeerIsKilled(t *testing.T) {
 			}
 		}
 		requireReply(t, dial(t, c, 0), "STORED", "set %s 0 0 1\r\n0", key)
-		var told, unknown atomic.Int64
-		var wait sync.WaitGroup
+		var acked, unknown atomic.Int64
+		var wg sync.WaitGroup
 		for i := range clients {
 			conn := dial(t, c, i%3)
-			wait.Go(func() {
+			wg.Go(func() {
 				for range steps {
-					reply, err := conn.ask(1, "incr %s 1", key)
+					reply, err := conn.roundTrip(1, "incr %s 1", key)
 					if err != nil {
 						t.Error(err)
 						return
 					}
 					if strings.HasPrefix(reply, "SERVER_ERROR") {
 						unknown.Add(1)
-					} else if told.Add(1) == clients*steps/2 {
+					} else if acked.Add(1) == clients*steps/2 {
 						c.Kill(3)
 					}
 				}
 			})
 		}
-		wait.Wait()
-		reply, err := dial(t, c, 1).ask(2, "get %s", key)
+		wg.Wait()
+		reply, err := dial(t, c, 1).roundTrip(2, "get %s", key)
 		require.NoError(t, err)
 		count, err := strconv.ParseInt(strings.Split(reply, "|")[1], 10, 64)
 		require.NoError(t, err)
-		require.GreaterOrEqual(t, count, told.Load())
-		require.LessOrEqual(t, count, told.Load()+unknown.Load())
-		require.LessOrEqual(t, unknown.Load(), int64(clients), "one request of each client was under way")
+		require.GreaterOrEqual(t, count, acked.Load())
+		require.LessOrEqual(t, count, acked.Load()+unknown.Load())
+		require.LessOrEqual(t, unknown.Load(), int64(clients),
+			"each client should have at most one request in flight when the primary is killed")
 	})
 }
 
-// Two clients change one key by cas, while a peer is killed: of those that saw one value, one wins.
-func TestOneOfTwoWinsACas(t *testing.T) {
+// TestConcurrentCASHasOneWinner checks that at most one of two cas commands
+// with the same CAS unique succeeds, even when a member is killed during the
+// test.
+func TestConcurrentCASHasOneWinner(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(time.Millisecond)
-		fronts(t, c)
+		startFronts(t, c)
 		rivals := []*client{dial(t, c, 0), dial(t, c, 1)}
 		for round := range 100 {
 			if round == 50 {
@@ -194,46 +201,49 @@ func TestOneOfTwoWinsACas(t *testing.T) {
 			requireReply(t, rivals[0], "STORED", "set %s 0 0 1\r\n0", key)
 			var uniques []string
 			for _, rival := range rivals {
-				reply, err := rival.ask(3, "gets %s", key)
+				reply, err := rival.roundTrip(3, "gets %s", key)
 				require.NoError(t, err)
 				uniques = append(uniques, strings.Fields(strings.Split(reply, "|")[0])[4])
 			}
 			require.Equal(t, uniques[0], uniques[1])
 			var wins, unknown atomic.Int64
-			var wait sync.WaitGroup
+			var wg sync.WaitGroup
 			for i, rival := range rivals {
-				wait.Go(func() {
-					reply, err := rival.ask(1, "cas %s 0 0 1 %s\r\n%d", key, uniques[i], i+1)
+				wg.Go(func() {
+					reply, err := rival.roundTrip(1, "cas %s 0 0 1 %s\r\n%d", key, uniques[i], i+1)
 					require.NoError(t, err)
 					switch {
 					case reply == "STORED":
 						wins.Add(1)
-					case strings.HasPrefix(reply, "SERVER_ERROR"): // its owner was killed under it
+					case strings.HasPrefix(reply, "SERVER_ERROR"):
+						// The key's primary was killed during the request, so the outcome
+						// is unknown.
 						unknown.Add(1)
 					default:
 						require.Equal(t, "EXISTS", reply)
 					}
 				})
 			}
-			wait.Wait()
+			wg.Wait()
 			require.LessOrEqual(t, wins.Load(), int64(1))
 			require.Positive(t, wins.Load()+unknown.Load())
 		}
 	})
 }
 
-// Of all clients of the cluster one is told to make an item anew.
+// TestOneClientWinsALease checks that exactly one client in the cluster wins
+// the right to recache a missing item.
 func TestOneClientWinsALease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		fronts(t, c)
+		startFronts(t, c)
 		for round := range 20 {
 			var winners atomic.Int64
-			var wait sync.WaitGroup
+			var wg sync.WaitGroup
 			for i := range 12 {
 				conn := dial(t, c, i%3)
-				wait.Go(func() {
-					reply, err := conn.ask(2, "mg key-%d v N30", round)
+				wg.Go(func() {
+					reply, err := conn.roundTrip(2, "mg key-%d v N30", round)
 					require.NoError(t, err)
 					if strings.Contains(reply, " W") {
 						winners.Add(1)
@@ -242,16 +252,16 @@ func TestOneClientWinsALease(t *testing.T) {
 					}
 				})
 			}
-			wait.Wait()
+			wg.Wait()
 			require.EqualValues(t, 1, winners.Load())
 		}
 	})
 }
 
-func TestLifetimes(t *testing.T) {
+func TestExpiration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		fronts(t, c)
+		startFronts(t, c)
 		a, b := dial(t, c, 0), dial(t, c, 1)
 		requireReply(t, a, "STORED", "set a 0 60 1\r\n1")
 		requireReply(t, b, "+OK", "SET b 1 EX 60")
@@ -262,7 +272,7 @@ func TestLifetimes(t *testing.T) {
 		requireReply(t, b, fmt.Sprint(":", date), "PEXPIRETIME dated")
 		for range 58 {
 			time.Sleep(time.Second)
-			_, err := b.ask(1, "INCR n") // which gives it no more time
+			_, err := b.roundTrip(1, "INCR n") // INCR must not extend the TTL
 			require.NoError(t, err)
 		}
 		requireReply(t, a, "VALUE a 0 1|1|VALUE b 0 1|1|END", "get a b")
@@ -271,14 +281,16 @@ func TestLifetimes(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		requireReply(t, a, "VALUE a 0 1|1|END", "get a b n")
 		requireReply(t, b, ":-2", "PTTL b")
-		requireReply(t, b, ":2678339", "TTL later") // a date, and no longer time than 30 days
+		// The expiration time was more than 30 days, so it was treated as a
+		// Unix timestamp.
+		requireReply(t, b, ":2678339", "TTL later")
 	})
 }
 
-func TestConnectionsThatDoNotGetOn(t *testing.T) {
+func TestIdleAndStalledConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		fronts(t, c, func(s *front.Server) { s.MaxConns, s.IdleTimeout = 4, 5*time.Minute })
+		startFronts(t, c, func(s *front.Server) { s.MaxConns, s.IdleTimeout = 4, 5*time.Minute })
 		isOpen := func(c *client) bool {
 			c.SetReadDeadline(time.Now().Add(time.Millisecond))
 			_, err := c.lines.ReadByte()
@@ -292,10 +304,10 @@ func TestConnectionsThatDoNotGetOn(t *testing.T) {
 		time.Sleep(29 * time.Second)
 		require.True(t, isOpen(half))
 		time.Sleep(3 * time.Second)
-		require.False(t, isOpen(half), "a request that stops half-way")
+		require.False(t, isOpen(half), "connection stalled in mid-request should be closed")
 		require.True(t, isOpen(idle))
 		time.Sleep(5 * time.Minute)
-		require.False(t, isOpen(idle), "a connection without requests")
+		require.False(t, isOpen(idle), "idle connection should be closed after IdleTimeout")
 
 		var all []*client
 		for range 4 {
@@ -313,10 +325,10 @@ func TestConnectionsThatDoNotGetOn(t *testing.T) {
 		}
 		sixth := dial(t, c, 0)
 		requireReply(t, sixth, "+PONG", "PING")
-		require.False(t, isOpen(all[0]), "the one that was idle longest makes room")
+		require.False(t, isOpen(all[0]), "longest-idle connection should be evicted")
 		require.True(t, isOpen(all[1]))
 
-		for range 12 { // a request that goes on and on
+		for range 12 { // Send one request a byte at a time without ever finishing it.
 			_, err := fmt.Fprint(all[1], "x")
 			require.NoError(t, err)
 			time.Sleep(time.Second)
@@ -330,15 +342,16 @@ func TestConnectionsThatDoNotGetOn(t *testing.T) {
 	})
 }
 
-// Ten thousand clients that ask for nothing take little memory, and no place from those that do.
+// TestManyIdleConnections checks that 10,000 idle connections use little memory
+// and do not lock out active clients.
 func TestManyIdleConnections(t *testing.T) {
 	many := 10_000
 	if !long.All() {
-		many = 2000 // the race detector knows 8,128 goroutines at most
+		many = 2000 // the race detector supports at most 8,128 goroutines
 	}
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		fronts(t, c)
+		startFronts(t, c)
 		busy := dial(t, c, 0)
 		requireReply(t, busy, "+PONG", "PING")
 		heap := func() int64 {
@@ -365,7 +378,7 @@ func TestManyIdleConnections(t *testing.T) {
 func TestShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		server := fronts(t, c, func(s *front.Server) {
+		server := startFronts(t, c, func(s *front.Server) {
 			s.ReadThrough = true
 		})[0]
 		idle, busy := dial(t, c, 0), dial(t, c, 0)
@@ -376,7 +389,7 @@ func TestShutdown(t *testing.T) {
 		ended := make(chan error, 1)
 		go func() { ended <- server.Shutdown(context.Background()) }()
 		time.Sleep(time.Second)
-		_, err = idle.ask(1, "PING")
+		_, err = idle.roundTrip(1, "PING")
 		require.Error(t, err)
 		_, err = fmt.Fprint(busy, "c\r\n")
 		require.NoError(t, err)
@@ -403,11 +416,12 @@ func TestShutdown(t *testing.T) {
 	})
 }
 
-// A client sends all its requests before it reads the first reply.
-func TestManyRequestsBeforeTheFirstReplyIsRead(t *testing.T) {
+// TestDeepPipeline checks that a client can send all its requests before it
+// reads the first reply.
+func TestDeepPipeline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		fronts(t, c)
+		startFronts(t, c)
 		conn := dial(t, c, 0)
 		const count, size = 20_000, 1000
 		requireReply(t, conn, "STORED", "set a 0 0 %d\r\n%s", size, strings.Repeat("x", size))
@@ -425,12 +439,13 @@ func TestManyRequestsBeforeTheFirstReplyIsRead(t *testing.T) {
 	})
 }
 
-// Keys that other members hold are asked for together when a client does not wait for replies.
-func TestRequestsAheadShareTheirWay(t *testing.T) {
+// TestPipelinedGetsAreBatched checks that pipelined GET commands for keys on
+// other members are fetched in batches.
+func TestPipelinedGetsAreBatched(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const count = 500
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
-		servers := fronts(t, c)
+		servers := startFronts(t, c)
 		items := make(map[string]front.Item)
 		for i := range count {
 			items[fmt.Sprintf("key-%04d", i)] = front.Item{Value: []byte(fmt.Sprintf("%04d", i))}
@@ -448,13 +463,14 @@ func TestRequestsAheadShareTheirWay(t *testing.T) {
 			fmt.Fprintf(&all, "*2\r\n$3\r\nGET\r\n$8\r\nkey-%04d\r\n", i)
 			fmt.Fprintf(&want, "$4\r\n%04d\r\n", i)
 		}
-		began := time.Now()
+		start := time.Now()
 		_, err := fmt.Fprint(conn, all.String())
 		require.NoError(t, err)
 		got := make([]byte, want.Len())
 		_, err = io.ReadFull(conn.lines, got)
 		require.NoError(t, err)
 		require.Equal(t, want.String(), string(got))
-		require.Less(t, time.Since(began), 300*time.Millisecond) // two thirds of a second one by one
+		// Fetching the keys one at a time would take about 670 ms.
+		require.Less(t, time.Since(start), 300*time.Millisecond)
 	})
 }

@@ -19,13 +19,16 @@ import (
 	"github.com/peercache/peercache"
 )
 
-var record = flag.Bool("front.record", false, "write testdata anew from what the originals answer")
+var record = flag.Bool("front.record", false, "regenerate testdata from real memcached and Redis")
 
-// An exchange is what a client sends, and the reply. Numbers that the server draws stand in braces:
-// {a} in a reply matches one, which is sent where a later request has {a}.
+// An exchange is a request and its expected reply. Numbers chosen by the
+// server, such as CAS uniques, are written as placeholders. A placeholder such
+// as {a} in a reply matches any number, which is then substituted for {a} in
+// later requests.
 type exchange struct{ request, reply string }
 
-// readExchanges reads a file of lines that are quoted as in Go: requests after >, replies after <.
+// readExchanges parses a testdata file. Lines that start with ">" are requests,
+// and lines that start with "<" are replies. Both use Go string escapes.
 func readExchanges(t testing.TB, name string) (all []exchange) {
 	file, err := os.Open(name)
 	require.NoError(t, err)
@@ -48,9 +51,11 @@ func readExchanges(t testing.TB, name string) (all []exchange) {
 
 var placeholder = regexp.MustCompile(`\{([a-z]+)\}`)
 
-// replay sends each request, and compares the replies. heard, if not nil, gets them instead.
-func replay(t *testing.T, addr string, all []exchange, heard func(reply string)) {
-	known := make(map[string]string)
+// replay sends each request to addr and checks the reply. If onReply is not
+// nil, replay passes the replies to onReply instead, and checks only those that
+// contain placeholders.
+func replay(t *testing.T, addr string, all []exchange, onReply func(reply string)) {
+	captured := make(map[string]string)
 	var c net.Conn
 	defer func() { c.Close() }()
 	for i, e := range all {
@@ -59,36 +64,39 @@ func replay(t *testing.T, addr string, all []exchange, heard func(reply string))
 			c, err = net.Dial("tcp", addr)
 			require.NoError(t, err)
 		}
-		request := placeholder.ReplaceAllStringFunc(e.request, func(name string) string { return known[name] })
+		request := placeholder.ReplaceAllStringFunc(e.request, func(name string) string { return captured[name] })
 		_, err := c.Write([]byte(request))
 		require.NoError(t, err)
-		draws := placeholder.MatchString(e.reply)
+		hasPlaceholder := placeholder.MatchString(e.reply)
 		quiet := 5 * time.Second
-		if e.reply == "" || heard != nil && !draws {
-			quiet = 50 * time.Millisecond // after which nothing more is taken to come
+		if e.reply == "" || onReply != nil && !hasPlaceholder {
+			// Assume that the reply is complete if no data arrives for this
+			// long.
+			quiet = 50 * time.Millisecond
 		}
 		reply, closed := readReply(c, quiet, func(reply string) bool {
-			return (heard == nil || draws) && matchReply(e.reply, reply, nil)
+			return (onReply == nil || hasPlaceholder) && matchReply(e.reply, reply, nil)
 		})
 		if closed {
 			reply += closedMark
 			c.Close()
 			c = nil
 		}
-		if heard != nil && !draws {
-			heard(reply)
+		if onReply != nil && !hasPlaceholder {
+			onReply(reply)
 			continue
 		}
-		require.True(t, matchReply(e.reply, reply, known), "exchange %d: %q\nwant  %q\nis    %q", i, request, e.reply, reply)
-		if heard != nil {
-			heard(e.reply)
+		require.True(t, matchReply(e.reply, reply, captured),
+			"exchange %d: %q\nwant %q\ngot  %q", i, request, e.reply, reply)
+		if onReply != nil {
+			onReply(e.reply)
 		}
 	}
 }
 
-// matchReply reports whether a reply is what is expected, and notes in known the numbers that stand
-// for names in braces.
-func matchReply(want, reply string, known map[string]string) bool {
+// matchReply reports whether reply matches want. If captured is not nil, it
+// stores the number that matched each placeholder in captured.
+func matchReply(want, reply string, captured map[string]string) bool {
 	for {
 		at := placeholder.FindStringIndex(want)
 		if at == nil {
@@ -102,17 +110,18 @@ func matchReply(want, reply string, known map[string]string) bool {
 		if len(reply) == len(rest) {
 			return false
 		}
-		if known != nil {
-			known[want[at[0]:at[1]]] = rest[:len(rest)-len(reply)]
+		if captured != nil {
+			captured[want[at[0]:at[1]]] = rest[:len(rest)-len(reply)]
 		}
 		want = want[at[1]:]
 	}
 }
 
-// closedMark stands in a reply for the end of the connection.
+// closedMark is appended to a reply if the server closed the connection.
 const closedMark = "<closed>"
 
-// readReply reads until the reply is complete, or nothing more came for so long.
+// readReply reads from c until complete returns true, the connection is closed,
+// or no data arrives for the duration quiet.
 func readReply(c net.Conn, quiet time.Duration, complete func(string) bool) (reply string, closed bool) {
 	b := make([]byte, 64<<10)
 	for !complete(reply) || reply == "" {
@@ -126,10 +135,11 @@ func readReply(c net.Conn, quiet time.Duration, complete func(string) bool) (rep
 	return reply, false
 }
 
-// TestConformance replays exchanges that were recorded from the originals, and on these themselves
-// where they are installed.
+// TestConformance replays exchanges recorded from memcached and Redis against a
+// Server. If memcached or Redis is installed, it also checks the recording
+// against the real server.
 func TestConformance(t *testing.T) {
-	originals := map[string]func(port string) *exec.Cmd{
+	references := map[string]func(port string) *exec.Cmd{
 		"memcached": func(port string) *exec.Cmd {
 			return exec.Command("memcached", "-l", "127.0.0.1", "-p", port, "-u", "nobody")
 		},
@@ -137,24 +147,24 @@ func TestConformance(t *testing.T) {
 			return exec.Command("redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "")
 		},
 	}
-	for name, start := range originals {
+	for name, start := range references {
 		file := "testdata/" + name + ".txt"
 		t.Run(name, func(t *testing.T) {
 			if _, err := exec.LookPath(name); err == nil {
-				addr := startOriginal(t, start)
+				addr := startReferenceServer(t, start)
 				if *record {
 					recordExchanges(t, file, addr)
 				}
 				replay(t, addr, readExchanges(t, file), nil)
 			} else {
-				t.Logf("%s is not installed: only what was recorded from it is compared", name)
+				t.Logf("%s is not installed; comparing against the recorded replies only", name)
 			}
 			replay(t, startServer(t, &Server{}), readExchanges(t, file), nil)
 		})
 	}
 }
 
-func startOriginal(t *testing.T, start func(port string) *exec.Cmd) (addr string) {
+func startReferenceServer(t *testing.T, start func(port string) *exec.Cmd) (addr string) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	addr = ln.Addr().String()
@@ -177,7 +187,8 @@ func startOriginal(t *testing.T, start func(port string) *exec.Cmd) (addr string
 	return addr
 }
 
-// startServer starts a server on a free port of this machine, on a node alone unless it has a cache.
+// startServer starts s on a free loopback port and returns its address. If
+// s.Cache is nil, it creates a cache on a new single-node cluster.
 func startServer(t testing.TB, s *Server) (addr string) {
 	if s.Cache == nil {
 		node, err := peercache.Start(context.Background(), peercache.Config{})
@@ -197,7 +208,8 @@ func startServer(t testing.TB, s *Server) (addr string) {
 	return ln.Addr().String()
 }
 
-// recordExchanges writes a file anew with the replies of an original.
+// recordExchanges rewrites the named testdata file with the replies of the real
+// memcached or Redis server at addr.
 func recordExchanges(t *testing.T, name, addr string) {
 	text, err := os.ReadFile(name)
 	require.NoError(t, err)

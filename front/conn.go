@@ -14,82 +14,97 @@ import (
 )
 
 const (
-	firstBuffer = 4 << 10         // of a connection, for what it reads
-	smallBuffer = 64 << 10        // up to here buffers are free, and are kept
-	roomTime    = 5 * time.Second // that a large request or reply waits for room
+	// initialBufferSize is the initial size of a connection's read buffer.
+	initialBufferSize = 4 << 10
+	// maxSmallBuffer is the size of the largest buffer that is kept between
+	// requests and is not charged to the server's buffer budget.
+	maxSmallBuffer = 64 << 10
+	// budgetTimeout is how long a large request or reply waits for space in the
+	// server's buffer budget.
+	budgetTimeout = 5 * time.Second
 )
 
-// A conn is the connection of a client. One goroutine serves it.
+// A conn is a client connection. It is served by a single goroutine.
 type conn struct {
-	net    net.Conn
-	below  net.Conn // net, or what TLS is spoken over: to close it waits for nothing
+	net net.Conn
+	// raw is the connection underneath any TLS layer. Unlike closing a TLS
+	// connection, closing raw never blocks.
+	raw    net.Conn
 	server *Server
 	id     int64
 
-	in       []byte // what was read
-	from, to int    // of it, what was not looked at yet
-	replies
-	room int64 // that it has of serving.room
+	in       []byte // read buffer
+	from, to int    // in[from:to] has been read but not yet consumed
+	replyWriter
+	reserved int64 // bytes reserved from the server's buffer budget
 
-	doing  doing
-	at     atomic.Int64 // when it last got on, in ticks
-	begun  atomic.Int64 // when the request began that is read
-	counts counts
+	state        connState
+	lastActive   atomic.Int64 // tick of the most recent read or write
+	requestStart atomic.Int64 // tick at which the partly read request started
+	counters     counters
 
-	known  bool // the client gave the password, or need not
-	third  bool // it speaks RESP3
-	ahead  ahead
-	name   string
-	words  [][]byte // of the request, kept for its room, as places is
-	places []place
-	record []byte // a copy of the request, where it has to outlast what follows
+	// authenticated is set if the client has sent the password or no password
+	// is required.
+	authenticated bool
+	resp3         bool // whether the client has switched to RESP3
+	pipeline      pipelineState
+	name          string
+	// words holds the command name and arguments of the current request. Like
+	// spans, it is reused between requests to avoid allocations.
+	words   [][]byte
+	spans   []span
+	wordBuf []byte // backing array for the copies made by copyWords
 }
 
-// doing is what a connection does.
-type doing int32
+// A connState describes what a connection is currently waiting for. It is
+// accessed atomically.
+type connState int32
 
 const (
-	doingIdle  doing = iota // it waits for a request
-	doingRead               // for the rest of one
-	doingWork               // for the cache
-	doingWrite              // for the client to read
+	stateIdle    connState = iota // waiting for the next request
+	stateReading                  // waiting for the rest of a request
+	stateWorking                  // executing a request
+	stateWriting                  // waiting for the client to read a reply
 )
 
-func (d *doing) is(other doing) bool { return atomic.LoadInt32((*int32)(d)) == int32(other) }
-func (d *doing) set(other doing)     { atomic.StoreInt32((*int32)(d), int32(other)) }
+func (s *connState) is(other connState) bool { return atomic.LoadInt32((*int32)(s)) == int32(other) }
+func (s *connState) set(other connState)     { atomic.StoreInt32((*int32)(s), int32(other)) }
 
 var (
-	errEnding  = errors.New("front: the server ends")
-	errNoRoom  = errors.New("front: there is no room for the request")
-	errTooLong = errors.New("front: a line is too long")
+	errClosing       = errors.New("front: server is shutting down")
+	errNoBufferSpace = errors.New("front: timed out waiting for buffer space")
+	errLineTooLong   = errors.New("front: request line too long")
 )
 
-// serve serves the client until it leaves or the server ends.
+// serve detects the client's protocol and handles requests until the client
+// disconnects or the server shuts down. HTTP connections are handed off to the
+// HTTP server.
 func (c *conn) serve() {
-	taken := false
+	handedOff := false
 	defer func() {
 		if p := recover(); p != nil {
-			c.server.log().Error("front: panic while a request was served", "client", c.net.RemoteAddr(), "panic", p, "stack", string(debug.Stack()))
+			c.server.log().Error("front: panic while serving request",
+				"client", c.net.RemoteAddr(), "panic", p, "stack", string(debug.Stack()))
 		}
-		if taken {
+		if handedOff {
 			return
 		}
 		c.net.Close()
-		c.join()
-		c.free()
-		c.server.drop(c)
+		c.stopWriter()
+		c.release()
+		c.server.removeConn(c)
 	}()
-	if !c.shakeHands() {
+	if !c.handshake() {
 		return
 	}
-	c.known = c.server.Password == ""
-	speaks, err := c.detect()
+	c.authenticated = c.server.Password == ""
+	protocols, err := c.detect()
 	if err != nil {
 		return
 	}
-	switch speaks {
+	switch protocols {
 	case HTTP:
-		taken = c.server.state.web.take(c)
+		handedOff = c.server.state.http.handOff(c)
 		return
 	case RESP:
 		err = c.serveRESP()
@@ -101,27 +116,29 @@ func (c *conn) serve() {
 	}
 }
 
-// shakeHands ends the handshake of TLS, where there is one.
-func (c *conn) shakeHands() bool {
+// handshake performs the TLS handshake, if the connection uses TLS, and reports
+// whether the connection is usable.
+func (c *conn) handshake() bool {
 	secure, ok := c.net.(*tls.Conn)
 	if !ok {
 		return true
 	}
-	ctx, cancel := context.WithTimeout(c.server.state.ctx, handshakeTime)
+	ctx, cancel := context.WithTimeout(c.server.state.ctx, handshakeTimeout)
 	defer cancel()
 	if err := secure.HandshakeContext(ctx); err != nil {
-		c.server.log().Debug("front: TLS", "client", c.net.RemoteAddr(), "err", err)
+		c.server.log().Debug("front: TLS handshake failed", "client", c.net.RemoteAddr(), "err", err)
 		return false
 	}
 	return true
 }
 
-// buffered returns what was read and not looked at.
+// buffered returns the input that has been read but not yet consumed.
 func (c *conn) buffered() []byte { return c.in[c.from:c.to] }
 
-// more reads something more. What buffered returned before is void then. The replies so far are sent
-// before it waits.
-func (c *conn) more(waits doing) error {
+// fill flushes pending replies and then reads more input into the buffer,
+// growing the buffer if necessary. The connection is in the given state while
+// the read blocks. fill invalidates slices previously returned by buffered.
+func (c *conn) fill(state connState) error {
 	if err := c.flush(); err != nil {
 		return err
 	}
@@ -130,142 +147,154 @@ func (c *conn) more(waits doing) error {
 	}
 	switch {
 	case c.in == nil:
-		c.in = make([]byte, firstBuffer)
+		c.in = make([]byte, initialBufferSize)
 	case c.to == len(c.in) && c.from > 0:
 		c.to = copy(c.in, c.in[c.from:c.to])
 		c.from = 0
 	case c.to == len(c.in):
-		if err := c.claim(2 * len(c.in)); err != nil {
+		if err := c.reserve(2 * len(c.in)); err != nil {
 			return err
 		}
 		larger := make([]byte, 2*len(c.in))
 		copy(larger, c.in)
 		c.in = larger
 	}
-	if waits == doingIdle {
-		c.begun.Store(0)
+	if state == stateIdle {
+		c.requestStart.Store(0)
 	} else {
-		c.begun.CompareAndSwap(0, c.server.state.now.Load())
+		c.requestStart.CompareAndSwap(0, c.server.state.now.Load())
 	}
-	c.doing.set(waits)
-	if waits == doingIdle && c.server.state.ending.Load() {
-		return errEnding
+	c.state.set(state)
+	if state == stateIdle && c.server.state.closing.Load() {
+		return errClosing
 	}
 	n, err := c.net.Read(c.in[c.to:])
-	if n == 0 && waits == doingRead && errors.Is(err, os.ErrDeadlineExceeded) {
-		// The server ends, and meant this connection to be idle.
+	if n == 0 && state == stateReading && errors.Is(err, os.ErrDeadlineExceeded) {
+		// Shutdown saw this connection as idle and set a read deadline, but a
+		// request has started since then. Clear the deadline so that the
+		// request can finish.
 		c.net.SetReadDeadline(time.Time{})
 		n, err = c.net.Read(c.in[c.to:])
 	}
-	c.gotOn()
+	c.markActive()
 	c.to += n
-	c.counts[bytesRead].Add(int64(n))
+	c.counters[bytesRead].Add(int64(n))
 	if n > 0 {
-		c.doing.set(doingWork)
+		c.state.set(stateWorking)
 		return nil
 	}
 	return err
 }
 
-func (c *conn) gotOn() { c.at.Store(c.server.state.now.Load()) }
+// markActive records that the connection has made progress, which restarts its
+// idle and stall timeouts.
+func (c *conn) markActive() { c.lastActive.Store(c.server.state.now.Load()) }
 
-// line returns where in buffered the line ends that begins at from, and where the next one begins. It
-// has most bytes at most.
-func (c *conn) line(from, most int, waits doing) (end, next int, err error) {
-	for looked := from; ; {
+// findLine reads until the line that starts at offset from in c.buffered() is
+// complete. It returns the offset of the end of the line, excluding the
+// terminator, and the offset of the next line. It returns errLineTooLong if
+// more than limit bytes are buffered without a terminator.
+func (c *conn) findLine(from, limit int, state connState) (end, next int, err error) {
+	for scanned := from; ; {
 		b := c.buffered()
-		if i := bytes.IndexByte(b[looked:], '\n'); i >= 0 {
-			end = looked + i
+		if i := bytes.IndexByte(b[scanned:], '\n'); i >= 0 {
+			end = scanned + i
 			next = end + 1
 			if end > from && b[end-1] == '\r' {
 				end--
 			}
 			return end, next, nil
 		}
-		if looked = len(b); looked-from > most {
-			return 0, 0, errTooLong
+		if scanned = len(b); scanned-from > limit {
+			return 0, 0, errLineTooLong
 		}
-		if err := c.more(waits); err != nil {
+		if err := c.fill(state); err != nil {
 			return 0, 0, err
 		}
-		waits = doingRead
+		state = stateReading
 	}
 }
 
-// need reads until so many bytes are buffered.
-func (c *conn) need(n int) error {
+// fillAtLeast reads from the connection until at least n bytes are buffered.
+func (c *conn) fillAtLeast(n int) error {
 	for c.to-c.from < n {
-		if err := c.more(doingRead); err != nil {
+		if err := c.fill(stateReading); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// skip drops the next bytes, buffered or not.
-func (c *conn) skip(n int) error {
+// discard drops the next n bytes of input, reading from the connection if
+// necessary.
+func (c *conn) discard(n int) error {
 	for {
 		drop := min(n, c.to-c.from)
 		c.from += drop
 		if n -= drop; n == 0 {
 			return nil
 		}
-		if err := c.more(doingRead); err != nil {
+		if err := c.fill(stateReading); err != nil {
 			return err
 		}
 	}
 }
 
-// done ends a request: its buffers are given back if they are large, and replies are sent if there
-// are many.
-func (c *conn) done() error {
-	if len(c.in) > smallBuffer && c.to-c.from <= smallBuffer {
-		c.in = append(make([]byte, 0, max(c.to-c.from, firstBuffer)), c.buffered()...)
+// finishRequest is called after each request. It releases large buffers and
+// starts sending the pending replies if they exceed flushThreshold.
+func (c *conn) finishRequest() error {
+	if len(c.in) > maxSmallBuffer && c.to-c.from <= maxSmallBuffer {
+		c.in = append(make([]byte, 0, max(c.to-c.from, initialBufferSize)), c.buffered()...)
 		c.from, c.to = 0, len(c.in)
 		c.in = c.in[:cap(c.in)]
 	}
-	if cap(c.words) > smallBuffer/24 {
+	if cap(c.words) > maxSmallBuffer/24 {
 		c.words = nil
 	}
-	if len(c.in) <= smallBuffer {
-		c.free()
+	if len(c.in) <= maxSmallBuffer {
+		c.release()
 	}
-	if len(c.out) > flushAbove {
-		return c.sendBeside()
+	if len(c.out) > flushThreshold {
+		return c.flushAsync()
 	}
 	return nil
 }
 
-// claim waits for room for a large request or reply. Room that a connection has counts.
-func (c *conn) claim(size int) error {
-	want := int64(size) - c.room
-	if size <= smallBuffer || want <= 0 {
+// reserve grows the connection's reservation in the server's buffer budget to
+// size bytes. Small buffers need no reservation. It returns errNoBufferSpace if
+// the space does not become available within budgetTimeout.
+func (c *conn) reserve(size int) error {
+	want := int64(size) - c.reserved
+	if size <= maxSmallBuffer || want <= 0 {
 		return nil
 	}
-	all := c.server.state.room
-	if !all.TryAcquire(want) {
-		ctx, cancel := context.WithTimeout(c.server.state.ctx, roomTime)
+	budget := c.server.state.budget
+	if !budget.TryAcquire(want) {
+		ctx, cancel := context.WithTimeout(c.server.state.ctx, budgetTimeout)
 		defer cancel()
-		if all.Acquire(ctx, want) != nil {
-			return errNoRoom
+		if budget.Acquire(ctx, want) != nil {
+			return errNoBufferSpace
 		}
 	}
-	c.room += want
+	c.reserved += want
 	return nil
 }
 
-// free gives back the room for large requests and replies.
-func (c *conn) free() {
-	if c.room > 0 {
-		c.server.state.room.Release(c.room)
-		c.room = 0
+// release returns the connection's reservation to the server's buffer budget.
+func (c *conn) release() {
+	if c.reserved > 0 {
+		c.server.state.budget.Release(c.reserved)
+		c.reserved = 0
 	}
 }
 
-// roomFor is how many bytes all large requests and replies may take together.
-func roomFor(maxValue int) int64 { return max(256<<20, 8*int64(maxValue)) }
+// bufferBudget returns the total number of bytes that all large requests and
+// replies may occupy, given the maximum value size.
+func bufferBudget(maxValue int) int64 { return max(256<<20, 8*int64(maxValue)) }
 
-// isExhausted reports whether a connection could not be taken because there are too many files.
-func isExhausted(err error) bool {
-	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) || errors.Is(err, syscall.ENOBUFS) || errors.Is(err, syscall.ENOMEM)
+// isResourceExhausted reports whether an Accept error means that the system has
+// run out of file descriptors or memory.
+func isResourceExhausted(err error) bool {
+	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) ||
+		errors.Is(err, syscall.ENOBUFS) || errors.Is(err, syscall.ENOMEM)
 }

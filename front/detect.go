@@ -6,55 +6,64 @@ import (
 	"net/http"
 )
 
-// mostFirst bounds the first line of a connection, by which its protocol is known.
-const mostFirst = 8 << 10
+// maxFirstLine is the number of bytes that detect reads while it looks for the
+// first word or an HTTP request line.
+const maxFirstLine = 8 << 10
 
-// detect tells by the first bytes which protocol a client speaks. They stay buffered.
+// detect determines the client's protocol from the first bytes of the
+// connection. The bytes remain in the read buffer.
 func (c *conn) detect() (Protocol, error) {
-	speaks := c.server.protocols()
-	for c.from == c.to { // empty lines tell nothing
-		if err := c.more(doingIdle); err != nil {
+	protocols := c.server.protocols()
+	for c.from == c.to { // skip leading blank lines
+		if err := c.fill(stateIdle); err != nil {
 			return 0, err
 		}
 		c.from = c.to - len(bytes.TrimLeft(c.buffered(), "\r\n"))
 	}
 	first := c.buffered()[0]
 	switch {
-	case (first == '*' || first == '$' || first == 0) && speaks&RESP != 0:
-		return RESP, nil // which says what is wrong with the last two
-	case first >= 0x80 && first <= 0x82 && speaks&Memcached != 0:
-		c.server.remark(speaksBinary, "a client speaks memcached's binary protocol, which is not served: set it to the text protocol", c)
-		return 0, errEnding
+	case (first == '*' || first == '$' || first == 0) && protocols&RESP != 0:
+		// A request that starts with '$' or NUL is invalid, and the RESP
+		// handler reports the error.
+		return RESP, nil
+	case first >= 0x80 && first <= 0x82 && protocols&Memcached != 0:
+		c.server.warnOnce(warnBinaryProtocol,
+			"memcached binary protocol is not supported; switch the client to the text protocol", c)
+		return 0, errClosing
 	case first == 0x16 && c.server.TLS == nil:
-		c.server.remark(speaksTLS, "a client speaks TLS, and Server.TLS is not given", c)
-		return 0, errEnding
-	case speaks == RESP || speaks == Memcached && first >= 'a':
-		return speaks, nil
+		c.server.warnOnce(warnUnexpectedTLS, "client attempted TLS, but Server.TLS is not set", c)
+		return 0, errClosing
+	case protocols == RESP || protocols == Memcached && first >= 'a':
+		return protocols, nil
 	}
-	// An inline command of Redis's, one of memcached's, or HTTP: the word tells, and the line's end.
-	word, whole := firstWord(c.buffered())
-	for !whole && len(c.buffered()) < mostFirst {
-		if err := c.more(doingRead); err != nil {
+	// The request is an inline Redis command, a memcached command or an HTTP
+	// request. Distinguish them by the first word and, if that is ambiguous, by
+	// the rest of the line.
+	word, complete := firstWord(c.buffered())
+	for !complete && len(c.buffered()) < maxFirstLine {
+		if err := c.fill(stateReading); err != nil {
 			return 0, err
 		}
-		word, whole = firstWord(c.buffered())
+		word, complete = firstWord(c.buffered())
 	}
-	if isMethod(word) {
-		end, _, err := c.line(0, mostFirst, doingRead)
+	if isHTTPMethod(word) {
+		end, _, err := c.findLine(0, maxFirstLine, stateReading)
 		if err != nil {
 			return 0, err
 		}
-		if isHTTP(c.buffered()[:end]) {
-			if speaks&HTTP == 0 {
-				return 0, errEnding // as both originals do: a browser was made to come here
+		if isHTTPRequestLine(c.buffered()[:end]) {
+			if protocols&HTTP == 0 {
+				// Close the connection, as memcached and Redis do. The request
+				// may be a cross-protocol attack from a web browser.
+				return 0, errClosing
 			}
 			return HTTP, nil
 		}
 	}
-	isRedis := speaks&RESP != 0 && commands[string(bytes.ToLower(word))] != nil
-	if count := typedWords[string(word)]; count > 0 && isRedis && speaks&Memcached != 0 {
-		end, _, err := c.line(0, mostLine, doingRead)
-		if err != nil && !errors.Is(err, errTooLong) {
+	isRedis := protocols&RESP != 0 && commands[string(bytes.ToLower(word))] != nil
+	if count := inlineWordCounts[string(word)]; count > 0 && isRedis && protocols&Memcached != 0 {
+		end, _, err := c.findLine(0, maxLineLen, stateReading)
+		if err != nil && !errors.Is(err, errLineTooLong) {
 			return 0, err
 		}
 		if err == nil && len(bytes.Fields(c.buffered()[:end])) == count {
@@ -62,21 +71,23 @@ func (c *conn) detect() (Protocol, error) {
 		}
 	}
 	switch {
-	case speaks&Memcached != 0 && (!isRedis || isMemcached(word)):
+	case protocols&Memcached != 0 && (!isRedis || isMemcachedCommand(word)):
 		return Memcached, nil
-	case speaks&RESP != 0:
+	case protocols&RESP != 0:
 		return RESP, nil
 	default:
-		return HTTP, nil // which says what is wrong
+		return HTTP, nil // The HTTP server rejects the malformed request.
 	}
 }
 
-// typedWords are commands that both memcached and Redis have, and how many words make such a line one
-// that a person types for Redis: memcached's has more.
-var typedWords = map[string]int{"set": 3, "append": 3, "incr": 2, "decr": 2, "touch": 2}
+// inlineWordCounts lists commands that exist in both memcached and Redis. A
+// line with exactly the given number of words is treated as an inline Redis
+// command, because the memcached form has more words.
+var inlineWordCounts = map[string]int{"set": 3, "append": 3, "incr": 2, "decr": 2, "touch": 2}
 
-// firstWord returns the first word of what a client sent, and whether it is there to its end.
-func firstWord(b []byte) (word []byte, whole bool) {
+// firstWord returns the first word in b and reports whether the word is
+// complete, that is, followed by a space or a line terminator.
+func firstWord(b []byte) (word []byte, complete bool) {
 	b = bytes.TrimLeft(b, " ")
 	if i := bytes.IndexAny(b, " \r\n"); i >= 0 {
 		return b[:i], true
@@ -84,18 +95,20 @@ func firstWord(b []byte) (word []byte, whole bool) {
 	return b, false
 }
 
-// isMethod reports whether a word is a method of HTTP.
-func isMethod(word []byte) bool {
+// isHTTPMethod reports whether word is an HTTP method.
+func isHTTPMethod(word []byte) bool {
 	switch string(word) {
-	case http.MethodGet, http.MethodHead, http.MethodPut, http.MethodPost, http.MethodDelete, http.MethodOptions, http.MethodPatch, http.MethodTrace, http.MethodConnect, "PRI":
+	case http.MethodGet, http.MethodHead, http.MethodPut, http.MethodPost, http.MethodDelete,
+		http.MethodOptions, http.MethodPatch, http.MethodTrace, http.MethodConnect, "PRI":
 		return true
 	default:
 		return false
 	}
 }
 
-// isHTTP reports whether a line is the first of an HTTP request.
-func isHTTP(line []byte) bool {
+// isHTTPRequestLine reports whether line ends with an HTTP version, as the
+// first line of an HTTP request does.
+func isHTTPRequestLine(line []byte) bool {
 	i := bytes.LastIndexByte(line, ' ')
 	return i >= 0 && bytes.HasPrefix(line[i+1:], []byte("HTTP/"))
 }

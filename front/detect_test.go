@@ -9,8 +9,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestDetect: the first line of a connection tells what a client speaks, also where memcached and
-// Redis have commands of the same name.
+// TestDetect checks that the protocol is detected from the first line of a
+// connection, even for command names that memcached and Redis share.
 func TestDetect(t *testing.T) {
 	addr := startServer(t, &Server{})
 	for _, c := range []struct{ sent, reply string }{
@@ -30,19 +30,21 @@ func TestDetect(t *testing.T) {
 		{"$1\r\n", "-ERR unknown command '$1', with args beginning with: \r\n"},
 		{"set " + strings.Repeat("a", 1<<20), closedMark},
 	} {
-		reply := say(t, addr, c.sent, func(reply string) bool { return reply == c.reply })
+		reply := sendAndRead(t, addr, c.sent, func(reply string) bool { return reply == c.reply })
 		require.Equal(t, c.reply, reply, "%.60q", c.sent)
 	}
 }
 
-// A client of the binary protocol is told nothing, and the operator once.
+// TestBinaryProtocol checks that memcached binary protocol clients are
+// disconnected without a reply and that only one warning is logged.
 func TestBinaryProtocol(t *testing.T) {
 	var log bytes.Buffer
 	s := &Server{Logger: slog.New(slog.NewTextHandler(&log, nil))}
 	addr := startServer(t, s)
 	for range 3 {
-		require.Equal(t, closedMark, say(t, addr, "\x80\x0b\x00\x00", func(string) bool { return false }))
+		require.Equal(t, closedMark, sendAndRead(t, addr, "\x80\x0b\x00\x00", func(string) bool { return false }))
 	}
-	require.NoError(t, s.Close()) // and nothing is logged any more
-	require.Equal(t, 1, strings.Count(log.String(), "memcached's binary protocol, which is not served"), log.String())
+	// Close the server so that reading the log does not race with writes to it.
+	require.NoError(t, s.Close())
+	require.Equal(t, 1, strings.Count(log.String(), "binary protocol is not supported"), log.String())
 }

@@ -1,19 +1,25 @@
-// Package front lets programs in any language use a cache of the cluster: a [Server] speaks
-// memcached's text protocol, Redis's RESP and HTTP on one port, told apart by what a client sends
-// first.
+// Package front makes a peercache cache available to programs in any language.
+// A [Server] serves the memcached text protocol, the Redis protocol (RESP) and
+// HTTP on a single port, and detects each client's protocol from the first
+// bytes that the client sends.
 //
-//	shared, err := peercache.New(node, "shared", peercache.Options[front.Item]{Codec: front.Codec{}})
+//	shared, err := peercache.New(node, "shared",
+//		peercache.Options[front.Item]{Codec: front.Codec{}})
 //	if err != nil { ... }
-//	server := &front.Server{Cache: shared}
 //	ln, err := net.Listen("tcp", "127.0.0.1:11211")
 //	if err != nil { ... }
-//	go func() { log.Fatal(server.Serve(ln)) }() // other addresses need Server.Password
+//	// A non-loopback address requires Server.Password or Server.Open.
+//	server := &front.Server{Cache: shared}
+//	go func() { log.Fatal(server.Serve(ln)) }()
 //
-// Every member of the cluster may have one. All of them show the same: what is written through one
-// is read through any, and when a process dies its clients go on with another. docs/FRONTS.md lists
-// what is answered as the originals do, and what is not.
+// Every member of the cluster can run a Server, and all of them serve the same
+// data. A value written through one server can be read through any other, so
+// clients can fail over to another server when a process dies. See
+// docs/FRONTS.md for the supported commands and the differences from memcached
+// and Redis.
 //
-// The command peercache serves a cache so without a program of one's own:
+// To run a standalone server without writing any Go code, use the peercache
+// command:
 //
 //	go run github.com/peercache/peercache/cmd/peercache serve -front 127.0.0.1:11211
 package front

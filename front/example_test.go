@@ -22,14 +22,16 @@ func ExampleServer() {
 		panic(err)
 	}
 	server := &front.Server{Cache: shared}
-	ln, err := net.Listen("tcp", "127.0.0.1:0") // memcached's port is 11211, Redis's 6379
+	// The standard ports are 11211 for memcached and 6379 for Redis.
+	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		panic(err)
 	}
 	go server.Serve(ln)
 	defer server.Close()
 
-	// Any client of memcached or Redis does the same.
+	// Send raw memcached commands. Any memcached or Redis client library would
+	// work as well.
 	conn, err := net.Dial("tcp", ln.Addr().String())
 	if err != nil {
 		panic(err)

@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A panicLog fails a test when a panic is logged.
+// A panicLog is a slog.Handler that fails the test if the server logs a panic.
 type panicLog struct {
 	slog.Handler
 	t testing.TB
@@ -30,9 +30,10 @@ func (l panicLog) Handle(_ context.Context, r slog.Record) error {
 	return nil
 }
 
-// fuzzServer feeds a server with what a client might send. It must neither panic nor hang, and go on
-// to serve others.
-func fuzzServer(f *testing.F, speaks Protocol, file string, more ...string) {
+// fuzzServer sends fuzzed input to a server, which must not panic, hang or stop
+// serving other connections. The corpus is seeded with the requests in file and
+// the strings in more.
+func fuzzServer(f *testing.F, protocols Protocol, file string, more ...string) {
 	for _, seed := range more {
 		f.Add([]byte(seed))
 	}
@@ -41,9 +42,9 @@ func fuzzServer(f *testing.F, speaks Protocol, file string, more ...string) {
 			f.Add([]byte(e.request))
 		}
 	}
-	s := &Server{Protocols: speaks, MaxValueBytes: 1000, Logger: slog.New(panicLog{slog.DiscardHandler, f})}
+	s := &Server{Protocols: protocols, MaxValueBytes: 1000, Logger: slog.New(panicLog{slog.DiscardHandler, f})}
 	startServer(f, s)
-	s.begin()
+	s.initState()
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		client, server := net.Pipe()
 		s.admit(server)
@@ -77,8 +78,8 @@ func FuzzHTTP(f *testing.F) {
 		"POST /v1/mget HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n{\"keys\":[\"a\"]}")
 }
 
-// FuzzMatches compares with an implementation by recursion.
-func FuzzMatches(f *testing.F) {
+// FuzzMatchGlob compares matchGlob with a simple recursive implementation.
+func FuzzMatchGlob(f *testing.F) {
 	for _, seed := range [][2]string{{"a*b?c", "axxbyc"}, {"[a-c]*", "b"}, {"[^a]", "b"}, {`\*`, "*"}, {"[a", "a"}, {"**a", "a"}, {"*[", "["}} {
 		f.Add(seed[0], seed[1])
 	}
@@ -86,19 +87,19 @@ func FuzzMatches(f *testing.F) {
 		if len(pattern) > 12 || len(key) > 12 {
 			return
 		}
-		require.Equal(t, matchesSlowly(pattern, key), matches(pattern, key), "%q %q", pattern, key)
+		require.Equal(t, matchGlobRecursive(pattern, key), matchGlob(pattern, key), "%q %q", pattern, key)
 	})
 }
 
-func matchesSlowly(pattern, key string) bool {
+func matchGlobRecursive(pattern, key string) bool {
 	switch {
 	case pattern == "":
 		return key == ""
 	case pattern[0] == '*':
-		return matchesSlowly(pattern[1:], key) || key != "" && matchesSlowly(pattern, key[1:])
+		return matchGlobRecursive(pattern[1:], key) || key != "" && matchGlobRecursive(pattern, key[1:])
 	case key == "":
 		return false
 	}
-	ok, size := matchesOne(pattern, key[0])
-	return ok && matchesSlowly(pattern[size:], key[1:])
+	ok, size := matchByte(pattern, key[0])
+	return ok && matchGlobRecursive(pattern[size:], key[1:])
 }

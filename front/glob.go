@@ -1,9 +1,12 @@
 package front
 
-// matches reports whether a key matches a pattern of Redis's: * stands for any bytes, ? for one,
-// [ab], [a-c] and [^a] for one of these or of the others, and \ takes the meaning from what follows.
-func matches(pattern, key string) bool {
-	star, at := -1, 0 // the pattern after the last star, and where it was tried in the key
+// matchGlob reports whether key matches a Redis glob pattern. In a pattern, *
+// matches any sequence of bytes, ? matches any single byte, [ab], [a-c] and
+// [^a] are character classes, and \ escapes the next byte.
+func matchGlob(pattern, key string) bool {
+	// For backtracking, star is the pattern offset after the most recent '*',
+	// and at is the key offset at which the rest of the pattern was last tried.
+	star, at := -1, 0
 	p, k := 0, 0
 	for {
 		if p < len(pattern) && pattern[p] == '*' {
@@ -15,7 +18,7 @@ func matches(pattern, key string) bool {
 			return p == len(pattern)
 		}
 		if p < len(pattern) {
-			if ok, size := matchesOne(pattern[p:], key[k]); ok {
+			if ok, size := matchByte(pattern[p:], key[k]); ok {
 				p, k = p+size, k+1
 				continue
 			}
@@ -28,13 +31,14 @@ func matches(pattern, key string) bool {
 	}
 }
 
-// matchesOne matches one byte, and returns the length of what stands for it.
-func matchesOne(pattern string, b byte) (ok bool, size int) {
+// matchByte reports whether b matches the first element of pattern, and returns
+// the length of that element.
+func matchByte(pattern string, b byte) (ok bool, size int) {
 	switch pattern[0] {
 	case '?':
 		return true, 1
 	case '[':
-		return matchesClass(pattern, b)
+		return matchClass(pattern, b)
 	case '\\':
 		if len(pattern) > 1 {
 			return pattern[1] == b, 2
@@ -43,8 +47,10 @@ func matchesOne(pattern string, b byte) (ok bool, size int) {
 	return pattern[0] == b, 1
 }
 
-// matchesClass matches one byte of several. A class that has no end goes to that of the pattern.
-func matchesClass(pattern string, b byte) (ok bool, size int) {
+// matchClass reports whether b is in the character class at the start of
+// pattern, and returns the length of the class. An unterminated class extends
+// to the end of the pattern.
+func matchClass(pattern string, b byte) (ok bool, size int) {
 	i := 1
 	not := i < len(pattern) && pattern[i] == '^'
 	if not {

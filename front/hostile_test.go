@@ -15,13 +15,15 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// say sends something, and returns what comes back until the reply is complete or the connection
-// ends.
-func say(t *testing.T, addr, sent string, complete func(string) bool) string {
+// sendAndRead writes sent to a new connection to addr and returns the reply. It
+// reads until complete returns true or the server closes the connection.
+func sendAndRead(t *testing.T, addr, sent string, complete func(string) bool) string {
 	c, err := net.Dial("tcp", addr)
 	require.NoError(t, err)
 	defer c.Close()
-	go io.WriteString(c, sent) // which the server may not read to the end
+	// Write in a goroutine, because the server may stop reading before the end
+	// of the input.
+	go io.WriteString(c, sent)
 	c.SetDeadline(time.Now().Add(10 * time.Second))
 	var reply strings.Builder
 	for in := bufio.NewReader(c); !complete(reply.String()); {
@@ -37,12 +39,14 @@ func say(t *testing.T, addr, sent string, complete func(string) bool) string {
 	return reply.String()
 }
 
-// TestHostileInput: each gets the error that the originals give, and stays in step or is closed.
+// TestHostileInput checks that malformed and oversized requests get the same
+// errors as in memcached and Redis. After the error, the server must either
+// parse the next request correctly or close the connection.
 func TestHostileInput(t *testing.T) {
 	addr := startServer(t, &Server{})
 	large, many := strings.Repeat("x", 1<<20+1), 1_000_000
 	if !long.All() {
-		many /= 20 // the race detector takes long
+		many /= 20 // the full size is too slow under the race detector
 	}
 	for _, c := range []struct{ sent, reply string }{
 		{strings.Repeat("a", 1<<20), closedMark},
@@ -60,18 +64,19 @@ func TestHostileInput(t *testing.T) {
 		{"\x80\x0b\x00\x00", closedMark},
 		{"\x16\x03\x01\x02\x00", closedMark},
 	} {
-		reply := say(t, addr, c.sent, func(reply string) bool { return reply == c.reply })
+		reply := sendAndRead(t, addr, c.sent, func(reply string) bool { return reply == c.reply })
 		require.Equal(t, c.reply, reply, "%.60q", c.sent)
 	}
 }
 
-// TestClientThatNeverReads asks for much and reads nothing: that takes no more memory than there is
-// for all such clients, and others are served.
+// TestClientThatNeverReads checks that clients that request large values and
+// never read the replies cannot exceed the buffer budget or block other
+// clients.
 func TestClientThatNeverReads(t *testing.T) {
 	s := &Server{}
 	addr := startServer(t, s)
 	size := 1 << 20
-	require.Equal(t, "STORED\r\n", say(t, addr, fmt.Sprintf("set a 0 0 %d\r\n%s\r\n", size, strings.Repeat("x", size)), func(r string) bool { return r != "" }))
+	require.Equal(t, "STORED\r\n", sendAndRead(t, addr, fmt.Sprintf("set a 0 0 %d\r\n%s\r\n", size, strings.Repeat("x", size)), func(r string) bool { return r != "" }))
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)
@@ -79,16 +84,17 @@ func TestClientThatNeverReads(t *testing.T) {
 		c, err := net.Dial("tcp", addr)
 		require.NoError(t, err)
 		defer c.Close()
-		go io.WriteString(c, strings.Repeat("get a\r\n", 10_000)) // 10 GB
+		// Request 10 GB of replies.
+		go io.WriteString(c, strings.Repeat("get a\r\n", 10_000))
 	}
 	time.Sleep(300 * time.Millisecond)
-	require.Equal(t, "+PONG\r\n", say(t, addr, "PING\r\n", func(r string) bool { return r != "" }))
+	require.Equal(t, "+PONG\r\n", sendAndRead(t, addr, "PING\r\n", func(r string) bool { return r != "" }))
 	runtime.GC()
 	runtime.ReadMemStats(&after)
-	require.Less(t, int64(after.HeapAlloc)-int64(before.HeapAlloc), roomFor(s.maxValue())+64<<20)
+	require.Less(t, int64(after.HeapAlloc)-int64(before.HeapAlloc), bufferBudget(s.maxValue())+64<<20)
 }
 
-func TestWhoMayListen(t *testing.T) {
+func TestServeValidatesConfig(t *testing.T) {
 	ln, err := net.Listen("tcp", "0.0.0.0:0")
 	require.NoError(t, err)
 	s := &Server{}
@@ -113,7 +119,7 @@ func TestPasswords(t *testing.T) {
 		{"*100\r\n", "-ERR Protocol error: unauthenticated multibulk length\r\n" + closedMark},
 		{"*1\r\n$100000\r\n", "-ERR Protocol error: unauthenticated bulk length\r\n" + closedMark},
 	} {
-		reply := say(t, addr, c.sent, func(reply string) bool { return reply == c.reply })
+		reply := sendAndRead(t, addr, c.sent, func(reply string) bool { return reply == c.reply })
 		require.Equal(t, c.reply, reply, "%.60q", c.sent)
 	}
 }

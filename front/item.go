@@ -9,47 +9,55 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// An Item is a value as clients of a [Server] see it. Programs that use the cache from Go read and
-// write the same items: Flags are 0 for them, unless clients of theirs give them a meaning.
+// An Item is the value type of a cache that is served by a [Server]. Go code
+// can read and write the same items directly through the cache. It can leave
+// Flags zero unless its memcached clients assign a meaning to them.
 type Item struct {
-	Value []byte // what the client sent
-	Flags uint32 // memcached's client flags; 0 for what was written by another protocol
+	Value []byte // Value is the data stored by the client.
+	// Flags holds memcached's opaque client flags. It is 0 for items written
+	// through the Redis protocol or HTTP.
+	Flags uint32
 
 	lease lease
 }
 
-// A lease is what memcached's meta commands know of an item beside its value.
+// A lease is the per-item state used by memcached's meta commands. It is stored
+// with the value, so it is shared by the whole cluster.
 type lease struct {
-	state  uint8  // of leaseStale, leaseWon and leaseBinary
-	unique uint64 // the cas unique that a client gave it; 0: its version's
+	state     uint8  // bit set of leaseStale, leaseWon and leaseBinary
+	casUnique uint64 // explicit CAS unique, or 0 to derive it from the version
 }
 
 const (
-	leaseStale  = 1 << iota // md marked it as outdated
-	leaseWon                // a client was told to make it anew
-	leaseBinary             // its key was given in base64
+	leaseStale  = 1 << iota // the item has been marked as stale
+	leaseWon                // a client has won the right to recache the item
+	leaseBinary             // the client sent the key in base64
 )
 
-// What the first byte of an encoded item says, beside the state of its lease.
+// Bits of the header byte of an encoded item. The header says which optional
+// fields follow, and its low bits hold the lease state.
 const (
-	headFlags  = 1 << 6
-	headUnique = 1 << 7
-	headState  = leaseStale | leaseWon | leaseBinary
+	headerHasFlags  = 1 << 6
+	headerHasCAS    = 1 << 7
+	headerLeaseMask = leaseStale | leaseWon | leaseBinary
 )
 
-// A Codec writes an [Item] as one byte, its flags if it has any, and its value.
+// Codec is the [peercache.Codec] for [Item] values. The encoding is a header
+// byte, then the flags and an explicit memcached CAS unique if they are
+// nonzero, then the value. The zero value is ready to use.
 type Codec struct{}
 
 var _ peercache.Codec[Item] = Codec{}
 
-// Append implements [peercache.Codec].
+// Append appends the encoding of it to dst and returns the extended slice. The
+// error is always nil.
 func (Codec) Append(dst []byte, it Item) ([]byte, error) {
 	head := it.lease.state
 	if it.Flags != 0 {
-		head |= headFlags
+		head |= headerHasFlags
 	}
-	if it.lease.unique != 0 {
-		head |= headUnique
+	if it.lease.casUnique != 0 {
+		head |= headerHasCAS
 	}
 	if dst == nil {
 		dst = make([]byte, 0, 1+4+8+len(it.Value))
@@ -58,58 +66,63 @@ func (Codec) Append(dst []byte, it Item) ([]byte, error) {
 	if it.Flags != 0 {
 		dst = binary.BigEndian.AppendUint32(dst, it.Flags)
 	}
-	if it.lease.unique != 0 {
-		dst = binary.BigEndian.AppendUint64(dst, it.lease.unique)
+	if it.lease.casUnique != 0 {
+		dst = binary.BigEndian.AppendUint64(dst, it.lease.casUnique)
 	}
 	return append(dst, it.Value...), nil
 }
 
-var errItem = errors.New("front: this is no item")
+var errMalformedItem = errors.New("front: malformed item encoding")
 
-// Decode implements [peercache.Codec].
+// Decode decodes an item that was encoded by [Codec.Append], or returns an
+// error if data is malformed. The item does not share memory with data.
 func (Codec) Decode(data []byte) (it Item, err error) {
 	if len(data) == 0 {
-		return it, errItem
+		return it, errMalformedItem
 	}
 	head := data[0]
-	it.lease.state = head & headState
+	it.lease.state = head & headerLeaseMask
 	data = data[1:]
-	if head&headFlags != 0 {
+	if head&headerHasFlags != 0 {
 		if len(data) < 4 {
-			return Item{}, errItem
+			return Item{}, errMalformedItem
 		}
 		it.Flags, data = binary.BigEndian.Uint32(data), data[4:]
 	}
-	if head&headUnique != 0 {
+	if head&headerHasCAS != 0 {
 		if len(data) < 8 {
-			return Item{}, errItem
+			return Item{}, errMalformedItem
 		}
-		it.lease.unique, data = binary.BigEndian.Uint64(data), data[8:]
+		it.lease.casUnique, data = binary.BigEndian.Uint64(data), data[8:]
 	}
-	if head&^(headState|headFlags|headUnique) != 0 {
-		return Item{}, errItem
+	if head&^(headerLeaseMask|headerHasFlags|headerHasCAS) != 0 {
+		return Item{}, errMalformedItem
 	}
 	it.Value = make([]byte, len(data))
 	copy(it.Value, data)
 	return it, nil
 }
 
-// uniqueOf returns the number that memcached's clients know a version of an item by: what a client
-// gave it, or the time of the version, which grows with each write.
-func uniqueOf(it *Item, v peercache.Version) uint64 {
-	if it.lease.unique != 0 {
-		return it.lease.unique
+// casUniqueOf returns the CAS unique that memcached clients see for version v
+// of an item. This is the explicit CAS unique stored in the item, if there is
+// one. Otherwise it is the version's timestamp, which increases with every
+// write.
+func casUniqueOf(it *Item, v peercache.Version) uint64 {
+	if it.lease.casUnique != 0 {
+		return it.lease.casUnique
 	}
-	return stampOf(v)
+	return timestampOf(v)
 }
 
-// stampOf returns the milliseconds since 1970 of a version, and 16 bits of a counter.
-func stampOf(v peercache.Version) uint64 {
+// timestampOf returns the hybrid logical clock timestamp of v: Unix
+// milliseconds in the upper 48 bits and a counter in the lower 16 bits.
+func timestampOf(v peercache.Version) uint64 {
 	var text [32]byte
 	var raw [16]byte
-	digits, _ := v.AppendText(text[:0]) // neither can fail
+	digits, _ := v.AppendText(text[:0]) // AppendText and hex.Decode cannot fail here.
 	hex.Decode(raw[:], digits)
 	return binary.BigEndian.Uint64(raw[:8])
 }
 
-func timeOf(v peercache.Version) time.Time { return time.UnixMilli(int64(stampOf(v) >> 16)) }
+// timeOf returns the wall-clock time at which version v was written.
+func timeOf(v peercache.Version) time.Time { return time.UnixMilli(int64(timestampOf(v) >> 16)) }

@@ -10,33 +10,42 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// memcached's text protocol, as doc/protocol.txt of its version 1.6 has it. Its texts are those of
-// the original.
+// This file implements the memcached text protocol, as specified in
+// doc/protocol.txt of memcached 1.6. Reply texts match memcached's byte for
+// byte.
 
 const (
-	memcachedVersion = "1.6.18" // the one that is followed
-	mostKey          = 250      // bytes
-	mostLine         = 2 << 10  // of a command, but for those that read several keys
-	mostKeysLine     = 1 << 20
-	longestRelative  = 30 * 24 * time.Hour // a greater expiration time is a date
+	// memcachedVersion is the memcached release that the server emulates.
+	memcachedVersion = "1.6.18"
+	maxKeyLen        = 250 // maxKeyLen is the maximum length of a memcached key in bytes.
+	// maxLineLen is the maximum length of a command line in bytes. The get and
+	// gets commands, which can list many keys, are limited by maxGetLineLen
+	// instead.
+	maxLineLen    = 2 << 10
+	maxGetLineLen = 1 << 20
+	// maxRelativeExpiry is the largest expiration time that memcached treats as
+	// a duration. Larger values are Unix timestamps.
+	maxRelativeExpiry = 30 * 24 * time.Hour
 )
 
-// Replies that are not those of one command.
+// Replies that are shared by several memcached commands.
 const (
-	replyError      = "ERROR"
-	replyBadFormat  = "CLIENT_ERROR bad command line format"
-	replyBadChunk   = "CLIENT_ERROR bad data chunk"
-	replyBadExptime = "CLIENT_ERROR invalid exptime argument"
-	replyNotNumber  = "CLIENT_ERROR cannot increment or decrement non-numeric value"
-	replyTooLarge   = "SERVER_ERROR object too large for cache"
-	replyNoRoom     = "SERVER_ERROR out of memory storing object"
-	replyNotFound   = "NOT_FOUND"
+	replyError       = "ERROR"
+	replyBadFormat   = "CLIENT_ERROR bad command line format"
+	replyBadChunk    = "CLIENT_ERROR bad data chunk"
+	replyBadExptime  = "CLIENT_ERROR invalid exptime argument"
+	replyNotNumber   = "CLIENT_ERROR cannot increment or decrement non-numeric value"
+	replyTooLarge    = "SERVER_ERROR object too large for cache"
+	replyOutOfMemory = "SERVER_ERROR out of memory storing object"
+	replyNotFound    = "NOT_FOUND"
 )
 
-// errQuit says that the client is done.
-var errQuit = errors.New("front: the client quits")
+// errQuit is returned by a command handler to close the connection after the
+// pending replies have been sent.
+var errQuit = errors.New("front: client quit")
 
-// memcachedCommands are the commands of the text protocol. words has the name first.
+// memcachedCommands maps each memcached command name to its handler. The
+// handler receives the words of the command line, starting with the name.
 var memcachedCommands = map[string]func(c *conn, words [][]byte) error{
 	"get":       func(c *conn, words [][]byte) error { return c.mcGet(words[1:], false) },
 	"gets":      func(c *conn, words [][]byte) error { return c.mcGet(words[1:], true) },
@@ -49,29 +58,29 @@ var memcachedCommands = map[string]func(c *conn, words [][]byte) error{
 	"prepend":   (*conn).mcStore,
 	"cas":       (*conn).mcStore,
 	"delete":    (*conn).mcDelete,
-	"incr":      (*conn).mcCount,
-	"decr":      (*conn).mcCount,
+	"incr":      (*conn).mcIncrDecr,
+	"decr":      (*conn).mcIncrDecr,
 	"touch":     (*conn).mcTouch,
 	"flush_all": (*conn).mcFlush,
 	"stats":     (*conn).mcStats,
-	"version":   func(c *conn, _ [][]byte) error { return c.say("VERSION " + memcachedVersion) },
+	"version":   func(c *conn, _ [][]byte) error { return c.writeLine("VERSION " + memcachedVersion) },
 	"verbosity": (*conn).mcVerbosity,
 	"quit":      func(*conn, [][]byte) error { return errQuit },
-	"mn":        func(c *conn, _ [][]byte) error { return c.say("MN") },
+	"mn":        func(c *conn, _ [][]byte) error { return c.writeLine("MN") },
 	"mg":        (*conn).metaGet,
 	"ms":        (*conn).metaSet,
 	"md":        (*conn).metaDelete,
-	"ma":        (*conn).metaCount,
+	"ma":        (*conn).metaArithmetic,
 	"me":        (*conn).metaDebug,
 }
 
-func isMemcached(word []byte) bool { return memcachedCommands[string(word)] != nil }
+func isMemcachedCommand(word []byte) bool { return memcachedCommands[string(word)] != nil }
 
-// serveMemcached answers requests until the client leaves.
+// serveMemcached handles memcached requests until the connection ends.
 func (c *conn) serveMemcached() error {
 	for {
 		if c.from == c.to {
-			if err := c.more(doingIdle); err != nil {
+			if err := c.fill(stateIdle); err != nil {
 				return err
 			}
 		}
@@ -79,34 +88,37 @@ func (c *conn) serveMemcached() error {
 		if err != nil {
 			return err
 		}
-		c.counts[requests].Add(1)
+		c.counters[requests].Add(1)
 		c.words = splitWords(c.words[:0], line)
-		if !c.known {
-			err = c.mcLogin()
-		} else if run := c.memcachedCommand(); run == nil && isHTTP(line) {
+		if !c.authenticated {
+			err = c.mcAuth()
+		} else if run := c.memcachedCommand(); run == nil && isHTTPRequestLine(line) {
 			return nil
 		} else if run == nil {
-			err = c.say(replyError)
+			err = c.writeLine(replyError)
 		} else {
 			err = run(c, c.words)
 		}
 		if err != nil {
-			return ending(err)
+			return ignoreQuit(err)
 		}
-		if err := c.done(); err != nil {
+		if err := c.finishRequest(); err != nil {
 			return err
 		}
 	}
 }
 
-// ending returns nil for an error that ends a connection in order: its replies are sent then.
-func ending(err error) error {
+// ignoreQuit returns nil if err is errQuit, and err otherwise. A nil result
+// makes conn.serve flush the pending replies before it closes the connection.
+func ignoreQuit(err error) error {
 	if errors.Is(err, errQuit) {
 		return nil
 	}
 	return err
 }
 
+// memcachedCommand returns the handler for the current request, or nil if the
+// command is unknown.
 func (c *conn) memcachedCommand() func(*conn, [][]byte) error {
 	if len(c.words) == 0 {
 		return nil
@@ -114,15 +126,17 @@ func (c *conn) memcachedCommand() func(*conn, [][]byte) error {
 	return memcachedCommands[string(c.words[0])]
 }
 
-// memcachedLine reads a command's line. Only one that reads keys may be long.
+// memcachedLine reads and consumes one command line. Only get and gets commands
+// from authenticated clients may be longer than maxLineLen.
 func (c *conn) memcachedLine() ([]byte, error) {
-	end, next, err := c.line(0, mostLine, doingRead)
-	if errors.Is(err, errTooLong) && c.known {
+	end, next, err := c.findLine(0, maxLineLen, stateReading)
+	if errors.Is(err, errLineTooLong) && c.authenticated {
 		start := bytes.TrimLeft(c.buffered(), " ")
-		if !bytes.HasPrefix(start, []byte("get ")) && !bytes.HasPrefix(start, []byte("gets ")) || c.to-c.from-len(start) > 100 {
+		isGet := bytes.HasPrefix(start, []byte("get ")) || bytes.HasPrefix(start, []byte("gets "))
+		if !isGet || c.to-c.from-len(start) > 100 {
 			return nil, err
 		}
-		end, next, err = c.line(0, mostKeysLine, doingRead)
+		end, next, err = c.findLine(0, maxGetLineLen, stateReading)
 	}
 	if err != nil {
 		return nil, err
@@ -132,7 +146,7 @@ func (c *conn) memcachedLine() ([]byte, error) {
 	return line, nil
 }
 
-// splitWords appends the words of a line, which spaces part.
+// splitWords appends the space-separated words of line to words.
 func splitWords(words [][]byte, line []byte) [][]byte {
 	for {
 		for len(line) > 0 && line[0] == ' ' {
@@ -149,44 +163,47 @@ func splitWords(words [][]byte, line []byte) [][]byte {
 	}
 }
 
-// keepWords copies the words of the request, so that they outlast what is read next.
-func (c *conn) keepWords() [][]byte {
+// copyWords copies the words of the current request out of the read buffer, so
+// that they remain valid after the next read.
+func (c *conn) copyWords() [][]byte {
 	size := 0
 	for _, w := range c.words {
 		size += len(w)
 	}
-	c.record = append(c.record[:0], make([]byte, size)...)[:0]
+	c.wordBuf = append(c.wordBuf[:0], make([]byte, size)...)[:0]
 	for i, w := range c.words {
-		at := len(c.record)
-		c.record = append(c.record, w...)
-		c.words[i] = c.record[at:len(c.record):len(c.record)]
+		at := len(c.wordBuf)
+		c.wordBuf = append(c.wordBuf, w...)
+		c.words[i] = c.wordBuf[at:len(c.wordBuf):len(c.wordBuf)]
 	}
 	return c.words
 }
 
-// say replies with a line.
-func (c *conn) say(line string) error {
+// writeLine appends line and a CRLF to the pending replies. It always returns
+// nil.
+func (c *conn) writeLine(line string) error {
 	c.out = append(append(c.out, line...), '\r', '\n')
 	return nil
 }
 
-// sayUnless replies with a line, unless the client wants no reply.
-func (c *conn) sayUnless(noreply bool, line string) error {
+// writeLineUnless is like writeLine, but does nothing if noreply is set.
+func (c *conn) writeLineUnless(noreply bool, line string) error {
 	if noreply {
 		return nil
 	}
-	return c.say(line)
+	return c.writeLine(line)
 }
 
-// failure returns what memcached would say in place of an error.
-func failure(err error) string {
+// errorReply converts a cache error to a memcached SERVER_ERROR reply.
+func errorReply(err error) string {
 	if errors.Is(err, peercache.ErrTooLarge) {
 		return replyTooLarge
 	}
 	return "SERVER_ERROR " + oneLine(err)
 }
 
-// oneLine returns the text of an error as a part of a line.
+// oneLine returns the text of err with control characters replaced by spaces,
+// truncated to 512 bytes so that it fits in a reply line.
 func oneLine(err error) string {
 	text := strings.Map(func(r rune) rune {
 		if r < ' ' {
@@ -197,32 +214,33 @@ func oneLine(err error) string {
 	return text[:min(len(text), 512)]
 }
 
-// isNoReply reports whether the last word of a request says that no reply is wanted.
+// isNoReply reports whether the last word of a request is "noreply".
 func isNoReply(words [][]byte) bool { return string(words[len(words)-1]) == "noreply" }
 
-// mcGet answers get and gets.
+// mcGet handles the get and gets commands. If unique is set, the reply includes
+// each item's CAS unique.
 func (c *conn) mcGet(keys [][]byte, unique bool) error {
 	if len(keys) == 0 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	for _, key := range keys {
-		if len(key) > mostKey {
-			return c.say(replyBadFormat)
+		if len(key) > maxKeyLen {
+			return c.writeLine(replyBadFormat)
 		}
 	}
-	c.counts[gets].Add(int64(len(keys)))
+	c.counters[gets].Add(int64(len(keys)))
 	if len(keys) == 1 && !unique {
 		key := string(keys[0])
 		it, ok, err := c.server.get(c.server.state.ctx, key)
 		if err != nil {
-			return c.say(failure(err))
+			return c.writeLine(errorReply(err))
 		}
 		if ok {
-			if err := c.mcItem(key, &it, nil); err != nil {
+			if err := c.writeItem(key, &it, nil); err != nil {
 				return err
 			}
 		}
-		return c.say("END")
+		return c.writeLine("END")
 	}
 	names := make([]string, len(keys))
 	for i, key := range keys {
@@ -233,47 +251,49 @@ func (c *conn) mcGet(keys [][]byte, unique bool) error {
 	}
 	items, err := c.server.getMany(c.server.state.ctx, names)
 	if err != nil {
-		return c.say(failure(err))
+		return c.writeLine(errorReply(err))
 	}
 	for _, key := range names {
 		if it, ok := items[key]; ok {
-			if err := c.mcItem(key, &it, nil); err != nil {
+			if err := c.writeItem(key, &it, nil); err != nil {
 				return err
 			}
 		}
 	}
-	return c.say("END")
+	return c.writeLine("END")
 }
 
-// mcGetEntries answers gets.
+// mcGetEntries handles the gets command, which needs each entry's version to
+// compute its CAS unique.
 func (c *conn) mcGetEntries(keys []string) error {
 	s := c.server
-	if s.ReadThrough { // so that they are there
+	if s.ReadThrough { // Load missing keys first, because LookupEntries never loads.
 		if _, err := s.getMany(s.state.ctx, keys); err != nil {
-			return c.say(failure(err))
+			return c.writeLine(errorReply(err))
 		}
 	}
 	entries, err := s.Cache.LookupEntries(s.state.ctx, keys)
 	if err != nil {
-		return c.say(failure(err))
+		return c.writeLine(errorReply(err))
 	}
 	for _, key := range keys {
 		e, ok := entries[key]
 		if !ok {
 			continue
 		}
-		s.state.seen.note(key, s.state.now.Load())
-		unique := uniqueOf(&e.Value, e.Version)
-		if err := c.mcItem(key, &e.Value, &unique); err != nil {
+		s.state.accesses.record(key, s.state.now.Load())
+		unique := casUniqueOf(&e.Value, e.Version)
+		if err := c.writeItem(key, &e.Value, &unique); err != nil {
 			return err
 		}
 	}
-	return c.say("END")
+	return c.writeLine("END")
 }
 
-// mcItem replies with an item, and its cas unique if that is given.
-func (c *conn) mcItem(key string, it *Item, unique *uint64) error {
-	c.counts[getHits].Add(1)
+// writeItem writes a VALUE reply for an item. It includes the CAS unique if
+// unique is not nil.
+func (c *conn) writeItem(key string, it *Item, unique *uint64) error {
+	c.counters[getHits].Add(1)
 	c.out = append(append(c.out, "VALUE "...), key...)
 	c.out = strconv.AppendUint(append(c.out, ' '), uint64(it.Flags), 10)
 	c.out = strconv.AppendInt(append(c.out, ' '), int64(len(it.Value)), 10)
@@ -281,87 +301,89 @@ func (c *conn) mcItem(key string, it *Item, unique *uint64) error {
 		c.out = strconv.AppendUint(append(c.out, ' '), *unique, 10)
 	}
 	c.out = append(c.out, '\r', '\n')
-	if err := c.value(it.Value); err != nil {
+	if err := c.writeValue(it.Value); err != nil {
 		return err
 	}
 	c.out = append(c.out, '\r', '\n')
 	return nil
 }
 
-// mcGetAndTouch answers gat and gats.
+// mcGetAndTouch handles the gat and gats commands.
 func (c *conn) mcGetAndTouch(words [][]byte, unique bool) error {
 	if len(words) == 0 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	life, ok := parseLifetime(words[0])
 	if !ok {
-		return c.say(replyBadExptime)
+		return c.writeLine(replyBadExptime)
 	}
 	for _, key := range words[1:] {
-		if len(key) > mostKey {
-			return c.say(replyBadFormat)
+		if len(key) > maxKeyLen {
+			return c.writeLine(replyBadFormat)
 		}
 	}
 	for _, word := range words[1:] {
 		key := string(word)
 		h, err := c.touch(key, life)
 		if err != nil {
-			return c.say(failure(err))
+			return c.writeLine(errorReply(err))
 		}
-		if !h.ok {
+		if !h.found {
 			continue
 		}
-		var shown *uint64
+		var casUnique *uint64
 		if unique {
-			shown = &h.unique
+			casUnique = &h.casUnique
 		}
-		if err := c.mcItem(key, &h.Item, shown); err != nil {
+		if err := c.writeItem(key, &h.Item, casUnique); err != nil {
 			return err
 		}
 	}
-	return c.say("END")
+	return c.writeLine("END")
 }
 
-// touch gives an item another lifetime. Its cas unique stays, as memcached has it.
-func (c *conn) touch(key string, life lifetime) (held, error) {
-	c.counts[touches].Add(1)
-	h, _, err := c.server.change(c.server.state.ctx, key, func(h *held) verdict {
+// touch changes the expiry of an item. As in memcached, the item keeps its CAS
+// unique.
+func (c *conn) touch(key string, life lifetime) (keyState, error) {
+	c.counters[touches].Add(1)
+	h, _, err := c.server.update(c.server.state.ctx, key, func(h *keyState) mutation {
 		it := h.Item
-		it.lease.unique = h.unique
-		if !h.ok {
-			return verdict{}
+		it.lease.casUnique = h.casUnique
+		if !h.found {
+			return mutation{}
 		}
-		return verdict{write, it, life}
+		return mutation{mutSet, it, life}
 	})
-	if err == nil && h.ok {
-		c.counts[touchHits].Add(1)
-		c.server.state.seen.note(key, c.server.state.now.Load())
+	if err == nil && h.found {
+		c.counters[touchHits].Add(1)
+		c.server.state.accesses.record(key, c.server.state.now.Load())
 	}
 	return h, err
 }
 
-// mcTouch answers touch.
+// mcTouch handles the touch command.
 func (c *conn) mcTouch(words [][]byte) error {
 	if len(words) < 3 || len(words) > 4 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	noreply := isNoReply(words)
 	life, ok := parseLifetime(words[2])
 	switch {
-	case len(words[1]) > mostKey:
-		return c.sayUnless(noreply, replyBadFormat)
+	case len(words[1]) > maxKeyLen:
+		return c.writeLineUnless(noreply, replyBadFormat)
 	case !ok:
-		return c.sayUnless(noreply, replyBadExptime)
+		return c.writeLineUnless(noreply, replyBadExptime)
 	}
 	h, err := c.touch(string(words[1]), life)
-	return c.sayUnless(noreply, outcome(err, h.ok, "TOUCHED", replyNotFound))
+	return c.writeLineUnless(noreply, resultReply(err, h.found, "TOUCHED", replyNotFound))
 }
 
-// outcome returns what became of a command.
-func outcome(err error, ok bool, yes, no string) string {
+// resultReply chooses the reply line for a command. It returns an error reply
+// if err is not nil, yes if ok is set, and no otherwise.
+func resultReply(err error, ok bool, yes, no string) string {
 	switch {
 	case err != nil:
-		return failure(err)
+		return errorReply(err)
 	case ok:
 		return yes
 	default:
@@ -369,7 +391,8 @@ func outcome(err error, ok bool, yes, no string) string {
 	}
 }
 
-// parseLifetime reads an expiration time: seconds, or a date; 0 is never, and less than that was.
+// parseLifetime parses a memcached expiration time and reports whether it is a
+// valid integer.
 func parseLifetime(word []byte) (lifetime, bool) {
 	seconds, err := strconv.ParseInt(string(word), 10, 64)
 	if err != nil {
@@ -378,40 +401,46 @@ func parseLifetime(word []byte) (lifetime, bool) {
 	return lifetimeOf(seconds), true
 }
 
+// lifetimeOf converts a memcached expiration time to a lifetime. Zero means no
+// expiry, and a negative value means already expired. Values up to 30 days are
+// durations in seconds, and larger values are Unix timestamps.
 func lifetimeOf(seconds int64) lifetime {
 	switch {
 	case seconds == 0:
 		return lifetime{}
 	case seconds < 0:
-		return lifetime{over: true}
-	case seconds <= int64(longestRelative/time.Second):
-		return lifetime{d: time.Duration(seconds) * time.Second}
+		return lifetime{expired: true}
+	case seconds <= int64(maxRelativeExpiry/time.Second):
+		return lifetime{ttl: time.Duration(seconds) * time.Second}
 	default:
 		date := time.Unix(min(seconds, 1<<40), 0)
 		left := time.Until(date)
-		return lifetime{d: max(left, 0), over: left <= 0, date: date}
+		return lifetime{ttl: max(left, 0), expired: left <= 0, deadline: date}
 	}
 }
 
-// mcDelete answers delete.
+// mcDelete handles the delete command.
 func (c *conn) mcDelete(words [][]byte) error {
 	if len(words) < 2 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	noreply := isNoReply(words)
-	if rest := len(words) - 2; rest > 2 || rest == 2 && (string(words[2]) != "0" || !noreply) || rest == 1 && string(words[2]) != "0" && !noreply {
-		return c.sayUnless(noreply, replyBadFormat+".  Usage: delete <key> [noreply]")
+	rest := len(words) - 2
+	if rest > 2 ||
+		rest == 2 && (string(words[2]) != "0" || !noreply) ||
+		rest == 1 && string(words[2]) != "0" && !noreply {
+		return c.writeLineUnless(noreply, replyBadFormat+".  Usage: delete <key> [noreply]")
 	}
-	if len(words[1]) > mostKey {
-		return c.sayUnless(noreply, replyBadFormat)
+	if len(words[1]) > maxKeyLen {
+		return c.writeLineUnless(noreply, replyBadFormat)
 	}
-	c.counts[deletes].Add(1)
-	had, err := c.server.remove(c.server.state.ctx, []string{string(words[1])})
-	c.counts[deleteHits].Add(int64(had))
-	return c.sayUnless(noreply, outcome(err, had > 0, "DELETED", replyNotFound))
+	c.counters[deletes].Add(1)
+	deleted, err := c.server.remove(c.server.state.ctx, []string{string(words[1])})
+	c.counters[deleteHits].Add(int64(deleted))
+	return c.writeLineUnless(noreply, resultReply(err, deleted > 0, "DELETED", replyNotFound))
 }
 
-// mcFlush answers flush_all.
+// mcFlush handles the flush_all command.
 func (c *conn) mcFlush(words [][]byte) error {
 	noreply := isNoReply(words)
 	if noreply {
@@ -421,21 +450,22 @@ func (c *conn) mcFlush(words [][]byte) error {
 	if len(words) > 1 {
 		var ok bool
 		if life, ok = parseLifetime(words[1]); !ok {
-			return c.sayUnless(noreply, replyBadExptime)
+			return c.writeLineUnless(noreply, replyBadExptime)
 		}
 	}
-	c.counts[flushes].Add(1)
-	return c.sayUnless(noreply, outcome(c.server.flushIn(life.d), true, "OK", ""))
+	c.counters[flushes].Add(1)
+	return c.writeLineUnless(noreply, resultReply(c.server.flushAfter(life.ttl), true, "OK", ""))
 }
 
-// mcVerbosity answers verbosity, which changes nothing here.
+// mcVerbosity handles the verbosity command, which is accepted but has no
+// effect.
 func (c *conn) mcVerbosity(words [][]byte) error {
 	if len(words) < 2 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	noreply := isNoReply(words)
 	if _, err := strconv.ParseUint(string(words[1]), 10, 32); err != nil && !noreply {
-		return c.say(replyBadFormat)
+		return c.writeLine(replyBadFormat)
 	}
-	return c.sayUnless(noreply, "OK")
+	return c.writeLineUnless(noreply, "OK")
 }

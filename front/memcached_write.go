@@ -11,38 +11,43 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// mostLength bounds the length that a client may announce; what is larger than a value may be is
-// read and dropped.
-const mostLength = 1<<31 - 3
+// maxDataLength is the largest data block length that a storage command may
+// declare. A block that is within this limit but exceeds Server.MaxValueBytes
+// is read and discarded.
+const maxDataLength = 1<<31 - 3
 
-// mcBody reads a value that a command announces, and the line's end after it. It stays buffered
-// until the next read. When there is a refusal, or the value is none, the client is told that at
-// once, the value is dropped, and the connection goes on.
-func (c *conn) mcBody(size int, refusal string, noreply bool) (value []byte, ok bool, err error) {
-	if refusal == "" && size > c.server.maxValue() {
-		c.counts[tooLarge].Add(1)
-		refusal = replyTooLarge
+// readDataBlock reads the size-byte data block of a storage command and its
+// trailing CRLF. The returned value points into the read buffer and is valid
+// until the next read.
+//
+// If rejection is not empty, or if the block is too large or malformed,
+// readDataBlock writes an error reply, discards the block and returns ok ==
+// false. The connection remains usable unless err is not nil.
+func (c *conn) readDataBlock(size int, rejection string, noreply bool) (value []byte, ok bool, err error) {
+	if rejection == "" && size > c.server.maxValue() {
+		c.counters[tooLarge].Add(1)
+		rejection = replyTooLarge
 	}
-	if refusal == "" {
-		if err := c.need(size + 2); errors.Is(err, errNoRoom) {
-			refusal = replyNoRoom
+	if rejection == "" {
+		if err := c.fillAtLeast(size + 2); errors.Is(err, errNoBufferSpace) {
+			rejection = replyOutOfMemory
 		} else if err != nil {
 			return nil, false, err
 		}
 	}
-	if refusal != "" {
-		c.sayUnless(noreply, refusal)
-		return nil, false, c.skip(size + 2)
+	if rejection != "" {
+		c.writeLineUnless(noreply, rejection)
+		return nil, false, c.discard(size + 2)
 	}
 	b := c.buffered()[:size+2]
 	c.from += len(b)
 	if b[size] != '\r' || b[size+1] != '\n' {
-		return nil, false, c.sayUnless(noreply, replyBadChunk)
+		return nil, false, c.writeLineUnless(noreply, replyBadChunk)
 	}
 	return b[:size], true, nil
 }
 
-// mcStore answers set, add, replace, append, prepend and cas.
+// mcStore handles the set, add, replace, append, prepend and cas commands.
 func (c *conn) mcStore(words [][]byte) error {
 	isCAS := string(words[0]) == "cas"
 	count := 5
@@ -50,41 +55,45 @@ func (c *conn) mcStore(words [][]byte) error {
 		count = 6
 	}
 	if len(words) < count || len(words) > count+1 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	noreply := isNoReply(words)
 	size, err := strconv.ParseInt(string(words[4]), 10, 64)
-	if err != nil || size < 0 || size > mostLength {
-		return c.sayUnless(noreply, replyBadFormat)
+	if err != nil || size < 0 || size > maxDataLength {
+		return c.writeLineUnless(noreply, replyBadFormat)
 	}
-	flags, flagsErr := strconv.ParseUint(string(words[2]), 10, 64) // the original takes more than 32 bits, and keeps these
+	// Like memcached, accept 64-bit flags and keep only the low 32 bits.
+	flags, flagsErr := strconv.ParseUint(string(words[2]), 10, 64)
 	life, ok := parseLifetime(words[3])
 	var unique uint64
 	if isCAS {
 		unique, err = strconv.ParseUint(string(words[5]), 10, 64)
 	}
-	refusal := ""
-	if flagsErr != nil || err != nil || !ok || len(words[1]) > mostKey {
-		refusal = replyBadFormat
+	rejection := ""
+	if flagsErr != nil || err != nil || !ok || len(words[1]) > maxKeyLen {
+		rejection = replyBadFormat
 	}
 	key := string(words[1])
-	command := memcachedStores[string(words[0])] // words end with the next read
-	c.counts[sets].Add(1)
-	value, ok, err := c.mcBody(int(size), refusal, noreply)
+	// Look up the command now, because the next read invalidates words.
+	command := memcachedStores[string(words[0])]
+	c.counters[sets].Add(1)
+	value, ok, err := c.readDataBlock(int(size), rejection, noreply)
 	if err != nil || !ok {
-		if command == storeSet && refusal == "" && int(size) > c.server.maxValue() { // what is there is outdated
+		// The new value was too large to store, so delete the old value, which
+		// is now stale.
+		if command == storeSet && rejection == "" && int(size) > c.server.maxValue() {
 			c.server.Cache.Delete(c.server.state.ctx, key)
 		}
 		return err
 	}
-	return c.sayUnless(noreply, c.store(command, key, Item{Value: value, Flags: uint32(flags)}, life, unique))
+	return c.writeLineUnless(noreply, c.store(command, key, Item{Value: value, Flags: uint32(flags)}, life, unique))
 }
 
-// A store says how a value is written.
-type store int
+// A storeMode identifies one of memcached's storage commands.
+type storeMode int
 
 const (
-	storeSet store = iota + 1
+	storeSet storeMode = iota + 1
 	storeAdd
 	storeReplace
 	storeAppend
@@ -92,114 +101,127 @@ const (
 	storeCAS
 )
 
-var memcachedStores = map[string]store{"set": storeSet, "add": storeAdd, "replace": storeReplace, "append": storeAppend, "prepend": storePrepend, "cas": storeCAS}
+var memcachedStores = map[string]storeMode{
+	"set":     storeSet,
+	"add":     storeAdd,
+	"replace": storeReplace,
+	"append":  storeAppend,
+	"prepend": storePrepend,
+	"cas":     storeCAS,
+}
 
-// store writes an item as a command wants it, and returns what became of it.
-func (c *conn) store(how store, key string, it Item, life lifetime, unique uint64) string {
+// store executes a storage command and returns the reply line.
+func (c *conn) store(mode storeMode, key string, it Item, life lifetime, unique uint64) string {
 	s := c.server
 	const stored, notStored = "STORED", "NOT_STORED"
-	if how == storeSet {
-		return outcome(s.set(s.state.ctx, key, it, life), true, stored, "")
+	if mode == storeSet {
+		return resultReply(s.set(s.state.ctx, key, it, life), true, stored, "")
 	}
-	if how == storeAdd && !life.over {
+	if mode == storeAdd && !life.expired {
 		err := s.set(s.state.ctx, key, it, life, peercache.IfAbsent())
 		if errors.Is(err, peercache.ErrConflict) {
 			return notStored
 		}
-		return outcome(err, true, stored, "")
+		return resultReply(err, true, stored, "")
 	}
 	reply := stored
-	_, _, err := s.change(s.state.ctx, key, func(h *held) verdict {
+	_, _, err := s.update(s.state.ctx, key, func(h *keyState) mutation {
 		reply = stored
 		switch {
-		case how == storeCAS && !h.ok:
+		case mode == storeCAS && !h.found:
 			reply = replyNotFound
-		case how == storeCAS && h.unique != unique:
+		case mode == storeCAS && h.casUnique != unique:
 			reply = "EXISTS"
-		case (how == storeAdd) == h.ok && how != storeCAS:
+		case (mode == storeAdd) == h.found && mode != storeCAS:
 			reply = notStored
-		case how == storeAppend || how == storePrepend:
+		case mode == storeAppend || mode == storePrepend:
 			if len(h.Value)+len(it.Value) > s.maxValue() {
 				reply = notStored
-				return verdict{}
+				return mutation{}
 			}
-			return verdict{kind: edit, item: join(h, it.Value, how == storePrepend)}
+			return mutation{kind: mutSetKeepTTL, item: concat(h, it.Value, mode == storePrepend)}
 		default:
-			return verdict{write, it, life}
+			return mutation{mutSet, it, life}
 		}
-		return verdict{}
+		return mutation{}
 	})
 	switch {
 	case err != nil:
-		return failure(err)
-	case how == storeCAS && reply == stored:
-		c.counts[casHits].Add(1)
-	case how == storeCAS && reply == replyNotFound:
-		c.counts[casMisses].Add(1)
-	case how == storeCAS:
-		c.counts[casBad].Add(1)
+		return errorReply(err)
+	case mode == storeCAS && reply == stored:
+		c.counters[casHits].Add(1)
+	case mode == storeCAS && reply == replyNotFound:
+		c.counters[casMisses].Add(1)
+	case mode == storeCAS:
+		c.counters[casMismatches].Add(1)
 	}
 	return reply
 }
 
-// join returns an item with something more at its end, or before its beginning.
-func join(h *held, more []byte, before bool) Item {
+// concat returns the item in h with more appended to its value, or prepended if
+// before is set.
+func concat(h *keyState, more []byte, before bool) Item {
 	first, second := h.Value, more
 	if before {
 		first, second = more, h.Value
 	}
 	value := make([]byte, 0, len(first)+len(second))
-	return h.with(append(append(value, first...), second...))
+	return h.withValue(append(append(value, first...), second...))
 }
 
-// with returns an item with another value, and a cas unique of its own.
-func (h *held) with(value []byte) Item {
+// withValue returns a new item with the given value and the client flags of the
+// item in h. The stale and won bits and any explicit CAS unique are not carried
+// over.
+func (h *keyState) withValue(value []byte) Item {
 	return Item{Value: value, Flags: h.Flags, lease: lease{state: h.lease.state & leaseBinary}}
 }
 
-// mcCount answers incr and decr.
-func (c *conn) mcCount(words [][]byte) error {
+// mcIncrDecr handles the incr and decr commands.
+func (c *conn) mcIncrDecr(words [][]byte) error {
 	if len(words) < 3 || len(words) > 4 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	noreply := isNoReply(words)
 	up := string(words[0]) == "incr"
 	delta, err := strconv.ParseUint(string(words[2]), 10, 64)
 	switch {
-	case len(words[1]) > mostKey:
-		return c.sayUnless(noreply, replyBadFormat)
+	case len(words[1]) > maxKeyLen:
+		return c.writeLineUnless(noreply, replyBadFormat)
 	case err != nil:
-		return c.sayUnless(noreply, "CLIENT_ERROR invalid numeric delta argument")
+		return c.writeLineUnless(noreply, "CLIENT_ERROR invalid numeric delta argument")
 	}
 	var number uint64
 	var isNumber bool
-	h, _, err := c.server.change(c.server.state.ctx, string(words[1]), func(h *held) verdict {
-		if number, isNumber = numberOf(h.Value); !h.ok || !isNumber {
-			return verdict{}
+	h, _, err := c.server.update(c.server.state.ctx, string(words[1]), func(h *keyState) mutation {
+		if number, isNumber = parseCounter(h.Value); !h.found || !isNumber {
+			return mutation{}
 		}
-		number = step(number, delta, up)
-		return verdict{kind: edit, item: h.with(strconv.AppendUint(nil, number, 10))}
+		number = applyDelta(number, delta, up)
+		return mutation{kind: mutSetKeepTTL, item: h.withValue(strconv.AppendUint(nil, number, 10))}
 	})
-	c.countStep(up, err == nil && h.ok)
-	if err == nil && h.ok && !isNumber {
-		return c.sayUnless(noreply, replyNotNumber)
+	c.recordIncrDecr(up, err == nil && h.found)
+	if err == nil && h.found && !isNumber {
+		return c.writeLineUnless(noreply, replyNotNumber)
 	}
-	return c.sayUnless(noreply, outcome(err, h.ok, strconv.FormatUint(number, 10), replyNotFound))
+	return c.writeLineUnless(noreply, resultReply(err, h.found, strconv.FormatUint(number, 10), replyNotFound))
 }
 
-func (c *conn) countStep(up, hit bool) {
+// recordIncrDecr updates the statistics for an increment (if up is set) or a
+// decrement.
+func (c *conn) recordIncrDecr(up, hit bool) {
 	all, hits := decrs, decrHits
 	if up {
 		all, hits = incrs, incrHits
 	}
-	c.counts[all].Add(1)
+	c.counters[all].Add(1)
 	if hit {
-		c.counts[hits].Add(1)
+		c.counters[hits].Add(1)
 	}
 }
 
-// step counts up, from the greatest number on from 0 again, or down to 0.
-func step(number, delta uint64, up bool) uint64 {
+// applyDelta adds delta to number if up is set, and subtracts it otherwise. As
+// in memcached, an increment wraps around on overflow and a decrement stops at 0.
+func applyDelta(number, delta uint64, up bool) uint64 {
 	switch {
 	case up:
 		return number + delta
@@ -210,8 +232,8 @@ func step(number, delta uint64, up bool) uint64 {
 	}
 }
 
-// numberOf reads the number that a value is.
-func numberOf(value []byte) (uint64, bool) {
+// parseCounter parses a stored value as an unsigned 64-bit decimal number.
+func parseCounter(value []byte) (uint64, bool) {
 	if len(value) > 20 {
 		return 0, false
 	}
@@ -219,39 +241,42 @@ func numberOf(value []byte) (uint64, bool) {
 	return number, err == nil
 }
 
-// mcLogin takes a set of "user password", whatever its key, in place of every other command.
-func (c *conn) mcLogin() error {
+// mcAuth handles every request from an unauthenticated memcached client. The
+// client authenticates with a set command for any key whose value is "user
+// password". All other commands are rejected.
+func (c *conn) mcAuth() error {
 	words := c.words
 	if len(words) < 5 || string(words[0]) != "set" {
-		return c.say("CLIENT_ERROR unauthenticated")
+		return c.writeLine("CLIENT_ERROR unauthenticated")
 	}
 	size, err := strconv.ParseUint(string(words[4]), 10, 31)
 	if err != nil {
-		return c.say("CLIENT_ERROR unauthenticated")
+		return c.writeLine("CLIENT_ERROR unauthenticated")
 	}
-	refusal := ""
-	if size > mostLine {
-		refusal = "CLIENT_ERROR auth token too long"
+	rejection := ""
+	if size > maxLineLen {
+		rejection = "CLIENT_ERROR auth token too long"
 	}
-	token, ok, err := c.mcBody(int(size), refusal, false)
+	token, ok, err := c.readDataBlock(int(size), rejection, false)
 	if err != nil || !ok {
 		return err
 	}
-	c.counts[auths].Add(1)
+	c.counters[auths].Add(1)
 	_, password, ok := bytes.Cut(token, []byte(" "))
 	switch {
 	case !ok:
-		return c.say("CLIENT_ERROR bad authentication token format")
-	case !c.server.isPassword(password):
-		c.counts[authErrors].Add(1)
-		return c.say("CLIENT_ERROR authentication failure")
+		return c.writeLine("CLIENT_ERROR bad authentication token format")
+	case !c.server.checkPassword(password):
+		c.counters[authErrors].Add(1)
+		return c.writeLine("CLIENT_ERROR authentication failure")
 	default:
-		c.known = true
-		return c.say("STORED")
+		c.authenticated = true
+		return c.writeLine("STORED")
 	}
 }
 
-// A flushTimer clears the cache at a later time. A new one takes the place of the one before.
+// A flushTimer holds the timer of a delayed flush_all command. A new flush_all
+// cancels the pending flush.
 type flushTimer struct {
 	mu      sync.Mutex
 	pending *time.Timer // guarded by mu
@@ -266,8 +291,9 @@ func (t *flushTimer) stop() {
 	}
 }
 
-// flushIn clears the cache, at once or after a while.
-func (s *Server) flushIn(d time.Duration) error {
+// flushAfter clears the cache after the delay d, or immediately if d is 0. It
+// cancels any flush that is still pending.
+func (s *Server) flushAfter(d time.Duration) error {
 	s.state.flush.stop()
 	if d == 0 {
 		return s.clear(s.state.ctx)
@@ -276,10 +302,10 @@ func (s *Server) flushIn(d time.Duration) error {
 	defer s.state.flush.mu.Unlock()
 	s.state.flush.pending = time.AfterFunc(d, func() {
 		if err := s.clear(s.state.ctx); err != nil {
-			s.log().Warn("front: a flush_all that was to come later failed", "err", err)
+			s.log().Warn("front: delayed flush_all failed", "err", err)
 		}
 	})
 	return nil
 }
 
-func (s *Server) clear(ctx context.Context) error { return taken(s.Cache.Clear(ctx)) }
+func (s *Server) clear(ctx context.Context) error { return ignorePartialWrite(s.Cache.Clear(ctx)) }

@@ -6,73 +6,80 @@ import (
 	"time"
 )
 
-// memcached's meta commands. Each has a key and flags of one letter, some with a token; many of them
-// ask for something, and are answered in their order. What an item knows of leases is a part of it,
-// so that of all clients of the cluster one is told to make an item anew.
+// This file and meta_write.go implement memcached's meta commands. A meta
+// command has a key and a list of single-letter flags, some of which take a
+// token. Many flags request a field in the reply, and the fields are returned
+// in the order of the flags. Lease state is stored in the item itself, so only
+// one client in the whole cluster wins the right to recache an item.
 
-// A meta is a meta command.
-type meta struct {
+// A metaRequest is a parsed memcached meta command.
+type metaRequest struct {
 	key    string
-	binary bool     // the key came in base64
-	flags  [][]byte // as they came
+	binary bool     // whether the key was sent in base64
+	flags  [][]byte // raw flags, in request order
 
-	quiet, value, untouched, stale, emptied bool // q, v, u, I, x
-	hasC, hasE                              bool
-	c, e                                    uint64    // C, E: the cas unique that is compared, and the new one
-	ttl, create                             *lifetime // T, N
-	renew                                   *lifetime // R
-	client                                  uint32    // F
-	delta, initial                          uint64    // D, J
-	mode                                    byte      // M
+	// These fields report whether the q, v, u, I and x flags were given,
+	// respectively.
+	quiet, value, noBump, invalidate, removeValue bool
+	hasCompareCAS, hasNewCAS                      bool
+	compareCAS, newCAS                            uint64 // tokens of the C and E flags
+	// tokens of the T and N flags, or nil
+	ttl, vivify    *lifetime
+	recache        *lifetime // token of the R flag, or nil
+	clientFlags    uint32    // token of the F flag
+	delta, initial uint64    // tokens of the D and J flags
+	mode           byte      // token of the M flag, or 0
 }
 
 const (
-	mostFlags  = 20
-	mostOpaque = 32 // with its letter
+	maxMetaFlags = 20
+	maxOpaqueLen = 32 // maximum length of an O flag, including the letter
 )
 
-// Refusals of flags.
+// Error replies for invalid meta command flags.
 const (
-	badFlag      = "CLIENT_ERROR invalid flag"
-	badTwice     = "CLIENT_ERROR duplicate flag"
-	badToken     = "CLIENT_ERROR bad token in command line format"
-	badKey       = "CLIENT_ERROR error decoding key"
-	badOpaque    = "CLIENT_ERROR opaque token too long"
-	badFlagOrTwo = "CLIENT_ERROR invalid or duplicate flag"
+	badFlag            = "CLIENT_ERROR invalid flag"
+	badDuplicateFlag   = "CLIENT_ERROR duplicate flag"
+	badToken           = "CLIENT_ERROR bad token in command line format"
+	badKey             = "CLIENT_ERROR error decoding key"
+	badOpaque          = "CLIENT_ERROR opaque token too long"
+	badOrDuplicateFlag = "CLIENT_ERROR invalid or duplicate flag"
 )
 
-// parseMeta reads a key and the flags after it. Why it is refused is "" when it is not.
-func parseMeta(key []byte, flags [][]byte) (m meta, why string) {
-	m = meta{key: string(key), flags: flags, delta: 1}
-	if len(key) > mostKey {
+// parseMeta parses the key and flags of a meta command. If they are invalid,
+// reason is the error reply to send. Otherwise reason is empty.
+func parseMeta(key []byte, flags [][]byte) (m metaRequest, reason string) {
+	m = metaRequest{key: string(key), flags: flags, delta: 1}
+	if len(key) > maxKeyLen {
 		return m, replyBadFormat
 	}
-	if len(flags) > mostFlags {
+	if len(flags) > maxMetaFlags {
 		return m, "CLIENT_ERROR options flags are too long"
 	}
 	var seen [128]bool
 	for _, flag := range flags {
 		letter, token := flag[0], flag[1:]
 		if letter >= 127 || seen[letter] {
-			return m, badTwice
+			return m, badDuplicateFlag
 		}
 		seen[letter] = true
-		if bad := m.take(letter, token); bad != "" {
+		if bad := m.parseFlag(letter, token); bad != "" {
 			if bad == badFlag {
 				return m, bad
 			}
-			why = bad // the last one is told
+			reason = bad // If several tokens are invalid, report the last error.
 		}
 	}
-	return m, why
+	return m, reason
 }
 
-// take takes a flag.
-func (m *meta) take(letter byte, token []byte) (why string) {
-	number := func(to *uint64, why string) string {
+// parseFlag records one flag in m. It returns an error reply if the flag or its
+// token is invalid, and "" otherwise.
+func (m *metaRequest) parseFlag(letter byte, token []byte) (reason string) {
+	number := func(to *uint64, reason string) string {
 		n, err := strconv.ParseUint(string(token), 10, 64)
 		if err != nil {
-			return why
+			return reason
 		}
 		*to = n
 		return ""
@@ -93,23 +100,23 @@ func (m *meta) take(letter byte, token []byte) (why string) {
 		}
 		m.key, m.binary = string(key), true
 	case 'N':
-		return life(&m.create)
+		return life(&m.vivify)
 	case 'T':
 		return life(&m.ttl)
 	case 'R':
-		return life(&m.renew)
+		return life(&m.recache)
 	case 'C':
-		m.hasC = true
-		return number(&m.c, badToken)
+		m.hasCompareCAS = true
+		return number(&m.compareCAS, badToken)
 	case 'E':
-		m.hasE = true
-		return number(&m.e, badToken)
+		m.hasNewCAS = true
+		return number(&m.newCAS, badToken)
 	case 'F':
 		n, err := strconv.ParseUint(string(token), 10, 32)
 		if err != nil {
 			return replyBadFormat
 		}
-		m.client = uint32(n)
+		m.clientFlags = uint32(n)
 	case 'D':
 		return number(&m.delta, "CLIENT_ERROR invalid numeric delta value")
 	case 'J':
@@ -119,19 +126,19 @@ func (m *meta) take(letter byte, token []byte) (why string) {
 			m.mode = token[0]
 		}
 	case 'O':
-		if len(token) >= mostOpaque {
+		if len(token) >= maxOpaqueLen {
 			return badOpaque
 		}
 	case 'v':
 		m.value = true
 	case 'u':
-		m.untouched = true
+		m.noBump = true
 	case 'q':
 		m.quiet = true
 	case 'I':
-		m.stale = true
+		m.invalidate = true
 	case 'x':
-		m.emptied = true
+		m.removeValue = true
 	case 'P', 'L', 'k', 's', 't', 'c', 'f', 'h', 'l':
 	default:
 		return badFlag
@@ -139,8 +146,9 @@ func (m *meta) take(letter byte, token []byte) (why string) {
 	return ""
 }
 
-// asks reports whether a flag was given.
-func (m *meta) asks(letters string) bool {
+// hasAnyFlag reports whether the request has a flag with any of the given
+// letters.
+func (m *metaRequest) hasAnyFlag(letters string) bool {
 	for _, flag := range m.flags {
 		for i := range len(letters) {
 			if flag[0] == letters[i] {
@@ -151,55 +159,58 @@ func (m *meta) asks(letters string) bool {
 	return false
 }
 
-// newLease returns the lease of an item that is written.
-func (m *meta) newLease(state uint8) lease {
+// newLease returns the lease to store with an item written by this request. It
+// combines state with the request's b and E flags.
+func (m *metaRequest) newLease(state uint8) lease {
 	if m.binary {
 		state |= leaseBinary
 	}
-	return lease{state: state, unique: m.e}
+	return lease{state: state, casUnique: m.newCAS}
 }
 
-// shown is what the flags of a command ask for.
-type shown struct {
-	unique uint64
-	size   int
-	client uint32
-	left   time.Duration // 0: for ever
-	idle   time.Duration
-	read   bool
-	binary bool
-	made   bool // the command has made the item
+// A metaResult holds the item properties that the flags of a meta command can
+// request in the reply.
+type metaResult struct {
+	casUnique   uint64
+	size        int
+	clientFlags uint32
+	ttl         time.Duration // remaining TTL, or 0 for no expiry
+	idle        time.Duration
+	fetched     bool
+	binary      bool
+	created     bool // whether the command created the item
 }
 
-// answer appends what the flags ask for; miss says that there is no item.
-func (c *conn) answer(m *meta, is shown, miss bool) {
+// writeMetaFlags appends the fields requested by m's flags to the reply. If
+// miss is set, it writes only the opaque token and the key.
+func (c *conn) writeMetaFlags(m *metaRequest, res metaResult, miss bool) {
 	number := func(letter byte, n int64) { c.out = strconv.AppendInt(append(c.out, ' ', letter), n, 10) }
 	for _, flag := range m.flags {
 		switch letter := flag[0]; {
 		case letter == 'O':
 			c.out = append(append(c.out, ' '), flag...)
-		case letter == 'k' && is.binary:
+		case letter == 'k' && res.binary:
 			c.out = append(base64.StdEncoding.AppendEncode(append(c.out, " k"...), []byte(m.key)), " b"...)
 		case letter == 'k':
 			c.out = append(append(c.out, " k"...), m.key...)
 		case miss:
 		case letter == 'T':
-			is.left = m.ttl.d
-		case letter == 'N' && is.made:
-			is.left = m.create.d
-		case letter == 't' && is.left == 0:
+			res.ttl = m.ttl.ttl
+		case letter == 'N' && res.created:
+			res.ttl = m.vivify.ttl
+		case letter == 't' && res.ttl == 0:
 			c.out = append(c.out, " t-1"...)
 		case letter == 't':
-			number('t', seconds(is.left))
+			number('t', ttlSeconds(res.ttl))
 		case letter == 'c':
-			c.out = strconv.AppendUint(append(c.out, " c"...), is.unique, 10)
+			c.out = strconv.AppendUint(append(c.out, " c"...), res.casUnique, 10)
 		case letter == 's':
-			number('s', int64(is.size))
+			number('s', int64(res.size))
 		case letter == 'f':
-			number('f', int64(is.client))
+			number('f', int64(res.clientFlags))
 		case letter == 'l':
-			number('l', int64(is.idle/time.Second))
-		case letter == 'h' && is.read:
+			number('l', int64(res.idle/time.Second))
+		case letter == 'h' && res.fetched:
 			number('h', 1)
 		case letter == 'h':
 			number('h', 0)
@@ -207,122 +218,127 @@ func (c *conn) answer(m *meta, is shown, miss bool) {
 	}
 }
 
-// seconds rounds, and is at least 1: what has a moment left is there still.
-func seconds(d time.Duration) int64 { return max(int64(d.Round(time.Second)/time.Second), 1) }
+// ttlSeconds rounds d to whole seconds. It returns at least 1, so that an item
+// that is about to expire is not reported as expired.
+func ttlSeconds(d time.Duration) int64 { return max(int64(d.Round(time.Second)/time.Second), 1) }
 
-// metaGet answers mg.
+// metaGet handles the mg (meta get) command.
 func (c *conn) metaGet(words [][]byte) error {
 	if len(words) < 2 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
-	m, why := parseMeta(words[1], words[2:])
-	if why != "" {
-		return c.say(why)
+	m, reason := parseMeta(words[1], words[2:])
+	if reason != "" {
+		return c.writeLine(reason)
 	}
 	s := c.server
-	c.counts[metas].Add(1)
-	c.counts[gets].Add(1)
-	if !m.asks("cCtTNRhlE") {
+	c.counters[metas].Add(1)
+	c.counters[gets].Add(1)
+	if !m.hasAnyFlag("cCtTNRhlE") {
 		it, ok, err := s.get(s.state.ctx, m.key)
 		if err != nil {
-			return c.say(failure(err))
+			return c.writeLine(errorReply(err))
 		}
 		if !ok {
 			return c.metaMiss(&m)
 		}
 		if it.lease.state&(leaseStale|leaseWon) != leaseStale {
-			return c.metaItem(&m, &it, shown{}, false)
+			return c.metaHit(&m, &it, metaResult{}, false)
 		}
 	}
-	h, unique, is, won, err := s.lease(&m)
+	h, unique, res, won, err := s.getWithLease(&m)
 	switch {
 	case err != nil:
-		return c.say(failure(err))
-	case !h.ok:
+		return c.writeLine(errorReply(err))
+	case !h.found:
 		return c.metaMiss(&m)
 	}
 	if unique != 0 {
-		h.unique = unique
+		h.casUnique = unique
 	}
-	is.unique, is.left = h.unique, h.left()
-	return c.metaItem(&m, &h.Item, is, won)
+	res.casUnique, res.ttl = h.casUnique, h.remainingTTL()
+	return c.metaHit(&m, &h.Item, res, won)
 }
 
-// lease looks an item up, and changes what mg changes of it. won says that the client is to make the
-// item anew: one client of all is told so.
-func (s *Server) lease(m *meta) (h held, unique uint64, is shown, won bool, err error) {
-	look := func(h *held) verdict {
-		is.made, won = false, false
-		if !h.ok {
-			if m.create == nil {
-				return verdict{}
+// getWithLease looks up an item for the mg command and applies the command's
+// side effects: creating a missing item, updating the TTL and granting the
+// lease. The result won reports whether this client should recache the item.
+// Only one client in the cluster wins each lease.
+func (s *Server) getWithLease(m *metaRequest) (h keyState, unique uint64, res metaResult, won bool, err error) {
+	plan := func(h *keyState) mutation {
+		res.created, won = false, false
+		if !h.found {
+			if m.vivify == nil {
+				return mutation{}
 			}
-			is.made, won = true, true
-			return verdict{write, Item{Value: []byte{}, lease: m.newLease(leaseWon)}, *m.create}
+			res.created, won = true, true
+			return mutation{mutSet, Item{Value: []byte{}, lease: m.newLease(leaseWon)}, *m.vivify}
 		}
 		state := h.lease.state
-		won = state&leaseWon == 0 && (state&leaseStale != 0 || m.renew != nil && !h.expires.IsZero() && h.left() < m.renew.d)
+		expiresSoon := m.recache != nil && !h.expires.IsZero() && h.remainingTTL() < m.recache.ttl
+		won = state&leaseWon == 0 && (state&leaseStale != 0 || expiresSoon)
 		if !won && m.ttl == nil {
-			return verdict{}
+			return mutation{}
 		}
-		v := verdict{kind: edit, item: h.Item}
-		v.item.lease.unique = h.unique
+		v := mutation{kind: mutSetKeepTTL, item: h.Item}
+		v.item.lease.casUnique = h.casUnique
 		if won {
 			v.item.lease.state |= leaseWon
 		}
 		if m.ttl != nil {
-			v.kind, v.life = write, *m.ttl
+			v.kind, v.life = mutSet, *m.ttl
 		}
 		return v
 	}
 	e, ok, err := s.Cache.LookupEntry(s.state.ctx, m.key)
 	if err != nil {
-		return held{}, 0, is, false, err
+		return keyState{}, 0, res, false, err
 	}
-	if !ok && s.ReadThrough && m.create == nil {
+	if !ok && s.ReadThrough && m.vivify == nil {
 		if _, ok, err = s.get(s.state.ctx, m.key); ok && err == nil {
 			e, ok, err = s.Cache.LookupEntry(s.state.ctx, m.key)
 		}
 		if err != nil {
-			return held{}, 0, is, false, err
+			return keyState{}, 0, res, false, err
 		}
 	}
-	h = heldOf(e, ok)
-	is.idle, is.read = s.idle(m.key, &h)
-	if v := look(&h); v.kind != leave {
-		if h, unique, err = s.change(s.state.ctx, m.key, look); err != nil {
-			return held{}, 0, is, false, err
+	h = newKeyState(e, ok)
+	res.idle, res.fetched = s.idleTime(m.key, &h)
+	if v := plan(&h); v.kind != mutNone {
+		if h, unique, err = s.update(s.state.ctx, m.key, plan); err != nil {
+			return keyState{}, 0, res, false, err
 		}
 	}
-	if is.made {
-		h = held{Item: Item{Value: []byte{}, lease: m.newLease(0)}, ok: true}
+	if res.created {
+		h = keyState{Item: Item{Value: []byte{}, lease: m.newLease(0)}, found: true}
 	}
-	if h.ok && !m.untouched {
-		s.state.seen.note(m.key, s.state.now.Load())
+	if h.found && !m.noBump {
+		s.state.accesses.record(m.key, s.state.now.Load())
 	}
-	return h, unique, is, won, nil
+	return h, unique, res, won, nil
 }
 
-func (c *conn) metaMiss(m *meta) error {
+// metaMiss writes the mg reply for a key that was not found.
+func (c *conn) metaMiss(m *metaRequest) error {
 	if m.quiet {
 		return nil
 	}
 	c.out = append(c.out, "EN"...)
-	c.answer(m, shown{binary: m.binary}, true)
-	return c.say("")
+	c.writeMetaFlags(m, metaResult{binary: m.binary}, true)
+	return c.writeLine("")
 }
 
-// metaItem answers mg with an item.
-func (c *conn) metaItem(m *meta, it *Item, is shown, won bool) error {
-	c.counts[getHits].Add(1)
-	value := m.value && (!m.hasC || m.c != is.unique)
+// metaHit writes the mg reply for an item that was found.
+func (c *conn) metaHit(m *metaRequest, it *Item, res metaResult, won bool) error {
+	c.counters[getHits].Add(1)
+	value := m.value && (!m.hasCompareCAS || m.compareCAS != res.casUnique)
 	if value {
 		c.out = strconv.AppendInt(append(c.out, "VA "...), int64(len(it.Value)), 10)
 	} else {
 		c.out = append(c.out, "HD"...)
 	}
-	is.size, is.client, is.binary = len(it.Value), it.Flags, it.lease.state&leaseBinary != 0
-	c.answer(m, is, false)
+	res.size, res.clientFlags, res.binary = len(it.Value), it.Flags, it.lease.state&leaseBinary != 0
+	c.writeMetaFlags(m, res, false)
 	if it.lease.state&leaseWon != 0 {
 		c.out = append(c.out, " Z"...)
 	}
@@ -332,11 +348,11 @@ func (c *conn) metaItem(m *meta, it *Item, is shown, won bool) error {
 	if won {
 		c.out = append(c.out, " W"...)
 	}
-	if c.say(""); !value {
+	if c.writeLine(""); !value {
 		return nil
 	}
-	if err := c.value(it.Value); err != nil {
+	if err := c.writeValue(it.Value); err != nil {
 		return err
 	}
-	return c.say("")
+	return c.writeLine("")
 }

@@ -7,268 +7,292 @@ import (
 	"time"
 )
 
-// metaReply answers a command that writes.
-func (c *conn) metaReply(m *meta, code string, is shown, miss bool) error {
+// metaReply writes the status code and the requested flags in reply to a meta
+// command that modifies an item. In quiet mode, it suppresses the success code
+// HD.
+func (c *conn) metaReply(m *metaRequest, code string, res metaResult, miss bool) error {
 	if m.quiet && code == "HD" {
 		return nil
 	}
-	is.binary = m.binary
+	res.binary = m.binary
 	c.out = append(c.out, code...)
-	c.answer(m, is, miss)
-	return c.say("")
+	c.writeMetaFlags(m, res, miss)
+	return c.writeLine("")
 }
 
-// metaSet answers ms.
+// metaSet handles the ms (meta set) command.
 func (c *conn) metaSet(words [][]byte) error {
 	if len(words) < 2 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
 	if len(words) < 3 {
-		return c.say(replyBadFormat)
+		return c.writeLine(replyBadFormat)
 	}
 	size, err := strconv.ParseInt(string(words[2]), 10, 64)
-	if err != nil || size < 0 || size > mostLength {
-		return c.say(replyBadFormat)
+	if err != nil || size < 0 || size > maxDataLength {
+		return c.writeLine(replyBadFormat)
 	}
-	words = c.keepWords()
-	m, refusal := parseMeta(words[1], words[3:])
-	how, known := metaModes[m.mode]
-	if refusal == "" && !known {
-		refusal = "CLIENT_ERROR invalid mode for ms M token"
+	words = c.copyWords()
+	m, rejection := parseMeta(words[1], words[3:])
+	mode, validMode := metaModes[m.mode]
+	if rejection == "" && !validMode {
+		rejection = "CLIENT_ERROR invalid mode for ms M token"
 	}
-	c.counts[metas].Add(1)
-	c.counts[sets].Add(1)
-	value, ok, err := c.mcBody(int(size), refusal, false)
+	c.counters[metas].Add(1)
+	c.counters[sets].Add(1)
+	value, ok, err := c.readDataBlock(int(size), rejection, false)
 	if err != nil || !ok {
-		if refusal == "" && int(size) > c.server.maxValue() { // what is there is outdated
+		// The new value was too large to store, so delete the old value, which
+		// is now stale.
+		if rejection == "" && int(size) > c.server.maxValue() {
 			c.server.Cache.Delete(c.server.state.ctx, m.key)
 		}
 		return err
 	}
-	if m.hasC && (how == storeSet || how == storeReplace) {
-		how = storeCAS
+	if m.hasCompareCAS && (mode == storeSet || mode == storeReplace) {
+		mode = storeCAS
 	}
-	if how == storeSet && !m.hasE && !m.asks("c") { // whatever is held
-		if err := c.server.set(c.server.state.ctx, m.key, Item{Value: value, Flags: m.client, lease: m.newLease(0)}, m.life()); err != nil {
-			return c.say(failure(err))
+	// Fast path: an unconditional set does not need to read the current item.
+	if mode == storeSet && !m.hasNewCAS && !m.hasAnyFlag("c") {
+		it := Item{Value: value, Flags: m.clientFlags, lease: m.newLease(0)}
+		if err := c.server.set(c.server.state.ctx, m.key, it, m.life()); err != nil {
+			return c.writeLine(errorReply(err))
 		}
-		return c.metaReply(&m, "HD", shown{size: len(value)}, false)
+		return c.metaReply(&m, "HD", metaResult{size: len(value)}, false)
 	}
-	code, is := "", shown{}
-	_, unique, err := c.server.change(c.server.state.ctx, m.key, func(h *held) verdict {
-		var v verdict
-		v, code = m.decide(h, how, value, c.server.maxValue())
-		is.size = len(v.item.Value)
+	code, res := "", metaResult{}
+	_, unique, err := c.server.update(c.server.state.ctx, m.key, func(h *keyState) mutation {
+		var v mutation
+		v, code = m.planSet(h, mode, value, c.server.maxValue())
+		res.size = len(v.item.Value)
 		return v
 	})
 	if err != nil {
-		return c.say(failure(err))
+		return c.writeLine(errorReply(err))
 	}
-	is.unique = unique
+	res.casUnique = unique
 	if code != "HD" {
-		is = shown{size: len(value)}
+		res = metaResult{size: len(value)}
 	}
-	return c.metaReply(&m, code, is, false)
+	return c.metaReply(&m, code, res, false)
 }
 
-// metaModes are what M has ms do.
-var metaModes = map[byte]store{0: storeSet, 'S': storeSet, 'E': storeAdd, 'A': storeAppend, 'P': storePrepend, 'R': storeReplace}
+// metaModes maps the token of the ms command's M flag to a storage mode.
+var metaModes = map[byte]storeMode{
+	0:   storeSet,
+	'S': storeSet,
+	'E': storeAdd,
+	'A': storeAppend,
+	'P': storePrepend,
+	'R': storeReplace,
+}
 
-// life is how long what is written lives.
-func (m *meta) life() lifetime {
+// life returns the lifetime given by the T flag. Without the flag, the item
+// never expires.
+func (m *metaRequest) life() lifetime {
 	if m.ttl == nil {
 		return lifetime{}
 	}
 	return *m.ttl
 }
 
-// decide says what ms makes of what is held.
-func (m *meta) decide(h *held, how store, value []byte, most int) (v verdict, code string) {
-	v = verdict{write, Item{Value: value, Flags: m.client, lease: m.newLease(0)}, m.life()}
-	joins := how == storeAppend || how == storePrepend
-	if !h.ok {
+// planSet returns the mutation and the status code for an ms command, given the
+// key's current state. limit is the maximum value size.
+func (m *metaRequest) planSet(h *keyState, mode storeMode, value []byte, limit int) (v mutation, code string) {
+	v = mutation{mutSet, Item{Value: value, Flags: m.clientFlags, lease: m.newLease(0)}, m.life()}
+	appends := mode == storeAppend || mode == storePrepend
+	if !h.found {
 		switch {
-		case how == storeCAS:
-			return verdict{}, "NF"
-		case joins && m.create != nil:
-			v.life = *m.create
-		case joins || how == storeReplace:
-			return verdict{}, "NS"
+		case mode == storeCAS:
+			return mutation{}, "NF"
+		case appends && m.vivify != nil:
+			v.life = *m.vivify
+		case appends || mode == storeReplace:
+			return mutation{}, "NS"
 		}
 		return v, "HD"
 	}
-	outdated := m.hasC && m.c != h.unique && (m.c != 0 || how == storeCAS) // MA and MP take 0 for no C
+	// In append and prepend mode, a C token of 0 disables the comparison.
+	mismatch := m.hasCompareCAS && m.compareCAS != h.casUnique && (m.compareCAS != 0 || mode == storeCAS)
 	switch {
-	case how == storeAdd:
-		return verdict{}, "NS"
-	case how == storeCAS && outdated && m.stale && m.c != 0 && m.c < h.unique:
-		// It takes the place of something later, and is to be made anew.
-		v.kind = edit
+	case mode == storeAdd:
+		return mutation{}, "NS"
+	case mode == storeCAS && mismatch && m.invalidate && m.compareCAS != 0 && m.compareCAS < h.casUnique:
+		// With the I flag, a write with an older CAS unique still replaces the
+		// item, but marks it as stale so that a client recaches it.
+		v.kind = mutSetKeepTTL
 		v.item.lease.state |= leaseStale | h.lease.state&leaseWon
-	case outdated:
-		return verdict{}, "EX"
-	case joins && len(h.Value)+len(value) > most:
-		return verdict{}, "NS"
-	case joins:
-		v.kind, v.item = edit, join(h, value, how == storePrepend)
-		v.item.lease.unique = m.e
+	case mismatch:
+		return mutation{}, "EX"
+	case appends && len(h.Value)+len(value) > limit:
+		return mutation{}, "NS"
+	case appends:
+		v.kind, v.item = mutSetKeepTTL, concat(h, value, mode == storePrepend)
+		v.item.lease.casUnique = m.newCAS
 	}
 	return v, "HD"
 }
 
-// metaDelete answers md.
+// metaDelete handles the md (meta delete) command.
 func (c *conn) metaDelete(words [][]byte) error {
 	if len(words) < 2 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
-	m, why := parseMeta(words[1], words[2:])
-	if why != "" {
-		return c.say(badFlagOrTwo)
+	m, reason := parseMeta(words[1], words[2:])
+	if reason != "" {
+		return c.writeLine(badOrDuplicateFlag)
 	}
-	c.counts[metas].Add(1)
-	c.counts[deletes].Add(1)
+	c.counters[metas].Add(1)
+	c.counters[deletes].Add(1)
 	code := ""
-	_, _, err := c.server.change(c.server.state.ctx, m.key, func(h *held) verdict {
+	_, _, err := c.server.update(c.server.state.ctx, m.key, func(h *keyState) mutation {
 		code = "HD"
 		switch {
-		case !h.ok:
+		case !h.found:
 			code = "NF"
-		case m.hasC && m.c != h.unique:
+		case m.hasCompareCAS && m.compareCAS != h.casUnique:
 			code = "EX"
-		case !m.stale && !m.emptied:
-			return verdict{kind: remove}
+		case !m.invalidate && !m.removeValue:
+			return mutation{kind: mutDelete}
 		default:
-			return m.mark(h)
+			return m.planInvalidate(h)
 		}
-		return verdict{}
+		return mutation{}
 	})
 	if err != nil {
-		return c.say(failure(err))
+		return c.writeLine(errorReply(err))
 	}
 	if code == "HD" {
-		c.counts[deleteHits].Add(1)
+		c.counters[deleteHits].Add(1)
 	}
-	return c.metaReply(&m, code, shown{}, true)
+	return c.metaReply(&m, code, metaResult{}, true)
 }
 
-// mark returns what md leaves of an item that it does not delete.
-func (m *meta) mark(h *held) verdict {
-	v := verdict{kind: edit, item: h.Item}
-	v.item.lease.unique = m.e
-	if m.emptied {
-		v = verdict{write, Item{Value: []byte{}, Flags: m.client, lease: m.newLease(0)}, m.life()}
-		if !m.hasE && !m.stale {
-			v.item.lease.unique = h.unique
+// planInvalidate returns the mutation for an md command that keeps the item,
+// but marks it as stale (I flag) or removes its value (x flag).
+func (m *metaRequest) planInvalidate(h *keyState) mutation {
+	v := mutation{kind: mutSetKeepTTL, item: h.Item}
+	v.item.lease.casUnique = m.newCAS
+	if m.removeValue {
+		v = mutation{mutSet, Item{Value: []byte{}, Flags: m.clientFlags, lease: m.newLease(0)}, m.life()}
+		if !m.hasNewCAS && !m.invalidate {
+			v.item.lease.casUnique = h.casUnique
 		}
 	}
-	if m.stale {
+	if m.invalidate {
 		v.item.lease.state = v.item.lease.state&^leaseWon | leaseStale
 		if m.ttl != nil {
-			v.kind, v.life = write, *m.ttl
+			v.kind, v.life = mutSet, *m.ttl
 		}
 	}
 	return v
 }
 
-// metaCount answers ma.
-func (c *conn) metaCount(words [][]byte) error {
+// metaArithmetic handles the ma (meta arithmetic) command.
+func (c *conn) metaArithmetic(words [][]byte) error {
 	if len(words) < 2 {
-		return c.say(replyError)
+		return c.writeLine(replyError)
 	}
-	m, why := parseMeta(words[1], words[2:])
-	if why != "" {
-		return c.say(badFlagOrTwo)
+	m, reason := parseMeta(words[1], words[2:])
+	if reason != "" {
+		return c.writeLine(badOrDuplicateFlag)
 	}
 	up := m.mode == 0 || m.mode == 'I' || m.mode == 'i' || m.mode == '+'
 	if !up && m.mode != 'D' && m.mode != 'd' && m.mode != '-' {
-		return c.say("CLIENT_ERROR invalid mode for ma M token")
+		return c.writeLine("CLIENT_ERROR invalid mode for ma M token")
 	}
-	c.counts[metas].Add(1)
+	c.counters[metas].Add(1)
 	var number uint64
-	var is shown
+	var res metaResult
 	code := ""
-	h, unique, err := c.server.change(c.server.state.ctx, m.key, func(h *held) (v verdict) {
-		v, number, code = m.step(h, up)
-		is.made = !h.ok
+	h, unique, err := c.server.update(c.server.state.ctx, m.key, func(h *keyState) (v mutation) {
+		v, number, code = m.planArithmetic(h, up)
+		res.created = !h.found
 		return v
 	})
-	c.countStep(up, err == nil && h.ok && code == "HD")
+	c.recordIncrDecr(up, err == nil && h.found && code == "HD")
 	if err != nil {
-		return c.say(failure(err))
+		return c.writeLine(errorReply(err))
 	}
 	if code != "HD" {
 		if len(code) > 2 {
-			return c.say(code)
+			return c.writeLine(code)
 		}
-		return c.metaReply(&m, code, is, true)
+		return c.metaReply(&m, code, res, true)
 	}
 	if m.quiet {
 		return nil
 	}
-	is.unique, is.left, is.binary = unique, h.left(), m.binary
+	res.casUnique, res.ttl, res.binary = unique, h.remainingTTL(), m.binary
 	text := strconv.FormatUint(number, 10)
 	if m.value {
 		c.out = append(append(c.out, "VA "...), strconv.Itoa(len(text))...)
 	} else {
 		c.out = append(c.out, code...)
 	}
-	c.answer(&m, is, false)
-	if c.say(""); m.value {
-		return c.say(text)
+	c.writeMetaFlags(&m, res, false)
+	if c.writeLine(""); m.value {
+		return c.writeLine(text)
 	}
 	return nil
 }
 
-// step says what ma makes of what is held.
-func (m *meta) step(h *held, up bool) (v verdict, number uint64, code string) {
-	switch number, ok := numberOf(h.Value); {
-	case !h.ok && m.create == nil:
-		return verdict{}, 0, "NF"
-	case !h.ok:
-		return verdict{write, Item{Value: strconv.AppendUint(nil, m.initial, 10), lease: m.newLease(0)}, *m.create}, m.initial, "HD"
-	case m.hasC && m.c != 0 && m.c != h.unique:
-		return verdict{}, 0, "EX"
+// planArithmetic returns the mutation, the new counter value and the status
+// code for an ma command, given the key's current state. If the value is not a
+// number, code is a complete error reply.
+func (m *metaRequest) planArithmetic(h *keyState, up bool) (v mutation, number uint64, code string) {
+	switch number, ok := parseCounter(h.Value); {
+	case !h.found && m.vivify == nil:
+		return mutation{}, 0, "NF"
+	case !h.found:
+		it := Item{Value: strconv.AppendUint(nil, m.initial, 10), lease: m.newLease(0)}
+		return mutation{mutSet, it, *m.vivify}, m.initial, "HD"
+	case m.hasCompareCAS && m.compareCAS != 0 && m.compareCAS != h.casUnique:
+		return mutation{}, 0, "EX"
 	case !ok:
-		return verdict{}, 0, replyNotNumber
+		return mutation{}, 0, replyNotNumber
 	default:
-		number = step(number, m.delta, up)
-		v = verdict{kind: edit, item: h.Item}
-		v.item.Value, v.item.lease.unique = strconv.AppendUint(nil, number, 10), m.e
+		number = applyDelta(number, m.delta, up)
+		v = mutation{kind: mutSetKeepTTL, item: h.Item}
+		v.item.Value, v.item.lease.casUnique = strconv.AppendUint(nil, number, 10), m.newCAS
 		if m.ttl != nil {
-			v.kind, v.life = write, *m.ttl
+			v.kind, v.life = mutSet, *m.ttl
 		}
 		return v, number, "HD"
 	}
 }
 
-// metaDebug answers me.
+// metaDebug handles the me (meta debug) command.
 func (c *conn) metaDebug(words [][]byte) error {
-	if len(words) < 2 || len(words[1]) > mostKey {
-		return c.say(replyBadFormat)
+	if len(words) < 2 || len(words[1]) > maxKeyLen {
+		return c.writeLine(replyBadFormat)
 	}
 	key := string(words[1])
 	if len(words) > 2 && string(words[2]) == "b" {
 		raw, err := base64.StdEncoding.DecodeString(key)
 		if err != nil {
-			return c.say(replyBadFormat)
+			return c.writeLine(replyBadFormat)
 		}
 		key = string(raw)
 	}
-	c.counts[metas].Add(1)
+	c.counters[metas].Add(1)
 	e, ok, err := c.server.Cache.LookupEntry(c.server.state.ctx, key)
 	if err != nil {
-		return c.say(failure(err))
+		return c.writeLine(errorReply(err))
 	}
 	if !ok {
-		return c.say("EN")
+		return c.writeLine("EN")
 	}
-	h := heldOf(e, ok)
-	idle, read := c.server.idle(key, &h)
+	h := newKeyState(e, ok)
+	idle, read := c.server.idleTime(key, &h)
 	expires := int64(-1)
-	if left := h.left(); left > 0 {
-		expires = seconds(left)
+	if left := h.remainingTTL(); left > 0 {
+		expires = ttlSeconds(left)
 	}
-	const head = 48 + 8 + 1 + 2 // of an item in the original, beside key and value
-	c.out = fmt.Appendf(c.out, "ME %s exp=%d la=%d cas=%d fetch=%s cls=1 size=%d", words[1], expires, idle/time.Second, h.unique, yesOrNo(read), head+len(key)+len(h.Value))
-	return c.say("")
+	// head is memcached's per-item overhead in bytes, excluding the key and the
+	// value.
+	const head = 48 + 8 + 1 + 2
+	c.out = fmt.Appendf(c.out, "ME %s exp=%d la=%d cas=%d fetch=%s cls=1 size=%d",
+		words[1], expires, idle/time.Second, h.casUnique, yesOrNo(read), head+len(key)+len(h.Value))
+	return c.writeLine("")
 }

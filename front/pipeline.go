@@ -8,71 +8,80 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A client that sends many GETs before it reads a reply need not wait for each key by itself: when
-// keys come from other members, those that are there already are asked for together. Keys that are
-// held here are faster one by one. Which of the two it is one read in a few tells.
+// This file batches pipelined Redis GET commands. When keys are stored on other
+// members, reading all buffered GETs in one batch saves a network round trip
+// per key. When keys are stored locally, reading them one at a time is faster.
+// Each connection times a sample of its reads to choose between the two modes.
 
 const (
-	mostAhead  = 64 // GETs that are answered together
-	sampleOf   = 16 // of so many reads one is timed
-	comesByNet = 10 * time.Microsecond
-	heldHere   = 500 * time.Nanosecond // that one of several reads takes at most
+	maxGetBatch      = 64 // maxGetBatch is the maximum number of GET commands in one batch.
+	sampleInterval   = 16 // sampleInterval is the number of unbatched reads per timed read.
+	minRemoteLatency = 10 * time.Microsecond
+	// maxLocalReadTime is the time allowed for each local read. Reads that
+	// exceed their allowance by more than minRemoteLatency in total are assumed
+	// to have used the network.
+	maxLocalReadTime = 500 * time.Nanosecond
 )
 
-// ahead is what is known of the GETs of a client that does not wait for replies.
-type ahead struct {
-	reads int
-	far   bool // their keys come from other members
+// A pipelineState tracks whether a connection's pipelined GET commands should
+// be batched.
+type pipelineState struct {
+	reads  int
+	remote bool // whether the last timed read seemed to use the network
 }
 
-// took notes how long so many reads took.
-func (a *ahead) took(reads int, d time.Duration) {
-	a.far = d > comesByNet+time.Duration(reads)*heldHere
+// observe updates the estimate of whether keys are remote, given that the
+// specified number of reads took d in total.
+func (a *pipelineState) observe(reads int, d time.Duration) {
+	a.remote = d > minRemoteLatency+time.Duration(reads)*maxLocalReadTime
 }
 
-// redisGetAhead answers a GET, and those that follow it if that is faster.
-func (c *conn) redisGetAhead(words [][]byte) error {
-	if c.ahead.reads++; !c.ahead.far {
-		if c.ahead.reads%sampleOf != 1 {
+// redisGetPipelined handles a GET command that is followed by more buffered
+// input. If recent reads were remote, it also consumes the GET commands that
+// immediately follow and reads all the keys in one batch.
+func (c *conn) redisGetPipelined(words [][]byte) error {
+	if c.pipeline.reads++; !c.pipeline.remote {
+		if c.pipeline.reads%sampleInterval != 1 {
 			return c.redisGet(words)
 		}
-		began := time.Now()
+		start := time.Now()
 		err := c.redisGet(words)
-		c.ahead.took(1, time.Since(began))
+		c.pipeline.observe(1, time.Since(start))
 		return err
 	}
 	names := []string{string(words[1])}
-	for len(names) < mostAhead {
-		key, size := nextGet(c.buffered())
+	for len(names) < maxGetBatch {
+		key, size := peekGet(c.buffered())
 		if size == 0 {
 			break
 		}
 		c.from += size
 		names = append(names, string(key))
 	}
-	began := time.Now()
-	c.counts[requests].Add(int64(len(names) - 1))
-	c.counts[gets].Add(int64(len(names)))
+	start := time.Now()
+	c.counters[requests].Add(int64(len(names) - 1))
+	c.counters[gets].Add(int64(len(names)))
 	items, err := c.server.getMany(c.server.state.ctx, names)
-	c.ahead.took(len(names), time.Since(began))
-	var some *peercache.KeysError
-	onlySome := errors.As(err, &some)
+	c.pipeline.observe(len(names), time.Since(start))
+	var keysErr *peercache.KeysError
+	perKey := errors.As(err, &keysErr)
 	for _, name := range names {
-		why := err
-		if onlySome {
-			why = some.Errs[name]
+		keyErr := err
+		if perKey {
+			keyErr = keysErr.Errs[name]
 		}
 		it, ok := items[name]
-		if err := c.replyItem(&it, ok, why); err != nil {
+		if err := c.replyItem(&it, ok, keyErr); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// nextGet returns the key of a GET that is there to its end, as clients write it, and its length; 0:
-// there is none.
-func nextGet(b []byte) (key []byte, size int) {
+// peekGet parses a complete RESP-encoded GET command at the start of b. It
+// returns the key and the encoded size of the command, or a size of 0 if b does
+// not start with such a command.
+func peekGet(b []byte) (key []byte, size int) {
 	rest, ok := bytes.CutPrefix(b, []byte("*2\r\n$3\r\nGET\r\n$"))
 	if !ok {
 		if rest, ok = bytes.CutPrefix(b, []byte("*2\r\n$3\r\nget\r\n$")); !ok {

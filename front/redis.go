@@ -10,22 +10,26 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// Texts that several commands say.
+// Error replies that are shared by several Redis commands.
 const (
 	textSyntax     = "ERR syntax error"
 	textNotInteger = "ERR value is not an integer or out of range"
 	textTooLarge   = "ERR string exceeds maximum allowed size (proto-max-bulk-len)"
 )
 
-// A command is one of Redis's. It gets the words of the request, its name first.
+// A command describes a Redis command. Its run function receives the words of
+// the request, starting with the command name.
 type command struct {
-	words             int // with the name; less than 0: at least so many
-	flags             string
-	first, last, step int // which words are keys
-	run               func(c *conn, words [][]byte) error
+	// arity is the number of words in the request, including the command name.
+	// A negative arity -n means at least n words.
+	arity                      int
+	flags                      string
+	firstKey, lastKey, keyStep int // positions of the key arguments
+	run                        func(c *conn, words [][]byte) error
 }
 
-// commands are those that are served, but for COMMAND itself. Flags and keys are what COMMAND tells.
+// commands lists the supported Redis commands, except for COMMAND itself. The
+// flags and key positions are reported by COMMAND.
 var commands = map[string]*command{
 	"get":         {2, "readonly fast", 1, 1, 1, (*conn).redisGet},
 	"set":         {-3, "write denyoom", 1, 1, 1, (*conn).redisSet},
@@ -83,37 +87,40 @@ var commands = map[string]*command{
 	"quit":   {-1, "noscript loading stale fast no_auth", 0, 0, 0, (*conn).redisQuit},
 }
 
-// longestCommand is at least the length of the longest name.
-const longestCommand = 16
+// maxCommandLen is an upper bound on the length of a Redis command name.
+const maxCommandLen = 16
 
-// runRedis runs a request.
+// runRedis checks authentication and arity for a Redis request and calls its
+// handler.
 func (c *conn) runRedis(words [][]byte) error {
-	var room [longestCommand]byte
-	name := lower(room[:0], words[0])
+	var buf [maxCommandLen]byte
+	name := appendLower(buf[:0], words[0])
 	cmd := commands[string(name)]
 	isCommand := string(name) == "command"
 	switch {
 	case string(name) == "post" || string(name) == "host:":
-		c.server.remark(speaksHTTP, "a browser was made to send HTTP to a connection of Redis's: it is closed", c)
+		c.server.warnOnce(warnCrossProtocol,
+			"HTTP request on a Redis connection; closing it as a possible cross-protocol attack", c)
 		return errQuit
-	case !c.known && (cmd == nil || !strings.HasSuffix(cmd.flags, "no_auth")):
-		return c.fail("NOAUTH Authentication required.")
+	case !c.authenticated && (cmd == nil || !strings.HasSuffix(cmd.flags, "no_auth")):
+		return c.writeError("NOAUTH Authentication required.")
 	case isCommand:
 		return c.redisCommand(words)
 	case cmd == nil:
-		return c.fail(unknownCommand(words))
-	case cmd.words > 0 && len(words) != cmd.words || len(words) < -cmd.words:
-		return c.wrongCount(name)
+		return c.writeError(unknownCommand(words))
+	case cmd.arity > 0 && len(words) != cmd.arity || len(words) < -cmd.arity:
+		return c.writeArityError(name)
 	case string(name) == "get" && c.from < c.to:
-		return c.redisGetAhead(words)
+		return c.redisGetPipelined(words)
 	default:
 		return cmd.run(c, words)
 	}
 }
 
-// lower appends a word in lower case, or what is enough of it to be no command.
-func lower(dst, word []byte) []byte {
-	for _, b := range word[:min(len(word), longestCommand)] {
+// appendLower appends word to dst in lower case. It truncates word to
+// maxCommandLen bytes, which is too long to match any command name.
+func appendLower(dst, word []byte) []byte {
+	for _, b := range word[:min(len(word), maxCommandLen)] {
 		if 'A' <= b && b <= 'Z' {
 			b += 'a' - 'A'
 		}
@@ -122,99 +129,103 @@ func lower(dst, word []byte) []byte {
 	return dst
 }
 
-func (c *conn) wrongCount(name []byte) error {
-	return c.fail("ERR wrong number of arguments for '" + string(name) + "' command")
+func (c *conn) writeArityError(name []byte) error {
+	return c.writeError("ERR wrong number of arguments for '" + string(name) + "' command")
 }
 
-// unknownCommand names a command and the first of its arguments, as much as fits.
+// unknownCommand returns Redis's error reply for an unknown command, which
+// quotes the name and about 128 bytes of the arguments.
 func unknownCommand(words [][]byte) string {
-	const most = 128
-	clip := func(b []byte, most int) string { return line(string(b[:min(len(b), max(most, 0))])) }
+	const limit = 128
+	clip := func(b []byte, limit int) string { return stripNewlines(string(b[:min(len(b), max(limit, 0))])) }
 	var args strings.Builder
 	for _, w := range words[1:] {
-		if args.Len() >= most {
+		if args.Len() >= limit {
 			break
 		}
-		fmt.Fprintf(&args, "'%s' ", clip(w, most-args.Len()))
+		fmt.Fprintf(&args, "'%s' ", clip(w, limit-args.Len()))
 	}
-	return "ERR unknown command '" + clip(words[0], most) + "', with args beginning with: " + args.String()
+	return "ERR unknown command '" + clip(words[0], limit) + "', with args beginning with: " + args.String()
 }
 
-// line returns a text with no line's end in it.
-func line(s string) string { return strings.NewReplacer("\r", " ", "\n", " ").Replace(s) }
+// stripNewlines replaces each CR and LF in s with a space.
+func stripNewlines(s string) string { return strings.NewReplacer("\r", " ", "\n", " ").Replace(s) }
 
-// failed replies with what went wrong in the cache.
-func (c *conn) failed(err error) error {
+// writeCacheError writes a cache error as a Redis error reply.
+func (c *conn) writeCacheError(err error) error {
 	if errors.Is(err, peercache.ErrTooLarge) {
-		return c.fail(textTooLarge)
+		return c.writeError(textTooLarge)
 	}
-	return c.fail("ERR " + oneLine(err))
+	return c.writeError("ERR " + oneLine(err))
 }
 
-// is reports whether a word is an option, in any case. The option is given in upper case.
-func is(word []byte, option string) bool {
+// isOption reports whether word equals option, ignoring case.
+func isOption(word []byte, option string) bool {
 	return len(word) == len(option) && strings.EqualFold(string(word), option)
 }
 
-// redisCommand answers COMMAND.
+// redisCommand handles the Redis command named COMMAND, which describes the
+// supported commands.
 func (c *conn) redisCommand(words [][]byte) error {
 	switch {
 	case len(words) == 1:
-		c.array(len(commands) + 1)
+		c.writeArrayLen(len(commands) + 1)
 		for name := range commands {
-			c.describe(name)
+			c.writeCommandInfo(name)
 		}
-		return c.describe("command")
-	case is(words[1], "COUNT"):
-		return c.number(int64(len(commands) + 1))
-	case is(words[1], "LIST"):
-		c.array(len(commands) + 1)
+		return c.writeCommandInfo("command")
+	case isOption(words[1], "COUNT"):
+		return c.writeInt(int64(len(commands) + 1))
+	case isOption(words[1], "LIST"):
+		c.writeArrayLen(len(commands) + 1)
 		for name := range commands {
-			c.text(name)
+			c.writeString(name)
 		}
-		return c.text("command")
-	case is(words[1], "INFO"):
-		c.array(len(words) - 2)
+		return c.writeString("command")
+	case isOption(words[1], "INFO"):
+		c.writeArrayLen(len(words) - 2)
 		for _, w := range words[2:] {
-			c.describe(string(bytes.ToLower(w)))
+			c.writeCommandInfo(string(bytes.ToLower(w)))
 		}
 		return nil
-	case is(words[1], "DOCS"):
-		return c.pairs(0)
+	case isOption(words[1], "DOCS"):
+		return c.writeMapLen(0)
 	default:
-		return c.fail("ERR unknown subcommand '" + line(string(words[1])) + "'. Try COMMAND HELP.")
+		return c.writeError("ERR unknown subcommand '" + stripNewlines(string(words[1])) + "'. Try COMMAND HELP.")
 	}
 }
 
-// describe replies with what Redis 7 tells of a command, without categories, tips and subcommands.
-func (c *conn) describe(name string) error {
+// writeCommandInfo writes the description of a command in the Redis 7 format,
+// or null if the command is unknown. The ACL categories, tips, key
+// specifications and subcommands are left empty.
+func (c *conn) writeCommandInfo(name string) error {
 	cmd := commands[name]
 	if name == "command" {
-		cmd = &command{words: -1, flags: "loading stale"}
+		cmd = &command{arity: -1, flags: "loading stale"}
 	}
 	if cmd == nil {
-		if c.third {
-			return c.null()
+		if c.resp3 {
+			return c.writeNull()
 		}
 		c.out = append(c.out, "*-1\r\n"...)
 		return nil
 	}
-	c.array(10)
-	c.text(name)
-	c.number(int64(cmd.words))
+	c.writeArrayLen(10)
+	c.writeString(name)
+	c.writeInt(int64(cmd.arity))
 	flags := strings.Fields(cmd.flags)
-	c.array(len(flags))
+	c.writeArrayLen(len(flags))
 	for _, f := range flags {
-		c.simple(f)
+		c.writeSimple(f)
 	}
-	c.number(int64(cmd.first))
-	c.number(int64(cmd.last))
-	c.number(int64(cmd.step))
+	c.writeInt(int64(cmd.firstKey))
+	c.writeInt(int64(cmd.lastKey))
+	c.writeInt(int64(cmd.keyStep))
 	for range 4 {
-		c.array(0)
+		c.writeArrayLen(0)
 	}
 	return nil
 }
 
-// formatInt returns a number as a value.
+// formatInt returns the decimal representation of n.
 func formatInt(n int64) []byte { return strconv.AppendInt(nil, n, 10) }

@@ -8,80 +8,86 @@ import (
 	"time"
 )
 
-const redisVersion = "7.0.15" // the one that is followed
+const redisVersion = "7.0.15" // redisVersion is the Redis release that the server emulates.
 
 func (c *conn) redisPing(words [][]byte) error {
 	switch len(words) {
 	case 1:
-		return c.simple("PONG")
+		return c.writeSimple("PONG")
 	case 2:
 		return c.redisEcho(words)
 	default:
-		return c.wrongCount([]byte("ping"))
+		return c.writeArityError([]byte("ping"))
 	}
 }
 
-// redisEcho copies the word: it is gone with the next request, perhaps before the client has it.
-func (c *conn) redisEcho(words [][]byte) error { return c.text(string(words[1])) }
+// redisEcho handles the ECHO command. It copies the argument, because the read
+// buffer may be reused before the reply has been sent.
+func (c *conn) redisEcho(words [][]byte) error { return c.writeString(string(words[1])) }
 
 func (c *conn) redisQuit([][]byte) error {
-	c.simple("OK")
+	c.writeSimple("OK")
 	return errQuit
 }
 
 func (c *conn) redisReset([][]byte) error {
-	c.third, c.name, c.known = false, "", c.server.Password == ""
-	return c.simple("RESET")
+	c.resp3, c.name, c.authenticated = false, "", c.server.Password == ""
+	return c.writeSimple("RESET")
 }
 
-// redisSelect takes database 0, which is all there is.
+// redisSelect handles the SELECT command. Only database 0 exists.
 func (c *conn) redisSelect(words [][]byte) error {
 	n, ok := parseInt(words[1])
 	switch {
 	case !ok:
-		return c.fail(textNotInteger)
+		return c.writeError(textNotInteger)
 	case n != 0:
-		return c.fail("ERR DB index is out of range")
+		return c.writeError("ERR DB index is out of range")
 	default:
-		return c.simple("OK")
+		return c.writeSimple("OK")
 	}
 }
 
 const textWrongPassword = "WRONGPASS invalid username-password pair or user is disabled."
 
-// login looks at a password, and returns why it is refused.
-func (c *conn) login(user, password []byte) (why string) {
-	c.counts[auths].Add(1)
-	if c.server.Password == "" && string(user) == "default" || c.server.Password != "" && c.server.isPassword(password) {
-		c.known = true
+// authenticate checks a Redis client's credentials and marks the connection as
+// authenticated if they are valid. It returns an error reply on failure, and ""
+// on success.
+func (c *conn) authenticate(user, password []byte) (reason string) {
+	c.counters[auths].Add(1)
+	if c.server.Password == "" && string(user) == "default" ||
+		c.server.Password != "" && c.server.checkPassword(password) {
+		c.authenticated = true
 		return ""
 	}
-	c.counts[authErrors].Add(1)
+	c.counters[authErrors].Add(1)
 	return textWrongPassword
 }
 
 func (c *conn) redisAuth(words [][]byte) error {
-	why := ""
+	reason := ""
 	switch {
 	case len(words) > 3:
-		why = textSyntax
+		reason = textSyntax
 	case len(words) == 3:
-		why = c.login(words[1], words[2])
+		reason = c.authenticate(words[1], words[2])
 	case c.server.Password == "":
-		why = "ERR AUTH <password> called without any password configured for the default user. Are you sure your configuration is correct?"
+		reason = "ERR AUTH <password> called without any password configured for the default " +
+			"user. Are you sure your configuration is correct?"
 	default:
-		why = c.login([]byte("default"), words[1])
+		reason = c.authenticate([]byte("default"), words[1])
 	}
-	if why != "" {
-		return c.fail(why)
+	if reason != "" {
+		return c.writeError(reason)
 	}
-	return c.simple("OK")
+	return c.writeSimple("OK")
 }
 
 const textBadName = "ERR Client names cannot contain spaces, newlines or special characters."
 
-// isName reports whether a connection may be called so.
-func isName(b []byte) bool {
+// isValidClientName reports whether b contains only printable ASCII characters
+// other than space, as Redis requires of client names.
+func isValidClientName(b []byte) bool {
 	for _, r := range b {
 		if r < '!' || r > '~' {
 			return false
@@ -91,119 +97,133 @@ func isName(b []byte) bool {
 }
 
 func (c *conn) redisHello(words [][]byte) error {
-	third := c.third
+	resp3 := c.resp3
 	if len(words) > 1 {
 		version, ok := parseInt(words[1])
 		if !ok {
-			return c.fail("ERR Protocol version is not an integer or out of range")
+			return c.writeError("ERR Protocol version is not an integer or out of range")
 		}
 		if version != 2 && version != 3 {
-			return c.fail("NOPROTO unsupported protocol version")
+			return c.writeError("NOPROTO unsupported protocol version")
 		}
-		third = version == 3
+		resp3 = version == 3
 	}
 	name := []byte(c.name)
 	for i := 2; i < len(words); i++ {
 		switch left := len(words) - i - 1; {
-		case is(words[i], "AUTH") && left >= 2:
-			if why := c.login(words[i+1], words[i+2]); why != "" {
-				return c.fail(why)
+		case isOption(words[i], "AUTH") && left >= 2:
+			if reason := c.authenticate(words[i+1], words[i+2]); reason != "" {
+				return c.writeError(reason)
 			}
 			i += 2
-		case is(words[i], "SETNAME") && left >= 1:
-			if name = words[i+1]; !isName(name) {
-				return c.fail(textBadName)
+		case isOption(words[i], "SETNAME") && left >= 1:
+			if name = words[i+1]; !isValidClientName(name) {
+				return c.writeError(textBadName)
 			}
 			i++
 		default:
-			return c.fail("ERR Syntax error in HELLO option '" + line(string(words[i])) + "'")
+			return c.writeError("ERR Syntax error in HELLO option '" + stripNewlines(string(words[i])) + "'")
 		}
 	}
-	if !c.known {
-		return c.fail("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time")
+	if !c.authenticated {
+		return c.writeError("NOAUTH HELLO must be called with the client already authenticated, " +
+			"otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate " +
+			"the client and select the RESP protocol version at the same time")
 	}
-	c.third, c.name = third, string(name)
-	c.pairs(7)
-	c.text("server")
-	c.text("redis")
-	c.text("version")
-	c.text(redisVersion)
-	c.text("proto")
-	if third {
-		c.number(3)
+	c.resp3, c.name = resp3, string(name)
+	c.writeMapLen(7)
+	c.writeString("server")
+	c.writeString("redis")
+	c.writeString("version")
+	c.writeString(redisVersion)
+	c.writeString("proto")
+	if resp3 {
+		c.writeInt(3)
 	} else {
-		c.number(2)
+		c.writeInt(2)
 	}
-	c.text("id")
-	c.number(c.id)
-	c.text("mode")
-	c.text("standalone")
-	c.text("role")
-	c.text("master")
-	c.text("modules")
-	return c.array(0)
+	c.writeString("id")
+	c.writeInt(c.id)
+	c.writeString("mode")
+	c.writeString("standalone")
+	c.writeString("role")
+	c.writeString("master")
+	c.writeString("modules")
+	return c.writeArrayLen(0)
 }
 
 func (c *conn) redisClient(words [][]byte) error {
-	sub := strings.ToUpper(string(words[1][:min(len(words[1]), longestCommand)]))
+	sub := strings.ToUpper(string(words[1][:min(len(words[1]), maxCommandLen)]))
 	want := map[string]int{"ID": 2, "GETNAME": 2, "SETNAME": 3, "SETINFO": 4, "HELP": 2}[sub]
 	switch {
 	case want == 0:
 		return c.unknownSubcommand("CLIENT", words[1])
 	case len(words) != want:
-		return c.wrongCount([]byte("client|" + strings.ToLower(sub)))
+		return c.writeArityError([]byte("client|" + strings.ToLower(sub)))
 	}
 	switch sub {
 	case "ID":
-		return c.number(c.id)
+		return c.writeInt(c.id)
 	case "GETNAME":
 		if c.name == "" {
-			return c.null()
+			return c.writeNull()
 		}
-		return c.text(c.name)
+		return c.writeString(c.name)
 	case "SETNAME":
-		if !isName(words[2]) {
-			return c.fail(textBadName)
+		if !isValidClientName(words[2]) {
+			return c.writeError(textBadName)
 		}
 		c.name = string(words[2])
-		return c.simple("OK")
-	case "SETINFO": // clients say so which library they are
-		return c.simple("OK")
+		return c.writeSimple("OK")
+	case "SETINFO": // The client's library name and version are accepted but ignored.
+		return c.writeSimple("OK")
 	default:
-		return c.texts([]string{"CLIENT ID|GETNAME|SETNAME <name>|SETINFO <attribute> <value>"})
+		return c.writeStrings([]string{"CLIENT ID|GETNAME|SETNAME <name>|SETINFO <attribute> <value>"})
 	}
 }
 
 func (c *conn) redisTime([][]byte) error {
 	now := time.Now()
-	return c.texts([]string{strconv.FormatInt(now.Unix(), 10), strconv.Itoa(now.Nanosecond() / 1000)})
+	return c.writeStrings([]string{strconv.FormatInt(now.Unix(), 10), strconv.Itoa(now.Nanosecond() / 1000)})
 }
 
-// redisInfo answers INFO with the sections that mean something here. Those of memory and keys are of
-// this process's part of the cache.
+// redisInfo handles the INFO command. It returns only the sections that apply
+// to peercache. The memory and keyspace figures cover only the part of the
+// cache that is stored on this node.
 func (c *conn) redisInfo(words [][]byte) error {
 	s := c.server
-	n, open, all, refused := s.counted()
-	of := func(c count) int64 { return n[c].Load() }
-	held := s.Cache.Stats()
-	since := int64(time.Since(s.state.since) / time.Second)
+	n, open, total, rejected := s.totalCounters()
+	of := func(c counter) int64 { return n[c].Load() }
+	stats := s.Cache.Stats()
+	uptime := int64(time.Since(s.state.startTime) / time.Second)
 	sections := []struct {
 		name string
 		text string
 	}{
-		{"Server", fmt.Sprintf("redis_version:%s\r\nredis_mode:standalone\r\nserver_name:peercache\r\nprocess_id:%d\r\nuptime_in_seconds:%d\r\nuptime_in_days:%d\r\n", redisVersion, os.Getpid(), since, since/86400)},
+		{"Server", fmt.Sprintf(
+			"redis_version:%s\r\nredis_mode:standalone\r\nserver_name:peercache\r\n"+
+				"process_id:%d\r\nuptime_in_seconds:%d\r\nuptime_in_days:%d\r\n",
+			redisVersion, os.Getpid(), uptime, uptime/86400)},
 		{"Clients", fmt.Sprintf("connected_clients:%d\r\nmaxclients:%d\r\n", open, s.maxConns())},
-		{"Memory", fmt.Sprintf("used_memory:%d\r\nmaxmemory_policy:allkeys-lru\r\n", held.Bytes)},
-		{"Stats", fmt.Sprintf("total_connections_received:%d\r\ntotal_commands_processed:%d\r\ntotal_net_input_bytes:%d\r\ntotal_net_output_bytes:%d\r\nrejected_connections:%d\r\nexpired_keys:%d\r\nevicted_keys:%d\r\nkeyspace_hits:%d\r\nkeyspace_misses:%d\r\n",
-			all, of(requests), of(bytesRead), of(bytesWritten), refused, held.Expirations, held.Evictions, of(getHits), max(of(gets)-of(getHits), 0))},
+		{"Memory", fmt.Sprintf("used_memory:%d\r\nmaxmemory_policy:allkeys-lru\r\n", stats.Bytes)},
+		{"Stats", fmt.Sprintf(
+			"total_connections_received:%d\r\ntotal_commands_processed:%d\r\n"+
+				"total_net_input_bytes:%d\r\ntotal_net_output_bytes:%d\r\n"+
+				"rejected_connections:%d\r\nexpired_keys:%d\r\nevicted_keys:%d\r\n"+
+				"keyspace_hits:%d\r\nkeyspace_misses:%d\r\n",
+			total, of(requests),
+			of(bytesRead), of(bytesWritten),
+			rejected, stats.Expirations, stats.Evictions,
+			of(getHits), max(of(gets)-of(getHits), 0))},
 		{"Replication", "role:master\r\nconnected_slaves:0\r\n"},
-		{"Keyspace", fmt.Sprintf("db0:keys=%d,expires=0,avg_ttl=0\r\n", held.Entries)},
+		{"Keyspace", fmt.Sprintf("db0:keys=%d,expires=0,avg_ttl=0\r\n", stats.Entries)},
 	}
 	var text strings.Builder
 	for _, section := range sections {
 		wanted := len(words) == 1
 		for _, w := range words[1:] {
-			wanted = wanted || is(w, strings.ToUpper(section.name)) || is(w, "ALL") || is(w, "DEFAULT") || is(w, "EVERYTHING")
+			wanted = wanted || isOption(w, strings.ToUpper(section.name)) ||
+				isOption(w, "ALL") || isOption(w, "DEFAULT") || isOption(w, "EVERYTHING")
 		}
 		if wanted {
 			if text.Len() > 0 {
@@ -212,5 +232,5 @@ func (c *conn) redisInfo(words [][]byte) error {
 			text.WriteString("# " + section.name + "\r\n" + section.text)
 		}
 	}
-	return c.verbatim(text.String())
+	return c.writeVerbatim(text.String())
 }

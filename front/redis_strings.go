@@ -11,51 +11,55 @@ import (
 )
 
 func (c *conn) redisGet(words [][]byte) error {
-	c.counts[gets].Add(1)
+	c.counters[gets].Add(1)
 	it, ok, err := c.server.get(c.server.state.ctx, string(words[1]))
 	return c.replyItem(&it, ok, err)
 }
 
+// replyItem writes the result of a read as a Redis reply: an error, null for a
+// miss, or the item's value.
 func (c *conn) replyItem(it *Item, ok bool, err error) error {
 	switch {
 	case err != nil:
-		return c.failed(err)
+		return c.writeCacheError(err)
 	case !ok:
-		return c.null()
+		return c.writeNull()
 	default:
-		c.counts[getHits].Add(1)
-		return c.bulk(it.Value)
+		c.counters[getHits].Add(1)
+		return c.writeBulk(it.Value)
 	}
 }
 
-// setFlags are what SET and GETEX may be told.
+// setFlags holds the options of a SET or GETEX command.
 type setFlags struct {
-	onlyNew, onlyOld, get, keep, persist, expires bool
-	life                                          lifetime
+	nx, xx, get, keepTTL, persist, expires bool
+	life                                   lifetime
 }
 
-// parse reads the words after key and value. Those of GETEX are fewer.
-func (f *setFlags) parse(words [][]byte, name string) (why string) {
+// parse parses the options of the named command, which is "set" or "getex". It
+// returns an error reply if they are invalid, and "" otherwise.
+func (f *setFlags) parse(words [][]byte, name string) (reason string) {
 	isSet := name == "set"
 	for i := 0; i < len(words); i++ {
 		w := words[i]
-		times := f.keep || f.persist || f.expires
+		hasTTLOption := f.keepTTL || f.persist || f.expires
 		switch {
-		case isSet && is(w, "NX") && !f.onlyOld:
-			f.onlyNew = true
-		case isSet && is(w, "XX") && !f.onlyNew:
-			f.onlyOld = true
-		case isSet && is(w, "GET"):
+		case isSet && isOption(w, "NX") && !f.xx:
+			f.nx = true
+		case isSet && isOption(w, "XX") && !f.nx:
+			f.xx = true
+		case isSet && isOption(w, "GET"):
 			f.get = true
-		case isSet && is(w, "KEEPTTL") && !times:
-			f.keep = true
-		case !isSet && is(w, "PERSIST") && !times:
+		case isSet && isOption(w, "KEEPTTL") && !hasTTLOption:
+			f.keepTTL = true
+		case !isSet && isOption(w, "PERSIST") && !hasTTLOption:
 			f.persist = true
-		case !times && i+1 < len(words) && (is(w, "EX") || is(w, "PX") || is(w, "EXAT") || is(w, "PXAT")):
+		case !hasTTLOption && i+1 < len(words) &&
+			(isOption(w, "EX") || isOption(w, "PX") || isOption(w, "EXAT") || isOption(w, "PXAT")):
 			f.expires = true
 			i++
-			if f.life, why = parseExpiry(words[i], unitOf(w), len(w) > 2, true, name); why != "" {
-				return why
+			if f.life, reason = parseExpiry(words[i], unitOf(w), len(w) > 2, true, name); reason != "" {
+				return reason
 			}
 		default:
 			return textSyntax
@@ -66,34 +70,40 @@ func (f *setFlags) parse(words [][]byte, name string) (why string) {
 
 func badExpiry(name string) string { return "ERR invalid expire time in '" + name + "' command" }
 
-// longestLife is more than anything is kept.
-const longestLife = 200 * 365 * 24 * time.Hour
+// maxTTL is the upper limit to which TTLs from Redis and HTTP clients are
+// clamped.
+const maxTTL = 200 * 365 * 24 * time.Hour
 
-// parseExpiry reads a time to live, or a date, in some unit. With positive, what is not above zero is
-// refused; else it is over.
-func parseExpiry(word []byte, unit time.Duration, date, positive bool, name string) (life lifetime, why string) {
+// parseExpiry parses a TTL in the given unit, or a Unix timestamp if date is
+// set. A value of zero or less is an error if positive is set, and otherwise
+// means that the key has already expired. On failure, reason is the error reply
+// for the named command.
+func parseExpiry(word []byte, unit time.Duration, date, positive bool, name string) (life lifetime, reason string) {
 	n, ok := parseInt(word)
 	if !ok {
 		return life, textNotInteger
 	}
-	each, now := int64(unit/time.Millisecond), time.Now().UnixMilli()
-	if n > math.MaxInt64/each || n < math.MinInt64/each || positive && n <= 0 || !date && n*each > math.MaxInt64-now {
+	msPerUnit, now := int64(unit/time.Millisecond), time.Now().UnixMilli()
+	if n > math.MaxInt64/msPerUnit || n < math.MinInt64/msPerUnit ||
+		positive && n <= 0 ||
+		!date && n*msPerUnit > math.MaxInt64-now {
 		return life, badExpiry(name)
 	}
-	if n *= each; n > 0 && date {
-		if n > now && n-now < int64(longestLife/time.Millisecond) {
-			life.date = time.UnixMilli(n)
+	if n *= msPerUnit; n > 0 && date {
+		if n > now && n-now < int64(maxTTL/time.Millisecond) {
+			life.deadline = time.UnixMilli(n)
 		}
 		n -= now
 	}
 	if n <= 0 {
-		return lifetime{over: true}, ""
+		return lifetime{expired: true}, ""
 	}
-	life.d = time.Duration(min(n, int64(longestLife/time.Millisecond))) * time.Millisecond
+	life.ttl = time.Duration(min(n, int64(maxTTL/time.Millisecond))) * time.Millisecond
 	return life, ""
 }
 
-// unitOf returns the unit of an option or command that begins with P for milliseconds.
+// unitOf returns the time unit of a command or option. Names that start with P,
+// such as PX and PEXPIRE, use milliseconds. All other names use seconds.
 func unitOf(name []byte) time.Duration {
 	if name[0]|' ' == 'p' {
 		return time.Millisecond
@@ -103,115 +113,119 @@ func unitOf(name []byte) time.Duration {
 
 func (c *conn) redisSet(words [][]byte) error {
 	var f setFlags
-	if why := f.parse(words[3:], "set"); why != "" {
-		return c.fail(why)
+	if reason := f.parse(words[3:], "set"); reason != "" {
+		return c.writeError(reason)
 	}
-	return c.setAs(string(words[1]), words[2], &f)
+	return c.setWithFlags(string(words[1]), words[2], &f)
 }
 
-// setAs writes a value, and replies as SET does.
-func (c *conn) setAs(key string, value []byte, f *setFlags) error {
+// setWithFlags executes a SET command with the options in f and writes the
+// reply.
+func (c *conn) setWithFlags(key string, value []byte, f *setFlags) error {
 	s := c.server
-	c.counts[sets].Add(1)
+	c.counters[sets].Add(1)
 	it := Item{Value: value}
-	if !f.get && !f.keep && !f.onlyOld && !(f.onlyNew && f.life.over) {
-		var only []peercache.SetOption
-		if f.onlyNew {
-			only = append(only, peercache.IfAbsent())
+	if !f.get && !f.keepTTL && !f.xx && !(f.nx && f.life.expired) {
+		var options []peercache.SetOption
+		if f.nx {
+			options = append(options, peercache.IfAbsent())
 		}
-		err := s.set(s.state.ctx, key, it, f.life, only...)
+		err := s.set(s.state.ctx, key, it, f.life, options...)
 		switch {
 		case errors.Is(err, peercache.ErrConflict):
-			return c.null()
+			return c.writeNull()
 		case err != nil:
-			return c.failed(err)
+			return c.writeCacheError(err)
 		default:
-			return c.simple("OK")
+			return c.writeSimple("OK")
 		}
 	}
 	done := false
-	h, _, err := s.change(s.state.ctx, key, func(h *held) verdict {
-		done = !(f.onlyNew && h.ok || f.onlyOld && !h.ok)
+	h, _, err := s.update(s.state.ctx, key, func(h *keyState) mutation {
+		done = !(f.nx && h.found || f.xx && !h.found)
 		switch {
 		case !done:
-			return verdict{}
-		case f.keep && h.ok:
-			return verdict{kind: edit, item: it}
+			return mutation{}
+		case f.keepTTL && h.found:
+			return mutation{kind: mutSetKeepTTL, item: it}
 		default:
-			return verdict{write, it, f.life}
+			return mutation{mutSet, it, f.life}
 		}
 	})
 	switch {
 	case err != nil:
-		return c.failed(err)
+		return c.writeCacheError(err)
 	case f.get:
-		return c.replyItem(&h.Item, h.ok, nil)
+		return c.replyItem(&h.Item, h.found, nil)
 	case !done:
-		return c.null()
+		return c.writeNull()
 	default:
-		return c.simple("OK")
+		return c.writeSimple("OK")
 	}
 }
 
 func (c *conn) redisSetNX(words [][]byte) error {
 	s := c.server
-	c.counts[sets].Add(1)
+	c.counters[sets].Add(1)
 	err := s.set(s.state.ctx, string(words[1]), Item{Value: words[2]}, lifetime{}, peercache.IfAbsent())
 	switch {
 	case errors.Is(err, peercache.ErrConflict):
-		return c.number(0)
+		return c.writeInt(0)
 	case err != nil:
-		return c.failed(err)
+		return c.writeCacheError(err)
 	default:
-		return c.number(1)
+		return c.writeInt(1)
 	}
 }
 
-// redisSetEX answers SETEX and PSETEX.
+// redisSetEX handles the SETEX and PSETEX commands.
 func (c *conn) redisSetEX(words [][]byte) error {
 	name := strings.ToLower(string(words[0]))
-	life, why := parseExpiry(words[2], unitOf(words[0]), false, true, name)
-	if why != "" {
-		return c.fail(why)
+	life, reason := parseExpiry(words[2], unitOf(words[0]), false, true, name)
+	if reason != "" {
+		return c.writeError(reason)
 	}
-	return c.setAs(string(words[1]), words[3], &setFlags{life: life})
+	return c.setWithFlags(string(words[1]), words[3], &setFlags{life: life})
 }
 
 func (c *conn) redisGetSet(words [][]byte) error {
-	return c.setAs(string(words[1]), words[2], &setFlags{get: true})
+	return c.setWithFlags(string(words[1]), words[2], &setFlags{get: true})
 }
 
 func (c *conn) redisGetDel(words [][]byte) error {
-	c.counts[gets].Add(1)
-	h, _, err := c.server.change(c.server.state.ctx, string(words[1]), func(*held) verdict { return verdict{kind: remove} })
-	return c.replyItem(&h.Item, h.ok, err)
+	c.counters[gets].Add(1)
+	h, _, err := c.server.update(c.server.state.ctx, string(words[1]), func(*keyState) mutation {
+		return mutation{kind: mutDelete}
+	})
+	return c.replyItem(&h.Item, h.found, err)
 }
 
 func (c *conn) redisGetEX(words [][]byte) error {
 	var f setFlags
-	if why := f.parse(words[2:], "getex"); why != "" {
-		if why != textSyntax { // the original looks at the key before it looks at the time
+	if reason := f.parse(words[2:], "getex"); reason != "" {
+		// Redis checks that the key exists before it validates the expiry time.
+		if reason != textSyntax {
 			if _, ok, err := c.server.get(c.server.state.ctx, string(words[1])); err == nil && !ok {
-				return c.null()
+				return c.writeNull()
 			}
 		}
-		return c.fail(why)
+		return c.writeError(reason)
 	}
 	if !f.persist && !f.expires {
 		return c.redisGet(words)
 	}
-	c.counts[gets].Add(1)
-	h, _, err := c.server.change(c.server.state.ctx, string(words[1]), func(h *held) verdict {
-		if !h.ok {
-			return verdict{}
+	c.counters[gets].Add(1)
+	h, _, err := c.server.update(c.server.state.ctx, string(words[1]), func(h *keyState) mutation {
+		if !h.found {
+			return mutation{}
 		}
-		return verdict{write, h.Item, f.life}
+		return mutation{mutSet, h.Item, f.life}
 	})
-	return c.replyItem(&h.Item, h.ok, err)
+	return c.replyItem(&h.Item, h.found, err)
 }
 
-// namesOf returns some words as keys, each step'th of them.
-func namesOf(words [][]byte, step int) []string {
+// keysOf returns words[0], words[step], words[2*step] and so on, as strings.
+func keysOf(words [][]byte, step int) []string {
 	names := make([]string, 0, len(words)/step)
 	for i := 0; i < len(words); i += step {
 		names = append(names, string(words[i]))
@@ -220,13 +234,13 @@ func namesOf(words [][]byte, step int) []string {
 }
 
 func (c *conn) redisMGet(words [][]byte) error {
-	names := namesOf(words[1:], 1)
-	c.counts[gets].Add(int64(len(names)))
+	names := keysOf(words[1:], 1)
+	c.counters[gets].Add(int64(len(names)))
 	items, err := c.server.getMany(c.server.state.ctx, names)
 	if err != nil {
-		return c.failed(err)
+		return c.writeCacheError(err)
 	}
-	c.array(len(names))
+	c.writeArrayLen(len(names))
 	for _, name := range names {
 		it, ok := items[name]
 		if err := c.replyItem(&it, ok, nil); err != nil {
@@ -238,87 +252,95 @@ func (c *conn) redisMGet(words [][]byte) error {
 
 func (c *conn) redisMSet(words [][]byte) error {
 	if len(words)%2 == 0 {
-		return c.wrongCount([]byte("mset"))
+		return c.writeArityError([]byte("mset"))
 	}
 	s := c.server
 	items := make(map[string]Item, len(words)/2)
 	for i := 1; i < len(words); i += 2 {
 		items[string(words[i])] = Item{Value: words[i+1]}
 	}
-	c.counts[sets].Add(int64(len(items)))
-	err := taken(s.Cache.SetMany(s.state.ctx, items, peercache.WithTTL(0)))
+	c.counters[sets].Add(int64(len(items)))
+	err := ignorePartialWrite(s.Cache.SetMany(s.state.ctx, items, peercache.WithTTL(0)))
 	for key := range items {
-		s.state.seen.forget(key)
+		s.state.accesses.forget(key)
 	}
 	if err != nil {
-		return c.failed(err)
+		return c.writeCacheError(err)
 	}
-	return c.simple("OK")
+	return c.writeSimple("OK")
 }
 
-// redisMSetNX writes several keys if none of them has a value. Others may see some of them before
-// all are there, and some for a moment when one was written meanwhile.
+// redisMSetNX handles the MSETNX command, which sets several keys only if none
+// of them exists. Unlike in Redis, the command is not atomic. Other clients may
+// see some keys before all of them are written. If another client creates one
+// of the keys concurrently, the keys already written are briefly visible until
+// they are rolled back.
 func (c *conn) redisMSetNX(words [][]byte) error {
 	if len(words)%2 == 0 {
-		return c.wrongCount([]byte("msetnx"))
+		return c.writeArityError([]byte("msetnx"))
 	}
 	s, ctx := c.server, c.server.state.ctx
-	held, err := s.Cache.LookupMany(ctx, namesOf(words[1:], 2))
+	existing, err := s.Cache.LookupMany(ctx, keysOf(words[1:], 2))
 	if err != nil {
-		return c.failed(err)
+		return c.writeCacheError(err)
 	}
-	if len(held) > 0 {
-		return c.number(0)
+	if len(existing) > 0 {
+		return c.writeInt(0)
 	}
-	last := make(map[string][]byte, len(words)/2) // of a key that is given twice the last value counts
+	// If a key is listed twice, its last value wins.
+	last := make(map[string][]byte, len(words)/2)
 	for i := 1; i < len(words); i += 2 {
 		last[string(words[i])] = words[i+1]
 	}
-	made := make(map[string]peercache.Version, len(last))
+	versions := make(map[string]peercache.Version, len(last))
 	for key, value := range last {
 		var version peercache.Version
-		err := s.set(ctx, key, Item{Value: value}, lifetime{}, peercache.IfAbsent(), peercache.ReportVersion(&version))
+		err := s.set(ctx, key, Item{Value: value}, lifetime{},
+			peercache.IfAbsent(), peercache.ReportVersion(&version))
 		if err == nil {
-			made[key] = version
+			versions[key] = version
 			continue
 		}
-		for key, version := range made {
-			s.Cache.DeleteVersion(ctx, key, version) // unless it was written since
+		for key, version := range versions {
+			// Roll back the write, unless the key has been overwritten since.
+			s.Cache.DeleteVersion(ctx, key, version)
 		}
 		if errors.Is(err, peercache.ErrConflict) {
-			return c.number(0)
+			return c.writeInt(0)
 		}
-		return c.failed(err)
+		return c.writeCacheError(err)
 	}
-	c.counts[sets].Add(int64(len(last)))
-	return c.number(1)
+	c.counters[sets].Add(int64(len(last)))
+	return c.writeInt(1)
 }
 
-// edited changes a value in place. f gets what is held, nil if nothing is, and returns the new
-// value, nil to leave it as it is, or why it is refused.
-func (c *conn) edited(key []byte, f func(old []byte) (value []byte, why string)) (ok bool, err error) {
-	why := ""
-	c.counts[sets].Add(1)
-	_, _, err = c.server.change(c.server.state.ctx, string(key), func(h *held) verdict {
+// editValue atomically replaces the value of key and keeps its TTL. f receives
+// the current value, or nil if the key does not exist. It returns the new
+// value, nil to leave the key unchanged, or an error reply as reason. If ok is
+// false, editValue has already written an error reply.
+func (c *conn) editValue(key []byte, f func(old []byte) (value []byte, reason string)) (ok bool, err error) {
+	reason := ""
+	c.counters[sets].Add(1)
+	_, _, err = c.server.update(c.server.state.ctx, string(key), func(h *keyState) mutation {
 		var value []byte
-		value, why = f(h.Value)
+		value, reason = f(h.Value)
 		switch {
-		case why != "" || value == nil:
-			return verdict{}
+		case reason != "" || value == nil:
+			return mutation{}
 		case len(value) > c.server.maxValue():
-			why = textTooLarge
-			return verdict{}
-		case h.ok:
-			return verdict{kind: edit, item: h.with(value)}
+			reason = textTooLarge
+			return mutation{}
+		case h.found:
+			return mutation{kind: mutSetKeepTTL, item: h.withValue(value)}
 		default:
-			return verdict{write, Item{Value: value}, lifetime{}}
+			return mutation{mutSet, Item{Value: value}, lifetime{}}
 		}
 	})
 	switch {
 	case err != nil:
-		return false, c.failed(err)
-	case why != "":
-		return false, c.fail(why)
+		return false, c.writeCacheError(err)
+	case reason != "":
+		return false, c.writeError(reason)
 	default:
 		return true, nil
 	}
@@ -326,7 +348,7 @@ func (c *conn) edited(key []byte, f func(old []byte) (value []byte, why string))
 
 func (c *conn) redisAppend(words [][]byte) error {
 	size := 0
-	ok, err := c.edited(words[1], func(old []byte) ([]byte, string) {
+	ok, err := c.editValue(words[1], func(old []byte) ([]byte, string) {
 		value := append(append(make([]byte, 0, len(old)+len(words[2])), old...), words[2]...)
 		size = len(value)
 		return value, ""
@@ -334,34 +356,34 @@ func (c *conn) redisAppend(words [][]byte) error {
 	if !ok {
 		return err
 	}
-	return c.number(int64(size))
+	return c.writeInt(int64(size))
 }
 
 func (c *conn) redisStrLen(words [][]byte) error {
 	it, _, err := c.server.get(c.server.state.ctx, string(words[1]))
 	if err != nil {
-		return c.failed(err)
+		return c.writeCacheError(err)
 	}
-	return c.number(int64(len(it.Value)))
+	return c.writeInt(int64(len(it.Value)))
 }
 
-// redisIncr answers INCR, DECR, INCRBY and DECRBY.
+// redisIncr handles the INCR, DECR, INCRBY and DECRBY commands.
 func (c *conn) redisIncr(words [][]byte) error {
 	delta := int64(1)
 	if len(words) == 3 {
 		var ok bool
 		if delta, ok = parseInt(words[2]); !ok {
-			return c.fail(textNotInteger)
+			return c.writeError(textNotInteger)
 		}
 	}
 	if down := words[0][0]|' ' == 'd'; down {
 		if delta == math.MinInt64 {
-			return c.fail("ERR decrement would overflow")
+			return c.writeError("ERR decrement would overflow")
 		}
 		delta = -delta
 	}
 	var n int64
-	ok, err := c.edited(words[1], func(old []byte) ([]byte, string) {
+	ok, err := c.editValue(words[1], func(old []byte) ([]byte, string) {
 		n = 0
 		if old != nil {
 			var ok bool
@@ -378,10 +400,11 @@ func (c *conn) redisIncr(words [][]byte) error {
 	if !ok {
 		return err
 	}
-	return c.number(n)
+	return c.writeInt(n)
 }
 
-// floatBits are those of the original's numbers, x86's long double.
+// floatBits is the mantissa size of the x86 long double type, which Redis uses
+// for INCRBYFLOAT.
 const floatBits = 64
 
 func parseFloat(b []byte) (*big.Float, bool) {
@@ -399,10 +422,10 @@ func (c *conn) redisIncrByFloat(words [][]byte) error {
 	const notFloat = "ERR value is not a valid float"
 	delta, ok := parseFloat(words[2])
 	if !ok {
-		return c.fail(notFloat)
+		return c.writeError(notFloat)
 	}
 	var text []byte
-	ok, err := c.edited(words[1], func(old []byte) ([]byte, string) {
+	ok, err := c.editValue(words[1], func(old []byte) ([]byte, string) {
 		sum := new(big.Float).SetPrec(floatBits)
 		if old != nil {
 			var ok bool
@@ -424,22 +447,22 @@ func (c *conn) redisIncrByFloat(words [][]byte) error {
 	if !ok {
 		return err
 	}
-	return c.bulk(text)
+	return c.writeBulk(text)
 }
 
 func (c *conn) redisGetRange(words [][]byte) error {
 	from, ok := parseInt(words[2])
-	to, also := parseInt(words[3])
-	if !ok || !also {
-		return c.fail(textNotInteger)
+	to, toOK := parseInt(words[3])
+	if !ok || !toOK {
+		return c.writeError(textNotInteger)
 	}
 	it, _, err := c.server.get(c.server.state.ctx, string(words[1]))
 	if err != nil {
-		return c.failed(err)
+		return c.writeCacheError(err)
 	}
 	size := int64(len(it.Value))
 	if from < 0 && to < 0 && from > to {
-		return c.bulk(nil)
+		return c.writeBulk(nil)
 	}
 	if from < 0 {
 		from = max(size+from, 0)
@@ -448,23 +471,23 @@ func (c *conn) redisGetRange(words [][]byte) error {
 		to = max(size+to, 0)
 	}
 	if to = min(to, size-1); from > to {
-		return c.bulk(nil)
+		return c.writeBulk(nil)
 	}
-	return c.bulk(it.Value[from : to+1])
+	return c.writeBulk(it.Value[from : to+1])
 }
 
 func (c *conn) redisSetRange(words [][]byte) error {
 	at, ok := parseInt(words[2])
 	switch {
 	case !ok:
-		return c.fail(textNotInteger)
+		return c.writeError(textNotInteger)
 	case at < 0:
-		return c.fail("ERR offset is out of range")
+		return c.writeError("ERR offset is out of range")
 	case len(words[3]) > 0 && at > int64(c.server.maxValue()-len(words[3])):
-		return c.fail(textTooLarge)
+		return c.writeError(textTooLarge)
 	}
 	size := 0
-	ok, err := c.edited(words[1], func(old []byte) ([]byte, string) {
+	ok, err := c.editValue(words[1], func(old []byte) ([]byte, string) {
 		if size = len(old); len(words[3]) == 0 {
 			return nil, ""
 		}
@@ -477,5 +500,5 @@ func (c *conn) redisSetRange(words [][]byte) error {
 	if !ok {
 		return err
 	}
-	return c.number(int64(size))
+	return c.writeInt(int64(size))
 }

@@ -1,89 +1,106 @@
 package front
 
 const (
-	flushAbove  = 32 << 10  // bytes of replies that are sent while the next requests are served
-	directAbove = 16 << 10  // bytes of a value that is sent from where it is
-	writeChunk  = 256 << 10 // bytes after which it shows that the client gets on
-	mostBeside  = 1 << 10   // pieces that wait for a client which is behind with reading
+	// flushThreshold is the number of bytes of pending replies above which they
+	// are sent in the background while further requests are served.
+	flushThreshold = 32 << 10
+	// zeroCopyThreshold is the size in bytes from which a value is sent
+	// directly instead of being copied into the reply buffer.
+	zeroCopyThreshold = 16 << 10
+	// writeChunkSize is the maximum number of bytes per write to the
+	// connection. Each completed write restarts the stall timeout.
+	writeChunkSize = 256 << 10
+	// maxQueuedWrites is the maximum number of buffers queued for a client that
+	// reads its replies slowly.
+	maxQueuedWrites = 1 << 10
 )
 
-// replies are what a client is to get. They go when no more requests are there. A client may send
-// many requests before it reads the first reply, and wait with that until the last is sent: so when
-// there are many replies they are sent beside the requests.
-type replies struct {
-	out    []byte      // not sent yet
-	beside chan []byte // to a goroutine that sends; nil: there is none
-	sent   chan error  // what came of it
+// A replyWriter buffers the replies to a client. They are normally flushed when
+// no more requests are buffered. A pipelining client may not read any reply
+// until it has sent all its requests, so a blocking write could deadlock. A
+// large backlog of replies is therefore sent by a background goroutine while
+// the connection continues to serve requests.
+type replyWriter struct {
+	out      []byte      // replies that have not been sent or queued yet
+	queue    chan []byte // input of writeLoop, or nil if it is not running
+	writeErr chan error  // receives the result of writeLoop
 }
 
-// flush sends the replies so far, and waits until the client has them.
+// flush writes all pending replies to the connection and blocks until the
+// writes have completed.
 func (c *conn) flush() error {
-	if err := c.join(); err != nil || len(c.out) == 0 {
+	if err := c.stopWriter(); err != nil || len(c.out) == 0 {
 		return err
 	}
-	c.doing.set(doingWrite)
+	c.state.set(stateWriting)
 	err := c.write(c.out)
-	c.doing.set(doingWork)
-	if c.out = c.out[:0]; cap(c.out) > smallBuffer {
+	c.state.set(stateWorking)
+	if c.out = c.out[:0]; cap(c.out) > maxSmallBuffer {
 		c.out = nil
 	}
 	return err
 }
 
-// join waits until what is sent beside the requests is sent.
-func (c *conn) join() error {
-	if c.beside == nil {
+// stopWriter waits for the background writer, if there is one, to drain its
+// queue and exit. It returns the writer's first error.
+func (c *conn) stopWriter() error {
+	if c.queue == nil {
 		return nil
 	}
-	close(c.beside)
-	c.doing.set(doingWrite)
-	err := <-c.sent
-	c.doing.set(doingWork)
-	c.beside, c.sent = nil, nil
+	close(c.queue)
+	c.state.set(stateWriting)
+	err := <-c.writeErr
+	c.state.set(stateWorking)
+	c.queue, c.writeErr = nil, nil
 	return err
 }
 
-// sendBeside sends the replies so far while the next requests are served, if there is room for
-// that.
-func (c *conn) sendBeside() error {
-	if !c.push(c.out) {
+// flushAsync hands the pending replies to the background writer. If they cannot
+// be queued, it flushes them synchronously.
+func (c *conn) flushAsync() error {
+	if !c.enqueue(c.out) {
 		return c.flush()
 	}
 	c.out = nil
 	return nil
 }
 
-// push has a piece sent after those before it. It returns false when there is no room.
-func (c *conn) push(piece []byte) bool {
-	if c.beside == nil {
-		c.beside, c.sent = make(chan []byte, mostBeside), make(chan error, 1)
-		go c.send(c.beside, c.sent)
+// enqueue queues chunk for the background writer, which it starts if necessary.
+// It returns false if the queue is full or the server's buffer budget is
+// exhausted.
+func (c *conn) enqueue(chunk []byte) bool {
+	if c.queue == nil {
+		c.queue, c.writeErr = make(chan []byte, maxQueuedWrites), make(chan error, 1)
+		go c.writeLoop(c.queue, c.writeErr)
 	}
-	if len(c.beside) == cap(c.beside) || !c.server.state.room.TryAcquire(int64(len(piece))) {
+	if len(c.queue) == cap(c.queue) || !c.server.state.budget.TryAcquire(int64(len(chunk))) {
 		return false
 	}
-	c.beside <- piece
+	c.queue <- chunk
 	return true
 }
 
-// send sends pieces, which have taken room, until there are no more.
-func (c *conn) send(pieces <-chan []byte, sent chan<- error) {
-	var failed error
-	for piece := range pieces {
-		if failed == nil {
-			failed = c.write(piece)
+// writeLoop is the background writer. It writes each chunk to the connection
+// and releases the chunk's share of the buffer budget. When chunks is closed,
+// it sends the first write error, or nil, on result.
+func (c *conn) writeLoop(chunks <-chan []byte, result chan<- error) {
+	var err error
+	for chunk := range chunks {
+		if err == nil {
+			err = c.write(chunk)
 		}
-		c.server.state.room.Release(int64(len(piece)))
+		c.server.state.budget.Release(int64(len(chunk)))
 	}
-	sent <- failed
+	result <- err
 }
 
-// write writes to the client.
+// write writes b to the connection in chunks and records the progress after
+// each chunk.
 func (c *conn) write(b []byte) error {
 	for len(b) > 0 {
-		n, err := c.net.Write(b[:min(len(b), writeChunk)])
-		c.gotOn()
-		c.counts[bytesWritten].Add(int64(n))
+		n, err := c.net.Write(b[:min(len(b), writeChunkSize)])
+		c.markActive()
+		c.counters[bytesWritten].Add(int64(n))
 		if err != nil {
 			return err
 		}
@@ -92,22 +109,23 @@ func (c *conn) write(b []byte) error {
 	return nil
 }
 
-// value appends a value to the replies. It must not be changed afterwards.
-func (c *conn) value(b []byte) error {
-	if len(b) < directAbove {
+// writeValue adds b to the pending replies. Large values are sent without being
+// copied, so the caller must not modify b afterwards.
+func (c *conn) writeValue(b []byte) error {
+	if len(b) < zeroCopyThreshold {
 		c.out = append(c.out, b...)
 		return nil
 	}
-	if pipelined := c.to > c.from; pipelined && (len(c.out) == 0 || c.sendBeside() == nil) && c.push(b) {
+	if pipelined := c.to > c.from; pipelined && (len(c.out) == 0 || c.flushAsync() == nil) && c.enqueue(b) {
 		return nil
 	}
-	if err := c.claim(len(b)); err != nil {
+	if err := c.reserve(len(b)); err != nil {
 		return err
 	}
 	if err := c.flush(); err != nil {
 		return err
 	}
-	c.doing.set(doingWrite)
-	defer c.doing.set(doingWork)
+	c.state.set(stateWriting)
+	defer c.state.set(stateWorking)
 	return c.write(b)
 }

@@ -6,91 +6,106 @@ import (
 	"strconv"
 )
 
-// Redis's serialization protocol, versions 2 and 3: https://redis.io/docs/latest/develop/reference/protocol-spec/.
-// Its texts are those of Redis 7.0.
+// This file implements versions 2 and 3 of the Redis serialization protocol
+// (RESP). Error texts match those of Redis 7.0. The protocol is specified at
+// https://redis.io/docs/latest/develop/reference/protocol-spec/.
 
 const (
-	mostWords        = 1 << 20   // of a request, as in the original
-	mostWordsUnknown = 10        // while the client has not given the password
-	mostBulkUnknown  = 16 << 10  // the same for the bytes of a word
-	mostBulk         = 512 << 20 // what is larger breaks the protocol, as in the original; what is larger than a value may be is read and dropped
-	mostInline       = 64 << 10
-	wordCost         = 40 // bytes that a word takes beside its own
+	// maxArgs is the maximum number of words in a request, as in Redis.
+	maxArgs = 1 << 20
+	// maxArgsUnauthenticated is the maximum number of words in a request from a
+	// client that has not authenticated.
+	maxArgsUnauthenticated = 10
+	// maxBulkLenUnauthenticated is the maximum length in bytes of a bulk string
+	// from a client that has not authenticated.
+	maxBulkLenUnauthenticated = 16 << 10
+	// maxBulkLen is the bulk string length above which a request is a protocol
+	// error, as in Redis. A shorter string that exceeds Server.MaxValueBytes is
+	// read and discarded.
+	maxBulkLen   = 512 << 20
+	maxInlineLen = 64 << 10
+	// wordOverhead is the memory used per word of a request, in bytes, in
+	// addition to the word's contents.
+	wordOverhead = 40
 )
 
-// A protocolError is a request that cannot be read. The client is told, and its connection closed.
+// A protocolError describes a malformed RESP request. The server sends the
+// error to the client and closes the connection.
 type protocolError string
 
 func (e protocolError) Error() string { return "ERR Protocol error: " + string(e) }
 
-var errBulkTooLarge = errors.New("front: a word of the request is too large")
+var errBulkTooLarge = errors.New("front: request argument too large")
 
-// serveRESP answers requests until the client leaves.
+// serveRESP handles Redis requests until the connection ends.
 func (c *conn) serveRESP() error {
 	for {
 		if err := c.readRequest(); err != nil {
-			if err := c.refuseRequest(err); err != nil {
-				return ending(err)
+			if err := c.handleReadError(err); err != nil {
+				return ignoreQuit(err)
 			}
 		} else if len(c.words) > 0 {
-			c.counts[requests].Add(1)
+			c.counters[requests].Add(1)
 			if err := c.runRedis(c.words); err != nil {
-				return ending(err)
+				return ignoreQuit(err)
 			}
 		}
-		if err := c.done(); err != nil {
+		if err := c.finishRequest(); err != nil {
 			return err
 		}
 	}
 }
 
-// refuseRequest says what is wrong with a request that was not read. The connection goes on unless
-// it returns an error.
-func (c *conn) refuseRequest(err error) error {
-	var broken protocolError
+// handleReadError writes the error reply, if any, for an error returned by
+// readRequest. It returns nil if the connection can continue with the next
+// request.
+func (c *conn) handleReadError(err error) error {
+	var protoErr protocolError
 	switch {
 	case errors.Is(err, errBulkTooLarge):
-		return c.fail(textTooLarge)
-	case errors.As(err, &broken):
-		c.fail(broken.Error())
+		return c.writeError(textTooLarge)
+	case errors.As(err, &protoErr):
+		c.writeError(protoErr.Error())
 		return errQuit
-	case errors.Is(err, errNoRoom):
-		c.fail("ERR there is no room for the request")
+	case errors.Is(err, errNoBufferSpace):
+		c.writeError("ERR not enough buffer space for the request")
 		return errQuit
 	default:
 		return err
 	}
 }
 
-// readRequest reads a request into c.words, which are good until the next read.
+// readRequest reads one request into c.words. The words are valid until the
+// next read.
 func (c *conn) readRequest() error {
 	c.words = c.words[:0]
 	if c.from == c.to {
-		if err := c.more(doingIdle); err != nil {
+		if err := c.fill(stateIdle); err != nil {
 			return err
 		}
 	}
 	if c.buffered()[0] != '*' {
 		return c.readInline()
 	}
-	end, next, err := c.line(0, mostInline, doingRead)
+	end, next, err := c.findLine(0, maxInlineLen, stateReading)
 	if err != nil {
 		return lineError(err, "too big mbulk count string")
 	}
 	count, ok := parseInt(c.buffered()[1:end])
-	if !ok || count > mostWords {
+	if !ok || count > maxArgs {
 		return protocolError("invalid multibulk length")
 	}
-	if !c.known && count > mostWordsUnknown {
+	if !c.authenticated && count > maxArgsUnauthenticated {
 		return protocolError("unauthenticated multibulk length")
 	}
-	// Words are read where they are; the buffer may move meanwhile, so their places count until
-	// all are there.
+	// The words are parsed in place. Because further reads may move the buffer,
+	// record their offsets and slice the buffer only when the request is
+	// complete.
 	at := next
-	places := c.places[:0]
+	places := c.spans[:0]
 	for range count {
 		if len(places)&(1<<10-1) == 1<<10-1 {
-			if err := c.claim(len(c.in) + wordCost*2*len(places)); err != nil {
+			if err := c.reserve(len(c.in) + wordOverhead*2*len(places)); err != nil {
 				return err
 			}
 		}
@@ -101,27 +116,29 @@ func (c *conn) readRequest() error {
 		if err != nil {
 			return err
 		}
-		places = append(places, place{from, to})
+		places = append(places, span{from, to})
 		at = to + 2
 	}
 	b := c.buffered()
 	for _, p := range places {
 		c.words = append(c.words, b[p.from:p.to:p.to])
 	}
-	if c.places = places; cap(places) > 1<<12 {
-		c.places = nil
+	if c.spans = places; cap(places) > 1<<12 {
+		c.spans = nil
 	}
 	c.from += at
 	return nil
 }
 
-// A place is where a word is in what is buffered.
-type place struct{ from, to int }
+// A span is the position of a word in the buffered input.
+type span struct{ from, to int }
 
-// readBulk reads a word that begins at a place, and returns where its bytes are. When there are too
-// many they are not read.
+// readBulk reads the bulk string that starts at offset at in the buffered
+// input, and returns the offsets of its contents. If the string exceeds the
+// maximum value size, readBulk returns the offsets and errBulkTooLarge without
+// reading the contents.
 func (c *conn) readBulk(at int) (from, to int, err error) {
-	end, next, err := c.line(at, mostInline, doingRead)
+	end, next, err := c.findLine(at, maxInlineLen, stateReading)
 	if err != nil {
 		return 0, 0, lineError(err, "too big bulk count string")
 	}
@@ -135,20 +152,22 @@ func (c *conn) readBulk(at int) (from, to int, err error) {
 	}
 	size, ok := parseInt(head[1:])
 	switch {
-	case !ok || size < 0 || size > mostBulk:
+	case !ok || size < 0 || size > maxBulkLen:
 		return 0, 0, protocolError("invalid bulk length")
-	case !c.known && size > mostBulkUnknown:
+	case !c.authenticated && size > maxBulkLenUnauthenticated:
 		return 0, 0, protocolError("unauthenticated bulk length")
 	case int(size) > c.server.maxValue():
 		return next, next + int(size), errBulkTooLarge
 	}
-	return next, next + int(size), c.need(next + int(size) + 2)
+	return next, next + int(size), c.fillAtLeast(next + int(size) + 2)
 }
 
-// skipWords drops a request from a word on that is too large, and so many words after it.
+// skipWords discards the rest of a request that contains an oversized word.
+// from and to are the offsets of that word, and more is the number of words
+// after it. skipWords returns errBulkTooLarge unless reading fails.
 func (c *conn) skipWords(from, to, more int) error {
 	c.from += from
-	if err := c.skip(to - from + 2); err != nil {
+	if err := c.discard(to - from + 2); err != nil {
 		return err
 	}
 	for range more {
@@ -156,24 +175,26 @@ func (c *conn) skipWords(from, to, more int) error {
 		if err != nil && !errors.Is(err, errBulkTooLarge) {
 			return err
 		}
-		if err := c.skip(to + 2); err != nil {
+		if err := c.discard(to + 2); err != nil {
 			return err
 		}
 	}
 	return errBulkTooLarge
 }
 
-// lineError says what a line is that is too long.
-func lineError(err error, what string) error {
-	if errors.Is(err, errTooLong) {
-		return protocolError(what)
+// lineError converts errLineTooLong to a protocolError with the given message.
+// It returns other errors unchanged.
+func lineError(err error, message string) error {
+	if errors.Is(err, errLineTooLong) {
+		return protocolError(message)
 	}
 	return err
 }
 
-// readInline reads a request that a person types: words that spaces part, quoted if need be.
+// readInline reads an inline command, the format used in telnet sessions. An
+// inline command is one line of space-separated words, which may be quoted.
 func (c *conn) readInline() error {
-	end, next, err := c.line(0, mostInline, doingRead)
+	end, next, err := c.findLine(0, maxInlineLen, stateReading)
 	if err != nil {
 		return lineError(err, "too big inline request")
 	}
@@ -186,8 +207,10 @@ func (c *conn) readInline() error {
 	return nil
 }
 
-// splitQuoted parts a line into words. In double quotes \n, \r, \t, \b, \a and \xHH stand for what
-// they do in C, in single ones only \' is special. A quote ends its word.
+// splitQuoted splits an inline command into words and reports whether its
+// quoting is valid. Inside double quotes, \n, \r, \t, \b, \a and \xHH have the
+// same meaning as in C. Inside single quotes, the only escape is \'. A closing
+// quote must be followed by white space or the end of the line.
 func splitQuoted(line []byte) (words [][]byte, ok bool) {
 	for {
 		line = bytes.TrimLeft(line, " \t\r\n\v\f\x00")
@@ -238,7 +261,9 @@ func splitQuoted(line []byte) (words [][]byte, ok bool) {
 
 func isSpace(b byte) bool { return b == ' ' || b >= '\t' && b <= '\r' || b == 0 }
 
-// unescape returns the byte that stands for what follows a backslash, and how long that is.
+// unescape decodes an escape sequence inside the given kind of quotes. rest is
+// the input after the backslash. It returns the decoded byte and the number of
+// bytes of rest that it consumed.
 func unescape(rest []byte, quote byte) (b byte, size int) {
 	if quote == '\'' {
 		if rest[0] == '\'' {
@@ -257,9 +282,13 @@ func unescape(rest []byte, quote byte) (b byte, size int) {
 	return rest[0], 1
 }
 
-// parseInt reads a number as Redis does: no sign but a minus, no spaces, no zeros before it.
+// parseInt parses a decimal integer with Redis's strict rules, which forbid a
+// plus sign, spaces and leading zeros.
 func parseInt(b []byte) (int64, bool) {
-	if len(b) == 0 || len(b) > 20 || b[0] == '+' || b[0] == '0' && len(b) > 1 || b[0] == '-' && (len(b) == 1 || b[1] == '0') {
+	if len(b) == 0 || len(b) > 20 ||
+		b[0] == '+' ||
+		b[0] == '0' && len(b) > 1 ||
+		b[0] == '-' && (len(b) == 1 || b[1] == '0') {
 		return 0, false
 	}
 	if len(b) > 18 || b[0] == '-' {
@@ -276,36 +305,38 @@ func parseInt(b []byte) (int64, bool) {
 	return n, true
 }
 
-// What follows appends to the replies. The version of the protocol makes a difference for some.
+// The methods below append RESP values to the pending replies. Maps, nulls and
+// verbatim strings are encoded differently in RESP2 and RESP3.
 
-func (c *conn) fail(text string) error {
+func (c *conn) writeError(text string) error {
 	c.out = append(append(append(c.out, '-'), text...), '\r', '\n')
 	return nil
 }
 
-func (c *conn) simple(text string) error {
+func (c *conn) writeSimple(text string) error {
 	c.out = append(append(append(c.out, '+'), text...), '\r', '\n')
 	return nil
 }
 
-func (c *conn) head(kind byte, n int64) error {
+func (c *conn) writeHeader(kind byte, n int64) error {
 	c.out = append(strconv.AppendInt(append(c.out, kind), n, 10), '\r', '\n')
 	return nil
 }
 
-func (c *conn) number(n int64) error { return c.head(':', n) }
-func (c *conn) array(n int) error    { return c.head('*', int64(n)) }
+func (c *conn) writeInt(n int64) error    { return c.writeHeader(':', n) }
+func (c *conn) writeArrayLen(n int) error { return c.writeHeader('*', int64(n)) }
 
-// pairs begins a map of n pairs.
-func (c *conn) pairs(n int) error {
-	if c.third {
-		return c.head('%', int64(n))
+// writeMapLen writes the header of a map with n entries. In RESP2, a map is
+// sent as an array of 2*n elements.
+func (c *conn) writeMapLen(n int) error {
+	if c.resp3 {
+		return c.writeHeader('%', int64(n))
 	}
-	return c.array(2 * n)
+	return c.writeArrayLen(2 * n)
 }
 
-func (c *conn) null() error {
-	if c.third {
+func (c *conn) writeNull() error {
+	if c.resp3 {
 		c.out = append(c.out, "_\r\n"...)
 	} else {
 		c.out = append(c.out, "$-1\r\n"...)
@@ -313,27 +344,28 @@ func (c *conn) null() error {
 	return nil
 }
 
-func (c *conn) bulk(b []byte) error {
-	c.head('$', int64(len(b)))
-	if err := c.value(b); err != nil {
+func (c *conn) writeBulk(b []byte) error {
+	c.writeHeader('$', int64(len(b)))
+	if err := c.writeValue(b); err != nil {
 		return err
 	}
 	c.out = append(c.out, '\r', '\n')
 	return nil
 }
 
-func (c *conn) text(s string) error {
-	c.head('$', int64(len(s)))
+func (c *conn) writeString(s string) error {
+	c.writeHeader('$', int64(len(s)))
 	c.out = append(append(c.out, s...), '\r', '\n')
 	return nil
 }
 
-// verbatim replies with a text for people.
-func (c *conn) verbatim(s string) error {
-	if !c.third {
-		return c.text(s)
+// writeVerbatim writes human-readable text as a RESP3 verbatim string, or as a
+// bulk string in RESP2.
+func (c *conn) writeVerbatim(s string) error {
+	if !c.resp3 {
+		return c.writeString(s)
 	}
-	c.head('=', int64(len(s)+4))
+	c.writeHeader('=', int64(len(s)+4))
 	c.out = append(append(append(c.out, "txt:"...), s...), '\r', '\n')
 	return nil
 }

@@ -18,17 +18,18 @@ import (
 	"github.com/peercache/peercache/status"
 )
 
-// A Protocol is what clients speak. Several are joined by |.
+// A Protocol is a set of client protocols. Combine protocols with the |
+// operator.
 type Protocol uint8
 
-// The protocols of a [Server].
+// The protocols that a [Server] supports.
 const (
-	Memcached Protocol = 1 << iota // memcached's text protocol, meta commands included
-	RESP                           // Redis's protocol, versions 2 and 3
+	Memcached Protocol = 1 << iota // memcached text protocol and meta commands
+	RESP                           // Redis protocol, versions 2 and 3
 	HTTP                           // HTTP/1.1
 )
 
-// Defaults of a [Server].
+// Default values for the fields of Server.
 const (
 	defaultMaxConns      = 4096
 	defaultIdleTimeout   = 10 * time.Minute
@@ -36,233 +37,269 @@ const (
 )
 
 const (
-	handshakeTime = 10 * time.Second
-	// stallTime is how long a client may leave a request unfinished or a reply unread without
-	// getting on with it.
-	stallTime = 30 * time.Second
-	// spareTime is after how long without a request a connection makes room for a new one.
-	spareTime = 10 * time.Second
-	tick      = time.Second
+	handshakeTimeout = 10 * time.Second
+	// stallTimeout is how long a client may go without making progress while it
+	// is sending a request or reading a reply.
+	stallTimeout = 30 * time.Second
+	// evictAfter is how long a connection must have been idle, or sending a
+	// single request, before it can be evicted to admit a new connection.
+	evictAfter = 10 * time.Second
+	tick       = time.Second
 )
 
-// A Server lets clients use a cache. Set its fields before the first call of a method, and do not
-// change or copy it afterwards. Its methods may be called concurrently.
+// A Server serves a cache to memcached, Redis and HTTP clients. Only the Cache
+// field is required.
+//
+// Set the fields before calling any method, and do not modify or copy the
+// Server afterwards. The methods are safe for concurrent use.
 type Server struct {
-	// Cache is what clients use. It must be given.
+	// Cache is the cache to serve. It is required.
 	Cache *peercache.Cache[Item]
 
-	// Protocols are those that are spoken. 0: all.
+	// Protocols is the set of protocols to serve. If zero, all protocols are
+	// served.
 	Protocols Protocol
 
-	// ReadThrough has reads load what no member holds, by the cache's loader. Without it, and
-	// without a loader, such a read is a miss.
+	// ReadThrough makes reads call the cache's loader for keys that are not
+	// cached. If ReadThrough is false or the cache has no loader, such reads
+	// are misses.
 	ReadThrough bool
 
-	// MaxConns bounds the connections. When there are as many, the one that was idle longest, or in
-	// the middle of one request, makes room, if it was for 10 seconds; else the new one is told and
-	// closed. 0: 4,096.
+	// MaxConns is the maximum number of client connections. If zero, the limit
+	// is 4,096.
+	//
+	// When a client connects at the limit, the server closes the connection
+	// that has spent the longest time idle or sending a single request,
+	// provided that this time is at least 10 seconds. If there is no such
+	// connection, the new client receives an error and is disconnected.
 	MaxConns int
 
-	// IdleTimeout is after how long without a request a connection is closed. 0: 10 minutes. A
-	// client that stops within a request, or does not read its replies, has 30 seconds.
+	// IdleTimeout is how long a connection may go without a request before the
+	// server closes it. If zero, the timeout is 10 minutes. Regardless of
+	// IdleTimeout, a client that stalls in the middle of a request or stops
+	// reading replies is disconnected after 30 seconds.
 	IdleTimeout time.Duration
 
-	// MaxValueBytes bounds the values that clients write: what is larger is read to its end,
-	// dropped and refused. 0: 1 MiB, as memcached has it. Config.MaxValueBytes holds as well.
+	// MaxValueBytes is the maximum size of a value that a client may write. The
+	// server discards a larger value and replies with an error. If zero, the
+	// limit is 1 MiB, as in memcached. The node's Config.MaxValueBytes also
+	// applies.
 	MaxValueBytes int
 
-	// TLS has clients connect by TLS. Nil: they do not.
+	// TLS, if not nil, requires clients to connect using TLS with this
+	// configuration.
 	TLS *tls.Config
 
-	// Password is asked of clients: by AUTH, by memcached's set of "user password", and by HTTP's
-	// basic authentication. A user name is not looked at. Empty: none is asked for, and Serve
-	// takes only listeners that this machine alone reaches, unless Open is set.
+	// Password is the password that clients must present. Redis clients send it
+	// with AUTH, memcached clients with a set command whose value is "user
+	// password", and HTTP clients with basic authentication. The user name is
+	// ignored.
+	//
+	// If Password is empty, clients are not authenticated, and Serve accepts
+	// only loopback and Unix socket listeners unless Open is set.
 	Password string
 
-	// Open lets all clients that reach the listener use the cache without a password.
+	// Open allows serving on any address without a Password. Every client that
+	// can reach the listener then has full access to the cache.
 	Open bool
 
-	// Status says what the page about the cluster may show, which HTTP has under "/". It is for all
-	// caches and members that the node knows of, not for Cache alone.
+	// Status configures the cluster status page, which is served over HTTP at
+	// "/". The page covers all of the node's caches and all members, not only
+	// Cache.
 	Status status.Options
 
-	// Logger gets what an operator may want to know. Nil: silent.
+	// Logger receives the server's log messages. If nil, they are discarded.
 	Logger *slog.Logger
 
-	state serving
+	state serverState
 }
 
-// serving is what a server has while it serves.
-type serving struct {
-	began sync.Once
-	since time.Time
-	ctx   context.Context // of all requests; ends with Close
-	end   context.CancelFunc
-	tls   *tls.Config
-	room  *semaphore.Weighted // for requests and replies that are large
-	now   atomic.Int64        // ticks since the server began
-	turns turns
-	seen  *seen
-	flush flushTimer
-	web   *web
-	gone  counts // of connections that have ended
+// serverState is the runtime state of a Server. It is set up by
+// Server.initState.
+type serverState struct {
+	initOnce       sync.Once
+	startTime      time.Time
+	ctx            context.Context // context for requests; canceled by Close
+	cancel         context.CancelFunc
+	tls            *tls.Config
+	budget         *semaphore.Weighted // bytes available for large requests and replies
+	now            atomic.Int64        // ticks since the server started
+	locks          keyLocks
+	accesses       *accessTable
+	flush          flushTimer
+	http           *httpFront
+	closedCounters counters // sum of the counters of closed connections
 
-	ending atomic.Bool              // no new requests are taken
-	told   [remarkKinds]atomic.Bool // of what clients do wrong
+	closing atomic.Bool                  // set once shutdown has begun
+	warned  [numWarningKinds]atomic.Bool // which warnings have been logged
 
 	mu        sync.Mutex
 	listeners map[net.Listener]bool // guarded by mu
 	conns     map[*conn]bool        // guarded by mu
 	lastID    int64                 // guarded by mu
-	refused   int64                 // guarded by mu; connections for which there was no room
-	wait      sync.WaitGroup        // for all goroutines
+	rejected  int64                 // connections rejected at MaxConns; guarded by mu
+	wg        sync.WaitGroup        // tracks the server's goroutines
 }
 
-// ErrServerClosed is returned by [Server.Serve] after Shutdown or Close.
-var ErrServerClosed = errors.New("front: the server is closed")
+// ErrServerClosed is returned by [Server.Serve] after a call to
+// [Server.Shutdown] or [Server.Close].
+var ErrServerClosed = errors.New("front: server closed")
 
-// Serve takes connections from a listener until the server is closed, and closes the listener in
-// the end. It may be called for several listeners.
+// Serve accepts connections on ln and serves each one in a new goroutine. It
+// blocks until the server is closed or ln fails, and closes ln before
+// returning. It may be called concurrently with different listeners.
+//
+// Serve always returns a non-nil error, which is [ErrServerClosed] after
+// Shutdown or Close. It fails immediately if Cache is nil, or if ln is
+// reachable from other hosts and neither Password nor Open is set.
 func (s *Server) Serve(ln net.Listener) error {
 	defer ln.Close()
 	if s.Cache == nil {
 		return errors.New("front: Server.Cache is nil")
 	}
 	if s.Password == "" && !s.Open && !isLocal(ln.Addr()) {
-		return fmt.Errorf("front: others reach %s: set Server.Password, or Server.Open to let all clients use the cache", ln.Addr())
+		return fmt.Errorf("front: %s is reachable from other hosts; set Server.Password, "+
+			"or Server.Open to allow unauthenticated clients", ln.Addr())
 	}
-	s.begin()
+	s.initState()
 	if !s.addListener(ln) {
 		return ErrServerClosed
 	}
-	defer s.dropListener(ln)
-	for pause := time.Duration(0); ; {
+	defer s.removeListener(ln)
+	for backoff := time.Duration(0); ; {
 		c, err := ln.Accept()
-		if s.state.ending.Load() {
+		if s.state.closing.Load() {
 			if err == nil {
 				c.Close()
 			}
 			return ErrServerClosed
 		}
 		var timeout net.Error
-		if errors.As(err, &timeout) && timeout.Timeout() || isExhausted(err) {
-			pause = min(max(2*pause, 5*time.Millisecond), time.Second)
-			s.log().Warn("front: no connection is taken for a moment", "err", err)
-			time.Sleep(pause)
+		if errors.As(err, &timeout) && timeout.Timeout() || isResourceExhausted(err) {
+			backoff = min(max(2*backoff, 5*time.Millisecond), time.Second)
+			s.log().Warn("front: accept failed; retrying", "err", err)
+			time.Sleep(backoff)
 			continue
 		}
 		if err != nil {
 			return fmt.Errorf("front: %w", err)
 		}
-		pause = 0
+		backoff = 0
 		s.admit(c)
 	}
 }
 
-// begin prepares the server for its first listener.
-func (s *Server) begin() {
+// initState initializes the server's state and starts its background
+// goroutines. Only the first call has any effect.
+func (s *Server) initState() {
 	st := &s.state
-	st.began.Do(func() {
-		st.since = time.Now()
-		st.ctx, st.end = context.WithCancel(context.Background())
-		st.room = semaphore.NewWeighted(roomFor(s.maxValue()))
-		st.seen = newSeen()
+	st.initOnce.Do(func() {
+		st.startTime = time.Now()
+		st.ctx, st.cancel = context.WithCancel(context.Background())
+		st.budget = semaphore.NewWeighted(bufferBudget(s.maxValue()))
+		st.accesses = newAccessTable()
 		if s.TLS != nil {
 			st.tls = s.TLS.Clone()
 			st.tls.NextProtos = []string{"http/1.1"}
 		}
 		st.listeners, st.conns = make(map[net.Listener]bool), make(map[*conn]bool)
-		st.web = newWeb(s)
-		st.wait.Go(s.watch)
+		st.http = newHTTPFront(s)
+		st.wg.Go(s.timeoutLoop)
 	})
 }
 
 func (s *Server) addListener(ln net.Listener) bool {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
-	if s.state.ending.Load() {
+	if s.state.closing.Load() {
 		return false
 	}
 	s.state.listeners[ln] = true
 	return true
 }
 
-func (s *Server) dropListener(ln net.Listener) {
+func (s *Server) removeListener(ln net.Listener) {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 	delete(s.state.listeners, ln)
 }
 
-// admit serves a connection, if there is room for it.
+// admit starts serving a new connection. If the server is at MaxConns, admit
+// evicts an inactive connection or, failing that, rejects the new connection.
 func (s *Server) admit(nc net.Conn) {
 	st := &s.state
-	c := &conn{net: nc, below: nc, server: s, doing: doingIdle}
+	c := &conn{net: nc, raw: nc, server: s, state: stateIdle}
 	if st.tls != nil {
 		c.net = tls.Server(nc, st.tls)
 	}
-	c.at.Store(st.now.Load())
+	c.lastActive.Store(st.now.Load())
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	if st.ending.Load() {
+	if st.closing.Load() {
 		nc.Close()
 		return
 	}
 	if len(st.conns) >= s.maxConns() {
-		spare := st.spareLocked()
-		if spare == nil {
-			st.refused++
-			st.wait.Go(func() { refuse(nc, s.protocols()) })
+		victim := st.evictionCandidateLocked()
+		if victim == nil {
+			st.rejected++
+			st.wg.Go(func() { rejectConn(nc, s.protocols()) })
 			return
 		}
-		delete(st.conns, spare)
-		spare.below.Close()
+		delete(st.conns, victim)
+		victim.raw.Close()
 	}
 	st.lastID++
 	c.id = st.lastID
 	st.conns[c] = true
-	st.wait.Go(c.serve)
+	st.wg.Go(c.serve)
 }
 
-// spareLocked returns the connection that makes room for another one: that which has been idle for
-// longest, or has been in the middle of one request. Nil: none was for long enough.
-func (st *serving) spareLocked() (spare *conn) {
+// evictionCandidateLocked returns the connection that has spent the longest
+// time idle or reading a single request. It returns nil if no connection has
+// done so for at least evictAfter. The caller must hold st.mu.
+func (st *serverState) evictionCandidateLocked() (victim *conn) {
 	now := st.now.Load()
-	longest := int64(spareTime/tick) - 1
+	longest := int64(evictAfter/tick) - 1
 	for c := range st.conns {
-		since := c.at.Load()
-		if c.doing.is(doingRead) {
-			since = c.begun.Load()
-		} else if !c.doing.is(doingIdle) {
+		since := c.lastActive.Load()
+		if c.state.is(stateReading) {
+			since = c.requestStart.Load()
+		} else if !c.state.is(stateIdle) {
 			continue
 		}
 		if now-since > longest {
-			spare, longest = c, now-since
+			victim, longest = c, now-since
 		}
 	}
-	return spare
+	return victim
 }
 
-// refuse tells a client that there is no room for it.
-func refuse(nc net.Conn, speaks Protocol) {
+// rejectConn sends a "too many connections" error to the client and closes the
+// connection.
+func rejectConn(nc net.Conn, protocols Protocol) {
 	defer nc.Close()
 	nc.SetDeadline(time.Now().Add(time.Second))
 	text := "ERROR Too many open connections\r\n"
-	if speaks == RESP {
+	if protocols == RESP {
 		text = "-ERR max number of clients reached\r\n"
 	}
 	nc.Write([]byte(text))
 }
 
-// drop forgets a connection that has ended.
-func (s *Server) drop(c *conn) {
-	s.state.gone.add(&c.counts)
+// removeConn unregisters a closed connection and adds its counters to the
+// server's totals.
+func (s *Server) removeConn(c *conn) {
+	s.state.closedCounters.add(&c.counters)
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 	delete(s.state.conns, c)
 }
 
-// watch keeps the server's time, and closes connections that do not get on.
-func (s *Server) watch() {
+// timeoutLoop advances the server's coarse clock once per tick and closes
+// connections that have exceeded the idle or stall timeout. It runs until the
+// server is closed.
+func (s *Server) timeoutLoop() {
 	st := &s.state
 	clock := time.NewTicker(tick)
 	defer clock.Stop()
@@ -275,25 +312,26 @@ func (s *Server) watch() {
 		now := st.now.Add(1)
 		st.mu.Lock()
 		for c := range st.conns {
-			most := stallTime
-			if c.doing.is(doingIdle) {
-				most = s.idleTimeout()
+			limit := stallTimeout
+			if c.state.is(stateIdle) {
+				limit = s.idleTimeout()
 			}
-			if !c.doing.is(doingWork) && time.Duration(now-c.at.Load())*tick > most {
-				c.below.Close()
+			if !c.state.is(stateWorking) && time.Duration(now-c.lastActive.Load())*tick > limit {
+				c.raw.Close()
 			}
 		}
 		st.mu.Unlock()
 	}
 }
 
-// Shutdown takes no more connections and requests, waits until those under way are answered, and
-// closes the server. When ctx ends first, it is closed at once and ctx's error returned. The cache
-// and its node go on.
+// Shutdown gracefully shuts down the server. It closes the listeners and idle
+// connections, waits for requests in flight to finish, and then closes the
+// server. If ctx is done first, Shutdown closes the remaining connections and
+// returns the context's error. It does not close the cache or its node.
 func (s *Server) Shutdown(ctx context.Context) error {
-	s.stop()
-	s.state.web.server.Shutdown(ctx)
-	for s.busy() && ctx.Err() == nil {
+	s.stopAccepting()
+	s.state.http.server.Shutdown(ctx)
+	for s.hasConns() && ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
 		case <-time.After(5 * time.Millisecond):
@@ -303,44 +341,47 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// busy reports whether a connection of a client is served still.
-func (s *Server) busy() bool {
+// hasConns reports whether any client connection is still open.
+func (s *Server) hasConns() bool {
 	s.state.mu.Lock()
 	defer s.state.mu.Unlock()
 	return len(s.state.conns) > 0
 }
 
-// stop takes no more connections, and ends those that are idle.
-func (s *Server) stop() {
-	s.begin()
+// stopAccepting closes the listeners and makes idle connections exit.
+func (s *Server) stopAccepting() {
+	s.initState()
 	st := &s.state
 	st.mu.Lock()
 	defer st.mu.Unlock()
-	st.ending.Store(true)
+	st.closing.Store(true)
 	for ln := range st.listeners {
 		ln.Close()
 	}
 	for c := range st.conns {
-		if c.doing.is(doingIdle) {
-			c.net.SetReadDeadline(time.Unix(1, 0)) // it sees that the server ends
+		if c.state.is(stateIdle) {
+			// Interrupt the blocked read so that the connection's goroutine
+			// exits.
+			c.net.SetReadDeadline(time.Unix(1, 0))
 		}
 	}
 }
 
-// Close closes the server and all its connections at once, and waits until their goroutines have
-// ended. It returns nil. The cache and its node go on.
+// Close immediately closes all listeners and connections and waits for the
+// server's goroutines to exit. It does not close the cache or its node, and it
+// always returns nil. For a graceful shutdown, use [Server.Shutdown].
 func (s *Server) Close() error {
-	s.stop()
+	s.stopAccepting()
 	st := &s.state
-	st.end()
+	st.cancel()
 	st.flush.stop()
-	st.web.server.Close()
+	st.http.server.Close()
 	st.mu.Lock()
 	for c := range st.conns {
-		c.below.Close()
+		c.raw.Close()
 	}
 	st.mu.Unlock()
-	st.wait.Wait()
+	st.wg.Wait()
 	return nil
 }
 
@@ -369,28 +410,33 @@ func (s *Server) log() *slog.Logger {
 	return s.Logger.With("node", s.Cache.Node().Self().Name, "cache", s.Cache.Name())
 }
 
-// A remark is something that clients do wrong, which the log says once.
-type remark int
+// A warningKind identifies a kind of client misbehavior. Each kind is logged
+// only once per server.
+type warningKind int
 
 const (
-	speaksBinary remark = iota
-	speaksTLS
-	speaksHTTP
-	remarkKinds
+	warnBinaryProtocol warningKind = iota
+	warnUnexpectedTLS
+	warnCrossProtocol
+	numWarningKinds
 )
 
-func (s *Server) remark(what remark, text string, c *conn) {
-	if !s.state.told[what].Swap(true) {
+// warnOnce logs text as a warning about c, unless a warning of this kind has
+// already been logged.
+func (s *Server) warnOnce(kind warningKind, text string, c *conn) {
+	if !s.state.warned[kind].Swap(true) {
 		s.log().Warn("front: "+text, "client", c.net.RemoteAddr())
 	}
 }
 
-// isPassword compares without telling by the time how much of it is right.
-func (s *Server) isPassword(given []byte) bool {
+// checkPassword reports whether given equals the server's password. It uses a
+// constant-time comparison to prevent timing attacks.
+func (s *Server) checkPassword(given []byte) bool {
 	return subtle.ConstantTimeCompare(given, []byte(s.Password)) == 1
 }
 
-// isLocal reports whether an address is reached from this machine alone.
+// isLocal reports whether addr is a loopback address or a Unix socket, which
+// other hosts cannot reach.
 func isLocal(addr net.Addr) bool {
 	switch a := addr.(type) {
 	case *net.UnixAddr:

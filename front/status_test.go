@@ -15,10 +15,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestBrowsersSeeTheCluster(t *testing.T) {
+func TestStatusPage(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		server := fronts(t, c)[1]
+		server := startFronts(t, c)[1]
 		web := &http.Client{Transport: &http.Transport{DialContext: c.Network.Host("192.168.0.1").DialContext}}
 		defer web.CloseIdleConnections()
 		get := func(accept, path string) (*http.Response, *bufio.Reader) {
@@ -39,15 +39,16 @@ func TestBrowsersSeeTheCluster(t *testing.T) {
 			require.True(t, strings.Contains(string(text), part), accept)
 		}
 
-		// A browser that looks on does not hold up the end.
+		// A browser that is streaming live status updates must not delay
+		// Shutdown.
 		reply, live := get("text/event-stream", "/?live")
 		require.Equal(t, "text/event-stream", reply.Header.Get("Content-Type"))
 		_, err := live.ReadString('\n')
 		require.NoError(t, err)
 		go io.Copy(io.Discard, live)
 		time.Sleep(time.Second)
-		began := time.Now()
+		start := time.Now()
 		require.NoError(t, server.Shutdown(context.Background()))
-		require.Less(t, time.Since(began), 2*time.Second)
+		require.Less(t, time.Since(start), 2*time.Second)
 	})
 }

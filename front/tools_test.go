@@ -10,8 +10,9 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// TestTools runs what people have at hand, where it is installed: the text tests of libmemcached,
-// redis-cli, redis-benchmark and curl.
+// TestTools runs common command-line clients against a Server: libmemcached's
+// memccapable, redis-cli, redis-benchmark and curl. It skips tools that are not
+// installed.
 func TestTools(t *testing.T) {
 	long.Test(t)
 	addr := startServer(t, &Server{})
@@ -20,7 +21,7 @@ func TestTools(t *testing.T) {
 	for _, c := range []struct {
 		program string
 		args    []string
-		out     string // a part of it
+		out     string // expected substring of the output
 	}{
 		{"memccapable", []string{"-a", "-h", host, "-p", port}, "All tests passed"},
 		{"redis-cli", []string{"-h", host, "-p", port, "SET", "a", "b c"}, "OK\n"},

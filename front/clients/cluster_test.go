@@ -11,7 +11,8 @@ import (
 	"github.com/peercache/peercache/front"
 )
 
-// start starts three peers on free ports of this machine, and returns where their clients connect.
+// start starts a three-node cluster on loopback ports, with a front.Server on
+// each node, and returns the servers' addresses.
 func start(t *testing.T, password string) (addrs []string) {
 	var join []string
 	var nodes []*peercache.Node

@@ -1,3 +1,4 @@
-// Package clients has the tests of package front with clients that people use. It is a module of its
-// own, so that programs which import peercache do not have these clients among their dependencies.
+// Package clients tests package front against popular client libraries. It is a
+// separate module so that programs that import peercache do not depend on those
+// libraries.
 package clients

@@ -10,7 +10,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// do makes a request with headers, given as name and value.
+// do sends an HTTP request and returns the response and its body. headers is a
+// list of alternating names and values.
 func do(t *testing.T, method, url, body string, headers ...string) (*http.Response, string) {
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 	require.NoError(t, err)
@@ -44,7 +45,7 @@ func TestHTTP(t *testing.T) {
 	resp, body = do(t, "GET", one+"none", "")
 	require.Equal(t, http.StatusNotFound, resp.StatusCode)
 	require.Equal(t, "application/problem+json", resp.Header.Get("Content-Type"))
-	require.JSONEq(t, `{"title": "Not Found", "status": 404, "detail": "the key has no value"}`, body)
+	require.JSONEq(t, `{"title": "Not Found", "status": 404, "detail": "key not found"}`, body)
 
 	resp, _ = do(t, "PUT", one+"new", "1", "If-None-Match", "*")
 	require.Equal(t, http.StatusCreated, resp.StatusCode)
@@ -82,8 +83,9 @@ func TestHTTP(t *testing.T) {
 	require.Equal(t, http.StatusNotFound, resp.StatusCode)
 }
 
-// A page that makes its own name lead to this machine gets nothing.
-func TestHTTPWithAForeignName(t *testing.T) {
+// TestHTTPRejectsDNSRebinding checks that a server without a password rejects
+// requests whose Host header is not localhost or an IP address.
+func TestHTTPRejectsDNSRebinding(t *testing.T) {
 	req, err := http.NewRequestWithContext(t.Context(), "GET", "http://"+start(t, "")[0]+"/v1/keys/a", nil)
 	require.NoError(t, err)
 	req.Host = "evil.example"
