@@ -13,30 +13,35 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A remote Get allocates the reply, and a small value once more. Its server allocates nothing.
-func TestAllocationsOfARemoteGet(t *testing.T) {
+// TestRemoteGetAllocations checks that a remote Get allocates only the reply
+// buffer, plus a copy of the value if the value is small. The node that serves
+// the request must not allocate.
+func TestRemoteGetAllocations(t *testing.T) {
 	ctx := t.Context()
-	emptyPools()
+	drainSyncPools()
 	member := startOnLoopback(t, peercache.Config{})
 	client := startOnLoopback(t, peercache.Config{Client: true, Join: []string{member.Addr()}})
 	cache, err := peercache.New(client, "bytes", peercache.Options[[]byte]{})
 	require.NoError(t, err)
 
-	for size, most := range map[int]float64{128: 2, 4 << 10: 1, 24 << 10: 1} {
+	for size, limit := range map[int]float64{128: 2, 4 << 10: 1, 24 << 10: 1} {
 		require.NoError(t, cache.Set(ctx, "some key", make([]byte, size)))
-		least := math.Inf(1) // what goes on beside the reads adds to some runs
+		// Background goroutines allocate during some runs, so take the minimum.
+		fewest := math.Inf(1)
 		for range 200 {
-			least = min(least, testing.AllocsPerRun(1, func() { _, err = cache.Get(ctx, "some key") }))
+			fewest = min(fewest, testing.AllocsPerRun(1, func() { _, err = cache.Get(ctx, "some key") }))
 			require.NoError(t, err)
 		}
-		require.LessOrEqual(t, least, most, "%d bytes", size)
+		require.LessOrEqual(t, fewest, limit, "%d bytes", size)
 	}
 }
 
-// A Set of a client goes to the primary, and on to the replica. All three processes count.
-func TestAllocationsOfARemoteSet(t *testing.T) {
+// TestRemoteSetAllocations bounds the allocations of a Set that goes from a
+// client to the primary and on to the replica. The count covers all three
+// nodes.
+func TestRemoteSetAllocations(t *testing.T) {
 	ctx := t.Context()
-	emptyPools()
+	drainSyncPools()
 	first := startOnLoopback(t, peercache.Config{})
 	startOnLoopback(t, peercache.Config{Join: []string{first.Addr()}})
 	client := startOnLoopback(t, peercache.Config{Client: true, Join: []string{first.Addr()}})
@@ -45,13 +50,17 @@ func TestAllocationsOfARemoteSet(t *testing.T) {
 	require.NoError(t, err)
 
 	value := make([]byte, 128)
-	require.Eventually(t, func() bool { // just after a join it takes more, and what goes on beside it adds to some runs
+	// Retry, because writes allocate more just after a join, and background
+	// goroutines allocate during some runs.
+	require.Eventually(t, func() bool {
 		return testing.AllocsPerRun(1, func() { err = cache.Set(ctx, "some key", value) }) <= 50 && err == nil
 	}, time.Minute, time.Millisecond)
 }
 
-// emptyPools drops the large buffers that earlier tests left: a connection that gets one gives it back after each write.
-func emptyPools() {
+// drainSyncPools drops the large buffers that earlier tests left in sync.Pools.
+// A connection returns a large buffer to the pool after every write, which
+// would distort the allocation count.
+func drainSyncPools() {
 	runtime.GC()
 	runtime.GC()
 }

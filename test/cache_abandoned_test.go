@@ -15,7 +15,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// abandonCaches creates, fills, clears and closes caches with new names.
+// abandonCaches creates count caches with distinct names, and writes to, clears
+// and closes each cache.
 func abandonCaches(t *testing.T, n *peercache.Node, prefix string, count int) {
 	for i := range count {
 		cache := clustertest.NewStore(t, n, fmt.Sprint(prefix, i))
@@ -27,22 +28,24 @@ func abandonCaches(t *testing.T, n *peercache.Node, prefix string, count int) {
 
 func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 	long.Test(t)
-	synctest.Test(t, func(t *testing.T) { // not in parallel, because it measures the heap
+	// This test measures the heap, so it must not run in parallel.
+	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 16 << 20 })
 		abandonCaches(t, c.Nodes[0], "warm-up ", 10)
-		before := heap()
+		before := heapInUse()
 		abandonCaches(t, c.Nodes[0], "few ", 200)
-		require.Less(t, heap()-before, int64(1<<20))
+		require.Less(t, heapInUse()-before, int64(1<<20))
 		abandonCaches(t, c.Nodes[0], "many ", 1000)
-		require.Less(t, heap()-before, int64(4<<20))
-		spaces := &clustertest.InternalsOf(c.Nodes[0]).Store.Namespaces
-		require.Less(t, len(spaces.All()), 600)
+		require.Less(t, heapInUse()-before, int64(4<<20))
+		namespaces := &clustertest.InternalsOf(c.Nodes[0]).Store.Namespaces
+		require.Less(t, len(namespaces.All()), 600)
 	})
 }
 
-// Dropping the watermarks of abandoned caches must neither undo the Clear of a
-// cache that is open on its owners, nor cost any other entry, even an entry that
-// only an absent member has.
+// TestDroppedWatermarksAffectNoOtherCache checks that dropping the clear
+// watermarks of abandoned caches has no effect on other caches. It must not
+// undo the Clear of a cache that is still open on its owners, and it must not
+// lose any entry, even one that is stored only on an offline member.
 func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 	long.Test(t)
 	for _, o := range []outage{outages[1], outages[3]} {
@@ -52,7 +55,9 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 				_, dirs := snapshotDirs(t, 2*o.every)
 				c := peercachetest.NewCluster(t, 3, dirs, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
 				kept, cleared := clustertest.NewStore(t, c.Nodes[1], "kept"), clustertest.NewStore(t, c.Nodes[1], "cleared")
-				clustertest.NewStore(t, c.Nodes[2], "cleared") // or it would count as abandoned there
+				// Open the cache on node 2 as well, so that node 2 does not treat
+				// it as abandoned.
+				clustertest.NewStore(t, c.Nodes[2], "cleared")
 				require.NoError(t, kept.SetMany(ctx, numberedValues(300)))
 				require.NoError(t, cleared.SetMany(ctx, numberedValues(300)))
 				time.Sleep(30 * time.Second)

@@ -18,10 +18,11 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestClosedCacheIsMadeAgainUnderLoad: callers on three nodes go on while one cache after the other
-// takes the same name. Each has a loader of its own, which is not called once its Close returned.
-// Another cache loses nothing, and nothing is left over.
-func TestClosedCacheIsMadeAgainUnderLoad(t *testing.T) {
+// TestCacheCanBeRecreatedUnderLoad repeatedly closes a cache and recreates it
+// under the same name while callers on three nodes keep reading. A cache's
+// loader must not be called after Close returns, a second cache must keep its
+// data, and no goroutines or memory may leak.
+func TestCacheCanBeRecreatedUnderLoad(t *testing.T) {
 	long.Test(t)
 	const rounds, keys, callers = 1000, 20, 4
 	synctest.Test(t, func(t *testing.T) {
@@ -40,10 +41,10 @@ func TestClosedCacheIsMadeAgainUnderLoad(t *testing.T) {
 
 		var current [3]atomic.Pointer[peercache.Cache[string]]
 		var late atomic.Int64
-		made := func(node, round int) *atomic.Bool {
+		recreate := func(node, round int) *atomic.Bool {
 			closed := new(atomic.Bool)
 			things, err := peercache.New(c.Nodes[node], "things", peercache.Options[string]{
-				TTL: 30 * time.Millisecond, // so that there is always something to load
+				TTL: 30 * time.Millisecond, // A short TTL keeps the loader busy.
 				Load: func(ctx context.Context, key string) (string, error) {
 					if closed.Load() {
 						late.Add(1)
@@ -62,7 +63,7 @@ func TestClosedCacheIsMadeAgainUnderLoad(t *testing.T) {
 		}
 		var closed [3]*atomic.Bool
 		for i := range c.Nodes {
-			closed[i] = made(i, 0)
+			closed[i] = recreate(i, 0)
 		}
 
 		stop := make(chan struct{})
@@ -107,7 +108,7 @@ func TestClosedCacheIsMadeAgainUnderLoad(t *testing.T) {
 			closed[node].Store(true)
 			_, err := things.Get(ctx, "0")
 			require.ErrorIs(t, err, peercache.ErrClosed)
-			closed[node] = made(node, round+1)
+			closed[node] = recreate(node, round+1)
 			time.Sleep(10 * time.Millisecond)
 			if round == rounds/10 {
 				goroutines, heap, held = runtime.NumGoroutine(), liveHeap(), c.Nodes[0].Stats().Bytes
@@ -130,10 +131,11 @@ func liveHeap() uint64 {
 	return m.HeapAlloc
 }
 
-// TestCloseEndsLoads: callers of this process are told, those of other members get the value from
-// another loader, and a loader that does not heed its context holds up neither Close nor the next
-// cache.
-func TestCloseEndsLoads(t *testing.T) {
+// TestCacheCloseCancelsLoads closes a cache while its loader is running. Local
+// callers get ErrClosed, and callers on other members get the value from
+// another member's loader. A loader that ignores its context does not block
+// Close indefinitely and does not affect a new cache with the same name.
+func TestCacheCloseCancelsLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
@@ -158,27 +160,27 @@ func TestCloseEndsLoads(t *testing.T) {
 		})
 		time.Sleep(time.Second)
 		require.EqualValues(t, 1, slow.Running.Load())
-		began := time.Now()
+		start := time.Now()
 		require.NoError(t, first.Close())
 		wg.Wait()
-		require.Less(t, time.Since(began), 100*time.Millisecond)
+		require.Less(t, time.Since(start), 100*time.Millisecond)
 		require.EqualValues(t, 1, quick.Calls.Load())
 
 		stuck := make(chan struct{})
-		deaf, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{Load: func(context.Context, string) (int, error) {
+		stubborn, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{Load: func(context.Context, string) (int, error) {
 			<-stuck
 			return 1, nil
 		}})
 		require.NoError(t, err)
 		key = clustertest.KeysOf(c, 2, 0)[1]
 		wg.Go(func() {
-			_, err := deaf.Get(ctx, key)
+			_, err := stubborn.Get(ctx, key)
 			require.Equal(t, peercache.ErrClosed, err)
 		})
 		time.Sleep(time.Second)
-		began = time.Now()
-		require.NoError(t, deaf.Close())
-		require.Equal(t, time.Second, time.Since(began))
+		start = time.Now()
+		require.NoError(t, stubborn.Close())
+		require.Equal(t, time.Second, time.Since(start))
 		wg.Wait()
 		last, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Load: quick.Load})
 		require.NoError(t, err)
@@ -193,15 +195,17 @@ func TestCloseEndsLoads(t *testing.T) {
 	})
 }
 
-// TestAllCallsOfAClosedCacheAreRefused, and what it held is there for the next one of its name.
-func TestAllCallsOfAClosedCacheAreRefused(t *testing.T) {
+// TestClosedCacheRejectsAllCalls checks that every method of a closed cache
+// returns ErrClosed, and that a new cache with the same name still sees the old
+// cache's entries.
+func TestClosedCacheRejectsAllCalls(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1)
 		things, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{})
 		require.NoError(t, err)
 		require.NoError(t, things.Set(ctx, "a", "1"))
-		for range 100 { // so that there is a near copy
+		for range 100 { // Read the key often enough to put it in the near cache.
 			_, err := things.Get(ctx, "a")
 			require.NoError(t, err)
 		}
@@ -210,28 +214,28 @@ func TestAllCallsOfAClosedCacheAreRefused(t *testing.T) {
 		require.NoError(t, things.Close())
 		require.NoError(t, things.Close())
 		var failed []error
-		note := func(err error) { failed = append(failed, err) }
+		record := func(err error) { failed = append(failed, err) }
 		_, err = things.Get(ctx, "a")
-		note(err)
+		record(err)
 		_, _, err = things.Lookup(ctx, "a")
-		note(err)
+		record(err)
 		_, err = things.GetMany(ctx, []string{"a"})
-		note(err)
+		record(err)
 		_, _, err = things.LookupEntry(ctx, "a")
-		note(err)
+		record(err)
 		_, err = things.LookupEntries(ctx, []string{"a"})
-		note(err)
-		note(things.Set(ctx, "a", "2"))
-		note(things.SetMany(ctx, map[string]string{"a": "2"}))
-		note(things.Update(ctx, "a", func(string, bool) (string, error) { return "2", nil }))
-		note(things.Touch(ctx, "a", time.Second))
-		note(things.Delete(ctx, "a"))
-		note(things.DeleteVersion(ctx, "a", peercache.Version{}))
-		note(things.Clear(ctx))
+		record(err)
+		record(things.Set(ctx, "a", "2"))
+		record(things.SetMany(ctx, map[string]string{"a": "2"}))
+		record(things.Update(ctx, "a", func(string, bool) (string, error) { return "2", nil }))
+		record(things.Touch(ctx, "a", time.Second))
+		record(things.Delete(ctx, "a"))
+		record(things.DeleteVersion(ctx, "a", peercache.Version{}))
+		record(things.Clear(ctx))
 		_, err = things.Len(ctx)
-		note(err)
+		record(err)
 		_, _, err = things.Scan(ctx, 0, 1)
-		note(err)
+		record(err)
 		for i, err := range failed {
 			require.ErrorIs(t, err, peercache.ErrClosed, "call %d", i)
 		}
@@ -245,9 +249,10 @@ func TestAllCallsOfAClosedCacheAreRefused(t *testing.T) {
 	})
 }
 
-// TestNamesOfClosedCachesAreGivenBack: a program that gives up one name after the other does not
-// run out of room for caches.
-func TestNamesOfClosedCachesAreGivenBack(t *testing.T) {
+// TestClosedCachesReleaseTheirNamespaces checks that a program can create and
+// close any number of differently named caches without reaching the node's
+// limit on caches.
+func TestClosedCachesReleaseTheirNamespaces(t *testing.T) {
 	long.Test(t)
 	n, err := peercache.Start(t.Context(), peercache.Config{MaxBytes: 4 << 20})
 	require.NoError(t, err)
@@ -257,7 +262,7 @@ func TestNamesOfClosedCachesAreGivenBack(t *testing.T) {
 		c, err := peercache.New(n, fmt.Sprint("cache-", i), peercache.Options[int]{})
 		require.NoError(t, err)
 		if i%100 == 0 {
-			for range 600 { // makes counters that take room
+			for range 600 { // Use the cache enough that it allocates its counters.
 				require.NoError(t, c.Set(t.Context(), "a", i))
 				_, err := c.Get(t.Context(), "a")
 				require.NoError(t, err)
@@ -266,5 +271,6 @@ func TestNamesOfClosedCachesAreGivenBack(t *testing.T) {
 		}
 		require.NoError(t, c.Close())
 	}
-	require.Less(t, n.Stats().Bytes, before+1<<20) // 200 still know that a key was deleted
+	// 200 of the closed caches still hold a tombstone.
+	require.Less(t, n.Stats().Bytes, before+1<<20)
 }

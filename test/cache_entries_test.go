@@ -18,10 +18,11 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// scanAll goes through a cache with a cursor, each time on another member.
-func scanAll(t *testing.T, all []*peercache.Cache[string], most int) (keys []string) {
+// scanAll returns all keys of a cache by calling Scan with the given page
+// limit. It requests each page from a different member.
+func scanAll(t *testing.T, all []*peercache.Cache[string], limit int) (keys []string) {
 	for cursor, i := uint64(0), 0; ; i++ {
-		page, next, err := all[i%len(all)].Scan(t.Context(), cursor, most)
+		page, next, err := all[i%len(all)].Scan(t.Context(), cursor, limit)
 		require.NoError(t, err)
 		keys = append(keys, page...)
 		if cursor = next; next == 0 {
@@ -31,7 +32,7 @@ func scanAll(t *testing.T, all []*peercache.Cache[string], most int) (keys []str
 	}
 }
 
-func TestScanFindsEachKeyOnce(t *testing.T) {
+func TestScanReturnsEachKeyOnce(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -54,8 +55,8 @@ func TestScanFindsEachKeyOnce(t *testing.T) {
 		require.NoError(t, all[0].Set(ctx, "expired", "v", peercache.WithTTL(time.Second)))
 		time.Sleep(2 * time.Second)
 		want := slices.Sorted(maps.Keys(values))
-		for _, most := range []int{1, 10, 100, 5000, math.MaxInt} {
-			require.Equal(t, want, slices.Sorted(slices.Values(scanAll(t, all, most))), "most %d", most)
+		for _, limit := range []int{1, 10, 100, 5000, math.MaxInt} {
+			require.Equal(t, want, slices.Sorted(slices.Values(scanAll(t, all, limit))), "most %d", limit)
 		}
 		for _, cache := range all {
 			count, err := cache.Len(ctx)
@@ -80,7 +81,8 @@ func TestScanFindsEachKeyOnce(t *testing.T) {
 	})
 }
 
-// Members come and go while a cache is gone through.
+// TestScanWhileMembersChange checks that Scan returns each key exactly once
+// while members die, restart and leave.
 func TestScanWhileMembersChange(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -154,7 +156,7 @@ func TestTouch(t *testing.T) {
 	})
 }
 
-func TestVersionsOfWrites(t *testing.T) {
+func TestWriteVersions(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)

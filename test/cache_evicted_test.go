@@ -16,9 +16,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestChangeOfWhatTheFirstOwnerEvicted: an owner that decides writes may have evicted what another one still
-// holds, and shows. A change by what that shows takes place.
-func TestChangeOfWhatTheFirstOwnerEvicted(t *testing.T) {
+// TestConditionalWriteAfterEvictionOnPrimary checks that a conditional write
+// succeeds if the primary has evicted the key but the replica still serves it,
+// and the condition is based on the value read from the replica.
+func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.MaxBytes = []int64{1 << 20, 64 << 20}[i] })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -29,11 +30,13 @@ func TestChangeOfWhatTheFirstOwnerEvicted(t *testing.T) {
 				continue
 			}
 			require.NoError(t, all[0].Set(t.Context(), key, "1", peercache.WithTTL(time.Hour)))
-			for i := range 120 { // more than the first node holds; the second has room for all
+			// Write more data than node 0 can hold. Node 1 has capacity for all
+			// of it.
+			for i := range 120 {
 				require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("other ", (n*120+i)%3000), strings.Repeat("v", 10_000)))
 			}
 			if c.Nodes[1].InspectKey(t.Context(), "things", key)[0].State == "value" {
-				continue // some entries stay though nobody reads them
+				continue // Some entries escape eviction even though they are never read.
 			}
 			changed++
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
@@ -59,8 +62,9 @@ func TestChangeOfWhatTheFirstOwnerEvicted(t *testing.T) {
 	})
 }
 
-// evictedAtTheFirstOwner writes a key that node 0 evicts and node 1 holds still, and returns it with its version.
-func evictedAtTheFirstOwner(t *testing.T, c *peercachetest.Cluster, cache *peercache.Cache[string]) (key string, v peercache.Version) {
+// setAndEvictOnPrimary writes a key and then evicts it from its primary, node
+// 0, leaving it on node 1. It returns the key and its version.
+func setAndEvictOnPrimary(t *testing.T, c *peercachetest.Cluster, cache *peercache.Cache[string]) (key string, v peercache.Version) {
 	key = clustertest.KeyOf(c, 0, 1)
 	require.NoError(t, cache.Set(t.Context(), key, "first"))
 	e, _, err := cache.LookupEntry(t.Context(), key)
@@ -69,38 +73,44 @@ func evictedAtTheFirstOwner(t *testing.T, c *peercachetest.Cluster, cache *peerc
 	return key, e.Version
 }
 
-// TestWhatComesWhileAnOwnerAsksForWhatItEvicted: an owner asks another one for an entry that it evicted, to decide
-// a change. If a later write comes and is evicted, too, before the answer, the entry is outdated. If another key is
-// evicted, the change takes place.
-func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
+// TestEvictionDuringKeyRecovery covers a primary that fetches an evicted entry
+// from the replica in order to evaluate a conditional write. If a newer write
+// to the key is applied and evicted before the response arrives, the fetched
+// entry is stale and the conditional write must fail. If only a different key
+// is evicted, the write must succeed.
+func TestEvictionDuringKeyRecovery(t *testing.T) {
 	for _, written := range []bool{false, true} {
 		t.Run(fmt.Sprint("written ", written), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-				key, first := evictedAtTheFirstOwner(t, c, all[0])
+				key, first := setAndEvictOnPrimary(t, c, all[0])
 
-				const delay = 20 * time.Millisecond // it asks twice: how far the other one is, and for the entry
+				// Recovery takes two round trips: one for the replica's version
+				// vector and one for the entry.
+				const delay = 20 * time.Millisecond
 				c.Network.Delay(c.Host(0), c.Host(1), delay)
 				c.Network.Delay(c.Host(1), c.Host(0), delay)
-				var beside sync.WaitGroup
-				beside.Go(func() {
+				var background sync.WaitGroup
+				background.Go(func() {
 					time.Sleep(5 * delay / 2)
 					if !written {
 						clustertest.InternalsOf(c.Nodes[0]).RaiseGCWatermark("things", key)
 						return
 					}
-					beside.Go(func() { all[0].Set(t.Context(), key, "later") })
+					background.Go(func() { all[0].Set(t.Context(), key, "later") })
 					time.Sleep(delay / 10)
 					clustertest.InternalsOf(c.Nodes[0]).Evict("things", key)
 				})
-				ctx, cancel := context.WithTimeout(t.Context(), 5*delay) // before the other one can object
+				// Time out before the replica can reject the write, so that only
+				// the primary's check is tested.
+				ctx, cancel := context.WithTimeout(t.Context(), 5*delay)
 				defer cancel()
 				if !written {
 					ctx = t.Context()
 				}
 				err := all[0].Set(ctx, key, "change", peercache.IfVersion(first))
-				beside.Wait()
+				background.Wait()
 				if !written {
 					require.NoError(t, err)
 					return
@@ -112,13 +122,14 @@ func TestWhatComesWhileAnOwnerAsksForWhatItEvicted(t *testing.T) {
 	}
 }
 
-// TestChangeWhileOthersAreEvicted: an owner that asks for what it evicted does not do so for ever while other keys of
-// the shard are evicted.
-func TestChangeWhileOthersAreEvicted(t *testing.T) {
+// TestKeyRecoveryRetriesAreBounded checks that a primary does not retry
+// fetching an evicted entry forever while other keys in the shard keep being
+// evicted.
+func TestKeyRecoveryRetriesAreBounded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		key, first := evictedAtTheFirstOwner(t, c, all[0])
+		key, first := setAndEvictOnPrimary(t, c, all[0])
 		c.Network.DelayAll(20 * time.Millisecond)
 		done := make(chan struct{})
 		go func() {

@@ -15,7 +15,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestValuesExpireEverywhere(t *testing.T) {
+func TestValuesExpireOnAllNodes(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -25,7 +25,7 @@ func TestValuesExpireEverywhere(t *testing.T) {
 		require.NoError(t, all[2].Set(ctx, short, "v", peercache.WithTTL(3*time.Second)))
 		require.NoError(t, all[2].Set(ctx, usual, "v"))
 		require.NoError(t, all[2].Set(ctx, forever, "v", peercache.WithTTL(0)))
-		for range 3 { // near copies too
+		for range 3 { // Read repeatedly to populate the near caches.
 			for _, key := range []string{short, usual, forever} {
 				clustertest.RequireAll(t, key, "v", all...)
 			}
@@ -52,7 +52,7 @@ func TestValuesExpireEverywhere(t *testing.T) {
 		clustertest.RequireAll(t, short, "v", all...)
 		time.Sleep(250 * time.Millisecond)
 		gone(short, all...)
-		c.Kill(0) // who takes its place gets no longer life
+		c.Kill(0) // Transferring the entries to a new owner must not extend their TTL.
 		c.WaitAgree()
 		time.Sleep(100 * time.Millisecond)
 		gone(short, all[1:]...)
@@ -69,7 +69,7 @@ func TestValuesExpireEverywhere(t *testing.T) {
 	})
 }
 
-func TestNearCopiesOfOwnShardsAreNeverOld(t *testing.T) {
+func TestNearCacheOfOwnedShardsIsNeverStale(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -96,7 +96,8 @@ func TestNearTTL(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
-		time.Sleep(2 * time.Second) // until no member is told of writes for having been an owner
+		// Wait until writes are no longer replicated to previous owners.
+		time.Sleep(2 * time.Second)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{NearTTL: time.Second})
 		key := clustertest.KeyOf(c, 0, 1)
 		require.NoError(t, all[0].Set(ctx, key, "one"))
@@ -104,7 +105,8 @@ func TestNearTTL(t *testing.T) {
 		clustertest.RequireAll(t, key, "one", all...)
 		require.Positive(t, all[2].Stats().NearHits)
 		require.NoError(t, all[2].Set(ctx, key, "two"))
-		clustertest.RequireAll(t, key, "two", all[:3]...) // never old on the writer's own node
+		// The writer and the key's owners never see the stale value.
+		clustertest.RequireAll(t, key, "two", all[:3]...)
 		clustertest.RequireAll(t, key, "one", all[3])
 		e, _, err := all[3].LookupEntry(ctx, key)
 		require.NoError(t, err)
@@ -196,7 +198,8 @@ func TestTTLFor(t *testing.T) {
 				require.NoError(t, err)
 				require.Equal(t, "value of "+key, v)
 			}
-			time.Sleep(100 * time.Millisecond) // until the replica has it
+			// Wait for the loaded value to reach the replica.
+			time.Sleep(100 * time.Millisecond)
 			for _, cache := range all {
 				_, err := cache.Get(ctx, key)
 				require.NoError(t, err)

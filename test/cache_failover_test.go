@@ -14,11 +14,12 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// While a link to the primary is cut in one direction, the replica answers, and
-// writes get through. After that all owners agree.
-func TestPrimaryCutOffInOneDirection(t *testing.T) {
-	for _, forth := range []bool{true, false} {
-		t.Run(fmt.Sprint("forth ", forth), func(t *testing.T) {
+// TestFailoverOnOneWayLinkFailure cuts the link between a caller and the
+// primary in one direction. Reads must fail over to the replica, writes must
+// still succeed, and all owners must agree after the link heals.
+func TestFailoverOnOneWayLinkFailure(t *testing.T) {
+	for _, outbound := range []bool{true, false} {
+		t.Run(fmt.Sprint("forth ", outbound), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 4)
@@ -27,16 +28,16 @@ func TestPrimaryCutOffInOneDirection(t *testing.T) {
 				for i, key := range keys {
 					require.NoError(t, all[i%4].Set(ctx, key, "before"))
 				}
-				if forth {
+				if outbound {
 					c.Network.CutOneWay(c.Host(2), c.Host(0))
 				} else {
 					c.Network.CutOneWay(c.Host(0), c.Host(2))
 				}
 				var longest time.Duration
 				timed := func(f func()) {
-					began := time.Now()
+					start := time.Now()
 					f()
-					longest = max(longest, time.Since(began))
+					longest = max(longest, time.Since(start))
 				}
 				for _, key := range keys {
 					timed(func() { clustertest.RequireAll(t, key, "before", all[2]) })
@@ -47,7 +48,9 @@ func TestPrimaryCutOffInOneDirection(t *testing.T) {
 				for i, key := range keys {
 					if i == 1 {
 						require.LessOrEqual(t, longest, 3100*time.Millisecond)
-						longest = 0 // from now on the silence is known
+						// The first write has detected the failed link, so later writes
+						// are fast.
+						longest = 0
 					}
 					timed(func() { require.NoError(t, all[2].Set(ctx, key, "after")) })
 					clustertest.RequireAll(t, key, "after", all...)
@@ -65,9 +68,10 @@ func TestPrimaryCutOffInOneDirection(t *testing.T) {
 	}
 }
 
-// While an owner is silent, but not yet dead for the others, reads are answered
-// soon.
-func TestReadsWhileThePrimaryIsSilent(t *testing.T) {
+// TestReadsWhilePrimaryIsUnresponsive checks that reads stay fast, and cause no
+// reloads, while the primary is unresponsive but has not yet been declared
+// dead.
+func TestReadsWhilePrimaryIsUnresponsive(t *testing.T) {
 	for name, end := range map[string]func(c *peercachetest.Cluster, i int){
 		"vanished": (*peercachetest.Cluster).Vanish, "paused": (*peercachetest.Cluster).Pause,
 	} {
@@ -83,9 +87,9 @@ func TestReadsWhileThePrimaryIsSilent(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				end(c, 0)
 				for _, key := range keys {
-					began := time.Now()
+					start := time.Now()
 					clustertest.RequireAll(t, key, "value of "+key, all[2])
-					require.LessOrEqual(t, time.Since(began), 300*time.Millisecond)
+					require.LessOrEqual(t, time.Since(start), 300*time.Millisecond)
 				}
 				require.EqualValues(t, len(keys), src.Calls.Load())
 			})
@@ -93,9 +97,9 @@ func TestReadsWhileThePrimaryIsSilent(t *testing.T) {
 	}
 }
 
-// Nothing fails because all owners of a key have died, however: calls wait until
-// others own it.
-func TestAllOwnersOfAKeyDie(t *testing.T) {
+// TestCallsSurviveDeathOfAllOwners checks that calls do not fail when all
+// owners of a key die. They wait until the key has new owners.
+func TestCallsSurviveDeathOfAllOwners(t *testing.T) {
 	type call struct {
 		stores bool
 		run    func(ctx context.Context, cache *peercache.Cache[string], key string) error
@@ -122,7 +126,9 @@ func TestAllOwnersOfAKeyDie(t *testing.T) {
 	clearing := map[string]call{"Clear": {false, func(ctx context.Context, cache *peercache.Cache[string], _ string) error {
 		return cache.Clear(ctx)
 	}}}
-	conditional := map[string]call{ // to those that died in silence it may have come
+	// Conditional writes are tested only with killed owners. An owner that
+	// vanishes may have applied the write, which leaves the outcome unknown.
+	conditional := map[string]call{
 		"IfAbsent": {true, func(ctx context.Context, cache *peercache.Cache[string], key string) error {
 			return cache.Set(ctx, key, "after", peercache.IfAbsent())
 		}},
@@ -166,7 +172,7 @@ func TestAllOwnersOfAKeyDie(t *testing.T) {
 	t.Run("killed, conditional", dies((*peercachetest.Cluster).Kill, conditional))
 }
 
-func TestEverythingFailsAfterTheEnd(t *testing.T) {
+func TestCallsFailAfterNodeIsClosed(t *testing.T) {
 	for _, shutdown := range []bool{false, true} {
 		t.Run(fmt.Sprint("shutdown ", shutdown), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -221,8 +227,9 @@ func TestEverythingFailsAfterTheEnd(t *testing.T) {
 	}
 }
 
-// Whatever is under way on a node that is closed ends, and says why.
-func TestClosedUnderCalls(t *testing.T) {
+// TestCloseFailsCallsInFlight checks that closing a node makes all of its
+// in-flight calls return ErrClosed.
+func TestCloseFailsCallsInFlight(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -245,9 +252,9 @@ func TestClosedUnderCalls(t *testing.T) {
 		c.Network.Cut(c.Host(0), c.Host(2))
 		outcomes := make(map[string]error)
 		var mu sync.Mutex
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for name, call := range calls {
-			wait.Go(func() {
+			wg.Go(func() {
 				err := call()
 				mu.Lock()
 				defer mu.Unlock()
@@ -257,18 +264,20 @@ func TestClosedUnderCalls(t *testing.T) {
 		time.Sleep(50 * time.Millisecond)
 		require.Empty(t, outcomes)
 		require.NoError(t, c.Nodes[0].Close())
-		wait.Wait()
+		wg.Wait()
 		for name, err := range outcomes {
 			require.ErrorIs(t, err, peercache.ErrClosed, name)
 		}
 	})
 }
 
-// A write that waits for others that cannot be reached ends when its node is
-// closed.
-func TestWritesThatWaitEndWithClose(t *testing.T) {
+// TestCloseUnblocksPendingWrites checks that a write that is waiting for
+// unreachable owners returns ErrClosed promptly when its node is closed.
+func TestCloseUnblocksPendingWrites(t *testing.T) {
 	for name, test := range map[string]struct {
-		node int // that writes a key of nodes 0 and 1, and is cut off
+		// node is the index of the partitioned node that makes the write. Nodes
+		// 0 and 1 own the key.
+		node int
 		opts []peercache.SetOption
 	}{
 		"an owner, conditional":    {0, []peercache.SetOption{peercache.IfAbsent()}},

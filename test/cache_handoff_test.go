@@ -20,8 +20,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// fillKeys loads and sets keys through all caches by turns and gives the
-// copies the time to arrive.
+// fillKeys loads count keys and sets count more, using the caches in turn. It
+// then waits for the values to be replicated.
 func fillKeys(t *testing.T, count int, all ...*peercache.Cache[string]) {
 	t.Helper()
 	for i := range count {
@@ -32,7 +32,8 @@ func fillKeys(t *testing.T, count int, all ...*peercache.Cache[string]) {
 	time.Sleep(100 * time.Millisecond)
 }
 
-// requireKeys gets what fillKeys made.
+// requireKeys checks that the keys written by fillKeys have their expected
+// values.
 func requireKeys(t *testing.T, count int, all ...*peercache.Cache[string]) {
 	t.Helper()
 	for i := range count {
@@ -42,7 +43,7 @@ func requireKeys(t *testing.T, count int, all ...*peercache.Cache[string]) {
 	}
 }
 
-func TestNothingIsLoadedAgainWhenNodesJoinAndDie(t *testing.T) {
+func TestNoReloadsWhenNodesJoinAndDie(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 400
@@ -54,7 +55,8 @@ func TestNothingIsLoadedAgainWhenNodesJoinAndDie(t *testing.T) {
 		for i := 3; i < 5; i++ {
 			c.Start(i)
 			all = append(all, clustertest.NewCache(t, c.Nodes[i], opts))
-			requireKeys(t, count, all...) // at once
+			// Read immediately, before the shards have been transferred.
+			requireKeys(t, count, all...)
 			c.WaitAgree()
 			requireKeys(t, count, all...)
 			clustertest.RequireOwnersAgree(t, c)
@@ -76,7 +78,7 @@ func TestNothingIsLoadedAgainWhenNodesJoinAndDie(t *testing.T) {
 	})
 }
 
-func TestDeletedKeysStayAway(t *testing.T) {
+func TestDeletedKeysStayDeletedAcrossHandoff(t *testing.T) {
 	for _, how := range []string{"Delete", "Clear"} {
 		t.Run(how, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -130,8 +132,9 @@ func TestDeletedKeysStayAway(t *testing.T) {
 	}
 }
 
-// The last owner of all keys dies while others join: what was written since they
-// are there is read from them, whether they have copied the rest by then or not.
+// TestLastOwnerDiesWhileOthersJoin kills the only owner while two nodes are
+// joining. Values written after the joiners became members must be readable
+// from the joiners, whether or not their shard transfers have finished.
 func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 	long.Test(t)
 	const count = 20
@@ -187,11 +190,12 @@ func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 	}
 }
 
-// A write is acknowledged without a joiner that is slow to confirm it, and the
-// only owner dies: the joiner asks the other one, which has it.
-func TestJoinerThatMissedAWriteAsksTheOthers(t *testing.T) {
-	for wait := 20 * time.Millisecond; wait < time.Second; wait += 140 * time.Millisecond {
-		t.Run(wait.String(), func(t *testing.T) {
+// TestJoinerReadsMissedWriteFromPeer acknowledges a write before it reaches a
+// slow joiner and then kills the only owner. The slow joiner must read the new
+// value from the other joiner, which did receive the write.
+func TestJoinerReadsMissedWriteFromPeer(t *testing.T) {
+	for delay := 20 * time.Millisecond; delay < time.Second; delay += 140 * time.Millisecond {
+		t.Run(delay.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 1)
@@ -202,7 +206,7 @@ func TestJoinerThatMissedAWriteAsksTheOthers(t *testing.T) {
 				c.WaitFor("all see all", 10*time.Second, func() bool {
 					return !slices.ContainsFunc(c.Nodes, func(n *peercache.Node) bool { return len(n.Members()) < 3 })
 				})
-				time.Sleep(wait)
+				time.Sleep(delay)
 				set := func(value string) {
 					values := make(map[string]string)
 					for i := range 30 {
@@ -220,7 +224,7 @@ func TestJoinerThatMissedAWriteAsksTheOthers(t *testing.T) {
 					if key := fmt.Sprint(i); strings.HasSuffix(clustertest.InternalsOf(c.Nodes[2]).Describe("things", key), `"new"`) {
 						v, _, err := slow.Lookup(ctx, key)
 						require.NoError(t, err)
-						require.Equal(t, "new", v, "%v after the join", wait)
+						require.Equal(t, "new", v, "%v after the join", delay)
 					}
 				}
 			})
@@ -228,12 +232,16 @@ func TestJoinerThatMissedAWriteAsksTheOthers(t *testing.T) {
 	}
 }
 
-// 1. A write is on its way to the other owner, and that takes a moment. 2. A node
-// joins, and copies shards one after the other. 3. The write is acknowledged:
-// now all have it who will own its key.
-func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
+// TestAcknowledgedWriteReachesPendingOwners covers a node that joins during a
+// write:
+//
+//  1. The primary sends a write to the replica over a slow link.
+//  2. A node joins and starts to transfer shards.
+//  3. The write is acknowledged. By then it must have reached every member that
+//     will own the key, including the joiner.
+func TestAcknowledgedWriteReachesPendingOwners(t *testing.T) {
 	joined := 0
-	for wait := 300 * time.Millisecond; wait < 600*time.Millisecond; wait += 25 * time.Millisecond {
+	for delay := 300 * time.Millisecond; delay < 600*time.Millisecond; delay += 25 * time.Millisecond {
 		synctest.Test(t, func(t *testing.T) {
 			ctx := t.Context()
 			c := peercachetest.NewCluster(t, 2)
@@ -250,8 +258,10 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 				defer close(started)
 				c.Start(2)
 			}()
-			time.Sleep(wait)
-			c.Network.Delay(c.Host(0), c.Host(2), 120*time.Millisecond) // else it has copied the write by then
+			time.Sleep(delay)
+			// Delay the joiner's links, or it would get the write through the
+			// shard transfer.
+			c.Network.Delay(c.Host(0), c.Host(2), 120*time.Millisecond)
 			c.Network.Delay(c.Host(1), c.Host(2), 200*time.Millisecond)
 			c.Network.Delay(c.Host(0), c.Host(1), 400*time.Millisecond)
 			before := len(node.Members())
@@ -270,7 +280,7 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 			joined++
 			for _, key := range keys {
 				if slices.Contains(clustertest.OwnersOf(c, key), 2) {
-					require.True(t, held[key], "%s, %v after the start", key, wait)
+					require.True(t, held[key], "%s, %v after the start", key, delay)
 				}
 			}
 		})
@@ -278,9 +288,9 @@ func TestAcknowledgedWriteIsWhereItsKeyWillBe(t *testing.T) {
 	require.NotZero(t, joined)
 }
 
-// A call that waits for others to own its key ends with its context, and says
-// so.
-func TestCallsThatWaitForOwnersEndWithTheirContext(t *testing.T) {
+// TestWaitForOwnersRespectsContext checks that a call that is waiting for its
+// key to get new owners returns the context's error when the context is done.
+func TestWaitForOwnersRespectsContext(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		c.Network.DelayAll(20 * time.Millisecond)
@@ -313,7 +323,8 @@ func TestCallsThatWaitForOwnersEndWithTheirContext(t *testing.T) {
 	})
 }
 
-// Clear reaches the shards that are on their way to a joiner.
+// TestClearDuringJoin checks that Clear also applies to shards that are being
+// transferred to a joining node.
 func TestClearDuringJoin(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -348,14 +359,16 @@ func TestClearDuringJoin(t *testing.T) {
 	})
 }
 
-// A Clear goes to those that owned a key until a moment ago: members whose table
-// is older still ask them.
-func TestClearGoesToFormerOwners(t *testing.T) {
+// TestClearReachesPreviousOwners checks that Clear is also sent to the previous
+// owners of a shard, because members with an older routing table still read
+// from them.
+func TestClearReachesPreviousOwners(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 100
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		time.Sleep(2 * time.Second) // no table is a former one
+		// Wait until the routing tables from cluster startup have expired.
+		time.Sleep(2 * time.Second)
 		for i := range count {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), "old"))
 		}
@@ -377,9 +390,10 @@ func TestClearGoesToFormerOwners(t *testing.T) {
 	})
 }
 
-// Two sides that both went on have each other's values after they meet, and of
-// a key that both wrote the later one.
-func TestSidesOfASplitMeet(t *testing.T) {
+// TestDataIsMergedAfterPartitionHeals writes on both sides of a partition.
+// After the partition heals, every node must see the writes of both sides, and
+// the later write must win for keys written on both.
+func TestDataIsMergedAfterPartitionHeals(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		const count = 100
@@ -416,8 +430,9 @@ func TestSidesOfASplitMeet(t *testing.T) {
 	})
 }
 
-// oneTable returns the digest of the nodes' tables, 0 when they differ.
-func oneTable(nodes []*peercache.Node) uint64 {
+// commonDigest returns the routing table digest that all nodes share, or 0 if
+// their digests differ.
+func commonDigest(nodes []*peercache.Node) uint64 {
 	digest := nodes[0].Stats().TableDigest
 	for _, n := range nodes[1:] {
 		if n.Stats().TableDigest != digest {
@@ -427,7 +442,9 @@ func oneTable(nodes []*peercache.Node) uint64 {
 	return digest
 }
 
-// Nodes are restarted one by one while all others read and write.
+// TestRollingRestartUnderLoad restarts nodes one at a time while the other
+// nodes read and write. No call may fail, no write may be lost, and no key may
+// be reloaded.
 func TestRollingRestartUnderLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const count = 200
@@ -451,7 +468,7 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 				if j == i {
 					continue
 				}
-				wg.Go(func() { // reads
+				wg.Go(func() { // Read the loaded keys in a loop.
 					for k := 0; !stop.Load(); k++ {
 						key := fmt.Sprint("loaded-", k%count)
 						if v, err := cache.Get(context.Background(), key); err != nil || v != "value of "+key {
@@ -461,11 +478,13 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 						time.Sleep(500 * time.Microsecond)
 					}
 				})
-				wg.Go(func() { // writes of its own keys, read back at once
+				// Write keys that only this goroutine uses, and read each one
+				// back.
+				wg.Go(func() {
 					for k := 0; !stop.Load(); k++ {
 						n := j*count + k%count
 						key, v := fmt.Sprint("written-", n), fmt.Sprint(i, " ", k)
-						digest := oneTable(steady)
+						digest := commonDigest(steady)
 						if err := cache.Set(context.Background(), key, v); err != nil {
 							t.Errorf("Set: %v", err)
 							continue
@@ -473,9 +492,10 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 						written[n] = v
 						got, ok, err := cache.Lookup(context.Background(), key)
 						if err != nil || !ok || got != v {
-							// Who sees the owners of before may read what they hold.
+							// A stale read is allowed only while the nodes' routing tables
+							// differ, because the read may go to a previous owner.
 							older.Add(1)
-							if digest != 0 && digest == oneTable(steady) {
+							if digest != 0 && digest == commonDigest(steady) {
 								t.Errorf("written %q, read %q, %v, %v", v, got, ok, err)
 							}
 						}

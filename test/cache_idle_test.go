@@ -14,7 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestIdleTTL: what is read lives on, wherever it is read, and what is not read goes.
+// TestIdleTTL checks that a key stays cached as long as any node reads it, and
+// that a key that is not read expires.
 func TestIdleTTL(t *testing.T) {
 	long.Test(t)
 	const idle = time.Minute
@@ -40,13 +41,15 @@ func TestIdleTTL(t *testing.T) {
 					c.WaitAgree()
 					opts.IdleTTL = idle
 					all := clustertest.NewCaches(t, c, opts)
-					keys := clustertest.KeysOf(c, 4, 0, 1) // one for each reader, and one that nobody reads
+					// Each of the three nodes reads one key. The fourth key is never
+					// read.
+					keys := clustertest.KeysOf(c, 4, 0, 1)
 					for _, key := range keys {
 						require.NoError(t, all[0].Set(ctx, key, "v"))
 					}
 					before, _, err := all[0].LookupEntry(ctx, keys[0])
 					require.NoError(t, err)
-					for range 20 { // and so for five times the idle time
+					for range 20 { // Keep reading for five times the IdleTTL.
 						time.Sleep(idle/4 + time.Second)
 						for i, cache := range all {
 							for range 3 {
@@ -74,9 +77,10 @@ func TestIdleTTL(t *testing.T) {
 	}
 }
 
-// TestIdleTTLIsWithinTTL: reads do not keep a value beyond its TTL, also on a member that got it
-// from another.
-func TestIdleTTLIsWithinTTL(t *testing.T) {
+// TestIdleTTLDoesNotExtendTTL checks that reads do not keep a value alive
+// beyond its TTL, even on a member that received the value through a shard
+// transfer.
+func TestIdleTTLDoesNotExtendTTL(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
@@ -84,15 +88,15 @@ func TestIdleTTLIsWithinTTL(t *testing.T) {
 		source := &clustertest.Source{}
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second, TTL: 20 * time.Second, Load: source.Load})
 		key := clustertest.KeyOf(c, 0, 1)
-		began := time.Now()
-		for time.Since(began) < 19*time.Second {
+		start := time.Now()
+		for time.Since(start) < 19*time.Second {
 			clustertest.RequireAll(t, key, "value of "+key, all...)
 			time.Sleep(time.Second)
 		}
 		require.EqualValues(t, 1, source.Calls.Load())
-		c.Start(2) // it copies what there is
+		c.Start(2) // The new node receives the entry through a shard transfer.
 		c.WaitAgree()
-		time.Sleep(time.Until(began.Add(20*time.Second + 10*time.Millisecond)))
+		time.Sleep(time.Until(start.Add(20*time.Second + 10*time.Millisecond)))
 		for _, cache := range all {
 			_, ok, err := cache.Lookup(ctx, key)
 			require.NoError(t, err)
@@ -113,8 +117,9 @@ func TestIdleTTLIsWithinTTL(t *testing.T) {
 	})
 }
 
-// TestIdleTTLOfManyKeys: the other owners hear of every key that is read, not only of the hot ones.
-func TestIdleTTLOfManyKeys(t *testing.T) {
+// TestIdleTTLRenewsAllKeysOnReplicas checks that the primary sends its replicas
+// a renewal for every key that is read, not just for the hot keys.
+func TestIdleTTLRenewsAllKeysOnReplicas(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -140,8 +145,9 @@ func TestIdleTTLOfManyKeys(t *testing.T) {
 	})
 }
 
-// What is read while its first owner is stopped lives on there as well.
-func TestIdleTTLWhileTheFirstOwnerIsStopped(t *testing.T) {
+// TestIdleTTLWhilePrimaryIsPaused checks that keys that are read while their
+// primary is paused have not expired on the primary after it resumes.
+func TestIdleTTLWhilePrimaryIsPaused(t *testing.T) {
 	const idle = time.Minute
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

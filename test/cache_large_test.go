@@ -14,8 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// Large values travel on a connection of their own, whoever has them and
-// whatever becomes of that connection.
+// TestLargeValues loads, writes and reads values that are large enough to use
+// the bulk connection, including while the primary is paused or dead.
 func TestLargeValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -50,7 +50,7 @@ func TestLargeValues(t *testing.T) {
 		for _, key := range keys {
 			require.Equal(t, key+large, got[key])
 		}
-		// One that is stopped in the middle of it is read around.
+		// If the primary is paused, the read fails over to the replica.
 		c.Network.Delay(c.Host(0), c.Host(2), 5*time.Millisecond)
 		c.Pause(0)
 		for _, key := range keys {
@@ -66,19 +66,22 @@ func TestLargeValues(t *testing.T) {
 	})
 }
 
-// While large values come from a member, a key that had one takes one round trip and not two. It may have none any more.
-func TestKeyThatWasLarge(t *testing.T) {
+// TestKnownLargeKeyTakesOneRoundTrip checks that reading a key whose value was
+// large last time takes one round trip instead of two. The read must still work
+// if the value has since become small or has been deleted.
+func TestKnownLargeKeyTakesOneRoundTrip(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const delay = time.Millisecond
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
 		key, large := clustertest.KeysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
-		time.Sleep(2 * time.Second) // until writes go to the owners alone
+		// Wait until writes are no longer replicated to previous owners.
+		time.Sleep(2 * time.Second)
 		c.Network.Delay(c.Host(2), c.Host(0), delay)
 		read := func(want string) time.Duration {
-			began := time.Now()
+			start := time.Now()
 			clustertest.RequireAll(t, key, want, all[2])
-			return time.Since(began)
+			return time.Since(start)
 		}
 		for want, change := range map[string]func() error{
 			"small":  func() error { return all[0].Set(t.Context(), key, "small") },
@@ -93,8 +96,10 @@ func TestKeyThatWasLarge(t *testing.T) {
 	})
 }
 
-// A write goes on when its caller has given up. The caller may reuse its bytes by then.
-func TestBytesAreTheCallersWhenSetHasReturned(t *testing.T) {
+// TestCallerMayReuseBufferAfterSetReturns checks that a caller may overwrite
+// its byte slice once Set has timed out, even though the write is still being
+// replicated.
+func TestCallerMayReuseBufferAfterSetReturns(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})

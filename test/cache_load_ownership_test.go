@@ -20,12 +20,14 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A loadSetup is one of the ways in which a load can come about.
+// A loadSetup describes one of the code paths that can start a load.
 type loadSetup struct {
-	name        string
-	linear      bool
-	batch       bool // LoadMany and GetMany
-	fromClients bool // only clients have the loader, so the members delegate
+	name   string
+	linear bool
+	batch  bool // use LoadMany and GetMany instead of Load and Get
+	// If fromClients is set, only clients have a loader, so members must
+	// delegate loads to them.
+	fromClients bool
 }
 
 var loadSetups = []loadSetup{
@@ -42,7 +44,8 @@ func eachLoadSetup(t *testing.T, test func(*testing.T, loadSetup)) {
 	}
 }
 
-// open returns the cache on each process that has the loader.
+// open creates the cache on each node that should have the loader, and returns
+// the caches.
 func (s loadSetup) open(t *testing.T, c *peercachetest.Cluster, o peercache.Options[string], client ...func(*peercache.Config)) []*peercache.Cache[string] {
 	if load := o.Load; s.batch {
 		o.Load, o.LoadMany = nil, func(ctx context.Context, keys []string) (map[string]string, error) {
@@ -84,7 +87,7 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 					return "new", nil
 				}
 				context.AfterFunc(ctx, func() { cancelled.Store(true) })
-				time.Sleep(10 * time.Second) // ignores its context
+				time.Sleep(10 * time.Second) // Ignore the context on purpose.
 				return "old", nil
 			},
 		})
@@ -111,7 +114,9 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 				require.NoError(t, err, key)
 				require.Equal(t, "new", v)
 				time.Sleep(time.Second)
-				if !s.linear || !s.batch { // a batch goes on for its other keys
+				// A linearizable batch load is not canceled, because it may be
+				// loading other keys too.
+				if !s.linear || !s.batch {
 					require.True(t, cancelled.Load(), key)
 				}
 				first.Wait()
@@ -199,7 +204,9 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 	}
 }
 
-// The caller learns the reason even if the load is queued on another member.
+// TestQueuedLoadNamesTheLimit checks that a caller who times out behind
+// MaxLoads gets an error that mentions MaxLoads, even if the load is queued on
+// another member.
 func TestQueuedLoadNamesTheLimit(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
@@ -239,8 +246,10 @@ func TestGetManyListsADuplicateKeyOnce(t *testing.T) {
 	})
 }
 
-// The keys of a Linearizable GetMany succeed, fail and are cancelled independently.
-func TestLinearizableGetManyKeepsLoadsApart(t *testing.T) {
+// TestLinearizableGetManyLoadsKeysIndependently checks that each key of a
+// linearizable GetMany succeeds, fails or is canceled independently of the
+// other keys.
+func TestLinearizableGetManyLoadsKeysIndependently(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var cancelled atomic.Int64
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
@@ -263,8 +272,9 @@ func TestLinearizableGetManyKeepsLoadsApart(t *testing.T) {
 	})
 }
 
-// When a queued load is shed, the other callers of its key must not start it again
-// with no time left.
+// TestMaxLoadsWithSeveralCallersPerKey checks throughput under overload when
+// each key has several callers. After a queued load is shed, the key's other
+// callers must not restart it if they have too little time left.
 func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
@@ -308,11 +318,11 @@ func TestShedLoadDoesNotFailACallerWithMoreTime(t *testing.T) {
 			return "v", nil
 		}})[0]
 		keys := clustertest.KeysOf(c, 2, 1, 0)
-		hurried, cancel := context.WithTimeout(t.Context(), time.Second)
+		shortCtx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		go s.get(t.Context(), cache, keys[0])
 		time.Sleep(100 * time.Millisecond)
-		go s.get(hurried, cache, keys[1])
+		go s.get(shortCtx, cache, keys[1])
 		time.Sleep(100 * time.Millisecond)
 		_, err := s.get(t.Context(), cache, keys[1])
 		require.NoError(t, err)

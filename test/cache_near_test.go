@@ -14,7 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A gatedCodec decodes the value "old" only once its gate is closed.
+// A gatedCodec is a string codec that blocks while decoding the value "old"
+// until gate is closed.
 type gatedCodec struct{ gate chan struct{} }
 
 func (gatedCodec) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
@@ -26,7 +27,8 @@ func (c gatedCodec) Decode(data []byte) (string, error) {
 	return string(data), nil
 }
 
-// whileDecoding sets keys to "old", and calls meanwhile when a Get of each has read it and not yet decoded it.
+// whileDecoding sets each key to "old" and starts a Get for it. It calls
+// meanwhile once all the Gets are blocked in Decode, and then lets them finish.
 func (c gatedCodec) whileDecoding(t *testing.T, cache *peercache.Cache[string], keys []string, meanwhile func()) {
 	var gets sync.WaitGroup
 	for _, key := range keys {
@@ -39,7 +41,7 @@ func (c gatedCodec) whileDecoding(t *testing.T, cache *peercache.Cache[string], 
 	gets.Wait()
 }
 
-func TestValueThatChangedWhileItWasDecodedIsNotKeptNear(t *testing.T) {
+func TestNearCacheSkipsValueChangedDuringDecode(t *testing.T) {
 	for _, change := range []string{"Set", "Delete", "Clear", "Touch"} {
 		t.Run(change, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -62,9 +64,14 @@ func TestValueThatChangedWhileItWasDecodedIsNotKeptNear(t *testing.T) {
 	}
 }
 
-// 1. An owner reads a value. 2. The shard goes to another member; the store keeps it for a while. 3. The value is decoded.
-// Nothing would tell a near copy of later writes.
-func TestValueOfAShardThatWasLostWhileItWasDecodedIsNotKeptNear(t *testing.T) {
+// TestNearCacheSkipsShardLostDuringDecode covers this race:
+//
+//  1. An owner reads a value from its store.
+//  2. The shard moves to another member, but the old owner's store keeps the
+//     data for a while.
+//  3. The value is decoded. It must not enter the near cache, because the old
+//     owner no longer receives the writes that would invalidate it.
+func TestNearCacheSkipsShardLostDuringDecode(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		codec := gatedCodec{make(chan struct{})}

@@ -16,18 +16,18 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// An overflow is a cluster into which more has been written than fits, so that
-// the owners of a shard have evicted different keys.
-type overflow struct {
+// An overfullCluster is a cluster that was given more data than it can hold, so
+// that the owners of a shard have evicted different keys.
+type overfullCluster struct {
 	caches  []*peercache.Cache[string]
 	written []string
 
 	mu     sync.Mutex
-	events map[string][]string // the names of the events of each key
+	events map[string][]string // event names, by key
 }
 
-func newOverflow(t *testing.T, members, copies int) *overflow {
-	o := &overflow{events: make(map[string][]string)}
+func newOverfullCluster(t *testing.T, members, copies int) *overfullCluster {
+	o := &overfullCluster{events: make(map[string][]string)}
 	record := func(name string) func(peercache.KeyEvent) {
 		return func(e peercache.KeyEvent) {
 			o.mu.Lock()
@@ -46,7 +46,7 @@ func newOverflow(t *testing.T, members, copies int) *overflow {
 		key, cache := fmt.Sprint(i), o.caches[i%members]
 		require.NoError(t, cache.Set(t.Context(), key, strings.Repeat("v", 1000)))
 		o.written = append(o.written, key)
-		if i%5 == 0 { // leaves near copies
+		if i%5 == 0 { // Put every fifth key in the near cache.
 			for range 10 {
 				_, _, err := cache.Lookup(t.Context(), key)
 				require.NoError(t, err)
@@ -58,8 +58,8 @@ func newOverflow(t *testing.T, members, copies int) *overflow {
 	return o
 }
 
-// readable returns the keys that some member can read.
-func (o *overflow) readable(t *testing.T) (keys []string) {
+// readable returns the sorted keys that at least one member can read.
+func (o *overfullCluster) readable(t *testing.T) (keys []string) {
 	found := make(map[string]string)
 	for _, cache := range o.caches {
 		values, err := cache.LookupMany(t.Context(), o.written)
@@ -74,7 +74,7 @@ func TestListingAndEventsAfterEvictions(t *testing.T) {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				o := newOverflow(t, size.members, size.copies)
+				o := newOverfullCluster(t, size.members, size.copies)
 				listed := slices.Sorted(o.caches[0].Keys(ctx))
 				require.Less(t, len(listed), len(o.written))
 				require.Equal(t, o.readable(t), listed)
@@ -94,7 +94,8 @@ func TestListingAndEventsAfterEvictions(t *testing.T) {
 				}
 				o.mu.Unlock()
 
-				// Whatever ends the remaining values, each of them has one event.
+				// Each remaining key must produce exactly one event, whether it
+				// is deleted or expires.
 				require.NoError(t, o.caches[0].Delete(ctx, listed[:len(listed)/2]...))
 				require.Subset(t, listed[len(listed)/2:], o.readable(t))
 				time.Sleep(2 * time.Minute)

@@ -15,18 +15,23 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// fellOver is a function that the stack of a panic has to name.
-func fellOver(value any) { panic(value) }
+// panicWith panics with value. Tests look for its name in stack traces.
+func panicWith(value any) { panic(value) }
 
-// panicky is a Codec that panics when it encodes.
-type panicky struct{}
+// A panickingCodec is a Codec that panics when encoding.
+type panickingCodec struct{}
 
-func (panicky) Append([]byte, string) ([]byte, error) { fellOver("of the codec"); return nil, nil }
-func (panicky) Decode(data []byte) (string, error)    { return string(data), nil }
+func (panickingCodec) Append([]byte, string) ([]byte, error) {
+	panicWith("of the codec")
+	return nil, nil
+}
+func (panickingCodec) Decode(data []byte) (string, error) { return string(data), nil }
 
-// A panic under a load is logged once with its stack, on the member that loads, and
-// callers in that process get it with its stack; others get its text.
-func TestPanicInALoaderIsTold(t *testing.T) {
+// TestLoaderPanicIsReported checks that a panic during a load is logged once,
+// with its stack trace, on the member that ran the load. Callers on that member
+// get a PanicError with the stack trace, and callers on other members get only
+// the message.
+func TestLoaderPanicIsReported(t *testing.T) {
 	odd := errors.New("an error")
 	for _, tc := range []struct {
 		name, text string
@@ -36,29 +41,29 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 		{"Load", "a text", "a text", peercache.Options[string]{
 			Load: func(context.Context, string) (string, error) {
 				time.Sleep(time.Second)
-				fellOver("a text")
+				panicWith("a text")
 				return "", nil
 			},
 		}},
 		{"LoadMany", "an error", odd, peercache.Options[string]{
 			LoadMany: func(context.Context, []string) (map[string]string, error) {
 				time.Sleep(time.Second)
-				fellOver(odd)
+				panicWith(odd)
 				return nil, nil
 			},
 		}},
 		{"a Codec", "of the codec", "of the codec", peercache.Options[string]{
 			Load:  func(context.Context, string) (string, error) { time.Sleep(time.Second); return "v", nil },
-			Codec: panicky{},
+			Codec: panickingCodec{},
 		}},
 		{"TTLFor", "42", 42, peercache.Options[string]{
 			Load:   func(context.Context, string) (string, error) { time.Sleep(time.Second); return "v", nil },
-			TTLFor: func(string, string) time.Duration { fellOver(42); return 0 },
+			TTLFor: func(string, string) time.Duration { panicWith(42); return 0 },
 		}},
 		{"not found", "not found", peercache.ErrNotFound, peercache.Options[string]{
 			Load: func(context.Context, string) (string, error) {
 				time.Sleep(time.Second)
-				fellOver(peercache.ErrNotFound)
+				panicWith(peercache.ErrNotFound)
 				return "", nil
 			},
 		}},
@@ -69,9 +74,9 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].Logger() })
 				all := clustertest.NewCaches(t, c, tc.opts)
 				key := clustertest.KeyOf(c, 0, 1)
-				var wait sync.WaitGroup
+				var wg sync.WaitGroup
 				for i := range 9 {
-					wait.Go(func() {
+					wg.Go(func() {
 						var err error
 						if i < 6 {
 							_, err = all[i%3].Get(t.Context(), key)
@@ -95,7 +100,7 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 						require.Contains(t, string(p.Stack), "cache_panic_test.go:")
 					})
 				}
-				wait.Wait()
+				wg.Wait()
 				told := books[0].Matching("level=ERROR", "panic in a loader")
 				require.Len(t, told, 1)
 				for _, word := range []string{"cache=things", "key=" + key, tc.text, "test.fellOver", "cache_panic_test.go:"} {
@@ -108,15 +113,16 @@ func TestPanicInALoaderIsTold(t *testing.T) {
 	}
 }
 
-// A loader that panics after its time is over is logged as well, and one of a cache
-// that another cache's loader asks is logged once.
-func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
+// TestLateOrNestedLoaderPanicIsLoggedOnce checks that a loader's panic is
+// logged exactly once if it happens after LoadTimeout, or if the loader was
+// called from another cache's loader.
+func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, peercache.Config{Logger: book.Logger()})
 		late, err := peercache.New(n, "late", peercache.Options[string]{LoadTimeout: time.Second, Load: func(context.Context, string) (string, error) {
 			time.Sleep(time.Minute)
-			fellOver("late")
+			panicWith("late")
 			return "", nil
 		}})
 		require.NoError(t, err)
@@ -127,7 +133,7 @@ func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
 		require.Len(t, book.Matching("panic in a loader", "cache=late", "fellOver"), 1)
 
 		inner, err := peercache.New(n, "inner", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-			fellOver("nested")
+			panicWith("nested")
 			return "", nil
 		}})
 		require.NoError(t, err)
@@ -141,15 +147,16 @@ func TestPanicInALoaderThatIsLateOrNested(t *testing.T) {
 	})
 }
 
-// Other functions of the program's own that panic are told with the stack, too.
-func TestOtherPanicsAreTold(t *testing.T) {
+// TestCallbackPanicsAreReportedWithStack checks that panics in event callbacks,
+// Discover and codecs are reported with a stack trace.
+func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var book clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Logger = book.Logger()
-				cfg.Events = &peercache.Events{MemberLeft: func(peercache.Member) { fellOver("of an event") }}
-				cfg.Discover = func(context.Context) ([]string, error) { fellOver("of Discover"); return nil, nil }
+				cfg.Events = &peercache.Events{MemberLeft: func(peercache.Member) { panicWith("of an event") }}
+				cfg.Discover = func(context.Context) ([]string, error) { panicWith("of Discover"); return nil, nil }
 			}
 		})
 		c.Kill(1)
@@ -161,7 +168,7 @@ func TestOtherPanicsAreTold(t *testing.T) {
 		require.ErrorAs(t, c.Nodes[0].Stats().DiscoverErr, &p)
 		require.Contains(t, string(p.Stack), "fellOver")
 
-		cache, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Codec: panicky{}})
+		cache, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Codec: panickingCodec{}})
 		require.NoError(t, err)
 		err = cache.Set(t.Context(), "k", "v")
 		require.ErrorContains(t, err, `peercache: cache "things": key "k": encode string: panic: of the codec`)

@@ -19,19 +19,21 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// traffic is what a test's own peer asks of the cluster all the time.
+// traffic generates continuous reads and writes from the node in the test
+// process.
 type traffic struct {
-	cache  *peercache.Cache[string]
-	keys   int
-	failed atomic.Int64
-	gets   atomic.Int64
-	worst  atomic.Int64 // of one Get, nanoseconds
+	cache      *peercache.Cache[string]
+	keys       int
+	failed     atomic.Int64
+	gets       atomic.Int64
+	maxLatency atomic.Int64 // latency of the slowest Get, in nanoseconds
 
 	mu      sync.Mutex
-	written map[string]string // acknowledged, guarded by mu
+	written map[string]string // acknowledged writes; guarded by mu
 }
 
-// run reads loaded and written keys and writes new ones until stop is closed.
+// run reads the loaded keys and occasionally writes other keys until stop is
+// closed.
 func (tr *traffic) run(t *testing.T, stop <-chan struct{}) {
 	for i := 0; ; i++ {
 		select {
@@ -40,12 +42,12 @@ func (tr *traffic) run(t *testing.T, stop <-chan struct{}) {
 		default:
 		}
 		key := fmt.Sprint("loaded-", i*7919%tr.keys)
-		began := time.Now()
+		start := time.Now()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		v, err := tr.cache.Get(ctx, key)
 		cancel()
 		tr.gets.Add(1)
-		tr.worst.Store(max(tr.worst.Load(), int64(time.Since(began))))
+		tr.maxLatency.Store(max(tr.maxLatency.Load(), int64(time.Since(start))))
 		if err != nil || v != "value of "+key {
 			tr.failed.Add(1)
 			t.Errorf("Get %s: %q, %v", key, v, err)
@@ -68,7 +70,7 @@ func (tr *traffic) write(t *testing.T, key, value string) {
 	tr.written[key] = value
 }
 
-// check reads every acknowledged write back.
+// check verifies that every acknowledged write can be read back.
 func (tr *traffic) check(t *testing.T) {
 	t.Helper()
 	for key, value := range tr.written {
@@ -79,8 +81,9 @@ func (tr *traffic) check(t *testing.T) {
 	}
 }
 
-// TestProcessesShareACache kills, restarts, stops and continues the peers of
-// one that goes on reading and writing.
+// TestProcessesShareACache kills, restarts, stops and resumes peer processes
+// while the test's own node keeps reading and writing. No call may fail and no
+// key may be reloaded.
 func TestProcessesShareACache(t *testing.T) {
 	long.Test(t)
 	ctx := t.Context()
@@ -119,12 +122,12 @@ func TestProcessesShareACache(t *testing.T) {
 		require.NoError(t, err)
 	}
 	clustertest.Eventually(t, "every key was loaded once", func() bool { return loads() == int64(tr.keys) })
-	time.Sleep(200 * time.Millisecond) // copies of loads are under way for 100 ms at most
+	time.Sleep(200 * time.Millisecond) // Loaded values are replicated within 100 ms.
 
 	stop := make(chan struct{})
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for range 2 {
-		wait.Go(func() { tr.run(t, stop) })
+		wg.Go(func() { tr.run(t, stop) })
 	}
 	time.Sleep(300 * time.Millisecond)
 
@@ -132,42 +135,43 @@ func TestProcessesShareACache(t *testing.T) {
 	before := loads() - old.Loads
 	peers[1].kill()
 	together(3, peers[0], peers[2])
-	t.Logf("killed: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.worst.Swap(0)))
+	t.Logf("killed: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.maxLatency.Swap(0)))
 	peers[1] = startProcess(t, old.Addr, n.Addr())
 	together(4, peers...)
-	t.Logf("started again: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.worst.Swap(0)))
+	t.Logf("started again: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.maxLatency.Swap(0)))
 
 	peers[2].signal(syscall.SIGSTOP)
 	together(3, peers[0], peers[1])
-	t.Logf("stopped: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.worst.Swap(0)))
+	t.Logf("stopped: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.maxLatency.Swap(0)))
 	peers[2].signal(syscall.SIGCONT)
 	together(4, peers...)
-	t.Logf("continued: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.worst.Swap(0)))
+	t.Logf("continued: %d Gets, slowest %v", tr.gets.Load(), time.Duration(tr.maxLatency.Swap(0)))
 
 	close(stop)
-	wait.Wait()
+	wg.Wait()
 	tr.check(t)
 	require.Zero(t, tr.failed.Load())
 	require.Equal(t, before, loads(), "something was loaded again")
 }
 
-// TestOwnersThatWereStopped stops owners of many keys, which then go on with
-// the tables that they had: what was written meanwhile is with members that do
-// not hold it any more.
-func TestOwnersThatWereStopped(t *testing.T) {
+// TestResumedProcessesServeNoStaleReads stops owner processes with SIGSTOP,
+// overwrites their keys and resumes them. The resumed owners still have their
+// old routing tables, and the new values are on members that are about to lose
+// the shards again. No read may return an old value.
+func TestResumedProcessesServeNoStaleReads(t *testing.T) {
 	long.Test(t)
 	for _, c := range []struct {
 		name    string
 		copies  int
 		stopped int
-		killed  int // of the others, when the stopped ones go on
+		killed  int // number of other peers to kill when the stopped peers resume
 	}{
 		{name: "both at once", copies: 2, stopped: 2},
 		{name: "the only one", copies: 1, stopped: 1},
 		{name: "one, and another one dies", copies: 2, stopped: 1, killed: 1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			t.Setenv(peerCopies, strconv.Itoa(c.copies))
+			t.Setenv(replicationFactorEnv, strconv.Itoa(c.copies))
 			ctx := t.Context()
 			n, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: c.copies})
 			require.NoError(t, err)
@@ -200,7 +204,7 @@ func TestOwnersThatWereStopped(t *testing.T) {
 				p.signal(syscall.SIGCONT)
 			}
 			older := 0
-			for began := time.Now(); time.Since(began) < 3*time.Second; {
+			for start := time.Now(); time.Since(start) < 3*time.Second; {
 				for i := range keys {
 					v, _, err := things.Lookup(ctx, fmt.Sprint("key-", i))
 					require.NoError(t, err)

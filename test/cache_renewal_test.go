@@ -13,11 +13,11 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// An outage takes member 0 away and brings it back.
+// An outage makes member 0 unavailable and later restores it.
 type outage struct {
 	name       string
 	begin, end func(*peercachetest.Cluster)
-	every      time.Duration // Config.SnapshotEvery
+	every      time.Duration // value for Config.SnapshotEvery
 }
 
 func startAndJoin(c *peercachetest.Cluster) { c.Start(0) }
@@ -44,8 +44,9 @@ var outages = []outage{
 	},
 }
 
-// An owner that misses reads must not expire the entries that they have renewed,
-// whether it returns before or after its own copies have expired.
+// TestIdleTTLSurvivesAnOutage checks that an owner that was offline does not
+// expire entries that were read on other members in the meantime. The owner
+// returns either before or after its own copies have expired.
 func TestIdleTTLSurvivesAnOutage(t *testing.T) {
 	for _, o := range outages {
 		for _, back := range []time.Duration{41 * time.Second, 70 * time.Second} {
@@ -83,8 +84,8 @@ func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
 	}
 	require.NoError(t, open(1).SetMany(ctx, values))
 	require.NoError(t, open(1).Set(ctx, "unread", "v"))
-	began := time.Now()
-	sleepUntil := func(d time.Duration) { time.Sleep(time.Until(began.Add(d))) }
+	start := time.Now()
+	sleepUntil := func(d time.Duration) { time.Sleep(time.Until(start.Add(d))) }
 
 	sleepUntil(36 * time.Second)
 	o.begin(c)
@@ -96,7 +97,9 @@ func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
 	for i := range 3 {
 		requireAllReadable(i)
 	}
-	if o.name != "partition" { // a member that is cut off cannot know better
+	// A partitioned member cannot know about the reads, so it does report its
+	// copies as expired.
+	if o.name != "partition" {
 		require.Zero(t, expired.Load())
 	}
 	clustertest.RequireOwnersAgree(t, c)
@@ -109,8 +112,9 @@ func testIdleTTLSurvives(t *testing.T, o outage, back time.Duration) {
 	require.Zero(t, count, "entries that are no longer read must still expire")
 }
 
-// A member that leaves passes on the reads of its last moment.
-func TestIdleTTLOfReadsJustBeforeShutdown(t *testing.T) {
+// TestShutdownFlushesIdleTTLRenewals checks that a leaving member sends its
+// pending IdleTTL renewals to the other owners.
+func TestShutdownFlushesIdleTTLRenewals(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Minute})
@@ -123,7 +127,8 @@ func TestIdleTTLOfReadsJustBeforeShutdown(t *testing.T) {
 	})
 }
 
-// Renewals that arrive need no repair.
+// TestRenewalsCauseNoRepair checks that IdleTTL renewals that reach all
+// replicas do not trigger anti-entropy transfers.
 func TestRenewalsCauseNoRepair(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })

@@ -18,7 +18,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// loopbackCaches starts nodes on loopback in this process, each with a cache.
+// loopbackCaches starts count nodes on the loopback interface and returns one
+// cache per node.
 func loopbackCaches(t *testing.T, count int, opts peercache.Options[string]) (all []*peercache.Cache[string]) {
 	var nodes []*peercache.Node
 	var join []string
@@ -41,36 +42,39 @@ func loopbackCaches(t *testing.T, count int, opts peercache.Options[string]) (al
 	return all
 }
 
-// stampede lets callers get keys from each of the askers, all at once.
-func stampede(t *testing.T, callers, keys int, askers ...*peercache.Cache[string]) {
+// stampede starts the given number of concurrent Gets on each cache, spread
+// over the given number of keys, and checks the results.
+func stampede(t *testing.T, callers, keys int, caches ...*peercache.Cache[string]) {
 	t.Helper()
-	var wait sync.WaitGroup
-	start := make(chan struct{})
+	var wg sync.WaitGroup
+	gate := make(chan struct{})
 	for i := range callers {
-		for _, asker := range askers {
-			wait.Go(func() {
+		for _, caller := range caches {
+			wg.Go(func() {
 				key := fmt.Sprint("cold-", i%keys)
-				<-start
-				if v, err := asker.Get(t.Context(), key); err != nil || v != "value of "+key {
+				<-gate
+				if v, err := caller.Get(t.Context(), key); err != nil || v != "value of "+key {
 					t.Errorf("Get %s: %q, %v", key, v, err)
 				}
 			})
 		}
 	}
-	close(start)
-	wait.Wait()
+	close(gate)
+	wg.Wait()
 }
 
-// busyProcess in the environment makes TestBusyProcess one that spin starts.
-const busyProcess = "PEERCACHE_TEST_BUSY"
+// busyProcessEnv is the environment variable that makes TestBusyProcess spin in
+// a child process.
+const busyProcessEnv = "PEERCACHE_TEST_BUSY"
 
-// spin keeps processors busy with other processes until the test ends.
-func spin(t *testing.T, loops int) {
+// startBusyProcesses starts child processes that keep CPUs busy until the test
+// ends.
+func startBusyProcesses(t *testing.T, loops int) {
 	self, err := os.Executable()
 	require.NoError(t, err)
 	for range loops {
 		cmd := exec.Command(self, "-test.run=^TestBusyProcess$")
-		cmd.Env = append(os.Environ(), busyProcess+"=1")
+		cmd.Env = append(os.Environ(), busyProcessEnv+"=1")
 		parent, err := cmd.StdinPipe()
 		require.NoError(t, err)
 		require.NoError(t, cmd.Start())
@@ -79,7 +83,7 @@ func spin(t *testing.T, loops int) {
 }
 
 func TestBusyProcess(t *testing.T) {
-	if os.Getenv(busyProcess) == "" {
+	if os.Getenv(busyProcessEnv) == "" {
 		t.Skip("runs in the processes of TestStampedeLoadsOnce only")
 	}
 	var orphan atomic.Bool
@@ -88,17 +92,20 @@ func TestBusyProcess(t *testing.T) {
 	}
 }
 
-// Thousands of callers that ask at once make this process late, and not the
-// owners silent: nothing is loaded twice.
+// TestStampedeLoadsOnce checks that each key is loaded only once when thousands
+// of concurrent callers starve the scheduler. The scheduling delay must not be
+// mistaken for unresponsive owners.
 func TestStampedeLoadsOnce(t *testing.T) {
 	long.Test(t)
 	for _, procs := range []int{0, 1} {
 		for _, loops := range []int{0, 2} {
 			if procs == 1 && loops > 0 {
-				continue // beside other tests a process may then not run for a second, which is a pause
+				// With other tests running, this combination can stall the
+				// process for a second, which counts as a pause.
+				continue
 			}
-			for _, askers := range []int{1, 3} {
-				t.Run(fmt.Sprintf("procs %d, busy loops %d, askers %d", procs, loops, askers), func(t *testing.T) {
+			for _, nodes := range []int{1, 3} {
+				t.Run(fmt.Sprintf("procs %d, busy loops %d, askers %d", procs, loops, nodes), func(t *testing.T) {
 					if procs != 0 {
 						before := runtime.GOMAXPROCS(procs)
 						t.Cleanup(func() { runtime.GOMAXPROCS(before) })
@@ -109,12 +116,12 @@ func TestStampedeLoadsOnce(t *testing.T) {
 						time.Sleep(200 * time.Millisecond)
 						return "value of " + key, nil
 					}})
-					spin(t, loops)
+					startBusyProcesses(t, loops)
 					keys := 10000
-					if askers > 1 {
+					if nodes > 1 {
 						keys = 5000
 					}
-					stampede(t, keys, keys, all[:askers]...)
+					stampede(t, keys, keys, all[:nodes]...)
 					require.EqualValues(t, keys, loads.Load())
 				})
 			}

@@ -16,8 +16,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// counts returns how many requests ended in which way.
-func counts(s peercache.CacheStats) map[string]int64 {
+// requestCounts returns the number of requests, keyed by operation and result.
+func requestCounts(s peercache.CacheStats) map[string]int64 {
 	counts := make(map[string]int64)
 	for _, r := range s.Requests {
 		counts[r.Op+" "+r.Result] = r.Count
@@ -48,10 +48,10 @@ func TestRequestsByResult(t *testing.T) {
 				_, _ = all[0].Get(ctx, key)
 			}
 		}
-		get(own, 4)    // loaded, from the store, near, near
-		get(other, 4)  // loaded by the owner, which then holds it
-		get(none, 3)   // loaded once
-		get("fail", 2) // loaded each time
+		get(own, 4)    // one load, one store hit, two near cache hits
+		get(other, 4)  // one load on the owner, then three peer hits
+		get(none, 3)   // one load, then two negative cache hits
+		get("fail", 2) // two failed loads
 		_, err := all[0].GetMany(ctx, []string{own, other, "many " + own, "many " + other})
 		require.NoError(t, err)
 		_, ok, err := all[0].Lookup(ctx, "absent")
@@ -65,7 +65,7 @@ func TestRequestsByResult(t *testing.T) {
 		require.Equal(t, map[string]int64{
 			"get near": s.NearHits, "get store": s.Hits, "get peer": 4, "get load": 4, "get negative": 2, "get absent": 2, "get error": 2,
 			"set ok": 2, "set conflict": 1, "delete ok": 1,
-		}, counts(s))
+		}, requestCounts(s))
 		require.EqualValues(t, 4, s.NearHits+s.Hits)
 		require.EqualValues(t, 18, s.Gets)
 		require.EqualValues(t, 8, s.Misses)
@@ -109,8 +109,9 @@ func TestLoadsInFlight(t *testing.T) {
 	})
 }
 
-// One hit in 64 is measured, and counts for all of them.
-func TestAges(t *testing.T) {
+// TestAgeHistograms checks the AgeAtHit and AgeAtEviction histograms. One hit
+// in 64 is sampled and is counted 64 times.
+func TestAgeHistograms(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		node, err := peercache.Start(ctx, peercache.Config{MaxBytes: 1 << 20})
@@ -158,8 +159,9 @@ func TestCachesByName(t *testing.T) {
 	require.False(t, ok)
 }
 
-// What people read in JSON are words.
-func TestJSON(t *testing.T) {
+// TestStatsJSONIsReadable checks that states, sources and errors are marshaled
+// to JSON as readable strings.
+func TestStatsJSONIsReadable(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {
 			cfg.Join = append(cfg.Join, "10.9.9.9:1")
@@ -192,8 +194,9 @@ func TestJSON(t *testing.T) {
 	})
 }
 
-// TestStatsAreReadBack: a program that gets them as JSON has all of them, and the errors' text.
-func TestStatsAreReadBack(t *testing.T) {
+// TestStatsJSONRoundTrip checks that statistics, including the text of their
+// errors, survive being marshaled to JSON and back.
+func TestStatsJSONRoundTrip(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) {

@@ -16,7 +16,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestSetIsSeenByAllAndDeleteToo(t *testing.T) {
+func TestSetAndDeleteAreVisibleOnAllNodes(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -44,7 +44,7 @@ func TestSetIsSeenByAllAndDeleteToo(t *testing.T) {
 	})
 }
 
-func TestThousandCallersOneLoad(t *testing.T) {
+func TestConcurrentGetsShareOneLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
@@ -73,7 +73,7 @@ func TestThousandCallersOneLoad(t *testing.T) {
 	})
 }
 
-func TestKilledOwnerCostsNothing(t *testing.T) {
+func TestKilledOwnerLosesNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -154,7 +154,7 @@ func TestLoaderErrors(t *testing.T) {
 	})
 }
 
-func TestLentLoad(t *testing.T) {
+func TestDelegatedLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -182,7 +182,7 @@ func TestLentLoad(t *testing.T) {
 	})
 }
 
-func TestUpdateAddsUp(t *testing.T) {
+func TestConcurrentUpdatesAreAtomic(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
@@ -204,7 +204,7 @@ func TestUpdateAddsUp(t *testing.T) {
 	})
 }
 
-func TestManyAtOnce(t *testing.T) {
+func TestBatchOperations(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)

@@ -18,9 +18,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A loaded value that is too large to be kept is handed out, wherever it is asked
-// for, and counted; no member keeps it.
-func TestLoadedValueThatIsTooLargeToBeKept(t *testing.T) {
+// TestLoadedValueTooLargeToStore checks that a loaded value above the size
+// limit is returned to callers on every node and counted in LoadsTooLarge, but
+// is not stored on any member.
+func TestLoadedValueTooLargeToStore(t *testing.T) {
 	long.Test(t)
 	for _, tc := range []struct {
 		name   string
@@ -81,13 +82,13 @@ func TestLoadedValueThatIsTooLargeToBeKept(t *testing.T) {
 						require.Zero(t, cache.Stats().NearEntries)
 					}
 
-					// Who comes while it is loaded shares it.
-					var wait sync.WaitGroup
+					// Concurrent callers still share a load.
+					var wg sync.WaitGroup
 					before := loads.Load()
 					for i := range 9 {
-						wait.Go(func() { requireLarge(t, all[i%3], key, value) })
+						wg.Go(func() { requireLarge(t, all[i%3], key, value) })
 					}
-					wait.Wait()
+					wg.Wait()
 					require.LessOrEqual(t, loads.Load()-before, int64(2), "one, and another for those who share a request that came after it")
 					require.ErrorIs(t, all[1].Set(t.Context(), key, value), peercache.ErrTooLarge)
 				})
@@ -96,9 +97,10 @@ func TestLoadedValueThatIsTooLargeToBeKept(t *testing.T) {
 	}
 }
 
-// What cannot travel in one reply is an error on other members, at once and finally,
-// and a value where it was loaded.
-func TestLoadedValueThatIsTooLargeToTravel(t *testing.T) {
+// TestLoadedValueTooLargeToSend loads a value that does not fit in a reply. The
+// member that loaded the value returns it, and other members fail immediately
+// with ErrTooLarge instead of retrying.
+func TestLoadedValueTooLargeToSend(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
@@ -115,10 +117,10 @@ func TestLoadedValueThatIsTooLargeToTravel(t *testing.T) {
 		requireLarge(t, all[0], keys[0], value)
 		for i, cache := range all[1:] {
 			before := loads.Load()
-			began := time.Now()
+			start := time.Now()
 			_, err := cache.Get(t.Context(), keys[0])
 			require.ErrorIs(t, err, peercache.ErrTooLarge)
-			require.Less(t, time.Since(began), 100*time.Millisecond)
+			require.Less(t, time.Since(start), 100*time.Millisecond)
 			require.EqualValues(t, 1, loads.Load()-before)
 
 			small := fmt.Sprint("small-", i)
@@ -139,9 +141,10 @@ func TestLoadedValueThatIsTooLargeToTravel(t *testing.T) {
 	})
 }
 
-// Several values that are not kept come in one reply if it has room for them: to ask
-// for one once more is to load it once more.
-func TestManyValuesThatAreNotKept(t *testing.T) {
+// TestUnstoredValuesShareOneReply checks that loaded values that are not stored
+// are returned in a single reply if they fit. Requesting such a value a second
+// time would load it again.
+func TestUnstoredValuesShareOneReply(t *testing.T) {
 	for name, opts := range map[string]peercache.Options[string]{
 		"too large": {},
 		"TTLFor":    {TTLFor: func(string, string) time.Duration { return -1 }},
@@ -169,8 +172,10 @@ func TestManyValuesThatAreNotKept(t *testing.T) {
 	}
 }
 
-// A load that was lent is handed out as well, whichever of the two keeps less.
-func TestLentValueThatIsTooLargeToBeKept(t *testing.T) {
+// TestDelegatedLoadTooLargeToStore checks that the result of a delegated load
+// is returned to the caller even if it exceeds the owner's or the caller's size
+// limit. A result that is too large to send is an error.
+func TestDelegatedLoadTooLargeToStore(t *testing.T) {
 	for _, size := range []int{1001, 24<<20 - 1000, 25 << 20} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -188,7 +193,7 @@ func TestLentValueThatIsTooLargeToBeKept(t *testing.T) {
 				key := clustertest.KeyOf(c, 0, 1)
 				for range 2 {
 					before := loads.Load()
-					began := time.Now()
+					start := time.Now()
 					v, err := cache.Get(t.Context(), key)
 					if size > 24<<20 {
 						require.ErrorIs(t, err, peercache.ErrLoad)
@@ -197,7 +202,7 @@ func TestLentValueThatIsTooLargeToBeKept(t *testing.T) {
 						require.NoError(t, err)
 						require.True(t, v == value)
 					}
-					require.Less(t, time.Since(began), time.Second)
+					require.Less(t, time.Since(start), time.Second)
 					require.EqualValues(t, 1, loads.Load()-before)
 				}
 				require.Less(t, c.Nodes[0].Stats().Bytes, int64(size), "the cache itself")
@@ -207,8 +212,10 @@ func TestLentValueThatIsTooLargeToBeKept(t *testing.T) {
 	}
 }
 
-// A node alone, and one that reaches no owner, hand it out too.
-func TestLargeValueOfANodeAlone(t *testing.T) {
+// TestOversizedValueWithoutPeers checks that a loaded value that is too large
+// to store is still returned by a single node, and by a client that cannot
+// reach any owner.
+func TestOversizedValueWithoutPeers(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{MaxBytes: 1 << 20})
 	value := clustertest.LargeValue(1<<20, 1)
 	cache := clustertest.NewCache(t, n, peercache.Options[string]{NegativeTTL: time.Minute, Load: func(context.Context, string) (string, error) { return value, nil }})
@@ -226,7 +233,8 @@ func TestLargeValueOfANodeAlone(t *testing.T) {
 
 type row struct{ Name string }
 
-// What a loader returns beside a nil error is the value, also if that is nil.
+// TestNilFromALoaderIsAValue checks that a nil pointer returned by a loader
+// with a nil error is cached like any other value.
 func TestNilFromALoaderIsAValue(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -269,7 +277,8 @@ func TestNilFromALoaderIsAValue(t *testing.T) {
 	})
 }
 
-// TestErrorsNameTheKeyOnce: whichever call failed for it.
+// TestErrorsNameTheKeyOnce checks that errors from Set and SetMany mention the
+// key exactly once.
 func TestErrorsNameTheKeyOnce(t *testing.T) {
 	cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{MaxValueBytes: 1000}), peercache.Options[string]{})
 	large := strings.Repeat("x", 1001)

@@ -24,19 +24,20 @@ type (
 	otherUser struct{ Total int }
 )
 
-// typesMeet gives one cache the types A and B on two members and lets each read what
-// the other loaded. It returns what was logged and how many values could not be
-// decoded.
-func typesMeet[A, B any](t *testing.T, a A, b B) (logged string, failures int64) {
+// runMixedTypes opens the same cache with value type A on one member and B on
+// another, and has each member read values that the other loaded. It returns
+// the log output and the number of decode errors.
+func runMixedTypes[A, B any](t *testing.T, a A, b B) (logged string, failures int64) {
 	t.Helper()
 	var log bytes.Buffer
 	logger := slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
-	failures = typesMeetAt(t, logger, a, b)
+	failures = runMixedTypesWithLogger(t, logger, a, b)
 	return log.String(), failures
 }
 
-// typesMeetAt is typesMeet on nodes with a logger, or with none.
-func typesMeetAt[A, B any](t *testing.T, logger *slog.Logger, a A, b B) (failures int64) {
+// runMixedTypesWithLogger is like runMixedTypes, but uses the given logger,
+// which may be nil.
+func runMixedTypesWithLogger[A, B any](t *testing.T, logger *slog.Logger, a A, b B) (failures int64) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -66,14 +67,15 @@ func typesMeetAt[A, B any](t *testing.T, logger *slog.Logger, a A, b B) (failure
 	return failures
 }
 
-// Members that give one cache different types hear of it, once for each cache.
-func TestCacheOfTwoTypesIsNoticed(t *testing.T) {
+// TestTypeMismatchIsLogged checks that members that open a cache with
+// incompatible value types log a warning, at most once per cache.
+func TestTypeMismatchIsLogged(t *testing.T) {
 	const warning = "cannot be decoded"
 	for _, meet := range []func() (string, int64){
-		func() (string, int64) { return typesMeet(t, "text", 7) },
-		func() (string, int64) { return typesMeet(t, oldUser{"Ada"}, []int{1}) },
-		func() (string, int64) { return typesMeet(t, oldUser{"Ada"}, otherUser{1}) },
-		func() (string, int64) { return typesMeet(t, &oldUser{"Ada"}, otherUser{1}) },
+		func() (string, int64) { return runMixedTypes(t, "text", 7) },
+		func() (string, int64) { return runMixedTypes(t, oldUser{"Ada"}, []int{1}) },
+		func() (string, int64) { return runMixedTypes(t, oldUser{"Ada"}, otherUser{1}) },
+		func() (string, int64) { return runMixedTypes(t, &oldUser{"Ada"}, otherUser{1}) },
 	} {
 		logged, failures := meet()
 		require.NotZero(t, failures)
@@ -84,23 +86,25 @@ func TestCacheOfTwoTypesIsNoticed(t *testing.T) {
 	}
 }
 
-// They hear of it without a logger, too: with a loader nothing else shows it.
-func TestCacheOfTwoTypesIsNoticedWithoutALogger(t *testing.T) {
+// TestTypeMismatchIsLoggedToDefaultLogger checks that the warning goes to
+// slog's default logger if Config.Logger is nil. Otherwise the mismatch would
+// go unnoticed, because undecodable values are simply reloaded.
+func TestTypeMismatchIsLoggedToDefaultLogger(t *testing.T) {
 	var log bytes.Buffer
 	before := slog.Default()
 	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
 	defer slog.SetDefault(before)
-	require.NotZero(t, typesMeetAt(t, nil, "text", 7))
+	require.NotZero(t, runMixedTypesWithLogger(t, nil, "text", 7))
 	require.Contains(t, log.String(), "cannot be decoded")
 }
 
-// A new version of a program with a field more reads what the old one wrote, and
-// the other way round, and no warning is given.
-func TestCacheOfATypeThatGrew(t *testing.T) {
-	logged, failures := typesMeet(t, oldUser{"Ada"}, newUser{"Ada", "ada@example.com"})
+// TestAddedStructFieldIsCompatible checks that two versions of a struct that
+// differ by an added field can read each other's values without a warning.
+func TestAddedStructFieldIsCompatible(t *testing.T) {
+	logged, failures := runMixedTypes(t, oldUser{"Ada"}, newUser{"Ada", "ada@example.com"})
 	require.Zero(t, failures)
 	require.NotContains(t, logged, "decoded")
-	logged, failures = typesMeet(t, oldUser{}, newUser{Email: "ada@example.com"})
+	logged, failures = runMixedTypes(t, oldUser{}, newUser{Email: "ada@example.com"})
 	require.Zero(t, failures)
 	require.NotContains(t, logged, "decoded")
 }

@@ -11,12 +11,12 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// TestProcessesUnderChaos runs the short form of examples/chaos: peers in processes of their own are killed, stopped,
-// restarted and joined by others while all of them read and write.
+// TestProcessesUnderChaos runs examples/chaos with -short. It kills, stops,
+// restarts and adds peer processes while all of them read and write.
 func TestProcessesUnderChaos(t *testing.T) {
 	long.Test(t)
-	told, err := exec.CommandContext(t.Context(), "go", "run", "../examples/chaos", "-short").CombinedOutput()
-	t.Logf("%s", told)
+	out, err := exec.CommandContext(t.Context(), "go", "run", "../examples/chaos", "-short").CombinedOutput()
+	t.Logf("%s", out)
 	require.NoError(t, err)
-	require.Contains(t, string(told), "All is as promised.")
+	require.Contains(t, string(out), "All is as promised.")
 }

@@ -12,7 +12,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// longHost returns a host name of as many bytes as one may have.
+// longHost returns a host name of the maximum length, 253 bytes.
 func longHost(i int) string {
 	label := strings.Repeat("a", 63) + "."
 	host := label + label + label + strings.Repeat("b", 59) + fmt.Sprintf("-%d", i)
@@ -22,8 +22,8 @@ func longHost(i int) string {
 	return host
 }
 
-// TestLongHostNames: members find and serve each other by names as long as DNS
-// allows.
+// TestLongHostNames checks that a cluster works when members advertise the
+// longest host names that DNS allows.
 func TestLongHostNames(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster

@@ -15,18 +15,19 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// chaos does something to a cluster of n nodes and returns what.
-func chaos(c *peercachetest.Cluster, random *rand.Rand, n int, frozen []bool) string {
+// injectRandomFault applies a random fault or recovery to a cluster of n nodes
+// and returns a description of the action.
+func injectRandomFault(c *peercachetest.Cluster, random *rand.Rand, n int, paused []bool) string {
 	i, j := random.IntN(n), random.IntN(n)
 	up := c.IsRunning(i)
 	switch what := random.IntN(10); {
 	case !up:
 		c.Start(i)
-		frozen[i] = false
+		paused[i] = false
 		return fmt.Sprint("start ", i)
-	case frozen[i]:
+	case paused[i]:
 		c.Resume(i)
-		frozen[i] = false
+		paused[i] = false
 		return fmt.Sprint("resume ", i)
 	case what == 0:
 		c.Kill(i)
@@ -35,7 +36,8 @@ func chaos(c *peercachetest.Cluster, random *rand.Rand, n int, frozen []bool) st
 		c.Vanish(i)
 		return fmt.Sprint("vanish ", i)
 	case what == 2:
-		_ = c.Nodes[i].Shutdown(context.Background()) // no member may be there to take over
+		// Shutdown may fail if no member is left to take over the shards.
+		_ = c.Nodes[i].Shutdown(context.Background())
 		c.Kill(i)
 		return fmt.Sprint("shut down ", i)
 	case what == 3:
@@ -43,7 +45,7 @@ func chaos(c *peercachetest.Cluster, random *rand.Rand, n int, frozen []bool) st
 		return fmt.Sprint("restart ", i)
 	case what == 4:
 		c.Pause(i)
-		frozen[i] = true
+		paused[i] = true
 		return fmt.Sprint("pause ", i)
 	case what == 5 && i != j:
 		c.Network.Cut(c.Host(i), c.Host(j))
@@ -62,23 +64,24 @@ func chaos(c *peercachetest.Cluster, random *rand.Rand, n int, frozen []bool) st
 	}
 }
 
-// Whatever happens to nodes and links, when it is over and all nodes run, they
-// agree, and their events have told all of it.
-func TestAfterChaosAllAgree(t *testing.T) {
+// TestClusterConvergesAfterRandomFaults injects random node and link failures.
+// Once all failures are repaired, the nodes must agree, and each node's events
+// must account for its final membership.
+func TestClusterConvergesAfterRandomFaults(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const n = 4
 		seed := rand.Uint64()
 		random := rand.New(rand.NewPCG(seed, 0))
-		replicas := make([]replica, n)
-		c := peercachetest.NewCluster(t, n, func(i int, cfg *peercache.Config) { cfg.Events = replicas[i].events() })
-		frozen := make([]bool, n)
-		var story []string
+		mirrors := make([]eventMirror, n)
+		c := peercachetest.NewCluster(t, n, func(i int, cfg *peercache.Config) { cfg.Events = mirrors[i].events() })
+		paused := make([]bool, n)
+		var trace []string
 		for range 30 {
-			story = append(story, chaos(c, random, n, frozen))
-			pause := time.Duration(random.ExpFloat64() * float64(time.Second)).Round(time.Millisecond)
-			story = append(story, pause.String())
-			time.Sleep(pause)
+			trace = append(trace, injectRandomFault(c, random, n, paused))
+			delay := time.Duration(random.ExpFloat64() * float64(time.Second)).Round(time.Millisecond)
+			trace = append(trace, delay.String())
+			time.Sleep(delay)
 		}
 		for i := range n {
 			c.Resume(i)
@@ -87,10 +90,10 @@ func TestAfterChaosAllAgree(t *testing.T) {
 			}
 		}
 		c.Network.HealAll()
-		t.Log("seed", seed, story)
+		t.Log("seed", seed, trace)
 		require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
 		for i, node := range c.Nodes {
-			replicas[i].requireLike(t, node)
+			mirrors[i].requireMatches(t, node)
 		}
 	})
 }

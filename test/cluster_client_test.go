@@ -13,22 +13,25 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// clientKnown is how soon a client has heard of what its member knows; a
-// client whose member fell silent takes silentKnown to find another one.
+// clientUpdateTime is the time within which a client learns of a membership
+// change from the member that it polls. clientFailoverTime is the time that a
+// client may take to switch to another member when that member stops
+// responding.
 const (
-	clientKnown = 500 * time.Millisecond
-	silentKnown = 10 * time.Second
+	clientUpdateTime   = 500 * time.Millisecond
+	clientFailoverTime = 10 * time.Second
 )
 
-// waitFollows waits until the client sees the cluster as its members do.
-func waitFollows(c *peercachetest.Cluster, client *peercache.Node, within time.Duration) {
+// waitClientView waits until the client has the same members and routing table
+// as the running nodes.
+func waitClientView(c *peercachetest.Cluster, client *peercache.Node, within time.Duration) {
 	c.WaitFor("the client sees what the members see", within, func() bool {
 		digest := c.Running()[0].Stats().TableDigest
 		return client.Stats().TableDigest == digest && len(client.Members()) == len(c.Running())
 	})
 }
 
-func TestClientSeesTheClusterAndIsNoPartOfIt(t *testing.T) {
+func TestClientSeesClusterWithoutJoining(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		client := c.StartClient()
@@ -53,47 +56,47 @@ func TestClientSeesTheClusterAndIsNoPartOfIt(t *testing.T) {
 	})
 }
 
-func TestClientFollowsChanges(t *testing.T) {
+func TestClientTracksMembershipChanges(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		client := c.StartClient()
 		for range 3 {
 			c.Start(len(c.Nodes))
 			c.WaitAgree()
-			waitFollows(c, client, clientKnown)
+			waitClientView(c, client, clientUpdateTime)
 		}
 		for i := range 3 {
 			c.Kill(i)
 			c.WaitAgree()
-			waitFollows(c, client, clientKnown)
+			waitClientView(c, client, clientUpdateTime)
 		}
 		c.Shutdown(3)
 		c.WaitAgree()
-		waitFollows(c, client, clientKnown)
+		waitClientView(c, client, clientUpdateTime)
 		c.Restart(4)
 		c.WaitAgree()
-		waitFollows(c, client, clientKnown)
+		waitClientView(c, client, clientUpdateTime)
 	})
 }
 
-func TestClientSurvivesTheSilenceOfItsMember(t *testing.T) {
+func TestClientSurvivesUnresponsiveMember(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		client := c.StartClient()
 		for i := range 3 {
 			c.Vanish(i)
 			c.WaitAgree()
-			waitFollows(c, client, silentKnown)
+			waitClientView(c, client, clientFailoverTime)
 		}
 		c.Start(0)
 		c.WaitAgree()
-		waitFollows(c, client, clientKnown)
+		waitClientView(c, client, clientUpdateTime)
 		c.Pause(3)
 		time.Sleep(10 * time.Second)
 		require.Len(t, client.Members(), 1)
 		c.Resume(3)
 		c.WaitAgree()
-		waitFollows(c, client, silentKnown)
+		waitClientView(c, client, clientFailoverTime)
 	})
 }
 
@@ -112,13 +115,13 @@ func TestClientSurvivesTheDeathOfAllMembers(t *testing.T) {
 				require.Empty(t, client.Members(), "nobody whom it knew answers")
 				c.StartTogether(0, 1, 2)
 				c.WaitAgree()
-				waitFollows(c, client, clustertest.MaxSeedInterval)
+				waitClientView(c, client, clustertest.MaxSeedInterval)
 			})
 		})
 	}
 }
 
-func TestClientThatIsThereFirst(t *testing.T) {
+func TestClientStartedBeforeMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		client := c.StartClient(func(cfg *peercache.Config) {
@@ -132,7 +135,7 @@ func TestClientThatIsThereFirst(t *testing.T) {
 
 		c.StartTogether(0, 1)
 		c.WaitAgree()
-		waitFollows(c, client, clustertest.MaxSeedInterval)
+		waitClientView(c, client, clustertest.MaxSeedInterval)
 		require.NoError(t, client.WaitReady(context.Background()))
 	})
 }
@@ -145,19 +148,19 @@ func TestClientCutOffFromItsMember(t *testing.T) {
 			c.Network.Cut("10.254.0.1", c.Host(i))
 			c.Start(len(c.Nodes))
 			c.WaitAgree()
-			waitFollows(c, client, silentKnown)
+			waitClientView(c, client, clientFailoverTime)
 			c.Network.HealAll()
 		}
 	})
 }
 
-func TestTwoClients(t *testing.T) {
+func TestTwoClientsTrackRestart(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		a, b := c.StartClient(), c.StartClient()
 		c.Restart(0)
 		c.WaitAgree()
-		waitFollows(c, a, silentKnown)
-		waitFollows(c, b, silentKnown)
+		waitClientView(c, a, clientFailoverTime)
+		waitClientView(c, b, clientFailoverTime)
 	})
 }

@@ -15,17 +15,17 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// clockKnown is how soon a clock that is off, or right again, shows in every
-// table of a small cluster.
-const clockKnown = 3 * time.Second
+// skewDetectionTime is the time within which all routing tables of a small
+// cluster reflect that a clock has become skewed or has been corrected.
+const skewDetectionTime = 3 * time.Second
 
-// tablesOf waits until the tables of all nodes that run are over exactly the
-// named members, and equal.
-func tablesOf(c *peercachetest.Cluster, within time.Duration, want ...string) {
+// waitTableMembers waits until all running nodes have the same routing table
+// and that table contains exactly the named members.
+func waitTableMembers(c *peercachetest.Cluster, within time.Duration, want ...string) {
 	c.WaitFor("tables over these members", within, func() bool {
 		digest := c.Running()[0].Stats().TableDigest
 		for _, n := range c.Running() {
-			if n.Stats().TableDigest != digest || !slices.Equal(names(n), want) {
+			if n.Stats().TableDigest != digest || !slices.Equal(tableMembers(n), want) {
 				return false
 			}
 		}
@@ -33,7 +33,7 @@ func tablesOf(c *peercachetest.Cluster, within time.Duration, want ...string) {
 	})
 }
 
-func TestClockALittleOffIsNoMatter(t *testing.T) {
+func TestSmallClockSkewIsTolerated(t *testing.T) {
 	for _, off := range []time.Duration{400 * time.Millisecond, -400 * time.Millisecond} {
 		t.Run(off.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -50,7 +50,7 @@ func TestClockALittleOffIsNoMatter(t *testing.T) {
 	}
 }
 
-func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
+func TestLargeClockSkewExcludesNode(t *testing.T) {
 	long.Test(t)
 	for _, off := range []time.Duration{700 * time.Millisecond, -700 * time.Millisecond, time.Hour, -time.Hour} {
 		t.Run(off.String(), func(t *testing.T) {
@@ -58,7 +58,7 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				n := c.Nodes[1]
 				clustertest.SetClock(c, 1, off)
-				tablesOf(c, clockKnown, "node-0", "node-2")
+				waitTableMembers(c, skewDetectionTime, "node-0", "node-2")
 				require.True(t, n.Stats().ClockSkewed)
 				require.Zero(t, n.Stats().ShardsOwned)
 				require.Len(t, c.Nodes[0].Members(), 3, "it is a member all the same")
@@ -67,25 +67,28 @@ func TestClockFarOffKeepsANodeOutOfEveryTable(t *testing.T) {
 				require.ErrorIs(t, n.WaitReady(ended), context.DeadlineExceeded)
 
 				time.Sleep(time.Minute)
-				tablesOf(c, 0, "node-0", "node-2")
+				waitTableMembers(c, 0, "node-0", "node-2")
 				for _, i := range []int{0, 2} {
 					require.False(t, c.Nodes[i].Stats().ClockSkewed)
 				}
 
 				clustertest.SetClock(c, 1, max(min(off, 450*time.Millisecond), -450*time.Millisecond))
 				time.Sleep(time.Minute)
-				tablesOf(c, 0, "node-0", "node-2") // a little more right than it was wrong
+				// The node stays excluded while its skew is only just below the
+				// threshold.
+				waitTableMembers(c, 0, "node-0", "node-2")
 				clustertest.SetClock(c, 1, 0)
-				require.LessOrEqual(t, c.WaitAgree(), clockKnown)
+				require.LessOrEqual(t, c.WaitAgree(), skewDetectionTime)
 				require.False(t, n.Stats().ClockSkewed)
 			})
 		})
 	}
 }
 
-// An owner whose clock has just been set wrong refuses what others stamp. Writes wait
-// until it is out of the tables, and do not fail.
-func TestWritesWhileTheClockOfAnOwnerIsFoundWrong(t *testing.T) {
+// TestWritesWaitForSkewedOwnerToBeExcluded sets an owner's clock back, so that
+// it rejects the timestamps of other members. Writes must wait until that owner
+// is removed from the routing table instead of failing.
+func TestWritesWaitForSkewedOwnerToBeExcluded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -97,7 +100,7 @@ func TestWritesWhileTheClockOfAnOwnerIsFoundWrong(t *testing.T) {
 		c.Start(1)
 		time.Sleep(95 * time.Millisecond)
 		clustertest.SetClock(c, 1, -5*time.Minute)
-		for began := time.Now(); time.Since(began) < 2*time.Second; time.Sleep(50 * time.Millisecond) {
+		for start := time.Now(); time.Since(start) < 2*time.Second; time.Sleep(50 * time.Millisecond) {
 			require.NoError(t, all[0].Set(t.Context(), key, "value"))
 		}
 		v, err := all[2].Get(t.Context(), key)
@@ -106,34 +109,34 @@ func TestWritesWhileTheClockOfAnOwnerIsFoundWrong(t *testing.T) {
 	})
 }
 
-func TestNodeThatStartsWithItsClockOff(t *testing.T) {
+func TestNodeStartedWithSkewedClockIsExcluded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var d diary
+		var d eventLog
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Events = d.events()
 			}
 		})
-		d.read()
+		d.drain()
 		clustertest.SetClock(c, 2, 700*time.Millisecond)
 		c.Start(2)
-		tablesOf(c, clockKnown, "node-0", "node-1")
-		require.NotContains(t, d.read(), "table changed", "it was never in a table")
+		waitTableMembers(c, skewDetectionTime, "node-0", "node-1")
+		require.NotContains(t, d.drain(), "table changed", "it was never in a table")
 		clustertest.SetClock(c, 2, 0)
-		require.LessOrEqual(t, c.WaitAgree(), clockKnown)
+		require.LessOrEqual(t, c.WaitAgree(), skewDetectionTime)
 	})
 }
 
-func TestOfTwoClocksApartTheFasterIsOut(t *testing.T) {
+func TestFasterOfTwoSkewedClocksIsExcluded(t *testing.T) {
 	for _, ahead := range []int{0, 1} {
 		t.Run(fmt.Sprint(ahead), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				clustertest.SetClock(c, ahead, 700*time.Millisecond)
 				in := []string{"node-1", "node-0"}[ahead]
-				tablesOf(c, clockKnown, in)
+				waitTableMembers(c, skewDetectionTime, in)
 				time.Sleep(time.Minute)
-				tablesOf(c, 0, in)
+				waitTableMembers(c, 0, in)
 				require.True(t, c.Nodes[ahead].Stats().ClockSkewed)
 				require.False(t, c.Nodes[1-ahead].Stats().ClockSkewed)
 			})
@@ -141,33 +144,33 @@ func TestOfTwoClocksApartTheFasterIsOut(t *testing.T) {
 	}
 }
 
-func TestNodeWithItsClockOffIsRightWhenItIsAlone(t *testing.T) {
+func TestLastNodeIsNeverSkewed(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		clustertest.SetClock(c, 1, 700*time.Millisecond)
-		tablesOf(c, clockKnown, "node-0", "node-2")
+		waitTableMembers(c, skewDetectionTime, "node-0", "node-2")
 		c.Kill(0)
-		tablesOf(c, clustertest.FailureDetectionTime, "node-2")
+		waitTableMembers(c, clustertest.FailureDetectionTime, "node-2")
 		c.Kill(2)
 		waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
 		require.False(t, c.Nodes[1].Stats().ClockSkewed, "there is no other clock")
 	})
 }
 
-func TestMajorityOfClocksIsRight(t *testing.T) {
+func TestMajorityDecidesClockSkew(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		for i := range 3 {
 			clustertest.SetClock(c, i, 700*time.Millisecond)
 		}
-		tablesOf(c, clockKnown, "node-0", "node-1", "node-2")
+		waitTableMembers(c, skewDetectionTime, "node-0", "node-1", "node-2")
 		time.Sleep(time.Minute)
-		tablesOf(c, 0, "node-0", "node-1", "node-2")
+		waitTableMembers(c, 0, "node-0", "node-1", "node-2")
 	})
 }
 
-func TestClockOffsetsAreTold(t *testing.T) {
+func TestStatsReportClockOffsets(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		clustertest.SetClock(c, 1, 123*time.Millisecond)

@@ -19,20 +19,22 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A replica of a node's members, made from its events alone.
-type replica struct {
-	mu      sync.Mutex
-	members map[uint64]peercache.Member
-	owned   int // shards
-	faults  []string
+// An eventMirror reconstructs a node's member list and shard count from the
+// node's events.
+type eventMirror struct {
+	mu         sync.Mutex
+	members    map[uint64]peercache.Member
+	owned      int // number of shards owned
+	violations []string
 }
 
-// events makes the replica that of a node that is not started yet.
-func (r *replica) events() *peercache.Events {
+// events resets the mirror and returns the callbacks to configure on a new
+// node.
+func (r *eventMirror) events() *peercache.Events {
 	r.members, r.owned = make(map[uint64]peercache.Member), 0
 	expect := func(ok bool, format string, args ...any) {
 		if !ok {
-			r.faults = append(r.faults, fmt.Sprintf(format, args...))
+			r.violations = append(r.violations, fmt.Sprintf(format, args...))
 		}
 	}
 	return &peercache.Events{
@@ -43,12 +45,12 @@ func (r *replica) events() *peercache.Events {
 			expect(!known, "%v joined twice", m)
 			r.members[m.Incarnation] = m
 		},
-		MemberChanged: func(was, is peercache.Member) {
+		MemberChanged: func(before, after peercache.Member) {
 			r.mu.Lock()
 			defer r.mu.Unlock()
-			expect(r.members[is.Incarnation] == was, "%v changed from %v, was %v", is, was, r.members[is.Incarnation])
-			expect(was != is, "%v changed in nothing", is)
-			r.members[is.Incarnation] = is
+			expect(r.members[after.Incarnation] == before, "%v changed from %v, was %v", after, before, r.members[after.Incarnation])
+			expect(before != after, "%v changed in nothing", after)
+			r.members[after.Incarnation] = after
 		},
 		MemberLeft: func(m peercache.Member) {
 			r.mu.Lock()
@@ -64,13 +66,14 @@ func (r *replica) events() *peercache.Events {
 	}
 }
 
-// requireLike fails the test if the replica is not like the node.
-func (r *replica) requireLike(t *testing.T, n *peercache.Node) {
+// requireMatches fails the test if the mirror saw an inconsistent event or
+// differs from the state of n.
+func (r *eventMirror) requireMatches(t *testing.T, n *peercache.Node) {
 	t.Helper()
 	synctest.Wait()
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	require.Empty(t, r.faults)
+	require.Empty(t, r.violations)
 	members := slices.SortedFunc(maps.Values(r.members), func(a, b peercache.Member) int {
 		return cmp.Compare(a.Incarnation, b.Incarnation)
 	})
@@ -78,16 +81,16 @@ func (r *replica) requireLike(t *testing.T, n *peercache.Node) {
 	require.Equal(t, n.Stats().ShardsOwned, r.owned)
 }
 
-func TestEventsTellEverything(t *testing.T) {
+func TestEventsReportAllMembershipChanges(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		replicas := make([]replica, 4)
-		c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) { cfg.Events = replicas[i].events() })
+		mirrors := make([]eventMirror, 4)
+		c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) { cfg.Events = mirrors[i].events() })
 		check := func() {
 			t.Helper()
 			c.WaitAgree()
 			for i, n := range c.Nodes {
 				if slices.Contains(c.Running(), n) {
-					replicas[i].requireLike(t, n)
+					mirrors[i].requireMatches(t, n)
 				}
 			}
 		}
@@ -108,27 +111,27 @@ func TestEventsTellEverything(t *testing.T) {
 	})
 }
 
-func TestEventsInOrder(t *testing.T) {
+func TestEventsAreDeliveredInOrder(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var d diary
+		var d eventLog
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Events = d.events()
 			}
 		})
-		require.Equal(t, []string{"node-0 joined, joining", "table changed", "node-0 changed, joining to active", "table changed"}, d.read())
+		require.Equal(t, []string{"node-0 joined, joining", "table changed", "node-0 changed, joining to active", "table changed"}, d.drain())
 		c.Start(1)
 		c.WaitAgree()
-		require.Equal(t, []string{"node-1 joined, joining", "node-1 changed, joining to active", "table changed"}, d.read())
+		require.Equal(t, []string{"node-1 joined, joining", "node-1 changed, joining to active", "table changed"}, d.drain())
 		c.Kill(1)
 		c.WaitAgree()
-		require.Equal(t, []string{"node-1 left, active", "table changed"}, d.read())
+		require.Equal(t, []string{"node-1 left, active", "table changed"}, d.drain())
 	})
 }
 
-func TestSlowCallbackDelaysNobody(t *testing.T) {
+func TestSlowCallbackDoesNotDelayMembership(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var d diary
+		var d eventLog
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				e := d.events()
@@ -139,21 +142,21 @@ func TestSlowCallbackDelaysNobody(t *testing.T) {
 		})
 		c.Kill(1)
 		waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
-		d.read()
+		d.drain()
 		c.Shutdown(2)
 		require.LessOrEqual(t, c.WaitAgree(), clustertest.LeaveDetectionTime)
 		c.Start(1)
 		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
-		require.Empty(t, d.read(), "all wait for the first")
+		require.Empty(t, d.drain(), "all wait for the first")
 		time.Sleep(2 * time.Minute)
-		lines := d.read()
+		lines := d.drain()
 		require.Len(t, slices.DeleteFunc(lines, func(line string) bool { return !strings.HasPrefix(line, "node-2 left") }), 1)
 	})
 }
 
 func TestPanicInACallbackIsContained(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var d diary
+		var d eventLog
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Events = d.events()
@@ -164,12 +167,12 @@ func TestPanicInACallbackIsContained(t *testing.T) {
 		c.WaitAgree()
 		c.Start(1)
 		c.WaitAgree()
-		joined := slices.DeleteFunc(d.read(), func(line string) bool { return !strings.HasPrefix(line, "node-1 joined") })
+		joined := slices.DeleteFunc(d.drain(), func(line string) bool { return !strings.HasPrefix(line, "node-1 joined") })
 		require.Len(t, joined, 2)
 	})
 }
 
-func TestCallbackMayAskItsNode(t *testing.T) {
+func TestCallbackMayCallNodeMethods(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster
 		seen := make(chan int, 100)

@@ -22,7 +22,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestNodeThatLeavesIsOutOfEveryTableAtOnce(t *testing.T) {
+func TestLeavingNodeIsRemovedPromptly(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 3, 10} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
@@ -33,11 +33,11 @@ func TestNodeThatLeavesIsOutOfEveryTableAtOnce(t *testing.T) {
 				done := make(chan error, 1)
 				go func() { done <- leaver.Shutdown(context.Background()) }()
 				c.WaitFor("it is in no table", clustertest.LeaveDetectionTime, func() bool {
-					return !slices.ContainsFunc(others, func(n *peercache.Node) bool { return lists(n, leaver) })
+					return !slices.ContainsFunc(others, func(n *peercache.Node) bool { return hasMember(n, leaver) })
 				})
-				began := time.Now()
+				start := time.Now()
 				require.NoError(t, <-done)
-				require.Less(t, time.Since(began), time.Second)
+				require.Less(t, time.Since(start), time.Second)
 
 				time.Sleep(time.Minute)
 				require.Zero(t, c.WaitAgreeAmong(others...), "it does not come back")
@@ -46,27 +46,28 @@ func TestNodeThatLeavesIsOutOfEveryTableAtOnce(t *testing.T) {
 	}
 }
 
-// 1. A process crashes, and is started again. 2. The new one leaves before the heartbeats have noticed
-// the crash. The others do not take the one that crashed for a member again.
-func TestCrashedProcessStaysGoneWhenTheNextOneLeaves(t *testing.T) {
+// TestCrashedIncarnationStaysDeadWhenSuccessorLeaves restarts a crashed node
+// and shuts the new incarnation down before the failure detector has noticed
+// the crash. The crashed incarnation must not reappear in any member list.
+func TestCrashedIncarnationStaysDeadWhenSuccessorLeaves(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		all := plain(t, c)
+		all := newPlainCaches(t, c)
 		crashed := c.Nodes[0]
 		next := c.Restart(0)
 		c.WaitAgree()
 		c.Shutdown(0)
-		require.False(t, lists(next, crashed), "by the one that has left")
-		for began := time.Now(); time.Since(began) < 3*time.Second; time.Sleep(10 * time.Millisecond) {
+		require.False(t, hasMember(next, crashed), "by the one that has left")
+		for start := time.Now(); time.Since(start) < 3*time.Second; time.Sleep(10 * time.Millisecond) {
 			for _, n := range c.Running() {
-				require.False(t, lists(n, crashed), time.Since(began))
+				require.False(t, hasMember(n, crashed), time.Since(start))
 			}
 		}
 		require.NoError(t, all[1].Set(t.Context(), "key", "value"))
 	})
 }
 
-func TestAllButOneLeaveAtOnce(t *testing.T) {
+func TestConcurrentLeaves(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		var leavers sync.WaitGroup
@@ -78,10 +79,16 @@ func TestAllButOneLeaveAtOnce(t *testing.T) {
 	})
 }
 
-// 1. Three of four leave at once, and two of them are heard late by the others. 2. The
-// one that stays takes these two for the next owners of what the first has. 3. They
-// know that they leave, and take the one that stays for that.
-func TestAllButOneLeaveAtOnceAndLoseNothing(t *testing.T) {
+// TestConcurrentLeavesLoseNoData covers three of four nodes leaving at once:
+//
+//  1. The leave broadcasts of nodes 1 and 2 are delayed.
+//  2. Node 3, which stays, therefore expects nodes 1 and 2 to take over some of
+//     node 0's shards.
+//  3. Nodes 1 and 2 know that they are leaving, and expect node 3 to take over
+//     those shards.
+//
+// Node 0 must not exit until node 3 has all of its data.
+func TestConcurrentLeavesLoseNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -110,9 +117,10 @@ func TestAllButOneLeaveAtOnceAndLoseNothing(t *testing.T) {
 	})
 }
 
-// What a node that leaves was asked it answers after it is out of all tables, and
-// whichever member asked waits for that: what it loads is not loaded again.
-func TestNodeThatLeavesAnswersWhatItWasAsked(t *testing.T) {
+// TestLeavingNodeFinishesRequestsInFlight checks that a leaving node completes
+// its in-flight loads after it has been removed from all routing tables. The
+// requesting member waits for the results instead of loading the keys again.
+func TestLeavingNodeFinishesRequestsInFlight(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.DelayAll(5 * time.Millisecond)
@@ -136,9 +144,10 @@ func TestNodeThatLeavesAnswersWhatItWasAsked(t *testing.T) {
 	})
 }
 
-// A node that has left, and finishes what it was asked, is not told who leaves after
-// it: no member joins by what it knows.
-func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
+// TestJoinThroughDepartedNodeFails checks that a node that has left the
+// cluster, but is still finishing requests, does not serve as a seed. It no
+// longer receives membership updates, so its member list may be stale.
+func TestJoinThroughDepartedNodeFails(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var c *peercachetest.Cluster
 		c = peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) {
@@ -163,12 +172,12 @@ func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
 		time.Sleep(10 * time.Millisecond)
 		go func() { left <- c.Nodes[0].Shutdown(context.Background()) }()
 		c.WaitFor("node 0 is in no table", clustertest.LeaveDetectionTime, func() bool {
-			return !lists(c.Nodes[1], c.Nodes[0]) && !lists(c.Nodes[2], c.Nodes[0])
+			return !hasMember(c.Nodes[1], c.Nodes[0]) && !hasMember(c.Nodes[2], c.Nodes[0])
 		})
 		c.Network.Cut(c.Host(0), c.Host(1))
 		c.Network.Cut(c.Host(0), c.Host(2))
 		go func() { left <- c.Nodes[1].Shutdown(context.Background()) }()
-		c.WaitFor("node 1 is in no table", clustertest.LeaveDetectionTime, func() bool { return !lists(c.Nodes[2], c.Nodes[1]) })
+		c.WaitFor("node 1 is in no table", clustertest.LeaveDetectionTime, func() bool { return !hasMember(c.Nodes[2], c.Nodes[1]) })
 		require.Len(t, c.Start(3).Members(), 1, "it finds nobody, as long as it knows of node 0 alone")
 		require.Empty(t, left, "node 0 is still at it")
 		require.NoError(t, <-asked)
@@ -177,26 +186,26 @@ func TestNobodyJoinsByANodeThatHasLeft(t *testing.T) {
 	})
 }
 
-func TestShutdownWithEndedContext(t *testing.T) {
+func TestShutdownWithCanceledContext(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
-		began := time.Now()
+		start := time.Now()
 		require.ErrorIs(t, c.Nodes[1].Shutdown(ctx), context.Canceled)
-		require.Less(t, time.Since(began), time.Millisecond)
+		require.Less(t, time.Since(start), time.Millisecond)
 		require.ErrorIs(t, c.Nodes[1].WaitReady(context.Background()), peercache.ErrClosed)
 		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[0], c.Nodes[2])
 	})
 }
 
-func TestShutdownWhileCutOff(t *testing.T) {
+func TestShutdownWhilePartitioned(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
-		began := time.Now()
+		start := time.Now()
 		require.NoError(t, c.Nodes[0].Shutdown(context.Background()), "nobody hears it, which is no error")
-		require.LessOrEqual(t, time.Since(began), clustertest.FailureDetectionTime+time.Second)
+		require.LessOrEqual(t, time.Since(start), clustertest.FailureDetectionTime+time.Second)
 		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1], c.Nodes[2])
 
 		c.Network.HealAll()
@@ -205,21 +214,21 @@ func TestShutdownWhileCutOff(t *testing.T) {
 	})
 }
 
-func TestShutdownEndsWithItsContext(t *testing.T) {
+func TestShutdownRespectsDeadline(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
 		ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 		defer cancel()
-		began := time.Now()
+		start := time.Now()
 		err := c.Nodes[0].Shutdown(ctx)
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorContains(t, err, "peercache: shutdown")
-		require.WithinDuration(t, began.Add(100*time.Millisecond), time.Now(), time.Millisecond)
+		require.WithinDuration(t, start.Add(100*time.Millisecond), time.Now(), time.Millisecond)
 	})
 }
 
-func TestShutdownAndCloseTogether(t *testing.T) {
+func TestConcurrentShutdownAndClose(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n := c.Nodes[1]
@@ -239,21 +248,21 @@ func TestShutdownAndCloseTogether(t *testing.T) {
 	})
 }
 
-func TestCloseEndsAShutdownUnderWay(t *testing.T) {
+func TestCloseInterruptsShutdown(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		c.Network.Cut(c.Host(0), c.Host(1))
 		result := make(chan error, 1)
 		go func() { result <- c.Nodes[0].Shutdown(context.Background()) }()
 		time.Sleep(100 * time.Millisecond)
-		began := time.Now()
+		start := time.Now()
 		require.NoError(t, c.Nodes[0].Close())
-		require.Less(t, time.Since(began), time.Millisecond)
+		require.Less(t, time.Since(start), time.Millisecond)
 		require.ErrorIs(t, <-result, peercache.ErrClosed)
 	})
 }
 
-func TestAfterClose(t *testing.T) {
+func TestClosedNodeStopsServing(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		n := c.Nodes[0]
@@ -279,7 +288,7 @@ func TestAfterClose(t *testing.T) {
 	})
 }
 
-func TestCloseWhileTheFirstRoundIsUnderWay(t *testing.T) {
+func TestCloseDuringInitialJoin(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		defer nw.Close()
@@ -288,12 +297,12 @@ func TestCloseWhileTheFirstRoundIsUnderWay(t *testing.T) {
 		require.NoError(t, err)
 		ctx, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 		defer cancel()
-		began := time.Now()
+		start := time.Now()
 		n, err := peercache.Start(ctx, peercache.Config{
 			Listener: listener, Join: []string{"10.0.0.2:7600"}, DialContext: nw.Host("10.0.0.1").DialContext,
 		})
 		require.NoError(t, err)
-		require.Equal(t, 100*time.Millisecond, time.Since(began))
+		require.Equal(t, 100*time.Millisecond, time.Since(start))
 		require.Equal(t, peercache.MemberJoining, n.Self().State)
 		require.Empty(t, n.Owners("users", "42"))
 		ready := make(chan error, 1)
@@ -301,12 +310,12 @@ func TestCloseWhileTheFirstRoundIsUnderWay(t *testing.T) {
 		synctest.Wait()
 		require.NoError(t, n.Close())
 		require.ErrorIs(t, <-ready, peercache.ErrClosed)
-		require.Equal(t, 100*time.Millisecond, time.Since(began))
+		require.Equal(t, 100*time.Millisecond, time.Since(start))
 		require.Zero(t, nw.Open())
 	})
 }
 
-func TestStartWithEndedContext(t *testing.T) {
+func TestStartWithCanceledContext(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		defer nw.Close()
@@ -319,17 +328,18 @@ func TestStartWithEndedContext(t *testing.T) {
 	})
 }
 
-// TestLeavesRightAfterAnotherJoined: the member that has just joined gets what the leaver holds.
-func TestLeavesRightAfterAnotherJoined(t *testing.T) {
+// TestHandoffToMemberThatJustJoined checks that a leaving node hands its data
+// off to a member that joined only a moment earlier.
+func TestHandoffToMemberThatJustJoined(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
 		names := clustertest.NewCache(t, c.Nodes[0], peercache.Options[int]{})
 		for i := range 100 {
 			require.NoError(t, names.Set(t.Context(), fmt.Sprint(i), i))
 		}
-		heir := clustertest.NewCache(t, c.Start(1), peercache.Options[int]{})
+		joiner := clustertest.NewCache(t, c.Start(1), peercache.Options[int]{})
 		c.Shutdown(0)
-		count, err := heir.Len(t.Context())
+		count, err := joiner.Len(t.Context())
 		require.NoError(t, err)
 		require.Equal(t, 100, count)
 	})

@@ -13,14 +13,15 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestMaxBytesHoldsOnMembersWithoutTheCache: members that hold a part of a cache
-// for which they did not call New keep to its bound as well.
-func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
+// TestCacheMaxBytesAppliesOnMembersWithoutCache checks that Options.MaxBytes is
+// also enforced on members that store shards of a cache without having called
+// New for it.
+func TestCacheMaxBytesAppliesOnMembersWithoutCache(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		const most = 1 << 20
+		const limit = 1 << 20
 		c := peercachetest.NewCluster(t, 2)
-		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[[]byte]{MaxBytes: most})
+		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[[]byte]{MaxBytes: limit})
 		other, err := peercache.New(c.Nodes[0], "other", peercache.Options[[]byte]{})
 		require.NoError(t, err)
 		for i := range 13_000 {
@@ -30,33 +31,35 @@ func TestMaxBytesHoldsOnMembersWithoutTheCache(t *testing.T) {
 		requireBound := func(n *peercache.Node) {
 			t.Helper()
 			bound, held := clustertest.InternalsOf(n).CacheUsage("things")
-			require.EqualValues(t, most, bound)
-			require.LessOrEqual(t, held, int64(most))
-			require.Greater(t, held, int64(most/2))
+			require.EqualValues(t, limit, bound)
+			require.LessOrEqual(t, held, int64(limit))
+			require.Greater(t, held, int64(limit/2))
 			bound, held = clustertest.InternalsOf(n).CacheUsage("other")
 			require.Zero(t, bound, "others have none")
-			require.Greater(t, held, int64(most))
+			require.Greater(t, held, int64(limit))
 		}
 		requireBound(c.Nodes[0])
 		requireBound(c.Nodes[1])
-		c.Start(2) // it is told as well
+		c.Start(2) // A member that joins later must learn the limit too.
 		c.WaitAgree()
 		requireReady(t, c.Nodes[2])
 		time.Sleep(2 * time.Second)
 		bound, held := clustertest.InternalsOf(c.Nodes[2]).CacheUsage("things")
-		require.EqualValues(t, most, bound)
-		require.LessOrEqual(t, held, int64(most))
+		require.EqualValues(t, limit, bound)
+		require.LessOrEqual(t, held, int64(limit))
 	})
 }
 
-// TestWhichMaxBytesCounts where members do not give the same.
-func TestWhichMaxBytesCounts(t *testing.T) {
+// TestCacheMaxBytesPrecedence checks which Options.MaxBytes applies when nodes
+// configure different values. A member that has opened the cache uses its own
+// value, and other members use the largest value of any live node.
+func TestCacheMaxBytesPrecedence(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		bound := func(i int) int64 { most, _ := clustertest.InternalsOf(c.Nodes[i]).CacheUsage("c"); return most }
-		open := func(n *peercache.Node, most int64) {
-			_, err := peercache.New(n, "c", peercache.Options[string]{MaxBytes: most})
+		bound := func(i int) int64 { limit, _ := clustertest.InternalsOf(c.Nodes[i]).CacheUsage("c"); return limit }
+		open := func(n *peercache.Node, limit int64) {
+			_, err := peercache.New(n, "c", peercache.Options[string]{MaxBytes: limit})
 			require.NoError(t, err)
 			time.Sleep(time.Second)
 		}

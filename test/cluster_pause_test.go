@@ -17,43 +17,44 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestFrozenNodeIsTakenOutAndComesBack(t *testing.T) {
+func TestPausedNodeIsRemovedAndRejoins(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 3, 5} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, n)
-				frozen := c.Nodes[1]
+				paused := c.Nodes[1]
 				others := slices.Concat(c.Nodes[:1], c.Nodes[2:])
 
 				c.Pause(1)
-				began := time.Now()
+				start := time.Now()
 				waitTables(c, clustertest.FailureDetectionTime, others...)
-				time.Sleep(10*time.Second - time.Since(began))
-				require.Zero(t, frozen.Stats().Pauses, "a pause is noticed by its end")
+				time.Sleep(10*time.Second - time.Since(start))
+				require.Zero(t, paused.Stats().Pauses, "a pause is noticed by its end")
 
 				c.Resume(1)
 				require.LessOrEqual(t, c.WaitAgree(), 3*time.Second)
-				require.EqualValues(t, 1, frozen.Stats().Pauses)
+				require.EqualValues(t, 1, paused.Stats().Pauses)
 				for _, other := range others {
 					require.Zero(t, other.Stats().Pauses)
 				}
 				time.Sleep(time.Minute)
 				require.Zero(t, c.WaitAgree(), "it stays")
-				require.EqualValues(t, 1, frozen.Stats().Pauses)
+				require.EqualValues(t, 1, paused.Stats().Pauses)
 			})
 		})
 	}
 }
 
-// A process that was stopped goes on with the table that it had, and believes
-// that all is as before.
-func TestFrozenNodeKeepsItsTable(t *testing.T) {
+// TestPausedNodeKeepsItsTable checks that a node resumes from a pause with its
+// member list intact and reports no membership events, even though its peers
+// had removed it.
+func TestPausedNodeKeepsItsTable(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 3, 5} {
 		t.Run(fmt.Sprint(n, " nodes"), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c, diaries := keepDiaries(t, n)
+				c, eventLogs := newClusterWithEventLogs(t, n)
 				before := c.Nodes[1].Members()
 				for range 3 {
 					c.Pause(1)
@@ -65,17 +66,19 @@ func TestFrozenNodeKeepsItsTable(t *testing.T) {
 					synctest.Wait()
 					require.Equal(t, before, c.Nodes[1].Members())
 					c.WaitAgree()
-					time.Sleep(5 * time.Second) // whom it suspects now may be dead when it is stopped again
+					// Let suspicions clear, or a suspected peer could be declared
+					// dead during the next pause.
+					time.Sleep(5 * time.Second)
 				}
-				require.Empty(t, diaries[1].read())
+				require.Empty(t, eventLogs[1].drain())
 			})
 		})
 	}
 }
 
-func TestShortFreezeIsNoticedByNobody(t *testing.T) {
+func TestShortPauseGoesUnnoticed(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, diaries := keepDiaries(t, 3)
+		c, eventLogs := newClusterWithEventLogs(t, 3)
 		for range 10 {
 			c.Pause(1)
 			time.Sleep(500 * time.Millisecond)
@@ -83,45 +86,49 @@ func TestShortFreezeIsNoticedByNobody(t *testing.T) {
 			time.Sleep(5 * time.Second)
 		}
 		for i, n := range c.Nodes {
-			require.Empty(t, diaries[i].read())
+			require.Empty(t, eventLogs[i].drain())
 			require.Zero(t, n.Stats().Pauses)
 		}
 	})
 }
 
-// A pause that was too short for the others to act on it is noticed all the
-// same: the node cannot know what they did. Nothing from before it counts, and
-// no member has to find out by a call that the connections are closed.
-func TestFreezeThatOnlyTheNodeItselfNotices(t *testing.T) {
+// TestPauseDetectedOnlyByPausedNode pauses a node too briefly for its peers to
+// remove it. The node must still detect the pause, because it cannot know what
+// its peers did. It drops requests from before the pause and closes its
+// connections, and later calls must succeed on new connections at the first
+// attempt.
+func TestPauseDetectedOnlyByPausedNode(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, diaries := keepDiaries(t, 3)
-		asker, frozen, third := c.Nodes[0], c.Nodes[1], c.Nodes[2]
+		c, eventLogs := newClusterWithEventLogs(t, 3)
+		caller, paused, third := c.Nodes[0], c.Nodes[1], c.Nodes[2]
 		ctx := context.Background()
-		require.NoError(t, clustertest.InternalsOf(asker).RequestView(ctx, frozen.Self()))
-		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, frozen.Self()))
-		require.NoError(t, clustertest.InternalsOf(frozen).RequestView(ctx, third.Self()))
+		require.NoError(t, clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()))
+		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, paused.Self()))
+		require.NoError(t, clustertest.InternalsOf(paused).RequestView(ctx, third.Self()))
 
 		c.Pause(1)
 		answered := make(chan error, 1)
-		go func() { answered <- clustertest.InternalsOf(asker).RequestView(ctx, frozen.Self()) }()
-		time.Sleep(1225 * time.Millisecond) // no timer of the node's ends just then
+		go func() { answered <- clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()) }()
+		// Choose a duration that does not coincide with any of the node's
+		// timers.
+		time.Sleep(1225 * time.Millisecond)
 		c.Resume(1)
 		require.Error(t, <-answered, "a question from before the pause is not answered")
-		require.EqualValues(t, 1, frozen.Stats().Pauses)
+		require.EqualValues(t, 1, paused.Stats().Pauses)
 
-		synctest.Wait() // the old connections are closed
-		require.NoError(t, clustertest.InternalsOf(asker).RequestView(ctx, frozen.Self()), "over a new one it is")
-		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, frozen.Self()))
-		require.NoError(t, clustertest.InternalsOf(frozen).RequestView(ctx, third.Self()))
+		synctest.Wait() // Wait for the old connections to be closed.
+		require.NoError(t, clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()), "over a new one it is")
+		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, paused.Self()))
+		require.NoError(t, clustertest.InternalsOf(paused).RequestView(ctx, third.Self()))
 
 		time.Sleep(10 * time.Second)
-		for i := range diaries {
-			require.Empty(t, diaries[i].read())
+		for i := range eventLogs {
+			require.Empty(t, eventLogs[i].drain())
 		}
 	})
 }
 
-func TestAllNodesFrozenAtOnce(t *testing.T) {
+func TestAllNodesPausedAtOnce(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -139,7 +146,7 @@ func TestAllNodesFrozenAtOnce(t *testing.T) {
 	})
 }
 
-func TestNodeFrozenAgainAndAgain(t *testing.T) {
+func TestRepeatedPauses(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -153,9 +160,11 @@ func TestNodeFrozenAgainAndAgain(t *testing.T) {
 	})
 }
 
-// Of three owners two are stopped while all is cleared, or deleted and forgotten: both have what
-// was there, and it is still gone.
-func TestGoneWhileTwoOwnersOfThreeAreFrozen(t *testing.T) {
+// TestDeleteSurvivesPauseOfTwoOfThreeOwners pauses two of a key's three owners,
+// and then clears the cache, or deletes the key and lets the tombstone expire.
+// The key must stay deleted after the owners resume, although both still have
+// the old value.
+func TestDeleteSurvivesPauseOfTwoOfThreeOwners(t *testing.T) {
 	long.Test(t)
 	ways := map[string]func(ctx context.Context, cache *peercache.Cache[string], keys []string) error{
 		"cleared": func(ctx context.Context, cache *peercache.Cache[string], _ []string) error { return cache.Clear(ctx) },
@@ -181,7 +190,7 @@ func TestGoneWhileTwoOwnersOfThreeAreFrozen(t *testing.T) {
 				require.NoError(t, remove(ctx, all[2], keys))
 				c.Resume(0)
 				c.Resume(1)
-				for began := time.Now(); time.Since(began) < 300*time.Millisecond; time.Sleep(time.Millisecond) {
+				for start := time.Now(); time.Since(start) < 300*time.Millisecond; time.Sleep(time.Millisecond) {
 					for i, cache := range all {
 						for _, key := range keys[i : i+3] {
 							v, ok, err := cache.Lookup(ctx, key)
@@ -203,54 +212,58 @@ func TestGoneWhileTwoOwnersOfThreeAreFrozen(t *testing.T) {
 	}
 }
 
-// All that a node knew are replaced while it is stopped: it goes on with a table
-// of members that are gone, and none of them contradicts it.
-func TestOthersAreReplacedWhileOneIsFrozen(t *testing.T) {
-	t.Run("alone", func(t *testing.T) { replacedWhileFrozen(t, 1) })
-	t.Run("beside another one", func(t *testing.T) { replacedWhileFrozen(t, 2) })
+// TestPeersAreReplacedDuringPause restarts all running peers of a paused node.
+// The node resumes with a routing table of dead incarnations, none of which can
+// correct its view. It must still not serve stale values.
+func TestPeersAreReplacedDuringPause(t *testing.T) {
+	t.Run("alone", func(t *testing.T) { replacePeersDuringPause(t, 1) })
+	t.Run("beside another one", func(t *testing.T) { replacePeersDuringPause(t, 2) })
 }
 
-func replacedWhileFrozen(t *testing.T, frozen int) {
+func replacePeersDuringPause(t *testing.T, paused int) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, frozen+2)
+		c := peercachetest.NewCluster(t, paused+2)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys := append(clustertest.KeysOf(c, 10, 0), clustertest.KeysOf(c, 10, 1, 0)...)
 		for _, key := range keys {
 			require.NoError(t, all[1].Set(ctx, key, "before"))
 		}
-		for i := range frozen {
+		for i := range paused {
 			c.Pause(i)
 		}
-		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[frozen:]...)
-		for i := frozen; i < len(c.Nodes); i++ {
+		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[paused:]...)
+		for i := paused; i < len(c.Nodes); i++ {
 			c.Shutdown(i)
 			c.Start(i)
-			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[frozen:]...)
+			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[paused:]...)
 		}
-		fresh := clustertest.NewCache(t, c.Nodes[frozen], peercache.Options[string]{})
+		fresh := clustertest.NewCache(t, c.Nodes[paused], peercache.Options[string]{})
 		for _, key := range keys {
 			require.NoError(t, fresh.Set(ctx, key, "after"))
 		}
-		for i := range frozen {
-			for j := frozen; j < len(c.Nodes); j++ {
-				c.Network.Delay(c.Host(j), c.Host(i), 30*time.Millisecond) // to find them takes longer than to ask each other
+		for i := range paused {
+			for j := paused; j < len(c.Nodes); j++ {
+				// Make discovering the new members slower than a request between
+				// the paused nodes.
+				c.Network.Delay(c.Host(j), c.Host(i), 30*time.Millisecond)
 			}
 			c.Resume(i)
 		}
-		for i, began := 0, time.Now(); time.Since(began) < 6*time.Second; i++ {
+		for i, start := 0, time.Now(); time.Since(start) < 6*time.Second; i++ {
 			v, _, err := all[0].Lookup(ctx, keys[i%len(keys)])
 			require.NoError(t, err)
-			require.Equal(t, "after", v, "%v after the pause", time.Since(began))
+			require.Equal(t, "after", v, "%v after the pause", time.Since(start))
 			time.Sleep(10 * time.Millisecond)
 		}
 		c.WaitAgree()
 	})
 }
 
-// A node that goes on after a pause serves nothing as up to date before the
-// others count it in again: until then they do not send it what is written.
-func TestReadsAfterAPauseAreNotOlder(t *testing.T) {
+// TestNoStaleReadsAfterPause checks that a resumed node does not serve reads
+// from its own store until its peers have added it back, because it receives no
+// writes until then.
+func TestNoStaleReadsAfterPause(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 4)
@@ -267,8 +280,8 @@ func TestReadsAfterAPauseAreNotOlder(t *testing.T) {
 			for i := range 100 {
 				key, value := keys[i%len(keys)], fmt.Sprint("value ", i)
 				require.NoError(t, all[1].Set(ctx, key, value))
-				hurried, cancel := context.WithTimeout(ctx, time.Duration(i%7)*time.Millisecond)
-				v, ok, err := all[0].Lookup(hurried, key)
+				shortCtx, cancel := context.WithTimeout(ctx, time.Duration(i%7)*time.Millisecond)
+				v, ok, err := all[0].Lookup(shortCtx, key)
 				cancel()
 				if err == nil {
 					require.True(t, ok)
@@ -285,8 +298,9 @@ func TestReadsAfterAPauseAreNotOlder(t *testing.T) {
 	})
 }
 
-// A Clear right after a pause reaches those that own the keys by now, or fails;
-// and whatever it did, all members see the same in the end.
+// TestClearRightAfterAPause checks that a Clear on a node that has just resumed
+// either reaches the current owners or returns an error. In both cases all
+// members must eventually agree.
 func TestClearRightAfterAPause(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -295,15 +309,15 @@ func TestClearRightAfterAPause(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys := append(clustertest.KeysOf(c, 20, 0), clustertest.KeysOf(c, 20, 1, 0)...)
 		cleared, failed := 0, 0
-		for _, patience := range []time.Duration{0, 3 * time.Millisecond, 30 * time.Millisecond, 300 * time.Millisecond, 3 * time.Second} {
+		for _, timeout := range []time.Duration{0, 3 * time.Millisecond, 30 * time.Millisecond, 300 * time.Millisecond, 3 * time.Second} {
 			c.Pause(0)
 			waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
 			for _, key := range keys {
 				require.NoError(t, all[1].Set(ctx, key, "meanwhile"))
 			}
 			c.Resume(0)
-			hurried, cancel := context.WithTimeout(ctx, patience)
-			err := all[0].Clear(hurried)
+			shortCtx, cancel := context.WithTimeout(ctx, timeout)
+			err := all[0].Clear(shortCtx)
 			cancel()
 			if err == nil {
 				cleared++
@@ -322,12 +336,12 @@ func TestClearRightAfterAPause(t *testing.T) {
 			}
 			for node := range c.Nodes {
 				if err == nil {
-					require.Empty(t, held(node), "node %d after %v", node, patience)
+					require.Empty(t, held(node), "node %d after %v", node, timeout)
 				}
 			}
 			c.WaitAgree()
 			for node := range c.Nodes {
-				require.Equal(t, held(1), held(node), "after %v: %v", patience, err)
+				require.Equal(t, held(1), held(node), "after %v: %v", timeout, err)
 			}
 		}
 		require.NotZero(t, cleared)
@@ -335,8 +349,10 @@ func TestClearRightAfterAPause(t *testing.T) {
 	})
 }
 
-// The others take a member for dead and write without it, while its own table does not change.
-func TestCalledDeadWithoutLosingTheOthers(t *testing.T) {
+// TestNodeDeclaredDeadResyncsWithoutViewChange has the peers of a node declare
+// it dead and write without it, while the node's own routing table never
+// changes. The node must pick up those writes after the partition heals.
+func TestNodeDeclaredDeadResyncsWithoutViewChange(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, func(i int, config *peercache.Config) {
@@ -348,7 +364,7 @@ func TestCalledDeadWithoutLosingTheOthers(t *testing.T) {
 		keys := clustertest.KeysOf(c, 20, 0)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(ctx, key, "before"))
-			_, err := all[0].Get(ctx, key) // so that it is near
+			_, err := all[0].Get(ctx, key) // Put the key in the near cache.
 			require.NoError(t, err)
 		}
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))

@@ -13,9 +13,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// watchAddrs fails the test if within d any node that runs ever lists two
-// members of one address.
-func watchAddrs(t *testing.T, c *peercachetest.Cluster, d time.Duration) {
+// requireUniqueAddrs watches the running nodes for the duration d and fails the
+// test if any node lists two members with the same address.
+func requireUniqueAddrs(t *testing.T, c *peercachetest.Cluster, d time.Duration) {
 	t.Helper()
 	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Millisecond) {
 		synctest.Wait()
@@ -30,7 +30,7 @@ func watchAddrs(t *testing.T, c *peercachetest.Cluster, d time.Duration) {
 	}
 }
 
-func TestRestartedNodeReplacesItself(t *testing.T) {
+func TestRestartedNodeReplacesOldIncarnation(t *testing.T) {
 	long.Test(t)
 	ends := map[string]func(*testing.T, *peercachetest.Cluster, int){
 		"killed":    func(_ *testing.T, c *peercachetest.Cluster, i int) { c.Kill(i) },
@@ -45,12 +45,12 @@ func TestRestartedNodeReplacesItself(t *testing.T) {
 				old := c.Nodes[1].Self()
 				end(t, c, 1)
 				c.Start(1)
-				is := c.Nodes[1].Self()
-				require.Equal(t, old.Name, is.Name)
-				require.Equal(t, old.Addr, is.Addr)
-				require.Greater(t, is.Incarnation, old.Incarnation)
+				current := c.Nodes[1].Self()
+				require.Equal(t, old.Name, current.Name)
+				require.Equal(t, old.Addr, current.Addr)
+				require.Greater(t, current.Incarnation, old.Incarnation)
 
-				watchAddrs(t, c, time.Second)
+				requireUniqueAddrs(t, c, time.Second)
 				require.Zero(t, c.WaitAgree())
 				time.Sleep(time.Minute)
 				require.Zero(t, c.WaitAgree(), "the old one does not come back")
@@ -70,9 +70,10 @@ func TestRestartOfTheOnlyOtherNode(t *testing.T) {
 	})
 }
 
-// One that crashes faster than its earlier incarnations are found dead makes
-// gossip late: most of it goes to them. Heartbeats then show who sees other
-// tables, and is to be told the rest.
+// TestCrashLoop restarts a node faster than its old incarnations can be
+// declared dead. Gossip is then slow, because most packets go to dead
+// incarnations, so the cluster relies on heartbeats to detect differing routing
+// tables and converge.
 func TestCrashLoop(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
@@ -84,7 +85,7 @@ func TestCrashLoop(t *testing.T) {
 	})
 }
 
-func TestRestartUnderAnotherAddress(t *testing.T) {
+func TestRestartOnDifferentAddress(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Name = "same" })
 		c.Kill(2)
@@ -93,8 +94,9 @@ func TestRestartUnderAnotherAddress(t *testing.T) {
 	})
 }
 
-// A clock that was set back makes the later start look like the earlier one.
-// Then it takes until the old incarnation is found dead.
+// TestRestartWithClockSetBack restarts a node with its clock set back, so that
+// the new incarnation appears older than the previous one. The cluster must
+// converge once the previous incarnation is declared dead.
 func TestRestartWithClockSetBack(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -117,7 +119,7 @@ func TestRollingRestart(t *testing.T) {
 	})
 }
 
-func TestRollingRestartThatDoesNotWait(t *testing.T) {
+func TestRollingRestartWithoutWaiting(t *testing.T) {
 	long.Test(t)
 	ends := map[string]func(*peercachetest.Cluster, int){
 		"shut down": (*peercachetest.Cluster).Shutdown,
@@ -131,7 +133,7 @@ func TestRollingRestartThatDoesNotWait(t *testing.T) {
 					end(c, i)
 					c.Start(i)
 				}
-				watchAddrs(t, c, clustertest.JoinDetectionTime)
+				requireUniqueAddrs(t, c, clustertest.JoinDetectionTime)
 				require.Zero(t, c.WaitAgree())
 			})
 		})

@@ -19,16 +19,19 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// large makes nodes take values of 64 MiB.
-func large(i int, cfg *peercache.Config) { cfg.MaxBytes, cfg.MaxValueBytes = 512<<20, 64<<20 }
+// allowLargeValues configures a node to accept values of up to 64 MiB.
+func allowLargeValues(i int, cfg *peercache.Config) {
+	cfg.MaxBytes, cfg.MaxValueBytes = 512<<20, 64<<20
+}
 
-// What Config accepts is written, read, copied, loaded once, filled into a joiner
-// and handed over.
-func TestValuesAsLargeAsConfigAccepts(t *testing.T) {
+// TestLargeValuesWithRaisedLimit checks that values above the default
+// MaxValueBytes can be written, read, replicated, loaded, transferred to a
+// joining node and handed off if the limit is raised.
+func TestLargeValuesWithRaisedLimit(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const size, count = 18 << 20, 4
-		c := peercachetest.NewCluster(t, 2, large)
+		c := peercachetest.NewCluster(t, 2, allowLargeValues)
 		loads := 0
 		opts := peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 			loads++
@@ -48,9 +51,9 @@ func TestValuesAsLargeAsConfigAccepts(t *testing.T) {
 		for i := range count {
 			key := fmt.Sprint(i)
 			keys, values[key] = append(keys, key), clustertest.LargeValue(size, uint64(i))
-			began := time.Now()
+			start := time.Now()
 			require.NoError(t, all[i%2].Set(t.Context(), key, values[key]))
-			require.Less(t, time.Since(began), 100*time.Millisecond)
+			require.Less(t, time.Since(start), 100*time.Millisecond)
 		}
 		require.NoError(t, all[0].SetMany(t.Context(), values))
 		require.NoError(t, all[1].SetMany(t.Context(), values))
@@ -90,17 +93,17 @@ func TestValuesAsLargeAsConfigAccepts(t *testing.T) {
 	})
 }
 
-// Where members keep values of different sizes, the smallest counts for what is
-// written: what is larger fails at once, wherever it is asked for. What was written
-// before such a member joined holds up neither it nor those that leave, and can be
-// read for as long as a member that keeps it owns it.
-func TestMembersThatKeepSmallerValues(t *testing.T) {
+// TestSmallestValueLimitApplies checks that writes are limited by the smallest
+// MaxValueBytes in the cluster, and that larger writes fail immediately on
+// every node. Larger values written before the limit dropped must not block
+// joins or leaves, and stay readable while an owner can store them.
+func TestSmallestValueLimitApplies(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const size = 20 << 20
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i < 2 {
-				large(i, cfg)
+				allowLargeValues(i, cfg)
 			}
 		})
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -111,18 +114,20 @@ func TestMembersThatKeepSmallerValues(t *testing.T) {
 		c.Start(2)
 		require.Less(t, c.WaitAgree(), 10*time.Second)
 		all = append(all, clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{}))
-		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { large(0, cfg) }), peercache.Options[string]{})
+		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { allowLargeValues(0, cfg) }), peercache.Options[string]{})
 		require.NoError(t, client.Delete(t.Context(), "nothing"))
 		for i := range 5 {
 			key := fmt.Sprint(i)
 			for _, cache := range append(all[:3:3], client) {
-				began := time.Now()
+				start := time.Now()
 				err := cache.Set(t.Context(), key, clustertest.LargeValue(16<<20+1, 99))
 				require.ErrorIs(t, err, peercache.ErrTooLarge)
-				require.Zero(t, time.Since(began))
+				require.Zero(t, time.Since(start))
 				clustertest.RequireAll(t, "small-"+key, "small", cache)
 				v, err := cache.Get(t.Context(), key)
-				if clustertest.OwnersOf(c, key)[0] == 2 && err != nil { // as if it had been evicted there
+				// If node 2 is the primary, the value may be missing, as if it
+				// had been evicted.
+				if clustertest.OwnersOf(c, key)[0] == 2 && err != nil {
 					require.ErrorIs(t, err, peercache.ErrNotFound)
 					continue
 				}
@@ -130,28 +135,29 @@ func TestMembersThatKeepSmallerValues(t *testing.T) {
 				require.True(t, v == clustertest.LargeValue(size, uint64(i)))
 			}
 		}
-		before := sentBy(c)
+		before := bytesSent(c)
 		time.Sleep(10 * time.Second)
-		require.Less(t, sentBy(c)-before, int64(1<<20), "nobody asks for it again and again")
+		require.Less(t, bytesSent(c)-before, int64(1<<20), "nobody asks for it again and again")
 		for i := range 5 {
 			require.NoError(t, client.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(16<<20, 5)))
 			requireLarge(t, all[2], fmt.Sprint(i), clustertest.LargeValue(16<<20, 5))
 		}
-		// With less memory still less is kept.
+		// Lowering MaxBytes lowers the value limit further.
 		require.NoError(t, c.Nodes[1].SetMaxBytes(4<<20))
 		time.Sleep(2 * time.Second)
 		require.ErrorIs(t, client.Set(t.Context(), "1", clustertest.LargeValue(1<<20+1, 6)), peercache.ErrTooLarge)
 		require.NoError(t, client.Set(t.Context(), "1", clustertest.LargeValue(1<<20, 6)))
-		began := time.Now()
+		start := time.Now()
 		c.Shutdown(0)
-		require.Less(t, time.Since(began), 5*time.Second)
+		require.Less(t, time.Since(start), 5*time.Second)
 		c.WaitAgree()
 	})
 }
 
-// A batch is cut where one body has no room for more, in requests, replies and
-// copies, and nothing of it is sent twice.
-func TestBatchesAreCut(t *testing.T) {
+// TestLargeBatchesAreSplit checks that batch requests, replies and replication
+// messages are split to fit the maximum body size, and that no value is sent
+// twice.
+func TestLargeBatchesAreSplit(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -165,19 +171,19 @@ func TestBatchesAreCut(t *testing.T) {
 			total += 3 << 20
 		}
 		for _, from := range []int{0, 2} {
-			before := sentBy(c)
+			before := bytesSent(c)
 			require.NoError(t, all[from].SetMany(t.Context(), values))
-			require.Less(t, sentBy(c)-before, int64((1+from/2)*total+1<<20))
+			require.Less(t, bytesSent(c)-before, int64((1+from/2)*total+1<<20))
 		}
-		for range 3 { // in another order each time
-			before := receivedBy(c.Nodes[2])
+		for range 3 { // Repeat, because the order of the keys varies.
+			before := bytesReceived(c.Nodes[2])
 			got, err := all[2].GetMany(t.Context(), keys)
 			require.NoError(t, err)
 			require.Len(t, got, len(keys))
 			for key, value := range values {
 				require.True(t, got[key] == value)
 			}
-			require.Less(t, receivedBy(c.Nodes[2])-before, int64(total+1<<20))
+			require.Less(t, bytesReceived(c.Nodes[2])-before, int64(total+1<<20))
 		}
 		requests := all[0].Stats().ServerRequests
 		many := make(map[string]string)
@@ -196,20 +202,21 @@ func TestBatchesAreCut(t *testing.T) {
 	})
 }
 
-// serveAs makes a member of the gossip at addr that answers as serve does, and
-// takes bodies of so many bytes. It is found dead after some seconds.
-func serveAs(t *testing.T, c *peercachetest.Cluster, incarnation uint64, most int, serve func(req mux.Request) mux.Reply) {
+// startFakeMember adds a fake member to the cluster. It handles requests with
+// serve and accepts bodies of up to limit bytes. It stops gossiping after it
+// has joined, so it is declared dead a few seconds later.
+func startFakeMember(t *testing.T, c *peercachetest.Cluster, incarnation uint64, limit int, serve func(req mux.Request) mux.Reply) {
 	t.Helper()
 	const addr = "10.66.0.1:7600"
 	listener, err := c.Network.Host(addr).Listen(addr)
 	require.NoError(t, err)
-	local := strangersLocal("")
+	local := outsiderIdentity("")
 	local.Self.Incarnation = incarnation
 	clustertest.AfterUpgrade(func(conn net.Conn) {
 		if _, err := mux.ServerHandshake(conn, time.Time{}, local, nil); err != nil {
 			return
 		}
-		m := mux.New(conn, mux.Options{MaxBody: func() int { return most }, Serve: func(_ context.Context, req mux.Request, _ func(mux.Reply) bool) mux.Reply {
+		m := mux.New(conn, mux.Options{MaxBody: func() int { return limit }, Serve: func(_ context.Context, req mux.Request, _ func(mux.Reply) bool) mux.Reply {
 			return serve(req)
 		}})
 		<-m.Done()
@@ -218,26 +225,28 @@ func serveAs(t *testing.T, c *peercachetest.Cluster, incarnation uint64, most in
 	g, err := gossip.Start(gossip.Config{
 		Name: fmt.Sprintf("%016x", incarnation),
 		Meta: func() []byte {
-			return said(tagged(1, []byte(addr)...), tagged(7, byte(peercache.MemberActive)), tagged(2, []byte("odd")...))
+			return encodeMeta(metaField(1, []byte(addr)...), metaField(7, byte(peercache.MemberActive)), metaField(2, []byte("odd")...))
 		},
 		ParseAddr: func([]byte) (string, bool) { return addr, true },
-		Link:      liar{t, c.Network.Host("10.66.0.1").DialContext, local},
+		Link:      fakeLink{t, c.Network.Host("10.66.0.1").DialContext, local},
 	})
 	require.NoError(t, err)
 	defer g.Close()
 	require.NoError(t, g.Join(t.Context(), c.Addr(0)))
-	clustertest.Eventually(t, "all have heard of it", func() bool { return everySees(c.Nodes, incarnation, true) })
+	clustertest.Eventually(t, "all have heard of it", func() bool { return allList(c.Nodes, incarnation, true) })
 }
 
-// A member whose answer will always be no is told of and not asked again: whether
-// it knows no such operation, cannot read the request, fails at it, or takes no body
-// of that size, which then comes without its value.
-func TestFinalRefusals(t *testing.T) {
+// TestPermanentRejectionsAreNotRetried checks that a write is sent only once to
+// a replica that can never accept it. If the replica does not support the
+// operation, cannot parse the request or panics, Set returns a
+// PartialWriteError. If the value exceeds the replica's body limit, the write
+// is sent without the value and succeeds.
+func TestPermanentRejectionsAreNotRetried(t *testing.T) {
 	long.Test(t)
 	const opApply, replyMalformed, replyUnsupported = 7, 2, 3
 	none := wire.AppendUvarint(nil, 0)
-	for is, refusal := range map[string]struct {
-		most  int
+	for name, refusal := range map[string]struct {
+		limit int
 		serve func() mux.Reply
 		fails bool
 	}{
@@ -246,13 +255,13 @@ func TestFinalRefusals(t *testing.T) {
 		"panic":     {32 << 20, func() mux.Reply { panic("odd") }, true},
 		"too large": {1 << 20, func() mux.Reply { return mux.Reply{Body: none} }, false},
 	} {
-		t.Run(is, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				var mu sync.Mutex
 				asked := 0
-				serveAs(t, c, 4711, refusal.most, func(req mux.Request) mux.Reply {
+				startFakeMember(t, c, 4711, refusal.limit, func(req mux.Request) mux.Reply {
 					if req.Op != opApply {
 						return mux.Reply{}
 					}
@@ -261,15 +270,17 @@ func TestFinalRefusals(t *testing.T) {
 					asked++
 					return refusal.serve()
 				})
-				began := time.Now()
-				key := "" // of which the odd one is a replica
+				start := time.Now()
+				// Find a key whose primary is node 0 and that has the fake member
+				// as a replica.
+				key := ""
 				for i := 0; key == ""; i++ {
 					if owners := c.Nodes[0].Owners("things", fmt.Sprint(i)); len(owners) == 3 && owners[0].Incarnation == c.Nodes[0].Self().Incarnation {
 						key = fmt.Sprint(i)
 					}
 				}
 				err := all[0].Set(t.Context(), key, clustertest.LargeValue(2<<20, 1))
-				require.Less(t, time.Since(began), time.Second)
+				require.Less(t, time.Since(start), time.Second)
 				var partial *peercache.PartialWriteError
 				if refusal.fails {
 					require.ErrorAs(t, err, &partial)

@@ -17,14 +17,14 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// lists reports whether n lists another node as a member.
-func lists(n, other *peercache.Node) bool {
+// hasMember reports whether other is in the member list of n.
+func hasMember(n, other *peercache.Node) bool {
 	return slices.ContainsFunc(n.Members(), func(m peercache.Member) bool { return m.Incarnation == other.Self().Incarnation })
 }
 
-// names returns the names of the members that are in a node's table: the
-// owners of any of many keys.
-func names(n *peercache.Node) []string {
+// tableMembers returns the sorted names of the members in n's routing table. It
+// finds them by sampling the owners of many keys.
+func tableMembers(n *peercache.Node) []string {
 	var all []string
 	for i := range 500 {
 		for _, m := range n.Owners("users", strconv.Itoa(i)) {
@@ -35,14 +35,14 @@ func names(n *peercache.Node) []string {
 	return slices.Compact(all)
 }
 
-// waitTables waits until each of the nodes lists them and no other, and all
-// have the same tables. What they own by these need not have arrived yet, which
-// [peercachetest.Cluster.WaitAgree] waits for, too.
+// waitTables waits until the given nodes list exactly each other as members and
+// have the same routing table. Unlike [peercachetest.Cluster.WaitAgree], it
+// does not wait for shard transfers.
 func waitTables(c *peercachetest.Cluster, within time.Duration, nodes ...*peercache.Node) {
 	c.WaitFor("equal tables over exactly these nodes", within, func() bool {
 		for _, n := range nodes {
 			if len(n.Members()) != len(nodes) || n.Stats().TableDigest != nodes[0].Stats().TableDigest ||
-				slices.ContainsFunc(nodes, func(other *peercache.Node) bool { return !lists(n, other) }) {
+				slices.ContainsFunc(nodes, func(other *peercache.Node) bool { return !hasMember(n, other) }) {
 				return false
 			}
 		}
@@ -50,20 +50,20 @@ func waitTables(c *peercachetest.Cluster, within time.Duration, nodes ...*peerca
 	})
 }
 
-// A diary has the events of one node, in the order in which it told them.
-type diary struct {
+// An eventLog records the membership events of one node in order.
+type eventLog struct {
 	mu    sync.Mutex
 	lines []string
 }
 
-func (d *diary) write(format string, args ...any) {
+func (d *eventLog) add(format string, args ...any) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.lines = append(d.lines, fmt.Sprintf(format, args...))
 }
 
-// read returns what was written since the last read.
-func (d *diary) read() []string {
+// drain returns the events recorded since the previous call.
+func (d *eventLog) drain() []string {
 	synctest.Wait()
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -72,27 +72,30 @@ func (d *diary) read() []string {
 	return lines
 }
 
-func (d *diary) events() *peercache.Events {
+func (d *eventLog) events() *peercache.Events {
 	return &peercache.Events{
-		MemberJoined:  func(m peercache.Member) { d.write("%s joined, %s", m.Name, m.State) },
-		MemberChanged: func(was, is peercache.Member) { d.write("%s changed, %s to %s", is.Name, was.State, is.State) },
-		MemberLeft:    func(m peercache.Member) { d.write("%s left, %s", m.Name, m.State) },
-		TableChanged:  func(peercache.TableChange) { d.write("table changed") },
+		MemberJoined: func(m peercache.Member) { d.add("%s joined, %s", m.Name, m.State) },
+		MemberChanged: func(before, after peercache.Member) {
+			d.add("%s changed, %s to %s", after.Name, before.State, after.State)
+		},
+		MemberLeft:   func(m peercache.Member) { d.add("%s left, %s", m.Name, m.State) },
+		TableChanged: func(peercache.TableChange) { d.add("table changed") },
 	}
 }
 
-// keepDiaries starts n nodes and returns what each of them tells from then on.
-func keepDiaries(t *testing.T, n int, mutate ...func(i int, cfg *peercache.Config)) (*peercachetest.Cluster, []diary) {
+// newClusterWithEventLogs starts n nodes and returns an event log for each
+// node. The logs omit the events from cluster startup.
+func newClusterWithEventLogs(t *testing.T, n int, mutate ...func(i int, cfg *peercache.Config)) (*peercachetest.Cluster, []eventLog) {
 	t.Helper()
-	diaries := make([]diary, n)
-	c := peercachetest.NewCluster(t, n, append(mutate, func(i int, cfg *peercache.Config) { cfg.Events = diaries[i].events() })...)
-	for i := range diaries {
-		diaries[i].read()
+	eventLogs := make([]eventLog, n)
+	c := peercachetest.NewCluster(t, n, append(mutate, func(i int, cfg *peercache.Config) { cfg.Events = eventLogs[i].events() })...)
+	for i := range eventLogs {
+		eventLogs[i].drain()
 	}
-	return c, diaries
+	return c, eventLogs
 }
 
-func TestThreeNodesAgreeAndStop(t *testing.T) {
+func TestThreeNodesConverge(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		for _, n := range c.Nodes {
@@ -103,7 +106,7 @@ func TestThreeNodesAgreeAndStop(t *testing.T) {
 	})
 }
 
-func TestThirtyNodesAgreeAndStop(t *testing.T) {
+func TestThirtyNodesConverge(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 30)
@@ -125,7 +128,7 @@ func TestThirtyNodesStartAtOnce(t *testing.T) {
 	})
 }
 
-func TestDeadPeerIsOutOfEveryTableWithinThreeSeconds(t *testing.T) {
+func TestDeadPeerIsRemovedWithinThreeSeconds(t *testing.T) {
 	long.Test(t)
 	ends := map[string]func(*peercachetest.Cluster, int){
 		"killed":   (*peercachetest.Cluster).Kill,

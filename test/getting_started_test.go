@@ -15,7 +15,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// TestGettingStarted builds the program of docs/GETTING_STARTED.md, and does with it what that says.
+// TestGettingStarted builds the program in docs/GETTING_STARTED.md and follows
+// the steps in that guide.
 func TestGettingStarted(t *testing.T) {
 	long.Test(t)
 	text, err := os.ReadFile("../docs/GETTING_STARTED.md")
@@ -39,7 +40,8 @@ func TestGettingStarted(t *testing.T) {
 	ask := func(method, url, answer string) {
 		t.Helper()
 		var body []byte
-		require.Eventually(t, func() bool { // until it listens, and the two have met
+		// Retry until both processes are listening and have formed a cluster.
+		require.Eventually(t, func() bool {
 			q, err := http.NewRequest(method, "http://127.0.0.1:"+url, nil)
 			require.NoError(t, err)
 			reply, err := http.DefaultClient.Do(q)

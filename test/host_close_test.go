@@ -16,9 +16,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// stubborn starts a node with a cache whose loader returns when release is closed,
-// and a call of it.
-func stubborn(t *testing.T, cfg peercache.Config, release chan struct{}) (n *peercache.Node, got chan error) {
+// startWithBlockedLoader starts a node and a Get whose loader blocks until
+// release is closed, ignoring its context. The error of the Get is sent on got.
+func startWithBlockedLoader(t *testing.T, cfg peercache.Config, release chan struct{}) (n *peercache.Node, got chan error) {
 	t.Helper()
 	n = clustertest.StartNode(t, cfg)
 	cache, err := peercache.New(n, "users", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
@@ -35,13 +35,13 @@ func stubborn(t *testing.T, cfg peercache.Config, release chan struct{}) (n *pee
 	return n, got
 }
 
-const stillRuns = `1 call of the loader of cache "users" has not returned`
+const loaderRunningMsg = `1 call of the loader of cache "users" has not returned`
 
-func TestCloseWaitsNotForALoaderThatGoesOn(t *testing.T) {
+func TestCloseDoesNotWaitForBlockedLoader(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var book clustertest.LogRecorder
 		release := make(chan struct{})
-		n, got := stubborn(t, peercache.Config{Logger: book.Logger()}, release)
+		n, got := startWithBlockedLoader(t, peercache.Config{Logger: book.Logger()}, release)
 		require.NoError(t, n.Close())
 		require.ErrorIs(t, <-got, peercache.ErrClosed)
 		require.Len(t, book.Matching("level=WARN", "closed while functions of the program run", "has not returned"), 1)
@@ -50,18 +50,18 @@ func TestCloseWaitsNotForALoaderThatGoesOn(t *testing.T) {
 	})
 }
 
-func TestShutdownSaysWhatItWaitsFor(t *testing.T) {
+func TestShutdownErrorNamesBlockedLoader(t *testing.T) {
 	for name, tc := range map[string]struct {
-		within time.Duration // 0: no bound
-		is     error
+		within time.Duration // timeout for Shutdown, or 0 for no timeout
+		name   error
 	}{
-		"ctx ends":    {within: 5 * time.Second, is: context.DeadlineExceeded},
+		"ctx ends":    {within: 5 * time.Second, name: context.DeadlineExceeded},
 		"ctx has not": {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				release := make(chan struct{})
-				n, got := stubborn(t, peercache.Config{}, release)
+				n, got := startWithBlockedLoader(t, peercache.Config{}, release)
 				ctx := context.Background()
 				if tc.within > 0 {
 					var cancel context.CancelFunc
@@ -69,9 +69,9 @@ func TestShutdownSaysWhatItWaitsFor(t *testing.T) {
 					defer cancel()
 				}
 				err := n.Shutdown(ctx)
-				require.ErrorContains(t, err, stillRuns)
-				if tc.is != nil {
-					require.ErrorIs(t, err, tc.is)
+				require.ErrorContains(t, err, loaderRunningMsg)
+				if tc.name != nil {
+					require.ErrorIs(t, err, tc.name)
 				}
 				require.ErrorIs(t, <-got, peercache.ErrClosed)
 				close(release)
@@ -80,13 +80,13 @@ func TestShutdownSaysWhatItWaitsFor(t *testing.T) {
 	}
 }
 
-// A loader that returns while Shutdown waits is nothing to tell, and a Close ends
-// the wait for one that does not.
+// TestShutdownWaitsForALoader checks that Shutdown succeeds if a running loader
+// returns in time, and that Close or a deadline ends the wait otherwise.
 func TestShutdownWaitsForALoader(t *testing.T) {
 	t.Run("until it returns", func(t *testing.T) {
 		clustertest.Bubble(t, func(t *testing.T) {
 			release := make(chan struct{})
-			n, _ := stubborn(t, peercache.Config{}, release)
+			n, _ := startWithBlockedLoader(t, peercache.Config{}, release)
 			time.AfterFunc(3*time.Second, func() { close(release) })
 			require.NoError(t, n.Shutdown(context.Background()))
 		})
@@ -95,18 +95,18 @@ func TestShutdownWaitsForALoader(t *testing.T) {
 		clustertest.Bubble(t, func(t *testing.T) {
 			release := make(chan struct{})
 			defer close(release)
-			n, _ := stubborn(t, peercache.Config{}, release)
+			n, _ := startWithBlockedLoader(t, peercache.Config{}, release)
 			time.AfterFunc(3*time.Second, func() { n.Close() })
-			began := time.Now()
-			require.ErrorContains(t, n.Shutdown(context.Background()), stillRuns)
-			require.Less(t, time.Since(began), 10*time.Second)
+			start := time.Now()
+			require.ErrorContains(t, n.Shutdown(context.Background()), loaderRunningMsg)
+			require.Less(t, time.Since(start), 10*time.Second)
 		})
 	})
 	t.Run("until its own context ends", func(t *testing.T) {
 		clustertest.Bubble(t, func(t *testing.T) {
 			release := make(chan struct{})
 			defer close(release)
-			n, _ := stubborn(t, peercache.Config{}, release)
+			n, _ := startWithBlockedLoader(t, peercache.Config{}, release)
 			go n.Shutdown(context.Background())
 			synctest.Wait()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
@@ -116,28 +116,29 @@ func TestShutdownWaitsForALoader(t *testing.T) {
 	})
 }
 
-// closing is a value whose encoding calls a function.
-type closing struct{ f func() }
+// A callbackCodec is a string codec that calls f whenever it decodes a value.
+type callbackCodec struct{ f func() }
 
-func (closing) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
+func (callbackCodec) Append(dst []byte, v string) ([]byte, error) { return append(dst, v...), nil }
 
-func (c closing) Decode(data []byte) (string, error) {
+func (c callbackCodec) Decode(data []byte) (string, error) {
 	c.f()
 	return string(data), nil
 }
 
-// onRecord is a handler that calls a function for each record.
-type onRecord struct {
+// A callbackHandler is a slog.Handler that calls f for each record.
+type callbackHandler struct {
 	slog.Handler
 	f func(slog.Record)
 }
 
-func (h onRecord) Enabled(context.Context, slog.Level) bool      { return true }
-func (h onRecord) Handle(_ context.Context, r slog.Record) error { h.f(r); return nil }
-func (h onRecord) WithAttrs([]slog.Attr) slog.Handler            { return h }
+func (h callbackHandler) Enabled(context.Context, slog.Level) bool      { return true }
+func (h callbackHandler) Handle(_ context.Context, r slog.Record) error { h.f(r); return nil }
+func (h callbackHandler) WithAttrs([]slog.Attr) slog.Handler            { return h }
 
-// Close returns when it is called by a function of the program that the node calls.
-func TestCloseInAFunctionOfTheProgram(t *testing.T) {
+// TestCloseFromCallbackDoesNotDeadlock checks that Node.Close returns when it
+// is called from any of the user-supplied functions that the node invokes.
+func TestCloseFromCallbackDoesNotDeadlock(t *testing.T) {
 	var node atomic.Pointer[peercache.Node]
 	closed := make(chan struct{}, 1)
 	shut := func() {
@@ -167,7 +168,7 @@ func TestCloseInAFunctionOfTheProgram(t *testing.T) {
 			get(t, peercache.Options[string]{Load: load, TTLFor: func(string, string) time.Duration { shut(); return 0 }})
 		}},
 		"a Codec": {run: func(t *testing.T) {
-			cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{Codec: closing{shut}})
+			cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{Codec: callbackCodec{shut}})
 			require.NoError(t, err)
 			require.NoError(t, cache.Set(t.Context(), "k", "v"))
 			_, _ = cache.Get(t.Context(), "k")
@@ -203,7 +204,7 @@ func TestCloseInAFunctionOfTheProgram(t *testing.T) {
 		"a Logger": {
 			cfg: func(cfg *peercache.Config) {
 				cfg.Join = []string{"10.0.0.9:7600"}
-				cfg.Logger = slog.New(onRecord{slog.DiscardHandler, func(r slog.Record) { shut() }})
+				cfg.Logger = slog.New(callbackHandler{slog.DiscardHandler, func(r slog.Record) { shut() }})
 			},
 			run: func(t *testing.T) {
 				cache, err := peercache.New(node.Load(), "things", peercache.Options[string]{Load: func(context.Context, string) (string, error) { panic("told") }})
@@ -214,7 +215,9 @@ func TestCloseInAFunctionOfTheProgram(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { // one after the other: they share the functions
+			// The subtests share the variables above, so they must not run in
+			// parallel.
+			synctest.Test(t, func(t *testing.T) {
 				node.Store(nil)
 				closed = make(chan struct{}, 1)
 				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{})

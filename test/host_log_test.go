@@ -15,13 +15,14 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A Logger's Handler may ask the node what it knows: no record is made under a lock.
-func TestLoggerThatAsksTheNode(t *testing.T) {
+// TestLogHandlerMayCallNodeMethods checks that a slog.Handler can call
+// Node.Stats without deadlocking. The node must not log while holding a lock.
+func TestLogHandlerMayCallNodeMethods(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var node atomic.Pointer[peercache.Node]
 		var asked, round atomic.Int64
 		cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{
-			Logger: slog.New(onRecord{slog.DiscardHandler, func(r slog.Record) {
+			Logger: slog.New(callbackHandler{slog.DiscardHandler, func(r slog.Record) {
 				if n := node.Load(); n != nil && r.Message == "Discover failed" {
 					n.Stats()
 					asked.Add(1)

@@ -19,13 +19,14 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// waysOut are how a function may end without returning.
-var waysOut = map[string]func(){"panic": func() { panic("fell over") }, "Goexit": runtime.Goexit}
+// abnormalExits lists the ways in which a function can exit without returning.
+var abnormalExits = map[string]func(){"panic": func() { panic("fell over") }, "Goexit": runtime.Goexit}
 
-// A loader that does not return is told alike to callers on all members; those of
-// its process get the stack as well.
-func TestLoaderThatDoesNotReturnIsToldAlike(t *testing.T) {
-	for name, end := range waysOut {
+// TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes checks that local and remote
+// callers get the same error message if a loader panics or calls
+// runtime.Goexit. Local callers also get the stack trace.
+func TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes(t *testing.T) {
+	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				books := make([]clustertest.LogRecorder, 3)
@@ -46,8 +47,8 @@ func TestLoaderThatDoesNotReturnIsToldAlike(t *testing.T) {
 	}
 }
 
-func TestEventsGoOnAfterOneThatDoesNotReturn(t *testing.T) {
-	for name, end := range waysOut {
+func TestEventsContinueAfterPanicOrGoexit(t *testing.T) {
+	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var book clustertest.LogRecorder
@@ -65,8 +66,8 @@ func TestEventsGoOnAfterOneThatDoesNotReturn(t *testing.T) {
 	}
 }
 
-func TestDialContextAndDiscoverThatDoNotReturn(t *testing.T) {
-	for name, end := range waysOut {
+func TestDialContextAndDiscoverPanicOrGoexit(t *testing.T) {
+	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var book clustertest.LogRecorder
@@ -92,8 +93,9 @@ func TestDialContextAndDiscoverThatDoNotReturn(t *testing.T) {
 	}
 }
 
-// A DialContext that returns nothing at all has failed.
-func TestDialContextThatReturnsNothing(t *testing.T) {
+// TestDialContextReturningNilIsAnError checks that a dial fails if DialContext
+// returns a nil connection and a nil error.
+func TestDialContextReturningNilIsAnError(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: slog.New(slog.DiscardHandler)})
 		cfg.DialContext = func(context.Context, string, string) (net.Conn, error) { return nil, nil }
@@ -102,14 +104,14 @@ func TestDialContextThatReturnsNothing(t *testing.T) {
 	})
 }
 
-// A connection that panics is one that breaks, and a Listener that does ends no
-// process.
-func TestLoggerAndListenerThatDoNotReturn(t *testing.T) {
-	for name, end := range waysOut {
+// TestLoggerAndListenerPanicOrGoexit checks that a Logger or Listener that
+// panics or calls runtime.Goexit does not crash the process.
+func TestLoggerAndListenerPanicOrGoexit(t *testing.T) {
+	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
-					cfg.Logger = slog.New(onRecord{slog.DiscardHandler, func(slog.Record) { end() }})
+					cfg.Logger = slog.New(callbackHandler{slog.DiscardHandler, func(slog.Record) { end() }})
 				})
 				for _, cache := range clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "v", nil }}) {
 					v, err := cache.Get(t.Context(), "k")
@@ -120,7 +122,7 @@ func TestLoggerAndListenerThatDoNotReturn(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var book clustertest.LogRecorder
 				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Logger: book.Logger()})
-				cfg.Listener = fallingListener{cfg.Listener, end}
+				cfg.Listener = panickingListener{cfg.Listener, end}
 				clustertest.StartNode(t, cfg)
 				synctest.Wait()
 				require.Len(t, book.Matching("accepts no connections any more", "host_panic_test.go"), 1)
@@ -129,32 +131,35 @@ func TestLoggerAndListenerThatDoNotReturn(t *testing.T) {
 	}
 }
 
-type fallingListener struct {
+// A panickingListener is a listener whose Accept method calls end, which panics
+// or exits the goroutine.
+type panickingListener struct {
 	net.Listener
 	end func()
 }
 
-func (l fallingListener) Accept() (net.Conn, error) { l.end(); return nil, errors.New("never") }
+func (l panickingListener) Accept() (net.Conn, error) { l.end(); return nil, errors.New("never") }
 
-// Clone and the function of an Update run in the caller's goroutine: what they
-// panic with is the call's error.
-func TestCloneAndUpdateThatPanic(t *testing.T) {
+// TestCloneAndUpdatePanicsBecomeErrors checks that a panic in Options.Clone or
+// in an Update function is returned as a PanicError, although both run on the
+// caller's goroutine.
+func TestCloneAndUpdatePanicsBecomeErrors(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := clustertest.StartNode(t, peercache.Config{})
 		cache, err := peercache.New(n, "things", peercache.Options[string]{
 			Load:  func(_ context.Context, key string) (string, error) { return "v", nil },
-			Clone: func(v string) string { fellOver("cloned"); return v },
+			Clone: func(v string) string { panicWith("cloned"); return v },
 		})
 		require.NoError(t, err)
 		var p *peercache.PanicError
-		for range 3 { // loaded, held, near
+		for range 3 { // Cover a load, a store hit and a near cache hit.
 			_, err = cache.Get(t.Context(), "k")
 			require.ErrorAs(t, err, &p)
 			require.Contains(t, string(p.Stack), "fellOver")
 			_, err = cache.GetMany(t.Context(), []string{"k"})
 			require.ErrorAs(t, err, &p)
 		}
-		err = cache.Update(t.Context(), "k", func(string, bool) (string, error) { fellOver("changed"); return "", nil })
+		err = cache.Update(t.Context(), "k", func(string, bool) (string, error) { panicWith("changed"); return "", nil })
 		require.ErrorAs(t, err, &p)
 		require.True(t, strings.Contains(err.Error(), "changed"))
 		require.NoError(t, cache.Set(t.Context(), "k", "w"))

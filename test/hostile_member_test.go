@@ -22,74 +22,79 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// said is an announcement as it travels: a version and fields.
-func said(fields ...[]byte) []byte { return append([]byte{1}, bytes.Join(fields, nil)...) }
+// encodeMeta returns encoded node metadata: a version byte followed by the
+// given fields.
+func encodeMeta(fields ...[]byte) []byte { return append([]byte{1}, bytes.Join(fields, nil)...) }
 
-// tagged is one field of it; the tags are those of heartbeat.go.
-func tagged(tag byte, value ...byte) []byte { return append([]byte{tag, byte(len(value))}, value...) }
+// metaField encodes one node metadata field as tag, length and value. The tags
+// are those of protocol.NodeMeta.
+func metaField(tag byte, value ...byte) []byte {
+	return append([]byte{tag, byte(len(value))}, value...)
+}
 
-// A liar is a member of the gossip that announces what it likes. It opens
-// streams and sends no packets.
-type liar struct {
+// A fakeLink is the gossip transport of a fake member. It opens streams and
+// discards packets.
+type fakeLink struct {
 	t     testing.TB
 	dial  func(context.Context, string, string) (net.Conn, error)
 	local mux.Local
 }
 
-var _ gossip.Link = liar{}
+var _ gossip.Link = fakeLink{}
 
-func (liar) Send(gossip.Peer, []byte) error { return nil }
+func (fakeLink) Send(gossip.Peer, []byte) error { return nil }
 
-func (l liar) Open(ctx context.Context, to gossip.Peer) (net.Conn, error) {
-	conn := upgraded(l.t, l.dial, to.Addr)
+func (l fakeLink) Open(ctx context.Context, to gossip.Peer) (net.Conn, error) {
+	conn := dialUpgraded(l.t, l.dial, to.Addr)
 	if _, err := mux.ClientHandshake(conn, time.Time{}, l.local, mux.PurposeStream, 0); err != nil {
 		return nil, err
 	}
 	return conn, nil
 }
 
-// lie joins the member at addr with an announcement, and leaves it at that.
-func lie(t testing.TB, nw *peercachetest.Network, addr string, incarnation uint64, meta []byte) {
+// joinWithMeta joins the cluster through addr as a fake member with the given
+// node metadata, and then stops gossiping.
+func joinWithMeta(t testing.TB, nw *peercachetest.Network, addr string, incarnation uint64, meta []byte) {
 	t.Helper()
-	local := strangersLocal("")
+	local := outsiderIdentity("")
 	local.Self.Incarnation = incarnation
 	g, err := gossip.Start(gossip.Config{
 		Name:      fmt.Sprintf("%016x", incarnation),
 		Meta:      func() []byte { return meta },
 		ParseAddr: func([]byte) (string, bool) { return "10.66.0.1:7600", true },
-		Link:      liar{t, nw.Host("10.66.0.1").DialContext, local},
+		Link:      fakeLink{t, nw.Host("10.66.0.1").DialContext, local},
 	})
 	require.NoError(t, err)
 	defer g.Close()
 	require.NoError(t, g.Join(t.Context(), addr))
 }
 
-func TestAnnouncementsThatAreNone(t *testing.T) {
+func TestMalformedNodeMetaIsRejected(t *testing.T) {
 	long.Test(t)
-	addr, active := tagged(1, []byte("10.66.0.1:7600")...), tagged(7, byte(peercache.MemberActive))
-	long := func(tag byte, size int) []byte { return tagged(tag, bytes.Repeat([]byte("x"), size)...) }
-	for is, meta := range map[string][]byte{
+	addr, active := metaField(1, []byte("10.66.0.1:7600")...), metaField(7, byte(peercache.MemberActive))
+	long := func(tag byte, size int) []byte { return metaField(tag, bytes.Repeat([]byte("x"), size)...) }
+	for name, meta := range map[string][]byte{
 		"nothing":               {},
 		"noise":                 []byte("noise"),
-		"another version":       append([]byte{2}, said(addr, active)[1:]...),
-		"no address":            said(active),
-		"no state":              said(addr),
-		"an address of 2 lines": said(tagged(1, []byte("a\r\nb:1")...), active),
-		"state 9":               said(addr, tagged(7, 9)),
-		"weight 0":              said(addr, active, tagged(4, 0)),
-		"weight 2^62":           said(addr, active, tagged(4, binary.AppendUvarint(nil, 1<<62)...)),
-		"17 copies":             said(addr, active, tagged(5, 17)),
-		"no copies":             said(addr, active, tagged(5, 0)),
-		"algorithm 0":           said(addr, active, tagged(6, 0)),
-		"a name too long":       said(addr, active, long(2, 129)),
-		"a zone too long":       said(addr, active, long(3, 65)),
-		"cut short":             said(addr, active, []byte{2, 200, 'x'}),
+		"another version":       append([]byte{2}, encodeMeta(addr, active)[1:]...),
+		"no address":            encodeMeta(active),
+		"no state":              encodeMeta(addr),
+		"an address of 2 lines": encodeMeta(metaField(1, []byte("a\r\nb:1")...), active),
+		"state 9":               encodeMeta(addr, metaField(7, 9)),
+		"weight 0":              encodeMeta(addr, active, metaField(4, 0)),
+		"weight 2^62":           encodeMeta(addr, active, metaField(4, binary.AppendUvarint(nil, 1<<62)...)),
+		"17 copies":             encodeMeta(addr, active, metaField(5, 17)),
+		"no copies":             encodeMeta(addr, active, metaField(5, 0)),
+		"algorithm 0":           encodeMeta(addr, active, metaField(6, 0)),
+		"a name too long":       encodeMeta(addr, active, long(2, 129)),
+		"a zone too long":       encodeMeta(addr, active, long(3, 65)),
+		"cut short":             encodeMeta(addr, active, []byte{2, 200, 'x'}),
 	} {
-		t.Run(is, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				views := c.Nodes[0].Stats().Views
-				lie(t, c.Network, c.Addr(0), 4711, meta)
+				joinWithMeta(t, c.Network, c.Addr(0), 4711, meta)
 				for range 5 {
 					time.Sleep(2 * time.Second)
 					require.Zero(t, c.WaitAgree())
@@ -100,8 +105,9 @@ func TestAnnouncementsThatAreNone(t *testing.T) {
 	}
 }
 
-// everySees reports whether all nodes list a member, or none does.
-func everySees(nodes []*peercache.Node, incarnation uint64, listed bool) bool {
+// allList reports whether every node lists the given incarnation as a member
+// or, if listed is false, whether no node does.
+func allList(nodes []*peercache.Node, incarnation uint64, listed bool) bool {
 	for _, n := range nodes {
 		if slices.ContainsFunc(n.Members(), func(m peercache.Member) bool { return m.Incarnation == incarnation }) != listed {
 			return false
@@ -110,35 +116,36 @@ func everySees(nodes []*peercache.Node, incarnation uint64, listed bool) bool {
 	return true
 }
 
-// A member that says what is allowed is believed, however odd that is; when it
-// is found dead all is as it was.
-func TestOddAnnouncements(t *testing.T) {
+// TestUnusualNodeMetaIsAccepted checks that a member with unusual but valid
+// metadata is admitted, and that the routing table returns to its previous
+// state once that member is declared dead.
+func TestUnusualNodeMetaIsAccepted(t *testing.T) {
 	long.Test(t)
-	addr, active := tagged(1, []byte("10.66.0.1:7600")...), tagged(7, byte(peercache.MemberActive))
-	for is, meta := range map[string][]byte{
-		"the least":              said(addr, active),
-		"joining":                said(addr, tagged(7, byte(peercache.MemberJoining))),
-		"leaving":                said(addr, tagged(7, byte(peercache.MemberLeaving))),
-		"a name to trip over":    said(addr, active, tagged(2, []byte("\x1b[2J\x00\r\n\xff%s")...)),
-		"the greatest weight":    said(addr, active, tagged(4, binary.AppendUvarint(nil, 65536)...)),
-		"16 copies":              said(addr, active, tagged(5, 16)),
-		"an algorithm to come":   said(addr, active, tagged(6, 0xff, 0x01)),
-		"a clock that is off":    said(addr, active, tagged(8, 1)),
-		"fields to come":         said(addr, active, tagged(200, []byte("x")...), tagged(201)),
-		"an address of nobody's": said(tagged(1, []byte("nobody.example:1")...), active),
+	addr, active := metaField(1, []byte("10.66.0.1:7600")...), metaField(7, byte(peercache.MemberActive))
+	for name, meta := range map[string][]byte{
+		"the least":              encodeMeta(addr, active),
+		"joining":                encodeMeta(addr, metaField(7, byte(peercache.MemberJoining))),
+		"leaving":                encodeMeta(addr, metaField(7, byte(peercache.MemberLeaving))),
+		"a name to trip over":    encodeMeta(addr, active, metaField(2, []byte("\x1b[2J\x00\r\n\xff%s")...)),
+		"the greatest weight":    encodeMeta(addr, active, metaField(4, binary.AppendUvarint(nil, 65536)...)),
+		"16 copies":              encodeMeta(addr, active, metaField(5, 16)),
+		"an algorithm to come":   encodeMeta(addr, active, metaField(6, 0xff, 0x01)),
+		"a clock that is off":    encodeMeta(addr, active, metaField(8, 1)),
+		"fields to come":         encodeMeta(addr, active, metaField(200, []byte("x")...), metaField(201)),
+		"an address of nobody's": encodeMeta(metaField(1, []byte("nobody.example:1")...), active),
 	} {
-		t.Run(is, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				before := c.Nodes[0].Stats().TableDigest
-				lie(t, c.Network, c.Addr(0), 4711, meta)
+				joinWithMeta(t, c.Network, c.Addr(0), 4711, meta)
 				clustertest.Eventually(t, "all have heard of it", func() bool {
-					return everySees(c.Nodes, 4711, true)
+					return allList(c.Nodes, 4711, true)
 				})
 				for _, n := range c.Nodes {
 					require.NotEmpty(t, n.Owners("users", "42"))
 				}
-				clustertest.Eventually(t, "it is found dead", func() bool { return everySees(c.Nodes, 4711, false) })
+				clustertest.Eventually(t, "it is found dead", func() bool { return allList(c.Nodes, 4711, false) })
 				c.WaitAgree()
 				require.Equal(t, before, c.Nodes[0].Stats().TableDigest)
 			})
@@ -146,10 +153,11 @@ func TestOddAnnouncements(t *testing.T) {
 	}
 }
 
-// relays serves clients that ask for the members with an answer.
-func relays(answer []byte) func(testing.TB, net.Listener) {
+// serveMemberList returns a fake server that responds to every request,
+// including a client's request for the member list, with the given body.
+func serveMemberList(answer []byte) func(testing.TB, net.Listener) {
 	return clustertest.AfterUpgrade(func(conn net.Conn) {
-		local := strangersLocal("")
+		local := outsiderIdentity("")
 		if _, err := mux.ServerHandshake(conn, time.Time{}, local, nil); err != nil {
 			return
 		}
@@ -161,24 +169,24 @@ func relays(answer []byte) func(testing.TB, net.Listener) {
 	})
 }
 
-// A member that tells nonsense of the others does not keep a client from those
-// that do not.
-func TestClientOfAMemberThatTellsNonsense(t *testing.T) {
+// TestClientSkipsSeedWithMalformedMemberList checks that a seed that returns a
+// malformed member list does not prevent a client from using the other seeds.
+func TestClientSkipsSeedWithMalformedMemberList(t *testing.T) {
 	long.Test(t)
-	for is, answer := range map[string][]byte{
+	for name, answer := range map[string][]byte{
 		"nothing":        {},
 		"noise":          []byte("noise"),
 		"2^63 members":   wire.AppendUvarint(nil, 1<<63),
 		"one that is no": wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte("noise")),
 		"megabytes":      bytes.Repeat([]byte("noise"), 1<<20),
 	} {
-		t.Run(is, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				const addr = "10.66.0.1:7600"
 				listener, err := c.Network.Host(addr).Listen(addr)
 				require.NoError(t, err)
-				relays(answer)(t, listener)
+				serveMemberList(answer)(t, listener)
 				client := c.StartClient(func(cfg *peercache.Config) { cfg.Join = []string{addr, c.Addr(0)} })
 				require.NoError(t, client.WaitReady(t.Context()))
 				require.Len(t, client.Members(), 3)
@@ -189,7 +197,9 @@ func TestClientOfAMemberThatTellsNonsense(t *testing.T) {
 				for _, m := range client.Members() {
 					require.True(t, strings.HasPrefix(m.Name, "node-"))
 				}
-				client.Close() // before the listener: its connections end
+				// Close the client before the listener so that its connections
+				// end.
+				client.Close()
 				c.Network.Close()
 			})
 		})

@@ -27,41 +27,47 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// An attack is what somebody does who reached a node's port.
+// An attack is a kind of malicious or malformed traffic sent to a node's port.
 type attack struct {
-	is      string
-	upgrade bool        // first the connection is upgraded, as a peer's
-	purpose mux.Purpose // not 0: and then there is a handshake
+	name    string
+	upgrade bool // whether to upgrade the HTTP connection first
+	// If purpose is not 0, the attack completes a handshake with that purpose
+	// after the upgrade.
+	purpose mux.Purpose
 	do      func(conn net.Conn)
 }
 
-// sends sends and then waits until the other end has had enough.
-func sends(b ...[]byte) func(net.Conn) {
+// sendAndDrain returns an attack function that sends b and then reads until the
+// connection is closed.
+func sendAndDrain(b ...[]byte) func(net.Conn) {
 	return func(conn net.Conn) {
 		conn.Write(bytes.Join(b, nil))
 		io.Copy(io.Discard, conn)
 	}
 }
 
-// leaves sends and hangs up.
-func leaves(b ...[]byte) func(net.Conn) {
+// sendAndHangUp returns an attack function that sends b and returns without
+// reading.
+func sendAndHangUp(b ...[]byte) func(net.Conn) {
 	return func(conn net.Conn) { conn.Write(bytes.Join(b, nil)) }
 }
 
-// repeats sends the same again and again, until the other end has had enough.
-func repeats(b []byte, pause time.Duration) func(net.Conn) {
+// sendForever returns an attack function that sends b at the given interval
+// until a write fails.
+func sendForever(b []byte, interval time.Duration) func(net.Conn) {
 	return func(conn net.Conn) {
 		for {
 			if _, err := conn.Write(b); err != nil {
 				return
 			}
-			time.Sleep(pause)
+			time.Sleep(interval)
 		}
 	}
 }
 
-// noise is different each time.
-func noise(size int) func(net.Conn) {
+// sendNoise returns an attack function that sends size random bytes and then
+// reads until the connection is closed.
+func sendNoise(size int) func(net.Conn) {
 	return func(conn net.Conn) {
 		b := make([]byte, size)
 		for i := range b {
@@ -72,85 +78,87 @@ func noise(size int) func(net.Conn) {
 	}
 }
 
-// message is a message of the handshake.
-func message(size int, kind byte, body ...[]byte) []byte {
+// handshakeMessage encodes a handshake message whose length prefix is size,
+// regardless of the length of body.
+func handshakeMessage(size int, kind byte, body ...[]byte) []byte {
 	b := wire.AppendUint16(nil, uint16(size))
 	return append(append(b, kind), bytes.Join(body, nil)...)
 }
 
 func frame(h wire.Header, body string) []byte { return wire.AppendFrame(nil, &h, []byte(body), nil) }
 
-// claim is the head of a frame that says that it is this long.
-func claim(size uint32) []byte {
+// frameHeader returns the header of a request frame that declares the given
+// size.
+func frameHeader(size uint32) []byte {
 	return append(binary.BigEndian.AppendUint32(nil, size), byte(wire.KindRequest), 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1)
 }
 
 var attacks = []attack{
-	{"noise", false, 0, noise(4 << 10)},
-	{"nothing", false, 0, sends()},
-	{"it hangs up", false, 0, leaves()},
-	{"half a request", false, 0, leaves([]byte("GET /_peercache/v1/conn"))},
-	{"half a request, and it waits", false, 0, sends([]byte("GET /_peercache/v1/connect HTTP/1.1\r\nUpg"))},
+	{"noise", false, 0, sendNoise(4 << 10)},
+	{"nothing", false, 0, sendAndDrain()},
+	{"it hangs up", false, 0, sendAndHangUp()},
+	{"half a request", false, 0, sendAndHangUp([]byte("GET /_peercache/v1/conn"))},
+	{"half a request, and it waits", false, 0, sendAndDrain([]byte("GET /_peercache/v1/connect HTTP/1.1\r\nUpg"))},
 	{"a header byte by byte", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "GET / HTTP/1.1\r\n")
-		repeats([]byte("x"), 100*time.Millisecond)(conn)
+		sendForever([]byte("x"), 100*time.Millisecond)(conn)
 	}},
 	{"a header without an end", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n")
-		repeats([]byte("X-Y: "+strings.Repeat("z", 1000)+"\r\n"), 0)(conn)
+		sendForever([]byte("X-Y: "+strings.Repeat("z", 1000)+"\r\n"), 0)(conn)
 	}},
 	{"a line without an end", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "GET /")
-		repeats(bytes.Repeat([]byte("x"), 1000), 0)(conn)
+		sendForever(bytes.Repeat([]byte("x"), 1000), 0)(conn)
 	}},
 	{"a body without an end", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "POST /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n")
-		repeats(bytes.Repeat([]byte("x"), 1000), 0)(conn)
+		sendForever(bytes.Repeat([]byte("x"), 1000), 0)(conn)
 	}},
-	{"requests in a row", false, 0, repeats([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), 0)},
-	{"HTTP/2", false, 0, sends([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))},
+	{"requests in a row", false, 0, sendForever([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), 0)},
+	{"HTTP/2", false, 0, sendAndDrain([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))},
 	{"TLS", false, 0, func(conn net.Conn) { tls.Client(conn, &tls.Config{InsecureSkipVerify: true}).Handshake() }},
 
-	{"noise in the handshake", true, 0, noise(8 << 10)},
-	{"silence in the handshake", true, 0, sends()},
-	{"it hangs up in the handshake", true, 0, leaves()},
-	{"a message of no bytes", true, 0, sends(message(0, 0))},
-	{"a message too large", true, 0, sends(message(0xffff, 1), bytes.Repeat([]byte("x"), 1<<16))},
-	{"half a message", true, 0, sends(message(1000, 1, []byte("peercach")))},
-	{"a hello of another protocol", true, 0, sends(message(101, 1, bytes.Repeat([]byte("x"), 100)))},
-	{"a hello of strings too long", true, 0, sends(message(300, 1, []byte("peercach\x00\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\x01\x00\xff\xff\xff\xff\x0f"), make([]byte, 300)))},
-	{"a proof without a hello", true, 0, sends(message(10, 3, make([]byte, 9)))},
-	{"a refusal", true, 0, sends(message(10, 5, make([]byte, 9)))},
-	{"a handshake byte by byte", true, 0, repeats([]byte{0}, 100*time.Millisecond)},
+	{"noise in the handshake", true, 0, sendNoise(8 << 10)},
+	{"silence in the handshake", true, 0, sendAndDrain()},
+	{"it hangs up in the handshake", true, 0, sendAndHangUp()},
+	{"a message of no bytes", true, 0, sendAndDrain(handshakeMessage(0, 0))},
+	{"a message too large", true, 0, sendAndDrain(handshakeMessage(0xffff, 1), bytes.Repeat([]byte("x"), 1<<16))},
+	{"half a message", true, 0, sendAndDrain(handshakeMessage(1000, 1, []byte("peercach")))},
+	{"a hello of another protocol", true, 0, sendAndDrain(handshakeMessage(101, 1, bytes.Repeat([]byte("x"), 100)))},
+	{"a hello of strings too long", true, 0, sendAndDrain(handshakeMessage(300, 1, []byte("peercach\x00\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\x01\x00\xff\xff\xff\xff\x0f"), make([]byte, 300)))},
+	{"a proof without a hello", true, 0, sendAndDrain(handshakeMessage(10, 3, make([]byte, 9)))},
+	{"a refusal", true, 0, sendAndDrain(handshakeMessage(10, 5, make([]byte, 9)))},
+	{"a handshake byte by byte", true, 0, sendForever([]byte{0}, 100*time.Millisecond)},
 
-	{"calls: noise", true, mux.PurposeCalls, noise(8 << 10)},
-	{"calls: silence", true, mux.PurposeCalls, sends()},
-	{"calls: a frame of 4 GB", true, mux.PurposeCalls, sends(claim(0xffffffff))},
+	{"calls: noise", true, mux.PurposeCalls, sendNoise(8 << 10)},
+	{"calls: silence", true, mux.PurposeCalls, sendAndDrain()},
+	{"calls: a frame of 4 GB", true, mux.PurposeCalls, sendAndDrain(frameHeader(0xffffffff))},
 	{"calls: a frame too large", true, mux.PurposeCalls, func(conn net.Conn) {
-		conn.Write(claim(mux.MaxFrameBody * 2))
-		repeats(make([]byte, 1<<10), 0)(conn)
+		conn.Write(frameHeader(mux.MaxFrameBody * 2))
+		sendForever(make([]byte, 1<<10), 0)(conn)
 	}},
-	{"calls: a frame too small", true, mux.PurposeCalls, sends(claim(3))},
-	{"calls: half a frame", true, mux.PurposeCalls, sends(claim(1000), []byte("half"))},
-	{"calls: a body of 16 EB", true, mux.PurposeCalls, sends(frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: 1, Fields: wire.Fields{BodySize: 1 << 63}}, ""))},
-	{"calls: a kind that is none", true, mux.PurposeCalls, sends(frame(wire.Header{Kind: 250, Call: 1}, "x"))},
+	{"calls: a frame too small", true, mux.PurposeCalls, sendAndDrain(frameHeader(3))},
+	{"calls: half a frame", true, mux.PurposeCalls, sendAndDrain(frameHeader(1000), []byte("half"))},
+	{"calls: a body of 16 EB", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: 1, Fields: wire.Fields{BodySize: 1 << 63}}, ""))},
+	{"calls: a kind that is none", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: 250, Call: 1}, "x"))},
 	{"calls: operations that are none", true, mux.PurposeCalls, func(conn net.Conn) {
 		for op := range 256 {
 			conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: uint8(op), Call: uint64(op + 1)}, "nonsense of 20 bytes"))
 		}
 		io.Copy(io.Discard, conn)
 	}},
-	{"calls: one call twice", true, mux.PurposeCalls, sends(question(), question())},
+	{"calls: one call twice", true, mux.PurposeCalls, sendAndDrain(viewRequest(), viewRequest())},
 	{"calls: questions without reading", true, mux.PurposeCalls, func(conn net.Conn) {
 		for call := range uint64(200) {
 			if _, err := conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: call + 1}, "12345678")); err != nil {
 				return
 			}
 		}
-		time.Sleep(5 * time.Second) // and goes on not reading
+		time.Sleep(5 * time.Second) // Keep the connection open without reading the replies.
 	}},
-	{"calls: answers to nothing", true, mux.PurposeCalls, sends(frame(wire.Header{Kind: wire.KindReply, Call: 7}, "x"), frame(wire.Header{Kind: wire.KindChunk, Call: 7}, "x"))},
-	{"calls: packets", true, mux.PurposeCalls, repeatTimes(frame(wire.Header{Kind: wire.KindPacket}, "x"), 1000)},
+	{"calls: answers to nothing", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: wire.KindReply, Call: 7}, "x"), frame(wire.Header{Kind: wire.KindChunk, Call: 7}, "x"))},
+	{"calls: packets", true, mux.PurposeCalls, sendRepeatedly(frame(wire.Header{Kind: wire.KindPacket}, "x"), 1000)},
 
 	{"gossip: noise in packets", true, mux.PurposeGossip, func(conn net.Conn) {
 		for i := range 300 {
@@ -162,17 +170,17 @@ var attacks = []attack{
 		}
 		io.Copy(io.Discard, conn)
 	}},
-	{"gossip: packets too large", true, mux.PurposeGossip, repeatTimes(frame(wire.Header{Kind: wire.KindPacket}, strings.Repeat("x", 100<<10)), 3)},
-	{"gossip: requests", true, mux.PurposeGossip, sends(question())},
-	{"stream: noise", true, mux.PurposeStream, noise(8 << 10)},
-	{"stream: silence", true, mux.PurposeStream, sends()},
-	{"stream: a message of 4 GB", true, mux.PurposeStream, sends([]byte{0xff, 0xff, 0xff, 0xff}, make([]byte, 1<<10))},
-	{"stream: a megabyte of nothing", true, mux.PurposeStream, sends([]byte{0, 0x10, 0, 0}, make([]byte, 1<<20))},
-	{"bulk: noise", true, mux.PurposeBulk, noise(8 << 10)},
-	{"probe: it stays", true, mux.PurposeProbe, sends()},
+	{"gossip: packets too large", true, mux.PurposeGossip, sendRepeatedly(frame(wire.Header{Kind: wire.KindPacket}, strings.Repeat("x", 100<<10)), 3)},
+	{"gossip: requests", true, mux.PurposeGossip, sendAndDrain(viewRequest())},
+	{"stream: noise", true, mux.PurposeStream, sendNoise(8 << 10)},
+	{"stream: silence", true, mux.PurposeStream, sendAndDrain()},
+	{"stream: a message of 4 GB", true, mux.PurposeStream, sendAndDrain([]byte{0xff, 0xff, 0xff, 0xff}, make([]byte, 1<<10))},
+	{"stream: a megabyte of nothing", true, mux.PurposeStream, sendAndDrain([]byte{0, 0x10, 0, 0}, make([]byte, 1<<20))},
+	{"bulk: noise", true, mux.PurposeBulk, sendNoise(8 << 10)},
+	{"probe: it stays", true, mux.PurposeProbe, sendAndDrain()},
 }
 
-func repeatTimes(b []byte, times int) func(net.Conn) {
+func sendRepeatedly(b []byte, times int) func(net.Conn) {
 	return func(conn net.Conn) {
 		for range times {
 			if _, err := conn.Write(b); err != nil {
@@ -185,12 +193,12 @@ func repeatTimes(b []byte, times int) func(net.Conn) {
 
 var incarnations atomic.Uint64
 
-// run attacks the node at addr once, and returns when that is over or at the
-// deadline. Each time it is somebody else.
+// run performs the attack once against the node at addr, using a new
+// incarnation. It returns when the attack is over or the deadline passes.
 func (a attack) run(t testing.TB, dial func(context.Context, string, string) (net.Conn, error), addr string, deadline time.Time) {
 	var conn net.Conn
 	if a.upgrade {
-		conn = upgraded(t, dial, addr)
+		conn = dialUpgraded(t, dial, addr)
 	} else {
 		var err error
 		conn, err = dial(context.Background(), "tcp", addr)
@@ -198,7 +206,7 @@ func (a attack) run(t testing.TB, dial func(context.Context, string, string) (ne
 	}
 	defer conn.Close()
 	if a.purpose != 0 {
-		local := strangersLocal("")
+		local := outsiderIdentity("")
 		local.Self.Incarnation = incarnations.Add(1)
 		_, err := mux.ClientHandshake(conn, deadline, local, a.purpose, 0)
 		require.NoError(t, err)
@@ -207,23 +215,25 @@ func (a attack) run(t testing.TB, dial func(context.Context, string, string) (ne
 	a.do(conn)
 }
 
-// A load of calls between members that must go well.
-type load struct {
+// A backgroundLoad is a stream of calls between members, all of which are
+// expected to succeed.
+type backgroundLoad struct {
 	stop  chan struct{}
-	done  sync.WaitGroup
+	wg    sync.WaitGroup
 	calls atomic.Int64
 	err   atomic.Pointer[error]
 }
 
-// startLoad lets every node ask every other, over and over.
-func startLoad(nodes []*peercache.Node) *load {
-	l := &load{stop: make(chan struct{})}
+// startLoad makes every node call every other node in a loop until finish is
+// called.
+func startLoad(nodes []*peercache.Node) *backgroundLoad {
+	l := &backgroundLoad{stop: make(chan struct{})}
 	for _, from := range nodes {
 		for _, to := range nodes {
 			if from == to {
 				continue
 			}
-			l.done.Go(func() {
+			l.wg.Go(func() {
 				for {
 					ctx, cancel := context.WithTimeout(context.Background(), clustertest.Timeout)
 					if err := clustertest.InternalsOf(from).RequestView(ctx, to.Self()); err != nil {
@@ -244,26 +254,27 @@ func startLoad(nodes []*peercache.Node) *load {
 	return l
 }
 
-// end ends the load and reports the first call that failed.
-func (l *load) end(t testing.TB) {
+// finish stops the calls and fails the test if any call failed.
+func (l *backgroundLoad) finish(t testing.TB) {
 	t.Helper()
 	close(l.stop)
-	l.done.Wait()
+	l.wg.Wait()
 	if err := l.err.Load(); err != nil {
 		require.NoError(t, *err)
 	}
 	require.Positive(t, l.calls.Load())
 }
 
-// Each attack is made 200 times at once while the members call each other: no
-// call fails, no member is taken for dead, and after it all is as it was.
+// TestAttacksOnThePort runs each attack on up to 200 concurrent connections
+// while the members call each other. No call may fail, no member may be
+// declared dead, and no attacker's connection may remain afterward.
 func TestAttacksOnThePort(t *testing.T) {
 	times := 200
 	if !long.All() {
 		times = 20
 	}
 	for _, a := range attacks {
-		t.Run(a.is, func(t *testing.T) {
+		t.Run(a.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var book clustertest.LogRecorder
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
@@ -282,18 +293,18 @@ func TestAttacksOnThePort(t *testing.T) {
 					attackers.Go(func() { a.run(t, dial, c.Addr(0), deadline) })
 				}
 				time.Sleep(time.Second)
-				strangers, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
-				require.LessOrEqual(t, strangers, peer.MaxUnauthenticated)
+				unauthenticated, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
+				require.LessOrEqual(t, unauthenticated, peer.MaxUnauthenticated)
 				require.LessOrEqual(t, all, times+peer.MaxUnauthenticated)
 				attackers.Wait()
-				l.end(t)
+				l.finish(t)
 				require.Zero(t, c.WaitAgree())
 				require.Equal(t, views, c.Nodes[1].Stats().Views, "nobody was taken for dead")
 
 				time.Sleep(10 * time.Second)
 				require.Zero(t, c.WaitAgree())
-				strangers, all = clustertest.InternalsOf(c.Nodes[0]).Inbound()
-				require.Zero(t, strangers)
+				unauthenticated, all = clustertest.InternalsOf(c.Nodes[0]).Inbound()
+				require.Zero(t, unauthenticated)
 				require.LessOrEqual(t, all, 2*2*peer.MaxPerPeer, "only those of the members are left")
 				require.Less(t, len(book.Matching("")), 2*peer.MaxUnauthenticated, "the log is not flooded")
 			})
@@ -301,8 +312,8 @@ func TestAttacksOnThePort(t *testing.T) {
 	}
 }
 
-// All attacks at once on the real network: the members go on, and afterwards
-// no goroutine and no memory is left of it.
+// TestAttacksOnLoopback runs all attacks concurrently over real sockets. The
+// members must keep working, and no goroutines or memory may leak.
 func TestAttacksOnLoopback(t *testing.T) {
 	long.Test(t)
 	first := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
@@ -310,7 +321,7 @@ func TestAttacksOnLoopback(t *testing.T) {
 	clustertest.WaitAgreed(t, first, second)
 	require.NoError(t, clustertest.InternalsOf(first).RequestView(t.Context(), second.Self()))
 	require.NoError(t, clustertest.InternalsOf(second).RequestView(t.Context(), first.Self()))
-	memory := heap()
+	memory := heapInUse()
 	back := clustertest.GoroutineLeakCheck(t)
 
 	l := startLoad([]*peercache.Node{first, second})
@@ -318,42 +329,46 @@ func TestAttacksOnLoopback(t *testing.T) {
 	var attackers sync.WaitGroup
 	deadline := time.Now().Add(8 * time.Second)
 	for _, a := range attacks {
-		for range 2 { // not so many that they break each other's: see door.go
+		// More connections would exceed the admission limit and evict each
+		// other.
+		for range 2 {
 			attackers.Go(func() { a.run(t, dial, first.Addr(), deadline) })
 		}
 	}
 	attackers.Wait()
-	l.end(t)
+	l.finish(t)
 	clustertest.WaitAgreed(t, first, second)
 	back()
-	strangers, _ := clustertest.InternalsOf(first).Inbound()
-	require.Zero(t, strangers)
-	held := heap() - memory
+	unauthenticated, _ := clustertest.InternalsOf(first).Inbound()
+	require.Zero(t, unauthenticated)
+	held := heapInUse() - memory
 	t.Logf("%d KiB are held after it", held>>10)
 	require.Less(t, held, int64(8<<20))
 	require.NoError(t, clustertest.InternalsOf(first).RequestView(t.Context(), second.Self()))
 }
 
-// heap returns how much memory is in use.
-func heap() int64 {
+// heapInUse runs the garbage collector and returns the size of the live heap in
+// bytes.
+func heapInUse() int64 {
 	runtime.GC()
-	runtime.GC() // pools are emptied by the second
+	runtime.GC() // The second collection empties sync.Pools.
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	return int64(m.HeapAlloc)
 }
 
-// What somebody says that it will send is not made room for: 17 KB that announce
-// 6.8 GiB, with one byte of each body, the head of a chunk and that of a frame.
-func TestClaimsTakeNoMemory(t *testing.T) {
+// TestDeclaredSizesAreNotPreallocated checks that a node allocates memory for
+// the bytes that it receives, not for the sizes that headers declare. The test
+// sends 17 KB of body, chunk and frame headers that declare 6.8 GiB in total.
+func TestDeclaredSizesAreNotPreallocated(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	const times, each, size = 100, 4, 17 << 20
 	dial := new(net.Dialer).DialContext
-	before := heap()
+	before := heapInUse()
 	for i := range times {
-		conn := upgraded(t, dial, n.Addr())
+		conn := dialUpgraded(t, dial, n.Addr())
 		purpose := []mux.Purpose{mux.PurposeCalls, mux.PurposeBulk, mux.PurposeStream}[i%3]
-		local := strangersLocal("")
+		local := outsiderIdentity("")
 		local.Self.Incarnation = incarnations.Add(1)
 		_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Timeout), local, purpose, 0)
 		require.NoError(t, err)
@@ -371,21 +386,22 @@ func TestClaimsTakeNoMemory(t *testing.T) {
 		if purpose == mux.PurposeBulk {
 			claims = wire.AppendHeader(claims, &wire.Header{Kind: wire.KindChunk, Call: 1}, mux.MaxFrameBody)
 		} else if purpose == mux.PurposeCalls {
-			claims = append(claims, claim(mux.MaxFrameBody)...)
+			claims = append(claims, frameHeader(mux.MaxFrameBody)...)
 		}
 		_, err = conn.Write(claims)
 		require.NoError(t, err)
 	}
-	clustertest.Eventually(t, "the handshakes are over", func() bool { strangers, _ := clustertest.InternalsOf(n).Inbound(); return strangers == 0 })
-	held := heap() - before
+	clustertest.Eventually(t, "the handshakes are over", func() bool { unauthenticated, _ := clustertest.InternalsOf(n).Inbound(); return unauthenticated == 0 })
+	held := heapInUse() - before
 	t.Logf("%d connections hold %d KiB", times, held>>10)
 	require.Less(t, held, int64(times*(each+2)*(32<<10)))
 	require.LessOrEqual(t, clustertest.InternalsOf(n).ReceivingBytes(), times*each*(16<<10))
 }
 
-// Who sends large bodies and never ends them takes no more than the node's budget,
-// keeps nobody from sending his own, and is cut off in the end.
-func TestBodiesWithoutAnEnd(t *testing.T) {
+// TestUnfinishedBodiesStayWithinBudget sends large request bodies that are
+// never completed. They must not exceed the node's receive budget or block
+// other requests, and must eventually be dropped.
+func TestUnfinishedBodiesStayWithinBudget(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -398,12 +414,14 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 		const size, sent, conns = 17 << 20, 10 << 20, 20
 		var all sync.WaitGroup
 		for i := range conns {
-			conn := upgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i+1)).DialContext, c.Addr(0))
-			local := strangersLocal("")
+			conn := dialUpgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i+1)).DialContext, c.Addr(0))
+			local := outsiderIdentity("")
 			local.Self.Incarnation = incarnations.Add(1)
 			_, err := mux.ClientHandshake(conn, time.Time{}, local, mux.PurposeBulk, 0)
 			require.NoError(t, err)
-			conn.SetDeadline(time.Now().Add(time.Minute)) // who was refused may stay
+			// The node may leave the connection open after rejecting the
+			// request.
+			conn.SetDeadline(time.Now().Add(time.Minute))
 			all.Go(func() {
 				defer conn.Close()
 				conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: 6, Call: 1, Fields: wire.Fields{BodySize: size}}, ""))
@@ -414,10 +432,10 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 			})
 		}
 		time.Sleep(100 * time.Millisecond)
-		most := clustertest.InternalsOf(c.Nodes[0]).InFlightLimit()
-		require.Equal(t, 128<<20, most, "half of MaxBytes")
-		require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), most)
-		require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), most/2)
+		limit := clustertest.InternalsOf(c.Nodes[0]).InFlightLimit()
+		require.Equal(t, 128<<20, limit, "half of MaxBytes")
+		require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), limit)
+		require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), limit/2)
 		value := bytes.Repeat([]byte("v"), 10<<20)
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
@@ -435,16 +453,16 @@ func TestBodiesWithoutAnEnd(t *testing.T) {
 	})
 }
 
-// The oldest connections of one peer for one purpose go when there are too
-// many.
-func TestConnectionsOfOnePeerAreBounded(t *testing.T) {
+// TestConnectionsPerPeerAreBounded checks that a node closes a peer's oldest
+// connections when the peer opens more than MaxPerPeer for the same purpose.
+func TestConnectionsPerPeerAreBounded(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		dial := c.Network.Host("10.9.9.9").DialContext
 		var conns []net.Conn
 		for range 3 * peer.MaxPerPeer {
-			conn := upgraded(t, dial, c.Addr(0))
-			_, err := mux.ClientHandshake(conn, time.Time{}, strangersLocal(""), mux.PurposeCalls, 0)
+			conn := dialUpgraded(t, dial, c.Addr(0))
+			_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(""), mux.PurposeCalls, 0)
 			require.NoError(t, err)
 			conns = append(conns, conn)
 			time.Sleep(time.Millisecond)

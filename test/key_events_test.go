@@ -17,16 +17,17 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A gazette has what members tell of keys: "node-0: set of things/k".
-type gazette struct {
-	mu    sync.Mutex
-	lines []string
-	last  map[string]peercache.Version // by member and key
-	late  []string                     // lines that came after later ones
+// A keyEventLog records the key events of all members as lines like "node-0:
+// set things/k".
+type keyEventLog struct {
+	mu         sync.Mutex
+	lines      []string
+	last       map[string]peercache.Version // latest version seen, by member and key
+	outOfOrder []string                     // events delivered after a newer event
 }
 
-// events returns the events of a member, by its number.
-func (g *gazette) events(member int) *peercache.Events {
+// events returns the callbacks for the member with the given index.
+func (g *keyEventLog) events(member int) *peercache.Events {
 	note := func(what string) func(peercache.KeyEvent) {
 		return func(e peercache.KeyEvent) {
 			g.mu.Lock()
@@ -38,7 +39,7 @@ func (g *gazette) events(member int) *peercache.Events {
 			}
 			of := fmt.Sprint(member, "/", e.Key)
 			if e.Version.Compare(g.last[of]) < 0 || e.Version.IsZero() {
-				g.late = append(g.late, line)
+				g.outOfOrder = append(g.outOfOrder, line)
 			}
 			g.last[of] = e.Version
 		}
@@ -46,8 +47,8 @@ func (g *gazette) events(member int) *peercache.Events {
 	return &peercache.Events{Key: peercache.KeyEvents{Set: note("set"), Deleted: note("deleted"), Expired: note("expired"), Evicted: note("evicted")}}
 }
 
-// read returns what was told since the last time.
-func (g *gazette) read() []string {
+// drain returns the events recorded since the previous call.
+func (g *keyEventLog) drain() []string {
 	synctest.Wait()
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -56,12 +57,13 @@ func (g *gazette) read() []string {
 	return lines
 }
 
-// TestKeyEvents: the primary tells of each change once, whichever member makes it, and of nothing else.
+// TestKeyEvents checks that each change to a key produces exactly one event, on
+// the key's primary, regardless of which member made the change.
 func TestKeyEvents(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		var told gazette
-		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = told.events(i) })
+		var events keyEventLog
+		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = events.events(i) })
 		c.WaitAgree()
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{
 			TTLFor: func(string, string) time.Duration { return time.Minute },
@@ -70,8 +72,8 @@ func TestKeyEvents(t *testing.T) {
 		for primary := range 3 {
 			key := clustertest.KeyOf(c, primary)
 			for i, change := range []struct {
-				make func(c *peercache.Cache[string]) error
-				told string // empty: nothing
+				make   func(c *peercache.Cache[string]) error
+				events string // expected event, or "" for none
 			}{
 				{func(c *peercache.Cache[string]) error { return c.Delete(ctx, key) }, ""},
 				{func(c *peercache.Cache[string]) error { return c.Set(ctx, key, "1") }, "set"},
@@ -90,29 +92,30 @@ func TestKeyEvents(t *testing.T) {
 			} {
 				require.NoError(t, change.make(all[i%3]), "%d", i)
 				var want []string
-				if change.told != "" {
-					want = []string{fmt.Sprintf("node-%d: %s things/%s", primary, change.told, key)}
+				if change.events != "" {
+					want = []string{fmt.Sprintf("node-%d: %s things/%s", primary, change.events, key)}
 				}
-				require.Equal(t, want, told.read(), "%d", i)
+				require.Equal(t, want, events.drain(), "%d", i)
 			}
 		}
-		require.Empty(t, told.late)
+		require.Empty(t, events.outOfOrder)
 	})
 }
 
-// TestKeyEventsWhileMembersChange: what moves is not told, and a new primary tells what expires.
+// TestKeyEventsWhileMembersChange checks that shard transfers produce no key
+// events, and that a key's new primary reports its expiry.
 func TestKeyEventsWhileMembersChange(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		var told gazette
-		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = told.events(i) })
+		var events keyEventLog
+		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Events = events.events(i) })
 		c.WaitAgree()
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		const keys = 500
 		for i := range keys {
 			require.NoError(t, all[i%3].Set(ctx, fmt.Sprint(i), "v", peercache.WithTTL(3*time.Minute)))
 		}
-		require.Len(t, told.read(), keys)
+		require.Len(t, events.drain(), keys)
 		c.Start(3)
 		c.WaitAgree()
 		c.Kill(0)
@@ -120,9 +123,9 @@ func TestKeyEventsWhileMembersChange(t *testing.T) {
 		c.Shutdown(1)
 		c.WaitAgree()
 		time.Sleep(10 * time.Second)
-		require.Empty(t, told.read())
+		require.Empty(t, events.drain())
 		time.Sleep(3 * time.Minute)
-		lines := told.read()
+		lines := events.drain()
 		require.Len(t, lines, keys)
 		for _, line := range lines {
 			require.Contains(t, line, "expired")
@@ -130,18 +133,18 @@ func TestKeyEventsWhileMembersChange(t *testing.T) {
 	})
 }
 
-func TestKeyEventsOfEvictions(t *testing.T) {
+func TestKeyEventsReportEvictions(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		var told gazette
-		node, err := peercache.Start(ctx, peercache.Config{MaxBytes: 1 << 20, Events: told.events(0)})
+		var events keyEventLog
+		node, err := peercache.Start(ctx, peercache.Config{MaxBytes: 1 << 20, Events: events.events(0)})
 		require.NoError(t, err)
 		defer node.Close()
 		c := clustertest.NewCache(t, node, peercache.Options[[]byte]{})
 		living := make(map[string]bool)
 		for i := range 3000 {
 			require.NoError(t, c.Set(ctx, fmt.Sprint(i), make([]byte, 1<<10)))
-			for _, line := range told.read() {
+			for _, line := range events.drain() {
 				key := line[strings.LastIndex(line, "/")+1:]
 				require.Equal(t, strings.Contains(line, "evicted"), living[key], line)
 				living[key] = !living[key]
@@ -162,8 +165,9 @@ func TestKeyEventsOfEvictions(t *testing.T) {
 	})
 }
 
-// TestKeyEventsDelayNoWrite: a callback that hangs costs the oldest events and no time.
-func TestKeyEventsDelayNoWrite(t *testing.T) {
+// TestKeyEventsDoNotBlockWrites checks that a blocked callback does not delay
+// writes. The oldest queued events are dropped instead.
+func TestKeyEventsDoNotBlockWrites(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		release := make(chan struct{})
@@ -174,14 +178,14 @@ func TestKeyEventsDelayNoWrite(t *testing.T) {
 		require.NoError(t, err)
 		defer node.Close()
 		c := clustertest.NewCache(t, node, peercache.Options[int]{})
-		began := time.Now()
+		start := time.Now()
 		for i := range 20_000 {
 			require.NoError(t, c.Set(ctx, fmt.Sprint(i), i))
 			if i == 0 {
-				synctest.Wait() // it is being told
+				synctest.Wait() // Wait until the callback is blocked on the first event.
 			}
 		}
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 		require.EqualValues(t, 20_000-1-16_384, node.Stats().KeyEventsDropped)
 		require.Zero(t, node.Stats().EventsDropped)
 		close(release)
@@ -192,12 +196,13 @@ func TestKeyEventsDelayNoWrite(t *testing.T) {
 	})
 }
 
-// TestKeyEventsAndReads: a Get in the call, and each one after it, gives the value that is told or a
-// later one, whatever near copies there were.
-func TestKeyEventsAndReads(t *testing.T) {
+// TestKeyEventCallbackSeesCurrentValue checks that a read from within a Set
+// callback returns the event's value or a newer one, even if the key was in the
+// near cache.
+func TestKeyEventCallbackSeesCurrentValue(t *testing.T) {
 	var c *peercache.Cache[int]
 	const writes = 5000
-	made, told := make(chan struct{}), make(chan struct{})
+	made, done := make(chan struct{}), make(chan struct{})
 	var events int
 	var old []string
 	read := func(e peercache.KeyEvent) {
@@ -210,7 +215,7 @@ func TestKeyEventsAndReads(t *testing.T) {
 			old = append(old, fmt.Sprint(v, " and not ", before.Value, err))
 		}
 		if events++; events == writes {
-			close(told)
+			close(done)
 		}
 	}
 	node, err := peercache.Start(t.Context(), peercache.Config{Events: &peercache.Events{Key: peercache.KeyEvents{Set: read}}})
@@ -224,7 +229,7 @@ func TestKeyEventsAndReads(t *testing.T) {
 			require.NoError(t, err)
 		}
 	}
-	<-told // a node that is closed reads nothing
+	<-done // The callbacks read from the cache, so wait for them before closing the node.
 	require.NoError(t, node.Close())
 	require.Empty(t, slices.Compact(old))
 }

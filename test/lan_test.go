@@ -13,19 +13,24 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// A lan has hosts for processes, each with a network namespace of its own, and a router between them, which can drop
-// what one host sends to another. Nobody is told of that: TCP sends again, and goes on when the link is whole.
+// A lan is a set of virtual hosts, each in its own network namespace, connected
+// by a router that can drop packets between them. The drops are silent, so TCP
+// retransmits and recovers when the link heals.
 type lan struct {
-	t      *testing.T
-	router string // its namespace; empty: there are none, and all hosts are on the loopback interface
+	t *testing.T
+	// router is the router's network namespace. It is empty if namespaces are
+	// unavailable, in which case all hosts use the loopback interface.
+	router string
 	hosts  int
 }
 
-// newLAN makes a network for as long as a test runs. That takes root and the command ip; without them the hosts are there
-// as well, and no link is ever cut.
+// newLAN creates a network that is removed when the test ends. It needs root
+// privileges and the ip command. Without them, the hosts use loopback addresses
+// and cut has no effect.
 func newLAN(t *testing.T, hosts int) *lan {
 	l := &lan{t: t, hosts: hosts}
-	router := fmt.Sprintf("peercache-%d-%d", os.Getpid(), time.Now().UnixMilli()) // those of a process that was killed stay
+	// Use a unique name, because a killed test leaves its namespaces behind.
+	router := fmt.Sprintf("peercache-%d-%d", os.Getpid(), time.Now().UnixMilli())
 	if out, err := exec.Command("ip", "netns", "add", router).CombinedOutput(); err != nil {
 		t.Logf("no link will be cut: %v: %s", err, out)
 		return l
@@ -56,7 +61,7 @@ func (l *lan) ip(args ...string) {
 
 func (l *lan) namespace(host int) string { return fmt.Sprint(l.router, "-", host) }
 
-// host returns the address of a host.
+// host returns the IP address of host i.
 func (l *lan) host(i int) string {
 	if l.router == "" {
 		return fmt.Sprintf("127.0.77.%d", i+1)
@@ -64,7 +69,7 @@ func (l *lan) host(i int) string {
 	return fmt.Sprintf("10.77.%d.2", i)
 }
 
-// addrs lists the addresses of all hosts with a port.
+// addrs returns the host:port address of every host for the given port.
 func (l *lan) addrs(port int) (addrs []string) {
 	for i := range l.hosts {
 		addrs = append(addrs, fmt.Sprintf("%s:%d", l.host(i), port))
@@ -72,7 +77,8 @@ func (l *lan) addrs(port int) (addrs []string) {
 	return addrs
 }
 
-// command is exec.Command on a host.
+// command is like exec.Command, but runs the program in the network namespace
+// of the given host.
 func (l *lan) command(host int, name string, args ...string) *exec.Cmd {
 	if l.router == "" {
 		return exec.Command(name, args...)
@@ -80,7 +86,8 @@ func (l *lan) command(host int, name string, args ...string) *exec.Cmd {
 	return exec.Command("ip", append([]string{"netns", "exec", l.namespace(host), name}, args...)...)
 }
 
-// cut drops what a host sends to others from now on; what these send gets through.
+// cut starts dropping packets from one host to the given hosts. The opposite
+// direction is not affected.
 func (l *lan) cut(from int, to ...int) { l.rules("add", from, to) }
 
 func (l *lan) heal(from int, to ...int) { l.rules("del", from, to) }

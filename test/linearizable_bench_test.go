@@ -14,8 +14,8 @@ import (
 	"github.com/peercache/peercache/consensus"
 )
 
-// BenchmarkConsistency compares the two consistencies over real connections: Gets at an owner and at another member,
-// and Sets.
+// BenchmarkConsistency compares Available and Linearizable caches over loopback
+// TCP. It measures Get on an owner, Get on a non-owner, and Set.
 func BenchmarkConsistency(b *testing.B) {
 	var nodes []*peercache.Node
 	var join []string
@@ -70,7 +70,8 @@ func BenchmarkConsistency(b *testing.B) {
 	}
 }
 
-// BenchmarkRemoteSet writes from a client to three members over loopback TCP.
+// BenchmarkRemoteSet measures writes from a client to a three-member cluster
+// over loopback TCP.
 func BenchmarkRemoteSet(b *testing.B) {
 	start := func(cfg peercache.Config) *peercache.Node {
 		cfg.Consensus = consensus.New(consensus.Options{})
@@ -91,7 +92,8 @@ func BenchmarkRemoteSet(b *testing.B) {
 		keys[i] = fmt.Sprint("user:", i)
 	}
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
-		var cache *peercache.Cache[[]byte] // the client's, which is created last
+		// After the loop this is the client's cache, which is created last.
+		var cache *peercache.Cache[[]byte]
 		for _, node := range nodes {
 			require.NoError(b, node.WaitMembers(b.Context(), 3))
 			var err error

@@ -13,10 +13,11 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// When an owner is killed or stopped, another owner answers the reads of a linearizable cache, long before the group has
-// removed the first.
-func TestLinearizableReadsGoOnWithoutAMember(t *testing.T) {
-	for name, blow := range map[string]func(c *peercachetest.Cluster){
+// TestLinearizableReadsFailOverQuickly checks that another owner serves
+// linearizable reads when an owner is killed or paused, well before the Raft
+// group removes the failed member.
+func TestLinearizableReadsFailOverQuickly(t *testing.T) {
+	for name, fault := range map[string]func(c *peercachetest.Cluster){
 		"killed":  func(c *peercachetest.Cluster) { c.Kill(0) },
 		"stopped": func(c *peercachetest.Cluster) { c.Pause(0) },
 	} {
@@ -36,17 +37,17 @@ func TestLinearizableReadsGoOnWithoutAMember(t *testing.T) {
 				var slowest time.Duration
 				for i := range 2000 {
 					if i == 100 {
-						blow(c)
+						fault(c)
 					}
 					reads.Go(func() {
-						began := time.Now()
+						start := time.Now()
 						v, err := caches[3].Get(t.Context(), fmt.Sprint(i%1000))
 						if v != "v" || err != nil {
 							t.Errorf("%d: %q, %v", i, v, err)
 						}
 						mu.Lock()
 						defer mu.Unlock()
-						slowest = max(slowest, time.Since(began))
+						slowest = max(slowest, time.Since(start))
 					})
 					time.Sleep(time.Millisecond)
 				}

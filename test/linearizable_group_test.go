@@ -18,8 +18,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// What the group says does not wait behind values, so a burst of them costs no member its lease.
-func TestLeasesBesideFullLinks(t *testing.T) {
+// TestLeasesSurviveSaturatedLinks checks that no member loses its lease while
+// large writes saturate the links. Raft and lease messages must not queue
+// behind values.
+func TestLeasesSurviveSaturatedLinks(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
@@ -30,7 +32,7 @@ func TestLeasesBesideFullLinks(t *testing.T) {
 		defer writers.Wait()
 		defer cancel()
 		value := strings.Repeat("v", 100_000)
-		for i, cache := range slices.Repeat(plain(t, c), 60) {
+		for i, cache := range slices.Repeat(newPlainCaches(t, c), 60) {
 			writers.Go(func() {
 				for ctx.Err() == nil {
 					_ = cache.Set(ctx, fmt.Sprint(i), value)
@@ -54,9 +56,9 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 		c.Vanish(0)
 		c.Vanish(1)
 		time.Sleep(10 * time.Second)
-		began := time.Now()
+		start := time.Now()
 		require.ErrorIs(t, left.Set(t.Context(), "k", "refused"), peercache.ErrUnavailable)
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 
 		require.NoError(t, c.Nodes[2].ResetGroup(t.Context()))
 		clustertest.RequireAll(t, "k", "before", left)
@@ -64,7 +66,7 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 	})
 }
 
-func TestYoungerGroupIsToldThatItIsLost(t *testing.T) {
+func TestYoungerGroupGetsGroupLostEvent(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var lost [4]atomic.Uint64
 		c := peercachetest.NewCluster(t, 4, clustertest.WithConsensus, func(i int, cfg *peercache.Config) {
@@ -85,7 +87,7 @@ func TestYoungerGroupIsToldThatItIsLost(t *testing.T) {
 	})
 }
 
-func TestLinearizableStoreIsFullAndLosesNothing(t *testing.T) {
+func TestFullLinearizableCacheLosesNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := newLinear(t, "locks", peercache.Options[string]{MaxBytes: 256 << 10}, c.Nodes...)
@@ -97,7 +99,7 @@ func TestLinearizableStoreIsFullAndLosesNothing(t *testing.T) {
 				break
 			}
 		}
-		c.Kill(2) // the others take over more than they have room for
+		c.Kill(2) // The remaining members must take over more data than MaxBytes allows.
 		time.Sleep(5 * time.Second)
 		for i := range taken {
 			clustertest.RequireAll(t, fmt.Sprint(i), value, all[:2]...)
@@ -105,7 +107,7 @@ func TestLinearizableStoreIsFullAndLosesNothing(t *testing.T) {
 	})
 }
 
-func TestGroupOfMany(t *testing.T) {
+func TestLargeGroupSurvivesLeaderDeath(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 20, clustertest.WithConsensus)

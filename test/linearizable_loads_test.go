@@ -16,7 +16,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// After a Clear no member shows what was loaded before, also where it was near and its owners had evicted it.
+// TestLinearizableClearOfAFullCache checks that no member returns a value
+// loaded before a Clear, even if the value was in a near cache and its owners
+// had already evicted it.
 func TestLinearizableClearOfAFullCache(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
@@ -40,8 +42,9 @@ func TestLinearizableClearOfAFullCache(t *testing.T) {
 	})
 }
 
-// On a member that is cut off, callers share a load only if it began after they came.
-func TestLinearizableLoadsWhenCutOff(t *testing.T) {
+// TestLinearizableLoadsOnQuorumLoss checks that callers on a member without
+// quorum share a load only if the load started after their call did.
+func TestLinearizableLoadsOnQuorumLoss(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		var loads atomic.Int64
@@ -64,8 +67,10 @@ func TestLinearizableLoadsWhenCutOff(t *testing.T) {
 	})
 }
 
-// Such a caller waits no longer than LoadTimeout for both loads.
-func TestLinearizableLoadTimeoutWhenCutOff(t *testing.T) {
+// TestLinearizableLoadTimeoutOnQuorumLoss checks that a caller on a member
+// without quorum waits at most LoadTimeout in total for the load in flight and
+// its own load.
+func TestLinearizableLoadTimeoutOnQuorumLoss(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		all := newLinear(t, "c", peercache.Options[string]{LoadTimeout: time.Second, Load: func(ctx context.Context, _ string) (string, error) {
@@ -78,10 +83,10 @@ func TestLinearizableLoadTimeoutWhenCutOff(t *testing.T) {
 		defer gets.Wait()
 		for range 2 {
 			gets.Go(func() {
-				began := time.Now()
+				start := time.Now()
 				_, err := all[2].Get(t.Context(), "a")
 				assert.ErrorIs(t, err, peercache.ErrLoad)
-				assert.Less(t, time.Since(began), 1500*time.Millisecond)
+				assert.Less(t, time.Since(start), 1500*time.Millisecond)
 			})
 			time.Sleep(100 * time.Millisecond)
 		}

@@ -32,9 +32,10 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// historyProcess, set in the environment to the number of a peer, the addresses of all and a file, makes the test's own
-// program that peer. It reads and writes a linearizable cache all the time, and notes in the file what came of it.
-const historyProcess = "PEERCACHE_TEST_HISTORY"
+// historyProcessEnv is the environment variable that makes TestHistoryProcess
+// run a peer. Its value holds the peer's index, the addresses of all peers, and
+// the path of the history file.
+const historyProcessEnv = "PEERCACHE_TEST_HISTORY"
 
 const (
 	historyPeers = 12
@@ -42,16 +43,17 @@ const (
 	historyPace  = 25 * time.Millisecond
 )
 
-// A noted is one call, as its line in the file has it. There is a line before the call and one after it.
-type noted struct {
-	ID     int
-	Key    int
-	Kind   string // get, set, add or delete
-	Value  string // that is written, or was read; empty: nothing
-	Time   int64  // on the clock that all processes of a host share
-	Ended  bool
-	Failed bool // it is not known what came of it
-	Taken  bool // add: there was a value
+// A callRecord is one line of a history file. Each call is recorded twice: when
+// it starts and when it returns.
+type callRecord struct {
+	ID       int
+	Key      int
+	Kind     string // "get", "set", "add" or "delete"
+	Value    string // value written or read, or "" for none
+	Time     int64  // CLOCK_MONOTONIC time, comparable across processes
+	Ended    bool
+	Failed   bool // whether the outcome of the call is unknown
+	Conflict bool // whether an "add" found an existing value
 }
 
 func hostTime() int64 {
@@ -62,17 +64,20 @@ func hostTime() int64 {
 	return now.Nano()
 }
 
-// TestHistoryProcess is no test but the life of a peer, which shuts down when its standard input ends.
+// TestHistoryProcess is not a real test. It is the child process of
+// TestLinearizableProcesses. It reads and writes a linearizable cache, records
+// each call in a history file, and shuts down when its standard input is
+// closed.
 func TestHistoryProcess(t *testing.T) {
 	var number int
 	var addrs, path string
-	if _, err := fmt.Sscan(os.Getenv(historyProcess), &number, &addrs, &path); err != nil {
+	if _, err := fmt.Sscan(os.Getenv(historyProcessEnv), &number, &addrs, &path); err != nil {
 		t.Skip("a peer that another test starts")
 	}
 	peers := strings.Split(addrs, ",")
 	n, err := peercache.Start(t.Context(), peercache.Config{
 		Name: fmt.Sprint(number), Listen: peers[number], Join: peers, Consensus: consensus.New(consensus.Options{}),
-		ReplicationFactor: 3, // two are killed at once
+		ReplicationFactor: 3, // The test kills two peers at once.
 	})
 	require.NoError(t, err)
 	cache, err := peercache.New(n, "register", peercache.Options[string]{Consistency: peercache.Linearizable})
@@ -80,8 +85,8 @@ func TestHistoryProcess(t *testing.T) {
 	file, err := os.OpenFile(path, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
 	require.NoError(t, err)
 	ctx, stop := context.WithCancel(t.Context())
-	var life sync.WaitGroup
-	life.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		for ; ctx.Err() == nil; time.Sleep(50 * time.Millisecond) {
 			g := n.Group()
 			soon, cancel := context.WithTimeout(ctx, 10*time.Millisecond)
@@ -94,26 +99,26 @@ func TestHistoryProcess(t *testing.T) {
 			fmt.Println()
 		}
 	})
-	life.Go(func() {
+	wg.Go(func() {
 		for id := 0; ctx.Err() == nil; id++ {
 			time.Sleep(time.Duration(rand.Int64N(int64(2 * historyPace))))
-			call := noted{ID: id, Key: rand.IntN(historyKeys), Kind: []string{"get", "get", "get", "set", "add", "delete"}[rand.IntN(6)], Time: hostTime()}
+			call := callRecord{ID: id, Key: rand.IntN(historyKeys), Kind: []string{"get", "get", "get", "set", "add", "delete"}[rand.IntN(6)], Time: hostTime()}
 			if call.Kind == "set" || call.Kind == "add" {
 				call.Value = fmt.Sprint(os.Getpid(), "-", id)
 			}
-			note(file, &call)
-			call.make(t.Context(), cache)
+			writeRecord(file, &call)
+			call.execute(t.Context(), cache)
 			call.Time, call.Ended = hostTime(), true
-			note(file, &call)
+			writeRecord(file, &call)
 		}
 	})
 	io.Copy(io.Discard, os.Stdin)
 	stop()
-	life.Wait()
+	wg.Wait()
 	require.NoError(t, n.Shutdown(context.Background()))
 }
 
-func note(file *os.File, call *noted) {
+func writeRecord(file *os.File, call *callRecord) {
 	line, err := json.Marshal(call)
 	if err == nil {
 		_, err = file.Write(append(line, '\n'))
@@ -123,8 +128,8 @@ func note(file *os.File, call *noted) {
 	}
 }
 
-// make makes the call, and sets what came of it.
-func (c *noted) make(ctx context.Context, cache *peercache.Cache[string]) {
+// execute performs the call and stores its outcome in c.
+func (c *callRecord) execute(ctx context.Context, cache *peercache.Cache[string]) {
 	ctx, cancel := context.WithTimeout(ctx, 6*time.Second)
 	defer cancel()
 	key := fmt.Sprint(c.Key)
@@ -138,7 +143,7 @@ func (c *noted) make(ctx context.Context, cache *peercache.Cache[string]) {
 		err = cache.Set(ctx, key, c.Value)
 	case "add":
 		if err = cache.Set(ctx, key, c.Value, peercache.IfAbsent()); errors.Is(err, peercache.ErrConflict) {
-			c.Taken, err = true, nil
+			c.Conflict, err = true, nil
 		}
 	case "delete":
 		err = cache.Delete(ctx, key)
@@ -146,27 +151,28 @@ func (c *noted) make(ctx context.Context, cache *peercache.Cache[string]) {
 	c.Failed = err != nil
 }
 
-// noteModel is a register whose state is its value; "" is none. A call of which nobody knows what came may take place
-// at any time after it began, and so also after all others.
-var noteModel = porcupine.Model{
+// registerModel is the porcupine model of a single key. The state is the key's
+// value, or "" if the key is absent. A call with an unknown outcome may take
+// effect at any time after it started, including after all other calls.
+var registerModel = porcupine.Model{
 	Init: func() any { return "" },
 	Step: func(state, _, output any) (bool, any) {
-		has, c := state.(string), output.(noted)
+		has, c := state.(string), output.(callRecord)
 		switch {
 		case c.Kind == "get":
 			return c.Value == has, has
-		case c.Kind == "add" && c.Failed && has != "", c.Kind == "add" && c.Taken:
+		case c.Kind == "add" && c.Failed && has != "", c.Kind == "add" && c.Conflict:
 			return has != "", has
 		case c.Kind == "add" && has != "":
 			return false, has
 		default:
-			return true, c.Value // "" for a delete
+			return true, c.Value // The value is "" for a delete.
 		}
 	},
 	DescribeOperation: func(_, output any) string { return fmt.Sprintf("%+v", output) },
 }
 
-// A historyPeer is a process as the test sees it.
+// A historyPeer is a handle to a child process that runs TestHistoryProcess.
 type historyPeer struct {
 	number int
 	cmd    *exec.Cmd
@@ -175,7 +181,7 @@ type historyPeer struct {
 	mu      sync.Mutex
 	ready   bool     // guarded by mu
 	members int      // guarded by mu
-	voters  []string // guarded by mu; the leader first
+	voters  []string // the leader, followed by the voters; guarded by mu
 }
 
 func (p *historyPeer) status() (ready bool, members int, voters []string) {
@@ -187,7 +193,7 @@ func (p *historyPeer) status() (ready bool, members int, voters []string) {
 func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer {
 	p := &historyPeer{number: number, cmd: l.command(number, os.Args[0], "-test.run=^TestHistoryProcess$")}
 	path := filepath.Join(dir, fmt.Sprintf("%d-%d", number, time.Now().UnixNano()))
-	p.cmd.Env = append(os.Environ(), fmt.Sprintf("%s=%d %s %s", historyProcess, number, strings.Join(l.addrs(7677), ","), path))
+	p.cmd.Env = append(os.Environ(), fmt.Sprintf("%s=%d %s %s", historyProcessEnv, number, strings.Join(l.addrs(7677), ","), path))
 	in, err := p.cmd.StdinPipe()
 	require.NoError(t, err)
 	out, err := p.cmd.StdoutPipe()
@@ -208,9 +214,10 @@ func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer
 	return p
 }
 
-// TestLinearizableProcesses: what real processes read and wrote can be put in one order, that of the calls, while the
-// leader and another one are killed at once, some are stopped or cut off in one direction, all are restarted one
-// after the other, nine come and nine go.
+// TestLinearizableProcesses checks that the reads and writes of real processes
+// are linearizable. While they run, it kills the leader and a non-voter
+// together, pauses the leader, cuts links in one direction, performs a rolling
+// restart, and scales the cluster up to twelve members and back to three.
 func TestLinearizableProcesses(t *testing.T) {
 	long.Test(t)
 	dir, lan := t.TempDir(), newLAN(t, historyPeers)
@@ -241,7 +248,9 @@ func TestLinearizableProcesses(t *testing.T) {
 	time.Sleep(3 * time.Second)
 
 	_, _, voters := peers[0].status()
-	another := false // that does not vote: most of those that do have to live
+	// Kill the leader and one non-voter, so that a majority of the voters
+	// survives.
+	another := false
 	for i, p := range peers {
 		name := fmt.Sprint(i)
 		if name == voters[0] || !another && !slices.Contains(voters, name) {
@@ -301,11 +310,12 @@ func TestLinearizableProcesses(t *testing.T) {
 	for i := range 3 {
 		leave(i)
 	}
-	judgeHistories(t, dir, deployed)
+	checkHistories(t, dir, deployed)
 }
 
-// aroundFault lists the last calls for which there is an order, and the first for which there is none.
-func aroundFault(ops []porcupine.Operation, info porcupine.LinearizationInfo) string {
+// describeViolation formats the last calls that could be linearized and the
+// first calls that could not.
+func describeViolation(ops []porcupine.Operation, info porcupine.LinearizationInfo) string {
 	var longest []int
 	for _, orders := range info.PartialLinearizations() {
 		for _, order := range orders {
@@ -316,8 +326,8 @@ func aroundFault(ops []porcupine.Operation, info porcupine.LinearizationInfo) st
 	}
 	var text strings.Builder
 	line := func(mark string, i int) {
-		c := ops[i].Output.(noted)
-		fmt.Fprintf(&text, "%s process %d: %s %q from %d to %d, failed %v, taken %v\n", mark, ops[i].ClientId, c.Kind, c.Value, ops[i].Call/1e6, ops[i].Return/1e6, c.Failed, c.Taken)
+		c := ops[i].Output.(callRecord)
+		fmt.Fprintf(&text, "%s process %d: %s %q from %d to %d, failed %v, taken %v\n", mark, ops[i].ClientId, c.Kind, c.Value, ops[i].Call/1e6, ops[i].Return/1e6, c.Failed, c.Conflict)
 	}
 	for _, i := range longest[max(len(longest)-8, 0):] {
 		line("in order", i)
@@ -335,9 +345,10 @@ func aroundFault(ops []porcupine.Operation, info porcupine.LinearizationInfo) st
 	return text.String()
 }
 
-// judgeHistories reads what the processes noted, and looks for an order of each key's calls. None may have
-// failed that began while the processes were deployed.
-func judgeHistories(t *testing.T, dir string, deployed [2]int64) {
+// checkHistories reads the history files in dir and checks that each key's
+// history is linearizable. It also checks that no call failed that started
+// during the rolling restart, whose start and end times are in deployed.
+func checkHistories(t *testing.T, dir string, deployed [2]int64) {
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
 	calls := make([][]porcupine.Operation, historyKeys)
@@ -345,26 +356,26 @@ func judgeHistories(t *testing.T, dir string, deployed [2]int64) {
 	for client, path := range files {
 		data, err := os.ReadFile(path)
 		require.NoError(t, err)
-		began := make(map[int]noted)
-		add := func(c noted, end int64) {
+		start := make(map[int]callRecord)
+		add := func(c callRecord, end int64) {
 			if kinds[c.Kind]++; c.Failed {
 				failed++
-				if at := began[c.ID].Time; deployed[0] < at && at < deployed[1] {
+				if at := start[c.ID].Time; deployed[0] < at && at < deployed[1] {
 					t.Errorf("a call failed during the rolling restart: %+v", c)
 				}
 			}
 			if c.Kind == "get" && c.Failed {
 				return
 			}
-			calls[c.Key] = append(calls[c.Key], porcupine.Operation{ClientId: client, Call: began[c.ID].Time, Output: c, Return: end})
+			calls[c.Key] = append(calls[c.Key], porcupine.Operation{ClientId: client, Call: start[c.ID].Time, Output: c, Return: end})
 		}
 		for line := range strings.Lines(string(data)) {
-			var c noted
+			var c callRecord
 			if json.Unmarshal([]byte(line), &c) != nil {
-				continue // the process was killed while it wrote
+				continue // The process was killed while writing this line.
 			}
 			if !c.Ended {
-				began[c.ID] = c
+				start[c.ID] = c
 				continue
 			}
 			end := c.Time
@@ -372,18 +383,18 @@ func judgeHistories(t *testing.T, dir string, deployed [2]int64) {
 				end = math.MaxInt64
 			}
 			add(c, end)
-			delete(began, c.ID)
+			delete(start, c.ID)
 		}
-		for _, c := range began { // the process was killed
+		for _, c := range start { // These calls were in flight when the process was killed.
 			c.Failed = true
 			add(c, math.MaxInt64)
 		}
 	}
 	t.Logf("%v calls, of %d it is not known what came of them", kinds, failed)
 	for key, ops := range calls {
-		result, info := porcupine.CheckOperationsVerbose(noteModel, ops, time.Minute)
+		result, info := porcupine.CheckOperationsVerbose(registerModel, ops, time.Minute)
 		if result != porcupine.Ok {
-			t.Errorf("key %d, %d calls: %s:\n%s", key, len(ops), result, aroundFault(ops, info))
+			t.Errorf("key %d, %d calls: %s:\n%s", key, len(ops), result, describeViolation(ops, info))
 		}
 	}
 }

@@ -17,15 +17,17 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// TestLinearizableSnapshot: a snapshot of the cluster has its linearizable caches, which come back into a cluster in
-// which nothing else was written to them: else what was deleted since could come back.
+// TestLinearizableSnapshot checks that a cluster snapshot includes linearizable
+// caches, and that such a cache is restored only if it has had no other writes.
+// Otherwise a restore could resurrect deleted keys.
 func TestLinearizableSnapshot(t *testing.T) {
 	long.Test(t)
 	for _, by := range []string{"member", "client"} {
 		t.Run(by, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
-				// begin starts a cluster, and returns the node that writes and reads files.
+				// begin starts a cluster. It returns the node that takes and
+				// restores snapshots, and the members' caches.
 				begin := func() (*peercache.Node, []*peercache.Cache[string]) {
 					c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 					caches := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
@@ -80,7 +82,8 @@ func TestLinearizableSnapshot(t *testing.T) {
 				require.Zero(t, again.Entries)
 				require.Equal(t, map[string]int64{snapshot.DroppedHeld: 299}, again.Dropped)
 				require.NoError(t, locks[2].Delete(ctx, "1"))
-				time.Sleep(time.Minute) // nobody knows of the delete any more
+				// Wait until the record of the delete has been garbage collected.
+				time.Sleep(time.Minute)
 				again = restore(peercache.RestoreOptions{})
 				require.Zero(t, again.Entries)
 				require.Equal(t, map[string]int64{snapshot.DroppedInUse: 299}, again.Dropped)
@@ -92,8 +95,8 @@ func TestLinearizableSnapshot(t *testing.T) {
 	}
 }
 
-// archive writes a snapshot of the cluster.
-func archive(t *testing.T, n *peercache.Node) []byte {
+// clusterSnapshot returns a snapshot of the whole cluster, taken on n.
+func clusterSnapshot(t *testing.T, n *peercache.Node) []byte {
 	t.Helper()
 	var file bytes.Buffer
 	_, err := n.Snapshot(t.Context(), &file, clustertest.WholeCluster)
@@ -101,9 +104,10 @@ func archive(t *testing.T, n *peercache.Node) []byte {
 	return file.Bytes()
 }
 
-// TestLinearizableSnapshotOfUsedCaches: deletes are not forgotten because of who deleted, or because all members were
-// replaced since.
-func TestLinearizableSnapshotOfUsedCaches(t *testing.T) {
+// TestLinearizableSnapshotIsNotRestoredIntoUsedCache checks that an empty
+// linearizable cache still counts as used after a Clear or a Delete, even if
+// all members have been replaced since.
+func TestLinearizableSnapshotIsNotRestoredIntoUsedCache(t *testing.T) {
 	long.Test(t)
 	replace := func(t *testing.T, c *peercachetest.Cluster) {
 		time.Sleep(time.Minute)
@@ -131,7 +135,7 @@ func TestLinearizableSnapshotOfUsedCaches(t *testing.T) {
 				for i := range 20 {
 					require.NoError(t, locks[0].Set(t.Context(), fmt.Sprint(i), "v"))
 				}
-				file := archive(t, c.Nodes[0])
+				file := clusterSnapshot(t, c.Nodes[0])
 				c = peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 				locks = newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 				use(t, c, locks[0])
@@ -143,17 +147,19 @@ func TestLinearizableSnapshotOfUsedCaches(t *testing.T) {
 	}
 }
 
-// trickle is a reader that takes its time.
-type trickle struct{ io.Reader }
+// A slowReader reads at most 1 KiB per second.
+type slowReader struct{ io.Reader }
 
-func (r trickle) Read(b []byte) (int, error) {
+func (r slowReader) Read(b []byte) (int, error) {
 	time.Sleep(time.Second)
 	return r.Reader.Read(b[:min(len(b), 1<<10)])
 }
 
-// TestLinearizableSnapshotOfMany: more than one message has, by a client; read so slowly that some expires meanwhile, and into
-// a cache that is too small, which holds up no other.
-func TestLinearizableSnapshotOfMany(t *testing.T) {
+// TestLinearizableSnapshotWithManyEntries takes a snapshot on a client that
+// spans several messages, and restores it slowly. The slow restore must not
+// extend TTLs, and a cache that is too small for its entries must not block the
+// other caches.
+func TestLinearizableSnapshotWithManyEntries(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -170,12 +176,12 @@ func TestLinearizableSnapshotOfMany(t *testing.T) {
 		}
 		before, _, err := many[0].LookupEntry(ctx, "1")
 		require.NoError(t, err)
-		file := archive(t, c.StartClient())
+		file := clusterSnapshot(t, c.StartClient())
 
 		c = peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		many = newLinear(t, "many", peercache.Options[string]{}, c.Nodes...)
 		newLinear(t, "large", peercache.Options[string]{MaxBytes: 1 << 20}, c.Nodes...)
-		info, err := c.Nodes[1].Restore(ctx, trickle{bytes.NewReader(file)}, peercache.RestoreOptions{})
+		info, err := c.Nodes[1].Restore(ctx, slowReader{bytes.NewReader(file)}, peercache.RestoreOptions{})
 		require.NoError(t, err)
 		require.Greater(t, info.Took, time.Minute)
 		require.Positive(t, info.Dropped[snapshot.DroppedTooLarge])
@@ -188,8 +194,10 @@ func TestLinearizableSnapshotOfMany(t *testing.T) {
 	})
 }
 
-// TestSnapshotWhenAMemberDied has all that can be read, though the others have just come to own some of it.
-func TestSnapshotWhenAMemberDied(t *testing.T) {
+// TestSnapshotIsCompleteAfterMemberDies checks that a cluster snapshot taken
+// right after a member dies contains every key, although some shards have only
+// just changed owners.
+func TestSnapshotIsCompleteAfterMemberDies(t *testing.T) {
 	for name, end := range map[string]func(*peercachetest.Cluster, int){"killed": (*peercachetest.Cluster).Kill, "vanished": (*peercachetest.Cluster).Vanish} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -200,7 +208,7 @@ func TestSnapshotWhenAMemberDied(t *testing.T) {
 				}
 				time.Sleep(10 * time.Second)
 				end(c, 2)
-				info, err := snapshot.Verify(bytes.NewReader(archive(t, c.Nodes[0])))
+				info, err := snapshot.Verify(bytes.NewReader(clusterSnapshot(t, c.Nodes[0])))
 				require.NoError(t, err)
 				require.EqualValues(t, 200, info.Entries)
 			})

@@ -20,7 +20,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// newLinear makes a linearizable cache on nodes, and waits until these may answer for it.
+// newLinear creates a linearizable cache on each node and waits until all the
+// nodes hold a lease.
 func newLinear[V any](t *testing.T, name string, o peercache.Options[V], nodes ...*peercache.Node) []*peercache.Cache[V] {
 	o.Consistency = peercache.Linearizable
 	caches := make([]*peercache.Cache[V], len(nodes))
@@ -36,7 +37,7 @@ func newLinear[V any](t *testing.T, name string, o peercache.Options[V], nodes .
 	return caches
 }
 
-// TestLinearizableCalls does with a linearizable cache what callers do with any.
+// TestLinearizableCalls exercises the Cache API on a linearizable cache.
 func TestLinearizableCalls(t *testing.T) {
 	long.Test(t)
 	for _, members := range []int{1, 4} {
@@ -106,7 +107,9 @@ func TestLinearizableCalls(t *testing.T) {
 	}
 }
 
-// TestLinearizableLoads: a value is loaded once for all, those of one call together, and errors keep their identity.
+// TestLinearizableLoads checks that a key is loaded once across the cluster,
+// that GetMany batches its loads, and that loader errors still match with
+// errors.Is on other members.
 func TestLinearizableLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -175,8 +178,10 @@ func TestLinearizableLoads(t *testing.T) {
 	})
 }
 
-// TestLinearizableCutOff: a member that does not reach the majority says so at once, or asks the loader.
-func TestLinearizableCutOff(t *testing.T) {
+// TestLinearizableQuorumLoss checks that a member in a minority partition
+// responds immediately, either with ErrUnavailable or by calling the loader,
+// depending on OnQuorumLoss.
+func TestLinearizableQuorumLoss(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
@@ -184,7 +189,7 @@ func TestLinearizableCutOff(t *testing.T) {
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		direct := newLinear(t, "direct", peercache.Options[string]{Load: load}, c.Nodes...)
 		fails := newLinear(t, "fails", peercache.Options[string]{Load: load, OnQuorumLoss: peercache.QuorumLossFail}, c.Nodes...)
-		time.Sleep(10 * time.Second) // all three vote
+		time.Sleep(10 * time.Second) // Wait until all three members are voters.
 		require.Len(t, c.Nodes[0].Group().Voters, 3)
 		require.NoError(t, locks[0].Set(ctx, "a", "1"))
 		_, err := direct[0].Get(ctx, "a")
@@ -194,7 +199,7 @@ func TestLinearizableCutOff(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		require.NoError(t, locks[1].Set(ctx, "a", "2"))
 		require.Zero(t, c.Nodes[2].Group().LeaseLeft)
-		began := time.Now()
+		start := time.Now()
 		require.ErrorIs(t, locks[2].Set(ctx, "a", "3"), peercache.ErrUnavailable)
 		_, err = locks[2].Get(ctx, "a")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
@@ -203,7 +208,7 @@ func TestLinearizableCutOff(t *testing.T) {
 		v, err := direct[2].Get(ctx, "a")
 		require.NoError(t, err)
 		require.Equal(t, "loaded", v)
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 
 		c.Network.HealAll()
 		c.WaitAgree()
@@ -214,8 +219,9 @@ func TestLinearizableCutOff(t *testing.T) {
 	})
 }
 
-// TestLinearizableSurvives: no value goes while nodes are killed, shut down and started, one after the other.
-func TestLinearizableSurvives(t *testing.T) {
+// TestLinearizableSurvivesRollingRestart checks that no value is lost when
+// nodes are killed or shut down and restarted one at a time.
+func TestLinearizableSurvivesRollingRestart(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -249,8 +255,10 @@ func TestLinearizableSurvives(t *testing.T) {
 	})
 }
 
-// TestConsistencyIsOneForAll: no two members have a cache of one name with different consistencies.
-func TestConsistencyIsOneForAll(t *testing.T) {
+// TestConsistencyMustMatchOnAllMembers checks that New fails if another member
+// has opened the same cache with a different Consistency, or if the options do
+// not fit the Consistency.
+func TestConsistencyMustMatchOnAllMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		_, err := peercache.New(c.Nodes[0], "a", peercache.Options[string]{})
@@ -277,8 +285,9 @@ func TestConsistencyIsOneForAll(t *testing.T) {
 	})
 }
 
-// TestLinearizableGetManyEnds: GetMany returns when its context ends, whatever the loader does.
-func TestLinearizableGetManyEnds(t *testing.T) {
+// TestLinearizableGetManyRespectsDeadline checks that GetMany returns at its
+// deadline even if the loader ignores its context.
+func TestLinearizableGetManyRespectsDeadline(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		release := make(chan struct{})
@@ -291,14 +300,15 @@ func TestLinearizableGetManyEnds(t *testing.T) {
 		}}, c.Nodes...)[0]
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		began := time.Now()
+		start := time.Now()
 		_, err := cache.GetMany(ctx, []string{"hangs", "a", "a"})
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Equal(t, time.Second, time.Since(began))
+		require.Equal(t, time.Second, time.Since(start))
 	})
 }
 
-// TestLinearizableCloseWhileLoading: a Get that waits for a loader says so when its cache is closed.
+// TestLinearizableCloseWhileLoading checks that a Get that is waiting for a
+// load returns ErrClosed when the cache is closed.
 func TestLinearizableCloseWhileLoading(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
@@ -314,7 +324,7 @@ func TestLinearizableCloseWhileLoading(t *testing.T) {
 			})
 		}
 		time.Sleep(100 * time.Millisecond)
-		c.Pause(1) // some of them end after Close
+		c.Pause(1) // Pause the peers so that some Gets are still in flight after Close.
 		c.Pause(2)
 		require.NoError(t, caches[0].Close())
 		time.Sleep(100 * time.Millisecond)
@@ -324,8 +334,9 @@ func TestLinearizableCloseWhileLoading(t *testing.T) {
 	})
 }
 
-// TestLinearizableLoaderCloses: when the cache is closed whose loader makes a value for all, another one makes it.
-func TestLinearizableLoaderCloses(t *testing.T) {
+// TestLinearizableLoadFailsOverOnClose checks that another member takes over a
+// shared load if the cache that was running it is closed.
+func TestLinearizableLoadFailsOverOnClose(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		var loads atomic.Int64
@@ -357,8 +368,9 @@ func TestLinearizableLoaderCloses(t *testing.T) {
 	})
 }
 
-// TestLinearizableLoadHangs: who waits for a load that another member makes waits for LoadTimeout, too, and once.
-func TestLinearizableLoadHangs(t *testing.T) {
+// TestLinearizableHungLoadTimesOut checks that callers waiting for a hung load
+// on another member fail after one LoadTimeout, without starting a second load.
+func TestLinearizableHungLoadTimesOut(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		release := make(chan struct{})
@@ -369,7 +381,7 @@ func TestLinearizableLoadHangs(t *testing.T) {
 			<-release
 			return "", nil
 		}}, c.Nodes...)
-		began := time.Now()
+		start := time.Now()
 		var callers sync.WaitGroup
 		for _, cache := range caches {
 			callers.Go(func() {
@@ -379,13 +391,14 @@ func TestLinearizableLoadHangs(t *testing.T) {
 			})
 		}
 		callers.Wait()
-		require.Less(t, time.Since(began), 3500*time.Millisecond)
+		require.Less(t, time.Since(start), 3500*time.Millisecond)
 		require.EqualValues(t, 1, loads.Load())
 	})
 }
 
-// TestLinearizableLoadsLarge: a value that is too large to be kept, or even to be sent, goes to all who ask.
-func TestLinearizableLoadsLarge(t *testing.T) {
+// TestLinearizableLoadsOversizedValues checks that all callers get a loaded
+// value even if it is too large to store or to send.
+func TestLinearizableLoadsOversizedValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, c *peercache.Config) { c.MaxValueBytes = 1 << 20 })
 		for _, size := range []int{2 << 20, 30 << 20} {
@@ -394,7 +407,7 @@ func TestLinearizableLoadsLarge(t *testing.T) {
 				time.Sleep(100 * time.Millisecond)
 				return large, nil
 			}}, c.Nodes...)
-			began := time.Now()
+			start := time.Now()
 			var callers sync.WaitGroup
 			for _, cache := range caches {
 				callers.Go(func() {
@@ -404,13 +417,15 @@ func TestLinearizableLoadsLarge(t *testing.T) {
 				})
 			}
 			callers.Wait()
-			require.Less(t, time.Since(began), time.Second)
+			require.Less(t, time.Since(start), time.Second)
 		}
 	})
 }
 
-// TestOwnersCutOffLoseNothing: both owners of some keys are cut off for a while, and nobody dies.
-func TestOwnersCutOffLoseNothing(t *testing.T) {
+// TestLinearizablePartitionedOwnersLoseNoData temporarily partitions both
+// owners of some keys from the majority. The keys must not appear absent during
+// or after the partition.
+func TestLinearizablePartitionedOwnersLoseNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5, clustertest.WithConsensus)
 		caches := newLinear(t, "c", peercache.Options[string]{}, c.Nodes...)
@@ -432,7 +447,8 @@ func TestOwnersCutOffLoseNothing(t *testing.T) {
 	})
 }
 
-// TestLinearizableClient: a process that is no part of the cluster uses its linearizable caches, also when members change.
+// TestLinearizableClient checks that a client can use a linearizable cache,
+// including after a member dies.
 func TestLinearizableClient(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -462,7 +478,8 @@ func TestLinearizableClient(t *testing.T) {
 	})
 }
 
-// TestLinearizableClientOutlivesAllMembers: after all have died and others have come it calls these.
+// TestLinearizableClientOutlivesAllMembers checks that a client switches to the
+// new members after all members have been killed and restarted.
 func TestLinearizableClientOutlivesAllMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -488,12 +505,15 @@ func TestLinearizableClientOutlivesAllMembers(t *testing.T) {
 	})
 }
 
-// TestClientWithAnotherConsistency: a client hears that a cache is linearizable, and has none of its own beside it.
-func TestClientWithAnotherConsistency(t *testing.T) {
+// TestClientConsistencyMismatch opens a linearizable cache as Available on a
+// client. Every call must fail quickly with a consistency error instead of
+// using a separate set of entries.
+func TestClientConsistencyMismatch(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[1])[0] // the others hold a part of it all the same
+		// The other members store shards of the cache without opening it.
+		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes[1])[0]
 		require.NoError(t, locks.Set(ctx, "k", "held", peercache.IfAbsent()))
 		client := c.StartClient()
 		wrong, err := peercache.New(client, "locks", peercache.Options[string]{})
@@ -507,11 +527,11 @@ func TestClientWithAnotherConsistency(t *testing.T) {
 			"Clear":   func() error { return wrong.Clear(ctx) },
 			"Scan":    func() error { _, _, err := wrong.Scan(ctx, 0, 10); return err },
 		} {
-			began := time.Now()
+			start := time.Now()
 			err := call()
 			require.ErrorContains(t, err, "the cache is Linearizable, and not where it is used", what)
 			require.NotErrorIs(t, err, peercache.ErrUnavailable, "%s: to try again is of no use", what)
-			require.Less(t, time.Since(began), time.Second, what)
+			require.Less(t, time.Since(start), time.Second, what)
 		}
 		for i := range 50 {
 			require.Error(t, wrong.Set(ctx, fmt.Sprint(i), "mine", peercache.IfAbsent()))

@@ -39,7 +39,7 @@ func TestListen(t *testing.T) {
 	}
 }
 
-func TestListenerThatIsGiven(t *testing.T) {
+func TestConfigListener(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	first := clustertest.StartNode(t, peercache.Config{Listener: listener})
@@ -51,7 +51,7 @@ func TestListenerThatIsGiven(t *testing.T) {
 	require.ErrorIs(t, listener.Close(), net.ErrClosed, "the node closes it")
 }
 
-func TestListenOnAPortThatIsTaken(t *testing.T) {
+func TestListenOnPortInUse(t *testing.T) {
 	back := clustertest.GoroutineLeakCheck(t)
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
@@ -63,7 +63,7 @@ func TestListenOnAPortThatIsTaken(t *testing.T) {
 	back()
 }
 
-func TestListenOnAHostThatIsNotThis(t *testing.T) {
+func TestListenOnNonLocalAddress(t *testing.T) {
 	_, err := peercache.Start(context.Background(), peercache.Config{Listen: "192.0.2.1:7600"})
 	require.ErrorIs(t, err, syscall.EADDRNOTAVAIL)
 	require.ErrorContains(t, err, "192.0.2.1:7600")
@@ -95,7 +95,7 @@ func TestPortIsFreeAfterClose(t *testing.T) {
 		require.Greater(t, n.Self().Incarnation, last, "a later start has a greater incarnation")
 		last = n.Self().Incarnation
 		require.NoError(t, n.Close())
-		time.Sleep(20 * time.Millisecond) // starts are told apart by 8 ms
+		time.Sleep(20 * time.Millisecond) // Incarnation numbers have a resolution of 8 ms.
 		_, err = net.Dial("tcp", addr)
 		require.True(t, err != nil && strings.Contains(err.Error(), "refused"), "%v", err)
 	}

@@ -11,8 +11,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestLogTellsWhichMembersComeAndGo: once each, with name and address, and without a word of gossip.
-func TestLogTellsWhichMembersComeAndGo(t *testing.T) {
+// TestMembershipChangesAreLogged checks that each join, death and leave is
+// logged once with the member's name and address, and that the log does not
+// mention gossip internals.
+func TestMembershipChangesAreLogged(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var book clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
@@ -32,12 +34,14 @@ func TestLogTellsWhichMembersComeAndGo(t *testing.T) {
 	})
 }
 
-// TestUnreachedOwnersAreNamed: a call that finds no owner says which there are, or why none is known.
-func TestUnreachedOwnersAreNamed(t *testing.T) {
+// TestErrorNamesUnreachableOwners checks that ErrUnavailable lists the owners
+// that could not be reached, or explains that the node could not reach any
+// member.
+func TestErrorNamesUnreachableOwners(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Secret = "of this cluster" })
-		stranger := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }), peercache.Options[string]{})
-		_, err := stranger.Get(t.Context(), "k")
+		outsider := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }), peercache.Options[string]{})
+		_, err := outsider.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
 		require.ErrorContains(t, err, "reaches no member of the cluster; Node.Stats().Seeds says why")
 

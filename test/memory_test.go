@@ -12,8 +12,9 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
-// A value of a quarter of MaxBytes is stored, whatever else is in the store.
-func TestGreatestValue(t *testing.T) {
+// TestLargestValueIsAlwaysStored checks that a value of a quarter of MaxBytes
+// can be stored even if the store is full.
+func TestLargestValueIsAlwaysStored(t *testing.T) {
 	for _, maxBytes := range []int64{64 << 10, 1 << 20, 8 << 20, 64 << 20} {
 		node, err := peercache.Start(t.Context(), peercache.Config{MaxBytes: maxBytes, MaxValueBytes: int(maxBytes)})
 		require.NoError(t, err)
@@ -37,12 +38,13 @@ func TestGreatestValue(t *testing.T) {
 	}
 }
 
-// A cache that holds one small value takes little, and what it takes is counted.
+// TestCachesAreSmall checks that a cache with one small value uses little
+// memory, and that Stats.Bytes accounts for most of it.
 func TestCachesAreSmall(t *testing.T) {
 	const count = 2000
 	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 16 << 20})
 	ctx := context.Background()
-	used, counted := heap(), node.Stats().Bytes
+	used, counted := heapInUse(), node.Stats().Bytes
 	caches := make([]*peercache.Cache[[]byte], count)
 	for i := range caches {
 		var err error
@@ -52,7 +54,7 @@ func TestCachesAreSmall(t *testing.T) {
 		_, err = caches[i].Get(ctx, "key")
 		require.NoError(t, err)
 	}
-	used, counted = heap()-used, node.Stats().Bytes-counted
+	used, counted = heapInUse()-used, node.Stats().Bytes-counted
 	t.Logf("%d bytes of heap each, %d counted", used/count, counted/count)
 	require.Less(t, used/count, int64(6<<10))
 	require.Greater(t, counted, used*2/3)
@@ -60,8 +62,9 @@ func TestCachesAreSmall(t *testing.T) {
 	runtime.KeepAlive(caches)
 }
 
-// A node has as many caches as half of MaxBytes is enough for.
-func TestCachesHaveABound(t *testing.T) {
+// TestCacheCountIsLimited checks that New fails once the per-cache overhead
+// reaches half of MaxBytes, and succeeds again after MaxBytes is raised.
+func TestCacheCountIsLimited(t *testing.T) {
 	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 1 << 20})
 	var err error
 	made := 0

@@ -26,11 +26,12 @@ import (
 
 const upgradeHeader = peer.UpgradeToken
 
-// newServer serves a handler and nothing else.
+// newServer returns an HTTP server for h with default settings.
 func newServer(h http.Handler) *http.Server { return &http.Server{Handler: h} }
 
-// muxed returns a server's handler with a node in it, and a program's own.
-func muxed(path string, n *peercache.Node) *http.ServeMux {
+// newMuxWithNode returns a ServeMux with n mounted at path and an application
+// handler at "/".
+func newMuxWithNode(path string, n *peercache.Node) *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.Handle(path, n)
 	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "the program's own") })
@@ -54,7 +55,7 @@ func TestMountedNodes(t *testing.T) {
 					}
 					handler := http.Handler(n)
 					if path != "/" {
-						handler = muxed(mount, n)
+						handler = newMuxWithNode(mount, n)
 					}
 					clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: handler})
 					nodes = append(nodes, n)
@@ -79,15 +80,16 @@ func TestMountedNodes(t *testing.T) {
 	}
 }
 
-// A node is announced when its own incarnation answers at its address and not
-// before; until then it uses the cluster without being a part of it.
+// TestMountedNodeBeforeItsServerServes checks that a mounted node joins the
+// cluster only after it can reach itself at its advertised address. Until then
+// it uses the cluster like a client.
 func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
 		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
-		asks := func() {
+		requireClientOnly := func() {
 			for _, m := range c.Nodes {
 				require.Len(t, m.Members(), 2, "the members do not know of it")
 			}
@@ -99,30 +101,32 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 			require.NoError(t, n.Stats().Seeds[0].Err)
 		}
 		clustertest.Eventually(t, "it has tried", func() bool { return n.Stats().AnnounceErr != nil })
-		asks()
+		requireClientOnly()
 		require.ErrorContains(t, n.Stats().AnnounceErr, "peercache: Advertise 10.1.0.1:80: ")
 		require.ErrorContains(t, n.Stats().AnnounceErr, "connection refused")
 		ended, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
 		require.ErrorIs(t, n.WaitReady(ended), context.DeadlineExceeded)
-		asks()
+		requireClientOnly()
 
-		c.Start(2) // what happens in the cluster meanwhile is told to it
+		c.Start(2) // The node still learns of membership changes.
 		clustertest.Eventually(t, "it hears of a third member", func() bool { return len(n.Members()) == 4 })
 		c.Kill(2)
 		clustertest.Eventually(t, "it hears of a death", func() bool { return len(n.Members()) == 3 })
 		require.Len(t, book.Matching("not announced"), 1, "once, not per attempt")
 
-		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		require.NoError(t, n.WaitReady(context.Background()))
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], n)
 		require.NoError(t, n.Stats().AnnounceErr)
 	})
 }
 
-// A node that no member reaches where it is to be served says so, without a logger too,
-// but not while its program may still be starting. (It has the default logger for itself.)
-func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
+// TestUnreachableMountedNodeWarns checks that a node that is unreachable at its
+// advertised address logs a warning, even without a Logger, but only after a
+// grace period for startup. The test replaces slog's default logger, so it must
+// not run in parallel.
+func TestUnreachableMountedNodeWarns(t *testing.T) {
 	var book clustertest.LogRecorder
 	before := slog.Default()
 	slog.SetDefault(book.Logger())
@@ -145,7 +149,7 @@ func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
 	})
 }
 
-func TestMountedNodeWhereAnotherNodeAnswers(t *testing.T) {
+func TestMountedNodeWithAddressOfAnotherNode(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
@@ -154,7 +158,8 @@ func TestMountedNodeWhereAnotherNodeAnswers(t *testing.T) {
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: first})
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 
-		// As behind a load balancer, where the same address leads elsewhere.
+		// The second node advertises an address that leads to the first, as can
+		// happen behind a load balancer.
 		var book clustertest.LogRecorder
 		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		time.Sleep(5 * time.Minute)
@@ -187,7 +192,7 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{
-			Handler: http.TimeoutHandler(muxed("/_peercache/", n), time.Second, "too late"),
+			Handler: http.TimeoutHandler(newMuxWithNode("/_peercache/", n), time.Second, "too late"),
 		})
 		views := c.Nodes[0].Stats().Views
 		time.Sleep(10 * time.Minute)
@@ -199,7 +204,7 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		require.Len(t, book.Matching("not announced", "501"), 1)
 		require.Positive(t, n.Stats().ConnsRejected)
 
-		// Mounted beside the wrapper it joins.
+		// The node joins once it is mounted outside the TimeoutHandler.
 		require.NoError(t, server.Close())
 		mux := http.NewServeMux()
 		mux.Handle("/", http.TimeoutHandler(http.NotFoundHandler(), time.Second, "too late"))
@@ -209,7 +214,8 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 	})
 }
 
-// A wrapper whose Unwrap gives what it wraps, as http.ResponseController wants.
+// An unwrapper is a ResponseWriter wrapper that implements the Unwrap method
+// used by http.ResponseController.
 type unwrapper struct{ http.ResponseWriter }
 
 func (u unwrapper) Unwrap() http.ResponseWriter { return u.ResponseWriter }
@@ -225,8 +231,8 @@ func TestMountedInAWrapperThatUnwraps(t *testing.T) {
 	})
 }
 
-// The timeouts of the server are for its requests: a connection that was
-// upgraded lives on.
+// TestMountedInAServerWithTimeouts checks that the HTTP server's timeouts do
+// not apply to upgraded peer connections.
 func TestMountedInAServerWithTimeouts(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
@@ -235,7 +241,7 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 			addr := fmt.Sprintf("10.0.0.%d:80", i+1)
 			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:80"}}))
 			clustertest.ServeHTTP(t, nw, addr, &http.Server{
-				Handler:     muxed("/_peercache/", n),
+				Handler:     newMuxWithNode("/_peercache/", n),
 				ReadTimeout: time.Second, ReadHeaderTimeout: time.Second, WriteTimeout: time.Second, IdleTimeout: time.Second,
 			})
 			nodes = append(nodes, n)
@@ -265,16 +271,17 @@ func TestMountedInAServerWithTLS(t *testing.T) {
 			host := fmt.Sprintf("10.0.0.%d", i+1)
 			addr := host + ":443"
 			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:443"}, TLS: ca.Mutual(t, host)}))
-			// The server speaks HTTP/2 with those that can.
-			clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: muxed("/_peercache/", n), TLSConfig: ca.OneWay(t, host)})
+			// The server also offers HTTP/2, which peers must not negotiate.
+			clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n), TLSConfig: ca.OneWay(t, host)})
 			nodes = append(nodes, n)
 		}
 		clustertest.WaitAgreed(t, nodes...)
 	})
 }
 
-// Connections that the node took over are its own: they end with it.
-func TestMountedNodeClosesWhatItTookOver(t *testing.T) {
+// TestMountedNodeClosesHijackedConnections checks that closing a node closes
+// the connections that it hijacked from the HTTP server.
+func TestMountedNodeClosesHijackedConnections(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		const addr = "10.1.0.1:80"
@@ -291,14 +298,14 @@ func TestMountedNodeClosesWhatItTookOver(t *testing.T) {
 	})
 }
 
-func TestRequestsThatAreNotUpgraded(t *testing.T) {
+func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
 	const connect = "/_peercache/v1/connect"
 	for _, c := range []struct {
-		is, method, path, upgrade string
-		status                    int
-		text                      string
-		header                    [2]string
+		name, method, path, upgrade string
+		status                      int
+		text                        string
+		header                      [2]string
 	}{
 		{"another path below", "GET", "/_peercache/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
 		{"another path", "GET", "/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
@@ -310,7 +317,7 @@ func TestRequestsThatAreNotUpgraded(t *testing.T) {
 		{"another version", "GET", connect, "peercache/2", 426, "this node speaks peercache/1", [2]string{"Upgrade", "peercache/1"}},
 		{"a server that does not let go", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
 	} {
-		t.Run(c.is, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			r := httptest.NewRequest(c.method, c.path, nil)
 			if c.upgrade != "" {
 				r.Header.Set("Connection", "Upgrade")
@@ -323,19 +330,20 @@ func TestRequestsThatAreNotUpgraded(t *testing.T) {
 			if c.header[0] != "" {
 				require.Equal(t, c.header[1], w.Header().Get(c.header[0]))
 			}
-			strangers, all := clustertest.InternalsOf(n).Inbound()
-			require.Zero(t, strangers+all, "no place is kept for it")
+			unauthenticated, all := clustertest.InternalsOf(n).Inbound()
+			require.Zero(t, unauthenticated+all, "no place is kept for it")
 		})
 	}
 }
 
-// What a request to be upgraded has to say: RFC 9110, section 7.8.
-func TestUpgradeIsAskedForProperly(t *testing.T) {
+// TestUpgradeFollowsRFC9110 checks which upgrade requests a node accepts. See
+// RFC 9110, section 7.8.
+func TestUpgradeFollowsRFC9110(t *testing.T) {
 	const line, upgrade, connection = "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n", "Upgrade: peercache/1\r\n", "Connection: Upgrade\r\n"
 	old := strings.Replace(line, "/1.1", "/1.0", 1)
 	for _, c := range []struct {
-		is, request string
-		status      int
+		name, request string
+		status        int
 	}{
 		{"as peers do", line + connection + upgrade, 101},
 		{"in other letters", line + "cOnNeCtIoN: uPgRaDe\r\nUPGRADE: PeerCache/1\r\n", 101},
@@ -365,7 +373,7 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 		{"a body in chunks", line + connection + upgrade + "Transfer-Encoding: chunked\r\n\r\n0\r\n", 400},
 		{"a POST", strings.Replace(line, "GET", "POST", 1) + connection + upgrade + "Content-Length: 0\r\n", 405},
 	} {
-		t.Run(c.is, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
 				own := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:80", peercache.Config{}))
@@ -387,11 +395,11 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 						require.Equal(t, "GET", response.Header.Get("Allow"))
 					}
 					synctest.Wait()
-					strangers, _ := clustertest.InternalsOf(n).Inbound()
+					unauthenticated, _ := clustertest.InternalsOf(n).Inbound()
 					if c.status == 101 {
-						require.Equal(t, 1, strangers)
+						require.Equal(t, 1, unauthenticated)
 					} else if n == mounted {
-						require.Zero(t, strangers, "no place is kept for it")
+						require.Zero(t, unauthenticated, "no place is kept for it")
 						require.GreaterOrEqual(t, n.Stats().ConnsRejected, refused)
 					}
 					conn.Close()
@@ -416,9 +424,10 @@ func TestRequestOverHTTP2(t *testing.T) {
 	require.Contains(t, string(body), "HTTP/1.1")
 }
 
-// Peers and browsers may meet at one port; what a browser offers does not get
-// peers into HTTP/2.
-func TestNodesOwnPortOffersNoHTTP2(t *testing.T) {
+// TestNodeListenerDoesNotOfferHTTP2 checks that the node's own listener
+// negotiates HTTP/1.1 even with a client that prefers HTTP/2, which cannot be
+// upgraded.
+func TestNodeListenerDoesNotOfferHTTP2(t *testing.T) {
 	ca := clustertest.NewAuthority(t)
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", TLS: ca.OneWay(t, "127.0.0.1")})
 	conn, err := tls.Dial("tcp", n.Addr(), &tls.Config{RootCAs: ca.Pool(), NextProtos: []string{"h2", "http/1.1"}})
@@ -427,8 +436,9 @@ func TestNodesOwnPortOffersNoHTTP2(t *testing.T) {
 	require.Equal(t, "http/1.1", conn.ConnectionState().NegotiatedProtocol)
 }
 
-// Whoever comes to a node's own port with HTTP gets an answer of HTTP.
-func TestNodesOwnPortAnswersHTTP(t *testing.T) {
+// TestNodeListenerRespondsToPlainHTTP checks that an ordinary HTTP request to
+// the node's own listener gets a helpful 404 response.
+func TestNodeListenerRespondsToPlainHTTP(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	conn, err := net.Dial("tcp", n.Addr())
 	require.NoError(t, err)

@@ -14,8 +14,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
-// startFetch starts an owner and a client over loopback TCP, both in this
-// process, and returns the client's cache and keys that the owner holds.
+// startFetch starts a member and a client that are connected over loopback TCP.
+// It returns the client's cache and keys that are stored on the member.
 func startFetch(b *testing.B, size int) (*peercache.Cache[[]byte], []string) {
 	b.Helper()
 	ctx := b.Context()
@@ -42,7 +42,8 @@ func startFetch(b *testing.B, size int) (*peercache.Cache[[]byte], []string) {
 	return asked, keys
 }
 
-// benchmarkFetch gets keys that another member holds, from several goroutines.
+// benchmarkFetch measures remote Gets of values of the given size from the
+// given number of goroutines.
 func benchmarkFetch(b *testing.B, goroutines, size int, deadlines bool) {
 	cache, keys := startFetch(b, size)
 	get := func(key string) ([]byte, error) { return cache.Get(b.Context(), key) }
@@ -56,9 +57,9 @@ func benchmarkFetch(b *testing.B, goroutines, size int, deadlines bool) {
 	var next atomic.Int64
 	b.ReportAllocs()
 	b.ResetTimer()
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for range goroutines {
-		wait.Go(func() {
+		wg.Go(func() {
 			for {
 				i := int(next.Add(1))
 				if i > b.N {
@@ -71,7 +72,7 @@ func benchmarkFetch(b *testing.B, goroutines, size int, deadlines bool) {
 			}
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	b.StopTimer()
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "gets/s")
 }
@@ -86,11 +87,12 @@ func BenchmarkFetch(b *testing.B) {
 	}
 }
 
-// BenchmarkFetchDeadline gives each call a deadline of its own.
+// BenchmarkFetchDeadline is like BenchmarkFetch, but creates a context with a
+// deadline for each Get.
 func BenchmarkFetchDeadline(b *testing.B) { benchmarkFetch(b, 64, 128, true) }
 
-// BenchmarkMany reads and writes 1,000 keys that three members hold, one by
-// one and with one call.
+// BenchmarkMany compares single-key calls with batch calls for 1,000 keys
+// stored on three members.
 func BenchmarkMany(b *testing.B) {
 	ctx := b.Context()
 	var nodes []*peercache.Node

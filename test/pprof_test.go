@@ -14,9 +14,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestProfilesNameLoadersAndRequests: a profile tells what a loader works for, beside the program's own
-// labels, and a loader's context has the same.
-func TestProfilesNameLoadersAndRequests(t *testing.T) {
+// TestProfilerLabels checks that goroutines that run loaders or serve requests
+// carry pprof labels for the operation, cache and peer, in addition to the
+// caller's labels. The loader's context must carry the same labels.
+func TestProfilerLabels(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		c.WaitAgree()

@@ -24,33 +24,34 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// peerProcess, set in the environment, makes the test's own program a peer. It
-// has the address to listen on, and behind it those to join.
-const peerProcess = "PEERCACHE_TEST_PEER"
+// peerProcessEnv is the environment variable that makes TestPeerProcess run a
+// peer. Its value is the listen address followed by the seed addresses.
+const peerProcessEnv = "PEERCACHE_TEST_PEER"
 
-// peerCopies names the variable that has Config.Copies for such a process, if
-// it is not to be the default.
-const peerCopies = "PEERCACHE_TEST_COPIES"
+// replicationFactorEnv is the environment variable that optionally sets
+// Config.ReplicationFactor in TestPeerProcess.
+const replicationFactorEnv = "PEERCACHE_TEST_COPIES"
 
-// A report is what a peer tells its parent, a line of JSON when it changed.
-type report struct {
+// A peerStatus is the state of a child process. The child prints it as a line
+// of JSON whenever it changes.
+type peerStatus struct {
 	Self    uint64
 	Addr    string
 	Members []uint64
 	Digest  uint64
 	Ready   bool
 	Pauses  uint64
-	Loads   int64 // of the cache that every peer makes
+	Loads   int64 // number of loads run by the child's cache
 }
 
-// TestPeerProcess is no test but the life of a peer, which ends when its
-// standard input does: when the parent wants it to or is no more.
+// TestPeerProcess is not a real test. It runs a peer in a child process until
+// its standard input is closed, which also happens if the parent dies.
 func TestPeerProcess(t *testing.T) {
-	addrs := strings.Fields(os.Getenv(peerProcess))
+	addrs := strings.Fields(os.Getenv(peerProcessEnv))
 	if len(addrs) == 0 {
 		t.Skip("a peer that other tests start")
 	}
-	copies, _ := strconv.Atoi(os.Getenv(peerCopies))
+	copies, _ := strconv.Atoi(os.Getenv(replicationFactorEnv))
 	n, err := peercache.Start(context.Background(), peercache.Config{Listen: addrs[0], Join: addrs[1:], ReplicationFactor: copies})
 	require.NoError(t, err)
 	things := clustertest.NewCache(t, n, peercache.Options[string]{Load: clustertest.EchoKey})
@@ -64,7 +65,7 @@ func TestPeerProcess(t *testing.T) {
 	var last string
 	for tick := time.Tick(20 * time.Millisecond); ; {
 		s := n.Stats()
-		r := report{Self: n.Self().Incarnation, Addr: n.Addr(), Digest: s.TableDigest, Ready: n.WaitReady(now) == nil, Pauses: s.Pauses, Loads: things.Stats().Loads}
+		r := peerStatus{Self: n.Self().Incarnation, Addr: n.Addr(), Digest: s.TableDigest, Ready: n.WaitReady(now) == nil, Pauses: s.Pauses, Loads: things.Stats().Loads}
 		for _, m := range n.Members() {
 			r.Members = append(r.Members, m.Incarnation)
 		}
@@ -83,25 +84,27 @@ func TestPeerProcess(t *testing.T) {
 	}
 }
 
-// A process is a peer as its parent sees it.
+// A process is a handle to a child process that runs TestPeerProcess.
 type process struct {
 	t     *testing.T
 	cmd   *exec.Cmd
 	stdin io.Closer
-	ended chan struct{} // closed when all it said was read, so that Wait may be called
+	// ended is closed once all of the child's output has been read, after which
+	// cmd.Wait may be called.
+	ended chan struct{}
 
 	mu   sync.Mutex
-	last report
+	last peerStatus
 }
 
-// startProcess starts a peer, waits until it tells its address, and kills it
-// with the test.
+// startProcess starts a peer in a child process and waits for it to report its
+// address. The process is killed when the test ends.
 func startProcess(t *testing.T, listen string, join ...string) *process {
 	t.Helper()
 	self, err := os.Executable()
 	require.NoError(t, err)
 	p := &process{t: t, cmd: exec.Command(self, "-test.run=^TestPeerProcess$"), ended: make(chan struct{})}
-	p.cmd.Env = append(os.Environ(), peerProcess+"="+strings.Join(append([]string{listen}, join...), " "))
+	p.cmd.Env = append(os.Environ(), peerProcessEnv+"="+strings.Join(append([]string{listen}, join...), " "))
 	p.cmd.Stderr = os.Stderr
 	p.stdin, err = p.cmd.StdinPipe()
 	require.NoError(t, err)
@@ -112,7 +115,7 @@ func startProcess(t *testing.T, listen string, join ...string) *process {
 	go func() {
 		defer close(p.ended)
 		for lines := bufio.NewScanner(stdout); lines.Scan(); {
-			var r report
+			var r peerStatus
 			if json.Unmarshal(lines.Bytes(), &r) == nil {
 				p.mu.Lock()
 				p.last = r
@@ -124,7 +127,7 @@ func startProcess(t *testing.T, listen string, join ...string) *process {
 	return p
 }
 
-func (p *process) latest() report {
+func (p *process) latest() peerStatus {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.last
@@ -135,14 +138,15 @@ func (p *process) signal(s syscall.Signal) {
 	require.NoError(p.t, p.cmd.Process.Signal(s))
 }
 
-// kill ends the process as kill -9 does and waits until it is gone.
+// kill sends SIGKILL to the process and waits for it to exit.
 func (p *process) kill() {
-	p.cmd.Process.Kill() // stopped or not
+	p.cmd.Process.Kill() // SIGKILL also works on a stopped process.
 	<-p.ended
 	p.cmd.Wait()
 }
 
-// waitProcesses waits until the processes agree that they are the members.
+// waitProcesses waits until the given processes are ready, list exactly each
+// other as members, and have the same routing table.
 func waitProcesses(t *testing.T, processes ...*process) {
 	t.Helper()
 	var want []uint64
@@ -161,7 +165,7 @@ func waitProcesses(t *testing.T, processes ...*process) {
 	})
 }
 
-func TestProcesses(t *testing.T) {
+func TestProcessesKillStopAndRestart(t *testing.T) {
 	long.Test(t)
 	const anywhere = "127.0.0.1:0"
 	a := startProcess(t, anywhere)
@@ -169,35 +173,35 @@ func TestProcesses(t *testing.T) {
 	c := startProcess(t, anywhere, a.latest().Addr, b.latest().Addr)
 	waitProcesses(t, a, b, c)
 
-	began := time.Now()
+	start := time.Now()
 	b.kill()
 	waitProcesses(t, a, c)
-	t.Logf("killed: in nobody's table after %v", time.Since(began).Round(time.Millisecond))
+	t.Logf("killed: in nobody's table after %v", time.Since(start).Round(time.Millisecond))
 
 	old := b.latest()
-	began = time.Now()
+	start = time.Now()
 	b = startProcess(t, old.Addr, a.latest().Addr)
 	waitProcesses(t, a, b, c)
-	t.Logf("started again: in all tables after %v", time.Since(began).Round(time.Millisecond))
+	t.Logf("started again: in all tables after %v", time.Since(start).Round(time.Millisecond))
 	require.Equal(t, old.Addr, b.latest().Addr)
 	require.Greater(t, b.latest().Self, old.Self)
 
-	began = time.Now()
+	start = time.Now()
 	c.signal(syscall.SIGSTOP)
 	waitProcesses(t, a, b)
-	t.Logf("stopped: in nobody's table after %v", time.Since(began).Round(time.Millisecond))
-	time.Sleep(time.Until(began.Add(5 * time.Second)))
+	t.Logf("stopped: in nobody's table after %v", time.Since(start).Round(time.Millisecond))
+	time.Sleep(time.Until(start.Add(5 * time.Second)))
 	waitProcesses(t, a, b)
-	began = time.Now()
+	start = time.Now()
 	c.signal(syscall.SIGCONT)
 	waitProcesses(t, a, b, c)
-	t.Logf("continued: in all tables after %v", time.Since(began).Round(time.Millisecond))
+	t.Logf("continued: in all tables after %v", time.Since(start).Round(time.Millisecond))
 	clustertest.Eventually(t, "it knows that it was stopped", func() bool { return c.latest().Pauses >= 1 })
 
-	began = time.Now()
+	start = time.Now()
 	require.NoError(t, a.stdin.Close())
 	<-a.ended
 	require.NoError(t, a.cmd.Wait(), "it leaves in good order")
 	waitProcesses(t, b, c)
-	t.Logf("left: in nobody's table after %v", time.Since(began).Round(time.Millisecond))
+	t.Logf("left: in nobody's table after %v", time.Since(start).Round(time.Millisecond))
 }

@@ -20,9 +20,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// When all nodes of a young cluster are ready they see one table, and each key is
-// loaded once, whichever member asks.
-func TestNodesThatAreReadySeeOneTable(t *testing.T) {
+// TestReadyNodesAgreeOnTable checks that all nodes of a new cluster have the
+// same routing table once WaitReady has returned on each, so that each key is
+// loaded only once.
+func TestReadyNodesAgreeOnTable(t *testing.T) {
 	long.Test(t)
 	for seed := range uint64(10) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
@@ -62,8 +63,9 @@ func TestNodesThatAreReadySeeOneTable(t *testing.T) {
 	}
 }
 
-// A node that has just become active is not ready before the others know that.
-func TestReadyWaitsForTheOthersTables(t *testing.T) {
+// TestWaitReadyWaitsForPeersToAgree checks that WaitReady on a new node returns
+// only after its peers have added it to their routing tables.
+func TestWaitReadyWaitsForPeersToAgree(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n := c.Start(3)
@@ -72,18 +74,21 @@ func TestReadyWaitsForTheOthersTables(t *testing.T) {
 			require.Equal(t, n.Stats().TableDigest, other.Stats().TableDigest)
 		}
 
-		// One that does not answer is waited for, but not for ever.
+		// WaitReady waits for an unresponsive peer, but only for a limited
+		// time.
 		c.Pause(1)
-		began := time.Now()
+		start := time.Now()
 		require.NoError(t, n.WaitReady(t.Context()))
-		require.Greater(t, time.Since(began), time.Second)
-		require.LessOrEqual(t, time.Since(began), 5*time.Second)
+		require.Greater(t, time.Since(start), time.Second)
+		require.LessOrEqual(t, time.Since(start), 5*time.Second)
 		c.Resume(1)
 		c.WaitAgree()
 	})
 }
 
-// A node of which others are to be expected waits for them, and says which are missing.
+// TestWaitMembers checks that WaitMembers blocks until enough members are
+// active, and that its error reports how many are active and why the seeds
+// failed.
 func TestWaitMembers(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
@@ -119,14 +124,17 @@ func TestWaitMembers(t *testing.T) {
 	})
 }
 
-// A node that reaches none of the addresses that it was given says so before it is
-// ready, and why: it serves none but itself.
-func TestNodeThatReachesNobodySaysSo(t *testing.T) {
+// TestNodeWarnsIfNoSeedIsReachable checks that a node that cannot reach any
+// seed logs a warning with the cause before it becomes ready on its own, and
+// repeats the warning periodically.
+func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 	long.Test(t)
 	ca := clustertest.NewAuthority(t)
 	const there, here = "10.0.0.1:7600", "10.0.0.2:7600"
 	for name, c := range map[string]struct {
-		there, here func(*peercache.Config) // nil: no member is there
+		// there configures the seed and here configures the node under test. If
+		// there is nil, no seed is started.
+		there, here func(*peercache.Config)
 		text        []string
 	}{
 		"nobody there": {nil, func(*peercache.Config) {}, []string{"refused"}},
@@ -192,9 +200,9 @@ func TestNodeThatReachesNobodySaysSo(t *testing.T) {
 	}
 }
 
-// The first node of a cluster, which was told of no other, says nothing, and one
-// that has found the others says nothing more.
-func TestNodeThatIsNotToFindAnybodySaysNothing(t *testing.T) {
+// TestNodeWithoutSeedsDoesNotWarn checks that no warning is logged by a node
+// whose only seed is itself, or by a node that has found its peers.
+func TestNodeWithoutSeedsDoesNotWarn(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var book clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {

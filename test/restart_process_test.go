@@ -22,17 +22,20 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// restartedProcess, set in the environment to a SnapshotDir and addresses, makes the test's own program a node that
-// listens at the first of these.
-const restartedProcess = "PEERCACHE_TEST_RESTARTED"
+// restartedProcessEnv is the environment variable that makes
+// TestRestartedProcess run a node. Its value holds the SnapshotDir, the listen
+// address and the seed addresses.
+const restartedProcessEnv = "PEERCACHE_TEST_RESTARTED"
 
-// restartKeys are what each of the processes reads.
+// restartKeys is the number of keys that each process reads.
 const restartKeys = 20_000
 
-// TestRestartedProcess is no test but the life of that node: for each line that it gets it reads all keys and says how
-// many it has loaded, for itself and for others. It shuts down when there are no more.
+// TestRestartedProcess is not a real test. It is the child process of
+// TestRestartOfAllProcesses. For each line on standard input, it reads all keys
+// and prints the total number of loads that it has run. It shuts down at end of
+// input.
 func TestRestartedProcess(t *testing.T) {
-	set := strings.Fields(os.Getenv(restartedProcess))
+	set := strings.Fields(os.Getenv(restartedProcessEnv))
 	if len(set) == 0 {
 		t.Skip("a node that another test starts")
 	}
@@ -59,15 +62,16 @@ func TestRestartedProcess(t *testing.T) {
 	require.NoError(t, n.Shutdown(ctx))
 }
 
-// TestRestartOfAllProcesses: three processes stop at once, as when a host is updated, and are started again. They have
-// what they had.
+// TestRestartOfAllProcesses shuts down three processes at once, as in a host
+// reboot, and starts them again. At most 1% of the keys may need to be
+// reloaded.
 func TestRestartOfAllProcesses(t *testing.T) {
 	long.Test(t)
 	addrs, dirs := make([]string, 3), []string{t.TempDir(), t.TempDir(), t.TempDir()}
 	for i := range addrs {
 		addrs[i] = clustertest.FreeAddr(t)
 	}
-	life := func() (loaded int) {
+	runCluster := func() (loaded int) {
 		type peer struct {
 			cmd *exec.Cmd
 			in  io.WriteCloser
@@ -77,7 +81,7 @@ func TestRestartOfAllProcesses(t *testing.T) {
 		for i := range peers {
 			cmd := exec.Command(os.Args[0], "-test.run=^TestRestartedProcess$")
 			own := append([]string{dirs[i], addrs[i]}, addrs...)
-			cmd.Env = append(os.Environ(), restartedProcess+"="+strings.Join(own, " "))
+			cmd.Env = append(os.Environ(), restartedProcessEnv+"="+strings.Join(own, " "))
 			cmd.Stderr = os.Stderr
 			in, err := cmd.StdinPipe()
 			require.NoError(t, err)
@@ -102,8 +106,11 @@ func TestRestartOfAllProcesses(t *testing.T) {
 			return loaded
 		}
 		read()
-		loaded = read()                    // the others may have loaded for the first
-		time.Sleep(300 * time.Millisecond) // loaded values are on their way to the second owners
+		// Read twice, so that each count includes the loads run for the other
+		// processes.
+		loaded = read()
+		// Wait for the loaded values to reach their replicas.
+		time.Sleep(300 * time.Millisecond)
 		var ending sync.WaitGroup
 		for _, p := range peers {
 			ending.Go(func() {
@@ -116,8 +123,8 @@ func TestRestartOfAllProcesses(t *testing.T) {
 		ending.Wait()
 		return loaded
 	}
-	require.GreaterOrEqual(t, life(), restartKeys)
-	again := life()
+	require.GreaterOrEqual(t, runCluster(), restartKeys)
+	again := runCluster()
 	t.Logf("%d of %d keys were loaded again", again, restartKeys)
 	require.LessOrEqual(t, again, restartKeys/100)
 }

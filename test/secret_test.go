@@ -24,9 +24,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// upgraded connects to a peer's port and upgrades the connection, as a peer
-// does, and no more.
-func upgraded(t testing.TB, dial func(context.Context, string, string) (net.Conn, error), addr string) net.Conn {
+// dialUpgraded connects to the node at addr and performs the HTTP upgrade, but
+// not the peer handshake.
+func dialUpgraded(t testing.TB, dial func(context.Context, string, string) (net.Conn, error), addr string) net.Conn {
 	t.Helper()
 	conn, err := dial(context.Background(), "tcp", addr)
 	require.NoError(t, err)
@@ -43,20 +43,21 @@ func upgraded(t testing.TB, dial func(context.Context, string, string) (net.Conn
 	return conn
 }
 
-// strangersLocal is what a stranger brings to a handshake: right in all but what it cannot know.
-func strangersLocal(secret string) mux.Local {
+// outsiderIdentity returns handshake parameters for a process outside the
+// cluster. They are valid except possibly for the secret.
+func outsiderIdentity(secret string) mux.Local {
 	return mux.Local{
 		Self:   mux.Identity{Cluster: "/_peercache/", Name: "stranger", Incarnation: 4711, Addr: "10.9.9.9:1", Shards: ring.Shards},
 		Secret: secret,
 	}
 }
 
-// question is a frame that asks for the members.
-func question() []byte {
+// viewRequest returns a request frame that asks for the member list.
+func viewRequest() []byte {
 	return wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Code: 1, Call: 1}, wire.AppendUint64(nil, 0), nil)
 }
 
-func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
+func TestRequestsWithoutSecretGetNoResponse(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const secret = "of the cluster"
 		var book clustertest.LogRecorder
@@ -66,22 +67,22 @@ func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
 		dial := c.Network.Host("10.9.9.9").DialContext
 		for _, theirs := range []string{"", "another", secret + " ", secret[:len(secret)-1]} {
 			for _, purpose := range []mux.Purpose{mux.PurposeCalls, mux.PurposeGossip, mux.PurposeStream, mux.PurposeBulk, mux.PurposeProbe} {
-				conn := upgraded(t, dial, c.Addr(0))
-				_, err := mux.ClientHandshake(conn, time.Time{}, strangersLocal(theirs), purpose, 0)
+				conn := dialUpgraded(t, dial, c.Addr(0))
+				_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(theirs), purpose, 0)
 				var refusal *mux.HandshakeError
 				require.ErrorAs(t, err, &refusal)
 				require.Equal(t, mux.RefusedSecret, refusal.Code, "%q, %v: %v", theirs, purpose, err)
 
-				// Whatever it goes on to say is not heard.
+				// Requests sent after a failed handshake get no response.
 				conn.SetDeadline(time.Now().Add(time.Minute))
-				conn.Write(question())
+				conn.Write(viewRequest())
 				answer, _ := io.ReadAll(conn)
 				require.Empty(t, answer)
 			}
 		}
-		// It asks without any handshake.
-		conn := upgraded(t, dial, c.Addr(0))
-		conn.Write(question())
+		// A request sent without a handshake gets no response.
+		conn := dialUpgraded(t, dial, c.Addr(0))
+		conn.Write(viewRequest())
 		answer, _ := io.ReadAll(conn)
 		require.Empty(t, answer)
 
@@ -91,66 +92,67 @@ func TestStrangerWithoutTheSecretLearnsNothing(t *testing.T) {
 		require.Empty(t, client.Owners("users", "42"))
 		require.Error(t, clustertest.InternalsOf(client).RequestView(t.Context(), c.Nodes[0].Self()))
 
-		// The same question of somebody who knows it is answered.
-		conn = upgraded(t, dial, c.Addr(0))
-		session, err := mux.ClientHandshake(conn, time.Time{}, strangersLocal(secret), mux.PurposeCalls, 0)
+		// With the correct secret, the same request succeeds.
+		conn = dialUpgraded(t, dial, c.Addr(0))
+		session, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(secret), mux.PurposeCalls, 0)
 		require.NoError(t, err)
-		session.Conn.Write(question())
+		session.Conn.Write(viewRequest())
 		answer = make([]byte, 1<<10)
 		size, err := session.Conn.Read(answer)
 		require.NoError(t, err)
 		require.Contains(t, string(answer[:size]), "told-to-members")
 		conn.Close()
 
-		knowing := c.StartClient(func(cfg *peercache.Config) { cfg.Secret = secret })
-		require.Len(t, knowing.Members(), 3)
-		require.NoError(t, clustertest.InternalsOf(knowing).RequestView(t.Context(), c.Nodes[0].Self()))
+		trusted := c.StartClient(func(cfg *peercache.Config) { cfg.Secret = secret })
+		require.Len(t, trusted.Members(), 3)
+		require.NoError(t, clustertest.InternalsOf(trusted).RequestView(t.Context(), c.Nodes[0].Self()))
 
 		require.Zero(t, c.WaitAgree())
 		require.NotContains(t, book.Text(), secret, "it is not logged")
 	})
 }
 
-// keeper is a connection that keeps what comes over it.
-type keeper struct {
+// A recordingConn is a connection that records all bytes read from it.
+type recordingConn struct {
 	net.Conn
-	mu   *sync.Mutex
-	came *[]byte
+	mu       *sync.Mutex
+	received *[]byte
 }
 
-func (k keeper) Read(p []byte) (int, error) {
+func (k recordingConn) Read(p []byte) (int, error) {
 	n, err := k.Conn.Read(p)
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	*k.came = append(*k.came, p[:n]...)
+	*k.received = append(*k.received, p[:n]...)
 	return n, err
 }
 
-// Whatever somebody without the secret says to a node, and whatever somebody
-// without it hears who is dialed by one, there is nothing in it of who is there.
-func TestNobodyIsToldWhoIsThere(t *testing.T) {
+// TestIdentityIsHiddenWithoutSecret checks that a node never reveals its name,
+// address or incarnation to a party that lacks the secret, whichever side opens
+// the connection.
+func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const name, secret = "the-host-name", "of the cluster"
 		nw := peercachetest.NewNetwork()
 		var mu sync.Mutex
-		var came []byte
+		var received []byte
 		var members []peercache.Member
-		silent := func(is string) {
+		requireNoLeak := func(label string) {
 			mu.Lock()
 			defer mu.Unlock()
-			require.NotEmpty(t, came, is)
+			require.NotEmpty(t, received, label)
 			for _, m := range members {
 				for _, part := range []string{m.Name, m.Addr, strings.Split(m.Addr, ":")[0],
 					fmt.Sprintf("%016x", m.Incarnation), string(wire.AppendUint64(nil, m.Incarnation))} {
-					require.NotContains(t, string(came), part, is)
+					require.NotContains(t, string(received), part, label)
 				}
 			}
-			came = nil
+			received = nil
 		}
 		listener, err := nw.Host("10.5.5.5").Listen("10.5.5.5:7600")
 		require.NoError(t, err)
 		defer listener.Close()
-		for _, stranger := range []mux.Local{strangersLocal(""), strangersLocal("another"), {Self: strangersLocal("").Self, MinVersion: 1, MaxVersion: 1}} {
+		for _, outsider := range []mux.Local{outsiderIdentity(""), outsiderIdentity("another"), {Self: outsiderIdentity("").Self, MinVersion: 1, MaxVersion: 1}} {
 			clustertest.EachConn(func(conn net.Conn) {
 				defer conn.Close()
 				request, err := http.ReadRequest(bufio.NewReader(conn))
@@ -158,10 +160,10 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 					return
 				}
 				mu.Lock()
-				came = fmt.Append(came, request)
+				received = fmt.Append(received, request)
 				mu.Unlock()
 				io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n")
-				mux.ServerHandshake(keeper{conn, &mu, &came}, time.Now().Add(time.Second), stranger, nil)
+				mux.ServerHandshake(recordingConn{conn, &mu, &received}, time.Now().Add(time.Second), outsider, nil)
 			})(t, listener)
 		}
 		own := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Name: name + "-1", Secret: secret, Join: []string{"10.5.5.5:7600"}}))
@@ -169,11 +171,11 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 		clustertest.ServeHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: mounted})
 		members = []peercache.Member{own.Self(), mounted.Self()}
 		time.Sleep(time.Minute)
-		silent("dialed")
+		requireNoLeak("dialed")
 
 		dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
 			conn, err := nw.Host("10.9.9.9").DialContext(ctx, network, addr)
-			return keeper{conn, &mu, &came}, err
+			return recordingConn{conn, &mu, &received}, err
 		}
 		for _, n := range []*peercache.Node{own, mounted} {
 			for _, request := range []string{
@@ -186,16 +188,16 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 				io.WriteString(conn, request+"\r\n")
 				io.ReadAll(conn)
 				conn.Close()
-				silent(request)
+				requireNoLeak(request)
 			}
 			for _, theirs := range []string{"", "another"} {
 				for _, purpose := range []mux.Purpose{mux.PurposeCalls, mux.PurposeGossip, mux.PurposeStream, mux.PurposeBulk, mux.PurposeProbe, 99} {
 					for _, expect := range []uint64{0, 4711, 1} {
-						conn := upgraded(t, dial, n.Addr())
-						_, err := mux.ClientHandshake(conn, time.Time{}, strangersLocal(theirs), purpose, expect)
+						conn := dialUpgraded(t, dial, n.Addr())
+						_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(theirs), purpose, expect)
 						require.Error(t, err)
 						conn.Close()
-						silent(fmt.Sprint(theirs, purpose, expect))
+						requireNoLeak(fmt.Sprint(theirs, purpose, expect))
 					}
 				}
 			}
@@ -206,11 +208,12 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 		io.WriteString(conn, "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nConnection: Upgrade, close\r\nUpgrade: peercache/1\r\n\r\n")
 		io.ReadAll(conn)
 		conn.Close()
-		silent("a node that is closed")
+		requireNoLeak("a node that is closed")
 
-		// Who knows the secret is told, also why it is refused.
-		conn = upgraded(t, dial, own.Addr())
-		_, err = mux.ClientHandshake(conn, time.Time{}, strangersLocal(secret), mux.PurposeCalls, 1)
+		// A peer with the secret learns the node's identity and the reason for
+		// a rejection.
+		conn = dialUpgraded(t, dial, own.Addr())
+		_, err = mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(secret), mux.PurposeCalls, 1)
 		var refusal *mux.HandshakeError
 		require.ErrorAs(t, err, &refusal)
 		require.Equal(t, mux.RefusedIncarnation, refusal.Code)
@@ -219,42 +222,43 @@ func TestNobodyIsToldWhoIsThere(t *testing.T) {
 	})
 }
 
-// A node tells nothing to somebody who answers at a seed's address and does
-// not know the secret.
-func TestNodeTellsNothingToAServerWithoutTheSecret(t *testing.T) {
+// TestNodeSendsNoDataToSeedWithoutSecret checks that a node sends no data after
+// the handshake with a seed that lacks the secret has failed.
+func TestNodeSendsNoDataToSeedWithoutSecret(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		defer nw.Close()
 		listener, err := nw.Host("10.0.0.2").Listen("10.0.0.2:7600")
 		require.NoError(t, err)
 		var mu sync.Mutex
-		var heard []byte
+		var received []byte
 		clustertest.AfterUpgrade(func(conn net.Conn) {
-			_, err := mux.ServerHandshake(conn, time.Time{}, strangersLocal("another"), nil)
+			_, err := mux.ServerHandshake(conn, time.Time{}, outsiderIdentity("another"), nil)
 			if err == nil {
 				panic("it let a stranger in")
 			}
 			more, _ := io.ReadAll(conn)
 			mu.Lock()
 			defer mu.Unlock()
-			heard = append(heard, more...)
+			received = append(received, more...)
 		})(t, listener)
 		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: "right", Join: []string{"10.0.0.2:7600"}}))
 		time.Sleep(time.Minute)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "secrets differ")
 		mu.Lock()
 		defer mu.Unlock()
-		require.Empty(t, heard)
+		require.Empty(t, received)
 	})
 }
 
-// The secret of a cluster is changed by rolling restarts. At each step all
-// agree, and nobody takes a running member for a dead one.
-func TestSecretIsRotated(t *testing.T) {
+// TestSecretRotation changes the cluster's secret in three rolling restarts.
+// The nodes must agree after each step, and no running member may be declared
+// dead.
+func TestSecretRotation(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		var mu sync.Mutex
-		var lost []uint64 // incarnations that somebody saw leave
+		var lost []uint64 // incarnations reported by MemberLeft
 		current := peercache.Config{Secret: "the old one"}
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 			cfg.Secret, cfg.AcceptSecrets = current.Secret, current.AcceptSecrets
@@ -277,7 +281,8 @@ func TestSecretIsRotated(t *testing.T) {
 				current = step
 				c.Start(i)
 				c.WaitAgree()
-				time.Sleep(20 * time.Second) // heartbeats and seeds go on
+				// Let several heartbeats and seed polls happen.
+				time.Sleep(20 * time.Second)
 				require.Zero(t, c.WaitAgree(), "node %d with %v", i, step)
 				for _, n := range c.Nodes {
 					for _, s := range n.Stats().Seeds {

@@ -21,7 +21,8 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// snapshotDirs gives each node a folder of its own below one that it returns.
+// snapshotDirs returns a temporary directory and a cluster option that gives
+// each node its own SnapshotDir inside it.
 func snapshotDirs(t *testing.T, every time.Duration) (string, func(int, *peercache.Config)) {
 	dir := t.TempDir()
 	return dir, func(i int, cfg *peercache.Config) {
@@ -35,8 +36,9 @@ func savedFiles(t *testing.T, dir string) []string {
 	return slices.DeleteFunc(files, func(f string) bool { return filepath.Base(f) == "lock" || filepath.Base(f) == "dirty" })
 }
 
-// TestRestartOfAll ends all nodes and starts them again: next to nothing is loaded anew, and what was written is there.
-func TestRestartOfAll(t *testing.T) {
+// TestFullClusterRestartKeepsData stops all nodes and restarts them from their
+// snapshots. All written values must survive, and no key may be reloaded.
+func TestFullClusterRestartKeepsData(t *testing.T) {
 	long.Test(t)
 	for _, end := range []string{"one after the other", "at once", "killed"} {
 		t.Run(end, func(t *testing.T) {
@@ -93,8 +95,10 @@ func TestRestartOfAll(t *testing.T) {
 	}
 }
 
-// TestRestartCopiesWhatIsNew restarts one node after the other. Each gets the shards that it had, and of these what changed.
-func TestRestartCopiesWhatIsNew(t *testing.T) {
+// TestRestartTransfersOnlyChanges restarts the nodes one at a time. Each node
+// must regain its previous shards and transfer only the entries that changed
+// while it was down.
+func TestRestartTransfersOnlyChanges(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const keys, size = 3000, 4000
@@ -105,7 +109,8 @@ func TestRestartCopiesWhatIsNew(t *testing.T) {
 			require.NoError(t, a[0].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(size, uint64(i))))
 		}
 		for restarted := range 3 {
-			time.Sleep(time.Minute) // former owners keep nothing any more
+			// Wait until previous owners have dropped their orphaned shards.
+			time.Sleep(time.Minute)
 			c.Shutdown(restarted)
 			other := a[(restarted+1)%3]
 			for i := range keys / 100 {
@@ -128,11 +133,13 @@ func TestRestartCopiesWhatIsNew(t *testing.T) {
 	})
 }
 
-// TestRestartOfTheOneThatHasAll begins with the data of one node, which is not to own all of it.
-func TestRestartOfTheOneThatHasAll(t *testing.T) {
+// TestRestartFromSingleSnapshot restarts a cluster in which only one node has a
+// snapshot. That node must hand off the shards that it no longer owns, so that
+// no key is lost.
+func TestRestartFromSingleSnapshot(t *testing.T) {
 	long.Test(t)
-	for _, wait := range []time.Duration{0, 10 * time.Second} {
-		t.Run(wait.String(), func(t *testing.T) {
+	for _, delay := range []time.Duration{0, 10 * time.Second} {
+		t.Run(delay.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				dir, dirs := snapshotDirs(t, 0)
 				c := peercachetest.NewCluster(t, 3, dirs)
@@ -146,7 +153,7 @@ func TestRestartOfTheOneThatHasAll(t *testing.T) {
 				require.NoError(t, os.RemoveAll(filepath.Join(dir, "1")))
 				require.NoError(t, os.RemoveAll(filepath.Join(dir, "2")))
 				c.StartTogether(1, 2)
-				time.Sleep(wait)
+				time.Sleep(delay)
 				c.Start(0)
 				c.WaitAgree()
 				time.Sleep(2 * time.Second)
@@ -159,8 +166,9 @@ func TestRestartOfTheOneThatHasAll(t *testing.T) {
 	}
 }
 
-// TestSnapshotDirHasNothingOutdated writes keys again that a node still has a copy of from when it owned them.
-func TestSnapshotDirHasNothingOutdated(t *testing.T) {
+// TestSnapshotOmitsOrphanedShards checks that a snapshot does not include stale
+// entries from shards that the node used to own and has not yet dropped.
+func TestSnapshotOmitsOrphanedShards(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		dir, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 1, dirs)
@@ -191,8 +199,10 @@ func TestSnapshotDirHasNothingOutdated(t *testing.T) {
 	})
 }
 
-// TestRestartAfterLong brings back nothing that was deleted or cleared meanwhile, though that is forgotten.
-func TestRestartAfterLong(t *testing.T) {
+// TestLateRestartResurrectsNoKeys restarts a node from an hour-old snapshot.
+// Keys that were deleted or cleared in the meantime must not return, even
+// though their tombstones have expired.
+func TestLateRestartResurrectsNoKeys(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		_, dirs := snapshotDirs(t, 0)
@@ -225,7 +235,9 @@ func TestRestartAfterLong(t *testing.T) {
 	})
 }
 
-// TestSnapshotDirKeepsTwoFiles goes on with the one before when the newest is damaged.
+// TestSnapshotDirKeepsTwoFiles checks that the two newest periodic snapshots
+// are kept, and that a node falls back to the older file if the newer file is
+// corrupt.
 func TestSnapshotDirKeepsTwoFiles(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		dir, dirs := snapshotDirs(t, time.Minute)
@@ -256,30 +268,32 @@ func TestSnapshotDirKeepsTwoFiles(t *testing.T) {
 	})
 }
 
-// TestSnapshotDirThatCannotBeWritten is told, and no call of the cache fails.
-func TestSnapshotDirThatCannotBeWritten(t *testing.T) {
+// TestUnwritableSnapshotDir checks that an unwritable SnapshotDir is reported
+// through SnapshotFailed and Shutdown, and does not make cache calls fail.
+func TestUnwritableSnapshotDir(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "file")
 		require.NoError(t, os.WriteFile(file, nil, 0o600))
-		var told atomic.Pointer[error]
+		var reported atomic.Pointer[error]
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
 			cfg.SnapshotDir, cfg.SnapshotEvery = file, time.Minute
-			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { told.Store(&err) }}
+			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { reported.Store(&err) }}
 		})
 		synctest.Wait()
-		require.ErrorContains(t, *told.Swap(nil), file, "at the start")
+		require.ErrorContains(t, *reported.Swap(nil), file, "at the start")
 		a := clustertest.NewStores(t, c, "a")
 		require.NoError(t, a[0].Set(t.Context(), "k", "v"))
 		time.Sleep(time.Minute + time.Second)
-		require.ErrorContains(t, *told.Load(), file)
+		require.ErrorContains(t, *reported.Load(), file)
 		clustertest.RequireHeld(t, a, "k", "v")
 		require.ErrorContains(t, c.Nodes[0].Shutdown(t.Context()), "SnapshotDir "+file)
 	})
 }
 
-// TestRestartIntoOthers: a node restarts with its snapshot, and other members own its shards by now. They have nothing
-// of them, and copy them over slow links that break. No key is lost, and each has two copies.
-func TestRestartIntoOthers(t *testing.T) {
+// TestRestartHandsOffSnapshotToNewOwners restarts a node from its snapshot into
+// a cluster whose other members are empty. They transfer its shards over slow
+// links that keep disconnecting. Every key must end up on exactly two members.
+func TestRestartHandsOffSnapshotToNewOwners(t *testing.T) {
 	long.Test(t)
 	for _, breaks := range []bool{false, true} {
 		t.Run(fmt.Sprint("breaks ", breaks), func(t *testing.T) {

@@ -14,31 +14,33 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestFullDisk has room for one snapshot of little, and none for one of much. The cache goes on, the file before stays,
-// and when there is room again the next one is written.
-func TestFullDisk(t *testing.T) {
+// TestSnapshotOnFullDisk checks that a snapshot that fails with ENOSPC leaves
+// the cache working and the previous file intact, and that snapshots resume
+// once the data fits again.
+func TestSnapshotOnFullDisk(t *testing.T) {
 	disk := t.TempDir()
 	if err := syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=1m"); err != nil {
-		t.Skip("no file system can be mounted: ", err) // TestSnapshotFails has a writer that fails
+		// TestSnapshotFails covers write errors without needing a mount.
+		t.Skip("no file system can be mounted: ", err)
 	}
 	defer syscall.Unmount(disk, syscall.MNT_DETACH)
 	clustertest.Bubble(t, func(t *testing.T) {
-		var told atomic.Pointer[error]
+		var reported atomic.Pointer[error]
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
 			cfg.SnapshotDir, cfg.SnapshotEvery = disk, time.Minute
-			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { told.Store(&err) }}
+			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { reported.Store(&err) }}
 		})
 		a := clustertest.NewStores(t, c, "a")
 		require.NoError(t, a[0].Set(t.Context(), "little", "v"))
 		time.Sleep(time.Minute + time.Second)
 		first := []string{filepath.Join(disk, "snapshot-000001.pcs")}
 		require.Equal(t, first, savedFiles(t, disk))
-		require.Nil(t, told.Load())
+		require.Nil(t, reported.Load())
 
 		much := clustertest.LargeValue(2<<20, 1)
 		require.NoError(t, a[0].Set(t.Context(), "much", much))
 		time.Sleep(time.Minute)
-		require.ErrorIs(t, *told.Load(), syscall.ENOSPC)
+		require.ErrorIs(t, *reported.Load(), syscall.ENOSPC)
 		require.Equal(t, first, savedFiles(t, disk), "nothing unfinished takes room")
 		clustertest.RequireHeld(t, a, "much", much)
 		c.Restart(0)

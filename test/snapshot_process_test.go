@@ -20,16 +20,18 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// snapshotProcess, set in the environment, makes the test's own program a node with that SnapshotDir.
-const snapshotProcess = "PEERCACHE_TEST_SNAPSHOTS"
+// snapshotProcessEnv is the environment variable that makes TestSnapshotProcess
+// run a node. Its value is the SnapshotDir.
+const snapshotProcessEnv = "PEERCACHE_TEST_SNAPSHOTS"
 
-// snapshotKeys are so many that the disk is busy with them for a while.
+// snapshotKeys is large enough that writing a snapshot takes a noticeable time.
 const snapshotKeys = 30_000
 
-// TestSnapshotProcess is no test but the life of that node: it says how many entries it began with, and sees to it
-// that it has all.
+// TestSnapshotProcess is not a real test. It is the child process of
+// TestKillWhileSnapshotIsWritten. It fills its cache up to snapshotKeys entries
+// and prints how many entries it had at startup.
 func TestSnapshotProcess(t *testing.T) {
-	dir := os.Getenv(snapshotProcess)
+	dir := os.Getenv(snapshotProcessEnv)
 	if dir == "" {
 		t.Skip("a node that another test starts")
 	}
@@ -45,21 +47,23 @@ func TestSnapshotProcess(t *testing.T) {
 	io.Copy(io.Discard, os.Stdin)
 }
 
-// newest returns the number of the newest file; 0: there is none.
-func newest(t *testing.T, dir string) (number int) {
-	for _, file := range savedFiles(t, dir) { // sorted
+// newestSnapshot returns the sequence number of the newest snapshot in dir, or
+// 0 if there is none.
+func newestSnapshot(t *testing.T, dir string) (number int) {
+	for _, file := range savedFiles(t, dir) { // The files are sorted by name.
 		fmt.Sscanf(filepath.Base(file), "snapshot-%d.pcs", &number)
 	}
 	return number
 }
 
-// TestKillWhileSnapshotIsWritten kills a node with half a file on the disk. The next one goes on with the file before.
+// TestKillWhileSnapshotIsWritten kills a node while its snapshot is half
+// written. After a restart, the node must load the previous snapshot.
 func TestKillWhileSnapshotIsWritten(t *testing.T) {
 	long.Test(t)
 	dir := t.TempDir()
 	for round := range 3 {
 		cmd := exec.Command(os.Args[0], "-test.run=^TestSnapshotProcess$")
-		cmd.Env = append(os.Environ(), snapshotProcess+"="+dir)
+		cmd.Env = append(os.Environ(), snapshotProcessEnv+"="+dir)
 		cmd.Stderr = os.Stderr
 		stdin, err := cmd.StdinPipe()
 		require.NoError(t, err)
@@ -72,8 +76,8 @@ func TestKillWhileSnapshotIsWritten(t *testing.T) {
 		}
 		if round == 0 {
 			require.Zero(t, held)
-			first := newest(t, dir)
-			clustertest.Eventually(t, "there is a file that was begun when all were written", func() bool { return newest(t, dir) >= first+2 })
+			first := newestSnapshot(t, dir)
+			clustertest.Eventually(t, "there is a file that was begun when all were written", func() bool { return newestSnapshot(t, dir) >= first+2 })
 		} else {
 			require.Equal(t, snapshotKeys, held)
 		}

@@ -19,27 +19,27 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// A lone is a node without peers, with one cache.
-type lone struct {
+// A singleNode is a node without peers, together with its only cache.
+type singleNode struct {
 	*peercache.Cache[string]
 	t    *testing.T
 	node *peercache.Node
-	log  *bytes.Buffer // may be read once the node is closed
+	log  *bytes.Buffer // safe to read only after the node is closed
 }
 
-func startLone(t *testing.T, ctx context.Context, cfg peercache.Config) lone {
+func startSingleNode(t *testing.T, ctx context.Context, cfg peercache.Config) singleNode {
 	t.Helper()
 	log := new(bytes.Buffer)
 	cfg.Logger = slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 	node, err := peercache.Start(ctx, cfg)
 	require.NoError(t, err)
 	t.Cleanup(func() { node.Close() })
-	return lone{clustertest.NewStore(t, node, "a"), t, node, log}
+	return singleNode{clustertest.NewStore(t, node, "a"), t, node, log}
 }
 
-func (n lone) shutdown() { require.NoError(n.t, n.node.Shutdown(context.Background())) }
+func (n singleNode) shutdown() { require.NoError(n.t, n.node.Shutdown(context.Background())) }
 
-func (n lone) requireLen(want int) lone {
+func (n singleNode) requireLen(want int) singleNode {
 	n.t.Helper()
 	got, err := n.Len(n.t.Context())
 	require.NoError(n.t, err)
@@ -47,7 +47,8 @@ func (n lone) requireLen(want int) lone {
 	return n
 }
 
-// numberedValues returns the keys "0" to count-1, each with a value.
+// numberedValues returns a map with the keys "0" to count-1, all with the value
+// "v".
 func numberedValues(count int) map[string]string {
 	values := make(map[string]string)
 	for i := range count {
@@ -56,10 +57,11 @@ func numberedValues(count int) map[string]string {
 	return values
 }
 
-// withSnapshot returns a configuration whose SnapshotDir has a snapshot of 300 keys.
+// withSnapshot returns a configuration whose SnapshotDir contains a snapshot of
+// 300 keys.
 func withSnapshot(t *testing.T, secret string) peercache.Config {
 	cfg := peercache.Config{SnapshotDir: t.TempDir(), Secret: secret}
-	n := startLone(t, t.Context(), cfg)
+	n := startSingleNode(t, t.Context(), cfg)
 	require.NoError(t, n.SetMany(t.Context(), numberedValues(300)))
 	n.shutdown()
 	return cfg
@@ -74,7 +76,8 @@ func requireFiles(t *testing.T, dir string, want ...string) {
 	require.Equal(t, want, names)
 }
 
-// interruptedStart returns a context that ends while Start loads the snapshot.
+// interruptedStart returns a context that is canceled while Start is loading
+// the snapshot.
 func interruptedStart(t *testing.T) context.Context {
 	ctx, cancel := context.WithCancel(t.Context())
 	shards := 0
@@ -89,23 +92,24 @@ func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		for range 3 {
-			startLone(t, interruptedStart(t), cfg).shutdown()
-			startLone(t, interruptedStart(t), cfg).node.Close()
+			startSingleNode(t, interruptedStart(t), cfg).shutdown()
+			startSingleNode(t, interruptedStart(t), cfg).node.Close()
 		}
 		periodic := cfg
 		periodic.SnapshotEvery = time.Second
-		n := startLone(t, interruptedStart(t), periodic)
+		n := startSingleNode(t, interruptedStart(t), periodic)
 		time.Sleep(time.Minute)
 		n.shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs")
-		startLone(t, t.Context(), cfg).requireLen(300).shutdown()
+		startSingleNode(t, t.Context(), cfg).requireLen(300).shutdown()
 
-		// A write makes the partly loaded node's data the newer state.
-		n = startLone(t, interruptedStart(t), cfg)
+		// After a write, the partially loaded state is newer than the snapshot
+		// and replaces it.
+		n = startSingleNode(t, interruptedStart(t), cfg)
 		require.NoError(t, n.Clear(t.Context()))
 		n.shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs.unloaded", "snapshot-000003.pcs")
-		startLone(t, t.Context(), cfg).requireLen(0)
+		startSingleNode(t, t.Context(), cfg).requireLen(0)
 	})
 }
 
@@ -114,16 +118,17 @@ func TestRestoreAfterAnInterruptedStartIsSaved(t *testing.T) {
 		cfg := withSnapshot(t, "")
 		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000001.pcs"))
 		require.NoError(t, err)
-		n := startLone(t, interruptedStart(t), cfg)
+		n := startSingleNode(t, interruptedStart(t), cfg)
 		clustertest.Restore(t, n.node, file, peercache.RestoreOptions{})
 		n.shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs")
-		startLone(t, t.Context(), cfg).requireLen(300)
+		startSingleNode(t, t.Context(), cfg).requireLen(300)
 	})
 }
 
-// A node that is stopped before it has joined owns no shard yet. Its snapshot
-// would be empty.
+// TestShutdownWhileJoiningKeepsTheSnapshot checks that a node that is shut down
+// before it has joined does not write a snapshot. It owns no shards yet, so the
+// snapshot would be empty.
 func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
@@ -134,20 +139,20 @@ func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		startLone(t, ctx, joining).shutdown()
+		startSingleNode(t, ctx, joining).shutdown()
 		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs")
-		startLone(t, t.Context(), cfg).requireLen(300)
+		startSingleNode(t, t.Context(), cfg).requireLen(300)
 	})
 }
 
 func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "the right secret, long enough")
-		startLone(t, t.Context(), cfg).shutdown()
+		startSingleNode(t, t.Context(), cfg).shutdown()
 		wrong := cfg
 		wrong.Secret = "the wrong secret, long enough"
 		for i := range 4 {
-			n := startLone(t, t.Context(), wrong).requireLen(i)
+			n := startSingleNode(t, t.Context(), wrong).requireLen(i)
 			require.NoError(t, n.Set(t.Context(), fmt.Sprint("new ", i), "v"))
 			n.shutdown()
 			if i == 0 {
@@ -159,7 +164,7 @@ func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 
 		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000002.pcs.unloaded"))
 		require.NoError(t, err)
-		require.EqualValues(t, 300, clustertest.Restore(t, startLone(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(t, 300, clustertest.Restore(t, startSingleNode(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries)
 	})
 }
 
@@ -207,42 +212,46 @@ func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
 }
 
 func TestSnapshotIsNotReusedAfterACrash(t *testing.T) {
-	for name, write := range map[string]func(lone) error{
-		"Delete": func(n lone) error { return n.Delete(context.Background(), "0") },
-		"Clear":  func(n lone) error { return n.Clear(context.Background()) },
+	for name, write := range map[string]func(singleNode) error{
+		"Delete": func(n singleNode) error { return n.Delete(context.Background(), "0") },
+		"Clear":  func(n singleNode) error { return n.Clear(context.Background()) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				cfg := withSnapshot(t, "")
 				crashAfterWrite := func(want int) {
-					n := startLone(t, t.Context(), cfg).requireLen(want)
+					n := startSingleNode(t, t.Context(), cfg).requireLen(want)
 					require.NoError(t, write(n))
 					n.node.Close()
 				}
-				startLone(t, t.Context(), cfg).node.Close() // without a write
+				// A crash without any write leaves the snapshot usable.
+				startSingleNode(t, t.Context(), cfg).node.Close()
 				crashAfterWrite(300)
 
 				periodic := cfg
 				periodic.SnapshotEvery = time.Hour
-				startLone(t, t.Context(), periodic).requireLen(300).node.Close()
+				startSingleNode(t, t.Context(), periodic).requireLen(300).node.Close()
 
-				n := startLone(t, t.Context(), cfg).requireLen(0)
+				n := startSingleNode(t, t.Context(), cfg).requireLen(0)
 				n.shutdown()
 				require.Contains(t, n.log.String(), "did not shut down cleanly")
 				requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.outdated", "snapshot-000002.pcs")
 
-				// Crashes do not fill the disk.
+				// Only the latest outdated snapshot is kept, so repeated crashes
+				// do not fill the disk.
 				crashAfterWrite(0)
-				startLone(t, t.Context(), cfg).shutdown()
+				startSingleNode(t, t.Context(), cfg).shutdown()
 				requireFiles(t, cfg.SnapshotDir, "snapshot-000002.pcs.outdated", "snapshot-000003.pcs")
 			})
 		})
 	}
 }
 
-// The last node to shut down has all keys in its snapshot, including those that
-// it does not own after the restart.
-func TestClusterCrashBringsNoDeletedKeyBack(t *testing.T) {
+// TestClusterCrashResurrectsNoKeys checks that a deleted key does not return
+// from an old snapshot after all nodes crash. The last node to shut down has
+// every key in its snapshot, including keys that it does not own after the
+// restart and whose deletes it never sees.
+func TestClusterCrashResurrectsNoKeys(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		_, dirs := snapshotDirs(t, 0)
 		c := peercachetest.NewCluster(t, 3, dirs)
@@ -272,7 +281,7 @@ func TestSnapshotDirLeavesOtherFilesAlone(t *testing.T) {
 			require.NoError(t, os.WriteFile(filepath.Join(cfg.SnapshotDir, name), []byte("not a snapshot"), 0o600))
 		}
 		for range 3 {
-			startLone(t, t.Context(), cfg).requireLen(300).shutdown()
+			startSingleNode(t, t.Context(), cfg).requireLen(300).shutdown()
 		}
 		requireFiles(t, cfg.SnapshotDir, others[0], "snapshot-000003.pcs", "snapshot-000004.pcs", others[1], others[2], others[3])
 	})
@@ -281,12 +290,12 @@ func TestSnapshotDirLeavesOtherFilesAlone(t *testing.T) {
 func TestSnapshotDirIsLocked(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "")
-		first := startLone(t, t.Context(), cfg)
+		first := startSingleNode(t, t.Context(), cfg)
 		network := peercachetest.NewNetwork()
 		_, err := peercache.Start(t.Context(), clustertest.ListenAt(t, network, "a:7600", cfg))
 		require.ErrorContains(t, err, cfg.SnapshotDir+": in use by another node")
 		first.shutdown()
-		startLone(t, t.Context(), clustertest.ListenAt(t, network, "a:7600", cfg)).requireLen(300)
+		startSingleNode(t, t.Context(), clustertest.ListenAt(t, network, "a:7600", cfg)).requireLen(300)
 	})
 }
 
@@ -325,7 +334,7 @@ func TestRestoreIntoTheOtherConsistency(t *testing.T) {
 		} {
 			require.NoError(t, cache.SetMany(ctx, numberedValues(100)))
 		}
-		file := archive(t, source.Nodes[0])
+		file := clusterSnapshot(t, source.Nodes[0])
 
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		newLinear(t, "was available", peercache.Options[string]{}, c.Nodes...)

@@ -48,11 +48,13 @@ func TestGetFrom(t *testing.T) {
 			for i := range 3 {
 				if place(i, key) == 0 {
 					require.Equal(t, peercache.SourceLoad, from(i, key))
-					require.Equal(t, peercache.SourceStore, from(i, key)) // and is near from now on
+					// This read also puts the key in the near cache.
+					require.Equal(t, peercache.SourceStore, from(i, key))
 					require.Equal(t, peercache.SourceNear, from(i, key))
 				}
 			}
-			time.Sleep(200 * time.Millisecond) // the copy is at the replica
+			// Wait for the loaded value to reach the replica.
+			time.Sleep(200 * time.Millisecond)
 			for i := range 3 {
 				switch place(i, key) {
 				case 1:
@@ -79,9 +81,10 @@ func TestSourceString(t *testing.T) {
 		peercache.SourceStore, " ", peercache.SourcePeer, " ", peercache.SourceLoad, " ", peercache.Source(9)))
 }
 
-// While it can load a value again, a codec that cannot read what is held makes
-// the source a load.
-func TestGetFromWhatCannotBeRead(t *testing.T) {
+// TestGetFromUndecodableValue checks that GetFrom reports SourceLoad if the
+// stored value cannot be decoded and is reloaded, and SourceNone if a load
+// fails.
+func TestGetFromUndecodableValue(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		old, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})

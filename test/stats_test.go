@@ -22,9 +22,10 @@ import (
 
 func TestStats(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		began := time.Now()
+		start := time.Now()
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = int64(i+1) << 20 })
-		time.Sleep(20 * time.Second) // a round of seeds, with all there
+		// Wait for a seed poll that runs after all nodes have started.
+		time.Sleep(20 * time.Second)
 		owned, primary := 0, 0
 		for i, n := range c.Nodes {
 			s := n.Stats()
@@ -35,7 +36,7 @@ func TestStats(t *testing.T) {
 			require.Equal(t, s.ShardsOwned, s.ShardsSynced)
 			owned, primary = owned+s.ShardsOwned, primary+s.ShardsPrimary
 			require.NotZero(t, s.Views)
-			require.False(t, s.LastViewChange.Before(began))
+			require.False(t, s.LastViewChange.Before(start))
 			require.False(t, s.ClockSkewed)
 			require.Zero(t, s.Pauses)
 			require.Zero(t, s.ConnsRejected)
@@ -46,7 +47,7 @@ func TestStats(t *testing.T) {
 			require.Len(t, s.Seeds, 3, "its own address included")
 			for _, seed := range s.Seeds {
 				require.NoError(t, seed.Err)
-				require.False(t, seed.LastContact.Before(began))
+				require.False(t, seed.LastContact.Before(start))
 			}
 			require.Len(t, s.Peers, 2)
 			for _, p := range s.Peers {
@@ -64,7 +65,8 @@ func TestStats(t *testing.T) {
 			require.Positive(t, p.BytesOut)
 		}
 
-		// A peer that is gone is no peer any more; before that it has an error.
+		// A dead peer first shows an error and then disappears from
+		// Stats.Peers.
 		c.Kill(1)
 		clustertest.Eventually(t, "the peer's error is known", func() bool {
 			for _, p := range c.Nodes[0].Stats().Peers {
@@ -82,8 +84,9 @@ func TestStats(t *testing.T) {
 	})
 }
 
-// What a node hands out is the caller's.
-func TestSlicesAreTheCallers(t *testing.T) {
+// TestReturnedSlicesAreCopies checks that callers may modify the slices
+// returned by Members, Owners and Stats without affecting the node.
+func TestReturnedSlicesAreCopies(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		n := c.Nodes[0]
@@ -115,11 +118,11 @@ func TestSlicesAreTheCallers(t *testing.T) {
 }
 
 func TestMethodsAfterClose(t *testing.T) {
-	for is, end := range map[string]func(*peercache.Node) error{
+	for name, end := range map[string]func(*peercache.Node) error{
 		"Close":    (*peercache.Node).Close,
 		"Shutdown": func(n *peercache.Node) error { return n.Shutdown(context.Background()) },
 	} {
-		t.Run(is, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				client := c.StartClient()
@@ -159,21 +162,22 @@ func TestMethodsAfterClose(t *testing.T) {
 	}
 }
 
-func TestShutdownWithAContextThatEnds(t *testing.T) {
+func TestCanceledShutdownStillClosesNode(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		ended, cancel := context.WithCancel(t.Context())
 		cancel()
-		began := time.Now()
+		start := time.Now()
 		require.ErrorIs(t, c.Nodes[0].Shutdown(ended), context.Canceled)
-		require.Less(t, time.Since(began), time.Millisecond, "of virtual time")
+		require.Less(t, time.Since(start), time.Millisecond, "of virtual time")
 		require.ErrorIs(t, c.Nodes[0].WaitReady(t.Context()), peercache.ErrClosed, "it is closed all the same")
 		require.NoError(t, c.Nodes[0].Shutdown(t.Context()), "the second time there is nothing to do")
 	})
 }
 
-// A node that leaves while nobody can be told is no error of the caller's.
-func TestShutdownOfTheLastThatIsReached(t *testing.T) {
+// TestShutdownWithoutReachablePeersSucceeds checks that Shutdown returns nil
+// even if the node cannot notify any peer that it is leaving.
+func TestShutdownWithoutReachablePeersSucceeds(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
@@ -181,10 +185,10 @@ func TestShutdownOfTheLastThatIsReached(t *testing.T) {
 	})
 }
 
-// A node tells of a shard that it owns that it is not filled, and of no other: what
-// it is to own once another one has left does not count, and neither does what one
-// fills that joins.
-func TestShardsFilledAreThoseOwned(t *testing.T) {
+// TestShardsSyncedCountsOnlyOwnedShards checks that ShardsSynced is below
+// ShardsOwned only while a shard that the node already owns is syncing.
+// Transfers to a pending owner during a join or a leave do not count.
+func TestShardsSyncedCountsOnlyOwnedShards(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -199,8 +203,9 @@ func TestShardsFilledAreThoseOwned(t *testing.T) {
 		}
 		var mu sync.Mutex
 		nodes := slices.Clone(c.Nodes)
-		syncing, unfilled := 0, 0
-		// watch looks at the nodes until f has returned and nothing is missing.
+		syncing, unsynced := 0, 0
+		// watch samples the nodes' statistics until f has returned and no shard
+		// has been syncing for a second.
 		watch := func(f func()) {
 			done := make(chan struct{})
 			go func() { defer close(done); f() }()
@@ -219,7 +224,7 @@ func TestShardsFilledAreThoseOwned(t *testing.T) {
 					require.LessOrEqual(t, s.ShardsSynced, s.ShardsOwned)
 					require.GreaterOrEqual(t, s.ShardsSynced, 0)
 					now += s.ShardsSyncing
-					unfilled += s.ShardsOwned - s.ShardsSynced
+					unsynced += s.ShardsOwned - s.ShardsSynced
 				}
 				syncing += now
 				if quiet++; !ended || now > 0 {
@@ -234,17 +239,17 @@ func TestShardsFilledAreThoseOwned(t *testing.T) {
 			nodes = append(nodes, n)
 		})
 		require.Positive(t, syncing)
-		require.Zero(t, unfilled, "a joiner is filled before it owns anything")
+		require.Zero(t, unsynced, "a joiner is filled before it owns anything")
 		syncing = 0
 		watch(func() { require.NoError(t, c.Nodes[3].Shutdown(context.Background())) })
 		nodes = nodes[:3]
 		require.Positive(t, syncing)
-		require.Zero(t, unfilled, "who takes over is filled before it owns more")
+		require.Zero(t, unsynced, "who takes over is filled before it owns more")
 		nodes = []*peercache.Node{c.Nodes[0], c.Nodes[2]}
 		watch(func() {
 			c.Kill(1)
 			time.Sleep(5 * time.Second)
 		})
-		require.Positive(t, unfilled, "a dead one's shards are owned at once")
+		require.Positive(t, unsynced, "a dead one's shards are owned at once")
 	})
 }

@@ -18,13 +18,14 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// handshakes notes the connections that a TLS configuration makes.
-type handshakes struct {
+// A handshakeRecorder records the state of each TLS connection made with a
+// watched configuration.
+type handshakeRecorder struct {
 	mu     sync.Mutex
 	states []tls.ConnectionState
 }
 
-func (h *handshakes) watch(c *tls.Config) *tls.Config {
+func (h *handshakeRecorder) watch(c *tls.Config) *tls.Config {
 	c.VerifyConnection = func(s tls.ConnectionState) error {
 		h.mu.Lock()
 		defer h.mu.Unlock()
@@ -34,7 +35,7 @@ func (h *handshakes) watch(c *tls.Config) *tls.Config {
 	return c
 }
 
-func (h *handshakes) all() []tls.ConnectionState {
+func (h *handshakeRecorder) all() []tls.ConnectionState {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.states
@@ -42,20 +43,21 @@ func (h *handshakes) all() []tls.ConnectionState {
 
 func TestClusterOverTLS(t *testing.T) {
 	for _, c := range []struct {
-		is     string
+		name   string
 		config func(*clustertest.Authority, testing.TB, ...string) *tls.Config
 		mutual bool
 	}{
 		{"one way", (*clustertest.Authority).OneWay, false},
 		{"mutual", (*clustertest.Authority).Mutual, true},
 	} {
-		t.Run(c.is, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ca := clustertest.NewAuthority(t)
-				var seen handshakes
+				var seen handshakeRecorder
 				cluster := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
 					cfg.TLS = seen.watch(c.config(ca, t, clustertest.HostOf(t, cfg)))
-					cfg.TLS.NextProtos = []string{"h2", "http/1.1"} // HTTP/2 cannot be upgraded
+					// The node must not negotiate HTTP/2, which cannot be upgraded.
+					cfg.TLS.NextProtos = []string{"h2", "http/1.1"}
 				})
 				require.NotEmpty(t, seen.all())
 				for _, s := range seen.all() {
@@ -77,12 +79,12 @@ func TestClusterOverTLS(t *testing.T) {
 	}
 }
 
-func TestTLSThatDoesNotMatch(t *testing.T) {
+func TestMismatchedTLSConfig(t *testing.T) {
 	long.Test(t)
 	for _, c := range []struct {
-		is           string
+		name         string
 		mine, theirs func(ours, others *clustertest.Authority, t *testing.T) *tls.Config
-		text         string // what the seed's error says
+		text         string // expected substring of the seed's error
 	}{
 		{
 			"another authority",
@@ -114,7 +116,7 @@ func TestTLSThatDoesNotMatch(t *testing.T) {
 			"certificate is valid for 10.0.0.3, not 10.0.0.2",
 		},
 	} {
-		t.Run(c.is, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ours, others := clustertest.NewAuthority(t), clustertest.NewAuthority(t)
 				nw := peercachetest.NewNetwork()
@@ -135,8 +137,8 @@ func TestTLSThatDoesNotMatch(t *testing.T) {
 	}
 }
 
-// A node closes at once also where TLS would wait until the other end has room
-// for a goodbye.
+// TestCloseDoesNotWaitForAPeerThatDoesNotRead checks that Close returns
+// promptly even if a full send buffer blocks the TLS close_notify alert.
 func TestCloseDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ca := clustertest.NewAuthority(t)
@@ -146,26 +148,26 @@ func TestCloseDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
 		})
 		const host = "10.9.9.9"
 		ask := func() {
-			conn := upgraded(t, func(ctx context.Context, network, addr string) (net.Conn, error) {
+			conn := dialUpgraded(t, func(ctx context.Context, network, addr string) (net.Conn, error) {
 				raw, err := c.Network.Host(host).DialContext(ctx, network, addr)
 				if err != nil {
 					return nil, err
 				}
 				return tls.Client(raw, &tls.Config{RootCAs: ca.Pool(), ServerName: "10.0.0.1"}), nil
 			}, c.Addr(0))
-			_, err := mux.ClientHandshake(conn, time.Time{}, strangersLocal(""), mux.PurposeCalls, 0)
+			_, err := mux.ClientHandshake(conn, time.Time{}, outsiderIdentity(""), mux.PurposeCalls, 0)
 			require.NoError(t, err)
 			synctest.Wait()
 			before := c.Network.Bytes(c.Host(0), host)
-			_, err = conn.Write(question())
+			_, err = conn.Write(viewRequest())
 			require.NoError(t, err)
 			synctest.Wait()
 			c.Network.SetBuffer(int(c.Network.Bytes(c.Host(0), host)-before) + 10)
 		}
-		ask() // to see how long the answer is
-		ask() // there is room for it and for little more
-		began := time.Now()
+		ask() // The first request measures the size of the reply.
+		ask() // The second reply leaves the buffer almost full.
+		start := time.Now()
 		require.NoError(t, c.Nodes[0].Close())
-		require.Less(t, time.Since(began), time.Second, "of virtual time")
+		require.Less(t, time.Since(start), time.Second, "of virtual time")
 	})
 }

@@ -14,8 +14,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A call whose context has already ended starts no load. A load would win only a rare race, so there are many calls.
-func TestEndedContextStartsNoLoad(t *testing.T) {
+// TestCanceledContextStartsNoLoad checks that a read with an already canceled
+// context never calls the loader. A bug would show only in a rare race, so the
+// test makes many calls.
+func TestCanceledContextStartsNoLoad(t *testing.T) {
 	for name, config := range map[string]peercache.Config{
 		"an owner":                 {},
 		"a client without members": {Client: true, Join: []string{"127.0.0.1:1"}},
@@ -41,8 +43,10 @@ func TestEndedContextStartsNoLoad(t *testing.T) {
 	}
 }
 
-// The same holds for keys of other members, whatever the consistency.
-func TestEndedContextStartsNoLoadInACluster(t *testing.T) {
+// TestCanceledContextStartsNoLoadInCluster is like
+// TestCanceledContextStartsNoLoad, but covers keys owned by other members, in
+// both consistency modes.
+func TestCanceledContextStartsNoLoadInCluster(t *testing.T) {
 	for _, consistency := range []peercache.Consistency{peercache.Available, peercache.Linearizable} {
 		t.Run(fmt.Sprint(consistency), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -55,7 +59,7 @@ func TestEndedContextStartsNoLoadInACluster(t *testing.T) {
 						return "v", nil
 					},
 				})
-				for i := range 20 { // so that all connections are there
+				for i := range 20 { // Open the connections to all peers first.
 					require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("set", i), "v"))
 				}
 				ended, cancel := context.WithCancel(t.Context())

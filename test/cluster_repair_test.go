@@ -16,11 +16,13 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// mended is how soon after a link is back a holder has what it missed.
-const mended = 2 * time.Second
+// repairTime is the time within which a replica receives the writes that it
+// missed, once its link has healed.
+const repairTime = 2 * time.Second
 
-// plain makes a cache without a loader on each node of a cluster.
-func plain(t *testing.T, c *peercachetest.Cluster) (caches []*peercache.Cache[string]) {
+// newPlainCaches creates a cache named "plain", without a loader, on each node
+// of c.
+func newPlainCaches(t *testing.T, c *peercachetest.Cluster) (caches []*peercache.Cache[string]) {
 	for _, n := range c.Nodes {
 		cache, err := peercache.New(n, "plain", peercache.Options[string]{})
 		require.NoError(t, err)
@@ -29,12 +31,12 @@ func plain(t *testing.T, c *peercachetest.Cluster) (caches []*peercache.Cache[st
 	return caches
 }
 
-func TestMissedWritesAreMended(t *testing.T) {
+func TestMissedWritesAreRepaired(t *testing.T) {
 	for _, what := range []string{"set", "delete", "clear"} {
 		t.Run(what, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
-				caches := plain(t, c)
+				caches := newPlainCaches(t, c)
 				key := "k"
 				for c.Nodes[0].Owners("plain", key)[0].Incarnation == c.Nodes[2].Self().Incarnation {
 					key += "k"
@@ -58,11 +60,11 @@ func TestMissedWritesAreMended(t *testing.T) {
 				require.Error(t, err, "an owner that may be living has not confirmed it")
 				c.Network.HealAll()
 
-				c.WaitFor("the third owner to have it", mended, func() bool {
+				c.WaitFor("the third owner to have it", repairTime, func() bool {
 					now := clustertest.InternalsOf(c.Nodes[2]).Describe("plain", key)
 					return now != old && clustertest.InternalsOf(c.Nodes[0]).Describe("plain", key) == now && clustertest.InternalsOf(c.Nodes[1]).Describe("plain", key) == now
 				})
-				c.WaitFor("nothing to be pending", mended, func() bool {
+				c.WaitFor("nothing to be pending", repairTime, func() bool {
 					return c.Nodes[0].Stats().ReplicasBehind+c.Nodes[1].Stats().ReplicasBehind+c.Nodes[2].Stats().ReplicasBehind == 0
 				})
 			})
@@ -70,12 +72,19 @@ func TestMissedWritesAreMended(t *testing.T) {
 	}
 }
 
-// 1. An owner dies, and the next ones copy what it had over slow links. 2. Writes come there meanwhile, and expire. What is
-// copied is older than what was forgotten, and has to arrive all the same.
-func TestCopiesArriveBesideWritesThatExpire(t *testing.T) {
+// TestShardTransferSurvivesExpiringWrites covers this race:
+//
+//  1. An owner dies, and the new owners transfer its shards over slow links.
+//  2. During the transfer, the new owners receive writes that expire and raise
+//     the GC watermark.
+//  3. The transferred entries are older than the watermark, but must still be
+//     stored.
+func TestShardTransferSurvivesExpiringWrites(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) {
-			cfg.Events = &peercache.Events{Key: peercache.KeyEvents{Expired: func(peercache.KeyEvent) {}}} // at once, and not when room is made
+			// With an Expired callback, entries are removed as soon as they
+			// expire instead of when their memory is needed.
+			cfg.Events = &peercache.Events{Key: peercache.KeyEvents{Expired: func(peercache.KeyEvent) {}}}
 		})
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		noise := make([]byte, 10_000)
@@ -105,13 +114,14 @@ func TestCopiesArriveBesideWritesThatExpire(t *testing.T) {
 	})
 }
 
-// A node that was away for longer than a deletion is remembered as such still
-// learns of it: what the others forgot is below their floors.
-func TestDeletedStaysDeletedForWhoWasAwayForLong(t *testing.T) {
+// TestDeleteOutlivesTombstoneForPausedNode pauses a node for longer than
+// tombstones are kept. The node must still drop the deleted keys when it
+// resumes, because they are below the other members' GC watermarks.
+func TestDeleteOutlivesTombstoneForPausedNode(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 2 })
-		caches := plain(t, c)
+		caches := newPlainCaches(t, c)
 		keys := make([]string, 100)
 		for i := range keys {
 			keys[i] = fmt.Sprint("key", i)
@@ -133,29 +143,29 @@ func TestDeletedStaysDeletedForWhoWasAwayForLong(t *testing.T) {
 	})
 }
 
-func TestShardsFilledIsTold(t *testing.T) {
+func TestShardsSyncedEvent(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		told := make(chan peercache.ShardsSynced, 100)
+		events := make(chan peercache.ShardsSynced, 100)
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 2 {
-				cfg.Events = &peercache.Events{ShardsSynced: func(f peercache.ShardsSynced) { told <- f }}
+				cfg.Events = &peercache.Events{ShardsSynced: func(f peercache.ShardsSynced) { events <- f }}
 			}
 		})
-		caches := plain(t, c)
+		caches := newPlainCaches(t, c)
 		for i := range 500 {
 			require.NoError(t, caches[0].Set(t.Context(), fmt.Sprint(i), "value"))
 		}
 		c.Kill(2)
 		c.WaitAgreeAmong(c.Nodes[:2]...)
-		for len(told) > 0 {
-			<-told
+		for len(events) > 0 {
+			<-events
 		}
 		n := c.Restart(2)
 		c.WaitAgree()
 		synctest.Wait()
 		shards, bytes := 0, int64(0)
-		for len(told) > 0 {
-			f := <-told
+		for len(events) > 0 {
+			f := <-events
 			shards, bytes = shards+f.Shards, bytes+f.Bytes
 		}
 		require.GreaterOrEqual(t, shards, n.Stats().ShardsOwned)
@@ -165,23 +175,24 @@ func TestShardsFilledIsTold(t *testing.T) {
 	})
 }
 
-// hitRatio asks for keys by a zipf law, from all nodes in turn, and returns how
-// many of the last part did not have to be loaded.
-func hitRatio(t *testing.T, caches []*peercache.Cache[[]byte], loads *int, random *rand.Zipf, asks int) float64 {
+// hitRatio reads Zipf-distributed keys from the caches in turn and returns the
+// fraction of reads that did not cause a load.
+func hitRatio(t *testing.T, caches []*peercache.Cache[[]byte], loads *int, random *rand.Zipf, requests int) float64 {
 	before := *loads
-	for i := range asks {
+	for i := range requests {
 		_, err := caches[i%len(caches)].Get(t.Context(), fmt.Sprint("page", random.Uint64()))
 		require.NoError(t, err)
 		if i%20 == 0 {
 			time.Sleep(5 * time.Millisecond)
 		}
 	}
-	return 1 - float64(*loads-before)/float64(asks)
+	return 1 - float64(*loads-before)/float64(requests)
 }
 
-// The replicas of a full cache know what is hot at its primaries: soon after
-// one of five died as much is hit as with four that never knew it.
-func TestReplicasKnowWhatIsHot(t *testing.T) {
+// TestReplicasKeepHotKeys checks that the replicas of a full cache retain the
+// keys that are hot on their primaries. Soon after one of five nodes dies, the
+// hit ratio must match that of a cluster that always had four nodes.
+func TestReplicasKeepHotKeys(t *testing.T) {
 	long.Test(t)
 	measure := func(t *testing.T, nodes int, dies bool) (ratio float64) {
 		synctest.Test(t, func(t *testing.T) {
@@ -200,7 +211,7 @@ func TestReplicasKnowWhatIsHot(t *testing.T) {
 			if dies {
 				c.Kill(0)
 				caches = caches[1:]
-				hitRatio(t, caches, &loads, random, 20_000) // 5 s
+				hitRatio(t, caches, &loads, random, 20_000) // Allow 5 s for recovery.
 			}
 			ratio = hitRatio(t, caches, &loads, random, 10_000)
 		})

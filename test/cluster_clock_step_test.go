@@ -17,16 +17,16 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A change is a call that writes.
-type change struct {
+// A writeCall is a named call to one of the Cache methods that write.
+type writeCall struct {
 	name string
 	call func(ctx context.Context, cache *peercache.Cache[string], key string) error
 }
 
-func changes() []change {
+func writeCalls() []writeCall {
 	type ctx = context.Context
 	type cache = *peercache.Cache[string]
-	return []change{
+	return []writeCall{
 		{"Set", func(ctx ctx, c cache, key string) error { return c.Set(ctx, key, "v") }},
 		{"SetMany", func(ctx ctx, c cache, key string) error {
 			err := c.SetMany(ctx, map[string]string{key: "v", key + "'": "v", key + "''": "v"})
@@ -45,7 +45,8 @@ func changes() []change {
 	}
 }
 
-// requestsServed counts what nodes were asked for keys.
+// requestsServed returns the total number of peer requests that the caches have
+// served.
 func requestsServed(all []*peercache.Cache[string]) (count int64) {
 	for _, cache := range all {
 		count += cache.Stats().ServerRequests
@@ -53,13 +54,15 @@ func requestsServed(all []*peercache.Cache[string]) (count int64) {
 	return count
 }
 
-// A process whose clock is so far behind that no member can tell what it means by
-// "in time" is told so, after a few requests.
-func TestProcessFarBehindIsToldSo(t *testing.T) {
+// TestClockFarBehindFailsWritesWithSkewError checks that writes from a node
+// whose clock is more than a minute behind fail after only a few requests, with
+// an error that names the clock. The owners cannot interpret that node's
+// deadlines.
+func TestClockFarBehindFailsWritesWithSkewError(t *testing.T) {
 	long.Test(t)
 	for _, behind := range []time.Duration{61 * time.Second, 5 * time.Minute, time.Hour} {
 		for _, known := range []bool{false, true} {
-			for _, change := range changes() {
+			for _, change := range writeCalls() {
 				t.Run(fmt.Sprint(change.name, " ", behind, " known ", known), func(t *testing.T) {
 					clustertest.Bubble(t, func(t *testing.T) {
 						c := peercachetest.NewCluster(t, 4)
@@ -67,12 +70,13 @@ func TestProcessFarBehindIsToldSo(t *testing.T) {
 						all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 						key := clustertest.KeyOf(c, 0, 1)
 						if !known {
-							c.Vanish(3) // so that its place is free
+							// Stop node 3 so that it can be restarted with a skewed clock.
+							c.Vanish(3)
 							c.WaitAgree()
 						}
 						clustertest.SetClock(c, 3, -behind)
 						if known {
-							tablesOf(c, clockKnown, "node-0", "node-1", "node-2")
+							waitTableMembers(c, skewDetectionTime, "node-0", "node-1", "node-2")
 							time.Sleep(5 * time.Second)
 						} else {
 							c.Start(3)
@@ -80,12 +84,12 @@ func TestProcessFarBehindIsToldSo(t *testing.T) {
 						}
 						ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 						defer cancel()
-						before, began := requestsServed(all), time.Now()
+						before, start := requestsServed(all), time.Now()
 						err := change.call(ctx, all[3], key)
 						require.ErrorIs(t, err, peercache.ErrUnavailable)
 						require.ErrorContains(t, err, "the clock of node-3 (10.0.0.4:7600) is wrong: it is "+behind.String()+" behind")
 						require.LessOrEqual(t, requestsServed(all)-before, int64(20))
-						require.Less(t, time.Since(began), time.Second)
+						require.Less(t, time.Since(start), time.Second)
 						require.True(t, c.Nodes[3].Stats().ClockSkewed)
 						require.InDelta(t, -behind, c.Nodes[3].Stats().ClockOffset, float64(time.Second))
 
@@ -99,17 +103,19 @@ func TestProcessFarBehindIsToldSo(t *testing.T) {
 	}
 }
 
-// One whose clock is behind by less has to do with what the owners' clocks show.
-func TestProcessLessThanAMinuteBehindWrites(t *testing.T) {
+// TestClockUnderOneMinuteBehindCanWrite checks that a node whose clock is less
+// than a minute behind can still write, by adopting the time of the owners'
+// clocks.
+func TestClockUnderOneMinuteBehindCanWrite(t *testing.T) {
 	long.Test(t)
 	for _, behind := range []time.Duration{3 * time.Second, 30 * time.Second, 59 * time.Second} {
-		for _, change := range changes() {
+		for _, change := range writeCalls() {
 			t.Run(fmt.Sprint(change.name, " ", behind), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4)
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					clustertest.SetClock(c, 3, -behind)
-					tablesOf(c, clockKnown, "node-0", "node-1", "node-2")
+					waitTableMembers(c, skewDetectionTime, "node-0", "node-1", "node-2")
 					for i := range 10 {
 						require.NoError(t, change.call(t.Context(), all[3], fmt.Sprint("key-", i)))
 					}
@@ -119,19 +125,19 @@ func TestProcessLessThanAMinuteBehindWrites(t *testing.T) {
 	}
 }
 
-// writers calls all kinds of changes on some nodes until stop is called, which
-// returns what failed and the longest that one took.
-func writers(t *testing.T, all []*peercache.Cache[string]) (stop func() (failed []error, longest time.Duration)) {
+// startWriters runs every kind of write on each cache in a loop. The stop
+// function ends the writes and returns their errors and the highest latency.
+func startWriters(t *testing.T, all []*peercache.Cache[string]) (stop func() (failed []error, longest time.Duration)) {
 	var mu sync.Mutex
 	var errs []error
-	var most time.Duration
+	var longest time.Duration
 	stopped := make(chan struct{})
 	var clients sync.WaitGroup
 	for k, cache := range all {
-		for j, change := range changes() {
+		for j, change := range writeCalls() {
 			every := 50 * time.Millisecond
 			if change.name == "Clear" {
-				every = 2 * time.Second // which is much work
+				every = 2 * time.Second // Clear is expensive, so call it less often.
 			}
 			clients.Go(func() {
 				for i := 0; ; i++ {
@@ -140,10 +146,10 @@ func writers(t *testing.T, all []*peercache.Cache[string]) (stop func() (failed 
 						return
 					case <-time.After(every):
 					}
-					began := time.Now()
+					start := time.Now()
 					err := change.call(t.Context(), cache, fmt.Sprint("key-", (7*k+3*j+i)%30))
 					mu.Lock()
-					most = max(most, time.Since(began))
+					longest = max(longest, time.Since(start))
 					if err != nil && !errors.Is(err, peercache.ErrConflict) {
 						errs = append(errs, fmt.Errorf("%s: %w", change.name, err))
 					}
@@ -155,13 +161,15 @@ func writers(t *testing.T, all []*peercache.Cache[string]) (stop func() (failed 
 	return func() ([]error, time.Duration) {
 		close(stopped)
 		clients.Wait()
-		return errs, most
+		return errs, longest
 	}
 }
 
-// A member whose clock goes wrong fails no member's writes, as long as it is
-// believed; and it is believed by all others or by none.
-func TestClockJustBelievedFailsNoWrites(t *testing.T) {
+// TestClockWithinMaxOffsetFailsNoWrites checks that no write fails when a
+// member's clock jumps ahead by less than the maximum clock offset. Its
+// timestamps must be accepted by all peers or by none, even if their own clocks
+// differ slightly.
+func TestClockWithinMaxOffsetFailsNoWrites(t *testing.T) {
 	long.Test(t)
 	for _, ahead := range []time.Duration{4990 * time.Millisecond, 10 * time.Second, 59990 * time.Millisecond} {
 		for _, others := range []time.Duration{-40 * time.Millisecond, -400 * time.Millisecond} {
@@ -172,7 +180,7 @@ func TestClockJustBelievedFailsNoWrites(t *testing.T) {
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					clustertest.SetClock(c, 1, others)
 					clustertest.SetClock(c, 2, others/2)
-					stop := writers(t, all)
+					stop := startWriters(t, all)
 					time.Sleep(time.Second)
 					clustertest.SetClock(c, 3, ahead)
 					time.Sleep(5 * time.Second)
@@ -187,9 +195,10 @@ func TestClockJustBelievedFailsNoWrites(t *testing.T) {
 	}
 }
 
-// A clock that is set, to something wrong or right, while its node serves: for
-// as long as that is an owner writes may fail and say why. Soon after none does.
-func TestClockThatIsSetWhileItsNodeServes(t *testing.T) {
+// TestClockStepUnderLoad steps a node's clock and later corrects it while all
+// nodes are writing. Writes may fail with a clock error while the node is still
+// an owner, and must succeed again soon afterward.
+func TestClockStepUnderLoad(t *testing.T) {
 	long.Test(t)
 	for _, step := range []time.Duration{-time.Hour, -61 * time.Second, -30 * time.Second, 30 * time.Second, 61 * time.Second, 2 * time.Minute, time.Hour} {
 		for _, long := range []time.Duration{500 * time.Millisecond, 5 * time.Second} {
@@ -198,12 +207,12 @@ func TestClockThatIsSetWhileItsNodeServes(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4)
 					c.Network.DelayAll(200 * time.Microsecond)
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-					stop := writers(t, all)
+					stop := startWriters(t, all)
 					time.Sleep(time.Second)
 					failed, _ := stop()
 					require.Empty(t, failed)
 
-					stop = writers(t, all)
+					stop = startWriters(t, all)
 					clustertest.SetClock(c, 3, step)
 					time.Sleep(long)
 					failed, _ = stop()
@@ -214,25 +223,25 @@ func TestClockThatIsSetWhileItsNodeServes(t *testing.T) {
 						t.Log(err)
 						require.ErrorContains(t, err, "the clock of node-3")
 					}
-					requireWritten(t, all[:3], long > clockKnown)
+					requireWritable(t, all[:3], long > skewDetectionTime)
 
 					clustertest.SetClock(c, 3, 0)
 					c.WaitAgree()
-					stop = writers(t, all)
+					stop = startWriters(t, all)
 					time.Sleep(3 * time.Second)
 					failed, longest := stop()
 					require.Empty(t, failed)
 					require.Less(t, longest, time.Second)
-					requireWritten(t, all, true)
+					requireWritable(t, all, true)
 				})
 			})
 		}
 	}
 }
 
-// requireWritten writes keys in turn on each node, and sees that all nodes have
-// the last.
-func requireWritten(t *testing.T, all []*peercache.Cache[string], good bool) {
+// requireWritable writes keys through each cache in turn and checks that all
+// caches see each write. It does nothing if good is false.
+func requireWritable(t *testing.T, all []*peercache.Cache[string], good bool) {
 	t.Helper()
 	if !good {
 		return
@@ -251,9 +260,10 @@ func requireWritten(t *testing.T, all []*peercache.Cache[string], good bool) {
 	}
 }
 
-// Clocks that are set back together, as when all processes run on one machine,
-// go on to believe each other, and what they hold from before is written over.
-func TestAllClocksAreSetTogether(t *testing.T) {
+// TestAllClocksStepTogether steps all clocks by the same amount, as happens
+// when all nodes run on one machine. The nodes must keep accepting each other's
+// timestamps, and new writes must replace the values written before the step.
+func TestAllClocksStepTogether(t *testing.T) {
 	long.Test(t)
 	for _, step := range []time.Duration{-time.Hour, -2 * time.Minute, 2 * time.Minute} {
 		t.Run(step.String(), func(t *testing.T) {
@@ -261,7 +271,7 @@ func TestAllClocksAreSetTogether(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(200 * time.Microsecond)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-				stop := writers(t, all)
+				stop := startWriters(t, all)
 				time.Sleep(2 * time.Second)
 				for i := range 3 {
 					clustertest.SetClock(c, i, step)
@@ -270,18 +280,18 @@ func TestAllClocksAreSetTogether(t *testing.T) {
 				failed, longest := stop()
 				require.Empty(t, failed)
 				require.Less(t, longest, time.Second)
-				requireWritten(t, all, true)
+				requireWritable(t, all, true)
 
 				for i := range 4 {
 					clustertest.SetClock(c, i, step)
 				}
 				late := clustertest.NewCache(t, c.Start(3), peercache.Options[string]{})
 				c.WaitAgree()
-				stop = writers(t, append(slices.Clone(all), late))
+				stop = startWriters(t, append(slices.Clone(all), late))
 				time.Sleep(3 * time.Second)
 				failed, _ = stop()
 				require.Empty(t, failed)
-				requireWritten(t, append(all, late), true)
+				requireWritable(t, append(all, late), true)
 			})
 		})
 	}

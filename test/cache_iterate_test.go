@@ -18,9 +18,10 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// TestAllUnderWritesAndAJoin: each key that is there all the while comes, whatever is written and whoever
-// joins meanwhile, and no more of them is in memory than a page.
-func TestAllUnderWritesAndAJoin(t *testing.T) {
+// TestAllDuringWritesAndJoin checks that All yields every key that exists for
+// the whole iteration, despite concurrent writes and a joining member, and that
+// it keeps only one page of keys in memory.
+func TestAllDuringWritesAndJoin(t *testing.T) {
 	long.Test(t)
 	keys := 1_000_000
 	if !long.All() {
@@ -48,8 +49,8 @@ func TestAllUnderWritesAndAJoin(t *testing.T) {
 						return
 					case <-time.After(10 * time.Millisecond):
 					}
-					stays, comes := i*7919%keys, fmt.Sprint("comes-", i)
-					if err := cache.SetMany(ctx, map[string]int{fmt.Sprint("stays-", stays): stays, comes: -1}); err != nil {
+					stable, transient := i*7919%keys, fmt.Sprint("comes-", i)
+					if err := cache.SetMany(ctx, map[string]int{fmt.Sprint("stays-", stable): stable, transient: -1}); err != nil {
 						t.Errorf("SetMany: %v", err)
 					}
 					if err := cache.Delete(ctx, fmt.Sprint("comes-", i/2)); err != nil {
@@ -60,33 +61,35 @@ func TestAllUnderWritesAndAJoin(t *testing.T) {
 		}
 
 		seen := make([]bool, keys)
-		count, came, most := 0, 0, uint64(0)
+		count, yielded, peakHeap := 0, 0, uint64(0)
 		before := liveHeap()
 		joined := make(chan struct{})
 		var err error
 		for key, e := range all[1].AllErr(ctx, &err) {
-			number, stays := strings.CutPrefix(key, "stays-")
-			if !stays {
+			number, stable := strings.CutPrefix(key, "stays-")
+			if !stable {
 				continue
 			}
 			i, err := strconv.Atoi(number)
 			require.NoError(t, err)
 			require.Equal(t, i, e.Value)
-			if came++; !seen[i] {
+			if yielded++; !seen[i] {
 				seen[i] = true
 				count++
 			}
-			if came%1000 == 0 {
-				time.Sleep(10 * time.Second / time.Duration(keys/1000)) // else it is over in no time
+			if yielded%1000 == 0 {
+				// Slow the iteration down so that it overlaps the writes and the
+				// join.
+				time.Sleep(10 * time.Second / time.Duration(keys/1000))
 			}
 			switch {
-			case came == keys/4:
+			case yielded == keys/4:
 				go func() {
 					c.Start(3)
 					close(joined)
 				}()
-			case came%(keys/8) == 0:
-				most = max(most, liveHeap())
+			case yielded%(keys/8) == 0:
+				peakHeap = max(peakHeap, liveHeap())
 			}
 		}
 		require.NoError(t, err)
@@ -99,14 +102,15 @@ func TestAllUnderWritesAndAJoin(t *testing.T) {
 		}
 		close(stop)
 		writers.Wait()
-		t.Logf("%d keys, %d of them twice; with what the fourth member holds the heap grew by %d MiB at most", count, came-count, int64(most-before)>>20)
-		require.Less(t, most, before+80<<20)
+		t.Logf("%d keys, %d of them twice; with what the fourth member holds the heap grew by %d MiB at most", count, yielded-count, int64(peakHeap-before)>>20)
+		require.Less(t, peakHeap, before+80<<20)
 
 	})
 }
 
-// TestAllEndsWithItsContext at once, however many keys the last answers had.
-func TestAllEndsWithItsContext(t *testing.T) {
+// TestAllStopsOnContextCancel checks that iteration stops as soon as the
+// context is canceled, even if more keys have already been fetched.
+func TestAllStopsOnContextCancel(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
@@ -137,8 +141,9 @@ func TestAllEndsWithItsContext(t *testing.T) {
 	})
 }
 
-// TestAllHoldsFewValues: of large values no more are in memory than a few at a time.
-func TestAllHoldsFewValues(t *testing.T) {
+// TestAllUsesBoundedMemory checks that All keeps only a few large values in
+// memory at a time.
+func TestAllUsesBoundedMemory(t *testing.T) {
 	long.Test(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 256 << 20 })
@@ -147,23 +152,24 @@ func TestAllHoldsFewValues(t *testing.T) {
 		for i := range keys {
 			require.NoError(t, all[i%3].Set(t.Context(), fmt.Sprint(i), make([]byte, size)))
 		}
-		before, most, count := liveHeap(), uint64(0), 0
+		before, peakHeap, count := liveHeap(), uint64(0), 0
 		var err error
 		for _, e := range all[0].AllErr(t.Context(), &err) {
 			require.Len(t, e.Value, size)
 			if count++; count%10 == 1 {
-				most = max(most, liveHeap())
+				peakHeap = max(peakHeap, liveHeap())
 			}
 		}
 		require.NoError(t, err)
 		require.Equal(t, keys, count)
-		require.Less(t, most, before+20*size)
+		require.Less(t, peakHeap, before+20*size)
 	})
 }
 
-// TestAllIsNoUse: to go through a cache counts as no read, and keeps nothing alive. And what was
-// loaded a moment ago comes as well.
-func TestAllIsNoUse(t *testing.T) {
+// TestAllDoesNotCountAsAccess checks that iterating over a cache does not
+// change the hit ratio or renew IdleTTL. It also checks that Len counts values
+// that have only just been loaded.
+func TestAllDoesNotCountAsAccess(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)

@@ -18,27 +18,28 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// middle passes on what a node and those that it dials say, as somebody on the way
-// does: through turn, and over other connections.
-type middle struct {
-	dial func(ctx context.Context, network, addr string) (net.Conn, error)
-	near *tls.Config // TLS with the node, as the one that it dialed; nil: none
-	far  *tls.Config // TLS with the one that it dialed
-	turn func(p []byte)
+// A mitmProxy is a man in the middle between a node and the peers that it
+// dials. It forwards traffic in both directions and passes the bytes to tamper,
+// which may modify them.
+type mitmProxy struct {
+	dial    func(ctx context.Context, network, addr string) (net.Conn, error)
+	nodeTLS *tls.Config // server config for TLS with the dialing node, or nil for plaintext
+	peerTLS *tls.Config // client config for TLS with the dialed peer, or nil for plaintext
+	tamper  func(p []byte)
 }
 
-func (m *middle) DialContext(ctx context.Context, network, addr string) (net.Conn, error) {
+func (m *mitmProxy) DialContext(ctx context.Context, network, addr string) (net.Conn, error) {
 	far, err := m.dial(ctx, network, addr)
 	if err != nil {
 		return nil, err
 	}
 	node, near := net.Pipe()
 	var wrapped net.Conn = near
-	if m.near != nil {
-		wrapped = tls.Server(near, m.near)
+	if m.nodeTLS != nil {
+		wrapped = tls.Server(near, m.nodeTLS)
 	}
-	if m.far != nil {
-		with := m.far.Clone()
+	if m.peerTLS != nil {
+		with := m.peerTLS.Clone()
 		with.ServerName, _, _ = net.SplitHostPort(addr)
 		far = tls.Client(far, with)
 	}
@@ -53,8 +54,8 @@ func (m *middle) DialContext(ctx context.Context, network, addr string) (net.Con
 		defer end()
 		for b := make([]byte, 64<<10); ; {
 			n, err := from.Read(b)
-			if m.turn != nil {
-				m.turn(b[:n])
+			if m.tamper != nil {
+				m.tamper(b[:n])
 			}
 			if _, werr := to.Write(b[:n]); err != nil || werr != nil {
 				return
@@ -66,20 +67,21 @@ func (m *middle) DialContext(ctx context.Context, network, addr string) (net.Con
 	return node, nil
 }
 
-// Who sits between two nodes with a Secret and without TLS sees nothing of what is
-// cached, and cannot change it: a value comes as it is, or another way, or not at all.
-func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
+// TestManInTheMiddleCannotReadOrChangeValues checks that a Secret protects
+// traffic even without TLS. An attacker on the path sees no keys or values, and
+// corrupting the traffic never makes a read return a wrong value.
+func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var mu sync.Mutex
 		var seen bytes.Buffer
-		var turning atomic.Bool
-		var turned atomic.Int64
+		var tampering atomic.Bool
+		var tampered atomic.Int64
 		nw := peercachetest.NewNetwork()
-		m := &middle{turn: func(p []byte) {
+		m := &mitmProxy{tamper: func(p []byte) {
 			mu.Lock()
 			defer mu.Unlock()
 			seen.Write(p)
-			if turning.Load() && len(p) > 100 && turned.Add(1)%5 == 0 {
+			if tampering.Load() && len(p) > 100 && tampered.Add(1)%5 == 0 {
 				p[len(p)/2] ^= 1
 			}
 		}}
@@ -95,7 +97,7 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 		cache := clustertest.NewCache(t, client, opts)
 		const value = "what only those who know the secret may read"
 		require.NoError(t, cache.Set(t.Context(), "key-that-nobody-sees", value))
-		turning.Store(true)
+		tampering.Store(true)
 		answers := 0
 		for i := range 200 {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -108,9 +110,9 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 			}
 			cancel()
 		}
-		require.NotZero(t, turned.Load())
+		require.NotZero(t, tampered.Load())
 		require.NotEmpty(t, book.Matching("somebody on the way changes"))
-		turning.Store(false)
+		tampering.Store(false)
 		time.Sleep(10 * time.Second)
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")
 		require.NoError(t, err)
@@ -124,33 +126,34 @@ func TestNobodyOnTheWayReadsOrChangesValues(t *testing.T) {
 	})
 }
 
-// With a Secret TLS has to reach from one end to the other: somebody in between
-// whose certificate is good, or what ends TLS in front of a node, is found out.
-func TestTLSThatEndsBetween(t *testing.T) {
+// TestTLSTerminatingProxyIsDetected checks that TLS must be end to end if a
+// Secret is set. The handshake fails if a proxy terminates TLS, even with a
+// valid certificate.
+func TestTLSTerminatingProxyIsDetected(t *testing.T) {
 	ca := clustertest.NewAuthority(t)
 	ours := func() *tls.Config { return ca.OneWay(t, "10.0.0.1", "10.0.0.2") }
 	old := ours()
 	old.MaxVersion = tls.VersionTLS12
 	for _, c := range []struct {
-		is                       string
+		name                     string
 		client, near, far, owner *tls.Config
 		secret, text             string
 	}{
-		{is: "in between", client: ours(), near: ours(), far: ours(), owner: ours(), secret: "a secret of sixteen",
+		{name: "in between", client: ours(), near: ours(), far: ours(), owner: ours(), secret: "a secret of sixteen",
 			text: "TLS ends between the two: somebody in between speaks TLS with each of the two (Config.TLS"},
-		{is: "in front of a node", client: ours(), near: ours(), secret: "a secret of sixteen",
+		{name: "in front of a node", client: ours(), near: ours(), secret: "a secret of sixteen",
 			text: "TLS ends between the two: no TLS there, TLS here (Config.TLS"},
-		{is: "behind a node", far: ours(), owner: ours(), secret: "a secret of sixteen",
+		{name: "behind a node", far: ours(), owner: ours(), secret: "a secret of sixteen",
 			text: "TLS ends between the two: TLS there, none here (Config.TLS"},
-		{is: "without a secret", client: ours(), near: ours()},
-		{is: "passed on as it is", client: ours(), owner: ours(), secret: "a secret of sixteen"},
-		{is: "TLS 1.2", client: old, owner: ours(), secret: "a secret of sixteen"},
+		{name: "without a secret", client: ours(), near: ours()},
+		{name: "passed on as it is", client: ours(), owner: ours(), secret: "a secret of sixteen"},
+		{name: "TLS 1.2", client: old, owner: ours(), secret: "a secret of sixteen"},
 	} {
-		t.Run(c.is, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
 				owner := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: c.secret, TLS: c.owner}))
-				m := &middle{dial: nw.Host("10.0.0.2").DialContext, near: c.near, far: c.far}
+				m := &mitmProxy{dial: nw.Host("10.0.0.2").DialContext, nodeTLS: c.near, peerTLS: c.far}
 				n := clustertest.StartNode(t, peercache.Config{
 					Client: true, Secret: c.secret, TLS: c.client, Join: []string{owner.Addr()}, DialContext: m.DialContext,
 				})

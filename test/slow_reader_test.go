@@ -22,36 +22,37 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// greedy is somebody who asks and does not read: the requests that it sends, in a
-// few kilobytes.
-type greedy struct {
-	is      string
+// A greedyClient sends small requests for large amounts of data and never reads
+// the replies.
+type greedyClient struct {
+	name    string
 	purpose mux.Purpose
-	size    int // of the values
-	times   int // requests on each connection
+	size    int // size of each value, in bytes
+	times   int // number of requests per connection
 	body    func() (op uint8, body []byte)
 }
 
-var greedies = []greedy{
-	{"for large values", mux.PurposeBulk, 8 << 20, 80, func() (uint8, []byte) { return getBody(false, "files", "0") }},
-	{"for what is held", mux.PurposeCalls, 8 << 20, 80, func() (uint8, []byte) { return getBody(true, "files", "0") }},
+var greedyClients = []greedyClient{
+	{"for large values", mux.PurposeBulk, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
+	{"for what is held", mux.PurposeCalls, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(true, "files", "0") }},
 	{"for several", mux.PurposeBulk, 1 << 20, 80, func() (uint8, []byte) {
-		return getBody(true, "files", "0", "1", "2", "3", "4", "5", "6", "7")
+		return encodeGet(true, "files", "0", "1", "2", "3", "4", "5", "6", "7")
 	}},
 	{"for many small ones", mux.PurposeCalls, 100, 80, func() (uint8, []byte) {
 		keys := make([]string, 6_000)
 		for i := range keys {
 			keys[i] = fmt.Sprint(i % 8)
 		}
-		return getBody(true, "files", keys...)
+		return encodeGet(true, "files", keys...)
 	}},
-	{"for values that travel whole", mux.PurposeCalls, 250 << 10, 2000, func() (uint8, []byte) { return getBody(false, "files", "0") }},
-	{"for small values", mux.PurposeCalls, 30 << 10, 4000, func() (uint8, []byte) { return getBody(false, "files", "0") }},
+	{"for values that travel whole", mux.PurposeCalls, 250 << 10, 2000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
+	{"for small values", mux.PurposeCalls, 30 << 10, 4000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
 }
 
-// ask sends the requests over a connection to a node.
-func (g *greedy) ask(t testing.TB, conn net.Conn) {
-	local := strangersLocal("")
+// sendRequests performs the handshake on conn and sends all of the client's
+// requests.
+func (g *greedyClient) sendRequests(t testing.TB, conn net.Conn) {
+	local := outsiderIdentity("")
 	local.Self.Incarnation = incarnations.Add(1)
 	_, err := mux.ClientHandshake(conn, time.Now().Add(clustertest.Timeout), local, g.purpose, 0)
 	require.NoError(t, err)
@@ -63,8 +64,8 @@ func (g *greedy) ask(t testing.TB, conn net.Conn) {
 	conn.Write(requests)
 }
 
-// fill writes eight values of a size.
-func (g *greedy) fill(t testing.TB, n *peercache.Node) *peercache.Cache[[]byte] {
+// fill creates a cache on n and stores eight values of g.size bytes in it.
+func (g *greedyClient) fill(t testing.TB, n *peercache.Node) *peercache.Cache[[]byte] {
 	t.Helper()
 	files, err := peercache.New(n, "files", peercache.Options[[]byte]{})
 	require.NoError(t, err)
@@ -74,28 +75,29 @@ func (g *greedy) fill(t testing.TB, n *peercache.Node) *peercache.Cache[[]byte] 
 	return files
 }
 
-// Who asks for much and reads nothing gets no more than the node's budget, keeps
-// nobody else from what he asks for, and is cut off in the end.
-func TestRepliesThatNobodyReads(t *testing.T) {
+// TestUnreadRepliesStayWithinBudget checks that clients that never read their
+// replies do not exceed the node's reply budget or block other readers, and are
+// eventually disconnected.
+func TestUnreadRepliesStayWithinBudget(t *testing.T) {
 	long.Test(t)
-	for _, g := range greedies {
-		t.Run(g.is, func(t *testing.T) {
+	for _, g := range greedyClients {
+		t.Run(g.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				files := g.fill(t, c.Nodes[0])
 				other, err := peercache.New(c.Nodes[1], "files", peercache.Options[[]byte]{})
 				require.NoError(t, err)
 				c.Network.SetBuffer(64 << 10)
-				most := clustertest.InternalsOf(c.Nodes[0]).InFlightLimit()
+				limit := clustertest.InternalsOf(c.Nodes[0]).InFlightLimit()
 				for i := range 6 {
-					conn := upgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i+1)).DialContext, c.Addr(0))
-					g.ask(t, conn)
+					conn := dialUpgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i+1)).DialContext, c.Addr(0))
+					g.sendRequests(t, conn)
 				}
 				for range 20 {
 					time.Sleep(50 * time.Millisecond)
-					require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), most)
+					require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), limit)
 				}
-				require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), most/4, "it is put to use")
+				require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), limit/4, "it is put to use")
 
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
@@ -106,7 +108,9 @@ func TestRepliesThatNobodyReads(t *testing.T) {
 						require.Len(t, got, g.size)
 					}
 				}
-				time.Sleep(25 * time.Second) // those whose turn came with the end of others included
+				// Allow time for requests that were queued until the first
+				// connections timed out.
+				time.Sleep(25 * time.Second)
 				require.Zero(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), "nobody waits any more")
 				_, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, all, 2*peer.MaxPerPeer, "they were cut off")
@@ -115,25 +119,30 @@ func TestRepliesThatNobodyReads(t *testing.T) {
 	}
 }
 
-// The same on the real network, by what it takes of memory: ten kilobytes of
-// requests took 1.27 GiB.
-func TestUnreadRepliesTakeLittle(t *testing.T) {
+// TestUnreadRepliesUseBoundedMemory measures the heap while clients on real
+// sockets do not read their replies. Without a reply budget, 10 KB of requests
+// used 1.27 GiB.
+func TestUnreadRepliesUseBoundedMemory(t *testing.T) {
 	long.Test(t)
-	g := greedies[0]
+	g := greedyClients[0]
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", MaxBytes: 100 << 20})
 	g.fill(t, n)
-	before := heap()
+	before := heapInUse()
 	for range 6 {
-		g.ask(t, upgraded(t, new(net.Dialer).DialContext, n.Addr()))
+		g.sendRequests(t, dialUpgraded(t, new(net.Dialer).DialContext, n.Addr()))
 	}
-	clustertest.Eventually(t, "they are being answered", func() bool { return clustertest.InternalsOf(n).SendingBytes() > clustertest.InternalsOf(n).InFlightLimit()*3/4 })
-	held := heap() - before
+	clustertest.Eventually(t, "they are being answered", func() bool {
+		return clustertest.InternalsOf(n).SendingBytes() > clustertest.InternalsOf(n).InFlightLimit()*3/4
+	})
+	held := heapInUse() - before
 	t.Logf("%d MiB are held", held>>20)
 	require.Less(t, held, int64(clustertest.InternalsOf(n).InFlightLimit()+32<<20))
 }
 
-// What is wanted and read arrives, however much it is.
-func TestLargeAnswersArrive(t *testing.T) {
+// TestLargeRepliesAreDelivered checks that the reply budget does not prevent
+// large replies from reaching callers that do read them, and that the budget is
+// released afterward.
+func TestLargeRepliesAreDelivered(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const size, keys = 2 << 20, 18
@@ -171,9 +180,9 @@ func TestLargeAnswersArrive(t *testing.T) {
 	})
 }
 
-// getBody is a request for a key, as peers send it, for what is held there or to be
-// loaded, or one for several keys.
-func getBody(lookup bool, cache string, keys ...string) (op uint8, body []byte) {
+// encodeGet returns the operation and body of a peer request for one or more
+// keys. If lookup is true, the request does not load missing keys.
+func encodeGet(lookup bool, cache string, keys ...string) (op uint8, body []byte) {
 	if len(keys) == 1 {
 		g := protocol.Get{Mode: protocol.GetLoad, Cache: cache, Key: keys[0]}
 		if lookup {

@@ -10,7 +10,7 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
-func TestExisting(t *testing.T) {
+func TestLookupCache(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{})
 	made, err := peercache.New(n, "users", peercache.Options[string]{})
 	require.NoError(t, err)
@@ -31,8 +31,10 @@ func TestExisting(t *testing.T) {
 	require.EqualError(t, err, `peercache: Existing "users": the Node is nil`)
 }
 
-// TestWritesWithAnEndedContext: they do nothing, also where no other member has to be asked.
-func TestWritesWithAnEndedContext(t *testing.T) {
+// TestWritesWithCanceledContextHaveNoEffect checks that a write with a canceled
+// context fails without changing the cache, even if the write needs no network
+// request.
+func TestWritesWithCanceledContextHaveNoEffect(t *testing.T) {
 	cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[string]{})
 	require.NoError(t, cache.Set(t.Context(), "k", "before"))
 	ended, cancel := context.WithCancel(t.Context())

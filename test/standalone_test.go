@@ -13,23 +13,25 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// countedLoads is a loader of a cache, and what it was asked for.
-func countedLoads(loads map[string]int) peercache.Options[string] {
+// countingLoader returns cache options with a loader that counts its calls per
+// key in loads.
+func countingLoader(loads map[string]int) peercache.Options[string] {
 	return peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
 		loads[key]++
 		return "value of " + key, nil
 	}}
 }
 
-// A node that the caller serves keeps what it loads before its server serves,
-// and after.
-func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
+// TestStandaloneNodeCachesLoadedValues checks that a mounted node with no
+// reachable peers caches the values that it loads before its HTTP server
+// starts, and keeps them afterward.
+func TestStandaloneNodeCachesLoadedValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const addr = "10.0.0.1:80"
 		nw := peercachetest.NewNetwork()
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.9:80"}}))
 		loads := make(map[string]int)
-		things := clustertest.NewCache(t, n, countedLoads(loads))
+		things := clustertest.NewCache(t, n, countingLoader(loads))
 		get := func() {
 			t.Helper()
 			v, err := things.Get(t.Context(), "k")
@@ -44,7 +46,8 @@ func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
 		require.Equal(t, peercache.MemberJoining, n.Stats().State)
 		require.Len(t, n.Owners("things", "k"), 1)
 
-		// A write would be forgotten when it meets the others.
+		// Writes are rejected, because they would be lost if the node later
+		// joined a cluster.
 		ctx := t.Context()
 		for _, err := range []error{
 			things.Set(ctx, "w", "x"), things.Delete(ctx, "k"), things.Clear(ctx),
@@ -57,7 +60,7 @@ func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
 
 		ready := make(chan error, 1)
 		go func() { ready <- n.WaitReady(context.Background()) }()
-		clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		for len(ready) == 0 {
 			get()
 			time.Sleep(time.Millisecond)
@@ -72,14 +75,15 @@ func TestSoleNodeKeepsWhatItLoads(t *testing.T) {
 	})
 }
 
-// One that meets members uses what they hold, and joins them with nothing.
-func TestSoleNodeMeetsOthers(t *testing.T) {
+// TestStandaloneNodeJoinsCluster checks that a standalone node discards its own
+// entries and uses the cluster's data once it finds a member.
+func TestStandaloneNodeJoinsCluster(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		const addr = "10.1.0.1:80"
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
 		loads := make(map[string]int)
-		things := clustertest.NewCache(t, n, countedLoads(loads))
+		things := clustertest.NewCache(t, n, countingLoader(loads))
 		_, err := things.Get(t.Context(), "k")
 		require.NoError(t, err)
 		require.Equal(t, map[string]int{"k": 1}, loads)
@@ -93,7 +97,7 @@ func TestSoleNodeMeetsOthers(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "written", v)
 
-		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		clustertest.WaitAgreed(t, c.Nodes[0], n)
 		for _, cache := range []*peercache.Cache[string]{things, theirs} {
 			v, err := cache.Get(t.Context(), "k")
@@ -103,13 +107,14 @@ func TestSoleNodeMeetsOthers(t *testing.T) {
 	})
 }
 
-// When all members that it was told of are gone, it goes on by itself.
-func TestSoleNodeWhenTheOthersAreGone(t *testing.T) {
+// TestNodeBecomesStandaloneWhenMembersDie checks that a mounted node that has
+// not joined yet caches values locally once all known members have died.
+func TestNodeBecomesStandaloneWhenMembersDie(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
 		loads := make(map[string]int)
-		things := clustertest.NewCache(t, n, countedLoads(loads))
+		things := clustertest.NewCache(t, n, countingLoader(loads))
 		require.Len(t, n.Members(), 2)
 		c.Kill(0)
 		clustertest.Eventually(t, "it knows nobody", func() bool { return len(n.Members()) == 1 })
@@ -122,15 +127,16 @@ func TestSoleNodeWhenTheOthersAreGone(t *testing.T) {
 	})
 }
 
-// A mounted node that knows the others by the word of one of them is not alone
-// for a moment when it is announced: it would load what they hold.
-func TestMountedNodeIsNotAloneWhenItIsAnnounced(t *testing.T) {
+// TestMountedNodeKeepsViewWhileJoining checks that a mounted node keeps the
+// member list that it polled from a seed while it switches to gossip. If it
+// briefly saw no peers, it would reload keys that they already store.
+func TestMountedNodeKeepsViewWhileJoining(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0), c.Addr(1), addr}}))
 		require.Len(t, n.Members(), 3, "the members and itself")
-		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		for !clustertest.Agreed(c.Nodes[0], c.Nodes[1], n) {
 			require.Len(t, n.Members(), 3)
 			require.NotEmpty(t, n.Owners("things", "k"))

@@ -20,7 +20,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// requireReady waits until a node is ready.
+// requireReady waits up to a minute for n to become ready.
 func requireReady(t *testing.T, n *peercache.Node) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -28,9 +28,10 @@ func requireReady(t *testing.T, n *peercache.Node) {
 	require.NoError(t, n.WaitReady(ctx))
 }
 
-// TestCollidingKeysAreCopied: all of one hash, they are far more than a page of
-// a sync has, and so are two of them alone.
-func TestCollidingKeysAreCopied(t *testing.T) {
+// TestCollidingKeysAreTransferred transfers a shard whose keys all have the
+// same hash. The keys span many transfer pages, and two of the values are each
+// larger than a page.
+func TestCollidingKeysAreTransferred(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const small, others = 12_000, 3000
@@ -38,14 +39,14 @@ func TestCollidingKeysAreCopied(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 		keys := collide.Keys(1, small+2)
 		values := make(map[string][]byte)
-		chance := rand.NewChaCha8([32]byte{1})
+		rng := rand.NewChaCha8([32]byte{1})
 		for i, k := range keys {
 			size := 2 << 10
 			if i >= small {
 				size = 9 << 20
 			}
 			values[k] = make([]byte, size)
-			chance.Read(values[k])
+			rng.Read(values[k])
 		}
 		for i := range others {
 			values[fmt.Sprint("other ", i)] = []byte("value")
@@ -60,7 +61,8 @@ func TestCollidingKeysAreCopied(t *testing.T) {
 			require.Zero(t, n.Stats().SyncOmitted)
 			require.EqualValues(t, len(values), cache.Stats().Entries)
 		}
-		for i := 1; i < 3; i++ { // each joins one that has everything, which goes then
+		// Each new node syncs from the previous node, which then leaves.
+		for i := 1; i < 3; i++ {
 			c.Start(i)
 			all = append(all, clustertest.NewCache(t, c.Nodes[i], peercache.Options[[]byte]{}))
 			c.WaitAgree()
@@ -78,32 +80,33 @@ func TestCollidingKeysAreCopied(t *testing.T) {
 	})
 }
 
-// A warnings is what several goroutines write.
-type warnings struct {
+// A logBuffer collects log output. It is safe for concurrent use.
+type logBuffer struct {
 	mu sync.Mutex
 	b  strings.Builder // guarded by mu
 }
 
 // Write implements io.Writer.
-func (w *warnings) Write(b []byte) (int, error) {
+func (w *logBuffer) Write(b []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return w.b.Write(b)
 }
 
-// count returns how often it has a text in it.
-func (w *warnings) count(part string) int {
+// count returns the number of times that part occurs in the log.
+func (w *logBuffer) count(part string) int {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return strings.Count(w.b.String(), part)
 }
 
-// A member that keeps smaller values than another one gets all the rest, and does
-// not ask for it again and again.
-func TestMemberThatKeepsSmallerValuesIsFilled(t *testing.T) {
+// TestMemberWithSmallerValueLimitSyncs checks that a joining member with a
+// smaller MaxValueBytes receives all entries within its limit and does not keep
+// requesting the larger ones.
+func TestMemberWithSmallerValueLimitSyncs(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		var log warnings
+		var log logBuffer
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			cfg.MaxBytes, cfg.MaxValueBytes = 1<<30, 128<<20
 			if i == 1 {
@@ -130,11 +133,11 @@ func TestMemberThatKeepsSmallerValuesIsFilled(t *testing.T) {
 	})
 }
 
-// TestEntryThatIsTooLargeHoldsUpNoOther: it is left out, and all else of its
-// shard is copied.
-func TestEntryThatIsTooLargeHoldsUpNoOther(t *testing.T) {
+// TestOversizedEntryDoesNotBlockTransfer checks that an entry that is too large
+// to send is skipped and that the rest of its shard is transferred.
+func TestOversizedEntryDoesNotBlockTransfer(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var log warnings
+		var log logBuffer
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) {
 			cfg.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
 		})
@@ -157,14 +160,14 @@ func TestEntryThatIsTooLargeHoldsUpNoOther(t *testing.T) {
 			require.EqualValues(t, 1, c.Nodes[0].Stats().SyncOmitted)
 			require.Equal(t, 1, log.count("too large to be copied"))
 		}
-		holders := 0
+		owners := 0
 		for i, cache := range all {
 			if held := cache.Stats().Entries; held > 0 && i > 0 {
 				require.EqualValues(t, len(keys)-1, held)
-				holders++
+				owners++
 			}
 		}
-		require.NotZero(t, holders)
+		require.NotZero(t, owners)
 		c.Shutdown(0)
 		for _, k := range keys {
 			v, found, err := all[1].Lookup(t.Context(), k)
@@ -177,8 +180,9 @@ func TestEntryThatIsTooLargeHoldsUpNoOther(t *testing.T) {
 	})
 }
 
-// TestCollidingKeysStayNear: many keys of one hash are near like any others.
-func TestCollidingKeysStayNear(t *testing.T) {
+// TestCollidingKeysAreNearCached checks that the near cache works for many keys
+// that have the same hash.
+func TestCollidingKeysAreNearCached(t *testing.T) {
 	ctx := context.Background()
 	n, err := peercache.Start(ctx, peercache.Config{})
 	require.NoError(t, err)

@@ -13,11 +13,16 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// 1. A member alone on its side of a split writes. 2. The sides meet, and an owner
-// copies that while it has yet to hear another one, which is stopped. 3. The writer
-// dies: no other knows that there was such a write. The owners hold the same
-// afterwards.
-func TestWhatWasCopiedFromAMemberThatDiedComesToAllOwners(t *testing.T) {
+// TestWriteFromDeadMemberReachesAllOwners covers a write that no version vector
+// tracks:
+//
+//  1. A member that is alone in a partition accepts a write.
+//  2. The partition heals, and one owner fetches the entry while another owner
+//     is paused.
+//  3. The writer dies before any other member has merged its version vector.
+//
+// All owners must still end up with the same data.
+func TestWriteFromDeadMemberReachesAllOwners(t *testing.T) {
 	long.Test(t)
 	for _, known := range []time.Duration{5 * time.Millisecond, 50 * time.Millisecond, 200 * time.Millisecond, 500 * time.Millisecond} {
 		t.Run(known.String(), func(t *testing.T) {

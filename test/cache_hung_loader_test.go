@@ -18,56 +18,60 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// hangTimeout is the LoadTimeout of the caches whose loaders hang.
+// hangTimeout is the LoadTimeout used in tests with hanging loaders.
 const hangTimeout = 2 * time.Second
 
-// A hang is a loader that ignores its context and counts its calls.
-type hang struct {
-	calls   atomic.Int64
-	running atomic.Int64
-	most    atomic.Int64                               // of running
-	takes   func(call int64, key string) time.Duration // 0: until mended is closed; nil: always so
-	mended  chan struct{}
+// A hangingLoader is a loader that blocks, ignores its context, and counts its
+// calls.
+type hangingLoader struct {
+	calls      atomic.Int64
+	running    atomic.Int64
+	maxRunning atomic.Int64 // peak value of running
+	// duration returns how long a call blocks. If duration is nil or returns 0,
+	// the call blocks until release is closed.
+	duration func(call int64, key string) time.Duration
+	release  chan struct{}
 }
 
-func newHang(t *testing.T) *hang {
-	h := &hang{mended: make(chan struct{})}
-	t.Cleanup(func() { close(h.mended) })
+func newHangingLoader(t *testing.T) *hangingLoader {
+	h := &hangingLoader{release: make(chan struct{})}
+	t.Cleanup(func() { close(h.release) })
 	return h
 }
 
-func (h *hang) load(_ context.Context, key string) (string, error) {
+func (h *hangingLoader) load(_ context.Context, key string) (string, error) {
 	call := h.calls.Add(1)
 	running := h.running.Add(1)
 	defer h.running.Add(-1)
-	for most := h.most.Load(); running > most && !h.most.CompareAndSwap(most, running); most = h.most.Load() {
+	for peak := h.maxRunning.Load(); running > peak && !h.maxRunning.CompareAndSwap(peak, running); peak = h.maxRunning.Load() {
 	}
-	if h.takes == nil {
-		<-h.mended
-	} else if d := h.takes(call, key); d > 0 {
+	if h.duration == nil {
+		<-h.release
+	} else if d := h.duration(call, key); d > 0 {
 		select {
 		case <-time.After(d):
-		case <-h.mended: // the test is over, and no call waits for it
+		case <-h.release: // The test has finished.
 		}
 	} else {
-		<-h.mended
+		<-h.release
 	}
 	return "value of " + key, nil
 }
 
-// Callers that ask again and again for a key whose loads hang begin no more than a
-// few, later and later, and each waits for LoadTimeout at most.
-func TestLoadsThatHangAreNotRepeatedWithoutBound(t *testing.T) {
+// TestHungLoadsAreRetriedWithBackoff repeatedly reads a key whose loads hang.
+// Only a few loads may be started, at increasing intervals, and no caller may
+// wait longer than LoadTimeout.
+func TestHungLoadsAreRetriedWithBackoff(t *testing.T) {
 	for name, caller := range map[string]time.Duration{"patient": time.Hour, "impatient": 100 * time.Millisecond} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				h := newHang(t)
+				h := newHangingLoader(t)
 				opts := peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load}
 				all := clustertest.NewCaches(t, c, opts)
 				key := clustertest.KeyOf(c, 0, 1)
-				began := time.Now()
-				for i := 0; time.Since(began) < time.Minute; i++ {
+				start := time.Now()
+				for i := 0; time.Since(start) < time.Minute; i++ {
 					ctx, cancel := context.WithTimeout(t.Context(), caller)
 					from := time.Now()
 					_, err := all[i%len(all)].Get(ctx, key)
@@ -83,25 +87,26 @@ func TestLoadsThatHangAreNotRepeatedWithoutBound(t *testing.T) {
 	}
 }
 
-// A hangCase is a way to wait for loads that hang.
+// A hangCase is a test case in which callers wait for hanging loads.
 type hangCase struct {
-	name  string
-	nodes int
-	opts  func(o *peercache.Options[string])
-	on    []int // the nodes that have the cache; none: all
-	keys  int
-	many  bool
-	owner int   // of all keys; -1: any
-	loads int64 // of each key, at most
-	// while runs beside the calls.
-	while func(t *testing.T, c *peercachetest.Cluster)
-	takes func(call int64, key string) time.Duration
-	most  time.Duration // that a caller waits
+	name       string
+	nodes      int
+	opts       func(o *peercache.Options[string])
+	cacheNodes []int // nodes that open the cache, or nil for all nodes
+	keys       int
+	many       bool
+	owner      int   // primary of all keys, or -1 for any node
+	maxLoads   int64 // maximum number of loads per key
+	// fault, if not nil, runs concurrently with the calls.
+	fault    func(t *testing.T, c *peercachetest.Cluster)
+	duration func(call int64, key string) time.Duration
+	maxWait  time.Duration // longest time that a caller may wait
 }
 
-// Whatever loads for a call, and however often it begins anew: the call waits for
-// loads for LoadTimeout, all in all.
-func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
+// TestLoadTimeoutBoundsTotalWait checks that a call waits at most LoadTimeout
+// for loads in total, no matter which node runs the loads or how often they are
+// restarted.
+func TestLoadTimeoutBoundsTotalWait(t *testing.T) {
 	long.Test(t)
 	const slack = 150 * time.Millisecond
 	asLoadMany := func(o *peercache.Options[string]) {
@@ -110,16 +115,16 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 		o.LoadMany = func(ctx context.Context, keys []string) (map[string]string, error) {
 			values := make(map[string]string)
 			var mu sync.Mutex
-			var wait sync.WaitGroup
+			var wg sync.WaitGroup
 			for _, key := range keys {
-				wait.Go(func() {
+				wg.Go(func() {
 					v, _ := load(ctx, key)
 					mu.Lock()
 					defer mu.Unlock()
 					values[key] = v
 				})
 			}
-			wait.Wait()
+			wg.Wait()
 			return values, nil
 		}
 	}
@@ -142,33 +147,35 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 		return time.Second
 	}
 	for _, tc := range []hangCase{
-		{name: "one key", nodes: 3, keys: 1, owner: 0, loads: 1, most: hangTimeout + slack},
-		{name: "1,000 keys", nodes: 3, keys: 1000, many: true, owner: -1, loads: 1, most: hangTimeout + slack},
-		{name: "1,000 keys, half of them hang", nodes: 3, keys: 1000, many: true, owner: -1, loads: 1, takes: half, most: hangTimeout + slack},
-		{name: "1,000 keys on one node", nodes: 1, keys: 1000, many: true, owner: 0, loads: 1, most: hangTimeout + slack},
-		{name: "1,000 keys, LoadMany", nodes: 3, keys: 1000, many: true, owner: -1, opts: asLoadMany, loads: 1, most: hangTimeout + slack},
-		{name: "1,000 keys, lent", nodes: 3, on: []int{2}, keys: 1000, many: true, owner: -1, loads: 1, most: hangTimeout + slack},
-		{name: "lent", nodes: 3, on: []int{2}, keys: 1, owner: 0, loads: 1, most: hangTimeout + slack},
-		{name: "replicas read", nodes: 3, keys: 200, many: true, owner: 0, loads: 1, most: hangTimeout + slack,
+		{name: "one key", nodes: 3, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "1,000 keys", nodes: 3, keys: 1000, many: true, owner: -1, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "1,000 keys, half of them hang", nodes: 3, keys: 1000, many: true, owner: -1, maxLoads: 1, duration: half, maxWait: hangTimeout + slack},
+		{name: "1,000 keys on one node", nodes: 1, keys: 1000, many: true, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "1,000 keys, LoadMany", nodes: 3, keys: 1000, many: true, owner: -1, opts: asLoadMany, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "1,000 keys, lent", nodes: 3, cacheNodes: []int{2}, keys: 1000, many: true, owner: -1, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "lent", nodes: 3, cacheNodes: []int{2}, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "replicas read", nodes: 3, keys: 200, many: true, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack,
 			opts: func(o *peercache.Options[string]) { o.ReadReplicas = true }},
-		{name: "near", nodes: 3, keys: 1, owner: 0, loads: 1, most: hangTimeout + slack,
+		{name: "near", nodes: 3, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack,
 			opts: func(o *peercache.Options[string]) { o.NearTTL = time.Second }},
-		{name: "owner killed", nodes: 3, on: []int{1, 2}, keys: 1, owner: 0, loads: 2, while: kill(1900*time.Millisecond, 0), most: hangTimeout + time.Second},
-		{name: "owner with the loader killed", nodes: 4, keys: 1, owner: 0, loads: 2, while: kill(1900*time.Millisecond, 0), most: hangTimeout + time.Second},
-		{name: "owner vanishes", nodes: 4, keys: 1, owner: 0, loads: 2, while: vanish(1500*time.Millisecond, 0), most: hangTimeout + 3*time.Second},
-		{name: "owner of 200 keys killed", nodes: 4, keys: 200, many: true, owner: 0, loads: 2, while: kill(1900*time.Millisecond, 0), most: hangTimeout + time.Second},
-		{name: "owner of 200 keys killed, LoadMany", nodes: 4, keys: 200, many: true, owner: 0, opts: asLoadMany, loads: 2, while: kill(1500*time.Millisecond, 0), most: hangTimeout + time.Second},
-		{name: "the other one of two killed", nodes: 2, keys: 1, owner: 0, loads: 2, while: kill(1500*time.Millisecond, 0), most: hangTimeout + time.Second},
+		{name: "owner killed", nodes: 3, cacheNodes: []int{1, 2}, keys: 1, owner: 0, maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "owner with the loader killed", nodes: 4, keys: 1, owner: 0, maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "owner vanishes", nodes: 4, keys: 1, owner: 0, maxLoads: 2, fault: vanish(1500*time.Millisecond, 0), maxWait: hangTimeout + 3*time.Second},
+		{name: "owner of 200 keys killed", nodes: 4, keys: 200, many: true, owner: 0, maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "owner of 200 keys killed, LoadMany", nodes: 4, keys: 200, many: true, owner: 0, opts: asLoadMany, maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "the other one of two killed", nodes: 2, keys: 1, owner: 0, maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var mu sync.Mutex
 				loads := make(map[string]int64)
 				c := peercachetest.NewCluster(t, tc.nodes)
-				var beside sync.WaitGroup
-				t.Cleanup(beside.Wait) // a node that ends waits for its loader
-				h := newHang(t)
-				h.takes = tc.takes
+				var background sync.WaitGroup
+				// Stopping a node blocks until its loader returns, so wait for
+				// the fault only after the loader has been released.
+				t.Cleanup(background.Wait)
+				h := newHangingLoader(t)
+				h.duration = tc.duration
 				opts := peercache.Options[string]{LoadTimeout: hangTimeout, Load: func(ctx context.Context, key string) (string, error) {
 					mu.Lock()
 					loads[key]++
@@ -180,9 +187,10 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 				}
 				var all []*peercache.Cache[string]
 				for i, n := range c.Nodes {
-					if tc.on == nil || slices.Contains(tc.on, i) {
+					if tc.cacheNodes == nil || slices.Contains(tc.cacheNodes, i) {
 						cache := clustertest.NewCache(t, n, opts)
-						if tc.while == nil || i > 0 { // the one that dies does not ask
+						// Make no calls on node 0 if the fault is going to kill it.
+						if tc.fault == nil || i > 0 {
 							all = append(all, cache)
 						}
 					}
@@ -193,25 +201,25 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 				} else {
 					keys = clustertest.KeysOf(c, tc.keys)
 				}
-				var wait sync.WaitGroup
-				if tc.while != nil {
-					beside.Go(func() { tc.while(t, c) })
+				var wg sync.WaitGroup
+				if tc.fault != nil {
+					background.Go(func() { tc.fault(t, c) })
 				}
 				for i := range 9 {
-					wait.Go(func() {
+					wg.Go(func() {
 						time.Sleep(time.Duration(i) * 50 * time.Millisecond)
-						began := time.Now()
+						start := time.Now()
 						var err error
 						if tc.many {
 							var got map[string]string
 							got, err = all[i%len(all)].GetMany(t.Context(), keys)
-							if tc.takes != nil && len(got) != len(keys)/2 {
+							if tc.duration != nil && len(got) != len(keys)/2 {
 								t.Errorf("caller %d got %d", i, len(got))
 							}
 						} else {
 							_, err = all[i%len(all)].Get(t.Context(), keys[0])
 						}
-						if waited := time.Since(began); waited > tc.most {
+						if waited := time.Since(start); waited > tc.maxWait {
 							t.Errorf("caller %d waited %v", i, waited)
 						}
 						if !errors.Is(err, peercache.ErrLoad) || !errors.Is(err, context.DeadlineExceeded) {
@@ -219,58 +227,61 @@ func TestCallsWaitLoadTimeoutForLoads(t *testing.T) {
 						}
 					})
 				}
-				wait.Wait()
+				wg.Wait()
 				mu.Lock()
 				defer mu.Unlock()
 				for key, count := range loads {
-					require.LessOrEqual(t, count, tc.loads, key)
+					require.LessOrEqual(t, count, tc.maxLoads, key)
 				}
 			})
 		})
 	}
 }
 
-// A slow loader that works gives all values of one call.
-func TestSlowLoaderGivesAllValues(t *testing.T) {
+// TestGetManyWithSlowLoaderReturnsAllValues checks that GetMany loads 1,000
+// keys within LoadTimeout even if each load takes half of that time.
+func TestGetManyWithSlowLoaderReturnsAllValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		h := newHang(t)
-		h.takes = func(int64, string) time.Duration { return time.Second }
+		h := newHangingLoader(t)
+		h.duration = func(int64, string) time.Duration { return time.Second }
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
-		began := time.Now()
+		start := time.Now()
 		got, err := all[0].GetMany(t.Context(), clustertest.KeysOf(c, 1000))
 		require.NoError(t, err)
 		require.Len(t, got, 1000)
-		require.LessOrEqual(t, time.Since(began), hangTimeout)
+		require.LessOrEqual(t, time.Since(start), hangTimeout)
 		require.EqualValues(t, 1000, h.calls.Load())
 	})
 }
 
-// As long as loads are quick there are no more than 64 at a time on a node.
-func TestQuickLoadsOfOneCallAreFewAtATime(t *testing.T) {
+// TestGetManyLimitsConcurrencyOfFastLoads checks that GetMany runs at most 64
+// loads at a time on a node as long as the loads are fast.
+func TestGetManyLimitsConcurrencyOfFastLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		h := newHang(t)
-		h.takes = func(int64, string) time.Duration { return 50 * time.Millisecond }
+		h := newHangingLoader(t)
+		h.duration = func(int64, string) time.Duration { return 50 * time.Millisecond }
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
 		got, err := all[0].GetMany(t.Context(), clustertest.KeysOf(c, 1000))
 		require.NoError(t, err)
 		require.Len(t, got, 1000)
-		require.EqualValues(t, 64, h.most.Load())
+		require.EqualValues(t, 64, h.maxRunning.Load())
 	})
 }
 
-// A caller with a deadline of its own leaves with its error. Those that came
-// meanwhile wait no longer for it than they would alone, and share the load that
-// still runs.
-func TestCallersWithShortDeadlinesBesideOthers(t *testing.T) {
+// TestShortDeadlineDoesNotAffectOtherCallers starts a load from a caller with a
+// short deadline. That caller gets its own context's error. Callers that arrive
+// later share the running load and wait no longer than they would have on their
+// own.
+func TestShortDeadlineDoesNotAffectOtherCallers(t *testing.T) {
 	for _, only := range []bool{false, true} {
 		for _, returns := range []bool{false, true} {
 			t.Run(fmt.Sprintf("lent %v, returns %v", only, returns), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
-					h := newHang(t)
-					h.takes = func(int64, string) time.Duration {
+					h := newHangingLoader(t)
+					h.duration = func(int64, string) time.Duration {
 						if returns {
 							return 1900 * time.Millisecond
 						}
@@ -285,23 +296,23 @@ func TestCallersWithShortDeadlinesBesideOthers(t *testing.T) {
 					key := clustertest.KeyOf(c, 0, 1)
 					ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 					defer cancel()
-					var wait sync.WaitGroup
-					wait.Go(func() {
-						began := time.Now()
+					var wg sync.WaitGroup
+					wg.Go(func() {
+						start := time.Now()
 						_, err := cache.Get(ctx, key)
 						if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, peercache.ErrLoad) {
 							t.Errorf("who had 1.5 s: %v", err)
 						}
-						if waited := time.Since(began); waited > 1510*time.Millisecond {
+						if waited := time.Since(start); waited > 1510*time.Millisecond {
 							t.Errorf("who had 1.5 s waited %v", waited)
 						}
 					})
 					for range 5 {
-						wait.Go(func() {
+						wg.Go(func() {
 							time.Sleep(100 * time.Millisecond)
-							began := time.Now()
+							start := time.Now()
 							_, err := cache.Get(t.Context(), key)
-							if waited := time.Since(began); waited > hangTimeout+150*time.Millisecond {
+							if waited := time.Since(start); waited > hangTimeout+150*time.Millisecond {
 								t.Errorf("waited %v", waited)
 							}
 							if returns && !only && err != nil || !returns && !errors.Is(err, peercache.ErrLoad) {
@@ -309,7 +320,7 @@ func TestCallersWithShortDeadlinesBesideOthers(t *testing.T) {
 							}
 						})
 					}
-					wait.Wait()
+					wg.Wait()
 					if returns && !only {
 						require.EqualValues(t, 1, h.calls.Load())
 					}
@@ -320,14 +331,16 @@ func TestCallersWithShortDeadlinesBesideOthers(t *testing.T) {
 	}
 }
 
-// What a loader returns after LoadTimeout is dropped, written or not.
-func TestValueOfALateLoadIsDropped(t *testing.T) {
+// TestLateLoadResultIsDiscarded checks that a value that the loader returns
+// after LoadTimeout is not stored, whether or not the key was written in the
+// meantime.
+func TestLateLoadResultIsDiscarded(t *testing.T) {
 	for _, written := range []bool{false, true} {
 		t.Run(fmt.Sprint("written ", written), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				h := newHang(t)
-				h.takes = func(call int64, _ string) time.Duration { return 3 * time.Second / time.Duration(call) }
+				h := newHangingLoader(t)
+				h.duration = func(call int64, _ string) time.Duration { return 3 * time.Second / time.Duration(call) }
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
 				key := clustertest.KeyOf(c, 0, 1)
 				_, err := all[2].Get(t.Context(), key)
@@ -350,20 +363,21 @@ func TestValueOfALateLoadIsDropped(t *testing.T) {
 	}
 }
 
-// Later callers share a load whose first caller has left. If the key has been
-// deleted since, they start a new load at once.
+// TestAbandonedLoadIsNotSharedAfterAWrite checks that later callers share a
+// load whose first caller has timed out. If the key has been deleted since the
+// load started, they start a new load immediately instead.
 func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 	for _, deleted := range []bool{false, true} {
 		t.Run(fmt.Sprint("deleted ", deleted), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
-				h := newHang(t)
-				h.takes = func(int64, string) time.Duration { return time.Second }
+				h := newHangingLoader(t)
+				h.duration = func(int64, string) time.Duration { return time.Second }
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: 3 * time.Second, Load: h.load})
 				key := clustertest.KeyOf(c, 0, 1)
 				ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 				defer cancel()
-				began := time.Now()
+				start := time.Now()
 				_, err := all[1].Get(ctx, key)
 				require.ErrorIs(t, err, context.DeadlineExceeded)
 				want, took := int64(1), time.Second
@@ -373,45 +387,49 @@ func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 				}
 				clustertest.GetAll(t, 9, key, "value of "+key, all...)
 				require.EqualValues(t, want, h.calls.Load())
-				require.Equal(t, took, time.Since(began).Round(100*time.Millisecond))
+				require.Equal(t, took, time.Since(start).Round(100*time.Millisecond))
 			})
 		})
 	}
 }
 
-// Where no owner can be reached and loads hang, callers wait as long as elsewhere.
-func TestLoadsThatHangWithoutAnOwner(t *testing.T) {
+// TestLoadTimeoutAppliesWithoutReachableOwner checks that LoadTimeout still
+// bounds the total wait when all owners die and the caller falls back to a
+// local load.
+func TestLoadTimeoutAppliesWithoutReachableOwner(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		client := c.StartClient()
-		h := newHang(t)
+		h := newHangingLoader(t)
 		cache := clustertest.NewCache(t, client, peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
 		require.NoError(t, client.WaitReady(t.Context()))
 		key := clustertest.KeyOf(c, 0, 1)
-		began := time.Now()
-		var wait sync.WaitGroup
+		start := time.Now()
+		var wg sync.WaitGroup
 		for range 5 {
-			wait.Go(func() {
+			wg.Go(func() {
 				_, err := cache.Get(t.Context(), key)
 				if !errors.Is(err, peercache.ErrLoad) {
-					t.Errorf("Get after %v: %v", time.Since(began), err)
+					t.Errorf("Get after %v: %v", time.Since(start), err)
 				}
 			})
 		}
 		time.Sleep(1500 * time.Millisecond)
 		c.Kill(0)
 		c.Kill(1)
-		wait.Wait()
-		require.Less(t, time.Since(began), hangTimeout+3*time.Second, "until the dead are known to be so, and what is left of LoadTimeout")
+		wg.Wait()
+		require.Less(t, time.Since(start), hangTimeout+3*time.Second, "until the dead are known to be so, and what is left of LoadTimeout")
 		require.LessOrEqual(t, h.calls.Load(), int64(3), "one load, and one more for each owner that dies")
 	})
 }
 
-// Entries that cannot be decoded any more are loaded together.
-func TestUndecodableEntriesAreLoadedTogether(t *testing.T) {
+// TestUndecodableEntriesAreReloadedConcurrently checks that GetMany reloads
+// entries that it cannot decode concurrently, so that it waits for LoadTimeout
+// only once.
+func TestUndecodableEntriesAreReloadedConcurrently(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		h := newHang(t)
+		h := newHangingLoader(t)
 		numbers, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})
 		require.NoError(t, err)
 		keys := clustertest.KeysOf(c, 200)
@@ -419,16 +437,16 @@ func TestUndecodableEntriesAreLoadedTogether(t *testing.T) {
 			require.NoError(t, numbers.Set(t.Context(), key, i))
 		}
 		cache := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{LoadTimeout: hangTimeout, Load: h.load})
-		began := time.Now()
+		start := time.Now()
 		got, err := cache.GetMany(t.Context(), keys)
 		require.Empty(t, got)
 		require.ErrorIs(t, err, peercache.ErrLoad)
-		require.Less(t, time.Since(began), hangTimeout+150*time.Millisecond)
+		require.Less(t, time.Since(start), hangTimeout+150*time.Millisecond)
 		require.LessOrEqual(t, h.calls.Load(), int64(len(keys)))
 	})
 }
 
-func TestWhatReplacesAnUndecodableEntryLivesForItsTTL(t *testing.T) {
+func TestReloadedUndecodableEntryExpiresAfterTTL(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		numbers, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})

@@ -15,12 +15,16 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// 1. A stamper is taken out of the others' tables, and its shards are copied to
-// others. 2. It does not know that yet, and stamps a write. 3. The owner that
-// gets it knows who else owns the shard by now: that one has the write before
-// it is acknowledged.
-func TestWriteGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
-	for i := range 5 { // now and then the stamper learns of them first
+// TestWriteIsForwardedToOwnersUnknownToPrimary covers a primary with a stale
+// view:
+//
+//  1. The other members remove the primary from their routing tables and
+//     transfer its shards to new owners.
+//  2. The primary has not noticed yet, and accepts a write.
+//  3. The replica that receives the write has the new table. It must forward
+//     the write to the new owners before the write is acknowledged.
+func TestWriteIsForwardedToOwnersUnknownToPrimary(t *testing.T) {
+	for i := range 5 { // Repeat, because the primary sometimes learns the new table first.
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			clustertest.Bubble(t, writeToUnknownOwners)
 		})
@@ -30,7 +34,9 @@ func TestWriteGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
 func writeToUnknownOwners(t *testing.T) {
 	c := peercachetest.NewCluster(t, 4, func(i int, cfg *peercache.Config) {
 		if i == 0 {
-			cfg.Heartbeat.Timeout = 6 * time.Second // it misses no member before the others miss it
+			// Node 0 must be slower to detect the partition than the other
+			// nodes.
+			cfg.Heartbeat.Timeout = 6 * time.Second
 		}
 	})
 	all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -38,11 +44,11 @@ func writeToUnknownOwners(t *testing.T) {
 		c.Network.CutOneWay(c.Host(0), c.Host(i))
 	}
 	waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1:]...)
-	time.Sleep(300 * time.Millisecond) // the shards are copied
+	time.Sleep(300 * time.Millisecond) // Wait for the shard transfers to finish.
 
 	cut := c.Nodes[0]
 	other := 1
-	for !lists(cut, c.Nodes[other]) {
+	for !hasMember(cut, c.Nodes[other]) {
 		other++
 	}
 	owners := []peercache.Member{cut.Self(), c.Nodes[other].Self()}
@@ -56,7 +62,7 @@ func writeToUnknownOwners(t *testing.T) {
 	defer cancel()
 	acked := make(chan error, 1)
 	go func() { acked <- all[0].SetMany(ctx, values) }()
-	synctest.Wait() // they are stamped, and on their way
+	synctest.Wait() // Wait until the writes have versions and are in flight.
 	c.Network.Heal(c.Host(0), c.Host(other))
 	require.NoError(t, <-acked)
 	for key := range values {
@@ -67,10 +73,15 @@ func writeToUnknownOwners(t *testing.T) {
 	}
 }
 
-// 1. A Clear is on its way to an owner that is slow to get it, and asked of the
-// next one. 2. That one acknowledges it, and later writes are. 3. The first one
-// gets it.
-func TestClearThatComesLateClearsNothing(t *testing.T) {
+// TestDelayedClearSparesLaterWrites covers this race:
+//
+//  1. A Clear request to one owner is delayed, so the client retries on the
+//     next owner.
+//  2. The second owner acknowledges the Clear, and then acknowledges new
+//     writes.
+//  3. The delayed request reaches the first owner. It must not remove the new
+//     writes.
+func TestDelayedClearSparesLaterWrites(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2)
@@ -94,8 +105,10 @@ func TestClearThatComesLateClearsNothing(t *testing.T) {
 	})
 }
 
-// A Clear goes on as a write does, to the owners that its stamper may not know of.
-func TestClearGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
+// TestClearIsForwardedToOwnersUnknownToOrigin checks that a member forwards a
+// clear watermark to the other owners if the sender has a different routing
+// table, as it does for writes.
+func TestClearIsForwardedToOwnersUnknownToOrigin(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -111,14 +124,14 @@ func TestClearGoesOnToOwnersItsStamperDoesNotKnow(t *testing.T) {
 		for i := range keys {
 			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), "old"))
 		}
-		stamper := c.Nodes[1].Self()
+		origin := c.Nodes[1].Self()
 		before := held(2)
 		require.NotZero(t, before)
-		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), stamper, "things", 0)
+		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), origin, "things", 0)
 		require.Zero(t, held(0))
 		require.Equal(t, before, held(2), "its stamper sees the same tables")
 
-		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), stamper, "things", 4711)
+		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), origin, "things", 4711)
 		require.Zero(t, held(2))
 		require.NotZero(t, held(1), "it comes from there")
 	})

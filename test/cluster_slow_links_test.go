@@ -15,11 +15,11 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-const mbit = 1_000_000 / 8 // bytes a second
+const mbit = 1_000_000 / 8 // one Mbit/s, in bytes per second
 
-// slowLinks starts a cluster, waits until former owners get writes no more, and
-// makes its links slow.
-func slowLinks(t *testing.T, n, rate int, delay time.Duration, mutate ...func(i int, cfg *peercache.Config)) *peercachetest.Cluster {
+// newSlowCluster starts n nodes, waits until writes are no longer replicated to
+// previous owners, and then applies the given rate and delay to all links.
+func newSlowCluster(t *testing.T, n, rate int, delay time.Duration, mutate ...func(i int, cfg *peercache.Config)) *peercachetest.Cluster {
 	c := peercachetest.NewCluster(t, n, mutate...)
 	time.Sleep(2 * time.Second)
 	c.Network.RateAll(rate)
@@ -27,9 +27,10 @@ func slowLinks(t *testing.T, n, rate int, delay time.Duration, mutate ...func(i 
 	return c
 }
 
-// A large value takes longer to cross a slow link than any bound on silence. It is
-// written all the same, with a deadline that suffices and without one, wherever it
-// is asked for, and neither sent twice nor copied to a member that does not own it.
+// TestLargeSetOverSlowLinks writes a value that takes longer to transmit than
+// any idle timeout. The write must succeed from any node, with or without a
+// deadline. The value must not be sent twice, or to a member that does not own
+// it.
 func TestLargeSetOverSlowLinks(t *testing.T) {
 	long.Test(t)
 	for _, link := range []struct {
@@ -47,7 +48,7 @@ func TestLargeSetOverSlowLinks(t *testing.T) {
 	} {
 		t.Run(fmt.Sprintf("%+v", link), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := slowLinks(t, 3, link.rate, link.delay)
+				c := newSlowCluster(t, 3, link.rate, link.delay)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key := clustertest.KeyOf(c, 0, 1)
 				value := clustertest.LargeValue(link.size, 1)
@@ -58,16 +59,16 @@ func TestLargeSetOverSlowLinks(t *testing.T) {
 					ctx, cancel = context.WithTimeout(ctx, 3*once)
 					defer cancel()
 				}
-				before := sentBy(c)
-				began := time.Now()
+				before := bytesSent(c)
+				start := time.Now()
 				require.NoError(t, all[link.from].Set(ctx, key, value))
 				hops := 1.0
 				if link.from != 0 {
 					hops = 2
 				}
-				require.InDelta(t, hops*once.Seconds(), time.Since(began).Seconds(), 0.3*once.Seconds()+1)
+				require.InDelta(t, hops*once.Seconds(), time.Since(start).Seconds(), 0.3*once.Seconds()+1)
 				if link.rate >= 32*mbit {
-					require.Less(t, sentBy(c)-before, int64((hops+0.3)*float64(link.size)), "it crosses each link once")
+					require.Less(t, bytesSent(c)-before, int64((hops+0.3)*float64(link.size)), "it crosses each link once")
 				}
 				for i := range all {
 					requireLarge(t, all[i], key, value)
@@ -77,7 +78,8 @@ func TestLargeSetOverSlowLinks(t *testing.T) {
 	}
 }
 
-// requireLarge gets a value, and does not print it.
+// requireLarge checks that key has the given value, without printing the value
+// on failure.
 func requireLarge(t *testing.T, cache *peercache.Cache[string], key, value string) {
 	t.Helper()
 	v, err := cache.Get(t.Context(), key)
@@ -85,8 +87,9 @@ func requireLarge(t *testing.T, cache *peercache.Cache[string], key, value strin
 	require.True(t, v == value, "%d bytes, and not the %d that were written", len(v), len(value))
 }
 
-// sentBy is how many bytes the nodes of a cluster have sent each other.
-func sentBy(c *peercachetest.Cluster) (bytes int64) {
+// bytesSent returns the total number of bytes that the running nodes have sent
+// to their peers.
+func bytesSent(c *peercachetest.Cluster) (bytes int64) {
 	for _, n := range c.Running() {
 		for _, p := range n.Stats().Peers {
 			bytes += p.BytesOut
@@ -95,34 +98,34 @@ func sentBy(c *peercachetest.Cluster) (bytes int64) {
 	return bytes
 }
 
-// Many large values at once share a link: those that wait for their turn are not
-// taken for silent.
-func TestManyLargeSetsAtOnce(t *testing.T) {
+// TestConcurrentLargeSetsDoNotTimeOut checks that large writes that are queued
+// behind each other on one link do not time out and get resent.
+func TestConcurrentLargeSetsDoNotTimeOut(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 30 })
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		c.Network.RateAll(200 * mbit)
 		const size, count = 9 << 20, 12
-		var wait sync.WaitGroup
-		before := sentBy(c)
+		var wg sync.WaitGroup
+		before := bytesSent(c)
 		keys := clustertest.KeysOf(c, count, 0, 1)
 		for i, key := range keys {
-			wait.Go(func() {
+			wg.Go(func() {
 				require.NoError(t, all[1+i%2].Set(t.Context(), key, clustertest.LargeValue(size, uint64(i))))
 			})
 		}
-		wait.Wait()
-		require.Less(t, sentBy(c)-before, int64(22*size*count/10))
+		wg.Wait()
+		require.Less(t, bytesSent(c)-before, int64(22*size*count/10))
 		for i, key := range keys {
 			requireLarge(t, all[2], key, clustertest.LargeValue(size, uint64(i)))
 		}
 	})
 }
 
-// A large value that is read over a slow link is an answer from its first byte on:
-// no other is asked for it meanwhile, nothing is loaded again, and those that
-// wait behind others are not given up.
+// TestLargeGetsOverSlowLinks checks that a large reply counts as a response
+// from its first byte. A slow transfer must not trigger a hedged read or a
+// reload, and reads queued behind it must not time out.
 func TestLargeGetsOverSlowLinks(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -139,29 +142,30 @@ func TestLargeGetsOverSlowLinks(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		keys := clustertest.KeysOf(c, count, 0, 1)
 		read := func(from int) {
-			var wait sync.WaitGroup
+			var wg sync.WaitGroup
 			for _, key := range keys {
-				wait.Go(func() { requireLarge(t, all[from], key, clustertest.LargeValue(size, uint64(len(key)))+key) })
+				wg.Go(func() { requireLarge(t, all[from], key, clustertest.LargeValue(size, uint64(len(key)))+key) })
 			}
-			wait.Wait()
+			wg.Wait()
 		}
 		c.Network.RateAll(32 * mbit)
-		read(2) // loaded there, and copied to the replica meanwhile
+		read(2) // The primary loads the values and replicates them during this read.
 		time.Sleep(time.Minute)
-		before, hedges := sentBy(c), c.Nodes[3].Stats().Hedges
-		began := time.Now()
+		before, hedges := bytesSent(c), c.Nodes[3].Stats().Hedges
+		start := time.Now()
 		read(3)
-		require.InDelta(t, float64(count*size)/(32*mbit), time.Since(began).Seconds(), 1)
+		require.InDelta(t, float64(count*size)/(32*mbit), time.Since(start).Seconds(), 1)
 		for _, key := range keys {
 			mu.Lock()
 			require.Equal(t, 1, loads[key])
 			mu.Unlock()
 		}
 		require.Equal(t, hedges, c.Nodes[3].Stats().Hedges)
-		require.Less(t, receivedBy(c.Nodes[3]), int64(count*size*11/10))
-		require.Less(t, sentBy(c)-before, int64(1<<20))
+		require.Less(t, bytesReceived(c.Nodes[3]), int64(count*size*11/10))
+		require.Less(t, bytesSent(c)-before, int64(1<<20))
 
-		// With an owner that stops in the middle of it the next one answers.
+		// If the primary pauses in the middle of a reply, the read fails over
+		// to the replica.
 		c.Network.RateAll(0)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, clustertest.LargeValue(size, 9)))
@@ -169,28 +173,29 @@ func TestLargeGetsOverSlowLinks(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		c.Network.RateAll(32 * mbit)
 		time.AfterFunc(time.Second, func() { c.Pause(0) })
-		began = time.Now()
+		start = time.Now()
 		requireLarge(t, all[2], keys[0], clustertest.LargeValue(size, 9))
-		require.Less(t, time.Since(began), 4*time.Second)
+		require.Less(t, time.Since(start), 4*time.Second)
 		c.Resume(0)
 	})
 }
 
-// receivedBy is how many bytes a node has got from others over connections that it
-// made.
-func receivedBy(n *peercache.Node) (bytes int64) {
+// bytesReceived returns the number of bytes that n has received on its outbound
+// connections.
+func bytesReceived(n *peercache.Node) (bytes int64) {
 	for _, p := range n.Stats().Peers {
 		bytes += p.BytesIn
 	}
 	return bytes
 }
 
-// A member that joins over a slow link is filled for as long as something comes, and
-// one that leaves waits for as long as others copy from it.
-func TestLargeHandoverOverSlowLinks(t *testing.T) {
+// TestLargeHandoffOverSlowLinks checks that shard transfers to a joining member
+// and from a leaving member do not time out as long as they make progress.
+func TestLargeHandoffOverSlowLinks(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		const size, count = 10 << 20, 18 // of fewer keys it may be that too few change their owners
+		// With fewer keys, too little data might change owners.
+		const size, count = 10 << 20, 18
 		c := peercachetest.NewCluster(t, 2)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for i := range count {
@@ -198,18 +203,18 @@ func TestLargeHandoverOverSlowLinks(t *testing.T) {
 		}
 		c.Network.RateAll(6 * mbit)
 		c.Start(2)
-		began := time.Now()
+		start := time.Now()
 		c.WaitFor("the joiner is active", 5*time.Minute, func() bool {
 			return c.Nodes[2].Self().State == peercache.MemberActive
 		})
-		require.Greater(t, time.Since(began), 45*time.Second, "or this test asks for nothing")
+		require.Greater(t, time.Since(start), 45*time.Second, "or this test asks for nothing")
 		require.True(t, clustertest.InternalsOf(c.Nodes[2]).Synced())
 		all = append(all, clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{}))
 		c.WaitAgree()
 		time.Sleep(2 * time.Second)
-		began = time.Now()
+		start = time.Now()
 		c.Shutdown(0)
-		require.Greater(t, time.Since(began), 35*time.Second, "or this test asks for nothing")
+		require.Greater(t, time.Since(start), 35*time.Second, "or this test asks for nothing")
 		c.Kill(1)
 		c.WaitAgree()
 		c.Network.RateAll(0)
@@ -219,15 +224,15 @@ func TestLargeHandoverOverSlowLinks(t *testing.T) {
 	})
 }
 
-// A large write that its sender gave up, because nothing of it moved any more, is
-// not stamped when the rest of it arrives after all: another owner has taken it, and
-// a later one since.
-func TestLargeWriteThatWasGivenUp(t *testing.T) {
+// TestAbandonedLargeWriteIsNotApplied stalls a large write until its
+// coordinator fails over to another owner. When the rest of the stalled request
+// finally arrives, it must not overwrite a later write to the key.
+func TestAbandonedLargeWriteIsNotApplied(t *testing.T) {
 	long.Test(t)
 	for cut := 2960 * time.Millisecond; cut <= 3200*time.Millisecond; cut += 40 * time.Millisecond {
 		t.Run(cut.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c := slowLinks(t, 3, 32*mbit, 20*time.Millisecond)
+				c := newSlowCluster(t, 3, 32*mbit, 20*time.Millisecond)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 				key := clustertest.KeyOf(c, 0, 1)
 				time.AfterFunc(cut, func() { c.Network.Cut(c.Host(2), c.Host(0)) })

@@ -23,13 +23,14 @@ import (
 
 type dialFunc = func(context.Context, string, string) (net.Conn, error)
 
-// A knock opens a connection and proves nothing.
-type knock struct {
-	is   string
+// A stalledClient opens a connection to a node and never completes the
+// handshake.
+type stalledClient struct {
+	name string
 	open func(dial dialFunc, addr string) net.Conn
 }
 
-var knocks = []knock{
+var stalledClients = []stalledClient{
 	{"who say nothing", func(dial dialFunc, addr string) net.Conn {
 		conn, err := dial(context.Background(), "tcp", addr)
 		if err != nil {
@@ -56,9 +57,10 @@ var knocks = []knock{
 	}},
 }
 
-// flood keeps connections from each of some hosts open to a node: when one is
-// broken it is made again, until the returned function is called.
-func flood(nw *peercachetest.Network, k knock, addr string, hosts, each int, again bool) (stop func()) {
+// flood opens connections to addr from the given number of hosts, with each
+// connections per host, and holds them until stop is called. If again is true,
+// it reopens connections that the node closes.
+func flood(nw *peercachetest.Network, k stalledClient, addr string, hosts, each int, again bool) (stop func()) {
 	var all sync.WaitGroup
 	var mu sync.Mutex
 	ctx, cancel := context.WithCancel(context.Background())
@@ -98,17 +100,17 @@ func flood(nw *peercachetest.Network, k knock, addr string, hosts, each int, aga
 	}
 }
 
-// However many connections prove nothing, a peer gets in as soon as it would
-// without them, and the members notice nothing.
-func TestStrangersKeepNobodyOut(t *testing.T) {
+// TestConnectionFloodDoesNotBlockPeers checks that a flood of unauthenticated
+// connections does not delay a joining peer or disturb the existing members.
+func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
 	long.Test(t)
 	const secret = "of the cluster"
-	for _, k := range knocks {
+	for _, k := range stalledClients {
 		for _, crowd := range []struct {
-			is          string
+			name        string
 			hosts, each int
 			again       bool
-			from        string // where the peer comes from
+			from        string // IP address of the joining peer
 		}{
 			{"nobody", 0, 0, false, "10.0.1.1"},
 			{"one address", 1, peer.MaxUnauthenticated + 100, false, "10.0.1.1"},
@@ -118,38 +120,38 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 			{"many addresses, many of each", 40, 40, false, "10.0.1.1"},
 			{"many addresses, over and over", peer.MaxUnauthenticated + 20, 1, true, "10.0.1.1"},
 		} {
-			if crowd.again && k.is == "who say half of it" {
+			if crowd.again && k.name == "who say half of it" {
 				continue
 			}
-			t.Run(k.is+"/"+crowd.is, func(t *testing.T) {
+			t.Run(k.name+"/"+crowd.name, func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Secret = secret })
 					l := startLoad(c.Nodes)
 					time.Sleep(time.Second)
 					views := c.Nodes[1].Stats().Views
 					stop := flood(c.Network, k, c.Addr(0), crowd.hosts, crowd.each, crowd.again)
-					strangers, _ := clustertest.InternalsOf(c.Nodes[0]).Inbound()
-					require.LessOrEqual(t, strangers, peer.MaxUnauthenticated)
+					unauthenticated, _ := clustertest.InternalsOf(c.Nodes[0]).Inbound()
+					require.LessOrEqual(t, unauthenticated, peer.MaxUnauthenticated)
 					if crowd.hosts == 1 {
-						require.LessOrEqual(t, strangers, peer.MaxPerAddress)
+						require.LessOrEqual(t, unauthenticated, peer.MaxPerAddress)
 					}
 					if crowd.hosts > 0 && !crowd.again {
-						require.Equal(t, min(crowd.hosts*peer.MaxPerAddress, peer.MaxUnauthenticated), strangers, "as many as there are places")
+						require.Equal(t, min(crowd.hosts*peer.MaxPerAddress, peer.MaxUnauthenticated), unauthenticated, "as many as there are places")
 					}
 
-					began := time.Now()
+					start := time.Now()
 					late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, crowd.from+":7600", peercache.Config{Secret: secret, Join: []string{c.Addr(0)}}))
 					require.NoError(t, late.Stats().Seeds[0].Err)
 					require.Len(t, late.Members(), 4, "Start has joined it")
-					require.Less(t, time.Since(began), time.Second, "of virtual time, as without strangers")
+					require.Less(t, time.Since(start), time.Second, "of virtual time, as without strangers")
 					clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
 
 					time.Sleep(2 * peer.AuthTimeout)
-					if strangers, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound(); !crowd.again {
-						require.Zero(t, strangers, "their time is up")
+					if unauthenticated, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound(); !crowd.again {
+						require.Zero(t, unauthenticated, "their time is up")
 					}
 					stop()
-					l.end(t)
+					l.finish(t)
 					require.LessOrEqual(t, c.Nodes[1].Stats().Views, views+2, "the late one came and became active, no more")
 				})
 			})
@@ -157,26 +159,28 @@ func TestStrangersKeepNobodyOut(t *testing.T) {
 	}
 }
 
-// A member's address has places of its own, which strangers do not take.
-func TestPlacesOfMembers(t *testing.T) {
+// TestMemberAddressesHaveReservedSlots checks that a flood from other addresses
+// does not evict an unauthenticated connection that comes from a member's
+// address.
+func TestMemberAddressesHaveReservedSlots(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		conn, err := c.Network.Host(c.Host(1)).DialContext(t.Context(), "tcp", c.Addr(0))
 		require.NoError(t, err)
 		defer conn.Close()
-		began := time.Now()
-		stop := flood(c.Network, knocks[0], c.Addr(0), 3*peer.MaxUnauthenticated, 1, false)
-		strangers, _ := clustertest.InternalsOf(c.Nodes[0]).Inbound()
-		require.Equal(t, peer.MaxUnauthenticated+1, strangers)
+		start := time.Now()
+		stop := flood(c.Network, stalledClients[0], c.Addr(0), 3*peer.MaxUnauthenticated, 1, false)
+		unauthenticated, _ := clustertest.InternalsOf(c.Nodes[0]).Inbound()
+		require.Equal(t, peer.MaxUnauthenticated+1, unauthenticated)
 		conn.SetReadDeadline(time.Now().Add(time.Second))
 		_, err = conn.Read(make([]byte, 1))
 		require.True(t, isTimeout(err), "%v: it is still there", err)
 		stop()
 		conn.SetReadDeadline(time.Time{})
 		io.Copy(io.Discard, conn)
-		require.LessOrEqual(t, time.Since(began), peer.AuthTimeout, "but not for ever")
+		require.LessOrEqual(t, time.Since(start), peer.AuthTimeout, "but not for ever")
 
-		// Too many of its own it does not have either.
+		// The per-address limit also applies to a member's address.
 		dial := c.Network.Host(c.Host(1)).DialContext
 		for range 2 * peer.MaxPerAddress {
 			conn, err := dial(t.Context(), "tcp", c.Addr(0))
@@ -184,20 +188,24 @@ func TestPlacesOfMembers(t *testing.T) {
 			defer conn.Close()
 		}
 		synctest.Wait()
-		strangers, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound()
-		require.Equal(t, peer.MaxPerAddress, strangers)
+		unauthenticated, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound()
+		require.Equal(t, peer.MaxPerAddress, unauthenticated)
 	})
 }
 
-// Whatever a stranger does it is out after its time, byte by byte or not.
-func TestStrangersHaveATime(t *testing.T) {
+// TestUnauthenticatedConnectionsTimeOut checks that a connection that does not
+// authenticate is closed after AuthTimeout, even if it keeps sending a few
+// bytes at a time.
+func TestUnauthenticatedConnectionsTimeOut(t *testing.T) {
 	for _, mounted := range []bool{false, true} {
-		for _, k := range knocks {
-			if mounted && k.is != "who upgrade and say no more" {
-				continue // the time of others is up to the server
+		for _, k := range stalledClients {
+			if mounted && k.name != "who upgrade and say no more" {
+				// Before the upgrade, timeouts are up to the application's HTTP
+				// server.
+				continue
 			}
 			for _, drip := range []bool{false, true} {
-				t.Run(fmt.Sprint(k.is, mounted, drip), func(t *testing.T) {
+				t.Run(fmt.Sprint(k.name, mounted, drip), func(t *testing.T) {
 					clustertest.Bubble(t, func(t *testing.T) {
 						nw := peercachetest.NewNetwork()
 						n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:80", peercache.Config{}))
@@ -205,19 +213,19 @@ func TestStrangersHaveATime(t *testing.T) {
 							n = clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{}))
 							clustertest.ServeHTTP(t, nw, "10.0.0.2:80", newServer(n))
 						}
-						began := time.Now()
+						start := time.Now()
 						conn := k.open(nw.Host("10.9.9.9").DialContext, n.Addr())
 						defer conn.Close()
 						var dripping sync.WaitGroup
 						if drip {
-							dripping.Go(func() { repeats([]byte{0, 'x'}, 100*time.Millisecond)(conn) })
+							dripping.Go(func() { sendForever([]byte{0, 'x'}, 100*time.Millisecond)(conn) })
 						}
 						io.Copy(io.Discard, conn)
 						dripping.Wait()
-						require.LessOrEqual(t, time.Since(began), peer.AuthTimeout+100*time.Millisecond)
+						require.LessOrEqual(t, time.Since(start), peer.AuthTimeout+100*time.Millisecond)
 						synctest.Wait()
-						strangers, all := clustertest.InternalsOf(n).Inbound()
-						require.Zero(t, strangers+all)
+						unauthenticated, all := clustertest.InternalsOf(n).Inbound()
+						require.Zero(t, unauthenticated+all)
 					})
 				})
 			}
@@ -225,23 +233,24 @@ func TestStrangersHaveATime(t *testing.T) {
 	}
 }
 
-// Without a secret everybody proves himself. When there are too many of them,
-// connections of those who are no members make room.
-func TestRoomForMembers(t *testing.T) {
+// TestNonMemberConnectionsAreEvictedFirst checks that a node at its inbound
+// connection limit closes connections from non-members first. Without a Secret,
+// any client can complete the handshake.
+func TestNonMemberConnectionsAreEvictedFirst(t *testing.T) {
 	for _, purpose := range []mux.Purpose{mux.PurposeCalls, mux.PurposeStream} {
 		t.Run(purpose.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				const most = 100
+				const limit = 100
 				c := peercachetest.NewCluster(t, 3)
 				l := startLoad(c.Nodes)
 				time.Sleep(time.Second)
 				views := c.Nodes[1].Stats().Views
-				clustertest.InternalsOf(c.Nodes[0]).SetMaxInbound(most)
+				clustertest.InternalsOf(c.Nodes[0]).SetMaxInbound(limit)
 				var broken atomic.Int64
 				var all sync.WaitGroup
-				for i := range 3 * most {
-					conn := upgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i%7+1)).DialContext, c.Addr(0))
-					local := strangersLocal("")
+				for i := range 3 * limit {
+					conn := dialUpgraded(t, c.Network.Host(fmt.Sprintf("10.66.0.%d", i%7+1)).DialContext, c.Addr(0))
+					local := outsiderIdentity("")
 					local.Self.Incarnation = incarnations.Add(1)
 					_, err := mux.ClientHandshake(conn, time.Time{}, local, purpose, 0)
 					require.NoError(t, err)
@@ -253,13 +262,13 @@ func TestRoomForMembers(t *testing.T) {
 					t.Cleanup(func() { conn.Close() })
 				}
 				synctest.Wait()
-				require.GreaterOrEqual(t, broken.Load(), int64(2*most))
+				require.GreaterOrEqual(t, broken.Load(), int64(2*limit))
 				_, inbound := clustertest.InternalsOf(c.Nodes[0]).Inbound()
-				require.LessOrEqual(t, inbound, most)
+				require.LessOrEqual(t, inbound, limit)
 				late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, "10.0.1.1:7600", peercache.Config{Join: []string{c.Addr(0)}}))
 				require.Len(t, late.Members(), 4)
 				clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
-				l.end(t)
+				l.finish(t)
 				require.LessOrEqual(t, c.Nodes[1].Stats().Views, views+2)
 				require.NoError(t, c.Nodes[0].Close())
 				all.Wait()
@@ -268,9 +277,10 @@ func TestRoomForMembers(t *testing.T) {
 	}
 }
 
-// The same on the real network, where the peer and those who keep silent come from
-// the same host: 600 connections from one address, and from 300 of loopback.
-func TestStrangersOnLoopback(t *testing.T) {
+// TestConnectionFloodOnLoopback checks on real sockets that a peer can join
+// despite 600 idle connections, which come either from the peer's own address
+// or from 300 loopback addresses.
+func TestConnectionFloodOnLoopback(t *testing.T) {
 	const secret, times = "of the cluster", 600
 	for _, addresses := range []int{1, 300} {
 		t.Run(fmt.Sprint(addresses), func(t *testing.T) {
@@ -292,7 +302,7 @@ func TestStrangersOnLoopback(t *testing.T) {
 	}
 }
 
-func TestWhatCountsAsAnAddress(t *testing.T) {
+func TestAdmissionKey(t *testing.T) {
 	for remote, address := range map[string]string{
 		"10.0.0.1:80": "10.0.0.1", "[::ffff:10.0.0.1]:80": "10.0.0.1", "10.0.0.1": "10.0.0.1",
 		"[2001:db8:1:2:3:4:5:6]:1": "2001:db8:1:2::/64", "[2001:db8:1:2::9]:1": "2001:db8:1:2::/64", "[fe80::1%eth0]:1": "fe80::/64",

@@ -17,17 +17,20 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// parted are ways to keep node 1 from nodes 0 and 2, with other members that reach
-// them: node 3 directly, or further ones through node 3.
-var parted = map[string]topology{
-	"both ways": {4, func(c *peercachetest.Cluster) { cutOff(c, (*peercachetest.Network).Cut, 1, 0, 2) }},
-	"to owners": {4, func(c *peercachetest.Cluster) { cutOff(c, (*peercachetest.Network).CutOneWay, 1, 0, 2) }},
+// ownerCutTopologies lists link failures that separate node 1 from nodes 0 and 2.
+// Node 1 can still reach both nodes through one or more relays.
+var ownerCutTopologies = map[string]topology{
+	"both ways": {4, func(c *peercachetest.Cluster) { failLinks(c, (*peercachetest.Network).Cut, 1, 0, 2) }},
+	"to owners": {4, func(c *peercachetest.Cluster) { failLinks(c, (*peercachetest.Network).CutOneWay, 1, 0, 2) }},
 	"one to us": {4, func(c *peercachetest.Cluster) {
 		c.Network.Cut(c.Host(1), c.Host(2))
 		c.Network.CutOneWay(c.Host(0), c.Host(1))
 	}},
-	"by resets": {4, func(c *peercachetest.Cluster) { cutOff(c, resets, 1, 0, 2) }},
-	"mixed":     {4, func(c *peercachetest.Cluster) { cutOff(c, resets, 1, 0); cutOff(c, (*peercachetest.Network).Cut, 1, 2) }},
+	"by resets": {4, func(c *peercachetest.Cluster) { failLinks(c, resetConns, 1, 0, 2) }},
+	"mixed": {4, func(c *peercachetest.Cluster) {
+		failLinks(c, resetConns, 1, 0)
+		failLinks(c, (*peercachetest.Network).Cut, 1, 2)
+	}},
 	"two relays": cutAllBut(5, func(a, b int) bool {
 		return !(a == 0 && b == 1) && !(a == 0 && b == 4) && !(a == 1 && b < 4) && !(a == 2 && b == 4)
 	}),
@@ -36,20 +39,22 @@ var parted = map[string]topology{
 	}),
 }
 
-func resets(nw *peercachetest.Network, a, b string) { nw.Resets(a, b, true) }
+func resetConns(nw *peercachetest.Network, a, b string) { nw.Resets(a, b, true) }
 
-// cutOff does something to the links between one node and others.
-func cutOff(c *peercachetest.Cluster, fault func(nw *peercachetest.Network, a, b string), one int, others ...int) {
+// failLinks applies fault to the link between node one and each of the other
+// given nodes.
+func failLinks(c *peercachetest.Cluster, fault func(nw *peercachetest.Network, a, b string), one int, others ...int) {
 	for _, other := range others {
 		fault(c.Network, c.Host(one), c.Host(other))
 	}
 }
 
-// A node that is cut off from all owners of a key, which others reach, reads what is
-// written, and loads nothing in their place.
-func TestReadsWaitForAWayToTheOwners(t *testing.T) {
+// TestReadsWaitForRelayToOwners checks that a node with no direct link to any
+// owner of a key reads the stored value through a relay instead of loading the
+// key itself.
+func TestReadsWaitForRelayToOwners(t *testing.T) {
 	long.Test(t)
-	for name, top := range parted {
+	for name, top := range ownerCutTopologies {
 		for _, delay := range []time.Duration{0, 5 * time.Millisecond, 20 * time.Millisecond} {
 			t.Run(fmt.Sprint(name, ", delay ", delay), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
@@ -63,14 +68,14 @@ func TestReadsWaitForAWayToTheOwners(t *testing.T) {
 						require.NoError(t, all[3].Set(ctx, key, "written"))
 					}
 					top.cut(c)
-					var wait sync.WaitGroup
+					var wg sync.WaitGroup
 					for i, key := range keys {
-						wait.Go(func() {
-							took := timed(func() { readsAs(t, all[1], i, key, "written") })
-							assert.LessOrEqual(t, took, settled)
+						wg.Go(func() {
+							took := timed(func() { assertRead(t, all[1], i, key, "written") })
+							assert.LessOrEqual(t, took, rerouteTime)
 						})
 					}
-					wait.Wait()
+					wg.Wait()
 					assert.Zero(t, src.Calls.Load(), "loaded though others reach the owners")
 				})
 			})
@@ -78,11 +83,12 @@ func TestReadsWaitForAWayToTheOwners(t *testing.T) {
 	}
 }
 
-// readsAs reads a key in one of the ways that there are.
-func readsAs(t *testing.T, cache *peercache.Cache[string], way int, key, want string) {
+// assertRead checks that key has the value want. The method argument selects
+// Get, GetMany, Lookup or LookupEntry.
+func assertRead(t *testing.T, cache *peercache.Cache[string], method int, key, want string) {
 	var got string
 	var err error
-	switch ctx := context.Background(); way % 4 {
+	switch ctx := context.Background(); method % 4 {
 	case 0:
 		got, err = cache.Get(ctx, key)
 	case 1:
@@ -97,13 +103,14 @@ func readsAs(t *testing.T, cache *peercache.Cache[string], way int, key, want st
 		got = e.Value
 	}
 	assert.NoError(t, err)
-	assert.Equal(t, want, got, "way %d", way%4)
+	assert.Equal(t, want, got, "way %d", method%4)
 }
 
-// An owner whose link to the first one is cut loads nothing in its place that others
-// reach: what that has loaded is read there as well, and no member loads it again.
-func TestOwnerThatIsCutOffFromTheFirstLoadsNothing(t *testing.T) {
-	for name, asker := range map[string]int{"the owner asks": 2, "another one asks": 1} {
+// TestReplicaCutOffFromPrimaryDoesNotLoad checks that a replica that has lost
+// its link to the primary does not load keys itself while the primary is
+// reachable through a relay. Each key must be loaded exactly once.
+func TestReplicaCutOffFromPrimaryDoesNotLoad(t *testing.T) {
+	for name, caller := range map[string]int{"the owner asks": 2, "another one asks": 1} {
 		for _, loads := range []bool{true, false} {
 			t.Run(fmt.Sprint(name, ", first ", loads), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
@@ -111,19 +118,19 @@ func TestOwnerThatIsCutOffFromTheFirstLoadsNothing(t *testing.T) {
 					c := peercachetest.NewCluster(t, 4)
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 					keys := clustertest.KeysOf(c, 4, 0, 2)
-					cutOff(c, (*peercachetest.Network).Cut, 0, 1, 2)
-					var wait sync.WaitGroup
+					failLinks(c, (*peercachetest.Network).Cut, 0, 1, 2)
+					var wg sync.WaitGroup
 					for _, key := range keys {
-						wait.Go(func() {
+						wg.Go(func() {
 							if loads {
 								clustertest.GetAll(t, 1, key, "value of "+key, all[3])
 							}
-							took := timed(func() { clustertest.GetAll(t, 5, key, "value of "+key, all[asker]) })
-							assert.LessOrEqual(t, took, settled)
+							took := timed(func() { clustertest.GetAll(t, 5, key, "value of "+key, all[caller]) })
+							assert.LessOrEqual(t, took, rerouteTime)
 							clustertest.GetAll(t, 1, key, "value of "+key, all[3])
 						})
 					}
-					wait.Wait()
+					wg.Wait()
 					assert.EqualValues(t, len(keys), src.Calls.Load())
 				})
 			})
@@ -131,15 +138,16 @@ func TestOwnerThatIsCutOffFromTheFirstLoadsNothing(t *testing.T) {
 	}
 }
 
-// Where no member reaches the owners of a key, it is loaded without them, and soon.
-func TestReadsGoOnWhenNobodyReachesTheOwners(t *testing.T) {
+// TestFallbackLoadWhenOwnersAreUnreachable checks that a node promptly loads a
+// key itself if no member can reach the key's owners.
+func TestFallbackLoadWhenOwnersAreUnreachable(t *testing.T) {
 	kill := func(c *peercachetest.Cluster) { c.Kill(0); c.Kill(2) }
 	vanish := func(c *peercachetest.Cluster) { c.Vanish(0); c.Vanish(2) }
 	alone := func(c *peercachetest.Cluster) { c.Network.Partition([]string{c.Host(1)}) }
 	tests := map[string]struct {
 		nodes         int
-		strike        func(c *peercachetest.Cluster)
-		first, second time.Duration // how long reads may take, at first and later
+		fault         func(c *peercachetest.Cluster)
+		first, second time.Duration // maximum latency of the first read and of later reads
 	}{
 		"killed":           {5, kill, 50 * time.Millisecond, 50 * time.Millisecond},
 		"vanished":         {5, vanish, 850 * time.Millisecond, 850 * time.Millisecond},
@@ -155,16 +163,16 @@ func TestReadsGoOnWhenNobodyReachesTheOwners(t *testing.T) {
 				time.Sleep(5 * time.Second)
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: src.Load})
 				keys := clustertest.KeysOf(c, 8, 0, 2)
-				test.strike(c)
-				began := time.Now()
+				test.fault(c)
+				start := time.Now()
 				for _, key := range keys {
-					most := test.second
+					limit := test.second
 					if key == keys[0] {
-						most = test.first
+						limit = test.first
 					}
 					took := timed(func() { clustertest.RequireAll(t, key, "value of "+key, all[1]) })
-					t.Log("after", time.Since(began), "a read took", took)
-					assert.LessOrEqual(t, took, most)
+					t.Log("after", time.Since(start), "a read took", took)
+					assert.LessOrEqual(t, took, limit)
 				}
 				assert.EqualValues(t, len(keys), src.Calls.Load())
 			})
@@ -172,8 +180,10 @@ func TestReadsGoOnWhenNobodyReachesTheOwners(t *testing.T) {
 	}
 }
 
-// One of two members that do not reach each other goes on alone at once.
-func TestReadsOfTwoMembersThatAreParted(t *testing.T) {
+// TestReadsContinueInPartitionedTwoNodeCluster checks that a member of a
+// two-node cluster falls back to local loads quickly when its only link is cut,
+// since there is no relay to try.
+func TestReadsContinueInPartitionedTwoNodeCluster(t *testing.T) {
 	for name, cut := range map[string]func(nw *peercachetest.Network, a, b string){
 		"one way":   func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(a, b) },
 		"both ways": (*peercachetest.Network).Cut,
@@ -196,28 +206,30 @@ func TestReadsOfTwoMembersThatAreParted(t *testing.T) {
 	}
 }
 
-// No way is looked for to one that is in the view no more.
-func TestLostMemberIsReachedByNobody(t *testing.T) {
+// TestRemovedMemberIsUnreachable checks that a node does not search for a relay
+// to a member that is no longer in its view.
+func TestRemovedMemberIsUnreachable(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		lost := c.Nodes[2].Self()
 		c.Vanish(2)
 		time.Sleep(4 * time.Second)
-		began := time.Now()
+		start := time.Now()
 		require.False(t, clustertest.InternalsOf(c.Nodes[0]).Reachable(t.Context(), lost))
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 	})
 }
 
-// A load is lent to who asks for it, whichever way its request takes to the first
-// owner, by owners that have no loader, or not even the cache.
-func TestLoadIsLentAroundLinksThatAreCut(t *testing.T) {
+// TestLoadIsDelegatedThroughRelay checks that a primary without a loader
+// delegates the load to the requester, even if the request arrived through a
+// relay or the primary has not opened the cache.
+func TestLoadIsDelegatedThroughRelay(t *testing.T) {
 	long.Test(t)
 	for name, cut := range map[string]func(nw *peercachetest.Network, a, b string){
 		"both ways":  (*peercachetest.Network).Cut,
 		"to owners":  (*peercachetest.Network).CutOneWay,
 		"from there": func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) },
-		"by resets":  resets,
+		"by resets":  resetConns,
 	} {
 		for _, owners := range []int{0, 2} {
 			for _, delay := range []time.Duration{0, 30 * time.Millisecond, 120 * time.Millisecond} {
@@ -234,16 +246,16 @@ func TestLoadIsLentAroundLinksThatAreCut(t *testing.T) {
 						only := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{Load: src.Load})
 						keys := clustertest.KeysOf(c, 6, owners, 2-owners)
 						time.Sleep(5 * time.Second)
-						cutOff(c, cut, 1, 0)
+						failLinks(c, cut, 1, 0)
 						for round := range 2 {
-							var wait sync.WaitGroup
+							var wg sync.WaitGroup
 							for _, key := range keys {
-								wait.Go(func() {
+								wg.Go(func() {
 									took := timed(func() { clustertest.GetAll(t, 5, key, "value of "+key, only) })
-									assert.LessOrEqual(t, took, settled+4*delay, "the load is lent, and brought back, through another member")
+									assert.LessOrEqual(t, took, rerouteTime+4*delay, "the load is lent, and brought back, through another member")
 								})
 							}
-							wait.Wait()
+							wg.Wait()
 							assert.EqualValues(t, len(keys), src.Calls.Load(), "round %d", round)
 						}
 					})
@@ -253,9 +265,10 @@ func TestLoadIsLentAroundLinksThatAreCut(t *testing.T) {
 	}
 }
 
-// TestLoadIsLentAgain: an owner without a loader lends a load to a member that waits, when the link from the owner has
-// just been cut. The member asks again through another one, and is lent it then.
-func TestLoadIsLentAgain(t *testing.T) {
+// TestDelegationIsRetriedThroughRelay cuts the link from a primary to a waiting
+// member just before the primary delegates a load to that member. The member
+// must repeat its request through a relay and then run the load.
+func TestDelegationIsRetriedThroughRelay(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		hangs := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) {
@@ -267,31 +280,32 @@ func TestLoadIsLentAgain(t *testing.T) {
 		key := clustertest.KeyOf(c, 0, 3)
 		time.Sleep(time.Second)
 		first, leave := context.WithCancel(t.Context())
-		var wait sync.WaitGroup
-		wait.Go(func() {
+		var wg sync.WaitGroup
+		wg.Go(func() {
 			_, err := hangs.Get(first, key)
 			assert.ErrorIs(t, err, context.Canceled)
 		})
 		time.Sleep(100 * time.Millisecond)
-		var lent time.Time
-		wait.Go(func() {
+		var cutAt time.Time
+		wg.Go(func() {
 			v, err := waits.Get(t.Context(), key)
 			assert.NoError(t, err)
 			assert.Equal(t, "value of "+key, v)
-			assert.LessOrEqual(t, time.Since(lent), settled)
+			assert.LessOrEqual(t, time.Since(cutAt), rerouteTime)
 		})
 		time.Sleep(100 * time.Millisecond)
 		c.Network.CutOneWay(c.Host(0), c.Host(2))
-		lent = time.Now()
+		cutAt = time.Now()
 		leave()
-		wait.Wait()
+		wg.Wait()
 		assert.EqualValues(t, 1, src.Calls.Load())
 	})
 }
 
-// TestLoadIsNotLentTwice: members that are cut off from the first owner of a key, which has no loader, ask the second one.
-// That one has a load lent for the first of them, and none for the others.
-func TestLoadIsNotLentTwice(t *testing.T) {
+// TestLoadIsNotDelegatedTwice has several members that are cut off from a
+// primary without a loader send their requests to the replica. The load must be
+// delegated only once.
+func TestLoadIsNotDelegatedTwice(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		c.Network.DelayAll(100 * time.Millisecond)
@@ -304,19 +318,20 @@ func TestLoadIsNotLentTwice(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		c.Network.Cut(c.Host(0), c.Host(2))
 		c.Network.Cut(c.Host(0), c.Host(3))
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for _, cache := range loaders {
-			wait.Go(func() { clustertest.GetAll(t, 1, key, "value of "+key, cache) })
+			wg.Go(func() { clustertest.GetAll(t, 1, key, "value of "+key, cache) })
 		}
-		wait.Wait()
+		wg.Wait()
 		time.Sleep(5 * time.Second)
 		require.EqualValues(t, 1, src.Calls.Load())
 	})
 }
 
-// TestLentLoadIsBroughtAgain: the connections break one after the other while a large value is on its way to the owner
-// that lent the load.
-func TestLentLoadIsBroughtAgain(t *testing.T) {
+// TestDelegatedResultIsResentAfterReset resets both connections to the primary,
+// one after the other, while the large result of a delegated load is being
+// sent. The Get must still succeed.
+func TestDelegatedResultIsResentAfterReset(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		large := string(make([]byte, 4<<20))
@@ -327,10 +342,10 @@ func TestLentLoadIsBroughtAgain(t *testing.T) {
 		to := clustertest.InternalsOf(c.Nodes[2]).Peers.Find(clustertest.InternalsOf(c.Nodes[0]).Local.Incarnation)
 		time.AfterFunc(300*time.Millisecond, func() { to.Calls.Live.Load().Abort(errors.New("reset")) })
 		time.AfterFunc(600*time.Millisecond, func() { to.Bulk.Live.Load().Abort(errors.New("reset")) })
-		began := time.Now()
+		start := time.Now()
 		v, err := loader.Get(t.Context(), key)
 		require.NoError(t, err)
 		require.Len(t, v, len(large))
-		require.Less(t, time.Since(began), 5*time.Second)
+		require.Less(t, time.Since(start), 5*time.Second)
 	})
 }

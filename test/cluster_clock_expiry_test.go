@@ -13,25 +13,28 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A clock that is set makes nothing expire that travels between two members: not
-// before the others have compared theirs with it, and not after.
-func TestNothingExpiresBecauseAClockIsSet(t *testing.T) {
+// TestClockStepDoesNotAffectExpiry checks that stepping a member's wall clock
+// does not change when replicated entries expire, both before and after its
+// peers have measured the new offset.
+func TestClockStepDoesNotAffectExpiry(t *testing.T) {
 	long.Test(t)
 	const ttl = 5 * time.Minute
-	for _, set := range []int{0, 1} {
+	for _, stepped := range []int{0, 1} {
 		for _, step := range []time.Duration{-9 * time.Minute, -time.Hour, 9 * time.Minute, time.Hour} {
-			for _, long := range []time.Duration{0, 50 * time.Millisecond, clockKnown} { // 0: it is not set right before
-				t.Run(fmt.Sprint("node ", set, " by ", step, " for ", long), func(t *testing.T) {
+			// The clock is corrected after this long, or never if the duration
+			// is 0.
+			for _, long := range []time.Duration{0, 50 * time.Millisecond, skewDetectionTime} {
+				t.Run(fmt.Sprint("node ", stepped, " by ", step, " for ", long), func(t *testing.T) {
 					clustertest.Bubble(t, func(t *testing.T) {
 						c := peercachetest.NewCluster(t, 2)
 						c.Network.DelayAll(200 * time.Microsecond)
 						all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 						key := clustertest.KeyOf(c, 0, 1)
 						time.Sleep(3 * time.Second)
-						clustertest.SetClock(c, set, step)
+						clustertest.SetClock(c, stepped, step)
 						if long > 0 {
 							time.Sleep(long)
-							clustertest.SetClock(c, set, 0)
+							clustertest.SetClock(c, stepped, 0)
 							c.WaitAgree()
 						}
 						require.NoError(t, all[0].Set(t.Context(), key, "value", peercache.WithTTL(ttl)))

@@ -12,13 +12,14 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// Gossip counts a packet that fails as a sign of death, so one may fail only
-// where it is proven that the member is not there.
-func TestPacketFailsOnlyWhenTheMemberIsGone(t *testing.T) {
-	const long = 10 * time.Second // for many attempts to connect
+// TestSendPacketFailsOnlyIfMemberIsDead checks that sending a gossip packet
+// fails only if the target process is known to be gone. Gossip treats a send
+// error as evidence that the member is dead.
+func TestSendPacketFailsOnlyIfMemberIsDead(t *testing.T) {
+	const long = 10 * time.Second // long enough for many connection attempts
 	tests := map[string]struct {
-		strike func(c *peercachetest.Cluster)
-		gone   bool
+		fault func(c *peercachetest.Cluster)
+		gone  bool
 	}{
 		"nothing":  {func(*peercachetest.Cluster) {}, false},
 		"killed":   {func(c *peercachetest.Cluster) { c.Kill(1) }, true},
@@ -32,8 +33,9 @@ func TestPacketFailsOnlyWhenTheMemberIsGone(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				n, other := c.Nodes[0], c.Nodes[1].Self()
-				test.strike(c)
-				resetLinks(c, []int{0}, []int{1}) // only new connections count
+				test.fault(c)
+				// Force the nodes to open new connections.
+				resetLinks(c, []int{0}, []int{1})
 				failed := false
 				for end := time.Now().Add(long); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 					failed = failed || clustertest.InternalsOf(n).SendPacket(other) != nil
@@ -44,21 +46,23 @@ func TestPacketFailsOnlyWhenTheMemberIsGone(t *testing.T) {
 	}
 }
 
-// Whoever waits for a member's answer learns that the member was declared dead.
-func TestCallToASilentMemberEndsWithItsDeath(t *testing.T) {
+// TestPendingCallFailsWhenMemberIsDeclaredDead checks that a call to an
+// unresponsive member returns an error once the member is declared dead.
+func TestPendingCallFailsWhenMemberIsDeclaredDead(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
-		asker, silent := c.Nodes[0], c.Nodes[1].Self()
-		require.NoError(t, clustertest.InternalsOf(asker).RequestView(context.Background(), silent))
+		caller, silent := c.Nodes[0], c.Nodes[1].Self()
+		require.NoError(t, clustertest.InternalsOf(caller).RequestView(context.Background(), silent))
 		c.Vanish(1)
-		began := time.Now()
-		require.Error(t, clustertest.InternalsOf(asker).RequestView(context.Background(), silent))
-		require.LessOrEqual(t, time.Since(began), clustertest.FailureDetectionTime)
+		start := time.Now()
+		require.Error(t, clustertest.InternalsOf(caller).RequestView(context.Background(), silent))
+		require.LessOrEqual(t, time.Since(start), clustertest.FailureDetectionTime)
 	})
 }
 
-// What a node keeps of those that are gone has an end.
-func TestDeadIncarnationsAreForgotten(t *testing.T) {
+// TestDeadIncarnationsArePruned checks that a node eventually discards its
+// state for dead peers.
+func TestDeadIncarnationsArePruned(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)

@@ -16,8 +16,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// alike returns so many keys, all with one value.
-func alike(prefix string, count int, value string) map[string]string {
+// uniformValues returns a map of count keys that start with prefix and all have
+// the same value.
+func uniformValues(prefix string, count int, value string) map[string]string {
 	values := make(map[string]string, count)
 	for i := range count {
 		values[fmt.Sprint(prefix, i)] = value
@@ -25,10 +26,12 @@ func alike(prefix string, count int, value string) map[string]string {
 	return values
 }
 
-// A member is cut off, takes writes, and forgets them. When it is back the keys of these writes are gone, and no others.
-func TestSideThatForgotWritesCostsNoOtherKeys(t *testing.T) {
+// TestGCWatermarkAfterPartitionSparesOtherKeys has a partitioned member accept
+// writes that then expire or are garbage collected. After the partition heals,
+// the keys of those writes must be gone and all other keys must remain.
+func TestGCWatermarkAfterPartitionSparesOtherKeys(t *testing.T) {
 	brief := peercache.WithTTL(100 * time.Millisecond)
-	replaced := alike("replaced", 1000, "old")
+	replaced := uniformValues("replaced", 1000, "old")
 	for name, forget := range map[string]func(*testing.T, *peercache.Node, *peercache.Cache[string]){
 		"expired": func(t *testing.T, _ *peercache.Node, things *peercache.Cache[string]) {
 			require.NoError(t, things.SetMany(t.Context(), replaced, brief))
@@ -43,7 +46,7 @@ func TestSideThatForgotWritesCostsNoOtherKeys(t *testing.T) {
 			require.NoError(t, things.SetMany(t.Context(), replaced, brief))
 			counters, err := peercache.New(n, "counters", peercache.Options[string]{})
 			require.NoError(t, err)
-			require.NoError(t, counters.SetMany(t.Context(), alike("", 40*ring.Shards, "1"), brief))
+			require.NoError(t, counters.SetMany(t.Context(), uniformValues("", 40*ring.Shards, "1"), brief))
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -52,8 +55,8 @@ func TestSideThatForgotWritesCostsNoOtherKeys(t *testing.T) {
 			}
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4)
-				all := plain(t, c)
-				before, meanwhile := alike("before", 1000, "kept"), alike("meanwhile", 1000, "kept")
+				all := newPlainCaches(t, c)
+				before, meanwhile := uniformValues("before", 1000, "kept"), uniformValues("meanwhile", 1000, "kept")
 				require.NoError(t, all[0].SetMany(t.Context(), before))
 				require.NoError(t, all[0].SetMany(t.Context(), replaced))
 				c.Network.Partition(c.Hosts(0, 1, 2), c.Hosts(3))

@@ -16,63 +16,67 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// deafness makes connections that were written to while their link was cut deaf
-// for good: what is written from then on is taken, and does not arrive. TCP does
-// that for about as long again as the cut has lasted.
-type deafness struct {
-	mu   sync.Mutex
-	cut  bool
-	last time.Time // when something was last written that did not arrive
+// A blackhole simulates half-open TCP connections. A connection that is written
+// to while its link is cut silently discards all writes from then on, even
+// after the link heals. Real TCP behaves like this for about as long as the
+// outage lasted, because of retransmission backoff.
+type blackhole struct {
+	mu         sync.Mutex
+	cut        bool
+	lastDropAt time.Time // time of the last discarded write
 }
 
-func (d *deafness) set(cut bool) {
+func (d *blackhole) setCut(cut bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.cut = cut
 }
 
-func (d *deafness) lastLost() time.Time {
+func (d *blackhole) lastDrop() time.Time {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.last
+	return d.lastDropAt
 }
 
-// dialer makes the connections of a node, of which those to some addresses cross
-// the cut.
-func (d *deafness) dialer(dial func(context.Context, string, string) (net.Conn, error), crosses func(addr string) bool) func(context.Context, string, string) (net.Conn, error) {
+// dialer wraps dial so that the blackhole applies to connections to the
+// addresses for which crosses returns true.
+func (d *blackhole) dialer(dial func(context.Context, string, string) (net.Conn, error), crosses func(addr string) bool) func(context.Context, string, string) (net.Conn, error) {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
 		conn, err := dial(ctx, network, addr)
 		if err != nil || !crosses(addr) {
 			return conn, err
 		}
-		return &deafConn{Conn: conn, d: d}, nil
+		return &halfOpenConn{Conn: conn, d: d}, nil
 	}
 }
 
-type deafConn struct {
+// A halfOpenConn is a connection that is subject to a blackhole.
+type halfOpenConn struct {
 	net.Conn
-	d    *deafness
-	deaf bool // guarded by d.mu
+	d        *blackhole
+	halfOpen bool // guarded by d.mu
 }
 
-func (c *deafConn) Write(b []byte) (int, error) {
+func (c *halfOpenConn) Write(b []byte) (int, error) {
 	c.d.mu.Lock()
-	c.deaf = c.deaf || c.d.cut
-	deaf := c.deaf
-	if deaf {
-		c.d.last = time.Now()
+	c.halfOpen = c.halfOpen || c.d.cut
+	halfOpen := c.halfOpen
+	if halfOpen {
+		c.d.lastDropAt = time.Now()
 	}
 	c.d.mu.Unlock()
-	if deaf {
+	if halfOpen {
 		return len(b), nil
 	}
 	return c.Conn.Write(b)
 }
 
-// newDeafCluster is a cluster in which nodes below few may be cut off.
-func newDeafCluster(t *testing.T, n, few int) (c *peercachetest.Cluster, cut, heal func()) {
-	d := &deafness{}
-	nodes := make(map[string]bool) // addresses of the few
+// newHalfOpenCluster starts n nodes. The cut function separates the first few
+// nodes from the rest, leaving half-open connections. The heal function ends
+// the partition and checks that the cluster recovers.
+func newHalfOpenCluster(t *testing.T, n, few int) (c *peercachetest.Cluster, cut, heal func()) {
+	d := &blackhole{}
+	nodes := make(map[string]bool) // addresses of the first few nodes
 	c = peercachetest.NewCluster(t, 0)
 	for i := range few {
 		nodes[c.Addr(i)] = true
@@ -89,33 +93,34 @@ func newDeafCluster(t *testing.T, n, few int) (c *peercachetest.Cluster, cut, he
 		sides[k] = append(sides[k], c.Host(i))
 	}
 	cut = func() {
-		d.set(true)
+		d.setCut(true)
 		c.Network.Partition(sides[0], sides[1])
 	}
 	heal = func() {
-		d.set(false)
+		d.setCut(false)
 		c.Network.HealAll()
 		healed := time.Now()
-		// All is one again soon, and no member uses a deaf connection any more.
+		// The cluster must converge quickly and stop using the half-open
+		// connections.
 		require.LessOrEqual(t, c.WaitAgree(), 4*time.Second)
 		time.Sleep(10 * time.Second)
 		require.Zero(t, c.WaitAgree())
-		require.LessOrEqual(t, d.lastLost().Sub(healed), 2500*time.Millisecond)
+		require.LessOrEqual(t, d.lastDrop().Sub(healed), 2500*time.Millisecond)
 	}
 	return c, cut, heal
 }
 
-// Connections that a cut has caught are of no use for long after the link is
-// whole again.
-func TestNoConnectionIsDeafForLong(t *testing.T) {
+// TestHalfOpenConnectionsAreReplaced checks that connections left half-open by
+// a partition are replaced soon after the partition heals.
+func TestHalfOpenConnectionsAreReplaced(t *testing.T) {
 	long.Test(t)
 	for _, n := range []int{2, 5} {
-		for _, lasts := range []time.Duration{time.Second, 1900 * time.Millisecond, 3 * time.Second, 20 * time.Second, time.Minute} {
-			t.Run(fmt.Sprint(n, " nodes, ", lasts), func(t *testing.T) {
+		for _, duration := range []time.Duration{time.Second, 1900 * time.Millisecond, 3 * time.Second, 20 * time.Second, time.Minute} {
+			t.Run(fmt.Sprint(n, " nodes, ", duration), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					_, cut, heal := newDeafCluster(t, n, 1)
+					_, cut, heal := newHalfOpenCluster(t, n, 1)
 					cut()
-					time.Sleep(lasts)
+					time.Sleep(duration)
 					heal()
 				})
 			})
@@ -123,19 +128,19 @@ func TestNoConnectionIsDeafForLong(t *testing.T) {
 	}
 }
 
-// Members whose own link is whole do not drop each other in any of several
-// splits.
-func TestSplitsOneAfterTheOther(t *testing.T) {
+// TestRepeatedPartitionsKeepEachSideIntact checks that members on the same side
+// of a partition never remove each other, over a series of partitions.
+func TestRepeatedPartitionsKeepEachSideIntact(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
-		c, cut, heal := newDeafCluster(t, 5, 2)
-		for _, lasts := range []time.Duration{5, 60, 5, 30, 5, 120, 10} {
+		c, cut, heal := newHalfOpenCluster(t, 5, 2)
+		for _, duration := range []time.Duration{5, 60, 5, 30, 5, 120, 10} {
 			cut()
-			for end := time.Now().Add(lasts * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
+			for end := time.Now().Add(duration * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
 				for _, side := range [][]*peercache.Node{c.Nodes[:2], c.Nodes[2:]} {
 					for _, n := range side {
 						for _, other := range side {
-							require.Contains(t, incarnationsIn(n), other.Self().Incarnation)
+							require.Contains(t, memberIncarnations(n), other.Self().Incarnation)
 						}
 					}
 				}
@@ -145,16 +150,17 @@ func TestSplitsOneAfterTheOther(t *testing.T) {
 	})
 }
 
-func incarnationsIn(n *peercache.Node) (all []uint64) {
+func memberIncarnations(n *peercache.Node) (all []uint64) {
 	for _, m := range n.Members() {
 		all = append(all, m.Incarnation)
 	}
 	return all
 }
 
-// All but one are killed and started again, and do not know that one: it finds
-// them.
-func TestAllButOneAreStartedAgain(t *testing.T) {
+// TestSurvivorFindsRestartedMembers kills all nodes but one and restarts them
+// without the survivor in their seed lists. The survivor must find them
+// quickly.
+func TestSurvivorFindsRestartedMembers(t *testing.T) {
 	long.Test(t)
 	for name, gap := range map[string]time.Duration{
 		"at once": 0, "one by one": 300 * time.Millisecond, "later": 5 * time.Second, "much later": 90 * time.Second,
@@ -175,7 +181,9 @@ func TestAllButOneAreStartedAgain(t *testing.T) {
 						}
 						cfg.Join = seeds
 					})
-					time.Sleep(15 * time.Second) // the next round of seeds may be far away
+					// Let the seed polling interval grow, so that the next poll may
+					// be a long way off.
+					time.Sleep(15 * time.Second)
 					survivor = c.Addr(n - 1)
 					for i := range n - 1 {
 						c.Kill(i)
@@ -207,8 +215,9 @@ func TestAllButOneAreStartedAgain(t *testing.T) {
 	}
 }
 
-// As for the survivor, so for those that vanished.
-func TestAllButOneVanish(t *testing.T) {
+// TestSurvivorRemovesVanishedMembers checks that a node detects within
+// FailureDetectionTime that all of its 11 peers have vanished.
+func TestSurvivorRemovesVanishedMembers(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		const n = 12

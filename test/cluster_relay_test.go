@@ -17,12 +17,12 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// settled is how long a call without a deadline may take after a link was cut:
-// the heartbeat's timeout and a second.
-const settled = 3 * time.Second
+// rerouteTime is the longest that a call without a deadline may take after a
+// link is cut. It is the heartbeat timeout plus one second.
+const rerouteTime = 3 * time.Second
 
-// A topology cuts links of a cluster. The members that are left reach each
-// other, if only through other members.
+// A topology is a cluster size and a set of links to cut. All members can still
+// reach each other, directly or through relays.
 type topology struct {
 	nodes int
 	cut   func(c *peercachetest.Cluster)
@@ -51,9 +51,9 @@ var topologies = map[string]topology{
 	"chain":     cutAllBut(4, func(a, b int) bool { return b-a == 1 }),
 }
 
-// Where some links are cut, the members reach each other through those that are
-// whole: every call ends in time, without an error, and reads what was written.
-func TestCallsGoAroundLinksThatAreCut(t *testing.T) {
+// TestCallsAreRelayedAroundCutLinks checks that in each topology every call
+// succeeds within rerouteTime and every read returns the latest write.
+func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
 	for name, top := range topologies {
 		t.Run(name, func(t *testing.T) {
 			if !long.All() && top.nodes > 3 && name != "ring of 5" {
@@ -67,26 +67,27 @@ func TestCallsGoAroundLinksThatAreCut(t *testing.T) {
 					caches[i], err = peercache.New(n, "words", peercache.Options[string]{})
 					require.NoError(t, err)
 				}
-				ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // none, as far as the members can tell
+				// This deadline is long enough to behave like no deadline.
+				ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 				defer cancel()
 				for k := range 64 {
 					assert.NoError(t, caches[0].Set(ctx, fmt.Sprint("key", k), "before"))
 				}
 				top.cut(c)
-				began := time.Now()
+				start := time.Now()
 				each := func(call func(i int, cache *peercache.Cache[string])) {
-					var wait sync.WaitGroup
+					var wg sync.WaitGroup
 					for i, cache := range caches {
-						wait.Go(func() { call(i, cache) })
+						wg.Go(func() { call(i, cache) })
 					}
-					wait.Wait()
+					wg.Wait()
 				}
 				for round := range 3 {
 					each(func(i int, cache *peercache.Cache[string]) {
-						var wait sync.WaitGroup
+						var wg sync.WaitGroup
 						for k := range 64 {
 							key := fmt.Sprint("node", i, "key", k)
-							wait.Go(func() {
+							wg.Go(func() {
 								value := fmt.Sprint("round ", round)
 								took := timed(func() {
 									if k%2 == 0 {
@@ -95,18 +96,18 @@ func TestCallsGoAroundLinksThatAreCut(t *testing.T) {
 										assert.NoError(t, cache.Update(ctx, key, func(string, bool) (string, error) { return value, nil }))
 									}
 								})
-								assert.LessOrEqual(t, took, settled, "write of %s", key)
+								assert.LessOrEqual(t, took, rerouteTime, "write of %s", key)
 								for j := range caches {
 									took := timed(func() {
 										got, err := caches[j].Get(ctx, key)
 										assert.NoError(t, err)
 										assert.Equal(t, value, got)
 									})
-									assert.LessOrEqual(t, took, settled, "read of %s", key)
+									assert.LessOrEqual(t, took, rerouteTime, "read of %s", key)
 								}
 							})
 						}
-						wait.Wait()
+						wg.Wait()
 					})
 				}
 				each(func(i int, cache *peercache.Cache[string]) {
@@ -124,7 +125,7 @@ func TestCallsGoAroundLinksThatAreCut(t *testing.T) {
 					_, err := caches[j].Get(ctx, "key1")
 					assert.ErrorIs(t, err, peercache.ErrNotFound)
 				}
-				assert.LessOrEqual(t, time.Since(began), 10*settled)
+				assert.LessOrEqual(t, time.Since(start), 10*rerouteTime)
 				for _, n := range c.Nodes {
 					assert.Len(t, n.Members(), top.nodes, "a member was lost though others reach it")
 				}
@@ -142,26 +143,26 @@ func TestCallsGoAroundLinksThatAreCut(t *testing.T) {
 }
 
 func timed(f func()) time.Duration {
-	began := time.Now()
+	start := time.Now()
 	f()
-	return time.Since(began)
+	return time.Since(start)
 }
 
-// A link that answers with resets is no proof that the process behind it is gone:
-// it counts as gone only if no other member reaches it. So what is acknowledged is
-// at all owners, and nothing older is read.
-func TestRefusedLinkLosesNothing(t *testing.T) {
+// TestResettingLinkLosesNoWrites checks that connection resets on one link do
+// not make a member appear dead while other members can reach it. Acknowledged
+// writes must reach all owners, and no read may be stale.
+func TestResettingLinkLosesNoWrites(t *testing.T) {
 	for _, delay := range []time.Duration{30 * time.Millisecond, 0, 70 * time.Millisecond} {
 		if !long.All() && delay != 30*time.Millisecond {
 			continue
 		}
 		t.Run(fmt.Sprint("delay ", delay), func(t *testing.T) {
-			clustertest.Bubble(t, func(t *testing.T) { refuseOneLink(t, delay) })
+			clustertest.Bubble(t, func(t *testing.T) { resetOneLink(t, delay) })
 		})
 	}
 }
 
-func refuseOneLink(t *testing.T, delay time.Duration) {
+func resetOneLink(t *testing.T, delay time.Duration) {
 	c := peercachetest.NewCluster(t, 3)
 	c.Network.DelayAll(delay)
 	time.Sleep(5 * time.Second)
@@ -178,7 +179,7 @@ func refuseOneLink(t *testing.T, delay time.Duration) {
 			writer := caches[k%3]
 			if k%5 == 0 && round%2 == 1 {
 				took := timed(func() { assert.NoError(t, writer.Delete(t.Context(), key)) })
-				require.LessOrEqual(t, took, settled)
+				require.LessOrEqual(t, took, rerouteTime)
 				for i, reader := range caches {
 					_, err := reader.Get(t.Context(), key)
 					require.ErrorIs(t, err, peercache.ErrNotFound, "deleted by %d, read by %d", k%3, i)
@@ -186,7 +187,7 @@ func refuseOneLink(t *testing.T, delay time.Duration) {
 				continue
 			}
 			took := timed(func() { assert.NoError(t, writer.Set(t.Context(), key, value)) })
-			require.LessOrEqual(t, took, settled)
+			require.LessOrEqual(t, took, rerouteTime)
 			for i, reader := range caches {
 				got, err := reader.Get(t.Context(), key)
 				assert.NoError(t, err)
@@ -207,12 +208,18 @@ func refuseOneLink(t *testing.T, delay time.Duration) {
 	}
 }
 
-// 1. A link answers with resets, and is whole again. 2. Another link of the same member does so at
-// once: its two ends have met a refusal each, but at no moment did all of them. The member is not
-// gone, and what is acknowledged is there.
-func TestRefusalsOfDifferentTimesProveNothing(t *testing.T) {
-	for wait := time.Duration(0); wait <= 200*time.Millisecond; wait += 20 * time.Millisecond {
-		t.Run(wait.String(), func(t *testing.T) {
+// TestStaleRefusalsDoNotProveDeath covers this race:
+//
+//  1. One of a member's links resets all connections, and then heals.
+//  2. The member's other link immediately starts to reset connections.
+//  3. Both peers have now seen a refused connection, but never at the same
+//     time.
+//
+// The member must not be treated as dead, and must receive all acknowledged
+// writes.
+func TestStaleRefusalsDoNotProveDeath(t *testing.T) {
+	for delay := time.Duration(0); delay <= 200*time.Millisecond; delay += 20 * time.Millisecond {
+		t.Run(delay.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(time.Millisecond)
@@ -220,7 +227,7 @@ func TestRefusalsOfDifferentTimesProveNothing(t *testing.T) {
 				c.Network.Resets(c.Host(1), c.Host(2), true)
 				time.Sleep(4500 * time.Millisecond)
 				c.Network.Resets(c.Host(1), c.Host(2), false)
-				time.Sleep(wait)
+				time.Sleep(delay)
 				c.Network.Resets(c.Host(0), c.Host(1), true)
 				for _, key := range clustertest.KeysOf(c, 5, 2, 1) {
 					require.NoError(t, all[2].Set(t.Context(), key, "new"))
@@ -233,9 +240,10 @@ func TestRefusalsOfDifferentTimesProveNothing(t *testing.T) {
 	}
 }
 
-// A member whose host takes no connections, but makes them, is not gone: what is
-// acknowledged while it is in the tables is there as well.
-func TestRefusedMemberThatIsHeardIsNotGone(t *testing.T) {
+// TestMemberRefusingInboundIsNotSkipped covers a member that refuses inbound
+// connections but still makes outbound ones. It is alive, so writes must not be
+// acknowledged without it until it has been removed from the routing table.
+func TestMemberRefusingInboundIsNotSkipped(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		caches := make([]*peercache.Cache[string], 3)
@@ -247,21 +255,23 @@ func TestRefusedMemberThatIsHeardIsNotGone(t *testing.T) {
 		c.Network.Refuse(c.Host(1), true)
 		c.Network.Reset(c.Host(0), c.Host(1))
 		c.Network.Reset(c.Host(2), c.Host(1))
-		time.Sleep(100 * time.Millisecond) // it makes its own connections anew
-		var wait sync.WaitGroup
+		// Give node 1 time to reopen its outbound connections.
+		time.Sleep(100 * time.Millisecond)
+		var wg sync.WaitGroup
 		for k := range 64 {
-			wait.Go(func() {
+			wg.Go(func() {
 				key := fmt.Sprint("key", k)
 				listed := len(c.Nodes[0].Members())
 				took := timed(func() { assert.NoError(t, caches[0].Set(t.Context(), key, "v")) })
-				assert.LessOrEqual(t, took, settled)
+				assert.LessOrEqual(t, took, rerouteTime)
 				for _, m := range c.Nodes[0].Owners("words", key) {
 					assert.NotEqual(t, c.Nodes[1].Self().Incarnation, m.Incarnation, "acknowledged without an owner that is there, of %d", listed)
 				}
 			})
 		}
-		wait.Wait()
-		// It is there all the time, and says so. But it is not taken back before it is reached.
+		wg.Wait()
+		// Node 1 keeps reporting that it is alive, but must not be readmitted
+		// until its peers can connect to it.
 		for range 100 {
 			require.Len(t, c.Nodes[0].Members(), 2)
 			require.Len(t, c.Nodes[2].Members(), 2)
@@ -272,9 +282,10 @@ func TestRefusedMemberThatIsHeardIsNotGone(t *testing.T) {
 	})
 }
 
-// Of two members no other can tell which is out of reach: each goes on alone
-// once the other's time is over, and what was written there stands there.
-func TestWritesGoOnWhenTheOnlyLinkIsCut(t *testing.T) {
+// TestWritesContinueWhenOnlyLinkIsCut cuts the link of a two-node cluster.
+// There is no third member to relay or to probe, so each node must continue to
+// accept writes alone after the failure timeout.
+func TestWritesContinueWhenOnlyLinkIsCut(t *testing.T) {
 	for name, cut := range map[string]func(nw *peercachetest.Network, a, b string){
 		"one way":   func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(a, b) },
 		"both ways": (*peercachetest.Network).Cut,
@@ -283,35 +294,35 @@ func TestWritesGoOnWhenTheOnlyLinkIsCut(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				cut(c.Network, c.Host(0), c.Host(1))
-				var wait sync.WaitGroup
+				var wg sync.WaitGroup
 				for i, n := range c.Nodes {
 					cache, err := peercache.New(n, "words", peercache.Options[string]{})
 					assert.NoError(t, err)
 					for k := range 16 {
-						wait.Go(func() {
+						wg.Go(func() {
 							key := fmt.Sprint(i, "key", k)
 							took := timed(func() { assert.NoError(t, cache.Set(context.Background(), key, "v")) })
-							assert.LessOrEqual(t, took, settled)
+							assert.LessOrEqual(t, took, rerouteTime)
 							took = timed(func() {
 								assert.NoError(t, cache.Update(context.Background(), key, func(string, bool) (string, error) { return "w", nil }))
 							})
-							assert.LessOrEqual(t, took, settled)
+							assert.LessOrEqual(t, took, rerouteTime)
 							took = timed(func() { assert.NoError(t, cache.Set(context.Background(), key, "x")) })
-							assert.LessOrEqual(t, took, settled)
+							assert.LessOrEqual(t, took, rerouteTime)
 						})
 					}
 				}
-				wait.Wait()
+				wg.Wait()
 			})
 		})
 	}
 }
 
-// Members around a link that is cut vouch for its ends by gossip, which comes
-// to all members as long as there is a way: no member is lost.
-func TestLinksThatAreCutLoseNobody(t *testing.T) {
+// TestCutLinksRemoveNoMember checks that no member is declared dead as long as
+// gossip can reach it over some path.
+func TestCutLinksRemoveNoMember(t *testing.T) {
 	long.Test(t)
-	const lasts = 5 * time.Minute
+	const duration = 5 * time.Minute
 	for name, top := range map[string]topology{
 		"bridge of 13": cutAllBut(13, func(a, b int) bool { return a == 0 || (a < 6) == (b < 6) }),
 		"ring of 5":    topologies["ring of 5"],
@@ -319,11 +330,11 @@ func TestLinksThatAreCutLoseNobody(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c, diaries := keepDiaries(t, top.nodes)
+				c, eventLogs := newClusterWithEventLogs(t, top.nodes)
 				top.cut(c)
-				time.Sleep(lasts)
-				for i := range diaries {
-					assert.Empty(t, diaries[i].read(), "node %d", i)
+				time.Sleep(duration)
+				for i := range eventLogs {
+					assert.Empty(t, eventLogs[i].drain(), "node %d", i)
 				}
 				c.Network.HealAll()
 				time.Sleep(time.Minute)
@@ -333,15 +344,16 @@ func TestLinksThatAreCutLoseNobody(t *testing.T) {
 	}
 }
 
-// A link is cut through which members go to each other, whose own link has been whole
-// again for a moment: they go directly soon enough not to lose each other.
-func TestWayThatIsCutLosesNobody(t *testing.T) {
+// TestCutRelayLinkRemovesNoMember cuts a link on the relay path between two
+// members shortly after their direct link has healed. They must switch back to
+// the direct link before either declares the other dead.
+func TestCutRelayLinkRemovesNoMember(t *testing.T) {
 	long.Test(t)
 	for _, one := range []bool{true, false} {
-		for whole := time.Duration(0); whole < 1500*time.Millisecond; whole += 150 * time.Millisecond {
-			t.Run(fmt.Sprint("one way ", one, ", whole for ", whole), func(t *testing.T) {
+		for healedFor := time.Duration(0); healedFor < 1500*time.Millisecond; healedFor += 150 * time.Millisecond {
+			t.Run(fmt.Sprint("one way ", one, ", whole for ", healedFor), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					c, diaries := keepDiaries(t, 3)
+					c, eventLogs := newClusterWithEventLogs(t, 3)
 					cut := (*peercachetest.Network).Cut
 					if one {
 						cut = (*peercachetest.Network).CutOneWay
@@ -349,11 +361,11 @@ func TestWayThatIsCutLosesNobody(t *testing.T) {
 					cut(c.Network, c.Host(0), c.Host(1))
 					time.Sleep(10 * time.Second)
 					c.Network.HealAll()
-					time.Sleep(whole)
+					time.Sleep(healedFor)
 					cut(c.Network, c.Host(2), c.Host(1))
 					time.Sleep(10 * time.Second)
-					for i := range diaries {
-						assert.Empty(t, diaries[i].read(), "node %d", i)
+					for i := range eventLogs {
+						assert.Empty(t, eventLogs[i].drain(), "node %d", i)
 					}
 				})
 			})
@@ -361,15 +373,16 @@ func TestWayThatIsCutLosesNobody(t *testing.T) {
 	}
 }
 
-// The member dies through which two others go to each other, whose own link is cut or has been
-// whole again for a moment: they do not lose each other.
-func TestMemberInBetweenThatDies(t *testing.T) {
+// TestRelayDeathRemovesNoOtherMember kills the relay between two members whose
+// direct link is cut or has only just healed. Neither member may declare the
+// other dead.
+func TestRelayDeathRemovesNoOtherMember(t *testing.T) {
 	long.Test(t)
 	for _, timeout := range []time.Duration{500 * time.Millisecond, 2 * time.Second} {
-		for _, whole := range []time.Duration{-1, 0, timeout / 4} {
-			t.Run(fmt.Sprint("timeout ", timeout, ", whole for ", whole), func(t *testing.T) {
+		for _, healedFor := range []time.Duration{-1, 0, timeout / 4} {
+			t.Run(fmt.Sprint("timeout ", timeout, ", whole for ", healedFor), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					c, diaries := keepDiaries(t, 4, func(_ int, cfg *peercache.Config) {
+					c, eventLogs := newClusterWithEventLogs(t, 4, func(_ int, cfg *peercache.Config) {
 						cfg.Heartbeat = peercache.Heartbeat{Interval: timeout / 10, Timeout: timeout}
 					})
 					c.Network.Cut(c.Host(0), c.Host(1))
@@ -380,15 +393,15 @@ func TestMemberInBetweenThatDies(t *testing.T) {
 							between = 3
 						}
 					}
-					if whole >= 0 {
+					if healedFor >= 0 {
 						c.Network.HealAll()
-						time.Sleep(whole)
+						time.Sleep(healedFor)
 					}
 					c.Vanish(between)
 					time.Sleep(10 * timeout)
-					for i := range diaries {
+					for i := range eventLogs {
 						if i != between {
-							assert.Equal(t, []string{c.Nodes[between].Self().Name + " left, active", "table changed"}, diaries[i].read(), "node %d", i)
+							assert.Equal(t, []string{c.Nodes[between].Self().Name + " left, active", "table changed"}, eventLogs[i].drain(), "node %d", i)
 						}
 					}
 				})
@@ -397,14 +410,16 @@ func TestMemberInBetweenThatDies(t *testing.T) {
 	}
 }
 
-// The same when a member was stopped before, to which all others go through one then.
-func TestMemberInBetweenThatDiesAfterAPause(t *testing.T) {
+// TestRelayDeathAfterPauseRemovesNoOtherMember is like
+// TestRelayDeathRemovesNoOtherMember, but the members use the relay to reach a
+// node that was briefly paused.
+func TestRelayDeathAfterPauseRemovesNoOtherMember(t *testing.T) {
 	long.Test(t)
 	for _, timeout := range []time.Duration{500 * time.Millisecond, 2 * time.Second} {
 		for _, part := range []time.Duration{2, 4, 6, 8} {
 			t.Run(fmt.Sprint("timeout ", timeout, ", after ", part*timeout/10), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					c, diaries := keepDiaries(t, 4, func(_ int, cfg *peercache.Config) {
+					c, eventLogs := newClusterWithEventLogs(t, 4, func(_ int, cfg *peercache.Config) {
 						cfg.Heartbeat = peercache.Heartbeat{Interval: timeout / 10, Timeout: timeout}
 					})
 					c.Network.DelayAll(5 * time.Millisecond)
@@ -412,13 +427,13 @@ func TestMemberInBetweenThatDiesAfterAPause(t *testing.T) {
 					time.Sleep(timeout * 7 / 10)
 					c.Resume(3)
 					time.Sleep(part * timeout / 10)
-					for i := range diaries {
-						diaries[i].read()
+					for i := range eventLogs {
+						eventLogs[i].drain()
 					}
 					c.Vanish(1)
 					time.Sleep(10 * timeout)
 					for _, i := range []int{0, 2, 3} {
-						for _, line := range diaries[i].read() {
+						for _, line := range eventLogs[i].drain() {
 							if strings.Contains(line, "left") {
 								assert.Contains(t, line, "node-1", "%d", i)
 							}
@@ -430,11 +445,13 @@ func TestMemberInBetweenThatDiesAfterAPause(t *testing.T) {
 	}
 }
 
-// The way to the one owner of a key is cut, which led to the other one as well. That one's own link
-// has been whole again for a moment: the key is found there, and not loaded.
-func TestLinkThatIsWholeAgainIsFoundInTime(t *testing.T) {
-	for whole := 100 * time.Millisecond; whole < time.Second; whole += 100 * time.Millisecond {
-		t.Run(fmt.Sprint("whole for ", whole), func(t *testing.T) {
+// TestHealedLinkIsUsedWhenRelayFails cuts a node's link to a key's replica,
+// which was also its relay to the primary. The direct link to the primary has
+// just healed, so the node must read the key over that link instead of loading
+// it.
+func TestHealedLinkIsUsedWhenRelayFails(t *testing.T) {
+	for healedFor := 100 * time.Millisecond; healedFor < time.Second; healedFor += 100 * time.Millisecond {
+		t.Run(fmt.Sprint("whole for ", healedFor), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(5 * time.Millisecond)
@@ -444,7 +461,7 @@ func TestLinkThatIsWholeAgainIsFoundInTime(t *testing.T) {
 				time.Sleep(3 * time.Second)
 				require.NoError(t, all[0].Set(t.Context(), key, "written"))
 				c.Network.Heal(c.Host(0), c.Host(2))
-				time.Sleep(whole)
+				time.Sleep(healedFor)
 				c.Network.CutOneWay(c.Host(2), c.Host(1))
 				v, err := all[2].Get(t.Context(), key)
 				require.NoError(t, err)

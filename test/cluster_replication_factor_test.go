@@ -11,7 +11,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestCopiesGrowByARollingRestart(t *testing.T) {
+func TestRollingRestartChangesReplicationFactor(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		copies := 2
@@ -43,7 +43,7 @@ func TestCopiesGrowByARollingRestart(t *testing.T) {
 	})
 }
 
-func TestCopiesAreAtMostTheMembers(t *testing.T) {
+func TestReplicationFactorIsCappedByMemberCount(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		require.Len(t, c.Nodes[0].Owners("users", "42"), 3)
@@ -52,6 +52,6 @@ func TestCopiesAreAtMostTheMembers(t *testing.T) {
 		require.Len(t, c.Nodes[0].Owners("users", "42"), 2)
 		c.Shutdown(1)
 		c.WaitAgree()
-		require.Equal(t, []string{"node-0"}, names(c.Nodes[0]))
+		require.Equal(t, []string{"node-0"}, tableMembers(c.Nodes[0]))
 	})
 }

@@ -18,22 +18,25 @@ import (
 	"github.com/peercache/peercache/internal/testing/clustertest"
 )
 
-// allAddresses is a listener that says that it is on all addresses.
-type allAddresses struct {
+// A fakeAddrListener is a listener whose Addr method returns addr instead of
+// the real address.
+type fakeAddrListener struct {
 	net.Listener
 	addr net.Addr
 }
 
-func (l allAddresses) Addr() net.Addr { return l.addr }
+func (l fakeAddrListener) Addr() net.Addr { return l.addr }
 
+// A textAddr is a net.Addr that is not a TCP address.
 type textAddr string
 
 func (textAddr) Network() string  { return "mem" }
 func (a textAddr) String() string { return string(a) }
 
-// startsOn starts a node on a listener that says that its address is addr, and
-// returns what it has logged and what went to the default logger.
-func startsOn(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefault string) {
+// startAndCaptureLogs starts and closes a node whose listener reports the
+// address addr. It returns the warnings sent to the node's logger and the
+// output of slog's default logger.
+func startAndCaptureLogs(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefault string) {
 	t.Helper()
 	var all bytes.Buffer
 	before := slog.Default()
@@ -48,7 +51,7 @@ func startsOn(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefa
 	if addr != nil {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		cfg.Listener, cfg.Advertise = allAddresses{listener, addr}, listener.Addr().String()
+		cfg.Listener, cfg.Advertise = fakeAddrListener{listener, addr}, listener.Addr().String()
 	}
 	n, err := peercache.Start(context.Background(), cfg)
 	require.NoError(t, err)
@@ -56,11 +59,12 @@ func startsOn(t *testing.T, addr net.Addr, cfg peercache.Config) (logged, toDefa
 	return strings.Join(book.Matching("level=WARN"), "\n"), all.String()
 }
 
-// noLogger stands for no Logger.
+// noLogger is a sentinel that makes startAndCaptureLogs leave Config.Logger
+// nil.
 var noLogger = slog.New(slog.DiscardHandler)
 
-// A node that anybody may talk to says so once, at the start, whether it has a
-// logger or not.
+// TestNodeWarnsOfAnOpenPort checks that a node that accepts unauthenticated
+// peers on a public address logs one warning at startup, even without a Logger.
 func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 	ca := clustertest.NewAuthority(t)
 	with := func(change func(*tls.Config)) *tls.Config {
@@ -69,7 +73,7 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		return c
 	}
 	v4, v6 := &net.TCPAddr{IP: net.IPv4zero, Port: 1}, &net.TCPAddr{IP: net.IPv6unspecified, Port: 1}
-	for is, c := range map[string]struct {
+	for name, c := range map[string]struct {
 		addr  net.Addr
 		cfg   peercache.Config
 		warns bool
@@ -102,9 +106,9 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		"no listener":     {nil, peercache.Config{}, false},
 		"another network": {textAddr("a-name"), peercache.Config{}, false},
 	} {
-		t.Run(is, func(t *testing.T) {
+		t.Run(name, func(t *testing.T) {
 			const text = "whoever reaches this port can read and change what is cached"
-			logged, toDefault := startsOn(t, c.addr, c.cfg)
+			logged, toDefault := startAndCaptureLogs(t, c.addr, c.cfg)
 			require.Empty(t, toDefault, "there is a logger")
 			if c.warns {
 				require.Equal(t, 1, strings.Count(logged, text), logged)
@@ -114,7 +118,7 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 			}
 
 			c.cfg.Logger = noLogger
-			_, toDefault = startsOn(t, c.addr, c.cfg)
+			_, toDefault = startAndCaptureLogs(t, c.addr, c.cfg)
 			if c.warns {
 				require.Equal(t, 1, strings.Count(toDefault, text), toDefault)
 				require.Equal(t, 1, strings.Count(toDefault, "level="), "and nothing else: %s", toDefault)
@@ -122,7 +126,7 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 				require.NotContains(t, toDefault, text)
 			}
 			c.cfg.Logger = slog.New(slog.DiscardHandler)
-			_, toDefault = startsOn(t, c.addr, c.cfg)
+			_, toDefault = startAndCaptureLogs(t, c.addr, c.cfg)
 			require.Empty(t, toDefault, "it is silenced")
 		})
 	}

@@ -16,12 +16,13 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// Whoever shares a load that hangs, and does not heed its context, waits for
-// LoadTimeout and no longer, and no member begins another one.
-func TestCallersShareTheFailureOfALoadThatHangs(t *testing.T) {
-	for _, lent := range []bool{false, true} {
+// TestCallersShareTimeoutOfHungLoad checks that all callers that share a hung
+// load fail when the load's LoadTimeout expires, and that no member starts a
+// second load.
+func TestCallersShareTimeoutOfHungLoad(t *testing.T) {
+	for _, delegated := range []bool{false, true} {
 		for _, many := range []bool{false, true} {
-			t.Run(fmt.Sprintf("lent %v, many %v", lent, many), func(t *testing.T) {
+			t.Run(fmt.Sprintf("lent %v, many %v", delegated, many), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					hangs := make(chan struct{})
@@ -37,21 +38,22 @@ func TestCallersShareTheFailureOfALoadThatHangs(t *testing.T) {
 					}
 					key := clustertest.KeyOf(c, 0, 1)
 					all := []*peercache.Cache[string]{clustertest.NewCache(t, c.Nodes[2], opts)}
-					if !lent {
+					if !delegated {
 						all = append(all, clustertest.NewCache(t, c.Nodes[0], opts), clustertest.NewCache(t, c.Nodes[1], opts))
 					}
-					var wait sync.WaitGroup
-					began := time.Now()
+					var wg sync.WaitGroup
+					start := time.Now()
 					for i := range 60 {
-						wait.Go(func() {
-							time.Sleep(time.Duration(i) * 20 * time.Millisecond) // all but the first join
+						wg.Go(func() {
+							// Stagger the callers so that they join the first caller's load.
+							time.Sleep(time.Duration(i) * 20 * time.Millisecond)
 							var err error
 							if many {
 								_, err = all[i%len(all)].GetMany(t.Context(), []string{key})
 							} else {
 								_, err = all[i%len(all)].Get(t.Context(), key)
 							}
-							if since := time.Since(began); since > 2050*time.Millisecond {
+							if since := time.Since(start); since > 2050*time.Millisecond {
 								t.Errorf("caller %d waited until %v", i, since)
 							}
 							for _, want := range []error{peercache.ErrLoad, context.DeadlineExceeded} {
@@ -61,7 +63,7 @@ func TestCallersShareTheFailureOfALoadThatHangs(t *testing.T) {
 							}
 						})
 					}
-					wait.Wait()
+					wg.Wait()
 					require.EqualValues(t, 1, loads.Load())
 				})
 			})

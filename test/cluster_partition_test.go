@@ -16,12 +16,14 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// The last of these is far beyond the time for which gossip remembers the
-// dead: the two halves find each other through their seeds alone.
-func TestSplitHeals(t *testing.T) {
+// TestPartitionHeals checks that each side of a partition keeps running and
+// that the sides merge when it heals. The longest partition outlasts gossip's
+// record of dead members, so the sides must find each other through their
+// seeds.
+func TestPartitionHeals(t *testing.T) {
 	long.Test(t)
-	for _, lasts := range []time.Duration{5 * time.Second, time.Minute, time.Hour} {
-		t.Run(lasts.String(), func(t *testing.T) {
+	for _, duration := range []time.Duration{5 * time.Second, time.Minute, time.Hour} {
+		t.Run(duration.String(), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5)
 				few, many := c.Nodes[:2], c.Nodes[2:]
@@ -30,7 +32,7 @@ func TestSplitHeals(t *testing.T) {
 				waitTables(c, time.Until(end), few...)
 				waitTables(c, time.Until(end), many...)
 
-				time.Sleep(lasts)
+				time.Sleep(duration)
 				require.Zero(t, c.WaitAgreeAmong(few...), "each side goes on")
 				require.Zero(t, c.WaitAgreeAmong(many...), "each side goes on")
 
@@ -42,8 +44,9 @@ func TestSplitHeals(t *testing.T) {
 	}
 }
 
-// resetLinks breaks the connections between two sides of a split, as their
-// kernels do sooner or later. The network in memory keeps them for ever.
+// resetLinks resets the connections between two sets of nodes, as the kernel
+// eventually does during a partition. The in-memory network would otherwise
+// keep them open forever.
 func resetLinks(c *peercachetest.Cluster, side, other []int) {
 	for _, a := range side {
 		for _, b := range other {
@@ -52,7 +55,7 @@ func resetLinks(c *peercachetest.Cluster, side, other []int) {
 	}
 }
 
-func TestSplitIntoSingleNodesHeals(t *testing.T) {
+func TestPartitionIntoSingleNodesHeals(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
@@ -67,10 +70,10 @@ func TestSplitIntoSingleNodesHeals(t *testing.T) {
 	})
 }
 
-// A side of a split is a cluster like any other: members die there, and new
-// ones join. What the other side does not know of it, it learns when the split
-// is over.
-func TestMembersComeAndGoDuringASplit(t *testing.T) {
+// TestMembershipChangesDuringPartition kills, adds and restarts members on both
+// sides of a partition. Each side must learn of the other side's changes when
+// the partition heals.
+func TestMembershipChangesDuringPartition(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
@@ -88,9 +91,10 @@ func TestMembersComeAndGoDuringASplit(t *testing.T) {
 	})
 }
 
-// In a cluster of three or more, the members around a link that is cut, be it
-// in one direction or in both, vouch for its two ends: no member loses another.
-func TestOneLinkThatIsCutChangesNothing(t *testing.T) {
+// TestSingleCutLinkDoesNotChangeMembership checks that cutting one link, in one
+// or both directions, removes no member from a cluster of three or more.
+// Indirect probes keep both ends alive.
+func TestSingleCutLinkDoesNotChangeMembership(t *testing.T) {
 	long.Test(t)
 	cuts := map[string]func(nw *peercachetest.Network, a, b string){
 		"forth": func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(a, b) },
@@ -101,15 +105,15 @@ func TestOneLinkThatIsCutChangesNothing(t *testing.T) {
 		for name, cut := range cuts {
 			t.Run(fmt.Sprint(n, " nodes, ", name), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					c, diaries := keepDiaries(t, n)
+					c, eventLogs := newClusterWithEventLogs(t, n)
 					cut(c.Network, c.Host(0), c.Host(1))
 					time.Sleep(2 * time.Minute)
 					require.Zero(t, c.WaitAgree())
 					c.Network.HealAll()
 					time.Sleep(time.Minute)
 					require.Zero(t, c.WaitAgree())
-					for i := range diaries {
-						require.Empty(t, diaries[i].read(), "node %d", i)
+					for i := range eventLogs {
+						require.Empty(t, eventLogs[i].drain(), "node %d", i)
 					}
 				})
 			})
@@ -117,19 +121,21 @@ func TestOneLinkThatIsCutChangesNothing(t *testing.T) {
 	}
 }
 
-// Of two members no other can vouch: each takes the other out, once.
-func TestOnlyLinkCutInOneDirectionParts(t *testing.T) {
+// TestOneWayCutPartitionsTwoNodeCluster checks that a one-way cut makes each
+// member of a two-node cluster remove the other exactly once. There is no third
+// member for indirect probes.
+func TestOneWayCutPartitionsTwoNodeCluster(t *testing.T) {
 	for _, from := range []int{0, 1} {
 		t.Run(fmt.Sprint("from node ", from), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c, diaries := keepDiaries(t, 2)
+				c, eventLogs := newClusterWithEventLogs(t, 2)
 				c.Network.CutOneWay(c.Host(from), c.Host(1-from))
 				end := time.Now().Add(clustertest.FailureDetectionTime)
 				waitTables(c, time.Until(end), c.Nodes[0])
 				waitTables(c, time.Until(end), c.Nodes[1])
 				time.Sleep(2 * time.Minute)
-				for i := range diaries {
-					require.Equal(t, []string{fmt.Sprintf("node-%d left, active", 1-i), "table changed"}, diaries[i].read())
+				for i := range eventLogs {
+					require.Equal(t, []string{fmt.Sprintf("node-%d left, active", 1-i), "table changed"}, eventLogs[i].drain())
 				}
 				c.Network.HealAll()
 				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
@@ -138,16 +144,17 @@ func TestOnlyLinkCutInOneDirectionParts(t *testing.T) {
 	}
 }
 
-// A member that hears all others and is heard by no member, or the other way
-// round, is alone, and the others are without it.
-func TestMemberThatIsDeafOrMute(t *testing.T) {
+// TestMemberThatCannotSendOrReceiveIsRemoved drops all of a member's outbound
+// or all of its inbound traffic. The member must end up alone, and its peers
+// must remove it.
+func TestMemberThatCannotSendOrReceiveIsRemoved(t *testing.T) {
 	long.Test(t)
-	for _, mute := range []bool{true, false} {
-		t.Run(fmt.Sprint("mute ", mute), func(t *testing.T) {
+	for _, dropOutbound := range []bool{true, false} {
+		t.Run(fmt.Sprint("mute ", dropOutbound), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				c, diaries := keepDiaries(t, 4)
+				c, eventLogs := newClusterWithEventLogs(t, 4)
 				for i := 1; i < 4; i++ {
-					if mute {
+					if dropOutbound {
 						c.Network.CutOneWay(c.Host(0), c.Host(i))
 					} else {
 						c.Network.CutOneWay(c.Host(i), c.Host(0))
@@ -158,7 +165,7 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 				waitTables(c, time.Until(end), c.Nodes[1:]...)
 				time.Sleep(2 * time.Minute)
 				for i := 1; i < 4; i++ {
-					require.Equal(t, []string{"node-0 left, active", "table changed"}, diaries[i].read())
+					require.Equal(t, []string{"node-0 left, active", "table changed"}, eventLogs[i].drain())
 				}
 				require.Zero(t, c.WaitAgreeAmong(c.Nodes[0]))
 				c.Network.HealAll()
@@ -168,10 +175,11 @@ func TestMemberThatIsDeafOrMute(t *testing.T) {
 	}
 }
 
-// When two sides meet one sees the other first, and asks owners that take what
-// they hold for good. No member reads anything older than what was acknowledged on
-// its own side.
-func TestReadsWhenSidesMeetAreNotOlder(t *testing.T) {
+// TestNoStaleReadsWhilePartitionHeals checks that no member reads a value older
+// than a write acknowledged on its own side of a partition. The risk is that
+// one side sees the other first, and reads from an owner that does not yet know
+// that its data is stale.
+func TestNoStaleReadsWhilePartitionHeals(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -192,14 +200,14 @@ func TestReadsWhenSidesMeetAreNotOlder(t *testing.T) {
 			}
 			require.NoError(t, all[1].Delete(ctx, deleted...))
 			c.Network.HealAll()
-			for began := time.Now(); time.Since(began) < 2*time.Second; time.Sleep(time.Millisecond) {
+			for start := time.Now(); time.Since(start) < 2*time.Second; time.Sleep(time.Millisecond) {
 				for i, cache := range all[1:] {
 					v, ok, err := cache.Lookup(ctx, keys[i])
 					require.NoError(t, err)
-					require.Equal(t, "after", v, "%s at node %d, %v after the heal: %t", keys[i], i+1, time.Since(began), ok)
+					require.Equal(t, "after", v, "%s at node %d, %v after the heal: %t", keys[i], i+1, time.Since(start), ok)
 					v, ok, err = cache.Lookup(ctx, deleted[i])
 					require.NoError(t, err)
-					require.False(t, ok, "%s is %q at node %d, %v after the heal", deleted[i], v, i+1, time.Since(began))
+					require.False(t, ok, "%s is %q at node %d, %v after the heal", deleted[i], v, i+1, time.Since(start))
 				}
 				keys, deleted = append(keys[1:], keys[0]), append(deleted[1:], deleted[0])
 			}
@@ -211,22 +219,23 @@ func TestReadsWhenSidesMeetAreNotOlder(t *testing.T) {
 	})
 }
 
-// A split comes about link by link: an owner that has said that it is at a write,
-// and waits for another one, is itself cut off from the writer then.
-func TestWritesWhileASplitComesAbout(t *testing.T) {
+// TestWritesDuringGradualPartition cuts links one after another. The primary
+// sends a progress reply while it waits for an unreachable replica, and is then
+// cut off from the coordinator as well. The writes must still complete in time.
+func TestWritesDuringGradualPartition(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 5)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		keys := clustertest.KeysOf(c, 20, 2, 0)
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for _, i := range []int{2, 3, 4} {
 			c.Network.Cut(c.Host(0), c.Host(i))
 		}
 		for _, key := range keys {
-			wait.Go(func() {
-				began := time.Now()
-				if err := all[1].Set(t.Context(), key, "value"); err != nil || time.Since(began) > 3*time.Second {
-					t.Errorf("Set took %v: %v", time.Since(began), err)
+			wg.Go(func() {
+				start := time.Now()
+				if err := all[1].Set(t.Context(), key, "value"); err != nil || time.Since(start) > 3*time.Second {
+					t.Errorf("Set took %v: %v", time.Since(start), err)
 				}
 			})
 		}
@@ -240,30 +249,36 @@ func TestWritesWhileASplitComesAbout(t *testing.T) {
 		}
 		for name, do := range others {
 			key := clustertest.KeysOf(c, 40, 2, 0)[39]
-			wait.Go(func() {
-				began := time.Now()
-				if err := do(key); err != nil || time.Since(began) > 3*time.Second {
-					t.Errorf("%s took %v: %v", name, time.Since(began), err)
+			wg.Go(func() {
+				start := time.Now()
+				if err := do(key); err != nil || time.Since(start) > 3*time.Second {
+					t.Errorf("%s took %v: %v", name, time.Since(start), err)
 				}
 			})
 		}
 		time.Sleep(150 * time.Millisecond)
 		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4))
-		wait.Wait()
+		wg.Wait()
 	})
 }
 
-// 1. What some members send does not arrive: the others lose them, write without
-// them, and own what they own. 2. The links are whole again before the first have
-// lost another: for them nothing was amiss. They get all the same what was written,
-// and what was cleared: of some shards a Clear is all that the others have.
-func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
+// TestWritesAreRepairedAfterAsymmetricPartition covers a partition that only
+// one side notices:
+//
+//  1. Messages from nodes 0 and 1 are dropped. The other nodes remove them,
+//     take over their shards and accept writes.
+//  2. The links heal before nodes 0 and 1 have removed any member.
+//
+// Nodes 0 and 1 must still receive the writes that they missed. That includes a
+// Clear, which leaves nothing in a shard except a watermark.
+func TestWritesAreRepairedAfterAsymmetricPartition(t *testing.T) {
 	for _, clears := range []bool{false, true} {
 		t.Run(fmt.Sprint("clears: ", clears), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 5, func(i int, cfg *peercache.Config) {
 					if i <= 1 {
-						cfg.Heartbeat.Timeout = 9 * time.Second // they lose no member
+						// Keep nodes 0 and 1 from noticing the partition.
+						cfg.Heartbeat.Timeout = 9 * time.Second
 					}
 				})
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{})
@@ -273,7 +288,7 @@ func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
 				}
 				time.Sleep(time.Second)
 				for _, i := range []int{2, 3, 4} {
-					cutOff(c, func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) }, i, 0, 1)
+					failLinks(c, func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) }, i, 0, 1)
 				}
 				waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[2:]...)
 				if clears {
@@ -301,15 +316,19 @@ func TestWritesOfASideThatTheOthersDidNotMiss(t *testing.T) {
 	}
 }
 
-// 1. A member owns a shard while another one is away. 2. That one is back and owns
-// it again: later writes do not come to the first. 3. All owners vanish, and the
-// first owns the shard once more. What it held then is older than what was
-// acknowledged since, and is not served.
-func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
+// TestRegainedShardStartsEmpty covers this sequence:
+//
+//  1. A member takes over a shard while one of its owners is partitioned.
+//  2. The owner returns, and the member stops receiving writes for the shard.
+//  3. All owners vanish, and the member takes over the shard again.
+//
+// The member must not serve its old data, which is older than acknowledged
+// writes.
+func TestRegainedShardStartsEmpty(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		cutOff(c, (*peercachetest.Network).Cut, 1, 0, 2, 3)
+		failLinks(c, (*peercachetest.Network).Cut, 1, 0, 2, 3)
 		waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[0], c.Nodes[2], c.Nodes[3])
 		keys := clustertest.KeysOf(c, 40, 0, 2)
 		for _, key := range keys {
@@ -318,7 +337,8 @@ func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
 		c.Network.HealAll()
 		time.Sleep(2 * time.Second)
 		waitTables(c, 10*time.Second, c.Nodes...)
-		time.Sleep(2 * time.Second) // node 2 is no former owner any more
+		// Wait until node 2 no longer receives writes as a previous owner.
+		time.Sleep(2 * time.Second)
 		keys = slices.DeleteFunc(keys, func(key string) bool { return slices.Contains(clustertest.OwnersOf(c, key), 2) })
 		require.NotEmpty(t, keys)
 		for _, key := range keys {
@@ -335,14 +355,21 @@ func TestWhoOwnsAShardAgainStartsEmpty(t *testing.T) {
 	})
 }
 
-// 1. Somebody sees a table in which a member owns a key, and brings it a write. 2. All
-// see that others own it, who get the next write. 3. These vanish, and the member owns
-// the key. What it has is older than what was acknowledged, and is not served.
-func TestWhatCameByAnotherTableIsNotServedForLong(t *testing.T) {
+// TestMisroutedWriteIsNotServedLater covers this sequence:
+//
+//  1. A primary with a different routing table replicates a write to a member
+//     that does not own the key.
+//  2. The next write to the key goes only to the real owners.
+//  3. The owners vanish, and the member becomes an owner.
+//
+// The member must not serve the first write, which is older than an
+// acknowledged write.
+func TestMisroutedWriteIsNotServedLater(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
-		time.Sleep(2 * time.Second) // all are former owners until then
+		// Wait until writes are no longer replicated to previous owners.
+		time.Sleep(2 * time.Second)
 		keys := clustertest.KeysOf(c, 20, 0, 1)
 		for _, key := range keys {
 			require.NoError(t, all[0].Set(t.Context(), key, "old"))
@@ -368,9 +395,10 @@ func TestWhatCameByAnotherTableIsNotServedForLong(t *testing.T) {
 	})
 }
 
-// What was written on both sides of a split that lasts longer than deletions are
-// remembered is there afterwards, whatever else was deleted on either side.
-func TestWritesOfBothSidesOfALongSplit(t *testing.T) {
+// TestWritesSurviveLongPartition checks that keys written on both sides of a
+// partition survive if the partition outlasts tombstones, even though deletes
+// of other keys have raised the GC watermarks on both sides.
+func TestWritesSurviveLongPartition(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
@@ -383,7 +411,7 @@ func TestWritesOfBothSidesOfALongSplit(t *testing.T) {
 			require.NoError(t, cache.SetMany(t.Context(), values))
 		}
 		write(all[0], "before")
-		cutOff(c, (*peercachetest.Network).Cut, 3, 0, 1, 2)
+		failLinks(c, (*peercachetest.Network).Cut, 3, 0, 1, 2)
 		waitTables(c, 2*clustertest.FailureDetectionTime, c.Nodes[:3]...)
 		for _, cache := range []*peercache.Cache[string]{all[3], all[0]} {
 			write(cache, "on one side")
