@@ -264,10 +264,10 @@ func TestConsistencyMustMatchOnAllMembers(t *testing.T) {
 		_, err := peercache.New(c.Nodes[0], "a", peercache.Options[string]{})
 		require.NoError(t, err)
 		_, err = peercache.New(c.Nodes[1], "a", peercache.Options[string]{Consistency: peercache.Linearizable})
-		require.ErrorContains(t, err, "another consistency: "+c.Nodes[0].String()+" has the cache, and it is not linearizable there")
+		require.ErrorContains(t, err, "consistency mismatch: cache is not Linearizable on "+c.Nodes[0].String())
 		made := newLinear(t, "b", peercache.Options[string]{}, c.Nodes[1])
 		_, err = peercache.New(c.Nodes[0], "b", peercache.Options[string]{})
-		require.ErrorContains(t, err, "another consistency: "+c.Nodes[1].String()+" has the cache, and it is linearizable there")
+		require.ErrorContains(t, err, "consistency mismatch: cache is Linearizable on "+c.Nodes[1].String())
 		require.NoError(t, made[0].Close())
 		time.Sleep(time.Second)
 		_, err = peercache.New(c.Nodes[0], "b", peercache.Options[string]{})
@@ -529,7 +529,7 @@ func TestClientConsistencyMismatch(t *testing.T) {
 		} {
 			start := time.Now()
 			err := call()
-			require.ErrorContains(t, err, "the cache is Linearizable, and not where it is used", what)
+			require.ErrorContains(t, err, "cache is Linearizable on the owner and Available on the caller", what)
 			require.NotErrorIs(t, err, peercache.ErrUnavailable, "%s: to try again is of no use", what)
 			require.Less(t, time.Since(start), time.Second, what)
 		}

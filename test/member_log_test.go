@@ -28,7 +28,7 @@ func TestMembershipChangesAreLogged(t *testing.T) {
 		c.Shutdown(2)
 		time.Sleep(time.Minute)
 		require.Len(t, book.Matching("member joined"), 2)
-		require.Len(t, book.Matching("member died, or is cut off", `peer="`+killed+`"`), 1)
+		require.Len(t, book.Matching("member declared dead", `peer="`+killed+`"`), 1)
 		require.Len(t, book.Matching("member left", `peer="`+left+`"`), 1)
 		require.Empty(t, book.Matching("gossip"), book.Text())
 	})
@@ -43,7 +43,7 @@ func TestErrorNamesUnreachableOwners(t *testing.T) {
 		outsider := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }), peercache.Options[string]{})
 		_, err := outsider.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
-		require.ErrorContains(t, err, "reaches no member of the cluster; Node.Stats().Seeds says why")
+		require.ErrorContains(t, err, "no cluster member is reachable; see Node.Stats().Seeds for details")
 
 		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of this cluster" }), peercache.Options[string]{})
 		for i := range 2 {
@@ -52,7 +52,7 @@ func TestErrorNamesUnreachableOwners(t *testing.T) {
 		_, err = client.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
 		for _, n := range c.Nodes {
-			require.ErrorContains(t, err, n.String()+": no answer")
+			require.ErrorContains(t, err, n.String()+": no response")
 		}
 	})
 }

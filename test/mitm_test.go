@@ -111,7 +111,7 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 			cancel()
 		}
 		require.NotZero(t, tampered.Load())
-		require.NotEmpty(t, book.Matching("somebody on the way changes"))
+		require.NotEmpty(t, book.Matching("message authentication failed"))
 		tampering.Store(false)
 		time.Sleep(10 * time.Second)
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")
@@ -140,11 +140,11 @@ func TestTLSTerminatingProxyIsDetected(t *testing.T) {
 		secret, text             string
 	}{
 		{name: "in between", client: ours(), near: ours(), far: ours(), owner: ours(), secret: "a secret of sixteen",
-			text: "TLS ends between the two: somebody in between speaks TLS with each of the two (Config.TLS"},
+			text: "TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes (Config.TLS"},
 		{name: "in front of a node", client: ours(), near: ours(), secret: "a secret of sixteen",
-			text: "TLS ends between the two: no TLS there, TLS here (Config.TLS"},
+			text: "TLS is not end-to-end: this node uses TLS but the peer does not (Config.TLS"},
 		{name: "behind a node", far: ours(), owner: ours(), secret: "a secret of sixteen",
-			text: "TLS ends between the two: TLS there, none here (Config.TLS"},
+			text: "TLS is not end-to-end: peer uses TLS but this node does not (Config.TLS"},
 		{name: "without a secret", client: ours(), near: ours()},
 		{name: "passed on as it is", client: ours(), owner: ours(), secret: "a secret of sixteen"},
 		{name: "TLS 1.2", client: old, owner: ours(), secret: "a secret of sixteen"},

@@ -131,7 +131,7 @@ func TestUnreachableMountedNodeWarns(t *testing.T) {
 	before := slog.Default()
 	slog.SetDefault(book.Logger())
 	defer slog.SetDefault(before)
-	const text = "no part of the cluster"
+	const text = "cannot join the cluster"
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		late := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
@@ -164,7 +164,7 @@ func TestMountedNodeWithAddressOfAnotherNode(t *testing.T) {
 		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		time.Sleep(5 * time.Minute)
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
-		require.ErrorContains(t, second.Stats().AnnounceErr, "another incarnation")
+		require.ErrorContains(t, second.Stats().AnnounceErr, "incarnation mismatch")
 		require.ErrorContains(t, second.Stats().AnnounceErr, "10.1.0.1:80")
 		require.Len(t, book.Matching("not announced"), 1)
 
@@ -312,9 +312,9 @@ func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 		{"a path behind", "GET", connect + "/x", upgradeHeader, 404, "peers connect at", [2]string{}},
 		{"another method", "POST", connect, upgradeHeader, 405, "GET only", [2]string{"Allow", "GET"}},
 		{"another method without a body", "HEAD", connect, upgradeHeader, 405, "", [2]string{"Allow", "GET"}},
-		{"no upgrade", "GET", connect, "", 426, "this node speaks peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"another protocol", "GET", connect, "websocket", 426, "this node speaks peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"another version", "GET", connect, "peercache/2", 426, "this node speaks peercache/1", [2]string{"Upgrade", "peercache/1"}},
+		{"no upgrade", "GET", connect, "", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
+		{"another protocol", "GET", connect, "websocket", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
+		{"another version", "GET", connect, "peercache/2", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
 		{"a server that does not let go", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -47,7 +47,7 @@ func TestCommands(t *testing.T) {
 		{args: "get -- user:1", out: "ada\n"},
 		{args: "get user:2", out: "from standard input\n"},
 		{args: "get -cache users 1", out: `{"Name":"Ada"}` + "\n"},
-		{args: "get -cache locks door", code: 1, errs: "the cache is Linearizable, and not where it is used"},
+		{args: "get -cache locks door", code: 1, errs: "cache is Linearizable on the owner and Available on the caller"},
 		{args: "get -cache locks -linearizable door", out: "mine\n"},
 		{args: "get none", code: 1, errs: "the key has no value"},
 		{args: "keys user:*1", out: "user:1\n"},
@@ -69,7 +69,7 @@ func TestCommands(t *testing.T) {
 		{args: "touch a 5x", code: 2, errs: `"5x" is no time to live such as 90s`},
 		{args: "set a 1 -ttl -5s", code: 2, errs: "-5s is negative"},
 		{args: "keys [", code: 2, errs: "no pattern"},
-		{args: "get -secret a-secret-that-is-wrong a", code: 1, errs: "no secret there, one here"},
+		{args: "get -secret a-secret-that-is-wrong a", code: 1, errs: "this node has a secret but the peer does not"},
 	} {
 		args := strings.Fields(c.args)
 		args = append(args[:1:1], append([]string{join}, args[1:]...)...)
