@@ -31,14 +31,14 @@ type stalledClient struct {
 }
 
 var stalledClients = []stalledClient{
-	{"who say nothing", func(dial dialFunc, addr string) net.Conn {
+	{"idle", func(dial dialFunc, addr string) net.Conn {
 		conn, err := dial(context.Background(), "tcp", addr)
 		if err != nil {
 			return nil
 		}
 		return conn
 	}},
-	{"who say half of it", func(dial dialFunc, addr string) net.Conn {
+	{"partial request", func(dial dialFunc, addr string) net.Conn {
 		conn, err := dial(context.Background(), "tcp", addr)
 		if err != nil {
 			return nil
@@ -46,7 +46,7 @@ var stalledClients = []stalledClient{
 		io.WriteString(conn, "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nConn")
 		return conn
 	}},
-	{"who upgrade and say no more", func(dial dialFunc, addr string) net.Conn {
+	{"idle after upgrade", func(dial dialFunc, addr string) net.Conn {
 		conn, err := dial(context.Background(), "tcp", addr)
 		if err != nil {
 			return nil
@@ -112,15 +112,15 @@ func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
 			again       bool
 			from        string // IP address of the joining peer
 		}{
-			{"nobody", 0, 0, false, "10.0.1.1"},
+			{"no flood", 0, 0, false, "10.0.1.1"},
 			{"one address", 1, peer.MaxUnauthenticated + 100, false, "10.0.1.1"},
-			{"one address, over and over", 1, 2 * peer.MaxPerAddress, true, "10.0.1.1"},
+			{"one address, reconnecting", 1, 2 * peer.MaxPerAddress, true, "10.0.1.1"},
 			{"the peer's own address", 1, peer.MaxUnauthenticated + 100, false, "10.66.0.1"},
 			{"many addresses", peer.MaxUnauthenticated + 100, 1, false, "10.0.1.1"},
-			{"many addresses, many of each", 40, 40, false, "10.0.1.1"},
-			{"many addresses, over and over", peer.MaxUnauthenticated + 20, 1, true, "10.0.1.1"},
+			{"many addresses, many connections each", 40, 40, false, "10.0.1.1"},
+			{"many addresses, reconnecting", peer.MaxUnauthenticated + 20, 1, true, "10.0.1.1"},
 		} {
-			if crowd.again && k.name == "who say half of it" {
+			if crowd.again && k.name == "partial request" {
 				continue
 			}
 			t.Run(k.name+"/"+crowd.name, func(t *testing.T) {
@@ -136,23 +136,23 @@ func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
 						require.LessOrEqual(t, unauthenticated, peer.MaxPerAddress)
 					}
 					if crowd.hosts > 0 && !crowd.again {
-						require.Equal(t, min(crowd.hosts*peer.MaxPerAddress, peer.MaxUnauthenticated), unauthenticated, "as many as there are places")
+						require.Equal(t, min(crowd.hosts*peer.MaxPerAddress, peer.MaxUnauthenticated), unauthenticated, "all admission slots should be in use")
 					}
 
 					start := time.Now()
 					late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, crowd.from+":7600", peercache.Config{Secret: secret, Join: []string{c.Addr(0)}}))
 					require.NoError(t, late.Stats().Seeds[0].Err)
-					require.Len(t, late.Members(), 4, "Start has joined it")
-					require.Less(t, time.Since(start), time.Second, "of virtual time, as without strangers")
+					require.Len(t, late.Members(), 4, "the peer should have joined when Start returns")
+					require.Less(t, time.Since(start), time.Second, "the flood should not delay the join")
 					clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
 
 					time.Sleep(2 * peer.AuthTimeout)
 					if unauthenticated, _ = clustertest.InternalsOf(c.Nodes[0]).Inbound(); !crowd.again {
-						require.Zero(t, unauthenticated, "their time is up")
+						require.Zero(t, unauthenticated, "unauthenticated connections should have timed out")
 					}
 					stop()
 					l.finish(t)
-					require.LessOrEqual(t, c.Nodes[1].Stats().Views, views+2, "the late one came and became active, no more")
+					require.LessOrEqual(t, c.Nodes[1].Stats().Views, views+2, "only the new peer's join and activation should change the view")
 				})
 			})
 		}
@@ -174,11 +174,11 @@ func TestMemberAddressesHaveReservedSlots(t *testing.T) {
 		require.Equal(t, peer.MaxUnauthenticated+1, unauthenticated)
 		conn.SetReadDeadline(time.Now().Add(time.Second))
 		_, err = conn.Read(make([]byte, 1))
-		require.True(t, isTimeout(err), "%v: it is still there", err)
+		require.True(t, isTimeout(err), "connection from a member's address was closed: %v", err)
 		stop()
 		conn.SetReadDeadline(time.Time{})
 		io.Copy(io.Discard, conn)
-		require.LessOrEqual(t, time.Since(start), peer.AuthTimeout, "but not for ever")
+		require.LessOrEqual(t, time.Since(start), peer.AuthTimeout, "the connection should still time out")
 
 		// The per-address limit also applies to a member's address.
 		dial := c.Network.Host(c.Host(1)).DialContext
@@ -199,7 +199,7 @@ func TestMemberAddressesHaveReservedSlots(t *testing.T) {
 func TestUnauthenticatedConnectionsTimeOut(t *testing.T) {
 	for _, mounted := range []bool{false, true} {
 		for _, k := range stalledClients {
-			if mounted && k.name != "who upgrade and say no more" {
+			if mounted && k.name != "idle after upgrade" {
 				// Before the upgrade, timeouts are up to the application's HTTP
 				// server.
 				continue
@@ -289,19 +289,21 @@ func TestConnectionFloodOnLoopback(t *testing.T) {
 				from := net.TCPAddr{IP: net.IPv4(127, 0, byte(i%addresses/200), byte(i%addresses%200+1))}
 				conn, err := (&net.Dialer{LocalAddr: &from}).Dial("tcp", n.Addr())
 				if err != nil && addresses > 1 {
-					t.Skip("this system has one address of loopback:", err)
+					t.Skip("cannot bind additional loopback addresses:", err)
 				}
 				require.NoError(t, err)
 				defer conn.Close()
 			}
 			late := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Secret: secret, Join: []string{n.Addr()}})
 			require.NoError(t, late.Stats().Seeds[0].Err)
-			require.Len(t, late.Members(), 2, "Start has joined it")
+			require.Len(t, late.Members(), 2, "the peer should have joined when Start returns")
 			clustertest.WaitAgreed(t, n, late)
 		})
 	}
 }
 
+// TestAdmissionKey checks how remote addresses are grouped for admission
+// limits: IPv4 by address and IPv6 by /64 prefix.
 func TestAdmissionKey(t *testing.T) {
 	for remote, address := range map[string]string{
 		"10.0.0.1:80": "10.0.0.1", "[::ffff:10.0.0.1]:80": "10.0.0.1", "10.0.0.1": "10.0.0.1",

@@ -65,6 +65,8 @@ func drainSyncPools() {
 	runtime.GC()
 }
 
+// startOnLoopback starts a node on the loopback interface and waits until it is
+// ready.
 func startOnLoopback(t *testing.T, config peercache.Config) *peercache.Node {
 	if !config.Client {
 		config.Listen = "127.0.0.1:0"

@@ -26,6 +26,8 @@ func abandonCaches(t *testing.T, n *peercache.Node, prefix string, count int) {
 	}
 }
 
+// TestClearedCachesTakeBoundedMemory checks that the watermarks of cleared and
+// closed caches do not accumulate without limit.
 func TestClearedCachesTakeBoundedMemory(t *testing.T) {
 	long.Test(t)
 	// This test measures the heap, so it must not run in parallel.
@@ -85,7 +87,7 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 					require.Equal(t, want, count, cache.Name())
 				}
 				for _, n := range c.Nodes {
-					require.Zero(t, n.Stats().ReplicasBehind, "the owners agree on the horizon")
+					require.Zero(t, n.Stats().ReplicasBehind, "no replica should be behind")
 				}
 			})
 		})

@@ -119,11 +119,13 @@ func TestCacheCanBeRecreatedUnderLoad(t *testing.T) {
 		require.Less(t, c.Nodes[0].Stats().Bytes, held+64<<10)
 		close(stop)
 		load.Wait()
-		require.Zero(t, late.Load(), "an old loader was called")
+		require.Zero(t, late.Load(), "a closed cache's loader was called")
 		require.Greater(t, got.Load(), 10*refused.Load())
 	})
 }
 
+// liveHeap runs the garbage collector once and returns the size of the heap in
+// bytes.
 func liveHeap() uint64 {
 	runtime.GC()
 	var m runtime.MemStats

@@ -32,6 +32,8 @@ func scanAll(t *testing.T, all []*peercache.Cache[string], limit int) (keys []st
 	}
 }
 
+// TestScanReturnsEachKeyOnce checks that Scan, Len, All and Keys see each live
+// key exactly once, including empty, very long and colliding keys.
 func TestScanReturnsEachKeyOnce(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -56,7 +58,7 @@ func TestScanReturnsEachKeyOnce(t *testing.T) {
 		time.Sleep(2 * time.Second)
 		want := slices.Sorted(maps.Keys(values))
 		for _, limit := range []int{1, 10, 100, 5000, math.MaxInt} {
-			require.Equal(t, want, slices.Sorted(slices.Values(scanAll(t, all, limit))), "most %d", limit)
+			require.Equal(t, want, slices.Sorted(slices.Values(scanAll(t, all, limit))), "limit %d", limit)
 		}
 		for _, cache := range all {
 			count, err := cache.Len(ctx)
@@ -122,6 +124,8 @@ func TestScanWhileMembersChange(t *testing.T) {
 	})
 }
 
+// TestTouch checks that Touch and GetAndTouch change a key's TTL on all nodes,
+// and return ErrNotFound for a missing key.
 func TestTouch(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -156,6 +160,8 @@ func TestTouch(t *testing.T) {
 	})
 }
 
+// TestWriteVersions checks ReportVersion, IfVersion and DeleteVersion across
+// members.
 func TestWriteVersions(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

@@ -83,7 +83,7 @@ func TestNearCacheOfOwnedShardsIsNeverStale(t *testing.T) {
 		}
 		require.Positive(t, all[0].Stats().NearHits)
 		require.Positive(t, all[1].Stats().NearHits)
-		require.Zero(t, all[2].Stats().NearHits, "others' keys are not kept without NearTTL")
+		require.Zero(t, all[2].Stats().NearHits, "a non-owner should not near-cache keys without NearTTL")
 		require.NoError(t, all[2].Clear(ctx))
 		for _, cache := range all {
 			_, err := cache.Get(ctx, key)
@@ -92,6 +92,8 @@ func TestNearCacheOfOwnedShardsIsNeverStale(t *testing.T) {
 	})
 }
 
+// TestNearTTL checks that a non-owner may serve a stale value from its near
+// cache for at most NearTTL, and never after its own write.
 func TestNearTTL(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -110,7 +112,7 @@ func TestNearTTL(t *testing.T) {
 		clustertest.RequireAll(t, key, "one", all[3])
 		e, _, err := all[3].LookupEntry(ctx, key)
 		require.NoError(t, err)
-		require.Equal(t, "two", e.Value, "LookupEntry never answers from a near copy")
+		require.Equal(t, "two", e.Value, "LookupEntry should bypass the near cache")
 		time.Sleep(time.Second + time.Millisecond)
 		clustertest.RequireAll(t, key, "two", all...)
 		require.NoError(t, all[3].Delete(ctx, key))
@@ -121,6 +123,8 @@ func TestNearTTL(t *testing.T) {
 	})
 }
 
+// TestNegativeTTL checks that a loader's ErrNotFound is cached for NegativeTTL,
+// and is not cached by default.
 func TestNegativeTTL(t *testing.T) {
 	for _, ttl := range []time.Duration{0, time.Second} {
 		t.Run(ttl.String(), func(t *testing.T) {
@@ -156,14 +160,14 @@ func TestNegativeTTL(t *testing.T) {
 				}
 				gets()
 				if ttl == 0 {
-					require.EqualValues(t, 18, loads.Load(), "it is not remembered")
+					require.EqualValues(t, 18, loads.Load(), "misses should not be cached without NegativeTTL")
 					return
 				}
 				require.EqualValues(t, 1, loads.Load())
 				time.Sleep(ttl + time.Millisecond)
 				gets()
 				require.EqualValues(t, 2, loads.Load())
-				require.NoError(t, all[2].Set(ctx, key, "there", peercache.IfAbsent()), "what is not there can be set")
+				require.NoError(t, all[2].Set(ctx, key, "there", peercache.IfAbsent()), "IfAbsent should succeed on a cached miss")
 				v, err := all[1].Get(ctx, key)
 				require.NoError(t, err)
 				require.Equal(t, "there", v)
@@ -172,6 +176,8 @@ func TestNegativeTTL(t *testing.T) {
 	}
 }
 
+// TestTTLFor checks that TTLFor sets the TTL of a loaded value. Zero selects
+// Options.TTL, and a negative result prevents caching.
 func TestTTLFor(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

@@ -19,7 +19,7 @@ import (
 // still succeed, and all owners must agree after the link heals.
 func TestFailoverOnOneWayLinkFailure(t *testing.T) {
 	for _, outbound := range []bool{true, false} {
-		t.Run(fmt.Sprint("forth ", outbound), func(t *testing.T) {
+		t.Run(fmt.Sprint("outbound ", outbound), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx := t.Context()
 				c := peercachetest.NewCluster(t, 4)
@@ -167,8 +167,8 @@ func TestCallsSurviveDeathOfAllOwners(t *testing.T) {
 	}
 	t.Run("killed", dies((*peercachetest.Cluster).Kill, calls))
 	t.Run("killed, clear", dies((*peercachetest.Cluster).Kill, clearing))
-	t.Run("silent", dies((*peercachetest.Cluster).Vanish, calls))
-	t.Run("silent, clear", dies((*peercachetest.Cluster).Vanish, clearing))
+	t.Run("vanished", dies((*peercachetest.Cluster).Vanish, calls))
+	t.Run("vanished, clear", dies((*peercachetest.Cluster).Vanish, clearing))
 	t.Run("killed, conditional", dies((*peercachetest.Cluster).Kill, conditional))
 }
 
@@ -280,9 +280,9 @@ func TestCloseUnblocksPendingWrites(t *testing.T) {
 		node int
 		opts []peercache.SetOption
 	}{
-		"an owner, conditional":    {0, []peercache.SetOption{peercache.IfAbsent()}},
-		"another one":              {2, nil},
-		"another one, conditional": {2, []peercache.SetOption{peercache.IfAbsent()}},
+		"an owner, conditional":  {0, []peercache.SetOption{peercache.IfAbsent()}},
+		"non-owner":              {2, nil},
+		"non-owner, conditional": {2, []peercache.SetOption{peercache.IfAbsent()}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

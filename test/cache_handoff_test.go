@@ -150,7 +150,7 @@ func TestLastOwnerDiesWhileOthersJoin(t *testing.T) {
 				c.Network.DelayAll(20 * time.Millisecond)
 				c.StartTogether(1, 2)
 				all = append(all, clustertest.NewCache(t, c.Nodes[1], opts), clustertest.NewCache(t, c.Nodes[2], opts))
-				c.WaitFor("all see all", 10*time.Second, func() bool {
+				c.WaitFor("all nodes list three members", 10*time.Second, func() bool {
 					return !slices.ContainsFunc(c.Nodes, func(n *peercache.Node) bool { return len(n.Members()) < 3 })
 				})
 				time.Sleep(after)
@@ -203,7 +203,7 @@ func TestJoinerReadsMissedWriteFromPeer(t *testing.T) {
 				c.Network.DelayAll(30 * time.Millisecond)
 				c.StartTogether(1, 2)
 				slow := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})
-				c.WaitFor("all see all", 10*time.Second, func() bool {
+				c.WaitFor("all nodes list three members", 10*time.Second, func() bool {
 					return !slices.ContainsFunc(c.Nodes, func(n *peercache.Node) bool { return len(n.Members()) < 3 })
 				})
 				time.Sleep(delay)
@@ -296,7 +296,7 @@ func TestWaitForOwnersRespectsContext(t *testing.T) {
 		c.Network.DelayAll(20 * time.Millisecond)
 		c.Start(1)
 		joiner := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})
-		c.WaitFor("both see both", 10*time.Second, func() bool { return len(c.Nodes[0].Members()) == 2 && len(c.Nodes[1].Members()) == 2 })
+		c.WaitFor("both nodes list two members", 10*time.Second, func() bool { return len(c.Nodes[0].Members()) == 2 && len(c.Nodes[1].Members()) == 2 })
 		c.Vanish(0)
 		var wg sync.WaitGroup
 		for after := 10 * time.Millisecond; after < 1500*time.Millisecond; after += 10 * time.Millisecond {
@@ -518,7 +518,7 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 					clustertest.RequireAll(t, fmt.Sprint("written-", n), v, all[n%5])
 				}
 			}
-			t.Log("node", i, reads.Load(), "reads", writes.Load(), "writes", older.Load(), "read back older while views differed", src.Calls.Load()-count, "reloads so far")
+			t.Log("node", i, reads.Load(), "reads", writes.Load(), "writes", older.Load(), "stale reads while views differed", src.Calls.Load()-count, "reloads so far")
 		}
 		clustertest.RequireOwnersAgree(t, c)
 		require.LessOrEqual(t, src.Calls.Load(), int64(count), "reloads")

@@ -80,7 +80,7 @@ func TestHungLoadsAreRetriedWithBackoff(t *testing.T) {
 					require.Less(t, time.Since(from), hangTimeout+50*time.Millisecond)
 					time.Sleep(10 * time.Millisecond)
 				}
-				require.LessOrEqual(t, h.calls.Load(), int64(5), "at 0, 2, 6, 14 and 30 s")
+				require.LessOrEqual(t, h.calls.Load(), int64(5), "loads should start at 0, 2, 6, 14 and 30 s")
 				require.GreaterOrEqual(t, h.calls.Load(), int64(4))
 			})
 		})
@@ -152,9 +152,9 @@ func TestLoadTimeoutBoundsTotalWait(t *testing.T) {
 		{name: "1,000 keys, half of them hang", nodes: 3, keys: 1000, many: true, owner: -1, maxLoads: 1, duration: half, maxWait: hangTimeout + slack},
 		{name: "1,000 keys on one node", nodes: 1, keys: 1000, many: true, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
 		{name: "1,000 keys, LoadMany", nodes: 3, keys: 1000, many: true, owner: -1, opts: asLoadMany, maxLoads: 1, maxWait: hangTimeout + slack},
-		{name: "1,000 keys, lent", nodes: 3, cacheNodes: []int{2}, keys: 1000, many: true, owner: -1, maxLoads: 1, maxWait: hangTimeout + slack},
-		{name: "lent", nodes: 3, cacheNodes: []int{2}, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
-		{name: "replicas read", nodes: 3, keys: 200, many: true, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack,
+		{name: "1,000 keys, delegated", nodes: 3, cacheNodes: []int{2}, keys: 1000, many: true, owner: -1, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "delegated", nodes: 3, cacheNodes: []int{2}, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack},
+		{name: "ReadReplicas", nodes: 3, keys: 200, many: true, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack,
 			opts: func(o *peercache.Options[string]) { o.ReadReplicas = true }},
 		{name: "near", nodes: 3, keys: 1, owner: 0, maxLoads: 1, maxWait: hangTimeout + slack,
 			opts: func(o *peercache.Options[string]) { o.NearTTL = time.Second }},
@@ -163,7 +163,7 @@ func TestLoadTimeoutBoundsTotalWait(t *testing.T) {
 		{name: "owner vanishes", nodes: 4, keys: 1, owner: 0, maxLoads: 2, fault: vanish(1500*time.Millisecond, 0), maxWait: hangTimeout + 3*time.Second},
 		{name: "owner of 200 keys killed", nodes: 4, keys: 200, many: true, owner: 0, maxLoads: 2, fault: kill(1900*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
 		{name: "owner of 200 keys killed, LoadMany", nodes: 4, keys: 200, many: true, owner: 0, opts: asLoadMany, maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
-		{name: "the other one of two killed", nodes: 2, keys: 1, owner: 0, maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
+		{name: "only peer killed", nodes: 2, keys: 1, owner: 0, maxLoads: 2, fault: kill(1500*time.Millisecond, 0), maxWait: hangTimeout + time.Second},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -277,7 +277,7 @@ func TestGetManyLimitsConcurrencyOfFastLoads(t *testing.T) {
 func TestShortDeadlineDoesNotAffectOtherCallers(t *testing.T) {
 	for _, only := range []bool{false, true} {
 		for _, returns := range []bool{false, true} {
-			t.Run(fmt.Sprintf("lent %v, returns %v", only, returns), func(t *testing.T) {
+			t.Run(fmt.Sprintf("delegated %v, returns %v", only, returns), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					h := newHangingLoader(t)
@@ -301,10 +301,10 @@ func TestShortDeadlineDoesNotAffectOtherCallers(t *testing.T) {
 						start := time.Now()
 						_, err := cache.Get(ctx, key)
 						if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, peercache.ErrLoad) {
-							t.Errorf("who had 1.5 s: %v", err)
+							t.Errorf("caller with a 1.5 s deadline: %v", err)
 						}
 						if waited := time.Since(start); waited > 1510*time.Millisecond {
-							t.Errorf("who had 1.5 s waited %v", waited)
+							t.Errorf("caller with a 1.5 s deadline waited %v", waited)
 						}
 					})
 					for range 5 {
@@ -418,7 +418,7 @@ func TestLoadTimeoutAppliesWithoutReachableOwner(t *testing.T) {
 		c.Kill(0)
 		c.Kill(1)
 		wg.Wait()
-		require.Less(t, time.Since(start), hangTimeout+3*time.Second, "until the dead are known to be so, and what is left of LoadTimeout")
+		require.Less(t, time.Since(start), hangTimeout+3*time.Second, "callers should wait only for failure detection and the rest of LoadTimeout")
 		require.LessOrEqual(t, h.calls.Load(), int64(3), "one load, and one more for each owner that dies")
 	})
 }

@@ -98,11 +98,11 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 		case <-joined:
 			require.Equal(t, peercache.MemberActive, c.Nodes[3].Self().State)
 		default:
-			require.Fail(t, "the fourth member came too late")
+			require.Fail(t, "the fourth member did not join during the iteration")
 		}
 		close(stop)
 		writers.Wait()
-		t.Logf("%d keys, %d of them twice; with what the fourth member holds the heap grew by %d MiB at most", count, yielded-count, int64(peakHeap-before)>>20)
+		t.Logf("%d keys, %d duplicates; peak heap growth was %d MiB, including the fourth member's data", count, yielded-count, int64(peakHeap-before)>>20)
 		require.Less(t, peakHeap, before+80<<20)
 
 	})

@@ -77,6 +77,8 @@ func (s loadSetup) get(ctx context.Context, cache *peercache.Cache[string], key 
 	return values[key], err
 }
 
+// TestGetDoesNotWaitForAnInvalidatedLoad checks that a write cancels a load in
+// flight, and that later Gets neither wait for that load nor see its result.
 func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		ctx := t.Context()
@@ -127,6 +129,8 @@ func TestGetDoesNotWaitForAnInvalidatedLoad(t *testing.T) {
 	})
 }
 
+// TestLoadOutlivesItsCallers checks that a load continues after its caller
+// times out, so that a retry can use the result.
 func TestLoadOutlivesItsCallers(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		var loads atomic.Int64
@@ -149,6 +153,9 @@ func TestLoadOutlivesItsCallers(t *testing.T) {
 	})
 }
 
+// TestMaxLoadsUnderOverload checks that an overloaded loader still delivers at
+// least 85% of its capacity, and that nearly all timeout errors mention
+// MaxLoads.
 func TestMaxLoadsUnderOverload(t *testing.T) {
 	for _, c := range []struct {
 		name             string
@@ -226,7 +233,7 @@ func TestQueuedLoadNamesTheLimit(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.ErrorContains(t, err, "MaxLoads")
 		time.Sleep(time.Minute)
-		require.EqualValues(t, 1, loads.Load(), "the queued load is dropped")
+		require.EqualValues(t, 1, loads.Load(), "the queued load should be dropped")
 	})
 }
 

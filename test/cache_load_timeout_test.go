@@ -22,7 +22,7 @@ import (
 func TestCallersShareTimeoutOfHungLoad(t *testing.T) {
 	for _, delegated := range []bool{false, true} {
 		for _, many := range []bool{false, true} {
-			t.Run(fmt.Sprintf("lent %v, many %v", delegated, many), func(t *testing.T) {
+			t.Run(fmt.Sprintf("delegated %v, many %v", delegated, many), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c := peercachetest.NewCluster(t, 3)
 					hangs := make(chan struct{})

@@ -69,6 +69,9 @@ func (o *overfullCluster) readable(t *testing.T) (keys []string) {
 	return slices.Sorted(maps.Keys(found))
 }
 
+// TestListingAndEventsAfterEvictions checks that Keys, All, Scan and Len list
+// exactly the readable keys when owners have evicted different entries, and
+// that Evicted is reported only for keys that are gone from all owners.
 func TestListingAndEventsAfterEvictions(t *testing.T) {
 	for _, size := range []struct{ members, copies int }{{2, 2}, {4, 3}} {
 		t.Run(fmt.Sprint(size), func(t *testing.T) {

@@ -87,11 +87,11 @@ func TestLoaderPanicIsReported(t *testing.T) {
 						require.ErrorAs(t, err, &load)
 						require.Equal(t, "node-0", load.Member)
 						require.ErrorContains(t, err, "panic: "+tc.text)
-						require.NotContains(t, err.Error(), "fellOver", "no stack")
+						require.NotContains(t, err.Error(), "fellOver", "the error message should not include the stack trace")
 						require.NotErrorIs(t, err, peercache.ErrNotFound)
 						var p *peercache.PanicError
 						if i%3 != 0 {
-							require.False(t, errors.As(err, &p), "it happened in another process")
+							require.False(t, errors.As(err, &p), "remote callers should not get a PanicError")
 							return
 						}
 						require.ErrorAs(t, err, &p)

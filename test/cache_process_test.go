@@ -97,7 +97,7 @@ func TestProcessesShareACache(t *testing.T) {
 	}
 	together := func(members int, peers ...*process) {
 		t.Helper()
-		clustertest.Eventually(t, "all agree", func() bool {
+		clustertest.Eventually(t, "all processes agree", func() bool {
 			for _, p := range peers {
 				if r := p.latest(); !r.Ready || len(r.Members) != members || r.Digest != n.Stats().TableDigest {
 					return false
@@ -151,7 +151,7 @@ func TestProcessesShareACache(t *testing.T) {
 	wg.Wait()
 	tr.check(t)
 	require.Zero(t, tr.failed.Load())
-	require.Equal(t, before, loads(), "something was loaded again")
+	require.Equal(t, before, loads(), "keys were reloaded")
 }
 
 // TestResumedProcessesServeNoStaleReads stops owner processes with SIGSTOP,
@@ -166,9 +166,9 @@ func TestResumedProcessesServeNoStaleReads(t *testing.T) {
 		stopped int
 		killed  int // number of other peers to kill when the stopped peers resume
 	}{
-		{name: "both at once", copies: 2, stopped: 2},
-		{name: "the only one", copies: 1, stopped: 1},
-		{name: "one, and another one dies", copies: 2, stopped: 1, killed: 1},
+		{name: "both owners stopped", copies: 2, stopped: 2},
+		{name: "only owner stopped", copies: 1, stopped: 1},
+		{name: "one owner stopped and another killed", copies: 2, stopped: 1, killed: 1},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Setenv(replicationFactorEnv, strconv.Itoa(c.copies))
@@ -183,7 +183,7 @@ func TestResumedProcessesServeNoStaleReads(t *testing.T) {
 			members := func(count int) func() bool {
 				return func() bool { return len(n.Members()) == count && n.WaitReady(ctx) == nil }
 			}
-			clustertest.Eventually(t, "all are there", members(4))
+			clustertest.Eventually(t, "all members have joined", members(4))
 			things := clustertest.NewCache(t, n, peercache.Options[string]{})
 			const keys = 500
 			write := func(value string) {
@@ -195,7 +195,7 @@ func TestResumedProcessesServeNoStaleReads(t *testing.T) {
 			for _, p := range peers[:c.stopped] {
 				p.signal(syscall.SIGSTOP)
 			}
-			clustertest.Eventually(t, "the stopped ones are out", members(4-c.stopped))
+			clustertest.Eventually(t, "the stopped peers are removed", members(4-c.stopped))
 			write("after")
 			for _, p := range peers[len(peers)-c.killed:] {
 				p.kill()
@@ -213,8 +213,8 @@ func TestResumedProcessesServeNoStaleReads(t *testing.T) {
 					}
 				}
 			}
-			clustertest.Eventually(t, "those who live are there", members(4-c.killed))
-			require.Zero(t, older, "reads returned something older")
+			clustertest.Eventually(t, "all live peers are members", members(4-c.killed))
+			require.Zero(t, older, "reads returned stale values")
 		})
 	}
 }

@@ -31,7 +31,7 @@ func loopbackCaches(t *testing.T, count int, opts peercache.Options[string]) (al
 		nodes = append(nodes, n)
 		all = append(all, clustertest.NewCache(t, n, opts))
 	}
-	clustertest.Eventually(t, "all are there", func() bool {
+	clustertest.Eventually(t, "all members have joined", func() bool {
 		for _, n := range nodes {
 			if len(n.Members()) != count || n.WaitReady(t.Context()) != nil || n.Stats().TableDigest != nodes[0].Stats().TableDigest {
 				return false
@@ -82,9 +82,11 @@ func startBusyProcesses(t *testing.T, loops int) {
 	}
 }
 
+// TestBusyProcess is not a real test. It is a child process of
+// TestStampedeLoadsOnce that spins until its standard input is closed.
 func TestBusyProcess(t *testing.T) {
 	if os.Getenv(busyProcessEnv) == "" {
-		t.Skip("runs in the processes of TestStampedeLoadsOnce only")
+		t.Skip("runs only as a child process of TestStampedeLoadsOnce")
 	}
 	var orphan atomic.Bool
 	go func() { os.Stdin.Read(make([]byte, 1)); orphan.Store(true) }()
@@ -105,7 +107,7 @@ func TestStampedeLoadsOnce(t *testing.T) {
 				continue
 			}
 			for _, nodes := range []int{1, 3} {
-				t.Run(fmt.Sprintf("procs %d, busy loops %d, askers %d", procs, loops, nodes), func(t *testing.T) {
+				t.Run(fmt.Sprintf("procs %d, busy loops %d, calling nodes %d", procs, loops, nodes), func(t *testing.T) {
 					if procs != 0 {
 						before := runtime.GOMAXPROCS(procs)
 						t.Cleanup(func() { runtime.GOMAXPROCS(before) })

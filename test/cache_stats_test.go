@@ -25,6 +25,8 @@ func requestCounts(s peercache.CacheStats) map[string]int64 {
 	return counts
 }
 
+// TestRequestsByResult checks that CacheStats counts each request under the
+// right operation and result.
 func TestRequestsByResult(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -212,7 +214,7 @@ func TestStatsJSONRoundTrip(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		c.Kill(1)
 		var s peercache.Stats
-		clustertest.Eventually(t, "the peer's error is known", func() bool {
+		clustertest.Eventually(t, "Stats reports the peer's error", func() bool {
 			s = c.Nodes[0].Stats()
 			return len(s.Peers) == 1 && s.Peers[0].Err != nil
 		})

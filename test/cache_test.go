@@ -110,6 +110,8 @@ func TestKilledOwnerLosesNoData(t *testing.T) {
 	})
 }
 
+// TestLoaderErrors checks that loader errors and panics reach callers on all
+// members, and that errors listed in Options.Errors still match with errors.Is.
 func TestLoaderErrors(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -154,6 +156,8 @@ func TestLoaderErrors(t *testing.T) {
 	})
 }
 
+// TestDelegatedLoad checks that each key is loaded once if only one member has
+// a loader, so that the other primaries must delegate to it.
 func TestDelegatedLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -163,7 +167,7 @@ func TestDelegatedLoad(t *testing.T) {
 			Load: func(ctx context.Context, key string) (string, error) {
 				loads.Add(1)
 				time.Sleep(10 * time.Millisecond)
-				return "lent", nil
+				return "delegated", nil
 			},
 		})
 		for i := range 30 {
@@ -171,7 +175,7 @@ func TestDelegatedLoad(t *testing.T) {
 			for range 10 {
 				wg.Go(func() {
 					v, err := only.Get(ctx, fmt.Sprint(i))
-					if err != nil || v != "lent" {
+					if err != nil || v != "delegated" {
 						t.Errorf("Get: %q, %v", v, err)
 					}
 				})

@@ -32,7 +32,7 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 		{"MaxValueBytes, above a batch", peercache.Config{MaxValueBytes: 1000}, 9 << 20},
 		{"a quarter of MaxBytes", peercache.Config{MaxBytes: 4 << 20}, 1<<20 + 1},
 		{"the default", peercache.Config{}, 16<<20 + 1},
-		{"nearly all that travels", peercache.Config{}, 24<<20 - 1000},
+		{"just below the message size limit", peercache.Config{}, 24<<20 - 1000},
 	} {
 		for _, many := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, LoadMany %v", tc.name, many), func(t *testing.T) {
@@ -70,7 +70,7 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 						require.True(t, got[key] == value)
 						_, found, err := cache.Lookup(t.Context(), key)
 						require.NoError(t, err)
-						require.False(t, found, "it is not kept")
+						require.False(t, found, "the value should not be stored")
 						asked += 2
 						require.Equal(t, asked, loads.Load())
 						require.Zero(t, cache.Stats().LoadErrors)
@@ -89,7 +89,7 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 						wg.Go(func() { requireLarge(t, all[i%3], key, value) })
 					}
 					wg.Wait()
-					require.LessOrEqual(t, loads.Load()-before, int64(2), "one, and another for those who share a request that came after it")
+					require.LessOrEqual(t, loads.Load()-before, int64(2), "want one load, plus at most one for callers that shared a later request")
 					require.ErrorIs(t, all[1].Set(t.Context(), key, value), peercache.ErrTooLarge)
 				})
 			})
@@ -205,8 +205,8 @@ func TestDelegatedLoadTooLargeToStore(t *testing.T) {
 					require.Less(t, time.Since(start), time.Second)
 					require.EqualValues(t, 1, loads.Load()-before)
 				}
-				require.Less(t, c.Nodes[0].Stats().Bytes, int64(size), "the cache itself")
-				require.Less(t, c.Nodes[1].Stats().Bytes, int64(size), "the cache itself")
+				require.Less(t, c.Nodes[0].Stats().Bytes, int64(size), "the value should not be stored")
+				require.Less(t, c.Nodes[1].Stats().Bytes, int64(size), "the value should not be stored")
 			})
 		})
 	}
@@ -264,7 +264,7 @@ func TestNilFromALoaderIsAValue(t *testing.T) {
 			}
 			time.Sleep(10 * time.Second)
 		}
-		require.EqualValues(t, 1+3, loads.Load(), "it is kept, and what is not found for NegativeTTL")
+		require.EqualValues(t, 1+3, loads.Load(), "nil should be loaded once, and the missing key once per round")
 		v, found, err := all[1].Lookup(t.Context(), "nil")
 		require.NoError(t, err)
 		require.True(t, found)

@@ -80,7 +80,7 @@ func TestTypeMismatchIsLogged(t *testing.T) {
 		logged, failures := meet()
 		require.NotZero(t, failures)
 		count := strings.Count(logged, warning)
-		require.True(t, count == 1 || count == 2, "one for each member at most: %s", logged)
+		require.True(t, count == 1 || count == 2, "want one warning per member at most: %s", logged)
 		require.Contains(t, logged, "peer=")
 		require.Contains(t, logged, "cache=users")
 	}

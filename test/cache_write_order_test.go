@@ -85,7 +85,7 @@ func (h *writeHistory) requireLinearizable(t *testing.T) {
 				longest = max(longest, len(order))
 			}
 		}
-		require.Failf(t, "no order of the changes explains what came of them", "%s: %s, %d of %d changes", key, result, longest, len(ops))
+		require.Failf(t, "history is not linearizable", "key %s: %s, linearized %d of %d writes", key, result, longest, len(ops))
 	}
 }
 

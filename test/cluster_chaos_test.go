@@ -60,7 +60,7 @@ func injectRandomFault(c *peercachetest.Cluster, random *rand.Rand, n int, pause
 		c.Network.HealAll()
 		return "heal"
 	default:
-		return "nothing"
+		return "no-op"
 	}
 }
 

@@ -25,7 +25,7 @@ const (
 // waitClientView waits until the client has the same members and routing table
 // as the running nodes.
 func waitClientView(c *peercachetest.Cluster, client *peercache.Node, within time.Duration) {
-	c.WaitFor("the client sees what the members see", within, func() bool {
+	c.WaitFor("the client's view matches the members' view", within, func() bool {
 		digest := c.Running()[0].Stats().TableDigest
 		return client.Stats().TableDigest == digest && len(client.Members()) == len(c.Running())
 	})
@@ -49,7 +49,7 @@ func TestClientSeesClusterWithoutJoining(t *testing.T) {
 		require.Len(t, stats.Peers, 3)
 
 		time.Sleep(time.Minute)
-		require.Zero(t, c.WaitAgree(), "nobody lists it")
+		require.Zero(t, c.WaitAgree(), "the client should not appear as a member")
 		require.NoError(t, client.Close())
 		require.Zero(t, c.WaitAgree())
 		require.Empty(t, client.Self().Addr)
@@ -112,7 +112,7 @@ func TestClientSurvivesTheDeathOfAllMembers(t *testing.T) {
 					end(c, i)
 				}
 				time.Sleep(time.Minute)
-				require.Empty(t, client.Members(), "nobody whom it knew answers")
+				require.Empty(t, client.Members(), "the client should drop members that are all unreachable")
 				c.StartTogether(0, 1, 2)
 				c.WaitAgree()
 				waitClientView(c, client, clustertest.MaxSeedInterval)

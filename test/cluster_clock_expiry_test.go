@@ -48,7 +48,7 @@ func TestClockStepDoesNotAffectExpiry(t *testing.T) {
 						time.Sleep(ttl)
 						_, held, err = all[1].Lookup(t.Context(), key)
 						require.NoError(t, err)
-						require.False(t, held, "it expires when it should")
+						require.False(t, held, "the entry should expire after its TTL")
 					})
 				})
 			}

@@ -95,7 +95,7 @@ func TestClockFarBehindFailsWritesWithSkewError(t *testing.T) {
 
 						clustertest.SetClock(c, 3, 0)
 						c.WaitAgree()
-						require.NoError(t, change.call(ctx, all[3], key), "once its clock is right")
+						require.NoError(t, change.call(ctx, all[3], key), "the write should succeed after the clock is corrected")
 					})
 				})
 			}
@@ -217,7 +217,7 @@ func TestClockStepUnderLoad(t *testing.T) {
 					time.Sleep(long)
 					failed, _ = stop()
 					if step > 0 {
-						require.Empty(t, failed, "it stamps as the others do")
+						require.Empty(t, failed, "a forward clock step should not affect timestamps")
 					}
 					for _, err := range failed {
 						t.Log(err)

@@ -22,7 +22,7 @@ const skewDetectionTime = 3 * time.Second
 // waitTableMembers waits until all running nodes have the same routing table
 // and that table contains exactly the named members.
 func waitTableMembers(c *peercachetest.Cluster, within time.Duration, want ...string) {
-	c.WaitFor("tables over these members", within, func() bool {
+	c.WaitFor("all routing tables contain exactly the expected members", within, func() bool {
 		digest := c.Running()[0].Stats().TableDigest
 		for _, n := range c.Running() {
 			if n.Stats().TableDigest != digest || !slices.Equal(tableMembers(n), want) {
@@ -50,6 +50,8 @@ func TestSmallClockSkewIsTolerated(t *testing.T) {
 	}
 }
 
+// TestLargeClockSkewExcludesNode checks that a node with a skewed clock remains
+// a member but owns no shards until its clock is corrected.
 func TestLargeClockSkewExcludesNode(t *testing.T) {
 	long.Test(t)
 	for _, off := range []time.Duration{700 * time.Millisecond, -700 * time.Millisecond, time.Hour, -time.Hour} {
@@ -61,7 +63,7 @@ func TestLargeClockSkewExcludesNode(t *testing.T) {
 				waitTableMembers(c, skewDetectionTime, "node-0", "node-2")
 				require.True(t, n.Stats().ClockSkewed)
 				require.Zero(t, n.Stats().ShardsOwned)
-				require.Len(t, c.Nodes[0].Members(), 3, "it is a member all the same")
+				require.Len(t, c.Nodes[0].Members(), 3, "the skewed node should remain a member")
 				ended, cancel := context.WithTimeout(context.Background(), time.Second)
 				defer cancel()
 				require.ErrorIs(t, n.WaitReady(ended), context.DeadlineExceeded)
@@ -121,7 +123,7 @@ func TestNodeStartedWithSkewedClockIsExcluded(t *testing.T) {
 		clustertest.SetClock(c, 2, 700*time.Millisecond)
 		c.Start(2)
 		waitTableMembers(c, skewDetectionTime, "node-0", "node-1")
-		require.NotContains(t, d.drain(), "table changed", "it was never in a table")
+		require.NotContains(t, d.drain(), "table changed", "the skewed node should never enter the routing table")
 		clustertest.SetClock(c, 2, 0)
 		require.LessOrEqual(t, c.WaitAgree(), skewDetectionTime)
 	})
@@ -153,10 +155,12 @@ func TestLastNodeIsNeverSkewed(t *testing.T) {
 		waitTableMembers(c, clustertest.FailureDetectionTime, "node-2")
 		c.Kill(2)
 		waitTables(c, clustertest.FailureDetectionTime, c.Running()...)
-		require.False(t, c.Nodes[1].Stats().ClockSkewed, "there is no other clock")
+		require.False(t, c.Nodes[1].Stats().ClockSkewed, "a node without peers should not be marked as skewed")
 	})
 }
 
+// TestMajorityDecidesClockSkew steps three of five clocks together. The two
+// unchanged nodes are then in the minority and must be excluded.
 func TestMajorityDecidesClockSkew(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {

@@ -49,7 +49,7 @@ func (r *eventMirror) events() *peercache.Events {
 			r.mu.Lock()
 			defer r.mu.Unlock()
 			expect(r.members[after.Incarnation] == before, "%v changed from %v, was %v", after, before, r.members[after.Incarnation])
-			expect(before != after, "%v changed in nothing", after)
+			expect(before != after, "MemberChanged for %v without a change", after)
 			r.members[after.Incarnation] = after
 		},
 		MemberLeft: func(m peercache.Member) {
@@ -147,7 +147,7 @@ func TestSlowCallbackDoesNotDelayMembership(t *testing.T) {
 		require.LessOrEqual(t, c.WaitAgree(), clustertest.LeaveDetectionTime)
 		c.Start(1)
 		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime)
-		require.Empty(t, d.drain(), "all wait for the first")
+		require.Empty(t, d.drain(), "later events should queue behind the blocked callback")
 		time.Sleep(2 * time.Minute)
 		lines := d.drain()
 		require.Len(t, slices.DeleteFunc(lines, func(line string) bool { return !strings.HasPrefix(line, "node-2 left") }), 1)
@@ -160,7 +160,7 @@ func TestPanicInACallbackIsContained(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
 				cfg.Events = d.events()
-				cfg.Events.MemberLeft = func(peercache.Member) { panic("of the user's") }
+				cfg.Events.MemberLeft = func(peercache.Member) { panic("callback panic") }
 			}
 		})
 		c.Kill(1)

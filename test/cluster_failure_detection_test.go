@@ -21,11 +21,11 @@ func TestSendPacketFailsOnlyIfMemberIsDead(t *testing.T) {
 		fault func(c *peercachetest.Cluster)
 		gone  bool
 	}{
-		"nothing":  {func(*peercachetest.Cluster) {}, false},
+		"healthy":  {func(*peercachetest.Cluster) {}, false},
 		"killed":   {func(c *peercachetest.Cluster) { c.Kill(1) }, true},
 		"replaced": {func(c *peercachetest.Cluster) { c.Restart(1) }, true},
 		"vanished": {func(c *peercachetest.Cluster) { c.Vanish(1) }, false},
-		"frozen":   {func(c *peercachetest.Cluster) { c.Pause(1) }, false},
+		"paused":   {func(c *peercachetest.Cluster) { c.Pause(1) }, false},
 		"cut off":  {func(c *peercachetest.Cluster) { c.Network.Cut(c.Host(0), c.Host(1)) }, false},
 	}
 	for name, test := range tests {

@@ -32,7 +32,7 @@ func TestLeavingNodeIsRemovedPromptly(t *testing.T) {
 				others := slices.Concat(c.Nodes[:n/2], c.Nodes[n/2+1:])
 				done := make(chan error, 1)
 				go func() { done <- leaver.Shutdown(context.Background()) }()
-				c.WaitFor("it is in no table", clustertest.LeaveDetectionTime, func() bool {
+				c.WaitFor("the leaving node is removed from all tables", clustertest.LeaveDetectionTime, func() bool {
 					return !slices.ContainsFunc(others, func(n *peercache.Node) bool { return hasMember(n, leaver) })
 				})
 				start := time.Now()
@@ -40,7 +40,7 @@ func TestLeavingNodeIsRemovedPromptly(t *testing.T) {
 				require.Less(t, time.Since(start), time.Second)
 
 				time.Sleep(time.Minute)
-				require.Zero(t, c.WaitAgreeAmong(others...), "it does not come back")
+				require.Zero(t, c.WaitAgreeAmong(others...), "the departed node should not reappear")
 			})
 		})
 	}
@@ -57,7 +57,7 @@ func TestCrashedIncarnationStaysDeadWhenSuccessorLeaves(t *testing.T) {
 		next := c.Restart(0)
 		c.WaitAgree()
 		c.Shutdown(0)
-		require.False(t, hasMember(next, crashed), "by the one that has left")
+		require.False(t, hasMember(next, crashed), "the departed node should not list its crashed predecessor")
 		for start := time.Now(); time.Since(start) < 3*time.Second; time.Sleep(10 * time.Millisecond) {
 			for _, n := range c.Running() {
 				require.False(t, hasMember(n, crashed), time.Since(start))
@@ -171,15 +171,15 @@ func TestJoinThroughDepartedNodeFails(t *testing.T) {
 		}()
 		time.Sleep(10 * time.Millisecond)
 		go func() { left <- c.Nodes[0].Shutdown(context.Background()) }()
-		c.WaitFor("node 0 is in no table", clustertest.LeaveDetectionTime, func() bool {
+		c.WaitFor("node 0 is removed from all tables", clustertest.LeaveDetectionTime, func() bool {
 			return !hasMember(c.Nodes[1], c.Nodes[0]) && !hasMember(c.Nodes[2], c.Nodes[0])
 		})
 		c.Network.Cut(c.Host(0), c.Host(1))
 		c.Network.Cut(c.Host(0), c.Host(2))
 		go func() { left <- c.Nodes[1].Shutdown(context.Background()) }()
-		c.WaitFor("node 1 is in no table", clustertest.LeaveDetectionTime, func() bool { return !hasMember(c.Nodes[2], c.Nodes[1]) })
-		require.Len(t, c.Start(3).Members(), 1, "it finds nobody, as long as it knows of node 0 alone")
-		require.Empty(t, left, "node 0 is still at it")
+		c.WaitFor("node 1 is removed from all tables", clustertest.LeaveDetectionTime, func() bool { return !hasMember(c.Nodes[2], c.Nodes[1]) })
+		require.Len(t, c.Start(3).Members(), 1, "joining through the departed node 0 should find no members")
+		require.Empty(t, left, "node 0 should still be shutting down")
 		require.NoError(t, <-asked)
 		require.NoError(t, <-left)
 		require.NoError(t, <-left)
@@ -204,7 +204,7 @@ func TestShutdownWhilePartitioned(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.Partition(c.Hosts(0), c.Hosts(1, 2))
 		start := time.Now()
-		require.NoError(t, c.Nodes[0].Shutdown(context.Background()), "nobody hears it, which is no error")
+		require.NoError(t, c.Nodes[0].Shutdown(context.Background()), "Shutdown should succeed without reachable peers")
 		require.LessOrEqual(t, time.Since(start), clustertest.FailureDetectionTime+time.Second)
 		waitTables(c, clustertest.FailureDetectionTime, c.Nodes[1], c.Nodes[2])
 
@@ -284,7 +284,7 @@ func TestClosedNodeStopsServing(t *testing.T) {
 		require.GreaterOrEqual(t, w.Code, 400)
 
 		_, err := c.Network.DialContext(context.Background(), "tcp", c.Addr(0))
-		require.Error(t, err, "nobody listens")
+		require.Error(t, err, "the listener should be closed")
 	})
 }
 

@@ -33,8 +33,8 @@ func TestPartitionHeals(t *testing.T) {
 				waitTables(c, time.Until(end), many...)
 
 				time.Sleep(duration)
-				require.Zero(t, c.WaitAgreeAmong(few...), "each side goes on")
-				require.Zero(t, c.WaitAgreeAmong(many...), "each side goes on")
+				require.Zero(t, c.WaitAgreeAmong(few...), "each side of the partition should stay stable")
+				require.Zero(t, c.WaitAgreeAmong(many...), "each side of the partition should stay stable")
 
 				resetLinks(c, []int{0, 1}, []int{2, 3, 4})
 				c.Network.HealAll()
@@ -97,9 +97,9 @@ func TestMembershipChangesDuringPartition(t *testing.T) {
 func TestSingleCutLinkDoesNotChangeMembership(t *testing.T) {
 	long.Test(t)
 	cuts := map[string]func(nw *peercachetest.Network, a, b string){
-		"forth": func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(a, b) },
-		"back":  func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) },
-		"both":  (*peercachetest.Network).Cut,
+		"forward": func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(a, b) },
+		"back":    func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) },
+		"both":    (*peercachetest.Network).Cut,
 	}
 	for _, n := range []int{3, 5} {
 		for name, cut := range cuts {
@@ -150,7 +150,7 @@ func TestOneWayCutPartitionsTwoNodeCluster(t *testing.T) {
 func TestMemberThatCannotSendOrReceiveIsRemoved(t *testing.T) {
 	long.Test(t)
 	for _, dropOutbound := range []bool{true, false} {
-		t.Run(fmt.Sprint("mute ", dropOutbound), func(t *testing.T) {
+		t.Run(fmt.Sprint("drop outbound ", dropOutbound), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c, eventLogs := newClusterWithEventLogs(t, 4)
 				for i := 1; i < 4; i++ {
@@ -350,7 +350,7 @@ func TestRegainedShardStartsEmpty(t *testing.T) {
 		for _, key := range keys {
 			v, ok, err := all[2].Lookup(t.Context(), key)
 			require.NoError(t, err)
-			require.False(t, ok, "%q is older than what was acknowledged", v)
+			require.False(t, ok, "stale value %q is older than an acknowledged write", v)
 		}
 	})
 }
@@ -389,7 +389,7 @@ func TestMisroutedWriteIsNotServedLater(t *testing.T) {
 			for _, i := range []int{2, 3} {
 				v, ok, err := all[i].Lookup(t.Context(), key)
 				require.NoError(t, err)
-				require.False(t, ok, "%q is older than what was acknowledged", v)
+				require.False(t, ok, "stale value %q is older than an acknowledged write", v)
 			}
 		}
 	})

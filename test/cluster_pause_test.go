@@ -30,7 +30,7 @@ func TestPausedNodeIsRemovedAndRejoins(t *testing.T) {
 				start := time.Now()
 				waitTables(c, clustertest.FailureDetectionTime, others...)
 				time.Sleep(10*time.Second - time.Since(start))
-				require.Zero(t, paused.Stats().Pauses, "a pause is noticed by its end")
+				require.Zero(t, paused.Stats().Pauses, "a pause should be counted only after it ends")
 
 				c.Resume(1)
 				require.LessOrEqual(t, c.WaitAgree(), 3*time.Second)
@@ -39,7 +39,7 @@ func TestPausedNodeIsRemovedAndRejoins(t *testing.T) {
 					require.Zero(t, other.Stats().Pauses)
 				}
 				time.Sleep(time.Minute)
-				require.Zero(t, c.WaitAgree(), "it stays")
+				require.Zero(t, c.WaitAgree(), "the node should remain a member")
 				require.EqualValues(t, 1, paused.Stats().Pauses)
 			})
 		})
@@ -60,7 +60,7 @@ func TestPausedNodeKeepsItsTable(t *testing.T) {
 					c.Pause(1)
 					time.Sleep(5 * time.Second)
 					for i, other := range c.Nodes {
-						require.Equal(t, i != 1, len(other.Members()) == n-1, "they have taken it out")
+						require.Equal(t, i != 1, len(other.Members()) == n-1, "peers should have removed the paused node")
 					}
 					c.Resume(1)
 					synctest.Wait()
@@ -113,11 +113,11 @@ func TestPauseDetectedOnlyByPausedNode(t *testing.T) {
 		// timers.
 		time.Sleep(1225 * time.Millisecond)
 		c.Resume(1)
-		require.Error(t, <-answered, "a question from before the pause is not answered")
+		require.Error(t, <-answered, "a request sent during the pause should fail")
 		require.EqualValues(t, 1, paused.Stats().Pauses)
 
 		synctest.Wait() // Wait for the old connections to be closed.
-		require.NoError(t, clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()), "over a new one it is")
+		require.NoError(t, clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()), "a request on a new connection should succeed")
 		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, paused.Self()))
 		require.NoError(t, clustertest.InternalsOf(paused).RequestView(ctx, third.Self()))
 
@@ -217,7 +217,7 @@ func TestDeleteSurvivesPauseOfTwoOfThreeOwners(t *testing.T) {
 // correct its view. It must still not serve stale values.
 func TestPeersAreReplacedDuringPause(t *testing.T) {
 	t.Run("alone", func(t *testing.T) { replacePeersDuringPause(t, 1) })
-	t.Run("beside another one", func(t *testing.T) { replacePeersDuringPause(t, 2) })
+	t.Run("with another paused node", func(t *testing.T) { replacePeersDuringPause(t, 2) })
 }
 
 func replacePeersDuringPause(t *testing.T, paused int) {

@@ -20,13 +20,13 @@ import (
 // ownerCutTopologies lists link failures that separate node 1 from nodes 0 and 2.
 // Node 1 can still reach both nodes through one or more relays.
 var ownerCutTopologies = map[string]topology{
-	"both ways": {4, func(c *peercachetest.Cluster) { failLinks(c, (*peercachetest.Network).Cut, 1, 0, 2) }},
-	"to owners": {4, func(c *peercachetest.Cluster) { failLinks(c, (*peercachetest.Network).CutOneWay, 1, 0, 2) }},
-	"one to us": {4, func(c *peercachetest.Cluster) {
+	"both ways":     {4, func(c *peercachetest.Cluster) { failLinks(c, (*peercachetest.Network).Cut, 1, 0, 2) }},
+	"toward owners": {4, func(c *peercachetest.Cluster) { failLinks(c, (*peercachetest.Network).CutOneWay, 1, 0, 2) }},
+	"one link cut toward caller": {4, func(c *peercachetest.Cluster) {
 		c.Network.Cut(c.Host(1), c.Host(2))
 		c.Network.CutOneWay(c.Host(0), c.Host(1))
 	}},
-	"by resets": {4, func(c *peercachetest.Cluster) { failLinks(c, resetConns, 1, 0, 2) }},
+	"connection resets": {4, func(c *peercachetest.Cluster) { failLinks(c, resetConns, 1, 0, 2) }},
 	"mixed": {4, func(c *peercachetest.Cluster) {
 		failLinks(c, resetConns, 1, 0)
 		failLinks(c, (*peercachetest.Network).Cut, 1, 2)
@@ -76,7 +76,7 @@ func TestReadsWaitForRelayToOwners(t *testing.T) {
 						})
 					}
 					wg.Wait()
-					assert.Zero(t, src.Calls.Load(), "loaded though others reach the owners")
+					assert.Zero(t, src.Calls.Load(), "keys were loaded although the owners are reachable through a relay")
 				})
 			})
 		}
@@ -103,16 +103,16 @@ func assertRead(t *testing.T, cache *peercache.Cache[string], method int, key, w
 		got = e.Value
 	}
 	assert.NoError(t, err)
-	assert.Equal(t, want, got, "way %d", method%4)
+	assert.Equal(t, want, got, "read method %d", method%4)
 }
 
 // TestReplicaCutOffFromPrimaryDoesNotLoad checks that a replica that has lost
 // its link to the primary does not load keys itself while the primary is
 // reachable through a relay. Each key must be loaded exactly once.
 func TestReplicaCutOffFromPrimaryDoesNotLoad(t *testing.T) {
-	for name, caller := range map[string]int{"the owner asks": 2, "another one asks": 1} {
+	for name, caller := range map[string]int{"read on replica": 2, "read on non-owner": 1} {
 		for _, loads := range []bool{true, false} {
-			t.Run(fmt.Sprint(name, ", first ", loads), func(t *testing.T) {
+			t.Run(fmt.Sprint(name, ", preloaded ", loads), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					src := new(clustertest.Source)
 					c := peercachetest.NewCluster(t, 4)
@@ -226,15 +226,15 @@ func TestRemovedMemberIsUnreachable(t *testing.T) {
 func TestLoadIsDelegatedThroughRelay(t *testing.T) {
 	long.Test(t)
 	for name, cut := range map[string]func(nw *peercachetest.Network, a, b string){
-		"both ways":  (*peercachetest.Network).Cut,
-		"to owners":  (*peercachetest.Network).CutOneWay,
-		"from there": func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) },
-		"by resets":  resetConns,
+		"both ways":         (*peercachetest.Network).Cut,
+		"toward owners":     (*peercachetest.Network).CutOneWay,
+		"from owners":       func(nw *peercachetest.Network, a, b string) { nw.CutOneWay(b, a) },
+		"connection resets": resetConns,
 	} {
 		for _, owners := range []int{0, 2} {
 			for _, delay := range []time.Duration{0, 30 * time.Millisecond, 120 * time.Millisecond} {
 				bare := delay > 0
-				t.Run(fmt.Sprint(name, ", first owner ", owners, ", delay ", delay), func(t *testing.T) {
+				t.Run(fmt.Sprint(name, ", primary ", owners, ", delay ", delay), func(t *testing.T) {
 					clustertest.Bubble(t, func(t *testing.T) {
 						src := new(clustertest.Source)
 						c := peercachetest.NewCluster(t, 4)
@@ -252,7 +252,7 @@ func TestLoadIsDelegatedThroughRelay(t *testing.T) {
 							for _, key := range keys {
 								wg.Go(func() {
 									took := timed(func() { clustertest.GetAll(t, 5, key, "value of "+key, only) })
-									assert.LessOrEqual(t, took, rerouteTime+4*delay, "the load is lent, and brought back, through another member")
+									assert.LessOrEqual(t, took, rerouteTime+4*delay, "the delegation and its result should go through a relay")
 								})
 							}
 							wg.Wait()

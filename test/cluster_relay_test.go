@@ -28,6 +28,8 @@ type topology struct {
 	cut   func(c *peercachetest.Cluster)
 }
 
+// cutAllBut returns a topology of n nodes that keeps only the links for which
+// linked(a, b) is true, where a < b.
 func cutAllBut(n int, linked func(a, b int) bool) topology {
 	return topology{n, func(c *peercachetest.Cluster) {
 		for a := range n {
@@ -41,14 +43,14 @@ func cutAllBut(n int, linked func(a, b int) bool) topology {
 }
 
 var topologies = map[string]topology{
-	"both ways": {3, func(c *peercachetest.Cluster) { c.Network.Cut(c.Host(0), c.Host(1)) }},
-	"one way":   {3, func(c *peercachetest.Cluster) { c.Network.CutOneWay(c.Host(0), c.Host(1)) }},
-	"of five":   {5, func(c *peercachetest.Cluster) { c.Network.Cut(c.Host(0), c.Host(1)) }},
-	"star":      cutAllBut(5, func(a, b int) bool { return a == 0 }),
-	"bridge":    cutAllBut(5, func(a, b int) bool { return a == 0 || (a < 3) == (b < 3) }),
-	"ring of 4": cutAllBut(4, func(a, b int) bool { return b-a == 1 || b-a == 3 }),
-	"ring of 5": cutAllBut(5, func(a, b int) bool { return b-a == 1 || b-a == 4 }),
-	"chain":     cutAllBut(4, func(a, b int) bool { return b-a == 1 }),
+	"both ways":              {3, func(c *peercachetest.Cluster) { c.Network.Cut(c.Host(0), c.Host(1)) }},
+	"one way":                {3, func(c *peercachetest.Cluster) { c.Network.CutOneWay(c.Host(0), c.Host(1)) }},
+	"one link of five nodes": {5, func(c *peercachetest.Cluster) { c.Network.Cut(c.Host(0), c.Host(1)) }},
+	"star":                   cutAllBut(5, func(a, b int) bool { return a == 0 }),
+	"bridge":                 cutAllBut(5, func(a, b int) bool { return a == 0 || (a < 3) == (b < 3) }),
+	"ring of 4":              cutAllBut(4, func(a, b int) bool { return b-a == 1 || b-a == 3 }),
+	"ring of 5":              cutAllBut(5, func(a, b int) bool { return b-a == 1 || b-a == 4 }),
+	"chain":                  cutAllBut(4, func(a, b int) bool { return b-a == 1 }),
 }
 
 // TestCallsAreRelayedAroundCutLinks checks that in each topology every call
@@ -57,7 +59,7 @@ func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
 	for name, top := range topologies {
 		t.Run(name, func(t *testing.T) {
 			if !long.All() && top.nodes > 3 && name != "ring of 5" {
-				t.Skip("much work for the race detector")
+				t.Skip("slow; run with PEERCACHE_TESTS=all")
 			}
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, top.nodes)
@@ -127,14 +129,14 @@ func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
 				}
 				assert.LessOrEqual(t, time.Since(start), 10*rerouteTime)
 				for _, n := range c.Nodes {
-					assert.Len(t, n.Members(), top.nodes, "a member was lost though others reach it")
+					assert.Len(t, n.Members(), top.nodes, "a member was removed although it is reachable through a relay")
 				}
 				c.Network.HealAll()
 				c.WaitAgree()
 				time.Sleep(5 * time.Second)
 				for _, n := range c.Nodes {
 					for _, p := range n.Stats().Peers {
-						assert.Empty(t, p.Via, "requests go directly again")
+						assert.Empty(t, p.Via, "requests should use the direct link again")
 					}
 				}
 			})
@@ -142,6 +144,7 @@ func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
 	}
 }
 
+// timed returns how long f takes to run.
 func timed(f func()) time.Duration {
 	start := time.Now()
 	f()
@@ -265,7 +268,7 @@ func TestMemberRefusingInboundIsNotSkipped(t *testing.T) {
 				took := timed(func() { assert.NoError(t, caches[0].Set(t.Context(), key, "v")) })
 				assert.LessOrEqual(t, took, rerouteTime)
 				for _, m := range c.Nodes[0].Owners("words", key) {
-					assert.NotEqual(t, c.Nodes[1].Self().Incarnation, m.Incarnation, "acknowledged without an owner that is there, of %d", listed)
+					assert.NotEqual(t, c.Nodes[1].Self().Incarnation, m.Incarnation, "write was acknowledged without a live owner (%d members)", listed)
 				}
 			})
 		}
@@ -351,7 +354,7 @@ func TestCutRelayLinkRemovesNoMember(t *testing.T) {
 	long.Test(t)
 	for _, one := range []bool{true, false} {
 		for healedFor := time.Duration(0); healedFor < 1500*time.Millisecond; healedFor += 150 * time.Millisecond {
-			t.Run(fmt.Sprint("one way ", one, ", whole for ", healedFor), func(t *testing.T) {
+			t.Run(fmt.Sprint("one way ", one, ", healed for ", healedFor), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c, eventLogs := newClusterWithEventLogs(t, 3)
 					cut := (*peercachetest.Network).Cut
@@ -380,7 +383,7 @@ func TestRelayDeathRemovesNoOtherMember(t *testing.T) {
 	long.Test(t)
 	for _, timeout := range []time.Duration{500 * time.Millisecond, 2 * time.Second} {
 		for _, healedFor := range []time.Duration{-1, 0, timeout / 4} {
-			t.Run(fmt.Sprint("timeout ", timeout, ", whole for ", healedFor), func(t *testing.T) {
+			t.Run(fmt.Sprint("timeout ", timeout, ", healed for ", healedFor), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
 					c, eventLogs := newClusterWithEventLogs(t, 4, func(_ int, cfg *peercache.Config) {
 						cfg.Heartbeat = peercache.Heartbeat{Interval: timeout / 10, Timeout: timeout}
@@ -451,7 +454,7 @@ func TestRelayDeathAfterPauseRemovesNoOtherMember(t *testing.T) {
 // it.
 func TestHealedLinkIsUsedWhenRelayFails(t *testing.T) {
 	for healedFor := 100 * time.Millisecond; healedFor < time.Second; healedFor += 100 * time.Millisecond {
-		t.Run(fmt.Sprint("whole for ", healedFor), func(t *testing.T) {
+		t.Run(fmt.Sprint("healed for ", healedFor), func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(5 * time.Millisecond)

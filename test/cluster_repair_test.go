@@ -31,6 +31,8 @@ func newPlainCaches(t *testing.T, c *peercachetest.Cluster) (caches []*peercache
 	return caches
 }
 
+// TestMissedWritesAreRepaired checks that anti-entropy delivers a Set, Delete
+// or Clear to an owner that missed it during a brief partition.
 func TestMissedWritesAreRepaired(t *testing.T) {
 	for _, what := range []string{"set", "delete", "clear"} {
 		t.Run(what, func(t *testing.T) {
@@ -57,14 +59,14 @@ func TestMissedWritesAreRepaired(t *testing.T) {
 					err = caches[0].Clear(ctx)
 				}
 				cancel()
-				require.Error(t, err, "an owner that may be living has not confirmed it")
+				require.Error(t, err, "the write should fail without the partitioned owner's acknowledgement")
 				c.Network.HealAll()
 
-				c.WaitFor("the third owner to have it", repairTime, func() bool {
+				c.WaitFor("the third owner has the write", repairTime, func() bool {
 					now := clustertest.InternalsOf(c.Nodes[2]).Describe("plain", key)
 					return now != old && clustertest.InternalsOf(c.Nodes[0]).Describe("plain", key) == now && clustertest.InternalsOf(c.Nodes[1]).Describe("plain", key) == now
 				})
-				c.WaitFor("nothing to be pending", repairTime, func() bool {
+				c.WaitFor("no replica is behind", repairTime, func() bool {
 					return c.Nodes[0].Stats().ReplicasBehind+c.Nodes[1].Stats().ReplicasBehind+c.Nodes[2].Stats().ReplicasBehind == 0
 				})
 			})
@@ -143,6 +145,8 @@ func TestDeleteOutlivesTombstoneForPausedNode(t *testing.T) {
 	})
 }
 
+// TestShardsSyncedEvent checks that the ShardsSynced events of a restarted node
+// account for all of its shards and transferred bytes.
 func TestShardsSyncedEvent(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		events := make(chan peercache.ShardsSynced, 100)

@@ -11,6 +11,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
+// TestRollingRestartChangesReplicationFactor checks that the cluster uses the
+// largest ReplicationFactor of any member while the setting is being changed.
 func TestRollingRestartChangesReplicationFactor(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {

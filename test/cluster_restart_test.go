@@ -53,7 +53,7 @@ func TestRestartedNodeReplacesOldIncarnation(t *testing.T) {
 				requireUniqueAddrs(t, c, time.Second)
 				require.Zero(t, c.WaitAgree())
 				time.Sleep(time.Minute)
-				require.Zero(t, c.WaitAgree(), "the old one does not come back")
+				require.Zero(t, c.WaitAgree(), "the old incarnation should not reappear")
 			})
 		})
 	}

@@ -78,13 +78,13 @@ func TestLargeValuesWithRaisedLimit(t *testing.T) {
 		require.Equal(t, 1, loads)
 		require.ErrorIs(t, all[0].Set(t.Context(), "0", clustertest.LargeValue(64<<20+1, 1)), peercache.ErrTooLarge)
 		time.Sleep(10 * time.Second)
-		require.Less(t, synced()-before, int64(1<<20), "nothing is missing anywhere")
+		require.Less(t, synced()-before, int64(1<<20), "no repair should be needed")
 
 		c.Start(2)
 		all = append(all, clustertest.NewCache(t, c.Nodes[2], opts))
 		require.Less(t, c.WaitAgree(), 5*time.Second)
 		requireValues(all...)
-		require.Less(t, synced()-before, int64(2*(count+1)*size+1<<20), "from each of the others once")
+		require.Less(t, synced()-before, int64(2*(count+1)*size+1<<20), "each value should be transferred at most once per peer")
 		c.Shutdown(0)
 		c.Kill(1)
 		c.WaitAgree()
@@ -137,7 +137,7 @@ func TestSmallestValueLimitApplies(t *testing.T) {
 		}
 		before := bytesSent(c)
 		time.Sleep(10 * time.Second)
-		require.Less(t, bytesSent(c)-before, int64(1<<20), "nobody asks for it again and again")
+		require.Less(t, bytesSent(c)-before, int64(1<<20), "oversized values should not be requested repeatedly")
 		for i := range 5 {
 			require.NoError(t, client.Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(16<<20, 5)))
 			requireLarge(t, all[2], fmt.Sprint(i), clustertest.LargeValue(16<<20, 5))
@@ -198,7 +198,7 @@ func TestLargeBatchesAreSplit(t *testing.T) {
 		got, err := all[2].GetMany(t.Context(), keys)
 		require.NoError(t, err)
 		require.Equal(t, many, got)
-		require.Less(t, all[0].Stats().ServerRequests-requests, int64(10), "they are asked for together")
+		require.Less(t, all[0].Stats().ServerRequests-requests, int64(10), "the keys should be fetched in batches")
 	})
 }
 
@@ -233,7 +233,7 @@ func startFakeMember(t *testing.T, c *peercachetest.Cluster, incarnation uint64,
 	require.NoError(t, err)
 	defer g.Close()
 	require.NoError(t, g.Join(t.Context(), c.Addr(0)))
-	clustertest.Eventually(t, "all have heard of it", func() bool { return allList(c.Nodes, incarnation, true) })
+	clustertest.Eventually(t, "all nodes list the fake member", func() bool { return allList(c.Nodes, incarnation, true) })
 }
 
 // TestPermanentRejectionsAreNotRetried checks that a write is sent only once to

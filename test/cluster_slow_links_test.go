@@ -68,7 +68,7 @@ func TestLargeSetOverSlowLinks(t *testing.T) {
 				}
 				require.InDelta(t, hops*once.Seconds(), time.Since(start).Seconds(), 0.3*once.Seconds()+1)
 				if link.rate >= 32*mbit {
-					require.Less(t, bytesSent(c)-before, int64((hops+0.3)*float64(link.size)), "it crosses each link once")
+					require.Less(t, bytesSent(c)-before, int64((hops+0.3)*float64(link.size)), "the value should be sent over each link once")
 				}
 				for i := range all {
 					requireLarge(t, all[i], key, value)
@@ -84,7 +84,7 @@ func requireLarge(t *testing.T, cache *peercache.Cache[string], key, value strin
 	t.Helper()
 	v, err := cache.Get(t.Context(), key)
 	require.NoError(t, err)
-	require.True(t, v == value, "%d bytes, and not the %d that were written", len(v), len(value))
+	require.True(t, v == value, "value mismatch: got %d bytes, want %d", len(v), len(value))
 }
 
 // bytesSent returns the total number of bytes that the running nodes have sent
@@ -207,14 +207,14 @@ func TestLargeHandoffOverSlowLinks(t *testing.T) {
 		c.WaitFor("the joiner is active", 5*time.Minute, func() bool {
 			return c.Nodes[2].Self().State == peercache.MemberActive
 		})
-		require.Greater(t, time.Since(start), 45*time.Second, "or this test asks for nothing")
+		require.Greater(t, time.Since(start), 45*time.Second, "the transfer was too fast for the test to be meaningful")
 		require.True(t, clustertest.InternalsOf(c.Nodes[2]).Synced())
 		all = append(all, clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{}))
 		c.WaitAgree()
 		time.Sleep(2 * time.Second)
 		start = time.Now()
 		c.Shutdown(0)
-		require.Greater(t, time.Since(start), 35*time.Second, "or this test asks for nothing")
+		require.Greater(t, time.Since(start), 35*time.Second, "the transfer was too fast for the test to be meaningful")
 		c.Kill(1)
 		c.WaitAgree()
 		c.Network.RateAll(0)

@@ -129,10 +129,10 @@ func TestClearIsForwardedToOwnersUnknownToOrigin(t *testing.T) {
 		require.NotZero(t, before)
 		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), origin, "things", 0)
 		require.Zero(t, held(0))
-		require.Equal(t, before, held(2), "its stamper sees the same tables")
+		require.Equal(t, before, held(2), "the clear should not be forwarded if the routing tables match")
 
 		clustertest.InternalsOf(c.Nodes[0]).ApplyClearWatermark(t.Context(), origin, "things", 4711)
 		require.Zero(t, held(2))
-		require.NotZero(t, held(1), "it comes from there")
+		require.NotZero(t, held(1), "the clear should not be sent back to its origin")
 	})
 }

@@ -39,7 +39,7 @@ func tableMembers(n *peercache.Node) []string {
 // have the same routing table. Unlike [peercachetest.Cluster.WaitAgree], it
 // does not wait for shard transfers.
 func waitTables(c *peercachetest.Cluster, within time.Duration, nodes ...*peercache.Node) {
-	c.WaitFor("equal tables over exactly these nodes", within, func() bool {
+	c.WaitFor("the nodes have equal routing tables and list only each other", within, func() bool {
 		for _, n := range nodes {
 			if len(n.Members()) != len(nodes) || n.Stats().TableDigest != nodes[0].Stats().TableDigest ||
 				slices.ContainsFunc(nodes, func(other *peercache.Node) bool { return !hasMember(n, other) }) {

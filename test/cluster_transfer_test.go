@@ -68,7 +68,7 @@ func TestCollidingKeysAreTransferred(t *testing.T) {
 			c.WaitAgree()
 			requireHeld(c.Nodes[i], all[i])
 			received := c.Nodes[i].Stats().SyncBytes
-			require.Less(t, received, int64(small*(2<<10+100)+18<<20+others*200)*5/4, "most of it came once")
+			require.Less(t, received, int64(small*(2<<10+100)+18<<20+others*200)*5/4, "most entries should be transferred only once")
 			c.Shutdown(i - 1)
 			for k, v := range values {
 				got, found, err := all[i].Lookup(t.Context(), k)
@@ -115,7 +115,7 @@ func TestMemberWithSmallerValueLimitSyncs(t *testing.T) {
 		})
 		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})
 		large := "large"
-		require.NoError(t, all[0].Set(t.Context(), large, make([]byte, 70<<20)), "it shrinks to little")
+		require.NoError(t, all[0].Set(t.Context(), large, make([]byte, 70<<20)), "setting a large, compressible value")
 		for i := range 3000 {
 			require.NoError(t, all[0].Set(t.Context(), fmt.Sprint(i), []byte("value")))
 		}
@@ -123,8 +123,8 @@ func TestMemberWithSmallerValueLimitSyncs(t *testing.T) {
 		all = append(all, clustertest.NewCache(t, c.Nodes[1], peercache.Options[[]byte]{}))
 		c.WaitAgree()
 		requireReady(t, c.Nodes[1])
-		require.GreaterOrEqual(t, all[1].Stats().Entries, int64(2990), "all but what shares its shard")
-		require.Zero(t, c.Nodes[1].Stats().SyncOmitted, "what it would not keep is not sent to it")
+		require.GreaterOrEqual(t, all[1].Stats().Entries, int64(2990), "entries in other shards should be transferred")
+		require.Zero(t, c.Nodes[1].Stats().SyncOmitted, "values above the member's limit should not be sent")
 		require.Zero(t, log.count("shard transfer failed"))
 		before := c.Nodes[1].Stats().SyncBytes
 		time.Sleep(30 * time.Second)
@@ -200,7 +200,7 @@ func TestCollidingKeysAreNearCached(t *testing.T) {
 			require.Equal(t, k, v)
 		}
 	}
-	require.GreaterOrEqual(t, c.Stats().NearHits, int64(len(keys)*9/10), "the second time they are near")
+	require.GreaterOrEqual(t, c.Stats().NearHits, int64(len(keys)*9/10), "the second pass should hit the near cache")
 	values, err := c.GetMany(ctx, keys)
 	require.NoError(t, err)
 	require.Len(t, values, len(keys))

@@ -55,8 +55,8 @@ func TestShutdownErrorNamesBlockedLoader(t *testing.T) {
 		within time.Duration // timeout for Shutdown, or 0 for no timeout
 		name   error
 	}{
-		"ctx ends":    {within: 5 * time.Second, name: context.DeadlineExceeded},
-		"ctx has not": {},
+		"with deadline":    {within: 5 * time.Second, name: context.DeadlineExceeded},
+		"without deadline": {},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

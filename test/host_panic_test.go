@@ -20,7 +20,7 @@ import (
 )
 
 // abnormalExits lists the ways in which a function can exit without returning.
-var abnormalExits = map[string]func(){"panic": func() { panic("fell over") }, "Goexit": runtime.Goexit}
+var abnormalExits = map[string]func(){"panic": func() { panic("test panic") }, "Goexit": runtime.Goexit}
 
 // TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes checks that local and remote
 // callers get the same error message if a loader panics or calls
@@ -41,7 +41,7 @@ func TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, local, &p)
 				require.Contains(t, string(p.Stack), "host_panic_test.go")
-				require.Len(t, books[0].Matching("panic in a loader", "host_panic_test.go"), 2, "once for each load")
+				require.Len(t, books[0].Matching("panic in a loader", "host_panic_test.go"), 2, "want one log record per load")
 			})
 		})
 	}

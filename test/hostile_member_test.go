@@ -74,21 +74,21 @@ func TestMalformedNodeMetaIsRejected(t *testing.T) {
 	addr, active := metaField(1, []byte("10.66.0.1:7600")...), metaField(7, byte(peercache.MemberActive))
 	long := func(tag byte, size int) []byte { return metaField(tag, bytes.Repeat([]byte("x"), size)...) }
 	for name, meta := range map[string][]byte{
-		"nothing":               {},
-		"noise":                 []byte("noise"),
-		"another version":       append([]byte{2}, encodeMeta(addr, active)[1:]...),
-		"no address":            encodeMeta(active),
-		"no state":              encodeMeta(addr),
-		"an address of 2 lines": encodeMeta(metaField(1, []byte("a\r\nb:1")...), active),
-		"state 9":               encodeMeta(addr, metaField(7, 9)),
-		"weight 0":              encodeMeta(addr, active, metaField(4, 0)),
-		"weight 2^62":           encodeMeta(addr, active, metaField(4, binary.AppendUvarint(nil, 1<<62)...)),
-		"17 copies":             encodeMeta(addr, active, metaField(5, 17)),
-		"no copies":             encodeMeta(addr, active, metaField(5, 0)),
-		"algorithm 0":           encodeMeta(addr, active, metaField(6, 0)),
-		"a name too long":       encodeMeta(addr, active, long(2, 129)),
-		"a zone too long":       encodeMeta(addr, active, long(3, 65)),
-		"cut short":             encodeMeta(addr, active, []byte{2, 200, 'x'}),
+		"empty":                     {},
+		"noise":                     []byte("noise"),
+		"another version":           append([]byte{2}, encodeMeta(addr, active)[1:]...),
+		"no address":                encodeMeta(active),
+		"no state":                  encodeMeta(addr),
+		"address with a line break": encodeMeta(metaField(1, []byte("a\r\nb:1")...), active),
+		"state 9":                   encodeMeta(addr, metaField(7, 9)),
+		"weight 0":                  encodeMeta(addr, active, metaField(4, 0)),
+		"weight 2^62":               encodeMeta(addr, active, metaField(4, binary.AppendUvarint(nil, 1<<62)...)),
+		"replication factor 17":     encodeMeta(addr, active, metaField(5, 17)),
+		"replication factor 0":      encodeMeta(addr, active, metaField(5, 0)),
+		"algorithm 0":               encodeMeta(addr, active, metaField(6, 0)),
+		"a name too long":           encodeMeta(addr, active, long(2, 129)),
+		"a zone too long":           encodeMeta(addr, active, long(3, 65)),
+		"truncated":                 encodeMeta(addr, active, []byte{2, 200, 'x'}),
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -99,7 +99,7 @@ func TestMalformedNodeMetaIsRejected(t *testing.T) {
 					time.Sleep(2 * time.Second)
 					require.Zero(t, c.WaitAgree())
 				}
-				require.Equal(t, views, c.Nodes[0].Stats().Views, "it was in no view")
+				require.Equal(t, views, c.Nodes[0].Stats().Views, "the fake member should not change the view")
 			})
 		})
 	}
@@ -123,29 +123,29 @@ func TestUnusualNodeMetaIsAccepted(t *testing.T) {
 	long.Test(t)
 	addr, active := metaField(1, []byte("10.66.0.1:7600")...), metaField(7, byte(peercache.MemberActive))
 	for name, meta := range map[string][]byte{
-		"the least":              encodeMeta(addr, active),
-		"joining":                encodeMeta(addr, metaField(7, byte(peercache.MemberJoining))),
-		"leaving":                encodeMeta(addr, metaField(7, byte(peercache.MemberLeaving))),
-		"a name to trip over":    encodeMeta(addr, active, metaField(2, []byte("\x1b[2J\x00\r\n\xff%s")...)),
-		"the greatest weight":    encodeMeta(addr, active, metaField(4, binary.AppendUvarint(nil, 65536)...)),
-		"16 copies":              encodeMeta(addr, active, metaField(5, 16)),
-		"an algorithm to come":   encodeMeta(addr, active, metaField(6, 0xff, 0x01)),
-		"a clock that is off":    encodeMeta(addr, active, metaField(8, 1)),
-		"fields to come":         encodeMeta(addr, active, metaField(200, []byte("x")...), metaField(201)),
-		"an address of nobody's": encodeMeta(metaField(1, []byte("nobody.example:1")...), active),
+		"minimal":                    encodeMeta(addr, active),
+		"joining":                    encodeMeta(addr, metaField(7, byte(peercache.MemberJoining))),
+		"leaving":                    encodeMeta(addr, metaField(7, byte(peercache.MemberLeaving))),
+		"control characters in name": encodeMeta(addr, active, metaField(2, []byte("\x1b[2J\x00\r\n\xff%s")...)),
+		"maximum weight":             encodeMeta(addr, active, metaField(4, binary.AppendUvarint(nil, 65536)...)),
+		"replication factor 16":      encodeMeta(addr, active, metaField(5, 16)),
+		"unknown algorithm":          encodeMeta(addr, active, metaField(6, 0xff, 0x01)),
+		"skewed clock":               encodeMeta(addr, active, metaField(8, 1)),
+		"unknown fields":             encodeMeta(addr, active, metaField(200, []byte("x")...), metaField(201)),
+		"unresolvable address":       encodeMeta(metaField(1, []byte("nobody.example:1")...), active),
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				before := c.Nodes[0].Stats().TableDigest
 				joinWithMeta(t, c.Network, c.Addr(0), 4711, meta)
-				clustertest.Eventually(t, "all have heard of it", func() bool {
+				clustertest.Eventually(t, "all nodes list the fake member", func() bool {
 					return allList(c.Nodes, 4711, true)
 				})
 				for _, n := range c.Nodes {
 					require.NotEmpty(t, n.Owners("users", "42"))
 				}
-				clustertest.Eventually(t, "it is found dead", func() bool { return allList(c.Nodes, 4711, false) })
+				clustertest.Eventually(t, "the fake member is declared dead", func() bool { return allList(c.Nodes, 4711, false) })
 				c.WaitAgree()
 				require.Equal(t, before, c.Nodes[0].Stats().TableDigest)
 			})
@@ -174,11 +174,11 @@ func serveMemberList(answer []byte) func(testing.TB, net.Listener) {
 func TestClientSkipsSeedWithMalformedMemberList(t *testing.T) {
 	long.Test(t)
 	for name, answer := range map[string][]byte{
-		"nothing":        {},
-		"noise":          []byte("noise"),
-		"2^63 members":   wire.AppendUvarint(nil, 1<<63),
-		"one that is no": wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte("noise")),
-		"megabytes":      bytes.Repeat([]byte("noise"), 1<<20),
+		"empty":            {},
+		"noise":            []byte("noise"),
+		"2^63 members":     wire.AppendUvarint(nil, 1<<63),
+		"malformed member": wire.AppendBytes(wire.AppendUint64(wire.AppendUvarint(nil, 1), 7), []byte("noise")),
+		"megabytes":        bytes.Repeat([]byte("noise"), 1<<20),
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {

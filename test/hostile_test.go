@@ -95,44 +95,44 @@ func frameHeader(size uint32) []byte {
 
 var attacks = []attack{
 	{"noise", false, 0, sendNoise(4 << 10)},
-	{"nothing", false, 0, sendAndDrain()},
-	{"it hangs up", false, 0, sendAndHangUp()},
+	{"idle", false, 0, sendAndDrain()},
+	{"immediate hangup", false, 0, sendAndHangUp()},
 	{"half a request", false, 0, sendAndHangUp([]byte("GET /_peercache/v1/conn"))},
-	{"half a request, and it waits", false, 0, sendAndDrain([]byte("GET /_peercache/v1/connect HTTP/1.1\r\nUpg"))},
+	{"half a request, then idle", false, 0, sendAndDrain([]byte("GET /_peercache/v1/connect HTTP/1.1\r\nUpg"))},
 	{"a header byte by byte", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "GET / HTTP/1.1\r\n")
 		sendForever([]byte("x"), 100*time.Millisecond)(conn)
 	}},
-	{"a header without an end", false, 0, func(conn net.Conn) {
+	{"endless header", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n")
 		sendForever([]byte("X-Y: "+strings.Repeat("z", 1000)+"\r\n"), 0)(conn)
 	}},
-	{"a line without an end", false, 0, func(conn net.Conn) {
+	{"endless request line", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "GET /")
 		sendForever(bytes.Repeat([]byte("x"), 1000), 0)(conn)
 	}},
-	{"a body without an end", false, 0, func(conn net.Conn) {
+	{"endless body", false, 0, func(conn net.Conn) {
 		io.WriteString(conn, "POST /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n")
 		sendForever(bytes.Repeat([]byte("x"), 1000), 0)(conn)
 	}},
-	{"requests in a row", false, 0, sendForever([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), 0)},
+	{"pipelined requests", false, 0, sendForever([]byte("GET / HTTP/1.1\r\nHost: x\r\n\r\n"), 0)},
 	{"HTTP/2", false, 0, sendAndDrain([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"))},
 	{"TLS", false, 0, func(conn net.Conn) { tls.Client(conn, &tls.Config{InsecureSkipVerify: true}).Handshake() }},
 
 	{"noise in the handshake", true, 0, sendNoise(8 << 10)},
-	{"silence in the handshake", true, 0, sendAndDrain()},
-	{"it hangs up in the handshake", true, 0, sendAndHangUp()},
-	{"a message of no bytes", true, 0, sendAndDrain(handshakeMessage(0, 0))},
+	{"idle in the handshake", true, 0, sendAndDrain()},
+	{"hangup in the handshake", true, 0, sendAndHangUp()},
+	{"empty message", true, 0, sendAndDrain(handshakeMessage(0, 0))},
 	{"a message too large", true, 0, sendAndDrain(handshakeMessage(0xffff, 1), bytes.Repeat([]byte("x"), 1<<16))},
 	{"half a message", true, 0, sendAndDrain(handshakeMessage(1000, 1, []byte("peercach")))},
 	{"a hello of another protocol", true, 0, sendAndDrain(handshakeMessage(101, 1, bytes.Repeat([]byte("x"), 100)))},
-	{"a hello of strings too long", true, 0, sendAndDrain(handshakeMessage(300, 1, []byte("peercach\x00\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\x01\x00\xff\xff\xff\xff\x0f"), make([]byte, 300)))},
+	{"hello with oversized strings", true, 0, sendAndDrain(handshakeMessage(300, 1, []byte("peercach\x00\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\x01\x00\xff\xff\xff\xff\x0f"), make([]byte, 300)))},
 	{"a proof without a hello", true, 0, sendAndDrain(handshakeMessage(10, 3, make([]byte, 9)))},
-	{"a refusal", true, 0, sendAndDrain(handshakeMessage(10, 5, make([]byte, 9)))},
+	{"unsolicited rejection", true, 0, sendAndDrain(handshakeMessage(10, 5, make([]byte, 9)))},
 	{"a handshake byte by byte", true, 0, sendForever([]byte{0}, 100*time.Millisecond)},
 
 	{"calls: noise", true, mux.PurposeCalls, sendNoise(8 << 10)},
-	{"calls: silence", true, mux.PurposeCalls, sendAndDrain()},
+	{"calls: idle", true, mux.PurposeCalls, sendAndDrain()},
 	{"calls: a frame of 4 GB", true, mux.PurposeCalls, sendAndDrain(frameHeader(0xffffffff))},
 	{"calls: a frame too large", true, mux.PurposeCalls, func(conn net.Conn) {
 		conn.Write(frameHeader(mux.MaxFrameBody * 2))
@@ -141,15 +141,15 @@ var attacks = []attack{
 	{"calls: a frame too small", true, mux.PurposeCalls, sendAndDrain(frameHeader(3))},
 	{"calls: half a frame", true, mux.PurposeCalls, sendAndDrain(frameHeader(1000), []byte("half"))},
 	{"calls: a body of 16 EB", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: 1, Fields: wire.Fields{BodySize: 1 << 63}}, ""))},
-	{"calls: a kind that is none", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: 250, Call: 1}, "x"))},
-	{"calls: operations that are none", true, mux.PurposeCalls, func(conn net.Conn) {
+	{"calls: unknown frame kind", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: 250, Call: 1}, "x"))},
+	{"calls: invalid operations", true, mux.PurposeCalls, func(conn net.Conn) {
 		for op := range 256 {
 			conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: uint8(op), Call: uint64(op + 1)}, "nonsense of 20 bytes"))
 		}
 		io.Copy(io.Discard, conn)
 	}},
-	{"calls: one call twice", true, mux.PurposeCalls, sendAndDrain(viewRequest(), viewRequest())},
-	{"calls: questions without reading", true, mux.PurposeCalls, func(conn net.Conn) {
+	{"calls: duplicate call ID", true, mux.PurposeCalls, sendAndDrain(viewRequest(), viewRequest())},
+	{"calls: replies not read", true, mux.PurposeCalls, func(conn net.Conn) {
 		for call := range uint64(200) {
 			if _, err := conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: call + 1}, "12345678")); err != nil {
 				return
@@ -157,7 +157,7 @@ var attacks = []attack{
 		}
 		time.Sleep(5 * time.Second) // Keep the connection open without reading the replies.
 	}},
-	{"calls: answers to nothing", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: wire.KindReply, Call: 7}, "x"), frame(wire.Header{Kind: wire.KindChunk, Call: 7}, "x"))},
+	{"calls: unsolicited replies", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: wire.KindReply, Call: 7}, "x"), frame(wire.Header{Kind: wire.KindChunk, Call: 7}, "x"))},
 	{"calls: packets", true, mux.PurposeCalls, sendRepeatedly(frame(wire.Header{Kind: wire.KindPacket}, "x"), 1000)},
 
 	{"gossip: noise in packets", true, mux.PurposeGossip, func(conn net.Conn) {
@@ -173,11 +173,11 @@ var attacks = []attack{
 	{"gossip: packets too large", true, mux.PurposeGossip, sendRepeatedly(frame(wire.Header{Kind: wire.KindPacket}, strings.Repeat("x", 100<<10)), 3)},
 	{"gossip: requests", true, mux.PurposeGossip, sendAndDrain(viewRequest())},
 	{"stream: noise", true, mux.PurposeStream, sendNoise(8 << 10)},
-	{"stream: silence", true, mux.PurposeStream, sendAndDrain()},
+	{"stream: idle", true, mux.PurposeStream, sendAndDrain()},
 	{"stream: a message of 4 GB", true, mux.PurposeStream, sendAndDrain([]byte{0xff, 0xff, 0xff, 0xff}, make([]byte, 1<<10))},
-	{"stream: a megabyte of nothing", true, mux.PurposeStream, sendAndDrain([]byte{0, 0x10, 0, 0}, make([]byte, 1<<20))},
+	{"stream: a megabyte of zeros", true, mux.PurposeStream, sendAndDrain([]byte{0, 0x10, 0, 0}, make([]byte, 1<<20))},
 	{"bulk: noise", true, mux.PurposeBulk, sendNoise(8 << 10)},
-	{"probe: it stays", true, mux.PurposeProbe, sendAndDrain()},
+	{"probe: left open", true, mux.PurposeProbe, sendAndDrain()},
 }
 
 func sendRepeatedly(b []byte, times int) func(net.Conn) {
@@ -237,7 +237,7 @@ func startLoad(nodes []*peercache.Node) *backgroundLoad {
 				for {
 					ctx, cancel := context.WithTimeout(context.Background(), clustertest.Timeout)
 					if err := clustertest.InternalsOf(from).RequestView(ctx, to.Self()); err != nil {
-						err = fmt.Errorf("%v asks %v: %w", from, to, err)
+						err = fmt.Errorf("call from %v to %v: %w", from, to, err)
 						l.err.CompareAndSwap(nil, &err)
 					}
 					cancel()
@@ -299,14 +299,14 @@ func TestAttacksOnThePort(t *testing.T) {
 				attackers.Wait()
 				l.finish(t)
 				require.Zero(t, c.WaitAgree())
-				require.Equal(t, views, c.Nodes[1].Stats().Views, "nobody was taken for dead")
+				require.Equal(t, views, c.Nodes[1].Stats().Views, "no member should have been declared dead")
 
 				time.Sleep(10 * time.Second)
 				require.Zero(t, c.WaitAgree())
 				unauthenticated, all = clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.Zero(t, unauthenticated)
-				require.LessOrEqual(t, all, 2*2*peer.MaxPerPeer, "only those of the members are left")
-				require.Less(t, len(book.Matching("")), 2*peer.MaxUnauthenticated, "the log is not flooded")
+				require.LessOrEqual(t, all, 2*2*peer.MaxPerPeer, "only the members' connections should remain")
+				require.Less(t, len(book.Matching("")), 2*peer.MaxUnauthenticated, "the attack should not flood the log")
 			})
 		})
 	}
@@ -342,7 +342,7 @@ func TestAttacksOnLoopback(t *testing.T) {
 	unauthenticated, _ := clustertest.InternalsOf(first).Inbound()
 	require.Zero(t, unauthenticated)
 	held := heapInUse() - memory
-	t.Logf("%d KiB are held after it", held>>10)
+	t.Logf("%d KiB retained after the attacks", held>>10)
 	require.Less(t, held, int64(8<<20))
 	require.NoError(t, clustertest.InternalsOf(first).RequestView(t.Context(), second.Self()))
 }
@@ -391,7 +391,7 @@ func TestDeclaredSizesAreNotPreallocated(t *testing.T) {
 		_, err = conn.Write(claims)
 		require.NoError(t, err)
 	}
-	clustertest.Eventually(t, "the handshakes are over", func() bool { unauthenticated, _ := clustertest.InternalsOf(n).Inbound(); return unauthenticated == 0 })
+	clustertest.Eventually(t, "all handshakes have completed", func() bool { unauthenticated, _ := clustertest.InternalsOf(n).Inbound(); return unauthenticated == 0 })
 	held := heapInUse() - before
 	t.Logf("%d connections hold %d KiB", times, held>>10)
 	require.Less(t, held, int64(times*(each+2)*(32<<10)))
@@ -433,7 +433,7 @@ func TestUnfinishedBodiesStayWithinBudget(t *testing.T) {
 		}
 		time.Sleep(100 * time.Millisecond)
 		limit := clustertest.InternalsOf(c.Nodes[0]).InFlightLimit()
-		require.Equal(t, 128<<20, limit, "half of MaxBytes")
+		require.Equal(t, 128<<20, limit, "the in-flight limit should be half of MaxBytes")
 		require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), limit)
 		require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).ReceivingBytes(), limit/2)
 		value := bytes.Repeat([]byte("v"), 10<<20)

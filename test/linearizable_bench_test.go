@@ -59,7 +59,7 @@ func BenchmarkConsistency(b *testing.B) {
 			}
 		}
 		b.Run(consistency.String()+"/get at an owner", get(owned))
-		b.Run(consistency.String()+"/get elsewhere", get(others))
+		b.Run(consistency.String()+"/get at a non-owner", get(others))
 		b.Run(consistency.String()+"/set", func(b *testing.B) {
 			for i := 0; b.Loop(); i++ {
 				if err := caches[0].Set(context.Background(), owned[i%1000], "value"); err != nil {

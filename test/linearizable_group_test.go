@@ -47,12 +47,14 @@ func TestLeasesSurviveSaturatedLinks(t *testing.T) {
 	})
 }
 
+// TestResetGroupAfterALostMajority checks that ResetGroup lets the last member
+// accept writes again, with its data intact, after the other voters have died.
 func TestResetGroupAfterALostMajority(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
-		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "nothing is missing")
+		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "ResetGroup should fail while the group has a quorum")
 		c.Vanish(0)
 		c.Vanish(1)
 		time.Sleep(10 * time.Second)
@@ -66,6 +68,9 @@ func TestResetGroupAfterALostMajority(t *testing.T) {
 	})
 }
 
+// TestYoungerGroupGetsGroupLostEvent forms a Raft group on each side of a
+// partition. When the partition heals, the older group must win and the younger
+// group's member must get a GroupLost event.
 func TestYoungerGroupGetsGroupLostEvent(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var lost [4]atomic.Uint64

@@ -56,6 +56,8 @@ type callRecord struct {
 	Conflict bool // whether an "add" found an existing value
 }
 
+// hostTime returns CLOCK_MONOTONIC in nanoseconds. Unlike Go's monotonic
+// readings, it can be compared across processes.
 func hostTime() int64 {
 	var now unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &now); err != nil {
@@ -72,7 +74,7 @@ func TestHistoryProcess(t *testing.T) {
 	var number int
 	var addrs, path string
 	if _, err := fmt.Sscan(os.Getenv(historyProcessEnv), &number, &addrs, &path); err != nil {
-		t.Skip("a peer that another test starts")
+		t.Skip("runs only as a child process")
 	}
 	peers := strings.Split(addrs, ",")
 	n, err := peercache.Start(t.Context(), peercache.Config{
@@ -244,7 +246,7 @@ func TestLinearizableProcesses(t *testing.T) {
 		delete(peers, number)
 	}
 	start(0, 1, 2, 3, 4)
-	await("five may answer")
+	await("five peers are ready")
 	time.Sleep(3 * time.Second)
 
 	_, _, voters := peers[0].status()
@@ -260,13 +262,13 @@ func TestLinearizableProcesses(t *testing.T) {
 			delete(peers, i)
 		}
 	}
-	await("the others go on without the leader")
+	await("the survivors are ready after the leader is killed")
 	for i := range 5 {
 		if peers[i] == nil {
 			start(i)
 		}
 	}
-	await("five may answer again")
+	await("five peers are ready again")
 
 	for _, stopped := range []time.Duration{300 * time.Millisecond, 10 * time.Second} {
 		_, _, voters := peers[0].status()
@@ -278,7 +280,7 @@ func TestLinearizableProcesses(t *testing.T) {
 			}
 		}
 		time.Sleep(2 * time.Second)
-		await("who was stopped is back")
+		await("the paused peer is ready again")
 	}
 
 	for from, to := range map[int][]int{1: {2, 3}, 4: {0, 1, 2, 3}} {
@@ -286,26 +288,26 @@ func TestLinearizableProcesses(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		lan.heal(from, to...)
 	}
-	await("all links are whole")
+	await("all peers are ready after the links heal")
 
 	time.Sleep(time.Second)
 	deployed := [2]int64{hostTime()}
 	for i := range 5 {
 		leave(i)
 		start(i)
-		await("a restarted one may answer")
+		await("the restarted peer is ready")
 	}
 	deployed[1] = hostTime()
 
 	leave(4)
 	leave(3)
 	start(3, 4, 5, 6, 7, 8, 9, 10, 11)
-	await("twelve may answer")
+	await("twelve peers are ready")
 	time.Sleep(time.Second)
 	for i := 11; i > 2; i-- {
 		leave(i)
 	}
-	await("three go on")
+	await("the remaining three peers are ready")
 	time.Sleep(time.Second)
 	for i := range 3 {
 		leave(i)
@@ -327,10 +329,10 @@ func describeViolation(ops []porcupine.Operation, info porcupine.LinearizationIn
 	var text strings.Builder
 	line := func(mark string, i int) {
 		c := ops[i].Output.(callRecord)
-		fmt.Fprintf(&text, "%s process %d: %s %q from %d to %d, failed %v, taken %v\n", mark, ops[i].ClientId, c.Kind, c.Value, ops[i].Call/1e6, ops[i].Return/1e6, c.Failed, c.Conflict)
+		fmt.Fprintf(&text, "%s process %d: %s %q from %d to %d, failed %v, conflict %v\n", mark, ops[i].ClientId, c.Kind, c.Value, ops[i].Call/1e6, ops[i].Return/1e6, c.Failed, c.Conflict)
 	}
 	for _, i := range longest[max(len(longest)-8, 0):] {
-		line("in order", i)
+		line("linearized", i)
 	}
 	var rest []int
 	for i := range ops {
@@ -340,7 +342,7 @@ func describeViolation(ops []porcupine.Operation, info porcupine.LinearizationIn
 	}
 	slices.SortFunc(rest, func(a, b int) int { return cmp.Compare(ops[a].Call, ops[b].Call) })
 	for _, i := range rest[:min(len(rest), 12)] {
-		line("not", i)
+		line("not linearized", i)
 	}
 	return text.String()
 }
@@ -390,7 +392,7 @@ func checkHistories(t *testing.T, dir string, deployed [2]int64) {
 			add(c, math.MaxInt64)
 		}
 	}
-	t.Logf("%v calls, of %d it is not known what came of them", kinds, failed)
+	t.Logf("%v calls, %d with unknown outcome", kinds, failed)
 	for key, ops := range calls {
 		result, info := porcupine.CheckOperationsVerbose(registerModel, ops, time.Minute)
 		if result != porcupine.Ok {

@@ -75,8 +75,8 @@ func TestLinearizableSnapshot(t *testing.T) {
 				}
 				after, _, err := locks[0].LookupEntry(ctx, "1")
 				require.NoError(t, err)
-				require.Positive(t, after.Version.Compare(before.Version), "versions go on")
-				require.False(t, after.Expires.After(before.Expires), "nothing lives longer")
+				require.Positive(t, after.Version.Compare(before.Version), "restored entries should get newer versions")
+				require.False(t, after.Expires.After(before.Expires), "a restore should not extend the TTL")
 
 				again := restore(peercache.RestoreOptions{})
 				require.Zero(t, again.Entries)

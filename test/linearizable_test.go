@@ -530,7 +530,7 @@ func TestClientConsistencyMismatch(t *testing.T) {
 			start := time.Now()
 			err := call()
 			require.ErrorContains(t, err, "cache is Linearizable on the owner and Available on the caller", what)
-			require.NotErrorIs(t, err, peercache.ErrUnavailable, "%s: to try again is of no use", what)
+			require.NotErrorIs(t, err, peercache.ErrUnavailable, "%s: the error should not be retryable", what)
 			require.Less(t, time.Since(start), time.Second, what)
 		}
 		for i := range 50 {

@@ -48,7 +48,7 @@ func TestConfigListener(t *testing.T) {
 	clustertest.WaitAgreed(t, first, second)
 
 	require.NoError(t, first.Close())
-	require.ErrorIs(t, listener.Close(), net.ErrClosed, "the node closes it")
+	require.ErrorIs(t, listener.Close(), net.ErrClosed, "Close should have closed the listener")
 }
 
 func TestListenOnPortInUse(t *testing.T) {
@@ -79,10 +79,10 @@ func TestAdvertise(t *testing.T) {
 	clustertest.WaitAgreed(t, first, second)
 	for _, m := range second.Members() {
 		if m.Incarnation == first.Self().Incarnation {
-			require.Equal(t, "localhost:"+port, m.Addr, "what others are told")
+			require.Equal(t, "localhost:"+port, m.Addr, "peers should see the advertised address")
 		}
 	}
-	require.NoError(t, clustertest.InternalsOf(second).RequestView(context.Background(), first.Self()), "what they dial")
+	require.NoError(t, clustertest.InternalsOf(second).RequestView(context.Background(), first.Self()), "the advertised address should be dialable")
 }
 
 func TestPortIsFreeAfterClose(t *testing.T) {

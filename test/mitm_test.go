@@ -117,7 +117,7 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")
 		require.NoError(t, err)
 		require.Equal(t, value, got)
-		require.NotZero(t, answers, "some came through")
+		require.NotZero(t, answers, "some reads should succeed")
 		mu.Lock()
 		defer mu.Unlock()
 		require.NotContains(t, seen.String(), "nobody-sees")
@@ -139,14 +139,14 @@ func TestTLSTerminatingProxyIsDetected(t *testing.T) {
 		client, near, far, owner *tls.Config
 		secret, text             string
 	}{
-		{name: "in between", client: ours(), near: ours(), far: ours(), owner: ours(), secret: "a secret of sixteen",
+		{name: "proxy between the nodes", client: ours(), near: ours(), far: ours(), owner: ours(), secret: "a secret of sixteen",
 			text: "TLS is not end-to-end: TLS is terminated by a proxy or attacker between the nodes (Config.TLS"},
-		{name: "in front of a node", client: ours(), near: ours(), secret: "a secret of sixteen",
+		{name: "proxy terminates TLS for the server", client: ours(), near: ours(), secret: "a secret of sixteen",
 			text: "TLS is not end-to-end: this node uses TLS but the peer does not (Config.TLS"},
-		{name: "behind a node", far: ours(), owner: ours(), secret: "a secret of sixteen",
+		{name: "proxy originates TLS for the client", far: ours(), owner: ours(), secret: "a secret of sixteen",
 			text: "TLS is not end-to-end: peer uses TLS but this node does not (Config.TLS"},
 		{name: "without a secret", client: ours(), near: ours()},
-		{name: "passed on as it is", client: ours(), owner: ours(), secret: "a secret of sixteen"},
+		{name: "TCP passthrough", client: ours(), owner: ours(), secret: "a secret of sixteen"},
 		{name: "TLS 1.2", client: old, owner: ours(), secret: "a secret of sixteen"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -34,10 +34,12 @@ func newServer(h http.Handler) *http.Server { return &http.Server{Handler: h} }
 func newMuxWithNode(path string, n *peercache.Node) *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.Handle(path, n)
-	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "the program's own") })
+	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "application handler") })
 	return mux
 }
 
+// TestMountedNodes forms a cluster of nodes that are mounted as handlers in the
+// application's HTTP servers, at various paths.
 func TestMountedNodes(t *testing.T) {
 	for _, path := range []string{"", "/internal/cache/", "/"} {
 		t.Run("path "+path, func(t *testing.T) {
@@ -71,7 +73,7 @@ func TestMountedNodes(t *testing.T) {
 					require.NoError(t, err)
 					body, _ := io.ReadAll(response.Body)
 					response.Body.Close()
-					require.Equal(t, "the program's own", string(body))
+					require.Equal(t, "application handler", string(body))
 				}
 				require.NoError(t, nodes[0].Shutdown(context.Background()))
 				clustertest.WaitAgreed(t, nodes[1:]...)
@@ -91,16 +93,16 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		requireClientOnly := func() {
 			for _, m := range c.Nodes {
-				require.Len(t, m.Members(), 2, "the members do not know of it")
+				require.Len(t, m.Members(), 2, "the members should not list the mounted node yet")
 			}
 			require.Equal(t, peercache.MemberJoining, n.Stats().State)
-			require.Len(t, n.Members(), 3, "the members and itself")
+			require.Len(t, n.Members(), 3, "the node should list the members and itself")
 			require.Equal(t, c.Nodes[0].Owners("users", "42"), n.Owners("users", "42"))
 			require.NoError(t, clustertest.InternalsOf(n).RequestView(context.Background(), c.Nodes[1].Self()))
 			require.Error(t, n.Stats().AnnounceErr)
 			require.NoError(t, n.Stats().Seeds[0].Err)
 		}
-		clustertest.Eventually(t, "it has tried", func() bool { return n.Stats().AnnounceErr != nil })
+		clustertest.Eventually(t, "the node reports an AnnounceErr", func() bool { return n.Stats().AnnounceErr != nil })
 		requireClientOnly()
 		require.ErrorContains(t, n.Stats().AnnounceErr, "peercache: Advertise 10.1.0.1:80: ")
 		require.ErrorContains(t, n.Stats().AnnounceErr, "connection refused")
@@ -110,10 +112,10 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 		requireClientOnly()
 
 		c.Start(2) // The node still learns of membership changes.
-		clustertest.Eventually(t, "it hears of a third member", func() bool { return len(n.Members()) == 4 })
+		clustertest.Eventually(t, "the node lists the third member", func() bool { return len(n.Members()) == 4 })
 		c.Kill(2)
-		clustertest.Eventually(t, "it hears of a death", func() bool { return len(n.Members()) == 3 })
-		require.Len(t, book.Matching("not announced"), 1, "once, not per attempt")
+		clustertest.Eventually(t, "the node removes the dead member", func() bool { return len(n.Members()) == 3 })
+		require.Len(t, book.Matching("not announced"), 1, "the warning should be logged once, not per attempt")
 
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		require.NoError(t, n.WaitReady(context.Background()))
@@ -145,7 +147,7 @@ func TestUnreachableMountedNodeWarns(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		require.Len(t, book.Matching("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, book.Text())
 		time.Sleep(5 * time.Minute)
-		require.InDelta(t, 6, len(book.Matching(text)), 1, "it says so again")
+		require.InDelta(t, 6, len(book.Matching(text)), 1, "the warning should be repeated periodically")
 	})
 }
 
@@ -185,6 +187,9 @@ func TestMountedNodeAlone(t *testing.T) {
 	})
 }
 
+// TestMountedInATimeoutHandler checks that a node behind http.TimeoutHandler,
+// which does not support hijacking, logs the cause and stays out of the
+// cluster.
 func TestMountedInATimeoutHandler(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
@@ -197,7 +202,7 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		views := c.Nodes[0].Stats().Views
 		time.Sleep(10 * time.Minute)
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1])
-		require.Equal(t, views, c.Nodes[0].Stats().Views, "peers have not noticed anything")
+		require.Equal(t, views, c.Nodes[0].Stats().Views, "the members' view should not change")
 		require.Equal(t, peercache.MemberJoining, n.Stats().State)
 		require.ErrorContains(t, n.Stats().AnnounceErr, "501 Not Implemented")
 		require.Len(t, book.Matching("peers cannot connect", "http.TimeoutHandler"), 1)
@@ -254,8 +259,8 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 		for range 10 {
 			time.Sleep(30 * time.Second)
 			now := nodes[0].Stats().Peers[0]
-			require.True(t, now.Connected, "the connection for calls, over which nothing went")
-			require.Greater(t, now.BytesOut, before.BytesOut, "the counters are those of the first connections")
+			require.True(t, now.Connected, "the idle connection should stay open")
+			require.Greater(t, now.BytesOut, before.BytesOut, "the original connections should still be in use")
 			before = now
 		}
 		require.Equal(t, views, nodes[0].Stats().Views)
@@ -307,15 +312,15 @@ func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 		text                        string
 		header                      [2]string
 	}{
-		{"another path below", "GET", "/_peercache/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
+		{"mount path", "GET", "/_peercache/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
 		{"another path", "GET", "/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
-		{"a path behind", "GET", connect + "/x", upgradeHeader, 404, "peers connect at", [2]string{}},
+		{"extra path segment", "GET", connect + "/x", upgradeHeader, 404, "peers connect at", [2]string{}},
 		{"another method", "POST", connect, upgradeHeader, 405, "GET only", [2]string{"Allow", "GET"}},
 		{"another method without a body", "HEAD", connect, upgradeHeader, 405, "", [2]string{"Allow", "GET"}},
 		{"no upgrade", "GET", connect, "", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
 		{"another protocol", "GET", connect, "websocket", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
 		{"another version", "GET", connect, "peercache/2", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"a server that does not let go", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
+		{"server without Hijacker", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r := httptest.NewRequest(c.method, c.path, nil)
@@ -331,7 +336,7 @@ func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 				require.Equal(t, c.header[1], w.Header().Get(c.header[0]))
 			}
 			unauthenticated, all := clustertest.InternalsOf(n).Inbound()
-			require.Zero(t, unauthenticated+all, "no place is kept for it")
+			require.Zero(t, unauthenticated+all, "the request should not hold an admission slot")
 		})
 	}
 }
@@ -345,32 +350,32 @@ func TestUpgradeFollowsRFC9110(t *testing.T) {
 		name, request string
 		status        int
 	}{
-		{"as peers do", line + connection + upgrade, 101},
-		{"in other letters", line + "cOnNeCtIoN: uPgRaDe\r\nUPGRADE: PeerCache/1\r\n", 101},
-		{"beside another option", line + "Connection: keep-alive, Upgrade\r\n" + upgrade, 101},
+		{"standard request", line + connection + upgrade, 101},
+		{"mixed case", line + "cOnNeCtIoN: uPgRaDe\r\nUPGRADE: PeerCache/1\r\n", 101},
+		{"with another connection option", line + "Connection: keep-alive, Upgrade\r\n" + upgrade, 101},
 		{"options in two lines", line + "Connection: keep-alive\r\nConnection: \t upgrade ,\r\n" + upgrade, 101},
 		{"one of several protocols", line + connection + "Upgrade: websocket, h2c ,peercache/1\r\n", 101},
 		{"protocols in two lines", line + connection + "Upgrade: websocket\r\n" + upgrade, 101},
 		{"with another protocol's headers", line + connection + "Upgrade: peercache/1, websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 101},
-		{"that expects to go on", line + connection + upgrade + "Expect: 100-continue\r\n", 101},
+		{"Expect header", line + connection + upgrade + "Expect: 100-continue\r\n", 101},
 
 		{"no Connection", line + upgrade, 426},
 		{"an empty Connection", line + "Connection:\r\n" + upgrade, 426},
 		{"another option only", line + "Connection: keep-alive\r\n" + upgrade, 426},
-		{"an option that begins alike", line + "Connection: Upgrade-Insecure-Requests\r\n" + upgrade, 426},
+		{"option with Upgrade as prefix", line + "Connection: Upgrade-Insecure-Requests\r\n" + upgrade, 426},
 		{"options without commas", line + "Connection: keep-alive Upgrade\r\n" + upgrade, 426},
-		{"it closes", line + "Connection: close\r\n" + upgrade, 426},
+		{"Connection close", line + "Connection: close\r\n" + upgrade, 426},
 		{"no Upgrade", line + connection, 426},
 		{"an empty Upgrade", line + connection + "Upgrade:\r\n", 426},
 		{"another version", line + connection + "Upgrade: peercache/1.1\r\n", 426},
-		{"the name alone", line + connection + "Upgrade: peercache\r\n", 426},
+		{"protocol without version", line + connection + "Upgrade: peercache\r\n", 426},
 		{"HTTP/1.0", old + connection + upgrade, 426},
-		{"HTTP/1.0 that stays", old + "Connection: keep-alive, Upgrade\r\n" + upgrade, 426},
-		{"a browser's socket", line + connection + "Upgrade: websocket\r\nOrigin: http://x\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 426},
-		{"a proxy's HTTP/2", line + "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n", 426},
+		{"HTTP/1.0 with keep-alive", old + "Connection: keep-alive, Upgrade\r\n" + upgrade, 426},
+		{"WebSocket upgrade", line + connection + "Upgrade: websocket\r\nOrigin: http://x\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 426},
+		{"h2c upgrade", line + "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n", 426},
 		{"another method", strings.Replace(line, "GET", "OPTIONS", 1) + connection + upgrade, 405},
 		{"a body", line + connection + upgrade + "Content-Length: 5\r\n\r\n123", 400},
-		{"a body in chunks", line + connection + upgrade + "Transfer-Encoding: chunked\r\n\r\n0\r\n", 400},
+		{"a chunked body", line + connection + upgrade + "Transfer-Encoding: chunked\r\n\r\n0\r\n", 400},
 		{"a POST", strings.Replace(line, "GET", "POST", 1) + connection + upgrade + "Content-Length: 0\r\n", 405},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -399,7 +404,7 @@ func TestUpgradeFollowsRFC9110(t *testing.T) {
 					if c.status == 101 {
 						require.Equal(t, 1, unauthenticated)
 					} else if n == mounted {
-						require.Zero(t, unauthenticated, "no place is kept for it")
+						require.Zero(t, unauthenticated, "the request should not hold an admission slot")
 						require.GreaterOrEqual(t, n.Stats().ConnsRejected, refused)
 					}
 					conn.Close()

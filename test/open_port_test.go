@@ -78,26 +78,26 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		cfg   peercache.Config
 		warns bool
 	}{
-		"all of IPv4":              {v4, peercache.Config{}, true},
-		"all of IPv6":              {v6, peercache.Config{}, true},
-		"all":                      {&net.TCPAddr{Port: 1}, peercache.Config{}, true},
-		"all, in words":            {textAddr(":7600"), peercache.Config{}, true},
-		"all, in other words":      {textAddr("[::]:7600"), peercache.Config{}, true},
-		"TLS that asks nothing":    {v4, peercache.Config{TLS: with(func(*tls.Config) {})}, true},
-		"TLS that merely requests": {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequestClientCert })}, true},
-		"TLS that takes any":       {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequireAnyClientCert })}, true},
-		"TLS that verifies if given": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
+		"IPv4 wildcard":                 {v4, peercache.Config{}, true},
+		"IPv6 wildcard":                 {v6, peercache.Config{}, true},
+		"wildcard":                      {&net.TCPAddr{Port: 1}, peercache.Config{}, true},
+		"wildcard as text":              {textAddr(":7600"), peercache.Config{}, true},
+		"IPv6 wildcard as text":         {textAddr("[::]:7600"), peercache.Config{}, true},
+		"TLS without client auth":       {v4, peercache.Config{TLS: with(func(*tls.Config) {})}, true},
+		"TLS with RequestClientCert":    {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequestClientCert })}, true},
+		"TLS with RequireAnyClientCert": {v4, peercache.Config{TLS: with(func(c *tls.Config) { c.ClientAuth = tls.RequireAnyClientCert })}, true},
+		"TLS with VerifyClientCertIfGiven": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
 			c.ClientAuth, c.ClientCAs = tls.VerifyClientCertIfGiven, ca.Pool()
 		})}, true},
 		"mounted": {nil, peercache.Config{Advertise: "10.0.0.1:80"}, true},
 
-		"mounted, for this host alone": {nil, peercache.Config{Advertise: "127.0.0.1:1"}, false},
-		"mounted, with a secret":       {nil, peercache.Config{Advertise: "10.0.0.1:80", Secret: "of the whole cluster"}, false},
+		"mounted on loopback":    {nil, peercache.Config{Advertise: "127.0.0.1:1"}, false},
+		"mounted, with a secret": {nil, peercache.Config{Advertise: "10.0.0.1:80", Secret: "of the whole cluster"}, false},
 
-		"a secret":      {v4, peercache.Config{Secret: "of the whole cluster"}, false},
-		"mutual TLS":    {v4, peercache.Config{TLS: ca.Mutual(t, "127.0.0.1")}, false},
-		"a secret, too": {v6, peercache.Config{Secret: "of the whole cluster", TLS: ca.OneWay(t, "127.0.0.1")}, false},
-		"a check of its own": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
+		"a secret":         {v4, peercache.Config{Secret: "of the whole cluster"}, false},
+		"mutual TLS":       {v4, peercache.Config{TLS: ca.Mutual(t, "127.0.0.1")}, false},
+		"a secret and TLS": {v6, peercache.Config{Secret: "of the whole cluster", TLS: ca.OneWay(t, "127.0.0.1")}, false},
+		"custom VerifyPeerCertificate": {v4, peercache.Config{TLS: with(func(c *tls.Config) {
 			c.ClientAuth = tls.RequireAnyClientCert
 			c.VerifyPeerCertificate = func([][]byte, [][]*x509.Certificate) error { return nil }
 		})}, false},
@@ -109,7 +109,7 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			const text = "peer port is unauthenticated"
 			logged, toDefault := startAndCaptureLogs(t, c.addr, c.cfg)
-			require.Empty(t, toDefault, "there is a logger")
+			require.Empty(t, toDefault, "the default logger should not be used if Logger is set")
 			if c.warns {
 				require.Equal(t, 1, strings.Count(logged, text), logged)
 				require.Contains(t, logged, "listen="+cmp.Or(c.cfg.Advertise, fmt.Sprint(c.addr)))
@@ -121,13 +121,13 @@ func TestNodeWarnsOfAnOpenPort(t *testing.T) {
 			_, toDefault = startAndCaptureLogs(t, c.addr, c.cfg)
 			if c.warns {
 				require.Equal(t, 1, strings.Count(toDefault, text), toDefault)
-				require.Equal(t, 1, strings.Count(toDefault, "level="), "and nothing else: %s", toDefault)
+				require.Equal(t, 1, strings.Count(toDefault, "level="), "want exactly one log record: %s", toDefault)
 			} else {
 				require.NotContains(t, toDefault, text)
 			}
 			c.cfg.Logger = slog.New(slog.DiscardHandler)
 			_, toDefault = startAndCaptureLogs(t, c.addr, c.cfg)
-			require.Empty(t, toDefault, "it is silenced")
+			require.Empty(t, toDefault, "a discarding Logger should silence the warning")
 		})
 	}
 }

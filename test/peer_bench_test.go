@@ -106,7 +106,7 @@ func BenchmarkMany(b *testing.B) {
 	client, err := peercache.Start(ctx, peercache.Config{Client: true, Join: join})
 	require.NoError(b, err)
 	b.Cleanup(func() { client.Close() })
-	clustertest.Eventually(b, "the client knows all", func() bool { return len(client.Members()) == 3 })
+	clustertest.Eventually(b, "the client lists all members", func() bool { return len(client.Members()) == 3 })
 	for _, n := range nodes {
 		require.NoError(b, n.WaitReady(ctx))
 	}

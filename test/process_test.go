@@ -49,7 +49,7 @@ type peerStatus struct {
 func TestPeerProcess(t *testing.T) {
 	addrs := strings.Fields(os.Getenv(peerProcessEnv))
 	if len(addrs) == 0 {
-		t.Skip("a peer that other tests start")
+		t.Skip("runs only as a child process")
 	}
 	copies, _ := strconv.Atoi(os.Getenv(replicationFactorEnv))
 	n, err := peercache.Start(context.Background(), peercache.Config{Listen: addrs[0], Join: addrs[1:], ReplicationFactor: copies})
@@ -123,7 +123,7 @@ func startProcess(t *testing.T, listen string, join ...string) *process {
 			}
 		}
 	}()
-	clustertest.Eventually(t, "the process tells its address", func() bool { return p.latest().Addr != "" })
+	clustertest.Eventually(t, "the process reports its address", func() bool { return p.latest().Addr != "" })
 	return p
 }
 
@@ -176,7 +176,7 @@ func TestProcessesKillStopAndRestart(t *testing.T) {
 	start := time.Now()
 	b.kill()
 	waitProcesses(t, a, c)
-	t.Logf("killed: in nobody's table after %v", time.Since(start).Round(time.Millisecond))
+	t.Logf("killed: removed from all tables after %v", time.Since(start).Round(time.Millisecond))
 
 	old := b.latest()
 	start = time.Now()
@@ -189,19 +189,19 @@ func TestProcessesKillStopAndRestart(t *testing.T) {
 	start = time.Now()
 	c.signal(syscall.SIGSTOP)
 	waitProcesses(t, a, b)
-	t.Logf("stopped: in nobody's table after %v", time.Since(start).Round(time.Millisecond))
+	t.Logf("stopped: removed from all tables after %v", time.Since(start).Round(time.Millisecond))
 	time.Sleep(time.Until(start.Add(5 * time.Second)))
 	waitProcesses(t, a, b)
 	start = time.Now()
 	c.signal(syscall.SIGCONT)
 	waitProcesses(t, a, b, c)
 	t.Logf("continued: in all tables after %v", time.Since(start).Round(time.Millisecond))
-	clustertest.Eventually(t, "it knows that it was stopped", func() bool { return c.latest().Pauses >= 1 })
+	clustertest.Eventually(t, "the process reports a pause", func() bool { return c.latest().Pauses >= 1 })
 
 	start = time.Now()
 	require.NoError(t, a.stdin.Close())
 	<-a.ended
-	require.NoError(t, a.cmd.Wait(), "it leaves in good order")
+	require.NoError(t, a.cmd.Wait(), "the process should exit cleanly")
 	waitProcesses(t, b, c)
-	t.Logf("left: in nobody's table after %v", time.Since(start).Round(time.Millisecond))
+	t.Logf("left: removed from all tables after %v", time.Since(start).Round(time.Millisecond))
 }

@@ -137,8 +137,8 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 		there, here func(*peercache.Config)
 		text        []string
 	}{
-		"nobody there": {nil, func(*peercache.Config) {}, []string{"refused"}},
-		"no such host": {nil, func(c *peercache.Config) { c.Join = []string{"nowhere.example:7600"} }, []string{"nowhere.example"}},
+		"seed not running": {nil, func(*peercache.Config) {}, []string{"refused"}},
+		"no such host":     {nil, func(c *peercache.Config) { c.Join = []string{"nowhere.example:7600"} }, []string{"nowhere.example"}},
 		"Discover fails": {nil, func(c *peercache.Config) {
 			c.Join = nil
 			c.Discover = func(context.Context) ([]string, error) { return nil, fmt.Errorf("no registry") }
@@ -147,12 +147,12 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 			func(c *peercache.Config) { c.Secret = "0123456789abcdef" },
 			func(c *peercache.Config) { c.Secret = "0123456789ABCDEF" }, []string{"Config.Secret"},
 		},
-		"no secret here":   {func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, func(*peercache.Config) {}, []string{"Config.Secret"}},
-		"no secret there":  {func(*peercache.Config) {}, func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, []string{"Config.Secret"}},
-		"TLS only there":   {func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.1") }, func(*peercache.Config) {}, []string{"Config.TLS"}},
-		"TLS only here":    {func(*peercache.Config) {}, func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.2") }, []string{"Config.TLS"}},
-		"another path":     {func(c *peercache.Config) { c.Path = "/other/" }, func(*peercache.Config) {}, []string{"Config.Path"}},
-		"a client as well": {nil, func(c *peercache.Config) { c.Client, c.Listener = true, nil }, []string{"refused"}},
+		"secret only on seed": {func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, func(*peercache.Config) {}, []string{"Config.Secret"}},
+		"secret only on node": {func(*peercache.Config) {}, func(c *peercache.Config) { c.Secret = "0123456789abcdef" }, []string{"Config.Secret"}},
+		"TLS only on seed":    {func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.1") }, func(*peercache.Config) {}, []string{"Config.TLS"}},
+		"TLS only on node":    {func(*peercache.Config) {}, func(c *peercache.Config) { c.TLS = ca.Mutual(t, "10.0.0.2") }, []string{"Config.TLS"}},
+		"another path":        {func(c *peercache.Config) { c.Path = "/other/" }, func(*peercache.Config) {}, []string{"Config.Path"}},
+		"client":              {nil, func(c *peercache.Config) { c.Client, c.Listener = true, nil }, []string{"refused"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
@@ -193,7 +193,7 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 
 				time.Sleep(5 * time.Minute)
 				told = book.Matching(append(c.text, "level=WARN", "no member reachable")...)
-				require.GreaterOrEqual(t, len(told), 4, "it says so again")
+				require.GreaterOrEqual(t, len(told), 4, "the warning should be repeated periodically")
 				require.LessOrEqual(t, len(told), 6)
 			})
 		})

@@ -37,7 +37,7 @@ const restartKeys = 20_000
 func TestRestartedProcess(t *testing.T) {
 	set := strings.Fields(os.Getenv(restartedProcessEnv))
 	if len(set) == 0 {
-		t.Skip("a node that another test starts")
+		t.Skip("runs only as a child process")
 	}
 	ctx := context.Background()
 	n, err := peercache.Start(ctx, peercache.Config{SnapshotDir: set[0], Listen: set[1], Join: set[1:]})

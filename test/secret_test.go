@@ -108,7 +108,7 @@ func TestRequestsWithoutSecretGetNoResponse(t *testing.T) {
 		require.NoError(t, clustertest.InternalsOf(trusted).RequestView(t.Context(), c.Nodes[0].Self()))
 
 		require.Zero(t, c.WaitAgree())
-		require.NotContains(t, book.Text(), secret, "it is not logged")
+		require.NotContains(t, book.Text(), secret, "the secret should not be logged")
 	})
 }
 
@@ -235,7 +235,7 @@ func TestNodeSendsNoDataToSeedWithoutSecret(t *testing.T) {
 		clustertest.AfterUpgrade(func(conn net.Conn) {
 			_, err := mux.ServerHandshake(conn, time.Time{}, outsiderIdentity("another"), nil)
 			if err == nil {
-				panic("it let a stranger in")
+				panic("handshake succeeded with the wrong secret")
 			}
 			more, _ := io.ReadAll(conn)
 			mu.Lock()
@@ -295,13 +295,13 @@ func TestSecretRotation(t *testing.T) {
 		defer mu.Unlock()
 		require.NotEmpty(t, lost)
 		for _, incarnation := range lost {
-			require.True(t, stopped[incarnation], "%016x was running", incarnation)
+			require.True(t, stopped[incarnation], "running member %016x was removed", incarnation)
 		}
 		stale, err := peercache.Start(t.Context(), peercache.Config{
 			Client: true, Secret: "the old one", Join: []string{c.Addr(0)}, DialContext: c.Network.Host("10.9.9.9").DialContext,
 		})
 		require.NoError(t, err)
 		defer stale.Close()
-		require.ErrorContains(t, stale.Stats().Seeds[0].Err, "secret mismatch", "the old secret is worth nothing any more")
+		require.ErrorContains(t, stale.Stats().Seeds[0].Err, "secret mismatch", "the old secret should be rejected")
 	})
 }

@@ -33,20 +33,20 @@ type greedyClient struct {
 }
 
 var greedyClients = []greedyClient{
-	{"for large values", mux.PurposeBulk, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
-	{"for what is held", mux.PurposeCalls, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(true, "files", "0") }},
-	{"for several", mux.PurposeBulk, 1 << 20, 80, func() (uint8, []byte) {
+	{"large values", mux.PurposeBulk, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
+	{"lookups of large values", mux.PurposeCalls, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(true, "files", "0") }},
+	{"batches of large values", mux.PurposeBulk, 1 << 20, 80, func() (uint8, []byte) {
 		return encodeGet(true, "files", "0", "1", "2", "3", "4", "5", "6", "7")
 	}},
-	{"for many small ones", mux.PurposeCalls, 100, 80, func() (uint8, []byte) {
+	{"batches of many small values", mux.PurposeCalls, 100, 80, func() (uint8, []byte) {
 		keys := make([]string, 6_000)
 		for i := range keys {
 			keys[i] = fmt.Sprint(i % 8)
 		}
 		return encodeGet(true, "files", keys...)
 	}},
-	{"for values that travel whole", mux.PurposeCalls, 250 << 10, 2000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
-	{"for small values", mux.PurposeCalls, 30 << 10, 4000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
+	{"single-frame values", mux.PurposeCalls, 250 << 10, 2000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
+	{"small values", mux.PurposeCalls, 30 << 10, 4000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
 }
 
 // sendRequests performs the handshake on conn and sends all of the client's
@@ -97,7 +97,7 @@ func TestUnreadRepliesStayWithinBudget(t *testing.T) {
 					time.Sleep(50 * time.Millisecond)
 					require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), limit)
 				}
-				require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), limit/4, "it is put to use")
+				require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), limit/4, "the requests should use a good part of the budget")
 
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
@@ -111,9 +111,9 @@ func TestUnreadRepliesStayWithinBudget(t *testing.T) {
 				// Allow time for requests that were queued until the first
 				// connections timed out.
 				time.Sleep(25 * time.Second)
-				require.Zero(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), "nobody waits any more")
+				require.Zero(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), "the reply budget should be released")
 				_, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
-				require.LessOrEqual(t, all, 2*peer.MaxPerPeer, "they were cut off")
+				require.LessOrEqual(t, all, 2*peer.MaxPerPeer, "the greedy clients should be disconnected")
 			})
 		})
 	}
@@ -131,7 +131,7 @@ func TestUnreadRepliesUseBoundedMemory(t *testing.T) {
 	for range 6 {
 		g.sendRequests(t, dialUpgraded(t, new(net.Dialer).DialContext, n.Addr()))
 	}
-	clustertest.Eventually(t, "they are being answered", func() bool {
+	clustertest.Eventually(t, "the reply budget is mostly used", func() bool {
 		return clustertest.InternalsOf(n).SendingBytes() > clustertest.InternalsOf(n).InFlightLimit()*3/4
 	})
 	held := heapInUse() - before

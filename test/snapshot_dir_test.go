@@ -30,6 +30,8 @@ func snapshotDirs(t *testing.T, every time.Duration) (string, func(int, *peercac
 	}
 }
 
+// savedFiles returns the sorted paths of the files in dir, excluding the lock
+// file and the dirty marker.
 func savedFiles(t *testing.T, dir string) []string {
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
@@ -280,7 +282,7 @@ func TestUnwritableSnapshotDir(t *testing.T) {
 			cfg.Events = &peercache.Events{SnapshotFailed: func(err error) { reported.Store(&err) }}
 		})
 		synctest.Wait()
-		require.ErrorContains(t, *reported.Swap(nil), file, "at the start")
+		require.ErrorContains(t, *reported.Swap(nil), file, "the failure should be reported at startup")
 		a := clustertest.NewStores(t, c, "a")
 		require.NoError(t, a[0].Set(t.Context(), "k", "v"))
 		time.Sleep(time.Minute + time.Second)

@@ -21,7 +21,7 @@ func TestSnapshotOnFullDisk(t *testing.T) {
 	disk := t.TempDir()
 	if err := syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=1m"); err != nil {
 		// TestSnapshotFails covers write errors without needing a mount.
-		t.Skip("no file system can be mounted: ", err)
+		t.Skip("cannot mount tmpfs: ", err)
 	}
 	defer syscall.Unmount(disk, syscall.MNT_DETACH)
 	clustertest.Bubble(t, func(t *testing.T) {
@@ -41,7 +41,7 @@ func TestSnapshotOnFullDisk(t *testing.T) {
 		require.NoError(t, a[0].Set(t.Context(), "much", much))
 		time.Sleep(time.Minute)
 		require.ErrorIs(t, *reported.Load(), syscall.ENOSPC)
-		require.Equal(t, first, savedFiles(t, disk), "nothing unfinished takes room")
+		require.Equal(t, first, savedFiles(t, disk), "the incomplete file should be removed")
 		clustertest.RequireHeld(t, a, "much", much)
 		c.Restart(0)
 		a = clustertest.NewStores(t, c, "a")

@@ -33,7 +33,7 @@ const snapshotKeys = 30_000
 func TestSnapshotProcess(t *testing.T) {
 	dir := os.Getenv(snapshotProcessEnv)
 	if dir == "" {
-		t.Skip("a node that another test starts")
+		t.Skip("runs only as a child process")
 	}
 	n, err := peercache.Start(context.Background(), peercache.Config{SnapshotDir: dir, SnapshotEvery: time.Second})
 	require.NoError(t, err)
@@ -77,11 +77,11 @@ func TestKillWhileSnapshotIsWritten(t *testing.T) {
 		if round == 0 {
 			require.Zero(t, held)
 			first := newestSnapshot(t, dir)
-			clustertest.Eventually(t, "there is a file that was begun when all were written", func() bool { return newestSnapshot(t, dir) >= first+2 })
+			clustertest.Eventually(t, "a snapshot that contains all keys exists", func() bool { return newestSnapshot(t, dir) >= first+2 })
 		} else {
 			require.Equal(t, snapshotKeys, held)
 		}
-		clustertest.Eventually(t, "half a file is there", func() bool {
+		clustertest.Eventually(t, "a snapshot is partially written", func() bool {
 			info, err := os.Stat(filepath.Join(dir, "unfinished.tmp"))
 			return err == nil && info.Size() > 1<<20
 		})

@@ -145,6 +145,8 @@ func TestShutdownWhileJoiningKeepsTheSnapshot(t *testing.T) {
 	})
 }
 
+// TestUnreadableSnapshotsAreSetAside checks that snapshots that cannot be
+// decrypted are renamed instead of deleted, so that they can be restored later.
 func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		cfg := withSnapshot(t, "the right secret, long enough")
@@ -168,6 +170,9 @@ func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 	})
 }
 
+// TestNoFallbackToAnOlderSnapshot checks that a node starts empty if its latest
+// shutdown snapshot is unusable. Loading an older snapshot would resurrect
+// deleted keys.
 func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
 	const newest = "snapshot-000002.pcs"
 	for name, spoil := range map[string]func(c *peercachetest.Cluster, file []byte) []byte{
@@ -211,6 +216,8 @@ func TestNoFallbackToAnOlderSnapshot(t *testing.T) {
 	}
 }
 
+// TestSnapshotIsNotReusedAfterACrash checks that a snapshot is not loaded again
+// if the node accepted writes and then crashed, unless SnapshotEvery is set.
 func TestSnapshotIsNotReusedAfterACrash(t *testing.T) {
 	for name, write := range map[string]func(singleNode) error{
 		"Delete": func(n singleNode) error { return n.Delete(context.Background(), "0") },
@@ -323,6 +330,8 @@ func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 	})
 }
 
+// TestRestoreIntoTheOtherConsistency checks that Restore skips and reports
+// caches whose Consistency differs between the snapshot and the cluster.
 func TestRestoreIntoTheOtherConsistency(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

@@ -14,6 +14,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
+// TestGetFrom checks that GetFrom reports whether a value came from the loader,
+// the local store, the near cache or a peer.
 func TestGetFrom(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()

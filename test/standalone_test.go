@@ -70,7 +70,7 @@ func TestStandaloneNodeCachesLoadedValues(t *testing.T) {
 			get()
 			time.Sleep(time.Second)
 		}
-		require.Equal(t, map[string]int{"k": 1}, loads, "loaded again when it was announced")
+		require.Equal(t, map[string]int{"k": 1}, loads, "the key was reloaded after the node became active")
 		require.NoError(t, things.Set(ctx, "k", "other"))
 	})
 }
@@ -91,8 +91,8 @@ func TestStandaloneNodeJoinsCluster(t *testing.T) {
 		c.Start(0)
 		theirs := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{})
 		require.NoError(t, theirs.Set(t.Context(), "k", "written"))
-		clustertest.Eventually(t, "it hears of the member", func() bool { return len(n.Members()) == 2 })
-		require.NoError(t, things.Set(t.Context(), "other", "o"), "the member takes it")
+		clustertest.Eventually(t, "the node lists the member", func() bool { return len(n.Members()) == 2 })
+		require.NoError(t, things.Set(t.Context(), "other", "o"), "the member should accept the write")
 		v, err := things.Get(t.Context(), "k")
 		require.NoError(t, err)
 		require.Equal(t, "written", v)
@@ -117,7 +117,7 @@ func TestNodeBecomesStandaloneWhenMembersDie(t *testing.T) {
 		things := clustertest.NewCache(t, n, countingLoader(loads))
 		require.Len(t, n.Members(), 2)
 		c.Kill(0)
-		clustertest.Eventually(t, "it knows nobody", func() bool { return len(n.Members()) == 1 })
+		clustertest.Eventually(t, "the node lists only itself", func() bool { return len(n.Members()) == 1 })
 		for range 5 {
 			_, err := things.Get(t.Context(), "k")
 			require.NoError(t, err)
@@ -135,7 +135,7 @@ func TestMountedNodeKeepsViewWhileJoining(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0), c.Addr(1), addr}}))
-		require.Len(t, n.Members(), 3, "the members and itself")
+		require.Len(t, n.Members(), 3, "the node should list the members and itself")
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		for !clustertest.Agreed(c.Nodes[0], c.Nodes[1], n) {
 			require.Len(t, n.Members(), 3)

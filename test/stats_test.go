@@ -44,7 +44,7 @@ func TestStats(t *testing.T) {
 			require.NoError(t, s.DiscoverErr)
 			require.NoError(t, s.AnnounceErr)
 
-			require.Len(t, s.Seeds, 3, "its own address included")
+			require.Len(t, s.Seeds, 3, "Seeds should include the node's own address")
 			for _, seed := range s.Seeds {
 				require.NoError(t, seed.Err)
 				require.False(t, seed.LastContact.Before(start))
@@ -59,7 +59,7 @@ func TestStats(t *testing.T) {
 		require.Equal(t, ring.Shards, primary)
 
 		for _, p := range c.Nodes[0].Stats().Peers {
-			require.True(t, p.Connected, "the first request finds a connection")
+			require.True(t, p.Connected, "peers should be connected before the first request")
 			require.NoError(t, p.Err)
 			require.WithinDuration(t, time.Now(), p.LastHeard, 10*time.Second)
 			require.Positive(t, p.BytesOut)
@@ -68,7 +68,7 @@ func TestStats(t *testing.T) {
 		// A dead peer first shows an error and then disappears from
 		// Stats.Peers.
 		c.Kill(1)
-		clustertest.Eventually(t, "the peer's error is known", func() bool {
+		clustertest.Eventually(t, "Stats reports the peer's error", func() bool {
 			for _, p := range c.Nodes[0].Stats().Peers {
 				if p.Err != nil {
 					require.Equal(t, "node-1", p.Name)
@@ -117,6 +117,8 @@ func TestReturnedSlicesAreCopies(t *testing.T) {
 	})
 }
 
+// TestMethodsAfterClose checks that Node methods are safe to call after Close
+// or Shutdown on members, clients, mounted nodes and single nodes.
 func TestMethodsAfterClose(t *testing.T) {
 	for name, end := range map[string]func(*peercache.Node) error{
 		"Close":    (*peercache.Node).Close,
@@ -136,7 +138,7 @@ func TestMethodsAfterClose(t *testing.T) {
 					}
 					require.NoError(t, end(n))
 					if n == mounted {
-						require.ErrorIs(t, <-waiting, peercache.ErrClosed, "who waits is told")
+						require.ErrorIs(t, <-waiting, peercache.ErrClosed, "a pending WaitReady should return ErrClosed")
 					}
 					for range 2 {
 						require.NoError(t, n.Close())
@@ -169,9 +171,9 @@ func TestCanceledShutdownStillClosesNode(t *testing.T) {
 		cancel()
 		start := time.Now()
 		require.ErrorIs(t, c.Nodes[0].Shutdown(ended), context.Canceled)
-		require.Less(t, time.Since(start), time.Millisecond, "of virtual time")
-		require.ErrorIs(t, c.Nodes[0].WaitReady(t.Context()), peercache.ErrClosed, "it is closed all the same")
-		require.NoError(t, c.Nodes[0].Shutdown(t.Context()), "the second time there is nothing to do")
+		require.Less(t, time.Since(start), time.Millisecond, "the call should return without waiting")
+		require.ErrorIs(t, c.Nodes[0].WaitReady(t.Context()), peercache.ErrClosed, "the node should be closed even though Shutdown failed")
+		require.NoError(t, c.Nodes[0].Shutdown(t.Context()), "a second Shutdown should be a no-op")
 	})
 }
 
@@ -239,17 +241,17 @@ func TestShardsSyncedCountsOnlyOwnedShards(t *testing.T) {
 			nodes = append(nodes, n)
 		})
 		require.Positive(t, syncing)
-		require.Zero(t, unsynced, "a joiner is filled before it owns anything")
+		require.Zero(t, unsynced, "a joiner should sync shards before it owns them")
 		syncing = 0
 		watch(func() { require.NoError(t, c.Nodes[3].Shutdown(context.Background())) })
 		nodes = nodes[:3]
 		require.Positive(t, syncing)
-		require.Zero(t, unsynced, "who takes over is filled before it owns more")
+		require.Zero(t, unsynced, "pending owners should sync shards before they own them")
 		nodes = []*peercache.Node{c.Nodes[0], c.Nodes[2]}
 		watch(func() {
 			c.Kill(1)
 			time.Sleep(5 * time.Second)
 		})
-		require.Positive(t, unsynced, "a dead one's shards are owned at once")
+		require.Positive(t, unsynced, "a dead member's shards should be owned before they are synced")
 	})
 }

@@ -92,7 +92,7 @@ func TestMismatchedTLSConfig(t *testing.T) {
 			func(_, others *clustertest.Authority, t *testing.T) *tls.Config { return others.Mutual(t, "10.0.0.2") },
 			"certificate signed by unknown authority",
 		}, {
-			"an authority that only the other end does not know",
+			"client certificate from an unknown authority",
 			func(ours, others *clustertest.Authority, t *testing.T) *tls.Config {
 				c := ours.Mutual(t, "10.0.0.1")
 				c.RootCAs = others.Pool()
@@ -101,7 +101,7 @@ func TestMismatchedTLSConfig(t *testing.T) {
 			func(_, others *clustertest.Authority, t *testing.T) *tls.Config { return others.Mutual(t, "10.0.0.2") },
 			"tls: ",
 		}, {
-			"no certificate where one is asked for",
+			"missing client certificate",
 			func(ours, _ *clustertest.Authority, t *testing.T) *tls.Config {
 				c := ours.OneWay(t, "10.0.0.1")
 				c.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &tls.Certificate{}, nil }
@@ -131,7 +131,7 @@ func TestMismatchedTLSConfig(t *testing.T) {
 				time.Sleep(5 * time.Minute)
 				require.Len(t, n.Members(), 1)
 				require.Len(t, other.Members(), 1)
-				require.Len(t, book.Matching("failed to join seed"), 1, "once, not per round")
+				require.Len(t, book.Matching("failed to join seed"), 1, "the warning should be logged once, not per round")
 			})
 		})
 	}
@@ -168,6 +168,6 @@ func TestCloseDoesNotWaitForAPeerThatDoesNotRead(t *testing.T) {
 		ask() // The second reply leaves the buffer almost full.
 		start := time.Now()
 		require.NoError(t, c.Nodes[0].Close())
-		require.Less(t, time.Since(start), time.Second, "of virtual time")
+		require.Less(t, time.Since(start), time.Second, "the call should return without waiting")
 	})
 }
