@@ -16,7 +16,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestSetIsSeenByAllAndDeleteToo(t *testing.T) {
+func TestSetAndDeleteAreVisibleOnAllNodes(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -44,7 +44,7 @@ func TestSetIsSeenByAllAndDeleteToo(t *testing.T) {
 	})
 }
 
-func TestThousandCallersOneLoad(t *testing.T) {
+func TestConcurrentGetsShareOneLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var loads atomic.Int64
@@ -73,7 +73,7 @@ func TestThousandCallersOneLoad(t *testing.T) {
 	})
 }
 
-func TestKilledOwnerCostsNothing(t *testing.T) {
+func TestKilledOwnerLosesNoData(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -110,6 +110,8 @@ func TestKilledOwnerCostsNothing(t *testing.T) {
 	})
 }
 
+// TestLoaderErrors checks that loader errors and panics reach callers on all
+// members, and that errors listed in Options.Errors still match with errors.Is.
 func TestLoaderErrors(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
@@ -154,7 +156,9 @@ func TestLoaderErrors(t *testing.T) {
 	})
 }
 
-func TestLentLoad(t *testing.T) {
+// TestDelegatedLoad checks that each key is loaded once if only one member has
+// a loader, so that the other primaries must delegate to it.
+func TestDelegatedLoad(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
@@ -163,7 +167,7 @@ func TestLentLoad(t *testing.T) {
 			Load: func(ctx context.Context, key string) (string, error) {
 				loads.Add(1)
 				time.Sleep(10 * time.Millisecond)
-				return "lent", nil
+				return "delegated", nil
 			},
 		})
 		for i := range 30 {
@@ -171,7 +175,7 @@ func TestLentLoad(t *testing.T) {
 			for range 10 {
 				wg.Go(func() {
 					v, err := only.Get(ctx, fmt.Sprint(i))
-					if err != nil || v != "lent" {
+					if err != nil || v != "delegated" {
 						t.Errorf("Get: %q, %v", v, err)
 					}
 				})
@@ -182,7 +186,7 @@ func TestLentLoad(t *testing.T) {
 	})
 }
 
-func TestUpdateAddsUp(t *testing.T) {
+func TestConcurrentUpdatesAreAtomic(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		all := clustertest.NewCaches(t, c, peercache.Options[int]{})
@@ -204,7 +208,7 @@ func TestUpdateAddsUp(t *testing.T) {
 	})
 }
 
-func TestManyAtOnce(t *testing.T) {
+func TestBatchOperations(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)

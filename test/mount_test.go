@@ -26,17 +26,20 @@ import (
 
 const upgradeHeader = peer.UpgradeToken
 
-// newServer serves a handler and nothing else.
+// newServer returns an HTTP server for h with default settings.
 func newServer(h http.Handler) *http.Server { return &http.Server{Handler: h} }
 
-// muxed returns a server's handler with a node in it, and a program's own.
-func muxed(path string, n *peercache.Node) *http.ServeMux {
+// newMuxWithNode returns a ServeMux with n mounted at path and an application
+// handler at "/".
+func newMuxWithNode(path string, n *peercache.Node) *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.Handle(path, n)
-	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "the program's own") })
+	mux.HandleFunc("/", func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "application handler") })
 	return mux
 }
 
+// TestMountedNodes forms a cluster of nodes that are mounted as handlers in the
+// application's HTTP servers, at various paths.
 func TestMountedNodes(t *testing.T) {
 	for _, path := range []string{"", "/internal/cache/", "/"} {
 		t.Run("path "+path, func(t *testing.T) {
@@ -54,7 +57,7 @@ func TestMountedNodes(t *testing.T) {
 					}
 					handler := http.Handler(n)
 					if path != "/" {
-						handler = muxed(mount, n)
+						handler = newMuxWithNode(mount, n)
 					}
 					clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: handler})
 					nodes = append(nodes, n)
@@ -70,7 +73,7 @@ func TestMountedNodes(t *testing.T) {
 					require.NoError(t, err)
 					body, _ := io.ReadAll(response.Body)
 					response.Body.Close()
-					require.Equal(t, "the program's own", string(body))
+					require.Equal(t, "application handler", string(body))
 				}
 				require.NoError(t, nodes[0].Shutdown(context.Background()))
 				clustertest.WaitAgreed(t, nodes[1:]...)
@@ -79,50 +82,53 @@ func TestMountedNodes(t *testing.T) {
 	}
 }
 
-// A node is announced when its own incarnation answers at its address and not
-// before; until then it uses the cluster without being a part of it.
+// TestMountedNodeBeforeItsServerServes checks that a mounted node joins the
+// cluster only after it can reach itself at its advertised address. Until then
+// it uses the cluster like a client.
 func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
 		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
-		asks := func() {
+		requireClientOnly := func() {
 			for _, m := range c.Nodes {
-				require.Len(t, m.Members(), 2, "the members do not know of it")
+				require.Len(t, m.Members(), 2, "the members should not list the mounted node yet")
 			}
 			require.Equal(t, peercache.MemberJoining, n.Stats().State)
-			require.Len(t, n.Members(), 3, "the members and itself")
+			require.Len(t, n.Members(), 3, "the node should list the members and itself")
 			require.Equal(t, c.Nodes[0].Owners("users", "42"), n.Owners("users", "42"))
 			require.NoError(t, clustertest.InternalsOf(n).RequestView(context.Background(), c.Nodes[1].Self()))
 			require.Error(t, n.Stats().AnnounceErr)
 			require.NoError(t, n.Stats().Seeds[0].Err)
 		}
-		clustertest.Eventually(t, "it has tried", func() bool { return n.Stats().AnnounceErr != nil })
-		asks()
+		clustertest.Eventually(t, "the node reports an AnnounceErr", func() bool { return n.Stats().AnnounceErr != nil })
+		requireClientOnly()
 		require.ErrorContains(t, n.Stats().AnnounceErr, "peercache: Advertise 10.1.0.1:80: ")
 		require.ErrorContains(t, n.Stats().AnnounceErr, "connection refused")
 		ended, cancel := context.WithTimeout(context.Background(), time.Minute)
 		defer cancel()
 		require.ErrorIs(t, n.WaitReady(ended), context.DeadlineExceeded)
-		asks()
+		requireClientOnly()
 
-		c.Start(2) // what happens in the cluster meanwhile is told to it
-		clustertest.Eventually(t, "it hears of a third member", func() bool { return len(n.Members()) == 4 })
+		c.Start(2) // The node still learns of membership changes.
+		clustertest.Eventually(t, "the node lists the third member", func() bool { return len(n.Members()) == 4 })
 		c.Kill(2)
-		clustertest.Eventually(t, "it hears of a death", func() bool { return len(n.Members()) == 3 })
-		require.Len(t, book.Matching("not announced"), 1, "once, not per attempt")
+		clustertest.Eventually(t, "the node removes the dead member", func() bool { return len(n.Members()) == 3 })
+		require.Len(t, book.Matching("not announced"), 1, "the warning should be logged once, not per attempt")
 
-		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: muxed("/_peercache/", n)})
+		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		require.NoError(t, n.WaitReady(context.Background()))
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], n)
 		require.NoError(t, n.Stats().AnnounceErr)
 	})
 }
 
-// A node that no member reaches where it is to be served says so, without a logger too,
-// but not while its program may still be starting. (It has the default logger for itself.)
-func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
+// TestUnreachableMountedNodeWarns checks that a node that is unreachable at its
+// advertised address logs a warning, even without a Logger, but only after a
+// grace period for startup. The test replaces slog's default logger, so it must
+// not run in parallel.
+func TestUnreachableMountedNodeWarns(t *testing.T) {
 	var book clustertest.LogRecorder
 	before := slog.Default()
 	slog.SetDefault(book.Logger())
@@ -141,11 +147,11 @@ func TestMountedNodeThatIsNotReachedSaysSo(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		require.Len(t, book.Matching("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, book.Text())
 		time.Sleep(5 * time.Minute)
-		require.InDelta(t, 6, len(book.Matching(text)), 1, "it says so again")
+		require.InDelta(t, 6, len(book.Matching(text)), 1, "the warning should be repeated periodically")
 	})
 }
 
-func TestMountedNodeWhereAnotherNodeAnswers(t *testing.T) {
+func TestMountedNodeWithAddressOfAnotherNode(t *testing.T) {
 	long.Test(t)
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
@@ -154,7 +160,8 @@ func TestMountedNodeWhereAnotherNodeAnswers(t *testing.T) {
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: first})
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 
-		// As behind a load balancer, where the same address leads elsewhere.
+		// The second node advertises an address that leads to the first, as can
+		// happen behind a load balancer.
 		var book clustertest.LogRecorder
 		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		time.Sleep(5 * time.Minute)
@@ -180,6 +187,9 @@ func TestMountedNodeAlone(t *testing.T) {
 	})
 }
 
+// TestMountedInATimeoutHandler checks that a node behind http.TimeoutHandler,
+// which does not support hijacking, logs the cause and stays out of the
+// cluster.
 func TestMountedInATimeoutHandler(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
@@ -187,19 +197,19 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		var book clustertest.LogRecorder
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{
-			Handler: http.TimeoutHandler(muxed("/_peercache/", n), time.Second, "too late"),
+			Handler: http.TimeoutHandler(newMuxWithNode("/_peercache/", n), time.Second, "too late"),
 		})
 		views := c.Nodes[0].Stats().Views
 		time.Sleep(10 * time.Minute)
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1])
-		require.Equal(t, views, c.Nodes[0].Stats().Views, "peers have not noticed anything")
+		require.Equal(t, views, c.Nodes[0].Stats().Views, "the members' view should not change")
 		require.Equal(t, peercache.MemberJoining, n.Stats().State)
 		require.ErrorContains(t, n.Stats().AnnounceErr, "501 Not Implemented")
 		require.Len(t, book.Matching("peers cannot connect", "http.TimeoutHandler"), 1)
 		require.Len(t, book.Matching("not announced", "501"), 1)
 		require.Positive(t, n.Stats().ConnsRejected)
 
-		// Mounted beside the wrapper it joins.
+		// The node joins once it is mounted outside the TimeoutHandler.
 		require.NoError(t, server.Close())
 		mux := http.NewServeMux()
 		mux.Handle("/", http.TimeoutHandler(http.NotFoundHandler(), time.Second, "too late"))
@@ -209,7 +219,8 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 	})
 }
 
-// A wrapper whose Unwrap gives what it wraps, as http.ResponseController wants.
+// An unwrapper is a ResponseWriter wrapper that implements the Unwrap method
+// used by http.ResponseController.
 type unwrapper struct{ http.ResponseWriter }
 
 func (u unwrapper) Unwrap() http.ResponseWriter { return u.ResponseWriter }
@@ -225,8 +236,8 @@ func TestMountedInAWrapperThatUnwraps(t *testing.T) {
 	})
 }
 
-// The timeouts of the server are for its requests: a connection that was
-// upgraded lives on.
+// TestMountedInAServerWithTimeouts checks that the HTTP server's timeouts do
+// not apply to upgraded peer connections.
 func TestMountedInAServerWithTimeouts(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
@@ -235,7 +246,7 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 			addr := fmt.Sprintf("10.0.0.%d:80", i+1)
 			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:80"}}))
 			clustertest.ServeHTTP(t, nw, addr, &http.Server{
-				Handler:     muxed("/_peercache/", n),
+				Handler:     newMuxWithNode("/_peercache/", n),
 				ReadTimeout: time.Second, ReadHeaderTimeout: time.Second, WriteTimeout: time.Second, IdleTimeout: time.Second,
 			})
 			nodes = append(nodes, n)
@@ -248,8 +259,8 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 		for range 10 {
 			time.Sleep(30 * time.Second)
 			now := nodes[0].Stats().Peers[0]
-			require.True(t, now.Connected, "the connection for calls, over which nothing went")
-			require.Greater(t, now.BytesOut, before.BytesOut, "the counters are those of the first connections")
+			require.True(t, now.Connected, "the idle connection should stay open")
+			require.Greater(t, now.BytesOut, before.BytesOut, "the original connections should still be in use")
 			before = now
 		}
 		require.Equal(t, views, nodes[0].Stats().Views)
@@ -265,16 +276,17 @@ func TestMountedInAServerWithTLS(t *testing.T) {
 			host := fmt.Sprintf("10.0.0.%d", i+1)
 			addr := host + ":443"
 			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:443"}, TLS: ca.Mutual(t, host)}))
-			// The server speaks HTTP/2 with those that can.
-			clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: muxed("/_peercache/", n), TLSConfig: ca.OneWay(t, host)})
+			// The server also offers HTTP/2, which peers must not negotiate.
+			clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n), TLSConfig: ca.OneWay(t, host)})
 			nodes = append(nodes, n)
 		}
 		clustertest.WaitAgreed(t, nodes...)
 	})
 }
 
-// Connections that the node took over are its own: they end with it.
-func TestMountedNodeClosesWhatItTookOver(t *testing.T) {
+// TestMountedNodeClosesHijackedConnections checks that closing a node closes
+// the connections that it hijacked from the HTTP server.
+func TestMountedNodeClosesHijackedConnections(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		const addr = "10.1.0.1:80"
@@ -291,26 +303,26 @@ func TestMountedNodeClosesWhatItTookOver(t *testing.T) {
 	})
 }
 
-func TestRequestsThatAreNotUpgraded(t *testing.T) {
+func TestInvalidUpgradeRequestsAreRejected(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{Advertise: "127.0.0.1:1"})
 	const connect = "/_peercache/v1/connect"
 	for _, c := range []struct {
-		is, method, path, upgrade string
-		status                    int
-		text                      string
-		header                    [2]string
+		name, method, path, upgrade string
+		status                      int
+		text                        string
+		header                      [2]string
 	}{
-		{"another path below", "GET", "/_peercache/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
+		{"mount path", "GET", "/_peercache/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
 		{"another path", "GET", "/", upgradeHeader, 404, "peers connect at /_peercache/v1/connect", [2]string{}},
-		{"a path behind", "GET", connect + "/x", upgradeHeader, 404, "peers connect at", [2]string{}},
+		{"extra path segment", "GET", connect + "/x", upgradeHeader, 404, "peers connect at", [2]string{}},
 		{"another method", "POST", connect, upgradeHeader, 405, "GET only", [2]string{"Allow", "GET"}},
 		{"another method without a body", "HEAD", connect, upgradeHeader, 405, "", [2]string{"Allow", "GET"}},
 		{"no upgrade", "GET", connect, "", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
 		{"another protocol", "GET", connect, "websocket", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
 		{"another version", "GET", connect, "peercache/2", 426, "expected an upgrade to peercache/1", [2]string{"Upgrade", "peercache/1"}},
-		{"a server that does not let go", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
+		{"server without Hijacker", "GET", connect, upgradeHeader, 501, "http.Hijacker", [2]string{}},
 	} {
-		t.Run(c.is, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			r := httptest.NewRequest(c.method, c.path, nil)
 			if c.upgrade != "" {
 				r.Header.Set("Connection", "Upgrade")
@@ -323,49 +335,50 @@ func TestRequestsThatAreNotUpgraded(t *testing.T) {
 			if c.header[0] != "" {
 				require.Equal(t, c.header[1], w.Header().Get(c.header[0]))
 			}
-			strangers, all := clustertest.InternalsOf(n).Inbound()
-			require.Zero(t, strangers+all, "no place is kept for it")
+			unauthenticated, all := clustertest.InternalsOf(n).Inbound()
+			require.Zero(t, unauthenticated+all, "the request should not hold an admission slot")
 		})
 	}
 }
 
-// What a request to be upgraded has to say: RFC 9110, section 7.8.
-func TestUpgradeIsAskedForProperly(t *testing.T) {
+// TestUpgradeFollowsRFC9110 checks which upgrade requests a node accepts. See
+// RFC 9110, section 7.8.
+func TestUpgradeFollowsRFC9110(t *testing.T) {
 	const line, upgrade, connection = "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\n", "Upgrade: peercache/1\r\n", "Connection: Upgrade\r\n"
 	old := strings.Replace(line, "/1.1", "/1.0", 1)
 	for _, c := range []struct {
-		is, request string
-		status      int
+		name, request string
+		status        int
 	}{
-		{"as peers do", line + connection + upgrade, 101},
-		{"in other letters", line + "cOnNeCtIoN: uPgRaDe\r\nUPGRADE: PeerCache/1\r\n", 101},
-		{"beside another option", line + "Connection: keep-alive, Upgrade\r\n" + upgrade, 101},
+		{"standard request", line + connection + upgrade, 101},
+		{"mixed case", line + "cOnNeCtIoN: uPgRaDe\r\nUPGRADE: PeerCache/1\r\n", 101},
+		{"with another connection option", line + "Connection: keep-alive, Upgrade\r\n" + upgrade, 101},
 		{"options in two lines", line + "Connection: keep-alive\r\nConnection: \t upgrade ,\r\n" + upgrade, 101},
 		{"one of several protocols", line + connection + "Upgrade: websocket, h2c ,peercache/1\r\n", 101},
 		{"protocols in two lines", line + connection + "Upgrade: websocket\r\n" + upgrade, 101},
 		{"with another protocol's headers", line + connection + "Upgrade: peercache/1, websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 101},
-		{"that expects to go on", line + connection + upgrade + "Expect: 100-continue\r\n", 101},
+		{"Expect header", line + connection + upgrade + "Expect: 100-continue\r\n", 101},
 
 		{"no Connection", line + upgrade, 426},
 		{"an empty Connection", line + "Connection:\r\n" + upgrade, 426},
 		{"another option only", line + "Connection: keep-alive\r\n" + upgrade, 426},
-		{"an option that begins alike", line + "Connection: Upgrade-Insecure-Requests\r\n" + upgrade, 426},
+		{"option with Upgrade as prefix", line + "Connection: Upgrade-Insecure-Requests\r\n" + upgrade, 426},
 		{"options without commas", line + "Connection: keep-alive Upgrade\r\n" + upgrade, 426},
-		{"it closes", line + "Connection: close\r\n" + upgrade, 426},
+		{"Connection close", line + "Connection: close\r\n" + upgrade, 426},
 		{"no Upgrade", line + connection, 426},
 		{"an empty Upgrade", line + connection + "Upgrade:\r\n", 426},
 		{"another version", line + connection + "Upgrade: peercache/1.1\r\n", 426},
-		{"the name alone", line + connection + "Upgrade: peercache\r\n", 426},
+		{"protocol without version", line + connection + "Upgrade: peercache\r\n", 426},
 		{"HTTP/1.0", old + connection + upgrade, 426},
-		{"HTTP/1.0 that stays", old + "Connection: keep-alive, Upgrade\r\n" + upgrade, 426},
-		{"a browser's socket", line + connection + "Upgrade: websocket\r\nOrigin: http://x\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 426},
-		{"a proxy's HTTP/2", line + "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n", 426},
+		{"HTTP/1.0 with keep-alive", old + "Connection: keep-alive, Upgrade\r\n" + upgrade, 426},
+		{"WebSocket upgrade", line + connection + "Upgrade: websocket\r\nOrigin: http://x\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n", 426},
+		{"h2c upgrade", line + "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n", 426},
 		{"another method", strings.Replace(line, "GET", "OPTIONS", 1) + connection + upgrade, 405},
 		{"a body", line + connection + upgrade + "Content-Length: 5\r\n\r\n123", 400},
-		{"a body in chunks", line + connection + upgrade + "Transfer-Encoding: chunked\r\n\r\n0\r\n", 400},
+		{"a chunked body", line + connection + upgrade + "Transfer-Encoding: chunked\r\n\r\n0\r\n", 400},
 		{"a POST", strings.Replace(line, "GET", "POST", 1) + connection + upgrade + "Content-Length: 0\r\n", 405},
 	} {
-		t.Run(c.is, func(t *testing.T) {
+		t.Run(c.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
 				own := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:80", peercache.Config{}))
@@ -387,11 +400,11 @@ func TestUpgradeIsAskedForProperly(t *testing.T) {
 						require.Equal(t, "GET", response.Header.Get("Allow"))
 					}
 					synctest.Wait()
-					strangers, _ := clustertest.InternalsOf(n).Inbound()
+					unauthenticated, _ := clustertest.InternalsOf(n).Inbound()
 					if c.status == 101 {
-						require.Equal(t, 1, strangers)
+						require.Equal(t, 1, unauthenticated)
 					} else if n == mounted {
-						require.Zero(t, strangers, "no place is kept for it")
+						require.Zero(t, unauthenticated, "the request should not hold an admission slot")
 						require.GreaterOrEqual(t, n.Stats().ConnsRejected, refused)
 					}
 					conn.Close()
@@ -416,9 +429,10 @@ func TestRequestOverHTTP2(t *testing.T) {
 	require.Contains(t, string(body), "HTTP/1.1")
 }
 
-// Peers and browsers may meet at one port; what a browser offers does not get
-// peers into HTTP/2.
-func TestNodesOwnPortOffersNoHTTP2(t *testing.T) {
+// TestNodeListenerDoesNotOfferHTTP2 checks that the node's own listener
+// negotiates HTTP/1.1 even with a client that prefers HTTP/2, which cannot be
+// upgraded.
+func TestNodeListenerDoesNotOfferHTTP2(t *testing.T) {
 	ca := clustertest.NewAuthority(t)
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", TLS: ca.OneWay(t, "127.0.0.1")})
 	conn, err := tls.Dial("tcp", n.Addr(), &tls.Config{RootCAs: ca.Pool(), NextProtos: []string{"h2", "http/1.1"}})
@@ -427,8 +441,9 @@ func TestNodesOwnPortOffersNoHTTP2(t *testing.T) {
 	require.Equal(t, "http/1.1", conn.ConnectionState().NegotiatedProtocol)
 }
 
-// Whoever comes to a node's own port with HTTP gets an answer of HTTP.
-func TestNodesOwnPortAnswersHTTP(t *testing.T) {
+// TestNodeListenerRespondsToPlainHTTP checks that an ordinary HTTP request to
+// the node's own listener gets a helpful 404 response.
+func TestNodeListenerRespondsToPlainHTTP(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0"})
 	conn, err := net.Dial("tcp", n.Addr())
 	require.NoError(t, err)
