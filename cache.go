@@ -20,49 +20,60 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A Cache is a named key space of the cluster with values of type V. Every
-// process that makes one under the same name has the same. Make one with
-// [New]. All methods may be called concurrently. Keys are any bytes, at most
-// 64 KiB; the empty key is one like any other.
+// A Cache is a distributed map from string keys to values of type V. All nodes
+// of a cluster that create a Cache with the same name share its contents.
+// Create a Cache with [New]. It is safe for concurrent use.
 //
-// Values that are handed out may be shared with other callers and must not be
-// changed, unless [Options].Clone is given.
+// A key may contain any bytes and be up to 64 KiB long. The empty string is a
+// valid key.
+//
+// Returned values may be shared with other callers and must not be modified,
+// unless [Options].Clone is set.
 type Cache[V any] struct {
-	n     *Node
-	ns    *store.Namespace
-	opts  Options[V]
-	usual setOptions // of a write that is given none; constant
-	codec codec.Codec[V]
-	tag   uint16 // the codec's id
-	near  *near.Cache[V]
-	hits  *read.Hits
-	loads bool // Load or LoadMany is given
+	n          *Node
+	ns         *store.Namespace
+	opts       Options[V]
+	defaultSet setOptions // options of a write without SetOptions; read-only
+	codec      codec.Codec[V]
+	codecID    uint16 // ID of codec, stored with each entry
+	near       *near.Cache[V]
+	hits       *read.Hits
+	hasLoader  bool // whether Options.Load or Options.LoadMany is set
 
 	engine engine
-	linear bool // the cache is Linearizable
+	linear bool // whether the cache is Linearizable
 
-	life   context.Context // ends with the cache, or the node
-	end    context.CancelFunc
-	ending sync.Once
-	warned atomic.Bool // of a value that cannot be decoded
+	ctx          context.Context // canceled when the cache or its node is closed
+	cancel       context.CancelFunc
+	closeOnce    sync.Once
+	decodeWarned atomic.Bool // whether a decoding failure has been logged
 }
 
-// New makes the cache of a name on a node. It fails when the name is empty or
-// longer than 255 bytes, when the node has a cache of that name already
-// ([ErrExists]) or as many as [Config].MaxBytes is enough for, when the options are bad, when another member has it with
-// another [Options].Consistency, or when no codec is given and V is of a type of which JSON would lose a part
-// ([Options].Codec). Of a [Linearizable] cache it asks the other members, and takes up to a second when one does not answer.
+// New creates a cache with the given name on node n. The name must be 1 to 255
+// bytes long, and identifies the cache across the cluster.
+//
+// New returns an error if:
+//
+//   - opts is invalid (a [*ConfigError]);
+//   - n already has a cache with this name ([ErrExists]);
+//   - n already has as many caches as [Config].MaxBytes allows;
+//   - another member uses the cache with a different [Options].Consistency;
+//   - [Options].Codec is nil and the default codec would lose part of a V.
+//
+// For a [Linearizable] cache, New contacts the other members. It blocks for up
+// to a second if a member does not respond.
 func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	if n == nil {
-		return nil, fmt.Errorf("peercache: New %q: the Node is nil", name)
+		return nil, fmt.Errorf("peercache: New %q: node is nil", name)
 	}
 	if name == "" || len(name) > protocol.MaxCacheName {
-		return nil, fmt.Errorf("peercache: New: a cache's name has 1 to %d bytes, not %d", protocol.MaxCacheName, len(name))
+		return nil, fmt.Errorf("peercache: New: cache name must be 1 to %d bytes long, got %d",
+			protocol.MaxCacheName, len(name))
 	}
-	if err := opts.check(n); err != nil {
+	if err := opts.validate(n); err != nil {
 		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
-	codes, tag, err := codec.For(opts.Codec)
+	valueCodec, codecID, err := codec.For(opts.Codec)
 	if err != nil {
 		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
@@ -70,9 +81,16 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 		return nil, ErrClosed
 	}
 	opts.Errors = slices.Clone(opts.Errors)
-	c := &Cache[V]{n: n, opts: opts, usual: setOptions{ttl: opts.TTL}, codec: codes, tag: tag, loads: opts.Load != nil || opts.LoadMany != nil}
+	c := &Cache[V]{
+		n:          n,
+		opts:       opts,
+		defaultSet: setOptions{ttl: opts.TTL},
+		codec:      valueCodec,
+		codecID:    codecID,
+		hasLoader:  opts.Load != nil || opts.LoadMany != nil,
+	}
 	c.near = near.New[V](0, n.local.Clock.Elapsed)
-	if err := n.store.Namespaces.Register(name, c.show); err != nil {
+	if err := n.store.Namespaces.Register(name, c.register); err != nil {
 		return nil, err
 	}
 	n.limits.SetLocal(c.ns, opts.MaxBytes)
@@ -84,14 +102,14 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	return c, nil
 }
 
-// show takes the space that the cache is of, and returns what the untyped side sees
-// of the cache.
-func (c *Cache[V]) show(ns *store.Namespace) *store.Registration {
+// register binds the cache to its namespace. It returns the hooks through which
+// the untyped internal packages call the cache.
+func (c *Cache[V]) register(ns *store.Namespace) *store.Registration {
 	c.ns = ns
-	c.life, c.end = context.WithCancel(c.n.local.Ctx)
-	c.near.Raw = c.tag == codec.BytesID || c.tag == codec.StringID
-	f := &store.Registration{
-		Ctx:           c.life,
+	c.ctx, c.cancel = context.WithCancel(c.n.local.Ctx)
+	c.near.Raw = c.codecID == codec.BytesID || c.codecID == codec.StringID
+	reg := &store.Registration{
+		Ctx:           c.ctx,
 		LoadSlots:     task.NewSemaphore(c.opts.MaxLoads),
 		Timeout:       c.opts.LoadTimeout,
 		Invalidate:    c.near.Invalidate,
@@ -99,49 +117,50 @@ func (c *Cache[V]) show(ns *store.Namespace) *store.Registration {
 		ResizeNear:    c.near.SetMaxBytes,
 		NearStats:     c.near.Stats,
 
-		ReadReplicas: c.opts.ReadReplicas, Cache: c, Options: c.opts, Codec: codec.NameOf(c.tag),
+		ReadReplicas: c.opts.ReadReplicas, Cache: c, Options: c.opts, Codec: codec.NameOf(c.codecID),
 	}
-	c.near.Keyspace, c.near.AddOverhead = ns.Keyspace, f.AddOverhead
-	if c.loads {
-		f.Load = c.load
+	c.near.Keyspace, c.near.AddOverhead = ns.Keyspace, reg.AddOverhead
+	if c.hasLoader {
+		reg.Load = c.load
 	}
 	if c.opts.LoadMany != nil {
-		f.LoadMany, f.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
+		reg.LoadMany, reg.MaxBatchKeys = c.loadMany, c.opts.LoadManyMax
 	}
-	hits := read.HitOptions{Namespace: ns, Index: &c.near.Index, CodecID: c.tag, Ctx: c.life}
-	c.chooseEngine(f, &hits)
+	hits := read.HitOptions{Namespace: ns, Index: &c.near.Index, CodecID: c.codecID, Ctx: c.ctx}
+	c.chooseEngine(reg, &hits)
 	c.hits = c.n.reader.NewHits(hits)
-	return f
+	return reg
 }
 
-// Name returns the name that the cache was made under.
+// Name returns the name that was passed to [New].
 func (c *Cache[V]) Name() string { return c.ns.Name }
 
-// Existing returns the cache that [New] has made of a name on a node, for code that was not handed it. The error is
-// [ErrNotFound] when there is none, and another one when its values have another type.
+// LookupCache returns the cache that [New] created with the given name on node
+// n. It returns [ErrNotFound] if n has no such cache, and a different error if
+// the cache's value type is not V.
 func LookupCache[V any](n *Node, name string) (*Cache[V], error) {
 	if n == nil {
-		return nil, fmt.Errorf("peercache: Existing %q: the Node is nil", name)
+		return nil, fmt.Errorf("peercache: LookupCache %q: node is nil", name)
 	}
 	if n.local.Ctx.Err() != nil {
 		return nil, ErrClosed
 	}
 	if ns := n.store.LookupNamespace([]byte(name)); ns != nil {
-		if f := ns.Registration.Load(); f != nil && f.Ctx.Err() == nil {
-			if c, ok := f.Cache.(*Cache[V]); ok {
+		if reg := ns.Registration.Load(); reg != nil && reg.Ctx.Err() == nil {
+			if c, ok := reg.Cache.(*Cache[V]); ok {
 				return c, nil
 			}
-			return nil, fmt.Errorf("peercache: cache %q is a %T on this node", name, f.Cache)
+			return nil, fmt.Errorf("peercache: cache %q has type %T on this node", name, reg.Cache)
 		}
 	}
 	return nil, protocol.Errorf("cache %q: %w on this node", name, ErrNotFound)
 }
 
-// Node returns the node that the cache was made on.
+// Node returns the node that was passed to [New].
 func (c *Cache[V]) Node() *Node { return c.n }
 
 // Close closes the cache on this node, so that [New] can create a cache of the same
-// name with other options. Later calls return [ErrClosed], as do calls that are
+// name with new options. Later calls return [ErrClosed], as do calls that are
 // waiting for a load in this process. The loader is not called after Close returns.
 //
 // The entries stay in the cluster until they expire or are evicted; call
@@ -153,56 +172,62 @@ func (c *Cache[V]) Node() *Node { return c.n }
 // After that it logs a warning and discards their results, so a loader may call
 // Close. Close returns nil; concurrent calls wait for the first call to finish.
 func (c *Cache[V]) Close() error {
-	c.ending.Do(func() {
-		c.end()
-		f := c.ns.Registration.Load()
-		f.Loads.Close()
-		if running := f.Loads.Wait(time.After(task.CloseGrace)); running > 0 {
-			c.n.local.Log.Warn("cache closed while its loader runs", "cache", c.ns.Name, "calls", running)
+	c.closeOnce.Do(func() {
+		c.cancel()
+		reg := c.ns.Registration.Load()
+		reg.Loads.Close()
+		if running := reg.Loads.Wait(time.After(task.CloseGrace)); running > 0 {
+			c.n.local.Log.Warn("cache closed with loader calls still running", "cache", c.ns.Name, "calls", running)
 		}
 		c.n.loader.CacheClosed(c.ns)
 		c.n.limits.RemoveLocal(c.ns)
 		c.n.store.Namespaces.Unregister(c.ns)
 		c.n.linear.Released()
-		c.n.memory.Rebalance() // and so nothing gives room to the near copies any more
+		// must come first, or a later rebalance could grow the near cache again
+		c.n.memory.Rebalance()
 		c.near.SetMaxBytes(0)
 	})
 	return nil
 }
 
-// A read tries these sources in order, and the functions below follow that order:
+// A read tries these sources in order, and the functions below follow that
+// order:
 //
 //  1. the near cache of decoded values (Get);
 //  2. the local store, if this node owns the key (getSlow, getFromStore);
 //  3. the owners of the key, and then the loader (getSlow, read.Reader.Find).
 //
-// The parameter near is the hash of the key in the near cache.
+// The hash parameter of these functions is the key's hash in the near cache.
 
-// Get returns the value of a key: what the cluster holds, or else what the
-// loader gives. The error is [ErrNotFound] when there is none, a [*LoadError]
-// when the loader failed, [ErrUnavailable] when no member that could answer was
-// reached, ctx's when that ended first, or [ErrClosed]. A value that this
-// process holds may be returned though ctx has ended.
+// Get returns the value of key. If the key is not cached, Get calls the loader
+// and caches the result. Concurrent callers in the whole cluster share one
+// load.
+//
+// Get returns [ErrNotFound] if the key has no value, a [*LoadError] if the
+// loader fails, [ErrUnavailable] if no member that could serve the key is
+// reachable, [ErrClosed] if the cache or node is closed, and the context's
+// error if ctx is done first. A value that is stored in this process may be
+// returned even if ctx is already done.
 func (c *Cache[V]) Get(ctx context.Context, key string) (V, error) {
-	e, near := c.hits.Near(key)
+	e, hash := c.hits.Near(key)
 	switch {
 	case e == nil:
-		v, from, err := c.getSlow(ctx, near, key, c.loads)
+		v, from, err := c.getSlow(ctx, hash, key, c.hasLoader)
 		return v, orNotFound(from, err)
 	case c.opts.Clone == nil:
-		return c.near.Value(e), nil // most calls end here, where each further call shows
+		return c.near.Value(e), nil // fast path: avoids the cost of calling cloneValue
 	}
-	return c.handOut(c.near.Value(e))
+	return c.cloneValue(c.near.Value(e))
 }
 
-// Lookup returns the value that the cluster holds of a key, and whether it
-// holds one. It never loads.
+// Lookup returns the cached value of key and reports whether the key was found.
+// Unlike [Cache.Get], it never calls the loader, and a miss is not an error.
 func (c *Cache[V]) Lookup(ctx context.Context, key string) (V, bool, error) {
 	v, from, err := c.get(ctx, key, false)
 	return v, from != SourceNone, err
 }
 
-// orNotFound returns the error of a Get.
+// orNotFound returns err, or ErrNotFound if the read succeeded without a value.
 func orNotFound(from Source, err error) error {
 	if err == nil && from == SourceNone {
 		return ErrNotFound
@@ -210,36 +235,39 @@ func orNotFound(from Source, err error) error {
 	return err
 }
 
-// get is Get and Lookup. A key that has no value is no error, and comes from SourceNone.
+// get implements GetFrom and Lookup. For a missing key it returns SourceNone
+// and a nil error.
 func (c *Cache[V]) get(ctx context.Context, key string, load bool) (V, Source, error) {
-	e, near := c.hits.Near(key)
+	e, hash := c.hits.Near(key)
 	if e != nil {
-		return c.handOutFrom(SourceNear, c.near.Value(e))
+		return c.cloneWithSource(SourceNear, c.near.Value(e))
 	}
-	return c.getSlow(ctx, near, key, load)
+	return c.getSlow(ctx, hash, key, load)
 }
 
 // getSlow reads a key that is not in the near cache.
-func (c *Cache[V]) getSlow(ctx context.Context, near uint64, key string, load bool) (v V, from Source, err error) {
-	if v, shared, ok := c.getFromStore(near, key); shared {
-		return c.handOutFrom(SourceStore, v)
+func (c *Cache[V]) getSlow(
+	ctx context.Context, hash uint64, key string, load bool,
+) (v V, from Source, err error) {
+	if v, shared, ok := c.getFromStore(hash, key); shared {
+		return c.cloneWithSource(SourceStore, v)
 	} else if ok {
 		return v, SourceStore, nil
 	}
 	if err := checkKey(key); err != nil {
 		return v, SourceNone, err
 	}
-	// The token comes before all else: what is read after a write that came
-	// since then must not be kept near.
-	token := c.near.Generation(near)
+	// Read the near cache generation before the value. If the key is written in
+	// between, the generation changes and the stale value is not cached.
+	generation := c.near.Generation(hash)
 	owned := c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))
-	began := c.n.local.Clock.Elapsed()
+	readStart := c.n.local.Clock.Elapsed()
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
 		r = c.engine.Find(ctx, c.ns, key, load, 0)
 	}
 	if c.endRead(c.n.local.Pauses.Since(start), key, &r); r.Err != nil {
-		return v, SourceNone, c.errorOf(key, r.Err)
+		return v, SourceNone, c.wrapError(key, r.Err)
 	}
 	if !r.Found {
 		return v, SourceNone, nil
@@ -247,49 +275,50 @@ func (c *Cache[V]) getSlow(ctx context.Context, near uint64, key string, load bo
 	v, ok := r.Decoded.(V)
 	if !ok || r.Decoded == nil {
 		if v, err = c.decodeOwned(&r.Entry); err != nil {
-			if v, ok, err = c.replace(ctx, key, &r.Entry, load, r.Spent, err); ok {
+			if v, ok, err = c.reload(ctx, key, &r.Entry, load, r.Spent, err); ok {
 				from = SourceLoad
 			}
 			return v, from, err
 		}
 	}
-	c.keepNear(near, key, v, &r, owned, began, token)
-	return c.handOutFrom(Source(r.Source()), v)
+	c.storeNear(hash, key, v, &r, owned, readStart, generation)
+	return c.cloneWithSource(Source(r.Source()), v)
 }
 
-// getFromStore reads a key from the local store. It returns false if this node
-// cannot answer by itself. shared reports that v is now also in the near cache.
-func (c *Cache[V]) getFromStore(near uint64, key string) (v V, shared, ok bool) {
+// getFromStore reads a key from the local store. ok is false if this node
+// cannot serve the read by itself. shared reports whether v was also added to
+// the near cache.
+func (c *Cache[V]) getFromStore(hash uint64, key string) (v V, shared, ok bool) {
 	var hit read.LocalHit
 	var size int
-	if p, raw := any(&v).(*[]byte); raw && c.tag == codec.BytesID {
-		// What the store gives is a copy already.
-		*p, ok = c.hits.Local(&hit, near, key, nil)
-		*p = slices.Clip(*p) // it may be shared by callers that append to it
+	if p, raw := any(&v).(*[]byte); raw && c.codecID == codec.BytesID {
+		// The store returns a copy, so the bytes need no decoding.
+		*p, ok = c.hits.Local(&hit, hash, key, nil)
+		*p = slices.Clip(*p) // callers may share the slice, so append must reallocate
 		size = len(*p)
 	} else {
-		v, size, ok = c.decodeOwn(&hit, near, key)
+		v, size, ok = c.decodeLocal(&hit, hash, key)
 	}
 	if !ok {
 		return v, false, false
 	}
 	if c.hits.Count(&hit, size) {
-		if token, until, ok := c.hits.Generation(&hit); ok {
-			c.near.Put(near, key, v, size, until, token, hit.Timestamp())
+		if generation, until, ok := c.hits.Generation(&hit); ok {
+			c.near.Put(hash, key, v, size, until, generation, hit.Timestamp())
 			return v, true, true
 		}
 	}
 	return v, false, true
 }
 
-// decodeOwn reads the value of a key from the local store and decodes it.
-func (c *Cache[V]) decodeOwn(hit *read.LocalHit, near uint64, key string) (v V, size int, ok bool) {
+// decodeLocal reads the value of a key from the local store and decodes it.
+func (c *Cache[V]) decodeLocal(hit *read.LocalHit, hash uint64, key string) (v V, size int, ok bool) {
 	buf, _ := c.n.buffers.Get().(*readBuffer)
 	if buf == nil {
 		buf = new(readBuffer)
 	}
 	defer c.n.buffers.Put(buf)
-	data, ok := c.hits.Local(hit, near, key, buf[:0])
+	data, ok := c.hits.Local(hit, hash, key, buf[:0])
 	if !ok {
 		return v, 0, false
 	}
@@ -297,23 +326,24 @@ func (c *Cache[V]) decodeOwn(hit *read.LocalHit, near uint64, key string) (v V, 
 	return v, len(data), err == nil
 }
 
-// A readBuffer holds an encoded value while it is decoded, unless it is large.
+// A readBuffer is pooled scratch space for an encoded value that is being
+// decoded. Larger values are allocated separately.
 type readBuffer [4 << 10]byte
 
-// beginRead returns the start time of a read through the engine. The result has an
-// error if the read must not start. Otherwise a request or a load could complete
-// before its caller notices that ctx has ended.
+// beginRead returns the start time of a read through the engine. It sets r.Err
+// if ctx is done or the cache is closed. Without this check, a fast request or
+// load could succeed for a caller that has already been canceled.
 func (c *Cache[V]) beginRead(ctx context.Context) (start clock.Instant, r read.Result) {
-	if r.Err = ctx.Err(); c.life.Err() != nil {
+	if r.Err = ctx.Err(); c.ctx.Err() != nil {
 		r.Err = ErrClosed
 	}
 	return c.n.local.Pauses.Instant(), r
 }
 
-// endRead counts the read of a key. If the cache has been closed and r has no
-// value, it sets the error of r to ErrClosed instead.
+// endRead records a finished read in the statistics. If the read found no value
+// and the cache has been closed, it sets r.Err to ErrClosed instead.
 func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
-	if !r.Found && c.life.Err() != nil {
+	if !r.Found && c.ctx.Err() != nil {
 		r.Err = ErrClosed
 		return
 	}
@@ -321,7 +351,8 @@ func (c *Cache[V]) endRead(took time.Duration, key string, r *read.Result) {
 	c.ns.RecordRead(key, 1)
 }
 
-// findEntry reads the encoded entry of a key, without the near cache or the loader.
+// findEntry reads the encoded entry of a key. It bypasses the near cache and
+// does not call the loader.
 func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
@@ -331,7 +362,8 @@ func (c *Cache[V]) findEntry(ctx context.Context, key string) read.Result {
 	return r
 }
 
-// findMany reads the encoded entries of keys, without the near cache.
+// findMany reads the encoded entries of keys, bypassing the near cache. The
+// results are in the order of keys.
 func (c *Cache[V]) findMany(ctx context.Context, keys []string, load bool) (results []read.Result) {
 	start, r := c.beginRead(ctx)
 	if r.Err == nil {
@@ -346,68 +378,82 @@ func (c *Cache[V]) findMany(ctx context.Context, keys []string, load bool) (resu
 	return results
 }
 
-// keepNear installs a value in the near tier where it may be.
-func (c *Cache[V]) keepNear(near uint64, key string, v V, r *read.Result, owned bool, began time.Duration, token uint64) {
+// storeNear adds a value to the near cache, unless the cache's options or
+// consistency forbid a near copy. owned, readStart and generation must have
+// been captured before the read that produced r.
+func (c *Cache[V]) storeNear(
+	hash uint64, key string, v V, r *read.Result,
+	owned bool, readStart time.Duration, generation uint64,
+) {
 	e := &r.Entry
 	if c.linear && !r.Local {
 		return
 	}
-	expires := c.near.CopyExpiry(e.Expires, e.Idle, began)
+	expires := c.near.CopyExpiry(e.Expires, e.Idle, readStart)
 	if !owned && !c.linear {
 		if c.opts.NearTTL == 0 {
 			return
 		}
-		if until := began + c.opts.NearTTL; expires == 0 || until < expires {
+		if until := readStart + c.opts.NearTTL; expires == 0 || until < expires {
 			expires = until
 		}
 	}
-	if owned && !r.Local && c.n.store.CurrentVersion(c.ns, key) != (store.KeyVersion{Order: e.Order, HasEntry: true}) {
+	want := store.KeyVersion{Order: e.Order, HasEntry: true}
+	if owned && !r.Local && c.n.store.CurrentVersion(c.ns, key) != want {
 		// An owner's near copy must mirror its store. A copy of an older value would
 		// miss its invalidation, and a copy of an evicted value would outlive it.
 		return
 	}
-	if expires == 0 || expires > began { // else it is not to be kept
-		c.near.Put(near, key, v, len(e.Value), expires, token, e.Order.Load.Time)
+	if expires == 0 || expires > readStart { // skip a value that has already expired
+		c.near.Put(hash, key, v, len(e.Value), expires, generation, e.Order.Load.Time)
 	}
 }
 
-// decode decodes an entry. It counts failures and logs the first failure of the
-// cache, because a cache with a loader treats them as misses and hides them.
+// decode decodes the value of an entry. A cache with a loader treats a decoding
+// failure as a miss, which hides it from the caller, so decode counts all
+// failures and logs the first one.
 func (c *Cache[V]) decode(e *protocol.Entry) (v V, err error) {
-	if v, err = codec.DecodeOf(c.codec, c.tag, e.CodecID, e.Value); err == nil {
+	if v, err = codec.DecodeOf(c.codec, c.codecID, e.CodecID, e.Value); err == nil {
 		return v, nil
 	}
 	c.ns.Count.DecodeErrors.Add(1)
-	if !c.warned.Swap(true) {
-		c.n.local.Warn("a value in the cache cannot be decoded",
-			"cache", c.ns.Name, "type", reflect.TypeFor[V]().String(), "peer", c.n.local.OriginOf(e.Order).String(), "err", err)
+	if !c.decodeWarned.Swap(true) {
+		c.n.local.Warn("cached value cannot be decoded",
+			"cache", c.ns.Name, "type", reflect.TypeFor[V]().String(),
+			"peer", c.n.local.OriginOf(e.Order).String(), "err", err)
 	}
 	return v, protocol.Errorf("cache %q: %w", c.ns.Name, err)
 }
 
-// wholeValue is from when on a value that came by itself, with its head before
-// it, is worth keeping with that.
-const wholeValue = 1 << 10
+// minZeroCopyBytes is the minimum size of a []byte value that is returned
+// without copying. Such a value keeps its whole reply buffer alive, including
+// the header, which would be wasteful for small values.
+const minZeroCopyBytes = 1 << 10
 
-// decodeOwned is decode for an entry that only callers of this value share. Bytes need no
-// copy then.
+// decodeOwned is like decode, but for an entry whose buffer will not be reused.
+// It returns large []byte values without copying them.
 func (c *Cache[V]) decodeOwned(e *protocol.Entry) (v V, err error) {
-	if p, raw := any(&v).(*[]byte); raw && e.CodecID == c.tag && c.tag == codec.BytesID && len(e.Value) >= wholeValue {
-		*p = slices.Clip(e.Value) // or a caller that appends would write where others do
+	isBytes := e.CodecID == c.codecID && c.codecID == codec.BytesID
+	if p, raw := any(&v).(*[]byte); raw && isBytes && len(e.Value) >= minZeroCopyBytes {
+		*p = slices.Clip(e.Value) // callers may share the slice, so append must reallocate
 		return v, nil
 	}
 	return c.decode(e)
 }
 
+// checkKey returns an error that wraps ErrTooLarge if key is too long.
 func checkKey(key string) error {
 	if len(key) > protocol.MaxKeyBytes {
-		return fmt.Errorf("%w: a key of %d bytes, at most %d are possible", ErrTooLarge, len(key), protocol.MaxKeyBytes)
+		return fmt.Errorf("%w: key is %d bytes, limit is %d",
+			ErrTooLarge, len(key), protocol.MaxKeyBytes)
 	}
 	return nil
 }
 
-// errorOf gives a loader's error the identity that it has here.
-func (c *Cache[V]) errorOf(key string, err error) error {
+// wrapError converts an internal error to the error that callers see, adding
+// the cache name and key. If a loader failed with one of Options.Errors, the
+// result matches this process's instance of that error.
+func (c *Cache[V]) wrapError(key string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -415,11 +461,11 @@ func (c *Cache[V]) errorOf(key string, err error) error {
 	var sentinel *protocol.SentinelError
 	if errors.As(err, &load) && errors.As(load.Err, &sentinel) {
 		if i := sentinel.Index; i < len(c.opts.Errors) && c.opts.Errors[i].Error() == sentinel.Name {
-			is := c.opts.Errors[i]
+			target := c.opts.Errors[i]
 			if sentinel.Local != nil {
-				is = errors.Join(is, sentinel.Local)
+				target = errors.Join(target, sentinel.Local)
 			}
-			return &LoadError{Member: load.Member, Err: &protocol.RemoteError{Is: is, Text: sentinel.Text}}
+			return &LoadError{Member: load.Member, Err: &protocol.RemoteError{Is: target, Text: sentinel.Text}}
 		}
 	}
 	if err = publicError(err); errors.Is(err, ErrLoad) || errors.Is(err, ErrClosed) {
@@ -428,34 +474,36 @@ func (c *Cache[V]) errorOf(key string, err error) error {
 	return protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)
 }
 
-// GetMany returns the values of several keys, with one request to each owner.
-// Keys without a value are absent from the result. When some keys failed the
-// error is a [*KeysError], and the result has the others.
+// GetMany is like [Cache.Get] for several keys, and sends one request to each
+// owner. Keys that have no value are omitted from the result. If some keys
+// fail, GetMany returns the remaining values together with a [*KeysError].
 //
-// It waits [Options].LoadTimeout for loads, all in all: keys that are not loaded by
-// then fail as a load that takes too long does. Each owner runs 4 calls of LoadMany
-// at a time, or 64 of Load where there is no LoadMany, or as many as it takes to
-// begin all within half of LoadTimeout.
+// GetMany waits at most [Options].LoadTimeout for all loads together. Keys that
+// are not loaded by then fail with a load timeout. Each owner runs up to 4
+// concurrent calls of LoadMany, or 64 calls of Load if LoadMany is nil. It
+// exceeds these limits if that is necessary to start all calls within half of
+// LoadTimeout.
 func (c *Cache[V]) GetMany(ctx context.Context, keys []string) (map[string]V, error) {
-	return c.getMany(ctx, keys, c.loads)
+	return c.getMany(ctx, keys, c.hasLoader)
 }
 
-// LookupMany is [Cache.GetMany] without loading.
+// LookupMany is like [Cache.GetMany], but never calls the loader.
 func (c *Cache[V]) LookupMany(ctx context.Context, keys []string) (map[string]V, error) {
 	return c.getMany(ctx, keys, false)
 }
 
+// getMany implements GetMany and LookupMany.
 func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[string]V, error) {
 	values := make(map[string]V, len(keys))
 	type missing struct {
 		near, token uint64
 		owned       bool
 	}
-	var rest []string
-	var about []missing // each of rest
+	var missedKeys []string
+	var misses []missing // parallel to missedKeys
 	failed := make(map[string]error)
-	give := func(key string, shared V) {
-		if v, err := c.handOut(shared); err != nil {
+	addValue := func(key string, shared V) {
+		if v, err := c.cloneValue(shared); err != nil {
 			failed[key] = err
 		} else {
 			values[key] = v
@@ -463,30 +511,30 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 	}
 	c.n.local.Pauses.CoarseNow()
 	for _, key := range keys {
-		e, near := c.hits.Near(key)
+		e, hash := c.hits.Near(key)
 		if e != nil {
-			give(key, c.near.Value(e))
+			addValue(key, c.near.Value(e))
 			continue
 		}
 		if err := checkKey(key); err != nil {
 			failed[key] = err
 			continue
 		}
-		token := c.near.Generation(near)
-		rest = append(rest, key)
-		about = append(about, missing{near, token, c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))})
+		generation := c.near.Generation(hash)
+		missedKeys = append(missedKeys, key)
+		misses = append(misses, missing{hash, generation, c.n.shards.OwnsSynced(ring.ShardOf(c.ns.Keyspace, key))})
 	}
-	began := c.n.local.Clock.Elapsed()
-	var spent time.Duration // for loads, where some took too long
-	var odd []undecodable
-	for i, r := range c.findMany(ctx, rest, load) {
-		key := rest[i]
+	start := c.n.local.Clock.Elapsed()
+	var spent time.Duration // time spent on loads; set only if a load timed out
+	var undecoded []undecodable
+	for i, r := range c.findMany(ctx, missedKeys, load) {
+		key := missedKeys[i]
 		switch {
 		case r.Err != nil:
 			if errors.Is(r.Err, ErrLoad) && errors.Is(r.Err, context.DeadlineExceeded) {
-				spent = c.n.local.Clock.Elapsed() - began
+				spent = c.n.local.Clock.Elapsed() - start
 			}
-			failed[key] = c.errorOf(key, r.Err)
+			failed[key] = c.wrapError(key, r.Err)
 			continue
 		case !r.Found:
 			continue
@@ -495,20 +543,20 @@ func (c *Cache[V]) getMany(ctx context.Context, keys []string, load bool) (map[s
 		if !ok {
 			var err error
 			if value, err = c.decode(&r.Entry); err != nil {
-				odd = append(odd, undecodable{key, r.Entry, err})
+				undecoded = append(undecoded, undecodable{key, r.Entry, err})
 				continue
 			}
 		}
-		m := &about[i]
-		c.keepNear(m.near, key, value, &r, m.owned, began, m.token)
-		give(key, value)
+		m := &misses[i]
+		c.storeNear(m.near, key, value, &r, m.owned, start, m.token)
+		addValue(key, value)
 	}
-	c.replaceMany(ctx, odd, load, spent, values, failed)
+	c.reloadMany(ctx, undecoded, load, spent, values, failed)
 	for key := range failed {
 		delete(values, key) // a duplicate key may have both succeeded and failed
 	}
 	return values, keysError(failed)
 }
 
-// Stats returns the cache's counters on this node.
+// Stats returns this node's statistics for the cache.
 func (c *Cache[V]) Stats() CacheStats { return c.n.cacheStats(c.ns) }

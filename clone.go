@@ -5,28 +5,31 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// handOut returns what a caller gets of a shared value.
-func (c *Cache[V]) handOut(v V) (V, error) {
+// cloneValue returns a copy of v made by Options.Clone, or v itself if Clone is
+// nil.
+func (c *Cache[V]) cloneValue(v V) (V, error) {
 	if c.opts.Clone == nil {
 		return v, nil
 	}
-	return guarded(c, "Clone", func() (V, error) { return c.opts.Clone(v), nil })
+	return callRecovering(c, "Clone", func() (V, error) { return c.opts.Clone(v), nil })
 }
 
-// handOutFrom is handOut for a call that tells where the value came from.
-func (c *Cache[V]) handOutFrom(from Source, shared V) (V, Source, error) {
-	v, err := c.handOut(shared)
+// cloneWithSource is like cloneValue, but also returns the value's source, or
+// SourceNone if Clone panics.
+func (c *Cache[V]) cloneWithSource(from Source, shared V) (V, Source, error) {
+	v, err := c.cloneValue(shared)
 	if err != nil {
 		from = SourceNone
 	}
 	return v, from, err
 }
 
-// guarded calls a function of the program's; a panic of it is an error.
-func guarded[V any](c *Cache[V], what string, f func() (V, error)) (v V, err error) {
+// callRecovering calls the user-supplied function f and converts a panic into
+// an error. name identifies f in the error message.
+func callRecovering[V any](c *Cache[V], name string, f func() (V, error)) (v V, err error) {
 	defer func() {
 		if p := recover(); p != nil {
-			err = protocol.Errorf("cache %q: %s: %w", c.ns.Name, what, task.NewPanicError(p))
+			err = protocol.Errorf("cache %q: %s: %w", c.ns.Name, name, task.NewPanicError(p))
 		}
 	}()
 	return f()

@@ -23,7 +23,7 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-func TestConfigErrorHasAllFaults(t *testing.T) {
+func TestConfigErrorListsAllProblems(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	n, err := peercache.Start(context.Background(), peercache.Config{
@@ -42,33 +42,33 @@ func TestConfigErrorHasAllFaults(t *testing.T) {
 		require.Contains(t, err.Error(), fault)
 	}
 	require.Equal(t, []string{
-		"Listen", "Listen", "Advertise", "Join[0]", "Client", "Path", "Zone", "Weight", "Copies", "MaxBytes", "MaxValueBytes",
+		"Listen", "Listen", "Advertise", "Join[0]", "Client", "Path", "Zone", "Weight", "ReplicationFactor", "MaxBytes", "MaxValueBytes",
 		"AcceptSecrets", "Heartbeat.Interval",
 	}, fields)
 	require.True(t, strings.HasPrefix(err.Error(), "peercache: bad Config: "), err.Error())
 	require.NotContains(t, err.Error(), "do-not-print")
-	require.ErrorIs(t, listener.Close(), net.ErrClosed, "the listener is the node's, also when Start fails")
+	require.ErrorIs(t, listener.Close(), net.ErrClosed, "Start must close the listener even if it fails")
 }
 
-func TestConfigTooLongToBeAnnounced(t *testing.T) {
+func TestLongNameZoneAndAddressFitNodeMeta(t *testing.T) {
 	cfg := peercache.Config{
 		Listen: "127.0.0.1:0", Name: strings.Repeat("n", 128), Zone: strings.Repeat("z", 64),
 		Advertise: strings.Repeat("a", 150) + ":7600",
 	}
 	n, err := peercache.Start(context.Background(), cfg)
-	require.NoError(t, err, "the greatest of each fit together")
+	require.NoError(t, err, "a maximal Name and Zone must fit with a long address")
 	require.NoError(t, n.Close())
 }
 
-func TestStartWithAContextThatHasEnded(t *testing.T) {
+func TestStartWithCanceledContext(t *testing.T) {
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
 	_, err := peercache.Start(ended, peercache.Config{Listen: "127.0.0.1:0"})
 	require.ErrorIs(t, err, context.Canceled)
 }
 
-// secrets is a configuration with secrets and all the words that must not be
-// printed of it.
+// secrets returns a Config that has secrets, and the substrings that must never
+// appear when it is printed.
 func secrets() (peercache.Config, []string) {
 	return peercache.Config{Name: "n", Secret: "s3cret-one", AcceptSecrets: []string{"s3cret-two", "s3cret-three"}}, []string{"s3cret"}
 }
@@ -102,14 +102,16 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 		b, err = json.MarshalIndent(v, "", " ")
 		fmt.Fprintf(&out, "%s %v\n", b, err)
 	}
-	require.NoError(t, node.Close()) // what follows looks into the node past its methods
+	// Stop the node first, because fmt reads its fields without locking below.
+	require.NoError(t, node.Close())
 	for _, v := range []any{inner{node, hide}, &inner{node, hide}, []inner{{node, hide}}} {
 		for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%q", "%x", "%d"} {
 			fmt.Fprintf(&out, verb+"\n", v)
 		}
 		slog.New(slog.NewTextHandler(&out, nil)).Error("m", "v", v)
 	}
-	for _, verb := range []string{"%v", "%+v", "%#v", "%x"} { // as what copies a node would
+	// print the Node by value, bypassing its Format method
+	for _, verb := range []string{"%v", "%+v", "%#v", "%x"} {
 		fmt.Fprintf(&out, verb+"\n", reflect.ValueOf(node).Elem())
 	}
 	for _, word := range words {
@@ -120,13 +122,14 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 	require.Contains(t, peercache.Config{}.String(), "Secret:none")
 }
 
-// A secret that can be guessed is accepted, but not in silence.
-func TestShortSecretsAreTold(t *testing.T) {
+// Start accepts a secret that is short enough to be guessed, but logs a
+// warning.
+func TestShortSecretsLogWarning(t *testing.T) {
 	const long = "sixteen bytes at"
 	for _, c := range []struct {
 		secret string
 		accept []string
-		fields string // empty: nothing is told
+		fields string // fields named in the warning, or "" for no warning
 	}{
 		{"", nil, ""},
 		{long, nil, ""},
@@ -135,23 +138,23 @@ func TestShortSecretsAreTold(t *testing.T) {
 		{"abcd", []string{long, "efgh"}, "[Secret AcceptSecrets[1]]"},
 		{long, []string{"efgh"}, "[AcceptSecrets[0]]"},
 	} {
-		var book clustertest.LogRecorder
-		clustertest.StartNode(t, peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: book.Logger()})
-		told := book.Matching("short enough to be guessed")
+		var logs clustertest.LogRecorder
+		clustertest.StartNode(t, peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: logs.Logger()})
+		warnings := logs.Matching("short enough to be guessed")
 		if c.fields == "" {
-			require.Empty(t, told)
+			require.Empty(t, warnings)
 			continue
 		}
-		require.Len(t, told, 1)
-		require.Contains(t, told[0], c.fields)
-		require.NotContains(t, told[0], "abcd")
-		require.NotContains(t, told[0], "efgh")
+		require.Len(t, warnings, 1)
+		require.Contains(t, warnings[0], c.fields)
+		require.NotContains(t, warnings[0], "abcd")
+		require.NotContains(t, warnings[0], "efgh")
 	}
 }
 
-// What can only be a mistake is an error of New, which names the field and both
-// values.
-func TestOptionsFaults(t *testing.T) {
+// New rejects invalid or contradictory options with an error that names the
+// field and the offending values.
+func TestOptionsValidation(t *testing.T) {
 	node := clustertest.StartNode(t, peercache.Config{MaxBytes: 1 << 20})
 	client := clustertest.StartNode(t, peercache.Config{Client: true, Join: []string{"127.0.0.1:1"}, MaxBytes: 1 << 20})
 	type options = peercache.Options[string]
@@ -161,25 +164,25 @@ func TestOptionsFaults(t *testing.T) {
 	const s, m = time.Second, time.Minute
 	for i, c := range []struct {
 		o     options
-		fault string // empty: none
+		fault string // expected problem, or "" if the options are valid
 	}{
-		{options{TTL: s, NearTTL: m}, "NearTTL: 1m0s is more than TTL, 1s"},
-		{options{TTL: m, NearTTL: m + 1}, "NearTTL: 1m0.000000001s is more than TTL, 1m0s"},
+		{options{TTL: s, NearTTL: m}, "NearTTL: 1m0s exceeds TTL (1s)"},
+		{options{TTL: m, NearTTL: m + 1}, "NearTTL: 1m0.000000001s exceeds TTL (1m0s)"},
 		{options{TTL: m, NearTTL: m}, ""},
-		{options{NearTTL: m}, ""}, // nothing expires
+		{options{NearTTL: m}, ""}, // without a TTL, any NearTTL is valid
 		{options{TTL: s, NearTTL: m, Load: load, TTLFor: ttlFor}, ""},
 
-		{options{NegativeTTL: s}, "NegativeTTL: 1s without Load or LoadMany, whose ErrNotFound it is for"},
+		{options{NegativeTTL: s}, "NegativeTTL: 1s requires Load or LoadMany"},
 		{options{NegativeTTL: s, Load: load}, ""},
 		{options{NegativeTTL: s, LoadMany: loadMany}, ""},
-		{options{TTLFor: ttlFor}, "TTLFor: given without Load or LoadMany, whose values it is for"},
+		{options{TTLFor: ttlFor}, "TTLFor: requires Load or LoadMany"},
 		{options{TTLFor: ttlFor, LoadMany: loadMany}, ""},
-		{options{LoadManyMax: 5}, "LoadManyMax: 5 without LoadMany"},
-		{options{LoadManyMax: 5, Load: load}, "LoadManyMax: 5 without LoadMany"},
+		{options{LoadManyMax: 5}, "LoadManyMax: 5 requires LoadMany"},
+		{options{LoadManyMax: 5, Load: load}, "LoadManyMax: 5 requires LoadMany"},
 		{options{LoadManyMax: 5, LoadMany: loadMany}, ""},
 		{options{LoadManyMax: -5, LoadMany: loadMany}, "LoadManyMax: -5 is negative"},
 
-		{options{MaxBytes: 1<<20 + 1}, "MaxBytes: 1048577 is more than the node's, 1048576"},
+		{options{MaxBytes: 1<<20 + 1}, "MaxBytes: 1048577 exceeds Config.MaxBytes (1048576)"},
 		{options{MaxBytes: 1 << 20}, ""},
 		{options{MaxBytes: -1}, "MaxBytes: -1 is negative"},
 	} {
@@ -195,11 +198,11 @@ func TestOptionsFaults(t *testing.T) {
 	}
 
 	_, err := peercache.New(client, "c", options{MaxBytes: 1 << 30})
-	require.NoError(t, err, "the bound is for members")
+	require.NoError(t, err, "a client's MaxBytes does not limit the cache")
 	require.NoError(t, node.SetMaxBytes(2<<20))
 	_, err = peercache.New(node, "more", options{MaxBytes: 2 << 20})
 	require.NoError(t, err)
-	require.NoError(t, node.SetMaxBytes(1<<20), "there is a cache that may have more; it has the node's")
+	require.NoError(t, node.SetMaxBytes(1<<20), "the node's limit may drop below a cache's limit")
 
 	_, err = peercache.New(node, "all", options{TTL: -s, NegativeTTL: s, NearTTL: -s, LoadManyMax: 1, MaxBytes: 1 << 40, Errors: []error{nil}})
 	var bad *peercache.ConfigError
@@ -207,7 +210,7 @@ func TestOptionsFaults(t *testing.T) {
 	require.Len(t, bad.Faults, 6, "%q", bad.Faults)
 }
 
-func TestStartLeavesTheConfigAsItIs(t *testing.T) {
+func TestStartCopiesConfig(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ca := clustertest.NewAuthority(t)
 		nw := peercachetest.NewNetwork()
@@ -225,7 +228,7 @@ func TestStartLeavesTheConfigAsItIs(t *testing.T) {
 		require.Zero(t, cfg.Weight+cfg.ReplicationFactor+cfg.MaxValueBytes)
 		require.Nil(t, cfg.Logger)
 
-		// Changes of what the caller gave are not seen.
+		// Changing the Config after Start must not affect the node.
 		cfg.Join[0], cfg.AcceptSecrets[0] = "10.0.0.3:7600", "secret c"
 		cfg.TLS.Certificates = nil
 		cfg.TLS.RootCAs = nil
@@ -239,13 +242,13 @@ func TestStartLeavesTheConfigAsItIs(t *testing.T) {
 	})
 }
 
-func TestNodeAlone(t *testing.T) {
-	back := clustertest.GoroutineLeakCheck(t)
+func TestStandaloneNode(t *testing.T) {
+	checkLeaks := clustertest.GoroutineLeakCheck(t)
 	n, err := peercache.Start(context.Background(), peercache.Config{})
 	require.NoError(t, err)
 	ended, cancel := context.WithCancel(context.Background())
 	cancel()
-	require.NoError(t, n.WaitReady(ended), "at once")
+	require.NoError(t, n.WaitReady(ended), "a standalone node is ready immediately")
 	require.Empty(t, n.Addr())
 
 	self := n.Self()
@@ -264,19 +267,19 @@ func TestNodeAlone(t *testing.T) {
 	require.Empty(t, s.Seeds)
 	require.Empty(t, s.Peers)
 
-	n.Rediscover() // of no member
+	n.Rediscover() // has no effect on a standalone node
 	require.NoError(t, n.Shutdown(context.Background()))
 	require.NoError(t, n.Shutdown(ended))
 	require.NoError(t, n.Close())
 	require.NoError(t, n.Close())
-	back()
+	checkLeaks()
 }
 
-func TestNodeAloneTakesNoConnections(t *testing.T) {
+func TestStandaloneNodeRejectsConnections(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{})
 	w := clustertest.RequestUpgrade(n, "/_peercache/v1/connect", peer.UpgradeToken)
 	require.Equal(t, 404, w.Code)
-	require.Contains(t, w.Body.String(), "this node is not reached by others")
+	require.Contains(t, w.Body.String(), "this node does not accept peer connections")
 }
 
 func TestSetMaxBytes(t *testing.T) {
@@ -288,13 +291,14 @@ func TestSetMaxBytes(t *testing.T) {
 	require.Equal(t, int64(65536), n.Stats().MaxBytes)
 }
 
-// A listener whose address is none that could be dialed.
-type oddListener struct {
+// A unixAddrListener is a listener that reports a non-TCP address, which peers
+// cannot dial.
+type unixAddrListener struct {
 	net.Listener
 	name string
 }
 
-func (l oddListener) Addr() net.Addr { return &net.UnixAddr{Name: l.name, Net: "unix"} }
+func (l unixAddrListener) Addr() net.Addr { return &net.UnixAddr{Name: l.name, Net: "unix"} }
 
 func TestListenerThatIsNotTCP(t *testing.T) {
 	for _, c := range []struct{ name, advertise string }{
@@ -302,7 +306,7 @@ func TestListenerThatIsNotTCP(t *testing.T) {
 	} {
 		inner, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		n, err := peercache.Start(context.Background(), peercache.Config{Listener: oddListener{inner, c.name}, Advertise: c.advertise})
+		n, err := peercache.Start(context.Background(), peercache.Config{Listener: unixAddrListener{inner, c.name}, Advertise: c.advertise})
 		if c.advertise != "" {
 			require.NoError(t, err)
 			require.Equal(t, c.advertise, n.Addr())
@@ -311,7 +315,7 @@ func TestListenerThatIsNotTCP(t *testing.T) {
 		}
 		var bad *peercache.ConfigError
 		require.True(t, errors.As(err, &bad), "%v", err)
-		require.Contains(t, bad.Faults[0], "Advertise: not given")
+		require.Contains(t, bad.Faults[0], "Advertise: not set")
 		require.Contains(t, bad.Faults[0], c.name)
 		require.ErrorIs(t, inner.Close(), net.ErrClosed)
 	}
@@ -324,15 +328,16 @@ func TestConfigStringNamesTheFields(t *testing.T) {
 	require.Contains(t, b.String(), `Zone:\"z\"`)
 }
 
-// Programs call these while they hold locks.
-func TestChangesWaitForNothing(t *testing.T) {
+// SetMaxBytes, New, Rediscover and Stats must not wait for the network, because
+// programs call them while holding locks.
+func TestReconfigurationDoesNotBlock(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := peercachetest.NewCluster(t, 3).Nodes[0]
-		began := time.Now()
+		start := time.Now()
 		require.NoError(t, n.SetMaxBytes(4<<20))
 		clustertest.NewCache(t, n, peercache.Options[string]{})
 		n.Rediscover()
 		n.Stats()
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 	})
 }

@@ -12,92 +12,132 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// A Consistency says what calls on a cache may see of calls before them. docs/CONSISTENCY.md has both
-// side by side.
+// Consistency is the consistency model of a cache. docs/CONSISTENCY.md compares
+// the two models.
 type Consistency uint8
 
-// The consistencies of a cache.
+// The consistency models.
 const (
-	// Available: every member answers as long as it runs, also when it is cut off from the others. It may
-	// then see older values, and a write that only one side of a split has seen may be undone by a later one.
+	// Available is the default model. Every running member serves reads and
+	// writes, even during a network partition. A partitioned member may return
+	// stale values. When the partition heals, the last write to each key wins.
 	Available Consistency = iota
-	// Linearizable: every call sees what all calls that ended before it began have done, on whichever member.
-	// For locks, quotas and idempotency keys. A value is lost only when all owners of its key die within seconds;
-	// while they live and are cut off, it is [ErrUnavailable]. A cache without a loader that is full says
-	// [ErrFull] and drops nothing. All members need a [Config].Consensus. Those that do not reach the majority of
-	// the cluster take no writes, and read as [Options].WhenCut says. See [Node.Group]. Call [Node.WaitMembers] before New: a
-	// process that finds no other is a cluster of its own.
+	// Linearizable guarantees that every call observes all calls that completed
+	// before it started, on any node. Use it for locks, quotas and idempotency
+	// keys. It requires [Config].Consensus on all members; see also
+	// [Node.Group].
+	//
+	// A member that cannot reach a quorum rejects writes, and handles reads
+	// according to [Options].OnQuorumLoss. A value is lost only if all owners
+	// of its key crash within seconds of each other. While they are alive but
+	// unreachable, calls fail with [ErrUnavailable]. A full cache that has no
+	// loader returns [ErrFull] instead of evicting entries.
+	//
+	// Call [Node.WaitMembers] before [New], because a node that has not found
+	// its peers yet forms a cluster of its own.
 	Linearizable
 )
 
 // String returns "Available" or "Linearizable".
 func (c Consistency) String() string { return [...]string{"Available", "Linearizable"}[min(c, 1)] }
 
-// A WhenCut says what a Linearizable cache does on a member that does not reach the majority.
+// A QuorumLossPolicy specifies how a [Linearizable] cache handles Get on a
+// member that cannot reach a quorum. If the cache has no loader, Get fails
+// immediately with [ErrUnavailable] under either policy.
 type QuorumLossPolicy uint8
 
-// What such a cache does. Without a loader it fails with [ErrUnavailable] at once.
+// The values of [Options].OnQuorumLoss.
 const (
-	QuorumLossLoad QuorumLossPolicy = iota // Get returns what the loader gives, and keeps nothing. It first waits for a load under way; LoadTimeout covers both
-	QuorumLossFail                         // Get fails with ErrUnavailable
+	// QuorumLossLoad makes Get call the loader and return the result without
+	// caching it. Get first waits for any load of the key that is in flight.
+	// LoadTimeout covers both the wait and the load.
+	QuorumLossLoad QuorumLossPolicy = iota
+	// QuorumLossFail makes Get fail with ErrUnavailable, without calling the
+	// loader.
+	QuorumLossFail
 )
 
-// Consensus is an algorithm by which members agree on who they are. Package consensus has one.
+// Consensus is the algorithm that members use to agree on the membership for
+// [Linearizable] caches. Package consensus provides an implementation based on
+// Raft.
 type Consensus = group.Algorithm
 
-// GroupStats is what a node knows of the group of members that have Linearizable caches. It is zero as
-// long as there is no such cache.
+// GroupStats describes the consensus group that serves the [Linearizable]
+// caches, as seen by one node. It is zero until such a cache exists.
 type GroupStats struct {
-	Generation uint64        `json:",string"` // says which group it is; 0: the node knows of none
-	Epoch      uint64        // counts the changes of its members
-	Leader     Member        // zero: none is known
-	Voters     []Member      // most of them have to agree on a change
-	LeaseLeft  time.Duration // for how long the node may answer; 0: it is cut off from the majority, or a client
-	ShardsLost int64         // shards of which all owners were gone at once, that this node has begun anew
+	// Generation identifies the group. It is 0 if the node has not found a
+	// group.
+	Generation uint64 `json:",string"`
+	Epoch      uint64 // Epoch is incremented by each change of the group's membership.
+	// Leader is the Raft leader, or the zero Member if the leader is unknown.
+	Leader Member
+	// Voters are the members that vote in Raft. A membership change needs a
+	// majority of them.
+	Voters []Member
+	// LeaseLeft is the remaining time of the lease that lets this node serve
+	// requests. It is 0 if the node has no quorum or is a client.
+	LeaseLeft time.Duration
+	// ShardsLost is the number of shards that this node has reset to empty
+	// because all their owners failed at once.
+	ShardsLost int64
 }
 
-// Group returns what this node knows of the group.
+// Group returns the state of the consensus group as seen by this node.
 func (n *Node) Group() GroupStats {
 	g := n.linear.Stats()
 	return GroupStats{g.Generation, g.Epoch, newMember(g.Leader), newMembers(g.Voters), g.LeaseLeft, g.ShardsLost}
 }
 
-// ResetGroup goes on without the members that this node does not see. It is for a person who knows that they are
-// dead, which nobody else can tell from a split: when most of [GroupStats].Voters are gone for good within five
-// seconds, or all owners of some keys without a trace. Those that live after all drop what they hold of Linearizable
-// caches when they come again. While nothing is missing it is an error.
+// ResetGroup declares all members that this node cannot reach dead, so that
+// [Linearizable] caches become available again. An operator needs it after a
+// majority of [GroupStats].Voters has failed permanently within five seconds,
+// or when all owners of some keys are gone and their failure cannot be
+// confirmed.
+//
+// The cluster cannot distinguish these cases from a network partition, so call
+// ResetGroup only if you know that the members are dead. A member that is still
+// alive discards its Linearizable data when it reconnects. ResetGroup returns
+// an error if the group has a quorum and all shards are available.
 func (n *Node) ResetGroup(ctx context.Context) error { return n.linear.Reset(ctx) }
 
-// checkConsistency notes options that do not go with a cache's consistency.
-func (o *Options[V]) checkConsistency(n *Node, f *faultList) {
-	f.If(o.Consistency > Linearizable, "Consistency", "%d is neither Available nor Linearizable", o.Consistency)
-	f.If(o.OnQuorumLoss > QuorumLossFail, "WhenCut", "%d is neither LoadDirect nor Fail", o.OnQuorumLoss)
+// checkConsistency adds a problem to f for each option that conflicts with the
+// cache's consistency model.
+func (o *Options[V]) checkConsistency(n *Node, f *problemList) {
+	f.If(o.Consistency > Linearizable,
+		"Consistency", "%d is neither Available nor Linearizable", o.Consistency)
+	f.If(o.OnQuorumLoss > QuorumLossFail,
+		"OnQuorumLoss", "%d is neither QuorumLossLoad nor QuorumLossFail", o.OnQuorumLoss)
 	if o.Consistency == Available {
-		f.If(o.OnQuorumLoss != QuorumLossLoad, "WhenCut", "given for a cache that is not Linearizable")
+		f.If(o.OnQuorumLoss != QuorumLossLoad, "OnQuorumLoss", "requires a Linearizable cache")
 		return
 	}
-	f.If(n.cfg.Consensus == nil, "Consistency", "Linearizable needs a Config.Consensus on all members: consensus.New(consensus.Options{})")
-	f.If(o.IdleTTL != 0, "IdleTTL", "given for a Linearizable cache, whose reads change nothing")
-	f.If(o.NearTTL != 0, "NearTTL", "given for a Linearizable cache, which has no old copies")
-	f.If(o.ReadReplicas, "ReadReplicas", "given for a Linearizable cache, of which all owners answer")
+	f.If(n.cfg.Consensus == nil, "Consistency",
+		"Linearizable requires Config.Consensus; "+
+			"set it to consensus.New(consensus.Options{}) on all members")
+	f.If(o.IdleTTL != 0, "IdleTTL", "not supported by Linearizable caches")
+	f.If(o.NearTTL != 0, "NearTTL", "not supported by Linearizable caches, which allow no stale reads")
+	f.If(o.ReadReplicas, "ReadReplicas", "not needed: all owners of a Linearizable cache serve reads")
 }
 
-// chooseEngine sets all that depends on the cache's consistency.
-func (c *Cache[V]) chooseEngine(f *store.Registration, hits *read.HitOptions) {
+// chooseEngine selects the engine for the cache's consistency model, and sets
+// the fields of reg and hits that depend on the model.
+func (c *Cache[V]) chooseEngine(reg *store.Registration, hits *read.HitOptions) {
 	c.engine = availableEngine{Reader: c.n.reader, Writer: c.n.writer}
 	if c.opts.Consistency == Linearizable {
 		c.engine, c.linear = c.n.linear, true
-		f.Linear, f.LoadOnQuorumLoss = true, c.opts.OnQuorumLoss == QuorumLossLoad
-		f.StorageStats = func() bytestore.NamespaceStats { return c.n.linear.LocalStats(c.ns.Name) }
+		reg.Linear, reg.LoadOnQuorumLoss = true, c.opts.OnQuorumLoss == QuorumLossLoad
+		reg.StorageStats = func() bytestore.NamespaceStats { return c.n.linear.LocalStats(c.ns.Name) }
 		hits.HasLease = c.n.linear.HasLeaseAt
 	}
 }
 
-// An engine reads and writes the caches of one consistency.
+// An engine implements the reads and writes of one consistency model.
 type engine interface {
 	Find(ctx context.Context, ns *store.Namespace, key string, load bool, spent time.Duration) read.Result
 	FindMany(ctx context.Context, ns *store.Namespace, keys []string, load bool) []read.Result
-	Scan(ctx context.Context, ns *store.Namespace, from protocol.Cursor, most int, values bool) ([]read.ScanItem, protocol.Cursor, error)
+	Scan(
+		ctx context.Context, ns *store.Namespace, from protocol.Cursor, limit int, values bool,
+	) ([]read.ScanItem, protocol.Cursor, error)
 	Count(ctx context.Context, ns *store.Namespace) (int, error)
 	Write(ctx context.Context, ns *store.Namespace, writes []*replication.Write)
 	Clear(ctx context.Context, ns *store.Namespace) error

@@ -1,16 +1,22 @@
-// Package peercache makes the processes of a service share one cache. Every
-// process that imports it becomes a peer; together the peers are the cache,
-// and there is no server to run. A key that no peer holds is loaded once in
-// the whole cluster.
+// Package peercache is a distributed in-memory cache that runs inside the
+// processes of a Go service. Use it to keep load off a database, or to share
+// sessions, counters and computed values between instances, without operating a
+// separate cache server.
 //
-// # Start
+// The processes form a cluster, and each one stores a share of the keys. Keys are
+// replicated, so they survive a crash or a rolling deploy. When many callers miss
+// the same key at the same time, it is loaded once for the whole cluster.
+//
+// # Getting started
+//
+// Start one [Node] per process, and create a [Cache] for each kind of value:
 //
 //	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 //	defer stop()
 //	node, err := peercache.Start(ctx, peercache.Config{
 //		Listen: ":7600",
-//		Join:   []string{"cache.default.svc:7600"}, // a host name means all its addresses
-//		Secret: os.Getenv("CACHE_SECRET"),          // the same on all peers
+//		Join:   []string{"cache.default.svc:7600"}, // resolves to all instances
+//		Secret: os.Getenv("CACHE_SECRET"),          // identical on all instances
 //	})
 //	if err != nil { ... }
 //	users, err := peercache.New(node, "users", peercache.Options[User]{
@@ -20,43 +26,51 @@
 //	u, err := users.Get(ctx, "42")
 //
 //	<-ctx.Done()                              // a deploy sends SIGTERM
-//	err = node.Shutdown(context.Background()) // the others copy what it holds, then it leaves
+//	err = node.Shutdown(context.Background()) // hands data off to the peers, then leaves
 //
-// A node is this process as a part of the cluster, and has any number of caches.
-// Config{} is a cluster of one process, so the same program runs on a laptop.
+// The zero [Config] starts a standalone node that uses no network, so the same
+// program also runs on a laptop.
 //
-// # Ways to read
+// # Reading
 //
-//	                            loads  near copy  what else
-//	Get, GetMany                yes    yes
-//	GetFrom                     yes    yes        where it came from
-//	Lookup, LookupMany          no     yes        whether there is one
-//	LookupEntry, LookupEntries  no     no         its version and expiry
-//	GetAndTouch                 no     no         it gets another time to live
-//	All, Keys, Scan, Len        no     no         the whole cache
+// [Cache.Get] returns the cached value of a key and calls the loader on a miss.
+// The other read methods differ from it as follows:
 //
-// The loader says [ErrNotFound] when there is no value. Callers that ask for a key
-// while it is loaded wait for the same load, on whichever peer they are. One that
-// gives up leaves alone: the load ends when all have left, or after
-// [Options].LoadTimeout.
+//	                            calls   uses near
+//	                            loader  cache
+//	Get, GetMany                yes     yes
+//	GetFrom                     yes     yes        also returns the value's source
+//	Lookup, LookupMany          no      yes        a miss is not an error
+//	LookupEntry, LookupEntries  no      no         also returns version and expiry
+//	GetAndTouch                 no      no         also sets a new TTL
+//	All, Keys, Scan, Len        no      no         covers the whole cache
 //
-// A near copy is a decoded value in this process. Those of keys that this process
-// owns are never old; those of others are kept only with [Options].NearTTL.
+// A loader returns [ErrNotFound] if the key does not exist. Callers that request
+// a key while it is being loaded share that load, on whichever node they run.
+// Canceling one caller's context does not affect the other callers or stop a
+// running loader. [Options].LoadTimeout limits the duration of a load.
 //
-// # Ways to write
+// The near cache keeps frequently read values in this process in decoded form.
+// For keys that this node owns, it is updated together with the local store and
+// is never stale. Other keys are kept only if [Options].NearTTL is set.
 //
-// [Cache.Set] and [Cache.Delete] return when all peers that hold the key have the
-// change. A Set on a condition changes nothing that the program has not seen:
+// # Writing
+//
+// [Cache.Set] and [Cache.Delete] return after every live owner of the key has
+// applied the change. [IfAbsent] and [IfVersion] make a Set conditional, and
+// [Cache.Update] is an atomic read-modify-write:
 //
 //	err := jobs.Set(ctx, "report", "anna", peercache.IfAbsent(), peercache.WithTTL(time.Minute))
-//	if errors.Is(err, peercache.ErrConflict) { ... } // another one does it
+//	if errors.Is(err, peercache.ErrConflict) { ... } // another worker has claimed the job
 //
-//	n, err := counts.UpdateAndGet(ctx, "visits", func(old int, ok bool) (int, error) { return old + 1, nil })
+//	n, err := counts.UpdateAndGet(ctx, "visits", func(old int, ok bool) (int, error) {
+//		return old + 1, nil
+//	})
 //
-// # Test
+// # Testing
 //
-// Package peercachetest runs a whole cluster in memory and in virtual time, and its
-// peers and links fail when the test says so:
+// Package peercachetest runs a whole cluster in memory and in virtual time, and
+// lets a test crash nodes and cut network links:
 //
 //	synctest.Test(t, func(t *testing.T) {
 //		cluster := peercachetest.NewCluster(t, 3)
@@ -65,62 +79,81 @@
 //		...
 //	})
 //
-// # Run
+// # Running in production
 //
-// Peers speak over one TCP port: that of [Config].Listen, or of the program's own
-// HTTP server, where the node is mounted as a handler. They find each other through
-// Join or Discover, and watch each other by heartbeats. One that was killed or fell
-// silent is out of every table within 3 seconds; requests go to another one at once.
+// Nodes communicate over one TCP port. It is either the port of [Config].Listen or
+// that of the program's own HTTP server; see [Node.ServeHTTP]. Nodes find each
+// other through Config.Join or Config.Discover. A member that crashes or stops
+// responding is removed from every routing table within 3 seconds, and requests
+// fail over to another owner without waiting for that.
 //
-// A peer that joins copies its share before it is asked for it: [Node.WaitReady]
-// waits for that, and makes a readiness probe. One that leaves by [Node.Shutdown]
-// waits until the others have what it holds. With [Config].SnapshotDir a process
-// finds what it held when it is started again; [Node.Snapshot] is a backup of the
-// whole cluster. The folder docs of the repository has a page on operations, with a
-// manifest for Kubernetes.
+// A joining member copies its shards before it serves reads for them.
+// [Node.WaitReady] waits for the transfer and is suitable for a readiness probe.
+// [Node.Shutdown] hands the member's shards off before it leaves. With
+// [Config].SnapshotDir a node keeps its data across restarts, and [Node.Snapshot]
+// can back up the whole cluster. See docs/OPERATIONS.md in the repository for
+// Kubernetes manifests and monitoring.
 //
-// # Promises
+// # Guarantees
 //
-//   - A cold key is loaded once, however many ask: once per view, plus once for an
-//     owner that died or fell silent while it loaded.
-//   - After a crash no read fails, and no acknowledged write is lost while one
-//     owner that acknowledged it, or was filled from one, lives.
-//   - Reads while a member joins or leaves neither fail nor load again.
-//   - A read that starts after an acknowledged Delete or Set never returns the
-//     older value on a member whose view has the owners that acknowledged, and
-//     no load that was under way brings it back. Near copies of other members'
-//     keys, which are opt-in, may be older by at most NearTTL, and never on the
-//     node that wrote.
-//   - Memory stays under [Config].MaxBytes. Connections and goroutines are
-//     bounded by peers and requests in flight.
-//   - The library does not panic, exit or write to a global. A loader's panic
-//     is an error for its callers.
+//   - A missing key is loaded once, regardless of the number of callers. It may be
+//     loaded once more for each membership change, and for each owner that crashes
+//     or stops responding during the load.
+//   - Reads do not fail after a member crashes. An acknowledged write survives as
+//     long as one owner survives that acknowledged it or copied it from such an
+//     owner.
+//   - A member that joins or leaves does not cause reads to fail or keys to be
+//     loaded again.
+//   - A read that starts after a Set or Delete was acknowledged never returns the
+//     older value, provided that the reading node's view contains the owners that
+//     acknowledged the write. A load that was in flight cannot restore the older
+//     value. With NearTTL, a node other than the writer may return the older value
+//     for at most NearTTL.
+//   - Memory use stays below [Config].MaxBytes. The numbers of connections and
+//     goroutines are bounded by the numbers of peers and requests in flight.
+//   - The library does not panic, exit the process or modify global state. A panic
+//     in a loader is returned to the callers as an error.
 //
-// # Not promised
+// # Limitations
 //
-// It is a cache: an entry may vanish at any time to make room. When all owners of a
-// key die within seconds, the key is gone, unless a snapshot has it. In a split of
-// the network both sides go on, and the later write wins when they meet. A Set or
-// Delete may take up to 3 seconds after an owner fell silent. Caches that are
-// [Linearizable] promise more, and fail where they cannot keep it. docs/CONSISTENCY.md
-// in the repository has both lists in full.
+// As in any cache, an entry may be evicted at any time. If all owners of a key
+// crash within seconds of each other, the key is lost unless a snapshot contains
+// it. During a network partition both sides keep accepting writes, and the last
+// write wins when the partition heals. A Set or Delete may take up to 3 seconds
+// when an owner stops responding.
 //
-// # Words
+// [Linearizable] caches give stronger guarantees, and return errors when they
+// cannot uphold them. docs/CONSISTENCY.md compares the two modes in full.
 //
-// A member is a process of the cluster, this one included, and a peer another one.
-// A process that is started again is another member, whatever its name: its
-// incarnation, a number, is new.
+// # How it works
 //
-// All keys are cut into 4,096 shards by a hash of cache name and key. The owners of
-// a shard are the members that hold it, in order: the first is its primary, the
-// others are its replicas. A view is the list of members as one node sees it. From
-// it every node makes the same table, shard by shard its owners; the table's digest
-// tells whether two nodes have the same. Members that join are in the target table
-// before they are in the current one, by which reads go.
+// Each key is hashed, together with the name of its cache, to one of 4,096 shards.
+// Weighted rendezvous hashing, a form of consistent hashing, assigns each shard to
+// its owners: a primary and its replicas. Members detect failures and spread
+// membership changes with the SWIM gossip protocol. Nodes that see the same
+// members compute the same routing table, so there is no central coordinator.
 //
-// A write is an entry made by Set, Delete, Update or Clear, a fill one made by a
-// load. Each has a version: of two writes the later has the greater one, and a fill
-// never beats a write that it had not seen. A tombstone is the version of a deleted
-// key. A floor is a bound below which writes and fills are refused: it stands for
-// what was cleared, and for tombstones that had to make room.
+// The primary gives each write a [Version] from a hybrid logical clock and sends
+// the write to the replicas. Anti-entropy and read repair bring a lagging replica
+// up to date. Each node evicts entries with a variant of S3-FIFO, which keeps
+// frequently read entries and resists scans. Linearizable caches also use Raft, to
+// agree on the membership, and leases. docs/PROTOCOL.md describes the protocol.
+//
+// # Terminology
+//
+//   - A node is a process that has called [Start]. A member is a node that stores
+//     data, a client is a node that does not, and a peer is another node.
+//   - An incarnation is a number that identifies one run of a process. A restarted
+//     process is a new member, even if it has the same name.
+//   - A view is the list of members as one node sees it. The routing table, which
+//     maps shards to owners, is computed from the view. Nodes compare tables by
+//     their digests.
+//   - Reads use the current routing table. A joining member is in the target table
+//     until it has copied its shards, and then enters the current table.
+//   - A write is a change made by Set, Delete, Update or Clear, and a fill is a
+//     value stored by a load. A later write has a greater version. A fill never
+//     replaces a write that happened after its load started.
+//   - A tombstone records the version at which a key was deleted. A watermark is a
+//     version below which writes and fills are rejected. Watermarks stand in for
+//     cleared keys and for tombstones that have been discarded.
 package peercache

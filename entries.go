@@ -12,42 +12,49 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// An Entry is a value with what the cluster knows of it.
+// An Entry is a cached value together with its version and expiry time.
 type Entry[V any] struct {
-	Value   V         // as Get returns it
-	Version Version   // for IfVersion
-	Expires time.Time // by this node's wall clock; zero: never; with [Options].IdleTTL, unless it is read
+	// Value is the decoded value, as [Cache.Get] would return it.
+	Value V
+	// Version is the version of the value. Pass it to [IfVersion] for a
+	// compare-and-swap.
+	Version Version
+	// Expires is the expiry time on this node's wall clock, or zero if the
+	// value does not expire. With [Options].IdleTTL, a read can extend it.
+	Expires time.Time
 }
 
-// LookupEntry returns what an owner of the key holds, with its version for
-// [IfVersion], and whether it holds a value. It never loads and never answers
-// from a near copy. Without a value the Entry is zero.
+// LookupEntry returns the value of key with its version and expiry time, and
+// reports whether the key was found. It always reads from an owner of the key,
+// bypassing the near cache, and never calls the loader. For a missing key it
+// returns the zero Entry.
 func (c *Cache[V]) LookupEntry(ctx context.Context, key string) (Entry[V], bool, error) {
 	if err := checkKey(key); err != nil {
 		return Entry[V]{}, false, err
 	}
 	r := c.findEntry(ctx, key)
-	return c.entryOf(key, &r)
+	return c.entryFromResult(key, &r)
 }
 
-// LookupEntries is [Cache.LookupEntry] for several keys, with one request to each owner. Keys
-// without a value are absent from the result. When some keys failed the error is a
-// [*KeysError], and the result has the others.
+// LookupEntries is like [Cache.LookupEntry] for several keys, and sends one
+// request to each owner. Keys that have no value are omitted from the result.
+// If some keys fail, LookupEntries returns the remaining entries together with
+// a [*KeysError].
 func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string]Entry[V], error) {
 	entries, failed := make(map[string]Entry[V], len(keys)), make(map[string]error)
-	good := make([]string, 0, len(keys))
+	valid := make([]string, 0, len(keys))
 	for _, key := range keys {
 		if err := checkKey(key); err != nil {
 			failed[key] = err
 			continue
 		}
-		good = append(good, key)
+		valid = append(valid, key)
 	}
-	for i, r := range c.findMany(ctx, good, false) {
-		if e, ok, err := c.entryOf(good[i], &r); err != nil {
-			failed[good[i]] = err
+	for i, r := range c.findMany(ctx, valid, false) {
+		if e, ok, err := c.entryFromResult(valid[i], &r); err != nil {
+			failed[valid[i]] = err
 		} else if ok {
-			entries[good[i]] = e
+			entries[valid[i]] = e
 		}
 	}
 	for key := range failed {
@@ -56,43 +63,49 @@ func (c *Cache[V]) LookupEntries(ctx context.Context, keys []string) (map[string
 	return entries, keysError(failed)
 }
 
-func (c *Cache[V]) entryOf(key string, r *read.Result) (Entry[V], bool, error) {
+// entryFromResult converts the result of a read to the return values of
+// LookupEntry.
+func (c *Cache[V]) entryFromResult(key string, r *read.Result) (Entry[V], bool, error) {
 	if r.Err != nil || !r.Found {
-		return Entry[V]{}, false, c.errorOf(key, r.Err)
+		return Entry[V]{}, false, c.wrapError(key, r.Err)
 	}
 	e, err := c.newEntry(&r.Entry)
 	return e, err == nil, err
 }
 
-func (c *Cache[V]) newEntry(held *protocol.Entry) (e Entry[V], err error) {
-	if e.Value, err = c.decode(held); err != nil {
+// newEntry decodes a stored entry and converts its expiry to wall clock time.
+func (c *Cache[V]) newEntry(stored *protocol.Entry) (e Entry[V], err error) {
+	if e.Value, err = c.decode(stored); err != nil {
 		return Entry[V]{}, err
 	}
-	e.Version = Version{held.Version()}
-	if held.Expires != 0 {
-		e.Expires = c.n.local.Clock.Now().Add(held.Expires - c.n.local.Clock.Elapsed())
+	e.Version = Version{stored.Version()}
+	if stored.Expires != 0 {
+		e.Expires = c.n.local.Clock.Now().Add(stored.Expires - c.n.local.Clock.Elapsed())
 	}
 	return e, nil
 }
 
-// Touch keeps the value that a key has for ttl from now on, instead of what it had left. 0: it
-// does not expire. The error is [ErrNotFound] when the key has no value, else as for
-// [Cache.Set]. The value gets a new version.
+// Touch resets the expiry of key to ttl from now, and gives the value a new
+// version. If ttl is 0, the value no longer expires. Touch returns
+// [ErrNotFound] if the key has no value. Its other errors are those of
+// [Cache.Set].
 func (c *Cache[V]) Touch(ctx context.Context, key string, ttl time.Duration) error {
 	_, err := c.touch(ctx, key, ttl)
 	return err
 }
 
-// GetAndTouch is [Cache.Touch], and returns the value. It never loads. Beside [ErrPartialWrite] the
-// value is there as well.
+// GetAndTouch is like [Cache.Touch], but also returns the value. It never calls
+// the loader. The value is valid if the error is nil or [ErrPartialWrite].
 func (c *Cache[V]) GetAndTouch(ctx context.Context, key string, ttl time.Duration) (v V, err error) {
-	e, failed := c.touch(ctx, key, ttl)
-	if failed == nil || errors.Is(failed, ErrPartialWrite) {
+	e, touchErr := c.touch(ctx, key, ttl)
+	if touchErr == nil || errors.Is(touchErr, ErrPartialWrite) {
 		v, err = c.decode(e)
 	}
-	return v, cmp.Or(err, failed)
+	return v, cmp.Or(err, touchErr)
 }
 
+// touch reads the entry of key and writes it back with a new TTL, retrying if
+// another write intervenes. It returns the entry that it read.
 func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*protocol.Entry, error) {
 	o, err := c.setOptions([]SetOption{WithTTL(ttl)})
 	if err != nil {
@@ -101,36 +114,42 @@ func (c *Cache[V]) touch(ctx context.Context, key string, ttl time.Duration) (*p
 	if err := checkKey(key); err != nil {
 		return nil, err
 	}
-	for round := 0; ; round++ {
+	for attempt := 0; ; attempt++ {
 		r := c.findEntry(ctx, key)
 		if r.Err == nil && !r.Found {
 			r.Err = ErrNotFound
 		}
 		if r.Err != nil {
-			return nil, c.errorOf(key, r.Err)
+			return nil, c.wrapError(key, r.Err)
 		}
 		e := &r.Entry
-		w := replication.NewWrite(protocol.Write{Key: key, CodecID: e.CodecID, Value: e.Value, TTL: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version()})
+		w := replication.NewWrite(protocol.Write{
+			Key: key, CodecID: e.CodecID, Value: e.Value,
+			TTL: o.ttl, Idle: c.opts.IdleTTL, Cond: true, Base: e.Version(),
+		})
 		c.write(ctx, w.AsBatch())
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
-			return e, c.errorOf(key, w.Err)
+			return e, c.wrapError(key, w.Err)
 		}
-		replication.Backoff(ctx, round)
+		replication.Backoff(ctx, attempt)
 	}
 }
 
-// Len returns the number of keys that have a value on at least one owner, in the
-// whole cluster. Each member counts the keys that it holds, which takes about a
-// second for 20 million entries. Once the cache evicts, owners hold different keys,
-// and Len takes as long as listing them with [Cache.Keys].
+// Len returns the number of keys in the cache across the whole cluster. A key
+// is counted if at least one owner has a value for it.
+//
+// Each member counts its own keys, which takes about a second for 20 million
+// entries. After the cache has started evicting, owners store different keys,
+// and Len takes as long as iterating with [Cache.Keys].
 func (c *Cache[V]) Len(ctx context.Context) (int, error) {
-	if c.life.Err() != nil {
+	if c.ctx.Err() != nil {
 		return 0, ErrClosed
 	}
 	count, err := c.engine.Count(ctx, c.ns)
 	return count, c.scanError(err)
 }
 
+// scanError adds the cache name to an error of a scan or count.
 func (c *Cache[V]) scanError(err error) error {
 	if err == nil || errors.Is(err, ErrClosed) {
 		return err
@@ -138,13 +157,17 @@ func (c *Cache[V]) scanError(err error) error {
 	return protocol.Errorf("cache %q: %w", c.ns.Name, err)
 }
 
-// Scan returns some keys of the cache, about as many as most and not many more than 4,096, and the cursor to go on with. The
-// first call has cursor 0; after the last next is 0. A call may return no keys and yet not be the
-// last. A key that has a value all the while is returned once. Any member may be asked for any
-// part: a cursor is a place in an order that all members share, and never grows old.
-func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, most int) (keys []string, next uint64, err error) {
+// Scan returns one page of the cache's keys and the cursor of the next page.
+// Pass cursor 0 to start. The scan is complete when next is 0; an empty page
+// does not indicate the end. limit is the approximate page size, and is capped
+// at about 4,096.
+//
+// A key that has a value during the whole scan is returned exactly once. A
+// cursor is a position in an order that all members share, so it never expires
+// and is valid on any node.
+func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, limit int) (keys []string, next uint64, err error) {
 	for from := (protocol.Cursor{Hash: cursor}); ; {
-		page, after, err := c.page(ctx, from, most, false)
+		page, after, err := c.scanPage(ctx, from, limit, false)
 		if err != nil {
 			return nil, 0, err
 		}
@@ -154,60 +177,74 @@ func (c *Cache[V]) Scan(ctx context.Context, cursor uint64, most int) (keys []st
 		if after.Key == "" || len(page) == 0 || page[len(page)-1].Hash != after.Hash {
 			return keys, after.Hash, nil
 		}
-		from = after // a cursor stands between two hashes, and some keys have the same
+		// A cursor holds only a hash, so keys with equal hashes must be
+		// returned in the same page.
+		from = after
 	}
 }
 
-// page returns some keys from a place on, and the place to go on from; zero: that was all.
-func (c *Cache[V]) page(ctx context.Context, from protocol.Cursor, most int, values bool) ([]read.ScanItem, protocol.Cursor, error) {
-	if c.life.Err() != nil {
+// scanPage returns a page of keys starting at from, and the cursor of the next
+// page. The cursor is zero after the last page.
+func (c *Cache[V]) scanPage(
+	ctx context.Context, from protocol.Cursor, limit int, values bool,
+) ([]read.ScanItem, protocol.Cursor, error) {
+	if c.ctx.Err() != nil {
 		return nil, from, ErrClosed
 	}
-	found, next, err := c.engine.Scan(ctx, c.ns, from, max(most, 1), values)
+	found, next, err := c.engine.Scan(ctx, c.ns, from, max(limit, 1), values)
 	return found, next, c.scanError(err)
 }
 
-// All goes through the cache, in the whole cluster. It includes keys that only a replica still
-// holds, which a Get on another member may not find. Each key that has a value all the while comes
-// once, in no order that means anything. It ends early when ctx ends or an owner of some keys
-// cannot be reached: [Cache.AllErr] tells. It holds some 100 KiB of values of each member at a time,
-// or one that is larger. Going through a cache does not count as reading its values: not in
-// the statistics, and not for [Options].IdleTTL.
+// All returns an iterator over the entries of the cache across the whole
+// cluster, in unspecified order. A key that has a value during the whole
+// iteration is yielded exactly once. This includes keys that only a replica
+// still stores, which a Get on another member may not find.
+//
+// The iteration stops early if ctx is done or an owner is unreachable. Use
+// [Cache.AllErr] to detect this.
+//
+// The iterator buffers about 100 KiB of values per member, or a single larger
+// value. Iterating does not count as a read in the statistics or for
+// [Options].IdleTTL.
 func (c *Cache[V]) All(ctx context.Context) iter.Seq2[string, Entry[V]] {
 	return c.AllErr(ctx, new(error))
 }
 
-// AllErr is [Cache.All] that sets err when it is over: nil, or why not all keys came. A value that
-// cannot be decoded does not come, and the others do.
+// AllErr is like [Cache.All], but sets *err when the iteration ends: to nil, or
+// to the reason why entries are missing. A value that cannot be decoded is
+// skipped and reported in *err, and the iteration continues.
 func (c *Cache[V]) AllErr(ctx context.Context, err *error) iter.Seq2[string, Entry[V]] {
 	return func(yield func(string, Entry[V]) bool) {
-		var odd error
-		*err = c.each(ctx, true, func(f *read.ScanItem) bool {
-			e, failed := c.newEntry(&f.Entry)
-			if failed != nil {
-				odd = cmp.Or(odd, failed)
+		var decodeErr error
+		*err = c.forEach(ctx, true, func(f *read.ScanItem) bool {
+			e, entryErr := c.newEntry(&f.Entry)
+			if entryErr != nil {
+				decodeErr = cmp.Or(decodeErr, entryErr)
 				return true
 			}
 			return yield(f.Key, e)
 		})
-		*err = cmp.Or(*err, odd)
+		*err = cmp.Or(*err, decodeErr)
 	}
 }
 
-// Keys is [Cache.All] without the values, which stay where they are.
+// Keys is like [Cache.All], but yields only the keys and does not transfer the
+// values.
 func (c *Cache[V]) Keys(ctx context.Context) iter.Seq[string] { return c.KeysErr(ctx, new(error)) }
 
-// KeysErr is [Cache.Keys] that sets err when it is over: nil, or why not all keys came.
+// KeysErr is like [Cache.Keys], but sets *err when the iteration ends: to nil,
+// or to the reason why keys are missing.
 func (c *Cache[V]) KeysErr(ctx context.Context, err *error) iter.Seq[string] {
 	return func(yield func(string) bool) {
-		*err = c.each(ctx, false, func(f *read.ScanItem) bool { return yield(f.Key) })
+		*err = c.forEach(ctx, false, func(f *read.ScanItem) bool { return yield(f.Key) })
 	}
 }
 
-// each calls f with the keys of the cache for as long as it wants more.
-func (c *Cache[V]) each(ctx context.Context, values bool, f func(*read.ScanItem) bool) error {
+// forEach calls f for each key of the cache until f returns false. The items
+// include the values only if values is true.
+func (c *Cache[V]) forEach(ctx context.Context, values bool, f func(*read.ScanItem) bool) error {
 	for from := (protocol.Cursor{}); ; {
-		page, next, err := c.page(ctx, from, 1000, values)
+		page, next, err := c.scanPage(ctx, from, 1000, values)
 		if err != nil {
 			return err
 		}

@@ -10,97 +10,107 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// Errors that callers branch on. All of them are matched with [errors.Is];
-// what a call returns usually wraps one of them with the detail.
+// Errors returned by nodes and caches. They are usually wrapped with details,
+// so test for them with [errors.Is].
 var (
-	// ErrNotFound says that a key has no value. A loader returns it, wrapped or
-	// not, to say so.
+	// ErrNotFound is returned when a key has no value. A loader returns it, or
+	// an error that wraps it, to report that the key does not exist.
 	ErrNotFound = protocol.ErrNotFound
 
-	// ErrConflict says that a conditional write's condition was not met.
-	// Nothing was changed.
+	// ErrConflict is returned when the condition of a conditional write is not
+	// met. The write had no effect.
 	ErrConflict = protocol.ErrConflict
 
-	// ErrExists says that a node has a cache of that name already, which [Existing] returns.
+	// ErrExists is returned by [New] when the node already has a cache with
+	// that name. Use [LookupCache] to get the existing cache.
 	ErrExists = protocol.ErrExists
 
-	// ErrClosed is returned by every call on a node that was shut down or closed, on
-	// its caches, and on a cache that was closed.
+	// ErrClosed is returned by calls on a closed cache, and by calls on a node
+	// or its caches after Shutdown or Close.
 	ErrClosed = protocol.ErrClosed
 
-	// ErrTooLarge says that a key or value is larger than may be kept, here or on
-	// another member. Nothing was changed, and to try again is of no use.
+	// ErrTooLarge is returned when a key or value exceeds the size limit of
+	// this node or another member. The call had no effect, and retrying does
+	// not help.
 	ErrTooLarge = protocol.ErrTooLarge
 
-	// ErrFull says that a [Linearizable] cache has no room for a value, and none that can be loaded again.
-	// Nothing was changed.
+	// ErrFull is returned when a [Linearizable] cache has no space for a value
+	// and no reloadable entries to evict. The write had no effect.
 	ErrFull = protocol.ErrFull
 
-	// ErrUnavailable is returned when no member that could answer was reached
-	// within the caller's context, or within some seconds: by then members that
-	// died are known to be dead. The text says which were tried. A write that
-	// fails so may have been applied, or be applied soon, unless the text says
-	// that no owner took it.
+	// ErrUnavailable is returned when no member that could serve the request
+	// was reached before the context ended, or within the few seconds that
+	// failure detection takes. The message lists the members that were tried.
+	//
+	// A write that fails with ErrUnavailable may have taken effect or may still
+	// do so, unless the message states that no owner accepted it.
 	ErrUnavailable = protocol.ErrUnavailable
 
-	// ErrPartialWrite is matched by [*PartialWriteError].
+	// ErrPartialWrite is wrapped by every [*PartialWriteError].
 	ErrPartialWrite = protocol.ErrPartialWrite
 
-	// ErrLoad is matched by [*LoadError].
+	// ErrLoad is wrapped by every [*LoadError].
 	ErrLoad = protocol.ErrLoad
 
-	// ErrLoadCycle is returned to a loader that asks for a key which it is called
-	// for, or for one whose loader waits for it, here or on another member. It
-	// would wait for itself. The text names the cache and the key. It keeps its
-	// identity when the loader returns it, across members as well.
+	// ErrLoadCycle is returned to a loader whose read would deadlock, because
+	// it requests the key that it is loading or a key whose loader is waiting
+	// for it. Cycles are detected across members. The message names the cache
+	// and the key. If the loader returns the error, [errors.Is] matches it on
+	// every node.
 	ErrLoadCycle = protocol.ErrLoadCycle
 )
 
-// A PartialWriteError says that a write was applied and can be read, but that
-// some owners which may be living have not confirmed it in time. They are told
-// further in the background. No other member holds the write in their place: until they have it,
-// or others own the key, it may have one copy only, and they may answer with the older value.
+// A PartialWriteError reports that a write was applied and is readable, but
+// that some owners that may still be alive did not acknowledge it in time.
+// Replication to these owners continues in the background.
+//
+// No other member stores the write on their behalf. Until they receive the
+// write or are replaced as owners, it may exist on only one member, and they
+// may return the older value.
 type PartialWriteError struct {
-	Missing []Member // the owners that did not confirm
-	Err     error    // why the wait for them ended
+	Missing []Member // owners that did not acknowledge the write
+	Err     error    // error that ended the wait for acknowledgements
 }
 
-// Error names the members that are missing.
+// Error returns a message that names the missing owners.
 func (e *PartialWriteError) Error() string {
 	names := make([]string, len(e.Missing))
 	for i, m := range e.Missing {
 		names[i] = m.String()
 	}
-	return protocol.ErrorText(fmt.Sprintf("partial write: not confirmed by %s: %v", strings.Join(names, ", "), e.Err))
+	return protocol.ErrorText(
+		fmt.Sprintf("partial write: not acknowledged by %s: %v", strings.Join(names, ", "), e.Err))
 }
 
-// MarshalText returns the text of Error, for JSON.
+// MarshalText returns the error message, so that e is encoded as a JSON string.
 func (e *PartialWriteError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
-// Unwrap returns ErrPartialWrite and Err.
+// Unwrap returns [ErrPartialWrite] and e.Err.
 func (e *PartialWriteError) Unwrap() []error { return []error{ErrPartialWrite, e.Err} }
 
-// A LoadError is what a loader returned, on whichever member it ran. Err has the
-// text of it, and of its identity what all members can tell: [errors.Is] finds
-// [context.DeadlineExceeded], [context.Canceled], [ErrLoadCycle] and the errors in
-// [Options].Errors. It finds nothing else, and [errors.As] no type of the loader's,
-// also where the caller and the loader are in one process: what a program makes
-// of an error does not depend on which member owns the key.
+// A LoadError reports that a loader failed, on this node or on another member.
+//
+// Only the message of the loader's error is preserved, except that [errors.Is]
+// matches [context.DeadlineExceeded], [context.Canceled], [ErrLoadCycle] and
+// the errors in [Options].Errors. [errors.As] does not find the loader's own
+// error types. These rules also apply when the loader ran in the caller's
+// process, so error handling does not depend on which member owns the key.
 type LoadError struct {
-	Member string // the name of the member that ran the loader
-	Err    error  // what the loader returned, as far as all members can tell it
+	Member string // name of the member that ran the loader
+	Err    error  // the loader's error, reduced to the form that is sent between members
 }
 
-// Error returns the member and what its loader returned.
+// Error returns the member's name and the loader's error message.
 func (e *LoadError) Error() string { return (*protocol.LoadError)(e).Error() }
 
-// MarshalText returns the text of Error, for JSON.
+// MarshalText returns the error message, so that e is encoded as a JSON string.
 func (e *LoadError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
-// Unwrap returns ErrLoad and Err.
+// Unwrap returns [ErrLoad] and e.Err.
 func (e *LoadError) Unwrap() []error { return []error{ErrLoad, e.Err} }
 
-// publicError returns an error with the types that callers know.
+// publicError converts the internal load and partial write errors to their
+// exported types. It returns other errors unchanged.
 func publicError(err error) error {
 	var load *protocol.LoadError
 	var partial *protocol.PartialWriteError
@@ -114,24 +124,29 @@ func publicError(err error) error {
 	}
 }
 
-// A PanicError is what a panic in a function of the program's own became, or a call
-// of runtime.Goexit in one that the node called in a goroutine of its own: in a
-// loader, a Codec, a TTLFor, a Clone or an Update's function, in Config.Discover and
-// Config.DialContext. Value, an any, is what panic was called with, or an error that
-// names runtime.Goexit; Stack, a []byte, is that of the goroutine, as
-// [runtime/debug.Stack] gives it. The node logs one of a loader, with its stack, each
-// time, and one of DialContext or Discover when it is new. [errors.As] finds a
-// *PanicError in errors of the process in which it happened; other members get its
-// text.
+// A PanicError reports a panic in a user-supplied function: a loader, a
+// [Codec], Options.TTLFor, Options.Clone, the function passed to Update,
+// Config.Discover or Config.DialContext. It also reports a call of
+// [runtime.Goexit] on a goroutine that the node started.
+//
+// Its field Value, of type any, is the argument of panic, or an error that
+// mentions runtime.Goexit. Its field Stack, of type []byte, is the goroutine's
+// stack trace in the format of [runtime/debug.Stack].
+//
+// [errors.As] finds a *PanicError only in the process that panicked; other
+// members receive just the message. The node logs every panic of a loader with
+// its stack trace. It logs a panic of DialContext or Discover unless it repeats
+// the previous panic.
 type PanicError = task.PanicError
 
-// A KeysError says which keys of a call for several failed. The others did
-// not.
+// A KeysError reports the keys that failed in a batch call such as
+// [Cache.GetMany]. The call succeeded for all other keys.
 type KeysError struct {
-	Errs map[string]error // by key
+	Errs map[string]error // error of each failed key
 }
 
-// Error tells how many keys failed and why the first of them did.
+// Error returns the number of failed keys and the error of the first key in
+// sorted order.
 func (e *KeysError) Error() string {
 	var first string
 	for key := range e.Errs {
@@ -139,17 +154,17 @@ func (e *KeysError) Error() string {
 			first = key
 		}
 	}
-	key, why := fmt.Sprintf("%q: ", codec.ClipKey(first)), fmt.Sprint(e.Errs[first])
-	if strings.Contains(why, key) {
-		key = "" // it is named already
+	key, reason := fmt.Sprintf("%q: ", codec.ClipKey(first)), fmt.Sprint(e.Errs[first])
+	if strings.Contains(reason, key) {
+		key = "" // the error message already contains the key
 	}
-	return protocol.ErrorText(fmt.Sprintf("%d of the keys failed: %s%s", len(e.Errs), key, why))
+	return protocol.ErrorText(fmt.Sprintf("%d of the keys failed: %s%s", len(e.Errs), key, reason))
 }
 
-// MarshalText returns the text of Error, for JSON.
+// MarshalText returns the error message, so that e is encoded as a JSON string.
 func (e *KeysError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }
 
-// Unwrap returns the errors of all keys.
+// Unwrap returns the errors of all failed keys, in unspecified order.
 func (e *KeysError) Unwrap() []error {
 	errs := make([]error, 0, len(e.Errs))
 	for _, err := range e.Errs {
@@ -158,7 +173,7 @@ func (e *KeysError) Unwrap() []error {
 	return errs
 }
 
-// keysError returns a *KeysError, or nil when there is nothing to tell.
+// keysError returns a *KeysError for errs, or nil if errs is empty.
 func keysError(errs map[string]error) error {
 	if len(errs) == 0 {
 		return nil
@@ -166,23 +181,24 @@ func keysError(errs map[string]error) error {
 	return &KeysError{Errs: errs}
 }
 
-// A ConfigError lists everything that is wrong with a [Config] or with
-// [Options], so that you can fix all of it in one go.
+// A ConfigError reports an invalid [Config] or [Options]. It lists all
+// problems, so that they can be fixed together.
 type ConfigError struct {
-	what string // "Config" if empty
+	typeName string // name of the invalid struct type, or "" for Config
 
-	// Faults has a line for each fault. Each begins with the field's name.
+	// Faults has one message per problem. Each message starts with the name of
+	// the field.
 	Faults []string
 }
 
-// Error returns all faults in one line.
+// Error returns all problems on one line.
 func (e *ConfigError) Error() string {
-	what := e.what
-	if what == "" {
-		what = "Config"
+	typeName := e.typeName
+	if typeName == "" {
+		typeName = "Config"
 	}
-	return "peercache: bad " + what + ": " + strings.Join(e.Faults, "; ")
+	return "peercache: bad " + typeName + ": " + strings.Join(e.Faults, "; ")
 }
 
-// MarshalText returns the text of Error, for JSON.
+// MarshalText returns the error message, so that e is encoded as a JSON string.
 func (e *ConfigError) MarshalText() ([]byte, error) { return []byte(e.Error()), nil }

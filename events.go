@@ -8,65 +8,81 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// Events are called by a node when something changed that it learned of. Any
-// of them may be nil. They are called one after the other, in the order of
-// what happened, by a goroutine that does nothing else: a slow one delays the
-// next, and no request. When more than 1,024 wait, the oldest are dropped and
-// counted in [Stats].EventsDropped. One that panics or calls runtime.Goexit is
-// logged with its stack, and the next is called. One may close its node: Close
-// then waits the second that it gives to functions which have not returned.
+// Events holds callbacks that a node calls when it observes a change in the
+// cluster. Any callback may be nil.
+//
+// The callbacks run one at a time, in the order of the events, on a dedicated
+// goroutine. A slow callback delays later callbacks but not requests. If more
+// than 1,024 events are queued, the oldest are dropped and counted in
+// [Stats].EventsDropped.
+//
+// If a callback panics or calls runtime.Goexit, the node logs the stack trace
+// and continues with the next event. A callback may call [Node.Close], which
+// then takes one second because it waits for running callbacks.
 type Events struct {
-	// MemberJoined is called when a member appeared in this node's view,
-	// this node itself included.
+	// MemberJoined is called when a member is added to this node's view. It is
+	// also called for this node itself.
 	MemberJoined func(Member)
-	// MemberChanged is called when a member announced something new, such
-	// as another state.
+	// MemberChanged is called when a member's metadata, such as its state,
+	// changes.
 	MemberChanged func(was, is Member)
-	// MemberLeft is called when a member is gone: it left, died, or was
-	// replaced by a later incarnation at its address.
+	// MemberLeft is called when a member leaves, is declared dead, or is
+	// replaced by a new process at the same address.
 	MemberLeft func(Member)
-	// TableChanged is called when shards have other owners than before.
+	// TableChanged is called when the routing table changes.
 	TableChanged func(TableChange)
-	// ShardsFilled is called when this node holds all that it should again,
-	// after some shards had to be filled or mended.
+	// ShardsSynced is called when this node has finished transferring or
+	// repairing shards, and all of its shards are synced again.
 	ShardsSynced func(ShardsSynced)
-	// CopiesDisagree is called when a write of this process that was read again is missing on an
-	// owner of its key, see [Config].AuditOneIn: once for each such write.
+	// ReplicaMismatch is called when the replica audit finds that an owner is
+	// missing a write made by this node. It is called once per write. See
+	// [Config].AuditSampleEvery.
 	ReplicaMismatch func(report.Disagreement)
-	// SnapshotFailed is called when a snapshot in [Config].SnapshotDir could not be written or read. If it is the one
-	// of Shutdown, Shutdown returns the error instead.
+	// SnapshotFailed is called when a snapshot in [Config].SnapshotDir cannot
+	// be written or read. If the final snapshot fails, Shutdown returns the
+	// error instead.
 	SnapshotFailed func(error)
-	// GroupLost is called when this node has dropped what it held of [Linearizable] caches: it has left the group of that
-	// generation for an older one or, when its own had had no majority for 5 seconds, for one that has a majority.
+	// GroupLost is called when this node has discarded its [Linearizable] data
+	// in order to join another consensus group. That happens when it finds an
+	// older group, or when its own group has had no quorum for 5 seconds and it
+	// finds a group that has a quorum. generation identifies the abandoned
+	// group.
 	GroupLost func(generation uint64)
-	// Key is called when values of keys of [Available] caches come and go.
+	// Key holds the callbacks for changes to individual keys of [Available]
+	// caches.
 	Key KeyEvents
 }
 
-// KeyEvents are called when a value of any cache comes or goes. Each event is
-// reported once, by the key's primary, or by another owner if the primary has
-// evicted the value. To see all events of a cache, set the same callbacks on all
-// members. Any callback may be nil.
+// KeyEvents holds callbacks for changes to the keys of all [Available] caches.
+// Any callback may be nil. Each event is reported once, by the key's primary,
+// or by another owner if the primary has evicted the value. To observe all
+// events, set the same callbacks on all members.
 //
-// They are called as those of [Events] are, but by a goroutine and from a queue of their own: it has
-// 16,384 places, the oldest are dropped for newer ones and counted in [Stats].KeyEventsDropped, and
-// no write waits. What one owner tells of a key comes in the order in which it happened, and a Get
-// of the key in the call gives no earlier value.
+// The callbacks run like those of [Events], but have their own goroutine and a
+// queue of 16,384 events. Writes never wait for them. If the queue overflows,
+// the oldest events are dropped and counted in [Stats].KeyEventsDropped. An
+// owner reports the events of a key in order, and a Get in a callback never
+// returns a value that is older than the event.
 //
-// They are a help and no log: a member that dies tells nothing of its last moment. Around a change
-// of owners an event may be missing, or come from two members; [KeyEvent].Version tells which is the
-// later. A value that only some of its owners held during such a change may disappear without an event.
-// A write that the primary is too silent to take is told by the owner that takes it. Not told
-// are copies on other owners, what moves when members come and go, [Cache.Clear], and values that
-// are loaded: the loader knows of these.
+// Delivery is best effort, so the events are not a reliable change log:
+//
+//   - A member that crashes loses its queued events.
+//   - While the owners of a key change, an event may be lost or be reported by
+//     two members. Use [KeyEvent].Version to order events. A value that only
+//     some owners store at that time may disappear without an event.
+//   - If the primary is unresponsive, the owner that accepts a write reports
+//     it.
+//
+// There are no events for replication, shard transfers, [Cache.Clear], or
+// values stored by a loader.
 type KeyEvents struct {
-	// Set is called for each write, those of Update and Touch included. The other owners may have yet
-	// to confirm it.
+	// Set is called for each write of a value, including by Update and Touch.
+	// The replicas may not have acknowledged the write yet.
 	Set func(KeyEvent)
-	// Deleted is called when a key that had a value was deleted.
+	// Deleted is called when a key that had a value is deleted.
 	Deleted func(KeyEvent)
-	// Expired is called when a value, written or loaded, has outlived its time: about a second later,
-	// or more with many millions of entries.
+	// Expired is called about a second after a written or loaded value expires.
+	// The delay can be longer with many millions of entries.
 	Expired func(KeyEvent)
 	// Evicted is called when the last copy of a value, written or loaded, has
 	// been evicted to make room. With replicas, the call usually comes within half
@@ -74,88 +90,99 @@ type KeyEvents struct {
 	Evicted func(KeyEvent)
 }
 
-// A KeyEvent says which value came or went.
+// A KeyEvent identifies the key and version that a [KeyEvents] callback
+// reports.
 type KeyEvent struct {
-	Cache   string  // the name given to New
-	Key     string  // as the program gave it
-	Version Version // of the write or the delete; else of the value that is gone
+	Cache   string  // name of the cache
+	Key     string  // key that changed
+	Version Version // version of the write or delete, or of the expired or evicted value
 }
 
-// A ShardsFilled says what it took until nothing was missing any more.
+// ShardsSynced summarizes the transfers and repairs since all shards of the
+// node were last synced.
 type ShardsSynced struct {
-	Shards int   // that were filled or mended since nothing was missing last
-	Bytes  int64 // that were received for it
+	Shards int   // number of shards transferred or repaired
+	Bytes  int64 // bytes received for these shards
 }
 
-// A TableChange says what a new table changed for the node that tells of it.
+// A TableChange describes how a new routing table affects this node.
 type TableChange struct {
-	Digest   uint64 // of the new table; equal on all members that see the same cluster
-	Gained   int    // shards that this node owns now and did not before
-	Lost     int    // shards that it no longer owns
-	Promoted int    // shards whose primary it has become
+	Digest   uint64 // hash of the new table; equal on nodes with the same view
+	Gained   int    // number of shards that this node now owns and did not own before
+	Lost     int    // number of shards that this node no longer owns
+	Promoted int    // number of shards for which this node became the primary
 }
 
-var eventCalls = task.Func{Name: "an Events callback"}
+var eventsFunc = task.Func{Name: "an Events callback"}
 
-// tell queues a callback, unless the program gave none.
-func tell[T any](n *Node, f func(T), what T) {
+// queueEvent queues the call f(arg) on the event goroutine. It does nothing if
+// f is nil.
+func queueEvent[T any](n *Node, f func(T), arg T) {
 	if f != nil {
-		n.events.Push(func() { f(what) })
+		n.events.Push(func() { f(arg) })
 	}
 }
 
-// watch returns what the store is to tell of keys.
-func (n *Node) watch() (w store.Watch) {
+// keyWatch returns the hooks through which the store reports key events.
+func (n *Node) keyWatch() (w store.Watch) {
 	k := &n.cfg.Events.Key
-	for change, f := range map[store.Change]func(KeyEvent){store.Set: k.Set, store.Deleted: k.Deleted, store.Expired: k.Expired, store.Evicted: k.Evicted} {
+	callbacks := map[store.Change]func(KeyEvent){
+		store.Set:     k.Set,
+		store.Deleted: k.Deleted,
+		store.Expired: k.Expired,
+		store.Evicted: k.Evicted,
+	}
+	for change, f := range callbacks {
 		if f != nil {
 			w.Callbacks[change] = func(cache, key string, v version.Version) { f(KeyEvent{cache, key, Version{v}}) }
 		}
 	}
 	w.IsPrimary = func(shard int) bool { return n.local.View.Load().ReplicaIndex(n.local.Incarnation, shard) == 0 }
 	w.Synced = func(shard int) bool {
-		n.local.Pauses.Check() // a pause makes all shards stale
+		n.local.Pauses.Check() // a detected process pause marks all shards as stale
 		return n.shards.Synced(shard)
 	}
 	w.HandOff = func(e store.Eviction) bool { return n.shards.HandOffEviction(e) }
 	return w
 }
 
-// tellView queues the callbacks for what changed between two views.
-func (n *Node) tellView(before, after *cluster.View) {
+// notifyViewChange queues the callbacks for the differences between two views.
+func (n *Node) notifyViewChange(before, after *cluster.View) {
 	e := n.cfg.Events
 	for _, m := range after.MemberChanges(before) {
 		switch {
 		case m.Old == nil:
-			tell(n, e.MemberJoined, newMember(*m.New))
+			queueEvent(n, e.MemberJoined, newMember(*m.New))
 		case m.New == nil:
-			tell(n, e.MemberLeft, newMember(*m.Old))
+			queueEvent(n, e.MemberLeft, newMember(*m.Old))
 		case e.MemberChanged != nil:
 			n.events.Push(func() { e.MemberChanged(newMember(*m.Old), newMember(*m.New)) })
 		}
 	}
 	if e.TableChanged != nil && (before == nil || before.Current != after.Current) {
-		tell(n, e.TableChanged, TableChange(after.Change(before, n.local.Incarnation)))
+		queueEvent(n, e.TableChanged, TableChange(after.Change(before, n.local.Incarnation)))
 	}
 }
 
-// tellUnsaved tells that there is no new snapshot, or that the last one does not come back.
-func (n *Node) tellUnsaved(err error) {
-	n.survey.RecordSnapshotError(err.Error())
-	tell(n, n.cfg.Events.SnapshotFailed, err)
+// notifySnapshotFailed reports that a snapshot in SnapshotDir could not be
+// written or loaded.
+func (n *Node) notifySnapshotFailed(err error) {
+	n.inspector.RecordSnapshotError(err.Error())
+	queueEvent(n, n.cfg.Events.SnapshotFailed, err)
 }
 
-// tellGroupLost tells that this node has gone over to another group.
-func (n *Node) tellGroupLost(generation uint64) {
-	n.survey.RecordGroupReplaced()
-	tell(n, n.cfg.Events.GroupLost, generation)
+// notifyGroupLost reports that this node has abandoned its consensus group for
+// a different group.
+func (n *Node) notifyGroupLost(generation uint64) {
+	n.inspector.RecordGroupReplaced()
+	queueEvent(n, n.cfg.Events.GroupLost, generation)
 }
 
-// tellFilled tells that nothing is missing any more.
-func (n *Node) tellFilled(shards int, bytes int64) {
-	n.survey.RecordSynced(shards)
-	tell(n, n.cfg.Events.ShardsSynced, ShardsSynced{Shards: shards, Bytes: bytes})
+// notifyShardsSynced reports that all shards of this node are synced again.
+func (n *Node) notifyShardsSynced(shards int, bytes int64) {
+	n.inspector.RecordSynced(shards)
+	queueEvent(n, n.cfg.Events.ShardsSynced, ShardsSynced{Shards: shards, Bytes: bytes})
 }
 
-// maxQueuedEvents is the number of calls of Events that can wait.
+// maxQueuedEvents is the capacity of the queue of Events callbacks.
 const maxQueuedEvents = 1024

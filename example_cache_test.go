@@ -12,7 +12,8 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A loader gives what the cluster does not hold. Its errors come to callers in other processes, too.
+// Get calls the loader for keys that are not cached. Callers on any node can
+// match the loader errors that are listed in Options.Errors.
 func ExampleCache_Get() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -33,7 +34,7 @@ func ExampleCache_Get() {
 				return "", peercache.ErrNotFound
 			}
 		},
-		Errors: []error{errDown}, // it stays errDown when another member ran Load
+		Errors: []error{errDown}, // errors.Is matches even if Load ran on another member
 	})
 	if err != nil {
 		log.Fatal(err)
@@ -55,7 +56,8 @@ func ExampleCache_Get() {
 	// 44 does not exist
 }
 
-// Where a value came from makes a good header or counter.
+// GetFrom reports where a value was found, which is useful for metrics or a
+// response header.
 func ExampleCache_GetFrom() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -78,7 +80,7 @@ func ExampleCache_GetFrom() {
 	// 16 store <nil>
 }
 
-// Code that was not handed a cache finds it by its name.
+// LookupCache finds an existing cache by name, so code needs only the Node.
 func ExampleLookupCache() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -137,7 +139,7 @@ func ExampleCache_Keys() {
 	// alan
 }
 
-// Lookup says whether the cluster holds a value. It never loads.
+// Lookup reports whether a key is cached, without calling the loader.
 func ExampleCache_Lookup() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -160,8 +162,8 @@ func ExampleCache_Lookup() {
 	// page /home true <nil>
 }
 
-// The version of a value makes an ETag: a client that sends it back with its change overwrites
-// nothing that it has not seen.
+// A version can serve as an HTTP ETag. A client that sends it back with an
+// update cannot overwrite a change that it has not seen.
 func ExampleCache_LookupEntry() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -216,7 +218,7 @@ func ExampleCache_Set() {
 	// Alan for 1m0s <nil>
 }
 
-// One of several callers wins.
+// IfAbsent lets exactly one of several workers claim a job.
 func ExampleIfAbsent() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -230,14 +232,15 @@ func ExampleIfAbsent() {
 	}
 	for _, worker := range []string{"anna", "bert"} {
 		err := jobs.Set(ctx, "report", worker, peercache.IfAbsent(), peercache.WithTTL(time.Minute))
-		fmt.Println(worker, "may do it:", !errors.Is(err, peercache.ErrConflict))
+		fmt.Println(worker, "claimed the job:", !errors.Is(err, peercache.ErrConflict))
 	}
 	// Output:
-	// anna may do it: true
-	// bert may do it: false
+	// anna claimed the job: true
+	// bert claimed the job: false
 }
 
-// What was written can be changed again without a look at it.
+// ReportVersion allows a series of conditional writes without reading the key
+// in between.
 func ExampleReportVersion() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -259,7 +262,8 @@ func ExampleReportVersion() {
 	// <nil>
 }
 
-// An error of the function ends Update, and changes nothing.
+// If the function returns an error, Update returns that error and leaves the
+// value unchanged.
 func ExampleCache_Update() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -310,7 +314,8 @@ func ExampleCache_UpdateAndGet() {
 	// Output: 10 <nil>
 }
 
-// A session lives for as long as it is used.
+// GetAndTouch implements a sliding session timeout: each use extends the
+// session.
 func ExampleCache_GetAndTouch() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -332,7 +337,8 @@ func ExampleCache_GetAndTouch() {
 	// true <nil>
 }
 
-// LookupMany asks each owner once, and loads nothing.
+// LookupMany reads several keys with one request per owner and never calls the
+// loader.
 func ExampleCache_LookupMany() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -351,7 +357,7 @@ func ExampleCache_LookupMany() {
 	// map[/:home] <nil>
 }
 
-// A session that is used lives on.
+// Touch extends the lifetime of a session without changing its value.
 func ExampleCache_Touch() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -373,7 +379,7 @@ func ExampleCache_Touch() {
 	// 1h0m0s
 }
 
-// A change by the version that was read keeps the time that the value has left.
+// KeepTTL changes a value without resetting its expiry time.
 func ExampleKeepTTL() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -408,7 +414,8 @@ func ExampleCache_Delete() {
 		log.Fatal(err)
 	}
 	fmt.Println(users.Set(ctx, "42", "Ada"))
-	fmt.Println(users.Delete(ctx, "42", "43")) // a key without a value is no error
+	// deleting the missing key "43" is not an error
+	fmt.Println(users.Delete(ctx, "42", "43"))
 	_, err = users.Get(ctx, "42")
 	fmt.Println(errors.Is(err, peercache.ErrNotFound))
 	// Output:
@@ -437,7 +444,7 @@ func ExampleCache_Clear() {
 	// 0 <nil>
 }
 
-// All goes through the cache in the whole cluster.
+// All iterates over the entries of the cache across the whole cluster.
 func ExampleCache_All() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -461,7 +468,8 @@ func ExampleCache_All() {
 	// grace 85
 }
 
-// Scan gives the keys in parts, for a page with a button for more.
+// Scan returns the keys one page at a time, for example for a paginated
+// listing.
 func ExampleCache_Scan() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -492,7 +500,7 @@ func ExampleCache_Scan() {
 	// [ada alan grace]
 }
 
-// A cache gets another loader while the program runs.
+// Closing a cache and creating it again replaces its loader at run time.
 func ExampleCache_Close() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -514,7 +522,7 @@ func ExampleCache_Close() {
 	fmt.Println(c.Get(ctx, "tea"))
 	c.Close()
 	c = prices("the new shop")
-	fmt.Println(c.Get(ctx, "tea")) // it is held still
+	fmt.Println(c.Get(ctx, "tea")) // still cached from the old loader
 	fmt.Println(c.Get(ctx, "milk"))
 	// Output:
 	// tea from the old shop <nil>
@@ -522,7 +530,7 @@ func ExampleCache_Close() {
 	// milk from the new shop <nil>
 }
 
-// GetMany makes one query of many keys.
+// With LoadMany, GetMany loads all missing keys in a single database query.
 func ExampleOptions() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -539,25 +547,25 @@ func ExampleOptions() {
 			names := make(map[string]string)
 			for _, id := range ids {
 				if name, ok := table[id]; ok {
-					names[id] = name // a key that is missing is not found
+					names[id] = name // keys left out of the map are reported as not found
 				}
 			}
 			return names, nil
 		},
 		TTL:         5 * time.Minute,
-		NegativeTTL: time.Minute, // that 44 does not exist is remembered
+		NegativeTTL: time.Minute, // remember that user 44 does not exist
 		TTLFor: func(id, name string) time.Duration {
 			if name == "Ada" {
 				return time.Hour
 			}
-			return 0 // TTL
+			return 0 // use Options.TTL
 		},
 	})
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Println(users.GetMany(ctx, []string{"42", "43", "44"}))
-	_, err = users.Get(ctx, "44") // asks nobody
+	_, err = users.Get(ctx, "44") // served from the negative cache, without a query
 	fmt.Println(errors.Is(err, peercache.ErrNotFound))
 	// Output:
 	// SELECT name FROM users WHERE id IN [42 43 44]

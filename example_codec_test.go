@@ -24,7 +24,8 @@ func (gobCodec[V]) Decode(data []byte) (v V, err error) {
 	return v, err
 }
 
-// The default codec is JSON. It refuses types and values that it would change.
+// The default codec is JSON. It rejects types and values that it cannot
+// preserve. A custom Codec can store them.
 func ExampleCodec() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})

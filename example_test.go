@@ -16,8 +16,9 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// Two processes on one machine. On several, each has Listen: ":7600" and the names of some others,
-// or one name that resolves to all of them, in Join.
+// This example starts two nodes on one machine. In production, each process
+// would set Listen to ":7600" and Join to the addresses of a few peers, or to a
+// DNS name that resolves to all of them.
 func ExampleStart() {
 	ctx := context.Background()
 	anna, err := peercache.Start(ctx, peercache.Config{Name: "anna", Listen: "127.0.0.1:0"})
@@ -31,20 +32,21 @@ func ExampleStart() {
 	}
 	defer bert.Shutdown(ctx)
 
-	if err := bert.WaitReady(ctx); err != nil { // it holds its part by then, and may serve
+	if err := bert.WaitReady(ctx); err != nil { // wait until bert has copied its shards
 		log.Fatal(err)
 	}
 	for _, m := range bert.Members() {
 		fmt.Println(m.Name, m.State)
 	}
-	fmt.Println("copies of a key:", len(bert.Owners("users", "42")))
+	fmt.Println("owners of a key:", len(bert.Owners("users", "42")))
 	// Unordered output:
 	// anna active
 	// bert active
-	// copies of a key: 2
+	// owners of a key: 2
 }
 
-// Many callers of several processes want the same key at once: it is loaded once.
+// When many callers on several nodes request the same key at the same time, the
+// loader runs once.
 func ExampleNew() {
 	ctx := context.Background()
 	anna, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
@@ -63,7 +65,7 @@ func ExampleNew() {
 	options := peercache.Options[User]{
 		Load: func(ctx context.Context, id string) (User, error) {
 			loads.Add(1)
-			time.Sleep(10 * time.Millisecond) // a slow database
+			time.Sleep(10 * time.Millisecond) // simulate a slow database
 			return User{Name: "user " + id}, nil
 		},
 		TTL: 5 * time.Minute,
@@ -90,7 +92,8 @@ func ExampleNew() {
 	// Output: 200 callers, loads: 1
 }
 
-// A tool reads and writes, and holds nothing of the cluster.
+// A client node, such as a command-line tool, reads and writes the cache
+// without storing any of its data.
 func ExampleConfig_client() {
 	ctx := context.Background()
 	server, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0"})
@@ -119,7 +122,8 @@ func ExampleConfig_client() {
 	// Ada <nil>
 }
 
-// A program hears what happens to the cluster, for its logs and alerts.
+// Events notifies a program of membership changes, for example for logs and
+// alerts.
 func ExampleConfig_events() {
 	ctx := context.Background()
 	joined := make(chan string, 2)
@@ -141,27 +145,29 @@ func ExampleConfig_events() {
 	// Output: anna and bert
 }
 
-// A node can be a part of a program's own HTTP server, on its port.
+// A node can share the port of the program's own HTTP server.
 func ExampleNode_ServeHTTP() {
 	ctx := context.Background()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		log.Fatal(err)
 	}
-	node, err := peercache.Start(ctx, peercache.Config{Advertise: listener.Addr().String()}) // where others reach the server
+	// Advertise is the address at which peers reach the HTTP server.
+	node, err := peercache.Start(ctx, peercache.Config{Advertise: listener.Addr().String()})
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer node.Close()
 
 	mux := http.NewServeMux()
-	mux.Handle("/_peercache/", node) // Config.Path
+	mux.Handle("/_peercache/", node) // the default Config.Path
 	mux.HandleFunc("/hello", func(w http.ResponseWriter, r *http.Request) { io.WriteString(w, "hello") })
 	server := &http.Server{Handler: mux}
 	go server.Serve(listener)
 	defer server.Close()
 
-	fmt.Println(node.WaitReady(ctx)) // it has reached itself
+	// ready once the node has reached itself through the server
+	fmt.Println(node.WaitReady(ctx))
 	response, err := http.Get("http://" + node.Addr() + "/hello")
 	if err != nil {
 		log.Fatal(err)
@@ -174,7 +180,8 @@ func ExampleNode_ServeHTTP() {
 	// hello <nil>
 }
 
-// A process that ends in order hands over what it holds, so that nothing is loaded again.
+// Shutdown hands the node's data off to the remaining members, so no key has to
+// be loaded again.
 func ExampleNode_Shutdown() {
 	ctx := context.Background()
 	anna, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1})
@@ -196,7 +203,9 @@ func ExampleNode_Shutdown() {
 	}
 	defer bert.Close()
 
-	soon, cancel := context.WithTimeout(ctx, 10*time.Second) // less than the grace period of the process
+	// Use a timeout that is shorter than the process's termination grace
+	// period.
+	soon, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	fmt.Println(anna.Shutdown(soon))
 	same, err := peercache.New(bert, "names", peercache.Options[int]{})
@@ -209,7 +218,8 @@ func ExampleNode_Shutdown() {
 	// 100 <nil>
 }
 
-// A snapshot has the caches of the whole cluster. Package snapshot checks one without a cluster.
+// A snapshot saves the caches so that another cluster can restore them. Package
+// snapshot can verify a snapshot without a cluster.
 func ExampleNode_Snapshot() {
 	ctx := context.Background()
 	before, err := peercache.Start(ctx, peercache.Config{})
@@ -245,16 +255,16 @@ func ExampleNode_Snapshot() {
 	// Ada <nil>
 }
 
-// A mistake in the configuration is told at once, with all others.
+// Start reports all problems of an invalid Config in one error.
 func ExampleConfigError() {
 	_, err := peercache.Start(context.Background(), peercache.Config{ReplicationFactor: -1, MaxBytes: -1})
-	var wrong *peercache.ConfigError
-	if errors.As(err, &wrong) {
-		for _, fault := range wrong.Faults {
+	var invalid *peercache.ConfigError
+	if errors.As(err, &invalid) {
+		for _, fault := range invalid.Faults {
 			fmt.Println(fault)
 		}
 	}
 	// Output:
-	// Copies: -1 is not between 1 and 16
+	// ReplicationFactor: -1 is not between 1 and 16
 	// MaxBytes: -1 is less than 65536
 }

@@ -8,54 +8,56 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// Members watch each other with the SWIM protocol of hashicorp/memberlist; see
+// Members detect failures with the SWIM protocol of hashicorp/memberlist; see
 // package internal/network/gossip. Whenever a member joins, leaves, dies or
-// changes its metadata, gossip wakes Node.loop, which installs a new view (ring.go).
+// changes its metadata, gossip wakes Node.loop, which installs a new view
+// (ring.go).
 //
-// This file also handles the two cases in which the other members may have removed
-// this node although it is alive: a pause of the process, and a false positive of
-// the failure detector.
+// This file also handles the two cases in which the other members may have
+// removed this node although it is alive: a pause of the process, and a false
+// positive of the failure detector.
 
-// A Heartbeat sets how members watch each other. The zero Heartbeat takes a
-// dead peer out of every member's table within 3 seconds. All members should
-// have the same.
+// Heartbeat configures the SWIM failure detector. With the zero Heartbeat, a
+// dead member is removed from all routing tables within 3 seconds. All members
+// should use the same values.
 type Heartbeat struct {
-	// Interval is the time between two probes that a member sends; each
-	// goes to one other member. 0: 200 ms. At least 10 ms, at most a minute.
+	// Interval is the time between probes. Each probe goes to one other member.
+	// It must be between 10 ms and one minute. If zero, it is 200 ms.
 	Interval time.Duration
 
-	// Timeout is roughly how long a member may be unresponsive before it is removed
-	// from the routing table, and how long a connection may be silent before it is
-	// replaced. If zero, it is 2 s or ten Intervals, whichever is longer.
-	// At least five Intervals, at most an hour.
+	// Timeout is roughly how long a member may be unresponsive before it is
+	// removed from the routing table, and how long a connection may be silent
+	// before it is replaced. It must be between five Intervals and one hour. If
+	// zero, it is 2 seconds or ten Intervals, whichever is longer.
 	Timeout time.Duration
 }
 
-// loop is the one goroutine that changes views.
+// loop installs a new view whenever the membership changes. After Start, it is
+// the only goroutine that changes the view.
 func (n *Node) loop(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-n.kick:
+		case <-n.wakeCh:
 			n.refresh()
-		case done := <-n.flush:
+		case done := <-n.flushCh:
 			n.refresh()
 			close(done)
 		}
 	}
 }
 
-// wake makes the loop look at the members again. It never blocks.
+// wake signals loop to refresh the view. It never blocks.
 func (n *Node) wake() {
 	select {
-	case n.kick <- struct{}{}:
+	case n.wakeCh <- struct{}{}:
 	default:
 	}
 }
 
-// announcement is what this node tells others about itself at this moment.
-func (n *Node) announcement() *protocol.NodeMeta {
+// nodeMeta returns the current metadata that this node gossips to its peers.
+func (n *Node) nodeMeta() *protocol.NodeMeta {
 	return &protocol.NodeMeta{
 		Member:            n.local.Self(),
 		ReplicationFactor: n.cfg.ReplicationFactor,
@@ -66,11 +68,12 @@ func (n *Node) announcement() *protocol.NodeMeta {
 	}
 }
 
-// refreshed waits until the loop has looked at the members.
-func (n *Node) refreshed(ctx context.Context) {
+// awaitRefresh signals loop to refresh the view, and waits until it has done so
+// or ctx is done.
+func (n *Node) awaitRefresh(ctx context.Context) {
 	done := make(chan struct{})
 	select {
-	case n.flush <- done:
+	case n.flushCh <- done:
 	case <-ctx.Done():
 		return
 	}
@@ -80,20 +83,22 @@ func (n *Node) refreshed(ctx context.Context) {
 	}
 }
 
-// calledDead is called when another member has had this node out of its tables.
-func (n *Node) calledDead() {
+// onDeclaredDead is called when another member has wrongly declared this node
+// dead. The node may have missed writes while it was out of that member's
+// routing table.
+func (n *Node) onDeclaredDead() {
 	n.shards.DeclaredDead()
-	n.forgetNear()
+	n.clearNearCaches()
 }
 
-// paused is called once after the process has been paused. The other members may
-// have removed this node from their routing tables, so it closes all connections,
-// which discards buffered messages, and rejoins the cluster.
-func (n *Node) paused(d time.Duration) {
-	n.local.Log.Warn("this process did not run for a while", "duration", d)
-	n.survey.RecordPause(d)
+// onPause is called once after the process has been paused for d. The other
+// members may have removed this node from their routing tables, so it closes
+// all connections, which discards buffered messages, and rejoins the cluster.
+func (n *Node) onPause(d time.Duration) {
+	n.local.Log.Warn("process was paused", "duration", d)
+	n.inspector.RecordPause(d)
 	pause := n.shards.MarkStale()
-	n.forgetNear()
+	n.clearNearCaches()
 	before := n.local.View.Load().RecentMembers(n.local.Clock.Now())
 	n.local.Go(func(ctx context.Context) {
 		n.peers.Inbound.CloseAll()
@@ -103,29 +108,30 @@ func (n *Node) paused(d time.Duration) {
 	})
 }
 
-// WaitReady waits until this node is active, has synced the shards that it owns,
-// and all members that it knows have the same routing table. A client waits until it
-// knows the cluster and the members agree. After that, no key is loaded twice
-// because two members disagree about its owners.
+// WaitReady blocks until this node is ready to serve: it is active, its shards
+// are synced, and all known members have the same routing table. From then on,
+// no key is loaded twice because members disagree about its owners. A client is
+// ready when it has a view and the members agree. If there are [Linearizable]
+// caches, WaitReady also waits until the node can serve them.
 //
-// A member that sees another table, or does not answer, is waited for 5 s at most,
-// or twice Heartbeat.Timeout if that is more. A node that reaches no other is ready by
-// itself, as the first of a cluster has to be, and has said so (see [Config].Join);
-// [Node.WaitMembers] waits for a minimum number of members.
+// WaitReady waits for a member that disagrees or does not respond for at most 5
+// seconds or twice Heartbeat.Timeout, whichever is longer. A node that reaches
+// no peer becomes ready on its own and logs a warning, so that a new cluster
+// can start. Use [Node.WaitMembers] to require a minimum number of members.
 //
-// When there are [Linearizable] caches it also waits until this node may answer for them.
-//
-// WaitReady tells of the moment when it returns: a later change of the cluster may
-// give the node more to fetch. It returns ctx's error, or [ErrClosed]. When ctx has
-// ended before the call, it tells at once whether this node is ready, and asks
-// no other member.
+// WaitReady returns nil, [ErrClosed] or the context's error. If ctx is already
+// done, it reports the current state without blocking or contacting other
+// members. A later membership change can give a ready node more shards to sync.
 func (n *Node) WaitReady(ctx context.Context) error { return n.WaitMembers(ctx, 0) }
 
-// WaitMembers is [Node.WaitReady], but that it also waits until at least so many
-// members are active, itself included unless it is a client. It is for programs that
-// know how many processes they are, such as tests and first deployments: a node that
-// waits for members that never come is never ready. When ctx ends, the error says how
-// many there are, and which addresses of Join and Discover do not answer, and why.
+// WaitMembers is like [Node.WaitReady], but also waits until at least the given
+// number of members are active. The count includes this node unless it is a
+// client.
+//
+// Use it when the cluster size is known, as in tests or a first deployment. If
+// too few members start, it blocks until ctx is done. The error then reports
+// the number of members and why each unreachable address from Join or Discover
+// failed.
 func (n *Node) WaitMembers(ctx context.Context, members int) error {
 	if err := n.membership.AwaitReady(ctx, members); err != nil {
 		return err

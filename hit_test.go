@@ -22,7 +22,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/collide"
 )
 
-// What calls cost: a near hit nothing, one in the own store the value itself, and a Set what it is known by on its way.
+// A near cache hit must not allocate, a local store hit may allocate only the
+// value, and a Set may allocate only its write record and the encoded value.
 func TestAllocations(t *testing.T) {
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)
@@ -62,7 +63,8 @@ func TestAllocations(t *testing.T) {
 	require.Equal(t, before.Hits+2, after.Hits)
 }
 
-// The cell in which a hit is counted depends on the depth of the caller's stack. Sampling has to work at every depth.
+// The counter stripe that records a hit depends on the depth of the caller's
+// stack. Sampling must work at every depth.
 func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)
@@ -89,10 +91,13 @@ func TestNearHitsAreSampledAtEveryDepth(t *testing.T) {
 	}
 }
 
-// In a rush a pause is noticed within read.LookedHits near hits, and else by the first.
-func TestNearHitsNoticeAPause(t *testing.T) {
+// Under high load, a process pause is detected within read.PauseCheckInterval
+// near cache hits. Otherwise the first hit detects it.
+func TestNearHitsDetectPause(t *testing.T) {
 	for before, most := range map[int64]int{0: 1, math.MaxInt32: read.PauseCheckInterval} {
-		node, err := prepare(t.Context(), Config{}, new(net.Listener)) // none of its goroutines runs, as in a pause
+		// The node is not started, so no background goroutine runs, as during a
+		// pause.
+		node, err := prepareNode(t.Context(), Config{}, new(net.Listener))
 		require.NoError(t, err)
 		node.refresh()
 		defer node.Close()
@@ -104,7 +109,7 @@ func TestNearHitsNoticeAPause(t *testing.T) {
 
 		const limit = time.Millisecond
 		node.local.Pauses.Init(node.local.Clock, limit, func(time.Duration) { c.near.Clear() })
-		time.Sleep(2 * limit) // the processor's counter knows no virtual time
+		time.Sleep(2 * limit) // the CPU cycle counter needs real time to pass
 		for range most - 1 {
 			c.hits.Near("k")
 		}
@@ -113,15 +118,18 @@ func TestNearHitsNoticeAPause(t *testing.T) {
 	}
 }
 
-// A write just before an own hit takes its token keeps the value out of the near tier.
-func TestWriteBeforeTheTokenOfAHit(t *testing.T) {
+// If a key is written after a local hit has read the value but before it reads
+// the near cache generation, the old value must not enter the near cache.
+func TestWriteDuringLocalHitSkipsNearCache(t *testing.T) {
 	node, err := Start(t.Context(), Config{})
 	require.NoError(t, err)
 	defer node.Close()
 	c, err := New(node, "c", Options[string]{})
 	require.NoError(t, err)
 	require.NoError(t, c.Set(t.Context(), "k", "old"))
-	c.near.AddOverhead = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) } // the first token calls it
+	// The first call of Generation calls AddOverhead, which injects the write
+	// at that point.
+	c.near.AddOverhead = func(int64) { require.NoError(t, c.Set(t.Context(), "k", "new")) }
 	for _, want := range []string{"old", "new"} {
 		v, err := c.Get(t.Context(), "k")
 		require.NoError(t, err)
@@ -129,7 +137,8 @@ func TestWriteBeforeTheTokenOfAHit(t *testing.T) {
 	}
 }
 
-// A near value ends when it should, to the clock and not to the glance.
+// A near cache entry expires exactly on time, although hits normally read a
+// coarse clock.
 func TestNearHitExpires(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		node, err := Start(t.Context(), Config{})
@@ -154,9 +163,9 @@ func TestNearHitExpires(t *testing.T) {
 	})
 }
 
-// benchmarkOwn runs an operation on keys of a node that is alone, next to none of them near unless
-// near is set.
-func benchmarkOwn(b *testing.B, goroutines int, near bool, op func(c *Cache[[]byte], key string)) {
+// benchmarkLocal runs op on Zipf-distributed keys of a standalone node. Unless
+// near is true, the near cache is too small to hold more than a few keys.
+func benchmarkLocal(b *testing.B, goroutines int, near bool, op func(c *Cache[[]byte], key string)) {
 	ctx := context.Background()
 	n, err := Start(ctx, Config{})
 	require.NoError(b, err)
@@ -166,18 +175,19 @@ func benchmarkOwn(b *testing.B, goroutines int, near bool, op func(c *Cache[[]by
 	if !near {
 		c.near.SetMaxBytes(8 << 10)
 	}
-	const most, count = 100_000, 1 << 20
-	keys, draws, value := make([]string, most), make([]uint32, count), make([]byte, 128)
+	const limit, count = 100_000, 1 << 20
+	keys, draws, value := make([]string, limit), make([]uint32, count), make([]byte, 128)
 	for i := range keys {
 		keys[i] = "user:" + strconv.Itoa(1_000_000+i)
 		require.NoError(b, c.Set(ctx, keys[i], value))
 	}
 	random := rand.New(rand.NewPCG(1, 1))
-	zipf, byRank := rand.NewZipf(random, 1.01, 1, most-1), random.Perm(most) // hot keys lie anywhere in memory
+	// Shuffle the ranks so that hot keys are scattered across memory.
+	zipf, byRank := rand.NewZipf(random, 1.01, 1, limit-1), random.Perm(limit)
 	for i := range draws {
 		draws[i] = uint32(byRank[zipf.Uint64()])
 	}
-	for range 3 { // a key is near once it is hot
+	for range 3 { // repeated reads admit the keys to the near cache
 		for _, key := range keys {
 			_, _ = c.Get(ctx, key)
 		}
@@ -193,22 +203,23 @@ func benchmarkOwn(b *testing.B, goroutines int, near bool, op func(c *Cache[[]by
 	})
 }
 
-func getOwn(c *Cache[[]byte], key string) { _, _ = c.Get(context.Background(), key) }
+func getLocal(c *Cache[[]byte], key string) { _, _ = c.Get(context.Background(), key) }
 
-func setOwn(c *Cache[[]byte], key string) {
+func setLocal(c *Cache[[]byte], key string) {
 	var value [128]byte
 	_ = c.Set(context.Background(), key, value[:])
 }
 
-func BenchmarkNearHit(b *testing.B)  { benchmarkOwn(b, 1, true, getOwn) }
-func BenchmarkNearHit4(b *testing.B) { benchmarkOwn(b, 4, true, getOwn) }
-func BenchmarkOwnHit(b *testing.B)   { benchmarkOwn(b, 1, false, getOwn) }
-func BenchmarkOwnHit4(b *testing.B)  { benchmarkOwn(b, 4, false, getOwn) }
-func BenchmarkOwnSet(b *testing.B)   { benchmarkOwn(b, 1, false, setOwn) }
-func BenchmarkOwnSet4(b *testing.B)  { benchmarkOwn(b, 4, false, setOwn) }
+func BenchmarkNearHit(b *testing.B)   { benchmarkLocal(b, 1, true, getLocal) }
+func BenchmarkNearHit4(b *testing.B)  { benchmarkLocal(b, 4, true, getLocal) }
+func BenchmarkLocalHit(b *testing.B)  { benchmarkLocal(b, 1, false, getLocal) }
+func BenchmarkLocalHit4(b *testing.B) { benchmarkLocal(b, 4, false, getLocal) }
+func BenchmarkLocalSet(b *testing.B)  { benchmarkLocal(b, 1, false, setLocal) }
+func BenchmarkLocalSet4(b *testing.B) { benchmarkLocal(b, 4, false, setLocal) }
 
-// BenchmarkCollide compares keys of one hash with others, on a node that is
-// alone; near and own say where they are found.
+// BenchmarkCollide compares keys that all have the same hash with ordinary
+// keys, on a standalone node. "get near" reads from the near cache, and "get
+// local" from the local store.
 func BenchmarkCollide(b *testing.B) {
 	const keys = 50_000
 	others := make([]string, keys)
@@ -220,7 +231,7 @@ func BenchmarkCollide(b *testing.B) {
 	for _, k := range []struct {
 		name string
 		keys []string
-	}{{"others", others}, {"colliding", collide.Keys(1, keys)}} {
+	}{{"ordinary", others}, {"colliding", collide.Keys(1, keys)}} {
 		n, err := Start(ctx, Config{})
 		require.NoError(b, err)
 		defer n.Close()
@@ -246,7 +257,7 @@ func BenchmarkCollide(b *testing.B) {
 		}
 		get := func(key string) { _, _ = c.Get(ctx, key) }
 		run("get near", 32<<20, get)
-		run("get own", 8<<10, get)
+		run("get local", 8<<10, get)
 		run("lookup absent", 8<<10, func(key string) { _, _, _ = c.Lookup(ctx, key[1:]) })
 		run("set", 32<<20, func(key string) { _ = c.Set(ctx, key, value) })
 		run("get many", 8<<10, func(key string) { _, _ = c.GetMany(ctx, []string{key, key[2:]}) })

@@ -29,15 +29,18 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A Node is this process as a peer of the cluster. Make one with [Start]. All
-// methods may be called concurrently, and after Close, when those that return
-// an error return [ErrClosed].
+// A Node connects this process to a cluster. It stores a share of the cluster's
+// data, serves requests from peers, and hosts any number of caches. Create a
+// Node with [Start], and stop it with [Node.Shutdown] or [Node.Close].
+//
+// A Node is safe for concurrent use. Its methods may be called after it has
+// been stopped; calls that need a running node then return [ErrClosed].
 type Node struct {
-	local *local.Member
-	cfg   *Config      // by a pointer, so that package fmt prints no secret of it
-	web   *http.Server // nil unless the node listens itself
+	local  *local.Member
+	cfg    *Config      // a pointer, so that fmt prints an address instead of the secrets
+	server *http.Server // nil unless the node has its own listener
 
-	buffers sync.Pool // of *readBuffer
+	buffers sync.Pool // pool of *readBuffer
 
 	memory     *store.Memory
 	store      *store.Store
@@ -48,35 +51,37 @@ type Node struct {
 	writer     *replication.Writer
 	membership *membership.Membership
 	limits     *membership.Limits
-	survey     *inspect.Inspector
+	inspector  *inspect.Inspector
 	backup     *backup.Backup
-	restarter  *backup.Restarter // nil without a SnapshotDir
-	audit      *inspect.Auditor
+	restarter  *backup.Restarter // nil unless Config.SnapshotDir is set
+	auditor    *inspect.Auditor
 	linear     *linear.Engine
 
 	peers  *peer.Pool
 	events *task.Feed[func()]
-	kick   chan struct{}      // holds a token when the loop has to look at the members again
-	flush  chan chan struct{} // as kick; closed when the loop has looked
+	wakeCh chan struct{} // signals loop to refresh the view
+	// flushCh also signals loop to refresh the view. loop closes the received
+	// channel when the refresh is complete.
+	flushCh chan chan struct{}
 
-	ending  atomic.Bool     // Shutdown or Close was called
-	ended   chan struct{}   // closed when that is over
-	hurried context.Context // ends when Close was called
-	hurry   context.CancelFunc
+	closing  atomic.Bool     // set by the first call of Shutdown or Close
+	closed   chan struct{}   // closed when the first Shutdown or Close has finished
+	abortCtx context.Context // canceled by Close, to cut a running Shutdown short
+	abort    context.CancelFunc
 }
 
-// Start starts a node, makes one round of attempts to join the members that
-// [Config].Join and Discover name, and returns. The round takes 5 seconds at
-// most and ends early with ctx, which bounds nothing else but the loading of
-// the snapshot in [Config].SnapshotDir, which comes first.
+// Start starts a node and joins the cluster. It loads the snapshot in
+// [Config].SnapshotDir, if any, and then tries each address from Config.Join
+// and Config.Discover once, which takes at most 5 seconds. ctx applies only to
+// these two steps; canceling it later does not stop the node.
 //
-// Start fails when the configuration is bad (a [*ConfigError]) or the address
-// to listen on is unavailable, or when another node uses the SnapshotDir. It
-// never fails because of peers: they are retried for as long as the node runs,
-// and [Node.Stats] reports why a peer cannot be reached.
+// Start returns an error if cfg is invalid (a [*ConfigError]), if the listen
+// address is unavailable, or if another node is using SnapshotDir. Unreachable
+// peers are not an error. The node keeps retrying them in the background, and
+// [Node.Stats] reports why they cannot be reached.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
 	listener := cfg.Listener
-	n, err := prepare(ctx, cfg, &listener)
+	n, err := prepareNode(ctx, cfg, &listener)
 	if err != nil {
 		if listener != nil {
 			listener.Close()
@@ -84,13 +89,14 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	if fields, safe := weakSecrets(n.cfg.Secret, n.cfg.AcceptSecrets); len(fields) > 0 {
-		n.local.Warn("a secret is short enough to be guessed", "fields", fields, "wanted", safe)
+		n.local.Warn("secret is short enough to be guessed", "fields", fields, "wanted", safe)
 	}
 	if !n.cfg.Client {
 		n.peers.Inbound.WarnIfUnauthenticated(listener, n.cfg.Advertise)
 	}
 	n.refresh()
-	n.local.Go(n.local.Pauses.Run) // first: to read what there was takes its time
+	// start first, because loading the snapshot can take a long time
+	n.local.Go(n.local.Pauses.Run)
 	if err := n.restarter.Load(ctx); err != nil {
 		if listener != nil {
 			listener.Close()
@@ -100,17 +106,17 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	}
 	n.local.Go(n.loop)
 	n.local.Go(func(ctx context.Context) {
-		n.events.Run(ctx, n.local.Callbacks, eventCalls, func(call func()) { call() }, n.reportPanic)
+		n.events.Run(ctx, n.local.Callbacks, eventsFunc, func(call func()) { call() }, n.reportPanic)
 	})
-	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Callbacks, eventCalls, n.reportPanic) })
+	n.local.Go(func(ctx context.Context) { n.store.RunWatch(ctx, n.local.Callbacks, eventsFunc, n.reportPanic) })
 	n.local.Go(n.store.RunExpiry)
 	n.shards.Start()
 	n.local.Go(n.limits.Run)
-	n.local.Go(n.audit.Run)
+	n.local.Go(n.auditor.Run)
 	n.restarter.Start()
 	if listener != nil {
-		n.web = n.peers.Inbound.NewServer(n)
-		n.peers.Inbound.Listen(n.web, listener, n.cfg.TLS)
+		n.server = n.peers.Inbound.NewServer(n)
+		n.peers.Inbound.Listen(n.server, listener, n.cfg.TLS)
 	}
 	if err := n.membership.Join(ctx); err != nil {
 		n.Close()
@@ -119,9 +125,10 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	return n, nil
 }
 
-// prepare does what of Start needs no network but the listener, which it sets.
-func prepare(ctx context.Context, cfg Config, listener *net.Listener) (*Node, error) {
-	cfg, err := cfg.complete()
+// prepareNode validates cfg and builds a node without starting it. If
+// cfg.Listen is set, it opens a listener and stores it in *listener.
+func prepareNode(ctx context.Context, cfg Config, listener *net.Listener) (*Node, error) {
+	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
@@ -136,16 +143,24 @@ func prepare(ctx context.Context, cfg Config, listener *net.Listener) (*Node, er
 	return newNode(cfg, *listener)
 }
 
+// newNode creates the components of a node and connects them to each other.
 func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n := &Node{
-		cfg:    &cfg,
-		events: task.NewFeed[func()](maxQueuedEvents),
-		kick:   make(chan struct{}, 1),
-		flush:  make(chan chan struct{}),
+		cfg:     &cfg,
+		events:  task.NewFeed[func()](maxQueuedEvents),
+		wakeCh:  make(chan struct{}, 1),
+		flushCh: make(chan chan struct{}),
 	}
 	self := local.Options{
-		Name: cfg.Name, Zone: cfg.Zone, Addr: cfg.Advertise, Weight: cfg.Weight, Token: backup.PlacementToken(cfg.SnapshotDir),
-		Interval: cfg.Heartbeat.Interval, Timeout: cfg.Heartbeat.Timeout, Log: cfg.Logger, Clock: clock.NewSystem(),
+		Name:     cfg.Name,
+		Zone:     cfg.Zone,
+		Addr:     cfg.Advertise,
+		Weight:   cfg.Weight,
+		Token:    backup.PlacementToken(cfg.SnapshotDir),
+		Interval: cfg.Heartbeat.Interval,
+		Timeout:  cfg.Heartbeat.Timeout,
+		Log:      cfg.Logger,
+		Clock:    clock.NewSystem(),
 	}
 	if c, ok := listener.(clock.Clock); ok {
 		self.Clock = c
@@ -153,7 +168,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	if listener != nil && self.Addr == "" {
 		addr, err := peer.AdvertiseAddr(listener)
 		if errors.Is(err, peer.ErrNotDialable) {
-			return nil, &ConfigError{Faults: []string{fmt.Sprintf("Advertise: not given, and %v", err)}}
+			return nil, &ConfigError{Faults: []string{fmt.Sprintf("Advertise: not set, and %v", err)}}
 		}
 		if err != nil {
 			return nil, err
@@ -164,69 +179,130 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	n.limits = membership.NewLimits(n.local)
 	n.memory = store.NewMemory(n.local, cfg.MaxBytes, cfg.MaxValueBytes)
 	n.store = n.memory.NewStore(store.Options{
-		Self: n.local.Incarnation, Now: n.local.Clock.Elapsed, Clock: n.local.HLC,
+		Self:     n.local.Incarnation,
+		Now:      n.local.Clock.Elapsed,
+		Clock:    n.local.HLC,
 		OnWrite:  func(ns *store.Namespace, key string) { n.loader.Invalidate(ns, key) },
 		OnModify: func() { n.restarter.Modified() },
 		OnRead:   func(hash uint64) { n.shards.Accesses.Record(hash) },
-		OnRenew:  func(hash uint64) { n.shards.RecordRenewal(hash) }, HasLimit: n.limits.HasRemote, Watch: n.watch(),
+		OnRenew:  func(hash uint64) { n.shards.RecordRenewal(hash) },
+		HasLimit: n.limits.HasRemote,
+		Watch:    n.keyWatch(),
 	})
-	n.ended = make(chan struct{})
-	n.hurried, n.hurry = context.WithCancel(context.Background())
+	n.closed = make(chan struct{})
+	n.abortCtx, n.abort = context.WithCancel(context.Background())
 
-	if len(n.announcement().Encode()) > protocol.MaxNodeMetaBytes {
-		n.local.Token = 0 // a long Name that was good enough for the first start is so for the next
+	if len(n.nodeMeta().Encode()) > protocol.MaxNodeMetaBytes {
+		// Drop the placement token so that a Name that fit on the first start
+		// also fits after a restart.
+		n.local.Token = 0
 	}
-	if size := len(n.announcement().Encode()); size > protocol.MaxNodeMetaBytes {
-		return nil, &ConfigError{Faults: []string{fmt.Sprintf("Name, Zone, Advertise: together %d bytes too long to be announced", size-protocol.MaxNodeMetaBytes)}}
+	if size := len(n.nodeMeta().Encode()); size > protocol.MaxNodeMetaBytes {
+		problem := fmt.Sprintf("Name, Zone, Advertise: combined length exceeds the limit by %d bytes",
+			size-protocol.MaxNodeMetaBytes)
+		return nil, &ConfigError{Faults: []string{problem}}
 	}
 	n.membership = membership.New(n.local, membership.Config{
-		Join: cfg.Join, Discover: cfg.Discover, Resolve: peer.Resolver(listener, cfg.DialContext != nil),
-		Client: cfg.Client, Listens: cfg.listens(), Standalone: cfg.alone(), HeartbeatInterval: cfg.Heartbeat.Interval,
-	}, membership.Hooks{NodeMeta: n.announcement, Wake: n.wake, Refresh: n.refreshed, DeclaredDead: n.calledDead})
+		Join:              cfg.Join,
+		Discover:          cfg.Discover,
+		Resolve:           peer.Resolver(listener, cfg.DialContext != nil),
+		Client:            cfg.Client,
+		Listens:           cfg.listens(),
+		Standalone:        cfg.standalone(),
+		HeartbeatInterval: cfg.Heartbeat.Interval,
+	}, membership.Hooks{
+		NodeMeta:     n.nodeMeta,
+		Wake:         n.wake,
+		Refresh:      n.awaitRefresh,
+		DeclaredDead: n.onDeclaredDead,
+	})
 	n.peers = peer.New(n.local, peer.Config{
-		Path: cfg.Path, Secret: cfg.Secret, AcceptSecrets: cfg.AcceptSecrets, TLS: cfg.TLS, Dial: cfg.DialContext,
+		Path:          cfg.Path,
+		Secret:        cfg.Secret,
+		AcceptSecrets: cfg.AcceptSecrets,
+		TLS:           cfg.TLS,
+		Dial:          cfg.DialContext,
 	}, peer.Hooks{
-		Lost:         func() { n.membership.MembersLost() },
-		Replaced:     func(addr string, err error) { n.membership.Replaced(addr, err) },
-		CompareClock: n.membership.CompareClock, MaxBody: n.memory.MaxBody, MaxBytesInFlight: n.memory.MaxInFlightBytes, Panicked: n.reportPanic,
+		Lost:             func() { n.membership.MembersLost() },
+		Replaced:         func(addr string, err error) { n.membership.Replaced(addr, err) },
+		CompareClock:     n.membership.CompareClock,
+		MaxBody:          n.memory.MaxBody,
+		MaxBytesInFlight: n.memory.MaxInFlightBytes,
+		Panicked:         n.reportPanic,
 	})
 	n.shards = repair.New(n.local, n.store, n.peers, repair.Hooks{
-		MaxBody: n.memory.MaxBody, Serving: n.peers.Inbound.Serving.Load, Synced: n.tellFilled, Cleared: func(ns *store.Namespace, is func(string) bool) { n.loader.InvalidateIf(ns, is) },
-		Discover: func(ctx context.Context) { n.membership.JoinSeeds(ctx) }, Contacts: func() int64 { return n.membership.JoinCount() },
+		MaxBody:  n.memory.MaxBody,
+		Serving:  n.peers.Inbound.Serving.Load,
+		Synced:   n.notifyShardsSynced,
+		Cleared:  func(ns *store.Namespace, match func(string) bool) { n.loader.InvalidateIf(ns, match) },
+		Discover: func(ctx context.Context) { n.membership.JoinSeeds(ctx) },
+		Contacts: func() int64 { return n.membership.JoinCount() },
 	})
 	n.membership.Connect(n.peers, n.shards)
 	n.limits.Connect(n.store, n.peers)
 	n.replicator = replication.New(n.local, n.store, n.peers, n.shards)
-	n.loader = load.New(n.local, n.store, otherOwners{n.shards, n.replicator}, cfg.MaxLoads, n.memory.CheckValue)
+	n.loader = load.New(n.local, n.store, loaderCluster{n.shards, n.replicator}, cfg.MaxLoads, n.memory.CheckValue)
 	n.reader = read.New(n.local, n.store, n.peers, n.shards, n.loader, n.memory.MaxBody)
 	n.writer = replication.NewWriter(n.local, n.store, n.peers, n.shards, n.replicator, n.memory.CheckWrite)
-	together := linear.EngineConfig{
-		Local: n.local, Store: n.store, Peers: n.peers, Memory: n.memory, Reader: n.reader, Loader: n.loader, Algorithm: cfg.Consensus, OnGroupLost: n.tellGroupLost,
+	linearCfg := linear.EngineConfig{
+		Local:       n.local,
+		Store:       n.store,
+		Peers:       n.peers,
+		Memory:      n.memory,
+		Reader:      n.reader,
+		Loader:      n.loader,
+		Algorithm:   cfg.Consensus,
+		OnGroupLost: n.notifyGroupLost,
 	}
-	if !cfg.alone() {
-		together.SettleTime = cfg.Heartbeat.Timeout
+	if !cfg.standalone() {
+		linearCfg.SettleTime = cfg.Heartbeat.Timeout
 	}
 	if !cfg.Client {
-		together.NodeMeta = n.announcement
+		linearCfg.NodeMeta = n.nodeMeta
 	}
-	n.linear = linear.NewEngine(together)
-	n.survey = inspect.New(inspect.Config{
-		Local: n.local, Store: n.store, Peers: n.peers, Shards: n.shards, Replicator: n.replicator, Membership: n.membership, Memory: n.memory.Used, Group: n.linear.Report,
+	n.linear = linear.NewEngine(linearCfg)
+	n.inspector = inspect.New(inspect.Config{
+		Local:      n.local,
+		Store:      n.store,
+		Peers:      n.peers,
+		Shards:     n.shards,
+		Replicator: n.replicator,
+		Membership: n.membership,
+		Memory:     n.memory.Used,
+		Group:      n.linear.Report,
 	})
 	n.peers.Inbound.Hooks = peer.InboundHooks{
-		CheckPurpose: n.membership.CheckPurpose, Gossip: n.membership.Gossip, ObserveDigest: n.membership.CompareDigest, Fast: n.serveFast, Serve: n.serve,
+		CheckPurpose:  n.membership.CheckPurpose,
+		Gossip:        n.membership.Gossip,
+		ObserveDigest: n.membership.CompareDigest,
+		Fast:          n.serveFast,
+		Serve:         n.serve,
 	}
-	n.backup = &backup.Backup{Local: n.local, Shards: n.shards, Reader: n.reader, Linear: n.linear, Secrets: cfg.secrets()}
-	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.tellUnsaved)
-	n.audit = inspect.NewAuditor(inspect.AuditConfig{Local: n.local, Inspector: n.survey, Memory: n.memory, SampleEvery: cfg.AuditSampleEvery, OnMismatch: func(d report.Disagreement) { tell(n, cfg.Events.ReplicaMismatch, d) }})
+	n.backup = &backup.Backup{
+		Local:   n.local,
+		Shards:  n.shards,
+		Reader:  n.reader,
+		Linear:  n.linear,
+		Secrets: cfg.secrets(),
+	}
+	n.restarter = backup.NewRestarter(n.backup, cfg.SnapshotDir, cfg.SnapshotEvery, n.notifySnapshotFailed)
+	n.auditor = inspect.NewAuditor(inspect.AuditConfig{
+		Local:       n.local,
+		Inspector:   n.inspector,
+		Memory:      n.memory,
+		SampleEvery: cfg.AuditSampleEvery,
+		OnMismatch:  func(d report.Disagreement) { queueEvent(n, cfg.Events.ReplicaMismatch, d) },
+	})
 	if cfg.AuditSampleEvery > 0 {
-		n.writer.OnAcknowledged = n.audit.RecordWrite
+		n.writer.OnAcknowledged = n.auditor.RecordWrite
 	}
-	n.local.Pauses.Init(n.local.Clock, cfg.Heartbeat.Timeout/2, n.paused)
-	n.local.Awake = clock.NewLagMonitor(n.local.Tasks, n.local.Pauses.CheckCycles != 0) // without cycles time may not be real
+	n.local.Pauses.Init(n.local.Clock, cfg.Heartbeat.Timeout/2, n.onPause)
+	// Without a CPU cycle counter, the node may be running in virtual time.
+	n.local.Awake = clock.NewLagMonitor(n.local.Tasks, n.local.Pauses.CheckCycles != 0)
 	return n, nil
 }
 
+// reportPanic logs a panic that was recovered from a user callback.
 func (n *Node) reportPanic(p *task.PanicError) {
 	n.local.Error("panic in a callback", p.Attrs())
 }
@@ -234,20 +310,21 @@ func (n *Node) reportPanic(p *task.PanicError) {
 // String returns the node's name and address.
 func (n *Node) String() string { return n.local.Self().String() }
 
-// Format prints [Node.String], whatever the verb: the configuration holds
-// secrets.
+// Format implements [fmt.Formatter]. It prints [Node.String] for every verb, so
+// that the secrets in the configuration are never printed.
 func (n *Node) Format(f fmt.State, _ rune) { io.WriteString(f, n.String()) }
 
-// Addr returns the host:port that peers dial, or "" for a node alone and for
-// a client.
+// Addr returns the host:port that peers dial to reach this node. It returns ""
+// for a standalone node or a client.
 func (n *Node) Addr() string { return n.local.Addr }
 
-// Rediscover asks Join and Discover now instead of at the next regular time.
-// It returns at once.
+// Rediscover makes the node resolve [Config].Join and call Config.Discover now,
+// instead of at the next scheduled time. It does not wait for the result.
 func (n *Node) Rediscover() { n.membership.Rediscover() }
 
-// SetMaxBytes changes [Config].MaxBytes of a running node. Caches whose own bound is
-// more have the node's as theirs then.
+// SetMaxBytes changes [Config].MaxBytes while the node is running. size must be
+// at least 64 KiB. A cache whose [Options].MaxBytes is larger than size is
+// limited to size.
 func (n *Node) SetMaxBytes(size int64) error {
 	if size < minMaxBytes {
 		return fmt.Errorf("peercache: SetMaxBytes: %d is less than %d", size, minMaxBytes)
@@ -256,26 +333,38 @@ func (n *Node) SetMaxBytes(size int64) error {
 		return ErrClosed
 	}
 	n.memory.Resize(size)
-	// How large a value may be. To tell it takes a moment, which no caller need wait for.
+	// The value size limit depends on MaxBytes. Gossip the new limit in the
+	// background so that the caller does not block.
 	n.local.Tasks.Go(func(context.Context) { n.membership.Reannounce() })
 	return nil
 }
 
-// SetTracer has a tracer hear of requests to other members and of loads that begin from now on, in
-// place of the one before. Nil: none does, and it costs nothing. One that panics is called no more.
+// SetTracer installs t as the node's tracer, replacing any previous tracer. It
+// applies to peer requests and loads that start after the call. A nil t
+// disables tracing, which then has no overhead. A tracer that panics is
+// disabled.
 func (n *Node) SetTracer(t *tracing.Tracer) { n.local.Tracer.Store(t) }
 
-func (n *Node) forgetNear() {
-	for _, f := range n.store.Namespaces.Registrations() {
-		f.InvalidateAll()
+// clearNearCaches empties the near caches of all caches on this node.
+func (n *Node) clearNearCaches() {
+	for _, reg := range n.store.Namespaces.Registrations() {
+		reg.InvalidateAll()
 	}
 }
 
 var _ http.Handler = (*Node)(nil)
 
+// init gives the internal test helpers access to the components of a Node.
 func init() {
 	parts.Of = func(node any) parts.Parts {
 		n := node.(*Node)
-		return parts.Parts{Local: n.local, Store: n.store, Peers: n.peers, Shards: n.shards, Loader: n.loader, Writer: n.writer}
+		return parts.Parts{
+			Local:  n.local,
+			Store:  n.store,
+			Peers:  n.peers,
+			Shards: n.shards,
+			Loader: n.loader,
+			Writer: n.writer,
+		}
 	}
 }

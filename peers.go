@@ -18,27 +18,31 @@ import (
 
 var _ gossip.Link = (*peer.Pool)(nil)
 
-// ServeHTTP takes over the connections of peers. A caller that runs the HTTP
-// server mounts the node at [Config].Path:
+// ServeHTTP accepts connections from peers. To run the node on the port of your
+// own HTTP server, set [Config].Advertise and mount the node at Config.Path:
 //
 //	http.Handle("/_peercache/", node)
 //
-// Requests for anything else below Path get status 404. The connections that
-// it takes over are no longer the server's: they end with the node.
+// Other requests below that path get status 404. Peer connections are hijacked
+// from the server, so they are closed by the node and not by the server's
+// Shutdown or Close.
 func (n *Node) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case r.URL.Path != n.cfg.Path+peer.ConnectPath:
 		http.Error(w, "peercache: peers connect at "+n.cfg.Path+peer.ConnectPath, http.StatusNotFound)
 		return
-	case n.cfg.Client || n.cfg.alone():
-		http.Error(w, "peercache: this node is not reached by others", http.StatusNotFound)
+	case n.cfg.Client || n.cfg.standalone():
+		http.Error(w, "peercache: this node does not accept peer connections", http.StatusNotFound)
 		return
 	}
-	n.peers.Inbound.Upgrade(w, r, n.web != nil && r.Context().Value(http.ServerContextKey) == n.web)
+	n.peers.Inbound.Upgrade(w, r, n.server != nil && r.Context().Value(http.ServerContextKey) == n.server)
 }
 
-// serve answers a request of a peer. It runs on a goroutine of its own.
-func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+// serve dispatches a peer's request to its handler and returns the reply. Each
+// call runs on its own goroutine and may block.
+func (n *Node) serve(
+	ctx context.Context, from mux.Identity, req mux.Request, progress func(mux.Reply) bool,
+) mux.Reply {
 	n.local.HLC.ObserveReading(req.Fields.Clock)
 	n.membership.CompareDigest(from, req.Fields.Digest)
 	ctx = n.local.ExtractTrace(peer.WithRemoteChain(ctx, req.Fields.Chain), req.Fields.Trace)
@@ -86,7 +90,9 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 	case protocol.OpEvicted:
 		reply = n.shards.ServeEvicted(req)
 	case protocol.OpForward:
-		return n.peers.ServeForward(ctx, from, req, progress) // signed by the member that the request is for
+		// The final recipient has already set the reply fields, so return the
+		// reply unchanged.
+		return n.peers.ServeForward(ctx, from, req, progress)
 	case protocol.OpPacket:
 		reply = n.membership.ServePacket(from, req)
 	case protocol.OpLimits:
@@ -96,7 +102,7 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 	case protocol.OpDialBack:
 		reply = n.membership.ServeDialBack(ctx, from, req)
 	case protocol.OpReport:
-		reply = n.survey.Serve(ctx, req, progress)
+		reply = n.inspector.Serve(ctx, req, progress)
 	case protocol.OpSnapshot:
 		reply = n.shards.ServeCopy(ctx, req, progress)
 	case protocol.OpRestore:
@@ -105,7 +111,10 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 		reply = n.writer.ServeAbort(ctx, req)
 	case protocol.OpAttempts:
 		reply = n.writer.ServeAttempts(ctx, req)
-	case protocol.OpLease, protocol.OpRaft, protocol.OpEpoch, protocol.OpLinearGet, protocol.OpLinearWrite, protocol.OpReplicate, protocol.OpCommit, protocol.OpLinearSync, protocol.OpLinearScan, protocol.OpLinearCaches, protocol.OpDeclareDead, protocol.OpLinearSnapshot, protocol.OpConsistency:
+	case protocol.OpLease, protocol.OpRaft, protocol.OpEpoch,
+		protocol.OpLinearGet, protocol.OpLinearWrite, protocol.OpReplicate, protocol.OpCommit,
+		protocol.OpLinearSync, protocol.OpLinearScan, protocol.OpLinearCaches,
+		protocol.OpDeclareDead, protocol.OpLinearSnapshot, protocol.OpConsistency:
 		reply = n.linear.Serve(ctx, from, req)
 	default:
 		return mux.Reply{Code: protocol.ReplyUnsupported}
@@ -114,10 +123,13 @@ func (n *Node) serve(ctx context.Context, from mux.Identity, req mux.Request, pr
 	return reply
 }
 
-// serveFast answers a request on the goroutine that reads the connection, if that
-// is possible without blocking. Otherwise it declines, and serve gets the request.
+// serveFast is the fast path of serve. It runs on the goroutine that reads the
+// connection and must not block. If it returns false, the request is passed to
+// serve.
 func (n *Node) serveFast(from *mux.Identity, req *mux.Request) (reply mux.Reply, ok bool) {
-	n.local.HLC.ObserveReading(req.Fields.Clock) // first: a write comes after all that its sender has seen
+	// Advance the hybrid logical clock first, so that a write is ordered after
+	// all events that its sender has observed.
+	n.local.HLC.ObserveReading(req.Fields.Clock)
 	switch req.Op {
 	case protocol.OpGet:
 		reply, ok = n.reader.GetFast(req)
@@ -140,30 +152,63 @@ func (n *Node) servePing() (reply mux.Reply) {
 	return reply
 }
 
-// PeerStats is what a node knows of another member.
+// PeerStats describes this node's connections and requests to another member.
 type PeerStats struct {
 	Member
-	Connected      bool          // there is a connection for calls to it
-	Via            string        // the member that requests to it go through while the link to it is cut; empty: they go directly
-	Err            error         // why the last attempt to connect failed; nil: it did not
-	LastHeard      time.Time     // when anything last came from it over the present connections, its own included; zero: there are none
-	ClockOffset    time.Duration // how far its wall clock is ahead of this node's; 0 also when not known
-	BytesIn        int64         // over the present connections made by this node
-	BytesOut       int64         // the same
-	DroppedPackets int64         // heartbeats that were dropped because the connection was full
+	// Connected reports whether a connection for requests to the peer is open.
+	Connected bool
+	// Via names the member that relays requests to the peer while the direct
+	// link is down. It is empty if requests are sent directly.
+	Via string
+	// Err is the error of the last connection attempt, or nil if it succeeded.
+	Err error
+	// LastHeard is when data last arrived from the peer on any open connection,
+	// incoming or outgoing. It is zero if no connection is open.
+	LastHeard time.Time
+	// ClockOffset is how far the peer's wall clock is ahead of this node's
+	// clock, or 0 if that is unknown.
+	ClockOffset time.Duration
+	// BytesIn is the number of bytes received on the open connections that this
+	// node dialed.
+	BytesIn int64
+	// BytesOut is the number of bytes sent on the open connections that this
+	// node dialed.
+	BytesOut int64
+	// DroppedPackets is the number of gossip packets dropped because the
+	// connection's send queue was full.
+	DroppedPackets int64
 
-	Requests          int           // to it, under way or waiting for room
-	Latency           time.Duration // smoothed time of a request to it that needs no load; 0: not measured
-	HedgeDelay        time.Duration // how long a read may take before another owner is asked as well
-	Load              int           // requests of all members that it was working on when it last answered
-	Unresponsive      bool          // it has requests and sends nothing: reads go to others meanwhile, or also
-	UnresponsiveCount int64         // how often that was so
-	Answers           int64         // requests to it that it answered
-	Failures          int64         // those that it did not, but for those that their caller gave up
-	Time              Histogram     // of requests to it that need no load
+	// Requests is the number of requests to the peer that are in flight or
+	// queued.
+	Requests int
+	// Latency is the smoothed duration of requests that did not wait for a
+	// loader, or 0 if none has been measured.
+	Latency time.Duration
+	// HedgeDelay is how long a read waits for the peer before it is also sent
+	// to another owner.
+	HedgeDelay time.Duration
+	// Load is the number of requests, from all nodes, that the peer was serving
+	// when it last replied.
+	Load int
+	// Unresponsive reports whether the peer has stopped sending data while
+	// requests are outstanding. Reads are then redirected or hedged to other
+	// owners.
+	Unresponsive bool
+	// UnresponsiveCount is the number of times the peer has become
+	// unresponsive.
+	UnresponsiveCount int64
+	// Answers is the number of requests to which the peer has replied.
+	Answers int64
+	// Failures is the number of requests that got no reply, excluding requests
+	// canceled by their callers.
+	Failures int64
+	// Time is the latency distribution of requests that did not wait for a
+	// loader.
+	Time Histogram
 }
 
-// UnmarshalJSON reads what [encoding/json] made. An error comes back as its text.
+// UnmarshalJSON implements [encoding/json.Unmarshaler]. The decoded Err has the
+// original message but not the original type.
 func (p *PeerStats) UnmarshalJSON(data []byte) error {
 	type plain PeerStats
 	return protocol.UnmarshalTextErrors(data, (*plain)(p), &p.Err)
@@ -171,9 +216,23 @@ func (p *PeerStats) UnmarshalJSON(data []byte) error {
 
 func newPeerStats(m ring.Member, l peer.Stats) PeerStats {
 	return PeerStats{
-		Member: newMember(m), Connected: l.Connected, Via: l.Via, Err: protocol.AsTextError(l.Err), LastHeard: l.LastHeard, ClockOffset: l.ClockOffset,
-		BytesIn: l.BytesIn, BytesOut: l.BytesOut, DroppedPackets: l.DroppedPackets,
-		Requests: l.Requests, Latency: l.Latency, HedgeDelay: l.HedgeDelay, Load: l.Load, Unresponsive: l.Unresponsive, UnresponsiveCount: l.UnresponsiveCount,
-		Answers: l.Answers, Failures: l.Failures, Time: l.Time,
+		Member:            newMember(m),
+		Connected:         l.Connected,
+		Via:               l.Via,
+		Err:               protocol.AsTextError(l.Err),
+		LastHeard:         l.LastHeard,
+		ClockOffset:       l.ClockOffset,
+		BytesIn:           l.BytesIn,
+		BytesOut:          l.BytesOut,
+		DroppedPackets:    l.DroppedPackets,
+		Requests:          l.Requests,
+		Latency:           l.Latency,
+		HedgeDelay:        l.HedgeDelay,
+		Load:              l.Load,
+		Unresponsive:      l.Unresponsive,
+		UnresponsiveCount: l.UnresponsiveCount,
+		Answers:           l.Answers,
+		Failures:          l.Failures,
+		Time:              l.Time,
 	}
 }

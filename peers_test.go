@@ -14,8 +14,8 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// A node answers whatever a member may ask, with a code of the protocol, and
-// goes on serving.
+// FuzzServe checks that a node replies to any peer request with a valid reply
+// code and keeps serving afterwards.
 func FuzzServe(f *testing.F) {
 	ctx := context.Background()
 	n, err := Start(ctx, Config{MaxBytes: 1 << 20})
@@ -30,7 +30,7 @@ func FuzzServe(f *testing.F) {
 	require.NoError(f, err)
 	w := &protocol.Write{Key: "here", OpID: 9, Value: []byte("later"), Cond: true, TTL: time.Minute}
 	get := protocol.Get{Mode: protocol.GetLoad, CanLoad: true, Cache: "c", Key: "here"}
-	lent := protocol.DelegatedResult{Cache: "c", Key: "here", Flight: 7, Loaded: protocol.Loaded{Value: []byte("lent")}}
+	delegated := protocol.DelegatedResult{Cache: "c", Key: "here", Flight: 7, Loaded: protocol.Loaded{Value: []byte("lent")}}
 	many := wire.AppendString(wire.AppendBool(nil, true), "c")
 	many = wire.AppendString(wire.AppendString(wire.AppendUvarint(many, 2), "here"), "absent")
 	var shards protocol.ShardSet
@@ -39,7 +39,7 @@ func FuzzServe(f *testing.F) {
 		protocol.OpView:            {},
 		protocol.OpPing:            {},
 		protocol.OpGet:             get.Append(nil),
-		protocol.OpDelegatedResult: lent.Encode(),
+		protocol.OpDelegatedResult: delegated.Encode(),
 		protocol.OpGetMany:         many,
 		protocol.OpWrite:           w.Append(protocol.AppendWrites(nil, ns.Name, 1<<62, 1)),
 		protocol.OpApply:           {},

@@ -20,19 +20,19 @@ import (
 // internal/engine/replication. In a Linearizable cache, the primary of the current
 // epoch decides the write; see package internal/engine/linear.
 
-// Set stores a value. When it returns nil, every live owner of the key has the
-// value. v must not be modified until Set returns.
+// Set stores v under key. If it returns nil, every live owner of the key has
+// the value. The caller must not modify v until Set returns.
 //
-// Set fails if an option is invalid or v cannot be encoded. Its other errors are
-// [ErrTooLarge], [ErrFull], [ErrConflict] (with [IfAbsent] or [IfVersion]), a
-// [*PartialWriteError] if an owner did not confirm in time, [ErrUnavailable],
-// [ErrClosed], and the error of ctx.
+// Set fails if an option is invalid or v cannot be encoded. Its other errors
+// are [ErrTooLarge], [ErrFull], [ErrConflict] (with [IfAbsent] or [IfVersion]),
+// a [*PartialWriteError] if an owner did not acknowledge the write in time,
+// [ErrUnavailable], [ErrClosed], and the context's error.
 //
-// After [ErrUnavailable], [ErrClosed] or the end of ctx, the write may have taken
-// effect or may still do so. It never overwrites a write, Delete or Clear that the
-// same Node starts after Set has returned. It may overwrite a later write of
-// another process, unless this Set uses [IfVersion]. See docs/CONSISTENCY.md for the
-// time limits.
+// After ErrUnavailable, ErrClosed or a context error, the write may have taken
+// effect or may still do so. It never overwrites a write, Delete or Clear that
+// the same Node starts after Set has returned. It may overwrite a later write
+// of another process, unless this Set uses IfVersion. See docs/CONSISTENCY.md
+// for the time limits.
 func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) error {
 	o, err := c.setOptions(opts)
 	if err != nil {
@@ -43,12 +43,14 @@ func (c *Cache[V]) Set(ctx context.Context, key string, v V, opts ...SetOption) 
 		return err
 	}
 	c.write(ctx, w.AsBatch())
-	o.report(w)
-	return c.errorOf(key, w.Err)
+	o.reportVersion(w)
+	return c.wrapError(key, w.Err)
 }
 
-// SetMany is Set for several keys, with one request to each owner. The options
-// hold for every key, and [ReportVersion] is of no use. When some keys failed the error is a [*KeysError].
+// SetMany is like [Cache.Set] for several keys, and sends one request to each
+// owner. The options apply to every key, except that [ReportVersion] is
+// ignored. The batch is not atomic: if some keys fail, SetMany returns a
+// [*KeysError] and the other keys are written.
 func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...SetOption) error {
 	o, err := c.setOptions(opts)
 	if err != nil {
@@ -67,62 +69,74 @@ func (c *Cache[V]) SetMany(ctx context.Context, values map[string]V, opts ...Set
 	c.write(ctx, writes)
 	for _, w := range writes {
 		if w.Err != nil {
-			failed[w.Key] = c.errorOf(w.Key, w.Err)
+			failed[w.Key] = c.wrapError(w.Key, w.Err)
 		}
 	}
 	return keysError(failed)
 }
 
-// Update changes a key's value atomically: f gets the value that the cluster
-// holds, and whether it holds one, and returns the new one. f may run several
-// times; what it returned last was written. An error of f ends Update with that
-// error, and nothing is changed. It never loads. The expiry stays as it is unless
-// WithTTL says otherwise; a new key gets [Options].TTL.
-func (c *Cache[V]) Update(ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption) error {
+// Update atomically replaces the value of key with the result of f. f receives
+// the current value and whether the key exists. If another write intervenes,
+// Update calls f again, so f may run several times; only its last result is
+// written. If f returns an error, Update returns that error and leaves the key
+// unchanged.
+//
+// Update never calls the loader. An existing key keeps its expiry time and a
+// new key gets [Options].TTL, unless [WithTTL] is given.
+func (c *Cache[V]) Update(
+	ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption,
+) error {
 	_, err := c.UpdateAndGet(ctx, key, f, opts...)
 	return err
 }
 
-// UpdateAndGet is [Cache.Update], and returns the value that it wrote, also beside [ErrPartialWrite].
-func (c *Cache[V]) UpdateAndGet(ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption) (none V, err error) {
+// UpdateAndGet is like [Cache.Update], but also returns the value that it
+// wrote. The value is valid if the error is nil or [ErrPartialWrite].
+func (c *Cache[V]) UpdateAndGet(
+	ctx context.Context, key string, f func(old V, ok bool) (V, error), opts ...SetOption,
+) (V, error) {
+	var zero V
 	o, err := c.setOptions(opts)
 	if err != nil {
-		return none, err
+		return zero, err
 	}
-	for round := 0; ; round++ {
+	for attempt := 0; ; attempt++ {
 		old, ok, err := c.LookupEntry(ctx, key)
 		if err != nil {
-			return none, err
+			return zero, err
 		}
-		if o.cond && old.Version.stamp != o.base {
-			return none, c.errorOf(key, ErrConflict)
+		if o.cond && old.Version.inner != o.base {
+			return zero, c.wrapError(key, ErrConflict)
 		}
-		v, err := guarded(c, "Update", func() (V, error) { return f(old.Value, ok) })
+		v, err := callRecovering(c, "Update", func() (V, error) { return f(old.Value, ok) })
 		if err != nil {
-			return none, err
+			return zero, err
 		}
-		now := *o
-		now.cond, now.base = true, old.Version.stamp
-		w, err := c.newWrite(key, v, &now)
+		conditional := *o
+		conditional.cond, conditional.base = true, old.Version.inner
+		w, err := c.newWrite(key, v, &conditional)
 		if err != nil {
-			return none, err
+			return zero, err
 		}
 		w.KeepTTL = ok && !o.hasTTL
 		c.write(ctx, w.AsBatch())
 		if w.Err == nil || errors.Is(w.Err, ErrPartialWrite) {
-			o.report(w)
-			return v, c.errorOf(key, w.Err)
+			o.reportVersion(w)
+			return v, c.wrapError(key, w.Err)
 		}
 		if !errors.Is(w.Err, ErrConflict) || ctx.Err() != nil {
-			return none, c.errorOf(key, w.Err)
+			return zero, c.wrapError(key, w.Err)
 		}
-		replication.Backoff(ctx, round)
+		replication.Backoff(ctx, attempt)
 	}
 }
 
-// Delete removes keys. When it returns nil no owner that is living holds them,
-// and no load that was under way brings them back. Errors are those of Set;
-// for several keys a [*KeysError]. A key that has no value is no error.
+// Delete removes the given keys. If it returns nil, no live owner has them, and
+// loads that were in flight cannot restore them. Deleting a missing key is not
+// an error.
+//
+// Delete returns the same errors as [Cache.Set]. With more than one key, they
+// are wrapped in a [*KeysError].
 func (c *Cache[V]) Delete(ctx context.Context, keys ...string) error {
 	failed := make(map[string]error)
 	writes := make([]*replication.Write, 0, len(keys))
@@ -136,7 +150,7 @@ func (c *Cache[V]) Delete(ctx context.Context, keys ...string) error {
 	c.write(ctx, writes)
 	for _, w := range writes {
 		if w.Err != nil {
-			failed[w.Key] = c.errorOf(w.Key, w.Err)
+			failed[w.Key] = c.wrapError(w.Key, w.Err)
 		}
 	}
 	if len(keys) == 1 {
@@ -145,15 +159,15 @@ func (c *Cache[V]) Delete(ctx context.Context, keys ...string) error {
 	return keysError(failed)
 }
 
-// DeleteVersion removes a key if its version is v, as [Cache.LookupEntry] gave it; else the
-// error is [ErrConflict].
+// DeleteVersion removes key if its current version is v, and returns
+// [ErrConflict] otherwise. Get v from [Cache.LookupEntry] or [ReportVersion].
 func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) error {
 	if err := checkKey(key); err != nil {
 		return err
 	}
-	w := replication.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v.stamp})
+	w := replication.NewWrite(protocol.Write{Key: key, Flags: protocol.FlagTombstone, Cond: true, Base: v.inner})
 	c.write(ctx, w.AsBatch())
-	return c.errorOf(key, w.Err)
+	return c.wrapError(key, w.Err)
 }
 
 // Clear removes all keys of the cache in the whole cluster. A value that is
@@ -163,7 +177,7 @@ func (c *Cache[V]) DeleteVersion(ctx context.Context, key string, v Version) err
 // Clear returns the same errors as [Cache.Set]. A Clear that has failed may have
 // removed some or all keys, or may still do so; see docs/CONSISTENCY.md.
 func (c *Cache[V]) Clear(ctx context.Context) error {
-	err := c.refuseWrite(ctx)
+	err := c.checkWritable(ctx)
 	if err == nil {
 		c.near.Clear()
 		err = c.engine.Clear(ctx, c.ns)
@@ -175,9 +189,11 @@ func (c *Cache[V]) Clear(ctx context.Context) error {
 	return nil
 }
 
-// write runs writes, and drops the near copies of their keys, with what was read while they were under way.
+// write executes writes and stores each result in the write's Err field. It
+// then invalidates the keys in the near cache, including values that were read
+// while the writes were in flight.
 func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
-	if err := c.refuseWrite(ctx); err != nil {
+	if err := c.checkWritable(ctx); err != nil {
 		for _, w := range writes {
 			w.Err = err
 		}
@@ -189,19 +205,22 @@ func (c *Cache[V]) write(ctx context.Context, writes []*replication.Write) {
 	}
 }
 
-// refuseWrite returns why nothing can be written now; nil: it can.
-func (c *Cache[V]) refuseWrite(ctx context.Context) error {
-	if c.life.Err() != nil {
+// checkWritable returns an error if the cache is closed, ctx is done, or the
+// node does not accept writes yet.
+func (c *Cache[V]) checkWritable(ctx context.Context) error {
+	if c.ctx.Err() != nil {
 		return ErrClosed
 	}
 	return cmp.Or(ctx.Err(), c.n.membership.CheckWritable())
 }
 
+// setOptions applies opts to the cache's defaults. The caller must not modify
+// the result.
 func (c *Cache[V]) setOptions(opts []SetOption) (*setOptions, error) {
 	if len(opts) == 0 {
-		return &c.usual, nil
+		return &c.defaultSet, nil
 	}
-	o := new(c.usual)
+	o := new(c.defaultSet)
 	for _, opt := range opts {
 		opt(o)
 	}
@@ -211,12 +230,13 @@ func (c *Cache[V]) setOptions(opts []SetOption) (*setOptions, error) {
 	return o, nil
 }
 
+// newWrite validates key, encodes v, and returns the write that stores it.
 func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write, error) {
 	if err := checkKey(key); err != nil {
 		return nil, err
 	}
-	if o.keep && !o.cond {
-		return nil, errors.New("peercache: KeepTTL without IfVersion")
+	if o.keepTTL && !o.cond {
+		return nil, errors.New("peercache: KeepTTL requires IfVersion")
 	}
 	value, borrowed, err := c.encode(v, o)
 	if err == nil {
@@ -226,16 +246,18 @@ func (c *Cache[V]) newWrite(key string, v V, o *setOptions) (*replication.Write,
 		return nil, protocol.Errorf("cache %q: key %q: %w", c.ns.Name, codec.ClipKey(key), err)
 	}
 	w := replication.NewWrite(protocol.Write{
-		Key: key, CodecID: codec.IDOf(c.codec, c.tag, v), Value: value,
-		TTL: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keep, Cond: o.cond, Base: o.base,
+		Key: key, CodecID: codec.IDOf(c.codec, c.codecID, v), Value: value,
+		TTL: o.ttl, Idle: c.opts.IdleTTL, KeepTTL: o.keepTTL, Cond: o.cond, Base: o.base,
 	})
 	w.Borrowed = borrowed
 	return w, nil
 }
 
-// encode returns the bytes of a value. Those of a []byte that is merely set are borrowed until Set returns.
+// encode returns the encoding of v. For an unconditional write of a []byte to
+// an Available cache, it returns v itself and sets borrowed. Borrowed bytes are
+// valid only until Set returns.
 func (c *Cache[V]) encode(v V, o *setOptions) (value []byte, borrowed bool, err error) {
-	if raw, ok := any(&v).(*[]byte); ok && c.tag == codec.BytesID && !c.linear && !o.cond {
+	if raw, ok := any(&v).(*[]byte); ok && c.codecID == codec.BytesID && !c.linear && !o.cond {
 		return *raw, true, nil
 	}
 	value, err = codec.Encode(c.codec, nil, v)

@@ -22,48 +22,61 @@ import (
 // compute the same table without coordination. A view consists of the members, the
 // current table and, during a resize, the target table.
 
-// A MemberState says what part a member has in the cluster.
+// A MemberState is a stage in the life cycle of a member.
 type MemberState uint8
 
-// The states of a member, in the order in which it goes through them.
+// The member states, in the order in which a member passes through them.
 const (
-	// MemberJoining: it is listed and gets writes, and is not read from yet.
+	// MemberJoining means that the member is copying its shards. It receives
+	// writes but does not serve reads yet.
 	MemberJoining = MemberState(ring.Joining)
-	// MemberActive: it owns its share of the shards.
+	// MemberActive means that the member owns and serves its shards.
 	MemberActive = MemberState(ring.Active)
-	// MemberLeaving: it hands its shards over and will be gone.
+	// MemberLeaving means that the member is handing off its shards before it
+	// shuts down.
 	MemberLeaving = MemberState(ring.Leaving)
 )
 
 // String returns "joining", "active" or "leaving".
 func (s MemberState) String() string { return ring.State(s).String() }
 
-// MarshalText returns the text of String, for JSON.
+// MarshalText implements [encoding.TextMarshaler], using the names that String
+// returns.
 func (s MemberState) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// UnmarshalText undoes MarshalText.
+// UnmarshalText implements [encoding.TextUnmarshaler].
 func (s *MemberState) UnmarshalText(text []byte) error {
 	state, err := ring.ParseState(string(text))
 	*s = MemberState(state)
 	return err
 }
 
-// A Member is one process of the cluster, as one node sees it.
+// A Member describes a process that stores data for the cluster.
 type Member struct {
-	Name        string      // Config.Name; not unique
-	Addr        string      // Config.Advertise: host:port
-	Zone        string      // Config.Zone
-	Weight      int         // Config.Weight
-	State       MemberState // as it says itself
-	Incarnation uint64      `json:",string"` // unique, drawn at Start; the greater of two is the later start, if they are 8 ms apart
+	Name   string      // the member's Config.Name; not necessarily unique
+	Addr   string      // host:port that peers dial; see Config.Advertise
+	Zone   string      // the member's Config.Zone
+	Weight int         // the member's Config.Weight
+	State  MemberState // state that the member last announced
+	// Incarnation uniquely identifies this run of the process. Of two members
+	// that started at least 8 ms apart, the later member has the greater
+	// Incarnation.
+	Incarnation uint64 `json:",string"`
 }
 
 // String returns the member's name and address.
 func (m Member) String() string { return m.Name + " (" + m.Addr + ")" }
 
-// newMember returns a member as callers see it.
+// newMember converts an internal member to the exported type.
 func newMember(m ring.Member) Member {
-	return Member{Name: m.Name, Addr: m.Addr, Zone: m.Zone, Weight: m.Weight, State: MemberState(m.State), Incarnation: m.Incarnation}
+	return Member{
+		Name:        m.Name,
+		Addr:        m.Addr,
+		Zone:        m.Zone,
+		Weight:      m.Weight,
+		State:       MemberState(m.State),
+		Incarnation: m.Incarnation,
+	}
 }
 
 func newMembers(members []ring.Member) []Member {
@@ -74,13 +87,13 @@ func newMembers(members []ring.Member) []Member {
 	return list
 }
 
-// Self returns this node as a member. A client's State stays MemberJoining:
-// it never is one.
+// Self returns the Member that describes this node. A client never joins, so
+// its State is always MemberJoining.
 func (n *Node) Self() Member { return newMember(n.local.Self()) }
 
-// Members returns the members of the cluster as this node sees them, itself
-// included unless it is a client, oldest first. The slice
-// is the caller's.
+// Members returns the members in this node's view of the cluster, oldest first.
+// The list includes this node unless it is a client. The caller may modify the
+// returned slice.
 func (n *Node) Members() []Member {
 	v := n.local.View.Load()
 	members := make([]Member, len(v.Members))
@@ -90,54 +103,61 @@ func (n *Node) Members() []Member {
 	return members
 }
 
-// Owners returns the members that hold a key of the named cache now, the
-// primary first. It is empty only while this node knows of no active member.
+// Owners returns the members that currently own key in the named cache,
+// starting with the primary. The result is empty only if this node's view has
+// no active member.
 func (n *Node) Owners(cache, key string) []Member {
 	return newMembers(n.local.View.Load().Owners(ring.ShardOf(ring.Keyspace(cache), key)))
 }
 
-// Holders asks the members that hold a key of the named cache, or are about to, what they have of
-// it: which version, for how long, how large. It gives each of them 100 ms.
+// InspectKey queries the current and pending owners of key in the named cache,
+// and returns the version, expiry and size that each of them stores. It is
+// meant for debugging, and waits at most 100 ms for each member.
 func (n *Node) InspectKey(ctx context.Context, cache, key string) []report.Holder {
-	return n.survey.InspectKey(ctx, cache, key)
+	return n.inspector.InspectKey(ctx, cache, key)
 }
 
-// Report asks all members what they say of themselves, and says what is wrong with the cluster. It
-// gives each of them 100 ms: who does not answer by then is in the report as absent. It is cheap
-// enough to be called every second. Package status makes a page of it.
+// Report collects the status of all members and diagnoses problems in the
+// cluster. A member that does not respond within 100 ms is reported as absent.
+// Report is cheap enough to call every second. Package status renders the
+// result as a web page.
 func (n *Node) Report(ctx context.Context, o report.Options) *report.Cluster {
-	return n.survey.Report(ctx, o.Keys)
+	return n.inspector.Report(ctx, o.Keys)
 }
 
-// refresh makes a new view if the members changed and swaps it in. It runs in
-// Start before the loop exists, then only in the loop.
+// refresh computes and installs a new view if the membership has changed. Start
+// calls it once before loop is running. After that, only loop may call it.
 func (n *Node) refresh() {
 	before := n.local.View.Load()
 	after := cluster.Next(n.membership.LiveMembers(), before, n.local.Clock.Now(), n.local.Timeouts.Grace)
 	if after == before {
 		return
 	}
-	n.follow(before, after)
+	n.installView(before, after)
 	if len(after.Lost(before)) > 0 {
 		n.membership.MembersLost()
 	}
 	n.peers.ViewChanged(before, after)
 	n.peers.Inbound.ViewChanged(before, after)
-	n.survey.RecordViewChange(before, after)
-	n.tellView(before, after)
+	n.inspector.RecordViewChange(before, after)
+	n.notifyViewChange(before, after)
 	n.local.View.Notify()
-	if before != nil && n.local.Skew.Forget(func(incarnation uint64) bool { return before.Left(after, incarnation) }) {
+	left := func(incarnation uint64) bool { return before.Left(after, incarnation) }
+	if before != nil && n.local.Skew.Forget(left) {
 		n.membership.ClockChanged()
 	}
 	n.local.Log.Debug("view changed", "members", len(after.Members), "digest", fmt.Sprintf("%016x", after.Digest))
 }
 
-// follow swaps a new view in, and has what this node owns by it filled.
-func (n *Node) follow(before, after *cluster.View) {
+// installView makes after the current view, and starts transferring the shards
+// that this node has gained.
+func (n *Node) installView(before, after *cluster.View) {
 	lost := n.shards.ApplyView(before, after)
 	n.local.View.Swap(after)
 	after.AdoptedBy(n.local.Incarnation, n.local.Clock.Now)
 	if lost {
-		n.forgetNear() // writes to what this node owns no more are not told to it
+		// This node no longer receives invalidations for the shards that it has
+		// lost.
+		n.clearNearCaches()
 	}
 }

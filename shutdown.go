@@ -13,143 +13,156 @@ import (
 	"github.com/peercache/peercache/internal/model/ring"
 )
 
-// leaveTime bounds how long Shutdown waits for the others to hear of it.
-const leaveTime = time.Second
+// leaveTimeout limits each of the final steps of Shutdown: announcing the
+// departure, and draining requests and replication.
+const leaveTimeout = time.Second
 
-// Shutdown leaves the cluster: it waits until the members that will own what
-// this node owns hold it, for as long as they copy it and 30 seconds more at most (for Linearizable caches 30 in all),
-// takes the node out of every table, finishes the requests under way, closes it, and
-// writes the last file of [Config].SnapshotDir, as long as the disk takes it. The error says which members did not take over in time. When ctx ends first
-// the node is closed at once and ctx's error returned; a Close meanwhile does the
-// same with [ErrClosed].
+// Shutdown leaves the cluster gracefully, without losing data. It hands this
+// node's shards off to their new owners, removes the node from all routing
+// tables, finishes the requests in flight, and closes the node. It then writes
+// a final snapshot if [Config].SnapshotDir is set.
 //
-// The contexts of loaders and of other functions of the program end with the node.
-// Shutdown waits for those that have not returned, until ctx ends and at most 30
-// seconds, and its error then says which they are. So one of them had better call
-// Close, which waits less: Shutdown waits for its caller as well.
+// The handoff continues as long as it makes progress, and times out after 30
+// seconds without progress. For [Linearizable] caches it is limited to 30
+// seconds in total. The error names the members that did not take over in time.
+// The snapshot likewise continues as long as the disk accepts data. If ctx is
+// done first, Shutdown closes the node immediately and returns the context's
+// error. A concurrent Close has the same effect and makes Shutdown return
+// [ErrClosed].
 //
-// Further calls wait for the first call of Shutdown or Close to end and return
-// nil, or ctx's error when that ends before.
+// Closing the node cancels the contexts of loaders and other callbacks.
+// Shutdown waits for them to return until ctx is done, for at most 30 seconds,
+// and names the callbacks that are still running in its error. A callback that
+// needs to stop the node should call [Node.Close], because Shutdown would wait
+// for its own caller.
+//
+// Later calls wait for the first Shutdown or Close to finish and return nil, or
+// return the context's error if ctx is done first.
 func (n *Node) Shutdown(ctx context.Context) error {
-	if !n.ending.CompareAndSwap(false, true) {
+	if !n.closing.CompareAndSwap(false, true) {
 		select {
-		case <-n.ended:
+		case <-n.closed:
 			return nil
 		case <-ctx.Done():
 		}
 		select {
-		case <-n.ended: // whatever became of ctx
+		case <-n.closed: // prefer success if both channels are ready
 			return nil
 		default:
-			return protocol.Errorf("shutdown: %w: another one is under way", ctx.Err())
+			return protocol.Errorf("shutdown: %w: another shutdown is in progress", ctx.Err())
 		}
 	}
-	defer close(n.ended)
+	defer close(n.closed)
 	defer n.restarter.Close()
 	n.restarter.BeginShutdown()
-	var failed error
+	var shutdownErr error
 	if n.local.Ctx.Err() == nil {
-		failed = n.leave(ctx)
+		shutdownErr = n.leave(ctx)
 	}
 	n.close()
-	waiting, cancel := context.WithCancel(ctx)
+	waitCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	stop := context.AfterFunc(n.hurried, cancel)
+	stop := context.AfterFunc(n.abortCtx, cancel)
 	defer stop()
-	if err := n.restarter.SaveFinal(waiting); err != nil {
-		failed = errors.Join(failed, err)
+	if err := n.restarter.SaveFinal(waitCtx); err != nil {
+		shutdownErr = errors.Join(shutdownErr, err)
 	}
-	pending := n.local.Callbacks.Wait(waiting, task.ShutdownGrace)
-	if pending != "" { // what heeds its context needs a moment
+	pending := n.local.Callbacks.Wait(waitCtx, task.ShutdownGrace)
+	if pending != "" { // give callbacks a moment to react to their canceled contexts
 		pending = n.local.Callbacks.Wait(context.Background(), task.ReturnGrace)
 	}
 	if pending == "" {
-		return failed
+		return shutdownErr
 	}
-	n.local.Log.Warn("closed while functions of the program run", "pending", pending)
-	if ctx.Err() != nil && !errors.Is(failed, ctx.Err()) {
-		return errors.Join(failed, protocol.Errorf("shutdown: %w: %s", ctx.Err(), pending))
+	n.local.Log.Warn("node closed with callbacks still running", "pending", pending)
+	if ctx.Err() != nil && !errors.Is(shutdownErr, ctx.Err()) {
+		return errors.Join(shutdownErr, protocol.Errorf("shutdown: %w: %s", ctx.Err(), pending))
 	}
-	return errors.Join(failed, fmt.Errorf("peercache: shutdown: %s", pending))
+	return errors.Join(shutdownErr, fmt.Errorf("peercache: shutdown: %s", pending))
 }
 
-// leave is the graceful part of Shutdown.
+// leave hands off this node's shards, announces its departure, and drains the
+// requests in flight.
 func (n *Node) leave(ctx context.Context) error {
 	n.membership.SetState(ring.Leaving)
 	g := n.membership.Gossip()
 	if g == nil {
 		return nil
 	}
-	leaving, cancel := context.WithCancel(ctx)
+	leaveCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stop := context.AfterFunc(n.local.Ctx, cancel)
 	defer stop()
-	within := func(d time.Duration, f func(context.Context) error) error {
-		bound, cancel := context.WithTimeout(leaving, d)
+	withTimeout := func(d time.Duration, f func(context.Context) error) error {
+		timeoutCtx, cancel := context.WithTimeout(leaveCtx, d)
 		defer cancel()
-		return f(bound)
+		return f(timeoutCtx)
 	}
-	n.refreshed(leaving)
-	var strong error
-	var leave sync.WaitGroup
-	leave.Go(func() { strong = within(task.ShutdownGrace, n.linear.Leave) })
-	handover := n.shards.Handoff(leaving)
-	leave.Wait()
-	handover = cmp.Or(handover, strong)
-	// From here on the others may write without this node. So it takes itself
-	// out of its own table first, and asks them as a client does.
+	n.awaitRefresh(leaveCtx)
+	var linearErr error
+	var wg sync.WaitGroup
+	wg.Go(func() { linearErr = withTimeout(task.ShutdownGrace, n.linear.Leave) })
+	handoffErr := n.shards.Handoff(leaveCtx)
+	wg.Wait()
+	handoffErr = cmp.Or(handoffErr, linearErr)
+	// From now on, other members may write without replicating to this node. So
+	// it removes itself from its own routing table first, and sends its
+	// remaining requests to the other members like a client.
 	n.backup.BeginLeave()
 	n.membership.MarkLeft()
-	n.refreshed(leaving)
-	failed := within(leaveTime, g.Leave) != nil
-	within(leaveTime, n.peers.Inbound.Drain)
-	within(leaveTime, n.replicator.Drain) // what was loaded until now
-	within(leaveTime, func(ctx context.Context) error { n.shards.FlushReads(ctx); return nil })
+	n.awaitRefresh(leaveCtx)
+	failed := withTimeout(leaveTimeout, g.Leave) != nil
+	withTimeout(leaveTimeout, n.peers.Inbound.Drain)
+	withTimeout(leaveTimeout, n.replicator.Drain) // finish replicating loaded values
+	withTimeout(leaveTimeout, func(ctx context.Context) error { n.shards.FlushReads(ctx); return nil })
 	switch {
-	case ctx.Err() != nil && (failed || handover != nil):
+	case ctx.Err() != nil && (failed || handoffErr != nil):
 		return protocol.Errorf("shutdown: %w", ctx.Err())
-	case n.local.Ctx.Err() != nil && (failed || handover != nil):
+	case n.local.Ctx.Err() != nil && (failed || handoffErr != nil):
 		return ErrClosed
 	default:
-		return handover
+		return handoffErr
 	}
 }
 
-// Close stops the node at once, as a crash would: the others find out by
-// themselves. It ends the contexts of loaders and of other functions of the
-// program, closes all connections, and waits until all goroutines of the node's own
-// have ended. For functions of the program that have not returned it waits one
-// second more, then logs a warning that names them, and leaves them alone: what they
-// return is dropped, and callers that waited for it get [ErrClosed]. So any of them
-// may call it.
+// Close stops the node immediately, without handing off its data. The other
+// members treat this like a crash. Use [Node.Shutdown] to leave gracefully.
 //
-// Close returns nil. Further calls wait for the first call of Shutdown or Close to
-// end.
+// Close cancels the contexts of loaders and other callbacks, closes all
+// connections, and waits for the node's goroutines to exit. It waits up to one
+// more second for running callbacks, and then logs a warning that names them.
+// Their results are discarded, and callers that were waiting for them get
+// [ErrClosed]. A loader or callback may therefore call Close.
+//
+// Close always returns nil. Later calls wait for the first Shutdown or Close to
+// finish.
 func (n *Node) Close() error {
-	n.local.Tasks.Cancel() // ends a Shutdown under way
-	n.hurry()
-	if !n.ending.CompareAndSwap(false, true) {
-		<-n.ended
+	n.local.Tasks.Cancel() // interrupts a Shutdown in progress
+	n.abort()
+	if !n.closing.CompareAndSwap(false, true) {
+		<-n.closed
 		return nil
 	}
-	defer close(n.ended)
+	defer close(n.closed)
 	defer n.restarter.Close()
 	n.close()
 	if pending := n.local.Callbacks.Wait(context.Background(), task.CloseGrace); pending != "" {
-		n.local.Log.Warn("closed while functions of the program run", "pending", pending)
+		n.local.Log.Warn("node closed with callbacks still running", "pending", pending)
 	}
 	return nil
 }
 
-// close ends all that the node does but for calls of the program's functions.
+// close stops the node's goroutines and closes its connections. It does not
+// wait for user callbacks.
 func (n *Node) close() {
 	n.local.Tasks.Close()
-	if n.web != nil {
-		ended := task.Call(n.local.Callbacks, task.Func{Name: "the Listener's Close"}, n.web.Close, n.reportPanic)
+	if n.server != nil {
+		name := task.Func{Name: "the Listener's Close"}
+		ended := task.Call(n.local.Callbacks, name, n.server.Close, n.reportPanic)
 		task.Await(n.local.Ctx, ended, task.CloseGrace)
 	}
-	for _, f := range n.store.Namespaces.Registrations() {
-		f.ResizeNear(0) // a closed node answers nothing any more
+	for _, reg := range n.store.Namespaces.Registrations() {
+		reg.ResizeNear(0) // a closed node must not serve near cache hits
 	}
 	n.peers.Close()
 	n.peers.Inbound.Close()
@@ -158,7 +171,7 @@ func (n *Node) close() {
 	}
 	n.local.Tasks.Wait()
 	if g := n.membership.Gossip(); g != nil {
-		g.Close() // a node that announced itself just now
+		g.Close() // gossip may have started while the tasks were stopping
 	}
 	n.local.View.Notify()
 }

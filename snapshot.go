@@ -8,8 +8,9 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// SnapshotOptions, SnapshotInfo, RestoreOptions and RestoreInfo are those of package snapshot, which
-// also reads files without a node.
+// The options and results of [Node.Snapshot] and [Node.Restore]. They are
+// defined in package snapshot, which can also read snapshot files without a
+// node.
 type (
 	SnapshotOptions = snapshot.Options
 	SnapshotInfo    = snapshot.Info
@@ -17,7 +18,7 @@ type (
 	RestoreInfo     = snapshot.RestoreInfo
 )
 
-// What SnapshotOptions.Scope and RestoreOptions.Loaded say.
+// The values of SnapshotOptions.Scope and RestoreOptions.Loaded.
 const (
 	SnapshotLocal   = snapshot.Local
 	SnapshotCluster = snapshot.Cluster
@@ -27,30 +28,38 @@ const (
 	RestoreNone  = snapshot.None
 )
 
-// Snapshot writes what this node holds, or with [SnapshotCluster] what the cluster does, while all go
-// on to use it. A key that is written meanwhile is there as it was at some moment of that time. With a
-// [Config].Secret the file is encrypted. It is whole when the error is nil; any node may call it, a
-// Client too. [Linearizable] caches are in a snapshot of the cluster alone.
+// Snapshot writes a backup to w. By default it contains the data that this node
+// stores. With the scope [SnapshotCluster] it contains the data of the whole
+// cluster, including [Linearizable] caches. A client can take only cluster
+// snapshots.
+//
+// The cluster keeps serving requests. A key that is written concurrently is
+// saved as it was at some point during the call. The snapshot is encrypted if
+// [Config].Secret is set, and is complete if the error is nil.
 func (n *Node) Snapshot(ctx context.Context, w io.Writer, o SnapshotOptions) (SnapshotInfo, error) {
 	if n.local.Ctx.Err() != nil {
 		return SnapshotInfo{}, ErrClosed
 	}
 	if n.cfg.Client && o.Scope == SnapshotLocal {
-		return SnapshotInfo{}, errors.New("peercache: snapshot: a Client holds nothing: use SnapshotCluster")
+		return SnapshotInfo{}, errors.New("peercache: snapshot: a client stores no data; use SnapshotCluster")
 	}
 	return n.backup.Write(ctx, w, o, false)
 }
 
-// Restore brings back what a snapshot has, into the cluster of any size that this node is a part or a
-// Client of. It never undoes what the cluster knows to be later: a key that was written, deleted or
-// cleared since stays as it is, and nothing lives longer than it had left. One owner of each key has
-// it when Restore returns, the others within two seconds. The info says what did not come back, and
-// why. When the file is damaged, what is whole before that place has come back beside the error. To
-// repeat a Restore does no harm. A [Linearizable] cache comes back only before the first Set, Delete or load there: its
-// members do not remember deletes.
+// Restore reads a snapshot from r and writes its entries to the cluster. The
+// cluster may have any size, and the node may be a client. When Restore
+// returns, one owner of each key has the entry, and the other owners receive it
+// within two seconds. The result counts the skipped entries by reason.
 //
-// If the cluster uses a cache with another [Consistency] than it has in the
-// snapshot, Restore skips that cache, restores the others, and returns an error.
+// Restore does not undo newer changes: a key that has been written, deleted or
+// cleared since the snapshot is left unchanged, and no entry's lifetime is
+// extended. It is safe to repeat a Restore. If the snapshot is damaged, Restore
+// restores the intact data before the damage and returns an error.
+//
+// A [Linearizable] cache keeps no record of deletes, so it can be restored only
+// before its first Set, Delete or load. If the cluster uses a cache with a
+// different [Consistency] than the snapshot, Restore skips that cache, restores
+// the other caches, and returns an error.
 func (n *Node) Restore(ctx context.Context, r io.Reader, o RestoreOptions) (RestoreInfo, error) {
 	if n.local.Ctx.Err() != nil {
 		return RestoreInfo{}, ErrClosed

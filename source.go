@@ -6,30 +6,33 @@ import (
 	"github.com/peercache/peercache/internal/engine/read"
 )
 
-// A Source says where a value came from.
+// A Source identifies where [Cache.GetFrom] found a value.
 type Source uint8
 
-// The sources of a value.
+// The possible sources of a value.
 const (
-	// SourceNone: there is no value.
+	// SourceNone means that no value was returned.
 	SourceNone Source = iota
-	// SourceNear: a decoded copy in this process.
+	// SourceNear is the near cache of decoded values in this process.
 	SourceNear
-	// SourceStore: what this node holds as an owner of the key.
+	// SourceStore is the local store of this node, which is an owner of the
+	// key.
 	SourceStore
-	// SourcePeer: another member, which held it or loaded it.
+	// SourcePeer is another member, which either had the value or loaded it.
 	SourcePeer
-	// SourceLoad: a load in this process, begun by this call or another one.
+	// SourceLoad is a loader call in this process, started by this read or by a
+	// concurrent read.
 	SourceLoad
 )
 
 // String returns "none", "near", "store", "peer" or "load".
 func (s Source) String() string { return read.SourceName(uint8(s)) }
 
-// MarshalText returns the text of String, for JSON.
+// MarshalText implements [encoding.TextMarshaler], using the names that String
+// returns.
 func (s Source) MarshalText() ([]byte, error) { return []byte(s.String()), nil }
 
-// UnmarshalText undoes MarshalText.
+// UnmarshalText implements [encoding.TextUnmarshaler].
 func (s *Source) UnmarshalText(text []byte) error {
 	source, err := read.ParseSource(string(text))
 	if err == nil {
@@ -38,10 +41,10 @@ func (s *Source) UnmarshalText(text []byte) error {
 	return err
 }
 
-// GetFrom is [Cache.Get] and tells where the value came from, for logs,
-// counters and headers such as X-Cache. Beside an error the Source is
-// SourceNone.
+// GetFrom is like [Cache.Get], but also returns where the value was found, for
+// use in logs, metrics or an X-Cache header. If the error is not nil, the
+// source is [SourceNone].
 func (c *Cache[V]) GetFrom(ctx context.Context, key string) (V, Source, error) {
-	v, from, err := c.get(ctx, key, c.loads)
+	v, from, err := c.get(ctx, key, c.hasLoader)
 	return v, from, orNotFound(from, err)
 }

@@ -10,75 +10,124 @@ import (
 	"github.com/peercache/peercache/internal/state/store"
 )
 
-// Stats is what a node knows of itself at one moment. Counters begin at zero
-// with the node and never go back.
+// Stats is a snapshot of a node's state and counters. Counters start at zero
+// when the node starts and never decrease.
 type Stats struct {
-	State       MemberState // of this node
-	TableDigest uint64      `json:",string"` // equal on all members that see the same cluster
-	Bytes       int64       // memory held by all caches, and what these take themselves
-	MaxBytes    int64       // its bound
+	State MemberState // life cycle state of this node
+	// TableDigest is a hash of the routing tables. It is equal on all nodes
+	// that have the same view.
+	TableDigest uint64 `json:",string"`
+	Bytes       int64  // memory used by all caches, including overhead
+	MaxBytes    int64  // memory limit of the node
 
-	Shards        int // of the whole cluster, always 4,096
-	ShardsOwned   int // shards of which it is an owner in the present table; none while it joins
-	ShardsPrimary int // those of them whose first owner it is
-	ShardsSynced  int // those of them whose entries have all arrived
+	Shards        int // number of shards in the cluster; always 4,096
+	ShardsOwned   int // number of shards that this node owns; 0 while it is joining
+	ShardsPrimary int // number of shards for which this node is the primary
+	ShardsSynced  int // number of owned shards that are fully synced
 
-	PrimaryShardsSynced int // the same of those whose first owner it is
+	PrimaryShardsSynced int // number of primary shards that are fully synced
 
-	ShardsSyncing  int   // shards that are being filled, or of which something was missed and is being copied; those that it is to own count too
-	SyncBytes      int64 // received to fill and mend shards
-	SyncBytesSent  int64 // sent to others for that
-	SyncOmitted    int64 // entries that were too large to be copied to another holder, and shards that another one could not give; each is logged
-	ReplicasBehind int   // pairs of a shard and a replica that may be behind this node
-	PartialWrites  int64 // writes of this node of which an owner that may be living did not confirm its copy in time
-	PartitionHeals int64 // how often this node met members of another side of a split
-	Hedges         int64 // requests that went to a second owner because the first took longer than usual
+	// ShardsSyncing is the number of shards being transferred to this node or
+	// repaired on it, including shards that it is about to own.
+	ShardsSyncing int
+	// SyncBytes is the number of bytes received for shard transfers and
+	// repairs.
+	SyncBytes int64
+	// SyncBytesSent is the number of bytes sent for shard transfers and
+	// repairs.
+	SyncBytesSent int64
+	// SyncOmitted counts entries that were too large to transfer to another
+	// owner, and shards that a peer failed to provide. Each case is logged.
+	SyncOmitted int64
+	// ReplicasBehind is the number of (shard, replica) pairs in which the
+	// replica may be missing data that this node has.
+	ReplicasBehind int
+	// PartialWrites is the number of this node's writes that a possibly live
+	// owner did not acknowledge in time.
+	PartialWrites int64
+	// PartitionHeals is the number of times this node has reconnected to the
+	// other side of a network partition.
+	PartitionHeals int64
+	// Hedges is the number of requests that were also sent to a second owner
+	// because the first owner was slow.
+	Hedges int64
 
-	Views          uint64        // how often members or tables changed
-	LastViewChange time.Time     // by this node's clock
-	ClockSkewed    bool          // this node's clock is too far from the others': it stays out of the tables
-	ClockOffset    time.Duration // how far this node's clock is ahead of the median of all members' clocks that it knows
-	ClocksRefused  int64         // stamps and readings of others that were too far ahead to be followed
-	Pauses         uint64        // how often this process did not run for a while
-	ConnsRejected  uint64        // incoming connections that were rejected during the handshake, or broke
-	EventsDropped  uint64        // calls of Events that a slow callback kept from being made
-	Seeds          []SeedStats   // in the order of their addresses, once the first round is over
-	DiscoverErr    error         // why Config.Discover failed last; nil: it did not
-	AnnounceErr    error         // why a node that is mounted in your server has not joined; nil: it has, was not tried yet, or is not mounted
-	Peers          []PeerStats   // the other members
-	Audits         []AuditStats  // the earliest readings first
+	// Views is the number of views that this node has installed. Each change of
+	// members or routing tables creates a view.
+	Views uint64
+	// LastViewChange is when the current view was installed, by this node's
+	// clock.
+	LastViewChange time.Time
+	// ClockSkewed reports whether this node is excluded from the routing table
+	// because its clock differs too much from the other members' clocks.
+	ClockSkewed bool
+	// ClockOffset is how far this node's clock is ahead of the median of the
+	// known members' clocks.
+	ClockOffset time.Duration
+	// ClocksRefused is the number of timestamps from peers that were rejected
+	// for being too far in the future.
+	ClocksRefused int64
+	// Pauses is the number of detected pauses of this process, such as a
+	// suspended virtual machine.
+	Pauses uint64
+	// ConnsRejected is the number of incoming connections that were rejected or
+	// failed during the handshake.
+	ConnsRejected uint64
+	// EventsDropped is the number of [Events] that were dropped because a
+	// callback was too slow.
+	EventsDropped uint64
+	// Seeds describes the addresses from Join and Discover, sorted by address.
+	// It is empty until the first round of join attempts has finished.
+	Seeds []SeedStats
+	// DiscoverErr is the error of the last call of [Config].Discover, or nil if
+	// it succeeded.
+	DiscoverErr error
+	// AnnounceErr is the reason why a node that is mounted in your HTTP server
+	// has not joined. It is nil if the node has joined, has not tried yet, or
+	// is not mounted.
+	AnnounceErr error
+	// Peers describes this node's connections to each of the other members in
+	// its view.
+	Peers []PeerStats
+	// Audits holds the results of the replica audit for each delay, shortest
+	// delay first.
+	Audits []AuditStats
 
-	KeyEventsDropped uint64 // calls of Events.Key that a slow callback kept from being made
+	// KeyEventsDropped is the number of [KeyEvents] that were dropped because a
+	// callback was too slow.
+	KeyEventsDropped uint64
 }
 
-// UnmarshalJSON reads what [encoding/json] makes of a Stats. Errors come back as their text.
+// UnmarshalJSON implements [encoding/json.Unmarshaler]. Decoded errors have
+// their original messages but not their original types.
 func (s *Stats) UnmarshalJSON(data []byte) error {
 	type plain Stats
 	return protocol.UnmarshalTextErrors(data, (*plain)(s), &s.DiscoverErr, &s.AnnounceErr)
 }
 
-// AuditStats says what came of reading some writes of this node again from all owners of their keys,
-// see [Config].AuditOneIn.
+// AuditStats holds the results of the replica audit for one delay. The audit
+// reads a sample of this node's writes back from all owners; see
+// [Config].AuditSampleEvery.
 type AuditStats struct {
-	After      time.Duration // how long after the write
-	Checked    int64         // writes of which all owners could tell, or one was known to lack it
-	Mismatches int64         // of those, the ones that an owner lacked
+	After      time.Duration // delay between a write and its check
+	Checked    int64         // number of writes whose check was conclusive
+	Mismatches int64         // number of checked writes that an owner was missing
 }
 
-// Stats returns the node's counters and state. It is cheap enough to be
-// called every second.
+// Stats returns the node's current state and counters. It is cheap enough to
+// call every second.
 func (n *Node) Stats() Stats {
 	v := n.local.View.Load()
-	copies, primaries := v.Current.Count(n.local.Incarnation)
+	owned, primaries := v.Current.Count(n.local.Incarnation)
 	repair, missing := n.shards.Stats(), n.shards.Missing(v)
 	s := Stats{
-		Peers:          []PeerStats{}, // not null in JSON
+		Peers:          []PeerStats{}, // encoded in JSON as [] instead of null
 		State:          MemberState(n.local.State.Load()),
 		TableDigest:    v.Digest,
 		Shards:         ring.Shards,
-		ShardsOwned:    copies,
+		ShardsOwned:    owned,
 		ShardsPrimary:  primaries,
-		ShardsSynced:   copies - len(missing),
+		ShardsSynced:   owned - len(missing),
 		ShardsSyncing:  repair.Syncing,
 		SyncBytes:      repair.Received,
 		SyncBytesSent:  repair.Sent,
@@ -109,18 +158,19 @@ func (n *Node) Stats() Stats {
 		seed.Err = protocol.AsTextError(seed.Err)
 		s.Seeds = append(s.Seeds, SeedStats(seed))
 	}
-	s.DiscoverErr, s.AnnounceErr = protocol.AsTextError(discoverErr), protocol.AsTextError(n.membership.AnnounceErr())
+	s.DiscoverErr = protocol.AsTextError(discoverErr)
+	s.AnnounceErr = protocol.AsTextError(n.membership.AnnounceErr())
 	s.Bytes, s.MaxBytes = n.memory.Used()
-	for _, r := range n.audit.Stats() {
+	for _, r := range n.auditor.Stats() {
 		s.Audits = append(s.Audits, AuditStats(r))
 	}
-	heard := n.peers.Inbound.LastHeard()
+	lastHeard := n.peers.Inbound.LastHeard()
 	for _, m := range v.Members {
 		if m.Incarnation == n.local.Incarnation {
 			continue
 		}
 		p := newPeerStats(m.Member, n.peers.Stats(m.Member))
-		if at := heard[m.Incarnation]; at.After(p.LastHeard) {
+		if at := lastHeard[m.Incarnation]; at.After(p.LastHeard) {
 			p.LastHeard = at
 		}
 		s.Peers = append(s.Peers, p)
@@ -128,63 +178,88 @@ func (n *Node) Stats() Stats {
 	return s
 }
 
-// CacheStats count what happened to a cache on one node since it was made. When it is closed and
-// made again they go on.
+// CacheStats holds the statistics of one cache on one node. The counters
+// continue if the cache is closed and created again.
 type CacheStats struct {
-	Gets           int64 // keys asked for by this process
-	Misses         int64 // of those, the ones that no member held an answer to: the key was loaded, here or elsewhere, has no value, or failed
-	Hits           int64 // of those, answered from this node's own store
-	NearHits       int64 // of those, answered from decoded copies in this process
-	PeerLoads      int64 // requests for keys to other members
-	PeerErrors     int64 // of those, failed
-	Loads          int64 // keys that the loader was called for in this process
-	LoadsInFlight  int64 // of those, the ones for which it has not returned
-	Coalesced      int64 // callers that shared a load which another one had begun
-	LoadsOK        int64 // loads that returned a value
-	LoadsAbsent    int64 // loads that returned that there is none
-	LoadErrors     int64 // loads that failed
-	DecodeErrors   int64 // values that the cluster held and this process could not decode: misses where there is a loader, errors otherwise
-	LoadsTooLarge  int64 // loads whose value is too large to keep: it was returned to the callers, and the next Get loads it again
-	LoadsQueued    int64 // calls of the loader that had to wait, as MaxLoads ran
-	LoadsWaiting   int64 // of those, waiting now
-	ServerRequests int64 // requests of other members
-	Sets           int64 // keys written by this process
-	Deletes        int64 // keys deleted by this process
-	Evictions      int64 // entries that had to make room on this node
-	Expirations    int64 // entries that expired on this node and whose room was used again
+	Gets           int64 // number of keys requested by this process
+	Misses         int64 // requested keys that were not cached: loaded, absent or failed
+	Hits           int64 // requested keys served from this node's store
+	NearHits       int64 // requested keys served from the near cache
+	PeerLoads      int64 // number of key requests sent to other members
+	PeerErrors     int64 // number of key requests to other members that failed
+	Loads          int64 // number of keys passed to the loader in this process
+	LoadsInFlight  int64 // number of keys that the loader is currently loading
+	Coalesced      int64 // number of callers that joined a load already in flight
+	LoadsOK        int64 // number of loads that returned a value
+	LoadsAbsent    int64 // number of loads that returned ErrNotFound
+	LoadErrors     int64 // number of loads that failed
+	DecodeErrors   int64 // number of cached values that this process could not decode
+	LoadsTooLarge  int64 // number of loaded values returned but too large to cache
+	LoadsQueued    int64 // number of loader calls that were queued because of MaxLoads
+	LoadsWaiting   int64 // number of loader calls that are currently queued
+	ServerRequests int64 // number of requests received from other nodes
+	Sets           int64 // number of keys written by this process
+	Deletes        int64 // number of keys deleted by this process
+	Evictions      int64 // number of entries evicted from this node
+	Expirations    int64 // number of expired entries reclaimed on this node
 
-	Entries     int64 // held by this node, what stands for deleted keys included
-	Bytes       int64 // memory that they take
-	NearEntries int64 // decoded copies
-	NearBytes   int64 // memory that they take, as estimated
+	Entries     int64 // number of entries on this node, including tombstones
+	Bytes       int64 // memory used by the entries on this node
+	NearEntries int64 // number of values in the near cache
+	NearBytes   int64 // estimated memory used by the near cache
 
-	Requests      []RequestStats // what became of Gets, Sets and Deletes, without what did not occur
-	LoadTime      Histogram      // how long the loader took, for each key
-	AgeAtHit      Histogram      // how long before a Get hit a value it was written or loaded; one hit in 64 is measured, and counts for all
-	AgeAtEviction Histogram      // the same for entries that had to make room
+	// Requests breaks down gets, sets and deletes by result. Results that never
+	// occurred are omitted.
+	Requests []RequestStats
+	// LoadTime is the distribution of loader durations, with one sample per
+	// key.
+	LoadTime Histogram
+	// AgeAtHit is the distribution of the time since a value was written or
+	// loaded, measured at cache hits. One hit in 64 is sampled and counted 64
+	// times.
+	AgeAtHit Histogram
+	// AgeAtEviction is the distribution of the time since a value was written
+	// or loaded, measured when it is evicted.
+	AgeAtEviction Histogram
 }
 
-// HitRatio returns the part of the keys asked for that the cluster had an answer to, from 0 to 1:
-// (Gets - Misses) / Gets. An answer is a value, or the memory that there is none ([Options].NegativeTTL).
-// For the whole cluster take the sums over all members. 0: no key was asked for.
+// HitRatio returns (Gets - Misses) / Gets, the fraction of requested keys that
+// were cached anywhere in the cluster, or 0 if Gets is 0. A cached ErrNotFound
+// counts as a hit; see [Options].NegativeTTL. For a cluster-wide ratio, sum
+// Gets and Misses over all nodes first.
 func (s CacheStats) HitRatio() float64 { return float64(s.Gets-s.Misses) / float64(max(s.Gets, 1)) }
 
-// RequestStats are the requests of this process for keys that ended in one way. A call for several
-// keys counts once for each, with the time that it took.
+// RequestStats describes this process's requests with one combination of
+// operation and result. A batch call counts once per key, each time with the
+// duration of the whole call.
 type RequestStats struct {
-	Op     string    // "get", "set" or "delete"; an Update or Touch is a get and a set
-	Result string    // of a get "near", "store", "peer", "negative", "load", "absent" or "error"; of others "ok", "conflict" or "error"
-	Count  int64     // exact, also where one in 64 is measured
-	Time   Histogram // from the call to its end; of hits in this process one in 64 is measured, and counts for all
+	// Op is "get", "set" or "delete". An Update or Touch counts as a get and a
+	// set.
+	Op string
+	// Result is "near", "store", "peer", "negative", "load", "absent" or
+	// "error" for a get, and "ok", "conflict" or "error" for a set or delete.
+	Result string
+	// Count is the exact number of requests, even where the durations in Time
+	// are sampled.
+	Count int64
+	// Time is the distribution of call durations. For hits in this process, one
+	// call in 64 is sampled and counted 64 times.
+	Time Histogram
 }
 
-// A Histogram says how long many things took. Count, an int64, is how many they were, and Sum, a
-// [time.Duration], that of all. Buckets, shortest first and without those that are empty, each have
-// the Count of durations between From and Below, which is at most an eighth longer. The method
-// Quantile(q float64) returns the [time.Duration] that a part q of them, from 0 to 1, did not exceed.
+// A Histogram is a distribution of durations. It has these fields:
+//
+//   - Count, an int64, is the number of samples.
+//   - Sum, a [time.Duration], is the total of all samples.
+//   - Buckets lists the non-empty buckets in ascending order. Each bucket has
+//     the Count of samples in the range [From, Below), where Below exceeds From
+//     by at most an eighth.
+//
+// Its method Quantile(q float64) returns the q-quantile, for q between 0 and 1,
+// as a time.Duration.
 type Histogram = stats.Histogram
 
-// Caches returns the names of the caches that this process has made, sorted.
+// Caches returns the sorted names of the open caches on this node.
 func (n *Node) Caches() []string {
 	var names []string
 	for _, ns := range n.store.Namespaces.All() {
@@ -196,7 +271,8 @@ func (n *Node) Caches() []string {
 	return names
 }
 
-// CacheStats is [Cache.Stats] by name. ok is false if this process has made no such cache.
+// CacheStats returns the statistics of the named cache, like [Cache.Stats]. ok
+// is false if this node has no open cache with that name.
 func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
 	ns := n.store.LookupNamespace([]byte(name))
 	if ns == nil || ns.Registration.Load() == nil {
@@ -205,14 +281,14 @@ func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
 	return n.cacheStats(ns), true
 }
 
-// cacheStats returns what was counted, as callers know it.
+// cacheStats converts the counters of a namespace to a CacheStats.
 func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
-	c, t, held := &ns.Count, ns.Timings.Load(), n.store.StatsOf(ns)
-	near, own := c.NearHits.Sum(), c.OwnHits.Sum()
+	c, t, stored := &ns.Count, ns.Timings.Load(), n.store.StatsOf(ns)
+	near, localHits := c.NearHits.Sum(), c.OwnHits.Sum()
 	s := CacheStats{
-		Gets:           near + own + c.Gets.Load(),
+		Gets:           near + localHits + c.Gets.Load(),
 		Misses:         t.Misses(),
-		Hits:           own + c.Hits.Load(),
+		Hits:           localHits + c.Hits.Load(),
 		NearHits:       near,
 		PeerLoads:      c.PeerLoads.Load(),
 		PeerErrors:     c.PeerErrors.Load(),
@@ -229,16 +305,16 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 		ServerRequests: c.ServerRequests.Load(),
 		Sets:           ns.Sets(),
 		Deletes:        ns.Deletes(),
-		Evictions:      int64(held.Evictions),
-		Expirations:    int64(held.Expirations),
-		Entries:        held.Entries,
-		Bytes:          held.Bytes,
+		Evictions:      int64(stored.Evictions),
+		Expirations:    int64(stored.Expirations),
+		Entries:        stored.Entries,
+		Bytes:          stored.Bytes,
 		LoadTime:       stats.Read(&t.Loads),
 		AgeAtHit:       stats.Read(&t.AgeAtHit),
 		AgeAtEviction:  stats.Read(&t.AgeAtEviction),
 	}
-	if f := ns.Registration.Load(); f != nil { // the cache is not closed
-		s.NearEntries, s.NearBytes = f.NearStats()
+	if reg := ns.Registration.Load(); reg != nil { // a closed cache has no near cache
+		s.NearEntries, s.NearBytes = reg.NearStats()
 	}
 	for _, r := range ns.Requests() {
 		s.Requests = append(s.Requests, RequestStats(r))
@@ -246,14 +322,21 @@ func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 	return s
 }
 
-// SeedStats says how one address of Join or Discover does.
+// SeedStats describes this node's attempts to contact one address from
+// [Config].Join or Config.Discover.
 type SeedStats struct {
-	Addr        string    // as it was given
-	LastContact time.Time // when a member last answered there, or was known to live there; zero: never
-	Err         error     // why the last attempt failed; nil: it did not
+	// Addr is the address in the form in which Join or Discover provided it.
+	Addr string
+	// LastContact is when a member at Addr last responded or was last known to
+	// be alive, or zero if that has never happened.
+	LastContact time.Time
+	// Err is the error of the last attempt to contact Addr, or nil if it
+	// succeeded.
+	Err error
 }
 
-// UnmarshalJSON reads what [encoding/json] made. An error comes back as its text.
+// UnmarshalJSON implements [encoding/json.Unmarshaler]. The decoded Err has the
+// original message but not the original type.
 func (s *SeedStats) UnmarshalJSON(data []byte) error {
 	type plain SeedStats
 	return protocol.UnmarshalTextErrors(data, (*plain)(s), &s.Err)

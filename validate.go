@@ -8,39 +8,40 @@ import (
 	"github.com/peercache/peercache/internal/network/peer"
 )
 
-// faultList has a line for each fault. Each begins with the field's name.
-type faultList []string
+// A problemList collects validation messages for a ConfigError. Each message
+// starts with a field name.
+type problemList []string
 
-// Add notes a fault of a field.
-func (f *faultList) Add(field, format string, args ...any) {
+// Add records a problem with the named field.
+func (f *problemList) Add(field, format string, args ...any) {
 	*f = append(*f, field+": "+fmt.Sprintf(format, args...))
 }
 
-// If notes a fault when there is one.
-func (f *faultList) If(wrong bool, field, format string, args ...any) {
-	if wrong {
+// If records a problem with the named field if invalid is true.
+func (f *problemList) If(invalid bool, field, format string, args ...any) {
+	if invalid {
 		f.Add(field, format, args...)
 	}
 }
 
-// Error notes an error of a field, unless it is nil.
-func (f *faultList) Error(field string, err error) { f.If(err != nil, field, "%v", err) }
+// Error records err as a problem with the named field, unless err is nil.
+func (f *problemList) Error(field string, err error) { f.If(err != nil, field, "%v", err) }
 
-// Between notes when a number is out of its bounds.
-func (f *faultList) Between(field string, v, least, most int64) {
-	f.If(v < least || v > most, field, "%d is not between %d and %d", v, least, most)
+// Between records a problem unless v is in the range [lowest, limit].
+func (f *problemList) Between(field string, v, lowest, limit int64) {
+	f.If(v < lowest || v > limit, field, "%d is not between %d and %d", v, lowest, limit)
 }
 
-// Negative notes when a number is negative.
-func (f *faultList) Negative(field string, v int64) { f.If(v < 0, field, "%d is negative", v) }
+// Negative records a problem if v is negative.
+func (f *problemList) Negative(field string, v int64) { f.If(v < 0, field, "%d is negative", v) }
 
-// NegativeTime notes when a time is negative.
-func (f *faultList) NegativeTime(field string, d time.Duration) {
+// NegativeDuration records a problem if d is negative.
+func (f *problemList) NegativeDuration(field string, d time.Duration) {
 	f.If(d < 0, field, "%v is negative", d)
 }
 
-// Listen notes when nothing can listen on an address.
-func (f *faultList) Listen(field, addr string) {
+// Listen records a problem if addr is not a valid TCP listen address.
+func (f *problemList) Listen(field, addr string) {
 	if _, port, err := net.SplitHostPort(addr); err != nil {
 		f.Error(field, err)
 	} else if _, err := net.LookupPort("tcp", port); err != nil {
@@ -49,36 +50,40 @@ func (f *faultList) Listen(field, addr string) {
 }
 
 const (
-	leastSecret = 4  // bytes; fewer are tried out in no time
-	safeSecret  = 16 // bytes; fewer can be guessed
+	minSecretBytes  = 4  // shorter secrets are rejected
+	safeSecretBytes = 16 // shorter secrets cause a warning
 )
 
-// Secrets notes when a secret, or one that is accepted beside it, is tried out in no time.
-func (f *faultList) Secrets(secret string, accepted []string) {
-	f.If(len(accepted) > 0 && secret == "", "AcceptSecrets", "given without Secret")
-	f.If(secret != "" && len(secret) < leastSecret, "Secret", "%d bytes, at least %d are needed", len(secret), leastSecret)
+// Secrets records a problem for each secret that is too short, and for accepted
+// secrets without a main secret.
+func (f *problemList) Secrets(secret string, accepted []string) {
+	f.If(len(accepted) > 0 && secret == "", "AcceptSecrets", "requires Secret")
+	f.If(secret != "" && len(secret) < minSecretBytes,
+		"Secret", "must be at least %d bytes, got %d", minSecretBytes, len(secret))
 	for i, s := range accepted {
 		field := fmt.Sprintf("AcceptSecrets[%d]", i)
 		f.If(s == "", field, "empty")
-		f.If(s != "" && len(s) < leastSecret, field, "%d bytes, at least %d are needed", len(s), leastSecret)
+		f.If(s != "" && len(s) < minSecretBytes,
+			field, "must be at least %d bytes, got %d", minSecretBytes, len(s))
 	}
 }
 
-// weakSecrets returns the fields of secrets that can be guessed, and how many bytes are safe.
+// weakSecrets returns the names of the Config fields whose secrets are shorter
+// than recommended, and the recommended length in bytes.
 func weakSecrets(secret string, accepted []string) (fields []string, safe int) {
-	if secret != "" && len(secret) < safeSecret {
+	if secret != "" && len(secret) < safeSecretBytes {
 		fields = append(fields, "Secret")
 	}
 	for i, s := range accepted {
-		if len(s) < safeSecret {
+		if len(s) < safeSecretBytes {
 			fields = append(fields, fmt.Sprintf("AcceptSecrets[%d]", i))
 		}
 	}
-	return fields, safeSecret
+	return fields, safeSecretBytes
 }
 
-// Addrs notes which addresses to join by are none.
-func (f *faultList) Addrs(field string, addrs []string) {
+// Addrs records a problem for each address that is not a valid host:port.
+func (f *problemList) Addrs(field string, addrs []string) {
 	for i, addr := range addrs {
 		f.Error(fmt.Sprintf("%s[%d]", field, i), peer.CheckHostPort(addr))
 	}
@@ -90,20 +95,23 @@ const (
 	maxTimeout  = time.Hour
 )
 
-// Heartbeat notes when members could not watch each other by these times.
-func (f *faultList) Heartbeat(interval, timeout time.Duration) {
+// Heartbeat records a problem if the probe interval or the timeout is out of
+// range.
+func (f *problemList) Heartbeat(interval, timeout time.Duration) {
 	if interval < minInterval || interval > maxInterval {
 		f.Add("Heartbeat.Interval", "%v is not between %v and %v", interval, minInterval, maxInterval)
 	} else if timeout < 5*interval || timeout > maxTimeout {
-		f.Add("Heartbeat.Timeout", "%v is not between five intervals, %v, and %v", timeout, 5*interval, maxTimeout)
+		f.Add("Heartbeat.Timeout", "%v is not between five intervals (%v) and %v", timeout, 5*interval, maxTimeout)
 	}
 }
 
-const minEvery = time.Second
+const minSnapshotInterval = time.Second
 
-// Snapshots notes when a node cannot write snapshots of itself so.
-func (f *faultList) Snapshots(dir string, every time.Duration, client bool) {
-	f.If(dir != "" && client, "SnapshotDir", "a Client holds nothing")
-	f.If(dir == "" && every != 0, "SnapshotEvery", "given without SnapshotDir")
-	f.If(dir != "" && every != 0 && every < minEvery, "SnapshotEvery", "%v is less than %v", every, minEvery)
+// Snapshots records the problems with Config.SnapshotDir and
+// Config.SnapshotEvery.
+func (f *problemList) Snapshots(dir string, every time.Duration, client bool) {
+	f.If(dir != "" && client, "SnapshotDir", "a client stores no data")
+	f.If(dir == "" && every != 0, "SnapshotEvery", "requires SnapshotDir")
+	f.If(dir != "" && every != 0 && every < minSnapshotInterval,
+		"SnapshotEvery", "%v is less than %v", every, minSnapshotInterval)
 }

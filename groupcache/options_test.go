@@ -377,12 +377,12 @@ func TestConfigure(t *testing.T) {
 		weak := newProcess(t, nw, "http://10.0.0.8:8000", nil)
 		weak.pool.Configure(func(c *peercache.Config) { c.Secret = "x" })
 		weak.pool.Set("http://10.0.0.8:8000")
-		require.ErrorContains(t, weak.pool.Err(), "Secret: 1 bytes, at least 4 are needed")
+		require.ErrorContains(t, weak.pool.Err(), "Secret: must be at least 4 bytes, got 1")
 
 		bad := newProcess(t, nw, "http://10.0.0.9:8000", nil)
 		bad.pool.Configure(func(c *peercache.Config) { c.ReplicationFactor = 99 })
 		bad.pool.Set("http://10.0.0.9:8000", urlOf(addrOf(0)))
-		require.ErrorContains(t, bad.pool.Err(), "Copies")
+		require.ErrorContains(t, bad.pool.Err(), "ReplicationFactor")
 		for range 3 {
 			bad.mustGet("k")
 		}

@@ -22,13 +22,15 @@ func Example() {
 	if err := users.Set(ctx, "42", struct{ Name string }{"Ada"}); err != nil {
 		panic(err)
 	}
-	users.Close() // a node has a cache once; a tool is a process of its own
+	// A node can open a cache only once. A real tool would run in a separate
+	// process.
+	users.Close()
 
-	looked, err := peercache.New(node, "users", peercache.Options[raw.Value]{Codec: raw.Codec{}})
+	rawUsers, err := peercache.New(node, "users", peercache.Options[raw.Value]{Codec: raw.Codec{}})
 	if err != nil {
 		panic(err)
 	}
-	v, _, err := looked.Lookup(ctx, "42")
+	v, _, err := rawUsers.Lookup(ctx, "42")
 	if err != nil {
 		panic(err)
 	}

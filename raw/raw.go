@@ -1,11 +1,12 @@
-// Package raw reads caches of which a program does not know the type, as tools do:
+// Package raw reads and writes caches without knowing their value types. It is
+// meant for tools that inspect or copy the data of another program:
 //
 //	users, err := peercache.New(client, "users", peercache.Options[raw.Value]{Codec: raw.Codec{}})
 //	v, ok, err := users.Lookup(ctx, "42")
 //	fmt.Printf("%s: %s\n", v.Codec, v.Data) // JSON: {"Name":"Ada"}
 //
-// Where the program has the cache as [peercache.Linearizable], the tool has to give that as well: in Options.Consistency,
-// with [peercache.Config].Consensus.
+// If the cache is [peercache.Linearizable], the tool must also set
+// Options.Consistency and [peercache.Config].Consensus.
 package raw
 
 import (
@@ -17,16 +18,20 @@ import (
 	"github.com/peercache/peercache/internal/base/codec"
 )
 
-// A Value is what some codec made of a value. One that was read may be set again, also under another key or in another
-// cache, and those who know its type read it. One that a program makes itself is a []byte to them.
+// A Value is an encoded cache value together with the identity of its codec.
+//
+// A Value that was read from a cache can be written to any key of any cache,
+// and typed readers decode it like the original. A Value that the program
+// constructs itself is stored as a []byte.
 type Value struct {
-	Data  []byte // as that codec encoded it
-	Codec string // which codec it was, in words: "JSON", "bytes"
+	Data  []byte // encoded value
+	Codec string // description of the codec, such as "JSON" or "bytes"
 
 	id uint16
 }
 
-// String returns the codec and the data, quoted unless it is text.
+// String returns the codec description and the data. The data is quoted if it
+// is not valid UTF-8.
 func (v Value) String() string {
 	if utf8.Valid(v.Data) {
 		return fmt.Sprintf("%s: %s", v.Codec, v.Data)
@@ -34,12 +39,13 @@ func (v Value) String() string {
 	return fmt.Sprintf("%s: %q", v.Codec, v.Data)
 }
 
-// Decode makes a value of what was read. c is as [peercache.Options].Codec: nil stands for the codec of type V. It fails
-// when another codec made the data.
+// Decode decodes v as a V using codec c. A nil c selects the default codec for
+// V, as in [peercache.Options].Codec. Decode returns an error if v was encoded
+// with a different codec.
 func Decode[V any](v Value, c peercache.Codec[V]) (decoded V, err error) {
-	own, id, err := codec.For[V](c)
+	valueCodec, id, err := codec.For[V](c)
 	if err == nil {
-		decoded, err = codec.DecodeOf(own, id, v.id, v.Data)
+		decoded, err = codec.DecodeOf(valueCodec, id, v.id, v.Data)
 	}
 	if err != nil {
 		return decoded, fmt.Errorf("raw: decode: %w", err)
@@ -47,23 +53,27 @@ func Decode[V any](v Value, c peercache.Codec[V]) (decoded V, err error) {
 	return decoded, nil
 }
 
-// A Codec reads the values of all other codecs. The zero Codec is ready.
+// Codec is a [peercache.Codec] that accepts entries written with any codec and
+// returns them undecoded. The zero Codec is ready to use.
 type Codec struct{}
 
 var _ codec.Any[Value] = Codec{}
 
-// Append appends the data of v.
+// Append appends v.Data to dst.
 func (Codec) Append(dst []byte, v Value) ([]byte, error) { return append(dst, v.Data...), nil }
 
-// Decode returns a copy of data as a []byte would be.
+// Decode returns a Value that holds a copy of data and is marked as a plain
+// []byte.
 func (c Codec) Decode(data []byte) (Value, error) { return c.DecodeOf(codec.BytesID, data) }
 
-// DecodeOf is called by a cache, with the number of the codec that made the data.
+// DecodeOf returns a Value that holds a copy of data and is marked with the
+// codec ID id. The cache calls it instead of Decode.
 func (Codec) DecodeOf(id uint16, data []byte) (Value, error) {
 	return Value{Data: bytes.Clone(data), Codec: codec.NameOf(id), id: id}, nil
 }
 
-// IDOf is called by a cache, for the number under which others find the codec of a value.
+// IDOf returns the ID of the codec that encoded v. The cache stores the ID with
+// the entry.
 func (Codec) IDOf(v Value) uint16 {
 	if v.id == 0 {
 		return codec.BytesID

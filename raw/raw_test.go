@@ -16,17 +16,18 @@ import (
 
 type user struct{ Name string }
 
-// caches returns caches of one name on nodes that see each other: one that a program made, and one of a tool.
+// caches opens the same cache on two nodes of a cluster: with value type V on
+// the first node, and with raw.Value on the second.
 func caches[V any](t *testing.T, codec peercache.Codec[V]) (*peercache.Cache[V], *peercache.Cache[raw.Value]) {
 	c := peercachetest.NewCluster(t, 2, nil)
-	made, err := peercache.New(c.Nodes[0], "things", peercache.Options[V]{Codec: codec})
+	app, err := peercache.New(c.Nodes[0], "things", peercache.Options[V]{Codec: codec})
 	require.NoError(t, err)
 	tool, err := peercache.New(c.Nodes[1], "things", peercache.Options[raw.Value]{Codec: raw.Codec{}})
 	require.NoError(t, err)
-	return made, tool
+	return app, tool
 }
 
-// upper is a codec that a program gives.
+// upper is a custom codec that stores strings in upper case.
 type upper struct{}
 
 func (upper) Append(dst []byte, s string) ([]byte, error) {
@@ -47,10 +48,10 @@ func TestReadsAndWritesEveryCodec(t *testing.T) {
 func check[V any](t *testing.T, codec peercache.Codec[V], value V, name, data string) {
 	t.Helper()
 	ctx := t.Context()
-	made, tool := caches(t, codec)
-	for i := range 20 { // some on each node
+	app, tool := caches(t, codec)
+	for i := range 20 { // enough keys for both nodes to be the primary of some
 		key, copied := fmt.Sprint(i), fmt.Sprint("copy ", i)
-		require.NoError(t, made.Set(ctx, key, value))
+		require.NoError(t, app.Set(ctx, key, value))
 		got, err := tool.Get(ctx, key)
 		require.NoError(t, err)
 		require.Contains(t, got.Codec, name)
@@ -61,17 +62,17 @@ func check[V any](t *testing.T, codec peercache.Codec[V], value V, name, data st
 		require.NoError(t, err)
 		require.Equal(t, value, decoded)
 		require.NoError(t, tool.Set(ctx, copied, got))
-		again, err := made.Get(ctx, copied)
+		again, err := app.Get(ctx, copied)
 		require.NoError(t, err)
 		require.Equal(t, value, again)
 	}
 }
 
-func TestWhatAProgramMakesIsBytes(t *testing.T) {
+func TestConstructedValueIsStoredAsBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		made, tool := caches[[]byte](t, nil)
+		app, tool := caches[[]byte](t, nil)
 		require.NoError(t, tool.Set(t.Context(), "k", raw.Value{Data: []byte("v")}))
-		v, err := made.Get(t.Context(), "k")
+		v, err := app.Get(t.Context(), "k")
 		require.NoError(t, err)
 		require.Equal(t, "v", string(v))
 		got, err := tool.Get(t.Context(), "k")

@@ -29,20 +29,20 @@ func ExampleOpen() {
 		panic(err)
 	}
 
-	r, err := snapshot.Open(&file) // any program may: it needs no node
+	r, err := snapshot.Open(&file) // reading a snapshot does not need a node
 	if err != nil {
 		panic(err)
 	}
 	for e, err := range r.Entries() {
 		if err != nil {
-			panic(err) // the file is cut off or damaged
+			panic(err) // the file is truncated or corrupt
 		}
 		fmt.Printf("%s/%s: %s\n", e.Cache, e.Key, e.Value)
 	}
 	// Output: stock/apples: 12
 }
 
-// A backup is worth as much as the last look at it.
+// Verify detects a damaged backup before it is needed.
 func ExampleVerify() {
 	ctx := context.Background()
 	node, err := peercache.Start(ctx, peercache.Config{})
@@ -62,10 +62,10 @@ func ExampleVerify() {
 		panic(err)
 	}
 
-	whole := file.Bytes()
-	info, err := snapshot.Verify(bytes.NewReader(whole))
+	data := file.Bytes()
+	info, err := snapshot.Verify(bytes.NewReader(data))
 	fmt.Println(info.Entries, err)
-	_, err = snapshot.Verify(bytes.NewReader(whole[:len(whole)-1]))
+	_, err = snapshot.Verify(bytes.NewReader(data[:len(data)-1]))
 	var damage *snapshot.Damage
 	fmt.Println(errors.As(err, &damage))
 	// Output:

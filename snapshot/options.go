@@ -2,97 +2,123 @@ package snapshot
 
 import "time"
 
-// A Scope says what a snapshot has in it.
+// A Scope selects the data that a snapshot contains.
 type Scope uint8
 
-// The scopes of a snapshot.
+// The values of Options.Scope.
 const (
-	Local   Scope = iota // what the node holds itself, the shards of which it is an owner
-	Cluster              // all shards, each from one of its owners, and linearizable caches
+	Local   Scope = iota // only the shards that this node owns
+	Cluster              // all shards, each read from one owner, and the Linearizable caches
 )
 
-// Options are those of peercache.Node.Snapshot.
+// Options configures peercache.Node.Snapshot.
 type Options struct {
-	// Scope says whose data is written. The zero Scope is Held: one member's, which takes no network.
+	// Scope selects the data to write. The default, [Local], writes only this
+	// node's data and does not use the network.
 	Scope Scope
 
-	// Caches names the caches that are written. Nil: all. A file of some caches brings deletes of these
-	// back as well, and does not stand for what the others forgot. If all of
-	// the named caches are Available, the snapshot needs no Raft quorum.
+	// Caches lists the caches to write. If it is empty, all caches are written.
+	// A snapshot of selected caches includes their tombstones, but not the GC
+	// watermarks that all caches share. If all listed caches are Available, the
+	// snapshot needs no Raft quorum.
 	Caches []string
 
-	// MaxRate bounds how many bytes of entries are read in a second, all members together. 0: members bound it
-	// themselves, to 256 MiB a second each, and 32 while they are busy.
+	// MaxRate limits the rate at which entries are read, in bytes per second
+	// across all members. If zero, each member limits itself to 256 MiB per
+	// second, or to 32 MiB per second while it is busy.
 	MaxRate int64
 
-	// Plain writes a file that everybody can read, though the node has a Secret.
+	// Plain disables encryption, even if the node has a Secret.
 	Plain bool
 
-	// Progress is called now and then with the bytes of entries that were written and that there are about,
-	// by one goroutine at a time. Nil: it is not.
+	// Progress, if not nil, is called periodically with the number of entry
+	// bytes written so far and the estimated total. It is never called
+	// concurrently.
 	Progress func(done, total int64)
 }
 
-// Info says what is in a snapshot.
+// Info summarizes the contents of a snapshot.
 type Info struct {
-	Entries    int64         // values, and notes of loaders that there is none
-	Tombstones int64         // deletes that are remembered
-	Bytes      int64         // of the file
-	RawBytes   int64         // before they were compressed
-	Shards     int           // that have entries
-	Oldest     time.Time     // when the first of the entries was written or loaded; zero: there is none
-	Newest     time.Time     // and the last
-	Took       time.Duration // to write or read it
+	Entries    int64         // number of values and cached not-found results
+	Tombstones int64         // number of records of deleted keys
+	Bytes      int64         // size of the file
+	RawBytes   int64         // size of the data before compression
+	Shards     int           // number of shards that have entries
+	Oldest     time.Time     // write or load time of the oldest entry; zero if there are none
+	Newest     time.Time     // write or load time of the newest entry
+	Took       time.Duration // time taken to write or read the snapshot
 }
 
-// Loaded says which values come back that a loader made. What was written always does.
+// Loaded selects which of the values produced by a loader are restored. It does
+// not affect values that were written explicitly.
 type Loaded uint8
 
-// What comes back of loaded values.
+// The values of RestoreOptions.Loaded.
 const (
-	Fresh Loaded = iota // those that are younger than RestoreOptions.MaxAge
-	All
-	None
+	Fresh Loaded = iota // restore loaded values younger than RestoreOptions.MaxAge
+	All                 // restore all loaded values
+	None                // restore no loaded values
 )
 
-// RestoreOptions are those of peercache.Node.Restore.
+// RestoreOptions configures peercache.Node.Restore.
 type RestoreOptions struct {
-	// MaxAge is how old a loaded value may be that comes back: nobody told the cluster of changes at its
-	// origin while there was none. 0: 10 minutes.
+	// MaxAge is the maximum age of a loaded value that is restored with
+	// [Fresh]. Older values are skipped, because the data source may have
+	// changed while no cluster was running to receive invalidations. If zero,
+	// it is 10 minutes.
 	MaxAge time.Duration
 
-	// Loaded says which loaded values come back at all. The zero Loaded is Fresh.
+	// Loaded selects which loaded values are restored. The default is [Fresh].
 	Loaded Loaded
 
-	// Caches names the caches that come back. Nil: all that the file has.
+	// Caches lists the caches to restore. If it is empty, all caches in the
+	// snapshot are restored.
 	Caches []string
 
-	// DryRun says what would come of it, and changes nothing.
+	// DryRun makes Restore report what it would do, without changing any data.
 	DryRun bool
 
-	// Progress is called now and then with how many bytes of the file were read and how many it has, 0 if
-	// that is not known, by one goroutine at a time. Nil: it is not.
+	// Progress, if not nil, is called periodically with the number of bytes
+	// read so far and the size of the file, or 0 if the size is unknown. It is
+	// never called concurrently.
 	Progress func(done, total int64)
 }
 
-// RestoreInfo says what came of a restore.
+// RestoreInfo summarizes the result of a restore.
 type RestoreInfo struct {
-	Entries int64            // that are in the cluster because of it, deletes not counted
-	Bytes   int64            // of their keys and values
-	Dropped map[string]int64 // entries that did not come back, by reason, such as DroppedExpired
-	Took    time.Duration    // from the first byte to the last answer
+	Entries int64            // number of restored entries, excluding tombstones
+	Bytes   int64            // total size of the restored keys and values
+	Dropped map[string]int64 // number of skipped entries by reason, such as DroppedExpired
+	Took    time.Duration    // duration of the restore
 }
 
-// Why an entry did not come back.
+// The reasons for skipping an entry, used as keys of RestoreInfo.Dropped.
 const (
-	DroppedExpired   = "expired"   // its time is over
-	DroppedOld       = "old"       // it was loaded too long ago, or no loaded values were wanted
-	DroppedHeld      = "held"      // the cluster has it already
-	DroppedNewer     = "newer"     // the key was written, deleted or loaded since
-	DroppedCleared   = "cleared"   // the cache was cleared since
-	DroppedForgotten = "forgotten" // it may have been deleted since: the cluster has forgotten some delete, expiry or eviction that was later
-	DroppedTooLarge  = "too large" // the members do not keep values of its size, or a linearizable cache has no room for it
-	DroppedInUse     = "in use"    // its cache is linearizable, and something was set, deleted or loaded there since the members started
+	// DroppedExpired counts entries that have expired since the snapshot was
+	// taken.
+	DroppedExpired = "expired"
+	// DroppedOld counts loaded values that RestoreOptions.MaxAge or
+	// RestoreOptions.Loaded excludes.
+	DroppedOld = "old"
+	// DroppedHeld counts entries that the cluster already has in the same
+	// version.
+	DroppedHeld = "held"
+	// DroppedNewer counts entries whose key has been written, deleted or loaded
+	// since the snapshot.
+	DroppedNewer = "newer"
+	// DroppedCleared counts entries whose cache has been cleared since the
+	// snapshot.
+	DroppedCleared = "cleared"
+	// DroppedForgotten counts entries below the GC watermark. The cluster has
+	// discarded its record of a later delete, expiry or eviction, so the key
+	// may have been deleted since the snapshot.
+	DroppedForgotten = "forgotten"
+	// DroppedTooLarge counts entries that exceed the members' value size limit,
+	// or that do not fit in a full Linearizable cache.
+	DroppedTooLarge = "too large"
+	// DroppedInUse counts entries of Linearizable caches that have had a Set,
+	// Delete or load since the members started.
+	DroppedInUse = "in use"
 
 	// DroppedConsistency counts the entries of caches that are Available in the
 	// snapshot and Linearizable in the cluster, or the other way around.

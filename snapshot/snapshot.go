@@ -1,4 +1,5 @@
-// Package snapshot reads what peercache.Node.Snapshot wrote, without a node.
+// Package snapshot reads and verifies the files that peercache.Node.Snapshot
+// writes. It does not need a running node.
 //
 //	file, err := os.Open("cache.pcs")
 //	...
@@ -6,13 +7,13 @@
 //	...
 //	for e, err := range r.Entries() {
 //		if err != nil {
-//			return err // the file is cut off or damaged; the error says where
+//			return err // the file is truncated or corrupt
 //		}
 //		fmt.Println(e.Cache, e.Key, len(e.Value), e.Expires)
 //	}
 //
-// A file is read from its beginning to its end, with memory for one of its shards, of which there are 4,096.
-// What it looks like is in docs/PROTOCOL.md.
+// A file is read sequentially, and only one of its 4,096 shards is in memory at
+// a time. docs/PROTOCOL.md describes the file format.
 package snapshot
 
 import (
@@ -25,28 +26,31 @@ import (
 	"github.com/peercache/peercache/internal/model/snapfile"
 )
 
-// An Entry is what a snapshot has of a key.
+// An Entry is the record of one key in a snapshot.
 type Entry struct {
-	Cache, Key string    // as the program named them
-	Value      []byte    // as the cache's codec made it
-	Version    string    // peercache.Version.String of it
-	Written    time.Time // or loaded, by the clock of the member that did
-	Expires    time.Time // by the clock of the node that wrote the file; zero: never
-	Loaded     bool      // a loader made it
-	Absent     bool      // the loader said that there is no value
+	Cache, Key string // name of the cache, and key within the cache
+	Value      []byte // value as encoded by the cache's codec
+	Version    string // version in the format of peercache.Version.String
+	// time of the write or load, by the clock of the member that made it
+	Written time.Time
+	// expiry by the clock of the snapshotting node; zero if there is none
+	Expires time.Time
+	Loaded  bool // whether the entry came from a loader
+	Absent  bool // whether the entry is a cached not-found result
 
-	Linearizable bool // the cache was
+	Linearizable bool // whether the cache was Linearizable
 }
 
-// A Damage is the error of a file that is cut off or was changed. Its text names the place, and says how much of the
-// file is whole.
+// Damage is the error for a truncated or corrupt snapshot. Its message gives
+// the offset of the damage and the number of intact shards before it.
 type Damage = snapfile.Damage
 
-// A Reader reads one snapshot. It is for one goroutine at a time.
+// A Reader reads one snapshot. It is not safe for concurrent use.
 type Reader struct{ file *snapfile.Reader }
 
-// Open reads the beginning of a snapshot. A file that is encrypted takes the secret of the cluster that
-// it is of; of several one has to be it.
+// Open reads the header of a snapshot and returns a Reader for its entries. To
+// read the entries of an encrypted snapshot, secrets must include the Secret of
+// the cluster that wrote it.
 func Open(r io.Reader, secrets ...string) (*Reader, error) {
 	file, err := snapfile.NewReader(r, secrets...)
 	if err != nil {
@@ -58,15 +62,16 @@ func Open(r io.Reader, secrets ...string) (*Reader, error) {
 // Node returns the name of the node that wrote the file.
 func (r *Reader) Node() string { return r.file.Header.Node }
 
-// Time returns when it began to.
+// Time returns the time at which the snapshot was started.
 func (r *Reader) Time() time.Time { return r.file.Header.Time }
 
-// Encrypted reports whether the file can only be read with a secret.
+// Encrypted reports whether the snapshot is encrypted.
 func (r *Reader) Encrypted() bool { return r.file.Header.Encrypted }
 
-// Entries goes through the values, shard by shard; deletes that the file remembers are left out. When the
-// file is cut off or damaged the last error is a [*Damage], and all shards before that place have come wholly.
-// It can be gone through once.
+// Entries returns a single-use iterator over the entries of the snapshot, shard
+// by shard. It skips tombstones. If the file is truncated or corrupt, the
+// iterator yields all intact shards before the damage, and then a [*Damage]
+// error.
 func (r *Reader) Entries() iter.Seq2[Entry, error] {
 	return func(yield func(Entry, error) bool) {
 		for {
@@ -94,23 +99,33 @@ func (r *Reader) Entries() iter.Seq2[Entry, error] {
 	}
 }
 
+// entryOf converts a record of the file to an Entry.
 func entryOf(rec *protocol.SyncRecord, linear bool) Entry {
 	e := &rec.Entry
-	is := Entry{
-		Cache: rec.Cache, Key: rec.Key, Value: e.Value, Version: e.Version().String(), Written: snapfile.TimeOf(e.Order.Load.Time),
-		Loaded: !e.Order.IsWrite(), Absent: e.Flags&protocol.FlagNegative != 0, Linearizable: linear,
+	entry := Entry{
+		Cache:        rec.Cache,
+		Key:          rec.Key,
+		Value:        e.Value,
+		Version:      e.Version().String(),
+		Written:      snapfile.TimeOf(e.Order.Load.Time),
+		Loaded:       !e.Order.IsWrite(),
+		Absent:       e.Flags&protocol.FlagNegative != 0,
+		Linearizable: linear,
 	}
 	if e.Expires != 0 {
-		is.Expires = time.Unix(0, int64(e.Expires))
+		entry.Expires = time.Unix(0, int64(e.Expires))
 	}
-	return is
+	return entry
 }
 
-// Verify reads a whole snapshot, and returns what is in it. The error is a [*Damage] if it is cut off or
-// damaged; what is whole before that is counted all the same. Of an encrypted file whose secret is not given every
-// byte is checked, and not who wrote it.
+// Verify reads a whole snapshot, checks its integrity, and returns a summary.
+// If the file is truncated or corrupt, Verify returns a [*Damage] error and a
+// summary of the intact part.
+//
+// An encrypted snapshot can be verified without a secret. Verify then checks
+// all checksums, but cannot authenticate the file.
 func Verify(r io.Reader, secrets ...string) (Info, error) {
-	began := time.Now()
+	start := time.Now()
 	file, err := snapfile.NewReader(r, secrets...)
 	if err != nil {
 		return Info{}, err
@@ -122,7 +137,7 @@ func Verify(r io.Reader, secrets ...string) (Info, error) {
 			_, err = file.Next()
 		}
 	}
-	info := infoOf(&file.Totals, file.BytesRead(), time.Since(began))
+	info := infoOf(&file.Totals, file.BytesRead(), time.Since(start))
 	if errors.Is(err, io.EOF) {
 		err = nil
 	}

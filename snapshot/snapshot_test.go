@@ -24,37 +24,39 @@ import (
 
 var written = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 
-type clocks struct{}
+// fixedClock is a clock that always returns the same time.
+type fixedClock struct{}
 
-func (clocks) Elapsed() time.Duration                  { return time.Hour }
-func (clocks) Wall(time.Duration) time.Time            { return written }
-func (clocks) WallOffset(uint64) (time.Duration, bool) { return 0, false }
+func (fixedClock) Elapsed() time.Duration                  { return time.Hour }
+func (fixedClock) Wall(time.Duration) time.Time            { return written }
+func (fixedClock) WallOffset(uint64) (time.Duration, bool) { return 0, false }
 
-func stamp(ms int) version.Version {
+func versionAt(ms int) version.Version {
 	return version.Version{Time: uint64(written.UnixMilli()+int64(ms)) << version.CounterBits, Incarnation: 7}
 }
 
-// file writes shards of so many entries each, every fourth of them a delete, with values of some bytes.
+// file returns a snapshot with the given number of shards, entries per shard,
+// and bytes per value. Every fourth entry is a tombstone.
 func file(t testing.TB, secret string, shards, entries, size int) []byte {
 	var b bytes.Buffer
 	w, err := snapfile.NewWriter(&b, snapfile.Header{Node: "n", Time: written}, secret)
 	require.NoError(t, err)
 	random := rand.New(rand.NewPCG(1, 2))
-	timer := protocol.NewEntryCodec(clocks{}, 0)
+	entryCodec := protocol.NewEntryCodec(fixedClock{}, 0)
 	for n := range shards {
 		s := &snapfile.Shard{Number: n, Time: written, VersionVector: []version.VectorEntry{{Origin: 7, UpTo: 9}}}
-		s.Watermarks = protocol.SyncWatermarks{GC: version.Watermarks{All: stamp(1)}, Clear: map[string]version.Version{"a": stamp(2)}}
+		s.Watermarks = protocol.SyncWatermarks{GC: version.Watermarks{All: versionAt(1)}, Clear: map[string]version.Version{"a": versionAt(2)}}
 		for i := range entries {
 			value := make([]byte, size)
 			for k := range value {
 				value[k] = byte(random.Uint32())
 			}
 			rec := &protocol.SyncRecord{Kind: protocol.SyncEntry, Cache: "a", Key: fmt.Sprint("k", n, ".", i)}
-			rec.Entry = protocol.Entry{Order: version.OfWrite(stamp(i)), Value: value, Expires: time.Hour + time.Minute}
+			rec.Entry = protocol.Entry{Order: version.OfWrite(versionAt(i)), Value: value, Expires: time.Hour + time.Minute}
 			if i%4 == 3 {
 				rec.Entry.Flags, rec.Entry.Value = protocol.FlagTombstone, nil
 			}
-			s.Add(timer.AppendSyncEntry(nil, rec.Cache, []byte(rec.Key), 1, &rec.Entry), rec)
+			s.Add(entryCodec.AppendSyncEntry(nil, rec.Cache, []byte(rec.Key), 1, &rec.Entry), rec)
 		}
 		require.NoError(t, w.WriteShard(s))
 	}
@@ -63,7 +65,7 @@ func file(t testing.TB, secret string, shards, entries, size int) []byte {
 	return b.Bytes()
 }
 
-// read goes through a file, and returns its keys.
+// read returns the keys in a snapshot, up to the first error.
 func read(file []byte, secrets ...string) (keys []string, err error) {
 	r, err := snapshot.Open(bytes.NewReader(file), secrets...)
 	if err != nil {
@@ -94,10 +96,11 @@ func TestEntries(t *testing.T) {
 		require.False(t, e.Loaded || e.Absent)
 		count++
 	}
-	require.Equal(t, 3, count, "a delete is none")
+	require.Equal(t, 3, count, "tombstones are skipped")
 }
 
-// TestLargeFiles has entries that are larger than a block, blocks that end where a shard does, and many shards in one.
+// TestLargeFiles covers entries that are larger than a block, blocks that end
+// on a shard boundary, and blocks that contain many shards.
 func TestLargeFiles(t *testing.T) {
 	long.Test(t)
 	for _, size := range []int{0, 1, 1000, 262144 / 4, 300_000, 1 << 20} {
@@ -118,7 +121,7 @@ func TestLargeFiles(t *testing.T) {
 	}
 }
 
-func TestEveryFlippedByteIsNoticed(t *testing.T) {
+func TestEveryFlippedByteIsDetected(t *testing.T) {
 	for _, secret := range []string{"", "the secret of a cluster"} {
 		f := file(t, secret, 3, 4, 10)
 		all, err := read(f, secret)
@@ -135,25 +138,26 @@ func TestEveryFlippedByteIsNoticed(t *testing.T) {
 	}
 }
 
-// TestCutOff has whole shards before the cut, and is told where that is: after each byte of a small file, and after some of
-// one with many blocks.
-func TestCutOff(t *testing.T) {
+// TestTruncatedFile checks that a truncated file yields only complete shards
+// and that the error reports the offset. It truncates a small file at every
+// byte, and a file with many blocks at selected offsets.
+func TestTruncatedFile(t *testing.T) {
 	small := file(t, "the secret of a cluster", 3, 4, 10)
 	for n := range small {
 		keys, err := read(small[:n], "the secret of a cluster")
 		require.Error(t, err, n)
-		require.Zero(t, len(keys)%3, "whole shards")
+		require.Zero(t, len(keys)%3, "only complete shards are returned")
 	}
 	f := file(t, "", 40, 4, 10_000)
 	all, err := read(f)
 	require.NoError(t, err)
-	some := 0
+	maxKeys := 0
 	for n := 0; n < len(f); n += 1 + n/50 {
 		keys, err := read(f[:n])
 		require.Error(t, err, n)
 		require.True(t, slices.Equal(all[:len(keys)], keys), n)
-		require.Zero(t, len(keys)%3, "whole shards")
-		some = max(some, len(keys))
+		require.Zero(t, len(keys)%3, "only complete shards are returned")
+		maxKeys = max(maxKeys, len(keys))
 		var damage *snapshot.Damage
 		if errors.As(err, &damage) {
 			require.EqualValues(t, n, damage.Offset)
@@ -163,12 +167,13 @@ func TestCutOff(t *testing.T) {
 			require.Less(t, n, 4, err)
 		}
 	}
-	require.Greater(t, some, 60)
+	require.Greater(t, maxKeys, 60)
 }
 
 func TestSecrets(t *testing.T) {
 	f := file(t, "the secret of a cluster", 3, 4, 10)
-	require.NotContains(t, string(f), "k0.0") // two bytes alone may be there by chance
+	// a shorter string could appear in the ciphertext by chance
+	require.NotContains(t, string(f), "k0.0")
 	_, err := read(f)
 	require.ErrorContains(t, err, "secret is needed")
 	_, err = read(f, "another secret")
@@ -177,26 +182,27 @@ func TestSecrets(t *testing.T) {
 	require.NoError(t, err)
 	require.Len(t, keys, 9)
 	info, err := snapshot.Verify(bytes.NewReader(f))
-	require.NoError(t, err, "its bytes can be checked without")
+	require.NoError(t, err, "checksums can be verified without the secret")
 	require.EqualValues(t, 9, info.Entries)
 }
 
-func TestNoSnapshot(t *testing.T) {
+func TestInvalidHeader(t *testing.T) {
 	for _, text := range []string{"", "PCS", "PCS2 of a later version", "anything else"} {
 		_, err := snapshot.Open(strings.NewReader(text))
 		require.ErrorContains(t, err, "no snapshot")
 	}
 	failed := errors.New("disk")
-	_, err := snapshot.Verify(io.MultiReader(bytes.NewReader(file(t, "", 1, 1, 1)[:20]), failing{failed}))
+	_, err := snapshot.Verify(io.MultiReader(bytes.NewReader(file(t, "", 1, 1, 1)[:20]), failingReader{failed}))
 	require.ErrorIs(t, err, failed)
 }
 
-type failing struct{ err error }
+type failingReader struct{ err error }
 
-func (f failing) Read([]byte) (int, error) { return 0, f.err }
+func (f failingReader) Read([]byte) (int, error) { return 0, f.err }
 
-// withSums sets the checksums of blocks right, as far as there are blocks.
-func withSums(file []byte) []byte {
+// withValidChecksums returns a copy of file in which every complete block has a
+// correct checksum.
+func withValidChecksums(file []byte) []byte {
 	const magic, head, sum = 4, 10, 4
 	file = slices.Clone(file)
 	for at, number := magic, uint64(0); at+head <= len(file); number++ {
@@ -211,14 +217,15 @@ func withSums(file []byte) []byte {
 	return file
 }
 
-// FuzzOpen reads anything as a snapshot: with what is wrong with the sums of blocks set right, so that what lies behind them is
-// reached.
+// FuzzOpen reads arbitrary bytes as a snapshot. It also tries each input with
+// corrected block checksums, so that the fuzzer reaches the code after the
+// checksum test.
 func FuzzOpen(f *testing.F) {
 	f.Add(file(f, "", 2, 4, 10))
 	f.Add(file(f, "", 0, 0, 0))
 	f.Add(file(f, "secret", 2, 4, 10))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		for _, file := range [][]byte{b, withSums(b)} {
+		for _, file := range [][]byte{b, withValidChecksums(b)} {
 			keys, err := read(file, "secret")
 			info, failed := snapshot.Verify(bytes.NewReader(file), "secret")
 			require.Equal(t, err == nil, failed == nil)

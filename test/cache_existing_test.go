@@ -18,7 +18,7 @@ func TestExisting(t *testing.T) {
 	require.NoError(t, err)
 	require.Same(t, made, got)
 	_, err = peercache.LookupCache[int](n, "users")
-	require.ErrorContains(t, err, `cache "users" is a *peercache.Cache[string] on this node`)
+	require.ErrorContains(t, err, `cache "users" has type *peercache.Cache[string] on this node`)
 	_, err = peercache.LookupCache[string](n, "others")
 	require.ErrorIs(t, err, peercache.ErrNotFound)
 	require.NoError(t, made.Close())
@@ -28,7 +28,7 @@ func TestExisting(t *testing.T) {
 	_, err = peercache.LookupCache[string](n, "users")
 	require.ErrorIs(t, err, peercache.ErrClosed)
 	_, err = peercache.LookupCache[string](nil, "users")
-	require.EqualError(t, err, `peercache: Existing "users": the Node is nil`)
+	require.EqualError(t, err, `peercache: LookupCache "users": node is nil`)
 }
 
 // TestWritesWithAnEndedContext: they do nothing, also where no other member has to be asked.

@@ -44,7 +44,7 @@ func TestCloseWaitsNotForALoaderThatGoesOn(t *testing.T) {
 		n, got := stubborn(t, peercache.Config{Logger: book.Logger()}, release)
 		require.NoError(t, n.Close())
 		require.ErrorIs(t, <-got, peercache.ErrClosed)
-		require.Len(t, book.Matching("level=WARN", "closed while functions of the program run", "has not returned"), 1)
+		require.Len(t, book.Matching("level=WARN", "node closed with callbacks still running", "has not returned"), 1)
 		require.NoError(t, n.Close())
 		close(release)
 	})

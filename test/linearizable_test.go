@@ -273,7 +273,7 @@ func TestConsistencyIsOneForAll(t *testing.T) {
 			require.ErrorContains(t, err, part)
 		}
 		_, err = peercache.New(alone, "c", peercache.Options[string]{OnQuorumLoss: peercache.QuorumLossFail})
-		require.ErrorContains(t, err, "WhenCut")
+		require.ErrorContains(t, err, "OnQuorumLoss")
 	})
 }
 

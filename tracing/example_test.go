@@ -8,7 +8,7 @@ import (
 	"github.com/peercache/peercache/tracing"
 )
 
-// A key of contexts, under which they have the name of a request.
+// requestKey is the context key for the name of a request.
 type requestKey struct{}
 
 func ExampleTracer() {
@@ -23,7 +23,8 @@ func ExampleTracer() {
 			fmt.Println(ctx.Value(requestKey{}), "begins:", s.Op, s.Cache, s.Key)
 			return ctx, func(err error) { fmt.Println(ctx.Value(requestKey{}), "ends:", err) }
 		},
-		// These two bring the name to the members that the request goes to, and to loaders there.
+		// Inject and Extract propagate the request name to other members and
+		// their loaders.
 		Inject: func(ctx context.Context) string {
 			name, _ := ctx.Value(requestKey{}).(string)
 			return name

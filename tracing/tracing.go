@@ -1,36 +1,44 @@
-// Package tracing lets a program follow requests of its caches from one process to the next. The
-// module metrics/otel does so with OpenTelemetry; what is here is for others.
+// Package tracing defines hooks for tracing cache requests across processes. To
+// use OpenTelemetry, import the module metrics/otel, which implements these
+// hooks. Use this package directly to integrate another tracing system.
 package tracing
 
 import "context"
 
-// A Tracer hears of every request that a node sends to another member for its callers, and of every
-// call of a loader. What is answered within the process it does not hear of. See
+// A Tracer observes every request that a node sends to another member on behalf
+// of a caller, and every loader call. Cache hits in the local process are not
+// traced. Install a Tracer with
 // [github.com/peercache/peercache.Node.SetTracer].
 //
-// All functions are given, are called concurrently, and return at once: requests wait for them.
+// All three functions must be set and must be safe for concurrent use. They run
+// on the request path, so they must not block.
 type Tracer struct {
-	// Start is called before the request is sent, or the loader is called. These get the context
-	// that it returns. end is called when they are over, with their error.
-	Start func(ctx context.Context, s Span) (under context.Context, end func(error))
+	// Start is called before a request is sent or a loader is called. The
+	// operation runs with the returned context. When it finishes, end is called
+	// with its error.
+	Start func(ctx context.Context, s Span) (spanCtx context.Context, end func(error))
 
-	// Inject returns what travels with a request that is made under ctx: at most MaxCarried bytes,
-	// more do not travel. The trace it belongs to, say.
+	// Inject serializes the trace context of ctx, such as a trace ID, for an
+	// outgoing request. A result longer than [MaxCarried] bytes is not sent.
 	Inject func(ctx context.Context) (carried string)
 
-	// Extract returns the context for what the receiver of a request does, which Inject on its
-	// sender returned carried for. Loaders that it calls get that context.
+	// Extract is called on the member that receives a request, with the string
+	// that Inject returned on the sender. The request, including any loader
+	// call, is served with the returned context.
 	Extract func(ctx context.Context, carried string) context.Context
 }
 
-// MaxCarried bounds what Inject returns.
+// MaxCarried is the maximum length in bytes of the trace context that is sent
+// with a request.
 const MaxCarried = 256
 
-// A Span is something that takes a request out of the process, or to a loader.
+// A Span describes a traced operation: a request to another member or a loader
+// call.
 type Span struct {
-	Op    string // "get", "write", "clear" or "scan" asks another member; "load" calls the loader
-	Cache string // its name
-	Peer  string // the member's name; empty for a load
-	Key   string // of several the first; empty also where there is none
-	Keys  int    // how many; 0 for "clear" and "scan"
+	// "get", "write", "clear" or "scan" for a request; "load" for a loader call
+	Op    string
+	Cache string // name of the cache
+	Peer  string // name of the member that receives the request; empty for "load"
+	Key   string // the key, or the first key of a batch; empty if there is no key
+	Keys  int    // number of keys; 0 for "clear" and "scan"
 }

@@ -19,13 +19,14 @@ import (
 
 type pathKey struct{}
 
-// paths notes spans as the way that led to them, such as "user > get from b > load".
-type paths struct {
+// A spanRecorder records each finished span with the chain of its ancestors,
+// such as "user > get from b > load".
+type spanRecorder struct {
 	mu    sync.Mutex
 	ended []string // guarded by mu
 }
 
-func (p *paths) tracer() *tracing.Tracer {
+func (p *spanRecorder) tracer() *tracing.Tracer {
 	return &tracing.Tracer{
 		Start: func(ctx context.Context, s tracing.Span) (context.Context, func(error)) {
 			path, _ := ctx.Value(pathKey{}).(string)
@@ -52,8 +53,8 @@ func (p *paths) tracer() *tracing.Tracer {
 	}
 }
 
-// take returns what ended since it was called last.
-func (p *paths) take() []string {
+// take returns the spans that have ended since the previous call.
+func (p *spanRecorder) take() []string {
 	synctest.Wait()
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -62,56 +63,58 @@ func (p *paths) take() []string {
 	return ended
 }
 
-// A tracer hears of what leaves the process and of loads, on whichever member, and of no hit.
+// A tracer observes requests to peers and loader calls on any member, but not
+// local cache hits.
 func TestTracer(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) })
 		load := func(_ context.Context, key string) (string, error) {
-			time.Sleep(time.Second) // longer than the patience with a member
+			time.Sleep(time.Second) // longer than the hedge delay
 			if strings.HasPrefix(key, "fail") {
 				return "", context.DeadlineExceeded
 			}
 			return key, nil
 		}
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: load})
-		var spans paths
+		var spans spanRecorder
 		for _, node := range c.Nodes {
 			node.SetTracer(spans.tracer())
 		}
-		time.Sleep(time.Minute) // until no former owner is asked any more
+		time.Sleep(time.Minute) // wait until reads stop consulting previous owners
 		ctx := context.WithValue(t.Context(), pathKey{}, "user")
-		own, other := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1)
+		localKey, remoteKey := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1)
 
 		for range 2 {
-			_, err := all[0].Get(ctx, own)
+			_, err := all[0].Get(ctx, localKey)
 			require.NoError(t, err)
 		}
-		require.Equal(t, []string{"user > load " + own + " 1"}, spans.take())
-		_, err := all[0].Get(ctx, other)
+		require.Equal(t, []string{"user > load " + localKey + " 1"}, spans.take())
+		_, err := all[0].Get(ctx, remoteKey)
 		require.NoError(t, err)
-		require.Equal(t, []string{"user > get from b > load " + other + " 1", "user > get from b " + other + " 1"}, spans.take())
-		_, err = all[0].Get(ctx, other)
+		require.Equal(t, []string{"user > get from b > load " + remoteKey + " 1", "user > get from b " + remoteKey + " 1"}, spans.take())
+		_, err = all[0].Get(ctx, remoteKey)
 		require.NoError(t, err)
-		require.Equal(t, []string{"user > get from b " + other + " 1"}, spans.take())
-		_, err = all[0].GetMany(ctx, []string{other, own})
+		require.Equal(t, []string{"user > get from b " + remoteKey + " 1"}, spans.take())
+		_, err = all[0].GetMany(ctx, []string{remoteKey, localKey})
 		require.NoError(t, err)
-		require.Equal(t, []string{"user > get from b " + other + " 1"}, spans.take())
-		require.NoError(t, all[0].Set(ctx, other, "v"))
-		require.Equal(t, []string{"user > write from b " + other + " 1"}, spans.take())
+		require.Equal(t, []string{"user > get from b " + remoteKey + " 1"}, spans.take())
+		require.NoError(t, all[0].Set(ctx, remoteKey, "v"))
+		require.Equal(t, []string{"user > write from b " + remoteKey + " 1"}, spans.take())
 		require.NoError(t, all[0].Clear(ctx))
 		require.Equal(t, []string{"user > clear from b  0"}, spans.take())
 		_, err = all[0].Len(ctx)
 		require.NoError(t, err)
 		require.Equal(t, []string{"user > scan from b  0"}, spans.take())
 
-		// Long ones do not travel, and do no harm.
-		_, err = all[0].Get(context.WithValue(ctx, pathKey{}, strings.Repeat("x", 300)), other)
+		// An oversized trace context is dropped, and the request still
+		// succeeds.
+		_, err = all[0].Get(context.WithValue(ctx, pathKey{}, strings.Repeat("x", 300)), remoteKey)
 		require.NoError(t, err)
-		require.Equal(t, " > load "+other+" 1", spans.take()[0])
+		require.Equal(t, " > load "+remoteKey+" 1", spans.take()[0])
 	})
 }
 
-// Requests go on without a tracer that panics.
+// A tracer that panics is disabled, and requests continue without it.
 func TestTracerThatPanics(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })

@@ -30,9 +30,10 @@ import (
 // integers are decoded as int64 and maps as map[string]any.
 type Codec[V any] struct{}
 
-// Append appends the CBOR encoding of v to dst. It decodes the result to verify
-// it, and returns an error that names the field if the value would not come back
-// the same, as peercache.Options.Codec defines it.
+// Append appends the CBOR encoding of v to dst. It verifies the encoding by
+// decoding it, and returns an error that names the field if the decoded value
+// differs from v. docs/CONFIGURATION.md lists the differences that are
+// tolerated.
 func (Codec[V]) Append(dst []byte, v V) ([]byte, error) {
 	f, err := format()
 	if err != nil {
@@ -51,7 +52,7 @@ func (Codec[V]) Decode(data []byte) (v V, err error) {
 	return v, err
 }
 
-// maxDepth is the nesting limit, the same as that of encoding/json.
+// maxDepth is the nesting limit. It matches the limit of encoding/json.
 const maxDepth = 10_000
 
 var format = sync.OnceValues(func() (*codec.Format, error) {

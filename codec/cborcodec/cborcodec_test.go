@@ -50,12 +50,12 @@ func roundTrip[V any](t *testing.T, v V) V {
 	return decoded
 }
 
-func refusal[V any](v V) error {
+func encodeError[V any](v V) error {
 	_, err := cborcodec.Codec[V]{}.Append(nil, v)
 	return err
 }
 
-func TestValuesComeBack(t *testing.T) {
+func TestRoundTrip(t *testing.T) {
 	type value struct {
 		Text    string
 		Bytes   []byte
@@ -85,14 +85,14 @@ func TestValuesComeBack(t *testing.T) {
 	require.True(t, old.Equal(roundTrip(t, old)))
 }
 
-func TestValuesThatWouldChangeAreRefused(t *testing.T) {
+func TestLossyValuesAreRejected(t *testing.T) {
 	type account struct {
 		Limit any
 		notes string
 	}
-	require.ErrorContains(t, refusal(account{notes: "new"}), "account.notes: CBOR would change the value")
-	require.ErrorContains(t, refusal(account{Limit: 1}), "account.Limit: CBOR would change the value")
-	require.ErrorContains(t, refusal(account{Limit: func() {}}), "account.Limit: cannot be encoded as CBOR")
+	require.ErrorContains(t, encodeError(account{notes: "new"}), "account.notes: CBOR would change the value")
+	require.ErrorContains(t, encodeError(account{Limit: 1}), "account.Limit: CBOR would change the value")
+	require.ErrorContains(t, encodeError(account{Limit: func() {}}), "account.Limit: cannot be encoded as CBOR")
 }
 
 func TestNestingLimit(t *testing.T) {
@@ -103,6 +103,6 @@ func TestNestingLimit(t *testing.T) {
 		}
 		return head
 	}
-	require.NoError(t, refusal(chain(1000)))
-	require.ErrorContains(t, refusal(chain(6000)), "nested more than 10000 levels deep")
+	require.NoError(t, encodeError(chain(1000)))
+	require.ErrorContains(t, encodeError(chain(6000)), "nested more than 10000 levels deep")
 }

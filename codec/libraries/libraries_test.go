@@ -31,7 +31,8 @@ func newCache[V any](t *testing.T, opts peercache.Options[V]) (*peercache.Cache[
 	return peercache.New(node, "values", opts)
 }
 
-// store writes v to a cache and reads it back. A nil codec is the default.
+// store writes v to a cache and reads it back. A nil codec selects the default
+// codec.
 func store[V any](t *testing.T, codec peercache.Codec[V], v V) (V, error) {
 	cache, err := newCache(t, peercache.Options[V]{Codec: codec})
 	if err == nil {
@@ -86,7 +87,7 @@ func TestDatabaseRow(t *testing.T) {
 		require.True(t, v.Seen.Time.Equal(got.Seen.Time))
 	})
 
-	// JSON brings this number back as 12e2.
+	// After a JSON round trip, this number is represented as 12e2.
 	storeWithEachCodec(t, pgtype.Numeric{Int: big.NewInt(1200), Valid: true}, func(got pgtype.Numeric) {
 		n, err := got.Int64Value()
 		require.NoError(t, err)
@@ -146,7 +147,8 @@ func TestKubernetesObjects(t *testing.T) {
 		require.True(t, equality.Semantic.DeepEqual(want, got))
 	})
 
-	// The methods of FieldsV1 turn its JSON text into CBOR and do not turn it back.
+	// The marshal methods of FieldsV1 convert its JSON text to CBOR, but the
+	// unmarshal methods do not convert it back.
 	pod.ManagedFields = []metav1.ManagedFieldsEntry{{FieldsV1: metav1.NewFieldsV1(`{"f:spec":{}}`)}}
 	_, err := store(t, cborcodec.Codec[*corev1.Pod]{}, pod)
 	require.ErrorContains(t, err, "ManagedFields[0].FieldsV1: CBOR would change the value")

@@ -54,13 +54,13 @@ func roundTrip[M proto.Message](t *testing.T, m M) M {
 	return decoded
 }
 
-func TestMessagesComeBack(t *testing.T) {
+func TestRoundTrip(t *testing.T) {
 	require.Nil(t, roundTrip[*apipb.Method](t, nil))
 	require.NotNil(t, roundTrip(t, &apipb.Method{}))
 	roundTrip(t, &apipb.Api{Name: "users", Methods: []*apipb.Method{{Name: "Get"}}})
 	roundTrip(t, &descriptorpb.UninterpretedOption_NamePart{}) // its required fields are unset
 
-	// An older schema keeps the fields that it does not know.
+	// Decoding with an older schema preserves the unknown fields.
 	data, err := protocodec.Codec[*apipb.Method]{}.Append(nil, &apipb.Method{Name: "Get"})
 	require.NoError(t, err)
 	older, err := protocodec.Codec[*emptypb.Empty]{}.Decode(data)
@@ -68,7 +68,7 @@ func TestMessagesComeBack(t *testing.T) {
 	require.EqualValues(t, data, roundTrip(t, older).ProtoReflect().GetUnknown())
 }
 
-func TestMessagesThatCannotComeBack(t *testing.T) {
+func TestUnsupportedMessages(t *testing.T) {
 	_, err := protocodec.Codec[*apipb.Method]{}.Append(nil, &apipb.Method{Name: "caf\xe9"})
 	require.ErrorContains(t, err, "UTF-8")
 

@@ -446,7 +446,7 @@ func TestSnapshotFails(t *testing.T) {
 		_, err = n.Snapshot(ended, &bytes.Buffer{}, clustertest.WholeCluster)
 		require.ErrorIs(t, err, context.Canceled)
 		_, err = c.StartClient().Snapshot(t.Context(), &bytes.Buffer{}, peercache.SnapshotOptions{})
-		require.ErrorContains(t, err, "a Client holds nothing")
+		require.ErrorContains(t, err, "a client stores no data")
 		c.Kill(0)
 		_, err = n.Snapshot(t.Context(), &bytes.Buffer{}, clustertest.WholeCluster)
 		require.ErrorIs(t, err, peercache.ErrClosed)
