@@ -281,7 +281,7 @@ func TestConsistencyMustMatchOnAllMembers(t *testing.T) {
 			require.ErrorContains(t, err, part)
 		}
 		_, err = peercache.New(alone, "c", peercache.Options[string]{OnQuorumLoss: peercache.QuorumLossFail})
-		require.ErrorContains(t, err, "WhenCut")
+		require.ErrorContains(t, err, "OnQuorumLoss")
 	})
 }
 
