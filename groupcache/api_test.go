@@ -19,7 +19,8 @@ const (
 	newPath = "github.com/peercache/peercache/groupcache"
 )
 
-// loadPackages returns the types of packages as the compiler sees them.
+// loadPackages returns type information for the given packages, read from the
+// compiler's export data.
 func loadPackages(t *testing.T, paths ...string) []*types.Package {
 	t.Helper()
 	list := exec.Command("go", append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, paths...)...)
@@ -41,9 +42,9 @@ func loadPackages(t *testing.T, paths ...string) []*types.Package {
 	return packages
 }
 
-// face lists what a package exports, a line for each identifier, field and
-// method, with the package's own path left out.
-func face(p *types.Package, paths ...string) map[string]string {
+// exportedAPI returns a description of each exported identifier, field and
+// method of p, keyed by name. Types from the packages in paths are unqualified.
+func exportedAPI(p *types.Package, paths ...string) map[string]string {
 	qualify := func(other *types.Package) string {
 		for _, path := range paths {
 			if other.Path() == path {
@@ -61,23 +62,23 @@ func face(p *types.Package, paths ...string) map[string]string {
 		typeOf := types.Unalias(object.Type())
 		switch object := object.(type) {
 		case *types.Const:
-			lines[name] = fmt.Sprintf("const %s = %s", text(typeOf, qualify), object.Val())
+			lines[name] = fmt.Sprintf("const %s = %s", typeString(typeOf, qualify), object.Val())
 		case *types.TypeName:
 			lines[name] = "type " + kindOf(typeOf, qualify)
 			members(lines, name, typeOf, qualify)
 		default:
-			lines[name] = text(typeOf, qualify)
+			lines[name] = typeString(typeOf, qualify)
 		}
 	}
 	return lines
 }
 
-// text is types.TypeString with aliases resolved.
-func text(t types.Type, qualify types.Qualifier) string {
+// typeString is like types.TypeString, but resolves aliases.
+func typeString(t types.Type, qualify types.Qualifier) string {
 	tuple := func(vars *types.Tuple) string {
 		var parts []string
 		for v := range vars.Variables() {
-			parts = append(parts, text(v.Type(), qualify))
+			parts = append(parts, typeString(v.Type(), qualify))
 		}
 		return "(" + strings.Join(parts, ", ") + ")"
 	}
@@ -85,19 +86,20 @@ func text(t types.Type, qualify types.Qualifier) string {
 	case *types.Signature:
 		return fmt.Sprintf("func%s%s variadic %v", tuple(t.Params()), tuple(t.Results()), t.Variadic())
 	case *types.Pointer:
-		return "*" + text(t.Elem(), qualify)
+		return "*" + typeString(t.Elem(), qualify)
 	case *types.Slice:
-		return "[]" + text(t.Elem(), qualify)
+		return "[]" + typeString(t.Elem(), qualify)
 	default:
 		return types.TypeString(t, qualify)
 	}
 }
 
-// kindOf describes a type without what it hides.
+// kindOf describes the underlying type of t, omitting struct fields and
+// interface methods.
 func kindOf(t types.Type, qualify types.Qualifier) string {
 	named, ok := t.(*types.Named)
 	if !ok {
-		return text(t, qualify)
+		return typeString(t, qualify)
 	}
 	switch under := named.Underlying().(type) {
 	case *types.Struct:
@@ -105,16 +107,16 @@ func kindOf(t types.Type, qualify types.Qualifier) string {
 	case *types.Interface:
 		return "interface"
 	default:
-		return text(under, qualify)
+		return typeString(under, qualify)
 	}
 }
 
-// members lists the exported fields and methods of a type.
+// members adds the exported fields and methods of t to lines.
 func members(lines map[string]string, name string, t types.Type, qualify types.Qualifier) {
 	if s, ok := t.Underlying().(*types.Struct); ok {
 		for field := range s.Fields() {
 			if field.Exported() {
-				lines[name+"."+field.Name()] = "field " + text(field.Type(), qualify)
+				lines[name+"."+field.Name()] = "field " + typeString(field.Type(), qualify)
 			}
 		}
 	}
@@ -126,34 +128,34 @@ func members(lines map[string]string, name string, t types.Type, qualify types.Q
 				if _, byValue := lines[name+"."+method.Name()]; byPointer && byValue {
 					continue
 				}
-				lines[name+"."+method.Name()] = fmt.Sprintf("method of pointer %v: %s", byPointer, text(method.Type(), qualify))
+				lines[name+"."+method.Name()] = fmt.Sprintf("method of pointer %v: %s", byPointer, typeString(method.Type(), qualify))
 			}
 		}
 	}
 }
 
-// Every identifier that the original exports is here, with the same type once
-// the one package's path stands for the other's. So it is for its packages.
-func TestExportsWhatTheOriginalExports(t *testing.T) {
-	for below, least := range map[string]int{"": 60, "/lru": 10, "/consistenthash": 5, "/singleflight": 1, "/groupcachepb": 14} {
-		both := loadPackages(t, oldPath+below, newPath+below)
-		old, ours := face(both[0], oldPath+below, newPath+below), face(both[1], oldPath+below, newPath+below)
-		require.Greater(t, len(old), least, below)
+// This package and its subpackages export every identifier that
+// golang/groupcache exports, with the same type apart from the package path.
+func TestExportsMatchOriginal(t *testing.T) {
+	for subpackage, minCount := range map[string]int{"": 60, "/lru": 10, "/consistenthash": 5, "/singleflight": 1, "/groupcachepb": 14} {
+		both := loadPackages(t, oldPath+subpackage, newPath+subpackage)
+		old, ours := exportedAPI(both[0], oldPath+subpackage, newPath+subpackage), exportedAPI(both[1], oldPath+subpackage, newPath+subpackage)
+		require.Greater(t, len(old), minCount, subpackage)
 		for name, want := range old {
-			require.Equal(t, want, ours[name], "%s %s", below, name)
-			if below == "" {
+			require.Equal(t, want, ours[name], "%s %s", subpackage, name)
+			if subpackage == "" {
 				continue
 			}
 			if object, ok := both[0].Scope().Lookup(name).(*types.TypeName); ok {
-				require.True(t, types.Identical(object.Type(), types.Unalias(both[1].Scope().Lookup(name).Type())), "%s is the original's own", name)
+				require.True(t, types.Identical(object.Type(), types.Unalias(both[1].Scope().Lookup(name).Type())), "%s should alias the original type", name)
 			}
 		}
-		t.Logf("%q: %d identifiers, fields and methods, %d of them new", below, len(ours), len(ours)-len(old))
+		t.Logf("%q: %d identifiers, fields and methods, %d of them new", subpackage, len(ours), len(ours)-len(old))
 	}
 }
 
-// What is only data is the very type of the original.
-func TestDataIsTheOriginals(t *testing.T) {
+// The data types are aliases of the types in golang/groupcache.
+func TestDataTypesAliasOriginal(t *testing.T) {
 	both := loadPackages(t, oldPath, newPath)
 	for _, name := range []string{
 		"Getter", "GetterFunc", "Sink", "ByteView", "Stats", "AtomicInt", "CacheStats", "CacheType",

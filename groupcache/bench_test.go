@@ -10,7 +10,8 @@ import (
 	"github.com/peercache/peercache/groupcache"
 )
 
-// BenchmarkGet reads keys that the process holds, of the original and of ours.
+// BenchmarkGet compares local cache hits in golang/groupcache and in this
+// package.
 func BenchmarkGet(b *testing.B) {
 	const size = 100_000
 	value := make([]byte, 128)

@@ -43,7 +43,7 @@ func TestParsePeer(t *testing.T) {
 	}
 }
 
-// testTLS returns the two sides of a TLS configuration that fit each other.
+// testTLS returns matching server and client TLS configurations.
 func testTLS(t *testing.T) (server, client *tls.Config) {
 	t.Helper()
 	s := httptest.NewUnstartedServer(nil)
@@ -55,8 +55,8 @@ func testTLS(t *testing.T) (server, client *tls.Config) {
 	return &tls.Config{Certificates: s.TLS.Certificates}, client
 }
 
-// Peers of https and of http URLs are one cluster, with the TLS configuration
-// and the dialer of the program's Transport.
+// Peers with https and http URLs form one cluster, using the TLS configuration
+// and dialer of the pool's Transport.
 func TestTLSPeers(t *testing.T) {
 	serverTLS, clientTLS := testTLS(t)
 	for name, schemes := range map[string][]string{"https": {"https", "https", "https"}, "mixed": {"https", "http", "https"}} {
@@ -81,7 +81,8 @@ func TestTLSPeers(t *testing.T) {
 					p.pool.Set(peers...)
 					listener, err := nw.Host(p.addr).Listen(p.addr)
 					require.NoError(t, err)
-					p.server = &http.Server{Handler: p.pool, TLSConfig: serverTLS.Clone()} // the server changes it
+					// Clone the TLS configuration because the server modifies it.
+					p.server = &http.Server{Handler: p.pool, TLSConfig: serverTLS.Clone()}
 					if schemes[i] == "https" {
 						go p.server.ServeTLS(listener, "", "")
 					} else {
@@ -89,7 +90,7 @@ func TestTLSPeers(t *testing.T) {
 					}
 					all = append(all, p)
 				}
-				agree(t, all...)
+				waitConverged(t, all...)
 				for i := range 50 {
 					for _, p := range all {
 						p.mustGet(fmt.Sprint(i))
@@ -102,7 +103,7 @@ func TestTLSPeers(t *testing.T) {
 	}
 }
 
-// Without the right roots a peer is not trusted.
+// A peer whose certificate is not signed by a trusted root is rejected.
 func TestTLSPeersWithoutRoots(t *testing.T) {
 	serverTLS, _ := testTLS(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -113,16 +114,16 @@ func TestTLSPeersWithoutRoots(t *testing.T) {
 		require.NoError(t, err)
 		p.server = &http.Server{Handler: p.pool, TLSConfig: serverTLS, ErrorLog: log.New(io.Discard, "", 0)}
 		go p.server.ServeTLS(listener, "", "")
-		eventually(t, "it has tried", func() bool {
+		eventually(t, "TLS error reported", func() bool {
 			err := p.node().Stats().AnnounceErr
-			return err != nil && strings.Contains(err.Error(), "groupcache: TLS with 10.0.0.1:8000")
+			return err != nil && strings.Contains(err.Error(), "groupcache: TLS handshake with 10.0.0.1:8000")
 		})
 		p.mustGet("k")
 	})
 }
 
-// A path in the peers' URLs comes before the base path; the program may have
-// stripped it or not.
+// A path in the peer URLs precedes the base path, and the cluster works when
+// the program strips that path with http.StripPrefix.
 func TestPathBeforeTheBasePath(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
@@ -135,7 +136,7 @@ func TestPathBeforeTheBasePath(t *testing.T) {
 			mux.Handle("/app/cache/", http.StripPrefix("/app", p.pool))
 			all = append(all, p.serve(mux))
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		client := newProcess(t, nw, "", &HTTPPoolOptions{BasePath: "/cache/"})
 		client.pool.Set(peers...)
 		for i := range 20 {
@@ -145,21 +146,22 @@ func TestPathBeforeTheBasePath(t *testing.T) {
 	})
 }
 
-// roundTripper is a RoundTripper that is no http.Transport: old processes
-// behind it.
+// roundTripper adapts a function to http.RoundTripper. Tests use it to simulate
+// peers that run golang/groupcache.
 type roundTripper func(*http.Request) (*http.Response, error)
 
 func (f roundTripper) RoundTrip(r *http.Request) (*http.Response, error) { return f(r) }
 
-// A client all of whose peers are old goes on asking them as the original does,
-// and loads when they fail.
+// A client whose peers all run golang/groupcache fetches keys over the legacy
+// protocol, and loads them locally if those requests fail.
 func TestClientOfOldProcesses(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		for i := range 2 {
 			listener, err := nw.Host(addrOf(i)).Listen(addrOf(i))
 			require.NoError(t, err)
-			server := &http.Server{Handler: http.NotFoundHandler()} // what they say to an upgrade
+			// Old processes respond to an upgrade request with status 404.
+			server := &http.Server{Handler: http.NotFoundHandler()}
 			t.Cleanup(func() { server.Close() })
 			go server.Serve(listener)
 		}
@@ -168,7 +170,7 @@ func TestClientOfOldProcesses(t *testing.T) {
 		client.pool.Transport = func(context.Context) http.RoundTripper {
 			return roundTripper(func(r *http.Request) (*http.Response, error) {
 				if broken {
-					return nil, fmt.Errorf("no way")
+					return nil, fmt.Errorf("simulated transport failure")
 				}
 				w := httptest.NewRecorder()
 				value := []byte("old:" + r.URL.Path)
@@ -192,10 +194,10 @@ func TestClientOfOldProcesses(t *testing.T) {
 	})
 }
 
-// Values pass between the two packages, and a group of ours may be filled from
-// one of the original's: the first step of a deploy without a cold cache.
-func TestFilledFromTheOriginal(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+// A group can use a golang/groupcache group as its getter and accepts that
+// package's sinks. A migration without a cold cache relies on this.
+func TestGetterBackedByOriginal(t *testing.T) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		origin := new(echo)
 		old := original.GetGroup("both")
 		if old == nil {

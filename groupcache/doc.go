@@ -1,9 +1,11 @@
-// Package groupcache is github.com/golang/groupcache over a cluster that keeps
-// replicas and knows which peers live. A program changes one import line:
+// Package groupcache is a drop-in replacement for github.com/golang/groupcache
+// ("the original") that adds replication and failure detection. To switch,
+// change the import path:
 //
 //	import "github.com/peercache/peercache/groupcache"
 //
-// and goes on as before: it makes a pool, names the peers, makes groups, gets.
+// The rest of the program stays the same. It creates a pool, sets the peers,
+// creates groups and calls Get:
 //
 //	pool := groupcache.NewHTTPPool("http://10.0.0.1:8000")
 //	pool.Set("http://10.0.0.1:8000", "http://10.0.0.2:8000", "http://10.0.0.3:8000")
@@ -15,136 +17,156 @@
 //
 //	err := thumbs.Get(ctx, key, groupcache.AllocatingByteSliceSink(&data))
 //
-// Everything that the original exports at commit 2c02b8208cf8 is here, with the
-// same signatures. What is only data, such as [Sink] and [ByteView], is the
-// original's own type, so that a program may use both packages. Packages lru,
-// consistenthash, singleflight and groupcachepb below this one are the
-// original's under this path. Below is a [peercache.Node]; [Group.Node] returns
-// it.
+// This package exports the entire API of the original at commit 2c02b8208cf8,
+// with the same signatures. Data types such as [Sink] and [ByteView] are
+// aliases of the original's types, so a program can use both packages. The
+// subpackages lru, consistenthash, singleflight and groupcachepb re-export the
+// original's subpackages. Groups are backed by a [peercache.Node], which
+// [Group.Node] returns.
 //
-// A dependency that imports the original keeps groups, pool and hooks of its
-// own: [GetGroup] does not find them.
+// A dependency that imports the original has its own groups, pool and hooks.
+// [GetGroup] does not find its groups.
 //
 // # Peers
 //
-// [HTTPPool.Set] names the peers by their base URLs. Their processes, if they
-// use this package, become a cluster: they find each other through those URLs,
-// tell each other by gossip which of them there are, and take out a dead one within
-// three seconds. All that they say goes below the pool's base path on the server that
-// the program runs: no second port is opened. A peer's connection is upgraded
-// from HTTP/1.1 at {BasePath}v1/connect. That needs a server that lets go of
-// connections, so the pool is mounted outside of wrappers such as
-// [http.TimeoutHandler]; else each process works by itself, and
-// [peercache.Stats] says why in AnnounceErr.
+// [HTTPPool.Set] lists the peers by base URL. The peers that use this package
+// form a cluster. They discover each other through these URLs, track membership
+// by gossip, and remove a dead member within three seconds.
 //
-// The URLs may be of http and of https, also mixed: each peer is asked as its
-// URL says, with the TLS configuration of [HTTPPool.Transport]. A path in them
-// comes before the base path and must be the same for all.
+// All peer traffic is served under the pool's base path on the program's own
+// HTTP server, so no second port is opened. Peer connections are upgraded from
+// HTTP/1.1 at {BasePath}v1/connect. This requires [http.Hijacker], so mount the
+// pool outside of wrappers such as [http.TimeoutHandler]. If the upgrade fails,
+// each process caches on its own, and the AnnounceErr field of
+// [peercache.Stats] reports the reason.
 //
-// What Set means for the cluster:
+// The peer list may mix http and https URLs. Each peer is contacted with the
+// scheme of its URL, using the TLS configuration of [HTTPPool.Transport]. If
+// the URLs have a path, it precedes the base path and must be the same for all
+// peers.
 //
-//   - A process whose own URL is among the peers is a member. One whose URL is
-//     not is a client: it asks the members and holds nothing. While no member
-//     answers it asks by the original's protocol, and else loads each time.
-//   - A list that begins or ceases to name the process itself makes it a member
-//     or a client. From the Set on that leaves it out, it asks the others, and
-//     loads nothing for its own Gets while they answer; what it holds it hands
-//     over, and until that is done a Get of a key that was its own may wait for
-//     it, 5 seconds at most. A client goes on as one until the member is ready.
-//   - A living peer that is left out of another one's list stays a member:
-//     which members there are is not for each process to say for itself, or there
-//     would be as many rings as lists. It leaves when its own list leaves it
-//     out, when it is shut down, or when it dies.
-//   - A peer that is not named, but names others, is a member too.
-//   - A process that was given another URL than the peers name, such as ":8000"
-//     or one of localhost, asks each peer once whether it is this process. It
-//     takes part as the one that is, and [HTTPPool.Err] tells.
-//   - An empty list changes nothing in the cluster. By the original's protocol
-//     no peer is asked then.
+// The list passed to Set affects the cluster as follows:
 //
-// Before the first Set, and without a pool, groups are this process's own.
-// Until a process is reached at its own URL it uses the cluster without being a
-// part of it; when it knows no peer either it keeps what it loads by itself,
-// and refuses writes.
+//   - A process whose own URL is in the list is a member. Otherwise it is a
+//     client, which reads from the members and stores no data. While no member
+//     responds, a client falls back to the original's protocol. If that fails
+//     too, it runs the getter for every Get.
+//   - A member that removes itself from its list becomes a client immediately.
+//     It reads from the other members and, as long as they respond, no longer
+//     runs the getter for its own Gets. It hands off its data in the
+//     background. Until the handoff completes, a Get of a key that it owned may
+//     wait for up to 5 seconds.
+//   - A client that adds itself to its list becomes a member. It keeps working
+//     as a client until its member node is ready.
+//   - A live peer remains a member even if another process omits it from its
+//     list, because otherwise every distinct list would produce a different
+//     ring. A member leaves only when it removes itself from its own list,
+//     shuts down or dies.
+//   - A peer that no other process lists still becomes a member if its own list
+//     contains other members.
+//   - If the pool was created with a URL that is not in the list, such as
+//     ":8000" or a localhost URL, the process probes each listed URL once to
+//     check whether it leads back to itself. If one does, the process joins
+//     under that URL, and [HTTPPool.Err] reports the mismatch.
+//   - An empty list does not change the cluster, but it stops requests over the
+//     original's protocol.
 //
-// # What differs from the original
+// Without a pool, or before the first call to Set, groups are local to the
+// process. Until a process is reachable at its own URL, it uses the cluster
+// without being a member. If it cannot find any peer either, it caches loaded
+// values locally and rejects writes.
 //
-//   - A key has two owners, not one: values are in two processes. When one dies
-//     the other answers, and a dead peer's keys are not loaded again.
-//   - A key that is not there is loaded once in the cluster, by its first
-//     owner, also while members come and go.
-//   - The owners are not the original's: shards of a table of the members' own,
-//     in place of a ring over URLs. [HTTPPoolOptions].Replicas and HashFn count
-//     for [HTTPPool.PickPeer] only, which groups do not use.
-//   - The original keeps copies of one in ten values of others in its hot cache.
-//     Here a process keeps copies of others' keys only with
-//     [GroupOptions].NearTTL, because they do not hear of a Remove.
-//   - What stays when memory is short is what is used, not what came last: a
-//     scan of keys that are read once does not flush the others.
-//   - A value above a quarter of the node's memory or 16 MiB is handed out and
-//     not kept: its owner loads it each time. One above 24 MiB, or of a key
-//     above 64 KiB, each process that asks for it loads.
-//   - A load ends when no caller waits for it any more, or after ten minutes, not
-//     when the caller that began it gives up. A getter's panic is an error,
-//     with a [peercache.PanicError] in it, and is logged.
-//   - When the getter fails in another process it is run in the caller's as
-//     well, as it is by the original, so that the caller gets its own error;
-//     a value that it then gives is not kept.
-//   - [Group].Stats count in spirit: see there.
+// # Differences from the original
 //
-// Entries do not expire unless [GroupOptions] say so.
+//   - Each key has two owners instead of one, so each value is stored in two
+//     processes. If one owner dies, the other serves its keys without reloading
+//     them.
+//   - A missing key is loaded once per cluster, by its primary, even while
+//     members join and leave.
+//   - Keys are assigned to owners by the cluster's routing table, not by a hash
+//     ring over URLs. [HTTPPoolOptions].Replicas and HashFn affect only
+//     [HTTPPool.PickPeer], which groups do not use.
+//   - The original keeps one in ten remote values in its hot cache. This
+//     package caches remote values only if [GroupOptions].NearTTL is set,
+//     because [Group.Remove] does not invalidate those copies.
+//   - Eviction favors frequently used entries over recently added ones, so a
+//     scan of keys that are read only once does not flush the cache.
+//   - A value larger than 16 MiB or a quarter of the node's memory is returned
+//     but not cached, so its owner loads it on every Get. If a value is larger
+//     than 24 MiB or its key is larger than 64 KiB, each process that requests
+//     it runs the getter itself.
+//   - A load is canceled when all of its callers have given up, or after ten
+//     minutes, rather than when its first caller gives up.
+//   - A panic in a getter is logged and returned as an error that wraps a
+//     [peercache.PanicError].
+//   - As in the original, if the getter fails in another process, it is run
+//     again in the calling process, so the caller receives the error of its own
+//     getter. If that second attempt succeeds, its value is not cached.
+//   - The counters in [Group].Stats only approximate the original's. The
+//     field's documentation defines them.
+//
+// Entries do not expire unless [GroupOptions] sets a TTL.
 //
 // # Memory
 //
-// cacheBytes bounds what this process keeps of a group, with all that an entry
-// takes beside key and value, replicas included: it is
-// [peercache.Options].MaxBytes. The node's bound is the sum over all groups,
-// and grows with each; an eighth of it is for decoded values, and a sixteenth
-// for what is on its way. A process that has not made a group holds its share
-// of the group's keys within the bound of those that it has made.
+// The cacheBytes argument of [NewGroup] limits the memory that a group uses in
+// this process, including replicas and per-entry overhead. It corresponds to
+// [peercache.Options].MaxBytes. The node's limit is the sum over all groups and
+// grows as groups are created. An eighth of that limit is reserved for decoded
+// values and a sixteenth for data in flight. A process that has not created a
+// group still stores its share of the group's keys, within the limit of the
+// groups that it has created.
 //
 // # Old processes
 //
-// During a rolling deploy old processes still name new ones as peers, and get
-// their values: GET {BasePath}{group}/{key} is answered as by the original, from
-// the new cluster. New processes do not ask old ones, but for a client that no
-// member answers. A key may so be loaded twice, by the old processes and by the
-// new. docs/MIGRATING.md has a plan without a cold cache.
+// During a rolling deploy, old processes, which still run the original, list
+// new processes as peers. A new process answers GET {BasePath}{group}/{key} as
+// the original does, with values from the new cluster. New processes do not
+// send requests to old ones, except when a client cannot reach any member. A
+// key may therefore be loaded twice, once by the old processes and once by the
+// new. docs/MIGRATING.md describes how to migrate without a cold cache.
 //
-// That protocol proves nothing. When [HTTPPool.Configure] sets a Secret, nothing
-// goes by it, neither to here nor from here, until [HTTPPool.AllowOld] allows it.
+// The original's HTTP protocol, also called the legacy protocol, is
+// unauthenticated. If [HTTPPool.Configure] sets a Secret, the pool neither
+// serves nor sends such requests unless [HTTPPool.AllowOld] is true.
 //
-// The original's client escapes a space as "+", which its own server takes for
-// a plus sign: between old processes a key with a space is loaded as one with a
-// plus. Here it is a space. The keys "." and ".." the original's client cannot
-// ask for behind an [http.ServeMux], which redirects them, nor a group of an
-// empty name; it then loads by itself. Every other key it can: slashes, percent
-// signs, bytes that are no UTF-8, and the empty key.
+// The original's client escapes a space as "+", and the original's server reads
+// it as a literal plus sign. Between old processes, a key with a space is
+// therefore loaded as a key with a plus sign. This package decodes it as a
+// space. The original's client cannot request the keys "." and "..", or a group
+// with an empty name, through an [http.ServeMux], which redirects those paths.
+// In these cases the old process loads the key itself. All other keys work,
+// including the empty key and keys with slashes, percent signs or invalid
+// UTF-8.
 //
 // # Hooks
 //
-// With a [PeerPicker] of the program's own ([RegisterPeerPicker],
-// [RegisterPerGroupPeerPicker]) there is no cluster: a group is a cache of this
-// process, which asks the [ProtoGetter] that was picked for what it lacks, keeps
-// one in ten of its answers, and runs the getter where none was picked or it
-// failed.
+// A program that registers its own [PeerPicker] with [RegisterPeerPicker] or
+// [RegisterPerGroupPeerPicker] does not form a cluster, and each group is a
+// local cache. On a miss, the group requests the key from the picked
+// [ProtoGetter] and caches one in ten responses. If no peer is picked or the
+// request fails, the group runs the getter.
 //
-// [HTTPPool.Context] makes the context of loads for peers. Over an upgraded
-// connection there is no request for each key, so it gets one as the original
-// would have got, without headers and remote address; the load has the values
-// of the context that it returns, and an end of its own.
+// [HTTPPool.Context] supplies the context for loads requested by peers. An
+// upgraded connection has no HTTP request per key, so the hook receives a
+// synthetic request like the one the original would have received, but without
+// headers or a remote address. The load uses the values of the returned
+// context, but not its deadline or cancellation.
 //
-// [HTTPPool.Transport] makes the requests of [HTTPPool.PickPeer]'s getters. Of an
-// [http.Transport] the pool takes DialContext, DialTLSContext and
-// TLSClientConfig for its connections to peers; it knows no proxies. Another
-// RoundTripper it cannot use for them.
+// [HTTPPool.Transport] sends the requests of the getters that
+// [HTTPPool.PickPeer] returns. If it returns an [http.Transport], the pool also
+// uses that transport's DialContext, DialTLSContext and TLSClientConfig for
+// cluster connections, but not its proxy settings. Other RoundTripper types
+// have no effect on cluster connections.
 //
-// # Beyond the original
+// # Extensions
 //
 // [NewGroupWithOptions], [Group.Set], [Group.Remove], [Group.Node],
-// [HTTPPool.Configure] and [HTTPPool.Err] are new. Programs that end on purpose
-// call Shutdown of the node after their server has finished its requests, so
-// that their keys are handed over. A deploy sends SIGTERM, for which no defer runs:
+// [HTTPPool.Configure] and [HTTPPool.Err] do not exist in the original.
+//
+// To hand off its keys before it exits, a program should call Shutdown on the
+// node after its HTTP server has finished serving requests. Deploys usually
+// send SIGTERM, which does not run deferred calls, so handle the signal:
 //
 //	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 //	defer stop()
@@ -152,7 +174,7 @@
 //	<-ctx.Done()
 //	err := thumbs.Node().Shutdown(context.Background())
 //
-// As in the original, groups, pool and hooks are the process's: a second pool, a
-// second group of one name and a second hook panic. Nodes and caches of package
-// peercache have no such rule.
+// As in the original, groups, the pool and hooks are global to the process.
+// Creating a second pool, reusing a group name or registering a hook twice
+// panics. The nodes and caches of package peercache are not global.
 package groupcache

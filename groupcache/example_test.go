@@ -41,7 +41,7 @@ func ExampleNewGroupWithOptions() {
 	ctx := context.Background()
 	group := groupcache.NewGroupWithOptions("prices", 64<<20, groupcache.GetterFunc(
 		func(_ context.Context, key string, dest groupcache.Sink) error {
-			fmt.Println("asking for the price of", key)
+			fmt.Println("loading the price of", key)
 			return dest.SetString("10")
 		}), groupcache.GroupOptions{TTL: time.Minute})
 	show := func() {
@@ -55,12 +55,12 @@ func ExampleNewGroupWithOptions() {
 	fmt.Println(group.Remove(ctx, "tea"))
 	show()
 	// Output:
-	// asking for the price of tea
+	// loading the price of tea
 	// 10 <nil>
 	// <nil>
 	// 12 <nil>
 	// <nil>
-	// asking for the price of tea
+	// loading the price of tea
 	// 10 <nil>
 }
 
@@ -72,9 +72,12 @@ func ExampleHTTPPool() {
 	}
 	self := "http://" + listener.Addr().String()
 	pool := groupcache.NewHTTPPoolOpts(self, nil)
-	pool.Configure(func(c *peercache.Config) { c.Secret = "known to all peers" }) // the original has no such thing
-	pool.AllowOld = true                                                          // while old processes run, which do not know it
-	pool.Set(self)                                                                // and those of the others
+	// Require peers to authenticate. The original cannot do this.
+	pool.Configure(func(c *peercache.Config) { c.Secret = "shared cluster secret" })
+	// Keep serving old processes, which cannot authenticate, during the deploy.
+	pool.AllowOld = true
+	// A real program lists the URLs of all its peers here.
+	pool.Set(self)
 	group := groupcache.NewGroup("squares", 64<<20, groupcache.GetterFunc(
 		func(_ context.Context, key string, dest groupcache.Sink) error { return dest.SetString(key + "²") }))
 
@@ -85,7 +88,7 @@ func ExampleHTTPPool() {
 	defer node.Shutdown(context.Background())
 	fmt.Println(node.WaitReady(context.Background()), len(node.Members()))
 
-	// As a process asks that still uses the original.
+	// Request a key in the same way as a process that runs the original.
 	response, err := http.Get(self + "/_groupcache/squares/7")
 	if err != nil {
 		fmt.Println(err)

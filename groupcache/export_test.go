@@ -1,4 +1,5 @@
 package groupcache
 
-// ReleaseStd ends all that the package's own registry has started.
-func ReleaseStd() { std.release() }
+// ShutdownDefaultRegistry stops the goroutines and nodes of the default
+// registry.
+func ShutdownDefaultRegistry() { defaultRegistry.shutdown() }

@@ -11,22 +11,21 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A Group is a name space of keys with what loads them. All methods may be
-// called concurrently.
+// A Group is a cache namespace together with the [Getter] that loads its keys.
+// It is safe for concurrent use.
 type Group struct {
-	// Stats are counters since the group was made:
+	// Stats holds counters since the group was created:
 	//
-	//   - Gets: calls of Get, those made for old processes included;
-	//   - CacheHits: of those, answered by what this process holds;
-	//   - Loads: of those, the others;
-	//   - LoadsDeduped: requests to peers that were answered, and runs of the
-	//     getter;
-	//   - PeerLoads: Gets that another process answered;
-	//   - PeerErrors: requests to peers that failed, at most a second old;
-	//   - LocalLoads, LocalLoadErrs: runs of the getter in this process,
-	//     whichever process asked for the key;
-	//   - ServerRequests: requests of peers; those over upgraded connections
-	//     are no Gets, and are at most a second old.
+	//   - Gets counts calls to Get, including calls on behalf of old processes.
+	//   - CacheHits counts Gets served from this process's memory.
+	//   - Loads counts Gets that were not cache hits.
+	//   - LoadsDeduped counts successful peer requests and getter calls.
+	//   - PeerLoads counts Gets served by another process.
+	//   - PeerErrors counts failed peer requests. It may lag by up to a second.
+	//   - LocalLoads and LocalLoadErrs count successful and failed getter calls
+	//     in this process, regardless of which process requested the key.
+	//   - ServerRequests counts requests from peers. Requests over upgraded
+	//     connections are not included in Gets and may lag by up to a second.
 	Stats Stats
 
 	r          *registry
@@ -35,31 +34,34 @@ type Group struct {
 	getter     Getter
 	opts       GroupOptions
 
-	home  atomic.Pointer[home] // nil until the group is used
-	alone singleflight.Group   // loads that are not the cluster's
+	binding    atomic.Pointer[binding] // nil until bound to a node
+	localLoads singleflight.Group      // loads that bypass the cluster
 
-	askingMu sync.Mutex
-	asking   map[string]int // guarded by askingMu; how many peers are asked for a key at present
+	legacyMu sync.Mutex
+	// legacyInFlight counts, for each key, the outgoing [ProtoGetter] requests
+	// in flight. It is guarded by legacyMu.
+	legacyInFlight map[string]int
 
-	picking sync.Mutex
-	picked  PeerPicker // guarded by picking; nil: nothing is registered yet
+	pickerMu sync.Mutex
+	picker   PeerPicker // guarded by pickerMu; nil until one is registered
 }
 
-// Name returns the group's name.
+// Name returns the name of the group.
 func (g *Group) Name() string { return g.name }
 
-// Get stores the value of a key in dest: what the cluster holds, or else what
-// the getter gives. An error of the getter is returned as it is.
+// Get stores the value for key in dest. If the cluster has no cached value, Get
+// loads it with the group's getter. Errors from the getter are returned
+// unwrapped.
 //
-// A load goes on for as long as a caller waits for it: a ctx that ends takes
-// only its own caller away.
+// Concurrent callers share one load, which continues as long as any of them is
+// waiting. Canceling ctx affects only this call.
 func (g *Group) Get(ctx context.Context, key string, dest Sink) error {
 	g.Stats.Gets.Add(1)
 	if dest == nil {
 		return errors.New("groupcache: nil dest Sink")
 	}
 	if ctx == nil {
-		ctx = context.Background() // the original does not mind either
+		ctx = context.Background() // the original also accepts a nil context
 	}
 	value, err := g.get(ctx, key)
 	if err != nil {
@@ -68,31 +70,33 @@ func (g *Group) Get(ctx context.Context, key string, dest Sink) error {
 	return dest.SetString(value)
 }
 
+// get reads key through the group's current binding, and retries if the group
+// moves to another node during the call.
 func (g *Group) get(ctx context.Context, key string) (string, error) {
 	for {
-		h := g.home.Load()
-		if h == nil {
-			h = g.r.settle(g)
+		b := g.binding.Load()
+		if b == nil {
+			b = g.r.bind(g)
 		}
-		value, err := h.get(ctx, key)
-		// The node was closed because the group moved to another one.
-		if errors.Is(err, peercache.ErrClosed) && g.home.Load() != h {
+		value, err := b.get(ctx, key)
+		// Retry if the node was closed because the group moved to another node.
+		if errors.Is(err, peercache.ErrClosed) && g.binding.Load() != b {
 			continue
 		}
 		return value, err
 	}
 }
 
-// get is Get on one node.
-func (h *home) get(ctx context.Context, key string) (string, error) {
-	if h.err != nil {
-		return "", h.err
+// get reads key from the binding's node and updates the group's Stats.
+func (b *binding) get(ctx context.Context, key string) (string, error) {
+	if b.err != nil {
+		return "", b.err
 	}
-	if err := h.host.awaitMet(ctx); err != nil {
+	if err := b.backend.awaitDiscovery(ctx); err != nil {
 		return "", err
 	}
-	stats := &h.group.Stats
-	value, from, err := h.getFrom(h.asOwn(ctx), key)
+	stats := &b.group.Stats
+	value, from, err := b.getFrom(b.markLocalCall(ctx), key)
 	switch {
 	case err == nil && (from == peercache.SourceNear || from == peercache.SourceStore):
 		stats.CacheHits.Add(1)
@@ -103,29 +107,42 @@ func (h *home) get(ctx context.Context, key string) (string, error) {
 			stats.PeerLoads.Add(1)
 			stats.LoadsDeduped.Add(1)
 		}
-		h.count()
+		b.updateStats()
 		return value, nil
 	}
 	stats.Loads.Add(1)
-	h.count()
-	return h.afterFailure(ctx, key, err)
+	b.updateStats()
+	return b.handleGetError(ctx, key, err)
 }
 
-// CacheStats returns what this process holds of the group, and how often it
-// was found there. Bytes are memory: keys, values, and what they take beside.
+// CacheStats returns the size and hit counts of one of the group's caches in
+// this process. Bytes includes keys, values and per-entry overhead.
 func (g *Group) CacheStats(which CacheType) CacheStats {
-	h := g.home.Load()
-	if h == nil || h.cache == nil {
+	b := g.binding.Load()
+	if b == nil || b.cache == nil {
 		return CacheStats{}
 	}
-	h.count()
-	s := h.cache.Stats()
+	b.updateStats()
+	s := b.cache.Stats()
 	switch {
 	case which == MainCache && g.opts.NearTTL == 0:
-		// The decoded copies are of the same keys.
-		return CacheStats{Bytes: s.Bytes + s.NearBytes, Items: s.Entries, Gets: s.Gets, Hits: s.Hits + s.NearHits, Evictions: s.Evictions}
+		// Without NearTTL, the near cache holds only decoded copies of keys in
+		// the main cache, so it is counted as part of the main cache.
+		return CacheStats{
+			Bytes:     s.Bytes + s.NearBytes,
+			Items:     s.Entries,
+			Gets:      s.Gets,
+			Hits:      s.Hits + s.NearHits,
+			Evictions: s.Evictions,
+		}
 	case which == MainCache:
-		return CacheStats{Bytes: s.Bytes, Items: s.Entries, Gets: s.Gets - s.NearHits, Hits: s.Hits, Evictions: s.Evictions}
+		return CacheStats{
+			Bytes:     s.Bytes,
+			Items:     s.Entries,
+			Gets:      s.Gets - s.NearHits,
+			Hits:      s.Hits,
+			Evictions: s.Evictions,
+		}
 	case which == HotCache && g.opts.NearTTL != 0:
 		return CacheStats{Bytes: s.NearBytes, Items: s.NearEntries, Gets: s.Gets, Hits: s.NearHits}
 	default:
@@ -133,16 +150,17 @@ func (g *Group) CacheStats(which CacheType) CacheStats {
 	}
 }
 
-// peers returns what picks the group's peers. It is asked for once, when the
-// group first loads, and again until something is registered.
+// peers returns the group's PeerPicker. It returns NoPeers until a picker is
+// registered. After that, it calls the registered function once and caches the
+// result.
 func (g *Group) peers() PeerPicker {
-	g.picking.Lock()
-	defer g.picking.Unlock()
-	if g.picked == nil {
-		g.picked = g.r.pick(g.name)
+	g.pickerMu.Lock()
+	defer g.pickerMu.Unlock()
+	if g.picker == nil {
+		g.picker = g.r.pickerFor(g.name)
 	}
-	if g.picked == nil {
+	if g.picker == nil {
 		return NoPeers{}
 	}
-	return g.picked
+	return g.picker
 }

@@ -20,9 +20,9 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// inWorld runs a test with a registry in virtual time.
-func inWorld(t *testing.T, f func(t *testing.T, r *registry)) {
-	synctest.Test(t, func(t *testing.T) { f(t, newWorld(t)) })
+// withRegistry runs f with a new registry in a synctest bubble.
+func withRegistry(t *testing.T, f func(t *testing.T, r *registry)) {
+	synctest.Test(t, func(t *testing.T) { f(t, newTestRegistry(t)) })
 }
 
 func getString(t testing.TB, g *Group, key string) string {
@@ -32,10 +32,9 @@ func getString(t testing.TB, g *Group, key string) string {
 	return s
 }
 
-// Two callers of a key that is being loaded share the load, whatever they put
-// it in.
+// Concurrent Gets of a key share one load, for both string and proto sinks.
 func TestCallersShareALoad(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		release := make(chan string)
 		var fills AtomicInt
 		text := r.newGroup("string-group", 1<<20, GetterFunc(func(_ context.Context, key string, dest Sink) error {
@@ -47,14 +46,14 @@ func TestCallersShareALoad(t *testing.T) {
 			return dest.SetProto(&testpb.TestMessage{Name: proto.String("ECHO:" + <-release), City: proto.String("SOME-CITY")})
 		}), GroupOptions{})
 
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for range 10 {
-			wait.Go(func() {
+			wg.Go(func() {
 				var s string
 				require.NoError(t, text.Get(t.Context(), "k", StringSink(&s)))
 				require.Equal(t, "ECHO:foo", s)
 			})
-			wait.Go(func() {
+			wg.Go(func() {
 				m := new(testpb.TestMessage)
 				require.NoError(t, message.Get(t.Context(), "k", ProtoSink(m)))
 				require.Equal(t, "ECHO:foo", m.GetName())
@@ -64,19 +63,19 @@ func TestCallersShareALoad(t *testing.T) {
 		synctest.Wait()
 		release <- "foo"
 		release <- "foo"
-		wait.Wait()
+		wg.Wait()
 		require.EqualValues(t, 2, fills.Get())
 	})
 }
 
 func TestCaching(t *testing.T) {
 	long.Test(t)
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		origin := new(echo)
 		g := r.newGroup("g", 1<<20, origin, GroupOptions{})
 		for range 10 {
 			require.Equal(t, "ECHO:k", getString(t, g, "k"))
-			time.Sleep(time.Hour) // nothing expires unless it is told to
+			time.Sleep(time.Hour) // entries do not expire by default
 		}
 		require.EqualValues(t, 1, origin.loads.Load())
 		require.Equal(t, "g", g.Name())
@@ -106,10 +105,10 @@ func TestCaching(t *testing.T) {
 	})
 }
 
-// What is flooded with other keys stays within its bytes, by evicting.
+// A group that is flooded with keys evicts entries to stay within cacheBytes.
 func TestEviction(t *testing.T) {
 	long.Test(t)
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		const size = 1 << 20
 		origin := new(echo)
 		g := r.newGroup("g", size, origin, GroupOptions{})
@@ -123,14 +122,15 @@ func TestEviction(t *testing.T) {
 		require.LessOrEqual(t, g.Node().Stats().Bytes, int64(size))
 		before := origin.loads.Load()
 		getString(t, g, "first")
-		require.Equal(t, before+1, origin.loads.Load(), "it was read once and had to go")
+		require.Equal(t, before+1, origin.loads.Load(), "a key read only once should have been evicted")
 	})
 }
 
-// The node's bound is the sum of its groups', and each keeps to its own.
+// The node's memory limit is the sum of its groups' limits, and each group
+// stays within its own limit.
 func TestMemoryGrowsWithGroups(t *testing.T) {
 	long.Test(t)
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		small := r.newGroup("small", 1<<20, new(echo), GroupOptions{})
 		getString(t, small, "k")
 		require.EqualValues(t, 1<<20, small.Node().Stats().MaxBytes)
@@ -148,10 +148,10 @@ func TestMemoryGrowsWithGroups(t *testing.T) {
 	})
 }
 
-func (g *Group) cacheStats() peercache.CacheStats { return g.home.Load().cache.Stats() }
+func (g *Group) cacheStats() peercache.CacheStats { return g.binding.Load().cache.Stats() }
 
-func TestNothingIsKeptWithoutBytes(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+func TestZeroCacheBytesDisablesCaching(t *testing.T) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		for _, size := range []int64{0, -1} {
 			origin := new(echo)
 			g := r.newGroup(fmt.Sprint("g", size), size, origin, GroupOptions{})
@@ -167,7 +167,7 @@ func TestNothingIsKeptWithoutBytes(t *testing.T) {
 }
 
 func TestSmallGroup(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		origin := new(echo)
 		g := r.newGroup("testgroup", 1024, origin, GroupOptions{})
 		for range 3 {
@@ -178,10 +178,10 @@ func TestSmallGroup(t *testing.T) {
 	})
 }
 
-// A value that is too large to be kept is handed out all the same, to all that
-// wait for it, with one load.
+// A value that is too large to cache is still loaded once and returned to all
+// waiting callers.
 func TestLargeValue(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		large := strings.Repeat("x", 1<<20)
 		var fills AtomicInt
 		release := make(chan struct{})
@@ -190,32 +190,32 @@ func TestLargeValue(t *testing.T) {
 			<-release
 			return dest.SetString(large)
 		}), GroupOptions{})
-		var wait sync.WaitGroup
+		var wg sync.WaitGroup
 		for range 5 {
-			wait.Go(func() { require.Equal(t, large, getString(t, g, "k")) })
+			wg.Go(func() { require.Equal(t, large, getString(t, g, "k")) })
 		}
 		synctest.Wait()
 		close(release)
-		wait.Wait()
+		wg.Wait()
 		require.EqualValues(t, 1, fills.Get())
 		require.EqualValues(t, 1, g.Stats.LocalLoads.Get())
 		require.Zero(t, g.Stats.LocalLoadErrs.Get())
 		require.Equal(t, "x", getString(t, r.newGroup("h", 1<<20, GetterFunc(func(_ context.Context, _ string, dest Sink) error {
 			return dest.SetString("x")
-		}), GroupOptions{}), strings.Repeat("k", 70_000)), "a key that is too long is loaded each time")
+		}), GroupOptions{}), strings.Repeat("k", 70_000)), "an oversized key should still be loaded")
 	})
 }
 
 func TestGetterErrors(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		origin := new(echo)
 		g := r.newGroup("g", 1<<20, origin, GroupOptions{})
-		mine := errors.New("my own")
-		origin.fail.Store(&mine)
+		getterErr := errors.New("getter failed")
+		origin.fail.Store(&getterErr)
 		for i := range 3 {
 			var s string
-			require.True(t, g.Get(t.Context(), "k", StringSink(&s)) == mine, "the very error")
-			require.EqualValues(t, i+1, g.Stats.LocalLoadErrs.Get(), "errors are not kept, and one Get is one load")
+			require.True(t, g.Get(t.Context(), "k", StringSink(&s)) == getterErr, "Get should return the getter's error unwrapped")
+			require.EqualValues(t, i+1, g.Stats.LocalLoadErrs.Get(), "errors should not be cached, so each Get loads once")
 		}
 		origin.fail.Store(nil)
 		require.Equal(t, "ECHO:k", getString(t, g, "k"))
@@ -223,27 +223,27 @@ func TestGetterErrors(t *testing.T) {
 		require.EqualError(t, g.Get(t.Context(), "k", nil), "groupcache: nil dest Sink")
 		panics := r.newGroup("panics", 1<<20, GetterFunc(func(context.Context, string, Sink) error { panic("oh") }), GroupOptions{})
 		var s string
-		require.ErrorContains(t, panics.Get(t.Context(), "k", StringSink(&s)), "the getter panicked: oh")
+		require.ErrorContains(t, panics.Get(t.Context(), "k", StringSink(&s)), "getter panicked: oh")
 		require.EqualValues(t, 1, panics.Stats.LocalLoadErrs.Get())
 		err := panics.Get(t.Context(), "k", StringSink(&s))
-		require.EqualError(t, err, `groupcache: group "panics": the getter panicked: oh`)
+		require.EqualError(t, err, `groupcache: group "panics": getter panicked: oh`)
 		var p *peercache.PanicError
 		require.ErrorAs(t, err, &p)
 		require.Equal(t, "oh", p.Value)
 		require.Contains(t, string(p.Stack), "TestGetterErrors")
 
-		gone, cancel := context.WithCancel(t.Context())
+		canceled, cancel := context.WithCancel(t.Context())
 		cancel()
-		require.ErrorIs(t, g.Get(gone, "other", StringSink(&s)), context.Canceled)
-		var none context.Context // as programs from before contexts do
+		require.ErrorIs(t, g.Get(canceled, "other", StringSink(&s)), context.Canceled)
+		var none context.Context // older programs pass a nil context
 		require.NoError(t, g.Get(none, "k", StringSink(&s)))
 	})
 }
 
-// A caller that gives up takes only itself away; a getter sees the values of
-// the first caller's context.
+// Canceling one caller does not cancel a shared load, and the getter sees the
+// values of the first caller's context.
 func TestGetterContext(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		type key struct{}
 		release := make(chan struct{})
 		g := r.newGroup("g", 1<<20, GetterFunc(func(ctx context.Context, _ string, dest Sink) error {
@@ -268,7 +268,7 @@ func TestGetterContext(t *testing.T) {
 }
 
 func TestSinks(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		ctx := t.Context()
 		for _, set := range []struct {
 			name string
@@ -280,7 +280,7 @@ func TestSinks(t *testing.T) {
 			g := r.newGroup(set.name, 1<<20, GetterFunc(func(_ context.Context, key string, dest Sink) error {
 				return set.to(dest, "ECHO:"+key)
 			}), GroupOptions{})
-			for range 2 { // loaded, and kept
+			for range 2 { // first a miss, then a hit
 				var buf [100]byte
 				s := buf[:]
 				require.NoError(t, g.Get(ctx, "short", TruncatingByteSliceSink(&s)))
@@ -292,7 +292,7 @@ func TestSinks(t *testing.T) {
 				var all []byte
 				require.NoError(t, g.Get(ctx, "all", AllocatingByteSliceSink(&all)))
 				require.Equal(t, "ECHO:all", string(all))
-				all[0] = 'X' // it is the caller's
+				all[0] = 'X' // must not change the cached value
 				require.Equal(t, "ECHO:all", getString(t, g, "all"))
 
 				var view ByteView
@@ -303,7 +303,7 @@ func TestSinks(t *testing.T) {
 			}
 		}
 		empty := r.newGroup("empty", 1<<20, GetterFunc(func(context.Context, string, Sink) error { return nil }), GroupOptions{})
-		require.Empty(t, getString(t, empty, "k"), "a getter that sets nothing")
+		require.Empty(t, getString(t, empty, "k"), "a getter that sets no value should yield an empty string")
 		require.Panics(t, func() { ByteViewSink(nil) })
 		m := &testpb.TestMessage{Name: proto.String("n")}
 		want, err := proto.Marshal(protoadapt.MessageV2Of(m))
@@ -319,9 +319,9 @@ func TestStatsAreAligned(t *testing.T) {
 	require.Zero(t, unsafe.Offsetof(Group{}.Stats)%8)
 }
 
-// The panics of the original are this package's as well.
-func TestPanicsOfTheOriginal(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+// Misuse causes the same panics as in golang/groupcache.
+func TestPanicsMatchOriginal(t *testing.T) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		r.newGroup("g", 1, new(echo), GroupOptions{})
 		require.PanicsWithValue(t, "duplicate registration of group g", func() { r.newGroup("g", 1, new(echo), GroupOptions{}) })
 		require.PanicsWithValue(t, "nil Getter", func() { r.newGroup("h", 1, nil, GroupOptions{}) })
@@ -330,36 +330,37 @@ func TestPanicsOfTheOriginal(t *testing.T) {
 		require.PanicsWithValue(t, "RegisterPeerPicker called more than once", func() { r.registerPicker(func(string) PeerPicker { return nil }) })
 		require.PanicsWithValue(t, "HTTPPool serving unexpected path: /other", func() { p.ServeHTTP(nil, request("/other")) })
 		for range 2 {
-			require.NotPanics(t, func() { r.group("g") }) // nothing is left locked
+			require.NotPanics(t, func() { r.group("g") }) // the panics left no mutex locked
 		}
-		other := newWorld(t)
+		other := newTestRegistry(t)
 		other.registerPicker(func(string) PeerPicker { return nil })
 		require.PanicsWithValue(t, "RegisterPeerPicker called more than once", func() { other.newPool("http://10.0.0.2:8000", nil) })
 		for _, base := range []string{"no/slash/", "/a b/", "/a/../b/", "/ä/", "//"} {
-			require.Panics(t, func() { newWorld(t).newPool("http://10.0.0.2:8000", &HTTPPoolOptions{BasePath: base}) }, base)
+			require.Panics(t, func() { newTestRegistry(t).newPool("http://10.0.0.2:8000", &HTTPPoolOptions{BasePath: base}) }, base)
 		}
 	})
 }
 
 func TestHooks(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
-		var told []string
-		r.registerServerStart(func() { told = append(told, "start") })
+	withRegistry(t, func(t *testing.T, r *registry) {
+		var calls []string
+		r.registerServerStart(func() { calls = append(calls, "start") })
 		r.registerNewGroupHook(func(g *Group) {
 			require.Nil(t, r.group(g.Name()))
-			told = append(told, g.Name())
+			calls = append(calls, g.Name())
 		})
 		r.newGroup("a", 1, new(echo), GroupOptions{})
 		r.newGroup("b", 1, new(echo), GroupOptions{})
-		require.Equal(t, []string{"start", "a", "b"}, told)
+		require.Equal(t, []string{"start", "a", "b"}, calls)
 		require.PanicsWithValue(t, "RegisterServerStart called more than once", func() { r.registerServerStart(func() {}) })
 		require.PanicsWithValue(t, "RegisterNewGroupHook called more than once", func() { r.registerNewGroupHook(func(*Group) {}) })
 	})
 }
 
-// Any name that the original takes is good, the empty one and long ones too.
+// Any group name that golang/groupcache accepts works, including empty and very
+// long names.
 func TestGroupNames(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		for _, name := range []string{"", "a/b", "\xff\x00", strings.Repeat("n", 255), strings.Repeat("n", 256), strings.Repeat("n", 9999)} {
 			g := r.newGroup(name, 1<<20, new(echo), GroupOptions{})
 			for range 2 {

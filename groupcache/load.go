@@ -14,83 +14,91 @@ import (
 	"github.com/peercache/peercache/internal/model/protocol"
 )
 
-// defaultLoadTimeout is GroupOptions.LoadTimeout's default. The original has
-// no bound at all.
+// defaultLoadTimeout is the default for GroupOptions.LoadTimeout. The original
+// groupcache has no timeout.
 const defaultLoadTimeout = 10 * time.Minute
 
-// keepOneIn is how many values of a picked peer one is kept of.
-const keepOneIn = 10
+// hotCacheSampleRate is N such that one in N values fetched through a custom
+// PeerPicker is cached locally.
+const hotCacheSampleRate = 10
 
-// A getterError is what a getter returned in this process, so that the callers
-// that are in this process too get it as it was.
+// A getterError wraps an error returned by a getter in this process, so that
+// Get can return the original error to local callers.
 type getterError struct{ err error }
 
-// Error implements error.
+// Error returns the text of the getter's error.
 func (e *getterError) Error() string { return e.err.Error() }
 
-// Unwrap returns what the getter returned.
+// Unwrap returns the getter's error.
 func (e *getterError) Unwrap() error { return e.err }
 
-// Own implements protocol.LocalError.
+// Local implements protocol.LocalError.
 func (*getterError) Local(protocol.LocalMarker) {}
 
-// A getterPanic is what a panic of a group's getter became.
+// A getterPanic is the error returned when a group's getter panics.
 type getterPanic struct {
 	group string
-	was   peercache.PanicError
+	cause peercache.PanicError
 }
 
-// Error returns the group and what the getter panicked with.
+// Error returns a message with the group name and the panic value.
 func (e *getterPanic) Error() string {
-	return fmt.Sprintf("groupcache: group %q: the getter panicked: %v", e.group, e.was.Value)
+	return fmt.Sprintf("groupcache: group %q: getter panicked: %v", e.group, e.cause.Value)
 }
 
 // Unwrap returns a [*peercache.PanicError].
-func (e *getterPanic) Unwrap() error { return &e.was }
+func (e *getterPanic) Unwrap() error { return &e.cause }
 
-// An unkept is a value of another process that is handed to the callers in this
-// one and kept nowhere.
-type unkept struct{ value string }
+// An uncachedValue carries a value that was fetched from another process. The
+// loader returns it as an error so that local callers receive the value but the
+// cache does not store it.
+type uncachedValue struct{ value string }
 
 // Error implements error.
-func (e *unkept) Error() string {
-	return fmt.Sprintf("groupcache: a value of %d bytes that another process keeps", len(e.value))
+func (e *uncachedValue) Error() string {
+	return fmt.Sprintf("groupcache: remote value of %d bytes is not cached locally", len(e.value))
 }
 
-// Own implements protocol.LocalError.
-func (*unkept) Local(protocol.LocalMarker) {}
+// Local implements protocol.LocalError.
+func (*uncachedValue) Local(protocol.LocalMarker) {}
 
-// ownCall marks contexts of calls that were made in this process.
-type ownCall struct{}
+// localCallKey is the context key that marks a Get made in this process, as
+// opposed to a request from a peer.
+type localCallKey struct{}
 
-// asOwn marks a context, where the mark is looked for.
-func (h *home) asOwn(ctx context.Context) context.Context {
-	if h.host.pool == nil || h.host.pool.Context == nil {
+// markLocalCall marks ctx as belonging to a Get made in this process. Only the
+// HTTPPool.Context hook needs the mark, so ctx is returned unchanged if that
+// hook is not set.
+func (b *binding) markLocalCall(ctx context.Context) context.Context {
+	if b.backend.pool == nil || b.backend.pool.Context == nil {
 		return ctx
 	}
-	return context.WithValue(ctx, ownCall{}, true)
+	return context.WithValue(ctx, localCallKey{}, true)
 }
 
-// load is the loader of the group's cache.
-func (h *home) load(ctx context.Context, key string) (string, error) {
+// load is the Load function of the group's cache. A standalone node first tries
+// the custom PeerPicker, and a client first tries the legacy protocol. If
+// neither yields a value, load calls the getter.
+func (b *binding) load(ctx context.Context, key string) (string, error) {
 	switch {
-	case h.host.pool == nil:
-		if value, ok := h.loadFromPicked(ctx, key); ok {
-			return h.keepSome(value)
+	case b.backend.pool == nil:
+		if value, ok := b.loadFromPicker(ctx, key); ok {
+			return b.maybeCache(value)
 		}
-	case h.host.client:
-		if value, ok := h.host.pool.askOld(ctx, h.group, key); ok {
-			return "", &unkept{value}
+	case b.backend.client:
+		if value, ok := b.backend.pool.getFromLegacyPeer(ctx, b.group, key); ok {
+			return "", &uncachedValue{value}
 		}
 	}
-	if p := h.host.pool; p != nil && p.Context != nil && ctx.Value(ownCall{}) == nil {
-		ctx = p.contextFor(ctx, h.group.name, key)
+	if p := b.backend.pool; p != nil && p.Context != nil && ctx.Value(localCallKey{}) == nil {
+		ctx = p.contextFor(ctx, b.group.name, key)
 	}
-	return h.group.callGetter(ctx, key)
+	return b.group.callGetter(ctx, key)
 }
 
-// callGetter runs the getter. A panic is an error, which has its stack: who called
-// for the value may be in another process.
+// callGetter calls the group's getter and updates the group's Stats. It
+// converts a panic to an error that includes the stack trace, because the
+// caller that requested the key may be in another process.
 func (g *Group) callGetter(ctx context.Context, key string) (value string, err error) {
 	g.Stats.LoadsDeduped.Add(1)
 	defer func() {
@@ -110,19 +118,21 @@ func (g *Group) callGetter(ctx context.Context, key string) (value string, err e
 	return view.String(), nil
 }
 
-// loadFromPicked asks the peer that the program's own PeerPicker names.
-func (h *home) loadFromPicked(ctx context.Context, key string) (value string, ok bool) {
-	peer, ok := h.group.peers().PickPeer(key)
+// loadFromPicker fetches key from the peer chosen by the program's custom
+// PeerPicker. It returns false if no peer is chosen or the request fails.
+func (b *binding) loadFromPicker(ctx context.Context, key string) (value string, ok bool) {
+	peer, ok := b.group.peers().PickPeer(key)
 	if !ok {
 		return "", false
 	}
-	return h.group.askPeer(ctx, peer, key)
+	return b.group.getFromPeer(ctx, peer, key)
 }
 
-// askPeer asks one peer and counts it.
-func (g *Group) askPeer(ctx context.Context, peer ProtoGetter, key string) (value string, ok bool) {
-	g.noteAsking(key, 1)
-	defer g.noteAsking(key, -1)
+// getFromPeer fetches key from peer and records the outcome in the group's
+// Stats.
+func (g *Group) getFromPeer(ctx context.Context, peer ProtoGetter, key string) (value string, ok bool) {
+	g.trackLegacyRequest(key, 1)
+	defer g.trackLegacyRequest(key, -1)
 	var out pb.GetResponse
 	if err := peer.Get(ctx, &pb.GetRequest{Group: &g.name, Key: &key}, &out); err != nil {
 		g.Stats.PeerErrors.Add(1)
@@ -133,67 +143,73 @@ func (g *Group) askPeer(ctx context.Context, peer ProtoGetter, key string) (valu
 	return string(out.Value), true
 }
 
-// noteAsking counts the peers that are asked for a key.
-func (g *Group) noteAsking(key string, more int) {
-	g.askingMu.Lock()
-	defer g.askingMu.Unlock()
-	if g.asking == nil {
-		g.asking = make(map[string]int)
+// trackLegacyRequest adds delta to the number of outgoing ProtoGetter requests
+// in flight for key.
+func (g *Group) trackLegacyRequest(key string, delta int) {
+	g.legacyMu.Lock()
+	defer g.legacyMu.Unlock()
+	if g.legacyInFlight == nil {
+		g.legacyInFlight = make(map[string]int)
 	}
-	if g.asking[key] += more; g.asking[key] == 0 {
-		delete(g.asking, key)
+	if g.legacyInFlight[key] += delta; g.legacyInFlight[key] == 0 {
+		delete(g.legacyInFlight, key)
 	}
 }
 
-// getForOld is Get for a process that asks by the original's protocol. It does not
-// wait for a peer that is asked by the same protocol: that may be the one that
-// waits here, where processes name each other in a circle.
-func (g *Group) getForOld(ctx context.Context, key string, dest Sink) error {
-	g.askingMu.Lock()
-	circle := g.asking[key] > 0
-	g.askingMu.Unlock()
-	h := g.home.Load()
-	if !circle || h == nil {
+// getForLegacyPeer is like Get, but serves a request that arrived over the
+// legacy protocol. If this process has its own legacy request for key in
+// flight, it loads the key locally instead of waiting for that request.
+// Otherwise processes whose peer lists form a cycle would deadlock.
+func (g *Group) getForLegacyPeer(ctx context.Context, key string, dest Sink) error {
+	g.legacyMu.Lock()
+	cycle := g.legacyInFlight[key] > 0
+	g.legacyMu.Unlock()
+	b := g.binding.Load()
+	if !cycle || b == nil {
 		return g.Get(ctx, key, dest)
 	}
 	g.Stats.Gets.Add(1)
 	g.Stats.Loads.Add(1)
-	value, err := h.loadAlone(ctx, key)
+	value, err := b.loadLocally(ctx, key)
 	if err != nil {
 		return err
 	}
 	return dest.SetString(value)
 }
 
-// keepSome lets one in ten values of others be kept here, as the original does.
-func (h *home) keepSome(value string) (string, error) {
-	if rand.N(keepOneIn) == 0 {
+// maybeCache returns a value fetched from a peer so that it is cached with a
+// probability of one in ten, as in the original groupcache. Otherwise it
+// returns the value as an uncachedValue error.
+func (b *binding) maybeCache(value string) (string, error) {
+	if rand.N(hotCacheSampleRate) == 0 {
 		return value, nil
 	}
-	return "", &unkept{value}
+	return "", &uncachedValue{value}
 }
 
-// afterFailure is what a Get returns when the cluster gave no value. What failed
-// in another process is tried here, as the original does: callers get the
-// getter's own errors, values that are too large to travel, and a value where only
-// the other process cannot load it.
-func (h *home) afterFailure(ctx context.Context, key string, err error) (string, error) {
+// handleGetError returns the result of a Get whose cache lookup failed with
+// err. Like the original groupcache, it retries a load locally if the load
+// failed in another process. Callers then receive their own getter's error, or
+// a value that was too large to send or that only the other process failed to
+// load.
+func (b *binding) handleGetError(ctx context.Context, key string, err error) (string, error) {
 	var load *peercache.LoadError
 	if !errors.As(err, &load) {
-		if errors.Is(err, peercache.ErrTooLarge) { // the key, or the value for what travels between processes
-			return h.loadAlone(ctx, key)
+		// The key or the value is too large to send between processes.
+		if errors.Is(err, peercache.ErrTooLarge) {
+			return b.loadLocally(ctx, key)
 		}
 		return "", err
 	}
-	var value *unkept
+	var value *uncachedValue
 	if errors.As(load.Err, &value) {
 		return value.value, nil
 	}
-	var own *getterError
-	if errors.As(load.Err, &own) {
-		return "", own.err
+	var getterErr *getterError
+	if errors.As(load.Err, &getterErr) {
+		return "", getterErr.err
 	}
-	for _, known := range h.group.opts.Errors {
+	for _, known := range b.group.opts.Errors {
 		if errors.Is(err, known) {
 			return "", err
 		}
@@ -201,33 +217,37 @@ func (h *home) afterFailure(ctx context.Context, key string, err error) (string,
 	if errors.Is(err, context.DeadlineExceeded) || ctx.Err() != nil {
 		return "", err
 	}
-	return h.loadAlone(ctx, key)
+	return b.loadLocally(ctx, key)
 }
 
-// loadAlone runs the getter for callers of this process. They wait no longer than it
-// may take, even if it does not heed its context.
-func (h *home) loadAlone(ctx context.Context, key string) (string, error) {
-	limit := h.options().LoadTimeout
-	enough := time.NewTimer(limit)
-	defer enough.Stop()
-	outcome := h.group.alone.DoChan(key, func() (any, error) {
-		bound, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
+// loadLocally calls the getter without involving the cluster. Concurrent calls
+// for a key share one getter call. Callers wait at most LoadTimeout, even if
+// the getter ignores its context.
+func (b *binding) loadLocally(ctx context.Context, key string) (string, error) {
+	limit := b.options().LoadTimeout
+	timeout := time.NewTimer(limit)
+	defer timeout.Stop()
+	result := b.group.localLoads.DoChan(key, func() (any, error) {
+		loadCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), limit)
 		defer cancel()
-		value, err := h.group.callGetter(bound, key)
-		if p := new(peercache.PanicError); errors.As(err, &p) { // the node does not see it
-			h.host.log.Error("panic in a getter", "cache", h.group.name, "panic", fmt.Sprint(p.Value), "stack", string(p.Stack))
+		value, err := b.group.callGetter(loadCtx, key)
+		// The node is not involved in this load, so log panics here.
+		if p := new(peercache.PanicError); errors.As(err, &p) {
+			b.backend.log.Error("getter panicked",
+				"cache", b.group.name, "panic", fmt.Sprint(p.Value), "stack", string(p.Stack))
 		}
 		return value, err
 	})
 	select {
-	case o := <-outcome:
-		var own *getterError
-		if errors.As(o.Err, &own) {
-			return "", own.err
+	case o := <-result:
+		var getterErr *getterError
+		if errors.As(o.Err, &getterErr) {
+			return "", getterErr.err
 		}
 		return o.Val.(string), nil
-	case <-enough.C:
-		return "", fmt.Errorf("groupcache: group %q: the getter did not return within %v: %w", h.group.name, limit, context.DeadlineExceeded)
+	case <-timeout.C:
+		return "", fmt.Errorf("groupcache: group %q: getter timed out after %v: %w",
+			b.group.name, limit, context.DeadlineExceeded)
 	case <-ctx.Done():
 		return "", ctx.Err()
 	}

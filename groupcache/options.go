@@ -8,111 +8,127 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// What is in this file the original does not have.
+// This file contains extensions that the original groupcache does not have.
 
-// GroupOptions are the options of [NewGroupWithOptions]. The zero GroupOptions
-// are those of [NewGroup]. They are each process's own: what counts for a value
-// is what the process that loads it was given.
+// GroupOptions configures a group created by [NewGroupWithOptions]. The zero
+// value gives the behavior of [NewGroup]. Options are not shared between
+// processes. Each value is cached according to the options of the process that
+// loaded it.
 type GroupOptions struct {
-	// TTL is how long a loaded value is kept. 0: until it has to make room.
+	// TTL is how long a loaded value is cached. If zero, values stay cached
+	// until they are evicted.
 	TTL time.Duration
 
-	// TTLFor says it for each loaded value. 0: TTL; negative: it is not kept.
+	// TTLFor optionally returns the TTL for each loaded value. If it returns
+	// zero, TTL is used. If it returns a negative duration, the value is not
+	// cached.
 	TTLFor func(key, value string) time.Duration
 
-	// NegativeTTL is how long it is remembered that the getter returned
-	// [peercache.ErrNotFound]. 0: not at all.
+	// NegativeTTL is how long a [peercache.ErrNotFound] from the getter is
+	// cached. If zero, the error is not cached.
 	NegativeTTL time.Duration
 
-	// NearTTL lets this process keep copies of hot keys that others own, as
-	// the original always does: they may be older than what the cluster holds
-	// by at most NearTTL. 0: none are kept. More than TTL is an error, unless
-	// TTLFor is given.
+	// NearTTL is how long this process may cache hot keys that other members
+	// own, like the original's hot cache. These copies may be stale by up to
+	// NearTTL. If zero, remote keys are not cached. NearTTL must not exceed TTL
+	// unless TTLFor is set.
 	NearTTL time.Duration
 
-	// LoadTimeout bounds one run of the getter. 0: ten minutes.
+	// LoadTimeout limits the duration of one getter call. If zero, the limit is
+	// ten minutes.
 	LoadTimeout time.Duration
 
-	// Errors are errors of the getter that keep their identity for
-	// [errors.Is] when another process ran it. For them the getter is not run
-	// again in this process.
+	// Errors lists sentinel errors of the getter that still match with
+	// [errors.Is] when the getter ran in another process. A remote load that
+	// fails with one of these errors is not retried locally.
 	Errors []error
 }
 
-// NewGroupWithOptions is [NewGroup] with more to say. What is wrong with the
-// options is the error of every Get.
+// NewGroupWithOptions is like [NewGroup], but takes options such as a TTL. If
+// the options are invalid, every Get on the group returns an error that
+// describes the problem.
 func NewGroupWithOptions(name string, cacheBytes int64, getter Getter, opts GroupOptions) *Group {
-	return std.newGroup(name, cacheBytes, getter, opts)
+	return defaultRegistry.newGroup(name, cacheBytes, getter, opts)
 }
 
-// Set writes the value of a key, for all processes: when it returns nil, every
-// living owner of the key has it. It keeps nothing of value. Options are those
-// of [peercache.Cache.Set], as are the errors; without WithTTL the value is
-// kept for [GroupOptions].TTL.
+// Set stores value under key for the whole cluster. When it returns nil, every
+// live owner of the key has the value. Set copies value, so the caller may
+// reuse the slice.
+//
+// The options and errors are the same as for [peercache.Cache.Set]. Without
+// [peercache.WithTTL], the value expires after [GroupOptions].TTL.
 func (g *Group) Set(ctx context.Context, key string, value []byte, opts ...peercache.SetOption) error {
-	return g.onHome(func(h *home) error { return h.cache.Set(ctx, key, string(value), opts...) })
+	return g.withBinding(func(b *binding) error { return b.cache.Set(ctx, key, string(value), opts...) })
 }
 
-// Remove deletes keys, for all processes: when it returns nil, no living owner
-// has them, and no load that was under way brings them back. Errors are those
-// of [peercache.Cache.Delete].
+// Remove deletes keys from the whole cluster. When it returns nil, no live
+// owner has the keys, and loads that were in flight cannot restore them. The
+// errors are the same as for [peercache.Cache.Delete].
 func (g *Group) Remove(ctx context.Context, keys ...string) error {
-	return g.onHome(func(h *home) error { return h.cache.Delete(ctx, keys...) })
+	return g.withBinding(func(b *binding) error { return b.cache.Delete(ctx, keys...) })
 }
 
-// onHome calls f with the group's present home, which has a cache.
-func (g *Group) onHome(f func(*home) error) error {
-	h := g.home.Load()
-	if h == nil {
-		h = g.r.settle(g)
+// withBinding calls f with the group's current binding. If the binding's cache
+// could not be created, it returns that error instead.
+func (g *Group) withBinding(f func(*binding) error) error {
+	b := g.binding.Load()
+	if b == nil {
+		b = g.r.bind(g)
 	}
-	if h.err != nil {
-		return h.err
+	if b.err != nil {
+		return b.err
 	}
-	return f(h)
+	return f(b)
 }
 
-// Node returns the node that the group is on: for its Stats, Members and
-// Owners, for Shutdown, which hands over what this process holds before it
-// ends, and for caches beside the groups. A pool whose [HTTPPool.Set] begins or
-// ceases to name this process changes its node; caches made on the former one
-// then fail with [peercache.ErrClosed].
+// Node returns the node that backs the group. Use it to inspect the cluster
+// with Stats, Members and Owners, to hand off this process's data with
+// Shutdown, or to create native caches alongside the groups.
+//
+// The node is replaced when [HTTPPool.Set] adds this process to the peer list
+// or removes it. Caches created on the previous node then fail with
+// [peercache.ErrClosed].
 func (g *Group) Node() *peercache.Node {
-	h := g.home.Load()
-	if h == nil {
-		h = g.r.settle(g)
+	b := g.binding.Load()
+	if b == nil {
+		b = g.r.bind(g)
 	}
-	return h.host.node
+	return b.backend.node
 }
 
-// Configure lets change set what the pool's node is started with: Secret,
-// Zone, Copies, Logger, and so on. The pool itself sets Advertise, Client,
-// Path and Discover, and wraps DialContext and TLS, which is for peers whose
-// URL begins with https. Groups add to MaxBytes. With a Secret nothing goes by
-// the original's protocol any more, unless [HTTPPool.AllowOld] says so. It comes
-// before the first [HTTPPool.Set]; after that it panics.
-func (p *HTTPPool) Configure(change func(*peercache.Config)) {
-	p.r.homes.Lock()
-	defer p.r.homes.Unlock()
-	if p.hosting.began {
-		panic("groupcache: Configure after Set")
+// Configure calls fn to modify the configuration of the pool's node, for
+// example to set Secret, Zone, ReplicationFactor or Logger. It must be called
+// before the first [HTTPPool.Set] and panics otherwise.
+//
+// The pool overrides Advertise, Client, Path and Discover, and it wraps
+// DialContext and TLS. TLS applies only to peers with https URLs. Each group
+// adds its cacheBytes to MaxBytes. Setting a Secret disables the original's
+// protocol unless [HTTPPool.AllowOld] is true.
+func (p *HTTPPool) Configure(fn func(*peercache.Config)) {
+	p.r.bindMu.Lock()
+	defer p.r.bindMu.Unlock()
+	if p.state.setCalled {
+		panic("groupcache: Configure called after Set")
 	}
-	change(p.hosting.config())
-	p.proves.Store(p.hosting.config().Secret != "")
+	fn(p.state.config())
+	p.hasSecret.Store(p.state.config().Secret != "")
 }
 
-// Err returns why the pool does not take part in the cluster as [HTTPPool.Set]
-// says: the configuration is bad, and groups are this process's own; or the URL
-// that [NewHTTPPool] was given is not the one by which Set names this process.
-// It is found out soon after Set that another one leads here: this process then
-// takes part by that. What keeps a node away from its peers is in
-// [peercache.Node.Stats].
+// Err reports why the pool is not participating in the cluster as
+// [HTTPPool.Set] specified, or returns nil. There are two causes:
+//
+//   - The configuration is invalid. Groups then cache locally only.
+//   - The URL passed to [NewHTTPPool] is not the URL under which Set lists this
+//     process. Shortly after Set, the pool detects which listed URL leads to
+//     this process and joins the cluster under that URL.
+//
+// Problems with reaching peers are reported by [peercache.Node.Stats] instead.
 func (p *HTTPPool) Err() error {
-	p.r.homes.Lock()
-	err := p.hosting.failed
-	p.r.homes.Unlock()
+	p.r.bindMu.Lock()
+	err := p.state.startErr
+	p.r.bindMu.Unlock()
 	if err == nil {
-		err = p.misnamed()
+		err = p.checkSelfURL()
 	}
 	if err == nil {
 		return nil

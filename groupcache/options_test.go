@@ -21,23 +21,23 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// cluster starts processes that agree.
-func cluster(t *testing.T, n int) (*peercachetest.Network, []*process) {
+// startCluster starts n processes and waits until they have converged.
+func startCluster(t *testing.T, n int) (*peercachetest.Network, []*process) {
 	t.Helper()
 	nw := peercachetest.NewNetwork()
 	all := make([]*process, n)
 	for i := range all {
 		all[i] = startProcess(t, nw, i, urls(n)...)
 	}
-	agree(t, all...)
+	waitConverged(t, all...)
 	return nw, all
 }
 
-// What one process sets and removes all see at once.
+// The effects of Set and Remove are immediately visible in every process.
 func TestSetAndRemove(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
-		_, all := cluster(t, 3)
+		_, all := startCluster(t, 3)
 		expect := func(key, want string) {
 			t.Helper()
 			for _, p := range all {
@@ -66,7 +66,7 @@ func TestSetAndRemove(t *testing.T) {
 }
 
 func TestGroupOptions(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		origin := new(echo)
 		g := r.newGroup("g", 1<<20, origin, GroupOptions{
 			TTL: time.Minute,
@@ -111,11 +111,11 @@ func TestGroupOptions(t *testing.T) {
 
 var errSentinel = errors.New("sentinel")
 
-// An error of a getter that ran in another process is the own getter's, or one
-// of GroupOptions.Errors.
-func TestErrorsOfOtherProcesses(t *testing.T) {
+// When a getter fails in another process, the caller receives the error of its
+// own getter, unless the error is listed in GroupOptions.Errors.
+func TestRemoteGetterErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, all := cluster(t, 3)
+		_, all := startCluster(t, 3)
 		fail := error(errSentinel)
 		for _, p := range all {
 			p.origin.fail.Store(&fail)
@@ -124,7 +124,7 @@ func TestErrorsOfOtherProcesses(t *testing.T) {
 			_, err := all[0].get(fmt.Sprint(i))
 			require.True(t, err == fail)
 		}
-		// Where only the other process cannot load it there is a value.
+		// If only the remote getter fails, the local retry returns a value.
 		all[0].origin.fail.Store(nil)
 		for i := range 30 {
 			all[0].mustGet(fmt.Sprint(i))
@@ -140,68 +140,70 @@ func TestErrorsOfOtherProcesses(t *testing.T) {
 			err := named[0].Get(t.Context(), fmt.Sprint(i), StringSink(new(string)))
 			require.ErrorIs(t, err, errSentinel)
 		}
-		require.Equal(t, before+30, loads(all...), "and only the other process has tried")
+		require.Equal(t, before+30, loads(all...), "listed errors should not be retried locally")
 	})
 }
 
-// A book is what was logged.
-type book struct {
+// A logBuffer collects log output. It is safe for concurrent use.
+type logBuffer struct {
 	mu sync.Mutex
 	b  strings.Builder
 }
 
 // Write implements [io.Writer].
-func (b *book) Write(p []byte) (int, error) {
+func (b *logBuffer) Write(p []byte) (int, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.b.Write(p)
 }
 
-// String returns all of it.
-func (b *book) String() string {
+// String returns the output written so far.
+func (b *logBuffer) String() string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.b.String()
 }
 
-// A getter's panic is logged with its stack where it happened, and its text alone
-// goes to other processes.
-func TestPanicsOfOtherProcesses(t *testing.T) {
+// A getter's panic is logged with its stack trace in the process where it
+// occurred. Other processes receive only the error text.
+func TestRemoteGetterPanics(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		var all []*process
 		var groups []*Group
-		logs := make([]book, 2)
+		logs := make([]logBuffer, 2)
 		for i := range 2 {
 			p := newProcess(t, nw, urlOf(addrOf(i)), nil)
 			p.pool.Configure(func(c *peercache.Config) { c.Logger = slog.New(slog.NewTextHandler(&logs[i], nil)) })
 			p.pool.Set(urls(2)...)
-			groups = append(groups, p.r.newGroup("panics", 1<<20, GetterFunc(func(context.Context, string, Sink) error { panic(fmt.Sprint("of process ", i)) }), GroupOptions{}))
+			groups = append(groups, p.r.newGroup("panics", 1<<20, GetterFunc(func(context.Context, string, Sink) error { panic(fmt.Sprint("in process ", i)) }), GroupOptions{}))
 			all = append(all, p.serve(p.pool))
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		const keys = 20
 		for i := range keys {
 			err := groups[0].Get(t.Context(), fmt.Sprint(i), StringSink(new(string)))
-			require.ErrorContains(t, err, "the getter panicked: of process 0", "the own getter's")
+			require.ErrorContains(t, err, "getter panicked: in process 0", "the error should come from the local getter")
 		}
-		// One of process 1 is followed by one of process 0, which tries as well.
-		require.Equal(t, keys, strings.Count(logs[0].String(), "TestPanicsOfOtherProcesses"))
-		remote := strings.Count(logs[1].String(), "TestPanicsOfOtherProcesses")
+		// Each panic in process 1 triggers a local retry, so process 0 logs a
+		// panic for every key.
+		require.Equal(t, keys, strings.Count(logs[0].String(), "TestRemoteGetterPanics"))
+		remote := strings.Count(logs[1].String(), "TestRemoteGetterPanics")
 		require.Positive(t, remote)
 		require.Less(t, remote, keys)
 
 		w := httptest.NewRecorder()
 		all[1].pool.ServeHTTP(w, request("/_groupcache/panics/k"))
 		require.Equal(t, 500, w.Code)
-		require.Equal(t, "groupcache: group \"panics\": the getter panicked: of process 1\n", w.Body.String())
+		require.Equal(t, "groupcache: group \"panics\": getter panicked: in process 1\n", w.Body.String())
 	})
 }
 
-// A large value that another process has loaded is loaded here as well.
-func TestLargeValueOfAnotherProcess(t *testing.T) {
+// Get returns a value that is too large to cache, whichever process owns the
+// key.
+func TestLargeRemoteValue(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, all := cluster(t, 2)
+		_, all := startCluster(t, 2)
 		large := make([]byte, 3<<20)
 		groups := make([]*Group, 2)
 		for i, p := range all {
@@ -219,10 +221,10 @@ func TestLargeValueOfAnotherProcess(t *testing.T) {
 	})
 }
 
-// Copies of other members' keys are kept only with NearTTL.
+// Keys owned by other members are cached locally only if NearTTL is set.
 func TestNearTTL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, all := cluster(t, 3)
+		_, all := startCluster(t, 3)
 		groups := make([]*Group, 3)
 		for i, p := range all {
 			groups[i] = p.r.newGroup("near", 1<<20, p.origin, GroupOptions{NearTTL: time.Minute})
@@ -240,10 +242,10 @@ func TestNearTTL(t *testing.T) {
 	})
 }
 
-// The counts of what peers ask come within a second.
+// Requests from peers appear in Stats.ServerRequests within a second.
 func TestServerRequests(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, all := cluster(t, 2)
+		_, all := startCluster(t, 2)
 		client := newProcess(t, all[0].nw, "client", nil)
 		client.pool.Set(urls(2)...)
 		for i := range 20 {
@@ -259,8 +261,8 @@ func TestServerRequests(t *testing.T) {
 	})
 }
 
-// A getter gets what HTTPPool.Context makes, whichever way the request came,
-// and its own caller's context where that is in the same process.
+// A getter receives the context from HTTPPool.Context for a peer's request, and
+// the caller's context for a local Get.
 func TestPoolContext(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		type key struct{}
@@ -278,7 +280,7 @@ func TestPoolContext(t *testing.T) {
 			}), GroupOptions{})
 			all[i] = p.serve(p.pool)
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		own, other := 0, 0
 		for i := range 40 {
 			var s string
@@ -298,10 +300,11 @@ func TestPoolContext(t *testing.T) {
 	})
 }
 
-// A shut down node is the end of its groups.
+// After Shutdown, Get returns ErrClosed, and the remaining members serve the
+// keys without reloading them.
 func TestShutdown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, all := cluster(t, 3)
+		_, all := startCluster(t, 3)
 		for i := range 60 {
 			all[0].mustGet(fmt.Sprint(i))
 		}
@@ -309,7 +312,7 @@ func TestShutdown(t *testing.T) {
 		require.NoError(t, all[0].node().Shutdown(context.Background()))
 		_, err := all[0].get("k")
 		require.ErrorIs(t, err, peercache.ErrClosed)
-		agree(t, all[1:]...)
+		waitConverged(t, all[1:]...)
 		for i := range 60 {
 			all[1].mustGet(fmt.Sprint(i))
 		}
@@ -317,7 +320,8 @@ func TestShutdown(t *testing.T) {
 	})
 }
 
-// Whatever prints a pool, or what holds one, prints no secret.
+// Formatting, logging or marshaling a pool, or a value that contains one, never
+// reveals a secret.
 func TestSecretsAreNeverPrinted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newProcess(t, peercachetest.NewNetwork(), urlOf(addrOf(0)), nil)
@@ -328,7 +332,7 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 		p.serve(p.pool)
 		p.mustGet("k")
 		require.Equal(t, `groupcache.HTTPPool{Self:"http://10.0.0.1:8000" BasePath:"/_groupcache/"}`, fmt.Sprintf("%#v", p.pool))
-		p.kill() // nothing changes any more
+		p.kill() // stop goroutines that modify the pool
 		type program struct {
 			pool  *HTTPPool
 			Pool  *HTTPPool
@@ -336,8 +340,10 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 		}
 		var out strings.Builder
 		for _, v := range []any{
-			p.pool, p.group, p.r, p.group.home.Load(), p.group.home.Load().host, program{p.pool, p.pool, p.group}, []*HTTPPool{p.pool},
-			reflect.ValueOf(p.pool).Elem(), reflect.ValueOf(p.group).Elem(), // past their methods
+			p.pool, p.group, p.r, p.group.binding.Load(), p.group.binding.Load().backend, program{p.pool, p.pool, p.group}, []*HTTPPool{p.pool},
+			// Formatting a reflect.Value inspects the fields and bypasses
+			// Format.
+			reflect.ValueOf(p.pool).Elem(), reflect.ValueOf(p.group).Elem(),
 		} {
 			for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%q", "%x"} {
 				fmt.Fprintf(&out, verb+"\n", v)
@@ -366,13 +372,13 @@ func TestConfigure(t *testing.T) {
 			p.pool.Set(urls(3)...)
 			all = append(all, p.serve(p.pool))
 		}
-		stranger := newProcess(t, nw, "stranger", nil)
-		stranger.pool.Set(urls(3)...)
-		agree(t, all...)
+		noSecret := newProcess(t, nw, "stranger", nil)
+		noSecret.pool.Set(urls(3)...)
+		waitConverged(t, all...)
 		require.Len(t, all[0].node().Owners(groupName, "k"), 3)
 		require.EqualValues(t, 9<<20, all[0].node().Stats().MaxBytes)
-		require.Empty(t, stranger.node().Members())
-		require.PanicsWithValue(t, "groupcache: Configure after Set", func() { all[0].pool.Configure(func(*peercache.Config) {}) })
+		require.Empty(t, noSecret.node().Members())
+		require.PanicsWithValue(t, "groupcache: Configure called after Set", func() { all[0].pool.Configure(func(*peercache.Config) {}) })
 
 		weak := newProcess(t, nw, "http://10.0.0.8:8000", nil)
 		weak.pool.Configure(func(c *peercache.Config) { c.Secret = "x" })

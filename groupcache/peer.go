@@ -15,27 +15,28 @@ import (
 	"google.golang.org/protobuf/protoadapt"
 )
 
-// A peerURL is the base URL of a peer, as [HTTPPool.Set] gets it.
+// A peerURL is a parsed peer base URL, as passed to [HTTPPool.Set].
 type peerURL struct {
 	addr   string // host:port
-	secure bool   // https
-	prefix string // path before the pool's base path; no slash at its end
+	secure bool   // whether the scheme is https
+	prefix string // URL path, without a trailing slash
 }
 
-// askOld asks the peer that the original would ask, as the original would. It
-// is for a client that no owner answers: those that Set named may all be old
-// processes, or be about to become a cluster.
-func (p *HTTPPool) askOld(ctx context.Context, g *Group, key string) (value string, ok bool) {
+// getFromLegacyPeer fetches key using the original groupcache's hash ring and
+// protocol. A client calls it when no owner responds, because the listed peers
+// may still run the original or may not have formed a cluster yet.
+func (p *HTTPPool) getFromLegacyPeer(ctx context.Context, g *Group, key string) (value string, ok bool) {
 	peer, ok := p.PickPeer(key)
-	if !ok || p.provesMore() != nil {
+	if !ok || p.checkLegacyAllowed() != nil {
 		return "", false
 	}
-	ctx, cancel := context.WithTimeout(ctx, oldTime)
+	ctx, cancel := context.WithTimeout(ctx, legacyTimeout)
 	defer cancel()
-	return g.askPeer(ctx, peer, key)
+	return g.getFromPeer(ctx, peer, key)
 }
 
-// parsePeer reads a base URL. ok is false when s is none.
+// parsePeer parses a peer's base URL. It returns false if s is not a valid http
+// or https URL.
 func parsePeer(s string) (p peerURL, ok bool) {
 	u, err := url.Parse(s)
 	if err != nil || u.Hostname() == "" {
@@ -57,33 +58,34 @@ func parsePeer(s string) (p peerURL, ok bool) {
 	return p, true
 }
 
-// dial makes the connections of the pool's node: as the program's Transport
-// would make those for requests, where that is an [http.Transport].
+// dial opens a connection for the pool's node. It uses the dialer and TLS
+// configuration set by Configure, or otherwise the settings of the program's
+// Transport if that is an [http.Transport].
 func (p *HTTPPool) dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	p.mu.Lock()
-	transport := p.dials.transport
-	secure, known := p.dials.secure[addr]
+	transport := p.dialer.transport
+	secure, known := p.dialer.secure[addr]
 	if !known {
-		secure = p.dials.secureElse
+		secure = p.dialer.defaultSecure
 	}
-	dial, tlsConfig := p.dials.dial, p.dials.tls
+	dial, tlsConfig := p.dialer.dial, p.dialer.tls
 	p.mu.Unlock()
 
-	var like *http.Transport
+	var httpTransport *http.Transport
 	if transport != nil {
-		like, _ = transport(ctx).(*http.Transport)
+		httpTransport, _ = transport(ctx).(*http.Transport)
 	} else {
-		like, _ = http.DefaultTransport.(*http.Transport)
+		httpTransport, _ = http.DefaultTransport.(*http.Transport)
 	}
-	if like != nil {
-		if secure && like.DialTLSContext != nil && dial == nil && tlsConfig == nil {
-			return like.DialTLSContext(ctx, network, addr)
+	if httpTransport != nil {
+		if secure && httpTransport.DialTLSContext != nil && dial == nil && tlsConfig == nil {
+			return httpTransport.DialTLSContext(ctx, network, addr)
 		}
 		if dial == nil {
-			dial = like.DialContext
+			dial = httpTransport.DialContext
 		}
 		if tlsConfig == nil {
-			tlsConfig = like.TLSClientConfig
+			tlsConfig = httpTransport.TLSClientConfig
 		}
 	}
 	if dial == nil {
@@ -93,37 +95,39 @@ func (p *HTTPPool) dial(ctx context.Context, network, addr string) (net.Conn, er
 	if err != nil || !secure {
 		return conn, err
 	}
-	return shakeHands(ctx, conn, tlsConfig, addr)
+	return tlsHandshake(ctx, conn, tlsConfig, addr)
 }
 
-// shakeHands speaks TLS on a connection to addr.
-func shakeHands(ctx context.Context, conn net.Conn, config *tls.Config, addr string) (net.Conn, error) {
+// tlsHandshake performs a TLS client handshake on conn, which is connected to
+// addr. It closes conn if the handshake fails.
+func tlsHandshake(ctx context.Context, conn net.Conn, config *tls.Config, addr string) (net.Conn, error) {
 	if config == nil {
 		config = new(tls.Config)
 	}
 	config = config.Clone()
-	config.NextProtos = []string{"http/1.1"} // HTTP/2 cannot be upgraded
+	config.NextProtos = []string{"http/1.1"} // HTTP/2 does not support Upgrade
 	if config.ServerName == "" {
 		config.ServerName, _, _ = net.SplitHostPort(addr)
 	}
-	secured := tls.Client(conn, config)
-	if err := secured.HandshakeContext(ctx); err != nil {
+	tlsConn := tls.Client(conn, config)
+	if err := tlsConn.HandshakeContext(ctx); err != nil {
 		conn.Close()
-		return nil, fmt.Errorf("groupcache: TLS with %s: %w", addr, err)
+		return nil, fmt.Errorf("groupcache: TLS handshake with %s: %w", addr, err)
 	}
-	return secured, nil
+	return tlsConn, nil
 }
 
-// A peerGetter asks one peer by the original's protocol.
+// A peerGetter fetches values from one peer over the legacy protocol, the HTTP
+// protocol of the original groupcache.
 type peerGetter struct {
 	pool      *HTTPPool
-	peer      string // base URL, as Set named it
+	peer      string // base URL, as passed to Set
 	transport func(context.Context) http.RoundTripper
 }
 
 // Get implements [ProtoGetter].
 func (g *peerGetter) Get(ctx context.Context, in *pb.GetRequest, out *pb.GetResponse) error {
-	if err := g.pool.provesMore(); err != nil {
+	if err := g.pool.checkLegacyAllowed(); err != nil {
 		return err
 	}
 	address := g.peer + g.pool.opts.BasePath + url.QueryEscape(in.GetGroup()) + "/" + url.QueryEscape(in.GetKey())
@@ -138,22 +142,22 @@ func (g *peerGetter) Get(ctx context.Context, in *pb.GetRequest, out *pb.GetResp
 	}
 	response, err := transport.RoundTrip(request)
 	if err != nil {
-		return fmt.Errorf("groupcache: ask a peer: %w", err)
+		return fmt.Errorf("groupcache: peer request failed: %w", err)
 	}
 	defer response.Body.Close()
-	if g.pool.isFrom(response) {
-		g.pool.meetSelf(g.peer)
-		return errAsksItself
+	if g.pool.isSelfResponse(response) {
+		g.pool.recordSelfURL(g.peer)
+		return errSelfRequest
 	}
 	if response.StatusCode != http.StatusOK {
-		return fmt.Errorf("groupcache: a peer answered: %s", response.Status)
+		return fmt.Errorf("groupcache: peer returned status %s", response.Status)
 	}
 	body, err := io.ReadAll(response.Body)
 	if err != nil {
-		return fmt.Errorf("groupcache: read a peer's answer: %w", err)
+		return fmt.Errorf("groupcache: reading peer response: %w", err)
 	}
 	if err := proto.Unmarshal(body, protoadapt.MessageV2Of(out)); err != nil {
-		return fmt.Errorf("groupcache: a peer's answer is malformed: %w", err)
+		return fmt.Errorf("groupcache: decoding peer response: %w", err)
 	}
 	return nil
 }

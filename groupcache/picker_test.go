@@ -11,7 +11,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// fakePeer is a peer that a program's own PeerPicker names.
+// fakePeer is a ProtoGetter that counts its requests and can be made to fail.
 type fakePeer struct {
 	hits int
 	fail bool
@@ -36,11 +36,11 @@ func (p fakePeers) PickPeer(key string) (ProtoGetter, bool) {
 	return p[n], true
 }
 
-// With a PeerPicker of the program's own there is no cluster: what it picks is
-// asked, one in ten answers is kept, and where it picks no member or the peer
-// fails the getter runs here and its value is kept.
+// With a custom PeerPicker there is no cluster. The group fetches keys from the
+// picked peer and caches one in ten responses. If no peer is picked or the peer
+// fails, the getter runs locally and its value is cached.
 func TestPeerPicker(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		peers := fakePeers{{}, {}, {}, nil}
 		asked := 0
 		r.registerPicker(func(group string) PeerPicker {
@@ -72,21 +72,21 @@ func TestPeerPicker(t *testing.T) {
 		require.Equal(t, 1, asked)
 
 		again := run("a")
-		require.Zero(t, local, "own values are kept")
-		require.Less(t, again, hits, "some of the peers' are")
-		require.Greater(t, again, hits*8/10, "but not all")
+		require.Zero(t, local, "locally loaded values should be cached")
+		require.Less(t, again, hits, "some peer values should be cached")
+		require.Greater(t, again, hits*8/10, "most peer values should not be cached")
 
 		peers[0].fail = true
 		run("b")
 		require.InDelta(t, 500, local, 80)
 		require.Positive(t, g.Stats.PeerErrors.Get())
-		require.Len(t, g.Node().Members(), 1, "a node alone")
+		require.Len(t, g.Node().Members(), 1, "the group should use the standalone node")
 	})
 }
 
-// A picker that is nil for a group means that it has no peers.
+// If the registered function returns a nil PeerPicker, the group has no peers.
 func TestPickerWithoutPeers(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		r.registerPicker(func(string) PeerPicker { return nil })
 		origin := new(echo)
 		g := r.newGroup("g", 1<<20, origin, GroupOptions{})

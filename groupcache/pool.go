@@ -25,109 +25,130 @@ const (
 	defaultBasePath = "/_groupcache/"
 	defaultReplicas = 50
 
-	agreeTime  = time.Second      // how long the first Gets wait until the processes see the same owners
-	settleTime = 5 * time.Second  // how long a new node may take to be used when it has to do with others
-	leaveTime  = 40 * time.Second // for a node to hand over; it bounds itself
-	oldTime    = 10 * time.Second // for an old process to answer a client
+	// convergeTimeout is how long the first Gets wait for a newly formed
+	// cluster to agree on the key owners.
+	convergeTimeout = time.Second
+	// joinTimeout is how long to wait for a new node to find its peers or
+	// become ready, or for the node that it replaces to leave.
+	joinTimeout = 5 * time.Second
+	// leaveTimeout limits the handoff of a replaced node. Node.Shutdown also
+	// has its own time limit.
+	leaveTimeout = 40 * time.Second
+	// legacyTimeout limits a client's request over the legacy protocol.
+	legacyTimeout = 10 * time.Second
 )
 
-// An HTTPPool makes this process a peer of those whose URLs [HTTPPool.Set]
-// names. There is one in a process.
+// An HTTPPool connects this process to the peers passed to [HTTPPool.Set] and
+// serves their requests. A process can have only one HTTPPool.
 type HTTPPool struct {
-	// Context makes the context of a load from a peer's request. For what
-	// comes over an upgraded connection the request is one as the original
-	// would have got it, without headers and remote address, and only the
-	// values of the context count. Nil: the request's own.
+	// Context optionally returns the context for a load requested by a peer. If
+	// nil, the request's context is used.
+	//
+	// For a load that arrives over an upgraded connection, Context receives a
+	// synthetic request without headers or a remote address, and only the
+	// values of the returned context are used.
 	Context func(*http.Request) context.Context
 
-	// Transport makes the requests of [HTTPPool.PickPeer]'s getters. Where
-	// what it returns is an [http.Transport], its DialContext,
-	// DialTLSContext and TLSClientConfig make the connections to peers as
-	// well; of another RoundTripper these know nothing. Nil:
-	// [http.DefaultTransport]. It counts as it was at the last Set.
+	// Transport optionally returns the RoundTripper used by the getters that
+	// [HTTPPool.PickPeer] returns. If nil, [http.DefaultTransport] is used.
+	// Changes take effect at the next call to Set.
+	//
+	// If the RoundTripper is an [http.Transport], its DialContext,
+	// DialTLSContext and TLSClientConfig are also used for cluster connections.
+	// Other RoundTripper types have no effect on cluster connections.
 	Transport func(context.Context) http.RoundTripper
 
-	// AllowOld lets processes that still run the original be served, and be
-	// asked, although [HTTPPool.Configure] has set a Secret: by the original's
-	// protocol, which proves nothing, so that anybody who reaches the port reads
-	// every value. Without it such requests are refused with status 403. It is
-	// for the time of a deploy, and counts nothing without a Secret.
+	// AllowOld enables the original's protocol, in both directions, even though
+	// [HTTPPool.Configure] has set a Secret. That protocol is unauthenticated,
+	// so anyone who can reach the port can read every value. Set AllowOld only
+	// while processes that run the original are being replaced.
+	//
+	// If a Secret is set and AllowOld is false, requests in the original's
+	// protocol are rejected with status 403. AllowOld has no effect without a
+	// Secret.
 	AllowOld bool
 
 	r    *registry
 	self string
-	id   string // in requests to peers: a pool that gets its own asks itself
+	id   string // random ID for detecting requests to this pool from itself
 	opts HTTPPoolOptions
 
-	hosting hosting                        // guarded by r.homes
-	inbound atomic.Pointer[peercache.Node] // gets the connections of peers; nil: none does
-	proves  atomic.Bool                    // the configuration has a Secret
+	state nodeState // guarded by r.bindMu
+	// inbound is the member node that accepts peer connections, or nil if this
+	// process is not a member.
+	inbound   atomic.Pointer[peercache.Node]
+	hasSecret atomic.Bool // whether a Secret is configured
 
-	mu      sync.Mutex
-	urls    ownURLs  // guarded by mu, like all below
-	named   []string // what Set said
+	mu      sync.Mutex // guards the fields below
+	urls    selfURLs
+	peers   []string // latest non-empty list passed to Set
 	ring    *consistenthash.Map
 	getters map[string]*peerGetter
-	dials   dials
-	prefix  string // of the URLs' paths
+	dialer  dialConfig
+	prefix  string // path of the peer URLs, preceding the base path
 }
 
-// hosting is which peer of peercache stands behind a pool.
-type hosting struct {
-	config  func() *peercache.Config // what Configure said, in a function because package fmt looks into none
-	began   bool                     // Set was called
-	host    *host                    // nil: none needed yet
-	failed  error                    // why there is none
-	leaving []*host                  // what host was before, until it is closed
-	moving  bool                     // a goroutine closes those, or makes this process a member
-	looking bool                     // a goroutine looks whether this process is a peer under another URL
+// nodeState tracks the peercache nodes that back a pool.
+type nodeState struct {
+	// config returns the configuration that Configure modifies. It is a
+	// function so that package fmt cannot print the secrets in it.
+	config        func() *peercache.Config
+	setCalled     bool       // whether Set has been called
+	backend       *backend   // current backend, or nil if none
+	startErr      error      // error from the last node start
+	retiring      []*backend // replaced backends awaiting shutdown
+	transitioning bool       // whether runTransition is running
+	probing       bool       // whether probeLoop is running
 }
 
-// ownURLs are those that lead to this process.
-type ownURLs struct {
-	me     peerURL         // where peers reach it
-	isMe   bool            // that is known: HTTPPool.self is a URL, or one of own
-	own    map[string]bool // URLs that lead here, though HTTPPool.self is another
-	looked map[string]bool // peers that have been looked at for that
+// selfURLs records which URLs lead to this process.
+type selfURLs struct {
+	advertised peerURL         // URL at which peers reach this process
+	known      bool            // whether advertised is set
+	aliases    map[string]bool // peer URLs found to lead to this process
+	probed     map[string]bool // peer URLs that have answered a probe
 }
 
-// dials is how connections to peers are made.
-type dials struct {
-	transport  func(context.Context) http.RoundTripper
-	secure     map[string]bool // whether an address is asked over TLS
-	secureElse bool            // the same for addresses that Set did not name
-	dial       func(ctx context.Context, network, addr string) (net.Conn, error)
-	tls        *tls.Config
+// dialConfig holds the settings for connecting to peers.
+type dialConfig struct {
+	transport     func(context.Context) http.RoundTripper
+	secure        map[string]bool // whether to use TLS, by address
+	defaultSecure bool            // whether to use TLS for unlisted addresses
+	dial          func(ctx context.Context, network, addr string) (net.Conn, error)
+	tls           *tls.Config
 }
 
 var _ PeerPicker = (*HTTPPool)(nil)
 
-// NewHTTPPool makes the pool of this process and mounts it in
-// [http.DefaultServeMux] at its base path, "/_groupcache/". self is the base
-// URL at which peers reach this process, such as "http://10.0.0.1:8000", as
-// [HTTPPool.Set] names it; see [HTTPPool.Err].
+// NewHTTPPool creates the process's pool and registers it with
+// [http.DefaultServeMux] at "/_groupcache/". The self argument is the base URL
+// at which peers reach this process, such as "http://10.0.0.1:8000". It should
+// match this process's entry in [HTTPPool.Set]. [HTTPPool.Err] reports a
+// mismatch.
 //
-// It panics when the process has a pool already.
+// NewHTTPPool panics if the process already has a pool.
 func NewHTTPPool(self string) *HTTPPool {
 	p := NewHTTPPoolOpts(self, nil)
 	http.Handle(p.opts.BasePath, p)
 	return p
 }
 
-// NewHTTPPoolOpts is [NewHTTPPool] with options, which may be nil, and without
-// mounting: the caller does that, at the base path and outside of wrappers such
-// as [http.TimeoutHandler] that do not let go of connections. It panics as well
-// when the base path is none that peers could ask for: it begins with a slash
-// and needs no escaping.
+// NewHTTPPoolOpts is like [NewHTTPPool], but takes options, which may be nil,
+// and does not register the pool as an HTTP handler. The caller must mount the
+// pool at its base path, outside of wrappers such as [http.TimeoutHandler] that
+// do not implement [http.Hijacker].
+//
+// NewHTTPPoolOpts also panics if the base path does not begin with a slash, is
+// not clean, or needs escaping.
 func NewHTTPPoolOpts(self string, o *HTTPPoolOptions) *HTTPPool {
-	return std.newPool(self, o)
+	return defaultRegistry.newPool(self, o)
 }
 
 func (r *registry) newPool(self string, o *HTTPPoolOptions) *HTTPPool {
 	config := new(peercache.Config)
 	p := &HTTPPool{r: r, self: self, id: rand.Text()}
-	p.hosting.config = func() *peercache.Config { return config }
-	p.urls.own = make(map[string]bool)
+	p.state.config = func() *peercache.Config { return config }
+	p.urls.aliases = make(map[string]bool)
 	if o != nil {
 		p.opts = *o
 	}
@@ -137,11 +158,11 @@ func (r *registry) newPool(self string, o *HTTPPoolOptions) *HTTPPool {
 	if p.opts.Replicas == 0 {
 		p.opts.Replicas = defaultReplicas
 	}
-	p.urls.me, p.urls.isMe = parsePeer(self)
-	p.prefix = p.urls.me.prefix
-	p.nameLocked(nil)
-	if why := checkBasePath(p.opts.BasePath); why != nil {
-		panic("groupcache: base path " + p.opts.BasePath + ": " + why.Error())
+	p.urls.advertised, p.urls.known = parsePeer(self)
+	p.prefix = p.urls.advertised.prefix
+	p.setPeersLocked(nil)
+	if err := checkBasePath(p.opts.BasePath); err != nil {
+		panic("groupcache: invalid base path " + p.opts.BasePath + ": " + err.Error())
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -153,67 +174,76 @@ func (r *registry) newPool(self string, o *HTTPPoolOptions) *HTTPPool {
 	return p
 }
 
-// checkBasePath reports what keeps a base path from being asked for.
+// checkBasePath returns an error unless base is a clean, absolute path that
+// needs no escaping.
 func checkBasePath(base string) error {
 	unescaped := func(r rune) bool {
-		return r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r >= '0' && r <= '9' || strings.ContainsRune("-_.~/", r)
+		return r >= 'a' && r <= 'z' ||
+			r >= 'A' && r <= 'Z' ||
+			r >= '0' && r <= '9' ||
+			strings.ContainsRune("-_.~/", r)
 	}
 	clean := path.Clean(base)
 	switch {
 	case !strings.HasPrefix(base, "/"):
-		return errors.New("it does not begin with a slash")
+		return errors.New("path must begin with a slash")
 	case strings.TrimSuffix(base, "/") != strings.TrimSuffix(clean, "/"):
-		return errors.New("it is not the shortest way to write that path")
+		return errors.New(`path must not contain ".", ".." or empty elements`)
 	case strings.IndexFunc(base, func(r rune) bool { return !unescaped(r) }) >= 0:
-		return errors.New("it has a character other than letters, digits and -_.~/")
+		return errors.New("path may contain only letters, digits and -_.~/")
 	default:
 		return nil
 	}
 }
 
-// String returns the pool's own URL and base path.
+// String returns a description of the pool with its own URL and base path.
 func (p *HTTPPool) String() string {
 	return fmt.Sprintf("groupcache.HTTPPool{Self:%q BasePath:%q}", p.self, p.opts.BasePath)
 }
 
-// Format prints [HTTPPool.String], whatever the verb: what Configure set has
-// secrets.
+// Format implements [fmt.Formatter]. It prints [HTTPPool.String] for every
+// verb, so that secrets set by Configure are never printed.
 func (p *HTTPPool) Format(f fmt.State, _ rune) { io.WriteString(f, p.String()) }
 
-// Set names the peers by their base URLs, self among them where this process
-// is to be one. They are where this process looks for the cluster, now and
-// again and again; which members it has they tell each other, and which have died
-// they find out. What a changed list does is in the package comment.
+// Set updates the pool's list of peers. Each peer is a base URL, such as
+// "http://10.0.0.2:8000". Include this process's own URL to make it a member.
 //
-// Set returns at once; the first Get waits until the peers have been asked.
+// The peers are seeds, which this process contacts immediately and then
+// periodically. The cluster tracks membership and detects failures by gossip.
+// The package documentation describes the effects of changing the list.
+//
+// Set does not wait for the peers. The first Get waits until they have been
+// contacted.
 func (p *HTTPPool) Set(peers ...string) {
 	p.mu.Lock()
-	p.nameLocked(peers)
+	p.setPeersLocked(peers)
 	p.mu.Unlock()
 
-	p.r.homes.Lock()
-	defer p.r.homes.Unlock()
-	if !p.hosting.began {
-		p.hosting.began = true
+	p.r.bindMu.Lock()
+	defer p.r.bindMu.Unlock()
+	if !p.state.setCalled {
+		p.state.setCalled = true
 		p.mu.Lock()
-		p.dials.dial, p.dials.tls = p.hosting.config().DialContext, p.hosting.config().TLS
+		p.dialer.dial, p.dialer.tls = p.state.config().DialContext, p.state.config().TLS
 		p.mu.Unlock()
 	}
-	p.steerLocked()
+	p.reconcileLocked()
 }
 
-// nameLocked notes what Set said.
-func (p *HTTPPool) nameLocked(peers []string) {
+// setPeersLocked records the peer list and rebuilds the hash ring, the getters
+// and the dial settings. p.mu must be held.
+func (p *HTTPPool) setPeersLocked(peers []string) {
 	if len(peers) > 0 {
-		p.named = slices.Clone(peers) // none: those named before are asked for the cluster still
+		// An empty list leaves the previous peers in place as seeds.
+		p.peers = slices.Clone(peers)
 	}
 	p.ring = consistenthash.New(p.opts.Replicas, p.opts.HashFn)
 	p.ring.Add(peers...)
-	p.dials.transport = p.Transport
-	p.urls.looked = make(map[string]bool)
+	p.dialer.transport = p.Transport
+	p.urls.probed = make(map[string]bool)
 	p.getters = make(map[string]*peerGetter, len(peers))
-	p.dials.secure = make(map[string]bool, len(peers))
-	p.dials.secureElse = p.urls.me.secure
+	p.dialer.secure = make(map[string]bool, len(peers))
+	p.dialer.defaultSecure = p.urls.advertised.secure
 	first := true
 	for _, peer := range peers {
 		p.getters[peer] = &peerGetter{pool: p, peer: peer, transport: p.Transport}
@@ -221,15 +251,16 @@ func (p *HTTPPool) nameLocked(peers []string) {
 		if !ok {
 			continue
 		}
-		p.dials.secure[u.addr] = u.secure
-		if first && !p.urls.isMe {
-			p.dials.secureElse, p.prefix = u.secure, u.prefix
+		p.dialer.secure[u.addr] = u.secure
+		if first && !p.urls.known {
+			p.dialer.defaultSecure, p.prefix = u.secure, u.prefix
 		}
 		first = false
 	}
 }
 
-// nodePath is the base path of what peers say, as they ask for it.
+// nodePath returns the URL path at which peers reach the node. It consists of
+// the path of the peer URLs and the base path, and ends in a slash.
 func (p *HTTPPool) nodePath() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -240,10 +271,11 @@ func (p *HTTPPool) nodePath() string {
 	return base
 }
 
-// PickPeer returns the peer that the original would ask for a key, by its ring
-// over those that [HTTPPool.Set] named, and true unless that is this process. The
-// getter asks by the original's protocol, which old and new processes answer.
-// Groups do not use it.
+// PickPeer returns the peer that owns key on the original's hash ring over the
+// URLs passed to [HTTPPool.Set]. It returns false if there are no peers or the
+// owner is this process. The returned getter uses the original's protocol,
+// which both old and new processes serve. Groups do not use this ring to place
+// keys.
 func (p *HTTPPool) PickPeer(key string) (ProtoGetter, bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -14,24 +14,24 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// Three processes that were written for the original share what they load,
-// and one that dies costs nothing.
-func TestProcessesAreACluster(t *testing.T) {
+// Three processes that use only the golang/groupcache API load each key once,
+// and no key is reloaded after one of them dies.
+func TestProcessesFormCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		all := make([]*process, 3)
 		for i := range all {
 			all[i] = startProcess(t, nw, i, urls(3)...)
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		const keys = 300
 		for i := range keys {
 			for _, p := range all {
 				p.mustGet(fmt.Sprint(i))
 			}
 		}
-		require.EqualValues(t, keys, loads(all...), "each key once in the cluster")
-		time.Sleep(time.Second) // the copies are at the replicas
+		require.EqualValues(t, keys, loads(all...), "each key should be loaded once per cluster")
+		time.Sleep(time.Second) // wait for replication
 
 		all[1].kill()
 		rest := []*process{all[0], all[2]}
@@ -40,40 +40,40 @@ func TestProcessesAreACluster(t *testing.T) {
 				p.mustGet(fmt.Sprint(i))
 			}
 		}
-		agree(t, rest...)
+		waitConverged(t, rest...)
 		require.EqualValues(t, keys, loads(all...), "a dead peer's keys were loaded again")
 	})
 }
 
-// The first Get of a process waits until its peers were asked.
-func TestFirstGetAsksThePeers(t *testing.T) {
+// Set returns immediately, and the first Get waits for peer discovery.
+func TestFirstGetWaitsForDiscovery(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		all := []*process{startProcess(t, nw, 0, urls(2)...), startProcess(t, nw, 1, urls(2)...)}
-		agree(t, all...)
+		waitConverged(t, all...)
 		client := newProcess(t, nw, "should-be-ignored", nil)
-		began := time.Now()
+		start := time.Now()
 		client.pool.Set(urls(2)...)
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(start))
 		for i := range 50 {
 			client.mustGet(fmt.Sprint(i))
 		}
-		require.Zero(t, loads(client), "a client loads nothing")
+		require.Zero(t, loads(client), "a client should not run the getter")
 		require.EqualValues(t, 50, loads(all...))
 		require.EqualValues(t, 50, client.group.Stats.PeerLoads.Get())
 		for _, p := range all {
-			require.Len(t, p.node().Members(), 2, "a client is no member")
+			require.Len(t, p.node().Members(), 2, "a client should not be a member")
 		}
 	})
 }
 
-// A process whose peers are not there works by itself.
+// A process that cannot reach any peer caches locally.
 func TestWithoutPeers(t *testing.T) {
 	for name, peers := range map[string][]string{
-		"none":           {},
-		"itself":         {urlOf(addrOf(0))},
-		"dead ones":      {urlOf(addrOf(0)), urlOf(addrOf(1))},
-		"what is no URL": {urlOf(addrOf(0)), "what is this"},
+		"none":        {},
+		"only self":   {urlOf(addrOf(0))},
+		"dead peer":   {urlOf(addrOf(0)), urlOf(addrOf(1))},
+		"invalid URL": {urlOf(addrOf(0)), "not a URL"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -86,7 +86,7 @@ func TestWithoutPeers(t *testing.T) {
 				before := p.node()
 				p.pool.Set(peers...)
 				synctest.Wait()
-				require.Equal(t, len(peers) > 0, errors.Is(before.WaitReady(t.Context()), peercache.ErrClosed), "the node before is not kept")
+				require.Equal(t, len(peers) > 0, errors.Is(before.WaitReady(t.Context()), peercache.ErrClosed), "the standalone node should be closed once there are peers")
 				for range 5 {
 					p.mustGet("k")
 					time.Sleep(time.Second)
@@ -97,23 +97,23 @@ func TestWithoutPeers(t *testing.T) {
 					p.mustGet("k")
 					time.Sleep(10 * time.Millisecond)
 				}
-				require.EqualValues(t, 2, loads(p), "loaded again when its server served")
+				require.EqualValues(t, 2, loads(p), "the key was reloaded after the server started")
 				require.NoError(t, p.pool.Err())
 			})
 		})
 	}
 }
 
-// A living peer that one process names no more stays a member; one that names
-// itself no more hands over and becomes a client.
-func TestSetDropsALivingPeer(t *testing.T) {
+// A live member stays in the cluster when other processes drop it from their
+// peer lists. When it drops itself, it hands off its data and becomes a client.
+func TestSetOmitsLivePeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		all := make([]*process, 3)
 		for i := range all {
 			all[i] = startProcess(t, nw, i, urls(3)...)
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		const keys = 100
 		for i := range keys {
 			all[i%3].mustGet(fmt.Sprint(i))
@@ -123,24 +123,24 @@ func TestSetDropsALivingPeer(t *testing.T) {
 			p.pool.Set(urls(2)...)
 		}
 		time.Sleep(time.Minute)
-		agree(t, all...)
+		waitConverged(t, all...)
 
 		all[2].pool.Set(urls(2)...)
-		eventually(t, "it has left", func() bool { return len(all[0].node().Members()) == 2 })
+		eventually(t, "member left", func() bool { return len(all[0].node().Members()) == 2 })
 		for i := range keys {
 			for _, p := range all {
 				p.mustGet(fmt.Sprint(i))
 			}
 		}
-		agree(t, all[:2]...)
-		require.EqualValues(t, keys, loads(all...), "it handed over what it held")
-		require.Empty(t, all[2].node().Addr(), "a client")
+		waitConverged(t, all[:2]...)
+		require.EqualValues(t, keys, loads(all...), "the leaving member should have handed off its keys")
+		require.Empty(t, all[2].node().Addr(), "the process should be a client")
 
 		for _, p := range all {
 			p.pool.Set(urls(3)...)
 		}
-		eventually(t, "it is back", func() bool { return len(all[0].node().Members()) == 3 })
-		agree(t, all...)
+		eventually(t, "member rejoined", func() bool { return len(all[0].node().Members()) == 3 })
+		waitConverged(t, all...)
 		for i := range keys {
 			all[2].mustGet(fmt.Sprint(i))
 		}
@@ -148,15 +148,16 @@ func TestSetDropsALivingPeer(t *testing.T) {
 	})
 }
 
-// Gets never fail and never load again while a process changes its part.
-func TestGetsWhileThePartChanges(t *testing.T) {
+// Gets neither fail nor reload keys while a process switches between member and
+// client.
+func TestGetsDuringRoleChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		all := make([]*process, 3)
 		for i := range all {
 			all[i] = startProcess(t, nw, i, urls(3)...)
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		const keys = 50
 		for i := range keys {
 			all[0].mustGet(fmt.Sprint(i))
@@ -173,10 +174,10 @@ func TestGetsWhileThePartChanges(t *testing.T) {
 		}()
 		for range 3 {
 			all[2].pool.Set(urls(2)...)
-			eventually(t, "it has left", func() bool { return len(all[0].node().Members()) == 2 })
+			eventually(t, "member left", func() bool { return len(all[0].node().Members()) == 2 })
 			all[2].pool.Set(urls(3)...)
-			all[2].pool.Set() // says nothing
-			eventually(t, "it is back", func() bool { return len(all[0].node().Members()) == 3 })
+			all[2].pool.Set() // an empty list does not change the role
+			eventually(t, "member rejoined", func() bool { return len(all[0].node().Members()) == 3 })
 		}
 		stop()
 		<-ended
@@ -184,7 +185,8 @@ func TestGetsWhileThePartChanges(t *testing.T) {
 	})
 }
 
-// A load that is under way when the process gets its node goes on there.
+// A Get that is in flight during the first Set completes on the pool's new
+// node.
 func TestSetWhileLoading(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()

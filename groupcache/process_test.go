@@ -27,8 +27,8 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// The environment of a child: what it is, and the addresses of all, its own
-// first.
+// Environment variables for child processes. childKind is "old" or "new".
+// childAddrs is the child's own address followed by the addresses of its peers.
 const (
 	childKind  = "GROUPCACHE_TEST_CHILD"
 	childAddrs = "GROUPCACHE_TEST_ADDRS"
@@ -37,37 +37,39 @@ const (
 func TestMain(m *testing.M) {
 	switch os.Getenv(childKind) {
 	case "old":
-		beOld()
+		runOldChild()
 	case "new":
-		beNew()
+		runNewChild()
 	default:
-		goleak.VerifyTestMain(released{m})
+		goleak.VerifyTestMain(cleanupMain{m})
 	}
 }
 
-// released ends what examples have left behind in the package.
-type released struct{ *testing.M }
+// cleanupMain runs the tests and then shuts down the default registry, which
+// the examples leave running.
+type cleanupMain struct{ *testing.M }
 
 // Run implements [goleak.TestingM].
-func (r released) Run() int {
-	defer groupcache.ReleaseStd()
+func (r cleanupMain) Run() int {
+	defer groupcache.ShutdownDefaultRegistry()
 	return r.M.Run()
 }
 
-// mishaps is how many loads too many are forgiven in a test with processes: an
-// owner that a busy machine does not let run for 250 ms is taken for silent.
-// In virtual time nothing is forgiven.
-const mishaps = 3
+// maxExtraLoads is the number of duplicate loads tolerated in tests with real
+// processes. On a busy machine, an owner that is not scheduled for 250 ms is
+// considered unresponsive. Tests in virtual time tolerate no duplicates.
+const maxExtraLoads = 3
 
-// failing is the key whose load always fails.
-const failing = "nosuchthing"
+// failingKey is a key whose load always fails.
+const failingKey = "nosuchthing"
 
-var errFailing = errors.New("the origin has no such thing")
+var errFailing = errors.New("key not found at origin")
 
-// origin is what a child's getter returns; the parent counts the lines.
+// origin loads key in a child process. It prints one line per load, which the
+// parent process counts.
 func origin(key string) (string, error) {
 	fmt.Printf("load %q\n", key)
-	if key == failing {
+	if key == failingKey {
 		return "", errFailing
 	}
 	return "ECHO:" + key, nil
@@ -81,8 +83,8 @@ func childURLs() (self string, all []string) {
 	return "http://" + addrs[0], all
 }
 
-// serveChild serves what the program has mounted, and /get, which asks the
-// group, until standard input ends.
+// serveChild serves http.DefaultServeMux, with a /get handler that calls get,
+// until standard input is closed.
 func serveChild(self string, get func(ctx context.Context, key string) (string, error)) {
 	http.HandleFunc("/get", func(w http.ResponseWriter, r *http.Request) {
 		value, err := get(r.Context(), r.URL.Query().Get("key"))
@@ -99,8 +101,9 @@ func serveChild(self string, get func(ctx context.Context, key string) (string, 
 	io.Copy(io.Discard, os.Stdin)
 }
 
-// beOld and beNew are one program but for the package that they import.
-func beOld() {
+// runOldChild is the main function of a child that uses golang/groupcache.
+// runNewChild is the same program using this package.
+func runOldChild() {
 	self, all := childURLs()
 	pool := original.NewHTTPPool(self)
 	pool.Set(all...)
@@ -117,7 +120,7 @@ func beOld() {
 	})
 }
 
-func beNew() {
+func runNewChild() {
 	self, all := childURLs()
 	pool := groupcache.NewHTTPPool(self)
 	pool.Set(all...)
@@ -129,10 +132,10 @@ func beNew() {
 		return dest.SetString(value)
 	}))
 	http.HandleFunc("/members", func(w http.ResponseWriter, _ *http.Request) {
-		ended, cancel := context.WithCancel(context.Background())
+		canceled, cancel := context.WithCancel(context.Background())
 		cancel()
 		n := group.Node()
-		fmt.Fprintf(w, "%d %v %x", len(n.Members()), n.WaitReady(ended) == nil, n.Stats().TableDigest)
+		fmt.Fprintf(w, "%d %v %x", len(n.Members()), n.WaitReady(canceled) == nil, n.Stats().TableDigest)
 	})
 	serveChild(self, func(ctx context.Context, key string) (value string, err error) {
 		err = group.Get(ctx, key, groupcache.StringSink(&value))
@@ -140,7 +143,7 @@ func beNew() {
 	})
 }
 
-// A child is a process as its parent sees it.
+// A child is the test's handle on a child process.
 type child struct {
 	t     *testing.T
 	addr  string
@@ -156,13 +159,13 @@ func freeAddrs(t *testing.T, n int) []string {
 	for range n {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		defer l.Close() // all are open until all are known
+		defer l.Close() // keep the port reserved so the addresses are distinct
 		addrs = append(addrs, l.Addr().String())
 	}
 	return addrs
 }
 
-// startChild starts a process and waits until it serves.
+// startChild starts a child process and waits until it accepts connections.
 func startChild(t *testing.T, kind, addr string, all []string) *child {
 	t.Helper()
 	self, err := os.Executable()
@@ -184,7 +187,7 @@ func startChild(t *testing.T, kind, addr string, all []string) *child {
 			}
 		}
 	}()
-	c.await("it serves", func() bool {
+	c.await("child accepts connections", func() bool {
 		conn, err := net.Dial("tcp", addr)
 		if err == nil {
 			conn.Close()
@@ -194,7 +197,7 @@ func startChild(t *testing.T, kind, addr string, all []string) *child {
 	return c
 }
 
-// kill ends a process with SIGKILL.
+// kill sends SIGKILL to the child and waits for it to exit.
 func (c *child) kill() {
 	c.stdin.Close()
 	c.cmd.Process.Kill()
@@ -204,8 +207,8 @@ func (c *child) kill() {
 
 func (c *child) await(what string, cond func() bool) {
 	c.t.Helper()
-	for began := time.Now(); !cond(); time.Sleep(20 * time.Millisecond) {
-		require.Less(c.t, time.Since(began), time.Minute, "it never came to this: "+what)
+	for start := time.Now(); !cond(); time.Sleep(20 * time.Millisecond) {
+		require.Less(c.t, time.Since(start), time.Minute, "timed out waiting for: "+what)
 	}
 }
 
@@ -229,11 +232,11 @@ func (c *child) mustGet(key string) {
 	require.Equal(c.t, "ECHO:"+key, body)
 }
 
-// awaitAgreed waits until new processes are ready and see each other and no
-// others, with the same table.
-func awaitAgreed(children ...*child) {
+// waitChildrenConverged waits until the children are ready, are the only
+// members of the cluster, and have the same routing table.
+func waitChildrenConverged(children ...*child) {
 	children[0].t.Helper()
-	children[0].await("they agree", func() bool {
+	children[0].await("children converged", func() bool {
 		_, _, first := children[0].fetch("/members")
 		for _, c := range children[1:] {
 			if _, _, other := c.fetch("/members"); other != first {
@@ -244,7 +247,7 @@ func awaitAgreed(children ...*child) {
 	})
 }
 
-// loadCount is how often a process has run its getter so far.
+// loadCount returns the total number of getter calls in the given children.
 func loadCount(children ...*child) (n int) {
 	for _, c := range children {
 		n += len(c.loads)
@@ -256,8 +259,9 @@ var mixedKeys = []string{
 	"plain", "", "a b", "a+b", "a%20b", "%", "100%", "a/b", "/", "a//b", "?", "a?b=c&d", "#", "\xff", "\xff\xfe/\x80", "ä", "日本語", ";", "~", " ",
 }
 
-// Two old and two new processes, all named by all: each gets every key right
-// that the original can carry, and new ones load a key once among them.
+// In a fleet of two old and two new processes, every process returns the right
+// value for each key that the legacy protocol can carry, and the new processes
+// load each key only once.
 func TestMixedFleet(t *testing.T) {
 	long.Test(t)
 	addrs := freeAddrs(t, 4)
@@ -266,7 +270,7 @@ func TestMixedFleet(t *testing.T) {
 		all = append(all, startChild(t, kind, addrs[i], addrs))
 	}
 	old, fresh := all[:2], all[2:]
-	awaitAgreed(fresh...)
+	waitChildrenConverged(fresh...)
 	for round := range 3 {
 		for _, key := range mixedKeys {
 			for _, c := range fresh {
@@ -275,8 +279,8 @@ func TestMixedFleet(t *testing.T) {
 			for _, c := range old {
 				status, _, body := c.fetch("/get?key=" + url.QueryEscape(key))
 				require.Equal(t, http.StatusOK, status, "%q: %s", key, body)
-				// What an old server makes of a space is its own affair: see
-				// the package comment.
+				// The golang/groupcache server decodes a space as a plus sign.
+				// See the package documentation.
 				if strings.Contains(key, " ") && body == "ECHO:"+strings.ReplaceAll(key, " ", "+") {
 					continue
 				}
@@ -284,7 +288,7 @@ func TestMixedFleet(t *testing.T) {
 			}
 		}
 	}
-	all[0].await("all loads are told", func() bool { return loadCount(fresh...) >= len(mixedKeys) })
+	all[0].await("all loads reported", func() bool { return loadCount(fresh...) >= len(mixedKeys) })
 	loaded, twice := make(map[string]bool), 0
 	for _, c := range fresh {
 		for range loadCount(c) {
@@ -295,9 +299,9 @@ func TestMixedFleet(t *testing.T) {
 			loaded[key] = true
 		}
 	}
-	require.LessOrEqual(t, twice, mishaps)
+	require.LessOrEqual(t, twice, maxExtraLoads)
 
-	// New ones answer an old request as the original does.
+	// Old and new processes give the same responses to legacy requests.
 	for _, c := range all {
 		status, header, body := c.fetch("/_groupcache/things/plain")
 		require.Equal(t, http.StatusOK, status)
@@ -306,36 +310,35 @@ func TestMixedFleet(t *testing.T) {
 		require.NoError(t, proto.Unmarshal([]byte(body), protoadapt.MessageV2Of(&m)))
 		require.Equal(t, "ECHO:plain", string(m.Value))
 		for path, want := range map[string]string{
-			"/_groupcache/things":                            "400 bad request\n",
-			"/_groupcache/none/k":                            "404 no such group: none\n",
-			"/_groupcache/v1/connect":                        "404 no such group: v1\n",
-			"/_groupcache/things/" + url.PathEscape(failing): "500 the origin has no such thing\n",
+			"/_groupcache/things":                               "400 bad request\n",
+			"/_groupcache/none/k":                               "404 no such group: none\n",
+			"/_groupcache/v1/connect":                           "404 no such group: v1\n",
+			"/_groupcache/things/" + url.PathEscape(failingKey): "500 key not found at origin\n",
 		} {
 			status, header, body := c.fetch(path)
 			require.Equal(t, want, fmt.Sprint(status, " ", body), path)
 			require.Equal(t, "text/plain; charset=utf-8", header.Get("Content-Type"))
 		}
-		status, _, body = c.fetch("/get?key=" + url.QueryEscape(failing))
+		status, _, body = c.fetch("/get?key=" + url.QueryEscape(failingKey))
 		require.Equal(t, http.StatusTeapot, status)
-		require.Equal(t, errFailing.Error()+"\n", body, "the getter's own error")
+		require.Equal(t, errFailing.Error()+"\n", body, "Get should return the getter's error")
 	}
 
-	// The rest of the fleet is deployed.
+	// Replace the remaining old processes with new ones.
 	for i := range old {
 		old[i].kill()
 		all[i] = startChild(t, "new", addrs[i], addrs)
-		awaitAgreed(append(slices.Clone(fresh), all[:i+1]...)...)
+		waitChildrenConverged(append(slices.Clone(fresh), all[:i+1]...)...)
 	}
 	for _, c := range all {
 		for _, key := range mixedKeys {
 			c.mustGet(key)
 		}
 	}
-	require.LessOrEqual(t, loadCount(all[:2]...), mishaps, "they were filled by those that were new before")
+	require.LessOrEqual(t, loadCount(all[:2]...), maxExtraLoads, "replaced processes should receive their keys by shard transfer")
 }
 
-// Three processes that were written for the original: one is killed, and
-// nothing is loaded again.
+// No key is reloaded after one of three real processes is killed.
 func TestKillOne(t *testing.T) {
 	long.Test(t)
 	addrs := freeAddrs(t, 3)
@@ -343,24 +346,25 @@ func TestKillOne(t *testing.T) {
 	for _, addr := range addrs {
 		all = append(all, startChild(t, "new", addr, addrs))
 	}
-	awaitAgreed(all...)
+	waitChildrenConverged(all...)
 	const keys = 200
 	for i := range keys {
 		all[i%3].mustGet(fmt.Sprint(i))
 	}
-	all[0].await("each key was loaded", func() bool { return loadCount(all...) >= keys })
-	time.Sleep(300 * time.Millisecond) // copies of loads are under way for 100 ms at most
+	all[0].await("all keys loaded", func() bool { return loadCount(all...) >= keys })
+	time.Sleep(300 * time.Millisecond) // replicating a load takes at most 100 ms
 	all[1].kill()
 	for i := range keys {
 		all[0].mustGet(fmt.Sprint(i))
 		all[2].mustGet(fmt.Sprint(i))
 	}
-	awaitAgreed(all[0], all[2])
-	require.LessOrEqual(t, loadCount(all...), keys+mishaps)
+	waitChildrenConverged(all[0], all[2])
+	require.LessOrEqual(t, loadCount(all...), keys+maxExtraLoads)
 }
 
-// As the original's own test of its pool: a process whose URL is not among the
-// peers asks at once, and only they load.
+// TestHTTPPool mirrors the test of the same name in golang/groupcache. A
+// process that is not in the peer list can call Get immediately, and only the
+// peers run the getter.
 func TestHTTPPool(t *testing.T) {
 	long.Test(t)
 	addrs := freeAddrs(t, 4)
@@ -372,6 +376,6 @@ func TestHTTPPool(t *testing.T) {
 	for i := range 100 {
 		client.mustGet(fmt.Sprint(i))
 	}
-	require.LessOrEqual(t, loadCount(client), mishaps)
-	client.await("their loads", func() bool { return loadCount(all...) >= 100 })
+	require.LessOrEqual(t, loadCount(client), maxExtraLoads)
+	client.await("peers loaded all keys", func() bool { return loadCount(all...) >= 100 })
 }

@@ -10,76 +10,89 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// countEvery is how often what nodes count is added to the [Stats] of groups,
-// beside when a Get was no hit.
-const countEvery = time.Second
+// statsInterval is how often the node's counters are added to each group's
+// [Stats]. They are also added after every cache miss.
+const statsInterval = time.Second
 
-// A registry has what the original keeps in the variables of its package: the
-// groups by name, the pool, and the hooks. It also has the nodes.
+// A registry holds the state that the original groupcache keeps in package
+// variables, namely the groups, the pool and the hooks. It also manages the
+// nodes.
 //
-// Its locks are taken in the order making, homes, mu; no function of the
-// program is called but with making held.
+// The lock order is newGroupMu, bindMu, mu. Hooks registered by the program are
+// called with no lock held other than newGroupMu.
 type registry struct {
-	startOnce sync.Once
-	making    sync.Mutex      // one NewGroup at a time
-	homes     sync.Mutex      // one change of what node a group is on at a time
-	routines  sync.WaitGroup  // goroutines of the registry
-	life      context.Context // ends them
-	stop      context.CancelFunc
+	startOnce  sync.Once
+	newGroupMu sync.Mutex      // serializes NewGroup calls
+	bindMu     sync.Mutex      // serializes moving groups between nodes
+	wg         sync.WaitGroup  // background goroutines
+	ctx        context.Context // canceled to stop background goroutines
+	cancel     context.CancelFunc
 
-	mu      sync.RWMutex
-	groups  map[string]*Group                 // guarded by mu, like all below
-	picker  func(groupName string) PeerPicker // nil: none registered
-	pool    *HTTPPool                         // nil: none made
+	mu sync.RWMutex
+	// groups, picker, pool, onGroup and onStart are guarded by mu.
+	groups  map[string]*Group
+	picker  func(groupName string) PeerPicker // nil until registered
+	pool    *HTTPPool                         // nil until created
 	onGroup func(*Group)
 	onStart func()
 
-	solo     *host // guarded by homes; a node alone, for what is not in the pool's cluster; nil: not needed yet
-	counting bool  // guarded by homes
+	// standalone is the node for groups that are not in a cluster. It is
+	// created on demand and guarded by bindMu.
+	standalone   *backend
+	statsStarted bool // guarded by bindMu
 }
 
 func newRegistry() *registry {
 	r := &registry{groups: make(map[string]*Group)}
-	r.life, r.stop = context.WithCancel(context.Background())
+	r.ctx, r.cancel = context.WithCancel(context.Background())
 	return r
 }
 
-// std is what the functions of the package work on. Programs that were written
-// for the original count on it.
-var std = newRegistry()
+// defaultRegistry backs the package-level functions. The original groupcache's
+// API requires global state.
+var defaultRegistry = newRegistry()
 
-// GetGroup returns the group that [NewGroup] made under a name, or nil.
-func GetGroup(name string) *Group { return std.group(name) }
+// GetGroup returns the named group previously created with [NewGroup], or nil
+// if there is no such group.
+func GetGroup(name string) *Group { return defaultRegistry.group(name) }
 
-// NewGroup makes the group of a name. getter loads what no member of the
-// cluster holds. cacheBytes bounds what this process keeps of the group, and
-// the memory of the node grows by it; 0 or less: nothing that this process
-// loads is kept anywhere.
+// NewGroup creates a group with the given name. The group calls getter to load
+// keys that are not cached in the cluster.
 //
-// It panics when getter is nil or when there is a group of that name.
+// cacheBytes limits the memory that the group uses in this process and is added
+// to the node's memory limit. If cacheBytes is zero or negative, values loaded
+// by this process are not cached by any member.
+//
+// NewGroup panics if getter is nil or the name is already in use.
 func NewGroup(name string, cacheBytes int64, getter Getter) *Group {
-	return std.newGroup(name, cacheBytes, getter, GroupOptions{})
+	return defaultRegistry.newGroup(name, cacheBytes, getter, GroupOptions{})
 }
 
-// RegisterNewGroupHook registers a function that is called with each new group
-// before [GetGroup] returns it. The second call panics.
-func RegisterNewGroupHook(fn func(*Group)) { std.registerNewGroupHook(fn) }
+// RegisterNewGroupHook registers a function that is called with each new group,
+// before the group becomes visible to [GetGroup]. It panics if called more than
+// once.
+func RegisterNewGroupHook(fn func(*Group)) { defaultRegistry.registerNewGroupHook(fn) }
 
 // RegisterServerStart registers a function that is called when the first group
-// is made. The second call panics.
-func RegisterServerStart(fn func()) { std.registerServerStart(fn) }
+// is created. It panics if called more than once.
+func RegisterServerStart(fn func()) { defaultRegistry.registerServerStart(fn) }
 
-// RegisterPeerPicker registers what picks the peers of all groups, in place of
-// an [HTTPPool]: see the package comment. fn is called once for each group, at
-// the first load. Of RegisterPeerPicker, [RegisterPerGroupPeerPicker] and
-// [NewHTTPPool] a program calls one, once; a second call panics.
+// RegisterPeerPicker registers a function that returns the PeerPicker for all
+// groups, replacing [HTTPPool] and the cluster. See "Hooks" in the package
+// documentation. Each group calls fn once, on its first load.
+//
+// A program may make only one call to RegisterPeerPicker,
+// [RegisterPerGroupPeerPicker] or [NewHTTPPool]. A second call to any of them
+// panics.
 func RegisterPeerPicker(fn func() PeerPicker) {
-	std.registerPicker(func(string) PeerPicker { return fn() })
+	defaultRegistry.registerPicker(func(string) PeerPicker { return fn() })
 }
 
-// RegisterPerGroupPeerPicker is [RegisterPeerPicker] for a function that is told
-// the group.
-func RegisterPerGroupPeerPicker(fn func(groupName string) PeerPicker) { std.registerPicker(fn) }
+// RegisterPerGroupPeerPicker is like [RegisterPeerPicker], but passes the name
+// of the group to fn.
+func RegisterPerGroupPeerPicker(fn func(groupName string) PeerPicker) {
+	defaultRegistry.registerPicker(fn)
+}
 
 func (r *registry) group(name string) *Group {
 	r.mu.RLock()
@@ -87,7 +100,7 @@ func (r *registry) group(name string) *Group {
 	return r.groups[name]
 }
 
-// all lists the groups by name.
+// all returns the groups, sorted by name.
 func (r *registry) all() []*Group {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
@@ -103,17 +116,17 @@ func (r *registry) newGroup(name string, cacheBytes int64, getter Getter, opts G
 	if getter == nil {
 		panic("nil Getter")
 	}
-	r.making.Lock()
-	defer r.making.Unlock()
+	r.newGroupMu.Lock()
+	defer r.newGroupMu.Unlock()
 	r.mu.RLock()
-	onStart, onGroup, taken := r.onStart, r.onGroup, r.groups[name] != nil
+	onStart, onGroup, exists := r.onStart, r.onGroup, r.groups[name] != nil
 	r.mu.RUnlock()
 	r.startOnce.Do(func() {
 		if onStart != nil {
 			onStart()
 		}
 	})
-	if taken {
+	if exists {
 		panic("duplicate registration of group " + name)
 	}
 	g := &Group{r: r, name: name, cacheBytes: cacheBytes, getter: getter, opts: opts}
@@ -123,7 +136,7 @@ func (r *registry) newGroup(name string, cacheBytes int64, getter Getter, opts G
 	r.mu.Lock()
 	r.groups[name] = g
 	r.mu.Unlock()
-	r.join(g)
+	r.bindToPool(g)
 	return g
 }
 
@@ -158,8 +171,9 @@ func (r *registry) registerPickerLocked(fn func(string) PeerPicker) {
 	r.picker = fn
 }
 
-// pick returns what picks the peers of a group; nil: nothing is registered yet.
-func (r *registry) pick(name string) PeerPicker {
+// pickerFor returns the PeerPicker for the named group, or nil if no picker has
+// been registered yet.
+func (r *registry) pickerFor(name string) PeerPicker {
 	r.mu.RLock()
 	picker := r.picker
 	r.mu.RUnlock()
@@ -172,79 +186,84 @@ func (r *registry) pick(name string) PeerPicker {
 	return NoPeers{}
 }
 
-// join brings a new group to the pool's node, if there is one by now: this
-// process may be asked for its keys before it asks itself.
-func (r *registry) join(g *Group) {
-	r.homes.Lock()
-	defer r.homes.Unlock()
-	if p := r.poolMade(); p != nil && p.hosting.host != nil && g.home.Load() == nil {
-		g.home.Store(p.hosting.host.take(g))
+// bindToPool binds a new group to the pool's node, if that node is running.
+// Binding cannot wait for the first local Get, because peers may request the
+// group's keys earlier.
+func (r *registry) bindToPool(g *Group) {
+	r.bindMu.Lock()
+	defer r.bindMu.Unlock()
+	if p := r.currentPool(); p != nil && p.state.backend != nil && g.binding.Load() == nil {
+		g.binding.Store(p.state.backend.bind(g))
 	}
 }
 
-// settle gives a group a node: the pool's, or else the node alone.
-func (r *registry) settle(g *Group) *home {
-	r.homes.Lock()
-	defer r.homes.Unlock()
-	if h := g.home.Load(); h != nil {
-		return h
+// bind returns g's binding. If g is unbound, it binds g to the pool's node, or
+// to the standalone node if there is no pool node.
+func (r *registry) bind(g *Group) *binding {
+	r.bindMu.Lock()
+	defer r.bindMu.Unlock()
+	if b := g.binding.Load(); b != nil {
+		return b
 	}
-	on := r.soloLocked()
-	if p := r.poolMade(); p != nil && p.hosting.host != nil {
-		on = p.hosting.host
+	target := r.standaloneLocked()
+	if p := r.currentPool(); p != nil && p.state.backend != nil {
+		target = p.state.backend
 	}
-	h := on.take(g)
-	g.home.Store(h)
-	return h
+	b := target.bind(g)
+	g.binding.Store(b)
+	return b
 }
 
-// moveLocked brings all groups to another node.
-func (r *registry) moveLocked(to *host) {
+// rebindAllLocked moves all groups to the given backend. r.bindMu must be held.
+func (r *registry) rebindAllLocked(to *backend) {
 	for _, g := range r.all() {
-		g.home.Store(to.take(g))
+		g.binding.Store(to.bind(g))
 	}
 }
 
-func (r *registry) poolMade() *HTTPPool {
+func (r *registry) currentPool() *HTTPPool {
 	r.mu.RLock()
 	defer r.mu.RUnlock()
 	return r.pool
 }
 
-func (r *registry) soloLocked() *host {
-	if r.solo == nil {
-		r.solo, _ = r.newHostLocked(peercache.Config{}, nil) // a node alone has nothing that could fail
+func (r *registry) standaloneLocked() *backend {
+	if r.standalone == nil {
+		// The zero Config is valid and opens no listener, so this cannot fail.
+		r.standalone, _ = r.newBackendLocked(peercache.Config{}, nil)
 	}
-	return r.solo
+	return r.standalone
 }
 
-// endSoloLocked closes the node alone when no group is on it any more. Gets
-// under way on it begin again where their group is now.
-func (r *registry) endSoloLocked() {
-	if solo := r.solo; solo != nil {
-		r.solo = nil
-		r.routines.Go(func() { solo.node.Close() })
+// closeStandaloneLocked closes the standalone node after all groups have moved
+// off it. Gets in flight on that node are retried on the group's new node.
+// r.bindMu must be held.
+func (r *registry) closeStandaloneLocked() {
+	if standalone := r.standalone; standalone != nil {
+		r.standalone = nil
+		r.wg.Go(func() { standalone.node.Close() })
 	}
 }
 
-// countLocked starts the goroutine that keeps Stats up to date.
-func (r *registry) countLocked() {
-	if r.counting {
+// startStatsLocked starts the goroutine that periodically updates each group's
+// Stats, unless it is already running. r.bindMu must be held.
+func (r *registry) startStatsLocked() {
+	if r.statsStarted {
 		return
 	}
-	r.counting = true
-	r.routines.Go(func() {
-		tick := time.NewTicker(countEvery)
+	r.statsStarted = true
+	r.wg.Go(func() {
+		tick := time.NewTicker(statsInterval)
 		defer tick.Stop()
 		for {
 			select {
 			case <-tick.C:
-			case <-r.life.Done():
+			case <-r.ctx.Done():
 				return
 			}
 			for _, g := range r.all() {
-				if h := g.home.Load(); h != nil {
-					h.count()
+				if b := g.binding.Load(); b != nil {
+					b.updateStats()
 				}
 			}
 		}

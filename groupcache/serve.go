@@ -12,11 +12,13 @@ import (
 	"google.golang.org/protobuf/protoadapt"
 )
 
-// ServeHTTP serves everything below the pool's base path: connections of
-// peers, which are upgraded, and the requests of processes that still use the
-// original, GET {BasePath}{group}/{key}, unless there is a Secret: see
-// [HTTPPool.AllowOld]. It panics when the path is another one: the pool is
-// mounted in the wrong place.
+// ServeHTTP handles requests under the pool's base path. It upgrades cluster
+// connections from peers, and it serves GET {BasePath}{group}/{key} for
+// processes that still run the original. If a Secret is set, those GET requests
+// require [HTTPPool.AllowOld].
+//
+// ServeHTTP panics if the request path is outside the base path, which means
+// that the pool is mounted in the wrong place.
 func (p *HTTPPool) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if !strings.HasPrefix(r.URL.Path, p.opts.BasePath) {
 		panic("HTTPPool serving unexpected path: " + r.URL.Path)
@@ -25,10 +27,10 @@ func (p *HTTPPool) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		p.serveUpgrade(w, r)
 		return
 	}
-	if p.refuseSelf(w, r) {
+	if p.rejectSelfRequest(w, r) {
 		return
 	}
-	if err := p.provesMore(); err != nil {
+	if err := p.checkLegacyAllowed(); err != nil {
 		http.Error(w, err.Error(), http.StatusForbidden)
 		return
 	}
@@ -48,7 +50,7 @@ func (p *HTTPPool) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		ctx = p.Context(r)
 	}
 	var value []byte
-	if err := group.getForOld(ctx, key, AllocatingByteSliceSink(&value)); err != nil {
+	if err := group.getForLegacyPeer(ctx, key, AllocatingByteSliceSink(&value)); err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
@@ -61,22 +63,26 @@ func (p *HTTPPool) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Write(body)
 }
 
-// provesMore returns why nothing goes by the original's protocol.
-func (p *HTTPPool) provesMore() error {
-	if !p.proves.Load() || p.AllowOld {
+// checkLegacyAllowed returns an error if the legacy protocol is disabled, which
+// is the case when a Secret is set and AllowOld is false.
+func (p *HTTPPool) checkLegacyAllowed() error {
+	if !p.hasSecret.Load() || p.AllowOld {
 		return nil
 	}
-	return errors.New("groupcache: the pool has a Secret, which requests of the original's protocol do not prove; HTTPPool.AllowOld allows them")
+	return errors.New("groupcache: unauthenticated golang/groupcache requests are disabled " +
+		"because the pool has a Secret; set HTTPPool.AllowOld to allow them")
 }
 
-// splitPath takes group and key out of a request's URL. The original's client
-// escapes both as in a query, so that a space comes as a plus sign and a plus
-// sign as %2B; its server does not know, and takes every space for a plus.
+// splitPath extracts the group name and key from a request URL. The original
+// groupcache's client uses query escaping for both, so a space arrives as "+"
+// and a plus sign as "%2B". Unlike the original's server, splitPath decodes "+"
+// back to a space.
 func splitPath(u *url.URL, base string) (group, key string, ok bool) {
 	escaped := u.EscapedPath()
 	rest, found := strings.CutPrefix(escaped, base)
 	if !found {
-		// The base path itself came escaped in another way.
+		// The request escapes the base path differently, so use the decoded
+		// path.
 		rest = (&url.URL{Path: u.Path[len(base):]}).EscapedPath()
 	}
 	group, key, ok = strings.Cut(rest, "/")
@@ -91,25 +97,26 @@ func splitPath(u *url.URL, base string) (group, key string, ok bool) {
 	return group, key, err == nil
 }
 
-// serveUpgrade hands a peer's connection to the node.
+// serveUpgrade passes a peer's upgrade request to the member node.
 func (p *HTTPPool) serveUpgrade(w http.ResponseWriter, r *http.Request) {
 	node := p.inbound.Load()
 	if node == nil {
-		http.Error(w, "groupcache: this process is no part of a cluster", http.StatusNotFound)
+		http.Error(w, "groupcache: this process is not a cluster member", http.StatusNotFound)
 		return
 	}
 	rest := r.URL.Path[len(p.opts.BasePath):]
-	own := *r.URL
-	own.Path, own.RawPath = p.nodePath()+rest, "" // what was stripped of the path on the way is there again
-	mine := *r
-	mine.URL = &own
-	node.ServeHTTP(w, &mine)
+	nodeURL := *r.URL
+	// Restore any path prefix that a wrapping handler has stripped.
+	nodeURL.Path, nodeURL.RawPath = p.nodePath()+rest, ""
+	nodeReq := *r
+	nodeReq.URL = &nodeURL
+	node.ServeHTTP(w, &nodeReq)
 }
 
-// contextFor is the context of a load that another process asked for over an
-// upgraded connection: what [HTTPPool.Context] makes of the request that the
-// original would have got. It ends with the load.
-func (p *HTTPPool) contextFor(load context.Context, group, key string) context.Context {
+// contextFor returns the context for a load that a peer requested over an
+// upgraded connection. It calls [HTTPPool.Context] with a synthetic legacy
+// request and adds the values of the resulting context to loadCtx.
+func (p *HTTPPool) contextFor(loadCtx context.Context, group, key string) context.Context {
 	u := &url.URL{
 		Path:    p.opts.BasePath + group + "/" + key,
 		RawPath: p.opts.BasePath + url.QueryEscape(group) + "/" + url.QueryEscape(key),
@@ -117,11 +124,11 @@ func (p *HTTPPool) contextFor(load context.Context, group, key string) context.C
 	r := (&http.Request{
 		Method: http.MethodGet, URL: u, Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
 		Header: make(http.Header), Body: http.NoBody, RequestURI: u.RequestURI(),
-	}).WithContext(load)
-	return &valuesContext{Context: load, values: p.Context(r)}
+	}).WithContext(loadCtx)
+	return &valuesContext{Context: loadCtx, values: p.Context(r)}
 }
 
-// A valuesContext has the values of another context as well.
+// A valuesContext is a context that looks up values in a second context first.
 type valuesContext struct {
 	context.Context
 	values context.Context

@@ -29,25 +29,25 @@ func decode(t testing.TB, body []byte) string {
 	return string(m.Value)
 }
 
-// oddKeys are keys that do not travel as they are.
-var oddKeys = []string{
+// escapedKeys are keys that exercise URL escaping and path cleaning.
+var escapedKeys = []string{
 	"plain", "", " ", "a b", "a+b", "a%20b", "%", "%%", "100%", "a/b", "/", "//", "a//b", "/a/", "?", "a?b=c&d", "#", "a#b", ";", "=",
 	"\xff", "\xff\xfe/\x80", "\x00", "line\nline", "ä", "日本語", "a\\b", "\"", "'", "<>", "..", ".", "a/../b", "~", "*", ":", "@",
 }
 
-// A request of the old protocol gets what the original answers.
-func TestOldProtocol(t *testing.T) {
-	inWorld(t, func(t *testing.T, r *registry) {
+// Legacy protocol requests get the same responses as from golang/groupcache.
+func TestLegacyProtocol(t *testing.T) {
+	withRegistry(t, func(t *testing.T, r *registry) {
 		origin := new(echo)
 		g := r.newGroup("g", 1<<20, origin, GroupOptions{})
 		slash := r.newGroup("a/b c", 1<<20, origin, GroupOptions{})
 		p := r.newPool("http://10.0.0.1:8000", nil)
-		ask := func(path string) *httptest.ResponseRecorder {
+		serve := func(path string) *httptest.ResponseRecorder {
 			w := httptest.NewRecorder()
 			p.ServeHTTP(w, request(path))
 			return w
 		}
-		w := ask("/_groupcache/g/k")
+		w := serve("/_groupcache/g/k")
 		require.Equal(t, 200, w.Code)
 		require.Equal(t, "application/x-protobuf", w.Header().Get("Content-Type"))
 		require.Equal(t, "\x0a\x06ECHO:k", w.Body.String())
@@ -55,50 +55,50 @@ func TestOldProtocol(t *testing.T) {
 		require.EqualValues(t, 1, g.Stats.Gets.Get())
 
 		for path, status := range map[string]int{"/_groupcache/": 400, "/_groupcache/g": 400, "/_groupcache/none/k": 404, "/_groupcache/v1/connect": 404} {
-			require.Equal(t, status, ask(path).Code, path)
+			require.Equal(t, status, serve(path).Code, path)
 		}
-		require.Equal(t, "bad request\n", ask("/_groupcache/g").Body.String())
-		require.Equal(t, "no such group: none\n", ask("/_groupcache/none/k").Body.String())
-		mine := fmt.Errorf("my own")
+		require.Equal(t, "bad request\n", serve("/_groupcache/g").Body.String())
+		require.Equal(t, "no such group: none\n", serve("/_groupcache/none/k").Body.String())
+		mine := fmt.Errorf("getter failed")
 		origin.fail.Store(&mine)
-		w = ask("/_groupcache/g/fails")
+		w = serve("/_groupcache/g/fails")
 		require.Equal(t, 500, w.Code)
-		require.Equal(t, "my own\n", w.Body.String())
+		require.Equal(t, "getter failed\n", w.Body.String())
 		origin.fail.Store(nil)
 
-		for _, key := range oddKeys {
+		for _, key := range escapedKeys {
 			for _, group := range []*Group{g, slash} {
-				w := ask("/_groupcache/" + url.QueryEscape(group.Name()) + "/" + url.QueryEscape(key))
+				w := serve("/_groupcache/" + url.QueryEscape(group.Name()) + "/" + url.QueryEscape(key))
 				require.Equal(t, 200, w.Code, "%q", key)
 				require.Equal(t, "ECHO:"+key, decode(t, w.Body.Bytes()))
 			}
 		}
-		require.Equal(t, "ECHO:a/b", decode(t, ask("/_groupcache/g/a/b").Body.Bytes()), "as others may ask")
+		require.Equal(t, "ECHO:a/b", decode(t, serve("/_groupcache/g/a/b").Body.Bytes()), "an unescaped slash should be part of the key")
 
 		upgrade := request("/_groupcache/v1/connect")
 		upgrade.Header.Set("Upgrade", "peercache/1")
 		w = httptest.NewRecorder()
 		p.ServeHTTP(w, upgrade)
-		require.Equal(t, 404, w.Code, "no part of a cluster")
+		require.Equal(t, 404, w.Code, "upgrades should fail on a non-member")
 		other := request("/_groupcache/g/k")
-		other.Header.Set("Upgrade", "h2c") // as curl --http2 does
+		other.Header.Set("Upgrade", "h2c") // as sent by curl --http2
 		w = httptest.NewRecorder()
 		p.ServeHTTP(w, other)
 		require.Equal(t, 200, w.Code)
 	})
 }
 
-// With a Secret the old protocol, which proves nothing, is neither served nor
-// used, unless AllowOld says so.
-func TestOldProtocolWithASecret(t *testing.T) {
+// With a Secret, the pool neither serves nor sends unauthenticated legacy
+// requests unless AllowOld is set.
+func TestLegacyProtocolWithSecret(t *testing.T) {
 	for _, allow := range []bool{false, true} {
-		for _, secret := range []string{"", "of the cluster"} {
+		for _, secret := range []string{"", "cluster secret"} {
 			t.Run(fmt.Sprintf("allow %v secret %q", allow, secret), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					p := newProcess(t, peercachetest.NewNetwork(), urlOf(addrOf(0)), nil)
 					p.pool.Configure(func(c *peercache.Config) { c.Secret = secret })
 					p.pool.AllowOld = allow
-					p.pool.Transport = oldPeers(t)
+					p.pool.Transport = legacyTransport(t)
 					p.serve(p.pool)
 					p.pool.Set(urls(1)...)
 					p.mustGet("k")
@@ -114,7 +114,7 @@ func TestOldProtocolWithASecret(t *testing.T) {
 						require.Contains(t, w.Body.String(), "HTTPPool.AllowOld")
 						require.NotContains(t, w.Body.String(), "ECHO")
 					}
-					require.EqualValues(t, map[bool]int{true: 2, false: 1}[open], loads(p), "nothing is loaded for a stranger")
+					require.EqualValues(t, map[bool]int{true: 2, false: 1}[open], loads(p), "rejected requests should not trigger loads")
 					require.EqualValues(t, map[bool]int{true: 2, false: 0}[open], p.group.Stats.ServerRequests.Get())
 
 					p.pool.Set(urlOf(addrOf(1)))
@@ -137,22 +137,23 @@ func TestOldProtocolWithASecret(t *testing.T) {
 	}
 }
 
-// Peers that prove the Secret work together.
+// Members and clients that share a Secret form a cluster.
 func TestClusterWithASecret(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		var all []*process
 		for i := range 2 {
 			p := newProcess(t, nw, urlOf(addrOf(i)), nil)
-			p.pool.Configure(func(c *peercache.Config) { c.Secret = "of the cluster" })
+			p.pool.Configure(func(c *peercache.Config) { c.Secret = "cluster secret" })
 			p.pool.Set(urls(2)...)
 			all = append(all, p.serve(p.pool))
 		}
 		client := newProcess(t, nw, "client", nil)
-		client.pool.Configure(func(c *peercache.Config) { c.Secret = "of the cluster" })
+		client.pool.Configure(func(c *peercache.Config) { c.Secret = "cluster secret" })
 		client.pool.Set(urls(2)...)
-		agree(t, all...)
-		time.Sleep(time.Second) // the client looks for them again, if they were no members yet
+		waitConverged(t, all...)
+		// The client retries discovery if the peers were not members yet.
+		time.Sleep(time.Second)
 		for i := range 20 {
 			client.mustGet(fmt.Sprint(i))
 		}
@@ -163,11 +164,11 @@ func TestClusterWithASecret(t *testing.T) {
 
 var originalUsed bool
 
-// The real client of the original, in this very process, asks three new
-// processes.
+// The real golang/groupcache client, running in the test process, can fetch
+// keys from a cluster of three new processes.
 func TestOriginalAsClient(t *testing.T) {
 	if originalUsed {
-		t.Skip("the original allows one pool in a process")
+		t.Skip("golang/groupcache allows only one pool per process")
 	}
 	originalUsed = true
 	synctest.Test(t, func(t *testing.T) {
@@ -176,39 +177,41 @@ func TestOriginalAsClient(t *testing.T) {
 		for i := range all {
 			all[i] = startProcess(t, nw, i, urls(3)...)
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		old := original.NewHTTPPoolOpts("http://old:1", nil)
 		transport := &http.Transport{DialContext: nw.DialContext, DisableKeepAlives: true}
 		old.Transport = func(context.Context) http.RoundTripper { return transport }
 		old.Set(urls(3)...)
 		group := original.NewGroup(groupName, 0, original.GetterFunc(func(_ context.Context, key string, dest original.Sink) error {
-			return fmt.Errorf("the old process had to load %q itself", key)
+			return fmt.Errorf("old process fell back to loading %q locally", key)
 		}))
-		for _, key := range oddKeys {
+		for _, key := range escapedKeys {
 			var s string
 			err := group.Get(t.Context(), key, original.StringSink(&s))
 			if key == "." || key == ".." {
-				// A ServeMux redirects these, and the original's client does
-				// not follow: it cannot ask its own server for them either.
+				// A ServeMux redirects these keys and the golang/groupcache
+				// client does not follow redirects, so they fail with its own
+				// server too.
 				require.Error(t, err)
 				continue
 			}
 			require.NoError(t, err, "%q", key)
 			require.Equal(t, "ECHO:"+key, s)
 		}
-		require.EqualValues(t, len(oddKeys)-2, loads(all...))
+		require.EqualValues(t, len(escapedKeys)-2, loads(all...))
 		var served int64
 		for _, p := range all {
 			served += p.group.Stats.ServerRequests.Get()
-			for _, key := range oddKeys[1:] {
+			for _, key := range escapedKeys[1:] {
 				p.mustGet(key)
 			}
 		}
-		require.GreaterOrEqual(t, served, int64(len(oddKeys)-2))
+		require.GreaterOrEqual(t, served, int64(len(escapedKeys)-2))
 	})
 }
 
-// PickPeer is the original's ring, and its getter asks old and new processes.
+// PickPeer spreads keys over the peers on a hash ring, and its getters fetch
+// values over the legacy protocol.
 func TestPickPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()

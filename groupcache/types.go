@@ -7,78 +7,79 @@ import (
 	"google.golang.org/protobuf/runtime/protoiface"
 )
 
-// What is only data, or an interface that programs implement, is the original's
-// own type: a program that uses both packages compiles, and values pass between
-// them.
+// These types are aliases of the types in golang/groupcache, so a program can
+// use both packages and pass values between them.
 type (
-	// A Getter loads the data of a key. What its Get stores in dest must be
-	// what the key stands for, now and later: it is kept, and handed to
-	// others.
+	// A Getter loads the value for a key. A key must always map to the same
+	// value, because the result is cached and shared with other processes.
 	Getter = original.Getter
 
-	// A GetterFunc is a function as a [Getter].
+	// A GetterFunc implements [Getter] with a function.
 	GetterFunc = original.GetterFunc
 
-	// A Sink receives the data of a key from a Get call.
+	// A Sink receives the value from a Get call.
 	Sink = original.Sink
 
-	// A ByteView is a view of bytes that do not change.
+	// A ByteView is an immutable view of bytes.
 	ByteView = original.ByteView
 
-	// Stats are the counters of a [Group]; see its field Stats.
+	// Stats holds the counters of a [Group]. The Group.Stats field describes
+	// each counter.
 	Stats = original.Stats
 
-	// An AtomicInt is an int64 that is read and added to atomically.
+	// An AtomicInt is an int64 that is accessed atomically.
 	AtomicInt = original.AtomicInt
 
-	// CacheStats are what [Group.CacheStats] returns.
+	// CacheStats is the result of [Group.CacheStats].
 	CacheStats = original.CacheStats
 
-	// A CacheType names one of the caches of a [Group].
+	// A CacheType selects one of the caches of a [Group].
 	CacheType = original.CacheType
 
-	// A ProtoGetter is a peer that can be asked.
+	// A ProtoGetter fetches values from a peer.
 	ProtoGetter = original.ProtoGetter
 
-	// A PeerPicker finds the peer that owns a key.
+	// A PeerPicker locates the peer that owns a key.
 	PeerPicker = original.PeerPicker
 
-	// NoPeers is a [PeerPicker] that never finds one.
+	// NoPeers is a [PeerPicker] that never finds a peer.
 	NoPeers = original.NoPeers
 
-	// HTTPPoolOptions are the options of [NewHTTPPoolOpts]. Replicas and
-	// HashFn are those of the ring that [HTTPPool.PickPeer] uses; which member holds
-	// what in the cluster is decided by the cluster.
+	// HTTPPoolOptions configures a pool created by [NewHTTPPoolOpts]. Replicas
+	// and HashFn affect only the hash ring of [HTTPPool.PickPeer]. They do not
+	// affect where the cluster stores keys.
 	HTTPPoolOptions = original.HTTPPoolOptions
 
-	// Context is [context.Context].
+	// Context is an alias of [context.Context].
 	Context = context.Context
 )
 
-// The caches of a [Group].
+// The cache types accepted by [Group.CacheStats].
 const (
-	// MainCache has what this process holds of the keys that it owns, as the
-	// first owner or as a replica.
+	// MainCache holds the keys that this process owns as the primary or as a
+	// replica.
 	MainCache CacheType = original.MainCache
 
-	// HotCache has copies of other members' keys; there are none without
-	// [GroupOptions].NearTTL.
+	// HotCache holds copies of keys that other members own. It is empty unless
+	// [GroupOptions].NearTTL is set.
 	HotCache CacheType = original.HotCache
 )
 
-// StringSink returns a [Sink] that sets *sp.
-func StringSink(ns *string) Sink { return original.StringSink(ns) }
+// StringSink returns a [Sink] that stores the value in *sp.
+func StringSink(sp *string) Sink { return original.StringSink(sp) }
 
-// ByteViewSink returns a [Sink] that sets *dst. It panics when dst is nil.
+// ByteViewSink returns a [Sink] that stores the value in *dst. It panics if dst
+// is nil.
 func ByteViewSink(dst *ByteView) Sink { return original.ByteViewSink(dst) }
 
-// ProtoSink returns a [Sink] that unmarshals into m.
+// ProtoSink returns a [Sink] that unmarshals the value into m.
 func ProtoSink(m protoiface.MessageV1) Sink { return original.ProtoSink(m) }
 
-// AllocatingByteSliceSink returns a [Sink] that sets *dst to a new slice, which
-// is the caller's.
+// AllocatingByteSliceSink returns a [Sink] that copies the value to a new slice
+// and assigns it to *dst. The caller owns the slice.
 func AllocatingByteSliceSink(dst *[]byte) Sink { return original.AllocatingByteSliceSink(dst) }
 
-// TruncatingByteSliceSink returns a [Sink] that writes up to len(*dst) bytes to
-// *dst and shrinks it where there are fewer. What does not fit is dropped.
+// TruncatingByteSliceSink returns a [Sink] that copies up to len(*dst) bytes of
+// the value to *dst. A longer value is silently truncated. If the value is
+// shorter, *dst is resliced to the value's length.
 func TruncatingByteSliceSink(dst *[]byte) Sink { return original.TruncatingByteSliceSink(dst) }

@@ -1,20 +1,22 @@
-// Package consistenthash is github.com/golang/groupcache/consistenthash under
-// this module's path: the very types of the original, so that a program
-// replaces one import prefix. Groups of package groupcache do not go by it:
-// their cluster has a table of its own.
+// Package consistenthash provides a consistent hash ring. It re-exports
+// github.com/golang/groupcache/consistenthash with type aliases, so that a
+// migrating program only has to replace one import prefix.
+//
+// Package groupcache does not use this ring to place keys. Its cluster has its
+// own routing table.
 package consistenthash
 
 import original "github.com/golang/groupcache/consistenthash"
 
 type (
-	// A Hash maps bytes to a place on the ring.
+	// A Hash maps bytes to a position on the ring.
 	Hash = original.Hash
 
-	// A Map is a ring of keys. Get may be called concurrently, but not beside
-	// Add.
+	// A Map is a consistent hash ring. Calls to Get may run concurrently with
+	// each other, but not with Add.
 	Map = original.Map
 )
 
-// New returns an empty Map with so many places on the ring for each key. A nil
-// fn: crc32.ChecksumIEEE.
+// New returns an empty Map that places each key at replicas positions on the
+// ring. If fn is nil, crc32.ChecksumIEEE is used.
 func New(replicas int, fn Hash) *Map { return original.New(replicas, fn) }

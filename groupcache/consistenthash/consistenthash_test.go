@@ -23,7 +23,7 @@ func TestMap(t *testing.T) {
 		return uint32(n)
 	})
 	require.True(t, ring.IsEmpty())
-	ring.Add("6", "4", "2") // at 2, 4, 6, 12, 14, 16, 22, 24, 26
+	ring.Add("6", "4", "2") // positions 2, 4, 6, 12, 14, 16, 22, 24, 26
 	require.False(t, ring.IsEmpty())
 	for key, want := range map[string]string{"2": "2", "11": "2", "23": "4", "27": "2"} {
 		require.Equal(t, want, ring.Get(key), key)

@@ -1,17 +1,18 @@
-// Package groupcachepb is github.com/golang/groupcache/groupcachepb under this
-// module's path: the very messages of the original, so that a program replaces
-// one import prefix. They are what a [ProtoGetter] of package groupcache is
-// asked with and answers.
+// Package groupcachepb defines the request and response messages of a
+// [ProtoGetter]. It re-exports github.com/golang/groupcache/groupcachepb with
+// type aliases, so that a migrating program only has to replace one import
+// prefix.
 //
-// [ProtoGetter]: https://pkg.go.dev/github.com/peercache/peercache/groupcache#ProtoGetter
+// [ProtoGetter]:
+// https://pkg.go.dev/github.com/peercache/peercache/groupcache#ProtoGetter
 package groupcachepb
 
 import original "github.com/golang/groupcache/groupcachepb"
 
 type (
-	// A GetRequest asks for the value of a key in a group.
+	// A GetRequest requests the value of a key in a group.
 	GetRequest = original.GetRequest
 
-	// A GetResponse has the value.
+	// A GetResponse contains the value for a GetRequest.
 	GetResponse = original.GetResponse
 )

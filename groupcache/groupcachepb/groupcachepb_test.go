@@ -18,7 +18,7 @@ var (
 	_ *original.GetResponse = (*groupcachepb.GetResponse)(nil)
 )
 
-// getter is a peer of a program's own, which imports nothing of the original.
+// getter is a custom ProtoGetter that uses only this module's import paths.
 type getter struct{}
 
 func (getter) Get(_ context.Context, in *groupcachepb.GetRequest, out *groupcachepb.GetResponse) error {

@@ -1,7 +1,10 @@
-// Package lru is github.com/golang/groupcache/lru under this module's path: the
-// very types of the original, so that a program replaces one import prefix.
-// Package github.com/peercache/peercache/lru is another one, which is safe for
-// concurrent use, bounded by bytes, and not needed for groups.
+// Package lru provides an LRU cache. It re-exports
+// github.com/golang/groupcache/lru with type aliases, so that a migrating
+// program only has to replace one import prefix.
+//
+// For an LRU cache that is safe for concurrent use and limited by size in
+// bytes, see the separate package github.com/peercache/peercache/lru. Groups do
+// not require either package.
 package lru
 
 import original "github.com/golang/groupcache/lru"
@@ -10,10 +13,10 @@ type (
 	// A Cache is an LRU cache. It is not safe for concurrent access.
 	Cache = original.Cache
 
-	// A Key is any value that is comparable.
+	// A Key may be any comparable value.
 	Key = original.Key
 )
 
-// New returns a Cache of at most maxEntries entries. 0: no limit, the caller
-// evicts.
+// New returns a Cache that holds at most maxEntries entries. If maxEntries is
+// zero, the cache has no limit and the caller is responsible for eviction.
 func New(maxEntries int) *Cache { return original.New(maxEntries) }

@@ -29,7 +29,7 @@ func TestCache(t *testing.T) {
 	require.Equal(t, "b!", value)
 	c.RemoveOldest()
 	_, ok = c.Get("c")
-	require.False(t, ok, "b was used later")
+	require.False(t, ok, "c should have been evicted as the least recently used key")
 	c.Remove("b")
 	require.Zero(t, c.Len())
 	c.Add("d", 4)

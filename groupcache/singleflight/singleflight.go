@@ -1,10 +1,11 @@
-// Package singleflight is github.com/golang/groupcache/singleflight under this
-// module's path: the very type of the original, so that a program replaces one
-// import prefix.
+// Package singleflight suppresses duplicate function calls. It re-exports
+// github.com/golang/groupcache/singleflight with a type alias, so that a
+// migrating program only has to replace one import prefix.
 package singleflight
 
 import original "github.com/golang/groupcache/singleflight"
 
-// A Group runs one function at a time for each key: a caller that calls Do meanwhile
-// waits for it and gets what it returns. The zero Group is ready.
+// A Group runs at most one function at a time for each key. Concurrent calls to
+// Do with the same key wait for that function and receive its results. The zero
+// value is ready to use.
 type Group = original.Group

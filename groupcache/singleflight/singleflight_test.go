@@ -28,7 +28,7 @@ func TestGroup(t *testing.T) {
 				got <- value
 			}()
 		}
-		time.Sleep(time.Second) // all three have called
+		time.Sleep(time.Second) // wait until all three goroutines have called Do
 		close(release)
 		for range 3 {
 			require.Equal(t, "v", <-got)

@@ -15,20 +15,20 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// Many callers of one cold key in a process of a cluster that has just been started get one
-// value, which was loaded once, whenever they begin.
-func TestColdKeyInAYoungCluster(t *testing.T) {
+// Concurrent Gets of an uncached key in one process cause exactly one load, no
+// matter when they begin during cluster startup.
+func TestColdKeyDuringClusterStartup(t *testing.T) {
 	long.Test(t)
 	sizes := []int{2, 3}
 	for _, size := range sizes {
-		for _, apart := range []time.Duration{0, 7 * time.Millisecond, 40 * time.Millisecond} {
-			for _, asked := range []int{0, size - 1} {
-				t.Run(fmt.Sprint(size, " processes, ", apart, " apart, asked ", asked), func(t *testing.T) {
-					for begin := time.Duration(0); begin < 300*time.Millisecond; begin += 46 * time.Millisecond {
+		for _, stagger := range []time.Duration{0, 7 * time.Millisecond, 40 * time.Millisecond} {
+			for _, target := range []int{0, size - 1} {
+				t.Run(fmt.Sprint(size, " processes, ", stagger, " apart, reading from process ", target), func(t *testing.T) {
+					for delay := time.Duration(0); delay < 300*time.Millisecond; delay += 46 * time.Millisecond {
 						synctest.Test(t, func(t *testing.T) {
-							loads := coldKey(t, size, asked, apart, begin)
+							loads := countColdLoads(t, size, target, stagger, delay)
 							if loads != 1 {
-								t.Errorf("begin %v: %d loads", begin, loads)
+								t.Errorf("delay %v: got %d loads, want 1", delay, loads)
 							}
 						})
 					}
@@ -38,7 +38,7 @@ func TestColdKeyInAYoungCluster(t *testing.T) {
 	}
 }
 
-func coldKey(t *testing.T, size, asked int, apart, begin time.Duration) int64 {
+func countColdLoads(t *testing.T, size, target int, stagger, delay time.Duration) int64 {
 	nw := peercachetest.NewNetwork()
 	nw.DelayAll(time.Millisecond)
 	var loads atomic.Int64
@@ -52,25 +52,25 @@ func coldKey(t *testing.T, size, asked int, apart, begin time.Duration) int64 {
 	started := make(chan struct{})
 	for i := range processes {
 		starts.Go(func() {
-			time.Sleep(time.Duration(i) * apart)
+			time.Sleep(time.Duration(i) * stagger)
 			processes[i] = startProcess(t, nw, i, urls(size)...)
 			processes[i].group = processes[i].r.newGroup("cold", 8<<20, getter, GroupOptions{})
-			if i == asked {
+			if i == target {
 				close(started)
 			}
 		})
 	}
 	<-started
-	time.Sleep(begin)
-	var wait sync.WaitGroup
+	time.Sleep(delay)
+	var wg sync.WaitGroup
 	for caller := range 40 {
-		wait.Go(func() {
+		wg.Go(func() {
 			time.Sleep(time.Duration(caller) * 3 * time.Millisecond)
-			_, err := processes[asked].get("key")
+			_, err := processes[target].get("key")
 			require.NoError(t, err)
 		})
 	}
-	wait.Wait()
+	wg.Wait()
 	starts.Wait()
 	return loads.Load()
 }

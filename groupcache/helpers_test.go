@@ -17,37 +17,37 @@ import (
 
 const groupName = "things"
 
-// release ends all that a registry has started.
-func (r *registry) release() {
-	r.stop()
-	r.routines.Wait()
+// shutdown stops the registry's goroutines and closes its nodes.
+func (r *registry) shutdown() {
+	r.cancel()
+	r.wg.Wait()
 	var nodes []*peercache.Node
-	r.homes.Lock()
-	if r.solo != nil {
-		nodes = append(nodes, r.solo.node)
+	r.bindMu.Lock()
+	if r.standalone != nil {
+		nodes = append(nodes, r.standalone.node)
 	}
-	if p := r.poolMade(); p != nil {
-		if p.hosting.host != nil {
-			nodes = append(nodes, p.hosting.host.node)
+	if p := r.currentPool(); p != nil {
+		if p.state.backend != nil {
+			nodes = append(nodes, p.state.backend.node)
 		}
 		if n := p.inbound.Load(); n != nil {
 			nodes = append(nodes, n)
 		}
 	}
-	r.homes.Unlock()
+	r.bindMu.Unlock()
 	for _, n := range nodes {
 		n.Close()
 	}
 }
 
-// newWorld returns a registry that ends with the test.
-func newWorld(t testing.TB) *registry {
+// newTestRegistry returns a registry that is shut down when the test ends.
+func newTestRegistry(t testing.TB) *registry {
 	r := newRegistry()
-	t.Cleanup(func() { r.release() })
+	t.Cleanup(func() { r.shutdown() })
 	return r
 }
 
-// echo is a getter that counts.
+// echo is a Getter that returns "ECHO:" plus the key and counts its calls.
 type echo struct {
 	loads atomic.Int64
 	fail  atomic.Pointer[error]
@@ -61,8 +61,8 @@ func (e *echo) Get(_ context.Context, key string, dest Sink) error {
 	return dest.SetString("ECHO:" + key)
 }
 
-// A process is a program that was written for the original, on a host of a
-// network in memory.
+// A process simulates a groupcache program running on a host of an in-memory
+// network.
 type process struct {
 	t      testing.TB
 	nw     *peercachetest.Network
@@ -87,7 +87,8 @@ func urls(n int) []string {
 	return all
 }
 
-// newProcess is a process before its first Set.
+// newProcess returns a process that has a pool and a group but has not called
+// Set.
 func newProcess(t testing.TB, nw *peercachetest.Network, self string, o *HTTPPoolOptions) *process {
 	p := &process{t: t, nw: nw, r: newRegistry(), origin: new(echo)}
 	p.pool = p.r.newPool(self, o)
@@ -106,7 +107,8 @@ func newProcess(t testing.TB, nw *peercachetest.Network, self string, o *HTTPPoo
 	return p
 }
 
-// serve serves the pool, or another handler that has it.
+// serve starts an HTTP server for h, which is the pool or a handler that wraps
+// it.
 func (p *process) serve(h http.Handler) *process {
 	p.t.Helper()
 	listener, err := p.nw.Host(p.addr).Listen(p.addr)
@@ -116,7 +118,8 @@ func (p *process) serve(h http.Handler) *process {
 	return p
 }
 
-// startProcess starts a process as the README of the original does.
+// startProcess starts process i with the given peers and serves its pool, as a
+// typical groupcache program does.
 func startProcess(t testing.TB, nw *peercachetest.Network, i int, peers ...string) *process {
 	t.Helper()
 	p := newProcess(t, nw, urlOf(addrOf(i)), nil)
@@ -126,7 +129,7 @@ func startProcess(t testing.TB, nw *peercachetest.Network, i int, peers ...strin
 	return p.serve(mux)
 }
 
-// kill ends a process as kill -9 does.
+// kill simulates kill -9 of the process.
 func (p *process) kill() {
 	p.once.Do(func() {
 		if p.addr != "" {
@@ -135,7 +138,7 @@ func (p *process) kill() {
 		if p.server != nil {
 			p.server.Close()
 		}
-		p.r.release()
+		p.r.shutdown()
 	})
 }
 
@@ -156,23 +159,26 @@ func (p *process) node() *peercache.Node { return p.group.Node() }
 
 func eventually(t testing.TB, what string, cond func() bool) {
 	t.Helper()
-	for began := time.Now(); !cond(); time.Sleep(20 * time.Millisecond) {
-		require.Less(t, time.Since(began), time.Minute, "it never came to this: "+what)
+	for start := time.Now(); !cond(); time.Sleep(20 * time.Millisecond) {
+		require.Less(t, time.Since(start), time.Minute, "timed out waiting for: "+what)
 	}
 }
 
-// agree waits until processes are ready and see each other and no other.
-func agree(t testing.TB, processes ...*process) {
+// waitConverged waits until the processes are ready, are the only members of
+// the cluster, and have the same routing table.
+func waitConverged(t testing.TB, processes ...*process) {
 	t.Helper()
-	ended, cancel := context.WithCancel(context.Background())
+	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
-	eventually(t, "all agree", func() bool {
+	eventually(t, "cluster converged", func() bool {
 		digest := processes[0].node().Stats().TableDigest
 		for _, p := range processes {
 			n := p.node()
-			// A process that learns that it is a member has another node for that. Until its groups go over
-			// to it, the one before sees it.
-			if n.Self().State != peercache.MemberActive || len(n.Members()) != len(processes) || n.WaitReady(ended) != nil || n.Stats().TableDigest != digest {
+			// A client that becomes a member starts a new node. Until its
+			// groups move to that node, p.node returns the old client node,
+			// which already lists the new member, so the node's own state must
+			// be checked too.
+			if n.Self().State != peercache.MemberActive || len(n.Members()) != len(processes) || n.WaitReady(canceled) != nil || n.Stats().TableDigest != digest {
 				return false
 			}
 		}

@@ -18,8 +18,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// oldPeers is a Transport behind which old processes answer, each with its host.
-func oldPeers(t *testing.T) func(context.Context) http.RoundTripper {
+// legacyTransport returns a Transport that simulates golang/groupcache peers.
+// Each peer responds with its own address as the value.
+func legacyTransport(t *testing.T) func(context.Context) http.RoundTripper {
 	return func(context.Context) http.RoundTripper {
 		return roundTripper(func(r *http.Request) (*http.Response, error) {
 			w := httptest.NewRecorder()
@@ -31,13 +32,14 @@ func oldPeers(t *testing.T) func(context.Context) http.RoundTripper {
 	}
 }
 
-// The Get after a Set that leaves this process out asks the others, also for what
-// this process holds; after one that names it again it loads by itself.
-func TestNextGetGoesByTheLastSet(t *testing.T) {
+// After Set removes this process from the peer list, the next Get goes to the
+// peers, even for keys cached locally. After Set adds it back, it loads keys
+// itself.
+func TestGetUsesLatestPeerList(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		self, old, older := urlOf(addrOf(0)), urlOf(addrOf(1)), urlOf(addrOf(2))
 		p := newProcess(t, peercachetest.NewNetwork(), self, nil)
-		p.pool.Transport = oldPeers(t)
+		p.pool.Transport = legacyTransport(t)
 		p.serve(p.pool)
 		cold := 0
 		next := func(want string, peers ...string) {
@@ -55,7 +57,7 @@ func TestNextGetGoesByTheLastSet(t *testing.T) {
 				}
 			}
 			if want != "" {
-				require.Equal(t, before, loads(p), "nothing is loaded here")
+				require.Equal(t, before, loads(p), "a client should not run the getter")
 			}
 		}
 		next("", self)
@@ -64,7 +66,7 @@ func TestNextGetGoesByTheLastSet(t *testing.T) {
 			next(addrOf(2), older)
 			next("", self)
 			next(addrOf(1), old)
-			next("") // no member is to be asked
+			next("") // with no peers, keys are loaded locally
 			next(addrOf(1), old)
 			next("", self)
 			time.Sleep(time.Minute)
@@ -74,17 +76,17 @@ func TestNextGetGoesByTheLastSet(t *testing.T) {
 		for range 3 {
 			p.mustGet("kept")
 		}
-		require.Equal(t, before, loads(p), "it keeps again what it loads")
-		require.Equal(t, addrOf(0), p.node().Addr(), "a member again")
+		require.Equal(t, before, loads(p), "a member should cache loaded values again")
+		require.Equal(t, addrOf(0), p.node().Addr(), "the process should be a member again")
 		require.NoError(t, p.pool.Err())
 	})
 }
 
-// A member that leaves itself out loads nothing any more, not even what it owns
-// until it has left, and what it held is not loaded again.
+// A member that removes itself from the peer list immediately stops loading
+// keys, including keys that it still owns. Its cached keys are not reloaded.
 func TestSetWithoutSelfInACluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, all := cluster(t, 3)
+		_, all := startCluster(t, 3)
 		const keys = 100
 		for i := range keys {
 			all[i%3].mustGet(fmt.Sprint(i))
@@ -92,14 +94,14 @@ func TestSetWithoutSelfInACluster(t *testing.T) {
 		time.Sleep(time.Second)
 		before := loads(all[2])
 		all[2].pool.Set(urls(2)...)
-		require.Empty(t, all[2].node().Addr(), "a client at once")
-		for i := range 2 * keys { // the second half is cold
+		require.Empty(t, all[2].node().Addr(), "the process should become a client immediately")
+		for i := range 2 * keys { // the second half of the keys is not cached
 			all[2].mustGet(fmt.Sprint(i))
 		}
 		require.Equal(t, before, loads(all[2]))
 		require.EqualValues(t, 2*keys, loads(all...))
-		eventually(t, "it has left", func() bool { return len(all[0].node().Members()) == 2 })
-		agree(t, all[:2]...)
+		eventually(t, "member left", func() bool { return len(all[0].node().Members()) == 2 })
+		waitConverged(t, all[:2]...)
 		for i := range 2 * keys {
 			all[2].mustGet(fmt.Sprint(i))
 		}
@@ -107,13 +109,14 @@ func TestSetWithoutSelfInACluster(t *testing.T) {
 	})
 }
 
-// Sets that follow each other sooner than a process can join and leave.
-func TestSetsFollowEachOther(t *testing.T) {
+// No key is reloaded when Set changes the role faster than the process can join
+// and leave the cluster.
+func TestRapidRoleChanges(t *testing.T) {
 	long.Test(t)
-	for _, pause := range []time.Duration{0, time.Millisecond, 50 * time.Millisecond, 300 * time.Millisecond} {
-		t.Run(pause.String(), func(t *testing.T) {
+	for _, interval := range []time.Duration{0, time.Millisecond, 50 * time.Millisecond, 300 * time.Millisecond} {
+		t.Run(interval.String(), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				_, all := cluster(t, 3)
+				_, all := startCluster(t, 3)
 				const keys = 50
 				for i := range keys {
 					all[i%3].mustGet(fmt.Sprint(i))
@@ -122,13 +125,13 @@ func TestSetsFollowEachOther(t *testing.T) {
 				for i := range 7 {
 					all[2].pool.Set(urls(2 + i%2)...)
 					all[2].mustGet(fmt.Sprint(i))
-					time.Sleep(pause)
+					time.Sleep(interval)
 				}
-				eventually(t, "it has left", func() bool { return len(all[0].node().Members()) == 2 })
-				agree(t, all[:2]...)
+				eventually(t, "member left", func() bool { return len(all[0].node().Members()) == 2 })
+				waitConverged(t, all[:2]...)
 				all[2].pool.Set(urls(3)...)
-				eventually(t, "it is back", func() bool { return len(all[0].node().Members()) == 3 })
-				agree(t, all...)
+				eventually(t, "member rejoined", func() bool { return len(all[0].node().Members()) == 3 })
+				waitConverged(t, all...)
 				for i := range keys {
 					all[2].mustGet(fmt.Sprint(i))
 				}

@@ -16,8 +16,9 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// misnamed is a process on host 0 that was given another URL than its peers name.
-func misnamed(t *testing.T, nw *peercachetest.Network, self string) *process {
+// newMisnamedProcess returns a process on host 0 whose pool is created with
+// self instead of its real URL.
+func newMisnamedProcess(t *testing.T, nw *peercachetest.Network, self string) *process {
 	p := newProcess(t, nw, self, nil)
 	p.addr = addrOf(0)
 	p.pool.Configure(func(c *peercache.Config) { c.DialContext = nw.Host(p.addr).DialContext })
@@ -27,85 +28,87 @@ func misnamed(t *testing.T, nw *peercachetest.Network, self string) *process {
 	return p
 }
 
-// atOnce is how long a Get may take that asks no peer which does not answer.
-const atOnce = time.Second
+// fastGetLimit is the maximum duration of a Get that does not wait for an
+// unresponsive peer.
+const fastGetLimit = time.Second
 
-func quick(t *testing.T, p *process, key string) {
+func mustGetFast(t *testing.T, p *process, key string) {
 	t.Helper()
-	began := time.Now()
+	start := time.Now()
 	p.mustGet(key)
-	require.Less(t, time.Since(began), atOnce)
+	require.Less(t, time.Since(start), fastGetLimit)
 }
 
 var wrongURLs = []string{":8000", "10.0.0.1:8000", "http://localhost:8000", "http://10.0.0.1", "https://cache.example:8000/", "", "me"}
 
-// A process that was given another URL than Set names is found to be that peer:
-// it answers at once, takes part as that peer, and says so.
-func TestAsksItself(t *testing.T) {
+// A process whose self URL differs from its URL in the peer list serves Gets
+// without delay, joins under the listed URL, and reports the mismatch in Err.
+func TestDetectsSelfUnderOtherURL(t *testing.T) {
 	for _, self := range wrongURLs {
-		for _, soon := range []bool{true, false} {
-			t.Run(fmt.Sprintf("%q soon %v", self, soon), func(t *testing.T) {
+		for _, serveFirst := range []bool{true, false} {
+			t.Run(fmt.Sprintf("%q serveFirst %v", self, serveFirst), func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
-					p := misnamed(t, peercachetest.NewNetwork(), self)
-					if soon {
+					p := newMisnamedProcess(t, peercachetest.NewNetwork(), self)
+					if serveFirst {
 						p.serve(p.pool)
 					}
 					p.pool.Set(urls(1)...)
-					quick(t, p, "a")
-					if !soon {
+					mustGetFast(t, p, "a")
+					if !serveFirst {
 						p.serve(p.pool)
 					}
 					for i := range 20 {
-						quick(t, p, fmt.Sprint(i))
+						mustGetFast(t, p, fmt.Sprint(i))
 					}
-					eventually(t, "it is told", func() bool { return p.pool.Err() != nil })
-					require.EqualError(t, p.pool.Err(), fmt.Sprintf("groupcache: NewHTTPPool: %q is not among the peers, but http://10.0.0.1:8000 leads to this process: give NewHTTPPool the URL that Set names", self))
-					eventually(t, "it is a member", func() bool { return p.node().Addr() == addrOf(0) })
+					eventually(t, "Err reports the URL mismatch", func() bool { return p.pool.Err() != nil })
+					require.EqualError(t, p.pool.Err(), fmt.Sprintf("groupcache: NewHTTPPool: self %q is not in the peer list, but http://10.0.0.1:8000 leads to this process; pass the same URL to NewHTTPPool and Set", self))
+					eventually(t, "process joined as a member", func() bool { return p.node().Addr() == addrOf(0) })
 					p.mustGet("kept")
 					before := loads(p)
 					for range 5 {
-						quick(t, p, "kept")
+						mustGetFast(t, p, "kept")
 					}
 					require.Equal(t, before, loads(p))
 
 					p.pool.Set(self)
 					p.pool.Set(urlOf(addrOf(1)))
-					require.NoError(t, p.pool.Err(), "it is not named")
+					require.NoError(t, p.pool.Err(), "no error expected when the process is not listed")
 				})
 			})
 		}
 	}
 }
 
-// The getter of PickPeer notices it as well.
-func TestGetterAsksItself(t *testing.T) {
+// The getter returned by PickPeer also detects a request to its own process.
+func TestPeerGetterDetectsSelf(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := misnamed(t, peercachetest.NewNetwork(), ":8000")
+		p := newMisnamedProcess(t, peercachetest.NewNetwork(), ":8000")
 		p.pool.Set(urls(1)...)
 		getter, ok := p.pool.PickPeer("k")
 		require.True(t, ok)
 		p.serve(p.pool)
 		group, key := groupName, "k"
 		err := getter.Get(t.Context(), &pb.GetRequest{Group: &group, Key: &key}, new(pb.GetResponse))
-		require.ErrorIs(t, err, errAsksItself)
+		require.ErrorIs(t, err, errSelfRequest)
 		require.Error(t, p.pool.Err())
 		_, ok = p.pool.PickPeer("k")
-		require.False(t, ok, "that is this process")
+		require.False(t, ok, "PickPeer should not pick this process")
 		require.Zero(t, loads(p))
 	})
 }
 
-// A misnamed process becomes a member beside others that are named right.
+// A process with the wrong self URL joins a cluster of correctly configured
+// peers.
 func TestMisnamedInACluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
-		all := []*process{misnamed(t, nw, ":8000")}
+		all := []*process{newMisnamedProcess(t, nw, ":8000")}
 		all[0].serve(all[0].pool)
 		all[0].pool.Set(urls(3)...)
 		for i := 1; i < 3; i++ {
 			all = append(all, startProcess(t, nw, i, urls(3)...))
 		}
-		agree(t, all...)
+		waitConverged(t, all...)
 		for i := range 60 {
 			all[i%3].mustGet(fmt.Sprint(i / 3))
 		}
@@ -116,23 +119,24 @@ func TestMisnamedInACluster(t *testing.T) {
 	})
 }
 
-// A process that Set names by what is no URL can be no member.
-func TestNamedByWhatIsNoURL(t *testing.T) {
+// If the peer list identifies this process by an invalid URL, Gets still work
+// and Err reports the problem.
+func TestSelfIsNotAURL(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := misnamed(t, peercachetest.NewNetwork(), ":8000")
+		p := newMisnamedProcess(t, peercachetest.NewNetwork(), ":8000")
 		p.serve(p.pool)
 		p.pool.Set(":8000")
-		quick(t, p, "a")
-		require.EqualError(t, p.pool.Err(), `groupcache: NewHTTPPool: ":8000" is no URL at which peers reach this process, such as http://10.0.0.1:8000`)
+		mustGetFast(t, p, "a")
+		require.EqualError(t, p.pool.Err(), `groupcache: NewHTTPPool: self ":8000" is not a valid base URL; use the URL at which peers reach this process, such as http://10.0.0.1:8000`)
 		p.pool.Set(":8000", urlOf(addrOf(1)))
-		quick(t, p, "b")
+		mustGetFast(t, p, "b")
 		require.Error(t, p.pool.Err())
 	})
 }
 
-// Processes that name each other and not themselves ask each other for a key, and
-// none waits for itself.
-func TestCircles(t *testing.T) {
+// Gets do not deadlock when each process lists only the next process in a
+// cycle.
+func TestPeerListCycles(t *testing.T) {
 	for n := 2; n <= 4; n++ {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -147,14 +151,14 @@ func TestCircles(t *testing.T) {
 					all = append(all, p.serve(p.pool))
 				}
 				for i := range 20 {
-					quick(t, all[i%n], fmt.Sprint(i))
+					mustGetFast(t, all[i%n], fmt.Sprint(i))
 				}
 				require.EqualValues(t, 20, loads(all...))
-				var together sync.WaitGroup
+				var wg sync.WaitGroup
 				for _, p := range all {
-					together.Go(func() { quick(t, p, "together") })
+					wg.Go(func() { mustGetFast(t, p, "together") })
 				}
-				together.Wait()
+				wg.Wait()
 			})
 		})
 	}
