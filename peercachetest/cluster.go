@@ -17,72 +17,82 @@ import (
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// Network is a network in memory. Its methods take the names of hosts, which [Cluster.Host] returns:
+// Network is an in-memory network with fault injection. Its methods take host
+// names, which [Cluster.Host] returns:
 //
-//	Cut, CutOneWay, Partition  nothing gets through, until Heal or HealAll
-//	Delay, Jitter, Rate        a link is slow; DelayAll and JitterAll are about all links
-//	Reset, Resets              connections break; Resets refuses new ones as well
-//	Refuse                     a host takes no new connections
-//	Host                       one machine, to stop it or set its clock
+//	Cut, CutOneWay, Partition  drop all traffic until Heal or HealAll
+//	Delay, Jitter, Rate        slow down one link
+//	DelayAll, JitterAll        slow down all links
+//	Reset                      reset existing connections
+//	Resets                     reset existing connections and refuse new ones
+//	Refuse                     make a host refuse new connections
+//	Host                       return a host, to stop it or change its clock
 //
-// [memnet.Network] describes each of them.
+// See [memnet.Network] for details.
 type Network = memnet.Network
 
-// Host is one machine of a [Network], with a clock of its own:
+// Host is a simulated machine on a [Network], with its own clock:
 //
-//	Pause, Resume          as SIGSTOP and SIGCONT
-//	Crash, Vanish          as kill -9, and as a power loss; Restart ends both
-//	SetSkew, SetRate       its clock is ahead, or runs fast
-//	Listen, DialContext    for servers and clients of your own
+//	Pause, Resume        simulate SIGSTOP and SIGCONT
+//	Crash, Vanish        simulate kill -9 and a power loss, until Restart
+//	SetSkew, SetRate     change the offset and speed of the clock
+//	Listen, DialContext  connect your own servers and clients
 //
-// [memnet.Host] describes each of them. [Cluster] has methods that stop and kill the node on a host as well.
+// See [memnet.Host] for details. To stop a host together with its node, use the
+// methods of [Cluster].
 type Host = memnet.Host
 
-// NewNetwork returns a network without faults. Call it inside the bubble in
-// which it is used.
+// NewNetwork returns a network with no faults. Call it inside the
+// [testing/synctest] bubble that will use it.
 func NewNetwork() *Network { return memnet.New() }
 
-// Port is what the nodes of a [Cluster] listen on.
+// Port is the port on which every node of a [Cluster] listens.
 const Port = "7600"
 
 const (
-	agreeTime = time.Minute           // virtual time in which a cluster must agree
-	agreeStep = 10 * time.Millisecond // between two looks
+	convergeTimeout = time.Minute           // limit for WaitAgree, in virtual time
+	pollInterval    = 10 * time.Millisecond // time between condition checks
 )
 
-// A Cluster is some nodes on a network in memory. Its methods are for one
-// goroutine, the test's.
+// A Cluster is a set of nodes on an in-memory network. Its methods must be
+// called from the test's goroutine.
 type Cluster struct {
-	// Network connects the nodes. Node i is host Addr(i).
+	// Network connects the nodes. Node i listens on Addr(i).
 	Network *Network
-	// Nodes are the nodes by number. One that was killed or shut down stays
-	// here until Start replaces it.
+	// Nodes holds the nodes by index. A node that was killed or shut down
+	// remains in the slice until Start replaces it.
 	Nodes []*peercache.Node
 
 	t       testing.TB
 	mutate  []func(i int, c *peercache.Config)
 	running []bool
 
-	mu    sync.Mutex
-	early map[string]string // guarded by mu; hosts that had a fault and did not exist, and the line of the test that made it
+	mu sync.Mutex
+	// pendingHosts maps each host that had a fault injected before it existed
+	// to the file and line of that call. It is guarded by mu.
+	pendingHosts map[string]string
 }
 
-// NewCluster starts n nodes inside a [testing/synctest] bubble, one after the
-// other, waits until they agree on their tables, and closes them when the test
-// ends. Each mutate is called with the number and the configuration of every
-// node before it starts, those that are started later included; nil changes nothing. n may be 0.
+// NewCluster starts n nodes one after another and waits until they agree on the
+// routing table. It must be called inside a [testing/synctest] bubble. The
+// nodes are closed when the test ends. If n is 0, the cluster starts empty.
+//
+// Before any node starts, including a node started later, each non-nil mutate
+// function is called with the node's index and configuration.
 func NewCluster(t testing.TB, n int, mutate ...func(i int, c *peercache.Config)) *Cluster {
 	t.Helper()
 	if !inBubble() {
-		t.Fatal("peercachetest: NewCluster needs virtual time: call it within synctest.Test(t, func(t *testing.T) { ... })")
+		t.Fatal("peercachetest: NewCluster requires virtual time; " +
+			"call it within synctest.Test(t, func(t *testing.T) { ... })")
 	}
 	if n < 0 {
-		t.Fatalf("peercachetest: NewCluster: %d nodes", n)
+		t.Fatalf("peercachetest: NewCluster: invalid node count %d", n)
 	}
-	c := &Cluster{Network: NewNetwork(), t: t, mutate: mutate, early: make(map[string]string)}
-	c.Network.Strict(c.unknown)
+	c := &Cluster{Network: NewNetwork(), t: t, mutate: mutate, pendingHosts: make(map[string]string)}
+	c.Network.Strict(c.onUnknownHost)
 	t.Cleanup(c.close)
-	// All are in everybody's Join, those that are not started yet included.
+	// Allocate all slots first so that every node's Join list includes the
+	// nodes that have not started yet.
 	c.Nodes = make([]*peercache.Node, n)
 	c.running = make([]bool, n)
 	for i := range n {
@@ -92,55 +102,65 @@ func NewCluster(t testing.TB, n int, mutate ...func(i int, c *peercache.Config))
 	return c
 }
 
-const noHost = "peercachetest: %s: no host is named %q: those of the nodes are Cluster.Host(0) and so on"
+const unknownHostFormat = "peercachetest: %s: unknown host %q; use Cluster.Host(i) to name a node's host"
 
-// unknown is told of each host that a fault is about and that does not exist.
-func (c *Cluster) unknown(host string) {
-	line := callersLine()
+// onUnknownHost is called when a fault refers to a host that does not exist. It
+// fails the test, unless the host may be created later.
+func (c *Cluster) onUnknownHost(host string) {
+	line := callerLocation()
 	switch {
-	case strings.HasPrefix(host, "10."): // it may be that of a node that is still to be started
+	case strings.HasPrefix(host, "10."):
+		// The host may belong to a node that starts later, so defer the check
+		// until the test ends.
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.early[host] = line
+		c.pendingHosts[host] = line
 	case host != memnet.Anonymous:
-		c.t.Fatalf(noHost, line, host)
+		c.t.Fatalf(unknownHostFormat, line, host)
 	}
 }
 
-// callersLine returns the line that called this package, or memnet, from outside.
-func callersLine() string {
+// callerLocation returns the file and line of the innermost caller outside of
+// this package and memnet.
+func callerLocation() string {
 	var calls [32]uintptr
 	frames := runtime.CallersFrames(calls[:runtime.Callers(1, calls[:])])
 	for {
 		f, more := frames.Next()
-		if own := strings.Contains(f.Function, "/peercachetest.") || strings.Contains(f.Function, "/memnet."); !own || !more {
+		internal := strings.Contains(f.Function, "/peercachetest.") ||
+			strings.Contains(f.Function, "/memnet.")
+		if !internal || !more {
 			return fmt.Sprintf("%s:%d", filepath.Base(f.File), f.Line)
 		}
 	}
 }
 
-// inBubble reports whether the caller is in a bubble of package synctest, which says so by a panic only.
+// inBubble reports whether the caller is in a synctest bubble. It relies on
+// synctest.Wait, which panics outside of a bubble.
 func inBubble() (in bool) {
 	defer func() { in = recover() == nil }()
 	synctest.Wait()
 	return true
 }
 
-// node returns node i for a method that needs one which runs, or did when it was paused.
+// node returns node i on behalf of the named Cluster method. It fails the test
+// if the node is not running, except that Resume also accepts a node that has
+// stopped.
 func (c *Cluster) node(i int, method string) *peercache.Node {
 	c.t.Helper()
 	switch {
 	case i < 0 || i >= len(c.Nodes):
-		c.t.Fatalf("peercachetest: %s(%d): the cluster has %d nodes, which are numbered from 0", method, i, len(c.Nodes))
+		c.t.Fatalf("peercachetest: %s(%d): node index out of range; the cluster has %d nodes",
+			method, i, len(c.Nodes))
 	case c.Nodes[i] == nil:
-		c.t.Fatalf("peercachetest: %s(%d): that node was never started; Start does that", method, i)
+		c.t.Fatalf("peercachetest: %s(%d): node was never started; call Start first", method, i)
 	case !c.running[i] && method != "Resume":
-		c.t.Fatalf("peercachetest: %s(%d): that node does not run any more; Start starts it again", method, i)
+		c.t.Fatalf("peercachetest: %s(%d): node is not running; call Start to restart it", method, i)
 	}
 	return c.Nodes[i]
 }
 
-// Host returns the name of node i's host, for the methods of [Network].
+// Host returns the host name of node i, for use with the methods of [Network].
 func (c *Cluster) Host(i int) string {
 	return fmt.Sprintf("10.0.%d.%d", (i+1)/250, (i+1)%250)
 }
@@ -148,62 +168,64 @@ func (c *Cluster) Host(i int) string {
 // Addr returns the address that node i listens on.
 func (c *Cluster) Addr(i int) string { return c.Host(i) + ":" + Port }
 
-// Start starts node i, which must not be running: again, or for the first
-// time where i is len(Nodes). It does not wait until the others know it.
+// Start starts node i, which must not be running. It restarts a stopped node,
+// or adds a new node if i is len(Nodes). Start does not wait for the other
+// nodes to see the node. Use [Cluster.WaitAgree] for that.
 func (c *Cluster) Start(i int) *peercache.Node {
 	c.t.Helper()
 	c.StartTogether(i)
 	return c.Nodes[i]
 }
 
-// StartTogether is [Cluster.Start] for several nodes at the same moment, as
-// after a power cut: each has the others among its seeds and none is there
-// first.
-func (c *Cluster) StartTogether(numbers ...int) {
+// StartTogether is like [Cluster.Start], but starts several nodes concurrently,
+// as after a power outage. The nodes list each other as seeds, and no node
+// has a head start.
+func (c *Cluster) StartTogether(indexes ...int) {
 	c.t.Helper()
-	for _, i := range numbers {
+	for _, i := range indexes {
 		if i < 0 {
-			c.t.Fatalf("peercachetest: Start(%d): nodes are numbered from 0", i)
+			c.t.Fatalf("peercachetest: Start(%d): node index must not be negative", i)
 		}
 		for len(c.Nodes) <= i {
 			c.Nodes = append(c.Nodes, nil)
 			c.running = append(c.running, false)
 		}
 	}
-	configs := make([]peercache.Config, len(numbers))
-	for k, i := range numbers {
+	configs := make([]peercache.Config, len(indexes))
+	for k, i := range indexes {
 		configs[k] = c.config(i)
 	}
-	errs := make([]error, len(numbers))
-	var starts sync.WaitGroup
-	for k, i := range numbers {
-		starts.Go(func() { c.Nodes[i], errs[k] = peercache.Start(context.Background(), configs[k]) })
+	errs := make([]error, len(indexes))
+	var wg sync.WaitGroup
+	for k, i := range indexes {
+		wg.Go(func() { c.Nodes[i], errs[k] = peercache.Start(context.Background(), configs[k]) })
 	}
-	starts.Wait()
-	for k, i := range numbers {
+	wg.Wait()
+	for k, i := range indexes {
 		if errs[k] != nil {
-			c.t.Fatalf("peercachetest: node %d: %v", i, errs[k])
+			c.t.Fatalf("peercachetest: starting node %d: %v", i, errs[k])
 		}
 		c.running[i] = true
 	}
 }
 
-// config opens the listener of node i, which must not be running, and returns
-// the configuration for it.
+// config opens the listener for node i, which must not be running, and returns
+// the node's configuration.
 func (c *Cluster) config(i int) peercache.Config {
 	c.t.Helper()
 	host := c.Network.Host(c.Host(i))
 	host.Restart()
 	listener, err := host.Listen(c.Addr(i))
 	if err != nil {
-		c.t.Fatalf("peercachetest: node %d cannot be started, or runs already: %v", i, err)
+		c.t.Fatalf("peercachetest: node %d cannot listen and may already be running: %v", i, err)
 	}
 	config := peercache.Config{
 		Name:        fmt.Sprintf("node-%d", i),
 		Listener:    listener,
 		Join:        c.addrs(),
 		DialContext: host.DialContext,
-		Logger:      slog.New(slog.DiscardHandler), // the first node of a cluster reaches no other
+		// Discard logs, because the first node always fails to reach its seeds.
+		Logger: slog.New(slog.DiscardHandler),
 	}
 	for _, f := range c.mutate {
 		if f != nil {
@@ -213,8 +235,8 @@ func (c *Cluster) config(i int) peercache.Config {
 	return config
 }
 
-// Restart is Kill, if node i runs, and at once Start: a process that crashed and
-// was started again under its old name and address.
+// Restart kills node i if it is running and immediately starts it again. This
+// simulates a process that crashes and restarts with the same name and address.
 func (c *Cluster) Restart(i int) *peercache.Node {
 	c.t.Helper()
 	if c.IsRunning(i) {
@@ -223,8 +245,8 @@ func (c *Cluster) Restart(i int) *peercache.Node {
 	return c.Start(i)
 }
 
-// StartClient starts a node that uses the cluster and is no part of it. It is
-// closed with the test.
+// StartClient starts a client node, which uses the cluster but stores no data.
+// The node is closed when the test ends.
 func (c *Cluster) StartClient(mutate ...func(*peercache.Config)) *peercache.Node {
 	c.t.Helper()
 	config := peercache.Config{
@@ -241,7 +263,7 @@ func (c *Cluster) StartClient(mutate ...func(*peercache.Config)) *peercache.Node
 	}
 	n, err := peercache.Start(context.Background(), config)
 	if err != nil {
-		c.t.Fatalf("peercachetest: client: %v", err)
+		c.t.Fatalf("peercachetest: starting client: %v", err)
 	}
 	c.t.Cleanup(func() { n.Close() })
 	return n
@@ -255,21 +277,22 @@ func (c *Cluster) addrs() []string {
 	return addrs
 }
 
-// Hosts returns the names of the hosts of some nodes, for [Network.Partition]:
+// Hosts returns the host names of the given nodes, for use with
+// [Network.Partition]:
 //
 //	c.Network.Partition(c.Hosts(0, 1), c.Hosts(2, 3, 4))
 //	...
 //	c.Network.HealAll()
-func (c *Cluster) Hosts(numbers ...int) []string {
-	hosts := make([]string, len(numbers))
-	for k, i := range numbers {
+func (c *Cluster) Hosts(indexes ...int) []string {
+	hosts := make([]string, len(indexes))
+	for k, i := range indexes {
 		hosts[k] = c.Host(i)
 	}
 	return hosts
 }
 
-// Running returns the nodes that were started and neither killed nor shut
-// down since.
+// Running returns the nodes that have been started and have not been killed or
+// shut down.
 func (c *Cluster) Running() []*peercache.Node {
 	var running []*peercache.Node
 	for i, n := range c.Nodes {
@@ -280,12 +303,12 @@ func (c *Cluster) Running() []*peercache.Node {
 	return running
 }
 
-// IsRunning reports whether node i was started and neither killed nor shut
-// down since.
+// IsRunning reports whether node i has been started and has not been killed or
+// shut down.
 func (c *Cluster) IsRunning(i int) bool { return i >= 0 && i < len(c.running) && c.running[i] }
 
-// Kill ends node i as kill -9 would: its connections break, and dials to it
-// are refused.
+// Kill simulates kill -9 of node i. The node's connections are closed, and
+// dials to it are refused.
 func (c *Cluster) Kill(i int) {
 	c.t.Helper()
 	node := c.node(i, "Kill")
@@ -294,8 +317,8 @@ func (c *Cluster) Kill(i int) {
 	node.Close()
 }
 
-// Vanish ends node i as a power loss would: its connections stall, and dials
-// to it hang until it is started again.
+// Vanish simulates a power loss of node i. The node's connections stall, and
+// dials to it hang until it is restarted.
 func (c *Cluster) Vanish(i int) {
 	c.t.Helper()
 	node := c.node(i, "Vanish")
@@ -304,86 +327,89 @@ func (c *Cluster) Vanish(i int) {
 	node.Close()
 }
 
-// Shutdown lets node i leave the cluster.
+// Shutdown gracefully removes node i from the cluster by calling
+// [peercache.Node.Shutdown].
 func (c *Cluster) Shutdown(i int) {
 	c.t.Helper()
 	node := c.node(i, "Shutdown")
 	c.running[i] = false
 	if err := node.Shutdown(context.Background()); err != nil {
-		c.t.Errorf("peercachetest: shutdown of node %d: %v", i, err)
+		c.t.Errorf("peercachetest: shutting down node %d: %v", i, err)
 	}
 }
 
-// Pause stops node i and its clock, as SIGSTOP would: what it wrote before is
-// on its way, what is sent to it waits in buffers.
+// Pause simulates SIGSTOP by freezing node i and its clock. Data that the node
+// has already written is still delivered, and data sent to it is buffered.
 func (c *Cluster) Pause(i int) {
 	c.t.Helper()
 	c.node(i, "Pause")
 	c.Network.Host(c.Host(i)).Pause()
 }
 
-// Resume lets node i go on; its clock jumps to the present.
+// Resume resumes the paused node i. Its clock jumps to the current time.
 func (c *Cluster) Resume(i int) {
 	c.t.Helper()
 	c.node(i, "Resume")
 	c.Network.Host(c.Host(i)).Resume()
 }
 
-// WaitAgree waits until all running nodes are ready and have the same table
-// over exactly the running nodes, and returns how long that took. It fails the
-// test if they do not within a minute of virtual time.
+// WaitAgree waits until all running nodes are ready, see exactly the running
+// nodes as members, and have the same routing table. It returns the time spent
+// waiting. It fails the test after one minute of virtual time.
 func (c *Cluster) WaitAgree() time.Duration {
 	c.t.Helper()
 	return c.WaitAgreeAmong(c.Running()...)
 }
 
-// WaitAgreeAmong is [Cluster.WaitAgree] for one side of a split: it waits
-// until these nodes, and no others, are what each of them sees.
+// WaitAgreeAmong is like [Cluster.WaitAgree], but waits until the given nodes
+// see exactly each other as members. Use it for one side of a network
+// partition.
 func (c *Cluster) WaitAgreeAmong(nodes ...*peercache.Node) time.Duration {
 	c.t.Helper()
-	took, ok := wait(agreeTime, func() bool { return agree(nodes) })
+	elapsed, ok := poll(convergeTimeout, func() bool { return converged(nodes) })
 	if !ok {
-		c.t.Fatalf("peercachetest: nodes do not agree:\n%s", describe(nodes))
+		c.t.Fatalf("peercachetest: nodes did not converge on one routing table:\n%s", describe(nodes))
 	}
-	return took
+	return elapsed
 }
 
-// WaitFor waits until cond holds, which is looked at again and again, and
-// returns how long that took. It fails the test, naming what was waited for,
-// if cond does not hold within that much virtual time.
-func (c *Cluster) WaitFor(what string, within time.Duration, cond func() bool) time.Duration {
+// WaitFor polls cond until it returns true, and returns the time spent waiting.
+// If cond is still false after timeout, in virtual time, WaitFor fails the test
+// with a message that includes description.
+func (c *Cluster) WaitFor(description string, timeout time.Duration, cond func() bool) time.Duration {
 	c.t.Helper()
-	took, ok := wait(within, cond)
+	elapsed, ok := poll(timeout, cond)
 	if !ok {
-		c.t.Fatalf("peercachetest: not within %v: %s\n%s", within, what, describe(c.Running()))
+		c.t.Fatalf("peercachetest: timed out after %v waiting for condition: %s\n%s",
+			timeout, description, describe(c.Running()))
 	}
-	return took
+	return elapsed
 }
 
-// wait looks at cond at once, then after each step, the last time when the
-// time is over.
-func wait(most time.Duration, cond func() bool) (took time.Duration, ok bool) {
-	for began := time.Now(); ; {
-		synctest.Wait() // what happens at this instant has happened
-		took = time.Since(began)
+// poll calls cond immediately and then every pollInterval, until cond returns
+// true or timeout has elapsed. The last call happens exactly at the timeout.
+func poll(timeout time.Duration, cond func() bool) (elapsed time.Duration, ok bool) {
+	for start := time.Now(); ; {
+		synctest.Wait() // let other goroutines run until they block
+		elapsed = time.Since(start)
 		if cond() {
-			return took, true
+			return elapsed, true
 		}
-		if took >= most {
-			return took, false
+		if elapsed >= timeout {
+			return elapsed, false
 		}
-		time.Sleep(min(agreeStep, most-took))
+		time.Sleep(min(pollInterval, timeout-elapsed))
 	}
 }
 
-// agree reports whether the nodes are ready and see each other and no others
-// else, with equal tables.
-func agree(nodes []*peercache.Node) bool {
-	ended, cancel := context.WithCancel(context.Background())
+// converged reports whether the nodes are ready, see exactly each other as
+// members, and have the same routing table.
+func converged(nodes []*peercache.Node) bool {
+	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
 	var digest uint64
 	for i, n := range nodes {
-		if n.WaitReady(ended) != nil || !sees(n, nodes) {
+		if n.WaitReady(canceled) != nil || !hasMembers(n, nodes) {
 			return false
 		}
 		stats := n.Stats()
@@ -396,8 +422,9 @@ func agree(nodes []*peercache.Node) bool {
 	return true
 }
 
-// sees reports whether the members that n sees are these nodes.
-func sees(n *peercache.Node, nodes []*peercache.Node) bool {
+// hasMembers reports whether n's member list consists of exactly the given
+// nodes.
+func hasMembers(n *peercache.Node, nodes []*peercache.Node) bool {
 	members := n.Members()
 	if len(members) != len(nodes) {
 		return false
@@ -411,6 +438,8 @@ func sees(n *peercache.Node, nodes []*peercache.Node) bool {
 	return true
 }
 
+// describe formats each node's state, routing table digest, members and seed
+// errors for a failure message.
 func describe(nodes []*peercache.Node) string {
 	var b strings.Builder
 	for _, n := range nodes {
@@ -429,15 +458,18 @@ func describe(nodes []*peercache.Node) string {
 	return b.String()
 }
 
+// close reports faults that were injected on hosts that never started, then
+// closes the nodes and the network.
 func (c *Cluster) close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.Network.Strict(func(host string) { c.t.Errorf(noHost, c.early[host], host) })
+	c.Network.Strict(func(host string) { c.t.Errorf(unknownHostFormat, c.pendingHosts[host], host) })
 	if c.t.Failed() || c.t.Skipped() {
-		clear(c.early) // their nodes may have been about to come
+		clear(c.pendingHosts) // the test may have ended before starting these hosts
 	}
-	for host := range c.early {
-		c.Network.Refuse(host, false) // looks whether the host exists by now
+	for host := range c.pendingHosts {
+		// Refuse is called only to trigger the check that the host exists.
+		c.Network.Refuse(host, false)
 	}
 	for i := range c.Nodes {
 		c.Network.Host(c.Host(i)).Resume()

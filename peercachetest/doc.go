@@ -1,6 +1,7 @@
-// Package peercachetest runs whole clusters in a test: the real HTTP, framing
-// and gossip code on a network in memory, in the virtual time of
-// [testing/synctest]. No ports, no sleeps.
+// Package peercachetest runs peercache clusters inside a test. The nodes run
+// the real HTTP, framing and gossip code on an in-memory network, in the
+// virtual time of [testing/synctest], so tests open no ports and never wait in
+// real time.
 //
 //	func TestUsers(t *testing.T) {
 //		synctest.Test(t, func(t *testing.T) {
@@ -12,15 +13,17 @@
 //		})
 //	}
 //
-// A [Cluster] starts, kills, freezes and shuts down its nodes, and waits until
-// they agree on which members there are. What it waits for has happened when it returns:
-// a test needs no sleeps of its own.
+// A [Cluster] starts, kills, pauses and shuts down nodes. Its Wait methods
+// block until the nodes agree on the membership or a condition holds, so tests
+// do not need to sleep.
 //
-// [Network] has the faults: cut links in one direction or both, delays,
-// stalls, resets, and nodes that stop together with their clocks.
+// A [Network] injects faults. It can cut links in one or both directions, delay
+// or stall traffic, reset connections, and pause hosts together with their
+// clocks.
 //
-// Run such tests under the race detector with -cpu 1. The timers of a bubble
-// share one context of the detector, up to Go 1.26 at least, which goroutines on
-// several processors corrupt: after some minutes the process may die with a
-// SIGSEGV in the detector itself. It finds the same races with one processor.
+// When using the race detector, run these tests with -cpu 1. In Go 1.26 and
+// earlier, the timers of a bubble share one race detector context, which
+// goroutines on different processors can corrupt. The process may then crash
+// with a SIGSEGV inside the detector after several minutes. The detector finds
+// the same races with one processor.
 package peercachetest

@@ -10,12 +10,13 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A test of a program that uses a cache. In yours it is called TestUsers, and go test runs it.
+// testUsers tests code that uses a cache. In your own package, name it
+// TestUsers so that go test runs it.
 func testUsers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx := t.Context()
 		cluster := peercachetest.NewCluster(t, 3, func(i int, c *peercache.Config) {
-			c.ReplicationFactor = 2 // what a program would change
+			c.ReplicationFactor = 2 // apply your program's settings here
 		})
 
 		loads := 0
@@ -40,20 +41,22 @@ func testUsers(t *testing.T) {
 		}
 		get(0)
 		get(1)
-		time.Sleep(100 * time.Millisecond) // of virtual time: the replicas have their copies
+		time.Sleep(100 * time.Millisecond) // wait for replication, in virtual time
 
-		cluster.Kill(2)                                                             // as kill -9 would
-		cluster.Network.Delay(cluster.Host(0), cluster.Host(1), 5*time.Millisecond) // a slow link
+		// Simulate kill -9 of one node.
+		cluster.Kill(2)
+		// Slow down the link between the other two nodes.
+		cluster.Network.Delay(cluster.Host(0), cluster.Host(1), 5*time.Millisecond)
 		get(0)
-		cluster.WaitAgree() // seconds of virtual time, none of real time
+		cluster.WaitAgree() // takes seconds, but only in virtual time
 
 		if loads != 1 {
-			t.Errorf("%d loads, not 1", loads)
+			t.Errorf("got %d loads, want 1", loads)
 		}
 	})
 }
 
-// A cluster belongs to a test.
+// NewCluster must be called from a test, such as testUsers.
 func ExampleNewCluster() {
 	_ = testUsers
 }

@@ -10,60 +10,64 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// recorder is a test that is told to fail, which ends it as a panic.
-type recorder struct{ testing.TB }
+// fatalRecorder is a testing.TB whose Fatal and Fatalf methods panic with the
+// message instead of failing the test.
+type fatalRecorder struct{ testing.TB }
 
 type failure string
 
-func (recorder) Fatal(args ...any)                 { panic(failure(fmt.Sprint(args...))) }
-func (recorder) Fatalf(format string, args ...any) { panic(failure(fmt.Sprintf(format, args...))) }
+func (fatalRecorder) Fatal(args ...any)                 { panic(failure(fmt.Sprint(args...))) }
+func (fatalRecorder) Fatalf(format string, args ...any) { panic(failure(fmt.Sprintf(format, args...))) }
 
-// said returns what a mistake is told.
-func said(mistake func()) (text string) {
+// fatalMessage calls misuse and returns the message that it passes to a
+// fatalRecorder.
+func fatalMessage(misuse func()) (text string) {
 	defer func() { text = string(recover().(failure)) }()
-	mistake()
+	misuse()
 	return ""
 }
 
-func TestMistakesSayWhatToDo(t *testing.T) {
-	require.Contains(t, said(func() { peercachetest.NewCluster(recorder{t}, 1) }), "call it within synctest.Test")
+func TestMisuseMessages(t *testing.T) {
+	require.Contains(t, fatalMessage(func() { peercachetest.NewCluster(fatalRecorder{t}, 1) }), "call it within synctest.Test")
 	synctest.Test(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(recorder{t}, 2)
-		require.Contains(t, said(func() { c.Kill(2) }), "Kill(2): the cluster has 2 nodes, which are numbered from 0")
-		require.Contains(t, said(func() { c.Start(1) }), "node 1 cannot be started, or runs already")
+		c := peercachetest.NewCluster(fatalRecorder{t}, 2)
+		require.Contains(t, fatalMessage(func() { c.Kill(2) }), "Kill(2): node index out of range; the cluster has 2 nodes")
+		require.Contains(t, fatalMessage(func() { c.Start(1) }), "node 1 cannot listen and may already be running")
 		c.Start(3)
-		require.Contains(t, said(func() { c.Shutdown(2) }), "Shutdown(2): that node was never started; Start does that")
-		require.Contains(t, said(func() { c.Start(-1) }), "nodes are numbered from 0")
+		require.Contains(t, fatalMessage(func() { c.Shutdown(2) }), "Shutdown(2): node was never started; call Start first")
+		require.Contains(t, fatalMessage(func() { c.Start(-1) }), "node index must not be negative")
 		c.Kill(1)
-		require.Contains(t, said(func() { c.Kill(1) }), "Kill(1): that node does not run any more; Start starts it again")
-		require.Contains(t, said(func() { c.Network.Heal("node-0", c.Host(0)) }), `no host is named "node-0"`)
-		require.Contains(t, said(func() { c.Network.Cut("node-0", c.Host(1)) }), `no host is named "node-0": those of the nodes are Cluster.Host(0)`)
-		require.Contains(t, said(func() { c.Network.Cut("node-0", c.Host(1)) }), "misuse_test.go:", "the line of the test")
-		require.Contains(t, said(func() { c.Network.Host("node-0").Pause() }), `no host is named "node-0"`)
+		require.Contains(t, fatalMessage(func() { c.Kill(1) }), "Kill(1): node is not running; call Start to restart it")
+		require.Contains(t, fatalMessage(func() { c.Network.Heal("node-0", c.Host(0)) }), `unknown host "node-0"`)
+		require.Contains(t, fatalMessage(func() { c.Network.Cut("node-0", c.Host(1)) }), `unknown host "node-0"; use Cluster.Host(i)`)
+		require.Contains(t, fatalMessage(func() { c.Network.Cut("node-0", c.Host(1)) }), "misuse_test.go:", "the message should include the caller's location")
+		require.Contains(t, fatalMessage(func() { c.Network.Host("node-0").Pause() }), `unknown host "node-0"`)
 	})
 }
 
-// A link may be cut before the node at its other end is started, which has to happen.
-func TestFaultOfAHostThatNeverCame(t *testing.T) {
-	var told []string
+// A link may be cut before its node starts, but the test fails if the node
+// never starts.
+func TestFaultOnHostThatNeverStarts(t *testing.T) {
+	var messages []string
 	synctest.Test(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(listener{t, &told}, 1)
+		c := peercachetest.NewCluster(errorRecorder{t, &messages}, 1)
 		c.Network.Cut(c.Host(0), c.Host(1))
 		c.Network.Cut(c.Host(0), "10.0.0.77")
 		c.Start(1)
 	})
-	require.Len(t, told, 1)
-	require.Regexp(t, `misuse_test.go:\d+: no host is named "10.0.0.77"`, told[0])
+	require.Len(t, messages, 1)
+	require.Regexp(t, `misuse_test.go:\d+: unknown host "10.0.0.77"`, messages[0])
 }
 
-// listener is a test that notes what it is told of errors.
-type listener struct {
+// errorRecorder is a testing.TB that records Errorf messages instead of failing
+// the test.
+type errorRecorder struct {
 	testing.TB
-	told *[]string
+	messages *[]string
 }
 
-func (l listener) Errorf(format string, args ...any) {
-	*l.told = append(*l.told, fmt.Sprintf(format, args...))
+func (l errorRecorder) Errorf(format string, args ...any) {
+	*l.messages = append(*l.messages, fmt.Sprintf(format, args...))
 }
 
 func TestExample(t *testing.T) { testUsers(t) }

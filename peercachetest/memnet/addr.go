@@ -8,13 +8,15 @@ import (
 	"syscall"
 )
 
-// namedAddr is the address of a host that is not named by an IP address: "node-1:7600".
+// namedAddr is a net.Addr whose host is a name rather than an IP address, such
+// as "node-1:7600".
 type namedAddr string
 
 func (a namedAddr) Network() string { return "tcp" }
 func (a namedAddr) String() string  { return string(a) }
 
-// makeAddr returns a *net.TCPAddr where the host is an IP address, else a namedAddr.
+// makeAddr returns a *net.TCPAddr if host is an IP address, and a namedAddr
+// otherwise.
 func makeAddr(host string, port int) net.Addr {
 	if ip, err := netip.ParseAddr(host); err == nil {
 		return net.TCPAddrFromAddrPort(netip.AddrPortFrom(ip, uint16(port)))
@@ -22,7 +24,8 @@ func makeAddr(host string, port int) net.Addr {
 	return namedAddr(net.JoinHostPort(host, strconv.Itoa(port)))
 }
 
-// splitAddr splits host:port. The host may be empty, the port is a number.
+// splitAddr splits a host:port address. The host may be empty, and the port
+// must be numeric.
 func splitAddr(address string) (host string, port int, err error) {
 	host, p, err := net.SplitHostPort(address)
 	if err != nil {
@@ -35,7 +38,8 @@ func splitAddr(address string) (host string, port int, err error) {
 	return canonical(host), int(n), nil
 }
 
-// hostName returns the name of a host from the name itself or from host:port.
+// hostName returns the canonical host name for s, which is a host or a
+// host:port address.
 func hostName(s string) string {
 	if host, _, err := net.SplitHostPort(s); err == nil {
 		s = host
@@ -43,7 +47,8 @@ func hostName(s string) string {
 	return canonical(s)
 }
 
-// canonical gives every spelling of an IP address one name.
+// canonical returns the canonical form of host if it is an IP address. Other
+// names are returned unchanged.
 func canonical(host string) string {
 	if ip, err := netip.ParseAddr(host); err == nil {
 		return ip.Unmap().String()
@@ -64,7 +69,7 @@ func checkNetwork(op, network string) error {
 	return &net.OpError{Op: op, Net: network, Err: net.UnknownNetworkError(network)}
 }
 
-// opError returns the error that package net would return for err.
+// opError wraps err in a *net.OpError in the same way as package net.
 func opError(op string, source, addr net.Addr, err error) error {
 	if number, ok := err.(syscall.Errno); ok {
 		call := op

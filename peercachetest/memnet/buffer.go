@@ -1,13 +1,15 @@
 package memnet
 
-// keepBuffer is the largest storage an empty buffer holds on to.
-const keepBuffer = 32 << 10
+// maxIdleBuffer is the largest capacity, in bytes, that a buffer retains when
+// it becomes empty.
+const maxIdleBuffer = 32 << 10
 
-// buffer is a queue of bytes in a ring that grows as needed; its user bounds it.
+// buffer is a ring buffer of bytes that grows as needed. The caller is
+// responsible for limiting its size.
 type buffer struct {
 	ring []byte
 	head int // index of the first byte
-	n    int // bytes held
+	n    int // number of bytes stored
 }
 
 func (b *buffer) write(p []byte) {
@@ -34,7 +36,8 @@ func (b *buffer) grow(need int) {
 	b.ring, b.head = ring, 0
 }
 
-// read moves at most limit bytes, which must be held, to p.
+// read moves up to limit bytes to p and returns the number of bytes moved. The
+// buffer must contain at least limit bytes.
 func (b *buffer) read(p []byte, limit int) int {
 	p = p[:min(len(p), limit)]
 	copied := copy(p, b.ring[b.head:])
@@ -51,7 +54,7 @@ func (b *buffer) drop(n int) {
 	}
 	if b.n == 0 {
 		b.head = 0
-		if len(b.ring) > keepBuffer {
+		if len(b.ring) > maxIdleBuffer {
 			b.ring = nil
 		}
 	}

@@ -40,7 +40,7 @@ func TestBufferIsAQueue(t *testing.T) {
 		require.Equal(t, len(model), b.n)
 	}
 	b.drop(b.n)
-	require.LessOrEqual(t, len(b.ring), keepBuffer)
+	require.LessOrEqual(t, len(b.ring), maxIdleBuffer)
 }
 
 func TestEmptyBuffer(t *testing.T) {

@@ -5,19 +5,21 @@ import (
 	"time"
 )
 
-// clock is what a host's processes see of time. Its readings stop while the host is paused and then jump to the present.
+// clock is a host's simulated clock. It stops while the host is paused and
+// jumps to the current time when the host resumes.
 type clock struct {
 	created time.Time
 
-	// mu guards all below. It is held while time.Now is read, so that no reading taken before a pause is handed out as later
-	// than the pause.
-	mu       sync.Mutex
-	skew     time.Duration
-	rate     float64       // of elapsed; 0: it runs as it should
-	before   time.Duration // what elapsed gave when rate was set, at since
-	since    time.Time
-	paused   bool
-	pausedAt time.Time
+	// mu guards the fields below. It is held while calling time.Now, so that a
+	// concurrent reading is never later than the instant at which the clock was
+	// paused.
+	mu          sync.Mutex
+	skew        time.Duration
+	rate        float64       // speed of the monotonic clock; 0 means normal
+	baseElapsed time.Duration // elapsed time when rate was set
+	rateSetAt   time.Time
+	paused      bool
+	pausedAt    time.Time
 }
 
 func (c *clock) instantLocked() time.Time {
@@ -27,7 +29,8 @@ func (c *clock) instantLocked() time.Time {
 	return time.Now()
 }
 
-// now is the wall clock: it has the skew and no monotonic reading.
+// now returns the wall clock time, including skew and without a monotonic
+// reading.
 func (c *clock) now() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -45,13 +48,13 @@ func (c *clock) elapsedLocked() time.Duration {
 	if c.rate == 0 {
 		return now.Sub(c.created)
 	}
-	return c.before + time.Duration(float64(now.Sub(c.since))*c.rate)
+	return c.baseElapsed + time.Duration(float64(now.Sub(c.rateSetAt))*c.rate)
 }
 
 func (c *clock) setRate(rate float64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.before, c.since = c.elapsedLocked(), c.instantLocked()
+	c.baseElapsed, c.rateSetAt = c.elapsedLocked(), c.instantLocked()
 	c.rate = rate
 }
 

@@ -17,28 +17,32 @@ type conn struct {
 	local, remote net.Addr
 	in, out       *pipe
 
-	// Network.mu guards all below and is the lock of both conditions.
+	// Network.mu guards the fields below and is the Locker of both condition
+	// variables.
 	readable, writable          sync.Cond
 	readDeadline, writeDeadline deadline
 
-	writing    bool // a Write is under way; others wait, so that their bytes are not mixed
-	finished   bool // CloseWrite was called
-	closed     bool // Close was called or the host crashed: no call gets any further
-	userClosed bool // Close was called
+	// writing is set while a Write is in progress. Other Writes wait so that
+	// their bytes are not interleaved.
+	writing     bool
+	writeClosed bool // whether the write side is closed
+	closed      bool // closed by Close or a host crash; all calls fail
+	userClosed  bool // whether Close was called
 
-	userTimeout        time.Duration // see SetUserTimeout
-	saidEOF, saidClose bool          // the peer was sent endOfWrite, endOfBoth
+	userTimeout        time.Duration // set by SetUserTimeout
+	sentEOF, sentClose bool          // whether endOfWrite and endOfConn were sent
 }
 
-// newConnsLocked returns the two ends of a connection from (host, port) a to b.
+// newConnsLocked connects port aPort of host a to port bPort of host b and
+// returns the two ends.
 func (nw *Network) newConnsLocked(a *Host, aPort int, b *Host, bPort int) (*conn, *conn) {
 	x := &conn{nw: nw, host: a, local: makeAddr(a.name, aPort), remote: makeAddr(b.name, bPort)}
 	y := &conn{nw: nw, host: b, local: x.remote, remote: x.local}
 	x.peer, y.peer = y, x
-	there := nw.newPipeLocked(x, y)
-	back := nw.newPipeLocked(y, x)
-	x.out, y.in = there, there
-	y.out, x.in = back, back
+	forward := nw.newPipeLocked(x, y)
+	reverse := nw.newPipeLocked(y, x)
+	x.out, y.in = forward, forward
+	y.out, x.in = reverse, reverse
 	for _, c := range []*conn{x, y} {
 		c.readable.L, c.writable.L = &nw.mu, &nw.mu
 		c.readDeadline.nw, c.readDeadline.cond = nw, &c.readable
@@ -83,9 +87,9 @@ func (c *conn) Read(b []byte) (int, error) {
 func (c *conn) Write(b []byte) (int, error) {
 	c.nw.mu.Lock()
 	defer c.nw.mu.Unlock()
-	n, mine := 0, false
+	n, ownsWrite := 0, false
 	defer func() {
-		if mine {
+		if ownsWrite {
 			c.writing = false
 			c.writable.Broadcast()
 		}
@@ -96,46 +100,48 @@ func (c *conn) Write(b []byte) (int, error) {
 			return n, c.error("write", net.ErrClosed)
 		case c.writeDeadline.expired:
 			return n, c.error("write", os.ErrDeadlineExceeded)
-		case c.finished:
+		case c.writeClosed:
 			return n, c.error("write", syscall.EPIPE)
 		case c.host.paused:
 		case c.in.broken != 0:
 			return n, c.error("write", c.in.broken)
 		case c.in.gotClose:
 			return n, c.error("write", syscall.EPIPE)
-		case c.writing && !mine:
+		case c.writing && !ownsWrite:
 		default:
-			c.writing, mine = true, true
-			if k := min(len(b)-n, c.out.limit-c.out.held.n); k > 0 {
+			c.writing, ownsWrite = true, true
+			if k := min(len(b)-n, c.out.limit-c.out.buf.n); k > 0 {
 				c.out.sendLocked(data, b[n:n+k])
 				n += k
 			}
 			if n == len(b) {
 				return n, nil
 			}
-			if c.out.held.n < c.out.limit {
-				continue // the peer is closed and has dropped it already
+			if c.out.buf.n < c.out.limit {
+				continue // the closed peer has already discarded the data
 			}
 		}
 		c.writable.Wait()
 	}
 }
 
-// CloseWrite ends the stream to the peer, as [net.TCPConn.CloseWrite] does: the peer reads what was written and then
-// io.EOF, and can still be read from.
+// CloseWrite shuts down the writing side of the connection, like
+// [net.TCPConn.CloseWrite]. The peer reads the remaining data and then io.EOF.
+// Reads on c are not affected.
 func (c *conn) CloseWrite() error {
 	c.nw.mu.Lock()
 	defer c.nw.mu.Unlock()
 	if c.closed {
 		return c.error("close", net.ErrClosed)
 	}
-	c.finished = true
-	c.sayLocked()
+	c.writeClosed = true
+	c.sendCloseLocked()
 	c.writable.Broadcast()
 	return nil
 }
 
-// Close ends the connection and the calls that wait for it. It never waits: the network delivers what was written.
+// Close closes the connection and unblocks pending reads and writes. It does
+// not block, and data already written is still delivered.
 func (c *conn) Close() error {
 	c.nw.mu.Lock()
 	defer c.nw.mu.Unlock()
@@ -144,58 +150,62 @@ func (c *conn) Close() error {
 	}
 	c.userClosed = true
 	if !c.closed {
-		c.finished, c.closed = true, true
-		c.sayLocked()
-		c.closedLocked()
+		c.writeClosed, c.closed = true, true
+		c.sendCloseLocked()
+		c.finishCloseLocked()
 	}
 	return nil
 }
 
-// sayLocked tells the peer what it has not been told, which a paused host leaves for later.
-func (c *conn) sayLocked() {
+// sendCloseLocked notifies the peer of a CloseWrite or Close, unless it has
+// already been notified. On a paused host, the notification is deferred until
+// the host resumes.
+func (c *conn) sendCloseLocked() {
 	if c.host.paused {
 		return
 	}
-	if c.finished && !c.saidEOF {
-		c.saidEOF = true
+	if c.writeClosed && !c.sentEOF {
+		c.sentEOF = true
 		c.out.sendLocked(endOfWrite, nil)
 	}
-	if c.closed && !c.saidClose {
-		c.saidClose = true
-		c.out.sendLocked(endOfBoth, nil)
+	if c.closed && !c.sentClose {
+		c.sentClose = true
+		c.out.sendLocked(endOfConn, nil)
 	}
 }
 
-// killLocked closes the end as the kernel does when the process has died: with a reset where the process had not read all,
-// in order otherwise.
+// killLocked closes c as the kernel does when a process dies. It resets the
+// connection if there is unread data, and closes it gracefully otherwise.
 func (c *conn) killLocked() {
 	if c.closed {
 		return
 	}
-	c.finished, c.closed = true, true
+	c.writeClosed, c.closed = true, true
 	if c.in.ready > 0 {
-		c.breakLocked()
+		c.resetLocked()
 	} else {
-		c.sayLocked()
+		c.sendCloseLocked()
 	}
-	c.closedLocked()
+	c.finishCloseLocked()
 }
 
-// breakLocked resets the connection for the peer.
-func (c *conn) breakLocked() {
-	c.saidEOF, c.saidClose = true, true
-	c.out.breakLocked()
+// resetLocked sends a reset to the peer.
+func (c *conn) resetLocked() {
+	c.sentEOF, c.sentClose = true, true
+	c.out.resetLocked()
 }
 
-// closedLocked does what is left to do when closed was set.
-func (c *conn) closedLocked() {
+// finishCloseLocked cleans up after c.closed has been set. It discards unread
+// data, wakes blocked calls, and releases the connection if the peer is also
+// closed.
+func (c *conn) finishCloseLocked() {
 	c.readDeadline.stopLocked()
 	c.writeDeadline.stopLocked()
 	c.in.discardLocked()
 	c.wakeLocked()
 	if c.peer.closed {
 		for _, end := range []*conn{c, c.peer} {
-			end.in.forgetLocked()
+			end.in.releaseLocked()
 			delete(end.host.conns, end)
 		}
 	}
@@ -234,13 +244,14 @@ func (c *conn) setDeadlines(t time.Time, deadlines ...*deadline) error {
 	return nil
 }
 
-// deadline ends the calls that wait for cond. Network.mu guards it.
+// A deadline wakes the calls waiting on cond when it expires. It is guarded by
+// Network.mu.
 type deadline struct {
 	nw      *Network
 	cond    *sync.Cond
 	expired bool
 	set     bool
-	at      time.Duration // on the network's clock, which unlike the wall clock only goes forward
+	at      time.Duration // expiry time on the network's monotonic clock
 	timer   *time.Timer
 }
 
@@ -271,7 +282,8 @@ func (d *deadline) stopLocked() {
 	}
 }
 
-// fire may be the call of an earlier deadline that could not be stopped any more.
+// fire is the timer callback. It rechecks the expiry time because the timer may
+// have fired for a deadline that has since been changed.
 func (d *deadline) fire() {
 	d.nw.mu.Lock()
 	defer d.nw.mu.Unlock()

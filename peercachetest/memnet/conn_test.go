@@ -34,7 +34,7 @@ func TestConnCarriesBytesBothWays(t *testing.T) {
 	})
 }
 
-func TestReadOfNothingReturnsAtOnce(t *testing.T) {
+func TestEmptyReadAndWrite(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, _ := connect(t, nw)
 		n, err := a.Read(nil)
@@ -99,7 +99,7 @@ func TestWriteWaitsWhileTheBufferIsFull(t *testing.T) {
 			time.Sleep(time.Minute)
 			wantOpError(t, w.wantDone(t), "write", os.ErrDeadlineExceeded)
 			wantRead(t, b, string(make([]byte, size)))
-			wantSilence(t, b)
+			wantNoData(t, b)
 		})
 	})
 	t.Run("close", func(t *testing.T) {
@@ -116,7 +116,7 @@ func TestWriteWaitsWhileTheBufferIsFull(t *testing.T) {
 			wantOpError(t, w.wantDone(t), "write", syscall.EPIPE)
 		})
 	})
-	t.Run("close by the peer, nothing having arrived", func(t *testing.T) {
+	t.Run("close by the peer while data is stalled", func(t *testing.T) {
 		bubble(t, func(t *testing.T, nw *memnet.Network) {
 			nw.SetBuffer(size)
 			a, b := connect(t, nw)
@@ -130,7 +130,7 @@ func TestWriteWaitsWhileTheBufferIsFull(t *testing.T) {
 			wantOpError(t, w.wantDone(t), "write", syscall.EPIPE)
 		})
 	})
-	t.Run("close by the peer, unseen", func(t *testing.T) {
+	t.Run("close by the peer behind a cut", func(t *testing.T) {
 		bubble(t, func(t *testing.T, nw *memnet.Network) {
 			_, b, w := filled(t, nw)
 			nw.CutOneWay(hostB, hostA)
@@ -179,7 +179,7 @@ func TestWritesAreNotMixed(t *testing.T) {
 		for i := 0; i < len(got); i += 50 {
 			_, err := io.ReadFull(b, got[i:i+50])
 			require.NoError(t, err)
-			time.Sleep(time.Millisecond) // all writers have seen the room before there is more
+			time.Sleep(time.Millisecond) // let all writers compete for the free space
 		}
 		wantEOF(t, b)
 		for i := 0; i < len(got); i += 1000 {
@@ -191,19 +191,21 @@ func TestWritesAreNotMixed(t *testing.T) {
 func TestReadDeadline(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
-		began := time.Now()
-		require.NoError(t, b.SetReadDeadline(began.Add(time.Second)))
+		startTime := time.Now()
+		require.NoError(t, b.SetReadDeadline(startTime.Add(time.Second)))
 		wantReadError(t, b, os.ErrDeadlineExceeded)
-		require.Equal(t, time.Second, time.Since(began))
+		require.Equal(t, time.Second, time.Since(startTime))
 		wantReadError(t, b, os.ErrDeadlineExceeded)
 
-		// A deadline that has passed hides data until it is moved.
+		// An expired deadline fails reads, even if data is available, until it
+		// is reset.
 		write(t, a, "x")
 		wantReadError(t, b, os.ErrDeadlineExceeded)
 		require.NoError(t, b.SetReadDeadline(time.Time{}))
 		wantRead(t, b, "x")
 
-		// One that is moved acts on a call that is waiting, and its former self does not.
+		// Changing the deadline affects a blocked Read, and the old deadline no
+		// longer fires.
 		require.NoError(t, b.SetDeadline(time.Now().Add(time.Second)))
 		r := start(func() error {
 			_, err := b.Read(make([]byte, 1))
@@ -228,7 +230,7 @@ func TestDeadlineWithoutMonotonicReading(t *testing.T) {
 	})
 }
 
-func TestCloseDeliversWhatWasWritten(t *testing.T) {
+func TestCloseDeliversWrittenData(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		write(t, a, "last words")
@@ -249,7 +251,7 @@ func TestCloseDeliversWhatWasWritten(t *testing.T) {
 	})
 }
 
-func TestCloseEndsCallsThatWait(t *testing.T) {
+func TestCloseUnblocksReads(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		read := func(c net.Conn) *call {
@@ -285,7 +287,7 @@ func TestCloseWriteLeavesTheOtherDirectionOpen(t *testing.T) {
 	})
 }
 
-func TestCloseWriteEndsAWriteThatWaits(t *testing.T) {
+func TestCloseWriteUnblocksWrite(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		nw.SetBuffer(10)
 		a, b := connect(t, nw)
@@ -302,8 +304,9 @@ func TestCloseWriteEndsAWriteThatWaits(t *testing.T) {
 	})
 }
 
-// The peer has closed, but the news is held up: what is written goes to the far end and is dropped there, so that the
-// writer does not wait for room that nobody will make.
+// If the peer has closed but a cut delays the notification, the peer's end
+// discards incoming data, so the writer does not block forever on a full
+// buffer.
 func TestWriteBeforeTheCloseIsSeen(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		nw.SetBuffer(10)

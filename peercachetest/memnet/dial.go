@@ -7,21 +7,25 @@ import (
 	"time"
 )
 
-// dialTimeout is when Linux gives up a handshake that gets no answer.
+// dialTimeout is how long Linux waits for an unanswered TCP handshake.
 const dialTimeout = 127 * time.Second
 
-// DialContext connects from this host to address, host:port; the network is "tcp", "tcp4" or
-// "tcp6", which are the same. It suits net/http's Transport.DialContext.
+// DialContext connects from this host to address, which has the form host:port.
+// The network must be "tcp", "tcp4" or "tcp6", all of which behave the same.
+// DialContext can be used as the DialContext of an http.Transport.
 //
-// An address without a listener refuses with ECONNREFUSED, and so does a host that never existed. A
-// dial hangs while the link is cut in either direction, this host is paused, the other has vanished
-// or its backlog is full: until that is over, ctx ends, or 127 s have passed, which is ETIMEDOUT.
-// It takes a round trip where links have a delay. A name made with [Network.SetName] is tried
-// address by address, in order, until one accepts; of the time that ctx leaves, each gets an equal
-// share of what is left, but at least 2 s.
+// The dial fails with ECONNREFUSED if the target host does not exist or is not
+// listening on the port. It blocks while the link is cut in either direction,
+// this host is paused, the target has vanished, or the listener's backlog is
+// full. A blocked dial fails when ctx is done, or with ETIMEDOUT after 127
+// seconds. On links with a delay, a dial takes one round trip.
 //
-// Errors are *net.OpError with Op "dial" and wrap a syscall.Errno, ctx's error, or net.ErrClosed
-// once the network is closed.
+// If the host is a name registered with [Network.SetName], its addresses are
+// tried in order until one accepts. The time remaining until ctx's deadline is
+// split evenly among the remaining addresses, with a minimum of 2 seconds each.
+//
+// Errors are of type *net.OpError with Op "dial". They wrap a syscall.Errno,
+// ctx.Err(), or net.ErrClosed if the network is closed.
 func (h *Host) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	if err := checkNetwork("dial", network); err != nil {
 		return nil, err
@@ -39,7 +43,7 @@ func (h *Host) DialContext(ctx context.Context, network, address string) (net.Co
 	}
 	var first error
 	for i, host := range hosts {
-		c, err := h.dialShare(ctx, host, port, len(hosts)-i)
+		c, err := h.dialWithPartialDeadline(ctx, host, port, len(hosts)-i)
 		if err == nil {
 			return c, nil
 		}
@@ -53,8 +57,10 @@ func (h *Host) DialContext(ctx context.Context, network, address string) (net.Co
 	return nil, first
 }
 
-// dialShare dials the first of so many hosts that are to share the time left.
-func (h *Host) dialShare(ctx context.Context, host string, port, hosts int) (net.Conn, error) {
+// dialWithPartialDeadline dials host with an equal share of the time remaining
+// until ctx's deadline. The hosts argument is the number of addresses left to
+// try, including this one.
+func (h *Host) dialWithPartialDeadline(ctx context.Context, host string, port, hosts int) (net.Conn, error) {
 	if end, ok := ctx.Deadline(); ok && hosts > 1 {
 		share := max(time.Until(end)/time.Duration(hosts), 2*time.Second)
 		short, cancel := context.WithTimeout(ctx, share)
@@ -64,25 +70,26 @@ func (h *Host) dialShare(ctx context.Context, host string, port, hosts int) (net
 	return h.dial(ctx, host, port)
 }
 
-// dial waits on the network's changes and the clock until the handshake has an outcome.
+// dial simulates the TCP handshake with one host. It rechecks the state of the
+// network after every change until the handshake succeeds, fails or times out.
 func (h *Host) dial(ctx context.Context, host string, port int) (net.Conn, error) {
 	nw := h.nw
 	remote := makeAddr(host, port)
-	handshake := -time.Nanosecond // when it ends, if nothing stops it; negative: it has not begun
-	giveUp := time.Duration(0)
+	handshake := -time.Nanosecond // completion time, or negative if not started
+	timeoutAt := time.Duration(0)
 	for {
 		if err := ctx.Err(); err != nil {
 			return nil, opError("dial", nil, remote, err)
 		}
 		nw.mu.Lock()
 		now := nw.now()
-		if giveUp == 0 {
-			giveUp = now + dialTimeout
+		if timeoutAt == 0 {
+			timeoutAt = now + dialTimeout
 		}
 		if handshake < 0 {
 			handshake = now + nw.delayLocked(h.name, host) + nw.delayLocked(host, h.name)
 		}
-		wake := giveUp
+		wake := timeoutAt
 		target := nw.hosts[host]
 		var l *listener
 		if target != nil {
@@ -94,18 +101,21 @@ func (h *Host) dial(ctx context.Context, host string, port int) (net.Conn, error
 			err = net.ErrClosed
 		case h.down:
 			err = syscall.ENETUNREACH
-		case now >= giveUp:
+		case now >= timeoutAt:
 			err = syscall.ETIMEDOUT
-		case h.paused || nw.cutLocked(h.name, host) || nw.cutLocked(host, h.name) || target != nil && target.vanished:
+		case h.paused,
+			nw.cutLocked(h.name, host),
+			nw.cutLocked(host, h.name),
+			target != nil && target.vanished:
 			handshake = -1
 		case now < handshake:
-			wake = min(handshake, giveUp)
+			wake = min(handshake, timeoutAt)
 		case l == nil || target.refuses || nw.resetsLocked(h.name, host):
 			err = syscall.ECONNREFUSED
-		case len(l.waiting) >= backlog:
+		case len(l.queue) >= backlog:
 		default:
 			c, accepted := nw.newConnsLocked(h, h.nextPortLocked(), target, port)
-			l.waiting = append(l.waiting, accepted)
+			l.queue = append(l.queue, accepted)
 			l.acceptable.Signal()
 			nw.mu.Unlock()
 			return c, nil

@@ -16,7 +16,8 @@ import (
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// dialing dials addrB from hostA and closes what it gets.
+// dialing dials addrB from hostA in a new goroutine and closes the resulting
+// connection.
 func dialing(ctx context.Context, nw *memnet.Network) *call {
 	h := nw.Host(hostA)
 	return start(func() error {
@@ -34,16 +35,16 @@ func TestDialIsRefused(t *testing.T) {
 		ln := listen(t, nw, addrB)
 		refused := func(address string) {
 			t.Helper()
-			began := time.Now()
+			startTime := time.Now()
 			_, err := nw.DialContext(ctx, "tcp", address)
 			wantOpError(t, err, "dial", syscall.ECONNREFUSED)
 			var call *os.SyscallError
 			require.ErrorAs(t, err, &call)
 			require.Equal(t, "connect", call.Syscall)
-			require.Zero(t, time.Since(began))
+			require.Zero(t, time.Since(startTime))
 		}
-		refused("10.0.0.2:1")    // a host that does not listen there
-		refused("10.0.0.9:7600") // a host that never was
+		refused("10.0.0.2:1")    // no listener on this port
+		refused("10.0.0.9:7600") // host does not exist
 		refused("nobody:7600")
 		nw.Host("10.0.0.9")
 		refused("10.0.0.9:7600")
@@ -87,7 +88,7 @@ func TestListen(t *testing.T) {
 		require.Equal(t, addrB, ln.Addr().String())
 		_, err := nw.Listen(addrB)
 		wantOpError(t, err, "listen", syscall.EADDRINUSE)
-		other := listen(t, nw, hostA+":7600") // the port is free elsewhere
+		other := listen(t, nw, hostA+":7600") // same port on a different host
 		picked := listen(t, nw, hostB+":0")
 		again := listen(t, nw, hostB+":0")
 		require.NotEqual(t, picked.Addr().String(), again.Addr().String())
@@ -106,7 +107,7 @@ func TestListen(t *testing.T) {
 	})
 }
 
-func TestListenerCloseResetsWhatWasNotAccepted(t *testing.T) {
+func TestListenerCloseResetsBacklog(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		ln := listen(t, nw, addrB)
 		c := dial(t, nw.Host(hostA), addrB)
@@ -117,20 +118,20 @@ func TestListenerCloseResetsWhatWasNotAccepted(t *testing.T) {
 				}
 			}
 		})
-		accepts.wantWaiting(t) // this one is accepted, the next would be
+		accepts.wantWaiting(t) // c is accepted, and Accept blocks again
 		nw.Host(hostB).Pause()
 		late := dial(t, nw.Host(hostA), addrB)
 		nw.Host(hostB).Resume()
 		synctest.Wait()
-		nw.Host(hostB).Pause() // so that this one is not
+		nw.Host(hostB).Pause() // keep the next connection in the backlog
 		last := dial(t, nw.Host(hostA), addrB)
 		require.NoError(t, ln.Close())
 		wantOpError(t, accepts.wantDone(t), "accept", net.ErrClosed)
-		wantSilence(t, last) // a paused host tells nobody
+		wantNoData(t, last) // a paused host sends no reset
 		nw.Host(hostB).Resume()
 		wantReadError(t, last, syscall.ECONNRESET)
-		wantSilence(t, late)
-		wantSilence(t, c)
+		wantNoData(t, late)
+		wantNoData(t, c)
 	})
 }
 
@@ -169,19 +170,19 @@ func TestNamesForSeveralHosts(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, []string{hostA, hostB, "10.0.0.3"}, hosts)
 
-		c, err := nw.DialContext(ctx, "tcp", "cache.test:7600") // hostA refuses
+		c, err := nw.DialContext(ctx, "tcp", "cache.test:7600") // hostA refuses the dial
 		require.NoError(t, err)
 		require.Equal(t, addrB, c.RemoteAddr().String())
 
-		// The one that hangs uses up its share of the time, not all of it.
+		// An address that hangs uses only its share of the timeout.
 		nw.Cut(memnet.Anonymous, hostB)
-		began := time.Now()
+		startTime := time.Now()
 		bounded, cancel := context.WithTimeout(ctx, 10*time.Second)
 		defer cancel()
 		c, err = nw.DialContext(bounded, "tcp", "cache.test:7600")
 		require.NoError(t, err)
 		require.Equal(t, "10.0.0.3:7600", c.RemoteAddr().String())
-		require.Equal(t, 5*time.Second, time.Since(began))
+		require.Equal(t, 5*time.Second, time.Since(startTime))
 
 		nw.SetName("cache.test", hostA)
 		_, err = nw.DialContext(ctx, "tcp", "cache.test:7600")
@@ -250,8 +251,8 @@ func TestDialHangsUntilTheContextEnds(t *testing.T) {
 func TestDialHangsUntilTheCutIsHealed(t *testing.T) {
 	for name, cut := range map[string]func(nw *memnet.Network){
 		"both ways": func(nw *memnet.Network) { nw.Cut(hostA, hostB) },
-		"there":     func(nw *memnet.Network) { nw.CutOneWay(hostA, hostB) },
-		"back":      func(nw *memnet.Network) { nw.CutOneWay(hostB, hostA) },
+		"forward":   func(nw *memnet.Network) { nw.CutOneWay(hostA, hostB) },
+		"reverse":   func(nw *memnet.Network) { nw.CutOneWay(hostB, hostA) },
 		"partition": func(nw *memnet.Network) { nw.Partition([]string{hostA}, []string{hostB}) },
 		"paused":    func(nw *memnet.Network) { nw.Host(hostA).Pause() },
 	} {
@@ -270,7 +271,7 @@ func TestDialHangsUntilTheCutIsHealed(t *testing.T) {
 	}
 }
 
-func TestDialGivesUpAsLinuxDoes(t *testing.T) {
+func TestDialTimesOutLikeLinux(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		nw.Cut(hostA, hostB)
 		d := dialing(context.Background(), nw)
@@ -288,15 +289,15 @@ func TestDialTakesARoundTrip(t *testing.T) {
 		listen(t, nw, addrB)
 		nw.Delay(hostA, hostB, 30*time.Millisecond)
 		nw.Delay(hostB, hostA, 20*time.Millisecond)
-		began := time.Now()
+		startTime := time.Now()
 		d := dialing(context.Background(), nw)
 		time.Sleep(49 * time.Millisecond)
 		d.wantWaiting(t)
 		time.Sleep(time.Millisecond)
 		require.NoError(t, d.wantDone(t))
-		require.Equal(t, 50*time.Millisecond, time.Since(began))
+		require.Equal(t, 50*time.Millisecond, time.Since(startTime))
 
-		// A cut in the middle of the handshake makes it begin anew.
+		// A cut during the handshake restarts the handshake.
 		d = dialing(context.Background(), nw)
 		time.Sleep(40 * time.Millisecond)
 		nw.CutOneWay(hostB, hostA)
@@ -363,7 +364,7 @@ func TestNetworkCloseEndsEverything(t *testing.T) {
 	})
 }
 
-// Without a bubble the network works in real time.
+// Outside of a synctest bubble, the network runs in real time.
 func TestRealTime(t *testing.T) {
 	nw := memnet.New()
 	nw.DelayAll(time.Millisecond)

@@ -1,43 +1,54 @@
-// Package memnet is a network in memory, for tests of programs that speak TCP.
+// Package memnet provides an in-memory network with fault injection, for
+// testing programs that use TCP.
 //
-// A [Network] has hosts, hosts listen and dial, and what they get are a [net.Listener] and
-// [net.Conn]s that behave as the kernel's do: bytes in order, bounded buffers, deadlines,
-// half-close, refused and reset connections, with the same error types and numbers. Everything
-// above it (net/http, crypto/tls, any protocol) runs unchanged.
+// A [Network] consists of hosts that can listen and dial. The resulting
+// [net.Listener] and [net.Conn] values behave like real TCP sockets. They have
+// ordered delivery, bounded buffers, deadlines, half-close, and refused and
+// reset connections, with the same error types and errno values. Higher-level
+// code such as net/http and crypto/tls runs on them unchanged.
 //
-// Faults can be switched on and off at any time and act on connections that exist as well as on
-// those that are made later: a link can be cut in both directions or one, slowed down, its
-// connections reset; a host can be paused, crash or lose its power. Each host has a clock that
-// stops while the host is paused and that can be set wrong.
+// Faults can be injected and removed at any time, and they affect both existing
+// and future connections. A link can be cut in one or both directions, slowed
+// down, or have its connections reset. A host can be paused, crash, or lose
+// power. Each host has its own clock, which can be skewed and which stops while
+// the host is paused.
 //
 // # Virtual time
 //
-// The package is made for [testing/synctest]. A goroutine that waits for the network is durably
-// blocked, so a bubble in which all goroutines wait goes idle, and its clock jumps to the next
-// timer or ends the test. A Network has no goroutine of its own: one that was never closed leaks
-// nothing. Create it, and all that belongs to it, inside the bubble, and use it only there. Outside
-// a bubble it works in real time.
+// The package is designed for [testing/synctest]. A goroutine that waits for
+// the network is durably blocked, so when all goroutines in a bubble are
+// waiting, the bubble's clock advances to the next timer or the test ends. A
+// Network starts no goroutines, so it leaks nothing if it is never closed.
+// Create the Network inside the bubble, and use it and its hosts and
+// connections only there. A Network created outside of a bubble runs in real
+// time.
 //
 // # Names
 //
-// A host is named by an IP address or by any other word without a colon ("node-1"); it comes into
-// being when a test listens on it or asks for it with [Network.Host]. Wherever a method takes the
-// name of a host, host:port does as well and means the host. [Network.SetName] adds names that
-// stand for several hosts, as a name service would.
+// A host name is an IP address or any other string without a colon, such as
+// "node-1". A host is created when a test first listens on it or passes its
+// name to [Network.Host]. Every method that takes a host name also accepts
+// host:port and ignores the port. [Network.SetName] registers a name that
+// resolves to several hosts, as in DNS.
 //
-// # What is not modelled
+// # Limitations
 //
-// There are no packets: nothing is lost, duplicated or reordered within a connection, bandwidth has
-// no limit, and a delay is what [Network.Delay] and [Network.Jitter] say. Retransmission is
-// modelled for links that are cut, see [Network.SetRetransmission]. No keep-alive ends an
-// established connection, and no retransmission does unless the connection has a user timeout: one
-// that is cut stays as it is until it is healed, closed or reset. Besides the methods of [net.Conn]
-// a connection has
+// The network does not model packets. Data is never lost, duplicated or
+// reordered within a connection. Bandwidth is unlimited unless [Network.Rate]
+// limits it, and latency comes from [Network.Delay] and [Network.Jitter].
+// Retransmission is modeled only for links that are cut, as described in
+// [Network.SetRetransmission].
+//
+// There are no TCP keepalives, and retransmission gives up only if the
+// connection has a user timeout. Otherwise a connection over a cut link stays
+// open until it is closed or reset, and resumes when the link heals. In
+// addition to the methods of [net.Conn], connections have these methods:
 //
 //	CloseWrite() error
-//	SetUserTimeout(d time.Duration) error // TCP_USER_TIMEOUT; zero, the default: none
+//	SetUserTimeout(d time.Duration) error // TCP_USER_TIMEOUT; disabled by default
 //
-// A connection that is closed while it holds unread bytes is closed in good order and not reset. Of
-// the handshake only the outcome and the round trip are modelled: a dial that a cut holds up goes
-// on when the cut is healed. There is no UDP.
+// Closing a connection that has unread data closes it gracefully instead of
+// resetting it. Only the outcome and round-trip time of the handshake are
+// modeled, so a dial that is blocked by a cut continues as soon as the link
+// heals. UDP is not supported.
 package memnet

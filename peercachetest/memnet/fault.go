@@ -7,37 +7,41 @@ import (
 	"time"
 )
 
-// Cut cuts the link between two hosts in both directions, as if every packet were dropped. Connections neither end nor make
-// progress: what is under way stalls, writes are taken until the buffer is full, a Close is not seen on the other side.
-// Dials hang. What had arrived before can still be read.
+// Cut cuts the link between two hosts in both directions, as if every packet
+// were dropped. Connections stay open but make no progress, and dials hang.
+// Data in flight stalls, writes succeed until the buffer is full, and a Close
+// does not reach the peer. Data that has already arrived can still be read.
 func (nw *Network) Cut(a, b string) {
-	nw.struck(a, b)
+	nw.checkHosts(a, b)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.setCutLocked(hostName(a), hostName(b), true)
 	nw.setCutLocked(hostName(b), hostName(a), true)
 }
 
-// CutOneWay is [Network.Cut] in one direction: nothing comes from host from to host to, while all that host to sends still
-// arrives. Dials hang in either direction, because a handshake needs both.
+// CutOneWay is like [Network.Cut], but drops only the traffic from the first
+// host to the second. Dials hang in both directions, because a handshake needs
+// a round trip.
 func (nw *Network) CutOneWay(from, to string) {
-	nw.struck(from, to)
+	nw.checkHosts(from, to)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.setCutLocked(hostName(from), hostName(to), true)
 }
 
-// Heal ends cuts between two hosts, in both directions. What they held up is delivered, in order, at TCP's next retransmission
-// (see [Network.SetRetransmission]). Delays stay.
+// Heal restores the link between two hosts in both directions. Stalled data is
+// delivered in order at the next TCP retransmission (see
+// [Network.SetRetransmission]). Heal does not remove delays.
 func (nw *Network) Heal(a, b string) {
-	nw.struck(a, b)
+	nw.checkHosts(a, b)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.setCutLocked(hostName(a), hostName(b), false)
 	nw.setCutLocked(hostName(b), hostName(a), false)
 }
 
-// HealAll ends all cuts. Delays stay, and so do hosts that are paused, down or refuse.
+// HealAll restores all cut links. It does not remove delays, and it does not
+// affect hosts that are paused, down or refusing connections.
 func (nw *Network) HealAll() {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -46,10 +50,11 @@ func (nw *Network) HealAll() {
 	}
 }
 
-// Partition cuts the links between hosts of different groups and heals those within a group. Links of hosts that are in no
-// group stay as they are.
+// Partition cuts the links between hosts in different groups and heals the
+// links within each group. Links to hosts that are not in any group are
+// unchanged.
 func (nw *Network) Partition(groups ...[]string) {
-	nw.struck(slices.Concat(groups...)...)
+	nw.checkHosts(slices.Concat(groups...)...)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	for i, group := range groups {
@@ -63,18 +68,21 @@ func (nw *Network) Partition(groups ...[]string) {
 	}
 }
 
-// Delay makes everything that host from sends to host to arrive d later. It acts on what is sent from now on and never
-// changes the order within a connection. Zero, as a negative d, means no delay.
+// Delay sets the one-way latency from the first host to the second to d. It
+// applies to data sent after the call and never reorders data within a
+// connection. A zero or negative d removes the delay.
 func (nw *Network) Delay(from, to string, d time.Duration) {
-	nw.struck(from, to)
+	nw.checkHosts(from, to)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.linkLocked(hostName(from), hostName(to)).delay = max(d, 0)
 	nw.changedLocked()
 }
 
-// DelayAll is [Network.Delay] for every direction between any two hosts, those to come included, and of a host with itself.
-// It replaces all delays set before; Delay can change single ones afterwards.
+// DelayAll is like [Network.Delay], but applies to all links in both
+// directions, including loopback links and links of hosts created later. It
+// replaces all previous delays. Call Delay afterwards to override individual
+// links.
 func (nw *Network) DelayAll(d time.Duration) {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -85,18 +93,22 @@ func (nw *Network) DelayAll(d time.Duration) {
 	nw.changedLocked()
 }
 
-// Jitter makes everything that host from sends to host to arrive up to d later than [Network.Delay] says, each piece by a time
-// of its own. The order within a connection stays; that of what travels on two connections does not. It acts on what is sent
-// from now on; handshakes are not touched. Zero, as a negative d, means no jitter.
+// Jitter adds a random delay of up to d, on top of [Network.Delay], to each
+// segment sent from the first host to the second. Data stays in order within a
+// connection but may be reordered across connections. Jitter applies to data
+// sent after the call and does not affect handshakes. A zero or negative d
+// removes the jitter.
 func (nw *Network) Jitter(from, to string, d time.Duration) {
-	nw.struck(from, to)
+	nw.checkHosts(from, to)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.linkLocked(hostName(from), hostName(to)).jitter = max(d, 0)
 }
 
-// JitterAll is [Network.Jitter] for every direction between any two hosts, those to come included, and of a host with itself.
-// The times are drawn from seed, so that the same calls in the same order have the same jitter.
+// JitterAll is like [Network.Jitter], but applies to all links in both
+// directions, including loopback links and links of hosts created later. The
+// random delays are generated from seed, so the same sequence of calls produces
+// the same delays.
 func (nw *Network) JitterAll(d time.Duration, seed uint64) {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -107,10 +119,11 @@ func (nw *Network) JitterAll(d time.Duration, seed uint64) {
 	}
 }
 
-// Reset breaks all connections between two hosts now, whatever other faults there are: at both ends reads and writes fail
-// with ECONNRESET, and what was not read is lost. New connections can be made.
+// Reset immediately resets all connections between two hosts, regardless of
+// other faults. Reads and writes at both ends fail with ECONNRESET, and unread
+// data is lost. New connections are not affected.
 func (nw *Network) Reset(a, b string) {
-	nw.struck(a, b)
+	nw.checkHosts(a, b)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	for _, key := range []linkKey{{hostName(a), hostName(b)}, {hostName(b), hostName(a)}} {
@@ -122,14 +135,15 @@ func (nw *Network) Reset(a, b string) {
 	}
 }
 
-// Resets makes the link between two hosts answer with resets, as a firewall does that rejects, or, with false, no more: all
-// connections between them break at once, as with [Network.Reset], and dials in either direction are refused with ECONNREFUSED
-// although the other host listens.
+// Resets simulates a firewall that rejects traffic between two hosts. If resets
+// is true, existing connections are reset as by [Network.Reset], and dials in
+// both directions fail with ECONNREFUSED even if the target is listening. If
+// resets is false, dials are allowed again.
 func (nw *Network) Resets(a, b string, resets bool) {
 	if resets {
 		nw.Reset(a, b)
 	} else {
-		nw.struck(a, b)
+		nw.checkHosts(a, b)
 	}
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -143,10 +157,10 @@ func (nw *Network) resetsLocked(from, to string) bool {
 	return l != nil && l.resets
 }
 
-// Refuse makes a host refuse all dials with ECONNREFUSED although it listens, or, with false, accept them again.
-// Connections that exist are not touched.
+// Refuse sets whether dials to host fail with ECONNREFUSED even if it is
+// listening. Existing connections are not affected.
 func (nw *Network) Refuse(host string, refuse bool) {
-	nw.struck(host)
+	nw.checkHosts(host)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.hostLocked(hostName(host)).refuses = refuse
@@ -177,16 +191,18 @@ func (nw *Network) setCutLocked(from, to string, cut bool) {
 	now := nw.now()
 	if cut {
 		for p := range l.pipes {
-			p.settleLocked(now) // what is due has arrived, though its timer may not have fired yet
+			// Deliver segments that are due, even if their timer has not fired
+			// yet.
+			p.deliverDueLocked(now)
 		}
 	}
 	l.cut = cut
 	for p := range l.pipes {
-		for _, way := range []*pipe{p, p.dst.out} {
+		for _, dir := range []*pipe{p, p.dst.out} {
 			if cut {
-				way.brokenOffLocked(now)
+				dir.onCutLocked(now)
 			} else {
-				way.healedLocked(now)
+				dir.onHealLocked(now)
 			}
 		}
 	}

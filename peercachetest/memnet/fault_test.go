@@ -22,8 +22,8 @@ func TestCutStallsBothWays(t *testing.T) {
 		write(t, a, "stalled")
 		write(t, b, "too")
 		wantRead(t, b, "arrived ")
-		wantSilence(t, b)
-		wantSilence(t, a)
+		wantNoData(t, b)
+		wantNoData(t, a)
 		nw.Heal(hostA, hostB)
 		wantRead(t, b, "stalled")
 		wantRead(t, a, "too")
@@ -45,7 +45,7 @@ func TestCutTakesHostAndPort(t *testing.T) {
 		a, b := connect(t, nw)
 		nw.Cut(hostA+":1", hostB+":2")
 		write(t, a, "x")
-		wantSilence(t, b)
+		wantNoData(t, b)
 	})
 }
 
@@ -74,8 +74,8 @@ func TestCutOneWayLetsTheOtherWayThrough(t *testing.T) {
 		write(t, a, "stalled")
 		write(t, b, "through")
 		wantRead(t, a, "through")
-		wantSilence(t, b)
-		nw.Heal(hostB, hostA) // the order does not matter
+		wantNoData(t, b)
+		nw.Heal(hostB, hostA) // argument order does not matter
 		wantRead(t, b, "stalled")
 	})
 }
@@ -87,9 +87,9 @@ func TestCutHidesCloses(t *testing.T) {
 		nw.Cut(hostA, hostB)
 		write(t, a, "bye")
 		require.NoError(t, a.Close())
-		wantSilence(t, b)
+		wantNoData(t, b)
 		write(t, b, "anybody there?")
-		// Both ends close: what was held up has nobody to go to.
+		// When both ends close, the connection is released despite the cut.
 		require.NoError(t, c.Close())
 		require.NoError(t, d.Close())
 		require.Equal(t, 1, nw.Open())
@@ -121,7 +121,7 @@ func TestPartition(t *testing.T) {
 			return n > 0
 		}
 		side := map[string]int{"n1": 1, "n2": 1, "n3": 2, "n4": 2}
-		nw.Cut("n1", "n2") // healed, being within a group
+		nw.Cut("n1", "n2") // Partition heals this link within a group
 		nw.Partition([]string{"n1", "n2"}, []string{"n3", "n4"})
 		for _, from := range hosts {
 			for _, to := range hosts {
@@ -130,7 +130,7 @@ func TestPartition(t *testing.T) {
 			}
 		}
 		nw.HealAll()
-		time.Sleep(2 * time.Second) // until all is sent again
+		time.Sleep(2 * time.Second) // wait for retransmissions
 		for _, from := range hosts {
 			for _, to := range hosts {
 				require.True(t, connected(from, to), "%s to %s", from, to)
@@ -143,23 +143,23 @@ func TestDelay(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		nw.Delay(hostA, hostB, 50*time.Millisecond)
-		began := time.Now()
+		startTime := time.Now()
 		write(t, a, "slow")
 		write(t, b, "fast")
 		wantRead(t, a, "fast")
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(startTime))
 		wantRead(t, b, "slow")
-		require.Equal(t, 50*time.Millisecond, time.Since(began))
+		require.Equal(t, 50*time.Millisecond, time.Since(startTime))
 		require.NoError(t, a.Close())
 		wantEOF(t, b)
-		require.Equal(t, 100*time.Millisecond, time.Since(began))
+		require.Equal(t, 100*time.Millisecond, time.Since(startTime))
 	})
 }
 
 func TestLowerDelayDoesNotReorder(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
-		began := time.Now()
+		startTime := time.Now()
 		nw.Delay(hostA, hostB, time.Second)
 		write(t, a, "first ")
 		nw.Delay(hostA, hostB, -1)
@@ -167,22 +167,22 @@ func TestLowerDelayDoesNotReorder(t *testing.T) {
 		require.NoError(t, a.Close())
 		wantRead(t, b, "first second")
 		wantEOF(t, b)
-		require.Equal(t, time.Second, time.Since(began))
+		require.Equal(t, time.Second, time.Since(startTime))
 	})
 }
 
-func TestBytesUnderWayArriveOneByOne(t *testing.T) {
+func TestInFlightBytesArriveSeparately(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		nw.DelayAll(time.Second)
-		began := time.Now()
+		startTime := time.Now()
 		for range 5 {
 			write(t, a, "x")
 			time.Sleep(100 * time.Millisecond)
 		}
 		for i := range 5 {
 			wantRead(t, b, "x")
-			require.Equal(t, time.Second+time.Duration(i)*100*time.Millisecond, time.Since(began))
+			require.Equal(t, time.Second+time.Duration(i)*100*time.Millisecond, time.Since(startTime))
 		}
 	})
 }
@@ -191,29 +191,32 @@ func TestDelayAllReplacesDelays(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		nw.Delay(hostA, hostB, time.Hour)
 		nw.DelayAll(time.Second)
-		began := time.Now()
-		a, b := connect(t, nw) // two seconds
+		startTime := time.Now()
+		a, b := connect(t, nw) // the handshake takes two seconds
 		write(t, a, "x")
 		wantRead(t, b, "x")
-		require.Equal(t, 3*time.Second, time.Since(began))
+		require.Equal(t, 3*time.Second, time.Since(startTime))
 	})
 }
 
-// A cut catches what is under way, and after the heal it takes the way once more.
+// A cut drops data in flight. After the link heals, the data incurs the full
+// delay again.
 func TestCutDuringADelay(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		nw.SetRetransmission(false)
 		a, b := connect(t, nw)
 		nw.Delay(hostA, hostB, time.Second)
 		cut := func() { nw.Cut(hostA, hostB) }
-		time.AfterFunc(time.Second, cut) // at the instant of arrival, a little before or after
+		// Cut at the instant of arrival, both before and after the delivery
+		// timer is set.
+		time.AfterFunc(time.Second, cut)
 		write(t, a, "arrives")
 		time.AfterFunc(time.Second, cut)
 		time.Sleep(500 * time.Millisecond)
 		write(t, a, "stalls")
 		time.Sleep(time.Second)
 		wantRead(t, b, "arrives")
-		wantSilence(t, b)
+		wantNoData(t, b)
 		healed := time.Now()
 		nw.Heal(hostA, hostB)
 		nw.Heal(hostA, hostB)
@@ -232,7 +235,7 @@ func TestReset(t *testing.T) {
 			return err
 		})
 		r.wantWaiting(t)
-		nw.Cut(hostA, hostB) // no matter
+		nw.Cut(hostA, hostB) // Reset works even on a cut link
 		nw.Reset(hostB, hostA)
 		wantOpError(t, r.wantDone(t), "read", syscall.ECONNRESET)
 		wantReadError(t, b, syscall.ECONNRESET)
@@ -247,17 +250,16 @@ func TestReset(t *testing.T) {
 		a, b = connect(t, nw)
 		write(t, a, "anew")
 		wantRead(t, b, "anew")
-		nw.Reset("x", "y") // nothing to break
+		nw.Reset("x", "y") // unknown hosts are ignored
 	})
 }
 
-// Jitter changes the order of what travels on two connections, and of nothing
-// else.
+// Jitter reorders data across connections, but not within a connection.
 func TestJitterKeepsTheOrderWithinAConnection(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		const count = 200
 		nw.JitterAll(10*time.Millisecond, 1)
-		var arrived []byte // by connection
+		var arrived []byte // connection ID of each byte, in arrival order
 		a, b := connect(t, nw)
 		c, d := connect(t, nw)
 		var mu sync.Mutex
@@ -294,8 +296,8 @@ func TestJitterKeepsTheOrderWithinAConnection(t *testing.T) {
 	})
 }
 
-// A link that answers with resets breaks what there is and refuses dials, in
-// both directions, and touches nothing else.
+// Resets breaks existing connections and refuses dials between two hosts,
+// without affecting other hosts.
 func TestResetsRefusesDialsOfOneLink(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)

@@ -7,28 +7,34 @@ import (
 	"time"
 )
 
-// Host is one machine of a [Network] with one process on it: a name, listeners, connections, a clock and the faults that
-// strike all of them together. Make one with [Network.Host]. Its methods may be called concurrently.
+// Host is a simulated machine on a [Network] that runs a single process. It has
+// a name, a clock, listeners and connections, and a host fault affects all of
+// them together. Use [Network.Host] to create one. A Host is safe for
+// concurrent use.
 type Host struct {
 	nw    *Network
 	name  string
 	clock clock
 
-	// Network.mu guards all below.
+	// Network.mu guards the fields below.
 	listeners map[int]*listener
-	conns     map[*conn]struct{} // ends at this host of connections that are not closed at both ends
-	lastPort  int
-	paused    bool
-	refuses   bool
-	down      bool // crashed or vanished
-	vanished  bool
+	// conns holds this host's end of every connection that is still open at one
+	// or both ends.
+	conns    map[*conn]struct{}
+	lastPort int
+	paused   bool
+	refuses  bool
+	down     bool // whether the host has crashed or vanished
+	vanished bool
 }
 
 // Name returns the name of the host, without a port.
 func (h *Host) Name() string { return h.name }
 
-// Listen listens on a port of the host. The address is host:port with this host's name, or without a host (":7600"); port 0
-// picks a free port. The listener is as from [Network.Listen]. A host that is down is restarted first.
+// Listen listens on a port of the host. The address must have the form
+// host:port with this host's name, or omit the host, as in ":7600". Port 0
+// picks a free port. If the host is down, Listen restarts it first. See
+// [Network.Listen] for details of the returned listener.
 func (h *Host) Listen(address string) (net.Listener, error) {
 	host, port, err := splitAddr(address)
 	if err != nil {
@@ -52,23 +58,26 @@ func (h *Host) listen(port int) (net.Listener, error) {
 	return h.listenLocked(port)
 }
 
-// Now returns the host's wall clock: the time of package time plus what [Host.SetSkew] set. While the host is paused it is
-// the instant of the pause, and after that it jumps to the present. The result has no monotonic clock reading. Deadlines
-// of connections count in the time of package time, whatever the skew.
+// Now returns the host's wall clock time, which is time.Now plus the skew set
+// by [Host.SetSkew]. The clock stops while the host is paused and jumps forward
+// when it resumes. The result has no monotonic clock reading. Connection
+// deadlines are based on time.Now and ignore the skew.
 func (h *Host) Now() time.Time { return h.clock.now() }
 
-// Elapsed returns the time since the host was made. It ignores skew and never goes back. As a clock that runs on in suspend
-// it counts the time of a pause, but an observer inside sees it only afterwards: it stands still while the host is paused
-// and jumps by the length of the pause when it resumes.
+// Elapsed returns the monotonic time since the host was created, which is not
+// affected by skew. Like CLOCK_BOOTTIME, it includes pauses. It stops while the
+// host is paused and jumps by the length of the pause when the host resumes.
 func (h *Host) Elapsed() time.Duration { return h.clock.elapsed() }
 
-// SetRate has Elapsed run faster or slower from now on. 1: as it should. Clocks of real machines run apart by
-// some parts in 100,000.
+// SetRate sets the speed at which [Host.Elapsed] advances from now on, where 1
+// is normal speed. The clocks of real machines drift by a few parts in 100,000.
 func (h *Host) SetRate(rate float64) { h.clock.setRate(rate) }
 
-// Running returns true at once unless the host is paused. If it is, Running waits until that is over, because of
-// [Host.Resume], a crash or [Network.Close], or until ctx ends, and returns false. A program that calls it before it acts
-// stands still as a stopped process does, whatever timers it has.
+// Running returns true immediately if the host is not paused. Otherwise it
+// blocks until the pause ends or ctx is done, and returns false. A pause ends
+// with [Host.Resume], a crash or [Network.Close]. A program that calls Running
+// before each action behaves like a stopped process during a pause, even if its
+// timers fire.
 func (h *Host) Running(ctx context.Context) bool {
 	for waited := false; ; waited = true {
 		h.nw.mu.Lock()
@@ -86,18 +95,20 @@ func (h *Host) Running(ctx context.Context) bool {
 	}
 }
 
-// SetSkew sets the host's wall clock d ahead, or behind when d is negative. Only [Host.Now] shows it.
+// SetSkew sets the offset of the host's wall clock to d, which may be negative.
+// It affects only [Host.Now].
 func (h *Host) SetSkew(d time.Duration) { h.clock.setSkew(d) }
 
-// Pause freezes the host as SIGSTOP or a suspended virtual machine would: its reads, writes, dials
-// and accepts wait and its clock stands still. Its kernel lives on: connections to it are made, as
-// many as a backlog of 128 holds, and get no answer; bytes sent to it are taken until the
-// connection's buffer is full; bytes that it wrote before are delivered.
+// Pause freezes the host, simulating SIGSTOP or a suspended virtual machine.
+// Its reads, writes, dials and accepts block, and its clock stops. Its
+// simulated kernel keeps running, so incoming connections are established up to
+// a backlog of 128, incoming data is buffered until the buffer is full, and
+// data written before the pause is delivered.
 //
-// The host's goroutines cannot be stopped, and neither can their timers; those that ask
-// [Host.Running] stand still. So a deadline, a context that ends and a Close still end their own
-// calls on the paused host, but the rest of the network learns nothing of it before [Host.Resume].
-// Pausing a paused host does nothing.
+// Pause cannot stop the host's goroutines or timers, except for goroutines that
+// call [Host.Running]. Deadlines, context cancellation and Close therefore
+// still unblock calls on the paused host, but other hosts see no effect until
+// [Host.Resume]. Pausing a host that is already paused has no effect.
 func (h *Host) Pause() {
 	h.nw.mu.Lock()
 	defer h.nw.mu.Unlock()
@@ -107,8 +118,9 @@ func (h *Host) Pause() {
 	}
 }
 
-// Resume ends a pause: the clock jumps to the present, then calls that waited go on, and the peers see what was closed
-// meanwhile.
+// Resume ends a pause. The host's clock jumps to the current time, then blocked
+// calls continue and peers are notified of connections that were closed during
+// the pause.
 func (h *Host) Resume() {
 	h.nw.mu.Lock()
 	defer h.nw.mu.Unlock()
@@ -122,7 +134,7 @@ func (h *Host) resumeLocked() {
 	h.paused = false
 	h.clock.resume()
 	for c := range h.conns {
-		c.sayLocked()
+		c.sendCloseLocked()
 		c.wakeLocked()
 	}
 	for _, l := range h.listeners {
@@ -134,14 +146,15 @@ func (h *Host) resumeLocked() {
 	h.nw.changedLocked()
 }
 
-// Crash ends everything on the host as kill -9 would. Its listeners are gone and dials to it are
-// refused at once. Its connections end: what it had written is still delivered, then the peer gets
-// io.EOF, or at once ECONNRESET where the host had not read all it had received. A pause is over.
+// Crash simulates kill -9 of the host's process and ends any pause. The host's
+// listeners are closed, and dials to it are refused immediately. Peers read the
+// data that the host had written and then io.EOF. If the host had unread data
+// on a connection, the peer gets ECONNRESET immediately instead.
 //
-// The process that crashed goes on inside the test, and gets errors from all it does with the
-// network: net.ErrClosed from its connections and listeners, ENETUNREACH from its dials. That lasts
-// until [Host.Restart] or a new Listen, so a test that crashes a host should have ended the old
-// process before.
+// The goroutines of the crashed process keep running in the test. Their
+// connections and listeners return net.ErrClosed, and their dials fail with
+// ENETUNREACH until [Host.Restart] or a new Listen. A test should stop those
+// goroutines before it restarts the host.
 func (h *Host) Crash() {
 	h.nw.mu.Lock()
 	defer h.nw.mu.Unlock()
@@ -151,24 +164,25 @@ func (h *Host) Crash() {
 	}
 }
 
-// Vanish takes the host off the network as a power loss would. For itself it is as [Host.Crash]; its peers are told nothing:
-// their connections stall, and their dials hang. When the host is restarted the connections left over from before are reset.
+// Vanish simulates a power loss. On the host itself it has the same effect as
+// [Host.Crash], but peers are not notified, so their connections stall and
+// their dials hang. The stalled connections are reset when the host restarts.
 func (h *Host) Vanish() {
 	h.nw.mu.Lock()
 	defer h.nw.mu.Unlock()
 	now := h.nw.now()
 	for c := range h.conns {
-		c.in.settleLocked(now)
-		c.out.settleLocked(now)
+		c.in.deliverDueLocked(now)
+		c.out.deliverDueLocked(now)
 	}
 	h.vanished = true
 	h.downLocked()
 	for c := range h.conns {
-		c.in.brokenOffLocked(now)
-		c.saidEOF, c.saidClose = true, true
+		c.in.onCutLocked(now)
+		c.sentEOF, c.sentClose = true, true
 		if !c.closed {
-			c.finished, c.closed = true, true
-			c.closedLocked()
+			c.writeClosed, c.closed = true, true
+			c.finishCloseLocked()
 		}
 	}
 }
@@ -182,8 +196,9 @@ func (h *Host) downLocked() {
 	h.nw.changedLocked()
 }
 
-// Restart brings a host back that has crashed or vanished, with nothing left of before but its name and clock. Listening on
-// the host does so, too. A host that is up stays as it is.
+// Restart brings a crashed or vanished host back up, without its old listeners
+// and connections. The host keeps its name and clock. Listening on the host
+// also restarts it. Restart has no effect on a host that is up.
 func (h *Host) Restart() {
 	h.nw.mu.Lock()
 	defer h.nw.mu.Unlock()
@@ -197,19 +212,20 @@ func (h *Host) restartLocked() {
 	if h.vanished {
 		h.vanished = false
 		for c := range h.conns {
-			c.breakLocked()
+			c.resetLocked()
 		}
 	}
 	h.down = false
 	h.nw.changedLocked()
 }
 
-// LookupHost is [Network.LookupHost].
+// LookupHost calls [Network.LookupHost] on the host's network.
 func (h *Host) LookupHost(ctx context.Context, name string) ([]string, error) {
 	return h.nw.LookupHost(ctx, name)
 }
 
-// nextPortLocked returns the ephemeral port after the last one.
+// nextPortLocked returns the next ephemeral port, wrapping around at the end of
+// the range.
 func (h *Host) nextPortLocked() int {
 	const first, last = 49152, 65535
 	h.lastPort++

@@ -35,7 +35,7 @@ func TestPausedHostNeitherReadsNorWrites(t *testing.T) {
 		time.Sleep(time.Minute)
 		waiting.wantWaiting(t)
 		w.wantWaiting(t)
-		wantSilence(t, a)
+		wantNoData(t, a)
 		h.Resume()
 		h.Resume()
 		require.NoError(t, waiting.wantDone(t))
@@ -71,8 +71,9 @@ func TestPausedHostsKernelTakesBytesAndConnections(t *testing.T) {
 	})
 }
 
-// The goroutines of a paused host must be able to end, or the test could not.
-func TestPausedHostsOwnCallsCanBeEnded(t *testing.T) {
+// Deadlines, cancellation and Close unblock calls on a paused host, so that its
+// goroutines can exit when the test ends.
+func TestPausedHostCallsCanBeCanceled(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		write(t, a, "unread")
@@ -95,8 +96,8 @@ func TestPausedHostsOwnCallsCanBeEnded(t *testing.T) {
 		wantOpError(t, r.wantDone(t), "read", net.ErrClosed)
 		require.NoError(t, ln.Close())
 
-		// Nobody else has noticed.
-		wantSilence(t, a)
+		// The peer does not see the closes until the host resumes.
+		wantNoData(t, a)
 		write(t, a, "still there?")
 		dial(t, nw.Host(hostA), addrB)
 		nw.Host(hostB).Resume()
@@ -112,7 +113,7 @@ func TestPausedHostWithholdsCloseWrite(t *testing.T) {
 		a, b := connect(t, nw)
 		nw.Host(hostB).Pause()
 		require.NoError(t, b.(interface{ CloseWrite() error }).CloseWrite())
-		wantSilence(t, a)
+		wantNoData(t, a)
 		nw.Host(hostB).Resume()
 		wantEOF(t, a)
 		write(t, a, "x")
@@ -120,8 +121,8 @@ func TestPausedHostWithholdsCloseWrite(t *testing.T) {
 	})
 }
 
-// Who asks whether the host runs stands still while it is paused, and is not
-// left behind by whatever else ends that.
+// Running blocks while the host is paused and returns however the pause or the
+// context ends.
 func TestRunning(t *testing.T) {
 	for name, end := range map[string]func(nw *memnet.Network, h *memnet.Host, cancel func()){
 		"resume":  func(_ *memnet.Network, h *memnet.Host, _ func()) { h.Resume() },
@@ -147,7 +148,7 @@ func TestRunning(t *testing.T) {
 					}))
 				}
 				time.Sleep(time.Minute)
-				nw.Host("10.0.0.3").Crash() // something else that changes
+				nw.Host("10.0.0.3").Crash() // an unrelated change must not unblock Running
 				for _, w := range waiting {
 					w.wantWaiting(t)
 				}
@@ -171,12 +172,12 @@ type clock interface {
 func TestClock(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		h := nw.Host(hostB)
-		began := time.Now()
+		startTime := time.Now()
 		ln := listen(t, nw, addrB).(clock)
 		check := func(now, elapsed time.Duration) {
 			t.Helper()
 			for _, c := range []clock{h, ln} {
-				require.Equal(t, now, c.Now().Sub(began.Round(0)))
+				require.Equal(t, now, c.Now().Sub(startTime.Round(0)))
 				require.Equal(t, elapsed, c.Elapsed())
 			}
 		}
@@ -200,7 +201,8 @@ func TestClock(t *testing.T) {
 	})
 }
 
-// A program that is resumed sees the jump of the clock before anything else.
+// After Resume, the clock has already jumped by the time a blocked Read
+// returns.
 func TestClockJumpsBeforeReadsReturn(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
@@ -228,12 +230,12 @@ func TestCrash(t *testing.T) {
 		a := dial(t, nw.Host(hostA), addrB)
 		b, err := ln.Accept()
 		require.NoError(t, err)
-		rude := dial(t, nw.Host(hostA), addrB)
+		unread := dial(t, nw.Host(hostA), addrB)
 		_, err = ln.Accept()
 		require.NoError(t, err)
-		waiting := dial(t, nw.Host(hostA), addrB) // not accepted
+		waiting := dial(t, nw.Host(hostA), addrB) // accepted later by the goroutine below
 		write(t, b, "acknowledged")
-		write(t, rude, "will not be read")
+		write(t, unread, "will not be read")
 		accept := start(func() error {
 			_, err := ln.Accept()
 			if err == nil {
@@ -242,7 +244,7 @@ func TestCrash(t *testing.T) {
 			return err
 		})
 		accept.wantWaiting(t)
-		h.Pause() // and is killed while it stands
+		h.Pause() // crash the host while it is paused
 		last := dial(t, nw.Host(hostA), addrB)
 		h.Crash()
 		h.Crash()
@@ -250,26 +252,26 @@ func TestCrash(t *testing.T) {
 		wantRead(t, a, "acknowledged")
 		wantEOF(t, a)
 		wantWriteError(t, a, syscall.EPIPE)
-		wantReadError(t, rude, syscall.ECONNRESET)
-		wantWriteError(t, rude, syscall.ECONNRESET)
-		wantEOF(t, waiting) // it had been accepted
+		wantReadError(t, unread, syscall.ECONNRESET)
+		wantWriteError(t, unread, syscall.ECONNRESET)
+		wantEOF(t, waiting) // this connection was accepted before the crash
 		wantReadError(t, last, syscall.ECONNRESET)
 		_, err = nw.Host(hostA).DialContext(context.Background(), "tcp", addrB)
 		require.ErrorIs(t, err, syscall.ECONNREFUSED)
 
-		// What is left of the process in this test reaches nobody.
+		// All network calls of the crashed process fail.
 		wantReadError(t, b, net.ErrClosed)
 		wantWriteError(t, b, net.ErrClosed)
 		wantOpError(t, accept.wantDone(t), "accept", net.ErrClosed)
 		listen(t, nw, hostA+":1")
 		_, err = h.DialContext(context.Background(), "tcp", hostA+":1")
 		wantOpError(t, err, "dial", syscall.ENETUNREACH)
-		h.Pause() // nothing is left to pause
+		h.Pause() // no effect on a crashed host
 		require.NoError(t, b.Close())
 		require.ErrorIs(t, b.Close(), net.ErrClosed)
 		require.NoError(t, ln.Close())
 
-		// It comes back as if nothing had been.
+		// Listening restarts the host, which then works normally.
 		again, err := h.Listen(":7600")
 		require.NoError(t, err)
 		c := dial(t, nw.Host(hostA), addrB)
@@ -290,10 +292,10 @@ func TestCrashBehindACut(t *testing.T) {
 		write(t, b, "last words")
 		write(t, d, "lost in the reset")
 		nw.Host(hostB).Crash()
-		wantSilence(t, a)
-		wantSilence(t, c)
+		wantNoData(t, a)
+		wantNoData(t, c)
 		nw.Host(hostB).Restart()
-		wantSilence(t, a)
+		wantNoData(t, a)
 		nw.HealAll()
 		wantRead(t, a, "last words")
 		wantEOF(t, a)
@@ -327,10 +329,10 @@ func TestVanish(t *testing.T) {
 		wantRead(t, a, "arrived")
 		write(t, a, "into the void")
 		require.NoError(t, a.SetWriteDeadline(time.Now().Add(time.Second)))
-		_, err = a.Write(make([]byte, 256<<10)) // which takes no more than a buffer
+		_, err = a.Write(make([]byte, 256<<10)) // blocks once the buffer is full
 		wantOpError(t, err, "write", os.ErrDeadlineExceeded)
 		require.NoError(t, a.SetWriteDeadline(time.Time{}))
-		wantSilence(t, a)
+		wantNoData(t, a)
 		d := dialing(context.Background(), nw)
 		time.Sleep(time.Minute)
 		d.wantWaiting(t)
@@ -358,9 +360,9 @@ func TestVanishAfterClose(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		nw.Host(hostB).Pause()
-		require.NoError(t, b.Close()) // withheld for ever
+		require.NoError(t, b.Close()) // the peer never sees this close
 		nw.Host(hostB).Vanish()
-		wantSilence(t, a)
+		wantNoData(t, a)
 		nw.Host(hostB).Restart()
 		wantReadError(t, a, syscall.ECONNRESET)
 	})

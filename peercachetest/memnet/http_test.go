@@ -24,7 +24,7 @@ import (
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// serve runs an HTTP server on the listener until the end of the test.
+// serve runs an HTTP server on ln until the test ends.
 func serve(t *testing.T, ln net.Listener, handler http.Handler) *http.Server {
 	srv := &http.Server{Handler: handler, ReadHeaderTimeout: time.Second}
 	served := start(func() error { return srv.Serve(ln) })
@@ -87,7 +87,7 @@ func TestHTTPRequestIsCancelledWhileTheServerIsPaused(t *testing.T) {
 	})
 }
 
-// A server may be ended while its host is paused, or cut off.
+// An HTTP server can be closed while its host is paused, unreachable or down.
 func TestHTTPServerEndsUnderFaults(t *testing.T) {
 	for name, fault := range map[string]func(*memnet.Network){
 		"pause":  func(nw *memnet.Network) { nw.Host(hostB).Pause() },
@@ -173,7 +173,8 @@ func TestTLS(t *testing.T) {
 	})
 }
 
-// certificate returns one for hostB that signs itself and is valid at the time of a bubble.
+// certificate returns a self-signed certificate for hostB that is valid in the
+// bubble's virtual time, and a pool that trusts it.
 func certificate(t *testing.T) (tls.Certificate, *x509.CertPool) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	require.NoError(t, err)

@@ -8,35 +8,37 @@ import (
 	"time"
 )
 
-// backlog is how many connections a listener holds that were not accepted yet.
+// backlog is the maximum number of connections that can wait in a listener's
+// accept queue.
 const backlog = 128
 
-// listener is a net.Listener. Its methods Now, Elapsed and Running are its host's clock: a program that is given the listener
-// and finds them there can use that clock, and so sees the pauses and the skew of its host.
+// listener implements net.Listener. It also exposes its host's clock through
+// Now, Elapsed and Running. A program can detect these methods with a type
+// assertion and use them to observe the host's pauses and clock skew.
 type listener struct {
 	host *Host
 	port int
 	addr net.Addr
 
-	// Network.mu guards all below and is the lock of the condition.
+	// Network.mu guards the fields below and is the Locker of acceptable.
 	acceptable sync.Cond
-	waiting    []*conn
-	closed     bool // Close was called or the host crashed: nothing more is accepted
-	userClosed bool // Close was called
+	queue      []*conn
+	closed     bool // closed by Close or a host crash; Accept fails
+	userClosed bool // whether Close was called
 }
 
 func (l *listener) Addr() net.Addr { return l.addr }
 
-// Now is [Host.Now] of the listener's host.
+// Now calls [Host.Now] on the listener's host.
 func (l *listener) Now() time.Time { return l.host.Now() }
 
-// Elapsed is [Host.Elapsed] of the listener's host.
+// Elapsed calls [Host.Elapsed] on the listener's host.
 func (l *listener) Elapsed() time.Duration { return l.host.Elapsed() }
 
-// Running is [Host.Running] of the listener's host.
+// Running calls [Host.Running] on the listener's host.
 func (l *listener) Running(ctx context.Context) bool { return l.host.Running(ctx) }
 
-// LookupHost is [Network.LookupHost].
+// LookupHost calls [Network.LookupHost] on the listener's network.
 func (l *listener) LookupHost(ctx context.Context, name string) ([]string, error) {
 	return l.host.nw.LookupHost(ctx, name)
 }
@@ -49,19 +51,20 @@ func (l *listener) Accept() (net.Conn, error) {
 		switch {
 		case l.closed:
 			return nil, opError("accept", nil, l.addr, net.ErrClosed)
-		case !l.host.paused && len(l.waiting) > 0:
-			if len(l.waiting) == backlog {
+		case !l.host.paused && len(l.queue) > 0:
+			if len(l.queue) == backlog {
 				nw.changedLocked()
 			}
-			c := l.waiting[0]
-			l.waiting = l.waiting[1:]
+			c := l.queue[0]
+			l.queue = l.queue[1:]
 			return c, nil
 		}
 		l.acceptable.Wait()
 	}
 }
 
-// Close ends the calls of Accept and resets the connections that were not accepted.
+// Close unblocks pending Accept calls and resets the connections in the accept
+// queue.
 func (l *listener) Close() error {
 	nw := l.host.nw
 	nw.mu.Lock()
@@ -85,21 +88,23 @@ func (l *listener) closeLocked() {
 	}
 }
 
-// removeLocked makes the network see that the listener is closed.
+// removeLocked frees the port of a closed listener and resets the connections
+// in its accept queue.
 func (l *listener) removeLocked() {
 	delete(l.host.listeners, l.port)
-	for _, c := range l.waiting {
+	for _, c := range l.queue {
 		if !c.closed {
 			c.closed, c.userClosed = true, true
-			c.breakLocked()
-			c.closedLocked()
+			c.resetLocked()
+			c.finishCloseLocked()
 		}
 	}
-	l.waiting = nil
+	l.queue = nil
 	l.host.nw.changedLocked()
 }
 
-// listenLocked makes a listener on the host; port 0 picks one.
+// listenLocked creates a listener on the given port, or on a free port if port
+// is 0.
 func (h *Host) listenLocked(port int) (net.Listener, error) {
 	h.restartLocked()
 	if port == 0 {

@@ -23,13 +23,14 @@ const (
 	addrB = "10.0.0.2:7600"
 )
 
-// bubble runs f in a bubble of virtual time. The test fails when f leaves a goroutine behind.
+// bubble runs f with a new network in a synctest bubble. The test fails if f
+// leaks a goroutine.
 func bubble(t *testing.T, f func(t *testing.T, nw *memnet.Network)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) { f(t, memnet.New()) })
 }
 
-// connect returns a connection from hostA to hostB and its other end.
+// connect returns both ends of a new connection from hostA to hostB.
 func connect(t *testing.T, nw *memnet.Network) (a, b net.Conn) {
 	t.Helper()
 	ln, err := nw.Listen(hostB + ":0")
@@ -63,7 +64,7 @@ func write(t *testing.T, c net.Conn, s string) {
 	require.Equal(t, len(s), n)
 }
 
-// wantRead reads exactly what is wanted.
+// wantRead reads len(want) bytes from c and checks that they equal want.
 func wantRead(t *testing.T, c net.Conn, want string) {
 	t.Helper()
 	b := make([]byte, len(want))
@@ -72,8 +73,8 @@ func wantRead(t *testing.T, c net.Conn, want string) {
 	require.Equal(t, want, string(b))
 }
 
-// wantSilence sees to it that nothing can be read for a second.
-func wantSilence(t *testing.T, c net.Conn) {
+// wantNoData checks that no data arrives on c for one second.
+func wantNoData(t *testing.T, c net.Conn) {
 	t.Helper()
 	require.NoError(t, c.SetReadDeadline(time.Now().Add(time.Second)))
 	n, err := c.Read(make([]byte, 1))
@@ -89,7 +90,8 @@ func wantEOF(t *testing.T, c net.Conn) {
 	require.Equal(t, io.EOF, err)
 }
 
-// wantReadError checks the type of the error, too.
+// wantReadError checks that reading from c fails with a *net.OpError that wraps
+// want.
 func wantReadError(t *testing.T, c net.Conn, want error) {
 	t.Helper()
 	n, err := c.Read(make([]byte, 1))
@@ -118,7 +120,7 @@ func wantTimeout(t *testing.T, err error) {
 	require.True(t, errors.As(err, &e) && e.Timeout(), "want a timeout, got %v", err)
 }
 
-// call is a function running in a goroutine of its own.
+// A call is a function running in its own goroutine.
 type call struct {
 	done chan struct{}
 	err  error
@@ -133,25 +135,27 @@ func start(f func() error) *call {
 	return c
 }
 
-// wantWaiting sees to it that the call is still waiting when nothing in the bubble can go on.
+// wantWaiting checks that the call has not returned once all goroutines in the
+// bubble are blocked.
 func (c *call) wantWaiting(t *testing.T) {
 	t.Helper()
 	synctest.Wait()
 	select {
 	case <-c.done:
-		require.Fail(t, "the call has returned", "%v", c.err)
+		require.Fail(t, "call returned, want it to block", "%v", c.err)
 	default:
 	}
 }
 
-// wantDone sees to it that the call has returned without time passing.
+// wantDone checks that the call returns without virtual time advancing, and
+// returns its error.
 func (c *call) wantDone(t *testing.T) error {
 	t.Helper()
 	synctest.Wait()
 	select {
 	case <-c.done:
 	default:
-		require.Fail(t, "the call is still waiting")
+		require.Fail(t, "call is still blocked, want it to return")
 	}
 	return c.err
 }

@@ -9,36 +9,41 @@ import (
 	"time"
 )
 
-// Anonymous is the name of the host from which [Network.DialContext] dials.
+// Anonymous is the name of the host that [Network.DialContext] dials from.
 const Anonymous = "anonymous"
 
-// defaultBuffer is how many bytes a connection holds in each direction unless SetBuffer says otherwise.
+// defaultBuffer is the default buffer size, in bytes, for each direction of a
+// connection.
 const defaultBuffer = 256 << 10
 
-// Network is a network in memory. Make one with [New]. All its methods may be called concurrently, and none of them waits
-// for anything but [Network.DialContext].
+// Network is an in-memory network. Use [New] to create one. It is safe for
+// concurrent use, and only [Network.DialContext] blocks.
 type Network struct {
 	start time.Time
 
-	// mu guards all below and the state of all hosts, links, listeners and connections, so that a fault strikes at one
-	// instant. It is held for no longer than it takes to copy a buffer, and never while anything waits. A host's clock may be
-	// locked under it.
-	mu      sync.Mutex
-	hosts   map[string]*Host
-	links   map[linkKey]*link
-	names   map[string][]string
-	delay   time.Duration // of links that are still to be made
-	jitter  time.Duration // of links that are still to be made
-	rate    int           // of links that are still to be made
-	random  *rand.Rand    // where jitter comes from
-	buffer  int
-	atOnce  bool              // see SetRetransmission
-	unknown func(host string) // see Strict
-	changes chan struct{}     // closed at the next change that may concern dials, or ends a pause; nil: nothing waits
+	// mu guards the fields below and the state of all hosts, links, listeners
+	// and connections, so that faults take effect atomically. It is held at
+	// most for the time it takes to copy a buffer, and never while blocking. A
+	// host's clock.mu may be acquired while holding mu.
+	mu                sync.Mutex
+	hosts             map[string]*Host
+	links             map[linkKey]*link
+	names             map[string][]string
+	delay             time.Duration // default delay for new links
+	jitter            time.Duration // default jitter for new links
+	rate              int           // default rate limit for new links
+	random            *rand.Rand    // source of jitter
+	buffer            int
+	noRetransmitDelay bool              // set by SetRetransmission(false)
+	onUnknownHost     func(host string) // callback set by Strict
+	// changes is closed at the next state change that may unblock a dial or end
+	// a pause. It is nil if no goroutine is waiting.
+	changes chan struct{}
 	closed  bool
 }
 
-// New returns a network without hosts, faults and delays. Call it inside the synctest bubble that is to use it.
+// New returns a network with no hosts, faults or delays. Call it inside the
+// synctest bubble that will use it.
 func New() *Network {
 	return &Network{
 		start:  time.Now(),
@@ -50,33 +55,41 @@ func New() *Network {
 	}
 }
 
-// now is the time on the network's own clock, which only goes forward.
+// now returns the monotonic time since the network was created.
 func (nw *Network) now() time.Duration { return time.Since(nw.start) }
 
-// Host returns the host of that name, which may be given as host:port. It makes the host where there is none.
+// Host returns the host with the given name, creating it if necessary. The name
+// may also be a host:port address.
 func (nw *Network) Host(name string) *Host {
 	if net.ParseIP(hostName(name)) == nil {
-		nw.struck(name)
+		nw.checkHosts(name)
 	}
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	return nw.hostLocked(hostName(name))
 }
 
-// Strict has f called with each host that a fault is about and that does not exist, as by a name that is misspelt, before
-// the fault strikes, and with each name for which [Network.Host] is about to make a host, unless it is an IP address. By default a host may have faults before it comes into being. f may call the Network, and may end the
-// test.
+// Strict registers f to catch misspelled host names. Before a fault is
+// injected, f is called with each named host that does not exist. It is also
+// called before [Network.Host] creates a host whose name is not an IP address.
+// The function may call methods of the Network and may fail the test.
+//
+// Without Strict, faults may be injected for hosts that do not exist yet.
 func (nw *Network) Strict(f func(host string)) {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
-	nw.unknown = f
+	nw.onUnknownHost = f
 }
 
-// struck is called by each fault first, with the hosts that it is about.
-func (nw *Network) struck(hosts ...string) {
+// checkHosts calls the function registered with Strict for each of the given
+// hosts that does not exist. Fault injection methods call it before locking
+// nw.mu.
+func (nw *Network) checkHosts(hosts ...string) {
 	nw.mu.Lock()
-	unknown := nw.unknown
-	hosts = slices.DeleteFunc(slices.Clone(hosts), func(host string) bool { return nw.hosts[hostName(host)] != nil })
+	unknown := nw.onUnknownHost
+	hosts = slices.DeleteFunc(slices.Clone(hosts), func(host string) bool {
+		return nw.hosts[hostName(host)] != nil
+	})
 	nw.mu.Unlock()
 	if unknown != nil {
 		for _, host := range hosts {
@@ -95,20 +108,23 @@ func (nw *Network) hostLocked(name string) *Host {
 	return h
 }
 
-// Listen listens on address, host:port, and makes the host where there is none; port 0 picks a free port. The address of a
-// listener that is not closed is in use: EADDRINUSE. The listener holds at most 128 connections that are not yet accepted.
-// Besides a [net.Listener] it is its host's clock and name service, with the methods of [Host]
+// Listen listens on address, which has the form host:port, and creates the host
+// if necessary. Port 0 picks a free port. Listen fails with EADDRINUSE if an
+// open listener already has the address. Errors are of type *net.OpError with
+// Op "listen".
+//
+// The listener has a backlog of 128 connections, and its connections support
+// CloseWrite. In addition to implementing [net.Listener], it exposes the host's
+// clock and resolver through these methods of [Host]:
 //
 //	Now() time.Time
 //	Elapsed() time.Duration
 //	Running(ctx context.Context) bool
 //	LookupHost(ctx context.Context, name string) ([]string, error)
-//
-// and its connections have CloseWrite() error. Errors are *net.OpError with Op "listen".
 func (nw *Network) Listen(address string) (net.Listener, error) {
 	host, port, err := splitAddr(address)
 	if err == nil && unspecified(host) {
-		err = &net.AddrError{Err: "an address to listen on needs a host", Addr: address}
+		err = &net.AddrError{Err: "missing host in listen address", Addr: address}
 	}
 	if err != nil {
 		return nil, opError("listen", nil, nil, err)
@@ -116,13 +132,15 @@ func (nw *Network) Listen(address string) (net.Listener, error) {
 	return nw.Host(host).listen(port)
 }
 
-// DialContext connects to address from the host [Anonymous]; see [Host.DialContext].
+// DialContext connects to address from the host named [Anonymous]. See
+// [Host.DialContext] for details.
 func (nw *Network) DialContext(ctx context.Context, network, address string) (net.Conn, error) {
 	return nw.Host(Anonymous).DialContext(ctx, network, address)
 }
 
-// SetName makes name stand for hosts, in the place of those it stood for before. Without hosts the name is not found any
-// more. It acts on dials and lookups that begin later.
+// SetName makes name resolve to hosts, replacing any previous entry. If hosts
+// is empty, the name no longer resolves. The change affects only dials and
+// lookups that start after the call.
 func (nw *Network) SetName(name string, hosts ...string) {
 	list := make([]string, len(hosts))
 	for i, h := range hosts {
@@ -133,9 +151,11 @@ func (nw *Network) SetName(name string, hosts ...string) {
 	nw.names[canonical(name)] = list
 }
 
-// LookupHost returns the hosts that name stands for: those of [Network.SetName], or the name itself when it is an IP address
-// or a host of this network. The caller owns the slice. Otherwise the error is a *net.DNSError with IsNotFound. No fault
-// touches it. Its signature is that of [net.Resolver.LookupHost].
+// LookupHost resolves name, like [net.Resolver.LookupHost]. It returns the
+// hosts registered with [Network.SetName], or name itself if it is an IP
+// address or an existing host. For any other name it returns a *net.DNSError
+// with IsNotFound set. Faults do not affect lookups. The caller owns the
+// returned slice.
 func (nw *Network) LookupHost(ctx context.Context, name string) ([]string, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, err
@@ -156,7 +176,8 @@ func (nw *Network) LookupHost(ctx context.Context, name string) ([]string, error
 	return hosts, nil
 }
 
-// resolve returns the hosts to dial for a name, which may be unknown.
+// resolve returns the hosts to dial for name. A name that was not registered
+// with SetName resolves to itself, even if no such host exists.
 func (nw *Network) resolve(name string) ([]string, error) {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -174,9 +195,10 @@ func notFound(name string) error {
 	return &net.DNSError{Err: "no such host", Name: name, IsNotFound: true}
 }
 
-// SetBuffer sets how many bytes a connection holds in each direction, written and not yet read, before writes wait. It acts
-// on connections made later. The default, also for n <= 0, is 256 KiB. As long as two ends have no more than that
-// outstanding, both may write before they read.
+// SetBuffer sets the buffer size for each direction of new connections. Writes
+// block once n bytes have been written but not read, so both ends can write up
+// to n bytes before either reads. If n is zero or negative, the default of 256
+// KiB is used.
 func (nw *Network) SetBuffer(n int) {
 	if n <= 0 {
 		n = defaultBuffer
@@ -186,7 +208,7 @@ func (nw *Network) SetBuffer(n int) {
 	nw.buffer = n
 }
 
-// Open returns how many connections are open at either end or at both. It is 0 when everybody has closed theirs.
+// Open returns the number of connections that are open at one or both ends.
 func (nw *Network) Open() int {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -194,10 +216,11 @@ func (nw *Network) Open() int {
 	for _, h := range nw.hosts {
 		ends += len(h.conns)
 	}
-	return ends / 2 // both ends are kept until both are closed
+	return ends / 2 // both ends are tracked until both are closed
 }
 
-// Bytes returns how many bytes host from has written so far on its connections with host to, whether they arrived or not.
+// Bytes returns the total number of bytes that the first host has written to
+// the second, including bytes that were not delivered.
 func (nw *Network) Bytes(from, to string) int64 {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -207,21 +230,22 @@ func (nw *Network) Bytes(from, to string) int64 {
 	return 0
 }
 
-// Close ends all listeners, connections and dials at once, with net.ErrClosed; paused hosts resume to see it. What is begun
-// later fails likewise. It returns nil. Nothing leaks when it is not called.
+// Close closes all listeners and connections and resumes paused hosts. Pending
+// and future operations fail with net.ErrClosed. Close always returns nil.
+// Calling it is optional, because an unclosed Network leaks nothing.
 func (nw *Network) Close() error {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.closed = true
 	for _, h := range nw.hosts {
-		h.resumeLocked() // what it held back is of no use now
+		h.resumeLocked()
 		for _, l := range h.listeners {
 			l.closeLocked()
 		}
 		for c := range h.conns {
 			if !c.closed {
-				c.finished, c.closed = true, true
-				c.closedLocked()
+				c.writeClosed, c.closed = true, true
+				c.finishCloseLocked()
 			}
 		}
 	}
@@ -229,7 +253,8 @@ func (nw *Network) Close() error {
 	return nil
 }
 
-// changesLocked returns a channel that is closed at the next change.
+// changesLocked returns a channel that is closed by the next call to
+// changedLocked.
 func (nw *Network) changesLocked() <-chan struct{} {
 	if nw.changes == nil {
 		nw.changes = make(chan struct{})
@@ -237,7 +262,8 @@ func (nw *Network) changesLocked() <-chan struct{} {
 	return nw.changes
 }
 
-// changedLocked wakes the dials that wait, and the goroutines that wait for the end of a pause.
+// changedLocked wakes blocked dials and goroutines that are waiting for a pause
+// to end.
 func (nw *Network) changedLocked() {
 	if nw.changes != nil {
 		close(nw.changes)

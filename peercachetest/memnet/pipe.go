@@ -5,16 +5,17 @@ import (
 	"time"
 )
 
-// link is one direction between two hosts, with its faults. Network.mu guards it.
+// A link is the path from one host to another, in one direction, with its
+// faults. It is guarded by Network.mu.
 type link struct {
-	cut    bool
-	resets bool
-	delay  time.Duration
-	jitter time.Duration
-	rate   int                // bytes a second; 0: no bound
-	free   time.Duration      // when all that was sent at a rate is on its way
-	bytes  int64              // written to pipes of this link, ever
-	pipes  map[*pipe]struct{} // of the connections that are not closed at both ends
+	cut       bool
+	resets    bool
+	delay     time.Duration
+	jitter    time.Duration
+	rate      int                // bytes per second, or 0 for no limit
+	busyUntil time.Duration      // end of the last rate-limited transmission
+	bytes     int64              // total bytes written to the link
+	pipes     map[*pipe]struct{} // pipes of connections open at either end
 }
 
 type linkKey struct{ from, to string }
@@ -23,91 +24,97 @@ type segmentKind int
 
 const (
 	data       segmentKind = iota
-	endOfWrite             // the source will write no more: readers get io.EOF
-	endOfBoth              // the source neither writes nor reads any more: writes to it fail, too
-	reset                  // the connection is broken
+	endOfWrite             // half-close; the receiver reads io.EOF
+	endOfConn              // full close; the receiver's writes also fail
+	reset                  // connection reset (TCP RST)
 )
 
-// segment is something on its way through a pipe.
+// A segment is a chunk of data or a control message in flight on a pipe.
 type segment struct {
 	kind segmentKind
-	n    int           // bytes of data
-	due  time.Duration // when it arrives, unless the pipe is stalled or a segment before it is due later
+	n    int // payload length in bytes
+	// due is the earliest arrival time. The segment arrives later if the pipe
+	// is stalled or a preceding segment is due later.
+	due time.Duration
 }
 
-// pipe is one direction of a connection: the sender's buffer, the way, and the receiver's buffer. Network.mu guards it.
+// A pipe is one direction of a connection. It models the send buffer, the data
+// in flight and the receive buffer. It is guarded by Network.mu.
 type pipe struct {
 	nw       *Network
 	src, dst *conn
 	link     *link
-	limit    int // most bytes in held
+	limit    int // maximum number of bytes in buf
 
-	held  buffer    // all that was written and not yet read
-	ready int       // so many bytes of held have arrived
-	way   []segment // what has not, in order
+	buf      buffer    // data written but not yet read
+	ready    int       // number of bytes in buf that have arrived
+	inFlight []segment // segments that have not arrived, in order
 
-	gotEOF   bool          // endOfWrite has arrived
-	gotClose bool          // endOfBoth has arrived
-	broken   syscall.Errno // a reset has arrived, or the connection has timed out; 0: neither
+	gotEOF   bool          // whether endOfWrite has arrived
+	gotClose bool          // whether endOfConn has arrived
+	broken   syscall.Errno // ECONNRESET, ETIMEDOUT, or 0 if not broken
 
 	unacked unacked
 
-	timer *time.Timer   // calls fire at armed
-	armed time.Duration // zero: not at all
+	timer *time.Timer   // delivery timer, which calls fire
+	armed time.Duration // expiry time of timer, or 0 if not armed
 }
 
-// stalledLocked tells whether nothing can arrive at present.
+// stalledLocked reports whether delivery is blocked because the link is cut or
+// either host has vanished.
 func (p *pipe) stalledLocked() bool {
 	return p.link.cut || p.src.host.vanished || p.dst.host.vanished
 }
 
-// sendLocked puts something on its way. The caller has seen to it that b fits in.
+// sendLocked sends a segment with payload b. The caller must ensure that b fits
+// in the buffer.
 func (p *pipe) sendLocked(kind segmentKind, b []byte) {
-	if p.link.rate > 0 && len(b) > ratePiece {
-		p.sendLocked(kind, b[:ratePiece])
-		p.sendLocked(kind, b[ratePiece:])
+	if p.link.rate > 0 && len(b) > rateChunkSize {
+		p.sendLocked(kind, b[:rateChunkSize])
+		p.sendLocked(kind, b[rateChunkSize:])
 		return
 	}
 	now := p.nw.now()
-	takes := p.link.delay + p.link.crossLocked(now, len(b))
+	latency := p.link.delay + p.link.transmitTimeLocked(now, len(b))
 	if p.link.jitter > 0 {
-		takes += time.Duration(p.nw.random.Int64N(int64(p.link.jitter)))
+		latency += time.Duration(p.nw.random.Int64N(int64(p.link.jitter)))
 	}
-	s := segment{kind: kind, n: len(b), due: p.sentLocked(now, now+takes)}
-	p.held.write(b)
+	s := segment{kind: kind, n: len(b), due: p.recordSendLocked(now, now+latency)}
+	p.buf.write(b)
 	p.link.bytes += int64(len(b))
-	if len(p.way) == 0 && s.due <= now {
+	if len(p.inFlight) == 0 && s.due <= now {
 		p.arriveLocked(s)
 		return
 	}
-	if i := len(p.way) - 1; i >= 0 {
-		last := &p.way[i]
+	if i := len(p.inFlight) - 1; i >= 0 {
+		last := &p.inFlight[i]
 		if kind == data && last.kind == data && last.due == s.due {
 			last.n += s.n
 			return
 		}
 	}
-	p.way = append(p.way, s)
+	p.inFlight = append(p.inFlight, s)
 	p.armLocked(now)
 }
 
-// breakLocked forgets what is on its way and sends a reset after it.
-func (p *pipe) breakLocked() {
-	p.way, p.unacked.waits = nil, false
+// resetLocked drops the segments in flight and sends a reset.
+func (p *pipe) resetLocked() {
+	p.inFlight, p.unacked.pending = nil, false
 	p.sendLocked(reset, nil)
 }
 
-// settleLocked lets everything arrive that is due.
-func (p *pipe) settleLocked(now time.Duration) {
+// deliverDueLocked delivers all segments that are due at now and arms the timer
+// for the next segment.
+func (p *pipe) deliverDueLocked(now time.Duration) {
 	if p.stalledLocked() {
 		return
 	}
-	for len(p.way) > 0 && p.way[0].due <= now {
-		s := p.way[0]
-		if len(p.way) == 1 {
-			p.way = p.way[:0]
+	for len(p.inFlight) > 0 && p.inFlight[0].due <= now {
+		s := p.inFlight[0]
+		if len(p.inFlight) == 1 {
+			p.inFlight = p.inFlight[:0]
 		} else {
-			p.way = p.way[1:]
+			p.inFlight = p.inFlight[1:]
 		}
 		p.arriveLocked(s)
 	}
@@ -120,7 +127,7 @@ func (p *pipe) arriveLocked(s segment) {
 		p.ready += s.n
 	case endOfWrite:
 		p.gotEOF = true
-	case endOfBoth:
+	case endOfConn:
 		p.gotEOF, p.gotClose = true, true
 		p.dst.writable.Broadcast()
 	case reset:
@@ -134,36 +141,38 @@ func (p *pipe) arriveLocked(s segment) {
 	p.dst.readable.Broadcast()
 }
 
-// failLocked breaks the pipe at once for its receiver, which loses what it has not read.
+// failLocked immediately makes the receiver's reads and writes fail with err
+// and discards unread data.
 func (p *pipe) failLocked(err syscall.Errno) {
 	p.broken = err
-	p.held, p.ready, p.way = buffer{}, 0, nil
+	p.buf, p.ready, p.inFlight = buffer{}, 0, nil
 	p.dst.readable.Broadcast()
 	p.dst.writable.Broadcast()
 }
 
-// discardLocked drops what has arrived at an end that is closed.
+// discardLocked drops the data that has arrived at a closed receiver.
 func (p *pipe) discardLocked() {
 	if p.ready > 0 {
-		p.held.drop(p.ready)
+		p.buf.drop(p.ready)
 		p.ready = 0
 		p.src.writable.Broadcast()
 	}
 }
 
 func (p *pipe) readLocked(b []byte) int {
-	n := p.held.read(b, p.ready)
+	n := p.buf.read(b, p.ready)
 	p.ready -= n
 	p.src.writable.Broadcast()
 	return n
 }
 
-// armLocked sees to it that fire is called when the first segment is due.
+// armLocked schedules a call to fire for the time at which the first segment in
+// flight is due.
 func (p *pipe) armLocked(now time.Duration) {
-	if len(p.way) == 0 || p.way[0].due == never || p.way[0].due == p.armed || p.stalledLocked() {
+	if len(p.inFlight) == 0 || p.inFlight[0].due == never || p.inFlight[0].due == p.armed || p.stalledLocked() {
 		return
 	}
-	p.armed = p.way[0].due
+	p.armed = p.inFlight[0].due
 	if p.timer == nil {
 		p.timer = time.AfterFunc(p.armed-now, p.fire)
 	} else {
@@ -175,16 +184,17 @@ func (p *pipe) fire() {
 	p.nw.mu.Lock()
 	defer p.nw.mu.Unlock()
 	p.armed = 0
-	p.settleLocked(p.nw.now())
+	p.deliverDueLocked(p.nw.now())
 }
 
-// forgetLocked frees the pipe when both ends are closed.
-func (p *pipe) forgetLocked() {
+// releaseLocked stops the pipe's timers and frees its buffer after both ends
+// have closed.
+func (p *pipe) releaseLocked() {
 	for _, t := range []*time.Timer{p.timer, p.unacked.timer} {
 		if t != nil {
 			t.Stop()
 		}
 	}
-	p.held, p.ready, p.way = buffer{}, 0, nil
+	p.buf, p.ready, p.inFlight = buffer{}, 0, nil
 	delete(p.link.pipes, p)
 }

@@ -2,21 +2,24 @@ package memnet
 
 import "time"
 
-// ratePiece is how much arrives at a time over a link that has a rate.
-const ratePiece = 8 << 10
+// rateChunkSize is the maximum segment size, in bytes, on a rate-limited link.
+const rateChunkSize = 8 << 10
 
-// Rate bounds what host from sends to host to, on all their connections together, to so many bytes in a second. What is sent
-// beyond waits for its turn, and a connection's Write once its buffer is full. It acts on what is sent from now on; handshakes
-// are not touched. Zero, as a negative number, means no bound.
+// Rate limits the bandwidth from the first host to the second, across all of
+// their connections. Excess data is queued, and Write blocks once the
+// connection's buffer is full. The limit applies to data sent after the call
+// and does not affect handshakes. A zero or negative bytesPerSecond removes the
+// limit.
 func (nw *Network) Rate(from, to string, bytesPerSecond int) {
-	nw.struck(from, to)
+	nw.checkHosts(from, to)
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	nw.linkLocked(hostName(from), hostName(to)).rate = max(bytesPerSecond, 0)
 }
 
-// RateAll is [Network.Rate] for every direction between any two hosts, those to come included, and of a host with itself. It
-// replaces all rates set before; Rate can change single ones afterwards.
+// RateAll is like [Network.Rate], but applies to all links in both directions,
+// including loopback links and links of hosts created later. It replaces all
+// previous limits. Call Rate afterwards to override individual links.
 func (nw *Network) RateAll(bytesPerSecond int) {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
@@ -26,12 +29,12 @@ func (nw *Network) RateAll(bytesPerSecond int) {
 	}
 }
 
-// crossLocked returns how long n bytes that are sent now take until the last of them is on its way: what was sent before goes
-// first.
-func (l *link) crossLocked(now time.Duration, n int) time.Duration {
+// transmitTimeLocked reserves bandwidth for n bytes and returns how long it
+// takes to transmit them, including the time spent queued behind earlier data.
+func (l *link) transmitTimeLocked(now time.Duration, n int) time.Duration {
 	if l.rate == 0 {
 		return 0
 	}
-	l.free = max(l.free, now) + time.Duration(n)*time.Second/time.Duration(l.rate)
-	return l.free - now
+	l.busyUntil = max(l.busyUntil, now) + time.Duration(n)*time.Second/time.Duration(l.rate)
+	return l.busyUntil - now
 }

@@ -10,15 +10,15 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// What is sent over a link that has a rate arrives bit by bit, and two
-// connections share the link.
+// Data on a rate-limited link arrives gradually, and two connections share the
+// bandwidth.
 func TestRate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nw := New()
 		nw.RateAll(1 << 20)
 		ln, err := nw.Listen("b:1")
 		require.NoError(t, err)
-		began := time.Now()
+		startTime := time.Now()
 		dial := func() (from, to io.ReadWriteCloser) {
 			c, err := nw.Host("a").DialContext(t.Context(), "tcp", "b:1")
 			require.NoError(t, err)
@@ -39,23 +39,23 @@ func TestRate(t *testing.T) {
 		some := make([]byte, 4<<10)
 		_, err = io.ReadFull(b, some)
 		require.NoError(t, err)
-		// The other connection may have gone first, with all that its buffer holds.
-		require.Less(t, time.Since(began), 300*time.Millisecond, "the first bytes do not wait for the last")
+		// The other connection may have queued a full buffer on the link first.
+		require.Less(t, time.Since(startTime), 300*time.Millisecond, "the first bytes should arrive before the transfer completes")
 		n, err := io.Copy(io.Discard, b)
 		require.NoError(t, err)
 		require.Equal(t, int64(2<<20-4<<10), n)
-		require.InDelta(t, 4, time.Since(began).Seconds(), 0.3)
+		require.InDelta(t, 4, time.Since(startTime).Seconds(), 0.3)
 		rest.Wait()
 
 		nw.Rate("a", "b", 0)
 		a, b = dial()
-		began = time.Now()
+		startTime = time.Now()
 		go func() {
 			a.Write(make([]byte, 2<<20))
 			a.Close()
 		}()
 		_, err = io.Copy(io.Discard, b)
 		require.NoError(t, err)
-		require.Zero(t, time.Since(began))
+		require.Zero(t, time.Since(startTime))
 	})
 }

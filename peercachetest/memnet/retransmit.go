@@ -6,51 +6,63 @@ import (
 	"time"
 )
 
-// TCP sends again what is not acknowledged, at times that double (RFC 6298): on Linux 200 ms beyond the round trip after the
-// first sending, and two minutes apart at most.
+// TCP retransmits unacknowledged data with exponential backoff (RFC 6298). On
+// Linux, the retransmission timeout (RTO) starts at the round-trip time plus
+// 200 ms and is capped at two minutes.
 const (
-	firstTimeout = 200 * time.Millisecond
-	maxTimeout   = 120 * time.Second
+	initialRTO = 200 * time.Millisecond
+	maxRTO     = 120 * time.Second
 )
 
-// never is when a segment arrives that was lost and is not sent again yet.
+// never is the arrival time of a lost segment whose retransmission has not been
+// scheduled yet.
 const never time.Duration = math.MaxInt64
 
-// SetRetransmission says whether a connection that a cut has caught waits for TCP's next
-// retransmission when the cut is healed. The default is that it does: the longer bytes were
-// outstanding, the longer after the heal it stays deaf, up to as long again, two minutes at most. A
-// cut in one direction has the same effect on what is sent in the other, 200 ms after the first
-// byte that lost its acknowledgement. Other connections are not affected, and neither is one that
-// carried nothing meanwhile. With false all that was held up arrives when its direction is healed.
-// It acts on what is sent from now on.
+// SetRetransmission sets whether the network models TCP retransmission backoff,
+// which it does by default. The setting applies to data sent after the call.
+//
+// When it is on, a connection that lost data to a cut stays stalled after the
+// link heals, until its next retransmission. This extra delay can be as long as
+// the data has already been outstanding, up to two minutes. A one-way cut also
+// stalls the opposite direction, 200 ms after the first byte whose
+// acknowledgement was lost. Connections that sent no data during the cut are
+// not affected.
+//
+// When it is off, stalled data is delivered as soon as its direction of the
+// link heals.
 func (nw *Network) SetRetransmission(on bool) {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
-	nw.atOnce = !on
+	nw.noRetransmitDelay = !on
 }
 
-// unacked is what the sender of a pipe waits for. Network.mu guards it.
+// unacked is the retransmission state of a pipe's sender. It is guarded by
+// Network.mu.
 type unacked struct {
-	waits bool          // something was sent that was lost, or its acknowledgement was
-	since time.Duration // when the first of that was sent
-	next  time.Duration // when it is sent again for good: never while the link is cut
-	timer *time.Timer   // of the sender's user timeout; nil: not used yet
+	pending bool          // whether a segment or its ACK was lost
+	since   time.Duration // send time of the oldest lost segment
+	next    time.Duration // next retransmission time, or never during a cut
+	timer   *time.Timer   // user timeout timer, created on demand
 }
 
-// cutLocked tells whether what is sent now gets lost, or its acknowledgement.
+// cutLocked reports whether a segment sent now, or its acknowledgement, would
+// be lost.
 func (p *pipe) cutLocked() bool { return p.stalledLocked() || p.dst.out.link.cut }
 
-// sentLocked notes that a segment is sent which would arrive at due, and returns when it does.
-func (p *pipe) sentLocked(now, due time.Duration) time.Duration {
-	p.acknowledgedLocked(now)
+// recordSendLocked updates the retransmission state for a new segment that
+// would normally arrive at due. It returns the actual arrival time, or never if
+// the segment is lost.
+func (p *pipe) recordSendLocked(now, due time.Duration) time.Duration {
+	p.updateAckLocked(now)
 	u := &p.unacked
-	late := now-u.since >= p.timeoutLocked() // the window has shrunk to what is outstanding
+	// After one RTO without an acknowledgement, TCP stops sending new data.
+	windowClosed := now-u.since >= p.rtoLocked()
 	switch cut := p.cutLocked(); {
-	case cut && !u.waits:
-		p.lostLocked(now)
-	case cut && late && !p.nw.atOnce:
+	case cut && !u.pending:
+		p.recordLossLocked(now)
+	case cut && windowClosed && !p.nw.noRetransmitDelay:
 		return never
-	case u.waits && !cut && !p.nw.atOnce:
+	case u.pending && !cut && !p.nw.noRetransmitDelay:
 		return max(due, u.next+p.link.delay)
 	}
 	if p.stalledLocked() {
@@ -59,81 +71,89 @@ func (p *pipe) sentLocked(now, due time.Duration) time.Duration {
 	return due
 }
 
-// lostLocked notes that something was lost.
-func (p *pipe) lostLocked(now time.Duration) {
-	if !p.unacked.waits {
-		p.unacked.waits, p.unacked.since = true, now
+// recordLossLocked records that a segment or its acknowledgement was lost, and
+// starts the user timeout on the first loss.
+func (p *pipe) recordLossLocked(now time.Duration) {
+	if !p.unacked.pending {
+		p.unacked.pending, p.unacked.since = true, now
 		p.armUserTimeoutLocked(now)
 	}
 	p.unacked.next = never
 }
 
-// acknowledgedLocked ends the wait when all was sent again.
-func (p *pipe) acknowledgedLocked(now time.Duration) {
-	if p.unacked.waits && p.unacked.next <= now {
-		p.unacked.waits = false
+// updateAckLocked marks the outstanding data as acknowledged if its
+// retransmission time has passed.
+func (p *pipe) updateAckLocked(now time.Duration) {
+	if p.unacked.pending && p.unacked.next <= now {
+		p.unacked.pending = false
 	}
 }
 
-// brokenOffLocked is called when a direction of the pipe's connection was cut: its own, which loses all that is on the way,
-// or the other, which loses acknowledgements.
-func (p *pipe) brokenOffLocked(now time.Duration) {
-	p.acknowledgedLocked(now)
-	if p.unacked.waits {
-		again := p.unacked.next + p.link.delay
-		for i := range p.way {
-			if p.way[i].due >= again {
-				p.way[i].due = never
+// onCutLocked is called when either direction of the pipe's connection is cut.
+// A cut in the pipe's own direction loses the segments in flight, and a cut in
+// the reverse direction loses acknowledgements.
+func (p *pipe) onCutLocked(now time.Duration) {
+	p.updateAckLocked(now)
+	if p.unacked.pending {
+		retransmitAt := p.unacked.next + p.link.delay
+		for i := range p.inFlight {
+			if p.inFlight[i].due >= retransmitAt {
+				p.inFlight[i].due = never
 			}
 		}
 		p.unacked.next = never
 	}
-	if p.stalledLocked() && len(p.way) > 0 {
-		for i := range p.way {
-			p.way[i].due = never
+	if p.stalledLocked() && len(p.inFlight) > 0 {
+		for i := range p.inFlight {
+			p.inFlight[i].due = never
 		}
-		p.lostLocked(now)
+		p.recordLossLocked(now)
 	}
 }
 
-// healedLocked is called when a direction of the pipe's connection is no longer cut.
-func (p *pipe) healedLocked(now time.Duration) {
-	if p.stalledLocked() || p.cutLocked() && !p.nw.atOnce {
+// onHealLocked is called when either direction of the pipe's connection is
+// healed. It schedules the retransmission of lost segments.
+func (p *pipe) onHealLocked(now time.Duration) {
+	if p.stalledLocked() || p.cutLocked() && !p.nw.noRetransmitDelay {
 		return
 	}
-	again := now
-	if p.unacked.waits && !p.cutLocked() {
-		if !p.nw.atOnce {
-			again = p.retransmissionLocked(now)
+	retransmitAt := now
+	if p.unacked.pending && !p.cutLocked() {
+		if !p.nw.noRetransmitDelay {
+			retransmitAt = p.nextRetransmitLocked(now)
 		}
-		p.unacked.next = again
+		p.unacked.next = retransmitAt
 	}
-	for i := range p.way {
-		if p.way[i].due == never {
-			p.way[i].due = again + p.link.delay
+	for i := range p.inFlight {
+		if p.inFlight[i].due == never {
+			p.inFlight[i].due = retransmitAt + p.link.delay
 		}
 	}
-	p.settleLocked(now)
+	p.deliverDueLocked(now)
 }
 
-// timeoutLocked is how long the sender waits before it sends something again for the first time.
-func (p *pipe) timeoutLocked() time.Duration {
-	return firstTimeout + p.link.delay + p.dst.out.link.delay
+// rtoLocked returns the initial retransmission timeout, which includes the
+// round-trip time.
+func (p *pipe) rtoLocked() time.Duration {
+	return initialRTO + p.link.delay + p.dst.out.link.delay
 }
 
-// retransmissionLocked returns when the sender sends again next.
-func (p *pipe) retransmissionLocked(now time.Duration) time.Duration {
-	at, timeout := p.unacked.since, p.timeoutLocked()
+// nextRetransmitLocked returns the time of the sender's first retransmission at
+// or after now.
+func (p *pipe) nextRetransmitLocked(now time.Duration) time.Duration {
+	at, timeout := p.unacked.since, p.rtoLocked()
 	for {
 		if at += timeout; at >= now {
 			return at
 		}
-		timeout = min(2*timeout, maxTimeout)
+		timeout = min(2*timeout, maxRTO)
 	}
 }
 
-// SetUserTimeout is TCP_USER_TIMEOUT: when what was sent is not acknowledged for d, reads and writes fail with ETIMEDOUT. The
-// other end is reset once the link is whole. Zero, as a negative d, means no limit, which is the default.
+// SetUserTimeout simulates TCP_USER_TIMEOUT. If sent data remains
+// unacknowledged for d, reads and writes fail with ETIMEDOUT, and the peer
+// receives a reset once the link heals. A zero or negative d disables the
+// timeout, which is the default.
 func (c *conn) SetUserTimeout(d time.Duration) error {
 	c.nw.mu.Lock()
 	defer c.nw.mu.Unlock()
@@ -150,7 +170,7 @@ func (p *pipe) armUserTimeoutLocked(now time.Duration) {
 	if u.timer != nil {
 		u.timer.Stop()
 	}
-	if !u.waits || p.src.userTimeout <= 0 || p.src.in.broken != 0 {
+	if !u.pending || p.src.userTimeout <= 0 || p.src.in.broken != 0 {
 		return
 	}
 	left := max(u.since+p.src.userTimeout-now, 0)
@@ -161,33 +181,35 @@ func (p *pipe) armUserTimeoutLocked(now time.Duration) {
 	}
 }
 
-// fireUserTimeout may be the call of an earlier timer that could not be stopped any more.
+// fireUserTimeout is the callback of the user timeout timer. It rechecks the
+// timeout because the timer may have fired just before it was stopped or reset.
 func (p *pipe) fireUserTimeout() {
 	p.nw.mu.Lock()
 	defer p.nw.mu.Unlock()
 	now := p.nw.now()
-	p.settleLocked(now)
-	p.acknowledgedLocked(now)
+	p.deliverDueLocked(now)
+	p.updateAckLocked(now)
 	c := p.src
-	if !p.unacked.waits || c.userTimeout <= 0 || now-p.unacked.since < c.userTimeout || c.in.broken != 0 {
+	if !p.unacked.pending || c.userTimeout <= 0 || now-p.unacked.since < c.userTimeout || c.in.broken != 0 {
 		return
 	}
 	c.in.failLocked(syscall.ETIMEDOUT)
-	c.breakLocked()
+	c.resetLocked()
 }
 
-// Waiting returns how many connections between two hosts, open at both ends, have sent something that waits for TCP's next
-// retransmission, because of a cut that may be healed by now.
+// Waiting returns the number of connections between two hosts that are open at
+// both ends and are waiting to retransmit data lost to a cut. A connection may
+// still be waiting after the link has healed.
 func (nw *Network) Waiting(a, b string) int {
 	nw.mu.Lock()
 	defer nw.mu.Unlock()
 	now := nw.now()
-	conns := make(map[*pipe]bool) // by the pipe from a to b
+	conns := make(map[*pipe]bool) // keyed by each connection's pipe from a to b
 	for _, key := range []linkKey{{hostName(a), hostName(b)}, {hostName(b), hostName(a)}} {
 		if l := nw.links[key]; l != nil {
 			for p := range l.pipes {
-				p.acknowledgedLocked(now)
-				if p.unacked.waits && !p.src.closed && !p.dst.closed && p.src.in.broken == 0 {
+				p.updateAckLocked(now)
+				if p.unacked.pending && !p.src.closed && !p.dst.closed && p.src.in.broken == 0 {
 					if key.from != hostName(a) {
 						p = p.dst.out
 					}

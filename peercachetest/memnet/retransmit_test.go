@@ -12,7 +12,8 @@ import (
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// What a cut held up arrives when the sender's timer, which doubles, runs out next.
+// Data stalled by a cut arrives at the first retransmission after the link
+// heals, following exponential backoff.
 func TestRetransmission(t *testing.T) {
 	for _, c := range []struct{ cut, again time.Duration }{
 		{100 * time.Millisecond, 200 * time.Millisecond},
@@ -20,13 +21,14 @@ func TestRetransmission(t *testing.T) {
 		{5 * time.Second, 6200 * time.Millisecond},
 		{20 * time.Second, 25400 * time.Millisecond},
 		{60 * time.Second, 102200 * time.Millisecond},
-		{5 * time.Minute, 324600 * time.Millisecond}, // two minutes apart at most
+		// the backoff is capped at two minutes
+		{5 * time.Minute, 324600 * time.Millisecond},
 		{6 * time.Minute, 444600 * time.Millisecond},
 	} {
 		bubble(t, func(t *testing.T, nw *memnet.Network) {
 			a, b := connect(t, nw)
 			nw.Cut(hostA, hostB)
-			began := time.Now()
+			startTime := time.Now()
 			write(t, a, "lost ")
 			time.Sleep(c.cut / 2)
 			write(t, a, "waits ")
@@ -34,15 +36,15 @@ func TestRetransmission(t *testing.T) {
 			nw.Heal(hostA, hostB)
 			write(t, a, "behind")
 			wantRead(t, b, "lost waits behind")
-			require.Equal(t, c.again, time.Since(began), "a cut of %v", c.cut)
+			require.Equal(t, c.again, time.Since(startTime), "cut lasting %v", c.cut)
 			write(t, a, "goes at once")
 			wantRead(t, b, "goes at once")
-			require.Equal(t, c.again, time.Since(began))
+			require.Equal(t, c.again, time.Since(startTime))
 		})
 	}
 }
 
-func TestRetransmissionOfWhatIsUnderWay(t *testing.T) {
+func TestRetransmissionOfInFlightData(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		nw.DelayAll(50 * time.Millisecond)
 		a, b := connect(t, nw)
@@ -53,13 +55,14 @@ func TestRetransmissionOfWhatIsUnderWay(t *testing.T) {
 		time.Sleep(time.Second)
 		nw.Heal(hostA, hostB)
 		wantRead(t, b, "lost")
-		// Its timer begins with the round trip, 300 ms in all.
+		// The initial retransmission timeout is 300 ms, including the round
+		// trip.
 		require.Equal(t, 2100*time.Millisecond+50*time.Millisecond, time.Since(cut))
 	})
 }
 
-// Connections that carried nothing are as before, and so are new ones.
-func TestRetransmissionIsOfOneConnection(t *testing.T) {
+// Retransmission backoff does not affect idle connections or new connections.
+func TestRetransmissionIsPerConnection(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		quiet, other := connect(t, nw)
@@ -83,41 +86,42 @@ func TestRetransmissionIsOfOneConnection(t *testing.T) {
 	})
 }
 
-// Acknowledgements that get lost stop the sender as well, a little later.
+// Lost acknowledgements also stall the sender, after one retransmission
+// timeout.
 func TestRetransmissionWithoutAcknowledgements(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		nw.CutOneWay(hostB, hostA)
-		began := time.Now()
+		startTime := time.Now()
 		for range 4 {
 			write(t, a, "first")
 			wantRead(t, b, "first")
 			time.Sleep(50 * time.Millisecond)
 		}
 		write(t, a, "stuck")
-		wantSilence(t, b)
+		wantNoData(t, b)
 		time.Sleep(10 * time.Second)
 		nw.Heal(hostB, hostA)
 		wantRead(t, b, "stuck")
-		require.Equal(t, 12600*time.Millisecond, time.Since(began))
+		require.Equal(t, 12600*time.Millisecond, time.Since(startTime))
 	})
 }
 
-// A second cut strikes while a connection waits for the end of the first.
+// The backoff continues if a second cut occurs before the retransmission.
 func TestRetransmissionAfterTwoCuts(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
 		nw.Cut(hostA, hostB)
-		began := time.Now()
+		startTime := time.Now()
 		write(t, a, "x")
-		time.Sleep(10 * time.Second) // until 12.6 s
+		time.Sleep(10 * time.Second) // the next retransmission is at 12.6 s
 		nw.Heal(hostA, hostB)
 		time.Sleep(time.Second)
 		nw.CutOneWay(hostB, hostA)
-		time.Sleep(5 * time.Second) // until 25.4 s
+		time.Sleep(5 * time.Second) // the next retransmission is at 25.4 s
 		nw.Heal(hostB, hostA)
 		wantRead(t, b, "x")
-		require.Equal(t, 25400*time.Millisecond, time.Since(began))
+		require.Equal(t, 25400*time.Millisecond, time.Since(startTime))
 	})
 }
 
@@ -147,8 +151,8 @@ func setUserTimeout(t *testing.T, c net.Conn, d time.Duration) {
 
 func TestUserTimeout(t *testing.T) {
 	for name, cut := range map[string]func(*memnet.Network){
-		"there":    func(nw *memnet.Network) { nw.CutOneWay(hostA, hostB) },
-		"back":     func(nw *memnet.Network) { nw.CutOneWay(hostB, hostA) },
+		"forward":  func(nw *memnet.Network) { nw.CutOneWay(hostA, hostB) },
+		"reverse":  func(nw *memnet.Network) { nw.CutOneWay(hostB, hostA) },
 		"vanished": func(nw *memnet.Network) { nw.Host(hostB).Vanish() },
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -158,11 +162,11 @@ func TestUserTimeout(t *testing.T) {
 				write(t, a, "arrives")
 				time.Sleep(time.Hour)
 				cut(nw)
-				time.Sleep(time.Hour) // nothing is outstanding
-				began := time.Now()
+				time.Sleep(time.Hour) // an idle connection does not time out
+				startTime := time.Now()
 				write(t, a, "unanswered")
 				wantReadError(t, a, syscall.ETIMEDOUT)
-				require.Equal(t, 3*time.Second, time.Since(began))
+				require.Equal(t, 3*time.Second, time.Since(startTime))
 				wantWriteError(t, a, syscall.ETIMEDOUT)
 				if name == "vanished" {
 					return
@@ -175,7 +179,7 @@ func TestUserTimeout(t *testing.T) {
 	}
 }
 
-func TestUserTimeoutIsSetWhileItRuns(t *testing.T) {
+func TestUserTimeoutChangedWhileUnacked(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, _ := connect(t, nw)
 		nw.Cut(hostA, hostB)
@@ -191,7 +195,7 @@ func TestUserTimeoutIsSetWhileItRuns(t *testing.T) {
 	})
 }
 
-// What is acknowledged in time ends no connection.
+// The user timeout does not fire if data is acknowledged in time.
 func TestUserTimeoutThatIsNotReached(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)

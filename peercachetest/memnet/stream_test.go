@@ -18,12 +18,13 @@ import (
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// stream is one direction of a connection whose byte at position i is a function of seed and i, so that the reader can tell
-// a byte that is lost, doubled, changed or out of order.
+// A stream is test data for one direction of a connection. Byte i is a function
+// of seed and i, so the reader can detect lost, duplicated, corrupted or
+// reordered bytes.
 type stream struct {
 	seed           uint64
 	sent, received int
-	writeErr       error // nil: all was written and the stream ended in order
+	writeErr       error // nil if all writes succeeded
 	readErr        error
 }
 
@@ -31,7 +32,8 @@ func (s *stream) at(i int) byte {
 	return byte((s.seed + uint64(i)/8) * 0x9e3779b97f4a7c15 >> (i % 8 * 8))
 }
 
-// run writes to from and reads from to until both have ended.
+// run starts two goroutines in wg, one that writes total bytes to the
+// connection from and one that reads and verifies them on the connection to.
 func (s *stream) run(wg *sync.WaitGroup, from, to net.Conn, total int) {
 	wg.Go(func() {
 		random := rand.New(rand.NewPCG(s.seed, 1))
@@ -54,7 +56,7 @@ func (s *stream) run(wg *sync.WaitGroup, from, to net.Conn, total int) {
 			n, err := to.Read(b[:1+random.IntN(len(b))])
 			for i := range n {
 				if b[i] != s.at(s.received+i) {
-					s.readErr = fmt.Errorf("the byte at %d is wrong", s.received+i)
+					s.readErr = fmt.Errorf("wrong byte at offset %d", s.received+i)
 					return
 				}
 			}
@@ -72,8 +74,10 @@ func (s *stream) run(wg *sync.WaitGroup, from, to net.Conn, total int) {
 	})
 }
 
-// FuzzFaults runs streams between three hosts under a script of faults. Whatever happens, what arrives is a prefix of what
-// was sent; what no fault broke arrives to the last byte once all is healed; and nothing waits for ever.
+// FuzzFaults runs streams between three hosts while a script injects faults. It
+// checks that the received data is always a prefix of the sent data, that all
+// data arrives after healing if no connection was broken, and that no call
+// blocks forever.
 func FuzzFaults(f *testing.F) {
 	for seed := range uint64(30) {
 		random := rand.New(rand.NewPCG(seed, 3))
@@ -111,10 +115,10 @@ func runFaults(t *testing.T, seed uint64, script []byte) {
 			}
 		}
 	}
-	broken := false // some connection may have been
+	broken := false // whether a fault may have broken a connection
 	faults := uint16(14)
 	if seed%2 == 0 {
-		faults = 11 // none that breaks connections
+		faults = 11 // exclude the faults that break connections
 	}
 	for len(script) >= 2 {
 		op := binary.BigEndian.Uint16(script)
@@ -158,7 +162,7 @@ func runFaults(t *testing.T, seed uint64, script []byte) {
 		nw.Host(name).Resume()
 		nw.Host(name).Restart()
 	}
-	wg.Wait() // a stream that is stuck fails the test as a deadlock
+	wg.Wait() // synctest reports a stuck stream as a deadlock
 	for i, s := range streams {
 		require.LessOrEqual(t, s.received, s.sent)
 		if !broken {
@@ -176,7 +180,8 @@ func runFaults(t *testing.T, seed uint64, script []byte) {
 	require.Zero(t, nw.Open())
 }
 
-// Thirty nodes with two connections for each ordered pair, all of them gossiping, are what clusters in tests look like.
+// The network handles a typical test cluster of thirty gossiping nodes, with
+// two connections for each ordered pair.
 func TestManyHosts(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		const nodes, rounds = 30, 5
@@ -233,7 +238,8 @@ func TestManyHosts(t *testing.T) {
 	})
 }
 
-// A network that nobody closes leaves no goroutine behind: the bubble would not end, and nor would the package's test.
+// A network that is never closed leaks no goroutines. Both synctest and goleak
+// would report a leak.
 func TestNothingLeaksWithoutClose(t *testing.T) {
 	bubble(t, func(t *testing.T, nw *memnet.Network) {
 		a, b := connect(t, nw)
