@@ -9,7 +9,8 @@ import (
 	"testing"
 )
 
-// TestMain lets the test's own binary be the process of a measurement.
+// TestMain lets the test binary act as the child process for -measure and
+// -serve.
 func TestMain(m *testing.M) {
 	for _, a := range os.Args[1:] {
 		if a == "-measure" || a == "-serve" {
@@ -20,13 +21,14 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// TestCommand measures something of each section. Most of them wait for most of their time, so they run beside each other.
+// TestCommand runs every section in quick mode. The sections spend most of
+// their time sleeping, so they run in parallel.
 func TestCommand(t *testing.T) {
 	dir := t.TempDir()
 	if err := os.WriteFile(filepath.Join(dir, "tiny.arc"), []byte(strings.Repeat("1 500 0 0\n7 3 0 1\n", 20)), 0o666); err != nil {
 		t.Fatal(err)
 	}
-	for _, s := range slices.Backward(sections()) { // the last ones take the longest
+	for _, s := range slices.Backward(sections()) { // start the slowest sections first
 		t.Run(s.Name, func(t *testing.T) {
 			t.Parallel()
 			results := filepath.Join(dir, s.Name+".md")
@@ -40,7 +42,7 @@ func TestCommand(t *testing.T) {
 				t.Fatal(err)
 			}
 			if !bytes.Contains(text, []byte("## "+s.Title+"\n")) {
-				t.Error("there is no such section")
+				t.Errorf("results have no heading %q", s.Title)
 			}
 			if bytes.Contains(text, []byte("could not be measured")) {
 				t.Error(diag.String())
@@ -56,7 +58,7 @@ func TestSectionsAreListed(t *testing.T) {
 		t.Fatal(err, diag.String())
 	}
 	if err := command(t.Context(), []string{"-only", "snapshots"}, nil, &diag); err == nil {
-		t.Fatal("there is no such section")
+		t.Fatal("-only accepted an unknown section name")
 	}
 }
 
@@ -68,19 +70,19 @@ func TestReadARC(t *testing.T) {
 	}
 	for _, bad := range []string{"x 1 0 0", "1 x 0 0", "1"} {
 		if readARC(strings.NewReader(bad), func(uint64) {}) == nil {
-			t.Errorf("%q was read", bad)
+			t.Errorf("readARC accepted malformed line %q", bad)
 		}
 	}
 }
 
 func TestSummarize(t *testing.T) {
 	s := summarize([]float64{5, 1, 3, 9})
-	if s.median != 4 || s.least != 1 || s.most != 9 {
+	if s.median != 4 || s.lowest != 1 || s.highest != 9 {
 		t.Fatal(s)
 	}
 }
 
-func TestWriteSectionKeepsTheRest(t *testing.T) {
+func TestWriteSectionPreservesOtherSections(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "page.md")
 	for _, section := range []string{"## A\n\nold\n\n### By hand\n\n", "## B\n\nb\n\n", "## A\n\nnew\n\n"} {
 		if err := writeSection(file, section); err != nil {

@@ -5,55 +5,65 @@ import (
 	"slices"
 )
 
-// A Key is a key in both forms, so that none pays for making one of the other.
+// A Key holds a cache key as both a string and a byte slice, so that no
+// contender pays for a conversion.
 type Key struct {
 	Name  string
 	Bytes []byte
 }
 
-// A Cache is what the local sections ask of every contender. Get and Set may be called concurrently.
+// A Cache adapts an in-process cache to the local benchmarks. Get and Set may
+// be called concurrently.
 type Cache interface {
-	// Get returns the value of a key, in the way in which the contender's users get it: shared with others, in memory of
-	// its own, or in dst, which is the caller's to reuse.
+	// Get returns the value for k and reports whether it was found. Depending
+	// on the cache's API, the value is shared, newly allocated, or copied into
+	// the caller's reusable buffer dst.
 	Get(k *Key, dst []byte) ([]byte, bool)
-	// Set stores a value or a copy of it, as the contender does for its users. The caller does not change it afterwards.
+	// Set stores value, copying it if the underlying cache does. The caller
+	// must not modify value afterwards.
 	Set(k *Key, value []byte)
 	Len() int
 	Close()
 }
 
-// A Size bounds a cache: by entries if it can count them, else by bytes.
+// A Size is the capacity of a cache. Caches that can limit their entry count
+// use Entries, and the rest use Bytes.
 type Size struct {
 	Entries int
 	Bytes   int64
-	Exact   bool // take the time to admit, count and evict at once rather than in the background, where there is a choice
+	// Synchronous makes the cache run admission and eviction before Set returns
+	// instead of in the background, if the cache supports that.
+	Synchronous bool
 }
 
-// A Maker makes an empty cache.
-type Maker struct {
-	Name    string
-	Make    func(s Size) (Cache, error)
-	InBytes bool // bounded by bytes, whatever Size.Entries says
+// A Factory creates empty instances of one cache implementation.
+type Factory struct {
+	Name string
+	New  func(s Size) (Cache, error)
+	// ByteBounded is true if the cache is limited by Size.Bytes and ignores
+	// Size.Entries.
+	ByteBounded bool
 }
 
-// makers are all contenders of the local sections.
-func makers() []Maker {
-	return slices.Concat(ownMakers(), heapMakers(), denseMakers())
+// factories returns a Factory for every cache in the local benchmarks.
+func factories() []Factory {
+	return slices.Concat(peercacheFactories(), heapFactories(), arenaFactories())
 }
 
-func makerOf(name string) (Maker, error) {
-	for _, m := range makers() {
+func factoryByName(name string) (Factory, error) {
+	for _, m := range factories() {
 		if m.Name == name {
 			return m, nil
 		}
 	}
-	return Maker{}, fmt.Errorf("no contender %q", name)
+	return Factory{}, fmt.Errorf("unknown contender %q", name)
 }
 
-// names returns the names of the local contenders but for some.
-func names(except ...string) []string {
+// localContenders returns the names of all in-process caches that are not
+// listed in except.
+func localContenders(except ...string) []string {
 	var out []string
-	for _, m := range makers() {
+	for _, m := range factories() {
 		if !slices.Contains(except, m.Name) {
 			out = append(out, m.Name)
 		}
@@ -61,7 +71,7 @@ func names(except ...string) []string {
 	return out
 }
 
-// numberedKey is key number i: 16 bytes.
+// numberedKey returns the 16-byte key with index i.
 func numberedKey(i int) Key {
 	name := fmt.Sprintf("user:%011d", i)
 	return Key{name, []byte(name)}

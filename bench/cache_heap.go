@@ -12,18 +12,18 @@ import (
 	"github.com/maypok86/otter/v2"
 )
 
-// heapMakers returns the caches that store entries as heap objects. Their bound is a number of entries. They copy
-// neither keys nor values.
-func heapMakers() []Maker {
-	return []Maker{
-		{Name: "otter", Make: newOtter},
-		{Name: "theine", Make: newTheine},
-		{Name: "ristretto", Make: newRistretto},
-		{Name: "golang-lru", Make: newHashi},
-		{Name: "groupcache lru", Make: newGroupLRU},
-		{Name: "groupcache Get", InBytes: true, Make: newGroup},
-		{Name: "sync.Map", Make: func(Size) (Cache, error) { return &syncMap{}, nil }},
-		{Name: "mutex map", Make: func(Size) (Cache, error) { return &mutexMap{m: map[string][]byte{}}, nil }},
+// heapFactories returns the caches that store each entry as a heap object. Most
+// of them are limited by entry count and copy neither keys nor values.
+func heapFactories() []Factory {
+	return []Factory{
+		{Name: "otter", New: newOtter},
+		{Name: "theine", New: newTheine},
+		{Name: "ristretto", New: newRistretto},
+		{Name: "golang-lru", New: newHashi},
+		{Name: "groupcache lru", New: newGroupLRU},
+		{Name: "groupcache Get", ByteBounded: true, New: newGroup},
+		{Name: "sync.Map", New: func(Size) (Cache, error) { return &syncMap{}, nil }},
+		{Name: "mutex map", New: func(Size) (Cache, error) { return &mutexMap{m: map[string][]byte{}}, nil }},
 	}
 }
 
@@ -31,7 +31,7 @@ type otterCache struct{ c *otter.Cache[string, []byte] }
 
 func newOtter(s Size) (Cache, error) {
 	o := &otter.Options[string, []byte]{MaximumSize: s.Entries}
-	if s.Exact {
+	if s.Synchronous {
 		o.Executor = func(f func()) { f() }
 	}
 	c, err := otter.New(o)
@@ -50,7 +50,7 @@ type theineCache struct {
 
 func newTheine(s Size) (Cache, error) {
 	c, err := theine.NewBuilder[string, []byte](int64(s.Entries)).Build()
-	return theineCache{c, s.Exact}, err
+	return theineCache{c, s.Synchronous}, err
 }
 
 func (c theineCache) Get(k *Key, _ []byte) ([]byte, bool) { return c.c.Get(k.Name) }
@@ -72,7 +72,7 @@ func newRistretto(s Size) (Cache, error) {
 	c, err := ristretto.NewCache(&ristretto.Config[string, []byte]{
 		NumCounters: int64(10 * s.Entries), MaxCost: int64(s.Entries), BufferItems: 64, IgnoreInternalCost: true,
 	})
-	return ristrettoCache{c, s.Exact}, err
+	return ristrettoCache{c, s.Synchronous}, err
 }
 
 func (c ristrettoCache) Get(k *Key, _ []byte) ([]byte, bool) { return c.c.Get(k.Name) }
@@ -102,7 +102,7 @@ func (c hashiCache) Set(k *Key, value []byte)            { c.c.Add(k.Name, value
 func (c hashiCache) Len() int                            { return c.c.Len() }
 func (c hashiCache) Close()                              {}
 
-// groupLRU is groupcache's store, under a mutex as groupcache has it.
+// groupLRU is groupcache's LRU list, guarded by a mutex as it is in groupcache.
 type groupLRU struct {
 	mu sync.Mutex
 	c  *grouplru.Cache // guarded by mu
@@ -129,25 +129,27 @@ func (c *groupLRU) Set(k *Key, value []byte) {
 func (c *groupLRU) Len() int { c.mu.Lock(); defer c.mu.Unlock(); return c.c.Len() }
 func (c *groupLRU) Close()   {}
 
-// group is a groupcache group without peers. What it loads is what was Set last.
+// group adapts a groupcache group without peers. groupcache has no Set, so Set
+// stores a value by triggering a load that returns it.
 type group struct {
 	g     *groupcache.Group
 	mu    sync.Mutex
-	value []byte // guarded by mu
-	load  bool   // guarded by mu: a miss may load
+	value []byte // value for the loader to return; guarded by mu
+	load  bool   // whether a Set is in progress; guarded by mu
 	ctx   context.Context
 }
 
 func newGroup(s Size) (Cache, error) {
 	c := &group{ctx: context.Background()}
-	c.g = groupcache.NewGroup("bench", s.Bytes, groupcache.GetterFunc(func(_ context.Context, _ string, dest groupcache.Sink) error {
+	getter := groupcache.GetterFunc(func(_ context.Context, _ string, dest groupcache.Sink) error {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if !c.load {
 			return errMiss
 		}
 		return dest.SetBytes(c.value)
-	}))
+	})
+	c.g = groupcache.NewGroup("bench", s.Bytes, getter)
 	return c, nil
 }
 
@@ -177,7 +179,8 @@ func (c *group) Set(k *Key, value []byte) {
 func (c *group) Len() int { return int(c.g.CacheStats(groupcache.MainCache).Items) }
 func (c *group) Close()   {}
 
-// syncMap and mutexMap bound nothing: they are there to show what a bound costs.
+// syncMap is an unbounded cache. Together with mutexMap, it is a baseline that
+// shows the cost of eviction in the other caches.
 type syncMap struct{ m sync.Map }
 
 func (c *syncMap) Get(k *Key, _ []byte) ([]byte, bool) {

@@ -1,13 +1,17 @@
-// Command bench does the same work on peercache and on what Go programs use instead of it, and prints tables.
+// Command bench runs the same workloads against peercache and other caches, and
+// prints the results as Markdown tables.
 //
-//	go run .                        every section, printed
-//	go run . -only hit,memory       some of them
-//	go run . -write RESULTS.md      every section, into a file
-//	go run . -traces DIR            with the hit ratios on the traces in a folder
+//	go run .                     run every section and print the results
+//	go run . -only hit,memory    run selected sections
+//	go run . -write RESULTS.md   update the sections in a file
+//	go run . -traces DIR         also measure hit ratios on the traces in DIR
 //
-// A section is one question: how fast a hit is, how many bytes an entry takes. A contender is one that answers it. What
-// a contender reaches in one measurement is a set of figures. Each measurement runs in a process of its own, so that no
-// contender bears the garbage of another, and the contenders of a section take turns within each round, so that what
-// disturbs the machine disturbs them all. A table shows the median of the rounds, their range, and the ratio to the best
-// competitor, which is one that is not ours.
+// A section is one benchmark, such as hit latency or memory per entry, and
+// produces one table. A contender is a cache or configuration that a section
+// measures. A competitor is any contender other than peercache.
+//
+// Each measurement runs in a separate process, so that one contender's garbage
+// cannot slow down another. Each round measures every contender once, which
+// spreads machine noise across all contenders. The tables show the median and
+// range over the rounds, and the ratio to the best competitor.
 package main

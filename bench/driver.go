@@ -14,15 +14,20 @@ import (
 	"time"
 )
 
-// A Result is all that was measured for a section: the figures of each contender, one for each round.
+// A Result holds the measurements of one section. Figures maps each contender
+// to its results, with one element per round.
 type Result struct {
 	Section *Section
 	Figures map[string][]Figures
-	Failed  map[string]error // contenders that could not be measured
+	Failed  map[string]error // errors of failed contenders, by name
 }
 
-// run measures all contenders of a section, one after the other in each round, each round beginning with another.
-func run(ctx context.Context, s *Section, rounds int, only []string, set Settings, progress io.Writer) (*Result, error) {
+// run measures every contender of s once per round, rotating the order between
+// rounds. If only is not empty, run skips competitors whose names contain none
+// of its strings.
+func run(
+	ctx context.Context, s *Section, rounds int, only []string, set Settings, progress io.Writer,
+) (*Result, error) {
 	if s.Rounds > 0 {
 		rounds = min(rounds, s.Rounds)
 	}
@@ -30,11 +35,11 @@ func run(ctx context.Context, s *Section, rounds int, only []string, set Setting
 	for round := range rounds {
 		for i := range s.Contenders {
 			c := s.Contenders[(i+round)%len(s.Contenders)]
-			if len(only) > 0 && (!ours(c) || s.Pairs) && !contains(only, c) || r.Failed[c] != nil {
+			if len(only) > 0 && (!isPeercache(c) || s.Paired) && !containsAny(only, c) || r.Failed[c] != nil {
 				continue
 			}
 			fmt.Fprintf(progress, "%s %d/%d: %s\n", s.Name, round+1, rounds, c)
-			f, err := measureApart(ctx, s.Name, c, set)
+			f, err := measureInSubprocess(ctx, s.Name, c, set)
 			if ctx.Err() != nil {
 				return r, ctx.Err()
 			}
@@ -49,7 +54,7 @@ func run(ctx context.Context, s *Section, rounds int, only []string, set Setting
 	return r, nil
 }
 
-func contains(parts []string, name string) bool {
+func containsAny(parts []string, name string) bool {
 	for _, p := range parts {
 		if strings.Contains(name, p) {
 			return true
@@ -58,15 +63,17 @@ func contains(parts []string, name string) bool {
 	return false
 }
 
-// measureApart makes one measurement in a process of its own.
-func measureApart(ctx context.Context, section, contender string, set Settings) (Figures, error) {
+// measureInSubprocess runs one measurement in a child process and returns the
+// results.
+func measureInSubprocess(ctx context.Context, section, contender string, set Settings) (Figures, error) {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Minute)
 	defer cancel()
 	arg, err := json.Marshal(set)
 	if err != nil {
 		return nil, err
 	}
-	cmd := exec.CommandContext(ctx, os.Args[0], "-measure", section, "-contender", contender, "-settings", string(arg))
+	cmd := exec.CommandContext(ctx, os.Args[0],
+		"-measure", section, "-contender", contender, "-settings", string(arg))
 	var out, diag bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &out, &diag
 	if err := cmd.Run(); err != nil {
@@ -74,14 +81,15 @@ func measureApart(ctx context.Context, section, contender string, set Settings) 
 	}
 	var f Figures
 	if err := json.Unmarshal(out.Bytes(), &f); err != nil {
-		return nil, fmt.Errorf("reading figures: %w", err)
+		return nil, fmt.Errorf("decoding measurement results: %w", err)
 	}
 	return f, nil
 }
 
-// measureHere is what the process of a measurement does.
-func measureHere(section, contender string, settings string, out io.Writer) error {
-	s, err := sectionOf(section)
+// runMeasurement implements the -measure flag. It measures one contender in the
+// current process and writes the results to out as JSON.
+func runMeasurement(section, contender string, settings string, out io.Writer) error {
+	s, err := sectionByName(section)
 	if err != nil {
 		return err
 	}
@@ -96,17 +104,18 @@ func measureHere(section, contender string, settings string, out io.Writer) erro
 	return json.NewEncoder(out).Encode(f)
 }
 
-// A server is another process that a measurement needs.
+// A server is a child process that acts as the remote side of a measurement.
 type server struct {
-	line  string // that it printed when it was ready
-	cmd   *exec.Cmd
-	stdin io.WriteCloser
-	out   *bufio.Reader
-	gone  bool // it was killed, or is to be
+	readyLine string // first line of output, printed once the server is ready
+	cmd       *exec.Cmd
+	stdin     io.WriteCloser
+	out       *bufio.Reader
+	killed    bool // whether kill was called
 }
 
-// startServer starts a section's Serve for a contender in another process, with more environment if wanted, and waits
-// until that is ready. The caller stops it.
+// startServer runs the section's Serve function in a child process, with env
+// added to its environment, and waits until the process is ready. The caller
+// must call stop.
 func startServer(section, contender string, env []string, args ...string) (*server, error) {
 	cmd := exec.Command(os.Args[0], append([]string{"-serve", section, "-contender", contender}, args...)...)
 	cmd.Env = append(os.Environ(), env...)
@@ -125,38 +134,42 @@ func startServer(section, contender string, env []string, args ...string) (*serv
 	out := bufio.NewReader(stdout)
 	line, err := out.ReadString('\n')
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("%s: server of %s: %w", section, contender, err), stdin.Close(), cmd.Wait())
+		err = fmt.Errorf("%s: starting server for %s: %w", section, contender, err)
+		return nil, errors.Join(err, stdin.Close(), cmd.Wait())
 	}
-	return &server{line: strings.TrimSpace(line), cmd: cmd, stdin: stdin, out: out}, nil
+	return &server{readyLine: strings.TrimSpace(line), cmd: cmd, stdin: stdin, out: out}, nil
 }
 
-// ask tells the process a line, and returns the line that it prints then.
-func (s *server) ask(line string) (string, error) {
+// request writes a line to the server's standard input and returns the next
+// line of its output.
+func (s *server) request(line string) (string, error) {
 	if _, err := fmt.Fprintln(s.stdin, line); err != nil {
 		return "", err
 	}
-	answer, err := s.out.ReadString('\n')
-	return strings.TrimSpace(answer), err
+	reply, err := s.out.ReadString('\n')
+	return strings.TrimSpace(reply), err
 }
 
-// abandon ends a process that was killed or stopped. Its end is no failure then.
-func (s *server) abandon() {
-	s.gone = true
+// kill terminates the server, even if it is suspended. A later call to stop
+// ignores the exit status.
+func (s *server) kill() {
+	s.killed = true
 	_ = s.cmd.Process.Kill()
 }
 
-// stop ends the process and waits for it.
+// stop closes the server's standard input and waits for the process to exit.
 func (s *server) stop() error {
 	err := errors.Join(s.stdin.Close(), s.cmd.Wait())
-	if s.gone {
+	if s.killed {
 		return nil
 	}
 	return err
 }
 
-// serveHere is what that process does.
-func serveHere(section, contender string, args []string) error {
-	s, err := sectionOf(section)
+// runServer implements the -serve flag. It runs the section's Serve function in
+// the current process.
+func runServer(section, contender string, args []string) error {
+	s, err := sectionByName(section)
 	if err != nil {
 		return err
 	}

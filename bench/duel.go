@@ -7,76 +7,89 @@ import (
 	"slices"
 )
 
-// A duel is one kind of work, done by one of our contenders and by a competitor in turns.
-type duel struct {
-	work        string
-	ours, other string
-	start       func(contender string, s Settings) (duellist, error)
+// A pairing is a workload that peercache and one competitor run in alternating
+// time slices.
+type pairing struct {
+	workload         string
+	ours, competitor string
+	start            func(contender string, s Settings) (runner, error)
 }
 
-// A duellist is a contender that is ready.
-type duellist struct {
-	turn func() (nanoseconds float64, err error) // for one operation
-	stop func() error
+// A runner is a contender that has been set up and is ready to be timed.
+type runner struct {
+	// runSlice runs the workload for one time slice and returns the time per
+	// operation.
+	runSlice func() (nanoseconds float64, err error)
+	stop     func() error
 }
 
-func (d duel) name() string { return fmt.Sprintf("peercache, %s: %s", d.work, d.other) }
+func (d pairing) name() string { return fmt.Sprintf("peercache vs. %s: %s", d.competitor, d.workload) }
 
-// duels returns all duels. It leaves out a duel if its server program is not installed.
-func duels() []duel {
-	const node, past = "peercache Cache", "peercache Cache, past the near tier"
+// pairings returns the head-to-head comparisons, omitting any whose server
+// program is not installed.
+func pairings() []pairing {
+	const node, tinyNear = "peercache Cache", "peercache Cache, tiny near cache"
 	const memcached = "memcached, gomemcache"
-	all := []duel{
-		{"near hit, 1 goroutine", node, "otter", locally(0, 1)},
-		{"near hit, 2 goroutines", node, "otter", locally(0, 2)},
-		{"hit past the near tier, 4 goroutines", past, "freecache", locally(0, 4)},
-		{"Set alone, 1 goroutine", node, "otter", locally(1, 1)},
-		{"three reads to a write, 4 goroutines", node, "otter", locally(4, 4)},
-		{"remote Get of 128 bytes, 64 goroutines", "peercache", "bare frames", remotely("peer", 128, peerManyCall)},
-		{"remote Get of 4 KiB, 64 goroutines", "peercache", "redis, rueidis", remotely("peer4k", 4<<10, peerManyCall)},
-		{"remote Get of 1 MiB, 64 goroutines", "peercache", memcached, remotely("peer1m", 1<<20, peerManyCall)},
-		{"remote Get of 1 MiB, p50 of 1 goroutine", "peercache", memcached, remotely("peer1m", 1<<20, 1)},
+	all := []pairing{
+		{"near cache hit, 1 goroutine", node, "otter", localWorkload(0, 1)},
+		{"near cache hit, 2 goroutines", node, "otter", localWorkload(0, 2)},
+		{"hit with tiny near cache, 4 goroutines", tinyNear, "freecache", localWorkload(0, 4)},
+		{"local Set, 1 goroutine", node, "otter", localWorkload(1, 1)},
+		{"75% reads, 25% writes, 4 goroutines", node, "otter", localWorkload(4, 4)},
+		{"remote Get of 128 bytes, 64 goroutines", "peercache", "bare frames",
+			remoteWorkload("peer", 128, peerConcurrency)},
+		{"remote Get of 4 KiB, 64 goroutines", "peercache", "redis, rueidis",
+			remoteWorkload("peer4k", 4<<10, peerConcurrency)},
+		{"remote Get of 1 MiB, 64 goroutines", "peercache", memcached,
+			remoteWorkload("peer1m", 1<<20, peerConcurrency)},
+		{"remote Get of 1 MiB, 1 goroutine (p50)", "peercache", memcached, remoteWorkload("peer1m", 1<<20, 1)},
 	}
-	return slices.DeleteFunc(all, func(d duel) bool {
-		f, err := fetchOf(d.other)
+	return slices.DeleteFunc(all, func(d pairing) bool {
+		f, err := backendByName(d.competitor)
 		return err == nil && !f.isInstalled()
 	})
 }
 
-// duelSection measures ratios so that the machine's changes of speed hit both sides alike.
+// duelSection compares peercache with one competitor at a time. The two
+// alternate, so that changes in machine speed affect both equally.
 func duelSection() *Section {
 	var names []string
-	for _, d := range duels() {
+	for _, d := range pairings() {
 		names = append(names, d.name())
 	}
 	return &Section{
 		Name:  "duel",
-		Title: "In turns with a competitor",
-		Text: "The work of the sections below. We and the competitor take turns of 50 ms in one process, with one heap; servers have processes of their own. " +
-			"The competitor is not always the fastest one of its section. Past the near tier one read in five is a near hit all the same. " +
-			"Times are for one operation, of all goroutines together. The last column is the median over the pairs of turns: above 1 we are faster.",
+		Title: "Head-to-head comparisons",
+		Text: "These comparisons use the workloads of the sections below. peercache and one " +
+			"competitor alternate in 50 ms slices in the same process and heap, so changes in " +
+			"machine speed affect both equally. Servers run in separate processes. The " +
+			"competitor is not always the fastest one in its section. With the tiny near " +
+			"cache, one read in five is still a near cache hit.\n\n" +
+			"Times are the elapsed time divided by the operations of all goroutines. The " +
+			"speedup is the median over all pairs of slices; above 1, peercache is faster.",
 		Contenders: names,
-		Pairs:      true,
+		Paired:     true,
 		Columns: []Column{
-			{Figure: "ours", Head: "ours, ns", Plain: true},
-			{Figure: "other", Head: "theirs, ns", Plain: true},
-			{Figure: "speed", Head: "our speed over theirs", Digits: 2, Plain: true},
+			{Figure: "ours", Heading: "peercache, ns/op", NoRatio: true},
+			{Figure: "other", Heading: "competitor, ns/op", NoRatio: true},
+			{Figure: "speed", Heading: "speedup", Digits: 2, NoRatio: true},
 		},
 		Measure: func(contender string, s Settings) (Figures, error) {
 			i := slices.Index(names, contender)
 			if i < 0 {
-				return nil, fmt.Errorf("no contender %q", contender)
+				return nil, fmt.Errorf("unknown contender %q", contender)
 			}
-			return duels()[i].measure(s)
+			return pairings()[i].measure(s)
 		},
 	}
 }
 
-func (d duel) measure(s Settings) (_ Figures, err error) {
-	// What starts first gets other pages of memory, and has been some percent slower for it.
-	var sides [2]duellist
+func (d pairing) measure(s Settings) (_ Figures, err error) {
+	// Start the two sides in random order. The side that starts first gets
+	// different memory pages and has measured a few percent slower.
+	var sides [2]runner
 	for _, i := range rand.Perm(len(sides)) {
-		if sides[i], err = d.start([]string{d.ours, d.other}[i], s); err != nil {
+		if sides[i], err = d.start([]string{d.ours, d.competitor}[i], s); err != nil {
 			return nil, err
 		}
 		defer func() { err = errors.Join(err, sides[i].stop()) }()
@@ -84,17 +97,18 @@ func (d duel) measure(s Settings) (_ Figures, err error) {
 	if !s.Quick {
 		growHeap()
 	}
-	other, ours, speed, err := inTurns(8*s.Time, sides[1].turn, sides[0].turn)
+	other, ours, speed, err := interleave(8*s.Time, sides[1].runSlice, sides[0].runSlice)
 	return Figures{"ours": ours, "other": other, "speed": speed}, err
 }
 
-// locally is the work of the local sections, of which each writes-th operation is a write; 0: none.
-func locally(writes, goroutines int) func(string, Settings) (duellist, error) {
-	return func(contender string, s Settings) (duellist, error) {
-		l, err := newLoop(contender, s, writes)
-		return duellist{
-			turn: func() (float64, error) {
-				ops, took, misses := l.run(goroutines, turn)
+// localWorkload returns a function that sets up an in-process benchmark. One in
+// every writeEvery operations is a write, or none if writeEvery is 0.
+func localWorkload(writeEvery, goroutines int) func(string, Settings) (runner, error) {
+	return func(contender string, s Settings) (runner, error) {
+		l, err := newLoop(contender, s, writeEvery)
+		return runner{
+			runSlice: func() (float64, error) {
+				ops, took, misses := l.run(goroutines, timeSlice)
 				return float64(took) / float64(ops), l.check(ops, misses)
 			},
 			stop: func() error { l.c.Close(); return nil },
@@ -102,20 +116,22 @@ func locally(writes, goroutines int) func(string, Settings) (duellist, error) {
 	}
 }
 
-// remotely is the work of a section with a peer. Of a single goroutine the median counts.
-func remotely(section string, size, goroutines int) func(string, Settings) (duellist, error) {
-	return func(contender string, s Settings) (duellist, error) {
+// remoteWorkload returns a function that sets up a remote Get benchmark. Its
+// runner reports the median latency for a single goroutine, and otherwise the
+// elapsed time divided by the number of Gets.
+func remoteWorkload(section string, size, goroutines int) func(string, Settings) (runner, error) {
+	return func(contender string, s Settings) (runner, error) {
 		f, err := newFetcher(section, contender, size, s)
-		return duellist{
-			turn: func() (float64, error) {
-				got, err := fetchLoop(f.Getter, f.data, f.room[:goroutines], turn)
+		return runner{
+			runSlice: func() (float64, error) {
+				got, err := fetchLoop(f.Getter, f.data, f.samples[:goroutines], timeSlice)
 				switch {
 				case err != nil:
 					return 0, err
 				case goroutines == 1:
-					return float64(got.at(0.5)), nil
+					return float64(got.quantile(0.5)), nil
 				}
-				return float64(got.took) / float64(len(got.times)), nil
+				return float64(got.elapsed) / float64(len(got.times)), nil
 			},
 			stop: f.stop,
 		}, err

@@ -13,50 +13,53 @@ import (
 
 const (
 	failoverKeys = 10_000
-	failoverRate = 2 // Gets in each millisecond
-	failoverLate = 250 * time.Millisecond
+	failoverRate = 2 // Gets per millisecond
+	failoverSlow = 250 * time.Millisecond
 )
 
-// failoverSection measures what a dead member costs those that go on.
+// failoverSection measures how the failure of one member affects requests on a
+// surviving member.
 func failoverSection() *Section {
 	s := &Section{
 		Name:  "failover",
 		Title: "Failover",
-		Text: "Three processes hold 10,000 keys; one of them makes 2,000 Gets a second, of which each has a second, and 200 Sets where there are any; another is killed, or stopped. " +
-			"Failed: Gets that returned an error; reloads: keys that were loaded once more; worst: the slowest Get.",
+		Text: "Three processes cache 10,000 keys. One process issues 2,000 Gets per second, " +
+			"each with a one-second timeout, while another is killed (kill -9) or suspended " +
+			"(SIGSTOP). Reloads are keys that had to be loaded again after the failure. " +
+			"Caches that support writes also receive 200 Sets per second.",
 		Columns: []Column{
-			{Figure: "failed", Head: "failed", Plain: true},
-			{Figure: "reloads", Head: "reloads", Plain: true},
-			{Figure: "worst", Head: "worst ms", Digits: 1, Plain: true},
-			{Figure: "late", Head: fmt.Sprintf("over %d ms", failoverLate.Milliseconds()), Plain: true},
-			{Figure: "failed sets", Head: "failed Sets", Plain: true},
-			{Figure: "worst set", Head: "slowest Set, ms", Digits: 1, Plain: true},
+			{Figure: "failed", Heading: "failed Gets", NoRatio: true},
+			{Figure: "reloads", Heading: "reloads", NoRatio: true},
+			{Figure: "worst", Heading: "slowest Get, ms", Digits: 1, NoRatio: true},
+			{Figure: "late", Heading: fmt.Sprintf("Gets over %d ms", failoverSlow.Milliseconds()), NoRatio: true},
+			{Figure: "failed sets", Heading: "failed Sets", NoRatio: true},
+			{Figure: "worst set", Heading: "slowest Set, ms", Digits: 1, NoRatio: true},
 		},
 		Measure: measureFailover,
 		Serve: func(contender string, args []string) error {
 			name, _, _ := strings.Cut(contender, ",")
-			return serveTrio(name, args)
+			return serveMember(name, args)
 		},
 	}
-	blows := []string{"kill -9"}
+	faults := []string{"kill -9"}
 	if stopSignal != nil {
-		blows = append(blows, "SIGSTOP")
+		faults = append(faults, "SIGSTOP")
 	}
-	for _, blow := range blows {
-		for _, t := range trios() {
-			s.Contenders = append(s.Contenders, t.Name+", "+blow)
+	for _, fault := range faults {
+		for _, t := range clusterTypes() {
+			s.Contenders = append(s.Contenders, t.Name+", "+fault)
 		}
 	}
 	return s
 }
 
 func measureFailover(contender string, set Settings) (f Figures, err error) {
-	name, blow, _ := strings.Cut(contender, ", ")
-	t, err := trioOf(name)
+	name, fault, _ := strings.Cut(contender, ", ")
+	t, err := clusterTypeByName(name)
 	if err != nil {
 		return nil, err
 	}
-	s, err := startTrio("failover", t, 0)
+	s, err := startCluster("failover", t, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -65,33 +68,33 @@ func measureFailover(contender string, set Settings) (f Figures, err error) {
 	if set.Quick {
 		keys, before, after = 500, 200*time.Millisecond, 500*time.Millisecond
 	}
-	if err := warm(s.here, keys); err != nil {
+	if err := warm(s.local, keys); err != nil {
 		return nil, err
 	}
-	time.Sleep(time.Second) // the last have copies
+	time.Sleep(time.Second) // wait for the last keys to be replicated
 	loads := s.origin.loads.Load()
 
 	victim := s.servers[0]
-	defer victim.abandon()
-	struck := time.AfterFunc(before, func() {
+	defer victim.kill()
+	faultTimer := time.AfterFunc(before, func() {
 		signal := os.Kill
-		if blow == "SIGSTOP" {
+		if fault == "SIGSTOP" {
 			signal = stopSignal
 		}
 		_ = victim.cmd.Process.Signal(signal)
 	})
-	defer struck.Stop()
-	f = ask(s.here, keys, before+after)
+	defer faultTimer.Stop()
+	f = generateLoad(s.local, keys, before+after)
 	f["reloads"] = float64(s.origin.loads.Load() - loads)
 	return f, nil
 }
 
-// warm gets each key once.
+// warm populates the cache by reading each key once.
 func warm(g Getter, keys int) error {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	var next atomic.Int64
-	errs := make([]error, peerManyCall)
+	errs := make([]error, peerConcurrency)
 	var wg sync.WaitGroup
 	for i := range errs {
 		wg.Go(func() {
@@ -104,30 +107,33 @@ func warm(g Getter, keys int) error {
 	return errors.Join(errs...)
 }
 
-// A tally is what came of the calls of one kind.
-type tally struct {
-	failed, late atomic.Int64
-	worst        atomic.Int64 // nanoseconds
+// callStats counts failed and slow calls and tracks the highest latency.
+type callStats struct {
+	failed, slow atomic.Int64
+	worst        atomic.Int64 // highest latency, in nanoseconds
 }
 
-func (t *tally) call(patience time.Duration, f func(ctx context.Context) error) {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func (t *callStats) call(timeout time.Duration, f func(ctx context.Context) error) {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	began := time.Now()
+	start := time.Now()
 	if f(ctx) != nil {
 		t.failed.Add(1)
 	}
-	took := time.Since(began)
-	if took > failoverLate {
-		t.late.Add(1)
+	took := time.Since(start)
+	if took > failoverSlow {
+		t.slow.Add(1)
 	}
-	for old := t.worst.Load(); int64(took) > old && !t.worst.CompareAndSwap(old, int64(took)); old = t.worst.Load() {
+	old := t.worst.Load()
+	for int64(took) > old && !t.worst.CompareAndSwap(old, int64(took)) {
+		old = t.worst.Load()
 	}
 }
 
-// ask gets keys, and sets some, at a steady rate, whatever becomes of those before.
-func ask(g Getter, keys int, length time.Duration) Figures {
-	var gets, sets tally
+// generateLoad issues Gets at a fixed rate without waiting for earlier calls to
+// finish. If g is a Setter, it also issues one Set per ten Gets.
+func generateLoad(g Getter, keys int, length time.Duration) Figures {
+	var gets, sets callStats
 	var wg sync.WaitGroup
 	setter, canSet := g.(Setter)
 	start := time.Now()
@@ -141,12 +147,18 @@ func ask(g Getter, keys int, length time.Duration) Figures {
 		})
 		if canSet && i%10 == 0 {
 			wg.Go(func() {
-				sets.call(5*time.Second, func(ctx context.Context) error { return setter.Set(ctx, numberedKey(i*7907%keys).Name) })
+				sets.call(5*time.Second, func(ctx context.Context) error {
+					return setter.Set(ctx, numberedKey(i*7907%keys).Name)
+				})
 			})
 		}
 	}
 	wg.Wait()
-	f := Figures{"failed": float64(gets.failed.Load()), "late": float64(gets.late.Load()), "worst": float64(gets.worst.Load()) / 1e6}
+	f := Figures{
+		"failed": float64(gets.failed.Load()),
+		"late":   float64(gets.slow.Load()),
+		"worst":  float64(gets.worst.Load()) / 1e6,
+	}
 	if canSet {
 		f["failed sets"], f["worst set"] = float64(sets.failed.Load()), float64(sets.worst.Load())/1e6
 	}

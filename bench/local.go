@@ -15,18 +15,26 @@ const (
 	localKeys  = 100_000
 	localValue = 128
 	localDraws = 1 << 20
-	localBytes = 256 << 20 // everything fits, decoded copies too
+	// localBytes is large enough for all entries and their near cache copies.
+	localBytes = 256 << 20
 )
 
-// hitSection measures hits.
+// hitSection measures in-process cache hits.
 func hitSection() *Section {
 	return &Section{
 		Name:  "hit",
-		Title: "Local hit",
-		Text: "100,000 keys of 16 bytes with values of 128 bytes, all of which fit, drawn by zipf 1.01. \"peercache Cache\" is the whole path of " +
-			"`Cache[[]byte].Get`; past the near tier that holds some 30 keys, and four reads in five go to the node's own store. CPU is the processor time of the whole process, background work included, for one operation. All cores: two goroutines for each. What has \"buffer\" in its name, and fastcache, copy into a buffer of the caller's. " +
-			"Caches of objects on the heap, such as otter, keep the key and the value that they are given; the others copy both.",
-		Contenders: names(),
+		Title: "Local hits",
+		Text: "Each cache holds 100,000 entries with 16-byte keys and 128-byte values, and all " +
+			"of them fit. Keys follow a Zipf distribution with exponent 1.01. The \"all cores\" " +
+			"columns use two goroutines per core. CPU is the CPU time of the whole process " +
+			"per operation, including background work.\n\n" +
+			"\"peercache Cache\" measures the full `Cache[[]byte].Get` path, and \"peercache " +
+			"lru\" measures the standalone `lru` package. The tiny near cache holds only about " +
+			"30 keys, so four reads in five go to the node's store. fastcache and the " +
+			"\"buffer\" variants copy the value into a buffer supplied by the caller. Caches " +
+			"that store heap objects, such as otter, keep references to the key and value; " +
+			"the other caches copy both.",
+		Contenders: localContenders(),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
 			return measureLocal(contender, s, 0)
@@ -34,13 +42,14 @@ func hitSection() *Section {
 	}
 }
 
-// mixedSection measures reads and writes together.
+// mixedSection measures an in-process workload of 75% reads and 25% writes.
 func mixedSection() *Section {
 	return &Section{
-		Name:       "mixed",
-		Title:      "Local, three reads to a write",
-		Text:       "As above, with a Set of the drawn key in place of each fourth Get.",
-		Contenders: names("groupcache Get"),
+		Name:  "mixed",
+		Title: "Local reads and writes",
+		Text: "The setup matches the local hit benchmark, but every fourth operation is a Set " +
+			"instead of a Get.",
+		Contenders: localContenders("groupcache Get"),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
 			return measureLocal(contender, s, 4)
@@ -48,13 +57,14 @@ func mixedSection() *Section {
 	}
 }
 
-// setSection measures writes alone.
+// setSection measures an in-process workload of writes only.
 func setSection() *Section {
 	return &Section{
-		Name:       "set",
-		Title:      "Local Set",
-		Text:       "As above, with Sets only: each replaces a value.",
-		Contenders: names("groupcache Get", "peercache lru, buffer", "freecache, buffer"),
+		Name:  "set",
+		Title: "Local writes",
+		Text: "The setup matches the local hit benchmark, but every operation is a Set that " +
+			"replaces a value.",
+		Contenders: localContenders("groupcache Get", "peercache lru, buffer", "freecache, buffer"),
 		Columns:    localColumns(),
 		Measure: func(contender string, s Settings) (Figures, error) {
 			return measureLocal(contender, s, 1)
@@ -64,17 +74,18 @@ func setSection() *Section {
 
 func localColumns() []Column {
 	return []Column{
-		{Figure: "ns", Head: "1 goroutine, ns"},
-		{Figure: "cpu", Head: "CPU, ns"},
-		{Figure: "mops", Head: "all cores, Mops/s", Digits: 1, More: true},
-		{Figure: "cpuAll", Head: "CPU, ns"},
-		{Figure: "allocs", Head: "allocs", Digits: 2, Plain: true},
-		{Figure: "bytes", Head: "B/op", Plain: true},
+		{Figure: "ns", Heading: "1 goroutine, ns/op"},
+		{Figure: "cpu", Heading: "CPU, ns/op"},
+		{Figure: "mops", Heading: "all cores, Mops/s", Digits: 1, HigherIsBetter: true},
+		{Figure: "cpuAll", Heading: "CPU, ns/op"},
+		{Figure: "allocs", Heading: "allocs/op", Digits: 2, NoRatio: true},
+		{Figure: "bytes", Heading: "B/op", NoRatio: true},
 	}
 }
 
-// zipf draws key numbers below n: the i-th most frequent one with a probability as 1/(i+1)^s. Which one that is, is
-// random: else the hot keys lie next to each other in memory, as those of no program do.
+// zipf returns key indexes in [0, n) that follow a Zipf distribution with
+// exponent s. Ranks are assigned to keys at random, because hot keys would
+// otherwise be unrealistically close together in memory.
 func zipf(seed uint64, n, draws int, s float64) []uint32 {
 	r := rand.New(rand.NewPCG(seed, 1))
 	z, byRank := rand.NewZipf(r, s, 1, uint64(n-1)), r.Perm(n)
@@ -85,10 +96,11 @@ func zipf(seed uint64, n, draws int, s float64) []uint32 {
 	return out
 }
 
-// newLoop returns a loop over a contender that holds all keys, in which each writes-th operation is a write; 0: none. The
-// caller closes its cache.
-func newLoop(contender string, s Settings, writes int) (*loop, error) {
-	m, err := makerOf(contender)
+// newLoop creates the contender's cache, fills it with all keys and returns a
+// benchmark loop for it. One in every writeEvery operations is a write, or none
+// if writeEvery is 0. The caller must close the cache.
+func newLoop(contender string, s Settings, writeEvery int) (*loop, error) {
+	m, err := factoryByName(contender)
 	if err != nil {
 		return nil, err
 	}
@@ -96,7 +108,7 @@ func newLoop(contender string, s Settings, writes int) (*loop, error) {
 	if s.Quick {
 		n, draws = 2000, 1<<14
 	}
-	c, err := m.Make(Size{Entries: 2 * n, Bytes: localBytes})
+	c, err := m.New(Size{Entries: 2 * n, Bytes: localBytes})
 	if err != nil {
 		return nil, err
 	}
@@ -108,13 +120,14 @@ func newLoop(contender string, s Settings, writes int) (*loop, error) {
 	for i := range keys {
 		c.Set(&keys[i], value)
 	}
-	for i := range keys { // once around, so that what is to be near is near
+	for i := range keys { // read every key once to warm the near cache
 		c.Get(&keys[i], nil)
 	}
-	l := &loop{c: c, keys: keys, order: zipf(1, n, draws, 1.01), value: value, writes: writes}
-	// Some caches lose what they are given in a hurry.
+	l := &loop{c: c, keys: keys, order: zipf(1, n, draws, 1.01), value: value, writeEvery: writeEvery}
+	// Some caches drop writes that arrive in a burst, so set any missing keys
+	// again.
 	for range 3 {
-		if l.once(draws/4, 0) == 0 {
+		if l.runBatch(draws/4, 0) == 0 {
 			break
 		}
 		time.Sleep(50 * time.Millisecond)
@@ -127,9 +140,10 @@ func newLoop(contender string, s Settings, writes int) (*loop, error) {
 	return l, nil
 }
 
-// measureLocal times the loop over a contender.
-func measureLocal(contender string, s Settings, writes int) (Figures, error) {
-	l, err := newLoop(contender, s, writes)
+// measureLocal benchmarks an in-process cache, first from one goroutine and
+// then on all cores.
+func measureLocal(contender string, s Settings, writeEvery int) (Figures, error) {
+	l, err := newLoop(contender, s, writeEvery)
 	if err != nil {
 		return nil, err
 	}
@@ -154,8 +168,9 @@ func measureLocal(contender string, s Settings, writes int) (Figures, error) {
 	return f, nil
 }
 
-// growHeap lets the heap grow to where the collector keeps it in a program that runs for long. Else a contender with a
-// large heap would be timed while it touches new pages, and never again.
+// growHeap allocates garbage until a collection runs, which brings the heap to
+// its steady-state size. Otherwise the timings of a contender with a large heap
+// would include one-time page faults.
 func growHeap() {
 	runtime.GC()
 	var before, now debug.GCStats
@@ -166,21 +181,22 @@ func growHeap() {
 	}
 }
 
-// loop is one timed loop.
+// A loop runs a precomputed sequence of operations against a cache.
 type loop struct {
-	c      Cache
-	keys   []Key
-	order  []uint32
-	value  []byte
-	writes int
+	c          Cache
+	keys       []Key
+	order      []uint32
+	value      []byte
+	writeEvery int
 }
 
-// once does some operations from a place in the order on, and returns the misses.
-func (l *loop) once(ops, from int) (misses int) {
+// runBatch runs ops operations, starting at index from in l.order, and returns
+// the number of misses.
+func (l *loop) runBatch(ops, from int) (misses int) {
 	buf := make([]byte, 0, 2*localValue)
 	for i := from; i < from+ops; i++ {
 		k := &l.keys[l.order[i&(len(l.order)-1)]]
-		if l.writes > 0 && i%l.writes == 0 {
+		if l.writeEvery > 0 && i%l.writeEvery == 0 {
 			l.c.Set(k, l.value)
 		} else if v, ok := l.c.Get(k, buf); !ok || len(v) != len(l.value) {
 			misses++
@@ -189,17 +205,23 @@ func (l *loop) once(ops, from int) (misses int) {
 	return misses
 }
 
-// check fails when so many operations missed that their time says nothing of hits.
+// check returns an error if too many operations missed for the timing to
+// represent cache hits.
 func (l *loop) check(ops, misses int) error {
-	if misses > ops/1000 && (l.writes == 0 || misses > ops/100) { // a ring of bytes pushes out what is not written again
-		return fmt.Errorf("%d of %d missed", misses, ops)
+	// Workloads with writes may miss more often, because ring-buffer caches
+	// evict entries that are not rewritten.
+	if misses > ops/1000 && (l.writeEvery == 0 || misses > ops/100) {
+		return fmt.Errorf("%d of %d operations missed the cache", misses, ops)
 	}
 	return nil
 }
 
-// timed is run that also notes, where the system tells, the processor time that the whole process took for an operation:
-// when the machine is busy with other things, that is the figure to compare.
-func (l *loop) timed(f Figures, cpu string, goroutines int, length time.Duration) (ops int, took time.Duration, misses int) {
+// timed is like run, but also stores the process's CPU time per operation in
+// f[cpu] if the platform reports it. CPU time is more reliable than wall time
+// on a busy machine.
+func (l *loop) timed(
+	f Figures, cpu string, goroutines int, length time.Duration,
+) (ops int, took time.Duration, misses int) {
 	before, known := processTime()
 	ops, took, misses = l.run(goroutines, length)
 	if after, _ := processTime(); known {
@@ -208,8 +230,9 @@ func (l *loop) timed(f Figures, cpu string, goroutines int, length time.Duration
 	return ops, took, misses
 }
 
-// run works for about the given time, each goroutine for one batch at least, and returns how many operations were done in
-// which time.
+// run runs the loop on the given number of goroutines for roughly length, with
+// at least one batch per goroutine. It returns the number of operations, the
+// elapsed time and the number of misses.
 func (l *loop) run(goroutines int, length time.Duration) (ops int, took time.Duration, misses int) {
 	const batch = 1 << 13
 	var done, missed atomic.Int64
@@ -219,7 +242,7 @@ func (l *loop) run(goroutines int, length time.Duration) (ops int, took time.Dur
 		wg.Go(func() {
 			n, m := 0, 0
 			for from := g * 7919; n == 0 || time.Since(start) < length; from += batch {
-				m += l.once(batch, from)
+				m += l.runBatch(batch, from)
 				n += batch
 			}
 			done.Add(int64(n))

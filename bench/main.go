@@ -31,18 +31,23 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	for _, s := range sections() {
 		names = append(names, s.Name)
 	}
-	only := flags.String("only", "", "comma-separated sections, of "+strings.Join(names, ", ")+"; empty: all")
-	against := flags.String("against", "", "comma-separated parts of competitors' names; empty: all")
-	rounds := flags.Int("rounds", 5, "rounds, in each of which every contender is measured once")
-	write := flags.String("write", "", "file that the tables are written to; its first lines and other sections stay")
+	only := flags.String("only", "",
+		"comma-separated `sections` to run (default all):\n"+strings.Join(names, ", "))
+	against := flags.String("against", "",
+		"run only competitors whose names contain one of these comma-separated `strings`")
+	rounds := flags.Int("rounds", 5, "number of times to measure each contender")
+	write := flags.String("write", "",
+		"update the measured sections in this Markdown `file` instead of printing them")
 	var set Settings
-	flags.DurationVar(&set.Time, "time", 500*time.Millisecond, "length of one timed loop")
-	flags.StringVar(&set.Traces, "traces", "", "folder with traces for the hit ratios: *.trace, 4 byte big-endian keys; *.arc, *.lis, ARC's text; each also as .gz or .xz (for which xz must be installed)")
-	flags.BoolVar(&set.Quick, "quick", false, "a small run that shows that all works; its figures mean nothing")
-	measure := flags.String("measure", "", "used by the command itself: the section to measure")
-	serve := flags.String("serve", "", "used by the command itself: the section to serve")
-	contender := flags.String("contender", "", "used by the command itself")
-	settings := flags.String("settings", "", "used by the command itself")
+	flags.DurationVar(&set.Time, "time", 500*time.Millisecond, "duration of each timed loop")
+	flags.StringVar(&set.Traces, "traces", "",
+		"`directory` of traces for the hit ratio section: *.trace (4-byte big-endian keys),\n"+
+			"*.arc or *.lis (ARC text format), optionally as .gz or .xz (requires xz)")
+	flags.BoolVar(&set.Quick, "quick", false, "run a small smoke test; the results are not meaningful")
+	measure := flags.String("measure", "", "internal: section to measure in a child process")
+	serve := flags.String("serve", "", "internal: section to serve in a child process")
+	contender := flags.String("contender", "", "internal: contender for -measure or -serve")
+	settings := flags.String("settings", "", "internal: JSON settings for -measure")
 	if err := flags.Parse(args); errors.Is(err, flag.ErrHelp) {
 		return nil
 	} else if err != nil {
@@ -50,9 +55,9 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	}
 	switch {
 	case *measure != "":
-		return measureHere(*measure, *contender, *settings, out)
+		return runMeasurement(*measure, *contender, *settings, out)
 	case *serve != "":
-		return serveHere(*serve, *contender, flags.Args())
+		return runServer(*serve, *contender, flags.Args())
 	}
 
 	wanted := names
@@ -60,12 +65,13 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		wanted = strings.Split(*only, ",")
 	}
 	for _, name := range wanted {
-		if _, err := sectionOf(name); err != nil {
+		if _, err := sectionByName(name); err != nil {
 			return err
 		}
 	}
-	made := fmt.Sprintf("Made by `go run . %s` on %s, with %s, %s/%s, %d cores.\n\n", spoken(flags), time.Now().Format(time.DateOnly),
-		runtime.Version(), runtime.GOOS, runtime.GOARCH, runtime.NumCPU())
+	provenance := wrap(fmt.Sprintf("Measured on %s (%s, %s/%s, %d cores) with `go run . %s`.\n\n",
+		time.Now().Format(time.DateOnly), runtime.Version(), runtime.GOOS, runtime.GOARCH,
+		runtime.NumCPU(), commandLine(flags)))
 	if *write == "" {
 		fmt.Fprint(out, pageHead)
 	}
@@ -83,7 +89,7 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 		}
 		var text strings.Builder
 		r.print(&text)
-		if text.WriteString(made); *write == "" {
+		if text.WriteString(provenance); *write == "" {
 			_, err = io.WriteString(out, text.String())
 		} else {
 			err = writeSection(*write, text.String())
@@ -95,9 +101,14 @@ func command(ctx context.Context, args []string, out, diag io.Writer) error {
 	return nil
 }
 
-const pageHead = "# Results\n\nMedians of the rounds, their range in parentheses; ×: ratio to the best competitor in the column.\n\n"
+// pageHead is the beginning of a new results page.
+const pageHead = "# Benchmark results\n\n" +
+	"Each cell shows the median over all rounds, with the range in parentheses.\n" +
+	"× is the ratio to the best competitor in the same column.\n\n"
 
-// writeSection puts a section into a file: in place of the one with its title, up to the next heading, or else at the end.
+// writeSection writes a Markdown section to file. It replaces the existing
+// section with the same title, up to the next heading, or appends the section
+// if the title is new.
 func writeSection(file, section string) error {
 	page, err := os.ReadFile(file)
 	if errors.Is(err, os.ErrNotExist) {
@@ -113,8 +124,9 @@ func writeSection(file, section string) error {
 	return os.WriteFile(file, []byte(strings.TrimSpace(before)+"\n\n"+strings.TrimSpace(section)+"\n"), 0o666)
 }
 
-// spoken is the command line without the names of folders and files, which say nothing elsewhere.
-func spoken(flags *flag.FlagSet) string {
+// commandLine formats the flags that were set, for display in the results. It
+// omits directory paths, which are specific to this machine.
+func commandLine(flags *flag.FlagSet) string {
 	var words []string
 	flags.Visit(func(f *flag.Flag) {
 		value := f.Value.String()

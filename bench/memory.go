@@ -6,28 +6,34 @@ import (
 	"time"
 )
 
-// memorySection measures what entries cost.
+// memorySection measures the memory overhead per entry and the cost of garbage
+// collection.
 func memorySection() *Section {
 	return &Section{
 		Name:  "memory",
 		Title: "Memory and GC",
-		Text: "5 million entries with keys of 16 bytes and values of 100 bytes, all different and kept by nobody else. Overhead is what the process grew by, beyond keys and values: its heap, " +
-			"and its resident memory after freed pages were given back (fastcache takes memory beside the heap). GC is the best of five full cycles of the collector.",
-		Contenders: names("peercache Cache, past the near tier", "peercache lru, buffer", "freecache, buffer", "groupcache Get"),
-		Rounds:     3,
+		Text: "Each cache receives 5 million distinct entries with 16-byte keys and 100-byte " +
+			"values, and holds the only references to them. Overhead is the growth of the " +
+			"process beyond the size of the keys and values. It is measured both on the Go " +
+			"heap and as resident memory after free pages are returned to the operating " +
+			"system. (fastcache allocates outside the Go heap.) The GC time is the fastest of " +
+			"five full collections.",
+		Contenders: localContenders("peercache Cache, tiny near cache", "peercache lru, buffer",
+			"freecache, buffer", "groupcache Get"),
+		Rounds: 3,
 		Columns: []Column{
-			{Figure: "heap", Head: "heap overhead, B/entry"},
-			{Figure: "rss", Head: "resident overhead, B/entry"},
-			{Figure: "gc", Head: "one GC cycle, ms", Digits: 1},
-			{Figure: "set", Head: "Set, ns"},
-			{Figure: "entries", Head: "entries", Plain: true},
+			{Figure: "heap", Heading: "heap overhead, B/entry"},
+			{Figure: "rss", Heading: "resident overhead, B/entry"},
+			{Figure: "gc", Heading: "GC cycle, ms", Digits: 1},
+			{Figure: "set", Heading: "Set, ns/op"},
+			{Figure: "entries", Heading: "entries stored", NoRatio: true},
 		},
 		Measure: measureMemory,
 	}
 }
 
 func measureMemory(contender string, s Settings) (Figures, error) {
-	m, err := makerOf(contender)
+	m, err := factoryByName(contender)
 	if err != nil {
 		return nil, err
 	}
@@ -37,7 +43,7 @@ func measureMemory(contender string, s Settings) (Figures, error) {
 		entries = 20_000
 	}
 	heapBefore, rssBefore := heapBytes(), residentBytes()
-	c, err := m.Make(Size{Entries: entries, Bytes: int64(entries) * 400})
+	c, err := m.New(Size{Entries: entries, Bytes: int64(entries) * 400})
 	if err != nil {
 		return nil, err
 	}

@@ -17,42 +17,46 @@ import (
 )
 
 const (
-	peerKeys     = 10_000
-	peerBytes    = 64 << 20 // of all values together, at most
-	peerSecret   = "of all processes of a benchmark"
-	peerManyCall = 64 // goroutines
+	peerKeys        = 10_000
+	peerBytes       = 64 << 20 // maximum total size of all values
+	peerSecret      = "shared secret for the benchmark"
+	peerConcurrency = 64 // goroutines in the throughput benchmarks
 )
 
-// A Getter fetches values from the other process. It is used concurrently.
+// A Getter fetches values from another process. It must be safe for concurrent
+// use.
 type Getter interface {
-	// Get returns the length of the value of a key.
+	// Get fetches the value for key and returns its length.
 	Get(ctx context.Context, key string) (int, error)
 	Close()
 }
 
-// A Setter is a Getter that also sets keys, to a value of its own.
+// A Setter is a Getter that also supports writes. The implementation chooses
+// the value to write.
 type Setter interface {
 	Set(ctx context.Context, key string) error
 }
 
-// A Fetch is one way to get values from another process.
-type Fetch struct {
-	Name  string
-	Needs string // a program that must be installed; empty: none
-	// Serve serves values until its standard input ends; ready is called with the address and the process that serves.
+// A Backend is a server and its matching client in the remote Get benchmarks.
+type Backend struct {
+	Name     string
+	Requires string // external program that must be installed, if any
+	// Serve runs the server until standard input is closed. Once the server is
+	// listening, Serve calls ready with its address and process ID.
 	Serve func(d Data, ready func(addr string, pid int)) error
-	// Dial connects to it. A server that is another program is given its values here.
+	// Dial connects to the server at addr. For external servers such as Redis,
+	// Dial also stores the test data.
 	Dial func(d Data, addr string) (Getter, error)
 }
 
-func (f Fetch) isInstalled() bool {
-	_, err := exec.LookPath(f.Needs)
-	return f.Needs == "" || err == nil
+func (f Backend) isInstalled() bool {
+	_, err := exec.LookPath(f.Requires)
+	return f.Requires == "" || err == nil
 }
 
-// Data are the values of a measurement.
+// Data describes the keys and values used in a measurement.
 type Data struct {
-	Size int // of each value
+	Size int // size of each value in bytes
 	Keys []string
 }
 
@@ -64,7 +68,7 @@ func newData(size int) Data {
 	return d
 }
 
-// value makes the value of any key.
+// value returns a new test value. All keys have the same value.
 func (d Data) value() []byte {
 	v := make([]byte, d.Size)
 	for i := range v {
@@ -73,21 +77,21 @@ func (d Data) value() []byte {
 	return v
 }
 
-// fetches are all contenders of the sections with a peer.
-func fetches() []Fetch {
-	return slices.Concat(ownFetches(), groupFetches(), storeFetches(), floorFetches())
+// backends returns every contender in the remote Get benchmarks.
+func backends() []Backend {
+	return slices.Concat(peercacheBackends(), groupcacheBackends(), externalBackends(), baselineBackends())
 }
 
-func fetchOf(name string) (Fetch, error) {
-	for _, f := range fetches() {
+func backendByName(name string) (Backend, error) {
+	for _, f := range backends() {
 		if f.Name == name {
 			return f, nil
 		}
 	}
-	return Fetch{}, fmt.Errorf("no contender %q", name)
+	return Backend{}, fmt.Errorf("unknown contender %q", name)
 }
 
-// peerSections measure what it takes to get a value from another process.
+// peerSections returns one remote Get benchmark for each value size.
 func peerSections() []*Section {
 	var sections []*Section
 	for _, s := range []struct {
@@ -100,12 +104,19 @@ func peerSections() []*Section {
 }
 
 func peerSection(name, title string, size int) *Section {
-	text := "Two processes on loopback, every Get crosses. Allocations are the client's, CPU is that of both processes. Every client holds 32 MiB for the times, so its collector runs as in a small service. \"Secret\" encrypts and authenticates what is sent. " +
-		"All calls share one context with a deadline; \"bare frames\" is what one multiplexed connection without contexts, bounds and errors does, \"HTTP/1.1\" an exchange of net/http for each value."
+	text := "A client reads values from a server in another process over loopback, with no " +
+		"client-side caching. All calls share one context with a deadline. Allocations " +
+		"are counted in the client, and CPU time covers both processes. Every client " +
+		"keeps 32 MiB of latency samples, so its garbage collector runs about as often as " +
+		"in a small service.\n\n" +
+		"\"Secret\" means that `Config.Secret` is set, which encrypts and authenticates the " +
+		"traffic. Two baselines have no cache behind them: \"bare frames\" is one " +
+		"multiplexed connection without cancellation, flow control or error handling, and " +
+		"\"HTTP/1.1\" is one net/http request per value."
 	var contenders []string
-	for _, f := range fetches() {
+	for _, f := range backends() {
 		if !f.isInstalled() {
-			text += fmt.Sprintf(" %s is left out: %s is not installed.", f.Name, f.Needs)
+			text += fmt.Sprintf(" %s is omitted because %s is not installed.", f.Name, f.Requires)
 			continue
 		}
 		contenders = append(contenders, f.Name)
@@ -116,16 +127,18 @@ func peerSection(name, title string, size int) *Section {
 		Text:       text,
 		Contenders: contenders,
 		Columns: []Column{
-			{Figure: "p50", Head: "1 goroutine, p50 µs"},
-			{Figure: "p99", Head: "p99 µs"},
-			{Figure: "ops", Head: fmt.Sprintf("%d goroutines, Gets/s", peerManyCall), More: true},
-			{Figure: "p99many", Head: "p99 ms", Digits: 2},
-			{Figure: "cpu", Head: "CPU µs/Get", Digits: 1},
-			{Figure: "allocs", Head: "allocs", Digits: 1, Plain: true},
+			{Figure: "p50", Heading: "1 goroutine, p50, µs"},
+			{Figure: "p99", Heading: "p99, µs"},
+			{Figure: "ops", Heading: fmt.Sprintf("%d goroutines, Gets/s", peerConcurrency), HigherIsBetter: true},
+			{Figure: "p99many", Heading: "p99, ms", Digits: 2},
+			{Figure: "cpu", Heading: "CPU, µs/Get", Digits: 1},
+			{Figure: "allocs", Heading: "allocs/op", Digits: 1, NoRatio: true},
 		},
-		Measure: func(contender string, s Settings) (Figures, error) { return measureFetch(name, contender, size, s) },
+		Measure: func(contender string, s Settings) (Figures, error) {
+			return measureFetch(name, contender, size, s)
+		},
 		Serve: func(contender string, _ []string) error {
-			f, err := fetchOf(contender)
+			f, err := backendByName(contender)
 			if err != nil {
 				return err
 			}
@@ -134,26 +147,27 @@ func peerSection(name, title string, size int) *Section {
 	}
 }
 
-// untilTold waits until the measuring process wants the server to end.
-func untilTold() { _, _ = io.Copy(io.Discard, os.Stdin) }
+// waitForEOF blocks until the parent process closes standard input, which is
+// the signal for a server to exit.
+func waitForEOF() { _, _ = io.Copy(io.Discard, os.Stdin) }
 
-// A fetcher is a client of a contender, and the process that it fetches from.
+// A fetcher is a client together with the server process it reads from.
 type fetcher struct {
 	Getter
 	data Data
 	srv  *server
-	pid  int // of the process that serves
+	pid  int // process ID of the server, for CPU accounting
 
-	room [][]time.Duration // for the times of each goroutine
+	samples [][]time.Duration // one latency buffer per goroutine
 }
 
-// newFetcher starts the server of a contender, and connects to it.
+// newFetcher starts the contender's server and connects a client to it.
 func newFetcher(section, contender string, size int, s Settings) (_ *fetcher, err error) {
-	way, err := fetchOf(contender)
+	backend, err := backendByName(contender)
 	if err != nil {
 		return nil, err
 	}
-	f := &fetcher{data: newData(size), room: roomForTimes(peerManyCall)}
+	f := &fetcher{data: newData(size), samples: newSampleBuffers(peerConcurrency)}
 	if f.srv, err = startServer(section, contender, nil); err != nil {
 		return nil, err
 	}
@@ -162,14 +176,15 @@ func newFetcher(section, contender string, size int, s Settings) (_ *fetcher, er
 			err = errors.Join(err, f.stop())
 		}
 	}()
-	addr, number, _ := strings.Cut(f.srv.line, " ")
+	addr, number, _ := strings.Cut(f.srv.readyLine, " ")
 	if f.pid, err = strconv.Atoi(number); err != nil {
 		return nil, err
 	}
-	if f.Getter, err = way.Dial(f.data, addr); err != nil {
+	if f.Getter, err = backend.Dial(f.data, addr); err != nil {
 		return nil, err
 	}
-	if _, err = fetchLoop(f, f.data, f.room, s.Time/4); err != nil { // so that connections are there
+	// warm up the connections
+	if _, err = fetchLoop(f, f.data, f.samples, s.Time/4); err != nil {
 		return nil, err
 	}
 	return f, nil
@@ -192,55 +207,57 @@ func measureFetch(section, contender string, size int, s Settings) (f Figures, e
 
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
-	one, err := fetchLoop(g, d, client.room[:1], s.Time)
+	one, err := fetchLoop(g, d, client.samples[:1], s.Time)
 	if err != nil {
 		return nil, err
 	}
 	runtime.ReadMemStats(&after)
 	f = Figures{
-		"p50":    float64(one.at(0.5).Nanoseconds()) / 1e3,
-		"p99":    float64(one.at(0.99).Nanoseconds()) / 1e3,
+		"p50":    float64(one.quantile(0.5).Nanoseconds()) / 1e3,
+		"p99":    float64(one.quantile(0.99).Nanoseconds()) / 1e3,
 		"allocs": float64(after.Mallocs-before.Mallocs) / float64(len(one.times)),
 	}
 	spent, known := cpuTime(os.Getpid(), pid)
-	many, err := fetchLoop(g, d, client.room, s.Time)
+	many, err := fetchLoop(g, d, client.samples, s.Time)
 	if err != nil {
 		return nil, err
 	}
-	f["ops"] = float64(len(many.times)) / many.took.Seconds()
-	f["p99many"] = float64(many.at(0.99).Nanoseconds()) / 1e6
+	f["ops"] = float64(len(many.times)) / many.elapsed.Seconds()
+	f["p99many"] = float64(many.quantile(0.99).Nanoseconds()) / 1e6
 	if now, _ := cpuTime(os.Getpid(), pid); known {
 		f["cpu"] = float64((now - spent).Nanoseconds()) / 1e3 / float64(len(many.times))
 	}
 	return f, nil
 }
 
-// fetched is what one timed loop of fetches took.
-type fetched struct {
-	times []time.Duration // of each Get, sorted
-	took  time.Duration
+// latencies holds the results of one fetchLoop run.
+type latencies struct {
+	times   []time.Duration // latency of each Get, in ascending order
+	elapsed time.Duration
 }
 
-func (f *fetched) at(share float64) time.Duration { return f.times[int(share*float64(len(f.times)-1))] }
+func (f *latencies) quantile(q float64) time.Duration { return f.times[int(q*float64(len(f.times)-1))] }
 
-// roomForTimes returns room for what some goroutines note, so that they allocate as little as can be while they are timed.
-func roomForTimes(goroutines int) [][]time.Duration {
-	room := make([][]time.Duration, goroutines)
-	for i := range room {
-		room[i] = make([]time.Duration, 0, 1<<16)
+// newSampleBuffers preallocates a latency buffer for each goroutine, to avoid
+// allocating during the timed loop.
+func newSampleBuffers(goroutines int) [][]time.Duration {
+	samples := make([][]time.Duration, goroutines)
+	for i := range samples {
+		samples[i] = make([]time.Duration, 0, 1<<16)
 	}
-	return room
+	return samples
 }
 
-// fetchLoop gets keys at random for a while, from as many goroutines as there is room for.
-func fetchLoop(g Getter, d Data, room [][]time.Duration, length time.Duration) (*fetched, error) {
+// fetchLoop reads random keys for the given duration, using one goroutine per
+// buffer in samples.
+func fetchLoop(g Getter, d Data, samples [][]time.Duration, length time.Duration) (*latencies, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), length+30*time.Second)
 	defer cancel()
 	var mu sync.Mutex
-	all := new(fetched)
+	all := new(latencies)
 	var failed error
 	var wg sync.WaitGroup
-	times := slices.Clone(room)
+	times := slices.Clone(samples)
 	start := time.Now()
 	for i := range times {
 		wg.Go(func() {
@@ -248,7 +265,7 @@ func fetchLoop(g Getter, d Data, room [][]time.Duration, length time.Duration) (
 			for now := time.Now(); len(times[i]) == 0 || now.Sub(start) < length; {
 				n, err := g.Get(ctx, d.Keys[draw.IntN(len(d.Keys))])
 				if err == nil && n != d.Size {
-					err = fmt.Errorf("a value of %d bytes, not %d", n, d.Size)
+					err = fmt.Errorf("got a value of %d bytes, want %d", n, d.Size)
 				}
 				if err != nil {
 					mu.Lock()
@@ -263,7 +280,7 @@ func fetchLoop(g Getter, d Data, room [][]time.Duration, length time.Duration) (
 		})
 	}
 	wg.Wait()
-	all.took = time.Since(start)
+	all.elapsed = time.Since(start)
 	if failed != nil {
 		return nil, failed
 	}
@@ -272,15 +289,17 @@ func fetchLoop(g Getter, d Data, room [][]time.Duration, length time.Duration) (
 	return all, nil
 }
 
-// cpuTime returns the processor time that processes have used, where the system tells.
+// cpuTime returns the total CPU time used by the given processes. known is
+// false if /proc is unavailable.
 func cpuTime(pids ...int) (sum time.Duration, known bool) {
-	const tick = 10 * time.Millisecond // of /proc on every Linux
+	const tick = 10 * time.Millisecond // unit of the CPU times in /proc
 	for _, pid := range pids {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
 		if err != nil {
 			return 0, false
 		}
-		_, rest, _ := strings.Cut(string(stat), ") ") // the name may hold anything
+		// skip the command name, which may contain spaces
+		_, rest, _ := strings.Cut(string(stat), ") ")
 		fields := strings.Fields(rest)
 		if len(fields) < 13 {
 			return 0, false

@@ -13,34 +13,39 @@ import (
 )
 
 const (
-	besideLarge  = 8 << 20 // bytes of each large value
-	besideValues = 8       // large values
-	besideReader = 2       // goroutines that get them
+	besideLarge   = 8 << 20 // size of each large value in bytes
+	besideValues  = 8       // number of large values
+	besideReaders = 2       // goroutines that read large values
 )
 
-// besideSection measures small values beside large ones, between the same two processes.
+// besideSection measures the latency of small Gets while large values are
+// transferred between the same two processes.
 func besideSection() *Section {
 	return &Section{
 		Name:  "beside",
-		Title: "Small values beside large ones",
-		Text: "Gets of 128 bytes from another process by one goroutine, alone and while two others get values of 8 MiB from the same process as fast " +
-			"as they come. On few cores most of the difference is the processor's time.",
-		Contenders: []string{"peercache, alone", "peercache, beside 8 MiB values"},
+		Title: "Small Gets during large transfers",
+		Text: "One goroutine reads 128-byte values from another process, first alone and then " +
+			"while two more goroutines read 8 MiB values from the same process as fast as " +
+			"possible. On a machine with few cores, most of the difference comes from " +
+			"competition for CPU time.",
+		Contenders: []string{"peercache, small Gets only", "peercache, with 8 MiB Gets"},
 		Columns: []Column{
-			{Figure: "p50", Head: "p50 µs", Plain: true},
-			{Figure: "p99", Head: "p99 µs", Plain: true},
-			{Figure: "large", Head: "large, MB/s", Plain: true},
+			{Figure: "p50", Heading: "p50, µs", NoRatio: true},
+			{Figure: "p99", Heading: "p99, µs", NoRatio: true},
+			{Figure: "large", Heading: "8 MiB Gets, MB/s", NoRatio: true},
 		},
 		Measure: measureBeside,
 		Serve: func(string, []string) error {
-			return serveOwnWith(newData(128), unguarded, func(ctx context.Context, cache *peercache.Cache[[]byte]) error {
+			storeLarge := func(ctx context.Context, cache *peercache.Cache[[]byte]) error {
 				for i := range besideValues {
 					if err := cache.Set(ctx, largeKey(i), make([]byte, besideLarge)); err != nil {
 						return err
 					}
 				}
 				return nil
-			}, func(addr string, pid int) { fmt.Println(addr, pid) })
+			}
+			ready := func(addr string, pid int) { fmt.Println(addr, pid) }
+			return servePeercacheWith(newData(128), plaintext, storeLarge, ready)
 		},
 	}
 }
@@ -53,9 +58,9 @@ func measureBeside(contender string, s Settings) (f Figures, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, srv.stop()) }()
-	addr, _, _ := strings.Cut(srv.line, " ")
+	addr, _, _ := strings.Cut(srv.readyLine, " ")
 	d := newData(128)
-	g, err := dialOwn(unguarded)(d, addr)
+	g, err := dialPeercache(plaintext)(d, addr)
 	if err != nil {
 		return nil, err
 	}
@@ -67,8 +72,8 @@ func measureBeside(contender string, s Settings) (f Figures, err error) {
 	var mu sync.Mutex
 	var bytes int64
 	var failed error
-	if strings.Contains(contender, "beside") {
-		for r := range besideReader {
+	if strings.Contains(contender, "8 MiB") {
+		for r := range besideReaders {
 			wg.Go(func() {
 				for i := r; ctx.Err() == nil; i++ {
 					n, err := g.Get(ctx, largeKey(i%besideValues))
@@ -81,8 +86,8 @@ func measureBeside(contender string, s Settings) (f Figures, err error) {
 			})
 		}
 	}
-	began := time.Now()
-	small, err := fetchLoop(g, d, roomForTimes(1), max(4*s.Time, 10*time.Millisecond))
+	start := time.Now()
+	small, err := fetchLoop(g, d, newSampleBuffers(1), max(4*s.Time, 10*time.Millisecond))
 	if err != nil {
 		return nil, err
 	}
@@ -92,8 +97,8 @@ func measureBeside(contender string, s Settings) (f Figures, err error) {
 		return nil, failed
 	}
 	return Figures{
-		"p50":   float64(small.at(0.5).Nanoseconds()) / 1e3,
-		"p99":   float64(small.at(0.99).Nanoseconds()) / 1e3,
-		"large": float64(bytes) / 1e6 / time.Since(began).Seconds(),
+		"p50":   float64(small.quantile(0.5).Nanoseconds()) / 1e3,
+		"p99":   float64(small.quantile(0.99).Nanoseconds()) / 1e3,
+		"large": float64(bytes) / 1e6 / time.Since(start).Seconds(),
 	}, nil
 }

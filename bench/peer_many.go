@@ -15,37 +15,48 @@ import (
 const (
 	manyPeers = 3
 	manyKeys  = 1000
-	manyValue = 128 // bytes
+	manyValue = 128 // value size in bytes
 )
 
-// manySection measures reading and writing many keys, one by one and at once.
+// manySection compares GetMany and SetMany with individual Get and Set calls.
 func manySection() *Section {
 	return &Section{
 		Name:  "many",
-		Title: "1,000 keys of three peers",
-		Text:  "A client and three members in processes of their own, 2 copies; 1,000 values of 128 bytes, one call after the other or one call for all.",
+		Title: "Batch operations",
+		Text: "A client reads or writes 1,000 values of 128 bytes, either with sequential calls " +
+			"or with one batch call. The cluster has three members in separate processes and " +
+			"a replication factor of 2.",
 		Contenders: []string{
 			"peercache Get, one by one", "peercache GetMany", "peercache Set, one by one", "peercache SetMany",
 		},
-		Columns: []Column{{Figure: "ms", Head: "ms for 1,000 keys", Digits: 2, Plain: true}},
+		Columns: []Column{{Figure: "ms", Heading: "time for 1,000 keys, ms", Digits: 2, NoRatio: true}},
 		Measure: func(contender string, s Settings) (Figures, error) {
-			return withMembers(manyPeers, s, func(g *ownGetter, d Data) (Figures, error) { return measureMany(contender, g.cache, d, 2*s.Time) })
+			return withMembers(manyPeers, s, func(g *peercacheGetter, d Data) (Figures, error) {
+				return measureMany(contender, g.cache, d, 2*s.Time)
+			})
 		},
 		Serve: func(_ string, join []string) error {
-			node, err := peercache.Start(context.Background(), peercache.Config{Listen: "127.0.0.1:0", Join: join, Secret: peerSecret})
+			node, err := peercache.Start(context.Background(), peercache.Config{
+				Listen: "127.0.0.1:0",
+				Join:   join,
+				Secret: peerSecret,
+			})
 			if err != nil {
 				return err
 			}
 			defer node.Close()
 			fmt.Println(node.Addr(), os.Getpid())
-			untilTold()
+			waitForEOF()
 			return nil
 		},
 	}
 }
 
-// withMembers starts members, fills their cache, and calls measure with a client of it.
-func withMembers(members int, s Settings, measure func(*ownGetter, Data) (Figures, error)) (f Figures, err error) {
+// withMembers starts a cluster of child processes, populates its cache and
+// calls measure with a client of that cluster.
+func withMembers(
+	members int, s Settings, measure func(*peercacheGetter, Data) (Figures, error),
+) (f Figures, err error) {
 	var join []string
 	for range members {
 		srv, err2 := startServer("many", "member", nil, join...)
@@ -53,7 +64,7 @@ func withMembers(members int, s Settings, measure func(*ownGetter, Data) (Figure
 			return nil, err2
 		}
 		defer func() { err = errors.Join(err, srv.stop()) }()
-		addr, _, _ := strings.Cut(srv.line, " ")
+		addr, _, _ := strings.Cut(srv.readyLine, " ")
 		join = append(join, addr)
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
@@ -63,7 +74,7 @@ func withMembers(members int, s Settings, measure func(*ownGetter, Data) (Figure
 		return nil, err
 	}
 	defer node.Close()
-	for len(activeOf(node)) < members {
+	for len(activeMembers(node)) < members {
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
@@ -79,9 +90,11 @@ func withMembers(members int, s Settings, measure func(*ownGetter, Data) (Figure
 		return nil, err
 	}
 	if !s.Quick {
-		time.Sleep(2 * time.Second) // for a second after a join, writes go to former owners as well
+		// For one second after a join, writes also go to the previous owners.
+		// Wait until that period has passed.
+		time.Sleep(2 * time.Second)
 	}
-	return measure(&ownGetter{node, cache}, d)
+	return measure(&peercacheGetter{node, cache}, d)
 }
 
 func (d Data) values() map[string][]byte {
@@ -97,12 +110,12 @@ func measureMany(contender string, cache *peercache.Cache[[]byte], d Data, lengt
 	defer cancel()
 	keys, values := d.Keys, d.values()
 	var once func() error
-	switch _, what, _ := strings.Cut(contender, " "); what {
+	switch _, verb, _ := strings.Cut(contender, " "); verb {
 	case "GetMany":
 		once = func() error {
 			got, err := cache.GetMany(ctx, keys)
 			if err == nil && len(got) != len(keys) {
-				err = fmt.Errorf("%d keys, not %d", len(got), len(keys))
+				err = fmt.Errorf("got %d keys, want %d", len(got), len(keys))
 			}
 			return err
 		}
@@ -129,17 +142,19 @@ func measureMany(contender string, cache *peercache.Cache[[]byte], d Data, lengt
 	}
 	var took []time.Duration
 	for start := time.Now(); len(took) == 0 || time.Since(start) < length; {
-		began := time.Now()
+		callStart := time.Now()
 		if err := once(); err != nil {
 			return nil, err
 		}
-		took = append(took, time.Since(began))
+		took = append(took, time.Since(callStart))
 	}
 	slices.Sort(took)
 	return Figures{"ms": float64(took[len(took)/2].Nanoseconds()) / 1e6}, nil
 }
 
-// activeOf lists the members that own keys.
-func activeOf(n *peercache.Node) []peercache.Member {
-	return slices.DeleteFunc(n.Members(), func(m peercache.Member) bool { return m.State != peercache.MemberActive })
+// activeMembers returns the members that currently own keys.
+func activeMembers(n *peercache.Node) []peercache.Member {
+	return slices.DeleteFunc(n.Members(), func(m peercache.Member) bool {
+		return m.State != peercache.MemberActive
+	})
 }

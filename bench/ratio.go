@@ -5,10 +5,10 @@ import (
 	"strings"
 )
 
-// ratioValue is the size of values in the traces.
+// ratioValue is the value size, in bytes, used to replay traces.
 const ratioValue = 64
 
-// ratioSection measures hit ratios.
+// ratioSection compares the hit ratios of eviction policies.
 func ratioSection() *Section {
 	is := func(kind string) func(string) bool {
 		return func(f string) bool { return strings.HasPrefix(f, kind+" ") }
@@ -16,23 +16,34 @@ func ratioSection() *Section {
 	return &Section{
 		Name:  "ratio",
 		Title: "Hit ratio",
-		Text: "Percent of Gets that hit when each miss is followed by a Set, one goroutine, values of 64 bytes. The capacity is a percentage of the distinct keys. " +
-			"Where a contender can do its bookkeeping at once it does. A cache bounded by bytes gets the most with which it never holds more entries than the capacity. " +
-			"golang-lru is plain LRU; SIEVE and S3-FIFO are written down in this folder from their papers. What is bounded in megabytes only (freecache, bigcache, fastcache) cannot be compared at these sizes; freecache's order is close to LRU.",
-		Contenders: append([]string{"peercache lru, buffer", "golang-lru"}, "2Q", "SIEVE", "S3-FIFO", "otter", "theine", "ristretto"),
+		Text: "The table shows the percentage of Gets that hit when one goroutine replays a " +
+			"trace and follows each miss with a Set of a 64-byte value. The percentage in " +
+			"each row's name is the cache capacity relative to the number of distinct keys. " +
+			"The last column is peercache's lead over the best competitor, in percentage " +
+			"points.\n\n" +
+			"Caches run eviction synchronously if they support it. A cache that is limited by " +
+			"bytes gets the largest limit that keeps its entry count within the capacity. " +
+			"golang-lru is plain LRU. SIEVE and S3-FIFO are implemented in this directory " +
+			"from their papers. freecache, bigcache and fastcache are omitted because their " +
+			"size limits are too coarse for these capacities; freecache's policy is close to " +
+			"LRU.",
+		Contenders: []string{
+			"peercache lru, buffer", "golang-lru", "2Q", "SIEVE", "S3-FIFO",
+			"otter", "theine", "ristretto",
+		},
 		Rounds:     1,
-		Turned:     true,
+		Transposed: true,
 		Means: []Mean{
-			{"mean of the mixes", is("mix")},
-			{"mean of the traces", is("trace")},
+			{"mean of synthetic workloads", is("synthetic")},
+			{"mean of traces", is("trace")},
 		},
 		Measure: measureRatio,
 	}
 }
 
-// measureRatio plays every trace at every capacity.
+// measureRatio replays every trace at several cache capacities.
 func measureRatio(contender string, s Settings) (Figures, error) {
-	m, err := ratioMakerOf(contender)
+	m, err := policyByName(contender)
 	if err != nil {
 		return nil, err
 	}
@@ -42,7 +53,7 @@ func measureRatio(contender string, s Settings) (Figures, error) {
 		percents := []float64{1, 5, 10}
 		if s.Quick {
 			percents = percents[2:]
-		} else if kind == "mix" {
+		} else if kind == "synthetic" {
 			percents = []float64{0.5, 1, 5, 10, 20}
 		}
 		for _, percent := range percents {
@@ -61,8 +72,8 @@ func measureRatio(contender string, s Settings) (Figures, error) {
 	if s.Quick {
 		length = 20_000
 	}
-	for _, mix := range mixes() {
-		if err := play("mix", mix.name, mix.make(length)); err != nil {
+	for _, w := range workloads() {
+		if err := play("synthetic", w.name, w.generate(length)); err != nil {
 			return nil, err
 		}
 	}
@@ -76,13 +87,14 @@ func measureRatio(contender string, s Settings) (Figures, error) {
 	return f, nil
 }
 
-// keysOf returns the keys that a trace names, by number, and how many there are.
+// keysOf returns the keys that appear in trace, indexed by key number, and the
+// number of distinct keys.
 func keysOf(trace []uint32) (keys []Key, distinct int) {
-	most := uint32(0)
+	maxKey := uint32(0)
 	for _, k := range trace {
-		most = max(most, k)
+		maxKey = max(maxKey, k)
 	}
-	keys = make([]Key, int(most)+1)
+	keys = make([]Key, int(maxKey)+1)
 	for _, k := range trace {
 		if keys[k].Name == "" {
 			keys[k] = numberedKey(int(k))
@@ -92,37 +104,43 @@ func keysOf(trace []uint32) (keys []Key, distinct int) {
 	return keys, distinct
 }
 
-// hitRatio returns the percentage of hits. For a cache in bytes it looks for the bound that suits the capacity; it says
-// so if there is none, because the cache cannot be that small.
-func hitRatio(m Maker, trace []uint32, keys []Key, capacity int) (ratio float64, ok bool, err error) {
-	if !m.InBytes {
-		hits, _, err := replay(m, Size{Entries: capacity, Exact: true}, trace, keys)
+// hitRatio returns the percentage of hits when trace is replayed on a cache
+// that holds at most capacity entries. For a cache limited by bytes, it
+// searches for the matching byte limit. ok is false if the cache cannot be made
+// that small.
+func hitRatio(m Factory, trace []uint32, keys []Key, capacity int) (ratio float64, ok bool, err error) {
+	if !m.ByteBounded {
+		hits, _, err := replay(m, Size{Entries: capacity, Synchronous: true}, trace, keys)
 		return 100 * float64(hits) / float64(len(trace)), true, err
 	}
-	// Bytes per entry differ with the capacity, by tables that grow in steps. The most entries that are held at a bound
-	// grow with it, nearly: so the first tries go by what the last one held, and the rest by halving.
+	// The size per entry varies with the capacity, because hash tables grow in
+	// steps. The peak entry count still rises almost monotonically with the
+	// byte limit, so scale the limit proportionally for the first few attempts
+	// and then fall back to bisection.
 	low, high := int64(capacity)*(ratioValue+16), int64(capacity)*(ratioValue+16+200)+16<<10
 	found, bound := -1, (low+high)/2
 	for try := range 12 {
-		hits, most, err := replay(m, Size{Bytes: bound, Exact: true}, trace, keys)
+		hits, peak, err := replay(m, Size{Bytes: bound, Synchronous: true}, trace, keys)
 		if err != nil {
 			return 0, false, err
 		}
-		if most > capacity {
+		if peak > capacity {
 			high = bound
-		} else if found, low = hits, bound; most >= capacity-capacity/200 {
+		} else if found, low = hits, bound; peak >= capacity-capacity/200 {
 			break
 		}
-		if bound = bound * int64(capacity-capacity/400) / int64(max(most, 1)); try > 2 || bound <= low || bound >= high {
+		bound = bound * int64(capacity-capacity/400) / int64(max(peak, 1))
+		if try > 2 || bound <= low || bound >= high {
 			bound = (low + high) / 2
 		}
 	}
 	return 100 * float64(found) / float64(len(trace)), found >= 0, nil
 }
 
-// replay plays a trace and returns the hits and the most entries seen.
-func replay(m Maker, size Size, trace []uint32, keys []Key) (hits, most int, err error) {
-	c, err := m.Make(size)
+// replay runs trace against a new cache and returns the number of hits. For a
+// cache limited by bytes, it also returns the highest entry count sampled.
+func replay(m Factory, size Size, trace []uint32, keys []Key) (hits, peak int, err error) {
+	c, err := m.New(size)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -136,9 +154,9 @@ func replay(m Maker, size Size, trace []uint32, keys []Key) (hits, most int, err
 		} else {
 			c.Set(k, value)
 		}
-		if m.InBytes && i%every == 0 {
-			most = max(most, c.Len())
+		if m.ByteBounded && i%every == 0 {
+			peak = max(peak, c.Len())
 		}
 	}
-	return hits, most, nil
+	return hits, peak, nil
 }

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// residentBytes returns the resident memory of this process after the collector gave back what it does not need. It is
-// 0 where there is no /proc.
+// residentBytes returns the resident set size of this process after releasing
+// free memory to the operating system. It returns 0 if /proc is unavailable.
 func residentBytes() int64 {
 	debug.FreeOSMemory()
 	data, err := os.ReadFile("/proc/self/statm")

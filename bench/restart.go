@@ -16,36 +16,42 @@ import (
 
 const (
 	restartKeys = 100_000
-	restartSize = 1000 // bytes
+	restartSize = 1000 // value size in bytes
 )
 
-// restartSection measures what a restart costs with a folder for snapshots, and without.
+// restartSection measures the cost of restarting nodes with and without
+// Config.SnapshotDir.
 func restartSection() *Section {
 	return &Section{
 		Name:  "restart",
 		Title: "Restarts",
-		Text: fmt.Sprintf("Three nodes hold %d values of %d bytes that a loader made. One is shut down, 1 %% of the keys are written, and it is started again: what the nodes copy from each other from then on, "+
-			"in percent of all values, each counted once. Then all are shut down at once and started again: the share of the keys that are loaded once more.", restartKeys, restartSize),
-		Contenders: []string{"peercache with SnapshotDir", "peercache without"},
+		Text: fmt.Sprintf("Three nodes hold %d loaded values of %d bytes. One node is shut down, 1%% of the "+
+			"keys are overwritten, and the node is restarted. The first column is the data "+
+			"that the nodes then copy from each other, as a percentage of one copy of all "+
+			"values. Next, all nodes are shut down together and restarted. The second column "+
+			"is the percentage of keys that must be loaded again.",
+			restartKeys, restartSize),
+		Contenders: []string{"peercache with SnapshotDir", "peercache without SnapshotDir"},
 		Rounds:     3,
 		Columns: []Column{
-			{Figure: "copied", Head: "copied after a restart of one, %", Digits: 1, Plain: true},
-			{Figure: "loaded", Head: "loaded again after a restart of all, %", Digits: 1, Plain: true},
+			{Figure: "copied", Heading: "copied after restarting one node, %", Digits: 1, NoRatio: true},
+			{Figure: "loaded", Heading: "reloaded after restarting all nodes, %", Digits: 1, NoRatio: true},
 		},
 		Measure: measureRestart,
 	}
 }
 
-// restarts are three nodes that are started again and again.
-type restarts struct {
+// A restartCluster is a cluster of three in-process nodes that can be restarted
+// on the same addresses.
+type restartCluster struct {
 	addrs  []string
-	dir    string // empty: they keep nothing
+	dir    string // snapshot directory, or empty to disable snapshots
 	loads  atomic.Int64
 	nodes  [3]*peercache.Node
 	caches [3]*peercache.Cache[[]byte]
 }
 
-func (r *restarts) start(ctx context.Context, i int) (err error) {
+func (r *restartCluster) start(ctx context.Context, i int) (err error) {
 	config := peercache.Config{Listen: r.addrs[i], Join: r.addrs, MaxBytes: 1 << 30}
 	if r.dir != "" {
 		config.SnapshotDir = filepath.Join(r.dir, fmt.Sprint(i))
@@ -53,40 +59,42 @@ func (r *restarts) start(ctx context.Context, i int) (err error) {
 	if r.nodes[i], err = peercache.Start(ctx, config); err != nil {
 		return err
 	}
-	r.caches[i], err = peercache.New(r.nodes[i], "bench", peercache.Options[[]byte]{Load: func(_ context.Context, key string) ([]byte, error) {
+	load := func(_ context.Context, key string) ([]byte, error) {
 		r.loads.Add(1)
 		return restartValue(key), nil
-	}})
+	}
+	r.caches[i], err = peercache.New(r.nodes[i], "bench", peercache.Options[[]byte]{Load: load})
 	return err
 }
 
-// restartValue makes a value that does not compress.
+// restartValue returns an incompressible value derived from seed.
 func restartValue(seed string) []byte {
 	value := make([]byte, restartSize)
 	rand.NewChaCha8([32]byte([]byte(fmt.Sprintf("%32s", seed)))).Read(value)
 	return value
 }
 
-// each does something with all nodes at once.
-func (r *restarts) each(f func(i int) error) error {
+// each calls f concurrently with the index of every node and joins the errors.
+func (r *restartCluster) each(f func(i int) error) error {
 	errs := make([]error, len(r.nodes))
-	var wait sync.WaitGroup
+	var wg sync.WaitGroup
 	for i := range r.nodes {
-		wait.Go(func() { errs[i] = f(i) })
+		wg.Go(func() { errs[i] = f(i) })
 	}
-	wait.Wait()
+	wg.Wait()
 	return errors.Join(errs...)
 }
 
-// copied returns how many bytes some of the nodes have copied from the others since they were started.
-func copied(nodes ...*peercache.Node) (bytes int64) {
+// syncBytes returns the total number of bytes that the given nodes have copied
+// from their peers since they started.
+func syncBytes(nodes ...*peercache.Node) (bytes int64) {
 	for _, n := range nodes {
 		bytes += n.Stats().SyncBytes
 	}
 	return bytes
 }
 
-func (r *restarts) close() {
+func (r *restartCluster) close() {
 	for _, n := range r.nodes {
 		if n != nil {
 			n.Close()
@@ -101,7 +109,7 @@ func measureRestart(contender string, s Settings) (Figures, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &restarts{addrs: addrs}
+	r := &restartCluster{addrs: addrs}
 	defer r.close()
 	if contender == "peercache with SnapshotDir" {
 		if r.dir, err = os.MkdirTemp("", "bench"); err != nil {
@@ -126,7 +134,7 @@ func measureRestart(contender string, s Settings) (Figures, error) {
 	if err := errors.Join(r.each(start), r.each(ready), getAll()); err != nil {
 		return nil, err
 	}
-	time.Sleep(2 * time.Second) // the replicas have copies
+	time.Sleep(2 * time.Second) // wait for the loaded values to be replicated
 
 	changed := make(map[string][]byte)
 	for _, key := range keys[:entries/100] {
@@ -135,13 +143,13 @@ func measureRestart(contender string, s Settings) (Figures, error) {
 	if err := errors.Join(r.nodes[0].Shutdown(ctx), r.caches[1].SetMany(ctx, changed)); err != nil {
 		return nil, err
 	}
-	time.Sleep(2 * time.Second) // the others have made up for what they lacked without it
-	before := copied(r.nodes[1:]...)
+	time.Sleep(2 * time.Second) // wait for the remaining nodes to re-replicate
+	before := syncBytes(r.nodes[1:]...)
 	if err := errors.Join(start(0), r.each(ready)); err != nil {
 		return nil, err
 	}
-	time.Sleep(2 * time.Second) // they have compared
-	f := Figures{"copied": 100 * float64(copied(r.nodes[:]...)-before) / float64(entries*restartSize)}
+	time.Sleep(2 * time.Second) // wait for the restarted node to sync
+	f := Figures{"copied": 100 * float64(syncBytes(r.nodes[:]...)-before) / float64(entries*restartSize)}
 
 	if err := r.each(func(i int) error { return r.nodes[i].Shutdown(ctx) }); err != nil {
 		return nil, err

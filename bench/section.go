@@ -6,58 +6,67 @@ import (
 	"time"
 )
 
-// Figures are what one measurement found, by name.
+// Figures holds the results of one measurement, keyed by metric name.
 type Figures map[string]float64
 
-// Settings are what the command line says to every measurement.
+// Settings holds the command-line options that are passed to every measurement.
 type Settings struct {
-	Time   time.Duration // of one timed loop
-	Traces string        // folder with traces; empty: none
-	Quick  bool          // a small run that shows that all works; its figures mean nothing
+	Time   time.Duration // duration of one timed loop
+	Traces string        // directory of trace files, if any
+	Quick  bool          // whether to run only a small smoke test
 }
 
-// A Section is one table of the results.
+// A Section is one benchmark. It produces one table in the results.
 type Section struct {
-	Name  string // as -only takes it
+	Name  string // name accepted by the -only flag
 	Title string
-	Text  string // what is measured and how, one paragraph
+	Text  string // description printed above the table
 
 	Contenders []string
 	Columns    []Column
-	Rounds     int  // measurements of each contender at most; 0: as many as the command line says
-	Turned     bool // contenders are columns, and each figure is a row in the order of the figures' names
-	Pairs      bool // each contender is one of ours and a competitor
-	Means      []Mean
+	// Rounds is an upper limit on the -rounds flag for this section, or 0 for
+	// no limit.
+	Rounds int
+	// Transposed prints one column per contender and one row per metric, sorted
+	// by metric name.
+	Transposed bool
+	// Paired is true if each contender is a pairing of peercache with a
+	// competitor.
+	Paired bool
+	Means  []Mean
 
-	// Measure makes one measurement of a contender. It runs in a process of its own.
+	// Measure measures a contender once. It runs in a separate process.
 	Measure func(contender string, s Settings) (Figures, error)
 
-	// Serve, if not nil, is the other process of a measurement, which Measure starts with startServer. It prints one
-	// line, for Measure to read, as soon as it is ready, and goes on until its standard input ends.
+	// Serve, if not nil, runs the server side of a measurement in a process
+	// that Measure starts with startServer. It must print one line when it is
+	// ready and keep running until standard input is closed.
 	Serve func(contender string, args []string) error
 }
 
-// A Column is one figure as a table shows it.
+// A Column describes how one metric is displayed in a table.
 type Column struct {
-	Figure string // its name in Figures
-	Head   string // with the unit
-	Digits int    // behind the point
-	More   bool   // more is better, else less
-	Plain  bool   // neither is: no ratio is shown
+	Figure         string // key in Figures
+	Heading        string // column heading, including the unit
+	Digits         int    // number of decimal places
+	HigherIsBetter bool   // whether the best result is the highest
+	NoRatio        bool   // whether to omit the ratio to the best competitor
 }
 
-// A Mean is one more row of a turned table: the mean of the figures whose names match.
+// A Mean adds a row to a transposed table that averages all metrics whose names
+// satisfy Match.
 type Mean struct {
-	Head  string
-	Match func(figure string) bool
+	Heading string
+	Match   func(figure string) bool
 }
 
-// ours says whether a contender is peercache itself, in one of its forms.
-func ours(contender string) bool {
+// isPeercache reports whether contender is a configuration of peercache rather
+// than a competitor.
+func isPeercache(contender string) bool {
 	return len(contender) >= len("peercache") && contender[:len("peercache")] == "peercache"
 }
 
-// sections are all there are, in the order in which they are printed.
+// sections returns all sections in the order in which they are printed.
 func sections() []*Section {
 	return slices.Concat([]*Section{
 		duelSection(),
@@ -66,14 +75,23 @@ func sections() []*Section {
 		setSection(),
 		ratioSection(),
 		memorySection(),
-	}, peerSections(), []*Section{besideSection(), manySection(), turnsSection(), stampedeSection(), failoverSection(), frontSection(), snapshotSection(), restartSection()})
+	}, peerSections(), []*Section{
+		besideSection(),
+		manySection(),
+		turnsSection(),
+		stampedeSection(),
+		failoverSection(),
+		frontSection(),
+		snapshotSection(),
+		restartSection(),
+	})
 }
 
-func sectionOf(name string) (*Section, error) {
+func sectionByName(name string) (*Section, error) {
 	for _, s := range sections() {
 		if s.Name == name {
 			return s, nil
 		}
 	}
-	return nil, fmt.Errorf("no section %q", name)
+	return nil, fmt.Errorf("unknown section %q", name)
 }

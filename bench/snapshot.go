@@ -19,39 +19,44 @@ import (
 )
 
 const (
-	savedValue   = 1000 // bytes
-	savedEntries = 1_000_000
+	snapshotValueSize = 1000 // value size in bytes
+	snapshotEntries   = 1_000_000
 )
 
-// snapshotSection measures how fast what a process holds is on the disk, and back.
+// snapshotSection measures how fast a process saves its data to disk and
+// restores it.
 func snapshotSection() *Section {
 	return &Section{
 		Name:  "snapshot",
 		Title: "Snapshots",
-		Text: fmt.Sprintf("One process holds %d values of %d random bytes, and writes them into a file while nobody asks for them. It does so again while a client in another process gets values, "+
-			"one after the other; how long 99 %% of these Gets take at most is compared with the time before. Then the file is loaded into an empty cache. "+
-			"Redis: BGSAVE, and the start with that file.", savedEntries, savedValue),
+		Text: fmt.Sprintf("One process holds %d values of %d random bytes and saves them to a file while "+
+			"idle. It then saves them again while a client in another process issues "+
+			"sequential Gets, and the p99 latency of these Gets is compared with the p99 "+
+			"before the save. Finally, the file is restored into an empty cache. Redis saves "+
+			"with BGSAVE and restores by restarting.",
+			snapshotEntries, snapshotValueSize),
 		Contenders: []string{"peercache", "redis"},
 		Rounds:     3,
 		Columns: []Column{
-			{Figure: "write", Head: "written, MB/s", More: true},
-			{Figure: "load", Head: "loaded, MB/s", More: true},
-			{Figure: "size", Head: "file, MB"},
-			{Figure: "rest", Head: "p99 of Gets before, µs", Plain: true},
-			{Figure: "busy", Head: "meanwhile, µs", Plain: true},
-			{Figure: "more", Head: "more, %", Plain: true},
+			{Figure: "write", Heading: "save, MB/s", HigherIsBetter: true},
+			{Figure: "load", Heading: "restore, MB/s", HigherIsBetter: true},
+			{Figure: "size", Heading: "file size, MB"},
+			{Figure: "rest", Heading: "Get p99 before, µs", NoRatio: true},
+			{Figure: "busy", Heading: "Get p99 during save, µs", NoRatio: true},
+			{Figure: "more", Heading: "p99 increase, %", NoRatio: true},
 		},
 		Measure: measureSnapshot,
-		Serve:   serveVault,
+		Serve:   serveSnapshotter,
 	}
 }
 
-// A vault is a store that can be written into a file.
-type vault interface {
+// A snapshotter is a cache server that can save its contents to a file.
+type snapshotter interface {
 	addr() string
 	fill(ctx context.Context, keys []string, value func() []byte) error
 	save(ctx context.Context) error
-	load(ctx context.Context) error // what was saved, into a new process or one that is as empty
+	// load restarts the server empty and restores the saved file.
+	load(ctx context.Context) error
 	close()
 }
 
@@ -71,35 +76,35 @@ func measureSnapshot(contender string, s Settings) (f Figures, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, srv.stop()) }()
-	entries := savedEntries
+	entries := snapshotEntries
 	if s.Quick {
 		entries = 5000
 	}
-	order := func(what string) (time.Duration, error) {
-		line, err := srv.ask(what)
+	request := func(verb string) (time.Duration, error) {
+		line, err := srv.request(verb)
 		if err != nil {
 			return 0, err
 		}
 		micros, err := strconv.Atoi(line)
 		if err != nil {
-			return 0, fmt.Errorf("%s: %s", what, line)
+			return 0, fmt.Errorf("%s: %s", verb, line)
 		}
 		return time.Duration(micros) * time.Microsecond, nil
 	}
-	if _, err := order(fmt.Sprint("fill ", entries)); err != nil {
+	if _, err := request(fmt.Sprint("fill ", entries)); err != nil {
 		return nil, err
 	}
-	wrote, err := order("save")
+	wrote, err := request("save")
 	if err != nil {
 		return nil, err
 	}
-	d := newData(savedValue)
+	d := newData(snapshotValueSize)
 	d.Keys = d.Keys[:min(len(d.Keys), entries)]
-	dial := dialOwn(unguarded)
+	dial := dialPeercache(plaintext)
 	if contender == "redis" {
 		dial = dialGoRedis
 	}
-	g, err := dial(d, srv.line)
+	g, err := dial(d, srv.readyLine)
 	if err != nil {
 		return nil, err
 	}
@@ -112,37 +117,44 @@ func measureSnapshot(contender string, s Settings) (f Figures, err error) {
 		return nil, err
 	}
 	busy, err := getWhile(g, d, func() error {
-		_, err := order("save")
+		_, err := request("save")
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	loaded, err := order("load")
+	loaded, err := request("load")
 	if err != nil {
 		return nil, err
 	}
-	megabytes := float64(entries) * savedValue / 1e6
-	f = Figures{"write": megabytes / wrote.Seconds(), "load": megabytes / loaded.Seconds(), "rest": rest, "busy": busy, "more": 100 * (busy/rest - 1)}
-	if info, err := os.Stat(filepath.Join(dir, savedName)); err == nil {
+	megabytes := float64(entries) * snapshotValueSize / 1e6
+	f = Figures{
+		"write": megabytes / wrote.Seconds(),
+		"load":  megabytes / loaded.Seconds(),
+		"rest":  rest,
+		"busy":  busy,
+		"more":  100 * (busy/rest - 1),
+	}
+	if info, err := os.Stat(filepath.Join(dir, snapshotFile)); err == nil {
 		f["size"] = float64(info.Size()) / 1e6
 	}
 	return f, nil
 }
 
-// getWhile gets values, one after the other, while something is done. It returns the 99th percentile of the times in
-// microseconds.
+// getWhile issues sequential Gets until do returns. It returns their 99th
+// percentile latency in microseconds.
 func getWhile(g Getter, d Data, do func() error) (float64, error) {
 	ended := make(chan error, 1)
 	go func() { ended <- do() }()
-	all := fetched{times: make([]time.Duration, 0, 1<<20)} // grown as little as can be while it is timed
+	// Preallocate the samples to avoid growing the slice during the timed loop.
+	all := latencies{times: make([]time.Duration, 0, 1<<20)}
 	draw := rand.New(rand.NewPCG(1, 7))
 	for {
-		began := time.Now()
+		start := time.Now()
 		n, err := g.Get(context.Background(), d.Keys[draw.IntN(len(d.Keys))])
-		all.times = append(all.times, time.Since(began))
+		all.times = append(all.times, time.Since(start))
 		if err == nil && n != d.Size {
-			err = fmt.Errorf("a value of %d bytes, not %d", n, d.Size)
+			err = fmt.Errorf("got a value of %d bytes, want %d", n, d.Size)
 		}
 		if err != nil {
 			return 0, errors.Join(err, <-ended)
@@ -150,19 +162,21 @@ func getWhile(g Getter, d Data, do func() error) (float64, error) {
 		select {
 		case err := <-ended:
 			slices.Sort(all.times)
-			return float64(all.at(0.99).Nanoseconds()) / 1e3, err
+			return float64(all.quantile(0.99).Nanoseconds()) / 1e3, err
 		default:
 		}
 	}
 }
 
-const savedName = "saved"
+const snapshotFile = "saved"
 
-// serveVault does what it is told, line by line, and prints how many microseconds each took.
-func serveVault(contender string, args []string) error {
-	open := openOwnVault
+// serveSnapshotter reads fill, save and load commands from standard input, one
+// per line. For each command, it prints either the elapsed microseconds or an
+// error.
+func serveSnapshotter(contender string, args []string) error {
+	open := openPeercacheSnapshotter
 	if contender == "redis" {
-		open = openRedisVault
+		open = openRedisSnapshotter
 	}
 	ctx := context.Background()
 	v, err := open(ctx, args[0])
@@ -172,11 +186,11 @@ func serveVault(contender string, args []string) error {
 	defer v.close()
 	fmt.Println(v.addr())
 	for in := bufio.NewScanner(os.Stdin); in.Scan(); {
-		what, count, _ := strings.Cut(in.Text(), " ")
-		began := time.Now()
-		switch what {
+		verb, count, _ := strings.Cut(in.Text(), " ")
+		start := time.Now()
+		switch verb {
 		case "fill":
-			err = fillVault(ctx, v, count)
+			err = populate(ctx, v, count)
 		case "save":
 			err = v.save(ctx)
 		case "load":
@@ -186,12 +200,12 @@ func serveVault(contender string, args []string) error {
 			fmt.Println(strings.ReplaceAll(err.Error(), "\n", "; "))
 			continue
 		}
-		fmt.Println(time.Since(began).Microseconds())
+		fmt.Println(time.Since(start).Microseconds())
 	}
 	return nil
 }
 
-func fillVault(ctx context.Context, v vault, count string) error {
+func populate(ctx context.Context, v snapshotter, count string) error {
 	entries, err := strconv.Atoi(count)
 	if err != nil {
 		return err
@@ -203,7 +217,7 @@ func fillVault(ctx context.Context, v vault, count string) error {
 			keys[i] = numberedKey(first + i).Name
 		}
 		err := v.fill(ctx, keys, func() []byte {
-			value := make([]byte, savedValue)
+			value := make([]byte, snapshotValueSize)
 			random.Read(value)
 			return value
 		})
@@ -214,18 +228,18 @@ func fillVault(ctx context.Context, v vault, count string) error {
 	return nil
 }
 
-type ownVault struct {
+type peercacheSnapshotter struct {
 	node  *peercache.Node
 	cache *peercache.Cache[[]byte]
 	file  string
 }
 
-func openOwnVault(ctx context.Context, dir string) (vault, error) {
-	v := &ownVault{file: filepath.Join(dir, savedName)}
+func openPeercacheSnapshotter(ctx context.Context, dir string) (snapshotter, error) {
+	v := &peercacheSnapshotter{file: filepath.Join(dir, snapshotFile)}
 	return v, v.open(ctx)
 }
 
-func (v *ownVault) open(ctx context.Context) (err error) {
+func (v *peercacheSnapshotter) open(ctx context.Context) (err error) {
 	if v.node, err = peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", MaxBytes: 4 << 30}); err != nil {
 		return err
 	}
@@ -233,11 +247,11 @@ func (v *ownVault) open(ctx context.Context) (err error) {
 	return err
 }
 
-func (v *ownVault) addr() string { return v.node.Addr() }
+func (v *peercacheSnapshotter) addr() string { return v.node.Addr() }
 
-func (v *ownVault) close() { v.node.Close() }
+func (v *peercacheSnapshotter) close() { v.node.Close() }
 
-func (v *ownVault) fill(ctx context.Context, keys []string, value func() []byte) error {
+func (v *peercacheSnapshotter) fill(ctx context.Context, keys []string, value func() []byte) error {
 	values := make(map[string][]byte, len(keys))
 	for _, key := range keys {
 		values[key] = value()
@@ -245,7 +259,7 @@ func (v *ownVault) fill(ctx context.Context, keys []string, value func() []byte)
 	return v.cache.SetMany(ctx, values)
 }
 
-func (v *ownVault) save(ctx context.Context) error {
+func (v *peercacheSnapshotter) save(ctx context.Context) error {
 	file, err := os.Create(v.file)
 	if err != nil {
 		return err
@@ -254,7 +268,7 @@ func (v *ownVault) save(ctx context.Context) error {
 	return errors.Join(err, file.Sync(), file.Close())
 }
 
-func (v *ownVault) load(ctx context.Context) error {
+func (v *peercacheSnapshotter) load(ctx context.Context) error {
 	v.close()
 	if err := v.open(ctx); err != nil {
 		return err
@@ -268,25 +282,26 @@ func (v *ownVault) load(ctx context.Context) error {
 	return err
 }
 
-type redisVault struct {
+type redisSnapshotter struct {
 	dir  string
 	port string
 	cmd  *exec.Cmd
 	c    *redis.Client
 }
 
-func openRedisVault(ctx context.Context, dir string) (vault, error) {
+func openRedisSnapshotter(ctx context.Context, dir string) (snapshotter, error) {
 	addrs, err := freeAddrs(1)
 	if err != nil {
 		return nil, err
 	}
-	v := &redisVault{dir: dir, port: addrs[0][strings.LastIndex(addrs[0], ":")+1:]}
+	v := &redisSnapshotter{dir: dir, port: addrs[0][strings.LastIndex(addrs[0], ":")+1:]}
 	return v, v.open(ctx)
 }
 
-// open starts a server, and waits until it has loaded its file.
-func (v *redisVault) open(ctx context.Context) error {
-	v.cmd = exec.Command("redis-server", "--port", v.port, "--bind", "127.0.0.1", "--save", "", "--dir", v.dir, "--dbfilename", savedName)
+// open starts redis-server and waits until it has loaded its snapshot file.
+func (v *redisSnapshotter) open(ctx context.Context) error {
+	v.cmd = exec.Command("redis-server", "--port", v.port, "--bind", "127.0.0.1",
+		"--save", "", "--dir", v.dir, "--dbfilename", snapshotFile)
 	if err := v.cmd.Start(); err != nil {
 		return err
 	}
@@ -297,18 +312,18 @@ func (v *redisVault) open(ctx context.Context) error {
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
-	return errors.New("redis-server does not answer")
+	return errors.New("redis-server did not become ready")
 }
 
-func (v *redisVault) addr() string { return "127.0.0.1:" + v.port }
+func (v *redisSnapshotter) addr() string { return "127.0.0.1:" + v.port }
 
-func (v *redisVault) close() {
+func (v *redisSnapshotter) close() {
 	v.c.Close()
 	_ = v.cmd.Process.Kill()
 	_ = v.cmd.Wait()
 }
 
-func (v *redisVault) fill(ctx context.Context, keys []string, value func() []byte) error {
+func (v *redisSnapshotter) fill(ctx context.Context, keys []string, value func() []byte) error {
 	_, err := v.c.Pipelined(ctx, func(p redis.Pipeliner) error {
 		for _, key := range keys {
 			p.Set(ctx, key, value(), 0)
@@ -318,7 +333,7 @@ func (v *redisVault) fill(ctx context.Context, keys []string, value func() []byt
 	return err
 }
 
-func (v *redisVault) save(ctx context.Context) error {
+func (v *redisSnapshotter) save(ctx context.Context) error {
 	if err := v.c.BgSave(ctx).Err(); err != nil {
 		return err
 	}
@@ -331,7 +346,7 @@ func (v *redisVault) save(ctx context.Context) error {
 	}
 }
 
-func (v *redisVault) load(ctx context.Context) error {
+func (v *redisSnapshotter) load(ctx context.Context) error {
 	v.close()
 	return v.open(ctx)
 }

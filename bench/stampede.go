@@ -9,38 +9,41 @@ import (
 )
 
 const (
-	stampedeCallers = 333 // of each of three processes
+	stampedeCallers = 333 // goroutines in each of the three processes
 	stampedeLoad    = 50 * time.Millisecond
-	stampedes       = 10 // in one measurement, each of another key
+	stampedes       = 10 // stampedes per measurement, each on a new key
 )
 
-// stampedeSection measures what becomes of a key that many want at once and none has.
+// stampedeSection measures loader calls and latency when many callers request
+// the same uncached key at once.
 func stampedeSection() *Section {
 	s := &Section{
 		Name:  "stampede",
 		Title: "Stampede",
-		Text: fmt.Sprintf("%d goroutines in each of three processes get one key that nobody has, which takes %v to load. "+
-			"Loads: of all processes; time: until the last goroutine has its value. The worst of %d keys.", stampedeCallers, stampedeLoad, stampedes),
+		Text: fmt.Sprintf("In each of three processes, %d goroutines request the same uncached key, which "+
+			"takes %v to load. The table shows the loader calls across all processes and the "+
+			"time until the last goroutine has the value, taking the worst result of %d keys.",
+			stampedeCallers, stampedeLoad, stampedes),
 		Columns: []Column{
-			{Figure: "loads", Head: "loads of a key"},
-			{Figure: "ms", Head: "time ms", Digits: 1},
-			{Figure: "failed", Head: "failed", Plain: true},
+			{Figure: "loads", Heading: "loader calls"},
+			{Figure: "ms", Heading: "time, ms", Digits: 1},
+			{Figure: "failed", Heading: "failed Gets", NoRatio: true},
 		},
 		Measure: measureStampede,
-		Serve:   serveTrio,
+		Serve:   serveMember,
 	}
-	for _, t := range trios() {
+	for _, t := range clusterTypes() {
 		s.Contenders = append(s.Contenders, t.Name)
 	}
 	return s
 }
 
 func measureStampede(contender string, set Settings) (f Figures, err error) {
-	t, err := trioOf(contender)
+	t, err := clusterTypeByName(contender)
 	if err != nil {
 		return nil, err
 	}
-	s, err := startTrio("stampede", t, stampedeLoad)
+	s, err := startCluster("stampede", t, stampedeLoad)
 	if err != nil {
 		return nil, err
 	}
@@ -59,15 +62,15 @@ func measureStampede(contender string, set Settings) (f Figures, err error) {
 		var wg sync.WaitGroup
 		for j, srv := range s.servers {
 			wg.Go(func() {
-				line, err := srv.ask(key)
+				line, err := srv.request(key)
 				if err == nil {
-					took[j], bad[j], err = told(line)
+					took[j], bad[j], err = parseStampedeReply(line)
 				}
 				errs[j] = err
 			})
 		}
 		last := len(s.servers)
-		took[last], bad[last] = rush(s.here, key, stampedeCallers)
+		took[last], bad[last] = getConcurrently(s.local, key, stampedeCallers)
 		wg.Wait()
 		if err := errors.Join(errs...); err != nil {
 			return nil, err

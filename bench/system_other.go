@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// stopSignal stops a process; nil: that cannot be done here.
+// stopSignal is nil because this platform has no signal that suspends a
+// process.
 var stopSignal os.Signal
 
-// processTime is not known here.
+// processTime reports that CPU time is unavailable on this platform.
 func processTime() (used time.Duration, known bool) { return 0, false }

@@ -8,10 +8,11 @@ import (
 	"time"
 )
 
-// stopSignal stops a process.
+// stopSignal is the signal that suspends a process.
 var stopSignal os.Signal = syscall.SIGSTOP
 
-// processTime returns the processor time that this process has used, and whether the system tells.
+// processTime returns the CPU time used by this process. known is false if the
+// system call fails.
 func processTime() (used time.Duration, known bool) {
 	var u syscall.Rusage
 	if syscall.Getrusage(syscall.RUSAGE_SELF, &u) != nil {

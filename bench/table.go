@@ -7,12 +7,13 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"unicode/utf8"
 )
 
-// summary is what a table says of one figure of one contender.
+// A summary holds the median and range of one metric over all rounds.
 type summary struct {
-	median, least, most float64
-	rounds              int
+	median, lowest, highest float64
+	rounds                  int
 }
 
 func summarize(values []float64) summary {
@@ -21,11 +22,11 @@ func summarize(values []float64) summary {
 	if n == 0 {
 		return summary{median: math.NaN()}
 	}
-	return summary{median: (v[(n-1)/2] + v[n/2]) / 2, least: v[0], most: v[n-1], rounds: n}
+	return summary{median: (v[(n-1)/2] + v[n/2]) / 2, lowest: v[0], highest: v[n-1], rounds: n}
 }
 
-// of returns the summary of a figure.
-func (r *Result) of(contender, figure string) summary {
+// summary returns the median and range of one metric for a contender.
+func (r *Result) summary(contender, figure string) summary {
 	var values []float64
 	for _, f := range r.Figures[contender] {
 		if v, ok := f[figure]; ok {
@@ -35,51 +36,55 @@ func (r *Result) of(contender, figure string) summary {
 	return summarize(values)
 }
 
-// best returns the best median that a competitor reached.
-func (r *Result) best(figure string, more bool) float64 {
+// best returns the best median of a metric among the competitors, or NaN if no
+// competitor reported it.
+func (r *Result) best(figure string, higherIsBetter bool) float64 {
 	best := math.NaN()
 	for _, c := range r.Section.Contenders {
-		if v := r.of(c, figure).median; !ours(c) && (math.IsNaN(best) || more && v > best || !more && v < best) {
+		v := r.summary(c, figure).median
+		better := higherIsBetter && v > best || !higherIsBetter && v < best
+		if !isPeercache(c) && (math.IsNaN(best) || better) {
 			best = v
 		}
 	}
 	return best
 }
 
-// cell writes a figure with its range, and its ratio to the best competitor's.
+// cell formats one table cell: the median, the range, and the ratio to the best
+// competitor.
 func (r *Result) cell(contender string, col Column) string {
-	v := r.of(contender, col.Figure)
+	v := r.summary(contender, col.Figure)
 	if math.IsNaN(v.median) {
 		return "-"
 	}
 	s := fmt.Sprintf("%.*f", col.Digits, v.median)
-	if v.rounds > 1 && v.least != v.most {
-		s += fmt.Sprintf(" (%.*f-%.*f)", col.Digits, v.least, col.Digits, v.most)
+	if v.rounds > 1 && v.lowest != v.highest {
+		s += fmt.Sprintf(" (%.*f-%.*f)", col.Digits, v.lowest, col.Digits, v.highest)
 	}
-	if best := r.best(col.Figure, col.More); !col.Plain && best > 0 && v.median > 0 {
+	if best := r.best(col.Figure, col.HigherIsBetter); !col.NoRatio && best > 0 && v.median > 0 {
 		s += fmt.Sprintf(" ×%.2f", v.median/best)
 	}
 	return s
 }
 
-// print writes a section in Markdown.
+// print writes the section's heading, description and table to w as Markdown.
 func (r *Result) print(w io.Writer) {
 	s := r.Section
-	fmt.Fprintf(w, "## %s\n\n%s\n\n", s.Title, s.Text)
+	fmt.Fprintf(w, "## %s\n\n%s\n\n", s.Title, wrap(s.Text))
 	var rows [][]string
-	if s.Turned {
-		rows = r.turned()
+	if s.Transposed {
+		rows = r.transposedRows()
 	} else {
 		head := []string{""}
 		for _, col := range s.Columns {
-			head = append(head, col.Head)
+			head = append(head, col.Heading)
 		}
 		rows = append(rows, head)
 		for _, c := range s.Contenders {
 			if len(r.Figures[c]) == 0 {
 				continue
 			}
-			row := []string{name(c)}
+			row := []string{displayName(c)}
 			for _, col := range s.Columns {
 				row = append(row, r.cell(c, col))
 			}
@@ -95,16 +100,17 @@ func (r *Result) print(w io.Writer) {
 	fmt.Fprintln(w)
 }
 
-// turned makes a row of each figure, and of each mean. All figures are more-is-better percentages.
-func (r *Result) turned() [][]string {
+// transposedRows returns a table with one row per metric and one per Mean. It
+// assumes that every metric is a percentage for which higher is better.
+func (r *Result) transposedRows() [][]string {
 	s := r.Section
-	var there []string
+	var measured []string
 	names := map[string]bool{}
 	for _, c := range s.Contenders {
 		if len(r.Figures[c]) == 0 {
 			continue
 		}
-		there = append(there, c)
+		measured = append(measured, c)
 		for _, f := range r.Figures[c] {
 			for n := range f {
 				names[n] = true
@@ -112,25 +118,25 @@ func (r *Result) turned() [][]string {
 		}
 	}
 	head := []string{""}
-	for _, c := range there {
-		head = append(head, name(c))
+	for _, c := range measured {
+		head = append(head, displayName(c))
 	}
-	head = append(head, "best ours - best other")
+	head = append(head, "peercache lead")
 	rows := [][]string{head}
 	row := func(title string, figures []string) {
 		cells := []string{title}
 		own, other := math.Inf(-1), math.Inf(-1)
-		for _, c := range there {
+		for _, c := range measured {
 			sum := 0.0
 			for _, f := range figures {
-				sum += r.of(c, f).median
+				sum += r.summary(c, f).median
 			}
 			mean := sum / float64(len(figures))
-			if math.IsNaN(mean) { // there is no such figure of it
+			if math.IsNaN(mean) { // the contender did not report this metric
 				cells = append(cells, "-")
 				continue
 			}
-			if ours(c) {
+			if isPeercache(c) {
 				own = max(own, mean)
 			} else {
 				other = max(other, mean)
@@ -148,22 +154,24 @@ func (r *Result) turned() [][]string {
 		row(f, []string{f})
 	}
 	for _, m := range s.Means {
-		if match := slices.DeleteFunc(slices.Clone(all), func(f string) bool { return !m.Match(f) }); len(match) > 0 {
-			row("**"+m.Head+"**", match)
+		match := slices.DeleteFunc(slices.Clone(all), func(f string) bool { return !m.Match(f) })
+		if len(match) > 0 {
+			row("**"+m.Heading+"**", match)
 		}
 	}
 	return rows
 }
 
-// name is how a table shows a contender.
-func name(contender string) string {
-	if ours(contender) {
+// displayName returns the contender's label in a table, in bold for peercache.
+func displayName(contender string) string {
+	if isPeercache(contender) {
 		return "**" + contender + "**"
 	}
 	return contender
 }
 
-// printRows writes a Markdown table whose source is aligned too.
+// printRows writes a Markdown table, padding the cells so that the columns line
+// up in plain text.
 func printRows(w io.Writer, rows [][]string) {
 	width := make([]int, len(rows[0]))
 	for _, row := range rows {
@@ -185,4 +193,25 @@ func printRows(w io.Writer, rows [][]string) {
 	for _, row := range rows[1:] {
 		line(row)
 	}
+}
+
+// wrap breaks each line of text at spaces so that it fits in 100 columns.
+func wrap(text string) string {
+	const width = 100
+	var lines []string
+	for paragraph := range strings.SplitSeq(text, "\n") {
+		line := ""
+		for _, word := range strings.Fields(paragraph) {
+			switch {
+			case line == "":
+				line = word
+			case utf8.RuneCountInString(line+" "+word) > width:
+				lines, line = append(lines, line), word
+			default:
+				line += " " + word
+			}
+		}
+		lines = append(lines, line)
+	}
+	return strings.Join(lines, "\n")
 }

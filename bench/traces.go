@@ -14,12 +14,16 @@ import (
 	"strings"
 )
 
-// eachTrace calls f with every trace in a folder, its keys numbered in the order in which they come. What it can read:
+// eachTrace calls f for every trace file in dir, with the keys renumbered in
+// order of first appearance. It supports these formats:
 //
-//   - *.trace: 4 byte big-endian numbers, one for each access;
-//   - *.arc, *.lis: the text of the ARC traces (Megiddo, Modha, FAST 2003), a line for each run of blocks: the first
-//     block, how many, and two numbers that do not matter here;
-//   - either with .gz or .xz behind it, the latter with the help of the xz command.
+//   - *.trace: one 4-byte big-endian key per access.
+//   - *.arc, *.lis: the text format of the ARC traces (Megiddo, Modha, FAST
+//     2003). Each line has the first block of a run, the number of blocks, and
+//     two fields that are ignored.
+//
+// Files may be compressed, with a .gz or .xz suffix. Reading .xz files requires
+// the xz command.
 func eachTrace(dir string, f func(name string, trace []uint32) error) error {
 	files, err := os.ReadDir(dir)
 	if err != nil {
@@ -39,7 +43,7 @@ func eachTrace(dir string, f func(name string, trace []uint32) error) error {
 			continue
 		}
 		found = true
-		trace, err := load(filepath.Join(dir, file.Name()), read)
+		trace, err := loadTrace(filepath.Join(dir, file.Name()), read)
 		if err != nil {
 			return fmt.Errorf("trace %s: %w", file.Name(), err)
 		}
@@ -48,13 +52,14 @@ func eachTrace(dir string, f func(name string, trace []uint32) error) error {
 		}
 	}
 	if !found {
-		return fmt.Errorf("no traces in %s", dir)
+		return fmt.Errorf("no trace files in %s", dir)
 	}
 	return nil
 }
 
-// load reads a file and numbers its keys.
-func load(path string, read func(io.Reader, func(uint64)) error) (trace []uint32, err error) {
+// loadTrace reads a trace file and renumbers its keys in order of first
+// appearance.
+func loadTrace(path string, read func(io.Reader, func(uint64)) error) (trace []uint32, err error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return nil, err
@@ -112,7 +117,7 @@ func readARC(r io.Reader, access func(uint64)) error {
 			continue
 		}
 		if len(fields) < 2 {
-			return fmt.Errorf("line %d: fewer than two numbers", n)
+			return fmt.Errorf("line %d: want at least two fields", n)
 		}
 		first, err := strconv.ParseUint(fields[0], 10, 64)
 		if err != nil {

@@ -9,16 +9,20 @@ import (
 	"github.com/coocood/freecache"
 )
 
-// denseMakers are the contenders that keep entries in large pieces of memory, bounded by bytes. What they hand out is a
-// copy.
-func denseMakers() []Maker {
-	return []Maker{
-		{Name: "freecache", InBytes: true, Make: func(s Size) (Cache, error) { return freeCache{freecache.NewCache(int(s.Bytes))}, nil }},
-		{Name: "freecache, buffer", InBytes: true, Make: func(s Size) (Cache, error) {
+// arenaFactories returns the caches that pack entries into large byte buffers.
+// These caches are limited by bytes and return copies of their values.
+func arenaFactories() []Factory {
+	return []Factory{
+		{Name: "freecache", ByteBounded: true, New: func(s Size) (Cache, error) {
+			return freeCache{freecache.NewCache(int(s.Bytes))}, nil
+		}},
+		{Name: "freecache, buffer", ByteBounded: true, New: func(s Size) (Cache, error) {
 			return freeCacheBuffer{freeCache{freecache.NewCache(int(s.Bytes))}}, nil
 		}},
-		{Name: "bigcache", InBytes: true, Make: newBig},
-		{Name: "fastcache", InBytes: true, Make: func(s Size) (Cache, error) { return fastCache{fastcache.New(int(s.Bytes))}, nil }},
+		{Name: "bigcache", ByteBounded: true, New: newBig},
+		{Name: "fastcache", ByteBounded: true, New: func(s Size) (Cache, error) {
+			return fastCache{fastcache.New(int(s.Bytes))}, nil
+		}},
 	}
 }
 

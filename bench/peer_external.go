@@ -14,8 +14,9 @@ import (
 	"github.com/redis/rueidis"
 )
 
-// storeFetches are servers of their own with the clients that Go programs use.
-func storeFetches() []Fetch {
+// externalBackends returns Redis and memcached, paired with their common Go
+// clients.
+func externalBackends() []Backend {
 	redisArgs := func(port string) []string {
 		return []string{"--port", port, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"}
 	}
@@ -26,14 +27,30 @@ func storeFetches() []Fetch {
 		}
 		return args
 	}
-	return []Fetch{
-		{Name: "redis, rueidis", Needs: "redis-server", Serve: serveProgram("redis-server", redisArgs), Dial: dialRueidis},
-		{Name: "redis, go-redis", Needs: "redis-server", Serve: serveProgram("redis-server", redisArgs), Dial: dialGoRedis},
-		{Name: "memcached, gomemcache", Needs: "memcached", Serve: serveProgram("memcached", memcachedArgs), Dial: dialMemcached},
+	return []Backend{
+		{
+			Name:     "redis, rueidis",
+			Requires: "redis-server",
+			Serve:    serveProgram("redis-server", redisArgs),
+			Dial:     dialRueidis,
+		},
+		{
+			Name:     "redis, go-redis",
+			Requires: "redis-server",
+			Serve:    serveProgram("redis-server", redisArgs),
+			Dial:     dialGoRedis,
+		},
+		{
+			Name:     "memcached, gomemcache",
+			Requires: "memcached",
+			Serve:    serveProgram("memcached", memcachedArgs),
+			Dial:     dialMemcached,
+		},
 	}
 }
 
-// serveProgram runs a server that is another program.
+// serveProgram returns a Serve function that runs an external server program on
+// a free port.
 func serveProgram(name string, args func(port string) []string) func(Data, func(string, int)) error {
 	return func(_ Data, ready func(string, int)) (err error) {
 		ln, err := net.Listen("tcp", "127.0.0.1:0")
@@ -56,19 +73,23 @@ func serveProgram(name string, args func(port string) []string) func(Data, func(
 			if err == nil {
 				conn.Close()
 				ready(addr.String(), cmd.Process.Pid)
-				untilTold()
+				waitForEOF()
 				return nil
 			}
 			time.Sleep(50 * time.Millisecond)
 		}
-		return errors.New(name + " does not answer")
+		return errors.New(name + " did not become ready")
 	}
 }
 
 type rueidisGetter struct{ c rueidis.Client }
 
 func dialRueidis(d Data, addr string) (Getter, error) {
-	c, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: []string{addr}, DisableCache: true, ForceSingleClient: true})
+	c, err := rueidis.NewClient(rueidis.ClientOption{
+		InitAddress:       []string{addr},
+		DisableCache:      true,
+		ForceSingleClient: true,
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +113,7 @@ func (g rueidisGetter) Close() { g.c.Close() }
 type goRedisGetter struct{ c *redis.Client }
 
 func dialGoRedis(d Data, addr string) (Getter, error) {
-	c := redis.NewClient(&redis.Options{Addr: addr, PoolSize: peerManyCall})
+	c := redis.NewClient(&redis.Options{Addr: addr, PoolSize: peerConcurrency})
 	value := d.value()
 	for _, key := range d.Keys {
 		if err := c.Set(context.Background(), key, value, 0).Err(); err != nil {
@@ -114,7 +135,7 @@ type memcachedGetter struct{ c *memcache.Client }
 
 func dialMemcached(d Data, addr string) (Getter, error) {
 	c := memcache.New(addr)
-	c.MaxIdleConns = peerManyCall
+	c.MaxIdleConns = peerConcurrency
 	c.Timeout = 5 * time.Second
 	value := d.value()
 	for _, key := range d.Keys {

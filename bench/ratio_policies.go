@@ -6,29 +6,30 @@ import (
 	hashilru "github.com/hashicorp/golang-lru/v2"
 )
 
-// ratioMakers are policies that are of interest for their hit ratios only. Two are written down here from their papers,
-// since there is no module of them to compare with.
-func ratioMakers() []Maker {
-	return []Maker{
-		{Name: "2Q", Make: func(s Size) (Cache, error) {
+// policyFactories returns eviction policies that appear only in the hit ratio
+// benchmark. SIEVE and S3-FIFO are implemented here from their papers, because
+// no suitable Go module was available.
+func policyFactories() []Factory {
+	return []Factory{
+		{Name: "2Q", New: func(s Size) (Cache, error) {
 			c, err := hashilru.New2Q[string, []byte](s.Entries)
 			return twoQueues{c}, err
 		}},
-		{Name: "SIEVE", Make: func(s Size) (Cache, error) {
+		{Name: "SIEVE", New: func(s Size) (Cache, error) {
 			return &sieve{size: s.Entries, queue: list.New(), at: map[string]*list.Element{}}, nil
 		}},
-		{Name: "S3-FIFO", Make: func(s Size) (Cache, error) { return newS3FIFO(s.Entries), nil }},
+		{Name: "S3-FIFO", New: func(s Size) (Cache, error) { return newS3FIFO(s.Entries), nil }},
 	}
 }
 
-// ratioMakerOf returns a contender of the hit ratios.
-func ratioMakerOf(name string) (Maker, error) {
-	for _, m := range ratioMakers() {
+// policyByName returns the named contender of the hit ratio benchmark.
+func policyByName(name string) (Factory, error) {
+	for _, m := range policyFactories() {
 		if m.Name == name {
 			return m, nil
 		}
 	}
-	return makerOf(name)
+	return factoryByName(name)
 }
 
 type twoQueues struct {
@@ -40,16 +41,18 @@ func (c twoQueues) Set(k *Key, value []byte)            { c.c.Add(k.Name, value)
 func (c twoQueues) Len() int                            { return c.c.Len() }
 func (c twoQueues) Close()                              {}
 
-// policyEntry is an entry of the policies below. Values do not matter to them.
+// policyEntry is an entry in the SIEVE and S3-FIFO caches. It has no value,
+// because values do not affect the hit ratio.
 type policyEntry struct {
 	key  string
 	uses int
 }
 
-// sieve is SIEVE (Zhang, Yang, Yue, Vigfusson, Rashmi, NSDI 2024).
+// sieve implements the SIEVE eviction policy (Zhang, Yang, Yue, Vigfusson,
+// Rashmi, NSDI 2024).
 type sieve struct {
 	size  int
-	queue *list.List // newest first
+	queue *list.List // entries, ordered from newest to oldest
 	hand  *list.Element
 	at    map[string]*list.Element
 }
@@ -85,10 +88,11 @@ func (c *sieve) Set(k *Key, _ []byte) {
 func (c *sieve) Len() int { return c.queue.Len() }
 func (c *sieve) Close()   {}
 
-// s3FIFO is S3-FIFO (Yang, Zhang, Qiu, Yue, Rashmi, SOSP 2023, algorithm 1).
+// s3FIFO implements the S3-FIFO eviction policy (Yang, Zhang, Qiu, Yue, Rashmi,
+// SOSP 2023, Algorithm 1).
 type s3FIFO struct {
 	size, smallSize    int
-	small, main, ghost *list.List // newest first
+	small, main, ghost *list.List // FIFO queues, newest entry first
 	at                 map[string]*list.Element
 	ghosts             map[string]*list.Element
 }

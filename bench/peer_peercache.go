@@ -15,45 +15,51 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// guard is what protects the connections of peercache.
-type guard uint8
+// security selects how peercache secures its connections.
+type security uint8
 
 const (
-	unguarded guard = iota // as the others are
-	bySecret
-	byTLS // and a secret that is bound to it
+	plaintext security = iota // no encryption, like the competitors
+	withSecret
+	withTLS // TLS in addition to Config.Secret
 )
 
-// ownFetches are peercache as it may be protected.
-func ownFetches() []Fetch {
-	return []Fetch{
-		{Name: "peercache", Serve: serveOwn(unguarded), Dial: dialOwn(unguarded)},
-		{Name: "peercache, Secret", Serve: serveOwn(bySecret), Dial: dialOwn(bySecret)},
-		{Name: "peercache, TLS", Serve: serveOwn(byTLS), Dial: dialOwn(byTLS)},
+// peercacheBackends returns one peercache backend for each security mode.
+func peercacheBackends() []Backend {
+	return []Backend{
+		{Name: "peercache", Serve: servePeercache(plaintext), Dial: dialPeercache(plaintext)},
+		{Name: "peercache, Secret", Serve: servePeercache(withSecret), Dial: dialPeercache(withSecret)},
+		{Name: "peercache, TLS", Serve: servePeercache(withTLS), Dial: dialPeercache(withTLS)},
 	}
 }
 
-// protect adds to a configuration what g stands for.
-func (g guard) protect(c peercache.Config) (peercache.Config, error) {
+// apply returns c with the Secret and TLS fields set for this security mode.
+func (g security) apply(c peercache.Config) (peercache.Config, error) {
 	var err error
-	if g >= bySecret {
+	if g >= withSecret {
 		c.Secret = peerSecret
 	}
-	if g == byTLS {
+	if g == withTLS {
 		c.TLS, err = peerTLS()
 	}
 	return c, err
 }
 
-func serveOwn(g guard) func(Data, func(string, int)) error {
+func servePeercache(g security) func(Data, func(string, int)) error {
 	return func(d Data, ready func(string, int)) error {
-		return serveOwnWith(d, g, func(context.Context, *peercache.Cache[[]byte]) error { return nil }, ready)
+		return servePeercacheWith(d, g, func(context.Context, *peercache.Cache[[]byte]) error { return nil }, ready)
 	}
 }
 
-// serveOwnWith serves values with peercache, and more that fill puts in.
-func serveOwnWith(d Data, g guard, fill func(context.Context, *peercache.Cache[[]byte]) error, ready func(string, int)) error {
-	config, err := g.protect(peercache.Config{Listen: "127.0.0.1:0"})
+// servePeercacheWith runs a peercache node that serves the values in d. It
+// calls fill to store any additional entries before it calls ready.
+func servePeercacheWith(
+	d Data,
+	g security,
+	fill func(context.Context, *peercache.Cache[[]byte]) error,
+	ready func(string, int),
+) error {
+	config, err := g.apply(peercache.Config{Listen: "127.0.0.1:0"})
 	if err != nil {
 		return err
 	}
@@ -77,18 +83,18 @@ func serveOwnWith(d Data, g guard, fill func(context.Context, *peercache.Cache[[
 		return err
 	}
 	ready(node.Addr(), os.Getpid())
-	untilTold()
+	waitForEOF()
 	return nil
 }
 
-type ownGetter struct {
+type peercacheGetter struct {
 	node  *peercache.Node
 	cache *peercache.Cache[[]byte]
 }
 
-func dialOwn(g guard) func(Data, string) (Getter, error) {
+func dialPeercache(g security) func(Data, string) (Getter, error) {
 	return func(_ Data, addr string) (Getter, error) {
-		config, err := g.protect(peercache.Config{Client: true, Join: []string{addr}})
+		config, err := g.apply(peercache.Config{Client: true, Join: []string{addr}})
 		if err != nil {
 			return nil, err
 		}
@@ -107,24 +113,25 @@ func dialOwn(g guard) func(Data, string) (Getter, error) {
 			node.Close()
 			return nil, err
 		}
-		return &ownGetter{node, cache}, nil
+		return &peercacheGetter{node, cache}, nil
 	}
 }
 
-func (g *ownGetter) Get(ctx context.Context, key string) (int, error) {
+func (g *peercacheGetter) Get(ctx context.Context, key string) (int, error) {
 	v, err := g.cache.Get(ctx, key)
 	return len(v), err
 }
 
-// Set makes ownGetter a Setter.
-func (g *ownGetter) Set(ctx context.Context, key string) error {
+// Set implements [Setter].
+func (g *peercacheGetter) Set(ctx context.Context, key string) error {
 	return g.cache.Set(ctx, key, []byte(key+" was set"))
 }
 
-func (g *ownGetter) Close() { g.node.Close() }
+func (g *peercacheGetter) Close() { g.node.Close() }
 
-// peerTLS makes a configuration for both ends. The certificate is made anew by each process, so it is not verified: what is
-// measured is the encryption.
+// peerTLS returns a TLS configuration for both client and server. Each process
+// generates a self-signed certificate and skips verification, because the
+// benchmark measures only the cost of encryption.
 func peerTLS() (*tls.Config, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

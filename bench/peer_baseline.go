@@ -11,29 +11,33 @@ import (
 	"sync"
 )
 
-// floorFetches are what can be had with less than a cache does: frames on one connection, and net/http.
-func floorFetches() []Fetch {
-	return []Fetch{
+// baselineBackends returns two transports with no cache behind them: a minimal
+// framed protocol on one connection, and net/http.
+func baselineBackends() []Backend {
+	return []Backend{
 		{Name: "bare frames", Serve: serveBare, Dial: dialBare},
-		{Name: "HTTP/1.1", Serve: serveWeb, Dial: dialWeb},
+		{Name: "HTTP/1.1", Serve: serveHTTP, Dial: dialHTTP},
 	}
 }
 
-// A bareConn is length-prefixed frames with a call's number, many calls at once on one connection, written by one
-// goroutine that takes what has gathered. It knows no context, no bound and no error.
+// A bareConn multiplexes calls over one connection using length-prefixed frames
+// tagged with a call ID. A single goroutine writes the queued frames in
+// batches. There is no cancellation, flow control or error handling.
 type bareConn struct {
 	nc   net.Conn
 	wake chan struct{}
 
-	mu    sync.Mutex
-	buf   []byte // guarded by mu, like all below; frames to be written
-	idle  bool
-	over  bool
-	calls map[uint32]chan []byte
-	next  uint32
+	// mu guards the fields below.
+	mu     sync.Mutex
+	buf    []byte // frames waiting to be written
+	idle   bool
+	closed bool
+	calls  map[uint32]chan []byte
+	next   uint32
 }
 
-// newBare starts a connection; values, if not nil, makes it the side that answers.
+// newBare starts the read and write loops for nc. If values is not nil, the
+// connection acts as the server and responds from that map.
 func newBare(nc net.Conn, values map[string][]byte) *bareConn {
 	b := &bareConn{nc: nc, wake: make(chan struct{}, 1), calls: make(map[uint32]chan []byte)}
 	go b.write()
@@ -56,7 +60,7 @@ func (b *bareConn) write() {
 	for {
 		b.mu.Lock()
 		for len(b.buf) == 0 {
-			if b.over {
+			if b.closed {
 				b.mu.Unlock()
 				return
 			}
@@ -78,7 +82,7 @@ func (b *bareConn) write() {
 func (b *bareConn) read(values map[string][]byte) {
 	defer func() {
 		b.mu.Lock()
-		b.over = true
+		b.closed = true
 		b.mu.Unlock()
 		select {
 		case b.wake <- struct{}{}:
@@ -110,18 +114,18 @@ func (b *bareConn) read(values map[string][]byte) {
 	}
 }
 
-var bareAnswers = sync.Pool{New: func() any { return make(chan []byte, 1) }}
+var bareReplies = sync.Pool{New: func() any { return make(chan []byte, 1) }}
 
 // Get implements [Getter].
 func (b *bareConn) Get(_ context.Context, key string) (int, error) {
-	ch := bareAnswers.Get().(chan []byte)
+	ch := bareReplies.Get().(chan []byte)
 	b.mu.Lock()
 	b.next++
 	b.calls[b.next] = ch
 	b.appendLocked(b.next, []byte(key))
 	b.mu.Unlock()
 	v := <-ch
-	bareAnswers.Put(ch)
+	bareReplies.Put(ch)
 	return len(v), nil
 }
 
@@ -144,7 +148,7 @@ func serveBare(d Data, ready func(string, int)) error {
 		return err
 	}
 	newBare(nc, values)
-	untilTold()
+	waitForEOF()
 	return nc.Close()
 }
 
@@ -156,7 +160,7 @@ func dialBare(_ Data, addr string) (Getter, error) {
 	return newBare(nc, nil), nil
 }
 
-func serveWeb(d Data, ready func(string, int)) error {
+func serveHTTP(d Data, ready func(string, int)) error {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return err
@@ -166,20 +170,20 @@ func serveWeb(d Data, ready func(string, int)) error {
 		_ = http.Serve(ln, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write(value) }))
 	}()
 	ready("http://"+ln.Addr().String()+"/", os.Getpid())
-	untilTold()
+	waitForEOF()
 	return ln.Close()
 }
 
-type webGetter struct {
+type httpGetter struct {
 	c   *http.Client
 	url string
 }
 
-func dialWeb(_ Data, url string) (Getter, error) {
-	return webGetter{&http.Client{Transport: wideTransport()}, url}, nil
+func dialHTTP(_ Data, url string) (Getter, error) {
+	return httpGetter{&http.Client{Transport: pooledTransport()}, url}, nil
 }
 
-func (g webGetter) Get(ctx context.Context, key string) (int, error) {
+func (g httpGetter) Get(ctx context.Context, key string) (int, error) {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, g.url+key, nil)
 	if err != nil {
 		return 0, err
@@ -193,4 +197,4 @@ func (g webGetter) Get(ctx context.Context, key string) (int, error) {
 	return len(v), err
 }
 
-func (g webGetter) Close() { g.c.CloseIdleConnections() }
+func (g httpGetter) Close() { g.c.CloseIdleConnections() }
