@@ -18,5 +18,5 @@ func TestProcessesUnderChaos(t *testing.T) {
 	told, err := exec.CommandContext(t.Context(), "go", "run", "../examples/chaos", "-short").CombinedOutput()
 	t.Logf("%s", told)
 	require.NoError(t, err)
-	require.Contains(t, string(told), "All is as promised.")
+	require.Contains(t, string(told), "All checks passed.")
 }

@@ -1,4 +1,5 @@
-# The gate runs as on any machine: .ci/run installs what it needs.
+# CI runs the same checks as a developer does locally. The script .ci/run
+# installs its own dependencies.
 name: CI
 on:
   push:
@@ -15,7 +16,7 @@ jobs:
     timeout-minutes: 90
     strategy:
       matrix:
-        go: ['1.26.0', stable] # the oldest that go.mod allows, and the newest
+        go: ['1.26.0', stable] # minimum version in go.mod, and latest release
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5

@@ -1,11 +1,12 @@
-// Backup starts three peers, as processes of their own on this machine, and writes counters to them without
-// pause. Meanwhile it backs the cluster up into one file. Then it kills all three with kill -9, brings the
-// file back into two new ones, and compares: every counter has the value that it had when the backup began, or
-// a later one, and what was deleted before stays away.
+// Backup shows how to back up a running cluster to a file and restore it.
 //
-// It ends by itself, with status 0 if all is as promised, and leaves nothing behind.
+// It starts three peers as child processes and takes a snapshot while writers
+// increment counters in the cache. It then kills all three peers with SIGKILL,
+// restores the snapshot into a new cluster of two peers, and checks that every
+// counter is at least as recent as it was when the backup began and that
+// deleted keys stay deleted. The exit status is 0 if all checks pass.
 //
-// What a program does to back a cluster up is in backUp, and in bringBack what it does after the loss.
+// The code to copy into your own program is in backUp and restore.
 package main
 
 import (
@@ -26,19 +27,19 @@ import (
 )
 
 const (
-	wholeTime = time.Minute
-	counters  = 20_000
-	deleted   = 1000 // more keys, which are gone before the backup begins
-	writers   = 8
+	demoTimeout = time.Minute
+	counters    = 20_000
+	deleted     = 1000 // keys deleted before the backup begins
+	writers     = 8
 )
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	run := show
-	if _, is := os.LookupEnv(joinThem); is {
-		signal.Ignore(os.Interrupt) // Ctrl-C is for the parent, which then ends its peers
-		run = bePeer
+	run := runDemo
+	if _, isPeer := os.LookupEnv(joinEnv); isPeer {
+		signal.Ignore(os.Interrupt) // the parent handles Ctrl-C and stops its peers
+		run = runPeer
 	}
 	if err := run(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "backup:", err)
@@ -46,18 +47,23 @@ func main() {
 	}
 }
 
-// backUp writes what all members hold into a file. Any node can do that, and nobody has to stop for it.
+// backUp writes a snapshot of the whole cluster to the named file. It can be
+// called on any node, and the cluster keeps serving reads and writes meanwhile.
 func backUp(ctx context.Context, node *peercache.Node, name string) (peercache.SnapshotInfo, error) {
 	file, err := os.Create(name)
 	if err != nil {
 		return peercache.SnapshotInfo{}, err
 	}
-	info, err := node.Snapshot(ctx, file, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Progress: progress("backup")})
+	info, err := node.Snapshot(ctx, file, peercache.SnapshotOptions{
+		Scope:    peercache.SnapshotCluster,
+		Progress: progress("backup"),
+	})
 	return info, errors.Join(err, file.Close())
 }
 
-// bringBack brings the file into a cluster, which may have other members than the one that it is of.
-func bringBack(ctx context.Context, node *peercache.Node, name string) (peercache.RestoreInfo, error) {
+// restore loads the named snapshot file into the cluster. The cluster need not
+// have the same members as the one that was backed up.
+func restore(ctx context.Context, node *peercache.Node, name string) (peercache.RestoreInfo, error) {
 	file, err := os.Open(name)
 	if err != nil {
 		return peercache.RestoreInfo{}, err
@@ -66,9 +72,10 @@ func bringBack(ctx context.Context, node *peercache.Node, name string) (peercach
 	return node.Restore(ctx, file, peercache.RestoreOptions{Progress: progress("restore")})
 }
 
-// show is the whole story, told by the parent of the peers.
-func show(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, wholeTime, fmt.Errorf("it took longer than %v", wholeTime))
+// runDemo runs the demonstration in the parent process.
+func runDemo(ctx context.Context) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, demoTimeout,
+		fmt.Errorf("timed out after %v", demoTimeout))
 	defer cancel()
 	dir, err := os.MkdirTemp("", "peercache-backup")
 	if err != nil {
@@ -77,7 +84,7 @@ func show(ctx context.Context) error {
 	defer os.RemoveAll(dir)
 	name := filepath.Join(dir, "cluster.pcs")
 
-	before, after, err := loseAll(ctx, name)
+	before, after, err := backUpAndKill(ctx, name)
 	if err != nil {
 		return err
 	}
@@ -87,101 +94,109 @@ func show(ctx context.Context) error {
 	}
 	defer killAll(peers)
 	defer node.Close()
-	info, err := bringBack(ctx, node, name)
+	info, err := restore(ctx, node, name)
 	if err != nil {
 		return err
 	}
-	row("restore into two others", info.Entries, info.Took)
-	return compare(ctx, cache, before, after)
+	printRow("restore into a new cluster of two peers", info.Entries, info.Took)
+	return verify(ctx, cache, before, after)
 }
 
-// loseAll fills a cluster of three, backs it up while it is written to, and kills it. It returns the counters
-// as they were before the backup and after it.
-func loseAll(ctx context.Context, name string) (before, after []int64, err error) {
+// backUpAndKill populates a cluster of three peers, backs it up during
+// concurrent writes, and kills it. It returns the values of the counters before
+// and after the backup.
+func backUpAndKill(ctx context.Context, name string) (before, after []int64, err error) {
 	peers, node, cache, err := startCluster(ctx, 3)
 	if err != nil {
 		return nil, nil, err
 	}
 	defer killAll(peers)
 	defer node.Close()
-	fmt.Printf("%d counters on three peers, written by %d writers without pause.\n\n%-47s %9s %9s\n", counters, writers, "", "entries", "time")
-	if err := fill(ctx, cache); err != nil {
+	fmt.Printf("Three peers store %d counters, which %d writers update continuously.\n\n",
+		counters, writers)
+	fmt.Printf("%-47s %9s %9s\n", "", "entries", "time")
+	if err := populate(ctx, cache); err != nil {
 		return nil, nil, err
 	}
-	w := write(ctx, cache)
-	before = read(&w.confirmed)
+	w := startWorkload(ctx, cache)
+	before = loadAll(&w.acked)
 	info, err := backUp(ctx, node, name)
-	after = read(&w.begun)
+	after = loadAll(&w.started)
 	if err := errors.Join(err, w.stop()); err != nil {
 		return nil, nil, err
 	}
-	var meanwhile int64
+	var concurrent int64
 	for i := range after {
-		meanwhile += after[i] - before[i]
+		concurrent += after[i] - before[i]
 	}
-	row("backup", info.Entries, info.Took)
-	fmt.Printf("    into a file of %d KiB, with %d writes meanwhile\n", info.Bytes>>10, meanwhile)
+	printRow("backup", info.Entries, info.Took)
+	fmt.Printf("    %d KiB file; %d writes ran during the backup\n", info.Bytes>>10, concurrent)
 	killAll(peers)
-	fmt.Println("kill -9 of all three")
+	fmt.Println("kill -9 all three peers")
 	return before, after, nil
 }
 
-// fill writes all counters, and deletes some other keys.
-func fill(ctx context.Context, cache *peercache.Cache[int64]) error {
+// populate sets every counter to zero. It also writes and deletes some extra
+// keys, which must still be absent after the restore.
+func populate(ctx context.Context, cache *peercache.Cache[int64]) error {
 	values := make(map[string]int64, counters+deleted)
-	gone := make([]string, deleted)
+	deletedKeys := make([]string, deleted)
 	for i := range counters {
 		values[strconv.Itoa(i)] = 0
 	}
-	for i := range gone {
-		gone[i] = fmt.Sprint("deleted-", i)
-		values[gone[i]] = 0
+	for i := range deletedKeys {
+		deletedKeys[i] = fmt.Sprint("deleted-", i)
+		values[deletedKeys[i]] = 0
 	}
 	if err := cache.SetMany(ctx, values); err != nil {
 		return err
 	}
-	return cache.Delete(ctx, gone...)
+	return cache.Delete(ctx, deletedKeys...)
 }
 
-// A writing counts up, one counter after the other. Each counter has one writer.
-type writing struct {
-	confirmed [counters]atomic.Int64 // what the last write that returned has written
-	begun     [counters]atomic.Int64 // what the last write that began writes
-	end       context.CancelFunc
-	wait      sync.WaitGroup
-	err       atomic.Pointer[error]
+// A workload is a set of goroutines that increment the counters in turn. Each
+// counter has a single writer.
+type workload struct {
+	acked   [counters]atomic.Int64 // value of the last completed write, per counter
+	started [counters]atomic.Int64 // value of the last started write, per counter
+	cancel  context.CancelFunc
+	wg      sync.WaitGroup
+	err     atomic.Pointer[error]
 }
 
-func write(ctx context.Context, cache *peercache.Cache[int64]) *writing {
-	w := new(writing)
-	stopped, end := context.WithCancel(ctx)
-	w.end = end
+// startWorkload starts the writers. They run until stop is called.
+func startWorkload(ctx context.Context, cache *peercache.Cache[int64]) *workload {
+	w := new(workload)
+	stopCtx, cancel := context.WithCancel(ctx)
+	w.cancel = cancel
 	for first := range writers {
-		w.wait.Go(func() {
-			for i := first; stopped.Err() == nil; i = (i + writers) % counters {
-				next := w.begun[i].Add(1)
+		w.wg.Go(func() {
+			for i := first; stopCtx.Err() == nil; i = (i + writers) % counters {
+				next := w.started[i].Add(1)
 				if err := cache.Set(ctx, strconv.Itoa(i), next); err != nil {
 					w.err.Store(&err)
 					return
 				}
-				w.confirmed[i].Store(next)
+				w.acked[i].Store(next)
 			}
 		})
 	}
 	return w
 }
 
-// stop returns when all writers have ended, and why one of them did so by itself.
-func (w *writing) stop() error {
-	w.end()
-	w.wait.Wait()
+// stop stops the writers and waits for them to exit. It returns an error if any
+// write failed.
+func (w *workload) stop() error {
+	w.cancel()
+	w.wg.Wait()
 	if err := w.err.Load(); err != nil {
 		return *err
 	}
 	return nil
 }
 
-func read(all *[counters]atomic.Int64) []int64 {
+// loadAll returns the current values of the counters.
+func loadAll(all *[counters]atomic.Int64) []int64 {
 	values := make([]int64, counters)
 	for i := range all {
 		values[i] = all[i].Load()
@@ -189,8 +204,9 @@ func read(all *[counters]atomic.Int64) []int64 {
 	return values
 }
 
-// compare looks at all that came back.
-func compare(ctx context.Context, cache *peercache.Cache[int64], before, after []int64) error {
+// verify checks that each restored counter lies between its values before and
+// after the backup, and that no deleted key has reappeared.
+func verify(ctx context.Context, cache *peercache.Cache[int64], before, after []int64) error {
 	keys := make([]string, 0, counters+deleted)
 	for i := range counters {
 		keys = append(keys, strconv.Itoa(i))
@@ -202,12 +218,12 @@ func compare(ctx context.Context, cache *peercache.Cache[int64], before, after [
 	if err != nil {
 		return err
 	}
-	var same, later, wrong, back int
+	var same, later, wrong, resurrected int
 	for i, key := range keys {
 		v, ok := values[key]
 		switch {
 		case i >= counters && ok:
-			back++
+			resurrected++
 		case i >= counters:
 		case !ok || v < before[i] || v > after[i]:
 			wrong++
@@ -217,24 +233,25 @@ func compare(ctx context.Context, cache *peercache.Cache[int64], before, after [
 			later++
 		}
 	}
-	fmt.Printf("\n%-47s %9s\n", "compared", "keys")
-	fmt.Printf("%-47s %9d\n", "as when the backup began", same)
-	fmt.Printf("%-47s %9d\n", "later, as written while it ran", later)
-	fmt.Printf("%-47s %9d\n", "older, newer than was ever written, or lost", wrong)
-	fmt.Printf("%-47s %9d\n", "deleted before, and back", back)
-	if wrong+back > 0 {
-		return errors.New("not all is as promised")
+	fmt.Printf("\n%-47s %9s\n", "restored value", "keys")
+	fmt.Printf("%-47s %9d\n", "same as at the start of the backup", same)
+	fmt.Printf("%-47s %9d\n", "written during the backup", later)
+	fmt.Printf("%-47s %9d\n", "stale, missing or never written", wrong)
+	fmt.Printf("%-47s %9d\n", "deleted before the backup but present", resurrected)
+	if wrong+resurrected > 0 {
+		return errors.New("restored data does not match the original cluster")
 	}
-	fmt.Println("\nAll is as promised.")
+	fmt.Println("\nAll checks passed.")
 	return nil
 }
 
-func row(what string, entries int64, took time.Duration) {
-	fmt.Printf("%-47s %9d %7.2f s\n", what, entries, took.Seconds())
+func printRow(label string, entries int64, elapsed time.Duration) {
+	fmt.Printf("%-47s %9d %7.2f s\n", label, entries, elapsed.Seconds())
 }
 
-// progress shows how far something is, if a terminal is there to see it.
-func progress(what string) func(done, total int64) {
+// progress returns a callback that draws a progress bar, or nil if standard
+// output is not a terminal.
+func progress(label string) func(done, total int64) {
 	info, err := os.Stdout.Stat()
 	if err != nil || info.Mode()&os.ModeCharDevice == 0 || os.Getenv("TERM") == "dumb" {
 		return nil
@@ -242,6 +259,6 @@ func progress(what string) func(done, total int64) {
 	return func(done, total int64) {
 		const width = 40
 		full := int(width * min(done, total) / max(total, 1))
-		fmt.Printf("\r%-10s [%s%s]\x1b[K\r", what, strings.Repeat("#", full), strings.Repeat(".", width-full))
+		fmt.Printf("\r%-10s [%s%s]\x1b[K\r", label, strings.Repeat("#", full), strings.Repeat(".", width-full))
 	}
 }

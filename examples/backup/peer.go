@@ -13,14 +13,15 @@ import (
 	"github.com/peercache/peercache/examples/internal/child"
 )
 
-// joinThem is in the environment of a process that is a peer, with the addresses of those before it.
-const joinThem = "PEERCACHE_BACKUP_JOIN"
+// joinEnv names the environment variable that makes this program run as a peer.
+// Its value is the space-separated list of addresses to join.
+const joinEnv = "PEERCACHE_BACKUP_JOIN"
 
-// bePeer holds a part of the cluster, until its parent ends.
-func bePeer(ctx context.Context) error {
+// runPeer runs a cluster member until the parent process exits.
+func runPeer(ctx context.Context) error {
 	node, err := peercache.Start(ctx, peercache.Config{
 		Listen: "127.0.0.1:0",
-		Join:   strings.Fields(os.Getenv(joinThem)),
+		Join:   strings.Fields(os.Getenv(joinEnv)),
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
@@ -31,18 +32,21 @@ func bePeer(ctx context.Context) error {
 		return err
 	}
 	fmt.Println(node.Addr())
-	io.Copy(io.Discard, os.Stdin) // until the parent closes it, or is no more
+	io.Copy(io.Discard, os.Stdin) // block until the parent closes the pipe or exits
 	return nil
 }
 
-// A peer is one of the processes as their parent sees it.
+// A peer is the parent's handle on a child process that runs a cluster member.
 type peer struct {
 	addr string
 	*child.Process
 }
 
-// startCluster starts some peers, and a node that uses them and is none.
-func startCluster(ctx context.Context, count int) (peers []*peer, node *peercache.Node, cache *peercache.Cache[int64], err error) {
+// startCluster starts count peers and connects to them with a client node,
+// which stores no data itself.
+func startCluster(ctx context.Context, count int) (
+	peers []*peer, node *peercache.Node, cache *peercache.Cache[int64], err error,
+) {
 	defer func() {
 		if err != nil {
 			killAll(peers)
@@ -56,7 +60,11 @@ func startCluster(ctx context.Context, count int) (peers []*peer, node *peercach
 		}
 		peers, join = append(peers, p), append(join, p.addr)
 	}
-	node, err = peercache.Start(ctx, peercache.Config{Client: true, Join: join, Logger: slog.New(slog.DiscardHandler)})
+	node, err = peercache.Start(ctx, peercache.Config{
+		Client: true,
+		Join:   join,
+		Logger: slog.New(slog.DiscardHandler),
+	})
 	if err != nil {
 		return peers, nil, nil, err
 	}
@@ -69,25 +77,27 @@ func startCluster(ctx context.Context, count int) (peers []*peer, node *peercach
 	return peers, node, cache, err
 }
 
-// startPeer starts this program again as a peer, and returns when it is ready.
+// startPeer runs this program as a child process and waits until the new peer
+// is ready.
 func startPeer(join []string) (*peer, error) {
-	process, err := child.Start(joinThem + "=" + strings.Join(join, " "))
+	process, err := child.Start(joinEnv + "=" + strings.Join(join, " "))
 	if err != nil {
 		return nil, err
 	}
 	p := &peer{Process: process}
 	if p.addr, err = bufio.NewReader(p.Stdout).ReadString('\n'); err != nil {
 		p.Kill()
-		return nil, fmt.Errorf("a peer ended too early: %w", err)
+		return nil, fmt.Errorf("peer exited before it was ready: %w", err)
 	}
 	p.addr = strings.TrimSpace(p.addr)
 	return p, nil
 }
 
-// killAll ends peers as kill -9 does. Those that are dead already stay so.
+// killAll kills the peers with SIGKILL and waits for them to exit. It is safe
+// to call on peers that have already exited.
 func killAll(peers []*peer) {
 	for _, p := range peers {
-		p.Signal(os.Kill) // first, so that they die together
+		p.Signal(os.Kill) // Signal every peer before waiting, so that they all die at once.
 	}
 	for _, p := range peers {
 		p.Kill()

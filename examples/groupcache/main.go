@@ -1,14 +1,15 @@
-// Against a program that was written for golang/groupcache one line has changed:
+// Groupcache shows how to move a program from golang/groupcache to peercache by
+// changing one import:
 //
 //	import "github.com/peercache/peercache/groupcache" // was "github.com/golang/groupcache"
 //
-// Three processes of this machine serve colours by their names, as so many first
-// groupcache programs do. The parent starts them, asks each for each colour,
-// kills one with kill -9, and asks again: every colour is looked up once, and
-// none again after the kill. It ends by itself, with status 0 if that is so, and
-// leaves nothing behind.
+// Three child processes serve color codes by name. The parent requests every
+// color from every process, kills one process with SIGKILL, and repeats the
+// requests. The exit status is 0 if each color was loaded exactly once and the
+// crash caused no reloads.
 //
-// What a peer does is in bePeer; the rest is the parent.
+// The groupcache program itself is in runPeer. The remaining code drives the
+// demonstration.
 package main
 
 import (
@@ -30,68 +31,74 @@ import (
 	"github.com/peercache/peercache/groupcache"
 )
 
-// asPeer, set in the environment, makes this program a peer: the base URLs of
-// all, its own first.
-const asPeer = "GROUPCACHE_EXAMPLE_PEER"
+// peerEnv names the environment variable that makes this program run as a peer.
+// Its value is the peer's own base URL followed by the base URLs of all peers.
+const peerEnv = "GROUPCACHE_EXAMPLE_PEER"
 
-// colours are the origin.
-var colours = map[string]string{
-	"red": "#FF0000", "green": "#00FF00", "blue": "#0000FF", "white": "#FFFFFF", "black": "#000000", "cyan": "#00FFFF",
-	"magenta": "#FF00FF", "yellow": "#FFFF00", "orange": "#FFA500", "navy": "#000080", "teal": "#008080", "olive": "#808000",
-	"pink": "#FFC0CB", "gold": "#FFD700", "indigo": "#4B0082", "violet": "#EE82EE", "silver": "#C0C0C0", "maroon": "#800000",
+// colors stands in for the database behind the cache.
+var colors = map[string]string{
+	"red": "#FF0000", "green": "#00FF00", "blue": "#0000FF",
+	"white": "#FFFFFF", "black": "#000000", "cyan": "#00FFFF",
+	"magenta": "#FF00FF", "yellow": "#FFFF00", "orange": "#FFA500",
+	"navy": "#000080", "teal": "#008080", "olive": "#808000",
+	"pink": "#FFC0CB", "gold": "#FFD700", "indigo": "#4B0082",
+	"violet": "#EE82EE", "silver": "#C0C0C0", "maroon": "#800000",
 }
 
 func main() {
-	if urls := os.Getenv(asPeer); urls != "" {
-		bePeer(strings.Fields(urls))
+	if urls := os.Getenv(peerEnv); urls != "" {
+		runPeer(strings.Fields(urls))
 		return
 	}
-	if err := show(); err != nil {
+	if err := runDemo(); err != nil {
 		fmt.Fprintln(os.Stderr, "groupcache:", err)
 		os.Exit(1)
 	}
 }
 
-// bePeer is the program as it was written for groupcache.
-func bePeer(urls []string) {
+// runPeer is an ordinary groupcache server. urls[0] is its own base URL, and
+// urls[1:] lists all peers.
+func runPeer(urls []string) {
 	self := urls[0]
-	pool := groupcache.NewHTTPPool(self) // mounts itself in http.DefaultServeMux
+	// NewHTTPPool registers its handler with http.DefaultServeMux.
+	pool := groupcache.NewHTTPPool(self)
 	pool.Set(urls[1:]...)
 
-	group := groupcache.NewGroup("colours", 64<<20, groupcache.GetterFunc(
+	group := groupcache.NewGroup("colors", 64<<20, groupcache.GetterFunc(
 		func(_ context.Context, name string, dest groupcache.Sink) error {
-			fmt.Println("looking up", name)
-			colour, ok := colours[name]
+			fmt.Println("loading", name)
+			color, ok := colors[name]
 			if !ok {
-				return errors.New("no such colour")
+				return errors.New("no such color")
 			}
-			return dest.SetString(colour)
+			return dest.SetString(color)
 		}))
 
-	http.HandleFunc("/colour", func(w http.ResponseWriter, r *http.Request) {
-		var colour string
-		if err := group.Get(r.Context(), r.FormValue("name"), groupcache.StringSink(&colour)); err != nil {
+	http.HandleFunc("/color", func(w http.ResponseWriter, r *http.Request) {
+		var color string
+		if err := group.Get(r.Context(), r.FormValue("name"), groupcache.StringSink(&color)); err != nil {
 			http.Error(w, err.Error(), http.StatusNotFound)
 			return
 		}
-		io.WriteString(w, colour)
+		io.WriteString(w, color)
 	})
-	// The one thing here that groupcache does not have: who is there?
+	// The /members endpoint lets the parent check that the cluster has formed.
+	// It uses Group.Node, the only call here that golang/groupcache lacks.
 	http.HandleFunc("/members", func(w http.ResponseWriter, _ *http.Request) {
 		node := group.Node()
-		now, cancel := context.WithCancel(context.Background())
+		canceled, cancel := context.WithCancel(context.Background())
 		cancel()
-		fmt.Fprintf(w, "%d %v %x", len(node.Members()), node.WaitReady(now) == nil, node.Stats().TableDigest)
+		fmt.Fprintf(w, "%d %v %x", len(node.Members()), node.WaitReady(canceled) == nil, node.Stats().TableDigest)
 	})
 	go func() {
-		io.Copy(io.Discard, os.Stdin) // ends with the parent
+		io.Copy(io.Discard, os.Stdin) // block until the parent closes the pipe or exits
 		os.Exit(0)
 	}()
 	log.Fatal(http.ListenAndServe(strings.TrimPrefix(self, "http://"), nil))
 }
 
-// show starts the peers and asks them.
-func show() error {
+// runDemo runs the demonstration in the parent process.
+func runDemo() error {
 	urls, err := freeURLs(3)
 	if err != nil {
 		return err
@@ -102,71 +109,75 @@ func show() error {
 			p.kill()
 		}
 	}()
-	var lookups atomic.Int64
+	var loads atomic.Int64
 	for _, url := range urls {
-		p, err := start(url, urls, &lookups)
+		p, err := startPeer(url, urls, &loads)
 		if err != nil {
 			return err
 		}
 		peers = append(peers, p)
 	}
-	if err := awaitAgreed(peers); err != nil {
+	if err := waitConverged(peers); err != nil {
 		return err
 	}
-	fmt.Println("Three processes share a cache of", len(colours), "colours.")
-	if err := askAll(peers); err != nil {
+	fmt.Println("Three processes share a cache of", len(colors), "colors.")
+	if err := getAll(peers); err != nil {
 		return err
 	}
-	time.Sleep(time.Second) // each colour is on its way to a second process for 100 ms at most
-	before := lookups.Load()
-	fmt.Println("Each was asked for each:", before, "lookups.")
+	// Wait for replication. A loaded value is sent to its replica within 100
+	// ms.
+	time.Sleep(time.Second)
+	before := loads.Load()
+	fmt.Println("Requested every color from every process:", before, "loads.")
 
 	peers[1].kill()
 	peers = slices.Delete(peers, 1, 2)
-	if err := askAll(peers); err != nil {
+	if err := getAll(peers); err != nil {
 		return err
 	}
-	if err := awaitAgreed(peers); err != nil {
+	if err := waitConverged(peers); err != nil {
 		return err
 	}
-	again := lookups.Load() - before
-	fmt.Println("One was killed, the others were asked again:", again, "more lookups.")
-	if before != int64(len(colours)) || again != 0 {
-		return fmt.Errorf("expected %d lookups and then none", len(colours))
+	reloads := loads.Load() - before
+	fmt.Println("Killed one process and repeated the requests:", reloads, "more loads.")
+	if before != int64(len(colors)) || reloads != 0 {
+		return fmt.Errorf("want %d loads before the kill and none after it", len(colors))
 	}
 	return nil
 }
 
-// freeURLs returns base URLs at free ports of this machine.
+// freeURLs returns n base URLs on unused local ports.
 func freeURLs(n int) (urls []string, err error) {
 	for range n {
 		listener, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			return nil, err
 		}
-		defer listener.Close() // all are open until all are known
+		defer listener.Close() // keep the port reserved so that all ports differ
 		urls = append(urls, "http://"+listener.Addr().String())
 	}
 	return urls, nil
 }
 
-// A peer is a process as its parent sees it.
+// A peer is the parent's handle on a child process that runs runPeer.
 type peer struct {
 	url   string
 	child *child.Process
-	ended chan struct{}
+	done  chan struct{}
 }
 
-func start(url string, all []string, lookups *atomic.Int64) (*peer, error) {
-	process, err := child.Start(asPeer + "=" + url + " " + strings.Join(all, " "))
+// startPeer starts a peer at url. The peer prints a line for each load, and
+// startPeer counts those lines in loads.
+func startPeer(url string, all []string, loads *atomic.Int64) (*peer, error) {
+	process, err := child.Start(peerEnv + "=" + url + " " + strings.Join(all, " "))
 	if err != nil {
 		return nil, err
 	}
-	p := &peer{url: url, child: process, ended: make(chan struct{})}
+	p := &peer{url: url, child: process, done: make(chan struct{})}
 	go func() {
-		defer close(p.ended)
+		defer close(p.done)
 		for lines := bufio.NewScanner(process.Stdout); lines.Scan(); {
-			lookups.Add(1)
+			loads.Add(1)
 		}
 	}()
 	return p, nil
@@ -174,7 +185,7 @@ func start(url string, all []string, lookups *atomic.Int64) (*peer, error) {
 
 func (p *peer) kill() {
 	p.child.Signal(os.Kill)
-	<-p.ended // all its output has been read
+	<-p.done // wait until all output has been read
 	p.child.Kill()
 }
 
@@ -192,10 +203,12 @@ func (p *peer) get(path string) (string, error) {
 	return string(body), err
 }
 
-// awaitAgreed waits until all peers see each other and no others.
-func awaitAgreed(peers []*peer) error {
+// waitConverged waits until all peers are ready and agree that the cluster
+// consists of exactly these peers.
+func waitConverged(peers []*peer) error {
 	var seen []string
-	for deadline := time.Now().Add(20 * time.Second); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
+	deadline := time.Now().Add(20 * time.Second)
+	for ; time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
 		seen = seen[:0]
 		for _, p := range peers {
 			members, err := p.get("/members")
@@ -204,17 +217,19 @@ func awaitAgreed(peers []*peer) error {
 			}
 			seen = append(seen, members)
 		}
-		if strings.HasPrefix(seen[0], fmt.Sprint(len(peers), " true ")) && len(slices.Compact(slices.Clone(seen))) == 1 {
+		ready := strings.HasPrefix(seen[0], fmt.Sprint(len(peers), " true "))
+		if ready && len(slices.Compact(slices.Clone(seen))) == 1 {
 			return nil
 		}
 	}
-	return fmt.Errorf("the peers do not agree: %q", seen)
+	return fmt.Errorf("cluster membership did not converge: %q", seen)
 }
 
-func askAll(peers []*peer) error {
-	for name, want := range colours {
+// getAll requests every color from every peer and checks the responses.
+func getAll(peers []*peer) error {
+	for name, want := range colors {
 		for _, p := range peers {
-			if got, err := p.get("/colour?name=" + name); err != nil || got != want {
+			if got, err := p.get("/color?name=" + name); err != nil || got != want {
 				return fmt.Errorf("%s on %s: %q, %w", name, p.url, got, err)
 			}
 		}

@@ -1,15 +1,20 @@
-// Httpservice is a JSON API whose processes share a cache of its users. The cache is mounted in the service's own HTTP
-// server: one port for both.
+// Httpservice is a JSON API whose instances share a cache of users. The cache
+// is mounted on the service's own HTTP server, so it needs no extra port.
 //
-//	go build -o /tmp/service ./examples/httpservice
-//	/tmp/service -listen localhost:8080 &
-//	/tmp/service -listen localhost:8081 -join localhost:8080 &
+//	go build -o service ./examples/httpservice
+//	./service -listen localhost:8080 &
+//	./service -listen localhost:8081 -join localhost:8080 &
 //	curl -X PUT -d '{"name": "Ada"}' localhost:8080/users/42
-//	curl -i localhost:8081/users/42 # X-Cache: near or store: this process had it; peer: another one; load: the database
+//	curl -i localhost:8081/users/42
 //	kill %1 && curl -i localhost:8081/users/42
 //
-// The database is a folder of files, and slow. Peers use the service's port, so they share a secret when others reach that:
-// set CACHE_SECRET to the same random text everywhere.
+// The X-Cache response header shows where a value came from: "near" or "store"
+// for this instance's memory, "peer" for another instance, and "load" for the
+// database. The database is a directory of files with an artificial delay.
+//
+// Any client that can reach the service's port can also reach the cache. To
+// authenticate peers, set CACHE_SECRET to the same random string on every
+// instance.
 package main
 
 import (
@@ -31,18 +36,21 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A User is what the service is about.
+// A User is the resource that the API serves.
 type User struct {
 	Name string `json:"name"`
 }
 
 func main() {
 	listen := flag.String("listen", "localhost:8080", "address to serve on")
-	advertise := flag.String("advertise", "", "host:port at which other processes reach this one; needed when -listen has no host")
-	join := flag.String("join", "", "address of another process of the service, or a name that has the addresses of all")
-	data := flag.String("data", filepath.Join(os.TempDir(), "httpservice"), "folder of the database")
+	advertise := flag.String("advertise", "",
+		"host:port at which peers reach this instance; required if -listen has no host")
+	join := flag.String("join", "",
+		"address of another instance, or a DNS name that resolves to all instances")
+	data := flag.String("data", filepath.Join(os.TempDir(), "httpservice"), "database directory")
 	flag.Parse()
-	// A plain "defer node.Shutdown" would not run when the process gets a SIGTERM, as it does in a deploy.
+	// Catch the SIGTERM that a deploy sends. By default the signal would end
+	// the process without running deferred calls such as node.Shutdown.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := run(ctx, *listen, *advertise, *join, database(*data)); err != nil {
@@ -50,14 +58,16 @@ func main() {
 	}
 }
 
-// run serves until ctx ends, and then leaves the others in good order.
+// run serves the API until ctx is canceled, and then leaves the cluster
+// gracefully.
 func run(ctx context.Context, listen, advertise, join string, db database) error {
 	listener, err := net.Listen("tcp", listen)
 	if err != nil {
 		return err
 	}
 	cfg := peercache.Config{
-		Advertise: cmp.Or(advertise, listener.Addr().String()), // peers reach the node at the service's own address
+		// Peers connect to the service's own HTTP address.
+		Advertise: cmp.Or(advertise, listener.Addr().String()),
 		Secret:    os.Getenv("CACHE_SECRET"),
 	}
 	if join != "" {
@@ -67,7 +77,11 @@ func run(ctx context.Context, listen, advertise, join string, db database) error
 	if err != nil {
 		return err
 	}
-	users, err := peercache.New(node, "users", peercache.Options[User]{Load: db.load, TTL: time.Minute, NegativeTTL: time.Second})
+	users, err := peercache.New(node, "users", peercache.Options[User]{
+		Load:        db.load,
+		TTL:         time.Minute,
+		NegativeTTL: time.Second,
+	})
 	if err != nil {
 		return err
 	}
@@ -76,25 +90,28 @@ func run(ctx context.Context, listen, advertise, join string, db database) error
 	mux.Handle("/_peercache/", node)
 	mux.HandleFunc("GET /users/{id}", s.get)
 	mux.HandleFunc("PUT /users/{id}", s.put)
-	mux.HandleFunc("GET /ready", func(w http.ResponseWriter, r *http.Request) { // for a load balancer
+	// This is the readiness probe for a load balancer.
+	mux.HandleFunc("GET /ready", func(w http.ResponseWriter, r *http.Request) {
 		if err := node.WaitReady(r.Context()); err != nil || ctx.Err() != nil {
 			http.Error(w, "not ready", http.StatusServiceUnavailable)
 		}
 	})
 	server := &http.Server{Handler: mux, ReadHeaderTimeout: 10 * time.Second}
-	served := make(chan error, 1)
-	go func() { served <- server.Serve(listener) }()
+	serveErr := make(chan error, 1)
+	go func() { serveErr <- server.Serve(listener) }()
 	select {
-	case err := <-served:
+	case err := <-serveErr:
 		return errors.Join(err, node.Close())
 	case <-ctx.Done():
 	}
-	// The node leaves first: the others copy what it holds through the server.
-	leaving, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	// Shut down the node before the server, because the node hands off its data
+	// to the remaining peers through the server.
+	shutdownCtx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	return errors.Join(node.Shutdown(leaving), server.Shutdown(leaving))
+	return errors.Join(node.Shutdown(shutdownCtx), server.Shutdown(shutdownCtx))
 }
 
+// A service implements the HTTP handlers of the API.
 type service struct {
 	db    database
 	users *peercache.Cache[User]
@@ -103,7 +120,7 @@ type service struct {
 func (s *service) get(w http.ResponseWriter, r *http.Request) {
 	id := r.PathValue("id")
 	user, from, err := s.users.GetFrom(r.Context(), id)
-	if errors.Is(err, peercache.ErrClosed) { // this process is about to end
+	if errors.Is(err, peercache.ErrClosed) { // shutting down; bypass the cache
 		user, err = s.db.load(r.Context(), id)
 	}
 	switch {
@@ -127,17 +144,20 @@ func (s *service) put(w http.ResponseWriter, r *http.Request) {
 	id := r.PathValue("id")
 	err := s.db.save(id, user)
 	if err == nil {
-		// The database first, then the cache: no process gets the old user after this.
+		// Invalidate the cache after updating the database. Once Delete
+		// returns, no instance serves the old user.
 		err = s.users.Delete(r.Context(), id)
 	}
-	if err != nil { // also when this process is about to end: the client has to ask another one
+	// During shutdown err is ErrClosed, and the client should retry on another
+	// instance.
+	if err != nil {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return
 	}
 	w.WriteHeader(http.StatusNoContent)
 }
 
-// A database is a folder with a file for each user.
+// A database is the path of a directory that contains one JSON file per user.
 type database string
 
 func (db database) file(id string) string {
@@ -145,7 +165,7 @@ func (db database) file(id string) string {
 }
 
 func (db database) load(_ context.Context, id string) (user User, err error) {
-	time.Sleep(50 * time.Millisecond) // as databases do
+	time.Sleep(50 * time.Millisecond) // simulate a slow query
 	data, err := os.ReadFile(db.file(id))
 	if errors.Is(err, os.ErrNotExist) {
 		return user, peercache.ErrNotFound

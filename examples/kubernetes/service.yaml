@@ -1,18 +1,19 @@
-# The service of examples/httpservice on Kubernetes: three pods that share a cache.
+# Kubernetes manifests that run examples/httpservice as three pods with a shared
+# cache. The pods discover each other through the headless service "users-peers"
+# and authenticate with a shared secret.
 #
-#   kubectl apply -f examples/kubernetes/service.yaml
-#
-# image is what you build of your program; the example's own database is a folder in each pod, so give it a real one first.
-# Pods find each other through the headless service "users-peers", and know each other by a secret:
+# Set "image" below to your own build of the program. The example stores its data
+# in a directory inside each pod, so connect it to a real database first. Then run:
 #
 #   kubectl create secret generic users-cache --from-literal=secret="$(openssl rand -hex 32)"
+#   kubectl apply -f examples/kubernetes/service.yaml
 apiVersion: v1
 kind: Service
 metadata:
   name: users-peers
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # pods that are starting find each other, too
+  publishNotReadyAddresses: true # let pods discover each other before they are ready
   selector: {app: users}
   ports:
   - {name: http, port: 8080}
@@ -36,13 +37,14 @@ spec:
     matchLabels: {app: users}
   strategy:
     rollingUpdate:
-      maxSurge: 1       # the new pod is filled first
-      maxUnavailable: 0 # and then an old one leaves
+      maxSurge: 1       # start a new pod and let it sync its shards
+      maxUnavailable: 0 # stop an old pod only after the new pod is ready
   template:
     metadata:
       labels: {app: users}
     spec:
-      terminationGracePeriodSeconds: 60 # Shutdown hands over what the pod holds: some seconds for each GB
+      # Shutdown hands off the pod's data, which takes a few seconds per GB.
+      terminationGracePeriodSeconds: 60
       topologySpreadConstraints:
       - maxSkew: 1
         topologyKey: kubernetes.io/hostname
@@ -57,25 +59,26 @@ spec:
         - name: POD_IP
           valueFrom:
             fieldRef: {fieldPath: status.podIP}
-        - name: CACHE_SECRET # whoever reaches the port could read and change the cache without it
+        # Without a secret, any client that can reach the port can read and modify the cache.
+        - name: CACHE_SECRET
           valueFrom:
             secretKeyRef: {name: users-cache, key: secret}
-        - name: GOMEMLIMIT # MaxBytes, 256 MiB by default, and room for the program
+        - name: GOMEMLIMIT # Config.MaxBytes (256 MiB by default) plus headroom for the program
           value: 450MiB
         ports:
         - {name: http, containerPort: 8080}
-        readinessProbe: # true once the pod holds what it is to hold
+        readinessProbe: # succeeds once the pod has synced its shards
           httpGet: {path: /ready, port: http}
           periodSeconds: 2
           timeoutSeconds: 5
         lifecycle:
           preStop:
-            sleep: {seconds: 5} # until no more requests are sent here
+            sleep: {seconds: 5} # wait for the service to stop routing requests to this pod
         resources:
           requests: {cpu: 250m, memory: 512Mi}
           limits: {memory: 512Mi}
 ---
-# Two pods at once may hold the only copies of a key.
+# Evict one pod at a time, because any two pods may hold the only copies of a key.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

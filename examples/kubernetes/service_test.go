@@ -1,4 +1,5 @@
-// Package kubernetes checks that the manifests beside it are what Kubernetes expects.
+// Package kubernetes validates the manifests in service.yaml against the
+// Kubernetes API types.
 package kubernetes
 
 import (
@@ -13,19 +14,20 @@ import (
 	"sigs.k8s.io/yaml"
 )
 
-// TestManifests reads each object as its type, and fails for a field that this does not have.
+// TestManifests decodes each manifest into its API type and fails on unknown
+// fields.
 func TestManifests(t *testing.T) {
 	file, err := os.ReadFile("service.yaml")
 	require.NoError(t, err)
 	count := 0
 	for part := range bytes.SplitSeq(file, []byte("\n---\n")) {
-		var is struct{ Kind string }
-		require.NoError(t, yaml.Unmarshal(part, &is))
+		var header struct{ Kind string }
+		require.NoError(t, yaml.Unmarshal(part, &header))
 		object, known := map[string]any{
 			"Service": new(corev1.Service), "Deployment": new(appsv1.Deployment), "PodDisruptionBudget": new(policyv1.PodDisruptionBudget),
-		}[is.Kind]
-		require.True(t, known, is.Kind)
-		require.NoError(t, yaml.UnmarshalStrict(part, object), is.Kind)
+		}[header.Kind]
+		require.True(t, known, header.Kind)
+		require.NoError(t, yaml.UnmarshalStrict(part, object), header.Kind)
 		if d, ok := object.(*appsv1.Deployment); ok {
 			require.Equal(t, d.Spec.Selector.MatchLabels, d.Spec.Template.Labels)
 		}

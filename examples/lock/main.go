@@ -1,11 +1,19 @@
-// Lock starts five peers, as processes of their own on this machine, that share a lock and get the same orders. The one that
-// has the lock writes into a book. It is killed with kill -9 once while it has the lock; another time it is cut off from the
-// others, does not notice, and goes on writing. The example prints who had the lock when, and checks that no two had it at
-// a time, that no order was charged twice, and that no more gifts went with orders than a quota allows.
+// Lock builds a distributed lock, idempotency keys and a quota on Linearizable
+// caches.
 //
-// It ends by itself, with status 0 if all is as promised, and leaves nothing behind.
+// It starts five workers as child processes. They compete for a lock, and the
+// holder appends entries to a ledger. One holder is killed with SIGKILL.
+// Another is partitioned from the cluster and keeps writing after its lock has
+// expired, so the ledger uses fencing tokens to reject those writes. Meanwhile
+// every worker receives the same stream of orders, and the first orders get a
+// free gift.
 //
-// What a program does for that is in worker.go. The rest is the story (main.go) and a link that can be cut (cable.go).
+// The program prints a timeline of lock holders. It checks that no two workers
+// held the lock at once, that no order was charged twice, and that the gift
+// quota was not exceeded. The exit status is 0 if all checks pass.
+//
+// The code to copy into your own program is in worker.go. The file main.go
+// drives the demonstration, and link.go simulates the partition.
 package main
 
 import (
@@ -25,19 +33,19 @@ import (
 )
 
 const (
-	wholeTime = time.Minute
-	calmTime  = 2 * time.Second
-	cutTime   = 4 * time.Second
-	orders    = 300
+	demoTimeout   = time.Minute
+	steadyTime    = 2 * time.Second
+	partitionTime = 4 * time.Second
+	orders        = 300
 )
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	run := show
-	if name := os.Getenv(asWorker); name != "" {
-		signal.Ignore(os.Interrupt) // Ctrl-C is for the parent, which then ends its workers
-		run = func(ctx context.Context) error { return work(ctx, name) }
+	run := runDemo
+	if name := os.Getenv(nameEnv); name != "" {
+		signal.Ignore(os.Interrupt) // the parent handles Ctrl-C and stops its workers
+		run = func(ctx context.Context) error { return runWorker(ctx, name) }
 	}
 	if err := run(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "lock:", err)
@@ -45,110 +53,119 @@ func main() {
 	}
 }
 
-// A book is what the lock protects. It takes an entry only with the latest token that it has seen, or a later one.
-type book struct {
-	began time.Time
-	ready chan struct{} // gets a token of each worker
+// A ledger is the resource that the lock protects. It rejects an entry whose
+// fencing token is older than the newest token it has seen. It also records the
+// workers' other events for the final checks.
+type ledger struct {
+	start time.Time
+	ready chan struct{} // receives one value per worker that is ready
 
 	mu       sync.Mutex
-	latest   peercache.Version // guarded by mu, as all below
+	latest   peercache.Version // newest fencing token; mu guards this field and those below
 	holder   string
-	since    time.Time // holder got the lock
+	since    time.Time // when holder acquired the lock
 	holds    []hold
 	entries  int
-	refused  int
+	rejected int
 	gifts    int
-	charged  map[string]string // the worker by order
+	charged  map[string]string // name of the charging worker, by order ID
 	problems []error
 }
 
-// A hold is a time in which a worker surely had the lock, in Unix nanoseconds: from when it heard so, until it gave the lock
-// back or that could expire.
+// A hold is an interval, in Unix nanoseconds, during which a worker certainly
+// held the lock. It starts when the acquiring Set returned, and ends when the
+// worker released the lock or the lock could first have expired.
 type hold struct {
 	name        string
 	from, until int64
 }
 
-// hear takes a line that a worker printed.
-func (b *book) hear(name, line string) {
-	what, rest, _ := strings.Cut(line, " ")
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	switch what {
+// handleLine processes one line of output from the named worker.
+func (l *ledger) handleLine(name, line string) {
+	event, rest, _ := strings.Cut(line, " ")
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	switch event {
 	case "ready":
-		b.ready <- struct{}{}
-	case "has":
-		b.holder, b.since = name, time.Now()
-		b.say("%s has the lock", name)
+		l.ready <- struct{}{}
+	case "acquired":
+		l.holder, l.since = name, time.Now()
+		l.logf("%s acquired the lock", name)
 	case "held":
 		h := hold{name: name}
 		if _, err := fmt.Sscan(rest, &h.from, &h.until); err != nil {
-			b.problems = append(b.problems, err)
+			l.problems = append(l.problems, err)
 		}
-		for _, other := range b.holds {
+		for _, other := range l.holds {
 			if max(h.from, other.from) < min(h.until, other.until) {
-				b.problems = append(b.problems, fmt.Errorf("%s and %s had the lock at the same time", other.name, name))
+				l.problems = append(l.problems,
+					fmt.Errorf("%s and %s held the lock at the same time", other.name, name))
 			}
 		}
-		b.holds = append(b.holds, h)
+		l.holds = append(l.holds, h)
 	case "writes":
 		var token peercache.Version
 		if err := token.UnmarshalText([]byte(rest)); err != nil {
-			b.problems = append(b.problems, err)
+			l.problems = append(l.problems, err)
 		}
-		if token.Compare(b.latest) < 0 {
-			if b.refused++; b.refused == 1 {
-				b.say("%s still writes; the book refuses it: %s got the lock after it", name, b.holder)
+		if token.Compare(l.latest) < 0 {
+			if l.rejected++; l.rejected == 1 {
+				l.logf("%s's write is rejected: %s has a newer fencing token", name, l.holder)
 			}
 			return
 		}
-		b.latest = token
-		b.entries++
+		l.latest = token
+		l.entries++
 	case "charged":
-		if other, twice := b.charged[rest]; twice {
-			b.problems = append(b.problems, fmt.Errorf("order %s was charged by %s and by %s", rest, other, name))
+		if other, twice := l.charged[rest]; twice {
+			l.problems = append(l.problems,
+				fmt.Errorf("order %s was charged by both %s and %s", rest, other, name))
 		}
-		b.charged[rest] = name
+		l.charged[rest] = name
 	case "gift":
-		b.gifts++
+		l.gifts++
 	default:
-		b.problems = append(b.problems, fmt.Errorf("%s: %s", name, line))
+		l.problems = append(l.problems, fmt.Errorf("%s: %s", name, line))
 	}
 }
 
-// say prints what happened. The caller holds mu.
-func (b *book) say(format string, args ...any) {
-	fmt.Printf("%5.1f s  %s\n", time.Since(b.began).Seconds(), fmt.Sprintf(format, args...))
+// logf prints a line of the timeline. The caller must hold l.mu.
+func (l *ledger) logf(format string, args ...any) {
+	fmt.Printf("%5.1f s  %s\n", time.Since(l.start).Seconds(), fmt.Sprintf(format, args...))
 }
 
-// A worker is one of the processes, as the parent has it.
+// A worker is the parent's handle on a child process that runs runWorker.
 type worker struct {
 	name string
 	*child.Process
 }
 
-func (w *worker) tell(line string) { _, _ = fmt.Fprintln(w.Stdin, line) } // one that was killed hears nothing
+// send sends a command to the worker. It ignores errors, because the worker may
+// have been killed.
+func (w *worker) send(line string) { _, _ = fmt.Fprintln(w.Stdin, line) }
 
-func start(name string, join []string, b *book) (*worker, error) {
-	process, err := child.Start(asWorker+"="+name, joinThem+"="+strings.Join(join, ","))
+// startWorker starts a worker process and passes its output to the ledger.
+func startWorker(name string, join []string, l *ledger) (*worker, error) {
+	process, err := child.Start(nameEnv+"="+name, joinEnv+"="+strings.Join(join, ","))
 	if err != nil {
 		return nil, err
 	}
 	go func() {
 		for lines := bufio.NewScanner(process.Stdout); lines.Scan(); {
-			b.hear(name, lines.Text())
+			l.handleLine(name, lines.Text())
 		}
 	}()
 	return &worker{name, process}, nil
 }
 
-// show is the whole story.
-func show(ctx context.Context) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, wholeTime, fmt.Errorf("it took longer than %v", wholeTime))
+// runDemo runs the demonstration in the parent process.
+func runDemo(ctx context.Context) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, demoTimeout,
+		fmt.Errorf("timed out after %v", demoTimeout))
 	defer cancel()
 	names := []string{"anna", "bert", "cora", "dora", "emil"}
-	fmt.Print("Five processes share a lock, and get the same orders.\n\n")
-	b := &book{began: time.Now(), ready: make(chan struct{}, len(names)), charged: make(map[string]string)}
+	fmt.Print("Five processes compete for a lock and receive the same orders.\n\n")
+	l := &ledger{start: time.Now(), ready: make(chan struct{}, len(names)), charged: make(map[string]string)}
 	join, err := freeAddrs(len(names))
 	if err != nil {
 		return err
@@ -160,86 +177,91 @@ func show(ctx context.Context) error {
 		}
 	}()
 	for i, name := range names {
-		if workers[name], err = start(name, append([]string{join[i]}, join...), b); err != nil {
+		if workers[name], err = startWorker(name, append([]string{join[i]}, join...), l); err != nil {
 			return err
 		}
 	}
 	for range names {
 		select {
-		case <-b.ready:
+		case <-l.ready:
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
 	go func() {
-		for i := range orders { // each worker gets each, as if a client asked again and again
+		// Send every order to every worker, as if a client kept retrying.
+		for i := range orders {
 			for _, w := range workers {
-				w.tell(fmt.Sprint("order ", i))
+				w.send(fmt.Sprint("order ", i))
 			}
 			time.Sleep(30 * time.Millisecond)
 		}
 	}()
-	time.Sleep(calmTime)
-	holder, err := b.surprise(ctx, "is killed")
+	time.Sleep(steadyTime)
+	holder, err := l.announceFault(ctx, "is killed")
 	if err != nil {
 		return err
 	}
 	if err := workers[holder].Signal(os.Kill); err != nil {
 		return err
 	}
-	time.Sleep(2 * calmTime)
-	if holder, err = b.surprise(ctx, "is cut off from the others, and does not notice"); err != nil {
+	time.Sleep(2 * steadyTime)
+	if holder, err = l.announceFault(ctx, "is partitioned but keeps writing"); err != nil {
 		return err
 	}
-	lost := workers[holder]
-	lost.tell("cut")
-	time.Sleep(cutTime)
-	b.mu.Lock()
-	b.say("%s reaches the others again", lost.name)
-	b.mu.Unlock()
-	lost.tell("mend")
-	time.Sleep(calmTime)
-	return b.close(ctx)
+	isolated := workers[holder]
+	isolated.send("disconnect")
+	time.Sleep(partitionTime)
+	l.mu.Lock()
+	l.logf("%s is reconnected", isolated.name)
+	l.mu.Unlock()
+	isolated.send("reconnect")
+	time.Sleep(steadyTime)
+	return l.summarize(ctx)
 }
 
-// surprise waits until a worker has just got the lock, and says what happens to it.
-func (b *book) surprise(ctx context.Context, what string) (holder string, err error) {
+// announceFault waits until a worker has just acquired the lock, logs the fault
+// that the caller is about to inject, and returns the worker's name.
+func (l *ledger) announceFault(ctx context.Context, fault string) (holder string, err error) {
 	for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
-		b.mu.Lock()
-		if time.Since(b.since) < holdTime/2 {
-			defer b.mu.Unlock()
-			b.say("%s %s", b.holder, what)
-			return b.holder, nil
+		l.mu.Lock()
+		if time.Since(l.since) < holdTime/2 {
+			defer l.mu.Unlock()
+			l.logf("%s %s", l.holder, fault)
+			return l.holder, nil
 		}
-		b.mu.Unlock()
+		l.mu.Unlock()
 	}
 	return "", context.Cause(ctx)
 }
 
-// close says what came of all that.
-func (b *book) close(ctx context.Context) error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	fmt.Printf("\n%d entries in the book, %d refused. %d of %d orders were charged, none of them twice.\n", b.entries, b.refused, len(b.charged), orders)
-	fmt.Printf("%d of them got a gift; there were %d.\n", b.gifts, gifts)
+// summarize prints the totals and returns an error if any check failed.
+func (l *ledger) summarize(ctx context.Context) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	fmt.Printf("\nThe ledger accepted %d entries and rejected %d.\n", l.entries, l.rejected)
+	fmt.Printf("%d of %d orders were charged, none of them twice.\n", len(l.charged), orders)
+	fmt.Printf("%d orders got a gift; the quota was %d.\n", l.gifts, giftQuota)
 	switch {
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
-	case len(b.problems) > 0:
-		return errors.Join(b.problems...)
-	case b.gifts > gifts:
-		return errors.New("more gifts were given than there were")
-	case b.refused == 0:
-		return errors.New("nothing was refused: was nobody cut off?")
+	case len(l.problems) > 0:
+		return errors.Join(l.problems...)
+	case l.gifts > giftQuota:
+		return errors.New("gift quota exceeded")
+	case l.rejected == 0:
+		return errors.New("the ledger rejected no writes from the partitioned worker")
 	}
-	fmt.Println("No two had the lock at the same time.")
-	return b.missing()
+	fmt.Println("No two processes held the lock at the same time.")
+	return l.checkMissing()
 }
 
-// missing is an error if orders were charged by nobody, but for those that the process which was killed was about to charge.
-func (b *book) missing() error {
-	if missing := orders - len(b.charged); missing > 3 {
-		return fmt.Errorf("%d orders were charged by nobody", missing)
+// checkMissing returns an error if orders were left uncharged. It tolerates a
+// few, because the killed worker may have claimed orders that it had not yet
+// charged.
+func (l *ledger) checkMissing() error {
+	if missing := orders - len(l.charged); missing > 3 {
+		return fmt.Errorf("%d orders were never charged", missing)
 	}
 	return nil
 }

@@ -15,31 +15,33 @@ import (
 )
 
 const (
-	asWorker = "LOCK_WORKER" // the environment of a worker has its name there
-	joinThem = "LOCK_JOIN"   // its own address, and those of all
+	nameEnv = "LOCK_WORKER" // environment variable: the worker's name
+	joinEnv = "LOCK_JOIN"   // environment variable: own address, then all addresses
 
-	lockTime = time.Second // after which the lock is free, if its holder is gone
-	holdTime = 400 * time.Millisecond
-	gifts    = 250 // the first orders get one
+	lockTTL   = time.Second // time until a dead holder's lock expires
+	holdTime  = 400 * time.Millisecond
+	giftQuota = 250 // number of orders that get a free gift
 )
 
-// work is what a process does with the lock and with orders.
-func work(ctx context.Context, name string) error {
-	addrs := strings.Split(os.Getenv(joinThem), ",")
-	link := new(cable)
-	listener, err := link.listen(addrs[0])
+// runWorker runs a worker process. It competes for the lock and charges the
+// orders that arrive on standard input.
+func runWorker(ctx context.Context, name string) error {
+	addrs := strings.Split(os.Getenv(joinEnv), ",")
+	network := new(link)
+	listener, err := network.listen(addrs[0])
 	if err != nil {
 		return err
 	}
 	node, err := peercache.Start(ctx, peercache.Config{
-		Name: name, Listener: listener, DialContext: link.dial, Join: addrs[1:],
+		Name: name, Listener: listener, DialContext: network.dial, Join: addrs[1:],
 		Consensus: consensus.New(consensus.Options{}), Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		return err
 	}
 	defer node.Close()
-	// Without this a process that starts alone is a cluster of its own until it has found the others.
+	// Wait for all the workers. Otherwise a worker that starts first would act
+	// as a single-node cluster until it discovers its peers.
 	if err := node.WaitMembers(ctx, len(addrs)-1); err != nil {
 		return err
 	}
@@ -47,7 +49,10 @@ func work(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	charged, err := peercache.New(node, "charged", peercache.Options[string]{Consistency: peercache.Linearizable, TTL: 24 * time.Hour})
+	charged, err := peercache.New(node, "charged", peercache.Options[string]{
+		Consistency: peercache.Linearizable,
+		TTL:         24 * time.Hour,
+	})
 	if err != nil {
 		return err
 	}
@@ -62,77 +67,87 @@ func work(ctx context.Context, name string) error {
 
 	go func() {
 		for ctx.Err() == nil {
-			expires := time.Now().Add(lockTime) // at the earliest
-			if token, ok := take(ctx, locks, name); ok {
-				fmt.Println("has")
-				got := time.Now()
-				write(token, link)
-				fmt.Println("held", got.UnixNano(), min(time.Now().UnixNano(), expires.UnixNano()))
-				// If the lock is another's by now, this does nothing.
-				_ = locks.DeleteVersion(ctx, "book", token)
+			expires := time.Now().Add(lockTTL) // earliest time at which the lock can expire
+			if token, ok := tryLock(ctx, locks, name); ok {
+				fmt.Println("acquired")
+				acquired := time.Now()
+				writeEntries(token, network)
+				fmt.Println("held", acquired.UnixNano(), min(time.Now().UnixNano(), expires.UnixNano()))
+				// Release the lock. DeleteVersion has no effect if the lock has
+				// expired and another worker has acquired it.
+				_ = locks.DeleteVersion(ctx, "ledger", token)
 			}
 			time.Sleep(50 * time.Millisecond)
 		}
 	}()
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		switch what, order, _ := strings.Cut(lines.Text(), " "); what {
+		switch command, order, _ := strings.Cut(lines.Text(), " "); command {
 		case "order":
 			go func() {
 				if charge(ctx, charged, order, name) && takeGift(ctx, quotas) {
 					fmt.Println("gift")
 				}
 			}()
-		case "cut":
-			link.cut()
-		case "mend":
-			link.mend()
+		case "disconnect":
+			network.disconnect()
+		case "reconnect":
+			network.reconnect()
 		}
 	}
-	return nil // the parent has gone
+	return nil // the parent has exited
 }
 
-// take takes the lock if it is free. The token is greater than those of all who had it before.
-func take(ctx context.Context, locks *peercache.Cache[string], name string) (token peercache.Version, ok bool) {
-	err := locks.Set(ctx, "book", name, peercache.IfAbsent(), peercache.WithTTL(lockTime), peercache.ReportVersion(&token))
+// tryLock acquires the lock if it is free. It returns a fencing token that is
+// greater than the token of every previous holder.
+func tryLock(ctx context.Context, locks *peercache.Cache[string], name string) (token peercache.Version, ok bool) {
+	err := locks.Set(ctx, "ledger", name,
+		peercache.IfAbsent(), peercache.WithTTL(lockTTL), peercache.ReportVersion(&token))
 	return token, err == nil
 }
 
-// write writes into the book for a while. A good program would look at its clock and stop in time. This one does not, as a
-// process that was stopped for a moment cannot: the book looks at the token.
-func write(token peercache.Version, link *cable) {
-	for began := time.Now(); time.Since(began) < holdTime || link.isCut(); time.Sleep(50 * time.Millisecond) {
+// writeEntries writes to the ledger for holdTime, or for as long as the network
+// is down. It deliberately ignores the lock's expiry, as a process that was
+// paused would. The ledger is safe anyway because it checks the fencing token.
+func writeEntries(token peercache.Version, network *link) {
+	for start := time.Now(); time.Since(start) < holdTime || network.isDown(); time.Sleep(50 * time.Millisecond) {
 		fmt.Println("writes", token)
 	}
 }
 
-// charge charges an order unless another process does, or did, and reports whether it was this one.
+// charge charges an order unless another worker has already claimed it. It
+// reports whether this worker made the charge.
 func charge(ctx context.Context, charged *peercache.Cache[string], order, name string) bool {
-	for tried := false; ctx.Err() == nil; tried = true {
+	for retry := false; ctx.Err() == nil; retry = true {
 		err := charged.Set(ctx, order, name, peercache.IfAbsent())
 		if errors.Is(err, peercache.ErrConflict) {
-			if !tried {
+			if !retry {
 				return false
 			}
-			// An earlier attempt failed, and may have been applied all the same: who has the order?
-			var by string
-			if by, err = charged.Get(ctx, order); err == nil && by != name {
+			// An earlier attempt returned an error but may still have been
+			// applied. Check which worker claimed the order.
+			var owner string
+			if owner, err = charged.Get(ctx, order); err == nil && owner != name {
 				return false
 			}
 		}
 		if err == nil {
-			fmt.Println("charged", order) // here the money moves
+			fmt.Println("charged", order) // a real service would take the payment here
 			return true
 		}
-		time.Sleep(100 * time.Millisecond) // this process is cut off: it can know nothing of the order
+		// The outcome is unknown, probably because of a partition. Back off and
+		// retry.
+		time.Sleep(100 * time.Millisecond)
 	}
 	return false
 }
 
-// takeGift takes one of the gifts, if one is left. After an error it may be counted and not given, never the other way round.
+// takeGift takes a gift from the quota and reports whether it succeeded. After
+// an error a gift may be counted without being given out, but a gift is never
+// given out without being counted.
 func takeGift(ctx context.Context, quotas *peercache.Cache[int]) bool {
 	err := quotas.Update(ctx, "gifts", func(taken int, _ bool) (int, error) {
-		if taken == gifts {
-			return 0, errors.New("none is left")
+		if taken == giftQuota {
+			return 0, errors.New("no gifts left")
 		}
 		return taken + 1, nil
 	})

@@ -1,11 +1,14 @@
-// Memcached is the program that many an article about distributed caches ends with: gomemcache, three
-// servers, and the CRC-32 of a key, modulo three, to choose one. Here the servers are three peers of
-// one cache, as processes of their own on this machine. So every key that is set through one port is
-// there through all of them, and when a peer is killed with kill -9 in the middle, the program goes
-// on with another port: no value is lost, and no more fails than the connections to that peer.
+// Memcached shows how to use a peercache cluster from a memcached client.
 //
-// It takes about six seconds, and ends with status 0 if all is as promised. With -serve the peers
-// stay, at ports 11211 to 11213, for telnet and any client of memcached's, Redis's or HTTP.
+// The client is the usual gomemcache setup, which picks one of three servers by
+// the CRC-32 of the key. The servers are three peers of one cache, each in a
+// child process, so every key can be read through any of them. When one peer is
+// killed with SIGKILL, the client fails over to the next server and no value is
+// lost. The run takes about six seconds, and the exit status is 0 if all checks
+// pass.
+//
+// With the -serve flag, the peers keep running on ports 11211 to 11213, where
+// you can try them with telnet or any memcached, Redis or HTTP client.
 package main
 
 import (
@@ -32,9 +35,9 @@ const (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	run := show
-	if os.Getenv(asPeer) != "" {
-		run = bePeer
+	run := runDemo
+	if os.Getenv(listenEnv) != "" {
+		run = runPeer
 	}
 	if err := run(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "memcached:", err)
@@ -42,7 +45,7 @@ func main() {
 	}
 }
 
-// A cache is the three servers, as the article has them.
+// A cache is a memcached client that shards keys across several servers.
 type cache struct {
 	servers []*memcache.Client
 	ports   []string
@@ -58,16 +61,17 @@ func newCache(addrs []string) *cache {
 	return c
 }
 
-// choose returns the number of the server for a key.
-func (c *cache) choose(key string) int {
+// serverIndex returns the index of the preferred server for key.
+func (c *cache) serverIndex(key string) int {
 	return int(crc32.ChecksumIEEE([]byte(key)) % uint32(len(c.servers)))
 }
 
-// try asks the server for a key, and when that does not answer the next one: here each has all keys.
-// It returns how many did not answer.
-func (c *cache) try(key string, ask func(*memcache.Client) error) (failed int, err error) {
+// withFailover calls op on the preferred server for key. If that fails, it
+// tries the other servers in turn, which works because every peer can serve
+// every key. It returns the number of failed attempts.
+func (c *cache) withFailover(key string, op func(*memcache.Client) error) (failed int, err error) {
 	for i := range c.servers {
-		err = ask(c.servers[(c.choose(key)+i)%len(c.servers)])
+		err = op(c.servers[(c.serverIndex(key)+i)%len(c.servers)])
 		if err == nil || err == memcache.ErrCacheMiss {
 			return failed, err
 		}
@@ -77,13 +81,13 @@ func (c *cache) try(key string, ask func(*memcache.Client) error) (failed int, e
 }
 
 func (c *cache) set(key, value string) (failed int, err error) {
-	return c.try(key, func(s *memcache.Client) error {
+	return c.withFailover(key, func(s *memcache.Client) error {
 		return s.Set(&memcache.Item{Key: key, Value: []byte(value)})
 	})
 }
 
 func (c *cache) get(key string) (value string, failed int, err error) {
-	failed, err = c.try(key, func(s *memcache.Client) error {
+	failed, err = c.withFailover(key, func(s *memcache.Client) error {
 		item, err := s.Get(key)
 		if err == nil {
 			value = string(item.Value)
@@ -95,19 +99,19 @@ func (c *cache) get(key string) (value string, failed int, err error) {
 
 func keyOf(i int) string { return fmt.Sprintf("user:%d", i) }
 
-// show runs the whole story.
-func show(ctx context.Context) error {
-	stay := flag.Bool("serve", false, "keep three peers at ports 11211 to 11213")
+// runDemo runs the demonstration in the parent process.
+func runDemo(ctx context.Context) error {
+	serve := flag.Bool("serve", false, "run three peers on ports 11211 to 11213 until interrupted")
 	flag.Parse()
-	peers, err := startPeers(ctx, *stay)
-	defer endPeers(peers)
+	peers, err := startPeers(ctx, *serve)
+	defer stopPeers(peers)
 	if err != nil {
 		return err
 	}
-	c := newCache([]string{peers[0].clients, peers[1].clients, peers[2].clients})
-	fmt.Printf("three peers, for clients at %v\n", c.ports)
-	if *stay {
-		fmt.Println("try: redis-cli -p 11212 set a 1; curl localhost:11213/v1/keys/a")
+	c := newCache([]string{peers[0].clientAddr, peers[1].clientAddr, peers[2].clientAddr})
+	fmt.Printf("Three peers accept clients at %v.\n", c.ports)
+	if *serve {
+		fmt.Println("Try: redis-cli -p 11212 set a 1; curl localhost:11213/v1/keys/a")
 		<-ctx.Done()
 		return nil
 	}
@@ -121,60 +125,63 @@ func show(ctx context.Context) error {
 		for port, server := range c.servers {
 			item, err := server.Get(keyOf(i))
 			if err != nil || string(item.Value) != "0" {
-				return fmt.Errorf("%s through %s: %v", keyOf(i), c.ports[port], err)
+				return fmt.Errorf("get %s from %s: %v", keyOf(i), c.ports[port], err)
 			}
 		}
 	}
-	fmt.Printf("%d keys set through the port that crc32 chooses, and read through each of the three\n", keys)
+	fmt.Printf("Set %d keys, sharded by CRC-32, and read each key from all three peers.\n", keys)
 
-	all := c.work(ctx, func() {
-		fmt.Printf("kill -9 of the peer at %s\n", c.ports[1])
+	total := c.runWorkload(ctx, func() {
+		fmt.Printf("Killing the peer at %s with SIGKILL.\n", c.ports[1])
 		peers[1].Kill()
 	})
-	fmt.Printf("%d requests in %v, the slowest %v\n", all.requests, workTime, all.slowest.Round(time.Millisecond))
-	fmt.Printf("%d went to the killed peer and then to the next port; %d failed, %d values were lost\n", all.moved, all.failed, all.lost)
-	if all.failed > 0 || all.lost > 0 {
-		return fmt.Errorf("that is not as promised: %v", all.err)
+	fmt.Printf("Made %d requests in %v; the slowest took %v.\n",
+		total.requests, workTime, total.slowest.Round(time.Millisecond))
+	fmt.Printf("%d requests failed over to another peer, %d failed, and %d values were lost.\n",
+		total.failovers, total.failed, total.lost)
+	if total.failed > 0 || total.lost > 0 {
+		return fmt.Errorf("requests failed or values were lost: %v", total.err)
 	}
 	return nil
 }
 
-// A tally is what came of the requests of a worker, or of all.
-type tally struct {
-	requests, moved, failed, lost int
-	slowest                       time.Duration
-	err                           error
+// stats summarizes the requests of one or more workers.
+type stats struct {
+	requests, failovers, failed, lost int
+	slowest                           time.Duration
+	err                               error
 }
 
-// work has workers write and read their keys all the time, and see that each read gives what was
-// written last. kill is called in the middle.
-func (c *cache) work(ctx context.Context, kill func()) (all tally) {
+// runWorkload runs the workers for workTime and returns their combined
+// statistics. It calls kill after killAfter has elapsed.
+func (c *cache) runWorkload(ctx context.Context, kill func()) (total stats) {
 	ctx, cancel := context.WithTimeout(ctx, workTime)
 	defer cancel()
-	tallies := make([]tally, workers)
-	var wait sync.WaitGroup
+	perWorker := make([]stats, workers)
+	var wg sync.WaitGroup
 	for w := range workers {
-		wait.Go(func() { tallies[w] = c.workOn(ctx, w) })
+		wg.Go(func() { perWorker[w] = c.runWorker(ctx, w) })
 	}
 	time.AfterFunc(killAfter, kill)
-	wait.Wait()
-	for _, t := range tallies {
-		all.requests, all.moved = all.requests+t.requests, all.moved+t.moved
-		all.failed, all.lost = all.failed+t.failed, all.lost+t.lost
-		all.slowest = max(all.slowest, t.slowest)
+	wg.Wait()
+	for _, t := range perWorker {
+		total.requests, total.failovers = total.requests+t.requests, total.failovers+t.failovers
+		total.failed, total.lost = total.failed+t.failed, total.lost+t.lost
+		total.slowest = max(total.slowest, t.slowest)
 		if t.err != nil {
-			all.err = t.err
+			total.err = t.err
 		}
 	}
-	return all
+	return total
 }
 
-// workOn writes and reads each workers'th key.
-func (c *cache) workOn(ctx context.Context, worker int) (t tally) {
-	note := func(began time.Time, moved int, err error) {
+// runWorker repeatedly writes this worker's share of the keys until ctx is
+// done, and checks that each read returns the value just written.
+func (c *cache) runWorker(ctx context.Context, worker int) (t stats) {
+	record := func(start time.Time, failovers int, err error) {
 		t.requests++
-		t.moved += moved
-		t.slowest = max(t.slowest, time.Since(began))
+		t.failovers += failovers
+		t.slowest = max(t.slowest, time.Since(start))
 		if err != nil {
 			t.failed++
 			t.err = err
@@ -183,12 +190,12 @@ func (c *cache) workOn(ctx context.Context, worker int) (t tally) {
 	for round := 1; ctx.Err() == nil; round++ {
 		for i := worker; i < keys && ctx.Err() == nil; i += workers {
 			key, value := keyOf(i), fmt.Sprint(round)
-			began := time.Now()
-			moved, err := c.set(key, value)
-			note(began, moved, err)
-			began = time.Now()
-			got, moved, err := c.get(key)
-			note(began, moved, err)
+			start := time.Now()
+			failovers, err := c.set(key, value)
+			record(start, failovers, err)
+			start = time.Now()
+			got, failovers, err := c.get(key)
+			record(start, failovers, err)
 			if err == nil && got != value {
 				t.lost++
 				t.err = fmt.Errorf("%s is %q after %q was set", key, got, value)

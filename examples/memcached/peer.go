@@ -15,18 +15,20 @@ import (
 	"github.com/peercache/peercache/front"
 )
 
-// In the environment of a process that is a peer: the address for its clients, and for which others
-// to look.
+// These environment variables configure a child process as a peer. They hold
+// the address on which it serves clients and the addresses of the peers to
+// join.
 const (
-	asPeer   = "PEERCACHE_MEMCACHED_CLIENTS"
-	joinThem = "PEERCACHE_MEMCACHED_JOIN"
+	listenEnv = "PEERCACHE_MEMCACHED_CLIENTS"
+	joinEnv   = "PEERCACHE_MEMCACHED_JOIN"
 )
 
-// bePeer is all that a program does to be one of the servers. It ends when its parent does.
-func bePeer(ctx context.Context) error {
+// runPeer serves a cache to memcached, Redis and HTTP clients until the parent
+// process exits. This is the code to copy into your own server.
+func runPeer(ctx context.Context) error {
 	node, err := peercache.Start(ctx, peercache.Config{
 		Listen: "127.0.0.1:0",
-		Join:   strings.Fields(os.Getenv(joinThem)),
+		Join:   strings.Fields(os.Getenv(joinEnv)),
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
@@ -37,7 +39,7 @@ func bePeer(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	ln, err := net.Listen("tcp", os.Getenv(asPeer))
+	ln, err := net.Listen("tcp", os.Getenv(listenEnv))
 	if err != nil {
 		return err
 	}
@@ -48,26 +50,27 @@ func bePeer(ctx context.Context) error {
 		return err
 	}
 	fmt.Println(node.Addr(), ln.Addr())
-	io.Copy(io.Discard, os.Stdin) // until the parent closes it, or is no more
+	io.Copy(io.Discard, os.Stdin) // block until the parent closes the pipe or exits
 	return nil
 }
 
-// A peer is one of the processes as their parent sees it.
+// A peer is the parent's handle on a child process that runs runPeer.
 type peer struct {
-	members, clients string // addresses
+	peerAddr, clientAddr string // listen addresses for peers and for clients
 	*child.Process
 }
 
-// startPeers starts this program again three times.
+// startPeers starts three peers as child processes. They serve clients on ports
+// 11211 to 11213 if fixed is true, and on random ports otherwise.
 func startPeers(ctx context.Context, fixed bool) (peers []*peer, err error) {
 	var join []string
 	for i := range 3 {
-		clients := "127.0.0.1:0"
+		clientAddr := "127.0.0.1:0"
 		if fixed {
-			clients = fmt.Sprintf("127.0.0.1:%d", 11211+i)
+			clientAddr = fmt.Sprintf("127.0.0.1:%d", 11211+i)
 		}
 		p := new(peer)
-		if p.Process, err = child.Start(asPeer+"="+clients, joinThem+"="+strings.Join(join, " ")); err != nil {
+		if p.Process, err = child.Start(listenEnv+"="+clientAddr, joinEnv+"="+strings.Join(join, " ")); err != nil {
 			return peers, err
 		}
 		context.AfterFunc(ctx, p.Stop)
@@ -76,14 +79,14 @@ func startPeers(ctx context.Context, fixed bool) (peers []*peer, err error) {
 		if err != nil {
 			return peers, fmt.Errorf("peer %d did not start", i+1)
 		}
-		p.members, p.clients, _ = strings.Cut(strings.TrimSpace(line), " ")
-		join = append(join, p.members)
+		p.peerAddr, p.clientAddr, _ = strings.Cut(strings.TrimSpace(line), " ")
+		join = append(join, p.peerAddr)
 	}
 	return peers, nil
 }
 
-// endPeers ends the peers that run.
-func endPeers(peers []*peer) {
+// stopPeers stops the peers and waits for them to exit.
+func stopPeers(peers []*peer) {
 	for _, p := range peers {
 		p.Stop()
 	}

@@ -1,13 +1,16 @@
-// Observability runs three peers with some traffic, and shows all that an operator can have of them:
-// the status page, metrics for Prometheus, and traces.
+// Observability shows how to set up the status page, Prometheus metrics and
+// OpenTelemetry tracing. It runs three peers with simulated traffic until it is
+// interrupted.
 //
 //	cd examples/observability && go run .
 //
-// Open http://127.0.0.1:8080 for the page and http://127.0.0.1:8080/metrics for the metrics. Each line on
-// the standard output is a span: a request of the program, what it asked another peer, and the load
-// there, which have one TraceID. The program runs until it is interrupted.
+// The status page is at http://127.0.0.1:8080 and the metrics are at
+// http://127.0.0.1:8080/metrics. Spans are printed to standard output, one per
+// line. An application request, the call it makes to another peer, and the load
+// on that peer all share one TraceID.
 //
-// A real program has one peer, and so one of each of what startPeer makes.
+// A real program runs a single node, so it needs the setup in startPeer only
+// once.
 package main
 
 import (
@@ -40,7 +43,7 @@ import (
 )
 
 func main() {
-	listen := flag.String("listen", "127.0.0.1:8080", "address of the page and the metrics")
+	listen := flag.String("listen", "127.0.0.1:8080", "address for the status page and metrics")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
@@ -48,13 +51,14 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Fprintf(os.Stderr, "http://%s and http://%[1]s/metrics\n", ln.Addr())
+	fmt.Fprintf(os.Stderr, "status page: http://%s\nmetrics:     http://%[1]s/metrics\n", ln.Addr())
 	if err := run(ctx, ln, os.Stdout); err != nil {
 		log.Fatal(err)
 	}
 }
 
-// run shows three peers on a listener until ctx ends, and writes their spans.
+// run starts three peers and serves their status page and metrics on ln until
+// ctx is canceled. It writes the peers' trace spans to spans.
 func run(ctx context.Context, ln net.Listener, spans io.Writer) error {
 	var first *peer
 	for i := range 3 {
@@ -66,7 +70,7 @@ func run(ctx context.Context, ln net.Listener, spans io.Writer) error {
 		if first == nil {
 			first = p
 		}
-		go p.work(ctx)
+		go p.generateTraffic(ctx)
 	}
 	mux := http.NewServeMux()
 	mux.Handle("/", status.Handler(first.node, status.Options{}))
@@ -79,15 +83,15 @@ func run(ctx context.Context, ln net.Listener, spans io.Writer) error {
 	return nil
 }
 
-// A peer is what a program has of this.
+// A peer is one instance of the application, with its own node and tracer.
 type peer struct {
-	node     *peercache.Node
-	users    *peercache.Cache[string]
-	requests trace.Tracer // of the program itself
-	close    func()
+	node   *peercache.Node
+	users  *peercache.Cache[string]
+	tracer trace.Tracer // creates the application's own spans
+	close  func()
 }
 
-// startPeer starts a peer that joins the first one, if there is one.
+// startPeer starts an instrumented peer. It joins first, unless first is nil.
 func startPeer(ctx context.Context, name string, first *peer, spans io.Writer) (*peer, error) {
 	cfg := peercache.Config{Name: name, Listen: "127.0.0.1:0", MaxBytes: 1 << 20}
 	if first != nil {
@@ -98,28 +102,40 @@ func startPeer(ctx context.Context, name string, first *peer, spans io.Writer) (
 		return nil, err
 	}
 
-	// Metrics. A program with one node needs no label for it.
+	// Register the metrics. The node label is needed only because this process
+	// runs several nodes.
 	registry := prometheus.WrapRegistererWith(prometheus.Labels{"node": name}, prometheus.DefaultRegisterer)
 	collector := peercacheprom.NewCollector(node)
 	registry.MustRegister(collector)
 
-	// Traces. One request in 50 is followed, on all peers that it comes to.
+	// Trace one request in 50. A sampled trace continues on every peer that the
+	// request reaches.
 	exporter, err := stdouttrace.New(stdouttrace.WithWriter(spans))
 	if err != nil {
 		return nil, err
 	}
-	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.TraceIDRatioBased(0.02))),
-		sdktrace.WithResource(resource.NewSchemaless(attribute.String("service.name", "observability"), attribute.String("service.instance.id", name))))
+	provider := sdktrace.NewTracerProvider(
+		sdktrace.WithBatcher(exporter),
+		sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.TraceIDRatioBased(0.02))),
+		sdktrace.WithResource(resource.NewSchemaless(
+			attribute.String("service.name", "observability"),
+			attribute.String("service.instance.id", name),
+		)),
+	)
 	stop, err := peercacheotel.Start(node, peercacheotel.Options{TracerProvider: provider})
 	if err != nil {
 		return nil, err
 	}
 
-	users, err := peercache.New(node, "users", peercache.Options[string]{Load: askDatabase, TTL: 30 * time.Second, NegativeTTL: time.Second})
+	users, err := peercache.New(node, "users", peercache.Options[string]{
+		Load:        queryDatabase,
+		TTL:         30 * time.Second,
+		NegativeTTL: time.Second,
+	})
 	if err != nil {
 		return nil, err
 	}
-	return &peer{node: node, users: users, requests: provider.Tracer("observability"), close: func() {
+	return &peer{node: node, users: users, tracer: provider.Tracer("observability"), close: func() {
 		stop()
 		registry.Unregister(collector)
 		node.Close()
@@ -131,8 +147,9 @@ func startPeer(ctx context.Context, name string, first *peer, spans io.Writer) (
 
 var errDatabase = errors.New("the database is busy")
 
-// askDatabase stands for a query that takes a while, finds nothing now and then, and fails at times.
-func askDatabase(ctx context.Context, id string) (string, error) {
+// queryDatabase simulates a slow query that sometimes finds no row and
+// occasionally fails.
+func queryDatabase(ctx context.Context, id string) (string, error) {
 	select {
 	case <-time.After(time.Duration(rand.ExpFloat64() * float64(20*time.Millisecond))):
 	case <-ctx.Done():
@@ -147,8 +164,9 @@ func askDatabase(ctx context.Context, id string) (string, error) {
 	return "user " + id + strings.Repeat(" and more", rand.IntN(200)), nil
 }
 
-// work asks for users, some much more often than others, and changes one now and then.
-func (p *peer) work(ctx context.Context) {
+// generateTraffic issues requests until ctx is canceled. User IDs follow a Zipf
+// distribution, so a few keys are hot.
+func (p *peer) generateTraffic(ctx context.Context) {
 	popular := rand.NewZipf(rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64())), 1.1, 10, 5000)
 	for range time.Tick(2 * time.Millisecond) {
 		if ctx.Err() != nil {
@@ -158,12 +176,13 @@ func (p *peer) work(ctx context.Context) {
 	}
 }
 
-// serve is a request to the program.
+// serve simulates one application request. One request in 50 is a write.
 func (p *peer) serve(ctx context.Context, id string) {
-	ctx, span := p.requests.Start(ctx, "GET /users/{id}")
+	ctx, span := p.tracer.Start(ctx, "GET /users/{id}")
 	defer span.End()
 	if rand.IntN(50) == 0 {
-		_ = p.users.Set(ctx, id, "user "+id+", changed") // a real program answers with the error
+		// A real handler would report the error.
+		_ = p.users.Set(ctx, id, "user "+id+", changed")
 		return
 	}
 	_, _ = p.users.Get(ctx, id)

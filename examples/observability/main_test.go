@@ -19,32 +19,34 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-const wait = 30 * time.Second // for what takes a moment
+const timeout = 30 * time.Second // generous limit for conditions that the tests poll
 
-// spans is what the program writes.
-type spans struct {
+// A spanBuffer collects the program's trace output. It is safe for concurrent
+// use.
+type spanBuffer struct {
 	mu   sync.Mutex
 	text strings.Builder // guarded by mu
 }
 
 // Write implements [io.Writer].
-func (s *spans) Write(p []byte) (int, error) {
+func (s *spanBuffer) Write(p []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.text.Write(p)
 }
 
-// start runs the program until the test is over, and returns its address.
-func start(t *testing.T) (addr string, written *spans) {
+// start runs the program until the test ends, and returns its address and trace
+// output.
+func start(t *testing.T) (addr string, written *spanBuffer) {
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
-	written = new(spans)
-	ended := make(chan error, 1)
-	go func() { ended <- run(ctx, ln, written) }()
+	written = new(spanBuffer)
+	done := make(chan error, 1)
+	go func() { done <- run(ctx, ln, written) }()
 	t.Cleanup(func() {
 		cancel()
-		require.NoError(t, <-ended)
+		require.NoError(t, <-done)
 	})
 	return ln.Addr().String(), written
 }
@@ -59,22 +61,24 @@ func get(t *testing.T, url string) string {
 	return string(body)
 }
 
-// tool runs promtool, and shows what it says if it fails.
-func tool(t *testing.T, input string, args ...string) {
+// promtool runs promtool with the given input, and fails the test with the
+// command's output on error.
+func promtool(t *testing.T, input string, args ...string) {
 	cmd := exec.Command("promtool", args...)
 	cmd.Stdin = strings.NewReader(input)
-	said, err := cmd.CombinedOutput()
-	require.NoError(t, err, string(said))
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, string(out))
 }
 
-// startPrometheus starts one that scrapes an address each second, and returns its own.
-func startPrometheus(t *testing.T, scrapes string) (addr string) {
+// startPrometheus starts a Prometheus server that scrapes target every second,
+// and returns the server's address.
+func startPrometheus(t *testing.T, target string) (addr string) {
 	rules, err := filepath.Abs("../../metrics/alerts.yml")
 	require.NoError(t, err)
 	dir := t.TempDir()
 	config := filepath.Join(dir, "prometheus.yml")
 	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil,
-		"global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [%q]\nscrape_configs: [{job_name: example, static_configs: [{targets: [%q]}]}]\n", rules, scrapes), 0o644))
+		"global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [%q]\nscrape_configs: [{job_name: example, static_configs: [{targets: [%q]}]}]\n", rules, target), 0o644))
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	addr = ln.Addr().String()
@@ -92,61 +96,63 @@ func startPrometheus(t *testing.T, scrapes string) (addr string) {
 			reply.Body.Close()
 		}
 		return err == nil && reply.StatusCode == http.StatusOK
-	}, wait, 50*time.Millisecond)
+	}, timeout, 50*time.Millisecond)
 	return addr
 }
 
-// expressions returns the queries of the dashboard, with all that it can choose chosen.
-func expressions(t *testing.T) (all []string) {
+// dashboardQueries returns the queries of the Grafana dashboard, with the
+// template variables set to match all jobs and caches.
+func dashboardQueries(t *testing.T) (all []string) {
 	text, err := os.ReadFile("../../metrics/grafana.json")
 	require.NoError(t, err)
 	var dashboard struct {
 		Panels []struct{ Targets []struct{ Expr string } }
 	}
 	require.NoError(t, json.Unmarshal(text, &dashboard))
-	choose := strings.NewReplacer("$job", ".*", "$cache", ".*", "$__rate_interval", "1m")
+	vars := strings.NewReplacer("$job", ".*", "$cache", ".*", "$__rate_interval", "1m")
 	for _, panel := range dashboard.Panels {
 		for _, target := range panel.Targets {
-			all = append(all, choose.Replace(target.Expr))
+			all = append(all, vars.Replace(target.Expr))
 		}
 	}
 	return all
 }
 
-// Prometheus scrapes the program, every panel of the dashboard has something to show, and no alert is broken.
+// TestPrometheus scrapes the program with a real Prometheus server. Every
+// dashboard query must return data and every alert rule must be healthy.
 func TestPrometheus(t *testing.T) {
 	for _, name := range []string{"prometheus", "promtool"} {
 		if _, err := exec.LookPath(name); err != nil {
 			t.Skip(name + " is not installed")
 		}
 	}
-	tool(t, "", "check", "rules", "../../metrics/alerts.yml")
-	tool(t, "", "test", "rules", "../../metrics/alerts_test.yml")
+	promtool(t, "", "check", "rules", "../../metrics/alerts.yml")
+	promtool(t, "", "test", "rules", "../../metrics/alerts_test.yml")
 	program, _ := start(t)
 	server := startPrometheus(t, program)
-	tool(t, get(t, "http://"+program+"/metrics"), "check", "metrics")
+	promtool(t, get(t, "http://"+program+"/metrics"), "check", "metrics")
 
-	for _, expr := range expressions(t) {
-		var answer struct{ Data struct{ Result []any } }
+	for _, expr := range dashboardQueries(t) {
+		var result struct{ Data struct{ Result []any } }
 		require.Eventually(t, func() bool {
-			said := get(t, "http://"+server+"/api/v1/query?query="+url.QueryEscape(expr))
-			return json.Unmarshal([]byte(said), &answer) == nil && len(answer.Data.Result) > 0
-		}, wait, 200*time.Millisecond, expr)
+			out := get(t, "http://"+server+"/api/v1/query?query="+url.QueryEscape(expr))
+			return json.Unmarshal([]byte(out), &result) == nil && len(result.Data.Result) > 0
+		}, timeout, 200*time.Millisecond, expr)
 	}
 	alerts, err := os.ReadFile("../../metrics/alerts.yml")
 	require.NoError(t, err)
 	require.Eventually(t, func() bool {
 		rules := get(t, "http://"+server+"/api/v1/rules")
 		return strings.Count(rules, `"health":"ok"`) == strings.Count(string(alerts), "- alert:")
-	}, wait, 200*time.Millisecond)
+	}, timeout, 200*time.Millisecond)
 }
 
 func TestPage(t *testing.T) {
 	program, written := start(t)
-	require.Eventually(t, func() bool { return strings.Contains(get(t, "http://"+program+"/"), "peer-3") }, wait, 50*time.Millisecond)
+	require.Eventually(t, func() bool { return strings.Contains(get(t, "http://"+program+"/"), "peer-3") }, timeout, 50*time.Millisecond)
 	require.Eventually(t, func() bool {
 		written.mu.Lock()
 		defer written.mu.Unlock()
 		return strings.Contains(written.text.String(), "peercache.load")
-	}, wait, 50*time.Millisecond)
+	}, timeout, 50*time.Millisecond)
 }

@@ -1,16 +1,18 @@
-// Quickstart starts three peers, as processes of their own on this machine,
-// that share a cache of pages from a slow origin: what go doc says about
-// packages of the standard library. It shows what the cache is for, step by
-// step, and checks every figure: a page is loaded once in the whole cluster, a
-// peer killed with kill -9 costs no Get and no reload, one that comes back is
-// filled by the others, and a deleted page is gone on all peers at once. At last it
-// shows what a peer says that was told of a wrong address.
+// Quickstart is a tour of peercache. It starts three peers as child processes
+// that share a cache of documentation pages. The slow data source behind the
+// cache is the go doc command. The program demonstrates and checks that:
 //
-// It ends by itself, with status 0 if all is as promised, and leaves nothing
-// behind.
+//   - each page is loaded only once in the whole cluster;
+//   - killing a peer with SIGKILL causes no failed Gets and no reloads;
+//   - a restarted peer gets its data from the other peers;
+//   - a deleted page disappears from all peers at once;
+//   - a node that cannot reach its join address logs a warning.
 //
-// What a program does to share a cache is in peer.go. The rest is the story
-// (main.go), the parent's side of a peer (process.go) and the table it prints.
+// The exit status is 0 if all checks pass.
+//
+// Start reading at runPeer in peer.go, which has the code to copy into your own
+// program. The file main.go contains the steps of the tour, process.go controls
+// the child processes, and table.go prints the results.
 package main
 
 import (
@@ -32,28 +34,31 @@ import (
 )
 
 const (
-	wholeTime = 40 * time.Second
-	many      = 8                      // readers of a peer that read at the same time
-	warmTimes = 50                     // how often every page is read in the warm pass
-	calmTime  = time.Second            // reading before the kill
-	afterTime = 500 * time.Millisecond // reading after the cluster has recovered
-	killTime  = 4 * time.Second        // about how long that pass takes, for the progress bar
+	demoTimeout   = 40 * time.Second
+	readers       = 8                      // concurrent readers per peer
+	warmPasses    = 50                     // reads of each page per peer in the warm step
+	beforeKill    = time.Second            // time spent reading before the kill
+	afterRecovery = 500 * time.Millisecond // time spent reading after recovery
+	killEstimate  = 4 * time.Second        // expected length of the kill step
 )
 
-// packages are the keys: the page of each is what go doc prints.
+// packages lists the cache keys. The value for each key is the output of go doc
+// for that package.
 var packages = strings.Fields(`
-	archive/tar archive/zip bufio bytes cmp compress/gzip context crypto crypto/aes crypto/rand crypto/sha256 crypto/tls
-	database/sql encoding/binary encoding/csv encoding/json encoding/xml errors flag fmt go/ast html/template image io
-	io/fs iter log log/slog maps math math/big net net/http net/netip net/url os os/exec path/filepath reflect regexp
-	runtime slices sort strconv strings sync testing time`)
+	archive/tar archive/zip bufio bytes cmp compress/gzip context crypto
+	crypto/aes crypto/rand crypto/sha256 crypto/tls database/sql encoding/binary
+	encoding/csv encoding/json encoding/xml errors flag fmt go/ast html/template
+	image io io/fs iter log log/slog maps math math/big net net/http net/netip
+	net/url os os/exec path/filepath reflect regexp runtime slices sort strconv
+	strings sync testing time`)
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	run := show
-	if name := os.Getenv(asPeer); name != "" {
-		signal.Ignore(os.Interrupt) // Ctrl-C is for the parent, which then ends its peers
-		run = func(ctx context.Context) error { return bePeer(ctx, name) }
+	run := runDemo
+	if name := os.Getenv(peerEnv); name != "" {
+		signal.Ignore(os.Interrupt) // the parent handles Ctrl-C and stops its peers
+		run = func(ctx context.Context) error { return runPeer(ctx, name) }
 	}
 	if err := run(ctx); err != nil {
 		fmt.Fprintln(os.Stderr, "quickstart:", err)
@@ -61,176 +66,197 @@ func main() {
 	}
 }
 
-// show is the whole story, told by the parent of the three peers.
-func show(ctx context.Context) error {
+// runDemo runs the steps of the tour in the parent process.
+func runDemo(ctx context.Context) error {
 	if _, err := exec.LookPath("go"); err != nil {
-		return errors.New("no go command in PATH: the pages of this example are what go doc prints")
+		return errors.New("go command not found in PATH; this example caches the output of go doc")
 	}
-	ctx, cancel := context.WithTimeoutCause(ctx, wholeTime, fmt.Errorf("it took longer than %v", wholeTime))
+	ctx, cancel := context.WithTimeoutCause(ctx, demoTimeout,
+		fmt.Errorf("timed out after %v", demoTimeout))
 	defer cancel()
-	began := time.Now()
+	start := time.Now()
 
 	c := &cluster{loads: make(map[string]int)}
-	defer c.end()
-	for _, step := range []func(context.Context, *cluster) error{start, cold, warm, kill, restart, remove, alone} {
+	defer c.stop()
+	steps := []func(context.Context, *cluster) error{
+		startPeers, cold, warm, kill, restart, remove, joinWrongAddress,
+	}
+	for _, step := range steps {
 		if err := step(ctx, c); err != nil {
 			return err
 		}
 	}
-	fmt.Printf("\nAll is as promised, in %.1f s.\n", time.Since(began).Seconds())
+	fmt.Printf("\nAll checks passed in %.1f s.\n", time.Since(start).Seconds())
 	return nil
 }
 
-// start starts the peers one after the other, each joining those before it.
-func start(ctx context.Context, c *cluster) error {
-	fmt.Printf("Three processes share a cache of %d pages; the origin is go doc.\n\n", len(packages))
+// startPeers starts three peers, each of which joins the peers started before
+// it, and waits for the cluster to form.
+func startPeers(ctx context.Context, c *cluster) error {
+	fmt.Printf("Three processes share a cache of %d documentation pages.\n", len(packages))
+	fmt.Println("A cache miss loads the page by running go doc, which is slow.")
+	fmt.Print("Keys are hashed into shards, and each shard is stored on two peers.\n\n")
 	for _, name := range []string{"anna", "bert", "cora"} {
 		if _, err := c.start(ctx, name); err != nil {
 			return err
 		}
 	}
-	if err := c.waitAgree(ctx, c.peers...); err != nil {
+	if err := c.waitConverged(ctx, c.peers...); err != nil {
 		return err
 	}
-	fmt.Printf("%-6s %-17s %8s %18s %17s\n", "peer", "address", "process", "primary of shards", "copies of shards")
+	fmt.Printf("%-6s %-17s %8s %18s %17s\n", "peer", "address", "pid", "primary shards", "stored shards")
 	for _, p := range c.peers {
 		s := p.latest()
 		fmt.Printf("%-6s %-17s %8d %18d %17d\n", p.name, s.Addr, p.child.Pid, s.Primary, s.Owned)
 	}
-	printHead()
+	printHeader()
 	return nil
 }
 
-// cold lets all peers ask for all pages at the same moment. None holds one.
+// cold makes all peers request every page at once while the cache is empty.
+// Each page must be loaded exactly once.
 func cold(ctx context.Context, c *cluster) error {
-	before, err := c.read(ctx, order{Do: doLookup, Pages: packages}, c.peers...)
+	before, err := c.run(ctx, command{Op: opLookup, Pages: packages}, c.peers...)
 	if err != nil {
 		return err
 	}
-	stop := showProgress("cold", func() float64 { return share(c.loaded(), len(packages)) })
-	r, err := c.read(ctx, order{Do: doRead, Pages: packages, Readers: many, Times: 1}, c.peers...)
+	stop := showProgress("cold", func() float64 { return fraction(c.loaded(), len(packages)) })
+	r, err := c.run(ctx, command{Op: opRead, Pages: packages, Readers: readers, Passes: 1}, c.peers...)
 	stop()
 	if err != nil {
 		return err
 	}
 	loads := c.takeLoads()
-	printRow("cold: all ask for all pages", r, loads)
-	return errors.Join(expect("pages found before", before.Found, 0), r.check(3*len(packages)), expectLoads(loads, packages...))
+	printRow("cold cache", r, loads)
+	printNote("all peers requested every page at once")
+	return errors.Join(
+		expect("pages cached before the first Get", before.Found, 0),
+		r.check(3*len(packages)),
+		expectLoads(loads, packages...),
+	)
 }
 
-// warm reads everything again, many times.
+// warm reads every page many more times. No page may be loaded again.
 func warm(ctx context.Context, c *cluster) error {
-	gets, all := c.gets(), 3*warmTimes*len(packages)
-	stop := showProgress("warm", func() float64 { return share(c.gets()-gets, all) })
-	r, err := c.read(ctx, order{Do: doRead, Pages: packages, Readers: 1, Times: warmTimes}, c.peers...)
+	gets, all := c.gets(), 3*warmPasses*len(packages)
+	stop := showProgress("warm", func() float64 { return fraction(c.gets()-gets, all) })
+	r, err := c.run(ctx, command{Op: opRead, Pages: packages, Readers: 1, Passes: warmPasses}, c.peers...)
 	stop()
 	if err != nil {
 		return err
 	}
 	loads := c.takeLoads()
-	printRow(fmt.Sprintf("warm: the same %d times", warmTimes), r, loads)
+	printRow("warm cache", r, loads)
+	printNote("each peer read every page %d more times", warmPasses)
 	return errors.Join(r.check(all), expectLoads(loads))
 }
 
-// kill kills a peer while all are reading, and waits until the others have
-// made up for the copies that it held.
+// kill kills one peer while all peers are reading, and waits until the
+// survivors have re-replicated its shards.
 func kill(ctx context.Context, c *cluster) error {
-	began := time.Now()
-	stop := showProgress("kill -9", func() float64 { return float64(time.Since(began)) / float64(killTime) })
+	start := time.Now()
+	stop := showProgress("kill -9", func() float64 { return float64(time.Since(start)) / float64(killEstimate) })
 	defer stop()
 	killed, rest := c.peers[1], []*process{c.peers[0], c.peers[2]}
-	if err := tellAll(order{Do: doRead, Pages: packages, Readers: many}, c.peers...); err != nil {
+	if err := sendAll(command{Op: opRead, Pages: packages, Readers: readers}, c.peers...); err != nil {
 		return err
 	}
-	if err := sleep(ctx, calmTime); err != nil {
+	if err := sleep(ctx, beforeKill); err != nil {
 		return err
 	}
 	died := time.Now()
 	if err := c.kill(killed); err != nil {
 		return err
 	}
-	if err := c.waitAgree(ctx, rest...); err != nil {
+	if err := c.waitConverged(ctx, rest...); err != nil {
 		return err
 	}
-	took := time.Since(died)
-	if err := sleep(ctx, afterTime); err != nil {
+	elapsed := time.Since(died)
+	if err := sleep(ctx, afterRecovery); err != nil {
 		return err
 	}
-	r, err := c.read(ctx, order{Do: doStop}, rest...)
+	r, err := c.run(ctx, command{Op: opStop}, rest...)
 	stop()
 	if err != nil {
 		return err
 	}
 	loads := c.takeLoads()
-	printRow("kill -9 of bert meanwhile", r, loads)
-	printNote("after %.1f s the others had copied again what it held", took.Seconds())
-	return errors.Join(r.check(some), expectLoads(loads))
+	printRow("kill -9 bert during reads", r, loads)
+	printNote("the other peers re-replicated bert's shards in %.1f s", elapsed.Seconds())
+	return errors.Join(r.check(anyCount), expectLoads(loads))
 }
 
-// restart brings the killed peer back while the others are reading. When it is
-// ready they have filled it.
+// restart starts the killed peer again while the other peers are reading. The
+// restarted peer must have received all its shards by the time it is ready.
 func restart(ctx context.Context, c *cluster) error {
 	others := slices.Clone(c.peers)
-	if err := tellAll(order{Do: doRead, Pages: packages, Readers: many}, others...); err != nil {
+	if err := sendAll(command{Op: opRead, Pages: packages, Readers: readers}, others...); err != nil {
 		return err
 	}
-	began := time.Now()
+	start := time.Now()
 	bert, err := c.start(ctx, "bert")
 	if err != nil {
 		return err
 	}
-	took, s := time.Since(began), bert.latest()
-	if err := c.waitAgree(ctx, c.peers...); err != nil {
+	elapsed, s := time.Since(start), bert.latest()
+	if err := c.waitConverged(ctx, c.peers...); err != nil {
 		return err
 	}
-	own, err := c.read(ctx, order{Do: doRead, Pages: packages, Readers: many, Times: 1}, bert)
+	own, err := c.run(ctx, command{Op: opRead, Pages: packages, Readers: readers, Passes: 1}, bert)
 	if err != nil {
 		return err
 	}
-	r, err := c.read(ctx, order{Do: doStop}, others...)
+	r, err := c.run(ctx, command{Op: opStop}, others...)
 	if err != nil {
 		return err
 	}
-	r = r.with(own)
+	r = r.merge(own)
 	loads := c.takeLoads()
-	printRow("bert is back", r, loads)
-	printNote("ready %.1f s after its start: %d of %d shards filled, %d pages", took.Seconds(), s.Filled, s.Owned, s.Entries)
+	printRow("restart bert", r, loads)
+	printNote("bert was ready in %.1f s, with %d of %d shards (%d pages) synced",
+		elapsed.Seconds(), s.Synced, s.Owned, s.Entries)
 	if s.Entries == 0 {
-		return errors.New("bert was not filled: it has no page")
+		return errors.New("bert received no pages after its restart")
 	}
-	return errors.Join(r.check(some), expectLoads(loads), expect("shards filled", s.Filled, s.Owned))
+	return errors.Join(r.check(anyCount), expectLoads(loads), expect("synced shards", s.Synced, s.Owned))
 }
 
-// remove deletes a page on one peer. It is gone on all of them; then all ask
-// for it at the same moment.
+// remove deletes a page on one peer and checks that no peer still finds it. All
+// peers then request the page at once, which must cause a single load.
 func remove(ctx context.Context, c *cluster) error {
 	page := packages[0]
-	if _, err := c.read(ctx, order{Do: doDelete, Pages: []string{page}}, c.peers[0]); err != nil {
+	if _, err := c.run(ctx, command{Op: opDelete, Pages: []string{page}}, c.peers[0]); err != nil {
 		return err
 	}
-	gone, err := c.read(ctx, order{Do: doLookup, Pages: []string{page}}, c.peers...)
+	gone, err := c.run(ctx, command{Op: opLookup, Pages: []string{page}}, c.peers...)
 	if err != nil {
 		return err
 	}
-	r, err := c.read(ctx, order{Do: doRead, Pages: []string{page}, Readers: 1, Times: 1}, c.peers...)
+	r, err := c.run(ctx, command{Op: opRead, Pages: []string{page}, Readers: 1, Passes: 1}, c.peers...)
 	if err != nil {
 		return err
 	}
 	loads := c.takeLoads()
-	printRow("a deleted page, asked again", r, loads)
-	printNote("after the Delete on %s %d of %d peers found the page", c.peers[0].name, gone.Found, len(c.peers))
-	return errors.Join(r.check(3), expect("peers that found a deleted page", gone.Found, 0), expectLoads(loads, page))
+	printRow("delete a page, read it again", r, loads)
+	printNote("after Delete on %s, %d of %d peers still found the page",
+		c.peers[0].name, gone.Found, len(c.peers))
+	return errors.Join(
+		r.check(3),
+		expect("peers that found a deleted page", gone.Found, 0),
+		expectLoads(loads, page),
+	)
 }
 
-// expect is an error unless got is want.
-func expect(what string, got, want int) error {
+// expect returns an error if got differs from want.
+func expect(label string, got, want int) error {
 	if got != want {
-		return fmt.Errorf("%s: %d, not %d", what, got, want)
+		return fmt.Errorf("%s: got %d, want %d", label, got, want)
 	}
 	return nil
 }
 
-// expectLoads is an error unless each of the pages was loaded once, and no other.
+// expectLoads returns an error unless each of the given pages was loaded
+// exactly once and no other page was loaded.
 func expectLoads(loads map[string]int, pages ...string) error {
 	wrong := maps.Clone(loads)
 	for _, page := range pages {
@@ -238,13 +264,13 @@ func expectLoads(loads map[string]int, pages ...string) error {
 	}
 	for page, n := range wrong {
 		if n != 0 {
-			return fmt.Errorf("the page of %s was loaded %d times, not %d", page, loads[page], loads[page]-n)
+			return fmt.Errorf("page %s was loaded %d times, want %d", page, loads[page], loads[page]-n)
 		}
 	}
 	return nil
 }
 
-func share(part, whole int) float64 { return float64(part) / float64(whole) }
+func fraction(part, total int) float64 { return float64(part) / float64(total) }
 
 func sleep(ctx context.Context, d time.Duration) error {
 	select {
@@ -255,26 +281,27 @@ func sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// alone starts a peer that is told of an address where no peer is. It serves all the
-// same, as the first peer of a cluster has to, and says that it is alone, and why.
-// Without a Logger that goes to slog.Default.
-func alone(ctx context.Context, _ *cluster) error {
-	var said bytes.Buffer
+// joinWrongAddress starts a node whose join address is unreachable. Start
+// succeeds anyway, as it must for the first node of any cluster, and the node
+// logs a warning with the cause. If Config.Logger were nil, the warning would
+// go to slog.Default.
+func joinWrongAddress(ctx context.Context, _ *cluster) error {
+	var logs bytes.Buffer
 	node, err := peercache.Start(ctx, peercache.Config{
 		Name:   "dora",
 		Listen: "127.0.0.1:0",
 		Join:   []string{"127.0.0.1:1"},
-		Logger: slog.New(slog.NewTextHandler(&said, &slog.HandlerOptions{Level: slog.LevelWarn})),
+		Logger: slog.New(slog.NewTextHandler(&logs, &slog.HandlerOptions{Level: slog.LevelWarn})),
 	})
 	if err != nil {
 		return err
 	}
-	node.Close() // nothing is logged after that
-	for line := range strings.Lines(said.String()) {
+	node.Close() // no more log output after Close, so logs is safe to read
+	for line := range strings.Lines(logs.String()) {
 		if _, text, ok := strings.Cut(line, "level=WARN "); ok && strings.Contains(text, "a cluster of its own") {
-			fmt.Printf("\ndora, told of a wrong address, says:\n%s", text)
+			fmt.Printf("\nA node with a wrong join address still starts, and logs a warning:\n%s", text)
 			return nil
 		}
 	}
-	return fmt.Errorf("dora does not say that it is alone: %s", said.String())
+	return fmt.Errorf("no warning about the unreachable join address in the log: %s", logs.String())
 }

@@ -16,70 +16,73 @@ import (
 )
 
 const (
-	asPeer  = "PEERCACHE_QUICKSTART_PEER" // set in the environment of a process that is a peer: its name
-	getTime = 20 * time.Second            // a Get that takes longer has failed
-	pace    = 2 * time.Millisecond        // between two Gets of a reader that goes on until it is stopped
+	peerEnv      = "PEERCACHE_QUICKSTART_PEER" // environment variable: the peer's name
+	getTimeout   = 20 * time.Second            // time limit for one Get
+	readInterval = 2 * time.Millisecond        // delay between Gets when reading until opStop
 )
 
-// An order is what the parent wants of a peer, one line of JSON.
-type order struct {
-	Do      string
+// A command is a request from the parent to a peer, sent as one line of JSON.
+type command struct {
+	Op      string
 	Pages   []string
-	Readers int // of doRead: goroutines that read at the same time
-	Times   int // of doRead: how often each page is read; 0: on and on, until doStop
+	Readers int // for opRead, the number of concurrent readers
+	Passes  int // for opRead, reads per page, or 0 to read until opStop
 }
 
 const (
-	doRead   = "read"
-	doStop   = "stop"
-	doLookup = "lookup"
-	doDelete = "delete"
+	opRead   = "read"
+	opStop   = "stop"
+	opLookup = "lookup"
+	opDelete = "delete"
 )
 
-// An event is what a peer tells its parent, one line of JSON.
+// An event is a message from a peer to the parent, sent as one line of JSON.
+// Exactly one field is set.
 type event struct {
-	Status  *status `json:",omitempty"` // something about the peer has changed
-	Loading string  `json:",omitempty"` // the page that the peer now asks the origin for
-	Report  *report `json:",omitempty"` // an order was carried out
+	Status  *status `json:",omitempty"` // new status of the peer
+	Loading string  `json:",omitempty"` // page that the peer has started to load
+	Report  *report `json:",omitempty"` // result of a completed command
 }
 
+// A status is a summary of a peer's state.
 type status struct {
 	Addr    string
 	Members int
-	Digest  uint64 // of the table: equal on all peers that see the same cluster
-	Primary int    // shards
-	Owned   int    // shards
-	Filled  int    // shards
-	Entries int    // pages held
-	Gets    int    // since the peer was started
+	Digest  uint64 // routing table digest; equal on peers with the same view
+	Primary int    // number of shards for which the peer is primary
+	Owned   int    // number of shards that the peer owns, as primary or replica
+	Synced  int    // number of owned shards that are up to date
+	Entries int    // number of pages stored
+	Gets    int    // number of Gets since the peer started
 }
 
-// bePeer is the life of a peer. It ends when its standard input does, which
-// it does when the parent wants it to, or is no more.
-func bePeer(ctx context.Context, name string) error {
+// runPeer starts a node, creates the shared cache, and executes commands from
+// the parent. It returns when standard input is closed, which also happens if
+// the parent dies.
+func runPeer(ctx context.Context, name string) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	orders := make(chan order)
+	commands := make(chan command)
 	go func() {
 		defer cancel()
-		for in := json.NewDecoder(os.Stdin); ; {
-			var o order
-			if in.Decode(&o) != nil {
+		for dec := json.NewDecoder(os.Stdin); ; {
+			var cmd command
+			if dec.Decode(&cmd) != nil {
 				return
 			}
 			select {
-			case orders <- o:
+			case commands <- cmd:
 			case <-ctx.Done():
 				return
 			}
 		}
 	}()
-	tell := teller()
+	emit := newEmitter()
 
 	node, err := peercache.Start(ctx, peercache.Config{
 		Name:   name,
 		Listen: "127.0.0.1:0",
-		Join:   strings.Fields(os.Getenv(asPeer + "_JOIN")),
+		Join:   strings.Fields(os.Getenv(peerEnv + "_JOIN")),
 	})
 	if err != nil {
 		return err
@@ -87,15 +90,15 @@ func bePeer(ctx context.Context, name string) error {
 	defer func() {
 		ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 		defer cancel()
-		node.Shutdown(ctx) // hands over what it holds, then leaves
+		node.Shutdown(ctx) // hand off data to the remaining peers, then leave
 	}()
 
-	oneAtATime := make(chan struct{}, 1)
+	sem := make(chan struct{}, 1)
 	pages, err := peercache.New(node, "pages", peercache.Options[string]{
 		Load: func(ctx context.Context, pkg string) (string, error) {
-			oneAtATime <- struct{}{} // spares the origin, here the processor
-			defer func() { <-oneAtATime }()
-			tell(event{Loading: pkg})
+			sem <- struct{}{} // run one go doc at a time to limit CPU use
+			defer func() { <-sem }()
+			emit(event{Loading: pkg})
 			page, err := exec.CommandContext(ctx, "go", "doc", pkg).Output()
 			return string(page), err
 		},
@@ -103,17 +106,20 @@ func bePeer(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
-	if err := node.WaitReady(ctx); err != nil { // before that no program should serve
+	// Wait until the node has received its share of the data before serving
+	// requests.
+	if err := node.WaitReady(ctx); err != nil {
 		return err
 	}
 
-	p := &peer{node: node, pages: pages, tell: tell, orders: orders}
-	p.obey(ctx)
+	p := &peer{node: node, pages: pages, emit: emit, commands: commands}
+	p.serve(ctx)
 	return nil
 }
 
-// teller returns a function that writes events to standard output.
-func teller() func(event) {
+// newEmitter returns a function that writes events to standard output. The
+// function is safe for concurrent use.
+func newEmitter() func(event) {
 	var mu sync.Mutex
 	out := json.NewEncoder(os.Stdout)
 	return func(e event) {
@@ -123,39 +129,40 @@ func teller() func(event) {
 	}
 }
 
+// A peer executes the parent's commands against the cache.
 type peer struct {
-	node   *peercache.Node
-	pages  *peercache.Cache[string]
-	tell   func(event)
-	orders <-chan order
+	node     *peercache.Node
+	pages    *peercache.Cache[string]
+	emit     func(event)
+	commands <-chan command
 }
 
-// obey carries out orders, and tells of changes, until ctx ends.
-func (p *peer) obey(ctx context.Context) {
-	var told status
+// serve executes commands and reports status changes until ctx is canceled.
+func (p *peer) serve(ctx context.Context) {
+	var last status
 	stop := func() {}
-	for look := time.Tick(20 * time.Millisecond); ; {
-		if now := p.status(); now != told {
-			told = now
-			p.tell(event{Status: &now})
+	for tick := time.Tick(20 * time.Millisecond); ; {
+		if now := p.status(); now != last {
+			last = now
+			p.emit(event{Status: &now})
 		}
 		select {
 		case <-ctx.Done():
 			stop()
 			return
-		case <-look:
-		case o := <-p.orders:
-			switch o.Do {
-			case doRead:
-				var reading context.Context
-				reading, stop = context.WithCancel(ctx)
-				go func() { p.tell(event{Report: p.read(reading, o)}) }()
-			case doStop:
+		case <-tick:
+		case cmd := <-p.commands:
+			switch cmd.Op {
+			case opRead:
+				var readCtx context.Context
+				readCtx, stop = context.WithCancel(ctx)
+				go func() { p.emit(event{Report: p.read(readCtx, cmd)}) }()
+			case opStop:
 				stop()
-			case doLookup:
-				p.tell(event{Report: p.lookup(ctx, o.Pages)})
-			case doDelete:
-				p.tell(event{Report: newReport(p.pages.Delete(ctx, o.Pages...))})
+			case opLookup:
+				p.emit(event{Report: p.lookup(ctx, cmd.Pages)})
+			case opDelete:
+				p.emit(event{Report: newReport(p.pages.Delete(ctx, cmd.Pages...))})
 			}
 		}
 	}
@@ -169,55 +176,56 @@ func (p *peer) status() status {
 		Digest:  n.TableDigest,
 		Primary: n.ShardsPrimary,
 		Owned:   n.ShardsOwned,
-		Filled:  n.ShardsSynced,
+		Synced:  n.ShardsSynced,
 		Entries: int(c.Entries),
 		Gets:    int(c.Gets + c.NearHits),
 	}
 }
 
-// read reads pages, with several readers, until each was read often enough
-// or ctx ends.
-func (p *peer) read(ctx context.Context, o order) *report {
+// read executes an opRead command. It returns when every page has been read
+// cmd.Passes times or ctx is canceled.
+func (p *peer) read(ctx context.Context, cmd command) *report {
 	var next atomic.Int64
-	reports := make([]report, o.Readers)
+	reports := make([]report, cmd.Readers)
 	var wg sync.WaitGroup
-	for i := range o.Readers {
+	for i := range cmd.Readers {
 		wg.Go(func() {
 			for ctx.Err() == nil {
 				k := int(next.Add(1)) - 1
-				if o.Times > 0 && k >= o.Times*len(o.Pages) {
+				if cmd.Passes > 0 && k >= cmd.Passes*len(cmd.Pages) {
 					return
 				}
-				if o.Times == 0 {
-					time.Sleep(pace)
+				if cmd.Passes == 0 {
+					time.Sleep(readInterval)
 				}
-				pkg := o.Pages[k%len(o.Pages)]
-				began := time.Now()
+				pkg := cmd.Pages[k%len(cmd.Pages)]
+				start := time.Now()
 				err := p.get(pkg)
-				reports[i].add(time.Since(began), err)
+				reports[i].add(time.Since(start), err)
 			}
 		})
 	}
 	wg.Wait()
 	var all report
 	for _, r := range reports {
-		all = all.with(r)
+		all = all.merge(r)
 	}
 	return &all
 }
 
-// get reads one page and looks whether it is the right one.
+// get reads the page for pkg and checks that it describes that package.
 func (p *peer) get(pkg string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), getTime)
+	ctx, cancel := context.WithTimeout(context.Background(), getTimeout)
 	defer cancel()
 	page, err := p.pages.Get(ctx, pkg)
 	if err == nil && !strings.HasPrefix(page, "package "+path.Base(pkg)+" ") {
-		err = fmt.Errorf("the page of %s begins with %.40q", pkg, page)
+		err = fmt.Errorf("wrong page for %s: starts with %.40q", pkg, page)
 	}
 	return err
 }
 
-// lookup counts the pages that the cluster holds.
+// lookup counts how many of the pages are cached, without loading the missing
+// ones.
 func (p *peer) lookup(ctx context.Context, pages []string) *report {
 	r := newReport(nil)
 	for _, pkg := range pages {

@@ -14,52 +14,52 @@ import (
 	"github.com/peercache/peercache/examples/internal/child"
 )
 
-// A cluster is the peers as their parent sees them.
+// A cluster is the parent's handle on all the peer processes.
 type cluster struct {
-	peers []*process // those that run
+	peers []*process // running peers
 
 	mu    sync.Mutex
-	loads map[string]int // guarded by mu; how often each page was asked of the origin
+	loads map[string]int // number of loads per page; guarded by mu
 }
 
-// A process is one peer as its parent sees it.
+// A process is the parent's handle on one peer process.
 type process struct {
 	name    string
 	child   *child.Process
-	reports chan report   // of orders that were carried out
-	changed chan struct{} // holds a token after the status changed
-	ended   chan struct{}
+	reports chan report   // results of completed commands
+	changed chan struct{} // signaled when the status changes
+	done    chan struct{}
 
 	mu   sync.Mutex
-	last status // guarded by mu
+	last status // most recent status; guarded by mu
 }
 
-// start starts this program again as a peer that joins those which run, and
-// returns once it is ready.
+// start runs this program as a new peer that joins the running peers, and waits
+// until it is ready.
 func (c *cluster) start(ctx context.Context, name string) (*process, error) {
 	var join []string
 	for _, p := range c.peers {
 		join = append(join, p.latest().Addr)
 	}
-	started, err := child.Start(asPeer+"="+name, asPeer+"_JOIN="+strings.Join(join, " "))
+	started, err := child.Start(peerEnv+"="+name, peerEnv+"_JOIN="+strings.Join(join, " "))
 	if err != nil {
 		return nil, fmt.Errorf("peer %s: %w", name, err)
 	}
 	p := &process{
 		name: name, child: started,
-		reports: make(chan report, 1), changed: make(chan struct{}, 1), ended: make(chan struct{}),
+		reports: make(chan report, 1), changed: make(chan struct{}, 1), done: make(chan struct{}),
 	}
-	go p.listen(started.Stdout, c)
+	go p.readEvents(started.Stdout, c)
 	c.peers = append(c.peers, p)
 	return p, p.wait(ctx, "start", func(s status) bool { return s.Addr != "" })
 }
 
-// listen takes what the peer tells until it ends.
-func (p *process) listen(stdout io.Reader, c *cluster) {
-	defer close(p.ended)
-	for in := json.NewDecoder(stdout); ; {
+// readEvents processes the peer's events until the peer exits.
+func (p *process) readEvents(stdout io.Reader, c *cluster) {
+	defer close(p.done)
+	for dec := json.NewDecoder(stdout); ; {
 		var e event
-		switch err := in.Decode(&e); {
+		switch err := dec.Decode(&e); {
 		case err != nil:
 			return
 		case e.Loading != "":
@@ -80,33 +80,36 @@ func (p *process) listen(stdout io.Reader, c *cluster) {
 	}
 }
 
-// latest returns what the peer told of itself last.
+// latest returns the most recent status that the peer reported.
 func (p *process) latest() status {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.last
 }
 
-// wait waits until the peer's status is as wanted.
-func (p *process) wait(ctx context.Context, what string, ok func(status) bool) error {
+// wait blocks until the peer's status satisfies ok. The label prefixes any
+// error.
+func (p *process) wait(ctx context.Context, label string, ok func(status) bool) error {
 	for !ok(p.latest()) {
 		select {
 		case <-p.changed:
-		case <-p.ended:
-			return fmt.Errorf("%s: peer %s ended too early", what, p.name)
+		case <-p.done:
+			return fmt.Errorf("%s: peer %s exited unexpectedly", label, p.name)
 		case <-ctx.Done():
-			return fmt.Errorf("%s: peer %s: %w; it last told %+v", what, p.name, context.Cause(ctx), p.latest())
+			return fmt.Errorf("%s: peer %s: %w; last status: %+v",
+				label, p.name, context.Cause(ctx), p.latest())
 		}
 	}
 	return nil
 }
 
-// waitAgree waits until the peers see each other and no others, and hold
-// all that they should.
-func (c *cluster) waitAgree(ctx context.Context, peers ...*process) error {
+// waitConverged waits until the given peers agree that they are the only
+// members and have synced all their shards.
+func (c *cluster) waitConverged(ctx context.Context, peers ...*process) error {
+	converged := func(s status) bool { return s.Members == len(peers) && s.Synced == s.Owned }
 	for {
 		for _, p := range peers {
-			if err := p.wait(ctx, "wait for the others", func(s status) bool { return s.Members == len(peers) && s.Filled == s.Owned }); err != nil {
+			if err := p.wait(ctx, "wait for convergence", converged); err != nil {
 				return err
 			}
 		}
@@ -115,42 +118,42 @@ func (c *cluster) waitAgree(ctx context.Context, peers ...*process) error {
 			return nil
 		}
 		if err := sleep(ctx, 10*time.Millisecond); err != nil {
-			return fmt.Errorf("the peers' tables differ: %w", err)
+			return fmt.Errorf("routing tables did not converge: %w", err)
 		}
 	}
 }
 
-// tellAll gives an order to several peers.
-func tellAll(o order, peers ...*process) error {
+// sendAll sends a command to each of the peers without waiting for the results.
+func sendAll(cmd command, peers ...*process) error {
 	for _, p := range peers {
-		if err := json.NewEncoder(p.child.Stdin).Encode(o); err != nil {
+		if err := json.NewEncoder(p.child.Stdin).Encode(cmd); err != nil {
 			return fmt.Errorf("peer %s: %w", p.name, err)
 		}
 	}
 	return nil
 }
 
-// read gives an order to several peers and returns their reports as one.
-func (c *cluster) read(ctx context.Context, o order, peers ...*process) (report, error) {
-	if err := tellAll(o, peers...); err != nil {
+// run sends a command to each of the peers, waits for their reports, and merges
+// them.
+func (c *cluster) run(ctx context.Context, cmd command, peers ...*process) (report, error) {
+	if err := sendAll(cmd, peers...); err != nil {
 		return report{}, err
 	}
 	var all report
 	for _, p := range peers {
 		select {
 		case r := <-p.reports:
-			all = all.with(r)
-		case <-p.ended:
-			return all, fmt.Errorf("%s: peer %s ended too early", o.Do, p.name)
+			all = all.merge(r)
+		case <-p.done:
+			return all, fmt.Errorf("%s: peer %s exited unexpectedly", cmd.Op, p.name)
 		case <-ctx.Done():
-			return all, fmt.Errorf("%s: peer %s: %w", o.Do, p.name, context.Cause(ctx))
+			return all, fmt.Errorf("%s: peer %s: %w", cmd.Op, p.name, context.Cause(ctx))
 		}
 	}
 	return all, nil
 }
 
-// takeLoads returns how often each page was asked of the origin since the last
-// call.
+// takeLoads returns the number of loads per page and resets the counts.
 func (c *cluster) takeLoads() (byPage map[string]int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -158,14 +161,14 @@ func (c *cluster) takeLoads() (byPage map[string]int) {
 	return byPage
 }
 
-// loaded returns how many loads there were since the last takeLoads.
+// loaded returns the total number of loads since the last call to takeLoads.
 func (c *cluster) loaded() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return sum(c.loads)
 }
 
-// gets returns how many Gets the peers made.
+// gets returns the total number of Gets that the running peers have made.
 func (c *cluster) gets() (all int) {
 	for _, p := range c.peers {
 		all += p.latest().Gets
@@ -173,22 +176,22 @@ func (c *cluster) gets() (all int) {
 	return all
 }
 
-// kill is kill -9 of a peer.
+// kill kills p with SIGKILL and waits for it to exit.
 func (c *cluster) kill(p *process) error {
 	c.peers = slices.DeleteFunc(c.peers, func(q *process) bool { return q == p })
 	err := p.child.Signal(os.Kill)
-	<-p.ended // all its output has been read
+	<-p.done // wait until all output has been read
 	p.child.Kill()
 	return err
 }
 
-// end lets all peers leave and waits until they have.
-func (c *cluster) end() {
+// stop shuts down all peers gracefully and waits for them to exit.
+func (c *cluster) stop() {
 	for _, p := range c.peers {
 		p.child.Stdin.Close()
 	}
 	for _, p := range c.peers {
 		p.child.Stop()
-		<-p.ended
+		<-p.done
 	}
 }

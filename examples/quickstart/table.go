@@ -10,12 +10,12 @@ import (
 	"time"
 )
 
-// A report is what came of an order.
+// A report is the result of a command.
 type report struct {
-	Took   []time.Duration // by each Get
-	Failed int
-	Err    string // of the first that failed
-	Found  int    // by doLookup
+	Latencies []time.Duration // duration of each Get
+	Failed    int
+	Err       string // text of the first error
+	Found     int    // number of pages that opLookup found
 }
 
 func newReport(err error) *report {
@@ -26,17 +26,17 @@ func newReport(err error) *report {
 	return r
 }
 
-// add notes one Get.
-func (r *report) add(took time.Duration, err error) {
-	r.Took = append(r.Took, took)
+// add records the outcome of one Get.
+func (r *report) add(elapsed time.Duration, err error) {
+	r.Latencies = append(r.Latencies, elapsed)
 	if err != nil {
-		*r = r.with(*newReport(err))
+		*r = r.merge(*newReport(err))
 	}
 }
 
-// with returns both reports as one.
-func (r report) with(other report) report {
-	r.Took = append(r.Took, other.Took...)
+// merge returns the combination of r and other.
+func (r report) merge(other report) report {
+	r.Latencies = append(r.Latencies, other.Latencies...)
 	r.Failed += other.Failed
 	r.Found += other.Found
 	if r.Err == "" {
@@ -45,23 +45,26 @@ func (r report) with(other report) report {
 	return r
 }
 
-const some = -1 // for report.check: any number of Gets but none
+// anyCount makes report.check accept any nonzero number of Gets.
+const anyCount = -1
 
-// check is an error if a Get failed, or if there were not as many as expected.
+// check returns an error if a Get failed or if the number of Gets differs from
+// gets.
 func (r report) check(gets int) error {
 	switch {
 	case r.Failed > 0:
-		return fmt.Errorf("%d of %d Gets failed: %s", r.Failed, len(r.Took), r.Err)
-	case len(r.Took) == 0:
-		return errors.New("there were no Gets")
-	case gets != some:
-		return expect("Gets", len(r.Took), gets)
+		return fmt.Errorf("%d of %d Gets failed: %s", r.Failed, len(r.Latencies), r.Err)
+	case len(r.Latencies) == 0:
+		return errors.New("no Gets were made")
+	case gets != anyCount:
+		return expect("Gets", len(r.Latencies), gets)
 	default:
 		return nil
 	}
 }
 
-// percentile returns how long at most the fastest p percent took.
+// percentile returns the pth percentile of the sorted durations, or 0 if there
+// are none.
 func percentile(sorted []time.Duration, p int) time.Duration {
 	if len(sorted) == 0 {
 		return 0
@@ -69,15 +72,18 @@ func percentile(sorted []time.Duration, p int) time.Duration {
 	return sorted[max((len(sorted)*p+99)/100-1, 0)]
 }
 
-// The table is 77 columns wide.
-func printHead() {
-	fmt.Printf("\n%-27s %7s %7s %6s %8s %8s %8s\n", "", "Gets", "failed", "loads", "p50", "p99", "slowest")
+// printHeader prints the header of the results table, which fits in 80 columns.
+func printHeader() {
+	fmt.Printf("\n%-28s %7s %7s %6s %8s %8s %8s\n",
+		"step", "Gets", "failed", "loads", "p50", "p99", "max")
 }
 
 func printRow(name string, r report, loads map[string]int) {
-	sorted := slices.Sorted(slices.Values(r.Took))
-	fmt.Printf("%-27s %7d %7d %6d %8s %8s %8s\n", name, len(sorted), r.Failed, sum(loads),
-		short(percentile(sorted, 50)), short(percentile(sorted, 99)), short(percentile(sorted, 100)))
+	sorted := slices.Sorted(slices.Values(r.Latencies))
+	fmt.Printf("%-28s %7d %7d %6d %8s %8s %8s\n", name, len(sorted), r.Failed, sum(loads),
+		formatDuration(percentile(sorted, 50)),
+		formatDuration(percentile(sorted, 99)),
+		formatDuration(percentile(sorted, 100)))
 }
 
 func printNote(format string, args ...any) { fmt.Printf("    "+format+"\n", args...) }
@@ -89,8 +95,8 @@ func sum(loads map[string]int) (all int) {
 	return all
 }
 
-// short writes a duration with about three digits.
-func short(d time.Duration) string {
+// formatDuration formats d with about three significant digits.
+func formatDuration(d time.Duration) string {
 	switch {
 	case d >= time.Second:
 		return fmt.Sprintf("%.2f s", d.Seconds())
@@ -103,19 +109,21 @@ func short(d time.Duration) string {
 
 const barWidth = 40
 
-// showProgress draws a bar, if a terminal is there to see it, until the
-// function that it returns is called. That may be done more than once.
+// showProgress draws a progress bar until stop is called, polling done for the
+// completed fraction. It draws no bar if standard output is not a terminal. It
+// is safe to call stop more than once.
 func showProgress(name string, done func() float64) (stop func()) {
 	if !isTerminal() {
 		return func() {}
 	}
 	quit := make(chan struct{})
-	var drawing sync.WaitGroup
-	drawing.Go(func() {
+	var wg sync.WaitGroup
+	wg.Go(func() {
 		for tick := time.Tick(50 * time.Millisecond); ; {
 			full := int(min(max(done(), 0), 1) * barWidth)
 			bar := strings.Repeat("#", full) + strings.Repeat(".", barWidth-full)
-			// A terminal that is too narrow cuts the line instead of wrapping it.
+			// Disable line wrapping so that a narrow terminal truncates the
+			// bar.
 			fmt.Printf("\r\x1b[?7l%-10s [%s]\x1b[K\x1b[?7h", name, bar)
 			select {
 			case <-quit:
@@ -127,11 +135,12 @@ func showProgress(name string, done func() float64) (stop func()) {
 	})
 	return sync.OnceFunc(func() {
 		close(quit)
-		drawing.Wait()
+		wg.Wait()
 	})
 }
 
-// isTerminal reports whether standard output is a terminal that can draw.
+// isTerminal reports whether standard output is a terminal that supports escape
+// sequences.
 func isTerminal() bool {
 	info, err := os.Stdout.Stat()
 	term := os.Getenv("TERM")

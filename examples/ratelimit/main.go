@@ -1,7 +1,9 @@
-// Ratelimit lets each customer make so many requests in a while, counted over all processes of a service: a token bucket
-// that lies in a linearizable cache, so that no two processes take the same token.
+// Ratelimit implements a per-customer rate limit that applies across all
+// instances of a service. Each customer's token bucket is stored in a
+// Linearizable cache, so two instances can never take the same token.
 //
-// It starts three processes, or what stands for them, lets all of them ask at once, and counts.
+// The program starts three nodes in one process, sends a burst of concurrent
+// requests through all of them, and counts how many are allowed.
 package main
 
 import (
@@ -17,13 +19,14 @@ import (
 	"github.com/peercache/peercache/consensus"
 )
 
-// A Bucket has what a customer may still ask for.
+// A Bucket is one customer's token bucket. Each request consumes one token.
 type Bucket struct {
-	Tokens float64
-	Filled time.Time
+	Tokens   float64
+	Refilled time.Time
 }
 
-// A Limiter allows Burst requests at once, and Rate a second in the long run.
+// A Limiter allows each customer bursts of up to Burst requests and a sustained
+// Rate of requests per second.
 type Limiter struct {
 	Buckets     *peercache.Cache[Bucket]
 	Burst, Rate float64
@@ -31,83 +34,93 @@ type Limiter struct {
 
 var errLimit = errors.New("too many requests")
 
-// Allow takes a token of a customer. It returns errLimit when there is none.
+// Allow takes a token from the customer's bucket. It returns errLimit if the
+// bucket is empty.
 func (l *Limiter) Allow(ctx context.Context, customer string) error {
-	// Update runs again if another process has written the bucket meanwhile. A bucket that nobody asks for is full
-	// again after Burst/Rate seconds, and needs no place then.
-	full := time.Duration(l.Burst / l.Rate * float64(time.Second))
+	// An idle bucket is full again after Burst/Rate seconds, so its entry can
+	// expire then. Update calls the function again if another instance modifies
+	// the bucket concurrently.
+	refillTime := time.Duration(l.Burst / l.Rate * float64(time.Second))
 	return l.Buckets.Update(ctx, customer, func(b Bucket, ok bool) (Bucket, error) {
 		now := time.Now()
 		if !ok {
-			b = Bucket{Tokens: l.Burst, Filled: now}
+			b = Bucket{Tokens: l.Burst, Refilled: now}
 		}
-		if passed := now.Sub(b.Filled); passed > 0 { // clocks of two processes differ a little
-			b.Tokens = min(l.Burst, b.Tokens+passed.Seconds()*l.Rate)
-			b.Filled = now
+		// The elapsed time can be negative because of clock skew.
+		if elapsed := now.Sub(b.Refilled); elapsed > 0 {
+			b.Tokens = min(l.Burst, b.Tokens+elapsed.Seconds()*l.Rate)
+			b.Refilled = now
 		}
 		if b.Tokens < 1 {
-			return b, errLimit // nothing is written
+			return b, errLimit // returning an error cancels the update
 		}
 		b.Tokens--
 		return b, nil
-	}, peercache.WithTTL(full+time.Second))
+	}, peercache.WithTTL(refillTime+time.Second))
 }
 
 func main() {
-	if err := story(); err != nil {
+	if err := run(); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func story() error {
+func run() error {
 	const (
-		processes = 3
-		asked     = 40 // by each process
+		nodes    = 3
+		requests = 40 // requests per node
 	)
 	ctx := context.Background()
 	var limiters []*Limiter
 	var join []string
-	for range processes {
-		node, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", Join: join, Consensus: consensus.New(consensus.Options{})})
+	for range nodes {
+		node, err := peercache.Start(ctx, peercache.Config{
+			Listen:    "127.0.0.1:0",
+			Join:      join,
+			Consensus: consensus.New(consensus.Options{}),
+		})
 		if err != nil {
 			return err
 		}
 		defer node.Close()
 		join = append(join, node.Addr())
-		buckets, err := peercache.New(node, "limits", peercache.Options[Bucket]{Consistency: peercache.Linearizable})
+		buckets, err := peercache.New(node, "limits", peercache.Options[Bucket]{
+			Consistency: peercache.Linearizable,
+		})
 		if err != nil {
 			return err
 		}
 		limiters = append(limiters, &Limiter{buckets, 20, 5})
 	}
-	began := time.Now()
-	var allowed, refused atomic.Int64
-	var asking sync.WaitGroup
-	failures := make(chan error, processes*asked)
+	start := time.Now()
+	var allowed, rejected atomic.Int64
+	var wg sync.WaitGroup
+	failures := make(chan error, nodes*requests)
 	for _, l := range limiters {
-		for range asked {
-			asking.Go(func() {
+		for range requests {
+			wg.Go(func() {
 				switch err := l.Allow(ctx, "customer 7"); {
 				case err == nil:
 					allowed.Add(1)
 				case errors.Is(err, errLimit):
-					refused.Add(1)
+					rejected.Add(1)
 				default:
 					failures <- err
 				}
 			})
 		}
 	}
-	asking.Wait()
+	wg.Wait()
 	select {
 	case err := <-failures:
 		return err
 	default:
 	}
-	most := 20 + int64(time.Since(began).Seconds()*5) + 1
-	fmt.Printf("%d processes asked %d times at once: %d were allowed, %d refused\n", processes, processes*asked, allowed.Load(), refused.Load())
-	if allowed.Load() < 20 || allowed.Load() > most {
-		return fmt.Errorf("20 to %d should have been allowed", most)
+	limit := 20 + int64(time.Since(start).Seconds()*5) + 1
+	fmt.Printf("%d nodes received %d concurrent requests: %d allowed, %d rejected\n",
+		nodes, nodes*requests, allowed.Load(), rejected.Load())
+	if allowed.Load() < 20 || allowed.Load() > limit {
+		return fmt.Errorf("want between 20 and %d requests to be allowed", limit)
 	}
 	return nil
 }

@@ -1,7 +1,9 @@
-// Sessions keeps the sessions of a web application in the processes of the application itself: whoever logs in at one
-// process is logged in at all, and stays so when that process is killed. Those who do nothing for a while are logged out.
+// Sessions stores the login sessions of a web application in the application's
+// own memory. A user who logs in on one instance is logged in on all of them,
+// and stays logged in if that instance crashes. Idle sessions expire.
 //
-// It is a little story on two processes, or what stands for them, and ends by itself.
+// The program runs two instances in one process and simulates a browser that
+// visits them.
 package main
 
 import (
@@ -19,20 +21,24 @@ import (
 	"github.com/peercache/peercache"
 )
 
-const idle = 2 * time.Second // half an hour in a real application
+const idleTimeout = 2 * time.Second // a real application might use 30 minutes
 
-// A Session is what the application knows of a browser.
+// A Session is the server-side state of a logged-in user.
 type Session struct {
 	User  string
 	Since time.Time
 }
 
-// An app is one process of the application.
+// An app is one instance of the web application.
 type app struct{ sessions *peercache.Cache[Session] }
 
 func newApp(node *peercache.Node) (*app, error) {
-	// No loader: a session is nowhere else. IdleTTL counts reads on any process.
-	sessions, err := peercache.New(node, "sessions", peercache.Options[Session]{TTL: 24 * time.Hour, IdleTTL: idle})
+	// The cache has no loader because it is the only place where sessions are
+	// stored. A read on any instance resets the IdleTTL timer.
+	sessions, err := peercache.New(node, "sessions", peercache.Options[Session]{
+		TTL:     24 * time.Hour,
+		IdleTTL: idleTimeout,
+	})
 	return &app{sessions}, err
 }
 
@@ -42,8 +48,14 @@ func (a *app) login(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		return
 	}
-	http.SetCookie(w, &http.Cookie{Name: "session", Value: id, Path: "/", HttpOnly: true, SameSite: http.SameSiteLaxMode})
-	fmt.Fprintln(w, "welcome")
+	http.SetCookie(w, &http.Cookie{
+		Name:     "session",
+		Value:    id,
+		Path:     "/",
+		HttpOnly: true,
+		SameSite: http.SameSiteLaxMode,
+	})
+	fmt.Fprint(w, "welcome")
 }
 
 func (a *app) home(w http.ResponseWriter, r *http.Request) {
@@ -81,12 +93,12 @@ func (a *app) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func main() {
-	if err := story(); err != nil {
+	if err := run(); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func story() error {
+func run() error {
 	ctx := context.Background()
 	first, err := peercache.Start(ctx, peercache.Config{Name: "first", Listen: "127.0.0.1:0"})
 	if err != nil {
@@ -95,7 +107,8 @@ func story() error {
 	defer first.Close()
 	second, err := peercache.Start(ctx, peercache.Config{
 		Name: "second", Listen: "127.0.0.1:0", Join: []string{first.Addr()},
-		Logger: slog.New(slog.DiscardHandler), // it would say that it is alone in the end
+		// Discard the warning that this node logs after it loses its only peer.
+		Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		return err
@@ -119,7 +132,7 @@ func story() error {
 		return err
 	}
 	browser := &http.Client{Jar: jar}
-	visit := func(what, process, path, want string) error {
+	visit := func(label, process, path, want string) error {
 		resp, err := browser.Get(urls[process] + path)
 		if err != nil {
 			return err
@@ -127,20 +140,20 @@ func story() error {
 		defer resp.Body.Close()
 		text := make([]byte, 100)
 		n, _ := resp.Body.Read(text)
-		fmt.Printf("%-45s %-8s %s\n", what, process, text[:n])
+		fmt.Printf("%-45s %-8s %s\n", label, process, text[:n])
 		if string(text[:n]) != want {
-			return fmt.Errorf("%q was expected", want)
+			return fmt.Errorf("unexpected response; want %q", want)
 		}
 		return nil
 	}
 	steps := []func() error{
-		func() error { return visit("nobody is logged in", "first", "/", "please log in") },
-		func() error { return visit("Ada logs in", "first", "/login?user=Ada", "welcome\n") },
-		func() error { return visit("the other process knows her", "second", "/", "hello Ada") },
-		func() error { return first.Close() }, // as if it had been killed: nothing is handed over
-		func() error { return visit("still so when the first has gone", "second", "/", "hello Ada") },
-		func() error { time.Sleep(idle + idle/4); return nil },
-		func() error { return visit("she did nothing for a while", "second", "/", "please log in") },
+		func() error { return visit("Ada visits the site", "first", "/", "please log in") },
+		func() error { return visit("Ada logs in", "first", "/login?user=Ada", "welcome") },
+		func() error { return visit("she visits the other instance", "second", "/", "hello Ada") },
+		func() error { return first.Close() }, // simulate a crash; Close does no handoff
+		func() error { return visit("the first instance has crashed", "second", "/", "hello Ada") },
+		func() error { time.Sleep(idleTimeout + idleTimeout/4); return nil },
+		func() error { return visit("her idle session has expired", "second", "/", "please log in") },
 	}
 	for _, step := range steps {
 		if err := step(); err != nil {

@@ -1,9 +1,10 @@
-// Sql puts a cache before a database: what is asked for together is loaded with one query, and what is written is gone
-// from the cache of every process at once.
+// Sql puts a cache in front of a SQL database. Cache misses are loaded in
+// batches, and an update invalidates the cached row on every node.
 //
 //	cd examples/sql && go run .
 //
-// It makes a file for SQLite and two processes, or what stands for them, and counts the queries.
+// The program creates a temporary SQLite database, starts two nodes in one
+// process, and counts the queries that they make.
 package main
 
 import (
@@ -22,13 +23,13 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A Product is a row of the table.
+// A Product is a row of the products table.
 type Product struct {
 	Name  string
 	Cents int
 }
 
-// Products are those of a shop, from the cache or the database.
+// Products provides cached access to the products table.
 type Products struct {
 	db      *sql.DB
 	queries *atomic.Int64
@@ -41,19 +42,22 @@ func newProducts(node *peercache.Node, db *sql.DB, queries *atomic.Int64) (*Prod
 	p.cache, err = peercache.New(node, "products", peercache.Options[Product]{
 		LoadMany:    p.load,
 		TTL:         time.Hour,
-		NegativeTTL: time.Minute, // for products that there are not
+		NegativeTTL: time.Minute, // also cache the absence of a product
 	})
 	return p, err
 }
 
-// load gets all products that nobody holds with one query. Those that it does not return do not exist.
+// load fetches a batch of uncached products with a single query. The cache
+// treats IDs that are missing from the result as not found.
 func (p *Products) load(ctx context.Context, ids []string) (map[string]Product, error) {
 	p.queries.Add(1)
 	args := make([]any, len(ids))
 	for i, id := range ids {
 		args[i] = id
 	}
-	rows, err := p.db.QueryContext(ctx, "SELECT id, name, cents FROM products WHERE id IN (?"+strings.Repeat(", ?", len(ids)-1)+")", args...)
+	placeholders := "?" + strings.Repeat(", ?", len(ids)-1)
+	query := "SELECT id, name, cents FROM products WHERE id IN (" + placeholders + ")"
+	rows, err := p.db.QueryContext(ctx, query, args...)
 	if err != nil {
 		return nil, err
 	}
@@ -70,22 +74,24 @@ func (p *Products) load(ctx context.Context, ids []string) (map[string]Product, 
 	return found, rows.Err()
 }
 
-// SetPrice writes to the database, and then has all processes forget the old price. If the second fails, the caller
-// gets the error, and does it again.
+// SetPrice updates the database and then invalidates the cached product on all
+// nodes. If it returns an error, the cache may still hold the old price and the
+// caller should retry.
 func (p *Products) SetPrice(ctx context.Context, id string, cents int) error {
-	if _, err := p.db.ExecContext(ctx, "UPDATE products SET cents = ? WHERE id = ?", cents, id); err != nil {
+	const update = "UPDATE products SET cents = ? WHERE id = ?"
+	if _, err := p.db.ExecContext(ctx, update, cents, id); err != nil {
 		return err
 	}
 	return p.cache.Delete(ctx, id)
 }
 
 func main() {
-	if err := story(); err != nil {
+	if err := run(); err != nil {
 		log.Fatal(err)
 	}
 }
 
-func story() error {
+func run() error {
 	ctx := context.Background()
 	dir, err := os.MkdirTemp("", "peercache-sql-")
 	if err != nil {
@@ -103,7 +109,8 @@ func story() error {
 	ids := make([]string, 100)
 	for i := range ids {
 		ids[i] = fmt.Sprint(i)
-		if _, err := db.Exec("INSERT INTO products VALUES (?, ?, ?)", ids[i], "product "+ids[i], 100*i); err != nil {
+		const insert = "INSERT INTO products VALUES (?, ?, ?)"
+		if _, err := db.Exec(insert, ids[i], "product "+ids[i], 100*i); err != nil {
 			return err
 		}
 	}
@@ -122,39 +129,42 @@ func story() error {
 		return err
 	}
 	var queries atomic.Int64
-	here, err := newProducts(first, db, &queries)
+	products1, err := newProducts(first, db, &queries)
 	if err != nil {
 		return err
 	}
-	there, err := newProducts(second, db, &queries)
+	products2, err := newProducts(second, db, &queries)
 	if err != nil {
 		return err
 	}
 
 	for _, from := range []struct {
-		what string
+		label string
 		*Products
-	}{{"the first process asks for 100 products", here}, {"so does the second", there}} {
+	}{
+		{"node 1 reads 100 products", products1},
+		{"node 2 reads the same products", products2},
+	} {
 		before := queries.Load()
 		all, err := from.cache.GetMany(ctx, ids)
 		if err != nil {
 			return err
 		}
-		fmt.Printf("%-42s %d came, %d queries\n", from.what, len(all), queries.Load()-before)
+		fmt.Printf("%-42s %d found, %d queries\n", from.label, len(all), queries.Load()-before)
 	}
 	if n := queries.Load(); n > 4 {
-		return fmt.Errorf("%d queries are too many", n)
+		return fmt.Errorf("made %d queries, want at most 4", n)
 	}
-	if err := here.SetPrice(ctx, "7", 999); err != nil {
+	if err := products1.SetPrice(ctx, "7", 999); err != nil {
 		return err
 	}
-	product, err := there.cache.Get(ctx, "7")
+	product, err := products2.cache.Get(ctx, "7")
 	if err != nil {
 		return err
 	}
-	fmt.Printf("%-42s %d cents at the second\n", "the first sets a price of 999", product.Cents)
+	fmt.Printf("%-42s node 2 reads %d cents\n", "node 1 sets a price to 999 cents", product.Cents)
 	if product.Cents != 999 {
-		return fmt.Errorf("that is the old price")
+		return fmt.Errorf("node 2 read a stale price")
 	}
 	return nil
 }

@@ -2,8 +2,8 @@ package main
 
 import "testing"
 
-func TestStory(t *testing.T) {
-	if err := story(); err != nil {
+func TestRun(t *testing.T) {
+	if err := run(); err != nil {
 		t.Fatal(err)
 	}
 }

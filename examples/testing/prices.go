@@ -1,9 +1,11 @@
-// Package prices is a small service whose tests are the point of this example: see prices_test.go, and run
+// Package prices is a small service that shows how to test code that uses
+// peercache. The interesting part is prices_test.go:
 //
 //	go test -v ./examples/testing
 //
-// The tests run it on three processes in memory, cut these off from each other and kill one, in virtual time: no ports, no
-// waiting.
+// The tests run three instances of the service on an in-memory network, where
+// they partition the cluster and kill a node. They use virtual time, so they
+// open no ports and never really sleep.
 package prices
 
 import (
@@ -13,17 +15,18 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A Source tells prices, and is slow.
+// A Source is a slow backend that looks up prices.
 type Source interface {
 	Price(ctx context.Context, product string) (cents int, err error)
 }
 
-// Prices answers from a cache that all processes of the service share.
+// Prices serves prices from a cache shared by all instances of the service.
 type Prices struct{ cache *peercache.Cache[int] }
 
-// New returns the prices of a source for one process.
-func New(node *peercache.Node, from Source) (*Prices, error) {
-	cache, err := peercache.New(node, "prices", peercache.Options[int]{Load: from.Price, TTL: time.Hour})
+// New returns an instance of the service that caches the prices from source on
+// node.
+func New(node *peercache.Node, source Source) (*Prices, error) {
+	cache, err := peercache.New(node, "prices", peercache.Options[int]{Load: source.Price, TTL: time.Hour})
 	return &Prices{cache}, err
 }
 
@@ -32,7 +35,8 @@ func (p *Prices) Of(ctx context.Context, product string) (int, error) {
 	return p.cache.Get(ctx, product)
 }
 
-// Changed is called when the source has another price for a product.
+// Changed invalidates the cached price of a product. Call it after the price
+// changes in the source.
 func (p *Prices) Changed(ctx context.Context, product string) error {
 	return p.cache.Delete(ctx, product)
 }

@@ -12,18 +12,18 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// shop is a Source that counts how often it is asked.
+// shop is a fake Source that counts its calls.
 type shop struct {
 	mu    sync.Mutex
 	cents int
-	asked int
+	calls int
 }
 
 func (s *shop) Price(context.Context, string) (int, error) {
 	time.Sleep(100 * time.Millisecond)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.asked++
+	s.calls++
 	return s.cents, nil
 }
 
@@ -33,12 +33,12 @@ func (s *shop) set(cents int) {
 	s.cents = cents
 }
 
-// start runs the service on three processes.
-func start(t *testing.T, from Source) (*peercachetest.Cluster, []*Prices) {
+// start runs the service on a three-node in-memory cluster.
+func start(t *testing.T, source Source) (*peercachetest.Cluster, []*Prices) {
 	c := peercachetest.NewCluster(t, 3)
 	var all []*Prices
 	for _, node := range c.Nodes {
-		p, err := New(node, from)
+		p, err := New(node, source)
 		require.NoError(t, err)
 		all = append(all, p)
 	}
@@ -52,24 +52,26 @@ func requirePrice(t *testing.T, cents int, p *Prices) {
 	require.Equal(t, cents, got)
 }
 
-// The source is asked once, whoever wants to know, and also when the process dies that asked it.
-func TestSourceIsAskedOnce(t *testing.T) {
+// TestPriceIsLoadedOnce checks that the source is called only once, even though
+// every node reads the price and one node then crashes.
+func TestPriceIsLoadedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tea := &shop{cents: 300}
 		c, all := start(t, tea)
 		for _, p := range all {
 			requirePrice(t, 300, p)
 		}
-		time.Sleep(time.Second) // the price is on its way to a second process
+		time.Sleep(time.Second) // let the loaded price reach its replica
 		c.Kill(0)
 		requirePrice(t, 300, all[1])
 		requirePrice(t, 300, all[2])
-		require.Equal(t, 1, tea.asked)
+		require.Equal(t, 1, tea.calls)
 	})
 }
 
-// A price that changed while a process was cut off is right there soon after the link is whole.
-func TestPriceChangesDuringASplit(t *testing.T) {
+// TestPriceChangesDuringPartition checks that an isolated node sees a changed
+// price soon after the partition heals.
+func TestPriceChangesDuringPartition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		tea := &shop{cents: 300}
 		c, all := start(t, tea)

@@ -1,6 +1,6 @@
-// Package child runs the current program again as a child process, so that an
-// example can show a cluster of real processes with one command. A service does not
-// need it.
+// Package child runs the current program as a child process, so that an example
+// can start a cluster of real processes with a single command. Services that
+// use peercache do not need this package.
 package child
 
 import (
@@ -51,8 +51,8 @@ func Start(env ...string) (*Process, error) {
 // Signal sends a signal to the process.
 func (p *Process) Signal(sig os.Signal) error { return p.os.Signal(sig) }
 
-// Kill ends the process as kill -9 does, and waits for it to exit. It does nothing
-// if the process has already exited.
+// Kill kills the process with SIGKILL and waits for it to exit. It has no
+// effect if the process has already exited.
 func (p *Process) Kill() {
 	_ = p.os.Kill()
 	_ = p.wait()

@@ -1,8 +1,10 @@
-// Package chaos runs peers as processes of their own on this machine, lets all
-// of them read and write all the time, kills, stops, restarts and adds some of
-// them meanwhile, and counts what their users would notice.
+// Package chaos tests a cluster of real processes under faults. It runs peers
+// as child processes that read and write continuously, while the parent kills,
+// pauses, restarts and adds peers and counts the failures that an application
+// would see. It is used by examples/chaos.
 //
-// What is counted lies in memory that all processes share, a mapped file, so
-// that it survives a kill -9: before a read, the reader looks there how far a
-// key had been written and acknowledged, whichever client wrote it.
+// The counters live in a memory-mapped file shared by all the processes, so
+// they survive SIGKILL. The file also records the last acknowledged write of
+// each key, which lets a reader in any process detect stale reads and lost
+// writes.
 package chaos

@@ -19,61 +19,71 @@ import (
 	"github.com/peercache/peercache/consensus"
 )
 
-// peerEnv, in the environment, makes a process a peer: its number, the file of
-// the board, the address to listen on and those of all.
+// peerEnv names the environment variable that makes a process run as a peer.
+// Its value is a space-separated list of the peer's number, the scoreboard
+// path, the listen address, and the addresses of all peers.
 const peerEnv = "PEERCACHE_CHAOS_PEER"
 
-// linearEnv, in the environment, makes a peer's caches linearizable.
+// linearEnv names the environment variable that makes a peer use Linearizable
+// caches.
 const linearEnv = "PEERCACHE_CHAOS_LINEARIZABLE"
 
-// What part a peer has in the group of linearizable caches.
+// These are a peer's possible roles in the Raft group. Zero means non-voter.
 const (
-	votes = 1 + iota
-	leads
+	roleVoter = 1 + iota
+	roleLeader
 )
 
 const (
-	copies      = 3
-	readers     = 4
-	pace        = 4 * time.Millisecond // between two reads of a reader
-	writePace   = 20 * time.Millisecond
-	getTime     = time.Second
-	setTime     = 10 * time.Second
-	returnGrace = 3 * time.Second // in which a peer that was stopped finds the others again
-	tellEvery   = 10 * time.Millisecond
+	replicationFactor = 3
+	readers           = 4
+	readInterval      = 4 * time.Millisecond // mean delay between a reader's Gets
+	writeInterval     = 20 * time.Millisecond
+	getTimeout        = time.Second
+	setTimeout        = 10 * time.Second
+	resumeGrace       = 3 * time.Second // time allowed for a resumed peer to rejoin
+	publishInterval   = 10 * time.Millisecond
 )
 
-// IsPeer reports whether this process is to be a peer.
+// IsPeer reports whether Run started this process as a peer. If so, main should
+// call RunPeer.
 func IsPeer() bool { return os.Getenv(peerEnv) != "" }
 
-// A peer is this process's part in the cluster.
+// A peer is the node and workload of one child process.
 type peer struct {
 	number int
-	board  *board
-	mine   *peerBoard
+	board  *scoreboard
+	stats  *peerStats
 	node   *peercache.Node
-	loads  *peercache.Cache[string] // with a loader
-	writes *peercache.Cache[string] // without one
+	loads  *peercache.Cache[string] // cache populated by a loader
+	writes *peercache.Cache[string] // cache populated by Set, with no loader
 }
 
-// BePeer is the life of a peer. It ends when its standard input does.
-func BePeer() error {
-	words := strings.Fields(os.Getenv(peerEnv))
-	if len(words) < 4 {
-		return errors.New(peerEnv + " is not what a parent sets")
+// RunPeer runs a node and its workload until standard input is closed, and then
+// leaves the cluster gracefully.
+func RunPeer() error {
+	args := strings.Fields(os.Getenv(peerEnv))
+	if len(args) < 4 {
+		return errors.New("malformed " + peerEnv)
 	}
-	number, err := strconv.Atoi(words[0])
+	number, err := strconv.Atoi(args[0])
 	if err != nil || number < 0 || number >= maxPeers {
-		return fmt.Errorf("peer %q", words[0])
+		return fmt.Errorf("invalid peer number %q", args[0])
 	}
-	board, err := openBoard(words[1])
+	board, err := openScoreboard(args[1])
 	if err != nil {
 		return err
 	}
-	p := &peer{number: number, board: board, mine: &board.peers[number]}
+	p := &peer{number: number, board: board, stats: &board.peers[number]}
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	p.node, err = peercache.Start(ctx, peercache.Config{Name: fmt.Sprint("peer-", number), Listen: words[2], Join: words[3:], ReplicationFactor: copies, Consensus: consensus.New(consensus.Options{})})
+	p.node, err = peercache.Start(ctx, peercache.Config{
+		Name:              fmt.Sprint("peer-", number),
+		Listen:            args[2],
+		Join:              args[3:],
+		ReplicationFactor: replicationFactor,
+		Consensus:         consensus.New(consensus.Options{}),
+	})
 	if err != nil {
 		return err
 	}
@@ -85,22 +95,29 @@ func BePeer() error {
 			return err
 		}
 	}
-	if p.loads, err = peercache.New(p.node, "loads", peercache.Options[string]{Load: p.load, Consistency: consistency}); err != nil {
+	p.loads, err = peercache.New(p.node, "loads", peercache.Options[string]{
+		Load:        p.load,
+		Consistency: consistency,
+	})
+	if err != nil {
 		return err
 	}
-	if p.writes, err = peercache.New(p.node, "writes", peercache.Options[string]{Consistency: consistency}); err != nil {
+	p.writes, err = peercache.New(p.node, "writes", peercache.Options[string]{
+		Consistency: consistency,
+	})
+	if err != nil {
 		return err
 	}
-	var wait sync.WaitGroup
-	wait.Go(func() { p.tell(ctx) })
+	var wg sync.WaitGroup
+	wg.Go(func() { p.publish(ctx) })
 	for range readers {
-		wait.Go(func() { p.read(ctx) })
+		wg.Go(func() { p.read(ctx) })
 	}
-	wait.Go(func() { p.write(ctx) })
+	wg.Go(func() { p.write(ctx) })
 	_, _ = io.Copy(io.Discard, os.Stdin)
 	err = p.node.Shutdown(context.Background())
 	cancel()
-	wait.Wait()
+	wg.Wait()
 	return err
 }
 
@@ -111,47 +128,48 @@ func loadedValue(key string) string { return "value of " + key }
 func (p *peer) load(_ context.Context, key string) (string, error) {
 	if i, err := strconv.Atoi(strings.TrimPrefix(key, "loaded-")); err == nil && i >= 0 && i < loadedKeys {
 		if times := p.board.loads[i].Add(1); times > 1 {
-			p.complain("%s is loaded for the %d. time", key, times)
+			p.logf("%s was loaded %d times", key, times)
 		}
 	}
 	return loadedValue(key), nil
 }
 
-// tell keeps the board up to date.
-func (p *peer) tell(ctx context.Context) {
-	now, cancel := context.WithCancel(ctx)
+// publish periodically writes the node's membership state to the scoreboard
+// until ctx is canceled.
+func (p *peer) publish(ctx context.Context) {
+	canceled, cancel := context.WithCancel(ctx)
 	cancel()
-	p.mine.incarnation.Store(p.node.Self().Incarnation)
+	p.stats.incarnation.Store(p.node.Self().Incarnation)
 	for ctx.Err() == nil {
-		p.mine.digest.Store(p.node.Stats().TableDigest)
-		p.mine.members.Store(uint64(len(p.node.Members())))
+		p.stats.digest.Store(p.node.Stats().TableDigest)
+		p.stats.members.Store(uint64(len(p.node.Members())))
 		ready := uint64(0)
-		if p.node.WaitReady(now) == nil {
+		if p.node.WaitReady(canceled) == nil {
 			ready = 1
 		}
-		p.mine.ready.Store(ready)
-		p.mine.part.Store(p.part())
-		sleep(ctx, tellEvery)
+		p.stats.ready.Store(ready)
+		p.stats.role.Store(p.role())
+		sleep(ctx, publishInterval)
 	}
 }
 
-// part returns what part this peer has in the group.
-func (p *peer) part() uint64 {
+// role returns this peer's role in the Raft group.
+func (p *peer) role() uint64 {
 	g, self := p.node.Group(), p.node.Self()
 	switch {
 	case g.Leader.Incarnation == self.Incarnation:
-		return leads
+		return roleLeader
 	case slices.ContainsFunc(g.Voters, func(m peercache.Member) bool { return m.Incarnation == self.Incarnation }):
-		return votes
+		return roleVoter
 	}
 	return 0
 }
 
-// read reads keys of both kinds until ctx ends.
+// read reads random keys from both caches until ctx is canceled.
 func (p *peer) read(ctx context.Context) {
 	for ctx.Err() == nil {
-		sleep(ctx, time.Duration(rand.Int64N(int64(2*pace))))
-		if p.board.quiet.Load() {
+		sleep(ctx, time.Duration(rand.Int64N(int64(2*readInterval))))
+		if p.board.idle.Load() {
 			continue
 		}
 		if rand.IntN(4) == 0 {
@@ -162,115 +180,119 @@ func (p *peer) read(ctx context.Context) {
 	}
 }
 
-// timed makes a call and reports whether it counts: one during which the
-// process was stopped says nothing, nor does one of a process that ends.
-func (p *peer) timed(ctx context.Context, most time.Duration, call func(context.Context) error) (took time.Duration, err error, counts bool) {
-	stops := p.mine.stops.Load()
-	limited, cancel := context.WithTimeout(ctx, most)
+// timed runs call with a timeout and measures its latency. The result is not
+// valid, and should not be counted, if the process was paused during the call
+// or is shutting down.
+func (p *peer) timed(
+	ctx context.Context, timeout time.Duration, call func(context.Context) error,
+) (elapsed time.Duration, err error, valid bool) {
+	stops := p.stats.stops.Load()
+	limited, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	began := time.Now()
+	start := time.Now()
 	err = call(limited)
-	took = time.Since(began)
-	counts = stops == p.mine.stops.Load() && stops%2 == 0 && ctx.Err() == nil && !errors.Is(err, peercache.ErrClosed)
-	return took, err, counts
+	elapsed = time.Since(start)
+	paused := stops != p.stats.stops.Load() || stops%2 != 0
+	valid = !paused && ctx.Err() == nil && !errors.Is(err, peercache.ErrClosed)
+	return elapsed, err, valid
 }
 
 func (p *peer) readLoaded(ctx context.Context, i int) {
 	key := loadedKey(i)
 	var v string
-	took, err, counts := p.timed(ctx, getTime, func(ctx context.Context) (err error) {
+	elapsed, err, valid := p.timed(ctx, getTimeout, func(ctx context.Context) (err error) {
 		v, err = p.loads.Get(ctx, key)
 		return err
 	})
-	if !counts {
+	if !valid {
 		return
 	}
-	p.mine.got(took)
+	p.stats.recordGet(elapsed)
 	if err != nil {
-		p.failed(&p.mine.failedGets, "Get", key, err)
+		p.recordFailure(&p.stats.failedGets, "Get", key, err)
 	} else if v != loadedValue(key) {
-		p.mine.wrong.Add(1)
+		p.stats.wrong.Add(1)
 	}
 }
 
-// readWritten reads a written key, which must not be older than what was
-// acknowledged before.
+// readWritten reads key i of the writes cache and checks that the result is no
+// older than the last write acknowledged before the read began.
 func (p *peer) readWritten(ctx context.Context, i int) {
 	acked := p.board.acked[i].Load()
 	var v string
 	key := fmt.Sprint("written-", i)
-	took, err, counts := p.timed(ctx, getTime, func(ctx context.Context) (err error) {
+	elapsed, err, valid := p.timed(ctx, getTimeout, func(ctx context.Context) (err error) {
 		v, err = p.writes.Get(ctx, key)
 		return err
 	})
-	if counts {
-		p.mine.got(took)
+	if valid {
+		p.stats.recordGet(elapsed)
 	}
-	tried := p.board.tried[i].Load()
+	attempted := p.board.attempted[i].Load()
 	switch {
 	case errors.Is(err, peercache.ErrNotFound):
-		if !mayBeAbsent(acked, tried) {
-			p.mine.lost.Add(1)
-			p.complain("%s is absent, %d was acknowledged", key, acked)
+		if !mayBeAbsent(acked, attempted) {
+			p.stats.lost.Add(1)
+			p.logf("lost write: %s is absent, but write %d was acknowledged", key, acked)
 		}
 	case err != nil:
-		if counts {
-			p.failed(&p.mine.failedGets, "Get", key, err)
+		if valid {
+			p.recordFailure(&p.stats.failedGets, "Get", key, err)
 		}
 	default:
-		number, bad := strconv.ParseUint(v, 10, 64)
-		if bad != nil || number > tried {
-			p.mine.wrong.Add(1)
-		} else if number < acked {
-			p.mine.stale.Add(1)
-			p.complain("%s is %d, %d was acknowledged before", key, number, acked)
+		seq, parseErr := strconv.ParseUint(v, 10, 64)
+		if parseErr != nil || seq > attempted {
+			p.stats.wrong.Add(1)
+		} else if seq < acked {
+			p.stats.stale.Add(1)
+			p.logf("stale read: %s is %d, but write %d was acknowledged", key, seq, acked)
 		}
 	}
 }
 
-// write writes the keys of this peer until ctx ends.
+// write sets and deletes the keys assigned to this peer until ctx is canceled.
 func (p *peer) write(ctx context.Context) {
 	for ctx.Err() == nil {
-		sleep(ctx, writePace)
-		if p.board.quiet.Load() {
+		sleep(ctx, writeInterval)
+		if p.board.idle.Load() {
 			continue
 		}
 		i := rand.IntN(writeKeys/maxPeers)*maxPeers + p.number
-		number := p.board.tried[i].Add(1)
+		seq := p.board.attempted[i].Add(1)
 		key := fmt.Sprint("written-", i)
-		took, err, counts := p.timed(ctx, setTime, func(ctx context.Context) error {
-			if deletes(number) {
+		elapsed, err, valid := p.timed(ctx, setTimeout, func(ctx context.Context) error {
+			if isDelete(seq) {
 				return p.writes.Delete(ctx, key)
 			}
-			return p.writes.Set(ctx, key, strconv.FormatUint(number, 10))
+			return p.writes.Set(ctx, key, strconv.FormatUint(seq, 10))
 		})
 		if err == nil {
-			raise(&p.board.acked[i], number)
+			storeMax(&p.board.acked[i], seq)
 		}
-		if !counts {
+		if !valid {
 			continue
 		}
-		p.mine.sets.Add(1)
-		raise(&p.mine.slowestSet, uint64(took.Microseconds()))
+		p.stats.sets.Add(1)
+		storeMax(&p.stats.slowestSet, uint64(elapsed.Microseconds()))
 		if err != nil {
-			p.failed(&p.mine.failedSets, "Set", key, err)
+			p.recordFailure(&p.stats.failedSets, "Set", key, err)
 		}
 	}
 }
 
-// failed counts a call that failed. One that this process made shortly after
-// it had been stopped is counted apart: it has to find the others again.
-func (p *peer) failed(counter interface{ Add(uint64) uint64 }, what, key string, err error) {
-	if p.mine.returned() {
-		p.mine.returnFailed.Add(1)
+// recordFailure counts and logs a failed call. Failures just after SIGCONT are
+// counted separately, because the peer must first rejoin the cluster.
+func (p *peer) recordFailure(counter interface{ Add(uint64) uint64 }, op, key string, err error) {
+	if p.stats.recentlyResumed() {
+		p.stats.failedAfterResume.Add(1)
 		return
 	}
 	counter.Add(1)
-	p.complain("%s %s: %v", what, key, err)
+	p.logf("%s %s: %v", op, key, err)
 }
 
-// complain says on standard error what was noticed.
-func (p *peer) complain(format string, args ...any) {
+// logf prints a message to standard error, prefixed with the peer's number.
+func (p *peer) logf(format string, args ...any) {
 	fmt.Fprintf(os.Stderr, "peer %d: %s\n", p.number, fmt.Sprintf(format, args...))
 }
 

@@ -15,54 +15,57 @@ import (
 	"time"
 )
 
-// endTime is how long a peer may take to leave.
-const endTime = 30 * time.Second
+// leaveTimeout is the time limit for a peer's graceful shutdown.
+const leaveTimeout = 30 * time.Second
 
-// A process is one peer as its parent sees it.
+// A process is the parent's handle on one peer.
 type process struct {
 	number int
 	addr   string
-	board  *peerBoard
+	stats  *peerStats
 
-	cmd     *exec.Cmd // nil: it does not run
-	stdin   io.Closer
-	stopped bool
+	cmd    *exec.Cmd // running command, or nil if the peer is not running
+	stdin  io.Closer
+	paused bool
 }
 
-// newProcesses finds an address for each peer.
-func newProcesses(b *board) ([]*process, error) {
+// newProcesses returns maxPeers unstarted processes, each with an unused local
+// address.
+func newProcesses(b *scoreboard) ([]*process, error) {
 	var all []*process
 	for i := range maxPeers {
-		// All are held until all are found, so that no two are equal.
+		// Keep every listener open until the function returns, so that the
+		// ports differ.
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			return nil, err
 		}
 		defer l.Close()
-		all = append(all, &process{number: i, addr: l.Addr().String(), board: &b.peers[i]})
+		all = append(all, &process{number: i, addr: l.Addr().String(), stats: &b.peers[i]})
 	}
 	return all, nil
 }
 
-// start starts the peer's process.
+// start starts the child process for p without waiting for it to be ready.
 func (r *run) start(p *process) error {
 	self, err := os.Executable()
 	if err != nil {
 		return err
 	}
-	words := []string{fmt.Sprint(p.number), r.path, p.addr}
+	args := []string{fmt.Sprint(p.number), r.path, p.addr}
 	for _, other := range r.processes {
-		words = append(words, other.addr)
+		args = append(args, other.addr)
 	}
-	p.board.ready.Store(0)
-	p.board.incarnation.Store(0)
+	p.stats.ready.Store(0)
+	p.stats.incarnation.Store(0)
 	cmd := exec.Command(self)
-	cmd.Env = append(os.Environ(), peerEnv+"="+strings.Join(words, " "))
+	cmd.Env = append(os.Environ(), peerEnv+"="+strings.Join(args, " "))
 	cmd.Stderr = r.options.Errors
 	if r.options.Linearizable {
 		cmd.Env = append(cmd.Env, linearEnv+"=1")
 	}
-	// Ctrl-C is for the parent, which then ends its peers.
+	// Use a separate process group so that Ctrl-C reaches only the parent,
+	// which then stops its peers.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if p.stdin, err = cmd.StdinPipe(); err != nil {
 		return err
@@ -74,65 +77,67 @@ func (r *run) start(p *process) error {
 	return nil
 }
 
-// kill ends the process as kill -9 does.
+// kill kills the process with SIGKILL, if it is running, and waits for it to
+// exit.
 func (p *process) kill() {
 	if p.cmd == nil {
 		return
 	}
 	_ = p.cmd.Process.Kill()
 	_ = p.cmd.Wait()
-	p.cmd, p.stopped = nil, false
-	p.board.members.Store(0)
+	p.cmd, p.paused = nil, false
+	p.stats.members.Store(0)
 }
 
-// leave lets the peer hand its shards over and end.
+// leave makes the peer hand off its shards and exit. It kills the peer and
+// returns an error if that takes longer than leaveTimeout.
 func (p *process) leave() error {
 	if p.cmd == nil {
 		return nil
 	}
 	cmd := p.cmd
 	p.stdin.Close()
-	late := time.AfterFunc(endTime, func() { _ = cmd.Process.Kill() })
+	timer := time.AfterFunc(leaveTimeout, func() { _ = cmd.Process.Kill() })
 	err := cmd.Wait()
 	p.cmd = nil
-	p.board.members.Store(0)
-	if !late.Stop() {
-		err = errors.New("killed because it took too long")
+	p.stats.members.Store(0)
+	if !timer.Stop() {
+		err = errors.New("shutdown timed out; process killed")
 	}
 	if err != nil {
-		return fmt.Errorf("peer %d did not leave in good order: %w", p.number, err)
+		return fmt.Errorf("peer %d did not shut down cleanly: %w", p.number, err)
 	}
 	return nil
 }
 
-func (p *process) stop() error {
-	p.board.stops.Add(1)
-	p.stopped = true
+func (p *process) pause() error {
+	p.stats.stops.Add(1)
+	p.paused = true
 	return p.cmd.Process.Signal(syscall.SIGSTOP)
 }
 
-func (p *process) goOn() error {
-	p.board.continued.Store(time.Now().UnixNano())
-	p.board.stops.Add(1)
-	p.stopped = false
+func (p *process) resume() error {
+	p.stats.resumedAt.Store(time.Now().UnixNano())
+	p.stats.stops.Add(1)
+	p.paused = false
 	return p.cmd.Process.Signal(syscall.SIGCONT)
 }
 
-// agree reports whether the peers that run and are not stopped are ready and
-// see just each other.
-func (r *run) agree() bool {
+// converged reports whether all running, unpaused peers are ready and agree
+// that they are the only members.
+func (r *run) converged() bool {
 	var digest uint64
 	running := uint64(0)
 	for _, p := range r.processes {
-		if p.cmd != nil && !p.stopped {
+		if p.cmd != nil && !p.paused {
 			running++
 		}
 	}
 	for _, p := range r.processes {
-		if p.cmd == nil || p.stopped {
+		if p.cmd == nil || p.paused {
 			continue
 		}
-		b := p.board
+		b := p.stats
 		if b.ready.Load() == 0 || b.members.Load() != running || digest != 0 && b.digest.Load() != digest {
 			return false
 		}
@@ -141,16 +146,17 @@ func (r *run) agree() bool {
 	return true
 }
 
-// patience is how long the peers may take to agree, also on a machine with much else to do.
-const patience = time.Minute
+// convergeTimeout is the time limit for membership to converge. It is generous
+// to allow for a heavily loaded machine.
+const convergeTimeout = time.Minute
 
-// waitAgree waits until the peers agree.
-func (r *run) waitAgree(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, patience)
+// waitConverged waits until membership converges or convergeTimeout elapses.
+func (r *run) waitConverged(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, convergeTimeout)
 	defer cancel()
-	for !r.agree() {
+	for !r.converged() {
 		if ctx.Err() != nil {
-			return fmt.Errorf("%s: the peers do not agree within %v", r.phase, patience)
+			return fmt.Errorf("%s: membership did not converge within %v", r.phase, convergeTimeout)
 		}
 		sleep(ctx, 5*time.Millisecond)
 	}

@@ -12,37 +12,41 @@ import (
 	"time"
 )
 
-// Options say how to run.
+// Options configures [Run].
 type Options struct {
-	Dir    string    // where the board lies; the caller removes it
-	Out    io.Writer // gets the timeline
-	Errors io.Writer // gets what peers complain of
-	Short  bool      // a few seconds instead of about a minute
+	Dir    string    // directory for the scoreboard file; the caller removes it
+	Out    io.Writer // destination of the per-second timeline
+	Errors io.Writer // destination of the peers' standard error
+	Short  bool      // whether to run a reduced scenario of a few seconds
 
-	// Linearizable says that the caches are. Then no two that vote die at once, since the others could not go on.
+	// Linearizable selects Linearizable caches. The scenario then never kills
+	// two Raft voters at once, because the group would lose its quorum.
 	Linearizable bool
 }
 
-// A Report is what the users of all peers noticed.
+// A Report summarizes the requests that all peers made during a run.
 type Report struct {
 	Gets, Sets             uint64
 	FailedGets, FailedSets uint64
-	ReturnFailed           uint64 // calls that failed on a peer within 3 s after it had been stopped
-	Reloads                uint64 // loads of keys that had been loaded before
-	Lost, Stale, Wrong     uint64 // reads of written keys: nothing, something older, or something never written, where more was acknowledged
+	FailedAfterResume      uint64 // calls that failed within 3 s of the peer's SIGCONT
+	Reloads                uint64 // loads of keys that had already been loaded
+	Lost                   uint64 // reads that found no value despite an acknowledged Set
+	Stale                  uint64 // reads older than an acknowledged write
+	Wrong                  uint64 // reads of a value that was never written
 	SlowestGet, SlowestSet time.Duration
 	Phases                 []Phase
 }
 
-// A Phase is one thing that happened.
+// A Phase is one step of the scenario, such as a kill or a restart.
 type Phase struct {
-	Name   string
-	Agreed time.Duration // from when it happened until all agreed
+	Name        string
+	Convergence time.Duration // time from the end of the step until membership converged
 }
 
-// Broken lists the promises that were not kept.
-func (r *Report) Broken() []string {
-	var broken []string
+// Violations describes each guarantee that the run violated. It returns nil if
+// the run passed.
+func (r *Report) Violations() []string {
+	var violations []string
 	for _, p := range []struct {
 		count uint64
 		what  string
@@ -50,39 +54,40 @@ func (r *Report) Broken() []string {
 		{r.FailedGets, "Gets failed"},
 		{r.FailedSets, "Sets or Deletes failed"},
 		{r.Reloads, "keys were loaded again"},
-		{r.Lost, "reads found nothing where a write had been acknowledged"},
-		{r.Stale, "reads returned something older than an acknowledged write"},
-		{r.Wrong, "reads returned something that was never written"},
+		{r.Lost, "reads found no value despite an acknowledged write"},
+		{r.Stale, "reads returned a value older than an acknowledged write"},
+		{r.Wrong, "reads returned a value that was never written"},
 	} {
 		if p.count > 0 {
-			broken = append(broken, fmt.Sprint(p.count, " ", p.what))
+			violations = append(violations, fmt.Sprint(p.count, " ", p.what))
 		}
 	}
-	return broken
+	return violations
 }
 
-// run is one run, told by the parent of the peers.
+// A run holds the parent process's state during a call to Run.
 type run struct {
 	options   Options
 	path      string
-	board     *board
+	board     *scoreboard
 	processes []*process
-	began     time.Time
+	startTime time.Time
 	phases    []Phase
 
 	mu    sync.Mutex
-	phase string // guarded by mu
+	phase string // name of the current phase; guarded by mu
 }
 
-// Run starts peers and does to them all that it can. The error says what kept
-// it from going on; promises that were not kept are in the report.
+// Run starts a cluster and runs the fault scenario against it. It returns an
+// error if the scenario could not be completed. Violated guarantees are not
+// errors; see [Report.Violations].
 func Run(ctx context.Context, options Options) (*Report, error) {
-	r := &run{options: options, path: filepath.Join(options.Dir, "board"), began: time.Now()}
+	r := &run{options: options, path: filepath.Join(options.Dir, "board"), startTime: time.Now()}
 	if err := os.RemoveAll(r.path); err != nil {
 		return nil, err
 	}
 	var err error
-	if r.board, err = openBoard(r.path); err != nil {
+	if r.board, err = openScoreboard(r.path); err != nil {
 		return nil, err
 	}
 	if r.processes, err = newProcesses(r.board); err != nil {
@@ -93,34 +98,37 @@ func Run(ctx context.Context, options Options) (*Report, error) {
 			p.kill()
 		}
 	}()
-	line := r.newTimeline()
-	err = r.story(ctx)
-	line.end()
+	tl := r.newTimeline()
+	err = r.runScenario(ctx)
+	tl.stop()
 	return r.report(), err
 }
 
-// usual is how many peers there are most of the time.
-const usual = 5
+// basePeers is the size of the cluster until the final phase adds more peers.
+const basePeers = 5
 
-// story does one thing after the other.
-func (r *run) story(ctx context.Context) error {
-	all := r.processes[:usual]
-	r.board.quiet.Store(true)
-	if err := r.happens(ctx, "start of five", func() error { return r.startAll(all) }); err != nil {
+// runScenario starts the cluster and injects each fault in turn, with a period
+// of steady load between faults.
+func (r *run) runScenario(ctx context.Context) error {
+	all := r.processes[:basePeers]
+	r.board.idle.Store(true)
+	if err := r.runPhase(ctx, "start five peers", func() error { return r.startAll(all) }); err != nil {
 		return err
 	}
-	r.board.quiet.Store(false)
+	r.board.idle.Store(false)
 	if err := r.warm(ctx); err != nil {
 		return err
 	}
-	calm := 2 * time.Second
+	steady := 2 * time.Second
 	stops := []time.Duration{200 * time.Millisecond, time.Second, 3 * time.Second, 10 * time.Second}
 	leavers := all
 	if r.options.Short {
-		calm, stops, leavers = 300*time.Millisecond, []time.Duration{200 * time.Millisecond, 3 * time.Second}, all[:2]
+		steady = 300 * time.Millisecond
+		stops = []time.Duration{200 * time.Millisecond, 3 * time.Second}
+		leavers = all[:2]
 	}
 	if r.options.Linearizable {
-		calm = votedTime
+		steady = voterReplaceTime
 	}
 	two := []*process{all[0], all[3]}
 	type step struct {
@@ -128,45 +136,45 @@ func (r *run) story(ctx context.Context) error {
 		do   func() error
 	}
 	steps := []step{
-		{"kill -9 of one", func() error { all[1].kill(); return nil }},
-		{"its restart", func() error { return r.start(all[1]) }},
+		{"kill -9 one peer", func() error { all[1].kill(); return nil }},
+		{"restart one peer", func() error { return r.start(all[1]) }},
 	}
 	for _, length := range stops {
 		steps = append(steps, step{fmt.Sprintf("SIGSTOP for %v", length), func() error {
-			if err := all[2].stop(); err != nil {
+			if err := all[2].pause(); err != nil {
 				return err
 			}
 			sleep(ctx, length)
-			return all[2].goOn()
+			return all[2].resume()
 		}})
 	}
 	for _, p := range leavers {
 		steps = append(steps, step{fmt.Sprintf("peer %d leaves", p.number), p.leave},
-			step{fmt.Sprintf("peer %d is back", p.number), func() error { return r.start(p) }})
+			step{fmt.Sprintf("peer %d rejoins", p.number), func() error { return r.start(p) }})
 	}
 	steps = append(steps,
-		step{"kill -9 of two", func() error {
+		step{"kill -9 two peers", func() error {
 			if r.options.Linearizable {
-				two = r.leaderAndAnother()
+				two = r.leaderAndNonVoter()
 			}
 			two[0].kill()
 			two[1].kill()
 			return nil
 		}},
-		step{"their restart", func() error { return r.startAll(two) }},
-		step{"join of three", func() error { return r.startAll(r.processes[usual:]) }})
+		step{"restart two peers", func() error { return r.startAll(two) }},
+		step{"add three peers", func() error { return r.startAll(r.processes[basePeers:]) }})
 	for _, s := range steps {
-		r.enter("calm")
-		if sleep(ctx, calm); ctx.Err() != nil {
+		r.setPhase("steady")
+		if sleep(ctx, steady); ctx.Err() != nil {
 			return ctx.Err()
 		}
-		if err := r.happens(ctx, s.name, s.do); err != nil {
+		if err := r.runPhase(ctx, s.name, s.do); err != nil {
 			return err
 		}
 	}
-	r.enter("calm")
-	sleep(ctx, calm)
-	r.board.quiet.Store(true)
+	r.setPhase("steady")
+	sleep(ctx, steady)
+	r.board.idle.Store(true)
 	for _, p := range r.processes {
 		if err := p.leave(); err != nil {
 			return err
@@ -175,17 +183,18 @@ func (r *run) story(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// votedTime is how long it takes until another peer votes in the place of one that died.
-const votedTime = 6 * time.Second
+// voterReplaceTime is the time that the Raft group needs to replace a dead
+// voter.
+const voterReplaceTime = 6 * time.Second
 
-// leaderAndAnother returns the peer that leads the group of linearizable caches, and one that does not vote.
-func (r *run) leaderAndAnother() []*process {
+// leaderAndNonVoter returns the Raft leader and a peer that is not a voter.
+func (r *run) leaderAndNonVoter() []*process {
 	two := make([]*process, 2)
-	for _, p := range r.processes[:usual] {
-		switch p.board.part.Load() {
-		case leads:
+	for _, p := range r.processes[:basePeers] {
+		switch p.stats.role.Load() {
+		case roleLeader:
 			two[0] = p
-		case votes:
+		case roleVoter:
 		default:
 			two[1] = p
 		}
@@ -193,24 +202,25 @@ func (r *run) leaderAndAnother() []*process {
 	return two
 }
 
-// enter begins a phase of the timeline.
-func (r *run) enter(phase string) {
+// setPhase sets the phase name shown in the timeline.
+func (r *run) setPhase(phase string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.phase = phase
 }
 
-// happens lets something happen and waits until all agree again.
-func (r *run) happens(ctx context.Context, what string, do func() error) error {
-	r.enter(what)
+// runPhase calls do, waits for membership to converge, and records how long
+// convergence took.
+func (r *run) runPhase(ctx context.Context, name string, do func() error) error {
+	r.setPhase(name)
 	if err := do(); err != nil {
-		return fmt.Errorf("%s: %w", what, err)
+		return fmt.Errorf("%s: %w", name, err)
 	}
-	began := time.Now()
-	if err := r.waitAgree(ctx); err != nil {
+	start := time.Now()
+	if err := r.waitConverged(ctx); err != nil {
 		return err
 	}
-	r.phases = append(r.phases, Phase{Name: what, Agreed: time.Since(began)})
+	r.phases = append(r.phases, Phase{Name: name, Convergence: time.Since(start)})
 	return nil
 }
 
@@ -223,9 +233,10 @@ func (r *run) startAll(processes []*process) error {
 	return nil
 }
 
-// warm waits until every key was loaded, and then for its copies.
+// warm waits until every key has been loaded, and then allows time for the
+// values to be replicated.
 func (r *run) warm(ctx context.Context) error {
-	r.enter("cold")
+	r.setPhase("warm-up")
 	for {
 		cold := 0
 		for i := range r.board.loads {
@@ -244,7 +255,7 @@ func (r *run) warm(ctx context.Context) error {
 	return nil
 }
 
-// report sums up what all peers counted.
+// report returns the totals over all peers.
 func (r *run) report() *Report {
 	report := r.board.counts().report
 	report.Phases = r.phases

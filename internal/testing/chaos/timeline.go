@@ -10,41 +10,42 @@ import (
 	"time"
 )
 
-// beat is how often the timeline gets a line.
-const beat = time.Second
+// timelineInterval is the time between lines of the timeline.
+const timelineInterval = time.Second
 
-// A timeline prints what happened in each second.
+// A timeline prints one line of statistics per second.
 type timeline struct {
 	r      *run
 	cancel context.CancelFunc
-	wait   sync.WaitGroup
+	wg     sync.WaitGroup
 
 	last    Report
-	latency [latencies]uint64 // counts at the last line
+	latency [latencyBuckets]uint64 // latency histogram as of the previous line
 }
 
-// newTimeline begins to print.
+// newTimeline prints the header and starts printing lines. The caller must call
+// stop.
 func (r *run) newTimeline() *timeline {
 	ctx, cancel := context.WithCancel(context.Background())
 	l := &timeline{r: r, cancel: cancel}
 	fmt.Fprintf(r.options.Out, "%5s  %-18s %-8s %7s %6s %7s %7s %8s %8s %6s %6s\n",
-		"time", "what", "members", "Gets", "failed", "median", "99 %", "slowest", "reloads", "Sets", "stale")
-	l.wait.Go(func() {
+		"time", "phase", "members", "Gets", "failed", "p50", "p99", "max", "reloads", "Sets", "stale")
+	l.wg.Go(func() {
 		for ctx.Err() == nil {
-			sleep(ctx, beat)
-			l.line()
+			sleep(ctx, timelineInterval)
+			l.printLine()
 		}
 	})
 	return l
 }
 
-func (l *timeline) end() {
+func (l *timeline) stop() {
 	l.cancel()
-	l.wait.Wait()
+	l.wg.Wait()
 }
 
-// line prints a line and begins to count anew.
-func (l *timeline) line() {
+// printLine prints the statistics for the interval since the previous line.
+func (l *timeline) printLine() {
 	r := l.r
 	r.mu.Lock()
 	phase := r.phase
@@ -52,21 +53,27 @@ func (l *timeline) line() {
 	now := r.board.counts()
 	last := l.last
 	l.last = now.report
-	var since [latencies]uint64
+	var since [latencyBuckets]uint64
 	gets := uint64(0)
 	for i := range since {
 		since[i] = now.latency[i] - l.latency[i]
 		gets += since[i]
 	}
 	l.latency = now.latency
-	fmt.Fprintf(r.options.Out, "%4.0fs  %-18s %-8s %7d %6d %7s %7s %8s %8d %6d %6d\n", time.Since(r.began).Seconds(), phase, now.members,
-		now.report.Gets-last.Gets, now.report.FailedGets+now.report.FailedSets-last.FailedGets-last.FailedSets,
-		upTo(since[:], gets/2), upTo(since[:], gets-gets/100), upTo(since[:], gets), now.report.Reloads-last.Reloads,
-		now.report.Sets-last.Sets, now.report.Stale+now.report.Lost+now.report.Wrong-last.Stale-last.Lost-last.Wrong)
+	cur := now.report
+	failed := cur.FailedGets + cur.FailedSets - last.FailedGets - last.FailedSets
+	stale := cur.Stale + cur.Lost + cur.Wrong - last.Stale - last.Lost - last.Wrong
+	fmt.Fprintf(r.options.Out, "%4.0fs  %-18s %-8s %7d %6d %7s %7s %8s %8d %6d %6d\n",
+		time.Since(r.startTime).Seconds(), phase, now.members, cur.Gets-last.Gets, failed,
+		latencyBound(since[:], gets/2),
+		latencyBound(since[:], gets-gets/100),
+		latencyBound(since[:], gets),
+		cur.Reloads-last.Reloads, cur.Sets-last.Sets, stale)
 }
 
-// upTo says below what time so many of the counted reads were.
-func upTo(counts []uint64, n uint64) string {
+// latencyBound formats an upper bound on the latency of the n fastest reads in
+// the histogram counts. It returns "-" if the histogram is empty.
+func latencyBound(counts []uint64, n uint64) string {
 	sum := uint64(0)
 	for i, count := range counts {
 		if sum += count; sum >= n && sum > 0 {
@@ -80,14 +87,14 @@ func upTo(counts []uint64, n uint64) string {
 	return "-"
 }
 
-// counts are the sums over all peers at one moment.
+// counts is a snapshot of the scoreboard, summed over all peers.
 type counts struct {
 	report  Report
-	latency [latencies]uint64
-	members string // how many each peer sees; "-" for one that is not there
+	latency [latencyBuckets]uint64
+	members string // member count seen by each peer, or "-" if it is down or paused
 }
 
-func (b *board) counts() (c counts) {
+func (b *scoreboard) counts() (c counts) {
 	var members strings.Builder
 	for i := range b.peers {
 		p := &b.peers[i]
@@ -98,7 +105,7 @@ func (b *board) counts() (c counts) {
 		c.report.Stale += p.stale.Load()
 		c.report.Lost += p.lost.Load()
 		c.report.Wrong += p.wrong.Load()
-		c.report.ReturnFailed += p.returnFailed.Load()
+		c.report.FailedAfterResume += p.failedAfterResume.Load()
 		c.report.SlowestGet = max(c.report.SlowestGet, time.Duration(p.slowestGet.Load())*time.Microsecond)
 		c.report.SlowestSet = max(c.report.SlowestSet, time.Duration(p.slowestSet.Load())*time.Microsecond)
 		for j := range c.latency {
