@@ -21,14 +21,14 @@ const (
 	root   = "../../.."
 )
 
-// A layer is a folder of internal.
+// A layer is a subdirectory of internal that groups packages of the same level.
 type layer struct{ name, purpose string }
 
 // layers lists the layers from top to bottom.
 var layers = []layer{
-	{"engine", "the algorithms of the cache"},
+	{"engine", "cache algorithms"},
 	{"network", "connections and membership"},
-	{"state", "what one node holds in memory"},
+	{"state", "in-memory state of a node"},
 	{"model", "data types and encodings"},
 	{"base", "general utilities"},
 }
@@ -38,7 +38,8 @@ func depth(pkg string) int {
 	return slices.IndexFunc(layers, func(l layer) bool { return strings.HasPrefix(pkg, module+"/internal/"+l.name+"/") })
 }
 
-// sharedTypes are the public packages that define types for the layers.
+// sharedTypes lists the public packages that any layer may import, because they
+// only define shared types.
 var sharedTypes = []string{module + "/report", module + "/snapshot", module + "/tracing"}
 
 // TestLayers checks that a package imports only its own layer and lower layers.
@@ -62,9 +63,9 @@ func TestLayers(t *testing.T) {
 	}
 }
 
-// TestProtocolNamesWhatThereIs: a reader of docs/PROTOCOL.md finds each name in the file that
-// goes with it, and each file.
-func TestProtocolNamesWhatThereIs(t *testing.T) {
+// TestProtocolDocReferencesExist checks that every file named in
+// docs/PROTOCOL.md exists and contains the identifier that is cited with it.
+func TestProtocolDocReferencesExist(t *testing.T) {
 	text, err := os.ReadFile(path.Join(root, "docs/PROTOCOL.md"))
 	require.NoError(t, err)
 	read := func(name string) string {
@@ -76,7 +77,7 @@ func TestProtocolNamesWhatThereIs(t *testing.T) {
 	}
 	for _, m := range regexp.MustCompile("`([A-Za-z.]+)`, ([a-z_/]+\\.go)\\b").FindAllStringSubmatch(string(text), -1) {
 		name := m[1][strings.LastIndex(m[1], ".")+1:]
-		require.True(t, regexp.MustCompile(`\b`+name+`\b`).MatchString(read(m[2])), "%s is not there", m[0])
+		require.True(t, regexp.MustCompile(`\b`+name+`\b`).MatchString(read(m[2])), "%s refers to an identifier that is not in the file", m[0])
 	}
 	for _, m := range regexp.MustCompile("`([a-z_/]+\\.go)`").FindAllStringSubmatch(string(text), -1) {
 		read(m[1])

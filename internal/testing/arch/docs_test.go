@@ -15,16 +15,17 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// TestWhatIsExportedIsDocumented looks at all that users import.
-func TestWhatIsExportedIsDocumented(t *testing.T) {
-	files := token.NewFileSet()
+// TestExportedNamesAreDocumented checks that every exported declaration and
+// field in the public packages has a comment.
+func TestExportedNamesAreDocumented(t *testing.T) {
+	fset := token.NewFileSet()
 	documented := func(at token.Pos, name string, docs ...*ast.CommentGroup) {
 		for _, d := range docs {
 			if d.Text() != "" {
 				return
 			}
 		}
-		assert.Fail(t, "exported without a comment", "%s: %s", files.Position(at), name)
+		assert.Fail(t, "exported name has no doc comment", "%s: %s", fset.Position(at), name)
 	}
 	require.NoError(t, filepath.WalkDir(root, func(name string, d fs.DirEntry, err error) error {
 		if err != nil {
@@ -36,7 +37,7 @@ func TestWhatIsExportedIsDocumented(t *testing.T) {
 		if !strings.HasSuffix(name, ".go") || strings.HasSuffix(name, "_test.go") || strings.HasSuffix(name, ".pb.go") {
 			return nil
 		}
-		file, err := parser.ParseFile(files, name, nil, parser.ParseComments)
+		file, err := parser.ParseFile(fset, name, nil, parser.ParseComments)
 		require.NoError(t, err)
 		if file.Name.Name == "main" {
 			return nil
@@ -67,8 +68,9 @@ func TestWhatIsExportedIsDocumented(t *testing.T) {
 	}))
 }
 
-// TestProtocolNamesTestsThatExist keeps the table of races true.
-func TestProtocolNamesTestsThatExist(t *testing.T) {
+// TestProtocolDocTestsExist checks that every test named in docs/PROTOCOL.md
+// exists.
+func TestProtocolDocTestsExist(t *testing.T) {
 	var tests strings.Builder
 	for _, dir := range []string{"test", "internal/*/*"} {
 		names, err := filepath.Glob(filepath.Join(root, dir, "*_test.go"))
@@ -86,7 +88,7 @@ func TestProtocolNamesTestsThatExist(t *testing.T) {
 	}
 }
 
-// eachField calls f with the exported fields of a struct.
+// eachField calls f for each exported field of s, if s is a struct type.
 func eachField(s *ast.TypeSpec, f func(*ast.Field)) {
 	if fields, ok := s.Type.(*ast.StructType); ok {
 		for _, field := range fields.Fields.List {
@@ -98,13 +100,13 @@ func eachField(s *ast.TypeSpec, f func(*ast.Field)) {
 }
 
 func exportedReceiver(recv *ast.FieldList) bool {
-	of := recv.List[0].Type
-	if p, ok := of.(*ast.StarExpr); ok {
-		of = p.X
+	typ := recv.List[0].Type
+	if p, ok := typ.(*ast.StarExpr); ok {
+		typ = p.X
 	}
-	if g, ok := of.(*ast.IndexExpr); ok {
-		of = g.X
+	if g, ok := typ.(*ast.IndexExpr); ok {
+		typ = g.X
 	}
-	name, ok := of.(*ast.Ident)
+	name, ok := typ.(*ast.Ident)
 	return ok && name.IsExported()
 }

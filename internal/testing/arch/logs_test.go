@@ -18,19 +18,21 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// logCalls are the methods that log, with the place of the first attribute among their arguments. The
-// one before it is the message, but for With.
+// logCalls maps each logging method to the index of its first attribute
+// argument. The preceding argument is the message, except for With, which has
+// none.
 var logCalls = map[string]int{
 	"Debug": 1, "Info": 1, "Warn": 1, "Error": 1, "warn": 1, "DebugContext": 2, "InfoContext": 2, "WarnContext": 2, "ErrorContext": 2,
 	"Log": 3, "With": 0,
 }
 
-// forwarders pass on the attributes that their callers give.
+// forwarders lists the helper functions that pass their callers' attributes to
+// a logger. Their bodies are not checked.
 var forwarders = []string{"warn"}
 
-// TestLogsSayOneWordForOneThing: the attributes of all log lines are those that docs/OPERATIONS.md
-// explains, and all of these are used.
-func TestLogsSayOneWordForOneThing(t *testing.T) {
+// TestLogAttributesAreDocumented checks that the log attribute keys used in the
+// code are exactly the keys listed in docs/OPERATIONS.md.
+func TestLogAttributesAreDocumented(t *testing.T) {
 	text, err := os.ReadFile(path.Join(root, "docs/OPERATIONS.md"))
 	require.NoError(t, err)
 	_, section, _ := strings.Cut(string(text), "\n## Logs\n")
@@ -50,13 +52,13 @@ func TestLogsSayOneWordForOneThing(t *testing.T) {
 		if err != nil || path.Ext(name) != ".go" || strings.HasSuffix(name, "_test.go") {
 			return err
 		}
-		files := token.NewFileSet()
-		file, err := parser.ParseFile(files, name, nil, parser.SkipObjectResolution)
+		fset := token.NewFileSet()
+		file, err := parser.ParseFile(fset, name, nil, parser.SkipObjectResolution)
 		require.NoError(t, err)
-		takes := func(e ast.Expr) {
+		checkKey := func(e ast.Expr) {
 			word, ok := literal(e)
 			_, known := used[word]
-			if assert.True(t, ok && known, "%s: the attribute is none of those that docs/OPERATIONS.md explains: %q", files.Position(e.Pos()), word) {
+			if assert.True(t, ok && known, "%s: log attribute is not documented in docs/OPERATIONS.md: %q", fset.Position(e.Pos()), word) {
 				used[word] = true
 			}
 		}
@@ -67,20 +69,21 @@ func TestLogsSayOneWordForOneThing(t *testing.T) {
 			}
 			ast.Inspect(decl, func(n ast.Node) bool {
 				if call, ok := n.(*ast.CallExpr); ok {
-					eachAttribute(t, files, call, takes)
+					eachAttribute(t, fset, call, checkKey)
 				}
 				return true
 			})
 		}
 		return nil
 	}))
-	for word, is := range used {
-		assert.True(t, is, "docs/OPERATIONS.md explains %q, which no log line has", word)
+	for word, isUsed := range used {
+		assert.True(t, isUsed, "docs/OPERATIONS.md documents unused log attribute %q", word)
 	}
 }
 
-// TestMessagesAreThere: the messages that docs/OPERATIONS.md explains are those of the product.
-func TestMessagesAreThere(t *testing.T) {
+// TestDocumentedMessagesExist checks that every message explained in
+// docs/OPERATIONS.md appears in the source code.
+func TestDocumentedMessagesExist(t *testing.T) {
 	text, err := os.ReadFile(path.Join(root, "docs/OPERATIONS.md"))
 	require.NoError(t, err)
 	_, section, _ := strings.Cut(string(text), "\n## Messages, and what to do\n")
@@ -98,21 +101,22 @@ func TestMessagesAreThere(t *testing.T) {
 	require.NotEmpty(t, rows)
 	for _, row := range rows {
 		for _, message := range regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(row[1], -1) {
-			assert.True(t, strings.Contains(product.String(), message[1]), "%q: docs/OPERATIONS.md explains what nothing says", message[1])
+			assert.True(t, strings.Contains(product.String(), message[1]), "%q: docs/OPERATIONS.md documents a message that is not in the code", message[1])
 		}
 	}
 }
 
-// eachAttribute calls f with the key of each attribute that a call gives to a logger, or makes.
-func eachAttribute(t *testing.T, files *token.FileSet, call *ast.CallExpr, f func(key ast.Expr)) {
+// eachAttribute calls f with the key of each attribute that call passes to a
+// logger or constructs with package slog.
+func eachAttribute(t *testing.T, fset *token.FileSet, call *ast.CallExpr, f func(key ast.Expr)) {
 	method, ok := call.Fun.(*ast.SelectorExpr)
 	if !ok {
 		return
 	}
-	if of, ok := method.X.(*ast.Ident); ok && of.Name == "slog" {
-		if made := method.Sel.Name; slices.Contains([]string{"String", "Int", "Int64", "Uint64", "Bool", "Duration", "Time", "Any"}, made) {
+	if pkg, ok := method.X.(*ast.Ident); ok && pkg.Name == "slog" {
+		if constructor := method.Sel.Name; slices.Contains([]string{"String", "Int", "Int64", "Uint64", "Bool", "Duration", "Time", "Any"}, constructor) {
 			f(call.Args[0])
-		} else if made == "Group" {
+		} else if constructor == "Group" {
 			eachPair(call.Args[1:], f)
 		}
 		return
@@ -121,10 +125,11 @@ func eachAttribute(t *testing.T, files *token.FileSet, call *ast.CallExpr, f fun
 	if !logs || len(call.Args) < max(first, 1) {
 		return
 	}
-	if _, text := literal(call.Args[max(first, 1)-1]); !text { // http.Error, for one, or a message that is made
+	// Skip calls without a literal message, such as http.Error.
+	if _, text := literal(call.Args[max(first, 1)-1]); !text {
 		return
 	}
-	require.False(t, call.Ellipsis.IsValid(), "%s: attributes are not to be read off here", files.Position(call.Pos()))
+	require.False(t, call.Ellipsis.IsValid(), "%s: cannot check log attributes passed as a variadic slice", fset.Position(call.Pos()))
 	eachPair(call.Args[first:], f)
 }
 
@@ -134,11 +139,12 @@ func eachPair(args []ast.Expr, f func(key ast.Expr)) {
 			continue
 		}
 		f(args[i])
-		i++ // its value
+		i++ // skip the attribute's value
 	}
 }
 
-// isAttr reports whether an argument is a whole attribute: a variable, or what a call returns.
+// isAttr reports whether e may be a complete slog.Attr rather than a key.
+// Variables and function calls are assumed to be attributes.
 func isAttr(e ast.Expr) bool {
 	switch e.(type) {
 	case *ast.Ident, *ast.CallExpr:
@@ -148,7 +154,8 @@ func isAttr(e ast.Expr) bool {
 	}
 }
 
-// literal returns the text of a string, or of the first part of a sum that has one.
+// literal returns the value of a string literal, or of the leftmost operand of
+// a concatenation. It returns false if that expression is not a string literal.
 func literal(e ast.Expr) (string, bool) {
 	switch e := e.(type) {
 	case *ast.BasicLit:

@@ -9,37 +9,45 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// backups are what the cluster was backed up into, and what came back.
-type backups struct {
-	dirs     string // where nodes have their own snapshots; empty: they have none
+// backupState records the backups and restores of a run.
+type backupState struct {
+	// dirs is the parent of the nodes' SnapshotDirs, or empty if the nodes do
+	// not write their own snapshots.
+	dirs     string
 	last     *backup
-	restores []restored
-	busy     time.Duration // until when, after World.began, a restore may be sending requests, one for each shard
+	restores []restoreRecord
+	// busyUntil is the time since the start of the run until which a restore
+	// may be sending its per-shard requests.
+	busyUntil time.Duration
 }
 
-// A backup is a file with what the whole cluster held.
+// A backup is a snapshot file of the entire cluster.
 type backup struct {
 	file       []byte
-	call, done Mark
+	call, done Instant
 }
 
-// A restored file is one that was brought back wholly.
-type restored struct {
+// A restoreRecord describes a restore that completed successfully.
+type restoreRecord struct {
 	*backup
-	call, done Mark
+	call, done Instant
 }
 
-// domainOf returns the domain from one moment on a node to another; 0: it was none, or not one.
-func domainOf(from, to Mark) int {
+// domainBetween returns the domain that a node was in between two instants. It
+// returns 0 if the node had no domain or changed domains.
+func domainBetween(from, to Instant) int {
 	op := &Op{Call: from, Return: to}
 	return op.domain()
 }
 
-const backupTime = time.Minute
+const backupTimeout = time.Minute
 
-// onRunning runs f in the background, on a node or, if it does not run, on another one. What fails although
-// nothing happened meanwhile is a violation.
-func (w *World) onRunning(m *member, what string, f func(context.Context, *peercache.Node) error) (call, done Mark, ok bool) {
+// runOnLiveNode calls f with m's node, or with another node if m is stopped,
+// paused or leaving. It records a violation if f fails although no fault
+// occurred during the call.
+func (w *World) runOnLiveNode(
+	m *member, action string, f func(context.Context, *peercache.Node) error,
+) (call, done Instant, ok bool) {
 	w.mu.Lock()
 	if !m.running || m.paused || m.leaving {
 		i := slices.IndexFunc(w.members, func(m *member) bool { return m.running && !m.paused && !m.leaving })
@@ -49,26 +57,29 @@ func (w *World) onRunning(m *member, what string, f func(context.Context, *peerc
 		}
 		m = w.members[i]
 	}
-	node, call := m.node, w.markLocked(m)
+	node, call := m.node, w.nowLocked(m)
 	w.mu.Unlock()
-	ctx, cancel := context.WithTimeout(context.Background(), backupTime)
+	ctx, cancel := context.WithTimeout(context.Background(), backupTimeout)
 	defer cancel()
 	err := f(ctx, node)
 	w.mu.Lock()
-	done = w.markLocked(m)
-	w.noteLocked("%s of n%d: %v", what, m.number, err)
+	done = w.nowLocked(m)
+	w.tracefLocked("%s on n%d: %v", action, m.number, err)
 	w.mu.Unlock()
-	if err != nil && domainOf(call, done) != 0 && !call.Weak && !done.Weak && !call.Slow && call.Losses == done.Losses {
-		w.violate(what, "n%d: %v", m.number, err)
+	faultFree := domainBetween(call, done) != 0 &&
+		!call.Weak && !done.Weak && !call.Slow && call.Losses == done.Losses
+	if err != nil && faultFree {
+		w.violate(action, "n%d: %v", m.number, err)
 	}
 	return call, done, err == nil
 }
 
-// backUp backs the cluster up while all goes on.
+// backUp starts a cluster backup in the background, concurrently with client
+// calls and faults.
 func (w *World) backUp(m *member) {
 	w.background.Go(func() {
 		var file bytes.Buffer
-		call, done, ok := w.onRunning(m, "backup", func(ctx context.Context, n *peercache.Node) error {
+		call, done, ok := w.runOnLiveNode(m, "backup", func(ctx context.Context, n *peercache.Node) error {
 			_, err := n.Snapshot(ctx, &file, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
 			return err
 		})
@@ -81,7 +92,8 @@ func (w *World) backUp(m *member) {
 	})
 }
 
-// restore brings the last backup back while all goes on.
+// restore starts restoring the latest backup in the background, concurrently
+// with client calls and faults.
 func (w *World) restore(m *member) {
 	w.mu.Lock()
 	from := w.backups.last
@@ -90,48 +102,56 @@ func (w *World) restore(m *member) {
 		return
 	}
 	w.background.Go(func() {
-		w.restoring(forEver)
-		call, done, ok := w.onRunning(m, "restore", func(ctx context.Context, n *peercache.Node) error {
+		w.setRestoreBusyUntil(forever)
+		call, done, ok := w.runOnLiveNode(m, "restore", func(ctx context.Context, n *peercache.Node) error {
 			info, err := n.Restore(ctx, bytes.NewReader(from.file), peercache.RestoreOptions{})
-			w.note("%d entries came back, not %v", info.Entries, info.Dropped)
+			w.tracef("restored %d entries, dropped %v", info.Entries, info.Dropped)
 			return err
 		})
-		w.restoring(time.Since(w.began) + time.Second)
+		w.setRestoreBusyUntil(time.Since(w.startTime) + time.Second)
 		if !ok {
 			return
 		}
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.backups.restores = append(w.backups.restores, restored{from, call, done})
+		w.backups.restores = append(w.backups.restores, restoreRecord{from, call, done})
 	})
 }
 
-func (w *World) restoring(until time.Duration) {
+func (w *World) setRestoreBusyUntil(until time.Duration) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.backups.busy = until
+	w.backups.busyUntil = until
 }
 
-// copiedTime is how long the other owners take to copy what came back to one of them.
-const copiedTime = 2 * time.Second
+// restoreSyncTime is the time allowed for the replicas of a shard to fetch the
+// entries that were restored to one of its owners.
+const restoreSyncTime = 2 * time.Second
 
-// broughtBack reports whether a write was over before a backup began that was brought back, wholly, some time before a
-// read began: then the read sees it or a later one, though all who held it may have been killed in between.
-func (c *checker) broughtBack(w, r *Op) bool {
-	return slices.ContainsFunc(c.result.restores, func(x restored) bool {
-		return w.Return.Seq < x.backup.call.Seq && x.done.At+copiedTime < r.Call.At && x.done.Losses == r.Return.Losses && c.across(x, w, r)
+// restoredBefore reports whether write w completed before the start of a backup
+// that was fully restored at least restoreSyncTime before read r. If so, r must
+// see w or a later write, even if all replicas of w were killed in between.
+func (c *checker) restoredBefore(w, r *Op) bool {
+	return slices.ContainsFunc(c.result.restores, func(x restoreRecord) bool {
+		return w.Return.Seq < x.backup.call.Seq &&
+			x.done.At+restoreSyncTime < r.Call.At &&
+			x.done.Losses == r.Return.Losses &&
+			c.linkedByRestore(x, w, r)
 	})
 }
 
-// across reports whether one call's domain is that of a backup, or descends to it, and another's is that into which it
-// came back, or descends from that.
-func (c *checker) across(x restored, a, b *Op) bool {
-	from, into := domainOf(x.backup.call, x.backup.done), domainOf(x.call, x.done)
-	return a.domain() != 0 && c.result.ancestors[from][a.domain()] && into != 0 && c.result.ancestors[b.domain()][into]
+// linkedByRestore reports whether restore x can carry data from call a to call
+// b. This requires that the backup was taken in a's domain or a descendant, and
+// restored into b's domain or an ancestor.
+func (c *checker) linkedByRestore(x restoreRecord, a, b *Op) bool {
+	from, into := domainBetween(x.backup.call, x.backup.done), domainBetween(x.call, x.done)
+	return a.domain() != 0 && c.result.ancestors[from][a.domain()] &&
+		into != 0 && c.result.ancestors[b.domain()][into]
 }
 
-// acrossLoss reports whether one call may have come back from a backup into the domain of another, whose
-// version is greater if it began later.
-func (c *checker) acrossLoss(a, b *Op) bool {
-	return slices.ContainsFunc(c.result.restores, func(x restored) bool { return c.across(x, a, b) })
+// linkedByAnyRestore reports whether any restore can have carried the result of
+// call a into the domain of call b. In that case b has the higher version if it
+// started later.
+func (c *checker) linkedByAnyRestore(a, b *Op) bool {
+	return slices.ContainsFunc(c.result.restores, func(x restoreRecord) bool { return c.linkedByRestore(x, a, b) })
 }

@@ -8,7 +8,9 @@ import (
 	"time"
 )
 
-// Check judges a result. It may be called outside the bubble.
+// Check verifies the recorded history and returns all violations, including
+// those found during the run, sorted by kind. It may be called outside the
+// synctest bubble.
 func (r *Result) Check() []Violation {
 	violations := slices.Clone(r.Violations)
 	keys := r.History.byKey()
@@ -22,9 +24,10 @@ func (r *Result) Check() []Violation {
 	return violations
 }
 
-// Report prints violations with the script, and with all that happened to
-// their keys.
-func (r *Result) Report(violations []Violation, whole bool) string {
+// Report formats violations together with the script and the trace. It includes
+// the calls for the first affected key, or for every reported key if allKeys is
+// true.
+func (r *Result) Report(violations []Violation, allKeys bool) string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "%v\n", r.Script)
 	printed := make(map[[2]string]bool)
@@ -40,7 +43,7 @@ func (r *Result) Report(violations []Violation, whole bool) string {
 			fmt.Fprintf(&b, " (%s/%s)", v.Key[0], v.Key[1])
 		}
 		fmt.Fprintf(&b, ": %s\n", v.Text)
-		if !whole && len(printed) == 1 {
+		if !allKeys && len(printed) == 1 {
 			continue
 		}
 		if v.Key[1] != "" && !printed[v.Key] {
@@ -58,7 +61,7 @@ func (r *Result) Report(violations []Violation, whole bool) string {
 	return b.String()
 }
 
-// A checker judges what happened to one key.
+// A checker verifies the history of one key.
 type checker struct {
 	result     *Result
 	key        [2]string
@@ -70,20 +73,22 @@ func (c *checker) violate(kind, format string, args ...any) {
 	c.violations = append(c.violations, Violation{Kind: kind, Key: c.key, Text: fmt.Sprintf(format, args...)})
 }
 
-// evicts reports whether entries may vanish.
-func (c *checker) evicts() bool { return c.result.Script.Pieces > 0 || c.key[0] == cacheBrief }
+// evicts reports whether the key's entry may disappear through eviction or
+// expiry.
+func (c *checker) evicts() bool { return c.result.Script.MaxBytes > 0 || c.key[0] == cacheBrief }
 
-// expirySlack is what clocks that differ may add to a time to live.
+// expirySlack is how long a value may outlive its TTL because of clock skew, in
+// nanoseconds.
 const expirySlack = 500e6
 
 func (c *checker) check() {
-	if isAgreed(c.key[0]) {
-		c.checkAgreed()
+	if isLinearizable(c.key[0]) {
+		c.checkLinearizable()
 		return
 	}
 	writers := c.writers()
 	for _, op := range c.ops {
-		if most := c.longest(); op.Client >= 0 && most > 0 && op.Return.At-op.Call.At > most {
+		if limit := c.maxCallDuration(); op.Client >= 0 && limit > 0 && op.Return.At-op.Call.At > limit {
 			c.violate("slow call", "%v", op)
 		}
 		if hasLoader(c.key[0]) && (op.Kind == Get || op.Kind == GetMany) && op.Outcome == Done && op.Value == "" {
@@ -91,24 +96,29 @@ func (c *checker) check() {
 		}
 		switch {
 		case op.conditional() && op.Outcome == Done:
-			// It was decided by what was there before.
-			c.checkRead(&Op{Client: op.Client, Node: op.Node, Kind: op.Kind, Cache: op.Cache, Key: op.Key, Value: op.Old,
-				Call: op.Call, Return: op.Return}, writers)
+			// A successful conditional write also acts as a read of the
+			// previous value.
+			c.checkRead(&Op{
+				Client: op.Client, Node: op.Node, Kind: op.Kind,
+				Cache: op.Cache, Key: op.Key, Value: op.Old,
+				Call: op.Call, Return: op.Return,
+			}, writers)
 		case op.reads() && op.Outcome == Done:
 			c.checkRead(op, writers)
 		case op.domain() == 0 || op.Call.Weak || op.Return.Weak || op.Call.Slow:
 		case op.reads():
 			c.violate("read failed", "%v", op)
-		case c.result.Script.Patience > 0: // less than a write may take
+		case c.result.Script.WriteTimeout > 0: // the deadline may be too short for a write
 		case op.Outcome == Unknown && (op.Kind == Set || op.Kind == Delete || op.Kind == SetMany):
 			c.violate("write failed", "%v", op)
 		}
 	}
 	c.checkLoads()
-	c.checkLinear()
+	c.checkRegister()
 }
 
-// writers returns the writes and loads by their values.
+// writers returns the key's writes and loads, indexed by the value they
+// produced.
 func (c *checker) writers() map[string]*Op {
 	writers := make(map[string]*Op)
 	for _, op := range c.ops {
@@ -119,44 +129,49 @@ func (c *checker) writers() map[string]*Op {
 	return writers
 }
 
-// checkExpiry checks that a read does not see a write after its time to live.
+// checkExpiry checks that read r does not return writer's value after its TTL
+// has elapsed.
 func (c *checker) checkExpiry(r, writer *Op) {
 	if writer.TTL > 0 && writer.Outcome == Done && r.Call.At > writer.Return.At+writer.TTL+expirySlack {
-		c.violate("expired value", "%v\nwritten for %v by %v", r, writer.TTL, writer)
+		c.violate("expired value", "%v\nwritten with TTL %v by %v", r, writer.TTL, writer)
 	}
 }
 
-// longest returns how long a call may take that has no deadline; 0: any time.
-func (c *checker) longest() time.Duration {
+// maxCallDuration returns how long a call without a deadline may take, or 0 if
+// the script's calls have deadlines and their duration is not checked.
+func (c *checker) maxCallDuration() time.Duration {
 	s := c.result.Script
-	if !s.Endless {
+	if !s.NoDeadline {
 		return 0
 	}
-	return s.timeout() + time.Second + s.Loading
+	return s.timeout() + time.Second + s.MaxLoadTime
 }
 
-// older reports whether one call's domain is that of another, or descends to
-// it.
-func (c *checker) older(a, b *Op) bool {
+// inAncestorDomain reports whether call a ran in the same domain as call b or
+// in an ancestor of that domain.
+func (c *checker) inAncestorDomain(a, b *Op) bool {
 	return a.domain() != 0 && c.result.ancestors[b.domain()][a.domain()]
 }
 
-// before reports whether a write, or a load, was over before another write
-// began, so that the other one's version is greater.
-func (c *checker) before(a, b *Op) bool {
+// orderedBefore reports whether write b is guaranteed to have a higher version
+// than a. This requires that a is a write that was acknowledged, or a load that
+// started, before b started.
+func (c *checker) orderedBefore(a, b *Op) bool {
 	if a.Kind == Load {
-		return a.Call.Seq < b.Call.Seq && (c.older(a, b) || c.acrossLoss(a, b))
+		return a.Call.Seq < b.Call.Seq && (c.inAncestorDomain(a, b) || c.linkedByAnyRestore(a, b))
 	}
-	return a.Outcome == Done && a.Return.Seq < b.Call.Seq && (c.older(a, b) || c.acrossLoss(a, b))
+	return a.Outcome == Done && a.Return.Seq < b.Call.Seq &&
+		(c.inAncestorDomain(a, b) || c.linkedByAnyRestore(a, b))
 }
 
-// writes reports whether a call may have changed the key.
-func (op *Op) writes() bool { return !op.reads() && op.Kind != Load && op.Outcome != Nothing }
+// writes reports whether op may have modified the key.
+func (op *Op) writes() bool { return !op.reads() && op.Kind != Load && op.Outcome != NoEffect }
 
 func (op *Op) deletes() bool { return op.Kind == Delete || op.Kind == Clear }
 
-// last reports whether a read is one of those in the end, when all is healed.
-func (op *Op) last() bool { return op.Client == -2 }
+// isFinalRead reports whether op is one of the reads made at the end of the
+// run, after all faults have healed.
+func (op *Op) isFinalRead() bool { return op.Client == -2 }
 
 func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 	var writer *Op
@@ -165,60 +180,65 @@ func (c *checker) checkRead(r *Op, writers map[string]*Op) {
 			if !strings.HasPrefix(r.Value, "L") {
 				c.violate("unknown value", "%v", r)
 			}
-			return // the load has not returned
+			return // The load that produced the value has not returned.
 		}
-		if writer.Outcome == Nothing && writer.Kind != Load {
-			c.violate("value of a write that failed", "%v\nby %v", r, writer)
+		if writer.Outcome == NoEffect && writer.Kind != Load {
+			c.violate("value of a failed write", "%v\nwritten by %v", r, writer)
 			return
 		}
 		c.checkExpiry(r, writer)
 	}
-	if r.domain() == 0 && r.back() == 0 || r.Call.Weak || r.Return.Weak {
+	if r.domain() == 0 && r.resumeDomain() == 0 || r.Call.Weak || r.Return.Weak {
 		return
 	}
 	for _, w := range c.ops {
 		if !w.writes() || w.Outcome != Done || w == writer || w.Return.Seq >= r.Call.Seq {
 			continue
 		}
-		if !c.older(w, r) && !c.broughtBack(w, r) && (w.domain() == 0 || w.domain() != r.back()) {
+		if !c.inAncestorDomain(w, r) && !c.restoredBefore(w, r) &&
+			(w.domain() == 0 || w.domain() != r.resumeDomain()) {
 			continue
 		}
-		if writer != nil && c.before(writer, w) {
-			c.violate("older value", "%v\nwritten by %v\nbut later there was %v", r, writer, w)
+		if writer != nil && c.orderedBefore(writer, w) {
+			c.violate("stale value", "%v\nwritten by %v\nsuperseded by %v", r, writer, w)
 			return
 		}
-		loaded := writer != nil && writer.Kind == Load && c.older(w, r) // after a loss the load of then is the newest there is
-		if r.domain() != 0 && !w.deletes() && (writer == nil || loaded) && c.mustBeThere(w, r) {
-			c.violate("lost write", "%v\nbut there was %v", r, w)
+		// Returning a loaded value counts as losing w only if w is in an ancestor
+		// domain. After data loss, a load may be the newest surviving entry.
+		loaded := writer != nil && writer.Kind == Load && c.inAncestorDomain(w, r)
+		if r.domain() != 0 && !w.deletes() && (writer == nil || loaded) && c.mustBeVisible(w, r) {
+			c.violate("lost write", "%v\nacknowledged write: %v", r, w)
 			return
 		}
 	}
 }
 
-// mustBeThere reports whether a read has to see a write or a later one.
-func (c *checker) mustBeThere(w, r *Op) bool {
+// mustBeVisible reports whether read r is required to see write w or a later
+// write.
+func (c *checker) mustBeVisible(w, r *Op) bool {
 	if c.evicts() {
 		return false
 	}
-	if back := c.broughtBack(w, r); !back && (w.Return.Losses != r.Return.Losses || w.Call.Losses != r.Call.Losses) {
+	lossBetween := w.Return.Losses != r.Return.Losses || w.Call.Losses != r.Call.Losses
+	if restored := c.restoredBefore(w, r); !restored && lossBetween {
 		return false
-	} else if !back && w.domain() != r.domain() && !r.last() {
-		return false // the owners may be on another side
+	} else if !restored && w.domain() != r.domain() && !r.isFinalRead() {
+		return false // The key's owners may be on the other side of a partition.
 	}
 	for _, d := range c.ops {
-		if d.writes() && d.deletes() && d.Call.Seq < r.Return.Seq && !c.before(d, w) {
+		if d.writes() && d.deletes() && d.Call.Seq < r.Return.Seq && !c.orderedBefore(d, w) {
 			return false
 		}
 	}
 	return true
 }
 
-// loadCopied is how long a load takes to be copied to the replicas, with room.
-const loadCopied = 300e6
+// loadReplicationTime is a generous bound on the time to replicate a loaded
+// value, in nanoseconds.
+const loadReplicationTime = 300e6
 
-// checkLoads judges the loads of a key that is never written: in one domain
-// there is one, unless something happened while it was under way or shortly
-// after it.
+// checkLoads checks that a key that is never written is loaded only once per
+// domain, unless a fault occurred during the load or shortly after it.
 func (c *checker) checkLoads() {
 	if c.key[0] != cacheLoads || c.evicts() {
 		return
@@ -228,38 +248,45 @@ func (c *checker) checkLoads() {
 		if op.Kind != Load {
 			continue
 		}
-		if before != nil && op.Call.Domain != 0 && op.Call.Domain == before.Call.Domain && before.Outcome == Done &&
-			op.Call.Losses == before.Call.Losses && !op.Call.Weak && !op.Call.Slow && c.quiet(before) && !c.askedSilent(op) && !c.cutBefore(op) {
-			c.violate("loaded again", "%v\nbefore %v", op, before)
+		if before != nil && before.Outcome == Done &&
+			op.Call.Domain != 0 && op.Call.Domain == before.Call.Domain &&
+			op.Call.Losses == before.Call.Losses && !op.Call.Weak && !op.Call.Slow &&
+			c.undisturbed(before) && !c.requestedDuringFault(op) && !c.cutBefore(op) {
+			c.violate("duplicate load", "%v\nprevious load: %v", op, before)
 		}
 		before = op
 	}
 }
 
-// askedSilent reports whether a caller that waits for a load began to ask while a
-// link was cut or a node was paused: then the next owner was asked as well, and
-// the load follows from that, though all is well by now.
-func (c *checker) askedSilent(load *Op) bool {
+// requestedDuringFault reports whether a call that overlaps the start of load
+// began while guarantees were weakened by a cut link or while a node was
+// paused. Such a call sends a hedged read to the next owner, which can trigger
+// a second load even after the fault has ended.
+func (c *checker) requestedDuringFault(load *Op) bool {
 	for _, op := range c.ops {
-		if op.Kind != Load && (op.Call.Weak || op.Call.Still) && op.Call.Seq < load.Call.Seq && op.Return.Seq > load.Call.Seq {
+		if op.Kind != Load && (op.Call.Weak || op.Call.AnyPaused) &&
+			op.Call.Seq < load.Call.Seq && op.Return.Seq > load.Call.Seq {
 			return true
 		}
 	}
 	return false
 }
 
-// cutBefore reports whether a link was cut shortly before a load: a member that finds no
-// owner until it knows through which member it reaches one loads for itself.
+// cutBefore reports whether a link was cut or healed shortly before load. A
+// member that cannot reach any owner loads the key locally until it finds a
+// relay.
 func (c *checker) cutBefore(load *Op) bool {
 	since := load.Call.At - c.result.Script.timeout() - time.Second
-	return slices.ContainsFunc(c.result.cut, func(at time.Duration) bool { return since <= at && at <= load.Call.At })
+	return slices.ContainsFunc(c.result.cut, func(at time.Duration) bool {
+		return since <= at && at <= load.Call.At
+	})
 }
 
-// quiet reports whether nothing happened to the cluster from the beginning of
-// a load until its copies have arrived.
-func (c *checker) quiet(load *Op) bool {
+// undisturbed reports whether the cluster was free of disturbances from the
+// start of load until its value was replicated.
+func (c *checker) undisturbed(load *Op) bool {
 	for _, at := range c.result.disturbed {
-		if at >= load.Call.At && at <= load.Return.At+loadCopied {
+		if at >= load.Call.At && at <= load.Return.At+loadReplicationTime {
 			return false
 		}
 	}

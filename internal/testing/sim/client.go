@@ -10,61 +10,65 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// client makes the calls of one client on one node, for as long as clients
-// may.
+// client executes one client's calls on the given node. It returns early when
+// the world stops its clients.
 func (w *World) client(number, node int, calls []Call) {
 	m := w.members[node]
 	for i, c := range calls {
 		time.Sleep(c.Think)
-		caches, mark, ok := w.enter(m)
+		caches, instant, ok := w.beginCall(m)
 		if !ok {
 			return
 		}
-		ctx, cancel := w.patience(c.Kind)
-		r := &caller{w: w, m: m, client: number, cache: caches[c.Cache], call: c, mark: mark}
+		ctx, cancel := w.callContext(c.Kind)
+		r := &caller{w: w, m: m, client: number, cache: caches[c.Cache], call: c, start: instant}
 		r.do(ctx, fmt.Sprintf("c%d.%d", number, i))
 		cancel()
 	}
 }
 
-// patience returns the context of a call.
-func (w *World) patience(kind Kind) (context.Context, context.CancelFunc) {
+// callContext returns the context for a call of the given kind, with the
+// deadline that the script specifies.
+func (w *World) callContext(kind Kind) (context.Context, context.CancelFunc) {
 	s := w.script
 	switch {
-	case s.Endless:
+	case s.NoDeadline:
 		ctx, cancel := context.WithCancel(context.Background())
-		time.AfterFunc(endlessTime, cancel) // so that the world ends; the call does not know of it
+		// Cancel eventually so that the run terminates, without exposing a
+		// deadline to the call.
+		time.AfterFunc(noDeadlineCutoff, cancel)
 		return ctx, cancel
-	case s.Patience > 0 && !kind.reads():
-		return context.WithTimeout(context.Background(), s.Patience)
+	case s.WriteTimeout > 0 && !kind.reads():
+		return context.WithTimeout(context.Background(), s.WriteTimeout)
 	case s.Large:
-		return context.WithTimeout(context.Background(), largeTime)
+		return context.WithTimeout(context.Background(), largeCallTimeout)
 	}
-	return context.WithTimeout(context.Background(), callTime+s.Timeout)
+	return context.WithTimeout(context.Background(), callTimeout+s.Timeout)
 }
 
-// A caller makes one call and notes what came of it.
+// A caller executes one Call and records its outcome in the history.
 type caller struct {
 	w      *World
 	m      *member
 	client int
 	cache  *peercache.Cache[string]
 	call   Call
-	mark   Mark // when the call began
+	start  Instant // instant at which the call started
 }
 
-// op begins an Op of the call.
-func (r *caller) op(kind Kind, key string) *Op {
-	return &Op{Client: r.client, Node: r.m.number, Kind: kind, Cache: r.call.Cache, Key: key, Call: r.mark}
+// newOp returns an Op for one key of the current call.
+func (r *caller) newOp(kind Kind, key string) *Op {
+	return &Op{Client: r.client, Node: r.m.number, Kind: kind, Cache: r.call.Cache, Key: key, Call: r.start}
 }
 
-// returned ends Ops, and begins the next ones.
-func (r *caller) returned(ops ...*Op) {
-	mark := r.w.leave(r.m)
+// finish sets the return instant of ops and adds them to the history. The
+// caller's next Op starts at the same instant.
+func (r *caller) finish(ops ...*Op) {
+	instant := r.w.endCall(r.m)
 	for _, op := range ops {
-		op.Return = mark
+		op.Return = instant
 	}
-	r.mark = mark
+	r.start = instant
 	r.w.history.add(ops...)
 }
 
@@ -73,55 +77,55 @@ func (r *caller) do(ctx context.Context, id string) {
 	switch r.call.Kind {
 	case Get:
 		v, err := r.cache.Get(ctx, key)
-		op := r.op(Get, key)
-		op.read(v, err == nil, err)
-		r.returned(op)
+		op := r.newOp(Get, key)
+		op.recordRead(v, err == nil, err)
+		r.finish(op)
 	case Lookup:
 		v, ok, err := r.cache.Lookup(ctx, key)
-		op := r.op(Lookup, key)
-		op.read(v, ok, err)
-		r.returned(op)
+		op := r.newOp(Lookup, key)
+		op.recordRead(v, ok, err)
+		r.finish(op)
 	case GetMany:
 		r.getMany(ctx)
 	case Set:
-		op := r.op(Set, key)
+		op := r.newOp(Set, key)
 		op.Value, op.TTL = id, r.call.TTL
-		op.wrote(r.cache.Set(ctx, key, r.pad(id), r.options()...))
-		r.returned(op)
+		op.recordWrite(r.cache.Set(ctx, key, r.pad(id), r.options()...))
+		r.finish(op)
 	case SetMany:
 		r.setMany(ctx, id)
 	case Delete:
-		op := r.op(Delete, key)
-		op.wrote(r.cache.Delete(ctx, key))
-		r.returned(op)
+		op := r.newOp(Delete, key)
+		op.recordWrite(r.cache.Delete(ctx, key))
+		r.finish(op)
 	case Clear:
 		err := r.cache.Clear(ctx)
 		var ops []*Op
 		for _, k := range r.call.Keys {
-			op := r.op(Clear, k)
-			op.wrote(err)
+			op := r.newOp(Clear, k)
+			op.recordWrite(err)
 			ops = append(ops, op)
 		}
-		r.returned(ops...)
+		r.finish(ops...)
 	case Update:
-		op := r.op(Update, key)
+		op := r.newOp(Update, key)
 		op.Value = id
-		op.wrote(r.cache.Update(ctx, key, func(old string, _ bool) (string, error) {
+		op.recordWrite(r.cache.Update(ctx, key, func(old string, _ bool) (string, error) {
 			op.Old = unpad(old)
 			return r.pad(id), nil
 		}))
-		r.returned(op)
+		r.finish(op)
 	case IfAbsent:
-		op := r.op(IfAbsent, key)
+		op := r.newOp(IfAbsent, key)
 		op.Value, op.TTL = id, r.call.TTL
-		op.wrote(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfAbsent())...))
-		r.returned(op)
-	case IfSame:
-		r.ifSame(ctx, key, id)
+		op.recordWrite(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfAbsent())...))
+		r.finish(op)
+	case IfVersion:
+		r.ifVersion(ctx, key, id)
 	}
 }
 
-// pad makes a value as long as the script wants it in the cache of the call.
+// pad extends value to the length required for the call's cache.
 func (r *caller) pad(value string) string {
 	if r.call.Cache == cacheFull {
 		return value + "|" + strings.Repeat(".", int(shardOf("", value)%8)*100)
@@ -138,15 +142,15 @@ func (r *caller) options() []peercache.SetOption {
 
 func (r *caller) getMany(ctx context.Context) {
 	values, err := r.cache.GetMany(ctx, r.call.Keys)
-	errs := perKey(err, r.call.Keys)
+	errs := errorsByKey(err, r.call.Keys)
 	var ops []*Op
 	for _, k := range r.call.Keys {
-		op := r.op(GetMany, k)
+		op := r.newOp(GetMany, k)
 		v, ok := values[k]
-		op.read(v, ok, errs[k])
+		op.recordRead(v, ok, errs[k])
 		ops = append(ops, op)
 	}
-	r.returned(ops...)
+	r.finish(ops...)
 }
 
 func (r *caller) setMany(ctx context.Context, id string) {
@@ -154,38 +158,39 @@ func (r *caller) setMany(ctx context.Context, id string) {
 	for _, k := range r.call.Keys {
 		values[k] = r.pad(id + "." + k)
 	}
-	errs := perKey(r.cache.SetMany(ctx, values, r.options()...), r.call.Keys)
+	errs := errorsByKey(r.cache.SetMany(ctx, values, r.options()...), r.call.Keys)
 	var ops []*Op
 	for _, k := range r.call.Keys {
-		op := r.op(SetMany, k)
+		op := r.newOp(SetMany, k)
 		op.Value = id + "." + k
-		op.wrote(errs[k])
+		op.recordWrite(errs[k])
 		ops = append(ops, op)
 	}
-	r.returned(ops...)
+	r.finish(ops...)
 }
 
-// ifSame looks a key up and writes if no other client does in between.
-func (r *caller) ifSame(ctx context.Context, key, id string) {
+// ifVersion looks up key and then writes it on the condition that its version
+// has not changed.
+func (r *caller) ifVersion(ctx context.Context, key, id string) {
 	e, ok, err := r.cache.LookupEntry(ctx, key)
-	look := r.op(Lookup, key)
-	look.read(e.Value, ok, err)
-	r.returned(look)
+	look := r.newOp(Lookup, key)
+	look.recordRead(e.Value, ok, err)
+	r.finish(look)
 	if err != nil {
 		return
 	}
-	op := r.op(IfSame, key)
+	op := r.newOp(IfVersion, key)
 	op.Value, op.Old, op.TTL = id, unpad(e.Value), r.call.TTL
-	op.wrote(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfVersion(e.Version))...))
-	r.returned(op)
+	op.recordWrite(r.cache.Set(ctx, key, r.pad(id), append(r.options(), peercache.IfVersion(e.Version))...))
+	r.finish(op)
 }
 
-// perKey is what came of each key of a call for several.
-func perKey(err error, keys []string) map[string]error {
+// errorsByKey splits the error of a batch call into one error per key.
+func errorsByKey(err error, keys []string) map[string]error {
 	errs := make(map[string]error)
-	var some *peercache.KeysError
-	if errors.As(err, &some) {
-		return some.Errs
+	var keysErr *peercache.KeysError
+	if errors.As(err, &keysErr) {
+		return keysErr.Errs
 	}
 	for _, k := range keys {
 		errs[k] = err
@@ -193,24 +198,26 @@ func perKey(err error, keys []string) map[string]error {
 	return errs
 }
 
-// read notes what a read answered.
-func (op *Op) read(value string, ok bool, err error) {
+// recordRead stores the result of a read in op.
+func (op *Op) recordRead(value string, ok bool, err error) {
 	switch {
 	case err == nil && ok:
 		op.Value = unpad(value)
 	case err == nil, errors.Is(err, peercache.ErrNotFound):
 	default:
-		op.Outcome, op.Err = Nothing, err
+		op.Outcome, op.Err = NoEffect, err
 	}
 }
 
-// wrote notes what came of a write.
-func (op *Op) wrote(err error) {
+// recordWrite sets op's outcome from the error that a write returned.
+func (op *Op) recordWrite(err error) {
 	op.Err = err
 	switch {
 	case err == nil:
-	case errors.Is(err, peercache.ErrConflict), errors.Is(err, peercache.ErrTooLarge), errors.Is(err, peercache.ErrFull):
-		op.Outcome = Nothing
+	case errors.Is(err, peercache.ErrConflict),
+		errors.Is(err, peercache.ErrTooLarge),
+		errors.Is(err, peercache.ErrFull):
+		op.Outcome = NoEffect
 	default:
 		op.Outcome = Unknown
 	}

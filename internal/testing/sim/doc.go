@@ -1,63 +1,76 @@
-// Package sim runs whole clusters through scripts of faults, in virtual time,
-// and judges what their clients saw.
+// Package sim runs complete clusters through fault scenarios in virtual time
+// and checks the results that their clients observe. Only its own tests use it.
 //
-// A [Script] comes from a seed: how many nodes there are, what each client
-// does, and what happens to nodes and links meanwhile. [Run] plays it on a
-// network in memory, inside a bubble of [testing/synctest]: the HTTP, framing,
-// gossip and cache code of production. In the end all faults are healed, and
-// what the cluster holds is read over the wire, member by member.
+// A [Script] is generated from a seed. It specifies the number of nodes, the
+// calls of each client, and the faults to inject into nodes and links. [Run]
+// executes the script on an in-memory network inside a [testing/synctest]
+// bubble, using the production HTTP, framing, gossip and cache code. At the
+// end, Run heals all faults and reads each member's contents over the wire
+// protocol.
 //
-// A seed determines the script, and not how goroutines are scheduled: a seed
-// that failed once may have to be run several times to fail again.
+// The seed determines the script but not goroutine scheduling, so a failing
+// seed may need several runs to fail again.
 //
-// # What is judged
+// # What is checked
 //
-// Every call of a client is an [Op] of the [History], with the order in which
-// calls began and returned. A write that failed with an unknown outcome
-// (PartialWriteError, ErrUnavailable, a context that ended, a node that died)
-// may take effect at any time until the end.
+// Every client call is recorded as an [Op] in the [History], along with the
+// order in which calls started and returned. A write whose outcome is unknown
+// (PartialWriteError, ErrUnavailable, a canceled context or a crashed node) may
+// take effect at any time until the end of the run.
 //
-// Promises hold on one side of a cluster. The [World] tells sides apart by
-// their domain: nodes that see each other, of which fewer than Copies were
-// killed, paused or cut off since all agreed last. A node that is out of its
-// domain, because it is paused, cut off or has not found the others again, is
-// in none until all agree. When more nodes are out at once than there are
-// copies, or one leaves that reaches no other that could take over, acknowledged
-// writes may be lost; a new domain begins once all agree that are not paused, and
-// nothing written before is held against it. A member that is paused comes back to that
-// domain: what was written without it must not be lost then, nor be unknown to it.
-// After a split each side is a domain that descends from the one before, once its
-// members agree; after it healed, one that descends from both sides.
+// The guarantees of Available caches hold within one side of a network
+// partition. The [World] tracks this with domains. A domain is a set of
+// mutually connected nodes, fewer than ReplicationFactor of which have been
+// killed, paused or disconnected since the cluster last converged. A node that
+// is paused, is disconnected or has not yet rejoined belongs to no domain until
+// the cluster converges.
 //
-// Within a domain and those that it descends from: a read that starts after an
-// acknowledged write returns nothing older; a key that was written and not
-// deleted is there, on the side where it was written and, when all is healed,
-// everywhere; what was deleted stays away. Keys whose calls are all of one
-// domain are checked against a register with porcupine (Athalye: Horn and
-// Kroening, "Faster linearizability checking via P-compositionality", 2015).
-// When all is healed the owners of each key hold the same.
+// Acknowledged writes may be lost if ReplicationFactor or more nodes are out at
+// once, or if a node leaves while it cannot reach any handoff target. A new
+// domain then begins when all unpaused nodes converge, and earlier writes are
+// not required to be visible in it. A paused member resumes into that domain,
+// so it must neither lose nor miss the writes made during its pause.
 //
-// Members that run and whose link has been whole for a while do not take each
-// other for dead. After a cut no connection that waits for TCP's retransmission
-// is kept much longer than the heartbeat's timeout. The cluster sends no more
-// requests than its calls need.
+// After a partition, each side becomes a child of the previous domain once its
+// members converge. After the partition heals, the merged cluster is a child of
+// the domains of both sides.
 //
-// While links are cut, or answer with resets, in a way that splits no member off,
-// members reach each other through others: that is one domain, with all that it
-// promises, and calls without a deadline end within the heartbeat's timeout and a
-// second. When a node dies or stops meanwhile, reads are not judged. While a
-// link is so slow that its other end seems silent, owners that do not hear of
-// each other may load a key each, calls may fail, and a write that has yet to
-// be acknowledged is read on one member and not on another.
+// The following properties are checked within a domain and its ancestors:
 //
-// Linearizable caches are judged without domains: all calls of a key, whatever
-// happened, against a register whose value may expire or be loaded. Where values
-// are evicted, no read may show what an acknowledged write has replaced.
+//   - A read that starts after an acknowledged write does not return an older
+//     value.
+//   - A key that was written and not deleted is present on the side where it
+//     was written, and everywhere once all faults have healed.
+//   - A deleted value does not reappear.
+//   - If all calls for a key belong to one domain, they are consistent with a
+//     register. This check uses Athalye's porcupine (Horn and Kroening, "Faster
+//     linearizability checking via P-compositionality", 2015).
+//   - Once all faults have healed, all owners of a key hold the same entry.
 //
-// # What is not modelled
+// The simulation also checks the cluster itself. Running members whose link has
+// been healthy for some time must not declare each other dead. After a cut
+// heals, a connection that is waiting for a TCP retransmission must not stay
+// open much longer than the heartbeat timeout. The number of requests must be
+// proportionate to the number of client calls.
 //
-// A process that is stopped finds what ran out meanwhile when it goes on. On a
-// node that is paused connections, clock and gossip stand still, and it goes on
-// with the table that it had; but the timers of its calls run out during the
-// pause, and those of suspicions that it had by then.
+// If links are cut or reset without isolating any member, the members
+// communicate through relays. They remain one domain with all its guarantees,
+// and calls without a deadline must return within the heartbeat timeout plus
+// one second. Reads are not checked if a node dies or pauses during such a
+// fault. While a link is so slow that its far end appears unresponsive, several
+// owners may load the same key, calls may fail, and an unacknowledged write may
+// be visible on one member but not on another.
+//
+// Linearizable caches are checked without domains. Regardless of faults, all
+// calls for a key must be consistent with a register whose value may expire or
+// be loaded. In a cache that evicts values, no read may return a value that an
+// acknowledged write has replaced.
+//
+// # What is not modeled
+//
+// A real process that is stopped handles its expired timers only after it
+// resumes. On a simulated paused node, the connections, the clock and gossip
+// are frozen, and the node resumes with its old routing table. However, the
+// timers of its calls and of its existing suspicions still fire during the
+// pause.
 package sim

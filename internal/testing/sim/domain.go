@@ -12,22 +12,22 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// setDomainLocked puts a member into a domain, 0 for none.
+// setDomainLocked assigns m to a domain. Domain 0 means no domain.
 func (w *World) setDomainLocked(m *member, domain int) {
 	if m.domain == domain {
 		return
 	}
 	m.domain = domain
-	m.flux++
+	m.domainChanges++
 	if domain != 0 {
-		m.last, m.back = domain, 0
+		m.lastDomain, m.resumeDomain = domain, 0
 	}
 }
 
-// outLocked notes that a member is killed, paused or cut off. It is called
-// before that happens.
-func (w *World) outLocked(m *member) {
-	m.out, m.back = true, 0
+// markOutLocked records that m is killed, paused or excluded from the cluster.
+// It must be called before the fault is injected.
+func (w *World) markOutLocked(m *member) {
+	m.out, m.resumeDomain = true, 0
 	w.disturbLocked()
 	w.setDomainLocked(m, 0)
 	outs := 0
@@ -37,50 +37,52 @@ func (w *World) outLocked(m *member) {
 		}
 	}
 	if len(w.links.cuts) > 0 && w.sidesLocked() == nil {
-		w.unrest.weak = true // others may have been reached through it
+		w.faults.weak = true // m may have been a relay for other members
 	}
-	if outs >= min(w.script.Copies, w.smallestLocked()) {
-		w.lossLocked()
+	if outs >= min(w.script.ReplicationFactor, w.smallestSideLocked()) {
+		w.recordLossLocked()
 	}
 }
 
-// smallestLocked is how many members of the smallest side have copies of what
-// is written there, those that are out included.
-func (w *World) smallestLocked() int {
+// smallestSideLocked returns the number of members that hold data on the
+// smallest side of the current partition, including members that are out.
+func (w *World) smallestSideLocked() int {
 	smallest := w.script.Nodes
 	for _, side := range append(w.sidesLocked(), w.members) {
 		holders := 0
 		for _, m := range side {
-			if m.out || m.running && m.holds() {
+			if m.out || m.running && m.hasData() {
 				holders++
 			}
 		}
-		if holders > 0 { // others have yet to copy anything
+		if holders > 0 { // ignore sides whose members have no data yet
 			smallest = min(smallest, holders)
 		}
 	}
 	return smallest
 }
 
-// holds reports whether a member that runs has copied what it is to own.
-func (m *member) holds() bool {
+// hasData reports whether a running member has synced the shards that it will
+// own.
+func (m *member) hasData() bool {
 	return !m.fresh || m.node.Self().State != peercache.MemberJoining
 }
 
-// lossLocked notes that what was written up to now may be lost.
-func (w *World) lossLocked() {
-	w.unrest.losses++
+// recordLossLocked records that all earlier writes may have been lost, and
+// removes every member from its domain.
+func (w *World) recordLossLocked() {
+	w.faults.losses++
 	w.disturbLocked()
 	for _, m := range w.members {
 		w.setDomainLocked(m, 0)
-		m.last, m.back = 0, 0
+		m.lastDomain, m.resumeDomain = 0, 0
 	}
-	w.noteLocked("more nodes are out than there are copies")
+	w.tracefLocked("too many nodes are out; acknowledged writes may be lost")
 }
 
-// sidesLocked are the groups of members that the cuts leave, of those that run
-// or will. It returns nil when it is not so that each sees all of its group
-// and no others.
+// sidesLocked groups the running, starting and out members by the current link
+// cuts. It returns nil unless the cuts form a clean partition, in which each
+// member can reach its entire side and no other member.
 func (w *World) sidesLocked() [][]*member {
 	var sides [][]*member
 	placed := make(map[*member]bool)
@@ -90,7 +92,7 @@ func (w *World) sidesLocked() [][]*member {
 		}
 		var side []*member
 		for _, other := range w.members {
-			if (other.running || other.starting || other.out) && !w.cutLocked(m, other) {
+			if (other.running || other.starting || other.out) && !w.isCutLocked(m, other) {
 				side = append(side, other)
 			}
 		}
@@ -102,12 +104,13 @@ func (w *World) sidesLocked() [][]*member {
 		}
 		for _, a := range side {
 			for _, b := range side {
-				if w.cutLocked(a, b) {
+				if w.isCutLocked(a, b) {
 					return nil
 				}
 			}
 			for _, b := range w.members {
-				if !slices.Contains(side, b) && a != b && (b.running || b.starting || b.out) && !w.cutWhollyLocked(a, b) {
+				present := b.running || b.starting || b.out
+				if !slices.Contains(side, b) && a != b && present && !w.isCutBothWaysLocked(a, b) {
 					return nil
 				}
 			}
@@ -117,17 +120,17 @@ func (w *World) sidesLocked() [][]*member {
 	return sides
 }
 
-func (w *World) cutLocked(a, b *member) bool {
+func (w *World) isCutLocked(a, b *member) bool {
 	return w.links.cuts[[2]int{a.number, b.number}] || w.links.cuts[[2]int{b.number, a.number}]
 }
 
-func (w *World) cutWhollyLocked(a, b *member) bool {
+func (w *World) isCutBothWaysLocked(a, b *member) bool {
 	return w.links.cuts[[2]int{a.number, b.number}] && w.links.cuts[[2]int{b.number, a.number}]
 }
 
-// cut changes the cuts, and what follows from them. It is called before they
-// are made and before they are healed.
-func (w *World) cut(change func(cuts map[[2]int]bool)) {
+// updateCuts applies change to the set of cut links and updates the domains
+// accordingly. It must be called before the network is cut or healed.
+func (w *World) updateCuts(change func(cuts map[[2]int]bool)) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	before := maps.Clone(w.links.cuts)
@@ -135,15 +138,15 @@ func (w *World) cut(change func(cuts map[[2]int]bool)) {
 	for _, cuts := range []map[[2]int]bool{before, w.links.cuts} {
 		for c := range cuts {
 			if before[c] != w.links.cuts[c] {
-				w.unrest.cutAt = append(w.unrest.cutAt, time.Since(w.began))
-				w.links.relinked[[2]int{min(c[0], c[1]), max(c[0], c[1])}] = time.Since(w.began)
+				w.faults.cutAt = append(w.faults.cutAt, time.Since(w.startTime))
+				w.links.changedAt[[2]int{min(c[0], c[1]), max(c[0], c[1])}] = time.Since(w.startTime)
 			}
 		}
 	}
 	w.disturbLocked()
 	switch {
 	case len(w.links.cuts) == 0 && len(before) > 0:
-		return // until all agree each side is what it was
+		return // Each side keeps its domain until the cluster converges.
 	case len(w.links.cuts) == 0:
 		return
 	case w.connectedLocked():
@@ -152,25 +155,28 @@ func (w *World) cut(change func(cuts map[[2]int]bool)) {
 	for _, m := range w.members {
 		w.setDomainLocked(m, 0)
 	}
-	if slices.ContainsFunc(w.members, func(m *member) bool { return m.running && m.leaving && !w.hasHeirLocked(m) }) {
-		w.lossLocked()
+	if slices.ContainsFunc(w.members, func(m *member) bool {
+		return m.running && m.leaving && !w.hasHandoffTargetLocked(m)
+	}) {
+		w.recordLossLocked()
 	}
 }
 
-// hasHeirLocked reports whether a member is there that can take over from a member
-// that leaves: one that stands still, is cut off from it or has just started cannot.
-func (w *World) hasHeirLocked(leaver *member) bool {
+// hasHandoffTargetLocked reports whether any member can take over leaver's
+// shards. Members that are paused, leaving, newly started or cut off from
+// leaver do not qualify.
+func (w *World) hasHandoffTargetLocked(leaver *member) bool {
 	return slices.ContainsFunc(w.members, func(m *member) bool {
-		return m.running && !m.paused && !m.leaving && !m.fresh && !w.cutLocked(leaver, m)
+		return m.running && !m.paused && !m.leaving && !m.fresh && !w.isCutLocked(leaver, m)
 	})
 }
 
-// partLocked notes that members do not reach each other any more, because one
-// leaves through which they did.
-func (w *World) partLocked() {
+// checkRelayLossLocked removes all members from their domains if a leaving
+// member was the relay that kept the remaining members connected.
+func (w *World) checkRelayLossLocked() {
 	cut := slices.ContainsFunc(w.members, func(a *member) bool {
 		return a.running && !a.leaving && slices.ContainsFunc(w.members, func(b *member) bool {
-			return b.running && !b.leaving && w.cutLocked(a, b)
+			return b.running && !b.leaving && w.isCutLocked(a, b)
 		})
 	})
 	if !cut || w.connectedLocked() {
@@ -181,71 +187,74 @@ func (w *World) partLocked() {
 	}
 }
 
-// connectedLocked reports whether all members, three at least, are there and
-// reach each other directly or through others that stay.
+// connectedLocked reports whether no member is out or starting, at least three
+// members are staying, and those members can reach each other directly or
+// through relays that are also staying.
 func (w *World) connectedLocked() bool {
-	var left []*member
+	var remaining []*member
 	for _, m := range w.members {
 		if m.out || m.starting {
 			return false
 		}
 		if m.running && !m.leaving {
-			left = append(left, m)
+			remaining = append(remaining, m)
 		}
 	}
-	if len(left) < 3 {
+	if len(remaining) < 3 {
 		return false
 	}
-	reached := []*member{left[0]}
+	reached := []*member{remaining[0]}
 	for i := 0; i < len(reached); i++ {
-		left = slices.DeleteFunc(left, func(m *member) bool {
-			near := m == reached[0] || !w.cutLocked(m, reached[i])
-			if near && m != reached[0] {
+		remaining = slices.DeleteFunc(remaining, func(m *member) bool {
+			adjacent := m == reached[0] || !w.isCutLocked(m, reached[i])
+			if adjacent && m != reached[0] {
 				reached = append(reached, m)
 			}
-			return near
+			return adjacent
 		})
 	}
-	return len(left) == 0
+	return len(remaining) == 0
 }
 
-// watch looks again and again whether the members agree, while they may not.
+// watch polls for convergence and checks the request rate and half-open
+// connections once per second, until stop is closed.
 func (w *World) watch(stop <-chan struct{}) {
-	tick := time.NewTicker(watchEvery)
+	tick := time.NewTicker(watchInterval)
 	defer tick.Stop()
-	var moments int64
+	var lastSeq int64
 	for i := 0; ; i++ {
 		select {
 		case <-stop:
 			return
 		case <-tick.C:
-			w.look()
+			w.pollConvergence()
 		}
-		if i%int(time.Second/watchEvery) == 0 {
+		if i%int(time.Second/watchInterval) == 0 {
 			w.mu.Lock()
-			calls := w.seq - moments
-			moments = w.seq
+			calls := w.seq - lastSeq
+			lastSeq = w.seq
 			w.mu.Unlock()
-			w.checkFrames(calls)
-			w.checkDeaf()
+			w.checkRequestRate(calls)
+			w.checkHalfOpenConns()
 		}
 	}
 }
 
-// look gives domains to those that agree, and reports whether all do. It must
-// not be called while this goroutine's own call is what they wait for.
-func (w *World) look() bool {
+// pollConvergence assigns a domain to each side whose members have converged,
+// and reports whether the entire cluster has converged. It must not be called
+// from a goroutine whose own call is blocking convergence.
+func (w *World) pollConvergence() bool {
 	w.mu.Lock()
-	unsettled, flux := w.unrest.unsettled, w.fluxLocked()
-	since := w.sinceRelinkedLocked()
+	unsettled, fingerprint := w.faults.unsettled, w.fingerprintLocked()
+	since := w.sinceLinkChangeLocked()
 	sides := w.sidesLocked()
-	if w.apartLocked() {
+	if w.multipleSlowLinksLocked() {
 		sides = nil
 	}
-	whole := true
+	nonePaused := true
 	for _, m := range w.members {
 		if m.paused {
-			whole = false // the others may agree without it
+			nonePaused = false // the other members may converge without m
 		}
 		if m.starting || m.leaving || m.skewed {
 			sides = slices.DeleteFunc(sides, func(side []*member) bool { return slices.Contains(side, m) })
@@ -265,32 +274,34 @@ func (w *World) look() bool {
 	for _, side := range sides {
 		var nodes []*peercache.Node
 		for _, m := range side {
-			if w.goesOn(m) {
+			if w.isActive(m) {
 				nodes = append(nodes, m.node)
 			}
 		}
-		if !agree(nodes) {
+		if !converged(nodes) {
 			all = false
 			continue
 		}
 		w.mu.Lock()
-		if w.fluxLocked() == flux {
-			w.agreedLocked(side, whole && len(sides) == 1 && len(w.links.cuts) == 0)
-			flux = w.fluxLocked()
+		if w.fingerprintLocked() == fingerprint {
+			w.markConvergedLocked(side, nonePaused && len(sides) == 1 && len(w.links.cuts) == 0)
+			fingerprint = w.fingerprintLocked()
 		}
 		w.mu.Unlock()
 	}
 	return all && len(sides) == 1 && w.settled()
 }
 
-// sinceRelinkedLocked returns how long ago a link was cut or healed. When a split ends just before
-// it is noticed, all see each other still, and a moment later some are taken for dead all the same.
-func (w *World) sinceRelinkedLocked() time.Duration {
+// sinceLinkChangeLocked returns the time since a link was last cut or healed.
+// Convergence is not trusted right after such a change. If a partition heals
+// just before it is detected, all views still match, but some members are
+// declared dead a moment later.
+func (w *World) sinceLinkChangeLocked() time.Duration {
 	last := time.Duration(-1 << 62)
-	for _, at := range w.links.relinked {
+	for _, at := range w.links.changedAt {
 		last = max(last, at)
 	}
-	return time.Since(w.began) - last
+	return time.Since(w.startTime) - last
 }
 
 func (w *World) isRunning(m *member) bool {
@@ -299,8 +310,8 @@ func (w *World) isRunning(m *member) bool {
 	return m.running
 }
 
-// goesOn reports whether a member runs and is not paused.
-func (w *World) goesOn(m *member) bool {
+// isActive reports whether m is running and not paused.
+func (w *World) isActive(m *member) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return m.running && !m.paused
@@ -309,27 +320,29 @@ func (w *World) goesOn(m *member) bool {
 func (w *World) settled() bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return !w.unrest.unsettled
+	return !w.faults.unsettled
 }
 
-// fluxLocked changes when the state of any member does.
-func (w *World) fluxLocked() int {
-	flux := w.unrest.losses<<32 + len(w.links.cuts)
+// fingerprintLocked returns a value that changes whenever the state of any
+// member changes.
+func (w *World) fingerprintLocked() int {
+	sum := w.faults.losses<<32 + len(w.links.cuts)
 	for _, m := range w.members {
-		flux += m.flux << 8
+		sum += m.domainChanges << 8
 		for _, b := range []bool{m.running, m.starting, m.leaving, m.paused, m.skewed} {
-			flux *= 3
+			sum *= 3
 			if b {
-				flux++
+				sum++
 			}
 		}
 	}
-	return flux
+	return sum
 }
 
-// agreedLocked notes that the members of a side agree, but for those that are
-// paused; whole says that it is all of them.
-func (w *World) agreedLocked(side []*member, whole bool) {
+// markConvergedLocked records that the unpaused members of side have converged,
+// and assigns them a common domain. entireCluster is true if side contains
+// every member and none is paused.
+func (w *World) markConvergedLocked(side []*member, entireCluster bool) {
 	var paused []*member
 	side = slices.DeleteFunc(slices.Clone(side), func(m *member) bool {
 		if m.running && m.paused {
@@ -345,12 +358,12 @@ func (w *World) agreedLocked(side []*member, whole bool) {
 		same = same && (domain == 0 || domain == m.domain)
 		domain = m.domain
 	}
-	if whole {
+	if entireCluster {
 		for _, m := range w.members {
 			m.out = false
 		}
-		w.unrest.unsettled, w.unrest.weak = false, false
-		w.unrest.disturbed = append(w.unrest.disturbed, time.Since(w.began))
+		w.faults.unsettled, w.faults.weak = false, false
+		w.faults.disturbed = append(w.faults.disturbed, time.Since(w.startTime))
 	} else if same && domain != 0 && !slices.ContainsFunc(side, func(m *member) bool { return m.domain == 0 }) {
 		return
 	}
@@ -359,7 +372,7 @@ func (w *World) agreedLocked(side []*member, whole bool) {
 		domain = w.domains.last
 		w.domains.ancestors[domain] = map[int]bool{domain: true}
 		for _, m := range side {
-			for a := range w.domains.ancestors[m.last] {
+			for a := range w.domains.ancestors[m.lastDomain] {
 				w.domains.ancestors[domain][a] = true
 			}
 		}
@@ -371,27 +384,28 @@ func (w *World) agreedLocked(side []*member, whole bool) {
 		names = append(names, fmt.Sprint("n", m.number))
 	}
 	for _, m := range paused {
-		m.last = domain // that is what it comes back to
+		m.lastDomain = domain // m will resume into this domain
 	}
-	w.noteLocked("%s agree: domain %d", strings.Join(names, " "), domain)
+	w.tracefLocked("%s converged: domain %d", strings.Join(names, " "), domain)
 }
 
-// waitWhole waits until all members agree.
-func (w *World) waitWhole(most time.Duration) bool {
-	for began := time.Now(); time.Since(began) < most; {
+// awaitConvergence waits up to limit for all members to converge and reports
+// whether they did.
+func (w *World) awaitConvergence(limit time.Duration) bool {
+	for start := time.Now(); time.Since(start) < limit; {
 		synctest.Wait()
-		if w.look() {
+		if w.pollConvergence() {
 			return true
 		}
-		time.Sleep(watchEvery)
+		time.Sleep(watchInterval)
 	}
 	return false
 }
 
-// agree reports whether the nodes are ready and see each other and no others
-// else, with equal tables.
-func agree(nodes []*peercache.Node) bool {
-	ended, cancel := context.WithCancel(context.Background())
+// converged reports whether all nodes are ready, have the same routing table,
+// and list exactly each other as members.
+func converged(nodes []*peercache.Node) bool {
+	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
 	var digest uint64
 	for i, n := range nodes {
@@ -401,12 +415,13 @@ func agree(nodes []*peercache.Node) bool {
 		}
 		for _, other := range nodes {
 			incarnation := other.Self().Incarnation
-			if !slices.ContainsFunc(members, func(m peercache.Member) bool { return m.Incarnation == incarnation }) {
+			isOther := func(m peercache.Member) bool { return m.Incarnation == incarnation }
+			if !slices.ContainsFunc(members, isOther) {
 				return false
 			}
 		}
 		stats := n.Stats()
-		if i > 0 && stats.TableDigest != digest || n.WaitReady(ended) != nil {
+		if i > 0 && stats.TableDigest != digest || n.WaitReady(canceled) != nil {
 			return false
 		}
 		digest = stats.TableDigest
@@ -414,25 +429,26 @@ func agree(nodes []*peercache.Node) bool {
 	return len(nodes) > 0
 }
 
-// describe says what each node sees.
+// describe returns each node's view of the cluster, for failure messages.
 func (w *World) describe() string {
-	ended, cancel := context.WithCancel(context.Background())
+	canceled, cancel := context.WithCancel(context.Background())
 	cancel()
 	var b strings.Builder
 	for _, m := range w.members {
 		if !w.isRunning(m) {
-			fmt.Fprintf(&b, "n%d does not run\n", m.number)
+			fmt.Fprintf(&b, "n%d is not running\n", m.number)
 			continue
 		}
 		stats := m.node.Stats()
-		fmt.Fprintf(&b, "n%d: %s, table %016x, %d of %d shards filled:", m.number, stats.State, stats.TableDigest, stats.ShardsSynced, stats.ShardsOwned)
+		fmt.Fprintf(&b, "n%d: %s, table %016x, %d of %d shards synced:",
+			m.number, stats.State, stats.TableDigest, stats.ShardsSynced, stats.ShardsOwned)
 		for _, p := range m.node.Members() {
 			fmt.Fprintf(&b, " %s=%s", p.Name, p.State)
 		}
 		if g := m.node.Group(); g.Generation != 0 {
 			fmt.Fprintf(&b, ", epoch %d, leader %s, voters %v", g.Epoch, g.Leader.Name, g.Voters)
 		}
-		if err := m.node.WaitReady(ended); err != nil {
+		if err := m.node.WaitReady(canceled); err != nil {
 			fmt.Fprintf(&b, ", %v", err)
 		}
 		b.WriteByte('\n')

@@ -10,16 +10,16 @@ import (
 	"github.com/peercache/peercache/internal/testing/sim"
 )
 
-// No member can keep what a node had that leaves while it is cut off from those that would
-// take over.
-func TestLeaverWithoutHeirs(t *testing.T) {
+// TestLeaveWithoutHandoffTarget checks that the checker allows data loss when a
+// node leaves while it is partitioned from all of its handoff targets.
+func TestLeaveWithoutHandoffTarget(t *testing.T) {
 	keys := []string{"k1", "k2", "k3", "k4", "k5", "k6", "k7", "k8"}
 	script := &sim.Script{
-		Nodes: 2, Copies: 1, Delay: 10 * time.Millisecond,
+		Nodes: 2, ReplicationFactor: 1, Delay: 10 * time.Millisecond,
 		Clients: [][]sim.Call{{{Think: 100 * time.Millisecond, Kind: sim.SetMany, Cache: "store", Keys: keys}}},
 		Steps: []sim.Step{
 			{After: time.Second, Action: sim.Leave, Nodes: []int{0}},
-			{Action: sim.Split, Nodes: []int{1}},
+			{Action: sim.Partition, Nodes: []int{1}},
 			{After: 5 * time.Second, Action: sim.Heal},
 		},
 	}

@@ -6,91 +6,96 @@ import (
 	"time"
 )
 
-// A Kind is what a client asked for.
+// A Kind identifies the cache method that a client called.
 type Kind string
 
-// The kinds of calls. A GetMany, SetMany or Clear is one Op for each key.
+// Kinds of calls. GetMany, SetMany and Clear are recorded as one Op per key.
 const (
-	Get      Kind = "Get"
-	Lookup   Kind = "Lookup"
-	GetMany  Kind = "GetMany"
-	Set      Kind = "Set"
-	SetMany  Kind = "SetMany"
-	Delete   Kind = "Delete"
-	Clear    Kind = "Clear"
-	Update   Kind = "Update"
-	IfAbsent Kind = "IfAbsent"
-	IfSame   Kind = "IfVersion"
-	Load     Kind = "load" // the loader ran
+	Get       Kind = "Get"
+	Lookup    Kind = "Lookup"
+	GetMany   Kind = "GetMany"
+	Set       Kind = "Set"
+	SetMany   Kind = "SetMany"
+	Delete    Kind = "Delete"
+	Clear     Kind = "Clear"
+	Update    Kind = "Update"
+	IfAbsent  Kind = "IfAbsent"
+	IfVersion Kind = "IfVersion"
+	Load      Kind = "load" // a loader invocation, not a client call
 )
 
-// An Outcome is what is known of a call after it returned.
+// An Outcome describes what is known about a call's effect after it returns.
 type Outcome int
 
-// The outcomes.
+// Possible outcomes of a call.
 const (
-	Done    Outcome = iota // a read's answer counts, a write was acknowledged
-	Unknown                // a write may take effect at any time
-	Nothing                // neither
+	Done     Outcome = iota // the read succeeded or the write was acknowledged
+	Unknown                 // the write may take effect at any time
+	NoEffect                // the call failed and had no effect
 )
 
-func (o Outcome) String() string { return [...]string{"done", "unknown", "nothing"}[o] }
+// String returns the name of the outcome.
+func (o Outcome) String() string { return [...]string{"done", "unknown", "no effect"}[o] }
 
-// A Mark is one moment of the history.
-type Mark struct {
-	Seq    int64         // moments in the order in which they were
-	At     time.Duration // since the world began
-	Domain int           // of the node that the call was made on; 0: none
-	Flux   int           // how often that changed
-	Back   int           // the domain to which a node comes back after a pause, while it has none again yet
-	Losses int           // how often acknowledged writes may have been lost
-	Weak   bool          // replicas may answer older
-	Slow   bool          // a link is so slow that its other end seems silent
-	Still  bool          // a node is paused
+// An Instant is a point in the history, together with the fault state of one
+// node and of the cluster at that point.
+type Instant struct {
+	Seq           int64         // position in the total order of instants
+	At            time.Duration // time since the start of the run
+	Domain        int           // the node's domain, or 0 if it has none
+	DomainChanges int           // number of times the node's domain changed
+	// ResumeDomain is the domain that the node is rejoining after a pause. It
+	// is 0 once the node has a domain again.
+	ResumeDomain int
+	Losses       int  // number of possible data loss events so far
+	Weak         bool // replicas may return stale values
+	Slow         bool // a link is slow enough to appear dead
+	AnyPaused    bool // at least one node is paused
 }
 
-// An Op is one call for one key.
+// An Op records one call for one key.
 type Op struct {
 	Client, Node int
 	Kind         Kind
 	Cache, Key   string
-	Value        string // written or read; "" stands for nothing
-	Old          string // what the key had for a conditional write
+	Value        string // value written or read, or "" for no value
+	Old          string // previous value seen by a conditional write
 	TTL          time.Duration
 	Outcome      Outcome
 	Err          error
-	Call, Return Mark
+	Call, Return Instant
 }
 
-// reads reports whether the call tells what was there.
+// reads reports whether op is a Get, Lookup or GetMany.
 func (op *Op) reads() bool { return op.Kind.reads() }
 
 func (k Kind) reads() bool { return k == Get || k == Lookup || k == GetMany }
 
-// conditional reports whether the call wrote only if Old was there.
+// conditional reports whether op writes only if the key's current value is
+// op.Old.
 func (op *Op) conditional() bool {
-	return op.Kind == Update || op.Kind == IfAbsent || op.Kind == IfSame
+	return op.Kind == Update || op.Kind == IfAbsent || op.Kind == IfVersion
 }
 
-// domain is the domain that a call was made in from its beginning to its end,
-// or 0.
+// domain returns the domain that op's node was in for the entire call, or 0 if
+// the node had no domain or changed domains.
 func (op *Op) domain() int {
-	if op.Call.Domain == op.Return.Domain && op.Call.Flux == op.Return.Flux {
+	if op.Call.Domain == op.Return.Domain && op.Call.DomainChanges == op.Return.DomainChanges {
 		return op.Call.Domain
 	}
 	return 0
 }
 
-// back returns the domain to which a node came back after a pause, for a call
-// that it made when it went on and it was not known yet what it sees.
-func (op *Op) back() int {
-	if op.Call.Back == op.Return.Back {
-		return op.Call.Back
+// resumeDomain returns the domain that op's node was rejoining if the call ran
+// between the end of a pause and convergence. Otherwise it returns 0.
+func (op *Op) resumeDomain() int {
+	if op.Call.ResumeDomain == op.Return.ResumeDomain {
+		return op.Call.ResumeDomain
 	}
 	return 0
 }
 
-// String returns a line for people.
+// String formats op as one line of a failure report.
 func (op *Op) String() string {
 	s := fmt.Sprintf("%5d-%-5d %10v client %d node %d domain %d %s %s/%s", op.Call.Seq, op.Return.Seq,
 		op.Call.At.Round(time.Microsecond), op.Client, op.Node, op.domain(), op.Kind, op.Cache, op.Key)
@@ -107,7 +112,7 @@ func (op *Op) String() string {
 	return s
 }
 
-// A History has all calls. It may be used concurrently while the world runs.
+// A History records all calls of a run. It is safe for concurrent use.
 type History struct {
 	mu  sync.Mutex
 	ops []*Op
@@ -119,7 +124,7 @@ func (h *History) add(ops ...*Op) {
 	h.ops = append(h.ops, ops...)
 }
 
-// byKey sorts the calls by cache and key.
+// byKey groups the recorded calls by cache and key.
 func (h *History) byKey() map[[2]string][]*Op {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -13,7 +13,8 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// inspect reads every key on every node, and what each owner holds of it.
+// inspect performs the final checks. It reads every key through every node and
+// compares the entries held by the key's owners.
 func (w *World) inspect() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
@@ -27,29 +28,31 @@ func (w *World) inspect() {
 		defer p.close()
 		probes[m.node.Self().Incarnation] = p
 		if lost := m.node.Group().ShardsLost; lost > 0 {
-			w.violate("shards lost", "n%d has begun %d anew, though an owner of each lived", m.number, lost)
+			w.violate("shards lost", "n%d reset %d shards although each had a surviving owner", m.number, lost)
 		}
 		if s := m.node.Stats(); s.Bytes > s.MaxBytes {
-			w.violate("memory", "n%d holds %d bytes, at most %d are allowed", m.number, s.Bytes, s.MaxBytes)
+			w.violate("memory", "n%d uses %d bytes, exceeding its limit of %d", m.number, s.Bytes, s.MaxBytes)
 		}
 	}
 	for _, cache := range cacheNames {
 		one, other := keyName(cache, 0), keyName(cache, 1)
 		if node := w.members[0].node; !slices.Equal(node.Owners(cache, one), node.Owners(cache, other)) {
-			w.violate("keys of one shard", "%s and %s of %s have other owners", one, other, cache)
+			w.violate("shard placement",
+				"keys %s and %s of cache %s share a shard but have different owners", one, other, cache)
 		}
 	}
 	for _, k := range w.script.keys() {
-		if !isAgreed(k[0]) { // a probe knows no leases
-			w.compare(ctx, k, probes)
+		if !isLinearizable(k[0]) { // probes do not speak the Linearizable protocol
+			w.compareOwners(ctx, k, probes)
 		}
 		for _, m := range w.members {
-			w.readLast(ctx, m, k)
+			w.finalRead(ctx, m, k)
 		}
 	}
 }
 
-// keys are all keys of the script.
+// keys returns the distinct (cache, key) pairs that the script uses, in sorted
+// order.
 func (s *Script) keys() [][2]string {
 	var keys [][2]string
 	for _, calls := range s.Clients {
@@ -63,15 +66,15 @@ func (s *Script) keys() [][2]string {
 	return slices.Compact(keys)
 }
 
-// compare asks all owners of a key what they hold. Each answer is a read of
-// the history as well.
-func (w *World) compare(ctx context.Context, k [2]string, probes map[uint64]*probe) {
-	var first holding
+// compareOwners checks that all owners of a key hold the same entry. It also
+// adds each owner's response to the history as a final read.
+func (w *World) compareOwners(ctx context.Context, k [2]string, probes map[uint64]*probe) {
+	var first replicaState
 	var all []string
-	var held []holding
+	var held []replicaState
 	differ := false
 	for i, owner := range w.members[0].node.Owners(k[0], k[1]) {
-		h, err := probes[owner.Incarnation].holds(ctx, k[0], k[1])
+		h, err := probes[owner.Incarnation].get(ctx, k[0], k[1])
 		if err != nil {
 			w.violate("probe", "%s: %v", owner.Name, err)
 			return
@@ -82,72 +85,77 @@ func (w *World) compare(ctx context.Context, k [2]string, probes map[uint64]*pro
 		held = append(held, h)
 		all = append(all, fmt.Sprintf("%s: %v", owner.Name, h))
 		differ = differ || h != first
-		op := &Op{Client: -2, Node: w.numberOf(owner), Kind: Lookup, Cache: k[0], Key: k[1]}
-		if h.there() {
+		op := &Op{Client: -2, Node: w.indexOf(owner), Kind: Lookup, Cache: k[0], Key: k[1]}
+		if h.hasValue() {
 			op.Value = h.Value
 		}
 		w.mu.Lock()
-		op.Call = w.markLocked(w.members[op.Node])
-		op.Return = w.markLocked(w.members[op.Node])
+		op.Call = w.nowLocked(w.members[op.Node])
+		op.Return = w.nowLocked(w.members[op.Node])
 		w.mu.Unlock()
-		if h.there() || w.script.Pieces == 0 {
+		if h.hasValue() || w.script.MaxBytes == 0 {
 			w.history.add(op)
 		}
 	}
-	if differ && w.script.Pieces == 0 && k[0] != cacheBrief && !onlyCopiesMissing(held) {
+	if differ && w.script.MaxBytes == 0 && k[0] != cacheBrief && !onlyFillMissing(held) {
 		w.mu.Lock()
-		w.found.violations = append(w.found.violations, Violation{Kind: "owners differ", Key: k, Text: strings.Join(all, "; ")})
+		w.findings.violations = append(w.findings.violations,
+			Violation{Kind: "owners differ", Key: k, Text: strings.Join(all, "; ")})
 		w.mu.Unlock()
 	}
 }
 
-// onlyCopiesMissing reports whether the owners that differ just lack a copy of
-// one load: no caller waits for those, and a fault may swallow them. Where an owner has
-// forgotten another key's write, the load is kept there as one after that.
-func onlyCopiesMissing(held []holding) bool {
-	var load holding
-	after := make(map[[2]uint64]bool) // the writes that it follows
+// onlyFillMissing reports whether the owners differ only in that some lack the
+// same loaded value. This is allowed because loaded values are replicated
+// asynchronously and a fault may drop them. The write version of the loaded
+// entry may differ between owners, because an owner stores it above its own GC
+// watermark, which can stem from another key.
+func onlyFillMissing(held []replicaState) bool {
+	var load replicaState
+	baseWrites := make(map[[2]uint64]bool) // write versions under the load
 	for _, h := range held {
-		if !h.loaded() {
+		if !h.isLoaded() {
 			continue
 		}
-		if load.Held && (h.V != load.V || h.Flags != load.Flags || h.Value != load.Value) {
+		if load.Found && (h.Load != load.Load || h.Flags != load.Flags || h.Value != load.Value) {
 			return false
 		}
 		load = h
-		after[h.W] = true
+		baseWrites[h.Write] = true
 	}
 	for _, h := range held {
-		if !h.loaded() && !after[h.W] {
+		if !h.isLoaded() && !baseWrites[h.Write] {
 			return false
 		}
 	}
-	return load.Held
+	return load.Found
 }
 
-func (w *World) numberOf(m peercache.Member) int {
-	return slices.IndexFunc(w.members, func(other *member) bool { return other.node.Self().Incarnation == m.Incarnation })
+func (w *World) indexOf(m peercache.Member) int {
+	return slices.IndexFunc(w.members, func(other *member) bool {
+		return other.node.Self().Incarnation == m.Incarnation
+	})
 }
 
-// readLast looks a key up through a node.
-func (w *World) readLast(ctx context.Context, m *member, k [2]string) {
-	if w.bare(m.number) {
+// finalRead looks up a key through m's node and adds the result to the history.
+func (w *World) finalRead(ctx context.Context, m *member, k [2]string) {
+	if w.isCacheless(m.number) {
 		return
 	}
 	w.mu.Lock()
-	op := &Op{Client: -2, Node: m.number, Kind: Lookup, Cache: k[0], Key: k[1], Call: w.markLocked(m)}
+	op := &Op{Client: -2, Node: m.number, Kind: Lookup, Cache: k[0], Key: k[1], Call: w.nowLocked(m)}
 	w.mu.Unlock()
 	v, ok, err := m.caches[k[0]].Lookup(ctx, k[1])
-	op.read(v, ok, err)
+	op.recordRead(v, ok, err)
 	w.mu.Lock()
-	op.Return = w.markLocked(m)
+	op.Return = w.nowLocked(m)
 	w.mu.Unlock()
 	w.history.add(op)
 }
 
-// leftover returns the stacks of the other goroutines of this bubble once
-// nothing more happens.
-func leftover() string {
+// leakedGoroutines waits for the current synctest bubble to become idle and
+// returns the stacks of its other goroutines, or "" if there are none.
+func leakedGoroutines() string {
 	time.Sleep(time.Minute)
 	synctest.Wait()
 	buf := make([]byte, 32<<10)
@@ -157,34 +165,37 @@ func leftover() string {
 		return ""
 	}
 	bubble, _, _ = strings.Cut(bubble, "]")
-	for n = len(buf); n == len(buf); { // else the last stack is cut off
+	for n = len(buf); n == len(buf); { // grow the buffer until all stacks fit
 		buf = make([]byte, 2*len(buf))
 		n = runtime.Stack(buf, true)
 	}
 	var left []string
 	for i, stack := range strings.Split(string(buf[:n]), "\n\n") {
 		head, _, _ := strings.Cut(stack, "\n")
-		if i > 0 && strings.Contains(head, "synctest bubble "+bubble+"]") && !strings.Contains(stack, "testing/synctest.Test") {
+		inBubble := strings.Contains(head, "synctest bubble "+bubble+"]")
+		if i > 0 && inBubble && !strings.Contains(stack, "testing/synctest.Test") {
 			left = append(left, stack)
 		}
 	}
 	return strings.Join(left, "\n\n")
 }
 
-// disagreed judges what a member's audit has found. A write that no owner has may have been lost when as many
-// nodes were out at once as there are copies, or may be on the other side of a split that has as many.
-func (w *World) disagreed(m *member, d report.Disagreement) {
-	w.note("n%d: %v", m.number, d)
+// onReplicaMismatch records a mismatch found by m's audit as a violation,
+// unless data loss explains it. A write that no owner holds is excused if at
+// least ReplicationFactor nodes were out at once, or if that many nodes are on
+// the other side of a partition.
+func (w *World) onReplicaMismatch(m *member, d report.Disagreement) {
+	w.tracef("n%d: %v", m.number, d)
 	w.mu.Lock()
-	apart := 0
+	unseen := 0
 	for _, other := range w.members {
 		if other.node != nil && (other.running || other.out) && !m.sees[other.node.Self().Incarnation] {
-			apart++
+			unseen++
 		}
 	}
-	lossy := w.unrest.losses > 0 || apart >= w.script.Copies
+	lossy := w.faults.losses > 0 || unseen >= w.script.ReplicationFactor
 	w.mu.Unlock()
 	if !lossy || slices.ContainsFunc(d.Holders, func(h report.Holder) bool { return h.Written >= d.Version }) {
-		w.violate("copies disagree", "n%d: %v: %+v", m.number, d, d.Holders)
+		w.violate("replica mismatch", "n%d: %v: %+v", m.number, d, d.Holders)
 	}
 }

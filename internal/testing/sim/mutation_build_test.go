@@ -19,8 +19,9 @@ import (
 	"github.com/peercache/peercache/internal/testing/long"
 )
 
-// TestMutationsBuild fails when the text that an edit puts into the product is no part of
-// it any more.
+// TestMutationsBuild checks that the code still type-checks after each mutation
+// is applied. It catches replacement text that refers to renamed or removed
+// identifiers.
 func TestMutationsBuild(t *testing.T) {
 	long.Test(t)
 	packages := listPackages(t)
@@ -35,14 +36,15 @@ func TestMutationsBuild(t *testing.T) {
 	}
 }
 
-// A goPackage is what go list says of a package.
+// A goPackage holds the fields of go list's output for one package.
 type goPackage struct {
 	Dir, ImportPath string
 	GoFiles         []string
-	Export          string // the file in which the compiler left its types
+	Export          string // path of the file with the package's export data
 }
 
-// goPackages are those of the module and what they import, by directory and by path.
+// goPackages indexes the module's packages and their dependencies by both
+// directory and import path.
 type goPackages map[string]*goPackage
 
 func listPackages(t *testing.T) goPackages {
@@ -53,9 +55,9 @@ func listPackages(t *testing.T) goPackages {
 	require.NoError(t, err)
 	require.NoError(t, list.Start())
 	packages := make(goPackages)
-	for each := json.NewDecoder(out); ; {
+	for decoder := json.NewDecoder(out); ; {
 		p := new(goPackage)
-		if err := each.Decode(p); errors.Is(err, io.EOF) {
+		if err := decoder.Decode(p); errors.Is(err, io.EOF) {
 			break
 		} else {
 			require.NoError(t, err)
@@ -66,27 +68,27 @@ func listPackages(t *testing.T) goPackages {
 	return packages
 }
 
-// check checks the types of the package in a directory, of which some files are edited: to compile it takes
-// ten times as long.
+// check type-checks the package in dir, using the contents in edited in place
+// of the files on disk. Type-checking is about ten times faster than compiling.
 func (packages goPackages) check(t *testing.T, dir string, edited map[string][]byte) {
 	t.Helper()
 	p := packages[dir]
 	require.NotNil(t, p, dir)
-	positions := token.NewFileSet()
+	fset := token.NewFileSet()
 	var files []*ast.File
 	for _, name := range p.GoFiles {
 		path := filepath.Join(dir, name)
-		var text any // nil: as it is on the disk
+		var text any // nil makes the parser read the file from disk
 		if b := edited[path]; b != nil {
 			text = b
 		}
-		f, err := parser.ParseFile(positions, path, text, parser.SkipObjectResolution)
+		f, err := parser.ParseFile(fset, path, text, parser.SkipObjectResolution)
 		require.NoError(t, err)
 		files = append(files, f)
 	}
-	config := types.Config{Importer: importer.ForCompiler(positions, "gc", func(path string) (io.ReadCloser, error) {
+	config := types.Config{Importer: importer.ForCompiler(fset, "gc", func(path string) (io.ReadCloser, error) {
 		return os.Open(packages[path].Export)
 	})}
-	_, err := config.Check(p.ImportPath, positions, files, nil)
+	_, err := config.Check(p.ImportPath, fset, files, nil)
 	require.NoError(t, err)
 }

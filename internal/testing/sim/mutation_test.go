@@ -16,469 +16,473 @@ import (
 )
 
 var (
-	mutations = flag.String("sim.mutations", "", "take rules of the protocol out of the product and see that it shows: all, or the beginning of a name in the table")
-	trusted   = flag.Bool("sim.trusted", false, "do not see as well that the product as it is passes")
+	mutations = flag.String("sim.mutations", "",
+		`mutations to run: "all", or a prefix of their names such as "write:"`)
+	trusted = flag.Bool("sim.trusted", false,
+		"skip checking that each test passes without its mutation")
 )
 
-// An edit takes a line out of the product, or puts another in its place. The
-// old text must be there exactly once.
+// An edit replaces a piece of source text. The old text must occur exactly once
+// in the file.
 type edit struct {
-	file     string // below the module's root
+	file     string // path relative to the module root
 	old, new string
 }
 
-// A mutation is a product without one rule of DESIGN.md, section 6.
+// A mutation is a set of edits that removes one protocol rule from the code.
 type mutation struct {
-	name  string // the rule's number, and what of it is gone
+	name  string // the area and the rule that the edits remove
 	edits []edit
 
-	// What shows the damage: a plan of the simulation within so many seeds, or
-	// a test of some package.
+	// The mutation must be detected either by running the simulation plan with
+	// the given number of seeds, or by the given test.
 	plan  string
 	seeds int
-	test  []string // package, expression, and flags
+	test  []string // package, -run pattern and extra flags
 }
 
 var table = []mutation{
-	{name: "1 a stamp moves past what another owner holds", test: []string{"./internal/engine/replication", "TestWriteGoesPast"}, edits: []edit{
+	{name: "write: a write gets a version above any version held by a replica", test: []string{"./internal/engine/replication", "TestWriteGoesPast"}, edits: []edit{
 		{"internal/engine/replication/primary.go", "if round == maxReassignments || ", "if round >= 0 || "},
 	}},
-	{name: "1 the higher version wins", plan: "calm", seeds: 20, edits: []edit{
+	{name: "write: the higher version wins", plan: "calm", seeds: 20, edits: []edit{
 		{"internal/state/store/store.go", "o.Compare(e.Order) >= 0", "o == e.Order"},
 	}},
-	{name: "2 a late write is refused, and one that is known not taken again", test: []string{"./internal/engine/replication", "TestLateWriteIsRefused"}, edits: []edit{
+	{name: "write: an expired write is rejected and a known write is not reapplied", test: []string{"./internal/engine/replication", "TestLateWriteIsRefused"}, edits: []edit{
 		{"internal/engine/replication/coordinator.go", "late := wr.local.HLC.Read() > until", "late := wr.local.HLC.Read() > until && false"},
 		{"internal/engine/replication/coordinator.go", "w.deadline != 0 && now > w.deadline", "w.deadline != 0 && now > w.deadline && false"},
 		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if o.findLocked(id) != nil && !o.byID[id].replicated {\n\t\treturn nil\n\t}"},
 	}},
-	{name: "2 a clear that comes late is refused", test: []string{"./internal/engine/replication", "TestAbandonedClearSpares"}, edits: []edit{
+	{name: "write: an expired Clear is rejected", test: []string{"./internal/engine/replication", "TestAbandonedClearSpares"}, edits: []edit{
 		{"internal/engine/replication/clear.go", "watermark.Time > until", "watermark.Time == 0"},
 	}},
-	{name: "2 a write first aborts abandoned writes of its key", test: []string{"./internal/engine/replication", "TestAbandonedWriteDoesNotOvertake"}, edits: []edit{
+	{name: "write: a write first aborts abandoned writes of its key", test: []string{"./internal/engine/replication", "TestAbandonedWriteDoesNotOvertake"}, edits: []edit{
 		{"internal/engine/fence/fence.go", "return t.size.Load() == 0", "return true"},
 	}},
-	{name: "2 a clear is aborted before it fails over", test: []string{"./internal/engine/replication", "TestClearOverABrokenConnection"}, edits: []edit{
+	{name: "write: a Clear is aborted before it fails over", test: []string{"./internal/engine/replication", "TestClearOverABrokenConnection"}, edits: []edit{
 		{"internal/engine/replication/clear.go", "&& call.Sent {", "&& call == nil {"},
 	}},
-	{name: "linear: a request that is too old is refused", test: []string{"./internal/engine/replication", "TestVeryLateWrite"}, edits: []edit{
+	{name: "linear: an expired request is rejected", test: []string{"./internal/engine/replication", "TestVeryLateWrite"}, edits: []edit{
 		{"internal/engine/linear/serve.go", "if !l.isRequestExpired(&q) {", "if true {"},
 	}},
-	{name: "2 an operation has one id", plan: "links", seeds: 300, edits: []edit{
+	{name: "write: retries are deduplicated by their idempotency key", plan: "links", seeds: 300, edits: []edit{
 		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},
 	}},
-	{name: "2 a later attempt asks who knows of the first", test: []string{"./internal/engine/replication", "TestWriteThatADeadOwner"}, edits: []edit{
+	{name: "write: a retry queries the replicas for an earlier attempt", test: []string{"./internal/engine/replication", "TestWriteThatADeadOwner"}, edits: []edit{
 		{"internal/engine/replication/primary.go", "wr.recoverAttempts(ctx, ns, writes)", ""},
 	}},
-	{name: "2 what was replaced after it took place is not stamped anew", test: []string{"./internal/engine/replication", "TestWriteThatWaitsOnAStoppedOwner"}, edits: []edit{
-		{"internal/engine/replication/replica.go", "Reason: rejectionReason(held.HasEntry, wr.operations.wasApplied(it.OpID))", "Reason: rejectionReason(held.HasEntry, false)"},
+	{name: "write: a write that was applied and then superseded gets no new version", test: []string{"./internal/engine/replication", "TestWriteThatWaitsOnAStoppedOwner"}, edits: []edit{
+		{"internal/engine/replication/replica.go", "rejectionReason(held.HasEntry, wr.operations.wasApplied(it.OpID))", "rejectionReason(held.HasEntry, false)"},
 	}},
-	{name: "2 what a former owner drops has not taken place", test: []string{"./internal/engine/replication", "TestWriteThatIsNotKept"}, edits: []edit{
+	{name: "write: a write that a previous owner only forwards does not count as applied", test: []string{"./internal/engine/replication", "TestWriteThatIsNotKept"}, edits: []edit{
 		{"internal/engine/replication/replica.go", "opLog = wr.forwarded", "_ = wr.forwarded"},
 	}},
-	{name: "2 what took place and is gone is put back", test: []string{"./internal/engine/replication", "TestWriteThatIsKnownAndGone"}, edits: []edit{
+	{name: "write: a retry reapplies a write that was applied but is no longer stored", test: []string{"./internal/engine/replication", "TestWriteThatIsKnownAndGone"}, edits: []edit{
 		{"internal/engine/replication/primary.go", "wr.reapply(ns, w, w.version)", "_ = wr.reapply"},
 	}},
-	{name: "7 what a source that died left is numbered", test: []string{"./internal/engine/repair", "TestCopiesOfASource"}, edits: []edit{
+	{name: "repair: entries from an incomplete transfer get a local sequence number", test: []string{"./internal/engine/repair", "TestCopiesOfASource"}, edits: []edit{
 		{"internal/engine/repair/untracked.go", "s.store.Vectors.NextSeq(shard)", "_ = shard"},
 	}},
-	{name: "3 a write detaches the loads under way", plan: "loads", seeds: 20, edits: []edit{
+	{name: "load: a write detaches the key's in-flight loads", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
 	}},
-	{name: "3 a fill is older than what was written since its load began", plan: "loads", seeds: 20, edits: []edit{
+	{name: "load: a loaded value is older than writes made since the load started", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/engine/load/run.go", "r.Entry.Order = f.order", "r.Entry.Order = version.OfWrite(l.local.HLC.Next())"},
 		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
 	}},
-	{name: "4 a key is loaded once", plan: "loads", seeds: 20, edits: []edit{
+	{name: "load: concurrent loads of a key are coalesced", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/engine/load/load.go", "f == nil || mode == private", "true"},
 	}},
-	{name: "4 a load waits for those whose connection broke", test: []string{"./internal/engine/load", "TestConnectionBreaksUnderALoad"}, edits: []edit{
+	{name: "load: a load keeps running for callers whose connection broke", test: []string{"./internal/engine/load", "TestConnectionBreaksUnderALoad"}, edits: []edit{
 		{"internal/engine/load/load.go", "f.phase == running && f.detached && !f.invalid", "f == nil"},
 	}},
-	{name: "4 who is late counts that as nobody's silence", test: []string{"./internal/network/gossip", "TestLate$"}, edits: []edit{
+	{name: "membership: local scheduler lag delays declaring a peer dead", test: []string{"./internal/network/gossip", "TestLate$"}, edits: []edit{
 		{"internal/network/gossip/delegate.go", "lag >= d.g.timing.interval/2", "lag < 0"},
 	}},
-	{name: "5 a queued load is shed when it cannot finish in time", test: []string{"./internal/engine/load", "TestQueuedLoadIsShed"}, edits: []edit{
+	{name: "load: a queued load is shed when it cannot finish in time", test: []string{"./internal/engine/load", "TestQueuedLoadIsShed"}, edits: []edit{
 		{"internal/engine/load/load.go", "margin = max(margin, fastest)", "margin = min(margin, fastest)"},
 	}},
-	{name: "5 a keepalive extends a delegated load", test: []string{"./test", "TestLongLoadWithoutCallers"}, edits: []edit{
+	{name: "load: a keepalive extends a delegated load", test: []string{"./test", "TestLongLoadWithoutCallers"}, edits: []edit{
 		{"internal/engine/load/delegate.go", "if f != nil {\n\t\tl.renewDelegationLocked(f)", "if false {\n\t\tl.renewDelegationLocked(f)"},
 	}},
-	{name: "5 a load is lent to who has the loader", plan: "bare", seeds: 400, edits: []edit{
+	{name: "load: an owner without a loader delegates the load to the caller", plan: "cacheless", seeds: 400, edits: []edit{
 		{"internal/engine/load/delegate.go", "d.Start(f.id)", "f.id == 0"},
 	}},
-	{name: "4 a new owner waits for a load of the one before it", test: []string{"./internal/engine/load", "TestOwnersChangeUnderALoad"}, edits: []edit{
+	{name: "load: a new owner waits for the previous owner's load", test: []string{"./internal/engine/load", "TestOwnersChangeUnderALoad"}, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "range v.PossibleLoaders(shard, s.local.Clock.Now())", "range v.PendingOwners(shard)"},
 	}},
-	{name: "4 a new owner waits for a load of one that left", test: []string{"./internal/engine/load", "TestOwnersChangeUnderALoad"}, edits: []edit{
+	{name: "load: a new owner waits for a departed member's load", test: []string{"./internal/engine/load", "TestOwnersChangeUnderALoad"}, edits: []edit{
 		{"internal/state/cluster/view.go", "v.departed = departedMembers(before, v, now)", "v.departed = nil"},
 	}},
-	{name: "4 what was loaded for another owner is there when its callers ask it", test: []string{"./internal/engine/load", "TestNextCallFindsWhat"}, edits: []edit{
+	{name: "load: a value loaded for another owner is replicated before the load returns", test: []string{"./internal/engine/load", "TestNextCallFindsWhat"}, edits: []edit{
 		{"internal/engine/replication/replicator.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
 	}},
-	{name: "5 an owner that cannot load does not say that nothing can be loaded", test: []string{"./test", "TestLoadIsLentAround"}, edits: []edit{
+	{name: "load: an owner without a loader does not report a loadable key as absent", test: []string{"./test", "TestLoadIsLentAround"}, edits: []edit{
 		{"internal/engine/read/read.go", "r.hasNoEntry() && g.CanLoad && !ns.CanLoad()", "r.hasNoEntry() && g.CanLoad && false"},
 	}},
-	{name: "6 the other owners confirm a conditional write", plan: "rivals", seeds: 60, edits: []edit{
+	{name: "write: the replicas must prepare a conditional write", plan: "rmw", seeds: 60, edits: []edit{
 		{"internal/engine/replication/conditional.go", "if err := wr.prepare(ctx, ns, w, base, ver); err != nil {", "if err := ctx.Err(); err != nil {"},
 	}},
-	{name: "6 a conditional write replaces its base and nothing else", plan: "calm", seeds: 60, edits: []edit{
+	{name: "write: a conditional write replaces only the version that it evaluated", plan: "calm", seeds: 60, edits: []edit{
 		{"internal/engine/replication/conditional.go", "if other == nil {", "if other == nil || s != nil {"},
 		{"internal/engine/replication/conditional.go", "store.FromRequest, &base)", "store.FromRequest, nil)"},
 	}},
-	{name: "6 who has confirmed a conditional write decides after it", test: []string{"./internal/engine/replication", "TestConfirmedWrite"}, edits: []edit{
+	{name: "write: a primary waits for prepared writes before evaluating a condition", test: []string{"./internal/engine/replication", "TestConfirmedWrite"}, edits: []edit{
 		{"internal/engine/replication/conditional.go", "for wr.prepared.hasPending(key, w.OpID) && ", "for false && wr.prepared.hasPending(key, w.OpID) && "},
 	}},
-	{name: "6 a condition is decided by the sender's table", test: []string{"./internal/engine/replication", "TestConditionIsDecided"}, edits: []edit{
+	{name: "write: a conditional write requires the same view on coordinator and primary", test: []string{"./internal/engine/replication", "TestConditionIsDecided"}, edits: []edit{
 		{"internal/engine/replication/coordinator.go", "case w.Cond && req.Fields.Digest != v.Digest", "case w.Cond && v == nil"},
 	}},
-	{name: "1 no near copy is older than the store", test: []string{"./test", "TestReplicaKeepsNothingNear"}, edits: []edit{
+	{name: "read: an owner's near cache is never older than its store", test: []string{"./test", "TestReplicaKeepsNothingNear"}, edits: []edit{
 		{"cache.go", "if owned && !r.Local && ", "if false && "},
 	}},
-	{name: "1 no near copy is of a value that has changed", test: []string{"./test", "TestValueThatChangedWhile"}, edits: []edit{
+	{name: "read: a value that changed during a read is not added to the near cache", test: []string{"./test", "TestValueThatChangedWhile"}, edits: []edit{
 		{"internal/engine/read/hits.go", " && held.Version.Load == o.brief.Load", ""},
 	}},
-	{name: "1 no near copy has a token from after the last look", test: []string{".", "TestWriteBeforeTheToken"}, edits: []edit{
+	{name: "read: the near cache generation is read before the store is rechecked", test: []string{".", "TestWriteBeforeTheToken"}, edits: []edit{
 		{"internal/engine/read/hits.go", "token = h.Index.Generation(o.nearHash)", ""},
 		{"internal/engine/read/hits.go", "return token, until,", "return h.Index.Generation(o.nearHash), until,"},
 	}},
-	{name: "1 no near copy is of a shard that was lost", test: []string{"./test", "TestValueOfAShardThatWasLost"}, edits: []edit{
+	{name: "read: a value from a shard that is no longer owned is not added to the near cache", test: []string{"./test", "TestValueOfAShardThatWasLost"}, edits: []edit{
 		{"internal/engine/read/hits.go", "if !h.shards.OwnsSynced(int(o.key.Shard)) {", "if o == nil {"},
 	}},
-	{name: "7 a write waits for its owners", plan: "crash", seeds: 40, edits: []edit{
+	{name: "write: a write waits for all of its replicas", plan: "crash", seeds: 40, edits: []edit{
 		{"internal/engine/replication/replicator.go", "if d.stalled && d.to.PreviousOwner {", "if d.stalled || !d.stalled {"},
 		{"internal/engine/replication/replicator.go", "&& r.tryInline(ctx, d) {", "&& d == nil {"},
 	}},
-	{name: "7 the tables are read again before a write is acknowledged", test: []string{"./test", "TestAcknowledgedWriteIsWhere"}, edits: []edit{
+	{name: "write: the view is rechecked before a write is acknowledged", test: []string{"./test", "TestAcknowledgedWriteIsWhere"}, edits: []edit{
 		{"internal/engine/replication/replicator.go", "deliveries, outcome)\n\t\tif ctx.Err() != nil {", "deliveries, outcome)\n\t\tif ctx != nil {"},
 	}},
-	{name: "7 what no owner takes waits for the next ones", test: []string{"./test", "TestAllOwnersOfAKeyDie"}, edits: []edit{
+	{name: "write: a write that no owner accepts waits for failover", test: []string{"./test", "TestAllOwnersOfAKeyDie"}, edits: []edit{
 		{"internal/engine/replication/coordinator.go", "wr.local.Clock.Elapsed()-ownersLost <= wr.local.Timeouts.Failover", "wr.local.Clock.Elapsed() < 0"},
 	}},
-	{name: "8 a delete leaves a tombstone", plan: "split", seeds: 300, edits: []edit{
+	{name: "write: a Delete leaves a tombstone", plan: "split-brain", seeds: 300, edits: []edit{
 		{"internal/engine/replication/primary.go", "wr.local.Clock.Elapsed() + store.TombstoneTime", "wr.local.Clock.Elapsed() + 1"},
-		{"internal/state/store/watermark.go", "if write.IsZero() || ", "if k != nil || "}, // which does the same for a tombstone that is forgotten
+		// The GC watermark would otherwise take over from the expired
+		// tombstone.
+		{"internal/state/store/watermark.go", "if write.IsZero() || ", "if k != nil || "},
 	}},
-	{name: "8 a clear leaves a floor", plan: "split", seeds: 200, edits: []edit{
+	{name: "write: a Clear leaves a watermark", plan: "split-brain", seeds: 200, edits: []edit{
 		{"internal/state/store/clear.go", "cost = s.clears.setLocked(ns, shard, watermark)", "cost = 0"},
 	}},
-	{name: "8 a clear goes to former owners", test: []string{"./test", "TestClearGoesToFormerOwners"}, edits: []edit{
-		{"internal/engine/replication/watermark.go", "for _, to := range v.AppendReplicationTargets(nil, shard, now) {", "_ = now\n\t\tfor _, to := range cluster.ReplicationTargets(v.InspectKey(shard)) {"},
+	{name: "write: a Clear is replicated to previous owners", test: []string{"./test", "TestClearGoesToFormerOwners"}, edits: []edit{
+		{"internal/engine/replication/watermark.go", "for _, to := range v.AppendReplicationTargets(nil, shard, now) {", "_ = now\n\t\tfor _, to := range cluster.ReplicationTargets(v.WriteReplicas(shard)) {"},
 	}},
-	{name: "8 what is forgotten leaves a floor", plan: "tiny", seeds: 60, edits: []edit{
+	{name: "write: an evicted write raises the GC watermark", plan: "tiny", seeds: 60, edits: []edit{
 		{"internal/state/store/store.go", "\ts.RaiseKeyWatermark(&e.Key, o.Write)\n", ""},
 	}},
-	{name: "8 a floor is that of its key", test: []string{"./test", "TestSideThatForgot"}, edits: []edit{
+	{name: "write: a GC watermark is scoped to its key", test: []string{"./test", "TestSideThatForgot"}, edits: []edit{
 		{"internal/model/version/watermark.go", "max(uint32(hash), 1)", "0"},
 	}},
-	{name: "8 who owns a shard again starts empty", test: []string{"./test", "TestWhoOwnsAShardAgain"}, edits: []edit{
+	{name: "repair: a node that regains a shard first drops its outdated entries", test: []string{"./test", "TestWhoOwnsAShardAgain"}, edits: []edit{
 		{"internal/engine/repair/orphans.go", "; orphaned && s.outdatedLocked(shard, l) {", "; orphaned && s.outdatedLocked(shard, l) && false {"},
 	}},
-	{name: "8 what came by another table counts for a moment", test: []string{"./test", "TestWhatCameByAnother"}, edits: []edit{
-		{"internal/engine/repair/orphans.go", "!s.antiEntropy.pendingHandoff[shard].Load() && s.local", "s.local.Ctx == nil && s.local"},
+	{name: "repair: an orphaned shard expires unless its handoff is pending", test: []string{"./test", "TestWhatCameByAnother"}, edits: []edit{
+		{"internal/engine/repair/orphans.go", "return !s.antiEntropy.pendingHandoff[shard].Load() &&", "return s.local.Ctx == nil &&"},
 	}},
-	{name: "9 who owns nothing says so", plan: "storm", seeds: 40, edits: []edit{
-		{"internal/engine/read/read.go", "may be outdated.\n\t\treturn rd.notOwnerReply(v, shard)", "may be outdated.\n\t\treturn mux.Reply{Code: protocol.ReplyAbsent}"},
+	{name: "read: a node that does not own a key replies that it is not the owner", plan: "storm", seeds: 40, edits: []edit{
+		{"internal/engine/read/read.go", "return rd.notOwnerReply(v, shard)\n\t}\n\trepaired :=", "return mux.Reply{Code: protocol.ReplyAbsent}\n\t}\n\trepaired :="},
 	}},
-	{name: "9 who sees other tables sends a write on", test: []string{"./test", "TestWriteGoesOnToOwners"}, edits: []edit{
+	{name: "write: a replica with a different view forwards the write", test: []string{"./test", "TestWriteGoesOnToOwners"}, edits: []edit{
 		{"internal/engine/replication/replica.go", "len(changed) > 0 && req.Fields.Digest != ", "len(changed) < 0 && req.Fields.Digest != "},
 	}},
-	{name: "9 who sees other tables sends a clear on", test: []string{"./test", "TestClearGoesOnToOwners"}, edits: []edit{
+	{name: "write: a replica with a different view forwards the Clear", test: []string{"./test", "TestClearGoesOnToOwners"}, edits: []edit{
 		{"internal/engine/replication/clear.go", "len(changed) > 0 && req.Fields.Digest != ", "len(changed) < 0 && req.Fields.Digest != "},
 	}},
-	{name: "9 who has left tells nobody the members", test: []string{"./test", "TestNobodyJoinsByANode"}, edits: []edit{
+	{name: "membership: a node that has left does not serve joins", test: []string{"./test", "TestNobodyJoinsByANode"}, edits: []edit{
 		{"internal/network/membership/membership.go", "case ms.left.Load() && purpose == mux.PurposeStream:", "case ms.left.Load() && purpose == 0:"},
 	}},
-	{name: "9 who has left answers what it was asked", test: []string{"./test", "TestNodeThatLeavesAnswers"}, edits: []edit{
-		{"internal/network/peer/pool.go", "for _, incarnation := range v.Lost(before) {", "for incarnation := range *p.known.LoadID() {\n\t\tif _, ok := v.LinearGet(incarnation); ok {\n\t\t\tcontinue\n\t\t}"},
+	{name: "membership: connections to a leaving node stay open for calls in flight", test: []string{"./test", "TestNodeThatLeavesAnswers"}, edits: []edit{
+		{"internal/network/peer/pool.go", "for _, incarnation := range v.Lost(before) {", "for incarnation := range *p.known.Load() {\n\t\tif _, ok := v.Find(incarnation); ok {\n\t\t\tcontinue\n\t\t}"},
 	}},
-	{name: "10 writes go to members that are new", test: []string{"./internal/state/cluster", "TestWritesGoToMembersThatAreNew"}, edits: []edit{
+	{name: "write: writes are replicated to members that joined recently", test: []string{"./internal/state/cluster", "TestWritesGoToMembersThatAreNew"}, edits: []edit{
 		{"internal/state/cluster/owners.go", "if now.Sub(v.Since) < v.grace {", "if now.Sub(v.Since) < 0 {"},
 	}},
-	{name: "9 a member behind a cut link is reached through others", plan: "link", seeds: 20, edits: []edit{
+	{name: "network: a member behind a cut link is reached through a relay", plan: "link-relay", seeds: 20, edits: []edit{
 		{"internal/network/peer/route.go", "first := r.route.via.Swap(via) == nil", "first := false && r.route.via.Swap(via) == nil"},
 	}},
-	{name: "9 a refusal counts when nobody else reaches the member", plan: "resets", seeds: 40, edits: []edit{
+	{name: "network: a refused dial means death only if no relay reaches the member", plan: "resets", seeds: 40, edits: []edit{
 		{"internal/network/peer/route.go", "via, gone := p.searchRelay(ctx, m, r)\n\tverdict", "via, gone := (*ring.Member)(nil), true\n\tverdict"},
 		{"internal/network/peer/route.go", " && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {", " {"},
 	}},
-	{name: "9 a refusal counts when it is new", test: []string{"./test", "TestRefusalsOfDifferentTimes"}, edits: []edit{
+	{name: "network: only a recent refused dial counts as evidence of death", test: []string{"./test", "TestRefusalsOfDifferentTimes"}, edits: []edit{
 		{"internal/network/peer/connector.go", "if c.err == nil || !c.attemptedAt.Before(since) {", "if c != nil {"},
 	}},
-	{name: "9 nothing is loaded in place of owners that others reach", test: []string{"./test", "TestReadsWaitForAWay"}, edits: []edit{
+	{name: "load: there is no local fallback load while a relay can reach an owner", test: []string{"./test", "TestReadsWaitForAWay"}, edits: []edit{
 		{"internal/engine/read/relay.go", "if left <= 0 || ctx.Err()", "if left != 0 || ctx.Err()"},
 	}},
-	{name: "10 writes go to the target table", plan: "storm", seeds: 100, edits: []edit{
+	{name: "write: writes are replicated to pending owners", plan: "storm", seeds: 100, edits: []edit{
 		{"internal/state/cluster/owners.go", "if v.Target != v.Current {", "if v.Target == nil {"},
 	}},
-	{name: "10 who is about to own a key is asked when no owner answers", test: []string{"./test", "TestLastOwnerDies"}, edits: []edit{
-		{"internal/engine/read/read.go", "if errors.Is(r.Err, errNoOwner) && rd.local.View.Load() == v ", "if ctx == nil "},
+	{name: "read: a read falls back to pending owners when no owner responds", test: []string{"./test", "TestLastOwnerDies"}, edits: []edit{
+		{"internal/engine/read/read.go", "if errors.Is(r.Err, errNoOwner) &&\n\t\t\trd.local.View.Load() == v ", "if ctx == nil "},
 	}},
-	{name: "10 two sides that meet are asked", test: []string{"./test", "TestReadsWhenSidesMeet"}, edits: []edit{
+	{name: "repair: shards are resynced after a partition heals", test: []string{"./test", "TestReadsWhenSidesMeet"}, edits: []edit{
 		{"internal/engine/repair/shards.go", "!known && m.State != ring.Joining", "!known && m.State == ring.Joining"},
 	}},
-	{name: "11 what a holder missed is found", test: []string{"./test", "TestMissedWritesAreMended"}, edits: []edit{
+	{name: "repair: anti-entropy finds writes that a replica missed", test: []string{"./test", "TestMissedWritesAreMended"}, edits: []edit{
 		{"internal/engine/repair/antientropy.go", "if c.shards.peers.Healthy(k.To) {", "if k.Items == nil {"},
 	}},
-	{name: "11 what a side had is found whose members the others did not miss", test: []string{"./test", "TestWritesOfASideThat|TestWhoOwnsAShardAgain"}, edits: []edit{
+	{name: "repair: anti-entropy covers orphaned shards with a pending handoff", test: []string{"./test", "TestWritesOfASideThat|TestWhoOwnsAShardAgain"}, edits: []edit{
 		{"internal/engine/repair/antientropy.go", "!c.pendingHandoff[shard].Load() && ", ""},
 	}},
-	{name: "shard: a former table retires only when all were seen without it", test: []string{"./internal/state/cluster", "TestFormerTablesRetire"}, edits: []edit{
+	{name: "shard: a previous table is retired only after all members have moved on", test: []string{"./internal/state/cluster", "TestFormerTablesRetire"}, edits: []edit{
 		{"internal/state/cluster/retire.go", " == len(v.Members)", " > 0"},
 	}},
-	{name: "shard: a node that is called dead hears the holders again", test: []string{"./test", "TestCalledDead", "-test.count=5"}, edits: []edit{
+	{name: "shard: a node that was declared dead resyncs from the other replicas", test: []string{"./test", "TestCalledDead", "-test.count=5"}, edits: []edit{
 		{"heartbeat.go", "\tn.shards.DeclaredDead()\n", ""},
 	}},
-	{name: "shard: who came back is heard", test: rule, edits: []edit{
+	{name: "shard: a member that rejoined is a sync source", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "if known.rejoins > 0 || healed {", "if healed {"},
 	}},
-	{name: "shard: another side of a split is heard", test: rule, edits: []edit{
+	{name: "shard: members from the other side of a partition are sync sources", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "if known.rejoins > 0 || healed {", "if known.rejoins > 0 || healed && known.rejoins > 0 {"},
 	}},
-	{name: "shard: the holders of a moment ago are heard", test: rule, edits: []edit{
+	{name: "shard: the replicas in the previous view are sync sources", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "\t\t\t\ts.candidates = m.view.AppendHolders(nil, i)\n", ""},
 	}},
-	{name: "shard: who dies unheard makes others asked again", test: rule, edits: []edit{
+	{name: "shard: the death of a pending source restarts the sync", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):", "case m.Phase(i) == Syncing && i < 0:"},
 	}},
-	{name: "shard: after a pause all are heard", test: rule, edits: []edit{
+	{name: "shard: after a pause, every replica is a sync source", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "\t\ts.afterPause = true\n", ""},
 	}},
-	{name: "shard: an answer is of its round", test: rule, edits: []edit{
+	{name: "shard: a response from an earlier round is ignored", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "a.Round != s.round || ", ""},
 	}},
-	{name: "shard: an answer is of its term", test: rule, edits: []edit{
+	{name: "shard: a response from before its sender rejoined is ignored", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", " || m.alive[a.From.ID].rejoins != a.From.Rejoins {\n\t\treturn\n\t}\n\ts.responses = slices", " {\n\t\treturn\n\t}\n\ts.responses = slices"},
 	}},
-	{name: "shard: whom others wait for is heard", test: rule, edits: []edit{
+	{name: "shard: a full sync inherits the pending sources of its sources", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "if h != nil && s.fullSync {", "if h != nil && s.fullSync && len(h.pending) < 0 {"},
 	}},
-	{name: "shard: who is ahead is heard", test: rule, edits: []edit{
+	{name: "shard: a peer that is ahead is a sync source", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "lastResponse{from: from, ahead: true}", "lastResponse{from: from}"},
 	}},
-	{name: "11 what all sources forgot is dropped", test: []string{"./test", "TestDeletedStaysDeleted"}, edits: []edit{
+	{name: "repair: an entry that all sources have garbage-collected is dropped", test: []string{"./test", "TestDeletedStaysDeleted"}, edits: []edit{
 		{"internal/engine/repair/fetch.go", "\tif mayHaveDeletes {\n", "\tif mayHaveDeletes && shard < 0 {\n"},
 	}},
-	{name: "11 what a full source has is adopted", test: []string{"./internal/engine/repair", "TestCopiesOfASource"}, edits: []edit{
+	{name: "repair: the version vector of a fully fetched source is merged", test: []string{"./internal/engine/repair", "TestCopiesOfASource"}, edits: []edit{
 		{"internal/engine/repair/fetch.go", "\t\ts.store.Vectors.Merge(shard, f.vector)\n", "\t\t_ = f\n"},
 	}},
-	{name: "12 an unfilled owner asks the others", plan: "storm", seeds: 60, edits: []edit{
+	{name: "read: a syncing owner fetches the key from the other replicas", plan: "storm", seeds: 60, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "for !s.Synced(shard) {", "for shard < 0 {"},
 		{"internal/engine/repair/readrepair.go", "if s.Synced(ring.ShardOf(ns.Keyspace, key)) {", "if key != \"\" {"},
 	}},
-	{name: "13 expiry travels as the time that is left", plan: "storm", seeds: 40, edits: []edit{
+	{name: "expiry: expiry is sent as the remaining TTL", plan: "storm", seeds: 40, edits: []edit{
 		{"internal/model/protocol/entry.go", "remaining := max(expires-t.elapsed, 0)", "remaining := max(expires-t.elapsed, time.Hour)"},
 	}},
-	{name: "13 a clock that is set makes nothing expire", test: []string{"./test", "TestNothingExpires"}, edits: []edit{
+	{name: "expiry: a clock adjustment does not shorten TTLs", test: []string{"./test", "TestNothingExpires"}, edits: []edit{
 		{"internal/base/clock/skew.go", "max(offset, time.Duration(s.maxAdvertised.Load()))", "offset"},
 	}},
-	{name: "13 what is read lives on at all holders", test: []string{"./test", "TestIdleTTLOfManyKeys"}, edits: []edit{
+	{name: "expiry: a read renews the idle TTL on all replicas", test: []string{"./test", "TestIdleTTLOfManyKeys"}, edits: []edit{
 		{"internal/engine/repair/renewals.go", "for shard, hashes := range byShard {", "clear(byShard)\n\tfor shard, hashes := range byShard {"},
 	}},
-	{name: "14 a pause is noticed", plan: "pause", seeds: 40, edits: []edit{
+	{name: "pause: a process pause is detected", plan: "pause", seeds: 40, edits: []edit{
 		{"internal/base/clock/pause.go", "if time.Duration(now-before) > p.limit {", "if time.Duration(now-before) > p.limit*1000000 {"},
 	}},
-	{name: "14 after a pause nothing is served before the others are found", plan: "stop", seeds: 400, edits: []edit{
+	{name: "pause: a resumed node serves no requests until it has rejoined", plan: "stop", seeds: 400, edits: []edit{
 		{"internal/engine/repair/rejoin.go", "s.pause.stage.Store(stageRejoining)", "s.pause.stage.Store(stageNormal)"},
 	}},
-	{name: "14 after a pause who is gone may have a successor", test: []string{"./test", "TestOthersAreReplaced", "-test.count=10"}, edits: []edit{
+	{name: "pause: a resumed node looks for replacements of members that are gone", test: []string{"./test", "TestOthersAreReplaced", "-test.count=10"}, edits: []edit{
 		{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
 	}},
-	{name: "14 after a pause who lives at the seeds is asked again", plan: "stop", seeds: 250, edits: []edit{
+	{name: "pause: a resumed node contacts the seeds again", plan: "stop", seeds: 250, edits: []edit{
 		{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
 		{"internal/engine/repair/rejoin.go", "if others && agreed ", "if others = len(v.Members) > 1; others && agreed "},
 		{"internal/network/membership/discovery.go", " && !d.ms.shards.IsRejoining() {", " {"},
 	}},
-	{name: "14 what all who were stopped hold is in doubt", test: []string{"./test", "TestGoneWhileTwoOwners"}, edits: []edit{
+	{name: "pause: entries held only by paused owners are treated as possibly deleted", test: []string{"./test", "TestGoneWhileTwoOwners"}, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "return all && !(afterPause && held && s.possiblyDeleted(ns, key, watermark))", "return all"},
 	}},
-	{name: "14 a clock that is far off keeps its node out", test: []string{"./test", "TestClockFarOff"}, edits: []edit{
+	{name: "clock: a node with excessive clock skew is excluded", test: []string{"./test", "TestClockFarOff"}, edits: []edit{
 		{"internal/base/clock/skew.go", "is := distance > MaxSkew ||", "is := distance > MaxSkew*1000000 ||"},
 	}},
-	{name: "14 a clock that is set changes no stamp", test: []string{"./test", "TestClockThatIsSet"}, edits: []edit{
+	{name: "clock: a clock jump does not advance timestamps beyond the skew bound", test: []string{"./test", "TestClockThatIsSet"}, edits: []edit{
 		{"internal/model/version/clock.go", "if c.Bound != nil {", "if false {"},
 	}},
-	{name: "15 what is announced is bounded", test: []string{"./internal/model/protocol", "Announcement"}, edits: []edit{
+	{name: "membership: the size of node metadata is limited", test: []string{"./internal/model/protocol", "Announcement"}, edits: []edit{
 		{"internal/model/protocol/nodemeta.go", "len(b) == 0 || len(b) > MaxNodeMetaBytes", "len(b) == 0"},
 	}},
-	{name: "15 who has lost members looks at the seeds", plan: "reborn", seeds: 20, edits: []edit{
+	{name: "membership: a node that lost members contacts the seeds", plan: "reboot", seeds: 20, edits: []edit{
 		{"internal/network/membership/discovery.go", "func (d *discovery) membersLost() { trySignal(d.lost) }", "func (d *discovery) membersLost() {}"},
 		{"internal/network/membership/discovery.go", "refusal.Code != mux.RefusedIncarnation ||", "refusal.Code != 0 ||"},
 	}},
-	{name: "15 who has lost members has to be reached", test: []string{"./test", "TestRefusedMemberThatIsHeard"}, edits: []edit{
+	{name: "membership: a node that lost members verifies its address again", test: []string{"./test", "TestRefusedMemberThatIsHeard"}, edits: []edit{
 		{"internal/network/membership/membership.go", "\tms.addrVerified.Store(false)\n", ""},
 	}},
-	{name: "16 a connection that stays deaf is closed", plan: "deaf", seeds: 20, edits: []edit{
-		{"internal/network/mux/keepalive.go", ">= c.opts.SilenceTimeout-interval", ">= 1000*c.opts.SilenceTimeout"},
+	{name: "network: a half-open connection is closed", plan: "dead-conns", seeds: 20, edits: []edit{
+		{"internal/network/mux/keepalive.go", "timeout := c.opts.SilenceTimeout - interval", "timeout := 1000 * c.opts.SilenceTimeout"},
 		{"internal/network/peer/pool.go", "for _, incarnation := range v.Lost(before) {\n\t\tif r := p.Find(incarnation); r != nil {", "for _, incarnation := range v.Lost(before) {\n\t\tif r := p.Find(incarnation); r == nil {"},
 	}},
-	{name: "16 a handler learns that its caller is out of reach", test: []string{"./internal/network/mux", "Silence"}, edits: []edit{
+	{name: "network: a handler detects that its caller is unreachable", test: []string{"./internal/network/mux", "Silence"}, edits: []edit{
 		{"internal/network/mux/serve.go", "c.requirePingLocked()", "_ = c.requirePingLocked"},
 	}},
-	{name: "16 what else the peer says is no answer", test: []string{"./internal/network/mux", "TestSilenceOfAPeerThatIsHeard"}, edits: []edit{
+	{name: "network: only a pong answers a keepalive ping", test: []string{"./internal/network/mux", "TestSilenceOfAPeerThatIsHeard"}, edits: []edit{
 		{"internal/network/mux/keepalive.go", "c.pongs.Load() == s.pongs:", "c.pongs.Load() == s.pongs && c.traffic.bytesIn.Load() == s.bytesIn:"},
 	}},
-	{name: "16 both ends prove the secret", test: []string{"./internal/network/mux", "Handshake|Replay|Strangers|Proof|Reflection"}, edits: []edit{
+	{name: "network: both endpoints prove that they know the secret", test: []string{"./internal/network/mux", "Handshake|Replay|Strangers|Proof|Reflection"}, edits: []edit{
 		{"internal/network/mux/handshake.go", "secret != \"\" && hmac.Equal(", "secret != \"\" || hmac.Equal("},
 	}},
-	{name: "16 what is changed on the way does not come through", test: []string{"./internal/network/mux", "TestRecords"}, edits: []edit{
+	{name: "network: a modified record is rejected", test: []string{"./internal/network/mux", "TestRecords"}, edits: []edit{
 		{"internal/network/mux/record.go", "if err != nil {\n\t\treturn nil, ErrTampered\n\t}", "if err != nil {\n\t\treturn record[recordHeaderSize : len(record)-recordTagSize], nil\n\t}"},
 	}},
-	{name: "16 what was sent stays secret when the secret is out", test: []string{"./internal/network/mux", "TestRecordsStaySecret"}, edits: []edit{
+	{name: "network: recorded traffic stays confidential if the secret leaks", test: []string{"./internal/network/mux", "TestRecordsStaySecret"}, edits: []edit{
 		{"internal/network/mux/record.go", "string(shared)+secret", "secret"},
 	}},
-	{name: "16 a direction has a key of its own", test: []string{"./internal/network/mux", "TestRecordsThatAreReflected"}, edits: []edit{
+	{name: "network: each direction has its own encryption key", test: []string{"./internal/network/mux", "TestRecordsThatAreReflected"}, edits: []edit{
 		{"internal/network/mux/record.go", "own, remote := roleServer, roleClient", "own, remote := roleClient, roleClient"},
 	}},
-	{name: "16 TLS reaches from one end to the other", test: []string{"./test", "TestTLSThatEnds"}, edits: []edit{
+	{name: "network: TLS must be end to end", test: []string{"./test", "TestTLSThatEnds"}, edits: []edit{
 		{"internal/network/mux/handshake.go", "s.local.Secret == \"\" || bytes.Equal(own, h.channel)", "s.local.Secret != \"\" || bytes.Equal(own, h.channel)"},
 	}},
-	{name: "a process that crashed is gone though the next one leaves", test: []string{"./test", "TestCrashedProcess"}, edits: []edit{
+	{name: "membership: a crashed process is removed even if its successor is leaving", test: []string{"./test", "TestCrashedProcess"}, edits: []edit{
 		{"internal/network/membership/replaced.go", "o.State == ring.Leaving && ", "o.State == ring.Leaving && false && "},
 	}},
-	{name: "restore a: a file of the future is refused", test: []string{"./internal/engine/backup", "TestRestoreIsRefused"}, edits: []edit{
+	{name: "backup: a snapshot dated in the future is rejected", test: []string{"./internal/engine/backup", "TestRestoreIsRefused"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "ahead > clock.MaxSkew {", "ahead > clock.MaxSkew*1000000 {"},
 	}},
-	{name: "restore a: versions of the future are refused", test: []string{"./internal/engine/backup", "TestRestoreOfVersions"}, edits: []edit{
+	{name: "backup: versions from the future are rejected", test: []string{"./internal/engine/backup", "TestRestoreOfVersions"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "if r.Local.HLC.ObserveTimestamp(timestamp) {", "if timestamp < 1<<63 {"},
 	}},
-	{name: "restore b: what has expired by the clock stays away", test: []string{"./internal/engine/backup", "TestRestoreNeverMakes"}, edits: []edit{
+	{name: "backup: entries that have expired since the snapshot are not restored", test: []string{"./internal/engine/backup", "TestRestoreNeverMakes"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "min(*until-time.Duration(r.startTime.UnixNano()), ", "min("},
 	}},
-	{name: "restore b: nothing has more time than it had left", test: []string{"./internal/engine/backup", "TestRestoreByAClock"}, edits: []edit{
+	{name: "backup: a restored TTL never exceeds the TTL at the time of the snapshot", test: []string{"./internal/engine/backup", "TestRestoreByAClock"}, edits: []edit{
 		{"internal/engine/backup/restore.go", ", *until-time.Duration(s.Time.UnixNano()))", ")"},
 	}},
-	{name: "restore c: what is later stands", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
+	{name: "backup: a restore does not overwrite newer entries", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "case held.HasEntry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):", "case held.HasEntry && e.Flags == 99:"},
 		{"internal/engine/repair/snapshot.go", "s.store.CompareAndApply(ns, key, e, from, &held.Order)", "e.Order, from != 99, s.store.LRU.Put(ns.Key(key), store.MetaOf(&e), e.Value)"},
 	}},
-	{name: "restore c: what was cleared stays away", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
+	{name: "backup: entries below the clear watermark are not restored", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "s.store.ClearWatermark(ns, f.shard))) <= 0:", "s.store.ClearWatermark(ns, f.shard))) < -1:"},
 	}},
-	{name: "restore c: what may have been deleted stays away", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
+	{name: "backup: entries below the GC watermark are not restored", test: []string{"./internal/engine/backup", "TestRestoreChangesNothing"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "case !held.HasEntry && !f.ahead && e.Order.Compare(held.Order) <= 0:", "case !held.HasEntry && !f.ahead && e.Flags == 99:"},
 		{"internal/engine/repair/snapshot.go", "\tfrom := store.FromPeer\n\tif f.ahead {", "\tfrom := store.FromPeer\n\tif true {"},
 	}},
-	{name: "restore d: deletes come back", test: []string{"./internal/engine/backup", "TestRestoreOfTwoFiles/0s"}, edits: []edit{
+	{name: "backup: tombstones are restored", test: []string{"./internal/engine/backup", "TestRestoreOfTwoFiles/0s"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "if tombstones && s.Tombstones == 0 {", "if tombstones {"},
 	}},
-	{name: "restore d: what stands for forgotten deletes comes back", test: []string{"./internal/engine/backup", "TestRestoreOfTwoFiles"}, edits: []edit{
+	{name: "backup: GC watermarks are restored", test: []string{"./internal/engine/backup", "TestRestoreOfTwoFiles"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "\ts.finishSync(f.shard, []*shardFetch{&f.shardFetch})\n", "\ts.coverUntracked(f.shard, nil)\n"},
 	}},
-	{name: "restore d: old loads stay away", test: []string{"./internal/engine/backup", "TestRestoreOfLoadedValues"}, edits: []edit{
+	{name: "backup: loaded values older than MaxAge are not restored", test: []string{"./internal/engine/backup", "TestRestoreOfLoadedValues"}, edits: []edit{
 		{"internal/engine/backup/restore.go", "r.startTime.Sub(validAt) > r.MaxAge {", "r.startTime.Sub(validAt) > r.MaxAge*1000 {"},
 	}},
-	{name: "restore e: values wait for their codec", test: []string{"./internal/engine/backup", "TestRestoreOfTypes"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n", "\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n\tif ns.Registration.LoadID() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n"},
+	{name: "backup: values are restored even before their cache is created", test: []string{"./internal/engine/backup", "TestRestoreOfTypes"}, edits: []edit{
+		{"internal/engine/repair/snapshot.go", "\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n", "\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n\tif ns.Registration.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n"},
 	}},
-	{name: "restore f: a shard that came back is compared", test: []string{"./internal/engine/backup", "TestRestoreIsCompared"}, edits: []edit{
+	{name: "backup: a restored shard triggers anti-entropy", test: []string{"./internal/engine/backup", "TestRestoreIsCompared"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "if f.applied && !own {", "if f.applied && own {"},
 	}},
-	{name: "restore g: a linearizable cache comes back where nothing was written", test: []string{"./test", "TestLinearizableSnapshot"}, edits: []edit{
+	{name: "backup: a Linearizable cache is restored only if it has not been written to", test: []string{"./test", "TestLinearizableSnapshot"}, edits: []edit{
 		{"internal/engine/linear/memory.go", "a.inUse.Store(true)", "a.inUse.Store(false)"},
 	}},
-	{name: "restore: what a node held before is in no snapshot", test: []string{"./test", "TestSnapshotDirHas"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "\t\tif s.holds(shard) {\n\t\t\theld", "\t\tif s.holds(shard) || s.left[shard].since != 0 {\n\t\t\theld"},
+	{name: "backup: snapshots exclude orphaned shards", test: []string{"./test", "TestSnapshotDirHas"}, edits: []edit{
+		{"internal/engine/repair/snapshot.go", "\t\tif s.holds(shard) {\n\t\t\theld", "\t\tif s.holds(shard) || s.orphans[shard].lastHeld != 0 {\n\t\t\theld"},
 	}},
-	{name: "restore: a node owes what it goes on with", test: []string{"./test", "TestRestartOfTheOne"}, edits: []edit{
+	{name: "backup: a restarted node hands off restored shards that it does not own", test: []string{"./test", "TestRestartOfTheOne"}, edits: []edit{
 		{"internal/engine/repair/orphans.go", "\t\ts.antiEntropy.pendingHandoff[shard].Store(true)\n", ""},
 	}},
-	{name: "restore: a node that goes on has the shards that it had", test: []string{"./test", "TestRestartCopies"}, edits: []edit{
+	{name: "backup: a restarted node keeps its placement token", test: []string{"./test", "TestRestartCopies"}, edits: []edit{
 		{"node.go", "Token: backup.PlacementToken(cfg.SnapshotDir)", "Token: backup.PlacementToken(\"\")"},
 	}},
-	{name: "restart: an interrupted start writes no snapshot", test: []string{"./test", "TestInterruptedStart"}, edits: []edit{
+	{name: "backup: an interrupted start writes no snapshot", test: []string{"./test", "TestInterruptedStart"}, edits: []edit{
 		{"internal/engine/backup/restart.go", "!r.interrupted && ", ""},
 	}},
-	{name: "restart: a joining node writes no snapshot", test: []string{"./test", "TestShutdownWhileJoining"}, edits: []edit{
+	{name: "backup: a joining node writes no snapshot", test: []string{"./test", "TestShutdownWhileJoining"}, edits: []edit{
 		{"internal/engine/backup/restart.go", ".State == ring.Active", ".State != ring.Leaving"},
 	}},
-	{name: "restart: a cluster member's snapshot is outdated without a write", test: []string{"./test", "TestClusterCrashBrings"}, edits: []edit{
+	{name: "backup: a cluster member's snapshot becomes outdated even without a local write", test: []string{"./test", "TestClusterCrashBrings"}, edits: []edit{
 		{"internal/engine/backup/restart.go", "len(v.Members) > 1", "len(v.Members) < 0"},
 	}},
-	{name: "idle: a missed renewal leaves a gap", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
+	{name: "expiry: a missed renewal leaves a gap in the sequence numbers", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
 		{"internal/engine/repair/renewals.go", "s.store.Vectors.NextSeq(shard)", "0"},
 	}},
-	{name: "idle: repair brings the expiry", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
+	{name: "expiry: repair transfers renewed expiry times", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
 		{"internal/engine/repair/page.go", "hot || e.Idle == 0", "true"},
 	}},
-	{name: "17 a frame is bounded before it is read", test: []string{"./internal/model/wire", "FrameReader"}, edits: []edit{
+	{name: "network: a frame's length is checked before the frame is read", test: []string{"./internal/model/wire", "FrameReader"}, edits: []edit{
 		{"internal/model/wire/frame.go", "if uint64(n)+lengthSize > uint64(max) {", "if uint64(n)+lengthSize > uint64(max)<<16 {"},
 	}},
-	{name: "linear: who has no lease does not answer", test: histories, edits: []edit{
+	{name: "linear: a member without a lease does not serve reads", test: histories, edits: []edit{
 		{"internal/engine/linear/load.go", "if !l.Group.HasLeaseAt(now) {\n\t\treturn nil, false\n\t}", ""},
 	}},
-	{name: "linear: the lease is looked at after the request came", test: histories, edits: []edit{
+	{name: "linear: the lease is checked after the request arrives", test: histories, edits: []edit{
 		{"internal/engine/linear/load.go", "l.Group.HasLeaseAt(now)", "l.Group.HasLeaseAt(now - time.Second)"},
 	}},
-	{name: "linear: expiry is the primary's to decide", test: []string{"./internal/engine/linear", "TestExpiry"}, edits: []edit{
+	{name: "linear: only the primary decides that an entry has expired", test: []string{"./internal/engine/linear", "TestExpiry"}, edits: []edit{
 		{"internal/engine/linear/load.go", "if e == nil && !sh.incomplete {", "if e == nil && !sh.incomplete || e != nil && e.expired(now) {"},
 	}},
-	{name: "linear: the primary numbers the loads", test: []string{"./internal/engine/linear", "TestLateQuestion"}, edits: []edit{
+	{name: "linear: the primary assigns load IDs", test: []string{"./internal/engine/linear", "TestLateQuestion"}, edits: []edit{
 		{"internal/engine/linear/load.go", "id: newID(),", "id: q.LoadID,"},
 	}},
-	{name: "linear: an evicted value is near no more", plan: "linear", seeds: 100, edits: []edit{
-		{"internal/engine/linear/shard.go", "\tl.OnInvalidate(e.CacheKey) //", "\t//"},
+	{name: "linear: eviction invalidates the near cache", plan: "linear", seeds: 100, edits: []edit{
+		{"internal/engine/linear/shard.go", "\tl.OnInvalidate(e.CacheKey)\n}\n\n// drop ", "}\n\n// drop "},
 	}},
-	{name: "linear: no id of a member comes back", plan: "linear", seeds: 40, edits: []edit{
-		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.CacheKey) >> 1"},
+	{name: "linear: an incarnation is never reused", plan: "linear", seeds: 40, edits: []edit{
+		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
 	}},
-	{name: "linear: leases do not wait behind values", test: []string{"./test", "TestLeasesBeside"}, edits: []edit{
+	{name: "linear: lease requests do not queue behind values", test: []string{"./test", "TestLeasesBeside"}, edits: []edit{
 		{"internal/network/peer/call.go", "return &r.group", "return &r.Calls"},
 	}},
-	{name: "linear: what is pending is resolved within one epoch", test: []string{"./internal/engine/linear", "TestOwnerAnswersBy"}, edits: []edit{
+	{name: "linear: a local read requires the request's epoch or generation to match", test: []string{"./internal/engine/linear", "TestOwnerAnswersBy"}, edits: []edit{
 		{"internal/engine/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
 	}},
-	{name: "linear: owners change when all are filled", test: []string{"./internal/engine/linear", "TestGrowsFaster", "-test.count=10"}, edits: []edit{
-		{"internal/engine/group/epoch.go", "ring.Joining && !allSynced", "ring.Joining && r.synced != current.NextSeq"},
+	{name: "linear: ownership changes only when all members are synced", test: []string{"./internal/engine/linear", "TestGrowsFaster", "-test.count=10"}, edits: []edit{
+		{"internal/engine/group/epoch.go", "ring.Joining && !allSynced", "ring.Joining && r.synced != current.Number"},
 	}},
-	{name: "linear: a lease is over for its member first", test: leases, edits: []edit{
+	{name: "linear: a lease expires on its holder before it expires on the leader", test: leases, edits: []edit{
 		{"internal/engine/group/epoch.go", "LeaseTime * 105 / 100", "LeaseTime * 60 / 100"},
 	}},
-	{name: "linear: a leader counts the leases of the one before", test: leases, edits: []edit{
+	{name: "linear: a new leader honors the leases granted by the previous leader", test: leases, edits: []edit{
 		{"internal/engine/group/epoch.go", "now < l.electedAt+LeaseExpiry || r != nil && !r.gone", "r != nil && !r.gone"},
 	}},
-	{name: "linear: most voters confirm who grants", test: leases, edits: []edit{
+	{name: "linear: a quorum confirms the leader before it grants a lease", test: leases, edits: []edit{
 		{"internal/engine/group/serve.go", "if g.leaderState.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}", "pending.done <- true\n\t\tg.leaderState.waiting = nil"},
 	}},
-	{name: "linear: clocks drift by no more than 2 %", test: leases, edits: []edit{
+	{name: "linear: clocks drift by at most 2%", test: leases, edits: []edit{
 		{"internal/engine/group/group_test.go", "drift = 0.02", "drift = 0.04"},
 	}},
-	{name: "linear: who may still answer has a write", test: []string{"./internal/engine/linear", "TestWhoMayAnswer"}, edits: []edit{
-		{"internal/engine/linear/placement.go", "if e.Closed {", "if e.NextSeq != p.n() {"},
+	{name: "linear: a write reaches every member that may still serve reads", test: []string{"./internal/engine/linear", "TestWhoMayAnswer"}, edits: []edit{
+		{"internal/engine/linear/placement.go", "if e.Closed {", "if e.Number != p.epochNumber() {"},
 	}},
-	{name: "linear: a write is there when all have it", test: histories, edits: []edit{
+	{name: "linear: a write commits only when all replicas have it", test: histories, edits: []edit{
 		{"internal/engine/linear/replicate.go", "if len(missing) == 0 {", "if len(missing) == 0 || len(acked) > 0 {"},
 	}},
-	{name: "linear: what is pending is not read", test: histories, edits: []edit{
+	{name: "linear: a pending write is not visible to reads", test: histories, edits: []edit{
 		{"internal/engine/linear/load.go", "|| e.pending() || e.expired(now)", "|| e.expired(now)"},
 	}},
-	{name: "linear: an earlier epoch writes no more", test: []string{"./internal/engine/linear", "TestAnEarlierEpoch"}, edits: []edit{
+	{name: "linear: a write from an earlier epoch is rejected", test: []string{"./internal/engine/linear", "TestAnEarlierEpoch"}, edits: []edit{
 		{"internal/engine/linear/serve.go", "case a.Epoch != q.Epoch:", "case false:"},
 	}},
-	{name: "linear: an operation has one outcome", test: histories, edits: []edit{
+	{name: "linear: a retried operation has only one outcome", test: histories, edits: []edit{
 		{"internal/engine/linear/operation.go", "sh.records[op] = t", ""},
 	}},
-	{name: "linear: a trace is no proof", test: []string{"./internal/engine/linear", "TestRetryAt"}, edits: []edit{
+	{name: "linear: the record of a pending write does not prove that it committed", test: []string{"./internal/engine/linear", "TestRetryAt"}, edits: []edit{
 		{"internal/engine/linear/shard.go", "committed: !e.pending()", "committed: true"},
 	}},
-	{name: "linear: a write without room is undone", plan: "linear", seeds: 40, edits: []edit{
+	{name: "linear: a write that exceeds the memory limit is rolled back", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/engine/linear/primary.go", "l.undo(ctx, sh, shardID, q, before)", "nil"},
 	}},
-	{name: "linear: a copy is of the same epoch", test: []string{"./internal/engine/linear", "TestWhoGives"}, edits: []edit{
+	{name: "linear: a sync source must have reached the requester's epoch", test: []string{"./internal/engine/linear", "TestWhoGives"}, edits: []edit{
 		{"internal/engine/linear/serve.go", "case page.Epoch < req.Epoch:", "case false:"},
 	}},
-	{name: "linear: who lacks something gives no copy", test: []string{"./internal/engine/linear", "TestWhoGives"}, edits: []edit{
+	{name: "linear: an unsynced member does not act as a sync source", test: []string{"./internal/engine/linear", "TestWhoGives"}, edits: []edit{
 		{"internal/engine/linear/serve.go", "case sh.synced:", "case true:"},
 	}},
-	{name: "linear: only the primary knows that there is nothing", test: histories, edits: []edit{
+	{name: "linear: only the primary reports that a key is absent", test: histories, edits: []edit{
 		{"internal/engine/linear/load.go", "protocol.Response{Kind: protocol.ResponseNeedPrimary, Epoch: q.Epoch}", "protocol.Response{Kind: protocol.ResponseAbsent, Epoch: q.Epoch}"},
 	}},
-	{name: "linear: the next primary settles what it finds", test: []string{"./internal/engine/linear", "TestNextPrimarySettles"}, edits: []edit{
+	{name: "linear: a new primary resolves the pending writes that it finds", test: []string{"./internal/engine/linear", "TestNextPrimarySettles"}, edits: []edit{
 		{"internal/engine/linear/primary.go", "if e == nil || !e.pending() && !e.expired(now) {", "if e == nil || !e.expired(now) {"},
 		{"internal/engine/linear/load.go", "if e != nil && (e.pending() || e.expired(now)) {", "if e != nil && e.expired(now) {"},
 	}},
 }
 
-// What shows the damage to linearizable caches.
+// Tests that detect several mutations.
 var (
 	histories = []string{"./internal/engine/linear", "TestHistories", "-linear.seeds=100"}
 	leases    = []string{"./internal/engine/group", "TestNobodyAnswersByAClosedEpoch"}
@@ -487,7 +491,8 @@ var (
 
 const root = "../../.."
 
-// apply returns the files of a mutation with its edits made, by absolute path.
+// apply returns the edited contents of the files that m changes, keyed by
+// absolute path.
 func (m *mutation) apply(t *testing.T) map[string][]byte {
 	t.Helper()
 	files := make(map[string][]byte)
@@ -499,21 +504,22 @@ func (m *mutation) apply(t *testing.T) map[string][]byte {
 			text, err = os.ReadFile(path)
 			require.NoError(t, err)
 		}
-		require.Equal(t, 1, bytes.Count(text, []byte(e.old)), "mutation %q: %s has moved on: how often it holds\n%s", m.name, e.file, e.old)
+		require.Equal(t, 1, bytes.Count(text, []byte(e.old)), "mutation %q: %s must contain this text exactly once:\n%s", m.name, e.file, e.old)
 		files[path] = bytes.Replace(text, []byte(e.old), []byte(e.new), 1)
 	}
 	return files
 }
 
-// TestMutationsFitTheProduct fails when the product's text has moved away from
-// under the table.
+// TestMutationsFitTheProduct checks that the old text of every edit still
+// occurs exactly once in its source file.
 func TestMutationsFitTheProduct(t *testing.T) {
 	for _, m := range table {
 		t.Run(m.name, func(t *testing.T) { m.apply(t) })
 	}
 }
 
-// overlay writes files for go's flag -overlay.
+// overlay writes files to a temporary directory and returns the path of a JSON
+// file for the go command's -overlay flag.
 func overlay(t *testing.T, files map[string][]byte) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -530,8 +536,8 @@ func overlay(t *testing.T, files map[string][]byte) string {
 	return name
 }
 
-// detect builds the test of a mutation, over the files of overlay if there
-// are such, runs it, and reports whether it failed, and its output.
+// detect builds and runs the test for m, using the overlay file if it is not
+// empty. It reports whether the test failed and returns the test's output.
 func (m *mutation) detect(t *testing.T, overlay string) (found bool, output string) {
 	t.Helper()
 	pkg := "./internal/testing/sim"
@@ -558,11 +564,12 @@ func (m *mutation) detect(t *testing.T, overlay string) (found bool, output stri
 	return err != nil, string(out)
 }
 
-// TestMutations takes each rule out of the product and sees that the product
-// is found to be broken, and that it is not without that.
+// TestMutations removes each protocol rule in turn and checks that the
+// corresponding test fails. It also checks that the test passes without the
+// mutation.
 func TestMutations(t *testing.T) {
 	if *mutations == "" {
-		t.Skip("takes minutes: -sim.mutations=all")
+		t.Skip("slow test; enable it with -sim.mutations=all")
 	}
 	healthy := make(map[string]bool)
 	for _, m := range table {
@@ -570,26 +577,27 @@ func TestMutations(t *testing.T) {
 			continue
 		}
 		t.Run(m.name, func(t *testing.T) {
-			began := time.Now()
+			start := time.Now()
 			found, output := m.detect(t, overlay(t, m.apply(t)))
-			require.True(t, found, "the product without it passes:\n%s", output)
-			require.Regexp(t, `--- FAIL|panic: |fatal error: `, output, "no test has failed")
-			t.Logf("found in %v: %s", time.Since(began).Round(time.Second), firstOf(output))
+			require.True(t, found, "mutation was not detected:\n%s", output)
+			require.Regexp(t, `--- FAIL|panic: |fatal error: `, output, "test binary exited with an error, but no test failed")
+			t.Logf("detected in %v: %s", time.Since(start).Round(time.Second), firstFailure(output))
 			key := fmt.Sprint(m.plan, m.seeds, m.test)
 			if !healthy[key] && !*trusted {
 				found, output = m.detect(t, "")
-				require.False(t, found, "the product as it is fails as well:\n%s", output)
+				require.False(t, found, "test also fails without the mutation:\n%s", output)
 				healthy[key] = true
 			}
 		})
 	}
 }
 
-// firstOf returns the line of an output that says what was found.
-func firstOf(output string) string {
+// firstFailure returns the first failure message in a test's output, or the
+// entire output if it finds none.
+func firstFailure(output string) string {
 	for line := range strings.Lines(output) {
-		for _, mark := range []string{"* ", "Error:", "panic: "} {
-			if _, text, ok := strings.Cut(line, mark); ok {
+		for _, marker := range []string{"* ", "Error:", "panic: "} {
+			if _, text, ok := strings.Cut(line, marker); ok {
 				return strings.TrimSpace(text)
 			}
 		}

@@ -11,12 +11,12 @@ import (
 	"github.com/peercache/peercache/internal/network/mux"
 )
 
-// packets loses packets of gossip: what is written on a connection for gossip
-// once its handshake is over. A frame is written whole or with others, so
-// whole frames get lost; bytes of other connections never do.
-type packets struct {
-	lost   atomic.Uint64 // of 100
-	frames atomic.Int64  // written on dialed connections that are not for gossip
+// A packetFilter simulates gossip packet loss by discarding writes on gossip
+// connections after their handshake. Each write contains only complete frames,
+// so framing stays intact. Other connections never lose data.
+type packetFilter struct {
+	lossPercent atomic.Uint64 // percentage of gossip writes to drop
+	frames      atomic.Int64  // number of writes on dialed non-gossip connections
 
 	mu     sync.Mutex
 	random *rand.Rand // guarded by mu
@@ -24,8 +24,9 @@ type packets struct {
 
 type dialFunc = func(ctx context.Context, network, address string) (net.Conn, error)
 
-// dialer wraps the dialing of one host.
-func (p *packets) dialer(dial dialFunc) dialFunc {
+// dialer wraps a host's dial function so that its connections pass through the
+// filter.
+func (p *packetFilter) dialer(dial dialFunc) dialFunc {
 	return func(ctx context.Context, network, address string) (net.Conn, error) {
 		conn, err := dial(ctx, network, address)
 		if err != nil {
@@ -35,30 +36,33 @@ func (p *packets) dialer(dial dialFunc) dialFunc {
 	}
 }
 
-func (p *packets) lose() bool {
-	lost := p.lost.Load()
-	if lost == 0 {
+func (p *packetFilter) shouldDrop() bool {
+	percent := p.lossPercent.Load()
+	if percent == 0 {
 		return false
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.random.Uint64N(100) < lost
+	return p.random.Uint64N(100) < percent
 }
 
-// A lossyConn is a dialed connection that may turn out to be for gossip.
+// A lossyConn is a dialed connection that drops writes if its handshake
+// identifies it as a gossip connection.
 type lossyConn struct {
 	net.Conn
-	packets *packets
+	packets *packetFilter
 
-	writes int // of the HTTP request, the hello and the proof
+	writes int // number of handshake writes so far
 	gossip bool
 }
 
-// handshakeWrites is how often the side that dials writes before its frames.
+// handshakeWrites is the number of writes that the dialing side makes before
+// its first frame: the HTTP request, the hello message and the authentication
+// proof.
 const handshakeWrites = 3
 
-// Write implements [net.Conn]. The handshake and the frames after it are
-// written by one goroutine at a time.
+// Write implements [net.Conn]. It needs no lock because only one goroutine at a
+// time writes to a connection.
 func (c *lossyConn) Write(b []byte) (int, error) {
 	switch {
 	case c.writes < handshakeWrites:
@@ -68,14 +72,15 @@ func (c *lossyConn) Write(b []byte) (int, error) {
 		c.writes++
 	case !c.gossip:
 		c.packets.frames.Add(1)
-	case c.packets.lose():
+	case c.packets.shouldDrop():
 		return len(b), nil
 	}
 	return c.Conn.Write(b)
 }
 
-// purposeOf reads the purpose in a hello: after its length, type, magic, range
-// of versions and features.
+// purposeOf returns the connection purpose from an encoded hello message, or 0
+// if the message is malformed. The purpose follows the length, type, magic
+// number, version range and feature bits.
 func purposeOf(hello []byte) mux.Purpose {
 	const at = 2 + 1 + 8 + 2 + 2 + 8
 	if len(hello) <= at || int(binary.BigEndian.Uint16(hello)) != len(hello)-2 {

@@ -6,52 +6,58 @@ import (
 	"time"
 )
 
-// plans are the kinds of scripts, by name. Each adds the steps.
+// plans maps the name of each fault scenario to the function that generates its
+// steps. Seeds select plans by their position in sorted order, so adding a plan
+// changes the scripts of existing seeds.
 var plans = map[string]func(*generator){
-	"bare":   (*generator).planBare,
-	"late":   (*generator).planLate,
-	"loads":  (*generator).planLoads,
-	"calm":   (*generator).planCalm,
-	"crash":  (*generator).planCrash,
-	"pause":  (*generator).planPause,
-	"stop":   (*generator).planStop,
-	"deploy": (*generator).planDeploy,
-	"storm":  (*generator).planStorm,
-	"split":  (*generator).planSplit,
-	"links":  (*generator).planLinks,
-	"skew":   (*generator).planSkew,
-	"wild":   (*generator).planWild,
-	"tiny":   (*generator).planTiny,
-	"away":   (*generator).planAway,
-	"rivals": (*generator).planRivals,
-	"backup": (*generator).planBackup,
-	"linear": (*generator).planLinear,
+	"cacheless":   (*generator).planCacheless,
+	"late":        (*generator).planLate,
+	"loads":       (*generator).planLoads,
+	"calm":        (*generator).planCalm,
+	"crash":       (*generator).planCrash,
+	"pause":       (*generator).planPause,
+	"stop":        (*generator).planStop,
+	"deploy":      (*generator).planDeploy,
+	"storm":       (*generator).planStorm,
+	"split-brain": (*generator).planPartition,
+	"links":       (*generator).planLinks,
+	"skew":        (*generator).planSkew,
+	"wild":        (*generator).planWild,
+	"tiny":        (*generator).planTiny,
+	"absence":     (*generator).planAbsence,
+	"rmw":         (*generator).planReadModifyWrite,
+	"backup":      (*generator).planBackup,
+	"linear":      (*generator).planLinear,
 
-	"deaf":    (*generator).planDeaf,
-	"link":    (*generator).planLink,
-	"resets":  (*generator).planResets,
-	"reborn":  (*generator).planReborn,
-	"patient": (*generator).planPatient,
-	"hasty":   (*generator).planHasty,
-	"turns":   (*generator).planTurns,
-	"clocks":  (*generator).planClocks,
-	"large":   (*generator).planLarge,
+	"dead-conns":   (*generator).planDeadConns,
+	"link-relay":   (*generator).planLinkRelay,
+	"resets":       (*generator).planResets,
+	"reboot":       (*generator).planReboot,
+	"long-timeout": (*generator).planLongTimeout,
+	"fast-timeout": (*generator).planFastTimeout,
+	"turnover":     (*generator).planTurnover,
+	"clocks":       (*generator).planClocks,
+	"large":        (*generator).planLarge,
 }
 
-// notYet are the plans that the product does not pass yet, and why. They are
-// played only when they are asked for by name.
-var notYet = map[string]string{}
+// knownFailing maps the plans that are known to fail to the reason. These plans
+// run only when requested by name.
+var knownFailing = map[string]string{}
 
-// lengthy are the plans that take minutes of virtual time or move gigabytes, and so more work than
-// others. Fewer seeds choose them.
-var lengthy = []string{"away", "backup", "deaf", "large"}
+// expensivePlans lists the plans that span minutes of virtual time or transfer
+// gigabytes. Seeds select them less often than other plans.
+var expensivePlans = []string{"absence", "backup", "dead-conns", "large"}
 
-// apart is the plan of a linearizable cache. A few seeds have it.
-const apart = "linear"
+// linearPlan is the name of the plan for Linearizable caches. One seed in 25
+// selects it.
+const linearPlan = "linear"
 
-// planNames are the plans that the other seeds choose from.
+// planNames returns the sorted names of all plans except linearPlan and the
+// plans in knownFailing.
 func planNames() []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(plans)), func(name string) bool { return notYet[name] != "" || name == apart })
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(plans)), func(name string) bool {
+		return knownFailing[name] != "" || name == linearPlan
+	})
 }
 
 const (
@@ -59,17 +65,17 @@ const (
 	longWait  = 1500 * time.Millisecond
 )
 
-// planCalm has no faults at all, or a few gossip packets lost.
+// planCalm injects either no faults or light gossip packet loss.
 func (g *generator) planCalm() {
 	if g.IntN(2) == 0 {
-		g.step(Step{Action: Lose, Count: g.IntN(20)})
+		g.step(Step{Action: DropGossip, Count: g.IntN(20)})
 	}
 	g.step(Step{After: g.between(200*time.Millisecond, 2*time.Second), Action: Wait})
 }
 
-// planLoads has slow loads, with deletes and deaths while they are under way.
+// planLoads uses slow loaders, so that deletes and crashes overlap with loads.
 func (g *generator) planLoads() {
-	g.script.Loading = g.between(200*time.Millisecond, time.Second)
+	g.script.MaxLoadTime = g.between(200*time.Millisecond, time.Second)
 	if g.IntN(2) == 0 {
 		g.planCrash()
 		return
@@ -77,40 +83,40 @@ func (g *generator) planLoads() {
 	g.step(Step{After: g.between(time.Second, 3*time.Second), Action: Wait})
 }
 
-// planBare has the caches on one node or two, and else is as calm, as crash or as
-// link.
-func (g *generator) planBare() {
-	g.script.Bare = g.some(g.script.Nodes - 1 - g.IntN(2))
-	[]func(){g.planCalm, g.planCrash, g.planLink}[g.IntN(3)]()
+// planCacheless creates the caches on only one or two nodes, and then follows
+// planCalm, planCrash or planLinkRelay.
+func (g *generator) planCacheless() {
+	g.script.Cacheless = g.pickNodes(g.script.Nodes - 1 - g.IntN(2))
+	[]func(){g.planCalm, g.planCrash, g.planLinkRelay}[g.IntN(3)]()
 }
 
-// planLate makes one direction so slow that what is sent there arrives after
-// its sender has given up.
+// planLate delays one direction of a link so much that requests arrive after
+// their sender has timed out.
 func (g *generator) planLate() {
 	for range 1 + g.IntN(2) {
-		two := g.some(2)
-		g.step(Step{After: g.between(shortWait, 500*time.Millisecond), Action: Slow, Node: two[0], Other: two[1],
+		pair := g.pickNodes(2)
+		g.step(Step{After: g.between(shortWait, 500*time.Millisecond), Action: Slow, Node: pair[0], Other: pair[1],
 			Time: g.between(2600*time.Millisecond, 4*time.Second)})
-		g.step(Step{After: g.between(time.Second, 3*time.Second), Action: Slow, Node: two[0], Other: two[1]})
+		g.step(Step{After: g.between(time.Second, 3*time.Second), Action: Slow, Node: pair[0], Other: pair[1]})
 	}
 	g.step(Step{After: 4 * time.Second, Action: Wait})
 }
 
-// planCrash kills nodes one after the other, and starts them again.
+// planCrash kills and restarts nodes one at a time.
 func (g *generator) planCrash() {
 	for range 1 + g.IntN(2) {
 		i := g.IntN(g.script.Nodes)
-		how := []Action{Kill, Kill, Vanish, Restart}[g.IntN(4)]
-		g.step(Step{After: g.between(shortWait, longWait), Action: how, Node: i})
-		if how != Restart {
+		action := []Action{Kill, Kill, Vanish, Restart}[g.IntN(4)]
+		g.step(Step{After: g.between(shortWait, longWait), Action: action, Node: i})
+		if action != Restart {
 			g.step(Step{After: g.between(shortWait, 4*time.Second), Action: Start, Node: i})
 		}
-		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Whole})
+		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Converge})
 	}
 }
 
-// planPause stops nodes one after the other, for less or more than it takes
-// until the others give them up.
+// planPause pauses nodes one at a time. Some pauses are long enough for the
+// node to be declared dead.
 func (g *generator) planPause() {
 	for range 1 + g.IntN(3) {
 		i := g.IntN(g.script.Nodes)
@@ -120,17 +126,18 @@ func (g *generator) planPause() {
 			length = g.between(4*time.Second, 40*time.Second)
 		}
 		g.step(Step{After: length, Action: Resume, Node: i})
-		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Whole})
+		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Converge})
 	}
 }
 
-// planStop stops nodes until the others have given them up. Those may be all
-// owners of a key, or the others are replaced meanwhile, one by one: then those
-// that were stopped go on with a table of members that are gone.
+// planStop pauses several nodes until they are declared dead. The paused nodes
+// may include all owners of a key. In some scripts the other nodes are replaced
+// one by one in the meantime, so the paused nodes resume with a routing table
+// of members that no longer exist.
 func (g *generator) planStop() {
 	s := g.script
 	s.Nodes = max(s.Nodes, 4)
-	nodes := g.some(s.Nodes)
+	nodes := g.pickNodes(s.Nodes)
 	count, replaced := 1+g.IntN(s.Nodes-2), 0
 	if g.IntN(2) == 0 {
 		count = 1 + g.IntN(2)
@@ -145,46 +152,48 @@ func (g *generator) planStop() {
 	for _, i := range others[:replaced] {
 		g.step(Step{Action: Leave, Nodes: []int{i}})
 		g.step(Step{After: g.between(0, time.Second), Action: Join, Nodes: []int{i}})
-		g.step(Step{After: g.between(time.Second, 8*time.Second), Action: Wait}) // a start asks those that are stopped as well, for 5 s
+		// A starting node waits up to 5 seconds for the paused seeds.
+		g.step(Step{After: g.between(time.Second, 8*time.Second), Action: Wait})
 	}
 	for _, i := range stopped {
 		g.step(Step{After: g.between(0, shortWait), Action: Resume, Node: i})
 	}
-	g.step(Step{After: g.between(0, time.Second), Action: Whole})
+	g.step(Step{After: g.between(0, time.Second), Action: Converge})
 }
 
-// planDeploy replaces nodes one by one, each leaving in good order.
+// planDeploy simulates a rolling deployment, in which nodes shut down
+// gracefully and restart one at a time.
 func (g *generator) planDeploy() {
-	for _, i := range g.some(1 + g.IntN(3)) {
+	for _, i := range g.pickNodes(1 + g.IntN(3)) {
 		g.step(Step{After: g.between(shortWait, 500*time.Millisecond), Action: Leave, Nodes: []int{i}})
 		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Join, Nodes: []int{i}})
 		if g.IntN(2) == 0 {
-			g.step(Step{Action: Whole})
+			g.step(Step{Action: Converge})
 		}
 	}
 }
 
-// planStorm lets several leave and several join at the same time.
+// planStorm makes several nodes leave at once and then rejoin at once.
 func (g *generator) planStorm() {
 	for range 2 {
 		n := 1 + g.IntN(max(g.script.Nodes-1, 1))
-		nodes := g.some(n)
+		nodes := g.pickNodes(n)
 		g.step(Step{After: g.between(shortWait, 500*time.Millisecond), Action: Leave, Nodes: nodes})
 		g.step(Step{After: g.between(0, longWait), Action: Join, Nodes: nodes})
 		if g.IntN(2) == 0 {
-			g.step(Step{Action: Whole})
+			g.step(Step{Action: Converge})
 		}
 	}
 }
 
-// planRivals lets all clients change the same key without pause, each from what
-// it finds, while its first owner leaves and joins.
-func (g *generator) planRivals() {
+// planReadModifyWrite makes all clients contend for two keys with conditional
+// writes while nodes, including the keys' primary, leave and rejoin.
+func (g *generator) planReadModifyWrite() {
 	s := g.script
 	s.Delay, s.Jitter = g.between(0, 5*time.Millisecond), g.between(0, 10*time.Millisecond)
 	var length time.Duration
 	for range 3 {
-		nodes := g.some(1)
+		nodes := g.pickNodes(1)
 		leave, join := g.between(shortWait, 300*time.Millisecond), g.between(200*time.Millisecond, longWait)
 		g.step(Step{After: leave, Action: Leave, Nodes: nodes})
 		g.step(Step{After: join, Action: Join, Nodes: nodes})
@@ -195,20 +204,22 @@ func (g *generator) planRivals() {
 		var client []Call
 		for range calls {
 			think := time.Duration(g.ExpFloat64() * float64(length/calls)).Round(10 * time.Microsecond)
-			kind := []Kind{Get, IfSame, Update, Update}[g.IntN(4)]
-			client = append(client, Call{Think: think, Cache: cacheStore, Keys: []string{keyName(cacheStore, g.IntN(2))}, Kind: kind})
+			kind := []Kind{Get, IfVersion, Update, Update}[g.IntN(4)]
+			keys := []string{keyName(cacheStore, g.IntN(2))}
+			client = append(client, Call{Think: think, Cache: cacheStore, Keys: keys, Kind: kind})
 		}
 		s.Clients = append(s.Clients, client)
 	}
 }
 
-// planSplit cuts the cluster in two, long enough for each side to go on, and
-// perhaps lets a node die meanwhile.
-func (g *generator) planSplit() {
+// planPartition splits the cluster in two, usually for long enough that both
+// sides continue independently. Some scripts also kill a node during the
+// partition.
+func (g *generator) planPartition() {
 	s := g.script
 	s.Nodes = max(s.Nodes, 4)
-	side := g.some(1 + g.IntN(s.Nodes/2))
-	g.step(Step{After: g.between(shortWait, longWait), Action: Split, Nodes: side})
+	side := g.pickNodes(1 + g.IntN(s.Nodes/2))
+	g.step(Step{After: g.between(shortWait, longWait), Action: Partition, Nodes: side})
 	g.step(Step{After: g.between(shortWait, 6*time.Second), Action: Wait})
 	if g.IntN(4) == 0 {
 		i := g.IntN(s.Nodes)
@@ -228,29 +239,31 @@ func (g *generator) planSplit() {
 	g.step(Step{After: g.between(0, time.Second), Action: Wait})
 }
 
-// cutWithoutPatience cuts one link to the end, for longer than it is tried to
-// bring a write over it. Callers give up before, and make no more calls soon.
-func (g *generator) cutWithoutPatience() {
+// cutWithShortDeadlines cuts one link until the end of the script, which is
+// longer than replication keeps retrying a write. Writes have short deadlines
+// and time out first, and the clients stop soon after the cut.
+func (g *generator) cutWithShortDeadlines() {
 	s := g.script
-	s.Nodes, s.Patience = max(s.Nodes, 3), g.between(500*time.Millisecond, time.Second)
-	two, at := g.some(2), g.between(shortWait, longWait)
-	g.step(Step{After: at, Action: Cut, Node: two[0], Other: two[1]})
+	s.Nodes, s.WriteTimeout = max(s.Nodes, 3), g.between(500*time.Millisecond, time.Second)
+	pair, at := g.pickNodes(2), g.between(shortWait, longWait)
+	g.step(Step{After: at, Action: Cut, Node: pair[0], Other: pair[1]})
 	g.step(Step{After: g.between(5*time.Second, 7*time.Second), Action: Wait})
 	g.clients(at + time.Second)
 }
 
-// planLinks cuts links in one direction or both, slows them down, and breaks
-// connections. None dies. Where a link is cut, the slow ones may be the way around it, so all of
-// them together are not slower than one may be.
+// planLinks cuts links in one or both directions, delays them and resets
+// connections, but kills no nodes. A relay path around a cut may cross several
+// slow links, so the sum of all delays is capped at the limit for a single
+// link.
 func (g *generator) planLinks() {
 	if g.IntN(3) == 0 {
-		g.cutWithoutPatience()
+		g.cutWithShortDeadlines()
 		return
 	}
 	slowest := 200 * time.Millisecond
 	for range 2 + g.IntN(4) {
-		two := g.some(2)
-		s := Step{After: g.between(shortWait, longWait), Node: two[0], Other: two[1]}
+		pair := g.pickNodes(2)
+		s := Step{After: g.between(shortWait, longWait), Node: pair[0], Other: pair[1]}
 		switch g.IntN(5) {
 		case 0:
 			s.Action = Cut
@@ -262,7 +275,7 @@ func (g *generator) planLinks() {
 			s.Action, s.Time = Slow, g.between(slowest/20, slowest)
 			slowest -= s.Time
 		case 4:
-			s.Action, s.Count = Lose, g.IntN(40)
+			s.Action, s.Count = DropGossip, g.IntN(40)
 		}
 		g.step(s)
 		if s.Action == Cut || s.Action == CutOneWay {
@@ -271,7 +284,8 @@ func (g *generator) planLinks() {
 	}
 }
 
-// planSkew sets clocks, a little and too far.
+// planSkew applies small clock offsets to random nodes and sometimes an offset
+// beyond the tolerated skew. It then follows planCrash.
 func (g *generator) planSkew() {
 	for i := range g.script.Nodes {
 		if g.IntN(2) == 0 {
@@ -280,39 +294,44 @@ func (g *generator) planSkew() {
 	}
 	i := g.IntN(g.script.Nodes)
 	if g.IntN(2) == 0 {
-		g.step(Step{After: g.between(shortWait, longWait), Action: Skew, Node: i, Time: g.between(-3*time.Second, 3*time.Second)})
+		after, offset := g.between(shortWait, longWait), g.between(-3*time.Second, 3*time.Second)
+		g.step(Step{After: after, Action: Skew, Node: i, Time: offset})
 		g.step(Step{After: g.between(shortWait, 3*time.Second), Action: Skew, Node: i})
-		g.step(Step{Action: Whole})
+		g.step(Step{Action: Converge})
 	}
 	g.planCrash()
 }
 
-// planWild has everything at once.
+// planWild injects a random, overlapping mix of node and link faults.
 func (g *generator) planWild() {
 	n := g.script.Nodes
 	for range 4 + g.IntN(5) {
-		two := g.some(2)
-		s := Step{After: time.Duration(g.ExpFloat64() * float64(600*time.Millisecond)).Round(time.Millisecond), Node: two[0], Other: two[1]}
-		s.Action = []Action{Kill, Vanish, Start, Start, Restart, Pause, Resume, Resume, Join, Leave, Cut, CutOneWay, Split, Heal, Heal,
-			Reset, Slow, Lose}[g.IntN(18)]
+		pair := g.pickNodes(2)
+		after := time.Duration(g.ExpFloat64() * float64(600*time.Millisecond))
+		s := Step{After: after.Round(time.Millisecond), Node: pair[0], Other: pair[1]}
+		s.Action = []Action{
+			Kill, Vanish, Start, Start, Restart, Pause, Resume, Resume, Join, Leave,
+			Cut, CutOneWay, Partition, Heal, Heal, Reset, Slow, DropGossip,
+		}[g.IntN(18)]
 		switch s.Action {
 		case Join:
-			s.Nodes = g.some(n)
-		case Leave, Split:
-			s.Nodes = g.some(1 + g.IntN(n-1))
+			s.Nodes = g.pickNodes(n)
+		case Leave, Partition:
+			s.Nodes = g.pickNodes(1 + g.IntN(n-1))
 		case Slow:
 			s.Time = g.between(0, 100*time.Millisecond)
-		case Lose:
+		case DropGossip:
 			s.Count = g.IntN(50)
 		}
 		g.step(s)
 	}
 }
 
-// planTiny has so little memory that all is evicted again and again.
+// planTiny gives the nodes so little memory that entries are evicted
+// constantly.
 func (g *generator) planTiny() {
-	g.script.Pieces = 64 << 10
-	g.script.Size = 2000 + g.IntN(8000)
+	g.script.MaxBytes = 64 << 10
+	g.script.ValueSize = 2000 + g.IntN(8000)
 	switch g.IntN(4) {
 	case 0:
 		g.planCrash()
@@ -325,25 +344,24 @@ func (g *generator) planTiny() {
 	}
 }
 
-// planAway keeps a node, or a side, away for longer than a deleted key is
-// remembered.
-func (g *generator) planAway() {
+// planAbsence pauses or isolates a node for longer than tombstones are kept.
+func (g *generator) planAbsence() {
 	i := g.IntN(g.script.Nodes)
-	away := g.between(5*time.Minute, 7*time.Minute)
+	absence := g.between(5*time.Minute, 7*time.Minute)
 	g.clients(4 * time.Second)
 	for c := range g.script.Clients {
-		// Most of the calls before and while it is away, the rest when it is
-		// back.
+		// Make three quarters of the calls before and at the start of the
+		// absence, and the rest when the node returns.
 		calls := g.script.Clients[c]
-		calls[len(calls)*3/4].Think = away - 2*time.Second
+		calls[len(calls)*3/4].Think = absence - 2*time.Second
 	}
 	g.step(Step{After: time.Second, Action: Wait})
 	if g.IntN(2) == 0 {
 		g.step(Step{Action: Pause, Node: i})
-		g.step(Step{After: away, Action: Resume, Node: i})
+		g.step(Step{After: absence, Action: Resume, Node: i})
 	} else {
-		g.step(Step{Action: Split, Nodes: []int{i}})
-		g.step(Step{After: away, Action: Heal})
+		g.step(Step{Action: Partition, Nodes: []int{i}})
+		g.step(Step{After: absence, Action: Heal})
 	}
 	g.step(Step{After: 4 * time.Second, Action: Wait})
 }

@@ -5,125 +5,130 @@ import (
 	"time"
 )
 
-// planLinear has linearizable caches, and everything that may happen to their members as long as an owner of each key
-// lives.
+// planLinear exercises Linearizable caches under membership changes or faults.
+// At least one owner of each key always survives.
 func (g *generator) planLinear() {
 	s := g.script
-	s.Nodes, s.Copies = 3+g.IntN(3), 2
+	s.Nodes, s.ReplicationFactor = 3+g.IntN(3), 2
 	if g.IntN(4) == 0 {
-		s.Nodes, s.Copies = 5, 3
+		s.Nodes, s.ReplicationFactor = 5, 3
 	}
 	if g.IntN(3) == 0 {
-		g.agreedChanges()
+		g.linearChurn()
 	} else {
-		g.agreedFaults()
+		g.linearFaults()
 	}
-	g.agreedClients()
+	g.linearClients()
 }
 
-// agreedChanges lets members leave and join, several at a time and soon again, beside one that stays.
-func (g *generator) agreedChanges() {
+// linearChurn makes several members leave and rejoin in quick succession, while
+// one member stays throughout.
+func (g *generator) linearChurn() {
 	s := g.script
-	all := g.some(s.Nodes)
+	all := g.pickNodes(s.Nodes)
 	for range 2 + g.IntN(4) {
 		g.Shuffle(s.Nodes-1, func(i, j int) { all[i], all[j] = all[j], all[i] })
-		some := slices.Clone(all[:1+g.IntN(s.Nodes-1)])
-		g.step(Step{After: g.between(shortWait, longWait), Action: Leave, Nodes: some})
-		g.step(Step{After: g.between(0, longWait), Action: Join, Nodes: some})
+		churned := slices.Clone(all[:1+g.IntN(s.Nodes-1)])
+		g.step(Step{After: g.between(shortWait, longWait), Action: Leave, Nodes: churned})
+		g.step(Step{After: g.between(0, longWait), Action: Join, Nodes: churned})
 		if g.IntN(3) == 0 {
-			g.step(Step{Action: Whole})
+			g.step(Step{Action: Converge})
 		}
 	}
-	g.step(Step{Action: Whole})
+	g.step(Step{Action: Converge})
 }
 
-// agreedFaults stops members for longer than a lease, cuts them or the leader off, lets nobody hear them, kills them,
-// shuts them down and starts them again, and lets clocks jump. Where there are three copies two members are killed at
-// once, any two or voters, and a person founds the group anew.
-func (g *generator) agreedFaults() {
+// linearFaults injects a random sequence of faults: pauses that can outlast a
+// lease, partitions, isolation of the leader, one-way cuts, crashes, graceful
+// restarts and clock jumps. With a replication factor of 3, it may also kill
+// two arbitrary members or two voters at once and then reset the group, as an
+// operator would.
+func (g *generator) linearFaults() {
 	s := g.script
 	for range 2 + g.IntN(3) {
 		g.step(Step{After: g.between(shortWait, longWait), Action: Wait})
-		one := g.some(s.Nodes)
+		nodes := g.pickNodes(s.Nodes)
 		length := g.between(100*time.Millisecond, 5*time.Second)
 		switch g.IntN(9) {
 		case 0, 1:
-			g.step(Step{Action: Pause, Node: one[0]})
+			g.step(Step{Action: Pause, Node: nodes[0]})
 			if g.IntN(2) == 0 {
-				g.step(Step{After: g.between(0, time.Second), Action: Pause, Node: one[1]})
-				g.step(Step{After: g.between(0, 2*time.Second), Action: Resume, Node: one[1]})
+				g.step(Step{After: g.between(0, time.Second), Action: Pause, Node: nodes[1]})
+				g.step(Step{After: g.between(0, 2*time.Second), Action: Resume, Node: nodes[1]})
 			}
-			g.step(Step{After: length, Action: Resume, Node: one[0]})
+			g.step(Step{After: length, Action: Resume, Node: nodes[0]})
 		case 2:
-			g.step(Step{Action: Split, Nodes: one[:1+g.IntN(s.Nodes-1)]})
+			g.step(Step{Action: Partition, Nodes: nodes[:1+g.IntN(s.Nodes-1)]})
 			g.step(Step{After: length, Action: Heal})
 		case 3:
-			for _, other := range one[1:] {
+			for _, other := range nodes[1:] {
 				if g.IntN(3) > 0 {
-					g.step(Step{Action: CutOneWay, Node: one[0], Other: other})
+					g.step(Step{Action: CutOneWay, Node: nodes[0], Other: other})
 				}
 			}
 			g.step(Step{After: length, Action: Heal})
 		case 4:
-			g.step(Step{Action: Skew, Node: one[0], Time: g.between(-5*time.Minute, 5*time.Minute)})
-			g.step(Step{After: length, Action: Skew, Node: one[0]})
+			g.step(Step{Action: Skew, Node: nodes[0], Time: g.between(-5*time.Minute, 5*time.Minute)})
+			g.step(Step{After: length, Action: Skew, Node: nodes[0]})
 		case 5:
-			g.step(Step{Action: Leave, Nodes: one[:1]})
-			g.step(Step{After: length, Action: Join, Nodes: one[:1]})
+			g.step(Step{Action: Leave, Nodes: nodes[:1]})
+			g.step(Step{After: length, Action: Join, Nodes: nodes[:1]})
 		case 6:
 			g.step(Step{Action: Isolate})
 			g.step(Step{After: length, Action: Heal})
 		case 7:
-			if s.Copies > 2 {
-				g.step(Step{Action: KillVoters, Node: one[0]})
-				g.step(Step{After: g.between(3*time.Second, 8*time.Second), Action: Found, Node: one[0]})
-				g.step(Step{After: length, Action: Join, Nodes: one})
+			if s.ReplicationFactor > 2 {
+				g.step(Step{Action: KillVoters, Node: nodes[0]})
+				g.step(Step{After: g.between(3*time.Second, 8*time.Second), Action: ResetGroup, Node: nodes[0]})
+				g.step(Step{After: length, Action: Join, Nodes: nodes})
 				break
 			}
 			fallthrough
 		default:
-			g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: one[0]})
-			if s.Copies > 2 && g.IntN(2) == 0 {
-				g.step(Step{Action: Kill, Node: one[1]})
-				g.step(Step{After: g.between(3*time.Second, 8*time.Second), Action: Found, Node: one[2]})
-				g.step(Step{Action: Start, Node: one[1]})
+			g.step(Step{Action: []Action{Kill, Vanish}[g.IntN(2)], Node: nodes[0]})
+			if s.ReplicationFactor > 2 && g.IntN(2) == 0 {
+				g.step(Step{Action: Kill, Node: nodes[1]})
+				g.step(Step{After: g.between(3*time.Second, 8*time.Second), Action: ResetGroup, Node: nodes[2]})
+				g.step(Step{Action: Start, Node: nodes[1]})
 			}
-			g.step(Step{After: length, Action: Start, Node: one[0]})
+			g.step(Step{After: length, Action: Start, Node: nodes[0]})
 		}
-		g.step(Step{Action: Whole})
-		g.step(Step{Action: Voted})
+		g.step(Step{Action: Converge})
+		g.step(Step{Action: AwaitVoters})
 	}
 }
 
-// recovery is about how long the steps of a script wait for the cluster, in all.
-const recovery = 3 * time.Second
+// recoveryTime is an estimate of the total time that a script's steps spend
+// waiting for the cluster to recover.
+const recoveryTime = 3 * time.Second
 
-// agreedClients calls the linearizable caches until the last step.
-func (g *generator) agreedClients() {
+// linearClients generates one client per node that calls the Linearizable
+// caches until the last step.
+func (g *generator) linearClients() {
 	s := g.script
-	length := s.length() + recovery
+	length := s.length() + recoveryTime
 	for range s.Nodes {
 		var client []Call
 		for at := time.Duration(0); at < length && len(client) < 300; {
 			think := time.Duration(g.ExpFloat64() * float64(length/150)).Round(10 * time.Microsecond)
 			if g.IntN(2) == 0 {
-				think /= 50 // bursts
+				think /= 50 // produce bursts of calls
 			}
 			at += think
-			client = append(client, g.agreedCall(think))
+			client = append(client, g.linearCall(think))
 		}
 		s.Clients = append(s.Clients, client)
 	}
 }
 
-// agreedCall makes one call of a linearizable cache.
-func (g *generator) agreedCall(think time.Duration) Call {
-	c := Call{Think: think, Cache: cacheAgreed}
-	kinds, keys := []Kind{Get, Get, Get, Lookup, Set, Set, Delete, Update, IfAbsent, IfSame}, 3
+// linearCall generates a random call to one of the Linearizable caches.
+func (g *generator) linearCall(think time.Duration) Call {
+	c := Call{Think: think, Cache: cacheLinear}
+	kinds, keys := []Kind{Get, Get, Get, Lookup, Set, Set, Delete, Update, IfAbsent, IfVersion}, 3
 	switch g.IntN(7) {
 	case 0:
 		c.Cache, c.TTL = cacheLocks, g.between(10*time.Millisecond, time.Second)
-		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, IfAbsent, IfAbsent, IfSame}, 1
+		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, IfAbsent, IfAbsent, IfVersion}, 1
 	case 1:
 		c.Cache = cacheThrough
 		kinds, keys = []Kind{Get, Get, Get, Get, Lookup, Set, Delete, Delete}, 1

@@ -2,23 +2,27 @@ package sim
 
 import "time"
 
-// endless makes the callers' patience endless, and judges how long their calls
-// take.
-func (g *generator) endless() { g.script.Endless = true }
+// disableDeadlines makes clients call without a deadline, which enables the
+// check on call duration.
+func (g *generator) disableDeadlines() { g.script.NoDeadline = true }
 
-// planDeaf splits the cluster several times, briefly and for long, always along
-// the same line. After a long split the connections between the sides wait for
-// TCP's next retransmission.
-func (g *generator) planDeaf() {
+// planDeadConns repeatedly partitions the cluster into the same two sides, for
+// short and long periods. After a long partition, connections between the sides
+// stall until the next TCP retransmission.
+func (g *generator) planDeadConns() {
 	s := g.script
-	s.Nodes, s.Copies = 4+g.IntN(3), 2
-	side := g.some(2 + g.IntN(s.Nodes-3))
-	lengths := []time.Duration{5 * time.Second, g.between(20*time.Second, 70*time.Second), g.between(2*time.Second, 8*time.Second),
-		g.between(3*time.Second, 40*time.Second)}
+	s.Nodes, s.ReplicationFactor = 4+g.IntN(3), 2
+	side := g.pickNodes(2 + g.IntN(s.Nodes-3))
+	lengths := []time.Duration{
+		5 * time.Second,
+		g.between(20*time.Second, 70*time.Second),
+		g.between(2*time.Second, 8*time.Second),
+		g.between(3*time.Second, 40*time.Second),
+	}
 	for _, length := range lengths[g.IntN(2):] {
-		g.step(Step{After: g.between(0, 3*time.Second), Action: Split, Nodes: side})
+		g.step(Step{After: g.between(0, 3*time.Second), Action: Partition, Nodes: side})
 		g.step(Step{After: length, Action: Heal})
-		g.step(Step{After: g.between(0, 2*time.Second), Action: Whole})
+		g.step(Step{After: g.between(0, 2*time.Second), Action: Converge})
 		if g.IntN(2) == 0 {
 			g.step(Step{After: g.between(6*time.Second, 12*time.Second), Action: Wait})
 		}
@@ -26,11 +30,10 @@ func (g *generator) planDeaf() {
 	g.clientsWith(s.length(), 60+g.IntN(120))
 }
 
-// planLink cuts links, one way or both, so that every member is still reached
-// through others: one link; those between two sides but for one member, the
-// bridge; those of a ring. Callers wait without a deadline.
-func (g *generator) planLink() {
-	g.connected(func(one, other int) {
+// planLinkRelay cuts links in one or both directions such that every member
+// remains reachable through relays. Calls have no deadline.
+func (g *generator) planLinkRelay() {
+	g.connectedLinkFaults(func(one, other int) {
 		switch g.IntN(3) {
 		case 0:
 			g.step(Step{Action: Cut, Node: one, Other: other})
@@ -42,20 +45,23 @@ func (g *generator) planLink() {
 	})
 }
 
-// planResets lets a link, or several, answer with resets for a while. The
-// processes at its ends live, and others reach them.
+// planResets makes one or more links respond with TCP resets for a while. The
+// nodes at both ends stay alive and remain reachable through relays.
 func (g *generator) planResets() {
-	g.connected(func(one, other int) { g.step(Step{Action: Resets, Node: one, Other: other}) })
+	g.connectedLinkFaults(func(one, other int) { g.step(Step{Action: Resets, Node: one, Other: other}) })
 }
 
-// connected does something to some links, once or twice, and ends it again.
-func (g *generator) connected(fault func(one, other int)) {
+// connectedLinkFaults applies fault to a set of links and later heals them,
+// once or twice. The remaining links always keep the cluster connected. The set
+// is a single link, all links between two sides except those of one bridge
+// node, or all links outside a ring.
+func (g *generator) connectedLinkFaults(fault func(one, other int)) {
 	s := g.script
-	g.endless()
-	s.Loading = min(s.Loading, 50*time.Millisecond)
+	g.disableDeadlines()
+	s.MaxLoadTime = min(s.MaxLoadTime, 50*time.Millisecond)
 	for range 1 + g.IntN(2) {
 		g.step(Step{After: g.between(shortWait, longWait), Action: Wait})
-		nodes := g.some(s.Nodes)
+		nodes := g.pickNodes(s.Nodes)
 		switch kind := g.IntN(5); {
 		case kind == 0:
 			bridge, rest := nodes[0], nodes[1:]
@@ -66,7 +72,7 @@ func (g *generator) connected(fault func(one, other int)) {
 					}
 				}
 			}
-		case kind == 1 && s.Nodes <= 5: // requests go through few others
+		case kind == 1 && s.Nodes <= 5: // A larger ring would need too many relay hops.
 			for i, one := range nodes {
 				for j, other := range nodes[:i] {
 					if i-j != 1 && i-j != len(nodes)-1 {
@@ -82,7 +88,7 @@ func (g *generator) connected(fault func(one, other int)) {
 			length = g.between(12*time.Second, 40*time.Second)
 		}
 		g.step(Step{After: length, Action: Heal})
-		g.step(Step{After: g.between(0, time.Second), Action: Whole})
+		g.step(Step{After: g.between(0, time.Second), Action: Converge})
 	}
 	g.clientsWith(s.length(), 80+g.IntN(80))
 }

@@ -5,11 +5,13 @@ import (
 	"time"
 )
 
-// planReborn kills all nodes but one and starts them again at once. They have
-// each other in their Join lists, and not the one that lives.
-func (g *generator) planReborn() {
+// planReboot kills all nodes but one and restarts them almost immediately. The
+// restarted nodes list each other in Config.Join, but do not list the survivor.
+func (g *generator) planReboot() {
 	s := g.script
-	survivor := 1 + g.IntN(s.Nodes-1) // node 0 is the first of all, and could not find it
+	// Node 0 cannot be the survivor, because it starts first and the other
+	// nodes join through it.
+	survivor := 1 + g.IntN(s.Nodes-1)
 	s.Unlisted = []int{survivor}
 	var others []int
 	for i := range s.Nodes {
@@ -17,7 +19,8 @@ func (g *generator) planReborn() {
 			others = append(others, i)
 		}
 	}
-	g.step(Step{After: g.between(shortWait, 12*time.Second), Action: Wait}) // anywhere between two looks at the seeds
+	// Start the fault at a random point between two discovery rounds.
+	g.step(Step{After: g.between(shortWait, 12*time.Second), Action: Wait})
 	for _, i := range others {
 		g.step(Step{Action: Kill, Node: i})
 	}
@@ -26,46 +29,53 @@ func (g *generator) planReborn() {
 		gap = g.between(0, time.Second)
 	}
 	g.step(Step{After: gap, Action: Join, Nodes: others})
-	g.step(Step{Action: Whole, Time: oneCluster})
+	g.step(Step{Action: Converge, Time: remergeTimeout})
 	g.step(Step{After: g.between(0, time.Second), Action: Wait})
 	g.clientsWith(s.length()+2*time.Second, 80)
 }
 
-// oneCluster is how long nodes that started while another one lived may take
-// until they are one cluster with it, all copies made.
-const oneCluster = 4 * time.Second
+// remergeTimeout is the time allowed for the restarted nodes to merge with the
+// surviving node and sync all shards.
+const remergeTimeout = 4 * time.Second
 
-// planPatient has a heartbeat that is patient with the silent: they stay in the
-// tables for long, and writes have to wait for them.
-func (g *generator) planPatient() {
+// planLongTimeout uses a long heartbeat timeout. Unresponsive nodes stay in the
+// routing table for a long time, and writes must wait for them.
+func (g *generator) planLongTimeout() {
 	g.script.Timeout = time.Duration(6+g.IntN(5)) * time.Second
-	g.silentNodes()
+	g.unresponsiveNodes()
 }
 
-// planHasty has a heartbeat that takes the silent out of the tables within half a
-// second: all other times are as much shorter.
-func (g *generator) planHasty() {
+// planFastTimeout uses a heartbeat timeout of half a second, which shortens all
+// derived timeouts in proportion.
+func (g *generator) planFastTimeout() {
 	g.script.Timeout, g.script.Interval = 500*time.Millisecond, 50*time.Millisecond
-	g.silentNodes()
+	g.unresponsiveNodes()
 }
 
-// silentNodes are gone for some time, or for good, by the measure of the heartbeat.
-func (g *generator) silentNodes() {
+// unresponsiveNodes kills or pauses nodes for up to twice the heartbeat
+// timeout, so that only some are declared dead before they return.
+func (g *generator) unresponsiveNodes() {
 	s := g.script
 	for range 1 + g.IntN(2) {
 		i := g.IntN(s.Nodes)
-		g.step(Step{After: g.between(shortWait, longWait), Action: []Action{Kill, Vanish, Vanish, Pause}[g.IntN(4)], Node: i})
+		g.step(Step{
+			After:  g.between(shortWait, longWait),
+			Action: []Action{Kill, Vanish, Vanish, Pause}[g.IntN(4)],
+			Node:   i,
+		})
 		g.step(Step{After: g.between(shortWait, 2*s.Timeout), Action: Resume, Node: i})
 		g.step(Step{Action: Start, Node: i})
-		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Whole})
+		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Converge})
 	}
 }
 
-// planClocks sets a clock minutes ahead or behind, or to about as far ahead as
-// others follow, while the node runs or before it starts again.
+// planClocks sets a node's clock minutes ahead or behind, or close to the
+// maximum offset that peers accept. The clock changes either while the node is
+// running or just before it restarts.
 func (g *generator) planClocks() {
 	s := g.script
-	s.Delay = max(s.Delay, 200*time.Microsecond) // asking again and again takes time
+	// A nonzero delay lets virtual time advance during retry loops.
+	s.Delay = max(s.Delay, 200*time.Microsecond)
 	far := func() time.Duration {
 		switch g.IntN(4) {
 		case 0:
@@ -92,16 +102,16 @@ func (g *generator) planClocks() {
 			g.step(Step{After: g.between(shortWait, 2*time.Second), Action: Skew, Node: i, Time: far()})
 		}
 		g.step(Step{After: g.between(time.Second, 5*time.Second), Action: Skew, Node: i})
-		g.step(Step{After: g.between(0, time.Second), Action: Whole})
+		g.step(Step{After: g.between(0, time.Second), Action: Converge})
 	}
 }
 
-// planLarge has few values, of up to many megabytes.
+// planLarge uses a small number of keys with values of up to 18 MiB.
 func (g *generator) planLarge() {
 	const mega = 1 << 20
 	s := g.script
-	s.Large, s.Nodes, s.Copies = true, 3, 2
-	s.Size = []int{mega / 3, 2 * mega, 9 * mega, 16*mega - 100, 18 * mega}[g.IntN(5)]
+	s.Large, s.Nodes, s.ReplicationFactor = true, 3, 2
+	s.ValueSize = []int{mega / 3, 2 * mega, 9 * mega, 16*mega - 100, 18 * mega}[g.IntN(5)]
 	s.Rate = []int{0, 0, 16e6, 125e6}[g.IntN(4)]
 	switch i := g.IntN(s.Nodes); g.IntN(4) {
 	case 0:
@@ -116,7 +126,7 @@ func (g *generator) planLarge() {
 		}
 		g.step(Step{After: g.between(shortWait, 2*time.Second), Action: Wait})
 	}
-	g.step(Step{After: g.between(0, time.Second), Action: Whole})
+	g.step(Step{After: g.between(0, time.Second), Action: Converge})
 	g.clientsWith(s.length(), 8)
 	for _, calls := range s.Clients {
 		for i := range calls {
@@ -127,7 +137,7 @@ func (g *generator) planLarge() {
 			if c.TTL = 0; c.Kind == Clear {
 				c.Kind = Delete
 			}
-			for k := range c.Keys { // three keys, not all of one cache's
+			for k := range c.Keys { // use only three keys per cache
 				c.Keys[k] = keyName(c.Cache, g.IntN(3))
 			}
 			slices.Sort(c.Keys)
@@ -136,20 +146,30 @@ func (g *generator) planLarge() {
 	}
 }
 
-// planTurns has three copies over links so slow that the owners change again while the new ones are being filled: two die,
-// one soon after the other is out of the tables, and others join or leave in between.
-func (g *generator) planTurns() {
+// planTurnover uses three replicas and links so slow that ownership changes
+// again while new owners are still syncing. Two nodes die, the second soon
+// after the first is removed from the routing table, and other nodes join or
+// leave in between.
+func (g *generator) planTurnover() {
 	s := g.script
-	s.Nodes, s.Copies = 5+g.IntN(4), 3
+	s.Nodes, s.ReplicationFactor = 5+g.IntN(4), 3
 	s.Delay, s.Jitter = g.between(5*time.Millisecond, 20*time.Millisecond), g.between(0, 5*time.Millisecond)
 	for range 2 {
-		nodes := g.some(4)
-		g.step(Step{After: g.between(shortWait, longWait), Action: []Action{Kill, Vanish}[g.IntN(2)], Node: nodes[0]})
-		g.step(Step{After: g.between(0, 2500*time.Millisecond), Action: []Action{Join, Leave}[g.IntN(2)], Nodes: nodes[2:3]})
+		nodes := g.pickNodes(4)
+		g.step(Step{
+			After:  g.between(shortWait, longWait),
+			Action: []Action{Kill, Vanish}[g.IntN(2)],
+			Node:   nodes[0],
+		})
+		g.step(Step{
+			After:  g.between(0, 2500*time.Millisecond),
+			Action: []Action{Join, Leave}[g.IntN(2)],
+			Nodes:  nodes[2:3],
+		})
 		g.step(Step{After: g.between(0, longWait), Action: Kill, Node: nodes[1]})
 		g.step(Step{After: g.between(0, 2500*time.Millisecond), Action: Join, Nodes: nodes[3:]})
 		g.step(Step{After: g.between(0, 3*time.Second), Action: Start, Node: nodes[0]})
 		g.step(Step{After: g.between(0, 500*time.Millisecond), Action: Start, Node: nodes[1]})
-		g.step(Step{Action: Whole})
+		g.step(Step{Action: Converge})
 	}
 }

@@ -18,17 +18,17 @@ import (
 	"github.com/peercache/peercache/peercachetest/memnet"
 )
 
-// What a probe says of the wire protocol, version 1.
+// Constants of version 1 of the wire protocol, as used by probes.
 const (
 	basePath     = "/_peercache/"
 	connectPath  = basePath + "v1/connect"
 	upgradeToken = "peercache/1"
 	shards       = ring.Shards
 
-	maxBody = 64 << 20 // of an answer
+	maxBody = 64 << 20 // maximum size of a reply body, in bytes
 
 	opGet       = 3
-	getLookup   = 0 // what that very member holds, tombstones included
+	getLookup   = 0 // Get mode: local store only, including tombstones
 	replyAbsent = 4
 	replyEntry  = 5
 
@@ -36,7 +36,7 @@ const (
 	flagNegative  = 2
 )
 
-// shardOf returns the shard of a key.
+// shardOf returns the shard that a key of the given cache belongs to.
 func shardOf(cache, key string) uint64 {
 	return mix(xxhash.Sum64String(key)^mix(xxhash.Sum64String(cache))) / (1 << 64 / shards)
 }
@@ -48,40 +48,42 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// A holding is what one member holds of a key.
-type holding struct {
-	Held  bool
-	Flags uint8
-	W, V  [2]uint64 // the version of the last write, and of the entry
-	Value string
+// A replicaState is the entry that one member stores for a key.
+type replicaState struct {
+	Found       bool
+	Flags       uint8
+	Write, Load [2]uint64 // versions of the last write and of the entry
+	Value       string
 }
 
-// there reports whether it is a value.
-func (h holding) there() bool { return h.Held && h.Flags&(flagTombstone|flagNegative) == 0 }
+// hasValue reports whether the entry exists and is neither a tombstone nor a
+// negative entry.
+func (h replicaState) hasValue() bool { return h.Found && h.Flags&(flagTombstone|flagNegative) == 0 }
 
-// loaded reports whether an owner holds what a load brought.
-func (h holding) loaded() bool { return h.Held && h.W != h.V }
+// isLoaded reports whether the entry was produced by a load rather than a
+// write.
+func (h replicaState) isLoaded() bool { return h.Found && h.Write != h.Load }
 
-// String returns the holding for people.
-func (h holding) String() string {
+// String formats the entry for failure messages.
+func (h replicaState) String() string {
 	switch {
-	case !h.Held:
-		return "nothing"
+	case !h.Found:
+		return "no entry"
 	case h.Flags&flagTombstone != 0:
-		return fmt.Sprintf("deleted at %x", h.W)
+		return fmt.Sprintf("deleted at %x", h.Write)
 	case h.Flags&flagNegative != 0:
-		return fmt.Sprintf("known to be absent, %x %x", h.W, h.V)
+		return fmt.Sprintf("negative entry, %x %x", h.Write, h.Load)
 	}
-	return fmt.Sprintf("%q, %x %x", h.Value, h.W, h.V)
+	return fmt.Sprintf("%q, %x %x", h.Value, h.Write, h.Load)
 }
 
-// A probe asks one member over the wire what it holds, as another member
-// would.
+// A probe reads entries from one member's local store over the wire protocol,
+// as a peer would.
 type probe struct {
 	conn *mux.Conn
 }
 
-// newProbe connects a host, which is no member, to one that is.
+// newProbe connects to member m from host, which is not part of the cluster.
 func newProbe(ctx context.Context, host *memnet.Host, m peercache.Member) (*probe, error) {
 	conn, err := host.DialContext(ctx, "tcp", m.Addr)
 	if err != nil {
@@ -92,7 +94,8 @@ func newProbe(ctx context.Context, host *memnet.Host, m peercache.Member) (*prob
 		conn.Close()
 		return nil, err
 	}
-	// The member says nothing beyond its answer before it got a hello.
+	// Discarding the buffered reader is safe because the member sends no
+	// further bytes until it receives the hello message.
 	response, err := http.ReadResponse(bufio.NewReader(conn), nil)
 	if err == nil && response.StatusCode != http.StatusSwitchingProtocols {
 		err = errors.New(response.Status)
@@ -102,7 +105,9 @@ func newProbe(ctx context.Context, host *memnet.Host, m peercache.Member) (*prob
 		return nil, err
 	}
 	local := mux.Local{Self: mux.Identity{Cluster: basePath, Name: "probe", Incarnation: 1, Shards: shards}}
-	if _, err := mux.ClientHandshake(conn, time.Now().Add(5*time.Second), local, mux.PurposeCalls, m.Incarnation); err != nil {
+	deadline := time.Now().Add(5 * time.Second)
+	_, err = mux.ClientHandshake(conn, deadline, local, mux.PurposeCalls, m.Incarnation)
+	if err != nil {
 		conn.Close()
 		return nil, err
 	}
@@ -111,8 +116,8 @@ func newProbe(ctx context.Context, host *memnet.Host, m peercache.Member) (*prob
 
 func (p *probe) close() { p.conn.Close() }
 
-// holds asks for a key.
-func (p *probe) holds(ctx context.Context, cache, key string) (holding, error) {
+// get returns the entry that the member stores for key.
+func (p *probe) get(ctx context.Context, cache, key string) (replicaState, error) {
 	b := wire.AppendByte(nil, getLookup)
 	b = wire.AppendBool(b, false)
 	b = wire.AppendBool(b, true)
@@ -120,31 +125,31 @@ func (p *probe) holds(ctx context.Context, cache, key string) (holding, error) {
 	b = wire.AppendString(b, key)
 	reply, err := p.conn.Call(ctx, mux.Request{Op: opGet, Body: b}, nil)
 	if err != nil {
-		return holding{}, err
+		return replicaState{}, err
 	}
 	switch reply.Code {
 	case replyAbsent:
-		return holding{}, nil
+		return replicaState{}, nil
 	case replyEntry:
-		return readHolding(reply.Body)
+		return decodeReplicaState(reply.Body)
 	default:
-		return holding{}, fmt.Errorf("reply %d to a get", reply.Code)
+		return replicaState{}, fmt.Errorf("unexpected reply code %d for get request", reply.Code)
 	}
 }
 
-// readHolding reads an entry as it travels.
-func readHolding(body []byte) (h holding, err error) {
+// decodeReplicaState decodes an entry from its wire format.
+func decodeReplicaState(body []byte) (h replicaState, err error) {
 	r := wire.NewReader(body)
-	h.Held = true
+	h.Found = true
 	h.Flags = r.Byte()
-	r.Uint16() // the codec's id
+	r.Uint16() // skip the codec ID
 	write := r.Bool()
-	h.W = [2]uint64{r.Uint64(), r.Uint64()}
-	if h.V = h.W; !write {
-		h.V = [2]uint64{r.Uint64(), r.Uint64()}
+	h.Write = [2]uint64{r.Uint64(), r.Uint64()}
+	if h.Load = h.Write; !write {
+		h.Load = [2]uint64{r.Uint64(), r.Uint64()}
 	}
 	if r.Uvarint() != 0 {
-		r.Uint64() // when it expires
+		r.Uint64() // skip the expiry time
 	}
 	h.Value = unpad(string(r.Bytes(len(body))))
 	return h, r.End()

@@ -9,40 +9,69 @@ import (
 	"time"
 )
 
-// An Action is what happens to nodes and links.
+// An Action is a fault or operation that a Step applies to nodes or links.
 type Action string
 
-// The actions. Those that are about one node take it from Step.Node; Join
-// starts and Leave ends several at once.
+// Actions that a Step can perform. The comments refer to the fields of Step.
 const (
-	Kill       Action = "kill"        // as kill -9
-	Vanish     Action = "vanish"      // as a power loss
-	Start      Action = "start"       // again, if it is not running
-	Restart    Action = "restart"     // kill and start at once
-	Pause      Action = "pause"       // with its clock
-	Resume     Action = "resume"      //
-	Join       Action = "join"        // several at once
-	Leave      Action = "leave"       // several at once, in good order
-	Cut        Action = "cut"         // between Node and Other
-	CutOneWay  Action = "cut-oneway"  // from Node to Other
-	Split      Action = "split"       // Nodes from all others
-	Isolate    Action = "isolate"     // the member that leads the group, from all others
-	KillVoters Action = "kill-voters" // most of those of the group, but not Node
-	Resets     Action = "resets"      // what the link between Node and Other answers, until all cuts are healed
-	Heal       Action = "heal"        // all cuts
-	Reset      Action = "reset"       // the connections between Node and Other
-	Slow       Action = "slow"        // from Node to Other, by Time
-	Skew       Action = "skew"        // Node's clock, by Time
-	Lose       Action = "lose"        // so many of 100 packets of gossip
-	Whole      Action = "whole"       // wait until all agree, at most for Time, or half a minute
-	Voted      Action = "voted"       // wait until the group has all members, and three voters among them
-	Backup     Action = "backup"      // of the whole cluster, written by Node
-	Restore    Action = "restore"     // the last backup, by Node
-	Found      Action = "found"       // anew the group of linearizable caches, by Node, if it has no majority
-	Wait       Action = "wait"        // nothing
+	// Kill terminates Node like kill -9, which closes its connections.
+	Kill Action = "kill"
+	// Vanish terminates Node like a power loss, without notifying its peers.
+	Vanish Action = "vanish"
+	// Start starts Node if it is not running.
+	Start Action = "start"
+	// Restart kills Node and starts it again immediately.
+	Restart Action = "restart"
+	// Pause freezes Node and its clock.
+	Pause Action = "pause"
+	// Resume unfreezes a paused Node.
+	Resume Action = "resume"
+	// Join starts all of Nodes concurrently.
+	Join Action = "join"
+	// Leave gracefully shuts down all of Nodes concurrently.
+	Leave Action = "leave"
+	// Cut blocks traffic between Node and Other in both directions.
+	Cut Action = "cut"
+	// CutOneWay blocks traffic from Node to Other.
+	CutOneWay Action = "cut-oneway"
+	// Partition disconnects Nodes from all other nodes.
+	Partition Action = "partition"
+	// Isolate disconnects the Raft leader from all other nodes.
+	Isolate Action = "isolate"
+	// KillVoters kills a majority of the Raft voters, sparing Node.
+	KillVoters Action = "kill-voters"
+	// Resets makes the link between Node and Other respond with TCP resets
+	// until the next Heal.
+	Resets Action = "resets"
+	// Heal restores all links that are cut or respond with resets.
+	Heal Action = "heal"
+	// Reset resets the open connections between Node and Other.
+	Reset Action = "reset"
+	// Slow sets the delay of the link from Node to Other to Time.
+	Slow Action = "slow"
+	// Skew sets the offset of Node's clock to Time.
+	Skew Action = "skew"
+	// DropGossip drops Count percent of gossip packets from now on.
+	DropGossip Action = "drop-gossip"
+	// Converge waits for the cluster to converge, for at most Time, or 30
+	// seconds if Time is zero.
+	Converge Action = "converge"
+	// AwaitVoters waits until the Raft group contains all members and has three
+	// running voters.
+	AwaitVoters Action = "await-voters"
+	// Backup makes Node write a snapshot of the entire cluster.
+	Backup Action = "backup"
+	// Restore makes Node restore the latest backup.
+	Restore Action = "restore"
+	// ResetGroup makes Node create a new Raft group if the current group has
+	// lost its quorum.
+	ResetGroup Action = "reset-group"
+	// Wait has no effect other than the step's delay.
+	Wait Action = "wait"
 )
 
-// A Step is something that happens some time after the step before.
+// A Step is an Action that is performed after a delay, measured from the end of
+// the previous step.
 type Step struct {
 	After  time.Duration
 	Action Action
@@ -53,20 +82,20 @@ type Step struct {
 	Count  int
 }
 
-// String returns the step as it is printed.
+// String formats the step for reports and traces.
 func (s Step) String() string {
 	b := fmt.Sprintf("+%v %s", s.After, s.Action)
 	switch s.Action {
-	case Join, Leave, Split:
+	case Join, Leave, Partition:
 		return fmt.Sprint(b, " ", s.Nodes)
-	case Heal, Isolate, Voted, Wait:
+	case Heal, Isolate, AwaitVoters, Wait:
 		return b
-	case Whole:
+	case Converge:
 		if s.Time > 0 {
 			return fmt.Sprint(b, " within ", s.Time)
 		}
 		return b
-	case Lose:
+	case DropGossip:
 		return fmt.Sprint(b, " ", s.Count, "%")
 	case Cut, CutOneWay, Resets, Reset:
 		return fmt.Sprint(b, " ", s.Node, " ", s.Other)
@@ -78,8 +107,8 @@ func (s Step) String() string {
 	return fmt.Sprint(b, " ", s.Node)
 }
 
-// A Call is one thing that a client does, some time after it did the one
-// before.
+// A Call is one cache call made by a client. The client sleeps for Think after
+// its previous call before making it.
 type Call struct {
 	Think time.Duration
 	Kind  Kind
@@ -88,81 +117,98 @@ type Call struct {
 	TTL   time.Duration
 }
 
-// A Script is what happens in one world.
+// A Script describes one simulation run: the cluster configuration, the faults
+// and the client calls.
 type Script struct {
-	Seed     uint64
-	Plan     string
-	Nodes    int
-	Copies   int
-	Delay    time.Duration // of every link
-	Jitter   time.Duration // added to it, up to that
-	Pieces   int64         // MaxBytes of each node; 0: plenty
-	Size     int           // bytes of each value
-	Loading  time.Duration // that a load takes at most
-	Patience time.Duration // that callers have with a write; 0: as with other calls
-	Endless  bool          // calls have no deadline, and are judged by how long they take
-	Timeout  time.Duration // of the heartbeat; 0: the default
-	Interval time.Duration // the same
-	Rate     int           // bytes a second over each link; 0: no bound
-	Large    bool          // values are of Size or less, and there is memory for them
-	Unlisted []int         // nodes that the others have not in their Join lists
-	Bare     []int         // nodes on which no cache is made, and so no call
-	Saved    time.Duration // how often each node writes a snapshot of its own, with which it goes on; 0: none does
-	Steps    []Step
-	Clients  [][]Call // client i is on node i modulo Nodes
+	Seed              uint64
+	Plan              string
+	Nodes             int
+	ReplicationFactor int
+	Delay             time.Duration // base one-way delay of every link
+	Jitter            time.Duration // maximum random delay added to Delay
+	MaxBytes          int64         // Config.MaxBytes, or 0 for the default
+	ValueSize         int           // size of each value, in bytes
+	MaxLoadTime       time.Duration // maximum duration of a load
+	// WriteTimeout is the timeout of writes, or 0 to use the same timeout as
+	// for other calls.
+	WriteTimeout time.Duration
+	// NoDeadline makes clients call without a deadline. The checker then limits
+	// the duration of each call.
+	NoDeadline bool
+	Timeout    time.Duration // heartbeat timeout, or 0 for the default
+	Interval   time.Duration // heartbeat interval, or 0 for the default
+	// Rate is the bandwidth of each link in bytes per second, or 0 for
+	// unlimited bandwidth.
+	Rate int
+	// Large makes values vary in size up to ValueSize, and raises the nodes'
+	// limits to fit them.
+	Large     bool
+	Unlisted  []int // nodes omitted from other nodes' Join lists
+	Cacheless []int // nodes that have no caches and no clients
+	// SnapshotEvery is the interval at which each node writes the snapshot that
+	// it loads on restart. Zero disables these snapshots.
+	SnapshotEvery time.Duration
+	Steps         []Step
+	Clients       [][]Call // calls of each client; client i uses node i%Nodes
 }
 
-// The caches. Keys of cacheMixed and cacheLoads are asked for with a loader,
-// those of cacheLoads are never written.
+// Names of the Available caches. cacheMixed and cacheLoads have a loader, and
+// clients never write to cacheLoads.
 const (
 	cacheStore = "store"
 	cacheMixed = "mixed"
 	cacheLoads = "loads"
 )
 
-// cacheBrief is for values that expire.
+// cacheBrief is the name of the Available cache whose values have short TTLs.
 const cacheBrief = "brief"
 
-// The linearizable caches. Only scripts that say so have them, and they have no others.
+// Names of the Linearizable caches. Scripts that follow linearPlan use only
+// these caches, and other scripts never use them.
 const (
-	cacheAgreed  = "agreed"
-	cacheLocks   = "locks"   // its values expire
-	cacheThrough = "through" // it has a loader
-	cacheTight   = "tight"   // the same, is cleared, and has room for two values on each member
-	cacheFull    = "full"    // it has no loader, and values of many lengths, of which not all fit
+	cacheLinear  = "linear"
+	cacheLocks   = "locks"   // values have short TTLs
+	cacheThrough = "through" // read-through cache with a loader
+	// cacheTight has a loader, is sometimes cleared, and has capacity for only
+	// two values per member.
+	cacheTight = "tight"
+	// cacheFull has no loader. Its values vary in length and do not all fit.
+	cacheFull = "full"
 )
 
-// Options.MaxBytes of those.
+// Values of Options.MaxBytes for cacheTight and cacheFull.
 const (
 	tightBytes = 700
 	fullBytes  = 1500
 )
 
-var agreedNames = []string{cacheAgreed, cacheLocks, cacheThrough, cacheTight, cacheFull}
+var linearCacheNames = []string{cacheLinear, cacheLocks, cacheThrough, cacheTight, cacheFull}
 
-// hasLoader reports whether a cache has one on each node that has the cache.
+// hasLoader reports whether the named cache is created with a loader.
 func hasLoader(cache string) bool {
 	return slices.Contains([]string{cacheMixed, cacheLoads, cacheThrough, cacheTight}, cache)
 }
 
-func isAgreed(cache string) bool { return slices.Contains(agreedNames, cache) }
+func isLinearizable(cache string) bool { return slices.Contains(linearCacheNames, cache) }
 
 var cacheNames = []string{cacheStore, cacheMixed, cacheLoads, cacheBrief}
 
-// keyName names a key of a cache by its number. Keys 0 and 1 share a shard: what
-// happens to one of them is told and mended together with the other.
+// keyName returns the name of a cache's key with the given number. Keys 0 and 1
+// of an Available cache share a shard, so that they are replicated and repaired
+// together.
 func keyName(cache string, number int) string {
 	if number == 0 {
-		number = partners()[cache]
+		number = sameShardKeys()[cache]
 	}
 	return fmt.Sprint("k", number)
 }
 
-// partners are, by cache, the least numbers of keys in the shard of its k1.
-var partners = sync.OnceValue(func() map[string]int {
+// sameShardKeys returns, for each Available cache, the number of a key that is
+// in the same shard as k1.
+var sameShardKeys = sync.OnceValue(func() map[string]int {
 	numbers := make(map[string]int)
 	for _, cache := range cacheNames {
-		number := 10 // keys with fewer digits have their own shards
+		number := 10 // single-digit numbers are used for other keys
 		for shardOf(cache, fmt.Sprint("k", number)) != shardOf(cache, "k1") {
 			number++
 		}
@@ -171,41 +217,44 @@ var partners = sync.OnceValue(func() map[string]int {
 	return numbers
 })
 
-// String returns the script as it is printed: all but what the clients do.
+// String formats the script's configuration and steps. It omits the individual
+// client calls.
 func (s *Script) String() string {
 	var b strings.Builder
 	calls := 0
 	for _, c := range s.Clients {
 		calls += len(c)
 	}
-	fmt.Fprintf(&b, "seed %d: %s, %d nodes, %d copies, delay %v to %v, %d clients with %d calls", s.Seed, s.Plan, s.Nodes, s.Copies,
+	fmt.Fprintf(&b, "seed %d: %s, %d nodes, replication factor %d",
+		s.Seed, s.Plan, s.Nodes, s.ReplicationFactor)
+	fmt.Fprintf(&b, ", delay %v to %v, %d clients with %d calls",
 		s.Delay, s.Delay+s.Jitter, len(s.Clients), calls)
-	if s.Patience > 0 {
-		fmt.Fprintf(&b, ", writes given up after %v", s.Patience)
+	if s.WriteTimeout > 0 {
+		fmt.Fprintf(&b, ", write timeout %v", s.WriteTimeout)
 	}
-	if s.Endless {
+	if s.NoDeadline {
 		b.WriteString(", calls without a deadline")
 	}
 	if s.Timeout > 0 {
-		fmt.Fprintf(&b, ", a heartbeat of %v", s.Timeout)
+		fmt.Fprintf(&b, ", heartbeat timeout %v", s.Timeout)
 	}
 	if s.Large {
-		fmt.Fprintf(&b, ", values up to %d bytes", s.Size)
+		fmt.Fprintf(&b, ", values up to %d bytes", s.ValueSize)
 		if s.Rate > 0 {
-			fmt.Fprintf(&b, " at %d bytes a second", s.Rate)
+			fmt.Fprintf(&b, " at %d bytes per second", s.Rate)
 		}
 	}
 	if len(s.Unlisted) > 0 {
-		fmt.Fprintf(&b, ", no other lists %v", s.Unlisted)
+		fmt.Fprintf(&b, ", nodes %v omitted from Join lists", s.Unlisted)
 	}
-	if len(s.Bare) > 0 {
-		fmt.Fprintf(&b, ", none on nodes %v", s.Bare)
+	if len(s.Cacheless) > 0 {
+		fmt.Fprintf(&b, ", no caches on nodes %v", s.Cacheless)
 	}
-	if s.Saved > 0 {
-		fmt.Fprintf(&b, ", a SnapshotDir each, written every %v", s.Saved)
+	if s.SnapshotEvery > 0 {
+		fmt.Fprintf(&b, ", node snapshots every %v", s.SnapshotEvery)
 	}
-	if s.Pieces > 0 {
-		fmt.Fprintf(&b, ", %d KiB each, values of %d", s.Pieces>>10, s.Size)
+	if s.MaxBytes > 0 {
+		fmt.Fprintf(&b, ", %d KiB per node, values of %d bytes", s.MaxBytes>>10, s.ValueSize)
 	}
 	for _, step := range s.Steps {
 		fmt.Fprintf(&b, "\n    %v", step)
@@ -213,27 +262,29 @@ func (s *Script) String() string {
 	return b.String()
 }
 
-// generator makes scripts.
+// A generator builds a Script from a seeded random source.
 type generator struct {
 	*rand.Rand
 	script *Script
 }
 
-// NewScript returns the script of a seed.
+// NewScript returns the script for seed. The seed also selects the plan.
 func NewScript(seed uint64) *Script {
 	if rand.New(rand.NewPCG(seed, 0x11ea)).IntN(25) == 0 {
-		return NewScriptOf(seed, apart) // so that the others keep their scripts
+		// This choice uses a separate random source, so it does not affect the
+		// plans of other seeds.
+		return NewScriptOf(seed, linearPlan)
 	}
 	names, random := planNames(), rand.New(rand.NewPCG(seed, 0x91a2))
 	for {
 		plan := names[random.IntN(len(names))]
-		if !slices.Contains(lengthy, plan) || random.IntN(4) == 0 {
+		if !slices.Contains(expensivePlans, plan) || random.IntN(4) == 0 {
 			return NewScriptOf(seed, plan)
 		}
 	}
 }
 
-// NewScriptOf returns the script of a seed for one plan.
+// NewScriptOf returns the script for seed that follows the named plan.
 func NewScriptOf(seed uint64, plan string) *Script {
 	g := &generator{Rand: rand.New(rand.NewPCG(seed, 0x5eed)), script: new(Script)}
 	g.Uint64()
@@ -242,18 +293,18 @@ func NewScriptOf(seed uint64, plan string) *Script {
 
 func (g *generator) make(seed uint64, plan string) *Script {
 	s := g.script
-	*s = Script{Seed: seed, Plan: plan, Nodes: 3 + g.IntN(2), Copies: 2}
+	*s = Script{Seed: seed, Plan: plan, Nodes: 3 + g.IntN(2), ReplicationFactor: 2}
 	switch g.IntN(10) {
 	case 0:
 		s.Nodes = 5 + g.IntN(3)
 	case 1, 2:
-		s.Nodes, s.Copies = 4+g.IntN(2), 3
+		s.Nodes, s.ReplicationFactor = 4+g.IntN(2), 3
 	}
 	s.Delay = []time.Duration{0, 0, 200 * time.Microsecond, time.Millisecond, 5 * time.Millisecond}[g.IntN(5)]
 	if g.IntN(3) > 0 {
 		s.Jitter = []time.Duration{300 * time.Microsecond, 2 * time.Millisecond, 10 * time.Millisecond}[g.IntN(3)]
 	}
-	s.Loading = []time.Duration{0, 5 * time.Millisecond, 50 * time.Millisecond, 300 * time.Millisecond}[g.IntN(4)]
+	s.MaxLoadTime = []time.Duration{0, 5, 50, 300}[g.IntN(4)] * time.Millisecond
 	plans[plan](g)
 	if s.Clients == nil {
 		g.clients(max(s.length(), 500*time.Millisecond))
@@ -261,7 +312,8 @@ func (g *generator) make(seed uint64, plan string) *Script {
 	return s
 }
 
-// length is how long the steps take, without what they wait for.
+// length returns the sum of the steps' delays. It excludes the time that steps
+// spend waiting for convergence.
 func (s *Script) length() time.Duration {
 	length := time.Duration(0)
 	for _, step := range s.Steps {
@@ -270,10 +322,11 @@ func (s *Script) length() time.Duration {
 	return length
 }
 
-// agreed reports whether the caches are linearizable, and clocks run fast or slow by up to 2 %.
-func (s *Script) agreed() bool { return s.Plan == apart }
+// linearizable reports whether the script uses Linearizable caches. In such
+// scripts, the nodes' clocks also drift by up to 2%.
+func (s *Script) linearizable() bool { return s.Plan == linearPlan }
 
-// timeout is the heartbeat's.
+// timeout returns the effective heartbeat timeout.
 func (s *Script) timeout() time.Duration {
 	if s.Timeout > 0 {
 		return s.Timeout
@@ -287,13 +340,15 @@ func (g *generator) between(low, high time.Duration) time.Duration {
 
 func (g *generator) step(s Step) { g.script.Steps = append(g.script.Steps, s) }
 
-// some returns count nodes, in random order.
-func (g *generator) some(count int) []int { return g.Perm(g.script.Nodes)[:count] }
+// pickNodes returns count distinct node indexes in random order.
+func (g *generator) pickNodes(count int) []int { return g.Perm(g.script.Nodes)[:count] }
 
-// clients makes calls for about length.
+// clients generates clients that each make about 60 calls over the given
+// duration.
 func (g *generator) clients(length time.Duration) { g.clientsWith(length, 60) }
 
-// clientsWith makes about so many calls of each client.
+// clientsWith generates clients that each make about the given number of calls
+// over the given duration.
 func (g *generator) clientsWith(length time.Duration, calls int) {
 	s := g.script
 	count := s.Nodes + g.IntN(2)
@@ -303,7 +358,7 @@ func (g *generator) clientsWith(length time.Duration, calls int) {
 		for at := time.Duration(0); at < length && len(client) < 2*calls; {
 			think := time.Duration(g.ExpFloat64() * float64(pace)).Round(10 * time.Microsecond)
 			if g.IntN(3) == 0 {
-				think /= 20 // bursts
+				think /= 20 // produce bursts of calls
 			}
 			at += think
 			client = append(client, g.call(think))
@@ -312,7 +367,7 @@ func (g *generator) clientsWith(length time.Duration, calls int) {
 	}
 }
 
-// call makes one call.
+// call generates a random call to one of the Available caches.
 func (g *generator) call(think time.Duration) Call {
 	c := Call{Think: think, Cache: cacheStore}
 	keys := 4
@@ -325,7 +380,7 @@ func (g *generator) call(think time.Duration) Call {
 		c.Cache, keys = cacheBrief, 2
 	}
 	c.Keys = []string{keyName(c.Cache, g.IntN(keys))}
-	some := func() []string {
+	pickKeys := func() []string {
 		all := g.Perm(keys)[:2+g.IntN(keys-1)]
 		slices.Sort(all)
 		var names []string
@@ -337,14 +392,14 @@ func (g *generator) call(think time.Duration) Call {
 	pick := g.IntN(100)
 	if c.Cache == cacheLoads {
 		if c.Kind = Get; pick < 10 {
-			c.Kind, c.Keys = GetMany, some()
+			c.Kind, c.Keys = GetMany, pickKeys()
 		}
 		return c
 	}
 	if c.Cache == cacheBrief {
 		switch c.Kind = Get; {
 		case pick < 30:
-			c.Kind, c.TTL = Set, []time.Duration{100 * time.Millisecond, 700 * time.Millisecond, 3 * time.Second}[g.IntN(3)]
+			c.Kind, c.TTL = Set, []time.Duration{100, 700, 3000}[g.IntN(3)]*time.Millisecond
 		case pick < 35:
 			c.Kind = Delete
 		}
@@ -356,11 +411,11 @@ func (g *generator) call(think time.Duration) Call {
 	case pick < 41:
 		c.Kind = Lookup
 	case pick < 45:
-		c.Kind, c.Keys = GetMany, some()
+		c.Kind, c.Keys = GetMany, pickKeys()
 	case pick < 67:
 		c.Kind = Set
 	case pick < 69:
-		c.Kind, c.Keys = SetMany, some()
+		c.Kind, c.Keys = SetMany, pickKeys()
 	case pick < 82:
 		c.Kind = Delete
 	case pick < 90:
@@ -368,7 +423,7 @@ func (g *generator) call(think time.Duration) Call {
 	case pick < 94:
 		c.Kind = IfAbsent
 	case pick < 99:
-		c.Kind = IfSame
+		c.Kind = IfVersion
 	default:
 		if c.Kind = Get; g.IntN(4) == 0 {
 			c.Kind = Clear

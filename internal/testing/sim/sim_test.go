@@ -15,16 +15,16 @@ import (
 )
 
 var (
-	seeds = flag.Int("sim.seeds", 0, "how many seeds to run; 0: 8, or 200 with PEERCACHE_TESTS=all")
-	first = flag.Uint64("sim.first", 1, "the first of them")
-	seed  = flag.Uint64("sim.seed", 0, "the only seed to run, with all that happened")
-	times = flag.Int("sim.times", 1, "how often to run it")
-	stop  = flag.Bool("sim.stop", false, "run no more seeds after one that failed")
-	plan  = flag.String("sim.plan", "", "the plan that all scripts follow; empty: the seed decides")
+	seeds = flag.Int("sim.seeds", 0, "number of seeds to run (default 8, or 200 with PEERCACHE_TESTS=all)")
+	first = flag.Uint64("sim.first", 1, "first seed to run")
+	seed  = flag.Uint64("sim.seed", 0, "run only this seed and report failures in full")
+	times = flag.Int("sim.times", 1, "number of times to run the seed given by -sim.seed")
+	stop  = flag.Bool("sim.stop", false, "stop after the first failing seed")
+	plan  = flag.String("sim.plan", "", "plan to use for every script (default: selected by the seed)")
 )
 
 func TestMain(m *testing.M) {
-	debug.SetGCPercent(200) // worlds are small and make much garbage
+	debug.SetGCPercent(200) // Runs have a small live heap but allocate heavily.
 	goleak.VerifyTestMain(m)
 }
 
@@ -35,8 +35,9 @@ func script(seed uint64) *sim.Script {
 	return sim.NewScript(seed)
 }
 
-// run plays a seed's script in a bubble and reports what was not kept.
-func run(t *testing.T, seed uint64, whole bool) {
+// run executes the script for seed in a synctest bubble and fails the test if
+// there are violations.
+func run(t *testing.T, seed uint64, allKeys bool) {
 	var result *sim.Result
 	s := script(seed)
 	synctest.Test(t, func(*testing.T) { result = sim.Run(s) })
@@ -44,14 +45,14 @@ func run(t *testing.T, seed uint64, whole bool) {
 	if len(violations) == 0 {
 		return
 	}
-	again := fmt.Sprintf("go test ./internal/testing/sim -run TestSeeds -sim.seed=%d -sim.times=20", seed)
+	rerun := fmt.Sprintf("go test ./internal/testing/sim -run TestSeeds -sim.seed=%d -sim.times=20", seed)
 	if *plan != "" {
-		again += " -sim.plan=" + *plan
+		rerun += " -sim.plan=" + *plan
 	}
-	t.Errorf("%s\nto run it again: %s", result.Report(violations, whole), again)
+	t.Errorf("%s\nto reproduce: %s", result.Report(violations, allKeys), rerun)
 }
 
-// TestSeeds plays scripts and judges what came of them.
+// TestSeeds runs the scripts for a range of seeds and checks their results.
 func TestSeeds(t *testing.T) {
 	if *seed != 0 {
 		t.Log(script(*seed))

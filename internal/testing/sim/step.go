@@ -2,7 +2,6 @@ package sim
 
 import (
 	"context"
-	"fmt"
 	"math"
 	"slices"
 	"time"
@@ -10,10 +9,10 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// step does one step of the script. Whatever makes no sense at that moment is
-// left out.
+// step executes one step of the script. Actions that do not apply in the
+// current state, such as killing a stopped node, are ignored.
 func (w *World) step(s Step) {
-	w.note("step %v", s)
+	w.tracef("step %v", s)
 	one, other := w.members[s.Node], w.members[s.Other]
 	switch s.Action {
 	case Kill:
@@ -38,24 +37,30 @@ func (w *World) step(s Step) {
 			w.shutdown(w.members[i])
 		}
 	case Cut:
-		w.cut(func(cuts map[[2]int]bool) { cuts[[2]int{s.Node, s.Other}], cuts[[2]int{s.Other, s.Node}] = true, true })
+		w.updateCuts(func(cuts map[[2]int]bool) {
+			cuts[[2]int{s.Node, s.Other}], cuts[[2]int{s.Other, s.Node}] = true, true
+		})
 		w.net.Cut(one.host.Name(), other.host.Name())
 	case CutOneWay:
-		w.cut(func(cuts map[[2]int]bool) { cuts[[2]int{s.Node, s.Other}] = true })
+		w.updateCuts(func(cuts map[[2]int]bool) { cuts[[2]int{s.Node, s.Other}] = true })
 		w.net.CutOneWay(one.host.Name(), other.host.Name())
 	case Resets:
-		w.cut(func(cuts map[[2]int]bool) { cuts[[2]int{s.Node, s.Other}], cuts[[2]int{s.Other, s.Node}] = true, true })
+		w.updateCuts(func(cuts map[[2]int]bool) {
+			cuts[[2]int{s.Node, s.Other}], cuts[[2]int{s.Other, s.Node}] = true, true
+		})
 		w.net.Resets(one.host.Name(), other.host.Name(), true)
-	case Split:
-		w.split(s.Nodes)
+	case Partition:
+		w.partition(s.Nodes)
 	case Isolate:
-		w.split(w.inGroup(leader))
+		w.partition(w.nodesInRole(leader))
 	case KillVoters:
 		w.killVoters(one)
 	case Heal:
 		w.healLinks()
 	case Reset:
-		w.disturb() // whose load it was waiting for may be asked no more
+		// A reset can disconnect a caller from a load in flight and cause a
+		// second load.
+		w.disturb()
 		w.net.Reset(one.host.Name(), other.host.Name())
 	case Slow:
 		w.setSlow(s)
@@ -66,41 +71,47 @@ func (w *World) step(s Step) {
 		w.backUp(one)
 	case Restore:
 		w.restore(one)
-	case Found:
-		w.refound(one)
-	case Lose:
-		w.packets.lost.Store(uint64(s.Count))
-	case Voted:
-		w.awaitVoted()
-	case Whole:
-		most := s.Time
-		if most == 0 {
-			most = wholeTime
+	case ResetGroup:
+		w.resetGroup(one)
+	case DropGossip:
+		w.packets.lossPercent.Store(uint64(s.Count))
+	case AwaitVoters:
+		w.awaitVoters()
+	case Converge:
+		limit := s.Time
+		if limit == 0 {
+			limit = convergeTimeout
 			w.background.Wait()
 		}
-		if !w.waitWhole(most) {
-			w.violate("agree", "the nodes do not agree within %v:\n%s", most, w.describe())
+		if !w.awaitConvergence(limit) {
+			w.violate("convergence", "cluster did not converge within %v:\n%s", limit, w.describe())
 		}
 	}
 }
 
-// refound founds the group of linearizable caches anew, as a person does who knows that others are dead.
-func (w *World) refound(m *member) {
+// resetGroup calls ResetGroup on m's node in the background, as an operator
+// would after confirming that the other voters are dead.
+func (w *World) resetGroup(m *member) {
 	w.mu.Lock()
 	node, running := m.node, m.running
 	w.mu.Unlock()
 	if running {
-		w.background.Go(func() { w.note("n%d founds the group anew: %v", m.number, node.ResetGroup(context.Background())) })
+		w.background.Go(func() {
+			w.tracef("n%d reset the Raft group: %v", m.number, node.ResetGroup(context.Background()))
+		})
 	}
 }
 
-// inGroup lists the running nodes that take themselves for one of some members of the group.
-func (w *World) inGroup(some func(peercache.GroupStats) []peercache.Member) (numbers []int) {
+// nodesInRole returns the indexes of the running nodes that have a given role
+// in the Raft group according to their own stats. The role function returns the
+// members that have the role.
+func (w *World) nodesInRole(role func(peercache.GroupStats) []peercache.Member) (numbers []int) {
 	for _, m := range w.members {
 		w.mu.Lock()
 		node, running := m.node, m.running
 		w.mu.Unlock()
-		if running && slices.ContainsFunc(some(node.Group()), func(o peercache.Member) bool { return o.Incarnation == node.Self().Incarnation }) {
+		isSelf := func(o peercache.Member) bool { return o.Incarnation == node.Self().Incarnation }
+		if running && slices.ContainsFunc(role(node.Group()), isSelf) {
 			numbers = append(numbers, m.number)
 		}
 	}
@@ -111,18 +122,21 @@ func leader(g peercache.GroupStats) []peercache.Member { return []peercache.Memb
 
 func voters(g peercache.GroupStats) []peercache.Member { return g.Voters }
 
-// awaitVoted waits until the group would survive another death.
-func (w *World) awaitVoted() {
-	for began := time.Now(); !w.voted(); time.Sleep(watchEvery) {
-		if time.Since(began) > wholeTime {
-			w.violate("agree", "the group is not whole within %v:\n%s", wholeTime, w.describe())
+// awaitVoters waits until the Raft group can tolerate another node failure. It
+// records a violation if it times out.
+func (w *World) awaitVoters() {
+	for start := time.Now(); !w.hasAllVoters(); time.Sleep(watchInterval) {
+		if time.Since(start) > convergeTimeout {
+			w.violate("convergence", "Raft group did not regain all members and voters within %v:\n%s",
+				convergeTimeout, w.describe())
 			return
 		}
 	}
 }
 
-// voted reports whether all nodes are ready in one epoch and know a leader, and three of them are the voters.
-func (w *World) voted() bool {
+// hasAllVoters reports whether all nodes have converged, are in the same epoch
+// and know a leader, and three of them are voters.
+func (w *World) hasAllVoters() bool {
 	var nodes []*peercache.Node
 	w.mu.Lock()
 	for _, m := range w.members {
@@ -132,22 +146,23 @@ func (w *World) voted() bool {
 	first := nodes[0].Group()
 	differs := func(n *peercache.Node) bool {
 		g := n.Group()
-		return g.Generation != first.Generation || g.Epoch != first.Epoch || g.Leader.Name == "" || len(g.Voters) != 3
+		return g.Generation != first.Generation || g.Epoch != first.Epoch ||
+			g.Leader.Name == "" || len(g.Voters) != 3
 	}
-	return !slices.ContainsFunc(nodes, differs) && len(w.inGroup(voters)) == 3 && agree(nodes)
+	return !slices.ContainsFunc(nodes, differs) && len(w.nodesInRole(voters)) == 3 && converged(nodes)
 }
 
-// killVoters kills two of the three voters, and spares one member.
+// killVoters kills two of the three Raft voters, but never the spared member.
 func (w *World) killVoters(spared *member) {
-	victims := slices.DeleteFunc(w.inGroup(voters), func(i int) bool { return i == spared.number })
+	victims := slices.DeleteFunc(w.nodesInRole(voters), func(i int) bool { return i == spared.number })
 	for _, i := range victims[:min(2, len(victims))] {
 		w.kill(w.members[i], false)
 	}
 }
 
-// healLinks ends all cuts and resets of links.
+// healLinks restores all links that are cut or respond with resets.
 func (w *World) healLinks() {
-	w.cut(func(cuts map[[2]int]bool) { clear(cuts) })
+	w.updateCuts(func(cuts map[[2]int]bool) { clear(cuts) })
 	w.net.HealAll()
 	for _, one := range w.members {
 		for _, other := range w.members[:one.number] {
@@ -156,8 +171,9 @@ func (w *World) healLinks() {
 	}
 }
 
-// killedLocked notes which keys lose an owner with a member.
-func (w *World) killedLocked(m *member) {
+// recordKillLocked records the current time for each key that m owns, because
+// killing m removes one of the key's owners.
+func (w *World) recordKillLocked(m *member) {
 	keys := make(map[[2]string]bool)
 	for _, call := range slices.Concat(w.script.Clients...) {
 		for _, key := range call.Keys {
@@ -165,13 +181,15 @@ func (w *World) killedLocked(m *member) {
 		}
 	}
 	for k := range keys {
-		if slices.ContainsFunc(m.node.Owners(k[0], k[1]), func(o peercache.Member) bool { return o.Addr == addrOf(m.number) }) {
-			w.unrest.killedAt[k] = append(w.unrest.killedAt[k], time.Since(w.began))
+		isKilled := func(o peercache.Member) bool { return o.Addr == addrOf(m.number) }
+		if slices.ContainsFunc(m.node.Owners(k[0], k[1]), isKilled) {
+			w.faults.killedAt[k] = append(w.faults.killedAt[k], time.Since(w.startTime))
 		}
 	}
 }
 
-// kill ends a node's process. With silent no other is told.
+// kill terminates m's node. If silent is true, its peers are not notified that
+// its connections are gone.
 func (w *World) kill(m *member, silent bool) {
 	w.mu.Lock()
 	if !m.running {
@@ -179,8 +197,8 @@ func (w *World) kill(m *member, silent bool) {
 		return
 	}
 	m.running, m.paused = false, false
-	w.killedLocked(m)
-	w.outLocked(m)
+	w.recordKillLocked(m)
+	w.markOutLocked(m)
 	w.changedLocked()
 	w.mu.Unlock()
 	if silent {
@@ -191,7 +209,8 @@ func (w *World) kill(m *member, silent bool) {
 	m.node.Close()
 }
 
-// start starts a node in the background.
+// start starts m's node in the background. If the node is leaving, it restarts
+// after its shutdown completes.
 func (w *World) start(m *member) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -200,7 +219,7 @@ func (w *World) start(m *member) {
 
 func (w *World) startLocked(m *member) {
 	if m.running || m.starting {
-		m.again = m.leaving
+		m.restartAfterLeave = m.leaving
 		return
 	}
 	m.starting = true
@@ -211,20 +230,20 @@ func (w *World) startLocked(m *member) {
 		defer w.mu.Unlock()
 		m.starting = false
 		if err != nil {
-			w.found.violations = append(w.found.violations, Violation{Kind: "start", Text: fmt.Sprintf("n%d does not start: %v", m.number, err)})
+			w.violateLocked("start", "n%d failed to start: %v", m.number, err)
 			return
 		}
 		m.node, m.caches, m.running, m.paused, m.leaving, m.fresh = node, caches, true, false, false, true
 		w.setDomainLocked(m, 0)
-		m.last, m.touched = 0, time.Since(w.began)
-		w.joinedLocked(m)
+		m.lastDomain, m.lastDisturbed = 0, time.Since(w.startTime)
+		w.joinDomainLocked(m)
 		w.changedLocked()
 	})
 }
 
-// joinedLocked puts a node that has just started into the domain of the
-// others, when they have one and are well.
-func (w *World) joinedLocked(m *member) {
+// joinDomainLocked adds a newly started member to the domain of the other
+// running members, provided that they share a domain and no fault is active.
+func (w *World) joinDomainLocked(m *member) {
 	if len(w.links.cuts) > 0 {
 		return
 	}
@@ -253,16 +272,16 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 		return nil, nil, err
 	}
 	caches := make(map[string]*peercache.Cache[string])
-	if w.bare(m.number) {
+	if w.isCacheless(m.number) {
 		return node, caches, nil
 	}
 	names := cacheNames
-	if w.script.agreed() {
-		names = agreedNames
+	if w.script.linearizable() {
+		names = linearCacheNames
 	}
 	for _, name := range names {
 		var options peercache.Options[string]
-		if isAgreed(name) {
+		if isLinearizable(name) {
 			options.Consistency, options.OnQuorumLoss = peercache.Linearizable, peercache.QuorumLossFail
 		}
 		switch name {
@@ -272,7 +291,9 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 			options.MaxBytes = fullBytes
 		}
 		if hasLoader(name) {
-			options.Load = func(ctx context.Context, key string) (string, error) { return w.load(ctx, m, name, key) }
+			options.Load = func(ctx context.Context, key string) (string, error) {
+				return w.load(ctx, m, name, key)
+			}
 		}
 		cache, err := peercache.New(node, name, options)
 		if err != nil {
@@ -284,40 +305,41 @@ func (w *World) startNode(m *member) (*peercache.Node, map[string]*peercache.Cac
 	return node, caches, nil
 }
 
-// silence is from what delay on the other end of a link seems silent.
-const silence = 500 * time.Millisecond
+// unresponsiveDelay is the link delay at or above which the far end appears
+// unresponsive.
+const unresponsiveDelay = 500 * time.Millisecond
 
-// setSlow notes that a link is slow from now on, or is not any more: what was
-// sent before stays slow. A member that is slow to reach more than one other is as good as
-// cut off.
+// setSlow records that a link becomes slow or recovers. A recovered link still
+// counts as slow until its delayed packets have arrived. More than one slow
+// link is treated like a partition.
 func (w *World) setSlow(s Step) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	link := [2]int{s.Node, s.Other}
-	if s.Time < silence {
-		if until, slow := w.links.slowed[link]; slow && until == forEver {
-			w.links.slowed[link] = time.Since(w.began) + w.links.lastSlow
+	if s.Time < unresponsiveDelay {
+		if until, slow := w.links.slowUntil[link]; slow && until == forever {
+			w.links.slowUntil[link] = time.Since(w.startTime) + w.links.maxDelay
 		}
 		return
 	}
-	w.links.slow, w.links.lastSlow = true, max(w.links.lastSlow, s.Time)
-	w.links.slowed[link] = forEver
+	w.links.slow, w.links.maxDelay = true, max(w.links.maxDelay, s.Time)
+	w.links.slowUntil[link] = forever
 	w.disturbLocked()
-	if w.apartLocked() {
+	if w.multipleSlowLinksLocked() {
 		for _, m := range w.members {
 			w.setDomainLocked(m, 0)
 		}
 	}
 }
 
-const forEver time.Duration = math.MaxInt64
+const forever time.Duration = math.MaxInt64
 
-// apartLocked reports whether more than one link is so slow that its ends may
-// take each other for dead.
-func (w *World) apartLocked() bool {
+// multipleSlowLinksLocked reports whether more than one link is slow enough for
+// its endpoints to declare each other dead.
+func (w *World) multipleSlowLinksLocked() bool {
 	slow := 0
-	for _, until := range w.links.slowed {
-		if until > time.Since(w.began) {
+	for _, until := range w.links.slowUntil {
+		if until > time.Since(w.startTime) {
 			slow++
 		}
 	}
@@ -328,8 +350,8 @@ func (w *World) endSlow() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.links.slow = false
-	for link := range w.links.slowed {
-		w.links.slowed[link] = time.Since(w.began) + w.links.lastSlow
+	for link := range w.links.slowUntil {
+		w.links.slowUntil[link] = time.Since(w.startTime) + w.links.maxDelay
 	}
 }
 
@@ -339,8 +361,8 @@ func (w *World) pause(m *member) {
 		w.mu.Unlock()
 		return
 	}
-	m.paused, m.touched = true, time.Since(w.began)
-	w.outLocked(m)
+	m.paused, m.lastDisturbed = true, time.Since(w.startTime)
+	w.markOutLocked(m)
 	w.mu.Unlock()
 	m.host.Pause()
 }
@@ -350,13 +372,13 @@ func (w *World) resume(m *member) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if m.paused && m.domain == 0 && len(w.links.cuts) == 0 && !w.links.slow && !m.skewed {
-		m.back = m.last
+		m.resumeDomain = m.lastDomain
 	}
-	m.paused, m.touched = false, time.Since(w.began)
+	m.paused, m.lastDisturbed = false, time.Since(w.startTime)
 	w.changedLocked()
 }
 
-// shutdown lets a node leave in the background.
+// shutdown gracefully shuts down m's node in the background.
 func (w *World) shutdown(m *member) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -365,38 +387,41 @@ func (w *World) shutdown(m *member) {
 	}
 	m.leaving = true
 	w.disturbLocked()
-	w.partLocked()
-	// It may have been the last heir of another one that leaves.
-	if slices.ContainsFunc(w.members, func(m *member) bool { return m.running && m.leaving && !w.hasHeirLocked(m) }) {
-		w.lossLocked()
+	w.checkRelayLossLocked()
+	// m may have been the last handoff target of another leaving member.
+	if slices.ContainsFunc(w.members, func(m *member) bool {
+		return m.running && m.leaving && !w.hasHandoffTargetLocked(m)
+	}) {
+		w.recordLossLocked()
 	}
 	node := m.node
 	w.background.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), leaveTime)
+		ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 		defer cancel()
 		err := node.Shutdown(ctx)
 		w.mu.Lock()
 		defer w.mu.Unlock()
 		if m.node != node || !m.running {
-			return // it was killed meanwhile
+			return // The node was killed during its shutdown.
 		}
-		w.noteLocked("n%d has left: %v", m.number, err)
+		w.tracefLocked("n%d has left: %v", m.number, err)
 		m.running, m.leaving, m.paused = false, false, false
 		m.host.Resume()
 		if err != nil {
-			w.outLocked(m)
+			w.markOutLocked(m)
 		}
 		w.setDomainLocked(m, 0)
-		if m.again {
-			m.again = false
+		if m.restartAfterLeave {
+			m.restartAfterLeave = false
 			w.startLocked(m)
 		}
 		w.changedLocked()
 	})
 }
 
-// split cuts some nodes from all others, and ends other cuts.
-func (w *World) split(nodes []int) {
+// partition disconnects the given nodes from all other nodes, replacing any
+// earlier cuts.
+func (w *World) partition(nodes []int) {
 	in := make(map[int]bool)
 	for _, i := range nodes {
 		in[i] = true
@@ -409,7 +434,7 @@ func (w *World) split(nodes []int) {
 			rest = append(rest, hostOf(i))
 		}
 	}
-	w.cut(func(cuts map[[2]int]bool) {
+	w.updateCuts(func(cuts map[[2]int]bool) {
 		clear(cuts)
 		for i := range w.members {
 			for j := range w.members {
@@ -422,14 +447,15 @@ func (w *World) split(nodes []int) {
 	w.net.Partition(side, rest)
 }
 
-// farOff is from where on a clock keeps its node out of the tables.
-const farOff = 400 * time.Millisecond
+// maxTolerableSkew is the clock offset above which a node is assumed to be
+// excluded from the routing table.
+const maxTolerableSkew = 400 * time.Millisecond
 
 func (w *World) skew(m *member, s Step) {
 	w.mu.Lock()
-	m.skewed, m.touched = s.Time.Abs() > farOff, time.Since(w.began)
+	m.skewed, m.lastDisturbed = s.Time.Abs() > maxTolerableSkew, time.Since(w.startTime)
 	if m.skewed && m.running {
-		w.outLocked(m)
+		w.markOutLocked(m)
 	}
 	w.disturbLocked()
 	w.mu.Unlock()

@@ -19,150 +19,169 @@ import (
 )
 
 const (
-	port       = "7600"
-	probeHost  = "10.9.9.9"
-	watchEvery = 25 * time.Millisecond
-	startTime  = time.Minute      // in which the nodes must agree for the first time
-	wholeTime  = 30 * time.Second // and again, after all is healed
-	leaveTime  = 30 * time.Second // of one Shutdown
-	settleTime = 2500 * time.Millisecond
-	callTime   = 10 * time.Second // of one call of a client
-	largeTime  = time.Minute      // that, for large values
+	port             = "7600"
+	probeHost        = "10.9.9.9"
+	watchInterval    = 25 * time.Millisecond
+	startTimeout     = time.Minute      // time allowed for the initial convergence
+	convergeTimeout  = 30 * time.Second // time allowed for convergence after a fault
+	shutdownTimeout  = 30 * time.Second // timeout of a graceful shutdown
+	settleTime       = 2500 * time.Millisecond
+	callTimeout      = 10 * time.Second // timeout of a client call
+	largeCallTimeout = time.Minute      // timeout of a client call with large values
 
-	endlessTime = 2 * time.Minute // of a call without a deadline
+	// noDeadlineCutoff is the time after which a call without a deadline is
+	// canceled.
+	noDeadlineCutoff = 2 * time.Minute
 
-	// Some worlds rest in the end until the audit has read each write for the last time, and tombstones have gone.
-	// That is more work than the rest of a script. The others have to be in order sooner.
-	restTime  = 75 * time.Second
-	restOneIn = 10
+	// One run in soakEvery idles for soakTime at the end, so that the audit
+	// finishes checking every write and tombstones expire. This costs more than
+	// the rest of the script, so the other runs skip it and must be consistent
+	// sooner.
+	soakTime  = 75 * time.Second
+	soakEvery = 10
 )
 
-// A Result is what came of a script.
+// A Result is the record of one simulation run. Call [Result.Check] to verify
+// it.
 type Result struct {
 	Script     *Script
 	History    *History
-	Violations []Violation // found while the world ran
-	Trace      []string    // what happened to nodes, links and members
+	Violations []Violation // violations detected during the run
+	Trace      []string    // log of node, link and membership events
 	ancestors  map[int]map[int]bool
-	disturbed  []time.Duration               // when members came, went or stood still, and when all agreed again
-	cut        []time.Duration               // when links were cut or healed
-	killed     map[[2]string][]time.Duration // when owners of a key were
-	restores   []restored
+	// disturbed holds the times at which the cluster was disturbed by a fault
+	// or membership change, or converged again.
+	disturbed []time.Duration
+	cut       []time.Duration // times at which links were cut or healed
+	// killed holds, for each key, the times at which one of its owners was
+	// killed.
+	killed   map[[2]string][]time.Duration
+	restores []restoreRecord
 }
 
-// A Violation is a promise that was not kept.
+// A Violation describes a guarantee that the cluster failed to uphold.
 type Violation struct {
 	Kind string
 	Text string
-	Key  [2]string // cache and key; "" where it is about none
+	Key  [2]string // affected cache and key, if any
 }
 
-// A member is one node and what the world knows of it.
+// A member is a simulated host, its current node and its fault state.
 type member struct {
 	number int
 	host   *memnet.Host
 
-	// World.mu guards all below.
-	node     *peercache.Node
-	caches   map[string]*peercache.Cache[string]
-	running  bool
-	starting bool
-	leaving  bool
-	touched  time.Duration // when it started, stood still or got another clock last
-	again    bool          // it is to start when it has left
-	fresh    bool          // it has started, and not agreed with the others since
-	paused   bool
-	skewed   bool            // its clock is so far off that it stays out of the tables
-	out      bool            // killed, paused or cut off since all agreed last
-	sees     map[uint64]bool // the members of its view, by what it tells of them
-	domain   int
-	last     int // its last domain that was one; or that of the others, since they went on without it
-	back     int // that, while it goes on after a pause and has none again yet
-	flux     int
+	// The following fields are guarded by World.mu.
+	node              *peercache.Node
+	caches            map[string]*peercache.Cache[string]
+	running           bool
+	starting          bool
+	leaving           bool
+	lastDisturbed     time.Duration // time of the last start, pause, resume or clock change
+	restartAfterLeave bool          // start again once the shutdown completes
+	fresh             bool          // started, but not yet converged
+	paused            bool
+	skewed            bool            // excluded from the routing table for clock skew
+	out               bool            // killed, paused or excluded since the last convergence
+	sees              map[uint64]bool // incarnations in the node's view, from its events
+	domain            int
+	// lastDomain is the member's latest nonzero domain. For a paused member, it
+	// is the domain that the other members formed during the pause.
+	lastDomain int
+	// resumeDomain equals lastDomain from the end of a pause until the member
+	// has a domain again, and is 0 otherwise.
+	resumeDomain  int
+	domainChanges int
 }
 
-// A World is a cluster under a script.
+// A World is a simulated cluster that is executing a Script.
 type World struct {
-	script  *Script
-	net     *memnet.Network
-	packets *packets
-	began   time.Time
-	history *History
+	script    *Script
+	net       *memnet.Network
+	packets   *packetFilter
+	startTime time.Time
+	history   *History
 
-	background sync.WaitGroup // starts and shutdowns under way
+	background sync.WaitGroup // starts, shutdowns, backups and restores in flight
 
-	mu      sync.Mutex // guards all below
-	members []*member
-	changed chan struct{} // closed when a member's state changes
-	links   links
-	unrest  unrest
-	domains domains
-	found   found
-	seq     int64
-	frames  int64         // of requests, that were sent until the watcher looked last
-	counted time.Duration // when that was, since began
-	loads   int
-	random  *rand.Rand
-	backups backups
-	stopped bool // clients make no more calls
+	mu       sync.Mutex // guards the following fields
+	members  []*member
+	changed  chan struct{} // closed and replaced on each member state change
+	links    linkState
+	faults   faultLog
+	domains  domains
+	findings findings
+	seq      int64
+	frames   int64         // request frame count at the last rate check
+	framesAt time.Duration // time of the last rate check, since startTime
+	loads    int
+	random   *rand.Rand
+	backups  backupState
+	stopped  bool // set when clients must stop making calls
 }
 
-// links are those between two members that are not as they should be.
-type links struct {
-	cuts     map[[2]int]bool          // from, to
-	slowed   map[[2]int]time.Duration // those that seem silent at one end, from, to: until when, after World.began
-	relinked map[[2]int]time.Duration // when they were last cut or healed, by the lesser number first
-	slow     bool                     // some are slow now
-	lastSlow time.Duration            // the longest delay of a slow link
+// linkState records the faults on links between members. Times are relative to
+// the start of the run.
+type linkState struct {
+	cuts map[[2]int]bool // cuts is the set of cut links, keyed by (from, to).
+	// slowUntil holds the time until which each slow link appears unresponsive,
+	// keyed by (from, to).
+	slowUntil map[[2]int]time.Duration
+	// changedAt holds the time at which each link was last cut or healed, keyed
+	// by its endpoints in ascending order.
+	changedAt map[[2]int]time.Duration
+	slow      bool          // true from the first slow link until the final heal
+	maxDelay  time.Duration // longest delay of any slow link
 }
 
-// unrest is what the judge has to make allowances for.
-type unrest struct {
+// A faultLog records the faults that the checker must allow for.
+type faultLog struct {
 	losses    int
 	weak      bool
 	unsettled bool
-	disturbed []time.Duration // when something was done to the cluster, after World.began
+	disturbed []time.Duration // times of faults and membership changes
 	killedAt  map[[2]string][]time.Duration
 	cutAt     []time.Duration
 }
 
-// domains number the parts into which the members fell.
+// domains allocates domain numbers and records the ancestors of each domain.
 type domains struct {
 	last      int
 	ancestors map[int]map[int]bool
 }
 
-// found is what the watcher and the judge found.
-type found struct {
+// findings holds the violations and trace lines collected during a run.
+type findings struct {
 	violations []Violation
 	trace      []string
 }
 
-// Run plays a script. It must be called in a bubble of [testing/synctest].
+// Run executes script and returns the recorded result. It must be called inside
+// a [testing/synctest] bubble.
 func Run(script *Script) *Result {
 	w := &World{
-		script:  script,
-		net:     memnet.New(),
-		began:   time.Now(),
-		history: new(History),
-		changed: make(chan struct{}),
-		random:  rand.New(rand.NewPCG(script.Seed, 1)),
-		packets: &packets{random: rand.New(rand.NewPCG(script.Seed, 2))},
+		script:    script,
+		net:       memnet.New(),
+		startTime: time.Now(),
+		history:   new(History),
+		changed:   make(chan struct{}),
+		random:    rand.New(rand.NewPCG(script.Seed, 1)),
+		packets:   &packetFilter{random: rand.New(rand.NewPCG(script.Seed, 2))},
 	}
 	w.links.cuts = make(map[[2]int]bool)
-	w.links.slowed, w.links.relinked = make(map[[2]int]time.Duration), make(map[[2]int]time.Duration)
+	w.links.slowUntil, w.links.changedAt = make(map[[2]int]time.Duration), make(map[[2]int]time.Duration)
 	w.domains.ancestors = make(map[int]map[int]bool)
-	w.unrest.killedAt = make(map[[2]string][]time.Duration)
+	w.faults.killedAt = make(map[[2]string][]time.Duration)
 	w.net.DelayAll(script.Delay)
 	w.net.RateAll(script.Rate)
 	w.net.JitterAll(script.Jitter, script.Seed)
 	for i := range script.Nodes {
 		w.members = append(w.members, &member{number: i, host: w.net.Host(hostOf(i))})
-		if script.agreed() {
+		if script.linearizable() {
 			w.members[i].host.SetRate(0.98 + 0.04*float64(i)/float64(script.Nodes-1))
 		}
 	}
-	if script.Saved > 0 {
+	if script.SnapshotEvery > 0 {
 		dirs, err := os.MkdirTemp("", "sim")
 		if err != nil {
 			w.violate("disk", "%v", err)
@@ -172,7 +191,17 @@ func Run(script *Script) *Result {
 	}
 	w.play()
 	w.end()
-	return &Result{Script: script, History: w.history, Violations: w.found.violations, Trace: w.found.trace, ancestors: w.domains.ancestors, disturbed: w.unrest.disturbed, cut: w.unrest.cutAt, killed: w.unrest.killedAt, restores: w.backups.restores}
+	return &Result{
+		Script:     script,
+		History:    w.history,
+		Violations: w.findings.violations,
+		Trace:      w.findings.trace,
+		ancestors:  w.domains.ancestors,
+		disturbed:  w.faults.disturbed,
+		cut:        w.faults.cutAt,
+		killed:     w.faults.killedAt,
+		restores:   w.backups.restores,
+	}
 }
 
 func (w *World) play() {
@@ -183,15 +212,15 @@ func (w *World) play() {
 		}
 	}
 	w.background.Wait()
-	if !w.waitWhole(startTime) {
-		w.violate("agree", "the nodes do not agree after their start")
+	if !w.awaitConvergence(startTimeout) {
+		w.violate("convergence", "cluster did not converge after startup")
 		return
 	}
 	stop := make(chan struct{})
 	var watcher, clients sync.WaitGroup
 	watcher.Go(func() { w.watch(stop) })
 	for i, calls := range w.script.Clients {
-		if w.bare(i % w.script.Nodes) {
+		if w.isCacheless(i % w.script.Nodes) {
 			continue
 		}
 		clients.Go(func() { w.client(i, i%w.script.Nodes, calls) })
@@ -201,34 +230,35 @@ func (w *World) play() {
 		w.step(s)
 	}
 	w.heal()
-	healed := w.waitWhole(wholeTime)
+	healed := w.awaitConvergence(convergeTimeout)
 	w.stop()
 	clients.Wait()
 	close(stop)
 	watcher.Wait()
 	if !healed {
-		w.violate("agree", "the nodes do not agree within %v after all was healed:\n%s", wholeTime, w.describe())
+		w.violate("convergence", "cluster did not converge within %v after all faults were healed:\n%s",
+			convergeTimeout, w.describe())
 		return
 	}
 	time.Sleep(settleTime)
-	if w.script.Seed%restOneIn == 0 {
-		time.Sleep(restTime)
+	if w.script.Seed%soakEvery == 0 {
+		time.Sleep(soakTime)
 	}
-	if !w.waitWhole(wholeTime) {
-		w.violate("agree", "the nodes do not agree any more:\n%s", w.describe())
+	if !w.awaitConvergence(convergeTimeout) {
+		w.violate("convergence", "cluster diverged again after converging:\n%s", w.describe())
 		return
 	}
 	w.inspect()
 }
 
-// heal ends all faults and starts all nodes.
+// heal ends all faults and starts every node that is not running.
 func (w *World) heal() {
-	w.note("heal all")
+	w.tracef("healing all faults")
 	for _, m := range w.members {
 		m.host.SetSkew(0)
 		w.resume(m)
 	}
-	w.packets.lost.Store(0)
+	w.packets.lossPercent.Store(0)
 	w.endSlow()
 	w.net.DelayAll(w.script.Delay)
 	w.net.JitterAll(w.script.Jitter, w.script.Seed)
@@ -237,7 +267,7 @@ func (w *World) heal() {
 	for _, m := range w.members {
 		w.mu.Lock()
 		if m.skewed {
-			m.skewed, m.touched = false, time.Since(w.began)
+			m.skewed, m.lastDisturbed = false, time.Since(w.startTime)
 		}
 		w.mu.Unlock()
 		w.start(m)
@@ -245,7 +275,7 @@ func (w *World) heal() {
 	w.background.Wait()
 }
 
-// end closes all and looks for goroutines that are left.
+// end closes all nodes and the network, and checks for leaked goroutines.
 func (w *World) end() {
 	w.stop()
 	w.background.Wait()
@@ -255,19 +285,20 @@ func (w *World) end() {
 		}
 	}
 	w.net.Close()
-	if left := leftover(); left != "" {
-		w.violate("goroutines", "left behind:\n%s", left)
+	if left := leakedGoroutines(); left != "" {
+		w.violate("goroutine leak", "still running after Close:\n%s", left)
 	}
 }
 
-// bare reports whether there are no caches on a node.
-func (w *World) bare(node int) bool { return slices.Contains(w.script.Bare, node) }
+// isCacheless reports whether the script creates no caches on the given node.
+func (w *World) isCacheless(node int) bool { return slices.Contains(w.script.Cacheless, node) }
 
 func hostOf(i int) string { return fmt.Sprintf("10.0.0.%d", i+1) }
 
 func addrOf(i int) string { return hostOf(i) + ":" + port }
 
-// config is the configuration of a node, with an open listener.
+// config restarts m's host, opens a listener on it, and returns the
+// configuration for a new node.
 func (w *World) config(m *member) (peercache.Config, error) {
 	w.mu.Lock()
 	m.sees = make(map[uint64]bool)
@@ -280,35 +311,35 @@ func (w *World) config(m *member) (peercache.Config, error) {
 	c := peercache.Config{
 		Name:              fmt.Sprint("n", m.number),
 		Listener:          listener,
-		ReplicationFactor: w.script.Copies,
-		MaxBytes:          w.script.Pieces,
+		ReplicationFactor: w.script.ReplicationFactor,
+		MaxBytes:          w.script.MaxBytes,
 		DialContext:       w.packets.dialer(m.host.DialContext),
 		Events: &peercache.Events{
 			MemberJoined: func(p peercache.Member) {
-				w.note("n%d sees %s, %s", m.number, p.Name, p.State)
+				w.tracef("n%d sees %s, %s", m.number, p.Name, p.State)
 				w.mu.Lock()
 				defer w.mu.Unlock()
 				m.sees[p.Incarnation] = true
 			},
-			MemberChanged: func(_, p peercache.Member) { w.note("n%d sees %s, %s", m.number, p.Name, p.State) },
+			MemberChanged: func(_, p peercache.Member) { w.tracef("n%d sees %s, %s", m.number, p.Name, p.State) },
 			MemberLeft: func(p peercache.Member) {
-				w.note("n%d sees %s no more", m.number, p.Name)
-				w.dropped(m, p)
+				w.tracef("n%d removed %s from its view", m.number, p.Name)
+				w.checkMemberRemoval(m, p)
 			},
-			ReplicaMismatch: func(d report.Disagreement) { w.disagreed(m, d) },
+			ReplicaMismatch: func(d report.Disagreement) { w.onReplicaMismatch(m, d) },
 		},
 		AuditSampleEvery: 1,
 		Heartbeat:        peercache.Heartbeat{Timeout: w.script.Timeout, Interval: w.script.Interval},
 		Logger:           slog.New(slog.DiscardHandler),
 	}
-	if w.script.agreed() {
+	if w.script.linearizable() {
 		c.Consensus = consensus.New(consensus.Options{})
 	}
 	if w.backups.dirs != "" {
-		c.SnapshotDir, c.SnapshotEvery = filepath.Join(w.backups.dirs, c.Name), w.script.Saved
+		c.SnapshotDir, c.SnapshotEvery = filepath.Join(w.backups.dirs, c.Name), w.script.SnapshotEvery
 	}
 	if w.script.Large {
-		c.MaxBytes, c.MaxValueBytes = 1<<30, max(w.script.Size+1<<10, 16<<20)
+		c.MaxBytes, c.MaxValueBytes = 1<<30, max(w.script.ValueSize+1<<10, 16<<20)
 	}
 	for i := range w.script.Nodes {
 		if i == m.number || !slices.Contains(w.script.Unlisted, i) {
@@ -318,11 +349,11 @@ func (w *World) config(m *member) (peercache.Config, error) {
 	return c, nil
 }
 
-// note writes a line into the trace.
-func (w *World) note(format string, args ...any) {
+// tracef appends a formatted line to the trace.
+func (w *World) tracef(format string, args ...any) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.noteLocked(format, args...)
+	w.tracefLocked(format, args...)
 }
 
 func (w *World) disturb() {
@@ -331,48 +362,65 @@ func (w *World) disturb() {
 	w.disturbLocked()
 }
 
-// disturbLocked notes that tables are about to change.
+// disturbLocked records that the routing tables are about to change.
 func (w *World) disturbLocked() {
-	w.unrest.unsettled = true
-	w.unrest.disturbed = append(w.unrest.disturbed, time.Since(w.began))
+	w.faults.unsettled = true
+	w.faults.disturbed = append(w.faults.disturbed, time.Since(w.startTime))
 }
 
-func (w *World) noteLocked(format string, args ...any) {
-	w.found.trace = append(w.found.trace, fmt.Sprintf("%5d       %10v ", w.seq, time.Since(w.began).Round(time.Microsecond))+fmt.Sprintf(format, args...))
+func (w *World) tracefLocked(format string, args ...any) {
+	prefix := fmt.Sprintf("%5d       %10v ", w.seq, time.Since(w.startTime).Round(time.Microsecond))
+	w.findings.trace = append(w.findings.trace, prefix+fmt.Sprintf(format, args...))
 }
 
 func (w *World) violate(kind, format string, args ...any) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.found.violations = append(w.found.violations, Violation{Kind: kind, Text: fmt.Sprintf(format, args...)})
+	w.violateLocked(kind, format, args...)
 }
 
-// changedLocked wakes those that wait for a member's state.
+func (w *World) violateLocked(kind, format string, args ...any) {
+	v := Violation{Kind: kind, Text: fmt.Sprintf(format, args...)}
+	w.findings.violations = append(w.findings.violations, v)
+}
+
+// changedLocked wakes the goroutines that are waiting for a member's state to
+// change.
 func (w *World) changedLocked() {
 	close(w.changed)
 	w.changed = make(chan struct{})
 }
 
-// markLocked is the present moment on a member.
-func (w *World) markLocked(m *member) Mark {
+// nowLocked returns the current Instant on m, with a new sequence number.
+func (w *World) nowLocked(m *member) Instant {
 	w.seq++
-	still := slices.ContainsFunc(w.members, func(m *member) bool { return m.paused })
-	return Mark{Seq: w.seq, At: time.Since(w.began), Domain: m.domain, Flux: m.flux, Back: m.back, Losses: w.unrest.losses, Weak: w.unrest.weak || m.leaving, Slow: w.links.slow, Still: still}
+	anyPaused := slices.ContainsFunc(w.members, func(m *member) bool { return m.paused })
+	return Instant{
+		Seq:           w.seq,
+		At:            time.Since(w.startTime),
+		Domain:        m.domain,
+		DomainChanges: m.domainChanges,
+		ResumeDomain:  m.resumeDomain,
+		Losses:        w.faults.losses,
+		Weak:          w.faults.weak || m.leaving,
+		Slow:          w.links.slow,
+		AnyPaused:     anyPaused,
+	}
 }
 
-// enter waits until a member's process runs, and marks the moment. ok is
-// false when the clients are to stop.
-func (w *World) enter(m *member) (caches map[string]*peercache.Cache[string], mark Mark, ok bool) {
+// beginCall waits until m is running and not paused, and returns its caches and
+// the call's start instant. ok is false if clients must stop.
+func (w *World) beginCall(m *member) (caches map[string]*peercache.Cache[string], instant Instant, ok bool) {
 	for {
 		w.mu.Lock()
 		switch {
 		case w.stopped:
 			w.mu.Unlock()
-			return nil, mark, false
+			return nil, instant, false
 		case m.running && !m.paused:
-			caches, mark = m.caches, w.markLocked(m)
+			caches, instant = m.caches, w.nowLocked(m)
 			w.mu.Unlock()
-			return caches, mark, true
+			return caches, instant, true
 		}
 		changed := w.changed
 		w.mu.Unlock()
@@ -380,17 +428,18 @@ func (w *World) enter(m *member) (caches map[string]*peercache.Cache[string], ma
 	}
 }
 
-// leave marks the moment when a call has returned. What a paused process got
-// while it was stopped it has when it goes on.
-func (w *World) leave(m *member) Mark {
-	w.awaitGoing(m, nil)
+// endCall returns the instant at which a call on m returned. If m is paused,
+// endCall waits for it to resume, because a paused process cannot observe a
+// result.
+func (w *World) endCall(m *member) Instant {
+	w.awaitResumed(m, nil)
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.markLocked(m)
+	return w.nowLocked(m)
 }
 
-// awaitGoing waits until a member is not paused.
-func (w *World) awaitGoing(m *member, ended <-chan struct{}) {
+// awaitResumed waits until m is not paused or cancel is closed.
+func (w *World) awaitResumed(m *member, cancel <-chan struct{}) {
 	for {
 		w.mu.Lock()
 		paused, changed := m.paused, w.changed
@@ -400,7 +449,7 @@ func (w *World) awaitGoing(m *member, ended <-chan struct{}) {
 		}
 		select {
 		case <-changed:
-		case <-ended:
+		case <-cancel:
 			return
 		}
 	}
@@ -413,40 +462,49 @@ func (w *World) stop() {
 	w.changedLocked()
 }
 
-// load is the loader of all caches on one member.
+// load is the loader for all caches on m. It returns a unique value after a
+// random delay and records the load in the history.
 func (w *World) load(ctx context.Context, m *member, cache, key string) (string, error) {
 	w.mu.Lock()
-	op := &Op{Client: -1, Node: m.number, Kind: Load, Cache: cache, Key: key, Call: w.markLocked(m), Outcome: Unknown}
+	op := &Op{
+		Client:  -1,
+		Node:    m.number,
+		Kind:    Load,
+		Cache:   cache,
+		Key:     key,
+		Call:    w.nowLocked(m),
+		Outcome: Unknown,
+	}
 	w.loads++
 	op.Value = fmt.Sprint("L", w.loads)
-	var takes time.Duration
-	if w.script.Loading > 0 {
-		takes = time.Duration(w.random.Int64N(int64(w.script.Loading)))
+	var duration time.Duration
+	if w.script.MaxLoadTime > 0 {
+		duration = time.Duration(w.random.Int64N(int64(w.script.MaxLoadTime)))
 	}
 	w.mu.Unlock()
-	timer := time.NewTimer(takes)
+	timer := time.NewTimer(duration)
 	defer timer.Stop()
 	select {
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	w.awaitGoing(m, ctx.Done())
+	w.awaitResumed(m, ctx.Done())
 	op.Err = ctx.Err()
 	w.mu.Lock()
 	if op.Err == nil {
 		op.Outcome = Done
 	}
-	op.Return = w.markLocked(m)
+	op.Return = w.nowLocked(m)
 	w.mu.Unlock()
 	w.history.add(op)
 	return w.pad(op.Value), op.Err
 }
 
-// pad makes a value as long as the script wants it.
+// pad extends value to the script's ValueSize.
 func (w *World) pad(value string) string {
-	n := w.script.Size - len(value) - 1
+	n := w.script.ValueSize - len(value) - 1
 	if w.script.Large {
-		n /= 1 << (shardOf("", value) % 3) // some are smaller
+		n /= 1 << (shardOf("", value) % 3) // vary the size: full, half or quarter
 	}
 	if n <= 0 {
 		return value
