@@ -387,7 +387,7 @@ var table = []mutation{
 		{"internal/engine/repair/orphans.go", "\t\ts.antiEntropy.pendingHandoff[shard].Store(true)\n", ""},
 	}},
 	{name: "backup: a restarted node keeps its placement token", test: []string{"./test", "TestRestartCopies"}, edits: []edit{
-		{"node.go", "Token: backup.PlacementToken(cfg.SnapshotDir)", "Token: backup.PlacementToken(\"\")"},
+		{"node.go", "backup.PlacementToken(cfg.SnapshotDir)", "backup.PlacementToken(\"\")"},
 	}},
 	{name: "backup: an interrupted start writes no snapshot", test: []string{"./test", "TestInterruptedStart"}, edits: []edit{
 		{"internal/engine/backup/restart.go", "!r.interrupted && ", ""},
