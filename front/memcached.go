@@ -322,6 +322,7 @@ func (c *conn) mcGetAndTouch(words [][]byte, unique bool) error {
 			return c.writeLine(replyBadFormat)
 		}
 	}
+	c.counters[gets].Add(int64(len(words) - 1))
 	for _, word := range words[1:] {
 		key := string(word)
 		h, err := c.touch(key, life)

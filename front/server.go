@@ -243,7 +243,7 @@ func (s *Server) admit(nc net.Conn) {
 		victim := st.evictionCandidateLocked()
 		if victim == nil {
 			st.rejected++
-			st.wg.Go(func() { rejectConn(nc, s.protocols()) })
+			st.wg.Go(func() { rejectConn(c.net, s.protocols()) })
 			return
 		}
 		delete(st.conns, victim)

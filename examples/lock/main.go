@@ -240,7 +240,8 @@ func (l *ledger) summarize(ctx context.Context) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	fmt.Printf("\nThe ledger accepted %d entries and rejected %d.\n", l.entries, l.rejected)
-	fmt.Printf("%d of %d orders were charged, none of them twice.\n", len(l.charged), orders)
+	fmt.Printf("%d of %d orders were charged, with %d violations such as double charges.\n",
+		len(l.charged), orders, len(l.problems))
 	fmt.Printf("%d orders got a gift; the quota was %d.\n", l.gifts, giftQuota)
 	switch {
 	case ctx.Err() != nil:

@@ -202,7 +202,10 @@ func (w *writeJob) copyFrom(
 			w.Shards.PaceSnapshot(ctx, len(page.Records))
 		}
 		read, err := w.readPage(page.Records, at, partial)
-		if err != nil || len(read) < page.Done {
+		if err == nil && len(read) < page.Done {
+			err = fmt.Errorf("page has %d shards but reports %d as complete", len(read), page.Done)
+		}
+		if err != nil {
 			err = fmt.Errorf("%w: invalid page from %s: %w", protocol.ErrUnavailable, m, err)
 			return append(skipped, shards...), err
 		}

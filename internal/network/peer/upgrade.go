@@ -239,7 +239,6 @@ func abortConn(conn net.Conn) {
 type upgradeRejection struct {
 	status int
 	text   string // response body for the client
-	reason string // reason for logging
 }
 
 // checkUpgrade returns nil if r is a valid upgrade request (RFC 9110, section
@@ -247,30 +246,24 @@ type upgradeRejection struct {
 // Upgrade, since otherwise a proxy has forwarded a hop-by-hop header by
 // mistake. The Upgrade header is not valid in HTTP/1.0.
 func checkUpgrade(r *http.Request) *upgradeRejection {
-	other := func(text, reason string) *upgradeRejection {
-		return &upgradeRejection{
-			http.StatusUpgradeRequired, "expected an upgrade to " + UpgradeToken + text, reason,
-		}
+	upgradeRequired := func(detail string) *upgradeRejection {
+		return &upgradeRejection{http.StatusUpgradeRequired, "expected an upgrade to " + UpgradeToken + detail}
 	}
 	switch {
 	case r.ProtoMajor > 1:
-		return &upgradeRejection{
-			http.StatusNotImplemented, "peer connections require HTTP/1.1", "request used " + r.Proto,
-		}
+		return &upgradeRejection{http.StatusNotImplemented, "peer connections require HTTP/1.1"}
 	case r.Method != http.MethodGet:
-		return &upgradeRejection{http.StatusMethodNotAllowed, "GET only", "method " + r.Method}
+		return &upgradeRejection{http.StatusMethodNotAllowed, "GET only"}
 	case !r.ProtoAtLeast(1, 1):
-		return other(" over HTTP/1.1", "request used "+r.Proto)
+		return upgradeRequired(" over HTTP/1.1")
 	case !hasToken(r.Header["Upgrade"], UpgradeToken):
-		return other("", "unsupported upgrade protocol")
+		return upgradeRequired("")
 	case !hasToken(r.Header["Connection"], "Upgrade"):
-		return other(" with the header Connection: Upgrade", "missing Connection: Upgrade header")
+		return upgradeRequired(" with the header Connection: Upgrade")
 	case r.ContentLength != 0 || len(r.TransferEncoding) > 0:
 		// The bytes after the header would be ambiguous, since they could be
 		// parsed either as the body or as frames.
-		return &upgradeRejection{
-			http.StatusBadRequest, "upgrade request must not have a body", "request has a body",
-		}
+		return &upgradeRejection{http.StatusBadRequest, "upgrade request must not have a body"}
 	default:
 		return nil
 	}

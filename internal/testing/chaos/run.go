@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 )
@@ -188,18 +189,21 @@ func (r *run) runScenario(ctx context.Context) error {
 const voterReplaceTime = 6 * time.Second
 
 // leaderAndNonVoter returns the Raft leader and a peer that is not a voter.
+// During an election, it returns a voter in place of the leader.
 func (r *run) leaderAndNonVoter() []*process {
-	two := make([]*process, 2)
-	for _, p := range r.processes[:basePeers] {
-		switch p.stats.role.Load() {
-		case roleLeader:
-			two[0] = p
-		case roleVoter:
-		default:
-			two[1] = p
+	byRole := slices.Clone(r.processes[:basePeers])
+	for _, role := range []uint64{roleVoter, roleLeader} {
+		var match, rest []*process
+		for _, p := range byRole {
+			if p.stats.role.Load() == role {
+				match = append(match, p)
+			} else {
+				rest = append(rest, p)
+			}
 		}
+		byRole = append(match, rest...)
 	}
-	return two
+	return []*process{byRole[0], byRole[len(byRole)-1]}
 }
 
 // setPhase sets the phase name shown in the timeline.
