@@ -18,5 +18,5 @@ func TestProcessesUnderChaos(t *testing.T) {
 	out, err := exec.CommandContext(t.Context(), "go", "run", "../examples/chaos", "-short").CombinedOutput()
 	t.Logf("%s", out)
 	require.NoError(t, err)
-	require.Contains(t, string(out), "All is as promised.")
+	require.Contains(t, string(out), "All checks passed.")
 }
