@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. Thresholds are a start: change them to what is usual with you.
+# Prometheus alerting rules for peercache. Adjust the thresholds to suit your workload.
 groups:
   - name: peercache
     rules:
@@ -7,24 +7,24 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: members see {{ $value }} different clusters"
-          description: They are cut off from each other and go on alone; when they meet the later write wins. Look at the network between them, TCP both ways.
+          summary: "{{ $labels.job }}: members report {{ $value }} different routing tables"
+          description: The cluster is probably partitioned. Each side keeps serving requests, and the last write wins when the partition heals. Check TCP connectivity between members in both directions.
 
       - alert: PeercacheCopiesMissing
-        expr: sum by (job) (peercache_shards{state="filling"}) > 0
+        expr: sum by (job) (peercache_shards{state="syncing"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: {{ $value }} copies of shards are incomplete"
-          description: After a member joined, left or died this takes moments. Stop no other member until it is over; the status page says what keeps it.
+          summary: "{{ $labels.job }}: {{ $value }} shard replicas are still syncing"
+          description: Shards normally sync shortly after a member joins, leaves or fails. Do not stop another member until syncing has finished. Check the status page for the cause.
 
       - alert: PeercacheClockOff
         expr: max by (job, peer) (abs(peercache_clock_offset_seconds)) > 0.25
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: the clock of {{ $labels.peer }} is {{ $value | humanizeDuration }} off another member's"
-          description: A member whose clock is more than 500 ms off the others' owns nothing. Look at NTP.
+          summary: "{{ $labels.job }}: clock on {{ $labels.peer }} differs from a peer's by {{ $value | humanizeDuration }}"
+          description: A member with a clock offset above 500 ms is excluded from the routing table. Check NTP.
 
       - alert: PeercacheMemberFails
         expr: >
@@ -33,8 +33,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of the requests to {{ $labels.peer }} fail"
-          description: Other owners answer in its place where they can. Look at its CPU, its memory limit and its network.
+          summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of requests to {{ $labels.peer }} are failing"
+          description: Requests fail over to other owners where possible. Check the member's CPU usage, memory limit and network.
 
       - alert: PeercacheLoadsFail
         expr: >
@@ -43,8 +43,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of the loads of cache {{ $labels.cache }} fail"
-          description: What the loader asks, a database say, does not answer or is too slow. Keys that are cached are served on.
+          summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of loads for cache {{ $labels.cache }} are failing"
+          description: The loader's backend, such as a database, is down or too slow. Cached keys are still being served.
 
       - alert: PeercacheHitRatioFell
         expr: >
@@ -56,8 +56,8 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of the gets of cache {{ $labels.cache }} miss, more than twice as many as yesterday"
-          description: Was the cache cleared, did its keys change, or is it too small by now? What it misses your database has to answer.
+          summary: "{{ $labels.job }}: miss ratio of cache {{ $labels.cache }} is {{ $value | humanizePercentage }}, more than twice yesterday's"
+          description: Cache misses increase the load on your database. Check whether the cache was cleared, its keys changed, or the working set has outgrown it.
 
       - alert: PeercacheTooSmall
         expr: >
@@ -66,20 +66,20 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: cache {{ $labels.cache }} evicts entries that are {{ $value | humanizeDuration }} old"
-          description: It has no room for what is read again. Raise MaxBytes or add members.
+          summary: "{{ $labels.job }}: cache {{ $labels.cache }} is evicting entries at a median age of {{ $value | humanizeDuration }}"
+          description: The cache is too small for its working set. Increase MaxBytes or add members.
 
       - alert: PeercacheNoLease
         expr: min by (job) (peercache_group_lease unless peercache_group_epoch == 0) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: a member may not answer for linearizable caches"
-          description: It does not reach the majority of those that vote, or that is gone. The status page names them.
+          summary: "{{ $labels.job }}: a member has no lease and cannot serve linearizable caches"
+          description: The member cannot reach a majority of the voters, or the consensus group has lost quorum. The status page lists the voters.
 
       - alert: PeercacheWritesPartial
         expr: sum by (job) (increase(peercache_partial_writes_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: an owner did not confirm writes in time"
-          description: They are applied, and brought to that owner as soon as it answers. Until then another death may lose them. Look for a member that is silent.
+          summary: "{{ $labels.job }}: an owner did not acknowledge writes in time"
+          description: The writes were applied and will be replicated when the owner responds again. Until then, another member failure could lose them. Check for unresponsive members.

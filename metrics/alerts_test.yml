@@ -1,4 +1,5 @@
-# promtool test rules alerts_test.yml: what makes each alert fire, and that a healthy cluster makes none.
+# Checks that each alert can fire and that none fires for a healthy cluster.
+# Run with: promtool test rules alerts_test.yml
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -7,7 +8,7 @@ tests:
     input_series:
       - {series: 'peercache_table_digest_info{job="web", instance="a", digest="1"}', values: 1x60}
       - {series: 'peercache_table_digest_info{job="web", instance="b", digest="1"}', values: 1x60}
-      - {series: 'peercache_shards{job="web", role="primary", state="filling"}', values: 0x20 2048x3 0x37}
+      - {series: 'peercache_shards{job="web", role="primary", state="syncing"}', values: 0x20 2048x3 0x37}
       - {series: 'peercache_clock_offset_seconds{job="web", peer="b"}', values: -0.02x60}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="ok"}', values: 0+1000x60}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="error"}', values: 0+1x60}
@@ -21,12 +22,12 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertstate="firing"})', eval_time: 1h, exp_samples: []}
 
-  - name: all at once
+  - name: all alerts firing
     interval: 1m
     input_series:
       - {series: 'peercache_table_digest_info{job="web", instance="a", digest="1"}', values: 1x1500}
       - {series: 'peercache_table_digest_info{job="web", instance="b", digest="2"}', values: 1x1500}
-      - {series: 'peercache_shards{job="web", role="replica", state="filling"}', values: 7x1500}
+      - {series: 'peercache_shards{job="web", role="replica", state="syncing"}', values: 7x1500}
       - {series: 'peercache_clock_offset_seconds{job="web", peer="b"}', values: -0.64x1500}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="ok"}', values: 0+100x1500}
       - {series: 'peercache_peer_requests_total{job="web", peer="b", outcome="error"}', values: 0+100x1500}
@@ -61,5 +62,5 @@ tests:
         exp_alerts:
           - exp_labels: {job: web, peer: b, severity: warning}
             exp_annotations:
-              summary: "web: the clock of b is 640ms off another member's"
-              description: A member whose clock is more than 500 ms off the others' owns nothing. Look at NTP.
+              summary: "web: clock on b differs from a peer's by 640ms"
+              description: A member with a clock offset above 500 ms is excluded from the routing table. Check NTP.

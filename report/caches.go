@@ -6,33 +6,38 @@ import (
 	"strings"
 )
 
-// MostHot is how many keys of a cache are told of.
+// MaxHotKeys is the maximum number of hot keys reported per cache.
 const MaxHotKeys = 20
 
-// A Total is one cache in the whole cluster: Cache has the sums over all members. Of quantiles it has
-// the greatest of any member, and of options those that most members have.
+// A Total aggregates one cache's statistics across the cluster. In the embedded
+// Cache, counters are summed over all members, each quantile is the maximum
+// reported by any member, and each option has its most common value.
 type Total struct {
 	Cache
-	Members    int          `json:"members"` // that called New for it
-	Mismatches []Difference `json:"differ"`  // options that are not the same on all of them
+	// number of members that created the cache with New
+	Members    int          `json:"members"`
+	Mismatches []Difference `json:"mismatches"` // options whose values differ between members
 }
 
-// A Difference is an option that members gave different values.
+// A Difference describes a cache option that is set to different values on
+// different members.
 type Difference struct {
-	Option string  `json:"option"` // the name of its field
-	Values []Given `json:"values"` // that which most members gave first
+	Option string  `json:"option"` // field name in peercache.Options
+	Values []Given `json:"values"` // distinct values, most common first
 }
 
-// A Given is a value of an option, and the members that gave it.
+// A Given is one value of a cache option, together with the members that are
+// configured with that value.
 type Given struct {
-	Value   string   `json:"value"`   // as text
-	Members []string `json:"members"` // Member.ID
+	Value   string   `json:"value"`   // option value, formatted as text
+	Members []string `json:"members"` // IDs of the members that use this value
 }
 
-// Sum returns the caches of all members, by name.
+// Sum aggregates the members' cache statistics and returns one Total per cache,
+// sorted by name. Members that did not respond are skipped.
 func Sum(members []Member) []Total {
 	byName := make(map[string]*Total)
-	options := make(map[string]map[string][]Given) // by cache and option
+	options := make(map[string]map[string][]Given) // keyed by cache name, then option name
 	for _, m := range members {
 		if m.Node == nil {
 			continue
@@ -50,14 +55,16 @@ func Sum(members []Member) []Total {
 			}
 			t.Members++
 			for option, value := range c.Options {
-				options[c.Name][option] = give(options[c.Name][option], value, m.ID)
+				options[c.Name][option] = addValue(options[c.Name][option], value, m.ID)
 			}
 		}
 	}
 	totals := make([]Total, 0, len(byName))
 	for name, t := range byName {
-		t.compare(options[name])
-		slices.SortFunc(t.Hot, func(a, b Key) int { return cmp.Or(cmp.Compare(b.PerSecond, a.PerSecond), cmp.Compare(a.Hash, b.Hash)) })
+		t.mergeOptions(options[name])
+		slices.SortFunc(t.Hot, func(a, b Key) int {
+			return cmp.Or(cmp.Compare(b.PerSecond, a.PerSecond), cmp.Compare(a.Hash, b.Hash))
+		})
 		t.Hot = t.Hot[:min(len(t.Hot), MaxHotKeys)]
 		totals = append(totals, *t)
 	}
@@ -65,7 +72,8 @@ func Sum(members []Member) []Total {
 	return totals
 }
 
-func give(given []Given, value, member string) []Given {
+// addValue records that member uses value and returns the updated list.
+func addValue(given []Given, value, member string) []Given {
 	for i := range given {
 		if given[i].Value == value {
 			given[i].Members = append(given[i].Members, member)
@@ -75,8 +83,9 @@ func give(given []Given, value, member string) []Given {
 	return append(given, Given{value, []string{member}})
 }
 
-// compare sets the options, and what differs.
-func (t *Total) compare(options map[string][]Given) {
+// mergeOptions sets each of t.Options to its most common value and records the
+// options that differ between members in t.Mismatches.
+func (t *Total) mergeOptions(options map[string][]Given) {
 	if t.Members == 0 {
 		return
 	}
@@ -91,7 +100,7 @@ func (t *Total) compare(options map[string][]Given) {
 	slices.SortFunc(t.Mismatches, func(a, b Difference) int { return strings.Compare(a.Option, b.Option) })
 }
 
-// add adds what one member has.
+// add adds one member's statistics for the cache to t.
 func (t *Total) add(c *Cache) {
 	t.Entries += c.Entries
 	t.Bytes += c.Bytes

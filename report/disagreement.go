@@ -6,30 +6,35 @@ import (
 	"time"
 )
 
-// A Disagreement is a write that an owner of its key lacks, though repair had its time.
+// A Disagreement describes a write that the consistency audit found to be
+// missing from an owner of the key, even after anti-entropy repair had time to
+// run.
 type Disagreement struct {
-	Cache   string    `json:"cache"`   // its name
-	Hash    string    `json:"hash"`    // of the key, 16 hexadecimal digits
-	Version string    `json:"version"` // of the write, as peercache.Version has it in text
-	Time    time.Time `json:"time"`    // of the write, by the clock of the node that made it
-	Holders []Holder  `json:"holders"` // what each member has of the key, the primary first
+	Cache string `json:"cache"` // cache name
+	Hash  string `json:"hash"`  // key hash, as 16 hexadecimal digits
+	// version of the write, in peercache.Version text form
+	Version string    `json:"version"`
+	Time    time.Time `json:"time"`    // time of the write on the writing node's clock
+	Holders []Holder  `json:"holders"` // state of the key on each member, primary first
 }
 
-// String says which owners lack the write, and which have it or a later one.
+// String returns a one-line description that lists the owners that are missing
+// the write and the owners that have the write or a newer version.
 func (d Disagreement) String() string {
-	var lack, have []string
+	var missing, present []string
 	for _, h := range d.Holders {
 		switch {
 		case h.Owner == 0 || h.Absent != "":
-		case h.Written >= d.Version: // both have one length, and the order of versions
-			have = append(have, h.Name)
+		case h.Written >= d.Version: // fixed-width version strings sort in version order
+			present = append(present, h.Name)
 		default:
-			lack = append(lack, h.Name)
+			missing = append(missing, h.Name)
 		}
 	}
-	text := fmt.Sprintf("a write of %s is missing on %s", d.Time.UTC().Format("15:04:05.000 UTC"), strings.Join(lack, ", "))
-	if len(have) > 0 {
-		text += ", and is on " + strings.Join(have, ", ")
+	text := fmt.Sprintf("write at %s is missing on %s",
+		d.Time.UTC().Format("15:04:05.000 UTC"), strings.Join(missing, ", "))
+	if len(present) > 0 {
+		text += " but present on " + strings.Join(present, ", ")
 	}
-	return fmt.Sprintf("%s (key %s of cache %s)", text, d.Hash, d.Cache)
+	return fmt.Sprintf("%s (key hash %s, cache %s)", text, d.Hash, d.Cache)
 }

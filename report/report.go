@@ -1,10 +1,13 @@
-// Package report is what the members of a cluster say of themselves, as [peercache.Node.Report]
-// gathers it and package status shows it. Its types are the schema of the status page's JSON.
+// Package report defines the cluster status report that [peercache.Node.Report]
+// returns and package status displays. Its types are also the schema of the
+// status page's JSON output. Start with [Cluster].
 //
-// Names in JSON are those of the fields in small letters. Times in milliseconds end in _ms. Counters
-// begin at zero with their member, and never go back.
+// JSON keys are the field names in snake case. Durations are in milliseconds
+// and have keys that end in _ms. Counters start at zero when a member starts
+// and never decrease.
 //
-// [peercache.Node.Report]: https://pkg.go.dev/github.com/peercache/peercache#Node.Report
+// [peercache.Node.Report]:
+// https://pkg.go.dev/github.com/peercache/peercache#Node.Report
 package report
 
 import (
@@ -14,29 +17,37 @@ import (
 	"time"
 )
 
-// Schema is the version of what this package describes. Fields are added without changing it; it
-// grows when one goes or means something else.
+// Schema is the version of the report format. It is incremented when a field is
+// removed or changes meaning, but not when a field is added.
 const Schema = 1
 
-// Options say what a report may have.
+// Options controls what a report includes.
 type Options struct {
-	Keys bool // the names of keys that are read much, and not only their hashes
+	// Keys includes the names of hot keys. By default, only their hashes are
+	// reported.
+	Keys bool
 }
 
-// A Cluster is all members at one moment, as one node sees them.
+// A Cluster is a point-in-time report on all members, as seen from the
+// reporting node (the node on which Report was called).
 type Cluster struct {
-	Schema   int       `json:"schema"`   // the constant Schema of the version that made it
-	Time     time.Time `json:"time"`     // by the clock of the node that asked
-	By       string    `json:"by"`       // Member.ID of that node; a client is none of Members
-	Digest   string    `json:"digest"`   // of its table; equal on all members that see the same cluster
-	Problems []Problem `json:"troubles"` // the worst first; none: all is well
-	Members  []Member  `json:"members"`  // that which started first first
-	Shards   [][]int   `json:"shards"`   // of each of the 4,096 its owners, as places in Members, the primary first
-	Caches   []Total   `json:"caches"`   // by name
-	Events   []Event   `json:"events"`   // the last 256 of all members, the latest first
+	Schema int       `json:"schema"` // value of the Schema constant on the reporting node
+	Time   time.Time `json:"time"`   // time of the report on the reporting node's clock
+	// ID of the reporting node; not in Members if it is a client
+	By     string `json:"by"`
+	Digest string `json:"digest"` // digest of the reporting node's routing table
+	// detected problems, most severe first; empty if healthy
+	Problems []Problem `json:"problems"`
+	Members  []Member  `json:"members"` // all members, ordered by start time, oldest first
+	// owners of each of the 4,096 shards as indexes into Members, primary first
+	Shards [][]int `json:"shards"`
+	Caches []Total `json:"caches"` // cluster-wide cache statistics, sorted by name
+	Events []Event `json:"events"` // latest 256 events from all members, newest first
 }
 
-// AboutGroup says in a sentence who decides about linearizable caches. Empty: there are none.
+// AboutGroup returns a one-sentence summary of the consensus group that manages
+// linearizable caches: its epoch, leader and voters. It returns "" if the
+// cluster has no linearizable caches.
 func (c *Cluster) AboutGroup() string {
 	var latest *Group
 	for _, m := range c.Members {
@@ -47,45 +58,52 @@ func (c *Cluster) AboutGroup() string {
 	if latest == nil || latest.Epoch == 0 {
 		return ""
 	}
-	j := newJudge(c)
+	dg := newDiagnosis(c)
 	return fmt.Sprintf("Linearizable caches: epoch %d; leader: %s; voters: %s.",
-		latest.Epoch, cmp.Or(j.names[latest.Leader], "none"), cmp.Or(j.list(latest.Voters), "none"))
+		latest.Epoch, cmp.Or(dg.names[latest.Leader], "none"), cmp.Or(dg.joinNames(latest.Voters), "none"))
 }
 
-// A Trouble is something that an operator should know of, and what to do.
+// A Problem describes a condition that needs an operator's attention, together
+// with a recommended action.
 type Problem struct {
-	Severity Severity `json:"severity"`         // how soon somebody should look
-	Member   string   `json:"member,omitempty"` // the Member.ID that it is about
-	What     string   `json:"what"`             // the trouble, in a sentence
-	Action   string   `json:"do"`               // what helps, in a sentence
+	Severity Severity `json:"severity"`         // urgency of the problem
+	Member   string   `json:"member,omitempty"` // ID of the affected member, if any
+	What     string   `json:"what"`             // one-sentence description of the problem
+	Action   string   `json:"action"`           // recommended action for the operator
 }
 
-// A Severity says how soon somebody should look.
+// A Severity indicates how urgent a [Problem] is.
 type Severity string
 
-// The severities.
+// Severity levels, from most to least urgent.
 const (
-	Alarm   Severity = "alarm"   // requests fail or are slow, or data may be lost
-	Warning Severity = "warning" // nothing fails yet
-	Notice  Severity = "notice"  // something passes by itself
+	Alarm   Severity = "alarm"   // requests are failing or slow, or data may be lost
+	Warning Severity = "warning" // requests are not failing yet
+	Notice  Severity = "notice"  // informational; usually resolves without intervention
 )
 
-// A Member is one process of the cluster.
+// A Member describes one process that stores data in the cluster.
 type Member struct {
-	ID      string    `json:"id"`               // Member.Incarnation in 16 hexadecimal digits
-	Name    string    `json:"name"`             // Config.Name
-	Addr    string    `json:"addr"`             // where the others dial it
-	Zone    string    `json:"zone,omitempty"`   // Config.Zone
-	Weight  int       `json:"weight"`           // Config.Weight
-	State   string    `json:"state"`            // joining, active or leaving
-	Started time.Time `json:"started"`          // by its own clock
-	Absent  string    `json:"absent,omitempty"` // why it did not answer; empty: it did
-	Node    *Node     `json:"node,omitempty"`   // what it says of itself; null: it did not answer
-	Seen    *Peer     `json:"seen,omitempty"`   // how the node that asked sees it; null: it is that node
+	ID      string    `json:"id"`             // peercache.Member.Incarnation, as 16 hexadecimal digits
+	Name    string    `json:"name"`           // the member's Config.Name
+	Addr    string    `json:"addr"`           // address that peers use to connect to the member
+	Zone    string    `json:"zone,omitempty"` // the member's Config.Zone
+	Weight  int       `json:"weight"`         // the member's Config.Weight
+	State   string    `json:"state"`          // "joining", "active" or "leaving"
+	Started time.Time `json:"started"`        // start time on the member's own clock
+	// error from the status query, or empty on success
+	Absent string `json:"absent,omitempty"`
+	// the member's own status, or nil if it did not respond
+	Node *Node `json:"node,omitempty"`
+	// the reporting node's connection to the member, or nil for the reporting
+	// node itself
+	Seen *Peer `json:"seen,omitempty"`
 }
 
-// PartInGroup says what part the member has in the group of linearizable caches: "leads", "votes", "has a lease", or
-// "no lease" when it may not answer for them. Empty: none, as far as is known.
+// PartInGroup returns the member's role in the consensus group that manages
+// linearizable caches: "leader", "voter" or "non-voter" if the member holds a
+// lease, and "no lease" if it cannot serve linearizable caches. It returns ""
+// if there is no group or the member did not respond.
 func (m *Member) PartInGroup() string {
 	switch {
 	case m.Node == nil || m.Node.Group == nil:
@@ -93,213 +111,264 @@ func (m *Member) PartInGroup() string {
 	case m.Node.Group.LeaseMs == 0:
 		return "no lease"
 	case m.Node.Group.Leader == m.ID:
-		return "leads"
+		return "leader"
 	case slices.Contains(m.Node.Group.Voters, m.ID):
-		return "votes"
+		return "voter"
 	}
-	return "has a lease"
+	return "non-voter"
 }
 
-// A Node is what one process says of itself.
+// A Node is the status that a member reports about itself.
 type Node struct {
-	Digest    string   `json:"digest"`           // of its table
-	Members   int      `json:"members"`          // that it sees
-	ViewAgeMs float64  `json:"view_age_ms"`      // since members or tables changed for it
-	Clock     Clock    `json:"clock"`            // beside those of the others
-	Memory    Memory   `json:"memory"`           // of all caches
-	Shards    Shards   `json:"shards"`           // that it is an owner of
-	Repair    Repair   `json:"repair"`           // what it copied from others, and they from it
-	Traffic   Traffic  `json:"traffic"`          // its calls to others
-	Group     *Group   `json:"group,omitempty"`  // null: there is no linearizable cache yet
-	Faults    []string `json:"faults,omitempty"` // what keeps it from finding others, or these from finding it
-	Peers     []Peer   `json:"peers"`            // the other members, as it sees them; 100 at most
-	Caches    []Cache  `json:"caches"`           // by name; the 100 that take most memory
-	Events    []Event  `json:"events,omitempty"` // on their way only: in a Cluster they are in Cluster.Events
+	// routing table digest; equal on all members once they have converged
+	Digest  string `json:"digest"`
+	Members int    `json:"members"` // number of members in this node's view
+	// time since the last membership or routing table change
+	ViewAgeMs float64 `json:"view_age_ms"`
+	Clock     Clock   `json:"clock"`   // clock offset and process pauses
+	Memory    Memory  `json:"memory"`  // memory usage of all caches
+	Shards    Shards  `json:"shards"`  // shards owned by this node
+	Repair    Repair  `json:"repair"`  // shard transfer and anti-entropy statistics
+	Traffic   Traffic `json:"traffic"` // peer request and connection counters
+	// consensus group state, or nil if no linearizable cache exists
+	Group *Group `json:"group,omitempty"`
+	// errors that prevent peer discovery, in either direction
+	Faults []string `json:"faults,omitempty"`
+	Peers  []Peer   `json:"peers"`  // connections to other members, at most 100
+	Caches []Cache  `json:"caches"` // the 100 largest caches by memory, sorted by name
+	// used only in transit; merged into Cluster.Events in a report
+	Events []Event `json:"events,omitempty"`
 }
 
-// A Group is what a member knows of the one that decides who may answer for linearizable caches.
+// A Group is one member's view of the consensus group that grants the leases
+// required to serve linearizable caches.
 type Group struct {
-	Generation        string   `json:"generation"`       // of one group all members tell the same
-	Epoch             uint64   `json:"epoch"`            // counts the changes of its members
-	Leader            string   `json:"leader,omitempty"` // Member.ID; empty: none is known
-	Voters            []string `json:"voters"`           // the same
-	LeaseMs           float64  `json:"lease_ms"`         // for how long the member may answer; 0: it may not
-	ShardsLost        int64    `json:"shards_lost"`      // of which all owners were gone at once
-	ShardsUnavailable int      `json:"shards_away"`      // of which all who have them do not answer, and may live
+	// group identifier, the same on all members of a group
+	Generation string `json:"generation"`
+	Epoch      uint64 `json:"epoch"` // incremented on each group membership change
+	// ID of the leader, or empty if unknown
+	Leader string   `json:"leader,omitempty"`
+	Voters []string `json:"voters"` // IDs of the voting members
+	// remaining lease time, or 0 if the member has no lease
+	LeaseMs float64 `json:"lease_ms"`
+	// number of shards lost because all owners failed at once
+	ShardsLost int64 `json:"shards_lost"`
+	// number of shards whose owners are all unreachable but may be alive
+	ShardsUnavailable int `json:"shards_unavailable"`
 }
 
-// A Clock is a member's wall clock beside those of the others.
+// A Clock describes a member's wall clock relative to the rest of the cluster.
 type Clock struct {
-	OffsetMs float64 `json:"offset_ms"` // how far it is ahead of the median of all
-	Off      bool    `json:"off"`       // it is too far off: the member stays out of the tables
-	Pauses   uint64  `json:"pauses"`    // how often the process did not run for a while
+	OffsetMs float64 `json:"offset_ms"` // offset from the cluster median; positive if ahead
+	// whether the member is excluded from the routing table for clock skew
+	Off    bool   `json:"off"`
+	Pauses uint64 `json:"pauses"` // number of process pauses detected
 }
 
-// Memory is what a member's caches take.
+// Memory describes the memory usage of all caches on a member.
 type Memory struct {
-	Bytes    int64 `json:"bytes"`     // taken now
-	MaxBytes int64 `json:"max_bytes"` // Config.MaxBytes
+	Bytes    int64 `json:"bytes"`     // current usage in bytes
+	MaxBytes int64 `json:"max_bytes"` // memory limit, from Config.MaxBytes
 }
 
-// Shards are those of which a member is an owner.
+// Shards describes the shards that a member owns.
 type Shards struct {
-	Owned   int   `json:"owned"`   // as primary or replica
-	Primary int   `json:"primary"` // those of them whose first owner it is
-	Missing []int `json:"missing"` // those of them of which entries are yet to arrive
-	Syncing int   `json:"syncing"` // those that are being filled or mended, and such as it is about to own
+	Owned   int   `json:"owned"`   // number of shards owned as primary or replica
+	Primary int   `json:"primary"` // number of shards owned as primary
+	Missing []int `json:"missing"` // owned shards whose entries have not all arrived yet
+	// number of shards being transferred or repaired, including pending shards
+	Syncing int `json:"syncing"`
 }
 
-// Repair is what members copy from each other.
+// Repair holds a member's shard transfer and anti-entropy statistics.
 type Repair struct {
-	BytesIn        int64 `json:"bytes_in"`  // received
-	BytesOut       int64 `json:"bytes_out"` // sent
-	Omitted        int64 `json:"omitted"`   // entries and shards that could not be copied; each is in the log
-	Pending        int   `json:"pending"`   // shards of which another holder may lack something that this member has
-	PartitionHeals int64 `json:"merges"`    // how often it met another side of a split
+	BytesIn  int64 `json:"bytes_in"`  // bytes received from peers
+	BytesOut int64 `json:"bytes_out"` // bytes sent to peers
+	// number of entries and shards that could not be transferred (see the log)
+	Omitted int64 `json:"omitted"`
+	// number of shards for which another replica may be missing local writes
+	Pending int `json:"pending"`
+	// number of times the member recovered from a network partition
+	PartitionHeals int64 `json:"partition_heals"`
 }
 
-// Traffic is what a member counts of its calls to others.
+// Traffic holds a member's counters for peer requests and connections.
 type Traffic struct {
-	Hedges        int64  `json:"hedges"`         // requests that went to a second owner because the first took long
-	PartialWrites int64  `json:"partial_writes"` // writes that an owner which may be living did not confirm in time
-	ConnsRejected uint64 `json:"refused"`        // connections of others that came to nothing
-	Views         uint64 `json:"views"`          // how often members or tables changed
+	// number of hedged reads sent because the first owner was slow
+	Hedges int64 `json:"hedges"`
+	// number of writes that a possibly live owner did not acknowledge in time
+	PartialWrites int64  `json:"partial_writes"`
+	ConnsRejected uint64 `json:"conns_rejected"` // number of inbound connections rejected
+	Views         uint64 `json:"views"`          // number of membership or routing table changes
 }
 
-// Older is the Member.Absent of a member whose version does not know how to answer.
-const Older = "it runs an older version, which does not tell"
+// Older is the value of Member.Absent for a member that runs an older version
+// of peercache without support for status queries.
+const Older = "status queries not supported by this member's version"
 
-// A Peer is another member as one sees it.
+// A Peer describes a node's connection to another member.
 type Peer struct {
-	ID            string    `json:"id"`                  // Member.ID
-	Connected     bool      `json:"connected"`           // there is a connection for calls to it
-	Via           string    `json:"through,omitempty"`   // the member that requests go through while the link is cut
-	Error         string    `json:"error,omitempty"`     // why the last attempt to connect failed
-	Silent        bool      `json:"silent,omitempty"`    // it owes answers and says nothing
-	LastHeard     time.Time `json:"last_heard,omitzero"` // when anything last came from it; absent: nothing has
-	ClockOffsetMs float64   `json:"clock_offset_ms"`     // how far its clock is ahead
-	LatencyMs     float64   `json:"latency_ms"`          // smoothed, of requests that need no load
-	P50Ms         float64   `json:"p50_ms"`              // of requests to it, since the start; 0: not measured
-	P99Ms         float64   `json:"p99_ms"`              // the same
-	Load          int       `json:"load"`                // requests that it was working on when it last answered
-	Requests      int       `json:"requests"`            // to it, under way
-	BytesIn       int64     `json:"bytes_in"`            // over the present connections
-	BytesOut      int64     `json:"bytes_out"`           // the same
+	ID        string `json:"id"`        // the peer's Member.ID
+	Connected bool   `json:"connected"` // whether a connection for requests is open
+	// member that relays requests while the direct link is down
+	Via string `json:"via,omitempty"`
+	// error from the last failed connection attempt
+	Error string `json:"error,omitempty"`
+	// whether the peer has stopped responding to pending requests
+	Silent bool `json:"silent,omitempty"`
+	// time data was last received from the peer, or zero if never
+	LastHeard time.Time `json:"last_heard,omitzero"`
+	// peer's clock offset; positive if the peer is ahead
+	ClockOffsetMs float64 `json:"clock_offset_ms"`
+	// smoothed round-trip time, excluding requests that call a loader
+	LatencyMs float64 `json:"latency_ms"`
+	// median request latency since startup, or 0 if not measured
+	P50Ms float64 `json:"p50_ms"`
+	// 99th percentile request latency, or 0 if not measured
+	P99Ms float64 `json:"p99_ms"`
+	// number of requests the peer was serving at its last response
+	Load     int   `json:"load"`
+	Requests int   `json:"requests"`  // number of in-flight requests to the peer
+	BytesIn  int64 `json:"bytes_in"`  // bytes received on the current connections
+	BytesOut int64 `json:"bytes_out"` // bytes sent on the current connections
 }
 
-// A Cache is one cache on one member, or in the whole cluster.
+// A Cache holds the statistics of one cache, either on a single member or, as
+// part of a [Total], across the cluster.
 type Cache struct {
-	Name string `json:"name"` // the name given to New
-	// Options are those of the member that matter to others, as text by the name of their field.
-	// Null: the member holds a part of the cache and did not call New for it.
+	Name string `json:"name"` // name passed to peercache.New
+	// Options holds the cache options that affect other members, formatted as
+	// text and keyed by field name. It is nil if the member stores data for the
+	// cache but has not called New for it.
 	Options map[string]string `json:"options"`
 
-	Entries     int64 `json:"entries"`      // each copy of each key, and what stands for deleted ones
-	Bytes       int64 `json:"bytes"`        // memory that they take
-	NearEntries int64 `json:"near_entries"` // decoded copies
-	NearBytes   int64 `json:"near_bytes"`   // memory that they take, as estimated
+	// number of stored entries, including replicas and tombstones
+	Entries     int64 `json:"entries"`
+	Bytes       int64 `json:"bytes"`        // memory used by stored entries
+	NearEntries int64 `json:"near_entries"` // number of decoded values in the near cache
+	NearBytes   int64 `json:"near_bytes"`   // estimated memory used by the near cache
 
-	Reads Reads `json:"reads"` // keys asked for
-	Loads Loads `json:"loads"` // calls of the loader
-	Sets  int64 `json:"sets"`  // keys written by the process
-	Gone  Gone  `json:"gone"`  // entries that expired or had to make room
-	Hot   []Key `json:"hot"`   // the 20 keys that are read most, the first most; found while somebody asks
+	Reads Reads `json:"reads"` // key reads, by result
+	Loads Loads `json:"loads"` // loader calls
+	Sets  int64 `json:"sets"`  // number of keys written by this process
+	Gone  Gone  `json:"gone"`  // evicted and expired entries
+	// the 20 most read keys, hottest first; sampled only while reports are
+	// being requested
+	Hot []Key `json:"hot"`
 }
 
-// Reads are the keys that the process asked a cache for, by where the answer came from.
+// Reads counts the keys that a process has read from a cache, by the source of
+// the result.
 type Reads struct {
-	All      int64 `json:"all"`      // the sum of those below, but for Served
-	Near     int64 `json:"near"`     // decoded copies in the process
-	Own      int64 `json:"own"`      // what the member holds as an owner
-	Peer     int64 `json:"peer"`     // what another member held
-	Negative int64 `json:"negative"` // it was known that there is no value
-	Load     int64 `json:"load"`     // it was loaded, here or by another member
-	Absent   int64 `json:"absent"`   // no member held anything, and there was nothing to load
-	Failed   int64 `json:"failed"`   // the caller got an error
-	Served   int64 `json:"served"`   // requests of other members, which are not in All
+	All      int64 `json:"all"`      // sum of all other fields except Served
+	Near     int64 `json:"near"`     // hits in the near cache
+	Own      int64 `json:"own"`      // hits in the member's own store
+	Peer     int64 `json:"peer"`     // hits on another member
+	Negative int64 `json:"negative"` // hits on a cached "not found" result
+	Load     int64 `json:"load"`     // misses that were loaded, locally or by another member
+	Absent   int64 `json:"absent"`   // misses for which there was no value to load
+	Failed   int64 `json:"failed"`   // reads that returned an error
+	Served   int64 `json:"served"`   // reads served for other members; not included in All
 }
 
-// Loads are calls of a cache's loader in a process.
+// Loads holds statistics about the calls to a cache's loader in one process.
 type Loads struct {
-	Calls     int64   `json:"calls"`     // that have begun
-	Coalesced int64   `json:"coalesced"` // callers that shared a load which another one had begun
-	Failed    int64   `json:"failed"`    // that returned an error other than ErrNotFound
-	P50Ms     float64 `json:"p50_ms"`    // how long they took; 0: not measured
-	P99Ms     float64 `json:"p99_ms"`    // the same
+	Calls int64 `json:"calls"` // number of loads started
+	// number of callers that shared a load already in flight
+	Coalesced int64 `json:"coalesced"`
+	// number of loads that returned an error other than ErrNotFound
+	Failed int64   `json:"failed"`
+	P50Ms  float64 `json:"p50_ms"` // median load duration, or 0 if not measured
+	P99Ms  float64 `json:"p99_ms"` // 99th percentile load duration, or 0 if not measured
 }
 
-// Gone are entries that a member holds no more.
+// Gone counts the entries that a member has removed by eviction or expiry.
 type Gone struct {
-	Evicted      int64   `json:"evicted"`        // they had to make room
-	Expired      int64   `json:"expired"`        // their time was over, and their room was used again
-	EvictedAgeMs float64 `json:"evicted_age_ms"` // the median of how old those were that had to make room
+	Evicted int64 `json:"evicted"` // number of entries evicted to free memory
+	// number of expired entries whose memory was reclaimed
+	Expired      int64   `json:"expired"`
+	EvictedAgeMs float64 `json:"evicted_age_ms"` // median age of entries at eviction
 }
 
-// A Key is one key of a cache, with how often it was read.
+// A Key is a frequently read key and its read rate.
 type Key struct {
-	Hash      string  `json:"hash"`          // 16 hexadecimal digits
-	Key       *string `json:"key,omitempty"` // only where keys may be shown; the first 128 bytes
-	PerSecond float64 `json:"per_second"`    // an estimate
+	Hash string `json:"hash"` // key hash, as 16 hexadecimal digits
+	// first 128 bytes of the key, or nil unless Options.Keys is set
+	Key       *string `json:"key,omitempty"`
+	PerSecond float64 `json:"per_second"` // estimated reads per second
 }
 
-// An Event is something that happened, and when by the clock of the node that asked.
+// An Event is an entry in the cluster's event log.
 type Event struct {
-	Time time.Time `json:"time"` // when it happened
-	Kind Kind      `json:"kind"` // what happened
-	// By has the Member.ID of those that told it. Some events are seen by all members: they are one
-	// here.
+	// time of the event, adjusted to the reporting node's clock
+	Time time.Time `json:"time"`
+	Kind Kind      `json:"kind"` // type of the event
+	// By lists the IDs of the members that reported the event. Reports of the
+	// same event from several members are merged into one Event.
 	By     []string `json:"by"`
-	Member string   `json:"member,omitempty"` // the Member.ID that it is about
-	Text   string   `json:"text"`             // for people
+	Member string   `json:"member,omitempty"` // ID of the affected member, if any
+	Text   string   `json:"text"`             // human-readable description
 
-	Digest string `json:"digest,omitempty"` // Promoted and Filled: of the table that it was by
-	Shards int    `json:"shards,omitempty"` // Promoted and Filled: how many
+	// routing table digest, for Promoted and Synced events
+	Digest string `json:"digest,omitempty"`
+	// number of shards, for Promoted and Synced events
+	Shards int `json:"shards,omitempty"`
 }
 
-// A Kind says what an Event is.
+// A Kind identifies the type of an [Event].
 type Kind string
 
-// The kinds of events.
+// Event kinds.
 const (
-	Joined   Kind = "joined"   // a member appeared
-	State    Kind = "state"    // a member announced another state
-	Left     Kind = "left"     // a member left in order
-	Lost     Kind = "lost"     // a member is gone and had not said so: it was killed, or is cut off
-	Promoted Kind = "promoted" // shards have another primary
-	Synced   Kind = "filled"   // members hold all that they should again
-	Paused   Kind = "paused"   // a process did not run for a while
+	Joined   Kind = "joined"   // a member joined the cluster
+	State    Kind = "state"    // a member changed its state
+	Left     Kind = "left"     // a member left gracefully
+	Lost     Kind = "lost"     // a member crashed or became unreachable
+	Promoted Kind = "promoted" // shards were assigned a new primary
+	Synced   Kind = "synced"   // members finished syncing their shards
+	Paused   Kind = "paused"   // a process was paused
 
-	Mismatch Kind = "disagreed" // an owner of a key lacks a write, though repair had its time
-	Replaced Kind = "replaced"  // a member was in a group of its own, and what that held of linearizable caches is gone
-	Unsaved  Kind = "unsaved"   // a member could not write its snapshot, or read the one before
+	// an owner is still missing a write after repair had time to run
+	Mismatch Kind = "mismatch"
+	// a member discarded a separate consensus group and its linearizable data
+	Replaced Kind = "replaced"
+	// a member failed to write its snapshot or to read the previous one
+	Unsaved Kind = "unsaved"
 )
 
-// A Holder is what one member has of a key.
+// A Holder describes the state of a key on one member, as returned by
+// peercache.Node.InspectKey.
 type Holder struct {
-	Member  string   `json:"member"`            // Member.ID
-	Name    string   `json:"name"`              // Member.Name
-	Owner   int      `json:"owner"`             // 1: the primary, 2 and more: the replicas; 0: it is about to be an owner
-	Absent  string   `json:"absent,omitempty"`  // why it did not answer; empty: it did
-	State   KeyState `json:"state"`             // what it has
-	Version string   `json:"version,omitempty"` // as peercache.Version has it in text
-	TTLMs   float64  `json:"ttl_ms,omitempty"`  // what is left of its time to live; 0: it does not expire
-	Size    int      `json:"size"`              // of the value as it is kept, in bytes
+	Member string `json:"member"` // the member's ID
+	Name   string `json:"name"`   // the member's name
+	// 1 for the primary, 2 or more for a replica, 0 for a pending owner
+	Owner int `json:"owner"`
+	// error from querying the member, or empty on success
+	Absent string   `json:"absent,omitempty"`
+	State  KeyState `json:"state"` // kind of entry stored for the key
+	// entry version, in peercache.Version text form
+	Version string `json:"version,omitempty"`
+	// remaining TTL, or 0 if the entry does not expire
+	TTLMs float64 `json:"ttl_ms,omitempty"`
+	Size  int     `json:"size"` // size of the stored value in bytes
 
-	// Written is the last write of the key that the member has, or may have had and forgotten because
-	// it expired, was evicted or cleared. A value that was loaded follows that write.
-	Written  string `json:"written,omitempty"`
-	Complete bool   `json:"complete"` // it owns the key by its table, and lacks nothing of the key's shard that it knows of
-	Digest   string `json:"digest"`   // of its table
+	// Written is the version of the latest write to the key that the member
+	// stores, or may have stored before the entry expired, was evicted or was
+	// cleared. A loaded value is ordered after this write.
+	Written string `json:"written,omitempty"`
+	// whether the member owns the key and considers its shard synced
+	Complete bool   `json:"complete"`
+	Digest   string `json:"digest"` // digest of the member's routing table
 }
 
-// A KeyState says what a member has of a key.
+// A KeyState describes the kind of entry that a member stores for a key.
 type KeyState string
 
-// The states of a key.
+// Key states.
 const (
-	Unknown  KeyState = "unknown"  // the member did not answer
-	Nothing  KeyState = "nothing"  // it has nothing of it
-	Value    KeyState = "value"    // it has a value
-	Deleted  KeyState = "deleted"  // it knows that the key was deleted
-	Negative KeyState = "negative" // it knows that the loader found nothing
+	Unknown  KeyState = "unknown"  // the member did not respond
+	Nothing  KeyState = "nothing"  // the member has no entry for the key
+	Value    KeyState = "value"    // the member stores a value
+	Deleted  KeyState = "deleted"  // the member stores a tombstone
+	Negative KeyState = "negative" // the member stores a "not found" result from the loader
 )

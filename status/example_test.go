@@ -13,7 +13,8 @@ import (
 	"github.com/peercache/peercache/status"
 )
 
-// The page is one handler beside others, for those who run the program. Programs ask it for JSON.
+// This example mounts the status page on a ServeMux and requests the report as
+// JSON.
 func Example() {
 	node, err := peercache.Start(context.Background(), peercache.Config{Name: "cart-1"})
 	if err != nil {
@@ -39,5 +40,5 @@ func Example() {
 	}
 	// Output:
 	// cart-1 active
-	// notice: there is one member. What it holds is lost with it: start a second one.
+	// notice: cluster has only one member. Data is not replicated. Start a second member.
 }

@@ -1,11 +1,13 @@
-// Package status shows a cluster to the people who run it: a page that any member serves for all, its
-// data as JSON, and a variable for package expvar.
+// Package status provides a web dashboard, a JSON endpoint and an expvar
+// variable for monitoring a peercache cluster. Any member can serve the
+// dashboard for the whole cluster:
 //
 //	mux.Handle("/debug/cache", status.Handler(node, status.Options{}))
 //
-// The page says what is wrong and what to do, and shows members, shards, caches, hot keys and the
-// last events. It is live, and works without JavaScript by being loaded again. While nobody looks it
-// costs a node nothing.
+// The page lists detected problems with recommended actions, and shows members,
+// shards, caches, hot keys and recent events. It updates every second. Without
+// JavaScript, it works as a static page that can be reloaded. The handler does
+// no work while no client is viewing the page.
 package status
 
 import (
@@ -28,59 +30,79 @@ import (
 )
 
 const (
-	every     = time.Second            // between two looks
-	staleness = 10 * time.Second       // after which a look says nothing of what happens per second
-	firstLook = 250 * time.Millisecond // between the two that are taken then
-	// streamTime bounds one stream of events. The browser begins the next by itself.
-	streamTime = 5 * time.Minute
-	writeTime  = 10 * time.Second
+	refreshInterval = time.Second      // time between status queries
+	maxSampleAge    = 10 * time.Second // maximum age of a report used to compute rates
+	// delay between two reports when no recent one exists
+	warmupInterval = 250 * time.Millisecond
+	// maxStreamDuration limits the lifetime of a server-sent event stream. The
+	// browser reconnects automatically.
+	maxStreamDuration = 5 * time.Minute
+	writeTimeout      = 10 * time.Second
 )
 
-// Options say what a page may show.
+// Options configures the status page.
 type Options struct {
-	// Keys shows the names of hot keys. Without it their hashes are shown: keys may say something
-	// of a program's users.
+	// Keys shows the names of hot keys. By default, only their hashes are
+	// shown, because keys may contain personal data.
 	Keys bool
 }
 
-// Handler returns a page that shows the whole cluster, for any path: nothing else is below it. It
-// asks all members for 100 ms, at most once a second however many look, and shows those that do not
-// answer as absent. With "Accept: application/json", or ?json, it answers with a [report.Cluster];
-// with ?cache=C&key=K beside that, with the [report.Holder] of each member that holds a key.
+// Handler returns an HTTP handler that serves the status page for node's
+// cluster. It ignores the request path, so it can be mounted anywhere.
 //
-// Whoever reaches the handler sees everything: names, addresses and sizes, but no values. It asks for
-// no password.
+// The handler queries all members about once per second at most, regardless of
+// the number of clients. Members that do not respond within 100 ms are marked
+// as not responding.
+//
+// If the request has an "Accept: application/json" header or a json query
+// parameter, the response is a [report.Cluster] in JSON. If such a request also
+// has the parameters cache=C&key=K, the response is a list with a
+// [report.Holder] for each member that stores the key.
+//
+// The handler performs no authentication. It exposes member names, addresses
+// and sizes, but never cached values.
 func Handler(node *peercache.Node, o Options) http.Handler {
-	return &page{node: node, options: o, colours: make(map[string]int), closing: make(map[*http.Server]chan struct{})}
+	return &page{
+		node:    node,
+		options: o,
+		colours: make(map[string]int),
+		closing: make(map[*http.Server]chan struct{}),
+	}
 }
 
-// A page shows one cluster to all who look.
+// A page is the status page handler. All clients share its cached reports.
 type page struct {
 	node    *peercache.Node
 	options Options
 
-	mu          sync.Mutex // held while members are asked
-	at          time.Time  // guarded by mu; when now was made
+	mu          sync.Mutex // held for the duration of a status query
+	sampledAt   time.Time  // time of the latest report; guarded by mu
 	now, before *report.Cluster
-	colours     map[string]int // guarded by mu; of members, by Member.ID
+	colours     map[string]int // colour index by Member.ID; guarded by mu
 
 	closingMu sync.Mutex
-	closing   map[*http.Server]chan struct{} // guarded by closingMu; closed when a server shuts down
+	// channels closed on server shutdown; guarded by closingMu
+	closing map[*http.Server]chan struct{}
 }
 
 //go:embed page.html page.css page.js icon.svg
 var files embed.FS
 
-// An asset is a file beside the page.
+// An asset is an embedded static file that the page references.
 type asset struct {
-	text []byte
-	kind string
-	tag  string // changes with the text
+	text        []byte
+	contentType string
+	hash        string // content hash, used for cache busting
 }
 
 var assets = func() map[string]asset {
 	all := make(map[string]asset)
-	for name, kind := range map[string]string{"page.css": "text/css", "page.js": "text/javascript", "icon.svg": "image/svg+xml"} {
+	contentTypes := map[string]string{
+		"page.css": "text/css",
+		"page.js":  "text/javascript",
+		"icon.svg": "image/svg+xml",
+	}
+	for name, kind := range contentTypes {
 		text, err := files.ReadFile(name)
 		if err != nil {
 			panic(err)
@@ -92,27 +114,29 @@ var assets = func() map[string]asset {
 	return all
 }()
 
-// ServeHTTP answers GET and HEAD. All that belongs to the page is told apart by the query, so that it
-// works under any path.
+// ServeHTTP handles GET and HEAD requests. Assets, JSON and the event stream
+// are selected by query parameters, so the handler works under any path.
 func (p *page) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	head := w.Header()
-	head.Set("Content-Security-Policy", "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'")
+	head.Set("Content-Security-Policy",
+		"default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'")
 	head.Set("X-Content-Type-Options", "nosniff")
-	head.Set("Referrer-Policy", "no-referrer") // the address may have a key
+	head.Set("Referrer-Policy", "no-referrer") // the URL may contain a cache key
 	head.Set("Cross-Origin-Resource-Policy", "same-origin")
 	head.Set("Cache-Control", "no-store")
 	head.Set("Vary", "Accept")
 	if r.Method != http.MethodGet && r.Method != http.MethodHead {
 		head.Set("Allow", "GET, HEAD")
-		http.Error(w, "only GET and HEAD", http.StatusMethodNotAllowed)
+		http.Error(w, "method not allowed; use GET or HEAD", http.StatusMethodNotAllowed)
 		return
 	}
 	query := r.URL.Query()
 	a, isAsset := assets[query.Get("file")]
 	switch {
 	case isAsset:
-		head.Set("Content-Type", a.kind)
-		head.Set("Cache-Control", "max-age=31536000, immutable") // another text has another address
+		head.Set("Content-Type", a.contentType)
+		// the URL includes the content hash
+		head.Set("Cache-Control", "max-age=31536000, immutable")
 		w.Write(a.text)
 	case query.Has("live"):
 		p.stream(w, r, query)
@@ -124,13 +148,13 @@ func (p *page) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 }
 
 func (p *page) serveJSON(w http.ResponseWriter, r *http.Request, query url.Values) {
-	var told any
+	var result any
 	if query.Has("key") {
-		told = p.node.InspectKey(r.Context(), query.Get("cache"), query.Get("key"))
+		result = p.node.InspectKey(r.Context(), query.Get("cache"), query.Get("key"))
 	} else {
-		told = p.look(r.Context()).now
+		result = p.sample(r.Context()).now
 	}
-	text, err := json.Marshal(told)
+	text, err := json.Marshal(result)
 	if err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
@@ -149,36 +173,40 @@ func (p *page) servePage(w http.ResponseWriter, r *http.Request, query url.Value
 	w.Write(text.Bytes())
 }
 
-// A look is what was found now, and a moment before.
-type look struct {
+// A sample is a pair of consecutive cluster reports, from which rates are
+// computed.
+type sample struct {
 	now, before *report.Cluster
-	colours     []int // of now.Members
+	colours     []int // colour index for each of now.Members
 }
 
-// look returns reports that are at most a second old.
-func (p *page) look(ctx context.Context) look {
+// sample returns the two most recent reports. It queries the cluster first if
+// the latest report is about refreshInterval old or older.
+func (p *page) sample(ctx context.Context) sample {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if age := time.Since(p.at); p.now == nil || age >= every*9/10 {
-		// One who goes away does not spoil it for the others.
+	if age := time.Since(p.sampledAt); p.now == nil || age >= refreshInterval*9/10 {
+		// The report is shared by all clients, so one client disconnecting must
+		// not cancel the query.
 		ctx = context.WithoutCancel(ctx)
-		if p.now == nil || age > staleness {
+		if p.now == nil || age > maxSampleAge {
 			p.now = p.node.Report(ctx, report.Options{Keys: p.options.Keys})
-			time.Sleep(firstLook)
+			time.Sleep(warmupInterval)
 		}
 		p.before, p.now = p.now, p.node.Report(ctx, report.Options{Keys: p.options.Keys})
-		p.at = time.Now()
-		p.colour()
+		p.sampledAt = time.Now()
+		p.assignColours()
 	}
-	l := look{now: p.now, before: p.before, colours: make([]int, len(p.now.Members))}
+	l := sample{now: p.now, before: p.before, colours: make([]int, len(p.now.Members))}
 	for i, m := range p.now.Members {
 		l.colours[i] = p.colours[m.ID]
 	}
 	return l
 }
 
-// colour gives each member a number that it keeps, the least that is free. p.mu is held.
-func (p *page) colour() {
+// assignColours gives each new member the lowest unused colour index. A member
+// keeps its index until it leaves the cluster. p.mu must be held.
+func (p *page) assignColours() {
 	taken := make(map[int]bool)
 	here := make(map[string]bool)
 	for _, m := range p.now.Members {
@@ -192,7 +220,9 @@ func (p *page) colour() {
 		}
 	}
 	next := 0
-	members := slices.SortedStableFunc(slices.Values(p.now.Members), func(a, b report.Member) int { return natural(a.Name, b.Name) })
+	members := slices.SortedStableFunc(slices.Values(p.now.Members), func(a, b report.Member) int {
+		return naturalCompare(a.Name, b.Name)
+	})
 	for _, m := range members {
 		if _, ok := p.colours[m.ID]; ok {
 			continue
@@ -204,25 +234,28 @@ func (p *page) colour() {
 	}
 }
 
-// parts are the sections of the page that change by themselves.
-var parts = []string{"head", "verdict", "sums", "members", "ring", "caches", "hot", "events", "found", "traffic"}
+// parts lists the page sections that are updated live. Each name is both a
+// template name and an element ID.
+var parts = []string{"head", "health", "sums", "members", "ring", "caches", "hot", "events", "found", "traffic"}
 
-// stream tells a browser once a second which parts of the page have changed.
+// stream sends the changed page sections to the browser once per second, as
+// server-sent events.
 func (p *page) stream(w http.ResponseWriter, r *http.Request, query url.Values) {
 	w.Header().Set("Content-Type", "text/event-stream")
 	if r.Method == http.MethodHead {
 		return
 	}
 	out := http.NewResponseController(w)
-	ctx, cancel := context.WithTimeout(r.Context(), streamTime)
+	ctx, cancel := context.WithTimeout(r.Context(), maxStreamDuration)
 	defer cancel()
-	closing := p.closingOf(r)
-	clock := time.NewTicker(every)
+	closing := p.shutdownSignal(r)
+	clock := time.NewTicker(refreshInterval)
 	defer clock.Stop()
 	sent := make(map[string]string)
 	for {
-		out.SetWriteDeadline(time.Now().Add(writeTime)) // not all writers have one
-		if err := p.tell(ctx, w, query, sent); err != nil || out.Flush() != nil {
+		// not every ResponseWriter supports deadlines
+		out.SetWriteDeadline(time.Now().Add(writeTimeout))
+		if err := p.sendUpdates(ctx, w, query, sent); err != nil || out.Flush() != nil {
 			return
 		}
 		select {
@@ -235,8 +268,11 @@ func (p *page) stream(w http.ResponseWriter, r *http.Request, query url.Values) 
 	}
 }
 
-// tell writes the parts that are not as they were sent last, and then that all is told.
-func (p *page) tell(ctx context.Context, w http.ResponseWriter, query url.Values, sent map[string]string) error {
+// sendUpdates writes a "part" event for each section whose HTML differs from
+// the copy in sent, followed by a "done" event. It updates sent.
+func (p *page) sendUpdates(
+	ctx context.Context, w http.ResponseWriter, query url.Values, sent map[string]string,
+) error {
 	v := p.view(ctx, query)
 	var text bytes.Buffer
 	for _, part := range parts {
@@ -255,13 +291,14 @@ func (p *page) tell(ctx context.Context, w http.ResponseWriter, query url.Values
 			}
 		}
 	}
-	_, err := fmt.Fprint(w, "event: told\ndata:\n\n")
+	_, err := fmt.Fprint(w, "event: done\ndata:\n\n")
 	return err
 }
 
-// closingOf returns a channel that is closed when the server of a request shuts down: that waits for
-// all requests, and this one would not end.
-func (p *page) closingOf(r *http.Request) <-chan struct{} {
+// shutdownSignal returns a channel that is closed when the server handling r
+// shuts down, or nil if the server is unknown. Server.Shutdown waits for active
+// requests, so an open event stream would otherwise block it.
+func (p *page) shutdownSignal(r *http.Request) <-chan struct{} {
 	server, ok := r.Context().Value(http.ServerContextKey).(*http.Server)
 	if !ok {
 		return nil

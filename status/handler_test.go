@@ -22,8 +22,9 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// ask asks a page as a browser does.
-func ask(page http.Handler, method, url string, head ...string) *httptest.ResponseRecorder {
+// request sends a request to the handler and returns the recorded response.
+// head holds alternating header names and values.
+func request(page http.Handler, method, url string, head ...string) *httptest.ResponseRecorder {
 	r := httptest.NewRequest(method, url, nil)
 	for i := 0; i < len(head); i += 2 {
 		r.Header.Set(head[i], head[i+1])
@@ -50,24 +51,25 @@ func TestPage(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, users.Set(t.Context(), "<b>42</b>", "v"))
 		page := Handler(c.Nodes[1], Options{})
-		w := ask(page, "GET", "/any/path?cache=users&key=%3Cb%3E42%3C/b%3E", "Accept", "text/html")
+		w := request(page, "GET", "/any/path?cache=users&key=%3Cb%3E42%3C/b%3E", "Accept", "text/html")
 		require.Equal(t, http.StatusOK, w.Code)
 		text := w.Body.String()
-		for _, part := range []string{"<b>OK</b> 3 members", "node-0", "node-1", "node-2", "&lt;b&gt;42&lt;/b&gt;", "All that answered have the same."} {
+		for _, part := range []string{"<b>OK</b> 3 members", "node-0", "node-1", "node-2", "&lt;b&gt;42&lt;/b&gt;", "All responding members have the same version."} {
 			require.True(t, strings.Contains(text, part), part)
 		}
 		require.False(t, strings.Contains(text, "<b>42</b>"))
 
-		// What the policy keeps a browser from using is not there.
+		// The page must not use anything that its Content-Security-Policy
+		// blocks.
 		require.Contains(t, w.Header().Get("Content-Security-Policy"), "default-src 'self'")
 		require.Empty(t, regexp.MustCompile(`(?i)<style|<script>|\sstyle=|\son[a-z]+=|javascript:|https?://`).FindString(text))
 
 		for _, file := range regexp.MustCompile(`"(\?file=[^"]+)"`).FindAllStringSubmatch(text, -1) {
-			w := ask(page, "GET", "/any/path"+strings.ReplaceAll(file[1], "&amp;", "&"))
+			w := request(page, "GET", "/any/path"+strings.ReplaceAll(file[1], "&amp;", "&"))
 			require.NotEmpty(t, w.Body.String(), file)
 			require.Contains(t, w.Header().Get("Cache-Control"), "immutable")
 		}
-		w = ask(page, "POST", "/")
+		w = request(page, "POST", "/")
 		require.Equal(t, http.StatusMethodNotAllowed, w.Code)
 		require.Equal(t, "GET, HEAD", w.Header().Get("Allow"))
 	})
@@ -80,14 +82,14 @@ func TestJSON(t *testing.T) {
 		require.NoError(t, err)
 		require.NoError(t, users.Set(t.Context(), "42", "v"))
 		page := Handler(c.Nodes[1], Options{})
-		w := ask(page, "GET", "/", "Accept", "application/json")
+		w := request(page, "GET", "/", "Accept", "application/json")
 		require.Equal(t, "application/json", w.Header().Get("Content-Type"))
-		var told report.Cluster
-		require.NoError(t, json.Unmarshal(w.Body.Bytes(), &told))
-		require.Len(t, told.Members, 3)
-		require.Len(t, told.Shards, ring.Shards)
-		require.Empty(t, told.Problems)
-		w = ask(page, "GET", "/?json&cache=users&key=42")
+		var cluster report.Cluster
+		require.NoError(t, json.Unmarshal(w.Body.Bytes(), &cluster))
+		require.Len(t, cluster.Members, 3)
+		require.Len(t, cluster.Shards, ring.Shards)
+		require.Empty(t, cluster.Problems)
+		w = request(page, "GET", "/?json&cache=users&key=42")
 		var holders []report.Holder
 		require.NoError(t, json.Unmarshal(w.Body.Bytes(), &holders))
 		require.Len(t, holders, 2)
@@ -96,34 +98,34 @@ func TestJSON(t *testing.T) {
 	})
 }
 
-// TestNobodyIsAskedForNothing: members are asked once a second however many look, and not at all
-// when none does.
-func TestNobodyIsAskedForNothing(t *testing.T) {
+// TestQueriesAreSharedAndOnDemand checks that members are queried once per
+// second regardless of the number of clients, and not at all without clients.
+func TestQueriesAreSharedAndOnDemand(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		p := Handler(c.Nodes[0], Options{}).(*page)
 		ctx, cancel := context.WithCancel(t.Context())
-		first := p.look(ctx).now
+		first := p.sample(ctx).now
 		for range 100 {
-			require.Same(t, first, p.look(ctx).now)
+			require.Same(t, first, p.sample(ctx).now)
 		}
-		time.Sleep(every)
-		require.NotSame(t, first, p.look(ctx).now)
+		time.Sleep(refreshInterval)
+		require.NotSame(t, first, p.sample(ctx).now)
 		for range 3 {
 			go p.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "GET", "/?live", nil))
 		}
 		time.Sleep(10 * time.Second)
 		cancel()
 		synctest.Wait()
-		at := p.at
-		require.Less(t, time.Since(at), 2*every)
+		at := p.sampledAt
+		require.Less(t, time.Since(at), 2*refreshInterval)
 		time.Sleep(time.Minute)
-		require.Equal(t, at, p.at)
+		require.Equal(t, at, p.sampledAt)
 	})
 }
 
-// TestShutdownEndsStreams: a server that shuts down waits for requests that go on, and a stream would
-// for minutes.
+// TestShutdownEndsStreams checks that an open event stream does not block
+// Server.Shutdown, which waits for active requests.
 func TestShutdownEndsStreams(t *testing.T) {
 	node, err := peercache.Start(t.Context(), peercache.Config{})
 	require.NoError(t, err)
@@ -137,7 +139,7 @@ func TestShutdownEndsStreams(t *testing.T) {
 	defer reply.Body.Close()
 	defer http.DefaultClient.CloseIdleConnections()
 	lines := bufio.NewReader(reply.Body)
-	for line := ""; line != "event: told\n"; {
+	for line := ""; line != "event: done\n"; {
 		line, err = lines.ReadString('\n')
 		require.NoError(t, err)
 	}
@@ -153,11 +155,11 @@ func TestVar(t *testing.T) {
 	users, err := peercache.New(node, "users", peercache.Options[string]{})
 	require.NoError(t, err)
 	require.NoError(t, users.Set(t.Context(), "42", "v"))
-	var told struct {
+	var vars struct {
 		Node   struct{ State string }
 		Caches map[string]struct{ Sets int }
 	}
-	require.NoError(t, json.Unmarshal([]byte(Var(node).String()), &told))
-	require.Equal(t, "active", told.Node.State)
-	require.Equal(t, 1, told.Caches["users"].Sets)
+	require.NoError(t, json.Unmarshal([]byte(Var(node).String()), &vars))
+	require.Equal(t, "active", vars.Node.State)
+	require.Equal(t, 1, vars.Caches["users"].Sets)
 }

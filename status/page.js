@@ -1,27 +1,27 @@
-// Keeps the page live: parts that changed come as events once a second. What the page shows is made
-// by the server; only the lines of the last five minutes are kept and drawn here.
+// Live updates for the status page. The server renders all HTML and sends the changed sections once
+// per second as server-sent events. This script applies them and draws the sparklines.
 'use strict';
 
-const kept = 300; // points of a line, one a second
+const maxPoints = 300; // points per sparkline: five minutes at one per second
 const lines = new Map();
 const byId = id => document.getElementById(id);
 
-// morph makes a node what another one is, and leaves alone what is the same: so nothing jumps, and
-// what is marked or pointed at stays so.
-function morph(is, next) {
-  if (is.nodeType !== next.nodeType || is.nodeName !== next.nodeName) return is.replaceWith(next);
-  if (is.nodeType !== Node.ELEMENT_NODE) {
-    if (is.data !== next.data) is.data = next.data;
+// morph updates a DOM node in place to match next. Unchanged nodes are left alone, which preserves
+// the scroll position, text selection and hover state.
+function morph(node, next) {
+  if (node.nodeType !== next.nodeType || node.nodeName !== next.nodeName) return node.replaceWith(next);
+  if (node.nodeType !== Node.ELEMENT_NODE) {
+    if (node.data !== next.data) node.data = next.data;
     return;
   }
-  for (const a of [...is.attributes]) if (!next.hasAttribute(a.name)) is.removeAttribute(a.name);
-  for (const a of next.attributes) if (is.getAttribute(a.name) !== a.value) is.setAttribute(a.name, a.value);
-  if (!is.classList.contains('spark')) morphAll(is, next);
+  for (const a of [...node.attributes]) if (!next.hasAttribute(a.name)) node.removeAttribute(a.name);
+  for (const a of next.attributes) if (node.getAttribute(a.name) !== a.value) node.setAttribute(a.name, a.value);
+  if (!node.classList.contains('spark')) morphAll(node, next);
 }
 
-function morphAll(is, next) {
-  const old = [...is.childNodes], nodes = [...next.childNodes];
-  nodes.forEach((n, i) => old[i] ? morph(old[i], n) : is.append(n));
+function morphAll(node, next) {
+  const old = [...node.childNodes], nodes = [...next.childNodes];
+  nodes.forEach((n, i) => old[i] ? morph(old[i], n) : node.append(n));
   old.slice(nodes.length).forEach(n => n.remove());
 }
 
@@ -33,7 +33,7 @@ function draw() {
     if (!line) lines.set(name, line = []);
     if (!seen.has(name)) {
       line.push(+svg.dataset.v);
-      if (line.length > kept) line.shift();
+      if (line.length > maxPoints) line.shift();
       seen.add(name);
     }
     const top = Math.max(...line) || 1, step = 60 / (Math.max(line.length, 60) - 1), from = 60 - (line.length - 1) * step;
@@ -46,7 +46,7 @@ function draw() {
 
 let state = 'live';
 
-function tell(text) {
+function setState(text) {
   state = text;
   const at = byId('state');
   if (at) {
@@ -65,46 +65,46 @@ function listen() {
     morphAll(byId(part.id), next.content);
     if (part.id === 'ring') {
       owners = null;
-      tellOwners();
+      showOwners();
     }
   });
-  stream.addEventListener('told', () => {
-    tell('live');
+  stream.addEventListener('done', () => {
+    setState('live');
     draw();
   });
-  stream.onerror = () => tell('no connection: trying again');
+  stream.onerror = () => setState('disconnected, retrying');
 }
 
-// Nobody is told while the page is hidden.
+// Close the stream while the page is hidden, so that the server stops querying the cluster.
 document.addEventListener('visibilitychange', () => {
   if (document.hidden) stream.close();
   else if (stream.readyState === EventSource.CLOSED) listen();
 });
 
-// The owners of a shard are fetched when somebody points at the first one.
-let owners = null, pointed = -1;
+// Shard owners are fetched on the first hover and cached until the shard map changes.
+let owners = null, hovered = -1;
 
-function point(e) {
+function hoverShard(e) {
   const ring = e.target.closest('svg.ring');
   if (!ring) return;
   const box = ring.getBoundingClientRect();
   const x = Math.floor((e.clientX - box.left) / box.width * 64), y = Math.floor((e.clientY - box.top) / box.height * 64);
   const shard = 64 * y + x;
-  if (x < 0 || x > 63 || !(shard >= 0 && shard < 4096) || shard === pointed) return;
-  pointed = shard;
-  tellOwners();
+  if (x < 0 || x > 63 || !(shard >= 0 && shard < 4096) || shard === hovered) return;
+  hovered = shard;
+  showOwners();
 }
 
-async function tellOwners() {
-  const shard = pointed;
+async function showOwners() {
+  const shard = hovered;
   if (shard < 0) return;
   owners ??= fetch('?json').then(r => r.json());
   try {
     const c = await owners;
-    if (shard !== pointed) return;
+    if (shard !== hovered) return;
     const names = c.shards[shard].map((o, i) => {
-      const m = c.members[o], lacks = m.node && m.node.shards.missing.includes(shard);
-      return m.name + (i ? '' : ' (primary)') + (lacks ? ' (is copying it)' : '');
+      const m = c.members[o], syncing = m.node && m.node.shards.missing.includes(shard);
+      return m.name + (i ? '' : ' (primary)') + (syncing ? ' (syncing)' : '');
     });
     byId('shard').textContent = 'Shard ' + shard + ': ' + (names.join(', ') || 'no owner');
   } catch {
@@ -112,17 +112,17 @@ async function tellOwners() {
   }
 }
 
-byId('ring').addEventListener('pointermove', point);
-byId('ring').addEventListener('pointerdown', point);
+byId('ring').addEventListener('pointermove', hoverShard);
+byId('ring').addEventListener('pointerdown', hoverShard);
 
-// A member in the legend shows its shards alone.
-function only(e) {
+// Hovering over a member in the legend dims the shards of all other members.
+function highlightMember(e) {
   const name = e.type === 'pointerover' && e.target.closest('li')?.textContent;
   for (const g of document.querySelectorAll('svg.ring g')) g.classList.toggle('off', !!name && !g.textContent.startsWith(name));
 }
 
-byId('ring').addEventListener('pointerover', only);
-byId('ring').addEventListener('pointerout', only);
+byId('ring').addEventListener('pointerover', highlightMember);
+byId('ring').addEventListener('pointerout', highlightMember);
 
 draw();
 listen();

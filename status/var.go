@@ -6,12 +6,15 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// Var returns what a node counts, for the caller to publish:
+// Var returns an [expvar.Var] with the node's statistics, for the caller to
+// publish:
 //
 //	expvar.Publish("peercache", status.Var(node))
 //
-// It is JSON with the [peercache.Stats] of the node under "node", and the [peercache.CacheStats] of
-// each cache that the process made under "caches", by name, and the [peercache.GroupStats] under "group". No other member is asked.
+// The value is a JSON object with three keys: "node" holds the
+// [peercache.Stats], "caches" maps the name of each cache created on the node
+// to its [peercache.CacheStats], and "group" holds the [peercache.GroupStats].
+// Reading the variable does not contact other members.
 func Var(node *peercache.Node) expvar.Var {
 	return expvar.Func(func() any {
 		caches := make(map[string]peercache.CacheStats)

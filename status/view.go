@@ -13,86 +13,91 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// A view is what the page shows, at one moment.
+// A view holds the template data for one rendering of the page.
 type view struct {
-	Now     *report.Cluster
-	Asker   string   // the name of the node that asked
-	Query   string   // of the address, for the live stream
-	Members []member // as in Now
-	Caches  []cache
-	Ring    shards
-	Found   found
+	Now      *report.Cluster
+	NodeName string   // name of the node that serves the page
+	Query    string   // query parameters to append to the event stream URL
+	Members  []member // in the same order as Now.Members
+	Caches   []cache
+	Ring     shards
+	Found    keyLookup
 
-	seconds float64 // between the two looks
+	seconds float64 // time between the two reports used for rates
 }
 
-// colours is how many there are; beyond them members differ in shape, too.
+// colours and shapes are the numbers of colours and marker shapes in page.css.
+// Once all colours are in use, members are also distinguished by shape.
 const colours, shapes = 6, 3
 
-// A member is a row of the table.
+// A member is a row of the Members table.
 type member struct {
 	report.Member
 	Self          bool
 	Colour, Shape int
 	Up            time.Duration
-	Gets          float64 // all below: per second
+	Gets          float64 // Gets, Served, In and Out are per-second rates
 	Served        float64
 	In, Out       float64
 	Spark         spark
 	now           time.Time
 }
 
-// A cache is a row of the table.
+// A cache is a row of the Caches table.
 type cache struct {
 	report.Total
-	Gets, LoadRate, SetRate, Evicted float64 // per second
+	Gets, LoadRate, SetRate, Evicted float64 // per-second rates
 	Failed                           int64
 	Sources                          []source
 	Spark                            spark
 }
 
-// A source is where a part of all answers came from.
+// A source is one segment of the bar that breaks down a cache's reads by
+// result.
 type source struct {
 	Name, Class string
-	From, Part  float64 // percent
+	From, Part  float64 // offset and width of the segment, in percent
 }
 
-// Text returns the part.
+// Text returns the segment's share of all reads, formatted as a percentage.
 func (s source) Text() string { return percent(s.Part) }
 
-// A spark is a line of the last five minutes. The browser keeps it.
+// A spark is the latest data point of a sparkline. The browser keeps the last
+// five minutes of points for each Key.
 type spark struct {
 	Key   string
 	Value float64
 }
 
-// A sum is a number of the whole cluster.
+// A sum is a cluster-wide statistic shown in a summary tile.
 type sum struct {
 	spark
-	Name, Text, More string
+	Name, Text, Detail string
 }
 
 func (p *page) view(ctx context.Context, query url.Values) *view {
-	l := p.look(ctx)
-	v := &view{Now: l.now, Asker: p.node.Self().Name, seconds: l.now.Time.Sub(l.before.Time).Seconds()}
+	l := p.sample(ctx)
+	v := &view{Now: l.now, NodeName: p.node.Self().Name, seconds: l.now.Time.Sub(l.before.Time).Seconds()}
 	v.setMembers(l)
 	v.setCaches(l)
 	v.Ring = v.shards()
-	if v.Found = (found{Cache: query.Get("cache"), Key: query.Get("key"), Asked: query.Has("key")}); v.Found.Asked {
+	v.Found = keyLookup{Cache: query.Get("cache"), Key: query.Get("key"), Requested: query.Has("key")}
+	if v.Found.Requested {
 		v.Query = "&" + url.Values{"cache": {v.Found.Cache}, "key": {v.Found.Key}}.Encode()
 		v.Found.Holders = p.node.InspectKey(ctx, v.Found.Cache, v.Found.Key)
 	}
 	return v
 }
 
-// Rows are the members by name.
+// Rows returns the members sorted by name.
 func (v *view) Rows() []member {
 	return slices.SortedStableFunc(slices.Values(v.Members), func(a, b member) int {
-		return cmp.Or(natural(a.Name, b.Name), strings.Compare(a.Addr, b.Addr))
+		return cmp.Or(naturalCompare(a.Name, b.Name), strings.Compare(a.Addr, b.Addr))
 	})
 }
 
-// perSecond is how fast a counter grows. One that is less than before began anew.
+// perSecond returns the rate at which a counter grew between the two reports,
+// or 0 if the counter was reset.
 func (v *view) perSecond(now, before int64) float64 {
 	if v.seconds <= 0 || now < before {
 		return 0
@@ -100,15 +105,23 @@ func (v *view) perSecond(now, before int64) float64 {
 	return float64(now-before) / v.seconds
 }
 
-func (v *view) setMembers(l look) {
+func (v *view) setMembers(l sample) {
 	for i, m := range l.now.Members {
-		row := member{Member: m, Self: m.ID == l.now.By, Colour: l.colours[i] % colours, Shape: l.colours[i] / colours % shapes, Up: l.now.Time.Sub(m.Started), now: l.now.Time}
-		if was := memberBefore(l.before, m.ID); was != nil {
-			if m.Seen != nil && was.Seen != nil {
-				row.In, row.Out = v.perSecond(m.Seen.BytesIn, was.Seen.BytesIn), v.perSecond(m.Seen.BytesOut, was.Seen.BytesOut)
+		row := member{
+			Member: m,
+			Self:   m.ID == l.now.By,
+			Colour: l.colours[i] % colours,
+			Shape:  l.colours[i] / colours % shapes,
+			Up:     l.now.Time.Sub(m.Started),
+			now:    l.now.Time,
+		}
+		if prev := memberBefore(l.before, m.ID); prev != nil {
+			if m.Seen != nil && prev.Seen != nil {
+				row.In = v.perSecond(m.Seen.BytesIn, prev.Seen.BytesIn)
+				row.Out = v.perSecond(m.Seen.BytesOut, prev.Seen.BytesOut)
 			}
-			if m.Node != nil && was.Node != nil {
-				now, before := readsOf(m.Node), readsOf(was.Node)
+			if m.Node != nil && prev.Node != nil {
+				now, before := readsOf(m.Node), readsOf(prev.Node)
 				row.Gets, row.Served = v.perSecond(now.All, before.All), v.perSecond(now.Served, before.Served)
 			}
 		}
@@ -124,7 +137,8 @@ func memberBefore(c *report.Cluster, id string) *report.Member {
 	return nil
 }
 
-// readsOf sums the reads of all caches of a member.
+// readsOf returns the All and Served read counters, summed over a member's
+// caches.
 func readsOf(n *report.Node) (all report.Reads) {
 	for _, c := range n.Caches {
 		all.All += c.Reads.All
@@ -133,20 +147,20 @@ func readsOf(n *report.Node) (all report.Reads) {
 	return all
 }
 
-// StateText says how a member is.
+// StateText returns the label for the member's State column.
 func (m member) StateText() string {
 	switch {
 	case m.Absent != "" && m.Absent != report.Older:
-		return "no answer"
+		return "no response"
 	case m.Seen != nil && m.Seen.Silent:
-		return "silent"
+		return "unresponsive"
 	case m.Seen != nil && m.Seen.Via != "":
-		return "through " + m.Seen.Via
+		return "via " + m.Seen.Via
 	}
 	return m.State
 }
 
-// StateClass is how StateText looks.
+// StateClass returns the CSS class for the label returned by StateText.
 func (m member) StateClass() string {
 	switch text := m.StateText(); text {
 	case "active", "joining", "leaving":
@@ -155,52 +169,57 @@ func (m member) StateClass() string {
 	return "bad"
 }
 
-// Filled says which part of its shards has arrived.
-func (m member) Filled() string {
+// Synced returns the percentage of the member's shards that are synced,
+// formatted for display.
+func (m member) Synced() string {
 	if m.Node.Shards.Owned == 0 {
 		return "–"
 	}
 	return percent(100 * float64(m.Node.Shards.Owned-len(m.Node.Shards.Missing)) / float64(m.Node.Shards.Owned))
 }
 
-// MemoryPart is the part of its bound, percent.
-func (m member) MemoryPart() float64 {
+// MemoryPercent returns the member's memory usage as a percentage of its limit.
+func (m member) MemoryPercent() float64 {
 	return part(float64(m.Node.Memory.Bytes), float64(m.Node.Memory.MaxBytes))
 }
 
-// Latency is the time of requests to a member.
+// Latency returns the formatted round-trip time of requests to the member.
 func (m member) Latency() string {
 	if m.Seen.P99Ms == 0 {
 		return milliseconds(m.Seen.LatencyMs)
 	}
-	return times(m.Seen.P50Ms, m.Seen.P99Ms)
+	return percentiles(m.Seen.P50Ms, m.Seen.P99Ms)
 }
 
-// LatencyTitle explains Latency.
+// LatencyTitle returns the tooltip for the RTT column.
 func (m member) LatencyTitle() string {
 	if m.Seen.P99Ms == 0 {
-		return "smoothed"
+		return "Smoothed round-trip time"
 	}
-	return "half of all requests take no longer, and 99 of 100; of late " + milliseconds(m.Seen.LatencyMs)
+	return "p50 / p99 since startup; recent average: " + milliseconds(m.Seen.LatencyMs)
 }
 
-// Heard says for how long nothing has come from a member.
-func (m member) Heard() string {
+// LastSeen returns the formatted time since data was last received from the
+// member.
+func (m member) LastSeen() string {
 	if m.Seen.LastHeard.IsZero() {
 		return "–"
 	}
 	return fmt.Sprintf("%.1f s ago", max(m.now.Sub(m.Seen.LastHeard), 0).Seconds())
 }
 
-func (v *view) setCaches(l look) {
+func (v *view) setCaches(l sample) {
 	for _, t := range l.now.Caches {
 		row := cache{Total: t, Failed: t.Reads.Failed + t.Loads.Failed}
-		for i := range v.Members { // each by itself: one may not have answered now or before
-			if now, was := cacheOf(&v.Members[i].Member, t.Name), cacheOf(memberBefore(l.before, v.Members[i].ID), t.Name); now != nil && was != nil {
-				row.Gets += v.perSecond(now.Reads.All, was.Reads.All)
-				row.LoadRate += v.perSecond(now.Loads.Calls, was.Loads.Calls)
-				row.SetRate += v.perSecond(now.Sets, was.Sets)
-				row.Evicted += v.perSecond(now.Gone.Evicted, was.Gone.Evicted)
+		// compute rates per member, since either report may lack a member
+		for i := range v.Members {
+			now := cacheOf(&v.Members[i].Member, t.Name)
+			prev := cacheOf(memberBefore(l.before, v.Members[i].ID), t.Name)
+			if now != nil && prev != nil {
+				row.Gets += v.perSecond(now.Reads.All, prev.Reads.All)
+				row.LoadRate += v.perSecond(now.Loads.Calls, prev.Loads.Calls)
+				row.SetRate += v.perSecond(now.Sets, prev.Sets)
+				row.Evicted += v.perSecond(now.Gone.Evicted, prev.Gone.Evicted)
 			}
 		}
 		row.Sources = sources(t.Reads)
@@ -209,7 +228,7 @@ func (v *view) setCaches(l look) {
 	}
 }
 
-// cacheOf returns what a member says of a cache; nil: nothing.
+// cacheOf returns m's statistics for the named cache, or nil if there are none.
 func cacheOf(m *report.Member, name string) *report.Cache {
 	if m == nil || m.Node == nil {
 		return nil
@@ -220,25 +239,33 @@ func cacheOf(m *report.Member, name string) *report.Cache {
 	return nil
 }
 
-// sources are those that gave answers, by the time that they take.
+// sources breaks down successful reads by result, from the fastest kind of
+// result to the slowest. Results that never occurred are omitted.
 func sources(r report.Reads) (list []source) {
 	from := 0.0
 	all := r.All - r.Failed
 	for _, s := range []struct {
-		name  string
-		count int64
-	}{{"near", r.Near}, {"own", r.Own}, {"peer", r.Peer}, {"negative", r.Negative}, {"load", r.Load}, {"absent", r.Absent}} {
+		name, label string
+		count       int64
+	}{
+		{"near", "near", r.Near},
+		{"own", "local", r.Own},
+		{"peer", "peer", r.Peer},
+		{"negative", "negative", r.Negative},
+		{"load", "loaded", r.Load},
+		{"absent", "miss", r.Absent},
+	} {
 		if s.count > 0 {
 			p := 100 * float64(s.count) / float64(all)
-			list = append(list, source{Name: s.name, Class: s.name, From: round(from), Part: round(p)})
+			list = append(list, source{Name: s.label, Class: s.name, From: round(from), Part: round(p)})
 			from += p
 		}
 	}
 	return list
 }
 
-// Given lists the options that are set.
-func (c cache) Given() (given []string) {
+// OptionList returns the cache's options as sorted "name value" strings.
+func (c cache) OptionList() (given []string) {
 	for option, value := range c.Options {
 		given = append(given, option+" "+value)
 	}
@@ -246,12 +273,12 @@ func (c cache) Given() (given []string) {
 	return given
 }
 
-// Hot reports whether there are hot keys.
+// Hot reports whether any cache has hot keys.
 func (v *view) Hot() bool {
 	return slices.ContainsFunc(v.Caches, func(c cache) bool { return len(c.Total.Hot) > 0 })
 }
 
-// Title is that of the window: it tells in which state the cluster is.
+// Title returns the page title, which shows the most severe problem or "OK".
 func (v *view) Title() string {
 	if len(v.Now.Problems) == 0 {
 		return "peercache: OK"
@@ -259,43 +286,45 @@ func (v *view) Title() string {
 	return fmt.Sprintf("peercache: %s", v.Now.Problems[0].What)
 }
 
-// Well says of what all is well.
-func (v *view) Well() string {
-	return fmt.Sprintf("%s see the same cluster and hold all that they should.", plural(len(v.Members), "member"))
+// HealthySummary returns the message that is shown when the cluster has no
+// problems.
+func (v *view) HealthySummary() string {
+	return fmt.Sprintf("%s, routing tables consistent, all shards synced.", plural(len(v.Members), "member"))
 }
 
-// Sums are the numbers of the whole cluster.
+// Sums returns the cluster-wide statistics for the summary tiles.
 func (v *view) Sums() []sum {
 	var gets, loads, evicted float64
-	var held, all, entries, bytes, most int64
+	var hitCount, all, entries, bytes, limit int64
 	for _, c := range v.Caches {
 		gets, loads, evicted = gets+c.Gets, loads+c.LoadRate, evicted+c.Evicted
-		held += c.Reads.Near + c.Reads.Own + c.Reads.Peer + c.Reads.Negative
+		hitCount += c.Reads.Near + c.Reads.Own + c.Reads.Peer + c.Reads.Negative
 		all += c.Reads.All
 		entries += c.Entries
 	}
 	for _, m := range v.Members {
 		if m.Node != nil {
-			bytes, most = bytes+m.Node.Memory.Bytes, most+m.Node.Memory.MaxBytes
+			bytes, limit = bytes+m.Node.Memory.Bytes, limit+m.Node.Memory.MaxBytes
 		}
 	}
-	hits := part(float64(held), float64(all))
+	hits := part(float64(hitCount), float64(all))
+	memoryDetail := "of " + size(float64(limit)) + ", " + count(entries) + " entries"
 	return []sum{
 		{spark{"gets", gets}, "Gets", rate(gets) + "/s", ""},
-		{spark{"hits", hits}, "Hits", percent(hits), "since the start"},
+		{spark{"hits", hits}, "Hit ratio", percent(hits), "since startup"},
 		{spark{"loads", loads}, "Loads", rate(loads) + "/s", ""},
 		{spark{"evicted", evicted}, "Evictions", rate(evicted) + "/s", ""},
-		{spark{"bytes", float64(bytes)}, "Memory", size(float64(bytes)), "of " + size(float64(most)) + ", " + count(entries) + " entries"},
+		{spark{"bytes", float64(bytes)}, "Memory", size(float64(bytes)), memoryDetail},
 	}
 }
 
-// Names lists members by name.
+// Names returns the comma-separated names of the members with the given IDs.
 func (v *view) Names(ids []string) string {
 	names := make([]string, len(ids))
 	for i, id := range ids {
 		names[i] = id
 		if id == v.Now.By {
-			names[i] = v.Asker
+			names[i] = v.NodeName
 		}
 		for _, m := range v.Members {
 			if m.ID == id {
@@ -306,59 +335,65 @@ func (v *view) Names(ids []string) string {
 	return strings.Join(names, ", ")
 }
 
-// Seen says who told of an event.
-func (v *view) Seen(e report.Event) string {
+// ReportedBy returns a label that names or counts the members that reported e.
+func (v *view) ReportedBy(e report.Event) string {
 	if len(e.By) <= 2 {
-		return "told by " + v.Names(e.By)
+		return "reported by " + v.Names(e.By)
 	}
-	return fmt.Sprintf("told by %d members", len(e.By))
+	return fmt.Sprintf("reported by %d members", len(e.By))
 }
 
-// found is what members have of a key.
-type found struct {
-	Asked      bool
+// A keyLookup holds the input and the result of the key lookup form.
+type keyLookup struct {
+	Requested  bool
 	Cache, Key string
 	Holders    []report.Holder
 }
 
-// latest is the greatest version. Versions compare as their texts do.
-func (f *found) latest() (latest string) {
+// latest returns the newest version stored by any member. Version strings sort
+// in version order.
+func (f *keyLookup) latest() (latest string) {
 	for _, h := range f.Holders {
 		latest = max(latest, h.Version)
 	}
 	return latest
 }
 
-// Behind reports whether a member has another version than the latest.
-func (f found) Behind(h report.Holder) bool { return h.Absent == "" && h.Version != f.latest() }
+// IsStale reports whether the member responded with a version other than the
+// newest.
+func (f keyLookup) IsStale(h report.Holder) bool { return h.Absent == "" && h.Version != f.latest() }
 
-// Verdict says whether the holders of a key have the same.
-func (f found) Verdict() string {
+// Summary returns a sentence that states whether the key's replicas are
+// consistent.
+func (f keyLookup) Summary() string {
 	latest := f.latest()
 	behind := 0
 	for _, h := range f.Holders {
-		if f.Behind(h) {
+		if f.IsStale(h) {
 			behind++
 		}
 	}
 	switch {
 	case latest == "":
-		return "No member has anything of this key."
+		return "Key not found on any member."
 	case behind > 0:
-		return fmt.Sprintf("%s not the latest version: a write is under way, or it is mended within seconds.", plural(behind, "member has", "members have"))
+		return fmt.Sprintf("%s a stale version. Either a write is in flight, "+
+			"or repair will update the key within seconds.",
+			plural(behind, "member has", "members have"))
 	}
-	return "All that answered have the same."
+	return "All responding members have the same version."
 }
 
-// shards is the picture of all shards, and how evenly they lie.
+// shards holds the data for the shard map and the balance table below it.
 type shards struct {
 	Areas                       []area
-	Missing                     int // shards of which an owner lacks something
-	Most                        string
+	Missing                     int // number of shards still syncing on at least one owner
+	Largest                     string
 	Primaries, Copies, Requests string
 }
 
-// An area is the shards that a member is the primary of. Full and Hollow are paths.
+// An area is the part of the shard map that shows one member's primary shards.
+// Full and Hollow are SVG paths for the synced and the syncing shards.
 type area struct {
 	member
 	Full, Hollow string
@@ -389,39 +424,41 @@ func (v *view) shards() (s shards) {
 			}
 		}
 	}
-	var served, firsts, all []float64 // of the members that own shards
+	var served, primaryCounts, all []float64 // one element per member that owns shards
 	for i, m := range v.Members {
 		if copies[i] == 0 {
 			continue
 		}
-		firsts, all = append(firsts, primaries[i]), append(all, copies[i])
+		primaryCounts, all = append(primaryCounts, primaries[i]), append(all, copies[i])
 		if m.Node != nil {
 			served = append(served, m.Served)
 		}
 		if copies[i] == slices.Max(copies) {
-			s.Most = m.Name
+			s.Largest = m.Name
 		}
 		s.Areas = append(s.Areas, area{m, full[i].String(), hollow[i].String()})
 	}
-	slices.SortStableFunc(s.Areas, func(a, b area) int { return natural(a.Name, b.Name) })
-	s.Primaries, s.Copies, s.Requests = overMean(firsts), overMean(all), overMean(served)
+	slices.SortStableFunc(s.Areas, func(a, b area) int { return naturalCompare(a.Name, b.Name) })
+	s.Primaries, s.Copies, s.Requests = maxOverMean(primaryCounts), maxOverMean(all), maxOverMean(served)
 	return s
 }
 
-// overMean is how many times the mean the greatest of some numbers is.
-func overMean(all []float64) string {
-	most, sum := 0.0, 0.0
+// maxOverMean returns the formatted ratio of the largest value to the mean.
+func maxOverMean(all []float64) string {
+	largest, sum := 0.0, 0.0
 	for _, n := range all {
-		most, sum = max(most, n), sum+n
+		largest, sum = max(largest, n), sum+n
 	}
 	if sum == 0 {
 		return "–"
 	}
-	return fmt.Sprintf("%.2f ×", most*float64(len(all))/sum)
+	return fmt.Sprintf("%.2f ×", largest*float64(len(all))/sum)
 }
 
 func round(f float64) float64 { return math.Round(10*f) / 10 }
 
+// part returns some as a percentage of all, capped at 100 and rounded to one
+// decimal place.
 func part(some, all float64) float64 {
 	if all <= 0 {
 		return 0

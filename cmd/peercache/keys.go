@@ -13,17 +13,18 @@ import (
 	"github.com/peercache/peercache/raw"
 )
 
-// An entry is a value as JSON shows it.
+// An entry is the JSON output of the get command.
 type entry struct {
-	Key     string     `json:"key"`
-	Value   []byte     `json:"value"`
-	Flags   uint32     `json:"flags"`
-	Codec   string     `json:"codec,omitempty"` // of a value that a program has put in
+	Key   string `json:"key"`
+	Value []byte `json:"value"`
+	Flags uint32 `json:"flags"`
+	// set if the value was written with an application's own codec
+	Codec   string     `json:"codec,omitempty"`
 	Version string     `json:"version"`
 	Expires *time.Time `json:"expires,omitempty"`
 }
 
-var errNoValue = errors.New("the key has no value")
+var errNoValue = errors.New("key not found")
 
 func get(ctx context.Context, t *tool, args []string) error {
 	args, err := t.parse(t.cacheFlags(), args, 1, 1)
@@ -53,7 +54,7 @@ func get(ctx context.Context, t *tool, args []string) error {
 
 func set(ctx context.Context, t *tool, args []string) error {
 	f := t.cacheFlags()
-	ttl := f.Duration("ttl", 0, "how long the value lives; 0: for ever")
+	ttl := f.Duration("ttl", 0, "time to live; 0 means no expiry")
 	args, err := t.parse(f, args, 2, 2)
 	if err != nil {
 		return err
@@ -89,7 +90,7 @@ func touch(ctx context.Context, t *tool, args []string) error {
 	}
 	ttl, err := time.ParseDuration(args[1])
 	if err != nil || ttl < 0 {
-		return usage("%q is no time to live such as 90s", args[1])
+		return usage("invalid TTL %q; use a duration such as 90s", args[1])
 	}
 	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
 		err := cache.Touch(ctx, args[0], ttl)
@@ -110,7 +111,7 @@ func keys(ctx context.Context, t *tool, args []string) error {
 		pattern = args[0]
 	}
 	if _, err := path.Match(pattern, ""); err != nil {
-		return usage("%q is no pattern such as user:*", pattern)
+		return usage("invalid pattern %q; use a glob such as user:*", pattern)
 	}
 	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
 		found := []string{}
@@ -140,5 +141,7 @@ func flush(ctx context.Context, t *tool, args []string) error {
 	if _, err := t.parse(t.cacheFlags(), args, 0, 0); err != nil {
 		return err
 	}
-	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error { return cache.Clear(ctx) })
+	return t.withCache(ctx, func(ctx context.Context, cache *peercache.Cache[front.Item]) error {
+		return cache.Clear(ctx)
+	})
 }

@@ -1,12 +1,13 @@
-// Peercache is a ready server and a tool to look into a running cluster.
+// Peercache is a standalone cache server and a command-line client for
+// inspecting a running cluster.
 //
 //	peercache serve -listen :7600 -front 127.0.0.1:11211 -join cache.default.svc:7600
 //	peercache status -join 10.0.0.1:7600
 //	peercache get -join 10.0.0.1:7600 user:42
 //
-// "peercache help" lists the commands, "peercache help serve" what one of them takes. It exits with 0
-// when it did what was asked, with 1 when that was not possible or the key has no value, and with 2
-// when it did not understand.
+// Run "peercache help" for a list of commands and "peercache help COMMAND" for
+// a command's flags. The exit status is 0 on success, 1 if the command failed
+// or the key was not found, and 2 for a usage error.
 package main
 
 import (
@@ -21,35 +22,35 @@ import (
 	"syscall"
 )
 
-// A command is one of the tool's.
+// A command is a subcommand of the peercache program.
 type command struct {
 	name  string
-	args  string // beside flags
+	args  string // synopsis of the positional arguments
 	about string
 	run   func(ctx context.Context, t *tool, args []string) error
 }
 
-// commands are listed in this order.
+// commands returns all subcommands, in the order in which help lists them.
 func commands() []command {
 	return []command{
-		{"serve", "", "run a member of a cluster that speaks memcached's protocol, Redis's and HTTP", serve},
-		{"status", "", "show the members of a cluster", showMembers},
-		{"top", "", "show them again and again", top},
-		{"get", "KEY", "print a value", get},
-		{"set", "KEY VALUE", "write a value; - reads it from standard input", set},
+		{"serve", "", "run a cluster member that serves memcached, Redis and HTTP clients", serve},
+		{"status", "", "show the status of cluster members", showMembers},
+		{"top", "", "show member status, refreshed periodically", top},
+		{"get", "KEY", "print the value of a key", get},
+		{"set", "KEY VALUE", "set a key; if VALUE is -, read it from standard input", set},
 		{"delete", "KEY...", "delete keys", remove},
-		{"touch", "KEY TTL", "give a key another time to live, such as 90s; 0 is for ever", touch},
-		{"owners", "KEY", "name the members that hold a key", owners},
-		{"keys", "[PATTERN]", "list the keys of a cache", keys},
-		{"flush", "", "delete all keys of a cache", flush},
-		{"backup", "", "write what the cluster holds into a file", backup},
-		{"restore", "FILE", "bring it back, but for what changed since; - reads it from standard input", restore},
-		{"verify", "FILE", "read a whole file of backup, and say what is in it", verify},
-		{"cat", "FILE", "list the keys in it, their sizes and expiry", cat},
+		{"touch", "KEY TTL", "set a key's TTL, such as 90s; 0 means no expiry", touch},
+		{"owners", "KEY", "list the members that own a key", owners},
+		{"keys", "[PATTERN]", "list the keys in a cache", keys},
+		{"flush", "", "delete all keys in a cache", flush},
+		{"backup", "", "write a snapshot of the cluster to a file", backup},
+		{"restore", "FILE", "restore a snapshot, keeping newer data; - reads standard input", restore},
+		{"verify", "FILE", "check a snapshot's integrity and print a summary", verify},
+		{"cat", "FILE", "list the keys in a snapshot with their sizes and expiry times", cat},
 	}
 }
 
-// A usageError is a command that was not understood.
+// A usageError reports an invalid command line. It results in exit status 2.
 type usageError struct{ text string }
 
 func (e *usageError) Error() string { return e.text }
@@ -62,16 +63,16 @@ func main() {
 	os.Exit(run(ctx, os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }
 
-// run runs the tool and returns its exit code.
+// run executes the command line in args and returns the exit status.
 func run(ctx context.Context, args []string, in io.Reader, out, errs io.Writer) int {
 	err := dispatch(ctx, &tool{in: in, out: out, errs: errs}, args)
-	var misused *usageError
+	var usageErr *usageError
 	switch {
 	case err == nil:
 		return 0
 	case errors.Is(err, flag.ErrHelp):
 		return 0
-	case errors.As(err, &misused):
+	case errors.As(err, &usageErr):
 		fmt.Fprintf(errs, "peercache: %v\n", err)
 		return 2
 	default:
@@ -83,7 +84,7 @@ func run(ctx context.Context, args []string, in io.Reader, out, errs io.Writer) 
 func dispatch(ctx context.Context, t *tool, args []string) error {
 	if len(args) == 0 {
 		help(t.errs)
-		return usage("which command? See above")
+		return usage("no command specified")
 	}
 	name, args := args[0], args[1:]
 	if name == "help" || name == "-h" || name == "-help" || name == "--help" {
@@ -99,7 +100,7 @@ func dispatch(ctx context.Context, t *tool, args []string) error {
 			return c.run(ctx, t, args)
 		}
 	}
-	return usage("there is no command %q; peercache help lists them", name)
+	return usage("unknown command %q; run 'peercache help' for usage", name)
 }
 
 func help(w io.Writer) {
@@ -107,5 +108,5 @@ func help(w io.Writer) {
 	for _, c := range commands() {
 		fmt.Fprintf(w, "  %-7s %-10s %s\n", c.name, c.args, c.about)
 	}
-	fmt.Fprint(w, "\npeercache help COMMAND lists the flags of one.\n")
+	fmt.Fprint(w, "\nRun 'peercache help COMMAND' to list a command's flags.\n")
 }

@@ -16,8 +16,9 @@ import (
 	"github.com/peercache/peercache/consensus"
 )
 
-// tell runs the tool.
-func tell(t *testing.T, in string, args ...string) (code int, out, errs string) {
+// runTool runs the program with the given standard input and arguments, and
+// returns its exit status and output.
+func runTool(t *testing.T, in string, args ...string) (code int, out, errs string) {
 	var o, e bytes.Buffer
 	code = run(t.Context(), args, strings.NewReader(in), &o, &e)
 	return code, o.String(), e.String()
@@ -38,8 +39,8 @@ func TestCommands(t *testing.T) {
 		args string
 		in   string
 		code int
-		out  string // "...": anything
-		errs string // a part of it
+		out  string // expected stdout, or "..." to accept any output
+		errs string // expected substring of stderr
 	}{
 		{args: "set user:1 ada", out: ""},
 		{args: "set user:2 - -ttl 1h", in: "from standard input", out: ""},
@@ -49,50 +50,50 @@ func TestCommands(t *testing.T) {
 		{args: "get -cache users 1", out: `{"Name":"Ada"}` + "\n"},
 		{args: "get -cache locks door", code: 1, errs: "the cache is Linearizable, and not where it is used"},
 		{args: "get -cache locks -linearizable door", out: "mine\n"},
-		{args: "get none", code: 1, errs: "the key has no value"},
+		{args: "get none", code: 1, errs: "key not found"},
 		{args: "keys user:*1", out: "user:1\n"},
 		{args: "keys -o json user:1", out: `["user:1"]` + "\n"},
 		{args: "keys -o json none*", out: "[]\n"},
 		{args: "touch user:1 90s", out: ""},
-		{args: "touch none 90s", code: 1, errs: "the key has no value"},
+		{args: "touch none 90s", code: 1, errs: "key not found"},
 		{args: "owners user:1", out: "primary  one  " + node.Addr() + "\n"},
 		{args: "owners -o json user:1", out: `[{"name":"one","addr":"` + node.Addr() + `"}]` + "\n"},
 		{args: "status", out: "..."},
 		{args: "delete user:1 user:2 none", out: ""},
-		{args: "get user:1", code: 1, errs: "the key has no value"},
+		{args: "get user:1", code: 1, errs: "key not found"},
 		{args: "flush", out: ""},
 
 		{args: "get", code: 2, errs: "usage: peercache get [FLAGS] KEY"},
 		{args: "get a b", code: 2, errs: "usage: peercache get [FLAGS] KEY"},
-		{args: "get -x a", code: 2, errs: "not defined: -x; peercache help get lists the flags"},
-		{args: "status -o xml", code: 2, errs: `-o is text or json, not "xml"`},
-		{args: "touch a 5x", code: 2, errs: `"5x" is no time to live such as 90s`},
+		{args: "get -x a", code: 2, errs: "not defined: -x; run 'peercache help get' for usage"},
+		{args: "status -o xml", code: 2, errs: `-o must be text or json, not "xml"`},
+		{args: "touch a 5x", code: 2, errs: `invalid TTL "5x"; use a duration such as 90s`},
 		{args: "set a 1 -ttl -5s", code: 2, errs: "-5s is negative"},
-		{args: "keys [", code: 2, errs: "no pattern"},
+		{args: "keys [", code: 2, errs: "invalid pattern"},
 		{args: "get -secret a-secret-that-is-wrong a", code: 1, errs: "no secret there, one here"},
 	} {
 		args := strings.Fields(c.args)
 		args = append(args[:1:1], append([]string{join}, args[1:]...)...)
-		code, out, errs := tell(t, c.in, args...)
+		code, out, errs := runTool(t, c.in, args...)
 		require.Equal(t, c.code, code, "%s: %s", c.args, errs)
 		if c.out != "..." {
 			require.Equal(t, c.out, out, c.args)
 		}
 		require.Contains(t, errs, c.errs, c.args)
 		require.Equal(t, c.errs == "", errs == "", "%s: %s", c.args, errs)
-		require.LessOrEqual(t, strings.Count(errs, "\n"), 1, "one line says what to do: %s", errs)
+		require.LessOrEqual(t, strings.Count(errs, "\n"), 1, "error output must be a single line: %s", errs)
 	}
 }
 
-// TestJSON keeps the names of what scripts read.
+// TestJSON checks the keys of the JSON output, on which scripts depend.
 func TestJSON(t *testing.T) {
 	node, err := peercache.Start(t.Context(), peercache.Config{Name: "one", Listen: "127.0.0.1:0", Logger: slog.New(slog.DiscardHandler)})
 	require.NoError(t, err)
 	defer node.Close()
-	code, _, errs := tell(t, "", "set", "-join", node.Addr(), "-ttl", "1h", "a", "1")
+	code, _, errs := runTool(t, "", "set", "-join", node.Addr(), "-ttl", "1h", "a", "1")
 	require.Zero(t, code, errs)
 	names := func(args ...string) (names []string) {
-		code, out, errs := tell(t, "", args...)
+		code, out, errs := runTool(t, "", args...)
 		require.Zero(t, code, errs)
 		var one map[string]any
 		if err := json.Unmarshal([]byte(out), &one); err != nil {
@@ -119,20 +120,20 @@ func TestMisuse(t *testing.T) {
 		code int
 		errs string
 	}{
-		{"", 2, "which command?"},
-		{"foo", 2, `there is no command "foo"; peercache help lists them`},
+		{"", 2, "no command specified"},
+		{"foo", 2, `unknown command "foo"; run 'peercache help' for usage`},
 		{"help", 0, ""},
 		{"help serve", 0, ""},
-		{"get -join 127.0.0.1:1 a", 1, "no member answered at 127.0.0.1:1: connection refused; -join takes the -listen address of a member that runs\n"},
+		{"get -join 127.0.0.1:1 a", 1, "cannot reach a member at 127.0.0.1:1: connection refused; -join must be the -listen address of a running member\n"},
 		{"get -join nonsense a", 2, "Join"},
-		{"serve -front " + addr, 1, "-front " + addr + ": another program listens there"},
-		{"serve -front 127.0.0.1:0 -listen " + addr, 1, "-listen " + addr + ": another program listens there"},
-		{"serve -front :0 -listen 127.0.0.1:0", 2, "others reach it: give -password, or -open"},
-		{"serve -memory much", 2, `-memory: "much" is no size such as 512MiB`},
+		{"serve -front " + addr, 1, "-front " + addr + ": address already in use"},
+		{"serve -front 127.0.0.1:0 -listen " + addr, 1, "-listen " + addr + ": address already in use"},
+		{"serve -front :0 -listen 127.0.0.1:0", 2, "is not a loopback address; set -password, or -open"},
+		{"serve -memory much", 2, `-memory: invalid size "much"; use a value such as 512MiB`},
 		{"serve -memory 1k", 2, "MaxBytes"},
 		{"serve more", 2, "usage: peercache serve [FLAGS]"},
 	} {
-		code, out, errs := tell(t, "", strings.Fields(c.args)...)
+		code, out, errs := runTool(t, "", strings.Fields(c.args)...)
 		require.Equal(t, c.code, code, "%s: %s%s", c.args, out, errs)
 		require.Contains(t, errs, c.errs, c.args)
 	}

@@ -10,29 +10,29 @@ import (
 )
 
 const (
-	barWidth = 30
-	barEvery = 100 * time.Millisecond
+	barWidth       = 30
+	redrawInterval = 100 * time.Millisecond
 )
 
-// A bar shows how far something is, where a person waits for it at a terminal. It may be told from several goroutines.
+// A bar is a terminal progress bar. It is safe for concurrent use.
 type bar struct {
-	to    io.Writer // nil: nobody would see it
-	what  string
-	began time.Time
+	out   io.Writer // nil if the output is not a terminal or the bar has ended
+	label string
+	start time.Time
 
 	mu    sync.Mutex
-	drawn time.Time // guarded by mu; zero: nothing is there
+	drawn time.Time // time of the last redraw, or zero if never drawn; guarded by mu
 }
 
 func (t *tool) newBar(what string) *bar {
-	b := &bar{what: what, began: time.Now()}
+	b := &bar{label: what, start: time.Now()}
 	if isTerminal(t.errs) {
-		b.to = t.errs
+		b.out = t.errs
 	}
 	return b
 }
 
-// isTerminal reports whether a person may be looking at what is written there.
+// isTerminal reports whether w is a terminal that supports escape sequences.
 func isTerminal(w io.Writer) bool {
 	f, ok := w.(*os.File)
 	if !ok {
@@ -42,38 +42,42 @@ func isTerminal(w io.Writer) bool {
 	return err == nil && info.Mode()&os.ModeCharDevice != 0 && os.Getenv("TERM") != "dumb"
 }
 
-// show draws that so many bytes are done. total is 0 when it is not known.
+// show redraws the bar with done of total bytes completed, at most once per
+// redrawInterval. total is 0 if the size is unknown.
 func (b *bar) show(done, total int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	now := time.Now()
-	if b.to == nil || now.Sub(b.drawn) < barEvery {
+	if b.out == nil || now.Sub(b.drawn) < redrawInterval {
 		return
 	}
 	b.drawn = now
-	took := now.Sub(b.began)
-	line := fmt.Sprintf("%s %s, %s/s", b.what, sizeOf(done), sizeOf(int64(float64(done)/max(took, time.Millisecond).Seconds())))
+	took := now.Sub(b.start)
+	rate := int64(float64(done) / max(took, time.Millisecond).Seconds())
+	line := fmt.Sprintf("%s %s, %s/s", b.label, sizeOf(done), sizeOf(rate))
 	if total > 0 && done > 0 {
 		part := min(float64(done)/float64(total), 1)
 		full := int(part * barWidth)
 		left := time.Duration(float64(took) * (1 - part) / part).Round(time.Second)
-		line = fmt.Sprintf("%s [%s%s] %3.0f %%, %s left", line, strings.Repeat("#", full), strings.Repeat(".", barWidth-full), 100*part, left)
+		line = fmt.Sprintf("%s [%s%s] %3.0f %%, %s left", line,
+			strings.Repeat("#", full), strings.Repeat(".", barWidth-full), 100*part, left)
 	}
-	// A terminal that is too narrow cuts the line instead of wrapping it.
-	fmt.Fprintf(b.to, "\r\x1b[?7l%s\x1b[K\x1b[?7h", line)
+	// Disable line wrapping so that a narrow terminal truncates the line.
+	fmt.Fprintf(b.out, "\r\x1b[?7l%s\x1b[K\x1b[?7h", line)
 }
 
-// end makes room for what is printed next.
+// end erases the bar and disables further updates.
 func (b *bar) end() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.to != nil && !b.drawn.IsZero() {
-		fmt.Fprint(b.to, "\r\x1b[K")
+	if b.out != nil && !b.drawn.IsZero() {
+		fmt.Fprint(b.out, "\r\x1b[K")
 	}
-	b.to = nil
+	b.out = nil
 }
 
-// sizeOf writes a number of bytes with about three digits.
+// sizeOf formats a byte count in binary units, with up to three significant
+// digits.
 func sizeOf(bytes int64) string {
 	size, unit := float64(bytes), 0
 	for size >= 1000 && unit < 4 {

@@ -18,23 +18,27 @@ import (
 	"github.com/peercache/peercache/status"
 )
 
-// leaveTime bounds how long a server hands over what it holds.
-const leaveTime = time.Minute
+// shutdownTimeout limits how long a server spends on graceful shutdown,
+// including data handoff.
+const shutdownTimeout = time.Minute
 
-// serve runs a member of a cluster until it is told to end.
+// serve runs a cluster member until ctx is canceled.
 func serve(ctx context.Context, t *tool, args []string) error {
 	f := t.flags()
-	listen := f.String("listen", "127.0.0.1:7600", "the address for other members")
-	advertise := f.String("advertise", "", "the address that they dial, if it is another")
-	clients := f.String("front", "127.0.0.1:11211", "the address for clients")
-	password := f.String("password", os.Getenv("PEERCACHE_PASSWORD"), "what clients have to give; by default $PEERCACHE_PASSWORD")
-	open := f.Bool("open", false, "let everybody who reaches the address for clients in, without a password")
-	memory := f.String("memory", "256MiB", "the memory for values")
-	copies := f.Int("copies", 0, "how many members hold each key (2)")
-	value := f.String("max-value", "1MiB", "the greatest value that clients may write")
-	dir := f.String("snapshots", "", "a folder of this server alone, in which it keeps what it holds for when it is started again")
-	every := f.Duration("snapshot-every", 5*time.Minute, "how often that is written while it runs; 0: only when it is told to end")
-	verbose := f.Bool("v", false, "log more")
+	listen := f.String("listen", "127.0.0.1:7600", "address to listen on for peer connections")
+	advertise := f.String("advertise", "", "address that peers connect to, if different from -listen")
+	clients := f.String("front", "127.0.0.1:11211", "address to listen on for client connections")
+	password := f.String("password", os.Getenv("PEERCACHE_PASSWORD"),
+		"password that clients must provide (default $PEERCACHE_PASSWORD)")
+	open := f.Bool("open", false, "allow remote clients to connect without a password")
+	memory := f.String("memory", "256MiB", "memory limit for cached data")
+	copies := f.Int("copies", 0, "replication factor: number of members that store each key (default 2)")
+	value := f.String("max-value", "1MiB", "maximum size of a value that clients may write")
+	dir := f.String("snapshots", "",
+		"directory for snapshots that are reloaded on restart; must not be shared between servers")
+	every := f.Duration("snapshot-every", 5*time.Minute,
+		"interval between snapshots; 0 writes a snapshot only on shutdown")
+	verbose := f.Bool("v", false, "enable debug logging")
 	if _, err := t.parse(f, args, 0, 0); err != nil {
 		return err
 	}
@@ -52,25 +56,26 @@ func serve(ctx context.Context, t *tool, args []string) error {
 	if cfg.MaxBytes, err = parseSize(*memory); err != nil {
 		return usage("-memory: %v", err)
 	}
-	most, err := parseSize(*value)
+	maxValue, err := parseSize(*value)
 	if err != nil {
 		return usage("-max-value: %v", err)
 	}
-	cfg.MaxValueBytes = int(most) + 64 // an item has something beside its value
+	// allow for the item header stored with each value
+	cfg.MaxValueBytes = int(maxValue) + 64
 	ln, err := net.Listen("tcp", *clients)
 	if err != nil {
-		return inUse(err, "-front", *clients)
+		return explainAddrInUse(err, "-front", *clients)
 	}
 	if addr, ok := ln.Addr().(*net.TCPAddr); ok && *password == "" && !*open && !addr.IP.IsLoopback() {
 		ln.Close()
-		return usage("-front %s: others reach it: give -password, or -open to let all clients use the cache", *clients)
+		return usage("-front %s is not a loopback address; set -password, or -open to allow any client", *clients)
 	}
-	loading := t.newBar("loading the snapshot")
+	loading := t.newBar("loading snapshot:")
 	node, err := peercache.Start(saved.WithProgress(ctx, loading.show), cfg)
 	loading.end()
 	if err != nil {
 		ln.Close()
-		return inUse(wrongFlags(err), "-listen", *listen)
+		return explainAddrInUse(asUsageError(err), "-listen", *listen)
 	}
 	defer node.Close()
 	cache, err := peercache.New(node, t.name, peercache.Options[front.Item]{Codec: front.Codec{}})
@@ -78,7 +83,14 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		ln.Close()
 		return usage("%v", err)
 	}
-	server := &front.Server{Cache: cache, Password: *password, Open: *open, MaxValueBytes: int(most), Logger: log, Status: status.Options{Keys: true}}
+	server := &front.Server{
+		Cache:         cache,
+		Password:      *password,
+		Open:          *open,
+		MaxValueBytes: int(maxValue),
+		Logger:        log,
+		Status:        status.Options{Keys: true},
+	}
 	ended := make(chan error, 1)
 	go func() { ended <- server.Serve(ln) }()
 	log.Info("ready", "node", node.Self().Name, "addr", node.Addr(), "clients", ln.Addr(), "cache", t.name)
@@ -87,27 +99,29 @@ func serve(ctx context.Context, t *tool, args []string) error {
 		return err
 	case <-ctx.Done():
 	}
-	leaving, cancel := context.WithTimeout(context.Background(), leaveTime)
+	leaving, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 	defer cancel()
 	log.Info("leaving", "node", node.Self().Name)
 	return errors.Join(server.Shutdown(leaving), node.Shutdown(leaving))
 }
 
-// inUse says which flag names an address that cannot be listened on.
-func inUse(err error, name, addr string) error {
+// explainAddrInUse replaces an EADDRINUSE error with a message that names the
+// flag to change. Other errors are returned unchanged.
+func explainAddrInUse(err error, name, addr string) error {
 	if errors.Is(err, syscall.EADDRINUSE) {
-		return fmt.Errorf("%s %s: another program listens there; give another address", name, addr)
+		return fmt.Errorf("%s %s: address already in use; choose a different address", name, addr)
 	}
 	return err
 }
 
-// parseSize reads a number of bytes, such as 512MiB.
+// parseSize parses a byte count with an optional binary unit, such as "512MiB".
 func parseSize(text string) (int64, error) {
 	number := strings.TrimRight(text, "KMGTiBkmgtb")
 	n, err := strconv.ParseInt(number, 10, 64)
-	unit, ok := map[string]int{"": 0, "K": 10, "M": 20, "G": 30, "T": 40}[strings.TrimSuffix(strings.TrimSuffix(strings.ToUpper(text[len(number):]), "B"), "I")]
+	suffix := strings.TrimSuffix(strings.TrimSuffix(strings.ToUpper(text[len(number):]), "B"), "I")
+	unit, ok := map[string]int{"": 0, "K": 10, "M": 20, "G": 30, "T": 40}[suffix]
 	if err != nil || n <= 0 || !ok || n > 1<<62>>unit {
-		return 0, fmt.Errorf("%q is no size such as 512MiB", text)
+		return 0, fmt.Errorf("invalid size %q; use a value such as 512MiB", text)
 	}
 	return n << unit, nil
 }

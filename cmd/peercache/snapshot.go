@@ -16,29 +16,30 @@ import (
 	"github.com/peercache/peercache/snapshot"
 )
 
-// snapshotFlags returns the flags of a command for snapshots of a running cluster, and how the names of caches are read.
+// snapshotFlags returns the flags shared by backup and restore, and a function
+// that returns the names in the -caches flag after parsing.
 func (t *tool) snapshotFlags() (f *flag.FlagSet, caches func() []string) {
 	f = t.clusterFlags()
-	f.Lookup("join").Usage += " (127.0.0.1:7600)"
+	f.Lookup("join").Usage += " (default 127.0.0.1:7600)"
 	t.timeout = 10 * time.Second
-	names := f.String("caches", "", "the names of caches, separated by commas (all)")
+	names := f.String("caches", "", "comma-separated cache names (default all caches)")
 	return f, func() []string {
 		return strings.FieldsFunc(*names, func(r rune) bool { return r == ',' })
 	}
 }
 
-// backup writes what a cluster holds into a file, which has its name when it is whole.
+// backup writes a snapshot of the whole cluster to a file.
 func backup(ctx context.Context, t *tool, args []string) (err error) {
 	f, caches := t.snapshotFlags()
-	name := f.String("o", "", "the file; - is standard output")
-	rate := f.String("rate", "", "read no more than this in a second, such as 50MiB")
-	plain := f.Bool("plain", false, "do not encrypt the file, though the cluster has a secret")
+	name := f.String("o", "", "output file, or - for standard output")
+	rate := f.String("rate", "", "maximum bytes to read per second, such as 50MiB")
+	plain := f.Bool("plain", false, "do not encrypt the file, even if the cluster has a secret")
 	if _, err := t.parse(f, args, 0, 0); err != nil {
 		return err
 	}
 	o := peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: caches(), Plain: *plain}
 	if *name == "" {
-		return usage("-o names the file that is written")
+		return usage("-o is required: specify the output file")
 	}
 	if *rate != "" {
 		if o.MaxRate, err = parseSize(*rate); err != nil {
@@ -61,7 +62,8 @@ func backup(ctx context.Context, t *tool, args []string) (err error) {
 	})
 }
 
-// writeFile gives a file its name when all of it is on the disk.
+// writeFile writes the named file atomically, by syncing and renaming a
+// temporary file. The name "-" selects standard output.
 func (t *tool) writeFile(name string, write func(io.Writer) error) error {
 	if name == "-" {
 		return write(t.out)
@@ -83,24 +85,33 @@ func (t *tool) writeFile(name string, write func(io.Writer) error) error {
 	return err
 }
 
-// restore brings a file back into a cluster.
+// restore loads a snapshot file into a running cluster.
 func restore(ctx context.Context, t *tool, args []string) error {
 	f, caches := t.snapshotFlags()
 	t.formatFlag(f)
-	loaded := f.String("loaded", "fresh", "which values come back that a loader made: fresh, all or none")
-	age := f.Duration("max-age", 0, "how old such a value may be to be fresh (10m)")
-	dry := f.Bool("dry-run", false, "only say what would come back")
+	loaded := f.String("loaded", "fresh", "which loader-produced values to restore: fresh, all or none")
+	age := f.Duration("max-age", 0, "maximum age of a loaded value for -loaded=fresh (default 10m)")
+	dry := f.Bool("dry-run", false, "report what would be restored without changing anything")
 	args, err := t.parse(f, args, 1, 1)
 	if err != nil {
 		return err
 	}
-	which, ok := map[string]snapshot.Loaded{"fresh": peercache.RestoreFresh, "all": peercache.RestoreAll, "none": peercache.RestoreNone}[*loaded]
+	which, ok := map[string]snapshot.Loaded{
+		"fresh": peercache.RestoreFresh,
+		"all":   peercache.RestoreAll,
+		"none":  peercache.RestoreNone,
+	}[*loaded]
 	if !ok {
-		return usage("-loaded is fresh, all or none, not %q", *loaded)
+		return usage("-loaded must be fresh, all or none, not %q", *loaded)
 	}
 	return t.withFile(args[0], "read:", func(in io.Reader, b *bar) error {
 		return t.withNode(ctx, func(node *peercache.Node) error {
-			info, err := node.Restore(ctx, in, peercache.RestoreOptions{MaxAge: *age, Loaded: which, Caches: caches(), DryRun: *dry})
+			info, err := node.Restore(ctx, in, peercache.RestoreOptions{
+				MaxAge: *age,
+				Loaded: which,
+				Caches: caches(),
+				DryRun: *dry,
+			})
 			b.end()
 			if err == nil || info.Entries > 0 {
 				shown := restoredInfo{Entries: info.Entries, Bytes: info.Bytes, Dropped: info.Dropped, DryRun: *dry}
@@ -111,32 +122,35 @@ func restore(ctx context.Context, t *tool, args []string) error {
 	})
 }
 
-// A restoredInfo says what came back as JSON shows it.
+// A restoredInfo is the JSON output of the restore command.
 type restoredInfo struct {
-	Entries int64            `json:"entries"`
-	Bytes   int64            `json:"bytes"`
-	Dropped map[string]int64 `json:"dropped,omitempty"` // by reason
+	Entries int64 `json:"entries"`
+	Bytes   int64 `json:"bytes"`
+	// number of skipped entries, by reason
+	Dropped map[string]int64 `json:"dropped,omitempty"`
 	DryRun  bool             `json:"dry_run"`
 }
 
 func restored(info *peercache.RestoreInfo, dry bool) string {
-	verb := "came"
+	verb := "restored"
 	if dry {
-		verb = "would come"
+		verb = "would be restored"
 	}
-	text := fmt.Sprintf("%d entries %s back, %s, in %s\n", info.Entries, verb, sizeOf(info.Bytes), info.Took.Round(time.Millisecond))
+	text := fmt.Sprintf("%d entries %s (%s) in %s\n",
+		info.Entries, verb, sizeOf(info.Bytes), info.Took.Round(time.Millisecond))
 	reasons := make([]string, 0, len(info.Dropped))
 	for reason := range info.Dropped {
 		reasons = append(reasons, reason)
 	}
 	slices.Sort(reasons)
 	for _, reason := range reasons {
-		text += fmt.Sprintf("%d not: %s\n", info.Dropped[reason], reason)
+		text += fmt.Sprintf("%d skipped: %s\n", info.Dropped[reason], reason)
 	}
 	return text
 }
 
-// withFile runs f with a snapshot, and shows how much of it was read.
+// withFile opens the named file, or standard input for "-", and calls f with a
+// reader that updates a progress bar.
 func (t *tool) withFile(name, what string, f func(in io.Reader, b *bar) error) error {
 	in, size := t.in, int64(0)
 	if name != "-" {
@@ -152,25 +166,26 @@ func (t *tool) withFile(name, what string, f func(in io.Reader, b *bar) error) e
 	}
 	b := t.newBar(what)
 	defer b.end()
-	return f(&watched{in, b, 0, size}, b)
+	return f(&progressReader{in, b, 0, size}, b)
 }
 
-// A watched reader shows how much was read.
-type watched struct {
+// A progressReader updates a progress bar with the number of bytes read.
+type progressReader struct {
 	from       io.Reader
 	bar        *bar
 	done, size int64
 }
 
 // Read implements [io.Reader].
-func (w *watched) Read(p []byte) (int, error) {
+func (w *progressReader) Read(p []byte) (int, error) {
 	n, err := w.from.Read(p)
 	w.done += int64(n)
 	w.bar.show(w.done, w.size)
 	return n, err
 }
 
-// secrets are what -secret says.
+// secrets returns the value of the -secret flag as a list, or nil if it is
+// empty.
 func (t *tool) secrets() []string {
 	if t.secret == "" {
 		return nil
@@ -179,21 +194,24 @@ func (t *tool) secrets() []string {
 }
 
 func contents(info *snapshot.Info) string {
-	text := fmt.Sprintf("%d entries and %d deletes of %d shards, %s", info.Entries, info.Tombstones, info.Shards, sizeOf(info.Bytes))
+	text := fmt.Sprintf("%d entries and %d tombstones in %d shards, %s",
+		info.Entries, info.Tombstones, info.Shards, sizeOf(info.Bytes))
 	if !info.Oldest.IsZero() {
-		text += fmt.Sprintf(", written or loaded from %s to %s", info.Oldest.Format(time.DateTime), info.Newest.Format(time.DateTime))
+		text += fmt.Sprintf(", written or loaded between %s and %s",
+			info.Oldest.Format(time.DateTime), info.Newest.Format(time.DateTime))
 	}
 	return text
 }
 
-// fileFlags returns the flags of a command that reads a file and asks nobody.
+// fileFlags returns the flags for commands that read a snapshot file without
+// connecting to a cluster.
 func (t *tool) fileFlags() *flag.FlagSet {
 	f := t.secretFlags()
 	t.formatFlag(f)
 	return f
 }
 
-// A savedInfo says what is in a file as JSON shows it.
+// A savedInfo is the JSON output of the verify command.
 type savedInfo struct {
 	Entries int64      `json:"entries"`
 	Deletes int64      `json:"deletes"`
@@ -211,7 +229,8 @@ func newSavedInfo(info *snapshot.Info) savedInfo {
 	return saved
 }
 
-// verify reads a whole file, and says what is in it.
+// verify checks the integrity of a snapshot file and prints a summary of its
+// contents.
 func verify(_ context.Context, t *tool, args []string) error {
 	args, err := t.parse(t.fileFlags(), args, 1, 1)
 	if err != nil {
@@ -223,11 +242,13 @@ func verify(_ context.Context, t *tool, args []string) error {
 		if err != nil {
 			return fmt.Errorf("%s: %w", args[0], err)
 		}
-		return t.show(newSavedInfo(&info), func(w io.Writer) { fmt.Fprintf(w, "%s is whole: %s\n", args[0], contents(&info)) })
+		return t.show(newSavedInfo(&info), func(w io.Writer) {
+			fmt.Fprintf(w, "%s is valid: %s\n", args[0], contents(&info))
+		})
 	})
 }
 
-// A savedEntry is an entry of a file as JSON shows it.
+// A savedEntry is one entry in the JSON output of the cat command.
 type savedEntry struct {
 	Cache   string     `json:"cache"`
 	Key     string     `json:"key"`
@@ -237,20 +258,20 @@ type savedEntry struct {
 	Written time.Time  `json:"written"`
 	Expires *time.Time `json:"expires,omitempty"`
 	Loaded  bool       `json:"loaded"`
-	Absent  bool       `json:"absent"` // the loader said that there is no value
+	Absent  bool       `json:"absent"` // whether the entry is a cached "not found" result
 }
 
-// cat lists the entries of a file.
+// cat lists the entries in a snapshot file.
 func cat(ctx context.Context, t *tool, args []string) error {
 	f := t.fileFlags()
-	values := f.Bool("values", false, "print values as well")
+	values := f.Bool("values", false, "also print values")
 	args, err := t.parse(f, args, 1, 1)
 	if err != nil {
 		return err
 	}
 	return t.withFile(args[0], "read:", func(in io.Reader, b *bar) error {
 		if isTerminal(t.out) {
-			b.end() // the list itself shows that it goes on
+			b.end() // the progress bar would garble the listing
 		}
 		r, err := snapshot.Open(in, t.secrets()...)
 		if err != nil {
@@ -260,7 +281,15 @@ func cat(ctx context.Context, t *tool, args []string) error {
 			if err := cmp.Or(err, ctx.Err()); err != nil {
 				return err
 			}
-			shown := savedEntry{Cache: e.Cache, Key: e.Key, Size: len(e.Value), Version: e.Version, Written: e.Written, Loaded: e.Loaded, Absent: e.Absent}
+			shown := savedEntry{
+				Cache:   e.Cache,
+				Key:     e.Key,
+				Size:    len(e.Value),
+				Version: e.Version,
+				Written: e.Written,
+				Loaded:  e.Loaded,
+				Absent:  e.Absent,
+			}
 			if *values {
 				shown.Value = e.Value
 			}
@@ -275,7 +304,7 @@ func cat(ctx context.Context, t *tool, args []string) error {
 	})
 }
 
-// showSaved prints an entry in one line.
+// showSaved prints a snapshot entry on a single line.
 func (t *tool) showSaved(e *savedEntry, values bool) error {
 	if t.format == "json" {
 		return json.NewEncoder(t.out).Encode(e)

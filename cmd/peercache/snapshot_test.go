@@ -23,32 +23,32 @@ func TestBackup(t *testing.T) {
 	defer node.Close()
 	file, shards := filepath.Join(t.TempDir(), "cache.pcs"), strconv.Itoa(ring.Shards)
 	for _, c := range []struct {
-		args string // @ is the file; a cluster and its secret are added
+		args string // "@" stands for the snapshot file; -join and -secret are appended
 		code int
-		out  string // parts of it, separated by |
-		errs string // a part of it
+		out  string // expected substrings of stdout, separated by "|"
+		errs string // expected substring of stderr
 	}{
 		{args: "set user:1 ada"},
 		{args: "set user:2 bert -ttl 1h"},
 		{args: "set user:3 cora -cache other"},
 		{args: "delete user:4"},
-		{args: "backup -o @", errs: "3 entries and 1 deletes of " + shards + " shards, "},
-		{args: "verify @", out: "@ is whole: 3 entries and 1 deletes of " + shards + " shards, |, written or loaded from "},
+		{args: "backup -o @", errs: "3 entries and 1 tombstones in " + shards + " shards, "},
+		{args: "verify @", out: "@ is valid: 3 entries and 1 tombstones in " + shards + " shards, |, written or loaded between "},
 		{args: "verify -o json @", out: `{"entries":3,"deletes":1,"shards":` + shards + `,"bytes":`},
 		{args: "cat @", out: "\"shared\"\t\"user:1\"\t4 B\tnever expires\n|\"shared\"\t\"user:2\"\t5 B\texpires 2|\"other\"\t\"user:3\"\t"},
 		{args: "cat -values @", out: "bert"},
 		{args: "cat -o json @", out: `"key":"user:1","size":4,"version":"`},
-		{args: "restore @", out: "0 entries came back, 0 B, in |3 not: held\n"},
+		{args: "restore @", out: "0 entries restored (0 B) in |3 skipped: held\n"},
 		{args: "delete user:1"},
-		{args: "restore -dry-run @", out: "0 entries would come back|2 not: held\n1 not: newer\n"},
+		{args: "restore -dry-run @", out: "0 entries would be restored|2 skipped: held\n1 skipped: newer\n"},
 		{args: "restore -o json -dry-run @", out: `{"entries":0,"bytes":0,"dropped":{"held":2,"newer":1},"dry_run":true}` + "\n"},
-		{args: "backup -o - -caches other", out: "PCS1", errs: "-: 1 entries and 0 deletes"},
+		{args: "backup -o - -caches other", out: "PCS1", errs: "-: 1 entries and 0 tombstones"},
 
-		{args: "backup", code: 2, errs: "-o names the file"},
-		{args: "backup -o @ -rate fast", code: 2, errs: `-rate: "fast" is no size`},
+		{args: "backup", code: 2, errs: "-o is required"},
+		{args: "backup -o @ -rate fast", code: 2, errs: `-rate: invalid size "fast"`},
 		{args: "backup -o @/none", code: 1, errs: "@/none.part: not a directory"},
 		{args: "restore", code: 2, errs: "usage: peercache restore [FLAGS] FILE"},
-		{args: "restore -loaded some @", code: 2, errs: `-loaded is fresh, all or none, not "some"`},
+		{args: "restore -loaded some @", code: 2, errs: `-loaded must be fresh, all or none, not "some"`},
 		{args: "restore none.pcs", code: 1, errs: "none.pcs: no such file"},
 	} {
 		args := strings.Fields(strings.ReplaceAll(c.args, "@", file))
@@ -56,7 +56,7 @@ func TestBackup(t *testing.T) {
 		if args[0] != "verify" && args[0] != "cat" {
 			args = append(args, "-join="+node.Addr())
 		}
-		code, out, errs := tell(t, "", args...)
+		code, out, errs := runTool(t, "", args...)
 		require.Equal(t, c.code, code, "%s: %s", c.args, errs)
 		for part := range strings.SplitSeq(strings.ReplaceAll(c.out, "@", file), "|") {
 			require.Contains(t, out, part, c.args)
@@ -65,34 +65,34 @@ func TestBackup(t *testing.T) {
 		require.Equal(t, c.errs == "", errs == "", "%s: %s", c.args, errs)
 	}
 
-	code, out, errs := tell(t, "", "verify", "-secret=", file)
+	code, out, errs := runTool(t, "", "verify", "-secret=", file)
 	require.Zero(t, code, errs)
-	require.Contains(t, out, "3 entries", "without the secret every byte is checked all the same")
+	require.Contains(t, out, "3 entries", "verify must check the whole file even without the secret")
 	whole, err := os.ReadFile(file)
 	require.NoError(t, err)
-	code, _, errs = tell(t, string(whole[:len(whole)/2]), "verify", "-secret="+secret, "-")
+	code, _, errs = runTool(t, string(whole[:len(whole)/2]), "verify", "-secret="+secret, "-")
 	require.Equal(t, 1, code)
 	require.Contains(t, errs, "file is truncated at byte ")
 	left, err := filepath.Glob(file + "*")
 	require.NoError(t, err)
-	require.Equal(t, []string{file}, left, "nothing unfinished stays")
+	require.Equal(t, []string{file}, left, "no partial files may remain")
 }
 
 func TestBar(t *testing.T) {
 	var drawn bytes.Buffer
-	b := &bar{to: &drawn, what: "read:", began: time.Now().Add(-2 * time.Second)}
+	b := &bar{out: &drawn, label: "read:", start: time.Now().Add(-2 * time.Second)}
 	b.show(50<<20, 100<<20)
 	require.Contains(t, drawn.String(), "read: 50 MiB, 25 MiB/s [###############...............]  50 %, 2s left")
 	drawn.Reset()
 	b.show(51<<20, 100<<20)
-	require.Empty(t, drawn.String(), "not that often")
+	require.Empty(t, drawn.String(), "redraws must be rate limited")
 	b.end()
 	b.end()
 	require.Equal(t, "\r\x1b[K", drawn.String())
 	b.show(100<<20, 100<<20)
 	require.Equal(t, "\r\x1b[K", drawn.String())
 
-	silent := &bar{began: time.Now()}
+	silent := &bar{start: time.Now()}
 	silent.show(1, 2)
 	silent.end()
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/peercache/peercache/report"
 )
 
-// A member is one of the cluster as JSON shows it.
+// A member is one element of the JSON output of the status and top commands.
 type member struct {
 	Name    string  `json:"name"`
 	Addr    string  `json:"addr"`
@@ -21,20 +21,31 @@ type member struct {
 	Load    int     `json:"load"`
 	Offset  float64 `json:"clock_offset_ms"`
 	Silent  bool    `json:"silent"`
-	Group   string  `json:"group,omitempty"` // its part in linearizable caches
-	Error   string  `json:"error,omitempty"`
+	// role in the consensus group for linearizable caches
+	Group string `json:"group,omitempty"`
+	Error string `json:"error,omitempty"`
 }
 
-// members returns the members as a node that is none of them sees them.
+// members returns the status of each cluster member, as seen from a client
+// node.
 func members(node *peercache.Node, r *report.Cluster) []member {
 	var all []member
-	parts := make(map[string]string) // in linearizable caches, by address
+	roles := make(map[string]string) // consensus group roles, keyed by address
 	for _, m := range r.Members {
-		parts[m.Addr] = m.PartInGroup()
+		roles[m.Addr] = m.PartInGroup()
 	}
 	for _, p := range node.Stats().Peers {
-		m := member{Name: p.Name, Addr: p.Addr, Zone: p.Zone, State: p.State.String(),
-			Latency: p.Latency.Seconds() * 1000, Load: p.Load, Offset: p.ClockOffset.Seconds() * 1000, Silent: p.Unresponsive, Group: parts[p.Addr]}
+		m := member{
+			Name:    p.Name,
+			Addr:    p.Addr,
+			Zone:    p.Zone,
+			State:   p.State.String(),
+			Latency: p.Latency.Seconds() * 1000,
+			Load:    p.Load,
+			Offset:  p.ClockOffset.Seconds() * 1000,
+			Silent:  p.Unresponsive,
+			Group:   roles[p.Addr],
+		}
 		if p.Err != nil {
 			m.Error = p.Err.Error()
 		}
@@ -45,11 +56,11 @@ func members(node *peercache.Node, r *report.Cluster) []member {
 
 func printMembers(w io.Writer, all []member, r *report.Cluster) {
 	table := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(table, "MEMBER\tADDRESS\tZONE\tSTATE\tLATENCY\tLOAD\tCLOCK")
+	fmt.Fprintln(table, "MEMBER\tADDRESS\tZONE\tSTATE\tRTT\tIN FLIGHT\tCLOCK OFFSET")
 	for _, m := range all {
 		state := m.State
 		if m.Silent {
-			state += ", silent"
+			state += ", unresponsive"
 		}
 		if m.Group != "" {
 			state += ", " + m.Group
@@ -57,7 +68,8 @@ func printMembers(w io.Writer, all []member, r *report.Cluster) {
 		if m.Error != "" {
 			state += ": " + m.Error
 		}
-		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%.2fms\t%d\t%+.0fms\n", m.Name, m.Addr, m.Zone, state, m.Latency, m.Load, m.Offset)
+		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%.2fms\t%d\t%+.0fms\n",
+			m.Name, m.Addr, m.Zone, state, m.Latency, m.Load, m.Offset)
 	}
 	table.Flush()
 	if about := r.AboutGroup(); about != "" {
@@ -65,7 +77,7 @@ func printMembers(w io.Writer, all []member, r *report.Cluster) {
 	}
 }
 
-// withNode runs f with a node that asks a running cluster.
+// withNode calls f with a client node that is connected to the cluster.
 func (t *tool) withNode(ctx context.Context, f func(node *peercache.Node) error) error {
 	joining, cancel := context.WithTimeout(ctx, t.timeout)
 	defer cancel()
@@ -77,21 +89,23 @@ func (t *tool) withNode(ctx context.Context, f func(node *peercache.Node) error)
 	return f(node)
 }
 
-// settleTime is how long members may take to agree before they are shown as they are.
+// settleTime is how long status and top wait for the members to agree on a
+// routing table before printing their state anyway.
 const settleTime = 2 * time.Second
 
-// withMembers is withNode for looking at members, which is wanted most while they do not agree.
+// withMembers is like withNode, but calls f even if the members do not agree on
+// a routing table, which is when their status is most useful.
 func (t *tool) withMembers(ctx context.Context, f func(node *peercache.Node) error) error {
 	joining, cancel := context.WithTimeout(ctx, t.timeout)
 	defer cancel()
-	node, err := t.visit(joining)
+	node, err := t.connect(joining)
 	if err != nil {
 		return err
 	}
 	defer node.Close()
 	settling, cancel := context.WithTimeout(joining, settleTime)
 	defer cancel()
-	node.WaitReady(settling) // else they are shown all the same
+	node.WaitReady(settling) // show the members even if this wait times out
 	return f(node)
 }
 
@@ -106,22 +120,22 @@ func showMembers(ctx context.Context, t *tool, args []string) error {
 	})
 }
 
-// top shows the members until it is told to end.
+// top prints the member list periodically until ctx is canceled.
 func top(ctx context.Context, t *tool, args []string) error {
 	f := t.clientFlags()
-	every := f.Duration("every", time.Second, "the time between two looks")
+	every := f.Duration("every", time.Second, "refresh interval")
 	if _, err := t.parse(f, args, 0, 0); err != nil {
 		return err
 	}
 	if *every < 100*time.Millisecond {
-		return usage("-every: at least 100ms")
+		return usage("-every must be at least 100ms")
 	}
 	return t.withMembers(ctx, func(node *peercache.Node) error {
 		for {
 			r := node.Report(ctx, report.Options{})
 			all := members(node, r)
 			err := t.show(all, func(w io.Writer) {
-				const home = "\x1b[H\x1b[2J" // clears the terminal
+				const home = "\x1b[H\x1b[2J" // ANSI sequence that clears the screen
 				fmt.Fprintf(w, "%s%s  %d members\n\n", home, time.Now().Format(time.TimeOnly), len(all))
 				printMembers(w, all, r)
 			})
@@ -143,22 +157,22 @@ func owners(ctx context.Context, t *tool, args []string) error {
 		return err
 	}
 	return t.withNode(ctx, func(node *peercache.Node) error {
-		held := node.Owners(t.name, args[0])
+		keyOwners := node.Owners(t.name, args[0])
 		type owner struct {
 			Name string `json:"name"`
 			Addr string `json:"addr"`
 		}
-		all := make([]owner, len(held))
-		for i, m := range held {
+		all := make([]owner, len(keyOwners))
+		for i, m := range keyOwners {
 			all[i] = owner{m.Name, m.Addr}
 		}
 		return t.show(all, func(w io.Writer) {
 			for i, o := range all {
-				part := "replica"
+				role := "replica"
 				if i == 0 {
-					part = "primary"
+					role = "primary"
 				}
-				fmt.Fprintf(w, "%s  %s  %s\n", part, o.Name, o.Addr)
+				fmt.Fprintf(w, "%s  %s  %s\n", role, o.Name, o.Addr)
 			}
 		})
 	})

@@ -18,72 +18,81 @@ import (
 	"github.com/peercache/peercache/front"
 )
 
-// A tool is one run of the program.
+// A tool holds the I/O streams and flag values for one invocation of the
+// program.
 type tool struct {
 	in        io.Reader
 	out, errs io.Writer
 	command   command
 
-	// What flags say.
+	// Flag values.
 	join, name, secret, path, format string
 	timeout                          time.Duration
 	linear                           bool
 }
 
-// secretFlags returns the flags of a command, with the one for the secret.
+// secretFlags returns a new flag set for the current command that defines
+// -secret.
 func (t *tool) secretFlags() *flag.FlagSet {
 	f := flag.NewFlagSet(t.command.name, flag.ContinueOnError)
 	f.SetOutput(io.Discard)
 	f.Usage = func() {}
-	f.StringVar(&t.secret, "secret", os.Getenv("PEERCACHE_SECRET"), "the cluster's secret; by default $PEERCACHE_SECRET")
+	f.StringVar(&t.secret, "secret", os.Getenv("PEERCACHE_SECRET"),
+		"cluster secret (default $PEERCACHE_SECRET)")
 	return f
 }
 
-// clusterFlags returns the flags of a command, with those that name the cluster.
+// clusterFlags is like secretFlags, but adds the flags that locate the cluster.
 func (t *tool) clusterFlags() *flag.FlagSet {
 	f := t.secretFlags()
-	f.StringVar(&t.join, "join", "", "addresses of members, separated by commas")
-	f.StringVar(&t.path, "path", "", "Config.Path of the members, if they have another")
+	f.StringVar(&t.join, "join", "", "comma-separated addresses of cluster members")
+	f.StringVar(&t.path, "path", "", "the members' Config.Path, if not the default")
 	return f
 }
 
-// flags returns the flags of a command, with those that name a cache of the cluster.
+// flags is like clusterFlags, but adds the -cache flag.
 func (t *tool) flags() *flag.FlagSet {
 	f := t.clusterFlags()
-	f.StringVar(&t.name, "cache", "shared", "the cache's name")
+	f.StringVar(&t.name, "cache", "shared", "cache name")
 	return f
 }
 
-// formatFlag lets the output be chosen.
-func (t *tool) formatFlag(f *flag.FlagSet) { f.StringVar(&t.format, "o", "text", "text or json") }
+// formatFlag adds the -o flag, which selects the output format.
+func (t *tool) formatFlag(f *flag.FlagSet) {
+	f.StringVar(&t.format, "o", "text", "output format: text or json")
+}
 
-// clientFlags returns the flags of a command that asks a running cluster.
+// clientFlags returns the flags for commands that query a running cluster.
 func (t *tool) clientFlags() *flag.FlagSet {
 	f := t.flags()
-	f.Lookup("join").Usage += " (127.0.0.1:7600)"
+	f.Lookup("join").Usage += " (default 127.0.0.1:7600)"
 	t.formatFlag(f)
-	f.DurationVar(&t.timeout, "timeout", 10*time.Second, "how long all may take")
+	f.DurationVar(&t.timeout, "timeout", 10*time.Second, "timeout for the whole command")
 	return f
 }
 
-// cacheFlags returns the flags of a command that reads or writes a cache.
+// cacheFlags returns the flags for commands that read or write a cache.
 func (t *tool) cacheFlags() *flag.FlagSet {
 	f := t.clientFlags()
-	f.BoolVar(&t.linear, "linearizable", false, "the members have the cache with Consistency: peercache.Linearizable")
+	f.BoolVar(&t.linear, "linearizable", false,
+		"access a cache that was created with Consistency: peercache.Linearizable")
 	return f
 }
 
-// parse reads flags, which may stand before and after the arguments, and returns the arguments, of
-// which there are at least and at most so many; most less than 0: any number.
-func (t *tool) parse(f *flag.FlagSet, args []string, least, most int) (rest []string, err error) {
+// parse parses the flags in args and returns the positional arguments. Flags
+// may appear before or after the arguments. It returns a usage error if there
+// are fewer than minArgs or more than maxArgs arguments. A negative maxArgs
+// means no limit.
+func (t *tool) parse(f *flag.FlagSet, args []string, minArgs, maxArgs int) (rest []string, err error) {
 	for len(args) > 0 {
 		if err := f.Parse(args); errors.Is(err, flag.ErrHelp) {
-			fmt.Fprintf(t.out, "usage: peercache %s\n\n%s.\n\n", strings.TrimSpace(t.command.name+" [FLAGS] "+t.command.args), t.command.about)
+			fmt.Fprintf(t.out, "usage: peercache %s\n\n%s.\n\n",
+				strings.TrimSpace(t.command.name+" [FLAGS] "+t.command.args), t.command.about)
 			f.SetOutput(t.out)
 			f.PrintDefaults()
 			return nil, err
 		} else if err != nil {
-			return nil, usage("%v; peercache help %s lists the flags", err, t.command.name)
+			return nil, usage("%v; run 'peercache help %s' for usage", err, t.command.name)
 		}
 		ended := len(args) > f.NArg() && args[len(args)-f.NArg()-1] == "--"
 		if args = f.Args(); ended || len(args) == 0 {
@@ -92,16 +101,16 @@ func (t *tool) parse(f *flag.FlagSet, args []string, least, most int) (rest []st
 		rest, args = append(rest, args[0]), args[1:]
 	}
 	rest = append(rest, args...)
-	if len(rest) < least || most >= 0 && len(rest) > most {
+	if len(rest) < minArgs || maxArgs >= 0 && len(rest) > maxArgs {
 		return nil, usage("usage: peercache %s", strings.TrimSpace(t.command.name+" [FLAGS] "+t.command.args))
 	}
 	if t.format != "" && t.format != "text" && t.format != "json" {
-		return nil, usage("-o is text or json, not %q", t.format)
+		return nil, usage("-o must be text or json, not %q", t.format)
 	}
 	return rest, nil
 }
 
-// config is what the flags say of the cluster.
+// config returns the node configuration specified by the flags.
 func (t *tool) config() peercache.Config {
 	cfg := peercache.Config{Secret: t.secret, Path: t.path}
 	for _, addr := range strings.Split(t.join, ",") {
@@ -112,10 +121,10 @@ func (t *tool) config() peercache.Config {
 	return cfg
 }
 
-// client joins a cluster without being a part of it, and waits until its members agree. The node has
-// to be closed.
+// client connects to the cluster as a client node and waits until the members
+// agree on a routing table. The caller must close the node.
 func (t *tool) client(ctx context.Context) (*peercache.Node, error) {
-	node, err := t.visit(ctx)
+	node, err := t.connect(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -126,8 +135,8 @@ func (t *tool) client(ctx context.Context) (*peercache.Node, error) {
 	return node, nil
 }
 
-// visit is client without the wait.
-func (t *tool) visit(ctx context.Context) (*peercache.Node, error) {
+// connect is like client, but does not wait for the members to agree.
+func (t *tool) connect(ctx context.Context) (*peercache.Node, error) {
 	if t.join == "" {
 		t.join = "127.0.0.1:7600"
 	}
@@ -136,37 +145,42 @@ func (t *tool) visit(ctx context.Context) (*peercache.Node, error) {
 	cfg.Logger = slog.New(slog.DiscardHandler)
 	node, err := peercache.Start(ctx, cfg)
 	if err != nil {
-		return nil, wrongFlags(err)
+		return nil, asUsageError(err)
 	}
 	if len(node.Members()) == 0 {
 		defer node.Close()
-		return nil, nobody(node.Stats().Seeds)
+		return nil, noMembersError(node.Stats().Seeds)
 	}
 	return node, nil
 }
 
-// nobody says why no member was reached.
-func nobody(seeds []peercache.SeedStats) error {
+// noMembersError returns an error that explains why each seed address could not
+// be reached.
+func noMembersError(seeds []peercache.SeedStats) error {
 	var all []string
 	for _, s := range seeds {
-		why := "no answer"
+		why := "no response"
 		if s.Err != nil {
 			why = strings.TrimPrefix(s.Err.Error(), "peercache: join "+s.Addr+": ")
-			why = strings.NewReplacer("Config.Secret, AcceptSecrets", "-secret, $PEERCACHE_SECRET", "Config.Path", "-path").Replace(why)
+			why = strings.NewReplacer(
+				"Config.Secret, AcceptSecrets", "-secret, $PEERCACHE_SECRET",
+				"Config.Path", "-path",
+			).Replace(why)
 		}
 		if errors.Is(s.Err, syscall.ECONNREFUSED) {
-			why = "connection refused; -join takes the -listen address of a member that runs"
+			why = "connection refused; -join must be the -listen address of a running member"
 		}
-		all = append(all, fmt.Sprintf("no member answered at %s: %s", s.Addr, why))
+		all = append(all, fmt.Sprintf("cannot reach a member at %s: %s", s.Addr, why))
 	}
 	if len(all) == 0 {
-		return errors.New("no member was found: does -join name one?")
+		return errors.New("no members found; check the -join addresses")
 	}
 	return errors.New(strings.Join(all, "; "))
 }
 
-// wrongFlags returns the error of a start that a flag is to blame for as one of use.
-func wrongFlags(err error) error {
+// asUsageError converts a ConfigError, which is caused by invalid flags, to a
+// usage error. Other errors are returned unchanged.
+func asUsageError(err error) error {
 	var bad *peercache.ConfigError
 	if errors.As(err, &bad) {
 		return usage("%s", strings.Join(bad.Faults, "; "))
@@ -174,12 +188,19 @@ func wrongFlags(err error) error {
 	return err
 }
 
-// withCache runs f with a cache of a running cluster.
-func (t *tool) withCache(ctx context.Context, f func(ctx context.Context, cache *peercache.Cache[front.Item]) error) error {
+// withCache connects to the cluster and calls f with the cache named by the
+// -cache flag.
+func (t *tool) withCache(
+	ctx context.Context,
+	f func(ctx context.Context, cache *peercache.Cache[front.Item]) error,
+) error {
 	return withCacheOf(ctx, t, front.Codec{}, f)
 }
 
-func withCacheOf[V any](ctx context.Context, t *tool, codec peercache.Codec[V], f func(ctx context.Context, cache *peercache.Cache[V]) error) error {
+func withCacheOf[V any](
+	ctx context.Context, t *tool, codec peercache.Codec[V],
+	f func(ctx context.Context, cache *peercache.Cache[V]) error,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, t.timeout)
 	defer cancel()
 	node, err := t.client(ctx)
@@ -198,7 +219,7 @@ func withCacheOf[V any](ctx context.Context, t *tool, codec peercache.Codec[V], 
 	return f(ctx, cache)
 }
 
-// show prints v as JSON if that is wanted, else what text prints.
+// show prints v as JSON if -o json was given, and calls text otherwise.
 func (t *tool) show(v any, text func(w io.Writer)) error {
 	if t.format == "json" {
 		return json.NewEncoder(t.out).Encode(v)

@@ -19,7 +19,8 @@ func ExampleStart() {
 		log.Fatal(err)
 	}
 	defer node.Close()
-	exporter := tracetest.NewInMemoryExporter() // a program has one that sends them to a collector
+	// a real program would export to a collector
+	exporter := tracetest.NewInMemoryExporter()
 	stop, err := peercacheotel.Start(node, peercacheotel.Options{
 		TracerProvider: sdktrace.NewTracerProvider(sdktrace.WithSyncer(exporter)),
 	})
@@ -34,7 +35,7 @@ func ExampleStart() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	for range 10 { // one load, nine hits
+	for range 10 { // the first Get loads the value; the other nine are hits
 		if _, err := users.Get(ctx, "42"); err != nil {
 			log.Fatal(err)
 		}

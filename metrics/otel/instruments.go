@@ -11,84 +11,175 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// A kind says what becomes of an instrument's values.
+// A kind selects the type of OpenTelemetry instrument for a metric.
 type kind int
 
 const (
-	counter kind = iota
-	level        // rises and falls; those of several processes can be added up
-	seconds      // a counter of time
-	offset       // a time that is not added up
+	counter       kind = iota
+	upDownCounter      // integer that can rise and fall; additive across processes
+	seconds            // monotonic counter of seconds
+	offset             // gauge in seconds; not additive
 )
 
-// observed are the instruments that are read when metrics are collected.
+// observed lists the asynchronous instruments, which are read on each
+// collection.
 var observed = []struct {
-	name  string
-	kind  kind
-	unit  string
-	about string
+	name        string
+	kind        kind
+	unit        string
+	description string
 }{
-	{"peercache.cache.requests", counter, "{request}", "Keys that this process asked for, wrote or deleted, by how that ended"},
-	{"peercache.cache.request.time", seconds, "s", "How long all of these took together; of hits one in 64 is measured, and counts for all"},
-	{"peercache.cache.entries", level, "{entry}", "Entries held: in the store, and decoded copies in the near tier"},
-	{"peercache.cache.size", level, "By", "Memory of these entries"},
-	{"peercache.cache.evictions", counter, "{entry}", "Entries that had to make room"},
-	{"peercache.cache.expirations", counter, "{entry}", "Entries that expired and whose room was used again"},
-	{"peercache.limit", level, "By", "The bound on the memory of all caches"},
-	{"peercache.loads", counter, "{load}", "Keys that the loader was called for, by what came of it"},
-	{"peercache.load.coalesced", counter, "{request}", "Callers that shared a load which another one had begun"},
-	{"peercache.load.active", level, "{load}", "Keys that the loader was called for and has not returned"},
-	{"peercache.peer.requests", counter, "{request}", "Requests to another member, but for those that their caller gave up"},
-	{"peercache.peer.hedges", counter, "{request}", "Requests that went to a second owner because the first took longer than usual"},
-	{"peercache.peer.clock_offset", offset, "s", "How far the clock of another member is ahead of this one"},
-	{"peercache.members", level, "{member}", "Members of the cluster as this process sees them"},
-	{"peercache.shards", level, "{shard}", "Shards that this process owns"},
-	{"peercache.table.info", level, "1", "The table by which keys are found; members with different digests do not see the same cluster"},
-	{"peercache.table.changes", counter, "{change}", "How often members or tables changed"},
-	{"peercache.partial_writes", counter, "{write}", "Writes that an owner which may be living did not confirm in time"},
-	{"peercache.pauses", counter, "{pause}", "How often this process did not run for a while"},
-	{"peercache.repair.io", counter, "By", "Bytes copied between members to fill and mend shards"},
-	{"peercache.audit.checked", counter, "{write}", "Writes of this process that were read again from all owners, so long after they were made"},
-	{"peercache.audit.disagreed", counter, "{write}", "Of these, the ones that an owner lacked"},
-	{"peercache.group.epoch", level, "{change}", "How often the members changed that have linearizable caches; 0: there are none"},
-	{"peercache.group.info", level, "1", "The group of members that have linearizable caches, and the name of its leader, which is empty while none is known"},
-	{"peercache.group.voters", level, "{member}", "Members of the group that vote; most of them have to live"},
-	{"peercache.group.lease", level, "1", "1: this process may answer for linearizable caches"},
-	{"peercache.group.shards_lost", counter, "{shard}", "Shards of linearizable caches of which all owners were gone at once"},
+	{
+		"peercache.cache.requests", counter, "{request}",
+		"Keys read, written or deleted by this process, by operation and result",
+	},
+	{
+		"peercache.cache.request.time", seconds, "s",
+		"Total time spent in requests; local hits are sampled at 1 in 64",
+	},
+	{
+		"peercache.cache.entries", upDownCounter, "{entry}",
+		"Number of entries in the store and in the near cache",
+	},
+	{
+		"peercache.cache.size", upDownCounter, "By",
+		"Memory used by entries in the store and in the near cache",
+	},
+	{
+		"peercache.cache.evictions", counter, "{entry}",
+		"Entries evicted to free memory",
+	},
+	{
+		"peercache.cache.expirations", counter, "{entry}",
+		"Expired entries whose memory was reclaimed",
+	},
+	{
+		"peercache.limit", upDownCounter, "By",
+		"Memory limit for all caches (Config.MaxBytes)",
+	},
+	{
+		"peercache.loads", counter, "{load}",
+		"Keys loaded by this process, by outcome",
+	},
+	{
+		"peercache.load.coalesced", counter, "{request}",
+		"Callers that shared a load already in flight",
+	},
+	{
+		"peercache.load.active", upDownCounter, "{load}",
+		"Keys currently being loaded",
+	},
+	{
+		"peercache.peer.requests", counter, "{request}",
+		"Requests sent to peers, by outcome, excluding canceled requests",
+	},
+	{
+		"peercache.peer.hedges", counter, "{request}",
+		"Hedged reads sent to a second owner because the first was slow",
+	},
+	{
+		"peercache.peer.clock_offset", offset, "s",
+		"Offset of a peer's clock from the local clock; positive if the peer is ahead",
+	},
+	{
+		"peercache.members", upDownCounter, "{member}",
+		"Number of cluster members known to this process, by state",
+	},
+	{
+		"peercache.shards", upDownCounter, "{shard}",
+		"Number of shards owned by this process, by role and sync state",
+	},
+	{
+		"peercache.table.info", upDownCounter, "1",
+		"Routing table digest, which is equal on all members of a converged cluster",
+	},
+	{
+		"peercache.table.changes", counter, "{change}",
+		"Membership or routing table changes",
+	},
+	{
+		"peercache.partial_writes", counter, "{write}",
+		"Writes that a possibly live owner did not acknowledge in time",
+	},
+	{
+		"peercache.pauses", counter, "{pause}",
+		"Process pauses detected",
+	},
+	{
+		"peercache.repair.io", counter, "By",
+		"Bytes sent and received for shard transfer and repair",
+	},
+	{
+		"peercache.audit.checked", counter, "{write}",
+		"Sampled writes that were read back from all owners, by delay after the write",
+	},
+	{
+		"peercache.audit.mismatches", counter, "{write}",
+		"Audited writes that were missing on an owner, by delay after the write",
+	},
+	{
+		"peercache.group.epoch", upDownCounter, "{change}",
+		"Membership epoch of the consensus group, or 0 if no linearizable cache exists",
+	},
+	{
+		"peercache.group.info", upDownCounter, "1",
+		"Generation and leader of the consensus group; leader is empty if unknown",
+	},
+	{
+		"peercache.group.voters", upDownCounter, "{member}",
+		"Number of voters in the consensus group, of which a majority must be available",
+	},
+	{
+		"peercache.group.lease", upDownCounter, "1",
+		"1 if this process holds a lease to serve linearizable caches, otherwise 0",
+	},
+	{
+		"peercache.group.shards_lost", counter, "{shard}",
+		"Linearizable shards lost because all their owners failed at once",
+	},
 }
 
-// durations are the bounds of histograms, in seconds. Most of what travels takes less than the 5 ms
-// with which the SDK's begin.
-var durations = []float64{1e-4, 2.5e-4, 5e-4, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30}
-
-func newHistogram(m metric.Meter, name, about string) (metric.Float64Histogram, error) {
-	return m.Float64Histogram(name, metric.WithUnit("s"), metric.WithDescription(about), metric.WithExplicitBucketBoundaries(durations...))
+// durations holds the histogram bucket boundaries, in seconds. The SDK's
+// default buckets start at 5 ms, which is longer than most peer requests take.
+var durations = []float64{
+	1e-4, 2.5e-4, 5e-4, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05,
+	0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30,
 }
 
-// A sheet takes the values of one collection, by the names of the instruments.
-type sheet struct {
+func newHistogram(m metric.Meter, name, description string) (metric.Float64Histogram, error) {
+	return m.Float64Histogram(name, metric.WithUnit("s"), metric.WithDescription(description),
+		metric.WithExplicitBucketBoundaries(durations...))
+}
+
+// A collection records the observations of one collection cycle. Instruments
+// are looked up by name.
+type collection struct {
 	metric.Observer
 	ints   map[string]metric.Int64Observable
 	floats map[string]metric.Float64Observable
 }
 
-// observe has a meter read the counters of a node.
+// observe creates the asynchronous instruments and registers a callback that
+// reads their values from node.
 func observe(m metric.Meter, node *peercache.Node) (metric.Registration, error) {
-	s := sheet{ints: make(map[string]metric.Int64Observable), floats: make(map[string]metric.Float64Observable)}
+	s := collection{
+		ints:   make(map[string]metric.Int64Observable),
+		floats: make(map[string]metric.Float64Observable),
+	}
 	var all []metric.Observable
 	var errs []error
 	for _, in := range observed {
-		unit, about := metric.WithUnit(in.unit), metric.WithDescription(in.about)
+		unit, description := metric.WithUnit(in.unit), metric.WithDescription(in.description)
 		var err error
 		switch in.kind {
 		case counter:
-			s.ints[in.name], err = m.Int64ObservableCounter(in.name, unit, about)
-		case level:
-			s.ints[in.name], err = m.Int64ObservableUpDownCounter(in.name, unit, about)
+			s.ints[in.name], err = m.Int64ObservableCounter(in.name, unit, description)
+		case upDownCounter:
+			s.ints[in.name], err = m.Int64ObservableUpDownCounter(in.name, unit, description)
 		case seconds:
-			s.floats[in.name], err = m.Float64ObservableCounter(in.name, unit, about)
+			s.floats[in.name], err = m.Float64ObservableCounter(in.name, unit, description)
 		case offset:
-			s.floats[in.name], err = m.Float64ObservableGauge(in.name, unit, about)
+			s.floats[in.name], err = m.Float64ObservableGauge(in.name, unit, description)
 		}
 		errs = append(errs, err)
 		if i := s.ints[in.name]; i != nil {
@@ -101,7 +192,7 @@ func observe(m metric.Meter, node *peercache.Node) (metric.Registration, error) 
 		return nil, err
 	}
 	return m.RegisterCallback(func(_ context.Context, o metric.Observer) error {
-		s := sheet{o, s.ints, s.floats}
+		s := collection{o, s.ints, s.floats}
 		s.addNode(node)
 		for _, name := range node.Caches() {
 			if stats, ok := node.CacheStats(name); ok {
@@ -112,7 +203,7 @@ func observe(m metric.Meter, node *peercache.Node) (metric.Registration, error) 
 	}, all...)
 }
 
-// with returns attributes: names and values in turn.
+// with converts alternating attribute names and values to an ObserveOption.
 func with(pairs []string) metric.ObserveOption {
 	attributes := make([]attribute.KeyValue, 0, len(pairs)/2)
 	for i := 0; i < len(pairs); i += 2 {
@@ -121,18 +212,19 @@ func with(pairs []string) metric.ObserveOption {
 	return metric.WithAttributes(attributes...)
 }
 
-func (s *sheet) add(name string, v int64, pairs ...string) {
+func (s *collection) add(name string, v int64, pairs ...string) {
 	s.ObserveInt64(s.ints[name], v, with(pairs))
 }
 
-func (s *sheet) addSeconds(name string, v float64, pairs ...string) {
+func (s *collection) addSeconds(name string, v float64, pairs ...string) {
 	s.ObserveFloat64(s.floats[name], v, with(pairs))
 }
 
-func (s *sheet) addCache(name string, c peercache.CacheStats) {
+func (s *collection) addCache(name string, c peercache.CacheStats) {
 	for _, r := range c.Requests {
 		s.add("peercache.cache.requests", r.Count, "cache", name, "op", r.Op, "result", r.Result)
-		s.addSeconds("peercache.cache.request.time", r.Time.Sum.Seconds(), "cache", name, "op", r.Op, "result", r.Result)
+		s.addSeconds("peercache.cache.request.time", r.Time.Sum.Seconds(),
+			"cache", name, "op", r.Op, "result", r.Result)
 	}
 	s.add("peercache.cache.entries", c.Entries, "cache", name, "tier", "store")
 	s.add("peercache.cache.entries", c.NearEntries, "cache", name, "tier", "near")
@@ -147,7 +239,7 @@ func (s *sheet) addCache(name string, c peercache.CacheStats) {
 	s.add("peercache.load.active", c.LoadsInFlight, "cache", name)
 }
 
-func (s *sheet) addNode(node *peercache.Node) {
+func (s *collection) addNode(node *peercache.Node) {
 	n := node.Stats()
 	s.add("peercache.limit", n.MaxBytes)
 	s.add("peercache.peer.hedges", n.Hedges)
@@ -158,11 +250,11 @@ func (s *sheet) addNode(node *peercache.Node) {
 	s.add("peercache.repair.io", n.SyncBytes, "direction", "received")
 	s.add("peercache.repair.io", n.SyncBytesSent, "direction", "sent")
 
-	replicas, replicasFilled := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
-	s.add("peercache.shards", int64(n.PrimaryShardsSynced), "role", "primary", "state", "filled")
-	s.add("peercache.shards", int64(n.ShardsPrimary-n.PrimaryShardsSynced), "role", "primary", "state", "filling")
-	s.add("peercache.shards", int64(replicasFilled), "role", "replica", "state", "filled")
-	s.add("peercache.shards", int64(replicas-replicasFilled), "role", "replica", "state", "filling")
+	replicas, replicasSynced := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
+	s.add("peercache.shards", int64(n.PrimaryShardsSynced), "role", "primary", "state", "synced")
+	s.add("peercache.shards", int64(n.ShardsPrimary-n.PrimaryShardsSynced), "role", "primary", "state", "syncing")
+	s.add("peercache.shards", int64(replicasSynced), "role", "replica", "state", "synced")
+	s.add("peercache.shards", int64(replicas-replicasSynced), "role", "replica", "state", "syncing")
 
 	states := make(map[peercache.MemberState]int64)
 	for _, m := range node.Members() {
@@ -174,7 +266,7 @@ func (s *sheet) addNode(node *peercache.Node) {
 	for _, a := range n.Audits {
 		after := fmt.Sprintf("%gs", a.After.Seconds())
 		s.add("peercache.audit.checked", a.Checked, "after", after)
-		s.add("peercache.audit.disagreed", a.Mismatches, "after", after)
+		s.add("peercache.audit.mismatches", a.Mismatches, "after", after)
 	}
 	g, lease := node.Group(), int64(0)
 	if g.LeaseLeft > 0 {

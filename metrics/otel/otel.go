@@ -1,21 +1,23 @@
-// Package peercacheotel shows OpenTelemetry what a node does: metrics, and traces that go on from one
-// member to the next.
+// Package peercacheotel instruments a peercache node with OpenTelemetry metrics
+// and distributed tracing.
 //
 //	stop, err := peercacheotel.Start(node, peercacheotel.Options{})
 //
 // # Metrics
 //
-// They are read from the node's counters when they are collected, but for the two histograms,
-// peercache.load.duration and peercache.peer.duration, which each load and each request to another
-// member adds to. Attributes are those of metrics/prometheus: cache, op, result, peer and so on.
+// Most metrics are read from the node's counters at collection time. The two
+// histograms, peercache.load.duration and peercache.peer.duration, are updated
+// on every load and every peer request. Attributes have the same names as the
+// labels in metrics/prometheus, such as cache, op, result and peer.
 //
 // # Traces
 //
-// There are spans for requests to other members ("peercache.get", "peercache.write",
-// "peercache.clear" and "peercache.scan") and for calls of loaders ("peercache.load"), and none for
-// what is answered within the process. A load on another member is a child of the request that led
-// to it, if that member has called Start as well. What an owner sends to replicas has no spans: the
-// span of the write lasts until they have it.
+// Spans are created for requests to other members ("peercache.get",
+// "peercache.write", "peercache.clear" and "peercache.scan") and for loader
+// calls ("peercache.load"). Local cache hits do not create spans. A load on
+// another member becomes a child of the request that triggered it, provided
+// that the member has also called Start. Replication has no spans of its own,
+// but the span of a write lasts until the replicas have acknowledged it.
 package peercacheotel
 
 import (
@@ -28,20 +30,23 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// Options say where metrics and spans go. The zero Options work.
+// Options configures [Start]. The zero value is valid and uses the global
+// providers.
 type Options struct {
-	MeterProvider  metric.MeterProvider // nil: the global one
-	TracerProvider trace.TracerProvider // nil: the global one
+	MeterProvider  metric.MeterProvider // if nil, the global MeterProvider is used
+	TracerProvider trace.TracerProvider // if nil, the global TracerProvider is used
 
-	// Keys puts keys into spans as peercache.key, of several the first, and the texts of errors,
-	// which may have keys as well. Metrics never have any.
+	// Keys adds the cache key to spans as the peercache.key attribute. For a
+	// batch, only the first key is recorded. It also enables full error
+	// messages, which may contain keys. Metrics never contain keys.
 	Keys bool
 }
 
 const scope = "github.com/peercache/peercache/metrics/otel"
 
-// Start begins to show what a node does, until stop is called. It is the node's tracer meanwhile, see
-// [peercache.Node.SetTracer]: call it once for a node. It fails when the MeterProvider refuses an
+// Start exports metrics and traces for node until stop is called. It installs a
+// tracer with [peercache.Node.SetTracer], so it should be called only once per
+// node. Start returns an error if the MeterProvider fails to create an
 // instrument.
 func Start(node *peercache.Node, opts Options) (stop func(), err error) {
 	if opts.MeterProvider == nil {
@@ -51,11 +56,12 @@ func Start(node *peercache.Node, opts Options) (stop func(), err error) {
 		opts.TracerProvider = otel.GetTracerProvider()
 	}
 	meter := opts.MeterProvider.Meter(scope)
-	loads, err := newHistogram(meter, "peercache.load.duration", "How long the loader took")
+	loads, err := newHistogram(meter, "peercache.load.duration", "Duration of loader calls")
 	if err != nil {
 		return nil, fmt.Errorf("peercacheotel: %w", err)
 	}
-	peers, err := newHistogram(meter, "peercache.peer.duration", "How long another member took for a request, loads included")
+	peers, err := newHistogram(meter, "peercache.peer.duration",
+		"Duration of peer requests, including any load on the peer")
 	if err != nil {
 		return nil, fmt.Errorf("peercacheotel: %w", err)
 	}
@@ -67,6 +73,6 @@ func Start(node *peercache.Node, opts Options) (stop func(), err error) {
 	node.SetTracer(t.hooks())
 	return func() {
 		node.SetTracer(nil)
-		_ = registered.Unregister() // there is nothing to do about it
+		_ = registered.Unregister() // best effort; stop cannot report an error
 	}, nil
 }

@@ -23,17 +23,18 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// A world is two members, each with an exporter of its own.
-type world struct {
+// A fixture is a two-member cluster with a separate span exporter for each
+// member.
+type fixture struct {
 	nodes  []*peercache.Node
 	caches []*peercache.Cache[string]
 	spans  []*tracetest.InMemoryExporter
-	user   trace.Tracer // of the program on the first
+	user   trace.Tracer // application tracer on the first member
 }
 
-func newWorld(t *testing.T, keys bool) *world {
+func newFixture(t *testing.T, keys bool) *fixture {
 	c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) })
-	w := &world{nodes: c.Nodes}
+	w := &fixture{nodes: c.Nodes}
 	for _, node := range c.Nodes {
 		users, err := peercache.New(node, "users", peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
 			time.Sleep(20 * time.Millisecond)
@@ -53,12 +54,12 @@ func newWorld(t *testing.T, keys bool) *world {
 		}
 		w.caches, w.spans = append(w.caches, users), append(w.spans, spans)
 	}
-	time.Sleep(time.Minute) // until no former owner is asked any more
+	time.Sleep(time.Minute) // wait until previous owners are no longer queried
 	return w
 }
 
-// keyOf returns a key with a prefix that a node owns.
-func (w *world) keyOf(node int, prefix string) string {
+// keyOf returns a key that starts with prefix and is owned by the given node.
+func (w *fixture) keyOf(node int, prefix string) string {
 	for i := 0; ; i++ {
 		key := fmt.Sprint(prefix, i)
 		if w.nodes[0].Owners("users", key)[0].Incarnation == w.nodes[node].Self().Incarnation {
@@ -67,10 +68,11 @@ func (w *world) keyOf(node int, prefix string) string {
 	}
 }
 
-// A load on another member is a child of the span under which the caller asked for the key.
+// TestTraceCrossesPeers checks that the span of a load on another member
+// belongs to the caller's trace.
 func TestTraceCrossesPeers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, false)
+		w := newFixture(t, false)
 		ctx, user := w.user.Start(t.Context(), "request")
 		key := w.keyOf(1, "k")
 		for range 2 {
@@ -81,8 +83,8 @@ func TestTraceCrossesPeers(t *testing.T) {
 		synctest.Wait()
 
 		a, b := w.spans[0].GetSpans(), w.spans[1].GetSpans()
-		require.Len(t, a, 3) // two requests to b, and the user's
-		require.Len(t, b, 1) // the second request hit there
+		require.Len(t, a, 3) // two requests to b, plus the application's span
+		require.Len(t, b, 1) // only one load, because the second request was a hit
 		get, load := a[0], b[0]
 		require.Equal(t, "peercache.get", get.Name)
 		require.Equal(t, trace.SpanKindClient, get.SpanKind)
@@ -99,15 +101,16 @@ func TestTraceCrossesPeers(t *testing.T) {
 			_, err := w.caches[0].Get(ctx, own)
 			require.NoError(t, err)
 		}
-		require.Len(t, w.spans[0].GetSpans(), 1, "only the load has a span, and no hit")
+		require.Len(t, w.spans[0].GetSpans(), 1, "hits must not create spans")
 	})
 }
 
-// Keys are in spans only if they were asked for, not even in an error.
+// TestKeysInSpans checks that keys appear in spans, including in error
+// messages, only if Options.Keys is set.
 func TestKeysInSpans(t *testing.T) {
 	for _, keys := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t, keys)
+			w := newFixture(t, keys)
 			key := w.keyOf(1, "fail")
 			_, err := w.caches[0].Get(t.Context(), key)
 			require.ErrorIs(t, err, peercache.ErrLoad)
@@ -123,7 +126,7 @@ func TestKeysInSpans(t *testing.T) {
 
 func TestMetrics(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, false)
+		w := newFixture(t, false)
 		reader := sdkmetric.NewManualReader()
 		provider := sdkmetric.NewMeterProvider(sdkmetric.WithReader(reader))
 		for _, node := range w.nodes {
@@ -160,8 +163,9 @@ func TestMetrics(t *testing.T) {
 	})
 }
 
-// What is no traceparent begins a trace of its own, and a tracestate that is too long stays behind.
-func TestCarried(t *testing.T) {
+// TestPropagation checks that an invalid traceparent is ignored and that an
+// oversized tracestate is dropped.
+func TestPropagation(t *testing.T) {
 	require.Empty(t, inject(t.Context()))
 	for _, carried := range []string{"", "x", strings.Repeat("x", 100)} {
 		require.False(t, trace.SpanContextFromContext(extract(t.Context(), carried)).IsValid())
@@ -177,6 +181,6 @@ func TestCarried(t *testing.T) {
 	}
 }
 
-func TestText(t *testing.T) {
-	require.Equal(t, "failed", new(tracer).text(errors.New("key 1")))
+func TestErrorText(t *testing.T) {
+	require.Equal(t, "failed", new(tracer).errorText(errors.New("key 1")))
 }

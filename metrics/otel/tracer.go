@@ -26,11 +26,11 @@ func (t *tracer) hooks() *tracing.Tracer {
 }
 
 func (t *tracer) start(ctx context.Context, s tracing.Span) (context.Context, func(error)) {
-	began := time.Now()
-	kind, times, about := trace.SpanKindInternal, t.loads, attribute.String("cache", s.Cache)
+	start := time.Now()
+	kind, histogram, attr := trace.SpanKindInternal, t.loads, attribute.String("cache", s.Cache)
 	attributes := []attribute.KeyValue{attribute.String("peercache.cache", s.Cache)}
 	if s.Peer != "" {
-		kind, times, about = trace.SpanKindClient, t.peers, attribute.String("peer", s.Peer)
+		kind, histogram, attr = trace.SpanKindClient, t.peers, attribute.String("peer", s.Peer)
 		attributes = append(attributes, attribute.String("peercache.peer", s.Peer))
 	}
 	if s.Keys > 0 {
@@ -39,28 +39,37 @@ func (t *tracer) start(ctx context.Context, s tracing.Span) (context.Context, fu
 	if s.Keys > 0 && t.keys {
 		attributes = append(attributes, attribute.String("peercache.key", s.Key))
 	}
-	ctx, span := t.spans.Start(ctx, "peercache."+s.Op, trace.WithSpanKind(kind), trace.WithAttributes(attributes...))
+	ctx, span := t.spans.Start(ctx, "peercache."+s.Op,
+		trace.WithSpanKind(kind), trace.WithAttributes(attributes...))
 	return ctx, func(err error) {
 		outcome := "ok"
 		switch {
-		case errors.Is(err, context.Canceled): // its caller gave up, or another member answered first
+		case errors.Is(err, context.Canceled):
+			// the caller canceled, or another member responded first
 			outcome = "canceled"
 			span.SetAttributes(attribute.Bool("peercache.canceled", true))
 		case err != nil:
 			outcome = "error"
-			span.SetStatus(codes.Error, t.text(err))
+			span.SetStatus(codes.Error, t.errorText(err))
 		}
 		span.End()
-		times.Record(ctx, time.Since(began).Seconds(), metric.WithAttributes(about, attribute.String("outcome", outcome)))
+		histogram.Record(ctx, time.Since(start).Seconds(),
+			metric.WithAttributes(attr, attribute.String("outcome", outcome)))
 	}
 }
 
-// text says why something failed, without what may have a key unless these are asked for.
-func (t *tracer) text(err error) string {
+// errorText returns the span status description for err. Unless Options.Keys is
+// set, it returns only the error category, because the message may contain a
+// key.
+func (t *tracer) errorText(err error) string {
 	if t.keys {
 		return err.Error()
 	}
-	for _, kind := range []error{context.DeadlineExceeded, peercache.ErrTooLarge, peercache.ErrLoad, peercache.ErrUnavailable, peercache.ErrClosed} {
+	kinds := []error{
+		context.DeadlineExceeded, peercache.ErrTooLarge, peercache.ErrLoad,
+		peercache.ErrUnavailable, peercache.ErrClosed,
+	}
+	for _, kind := range kinds {
 		if errors.Is(err, kind) {
 			return kind.Error()
 		}
@@ -68,7 +77,8 @@ func (t *tracer) text(err error) string {
 	return "failed"
 }
 
-// What travels is a W3C traceparent, which has a fixed length, and the tracestate.
+// parentBytes is the fixed length of a W3C traceparent. The trace context is
+// sent to peers as the traceparent followed by the tracestate.
 const parentBytes = 55
 
 func inject(ctx context.Context) string {
@@ -85,5 +95,8 @@ func extract(ctx context.Context, carried string) context.Context {
 	if len(carried) < parentBytes {
 		return ctx
 	}
-	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{"traceparent": carried[:parentBytes], "tracestate": carried[parentBytes:]})
+	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{
+		"traceparent": carried[:parentBytes],
+		"tracestate":  carried[parentBytes:],
+	})
 }

@@ -1,13 +1,14 @@
-// Package peercacheprom gives Prometheus what the nodes of a process count.
+// Package peercacheprom exports peercache metrics to Prometheus.
 //
 //	prometheus.MustRegister(peercacheprom.NewCollector(node))
 //
-// All names begin with peercache_. Nothing is gathered between two scrapes, and no key is in a label.
+// All metric names start with peercache_. The collector does no work between
+// scrapes, and cache keys never appear in labels.
 //
-// Histograms have buckets with fixed bounds, and those of a native histogram beside them, for a
-// Prometheus that scrapes these. The node counts durations in steps of at most an eighth, so what
-// fell next to a bound may be counted on its other side. Of hits in the process one in 64 is
-// measured, and counts for all.
+// Histograms are exported with both classic and native buckets. A node records
+// durations with a resolution of 12.5% or better, so an observation close to a
+// bucket boundary may be counted in the adjacent bucket. Local hits are sampled
+// at a rate of 1 in 64 and weighted accordingly.
 package peercacheprom
 
 import (
@@ -22,56 +23,114 @@ func describe(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("peercache_"+name, help, labels, nil)
 }
 
-// What the collector gives.
+// Descriptors of the exported metrics.
 var (
-	requests       = describe("requests_total", "Keys that this process asked for, wrote or deleted, by how that ended.", "cache", "op", "result")
-	requestTime    = describe("request_duration_seconds", "How long such a request took. One hit in 64 is measured, and counts for all.", "cache", "op", "result")
-	loads          = describe("loads_total", "Keys that the loader was called for in this process, by what came of it.", "cache", "outcome")
-	loadTime       = describe("load_duration_seconds", "How long the loader took.", "cache")
-	loadsCoalesced = describe("loads_coalesced_total", "Callers that shared a load which another one had begun.", "cache")
-	loadsInFlight  = describe("loads_in_flight", "Keys that the loader was called for and has not returned.", "cache")
-	entries        = describe("entries", "Entries held: in the store, and decoded copies in the near tier.", "cache", "tier")
-	bytes          = describe("bytes", "Memory of these entries.", "cache", "tier")
-	limit          = describe("limit_bytes", "The bound on the memory of all caches, MaxBytes.")
-	evictions      = describe("evictions_total", "Entries that had to make room.", "cache")
-	expirations    = describe("expirations_total", "Entries that expired and whose room was used again.", "cache")
-	ageAtHit       = describe("entry_age_at_hit_seconds", "How long before a hit the value was written or loaded. One hit in 64 is measured, and counts for all.", "cache")
-	ageAtEviction  = describe("entry_age_at_eviction_seconds", "How long before it had to make room an entry was written or loaded.", "cache")
-	peerRequests   = describe("peer_requests_total", "Requests to another member. What its caller gave up is not counted.", "peer", "outcome")
-	peerLatency    = describe("peer_latency_seconds", "How long another member took for a request that needed no load.", "peer")
-	hedges         = describe("hedges_total", "Requests that went to a second owner because the first took longer than usual.")
-	members        = describe("members", "Members of the cluster as this process sees them.", "state")
-	shards         = describe("shards", "Shards that this process owns. Some of the data of one that is filling is with other owners only.", "role", "state")
-	tableChanges   = describe("table_changes_total", "How often members or tables changed.")
-	tableDigest    = describe("table_digest_info", "The table by which keys are found. Members with different digests do not see the same cluster.", "digest")
-	partialWrites  = describe("partial_writes_total", "Writes that an owner which may be living did not confirm in time.")
-	pauses         = describe("pauses_total", "How often this process did not run for a while.")
-	clockOffset    = describe("clock_offset_seconds", "How far the clock of another member is ahead of this one.", "peer")
-	repairBytes    = describe("repair_bytes_total", "Bytes copied between members to fill and mend shards.", "direction")
-	auditChecked   = describe("audit_checked_total", "Writes of this process that were read again from all owners, so long after they were made.", "after")
-	auditDisagreed = describe("audit_disagreed_total", "Of these, the ones that an owner lacked.", "after")
-	groupEpoch     = describe("group_epoch", "How often the members changed that have linearizable caches. 0: there are none.")
-	groupInfo      = describe("group_info", "The group of members that have linearizable caches, and the name of its leader, which is empty while none is known.", "generation", "leader")
-	groupVoters    = describe("group_voters", "Members of the group that vote. Most of them have to live.")
-	groupLease     = describe("group_lease", "1: this process may answer for linearizable caches; 0: it is cut off from the majority, or there are none.")
-	groupLost      = describe("group_shards_lost_total", "Shards of linearizable caches of which all owners were gone at once.")
-	descriptions   = []*prometheus.Desc{
-		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight, entries, bytes, limit, evictions, expirations, ageAtHit, ageAtEviction,
-		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest, partialWrites, pauses, clockOffset, repairBytes,
-		auditChecked, auditDisagreed, groupEpoch, groupInfo, groupVoters, groupLease, groupLost,
+	requests = describe("requests_total",
+		"Keys read, written or deleted by this process, by operation and result.",
+		"cache", "op", "result")
+	requestTime = describe("request_duration_seconds",
+		"Request duration. Local hits are sampled at 1 in 64 and weighted accordingly.",
+		"cache", "op", "result")
+	loads = describe("loads_total",
+		"Keys loaded by this process, by outcome.",
+		"cache", "outcome")
+	loadTime = describe("load_duration_seconds",
+		"Duration of loader calls.",
+		"cache")
+	loadsCoalesced = describe("loads_coalesced_total",
+		"Callers that shared a load already in flight.",
+		"cache")
+	loadsInFlight = describe("loads_in_flight",
+		"Keys currently being loaded.",
+		"cache")
+	entries = describe("entries",
+		"Number of entries in the store and in the near cache.",
+		"cache", "tier")
+	bytes = describe("bytes",
+		"Memory used by entries in the store and in the near cache.",
+		"cache", "tier")
+	limit = describe("limit_bytes",
+		"Memory limit for all caches (Config.MaxBytes).")
+	evictions = describe("evictions_total",
+		"Entries evicted to free memory.",
+		"cache")
+	expirations = describe("expirations_total",
+		"Expired entries whose memory was reclaimed.",
+		"cache")
+	ageAtHit = describe("entry_age_at_hit_seconds",
+		"Time since an entry was written or loaded, at each hit. Sampled at 1 in 64.",
+		"cache")
+	ageAtEviction = describe("entry_age_at_eviction_seconds",
+		"Time since an entry was written or loaded, at eviction.",
+		"cache")
+	peerRequests = describe("peer_requests_total",
+		"Requests sent to peers, by outcome, excluding canceled requests.",
+		"peer", "outcome")
+	peerLatency = describe("peer_latency_seconds",
+		"Round-trip time of peer requests that did not call a loader.",
+		"peer")
+	hedges = describe("hedges_total",
+		"Hedged reads sent to a second owner because the first was slow.")
+	members = describe("members",
+		"Number of cluster members known to this process, by state.",
+		"state")
+	shards = describe("shards",
+		"Number of shards owned by this process, by role and sync state.",
+		"role", "state")
+	tableChanges = describe("table_changes_total",
+		"Membership or routing table changes.")
+	tableDigest = describe("table_digest_info",
+		"Routing table digest, which is equal on all members of a converged cluster.",
+		"digest")
+	partialWrites = describe("partial_writes_total",
+		"Writes that a possibly live owner did not acknowledge in time.")
+	pauses = describe("pauses_total",
+		"Process pauses detected.")
+	clockOffset = describe("clock_offset_seconds",
+		"Offset of a peer's clock from the local clock; positive if the peer is ahead.",
+		"peer")
+	repairBytes = describe("repair_bytes_total",
+		"Bytes sent and received for shard transfer and repair.",
+		"direction")
+	auditChecked = describe("audit_checked_total",
+		"Sampled writes that were read back from all owners, by delay after the write.",
+		"after")
+	auditMismatches = describe("audit_mismatches_total",
+		"Audited writes that were missing on an owner, by delay after the write.",
+		"after")
+	groupEpoch = describe("group_epoch",
+		"Membership epoch of the consensus group, or 0 if no linearizable cache exists.")
+	groupInfo = describe("group_info",
+		"Generation and leader of the consensus group; leader is empty if unknown.",
+		"generation", "leader")
+	groupVoters = describe("group_voters",
+		"Number of voters in the consensus group, of which a majority must be available.")
+	groupLease = describe("group_lease",
+		"1 if this process holds a lease to serve linearizable caches, otherwise 0.")
+	groupLost = describe("group_shards_lost_total",
+		"Linearizable shards lost because all their owners failed at once.")
+	descriptions = []*prometheus.Desc{
+		requests, requestTime, loads, loadTime, loadsCoalesced, loadsInFlight,
+		entries, bytes, limit, evictions, expirations, ageAtHit, ageAtEviction,
+		peerRequests, peerLatency, hedges, members, shards, tableChanges, tableDigest,
+		partialWrites, pauses, clockOffset, repairBytes, auditChecked, auditMismatches,
+		groupEpoch, groupInfo, groupVoters, groupLease, groupLost,
 	}
 )
 
-// NewCollector returns a collector that reads the nodes' counters when it is scraped. Several nodes,
-// of different clusters say, are shown as one: their sums. To tell them apart register a collector
-// for each, with a label of its own:
+// NewCollector returns a collector that reads the statistics of the given nodes
+// on each scrape. The metrics of multiple nodes are summed. To report nodes
+// separately, for example because they belong to different clusters, register
+// one collector per node with a distinguishing label:
 //
 //	for _, node := range nodes {
 //		labels := prometheus.Labels{"node": node.Self().Name}
-//		prometheus.WrapRegistererWith(labels, prometheus.DefaultRegisterer).MustRegister(peercacheprom.NewCollector(node))
+//		reg := prometheus.WrapRegistererWith(labels, prometheus.DefaultRegisterer)
+//		reg.MustRegister(peercacheprom.NewCollector(node))
 //	}
 //
-// The label peer is a member's [peercache.Config].Name. Members of one name are shown as one.
+// The "peer" label holds a member's [peercache.Config].Name. Members with the
+// same name are combined into one series.
 func NewCollector(nodes ...*peercache.Node) prometheus.Collector {
 	return collector(nodes)
 }
@@ -87,7 +146,7 @@ func (c collector) Describe(to chan<- *prometheus.Desc) {
 
 // Collect implements [prometheus.Collector].
 func (c collector) Collect(to chan<- prometheus.Metric) {
-	s := newSheet()
+	s := newScrape()
 	states := make(map[uint64]peercache.MemberState)
 	for _, node := range c {
 		s.addNode(node.Stats())
@@ -110,15 +169,15 @@ func (c collector) Collect(to chan<- prometheus.Metric) {
 	s.send(to)
 }
 
-func (s *sheet) addCache(name string, c peercache.CacheStats) {
+func (s *scrape) addCache(name string, c peercache.CacheStats) {
 	for _, r := range c.Requests {
 		s.count(requests, r.Count, name, r.Op, r.Result)
-		s.times(requestTime, durations, r.Time, name, r.Op, r.Result)
+		s.histogram(requestTime, durations, r.Time, name, r.Op, r.Result)
 	}
 	s.count(loads, c.LoadsOK, name, "ok")
 	s.count(loads, c.LoadsAbsent, name, "absent")
 	s.count(loads, c.LoadErrors, name, "error")
-	s.times(loadTime, durations, c.LoadTime, name)
+	s.histogram(loadTime, durations, c.LoadTime, name)
 	s.count(loadsCoalesced, c.Coalesced, name)
 	s.gauge(loadsInFlight, float64(c.LoadsInFlight), name)
 	s.gauge(entries, float64(c.Entries), name, "store")
@@ -127,11 +186,11 @@ func (s *sheet) addCache(name string, c peercache.CacheStats) {
 	s.gauge(bytes, float64(c.NearBytes), name, "near")
 	s.count(evictions, c.Evictions, name)
 	s.count(expirations, c.Expirations, name)
-	s.times(ageAtHit, ages, c.AgeAtHit, name)
-	s.times(ageAtEviction, ages, c.AgeAtEviction, name)
+	s.histogram(ageAtHit, ages, c.AgeAtHit, name)
+	s.histogram(ageAtEviction, ages, c.AgeAtEviction, name)
 }
 
-func (s *sheet) addGroup(g peercache.GroupStats) {
+func (s *scrape) addGroup(g peercache.GroupStats) {
 	lease := 0.0
 	if g.LeaseLeft > 0 {
 		lease = 1
@@ -143,14 +202,14 @@ func (s *sheet) addGroup(g peercache.GroupStats) {
 	s.count(groupLost, g.ShardsLost)
 }
 
-func (s *sheet) addNode(n peercache.Stats) {
+func (s *scrape) addNode(n peercache.Stats) {
 	s.gauge(limit, float64(n.MaxBytes))
 	s.count(hedges, n.Hedges)
-	replicas, replicasFilled := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
-	s.gauge(shards, float64(n.PrimaryShardsSynced), "primary", "filled")
-	s.gauge(shards, float64(n.ShardsPrimary-n.PrimaryShardsSynced), "primary", "filling")
-	s.gauge(shards, float64(replicasFilled), "replica", "filled")
-	s.gauge(shards, float64(replicas-replicasFilled), "replica", "filling")
+	replicas, replicasSynced := n.ShardsOwned-n.ShardsPrimary, n.ShardsSynced-n.PrimaryShardsSynced
+	s.gauge(shards, float64(n.PrimaryShardsSynced), "primary", "synced")
+	s.gauge(shards, float64(n.ShardsPrimary-n.PrimaryShardsSynced), "primary", "syncing")
+	s.gauge(shards, float64(replicasSynced), "replica", "synced")
+	s.gauge(shards, float64(replicas-replicasSynced), "replica", "syncing")
 	s.count(tableChanges, int64(n.Views))
 	s.info(tableDigest, digestText(n.TableDigest))
 	s.count(partialWrites, n.PartialWrites)
@@ -160,12 +219,12 @@ func (s *sheet) addNode(n peercache.Stats) {
 	for _, a := range n.Audits {
 		after := fmt.Sprintf("%gs", a.After.Seconds())
 		s.count(auditChecked, a.Checked, after)
-		s.count(auditDisagreed, a.Mismatches, after)
+		s.count(auditMismatches, a.Mismatches, after)
 	}
 	for _, p := range n.Peers {
 		s.count(peerRequests, p.Answers, p.Name, "ok")
 		s.count(peerRequests, p.Failures, p.Name, "error")
-		s.times(peerLatency, durations, p.Time, p.Name)
-		s.farthest(clockOffset, p.ClockOffset.Seconds(), p.Name)
+		s.histogram(peerLatency, durations, p.Time, p.Name)
+		s.maxAbs(clockOffset, p.ClockOffset.Seconds(), p.Name)
 	}
 }

@@ -19,7 +19,8 @@ import (
 	"github.com/peercache/peercache/peercachetest"
 )
 
-// labelsOf has every metric with its labels. Dashboards of others are built on them: none goes.
+// labelsOf lists every metric and its labels. Users' dashboards depend on these
+// names, so entries must not be removed.
 var labelsOf = map[string]string{
 	"peercache_requests_total":                "cache op result",
 	"peercache_request_duration_seconds":      "cache op result",
@@ -46,7 +47,7 @@ var labelsOf = map[string]string{
 	"peercache_clock_offset_seconds":          "peer",
 	"peercache_repair_bytes_total":            "direction",
 	"peercache_audit_checked_total":           "after",
-	"peercache_audit_disagreed_total":         "after",
+	"peercache_audit_mismatches_total":        "after",
 	"peercache_group_epoch":                   "",
 	"peercache_group_info":                    "generation leader",
 	"peercache_group_voters":                  "",
@@ -54,8 +55,9 @@ var labelsOf = map[string]string{
 	"peercache_group_shards_lost_total":       "",
 }
 
-// play uses a cluster of three nodes: "value" is loaded, and hit by the second Get.
-func play(t *testing.T) *peercachetest.Cluster {
+// runWorkload starts a three-node cluster and performs a load, a hit, a
+// not-found load, a failed load and a Set.
+func runWorkload(t *testing.T) *peercachetest.Cluster {
 	ctx := t.Context()
 	c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Name = string(rune('a' + i)) })
 	var first *peercache.Cache[string]
@@ -97,7 +99,7 @@ func gather(t *testing.T, c prometheus.Collector) map[string]*dto.MetricFamily {
 
 func TestNamesAndLabels(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := play(t)
+		c := runWorkload(t)
 		all := NewCollector(c.Nodes...)
 		problems, err := testutil.CollectAndLint(all)
 		require.NoError(t, err)
@@ -118,27 +120,28 @@ func TestNamesAndLabels(t *testing.T) {
 	})
 }
 
-// Several nodes are shown as their sums; the cluster that they see is there once.
+// TestValues checks that the metrics of several nodes are summed, but that each
+// cluster member is counted only once.
 func TestValues(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := play(t)
+		c := runWorkload(t)
 		require.NoError(t, testutil.CollectAndCompare(NewCollector(c.Nodes...), strings.NewReader(`
-# HELP peercache_loads_total Keys that the loader was called for in this process, by what came of it.
+# HELP peercache_loads_total Keys loaded by this process, by outcome.
 # TYPE peercache_loads_total counter
 peercache_loads_total{cache="users",outcome="absent"} 1
 peercache_loads_total{cache="users",outcome="error"} 1
 peercache_loads_total{cache="users",outcome="ok"} 1
-# HELP peercache_members Members of the cluster as this process sees them.
+# HELP peercache_members Number of cluster members known to this process, by state.
 # TYPE peercache_members gauge
 peercache_members{state="active"} 3
 peercache_members{state="joining"} 0
 peercache_members{state="leaving"} 0
-# HELP peercache_shards Shards that this process owns. Some of the data of one that is filling is with other owners only.
+# HELP peercache_shards Number of shards owned by this process, by role and sync state.
 # TYPE peercache_shards gauge
-peercache_shards{role="primary",state="filled"} 4096
-peercache_shards{role="primary",state="filling"} 0
-peercache_shards{role="replica",state="filled"} 4096
-peercache_shards{role="replica",state="filling"} 0
+peercache_shards{role="primary",state="synced"} 4096
+peercache_shards{role="primary",state="syncing"} 0
+peercache_shards{role="replica",state="synced"} 4096
+peercache_shards{role="replica",state="syncing"} 0
 `), "peercache_loads_total", "peercache_members", "peercache_shards"))
 
 		one := gather(t, NewCollector(c.Nodes[0]))
@@ -162,7 +165,7 @@ func sum(values func(func(float64) bool)) (n float64) {
 
 func TestHistogram(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := play(t)
+		c := runWorkload(t)
 		h := gather(t, NewCollector(c.Nodes...))["peercache_load_duration_seconds"].Metric[0].Histogram
 		require.EqualValues(t, 3, h.GetSampleCount())
 		require.InDelta(t, 0.09, h.GetSampleSum(), 1e-6)
@@ -179,10 +182,11 @@ func TestHistogram(t *testing.T) {
 	})
 }
 
-// Bounds that fall into a bucket of the node take a part of it, so that counts rise with them.
+// TestUpTo checks that counts are interpolated when a classic bucket boundary
+// falls inside one of the node's buckets.
 func TestUpTo(t *testing.T) {
 	var r stats.Recorder
-	r.Add(time.Nanosecond<<30, 16) // its bucket ends an eighth later
+	r.Add(time.Nanosecond<<30, 16) // this bucket's upper bound is 12.5% higher
 	h := histogram{Histogram: stats.Read(&r)}
 	second := float64(1<<30) / 1e9
 	for part, n := range map[float64]uint64{0.5: 0, 1: 0, 1.0625: 8, 1.125: 16, 2: 16} {
@@ -190,7 +194,8 @@ func TestUpTo(t *testing.T) {
 	}
 }
 
-// What is no text for Prometheus does not fail the scrape, nor do members of one name.
+// TestOddNames checks that a scrape succeeds despite cache names with invalid
+// UTF-8 and duplicate member names.
 func TestOddNames(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) { cfg.Name = "same" })

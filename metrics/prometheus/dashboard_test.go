@@ -13,13 +13,13 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// valuesOf has what labels with a fixed set of values may be.
+// valuesOf lists the valid values of each label that has a fixed set of values.
 var valuesOf = map[string]string{
 	"op":        "get set delete",
 	"result":    "near store peer negative load absent error ok conflict",
 	"outcome":   "ok absent error",
 	"tier":      "store near",
-	"state":     "joining active leaving filled filling",
+	"state":     "joining active leaving synced syncing",
 	"role":      "primary replica",
 	"direction": "received sent",
 }
@@ -31,15 +31,15 @@ var (
 	part    = regexp.MustCompile(`_(bucket|sum|count)$`)
 )
 
-// requireKnown checks that an expression names only metrics and labels that the collector gives, and
-// returns the metrics.
+// requireKnown checks that a PromQL expression uses only metrics and labels
+// that the collector exports. It returns the names of the metrics used.
 func requireKnown(t *testing.T, expr string) (names []string) {
 	var labels []string
 	for _, m := range metric.FindAllStringSubmatch(expr, -1) {
 		name := m[1]
 		if _, ok := labelsOf[name]; !ok {
 			name = part.ReplaceAllString(name, "")
-			require.True(t, strings.HasSuffix(name, "_seconds"), "%s is no histogram: %s", name, expr)
+			require.True(t, strings.HasSuffix(name, "_seconds"), "%s is not a histogram: %s", name, expr)
 		}
 		require.Contains(t, labelsOf, name, expr)
 		names = append(names, name)
@@ -84,7 +84,7 @@ func TestDashboard(t *testing.T) {
 		}
 	}
 	for name := range labelsOf {
-		require.True(t, shown[name], "%s is on no panel", name)
+		require.True(t, shown[name], "%s is not used by any panel", name)
 	}
 }
 

@@ -10,23 +10,28 @@ import (
 	"github.com/peercache/peercache"
 )
 
-// Upper bounds of buckets, in seconds.
+// Upper bounds of the classic histogram buckets, in seconds.
 var (
-	durations = []float64{1e-6, 1e-5, 1e-4, 2.5e-4, 5e-4, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30}
-	ages      = []float64{1, 10, 60, 300, 900, 3600, 4 * 3600, 24 * 3600, 7 * 24 * 3600}
+	durations = []float64{
+		1e-6, 1e-5, 1e-4, 2.5e-4, 5e-4, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05,
+		0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30,
+	}
+	ages = []float64{1, 10, 60, 300, 900, 3600, 4 * 3600, 24 * 3600, 7 * 24 * 3600}
 )
 
-// nativeSchema has native buckets that grow by 2^(1/8), about as much as those of the node.
+// nativeSchema selects native histogram buckets with a growth factor of
+// 2^(1/8), which is close to the resolution of a node's own histograms.
 const nativeSchema = 3
 
-// A histogram is what nodes counted; there may be several buckets of one length.
+// A histogram combines the histograms of one or more nodes. Their buckets are
+// concatenated, so the same range may appear more than once.
 type histogram struct {
 	peercache.Histogram
 	bounds []float64
 }
 
-// upTo returns how many durations were at most so many seconds, as if those of a bucket were
-// spread evenly over it.
+// upTo estimates the number of observations of at most bound seconds, assuming
+// that observations are distributed uniformly within each bucket.
 func (h *histogram) upTo(bound float64) (n uint64) {
 	at := time.Duration(bound * float64(time.Second))
 	for _, b := range h.Buckets {
@@ -47,21 +52,22 @@ func (h *histogram) metric(desc *prometheus.Desc, labels []string) prometheus.Me
 		native[int(math.Ceil(math.Log2(middle)*(1<<nativeSchema)))] += b.Count
 	}
 	count, sum := uint64(h.Count), h.Sum.Seconds()
-	n, err := prometheus.NewConstNativeHistogram(desc, count, sum, native, nil, 0, nativeSchema, prometheus.DefNativeHistogramZeroThreshold, time.Time{}, labels...)
+	n, err := prometheus.NewConstNativeHistogram(desc, count, sum, native, nil, 0, nativeSchema,
+		prometheus.DefNativeHistogramZeroThreshold, time.Time{}, labels...)
 	if err != nil {
 		return prometheus.NewInvalidMetric(desc, err)
 	}
-	return &bothKinds{n, prometheus.MustNewConstHistogram(desc, count, sum, classic, labels...)}
+	return &dualHistogram{n, prometheus.MustNewConstHistogram(desc, count, sum, classic, labels...)}
 }
 
-// bothKinds is a native histogram that has buckets with fixed bounds as well.
-type bothKinds struct {
+// A dualHistogram is a native histogram that also has classic buckets.
+type dualHistogram struct {
 	prometheus.Metric
 	classic prometheus.Metric
 }
 
 // Write implements [prometheus.Metric].
-func (b *bothKinds) Write(to *dto.Metric) error {
+func (b *dualHistogram) Write(to *dto.Metric) error {
 	var classic dto.Metric
 	if err := b.classic.Write(&classic); err != nil {
 		return err
@@ -70,6 +76,6 @@ func (b *bothKinds) Write(to *dto.Metric) error {
 		return err
 	}
 	to.Histogram.Bucket = classic.Histogram.Bucket
-	to.Histogram.CreatedTimestamp = nil // it is not known
+	to.Histogram.CreatedTimestamp = nil // the creation time is unknown
 	return nil
 }

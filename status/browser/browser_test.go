@@ -1,6 +1,10 @@
-// Package browser looks at the status page in a real browser, while peers that are processes of their
-// own are used and one of them is killed. It is a module of its own, so that nobody else needs what
-// drives the browser.
+// Package browser tests the status page in a real browser, against a cluster of
+// separate processes under load, one of which is killed. It is a separate
+// module so that users of peercache do not depend on the browser driver.
+//
+// To regenerate the screenshots in docs, run:
+//
+//	go test -shots ../../docs
 package browser
 
 import (
@@ -21,9 +25,10 @@ import (
 	"github.com/chromedp/chromedp"
 )
 
-var shots = flag.String("shots", "", "the folder for pictures of the page; empty: none are kept")
+var shots = flag.String("shots", "", "directory in which to save screenshots; if empty, none are saved")
 
-// browse opens a browser that ends with the test.
+// browse starts a headless browser that is closed when the test ends. It skips
+// the test if no browser is installed.
 func browse(t *testing.T) context.Context {
 	t.Helper()
 	path := ""
@@ -52,7 +57,7 @@ func do(t *testing.T, ctx context.Context, actions ...chromedp.Action[chromedp.V
 	}
 }
 
-// get runs one action and returns its value.
+// get runs a browser action and returns its result.
 func get[T any](t *testing.T, ctx context.Context, action chromedp.Action[T]) T {
 	t.Helper()
 	v, err := chromedp.Run(ctx, action)
@@ -62,7 +67,7 @@ func get[T any](t *testing.T, ctx context.Context, action chromedp.Action[T]) T 
 	return v
 }
 
-// call sends a command to the browser.
+// call sends a DevTools protocol command to the browser.
 func call[P, R any](t *testing.T, ctx context.Context, c cdp.Command[P, R], params P) {
 	t.Helper()
 	if _, err := chromedp.Call(ctx, c, params); err != nil {
@@ -70,49 +75,54 @@ func call[P, R any](t *testing.T, ctx context.Context, c cdp.Command[P, R], para
 	}
 }
 
-// shoot keeps a picture of the page's beginning.
-func shoot(t *testing.T, ctx context.Context, name string, width, height int64, scheme string) {
+// screenshot captures the top of the page with the given viewport size and
+// colour scheme.
+func screenshot(t *testing.T, ctx context.Context, name string, width, height int64, scheme string) {
 	t.Helper()
 	call(t, ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: scheme}}})
 	do(t, ctx, chromedp.EmulateViewport(width, height), chromedp.Evaluate[chromedp.Void]("scrollTo(0, 0)"), chromedp.Sleep(300*time.Millisecond))
-	await(t, ctx, "a cluster that is well", `!!document.querySelector('#verdict .ok')`)
+	await(t, ctx, "a healthy cluster", `!!document.querySelector('#health .ok')`)
 	write(t, name, get(t, ctx, chromedp.CaptureScreenshot()))
 }
 
-func write(t *testing.T, name string, picture []byte) {
+func write(t *testing.T, name string, png []byte) {
 	t.Helper()
 	if *shots != "" {
-		if err := os.WriteFile(filepath.Join(*shots, name), picture, 0o644); err != nil {
+		if err := os.WriteFile(filepath.Join(*shots, name), png, 0o644); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
-// await waits until an expression is true in the page.
+// await polls a JavaScript expression in the page until it is true, and fails
+// the test after one minute.
 func await(t *testing.T, ctx context.Context, what, expression string) {
 	t.Helper()
 	for until := time.Now().Add(time.Minute); !get(t, ctx, chromedp.Evaluate[bool](expression)); time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(until) {
-			picture := get(t, ctx, chromedp.FullScreenshot(100))
+			png := get(t, ctx, chromedp.FullScreenshot(100))
 			name := filepath.Join(t.ArtifactDir(), "failed.png")
-			os.WriteFile(name, picture, 0o644)
-			t.Fatalf("not seen: %s; the page is %s\n%s", what, name, get(t, ctx, chromedp.Text(chromedp.CSS("main"))))
+			os.WriteFile(name, png, 0o644)
+			t.Fatalf("timed out waiting for %s; screenshot saved to %s\n%s", what, name, get(t, ctx, chromedp.Text(chromedp.CSS("main"))))
 		}
 	}
 }
 
-// watchFaults gathers what goes wrong in the page from its first moment on.
-const watchFaults = `
-window.faults = [];
-addEventListener('error', e => faults.push(e.message));
-addEventListener('unhandledrejection', e => faults.push(String(e.reason)));
-addEventListener('securitypolicyviolation', e => faults.push('against the policy: ' + e.violatedDirective + ' ' + e.blockedURI));`
+// captureErrors is a script that records JavaScript errors and
+// Content-Security-Policy violations. It runs before the page's own script.
+const captureErrors = `
+window.pageErrors = [];
+addEventListener('error', e => pageErrors.push(e.message));
+addEventListener('unhandledrejection', e => pageErrors.push(String(e.reason)));
+addEventListener('securitypolicyviolation', e => pageErrors.push('CSP violation: ' + e.violatedDirective + ' ' + e.blockedURI));`
 
-// kindsSince lists the kinds of the events since the page noted how many there were, the first first.
+// kindsSince is a JavaScript expression that lists the kinds of the events
+// after the time in window.killed, oldest first.
 const kindsSince = `[...document.querySelectorAll('#events li')].filter(e => e.querySelector('time').dateTime > killed).map(e => e.classList[0]).reverse()`
 
-// fromKill lists the kinds from the one of the kill on, each where it comes first. Something else may
-// have been mended just before.
+// fromKill returns the distinct event kinds in order of first appearance,
+// starting at the "lost" event. Earlier events are skipped because an unrelated
+// repair may have finished just before the kill.
 func fromKill(kinds []string) string {
 	lost := slices.Index(kinds, "lost")
 	if lost < 0 {
@@ -134,53 +144,55 @@ func TestPageInABrowser(t *testing.T) {
 		p.start(t)
 	}
 	peers[0].await(t)
-	call(t, ctx, page.AddScriptToEvaluateOnNewDocument, page.AddScriptToEvaluateOnNewDocumentParams{Source: watchFaults})
+	call(t, ctx, page.AddScriptToEvaluateOnNewDocument, page.AddScriptToEvaluateOnNewDocumentParams{Source: captureErrors})
 	do(t, ctx, chromedp.Navigate(peers[0].page))
-	await(t, ctx, "six members that are well", `document.querySelectorAll('#members tbody tr').length == 6 && !!document.querySelector('#verdict .ok')`)
+	await(t, ctx, "six healthy members", `document.querySelectorAll('#members tbody tr').length == 6 && !!document.querySelector('#health .ok')`)
 	await(t, ctx, "the shards of six members", `document.querySelectorAll('.ring g path').length == 6`)
 	await(t, ctx, "two caches with reads", `[...document.querySelectorAll('#caches tbody tr')].filter(r => parseFloat(r.querySelector('[data-l="Gets/s"]').textContent) > 0).length == 2`)
 	await(t, ctx, "hot keys", `document.querySelector('#hot .key')?.textContent.startsWith('user:')`)
-	await(t, ctx, "lines that grow", `document.querySelector('#sums polyline')?.points.length > 3`)
+	await(t, ctx, "sparkline data", `document.querySelector('#sums polyline')?.points.length > 3`)
 
 	do(t, ctx, chromedp.MouseEvent(input.DispatchMouseEventTypeMouseMoved, 0, 0))
 	do(t, ctx, chromedp.ScrollIntoView(chromedp.CSS("svg.ring")))
 	at := get(t, ctx, chromedp.Evaluate[[]float64](`(b => [b.left + b.width/2, b.top + b.height/2])(document.querySelector('svg.ring').getBoundingClientRect())`))
 	do(t, ctx, chromedp.MouseEvent(input.DispatchMouseEventTypeMouseMoved, at[0], at[1]))
-	await(t, ctx, "the owners of the shard that is pointed at", `/^Shard \d+: cart-\d \(primary\), cart-\d$/.test(document.getElementById('shard').textContent)`)
+	await(t, ctx, "the owners of the hovered shard", `/^Shard \d+: cart-\d \(primary\), cart-\d$/.test(document.getElementById('shard').textContent)`)
 
 	if *shots != "" {
-		time.Sleep(time.Minute) // for lines that are worth a picture
+		time.Sleep(time.Minute) // let the sparklines fill up for the screenshots
 	}
-	shoot(t, ctx, "status.png", 1360, 1500, "light")
-	shoot(t, ctx, "status-dark.png", 1360, 1500, "dark")
-	shoot(t, ctx, "status-phone.png", 360, 1200, "light")
+	screenshot(t, ctx, "status.png", 1360, 1500, "light")
+	screenshot(t, ctx, "status-dark.png", 1360, 1500, "dark")
+	screenshot(t, ctx, "status-phone.png", 360, 1200, "light")
 	if wide := get(t, ctx, chromedp.Evaluate[int](`document.documentElement.scrollWidth`)); wide > 360 {
-		t.Errorf("the page is %d wide on a phone of 360", wide)
+		t.Errorf("page is %d px wide in a 360 px viewport", wide)
 	}
 	do(t, ctx, chromedp.EmulateViewport(1360, 900))
 
-	// One process is killed. What follows shows in its order, and the page is not loaded again.
+	// Kill one process. The resulting events must appear in order, without a
+	// page reload.
 	do(t, ctx, chromedp.Evaluate[chromedp.Void](`window.killed = new Date().toISOString(); undefined`))
 	peers[3].kill()
-	const all = "lost promoted filled"
+	const all = "lost promoted synced"
 	for seen, until := "", time.Now().Add(time.Minute); seen != all; time.Sleep(50 * time.Millisecond) {
 		seen = fromKill(get(t, ctx, chromedp.Evaluate[[]string](kindsSince)))
 		if !strings.HasPrefix(all, seen) || time.Now().After(until) {
-			t.Fatalf("events after the kill: %q, not %q", seen, all)
+			t.Fatalf("events after the kill = %q, want %q", seen, all)
 		}
 	}
 	write(t, "status-kill.png", get(t, ctx, chromedp.Screenshot(chromedp.CSS("#events"))))
-	await(t, ctx, "five members that are well", `document.querySelectorAll('#members tbody tr').length == 5 && !!document.querySelector('#verdict .ok')`)
+	await(t, ctx, "five healthy members", `document.querySelectorAll('#members tbody tr').length == 5 && !!document.querySelector('#health .ok')`)
 
 	do(t, ctx, chromedp.SendKeys(chromedp.CSS("[name=cache]"), "users"), chromedp.SendKeys(chromedp.CSS("[name=key]"), "user:1"))
 	do(t, ctx, chromedp.Click(chromedp.CSS("form button")))
 	await(t, ctx, "both owners of the key", `document.querySelectorAll('#found tbody tr').length == 2`)
 	await(t, ctx, "a live page", `document.getElementById('state')?.textContent == 'live'`)
-	if faults := get(t, ctx, chromedp.Evaluate[[]string]("faults")); len(faults) > 0 {
-		t.Error(faults)
+	if pageErrors := get(t, ctx, chromedp.Evaluate[[]string]("pageErrors")); len(pageErrors) > 0 {
+		t.Error(pageErrors)
 	}
 
-	// Without scripts it is loaded again, and has all.
+	// With JavaScript disabled, a freshly loaded page must still show hot keys
+	// and events.
 	call(t, ctx, emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{Value: true})
 	do(t, ctx, chromedp.Navigate(peers[1].page))
 	if text := get(t, ctx, chromedp.Text(chromedp.CSS("main"))); !strings.Contains(text, "user:") || !strings.Contains(text, "killed") {

@@ -18,26 +18,28 @@ import (
 	"github.com/peercache/peercache/status"
 )
 
-// peerEnv, in the environment, makes this process a peer: its number, the address of its page, the
-// address to listen on and those of all.
+// peerEnv is the environment variable that makes the test binary run as a peer.
+// Its value holds, separated by spaces, the peer's number, its status page
+// address, its listen address and the seed addresses.
 const peerEnv = "PEERCACHE_PAGE_PEER"
 
 func TestMain(m *testing.M) {
 	if os.Getenv(peerEnv) == "" {
 		os.Exit(m.Run())
 	}
-	if err := bePeer(strings.Fields(os.Getenv(peerEnv))); err != nil {
+	if err := runPeer(strings.Fields(os.Getenv(peerEnv))); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
 }
 
-// bePeer is the life of a peer. It ends when its standard input does.
-func bePeer(words []string) error {
+// runPeer runs a cluster member and serves its status page until standard input
+// is closed.
+func runPeer(args []string) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	node, err := peercache.Start(ctx, peercache.Config{
-		Name: "cart-" + words[0], Zone: "zone-" + string("abc"[words[0][0]%3]), Listen: words[2], Join: words[3:], MaxBytes: 64 << 20,
+		Name: "cart-" + args[0], Zone: "zone-" + string("abc"[args[0][0]%3]), Listen: args[2], Join: args[3:], MaxBytes: 64 << 20,
 		Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
@@ -62,9 +64,9 @@ func bePeer(words []string) error {
 		return err
 	}
 	for range 2 {
-		go use(ctx, users, sessions)
+		go generateLoad(ctx, users, sessions)
 	}
-	ln, err := net.Listen("tcp", words[1])
+	ln, err := net.Listen("tcp", args[1])
 	if err != nil {
 		return err
 	}
@@ -73,12 +75,13 @@ func bePeer(words []string) error {
 	return nil
 }
 
-// use reads and writes as a shop's customers would: some much, most little.
-func use(ctx context.Context, users *peercache.Cache[string], sessions *peercache.Cache[[]byte]) {
-	some := rand.NewZipf(rand.New(rand.NewPCG(rand.Uint64(), 1)), 1.1, 8, 20_000)
+// generateLoad reads and writes keys with a Zipf distribution until ctx is
+// canceled.
+func generateLoad(ctx context.Context, users *peercache.Cache[string], sessions *peercache.Cache[[]byte]) {
+	zipf := rand.NewZipf(rand.New(rand.NewPCG(rand.Uint64(), 1)), 1.1, 8, 20_000)
 	for ctx.Err() == nil {
 		for range 8 {
-			key := fmt.Sprint("user:", some.Uint64())
+			key := fmt.Sprint("user:", zipf.Uint64())
 			users.Get(ctx, key)
 			if rand.IntN(8) == 0 {
 				sessions.Set(ctx, key, make([]byte, 200+rand.IntN(1000)))
@@ -90,17 +93,18 @@ func use(ctx context.Context, users *peercache.Cache[string], sessions *peercach
 	}
 }
 
-// A peer is a process.
+// A peer is a cluster member that runs in a child process.
 type peer struct {
-	page string // its address
+	page string // URL of the peer's status page
 	cmd  *exec.Cmd
 }
 
-// startPeers runs peers until the test ends.
+// startPeers allocates addresses and prepares the commands for count peers. The
+// caller must call start on each peer.
 func startPeers(t *testing.T, count int) (peers []*peer) {
 	t.Helper()
 	addrs := make([]string, 2*count)
-	for i := range addrs { // all are taken at once, or two could be the same
+	for i := range addrs { // keep all listeners open so that the ports are distinct
 		ln, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
 			t.Fatal(err)
@@ -133,7 +137,7 @@ func (p *peer) start(t *testing.T) {
 	t.Cleanup(p.kill)
 }
 
-// kill ends the process as kill -9 does.
+// kill terminates the peer's process with SIGKILL and waits for it to exit.
 func (p *peer) kill() {
 	if p.cmd.ProcessState == nil {
 		p.cmd.Process.Kill()
@@ -141,7 +145,7 @@ func (p *peer) kill() {
 	}
 }
 
-// await waits until a peer serves its page.
+// await waits until the peer serves its status page.
 func (p *peer) await(t *testing.T) {
 	t.Helper()
 	for until := time.Now().Add(30 * time.Second); ; time.Sleep(50 * time.Millisecond) {

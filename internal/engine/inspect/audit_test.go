@@ -84,7 +84,7 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		c.WaitFor("the mismatch is reported", 10*time.Second, func() bool { return len(found.list()) == 1 })
 		d := found.list()[0]
 		require.Equal(t, "users", d.Cache)
-		require.Contains(t, d.String(), "is missing on "+owners[1].Name+", and is on "+owners[0].Name)
+		require.Contains(t, d.String(), "is missing on "+owners[1].Name+" but present on "+owners[0].Name)
 		require.Equal(t, 1, strings.Count(log.String(), "replica mismatch"), log.String())
 		require.Equal(t, peercache.AuditStats{After: time.Second, Checked: 2, Mismatches: 1}, n.Stats().Audits[0])
 

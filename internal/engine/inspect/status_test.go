@@ -97,7 +97,7 @@ func TestReportUnresponsiveMember(t *testing.T) {
 			require.Equal(t, m.Name == "node-2", m.Node == nil)
 		}
 		require.Equal(t, report.Alarm, r.Problems[0].Severity)
-		require.Contains(t, r.Problems[0].What, "node-2 does not answer")
+		require.Contains(t, r.Problems[0].What, "node-2 is not responding")
 	})
 }
 

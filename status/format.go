@@ -12,21 +12,27 @@ import (
 	"unicode/utf8"
 )
 
-// functions are those that the page's template calls.
+// functions holds the helper functions available to the page template.
 var functions = template.FuncMap{
-	"file":  func(name string) string { return "?file=" + name + "&v=" + assets[name].tag },
-	"clock": func(t time.Time) string { return t.UTC().Format(time.TimeOnly) },
-	"size":  func(n any) string { return size(number(n)) },
-	"count": func(n any) string { return count(int64(number(n))) },
-	"age":   age, "life": life, "rate": rate, "times": times, "offset": offset, "part": part, "key": key,
+	"file":        func(name string) string { return "?file=" + name + "&v=" + assets[name].hash },
+	"clock":       func(t time.Time) string { return t.UTC().Format(time.TimeOnly) },
+	"size":        func(n any) string { return size(number(n)) },
+	"count":       func(n any) string { return count(int64(number(n))) },
+	"age":         age,
+	"duration":    longDuration,
+	"rate":        rate,
+	"percentiles": percentiles,
+	"offset":      offset,
+	"part":        part,
+	"key":         key,
 }
 
-// number returns what a template has as some kind of number.
+// number converts a template value of any numeric type to float64.
 func number(n any) float64 {
 	return reflect.ValueOf(n).Convert(reflect.TypeFor[float64]()).Float()
 }
 
-// age returns a duration in its greatest units.
+// age formats d as a whole number of seconds, minutes, hours or days.
 func age(d time.Duration) string {
 	switch {
 	case d < time.Minute:
@@ -39,15 +45,17 @@ func age(d time.Duration) string {
 	return fmt.Sprintf("%.0f days", d.Hours()/24)
 }
 
-// life is age of milliseconds, from where on they are too many.
-func life(ms float64) string {
+// longDuration formats a duration given in milliseconds, switching to the
+// coarser units of age at 10 seconds.
+func longDuration(ms float64) string {
 	if ms < 10_000 {
 		return milliseconds(ms)
 	}
 	return age(time.Duration(ms) * time.Millisecond)
 }
 
-// milliseconds returns a time with two or three digits.
+// milliseconds formats a duration given in milliseconds, with up to three
+// significant digits. Zero is shown as a dash.
 func milliseconds(ms float64) string {
 	switch {
 	case ms == 0:
@@ -62,15 +70,16 @@ func milliseconds(ms float64) string {
 	return fmt.Sprintf("%.1f s", ms/1000)
 }
 
-// times returns the median and the 99th percentile.
-func times(p50, p99 float64) string {
+// percentiles formats a median and a 99th percentile, both given in
+// milliseconds.
+func percentiles(p50, p99 float64) string {
 	if p99 == 0 {
 		return "–"
 	}
 	return milliseconds(p50) + " / " + milliseconds(p99)
 }
 
-// offset returns how far a clock is ahead.
+// offset formats a clock offset in milliseconds, with its sign.
 func offset(ms float64) string {
 	if math.Abs(ms) < 0.5 {
 		return "0 ms"
@@ -78,7 +87,7 @@ func offset(ms float64) string {
 	return fmt.Sprintf("%+.0f ms", ms)
 }
 
-// size returns a number of bytes.
+// size formats a byte count in binary units.
 func size(b float64) string {
 	unit := 0
 	for b >= 1000 && unit < 5 {
@@ -91,7 +100,7 @@ func size(b float64) string {
 	return fmt.Sprintf("%.0f %s", b, name)
 }
 
-// count returns a number with its thousands apart.
+// count formats n with thousands separators.
 func count(n int64) string {
 	text := strconv.FormatInt(n, 10)
 	for i := len(text) - 3; i > 0; i -= 3 {
@@ -100,7 +109,7 @@ func count(n int64) string {
 	return text
 }
 
-// rate returns how often something happens.
+// rate formats a per-second rate, with one decimal place for values below 10.
 func rate(n float64) string {
 	switch {
 	case n == 0:
@@ -114,22 +123,25 @@ func rate(n float64) string {
 func percent(p float64) string {
 	switch {
 	case p > 99.9 && p < 100:
-		return "99.9 %" // it is not all
+		return "99.9 %" // avoid rounding up to 100 %
 	case p >= 100 || p == 0:
 		return fmt.Sprintf("%.0f %%", p)
 	}
 	return fmt.Sprintf("%.1f %%", p)
 }
 
-// key returns a key as text. One that is not text is quoted.
+// key formats a cache key for display. The key is quoted if it is empty, is not
+// valid UTF-8 or contains unprintable characters.
 func key(k *string) string {
-	if !utf8.ValidString(*k) || strings.ContainsFunc(*k, func(r rune) bool { return !strconv.IsPrint(r) }) || *k == "" {
+	unprintable := func(r rune) bool { return !strconv.IsPrint(r) }
+	if !utf8.ValidString(*k) || strings.ContainsFunc(*k, unprintable) || *k == "" {
 		return strconv.Quote(*k)
 	}
 	return *k
 }
 
-// plural returns a count with its word, the second one if it is not 1.
+// plural formats n followed by words[0] if n is 1, and by the plural form
+// otherwise. The plural form is words[1] if given, or words[0] + "s".
 func plural(n int, words ...string) string {
 	if n == 1 {
 		return "1 " + words[0]
@@ -140,8 +152,9 @@ func plural(n int, words ...string) string {
 	return count(int64(n)) + " " + words[1]
 }
 
-// natural compares names as people do: c-9 is before c-10.
-func natural(a, b string) int {
+// naturalCompare compares strings in natural sort order, so that "c-9" sorts
+// before "c-10".
+func naturalCompare(a, b string) int {
 	for a != "" && b != "" {
 		m, n := digits(a), digits(b)
 		if m == 0 || n == 0 {
@@ -160,5 +173,5 @@ func natural(a, b string) int {
 	return cmp.Compare(len(a), len(b))
 }
 
-// digits returns how many a text begins with.
+// digits returns the number of leading decimal digits in s.
 func digits(s string) int { return len(s) - len(strings.TrimLeft(s, "0123456789")) }

@@ -1,0 +1,403 @@
+package report
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+)
+
+const (
+	// convergenceTime is how long members may have different routing tables
+	// after a membership change before an alarm is raised.
+	convergenceTime = 5 * time.Second
+	// skewWarning is the clock offset above which a warning is reported. A
+	// member whose offset exceeds 500 ms is excluded from the routing table.
+	skewWarning  = 200 * time.Millisecond
+	maxNames     = 3 // maximum number of members named in one message
+	slowJoin     = time.Minute
+	recentlySeen = time.Second // a member seen within this period is considered alive
+	// how long a replica mismatch is reported as a problem
+	mismatchWindow = 10 * time.Minute
+)
+
+// Diagnose analyzes a cluster report and returns the problems it finds, most
+// severe first. It returns nil for a healthy cluster. Diagnose ignores
+// c.Problems and does not modify c.
+func Diagnose(c *Cluster) []Problem {
+	dg := newDiagnosis(c)
+	dg.checkResponses()
+	dg.checkTables()
+	dg.checkLinks()
+	dg.checkClocks()
+	dg.checkReplication()
+	dg.checkGroup()
+	dg.checkAudits()
+	dg.checkOptions()
+	dg.checkSeeds()
+	slices.SortStableFunc(dg.problems, func(a, b Problem) int { return a.Severity.rank() - b.Severity.rank() })
+	return dg.problems
+}
+
+func (s Severity) rank() int { return slices.Index([]Severity{Alarm, Warning, Notice}, s) }
+
+// A diagnosis collects the problems found in one cluster report.
+type diagnosis struct {
+	cluster  *Cluster
+	names    map[string]string // member names, keyed by Member.ID
+	problems []Problem
+}
+
+func newDiagnosis(c *Cluster) *diagnosis {
+	dg := &diagnosis{cluster: c, names: make(map[string]string)}
+	for _, m := range c.Members {
+		dg.names[m.ID] = m.Name
+	}
+	if _, ok := dg.names[c.By]; !ok {
+		dg.names[c.By] = "this client"
+	}
+	return dg
+}
+
+func (dg *diagnosis) add(s Severity, member, what, action string) {
+	dg.problems = append(dg.problems, Problem{Severity: s, Member: member, What: what, Action: action})
+}
+
+// joinNames formats member IDs as a list of names, such as "a, b and c". Names
+// beyond maxNames are replaced by a count.
+func (dg *diagnosis) joinNames(ids []string) string {
+	names := make([]string, 0, maxNames+1)
+	for _, id := range ids[:min(len(ids), maxNames)] {
+		names = append(names, dg.names[id])
+	}
+	if more := len(ids) - maxNames; more > 0 {
+		names = append(names, fmt.Sprintf("%d more", more))
+	}
+	if last := len(names) - 1; last > 0 {
+		return strings.Join(names[:last], ", ") + " and " + names[last]
+	}
+	return strings.Join(names, "")
+}
+
+// checkResponses reports members that did not respond to the status query.
+func (dg *diagnosis) checkResponses() {
+	if len(dg.cluster.Members) == 0 {
+		dg.add(Alarm, "", "no cluster members found",
+			"Check that Config.Join or Config.Discover lists running members.")
+	}
+	for _, m := range dg.cluster.Members {
+		switch m.Absent {
+		case "":
+		case Older:
+			dg.add(Notice, m.ID, m.Name+" does not report its status",
+				"The member runs an older version. Upgrade it to see its status.")
+		default:
+			s := m.Seen
+			if s != nil && s.Connected && !s.Silent && dg.cluster.Time.Sub(s.LastHeard) < recentlySeen {
+				dg.add(Warning, m.ID, fmt.Sprintf("%s is slow: %s", m.Name, m.Absent),
+					"The process is alive but may be overloaded. Check its CPU usage.")
+				continue
+			}
+			dg.add(Alarm, m.ID, fmt.Sprintf("%s is not responding: %s", m.Name, m.Absent),
+				"If the process has exited, other members take over within seconds. "+
+					"If it is still running, check its CPU usage and network.")
+		}
+	}
+}
+
+// checkTables reports members that disagree on the routing table.
+func (dg *diagnosis) checkTables() {
+	var digests []string
+	by := make(map[string][]string) // member IDs, keyed by routing table digest
+	settled := true
+	for _, m := range dg.cluster.Members {
+		if m.Node == nil {
+			continue
+		}
+		if by[m.Node.Digest] == nil {
+			digests = append(digests, m.Node.Digest)
+		}
+		by[m.Node.Digest] = append(by[m.Node.Digest], m.ID)
+		settled = settled && m.Node.ViewAgeMs > float64(convergenceTime.Milliseconds())
+	}
+	if len(digests) < 2 {
+		return
+	}
+	if !settled {
+		dg.add(Notice, "", fmt.Sprintf("members report %d different routing tables", len(digests)),
+			"Membership changed recently. The tables should converge within seconds.")
+		return
+	}
+	slices.SortStableFunc(digests, func(a, b string) int { return len(by[b]) - len(by[a]) })
+	groups := make([]string, len(digests))
+	for i, d := range digests {
+		groups[i] = dg.joinNames(by[d])
+	}
+	dg.add(Alarm, "",
+		fmt.Sprintf("members report %d different routing tables: %s", len(digests), strings.Join(groups, " | ")),
+		"The network may be partitioned. "+
+			"Check TCP connectivity between these groups in both directions."+dg.describeVisibility())
+}
+
+// describeVisibility returns a sentence for each member that is missing from
+// another member's peer list, up to maxNames sentences.
+func (dg *diagnosis) describeVisibility() string {
+	var sentences []string
+	for _, m := range dg.cluster.Members {
+		seenBy, total := 0, 0
+		for _, other := range dg.cluster.Members {
+			if other.ID == m.ID || other.Node == nil || len(other.Node.Peers) < other.Node.Members-1 {
+				continue
+			}
+			total++
+			if slices.ContainsFunc(other.Node.Peers, func(p Peer) bool { return p.ID == m.ID }) {
+				seenBy++
+			}
+		}
+		if seenBy < total && len(sentences) < maxNames {
+			sentences = append(sentences, fmt.Sprintf(" %s is visible to %d of %d peers.", m.Name, seenBy, total))
+		}
+	}
+	return strings.Join(sentences, "")
+}
+
+// checkLinks reports peer connections that are unresponsive, relayed or
+// failing.
+func (dg *diagnosis) checkLinks() {
+	type link struct {
+		what string
+		to   string
+	}
+	var links []link
+	from := make(map[link][]string)
+	record := func(by string, p *Peer) {
+		if dg.names[p.ID] == "" {
+			return
+		}
+		l := link{to: p.ID}
+		switch {
+		case p.Via != "":
+			l.what = "only via relay " + p.Via
+		case p.Silent:
+			l.what = "unresponsive"
+		case !p.Connected && p.Error != "":
+			l.what = p.Error
+		default:
+			return
+		}
+		if from[l] == nil {
+			links = append(links, l)
+		}
+		from[l] = append(from[l], by)
+	}
+	for _, m := range dg.cluster.Members {
+		if m.Seen != nil {
+			record(dg.cluster.By, m.Seen)
+		}
+	}
+	for _, m := range dg.cluster.Members {
+		if m.Node == nil || m.ID == dg.cluster.By {
+			continue
+		}
+		for i := range m.Node.Peers {
+			record(m.ID, &m.Node.Peers[i])
+		}
+	}
+	for _, l := range links {
+		name, by := dg.names[l.to], dg.joinNames(from[l])
+		switch {
+		case l.what == "unresponsive":
+			dg.add(Alarm, l.to,
+				fmt.Sprintf("%s has not responded to requests from %s%s", name, by, dg.describeLastSeen(l.to)),
+				"The process may be hung, stopped or overloaded. Check its CPU usage, memory and logs. "+
+					"Reads are being sent to other owners.")
+		case strings.HasPrefix(l.what, "only via relay"):
+			dg.add(Warning, l.to, fmt.Sprintf("%s is reachable from %s %s", name, by, l.what),
+				"The direct connection is down. Check firewalls and network policies.")
+		default:
+			dg.add(Warning, l.to, fmt.Sprintf("%s cannot connect to %s: %s", by, name, l.what),
+				"Check that the process is running and that its address is reachable.")
+		}
+	}
+}
+
+// describeLastSeen returns a message suffix with the time since the member was
+// last seen, or "" if that time is unknown.
+func (dg *diagnosis) describeLastSeen(id string) string {
+	for _, m := range dg.cluster.Members {
+		if m.ID == id && m.Seen != nil && !m.Seen.LastHeard.IsZero() {
+			if d := dg.cluster.Time.Sub(m.Seen.LastHeard); d > 0 {
+				return fmt.Sprintf(" for %.1f s", d.Seconds())
+			}
+		}
+	}
+	return ""
+}
+
+// checkClocks reports members with a large clock offset.
+func (dg *diagnosis) checkClocks() {
+	for _, m := range dg.cluster.Members {
+		if m.Node == nil {
+			continue
+		}
+		offset := time.Duration(m.Node.Clock.OffsetMs * float64(time.Millisecond)).Round(time.Millisecond)
+		direction := "ahead"
+		if offset < 0 {
+			direction = "behind"
+		}
+		switch {
+		case m.Node.Clock.Off:
+			dg.add(Alarm, m.ID,
+				fmt.Sprintf("clock on %s is %v %s; member excluded from the routing table",
+					m.Name, offset.Abs(), direction),
+				"Check NTP on the member's host. It owns no shards until its clock is corrected.")
+		case offset.Abs() > skewWarning:
+			dg.add(Warning, m.ID, fmt.Sprintf("clock on %s is %v %s", m.Name, offset.Abs(), direction),
+				"Check NTP on the member's host. Above 500 ms, it is excluded from the routing table.")
+		}
+	}
+}
+
+// checkReplication reports conditions that reduce redundancy: slow joins,
+// shards that are still syncing, and single-member clusters.
+func (dg *diagnosis) checkReplication() {
+	missing, active := make(map[int]bool), 0
+	var syncing []string
+	for _, m := range dg.cluster.Members {
+		if m.State == "active" {
+			active++
+		}
+		if m.State == "joining" && dg.cluster.Time.Sub(m.Started) > slowJoin {
+			elapsed := dg.cluster.Time.Sub(m.Started).Round(time.Second)
+			dg.add(Warning, m.ID, fmt.Sprintf("%s has been joining for %v", m.Name, elapsed),
+				"The member is still receiving its shards or cannot find a source. Check its log.")
+		}
+		if m.Node != nil && len(m.Node.Shards.Missing) > 0 {
+			syncing = append(syncing, m.ID)
+			for _, shard := range m.Node.Shards.Missing {
+				missing[shard] = true
+			}
+		}
+	}
+	if len(syncing) > 0 {
+		verb := "is"
+		if len(syncing) > 1 {
+			verb = "are"
+		}
+		dg.add(Notice, "", fmt.Sprintf("%s %s syncing %d shards", dg.joinNames(syncing), verb, len(missing)),
+			"No action is needed. Do not stop another member until syncing has finished.")
+	}
+	if active == 1 && len(dg.cluster.Members) == 1 {
+		dg.add(Notice, dg.cluster.Members[0].ID, "cluster has only one member",
+			"Data is not replicated. Start a second member.")
+	}
+}
+
+// checkGroup reports lost shards, unavailable shards and missing leases in the
+// consensus group that manages linearizable caches.
+func (dg *diagnosis) checkGroup() {
+	var leased, unleased []string
+	var last *Group
+	lost, unavailable := int64(0), 0
+	for _, m := range dg.cluster.Members {
+		if m.Node == nil || m.Node.Group == nil {
+			continue
+		}
+		g := m.Node.Group
+		lost, unavailable = lost+g.ShardsLost, max(unavailable, g.ShardsUnavailable)
+		if g.LeaseMs > 0 {
+			leased = append(leased, m.ID)
+		} else if unleased = append(unleased, m.ID); last == nil || g.Epoch > last.Epoch {
+			last = g
+		}
+	}
+	if lost > 0 {
+		dg.add(Notice, "", fmt.Sprintf("%d linearizable shards lost all their owners at once", lost),
+			"Their data is lost. Increase ReplicationFactor to tolerate more simultaneous failures.")
+	}
+	if unavailable > 0 {
+		dg.add(Alarm, "", fmt.Sprintf("at least %d linearizable shards have no reachable owner", unavailable),
+			"Restart or reconnect the owners. If they are permanently down, "+
+				"call Node.ResetGroup on one member, which discards the data in these shards.")
+	}
+	switch {
+	case len(unleased) == 0:
+	case len(leased) > 0:
+		dg.add(Alarm, "", dg.joinNames(unleased)+" cannot serve linearizable caches: no lease",
+			"Reachable members rejoin the consensus group within seconds. "+
+				"If the problem persists, check the network.")
+	case last.Epoch > 0:
+		dg.add(Alarm, "", "linearizable caches are unavailable: consensus group has lost quorum",
+			"The voters were "+dg.joinNames(last.Voters)+". Restart or reconnect them. "+
+				"If they are permanently down, call Node.ResetGroup on one member.")
+	}
+}
+
+// checkAudits reports replica mismatches that the consistency audit found
+// recently.
+func (dg *diagnosis) checkAudits() {
+	var last string
+	count := 0
+	for _, e := range dg.cluster.Events { // events are sorted newest first
+		if e.Kind != Mismatch || dg.cluster.Time.Sub(e.Time) > mismatchWindow {
+			continue
+		}
+		if count++; count == 1 {
+			last = e.Text
+		}
+	}
+	if count == 0 {
+		return
+	}
+	what := "replica mismatch"
+	if count > 1 {
+		what = fmt.Sprintf("%d replica mismatches, most recently", count)
+	}
+	dg.add(Alarm, "", what+": "+last,
+		"If all owners of the key stopped at about the same time, the write was lost. "+
+			"Otherwise, restart the member that is missing the write so that it resyncs, "+
+			"and report this as a peercache bug.")
+}
+
+// sharedOptions lists the cache options that should have the same value on
+// every member. Other options may differ intentionally.
+var sharedOptions = []string{"Codec", "Consistency", "Errors", "MaxBytes"}
+
+// checkOptions reports caches for which any of sharedOptions differs between
+// members.
+func (dg *diagnosis) checkOptions() {
+	for _, c := range dg.cluster.Caches {
+		for _, d := range c.Mismatches {
+			if !slices.Contains(sharedOptions, d.Option) {
+				continue
+			}
+			given := make([]string, len(d.Values))
+			for i, g := range d.Values {
+				given[i] = g.Value + " on " + dg.joinNames(g.Members)
+			}
+			dg.add(Warning, "", fmt.Sprintf("cache %s: %s is %s", c.Name, d.Option, strings.Join(given, ", ")),
+				"Pass the same options to New on all members. This is expected during a rollout.")
+		}
+	}
+}
+
+// checkSeeds reports discovery errors, such as unreachable seed addresses.
+func (dg *diagnosis) checkSeeds() {
+	var errs []string
+	by := make(map[string][]string)
+	for _, m := range dg.cluster.Members {
+		if m.Node == nil {
+			continue
+		}
+		for _, f := range m.Node.Faults {
+			if by[f] == nil {
+				errs = append(errs, f)
+			}
+			by[f] = append(by[f], m.ID)
+		}
+	}
+	for _, f := range errs[:min(len(errs), maxNames)] {
+		dg.add(Notice, "", fmt.Sprintf("%s: %s", dg.joinNames(by[f]), f),
+			"Start a member at this address, or remove it from Config.Join and Config.Discover.")
+	}
+}
