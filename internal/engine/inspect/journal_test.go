@@ -33,5 +33,5 @@ func TestMergeEvents(t *testing.T) {
 	for _, e := range merged {
 		got = append(got, fmt.Sprint(e.Time.Unix(), " ", e.Kind, " ", e.By, " ", e.Shards))
 	}
-	require.Equal(t, []string{"30 lost [b] 0", "3 filled [a b] 7", "1 promoted [a b] 30", "1 lost [a b] 0"}, got)
+	require.Equal(t, []string{"30 lost [b] 0", "3 synced [a b] 7", "1 promoted [a b] 30", "1 lost [a b] 0"}, got)
 }
