@@ -95,7 +95,7 @@ func New[V any](n *Node, name string, opts Options[V]) (*Cache[V], error) {
 	}
 	n.limits.SetLocal(c.ns, opts.MaxBytes)
 	n.memory.Rebalance()
-	if err := n.linear.Claim(c.ns); err != nil {
+	if err := n.linear.Register(c.ns); err != nil {
 		c.Close()
 		return nil, protocol.Errorf("New %q: %w", name, err)
 	}
@@ -182,7 +182,7 @@ func (c *Cache[V]) Close() error {
 		c.n.loader.CacheClosed(c.ns)
 		c.n.limits.RemoveLocal(c.ns)
 		c.n.store.Namespaces.Unregister(c.ns)
-		c.n.linear.Released()
+		c.n.linear.Unregister()
 		// must come first, or a later rebalance could grow the near cache again
 		c.n.memory.Rebalance()
 		c.near.SetMaxBytes(0)

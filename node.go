@@ -223,7 +223,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 		TLS:           cfg.TLS,
 		Dial:          cfg.DialContext,
 	}, peer.Hooks{
-		Lost:             func() { n.membership.MembersLost() },
+		OnPeerGone:       func() { n.membership.MembersLost() },
 		Replaced:         func(addr string, err error) { n.membership.Replaced(addr, err) },
 		CompareClock:     n.membership.CompareClock,
 		MaxBody:          n.memory.MaxBody,
@@ -298,7 +298,7 @@ func newNode(cfg Config, listener net.Listener) (*Node, error) {
 	}
 	n.local.Pauses.Init(n.local.Clock, cfg.Heartbeat.Timeout/2, n.onPause)
 	// Without a CPU cycle counter, the node may be running in virtual time.
-	n.local.Awake = clock.NewLagMonitor(n.local.Tasks, n.local.Pauses.CheckCycles != 0)
+	n.local.Lag = clock.NewLagMonitor(n.local.Tasks, n.local.Pauses.CheckCycles != 0)
 	return n, nil
 }
 

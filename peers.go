@@ -104,7 +104,7 @@ func (n *Node) serve(
 	case protocol.OpReport:
 		reply = n.inspector.Serve(ctx, req, progress)
 	case protocol.OpSnapshot:
-		reply = n.shards.ServeCopy(ctx, req, progress)
+		reply = n.shards.ServeSnapshot(ctx, req, progress)
 	case protocol.OpRestore:
 		reply = n.shards.ServeRestore(req)
 	case protocol.OpAbort:

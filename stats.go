@@ -119,7 +119,7 @@ type AuditStats struct {
 func (n *Node) Stats() Stats {
 	v := n.local.View.Load()
 	owned, primaries := v.Current.Count(n.local.Incarnation)
-	repair, missing := n.shards.Stats(), n.shards.Missing(v)
+	repair, missing := n.shards.Stats(), n.shards.Unsynced(v)
 	s := Stats{
 		Peers:          []PeerStats{}, // encoded in JSON as [] instead of null
 		State:          MemberState(n.local.State.Load()),
@@ -284,7 +284,7 @@ func (n *Node) CacheStats(name string) (s CacheStats, ok bool) {
 // cacheStats converts the counters of a namespace to a CacheStats.
 func (n *Node) cacheStats(ns *store.Namespace) CacheStats {
 	c, t, stored := &ns.Count, ns.Timings.Load(), n.store.StatsOf(ns)
-	near, localHits := c.NearHits.Sum(), c.OwnHits.Sum()
+	near, localHits := c.NearHits.Sum(), c.LocalHits.Sum()
 	s := CacheStats{
 		Gets:           near + localHits + c.Gets.Load(),
 		Misses:         t.Misses(),

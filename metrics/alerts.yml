@@ -2,7 +2,7 @@
 groups:
   - name: peercache
     rules:
-      - alert: PeercacheSplit
+      - alert: PeercachePartition
         expr: count by (job) (count by (job, digest) (peercache_table_digest_info)) > 1
         for: 1m
         labels: {severity: critical}
@@ -10,7 +10,7 @@ groups:
           summary: "{{ $labels.job }}: members report {{ $value }} different routing tables"
           description: The cluster is probably partitioned. Each side keeps serving requests, and the last write wins when the partition heals. Check TCP connectivity between members in both directions.
 
-      - alert: PeercacheCopiesMissing
+      - alert: PeercacheUnderReplicated
         expr: sum by (job) (peercache_shards{state="syncing"}) > 0
         for: 10m
         labels: {severity: warning}
@@ -18,7 +18,7 @@ groups:
           summary: "{{ $labels.job }}: {{ $value }} shard replicas are still syncing"
           description: Shards normally sync shortly after a member joins, leaves or fails. Do not stop another member until syncing has finished. Check the status page for the cause.
 
-      - alert: PeercacheClockOff
+      - alert: PeercacheClockSkew
         expr: max by (job, peer) (abs(peercache_clock_offset_seconds)) > 0.25
         for: 2m
         labels: {severity: warning}

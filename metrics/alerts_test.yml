@@ -47,9 +47,9 @@ tests:
       - expr: 'sum by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 25h
         exp_samples:
-          - {labels: '{alertname="PeercacheSplit"}', value: 1}
-          - {labels: '{alertname="PeercacheCopiesMissing"}', value: 1}
-          - {labels: '{alertname="PeercacheClockOff"}', value: 1}
+          - {labels: '{alertname="PeercachePartition"}', value: 1}
+          - {labels: '{alertname="PeercacheUnderReplicated"}', value: 1}
+          - {labels: '{alertname="PeercacheClockSkew"}', value: 1}
           - {labels: '{alertname="PeercacheMemberFails"}', value: 1}
           - {labels: '{alertname="PeercacheLoadsFail"}', value: 1}
           - {labels: '{alertname="PeercacheHitRatioFell"}', value: 1}
@@ -57,7 +57,7 @@ tests:
           - {labels: '{alertname="PeercacheNoLease"}', value: 1}
           - {labels: '{alertname="PeercacheWritesPartial"}', value: 1}
     alert_rule_test:
-      - alertname: PeercacheClockOff
+      - alertname: PeercacheClockSkew
         eval_time: 1h
         exp_alerts:
           - exp_labels: {job: web, peer: b, severity: warning}

@@ -118,7 +118,7 @@ byId('ring').addEventListener('pointerdown', hoverShard);
 // Hovering over a member in the legend dims the shards of all other members.
 function highlightMember(e) {
   const name = e.type === 'pointerover' && e.target.closest('li')?.textContent;
-  for (const g of document.querySelectorAll('svg.ring g')) g.classList.toggle('off', !!name && !g.textContent.startsWith(name));
+  for (const g of document.querySelectorAll('svg.ring g')) g.classList.toggle('off', !!name && !g.textContent.startsWith(name + ' '));
 }
 
 byId('ring').addEventListener('pointerover', highlightMember);

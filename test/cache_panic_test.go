@@ -70,8 +70,8 @@ func TestLoaderPanicIsReported(t *testing.T) {
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				books := make([]clustertest.LogRecorder, 3)
-				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].Logger() })
+				logs := make([]clustertest.LogRecorder, 3)
+				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = logs[i].Logger() })
 				all := clustertest.NewCaches(t, c, tc.opts)
 				key := clustertest.KeyOf(c, 0, 1)
 				var wg sync.WaitGroup
@@ -101,13 +101,13 @@ func TestLoaderPanicIsReported(t *testing.T) {
 					})
 				}
 				wg.Wait()
-				told := books[0].Matching("level=ERROR", "panic in a loader")
-				require.Len(t, told, 1)
+				records := logs[0].Matching("level=ERROR", "panic in a loader")
+				require.Len(t, records, 1)
 				for _, word := range []string{"cache=things", "key=" + key, tc.text, "test.fellOver", "cache_panic_test.go:"} {
-					require.Contains(t, told[0], word)
+					require.Contains(t, records[0], word)
 				}
-				require.Empty(t, books[1].Matching("panic"))
-				require.Empty(t, books[2].Matching("panic"))
+				require.Empty(t, logs[1].Matching("panic"))
+				require.Empty(t, logs[2].Matching("panic"))
 			})
 		})
 	}
@@ -118,8 +118,8 @@ func TestLoaderPanicIsReported(t *testing.T) {
 // called from another cache's loader.
 func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.LogRecorder
-		n := clustertest.StartNode(t, peercache.Config{Logger: book.Logger()})
+		var logs clustertest.LogRecorder
+		n := clustertest.StartNode(t, peercache.Config{Logger: logs.Logger()})
 		late, err := peercache.New(n, "late", peercache.Options[string]{LoadTimeout: time.Second, Load: func(context.Context, string) (string, error) {
 			time.Sleep(time.Minute)
 			panicWith("late")
@@ -128,9 +128,9 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 		require.NoError(t, err)
 		_, err = late.Get(t.Context(), "k")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Empty(t, book.Matching("panic in a loader"))
+		require.Empty(t, logs.Matching("panic in a loader"))
 		time.Sleep(time.Minute)
-		require.Len(t, book.Matching("panic in a loader", "cache=late", "fellOver"), 1)
+		require.Len(t, logs.Matching("panic in a loader", "cache=late", "fellOver"), 1)
 
 		inner, err := peercache.New(n, "inner", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
 			panicWith("nested")
@@ -142,8 +142,8 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 		_, err = outer.Get(t.Context(), "k")
 		var p *peercache.PanicError
 		require.ErrorAs(t, err, &p)
-		require.Len(t, book.Matching("nested"), 1)
-		require.Len(t, book.Matching("nested", "cache=inner"), 1)
+		require.Len(t, logs.Matching("nested"), 1)
+		require.Len(t, logs.Matching("nested", "cache=inner"), 1)
 	})
 }
 
@@ -151,10 +151,10 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 // Discover and codecs are reported with a stack trace.
 func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.LogRecorder
+		var logs clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) {
 			if i == 0 {
-				cfg.Logger = book.Logger()
+				cfg.Logger = logs.Logger()
 				cfg.Events = &peercache.Events{MemberLeft: func(peercache.Member) { panicWith("of an event") }}
 				cfg.Discover = func(context.Context) ([]string, error) { panicWith("of Discover"); return nil, nil }
 			}
@@ -162,8 +162,8 @@ func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 		c.Kill(1)
 		c.WaitAgree()
 		time.Sleep(time.Minute)
-		require.Len(t, book.Matching("panic in a callback", "of an event", "fellOver"), 1)
-		require.Len(t, book.Matching("Discover failed", "of Discover", "fellOver"), 1)
+		require.Len(t, logs.Matching("panic in a callback", "of an event", "fellOver"), 1)
+		require.Len(t, logs.Matching("Discover failed", "of Discover", "fellOver"), 1)
 		var p *peercache.PanicError
 		require.ErrorAs(t, c.Nodes[0].Stats().DiscoverErr, &p)
 		require.Contains(t, string(p.Stack), "fellOver")

@@ -39,12 +39,12 @@ const loaderRunningMsg = `1 call of the loader of cache "users" has not returned
 
 func TestCloseDoesNotWaitForBlockedLoader(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.LogRecorder
+		var logs clustertest.LogRecorder
 		release := make(chan struct{})
-		n, got := startWithBlockedLoader(t, peercache.Config{Logger: book.Logger()}, release)
+		n, got := startWithBlockedLoader(t, peercache.Config{Logger: logs.Logger()}, release)
 		require.NoError(t, n.Close())
 		require.ErrorIs(t, <-got, peercache.ErrClosed)
-		require.Len(t, book.Matching("level=WARN", "node closed with callbacks still running", "has not returned"), 1)
+		require.Len(t, logs.Matching("level=WARN", "node closed with callbacks still running", "has not returned"), 1)
 		require.NoError(t, n.Close())
 		close(release)
 	})

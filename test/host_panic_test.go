@@ -29,8 +29,8 @@ func TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes(t *testing.T) {
 	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				books := make([]clustertest.LogRecorder, 3)
-				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = books[i].Logger() })
+				logs := make([]clustertest.LogRecorder, 3)
+				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = logs[i].Logger() })
 				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { end(); return "", nil }})
 				key := clustertest.KeyOf(c, 0, 1)
 				_, local := all[0].Get(t.Context(), key)
@@ -41,7 +41,7 @@ func TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, local, &p)
 				require.Contains(t, string(p.Stack), "host_panic_test.go")
-				require.Len(t, books[0].Matching("panic in a loader", "host_panic_test.go"), 2, "want one log record per load")
+				require.Len(t, logs[0].Matching("panic in a loader", "host_panic_test.go"), 2, "want one log record per load")
 			})
 		})
 	}
@@ -51,16 +51,16 @@ func TestEventsContinueAfterPanicOrGoexit(t *testing.T) {
 	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var book clustertest.LogRecorder
+				var logs clustertest.LogRecorder
 				var calls atomic.Int64
-				clustertest.StartNode(t, peercache.Config{Logger: book.Logger(), Events: &peercache.Events{
+				clustertest.StartNode(t, peercache.Config{Logger: logs.Logger(), Events: &peercache.Events{
 					MemberJoined:  func(peercache.Member) { calls.Add(1); end() },
 					MemberChanged: func(_, _ peercache.Member) { calls.Add(1) },
 					TableChanged:  func(peercache.TableChange) { calls.Add(1) },
 				}})
 				time.Sleep(time.Second)
 				require.Greater(t, calls.Load(), int64(1))
-				require.Len(t, book.Matching("panic in a callback", "host_panic_test.go"), 1)
+				require.Len(t, logs.Matching("panic in a callback", "host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -70,8 +70,8 @@ func TestDialContextAndDiscoverPanicOrGoexit(t *testing.T) {
 	for name, end := range abnormalExits {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var book clustertest.LogRecorder
-				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: book.Logger()})
+				var logs clustertest.LogRecorder
+				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: logs.Logger()})
 				dial := cfg.DialContext
 				cfg.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 					if address == "10.0.0.2:7600" {
@@ -86,8 +86,8 @@ func TestDialContextAndDiscoverPanicOrGoexit(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, stats.Seeds[0].Err, &p)
 				require.ErrorAs(t, stats.DiscoverErr, &p)
-				require.Len(t, book.Matching("panic in a callback", "host_panic_test.go"), 1, "DialContext")
-				require.Len(t, book.Matching("Discover failed", "host_panic_test.go"), 1)
+				require.Len(t, logs.Matching("panic in a callback", "host_panic_test.go"), 1, "DialContext")
+				require.Len(t, logs.Matching("Discover failed", "host_panic_test.go"), 1)
 			})
 		})
 	}
@@ -120,12 +120,12 @@ func TestLoggerAndListenerPanicOrGoexit(t *testing.T) {
 				}
 			})
 			synctest.Test(t, func(t *testing.T) {
-				var book clustertest.LogRecorder
-				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Logger: book.Logger()})
+				var logs clustertest.LogRecorder
+				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Logger: logs.Logger()})
 				cfg.Listener = panickingListener{cfg.Listener, end}
 				clustertest.StartNode(t, cfg)
 				synctest.Wait()
-				require.Len(t, book.Matching("stopped accepting peer connections", "host_panic_test.go"), 1)
+				require.Len(t, logs.Matching("stopped accepting peer connections", "host_panic_test.go"), 1)
 			})
 		})
 	}

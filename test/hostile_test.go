@@ -276,10 +276,10 @@ func TestAttacksOnThePort(t *testing.T) {
 	for _, a := range attacks {
 		t.Run(a.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
-				var book clustertest.LogRecorder
+				var logs clustertest.LogRecorder
 				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 					if i == 0 {
-						cfg.Logger = book.Logger()
+						cfg.Logger = logs.Logger()
 					}
 				})
 				l := startLoad(c.Nodes)
@@ -306,7 +306,7 @@ func TestAttacksOnThePort(t *testing.T) {
 				unauthenticated, all = clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.Zero(t, unauthenticated)
 				require.LessOrEqual(t, all, 2*2*peer.MaxPerPeer, "only the members' connections should remain")
-				require.Less(t, len(book.Matching("")), 2*peer.MaxUnauthenticated, "the attack should not flood the log")
+				require.Less(t, len(logs.Matching("")), 2*peer.MaxUnauthenticated, "the attack should not flood the log")
 			})
 		})
 	}

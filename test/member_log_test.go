@@ -16,10 +16,10 @@ import (
 // mention gossip internals.
 func TestMembershipChangesAreLogged(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.LogRecorder
+		var logs clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) {
 			if i == 0 {
-				cfg.Logger = book.Logger()
+				cfg.Logger = logs.Logger()
 			}
 		})
 		killed, left := c.Nodes[1].String(), c.Nodes[2].String()
@@ -27,10 +27,10 @@ func TestMembershipChangesAreLogged(t *testing.T) {
 		c.WaitAgree()
 		c.Shutdown(2)
 		time.Sleep(time.Minute)
-		require.Len(t, book.Matching("member joined"), 2)
-		require.Len(t, book.Matching("member declared dead", `peer="`+killed+`"`), 1)
-		require.Len(t, book.Matching("member left", `peer="`+left+`"`), 1)
-		require.Empty(t, book.Matching("gossip"), book.Text())
+		require.Len(t, logs.Matching("member joined"), 2)
+		require.Len(t, logs.Matching("member declared dead", `peer="`+killed+`"`), 1)
+		require.Len(t, logs.Matching("member left", `peer="`+left+`"`), 1)
+		require.Empty(t, logs.Matching("gossip"), logs.Text())
 	})
 }
 

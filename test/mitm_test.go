@@ -88,9 +88,9 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 		const secret = "a secret that is long enough"
 		owner := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: secret}))
 		m.dial = nw.Host("10.0.0.2").DialContext
-		var book clustertest.LogRecorder
+		var logs clustertest.LogRecorder
 		client := clustertest.StartNode(t, peercache.Config{
-			Client: true, Secret: secret, Join: []string{owner.Addr()}, DialContext: m.DialContext, Logger: book.Logger(),
+			Client: true, Secret: secret, Join: []string{owner.Addr()}, DialContext: m.DialContext, Logger: logs.Logger(),
 		})
 		opts := peercache.Options[string]{MaxBytes: 64 << 20}
 		clustertest.NewCache(t, owner, opts)
@@ -111,7 +111,7 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 			cancel()
 		}
 		require.NotZero(t, tampered.Load())
-		require.NotEmpty(t, book.Matching("message authentication failed"))
+		require.NotEmpty(t, logs.Matching("message authentication failed"))
 		tampering.Store(false)
 		time.Sleep(10 * time.Second)
 		got, err := cache.Get(t.Context(), "key-that-nobody-sees")

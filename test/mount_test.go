@@ -89,8 +89,8 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		var book clustertest.LogRecorder
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
+		var logs clustertest.LogRecorder
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()}))
 		requireClientOnly := func() {
 			for _, m := range c.Nodes {
 				require.Len(t, m.Members(), 2, "the members should not list the mounted node yet")
@@ -115,7 +115,7 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 		clustertest.Eventually(t, "the node lists the third member", func() bool { return len(n.Members()) == 4 })
 		c.Kill(2)
 		clustertest.Eventually(t, "the node removes the dead member", func() bool { return len(n.Members()) == 3 })
-		require.Len(t, book.Matching("not announced"), 1, "the warning should be logged once, not per attempt")
+		require.Len(t, logs.Matching("not announced"), 1, "the warning should be logged once, not per attempt")
 
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		require.NoError(t, n.WaitReady(context.Background()))
@@ -129,9 +129,9 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 // grace period for startup. The test replaces slog's default logger, so it must
 // not run in parallel.
 func TestUnreachableMountedNodeWarns(t *testing.T) {
-	var book clustertest.LogRecorder
+	var logs clustertest.LogRecorder
 	before := slog.Default()
-	slog.SetDefault(book.Logger())
+	slog.SetDefault(logs.Logger())
 	defer slog.SetDefault(before)
 	const text = "cannot join the cluster"
 	synctest.Test(t, func(t *testing.T) {
@@ -141,13 +141,13 @@ func TestUnreachableMountedNodeWarns(t *testing.T) {
 		clustertest.ServeHTTP(t, c.Network, "10.1.0.1:80", &http.Server{Handler: late})
 		clustertest.WaitAgreed(t, c.Nodes[0], late)
 		time.Sleep(5 * time.Minute)
-		require.Empty(t, book.Matching(text))
+		require.Empty(t, logs.Matching(text))
 
 		clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.2:80", peercache.Config{Join: []string{c.Addr(0)}}))
 		time.Sleep(15 * time.Second)
-		require.Len(t, book.Matching("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, book.Text())
+		require.Len(t, logs.Matching("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, logs.Text())
 		time.Sleep(5 * time.Minute)
-		require.InDelta(t, 6, len(book.Matching(text)), 1, "the warning should be repeated periodically")
+		require.InDelta(t, 6, len(logs.Matching(text)), 1, "the warning should be repeated periodically")
 	})
 }
 
@@ -162,13 +162,13 @@ func TestMountedNodeWithAddressOfAnotherNode(t *testing.T) {
 
 		// The second node advertises an address that leads to the first, as can
 		// happen behind a load balancer.
-		var book clustertest.LogRecorder
-		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
+		var logs clustertest.LogRecorder
+		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()}))
 		time.Sleep(5 * time.Minute)
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 		require.ErrorContains(t, second.Stats().AnnounceErr, "incarnation mismatch")
 		require.ErrorContains(t, second.Stats().AnnounceErr, "10.1.0.1:80")
-		require.Len(t, book.Matching("not announced"), 1)
+		require.Len(t, logs.Matching("not announced"), 1)
 
 		require.NoError(t, first.Shutdown(context.Background()))
 		require.NoError(t, server.Close())
@@ -194,8 +194,8 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		var book clustertest.LogRecorder
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: book.Logger()}))
+		var logs clustertest.LogRecorder
+		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()}))
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{
 			Handler: http.TimeoutHandler(newMuxWithNode("/_peercache/", n), time.Second, "too late"),
 		})
@@ -205,8 +205,8 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		require.Equal(t, views, c.Nodes[0].Stats().Views, "the members' view should not change")
 		require.Equal(t, peercache.MemberJoining, n.Stats().State)
 		require.ErrorContains(t, n.Stats().AnnounceErr, "501 Not Implemented")
-		require.Len(t, book.Matching("peers cannot connect", "http.TimeoutHandler"), 1)
-		require.Len(t, book.Matching("not announced", "501"), 1)
+		require.Len(t, logs.Matching("peers cannot connect", "http.TimeoutHandler"), 1)
+		require.Len(t, logs.Matching("not announced", "501"), 1)
 		require.Positive(t, n.Stats().ConnsRejected)
 
 		// The node joins once it is mounted outside the TimeoutHandler.

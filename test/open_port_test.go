@@ -42,9 +42,9 @@ func startAndCaptureLogs(t *testing.T, addr net.Addr, cfg peercache.Config) (log
 	before := slog.Default()
 	slog.SetDefault(slog.New(slog.NewTextHandler(&all, nil)))
 	defer slog.SetDefault(before)
-	var book clustertest.LogRecorder
+	var logs clustertest.LogRecorder
 	if cfg.Logger == nil {
-		cfg.Logger = book.Logger()
+		cfg.Logger = logs.Logger()
 	} else if cfg.Logger == noLogger {
 		cfg.Logger = nil
 	}
@@ -56,7 +56,7 @@ func startAndCaptureLogs(t *testing.T, addr net.Addr, cfg peercache.Config) (log
 	n, err := peercache.Start(context.Background(), cfg)
 	require.NoError(t, err)
 	require.NoError(t, n.Close())
-	return strings.Join(book.Matching("level=WARN"), "\n"), all.String()
+	return strings.Join(logs.Matching("level=WARN"), "\n"), all.String()
 }
 
 // noLogger is a sentinel that makes startAndCaptureLogs leave Config.Logger

@@ -176,8 +176,8 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 				}
 				cfg := config(here)
 				listener := cfg.Listener
-				var book clustertest.LogRecorder
-				cfg.Logger = book.Logger()
+				var logs clustertest.LogRecorder
+				cfg.Logger = logs.Logger()
 				c.here(&cfg)
 				if cfg.Listener == nil {
 					listener.Close()
@@ -188,13 +188,13 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 				if !cfg.Client {
 					require.NoError(t, n.WaitReady(t.Context()))
 				}
-				told := book.Matching(append(c.text, "level=WARN", "no member reachable")...)
-				require.Len(t, told, 1, book.Text())
+				records := logs.Matching(append(c.text, "level=WARN", "no member reachable")...)
+				require.Len(t, records, 1, logs.Text())
 
 				time.Sleep(5 * time.Minute)
-				told = book.Matching(append(c.text, "level=WARN", "no member reachable")...)
-				require.GreaterOrEqual(t, len(told), 4, "the warning should be repeated periodically")
-				require.LessOrEqual(t, len(told), 6)
+				records = logs.Matching(append(c.text, "level=WARN", "no member reachable")...)
+				require.GreaterOrEqual(t, len(records), 4, "the warning should be repeated periodically")
+				require.LessOrEqual(t, len(records), 6)
 			})
 		})
 	}
@@ -204,9 +204,9 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 // whose only seed is itself, or by a node that has found its peers.
 func TestNodeWithoutSeedsDoesNotWarn(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		var book clustertest.LogRecorder
+		var logs clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
-			cfg.Logger = book.Logger()
+			cfg.Logger = logs.Logger()
 			if i == 0 {
 				cfg.Join = cfg.Join[:1]
 			}
@@ -215,7 +215,7 @@ func TestNodeWithoutSeedsDoesNotWarn(t *testing.T) {
 		c.Start(1)
 		c.WaitAgree()
 		time.Sleep(5 * time.Minute)
-		require.Empty(t, book.Matching("level=WARN"))
-		require.False(t, strings.Contains(book.Text(), "no member reachable"))
+		require.Empty(t, logs.Matching("level=WARN"))
+		require.False(t, strings.Contains(logs.Text(), "no member reachable"))
 	})
 }

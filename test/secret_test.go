@@ -60,9 +60,9 @@ func viewRequest() []byte {
 func TestRequestsWithoutSecretGetNoResponse(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const secret = "of the cluster"
-		var book clustertest.LogRecorder
+		var logs clustertest.LogRecorder
 		c := peercachetest.NewCluster(t, 3, func(_ int, cfg *peercache.Config) {
-			cfg.Name, cfg.Secret, cfg.Logger = "told-to-members", secret, book.Logger()
+			cfg.Name, cfg.Secret, cfg.Logger = "told-to-members", secret, logs.Logger()
 		})
 		dial := c.Network.Host("10.9.9.9").DialContext
 		for _, theirs := range []string{"", "another", secret + " ", secret[:len(secret)-1]} {
@@ -108,7 +108,7 @@ func TestRequestsWithoutSecretGetNoResponse(t *testing.T) {
 		require.NoError(t, clustertest.InternalsOf(trusted).RequestView(t.Context(), c.Nodes[0].Self()))
 
 		require.Zero(t, c.WaitAgree())
-		require.NotContains(t, book.Text(), secret, "the secret should not be logged")
+		require.NotContains(t, logs.Text(), secret, "the secret should not be logged")
 	})
 }
 

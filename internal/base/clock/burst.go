@@ -7,7 +7,7 @@ import "sync/atomic"
 const burstCalls = 10_000
 
 // A BurstDetector detects call rates so high that even a coarse clock read per
-// call is a significant cost. It counts the calls in each tick of [Pauses], and
+// call is a significant cost. It counts the calls in each tick of [PauseDetector], and
 // a burst lasts until the end of the tick. It is safe for concurrent use, and
 // the zero value is ready to use.
 type BurstDetector struct {
@@ -19,7 +19,7 @@ type BurstDetector struct {
 }
 
 // Active reports whether a burst is in progress. tick is the current value of
-// [Pauses.Ticks].
+// [PauseDetector.Ticks].
 func (r *BurstDetector) Active(tick uint64) bool { return tick < r.until.Load() }
 
 // Count records calls in the given tick. During a burst it does nothing, to

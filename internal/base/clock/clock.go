@@ -1,5 +1,5 @@
 // Package clock provides a node's time sources. A [Clock] supplies wall and
-// monotonic time, [Pauses] detects process pauses, a [LagMonitor] discounts
+// monotonic time, [PauseDetector] detects process pauses, a [LagMonitor] discounts
 // scheduler lag from timeouts, and [Skew] compares the wall clock with the
 // clocks of peers.
 package clock

@@ -4,7 +4,7 @@ import (
 	"time"
 )
 
-// CoarseResolution is the maximum amount by which [Pauses.CoarseNow] lags
+// CoarseResolution is the maximum amount by which [PauseDetector.CoarseNow] lags
 // behind the clock.
 const CoarseResolution = 5 * time.Millisecond
 

@@ -10,21 +10,21 @@ import (
 	"github.com/peercache/peercache/internal/base/task"
 )
 
-// PauseInterval is the interval at which [Pauses.Run] records that the process
+// PauseInterval is the interval at which [PauseDetector.Run] records that the process
 // is running.
 const PauseInterval = 50 * time.Millisecond
 
 var errPaused = errors.New("peercache: connection is stale because the process was paused")
 
-// Pauses detects process pauses, such as those caused by SIGSTOP or a suspended
+// PauseDetector detects process pauses, such as those caused by SIGSTOP or a suspended
 // machine. A pause is detected by the first goroutine that calls Check
 // afterwards. Connections check after every read and before acting on the data,
 // because peers may have removed this node from their routing tables during the
 // pause.
 //
-// Pauses also serves as a cheap coarse clock. It is safe for concurrent use
+// PauseDetector also serves as a cheap coarse clock. It is safe for concurrent use
 // after Init.
-type Pauses struct {
+type PauseDetector struct {
 	clock Clock
 	limit time.Duration
 	// onPause is called with the length of each pause. It must not block.
@@ -49,7 +49,7 @@ type Pauses struct {
 
 // Init prepares p to detect pauses on c. onPause is called for each pause
 // longer than limit, and must not block.
-func (p *Pauses) Init(c Clock, limit time.Duration, onPause func(time.Duration)) {
+func (p *PauseDetector) Init(c Clock, limit time.Duration, onPause func(time.Duration)) {
 	p.clock, p.limit, p.onPause = c, limit, onPause
 	if _, ok := c.(*System); ok {
 		validity := min(CoarseResolution, limit/4)
@@ -63,7 +63,7 @@ func (p *Pauses) Init(c Clock, limit time.Duration, onPause func(time.Duration))
 
 // Run calls Check periodically until ctx is done, so that an idle node does not
 // appear to have been paused. It also records scheduler lag for LagWithin.
-func (p *Pauses) Run(ctx context.Context) {
+func (p *PauseDetector) Run(ctx context.Context) {
 	for a := (LagClock{Interval: PauseInterval, lastTick: time.Now()}); ctx.Err() == nil; {
 		before, pauses := a.lastTick, p.count.Load()
 		task.Sleep(ctx, PauseInterval)
@@ -79,17 +79,17 @@ func (p *Pauses) Run(ctx context.Context) {
 }
 
 // Ticks returns a counter that Run increments once per [PauseInterval].
-func (p *Pauses) Ticks() uint64 { return p.ticks.Load() }
+func (p *PauseDetector) Ticks() uint64 { return p.ticks.Load() }
 
 // LagWithin returns the total scheduler lag, excluding pauses, during the most
 // recent window. Only the last ten seconds are recorded.
-func (p *Pauses) LagWithin(window time.Duration) time.Duration {
+func (p *PauseDetector) LagWithin(window time.Duration) time.Duration {
 	return p.lags.within(window, PauseInterval)
 }
 
 // Check reads the clock to detect a pause that has just ended, and returns the
 // number of pauses so far.
-func (p *Pauses) Check() uint64 {
+func (p *PauseDetector) Check() uint64 {
 	now := int64(p.clock.Elapsed())
 	before := p.lastCheck.Load()
 	if time.Duration(now-before) > p.limit {
@@ -103,16 +103,16 @@ func (p *Pauses) Check() uint64 {
 // CoarseNow returns the clock's elapsed time, at most [CoarseResolution] out of
 // date. It detects pauses like Check, but is cheap enough for hot paths because
 // it rarely reads the clock.
-func (p *Pauses) CoarseNow() time.Duration { return p.Instant().Coarse }
+func (p *PauseDetector) CoarseNow() time.Duration { return p.Instant().Coarse }
 
 // Count is like Check, but uses the coarse clock.
-func (p *Pauses) Count() uint64 {
+func (p *PauseDetector) Count() uint64 {
 	p.CoarseNow()
 	return p.count.Load()
 }
 
 // An Instant marks the start of a short operation, to be measured with
-// [Pauses.Since].
+// [PauseDetector.Since].
 type Instant struct {
 	// Coarse is the elapsed time, at most [CoarseResolution] out of date.
 	Coarse time.Duration
@@ -120,8 +120,8 @@ type Instant struct {
 }
 
 // Instant is like CoarseNow, but also captures the cycle counter for
-// [Pauses.Since].
-func (p *Pauses) Instant() Instant {
+// [PauseDetector.Since].
+func (p *PauseDetector) Instant() Instant {
 	// Read the cycle counter before the clock. A goroutine that sees the stored
 	// counter value then knows that the clock was read within the last
 	// CheckCycles cycles.
@@ -137,7 +137,7 @@ func (p *Pauses) Instant() Instant {
 // the cycle counter and are accurate to a few percent. Durations beyond
 // [CoarseResolution] require a clock read and are accurate to within
 // CoarseResolution.
-func (p *Pauses) Since(m Instant) time.Duration {
+func (p *PauseDetector) Since(m Instant) time.Duration {
 	if p.CheckCycles == 0 {
 		return p.clock.Elapsed() - m.Coarse
 	}
@@ -152,7 +152,7 @@ func (p *Pauses) Since(m Instant) time.Duration {
 
 // recordPause records a pause that ended at now, unless another goroutine has
 // already recorded it.
-func (p *Pauses) recordPause(now int64) {
+func (p *PauseDetector) recordPause(now int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	gap := time.Duration(now - p.lastCheck.Load())
@@ -169,7 +169,7 @@ func (p *Pauses) recordPause(now int64) {
 // Guard returns a function that returns an error if the process has been paused
 // since Guard was called. It is used to reject data from connections that
 // predate a pause.
-func (p *Pauses) Guard() func() error {
+func (p *PauseDetector) Guard() func() error {
 	initial := p.Check()
 	return func() error {
 		if p.Check() != initial {

@@ -13,7 +13,7 @@ import (
 // ahead of it.
 func TestCoarseNow(t *testing.T) {
 	sys := NewSystem()
-	var p Pauses
+	var p PauseDetector
 	p.Init(sys, time.Hour, nil)
 	for range 200_000 {
 		before := sys.Elapsed()
@@ -28,7 +28,7 @@ func TestCoarseNow(t *testing.T) {
 func TestCoarseNowInVirtualTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var paused time.Duration
-		var p Pauses
+		var p PauseDetector
 		p.Init(NewSystem(), time.Second, func(d time.Duration) { paused = d })
 		require.Zero(t, p.CheckCycles)
 		time.Sleep(time.Second)
@@ -45,7 +45,7 @@ func TestCoarseNowInVirtualTime(t *testing.T) {
 func TestCoarseNowDetectsPause(t *testing.T) {
 	elapsed := time.Duration(0)
 	noticed := 0
-	var p Pauses
+	var p PauseDetector
 	p.Init(fakeElapsed{&elapsed}, time.Second, func(time.Duration) {
 		noticed++
 		require.Zero(t, p.lastCheck.Load(), "lastCheck was updated before onPause returned")
@@ -68,7 +68,7 @@ func (f fakeElapsed) Elapsed() time.Duration { return *f.at }
 
 func TestSinceIncludesSuspendedTime(t *testing.T) {
 	c := NewSystem()
-	var p Pauses
+	var p PauseDetector
 	p.Init(c, time.Hour, nil)
 	before := c.Elapsed()
 	m := p.Instant()

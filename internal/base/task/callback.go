@@ -36,11 +36,11 @@ func (f Func) String() string {
 	return fmt.Sprintf("%s of cache %q", f.Name, f.Cache)
 }
 
-// Calls tracks the running user callbacks of a node. Each callback runs in a
+// Callbacks tracks the running user callbacks of a node. Each callback runs in a
 // dedicated goroutine, so it can panic, call runtime.Goexit, block forever or
-// close the node without affecting the node's own goroutines. Calls is safe for
+// close the node without affecting the node's own goroutines. Callbacks is safe for
 // concurrent use.
-type Calls struct {
+type Callbacks struct {
 	mu sync.Mutex
 	// running is the number of running calls of each callback. It is guarded by
 	// mu.
@@ -51,14 +51,14 @@ type Calls struct {
 	idleCh chan struct{}
 }
 
-func (h *Calls) enter(f Func) {
+func (h *Callbacks) enter(f Func) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.running[f]++
 	h.total++
 }
 
-func (h *Calls) leave(f Func) {
+func (h *Callbacks) leave(f Func) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.running[f]--; h.running[f] == 0 {
@@ -71,7 +71,7 @@ func (h *Calls) leave(f Func) {
 }
 
 // idle returns a channel that is closed when no callback is running.
-func (h *Calls) idle() <-chan struct{} {
+func (h *Callbacks) idle() <-chan struct{} {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.idleCh == nil {
@@ -88,7 +88,7 @@ func (h *Calls) idle() <-chan struct{} {
 
 // pending returns a human-readable list of the running callbacks, or "" if
 // there are none.
-func (h *Calls) pending() string {
+func (h *Callbacks) pending() string {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	var parts []string
@@ -106,7 +106,7 @@ func (h *Calls) pending() string {
 // Wait blocks until all callbacks have returned, d has elapsed or ctx is done.
 // It returns a description of the callbacks that are still running, or "" if
 // there are none.
-func (h *Calls) Wait(ctx context.Context, d time.Duration) string {
+func (h *Callbacks) Wait(ctx context.Context, d time.Duration) string {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -118,8 +118,8 @@ func (h *Calls) Wait(ctx context.Context, d time.Duration) string {
 	return h.pending()
 }
 
-// NewCalls returns a Calls with no running callbacks.
-func NewCalls() *Calls { return &Calls{running: make(map[Func]int)} }
+// NewCallbacks returns a Callbacks with no running callbacks.
+func NewCallbacks() *Callbacks { return &Callbacks{running: make(map[Func]int)} }
 
 // An Outcome is the result of a user callback run by [Call].
 type Outcome[T any] struct {
@@ -131,7 +131,7 @@ type Outcome[T any] struct {
 // that receives its outcome. If the callback panics or calls runtime.Goexit and
 // panicked is not nil, panicked is called on that goroutine before the outcome
 // is sent, even if the caller has stopped waiting.
-func Call[T any](h *Calls, f Func, call func() T, panicked func(*PanicError)) <-chan Outcome[T] {
+func Call[T any](h *Callbacks, f Func, call func() T, panicked func(*PanicError)) <-chan Outcome[T] {
 	done := make(chan Outcome[T], 1)
 	h.enter(f)
 	go func() {

@@ -43,7 +43,7 @@ func (f *Feed[T]) Dropped() uint64 { return f.dropped.Load() }
 // are delivered on one goroutine, which is tracked in running under the name
 // fn. If deliver panics, Run passes the panic to report and continues with the
 // next value.
-func (f *Feed[T]) Run(ctx context.Context, running *Calls, fn Func, deliver func(T), report func(*PanicError)) {
+func (f *Feed[T]) Run(ctx context.Context, running *Callbacks, fn Func, deliver func(T), report func(*PanicError)) {
 	for {
 		var next T
 		select {

@@ -19,7 +19,7 @@ func TestFeedDropsOldestValues(t *testing.T) {
 		release := make(chan struct{})
 		var delivered []int
 		var panics []any
-		go f.Run(ctx, NewCalls(), Func{Name: "a callback"}, func(i int) {
+		go f.Run(ctx, NewCallbacks(), Func{Name: "a callback"}, func(i int) {
 			if i == -1 {
 				<-release
 			}

@@ -10,7 +10,7 @@ import (
 // blocks, the caller stops waiting CloseGrace after the node is closed.
 type Handler struct {
 	Next  slog.Handler
-	Calls *Calls
+	Calls *Callbacks
 	Ctx   context.Context // cancelled when the node is closed
 }
 

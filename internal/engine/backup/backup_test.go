@@ -93,7 +93,7 @@ func TestSnapshotHasHotEntriesFirst(t *testing.T) {
 		for _, key := range hot {
 			e, _ := n.Peek("a", key)
 			e.Frequency = 1
-			require.NoError(t, n.Store.LRU.Put(n.Namespace("a").Key(key), store.MetaOf(&e), e.Value))
+			require.NoError(t, n.Store.Entries.Put(n.Namespace("a").Key(key), store.MetaOf(&e), e.Value))
 		}
 		for _, scope := range []snapshot.Scope{peercache.SnapshotLocal, peercache.SnapshotCluster} {
 			file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{Scope: scope})

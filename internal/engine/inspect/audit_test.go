@@ -72,15 +72,15 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		}
 		require.NoError(t, users.Set(ctx, "42", "before"))
 		ns := replica.Store.LookupNamespace([]byte("users"))
-		value, before, ok := replica.Store.LRU.Peek(ns.Key("42"), nil)
+		value, before, ok := replica.Store.Entries.Peek(ns.Key("42"), nil)
 		require.True(t, ok)
 		time.Sleep(2 * time.Minute)
 		require.Equal(t, []peercache.AuditStats{{After: time.Second, Checked: 1}, {After: 10 * time.Second, Checked: 1}, {After: time.Minute, Checked: 1}}, n.Stats().Audits)
 
 		// Simulate a lost write by resetting the replica to the previous value.
 		require.NoError(t, users.Set(ctx, "42", "after"))
-		replica.Store.LRU.Remove(ns.Key("42"))
-		require.NoError(t, replica.Store.LRU.Put(ns.Key("42"), before, value))
+		replica.Store.Entries.Remove(ns.Key("42"))
+		require.NoError(t, replica.Store.Entries.Put(ns.Key("42"), before, value))
 		c.WaitFor("the mismatch is reported", 10*time.Second, func() bool { return len(found.list()) == 1 })
 		d := found.list()[0]
 		require.Equal(t, "users", d.Cache)
@@ -106,7 +106,7 @@ func TestAuditReportsLostWrite(t *testing.T) {
 			}
 		}
 		require.NoError(t, others.Set(ctx, key, "v"))
-		replica.Store.LRU.Remove(replica.Store.LookupNamespace([]byte("others")).Key(key))
+		replica.Store.Entries.Remove(replica.Store.LookupNamespace([]byte("others")).Key(key))
 		time.Sleep(10 * time.Second)
 		require.Len(t, found.list(), 2)
 		require.Equal(t, 1, strings.Count(log.String(), "replica mismatch"))
@@ -160,7 +160,7 @@ func TestRestartRepairsLostWrite(t *testing.T) {
 		var ver peercache.Version
 		require.NoError(t, users.Set(t.Context(), "42", "v", peercache.ReportVersion(&ver)))
 		lossy := parts.Of(c.Nodes[owner]).Store
-		lossy.LRU.Remove(lossy.LookupNamespace([]byte("users")).Key("42"))
+		lossy.Entries.Remove(lossy.LookupNamespace([]byte("users")).Key("42"))
 		time.Sleep(time.Minute)
 		c.Restart(owner)
 		c.WaitAgree()

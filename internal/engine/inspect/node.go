@@ -40,7 +40,7 @@ func (s *Inspector) nodeReport(includeKeys bool) *report.Node {
 		Shards: report.Shards{
 			Owned:   owned,
 			Primary: primary,
-			Missing: s.Shards.Missing(v),
+			Missing: s.Shards.Unsynced(v),
 			Syncing: repaired.Syncing,
 		},
 		Repair: report.Repair{

@@ -112,10 +112,10 @@ func (s *Engine) recordMismatches(m ring.Member, reply mux.Reply) {
 	}
 }
 
-// Claim checks a newly opened cache against the other nodes, and announces it
+// Register checks a newly opened cache against the other nodes, and announces it
 // if it is linearizable. It returns an error if a peer uses the same cache with
 // a different consistency level.
-func (s *Engine) Claim(ns *store.Namespace) error {
+func (s *Engine) Register(ns *store.Namespace) error {
 	if ns.Registration.Load().Linear {
 		s.start()
 		s.registry.mu.Lock()
@@ -146,6 +146,6 @@ func (s *Engine) Claim(ns *store.Namespace) error {
 	return nil
 }
 
-// Released must be called after a local cache is closed. It triggers a
+// Unregister must be called after a local cache is closed. It triggers a
 // broadcast of the updated cache list.
-func (s *Engine) Released() { s.broadcast.Changed() }
+func (s *Engine) Unregister() { s.broadcast.Changed() }

@@ -463,7 +463,7 @@ func (rd *Reader) lookupBatch(
 		before, large, full := len(q.body), false, false
 		for grown := false; serving; grown = true {
 			size := 0
-			rd.store.LRU.View(key, func(value []byte, m bytestore.Meta) {
+			rd.store.Entries.View(key, func(value []byte, m bytestore.Meta) {
 				e := store.EntryOf(m, value)
 				size = len(value) + entryOverhead
 				full = !fitsInBatch(len(q.body), len(value)) || grown && before+size > budget.limit

@@ -51,7 +51,7 @@ type HitOptions struct {
 
 // NewHits returns the read fast path for the cache described by o.
 func (rd *Reader) NewHits(o HitOptions) *Hits {
-	return &Hits{HitOptions: o, local: rd.local, lru: rd.store.LRU, shards: rd.shards}
+	return &Hits{HitOptions: o, local: rd.local, lru: rd.store.Entries, shards: rd.shards}
 }
 
 // Near looks up key in the near cache. It returns the entry, or nil on a miss,
@@ -136,7 +136,7 @@ func (h *Hits) Local(o *LocalHit, nearHash uint64, key string, buf []byte) (valu
 	if h.HasLease != nil || h.Ctx.Err() != nil || !h.shards.OwnsSynced(shard) {
 		return nil, false
 	}
-	o.nearHash, o.counter = nearHash, h.Namespace.Count.OwnHits.Cell()
+	o.nearHash, o.counter = nearHash, h.Namespace.Count.LocalHits.Cell()
 	o.admission = h.Index.Sample(nearHash, o.counter.Load()+1)
 	o.key.Hash, o.key.Namespace, o.key.Shard, o.key.Name = hash, h.Namespace.ID, uint16(shard), key
 	value, ok = h.lru.ReadBrief(&o.key, &o.brief, buf)

@@ -369,7 +369,7 @@ func (rd *Reader) GetFast(req *mux.Request) (mux.Reply, bool) {
 	}
 	scratch := slices.Grow(req.Scratch, replyHeaderSize)
 	head, buf := scratch[:0:replyHeaderSize], scratch[replyHeaderSize:replyHeaderSize]
-	value, meta, found := rd.store.LRU.ReadShared(key, buf)
+	value, meta, found := rd.store.Entries.ReadShared(key, buf)
 	e, size := store.EntryOf(meta, value), len(value)
 	switch found = found && !e.IsTombstone(); {
 	case size > mux.MaxFrameBody:

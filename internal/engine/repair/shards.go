@@ -188,9 +188,11 @@ func (v machineView) Members() []shard.Member {
 
 func (v machineView) PreviousConverged() bool { return v.previousConverged }
 
-func (v machineView) Holds(id uint64, shard int) bool { return v.view.IsWriteReplica(id, shard) }
+func (v machineView) IsWriteReplica(id uint64, shard int) bool {
+	return v.view.IsWriteReplica(id, shard)
+}
 
-func (v machineView) AppendHolders(list []uint64, shard int) []uint64 {
+func (v machineView) AppendPossibleReplicas(list []uint64, shard int) []uint64 {
 	return v.view.AppendPossibleReplicas(list, shard)
 }
 
@@ -290,8 +292,8 @@ func (s *Shards) OwnsSynced(shard int) bool {
 	return s.local.View.Load().Owns(s.local.Incarnation, shard) && s.Synced(shard)
 }
 
-// Missing returns the shards that this node owns in v but has not synced yet.
-func (s *Shards) Missing(v *cluster.View) []int {
+// Unsynced returns the shards that this node owns in v but has not synced yet.
+func (s *Shards) Unsynced(v *cluster.View) []int {
 	missing := []int{}
 	for shard := range ring.Shards {
 		if !s.Synced(shard) && v.Owns(s.local.Incarnation, shard) {

@@ -326,9 +326,9 @@ func (s *Shards) CopyPage(
 	return p, true, nil
 }
 
-// ServeCopy handles OpSnapshot. It returns one page of shard data to a node
+// ServeSnapshot handles OpSnapshot. It returns one page of shard data to a node
 // that is writing a snapshot.
-func (s *Shards) ServeCopy(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
+func (s *Shards) ServeSnapshot(ctx context.Context, req mux.Request, progress func(mux.Reply) bool) mux.Reply {
 	q, err := protocol.ReadSync(req.Body)
 	if err != nil {
 		return mux.Reply{Code: protocol.ReplyMalformed}

@@ -35,12 +35,12 @@ type Member struct {
 type View interface {
 	// Members returns the live members, including this node.
 	Members() []Member
-	// Holds reports whether a member receives the writes of a shard, as either
+	// IsWriteReplica reports whether a member receives the writes of a shard, as either
 	// an owner or a pending owner.
-	Holds(id uint64, shard int) bool
-	// AppendHolders appends the shard's replicas to list. It includes the
+	IsWriteReplica(id uint64, shard int) bool
+	// AppendPossibleReplicas appends the shard's replicas to list. It includes the
 	// replicas in recent views, which other members may still be using.
-	AppendHolders(list []uint64, shard int) []uint64
+	AppendPossibleReplicas(list []uint64, shard int) []uint64
 	// PreviousConverged reports whether the previous view lasted long enough
 	// for all members to adopt it.
 	PreviousConverged() bool
@@ -197,7 +197,7 @@ func (m *Machine) ApplyView(v View) {
 	}
 	for i := range m.shards {
 		s := &m.shards[i]
-		held := v.Holds(m.self, i)
+		held := v.IsWriteReplica(m.self, i)
 		switch {
 		case held != s.held:
 			// This node has gained or lost the shard. Discard all earlier
@@ -205,7 +205,7 @@ func (m *Machine) ApplyView(v View) {
 			// replica.
 			s.held = held
 			if s.reset(); held && m.view != nil {
-				s.candidates = m.view.AppendHolders(nil, i)
+				s.candidates = m.view.AppendPossibleReplicas(nil, i)
 			}
 		case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):
 			// A pending source is gone, so sync from the other sources again:
@@ -297,7 +297,7 @@ func (m *Machine) PeerAhead(shard int, from Member) {
 // sources, if the shard needs a full sync.
 func (m *Machine) addHolders(shard int) {
 	if s := &m.shards[shard]; s.held && s.fullSync {
-		m.holders = m.view.AppendHolders(m.holders[:0], shard)
+		m.holders = m.view.AppendPossibleReplicas(m.holders[:0], shard)
 		s.candidates = m.appendPeers(s.candidates, m.holders...)
 	}
 }

@@ -122,14 +122,14 @@ func (p *modelView) holders() []uint64 {
 	return holders
 }
 
-// Holds implements View.
-func (p *modelView) Holds(id uint64, _ int) bool { return slices.Contains(p.holders(), id) }
+// IsWriteReplica implements View.
+func (p *modelView) IsWriteReplica(id uint64, _ int) bool { return slices.Contains(p.holders(), id) }
 
 // PreviousConverged implements View.
 func (p *modelView) PreviousConverged() bool { return p.previousConverged }
 
-// AppendHolders implements View.
-func (p *modelView) AppendHolders(list []uint64, _ int) []uint64 {
+// AppendPossibleReplicas implements View.
+func (p *modelView) AppendPossibleReplicas(list []uint64, _ int) []uint64 {
 	return slices.Concat(list, p.holders(), p.node.previousOwners)
 }
 

@@ -16,10 +16,10 @@ type scriptView struct {
 	holders, before []uint64
 }
 
-func (v scriptView) Members() []Member           { return v.members }
-func (v scriptView) Holds(id uint64, _ int) bool { return slices.Contains(v.holders, id) }
-func (v scriptView) PreviousConverged() bool     { return true }
-func (v scriptView) AppendHolders(list []uint64, _ int) []uint64 {
+func (v scriptView) Members() []Member                    { return v.members }
+func (v scriptView) IsWriteReplica(id uint64, _ int) bool { return slices.Contains(v.holders, id) }
+func (v scriptView) PreviousConverged() bool              { return true }
+func (v scriptView) AppendPossibleReplicas(list []uint64, _ int) []uint64 {
 	return slices.Concat(list, v.holders, v.before)
 }
 

@@ -179,7 +179,7 @@ func (w *world) sendRequests(n *node) {
 		a := pendingResponse{to: n, Response: Response{
 			From: Member{ID: id, Rejoins: n.m.alive[id].rejoins}, Round: n.m.Round(0),
 		}}
-		if !o.view.Holds(n.id, 0) || o.view.states[n.id].rejoins != n.view.states[n.id].rejoins {
+		if !o.view.IsWriteReplica(n.id, 0) || o.view.states[n.id].rejoins != n.view.states[n.id].rejoins {
 			if !w.noReplicaCheck {
 				continue
 			}

@@ -41,7 +41,7 @@ func (p *Pool) handshakeConfig(conn net.Conn) (mux.Local, error) {
 func (p *Pool) dial(
 	ctx context.Context, purpose mux.Purpose, incarnation uint64, addr string,
 ) (net.Conn, *mux.Session, error) {
-	ctx, cancel := p.Awake.WithTimeout(ctx, DialTimeout)
+	ctx, cancel := p.Lag.WithTimeout(ctx, DialTimeout)
 	defer cancel()
 	// claimed decides who owns the connection. If dial gives up and sets it
 	// first, the dialing goroutine closes the connection.

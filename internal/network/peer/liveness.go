@@ -117,7 +117,7 @@ func (r *Peer) lastActivity() activity {
 // runMonitor runs the liveness monitor for r until no watches remain.
 func (p *Pool) runMonitor(ctx context.Context, r *Peer) {
 	v := &r.monitor
-	last, a := r.lastActivity(), p.Awake.Clock(clock.LagInterval)
+	last, a := r.lastActivity(), p.Lag.Clock(clock.LagInterval)
 	pinged := false // whether a keepalive was sent during this silence
 	for {
 		quiet := time.Duration(v.quiet.Load()) + a.Wait(ctx)

@@ -307,7 +307,7 @@ func (p *Pool) Send(to gossip.Peer, packet []byte) error {
 	}
 	if err := r.gossip.send(timestampPacket(p.Clock.Elapsed(), packet)); IsGone(err) {
 		if !r.gone.Swap(true) {
-			p.hooks.Lost()
+			p.hooks.OnPeerGone()
 		}
 		return err
 	}
@@ -399,8 +399,8 @@ func (r *Peer) close() {
 // Hooks are the callbacks from a Pool to the rest of the node. They must not
 // block.
 type Hooks struct {
-	// Lost is called when a member's process appears to have exited.
-	Lost func()
+	// OnPeerGone is called when a member's process appears to have exited.
+	OnPeerGone func()
 	// Replaced is called when a handshake with addr fails. err shows whether a
 	// different process now listens at addr.
 	Replaced func(addr string, err error)

@@ -159,7 +159,7 @@ func (w *linkWatch) stop() {
 // In that case, gone reports whether the other members agree that m's process
 // has exited. Members that were already unresponsive are not consulted.
 func (p *Pool) findRelay(ctx context.Context, m ring.Member, r *Peer) (via *ring.Member, gone bool) {
-	ctx, cancel := p.Awake.WithTimeout(ctx, p.Timeouts.Route)
+	ctx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
 	others := slices.DeleteFunc(p.Members(), func(o ring.Member) bool { return o.Incarnation == m.Incarnation })
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
@@ -248,7 +248,7 @@ func (p *Pool) runRefusalDiagnosis(ctx context.Context, m ring.Member, r *Peer, 
 	r.Calls.connectAsync() // redial concurrently with the relay search
 	via, gone := p.searchRelay(ctx, m, r)
 	verdict := refusedMaybeAlive
-	dialCtx, cancel := p.Awake.WithTimeout(ctx, p.Timeouts.Route)
+	dialCtx, cancel := p.Lag.WithTimeout(ctx, p.Timeouts.Route)
 	defer cancel()
 	if gone && r.Calls.refusedSince(dialCtx, start) && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {
 		verdict = refusedGone
@@ -447,7 +447,7 @@ func (p *Pool) reachableVia(ctx context.Context, via ring.Member, r *Peer) bool 
 func (p *Pool) waitError(ctx context.Context, errs <-chan error, d time.Duration) (received bool, err error) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	for a := p.Awake.Clock(min(clock.LagInterval, d)); d > 0; d -= a.Tick() {
+	for a := p.Lag.Clock(min(clock.LagInterval, d)); d > 0; d -= a.Tick() {
 		timer.Reset(a.Interval)
 		select {
 		case err := <-errs:

@@ -34,7 +34,7 @@ type Member struct {
 
 	Tasks     *task.Group
 	Ctx       context.Context // context of Tasks; canceled when the node closes
-	Callbacks *task.Calls
+	Callbacks *task.Callbacks
 	Log       *slog.Logger
 	silent    bool // whether the application provided no logger
 
@@ -42,8 +42,8 @@ type Member struct {
 
 	Clock  clock.Clock
 	Skew   clock.Skew
-	Pauses clock.Pauses
-	Awake  *clock.LagMonitor
+	Pauses clock.PauseDetector
+	Lag    *clock.LagMonitor
 	HLC    *version.Clock
 
 	View     cluster.Watch
@@ -84,7 +84,7 @@ type Options struct {
 func New(o Options) *Member {
 	l := &Member{
 		Name: o.Name, Zone: o.Zone, Addr: o.Addr, weight: o.Weight, Token: o.Token,
-		Tasks: task.NewGroup(), Callbacks: task.NewCalls(), Clock: o.Clock,
+		Tasks: task.NewGroup(), Callbacks: task.NewCallbacks(), Clock: o.Clock,
 		Timeouts: cluster.NewTimeouts(o.Interval, o.Timeout),
 	}
 	l.Ctx = l.Tasks.Ctx()

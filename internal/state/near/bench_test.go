@@ -61,7 +61,7 @@ func benchNear(keys []testKey, expires time.Duration, now func() time.Duration) 
 func benchmarkHit(b *testing.B, goroutines int, expires time.Duration) {
 	keys := testKeys(benchKeys)
 	real := clock.NewSystem()
-	var p clock.Pauses
+	var p clock.PauseDetector
 	p.Init(real, time.Hour, nil)
 	n := benchNear(keys, expires, real.Elapsed)
 	draws := zipfKeys(1, benchKeys, benchDraws, 1.01)

@@ -173,14 +173,14 @@ func (s *Store) Clear(ns *Namespace, shard int, watermark version.Version) (isNe
 
 	// Remove the entries even if the watermark is not new. A concurrent call
 	// may have raised it without having removed them yet.
-	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+	s.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		return e.Namespace == ns.ID && OrderOf(e.Version).CoveredBy(watermark)
 	})
 	return isNew
 }
 
 func (s *Store) isAbandoned(ns *Namespace) bool {
-	return ns.Registration.Load() == nil && s.LRU.NamespaceStats(ns.ID).Entries == 0
+	return ns.Registration.Load() == nil && s.Entries.NamespaceStats(ns.ID).Entries == 0
 }
 
 // ClearedSince reports whether the clear watermark that covers key is above

@@ -9,8 +9,8 @@ import (
 // Counters holds the event counters of one cache on one node. They are the
 // source of the counters in peercache.CacheStats.
 type Counters struct {
-	NearHits, OwnHits stats.Counter
-	// Gets counts the reads that are not counted in NearHits or OwnHits.
+	NearHits, LocalHits stats.Counter
+	// Gets counts the reads that are not counted in NearHits or LocalHits.
 	Gets atomic.Int64
 
 	Hits, PeerLoads, PeerErrors                        atomic.Int64

@@ -3,31 +3,31 @@ package store
 import "github.com/peercache/peercache/internal/state/bytestore"
 
 // Bytes returns the number of bytes used by the entries of all caches.
-func (s *Store) Bytes() int64 { return s.LRU.Bytes() }
+func (s *Store) Bytes() int64 { return s.Entries.Bytes() }
 
 // SetMaxBytes sets the memory limit for the entries of all caches, and evicts
 // entries until the limit is met.
-func (s *Store) SetMaxBytes(n int64) { s.LRU.SetMaxBytes(n) }
+func (s *Store) SetMaxBytes(n int64) { s.Entries.SetMaxBytes(n) }
 
 // Limit returns the memory limit of a cache in bytes, or 0 if it has none.
-func (s *Store) Limit(ns *Namespace) int64 { return s.LRU.NamespaceLimit(ns.ID) }
+func (s *Store) Limit(ns *Namespace) int64 { return s.Entries.NamespaceLimit(ns.ID) }
 
 // SetLimit sets the memory limit of a cache to n bytes, or removes the limit if
 // n is 0.
-func (s *Store) SetLimit(ns *Namespace, n int64) { s.LRU.SetNamespaceLimit(ns.ID, n) }
+func (s *Store) SetLimit(ns *Namespace, n int64) { s.Entries.SetNamespaceLimit(ns.ID, n) }
 
 // CanPutQuickly reports whether an entry of n bytes can be stored within
 // microseconds, that is, without evicting many other entries.
-func (s *Store) CanPutQuickly(ns *Namespace, n int) bool { return s.LRU.CanPutQuickly(ns.ID, n) }
+func (s *Store) CanPutQuickly(ns *Namespace, n int) bool { return s.Entries.CanPutQuickly(ns.ID, n) }
 
 // Iterate returns an iterator over the entries of all caches in a shard.
-func (s *Store) Iterate(shard int) *bytestore.Iterator { return s.LRU.Iterate(uint16(shard)) }
+func (s *Store) Iterate(shard int) *bytestore.Iterator { return s.Entries.Iterate(uint16(shard)) }
 
 // TouchHash records an access to the entry with the given key hash, which makes
 // the entry less likely to be evicted.
-func (s *Store) TouchHash(hash uint64) { s.LRU.TouchHash(hash) }
+func (s *Store) TouchHash(hash uint64) { s.Entries.TouchHash(hash) }
 
 // RenewHash restarts the idle timeout of the entry with the given key hash. It
 // reports whether the entry is live, and whether it is still stored but has
 // expired.
-func (s *Store) RenewHash(hash uint64) (live, expired bool) { return s.LRU.RenewHash(hash) }
+func (s *Store) RenewHash(hash uint64) (live, expired bool) { return s.Entries.RenewHash(hash) }

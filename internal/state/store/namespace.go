@@ -225,7 +225,7 @@ func (s *namespaceTable) Unregister(ns *Namespace) {
 	s.mu.Unlock()
 	s.addOverhead(-reg.close())
 	ns.Count.NearHits.Fold()
-	ns.Count.OwnHits.Fold()
+	ns.Count.LocalHits.Fold()
 }
 
 // lookupLocked returns the namespace with the given name, or nil if there is
@@ -251,7 +251,7 @@ func (s *namespaceTable) createLocked(name string) (ns *Namespace, cost int64) {
 	ns = &Namespace{Name: name, ID: s.lastID, Keyspace: ring.Keyspace(name)}
 	s.keyspaces.Store(ns.ID, ns.Keyspace)
 	ns.report = s.addOverhead
-	ns.Count.NearHits.OnAlloc, ns.Count.OwnHits.OnAlloc = ns.AddOverhead, ns.AddOverhead
+	ns.Count.NearHits.OnAlloc, ns.Count.LocalHits.OnAlloc = ns.AddOverhead, ns.AddOverhead
 	ref := &namespaceRef{strong: ns, id: ns.ID}
 	s.byName[name], s.byID[ns.ID] = ref, ref
 	s.numRemote++
@@ -264,7 +264,7 @@ func (s *namespaceTable) deleteLocked(name string) {
 	delete(s.byName, name)
 	delete(s.byID, ref.id)
 	s.keyspaces.Delete(ref.id)
-	s.store.LRU.RemoveNamespace(ref.id)
+	s.store.Entries.RemoveNamespace(ref.id)
 }
 
 // keyspace returns the keyspace of the namespace with the given ID, which must
@@ -316,7 +316,7 @@ func (s *namespaceTable) sweepLocked() (cost int64) {
 	cleared := s.store.clears.caches()
 	for _, ref := range marked {
 		ns := ref.strong
-		if cleared[ns.ID] != nil || s.store.LRU.NamespaceStats(ns.ID).Entries > 0 || s.hasLimit(ns) {
+		if cleared[ns.ID] != nil || s.store.Entries.NamespaceStats(ns.ID).Entries > 0 || s.hasLimit(ns) {
 			ns.retired.Store(false)
 			continue
 		}

@@ -122,7 +122,7 @@ func TestPeersCannotExhaustNamespaces(t *testing.T) {
 		}
 		require.NoError(t, register("7"), "a remote-only cache can be opened locally")
 
-		s.LRU.RemoveIf(uint16(ring.ShardOf(ring.Keyspace("8"), "key")), func(bytestore.Entry) bool { return true })
+		s.Entries.RemoveIf(uint16(ring.ShardOf(ring.Keyspace("8"), "key")), func(bytestore.Entry) bool { return true })
 		_, err = s.Namespace("new")
 		require.NoError(t, err, "opening a remote-only cache frees a slot")
 		_, err = s.Namespace("newer")

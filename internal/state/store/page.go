@@ -31,7 +31,7 @@ func Fingerprint(e *bytestore.Entry) uint64 {
 // Fingerprints returns the fingerprints of up to maxFingerprints entries stored
 // in a shard.
 func (s *Store) Fingerprints(shard int) (fingerprints []uint64) {
-	for it := s.LRU.Iterate(uint16(shard)); it.Next() && len(fingerprints) < maxFingerprints; {
+	for it := s.Entries.Iterate(uint16(shard)); it.Next() && len(fingerprints) < maxFingerprints; {
 		e := it.Entry()
 		fingerprints = append(fingerprints, Fingerprint(&e))
 	}
@@ -42,7 +42,7 @@ func (s *Store) Fingerprints(shard int) (fingerprints []uint64) {
 // invalidates their near copies.
 func (s *Store) DropIf(shard int, match func(e *bytestore.Entry) bool) {
 	var dropped []bytestore.Key
-	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+	s.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		if !match(&e) {
 			return false
 		}

@@ -60,7 +60,7 @@ func (s *Store) StatsOf(ns *Namespace) bytestore.NamespaceStats {
 	if reg := ns.Registration.Load(); reg != nil && reg.StorageStats != nil {
 		return reg.StorageStats()
 	}
-	return s.LRU.NamespaceStats(ns.ID)
+	return s.Entries.NamespaceStats(ns.ID)
 }
 
 // invalidateNear removes a key from the near cache before the key's entry

@@ -15,7 +15,7 @@ import (
 // key.
 func (s *Store) eachValue(ns *Namespace, shard int, f func(e *bytestore.Entry)) {
 	now := s.now()
-	s.LRU.Visit(uint16(shard), func(e bytestore.Entry) {
+	s.Entries.Visit(uint16(shard), func(e bytestore.Entry) {
 		if e.Namespace == ns.ID && isValue(e.Flags) && (e.Expires == 0 || e.Expires > now) {
 			f(&e)
 		}

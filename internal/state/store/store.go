@@ -34,14 +34,14 @@ const (
 // SizeOf returns the size in bytes of the value stored for key, or 0 if there
 // is none.
 func (s *Store) SizeOf(ns *Namespace, key string) (size int) {
-	s.LRU.View(ns.Key(key), func(value []byte, _ bytestore.Meta) { size = len(value) })
+	s.Entries.View(ns.Key(key), func(value []byte, _ bytestore.Meta) { size = len(value) })
 	return size
 }
 
 // A Store is the local store of a node. It adds version ordering, tombstones
 // and watermarks to a bytestore.Store. It is safe for concurrent use.
 type Store struct {
-	LRU      *bytestore.Store
+	Entries  *bytestore.Store
 	Vectors  Vectors
 	seed     maphash.Seed // seed for KeyID
 	now      func() time.Duration
@@ -75,7 +75,7 @@ func (s *Store) KeyID(nsID uint32, key []byte) uint64 {
 // The returned value is a copy.
 func (s *Store) Lookup(ns *Namespace, key string) (protocol.Entry, bool) {
 	k := ns.Key(key)
-	value, meta, ok := s.LRU.Read(k, nil)
+	value, meta, ok := s.Entries.Read(k, nil)
 	return s.finishLookup(k.Hash, value, meta, ok)
 }
 
@@ -83,7 +83,7 @@ func (s *Store) Lookup(ns *Namespace, key string) (protocol.Entry, bool) {
 // modify the value.
 func (s *Store) LookupShared(ns *Namespace, key string) (protocol.Entry, bool) {
 	k := ns.Key(key)
-	value, meta, ok := s.LRU.ReadShared(k, []byte{})
+	value, meta, ok := s.Entries.ReadShared(k, []byte{})
 	return s.finishLookup(k.Hash, value, meta, ok)
 }
 
@@ -99,7 +99,7 @@ func (s *Store) finishLookup(hash uint64, value []byte, meta bytestore.Meta, ok 
 // Peek is like Lookup, but also returns tombstones and does not count as an
 // access.
 func (s *Store) Peek(ns *Namespace, key string) (protocol.Entry, bool) {
-	value, meta, ok := s.LRU.Peek(ns.Key(key), nil)
+	value, meta, ok := s.Entries.Peek(ns.Key(key), nil)
 	if !ok {
 		return protocol.Entry{}, false
 	}
@@ -167,7 +167,7 @@ func (s *Store) apply(
 	var meta bytestore.Meta
 	setMeta(&meta, e)
 	key := k.Name
-	verdict, err := s.LRU.Apply(k, &meta, e.Value, func(old bytestore.Existing) bytestore.Action {
+	verdict, err := s.Entries.Apply(k, &meta, e.Value, func(old bytestore.Existing) bytestore.Action {
 		if base != nil {
 			if now := s.currentVersion(k, old); now.Order != *base {
 				*current = now
@@ -232,7 +232,7 @@ func (s *Store) apply(
 // Extend postpones the expiry of a stored entry that has an idle TTL to the
 // expiry of e, which is another owner's copy of the same entry.
 func (s *Store) Extend(ns *Namespace, key string, e *protocol.Entry) {
-	s.LRU.Extend(ns.Key(key), MetaOf(e).Version, e.Expires)
+	s.Entries.Extend(ns.Key(key), MetaOf(e).Version, e.Expires)
 }
 
 // effectiveBound returns bound, which is a stored version or watermark that e
@@ -283,7 +283,7 @@ func (s *Store) DropAtOrBelow(ns *Namespace, key string, watermark version.Versi
 
 func (s *Store) removeIf(ns *Namespace, key string, match func(old *bytestore.Existing) bool) {
 	k := ns.Key(key)
-	_, _ = s.LRU.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Existing) bytestore.Action {
+	_, _ = s.Entries.Apply(&k, new(bytestore.Meta), nil, func(old bytestore.Existing) bytestore.Action {
 		if old.Exists && match(&old) {
 			ns.invalidateNear(key)
 			return bytestore.Remove
@@ -298,7 +298,7 @@ func (s *Store) removeIf(ns *Namespace, key string, match func(old *bytestore.Ex
 // returns true. Another owner may have renewed such an entry.
 func (s *Store) Purge(shard int, keep func(e *bytestore.Entry) bool) {
 	now := s.now()
-	s.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+	s.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		if e.Expires == 0 || e.Expires > now {
 			return false
 		}
@@ -338,7 +338,7 @@ func (s *Store) onEvict(e bytestore.Entry, reason bytestore.Reason) {
 // Drop removes all entries and watermarks of a shard that this node no longer
 // owns.
 func (s *Store) Drop(shard int) {
-	s.LRU.DropShard(uint16(shard))
+	s.Entries.DropShard(uint16(shard))
 	s.dropClears(shard)
 	s.gc[shard].Store(nil)
 }
@@ -348,7 +348,7 @@ func (s *Store) Drop(shard int) {
 // watermark if there is no entry or the watermark is higher.
 func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 	k := ns.Key(key)
-	old := s.LRU.Stat(k)
+	old := s.Entries.Stat(k)
 	watermark := s.watermark(&k)
 	if o := OrderOf(old.Version); old.Exists && !o.CoveredBy(watermark) {
 		return KeyVersion{Order: o, HasEntry: true}
@@ -362,7 +362,7 @@ func (s *Store) MinVersion(ns *Namespace, key string) KeyVersion {
 // keys raises the GC watermark.
 func (s *Store) CurrentVersion(ns *Namespace, key string) KeyVersion {
 	k := ns.Key(key)
-	return s.currentVersion(&k, s.LRU.Stat(k))
+	return s.currentVersion(&k, s.Entries.Stat(k))
 }
 
 func (s *Store) currentVersion(k *bytestore.Key, old bytestore.Existing) KeyVersion {
@@ -420,7 +420,7 @@ func New(o Options) *Store {
 		s.watch = &w
 	}
 	s.Namespaces.init(s, o)
-	s.LRU = bytestore.New(bytestore.Options{
+	s.Entries = bytestore.New(bytestore.Options{
 		MaxBytes: o.MaxBytes,
 		Shards:   ring.Shards,
 		Now:      o.Now,

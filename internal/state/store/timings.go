@@ -138,7 +138,7 @@ func (s *Namespace) Requests() (all []RequestStats) {
 			case GotNear:
 				r.Count += s.Count.NearHits.Sum()
 			case GotLocal:
-				r.Count += s.Count.OwnHits.Sum()
+				r.Count += s.Count.LocalHits.Sum()
 			default:
 				r.Count += stats.Read(&t.requests[o]).Count
 			}

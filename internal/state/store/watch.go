@@ -130,14 +130,14 @@ func (w *Watch) onRemove(k *bytestore.Key, m *bytestore.Meta, c Change) {
 // store the value or has no removal callbacks.
 func (s *Store) TakeOverEvents(ns *Namespace, key string, o version.Order) bool {
 	return s.watch != nil && s.watch.watchesRemovals() &&
-		s.LRU.AddFlags(ns.Key(key), MetaOf(&protocol.Entry{Order: o}).Version, flagReports)
+		s.Entries.AddFlags(ns.Key(key), MetaOf(&protocol.Entry{Order: o}).Version, flagReports)
 }
 
 // ReportEviction queues an Evicted event that no other owner has taken over. It
 // does nothing if the key has been given a new value in the meantime.
 func (s *Store) ReportEviction(e Eviction) {
 	if ns := s.NamespaceByID(e.Namespace); ns != nil {
-		if now := s.LRU.Stat(ns.Key(e.Key)); now.Exists && isValue(now.Flags) {
+		if now := s.Entries.Stat(ns.Key(e.Key)); now.Exists && isValue(now.Flags) {
 			return
 		}
 	}
@@ -163,7 +163,7 @@ func (s *Store) WatchDropped() uint64 {
 // RunWatch delivers key events to the application's callbacks until ctx is
 // done. Each callback invocation is tracked in running under the label f, and
 // panics are passed to report.
-func (s *Store) RunWatch(ctx context.Context, running *task.Calls, f task.Func, report func(*task.PanicError)) {
+func (s *Store) RunWatch(ctx context.Context, running *task.Callbacks, f task.Func, report func(*task.PanicError)) {
 	if s.watch != nil {
 		s.watch.feed.Run(ctx, running, f, s.dispatch, report)
 	}

@@ -51,7 +51,7 @@ func TestWatch(t *testing.T) {
 				IsPrimary: func(int) bool { return true },
 			},
 		})
-		go s.RunWatch(t.Context(), task.NewCalls(), task.Func{}, nil)
+		go s.RunWatch(t.Context(), task.NewCallbacks(), task.Func{}, nil)
 		require.NoError(t, s.Namespaces.Register("things", func(*Namespace) *Registration {
 			return &Registration{Invalidate: func(key string) { record("near copy of " + key) }}
 		}))

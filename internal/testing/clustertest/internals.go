@@ -122,7 +122,7 @@ func (n Internals) CacheUsage(cache string) (limit, held int64) {
 	if ns == nil {
 		return 0, 0
 	}
-	st := n.Store.LRU.NamespaceStats(ns.ID)
+	st := n.Store.Entries.NamespaceStats(ns.ID)
 	return st.MaxBytes, st.Bytes
 }
 
@@ -139,7 +139,7 @@ func (n Internals) Dump(cache string) map[string]string {
 		if !v.Owns(n.Local.Incarnation, shard) {
 			continue
 		}
-		for it := n.Store.LRU.Iterate(uint16(shard)); it.Next(); {
+		for it := n.Store.Entries.Iterate(uint16(shard)); it.Next(); {
 			e := it.Entry()
 			if e.Namespace != ns.ID || e.Expires != 0 && e.Expires <= n.Local.Clock.Elapsed() {
 				continue
@@ -198,7 +198,7 @@ func (n Internals) Evict(cache, key string) {
 		panic("clustertest: no entry to evict")
 	}
 	shard := ring.ShardOf(ns.Keyspace, key)
-	n.Store.LRU.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
+	n.Store.Entries.RemoveIf(uint16(shard), func(e bytestore.Entry) bool {
 		return e.Namespace == ns.ID && string(e.Bytes) == key
 	})
 	// Use a shard-wide watermark, which is the worst case for an eviction.

@@ -239,7 +239,7 @@ var table = []mutation{
 		{"internal/engine/shard/machine.go", "if known.rejoins > 0 || healed {", "if known.rejoins > 0 || healed && known.rejoins > 0 {"},
 	}},
 	{name: "shard: the replicas in the previous view are sync sources", test: rule, edits: []edit{
-		{"internal/engine/shard/machine.go", "\t\t\t\ts.candidates = m.view.AppendHolders(nil, i)\n", ""},
+		{"internal/engine/shard/machine.go", "\t\t\t\ts.candidates = m.view.AppendPossibleReplicas(nil, i)\n", ""},
 	}},
 	{name: "shard: the death of a pending source restarts the sync", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):", "case m.Phase(i) == Syncing && i < 0:"},
@@ -321,7 +321,7 @@ var table = []mutation{
 	{name: "network: only a pong answers a keepalive ping", test: []string{"./internal/network/mux", "TestKeepaliveDetectsOneWayPartition"}, edits: []edit{
 		{"internal/network/mux/keepalive.go", "c.pongs.Load() == s.pongs:", "c.pongs.Load() == s.pongs && c.traffic.bytesIn.Load() == s.bytesIn:"},
 	}},
-	{name: "network: both endpoints prove that they know the secret", test: []string{"./internal/network/mux", "FuzzClientHandshake|FuzzServerHandshake|TestHandshake|TestHandshakeErrorText|TestHandshakeNamesTooLong|TestHandshakeTable|TestIdentityIsHiddenFromUnauthenticatedPeers|TestMACCoversTranscript|TestMalformedHelloGetsNoResponse|TestReflection|TestReplay"}, edits: []edit{
+	{name: "network: both endpoints prove that they know the secret", test: []string{"./internal/network/mux", "FuzzClientHandshake|FuzzServerHandshake|TestHandshake|TestHandshakeErrorText|TestHandshakeNamesTooLong|TestHandshakeTable|TestReflection|TestReplay"}, edits: []edit{
 		{"internal/network/mux/handshake.go", "secret != \"\" && hmac.Equal(", "secret != \"\" || hmac.Equal("},
 	}},
 	{name: "network: a modified record is rejected", test: []string{"./internal/network/mux", "TestForwardSecrecy|TestRecords|TestRecordsOverASlowLink|TestReflectedRecords|TestTamperedRecords|TestTruncatedRecords"}, edits: []edit{
@@ -353,7 +353,7 @@ var table = []mutation{
 	}},
 	{name: "backup: a restore does not overwrite newer entries", test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "case held.HasEntry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):", "case held.HasEntry && e.Flags == 99:"},
-		{"internal/engine/repair/snapshot.go", "s.store.CompareAndApply(ns, key, e, from, &held.Order)", "e.Order, from != 99, s.store.LRU.Put(ns.Key(key), store.MetaOf(&e), e.Value)"},
+		{"internal/engine/repair/snapshot.go", "s.store.CompareAndApply(ns, key, e, from, &held.Order)", "e.Order, from != 99, s.store.Entries.Put(ns.Key(key), store.MetaOf(&e), e.Value)"},
 	}},
 	{name: "backup: entries below the clear watermark are not restored", test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"}, edits: []edit{
 		{"internal/engine/repair/snapshot.go", "s.store.ClearWatermark(ns, f.shard))) <= 0:", "s.store.ClearWatermark(ns, f.shard))) < -1:"},
@@ -426,7 +426,7 @@ var table = []mutation{
 		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
 	}},
 	{name: "linear: lease requests do not queue behind values", test: []string{"./test", "TestLeasesSurviveSaturatedLinks"}, edits: []edit{
-		{"internal/network/peer/call.go", "return &r.group", "return &r.Calls"},
+		{"internal/network/peer/call.go", "return &r.group", "return &r.Callbacks"},
 	}},
 	{name: "linear: a local read requires the request's epoch or generation to match", test: []string{"./internal/engine/linear", "TestOwnerServesReadsInItsOwnEpoch"}, edits: []edit{
 		{"internal/engine/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
