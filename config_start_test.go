@@ -42,8 +42,19 @@ func TestConfigErrorListsAllProblems(t *testing.T) {
 		require.Contains(t, err.Error(), fault)
 	}
 	require.Equal(t, []string{
-		"Listen", "Listen", "Advertise", "Join[0]", "Client", "Path", "Zone", "Weight", "ReplicationFactor", "MaxBytes", "MaxValueBytes",
-		"AcceptSecrets", "Heartbeat.Interval",
+		"Listen",
+		"Listen",
+		"Advertise",
+		"Join[0]",
+		"Client",
+		"Path",
+		"Zone",
+		"Weight",
+		"ReplicationFactor",
+		"MaxBytes",
+		"MaxValueBytes",
+		"AcceptSecrets",
+		"Heartbeat.Interval",
 	}, fields)
 	require.True(t, strings.HasPrefix(err.Error(), "peercache: bad Config: "), err.Error())
 	require.NotContains(t, err.Error(), "do-not-print")
@@ -70,7 +81,13 @@ func TestStartWithCanceledContext(t *testing.T) {
 // secrets returns a Config that has secrets, and the substrings that must never
 // appear when it is printed.
 func secrets() (peercache.Config, []string) {
-	return peercache.Config{Name: "n", Secret: "s3cret-one", AcceptSecrets: []string{"s3cret-two", "s3cret-three"}}, []string{"s3cret"}
+	return peercache.Config{
+			Name:          "n",
+			Secret:        "s3cret-one",
+			AcceptSecrets: []string{"s3cret-two", "s3cret-three"},
+		}, []string{
+			"s3cret",
+		}
 }
 
 func TestSecretsAreNeverPrinted(t *testing.T) {
@@ -204,7 +221,11 @@ func TestOptionsValidation(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, node.SetMaxBytes(1<<20), "the node's limit may drop below a cache's limit")
 
-	_, err = peercache.New(node, "all", options{TTL: -s, NegativeTTL: s, NearTTL: -s, LoadManyMax: 1, MaxBytes: 1 << 40, Errors: []error{nil}})
+	_, err = peercache.New(
+		node,
+		"all",
+		options{TTL: -s, NegativeTTL: s, NearTTL: -s, LoadManyMax: 1, MaxBytes: 1 << 40, Errors: []error{nil}},
+	)
 	var bad *peercache.ConfigError
 	require.ErrorAs(t, err, &bad)
 	require.Len(t, bad.Faults, 6, "%q", bad.Faults)
@@ -215,7 +236,12 @@ func TestStartCopiesConfig(t *testing.T) {
 		ca := clustertest.NewAuthority(t)
 		nw := peercachetest.NewNetwork()
 		cfg := clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{
-			Join: []string{"10.0.0.2:7600"}, Secret: "secret a", AcceptSecrets: []string{"secret b"}, TLS: ca.Mutual(t, "10.0.0.1"),
+			Join: []string{
+				"10.0.0.2:7600",
+			},
+			Secret:        "secret a",
+			AcceptSecrets: []string{"secret b"},
+			TLS:           ca.Mutual(t, "10.0.0.1"),
 		})
 		cfg.TLS.NextProtos = []string{"h2", "mine"}
 		before := cfg
@@ -236,7 +262,12 @@ func TestStartCopiesConfig(t *testing.T) {
 		synctest.Wait()
 		require.Equal(t, "10.0.0.2:7600", n.Stats().Seeds[0].Addr)
 		other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.2:7600", peercache.Config{
-			Join: []string{"10.0.0.1:7600"}, Secret: "secret b", AcceptSecrets: []string{"secret a"}, TLS: ca.Mutual(t, "10.0.0.2"),
+			Join: []string{
+				"10.0.0.1:7600",
+			},
+			Secret:        "secret b",
+			AcceptSecrets: []string{"secret a"},
+			TLS:           ca.Mutual(t, "10.0.0.2"),
 		}))
 		clustertest.WaitAgreed(t, n, other)
 	})
@@ -306,7 +337,10 @@ func TestListenerThatIsNotTCP(t *testing.T) {
 	} {
 		inner, err := net.Listen("tcp", "127.0.0.1:0")
 		require.NoError(t, err)
-		n, err := peercache.Start(context.Background(), peercache.Config{Listener: unixAddrListener{inner, c.name}, Advertise: c.advertise})
+		n, err := peercache.Start(
+			context.Background(),
+			peercache.Config{Listener: unixAddrListener{inner, c.name}, Advertise: c.advertise},
+		)
 		if c.advertise != "" {
 			require.NoError(t, err)
 			require.Equal(t, c.advertise, n.Addr())

@@ -26,7 +26,10 @@ func ExampleStart() {
 		log.Fatal(err)
 	}
 	defer anna.Shutdown(ctx)
-	bert, err := peercache.Start(ctx, peercache.Config{Name: "bert", Listen: "127.0.0.1:0", Join: []string{anna.Addr()}})
+	bert, err := peercache.Start(
+		ctx,
+		peercache.Config{Name: "bert", Listen: "127.0.0.1:0", Join: []string{anna.Addr()}},
+	)
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -136,7 +139,10 @@ func ExampleConfig_events() {
 		log.Fatal(err)
 	}
 	defer anna.Close()
-	bert, err := peercache.Start(ctx, peercache.Config{Name: "bert", Listen: "127.0.0.1:0", Join: []string{anna.Addr()}})
+	bert, err := peercache.Start(
+		ctx,
+		peercache.Config{Name: "bert", Listen: "127.0.0.1:0", Join: []string{anna.Addr()}},
+	)
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -197,7 +203,10 @@ func ExampleNode_Shutdown() {
 			log.Fatal(err)
 		}
 	}
-	bert, err := peercache.Start(ctx, peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1, Join: []string{anna.Addr()}})
+	bert, err := peercache.Start(
+		ctx,
+		peercache.Config{Listen: "127.0.0.1:0", ReplicationFactor: 1, Join: []string{anna.Addr()}},
+	)
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -21,7 +21,11 @@ func FuzzServe(f *testing.F) {
 	n, err := Start(ctx, Config{MaxBytes: 1 << 20})
 	require.NoError(f, err)
 	f.Cleanup(func() { _ = n.Close() })
-	cache, err := New(n, "c", Options[string]{Load: func(_ context.Context, key string) (string, error) { return "value of " + key, nil }})
+	cache, err := New(
+		n,
+		"c",
+		Options[string]{Load: func(_ context.Context, key string) (string, error) { return "value of " + key, nil }},
+	)
 	require.NoError(f, err)
 	require.NoError(f, cache.Set(ctx, "here", "value"))
 	require.NoError(f, cache.Delete(ctx, "gone"))
@@ -30,7 +34,12 @@ func FuzzServe(f *testing.F) {
 	require.NoError(f, err)
 	w := &protocol.Write{Key: "here", OpID: 9, Value: []byte("later"), Cond: true, TTL: time.Minute}
 	get := protocol.Get{Mode: protocol.GetLoad, CanLoad: true, Cache: "c", Key: "here"}
-	delegated := protocol.DelegatedResult{Cache: "c", Key: "here", Flight: 7, Loaded: protocol.Loaded{Value: []byte("lent")}}
+	delegated := protocol.DelegatedResult{
+		Cache:  "c",
+		Key:    "here",
+		Flight: 7,
+		Loaded: protocol.Loaded{Value: []byte("lent")},
+	}
 	many := wire.AppendString(wire.AppendBool(nil, true), "c")
 	many = wire.AppendString(wire.AppendString(wire.AppendUvarint(many, 2), "here"), "absent")
 	var shards protocol.ShardSet

@@ -25,7 +25,11 @@ func TestMain(m *testing.M) {
 // their time sleeping, so they run in parallel.
 func TestCommand(t *testing.T) {
 	dir := t.TempDir()
-	if err := os.WriteFile(filepath.Join(dir, "tiny.arc"), []byte(strings.Repeat("1 500 0 0\n7 3 0 1\n", 20)), 0o666); err != nil {
+	if err := os.WriteFile(
+		filepath.Join(dir, "tiny.arc"),
+		[]byte(strings.Repeat("1 500 0 0\n7 3 0 1\n", 20)),
+		0o666,
+	); err != nil {
 		t.Fatal(err)
 	}
 	for _, s := range slices.Backward(sections()) { // start the slowest sections first
@@ -33,7 +37,12 @@ func TestCommand(t *testing.T) {
 			t.Parallel()
 			results := filepath.Join(dir, s.Name+".md")
 			var out, diag bytes.Buffer
-			err := command(t.Context(), []string{"-only", s.Name, "-quick", "-time", "2ms", "-rounds", "1", "-traces", dir, "-write", results}, &out, &diag)
+			err := command(
+				t.Context(),
+				[]string{"-only", s.Name, "-quick", "-time", "2ms", "-rounds", "1", "-traces", dir, "-write", results},
+				&out,
+				&diag,
+			)
 			if err != nil {
 				t.Fatal(err, diag.String())
 			}
@@ -54,7 +63,13 @@ func TestCommand(t *testing.T) {
 
 func TestSectionsAreListed(t *testing.T) {
 	var diag bytes.Buffer
-	if err := command(t.Context(), []string{"-h"}, nil, &diag); err != nil || !strings.Contains(diag.String(), "snapshot, restart") {
+	if err := command(
+		t.Context(),
+		[]string{"-h"},
+		nil,
+		&diag,
+	); err != nil ||
+		!strings.Contains(diag.String(), "snapshot, restart") {
 		t.Fatal(err, diag.String())
 	}
 	if err := command(t.Context(), []string{"-only", "snapshots"}, nil, &diag); err == nil {

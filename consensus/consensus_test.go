@@ -266,7 +266,15 @@ func TestReplicasAgree(t *testing.T) {
 			}
 		}
 		for id, m := range n.replicas {
-			require.True(t, strings.HasPrefix(longest, m.state), "seed %d: replica %d has %q, which is not a prefix of %q", seed, id, m.state, longest)
+			require.True(
+				t,
+				strings.HasPrefix(longest, m.state),
+				"seed %d: replica %d has %q, which is not a prefix of %q",
+				seed,
+				id,
+				m.state,
+				longest,
+			)
 		}
 		commands := strings.Fields(longest)
 		require.Greater(t, len(commands), 20, "seed %d", seed)

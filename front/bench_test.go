@@ -46,7 +46,11 @@ func newReplayConn(t testing.TB, request string) *conn {
 	s := &Server{Cache: cache}
 	s.initState()
 	t.Cleanup(func() { s.Close() })
-	return &conn{net: &replayConn{request: []byte(request), end: func() error { return errClosing }}, server: s, authenticated: true}
+	return &conn{
+		net:           &replayConn{request: []byte(request), end: func() error { return errClosing }},
+		server:        s,
+		authenticated: true,
+	}
 }
 
 const (

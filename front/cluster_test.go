@@ -132,7 +132,12 @@ func TestIncrIsAtomic(t *testing.T) {
 			})
 		}
 		wg.Wait()
-		requireReply(t, dial(t, c, 1), fmt.Sprintf("VALUE n 0 %d|%d|END", len(fmt.Sprint(clients*steps)), clients*steps), "get n")
+		requireReply(
+			t,
+			dial(t, c, 1),
+			fmt.Sprintf("VALUE n 0 %d|%d|END", len(fmt.Sprint(clients*steps)), clients*steps),
+			"get n",
+		)
 	})
 }
 

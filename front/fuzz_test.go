@@ -63,19 +63,39 @@ func fuzzServer(f *testing.F, protocols Protocol, file string, more ...string) {
 }
 
 func FuzzMemcached(f *testing.F) {
-	fuzzServer(f, Memcached, "testdata/memcached.txt", "set a 0 0 2000\r\n", "set a 0 0 4611686018427387904\r\n", strings.Repeat("get ", 1000))
+	fuzzServer(
+		f,
+		Memcached,
+		"testdata/memcached.txt",
+		"set a 0 0 2000\r\n",
+		"set a 0 0 4611686018427387904\r\n",
+		strings.Repeat("get ", 1000),
+	)
 }
 
 func FuzzRESP(f *testing.F) {
-	fuzzServer(f, RESP, "testdata/redis-server.txt", "*1\r\n$4611686018427387904\r\n", "*1000000\r\n$1\r\na\r\n", "*2\r\n$2000\r\n", strings.Repeat("*1\r\n", 1000))
+	fuzzServer(
+		f,
+		RESP,
+		"testdata/redis-server.txt",
+		"*1\r\n$4611686018427387904\r\n",
+		"*1000000\r\n$1\r\na\r\n",
+		"*2\r\n$2000\r\n",
+		strings.Repeat("*1\r\n", 1000),
+	)
 }
 
 func FuzzHTTP(f *testing.F) {
-	fuzzServer(f, HTTP, "", "GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\n\r\n",
+	fuzzServer(
+		f,
+		HTTP,
+		"",
+		"GET /v1/keys/a HTTP/1.1\r\nHost: localhost\r\n\r\n",
 		"PUT /v1/keys/a%2Fb HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\nCache-Control: max-age=5\r\n\r\nab",
 		"PUT /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\nIf-None-Match: *\r\n\r\n2\r\nab\r\n0\r\n\r\n",
 		"DELETE /v1/keys/a HTTP/1.1\r\nHost: localhost\r\nIf-Match: \"0000\"\r\n\r\n",
-		"POST /v1/mget HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n{\"keys\":[\"a\"]}")
+		"POST /v1/mget HTTP/1.1\r\nHost: localhost\r\nContent-Length: 14\r\n\r\n{\"keys\":[\"a\"]}",
+	)
 }
 
 // FuzzMatchGlob compares matchGlob with a simple recursive implementation.

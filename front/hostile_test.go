@@ -76,7 +76,16 @@ func TestClientThatNeverReads(t *testing.T) {
 	s := &Server{}
 	addr := startServer(t, s)
 	size := 1 << 20
-	require.Equal(t, "STORED\r\n", sendAndRead(t, addr, fmt.Sprintf("set a 0 0 %d\r\n%s\r\n", size, strings.Repeat("x", size)), func(r string) bool { return r != "" }))
+	require.Equal(
+		t,
+		"STORED\r\n",
+		sendAndRead(
+			t,
+			addr,
+			fmt.Sprintf("set a 0 0 %d\r\n%s\r\n", size, strings.Repeat("x", size)),
+			func(r string) bool { return r != "" },
+		),
+	)
 	var before, after runtime.MemStats
 	runtime.GC()
 	runtime.ReadMemStats(&before)

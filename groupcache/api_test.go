@@ -23,7 +23,9 @@ const (
 // compiler's export data.
 func loadPackages(t *testing.T, paths ...string) []*types.Package {
 	t.Helper()
-	list := exec.Command("go", append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, paths...)...)
+	list := exec.Command(
+		"go",
+		append([]string{"list", "-export", "-deps", "-f", "{{.ImportPath}} {{.Export}}"}, paths...)...)
 	list.Stderr = os.Stderr
 	out, err := list.Output()
 	require.NoError(t, err)
@@ -32,7 +34,11 @@ func loadPackages(t *testing.T, paths ...string) []*types.Package {
 		path, file, _ := strings.Cut(strings.TrimSpace(line), " ")
 		files[path] = file
 	}
-	from := importer.ForCompiler(token.NewFileSet(), "gc", func(path string) (io.ReadCloser, error) { return os.Open(files[path]) })
+	from := importer.ForCompiler(
+		token.NewFileSet(),
+		"gc",
+		func(path string) (io.ReadCloser, error) { return os.Open(files[path]) },
+	)
 	var packages []*types.Package
 	for _, path := range paths {
 		p, err := from.Import(path)
@@ -128,7 +134,11 @@ func members(lines map[string]string, name string, t types.Type, qualify types.Q
 				if _, byValue := lines[name+"."+method.Name()]; byPointer && byValue {
 					continue
 				}
-				lines[name+"."+method.Name()] = fmt.Sprintf("method of pointer %v: %s", byPointer, typeString(method.Type(), qualify))
+				lines[name+"."+method.Name()] = fmt.Sprintf(
+					"method of pointer %v: %s",
+					byPointer,
+					typeString(method.Type(), qualify),
+				)
 			}
 		}
 	}
@@ -139,7 +149,15 @@ func members(lines map[string]string, name string, t types.Type, qualify types.Q
 func TestExportsMatchOriginal(t *testing.T) {
 	for subpackage, minCount := range map[string]int{"": 60, "/lru": 10, "/consistenthash": 5, "/singleflight": 1, "/groupcachepb": 14} {
 		both := loadPackages(t, oldPath+subpackage, newPath+subpackage)
-		old, ours := exportedAPI(both[0], oldPath+subpackage, newPath+subpackage), exportedAPI(both[1], oldPath+subpackage, newPath+subpackage)
+		old, ours := exportedAPI(
+			both[0],
+			oldPath+subpackage,
+			newPath+subpackage,
+		), exportedAPI(
+			both[1],
+			oldPath+subpackage,
+			newPath+subpackage,
+		)
 		require.Greater(t, len(old), minCount, subpackage)
 		for name, want := range old {
 			require.Equal(t, want, ours[name], "%s %s", subpackage, name)
@@ -147,7 +165,12 @@ func TestExportsMatchOriginal(t *testing.T) {
 				continue
 			}
 			if object, ok := both[0].Scope().Lookup(name).(*types.TypeName); ok {
-				require.True(t, types.Identical(object.Type(), types.Unalias(both[1].Scope().Lookup(name).Type())), "%s should alias the original type", name)
+				require.True(
+					t,
+					types.Identical(object.Type(), types.Unalias(both[1].Scope().Lookup(name).Type())),
+					"%s should alias the original type",
+					name,
+				)
 			}
 		}
 		t.Logf("%q: %d identifiers, fields and methods, %d of them new", subpackage, len(ours), len(ours)-len(old))

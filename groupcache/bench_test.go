@@ -15,7 +15,9 @@ import (
 func BenchmarkGet(b *testing.B) {
 	const size = 100_000
 	value := make([]byte, 128)
-	getter := groupcache.GetterFunc(func(_ context.Context, _ string, dest groupcache.Sink) error { return dest.SetBytes(value) })
+	getter := groupcache.GetterFunc(
+		func(_ context.Context, _ string, dest groupcache.Sink) error { return dest.SetBytes(value) },
+	)
 	keys := make([]string, size)
 	for i := range keys {
 		keys[i] = fmt.Sprint("key-", i)

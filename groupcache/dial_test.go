@@ -73,10 +73,13 @@ func TestTLSPeers(t *testing.T) {
 					p := newProcess(t, nw, peers[i], nil)
 					p.pool.Configure(func(c *peercache.Config) { c.DialContext = nil })
 					p.pool.Transport = func(context.Context) http.RoundTripper {
-						return &http.Transport{TLSClientConfig: clientTLS, DialContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
-							dials.Add(1)
-							return nw.Host(p.addr).DialContext(ctx, network, addr)
-						}}
+						return &http.Transport{
+							TLSClientConfig: clientTLS,
+							DialContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
+								dials.Add(1)
+								return nw.Host(p.addr).DialContext(ctx, network, addr)
+							},
+						}
 					}
 					p.pool.Set(peers...)
 					listener, err := nw.Host(p.addr).Listen(p.addr)

@@ -43,7 +43,9 @@ func TestCallersShareALoad(t *testing.T) {
 		}), GroupOptions{})
 		message := r.newGroup("proto-group", 1<<20, GetterFunc(func(_ context.Context, key string, dest Sink) error {
 			fills.Add(1)
-			return dest.SetProto(&testpb.TestMessage{Name: proto.String("ECHO:" + <-release), City: proto.String("SOME-CITY")})
+			return dest.SetProto(
+				&testpb.TestMessage{Name: proto.String("ECHO:" + <-release), City: proto.String("SOME-CITY")},
+			)
 		}), GroupOptions{})
 
 		var wg sync.WaitGroup
@@ -200,9 +202,14 @@ func TestLargeValue(t *testing.T) {
 		require.EqualValues(t, 1, fills.Get())
 		require.EqualValues(t, 1, g.Stats.LocalLoads.Get())
 		require.Zero(t, g.Stats.LocalLoadErrs.Get())
-		require.Equal(t, "x", getString(t, r.newGroup("h", 1<<20, GetterFunc(func(_ context.Context, _ string, dest Sink) error {
-			return dest.SetString("x")
-		}), GroupOptions{}), strings.Repeat("k", 70_000)), "an oversized key should still be loaded")
+		require.Equal(
+			t,
+			"x",
+			getString(t, r.newGroup("h", 1<<20, GetterFunc(func(_ context.Context, _ string, dest Sink) error {
+				return dest.SetString("x")
+			}), GroupOptions{}), strings.Repeat("k", 70_000)),
+			"an oversized key should still be loaded",
+		)
 	})
 }
 
@@ -214,14 +221,28 @@ func TestGetterErrors(t *testing.T) {
 		origin.fail.Store(&getterErr)
 		for i := range 3 {
 			var s string
-			require.True(t, g.Get(t.Context(), "k", StringSink(&s)) == getterErr, "Get should return the getter's error unwrapped")
-			require.EqualValues(t, i+1, g.Stats.LocalLoadErrs.Get(), "errors should not be cached, so each Get loads once")
+			require.True(
+				t,
+				g.Get(t.Context(), "k", StringSink(&s)) == getterErr,
+				"Get should return the getter's error unwrapped",
+			)
+			require.EqualValues(
+				t,
+				i+1,
+				g.Stats.LocalLoadErrs.Get(),
+				"errors should not be cached, so each Get loads once",
+			)
 		}
 		origin.fail.Store(nil)
 		require.Equal(t, "ECHO:k", getString(t, g, "k"))
 
 		require.EqualError(t, g.Get(t.Context(), "k", nil), "groupcache: nil dest Sink")
-		panics := r.newGroup("panics", 1<<20, GetterFunc(func(context.Context, string, Sink) error { panic("oh") }), GroupOptions{})
+		panics := r.newGroup(
+			"panics",
+			1<<20,
+			GetterFunc(func(context.Context, string, Sink) error { panic("oh") }),
+			GroupOptions{},
+		)
 		var s string
 		require.ErrorContains(t, panics.Get(t.Context(), "k", StringSink(&s)), "getter panicked: oh")
 		require.EqualValues(t, 1, panics.Stats.LocalLoadErrs.Get())
@@ -302,7 +323,12 @@ func TestSinks(t *testing.T) {
 				require.Error(t, g.Get(ctx, "no message", ProtoSink(new(testpb.TestMessage))))
 			}
 		}
-		empty := r.newGroup("empty", 1<<20, GetterFunc(func(context.Context, string, Sink) error { return nil }), GroupOptions{})
+		empty := r.newGroup(
+			"empty",
+			1<<20,
+			GetterFunc(func(context.Context, string, Sink) error { return nil }),
+			GroupOptions{},
+		)
 		require.Empty(t, getString(t, empty, "k"), "a getter that sets no value should yield an empty string")
 		require.Panics(t, func() { ByteViewSink(nil) })
 		m := &testpb.TestMessage{Name: proto.String("n")}
@@ -323,20 +349,44 @@ func TestStatsAreAligned(t *testing.T) {
 func TestPanicsMatchOriginal(t *testing.T) {
 	withRegistry(t, func(t *testing.T, r *registry) {
 		r.newGroup("g", 1, new(echo), GroupOptions{})
-		require.PanicsWithValue(t, "duplicate registration of group g", func() { r.newGroup("g", 1, new(echo), GroupOptions{}) })
+		require.PanicsWithValue(
+			t,
+			"duplicate registration of group g",
+			func() { r.newGroup("g", 1, new(echo), GroupOptions{}) },
+		)
 		require.PanicsWithValue(t, "nil Getter", func() { r.newGroup("h", 1, nil, GroupOptions{}) })
 		p := r.newPool("http://10.0.0.1:8000", nil)
-		require.PanicsWithValue(t, "groupcache: NewHTTPPool must be called only once", func() { r.newPool("http://10.0.0.2:8000", nil) })
-		require.PanicsWithValue(t, "RegisterPeerPicker called more than once", func() { r.registerPicker(func(string) PeerPicker { return nil }) })
-		require.PanicsWithValue(t, "HTTPPool serving unexpected path: /other", func() { p.ServeHTTP(nil, request("/other")) })
+		require.PanicsWithValue(
+			t,
+			"groupcache: NewHTTPPool must be called only once",
+			func() { r.newPool("http://10.0.0.2:8000", nil) },
+		)
+		require.PanicsWithValue(
+			t,
+			"RegisterPeerPicker called more than once",
+			func() { r.registerPicker(func(string) PeerPicker { return nil }) },
+		)
+		require.PanicsWithValue(
+			t,
+			"HTTPPool serving unexpected path: /other",
+			func() { p.ServeHTTP(nil, request("/other")) },
+		)
 		for range 2 {
 			require.NotPanics(t, func() { r.group("g") }) // the panics left no mutex locked
 		}
 		other := newTestRegistry(t)
 		other.registerPicker(func(string) PeerPicker { return nil })
-		require.PanicsWithValue(t, "RegisterPeerPicker called more than once", func() { other.newPool("http://10.0.0.2:8000", nil) })
+		require.PanicsWithValue(
+			t,
+			"RegisterPeerPicker called more than once",
+			func() { other.newPool("http://10.0.0.2:8000", nil) },
+		)
 		for _, base := range []string{"no/slash/", "/a b/", "/a/../b/", "/ä/", "//"} {
-			require.Panics(t, func() { newTestRegistry(t).newPool("http://10.0.0.2:8000", &HTTPPoolOptions{BasePath: base}) }, base)
+			require.Panics(
+				t,
+				func() { newTestRegistry(t).newPool("http://10.0.0.2:8000", &HTTPPoolOptions{BasePath: base}) },
+				base,
+			)
 		}
 	})
 }
@@ -352,8 +402,16 @@ func TestHooks(t *testing.T) {
 		r.newGroup("a", 1, new(echo), GroupOptions{})
 		r.newGroup("b", 1, new(echo), GroupOptions{})
 		require.Equal(t, []string{"start", "a", "b"}, calls)
-		require.PanicsWithValue(t, "RegisterServerStart called more than once", func() { r.registerServerStart(func() {}) })
-		require.PanicsWithValue(t, "RegisterNewGroupHook called more than once", func() { r.registerNewGroupHook(func(*Group) {}) })
+		require.PanicsWithValue(
+			t,
+			"RegisterServerStart called more than once",
+			func() { r.registerServerStart(func() {}) },
+		)
+		require.PanicsWithValue(
+			t,
+			"RegisterNewGroupHook called more than once",
+			func() { r.registerNewGroupHook(func(*Group) {}) },
+		)
 	})
 }
 

@@ -178,7 +178,9 @@ func waitConverged(t testing.TB, processes ...*process) {
 			// groups move to that node, p.node returns the old client node,
 			// which already lists the new member, so the node's own state must
 			// be checked too.
-			if n.Self().State != peercache.MemberActive || len(n.Members()) != len(processes) || n.WaitReady(canceled) != nil || n.Stats().TableDigest != digest {
+			if n.Self().State != peercache.MemberActive || len(n.Members()) != len(processes) ||
+				n.WaitReady(canceled) != nil ||
+				n.Stats().TableDigest != digest {
 				return false
 			}
 		}

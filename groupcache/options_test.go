@@ -105,7 +105,11 @@ func TestGroupOptions(t *testing.T) {
 		require.ErrorContains(t, bad.Get(t.Context(), "k", StringSink(new(string))), `groupcache: group "bad"`)
 		require.Error(t, bad.Set(t.Context(), "k", nil))
 		near := r.newGroup("near", 1<<20, origin, GroupOptions{TTL: time.Second, NearTTL: time.Minute})
-		require.ErrorContains(t, near.Get(t.Context(), "k", StringSink(new(string))), "NearTTL: 1m0s is more than TTL, 1s")
+		require.ErrorContains(
+			t,
+			near.Get(t.Context(), "k", StringSink(new(string))),
+			"NearTTL: 1m0s is more than TTL, 1s",
+		)
 	})
 }
 
@@ -176,14 +180,27 @@ func TestRemoteGetterPanics(t *testing.T) {
 			p := newProcess(t, nw, urlOf(addrOf(i)), nil)
 			p.pool.Configure(func(c *peercache.Config) { c.Logger = slog.New(slog.NewTextHandler(&logs[i], nil)) })
 			p.pool.Set(urls(2)...)
-			groups = append(groups, p.r.newGroup("panics", 1<<20, GetterFunc(func(context.Context, string, Sink) error { panic(fmt.Sprint("in process ", i)) }), GroupOptions{}))
+			groups = append(
+				groups,
+				p.r.newGroup(
+					"panics",
+					1<<20,
+					GetterFunc(func(context.Context, string, Sink) error { panic(fmt.Sprint("in process ", i)) }),
+					GroupOptions{},
+				),
+			)
 			all = append(all, p.serve(p.pool))
 		}
 		waitConverged(t, all...)
 		const keys = 20
 		for i := range keys {
 			err := groups[0].Get(t.Context(), fmt.Sprint(i), StringSink(new(string)))
-			require.ErrorContains(t, err, "getter panicked: in process 0", "the error should come from the local getter")
+			require.ErrorContains(
+				t,
+				err,
+				"getter panicked: in process 0",
+				"the error should come from the local getter",
+			)
 		}
 		// Each panic in process 1 triggers a local retry, so process 0 logs a
 		// panic for every key.
@@ -331,7 +348,11 @@ func TestSecretsAreNeverPrinted(t *testing.T) {
 		p.pool.Set(urls(1)...)
 		p.serve(p.pool)
 		p.mustGet("k")
-		require.Equal(t, `groupcache.HTTPPool{Self:"http://10.0.0.1:8000" BasePath:"/_groupcache/"}`, fmt.Sprintf("%#v", p.pool))
+		require.Equal(
+			t,
+			`groupcache.HTTPPool{Self:"http://10.0.0.1:8000" BasePath:"/_groupcache/"}`,
+			fmt.Sprintf("%#v", p.pool),
+		)
 		p.kill() // stop goroutines that modify the pool
 		type program struct {
 			pool  *HTTPPool
@@ -368,7 +389,9 @@ func TestConfigure(t *testing.T) {
 		var all []*process
 		for i := range 3 {
 			p := newProcess(t, nw, urlOf(addrOf(i)), nil)
-			p.pool.Configure(func(c *peercache.Config) { c.Secret, c.ReplicationFactor, c.MaxBytes = "s3cret", 3, 1<<20 })
+			p.pool.Configure(
+				func(c *peercache.Config) { c.Secret, c.ReplicationFactor, c.MaxBytes = "s3cret", 3, 1<<20 },
+			)
 			p.pool.Set(urls(3)...)
 			all = append(all, p.serve(p.pool))
 		}
@@ -378,7 +401,11 @@ func TestConfigure(t *testing.T) {
 		require.Len(t, all[0].node().Owners(groupName, "k"), 3)
 		require.EqualValues(t, 9<<20, all[0].node().Stats().MaxBytes)
 		require.Empty(t, noSecret.node().Members())
-		require.PanicsWithValue(t, "groupcache: Configure called after Set", func() { all[0].pool.Configure(func(*peercache.Config) {}) })
+		require.PanicsWithValue(
+			t,
+			"groupcache: Configure called after Set",
+			func() { all[0].pool.Configure(func(*peercache.Config) {}) },
+		)
 
 		weak := newProcess(t, nw, "http://10.0.0.8:8000", nil)
 		weak.pool.Configure(func(c *peercache.Config) { c.Secret = "x" })

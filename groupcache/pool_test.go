@@ -86,7 +86,12 @@ func TestWithoutPeers(t *testing.T) {
 				before := p.node()
 				p.pool.Set(peers...)
 				synctest.Wait()
-				require.Equal(t, len(peers) > 0, errors.Is(before.WaitReady(t.Context()), peercache.ErrClosed), "the standalone node should be closed once there are peers")
+				require.Equal(
+					t,
+					len(peers) > 0,
+					errors.Is(before.WaitReady(t.Context()), peercache.ErrClosed),
+					"the standalone node should be closed once there are peers",
+				)
 				for range 5 {
 					p.mustGet("k")
 					time.Sleep(time.Second)

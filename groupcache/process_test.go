@@ -107,13 +107,17 @@ func runOldChild() {
 	self, all := childURLs()
 	pool := original.NewHTTPPool(self)
 	pool.Set(all...)
-	group := original.NewGroup("things", 8<<20, original.GetterFunc(func(_ context.Context, key string, dest original.Sink) error {
-		value, err := origin(key)
-		if err != nil {
-			return err
-		}
-		return dest.SetString(value)
-	}))
+	group := original.NewGroup(
+		"things",
+		8<<20,
+		original.GetterFunc(func(_ context.Context, key string, dest original.Sink) error {
+			value, err := origin(key)
+			if err != nil {
+				return err
+			}
+			return dest.SetString(value)
+		}),
+	)
 	serveChild(self, func(ctx context.Context, key string) (value string, err error) {
 		err = group.Get(ctx, key, original.StringSink(&value))
 		return value, err
@@ -124,13 +128,17 @@ func runNewChild() {
 	self, all := childURLs()
 	pool := groupcache.NewHTTPPool(self)
 	pool.Set(all...)
-	group := groupcache.NewGroup("things", 8<<20, groupcache.GetterFunc(func(_ context.Context, key string, dest groupcache.Sink) error {
-		value, err := origin(key)
-		if err != nil {
-			return err
-		}
-		return dest.SetString(value)
-	}))
+	group := groupcache.NewGroup(
+		"things",
+		8<<20,
+		groupcache.GetterFunc(func(_ context.Context, key string, dest groupcache.Sink) error {
+			value, err := origin(key)
+			if err != nil {
+				return err
+			}
+			return dest.SetString(value)
+		}),
+	)
 	http.HandleFunc("/members", func(w http.ResponseWriter, _ *http.Request) {
 		canceled, cancel := context.WithCancel(context.Background())
 		cancel()
@@ -256,7 +264,26 @@ func loadCount(children ...*child) (n int) {
 }
 
 var mixedKeys = []string{
-	"plain", "", "a b", "a+b", "a%20b", "%", "100%", "a/b", "/", "a//b", "?", "a?b=c&d", "#", "\xff", "\xff\xfe/\x80", "ä", "日本語", ";", "~", " ",
+	"plain",
+	"",
+	"a b",
+	"a+b",
+	"a%20b",
+	"%",
+	"100%",
+	"a/b",
+	"/",
+	"a//b",
+	"?",
+	"a?b=c&d",
+	"#",
+	"\xff",
+	"\xff\xfe/\x80",
+	"ä",
+	"日本語",
+	";",
+	"~",
+	" ",
 }
 
 // In a fleet of two old and two new processes, every process returns the right
@@ -335,7 +362,12 @@ func TestMixedFleet(t *testing.T) {
 			c.mustGet(key)
 		}
 	}
-	require.LessOrEqual(t, loadCount(all[:2]...), maxExtraLoads, "replaced processes should receive their keys by shard transfer")
+	require.LessOrEqual(
+		t,
+		loadCount(all[:2]...),
+		maxExtraLoads,
+		"replaced processes should receive their keys by shard transfer",
+	)
 }
 
 // No key is reloaded after one of three real processes is killed.

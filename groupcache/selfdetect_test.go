@@ -39,7 +39,15 @@ func mustGetFast(t *testing.T, p *process, key string) {
 	require.Less(t, time.Since(start), fastGetLimit)
 }
 
-var wrongURLs = []string{":8000", "10.0.0.1:8000", "http://localhost:8000", "http://10.0.0.1", "https://cache.example:8000/", "", "me"}
+var wrongURLs = []string{
+	":8000",
+	"10.0.0.1:8000",
+	"http://localhost:8000",
+	"http://10.0.0.1",
+	"https://cache.example:8000/",
+	"",
+	"me",
+}
 
 // A process whose self URL differs from its URL in the peer list serves Gets
 // without delay, joins under the listed URL, and reports the mismatch in Err.
@@ -61,7 +69,14 @@ func TestDetectsSelfUnderOtherURL(t *testing.T) {
 						mustGetFast(t, p, fmt.Sprint(i))
 					}
 					eventually(t, "Err reports the URL mismatch", func() bool { return p.pool.Err() != nil })
-					require.EqualError(t, p.pool.Err(), fmt.Sprintf("groupcache: NewHTTPPool: self %q is not in the peer list, but http://10.0.0.1:8000 leads to this process; pass the same URL to NewHTTPPool and Set", self))
+					require.EqualError(
+						t,
+						p.pool.Err(),
+						fmt.Sprintf(
+							"groupcache: NewHTTPPool: self %q is not in the peer list, but http://10.0.0.1:8000 leads to this process; pass the same URL to NewHTTPPool and Set",
+							self,
+						),
+					)
 					eventually(t, "process joined as a member", func() bool { return p.node().Addr() == addrOf(0) })
 					p.mustGet("kept")
 					before := loads(p)
@@ -127,7 +142,11 @@ func TestSelfIsNotAURL(t *testing.T) {
 		p.serve(p.pool)
 		p.pool.Set(":8000")
 		mustGetFast(t, p, "a")
-		require.EqualError(t, p.pool.Err(), `groupcache: NewHTTPPool: self ":8000" is not a valid base URL; use the URL at which peers reach this process, such as http://10.0.0.1:8000`)
+		require.EqualError(
+			t,
+			p.pool.Err(),
+			`groupcache: NewHTTPPool: self ":8000" is not a valid base URL; use the URL at which peers reach this process, such as http://10.0.0.1:8000`,
+		)
 		p.pool.Set(":8000", urlOf(addrOf(1)))
 		mustGetFast(t, p, "b")
 		require.Error(t, p.pool.Err())

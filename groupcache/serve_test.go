@@ -31,8 +31,43 @@ func decode(t testing.TB, body []byte) string {
 
 // escapedKeys are keys that exercise URL escaping and path cleaning.
 var escapedKeys = []string{
-	"plain", "", " ", "a b", "a+b", "a%20b", "%", "%%", "100%", "a/b", "/", "//", "a//b", "/a/", "?", "a?b=c&d", "#", "a#b", ";", "=",
-	"\xff", "\xff\xfe/\x80", "\x00", "line\nline", "ä", "日本語", "a\\b", "\"", "'", "<>", "..", ".", "a/../b", "~", "*", ":", "@",
+	"plain",
+	"",
+	" ",
+	"a b",
+	"a+b",
+	"a%20b",
+	"%",
+	"%%",
+	"100%",
+	"a/b",
+	"/",
+	"//",
+	"a//b",
+	"/a/",
+	"?",
+	"a?b=c&d",
+	"#",
+	"a#b",
+	";",
+	"=",
+	"\xff",
+	"\xff\xfe/\x80",
+	"\x00",
+	"line\nline",
+	"ä",
+	"日本語",
+	"a\\b",
+	"\"",
+	"'",
+	"<>",
+	"..",
+	".",
+	"a/../b",
+	"~",
+	"*",
+	":",
+	"@",
 }
 
 // Legacy protocol requests get the same responses as from golang/groupcache.
@@ -73,7 +108,12 @@ func TestLegacyProtocol(t *testing.T) {
 				require.Equal(t, "ECHO:"+key, decode(t, w.Body.Bytes()))
 			}
 		}
-		require.Equal(t, "ECHO:a/b", decode(t, serve("/_groupcache/g/a/b").Body.Bytes()), "an unescaped slash should be part of the key")
+		require.Equal(
+			t,
+			"ECHO:a/b",
+			decode(t, serve("/_groupcache/g/a/b").Body.Bytes()),
+			"an unescaped slash should be part of the key",
+		)
 
 		upgrade := request("/_groupcache/v1/connect")
 		upgrade.Header.Set("Upgrade", "peercache/1")
@@ -114,7 +154,12 @@ func TestLegacyProtocolWithSecret(t *testing.T) {
 						require.Contains(t, w.Body.String(), "HTTPPool.AllowOld")
 						require.NotContains(t, w.Body.String(), "ECHO")
 					}
-					require.EqualValues(t, map[bool]int{true: 2, false: 1}[open], loads(p), "rejected requests should not trigger loads")
+					require.EqualValues(
+						t,
+						map[bool]int{true: 2, false: 1}[open],
+						loads(p),
+						"rejected requests should not trigger loads",
+					)
 					require.EqualValues(t, map[bool]int{true: 2, false: 0}[open], p.group.Stats.ServerRequests.Get())
 
 					p.pool.Set(urlOf(addrOf(1)))
@@ -182,9 +227,13 @@ func TestOriginalAsClient(t *testing.T) {
 		transport := &http.Transport{DialContext: nw.DialContext, DisableKeepAlives: true}
 		old.Transport = func(context.Context) http.RoundTripper { return transport }
 		old.Set(urls(3)...)
-		group := original.NewGroup(groupName, 0, original.GetterFunc(func(_ context.Context, key string, dest original.Sink) error {
-			return fmt.Errorf("old process fell back to loading %q locally", key)
-		}))
+		group := original.NewGroup(
+			groupName,
+			0,
+			original.GetterFunc(func(_ context.Context, key string, dest original.Sink) error {
+				return fmt.Errorf("old process fell back to loading %q locally", key)
+			}),
+		)
 		for _, key := range escapedKeys {
 			var s string
 			err := group.Get(t.Context(), key, original.StringSink(&s))
@@ -236,7 +285,11 @@ func TestPickPeer(t *testing.T) {
 			require.NoError(t, peer.Get(t.Context(), &pb.GetRequest{Group: &name, Key: &key}, &out))
 			require.Equal(t, "ECHO:"+key, string(out.Value))
 			name = "none"
-			require.ErrorContains(t, peer.Get(t.Context(), &pb.GetRequest{Group: &name, Key: &key}, &out), "404 Not Found")
+			require.ErrorContains(
+				t,
+				peer.Get(t.Context(), &pb.GetRequest{Group: &name, Key: &key}, &out),
+				"404 Not Found",
+			)
 		}
 		require.True(t, mine > 5 && mine < 70, mine)
 		require.Positive(t, other.group.Stats.ServerRequests.Get())

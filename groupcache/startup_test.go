@@ -23,16 +23,19 @@ func TestColdKeyDuringClusterStartup(t *testing.T) {
 	for _, size := range sizes {
 		for _, stagger := range []time.Duration{0, 7 * time.Millisecond, 40 * time.Millisecond} {
 			for _, target := range []int{0, size - 1} {
-				t.Run(fmt.Sprint(size, " processes, ", stagger, " apart, reading from process ", target), func(t *testing.T) {
-					for delay := time.Duration(0); delay < 300*time.Millisecond; delay += 46 * time.Millisecond {
-						synctest.Test(t, func(t *testing.T) {
-							loads := countColdLoads(t, size, target, stagger, delay)
-							if loads != 1 {
-								t.Errorf("delay %v: got %d loads, want 1", delay, loads)
-							}
-						})
-					}
-				})
+				t.Run(
+					fmt.Sprint(size, " processes, ", stagger, " apart, reading from process ", target),
+					func(t *testing.T) {
+						for delay := time.Duration(0); delay < 300*time.Millisecond; delay += 46 * time.Millisecond {
+							synctest.Test(t, func(t *testing.T) {
+								loads := countColdLoads(t, size, target, stagger, delay)
+								if loads != 1 {
+									t.Errorf("delay %v: got %d loads, want 1", delay, loads)
+								}
+							})
+						}
+					},
+				)
 			}
 		}
 	}

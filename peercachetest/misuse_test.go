@@ -28,19 +28,44 @@ func fatalMessage(misuse func()) (text string) {
 }
 
 func TestMisuseMessages(t *testing.T) {
-	require.Contains(t, fatalMessage(func() { peercachetest.NewCluster(fatalRecorder{t}, 1) }), "call it within synctest.Test")
+	require.Contains(
+		t,
+		fatalMessage(func() { peercachetest.NewCluster(fatalRecorder{t}, 1) }),
+		"call it within synctest.Test",
+	)
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(fatalRecorder{t}, 2)
-		require.Contains(t, fatalMessage(func() { c.Kill(2) }), "Kill(2): node index out of range; the cluster has 2 nodes")
+		require.Contains(
+			t,
+			fatalMessage(func() { c.Kill(2) }),
+			"Kill(2): node index out of range; the cluster has 2 nodes",
+		)
 		require.Contains(t, fatalMessage(func() { c.Start(1) }), "node 1 cannot listen and may already be running")
 		c.Start(3)
-		require.Contains(t, fatalMessage(func() { c.Shutdown(2) }), "Shutdown(2): node was never started; call Start first")
+		require.Contains(
+			t,
+			fatalMessage(func() { c.Shutdown(2) }),
+			"Shutdown(2): node was never started; call Start first",
+		)
 		require.Contains(t, fatalMessage(func() { c.Start(-1) }), "node index must not be negative")
 		c.Kill(1)
-		require.Contains(t, fatalMessage(func() { c.Kill(1) }), "Kill(1): node is not running; call Start to restart it")
+		require.Contains(
+			t,
+			fatalMessage(func() { c.Kill(1) }),
+			"Kill(1): node is not running; call Start to restart it",
+		)
 		require.Contains(t, fatalMessage(func() { c.Network.Heal("node-0", c.Host(0)) }), `unknown host "node-0"`)
-		require.Contains(t, fatalMessage(func() { c.Network.Cut("node-0", c.Host(1)) }), `unknown host "node-0"; use Cluster.Host(i)`)
-		require.Contains(t, fatalMessage(func() { c.Network.Cut("node-0", c.Host(1)) }), "misuse_test.go:", "the message should include the caller's location")
+		require.Contains(
+			t,
+			fatalMessage(func() { c.Network.Cut("node-0", c.Host(1)) }),
+			`unknown host "node-0"; use Cluster.Host(i)`,
+		)
+		require.Contains(
+			t,
+			fatalMessage(func() { c.Network.Cut("node-0", c.Host(1)) }),
+			"misuse_test.go:",
+			"the message should include the caller's location",
+		)
 		require.Contains(t, fatalMessage(func() { c.Network.Host("node-0").Pause() }), `unknown host "node-0"`)
 	})
 }

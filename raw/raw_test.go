@@ -79,7 +79,11 @@ func TestConstructedValueIsStoredAsBytes(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "bytes: v", got.String())
 		_, err = raw.Decode[user](got, nil)
-		require.EqualError(t, err, "raw: decode: value was encoded as bytes, but this cache decodes JSON; use the same value type and Options.Codec on all members")
+		require.EqualError(
+			t,
+			err,
+			"raw: decode: value was encoded as bytes, but this cache decodes JSON; use the same value type and Options.Codec on all members",
+		)
 		_, err = raw.Decode[any](got, nil)
 		require.ErrorContains(t, err, "need Options.Codec")
 	})

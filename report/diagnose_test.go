@@ -12,7 +12,13 @@ func healthyCluster() *Cluster {
 	now := time.Unix(1_700_000_000, 0)
 	c := &Cluster{Time: now, By: "1"}
 	for _, id := range []string{"1", "2", "3"} {
-		m := Member{ID: id, Name: "c-" + id, State: "active", Started: now.Add(-time.Hour), Node: &Node{Digest: "a", Members: 3, ViewAgeMs: 60_000}}
+		m := Member{
+			ID:      id,
+			Name:    "c-" + id,
+			State:   "active",
+			Started: now.Add(-time.Hour),
+			Node:    &Node{Digest: "a", Members: 3, ViewAgeMs: 60_000},
+		}
 		for _, other := range []string{"1", "2", "3"} {
 			if other != id {
 				m.Node.Peers = append(m.Node.Peers, Peer{ID: other, Connected: true, LastHeard: now})
@@ -146,7 +152,13 @@ func TestGroup(t *testing.T) {
 	c := healthyCluster()
 	require.Empty(t, c.AboutGroup())
 	for i := range c.Members {
-		c.Members[i].Node.Group = &Group{Generation: "7", Epoch: 4, Leader: "2", Voters: []string{"1", "2", "3"}, LeaseMs: 900}
+		c.Members[i].Node.Group = &Group{
+			Generation: "7",
+			Epoch:      4,
+			Leader:     "2",
+			Voters:     []string{"1", "2", "3"},
+			LeaseMs:    900,
+		}
 	}
 	require.Empty(t, Diagnose(c))
 	require.Equal(t, "Linearizable caches: epoch 4; leader: c-2; voters: c-1, c-2 and c-3.", c.AboutGroup())

@@ -45,14 +45,21 @@ func file(t testing.TB, secret string, shards, entries, size int) []byte {
 	entryCodec := protocol.NewEntryCodec(fixedClock{}, 0)
 	for n := range shards {
 		s := &snapfile.Shard{Number: n, Time: written, VersionVector: []version.VectorEntry{{Origin: 7, UpTo: 9}}}
-		s.Watermarks = protocol.SyncWatermarks{GC: version.Watermarks{All: versionAt(1)}, Clear: map[string]version.Version{"a": versionAt(2)}}
+		s.Watermarks = protocol.SyncWatermarks{
+			GC:    version.Watermarks{All: versionAt(1)},
+			Clear: map[string]version.Version{"a": versionAt(2)},
+		}
 		for i := range entries {
 			value := make([]byte, size)
 			for k := range value {
 				value[k] = byte(random.Uint32())
 			}
 			rec := &protocol.SyncRecord{Kind: protocol.SyncEntry, Cache: "a", Key: fmt.Sprint("k", n, ".", i)}
-			rec.Entry = protocol.Entry{Order: version.OfWrite(versionAt(i)), Value: value, Expires: time.Hour + time.Minute}
+			rec.Entry = protocol.Entry{
+				Order:   version.OfWrite(versionAt(i)),
+				Value:   value,
+				Expires: time.Hour + time.Minute,
+			}
 			if i%4 == 3 {
 				rec.Entry.Flags, rec.Entry.Value = protocol.FlagTombstone, nil
 			}
@@ -162,7 +169,11 @@ func TestTruncatedFile(t *testing.T) {
 		if errors.As(err, &damage) {
 			require.EqualValues(t, n, damage.Offset)
 			require.Equal(t, len(keys)/3, damage.Shards)
-			require.Contains(t, err.Error(), fmt.Sprintf("truncated at byte %d, after %d intact shards", n, len(keys)/3))
+			require.Contains(
+				t,
+				err.Error(),
+				fmt.Sprintf("truncated at byte %d, after %d intact shards", n, len(keys)/3),
+			)
 		} else {
 			require.Less(t, n, 4, err)
 		}

@@ -62,7 +62,10 @@ func TestPage(t *testing.T) {
 		// The page must not use anything that its Content-Security-Policy
 		// blocks.
 		require.Contains(t, w.Header().Get("Content-Security-Policy"), "default-src 'self'")
-		require.Empty(t, regexp.MustCompile(`(?i)<style|<script>|\sstyle=|\son[a-z]+=|javascript:|https?://`).FindString(text))
+		require.Empty(
+			t,
+			regexp.MustCompile(`(?i)<style|<script>|\sstyle=|\son[a-z]+=|javascript:|https?://`).FindString(text),
+		)
 
 		for _, file := range regexp.MustCompile(`"(\?file=[^"]+)"`).FindAllStringSubmatch(text, -1) {
 			w := request(page, "GET", "/any/path"+strings.ReplaceAll(file[1], "&amp;", "&"))

@@ -51,7 +51,10 @@ var stalledClients = []stalledClient{
 		if err != nil {
 			return nil
 		}
-		fmt.Fprintf(conn, "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n")
+		fmt.Fprintf(
+			conn,
+			"GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n",
+		)
 		conn.Read(make([]byte, 1<<10))
 		return conn
 	}},
@@ -136,11 +139,24 @@ func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
 						require.LessOrEqual(t, unauthenticated, peer.MaxPerAddress)
 					}
 					if crowd.hosts > 0 && !crowd.again {
-						require.Equal(t, min(crowd.hosts*peer.MaxPerAddress, peer.MaxUnauthenticated), unauthenticated, "all admission slots should be in use")
+						require.Equal(
+							t,
+							min(crowd.hosts*peer.MaxPerAddress, peer.MaxUnauthenticated),
+							unauthenticated,
+							"all admission slots should be in use",
+						)
 					}
 
 					start := time.Now()
-					late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, crowd.from+":7600", peercache.Config{Secret: secret, Join: []string{c.Addr(0)}}))
+					late := clustertest.StartNode(
+						t,
+						clustertest.ListenAt(
+							t,
+							c.Network,
+							crowd.from+":7600",
+							peercache.Config{Secret: secret, Join: []string{c.Addr(0)}},
+						),
+					)
 					require.NoError(t, late.Stats().Seeds[0].Err)
 					require.Len(t, late.Members(), 4, "the peer should have joined when Start returns")
 					require.Less(t, time.Since(start), time.Second, "the flood should not delay the join")
@@ -152,7 +168,12 @@ func TestConnectionFloodDoesNotBlockPeers(t *testing.T) {
 					}
 					stop()
 					l.finish(t)
-					require.LessOrEqual(t, c.Nodes[1].Stats().Views, views+2, "only the new peer's join and activation should change the view")
+					require.LessOrEqual(
+						t,
+						c.Nodes[1].Stats().Views,
+						views+2,
+						"only the new peer's join and activation should change the view",
+					)
 				})
 			})
 		}
@@ -265,7 +286,10 @@ func TestNonMemberConnectionsAreEvictedFirst(t *testing.T) {
 				require.GreaterOrEqual(t, broken.Load(), int64(2*limit))
 				_, inbound := clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, inbound, limit)
-				late := clustertest.StartNode(t, clustertest.ListenAt(t, c.Network, "10.0.1.1:7600", peercache.Config{Join: []string{c.Addr(0)}}))
+				late := clustertest.StartNode(
+					t,
+					clustertest.ListenAt(t, c.Network, "10.0.1.1:7600", peercache.Config{Join: []string{c.Addr(0)}}),
+				)
 				require.Len(t, late.Members(), 4)
 				clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], c.Nodes[2], late)
 				l.finish(t)
@@ -294,7 +318,10 @@ func TestConnectionFloodOnLoopback(t *testing.T) {
 				require.NoError(t, err)
 				defer conn.Close()
 			}
-			late := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Secret: secret, Join: []string{n.Addr()}})
+			late := clustertest.StartNode(
+				t,
+				peercache.Config{Listen: "127.0.0.1:0", Secret: secret, Join: []string{n.Addr()}},
+			)
 			require.NoError(t, late.Stats().Seeds[0].Err)
 			require.Len(t, late.Members(), 2, "the peer should have joined when Start returns")
 			clustertest.WaitAgreed(t, n, late)

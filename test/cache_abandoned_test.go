@@ -56,7 +56,15 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 				ctx := t.Context()
 				_, dirs := snapshotDirs(t, 2*o.every)
 				c := peercachetest.NewCluster(t, 3, dirs, func(_ int, cfg *peercache.Config) { cfg.MaxBytes = 1 << 20 })
-				kept, cleared := clustertest.NewStore(t, c.Nodes[1], "kept"), clustertest.NewStore(t, c.Nodes[1], "cleared")
+				kept, cleared := clustertest.NewStore(
+					t,
+					c.Nodes[1],
+					"kept",
+				), clustertest.NewStore(
+					t,
+					c.Nodes[1],
+					"cleared",
+				)
 				// Open the cache on node 2 as well, so that node 2 does not treat
 				// it as abandoned.
 				clustertest.NewStore(t, c.Nodes[2], "cleared")
@@ -68,7 +76,10 @@ func TestDroppedWatermarksAffectNoOtherCache(t *testing.T) {
 				require.NoError(t, cleared.Clear(ctx))
 				want := 300
 				if o.name == "partition" {
-					require.NoError(t, clustertest.NewStore(t, c.Nodes[0], "kept").Set(ctx, "written on the other side", "v"))
+					require.NoError(
+						t,
+						clustertest.NewStore(t, c.Nodes[0], "kept").Set(ctx, "written on the other side", "v"),
+					)
 					want++
 				}
 				time.Sleep(time.Second)

@@ -40,7 +40,13 @@ func TestMissesAreFastWhileOwnerIsPaused(t *testing.T) {
 			for i := range count {
 				callers.Go(func() {
 					start := time.Now()
-					if _, err := all[[]int{0, 1, 3, 4}[i%4]].Get(t.Context(), fmt.Sprint(i)); !errors.Is(err, peercache.ErrNotFound) {
+					if _, err := all[[]int{0, 1, 3, 4}[i%4]].Get(
+						t.Context(),
+						fmt.Sprint(i),
+					); !errors.Is(
+						err,
+						peercache.ErrNotFound,
+					) {
 						t.Errorf("key %d: %v", i, err)
 					}
 					if took := time.Since(start); took > 400*time.Millisecond {
@@ -66,7 +72,10 @@ func TestReplicaDoesNotNearCacheDeletedValue(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		all, key := clustertest.NewCaches(t, c, peercache.Options[string]{}), clustertest.KeysOf(c, 1, 0, 1)[0]
 		require.NoError(t, all[0].Set(t.Context(), key, "old"))
-		deleted := protocol.Entry{Flags: protocol.FlagTombstone, Order: version.OfWrite(clustertest.InternalsOf(c.Nodes[1]).Local.HLC.Next())}
+		deleted := protocol.Entry{
+			Flags: protocol.FlagTombstone,
+			Order: version.OfWrite(clustertest.InternalsOf(c.Nodes[1]).Local.HLC.Next()),
+		}
 		applyDelete := func(n clustertest.Internals) {
 			_, _, err := n.Store.Apply(n.Namespace("things"), key, deleted, store.FromRequest)
 			require.NoError(t, err)

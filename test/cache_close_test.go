@@ -169,10 +169,14 @@ func TestCacheCloseCancelsLoads(t *testing.T) {
 		require.EqualValues(t, 1, quick.Calls.Load())
 
 		stuck := make(chan struct{})
-		stubborn, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{Load: func(context.Context, string) (int, error) {
-			<-stuck
-			return 1, nil
-		}})
+		stubborn, err := peercache.New(
+			c.Nodes[0],
+			"things",
+			peercache.Options[int]{Load: func(context.Context, string) (int, error) {
+				<-stuck
+				return 1, nil
+			}},
+		)
 		require.NoError(t, err)
 		key = clustertest.KeysOf(c, 2, 0)[1]
 		wg.Go(func() {

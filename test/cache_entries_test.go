@@ -175,10 +175,22 @@ func TestWriteVersions(t *testing.T) {
 			require.NoError(t, err)
 			require.Len(t, entries, 1)
 			require.Equal(t, made, entries[key].Version)
-			require.NoError(t, all[i%3].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil }, peercache.ReportVersion(&changed)))
+			require.NoError(
+				t,
+				all[i%3].Update(
+					ctx,
+					key,
+					func(old string, _ bool) (string, error) { return old + "2", nil },
+					peercache.ReportVersion(&changed),
+				),
+			)
 			require.Positive(t, changed.Compare(made))
 			before := made
-			require.ErrorIs(t, all[i%3].Set(ctx, key, "3", peercache.IfVersion(made), peercache.ReportVersion(&made)), peercache.ErrConflict)
+			require.ErrorIs(
+				t,
+				all[i%3].Set(ctx, key, "3", peercache.IfVersion(made), peercache.ReportVersion(&made)),
+				peercache.ErrConflict,
+			)
 			require.Equal(t, before, made)
 			require.ErrorIs(t, all[i%3].DeleteVersion(ctx, key, made), peercache.ErrConflict)
 			require.NoError(t, all[i%3].DeleteVersion(ctx, key, changed))

@@ -21,7 +21,11 @@ import (
 // and the condition is based on the value read from the replica.
 func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.MaxBytes = []int64{1 << 20, 64 << 20}[i] })
+		c := peercachetest.NewCluster(
+			t,
+			2,
+			func(i int, cfg *peercache.Config) { cfg.MaxBytes = []int64{1 << 20, 64 << 20}[i] },
+		)
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		for n, changed := 0, 0; changed < 20; n++ {
 			require.Less(t, n, 1000, "too few keys are evicted")
@@ -33,7 +37,10 @@ func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 			// Write more data than node 0 can hold. Node 1 has capacity for all
 			// of it.
 			for i := range 120 {
-				require.NoError(t, all[0].Set(t.Context(), fmt.Sprint("other ", (n*120+i)%3000), strings.Repeat("v", 10_000)))
+				require.NoError(
+					t,
+					all[0].Set(t.Context(), fmt.Sprint("other ", (n*120+i)%3000), strings.Repeat("v", 10_000)),
+				)
 			}
 			if c.Nodes[1].InspectKey(t.Context(), "things", key)[0].State == "value" {
 				continue // Some entries escape eviction even though they are never read.
@@ -42,15 +49,24 @@ func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 			switch changed % 3 {
 			case 0:
-				require.NoError(t, all[1].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil }))
+				require.NoError(
+					t,
+					all[1].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil }),
+				)
 			case 1:
 				e, ok, err := all[1].LookupEntry(ctx, key)
 				require.NoError(t, err)
 				require.True(t, ok)
-				require.NoError(t, all[1].Set(ctx, key, e.Value+"2", peercache.IfVersion(e.Version), peercache.KeepTTL()))
+				require.NoError(
+					t,
+					all[1].Set(ctx, key, e.Value+"2", peercache.IfVersion(e.Version), peercache.KeepTTL()),
+				)
 			case 2:
 				require.NoError(t, all[1].Touch(ctx, key, time.Hour))
-				require.NoError(t, all[1].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil }))
+				require.NoError(
+					t,
+					all[1].Update(ctx, key, func(old string, _ bool) (string, error) { return old + "2", nil }),
+				)
 			}
 			cancel()
 			e, ok, err := all[1].LookupEntry(t.Context(), key)
@@ -64,7 +80,11 @@ func TestConditionalWriteAfterEvictionOnPrimary(t *testing.T) {
 
 // setAndEvictOnPrimary writes a key and then evicts it from its primary, node
 // 0, leaving it on node 1. It returns the key and its version.
-func setAndEvictOnPrimary(t *testing.T, c *peercachetest.Cluster, cache *peercache.Cache[string]) (key string, v peercache.Version) {
+func setAndEvictOnPrimary(
+	t *testing.T,
+	c *peercachetest.Cluster,
+	cache *peercache.Cache[string],
+) (key string, v peercache.Version) {
 	key = clustertest.KeyOf(c, 0, 1)
 	require.NoError(t, cache.Set(t.Context(), key, "first"))
 	e, _, err := cache.LookupEntry(t.Context(), key)

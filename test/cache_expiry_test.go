@@ -167,7 +167,11 @@ func TestNegativeTTL(t *testing.T) {
 				time.Sleep(ttl + time.Millisecond)
 				gets()
 				require.EqualValues(t, 2, loads.Load())
-				require.NoError(t, all[2].Set(ctx, key, "there", peercache.IfAbsent()), "IfAbsent should succeed on a cached miss")
+				require.NoError(
+					t,
+					all[2].Set(ctx, key, "there", peercache.IfAbsent()),
+					"IfAbsent should succeed on a cached miss",
+				)
 				v, err := all[1].Get(ctx, key)
 				require.NoError(t, err)
 				require.Equal(t, "there", v)

@@ -123,9 +123,11 @@ func TestCallsSurviveDeathOfAllOwners(t *testing.T) {
 			return err
 		}},
 	}
-	clearing := map[string]call{"Clear": {false, func(ctx context.Context, cache *peercache.Cache[string], _ string) error {
-		return cache.Clear(ctx)
-	}}}
+	clearing := map[string]call{
+		"Clear": {false, func(ctx context.Context, cache *peercache.Cache[string], _ string) error {
+			return cache.Clear(ctx)
+		}},
+	}
 	// Conditional writes are tested only with killed owners. An owner that
 	// vanishes may have applied the write, which leaves the outcome unknown.
 	conditional := map[string]call{

@@ -221,7 +221,12 @@ func TestJoinerReadsMissedWriteFromPeer(t *testing.T) {
 				c.Vanish(0)
 				c.Network.DelayAll(30 * time.Millisecond)
 				for i := range 30 {
-					if key := fmt.Sprint(i); strings.HasSuffix(clustertest.InternalsOf(c.Nodes[2]).Describe("things", key), `"new"`) {
+					if key := fmt.Sprint(
+						i,
+					); strings.HasSuffix(
+						clustertest.InternalsOf(c.Nodes[2]).Describe("things", key),
+						`"new"`,
+					) {
 						v, _, err := slow.Lookup(ctx, key)
 						require.NoError(t, err)
 						require.Equal(t, "new", v, "%v after the join", delay)
@@ -296,7 +301,11 @@ func TestWaitForOwnersRespectsContext(t *testing.T) {
 		c.Network.DelayAll(20 * time.Millisecond)
 		c.Start(1)
 		joiner := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{})
-		c.WaitFor("both nodes list two members", 10*time.Second, func() bool { return len(c.Nodes[0].Members()) == 2 && len(c.Nodes[1].Members()) == 2 })
+		c.WaitFor(
+			"both nodes list two members",
+			10*time.Second,
+			func() bool { return len(c.Nodes[0].Members()) == 2 && len(c.Nodes[1].Members()) == 2 },
+		)
 		c.Vanish(0)
 		var wg sync.WaitGroup
 		for after := 10 * time.Millisecond; after < 1500*time.Millisecond; after += 10 * time.Millisecond {
@@ -518,7 +527,18 @@ func TestRollingRestartUnderLoad(t *testing.T) {
 					clustertest.RequireAll(t, fmt.Sprint("written-", n), v, all[n%5])
 				}
 			}
-			t.Log("node", i, reads.Load(), "reads", writes.Load(), "writes", older.Load(), "stale reads while views differed", src.Calls.Load()-count, "reloads so far")
+			t.Log(
+				"node",
+				i,
+				reads.Load(),
+				"reads",
+				writes.Load(),
+				"writes",
+				older.Load(),
+				"stale reads while views differed",
+				src.Calls.Load()-count,
+				"reloads so far",
+			)
 		}
 		clustertest.RequireOwnersAgree(t, c)
 		require.LessOrEqual(t, src.Calls.Load(), int64(count), "reloads")

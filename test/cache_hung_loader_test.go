@@ -176,12 +176,15 @@ func TestLoadTimeoutBoundsTotalWait(t *testing.T) {
 				t.Cleanup(background.Wait)
 				h := newHangingLoader(t)
 				h.duration = tc.duration
-				opts := peercache.Options[string]{LoadTimeout: hangTimeout, Load: func(ctx context.Context, key string) (string, error) {
-					mu.Lock()
-					loads[key]++
-					mu.Unlock()
-					return h.load(ctx, key)
-				}}
+				opts := peercache.Options[string]{
+					LoadTimeout: hangTimeout,
+					Load: func(ctx context.Context, key string) (string, error) {
+						mu.Lock()
+						loads[key]++
+						mu.Unlock()
+						return h.load(ctx, key)
+					},
+				}
 				if tc.opts != nil {
 					tc.opts(&opts)
 				}
@@ -373,7 +376,11 @@ func TestAbandonedLoadIsNotSharedAfterAWrite(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				h := newHangingLoader(t)
 				h.duration = func(int64, string) time.Duration { return time.Second }
-				all := clustertest.NewCaches(t, c, peercache.Options[string]{LoadTimeout: 3 * time.Second, Load: h.load})
+				all := clustertest.NewCaches(
+					t,
+					c,
+					peercache.Options[string]{LoadTimeout: 3 * time.Second, Load: h.load},
+				)
 				key := clustertest.KeyOf(c, 0, 1)
 				ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 				defer cancel()
@@ -418,7 +425,12 @@ func TestLoadTimeoutAppliesWithoutReachableOwner(t *testing.T) {
 		c.Kill(0)
 		c.Kill(1)
 		wg.Wait()
-		require.Less(t, time.Since(start), hangTimeout+3*time.Second, "callers should wait only for failure detection and the rest of LoadTimeout")
+		require.Less(
+			t,
+			time.Since(start),
+			hangTimeout+3*time.Second,
+			"callers should wait only for failure detection and the rest of LoadTimeout",
+		)
 		require.LessOrEqual(t, h.calls.Load(), int64(3), "one load, and one more for each owner that dies")
 	})
 }

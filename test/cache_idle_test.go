@@ -34,45 +34,48 @@ func TestIdleTTL(t *testing.T) {
 	}
 	for _, opts := range []peercache.Options[string]{{}, {NearTTL: time.Hour}, {ReadReplicas: true}} {
 		for name, read := range reads {
-			t.Run(fmt.Sprintf("%s, NearTTL %v, ReadReplicas %v", name, opts.NearTTL, opts.ReadReplicas), func(t *testing.T) {
-				clustertest.Bubble(t, func(t *testing.T) {
-					ctx := t.Context()
-					c := peercachetest.NewCluster(t, 3)
-					c.WaitAgree()
-					opts.IdleTTL = idle
-					all := clustertest.NewCaches(t, c, opts)
-					// Each of the three nodes reads one key. The fourth key is never
-					// read.
-					keys := clustertest.KeysOf(c, 4, 0, 1)
-					for _, key := range keys {
-						require.NoError(t, all[0].Set(ctx, key, "v"))
-					}
-					before, _, err := all[0].LookupEntry(ctx, keys[0])
-					require.NoError(t, err)
-					for range 20 { // Keep reading for five times the IdleTTL.
-						time.Sleep(idle/4 + time.Second)
-						for i, cache := range all {
-							for range 3 {
-								require.NoError(t, read(ctx, cache, keys[i]), "node %d", i)
+			t.Run(
+				fmt.Sprintf("%s, NearTTL %v, ReadReplicas %v", name, opts.NearTTL, opts.ReadReplicas),
+				func(t *testing.T) {
+					clustertest.Bubble(t, func(t *testing.T) {
+						ctx := t.Context()
+						c := peercachetest.NewCluster(t, 3)
+						c.WaitAgree()
+						opts.IdleTTL = idle
+						all := clustertest.NewCaches(t, c, opts)
+						// Each of the three nodes reads one key. The fourth key is never
+						// read.
+						keys := clustertest.KeysOf(c, 4, 0, 1)
+						for _, key := range keys {
+							require.NoError(t, all[0].Set(ctx, key, "v"))
+						}
+						before, _, err := all[0].LookupEntry(ctx, keys[0])
+						require.NoError(t, err)
+						for range 20 { // Keep reading for five times the IdleTTL.
+							time.Sleep(idle/4 + time.Second)
+							for i, cache := range all {
+								for range 3 {
+									require.NoError(t, read(ctx, cache, keys[i]), "node %d", i)
+								}
 							}
 						}
-					}
-					require.Error(t, read(ctx, all[0], keys[3]))
-					after, _, err := all[0].LookupEntry(ctx, keys[0])
-					require.NoError(t, err)
-					require.Equal(t, before.Version, after.Version)
+						require.Error(t, read(ctx, all[0], keys[3]))
+						after, _, err := all[0].LookupEntry(ctx, keys[0])
+						require.NoError(t, err)
+						require.Equal(t, before.Version, after.Version)
 
-					c.Kill(0)
-					c.WaitAgree()
-					for i, cache := range all[1:] {
-						require.NoError(t, read(ctx, cache, keys[i+1]), "after a death, node %d", i+1)
-					}
-					time.Sleep(idle + time.Second)
-					for i, cache := range all[1:] {
-						require.Error(t, read(ctx, cache, keys[i+1]), "after a death, node %d", i+1)
-					}
-				})
-			})
+						c.Kill(0)
+						c.WaitAgree()
+						for i, cache := range all[1:] {
+							require.NoError(t, read(ctx, cache, keys[i+1]), "after a death, node %d", i+1)
+						}
+						time.Sleep(idle + time.Second)
+						for i, cache := range all[1:] {
+							require.Error(t, read(ctx, cache, keys[i+1]), "after a death, node %d", i+1)
+						}
+					})
+				},
+			)
 		}
 	}
 }
@@ -86,7 +89,11 @@ func TestIdleTTLDoesNotExtendTTL(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		c.WaitAgree()
 		source := &clustertest.Source{}
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: 4 * time.Second, TTL: 20 * time.Second, Load: source.Load})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{IdleTTL: 4 * time.Second, TTL: 20 * time.Second, Load: source.Load},
+		)
 		key := clustertest.KeyOf(c, 0, 1)
 		start := time.Now()
 		for time.Since(start) < 19*time.Second {

@@ -50,7 +50,10 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 					case <-time.After(10 * time.Millisecond):
 					}
 					stable, transient := i*7919%keys, fmt.Sprint("comes-", i)
-					if err := cache.SetMany(ctx, map[string]int{fmt.Sprint("stays-", stable): stable, transient: -1}); err != nil {
+					if err := cache.SetMany(
+						ctx,
+						map[string]int{fmt.Sprint("stays-", stable): stable, transient: -1},
+					); err != nil {
 						t.Errorf("SetMany: %v", err)
 					}
 					if err := cache.Delete(ctx, fmt.Sprint("comes-", i/2)); err != nil {
@@ -102,7 +105,12 @@ func TestAllDuringWritesAndJoin(t *testing.T) {
 		}
 		close(stop)
 		writers.Wait()
-		t.Logf("%d keys, %d duplicates; peak heap growth was %d MiB, including the fourth member's data", count, yielded-count, int64(peakHeap-before)>>20)
+		t.Logf(
+			"%d keys, %d duplicates; peak heap growth was %d MiB, including the fourth member's data",
+			count,
+			yielded-count,
+			int64(peakHeap-before)>>20,
+		)
 		require.Less(t, peakHeap, before+80<<20)
 
 	})
@@ -173,7 +181,14 @@ func TestAllDoesNotCountAsAccess(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{IdleTTL: time.Minute, Load: func(_ context.Context, key string) (string, error) { return key, nil }})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{
+				IdleTTL: time.Minute,
+				Load:    func(_ context.Context, key string) (string, error) { return key, nil },
+			},
+		)
 		const keys = 300
 		for i := range keys {
 			_, err := all[i%3].Get(ctx, fmt.Sprint(i))

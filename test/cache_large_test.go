@@ -21,10 +21,14 @@ func TestLargeValues(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		loads := 0
 		large := strings.Repeat("0123456789abcdef", 100_000)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
-			loads++
-			return large + key, nil
-		}})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+				loads++
+				return large + key, nil
+			}},
+		)
 		bytesTo := func(i, j int) int64 {
 			for _, p := range c.Nodes[i].Stats().Peers {
 				if p.Incarnation == c.Nodes[j].Self().Incarnation {
@@ -73,7 +77,11 @@ func TestKnownLargeKeyTakesOneRoundTrip(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const delay = time.Millisecond
 		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }},
+		)
 		key, large := clustertest.KeysOf(c, 1, 0, 1)[0], strings.Repeat("v", 300_000)
 		// Wait until writes are no longer replicated to previous owners.
 		time.Sleep(2 * time.Second)

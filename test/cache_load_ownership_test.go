@@ -46,7 +46,12 @@ func eachLoadSetup(t *testing.T, test func(*testing.T, loadSetup)) {
 
 // open creates the cache on each node that should have the loader, and returns
 // the caches.
-func (s loadSetup) open(t *testing.T, c *peercachetest.Cluster, o peercache.Options[string], client ...func(*peercache.Config)) []*peercache.Cache[string] {
+func (s loadSetup) open(
+	t *testing.T,
+	c *peercachetest.Cluster,
+	o peercache.Options[string],
+	client ...func(*peercache.Config),
+) []*peercache.Cache[string] {
 	if load := o.Load; s.batch {
 		o.Load, o.LoadMany = nil, func(ctx context.Context, keys []string) (map[string]string, error) {
 			v, err := load(ctx, keys[0])
@@ -170,10 +175,13 @@ func TestMaxLoadsUnderOverload(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			eachLoadSetup(t, func(t *testing.T, s loadSetup) {
-				o := peercache.Options[string]{LoadTimeout: 2 * time.Second, Load: func(ctx context.Context, _ string) (string, error) {
-					task.Sleep(ctx, 100*time.Millisecond)
-					return "v", ctx.Err()
-				}}
+				o := peercache.Options[string]{
+					LoadTimeout: 2 * time.Second,
+					Load: func(ctx context.Context, _ string) (string, error) {
+						task.Sleep(ctx, 100*time.Millisecond)
+						return "v", ctx.Err()
+					},
+				}
 				if !c.perNode {
 					o.MaxLoads = 4
 				}
@@ -285,10 +293,14 @@ func TestLinearizableGetManyLoadsKeysIndependently(t *testing.T) {
 func TestMaxLoadsWithSeveralCallersPerKey(t *testing.T) {
 	eachLoadSetup(t, func(t *testing.T, s loadSetup) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-		all := s.open(t, c, peercache.Options[string]{MaxLoads: 2, Load: func(ctx context.Context, _ string) (string, error) {
-			task.Sleep(ctx, 100*time.Millisecond)
-			return "v", ctx.Err()
-		}})
+		all := s.open(
+			t,
+			c,
+			peercache.Options[string]{MaxLoads: 2, Load: func(ctx context.Context, _ string) (string, error) {
+				task.Sleep(ctx, 100*time.Millisecond)
+				return "v", ctx.Err()
+			}},
+		)
 		c.Network.DelayAll(time.Millisecond)
 		const keys, interval = 600, 8 * time.Millisecond
 		var served [keys]atomic.Bool

@@ -39,7 +39,11 @@ func TestCallersShareTimeoutOfHungLoad(t *testing.T) {
 					key := clustertest.KeyOf(c, 0, 1)
 					all := []*peercache.Cache[string]{clustertest.NewCache(t, c.Nodes[2], opts)}
 					if !delegated {
-						all = append(all, clustertest.NewCache(t, c.Nodes[0], opts), clustertest.NewCache(t, c.Nodes[1], opts))
+						all = append(
+							all,
+							clustertest.NewCache(t, c.Nodes[0], opts),
+							clustertest.NewCache(t, c.Nodes[1], opts),
+						)
 					}
 					var wg sync.WaitGroup
 					start := time.Now()

@@ -40,7 +40,11 @@ func TestWritesWithCanceledContextHaveNoEffect(t *testing.T) {
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.ErrorIs(t, cache.Set(ended, "k", "after"), context.Canceled)
-	require.ErrorIs(t, cache.Update(ended, "k", func(string, bool) (string, error) { return "after", nil }), context.Canceled)
+	require.ErrorIs(
+		t,
+		cache.Update(ended, "k", func(string, bool) (string, error) { return "after", nil }),
+		context.Canceled,
+	)
 	require.ErrorIs(t, cache.Delete(ended, "k"), context.Canceled)
 	require.ErrorIs(t, cache.Clear(ended), context.Canceled)
 	v, err := cache.Get(t.Context(), "k")

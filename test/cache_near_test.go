@@ -46,7 +46,11 @@ func TestNearCacheSkipsValueChangedDuringDecode(t *testing.T) {
 		t.Run(change, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				ctx, codec := t.Context(), gatedCodec{make(chan struct{})}
-				cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{}), peercache.Options[string]{Codec: codec})
+				cache := clustertest.NewCache(
+					t,
+					clustertest.StartNode(t, peercache.Config{}),
+					peercache.Options[string]{Codec: codec},
+				)
 				codec.whileDecoding(t, cache, []string{"k"}, func() {
 					require.NoError(t, map[string]func() error{
 						"Set":    func() error { return cache.Set(ctx, "k", "new") },

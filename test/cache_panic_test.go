@@ -71,7 +71,11 @@ func TestLoaderPanicIsReported(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				logs := make([]clustertest.LogRecorder, 3)
-				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = logs[i].Logger() })
+				c := peercachetest.NewCluster(
+					t,
+					3,
+					func(i int, cfg *peercache.Config) { cfg.Logger = logs[i].Logger() },
+				)
 				all := clustertest.NewCaches(t, c, tc.opts)
 				key := clustertest.KeyOf(c, 0, 1)
 				var wg sync.WaitGroup
@@ -87,7 +91,12 @@ func TestLoaderPanicIsReported(t *testing.T) {
 						require.ErrorAs(t, err, &load)
 						require.Equal(t, "node-0", load.Member)
 						require.ErrorContains(t, err, "panic: "+tc.text)
-						require.NotContains(t, err.Error(), "fellOver", "the error message should not include the stack trace")
+						require.NotContains(
+							t,
+							err.Error(),
+							"fellOver",
+							"the error message should not include the stack trace",
+						)
 						require.NotErrorIs(t, err, peercache.ErrNotFound)
 						var p *peercache.PanicError
 						if i%3 != 0 {
@@ -120,11 +129,15 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		var logs clustertest.LogRecorder
 		n := clustertest.StartNode(t, peercache.Config{Logger: logs.Logger()})
-		late, err := peercache.New(n, "late", peercache.Options[string]{LoadTimeout: time.Second, Load: func(context.Context, string) (string, error) {
-			time.Sleep(time.Minute)
-			panicWith("late")
-			return "", nil
-		}})
+		late, err := peercache.New(
+			n,
+			"late",
+			peercache.Options[string]{LoadTimeout: time.Second, Load: func(context.Context, string) (string, error) {
+				time.Sleep(time.Minute)
+				panicWith("late")
+				return "", nil
+			}},
+		)
 		require.NoError(t, err)
 		_, err = late.Get(t.Context(), "k")
 		require.ErrorIs(t, err, context.DeadlineExceeded)
@@ -132,10 +145,14 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 		time.Sleep(time.Minute)
 		require.Len(t, logs.Matching("panic in a loader", "cache=late", "fellOver"), 1)
 
-		inner, err := peercache.New(n, "inner", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-			panicWith("nested")
-			return "", nil
-		}})
+		inner, err := peercache.New(
+			n,
+			"inner",
+			peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+				panicWith("nested")
+				return "", nil
+			}},
+		)
 		require.NoError(t, err)
 		outer, err := peercache.New(n, "outer", peercache.Options[string]{Load: inner.Get})
 		require.NoError(t, err)

@@ -23,7 +23,11 @@ type outage struct {
 func startAndJoin(c *peercachetest.Cluster) { c.Start(0) }
 
 var outages = []outage{
-	{name: "pause", begin: func(c *peercachetest.Cluster) { c.Pause(0) }, end: func(c *peercachetest.Cluster) { c.Resume(0) }},
+	{
+		name:  "pause",
+		begin: func(c *peercachetest.Cluster) { c.Pause(0) },
+		end:   func(c *peercachetest.Cluster) { c.Resume(0) },
+	},
 	{name: "deploy", begin: func(c *peercachetest.Cluster) { c.Shutdown(0) }, end: startAndJoin},
 	{name: "crash", begin: func(c *peercachetest.Cluster) { c.Kill(0) }, end: startAndJoin, every: 10 * time.Second},
 	{

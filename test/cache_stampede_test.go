@@ -33,7 +33,8 @@ func loopbackCaches(t *testing.T, count int, opts peercache.Options[string]) (al
 	}
 	clustertest.Eventually(t, "all members have joined", func() bool {
 		for _, n := range nodes {
-			if len(n.Members()) != count || n.WaitReady(t.Context()) != nil || n.Stats().TableDigest != nodes[0].Stats().TableDigest {
+			if len(n.Members()) != count || n.WaitReady(t.Context()) != nil ||
+				n.Stats().TableDigest != nodes[0].Stats().TableDigest {
 				return false
 			}
 		}
@@ -107,25 +108,32 @@ func TestStampedeLoadsOnce(t *testing.T) {
 				continue
 			}
 			for _, nodes := range []int{1, 3} {
-				t.Run(fmt.Sprintf("procs %d, busy loops %d, calling nodes %d", procs, loops, nodes), func(t *testing.T) {
-					if procs != 0 {
-						before := runtime.GOMAXPROCS(procs)
-						t.Cleanup(func() { runtime.GOMAXPROCS(before) })
-					}
-					var loads atomic.Int64
-					all := loopbackCaches(t, 3, peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
-						loads.Add(1)
-						time.Sleep(200 * time.Millisecond)
-						return "value of " + key, nil
-					}})
-					startBusyProcesses(t, loops)
-					keys := 10000
-					if nodes > 1 {
-						keys = 5000
-					}
-					stampede(t, keys, keys, all[:nodes]...)
-					require.EqualValues(t, keys, loads.Load())
-				})
+				t.Run(
+					fmt.Sprintf("procs %d, busy loops %d, calling nodes %d", procs, loops, nodes),
+					func(t *testing.T) {
+						if procs != 0 {
+							before := runtime.GOMAXPROCS(procs)
+							t.Cleanup(func() { runtime.GOMAXPROCS(before) })
+						}
+						var loads atomic.Int64
+						all := loopbackCaches(
+							t,
+							3,
+							peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+								loads.Add(1)
+								time.Sleep(200 * time.Millisecond)
+								return "value of " + key, nil
+							}},
+						)
+						startBusyProcesses(t, loops)
+						keys := 10000
+						if nodes > 1 {
+							keys = 5000
+						}
+						stampede(t, keys, keys, all[:nodes]...)
+						require.EqualValues(t, keys, loads.Load())
+					},
+				)
 			}
 		}
 	}

@@ -31,16 +31,23 @@ func TestRequestsByResult(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{NegativeTTL: time.Hour, Load: func(ctx context.Context, key string) (string, error) {
-			time.Sleep(100 * time.Millisecond)
-			switch {
-			case strings.HasPrefix(key, "none"):
-				return "", peercache.ErrNotFound
-			case key == "fail":
-				return "", errors.New("failed")
-			}
-			return "value", nil
-		}})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{
+				NegativeTTL: time.Hour,
+				Load: func(ctx context.Context, key string) (string, error) {
+					time.Sleep(100 * time.Millisecond)
+					switch {
+					case strings.HasPrefix(key, "none"):
+						return "", peercache.ErrNotFound
+					case key == "fail":
+						return "", errors.New("failed")
+					}
+					return "value", nil
+				},
+			},
+		)
 		own, other, none := clustertest.KeyOf(c, 0), clustertest.KeyOf(c, 1), "none"
 		for clustertest.OwnersOf(c, none)[0] != 1 {
 			none += "."
@@ -65,8 +72,16 @@ func TestRequestsByResult(t *testing.T) {
 
 		s := all[0].Stats()
 		require.Equal(t, map[string]int64{
-			"get near": s.NearHits, "get store": s.Hits, "get peer": 4, "get load": 4, "get negative": 2, "get absent": 2, "get error": 2,
-			"set ok": 2, "set conflict": 1, "delete ok": 1,
+			"get near":     s.NearHits,
+			"get store":    s.Hits,
+			"get peer":     4,
+			"get load":     4,
+			"get negative": 2,
+			"get absent":   2,
+			"get error":    2,
+			"set ok":       2,
+			"set conflict": 1,
+			"delete ok":    1,
 		}, requestCounts(s))
 		require.EqualValues(t, 4, s.NearHits+s.Hits)
 		require.EqualValues(t, 18, s.Gets)
@@ -79,7 +94,11 @@ func TestRequestsByResult(t *testing.T) {
 			}
 		}
 		o := all[1].Stats()
-		require.Equal(t, []int64{4, 1, 2}, []int64{s.LoadsOK + o.LoadsOK, s.LoadsAbsent + o.LoadsAbsent, s.LoadErrors + o.LoadErrors})
+		require.Equal(
+			t,
+			[]int64{4, 1, 2},
+			[]int64{s.LoadsOK + o.LoadsOK, s.LoadsAbsent + o.LoadsAbsent, s.LoadErrors + o.LoadErrors},
+		)
 		both := s.Loads + o.Loads
 		require.EqualValues(t, 7, both)
 		require.EqualValues(t, both, s.LoadTime.Count+o.LoadTime.Count)
@@ -205,7 +224,13 @@ func TestStatsJSONRoundTrip(t *testing.T) {
 			cfg.Join = append(cfg.Join, "10.9.9.9:1")
 			cfg.Discover = func(context.Context) ([]string, error) { return nil, errors.New("no such record") }
 		})
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "", errors.New("failed") }})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{
+				Load: func(context.Context, string) (string, error) { return "", errors.New("failed") },
+			},
+		)
 		for i := range 20 {
 			_, err := all[0].Get(ctx, fmt.Sprint(i))
 			require.ErrorIs(t, err, peercache.ErrLoad)

@@ -76,7 +76,10 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 						require.Zero(t, cache.Stats().LoadErrors)
 					}
 					require.Equal(t, asked, all[0].Stats().LoadsTooLarge)
-					require.Zero(t, all[1].Stats().LoadsTooLarge+all[2].Stats().LoadsTooLarge+client.Stats().LoadsTooLarge)
+					require.Zero(
+						t,
+						all[1].Stats().LoadsTooLarge+all[2].Stats().LoadsTooLarge+client.Stats().LoadsTooLarge,
+					)
 					for _, cache := range all {
 						require.Zero(t, cache.Stats().Entries)
 						require.Zero(t, cache.Stats().NearEntries)
@@ -89,7 +92,12 @@ func TestLoadedValueTooLargeToStore(t *testing.T) {
 						wg.Go(func() { requireLarge(t, all[i%3], key, value) })
 					}
 					wg.Wait()
-					require.LessOrEqual(t, loads.Load()-before, int64(2), "want one load, plus at most one for callers that shared a later request")
+					require.LessOrEqual(
+						t,
+						loads.Load()-before,
+						int64(2),
+						"want one load, plus at most one for callers that shared a later request",
+					)
 					require.ErrorIs(t, all[1].Set(t.Context(), key, value), peercache.ErrTooLarge)
 				})
 			})
@@ -186,10 +194,14 @@ func TestDelegatedLoadTooLargeToStore(t *testing.T) {
 				})
 				value := clustertest.LargeValue(size, 1)
 				var loads atomic.Int64
-				cache := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-					loads.Add(1)
-					return value, nil
-				}})
+				cache := clustertest.NewCache(
+					t,
+					c.Nodes[2],
+					peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+						loads.Add(1)
+						return value, nil
+					}},
+				)
 				key := clustertest.KeyOf(c, 0, 1)
 				for range 2 {
 					before := loads.Load()
@@ -218,7 +230,14 @@ func TestDelegatedLoadTooLargeToStore(t *testing.T) {
 func TestOversizedValueWithoutPeers(t *testing.T) {
 	n := clustertest.StartNode(t, peercache.Config{MaxBytes: 1 << 20})
 	value := clustertest.LargeValue(1<<20, 1)
-	cache := clustertest.NewCache(t, n, peercache.Options[string]{NegativeTTL: time.Minute, Load: func(context.Context, string) (string, error) { return value, nil }})
+	cache := clustertest.NewCache(
+		t,
+		n,
+		peercache.Options[string]{
+			NegativeTTL: time.Minute,
+			Load:        func(context.Context, string) (string, error) { return value, nil },
+		},
+	)
 	for range 3 {
 		requireLarge(t, cache, "k", value)
 	}
@@ -226,8 +245,15 @@ func TestOversizedValueWithoutPeers(t *testing.T) {
 	require.EqualValues(t, 3, cache.Stats().LoadsTooLarge)
 	require.Zero(t, cache.Stats().LoadErrors)
 
-	cluster := clustertest.StartNode(t, peercache.Config{Client: true, Join: []string{"127.0.0.1:1"}, MaxBytes: 1 << 20})
-	client := clustertest.NewCache(t, cluster, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return value, nil }})
+	cluster := clustertest.StartNode(
+		t,
+		peercache.Config{Client: true, Join: []string{"127.0.0.1:1"}, MaxBytes: 1 << 20},
+	)
+	client := clustertest.NewCache(
+		t,
+		cluster,
+		peercache.Options[string]{Load: func(context.Context, string) (string, error) { return value, nil }},
+	)
 	requireLarge(t, client, "k", value)
 }
 
@@ -280,7 +306,11 @@ func TestNilFromALoaderIsAValue(t *testing.T) {
 // TestErrorsNameTheKeyOnce checks that errors from Set and SetMany mention the
 // key exactly once.
 func TestErrorsNameTheKeyOnce(t *testing.T) {
-	cache := clustertest.NewCache(t, clustertest.StartNode(t, peercache.Config{MaxValueBytes: 1000}), peercache.Options[string]{})
+	cache := clustertest.NewCache(
+		t,
+		clustertest.StartNode(t, peercache.Config{MaxValueBytes: 1000}),
+		peercache.Options[string]{},
+	)
 	large := strings.Repeat("x", 1001)
 	for _, err := range []error{cache.Set(t.Context(), "k", large), cache.SetMany(t.Context(), map[string]string{"k": large})} {
 		require.ErrorIs(t, err, peercache.ErrTooLarge)

@@ -65,7 +65,10 @@ func (h *writeHistory) record(client int, op *writeOp, keys []string, call func(
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, key := range keys {
-		h.byKey[key] = append(h.byKey[key], porcupine.Operation{ClientId: client, Call: start, Output: *op, Return: ended})
+		h.byKey[key] = append(
+			h.byKey[key],
+			porcupine.Operation{ClientId: client, Call: start, Output: *op, Return: ended},
+		)
 	}
 	return nil
 }
@@ -85,7 +88,15 @@ func (h *writeHistory) requireLinearizable(t *testing.T) {
 				longest = max(longest, len(order))
 			}
 		}
-		require.Failf(t, "history is not linearizable", "key %s: %s, linearized %d of %d writes", key, result, longest, len(ops))
+		require.Failf(
+			t,
+			"history is not linearizable",
+			"key %s: %s, linearized %d of %d writes",
+			key,
+			result,
+			longest,
+			len(ops),
+		)
 	}
 }
 
@@ -94,7 +105,15 @@ type writeMix struct{ set, remove, clear, ifAbsent, ifVersion, update, many int 
 
 // runWriteClient makes the given number of random writes to keys and records
 // them in h.
-func runWriteClient(t *testing.T, h *writeHistory, cache *peercache.Cache[string], client, calls int, mix writeMix, keys []string, random *rand.Rand) {
+func runWriteClient(
+	t *testing.T,
+	h *writeHistory,
+	cache *peercache.Cache[string],
+	client, calls int,
+	mix writeMix,
+	keys []string,
+	random *rand.Rand,
+) {
 	ctx := t.Context()
 	weights := []int{mix.set, mix.remove, mix.clear, mix.ifAbsent, mix.ifVersion, mix.update, mix.many}
 	total := 0
@@ -112,19 +131,34 @@ func runWriteClient(t *testing.T, h *writeHistory, cache *peercache.Cache[string
 		switch kind {
 		case 0:
 			ttl := time.Duration(random.IntN(2)) * time.Hour
-			err = h.record(client, &writeOp{value: value}, one, func() error { return cache.Set(ctx, key, value, peercache.WithTTL(ttl)) })
+			err = h.record(
+				client,
+				&writeOp{value: value},
+				one,
+				func() error { return cache.Set(ctx, key, value, peercache.WithTTL(ttl)) },
+			)
 		case 1:
 			err = h.record(client, &writeOp{}, one, func() error { return cache.Delete(ctx, key) })
 		case 2:
 			err = h.record(client, &writeOp{}, keys, func() error { return cache.Clear(ctx) })
 		case 3:
 			opt := []peercache.SetOption{peercache.IfAbsent(), peercache.IfVersion(peercache.Version{})}[random.IntN(2)]
-			err = h.record(client, &writeOp{value: value, conditional: true}, one, func() error { return cache.Set(ctx, key, value, opt) })
+			err = h.record(
+				client,
+				&writeOp{value: value, conditional: true},
+				one,
+				func() error { return cache.Set(ctx, key, value, opt) },
+			)
 		case 4:
 			old, _, lookErr := cache.LookupEntry(ctx, key)
 			if err = lookErr; err == nil {
 				op := writeOp{value: value, conditional: true, expected: old.Value}
-				err = h.record(client, &op, one, func() error { return cache.Set(ctx, key, value, peercache.IfVersion(old.Version)) })
+				err = h.record(
+					client,
+					&op,
+					one,
+					func() error { return cache.Set(ctx, key, value, peercache.IfVersion(old.Version)) },
+				)
 			}
 		case 5:
 			var op writeOp
@@ -146,7 +180,14 @@ func runWriteClient(t *testing.T, h *writeHistory, cache *peercache.Cache[string
 
 // recordSetMany calls SetMany with IfAbsent for all keys and records the
 // outcome for each key in h.
-func recordSetMany(t *testing.T, h *writeHistory, cache *peercache.Cache[string], client int, value string, keys []string) error {
+func recordSetMany(
+	t *testing.T,
+	h *writeHistory,
+	cache *peercache.Cache[string],
+	client int,
+	value string,
+	keys []string,
+) error {
 	start := h.clock.Add(1)
 	values := make(map[string]string)
 	for _, key := range keys {
@@ -165,7 +206,10 @@ func recordSetMany(t *testing.T, h *writeHistory, cache *peercache.Cache[string]
 				return failed.Errs[key]
 			}
 		}
-		h.byKey[key] = append(h.byKey[key], porcupine.Operation{ClientId: client, Call: start, Output: op, Return: ended})
+		h.byKey[key] = append(
+			h.byKey[key],
+			porcupine.Operation{ClientId: client, Call: start, Output: op, Return: ended},
+		)
 	}
 	return nil
 }

@@ -143,7 +143,9 @@ func TestClientStartedBeforeMembers(t *testing.T) {
 func TestClientCutOffFromItsMember(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
-		client := c.StartClient(func(cfg *peercache.Config) { cfg.DialContext = c.Network.Host("10.254.0.1").DialContext })
+		client := c.StartClient(
+			func(cfg *peercache.Config) { cfg.DialContext = c.Network.Host("10.254.0.1").DialContext },
+		)
 		for i := range 2 {
 			c.Network.Cut("10.254.0.1", c.Host(i))
 			c.Start(len(c.Nodes))

@@ -36,7 +36,10 @@ func writeCalls() []writeCall {
 			}
 			return err
 		}},
-		{"IfAbsent", func(ctx ctx, c cache, key string) error { return c.Set(ctx, key+"-new", "v", peercache.IfAbsent()) }},
+		{
+			"IfAbsent",
+			func(ctx ctx, c cache, key string) error { return c.Set(ctx, key+"-new", "v", peercache.IfAbsent()) },
+		},
 		{"Update", func(ctx ctx, c cache, key string) error {
 			return c.Update(ctx, key, func(string, bool) (string, error) { return "v", nil })
 		}},
@@ -87,7 +90,11 @@ func TestClockFarBehindFailsWritesWithSkewError(t *testing.T) {
 						before, start := requestsServed(all), time.Now()
 						err := change.call(ctx, all[3], key)
 						require.ErrorIs(t, err, peercache.ErrUnavailable)
-						require.ErrorContains(t, err, "the clock of node-3 (10.0.0.4:7600) is wrong: it is "+behind.String()+" behind")
+						require.ErrorContains(
+							t,
+							err,
+							"the clock of node-3 (10.0.0.4:7600) is wrong: it is "+behind.String()+" behind",
+						)
 						require.LessOrEqual(t, requestsServed(all)-before, int64(20))
 						require.Less(t, time.Since(start), time.Second)
 						require.True(t, c.Nodes[3].Stats().ClockSkewed)
@@ -95,7 +102,11 @@ func TestClockFarBehindFailsWritesWithSkewError(t *testing.T) {
 
 						clustertest.SetClock(c, 3, 0)
 						c.WaitAgree()
-						require.NoError(t, change.call(ctx, all[3], key), "the write should succeed after the clock is corrected")
+						require.NoError(
+							t,
+							change.call(ctx, all[3], key),
+							"the write should succeed after the clock is corrected",
+						)
 					})
 				})
 			}

@@ -48,7 +48,13 @@ func (r *eventMirror) events() *peercache.Events {
 		MemberChanged: func(before, after peercache.Member) {
 			r.mu.Lock()
 			defer r.mu.Unlock()
-			expect(r.members[after.Incarnation] == before, "%v changed from %v, was %v", after, before, r.members[after.Incarnation])
+			expect(
+				r.members[after.Incarnation] == before,
+				"%v changed from %v, was %v",
+				after,
+				before,
+				r.members[after.Incarnation],
+			)
 			expect(before != after, "MemberChanged for %v without a change", after)
 			r.members[after.Incarnation] = after
 		},
@@ -119,10 +125,18 @@ func TestEventsAreDeliveredInOrder(t *testing.T) {
 				cfg.Events = d.events()
 			}
 		})
-		require.Equal(t, []string{"node-0 joined, joining", "table changed", "node-0 changed, joining to active", "table changed"}, d.drain())
+		require.Equal(
+			t,
+			[]string{"node-0 joined, joining", "table changed", "node-0 changed, joining to active", "table changed"},
+			d.drain(),
+		)
 		c.Start(1)
 		c.WaitAgree()
-		require.Equal(t, []string{"node-1 joined, joining", "node-1 changed, joining to active", "table changed"}, d.drain())
+		require.Equal(
+			t,
+			[]string{"node-1 joined, joining", "node-1 changed, joining to active", "table changed"},
+			d.drain(),
+		)
 		c.Kill(1)
 		c.WaitAgree()
 		require.Equal(t, []string{"node-1 left, active", "table changed"}, d.drain())
@@ -150,7 +164,11 @@ func TestSlowCallbackDoesNotDelayMembership(t *testing.T) {
 		require.Empty(t, d.drain(), "later events should queue behind the blocked callback")
 		time.Sleep(2 * time.Minute)
 		lines := d.drain()
-		require.Len(t, slices.DeleteFunc(lines, func(line string) bool { return !strings.HasPrefix(line, "node-2 left") }), 1)
+		require.Len(
+			t,
+			slices.DeleteFunc(lines, func(line string) bool { return !strings.HasPrefix(line, "node-2 left") }),
+			1,
+		)
 	})
 }
 
@@ -167,7 +185,10 @@ func TestPanicInACallbackIsContained(t *testing.T) {
 		c.WaitAgree()
 		c.Start(1)
 		c.WaitAgree()
-		joined := slices.DeleteFunc(d.drain(), func(line string) bool { return !strings.HasPrefix(line, "node-1 joined") })
+		joined := slices.DeleteFunc(
+			d.drain(),
+			func(line string) bool { return !strings.HasPrefix(line, "node-1 joined") },
+		)
 		require.Len(t, joined, 2)
 	})
 }

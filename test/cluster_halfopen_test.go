@@ -40,7 +40,10 @@ func (d *blackhole) lastDrop() time.Time {
 
 // dialer wraps dial so that the blackhole applies to connections to the
 // addresses for which crosses returns true.
-func (d *blackhole) dialer(dial func(context.Context, string, string) (net.Conn, error), crosses func(addr string) bool) func(context.Context, string, string) (net.Conn, error) {
+func (d *blackhole) dialer(
+	dial func(context.Context, string, string) (net.Conn, error),
+	crosses func(addr string) bool,
+) func(context.Context, string, string) (net.Conn, error) {
 	return func(ctx context.Context, network, addr string) (net.Conn, error) {
 		conn, err := dial(ctx, network, addr)
 		if err != nil || !crosses(addr) {

@@ -125,10 +125,14 @@ func TestLeavingNodeFinishesRequestsInFlight(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		c.Network.DelayAll(5 * time.Millisecond)
 		var loads atomic.Int64
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-			time.Sleep(500 * time.Millisecond)
-			return fmt.Sprint("load ", loads.Add(1)), nil
-		}})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+				time.Sleep(500 * time.Millisecond)
+				return fmt.Sprint("load ", loads.Add(1)), nil
+			}},
+		)
 		for i := range 20 {
 			key := clustertest.KeysOf(c, i+1, 0)[i]
 			go func() {
@@ -177,7 +181,11 @@ func TestJoinThroughDepartedNodeFails(t *testing.T) {
 		c.Network.Cut(c.Host(0), c.Host(1))
 		c.Network.Cut(c.Host(0), c.Host(2))
 		go func() { left <- c.Nodes[1].Shutdown(context.Background()) }()
-		c.WaitFor("node 1 is removed from all tables", clustertest.LeaveDetectionTime, func() bool { return !hasMember(c.Nodes[2], c.Nodes[1]) })
+		c.WaitFor(
+			"node 1 is removed from all tables",
+			clustertest.LeaveDetectionTime,
+			func() bool { return !hasMember(c.Nodes[2], c.Nodes[1]) },
+		)
 		require.Len(t, c.Start(3).Members(), 1, "joining through the departed node 0 should find no members")
 		require.Empty(t, left, "node 0 should still be shutting down")
 		require.NoError(t, <-asked)

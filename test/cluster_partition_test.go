@@ -135,7 +135,11 @@ func TestOneWayCutPartitionsTwoNodeCluster(t *testing.T) {
 				waitTables(c, time.Until(end), c.Nodes[1])
 				time.Sleep(2 * time.Minute)
 				for i := range eventLogs {
-					require.Equal(t, []string{fmt.Sprintf("node-%d left, active", 1-i), "table changed"}, eventLogs[i].drain())
+					require.Equal(
+						t,
+						[]string{fmt.Sprintf("node-%d left, active", 1-i), "table changed"},
+						eventLogs[i].drain(),
+					)
 				}
 				c.Network.HealAll()
 				require.LessOrEqual(t, c.WaitAgree(), clustertest.RejoinDetectionTime)
@@ -204,10 +208,27 @@ func TestNoStaleReadsWhilePartitionHeals(t *testing.T) {
 				for i, cache := range all[1:] {
 					v, ok, err := cache.Lookup(ctx, keys[i])
 					require.NoError(t, err)
-					require.Equal(t, "after", v, "%s at node %d, %v after the heal: %t", keys[i], i+1, time.Since(start), ok)
+					require.Equal(
+						t,
+						"after",
+						v,
+						"%s at node %d, %v after the heal: %t",
+						keys[i],
+						i+1,
+						time.Since(start),
+						ok,
+					)
 					v, ok, err = cache.Lookup(ctx, deleted[i])
 					require.NoError(t, err)
-					require.False(t, ok, "%s is %q at node %d, %v after the heal", deleted[i], v, i+1, time.Since(start))
+					require.False(
+						t,
+						ok,
+						"%s is %q at node %d, %v after the heal",
+						deleted[i],
+						v,
+						i+1,
+						time.Since(start),
+					)
 				}
 				keys, deleted = append(keys[1:], keys[0]), append(deleted[1:], deleted[0])
 			}
@@ -339,7 +360,10 @@ func TestRegainedShardStartsEmpty(t *testing.T) {
 		waitTables(c, 10*time.Second, c.Nodes...)
 		// Wait until node 2 no longer receives writes as a previous owner.
 		time.Sleep(2 * time.Second)
-		keys = slices.DeleteFunc(keys, func(key string) bool { return slices.Contains(clustertest.OwnersOf(c, key), 2) })
+		keys = slices.DeleteFunc(
+			keys,
+			func(key string) bool { return slices.Contains(clustertest.OwnersOf(c, key), 2) },
+		)
 		require.NotEmpty(t, keys)
 		for _, key := range keys {
 			require.NoError(t, all[3].Set(t.Context(), key, "new"))

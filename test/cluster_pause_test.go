@@ -60,7 +60,12 @@ func TestPausedNodeKeepsItsTable(t *testing.T) {
 					c.Pause(1)
 					time.Sleep(5 * time.Second)
 					for i, other := range c.Nodes {
-						require.Equal(t, i != 1, len(other.Members()) == n-1, "peers should have removed the paused node")
+						require.Equal(
+							t,
+							i != 1,
+							len(other.Members()) == n-1,
+							"peers should have removed the paused node",
+						)
 					}
 					c.Resume(1)
 					synctest.Wait()
@@ -117,7 +122,11 @@ func TestPauseDetectedOnlyByPausedNode(t *testing.T) {
 		require.EqualValues(t, 1, paused.Stats().Pauses)
 
 		synctest.Wait() // Wait for the old connections to be closed.
-		require.NoError(t, clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()), "a request on a new connection should succeed")
+		require.NoError(
+			t,
+			clustertest.InternalsOf(caller).RequestView(ctx, paused.Self()),
+			"a request on a new connection should succeed",
+		)
 		require.NoError(t, clustertest.InternalsOf(third).RequestView(ctx, paused.Self()))
 		require.NoError(t, clustertest.InternalsOf(paused).RequestView(ctx, third.Self()))
 

@@ -76,7 +76,11 @@ func TestReadsWaitForRelayToOwners(t *testing.T) {
 						})
 					}
 					wg.Wait()
-					assert.Zero(t, src.Calls.Load(), "keys were loaded although the owners are reachable through a relay")
+					assert.Zero(
+						t,
+						src.Calls.Load(),
+						"keys were loaded although the owners are reachable through a relay",
+					)
 				})
 			})
 		}
@@ -252,7 +256,12 @@ func TestLoadIsDelegatedThroughRelay(t *testing.T) {
 							for _, key := range keys {
 								wg.Go(func() {
 									took := timed(func() { clustertest.GetAll(t, 5, key, "value of "+key, only) })
-									assert.LessOrEqual(t, took, rerouteTime+4*delay, "the delegation and its result should go through a relay")
+									assert.LessOrEqual(
+										t,
+										took,
+										rerouteTime+4*delay,
+										"the delegation and its result should go through a relay",
+									)
 								})
 							}
 							wg.Wait()
@@ -271,10 +280,14 @@ func TestLoadIsDelegatedThroughRelay(t *testing.T) {
 func TestDelegationIsRetriedThroughRelay(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 4)
-		hangs := clustertest.NewCache(t, c.Nodes[1], peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) {
-			<-ctx.Done()
-			return "", ctx.Err()
-		}})
+		hangs := clustertest.NewCache(
+			t,
+			c.Nodes[1],
+			peercache.Options[string]{Load: func(ctx context.Context, _ string) (string, error) {
+				<-ctx.Done()
+				return "", ctx.Err()
+			}},
+		)
 		src := new(clustertest.Source)
 		waits := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: src.Load})
 		key := clustertest.KeyOf(c, 0, 3)
@@ -335,7 +348,11 @@ func TestDelegatedResultIsResentAfterReset(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		large := string(make([]byte, 4<<20))
-		loader := clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{Load: func(context.Context, string) (string, error) { return large, nil }})
+		loader := clustertest.NewCache(
+			t,
+			c.Nodes[2],
+			peercache.Options[string]{Load: func(context.Context, string) (string, error) { return large, nil }},
+		)
 		key := clustertest.KeyOf(c, 0, 1)
 		time.Sleep(time.Second)
 		c.Network.RateAll(4 << 20)

@@ -95,7 +95,14 @@ func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
 									if k%2 == 0 {
 										assert.NoError(t, cache.Set(ctx, key, value))
 									} else {
-										assert.NoError(t, cache.Update(ctx, key, func(string, bool) (string, error) { return value, nil }))
+										assert.NoError(
+											t,
+											cache.Update(
+												ctx,
+												key,
+												func(string, bool) (string, error) { return value, nil },
+											),
+										)
 									}
 								})
 								assert.LessOrEqual(t, took, rerouteTime, "write of %s", key)
@@ -129,7 +136,12 @@ func TestCallsAreRelayedAroundCutLinks(t *testing.T) {
 				}
 				assert.LessOrEqual(t, time.Since(start), 10*rerouteTime)
 				for _, n := range c.Nodes {
-					assert.Len(t, n.Members(), top.nodes, "a member was removed although it is reachable through a relay")
+					assert.Len(
+						t,
+						n.Members(),
+						top.nodes,
+						"a member was removed although it is reachable through a relay",
+					)
 				}
 				c.Network.HealAll()
 				c.WaitAgree()
@@ -268,7 +280,13 @@ func TestMemberRefusingInboundIsNotSkipped(t *testing.T) {
 				took := timed(func() { assert.NoError(t, caches[0].Set(t.Context(), key, "v")) })
 				assert.LessOrEqual(t, took, rerouteTime)
 				for _, m := range c.Nodes[0].Owners("words", key) {
-					assert.NotEqual(t, c.Nodes[1].Self().Incarnation, m.Incarnation, "write was acknowledged without a live owner (%d members)", listed)
+					assert.NotEqual(
+						t,
+						c.Nodes[1].Self().Incarnation,
+						m.Incarnation,
+						"write was acknowledged without a live owner (%d members)",
+						listed,
+					)
 				}
 			})
 		}
@@ -307,7 +325,14 @@ func TestWritesContinueWhenOnlyLinkIsCut(t *testing.T) {
 							took := timed(func() { assert.NoError(t, cache.Set(context.Background(), key, "v")) })
 							assert.LessOrEqual(t, took, rerouteTime)
 							took = timed(func() {
-								assert.NoError(t, cache.Update(context.Background(), key, func(string, bool) (string, error) { return "w", nil }))
+								assert.NoError(
+									t,
+									cache.Update(
+										context.Background(),
+										key,
+										func(string, bool) (string, error) { return "w", nil },
+									),
+								)
 							})
 							assert.LessOrEqual(t, took, rerouteTime)
 							took = timed(func() { assert.NoError(t, cache.Set(context.Background(), key, "x")) })
@@ -404,7 +429,13 @@ func TestRelayDeathRemovesNoOtherMember(t *testing.T) {
 					time.Sleep(10 * timeout)
 					for i := range eventLogs {
 						if i != between {
-							assert.Equal(t, []string{c.Nodes[between].Self().Name + " left, active", "table changed"}, eventLogs[i].drain(), "node %d", i)
+							assert.Equal(
+								t,
+								[]string{c.Nodes[between].Self().Name + " left, active", "table changed"},
+								eventLogs[i].drain(),
+								"node %d",
+								i,
+							)
 						}
 					}
 				})
@@ -458,7 +489,13 @@ func TestHealedLinkIsUsedWhenRelayFails(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(5 * time.Millisecond)
-				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
+				all := clustertest.NewCaches(
+					t,
+					c,
+					peercache.Options[string]{
+						Load: func(context.Context, string) (string, error) { return "loaded", nil },
+					},
+				)
 				key := clustertest.KeyOf(c, 0, 1)
 				c.Network.Cut(c.Host(0), c.Host(2))
 				time.Sleep(3 * time.Second)

@@ -64,7 +64,8 @@ func TestMissedWritesAreRepaired(t *testing.T) {
 
 				c.WaitFor("the third owner has the write", repairTime, func() bool {
 					now := clustertest.InternalsOf(c.Nodes[2]).Describe("plain", key)
-					return now != old && clustertest.InternalsOf(c.Nodes[0]).Describe("plain", key) == now && clustertest.InternalsOf(c.Nodes[1]).Describe("plain", key) == now
+					return now != old && clustertest.InternalsOf(c.Nodes[0]).Describe("plain", key) == now &&
+						clustertest.InternalsOf(c.Nodes[1]).Describe("plain", key) == now
 				})
 				c.WaitFor("no replica is behind", repairTime, func() bool {
 					return c.Nodes[0].Stats().ReplicasBehind+c.Nodes[1].Stats().ReplicasBehind+c.Nodes[2].Stats().ReplicasBehind == 0
@@ -110,7 +111,13 @@ func TestShardTransferSurvivesExpiringWrites(t *testing.T) {
 		time.Sleep(time.Minute)
 		for _, key := range keys {
 			for _, owner := range clustertest.OwnersOf(c, key) {
-				require.NotEmpty(t, clustertest.InternalsOf(c.Nodes[owner]).Describe("things", key), "%s at %d", key, owner)
+				require.NotEmpty(
+					t,
+					clustertest.InternalsOf(c.Nodes[owner]).Describe("things", key),
+					"%s at %d",
+					key,
+					owner,
+				)
 			}
 		}
 	})

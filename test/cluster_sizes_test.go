@@ -84,7 +84,12 @@ func TestLargeValuesWithRaisedLimit(t *testing.T) {
 		all = append(all, clustertest.NewCache(t, c.Nodes[2], opts))
 		require.Less(t, c.WaitAgree(), 5*time.Second)
 		requireValues(all...)
-		require.Less(t, synced()-before, int64(2*(count+1)*size+1<<20), "each value should be transferred at most once per peer")
+		require.Less(
+			t,
+			synced()-before,
+			int64(2*(count+1)*size+1<<20),
+			"each value should be transferred at most once per peer",
+		)
 		c.Shutdown(0)
 		c.Kill(1)
 		c.WaitAgree()
@@ -114,7 +119,11 @@ func TestSmallestValueLimitApplies(t *testing.T) {
 		c.Start(2)
 		require.Less(t, c.WaitAgree(), 10*time.Second)
 		all = append(all, clustertest.NewCache(t, c.Nodes[2], peercache.Options[string]{}))
-		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { allowLargeValues(0, cfg) }), peercache.Options[string]{})
+		client := clustertest.NewCache(
+			t,
+			c.StartClient(func(cfg *peercache.Config) { allowLargeValues(0, cfg) }),
+			peercache.Options[string]{},
+		)
 		require.NoError(t, client.Delete(t.Context(), "nothing"))
 		for i := range 5 {
 			key := fmt.Sprint(i)
@@ -164,7 +173,10 @@ func TestLargeBatchesAreSplit(t *testing.T) {
 		all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 		time.Sleep(2 * time.Second)
 		keys := clustertest.KeysOf(c, 14, 0, 1)
-		values := map[string]string{keys[0]: clustertest.LargeValue(7<<20, 0), keys[1]: clustertest.LargeValue(15<<20, 1)}
+		values := map[string]string{
+			keys[0]: clustertest.LargeValue(7<<20, 0),
+			keys[1]: clustertest.LargeValue(15<<20, 1),
+		}
 		total := 22 << 20
 		for i, key := range keys[2:] {
 			values[key] = clustertest.LargeValue(3<<20, uint64(i+2))
@@ -205,7 +217,13 @@ func TestLargeBatchesAreSplit(t *testing.T) {
 // startFakeMember adds a fake member to the cluster. It handles requests with
 // serve and accepts bodies of up to limit bytes. It stops gossiping after it
 // has joined, so it is declared dead a few seconds later.
-func startFakeMember(t *testing.T, c *peercachetest.Cluster, incarnation uint64, limit int, serve func(req mux.Request) mux.Reply) {
+func startFakeMember(
+	t *testing.T,
+	c *peercachetest.Cluster,
+	incarnation uint64,
+	limit int,
+	serve func(req mux.Request) mux.Reply,
+) {
 	t.Helper()
 	const addr = "10.66.0.1:7600"
 	listener, err := c.Network.Host(addr).Listen(addr)
@@ -216,16 +234,26 @@ func startFakeMember(t *testing.T, c *peercachetest.Cluster, incarnation uint64,
 		if _, err := mux.ServerHandshake(conn, time.Time{}, local, nil); err != nil {
 			return
 		}
-		m := mux.New(conn, mux.Options{MaxBody: func() int { return limit }, Serve: func(_ context.Context, req mux.Request, _ func(mux.Reply) bool) mux.Reply {
-			return serve(req)
-		}})
+		m := mux.New(
+			conn,
+			mux.Options{
+				MaxBody: func() int { return limit },
+				Serve: func(_ context.Context, req mux.Request, _ func(mux.Reply) bool) mux.Reply {
+					return serve(req)
+				},
+			},
+		)
 		<-m.Done()
 		m.Close()
 	})(t, listener)
 	g, err := gossip.Start(gossip.Config{
 		Name: fmt.Sprintf("%016x", incarnation),
 		Meta: func() []byte {
-			return encodeMeta(metaField(1, []byte(addr)...), metaField(7, byte(peercache.MemberActive)), metaField(2, []byte("odd")...))
+			return encodeMeta(
+				metaField(1, []byte(addr)...),
+				metaField(7, byte(peercache.MemberActive)),
+				metaField(2, []byte("odd")...),
+			)
 		},
 		ParseAddr: func([]byte) (string, bool) { return addr, true },
 		Link:      fakeLink{t, c.Network.Host("10.66.0.1").DialContext, local},
@@ -233,7 +261,11 @@ func startFakeMember(t *testing.T, c *peercachetest.Cluster, incarnation uint64,
 	require.NoError(t, err)
 	defer g.Close()
 	require.NoError(t, g.Join(t.Context(), c.Addr(0)))
-	clustertest.Eventually(t, "all nodes list the fake member", func() bool { return allList(c.Nodes, incarnation, true) })
+	clustertest.Eventually(
+		t,
+		"all nodes list the fake member",
+		func() bool { return allList(c.Nodes, incarnation, true) },
+	)
 }
 
 // TestPermanentRejectionsAreNotRetried checks that a write is sent only once to
@@ -275,7 +307,11 @@ func TestPermanentRejectionsAreNotRetried(t *testing.T) {
 				// as a replica.
 				key := ""
 				for i := 0; key == ""; i++ {
-					if owners := c.Nodes[0].Owners("things", fmt.Sprint(i)); len(owners) == 3 && owners[0].Incarnation == c.Nodes[0].Self().Incarnation {
+					if owners := c.Nodes[0].Owners(
+						"things",
+						fmt.Sprint(i),
+					); len(owners) == 3 &&
+						owners[0].Incarnation == c.Nodes[0].Self().Incarnation {
 						key = fmt.Sprint(i)
 					}
 				}

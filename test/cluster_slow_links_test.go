@@ -19,7 +19,12 @@ const mbit = 1_000_000 / 8 // one Mbit/s, in bytes per second
 
 // newSlowCluster starts n nodes, waits until writes are no longer replicated to
 // previous owners, and then applies the given rate and delay to all links.
-func newSlowCluster(t *testing.T, n, rate int, delay time.Duration, mutate ...func(i int, cfg *peercache.Config)) *peercachetest.Cluster {
+func newSlowCluster(
+	t *testing.T,
+	n, rate int,
+	delay time.Duration,
+	mutate ...func(i int, cfg *peercache.Config),
+) *peercachetest.Cluster {
 	c := peercachetest.NewCluster(t, n, mutate...)
 	time.Sleep(2 * time.Second)
 	c.Network.RateAll(rate)
@@ -68,7 +73,12 @@ func TestLargeSetOverSlowLinks(t *testing.T) {
 				}
 				require.InDelta(t, hops*once.Seconds(), time.Since(start).Seconds(), 0.3*once.Seconds()+1)
 				if link.rate >= 32*mbit {
-					require.Less(t, bytesSent(c)-before, int64((hops+0.3)*float64(link.size)), "the value should be sent over each link once")
+					require.Less(
+						t,
+						bytesSent(c)-before,
+						int64((hops+0.3)*float64(link.size)),
+						"the value should be sent over each link once",
+					)
 				}
 				for i := range all {
 					requireLarge(t, all[i], key, value)
@@ -133,12 +143,16 @@ func TestLargeGetsOverSlowLinks(t *testing.T) {
 		var mu sync.Mutex
 		loads := make(map[string]int) // guarded by mu
 		c := peercachetest.NewCluster(t, 4)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
-			mu.Lock()
-			defer mu.Unlock()
-			loads[key]++
-			return clustertest.LargeValue(size, uint64(len(key))) + key, nil
-		}})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+				mu.Lock()
+				defer mu.Unlock()
+				loads[key]++
+				return clustertest.LargeValue(size, uint64(len(key))) + key, nil
+			}},
+		)
 		time.Sleep(2 * time.Second)
 		keys := clustertest.KeysOf(c, count, 0, 1)
 		read := func(from int) {

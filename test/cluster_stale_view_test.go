@@ -68,7 +68,14 @@ func writeToUnknownOwners(t *testing.T) {
 	for key := range values {
 		for _, m := range c.Nodes[other].Owners("things", key) {
 			i := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Self() == m })
-			require.Contains(t, clustertest.InternalsOf(c.Nodes[i]).Describe("things", key), "value", "%s, an owner of %s", m, key)
+			require.Contains(
+				t,
+				clustertest.InternalsOf(c.Nodes[i]).Describe("things", key),
+				"value",
+				"%s, an owner of %s",
+				m,
+				key,
+			)
 		}
 	}
 }

@@ -19,7 +19,10 @@ import (
 
 // hasMember reports whether other is in the member list of n.
 func hasMember(n, other *peercache.Node) bool {
-	return slices.ContainsFunc(n.Members(), func(m peercache.Member) bool { return m.Incarnation == other.Self().Incarnation })
+	return slices.ContainsFunc(
+		n.Members(),
+		func(m peercache.Member) bool { return m.Incarnation == other.Self().Incarnation },
+	)
 }
 
 // tableMembers returns the sorted names of the members in n's routing table. It
@@ -85,10 +88,17 @@ func (d *eventLog) events() *peercache.Events {
 
 // newClusterWithEventLogs starts n nodes and returns an event log for each
 // node. The logs omit the events from cluster startup.
-func newClusterWithEventLogs(t *testing.T, n int, mutate ...func(i int, cfg *peercache.Config)) (*peercachetest.Cluster, []eventLog) {
+func newClusterWithEventLogs(
+	t *testing.T,
+	n int,
+	mutate ...func(i int, cfg *peercache.Config),
+) (*peercachetest.Cluster, []eventLog) {
 	t.Helper()
 	eventLogs := make([]eventLog, n)
-	c := peercachetest.NewCluster(t, n, append(mutate, func(i int, cfg *peercache.Config) { cfg.Events = eventLogs[i].events() })...)
+	c := peercachetest.NewCluster(
+		t,
+		n,
+		append(mutate, func(i int, cfg *peercache.Config) { cfg.Events = eventLogs[i].events() })...)
 	for i := range eventLogs {
 		eventLogs[i].drain()
 	}

@@ -68,7 +68,12 @@ func TestCollidingKeysAreTransferred(t *testing.T) {
 			c.WaitAgree()
 			requireHeld(c.Nodes[i], all[i])
 			received := c.Nodes[i].Stats().SyncBytes
-			require.Less(t, received, int64(small*(2<<10+100)+18<<20+others*200)*5/4, "most entries should be transferred only once")
+			require.Less(
+				t,
+				received,
+				int64(small*(2<<10+100)+18<<20+others*200)*5/4,
+				"most entries should be transferred only once",
+			)
 			c.Shutdown(i - 1)
 			for k, v := range values {
 				got, found, err := all[i].Lookup(t.Context(), k)
@@ -110,7 +115,9 @@ func TestMemberWithSmallerValueLimitSyncs(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1, func(i int, cfg *peercache.Config) {
 			cfg.MaxBytes, cfg.MaxValueBytes = 1<<30, 128<<20
 			if i == 1 {
-				cfg.MaxValueBytes, cfg.Logger = 1<<20, slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}))
+				cfg.MaxValueBytes, cfg.Logger = 1<<20, slog.New(
+					slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelWarn}),
+				)
 			}
 		})
 		all := clustertest.NewCaches(t, c, peercache.Options[[]byte]{})

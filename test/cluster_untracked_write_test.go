@@ -36,7 +36,11 @@ func TestWriteFromDeadMemberReachesAllOwners(t *testing.T) {
 				require.NoError(t, all[3].Set(t.Context(), key, "there"))
 				c.Pause(1)
 				c.Network.HealAll()
-				c.WaitFor("node 0 lists node 3 again", 5*time.Second, func() bool { return len(c.Nodes[0].Members()) == 4 })
+				c.WaitFor(
+					"node 0 lists node 3 again",
+					5*time.Second,
+					func() bool { return len(c.Nodes[0].Members()) == 4 },
+				)
 				ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 				all[0].Lookup(ctx, key)
 				cancel()

@@ -76,7 +76,11 @@ func TestGCWatermarkAfterPartitionSparesOtherKeys(t *testing.T) {
 						require.NoError(t, err)
 						return len(got)
 					}
-					require.Equal(t, []int{len(before), len(meanwhile), 0}, []int{found(before), found(meanwhile), found(replaced)})
+					require.Equal(
+						t,
+						[]int{len(before), len(meanwhile), 0},
+						[]int{found(before), found(meanwhile), found(replaced)},
+					)
 				}
 			})
 		})

@@ -18,13 +18,21 @@ import (
 
 // startWithBlockedLoader starts a node and a Get whose loader blocks until
 // release is closed, ignoring its context. The error of the Get is sent on got.
-func startWithBlockedLoader(t *testing.T, cfg peercache.Config, release chan struct{}) (n *peercache.Node, got chan error) {
+func startWithBlockedLoader(
+	t *testing.T,
+	cfg peercache.Config,
+	release chan struct{},
+) (n *peercache.Node, got chan error) {
 	t.Helper()
 	n = clustertest.StartNode(t, cfg)
-	cache, err := peercache.New(n, "users", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-		<-release
-		return "v", nil
-	}})
+	cache, err := peercache.New(
+		n,
+		"users",
+		peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+			<-release
+			return "v", nil
+		}},
+	)
 	require.NoError(t, err)
 	got = make(chan error, 1)
 	go func() {

@@ -30,8 +30,18 @@ func TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				logs := make([]clustertest.LogRecorder, 3)
-				c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Logger = logs[i].Logger() })
-				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { end(); return "", nil }})
+				c := peercachetest.NewCluster(
+					t,
+					3,
+					func(i int, cfg *peercache.Config) { cfg.Logger = logs[i].Logger() },
+				)
+				all := clustertest.NewCaches(
+					t,
+					c,
+					peercache.Options[string]{
+						Load: func(context.Context, string) (string, error) { end(); return "", nil },
+					},
+				)
 				key := clustertest.KeyOf(c, 0, 1)
 				_, local := all[0].Get(t.Context(), key)
 				_, remote := all[2].Get(t.Context(), key)
@@ -41,7 +51,12 @@ func TestLoaderPanicOrGoexitGivesSameErrorOnAllNodes(t *testing.T) {
 				var p *peercache.PanicError
 				require.ErrorAs(t, local, &p)
 				require.Contains(t, string(p.Stack), "host_panic_test.go")
-				require.Len(t, logs[0].Matching("panic in a loader", "host_panic_test.go"), 2, "want one log record per load")
+				require.Len(
+					t,
+					logs[0].Matching("panic in a loader", "host_panic_test.go"),
+					2,
+					"want one log record per load",
+				)
 			})
 		})
 	}
@@ -71,7 +86,12 @@ func TestDialContextAndDiscoverPanicOrGoexit(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				var logs clustertest.LogRecorder
-				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: logs.Logger()})
+				cfg := clustertest.ListenAt(
+					t,
+					peercachetest.NewNetwork(),
+					"10.0.0.1:7600",
+					peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: logs.Logger()},
+				)
 				dial := cfg.DialContext
 				cfg.DialContext = func(ctx context.Context, network, address string) (net.Conn, error) {
 					if address == "10.0.0.2:7600" {
@@ -97,7 +117,12 @@ func TestDialContextAndDiscoverPanicOrGoexit(t *testing.T) {
 // returns a nil connection and a nil error.
 func TestDialContextReturningNilIsAnError(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: slog.New(slog.DiscardHandler)})
+		cfg := clustertest.ListenAt(
+			t,
+			peercachetest.NewNetwork(),
+			"10.0.0.1:7600",
+			peercache.Config{Join: []string{"10.0.0.2:7600"}, Logger: slog.New(slog.DiscardHandler)},
+		)
 		cfg.DialContext = func(context.Context, string, string) (net.Conn, error) { return nil, nil }
 		n := clustertest.StartNode(t, cfg)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "10.0.0.2:7600: dialer returned a nil connection")
@@ -121,7 +146,12 @@ func TestLoggerAndListenerPanicOrGoexit(t *testing.T) {
 			})
 			synctest.Test(t, func(t *testing.T) {
 				var logs clustertest.LogRecorder
-				cfg := clustertest.ListenAt(t, peercachetest.NewNetwork(), "10.0.0.1:7600", peercache.Config{Logger: logs.Logger()})
+				cfg := clustertest.ListenAt(
+					t,
+					peercachetest.NewNetwork(),
+					"10.0.0.1:7600",
+					peercache.Config{Logger: logs.Logger()},
+				)
 				cfg.Listener = panickingListener{cfg.Listener, end}
 				clustertest.StartNode(t, cfg)
 				synctest.Wait()
@@ -159,7 +189,11 @@ func TestCloneAndUpdatePanicsBecomeErrors(t *testing.T) {
 			_, err = cache.GetMany(t.Context(), []string{"k"})
 			require.ErrorAs(t, err, &p)
 		}
-		err = cache.Update(t.Context(), "k", func(string, bool) (string, error) { panicWith("changed"); return "", nil })
+		err = cache.Update(
+			t.Context(),
+			"k",
+			func(string, bool) (string, error) { panicWith("changed"); return "", nil },
+		)
 		require.ErrorAs(t, err, &p)
 		require.True(t, strings.Contains(err.Error(), "changed"))
 		require.NoError(t, cache.Set(t.Context(), "k", "w"))

@@ -109,7 +109,10 @@ func TestMalformedNodeMetaIsRejected(t *testing.T) {
 // or, if listed is false, whether no node does.
 func allList(nodes []*peercache.Node, incarnation uint64, listed bool) bool {
 	for _, n := range nodes {
-		if slices.ContainsFunc(n.Members(), func(m peercache.Member) bool { return m.Incarnation == incarnation }) != listed {
+		if slices.ContainsFunc(
+			n.Members(),
+			func(m peercache.Member) bool { return m.Incarnation == incarnation },
+		) != listed {
 			return false
 		}
 	}
@@ -145,7 +148,11 @@ func TestUnusualNodeMetaIsAccepted(t *testing.T) {
 				for _, n := range c.Nodes {
 					require.NotEmpty(t, n.Owners("users", "42"))
 				}
-				clustertest.Eventually(t, "the fake member is declared dead", func() bool { return allList(c.Nodes, 4711, false) })
+				clustertest.Eventually(
+					t,
+					"the fake member is declared dead",
+					func() bool { return allList(c.Nodes, 4711, false) },
+				)
 				c.WaitAgree()
 				require.Equal(t, before, c.Nodes[0].Stats().TableDigest)
 			})

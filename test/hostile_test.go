@@ -126,7 +126,19 @@ var attacks = []attack{
 	{"a message too large", true, 0, sendAndDrain(handshakeMessage(0xffff, 1), bytes.Repeat([]byte("x"), 1<<16))},
 	{"half a message", true, 0, sendAndDrain(handshakeMessage(1000, 1, []byte("peercach")))},
 	{"a hello of another protocol", true, 0, sendAndDrain(handshakeMessage(101, 1, bytes.Repeat([]byte("x"), 100)))},
-	{"hello with oversized strings", true, 0, sendAndDrain(handshakeMessage(300, 1, []byte("peercach\x00\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\x01\x00\xff\xff\xff\xff\x0f"), make([]byte, 300)))},
+	{
+		"hello with oversized strings",
+		true,
+		0,
+		sendAndDrain(
+			handshakeMessage(
+				300,
+				1,
+				[]byte("peercach\x00\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00\x00\x01\x00\xff\xff\xff\xff\x0f"),
+				make([]byte, 300),
+			),
+		),
+	},
 	{"a proof without a hello", true, 0, sendAndDrain(handshakeMessage(10, 3, make([]byte, 9)))},
 	{"unsolicited rejection", true, 0, sendAndDrain(handshakeMessage(10, 5, make([]byte, 9)))},
 	{"a handshake byte by byte", true, 0, sendForever([]byte{0}, 100*time.Millisecond)},
@@ -140,24 +152,46 @@ var attacks = []attack{
 	}},
 	{"calls: a frame too small", true, mux.PurposeCalls, sendAndDrain(frameHeader(3))},
 	{"calls: half a frame", true, mux.PurposeCalls, sendAndDrain(frameHeader(1000), []byte("half"))},
-	{"calls: a body of 16 EB", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: 1, Fields: wire.Fields{BodySize: 1 << 63}}, ""))},
+	{
+		"calls: a body of 16 EB",
+		true,
+		mux.PurposeCalls,
+		sendAndDrain(
+			frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: 1, Fields: wire.Fields{BodySize: 1 << 63}}, ""),
+		),
+	},
 	{"calls: unknown frame kind", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: 250, Call: 1}, "x"))},
 	{"calls: invalid operations", true, mux.PurposeCalls, func(conn net.Conn) {
 		for op := range 256 {
-			conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: uint8(op), Call: uint64(op + 1)}, "nonsense of 20 bytes"))
+			conn.Write(
+				frame(
+					wire.Header{Kind: wire.KindRequest, Code: uint8(op), Call: uint64(op + 1)},
+					"nonsense of 20 bytes",
+				),
+			)
 		}
 		io.Copy(io.Discard, conn)
 	}},
 	{"calls: duplicate call ID", true, mux.PurposeCalls, sendAndDrain(viewRequest(), viewRequest())},
 	{"calls: replies not read", true, mux.PurposeCalls, func(conn net.Conn) {
 		for call := range uint64(200) {
-			if _, err := conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: call + 1}, "12345678")); err != nil {
+			if _, err := conn.Write(
+				frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: call + 1}, "12345678"),
+			); err != nil {
 				return
 			}
 		}
 		time.Sleep(5 * time.Second) // Keep the connection open without reading the replies.
 	}},
-	{"calls: unsolicited replies", true, mux.PurposeCalls, sendAndDrain(frame(wire.Header{Kind: wire.KindReply, Call: 7}, "x"), frame(wire.Header{Kind: wire.KindChunk, Call: 7}, "x"))},
+	{
+		"calls: unsolicited replies",
+		true,
+		mux.PurposeCalls,
+		sendAndDrain(
+			frame(wire.Header{Kind: wire.KindReply, Call: 7}, "x"),
+			frame(wire.Header{Kind: wire.KindChunk, Call: 7}, "x"),
+		),
+	},
 	{"calls: packets", true, mux.PurposeCalls, sendRepeatedly(frame(wire.Header{Kind: wire.KindPacket}, "x"), 1000)},
 
 	{"gossip: noise in packets", true, mux.PurposeGossip, func(conn net.Conn) {
@@ -170,11 +204,21 @@ var attacks = []attack{
 		}
 		io.Copy(io.Discard, conn)
 	}},
-	{"gossip: packets too large", true, mux.PurposeGossip, sendRepeatedly(frame(wire.Header{Kind: wire.KindPacket}, strings.Repeat("x", 100<<10)), 3)},
+	{
+		"gossip: packets too large",
+		true,
+		mux.PurposeGossip,
+		sendRepeatedly(frame(wire.Header{Kind: wire.KindPacket}, strings.Repeat("x", 100<<10)), 3),
+	},
 	{"gossip: requests", true, mux.PurposeGossip, sendAndDrain(viewRequest())},
 	{"stream: noise", true, mux.PurposeStream, sendNoise(8 << 10)},
 	{"stream: idle", true, mux.PurposeStream, sendAndDrain()},
-	{"stream: a message of 4 GB", true, mux.PurposeStream, sendAndDrain([]byte{0xff, 0xff, 0xff, 0xff}, make([]byte, 1<<10))},
+	{
+		"stream: a message of 4 GB",
+		true,
+		mux.PurposeStream,
+		sendAndDrain([]byte{0xff, 0xff, 0xff, 0xff}, make([]byte, 1<<10)),
+	},
 	{"stream: a megabyte of zeros", true, mux.PurposeStream, sendAndDrain([]byte{0, 0x10, 0, 0}, make([]byte, 1<<20))},
 	{"bulk: noise", true, mux.PurposeBulk, sendNoise(8 << 10)},
 	{"probe: left open", true, mux.PurposeProbe, sendAndDrain()},
@@ -195,7 +239,12 @@ var incarnations atomic.Uint64
 
 // run performs the attack once against the node at addr, using a new
 // incarnation. It returns when the attack is over or the deadline passes.
-func (a attack) run(t testing.TB, dial func(context.Context, string, string) (net.Conn, error), addr string, deadline time.Time) {
+func (a attack) run(
+	t testing.TB,
+	dial func(context.Context, string, string) (net.Conn, error),
+	addr string,
+	deadline time.Time,
+) {
 	var conn net.Conn
 	if a.upgrade {
 		conn = dialUpgraded(t, dial, addr)
@@ -306,7 +355,12 @@ func TestAttacksOnThePort(t *testing.T) {
 				unauthenticated, all = clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.Zero(t, unauthenticated)
 				require.LessOrEqual(t, all, 2*2*peer.MaxPerPeer, "only the members' connections should remain")
-				require.Less(t, len(logs.Matching("")), 2*peer.MaxUnauthenticated, "the attack should not flood the log")
+				require.Less(
+					t,
+					len(logs.Matching("")),
+					2*peer.MaxUnauthenticated,
+					"the attack should not flood the log",
+				)
 			})
 		})
 	}
@@ -380,7 +434,12 @@ func TestDeclaredSizesAreNotPreallocated(t *testing.T) {
 			if purpose == mux.PurposeStream {
 				break
 			}
-			claims = append(claims, frame(wire.Header{Kind: wire.KindRequest, Code: 1, Call: call + 1, Fields: wire.Fields{BodySize: size}}, "")...)
+			claims = append(
+				claims,
+				frame(
+					wire.Header{Kind: wire.KindRequest, Code: 1, Call: call + 1, Fields: wire.Fields{BodySize: size}},
+					"",
+				)...)
 			claims = append(claims, frame(wire.Header{Kind: wire.KindChunk, Call: call + 1}, "1")...)
 		}
 		if purpose == mux.PurposeBulk {
@@ -391,7 +450,11 @@ func TestDeclaredSizesAreNotPreallocated(t *testing.T) {
 		_, err = conn.Write(claims)
 		require.NoError(t, err)
 	}
-	clustertest.Eventually(t, "all handshakes have completed", func() bool { unauthenticated, _ := clustertest.InternalsOf(n).Inbound(); return unauthenticated == 0 })
+	clustertest.Eventually(
+		t,
+		"all handshakes have completed",
+		func() bool { unauthenticated, _ := clustertest.InternalsOf(n).Inbound(); return unauthenticated == 0 },
+	)
 	held := heapInUse() - before
 	t.Logf("%d connections hold %d KiB", times, held>>10)
 	require.Less(t, held, int64(times*(each+2)*(32<<10)))
@@ -424,7 +487,12 @@ func TestUnfinishedBodiesStayWithinBudget(t *testing.T) {
 			conn.SetDeadline(time.Now().Add(time.Minute))
 			all.Go(func() {
 				defer conn.Close()
-				conn.Write(frame(wire.Header{Kind: wire.KindRequest, Code: 6, Call: 1, Fields: wire.Fields{BodySize: size}}, ""))
+				conn.Write(
+					frame(
+						wire.Header{Kind: wire.KindRequest, Code: 6, Call: 1, Fields: wire.Fields{BodySize: size}},
+						"",
+					),
+				)
 				for range sent / (64 << 10) {
 					conn.Write(frame(wire.Header{Kind: wire.KindChunk, Call: 1}, strings.Repeat("x", 64<<10)))
 				}

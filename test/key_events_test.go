@@ -44,7 +44,14 @@ func (g *keyEventLog) events(member int) *peercache.Events {
 			g.last[of] = e.Version
 		}
 	}
-	return &peercache.Events{Key: peercache.KeyEvents{Set: note("set"), Deleted: note("deleted"), Expired: note("expired"), Evicted: note("evicted")}}
+	return &peercache.Events{
+		Key: peercache.KeyEvents{
+			Set:     note("set"),
+			Deleted: note("deleted"),
+			Expired: note("expired"),
+			Evicted: note("evicted"),
+		},
+	}
 }
 
 // drain returns the events recorded since the previous call.
@@ -218,7 +225,10 @@ func TestKeyEventCallbackSeesCurrentValue(t *testing.T) {
 			close(done)
 		}
 	}
-	node, err := peercache.Start(t.Context(), peercache.Config{Events: &peercache.Events{Key: peercache.KeyEvents{Set: read}}})
+	node, err := peercache.Start(
+		t.Context(),
+		peercache.Config{Events: &peercache.Events{Key: peercache.KeyEvents{Set: read}}},
+	)
 	require.NoError(t, err)
 	c = clustertest.NewCache(t, node, peercache.Options[int]{})
 	close(made)

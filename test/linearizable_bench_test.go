@@ -43,7 +43,10 @@ func BenchmarkConsistency(b *testing.B) {
 			key := fmt.Sprint("key ", i)
 			require.NoError(b, caches[0].Set(b.Context(), key, fmt.Sprintf("%0128d", i)))
 			self := nodes[0].Self().Incarnation
-			if slices.ContainsFunc(nodes[0].Owners(consistency.String(), key), func(m peercache.Member) bool { return m.Incarnation == self }) {
+			if slices.ContainsFunc(
+				nodes[0].Owners(consistency.String(), key),
+				func(m peercache.Member) bool { return m.Incarnation == self },
+			) {
 				owned = append(owned, key)
 			} else {
 				others = append(others, key)

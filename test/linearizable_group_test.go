@@ -51,7 +51,12 @@ func TestLeasesSurviveSaturatedLinks(t *testing.T) {
 // accept writes again, with its data intact, after the other voters have died.
 func TestResetGroupAfterALostMajority(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
+		c := peercachetest.NewCluster(
+			t,
+			3,
+			clustertest.WithConsensus,
+			func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 },
+		)
 		left := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)[2]
 		require.NoError(t, left.Set(t.Context(), "k", "before"))
 		require.Error(t, c.Nodes[2].ResetGroup(t.Context()), "ResetGroup should fail while the group has a quorum")
@@ -122,7 +127,10 @@ func TestLargeGroupSurvivesLeaderDeath(t *testing.T) {
 		}
 		group := c.Nodes[0].Group()
 		require.Len(t, group.Voters, 5)
-		leader := slices.IndexFunc(c.Nodes, func(n *peercache.Node) bool { return n.Self().Incarnation == group.Leader.Incarnation })
+		leader := slices.IndexFunc(
+			c.Nodes,
+			func(n *peercache.Node) bool { return n.Self().Incarnation == group.Leader.Incarnation },
+		)
 		c.Kill(leader)
 		cache := all[(leader+1)%len(all)]
 		for i := range all {

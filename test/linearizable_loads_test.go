@@ -73,10 +73,17 @@ func TestLinearizableLoadsOnQuorumLoss(t *testing.T) {
 func TestLinearizableLoadTimeoutOnQuorumLoss(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-		all := newLinear(t, "c", peercache.Options[string]{LoadTimeout: time.Second, Load: func(ctx context.Context, _ string) (string, error) {
-			<-ctx.Done()
-			return "", ctx.Err()
-		}}, c.Nodes...)
+		all := newLinear(
+			t,
+			"c",
+			peercache.Options[string]{
+				LoadTimeout: time.Second,
+				Load: func(ctx context.Context, _ string) (string, error) {
+					<-ctx.Done()
+					return "", ctx.Err()
+				},
+			},
+			c.Nodes...)
 		c.Network.Partition(c.Hosts(0, 1), c.Hosts(2))
 		time.Sleep(5 * time.Second)
 		var gets sync.WaitGroup

@@ -104,7 +104,12 @@ func TestHistoryProcess(t *testing.T) {
 	wg.Go(func() {
 		for id := 0; ctx.Err() == nil; id++ {
 			time.Sleep(time.Duration(rand.Int64N(int64(2 * historyPace))))
-			call := callRecord{ID: id, Key: rand.IntN(historyKeys), Kind: []string{"get", "get", "get", "set", "add", "delete"}[rand.IntN(6)], Time: hostTime()}
+			call := callRecord{
+				ID:   id,
+				Key:  rand.IntN(historyKeys),
+				Kind: []string{"get", "get", "get", "set", "add", "delete"}[rand.IntN(6)],
+				Time: hostTime(),
+			}
 			if call.Kind == "set" || call.Kind == "add" {
 				call.Value = fmt.Sprint(os.Getpid(), "-", id)
 			}
@@ -195,7 +200,10 @@ func (p *historyPeer) status() (ready bool, members int, voters []string) {
 func startHistoryPeer(t *testing.T, l *lan, dir string, number int) *historyPeer {
 	p := &historyPeer{number: number, cmd: l.command(number, os.Args[0], "-test.run=^TestHistoryProcess$")}
 	path := filepath.Join(dir, fmt.Sprintf("%d-%d", number, time.Now().UnixNano()))
-	p.cmd.Env = append(os.Environ(), fmt.Sprintf("%s=%d %s %s", historyProcessEnv, number, strings.Join(l.addrs(7677), ","), path))
+	p.cmd.Env = append(
+		os.Environ(),
+		fmt.Sprintf("%s=%d %s %s", historyProcessEnv, number, strings.Join(l.addrs(7677), ","), path),
+	)
 	in, err := p.cmd.StdinPipe()
 	require.NoError(t, err)
 	out, err := p.cmd.StdoutPipe()
@@ -329,7 +337,18 @@ func describeViolation(ops []porcupine.Operation, info porcupine.LinearizationIn
 	var text strings.Builder
 	line := func(mark string, i int) {
 		c := ops[i].Output.(callRecord)
-		fmt.Fprintf(&text, "%s process %d: %s %q from %d to %d, failed %v, conflict %v\n", mark, ops[i].ClientId, c.Kind, c.Value, ops[i].Call/1e6, ops[i].Return/1e6, c.Failed, c.Conflict)
+		fmt.Fprintf(
+			&text,
+			"%s process %d: %s %q from %d to %d, failed %v, conflict %v\n",
+			mark,
+			ops[i].ClientId,
+			c.Kind,
+			c.Value,
+			ops[i].Call/1e6,
+			ops[i].Return/1e6,
+			c.Failed,
+			c.Conflict,
+		)
 	}
 	for _, i := range longest[max(len(longest)-8, 0):] {
 		line("linearized", i)
@@ -369,7 +388,10 @@ func checkHistories(t *testing.T, dir string, deployed [2]int64) {
 			if c.Kind == "get" && c.Failed {
 				return
 			}
-			calls[c.Key] = append(calls[c.Key], porcupine.Operation{ClientId: client, Call: start[c.ID].Time, Output: c, Return: end})
+			calls[c.Key] = append(
+				calls[c.Key],
+				porcupine.Operation{ClientId: client, Call: start[c.ID].Time, Output: c, Return: end},
+			)
 		}
 		for line := range strings.Lines(string(data)) {
 			var c callRecord

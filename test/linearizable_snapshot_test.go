@@ -38,7 +38,15 @@ func TestLinearizableSnapshot(t *testing.T) {
 				}
 				n, locks := begin()
 				for i := range 300 {
-					require.NoError(t, locks[i%3].Set(ctx, fmt.Sprint(i), fmt.Sprint("held by ", i), peercache.WithTTL(time.Duration(i%2)*time.Hour)))
+					require.NoError(
+						t,
+						locks[i%3].Set(
+							ctx,
+							fmt.Sprint(i),
+							fmt.Sprint("held by ", i),
+							peercache.WithTTL(time.Duration(i%2)*time.Hour),
+						),
+					)
 				}
 				require.NoError(t, locks[0].Delete(ctx, "7"))
 				before, _, err := locks[0].LookupEntry(ctx, "1")

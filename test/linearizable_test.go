@@ -22,7 +22,12 @@ import (
 
 // newLinear creates a linearizable cache on each node and waits until all the
 // nodes hold a lease.
-func newLinear[V any](t *testing.T, name string, o peercache.Options[V], nodes ...*peercache.Node) []*peercache.Cache[V] {
+func newLinear[V any](
+	t *testing.T,
+	name string,
+	o peercache.Options[V],
+	nodes ...*peercache.Node,
+) []*peercache.Cache[V] {
 	o.Consistency = peercache.Linearizable
 	caches := make([]*peercache.Cache[V], len(nodes))
 	for i, n := range nodes {
@@ -58,9 +63,15 @@ func TestLinearizableCalls(t *testing.T) {
 				require.NoError(t, err)
 				require.True(t, ok)
 				var made peercache.Version
-				require.NoError(t, first.Set(ctx, "a", "2", peercache.IfVersion(e.Version), peercache.ReportVersion(&made)))
+				require.NoError(
+					t,
+					first.Set(ctx, "a", "2", peercache.IfVersion(e.Version), peercache.ReportVersion(&made)),
+				)
 				require.Equal(t, 1, made.Compare(e.Version))
-				require.NoError(t, last.Update(ctx, "a", func(old string, ok bool) (string, error) { return old + "3", nil }))
+				require.NoError(
+					t,
+					last.Update(ctx, "a", func(old string, ok bool) (string, error) { return old + "3", nil }),
+				)
 				require.NoError(t, last.Touch(ctx, "a", time.Minute))
 				v, err = first.Get(ctx, "a")
 				require.NoError(t, err)
@@ -188,7 +199,11 @@ func TestLinearizableQuorumLoss(t *testing.T) {
 		load := func(context.Context, string) (string, error) { return "loaded", nil }
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		direct := newLinear(t, "direct", peercache.Options[string]{Load: load}, c.Nodes...)
-		fails := newLinear(t, "fails", peercache.Options[string]{Load: load, OnQuorumLoss: peercache.QuorumLossFail}, c.Nodes...)
+		fails := newLinear(
+			t,
+			"fails",
+			peercache.Options[string]{Load: load, OnQuorumLoss: peercache.QuorumLossFail},
+			c.Nodes...)
 		time.Sleep(10 * time.Second) // Wait until all three members are voters.
 		require.Len(t, c.Nodes[0].Group().Voters, 3)
 		require.NoError(t, locks[0].Set(ctx, "a", "1"))
@@ -276,7 +291,16 @@ func TestConsistencyMustMatchOnAllMembers(t *testing.T) {
 		alone, err := peercache.Start(t.Context(), peercache.Config{})
 		require.NoError(t, err)
 		defer alone.Close()
-		_, err = peercache.New(alone, "c", peercache.Options[string]{Consistency: peercache.Linearizable, NearTTL: time.Second, IdleTTL: time.Minute, ReadReplicas: true})
+		_, err = peercache.New(
+			alone,
+			"c",
+			peercache.Options[string]{
+				Consistency:  peercache.Linearizable,
+				NearTTL:      time.Second,
+				IdleTTL:      time.Minute,
+				ReadReplicas: true,
+			},
+		)
 		for _, part := range []string{"consensus.New(consensus.Options{})", "NearTTL", "IdleTTL", "ReadReplicas"} {
 			require.ErrorContains(t, err, part)
 		}
@@ -312,10 +336,14 @@ func TestLinearizableGetManyRespectsDeadline(t *testing.T) {
 func TestLinearizableCloseWhileLoading(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
-		caches := newLinear(t, "c", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
-			<-ctx.Done()
-			return "", ctx.Err()
-		}}, c.Nodes...)
+		caches := newLinear(
+			t,
+			"c",
+			peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+				<-ctx.Done()
+				return "", ctx.Err()
+			}},
+			c.Nodes...)
 		var callers sync.WaitGroup
 		for i := range 10 {
 			callers.Go(func() {
@@ -340,13 +368,17 @@ func TestLinearizableLoadFailsOverOnClose(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus)
 		var loads atomic.Int64
-		caches := newLinear(t, "c", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
-			if loads.Add(1) == 1 {
-				<-ctx.Done()
-				return "", ctx.Err()
-			}
-			return "v", nil
-		}}, c.Nodes...)
+		caches := newLinear(
+			t,
+			"c",
+			peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+				if loads.Add(1) == 1 {
+					<-ctx.Done()
+					return "", ctx.Err()
+				}
+				return "v", nil
+			}},
+			c.Nodes...)
 		var first, others sync.WaitGroup
 		first.Go(func() {
 			_, err := caches[0].Get(t.Context(), "a")
@@ -376,11 +408,18 @@ func TestLinearizableHungLoadTimesOut(t *testing.T) {
 		release := make(chan struct{})
 		defer close(release)
 		var loads atomic.Int64
-		caches := newLinear(t, "c", peercache.Options[string]{LoadTimeout: 3 * time.Second, Load: func(context.Context, string) (string, error) {
-			loads.Add(1)
-			<-release
-			return "", nil
-		}}, c.Nodes...)
+		caches := newLinear(
+			t,
+			"c",
+			peercache.Options[string]{
+				LoadTimeout: 3 * time.Second,
+				Load: func(context.Context, string) (string, error) {
+					loads.Add(1)
+					<-release
+					return "", nil
+				},
+			},
+			c.Nodes...)
 		start := time.Now()
 		var callers sync.WaitGroup
 		for _, cache := range caches {
@@ -400,13 +439,22 @@ func TestLinearizableHungLoadTimesOut(t *testing.T) {
 // value even if it is too large to store or to send.
 func TestLinearizableLoadsOversizedValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, c *peercache.Config) { c.MaxValueBytes = 1 << 20 })
+		c := peercachetest.NewCluster(
+			t,
+			3,
+			clustertest.WithConsensus,
+			func(_ int, c *peercache.Config) { c.MaxValueBytes = 1 << 20 },
+		)
 		for _, size := range []int{2 << 20, 30 << 20} {
 			large := make([]byte, size)
-			caches := newLinear(t, fmt.Sprint(size), peercache.Options[[]byte]{Load: func(context.Context, string) ([]byte, error) {
-				time.Sleep(100 * time.Millisecond)
-				return large, nil
-			}}, c.Nodes...)
+			caches := newLinear(
+				t,
+				fmt.Sprint(size),
+				peercache.Options[[]byte]{Load: func(context.Context, string) ([]byte, error) {
+					time.Sleep(100 * time.Millisecond)
+					return large, nil
+				}},
+				c.Nodes...)
 			start := time.Now()
 			var callers sync.WaitGroup
 			for _, cache := range caches {
@@ -442,7 +490,11 @@ func TestLinearizablePartitionedOwnersLoseNoData(t *testing.T) {
 		c.WaitAgree()
 		time.Sleep(5 * time.Second)
 		for i := range 100 {
-			require.ErrorIs(t, caches[i%5].Set(t.Context(), fmt.Sprint(i), "2", peercache.IfAbsent()), peercache.ErrConflict)
+			require.ErrorIs(
+				t,
+				caches[i%5].Set(t.Context(), fmt.Sprint(i), "2", peercache.IfAbsent()),
+				peercache.ErrConflict,
+			)
 		}
 	})
 }

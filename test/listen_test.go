@@ -56,10 +56,17 @@ func TestListenOnPortInUse(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	defer taken.Close()
-	n, err := peercache.Start(context.Background(), peercache.Config{Listen: taken.Addr().String(), Join: []string{"127.0.0.1:1"}})
+	n, err := peercache.Start(
+		context.Background(),
+		peercache.Config{Listen: taken.Addr().String(), Join: []string{"127.0.0.1:1"}},
+	)
 	require.Nil(t, n)
 	require.ErrorIs(t, err, syscall.EADDRINUSE)
-	require.Equal(t, "peercache: Listen: listen tcp "+taken.Addr().String()+": bind: address already in use", err.Error())
+	require.Equal(
+		t,
+		"peercache: Listen: listen tcp "+taken.Addr().String()+": bind: address already in use",
+		err.Error(),
+	)
 	back()
 }
 
@@ -82,7 +89,11 @@ func TestAdvertise(t *testing.T) {
 			require.Equal(t, "localhost:"+port, m.Addr, "peers should see the advertised address")
 		}
 	}
-	require.NoError(t, clustertest.InternalsOf(second).RequestView(context.Background(), first.Self()), "the advertised address should be dialable")
+	require.NoError(
+		t,
+		clustertest.InternalsOf(second).RequestView(context.Background(), first.Self()),
+		"the advertised address should be dialable",
+	)
 }
 
 func TestPortIsFreeAfterClose(t *testing.T) {

@@ -40,12 +40,20 @@ func TestMembershipChangesAreLogged(t *testing.T) {
 func TestErrorNamesUnreachableOwners(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.Secret = "of this cluster" })
-		outsider := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }), peercache.Options[string]{})
+		outsider := clustertest.NewCache(
+			t,
+			c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of another one" }),
+			peercache.Options[string]{},
+		)
 		_, err := outsider.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrUnavailable)
 		require.ErrorContains(t, err, "no cluster member is reachable; see Node.Stats().Seeds for details")
 
-		client := clustertest.NewCache(t, c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of this cluster" }), peercache.Options[string]{})
+		client := clustertest.NewCache(
+			t,
+			c.StartClient(func(cfg *peercache.Config) { cfg.Secret = "of this cluster" }),
+			peercache.Options[string]{},
+		)
 		for i := range 2 {
 			c.Pause(i)
 		}

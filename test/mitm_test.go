@@ -86,11 +86,18 @@ func TestManInTheMiddleCannotReadOrChangeValues(t *testing.T) {
 			}
 		}}
 		const secret = "a secret that is long enough"
-		owner := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: secret}))
+		owner := clustertest.StartNode(
+			t,
+			clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: secret}),
+		)
 		m.dial = nw.Host("10.0.0.2").DialContext
 		var logs clustertest.LogRecorder
 		client := clustertest.StartNode(t, peercache.Config{
-			Client: true, Secret: secret, Join: []string{owner.Addr()}, DialContext: m.DialContext, Logger: logs.Logger(),
+			Client:      true,
+			Secret:      secret,
+			Join:        []string{owner.Addr()},
+			DialContext: m.DialContext,
+			Logger:      logs.Logger(),
 		})
 		opts := peercache.Options[string]{MaxBytes: 64 << 20}
 		clustertest.NewCache(t, owner, opts)
@@ -152,10 +159,17 @@ func TestTLSTerminatingProxyIsDetected(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				nw := peercachetest.NewNetwork()
-				owner := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: c.secret, TLS: c.owner}))
+				owner := clustertest.StartNode(
+					t,
+					clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: c.secret, TLS: c.owner}),
+				)
 				m := &mitmProxy{dial: nw.Host("10.0.0.2").DialContext, nodeTLS: c.near, peerTLS: c.far}
 				n := clustertest.StartNode(t, peercache.Config{
-					Client: true, Secret: c.secret, TLS: c.client, Join: []string{owner.Addr()}, DialContext: m.DialContext,
+					Client:      true,
+					Secret:      c.secret,
+					TLS:         c.client,
+					Join:        []string{owner.Addr()},
+					DialContext: m.DialContext,
 				})
 				err := n.Stats().Seeds[0].Err
 				if c.text == "" {

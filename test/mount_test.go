@@ -50,7 +50,10 @@ func TestMountedNodes(t *testing.T) {
 				for i := range 3 {
 					addr := fmt.Sprintf("10.0.0.%d:80", i+1)
 					addrs = append(addrs, addr)
-					n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Path: path, Join: addrs}))
+					n := clustertest.StartNode(
+						t,
+						clustertest.AdvertiseAt(nw, addr, peercache.Config{Path: path, Join: addrs}),
+					)
 					mount := path
 					if mount == "" {
 						mount = "/_peercache/"
@@ -68,7 +71,9 @@ func TestMountedNodes(t *testing.T) {
 					require.NoError(t, n.Stats().AnnounceErr)
 				}
 				if path != "/" {
-					client := http.Client{Transport: &http.Transport{DialContext: nw.DialContext, DisableKeepAlives: true}}
+					client := http.Client{
+						Transport: &http.Transport{DialContext: nw.DialContext, DisableKeepAlives: true},
+					}
 					response, err := client.Get("http://10.0.0.1:80/")
 					require.NoError(t, err)
 					body, _ := io.ReadAll(response.Body)
@@ -90,7 +95,14 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
 		var logs clustertest.LogRecorder
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(
+				c.Network,
+				addr,
+				peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()},
+			),
+		)
 		requireClientOnly := func() {
 			for _, m := range c.Nodes {
 				require.Len(t, m.Members(), 2, "the members should not list the mounted node yet")
@@ -102,7 +114,11 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 			require.Error(t, n.Stats().AnnounceErr)
 			require.NoError(t, n.Stats().Seeds[0].Err)
 		}
-		clustertest.Eventually(t, "the node reports an AnnounceErr", func() bool { return n.Stats().AnnounceErr != nil })
+		clustertest.Eventually(
+			t,
+			"the node reports an AnnounceErr",
+			func() bool { return n.Stats().AnnounceErr != nil },
+		)
 		requireClientOnly()
 		require.ErrorContains(t, n.Stats().AnnounceErr, "peercache: Advertise 10.1.0.1:80: ")
 		require.ErrorContains(t, n.Stats().AnnounceErr, "connection refused")
@@ -136,14 +152,20 @@ func TestUnreachableMountedNodeWarns(t *testing.T) {
 	const text = "cannot join the cluster"
 	synctest.Test(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		late := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
+		late := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}),
+		)
 		time.Sleep(5 * time.Second)
 		clustertest.ServeHTTP(t, c.Network, "10.1.0.1:80", &http.Server{Handler: late})
 		clustertest.WaitAgreed(t, c.Nodes[0], late)
 		time.Sleep(5 * time.Minute)
 		require.Empty(t, logs.Matching(text))
 
-		clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.2:80", peercache.Config{Join: []string{c.Addr(0)}}))
+		clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(c.Network, "10.1.0.2:80", peercache.Config{Join: []string{c.Addr(0)}}),
+		)
 		time.Sleep(15 * time.Second)
 		require.Len(t, logs.Matching("level=WARN", text, "Config.Advertise", "10.1.0.2:80", "refused"), 1, logs.Text())
 		time.Sleep(5 * time.Minute)
@@ -156,14 +178,24 @@ func TestMountedNodeWithAddressOfAnotherNode(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		first := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
+		first := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}),
+		)
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: first})
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 
 		// The second node advertises an address that leads to the first, as can
 		// happen behind a load balancer.
 		var logs clustertest.LogRecorder
-		second := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()}))
+		second := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(
+				c.Network,
+				addr,
+				peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()},
+			),
+		)
 		time.Sleep(5 * time.Minute)
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 		require.ErrorContains(t, second.Stats().AnnounceErr, "incarnation mismatch")
@@ -195,7 +227,14 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
 		var logs clustertest.LogRecorder
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(
+				c.Network,
+				addr,
+				peercache.Config{Join: []string{c.Addr(0)}, Logger: logs.Logger()},
+			),
+		)
 		server := clustertest.ServeHTTP(t, c.Network, addr, &http.Server{
 			Handler: http.TimeoutHandler(newMuxWithNode("/_peercache/", n), time.Second, "too late"),
 		})
@@ -229,9 +268,14 @@ func TestMountedInAWrapperThatUnwraps(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.1:80", peercache.Config{}))
-		clustertest.ServeHTTP(t, nw, "10.0.0.1:80", &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			n.ServeHTTP(unwrapper{w}, r)
-		})})
+		clustertest.ServeHTTP(
+			t,
+			nw,
+			"10.0.0.1:80",
+			&http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				n.ServeHTTP(unwrapper{w}, r)
+			})},
+		)
 		require.NoError(t, n.WaitReady(context.Background()))
 	})
 }
@@ -244,10 +288,16 @@ func TestMountedInAServerWithTimeouts(t *testing.T) {
 		var nodes []*peercache.Node
 		for i := range 2 {
 			addr := fmt.Sprintf("10.0.0.%d:80", i+1)
-			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:80"}}))
+			n := clustertest.StartNode(
+				t,
+				clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:80"}}),
+			)
 			clustertest.ServeHTTP(t, nw, addr, &http.Server{
-				Handler:     newMuxWithNode("/_peercache/", n),
-				ReadTimeout: time.Second, ReadHeaderTimeout: time.Second, WriteTimeout: time.Second, IdleTimeout: time.Second,
+				Handler:           newMuxWithNode("/_peercache/", n),
+				ReadTimeout:       time.Second,
+				ReadHeaderTimeout: time.Second,
+				WriteTimeout:      time.Second,
+				IdleTimeout:       time.Second,
 			})
 			nodes = append(nodes, n)
 		}
@@ -275,9 +325,21 @@ func TestMountedInAServerWithTLS(t *testing.T) {
 		for i := range 3 {
 			host := fmt.Sprintf("10.0.0.%d", i+1)
 			addr := host + ":443"
-			n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.1:443"}, TLS: ca.Mutual(t, host)}))
+			n := clustertest.StartNode(
+				t,
+				clustertest.AdvertiseAt(
+					nw,
+					addr,
+					peercache.Config{Join: []string{"10.0.0.1:443"}, TLS: ca.Mutual(t, host)},
+				),
+			)
 			// The server also offers HTTP/2, which peers must not negotiate.
-			clustertest.ServeHTTP(t, nw, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n), TLSConfig: ca.OneWay(t, host)})
+			clustertest.ServeHTTP(
+				t,
+				nw,
+				addr,
+				&http.Server{Handler: newMuxWithNode("/_peercache/", n), TLSConfig: ca.OneWay(t, host)},
+			)
 			nodes = append(nodes, n)
 		}
 		clustertest.WaitAgreed(t, nodes...)
@@ -290,7 +352,10 @@ func TestMountedNodeClosesHijackedConnections(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
 		const addr = "10.1.0.1:80"
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}),
+		)
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: n})
 		clustertest.WaitAgreed(t, c.Nodes[0], n)
 		require.NoError(t, clustertest.InternalsOf(c.Nodes[0]).RequestView(t.Context(), n.Self()))

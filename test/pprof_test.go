@@ -31,10 +31,17 @@ func TestProfilerLabels(t *testing.T) {
 			<-release
 			return key, nil
 		}
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: load, LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
-			_, err := load(ctx, "")
-			return nil, err
-		}})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{
+				Load: load,
+				LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
+					_, err := load(ctx, "")
+					return nil, err
+				},
+			},
+		)
 		for _, ask := range []func(ctx context.Context, key string){
 			func(ctx context.Context, key string) { _, _ = all[0].Get(ctx, key) },
 			func(ctx context.Context, key string) { _, _ = all[0].GetMany(ctx, []string{key}) },

@@ -52,7 +52,10 @@ func TestPeerProcess(t *testing.T) {
 		t.Skip("runs only as a child process")
 	}
 	copies, _ := strconv.Atoi(os.Getenv(replicationFactorEnv))
-	n, err := peercache.Start(context.Background(), peercache.Config{Listen: addrs[0], Join: addrs[1:], ReplicationFactor: copies})
+	n, err := peercache.Start(
+		context.Background(),
+		peercache.Config{Listen: addrs[0], Join: addrs[1:], ReplicationFactor: copies},
+	)
 	require.NoError(t, err)
 	things := clustertest.NewCache(t, n, peercache.Options[string]{Load: clustertest.EchoKey})
 	ended := make(chan struct{})
@@ -65,7 +68,14 @@ func TestPeerProcess(t *testing.T) {
 	var last string
 	for tick := time.Tick(20 * time.Millisecond); ; {
 		s := n.Stats()
-		r := peerStatus{Self: n.Self().Incarnation, Addr: n.Addr(), Digest: s.TableDigest, Ready: n.WaitReady(now) == nil, Pauses: s.Pauses, Loads: things.Stats().Loads}
+		r := peerStatus{
+			Self:   n.Self().Incarnation,
+			Addr:   n.Addr(),
+			Digest: s.TableDigest,
+			Ready:  n.WaitReady(now) == nil,
+			Pauses: s.Pauses,
+			Loads:  things.Stats().Loads,
+		}
 		for _, m := range n.Members() {
 			r.Members = append(r.Members, m.Incarnation)
 		}

@@ -41,9 +41,13 @@ func TestReadyNodesAgreeOnTable(t *testing.T) {
 					require.Equal(t, c.Nodes[0].Stats().TableDigest, n.Stats().TableDigest)
 				}
 				var loads atomic.Int64
-				all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-					return fmt.Sprint(loads.Add(1)), nil
-				}})
+				all := clustertest.NewCaches(
+					t,
+					c,
+					peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+						return fmt.Sprint(loads.Add(1)), nil
+					}},
+				)
 				var calls sync.WaitGroup
 				const keys = 100
 				for k := range keys {
@@ -163,8 +167,11 @@ func TestNodeWarnsIfNoSeedIsReachable(t *testing.T) {
 					require.NoError(t, err)
 					host, _, _ := net.SplitHostPort(addr)
 					return peercache.Config{
-						Name: addr, Listener: listener, Join: []string{there, here}, DialContext: nw.Host(host).DialContext,
-						Logger: slog.New(slog.DiscardHandler),
+						Name:        addr,
+						Listener:    listener,
+						Join:        []string{there, here},
+						DialContext: nw.Host(host).DialContext,
+						Logger:      slog.New(slog.DiscardHandler),
 					}
 				}
 				if c.there != nil {

@@ -43,10 +43,14 @@ func TestRestartedProcess(t *testing.T) {
 	n, err := peercache.Start(ctx, peercache.Config{SnapshotDir: set[0], Listen: set[1], Join: set[1:]})
 	require.NoError(t, err)
 	var loads atomic.Int64
-	cache, err := peercache.New(n, "users", peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
-		loads.Add(1)
-		return "value of " + key, nil
-	}})
+	cache, err := peercache.New(
+		n,
+		"users",
+		peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+			loads.Add(1)
+			return "value of " + key, nil
+		}},
+	)
 	require.NoError(t, err)
 	keys := make([]string, restartKeys)
 	for i := range keys {

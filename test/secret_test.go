@@ -47,7 +47,13 @@ func dialUpgraded(t testing.TB, dial func(context.Context, string, string) (net.
 // cluster. They are valid except possibly for the secret.
 func outsiderIdentity(secret string) mux.Local {
 	return mux.Local{
-		Self:   mux.Identity{Cluster: "/_peercache/", Name: "stranger", Incarnation: 4711, Addr: "10.9.9.9:1", Shards: ring.Shards},
+		Self: mux.Identity{
+			Cluster:     "/_peercache/",
+			Name:        "stranger",
+			Incarnation: 4711,
+			Addr:        "10.9.9.9:1",
+			Shards:      ring.Shards,
+		},
 		Secret: secret,
 	}
 }
@@ -162,12 +168,26 @@ func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
 				mu.Lock()
 				received = fmt.Append(received, request)
 				mu.Unlock()
-				io.WriteString(conn, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n")
+				io.WriteString(
+					conn,
+					"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n",
+				)
 				mux.ServerHandshake(recordingConn{conn, &mu, &received}, time.Now().Add(time.Second), outsider, nil)
 			})(t, listener)
 		}
-		own := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Name: name + "-1", Secret: secret, Join: []string{"10.5.5.5:7600"}}))
-		mounted := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{Name: name + "-2", Secret: secret}))
+		own := clustertest.StartNode(
+			t,
+			clustertest.ListenAt(
+				t,
+				nw,
+				"10.0.0.1:7600",
+				peercache.Config{Name: name + "-1", Secret: secret, Join: []string{"10.5.5.5:7600"}},
+			),
+		)
+		mounted := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{Name: name + "-2", Secret: secret}),
+		)
 		clustertest.ServeHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: mounted})
 		members = []peercache.Member{own.Self(), mounted.Self()}
 		time.Sleep(time.Minute)
@@ -205,7 +225,10 @@ func TestIdentityIsHiddenWithoutSecret(t *testing.T) {
 		mounted.Close()
 		conn, err := dial(t.Context(), "tcp", mounted.Addr())
 		require.NoError(t, err)
-		io.WriteString(conn, "GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nConnection: Upgrade, close\r\nUpgrade: peercache/1\r\n\r\n")
+		io.WriteString(
+			conn,
+			"GET /_peercache/v1/connect HTTP/1.1\r\nHost: x\r\nConnection: Upgrade, close\r\nUpgrade: peercache/1\r\n\r\n",
+		)
 		io.ReadAll(conn)
 		conn.Close()
 		requireNoLeak("a node that is closed")
@@ -242,7 +265,15 @@ func TestNodeSendsNoDataToSeedWithoutSecret(t *testing.T) {
 			defer mu.Unlock()
 			received = append(received, more...)
 		})(t, listener)
-		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Secret: "right", Join: []string{"10.0.0.2:7600"}}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.ListenAt(
+				t,
+				nw,
+				"10.0.0.1:7600",
+				peercache.Config{Secret: "right", Join: []string{"10.0.0.2:7600"}},
+			),
+		)
 		time.Sleep(time.Minute)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "secret mismatch")
 		mu.Lock()
@@ -298,7 +329,10 @@ func TestSecretRotation(t *testing.T) {
 			require.True(t, stopped[incarnation], "running member %016x was removed", incarnation)
 		}
 		stale, err := peercache.Start(t.Context(), peercache.Config{
-			Client: true, Secret: "the old one", Join: []string{c.Addr(0)}, DialContext: c.Network.Host("10.9.9.9").DialContext,
+			Client:      true,
+			Secret:      "the old one",
+			Join:        []string{c.Addr(0)},
+			DialContext: c.Network.Host("10.9.9.9").DialContext,
 		})
 		require.NoError(t, err)
 		defer stale.Close()

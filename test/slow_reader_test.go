@@ -34,7 +34,13 @@ type greedyClient struct {
 
 var greedyClients = []greedyClient{
 	{"large values", mux.PurposeBulk, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
-	{"lookups of large values", mux.PurposeCalls, 8 << 20, 80, func() (uint8, []byte) { return encodeGet(true, "files", "0") }},
+	{
+		"lookups of large values",
+		mux.PurposeCalls,
+		8 << 20,
+		80,
+		func() (uint8, []byte) { return encodeGet(true, "files", "0") },
+	},
 	{"batches of large values", mux.PurposeBulk, 1 << 20, 80, func() (uint8, []byte) {
 		return encodeGet(true, "files", "0", "1", "2", "3", "4", "5", "6", "7")
 	}},
@@ -45,8 +51,20 @@ var greedyClients = []greedyClient{
 		}
 		return encodeGet(true, "files", keys...)
 	}},
-	{"single-frame values", mux.PurposeCalls, 250 << 10, 2000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
-	{"small values", mux.PurposeCalls, 30 << 10, 4000, func() (uint8, []byte) { return encodeGet(false, "files", "0") }},
+	{
+		"single-frame values",
+		mux.PurposeCalls,
+		250 << 10,
+		2000,
+		func() (uint8, []byte) { return encodeGet(false, "files", "0") },
+	},
+	{
+		"small values",
+		mux.PurposeCalls,
+		30 << 10,
+		4000,
+		func() (uint8, []byte) { return encodeGet(false, "files", "0") },
+	},
 }
 
 // sendRequests performs the handshake on conn and sends all of the client's
@@ -59,7 +77,9 @@ func (g *greedyClient) sendRequests(t testing.TB, conn net.Conn) {
 	op, body := g.body()
 	var requests []byte
 	for i := range g.times {
-		requests = append(requests, frame(wire.Header{Kind: wire.KindRequest, Code: op, Call: uint64(i + 1)}, string(body))...)
+		requests = append(
+			requests,
+			frame(wire.Header{Kind: wire.KindRequest, Code: op, Call: uint64(i + 1)}, string(body))...)
 	}
 	conn.Write(requests)
 }
@@ -97,7 +117,12 @@ func TestUnreadRepliesStayWithinBudget(t *testing.T) {
 					time.Sleep(50 * time.Millisecond)
 					require.LessOrEqual(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), limit)
 				}
-				require.Greater(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), limit/4, "the requests should use a good part of the budget")
+				require.Greater(
+					t,
+					clustertest.InternalsOf(c.Nodes[0]).SendingBytes(),
+					limit/4,
+					"the requests should use a good part of the budget",
+				)
 
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
@@ -111,7 +136,11 @@ func TestUnreadRepliesStayWithinBudget(t *testing.T) {
 				// Allow time for requests that were queued until the first
 				// connections timed out.
 				time.Sleep(25 * time.Second)
-				require.Zero(t, clustertest.InternalsOf(c.Nodes[0]).SendingBytes(), "the reply budget should be released")
+				require.Zero(
+					t,
+					clustertest.InternalsOf(c.Nodes[0]).SendingBytes(),
+					"the reply budget should be released",
+				)
 				_, all := clustertest.InternalsOf(c.Nodes[0]).Inbound()
 				require.LessOrEqual(t, all, 2*peer.MaxPerPeer, "the greedy clients should be disconnected")
 			})

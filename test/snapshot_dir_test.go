@@ -35,7 +35,10 @@ func snapshotDirs(t *testing.T, every time.Duration) (string, func(int, *peercac
 func savedFiles(t *testing.T, dir string) []string {
 	files, err := filepath.Glob(filepath.Join(dir, "*"))
 	require.NoError(t, err)
-	return slices.DeleteFunc(files, func(f string) bool { return filepath.Base(f) == "lock" || filepath.Base(f) == "dirty" })
+	return slices.DeleteFunc(
+		files,
+		func(f string) bool { return filepath.Base(f) == "lock" || filepath.Base(f) == "dirty" },
+	)
 }
 
 // TestFullClusterRestartKeepsData stops all nodes and restarts them from their
@@ -116,7 +119,10 @@ func TestRestartTransfersOnlyChanges(t *testing.T) {
 			c.Shutdown(restarted)
 			other := a[(restarted+1)%3]
 			for i := range keys / 100 {
-				require.NoError(t, other.Set(t.Context(), fmt.Sprint(100+i), clustertest.LargeValue(size, uint64(restarted))))
+				require.NoError(
+					t,
+					other.Set(t.Context(), fmt.Sprint(100+i), clustertest.LargeValue(size, uint64(restarted))),
+				)
 			}
 			require.NoError(t, other.Delete(t.Context(), fmt.Sprint(restarted)))
 			c.WaitAgree()
@@ -253,7 +259,11 @@ func TestSnapshotDirKeepsTwoFiles(t *testing.T) {
 		}
 		time.Sleep(5*time.Minute + time.Second)
 		files := savedFiles(t, filepath.Join(dir, "0"))
-		require.Equal(t, []string{filepath.Join(dir, "0", "snapshot-000004.pcs"), filepath.Join(dir, "0", "snapshot-000005.pcs")}, files)
+		require.Equal(
+			t,
+			[]string{filepath.Join(dir, "0", "snapshot-000004.pcs"), filepath.Join(dir, "0", "snapshot-000005.pcs")},
+			files,
+		)
 		c.Kill(0)
 		info, err := os.Stat(files[1])
 		require.NoError(t, err)

@@ -77,7 +77,11 @@ func TestKillWhileSnapshotIsWritten(t *testing.T) {
 		if round == 0 {
 			require.Zero(t, held)
 			first := newestSnapshot(t, dir)
-			clustertest.Eventually(t, "a snapshot that contains all keys exists", func() bool { return newestSnapshot(t, dir) >= first+2 })
+			clustertest.Eventually(
+				t,
+				"a snapshot that contains all keys exists",
+				func() bool { return newestSnapshot(t, dir) >= first+2 },
+			)
 		} else {
 			require.Equal(t, snapshotKeys, held)
 		}

@@ -108,7 +108,13 @@ func TestInterruptedStartKeepsTheSnapshot(t *testing.T) {
 		n = startSingleNode(t, interruptedStart(t), cfg)
 		require.NoError(t, n.Clear(t.Context()))
 		n.shutdown()
-		requireFiles(t, cfg.SnapshotDir, "snapshot-000001.pcs.unloaded", "snapshot-000002.pcs.unloaded", "snapshot-000003.pcs")
+		requireFiles(
+			t,
+			cfg.SnapshotDir,
+			"snapshot-000001.pcs.unloaded",
+			"snapshot-000002.pcs.unloaded",
+			"snapshot-000003.pcs",
+		)
 		startSingleNode(t, t.Context(), cfg).requireLen(0)
 	})
 }
@@ -161,12 +167,22 @@ func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 				require.Contains(t, n.log.String(), "snapshot set aside")
 			}
 		}
-		requireFiles(t, cfg.SnapshotDir,
-			"snapshot-000001.pcs.unloaded", "snapshot-000002.pcs.unloaded", "snapshot-000005.pcs", "snapshot-000006.pcs")
+		requireFiles(
+			t,
+			cfg.SnapshotDir,
+			"snapshot-000001.pcs.unloaded",
+			"snapshot-000002.pcs.unloaded",
+			"snapshot-000005.pcs",
+			"snapshot-000006.pcs",
+		)
 
 		file, err := os.ReadFile(filepath.Join(cfg.SnapshotDir, "snapshot-000002.pcs.unloaded"))
 		require.NoError(t, err)
-		require.EqualValues(t, 300, clustertest.Restore(t, startSingleNode(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries)
+		require.EqualValues(
+			t,
+			300,
+			clustertest.Restore(t, startSingleNode(t, t.Context(), cfg).node, file, peercache.RestoreOptions{}).Entries,
+		)
 	})
 }
 
@@ -290,7 +306,16 @@ func TestSnapshotDirLeavesOtherFilesAlone(t *testing.T) {
 		for range 3 {
 			startSingleNode(t, t.Context(), cfg).requireLen(300).shutdown()
 		}
-		requireFiles(t, cfg.SnapshotDir, others[0], "snapshot-000003.pcs", "snapshot-000004.pcs", others[1], others[2], others[3])
+		requireFiles(
+			t,
+			cfg.SnapshotDir,
+			others[0],
+			"snapshot-000003.pcs",
+			"snapshot-000004.pcs",
+			others[1],
+			others[2],
+			others[3],
+		)
 	})
 }
 
@@ -309,7 +334,12 @@ func TestSnapshotDirIsLocked(t *testing.T) {
 func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
-		c := peercachetest.NewCluster(t, 3, clustertest.WithConsensus, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
+		c := peercachetest.NewCluster(
+			t,
+			3,
+			clustertest.WithConsensus,
+			func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 },
+		)
 		locks := newLinear(t, "locks", peercache.Options[string]{}, c.Nodes...)
 		require.NoError(t, locks[0].Set(ctx, "k", "v"))
 		clustertest.NewStore(t, c.Nodes[0], "empty")
@@ -322,9 +352,17 @@ func TestBackupOfAvailableCachesNeedsNoQuorum(t *testing.T) {
 		time.Sleep(20 * time.Second)
 
 		for _, n := range []*peercache.Node{c.Nodes[0], client} {
-			_, info := clustertest.Snapshot(t, n, peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty", "unknown"}})
+			_, info := clustertest.Snapshot(
+				t,
+				n,
+				peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "empty", "unknown"}},
+			)
 			require.EqualValues(t, 100, info.Entries)
-			_, err := n.Snapshot(ctx, new(bytes.Buffer), peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "locks"}})
+			_, err := n.Snapshot(
+				ctx,
+				new(bytes.Buffer),
+				peercache.SnapshotOptions{Scope: peercache.SnapshotCluster, Caches: []string{"a", "locks"}},
+			)
 			require.ErrorIs(t, err, peercache.ErrUnavailable)
 		}
 	})
@@ -350,7 +388,11 @@ func TestRestoreIntoTheOtherConsistency(t *testing.T) {
 		clustertest.NewStore(t, c.Nodes[2], "was linearizable")
 		for i, n := range []*peercache.Node{c.Nodes[0], c.StartClient()} {
 			info, err := n.Restore(ctx, bytes.NewReader(file), peercache.RestoreOptions{DryRun: i == 0})
-			require.ErrorContains(t, err, `cache "was available" is Available in the snapshot and Linearizable in the cluster`)
+			require.ErrorContains(
+				t,
+				err,
+				`cache "was available" is Available in the snapshot and Linearizable in the cluster`,
+			)
 			require.EqualValues(t, 100, info.Entries)
 			require.Equal(t, map[string]int64{snapshot.DroppedConsistency: 200}, info.Dropped)
 		}

@@ -79,8 +79,12 @@ func TestGetFrom(t *testing.T) {
 }
 
 func TestSourceString(t *testing.T) {
-	require.Equal(t, "none near store peer load Source(9)", fmt.Sprint(peercache.SourceNone, " ", peercache.SourceNear, " ",
-		peercache.SourceStore, " ", peercache.SourcePeer, " ", peercache.SourceLoad, " ", peercache.Source(9)))
+	require.Equal(
+		t,
+		"none near store peer load Source(9)",
+		fmt.Sprint(peercache.SourceNone, " ", peercache.SourceNear, " ",
+			peercache.SourceStore, " ", peercache.SourcePeer, " ", peercache.SourceLoad, " ", peercache.Source(9)),
+	)
 }
 
 // TestGetFromUndecodableValue checks that GetFrom reports SourceLoad if the
@@ -92,18 +96,26 @@ func TestGetFromUndecodableValue(t *testing.T) {
 		old, err := peercache.New(c.Nodes[0], "things", peercache.Options[int]{})
 		require.NoError(t, err)
 		require.NoError(t, old.Set(t.Context(), "k", 1))
-		fresh, err := peercache.New(c.Nodes[1], "things", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-			return "text", nil
-		}})
+		fresh, err := peercache.New(
+			c.Nodes[1],
+			"things",
+			peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+				return "text", nil
+			}},
+		)
 		require.NoError(t, err)
 		v, from, err := fresh.GetFrom(t.Context(), "k")
 		require.NoError(t, err)
 		require.Equal(t, "text", v)
 		require.Equal(t, peercache.SourceLoad, from)
 
-		plain, err := peercache.New(c.Nodes[0], "other", peercache.Options[string]{Load: func(context.Context, string) (string, error) {
-			return "", errors.New("no origin")
-		}})
+		plain, err := peercache.New(
+			c.Nodes[0],
+			"other",
+			peercache.Options[string]{Load: func(context.Context, string) (string, error) {
+				return "", errors.New("no origin")
+			}},
+		)
 		require.NoError(t, err)
 		_, from, err = plain.GetFrom(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrLoad)

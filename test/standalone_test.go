@@ -29,7 +29,10 @@ func TestStandaloneNodeCachesLoadedValues(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		const addr = "10.0.0.1:80"
 		nw := peercachetest.NewNetwork()
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.9:80"}}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(nw, addr, peercache.Config{Join: []string{"10.0.0.9:80"}}),
+		)
 		loads := make(map[string]int)
 		things := clustertest.NewCache(t, n, countingLoader(loads))
 		get := func() {
@@ -81,7 +84,10 @@ func TestStandaloneNodeJoinsCluster(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 0)
 		const addr = "10.1.0.1:80"
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0)}}),
+		)
 		loads := make(map[string]int)
 		things := clustertest.NewCache(t, n, countingLoader(loads))
 		_, err := things.Get(t.Context(), "k")
@@ -112,7 +118,10 @@ func TestStandaloneNodeJoinsCluster(t *testing.T) {
 func TestNodeBecomesStandaloneWhenMembersDie(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(0)}}),
+		)
 		loads := make(map[string]int)
 		things := clustertest.NewCache(t, n, countingLoader(loads))
 		require.Len(t, n.Members(), 2)
@@ -134,7 +143,10 @@ func TestMountedNodeKeepsViewWhileJoining(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2)
 		const addr = "10.1.0.1:80"
-		n := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0), c.Addr(1), addr}}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(c.Network, addr, peercache.Config{Join: []string{c.Addr(0), c.Addr(1), addr}}),
+		)
 		require.Len(t, n.Members(), 3, "the node should list the members and itself")
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		for !clustertest.Agreed(c.Nodes[0], c.Nodes[1], n) {

@@ -128,7 +128,10 @@ func TestMethodsAfterClose(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 2)
 				client := c.StartClient()
-				mounted := clustertest.StartNode(t, clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(1)}}))
+				mounted := clustertest.StartNode(
+					t,
+					clustertest.AdvertiseAt(c.Network, "10.1.0.1:80", peercache.Config{Join: []string{c.Addr(1)}}),
+				)
 				for _, n := range []*peercache.Node{c.Nodes[0], client, mounted, clustertest.StartNode(t, peercache.Config{})} {
 					addr := n.Addr()
 					waiting := make(chan error, 1)
@@ -138,7 +141,12 @@ func TestMethodsAfterClose(t *testing.T) {
 					}
 					require.NoError(t, end(n))
 					if n == mounted {
-						require.ErrorIs(t, <-waiting, peercache.ErrClosed, "a pending WaitReady should return ErrClosed")
+						require.ErrorIs(
+							t,
+							<-waiting,
+							peercache.ErrClosed,
+							"a pending WaitReady should return ErrClosed",
+						)
 					}
 					for range 2 {
 						require.NoError(t, n.Close())
@@ -157,7 +165,11 @@ func TestMethodsAfterClose(t *testing.T) {
 						code = http.StatusNotFound
 					}
 					require.Equal(t, code, clustertest.RequestUpgrade(n, "/_peercache/v1/connect", upgradeHeader).Code)
-					require.ErrorIs(t, clustertest.InternalsOf(n).RequestView(t.Context(), c.Nodes[1].Self()), peercache.ErrClosed)
+					require.ErrorIs(
+						t,
+						clustertest.InternalsOf(n).RequestView(t.Context(), c.Nodes[1].Self()),
+						peercache.ErrClosed,
+					)
 				}
 			})
 		})
@@ -172,7 +184,12 @@ func TestCanceledShutdownStillClosesNode(t *testing.T) {
 		start := time.Now()
 		require.ErrorIs(t, c.Nodes[0].Shutdown(ended), context.Canceled)
 		require.Less(t, time.Since(start), time.Millisecond, "the call should return without waiting")
-		require.ErrorIs(t, c.Nodes[0].WaitReady(t.Context()), peercache.ErrClosed, "the node should be closed even though Shutdown failed")
+		require.ErrorIs(
+			t,
+			c.Nodes[0].WaitReady(t.Context()),
+			peercache.ErrClosed,
+			"the node should be closed even though Shutdown failed",
+		)
 		require.NoError(t, c.Nodes[0].Shutdown(t.Context()), "a second Shutdown should be a no-op")
 	})
 }

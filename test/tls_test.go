@@ -121,7 +121,10 @@ func TestMismatchedTLSConfig(t *testing.T) {
 				ours, others := clustertest.NewAuthority(t), clustertest.NewAuthority(t)
 				nw := peercachetest.NewNetwork()
 				var logs clustertest.LogRecorder
-				other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.2:7600", peercache.Config{TLS: c.theirs(ours, others, t)}))
+				other := clustertest.StartNode(
+					t,
+					clustertest.ListenAt(t, nw, "10.0.0.2:7600", peercache.Config{TLS: c.theirs(ours, others, t)}),
+				)
 				n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{
 					Join: []string{other.Addr()}, TLS: c.mine(ours, others, t), Logger: logs.Logger(),
 				}))
@@ -131,7 +134,12 @@ func TestMismatchedTLSConfig(t *testing.T) {
 				time.Sleep(5 * time.Minute)
 				require.Len(t, n.Members(), 1)
 				require.Len(t, other.Members(), 1)
-				require.Len(t, logs.Matching("failed to join seed"), 1, "the warning should be logged once, not per round")
+				require.Len(
+					t,
+					logs.Matching("failed to join seed"),
+					1,
+					"the warning should be logged once, not per round",
+				)
 			})
 		})
 	}

@@ -67,7 +67,11 @@ func (p *spanRecorder) take() []string {
 // local cache hits.
 func TestTracer(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) })
+		c := peercachetest.NewCluster(
+			t,
+			2,
+			func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) },
+		)
 		load := func(_ context.Context, key string) (string, error) {
 			time.Sleep(time.Second) // longer than the hedge delay
 			if strings.HasPrefix(key, "fail") {
@@ -91,7 +95,11 @@ func TestTracer(t *testing.T) {
 		require.Equal(t, []string{"user > load " + localKey + " 1"}, spans.take())
 		_, err := all[0].Get(ctx, remoteKey)
 		require.NoError(t, err)
-		require.Equal(t, []string{"user > get from b > load " + remoteKey + " 1", "user > get from b " + remoteKey + " 1"}, spans.take())
+		require.Equal(
+			t,
+			[]string{"user > get from b > load " + remoteKey + " 1", "user > get from b " + remoteKey + " 1"},
+			spans.take(),
+		)
 		_, err = all[0].Get(ctx, remoteKey)
 		require.NoError(t, err)
 		require.Equal(t, []string{"user > get from b " + remoteKey + " 1"}, spans.take())
@@ -118,7 +126,11 @@ func TestTracer(t *testing.T) {
 func TestTracerThatPanics(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 2, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 1 })
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) { return key, nil }})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) { return key, nil }},
+		)
 		calls := 0
 		c.Nodes[0].SetTracer(&tracing.Tracer{Start: func(context.Context, tracing.Span) (context.Context, func(error)) {
 			calls++

@@ -25,7 +25,15 @@ func runTool(t *testing.T, in string, args ...string) (code int, out, errs strin
 }
 
 func TestCommands(t *testing.T) {
-	node, err := peercache.Start(t.Context(), peercache.Config{Name: "one", Listen: "127.0.0.1:0", Logger: slog.New(slog.DiscardHandler), Consensus: consensus.New(consensus.Options{})})
+	node, err := peercache.Start(
+		t.Context(),
+		peercache.Config{
+			Name:      "one",
+			Listen:    "127.0.0.1:0",
+			Logger:    slog.New(slog.DiscardHandler),
+			Consensus: consensus.New(consensus.Options{}),
+		},
+	)
 	require.NoError(t, err)
 	defer node.Close()
 	locks, err := peercache.New(node, "locks", peercache.Options[string]{Consistency: peercache.Linearizable})
@@ -87,7 +95,10 @@ func TestCommands(t *testing.T) {
 
 // TestJSON checks the keys of the JSON output, on which scripts depend.
 func TestJSON(t *testing.T) {
-	node, err := peercache.Start(t.Context(), peercache.Config{Name: "one", Listen: "127.0.0.1:0", Logger: slog.New(slog.DiscardHandler)})
+	node, err := peercache.Start(
+		t.Context(),
+		peercache.Config{Name: "one", Listen: "127.0.0.1:0", Logger: slog.New(slog.DiscardHandler)},
+	)
 	require.NoError(t, err)
 	defer node.Close()
 	code, _, errs := runTool(t, "", "set", "-join", node.Addr(), "-ttl", "1h", "a", "1")
@@ -106,8 +117,16 @@ func TestJSON(t *testing.T) {
 		}
 		return names
 	}
-	require.ElementsMatch(t, []string{"key", "value", "flags", "version", "expires"}, names("get", "-o", "json", "-join", node.Addr(), "a"))
-	require.ElementsMatch(t, []string{"name", "addr", "state", "latency_ms", "load", "clock_offset_ms", "silent"}, names("status", "-o", "json", "-join", node.Addr()))
+	require.ElementsMatch(
+		t,
+		[]string{"key", "value", "flags", "version", "expires"},
+		names("get", "-o", "json", "-join", node.Addr(), "a"),
+	)
+	require.ElementsMatch(
+		t,
+		[]string{"name", "addr", "state", "latency_ms", "load", "clock_offset_ms", "silent"},
+		names("status", "-o", "json", "-join", node.Addr()),
+	)
 }
 
 func TestMisuse(t *testing.T) {

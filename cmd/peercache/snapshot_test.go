@@ -18,7 +18,10 @@ import (
 
 func TestBackup(t *testing.T) {
 	const secret = "a secret of the cluster"
-	node, err := peercache.Start(t.Context(), peercache.Config{Name: "one", Listen: "127.0.0.1:0", Secret: secret, Logger: slog.New(slog.DiscardHandler)})
+	node, err := peercache.Start(
+		t.Context(),
+		peercache.Config{Name: "one", Listen: "127.0.0.1:0", Secret: secret, Logger: slog.New(slog.DiscardHandler)},
+	)
 	require.NoError(t, err)
 	defer node.Close()
 	file, shards := filepath.Join(t.TempDir(), "cache.pcs"), strconv.Itoa(ring.Shards)

@@ -41,7 +41,10 @@ func newUser[ID any](id ID) user[ID] {
 func newMessage() *typepb.Type {
 	m := &typepb.Type{Name: strings.Repeat("Mathematician. ", 20), Oneofs: []string{"admin", "author", "reviewer"}}
 	for i := range 3 {
-		m.Fields = append(m.Fields, &typepb.Field{Number: int32(i), Name: fmt.Sprint("setting ", i), DefaultValue: "Europe/London"})
+		m.Fields = append(
+			m.Fields,
+			&typepb.Field{Number: int32(i), Name: fmt.Sprint("setting ", i), DefaultValue: "Europe/London"},
+		)
 	}
 	return m
 }

@@ -74,7 +74,10 @@ func TestUnsupportedMessages(t *testing.T) {
 
 	_, err = protocodec.Codec[proto.Message]{}.Append(nil, &apipb.Method{})
 	require.ErrorContains(t, err, "not a generated message type")
-	_, err = protocodec.Codec[*dynamicpb.Message]{}.Append(nil, dynamicpb.NewMessage(new(apipb.Api).ProtoReflect().Descriptor()))
+	_, err = protocodec.Codec[*dynamicpb.Message]{}.Append(
+		nil,
+		dynamicpb.NewMessage(new(apipb.Api).ProtoReflect().Descriptor()),
+	)
 	require.ErrorContains(t, err, "not a generated message type")
 }
 

@@ -22,7 +22,12 @@ func start(t *testing.T, join string, db database) (addr string, stop func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- run(ctx, addr, "", join, db) }()
-	require.Eventually(t, func() bool { _, status, _ := call("GET", addr, "nobody", ""); return status == http.StatusNotFound }, 10*time.Second, 10*time.Millisecond)
+	require.Eventually(
+		t,
+		func() bool { _, status, _ := call("GET", addr, "nobody", ""); return status == http.StatusNotFound },
+		10*time.Second,
+		10*time.Millisecond,
+	)
 	return addr, func() {
 		cancel()
 		require.NoError(t, <-done)

@@ -77,13 +77,23 @@ func startPrometheus(t *testing.T, target string) (addr string) {
 	require.NoError(t, err)
 	dir := t.TempDir()
 	config := filepath.Join(dir, "prometheus.yml")
-	require.NoError(t, os.WriteFile(config, fmt.Appendf(nil,
-		"global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [%q]\nscrape_configs: [{job_name: example, static_configs: [{targets: [%q]}]}]\n", rules, target), 0o644))
+	require.NoError(t, os.WriteFile(config, fmt.Appendf(
+		nil,
+		"global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [%q]\nscrape_configs: [{job_name: example, static_configs: [{targets: [%q]}]}]\n",
+		rules,
+		target,
+	), 0o644))
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)
 	addr = ln.Addr().String()
 	ln.Close()
-	cmd := exec.Command("prometheus", "--config.file="+config, "--storage.tsdb.path="+dir, "--web.listen-address="+addr, "--log.level=error")
+	cmd := exec.Command(
+		"prometheus",
+		"--config.file="+config,
+		"--storage.tsdb.path="+dir,
+		"--web.listen-address="+addr,
+		"--log.level=error",
+	)
 	cmd.Stderr = os.Stderr
 	require.NoError(t, cmd.Start())
 	t.Cleanup(func() {
@@ -149,7 +159,12 @@ func TestPrometheus(t *testing.T) {
 
 func TestPage(t *testing.T) {
 	program, written := start(t)
-	require.Eventually(t, func() bool { return strings.Contains(get(t, "http://"+program+"/"), "peer-3") }, timeout, 50*time.Millisecond)
+	require.Eventually(
+		t,
+		func() bool { return strings.Contains(get(t, "http://"+program+"/"), "peer-3") },
+		timeout,
+		50*time.Millisecond,
+	)
 	require.Eventually(t, func() bool {
 		written.mu.Lock()
 		defer written.mu.Unlock()

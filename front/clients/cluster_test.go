@@ -17,7 +17,10 @@ func start(t *testing.T, password string) (addrs []string) {
 	var join []string
 	var nodes []*peercache.Node
 	for range 3 {
-		node, err := peercache.Start(t.Context(), peercache.Config{Listen: "127.0.0.1:0", Join: join, Logger: slog.New(slog.DiscardHandler)})
+		node, err := peercache.Start(
+			t.Context(),
+			peercache.Config{Listen: "127.0.0.1:0", Join: join, Logger: slog.New(slog.DiscardHandler)},
+		)
 		require.NoError(t, err)
 		t.Cleanup(func() { node.Close() })
 		join = append(join, node.Addr())

@@ -15,10 +15,14 @@ func TestGoRedis(t *testing.T) {
 	for _, protocol := range []int{2, 3} {
 		t.Run(fmt.Sprint("RESP", protocol), func(t *testing.T) {
 			ctx, addrs := t.Context(), start(t, "open sesame")
-			wrong := redis.NewClient(&redis.Options{Addr: addrs[0], Protocol: protocol, Password: "wrong", MaxRetries: -1})
+			wrong := redis.NewClient(
+				&redis.Options{Addr: addrs[0], Protocol: protocol, Password: "wrong", MaxRetries: -1},
+			)
 			defer wrong.Close()
 			require.Error(t, wrong.Ping(ctx).Err())
-			c := redis.NewClient(&redis.Options{Addr: addrs[0], Protocol: protocol, Password: "open sesame", ClientName: "test"})
+			c := redis.NewClient(
+				&redis.Options{Addr: addrs[0], Protocol: protocol, Password: "open sesame", ClientName: "test"},
+			)
 			defer c.Close()
 			other := redis.NewClient(&redis.Options{Addr: addrs[1], Protocol: protocol, Password: "open sesame"})
 			defer other.Close()
@@ -86,7 +90,14 @@ func goRedisStrings(ctx context.Context, t *testing.T, c, other *redis.Client) {
 
 func TestRueidis(t *testing.T) {
 	ctx, addrs := t.Context(), start(t, "open sesame")
-	c, err := rueidis.NewClient(rueidis.ClientOption{InitAddress: addrs[:1], Password: "open sesame", DisableCache: true, ForceSingleClient: true})
+	c, err := rueidis.NewClient(
+		rueidis.ClientOption{
+			InitAddress:       addrs[:1],
+			Password:          "open sesame",
+			DisableCache:      true,
+			ForceSingleClient: true,
+		},
+	)
 	require.NoError(t, err)
 	defer c.Close()
 	require.NoError(t, c.Do(ctx, c.B().Set().Key("a").Value("1").Ex(time.Minute).Build()).Error())

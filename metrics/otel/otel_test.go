@@ -33,16 +33,24 @@ type fixture struct {
 }
 
 func newFixture(t *testing.T, keys bool) *fixture {
-	c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) })
+	c := peercachetest.NewCluster(
+		t,
+		2,
+		func(i int, cfg *peercache.Config) { cfg.ReplicationFactor, cfg.Name = 1, string(rune('a'+i)) },
+	)
 	w := &fixture{nodes: c.Nodes}
 	for _, node := range c.Nodes {
-		users, err := peercache.New(node, "users", peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
-			time.Sleep(20 * time.Millisecond)
-			if strings.HasPrefix(key, "fail") {
-				return "", fmt.Errorf("no user %s", key)
-			}
-			return key, nil
-		}})
+		users, err := peercache.New(
+			node,
+			"users",
+			peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+				time.Sleep(20 * time.Millisecond)
+				if strings.HasPrefix(key, "fail") {
+					return "", fmt.Errorf("no user %s", key)
+				}
+				return key, nil
+			}},
+		)
 		require.NoError(t, err)
 		spans := tracetest.NewInMemoryExporter()
 		provider := sdktrace.NewTracerProvider(sdktrace.WithSyncer(spans))
@@ -173,8 +181,17 @@ func TestPropagation(t *testing.T) {
 	for size, kept := range map[int]bool{10: true, 250: false} {
 		state, err := trace.ParseTraceState("vendor=" + strings.Repeat("x", size))
 		require.NoError(t, err)
-		sent := trace.NewSpanContext(trace.SpanContextConfig{TraceID: trace.TraceID{1}, SpanID: trace.SpanID{2}, TraceFlags: trace.FlagsSampled, TraceState: state})
-		got := trace.SpanContextFromContext(extract(t.Context(), inject(trace.ContextWithSpanContext(t.Context(), sent))))
+		sent := trace.NewSpanContext(
+			trace.SpanContextConfig{
+				TraceID:    trace.TraceID{1},
+				SpanID:     trace.SpanID{2},
+				TraceFlags: trace.FlagsSampled,
+				TraceState: state,
+			},
+		)
+		got := trace.SpanContextFromContext(
+			extract(t.Context(), inject(trace.ContextWithSpanContext(t.Context(), sent))),
+		)
 		require.Equal(t, sent.SpanID(), got.SpanID())
 		require.True(t, got.IsSampled())
 		require.Equal(t, kept, got.TraceState().Len() == 1)

@@ -62,16 +62,20 @@ func runWorkload(t *testing.T) *peercachetest.Cluster {
 	c := peercachetest.NewCluster(t, 3, func(i int, cfg *peercache.Config) { cfg.Name = string(rune('a' + i)) })
 	var first *peercache.Cache[string]
 	for _, node := range c.Nodes {
-		users, err := peercache.New(node, "users", peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
-			time.Sleep(30 * time.Millisecond)
-			switch key {
-			case "none":
-				return "", peercache.ErrNotFound
-			case "fail":
-				return "", errors.New("no database")
-			}
-			return "v", nil
-		}})
+		users, err := peercache.New(
+			node,
+			"users",
+			peercache.Options[string]{Load: func(_ context.Context, key string) (string, error) {
+				time.Sleep(30 * time.Millisecond)
+				switch key {
+				case "none":
+					return "", peercache.ErrNotFound
+				case "fail":
+					return "", errors.New("no database")
+				}
+				return "v", nil
+			}},
+		)
 		require.NoError(t, err)
 		if first == nil {
 			first = users

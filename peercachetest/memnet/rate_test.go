@@ -40,7 +40,12 @@ func TestRate(t *testing.T) {
 		_, err = io.ReadFull(b, some)
 		require.NoError(t, err)
 		// The other connection may have queued a full buffer on the link first.
-		require.Less(t, time.Since(startTime), 300*time.Millisecond, "the first bytes should arrive before the transfer completes")
+		require.Less(
+			t,
+			time.Since(startTime),
+			300*time.Millisecond,
+			"the first bytes should arrive before the transfer completes",
+		)
 		n, err := io.Copy(io.Discard, b)
 		require.NoError(t, err)
 		require.Equal(t, int64(2<<20-4<<10), n)

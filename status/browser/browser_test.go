@@ -43,7 +43,9 @@ func browse(t *testing.T) context.Context {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Minute)
 	t.Cleanup(cancel)
-	ctx, cancel = chromedp.NewExecAllocator(ctx, append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(path), chromedp.NoSandbox)...)
+	ctx, cancel = chromedp.NewExecAllocator(
+		ctx,
+		append(chromedp.DefaultExecAllocatorOptions[:], chromedp.ExecPath(path), chromedp.NoSandbox)...)
 	t.Cleanup(cancel)
 	ctx, cancel = chromedp.NewContext(ctx)
 	t.Cleanup(cancel)
@@ -79,8 +81,21 @@ func call[P, R any](t *testing.T, ctx context.Context, c cdp.Command[P, R], para
 // colour scheme.
 func screenshot(t *testing.T, ctx context.Context, name string, width, height int64, scheme string) {
 	t.Helper()
-	call(t, ctx, emulation.SetEmulatedMedia, emulation.SetEmulatedMediaParams{Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: scheme}}})
-	do(t, ctx, chromedp.EmulateViewport(width, height), chromedp.Evaluate[chromedp.Void]("scrollTo(0, 0)"), chromedp.Sleep(300*time.Millisecond))
+	call(
+		t,
+		ctx,
+		emulation.SetEmulatedMedia,
+		emulation.SetEmulatedMediaParams{
+			Features: []*emulation.MediaFeature{{Name: "prefers-color-scheme", Value: scheme}},
+		},
+	)
+	do(
+		t,
+		ctx,
+		chromedp.EmulateViewport(width, height),
+		chromedp.Evaluate[chromedp.Void]("scrollTo(0, 0)"),
+		chromedp.Sleep(300*time.Millisecond),
+	)
 	await(t, ctx, "a healthy cluster", `!!document.querySelector('#health .ok')`)
 	write(t, name, get(t, ctx, chromedp.CaptureScreenshot()))
 }
@@ -103,7 +118,12 @@ func await(t *testing.T, ctx context.Context, what, expression string) {
 			png := get(t, ctx, chromedp.FullScreenshot(100))
 			name := filepath.Join(t.ArtifactDir(), "failed.png")
 			os.WriteFile(name, png, 0o644)
-			t.Fatalf("timed out waiting for %s; screenshot saved to %s\n%s", what, name, get(t, ctx, chromedp.Text(chromedp.CSS("main"))))
+			t.Fatalf(
+				"timed out waiting for %s; screenshot saved to %s\n%s",
+				what,
+				name,
+				get(t, ctx, chromedp.Text(chromedp.CSS("main"))),
+			)
 		}
 	}
 }
@@ -144,19 +164,45 @@ func TestPageInABrowser(t *testing.T) {
 		p.start(t)
 	}
 	peers[0].await(t)
-	call(t, ctx, page.AddScriptToEvaluateOnNewDocument, page.AddScriptToEvaluateOnNewDocumentParams{Source: captureErrors})
+	call(
+		t,
+		ctx,
+		page.AddScriptToEvaluateOnNewDocument,
+		page.AddScriptToEvaluateOnNewDocumentParams{Source: captureErrors},
+	)
 	do(t, ctx, chromedp.Navigate(peers[0].page))
-	await(t, ctx, "six healthy members", `document.querySelectorAll('#members tbody tr').length == 6 && !!document.querySelector('#health .ok')`)
+	await(
+		t,
+		ctx,
+		"six healthy members",
+		`document.querySelectorAll('#members tbody tr').length == 6 && !!document.querySelector('#health .ok')`,
+	)
 	await(t, ctx, "the shards of six members", `document.querySelectorAll('.ring g path').length == 6`)
-	await(t, ctx, "two caches with reads", `[...document.querySelectorAll('#caches tbody tr')].filter(r => parseFloat(r.querySelector('[data-l="Gets/s"]').textContent) > 0).length == 2`)
+	await(
+		t,
+		ctx,
+		"two caches with reads",
+		`[...document.querySelectorAll('#caches tbody tr')].filter(r => parseFloat(r.querySelector('[data-l="Gets/s"]').textContent) > 0).length == 2`,
+	)
 	await(t, ctx, "hot keys", `document.querySelector('#hot .key')?.textContent.startsWith('user:')`)
 	await(t, ctx, "sparkline data", `document.querySelector('#sums polyline')?.points.length > 3`)
 
 	do(t, ctx, chromedp.MouseEvent(input.DispatchMouseEventTypeMouseMoved, 0, 0))
 	do(t, ctx, chromedp.ScrollIntoView(chromedp.CSS("svg.ring")))
-	at := get(t, ctx, chromedp.Evaluate[[]float64](`(b => [b.left + b.width/2, b.top + b.height/2])(document.querySelector('svg.ring').getBoundingClientRect())`))
+	at := get(
+		t,
+		ctx,
+		chromedp.Evaluate[[]float64](
+			`(b => [b.left + b.width/2, b.top + b.height/2])(document.querySelector('svg.ring').getBoundingClientRect())`,
+		),
+	)
 	do(t, ctx, chromedp.MouseEvent(input.DispatchMouseEventTypeMouseMoved, at[0], at[1]))
-	await(t, ctx, "the owners of the hovered shard", `/^Shard \d+: cart-\d \(primary\), cart-\d$/.test(document.getElementById('shard').textContent)`)
+	await(
+		t,
+		ctx,
+		"the owners of the hovered shard",
+		`/^Shard \d+: cart-\d \(primary\), cart-\d$/.test(document.getElementById('shard').textContent)`,
+	)
 
 	if *shots != "" {
 		time.Sleep(time.Minute) // let the sparklines fill up for the screenshots
@@ -181,9 +227,19 @@ func TestPageInABrowser(t *testing.T) {
 		}
 	}
 	write(t, "status-kill.png", get(t, ctx, chromedp.Screenshot(chromedp.CSS("#events"))))
-	await(t, ctx, "five healthy members", `document.querySelectorAll('#members tbody tr').length == 5 && !!document.querySelector('#health .ok')`)
+	await(
+		t,
+		ctx,
+		"five healthy members",
+		`document.querySelectorAll('#members tbody tr').length == 5 && !!document.querySelector('#health .ok')`,
+	)
 
-	do(t, ctx, chromedp.SendKeys(chromedp.CSS("[name=cache]"), "users"), chromedp.SendKeys(chromedp.CSS("[name=key]"), "user:1"))
+	do(
+		t,
+		ctx,
+		chromedp.SendKeys(chromedp.CSS("[name=cache]"), "users"),
+		chromedp.SendKeys(chromedp.CSS("[name=key]"), "user:1"),
+	)
 	do(t, ctx, chromedp.Click(chromedp.CSS("form button")))
 	await(t, ctx, "both owners of the key", `document.querySelectorAll('#found tbody tr').length == 2`)
 	await(t, ctx, "a live page", `document.getElementById('state')?.textContent == 'live'`)
@@ -195,7 +251,12 @@ func TestPageInABrowser(t *testing.T) {
 	// and events.
 	call(t, ctx, emulation.SetScriptExecutionDisabled, emulation.SetScriptExecutionDisabledParams{Value: true})
 	do(t, ctx, chromedp.Navigate(peers[1].page))
-	if text := get(t, ctx, chromedp.Text(chromedp.CSS("main"))); !strings.Contains(text, "user:") || !strings.Contains(text, "killed") {
+	if text := get(
+		t,
+		ctx,
+		chromedp.Text(chromedp.CSS("main")),
+	); !strings.Contains(text, "user:") ||
+		!strings.Contains(text, "killed") {
 		t.Error(text)
 	}
 }

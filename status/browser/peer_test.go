@@ -39,8 +39,12 @@ func runPeer(args []string) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	node, err := peercache.Start(ctx, peercache.Config{
-		Name: "cart-" + args[0], Zone: "zone-" + string("abc"[args[0][0]%3]), Listen: args[2], Join: args[3:], MaxBytes: 64 << 20,
-		Logger: slog.New(slog.DiscardHandler),
+		Name:     "cart-" + args[0],
+		Zone:     "zone-" + string("abc"[args[0][0]%3]),
+		Listen:   args[2],
+		Join:     args[3:],
+		MaxBytes: 64 << 20,
+		Logger:   slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		return err
@@ -119,7 +123,10 @@ func startPeers(t *testing.T, count int) (peers []*peer) {
 	}
 	for i := range count {
 		cmd := exec.Command(self)
-		cmd.Env = append(os.Environ(), fmt.Sprintf("%s=%d %s %s %s", peerEnv, i+1, pages[i], members[i], strings.Join(members, " ")))
+		cmd.Env = append(
+			os.Environ(),
+			fmt.Sprintf("%s=%d %s %s %s", peerEnv, i+1, pages[i], members[i], strings.Join(members, " ")),
+		)
 		cmd.Stderr = os.Stderr
 		if _, err := cmd.StdinPipe(); err != nil {
 			t.Fatal(err)

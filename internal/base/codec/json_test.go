@@ -160,10 +160,26 @@ func TestCodecJSONPaths(t *testing.T) {
 	require.Equal(t, "*codec.shown: shown.Shown"+bad, encodeErrorOf(t, &shown{notUTF8}))
 	require.Equal(t, "[]codec.namedString: [0]"+bad, encodeErrorOf(t, []namedString{notUTF8}))
 	require.Equal(t, "map[int]string: [7]"+bad, encodeErrorOf(t, map[int]string{7: notUTF8}))
-	require.Contains(t, encodeErrorOf(t, &empty), "*map[string]int: JSON would change the value: a non-nil *map[string]int is decoded as nil")
-	require.Contains(t, encodeErrorOf(t, map[string]any{"n": 1}), `["n"]: JSON would change the value: an interface that holds int is decoded as`)
-	require.Contains(t, encodeErrorOf(t, []any{1.0, int64(1)}), `[1]: JSON would change the value: an interface that holds int64 is decoded as`)
-	require.Contains(t, encodeErrorOf(t, map[string]*big.Int{notUTF8: nil}), `["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`)
+	require.Contains(
+		t,
+		encodeErrorOf(t, &empty),
+		"*map[string]int: JSON would change the value: a non-nil *map[string]int is decoded as nil",
+	)
+	require.Contains(
+		t,
+		encodeErrorOf(t, map[string]any{"n": 1}),
+		`["n"]: JSON would change the value: an interface that holds int is decoded as`,
+	)
+	require.Contains(
+		t,
+		encodeErrorOf(t, []any{1.0, int64(1)}),
+		`[1]: JSON would change the value: an interface that holds int64 is decoded as`,
+	)
+	require.Contains(
+		t,
+		encodeErrorOf(t, map[string]*big.Int{notUTF8: nil}),
+		`["caf\xe9"]: JSON would change the value: the map key is not valid UTF-8`,
+	)
 }
 
 // Data that is dropped deliberately by a struct tag is not an error.
@@ -178,7 +194,11 @@ func TestCodecJSONTags(t *testing.T) {
 	}
 	codec, _, err := For[tagged](nil)
 	require.NoError(t, err)
-	data, err := Encode(codec, nil, tagged{Dropped: 1, Omitted: []int{}, Zero: []int{}, Map: map[string]int{}, Quoted: math.MaxInt64})
+	data, err := Encode(
+		codec,
+		nil,
+		tagged{Dropped: 1, Omitted: []int{}, Zero: []int{}, Map: map[string]int{}, Quoted: math.MaxInt64},
+	)
 	require.NoError(t, err)
 	got, err := Decode(codec, data)
 	require.NoError(t, err)
@@ -260,6 +280,11 @@ func BenchmarkCodecJSONAppend(b *testing.B) {
 	tree := plain{Name: "x", Tags: []string{"a", "b"}, Next: &plain{Name: "y", Next: &plain{Any: []any{1.0, "x"}}}}
 	bench("any in structs", func(dst []byte) ([]byte, error) { return Encode(trees, dst, tree) })
 	maps, _, _ := For[map[string]any](nil)
-	doc := map[string]any{"name": "Ada", "n": 42.0, "tags": []any{"a", "b"}, "more": map[string]any{"x": true, "y": nil}}
+	doc := map[string]any{
+		"name": "Ada",
+		"n":    42.0,
+		"tags": []any{"a", "b"},
+		"more": map[string]any{"x": true, "y": nil},
+	}
 	bench("map of any", func(dst []byte) ([]byte, error) { return Encode(maps, dst, doc) })
 }

@@ -30,7 +30,11 @@ func TestClusterSnapshotRoundTrip(t *testing.T) {
 				}
 				require.NoError(t, a[0].Set(t.Context(), "brief", "x", peercache.WithTTL(time.Minute)))
 				require.NoError(t, a[0].Delete(t.Context(), "0", "1"))
-				file, info := clustertest.Snapshot(t, c.Nodes[1], peercache.SnapshotOptions{Scope: peercache.SnapshotCluster})
+				file, info := clustertest.Snapshot(
+					t,
+					c.Nodes[1],
+					peercache.SnapshotOptions{Scope: peercache.SnapshotCluster},
+				)
 				require.EqualValues(t, 999, info.Entries)
 				require.EqualValues(t, 2, info.Tombstones)
 				require.Equal(t, ring.Shards, info.Shards)

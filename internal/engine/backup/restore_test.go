@@ -84,7 +84,11 @@ func TestRestoreOlderSnapshotAfterNewer(t *testing.T) {
 
 				d := peercachetest.NewCluster(t, 3)
 				b := clustertest.NewStores(t, d, "a")
-				require.EqualValues(t, 100, clustertest.Restore(t, d.Nodes[0], newer, peercache.RestoreOptions{}).Entries)
+				require.EqualValues(
+					t,
+					100,
+					clustertest.Restore(t, d.Nodes[0], newer, peercache.RestoreOptions{}).Entries,
+				)
 				got := clustertest.Restore(t, d.Nodes[1], older, peercache.RestoreOptions{})
 				require.Zero(t, got.Entries, got)
 				time.Sleep(2 * time.Second)
@@ -268,7 +272,11 @@ func TestSnapshotOfSomeCaches(t *testing.T) {
 		require.EqualValues(t, 98, info.Entries)
 		require.EqualValues(t, 2, info.Tombstones)
 		d := peercachetest.NewCluster(t, 2)
-		require.EqualValues(t, 49, clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{Caches: []string{"b", "c"}}).Entries)
+		require.EqualValues(
+			t,
+			49,
+			clustertest.Restore(t, d.Nodes[0], file, peercache.RestoreOptions{Caches: []string{"b", "c"}}).Entries,
+		)
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "1", "")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "b"), "1", "b")
 		clustertest.RequireHeld(t, clustertest.NewStores(t, d, "c"), "1", "")
@@ -308,7 +316,10 @@ func TestRestoreBeforeCacheIsCreated(t *testing.T) {
 	type user struct{ Name string }
 	clustertest.Bubble(t, func(t *testing.T) {
 		c := peercachetest.NewCluster(t, 1)
-		require.NoError(t, clustertest.NewCache(t, c.Nodes[0], peercache.Options[user]{}).Set(t.Context(), "1", user{"ada"}))
+		require.NoError(
+			t,
+			clustertest.NewCache(t, c.Nodes[0], peercache.Options[user]{}).Set(t.Context(), "1", user{"ada"}),
+		)
 		file, _ := clustertest.Snapshot(t, c.Nodes[0], peercache.SnapshotOptions{})
 		d := peercachetest.NewCluster(t, 3)
 		require.EqualValues(t, 1, clustertest.Restore(t, d.Nodes[1], file, peercache.RestoreOptions{}).Entries)
@@ -348,11 +359,16 @@ func TestMemberFailsDuringSnapshot(t *testing.T) {
 				c := peercachetest.NewCluster(t, 4)
 				a := clustertest.NewStores(t, c, "a")
 				for i := range 1000 {
-					require.NoError(t, a[i%4].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(10_000, uint64(i))))
+					require.NoError(
+						t,
+						a[i%4].Set(t.Context(), fmt.Sprint(i), clustertest.LargeValue(10_000, uint64(i))),
+					)
 				}
 				var ended sync.WaitGroup
 				file := &killingWriter{at: 1 << 20, kill: func() {
-					ended.Go(func() { map[string]func(int){"kill": c.Kill, "vanish": c.Vanish, "shutdown": c.Shutdown}[end](1) })
+					ended.Go(
+						func() { map[string]func(int){"kill": c.Kill, "vanish": c.Vanish, "shutdown": c.Shutdown}[end](1) },
+					)
 				}}
 				client := c.StartClient()
 				info, err := client.Snapshot(t.Context(), file, clustertest.WholeCluster)
@@ -363,7 +379,11 @@ func TestMemberFailsDuringSnapshot(t *testing.T) {
 				require.EqualValues(t, 1000, info.Entries)
 				d := peercachetest.NewCluster(t, 3)
 				into := d.StartClient()
-				require.EqualValues(t, 1000, clustertest.Restore(t, into, file.Bytes(), peercache.RestoreOptions{}).Entries)
+				require.EqualValues(
+					t,
+					1000,
+					clustertest.Restore(t, into, file.Bytes(), peercache.RestoreOptions{}).Entries,
+				)
 				clustertest.RequireHeld(t, clustertest.NewStores(t, d, "a"), "7", clustertest.LargeValue(10_000, 7))
 			})
 		})

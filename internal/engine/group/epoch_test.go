@@ -19,7 +19,11 @@ type script struct {
 }
 
 func nodeMeta(id uint64, state ring.State) *protocol.NodeMeta {
-	return &protocol.NodeMeta{Member: ring.Member{Incarnation: id, State: state, Weight: 1}, ReplicationFactor: 2, Algorithm: 1}
+	return &protocol.NodeMeta{
+		Member:            ring.Member{Incarnation: id, State: state, Weight: 1},
+		ReplicationFactor: 2,
+		Algorithm:         1,
+	}
 }
 
 // newScript returns a script for a new group with the given members. The first
@@ -29,7 +33,11 @@ func newScript(ids ...uint64) *script {
 	for _, id := range ids {
 		e.Members = append(e.Members, protocol.GroupMember{NodeMeta: *nodeMeta(id, ring.Active), Since: 1})
 	}
-	return &script{Tracker: NewTracker(0), group: &protocol.Group{Generation: 1, Serial: 1, Epochs: []protocol.Epoch{e}}, voters: ids[:1]}
+	return &script{
+		Tracker: NewTracker(0),
+		group:   &protocol.Group{Generation: 1, Serial: 1, Epochs: []protocol.Epoch{e}},
+		voters:  ids[:1],
+	}
 }
 
 // renew renews the leases of the given members, which report being synced in

@@ -37,7 +37,11 @@ func TestBootstrap(t *testing.T) {
 				for _, m := range w.Members {
 					require.Equal(t, s.Generation, m.Group.Stats().Generation)
 				}
-				w.Await(5*time.Second, "one epoch is left", func() bool { return len(w.Members[0].Group.Committed().Epochs) == 1 })
+				w.Await(
+					5*time.Second,
+					"one epoch is left",
+					func() bool { return len(w.Members[0].Group.Committed().Epochs) == 1 },
+				)
 				time.Sleep(time.Minute)
 				w.Check()
 				require.True(t, grouptest.HaveLeases(w.Members...)())
@@ -72,7 +76,10 @@ func TestDeath(t *testing.T) {
 				}
 				left := victim.Group.Lease().Until - victim.Clock.Elapsed()
 				w.Kill(victim)
-				others := slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == victim })
+				others := slices.DeleteFunc(
+					slices.Clone(w.Members),
+					func(m *grouptest.Member) bool { return m == victim },
+				)
 				took := w.Await(3*time.Second, "dead member is removed", func() bool {
 					require.True(t, grouptest.HaveLeases(others...)(), "the other members keep their leases")
 					return !slices.Contains(others[0].Group.Stats().Members, victim.Incarnation)
@@ -81,13 +88,17 @@ func TestDeath(t *testing.T) {
 				took += w.Await(time.Second, "old epoch is closed", func() bool {
 					return !slices.ContainsFunc(others, func(m *grouptest.Member) bool {
 						epochs := m.Group.Committed().Epochs
-						return slices.ContainsFunc(epochs[:len(epochs)-1], func(e protocol.Epoch) bool { return !e.Closed })
+						return slices.ContainsFunc(
+							epochs[:len(epochs)-1],
+							func(e protocol.Epoch) bool { return !e.Closed },
+						)
 					})
 				})
 				t.Log(took)
 				w.UpdateViews()
 				w.Await(10*time.Second, "dead voter is replaced", func() bool {
-					return !slices.Contains(others[0].Group.Stats().Voters, victim.Incarnation) && len(others[0].Group.Stats().Voters) == 3
+					return !slices.Contains(others[0].Group.Stats().Voters, victim.Incarnation) &&
+						len(others[0].Group.Stats().Voters) == 3
 				})
 			})
 		})
@@ -105,7 +116,10 @@ func TestMinority(t *testing.T) {
 		lone := func(m *grouptest.Member) bool { return slices.Contains(voters[:1], m.Incarnation) }
 		w.Partition(lone)
 		w.Await(3*time.Second, "only the majority side has leases", func() bool {
-			return !slices.ContainsFunc(w.Members, func(m *grouptest.Member) bool { return lone(m) == m.Group.HasLease() })
+			return !slices.ContainsFunc(
+				w.Members,
+				func(m *grouptest.Member) bool { return lone(m) == m.Group.HasLease() },
+			)
 		})
 		time.Sleep(20 * time.Second)
 		w.Check()
@@ -236,7 +250,10 @@ func TestNoLeaseInClosedEpoch(t *testing.T) {
 				switch r.IntN(6) {
 				case 0:
 					votersAlive := !slices.ContainsFunc(alive[0].Group.Stats().Voters, func(id uint64) bool {
-						return !slices.ContainsFunc(alive, func(m *grouptest.Member) bool { return m.Incarnation == id })
+						return !slices.ContainsFunc(
+							alive,
+							func(m *grouptest.Member) bool { return m.Incarnation == id },
+						)
 					})
 					if len(alive) > 3 && w.FullyConnected() && votersAlive && grouptest.HaveLeases(alive...)() {
 						w.Kill(m)

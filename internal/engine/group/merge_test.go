@@ -38,7 +38,9 @@ func TestTwoGroups(t *testing.T) {
 		require.NotEqual(t, w.Members[0].Group.Stats().Generation, w.Members[5].Group.Stats().Generation)
 		w.Heal()
 		w.Await(10*time.Second, "groups have merged", func() bool {
-			return grouptest.HaveLeases(w.Members...)() && w.Members[0].Group.Stats().Generation == w.Members[5].Group.Stats().Generation && len(w.Members[0].Group.Stats().Members) == 7
+			return grouptest.HaveLeases(w.Members...)() &&
+				w.Members[0].Group.Stats().Generation == w.Members[5].Group.Stats().Generation &&
+				len(w.Members[0].Group.Stats().Members) == 7
 		})
 		for i, m := range w.Members {
 			require.Len(t, m.LostGenerations, min(i/3, 1), m.Name)
@@ -87,7 +89,8 @@ func TestJoinersBootstrapAfterGroupDies(t *testing.T) {
 		w.Start(&grouptest.Member{})
 		joiners := w.Members[1:]
 		w.Await(time.Second, "joiners discover the group", func() bool {
-			return joiners[0].Group.Stats().Generation == generation && joiners[1].Group.Stats().Generation == generation
+			return joiners[0].Group.Stats().Generation == generation &&
+				joiners[1].Group.Stats().Generation == generation
 		})
 		require.False(t, joiners[0].Group.HasLease() || joiners[1].Group.HasLease())
 		w.Kill(w.Members[0])
@@ -176,7 +179,12 @@ func TestLeaderPanics(t *testing.T) {
 		first := leaderOf(w)
 		algorithms[first].enabled.Store(true)
 		time.Sleep(2 * time.Second)
-		w.Await(10*time.Second, "the other members have leases", grouptest.HaveLeases(slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == first })...))
+		w.Await(
+			10*time.Second,
+			"the other members have leases",
+			grouptest.HaveLeases(
+				slices.DeleteFunc(slices.Clone(w.Members), func(m *grouptest.Member) bool { return m == first })...),
+		)
 	})
 }
 

@@ -59,7 +59,9 @@ func TestVoterWithUnknownAddress(t *testing.T) {
 	_, ok := f.target()
 	require.False(t, ok)
 	member := protocol.NodeMeta{Member: ring.Member{Incarnation: 5}}
-	f.latest = &protocol.Group{Epochs: []protocol.Epoch{{Number: 1, Members: []protocol.GroupMember{{NodeMeta: member}}}}}
+	f.latest = &protocol.Group{
+		Epochs: []protocol.Epoch{{Number: 1, Members: []protocol.GroupMember{{NodeMeta: member}}}},
+	}
 	for f.failures = range 3 {
 		m, ok := f.target()
 		require.True(t, ok)

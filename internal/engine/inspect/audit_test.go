@@ -75,7 +75,15 @@ func TestAuditReportsLostWrite(t *testing.T) {
 		value, before, ok := replica.Store.Entries.Peek(ns.Key("42"), nil)
 		require.True(t, ok)
 		time.Sleep(2 * time.Minute)
-		require.Equal(t, []peercache.AuditStats{{After: time.Second, Checked: 1}, {After: 10 * time.Second, Checked: 1}, {After: time.Minute, Checked: 1}}, n.Stats().Audits)
+		require.Equal(
+			t,
+			[]peercache.AuditStats{
+				{After: time.Second, Checked: 1},
+				{After: 10 * time.Second, Checked: 1},
+				{After: time.Minute, Checked: 1},
+			},
+			n.Stats().Audits,
+		)
 
 		// Simulate a lost write by resetting the replica to the previous value.
 		require.NoError(t, users.Set(ctx, "42", "after"))

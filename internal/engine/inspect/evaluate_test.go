@@ -19,12 +19,22 @@ import (
 // reporting a mismatch.
 func TestAuditToleratesNewerWriteInFlight(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+		member := local.New(
+			local.Options{
+				Interval: time.Second,
+				Timeout:  3 * time.Second,
+				Log:      slog.New(slog.DiscardHandler),
+				Clock:    clock.NewSystem(),
+			},
+		)
 		// Reporting a mismatch would panic, because Inspector and OnMismatch
 		// are nil.
 		a := NewAuditor(AuditConfig{Local: member})
 		states := func(first, second string) []report.Holder {
-			return []report.Holder{{Owner: 1, Complete: true, Digest: "t", Written: first}, {Owner: 2, Complete: true, Digest: "t", Written: second}}
+			return []report.Holder{
+				{Owner: 1, Complete: true, Digest: "t", Written: first},
+				{Owner: 2, Complete: true, Digest: "t", Written: second},
+			}
 		}
 		w := &sample{version: "5"}
 		time.Sleep(time.Second)

@@ -25,8 +25,18 @@ func TestMergeEvents(t *testing.T) {
 		return report.Event{Time: time.Unix(0, int64(s*1e9)), Kind: kind, By: []string{by}, Member: "c", Shards: shards}
 	}
 	merged := mergeEvents([]report.Event{
-		at(1, report.Lost, "a", 0), at(1, report.Promoted, "a", 10), at(1.2, report.Lost, "b", 0), at(1.2, report.Promoted, "b", 20),
-		at(2, report.Synced, "a", 5), at(3, report.Synced, "b", 1), at(3, report.Synced, "a", 1),
+		at(
+			1,
+			report.Lost,
+			"a",
+			0,
+		),
+		at(1, report.Promoted, "a", 10),
+		at(1.2, report.Lost, "b", 0),
+		at(1.2, report.Promoted, "b", 20),
+		at(2, report.Synced, "a", 5),
+		at(3, report.Synced, "b", 1),
+		at(3, report.Synced, "a", 1),
 		at(30, report.Lost, "b", 0), // This event is outside mergeWindow and is not merged.
 	})
 	var got []string

@@ -30,7 +30,11 @@ func TestLongRun(t *testing.T) {
 	var nodes []*peercache.Node
 	var caches []*peercache.Cache[string]
 	for range 3 {
-		c := peercache.Config{Listen: "127.0.0.1:0", MaxBytes: 64 << 20, Events: &peercache.Events{ReplicaMismatch: found.add}}
+		c := peercache.Config{
+			Listen:   "127.0.0.1:0",
+			MaxBytes: 64 << 20,
+			Events:   &peercache.Events{ReplicaMismatch: found.add},
+		}
 		for _, n := range nodes {
 			c.Join = append(c.Join, n.Addr())
 		}

@@ -75,11 +75,21 @@ func TestLoadWhileReplicaIsSyncing(t *testing.T) {
 func TestDelayedFindDoesNotRevalidateLoad(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, ps := t.Context(), rolesOf(t, newTestCluster(t, 4))
-		q := &protocol.LinearGet{CacheKey: ps.name, Epoch: ps.primary.placement.Load().epochNumber(), PrimaryOnly: true, LoadID: newID()}
+		q := &protocol.LinearGet{
+			CacheKey:    ps.name,
+			Epoch:       ps.primary.placement.Load().epochNumber(),
+			PrimaryOnly: true,
+			LoadID:      newID(),
+		}
 		a := ps.primary.serveRead(ctx, q)
 		require.EqualValues(t, protocol.ResponseLoad, a.Kind)
 		_, err := ps.nonOwner.runLoad(ctx, ps.name, a.Entry.OpID, func(context.Context) (protocol.LinearEntry, error) {
-			_, err := ps.replica.Change(ctx, &protocol.LinearWrite{LinearEntry: protocol.LinearEntry{CacheKey: ps.name, Flags: protocol.FlagTombstone}})
+			_, err := ps.replica.Change(
+				ctx,
+				&protocol.LinearWrite{
+					LinearEntry: protocol.LinearEntry{CacheKey: ps.name, Flags: protocol.FlagTombstone},
+				},
+			)
 			ps.primary.serveRead(ctx, q)
 			return protocol.LinearEntry{Value: []byte("old")}, err
 		}, true)
@@ -174,7 +184,11 @@ func TestLoadAcrossEpochs(t *testing.T) {
 		var gets sync.WaitGroup
 		for i := range 10 {
 			gets.Go(func() {
-				got, err := []*Caches{ps.primary, ps.replica}[i%2].Get(t.Context(), ps.name, slowLoader(8*time.Second, &loads))
+				got, err := []*Caches{ps.primary, ps.replica}[i%2].Get(
+					t.Context(),
+					ps.name,
+					slowLoader(8*time.Second, &loads),
+				)
 				require.NoError(t, err)
 				require.Equal(t, "v", string(got.Value))
 			})

@@ -129,7 +129,8 @@ func TestClearAcrossEpochs(t *testing.T) {
 		cs, primary, other := newEvicted(t, "a")
 		var lists atomic.Int64
 		cs.delay.Store(new(func(_, to uint64, op uint8) time.Duration {
-			if op == protocol.OpLinearScan && to == other.Incarnation && lists.Add(1) > 1 && other.placement.Load().current().Find(primary.Incarnation) != nil {
+			if op == protocol.OpLinearScan && to == other.Incarnation && lists.Add(1) > 1 &&
+				other.placement.Load().current().Find(primary.Incarnation) != nil {
 				return time.Hour
 			}
 			return 0

@@ -43,7 +43,8 @@ func TestJoinsOutpaceShardTransfer(t *testing.T) {
 			}
 			for end := time.Now().Add(time.Second); time.Now().Before(end); time.Sleep(time.Millisecond) {
 				for _, m := range quick {
-					if p := cs.of[m].placement.Load(); p != nil && len(p.Current().Members) == len(cs.Members) && cs.of[m].Synced() == p.epochNumber() {
+					if p := cs.of[m].placement.Load(); p != nil && len(p.Current().Members) == len(cs.Members) &&
+						cs.of[m].Synced() == p.epochNumber() {
 						stalled.Store(m.Incarnation, true)
 					}
 				}

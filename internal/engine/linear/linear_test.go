@@ -82,7 +82,13 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 				}
 				return max(5*time.Millisecond-time.Since(asked), 0)
 			},
-			Capacity: func() int64 { return 1 << 20 }, CacheLimit: func(string) int64 { return 0 }, OnUsageChange: func(int64) {}, Healthy: func(ring.Member) bool { return true }, OnInvalidate: func(protocol.CacheKey) {}, OnInvalidateAll: func() {}, Timeout: 5 * time.Second,
+			Capacity:        func() int64 { return 1 << 20 },
+			CacheLimit:      func(string) int64 { return 0 },
+			OnUsageChange:   func(int64) {},
+			Healthy:         func(ring.Member) bool { return true },
+			OnInvalidate:    func(protocol.CacheKey) {},
+			OnInvalidateAll: func() {},
+			Timeout:         5 * time.Second,
 		})
 		l.Group = m.Group
 		m.OnAdopt, m.Synced, m.Serve = l.Adopt, l.Synced, l.Serve
@@ -99,7 +105,9 @@ func newTestCluster(t *testing.T, members int, change ...func(*grouptest.Cluster
 }
 
 func set(key, value string) *protocol.LinearWrite {
-	return &protocol.LinearWrite{LinearEntry: protocol.LinearEntry{CacheKey: protocol.CacheKey{Cache: "c", Key: key}, Value: []byte(value)}}
+	return &protocol.LinearWrite{
+		LinearEntry: protocol.LinearEntry{CacheKey: protocol.CacheKey{Cache: "c", Key: key}, Value: []byte(value)},
+	}
 }
 
 func del(key string) *protocol.LinearWrite {
@@ -215,7 +223,12 @@ func TestHistories(t *testing.T) {
 		var events strings.Builder
 		synctest.Test(t, func(t *testing.T) { ops = runHistory(t, seed, &events) })
 		if what := findViolation(ops); what != "" || t.Failed() {
-			t.Fatalf("go test ./internal/engine/linear -run TestHistories -linear.seeds=1 -linear.first=%d\n%s%s", seed, &events, what)
+			t.Fatalf(
+				"go test ./internal/engine/linear -run TestHistories -linear.seeds=1 -linear.first=%d\n%s%s",
+				seed,
+				&events,
+				what,
+			)
 		}
 	}
 }
@@ -262,7 +275,10 @@ func findViolation(ops []porcupine.Operation) string {
 		}
 		slices.SortFunc(part, func(a, b porcupine.Operation) int { return cmp.Compare(a.Return, b.Return) })
 		end, _ := slices.BinarySearchFunc(part, true, func(o porcupine.Operation, _ bool) int {
-			start := slices.DeleteFunc(slices.Clone(part), func(p porcupine.Operation) bool { return p.Call > o.Return })
+			start := slices.DeleteFunc(
+				slices.Clone(part),
+				func(p porcupine.Operation) bool { return p.Call > o.Return },
+			)
 			// Operations that had not returned yet may have any outcome.
 			for i := range start {
 				if out := start[i].Output.(result); start[i].Return > o.Return {
@@ -279,7 +295,15 @@ func findViolation(ops []porcupine.Operation) string {
 		var b strings.Builder
 		for _, o := range part {
 			if o.Return > last-2e9 && o.Call <= last || o.Return == math.MaxInt64 && o.Call <= last {
-				fmt.Fprintf(&b, "%9.4f %9.4f client %d %+v %+v\n", float64(o.Call)/1e9, float64(min(o.Return, 99e9))/1e9, o.ClientId, o.Input, o.Output)
+				fmt.Fprintf(
+					&b,
+					"%9.4f %9.4f client %d %+v %+v\n",
+					float64(o.Call)/1e9,
+					float64(min(o.Return, 99e9))/1e9,
+					o.ClientId,
+					o.Input,
+					o.Output,
+				)
 			}
 		}
 		return b.String()
@@ -307,7 +331,13 @@ func runHistory(t *testing.T, seed uint64, events io.Writer) []porcupine.Operati
 				at := time.Since(start)
 				out := runRandomOp(ctx, cs.random(clientRand), clientRand, &in)
 				out.instant = time.Since(start) == at
-				o := porcupine.Operation{ClientId: id, Input: in, Call: int64(at), Output: out, Return: int64(time.Since(start))}
+				o := porcupine.Operation{
+					ClientId: id,
+					Input:    in,
+					Call:     int64(at),
+					Output:   out,
+					Return:   int64(time.Since(start)),
+				}
 				if out.unknown {
 					if in.kind == "get" {
 						continue
@@ -388,7 +418,10 @@ func runRandomOp(ctx context.Context, l *Caches, r *rand.Rand, in *op) (out resu
 		return out
 	}
 	_, err := l.Change(ctx, q)
-	return result{failed: errors.Is(err, protocol.ErrConflict), unknown: err != nil && !errors.Is(err, protocol.ErrConflict)}
+	return result{
+		failed:  errors.Is(err, protocol.ErrConflict),
+		unknown: err != nil && !errors.Is(err, protocol.ErrConflict),
+	}
 }
 
 // injectFault injects a random fault or heals the cluster, and returns a
@@ -429,7 +462,8 @@ func (cs *testCluster) allSynced() bool {
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	g := living[0].Group.Committed()
-	return len(g.Epochs) == 1 && len(g.Current().Members) == len(living) && !slices.ContainsFunc(living, func(m *grouptest.Member) bool {
-		return !m.Group.HasLease() || cs.of[m].Synced() != g.Current().Number
-	})
+	return len(g.Epochs) == 1 && len(g.Current().Members) == len(living) &&
+		!slices.ContainsFunc(living, func(m *grouptest.Member) bool {
+			return !m.Group.HasLease() || cs.of[m].Synced() != g.Current().Number
+		})
 }

@@ -89,7 +89,11 @@ func TestWriteEndsWithItsEpoch(t *testing.T) {
 		deliver(other, left)
 		shardID := shardOf(c.CacheKey)
 		require.ErrorIs(t, primary.replicate(t.Context(), &primary.shards[shardID], shardID, c), errNotPrimary)
-		require.ErrorIs(t, primary.undo(t.Context(), &primary.shards[shardID], shardID, set("a", ""), nil), errNotPrimary)
+		require.ErrorIs(
+			t,
+			primary.undo(t.Context(), &primary.shards[shardID], shardID, set("a", ""), nil),
+			errNotPrimary,
+		)
 		require.Equal(t, "acknowledged", get(t, primary, "a"))
 		synctest.Wait()
 		require.Equal(t, "acknowledged", string(other.shards[shardID].entries[c.CacheKey].Value))

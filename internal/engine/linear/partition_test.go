@@ -116,7 +116,11 @@ func TestAllOwnersUnreachable(t *testing.T) {
 							absent++
 						} else if !errors.Is(err, protocol.ErrConflict) {
 							require.ErrorIs(t, err, protocol.ErrUnavailable)
-							require.Regexp(t, `no response from \S+ \(.+; if the failure is permanent, call Node.ResetGroup`, err.Error())
+							require.Regexp(
+								t,
+								`no response from \S+ \(.+; if the failure is permanent, call Node.ResetGroup`,
+								err.Error(),
+							)
 							require.Less(t, time.Since(start), 100*time.Millisecond)
 						}
 					}
@@ -160,7 +164,12 @@ func TestReadersOfPendingWrite(t *testing.T) {
 			return from.Incarnation == primary.Incarnation && to.Incarnation == other.Incarnation
 		})
 		sh := &primary.shards[shardOf(name)]
-		left := protocol.LinearEntry{CacheKey: name, Stamp: protocol.LinearVersion{Epoch: 1}, Flags: protocol.FlagPending, Value: []byte("1")}
+		left := protocol.LinearEntry{
+			CacheKey: name,
+			Stamp:    protocol.LinearVersion{Epoch: 1},
+			Flags:    protocol.FlagPending,
+			Value:    []byte("1"),
+		}
 		sh.mu.Lock()
 		primary.put(sh, fromWire(left, primary.Clock.Elapsed()))
 		sh.mu.Unlock()

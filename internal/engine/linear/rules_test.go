@@ -62,7 +62,10 @@ func TestReplicaRejectsEarlierEpoch(t *testing.T) {
 		l.Adopt(withNextEpoch(g, g.Current().Members[0]))
 		slow := set("k", "late").LinearEntry
 		slow.Stamp = protocol.LinearVersion{Epoch: 99}
-		a := l.serveReplicate(t.Context(), &protocol.ReplicateRequest{Generation: g.Generation, Epoch: g.Current().Number, Entry: slow})
+		a := l.serveReplicate(
+			t.Context(),
+			&protocol.ReplicateRequest{Generation: g.Generation, Epoch: g.Current().Number, Entry: slow},
+		)
 		require.Equal(t, g.Current().Number+1, a.Epoch)
 		require.Equal(t, "1", string(l.shards[shardOf(slow.CacheKey)].entries[slow.CacheKey].Value))
 	})
@@ -73,7 +76,12 @@ func TestReplicaRejectsEarlierEpoch(t *testing.T) {
 func TestOwnerServesReadsInItsOwnEpoch(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		q := protocol.LinearGet{CacheKey: set("k", "").CacheKey, Epoch: g.Current().Number + 1}
-		require.Equal(t, protocol.ResponseNotOwner, l.serveRead(t.Context(), &q).Kind, "a request without a generation needs a matching epoch")
+		require.Equal(
+			t,
+			protocol.ResponseNotOwner,
+			l.serveRead(t.Context(), &q).Kind,
+			"a request without a generation needs a matching epoch",
+		)
 		q.Generation = g.Generation + 1
 		require.Equal(t, protocol.ResponseNotOwner, l.serveRead(t.Context(), &q).Kind, "another group")
 		q.Generation = g.Generation
@@ -90,7 +98,11 @@ func TestPreviousOwnerTransfersEmptyShard(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		l.Adopt(withNextEpoch(g, newMember(g)))
 		since := g.Current().Number + 1
-		page, _ := l.buildPage(&protocol.LinearSync{Generation: g.Generation, Epoch: since}, &protocol.ShardRequest{Shard: shardOf(set("k", "").CacheKey) ^ 1, Since: since}, pageBytes)
+		page, _ := l.buildPage(
+			&protocol.LinearSync{Generation: g.Generation, Epoch: since},
+			&protocol.ShardRequest{Shard: shardOf(set("k", "").CacheKey) ^ 1, Since: since},
+			pageBytes,
+		)
 		require.True(t, page.Complete)
 	})
 }
@@ -156,9 +168,19 @@ func TestOperationIsBoundToItsEpoch(t *testing.T) {
 func TestOtherGroupCannotReplicateOrTransfer(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
 		c, foreign := pendingEntry(l, set("k", "foreign")), g.Generation+1<<32
-		require.Zero(t, l.serveReplicate(t.Context(), &protocol.ReplicateRequest{Generation: foreign, Epoch: c.Stamp.Epoch, Entry: c}))
+		require.Zero(
+			t,
+			l.serveReplicate(
+				t.Context(),
+				&protocol.ReplicateRequest{Generation: foreign, Epoch: c.Stamp.Epoch, Entry: c},
+			),
+		)
 		require.Equal(t, "1", get(t, l, "k"))
-		page, _ := l.buildPage(&protocol.LinearSync{Generation: foreign, Epoch: c.Stamp.Epoch}, &protocol.ShardRequest{Shard: shardOf(c.CacheKey)}, pageBytes)
+		page, _ := l.buildPage(
+			&protocol.LinearSync{Generation: foreign, Epoch: c.Stamp.Epoch},
+			&protocol.ShardRequest{Shard: shardOf(c.CacheKey)},
+			pageBytes,
+		)
 		require.False(t, page.Complete)
 	})
 }
@@ -169,11 +191,22 @@ func TestOtherGroupCannotReplicateOrTransfer(t *testing.T) {
 // transfer.
 func TestTransferSourceMustBeSyncedAndCurrent(t *testing.T) {
 	withSingleMember(t, func(t *testing.T, l *Caches, g *protocol.Group) {
-		q := &protocol.LinearSync{Generation: g.Generation, Epoch: g.Current().Number, Shards: []protocol.ShardRequest{{Shard: shardOf(set("k", "").CacheKey), Since: g.Current().Number}}}
+		q := &protocol.LinearSync{
+			Generation: g.Generation,
+			Epoch:      g.Current().Number,
+			Shards:     []protocol.ShardRequest{{Shard: shardOf(set("k", "").CacheKey), Since: g.Current().Number}},
+		}
 		require.True(t, l.serveTransfer(t.Context(), q)[0].Complete)
 		unsynced := (q.Shards[0].Shard + 1) % ring.Shards
 		l.shards[unsynced].synced = false
-		pages := l.serveTransfer(t.Context(), &protocol.LinearSync{Generation: g.Generation, Epoch: q.Epoch, Shards: []protocol.ShardRequest{{Shard: unsynced, Since: q.Epoch}, q.Shards[0]}})
+		pages := l.serveTransfer(
+			t.Context(),
+			&protocol.LinearSync{
+				Generation: g.Generation,
+				Epoch:      q.Epoch,
+				Shards:     []protocol.ShardRequest{{Shard: unsynced, Since: q.Epoch}, q.Shards[0]},
+			},
+		)
 		require.False(t, pages[0].Complete)
 		require.NotEmpty(t, pages[1].UsedCaches, "the first complete page lists the caches in use")
 		q.Epoch++

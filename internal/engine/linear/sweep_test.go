@@ -20,11 +20,22 @@ func TestLoadsDoNotLeakState(t *testing.T) {
 		cs := newTestCluster(t, 1)
 		l := cs.all()[0]
 		for i := range 10 {
-			_, err := l.Get(t.Context(), protocol.CacheKey{Cache: "c", Key: fmt.Sprint(i)}, func(context.Context) (protocol.LinearEntry, error) {
-				return protocol.LinearEntry{Flags: protocol.FlagTransient}, nil
-			})
+			_, err := l.Get(
+				t.Context(),
+				protocol.CacheKey{Cache: "c", Key: fmt.Sprint(i)},
+				func(context.Context) (protocol.LinearEntry, error) {
+					return protocol.LinearEntry{Flags: protocol.FlagTransient}, nil
+				},
+			)
 			require.NoError(t, err)
-			a := l.serveRead(t.Context(), &protocol.LinearGet{CacheKey: protocol.CacheKey{Cache: "gone", Key: fmt.Sprint(i)}, Epoch: l.placement.Load().epochNumber(), LoadID: newID()})
+			a := l.serveRead(
+				t.Context(),
+				&protocol.LinearGet{
+					CacheKey: protocol.CacheKey{Cache: "gone", Key: fmt.Sprint(i)},
+					Epoch:    l.placement.Load().epochNumber(),
+					LoadID:   newID(),
+				},
+			)
 			require.Equal(t, protocol.ResponseLoad, a.Kind)
 		}
 		time.Sleep(tombstoneTTL + time.Second)

@@ -14,7 +14,12 @@ import (
 
 // cyclicLoader returns options with a loader that calls get for the next key in
 // keys, wrapping around at the end.
-func cyclicLoader(keys []string, all *[]*peercache.Cache[string], member int, get func(ctx context.Context, c *peercache.Cache[string], key string) (string, error)) peercache.Options[string] {
+func cyclicLoader(
+	keys []string,
+	all *[]*peercache.Cache[string],
+	member int,
+	get func(ctx context.Context, c *peercache.Cache[string], key string) (string, error),
+) peercache.Options[string] {
 	next := make(map[string]string)
 	for i, key := range keys {
 		next[key] = keys[(i+1)%len(keys)]
@@ -69,11 +74,21 @@ func TestLoadCycleAcrossCaches(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := clustertest.StartNode(t, peercache.Config{})
 		var a, b *peercache.Cache[string]
-		a, err := peercache.New(n, "a", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) { return b.Get(ctx, key) }})
+		a, err := peercache.New(
+			n,
+			"a",
+			peercache.Options[string]{
+				Load: func(ctx context.Context, key string) (string, error) { return b.Get(ctx, key) },
+			},
+		)
 		require.NoError(t, err)
-		b, err = peercache.New(n, "b", peercache.Options[string]{LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
-			return a.GetMany(ctx, keys)
-		}})
+		b, err = peercache.New(
+			n,
+			"b",
+			peercache.Options[string]{LoadMany: func(ctx context.Context, keys []string) (map[string]string, error) {
+				return a.GetMany(ctx, keys)
+			}},
+		)
 		require.NoError(t, err)
 		_, err = a.Get(t.Context(), "k")
 		require.ErrorIs(t, err, peercache.ErrLoadCycle)
@@ -103,15 +118,19 @@ func TestLoaderMayReadStoredKeys(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		n := clustertest.StartNode(t, peercache.Config{})
 		var cache *peercache.Cache[string]
-		cache, err := peercache.New(n, "things", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
-			if len(key) > 1 {
-				return cache.Get(ctx, key[1:])
-			}
-			if err := cache.Set(ctx, key, "written"); err != nil {
-				return "", err
-			}
-			return cache.Get(ctx, key)
-		}})
+		cache, err := peercache.New(
+			n,
+			"things",
+			peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+				if len(key) > 1 {
+					return cache.Get(ctx, key[1:])
+				}
+				if err := cache.Set(ctx, key, "written"); err != nil {
+					return "", err
+				}
+				return cache.Get(ctx, key)
+			}},
+		)
 		require.NoError(t, err)
 		v, err := cache.Get(t.Context(), "abcdef")
 		require.NoError(t, err)

@@ -50,7 +50,9 @@ func (f *fixture) ReplicateFills(_ *store.Namespace, fills []Fill) {
 // key as the value.
 func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixture)) {
 	synctest.Test(t, func(t *testing.T) {
-		member := local.New(local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 3 * time.Second})
+		member := local.New(
+			local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 3 * time.Second},
+		)
 		f := &fixture{t: t}
 		st := store.New(store.Options{
 			Self: member.Incarnation, MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
@@ -74,7 +76,10 @@ func run(t *testing.T, maxLoads int, work func(context.Context), test func(*fixt
 			LoadMany: many, MaxBatchKeys: 3, Timeout: timeout, Ctx: member.Ctx, LoadSlots: task.NewSemaphore(maxLoads),
 			Invalidate: func(string) {},
 		}
-		require.NoError(t, st.Namespaces.Register("cache", func(ns *store.Namespace) *store.Registration { f.ns = ns; return f.reg }))
+		require.NoError(
+			t,
+			st.Namespaces.Register("cache", func(ns *store.Namespace) *store.Registration { f.ns = ns; return f.reg }),
+		)
 		test(f)
 		time.Sleep(time.Hour)
 		synctest.Wait()
@@ -223,7 +228,9 @@ func TestDelegateDeliversAfterItsRequestHasEnded(t *testing.T) {
 		require.Equal(f.t, ErrNoLoader, f.get("k", time.Second, Request{}).Err)
 
 		var id atomic.Uint64
-		peer := Request{Delegate: &Delegate{Member: 7, Start: func(flight uint64) bool { id.Store(flight); return true }}}
+		peer := Request{
+			Delegate: &Delegate{Member: 7, Start: func(flight uint64) bool { id.Store(flight); return true }},
+		}
 		require.ErrorIs(f.t, f.get("k", time.Second, peer).Err, context.DeadlineExceeded)
 		require.True(f.t, f.Complete(f.ns, "k", id.Load(), protocol.Loaded{Value: []byte("v")}))
 		require.True(f.t, f.isStored("k"))

@@ -89,7 +89,14 @@ func TestLoadManyMax(t *testing.T) {
 				var all []*peercache.Cache[string]
 				for i, n := range c.Nodes {
 					loads[i] = &batchLoader{duration: func([]string) time.Duration { return 10 * time.Millisecond }}
-					all = append(all, clustertest.NewCache(t, n, peercache.Options[string]{LoadMany: loads[i].load, LoadManyMax: tc.max}))
+					all = append(
+						all,
+						clustertest.NewCache(
+							t,
+							n,
+							peercache.Options[string]{LoadMany: loads[i].load, LoadManyMax: tc.max},
+						),
+					)
 				}
 				keys := numberedKeys(tc.keys)
 				for _, cache := range all {
@@ -132,7 +139,11 @@ func TestLoadManyCallsShareLoadTimeout(t *testing.T) {
 					return time.Second
 				}}
 				c := peercachetest.NewCluster(t, 1)
-				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 3 * time.Second})
+				cache := clustertest.NewCache(
+					t,
+					c.Nodes[0],
+					peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 3 * time.Second},
+				)
 				start := time.Now()
 				got, err := cache.GetMany(t.Context(), numberedKeys(1000))
 				require.LessOrEqual(t, time.Since(start), 3*time.Second+50*time.Millisecond)
@@ -190,7 +201,11 @@ func TestLoadManyCallsAreIndependent(t *testing.T) {
 					return nil
 				}
 				c := peercachetest.NewCluster(t, 1)
-				cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10})
+				cache := clustertest.NewCache(
+					t,
+					c.Nodes[0],
+					peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10},
+				)
 				keys := numberedKeys(40)
 				start := time.Now()
 				var one sync.WaitGroup
@@ -234,7 +249,11 @@ func TestQueuedLoadManyCallsAreDroppedOnCancel(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		m := &batchLoader{duration: func([]string) time.Duration { return time.Minute }}
 		c := peercachetest.NewCluster(t, 1)
-		cache := clustertest.NewCache(t, c.Nodes[0], peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 10 * time.Hour})
+		cache := clustertest.NewCache(
+			t,
+			c.Nodes[0],
+			peercache.Options[string]{LoadMany: m.load, LoadManyMax: 10, LoadTimeout: 10 * time.Hour},
+		)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_, err := cache.GetMany(ctx, numberedKeys(1000))
@@ -248,7 +267,11 @@ func TestQueuedLoadManyCallsAreDroppedOnCancel(t *testing.T) {
 }
 
 func TestNegativeLoadManyMax(t *testing.T) {
-	_, err := peercache.New(clustertest.StartNode(t, peercache.Config{}), "things", peercache.Options[string]{LoadManyMax: -1})
+	_, err := peercache.New(
+		clustertest.StartNode(t, peercache.Config{}),
+		"things",
+		peercache.Options[string]{LoadManyMax: -1},
+	)
 	require.EqualError(t, err, `peercache: New "things": bad Options: LoadManyMax: -1 is negative`)
 }
 

@@ -152,13 +152,17 @@ func TestMaxLoadsWithNestedReload(t *testing.T) {
 		load := func(_ context.Context, key string) (string, error) { return key, nil }
 		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{Load: load})
 		require.NoError(t, err)
-		orders, err := peercache.New(c.Nodes[0], "orders", peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
-			if key == "many" {
-				v, err := users.GetMany(ctx, []string{"w", "x"})
-				return v["w"] + v["x"], err
-			}
-			return users.Get(ctx, key)
-		}})
+		orders, err := peercache.New(
+			c.Nodes[0],
+			"orders",
+			peercache.Options[string]{Load: func(ctx context.Context, key string) (string, error) {
+				if key == "many" {
+					v, err := users.GetMany(ctx, []string{"w", "x"})
+					return v["w"] + v["x"], err
+				}
+				return users.Get(ctx, key)
+			}},
+		)
 		require.NoError(t, err)
 		for key, want := range map[string]string{"u": "u", "many": "wx"} {
 			v, err := orders.Get(ctx, key)
@@ -183,19 +187,30 @@ func TestMaxLoadsReacquiresSlotAfterNestedTimeout(t *testing.T) {
 		slow := make([]*peercache.Cache[string], 2)
 		for i, n := range c.Nodes {
 			var err error
-			slow[i], err = peercache.New(n, "things", peercache.Options[string]{Load: (&clustertest.Source{Delay: time.Minute}).Load})
+			slow[i], err = peercache.New(
+				n,
+				"things",
+				peercache.Options[string]{Load: (&clustertest.Source{Delay: time.Minute}).Load},
+			)
 			require.NoError(t, err)
 		}
 		hangs := clustertest.KeyOf(c, 1)
 		var s concurrencyMeter
-		orders, err := peercache.New(c.Nodes[0], "orders", peercache.Options[string]{LoadTimeout: 10 * time.Minute, Load: func(ctx context.Context, key string) (string, error) {
-			s.work(ctx, 10*time.Millisecond)
-			brief, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
-			defer cancel()
-			_, _ = slow[0].Get(brief, hangs)
-			s.work(ctx, time.Second)
-			return key, nil
-		}})
+		orders, err := peercache.New(
+			c.Nodes[0],
+			"orders",
+			peercache.Options[string]{
+				LoadTimeout: 10 * time.Minute,
+				Load: func(ctx context.Context, key string) (string, error) {
+					s.work(ctx, 10*time.Millisecond)
+					brief, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
+					defer cancel()
+					_, _ = slow[0].Get(brief, hangs)
+					s.work(ctx, time.Second)
+					return key, nil
+				},
+			},
+		)
 		require.NoError(t, err)
 		var keys []string
 		for i := 0; len(keys) < 30; i++ {
@@ -217,7 +232,11 @@ func TestMaxLoadsPrioritizesNestedLoads(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 1, func(_ int, cfg *peercache.Config) { cfg.MaxLoads = 1 })
-		users, err := peercache.New(c.Nodes[0], "users", peercache.Options[string]{Load: (&clustertest.Source{Delay: time.Second}).Load})
+		users, err := peercache.New(
+			c.Nodes[0],
+			"users",
+			peercache.Options[string]{Load: (&clustertest.Source{Delay: time.Second}).Load},
+		)
 		require.NoError(t, err)
 		orders, err := peercache.New(c.Nodes[0], "orders", peercache.Options[string]{Load: users.Get})
 		require.NoError(t, err)

@@ -253,7 +253,11 @@ func TestCacheRegisteredInOneProcess(t *testing.T) {
 				for i := range 20 {
 					key := fmt.Sprint(i)
 					for _, owner := range clustertest.OwnersOf(c, key) {
-						require.Contains(t, clustertest.InternalsOf(c.Nodes[owner]).Describe("things", key), "value of "+key)
+						require.Contains(
+							t,
+							clustertest.InternalsOf(c.Nodes[owner]).Describe("things", key),
+							"value of "+key,
+						)
 					}
 					require.NoError(t, only.Set(ctx, key, "set"))
 					clustertest.GetAll(t, 10, key, "set", only)

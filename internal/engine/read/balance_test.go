@@ -200,7 +200,12 @@ func TestReadsAvoidSlowPeer(t *testing.T) {
 			p99Latency(t, cache, keys, 8, 500)
 			time.Sleep(time.Second)
 		}
-		require.Greater(t, all[1].Stats().ServerRequests-before, int64(rounds*8*500/8), "the recovered peer should receive reads again")
+		require.Greater(
+			t,
+			all[1].Stats().ServerRequests-before,
+			int64(rounds*8*500/8),
+			"the recovered peer should receive reads again",
+		)
 	})
 }
 

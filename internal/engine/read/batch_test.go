@@ -156,16 +156,23 @@ func TestGetManyReadsFromReplicas(t *testing.T) {
 		c := peercachetest.NewCluster(t, 3)
 		var mu sync.Mutex
 		loads := make(map[string]int)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{ReadReplicas: true, LoadMany: func(_ context.Context, keys []string) (map[string]string, error) {
-			mu.Lock()
-			defer mu.Unlock()
-			values := make(map[string]string)
-			for _, key := range keys {
-				loads[key]++
-				values[key] = "value of " + key
-			}
-			return values, nil
-		}})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{
+				ReadReplicas: true,
+				LoadMany: func(_ context.Context, keys []string) (map[string]string, error) {
+					mu.Lock()
+					defer mu.Unlock()
+					values := make(map[string]string)
+					for _, key := range keys {
+						loads[key]++
+						values[key] = "value of " + key
+					}
+					return values, nil
+				},
+			},
+		)
 		keys := clustertest.KeysOf(c, 100, 0, 1)
 		getAll := func() {
 			got, err := all[2].GetMany(ctx, keys)

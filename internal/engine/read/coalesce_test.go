@@ -27,9 +27,14 @@ type coalescerFixture struct {
 const coalescedCallers = 5
 
 func newCoalescerFixture(ctx context.Context, t *testing.T) *coalescerFixture {
-	member := local.New(local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 5 * time.Second})
+	member := local.New(
+		local.Options{Name: "test", Clock: clock.NewSystem(), Interval: time.Second, Timeout: 5 * time.Second},
+	)
 	t.Cleanup(member.Tasks.Close)
-	c := &coalescerFixture{coalescer: newCoalescer(&Reader{local: member}), results: make(chan Result, coalescedCallers)}
+	c := &coalescerFixture{
+		coalescer: newCoalescer(&Reader{local: member}),
+		results:   make(chan Result, coalescedCallers),
+	}
 	require.True(t, c.coalescer.tryStart(0, c.key))
 	require.False(t, c.coalescer.tryStart(0, c.key))
 	for range coalescedCallers {

@@ -21,15 +21,29 @@ import (
 
 // newTestShards returns the Shards of a member that has no view and no network.
 func newTestShards() *Shards {
-	member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+	member := local.New(
+		local.Options{
+			Interval: time.Second,
+			Timeout:  3 * time.Second,
+			Log:      slog.New(slog.DiscardHandler),
+			Clock:    clock.NewSystem(),
+		},
+	)
 	held := store.New(store.Options{
-		Self:     member.Incarnation,
-		MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-		OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, NodeMaxBytes: func() int64 { return 1 << 20 },
-		AddOverhead: func(int64) {}, HasLimit: func(*store.Namespace) bool { return false },
+		Self:         member.Incarnation,
+		MaxBytes:     1 << 20,
+		Now:          member.Clock.Elapsed,
+		Clock:        member.HLC,
+		OnWrite:      func(*store.Namespace, string) {},
+		OnRead:       func(uint64) {},
+		NodeMaxBytes: func() int64 { return 1 << 20 },
+		AddOverhead:  func(int64) {},
+		HasLimit:     func(*store.Namespace) bool { return false },
 	})
 	return New(member, held, nil, Hooks{
-		MaxBody: func() int { return 1 << 20 }, Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {},
+		MaxBody: func() int { return 1 << 20 },
+		Synced:  func(int, int64) {},
+		Cleared: func(*store.Namespace, func(string) bool) {},
 	})
 }
 
@@ -43,7 +57,16 @@ func (s *Shards) installMembers(members ...protocol.NodeMeta) *cluster.View {
 }
 
 func testMeta(incarnation uint64, state ring.State) protocol.NodeMeta {
-	return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, ReplicationFactor: 2, Algorithm: ring.Algorithm}
+	return protocol.NodeMeta{
+		Member: ring.Member{
+			Addr:        fmt.Sprint(incarnation),
+			Incarnation: incarnation,
+			State:       state,
+			Weight:      1,
+		},
+		ReplicationFactor: 2,
+		Algorithm:         ring.Algorithm,
+	}
 }
 
 // A joining node must stop waiting for shards that it no longer holds:
@@ -66,7 +89,9 @@ func TestJoinerAfterAllOwnersDie(t *testing.T) {
 	require.Zero(t, h.TransferCount(), "no shard has an owner yet")
 	requireFills(h.installMembers(testMeta(self-1, ring.Active), testMeta(self, ring.Joining)))
 	require.Equal(t, ring.Shards, h.TransferCount())
-	requireFills(h.installMembers(testMeta(self, ring.Joining), testMeta(self+1, ring.Joining), testMeta(self+2, ring.Joining)))
+	requireFills(
+		h.installMembers(testMeta(self, ring.Joining), testMeta(self+1, ring.Joining), testMeta(self+2, ring.Joining)),
+	)
 	require.Less(t, h.TransferCount(), ring.Shards)
 }
 
@@ -119,7 +144,14 @@ func TestUntrackedEntriesGetSequenceNumber(t *testing.T) {
 	require.False(t, numbered(), "the sequence number must be taken only once")
 
 	h.untracked.add(shard, source)
-	page, _, _ := h.appendShard(nil, protocol.NewEntryCodec(&h.local.Skew, 0), &protocol.ShardInventory{Shard: shard}, 0, false, &ring.Member{})
+	page, _, _ := h.appendShard(
+		nil,
+		protocol.NewEntryCodec(&h.local.Skew, 0),
+		&protocol.ShardInventory{Shard: shard},
+		0,
+		false,
+		&ring.Member{},
+	)
 	require.NotEmpty(t, page)
 	require.False(t, numbered(), "appendShard must already have taken the sequence number")
 }

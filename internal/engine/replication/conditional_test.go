@@ -312,7 +312,11 @@ func TestConditionalWritesAroundGCWatermark(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		c := peercachetest.NewCluster(t, 3)
-		all := clustertest.NewCaches(t, c, peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }})
+		all := clustertest.NewCaches(
+			t,
+			c,
+			peercache.Options[string]{Load: func(context.Context, string) (string, error) { return "loaded", nil }},
+		)
 		keys := clustertest.KeysOf(c, 3, 0, 1)
 		written, loaded, expired := keys[0], keys[1], keys[2]
 		require.NoError(t, all[2].Set(ctx, written, "old"))

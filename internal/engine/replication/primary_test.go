@@ -36,16 +36,33 @@ type writerFixture struct {
 // newWriterFixture returns a fixture whose member owns all shards if holds is
 // true, and no shards otherwise.
 func newWriterFixture(t *testing.T, holds bool) *writerFixture {
-	member := local.New(local.Options{Interval: time.Second, Timeout: 3 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+	member := local.New(
+		local.Options{
+			Interval: time.Second,
+			Timeout:  3 * time.Second,
+			Log:      slog.New(slog.DiscardHandler),
+			Clock:    clock.NewSystem(),
+		},
+	)
 	member.Pauses.Init(member.Clock, time.Hour, func(time.Duration) {})
 	held := store.New(store.Options{
-		Self:     member.Incarnation,
-		MaxBytes: 1 << 20, Now: member.Clock.Elapsed, Clock: member.HLC,
-		OnWrite: func(*store.Namespace, string) {}, OnRead: func(uint64) {}, NodeMaxBytes: func() int64 { return 1 << 20 },
-		AddOverhead: func(int64) {}, HasLimit: func(*store.Namespace) bool { return false },
+		Self:         member.Incarnation,
+		MaxBytes:     1 << 20,
+		Now:          member.Clock.Elapsed,
+		Clock:        member.HLC,
+		OnWrite:      func(*store.Namespace, string) {},
+		OnRead:       func(uint64) {},
+		NodeMaxBytes: func() int64 { return 1 << 20 },
+		AddOverhead:  func(int64) {},
+		HasLimit:     func(*store.Namespace) bool { return false },
 	})
 	peers := peer.New(member, peer.Config{}, peer.Hooks{})
-	shards := repair.New(member, held, peers, repair.Hooks{Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}})
+	shards := repair.New(
+		member,
+		held,
+		peers,
+		repair.Hooks{Synced: func(int, int64) {}, Cleared: func(*store.Namespace, func(string) bool) {}},
+	)
 	wr := NewWriter(member, held, peers, shards, New(member, held, peers, shards), func([]byte) error { return nil })
 
 	self := protocol.NodeMeta{Member: member.Self(), ReplicationFactor: 1, Algorithm: ring.Algorithm}
@@ -64,7 +81,12 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 	ns, err := held.Namespace("users")
 	require.NoError(t, err)
 	ver := version.Version{Time: member.HLC.Read(), Incarnation: primaryID}
-	item := protocol.ApplyItem{Cache: ns.Name, Key: "k", OpID: 5, Entry: protocol.Entry{Value: []byte("first"), Order: version.OfWrite(ver)}}
+	item := protocol.ApplyItem{
+		Cache: ns.Name,
+		Key:   "k",
+		OpID:  5,
+		Entry: protocol.Entry{Value: []byte("first"), Order: version.OfWrite(ver)},
+	}
 	return &writerFixture{wr, ns, ring.ShardOf(ns.Keyspace, "k"), item}
 }
 
@@ -73,7 +95,11 @@ func newWriterFixture(t *testing.T, holds bool) *writerFixture {
 func (a *writerFixture) receive(t *testing.T, previousOwner bool) {
 	timer := protocol.NewEntryCodec(&a.local.Skew, 0)
 	body := append(timer.AppendItemHead(protocol.AppendApply(nil, previousOwner, 1), &a.item), a.item.Entry.Value...)
-	reply := a.ServeApply(t.Context(), mux.Identity{Incarnation: primaryID}, mux.Request{Body: body, Fields: wire.Fields{Digest: a.local.View.Load().Digest}})
+	reply := a.ServeApply(
+		t.Context(),
+		mux.Identity{Incarnation: primaryID},
+		mux.Request{Body: body, Fields: wire.Fields{Digest: a.local.View.Load().Digest}},
+	)
 	require.EqualValues(t, protocol.ReplyOK, reply.Code, string(reply.Body))
 }
 
@@ -84,7 +110,11 @@ func TestForwardedWriteIsNotRecordedAsApplied(t *testing.T) {
 	a := newWriterFixture(t, false)
 	a.receive(t, true)
 	require.False(t, a.operations.contains(a.item.OpID))
-	require.False(t, a.forwarded.recordReplicated(a.item.OpID, a.item.Entry.Order.Write), "the write must be forwarded only once")
+	require.False(
+		t,
+		a.forwarded.recordReplicated(a.item.OpID, a.item.Entry.Order.Write),
+		"the write must be forwarded only once",
+	)
 	a.receive(t, false)
 	require.True(t, a.operations.contains(a.item.OpID), "the primary addressed this member as a replica")
 
@@ -129,7 +159,9 @@ func TestNewPrimaryWaitsForPreparedWrite(t *testing.T) {
 				time.AfterFunc(20*time.Millisecond, func() { a.receive(t, false) })
 			}
 			start := time.Now()
-			next := &Write{Write: protocol.Write{Key: "k", OpID: 2, Value: []byte("next"), Cond: true, Base: before.version}}
+			next := &Write{
+				Write: protocol.Write{Key: "k", OpID: 2, Value: []byte("next"), Cond: true, Base: before.version},
+			}
 			a.execute(t.Context(), a.ns, []*Write{next})
 			require.LessOrEqual(t, time.Since(start), prepareTimeout+peer.MinBusyBackoff)
 			e, _ := a.store.Peek(a.ns, "k")
@@ -158,7 +190,15 @@ func TestDelayedNewerWriteSupersedes(t *testing.T) {
 		a.item.Entry.Order = version.OfWrite(version.Version{Time: a.local.HLC.Next().Time, Incarnation: primaryID})
 		time.AfterFunc(150*time.Millisecond, func() { a.receive(t, false) })
 		it := Item{Namespace: a.ns, Key: "k", OpID: 1, Entry: e}
-		require.True(t, a.superseded(t.Context(), &it, []Rejection{{By: a.item.Entry.Order, IsEntry: true}}, a.local.Clock.Elapsed()+a.local.Timeouts.SilenceTimeout))
+		require.True(
+			t,
+			a.superseded(
+				t.Context(),
+				&it,
+				[]Rejection{{By: a.item.Entry.Order, IsEntry: true}},
+				a.local.Clock.Elapsed()+a.local.Timeouts.SilenceTimeout,
+			),
+		)
 	})
 }
 
@@ -183,7 +223,11 @@ func TestConditionalWriteRequiresMatchingView(t *testing.T) {
 	w := &Write{Write: protocol.Write{Key: "k", OpID: 1, Value: []byte("v"), Cond: true}}
 	writtenBy := func(digest uint64) bool {
 		body := w.Append(protocol.AppendWrites(nil, a.ns.Name, version.After(a.local.HLC.Read(), time.Hour), 1))
-		a.ServeWrite(t.Context(), mux.Request{Body: body, Fields: wire.Fields{Digest: digest}}, func(mux.Reply) bool { return true })
+		a.ServeWrite(
+			t.Context(),
+			mux.Request{Body: body, Fields: wire.Fields{Digest: digest}},
+			func(mux.Reply) bool { return true },
+		)
 		_, held := a.store.Peek(a.ns, "k")
 		return held
 	}

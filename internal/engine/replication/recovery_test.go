@@ -27,7 +27,12 @@ type retryFixture struct {
 func newRetryFixture(t *testing.T) *retryFixture {
 	c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
 	c.Network.DelayAll(10 * time.Millisecond)
-	a := &retryFixture{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1, 2), ended: make(chan error, 1)}
+	a := &retryFixture{
+		Cluster: c,
+		all:     clustertest.NewCaches(t, c, peercache.Options[string]{}),
+		key:     clustertest.KeyOf(c, 0, 1, 2),
+		ended:   make(chan error, 1),
+	}
 	require.NoError(t, a.all[3].Set(t.Context(), a.key, "before"))
 	return a
 }
@@ -126,7 +131,12 @@ func TestPausedCoordinatorDoesNotRepeatWrite(t *testing.T) {
 			clustertest.Bubble(t, func(t *testing.T) {
 				c := peercachetest.NewCluster(t, 3)
 				c.Network.DelayAll(10 * time.Millisecond)
-				a := &retryFixture{Cluster: c, all: clustertest.NewCaches(t, c, peercache.Options[string]{}), key: clustertest.KeyOf(c, 0, 1), ended: make(chan error, 1)}
+				a := &retryFixture{
+					Cluster: c,
+					all:     clustertest.NewCaches(t, c, peercache.Options[string]{}),
+					key:     clustertest.KeyOf(c, 0, 1),
+					ended:   make(chan error, 1),
+				}
 				require.NoError(t, a.all[1].Set(t.Context(), a.key, "before"))
 				go func() { a.ended <- a.all[1].Set(context.Background(), a.key, "first") }()
 				time.Sleep(5 * time.Millisecond)

@@ -52,7 +52,11 @@ func TestConcurrentSetsFromSeveralNodes(t *testing.T) {
 		v, err := all[3].Get(t.Context(), key)
 		require.NoError(t, err)
 		clustertest.RequireAll(t, key, v, all...)
-		require.Equal(t, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key), clustertest.InternalsOf(c.Nodes[1]).Describe("things", key))
+		require.Equal(
+			t,
+			clustertest.InternalsOf(c.Nodes[0]).Describe("things", key),
+			clustertest.InternalsOf(c.Nodes[1]).Describe("things", key),
+		)
 	})
 }
 
@@ -267,7 +271,11 @@ func TestPartialWrite(t *testing.T) {
 		for _, timeout := range []time.Duration{100 * time.Millisecond, 210 * time.Millisecond, time.Second} {
 			t.Run(fmt.Sprint("from node ", from, " within ", timeout), func(t *testing.T) {
 				clustertest.Bubble(t, func(t *testing.T) {
-					c := peercachetest.NewCluster(t, 4, func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 })
+					c := peercachetest.NewCluster(
+						t,
+						4,
+						func(_ int, cfg *peercache.Config) { cfg.ReplicationFactor = 3 },
+					)
 					all := clustertest.NewCaches(t, c, peercache.Options[string]{})
 					key := clustertest.KeyOf(c, 0, 1, 2)
 					require.NoError(t, all[from].Set(t.Context(), key, "before"))
@@ -460,7 +468,11 @@ func TestLargeValue(t *testing.T) {
 			require.NoError(t, err)
 			require.Len(t, v, len(large)-2)
 		}
-		require.Equal(t, clustertest.InternalsOf(c.Nodes[0]).Describe("things", key), clustertest.InternalsOf(c.Nodes[1]).Describe("things", key))
+		require.Equal(
+			t,
+			clustertest.InternalsOf(c.Nodes[0]).Describe("things", key),
+			clustertest.InternalsOf(c.Nodes[1]).Describe("things", key),
+		)
 	})
 }
 
@@ -482,7 +494,10 @@ func TestUnusualKeys(t *testing.T) {
 				require.True(t, ok)
 				require.Equal(t, "value", e.Value)
 			}
-			require.NoError(t, all[1].Update(ctx, key, func(old string, ok bool) (string, error) { return old + "!", nil }))
+			require.NoError(
+				t,
+				all[1].Update(ctx, key, func(old string, ok bool) (string, error) { return old + "!", nil }),
+			)
 			clustertest.RequireAll(t, key, "value!", all...)
 			require.NoError(t, all[2].Delete(ctx, key))
 			for _, cache := range all {
@@ -545,7 +560,11 @@ func TestInFlightWritesAreBounded(t *testing.T) {
 			wg.Go(func() { assert.NoError(t, cache.Set(t.Context(), fmt.Sprint(i), "v")) })
 		}
 		time.Sleep(2 * replication.InlineTimeout)
-		require.EqualValues(t, peer.MaxCallsPerPeer, clustertest.InternalsOf(client).Peers.Find(c.Nodes[0].Self().Incarnation).Limiter.InFlight())
+		require.EqualValues(
+			t,
+			peer.MaxCallsPerPeer,
+			clustertest.InternalsOf(client).Peers.Find(c.Nodes[0].Self().Incarnation).Limiter.InFlight(),
+		)
 		c.Resume(0)
 		wg.Wait()
 	})

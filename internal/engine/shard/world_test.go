@@ -199,7 +199,10 @@ func (w *world) sendRequests(n *node) {
 // n's view, and have finished syncing.
 func (w *world) handoffComplete(n *node) bool {
 	for id, f := range n.view.states {
-		if o := uint64(id); o != n.id && f.isAlive() && (!n.reaches(w.nodes[id]) || w.nodes[id].view.digest != n.view.digest || w.nodes[id].m.Phase(0) == Syncing) {
+		if o := uint64(
+			id,
+		); o != n.id && f.isAlive() &&
+			(!n.reaches(w.nodes[id]) || w.nodes[id].view.digest != n.view.digest || w.nodes[id].m.Phase(0) == Syncing) {
 			return false
 		}
 	}
@@ -220,7 +223,14 @@ func (w *world) deliverResponse(i int) {
 		a.to.merge(*a.copied)
 	}
 	a.to.m.HandleResponse(a.Response)
-	w.logf("n%d synced from n%d: copied %v, pending %v: phase %d", a.to.id, a.From.ID, a.copied != nil, a.Pending, a.to.m.Phase(0))
+	w.logf(
+		"n%d synced from n%d: copied %v, pending %v: phase %d",
+		a.to.id,
+		a.From.ID,
+		a.copied != nil,
+		a.Pending,
+		a.to.m.Phase(0),
+	)
 }
 
 // checkConverged clears n's previous owners if all live members share n's view.
@@ -342,13 +352,16 @@ func (w *world) markLosable() {
 			w.unavailable |= n.bit()
 			healthy = false
 		}
-		healthy = healthy && (n.dead || len(n.view.owners) == w.replicationFactor && (n.m.Phase(0) == Synced || n.m.Phase(0) == NotHeld))
+		healthy = healthy &&
+			(n.dead || len(n.view.owners) == w.replicationFactor && (n.m.Phase(0) == Synced || n.m.Phase(0) == NotHeld))
 	}
 	for number, wr := range w.writes {
 		for _, n := range w.nodes {
 			wr.seenBy |= n.seen >> number & 1 << n.id
 		}
-		wr.mayBeLost = wr.mayBeLost || wr.ackView != nil && (bits.OnesCount64(w.unavailable) >= w.replicationFactor || wr.seenBy&^w.unavailable == 0)
+		wr.mayBeLost = wr.mayBeLost ||
+			wr.ackView != nil &&
+				(bits.OnesCount64(w.unavailable) >= w.replicationFactor || wr.seenBy&^w.unavailable == 0)
 	}
 	if healthy {
 		w.unavailable = 0
@@ -440,8 +453,14 @@ func (w *world) heal() string {
 		}
 	}
 	for _, n := range w.nodes {
-		if n.isRunning() && (n.m.Phase(0) != Synced && n.m.Phase(0) != NotHeld || n.view.states[n.id].status == joining) {
-			return fmt.Sprintf("n%d did not converge: phase %d, pending sources %v", n.id, n.m.Phase(0), n.m.PendingSources(0))
+		if n.isRunning() &&
+			(n.m.Phase(0) != Synced && n.m.Phase(0) != NotHeld || n.view.states[n.id].status == joining) {
+			return fmt.Sprintf(
+				"n%d did not converge: phase %d, pending sources %v",
+				n.id,
+				n.m.Phase(0),
+				n.m.PendingSources(0),
+			)
 		}
 	}
 	return ""
@@ -470,7 +489,11 @@ func runScript(t *testing.T, seed uint64, r rules) (w *world, violation string, 
 	return w, w.heal(), served
 }
 
-var scripts = flag.Uint64("scripts", 0, "number of model scripts to run; default 1,000, or 10,000 with PEERCACHE_TESTS=all")
+var scripts = flag.Uint64(
+	"scripts",
+	0,
+	"number of model scripts to run; default 1,000, or 10,000 with PEERCACHE_TESTS=all",
+)
 
 func TestModel(t *testing.T) {
 	count := *scripts
@@ -493,7 +516,11 @@ func TestModel(t *testing.T) {
 			}
 		}
 	}
-	t.Logf("%.2f synced nodes per step, %.1f acknowledged writes checked per script", float64(served)/float64(count*steps), float64(checked)/float64(count))
+	t.Logf(
+		"%.2f synced nodes per step, %.1f acknowledged writes checked per script",
+		float64(served)/float64(count*steps),
+		float64(checked)/float64(count),
+	)
 }
 
 // TestModelRules disables each protocol rule in turn, and checks that the model

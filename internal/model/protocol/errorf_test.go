@@ -17,5 +17,9 @@ func TestErrorf(t *testing.T) {
 		require.ErrorIs(t, err, target)
 	}
 	require.EqualError(t, errors.Join(err), err.Error())
-	require.Equal(t, `peercache: key "peercache: 42": dial db.peercache: no such host`, ErrorText(`peercache: key "peercache: 42": peercache: peercache: dial db.peercache: no such host`))
+	require.Equal(
+		t,
+		`peercache: key "peercache: 42": dial db.peercache: no such host`,
+		ErrorText(`peercache: key "peercache: 42": peercache: peercache: dial db.peercache: no such host`),
+	)
 }

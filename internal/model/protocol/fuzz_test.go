@@ -53,16 +53,36 @@ func FuzzBodies(f *testing.F) {
 		checkRoundTrip(t, b, ReadAttempts, EncodeAttempts)
 		checkRoundTrip(t, b, ReadText, EncodeText)
 		checkRoundTrip(t, b, ReadDigest, EncodeDigest)
-		checkRoundTrip(t, b, func(b []byte) ([]Rejection, error) { return ReadRejections(b, 8) }, func(r []Rejection) []byte { return AppendRejections(nil, r) })
+		checkRoundTrip(
+			t,
+			b,
+			func(b []byte) ([]Rejection, error) { return ReadRejections(b, 8) },
+			func(r []Rejection) []byte { return AppendRejections(nil, r) },
+		)
 		checkRoundTrip(t, b, func(b []byte) ([]NodeMeta, error) { return DecodeMembers(b, checkAddr) }, EncodeMembers)
-		checkRoundTrip(t, b, func(b []byte) (*Group, error) { return ReadGroup(b, checkAddr) }, func(g *Group) []byte { return g.Append(nil) })
-		checkRoundTrip(t, b, func(b []byte) (LeaseRequest, error) { return ReadLeaseRequest(b, checkAddr) }, func(q LeaseRequest) []byte { return q.Append(nil) })
+		checkRoundTrip(
+			t,
+			b,
+			func(b []byte) (*Group, error) { return ReadGroup(b, checkAddr) },
+			func(g *Group) []byte { return g.Append(nil) },
+		)
+		checkRoundTrip(
+			t,
+			b,
+			func(b []byte) (LeaseRequest, error) { return ReadLeaseRequest(b, checkAddr) },
+			func(q LeaseRequest) []byte { return q.Append(nil) },
+		)
 		checkRoundTrip(t, b, ReadReplicateRequest, func(q ReplicateRequest) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadReplicateResponse, func(a ReplicateResponse) []byte { return a.Append(nil) })
 		checkRoundTrip(t, b, ReadLinearGet, func(q LinearGet) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadCommits, EncodeCommits)
 		checkRoundTrip(t, b, ReadLinearSync, func(q LinearSync) []byte { return q.Append(nil) })
-		checkRoundTrip(t, b, func(b []byte) ([]ShardPage, error) { return ReadShardPages(b, MaxLinearSyncShards) }, EncodeShardPages)
+		checkRoundTrip(
+			t,
+			b,
+			func(b []byte) ([]ShardPage, error) { return ReadShardPages(b, MaxLinearSyncShards) },
+			EncodeShardPages,
+		)
 		checkRoundTrip(t, b, ReadLinearScan, func(q LinearScan) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadLinearSnapshot, func(q LinearSnapshot) []byte { return q.Append(nil) })
 		checkRoundTrip(t, b, ReadLinearScanResponse, func(a LinearScanResponse) []byte { return a.Append(nil) })

@@ -35,12 +35,40 @@ func goldenBodies() map[string][]byte {
 	value := Entry{Order: version.OfWrite(v(3)), Expires: 8 * time.Second, CodecID: 5, Value: []byte("value")}
 	tombstone := Entry{Order: version.OfWrite(v(4)), Flags: FlagTombstone}
 	absent := Entry{Order: fill, Flags: FlagNegative}
-	a, b := ring.Member{Name: "a", Addr: "10.0.0.1:7600", Incarnation: 1}, ring.Member{Name: "b", Addr: "10.0.0.2:7600", Incarnation: 1 << 60}
-	vector := []version.VectorEntry{{Origin: 9, UpTo: 300, Beyond: []version.Span{{First: 302, Last: 305}}}, {Origin: 10, Beyond: []version.Span{{First: 2, Last: 2}}}}
+	a, b := ring.Member{
+		Name:        "a",
+		Addr:        "10.0.0.1:7600",
+		Incarnation: 1,
+	}, ring.Member{
+		Name:        "b",
+		Addr:        "10.0.0.2:7600",
+		Incarnation: 1 << 60,
+	}
+	vector := []version.VectorEntry{
+		{Origin: 9, UpTo: 300, Beyond: []version.Span{{First: 302, Last: 305}}},
+		{Origin: 10, Beyond: []version.Span{{First: 2, Last: 2}}},
+	}
 
 	bodies := map[string][]byte{
-		"view":             EncodeDigest(42),
-		"view reply":       EncodeMembers([]NodeMeta{{Member: ring.Member{Name: "a", Addr: "10.0.0.1:7600", Zone: "z", Weight: 3, State: ring.Active, Incarnation: 1}, ReplicationFactor: 2, Algorithm: 1, MaxValueBytes: 1 << 20, ClockSkewed: true}}),
+		"view": EncodeDigest(42),
+		"view reply": EncodeMembers(
+			[]NodeMeta{
+				{
+					Member: ring.Member{
+						Name:        "a",
+						Addr:        "10.0.0.1:7600",
+						Zone:        "z",
+						Weight:      3,
+						State:       ring.Active,
+						Incarnation: 1,
+					},
+					ReplicationFactor: 2,
+					Algorithm:         1,
+					MaxValueBytes:     1 << 20,
+					ClockSkewed:       true,
+				},
+			},
+		),
 		"get":              (&Get{Mode: GetLoad, CanLoad: true, Cache: "users", Key: "42"}).Append(nil),
 		"get from owner":   (&Get{Mode: GetBeforeLoad, FromOwner: true, Cache: "users", Key: ""}).Append(nil),
 		"entry value":      t.AppendEntry(nil, &value),
@@ -52,14 +80,26 @@ func goldenBodies() map[string][]byte {
 		"write": encodeWrites("users", 99,
 			Write{Key: "42", OpID: 5, CodecID: 5, Value: []byte("v"), TTL: time.Minute},
 			Write{Key: "43", OpID: 6, Flags: FlagTombstone, Cond: true, Base: v(1), Retry: true, KeepTTL: true}),
-		"watermark":      EncodeWatermark("users", v(5), []int{0, 7, ring.Shards - 1}),
-		"prepare":        EncodePrepare(Prepare{"users", "42", 5, fill, v(6)}),
-		"apply":          appendItem(&t, AppendApply(nil, true, 1), &ApplyItem{"users", "42", 5, 3, Entry{Order: fill, CodecID: 1, Value: []byte("v")}}),
-		"apply omitted":  appendItem(&t, AppendApply(nil, false, 1), &ApplyItem{"users", "42", 5, 3, OmitLargeValue(Entry{Order: fill, CodecID: 1, Value: []byte("v")}, 0)}),
-		"sync":           (&Sync{3, []ShardInventory{{7, []uint64{1, 2}, map[string]version.Version{"users": v(8)}}, {8, nil, nil}}, 5, true}).Append(nil),
+		"watermark": EncodeWatermark("users", v(5), []int{0, 7, ring.Shards - 1}),
+		"prepare":   EncodePrepare(Prepare{"users", "42", 5, fill, v(6)}),
+		"apply": appendItem(
+			&t,
+			AppendApply(nil, true, 1),
+			&ApplyItem{"users", "42", 5, 3, Entry{Order: fill, CodecID: 1, Value: []byte("v")}},
+		),
+		"apply omitted": appendItem(
+			&t,
+			AppendApply(nil, false, 1),
+			&ApplyItem{"users", "42", 5, 3, OmitLargeValue(Entry{Order: fill, CodecID: 1, Value: []byte("v")}, 0)},
+		),
+		"sync": (&Sync{3, []ShardInventory{{7, []uint64{1, 2}, map[string]version.Version{"users": v(8)}}, {8, nil, nil}}, 5, true}).Append(
+			nil,
+		),
 		"version vector": appendVersionVector(nil, vector),
 		"forward":        (&Forward{To: 5, From: a, Via: []uint64{6, 7}, Op: OpGet, Digest: 8, Clock: 9}).Append(nil),
-		"unreachable":    EncodeUnreachable(Unreachable{Kind: UnreachableAlive, Text: "peercache: it refuses connections, but is there"}),
+		"unreachable": EncodeUnreachable(
+			Unreachable{Kind: UnreachableAlive, Text: "peercache: it refuses connections, but is there"},
+		),
 	}
 
 	idle := value
@@ -68,17 +108,27 @@ func goldenBodies() map[string][]byte {
 	bodies["delegated idle"] = (&DelegatedResult{Cache: "users", Key: "42", Flight: 77, Loaded: Loaded{Value: []byte("v"), Idle: time.Minute}}).Encode()
 	bodies["write idle"] = encodeWrites("users", 99, Write{Key: "42", OpID: 5, Value: []byte("v"), Idle: time.Minute})
 	bodies["get many"] = AppendGetMany(nil, true, "users", 2, slices.Values([]string{"42", "43"}))
-	bodies["get many reply"] = t.AppendEntry(wire.AppendByte(wire.AppendByte(wire.AppendByte(nil, ReplyAbsent), ReplyNotOwner), ReplyEntry), &value)
+	bodies["get many reply"] = t.AppendEntry(
+		wire.AppendByte(wire.AppendByte(wire.AppendByte(nil, ReplyAbsent), ReplyNotOwner), ReplyEntry),
+		&value,
+	)
 	bodies["apply reply"] = AppendRejections(nil, []Rejection{{3, RejectedSuperseded, fill}})
 	page := AppendSyncHead(wire.AppendUint64(wire.AppendUvarint(nil, 1), 0), 7, vector)
 	page = AppendSyncAwaiting(page, 7, []uint64{9, 10})
 	page = t.AppendSyncEntry(page, "users", []byte("42"), 3, &value)
 	page = t.AppendSyncOmitted(page, "users", []byte("43"), fill)
-	bodies["sync page"] = AppendSyncTail(page, 7, SyncWatermarks{version.Watermarks{All: v(7)}, map[string]version.Version{"users": v(8)}}, []uint64{11})
+	bodies["sync page"] = AppendSyncTail(
+		page,
+		7,
+		SyncWatermarks{version.Watermarks{All: v(7)}, map[string]version.Version{"users": v(8)}},
+		[]uint64{11},
+	)
 	keyWatermarks := version.Watermarks{Scoped: []version.Watermark{{Scope: ScopeOf("users", "42"), At: v(9)}}}
 	bodies["sync watermarks"] = AppendSyncTail(nil, 7, SyncWatermarks{GC: keyWatermarks}, nil)
 	bodies["compare"] = (&Compare{3, true, []ShardVector{{7, 12, vector}}}).Append(nil)
-	bodies["verdicts"] = EncodeVerdicts([]Verdict{{ResponderBehind | RequesterUnknown, nil}, {RequesterBehind, []uint64{9, 10}}})
+	bodies["verdicts"] = EncodeVerdicts(
+		[]Verdict{{ResponderBehind | RequesterUnknown, nil}, {RequesterBehind, []uint64{9, 10}}},
+	)
 	bodies["limits"] = EncodeLimits(map[string]int64{"users": 1 << 20})
 	bodies["extend deadline"] = EncodeExtendDeadline(5, 99)
 	bodies["attempts"] = EncodeAttempts([]uint64{5})
@@ -88,50 +138,118 @@ func goldenBodies() map[string][]byte {
 	scan.Shards.Add(0)
 	scan.Shards.Add(ring.Shards - 1)
 	bodies["scan"] = scan.Append(nil)
-	bodies["scan reply"] = (&ScanResponse{Next: Cursor{6, ""}, Rejected: []int{7}, Counts: []ShardCount{{8, 2, 9}}, Keys: []string{"42", "43"}}).Append(nil, nil)
+	bodies["scan reply"] = (&ScanResponse{Next: Cursor{6, ""}, Rejected: []int{7}, Counts: []ShardCount{{8, 2, 9}}, Keys: []string{"42", "43"}}).Append(
+		nil,
+		nil,
+	)
 	bodies["renewals"] = (&Renewals{Shard: 7, Seq: 3, Hashes: []uint64{1, 2}}).Append(nil)
 	bodies["evicted"] = (&Evicted{Cache: "users", Key: "42", Order: fill}).Append(nil)
 	bodies["sync expiry"] = t.AppendSyncExpiry(nil, "users", []byte("42"), fill, time.Minute)
 	scan.Values = true
 	bodies["scan values"] = scan.Append(nil)
-	bodies["scan values reply"] = (&ScanResponse{Keys: []string{"42", "43"}, Entries: []Entry{value, idle}}).Append(nil, &t)
+	bodies["scan values reply"] = (&ScanResponse{Keys: []string{"42", "43"}, Entries: []Entry{value, idle}}).Append(
+		nil,
+		&t,
+	)
 	bodies["report"] = (&ReportRequest{Keys: true}).Append(nil)
 	bodies["report of a key"] = (&ReportRequest{Cache: "users", Key: "42"}).Append(nil)
-	keyReport, err := EncodeReport(&report.Holder{Member: "0000000000000001", State: report.Value, Version: "1.7", Size: 5})
+	keyReport, err := EncodeReport(
+		&report.Holder{Member: "0000000000000001", State: report.Value, Version: "1.7", Size: 5},
+	)
 	if err != nil {
 		panic(err)
 	}
 	bodies["report of a key reply"] = keyReport
-	bodies["view reply with a token"] = EncodeMembers([]NodeMeta{{Member: ring.Member{Addr: "10.0.0.1:7600", Weight: 1, State: ring.Active, Incarnation: 9, Token: 8}, ReplicationFactor: 2, Algorithm: 1}})
+	bodies["view reply with a token"] = EncodeMembers(
+		[]NodeMeta{
+			{
+				Member: ring.Member{
+					Addr:        "10.0.0.1:7600",
+					Weight:      1,
+					State:       ring.Active,
+					Incarnation: 9,
+					Token:       8,
+				},
+				ReplicationFactor: 2,
+				Algorithm:         1,
+			},
+		},
+	)
 	bodies["restore"] = (&Restore{ID: 5, Part: 1, Last: true, Records: AppendSyncHead(nil, 7, vector)}).Append(nil)
-	bodies["restore reply"] = (&RestoreResponse{Counts: [RestoredKinds]int64{1, 2, 3, 4, 5, 6, 7}, Bytes: 7}).Append(nil)
+	bodies["restore reply"] = (&RestoreResponse{Counts: [RestoredKinds]int64{1, 2, 3, 4, 5, 6, 7}, Bytes: 7}).Append(
+		nil,
+	)
 	bodies["await handoff reply"] = EncodeDigest(13)
 	bodies["not owner"] = EncodeOwners([]ring.Member{a, b})
 
-	member := NodeMeta{Member: ring.Member{Name: "a", Addr: "10.0.0.1:7600", Weight: 1, State: ring.Active, Incarnation: 1}, ReplicationFactor: 2, Algorithm: 1}
-	group := (&Group{Generation: 5, Serial: 6, FirstLeasedEpoch: 1, Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}}}).Append(nil)
+	member := NodeMeta{
+		Member:            ring.Member{Name: "a", Addr: "10.0.0.1:7600", Weight: 1, State: ring.Active, Incarnation: 1},
+		ReplicationFactor: 2,
+		Algorithm:         1,
+	}
+	group := (&Group{Generation: 5, Serial: 6, FirstLeasedEpoch: 1, Epochs: []Epoch{{1, true, []GroupMember{{member, 1}}}, {3, false, []GroupMember{{member, 2}}}}}).Append(
+		nil,
+	)
 	bodies["epoch"] = group
-	bodies["lease"] = (&LeaseRequest{Generation: 5, Serial: 6, Epoch: 3, Synced: 2, Stopped: true, Member: &member}).Append(nil)
+	bodies["lease"] = (&LeaseRequest{Generation: 5, Serial: 6, Epoch: 3, Synced: 2, Stopped: true, Member: &member}).Append(
+		nil,
+	)
 	bodies["lease empty"] = (&LeaseRequest{}).Append(nil)
-	bodies["lease reply"] = (&LeaseResponse{Generation: 5, Participates: true, ViewDigest: 7, Leader: 1, Term: 9, Granted: true, Released: true, Voters: []uint64{1, 2}, Group: group}).Append(nil)
-	entry := LinearEntry{CacheKey: CacheKey{"locks", "42"}, Stamp: LinearVersion{3, v(1)}, OpID: 5, Flags: FlagPending, CodecID: 5, TTL: time.Minute, Value: []byte("v")}
+	bodies["lease reply"] = (&LeaseResponse{Generation: 5, Participates: true, ViewDigest: 7, Leader: 1, Term: 9, Granted: true, Released: true, Voters: []uint64{1, 2}, Group: group}).Append(
+		nil,
+	)
+	entry := LinearEntry{
+		CacheKey: CacheKey{"locks", "42"},
+		Stamp:    LinearVersion{3, v(1)},
+		OpID:     5,
+		Flags:    FlagPending,
+		CodecID:  5,
+		TTL:      time.Minute,
+		Value:    []byte("v"),
+	}
 	bodies["replicate"] = (&ReplicateRequest{Generation: 9, Epoch: 3, Entry: entry}).Append(nil)
 	bodies["replicate reply"] = (&ReplicateResponse{Epoch: 3, Full: true}).Append(nil)
 	bodies["linear get"] = (&LinearGet{CacheKey: entry.CacheKey, Epoch: 3, PrimaryOnly: true, LoadID: 7}).Append(nil)
 	bodies["linear get reply"] = (&Response{Kind: ResponseEntry, Epoch: 3, Entry: entry}).Append(nil)
-	bodies["linear write"] = (&LinearWrite{Epoch: 3, LinearEntry: entry, Cond: true, Base: v(1), KeepTTL: true, LoadID: 7}).Append(nil)
+	bodies["linear write"] = (&LinearWrite{Epoch: 3, LinearEntry: entry, Cond: true, Base: v(1), KeepTTL: true, LoadID: 7}).Append(
+		nil,
+	)
 	bodies["linear write reply"] = (&Response{Kind: ResponseFailed, Epoch: 3, Err: ErrConflict}).Append(nil)
 	bodies["commit"] = EncodeCommits([]Commit{{entry.CacheKey, entry.Stamp}})
-	bodies["linear sync"] = (&LinearSync{Generation: 9, Epoch: 3, Shards: []ShardRequest{{7, 2, entry.CacheKey}, {8, 3, CacheKey{}}}}).Append(nil)
-	bodies["linear sync reply"] = EncodeShardPages([]ShardPage{{Epoch: 3, Since: 2}, {Epoch: 3, Complete: true, Entries: []LinearEntry{entry}, OpRecords: []OpRecord{{5, v(1), true}}, More: true}})
+	bodies["linear sync"] = (&LinearSync{Generation: 9, Epoch: 3, Shards: []ShardRequest{{7, 2, entry.CacheKey}, {8, 3, CacheKey{}}}}).Append(
+		nil,
+	)
+	bodies["linear sync reply"] = EncodeShardPages(
+		[]ShardPage{
+			{Epoch: 3, Since: 2},
+			{
+				Epoch:     3,
+				Complete:  true,
+				Entries:   []LinearEntry{entry},
+				OpRecords: []OpRecord{{5, v(1), true}},
+				More:      true,
+			},
+		},
+	)
 	bodies["linear scan"] = (&LinearScan{Epoch: 3, Scan: scan, ForClear: true}).Append(nil)
-	bodies["linear snapshot"] = (&LinearSnapshot{From: Cursor{9, "43"}, Restore: true, Entries: []LinearEntry{entry}}).Append(nil)
-	bodies["linear scan reply"] = (&LinearScanResponse{Epoch: 3, Rejected: []int{7}, Used: true, Count: 1, Entries: []LinearEntry{entry}, Next: Cursor{9, "43"}}).Append(nil)
+	bodies["linear snapshot"] = (&LinearSnapshot{From: Cursor{9, "43"}, Restore: true, Entries: []LinearEntry{entry}}).Append(
+		nil,
+	)
+	bodies["linear scan reply"] = (&LinearScanResponse{Epoch: 3, Rejected: []int{7}, Used: true, Count: 1, Entries: []LinearEntry{entry}, Next: Cursor{9, "43"}}).Append(
+		nil,
+	)
 	bodies["raft"] = EncodeRaft(5, []byte("message"))
 
 	partial := &PartialWriteError{Missing: []ring.Member{a, b}, Err: context.Canceled}
 	bodies["write reply"] = EncodeOutcomes([]WriteOutcome{
-		{Kind: outcomeDone, Version: v(10)}, {outcomePartial, v(11), partial}, {Kind: OutcomeExpired}, {Kind: OutcomeViewMismatch}, {Kind: OutcomeNotOwner},
+		{
+			Kind:    outcomeDone,
+			Version: v(10),
+		},
+		{outcomePartial, v(11), partial},
+		{Kind: OutcomeExpired},
+		{Kind: OutcomeViewMismatch},
+		{Kind: OutcomeNotOwner},
 		{Kind: outcomeError, Err: fmt.Errorf("%w: why", ErrTooLarge)},
 	})
 	for name, err := range map[string]error{

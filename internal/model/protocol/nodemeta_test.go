@@ -95,7 +95,15 @@ func TestDecodeNodeMetaRejectsMalformedInput(t *testing.T) {
 
 	a, err := DecodeNodeMeta(1, with(slices.Concat(long(99, 100), field(0), field(255, 1))...), checkAddr)
 	require.NoError(t, err, "unknown fields must be skipped")
-	require.Equal(t, NodeMeta{Member: ring.Member{Addr: "a:1", Weight: 1, State: ring.Active, Incarnation: 1}, ReplicationFactor: 1, Algorithm: 1}, a)
+	require.Equal(
+		t,
+		NodeMeta{
+			Member:            ring.Member{Addr: "a:1", Weight: 1, State: ring.Active, Incarnation: 1},
+			ReplicationFactor: 1,
+			Algorithm:         1,
+		},
+		a,
+	)
 }
 
 func FuzzNodeMeta(f *testing.F) {
@@ -120,7 +128,11 @@ func FuzzNodeMeta(f *testing.F) {
 		require.Equal(t, a, decoded)
 
 		// Any metadata that passes validation must yield a valid routing table.
-		other := NodeMeta{Member: ring.Member{Addr: "b:1", Weight: 1, State: ring.Active, Incarnation: 9}, ReplicationFactor: 2, Algorithm: 1}
+		other := NodeMeta{
+			Member:            ring.Member{Addr: "b:1", Weight: 1, State: ring.Active, Incarnation: 9},
+			ReplicationFactor: 2,
+			Algorithm:         1,
+		}
 		table := ring.New(a.Algorithm, a.ReplicationFactor, []ring.Member{a.Member, other.Member})
 		for shard := range ring.Shards {
 			require.Len(t, table.Owners(shard), min(a.ReplicationFactor, 2))

@@ -124,7 +124,21 @@ func ringTransitionOf(with, without *Table, gone uint64) ringTransition {
 // ringSizes lists the cluster sizes to test. For each size, sets is the number
 // of random member sets, and every step-th member is removed in turn.
 var ringSizes = []struct{ members, sets, step int }{
-	{3, 5, 1}, {4, 4, 1}, {5, 4, 1}, {7, 3, 1}, {10, 3, 1}, {16, 2, 2}, {23, 2, 5}, {30, 3, 5}, {50, 2, 9}, {65, 2, 13}, {100, 2, 13},
+	{
+		3,
+		5,
+		1,
+	},
+	{4, 4, 1},
+	{5, 4, 1},
+	{7, 3, 1},
+	{10, 3, 1},
+	{16, 2, 2},
+	{23, 2, 5},
+	{30, 3, 5},
+	{50, 2, 9},
+	{65, 2, 13},
+	{100, 2, 13},
 }
 
 func TestRingBalanceOfEqualMembers(t *testing.T) {
@@ -164,7 +178,14 @@ func TestRingTransitions(t *testing.T) {
 				with := New(1, copies, members)
 				for i := 0; i < len(members); i += size.step {
 					tr := ringTransitionOf(with, New(1, copies, ringWithout(members, i)), members[i].Incarnation)
-					msg := fmt.Sprintf("%d members, %d copies, set %d, member %d: %+v", size.members, copies, set, i, tr)
+					msg := fmt.Sprintf(
+						"%d members, %d copies, set %d, member %d: %+v",
+						size.members,
+						copies,
+						set,
+						i,
+						tr,
+					)
 					require.GreaterOrEqual(t, tr.moved, tr.owned, msg)
 					require.LessOrEqual(t, float64(tr.moved), limit*float64(tr.owned), msg)
 					if copies > 1 {
@@ -445,7 +466,12 @@ func TestRingDigest(t *testing.T) {
 	}
 	require.NotContains(t, seen, digest(1, nil))
 	require.NotContains(t, seen, digest(3, nil))
-	require.NotEqual(t, digest(3, nil), digest(4, nil), "the digest must cover the requested number of copies, not the effective number")
+	require.NotEqual(
+		t,
+		digest(3, nil),
+		digest(4, nil),
+		"the digest must cover the requested number of copies, not the effective number",
+	)
 	require.NotContains(t, seen, New(1, 2, members[:2]).Digest())
 
 	tb := New(1, 2, members)

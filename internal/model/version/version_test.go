@@ -77,10 +77,18 @@ func TestHybridClockRespectsBound(t *testing.T) {
 		now = start.Add(ahead)
 		require.LessOrEqual(t, c.Next().Time, After(correct, maxSkew)+1)
 		require.LessOrEqual(t, c.Read(), After(correct, maxSkew)+1)
-		require.True(t, c.ObserveTimestamp(After(correct, ahead+30*time.Second)), "a fast clock must accept timestamps near its own reading")
+		require.True(
+			t,
+			c.ObserveTimestamp(After(correct, ahead+30*time.Second)),
+			"a fast clock must accept timestamps near its own reading",
+		)
 		c.last.Store(correct)
 		now = start
-		require.False(t, c.ObserveTimestamp(After(correct, MaxAhead+2*maxSkew)), "a corrected clock must reject timestamps that its peers reject")
+		require.False(
+			t,
+			c.ObserveTimestamp(After(correct, MaxAhead+2*maxSkew)),
+			"a corrected clock must reject timestamps that its peers reject",
+		)
 		require.True(t, c.ObserveTimestamp(After(correct, MaxAhead-maxSkew)))
 	}
 }

@@ -23,21 +23,35 @@ const testMax = 1 << 20
 var goldenFrames = map[string]Frame{
 	"request": {Header{Kind: KindRequest, Code: 7, Call: 0x01020304050607, Fields: Fields{
 		Deadline: 1500 * time.Microsecond, Digest: 0xd1, Clock: 0xc1, OpID: 0x01}}, []byte("body")},
-	"request_chain": {Header{Kind: KindRequest, Code: 1, Call: 10, Fields: Fields{Clock: 0xc1, Chain: strings.Repeat("a load's", MaxChain/8)}}, []byte("body")},
-	"request_trace": {Header{Kind: KindRequest, Code: 3, Call: 11, Fields: Fields{Clock: 0xc1, Trace: strings.Repeat("trace ", 9)}}, []byte("body")},
+	"request_chain": {
+		Header{
+			Kind:   KindRequest,
+			Code:   1,
+			Call:   10,
+			Fields: Fields{Clock: 0xc1, Chain: strings.Repeat("a load's", MaxChain/8)},
+		},
+		[]byte("body"),
+	},
+	"request_trace": {
+		Header{Kind: KindRequest, Code: 3, Call: 11, Fields: Fields{Clock: 0xc1, Trace: strings.Repeat("trace ", 9)}},
+		[]byte("body"),
+	},
 	"request_bare":  {Header{Kind: KindRequest, Code: 1, Call: 1}, nil},
 	"request_large": {Header{Kind: KindRequest, Code: 2, Call: 2, Fields: Fields{BodySize: 1 << 24}}, nil},
-	"reply":         {Header{Kind: KindReply, Code: 3, Call: MaxCall, Fields: Fields{Clock: 1<<64 - 1}}, []byte("value")},
-	"error":         {Header{Kind: KindError, Code: uint8(CodeBusy), Call: 4}, []byte("too much")},
-	"progress":      {Header{Kind: KindProgress, Code: 5, Call: 5}, nil},
-	"cancel":        {Header{Kind: KindCancel, Call: 6}, nil},
-	"packet":        {Header{Kind: KindPacket}, []byte{0, 1, 2, 255}},
-	"chunk":         {Header{Kind: KindChunk, Call: 8}, []byte("piece")},
-	"chunk_reply":   {Header{Kind: KindChunk, Flags: FlagReply, Call: 8}, []byte("piece")},
-	"goaway":        {Header{Kind: KindGoaway}, nil},
-	"goaway_ack":    {Header{Kind: KindGoaway, Flags: FlagAck}, nil},
-	"void":          {Header{Kind: KindVoid, Call: 9}, []byte("withdrawn")},
-	"data":          {Header{Kind: KindData, Code: 1}, []byte("record")},
+	"reply": {
+		Header{Kind: KindReply, Code: 3, Call: MaxCall, Fields: Fields{Clock: 1<<64 - 1}},
+		[]byte("value"),
+	},
+	"error":       {Header{Kind: KindError, Code: uint8(CodeBusy), Call: 4}, []byte("too much")},
+	"progress":    {Header{Kind: KindProgress, Code: 5, Call: 5}, nil},
+	"cancel":      {Header{Kind: KindCancel, Call: 6}, nil},
+	"packet":      {Header{Kind: KindPacket}, []byte{0, 1, 2, 255}},
+	"chunk":       {Header{Kind: KindChunk, Call: 8}, []byte("piece")},
+	"chunk_reply": {Header{Kind: KindChunk, Flags: FlagReply, Call: 8}, []byte("piece")},
+	"goaway":      {Header{Kind: KindGoaway}, nil},
+	"goaway_ack":  {Header{Kind: KindGoaway, Flags: FlagAck}, nil},
+	"void":        {Header{Kind: KindVoid, Call: 9}, []byte("withdrawn")},
+	"data":        {Header{Kind: KindData, Code: 1}, []byte("record")},
 }
 
 func TestGolden(t *testing.T) {

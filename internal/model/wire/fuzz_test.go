@@ -48,21 +48,44 @@ func FuzzFrames(f *testing.F) {
 
 // FuzzRoundTrip checks that an arbitrary frame survives encoding and decoding.
 func FuzzRoundTrip(f *testing.F) {
-	f.Add(uint8(1), uint8(2), uint8(0), uint64(3), int64(4), uint64(5), uint64(6), uint64(7), uint64(8), []byte("body"), []byte("tail"))
-	f.Fuzz(func(t *testing.T, kind, code, flags uint8, call uint64, deadline int64, digest, clock, operation, size uint64, body, tail []byte) {
-		h := Header{
-			Kind: Kind(kind%uint8(kindEnd-1)) + 1, Code: code, Flags: Flags(flags), Call: call & MaxCall,
-			Fields: Fields{Deadline: time.Duration(deadline), Digest: digest, Clock: clock, OpID: operation, BodySize: size},
-		}
-		b := AppendFrame([]byte("before"), &h, body, tail)[len("before"):]
-		if h.Fields.Deadline != 0 {
-			h.Fields.Deadline = time.Duration(min(micros(h.Fields.Deadline), maxDeadline)) * time.Microsecond
-		}
-		var got Frame
-		n, err := Parse(b, len(b), &got)
-		require.NoError(t, err)
-		require.Equal(t, len(b), n)
-		require.Equal(t, h, got.Header)
-		require.Equal(t, string(body)+string(tail), string(got.Body))
-	})
+	f.Add(
+		uint8(1),
+		uint8(2),
+		uint8(0),
+		uint64(3),
+		int64(4),
+		uint64(5),
+		uint64(6),
+		uint64(7),
+		uint64(8),
+		[]byte("body"),
+		[]byte("tail"),
+	)
+	f.Fuzz(
+		func(t *testing.T, kind, code, flags uint8, call uint64, deadline int64, digest, clock, operation, size uint64, body, tail []byte) {
+			h := Header{
+				Kind:  Kind(kind%uint8(kindEnd-1)) + 1,
+				Code:  code,
+				Flags: Flags(flags),
+				Call:  call & MaxCall,
+				Fields: Fields{
+					Deadline: time.Duration(deadline),
+					Digest:   digest,
+					Clock:    clock,
+					OpID:     operation,
+					BodySize: size,
+				},
+			}
+			b := AppendFrame([]byte("before"), &h, body, tail)[len("before"):]
+			if h.Fields.Deadline != 0 {
+				h.Fields.Deadline = time.Duration(min(micros(h.Fields.Deadline), maxDeadline)) * time.Microsecond
+			}
+			var got Frame
+			n, err := Parse(b, len(b), &got)
+			require.NoError(t, err)
+			require.Equal(t, len(b), n)
+			require.Equal(t, h, got.Header)
+			require.Equal(t, string(body)+string(tail), string(got.Body))
+		},
+	)
 }

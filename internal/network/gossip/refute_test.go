@@ -38,7 +38,9 @@ func TestRefutationIsResent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const self = "00000000000000ff"
 		r := &aliveRecorder{name: self}
-		g, err := Start(Config{Name: self, Link: r, ParseAddr: parseTestAddr, Meta: func() []byte { return []byte("self:1|") }})
+		g, err := Start(
+			Config{Name: self, Link: r, ParseAddr: parseTestAddr, Meta: func() []byte { return []byte("self:1|") }},
+		)
 		require.NoError(t, err)
 		defer g.Close()
 		from := Peer{Name: testName, Addr: "x:1"}

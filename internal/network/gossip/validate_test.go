@@ -226,7 +226,12 @@ func TestLogger(t *testing.T) {
 	l.Printf("[DEBUG] memberlist: one %d", 1)
 	l.Printf("[INFO] memberlist: two")
 	l.Printf("five [x] six")
-	refused := &net.OpError{Op: "write", Net: "tcp", Addr: logAddr("0123"), Err: errors.New("dial tcp 10.0.0.2:7600: connection refused")}
+	refused := &net.OpError{
+		Op:   "write",
+		Net:  "tcp",
+		Addr: logAddr("0123"),
+		Err:  errors.New("dial tcp 10.0.0.2:7600: connection refused"),
+	}
 	l.Printf("[ERR] memberlist: Failed to send UDP ping: %s", refused)
 	l.Printf("[ERR] memberlist: Failed to send gossip to %s: %s", dummyAddr, refused)
 	require.Equal(t, `level=DEBUG msg="gossip: one 1"
@@ -242,7 +247,19 @@ level=DEBUG msg="gossip: Failed to send gossip: 0123: dial tcp 10.0.0.2:7600: co
 // panic.
 func FuzzPacket(f *testing.F) {
 	g := startFuzzTarget(f)
-	ping := encode(kindPing, "SeqNo", 300, "Node", testName, "SourceAddr", dummyIP, "SourcePort", 1, "SourceNode", testName)
+	ping := encode(
+		kindPing,
+		"SeqNo",
+		300,
+		"Node",
+		testName,
+		"SourceAddr",
+		dummyIP,
+		"SourcePort",
+		1,
+		"SourceNode",
+		testName,
+	)
 	f.Add(ping)
 	f.Add(withCRC(compound(ping, aliveMessage(testName, dummyIP, 1, "x:1|"))))
 	f.Add(encode(kindDead, "Incarnation", 9, "Node", testName, "From", testName))

@@ -45,15 +45,27 @@ func TestWrongAdvertiseAddressPreventsJoin(t *testing.T) {
 				time.Sleep(30 * time.Second)
 				require.Len(t, first.Members(), 1)
 				require.Len(t, second.Members(), 1)
-				require.NotEmpty(t, logs[1].Matching("level=WARN", "single-node cluster", "Config.Advertise", c.text), logs[1].Text())
+				require.NotEmpty(
+					t,
+					logs[1].Matching("level=WARN", "single-node cluster", "Config.Advertise", c.text),
+					logs[1].Text(),
+				)
 				if c.wrong == 0 {
-					require.NotEmpty(t, logs[0].Matching("level=WARN", "cannot reach this node", c.text), logs[0].Text())
+					require.NotEmpty(
+						t,
+						logs[0].Matching("level=WARN", "cannot reach this node", c.text),
+						logs[0].Text(),
+					)
 				}
 
 				// Make the wrong address work by forwarding it to the node.
 				if c.wrong == 1 && c.addr == "10.9.9.9:7600" {
 					forward(t, cl, c.addr, "10.0.0.2:7600")
-					cl.WaitFor("both nodes have joined", time.Minute, func() bool { return len(first.Members()) == 2 && len(second.Members()) == 2 })
+					cl.WaitFor(
+						"both nodes have joined",
+						time.Minute,
+						func() bool { return len(first.Members()) == 2 && len(second.Members()) == 2 },
+					)
 				}
 			})
 		})

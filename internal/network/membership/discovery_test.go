@@ -14,11 +14,19 @@ import (
 func TestSameError(t *testing.T) {
 	read := func(port int, err error) error {
 		return fmt.Errorf("join: %w", &net.OpError{
-			Op: "read", Net: "tcp", Source: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: port}, Addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 2), Port: 7600}, Err: err,
+			Op:     "read",
+			Net:    "tcp",
+			Source: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: port},
+			Addr:   &net.TCPAddr{IP: net.IPv4(10, 0, 0, 2), Port: 7600},
+			Err:    err,
 		})
 	}
 	lookup := func(port int) error {
-		return &net.DNSError{Name: "cache", Server: "10.0.0.3:53", Err: fmt.Sprintf("read udp 10.0.0.1:%d->10.0.0.3:53: i/o timeout", port)}
+		return &net.DNSError{
+			Name:   "cache",
+			Server: "10.0.0.3:53",
+			Err:    fmt.Sprintf("read udp 10.0.0.1:%d->10.0.0.3:53: i/o timeout", port),
+		}
 	}
 	for _, c := range []struct {
 		a, b error

@@ -218,7 +218,12 @@ func TestSeedNameResolvesLater(t *testing.T) {
 		}
 
 		c.Network.SetName("cache.test", c.Hosts(0)...)
-		require.LessOrEqual(t, c.WaitAgree(), 3*time.Second, "the name resolves to node 0, so the other nodes should find it")
+		require.LessOrEqual(
+			t,
+			c.WaitAgree(),
+			3*time.Second,
+			"the name resolves to node 0, so the other nodes should find it",
+		)
 		c.Network.SetName("cache.test", c.Hosts(0, 1, 2)...)
 		time.Sleep(clustertest.MaxSeedInterval)
 		for _, n := range c.Nodes {
@@ -246,7 +251,12 @@ func TestSeedNameExpandsToAllAddresses(t *testing.T) {
 		c.Network.Host("10.9.0.2").Vanish()
 		c.Network.SetName("cache.test", append(c.Hosts(0, 1, 2), "10.9.0.1", "10.9.0.2")...)
 		c.Start(3)
-		require.LessOrEqual(t, c.WaitAgree(), clustertest.JoinDetectionTime, "node 3 should merge all nodes into one cluster")
+		require.LessOrEqual(
+			t,
+			c.WaitAgree(),
+			clustertest.JoinDetectionTime,
+			"node 3 should merge all nodes into one cluster",
+		)
 		require.NoError(t, seed(t, c.Nodes[3], name).Err, "one responding address should be enough")
 	})
 }
@@ -280,7 +290,12 @@ func TestSeedErrors(t *testing.T) {
 		for _, s := range n.Stats().Seeds {
 			addrs = append(addrs, s.Addr)
 		}
-		require.Equal(t, []string{"10.0.0.1:7600", "10.0.0.2:7600", refuses, hangs, bad}, addrs, "seeds should be sorted and unique")
+		require.Equal(
+			t,
+			[]string{"10.0.0.1:7600", "10.0.0.2:7600", refuses, hangs, bad},
+			addrs,
+			"seeds should be sorted and unique",
+		)
 		require.NoError(t, seed(t, n, c.Addr(0)).Err, "the node's own address should not be an error")
 		require.NoError(t, seed(t, n, c.Addr(1)).Err)
 		require.ErrorIs(t, seed(t, n, refuses).Err, syscall.ECONNREFUSED)
@@ -327,7 +342,11 @@ func TestRediscoverContactsSeedsImmediately(t *testing.T) {
 
 func TestUnresponsivePeerReportsTimeout(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
-		c := peercachetest.NewCluster(t, 2, func(i int, cfg *peercache.Config) { cfg.Heartbeat.Timeout = 10 * time.Second })
+		c := peercachetest.NewCluster(
+			t,
+			2,
+			func(i int, cfg *peercache.Config) { cfg.Heartbeat.Timeout = 10 * time.Second },
+		)
 		c.Network.Host(c.Hosts(1)[0]).Vanish()
 		clustertest.InternalsOf(c.Nodes[0]).Disconnect()
 		time.Sleep(3 * time.Second)

@@ -18,7 +18,12 @@ func TestReplacedMembersStayExcluded(t *testing.T) {
 
 	var r replacedSet
 	left := func(listed ...protocol.NodeMeta) []protocol.NodeMeta { return r.filter(listed, 9) }
-	require.Equal(t, []protocol.NodeMeta{crashed, next, other}, left(crashed, next, other), "no member is excluded while the newer incarnation is active")
+	require.Equal(
+		t,
+		[]protocol.NodeMeta{crashed, next, other},
+		left(crashed, next, other),
+		"no member is excluded while the newer incarnation is active",
+	)
 	require.Equal(t, []protocol.NodeMeta{leaving, other}, left(crashed, leaving, other))
 	require.Equal(t, []protocol.NodeMeta{other}, left(crashed, other))
 	require.Empty(t, left())
@@ -27,7 +32,12 @@ func TestReplacedMembersStayExcluded(t *testing.T) {
 	// back, so it gets a lower incarnation.
 	starts, runs := at(1, ring.Joining), at(1, ring.Active)
 	require.Equal(t, []protocol.NodeMeta{leaving}, left(leaving, starts))
-	require.Equal(t, []protocol.NodeMeta{leaving, runs}, left(leaving, runs), "a member whose metadata changed should be included again")
+	require.Equal(
+		t,
+		[]protocol.NodeMeta{leaving, runs},
+		left(leaving, runs),
+		"a member whose metadata changed should be included again",
+	)
 	require.Equal(t, []protocol.NodeMeta{runs}, left(runs))
 
 	self := at(9, ring.Joining)

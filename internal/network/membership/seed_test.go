@@ -59,17 +59,51 @@ func handshakesAs(local mux.Local) func(testing.TB, net.Listener) {
 }
 
 var foreignServers = []foreignServer{
-	{"accepts and never responds", clustertest.EachConn(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no response"}},
-	{"accepts and closes", clustertest.EachConn(func(conn net.Conn) { conn.Close() }), []string{"connection closed by peer"}},
+	{
+		"accepts and never responds",
+		clustertest.EachConn(func(conn net.Conn) { io.Copy(io.Discard, conn) }),
+		[]string{"no response"},
+	},
+	{
+		"accepts and closes",
+		clustertest.EachConn(func(conn net.Conn) { conn.Close() }),
+		[]string{"connection closed by peer"},
+	},
 	{"closes after the request", respondWith(""), []string{"connection closed by peer"}},
 	{"truncated status line", respondWith("HTTP/1.1 101 Switch"), []string{"connection closed by peer"}},
-	{"oversized header", respondWith("HTTP/1.1 101 Switching Protocols\r\n" + strings.Repeat("X: y\r\n", 1<<14)), []string{"header is longer than 8192 bytes"}},
+	{
+		"oversized header",
+		respondWith("HTTP/1.1 101 Switching Protocols\r\n" + strings.Repeat("X: y\r\n", 1<<14)),
+		[]string{"header is longer than 8192 bytes"},
+	},
 	{"not HTTP", respondWith("SSH-2.0-OpenSSH_9.7\r\n"), []string{"no valid HTTP response", "SSH-2.0"}},
-	{"other HTTP server, 404", httpServer(http.NotFound), []string{"no peercache endpoint at /_peercache/v1/connect (Config.Path): 404 Not Found", "404 page not found"}},
-	{"other HTTP server, 200", httpServer(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "hello\x1b[31m") }), []string{"did not upgrade to peercache/1: 200 OK", `"hello\x1b[31m"`}},
-	{"other HTTP server, a redirect", httpServer(http.RedirectHandler("/login", http.StatusFound).ServeHTTP), []string{"did not upgrade to peercache/1: 302 Found"}},
-	{"other HTTP server, websockets", respondWith("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n"), []string{"did not upgrade to peercache/1: 101"}},
-	{"a newer peercache", respondWith("HTTP/1.1 426 Upgrade Required\r\nUpgrade: peercache/2\r\nContent-Length: 22\r\n\r\nspeaks peercache/2 now"), []string{"did not upgrade to peercache/1: 426 Upgrade Required", "speaks peercache/2 now"}},
+	{
+		"other HTTP server, 404",
+		httpServer(http.NotFound),
+		[]string{"no peercache endpoint at /_peercache/v1/connect (Config.Path): 404 Not Found", "404 page not found"},
+	},
+	{
+		"other HTTP server, 200",
+		httpServer(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "hello\x1b[31m") }),
+		[]string{"did not upgrade to peercache/1: 200 OK", `"hello\x1b[31m"`},
+	},
+	{
+		"other HTTP server, a redirect",
+		httpServer(http.RedirectHandler("/login", http.StatusFound).ServeHTTP),
+		[]string{"did not upgrade to peercache/1: 302 Found"},
+	},
+	{
+		"other HTTP server, websockets",
+		respondWith("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n"),
+		[]string{"did not upgrade to peercache/1: 101"},
+	},
+	{
+		"a newer peercache",
+		respondWith(
+			"HTTP/1.1 426 Upgrade Required\r\nUpgrade: peercache/2\r\nContent-Length: 22\r\n\r\nspeaks peercache/2 now",
+		),
+		[]string{"did not upgrade to peercache/1: 426 Upgrade Required", "speaks peercache/2 now"},
+	},
 	{"a body that never ends", clustertest.EachConn(func(conn net.Conn) {
 		io.WriteString(conn, "HTTP/1.1 503 No\r\nContent-Length: 100\r\n\r\nlater")
 		io.Copy(io.Discard, conn)
@@ -77,9 +111,21 @@ var foreignServers = []foreignServer{
 	{"HTTPS server", func(t testing.TB, listener net.Listener) {
 		httpServer(http.NotFound)(t, tls.NewListener(listener, clustertest.NewAuthority(t).OneWay(t, "10.0.0.2")))
 	}, []string{"peer uses TLS but this node does not (Config.TLS)"}},
-	{"TLS alert", respondWith("\x15\x03\x01\x00\x02\x02\x46"), []string{"peer uses TLS but this node does not (Config.TLS)"}},
-	{"stalls during the handshake", clustertest.AfterUpgrade(func(conn net.Conn) { io.Copy(io.Discard, conn) }), []string{"no response"}},
-	{"closes during the handshake", clustertest.AfterUpgrade(func(net.Conn) {}), []string{"handshake", "connection closed by peer"}},
+	{
+		"TLS alert",
+		respondWith("\x15\x03\x01\x00\x02\x02\x46"),
+		[]string{"peer uses TLS but this node does not (Config.TLS)"},
+	},
+	{
+		"stalls during the handshake",
+		clustertest.AfterUpgrade(func(conn net.Conn) { io.Copy(io.Discard, conn) }),
+		[]string{"no response"},
+	},
+	{
+		"closes during the handshake",
+		clustertest.AfterUpgrade(func(net.Conn) {}),
+		[]string{"handshake", "connection closed by peer"},
+	},
 	{"malformed handshake", clustertest.AfterUpgrade(func(conn net.Conn) {
 		io.WriteString(conn, strings.Repeat("nonsense", 1000))
 		io.Copy(io.Discard, conn)
@@ -114,7 +160,15 @@ func TestForeignServerAtSeedAddress(t *testing.T) {
 				s.serve(t, listener)
 
 				var logs clustertest.LogRecorder
-				n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Join: []string{addr}, Logger: logs.Logger()}))
+				n := clustertest.StartNode(
+					t,
+					clustertest.ListenAt(
+						t,
+						nw,
+						"10.0.0.1:7600",
+						peercache.Config{Join: []string{addr}, Logger: logs.Logger()},
+					),
+				)
 				require.NoError(t, n.WaitReady(t.Context()), "the node should be active on its own")
 				seed := n.Stats().Seeds[0]
 				require.Equal(t, addr, seed.Addr)
@@ -123,16 +177,30 @@ func TestForeignServerAtSeedAddress(t *testing.T) {
 					require.ErrorContains(t, seed.Err, text)
 				}
 				time.Sleep(5 * time.Minute)
-				require.Len(t, logs.Matching("failed to join seed", "seed="+addr), 1, "should be logged once, not every round")
+				require.Len(
+					t,
+					logs.Matching("failed to join seed", "seed="+addr),
+					1,
+					"should be logged once, not every round",
+				)
 
 				require.NoError(t, listener.Close())
 				time.Sleep(20 * time.Second)
 				require.ErrorContains(t, n.Stats().Seeds[0].Err, "connection refused")
-				require.Len(t, logs.Matching("failed to join seed", "seed="+addr), 2, "a different error should be logged again")
+				require.Len(
+					t,
+					logs.Matching("failed to join seed", "seed="+addr),
+					2,
+					"a different error should be logged again",
+				)
 
 				other := clustertest.StartNode(t, clustertest.ListenAt(t, nw, addr, peercache.Config{}))
 				clustertest.WaitAgreed(t, n, other)
-				clustertest.Eventually(t, "the seed error is cleared", func() bool { return n.Stats().Seeds[0].Err == nil })
+				clustertest.Eventually(
+					t,
+					"the seed error is cleared",
+					func() bool { return n.Stats().Seeds[0].Err == nil },
+				)
 				require.Equal(t, 1, strings.Count(logs.Text(), "seed reachable again"))
 				require.NotZero(t, n.Stats().Seeds[0].LastContact)
 			})
@@ -145,7 +213,8 @@ func TestForeignServerAtSeedAddress(t *testing.T) {
 // messages contain a different ephemeral port for each attempt.
 func TestForeignServerAtSeedAddressOnLoopback(t *testing.T) {
 	for _, s := range foreignServers {
-		if s.name == "accepts and never responds" || s.name == "stalls during the handshake" || s.name == "a body that never ends" {
+		if s.name == "accepts and never responds" || s.name == "stalls during the handshake" ||
+			s.name == "a body that never ends" {
 			continue // these cases wait for a real timeout
 		}
 		t.Run(s.name, func(t *testing.T) {
@@ -158,7 +227,10 @@ func TestForeignServerAtSeedAddressOnLoopback(t *testing.T) {
 			addr := listener.Addr().String()
 
 			var logs clustertest.LogRecorder
-			n := clustertest.StartNode(t, peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: logs.Logger()})
+			n := clustertest.StartNode(
+				t,
+				peercache.Config{Listen: "127.0.0.1:0", Join: []string{addr}, Logger: logs.Logger()},
+			)
 			for _, text := range append(s.texts, "peercache: join "+addr+": ") {
 				require.ErrorContains(t, n.Stats().Seeds[0].Err, text)
 			}
@@ -167,7 +239,12 @@ func TestForeignServerAtSeedAddressOnLoopback(t *testing.T) {
 				time.Sleep(time.Millisecond)
 			}
 			require.NoError(t, n.Close())
-			require.Len(t, logs.Matching("failed to join seed", "seed="+addr), 1, "should be logged once, not every round")
+			require.Len(
+				t,
+				logs.Matching("failed to join seed", "seed="+addr),
+				1,
+				"should be logged once, not every round",
+			)
 		})
 	}
 }
@@ -196,7 +273,15 @@ func TestSeedThatDoesNotResolve(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		var logs clustertest.LogRecorder
-		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Join: []string{"cache.example:7600"}, Logger: logs.Logger()}))
+		n := clustertest.StartNode(
+			t,
+			clustertest.ListenAt(
+				t,
+				nw,
+				"10.0.0.1:7600",
+				peercache.Config{Join: []string{"cache.example:7600"}, Logger: logs.Logger()},
+			),
+		)
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "peercache: join cache.example:7600: lookup cache.example")
 		require.ErrorContains(t, n.Stats().Seeds[0].Err, "no such host")
 		time.Sleep(5 * time.Minute)
@@ -270,13 +355,22 @@ func TestPeerWithMismatchedConfig(t *testing.T) {
 				time.Sleep(5 * time.Minute)
 				require.Len(t, n.Members(), 1)
 				require.Len(t, other.Members(), 1)
-				require.Len(t, mine.Matching("failed to join seed", "seed=10.0.0.2:7600"), 1, "should be logged once, not every round")
+				require.Len(
+					t,
+					mine.Matching("failed to join seed", "seed=10.0.0.2:7600"),
+					1,
+					"should be logged once, not every round",
+				)
 				if c.theirLog == "" {
 					require.Empty(t, theirs.Matching("connection refused"))
 					return
 				}
 				require.Len(t, theirs.Matching("connection refused", "remote=10.0.0.1:", c.theirLog), 1, theirs.Text())
-				require.Empty(t, theirs.Matching("connection refused", "mine"), "an unauthenticated peer's name should not be logged")
+				require.Empty(
+					t,
+					theirs.Matching("connection refused", "mine"),
+					"an unauthenticated peer's name should not be logged",
+				)
 				require.Len(t, theirs.Matching("connection refused"), 1, "should be logged once, not every round")
 				require.Greater(t, other.Stats().ConnsRejected, uint64(5))
 			})
@@ -290,16 +384,45 @@ func TestPeerOfAnotherCluster(t *testing.T) {
 	clustertest.Bubble(t, func(t *testing.T) {
 		nw := peercachetest.NewNetwork()
 		var theirs clustertest.LogRecorder
-		other := clustertest.StartNode(t, clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{Path: "/b/", Logger: theirs.Logger()}))
-		clustertest.ServeHTTP(t, nw, "10.0.0.2:80", &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			r.URL.Path = strings.Replace(r.URL.Path, "/a/", "/b/", 1)
-			other.ServeHTTP(w, r)
-		})})
+		other := clustertest.StartNode(
+			t,
+			clustertest.AdvertiseAt(nw, "10.0.0.2:80", peercache.Config{Path: "/b/", Logger: theirs.Logger()}),
+		)
+		clustertest.ServeHTTP(
+			t,
+			nw,
+			"10.0.0.2:80",
+			&http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				r.URL.Path = strings.Replace(r.URL.Path, "/a/", "/b/", 1)
+				other.ServeHTTP(w, r)
+			})},
+		)
 		require.NoError(t, other.WaitReady(t.Context()))
-		n := clustertest.StartNode(t, clustertest.ListenAt(t, nw, "10.0.0.1:7600", peercache.Config{Name: "mine", Path: "/a/", Join: []string{"10.0.0.2:80"}}))
-		require.ErrorContains(t, n.Stats().Seeds[0].Err, `cluster mismatch: peer is in cluster "/b/", this node is in "/a/" (Config.Path)`)
+		n := clustertest.StartNode(
+			t,
+			clustertest.ListenAt(
+				t,
+				nw,
+				"10.0.0.1:7600",
+				peercache.Config{Name: "mine", Path: "/a/", Join: []string{"10.0.0.2:80"}},
+			),
+		)
+		require.ErrorContains(
+			t,
+			n.Stats().Seeds[0].Err,
+			`cluster mismatch: peer is in cluster "/b/", this node is in "/a/" (Config.Path)`,
+		)
 		synctest.Wait() // the peer logs after it has sent the rejection
-		require.Len(t, theirs.Matching("connection refused", `peer="mine (10.0.0.1:7600)"`, `peer is in cluster \"/a/\", this node is in \"/b/\" (Config.Path)`), 1, theirs.Text())
+		require.Len(
+			t,
+			theirs.Matching(
+				"connection refused",
+				`peer="mine (10.0.0.1:7600)"`,
+				`peer is in cluster \"/a/\", this node is in \"/b/\" (Config.Path)`,
+			),
+			1,
+			theirs.Text(),
+		)
 		require.Len(t, other.Members(), 1)
 	})
 }

@@ -231,7 +231,9 @@ func BenchmarkRecords(b *testing.B) {
 				o := runHandshake(cn, sn, local(1, with), local(2, with), PurposeCalls, 0, nil)
 				require.NoError(b, o.clientErr)
 				value := make([]byte, size)
-				server := Options{Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Body: value} }}
+				server := Options{
+					Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Body: value} },
+				}
 				if size <= 4<<10 {
 					server = Options{Fast: func(*Request) (Reply, bool) { return Reply{Body: value}, true }}
 				}

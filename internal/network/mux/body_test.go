@@ -126,7 +126,8 @@ func TestLargeAndSmall(t *testing.T) {
 			}
 			for j := range 20 {
 				r, err := from.Call(t.Context(), Request{Op: uint8(j), Body: body[j:], Tail: body[:j]}, nil)
-				if err != nil || r.Code != uint8(j) || !bytes.Equal(r.Body, append(body[j:len(body):len(body)], body[:j]...)) {
+				if err != nil || r.Code != uint8(j) ||
+					!bytes.Equal(r.Body, append(body[j:len(body):len(body)], body[:j]...)) {
 					t.Error(err, len(r.Body))
 				}
 			}
@@ -330,7 +331,12 @@ func TestRequestBytesAreLimited(t *testing.T) {
 		}
 		synctest.Wait()
 		runtime.ReadMemStats(&after)
-		require.Less(t, after.TotalAlloc-before.TotalAlloc, uint64(size), "buffers were allocated before the first chunk")
+		require.Less(
+			t,
+			after.TotalAlloc-before.TotalAlloc,
+			uint64(size),
+			"buffers were allocated before the first chunk",
+		)
 		r.send(wire.Header{Kind: wire.KindRequest, Call: 100, Fields: wire.Fields{BodySize: size}})
 		f := r.next(wire.KindError)
 		require.Equal(t, uint64(100), f.Call)
@@ -415,7 +421,14 @@ func TestProtocolViolations(t *testing.T) {
 		go func() { _, _ = c.Call(t.Context(), Request{}, nil) }()
 		id := r.next(wire.KindRequest).Call
 		r.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: 9}})
-		_, _ = r.nc.Write(wire.AppendFrame(nil, &wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: 9}}, nil, nil))
+		_, _ = r.nc.Write(
+			wire.AppendFrame(
+				nil,
+				&wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: 9}},
+				nil,
+				nil,
+			),
+		)
 		require.ErrorIs(t, waitClosed(t, c), ErrProtocol)
 	})
 }
@@ -526,7 +539,14 @@ func TestActiveStreamBytesAreLimited(t *testing.T) {
 	const limit, size = largeBody + 1<<20, 20 << 20
 	o := new(outbox)
 	for i := range 6 {
-		o.add(&stream{header: wire.Header{Call: uint64(i)}, size: size, body: make([]byte, size), done: make(chan struct{})})
+		o.add(
+			&stream{
+				header: wire.Header{Call: uint64(i)},
+				size:   size,
+				body:   make([]byte, size),
+				done:   make(chan struct{}),
+			},
+		)
 	}
 	o.add(&stream{header: wire.Header{Call: 6}, size: limit, body: make([]byte, limit), done: make(chan struct{})})
 	peak := 0

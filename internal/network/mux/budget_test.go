@@ -169,7 +169,9 @@ func TestStalledPeerIsEvicted(t *testing.T) {
 				id := rs.next(wire.KindRequest).Call
 				rs.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: size}})
 				for range 3 {
-					rs.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(MaxFrameBody)...)
+					rs.send(
+						wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id},
+						pattern(MaxFrameBody)...)
 				}
 			} else {
 				rs.announce(1, size)
@@ -227,7 +229,9 @@ func TestRepliesMayExceedBudget(t *testing.T) {
 		id := r.next(wire.KindRequest).Call
 		r.send(wire.Header{Kind: wire.KindReply, Call: id, Fields: wire.Fields{BodySize: size}})
 		for at := 0; at < size; at += MaxFrameBody {
-			r.send(wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id}, pattern(size)[at:at+MaxFrameBody]...)
+			r.send(
+				wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: id},
+				pattern(size)[at:at+MaxFrameBody]...)
 		}
 		synctest.Wait()
 		require.NoError(t, err)
@@ -430,7 +434,12 @@ func TestUnreadRepliesAreLimited(t *testing.T) {
 			c, r := newRawPeer(t, opts)
 			start := time.Now()
 			r.send(wire.Header{Kind: wire.KindRequest, Code: 16, Call: 1})
-			require.Equal(t, uint64(1<<20), r.next(wire.KindReply).Fields.BodySize, "other connections must still be served")
+			require.Equal(
+				t,
+				uint64(1<<20),
+				r.next(wire.KindReply).Fields.BodySize,
+				"other connections must still be served",
+			)
 			require.Zero(t, time.Since(start))
 			for received := 0; received < 1<<20; {
 				received += len(r.next(wire.KindChunk).Body)
@@ -492,18 +501,31 @@ func TestReserveIsCanceled(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				budget := budgetOf(2 << 20)
 				failed := 0
-				c, r := newRawPeer(t, Options{ReplyBudget: budget, Serve: func(ctx context.Context, req Request, p func(Reply) bool) Reply {
-					reply := reserveAndReply(ctx, req, p)
-					if reply.Code == 99 {
-						failed++
-					}
-					return reply
-				}})
+				c, r := newRawPeer(
+					t,
+					Options{
+						ReplyBudget: budget,
+						Serve: func(ctx context.Context, req Request, p func(Reply) bool) Reply {
+							reply := reserveAndReply(ctx, req, p)
+							if reply.Code == 99 {
+								failed++
+							}
+							return reply
+						},
+					},
+				)
 				r.send(wire.Header{Kind: wire.KindRequest, Code: 16, Call: 1})
 				synctest.Wait()
 				used := budget.Used()
 				require.Equal(t, 1<<20, used)
-				r.send(wire.Header{Kind: wire.KindRequest, Code: 16, Call: 100, Fields: wire.Fields{Deadline: time.Second}})
+				r.send(
+					wire.Header{
+						Kind:   wire.KindRequest,
+						Code:   16,
+						Call:   100,
+						Fields: wire.Fields{Deadline: time.Second},
+					},
+				)
 				synctest.Wait()
 				require.Equal(t, 2, c.Stats().Serving)
 				require.Equal(t, used, budget.Used())

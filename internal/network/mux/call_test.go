@@ -222,16 +222,20 @@ func TestBrokenConnectionFailsCalls(t *testing.T) {
 func TestProgress(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var late func(Reply) bool
-		c, s := pair(t, Options{}, Options{Serve: func(ctx context.Context, req Request, progress func(Reply) bool) Reply {
-			late = progress
-			for i := range req.Op {
-				if !progress(Reply{Code: i, Body: []byte{i}, Fields: wire.Fields{Clock: 9}}) {
-					return Reply{Code: 255}
+		c, s := pair(
+			t,
+			Options{},
+			Options{Serve: func(ctx context.Context, req Request, progress func(Reply) bool) Reply {
+				late = progress
+				for i := range req.Op {
+					if !progress(Reply{Code: i, Body: []byte{i}, Fields: wire.Fields{Clock: 9}}) {
+						return Reply{Code: 255}
+					}
+					time.Sleep(time.Second)
 				}
-				time.Sleep(time.Second)
-			}
-			return Reply{Code: req.Op}
-		}})
+				return Reply{Code: req.Op}
+			}},
+		)
 		var got []Reply
 		begin := time.Now()
 		r, err := c.Call(t.Context(), Request{Op: 3}, func(r Reply) {
@@ -337,7 +341,11 @@ func TestPanicBecomesErrorReply(t *testing.T) {
 		c, s = pair(t, Options{}, Options{OnRead: func() error { panic("heard") }})
 		require.True(t, c.Send(nil))
 		require.ErrorContains(t, waitClosed(t, s), "heard")
-		c, s = pair(t, Options{}, Options{Fast: func(*Request) (Reply, bool) { runtime.Goexit(); return Reply{}, false }})
+		c, s = pair(
+			t,
+			Options{},
+			Options{Fast: func(*Request) (Reply, bool) { runtime.Goexit(); return Reply{}, false }},
+		)
 		_, err := c.Call(t.Context(), Request{}, nil)
 		require.Error(t, err)
 		require.Error(t, waitClosed(t, s))
@@ -416,9 +424,13 @@ func TestQueueIsBounded(t *testing.T) {
 
 func TestTooLarge(t *testing.T) {
 	large := MaxFrameBody + 1000
-	c, _ := pair(t, Options{}, Options{MaxBody: fixedLimit(large), Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
-		return Reply{Body: make([]byte, large+int(req.Op))}
-	}})
+	c, _ := pair(
+		t,
+		Options{},
+		Options{MaxBody: fixedLimit(large), Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
+			return Reply{Body: make([]byte, large+int(req.Op))}
+		}},
+	)
 	_, err := c.Call(t.Context(), Request{Body: make([]byte, 18<<20)}, nil)
 	requireSent(t, false, err, ErrTooLarge)
 	_, err = c.Call(t.Context(), Request{Body: make([]byte, large+1)}, nil)
@@ -438,9 +450,13 @@ func TestTooLarge(t *testing.T) {
 // TestReplyTooLarge checks that an oversized reply fails only its own call, and
 // that the peer stops sending it.
 func TestReplyTooLarge(t *testing.T) {
-	c, s := pair(t, Options{MaxBody: fixedLimit(MaxFrameBody)}, Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
-		return Reply{Body: make([]byte, int(req.Op)*4<<20)}
-	}})
+	c, s := pair(
+		t,
+		Options{MaxBody: fixedLimit(MaxFrameBody)},
+		Options{Serve: func(_ context.Context, req Request, _ func(Reply) bool) Reply {
+			return Reply{Body: make([]byte, int(req.Op)*4<<20)}
+		}},
+	)
 	_, err := c.Call(t.Context(), Request{Op: 1}, nil)
 	requireSent(t, true, err, ErrTooLarge)
 	eventually(t, func() bool { return s.Stats().Serving == 0 })

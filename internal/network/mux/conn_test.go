@@ -314,10 +314,14 @@ func TestPeerSendsRequestsWithoutReading(t *testing.T) {
 // fail on the peer without being sent.
 func TestDrain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, s := pair(t, Options{Serve: echo}, Options{Serve: func(ctx context.Context, req Request, _ func(Reply) bool) Reply {
-			time.Sleep(time.Second)
-			return Reply{Body: pattern(300_000)}
-		}})
+		c, s := pair(
+			t,
+			Options{Serve: echo},
+			Options{Serve: func(ctx context.Context, req Request, _ func(Reply) bool) Reply {
+				time.Sleep(time.Second)
+				return Reply{Body: pattern(300_000)}
+			}},
+		)
 		var wg sync.WaitGroup
 		for range 3 {
 			wg.Go(func() {

@@ -62,7 +62,13 @@ func TestPortionsOverASocket(t *testing.T) {
 func TestPortionExceedsSocketBuffer(t *testing.T) {
 	runOverSockets(t, func(t *testing.T, cn, sn net.Conn) {
 		body := pattern(maxBatchChunks * MaxFrameBody)
-		c := New(cn, Options{WriteTimeout: time.Hour, Serve: func(context.Context, Request, func(Reply) bool) Reply { return Reply{Tail: body} }})
+		c := New(
+			cn,
+			Options{
+				WriteTimeout: time.Hour,
+				Serve:        func(context.Context, Request, func(Reply) bool) Reply { return Reply{Tail: body} },
+			},
+		)
 		defer c.Close()
 		c.mu.Lock()
 		c.out.portion = len(body)

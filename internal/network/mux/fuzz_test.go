@@ -28,17 +28,55 @@ func FuzzConn(f *testing.F) {
 	}
 	const first = 1 << slotBits // ID of the Conn's first call
 	large := wire.Fields{BodySize: 8}
-	f.Add(frames(wire.Header{Kind: wire.KindRequest, Call: 1, Code: 1}, wire.Header{Kind: wire.KindCancel, Call: 1}, wire.Header{Kind: wire.KindPacket}))
-	f.Add(frames(wire.Header{Kind: wire.KindRequest, Call: 1, Fields: large}, wire.Header{Kind: wire.KindChunk, Call: 1}, wire.Header{Kind: wire.KindChunk, Call: 1}))
-	f.Add(frames(wire.Header{Kind: wire.KindReply, Call: first, Fields: large}, wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: first},
-		wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: first}))
+	f.Add(
+		frames(
+			wire.Header{Kind: wire.KindRequest, Call: 1, Code: 1},
+			wire.Header{Kind: wire.KindCancel, Call: 1},
+			wire.Header{Kind: wire.KindPacket},
+		),
+	)
+	f.Add(
+		frames(
+			wire.Header{Kind: wire.KindRequest, Call: 1, Fields: large},
+			wire.Header{Kind: wire.KindChunk, Call: 1},
+			wire.Header{Kind: wire.KindChunk, Call: 1},
+		),
+	)
+	f.Add(
+		frames(
+			wire.Header{Kind: wire.KindReply, Call: first, Fields: large},
+			wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: first},
+			wire.Header{Kind: wire.KindChunk, Flags: wire.FlagReply, Call: first},
+		),
+	)
 	f.Add(frames(wire.Header{Kind: wire.KindProgress, Call: first}, wire.Header{Kind: wire.KindReply, Call: first}))
-	f.Add(frames(wire.Header{Kind: wire.KindError, Call: first}, wire.Header{Kind: wire.KindGoaway}, wire.Header{Kind: wire.KindGoaway, Flags: wire.FlagAck}))
-	f.Add(frames(wire.Header{Kind: wire.KindRequest, Fields: wire.Fields{BodySize: 1 << 40}}, wire.Header{Kind: wire.KindRequest, Call: 2, Fields: wire.Fields{Deadline: time.Microsecond}}))
+	f.Add(
+		frames(
+			wire.Header{Kind: wire.KindError, Call: first},
+			wire.Header{Kind: wire.KindGoaway},
+			wire.Header{Kind: wire.KindGoaway, Flags: wire.FlagAck},
+		),
+	)
+	f.Add(
+		frames(
+			wire.Header{Kind: wire.KindRequest, Fields: wire.Fields{BodySize: 1 << 40}},
+			wire.Header{Kind: wire.KindRequest, Call: 2, Fields: wire.Fields{Deadline: time.Microsecond}},
+		),
+	)
 	f.Add(unknownCriticalFrame(wire.KindRequest, 1))
-	pieces := wire.AppendFrame(nil, &wire.Header{Kind: wire.KindRequest, Call: 1, Fields: wire.Fields{BodySize: 5 * minDirectRead}}, nil, nil)
+	pieces := wire.AppendFrame(
+		nil,
+		&wire.Header{Kind: wire.KindRequest, Call: 1, Fields: wire.Fields{BodySize: 5 * minDirectRead}},
+		nil,
+		nil,
+	)
 	for range 2 {
-		pieces = wire.AppendFrame(pieces, &wire.Header{Kind: wire.KindChunk, Call: 1}, make([]byte, 5*minDirectRead/2), nil)
+		pieces = wire.AppendFrame(
+			pieces,
+			&wire.Header{Kind: wire.KindChunk, Call: 1},
+			make([]byte, 5*minDirectRead/2),
+			nil,
+		)
 	}
 	f.Add(pieces)
 	f.Add(pieces[:len(pieces)-minDirectRead])
@@ -46,9 +84,13 @@ func FuzzConn(f *testing.F) {
 	f.Fuzz(func(t *testing.T, data []byte) {
 		cn, sn := net.Pipe()
 		opts := Options{
-			MaxFrame: 4 * minDirectRead, MaxBody: fixedLimit(8 * minDirectRead), MaxInFlight: 8, MaxQueue: 16 << 10, Serve: echo,
-			Fast:     func(req *Request) (Reply, bool) { return Reply{Body: req.Body}, req.Op%2 == 1 },
-			OnPacket: func([]byte, uint64) {},
+			MaxFrame:    4 * minDirectRead,
+			MaxBody:     fixedLimit(8 * minDirectRead),
+			MaxInFlight: 8,
+			MaxQueue:    16 << 10,
+			Serve:       echo,
+			Fast:        func(req *Request) (Reply, bool) { return Reply{Body: req.Body}, req.Op%2 == 1 },
+			OnPacket:    func([]byte, uint64) {},
 		}
 		c := New(cn, opts)
 		var wg sync.WaitGroup

@@ -21,7 +21,11 @@ func TestReplay(t *testing.T) {
 	c := record(t, local(1), local(2))
 	got, err := runAgainstRecording(c.client, false, asServer(local(2)))
 	require.Equal(t, RefusedSecret, codeOf(err))
-	require.False(t, bytes.Contains(got, c.server[len(c.server)-43:]), "server sent its authMessage to an unauthenticated client")
+	require.False(
+		t,
+		bytes.Contains(got, c.server[len(c.server)-43:]),
+		"server sent its authMessage to an unauthenticated client",
+	)
 	_, err = runAgainstRecording(c.server, false, asClient(local(1)))
 	require.Equal(t, RefusedSecret, codeOf(err))
 	require.False(t, err.(*HandshakeError).Remote)
@@ -56,7 +60,9 @@ func TestReflection(t *testing.T) {
 	// ones.
 	plain := mirror(func(b []byte) []byte { return b })
 	fit := mirror(func(b []byte) []byte {
-		return []byte{map[byte]byte{msgClientHello: msgServerHello, msgServerHello: msgProof, msgProof: msgAccept}[b[0]]}
+		return []byte{
+			map[byte]byte{msgClientHello: msgServerHello, msgServerHello: msgProof, msgProof: msgAccept}[b[0]],
+		}
 	})
 	require.Equal(t, RefusedMalformed, codeOf(plain(asClient(local(1)))))
 	err := fit(asClient(local(1)))
@@ -148,7 +154,13 @@ func forgeRefusal(client Local, code HandshakeCode) (hello []byte, refusal *Hand
 func identifiableLocal(incarnation uint64, secret string) Local {
 	return local(incarnation, func(l *Local) {
 		l.Secret = secret
-		l.Self = Identity{Cluster: "/cluster-path/", Name: "host-name", Incarnation: 0x0123456789abcdef ^ incarnation<<60, Addr: "10.11.12.13:1415", Shards: 4096}
+		l.Self = Identity{
+			Cluster:     "/cluster-path/",
+			Name:        "host-name",
+			Incarnation: 0x0123456789abcdef ^ incarnation<<60,
+			Addr:        "10.11.12.13:1415",
+			Shards:      4096,
+		}
 	})
 }
 
@@ -178,7 +190,15 @@ func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 				var written []byte
 				server := identifiableLocal(2, "secret")
 				cn, sn := net.Pipe()
-				o := runHandshake(cn, recorder{sn, &written}, outsider, server, purpose, expect, func(Identity, Purpose) error { return errors.New(server.Self.Name) })
+				o := runHandshake(
+					cn,
+					recorder{sn, &written},
+					outsider,
+					server,
+					purpose,
+					expect,
+					func(Identity, Purpose) error { return errors.New(server.Self.Name) },
+				)
 				require.Error(t, o.clientErr)
 				require.Error(t, o.serverErr)
 				require.NotEmpty(t, written)
@@ -192,7 +212,17 @@ func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 				o = runHandshake(recorder{cn, &written}, sn, client, outsider, PurposeCalls, 0x1122334455667788, nil)
 				require.Error(t, o.clientErr)
 				requireIdentityHidden(t, client.Self, written, name+", dialed")
-				requireIdentityHidden(t, Identity{Cluster: client.Self.Cluster, Name: "nobody-is", Addr: "nowhere:1", Incarnation: 0x1122334455667788}, written, name+", dialed")
+				requireIdentityHidden(
+					t,
+					Identity{
+						Cluster:     client.Self.Cluster,
+						Name:        "nobody-is",
+						Addr:        "nowhere:1",
+						Incarnation: 0x1122334455667788,
+					},
+					written,
+					name+", dialed",
+				)
 			}
 		}
 	}
@@ -200,7 +230,15 @@ func TestIdentityIsHiddenFromUnauthenticatedPeers(t *testing.T) {
 		var there, back []byte
 		cn, sn := net.Pipe()
 		client, server := identifiableLocal(1, "secret"), identifiableLocal(2, "secret")
-		o := runHandshake(recorder{cn, &there}, recorder{sn, &back}, client, server, PurposeCalls, 0, func(Identity, Purpose) error { return admit })
+		o := runHandshake(
+			recorder{cn, &there},
+			recorder{sn, &back},
+			client,
+			server,
+			PurposeCalls,
+			0,
+			func(Identity, Purpose) error { return admit },
+		)
 		require.Equal(t, admit == nil, o.clientErr == nil)
 		requireIdentityHidden(t, client.Self, there, "client to server")
 		requireIdentityHidden(t, server.Self, back, "server to client")

@@ -20,7 +20,11 @@ import (
 // incarnation.
 func local(incarnation uint64, mutate ...func(*Local)) Local {
 	l := Local{Self: Identity{
-		Cluster: "test", Name: string(rune('a' - 1 + incarnation)), Incarnation: incarnation, Addr: "host:1", Shards: 4096,
+		Cluster:     "test",
+		Name:        string(rune('a' - 1 + incarnation)),
+		Incarnation: incarnation,
+		Addr:        "host:1",
+		Shards:      4096,
 	}, Secret: "secret", Features: 6}
 	for _, m := range mutate {
 		m(&l)
@@ -41,7 +45,13 @@ func codeOf(err error) HandshakeCode { return err.(*HandshakeError).Code }
 
 // runHandshake runs the client side of a handshake on cn and the server side on
 // sn.
-func runHandshake(cn, sn net.Conn, client, server Local, purpose Purpose, expect uint64, admit func(Identity, Purpose) error) (o outcome) {
+func runHandshake(
+	cn, sn net.Conn,
+	client, server Local,
+	purpose Purpose,
+	expect uint64,
+	admit func(Identity, Purpose) error,
+) (o outcome) {
 	deadline := time.Now().Add(5 * time.Second)
 	var wg sync.WaitGroup
 	wg.Go(func() {
@@ -56,7 +66,12 @@ func runHandshake(cn, sn net.Conn, client, server Local, purpose Purpose, expect
 	return o
 }
 
-func runPipeHandshake(client, server Local, purpose Purpose, expect uint64, admit func(Identity, Purpose) error) outcome {
+func runPipeHandshake(
+	client, server Local,
+	purpose Purpose,
+	expect uint64,
+	admit func(Identity, Purpose) error,
+) outcome {
 	cn, sn := net.Pipe()
 	defer cn.Close()
 	defer sn.Close()
@@ -171,7 +186,8 @@ func TestHandshakeTable(t *testing.T) {
 			require.Equal(t, c.remote, ce.Remote)
 			// A refusal sent before authentication does not identify the
 			// sender.
-			unproven := c.fails.client == RefusedSecret || c.fails.client == RefusedVersion || c.fails.client == RefusedPurpose
+			unproven := c.fails.client == RefusedSecret || c.fails.client == RefusedVersion ||
+				c.fails.client == RefusedPurpose
 			if unproven {
 				require.Zero(t, ce.Peer)
 			} else {
@@ -202,7 +218,13 @@ func longNames(l *Local) {
 }
 
 func TestHandshakeNamesTooLong(t *testing.T) {
-	o := runPipeHandshake(local(1, func(l *Local) { l.Self.Name = string(make([]byte, 256)) }), local(2), PurposeCalls, 0, nil)
+	o := runPipeHandshake(
+		local(1, func(l *Local) { l.Self.Name = string(make([]byte, 256)) }),
+		local(2),
+		PurposeCalls,
+		0,
+		nil,
+	)
 	require.Equal(t, RefusedOther, o.clientCode())
 	require.Equal(t, Broken, o.serverCode())
 }
@@ -385,7 +407,15 @@ func TestClockOffset(t *testing.T) {
 			cn, sn := net.Pipe()
 			defer cn.Close()
 			defer sn.Close()
-			o := runHandshake(delayedConn{cn, 30 * time.Millisecond}, delayedConn{sn, 10 * time.Millisecond}, local(1), server, PurposeCalls, 0, nil)
+			o := runHandshake(
+				delayedConn{cn, 30 * time.Millisecond},
+				delayedConn{sn, 10 * time.Millisecond},
+				local(1),
+				server,
+				PurposeCalls,
+				0,
+				nil,
+			)
 			require.NoError(t, o.clientErr)
 			require.NoError(t, o.serverErr)
 			want := min(max(ahead, -maxClockDiff), maxClockDiff)

@@ -55,7 +55,11 @@ func TestKeepaliveAfterPackets(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				packets := 0
-				nw, c, s := memnetPair(t, Options{SilenceTimeout: testSilenceTimeout}, Options{SilenceTimeout: testSilenceTimeout, OnPacket: func([]byte, uint64) { packets++ }})
+				nw, c, s := memnetPair(
+					t,
+					Options{SilenceTimeout: testSilenceTimeout},
+					Options{SilenceTimeout: testSilenceTimeout, OnPacket: func([]byte, uint64) { packets++ }},
+				)
 				for range 600 {
 					require.True(t, c.Send([]byte("x")))
 					time.Sleep(100 * time.Millisecond)
@@ -89,17 +93,24 @@ func TestKeepaliveAfterProgressReply(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				took := make(chan time.Duration, 2)
-				nw, c, s := memnetPair(t, Options{}, Options{SilenceTimeout: testSilenceTimeout, Serve: func(ctx context.Context, _ Request, progress func(Reply) bool) Reply {
-					time.Sleep(time.Second)
-					start := time.Now()
-					progress(Reply{Code: 1})
-					select {
-					case <-ctx.Done():
-					case <-time.After(time.Hour):
-					}
-					took <- time.Since(start)
-					return Reply{}
-				}})
+				nw, c, s := memnetPair(
+					t,
+					Options{},
+					Options{
+						SilenceTimeout: testSilenceTimeout,
+						Serve: func(ctx context.Context, _ Request, progress func(Reply) bool) Reply {
+							time.Sleep(time.Second)
+							start := time.Now()
+							progress(Reply{Code: 1})
+							select {
+							case <-ctx.Done():
+							case <-time.After(time.Hour):
+							}
+							took <- time.Since(start)
+							return Reply{}
+						},
+					},
+				)
 				c.Call(t.Context(), Request{Op: 1}, nil)
 				require.Equal(t, time.Hour, <-took)
 				requireAlive(t, c, s)
@@ -118,14 +129,21 @@ func TestKeepaliveAfterProgressReply(t *testing.T) {
 func TestKeepaliveDetectsOneWayPartition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		took := make(chan time.Duration, 1)
-		nw, c, s := memnetPair(t, Options{}, Options{SilenceTimeout: testSilenceTimeout, Serve: func(ctx context.Context, _ Request, progress func(Reply) bool) Reply {
-			time.Sleep(time.Second)
-			start := time.Now()
-			progress(Reply{Code: 1})
-			<-ctx.Done()
-			took <- time.Since(start)
-			return Reply{}
-		}})
+		nw, c, s := memnetPair(
+			t,
+			Options{},
+			Options{
+				SilenceTimeout: testSilenceTimeout,
+				Serve: func(ctx context.Context, _ Request, progress func(Reply) bool) Reply {
+					time.Sleep(time.Second)
+					start := time.Now()
+					progress(Reply{Code: 1})
+					<-ctx.Done()
+					took <- time.Since(start)
+					return Reply{}
+				},
+			},
+		)
 		go c.Call(t.Context(), Request{Op: 1}, nil)
 		time.Sleep(time.Second / 2)
 		nw.CutOneWay("b", "a")
@@ -145,7 +163,10 @@ func TestKeepaliveExcludesSchedulerLag(t *testing.T) {
 	for _, late := range []time.Duration{0, testSilenceTimeout / 2, 3 * testSilenceTimeout} {
 		synctest.Test(t, func(t *testing.T) {
 			busy := late
-			opts := Options{SilenceTimeout: testSilenceTimeout, SchedulerLag: func(last time.Duration) time.Duration { return min(busy, last) }}
+			opts := Options{
+				SilenceTimeout: testSilenceTimeout,
+				SchedulerLag:   func(last time.Duration) time.Duration { return min(busy, last) },
+			}
 			nw, c, _ := memnetPair(t, opts, Options{})
 			nw.Cut("a", "b")
 			c.Send([]byte("x"))

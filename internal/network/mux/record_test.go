@@ -25,7 +25,11 @@ func recordPair(t testing.TB, client, server Local) (a, b net.Conn, belowA, belo
 
 // tappedRecordPair is like recordPair, but passes each handshake message to
 // onMessage.
-func tappedRecordPair(t testing.TB, client, server Local, onMessage func(kind byte, body []byte)) (a, b net.Conn, belowA, belowB net.Conn) {
+func tappedRecordPair(
+	t testing.TB,
+	client, server Local,
+	onMessage func(kind byte, body []byte),
+) (a, b net.Conn, belowA, belowB net.Conn) {
 	var mu sync.Mutex
 	ca, cb := net.Pipe()
 	sa, sb := net.Pipe()

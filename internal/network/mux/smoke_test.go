@@ -10,7 +10,12 @@ import (
 
 func TestSmoke(t *testing.T) {
 	a, b := tcpPair(t)
-	s := New(b, Options{Serve: func(_ context.Context, r Request, p func(Reply) bool) Reply { return Reply{Code: r.Op, Body: r.Body} }})
+	s := New(
+		b,
+		Options{
+			Serve: func(_ context.Context, r Request, p func(Reply) bool) Reply { return Reply{Code: r.Op, Body: r.Body} },
+		},
+	)
 	defer s.Close()
 	c := New(a, Options{})
 	defer c.Close()

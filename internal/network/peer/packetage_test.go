@@ -20,7 +20,11 @@ func TestStalePacketsAreRejected(t *testing.T) {
 	require.True(t, at(apart+2*time.Second, 7*time.Second+maxPacketAge))
 	require.False(t, at(apart+2*time.Second, 7*time.Second+maxPacketAge*11/10), "a delayed packet should be stale")
 	require.False(t, at(apart+3*time.Second, 5*time.Minute))
-	require.True(t, at(apart+5*time.Minute, 5*time.Minute+5*time.Second), "a new packet should be fresh after stale packets")
+	require.True(
+		t,
+		at(apart+5*time.Minute, 5*time.Minute+5*time.Second),
+		"a new packet should be fresh after stale packets",
+	)
 	_, ok := age.fresh(0, []byte("short"))
 	require.False(t, ok)
 }

@@ -25,18 +25,28 @@ func (s *scriptedConn) SetReadDeadline(time.Time) error { return nil }
 
 func TestUpgradeKeepsBufferedBytes(t *testing.T) {
 	c := Config{Path: "/a/b/"}
-	conn := &scriptedConn{response: bytes.NewReader([]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: PeerCache/1\r\n\r\nhello"))}
+	conn := &scriptedConn{
+		response: bytes.NewReader(
+			[]byte("HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: PeerCache/1\r\n\r\nhello"),
+		),
+	}
 	upgraded, err := c.upgrade(t.Context(), conn, "a:1")
 	require.NoError(t, err)
 	rest, err := io.ReadAll(upgraded)
 	require.NoError(t, err)
 	require.Equal(t, "hello", string(rest))
-	require.Equal(t, "GET /a/b/v1/connect HTTP/1.1\r\nHost: a:1\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n", conn.written.String())
+	require.Equal(
+		t,
+		"GET /a/b/v1/connect HTTP/1.1\r\nHost: a:1\r\nConnection: Upgrade\r\nUpgrade: peercache/1\r\n\r\n",
+		conn.written.String(),
+	)
 }
 
 func TestUpgradeLimitsHeaderSize(t *testing.T) {
 	c := Config{Path: "/_peercache/"}
-	conn := &scriptedConn{response: bytes.NewReader([]byte("HTTP/1.1 101 x\r\n" + strings.Repeat("A: b\r\n", maxResponseHeader)))}
+	conn := &scriptedConn{
+		response: bytes.NewReader([]byte("HTTP/1.1 101 x\r\n" + strings.Repeat("A: b\r\n", maxResponseHeader))),
+	}
 	size := conn.response.Len()
 	_, err := c.upgrade(t.Context(), conn, "a:1")
 	require.ErrorContains(t, err, "header is longer than 8192 bytes")
@@ -80,7 +90,12 @@ func FuzzUpgradeResponse(f *testing.F) {
 	f.Fuzz(func(t *testing.T, response []byte) {
 		conn := &scriptedConn{response: bytes.NewReader(response)}
 		upgraded, err := c.upgrade(t.Context(), conn, "a:1")
-		require.LessOrEqual(t, len(response)-conn.response.Len(), maxResponseHeader, "must not read beyond the header limit")
+		require.LessOrEqual(
+			t,
+			len(response)-conn.response.Len(),
+			maxResponseHeader,
+			"must not read beyond the header limit",
+		)
 		if err != nil {
 			require.Nil(t, upgraded)
 			require.LessOrEqual(t, len(err.Error()), 4*maxResponseHeader)
@@ -94,7 +109,12 @@ func FuzzUpgradeResponse(f *testing.F) {
 		require.NoError(t, err)
 		require.True(t, bytes.HasSuffix(response, rest))
 		header := response[:len(response)-len(rest)]
-		require.True(t, bytes.HasSuffix(header, []byte("\n\r\n")) || bytes.HasSuffix(header, []byte("\n\n")), "%q", header)
+		require.True(
+			t,
+			bytes.HasSuffix(header, []byte("\n\r\n")) || bytes.HasSuffix(header, []byte("\n\n")),
+			"%q",
+			header,
+		)
 		require.Contains(t, strings.ToLower(string(header)), "peercache/1")
 	})
 }

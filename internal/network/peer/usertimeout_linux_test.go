@@ -30,7 +30,10 @@ func TestTCPUserTimeout(t *testing.T) {
 	one, err := peercache.Start(t.Context(), peercache.Config{Listen: "127.0.0.1:0"})
 	require.NoError(t, err)
 	defer one.Close()
-	other, err := peercache.Start(t.Context(), peercache.Config{Listen: "127.0.0.1:0", Join: []string{one.Addr()}, DialContext: dial})
+	other, err := peercache.Start(
+		t.Context(),
+		peercache.Config{Listen: "127.0.0.1:0", Join: []string{one.Addr()}, DialContext: dial},
+	)
 	require.NoError(t, err)
 	defer other.Close()
 	require.NoError(t, other.WaitReady(t.Context()))

@@ -57,7 +57,12 @@ func check(t testing.TB, s *Store) {
 					continue
 				}
 				live++
-				require.Equal(t, i, s.shardBitmap.next(rec.shard(), i), "shard of a live record is missing from the shard bitmap")
+				require.Equal(
+					t,
+					i,
+					s.shardBitmap.next(rec.shard(), i),
+					"shard of a live record is missing from the shard bitmap",
+				)
 				ref := uint32(pos)&posMask | uint32(ring)<<31
 				slot := g.index.find(g.tagOf(s, rec), ref)
 				require.GreaterOrEqual(t, slot, 0, "live record is missing from the index")

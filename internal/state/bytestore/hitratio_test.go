@@ -233,6 +233,19 @@ func compare(t *testing.T, name string, tr []uint64) {
 			own[i] = ratio(&storeModel{s: st, value: make([]byte, 64)}, tr)
 			per[i] = float64(st.Len()) / float64(capacity)
 		}
-		t.Logf("%-14s %2d%% %6d  LRU %5.2f  S3 %5.2f ARC %5.2f  WTLFU %5.2f  own %5.2f (%.2f) %5.2f (%.2f)", name, percent, capacity, l, s3, arc, w, own[0], per[0], own[1], per[1])
+		t.Logf(
+			"%-14s %2d%% %6d  LRU %5.2f  S3 %5.2f ARC %5.2f  WTLFU %5.2f  own %5.2f (%.2f) %5.2f (%.2f)",
+			name,
+			percent,
+			capacity,
+			l,
+			s3,
+			arc,
+			w,
+			own[0],
+			per[0],
+			own[1],
+			per[1],
+		)
 	}
 }

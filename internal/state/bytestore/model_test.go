@@ -52,7 +52,16 @@ type s3Entry struct {
 
 func newS3Model(capacity int) *s3Model {
 	sm := max(capacity/10, 1)
-	return &s3Model{sm, capacity - sm, capacity - sm, list.New(), list.New(), list.New(), map[uint64]*s3Entry{}, map[uint64]*list.Element{}}
+	return &s3Model{
+		sm,
+		capacity - sm,
+		capacity - sm,
+		list.New(),
+		list.New(),
+		list.New(),
+		map[uint64]*s3Entry{},
+		map[uint64]*list.Element{},
+	}
 }
 
 func (m *s3Model) access(k uint64) bool {
@@ -223,7 +232,11 @@ type arcModel struct {
 }
 
 func newARCModel(capacity int) *arcModel {
-	return &arcModel{c: capacity, lists: [4]*list.List{list.New(), list.New(), list.New(), list.New()}, at: map[uint64]*list.Element{}}
+	return &arcModel{
+		c:     capacity,
+		lists: [4]*list.List{list.New(), list.New(), list.New(), list.New()},
+		at:    map[uint64]*list.Element{},
+	}
 }
 
 func (m *arcModel) move(e *list.Element, to int) {

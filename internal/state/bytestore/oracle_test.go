@@ -97,7 +97,9 @@ func (m *oracle) randomEntry(rng *rand.Rand) (Meta, []byte) {
 		if rng.IntN(2) == 0 {
 			meta.Idle = 1 + uint32(rng.IntN(5000))
 			if rng.IntN(2) == 0 {
-				meta.MaxExpires = time.Duration(max(m.now, meta.Expires)/time.Millisecond+time.Duration(rng.IntN(10000))+1) * time.Millisecond
+				meta.MaxExpires = time.Duration(
+					max(m.now, meta.Expires)/time.Millisecond+time.Duration(rng.IntN(10000))+1,
+				) * time.Millisecond
 			}
 		}
 	case 1:
@@ -298,7 +300,11 @@ func (m *oracle) bulkOp(rng *rand.Rand, k Key) {
 		require.Equal(t, remove(match(inShard)), n)
 	case 1:
 		n := s.Clear(k.Shard, k.Namespace)
-		require.Equal(t, remove(match(func(h *oracleEntry) bool { return inShard(h) && h.key.Namespace == k.Namespace })), n)
+		require.Equal(
+			t,
+			remove(match(func(h *oracleEntry) bool { return inShard(h) && h.key.Namespace == k.Namespace })),
+			n,
+		)
 	case 2:
 		n := s.RemoveIf(k.Shard, func(e Entry) bool {
 			h := m.entries[id(e.Key)]
@@ -333,7 +339,11 @@ func (m *oracle) bulkOp(rng *rand.Rand, k Key) {
 		}
 	case 6:
 		st := s.NamespaceStats(k.Namespace)
-		require.EqualValues(t, len(match(func(h *oracleEntry) bool { return h.key.Namespace == k.Namespace })), st.Entries)
+		require.EqualValues(
+			t,
+			len(match(func(h *oracleEntry) bool { return h.key.Namespace == k.Namespace })),
+			st.Entries,
+		)
 		require.Equal(t, len(m.entries), s.Len())
 		check(t, s)
 	}

@@ -22,7 +22,12 @@ func TestConcurrentLargePuts(t *testing.T) {
 		for i := range errs {
 			wg.Go(func() {
 				for range 20 {
-					if _, err := s.Apply(&Key{Name: fmt.Sprint(i), Hash: uint64(i) << 57}, &Meta{}, value, nil); err != nil {
+					if _, err := s.Apply(
+						&Key{Name: fmt.Sprint(i), Hash: uint64(i) << 57},
+						&Meta{},
+						value,
+						nil,
+					); err != nil {
 						errs[i] = err
 					}
 				}

@@ -63,7 +63,10 @@ func TestResidentMemory(t *testing.T) {
 			}
 			var ok bool
 			if buf, _, ok = s.Read(k, buf[:0]); !ok {
-				require.NoError(t, s.Put(k, Meta{Expires: time.Since(start) + time.Duration(rng.IntN(20))*time.Second}, value[:size]))
+				require.NoError(
+					t,
+					s.Put(k, Meta{Expires: time.Since(start) + time.Duration(rng.IntN(20))*time.Second}, value[:size]),
+				)
 			}
 			if ops%100_000 == 0 {
 				peak = max(peak, residentBytes(t))

@@ -16,10 +16,21 @@ func TestSplit(t *testing.T) {
 		}
 		return s.fraction
 	}
-	require.Equal(t, initialSmallFraction, after(-1, 100*period), "keys that were not just evicted must not change the split")
+	require.Equal(
+		t,
+		initialSmallFraction,
+		after(-1, 100*period),
+		"keys that were not just evicted must not change the split",
+	)
 	require.Greater(t, after(small, 1), initialSmallFraction)
 	require.Less(t, after(main, 1), initialSmallFraction)
-	require.InDelta(t, initialSmallFraction*periodFactor, after(small, period), 1e-9, "the change per period is bounded")
+	require.InDelta(
+		t,
+		initialSmallFraction*periodFactor,
+		after(small, period),
+		1e-9,
+		"the change per period is bounded",
+	)
 	require.InDelta(t, initialSmallFraction/periodFactor, after(main, period), 1e-9)
 	require.Equal(t, maxSmallFraction, after(small, 10*period), "sustained pressure reaches the maximum")
 	require.Equal(t, minSmallFraction, after(main, 10*period))

@@ -103,9 +103,11 @@ func TestOptionsOutOfRange(t *testing.T) {
 func TestExpiry(t *testing.T) {
 	now := time.Duration(0)
 	evicted := map[string]Reason{}
-	s := New(Options{MaxBytes: 64 << 10, Now: func() time.Duration { return now }, OnEvict: func(e Entry, reason Reason) {
-		evicted[string(e.Bytes)] = reason
-	}})
+	s := New(
+		Options{MaxBytes: 64 << 10, Now: func() time.Duration { return now }, OnEvict: func(e Entry, reason Reason) {
+			evicted[string(e.Bytes)] = reason
+		}},
+	)
 	put := func(name string, at time.Duration) {
 		require.NoError(t, s.Put(Key{Name: name}, Meta{Expires: at, Version: Version{Write: Timestamp{1}}}, nil))
 	}
@@ -119,8 +121,20 @@ func TestExpiry(t *testing.T) {
 	require.True(t, present("rounded up"))
 	now++
 	require.False(t, present("rounded up"))
-	require.Equal(t, Existing{Meta: Meta{Expires: 2 * time.Millisecond, Version: Version{Write: Timestamp{1}}, Frequency: s.Stat(Key{Name: "rounded up"}).Frequency}, Exists: true, Expired: true},
-		s.Stat(Key{Name: "rounded up"}), "the version can still be compared")
+	require.Equal(
+		t,
+		Existing{
+			Meta: Meta{
+				Expires:   2 * time.Millisecond,
+				Version:   Version{Write: Timestamp{1}},
+				Frequency: s.Stat(Key{Name: "rounded up"}).Frequency,
+			},
+			Exists:  true,
+			Expired: true,
+		},
+		s.Stat(Key{Name: "rounded up"}),
+		"the version can still be compared",
+	)
 
 	// When the clock steps backwards, even below zero, expired entries that
 	// have not been reclaimed become visible again.
@@ -443,7 +457,14 @@ func TestHeap(t *testing.T) {
 			}
 		}
 		held := heapInUse() - before
-		t.Logf("values of %6d bytes: heap %8d, accounted %8d, limit %8d, entries %d", size.value, held, s.Bytes(), bound, s.Len())
+		t.Logf(
+			"values of %6d bytes: heap %8d, accounted %8d, limit %8d, entries %d",
+			size.value,
+			held,
+			s.Bytes(),
+			bound,
+			s.Len(),
+		)
 		require.Less(t, held, int64(bound+bound/100))
 		require.Greater(t, s.Bytes(), int64(bound*90/100))
 		runtime.KeepAlive(s)

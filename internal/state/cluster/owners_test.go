@@ -17,15 +17,39 @@ import (
 // grace period.
 func TestNewMembersReceiveAllWrites(t *testing.T) {
 	member := func(incarnation uint64, state ring.State) protocol.NodeMeta {
-		return protocol.NodeMeta{Member: ring.Member{Addr: fmt.Sprint(incarnation), Incarnation: incarnation, State: state, Weight: 1}, ReplicationFactor: 1, Algorithm: ring.Algorithm}
+		return protocol.NodeMeta{
+			Member: ring.Member{
+				Addr:        fmt.Sprint(incarnation),
+				Incarnation: incarnation,
+				State:       state,
+				Weight:      1,
+			},
+			ReplicationFactor: 1,
+			Algorithm:         ring.Algorithm,
+		}
 	}
 	const grace = time.Second
 	now := time.Now()
 	alone := Next([]protocol.NodeMeta{member(1, ring.Active)}, nil, now, grace)
-	joining := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Joining), member(3, ring.Joining)}, alone, now.Add(2*grace), grace)
+	joining := Next(
+		[]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Joining), member(3, ring.Joining)},
+		alone,
+		now.Add(2*grace),
+		grace,
+	)
 	at := now.Add(3 * grace)
-	both := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Active)}, joining, at, grace)
-	one := Next([]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Joining)}, joining, at, grace)
+	both := Next(
+		[]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Active)},
+		joining,
+		at,
+		grace,
+	)
+	one := Next(
+		[]protocol.NodeMeta{member(1, ring.Active), member(2, ring.Active), member(3, ring.Joining)},
+		joining,
+		at,
+		grace,
+	)
 	isTarget := func(v *View, shard int, incarnation uint64, at time.Time) (found, previous bool) {
 		targets := v.AppendReplicationTargets(nil, shard, at)
 		i := slices.IndexFunc(targets, func(t ReplicationTarget) bool { return t.Incarnation == incarnation })

@@ -35,11 +35,26 @@ func TestPreviousTablesRetireAfterAdoption(t *testing.T) {
 	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a member may still use the previous table")
 	require.Equal(t, 2, targetsAfter(time.Second), "the previous table must expire after the grace period")
 	adoptedBy(3)
-	require.Equal(t, 3, targetsAfter(600*time.Millisecond), "a previous owner must receive writes for half a grace period after adoption")
+	require.Equal(
+		t,
+		3,
+		targetsAfter(600*time.Millisecond),
+		"a previous owner must receive writes for half a grace period after adoption",
+	)
 	require.Equal(t, 2, targetsAfter(601*time.Millisecond))
-	require.Len(t, v.RecentReplicationTargets(0, changed.Add(900*time.Millisecond)), 3, "a previous owner may have a record of an earlier attempt")
+	require.Len(
+		t,
+		v.RecentReplicationTargets(0, changed.Add(900*time.Millisecond)),
+		3,
+		"a previous owner may have a record of an earlier attempt",
+	)
 
 	v = after(joining[:2])
 	adoptedBy(1, 2, 3)
-	require.Equal(t, 3, targetsAfter(900*time.Millisecond), "a view that readmits a member must not retire tables early")
+	require.Equal(
+		t,
+		3,
+		targetsAfter(900*time.Millisecond),
+		"a view that readmits a member must not retire tables early",
+	)
 }

@@ -11,13 +11,25 @@ import (
 )
 
 func member(incarnation uint64, addr, name string) protocol.NodeMeta {
-	return protocol.NodeMeta{Member: ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation}, ReplicationFactor: 2, Algorithm: 1}
+	return protocol.NodeMeta{
+		Member:            ring.Member{Name: name, Addr: addr, Weight: 1, State: ring.Active, Incarnation: incarnation},
+		ReplicationFactor: 2,
+		Algorithm:         1,
+	}
 }
 
 // A view must have at most one member per address and per incarnation.
 func TestViewOmitsReplacedAndDuplicateMembers(t *testing.T) {
 	v := Next([]protocol.NodeMeta{
-		member(5, "a:1", "new"), member(3, "a:1", "old"), member(4, "b:1", "first"), member(4, "c:1", "duplicate"), member(1, "a:1", "older"),
+		member(
+			5,
+			"a:1",
+			"new",
+		),
+		member(3, "a:1", "old"),
+		member(4, "b:1", "first"),
+		member(4, "c:1", "duplicate"),
+		member(1, "a:1", "older"),
 	}, nil, time.Time{}, time.Second)
 	var names []string
 	for _, m := range v.Members {

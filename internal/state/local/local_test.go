@@ -14,7 +14,12 @@ func TestIncarnationsDiffer(t *testing.T) {
 		seen[newIncarnation(now)] = true
 	}
 	require.Len(t, seen, 3, "incarnations generated at the same time must differ")
-	require.Less(t, newIncarnation(now), newIncarnation(now.Add(20*time.Millisecond)), "a later start must have a greater incarnation")
+	require.Less(
+		t,
+		newIncarnation(now),
+		newIncarnation(now.Add(20*time.Millisecond)),
+		"a later start must have a greater incarnation",
+	)
 	require.Greater(t, newIncarnation(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)), newIncarnation(now))
 	for incarnation := range seen {
 		parsed, err := ParseIncarnation(GossipName(incarnation))

@@ -14,15 +14,27 @@ import (
 
 // The memory overhead of caches reduces the memory available to entries.
 func TestOverheadReducesStoreLimit(t *testing.T) {
-	member := local.New(local.Options{Interval: time.Second, Timeout: 5 * time.Second, Log: slog.New(slog.DiscardHandler), Clock: clock.NewSystem()})
+	member := local.New(
+		local.Options{
+			Interval: time.Second,
+			Timeout:  5 * time.Second,
+			Log:      slog.New(slog.DiscardHandler),
+			Clock:    clock.NewSystem(),
+		},
+	)
 	defer member.Tasks.Close()
 	m := NewMemory(member, 4<<20, 1<<20)
-	s := m.NewStore(Options{Now: member.Clock.Elapsed, Clock: member.HLC, HasLimit: func(*Namespace) bool { return false }})
+	s := m.NewStore(
+		Options{Now: member.Clock.Elapsed, Clock: member.HLC, HasLimit: func(*Namespace) bool { return false }},
+	)
 	before := s.Entries.Stats().MaxBytes
 	var near int64
 	for i := range 300 {
 		require.NoError(t, s.Namespaces.Register(fmt.Sprint("cache", i), func(*Namespace) *Registration {
-			return &Registration{ResizeNear: func(size int64) { near = size }, NearStats: func() (entries, bytes int64) { return 0, 0 }}
+			return &Registration{
+				ResizeNear: func(size int64) { near = size },
+				NearStats:  func() (entries, bytes int64) { return 0, 0 },
+			}
 		}))
 	}
 	require.Equal(t, before-(m.appliedOverhead.Load()-nearShare(4<<20)), s.Entries.Stats().MaxBytes)

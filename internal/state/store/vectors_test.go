@@ -25,7 +25,12 @@ func TestVectors(t *testing.T) {
 	a.Drop(7)
 	require.Empty(t, a.VersionVector(7))
 	require.Equal(t, uint64(4), a.NextSeq(7), "sequence numbers must not be reused")
-	require.Equal(t, []version.VectorEntry{{Origin: 1, Beyond: []version.Span{{First: 4, Last: 4}}}}, a.VersionVector(7), "earlier writes were dropped with the shard")
+	require.Equal(
+		t,
+		[]version.VectorEntry{{Origin: 1, Beyond: []version.Span{{First: 4, Last: 4}}}},
+		a.VersionVector(7),
+		"earlier writes were dropped with the shard",
+	)
 	require.False(t, version.Covers(b.VersionVector(7), a.VersionVector(7)), "writes after a gap must be compared")
 	a.Merge(7, b.VersionVector(7))
 	require.Equal(t, []version.VectorEntry{{Origin: 1, UpTo: 4, Beyond: []version.Span{}}}, a.VersionVector(7))
@@ -50,6 +55,9 @@ func TestVectorsDropOldestOrigin(t *testing.T) {
 	}
 	vector := v.VersionVector(0)
 	require.Len(t, vector, version.MaxOrigins)
-	require.True(t, version.Covers(vector, []version.VectorEntry{{Origin: 2, UpTo: 1}, {Origin: version.MaxOrigins + 1, UpTo: 1}}))
+	require.True(
+		t,
+		version.Covers(vector, []version.VectorEntry{{Origin: 2, UpTo: 1}, {Origin: version.MaxOrigins + 1, UpTo: 1}}),
+	)
 	require.False(t, version.Covers(vector, []version.VectorEntry{{Origin: 1, UpTo: 1}}))
 }

@@ -41,13 +41,23 @@ func TestWatch(t *testing.T) {
 		}
 		start := time.Now()
 		s := New(Options{
-			Self: 1, MaxBytes: 64 << 20, Now: func() time.Duration { return time.Since(start) },
-			Clock:   &version.Clock{Now: time.Now, Incarnation: 1},
-			OnWrite: func(*Namespace, string) {}, OnRead: func(uint64) {},
-			NodeMaxBytes: func() int64 { return 256 << 20 }, AddOverhead: func(int64) {}, HasLimit: func(*Namespace) bool { return false },
+			Self:         1,
+			MaxBytes:     64 << 20,
+			Now:          func() time.Duration { return time.Since(start) },
+			Clock:        &version.Clock{Now: time.Now, Incarnation: 1},
+			OnWrite:      func(*Namespace, string) {},
+			OnRead:       func(uint64) {},
+			NodeMaxBytes: func() int64 { return 256 << 20 },
+			AddOverhead:  func(int64) {},
+			HasLimit:     func(*Namespace) bool { return false },
 			Watch: Watch{
-				Callbacks: [numChanges]func(string, string, version.Version){Set: callback("set"), Deleted: callback("deleted"), Expired: callback("expired")},
-				Synced:    func(int) bool { return true }, HandOff: func(Eviction) bool { return false },
+				Callbacks: [numChanges]func(string, string, version.Version){
+					Set:     callback("set"),
+					Deleted: callback("deleted"),
+					Expired: callback("expired"),
+				},
+				Synced:    func(int) bool { return true },
+				HandOff:   func(Eviction) bool { return false },
 				IsPrimary: func(int) bool { return true },
 			},
 		})

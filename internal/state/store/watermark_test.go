@@ -68,7 +68,11 @@ func TestValueRenewedByPeerIsRevived(t *testing.T) {
 	s, _ := newTestStore()
 	ns, err := s.Namespace("things")
 	require.NoError(t, err)
-	e := protocol.Entry{Order: version.OfWrite(version.Version{Time: 1 << 16, Incarnation: 7}), Value: []byte("v"), Expires: -time.Second}
+	e := protocol.Entry{
+		Order:   version.OfWrite(version.Version{Time: 1 << 16, Incarnation: 7}),
+		Value:   []byte("v"),
+		Expires: -time.Second,
+	}
 	visibleAfter := func(from source) bool {
 		_, _, err := s.Apply(ns, "key", e, from)
 		require.NoError(t, err)

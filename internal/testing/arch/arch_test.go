@@ -35,7 +35,10 @@ var layers = []layer{
 
 // depth returns the index in layers of a package, or -1 if it is in no layer.
 func depth(pkg string) int {
-	return slices.IndexFunc(layers, func(l layer) bool { return strings.HasPrefix(pkg, module+"/internal/"+l.name+"/") })
+	return slices.IndexFunc(
+		layers,
+		func(l layer) bool { return strings.HasPrefix(pkg, module+"/internal/"+l.name+"/") },
+	)
 }
 
 // sharedTypes lists the public packages that any layer may import, because they
@@ -77,7 +80,12 @@ func TestProtocolDocReferencesExist(t *testing.T) {
 	}
 	for _, m := range regexp.MustCompile("`([A-Za-z.]+)`, ([a-z_/]+\\.go)\\b").FindAllStringSubmatch(string(text), -1) {
 		name := m[1][strings.LastIndex(m[1], ".")+1:]
-		require.True(t, regexp.MustCompile(`\b`+name+`\b`).MatchString(read(m[2])), "%s refers to an identifier that is not in the file", m[0])
+		require.True(
+			t,
+			regexp.MustCompile(`\b`+name+`\b`).MatchString(read(m[2])),
+			"%s refers to an identifier that is not in the file",
+			m[0],
+		)
 	}
 	for _, m := range regexp.MustCompile("`([a-z_/]+\\.go)`").FindAllStringSubmatch(string(text), -1) {
 		read(m[1])

@@ -22,8 +22,17 @@ import (
 // argument. The preceding argument is the message, except for With, which has
 // none.
 var logCalls = map[string]int{
-	"Debug": 1, "Info": 1, "Warn": 1, "Error": 1, "warn": 1, "DebugContext": 2, "InfoContext": 2, "WarnContext": 2, "ErrorContext": 2,
-	"Log": 3, "With": 0,
+	"Debug":        1,
+	"Info":         1,
+	"Warn":         1,
+	"Error":        1,
+	"warn":         1,
+	"DebugContext": 2,
+	"InfoContext":  2,
+	"WarnContext":  2,
+	"ErrorContext": 2,
+	"Log":          3,
+	"With":         0,
 }
 
 // forwarders lists the helper functions that pass their callers' attributes to
@@ -58,7 +67,13 @@ func TestLogAttributesAreDocumented(t *testing.T) {
 		checkKey := func(e ast.Expr) {
 			word, ok := literal(e)
 			_, known := used[word]
-			if assert.True(t, ok && known, "%s: log attribute is not documented in docs/OPERATIONS.md: %q", fset.Position(e.Pos()), word) {
+			if assert.True(
+				t,
+				ok && known,
+				"%s: log attribute is not documented in docs/OPERATIONS.md: %q",
+				fset.Position(e.Pos()),
+				word,
+			) {
 				used[word] = true
 			}
 		}
@@ -101,7 +116,12 @@ func TestDocumentedMessagesExist(t *testing.T) {
 	require.NotEmpty(t, rows)
 	for _, row := range rows {
 		for _, message := range regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(row[1], -1) {
-			assert.True(t, strings.Contains(product.String(), message[1]), "%q: docs/OPERATIONS.md documents a message that is not in the code", message[1])
+			assert.True(
+				t,
+				strings.Contains(product.String(), message[1]),
+				"%q: docs/OPERATIONS.md documents a message that is not in the code",
+				message[1],
+			)
 		}
 	}
 }
@@ -114,7 +134,10 @@ func eachAttribute(t *testing.T, fset *token.FileSet, call *ast.CallExpr, f func
 		return
 	}
 	if pkg, ok := method.X.(*ast.Ident); ok && pkg.Name == "slog" {
-		if constructor := method.Sel.Name; slices.Contains([]string{"String", "Int", "Int64", "Uint64", "Bool", "Duration", "Time", "Any"}, constructor) {
+		if constructor := method.Sel.Name; slices.Contains(
+			[]string{"String", "Int", "Int64", "Uint64", "Bool", "Duration", "Time", "Any"},
+			constructor,
+		) {
 			f(call.Args[0])
 		} else if constructor == "Group" {
 			eachPair(call.Args[1:], f)
@@ -129,7 +152,12 @@ func eachAttribute(t *testing.T, fset *token.FileSet, call *ast.CallExpr, f func
 	if _, text := literal(call.Args[max(first, 1)-1]); !text {
 		return
 	}
-	require.False(t, call.Ellipsis.IsValid(), "%s: cannot check log attributes passed as a variadic slice", fset.Position(call.Pos()))
+	require.False(
+		t,
+		call.Ellipsis.IsValid(),
+		"%s: cannot check log attributes passed as a variadic slice",
+		fset.Position(call.Pos()),
+	)
 	eachPair(call.Args[first:], f)
 }
 

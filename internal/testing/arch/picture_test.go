@@ -30,10 +30,15 @@ func drawLayers(t *testing.T) string {
 	const width, rowHeight, letterWidth = 1040, 62, 7.3
 	var b strings.Builder
 	height := (len(layers)+1)*rowHeight + 8
-	fmt.Fprintf(&b, `<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="system-ui, sans-serif" font-size="12">
+	fmt.Fprintf(
+		&b,
+		`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="system-ui, sans-serif" font-size="12">
 <title>The layers of peercache. A package imports its own layer and lower layers.</title>
 <rect width="%[1]d" height="%[2]d" fill="#ffffff"/>
-`, width, height)
+`,
+		width,
+		height,
+	)
 	y := 8
 	row := func(l layer, boxes []string) {
 		fmt.Fprintf(&b, `<rect x="8" y="%d" width="%d" height="54" rx="8" fill="#ddf4ff"/>
@@ -50,7 +55,10 @@ func drawLayers(t *testing.T) string {
 		}
 		y += rowHeight
 	}
-	row(layer{"API", "package peercache"}, []string{"cache.go", "replication.go", "peers.go", "heartbeat.go", "ring.go"})
+	row(
+		layer{"API", "package peercache"},
+		[]string{"cache.go", "replication.go", "peers.go", "heartbeat.go", "ring.go"},
+	)
 	for _, l := range layers {
 		entries, err := os.ReadDir(path.Join(root, "internal", l.name))
 		require.NoError(t, err)

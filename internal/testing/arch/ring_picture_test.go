@@ -40,8 +40,18 @@ func drawRing() string {
 				return fmt.Sprintf("%.1f %.1f", x+band.radius*math.Sin(angle), y-band.radius*math.Cos(angle))
 			}
 			part := 2 * math.Pi / float64(len(shards))
-			fmt.Fprintf(&b, `<path d="M%sA%.0f %.0f 0 0 1 %s" fill="none" stroke="%s" stroke-width="%.0f"/>`+"\n",
-				point(float64(i)*part+gap), band.radius, band.radius, point(float64(i+1)*part-gap), ownerColors[owners[replica]], band.width)
+			fmt.Fprintf(
+				&b,
+				`<path d="M%sA%.0f %.0f 0 0 1 %s" fill="none" stroke="%s" stroke-width="%.0f"/>`+"\n",
+				point(
+					float64(i)*part+gap,
+				),
+				band.radius,
+				band.radius,
+				point(float64(i+1)*part-gap),
+				ownerColors[owners[replica]],
+				band.width,
+			)
 		}
 	}
 	return b.String() + ringRequest

@@ -46,7 +46,12 @@ func (b *historyBuilder) kinds(ancestors map[int]map[int]bool) []string {
 }
 
 func TestCheck(t *testing.T) {
-	partitioned := map[int]map[int]bool{1: {1: true}, 2: {1: true, 2: true}, 3: {1: true, 3: true}, 4: {1: true, 2: true, 3: true, 4: true}}
+	partitioned := map[int]map[int]bool{
+		1: {1: true},
+		2: {1: true, 2: true},
+		3: {1: true, 3: true},
+		4: {1: true, 2: true, 3: true, 4: true},
+	}
 	for name, c := range map[string]struct {
 		build     func(b *historyBuilder)
 		ancestors map[int]map[int]bool
@@ -172,11 +177,20 @@ func TestKeyIsLoadedOnce(t *testing.T) {
 		b := &historyBuilder{domain: 1}
 		b.call(Load, "L1").Cache = cacheLoads
 		b.call(Load, "L2").Cache = cacheLoads
-		return &Result{Script: new(Script), History: &b.history, ancestors: map[int]map[int]bool{1: {1: true}}, disturbed: []time.Duration{at}}
+		return &Result{
+			Script:    new(Script),
+			History:   &b.history,
+			ancestors: map[int]map[int]bool{1: {1: true}},
+			disturbed: []time.Duration{at},
+		}
 	}
 	require.Len(t, build(time.Minute).Check(), 1)
 	require.Empty(t, build(1500*time.Millisecond).Check(), "a fault during the first load excuses the second load")
-	require.Empty(t, build(2100*time.Millisecond).Check(), "a fault shortly after the first load excuses the second load")
+	require.Empty(
+		t,
+		build(2100*time.Millisecond).Check(),
+		"a fault shortly after the first load excuses the second load",
+	)
 	require.Len(t, build(2500*time.Millisecond).Check(), 1)
 }
 
@@ -191,7 +205,11 @@ func TestOnlyFillMissing(t *testing.T) {
 	require.False(t, onlyFillMissing([]replicaState{load, other}))
 	rebased := load
 	rebased.Write = [2]uint64{5, 2}
-	require.True(t, onlyFillMissing([]replicaState{rebased, load, deleted}), "a load may be stored above another key's GC watermark")
+	require.True(
+		t,
+		onlyFillMissing([]replicaState{rebased, load, deleted}),
+		"a load may be stored above another key's GC watermark",
+	)
 	require.False(t, onlyFillMissing([]replicaState{load, {}}), "an owner is missing the underlying delete")
 	require.False(t, onlyFillMissing([]replicaState{written, {}}))
 	require.False(t, onlyFillMissing([]replicaState{written, deleted}))

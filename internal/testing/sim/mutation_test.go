@@ -42,122 +42,309 @@ type mutation struct {
 }
 
 var table = []mutation{
-	{name: "write: a write gets a version above any version held by a replica", test: []string{"./internal/engine/replication", "TestWriteGetsVersionAboveReplicas"}, edits: []edit{
-		{"internal/engine/replication/primary.go", "if round == maxReassignments || ", "if round >= 0 || "},
-	}},
+	{
+		name: "write: a write gets a version above any version held by a replica",
+		test: []string{"./internal/engine/replication", "TestWriteGetsVersionAboveReplicas"},
+		edits: []edit{
+			{"internal/engine/replication/primary.go", "if round == maxReassignments || ", "if round >= 0 || "},
+		},
+	},
 	{name: "write: the higher version wins", plan: "calm", seeds: 20, edits: []edit{
 		{"internal/state/store/store.go", "o.Compare(e.Order) >= 0", "o == e.Order"},
 	}},
-	{name: "write: an expired write is rejected and a known write is not reapplied", test: []string{"./internal/engine/replication", "TestLateWriteIsRefused"}, edits: []edit{
-		{"internal/engine/replication/coordinator.go", "late := wr.local.HLC.Read() > until", "late := wr.local.HLC.Read() > until && false"},
-		{"internal/engine/replication/coordinator.go", "w.deadline != 0 && now > w.deadline", "w.deadline != 0 && now > w.deadline && false"},
-		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if o.findLocked(id) != nil && !o.byID[id].replicated {\n\t\treturn nil\n\t}"},
-	}},
-	{name: "write: an expired Clear is rejected", test: []string{"./internal/engine/replication", "TestAbandonedClearSpares"}, edits: []edit{
-		{"internal/engine/replication/clear.go", "watermark.Time > until", "watermark.Time == 0"},
-	}},
-	{name: "write: a write first aborts abandoned writes of its key", test: []string{"./internal/engine/replication", "TestAbandonedWriteDoesNotOvertake"}, edits: []edit{
-		{"internal/engine/fence/fence.go", "return t.size.Load() == 0", "return true"},
-	}},
-	{name: "write: a Clear is aborted before it fails over", test: []string{"./internal/engine/replication", "TestClearOverABrokenConnection"}, edits: []edit{
-		{"internal/engine/replication/clear.go", "&& call.Sent {", "&& call == nil {"},
-	}},
-	{name: "linear: an expired request is rejected", test: []string{"./internal/engine/replication", "TestVeryLateWrite"}, edits: []edit{
-		{"internal/engine/linear/serve.go", "if !l.isRequestExpired(&q) {", "if true {"},
-	}},
+	{
+		name: "write: an expired write is rejected and a known write is not reapplied",
+		test: []string{"./internal/engine/replication", "TestLateWriteIsRefused"},
+		edits: []edit{
+			{
+				"internal/engine/replication/coordinator.go",
+				"late := wr.local.HLC.Read() > until",
+				"late := wr.local.HLC.Read() > until && false",
+			},
+			{
+				"internal/engine/replication/coordinator.go",
+				"w.deadline != 0 && now > w.deadline",
+				"w.deadline != 0 && now > w.deadline && false",
+			},
+			{
+				"internal/engine/replication/operation.go",
+				"if o.findLocked(id) != nil {\n\t\treturn nil\n\t}",
+				"if o.findLocked(id) != nil && !o.byID[id].replicated {\n\t\treturn nil\n\t}",
+			},
+		},
+	},
+	{
+		name: "write: an expired Clear is rejected",
+		test: []string{"./internal/engine/replication", "TestAbandonedClearSpares"},
+		edits: []edit{
+			{"internal/engine/replication/clear.go", "watermark.Time > until", "watermark.Time == 0"},
+		},
+	},
+	{
+		name: "write: a write first aborts abandoned writes of its key",
+		test: []string{"./internal/engine/replication", "TestAbandonedWriteDoesNotOvertake"},
+		edits: []edit{
+			{"internal/engine/fence/fence.go", "return t.size.Load() == 0", "return true"},
+		},
+	},
+	{
+		name: "write: a Clear is aborted before it fails over",
+		test: []string{"./internal/engine/replication", "TestClearOverABrokenConnection"},
+		edits: []edit{
+			{"internal/engine/replication/clear.go", "&& call.Sent {", "&& call == nil {"},
+		},
+	},
+	{
+		name: "linear: an expired request is rejected",
+		test: []string{"./internal/engine/replication", "TestVeryLateWrite"},
+		edits: []edit{
+			{"internal/engine/linear/serve.go", "if !l.isRequestExpired(&q) {", "if true {"},
+		},
+	},
 	{name: "write: retries are deduplicated by their idempotency key", plan: "links", seeds: 300, edits: []edit{
-		{"internal/engine/replication/operation.go", "if o.findLocked(id) != nil {\n\t\treturn nil\n\t}", "if false {\n\t\treturn nil\n\t}"},
+		{
+			"internal/engine/replication/operation.go",
+			"if o.findLocked(id) != nil {\n\t\treturn nil\n\t}",
+			"if false {\n\t\treturn nil\n\t}",
+		},
 	}},
-	{name: "write: a retry queries the replicas for an earlier attempt", test: []string{"./internal/engine/replication", "TestRetryAfterPrimaryDiesIsIdempotent"}, edits: []edit{
-		{"internal/engine/replication/primary.go", "wr.recoverAttempts(ctx, ns, writes)", ""},
-	}},
-	{name: "write: a write that was applied and then superseded gets no new version", test: []string{"./internal/engine/replication", "TestPausedPrimaryDoesNotRepeatWrite"}, edits: []edit{
-		{"internal/engine/replication/replica.go", "rejectionReason(held.HasEntry, wr.operations.wasApplied(it.OpID))", "rejectionReason(held.HasEntry, false)"},
-	}},
-	{name: "write: a write that a previous owner only forwards does not count as applied", test: []string{"./internal/engine/replication", "TestForwardedWriteIsNotRecordedAsApplied"}, edits: []edit{
-		{"internal/engine/replication/replica.go", "opLog = wr.forwarded", "_ = wr.forwarded"},
-	}},
-	{name: "write: a retry reapplies a write that was applied but is no longer stored", test: []string{"./internal/engine/replication", "TestRetryReappliesDroppedWrite"}, edits: []edit{
-		{"internal/engine/replication/primary.go", "wr.reapply(ns, w, w.version)", "_ = wr.reapply"},
-	}},
-	{name: "repair: entries from an incomplete transfer get a local sequence number", test: []string{"./internal/engine/repair", "TestUntrackedEntriesGetSequenceNumber"}, edits: []edit{
-		{"internal/engine/repair/untracked.go", "s.store.Vectors.NextSeq(shard)", "_ = shard"},
-	}},
+	{
+		name: "write: a retry queries the replicas for an earlier attempt",
+		test: []string{"./internal/engine/replication", "TestRetryAfterPrimaryDiesIsIdempotent"},
+		edits: []edit{
+			{"internal/engine/replication/primary.go", "wr.recoverAttempts(ctx, ns, writes)", ""},
+		},
+	},
+	{
+		name: "write: a write that was applied and then superseded gets no new version",
+		test: []string{"./internal/engine/replication", "TestPausedPrimaryDoesNotRepeatWrite"},
+		edits: []edit{
+			{
+				"internal/engine/replication/replica.go",
+				"rejectionReason(held.HasEntry, wr.operations.wasApplied(it.OpID))",
+				"rejectionReason(held.HasEntry, false)",
+			},
+		},
+	},
+	{
+		name: "write: a write that a previous owner only forwards does not count as applied",
+		test: []string{"./internal/engine/replication", "TestForwardedWriteIsNotRecordedAsApplied"},
+		edits: []edit{
+			{"internal/engine/replication/replica.go", "opLog = wr.forwarded", "_ = wr.forwarded"},
+		},
+	},
+	{
+		name: "write: a retry reapplies a write that was applied but is no longer stored",
+		test: []string{"./internal/engine/replication", "TestRetryReappliesDroppedWrite"},
+		edits: []edit{
+			{"internal/engine/replication/primary.go", "wr.reapply(ns, w, w.version)", "_ = wr.reapply"},
+		},
+	},
+	{
+		name: "repair: entries from an incomplete transfer get a local sequence number",
+		test: []string{"./internal/engine/repair", "TestUntrackedEntriesGetSequenceNumber"},
+		edits: []edit{
+			{"internal/engine/repair/untracked.go", "s.store.Vectors.NextSeq(shard)", "_ = shard"},
+		},
+	},
 	{name: "load: a write detaches the key's in-flight loads", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
 	}},
-	{name: "load: a loaded value is older than writes made since the load started", plan: "loads", seeds: 20, edits: []edit{
-		{"internal/engine/load/run.go", "r.Entry.Order = f.order", "r.Entry.Order = version.OfWrite(l.local.HLC.Next())"},
-		{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
-	}},
+	{
+		name:  "load: a loaded value is older than writes made since the load started",
+		plan:  "loads",
+		seeds: 20,
+		edits: []edit{
+			{
+				"internal/engine/load/run.go",
+				"r.Entry.Order = f.order",
+				"r.Entry.Order = version.OfWrite(l.local.HLC.Next())",
+			},
+			{"internal/state/store/store.go", "\tif e.Order.IsWrite() {\n\t\ts.onWrite(ns, key)\n\t}", ""},
+		},
+	},
 	{name: "load: concurrent loads of a key are coalesced", plan: "loads", seeds: 20, edits: []edit{
 		{"internal/engine/load/load.go", "f == nil || mode == private", "true"},
 	}},
-	{name: "load: a load keeps running for callers whose connection broke", test: []string{"./internal/engine/load", "TestConnectionBreaksDuringLoad"}, edits: []edit{
-		{"internal/engine/load/load.go", "f.phase == running && f.detached && !f.invalid", "f == nil"},
-	}},
-	{name: "membership: local scheduler lag delays declaring a peer dead", test: []string{"./internal/network/gossip", "TestSchedulerLagExtendsSuspicion"}, edits: []edit{
-		{"internal/network/gossip/delegate.go", "lag >= d.g.timing.interval/2", "lag < 0"},
-	}},
-	{name: "load: a queued load is shed when it cannot finish in time", test: []string{"./internal/engine/load", "TestQueuedLoadIsShed"}, edits: []edit{
-		{"internal/engine/load/load.go", "margin = max(margin, fastest)", "margin = min(margin, fastest)"},
-	}},
-	{name: "load: a keepalive extends a delegated load", test: []string{"./test", "TestLongLoadWithoutCallers"}, edits: []edit{
-		{"internal/engine/load/delegate.go", "if f != nil {\n\t\tl.renewDelegationLocked(f)", "if false {\n\t\tl.renewDelegationLocked(f)"},
-	}},
-	{name: "load: an owner without a loader delegates the load to the caller", plan: "cacheless", seeds: 400, edits: []edit{
-		{"internal/engine/load/delegate.go", "d.Start(f.id)", "f.id == 0"},
-	}},
-	{name: "load: a new owner waits for the previous owner's load", test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"}, edits: []edit{
-		{"internal/engine/repair/readrepair.go", "range v.PossibleLoaders(shard, s.local.Clock.Now())", "range v.PendingOwners(shard)"},
-	}},
-	{name: "load: a new owner waits for a departed member's load", test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"}, edits: []edit{
-		{"internal/state/cluster/view.go", "v.departed = departedMembers(before, v, now)", "v.departed = nil"},
-	}},
-	{name: "load: a value loaded for another owner is replicated before the load returns", test: []string{"./internal/engine/load", "TestValueLoadedByPreviousOwnerIsFound"}, edits: []edit{
-		{"internal/engine/replication/replicator.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
-	}},
-	{name: "load: an owner without a loader does not report a loadable key as absent", test: []string{"./test", "TestLoadIsDelegatedThroughRelay"}, edits: []edit{
-		{"internal/engine/read/read.go", "r.hasNoEntry() && g.CanLoad && !ns.CanLoad()", "r.hasNoEntry() && g.CanLoad && false"},
-	}},
+	{
+		name: "load: a load keeps running for callers whose connection broke",
+		test: []string{"./internal/engine/load", "TestConnectionBreaksDuringLoad"},
+		edits: []edit{
+			{"internal/engine/load/load.go", "f.phase == running && f.detached && !f.invalid", "f == nil"},
+		},
+	},
+	{
+		name: "membership: local scheduler lag delays declaring a peer dead",
+		test: []string{"./internal/network/gossip", "TestSchedulerLagExtendsSuspicion"},
+		edits: []edit{
+			{"internal/network/gossip/delegate.go", "lag >= d.g.timing.interval/2", "lag < 0"},
+		},
+	},
+	{
+		name: "load: a queued load is shed when it cannot finish in time",
+		test: []string{"./internal/engine/load", "TestQueuedLoadIsShed"},
+		edits: []edit{
+			{"internal/engine/load/load.go", "margin = max(margin, fastest)", "margin = min(margin, fastest)"},
+		},
+	},
+	{
+		name: "load: a keepalive extends a delegated load",
+		test: []string{"./test", "TestLongLoadWithoutCallers"},
+		edits: []edit{
+			{
+				"internal/engine/load/delegate.go",
+				"if f != nil {\n\t\tl.renewDelegationLocked(f)",
+				"if false {\n\t\tl.renewDelegationLocked(f)",
+			},
+		},
+	},
+	{
+		name:  "load: an owner without a loader delegates the load to the caller",
+		plan:  "cacheless",
+		seeds: 400,
+		edits: []edit{
+			{"internal/engine/load/delegate.go", "d.Start(f.id)", "f.id == 0"},
+		},
+	},
+	{
+		name: "load: a new owner waits for the previous owner's load",
+		test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"},
+		edits: []edit{
+			{
+				"internal/engine/repair/readrepair.go",
+				"range v.PossibleLoaders(shard, s.local.Clock.Now())",
+				"range v.PendingOwners(shard)",
+			},
+		},
+	},
+	{
+		name: "load: a new owner waits for a departed member's load",
+		test: []string{"./internal/engine/load", "TestPrimaryChangesDuringLoad"},
+		edits: []edit{
+			{"internal/state/cluster/view.go", "v.departed = departedMembers(before, v, now)", "v.departed = nil"},
+		},
+	},
+	{
+		name: "load: a value loaded for another owner is replicated before the load returns",
+		test: []string{"./internal/engine/load", "TestValueLoadedByPreviousOwnerIsFound"},
+		edits: []edit{
+			{"internal/engine/replication/replicator.go", "if len(urgent) > 0 {", "if len(urgent) < 0 {"},
+		},
+	},
+	{
+		name: "load: an owner without a loader does not report a loadable key as absent",
+		test: []string{"./test", "TestLoadIsDelegatedThroughRelay"},
+		edits: []edit{
+			{
+				"internal/engine/read/read.go",
+				"r.hasNoEntry() && g.CanLoad && !ns.CanLoad()",
+				"r.hasNoEntry() && g.CanLoad && false",
+			},
+		},
+	},
 	{name: "write: the replicas must prepare a conditional write", plan: "rmw", seeds: 60, edits: []edit{
-		{"internal/engine/replication/conditional.go", "if err := wr.prepare(ctx, ns, w, base, ver); err != nil {", "if err := ctx.Err(); err != nil {"},
+		{
+			"internal/engine/replication/conditional.go",
+			"if err := wr.prepare(ctx, ns, w, base, ver); err != nil {",
+			"if err := ctx.Err(); err != nil {",
+		},
 	}},
-	{name: "write: a conditional write replaces only the version that it evaluated", plan: "calm", seeds: 60, edits: []edit{
-		{"internal/engine/replication/conditional.go", "if other == nil {", "if other == nil || s != nil {"},
-		{"internal/engine/replication/conditional.go", "store.FromRequest, &base)", "store.FromRequest, nil)"},
-	}},
-	{name: "write: a primary waits for prepared writes before evaluating a condition", test: []string{"./internal/engine/replication", "TestNewPrimaryWaitsForPreparedWrite"}, edits: []edit{
-		{"internal/engine/replication/conditional.go", "for wr.prepared.hasPending(key, w.OpID) && ", "for false && wr.prepared.hasPending(key, w.OpID) && "},
-	}},
-	{name: "write: a conditional write requires the same view on coordinator and primary", test: []string{"./internal/engine/replication", "TestConditionalWriteRequiresMatchingView"}, edits: []edit{
-		{"internal/engine/replication/coordinator.go", "case w.Cond && req.Fields.Digest != v.Digest", "case w.Cond && v == nil"},
-	}},
-	{name: "read: an owner's near cache is never older than its store", test: []string{"./test", "TestReplicaDoesNotNearCacheDeletedValue"}, edits: []edit{
-		{"cache.go", "if owned && !r.Local && ", "if false && "},
-	}},
-	{name: "read: a value that changed during a read is not added to the near cache", test: []string{"./test", "TestNearCacheSkipsValueChangedDuringDecode"}, edits: []edit{
-		{"internal/engine/read/hits.go", " && held.Version.Load == o.brief.Load", ""},
-	}},
-	{name: "read: the near cache generation is read before the store is rechecked", test: []string{".", "TestWriteDuringLocalHitSkipsNearCache"}, edits: []edit{
-		{"internal/engine/read/hits.go", "token = h.Index.Generation(o.nearHash)", ""},
-		{"internal/engine/read/hits.go", "return token, until,", "return h.Index.Generation(o.nearHash), until,"},
-	}},
-	{name: "read: a value from a shard that is no longer owned is not added to the near cache", test: []string{"./test", "TestNearCacheSkipsShardLostDuringDecode"}, edits: []edit{
-		{"internal/engine/read/hits.go", "if !h.shards.OwnsSynced(int(o.key.Shard)) {", "if o == nil {"},
-	}},
+	{
+		name:  "write: a conditional write replaces only the version that it evaluated",
+		plan:  "calm",
+		seeds: 60,
+		edits: []edit{
+			{"internal/engine/replication/conditional.go", "if other == nil {", "if other == nil || s != nil {"},
+			{"internal/engine/replication/conditional.go", "store.FromRequest, &base)", "store.FromRequest, nil)"},
+		},
+	},
+	{
+		name: "write: a primary waits for prepared writes before evaluating a condition",
+		test: []string{"./internal/engine/replication", "TestNewPrimaryWaitsForPreparedWrite"},
+		edits: []edit{
+			{
+				"internal/engine/replication/conditional.go",
+				"for wr.prepared.hasPending(key, w.OpID) && ",
+				"for false && wr.prepared.hasPending(key, w.OpID) && ",
+			},
+		},
+	},
+	{
+		name: "write: a conditional write requires the same view on coordinator and primary",
+		test: []string{"./internal/engine/replication", "TestConditionalWriteRequiresMatchingView"},
+		edits: []edit{
+			{
+				"internal/engine/replication/coordinator.go",
+				"case w.Cond && req.Fields.Digest != v.Digest",
+				"case w.Cond && v == nil",
+			},
+		},
+	},
+	{
+		name: "read: an owner's near cache is never older than its store",
+		test: []string{"./test", "TestReplicaDoesNotNearCacheDeletedValue"},
+		edits: []edit{
+			{"cache.go", "if owned && !r.Local && ", "if false && "},
+		},
+	},
+	{
+		name: "read: a value that changed during a read is not added to the near cache",
+		test: []string{"./test", "TestNearCacheSkipsValueChangedDuringDecode"},
+		edits: []edit{
+			{"internal/engine/read/hits.go", " && held.Version.Load == o.brief.Load", ""},
+		},
+	},
+	{
+		name: "read: the near cache generation is read before the store is rechecked",
+		test: []string{".", "TestWriteDuringLocalHitSkipsNearCache"},
+		edits: []edit{
+			{"internal/engine/read/hits.go", "token = h.Index.Generation(o.nearHash)", ""},
+			{"internal/engine/read/hits.go", "return token, until,", "return h.Index.Generation(o.nearHash), until,"},
+		},
+	},
+	{
+		name: "read: a value from a shard that is no longer owned is not added to the near cache",
+		test: []string{"./test", "TestNearCacheSkipsShardLostDuringDecode"},
+		edits: []edit{
+			{"internal/engine/read/hits.go", "if !h.shards.OwnsSynced(int(o.key.Shard)) {", "if o == nil {"},
+		},
+	},
 	{name: "write: a write waits for all of its replicas", plan: "crash", seeds: 40, edits: []edit{
-		{"internal/engine/replication/replicator.go", "if d.stalled && d.to.PreviousOwner {", "if d.stalled || !d.stalled {"},
+		{
+			"internal/engine/replication/replicator.go",
+			"if d.stalled && d.to.PreviousOwner {",
+			"if d.stalled || !d.stalled {",
+		},
 		{"internal/engine/replication/replicator.go", "&& r.tryInline(ctx, d) {", "&& d == nil {"},
 	}},
-	{name: "write: the view is rechecked before a write is acknowledged", test: []string{"./test", "TestAcknowledgedWriteReachesPendingOwners"}, edits: []edit{
-		{"internal/engine/replication/replicator.go", "deliveries, outcome)\n\t\tif ctx.Err() != nil {", "deliveries, outcome)\n\t\tif ctx != nil {"},
-	}},
-	{name: "write: a write that no owner accepts waits for failover", test: []string{"./test", "TestCallsSurviveDeathOfAllOwners"}, edits: []edit{
-		{"internal/engine/replication/coordinator.go", "wr.local.Clock.Elapsed()-ownersLost <= wr.local.Timeouts.Failover", "wr.local.Clock.Elapsed() < 0"},
-	}},
+	{
+		name: "write: the view is rechecked before a write is acknowledged",
+		test: []string{"./test", "TestAcknowledgedWriteReachesPendingOwners"},
+		edits: []edit{
+			{
+				"internal/engine/replication/replicator.go",
+				"deliveries, outcome)\n\t\tif ctx.Err() != nil {",
+				"deliveries, outcome)\n\t\tif ctx != nil {",
+			},
+		},
+	},
+	{
+		name: "write: a write that no owner accepts waits for failover",
+		test: []string{"./test", "TestCallsSurviveDeathOfAllOwners"},
+		edits: []edit{
+			{
+				"internal/engine/replication/coordinator.go",
+				"wr.local.Clock.Elapsed()-ownersLost <= wr.local.Timeouts.Failover",
+				"wr.local.Clock.Elapsed() < 0",
+			},
+		},
+	},
 	{name: "write: a Delete leaves a tombstone", plan: "split-brain", seeds: 300, edits: []edit{
-		{"internal/engine/replication/primary.go", "wr.local.Clock.Elapsed() + store.TombstoneTime", "wr.local.Clock.Elapsed() + 1"},
+		{
+			"internal/engine/replication/primary.go",
+			"wr.local.Clock.Elapsed() + store.TombstoneTime",
+			"wr.local.Clock.Elapsed() + 1",
+		},
 		// The GC watermark would otherwise take over from the expired
 		// tombstone.
 		{"internal/state/store/watermark.go", "if write.IsZero() || ", "if k != nil || "},
@@ -165,84 +352,227 @@ var table = []mutation{
 	{name: "write: a Clear leaves a watermark", plan: "split-brain", seeds: 200, edits: []edit{
 		{"internal/state/store/clear.go", "cost = s.clears.setLocked(ns, shard, watermark)", "cost = 0"},
 	}},
-	{name: "write: a Clear is replicated to previous owners", test: []string{"./test", "TestClearReachesPreviousOwners"}, edits: []edit{
-		{"internal/engine/replication/watermark.go", "for _, to := range v.AppendReplicationTargets(nil, shard, now) {", "_ = now\n\t\tfor _, to := range cluster.ReplicationTargets(v.WriteReplicas(shard)) {"},
-	}},
+	{
+		name: "write: a Clear is replicated to previous owners",
+		test: []string{"./test", "TestClearReachesPreviousOwners"},
+		edits: []edit{
+			{
+				"internal/engine/replication/watermark.go",
+				"for _, to := range v.AppendReplicationTargets(nil, shard, now) {",
+				"_ = now\n\t\tfor _, to := range cluster.ReplicationTargets(v.WriteReplicas(shard)) {",
+			},
+		},
+	},
 	{name: "write: an evicted write raises the GC watermark", plan: "tiny", seeds: 60, edits: []edit{
 		{"internal/state/store/store.go", "\ts.RaiseKeyWatermark(&e.Key, o.Write)\n", ""},
 	}},
-	{name: "write: a GC watermark is scoped to its key", test: []string{"./test", "TestGCWatermarkAfterPartitionSparesOtherKeys"}, edits: []edit{
-		{"internal/model/version/watermark.go", "max(uint32(hash), 1)", "0"},
-	}},
-	{name: "repair: a node that regains a shard first drops its outdated entries", test: []string{"./test", "TestRegainedShardStartsEmpty"}, edits: []edit{
-		{"internal/engine/repair/orphans.go", "; orphaned && s.outdatedLocked(shard, l) {", "; orphaned && s.outdatedLocked(shard, l) && false {"},
-	}},
-	{name: "repair: an orphaned shard expires unless its handoff is pending", test: []string{"./test", "TestMisroutedWriteIsNotServedLater"}, edits: []edit{
-		{"internal/engine/repair/orphans.go", "return !s.antiEntropy.pendingHandoff[shard].Load() &&", "return s.local.Ctx == nil &&"},
-	}},
-	{name: "read: a node that does not own a key replies that it is not the owner", plan: "storm", seeds: 40, edits: []edit{
-		{"internal/engine/read/read.go", "return rd.notOwnerReply(v, shard)\n\t}\n\trepaired :=", "return mux.Reply{Code: protocol.ReplyAbsent}\n\t}\n\trepaired :="},
-	}},
-	{name: "write: a replica with a different view forwards the write", test: []string{"./test", "TestWriteIsForwardedToOwnersUnknownToPrimary"}, edits: []edit{
-		{"internal/engine/replication/replica.go", "len(changed) > 0 && req.Fields.Digest != ", "len(changed) < 0 && req.Fields.Digest != "},
-	}},
-	{name: "write: a replica with a different view forwards the Clear", test: []string{"./test", "TestClearIsForwardedToOwnersUnknownToOrigin"}, edits: []edit{
-		{"internal/engine/replication/clear.go", "len(changed) > 0 && req.Fields.Digest != ", "len(changed) < 0 && req.Fields.Digest != "},
-	}},
-	{name: "membership: a node that has left does not serve joins", test: []string{"./test", "TestJoinThroughDepartedNodeFails"}, edits: []edit{
-		{"internal/network/membership/membership.go", "case ms.left.Load() && purpose == mux.PurposeStream:", "case ms.left.Load() && purpose == 0:"},
-	}},
-	{name: "membership: connections to a leaving node stay open for calls in flight", test: []string{"./test", "TestLeavingNodeFinishesRequestsInFlight"}, edits: []edit{
-		{"internal/network/peer/pool.go", "for _, incarnation := range v.Lost(before) {", "for incarnation := range *p.known.Load() {\n\t\tif _, ok := v.Find(incarnation); ok {\n\t\t\tcontinue\n\t\t}"},
-	}},
-	{name: "write: writes are replicated to members that joined recently", test: []string{"./internal/state/cluster", "TestNewMembersReceiveAllWrites"}, edits: []edit{
-		{"internal/state/cluster/owners.go", "if now.Sub(v.Since) < v.grace {", "if now.Sub(v.Since) < 0 {"},
-	}},
-	{name: "network: a member behind a cut link is reached through a relay", plan: "link-relay", seeds: 20, edits: []edit{
-		{"internal/network/peer/route.go", "first := r.route.via.Swap(via) == nil", "first := false && r.route.via.Swap(via) == nil"},
-	}},
-	{name: "network: a refused dial means death only if no relay reaches the member", plan: "resets", seeds: 40, edits: []edit{
-		{"internal/network/peer/route.go", "via, gone := p.searchRelay(ctx, m, r)\n\tverdict", "via, gone := (*ring.Member)(nil), true\n\tverdict"},
-		{"internal/network/peer/route.go", " && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {", " {"},
-	}},
-	{name: "network: only a recent refused dial counts as evidence of death", test: []string{"./test", "TestStaleRefusalsDoNotProveDeath"}, edits: []edit{
-		{"internal/network/peer/connector.go", "if c.err == nil || !c.attemptedAt.Before(since) {", "if c != nil {"},
-	}},
-	{name: "load: there is no local fallback load while a relay can reach an owner", test: []string{"./test", "TestReadsWaitForRelayToOwners"}, edits: []edit{
-		{"internal/engine/read/relay.go", "if left <= 0 || ctx.Err()", "if left != 0 || ctx.Err()"},
-	}},
+	{
+		name: "write: a GC watermark is scoped to its key",
+		test: []string{"./test", "TestGCWatermarkAfterPartitionSparesOtherKeys"},
+		edits: []edit{
+			{"internal/model/version/watermark.go", "max(uint32(hash), 1)", "0"},
+		},
+	},
+	{
+		name: "repair: a node that regains a shard first drops its outdated entries",
+		test: []string{"./test", "TestRegainedShardStartsEmpty"},
+		edits: []edit{
+			{
+				"internal/engine/repair/orphans.go",
+				"; orphaned && s.outdatedLocked(shard, l) {",
+				"; orphaned && s.outdatedLocked(shard, l) && false {",
+			},
+		},
+	},
+	{
+		name: "repair: an orphaned shard expires unless its handoff is pending",
+		test: []string{"./test", "TestMisroutedWriteIsNotServedLater"},
+		edits: []edit{
+			{
+				"internal/engine/repair/orphans.go",
+				"return !s.antiEntropy.pendingHandoff[shard].Load() &&",
+				"return s.local.Ctx == nil &&",
+			},
+		},
+	},
+	{
+		name:  "read: a node that does not own a key replies that it is not the owner",
+		plan:  "storm",
+		seeds: 40,
+		edits: []edit{
+			{
+				"internal/engine/read/read.go",
+				"return rd.notOwnerReply(v, shard)\n\t}\n\trepaired :=",
+				"return mux.Reply{Code: protocol.ReplyAbsent}\n\t}\n\trepaired :=",
+			},
+		},
+	},
+	{
+		name: "write: a replica with a different view forwards the write",
+		test: []string{"./test", "TestWriteIsForwardedToOwnersUnknownToPrimary"},
+		edits: []edit{
+			{
+				"internal/engine/replication/replica.go",
+				"len(changed) > 0 && req.Fields.Digest != ",
+				"len(changed) < 0 && req.Fields.Digest != ",
+			},
+		},
+	},
+	{
+		name: "write: a replica with a different view forwards the Clear",
+		test: []string{"./test", "TestClearIsForwardedToOwnersUnknownToOrigin"},
+		edits: []edit{
+			{
+				"internal/engine/replication/clear.go",
+				"len(changed) > 0 && req.Fields.Digest != ",
+				"len(changed) < 0 && req.Fields.Digest != ",
+			},
+		},
+	},
+	{
+		name: "membership: a node that has left does not serve joins",
+		test: []string{"./test", "TestJoinThroughDepartedNodeFails"},
+		edits: []edit{
+			{
+				"internal/network/membership/membership.go",
+				"case ms.left.Load() && purpose == mux.PurposeStream:",
+				"case ms.left.Load() && purpose == 0:",
+			},
+		},
+	},
+	{
+		name: "membership: connections to a leaving node stay open for calls in flight",
+		test: []string{"./test", "TestLeavingNodeFinishesRequestsInFlight"},
+		edits: []edit{
+			{
+				"internal/network/peer/pool.go",
+				"for _, incarnation := range v.Lost(before) {",
+				"for incarnation := range *p.known.Load() {\n\t\tif _, ok := v.Find(incarnation); ok {\n\t\t\tcontinue\n\t\t}",
+			},
+		},
+	},
+	{
+		name: "write: writes are replicated to members that joined recently",
+		test: []string{"./internal/state/cluster", "TestNewMembersReceiveAllWrites"},
+		edits: []edit{
+			{"internal/state/cluster/owners.go", "if now.Sub(v.Since) < v.grace {", "if now.Sub(v.Since) < 0 {"},
+		},
+	},
+	{
+		name:  "network: a member behind a cut link is reached through a relay",
+		plan:  "link-relay",
+		seeds: 20,
+		edits: []edit{
+			{
+				"internal/network/peer/route.go",
+				"first := r.route.via.Swap(via) == nil",
+				"first := false && r.route.via.Swap(via) == nil",
+			},
+		},
+	},
+	{
+		name:  "network: a refused dial means death only if no relay reaches the member",
+		plan:  "resets",
+		seeds: 40,
+		edits: []edit{
+			{
+				"internal/network/peer/route.go",
+				"via, gone := p.searchRelay(ctx, m, r)\n\tverdict",
+				"via, gone := (*ring.Member)(nil), true\n\tverdict",
+			},
+			{"internal/network/peer/route.go", " && !p.Inbound.hasConnFrom(ctx, m.Incarnation) {", " {"},
+		},
+	},
+	{
+		name: "network: only a recent refused dial counts as evidence of death",
+		test: []string{"./test", "TestStaleRefusalsDoNotProveDeath"},
+		edits: []edit{
+			{
+				"internal/network/peer/connector.go",
+				"if c.err == nil || !c.attemptedAt.Before(since) {",
+				"if c != nil {",
+			},
+		},
+	},
+	{
+		name: "load: there is no local fallback load while a relay can reach an owner",
+		test: []string{"./test", "TestReadsWaitForRelayToOwners"},
+		edits: []edit{
+			{"internal/engine/read/relay.go", "if left <= 0 || ctx.Err()", "if left != 0 || ctx.Err()"},
+		},
+	},
 	{name: "write: writes are replicated to pending owners", plan: "storm", seeds: 100, edits: []edit{
 		{"internal/state/cluster/owners.go", "if v.Target != v.Current {", "if v.Target == nil {"},
 	}},
-	{name: "read: a read falls back to pending owners when no owner responds", test: []string{"./test", "TestLastOwnerDies"}, edits: []edit{
-		{"internal/engine/read/read.go", "if errors.Is(r.Err, errNoOwner) &&\n\t\t\trd.local.View.Load() == v ", "if ctx == nil "},
-	}},
-	{name: "repair: shards are resynced after a partition heals", test: []string{"./test", "TestNoStaleReadsWhilePartitionHeals"}, edits: []edit{
-		{"internal/engine/repair/shards.go", "!known && m.State != ring.Joining", "!known && m.State == ring.Joining"},
-	}},
-	{name: "repair: anti-entropy finds writes that a replica missed", test: []string{"./test", "TestMissedWritesAreRepaired"}, edits: []edit{
-		{"internal/engine/repair/antientropy.go", "if c.shards.peers.Healthy(k.To) {", "if k.Items == nil {"},
-	}},
-	{name: "repair: anti-entropy covers orphaned shards with a pending handoff", test: []string{"./test", "TestRegainedShardStartsEmpty|TestWritesAreRepairedAfterAsymmetricPartition"}, edits: []edit{
-		{"internal/engine/repair/antientropy.go", "!c.pendingHandoff[shard].Load() && ", ""},
-	}},
-	{name: "shard: a previous table is retired only after all members have moved on", test: []string{"./internal/state/cluster", "TestPreviousTablesRetireAfterAdoption"}, edits: []edit{
-		{"internal/state/cluster/retire.go", " == len(v.Members)", " > 0"},
-	}},
-	{name: "shard: a node that was declared dead resyncs from the other replicas", test: []string{"./test", "TestNodeDeclaredDeadResyncsWithoutViewChange", "-test.count=5"}, edits: []edit{
-		{"heartbeat.go", "\tn.shards.DeclaredDead()\n", ""},
-	}},
+	{
+		name: "read: a read falls back to pending owners when no owner responds",
+		test: []string{"./test", "TestLastOwnerDies"},
+		edits: []edit{
+			{
+				"internal/engine/read/read.go",
+				"if errors.Is(r.Err, errNoOwner) &&\n\t\t\trd.local.View.Load() == v ",
+				"if ctx == nil ",
+			},
+		},
+	},
+	{
+		name: "repair: shards are resynced after a partition heals",
+		test: []string{"./test", "TestNoStaleReadsWhilePartitionHeals"},
+		edits: []edit{
+			{
+				"internal/engine/repair/shards.go",
+				"!known && m.State != ring.Joining",
+				"!known && m.State == ring.Joining",
+			},
+		},
+	},
+	{
+		name: "repair: anti-entropy finds writes that a replica missed",
+		test: []string{"./test", "TestMissedWritesAreRepaired"},
+		edits: []edit{
+			{"internal/engine/repair/antientropy.go", "if c.shards.peers.Healthy(k.To) {", "if k.Items == nil {"},
+		},
+	},
+	{
+		name: "repair: anti-entropy covers orphaned shards with a pending handoff",
+		test: []string{"./test", "TestRegainedShardStartsEmpty|TestWritesAreRepairedAfterAsymmetricPartition"},
+		edits: []edit{
+			{"internal/engine/repair/antientropy.go", "!c.pendingHandoff[shard].Load() && ", ""},
+		},
+	},
+	{
+		name: "shard: a previous table is retired only after all members have moved on",
+		test: []string{"./internal/state/cluster", "TestPreviousTablesRetireAfterAdoption"},
+		edits: []edit{
+			{"internal/state/cluster/retire.go", " == len(v.Members)", " > 0"},
+		},
+	},
+	{
+		name: "shard: a node that was declared dead resyncs from the other replicas",
+		test: []string{"./test", "TestNodeDeclaredDeadResyncsWithoutViewChange", "-test.count=5"},
+		edits: []edit{
+			{"heartbeat.go", "\tn.shards.DeclaredDead()\n", ""},
+		},
+	},
 	{name: "shard: a member that rejoined is a sync source", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "if known.rejoins > 0 || healed {", "if healed {"},
 	}},
 	{name: "shard: members from the other side of a partition are sync sources", test: rule, edits: []edit{
-		{"internal/engine/shard/machine.go", "if known.rejoins > 0 || healed {", "if known.rejoins > 0 || healed && known.rejoins > 0 {"},
+		{
+			"internal/engine/shard/machine.go",
+			"if known.rejoins > 0 || healed {",
+			"if known.rejoins > 0 || healed && known.rejoins > 0 {",
+		},
 	}},
 	{name: "shard: the replicas in the previous view are sync sources", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "\t\t\t\ts.candidates = m.view.AppendPossibleReplicas(nil, i)\n", ""},
 	}},
 	{name: "shard: the death of a pending source restarts the sync", test: rule, edits: []edit{
-		{"internal/engine/shard/machine.go", "case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):", "case m.Phase(i) == Syncing && i < 0:"},
+		{
+			"internal/engine/shard/machine.go",
+			"case m.Phase(i) == Syncing && slices.ContainsFunc(m.pendingSources(s), gone):",
+			"case m.Phase(i) == Syncing && i < 0:",
+		},
 	}},
 	{name: "shard: after a pause, every replica is a sync source", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "\t\ts.afterPause = true\n", ""},
@@ -251,235 +581,587 @@ var table = []mutation{
 		{"internal/engine/shard/machine.go", "a.Round != s.round || ", ""},
 	}},
 	{name: "shard: a response from before its sender rejoined is ignored", test: rule, edits: []edit{
-		{"internal/engine/shard/machine.go", " || m.alive[a.From.ID].rejoins != a.From.Rejoins {\n\t\treturn\n\t}\n\ts.responses = slices", " {\n\t\treturn\n\t}\n\ts.responses = slices"},
+		{
+			"internal/engine/shard/machine.go",
+			" || m.alive[a.From.ID].rejoins != a.From.Rejoins {\n\t\treturn\n\t}\n\ts.responses = slices",
+			" {\n\t\treturn\n\t}\n\ts.responses = slices",
+		},
 	}},
 	{name: "shard: a full sync inherits the pending sources of its sources", test: rule, edits: []edit{
-		{"internal/engine/shard/machine.go", "if h != nil && s.fullSync {", "if h != nil && s.fullSync && len(h.pending) < 0 {"},
+		{
+			"internal/engine/shard/machine.go",
+			"if h != nil && s.fullSync {",
+			"if h != nil && s.fullSync && len(h.pending) < 0 {",
+		},
 	}},
 	{name: "shard: a peer that is ahead is a sync source", test: rule, edits: []edit{
 		{"internal/engine/shard/machine.go", "lastResponse{from: from, ahead: true}", "lastResponse{from: from}"},
 	}},
-	{name: "repair: an entry that all sources have garbage-collected is dropped", test: []string{"./test", "TestDeleteOutlivesTombstoneForPausedNode"}, edits: []edit{
-		{"internal/engine/repair/fetch.go", "\tif mayHaveDeletes {\n", "\tif mayHaveDeletes && shard < 0 {\n"},
-	}},
-	{name: "repair: the version vector of a fully fetched source is merged", test: []string{"./internal/engine/repair", "TestUntrackedEntriesGetSequenceNumber"}, edits: []edit{
-		{"internal/engine/repair/fetch.go", "\t\ts.store.Vectors.Merge(shard, f.vector)\n", "\t\t_ = f\n"},
-	}},
+	{
+		name: "repair: an entry that all sources have garbage-collected is dropped",
+		test: []string{"./test", "TestDeleteOutlivesTombstoneForPausedNode"},
+		edits: []edit{
+			{"internal/engine/repair/fetch.go", "\tif mayHaveDeletes {\n", "\tif mayHaveDeletes && shard < 0 {\n"},
+		},
+	},
+	{
+		name: "repair: the version vector of a fully fetched source is merged",
+		test: []string{"./internal/engine/repair", "TestUntrackedEntriesGetSequenceNumber"},
+		edits: []edit{
+			{"internal/engine/repair/fetch.go", "\t\ts.store.Vectors.Merge(shard, f.vector)\n", "\t\t_ = f\n"},
+		},
+	},
 	{name: "read: a syncing owner fetches the key from the other replicas", plan: "storm", seeds: 60, edits: []edit{
 		{"internal/engine/repair/readrepair.go", "for !s.Synced(shard) {", "for shard < 0 {"},
 		{"internal/engine/repair/readrepair.go", "if s.Synced(ring.ShardOf(ns.Keyspace, key)) {", "if key != \"\" {"},
 	}},
 	{name: "expiry: expiry is sent as the remaining TTL", plan: "storm", seeds: 40, edits: []edit{
-		{"internal/model/protocol/entry.go", "remaining := max(expires-t.elapsed, 0)", "remaining := max(expires-t.elapsed, time.Hour)"},
+		{
+			"internal/model/protocol/entry.go",
+			"remaining := max(expires-t.elapsed, 0)",
+			"remaining := max(expires-t.elapsed, time.Hour)",
+		},
 	}},
-	{name: "expiry: a clock adjustment does not shorten TTLs", test: []string{"./test", "TestClockStepDoesNotAffectExpiry"}, edits: []edit{
-		{"internal/base/clock/skew.go", "max(offset, time.Duration(s.maxAdvertised.Load()))", "offset"},
-	}},
-	{name: "expiry: a read renews the idle TTL on all replicas", test: []string{"./test", "TestIdleTTLRenewsAllKeysOnReplicas"}, edits: []edit{
-		{"internal/engine/repair/renewals.go", "for shard, hashes := range byShard {", "clear(byShard)\n\tfor shard, hashes := range byShard {"},
-	}},
+	{
+		name: "expiry: a clock adjustment does not shorten TTLs",
+		test: []string{"./test", "TestClockStepDoesNotAffectExpiry"},
+		edits: []edit{
+			{"internal/base/clock/skew.go", "max(offset, time.Duration(s.maxAdvertised.Load()))", "offset"},
+		},
+	},
+	{
+		name: "expiry: a read renews the idle TTL on all replicas",
+		test: []string{"./test", "TestIdleTTLRenewsAllKeysOnReplicas"},
+		edits: []edit{
+			{
+				"internal/engine/repair/renewals.go",
+				"for shard, hashes := range byShard {",
+				"clear(byShard)\n\tfor shard, hashes := range byShard {",
+			},
+		},
+	},
 	{name: "pause: a process pause is detected", plan: "pause", seeds: 40, edits: []edit{
-		{"internal/base/clock/pause.go", "if time.Duration(now-before) > p.limit {", "if time.Duration(now-before) > p.limit*1000000 {"},
+		{
+			"internal/base/clock/pause.go",
+			"if time.Duration(now-before) > p.limit {",
+			"if time.Duration(now-before) > p.limit*1000000 {",
+		},
 	}},
 	{name: "pause: a resumed node serves no requests until it has rejoined", plan: "stop", seeds: 400, edits: []edit{
 		{"internal/engine/repair/rejoin.go", "s.pause.stage.Store(stageRejoining)", "s.pause.stage.Store(stageNormal)"},
 	}},
-	{name: "pause: a resumed node looks for replacements of members that are gone", test: []string{"./test", "TestPeersAreReplacedDuringPause", "-test.count=10"}, edits: []edit{
-		{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
-	}},
+	{
+		name: "pause: a resumed node looks for replacements of members that are gone",
+		test: []string{"./test", "TestPeersAreReplacedDuringPause", "-test.count=10"},
+		edits: []edit{
+			{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
+		},
+	},
 	{name: "pause: a resumed node contacts the seeds again", plan: "stop", seeds: 250, edits: []edit{
 		{"internal/engine/repair/rejoin.go", "peer.IsGone(err) && searched {", "peer.IsGone(err) {"},
-		{"internal/engine/repair/rejoin.go", "if others && agreed ", "if others = len(v.Members) > 1; others && agreed "},
+		{
+			"internal/engine/repair/rejoin.go",
+			"if others && agreed ",
+			"if others = len(v.Members) > 1; others && agreed ",
+		},
 		{"internal/network/membership/discovery.go", " && !d.ms.shards.IsRejoining() {", " {"},
 	}},
-	{name: "pause: entries held only by paused owners are treated as possibly deleted", test: []string{"./test", "TestDeleteSurvivesPauseOfTwoOfThreeOwners"}, edits: []edit{
-		{"internal/engine/repair/readrepair.go", "return all && !(afterPause && held && s.possiblyDeleted(ns, key, watermark))", "return all"},
-	}},
-	{name: "clock: a node with excessive clock skew is excluded", test: []string{"./test", "TestLargeClockSkewExcludesNode"}, edits: []edit{
-		{"internal/base/clock/skew.go", "is := distance > MaxSkew ||", "is := distance > MaxSkew*1000000 ||"},
-	}},
-	{name: "clock: a clock jump does not advance timestamps beyond the skew bound", test: []string{"./test", "TestClockStepUnderLoad"}, edits: []edit{
-		{"internal/model/version/clock.go", "if c.Bound != nil {", "if false {"},
-	}},
-	{name: "membership: the size of node metadata is limited", test: []string{"./internal/model/protocol", "FuzzNodeMeta|TestDecodeNodeMetaRejectsMalformedInput|TestNodeMetaRoundTrip"}, edits: []edit{
-		{"internal/model/protocol/nodemeta.go", "len(b) == 0 || len(b) > MaxNodeMetaBytes", "len(b) == 0"},
-	}},
+	{
+		name: "pause: entries held only by paused owners are treated as possibly deleted",
+		test: []string{"./test", "TestDeleteSurvivesPauseOfTwoOfThreeOwners"},
+		edits: []edit{
+			{
+				"internal/engine/repair/readrepair.go",
+				"return all && !(afterPause && held && s.possiblyDeleted(ns, key, watermark))",
+				"return all",
+			},
+		},
+	},
+	{
+		name: "clock: a node with excessive clock skew is excluded",
+		test: []string{"./test", "TestLargeClockSkewExcludesNode"},
+		edits: []edit{
+			{"internal/base/clock/skew.go", "is := distance > MaxSkew ||", "is := distance > MaxSkew*1000000 ||"},
+		},
+	},
+	{
+		name: "clock: a clock jump does not advance timestamps beyond the skew bound",
+		test: []string{"./test", "TestClockStepUnderLoad"},
+		edits: []edit{
+			{"internal/model/version/clock.go", "if c.Bound != nil {", "if false {"},
+		},
+	},
+	{
+		name: "membership: the size of node metadata is limited",
+		test: []string{
+			"./internal/model/protocol",
+			"FuzzNodeMeta|TestDecodeNodeMetaRejectsMalformedInput|TestNodeMetaRoundTrip",
+		},
+		edits: []edit{
+			{"internal/model/protocol/nodemeta.go", "len(b) == 0 || len(b) > MaxNodeMetaBytes", "len(b) == 0"},
+		},
+	},
 	{name: "membership: a node that lost members contacts the seeds", plan: "reboot", seeds: 20, edits: []edit{
-		{"internal/network/membership/discovery.go", "func (d *discovery) membersLost() { trySignal(d.lost) }", "func (d *discovery) membersLost() {}"},
-		{"internal/network/membership/discovery.go", "refusal.Code != mux.RefusedIncarnation ||", "refusal.Code != 0 ||"},
+		{
+			"internal/network/membership/discovery.go",
+			"func (d *discovery) membersLost() { trySignal(d.lost) }",
+			"func (d *discovery) membersLost() {}",
+		},
+		{
+			"internal/network/membership/discovery.go",
+			"refusal.Code != mux.RefusedIncarnation ||",
+			"refusal.Code != 0 ||",
+		},
 	}},
-	{name: "membership: a node that lost members verifies its address again", test: []string{"./test", "TestMemberRefusingInboundIsNotSkipped"}, edits: []edit{
-		{"internal/network/membership/membership.go", "\tms.addrVerified.Store(false)\n", ""},
-	}},
+	{
+		name: "membership: a node that lost members verifies its address again",
+		test: []string{"./test", "TestMemberRefusingInboundIsNotSkipped"},
+		edits: []edit{
+			{"internal/network/membership/membership.go", "\tms.addrVerified.Store(false)\n", ""},
+		},
+	},
 	{name: "network: a half-open connection is closed", plan: "dead-conns", seeds: 20, edits: []edit{
-		{"internal/network/mux/keepalive.go", "timeout := c.opts.SilenceTimeout - interval", "timeout := 1000 * c.opts.SilenceTimeout"},
-		{"internal/network/peer/pool.go", "for _, incarnation := range v.Lost(before) {\n\t\tif r := p.Find(incarnation); r != nil {", "for _, incarnation := range v.Lost(before) {\n\t\tif r := p.Find(incarnation); r == nil {"},
+		{
+			"internal/network/mux/keepalive.go",
+			"timeout := c.opts.SilenceTimeout - interval",
+			"timeout := 1000 * c.opts.SilenceTimeout",
+		},
+		{
+			"internal/network/peer/pool.go",
+			"for _, incarnation := range v.Lost(before) {\n\t\tif r := p.Find(incarnation); r != nil {",
+			"for _, incarnation := range v.Lost(before) {\n\t\tif r := p.Find(incarnation); r == nil {",
+		},
 	}},
-	{name: "network: a handler detects that its caller is unreachable", test: []string{"./internal/network/mux", "TestKeepaliveAfterPackets|TestKeepaliveAfterProcessPause|TestKeepaliveAfterProgressReply|TestKeepaliveDetectsOneWayPartition|TestKeepaliveDuringLargeTransfer|TestKeepaliveDuringLongCall|TestKeepaliveExcludesSchedulerLag|TestKeepaliveToleratesShortPartition|TestKeepaliveUnderContinuousSends"}, edits: []edit{
-		{"internal/network/mux/serve.go", "c.requirePingLocked()", "_ = c.requirePingLocked"},
-	}},
-	{name: "network: only a pong answers a keepalive ping", test: []string{"./internal/network/mux", "TestKeepaliveDetectsOneWayPartition"}, edits: []edit{
-		{"internal/network/mux/keepalive.go", "c.pongs.Load() == s.pongs:", "c.pongs.Load() == s.pongs && c.traffic.bytesIn.Load() == s.bytesIn:"},
-	}},
-	{name: "network: both endpoints prove that they know the secret", test: []string{"./internal/network/mux", "FuzzClientHandshake|FuzzServerHandshake|TestHandshake|TestHandshakeErrorText|TestHandshakeNamesTooLong|TestHandshakeTable|TestReflection|TestReplay"}, edits: []edit{
-		{"internal/network/mux/handshake.go", "secret != \"\" && hmac.Equal(", "secret != \"\" || hmac.Equal("},
-	}},
-	{name: "network: a modified record is rejected", test: []string{"./internal/network/mux", "TestForwardSecrecy|TestRecords|TestRecordsOverASlowLink|TestReflectedRecords|TestTamperedRecords|TestTruncatedRecords"}, edits: []edit{
-		{"internal/network/mux/record.go", "if err != nil {\n\t\treturn nil, ErrTampered\n\t}", "if err != nil {\n\t\treturn record[recordHeaderSize : len(record)-recordTagSize], nil\n\t}"},
-	}},
-	{name: "network: recorded traffic stays confidential if the secret leaks", test: []string{"./internal/network/mux", "TestForwardSecrecy"}, edits: []edit{
-		{"internal/network/mux/record.go", "string(shared)+secret", "secret"},
-	}},
-	{name: "network: each direction has its own encryption key", test: []string{"./internal/network/mux", "TestReflectedRecords"}, edits: []edit{
-		{"internal/network/mux/record.go", "own, remote := roleServer, roleClient", "own, remote := roleClient, roleClient"},
-	}},
-	{name: "network: TLS must be end to end", test: []string{"./test", "TestTLSTerminatingProxyIsDetected"}, edits: []edit{
-		{"internal/network/mux/handshake.go", "s.local.Secret == \"\" || bytes.Equal(own, h.channel)", "s.local.Secret != \"\" || bytes.Equal(own, h.channel)"},
-	}},
-	{name: "membership: a crashed process is removed even if its successor is leaving", test: []string{"./test", "TestCrashedIncarnationStaysDeadWhenSuccessorLeaves"}, edits: []edit{
-		{"internal/network/membership/replaced.go", "o.State == ring.Leaving && ", "o.State == ring.Leaving && false && "},
-	}},
-	{name: "backup: a snapshot dated in the future is rejected", test: []string{"./internal/engine/backup", "TestRestoreRejectsSnapshotFromFuture"}, edits: []edit{
-		{"internal/engine/backup/restore.go", "ahead > clock.MaxSkew {", "ahead > clock.MaxSkew*1000000 {"},
-	}},
-	{name: "backup: versions from the future are rejected", test: []string{"./internal/engine/backup", "TestRestoreRejectsFutureVersions"}, edits: []edit{
-		{"internal/engine/backup/restore.go", "if r.Local.HLC.ObserveTimestamp(timestamp) {", "if timestamp < 1<<63 {"},
-	}},
-	{name: "backup: entries that have expired since the snapshot are not restored", test: []string{"./internal/engine/backup", "TestRestoreNeverExtendsTTL"}, edits: []edit{
-		{"internal/engine/backup/restore.go", "min(*until-time.Duration(r.startTime.UnixNano()), ", "min("},
-	}},
-	{name: "backup: a restored TTL never exceeds the TTL at the time of the snapshot", test: []string{"./internal/engine/backup", "TestRestoreWithLaggingClock"}, edits: []edit{
-		{"internal/engine/backup/restore.go", ", *until-time.Duration(s.Time.UnixNano()))", ")"},
-	}},
-	{name: "backup: a restore does not overwrite newer entries", test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "case held.HasEntry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):", "case held.HasEntry && e.Flags == 99:"},
-		{"internal/engine/repair/snapshot.go", "s.store.CompareAndApply(ns, key, e, from, &held.Order)", "e.Order, from != 99, s.store.Entries.Put(ns.Key(key), store.MetaOf(&e), e.Value)"},
-	}},
-	{name: "backup: entries below the clear watermark are not restored", test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "s.store.ClearWatermark(ns, f.shard))) <= 0:", "s.store.ClearWatermark(ns, f.shard))) < -1:"},
-	}},
-	{name: "backup: entries below the GC watermark are not restored", test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "case !held.HasEntry && !f.ahead && e.Order.Compare(held.Order) <= 0:", "case !held.HasEntry && !f.ahead && e.Flags == 99:"},
-		{"internal/engine/repair/snapshot.go", "\tfrom := store.FromPeer\n\tif f.ahead {", "\tfrom := store.FromPeer\n\tif true {"},
-	}},
-	{name: "backup: tombstones are restored", test: []string{"./internal/engine/backup", "TestRestoreOlderSnapshotAfterNewer/0s"}, edits: []edit{
-		{"internal/engine/backup/restore.go", "if tombstones && s.Tombstones == 0 {", "if tombstones {"},
-	}},
-	{name: "backup: GC watermarks are restored", test: []string{"./internal/engine/backup", "TestRestoreOlderSnapshotAfterNewer"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "\ts.finishSync(f.shard, []*shardFetch{&f.shardFetch})\n", "\ts.coverUntracked(f.shard, nil)\n"},
-	}},
-	{name: "backup: loaded values older than MaxAge are not restored", test: []string{"./internal/engine/backup", "TestRestoreOfLoadedValues"}, edits: []edit{
-		{"internal/engine/backup/restore.go", "r.startTime.Sub(validAt) > r.MaxAge {", "r.startTime.Sub(validAt) > r.MaxAge*1000 {"},
-	}},
-	{name: "backup: values are restored even before their cache is created", test: []string{"./internal/engine/backup", "TestRestoreBeforeCacheIsCreated"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n", "\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n\tif ns.Registration.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n"},
-	}},
-	{name: "backup: a restored shard triggers anti-entropy", test: []string{"./internal/engine/backup", "TestRestoredEntryIsReplicated"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "if f.applied && !own {", "if f.applied && own {"},
-	}},
-	{name: "backup: a Linearizable cache is restored only if it has not been written to", test: []string{"./test", "TestLinearizableSnapshot"}, edits: []edit{
-		{"internal/engine/linear/memory.go", "a.inUse.Store(true)", "a.inUse.Store(false)"},
-	}},
-	{name: "backup: snapshots exclude orphaned shards", test: []string{"./test", "TestSnapshotOmitsOrphanedShards"}, edits: []edit{
-		{"internal/engine/repair/snapshot.go", "\t\tif s.holds(shard) {\n\t\t\theld", "\t\tif s.holds(shard) || s.orphans[shard].lastHeld != 0 {\n\t\t\theld"},
-	}},
-	{name: "backup: a restarted node hands off restored shards that it does not own", test: []string{"./test", "TestRestartFromSingleSnapshot"}, edits: []edit{
-		{"internal/engine/repair/orphans.go", "\t\ts.antiEntropy.pendingHandoff[shard].Store(true)\n", ""},
-	}},
-	{name: "backup: a restarted node keeps its placement token", test: []string{"./test", "TestRestartTransfersOnlyChanges"}, edits: []edit{
-		{"node.go", "backup.PlacementToken(cfg.SnapshotDir)", "backup.PlacementToken(\"\")"},
-	}},
-	{name: "backup: an interrupted start writes no snapshot", test: []string{"./test", "TestInterruptedStart"}, edits: []edit{
-		{"internal/engine/backup/restart.go", "!r.interrupted && ", ""},
-	}},
-	{name: "backup: a joining node writes no snapshot", test: []string{"./test", "TestShutdownWhileJoining"}, edits: []edit{
-		{"internal/engine/backup/restart.go", ".State == ring.Active", ".State != ring.Leaving"},
-	}},
-	{name: "backup: a cluster member's snapshot becomes outdated even without a local write", test: []string{"./test", "TestClusterCrashResurrectsNoKeys"}, edits: []edit{
-		{"internal/engine/backup/restart.go", "len(v.Members) > 1", "len(v.Members) < 0"},
-	}},
-	{name: "expiry: a missed renewal leaves a gap in the sequence numbers", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
-		{"internal/engine/repair/renewals.go", "s.store.Vectors.NextSeq(shard)", "0"},
-	}},
-	{name: "expiry: repair transfers renewed expiry times", test: []string{"./test", "TestIdleTTLSurvives"}, edits: []edit{
-		{"internal/engine/repair/page.go", "hot || e.Idle == 0", "true"},
-	}},
-	{name: "network: a frame's length is checked before the frame is read", test: []string{"./internal/model/wire", "FrameReader"}, edits: []edit{
-		{"internal/model/wire/frame.go", "if uint64(n)+lengthSize > uint64(max) {", "if uint64(n)+lengthSize > uint64(max)<<16 {"},
-	}},
+	{
+		name: "network: a handler detects that its caller is unreachable",
+		test: []string{
+			"./internal/network/mux",
+			"TestKeepaliveAfterPackets|TestKeepaliveAfterProcessPause|TestKeepaliveAfterProgressReply|TestKeepaliveDetectsOneWayPartition|TestKeepaliveDuringLargeTransfer|TestKeepaliveDuringLongCall|TestKeepaliveExcludesSchedulerLag|TestKeepaliveToleratesShortPartition|TestKeepaliveUnderContinuousSends",
+		},
+		edits: []edit{
+			{"internal/network/mux/serve.go", "c.requirePingLocked()", "_ = c.requirePingLocked"},
+		},
+	},
+	{
+		name: "network: only a pong answers a keepalive ping",
+		test: []string{"./internal/network/mux", "TestKeepaliveDetectsOneWayPartition"},
+		edits: []edit{
+			{
+				"internal/network/mux/keepalive.go",
+				"c.pongs.Load() == s.pongs:",
+				"c.pongs.Load() == s.pongs && c.traffic.bytesIn.Load() == s.bytesIn:",
+			},
+		},
+	},
+	{
+		name: "network: both endpoints prove that they know the secret",
+		test: []string{
+			"./internal/network/mux",
+			"FuzzClientHandshake|FuzzServerHandshake|TestHandshake|TestHandshakeErrorText|TestHandshakeNamesTooLong|TestHandshakeTable|TestReflection|TestReplay",
+		},
+		edits: []edit{
+			{"internal/network/mux/handshake.go", "secret != \"\" && hmac.Equal(", "secret != \"\" || hmac.Equal("},
+		},
+	},
+	{
+		name: "network: a modified record is rejected",
+		test: []string{
+			"./internal/network/mux",
+			"TestForwardSecrecy|TestRecords|TestRecordsOverASlowLink|TestReflectedRecords|TestTamperedRecords|TestTruncatedRecords",
+		},
+		edits: []edit{
+			{
+				"internal/network/mux/record.go",
+				"if err != nil {\n\t\treturn nil, ErrTampered\n\t}",
+				"if err != nil {\n\t\treturn record[recordHeaderSize : len(record)-recordTagSize], nil\n\t}",
+			},
+		},
+	},
+	{
+		name: "network: recorded traffic stays confidential if the secret leaks",
+		test: []string{"./internal/network/mux", "TestForwardSecrecy"},
+		edits: []edit{
+			{"internal/network/mux/record.go", "string(shared)+secret", "secret"},
+		},
+	},
+	{
+		name: "network: each direction has its own encryption key",
+		test: []string{"./internal/network/mux", "TestReflectedRecords"},
+		edits: []edit{
+			{
+				"internal/network/mux/record.go",
+				"own, remote := roleServer, roleClient",
+				"own, remote := roleClient, roleClient",
+			},
+		},
+	},
+	{
+		name: "network: TLS must be end to end",
+		test: []string{"./test", "TestTLSTerminatingProxyIsDetected"},
+		edits: []edit{
+			{
+				"internal/network/mux/handshake.go",
+				"s.local.Secret == \"\" || bytes.Equal(own, h.channel)",
+				"s.local.Secret != \"\" || bytes.Equal(own, h.channel)",
+			},
+		},
+	},
+	{
+		name: "membership: a crashed process is removed even if its successor is leaving",
+		test: []string{"./test", "TestCrashedIncarnationStaysDeadWhenSuccessorLeaves"},
+		edits: []edit{
+			{
+				"internal/network/membership/replaced.go",
+				"o.State == ring.Leaving && ",
+				"o.State == ring.Leaving && false && ",
+			},
+		},
+	},
+	{
+		name: "backup: a snapshot dated in the future is rejected",
+		test: []string{"./internal/engine/backup", "TestRestoreRejectsSnapshotFromFuture"},
+		edits: []edit{
+			{"internal/engine/backup/restore.go", "ahead > clock.MaxSkew {", "ahead > clock.MaxSkew*1000000 {"},
+		},
+	},
+	{
+		name: "backup: versions from the future are rejected",
+		test: []string{"./internal/engine/backup", "TestRestoreRejectsFutureVersions"},
+		edits: []edit{
+			{
+				"internal/engine/backup/restore.go",
+				"if r.Local.HLC.ObserveTimestamp(timestamp) {",
+				"if timestamp < 1<<63 {",
+			},
+		},
+	},
+	{
+		name: "backup: entries that have expired since the snapshot are not restored",
+		test: []string{"./internal/engine/backup", "TestRestoreNeverExtendsTTL"},
+		edits: []edit{
+			{"internal/engine/backup/restore.go", "min(*until-time.Duration(r.startTime.UnixNano()), ", "min("},
+		},
+	},
+	{
+		name: "backup: a restored TTL never exceeds the TTL at the time of the snapshot",
+		test: []string{"./internal/engine/backup", "TestRestoreWithLaggingClock"},
+		edits: []edit{
+			{"internal/engine/backup/restore.go", ", *until-time.Duration(s.Time.UnixNano()))", ")"},
+		},
+	},
+	{
+		name: "backup: a restore does not overwrite newer entries",
+		test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"},
+		edits: []edit{
+			{
+				"internal/engine/repair/snapshot.go",
+				"case held.HasEntry && (held.Order.Compare(e.Order) > 0 || held.Order.Load.Compare(e.Order.Load) > 0):",
+				"case held.HasEntry && e.Flags == 99:",
+			},
+			{
+				"internal/engine/repair/snapshot.go",
+				"s.store.CompareAndApply(ns, key, e, from, &held.Order)",
+				"e.Order, from != 99, s.store.Entries.Put(ns.Key(key), store.MetaOf(&e), e.Value)",
+			},
+		},
+	},
+	{
+		name: "backup: entries below the clear watermark are not restored",
+		test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"},
+		edits: []edit{
+			{
+				"internal/engine/repair/snapshot.go",
+				"s.store.ClearWatermark(ns, f.shard))) <= 0:",
+				"s.store.ClearWatermark(ns, f.shard))) < -1:",
+			},
+		},
+	},
+	{
+		name: "backup: entries below the GC watermark are not restored",
+		test: []string{"./internal/engine/backup", "TestRestoreKeepsNewerWrites"},
+		edits: []edit{
+			{
+				"internal/engine/repair/snapshot.go",
+				"case !held.HasEntry && !f.ahead && e.Order.Compare(held.Order) <= 0:",
+				"case !held.HasEntry && !f.ahead && e.Flags == 99:",
+			},
+			{
+				"internal/engine/repair/snapshot.go",
+				"\tfrom := store.FromPeer\n\tif f.ahead {",
+				"\tfrom := store.FromPeer\n\tif true {",
+			},
+		},
+	},
+	{
+		name: "backup: tombstones are restored",
+		test: []string{"./internal/engine/backup", "TestRestoreOlderSnapshotAfterNewer/0s"},
+		edits: []edit{
+			{"internal/engine/backup/restore.go", "if tombstones && s.Tombstones == 0 {", "if tombstones {"},
+		},
+	},
+	{
+		name: "backup: GC watermarks are restored",
+		test: []string{"./internal/engine/backup", "TestRestoreOlderSnapshotAfterNewer"},
+		edits: []edit{
+			{
+				"internal/engine/repair/snapshot.go",
+				"\ts.finishSync(f.shard, []*shardFetch{&f.shardFetch})\n",
+				"\ts.coverUntracked(f.shard, nil)\n",
+			},
+		},
+	},
+	{
+		name: "backup: loaded values older than MaxAge are not restored",
+		test: []string{"./internal/engine/backup", "TestRestoreOfLoadedValues"},
+		edits: []edit{
+			{
+				"internal/engine/backup/restore.go",
+				"r.startTime.Sub(validAt) > r.MaxAge {",
+				"r.startTime.Sub(validAt) > r.MaxAge*1000 {",
+			},
+		},
+	},
+	{
+		name: "backup: values are restored even before their cache is created",
+		test: []string{"./internal/engine/backup", "TestRestoreBeforeCacheIsCreated"},
+		edits: []edit{
+			{
+				"internal/engine/repair/snapshot.go",
+				"\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n",
+				"\te.Frequency = min(rec.Frequency, bytestore.MaxFrequency)\n\tif ns.Registration.Load() == nil {\n\t\treturn protocol.RestoredTooLarge, nil\n\t}\n",
+			},
+		},
+	},
+	{
+		name: "backup: a restored shard triggers anti-entropy",
+		test: []string{"./internal/engine/backup", "TestRestoredEntryIsReplicated"},
+		edits: []edit{
+			{"internal/engine/repair/snapshot.go", "if f.applied && !own {", "if f.applied && own {"},
+		},
+	},
+	{
+		name: "backup: a Linearizable cache is restored only if it has not been written to",
+		test: []string{"./test", "TestLinearizableSnapshot"},
+		edits: []edit{
+			{"internal/engine/linear/memory.go", "a.inUse.Store(true)", "a.inUse.Store(false)"},
+		},
+	},
+	{
+		name: "backup: snapshots exclude orphaned shards",
+		test: []string{"./test", "TestSnapshotOmitsOrphanedShards"},
+		edits: []edit{
+			{
+				"internal/engine/repair/snapshot.go",
+				"\t\tif s.holds(shard) {\n\t\t\theld",
+				"\t\tif s.holds(shard) || s.orphans[shard].lastHeld != 0 {\n\t\t\theld",
+			},
+		},
+	},
+	{
+		name: "backup: a restarted node hands off restored shards that it does not own",
+		test: []string{"./test", "TestRestartFromSingleSnapshot"},
+		edits: []edit{
+			{"internal/engine/repair/orphans.go", "\t\ts.antiEntropy.pendingHandoff[shard].Store(true)\n", ""},
+		},
+	},
+	{
+		name: "backup: a restarted node keeps its placement token",
+		test: []string{"./test", "TestRestartTransfersOnlyChanges"},
+		edits: []edit{
+			{"node.go", "backup.PlacementToken(cfg.SnapshotDir)", "backup.PlacementToken(\"\")"},
+		},
+	},
+	{
+		name: "backup: an interrupted start writes no snapshot",
+		test: []string{"./test", "TestInterruptedStart"},
+		edits: []edit{
+			{"internal/engine/backup/restart.go", "!r.interrupted && ", ""},
+		},
+	},
+	{
+		name: "backup: a joining node writes no snapshot",
+		test: []string{"./test", "TestShutdownWhileJoining"},
+		edits: []edit{
+			{"internal/engine/backup/restart.go", ".State == ring.Active", ".State != ring.Leaving"},
+		},
+	},
+	{
+		name: "backup: a cluster member's snapshot becomes outdated even without a local write",
+		test: []string{"./test", "TestClusterCrashResurrectsNoKeys"},
+		edits: []edit{
+			{"internal/engine/backup/restart.go", "len(v.Members) > 1", "len(v.Members) < 0"},
+		},
+	},
+	{
+		name: "expiry: a missed renewal leaves a gap in the sequence numbers",
+		test: []string{"./test", "TestIdleTTLSurvives"},
+		edits: []edit{
+			{"internal/engine/repair/renewals.go", "s.store.Vectors.NextSeq(shard)", "0"},
+		},
+	},
+	{
+		name: "expiry: repair transfers renewed expiry times",
+		test: []string{"./test", "TestIdleTTLSurvives"},
+		edits: []edit{
+			{"internal/engine/repair/page.go", "hot || e.Idle == 0", "true"},
+		},
+	},
+	{
+		name: "network: a frame's length is checked before the frame is read",
+		test: []string{"./internal/model/wire", "FrameReader"},
+		edits: []edit{
+			{
+				"internal/model/wire/frame.go",
+				"if uint64(n)+lengthSize > uint64(max) {",
+				"if uint64(n)+lengthSize > uint64(max)<<16 {",
+			},
+		},
+	},
 	{name: "linear: a member without a lease does not serve reads", test: histories, edits: []edit{
 		{"internal/engine/linear/load.go", "if !l.Group.HasLeaseAt(now) {\n\t\treturn nil, false\n\t}", ""},
 	}},
 	{name: "linear: the lease is checked after the request arrives", test: histories, edits: []edit{
 		{"internal/engine/linear/load.go", "l.Group.HasLeaseAt(now)", "l.Group.HasLeaseAt(now - time.Second)"},
 	}},
-	{name: "linear: only the primary decides that an entry has expired", test: []string{"./internal/engine/linear", "TestExpiry"}, edits: []edit{
-		{"internal/engine/linear/load.go", "if e == nil && !sh.incomplete {", "if e == nil && !sh.incomplete || e != nil && e.expired(now) {"},
-	}},
-	{name: "linear: the primary assigns load IDs", test: []string{"./internal/engine/linear", "TestDelayedFindDoesNotRevalidateLoad"}, edits: []edit{
-		{"internal/engine/linear/load.go", "id: newID(),", "id: q.LoadID,"},
-	}},
+	{
+		name: "linear: only the primary decides that an entry has expired",
+		test: []string{"./internal/engine/linear", "TestExpiry"},
+		edits: []edit{
+			{
+				"internal/engine/linear/load.go",
+				"if e == nil && !sh.incomplete {",
+				"if e == nil && !sh.incomplete || e != nil && e.expired(now) {",
+			},
+		},
+	},
+	{
+		name: "linear: the primary assigns load IDs",
+		test: []string{"./internal/engine/linear", "TestDelayedFindDoesNotRevalidateLoad"},
+		edits: []edit{
+			{"internal/engine/linear/load.go", "id: newID(),", "id: q.LoadID,"},
+		},
+	},
 	{name: "linear: eviction invalidates the near cache", plan: "linear", seeds: 100, edits: []edit{
 		{"internal/engine/linear/shard.go", "\tl.OnInvalidate(e.CacheKey)\n}\n\n// drop ", "}\n\n// drop "},
 	}},
 	{name: "linear: an incarnation is never reused", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/state/local/local.go", "= newIncarnation(l.Clock.Now())", "= ring.Keyspace(o.Name) >> 1"},
 	}},
-	{name: "linear: lease requests do not queue behind values", test: []string{"./test", "TestLeasesSurviveSaturatedLinks"}, edits: []edit{
-		{"internal/network/peer/call.go", "return &r.group", "return &r.Callbacks"},
-	}},
-	{name: "linear: a local read requires the request's epoch or generation to match", test: []string{"./internal/engine/linear", "TestOwnerServesReadsInItsOwnEpoch"}, edits: []edit{
-		{"internal/engine/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
-	}},
-	{name: "linear: ownership changes only when all members are synced", test: []string{"./internal/engine/linear", "TestJoinsOutpaceShardTransfer", "-test.count=10"}, edits: []edit{
-		{"internal/engine/group/epoch.go", "ring.Joining && !allSynced", "ring.Joining && r.synced != current.Number"},
-	}},
+	{
+		name: "linear: lease requests do not queue behind values",
+		test: []string{"./test", "TestLeasesSurviveSaturatedLinks"},
+		edits: []edit{
+			{"internal/network/peer/call.go", "return &r.group", "return &r.Callbacks"},
+		},
+	},
+	{
+		name: "linear: a local read requires the request's epoch or generation to match",
+		test: []string{"./internal/engine/linear", "TestOwnerServesReadsInItsOwnEpoch"},
+		edits: []edit{
+			{"internal/engine/linear/load.go", " || sh.epoch != q.Epoch && sh.generation != q.Generation", ""},
+		},
+	},
+	{
+		name: "linear: ownership changes only when all members are synced",
+		test: []string{"./internal/engine/linear", "TestJoinsOutpaceShardTransfer", "-test.count=10"},
+		edits: []edit{
+			{
+				"internal/engine/group/epoch.go",
+				"ring.Joining && !allSynced",
+				"ring.Joining && r.synced != current.Number",
+			},
+		},
+	},
 	{name: "linear: a lease expires on its holder before it expires on the leader", test: leases, edits: []edit{
 		{"internal/engine/group/epoch.go", "LeaseTime * 105 / 100", "LeaseTime * 60 / 100"},
 	}},
 	{name: "linear: a new leader honors the leases granted by the previous leader", test: leases, edits: []edit{
-		{"internal/engine/group/epoch.go", "now < l.electedAt+LeaseExpiry || r != nil && !r.gone", "r != nil && !r.gone"},
+		{
+			"internal/engine/group/epoch.go",
+			"now < l.electedAt+LeaseExpiry || r != nil && !r.gone",
+			"r != nil && !r.gone",
+		},
 	}},
 	{name: "linear: a quorum confirms the leader before it grants a lease", test: leases, edits: []edit{
-		{"internal/engine/group/serve.go", "if g.leaderState.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}", "pending.done <- true\n\t\tg.leaderState.waiting = nil"},
+		{
+			"internal/engine/group/serve.go",
+			"if g.leaderState.startConfirm(g) {\n\t\t\tg.processOutput()\n\t\t}",
+			"pending.done <- true\n\t\tg.leaderState.waiting = nil",
+		},
 	}},
 	{name: "linear: clocks drift by at most 2%", test: leases, edits: []edit{
 		{"internal/engine/group/group_test.go", "drift = 0.02", "drift = 0.04"},
 	}},
-	{name: "linear: a write reaches every member that may still serve reads", test: []string{"./internal/engine/linear", "TestWriteReplicasIncludeOpenEpochs"}, edits: []edit{
-		{"internal/engine/linear/placement.go", "if e.Closed {", "if e.Number != p.epochNumber() {"},
-	}},
+	{
+		name: "linear: a write reaches every member that may still serve reads",
+		test: []string{"./internal/engine/linear", "TestWriteReplicasIncludeOpenEpochs"},
+		edits: []edit{
+			{"internal/engine/linear/placement.go", "if e.Closed {", "if e.Number != p.epochNumber() {"},
+		},
+	},
 	{name: "linear: a write commits only when all replicas have it", test: histories, edits: []edit{
 		{"internal/engine/linear/replicate.go", "if len(missing) == 0 {", "if len(missing) == 0 || len(acked) > 0 {"},
 	}},
 	{name: "linear: a pending write is not visible to reads", test: histories, edits: []edit{
 		{"internal/engine/linear/load.go", "|| e.pending() || e.expired(now)", "|| e.expired(now)"},
 	}},
-	{name: "linear: a write from an earlier epoch is rejected", test: []string{"./internal/engine/linear", "TestReplicaRejectsEarlierEpoch"}, edits: []edit{
-		{"internal/engine/linear/serve.go", "case a.Epoch != q.Epoch:", "case false:"},
-	}},
+	{
+		name: "linear: a write from an earlier epoch is rejected",
+		test: []string{"./internal/engine/linear", "TestReplicaRejectsEarlierEpoch"},
+		edits: []edit{
+			{"internal/engine/linear/serve.go", "case a.Epoch != q.Epoch:", "case false:"},
+		},
+	},
 	{name: "linear: a retried operation has only one outcome", test: histories, edits: []edit{
 		{"internal/engine/linear/operation.go", "sh.records[op] = t", ""},
 	}},
-	{name: "linear: the record of a pending write does not prove that it committed", test: []string{"./internal/engine/linear", "TestRetryAt"}, edits: []edit{
-		{"internal/engine/linear/shard.go", "committed: !e.pending()", "committed: true"},
-	}},
+	{
+		name: "linear: the record of a pending write does not prove that it committed",
+		test: []string{"./internal/engine/linear", "TestRetryAt"},
+		edits: []edit{
+			{"internal/engine/linear/shard.go", "committed: !e.pending()", "committed: true"},
+		},
+	},
 	{name: "linear: a write that exceeds the memory limit is rolled back", plan: "linear", seeds: 40, edits: []edit{
 		{"internal/engine/linear/primary.go", "l.undo(ctx, sh, shardID, q, before)", "nil"},
 	}},
-	{name: "linear: a sync source must have reached the requester's epoch", test: []string{"./internal/engine/linear", "TestTransferSourceMustBeSyncedAndCurrent"}, edits: []edit{
-		{"internal/engine/linear/serve.go", "case page.Epoch < req.Epoch:", "case false:"},
-	}},
-	{name: "linear: an unsynced member does not act as a sync source", test: []string{"./internal/engine/linear", "TestTransferSourceMustBeSyncedAndCurrent"}, edits: []edit{
-		{"internal/engine/linear/serve.go", "case sh.synced:", "case true:"},
-	}},
+	{
+		name: "linear: a sync source must have reached the requester's epoch",
+		test: []string{"./internal/engine/linear", "TestTransferSourceMustBeSyncedAndCurrent"},
+		edits: []edit{
+			{"internal/engine/linear/serve.go", "case page.Epoch < req.Epoch:", "case false:"},
+		},
+	},
+	{
+		name: "linear: an unsynced member does not act as a sync source",
+		test: []string{"./internal/engine/linear", "TestTransferSourceMustBeSyncedAndCurrent"},
+		edits: []edit{
+			{"internal/engine/linear/serve.go", "case sh.synced:", "case true:"},
+		},
+	},
 	{name: "linear: only the primary reports that a key is absent", test: histories, edits: []edit{
-		{"internal/engine/linear/load.go", "protocol.Response{Kind: protocol.ResponseNeedPrimary, Epoch: q.Epoch}", "protocol.Response{Kind: protocol.ResponseAbsent, Epoch: q.Epoch}"},
+		{
+			"internal/engine/linear/load.go",
+			"protocol.Response{Kind: protocol.ResponseNeedPrimary, Epoch: q.Epoch}",
+			"protocol.Response{Kind: protocol.ResponseAbsent, Epoch: q.Epoch}",
+		},
 	}},
-	{name: "linear: a new primary resolves the pending writes that it finds", test: []string{"./internal/engine/linear", "TestNewPrimaryCommitsBeforeRead"}, edits: []edit{
-		{"internal/engine/linear/primary.go", "if e == nil || !e.pending() && !e.expired(now) {", "if e == nil || !e.expired(now) {"},
-		{"internal/engine/linear/load.go", "if e != nil && (e.pending() || e.expired(now)) {", "if e != nil && e.expired(now) {"},
-	}},
+	{
+		name: "linear: a new primary resolves the pending writes that it finds",
+		test: []string{"./internal/engine/linear", "TestNewPrimaryCommitsBeforeRead"},
+		edits: []edit{
+			{
+				"internal/engine/linear/primary.go",
+				"if e == nil || !e.pending() && !e.expired(now) {",
+				"if e == nil || !e.expired(now) {",
+			},
+			{
+				"internal/engine/linear/load.go",
+				"if e != nil && (e.pending() || e.expired(now)) {",
+				"if e != nil && e.expired(now) {",
+			},
+		},
+	},
 }
 
 // Tests that detect several mutations.
@@ -504,7 +1186,15 @@ func (m *mutation) apply(t *testing.T) map[string][]byte {
 			text, err = os.ReadFile(path)
 			require.NoError(t, err)
 		}
-		require.Equal(t, 1, bytes.Count(text, []byte(e.old)), "mutation %q: %s must contain this text exactly once:\n%s", m.name, e.file, e.old)
+		require.Equal(
+			t,
+			1,
+			bytes.Count(text, []byte(e.old)),
+			"mutation %q: %s must contain this text exactly once:\n%s",
+			m.name,
+			e.file,
+			e.old,
+		)
 		files[path] = bytes.Replace(text, []byte(e.old), []byte(e.new), 1)
 	}
 	return files
@@ -580,7 +1270,12 @@ func TestMutations(t *testing.T) {
 			start := time.Now()
 			found, output := m.detect(t, overlay(t, m.apply(t)))
 			require.True(t, found, "mutation was not detected:\n%s", output)
-			require.Regexp(t, `--- FAIL|panic: |fatal error: `, output, "test binary exited with an error, but no test failed")
+			require.Regexp(
+				t,
+				`--- FAIL|panic: |fatal error: `,
+				output,
+				"test binary exited with an error, but no test failed",
+			)
 			t.Logf("detected in %v: %s", time.Since(start).Round(time.Second), firstFailure(output))
 			key := fmt.Sprint(m.plan, m.seeds, m.test)
 			if !healthy[key] && !*trusted {

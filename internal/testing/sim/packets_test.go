@@ -37,10 +37,21 @@ func TestOnlyGossipIsDropped(t *testing.T) {
 				require.NoError(t, err)
 				serverErr := make(chan error, 1)
 				go func() {
-					_, err := mux.ServerHandshake(accepted, time.Time{}, mux.Local{Self: mux.Identity{Incarnation: 2}}, nil)
+					_, err := mux.ServerHandshake(
+						accepted,
+						time.Time{},
+						mux.Local{Self: mux.Identity{Incarnation: 2}},
+						nil,
+					)
 					serverErr <- err
 				}()
-				_, err = mux.ClientHandshake(conn, time.Time{}, mux.Local{Self: mux.Identity{Incarnation: 1}}, purpose, 0)
+				_, err = mux.ClientHandshake(
+					conn,
+					time.Time{},
+					mux.Local{Self: mux.Identity{Incarnation: 1}},
+					purpose,
+					0,
+				)
 				require.NoError(t, err)
 				require.NoError(t, <-serverErr)
 
