@@ -108,7 +108,7 @@ func TestGroupOptions(t *testing.T) {
 		require.ErrorContains(
 			t,
 			near.Get(t.Context(), "k", StringSink(new(string))),
-			"NearTTL: 1m0s is more than TTL, 1s",
+			"NearTTL: 1m0s exceeds TTL (1s)",
 		)
 	})
 }

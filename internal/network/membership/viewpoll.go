@@ -33,7 +33,7 @@ const (
 
 // ServeView handles an OpView long poll. The request carries the hash of the
 // caller's member list. ServeView returns the current list as soon as it
-// differs, or ReplySame after viewPollHold.
+// differs, or ReplyUnchanged after viewPollHold.
 func (ms *Membership) ServeView(ctx context.Context, req mux.Request) mux.Reply {
 	known, err := protocol.ReadDigest(req.Body)
 	if err != nil {
