@@ -94,7 +94,7 @@ func TestLoaderPanicIsReported(t *testing.T) {
 						require.NotContains(
 							t,
 							err.Error(),
-							"fellOver",
+							"panicWith",
 							"the error message should not include the stack trace",
 						)
 						require.NotErrorIs(t, err, peercache.ErrNotFound)
@@ -105,14 +105,14 @@ func TestLoaderPanicIsReported(t *testing.T) {
 						}
 						require.ErrorAs(t, err, &p)
 						require.Equal(t, tc.value, p.Value)
-						require.Contains(t, string(p.Stack), "test.fellOver")
+						require.Contains(t, string(p.Stack), "test.panicWith")
 						require.Contains(t, string(p.Stack), "cache_panic_test.go:")
 					})
 				}
 				wg.Wait()
 				records := logs[0].Matching("level=ERROR", "panic in a loader")
 				require.Len(t, records, 1)
-				for _, word := range []string{"cache=things", "key=" + key, tc.text, "test.fellOver", "cache_panic_test.go:"} {
+				for _, word := range []string{"cache=things", "key=" + key, tc.text, "test.panicWith", "cache_panic_test.go:"} {
 					require.Contains(t, records[0], word)
 				}
 				require.Empty(t, logs[1].Matching("panic"))
@@ -143,7 +143,7 @@ func TestLateOrNestedLoaderPanicIsLoggedOnce(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Empty(t, logs.Matching("panic in a loader"))
 		time.Sleep(time.Minute)
-		require.Len(t, logs.Matching("panic in a loader", "cache=late", "fellOver"), 1)
+		require.Len(t, logs.Matching("panic in a loader", "cache=late", "panicWith"), 1)
 
 		inner, err := peercache.New(
 			n,
@@ -179,11 +179,11 @@ func TestCallbackPanicsAreReportedWithStack(t *testing.T) {
 		c.Kill(1)
 		c.WaitAgree()
 		time.Sleep(time.Minute)
-		require.Len(t, logs.Matching("panic in a callback", "of an event", "fellOver"), 1)
-		require.Len(t, logs.Matching("Discover failed", "of Discover", "fellOver"), 1)
+		require.Len(t, logs.Matching("panic in a callback", "of an event", "panicWith"), 1)
+		require.Len(t, logs.Matching("Discover failed", "of Discover", "panicWith"), 1)
 		var p *peercache.PanicError
 		require.ErrorAs(t, c.Nodes[0].Stats().DiscoverErr, &p)
-		require.Contains(t, string(p.Stack), "fellOver")
+		require.Contains(t, string(p.Stack), "panicWith")
 
 		cache, err := peercache.New(c.Nodes[0], "things", peercache.Options[string]{Codec: panickingCodec{}})
 		require.NoError(t, err)

@@ -185,7 +185,7 @@ func TestCloneAndUpdatePanicsBecomeErrors(t *testing.T) {
 		for range 3 { // Cover a load, a store hit and a near cache hit.
 			_, err = cache.Get(t.Context(), "k")
 			require.ErrorAs(t, err, &p)
-			require.Contains(t, string(p.Stack), "fellOver")
+			require.Contains(t, string(p.Stack), "panicWith")
 			_, err = cache.GetMany(t.Context(), []string{"k"})
 			require.ErrorAs(t, err, &p)
 		}
