@@ -56,7 +56,7 @@ func TestConfigErrorListsAllProblems(t *testing.T) {
 		"AcceptSecrets",
 		"Heartbeat.Interval",
 	}, fields)
-	require.True(t, strings.HasPrefix(err.Error(), "peercache: bad Config: "), err.Error())
+	require.True(t, strings.HasPrefix(err.Error(), "peercache: invalid Config: "), err.Error())
 	require.NotContains(t, err.Error(), "do-not-print")
 	require.ErrorIs(t, listener.Close(), net.ErrClosed, "Start must close the listener even if it fails")
 }
@@ -157,7 +157,7 @@ func TestShortSecretsLogWarning(t *testing.T) {
 	} {
 		var logs clustertest.LogRecorder
 		clustertest.StartNode(t, peercache.Config{Secret: c.secret, AcceptSecrets: c.accept, Logger: logs.Logger()})
-		warnings := logs.Matching("short enough to be guessed")
+		warnings := logs.Matching("secret is too short")
 		if c.fields == "" {
 			require.Empty(t, warnings)
 			continue
@@ -208,7 +208,7 @@ func TestOptionsValidation(t *testing.T) {
 			require.NoError(t, err)
 			continue
 		}
-		require.EqualError(t, err, fmt.Sprintf(`peercache: New "cache-%d": bad Options: %s`, i, c.fault))
+		require.EqualError(t, err, fmt.Sprintf(`peercache: New "cache-%d": invalid Options: %s`, i, c.fault))
 		var bad *peercache.ConfigError
 		require.ErrorAs(t, err, &bad)
 		require.Equal(t, []string{c.fault}, bad.Faults)

@@ -50,14 +50,14 @@ func TestConfigValidation(t *testing.T) {
 	}{
 		{"listen twice", Config{Listen: listen, Listener: listener}, "Listen: cannot be set together with Listener"},
 		{"listen without a port", Config{Listen: "127.0.0.1"}, "Listen: address 127.0.0.1: missing port in address"},
-		{"listen on an unknown port name", Config{Listen: ":cache-port"}, `Listen: bad port "cache-port"`},
-		{"listen on a port too high", Config{Listen: ":65536"}, `Listen: bad port "65536"`},
+		{"listen on an unknown port name", Config{Listen: ":cache-port"}, `Listen: invalid port "cache-port"`},
+		{"listen on a port too high", Config{Listen: ":65536"}, `Listen: invalid port "65536"`},
 		{"listen on a named port", Config{Listen: ":http"}, ""},
 
 		{"advertise without a port", Config{Listen: listen, Advertise: "a"}, "Advertise: address a: missing port in address"},
 		{"advertise no host", Config{Listen: listen, Advertise: ":7600"}, "Advertise: address :7600: no host"},
-		{"advertise port 0", Config{Listen: listen, Advertise: "a:0"}, `Advertise: address a:0: bad port "0"`},
-		{"advertise a named port", Config{Listen: listen, Advertise: "a:http"}, `Advertise: address a:http: bad port "http"`},
+		{"advertise port 0", Config{Listen: listen, Advertise: "a:0"}, `Advertise: address a:0: invalid port "0"`},
+		{"advertise a named port", Config{Listen: listen, Advertise: "a:http"}, `Advertise: address a:http: invalid port "http"`},
 		{"advertise any address", Config{Listen: listen, Advertise: "0.0.0.0:7600"}, "Advertise: address 0.0.0.0:7600: wildcard address"},
 		{"advertise any IPv6 address", Config{Listen: listen, Advertise: "[::]:7600"}, "Advertise: address [::]:7600: wildcard address"},
 		{"advertise an IPv4-mapped wildcard", Config{Listen: listen, Advertise: "[::ffff:0.0.0.0]:7600"}, "Advertise: address [::ffff:0.0.0.0]:7600: wildcard address"},
@@ -66,7 +66,7 @@ func TestConfigValidation(t *testing.T) {
 		{"advertise the broadcast address", Config{Listen: listen, Advertise: "255.255.255.255:7600"}, "Advertise: address 255.255.255.255:7600: multicast or broadcast address"},
 		{"advertise a link-local address without a zone", Config{Listen: listen, Advertise: "[fe80::1]:7600"}, "Advertise: address [fe80::1]:7600: link-local address"},
 		{"advertise a link-local address with a zone", Config{Listen: listen, Advertise: "[fe80::1%eth0]:7600"}, ""},
-		{"advertise two lines", Config{Listen: listen, Advertise: "a\r\nb:7600"}, `Advertise: address "a\r\nb:7600": bad host`},
+		{"advertise two lines", Config{Listen: listen, Advertise: "a\r\nb:7600"}, `Advertise: address "a\r\nb:7600": invalid host`},
 		{"advertise an oversized address", Config{Listen: listen, Advertise: long + ":7600"}, `Advertise: address "xxxxxxxxxxxxxxxxxxxx"...: 305 bytes is too long for a host (maximum 253 bytes) and a port`},
 		{"advertise too long a host", Config{Listen: listen, Advertise: long[:254] + ":1"}, `Advertise: address "xxxxxxxxxxxxxxxxxxxx"...: host is 254 bytes long, maximum is 253`},
 		{"advertise a long host", Config{Listen: listen, Advertise: long[:253] + ":65535"}, ""},
@@ -128,7 +128,7 @@ func TestConfigValidation(t *testing.T) {
 
 		{"snapshots without a directory", Config{SnapshotEvery: time.Minute}, "SnapshotEvery: requires SnapshotDir"},
 		{"snapshot interval too short", Config{SnapshotDir: "d", SnapshotEvery: time.Millisecond}, "SnapshotEvery: 1ms is less than 1s"},
-		{"snapshots of a client", Config{SnapshotDir: "d", Client: true, Join: []string{"a:1"}}, "SnapshotDir: a client stores no data"},
+		{"snapshots of a client", Config{SnapshotDir: "d", Client: true, Join: []string{"a:1"}}, "SnapshotDir: cannot be set on a client, which stores no data"},
 		{"snapshot only at shutdown", Config{SnapshotDir: "d"}, ""},
 
 		{"interval below 0", Config{Heartbeat: Heartbeat{Interval: -time.Second}}, "Heartbeat.Interval: -1s is not between 10ms and 1m0s"},

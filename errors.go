@@ -197,7 +197,7 @@ func (e *ConfigError) Error() string {
 	if typeName == "" {
 		typeName = "Config"
 	}
-	return "peercache: bad " + typeName + ": " + strings.Join(e.Faults, "; ")
+	return "peercache: invalid " + typeName + ": " + strings.Join(e.Faults, "; ")
 }
 
 // MarshalText returns the error message, so that e is encoded as a JSON string.

@@ -89,7 +89,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return nil, err
 	}
 	if fields, safe := weakSecrets(n.cfg.Secret, n.cfg.AcceptSecrets); len(fields) > 0 {
-		n.local.Warn("secret is short enough to be guessed", "fields", fields, "wanted", safe)
+		n.local.Warn("secret is too short and may be guessed", "fields", fields, "wanted", safe)
 	}
 	if !n.cfg.Client {
 		n.peers.Inbound.WarnIfUnauthenticated(listener, n.cfg.Advertise)

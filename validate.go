@@ -45,7 +45,7 @@ func (f *problemList) Listen(field, addr string) {
 	if _, port, err := net.SplitHostPort(addr); err != nil {
 		f.Error(field, err)
 	} else if _, err := net.LookupPort("tcp", port); err != nil {
-		f.Add(field, "bad port %q", port)
+		f.Add(field, "invalid port %q", port)
 	}
 }
 
@@ -110,7 +110,7 @@ const minSnapshotInterval = time.Second
 // Snapshots records the problems with Config.SnapshotDir and
 // Config.SnapshotEvery.
 func (f *problemList) Snapshots(dir string, every time.Duration, client bool) {
-	f.If(dir != "" && client, "SnapshotDir", "a client stores no data")
+	f.If(dir != "" && client, "SnapshotDir", "cannot be set on a client, which stores no data")
 	f.If(dir == "" && every != 0, "SnapshotEvery", "requires SnapshotDir")
 	f.If(dir != "" && every != 0 && every < minSnapshotInterval,
 		"SnapshotEvery", "%v is less than %v", every, minSnapshotInterval)

@@ -131,7 +131,7 @@ func TestMountedNodeBeforeItsServerServes(t *testing.T) {
 		clustertest.Eventually(t, "the node lists the third member", func() bool { return len(n.Members()) == 4 })
 		c.Kill(2)
 		clustertest.Eventually(t, "the node removes the dead member", func() bool { return len(n.Members()) == 3 })
-		require.Len(t, logs.Matching("not announced"), 1, "the warning should be logged once, not per attempt")
+		require.Len(t, logs.Matching("join delayed"), 1, "the warning should be logged once, not per attempt")
 
 		clustertest.ServeHTTP(t, c.Network, addr, &http.Server{Handler: newMuxWithNode("/_peercache/", n)})
 		require.NoError(t, n.WaitReady(context.Background()))
@@ -200,7 +200,7 @@ func TestMountedNodeWithAddressOfAnotherNode(t *testing.T) {
 		clustertest.WaitAgreed(t, c.Nodes[0], c.Nodes[1], first)
 		require.ErrorContains(t, second.Stats().AnnounceErr, "incarnation mismatch")
 		require.ErrorContains(t, second.Stats().AnnounceErr, "10.1.0.1:80")
-		require.Len(t, logs.Matching("not announced"), 1)
+		require.Len(t, logs.Matching("join delayed"), 1)
 
 		require.NoError(t, first.Shutdown(context.Background()))
 		require.NoError(t, server.Close())
@@ -245,7 +245,7 @@ func TestMountedInATimeoutHandler(t *testing.T) {
 		require.Equal(t, peercache.MemberJoining, n.Stats().State)
 		require.ErrorContains(t, n.Stats().AnnounceErr, "501 Not Implemented")
 		require.Len(t, logs.Matching("peers cannot connect", "http.TimeoutHandler"), 1)
-		require.Len(t, logs.Matching("not announced", "501"), 1)
+		require.Len(t, logs.Matching("join delayed", "501"), 1)
 		require.Positive(t, n.Stats().ConnsRejected)
 
 		// The node joins once it is mounted outside the TimeoutHandler.

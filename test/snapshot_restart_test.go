@@ -164,7 +164,7 @@ func TestUnreadableSnapshotsAreSetAside(t *testing.T) {
 			require.NoError(t, n.Set(t.Context(), fmt.Sprint("new ", i), "v"))
 			n.shutdown()
 			if i == 0 {
-				require.Contains(t, n.log.String(), "snapshot set aside")
+				require.Contains(t, n.log.String(), "renamed skipped snapshot file")
 			}
 		}
 		requireFiles(

@@ -248,7 +248,7 @@ func (c binaryPointerCodec[V]) Decode(data []byte) (v V, err error) {
 	case len(data) == 1 && data[0] == 0:
 		return v, nil
 	case len(data) == 0 || data[0] != 1:
-		return v, errors.New("not an encoded pointer")
+		return v, errors.New("invalid encoding for a pointer value")
 	}
 	ptr := reflect.New(reflect.TypeFor[V]().Elem()).Interface()
 	err = c.format.Unmarshal(data[1:], ptr)

@@ -88,7 +88,7 @@ func (c jsonCodec[V]) Decode(data []byte) (v V, err error) {
 			return v, nil
 		}
 	}
-	return v, errors.New("value of another type: no field in common")
+	return v, errors.New("JSON object has none of the fields of the target type")
 }
 
 // hasJSONField reports whether encoding/json maps name to a field of the struct

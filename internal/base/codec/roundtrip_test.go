@@ -341,7 +341,7 @@ func TestObjectOfAnotherType(t *testing.T) {
 	}
 	requireAccepted(t, field[cents]{}) // its UnmarshalJSON rejects null
 	_, err = Decode(c, []byte(`{"total":1}`))
-	require.ErrorContains(t, err, "value of another type")
+	require.ErrorContains(t, err, "none of the fields of the target type")
 }
 
 // The fast path may only accept values that survive a round trip.

@@ -203,7 +203,7 @@ func (w *writeJob) copyFrom(
 		}
 		read, err := w.readPage(page.Records, at, partial)
 		if err == nil && len(read) < page.Done {
-			err = fmt.Errorf("page has %d shards but reports %d as complete", len(read), page.Done)
+			err = fmt.Errorf("snapshot page contains %d shards but reports %d as complete", len(read), page.Done)
 		}
 		if err != nil {
 			err = fmt.Errorf("%w: invalid page from %s: %w", protocol.ErrUnavailable, m, err)

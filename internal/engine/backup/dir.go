@@ -42,7 +42,7 @@ const (
 const filesKept = 2
 
 // errLocked is returned by [dir.lock] when another node uses the directory.
-var errLocked = errors.New("in use by another node; each node needs a directory of its own")
+var errLocked = errors.New("in use by another node; nodes cannot share a directory")
 
 // A dir is the path of a snapshot directory.
 type dir string

@@ -28,7 +28,7 @@ const (
 var (
 	errDiskStalled = errors.New("disk I/O stalled")
 	errOutdated    = errors.New("the previous process did not shut down cleanly, so the snapshot " +
-		"may contain deleted keys; set SnapshotEvery to accept that")
+		"may contain deleted keys; set SnapshotEvery to load it anyway")
 )
 
 // A Restarter preserves a node's data across restarts by saving snapshots in
@@ -306,9 +306,9 @@ func (r *Restarter) setAside() error {
 		return nil
 	}
 	if err := r.dir.setAside(r.aside, r.asideSuffix); err != nil {
-		return fmt.Errorf("cannot rename snapshot that was not loaded: %w", err)
+		return fmt.Errorf("failed to rename skipped snapshot file: %w", err)
 	}
-	r.backup.Local.Warn("snapshot set aside", "file", r.aside[0].path+r.asideSuffix)
+	r.backup.Local.Warn("renamed skipped snapshot file", "file", r.aside[0].path+r.asideSuffix)
 	r.aside = nil
 	return nil
 }

@@ -17,7 +17,7 @@ import (
 var ErrNoGroup = errors.New("peercache: no consensus group: " +
 	"no linearizable cache exists, or the members have not discovered each other yet")
 
-var errHasQuorum = errors.New("peercache: reset not needed: the group has a majority")
+var errHasQuorum = errors.New("peercache: reset not needed: a majority of the voters is reachable")
 
 // Reset re-creates a group that has lost its quorum, using the members in this
 // node's view. By calling it, the operator asserts that all other members are
@@ -53,7 +53,7 @@ func (g *Group) Reset(ctx context.Context) error {
 		}
 		next := resetGeneration(before)
 		if next == 0 {
-			err = errors.New("peercache: group has been reset too many times; restart its members")
+			err = errors.New("peercache: consensus group has been reset too many times; restart its members")
 			return
 		}
 		last := g.latest

@@ -96,7 +96,7 @@ func (s *Inspector) discoveryErrors() (errs []string) {
 		}
 	}
 	if err := s.Membership.AnnounceErr(); err != nil {
-		errs = append(errs, protocol.TruncateText("node not announced to peers: "+err.Error()))
+		errs = append(errs, protocol.TruncateText("node has not joined the cluster: "+err.Error()))
 	}
 	return errs
 }

@@ -243,7 +243,7 @@ func (l *Caches) callOwners(
 var errRetry = errors.New("peercache: request must be retried")
 
 var (
-	errNoOwner    = errors.New("no owner is known yet; check that the members set Config.Consensus")
+	errNoOwner    = errors.New("key has no known owner; check that Config.Consensus is set on all members")
 	errWrongOwner = errors.New("members do not yet agree on the key's owner")
 	errInProgress = errors.New("write has not reached all replicas yet and may still be applied")
 )

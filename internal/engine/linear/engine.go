@@ -264,7 +264,7 @@ func (s *Engine) Reset(ctx context.Context) error {
 	}
 	if wg.Wait(); unavailable.Load() == 0 {
 		return errors.New("peercache: reset not needed: " +
-			"the group has a majority and all shards are available")
+			"a majority of the voters is reachable and all shards are available")
 	}
 	return nil
 }

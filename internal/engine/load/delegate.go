@@ -46,7 +46,7 @@ func (l *Loader) redelegate(f *flight, d *Delegate) bool {
 
 // waitForDelegate asks d to run the load and waits for the result.
 func (l *Loader) waitForDelegate(ctx context.Context, f *flight, d *Delegate) Result {
-	err := fmt.Errorf("%w: the load could not be delegated", protocol.ErrUnavailable)
+	err := fmt.Errorf("%w: cannot ask the requesting node to run its loader", protocol.ErrUnavailable)
 	if ctx.Err() == nil && d.Start(f.id) {
 		select {
 		case <-f.ctx.Done():

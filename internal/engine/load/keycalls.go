@@ -83,7 +83,7 @@ func (c *keyCalls) wait(ctx context.Context, key cacheKey, timeout time.Duration
 		case <-returned:
 		case <-time.After(delay):
 		case <-ctx.Done():
-			return fmt.Errorf("an earlier load of the key has not returned: %w", ctx.Err())
+			return fmt.Errorf("previous loader call for the key is still running: %w", ctx.Err())
 		}
 	}
 }

@@ -272,7 +272,7 @@ func TestNegativeLoadManyMax(t *testing.T) {
 		"things",
 		peercache.Options[string]{LoadManyMax: -1},
 	)
-	require.EqualError(t, err, `peercache: New "things": bad Options: LoadManyMax: -1 is negative`)
+	require.EqualError(t, err, `peercache: New "things": invalid Options: LoadManyMax: -1 is negative`)
 }
 
 func TestLoadMany(t *testing.T) {

@@ -227,7 +227,7 @@ func (l *Loader) call(
 		case loaded.Err != nil:
 			ns.Count.LoadErrors.Add(1)
 			if ctx.Err() == context.DeadlineExceeded && wasQueued(flights[i]) {
-				loaded.Err = fmt.Errorf("MaxLoads delayed the load: %w", loaded.Err)
+				loaded.Err = fmt.Errorf("load timed out after queuing at the MaxLoads limit: %w", loaded.Err)
 			}
 			loaded.Err = l.orClosed(reg, l.loadError(loaded.Err))
 		case loaded.Absent:

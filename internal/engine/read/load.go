@@ -160,7 +160,7 @@ func (rd *Reader) deliver(ctx context.Context, owner ring.Member, msg *protocol.
 				protocol.ErrTooLarge, len(msg.Loaded.Value), err)
 			msg.Loaded = protocol.Loaded{Err: &protocol.LoadError{Member: rd.local.Name, Err: err}}
 		case !errors.As(err, &call) || peer.IsPermanent(err) || peer.IsGone(err) || ctx.Err() != nil || !isMember:
-			rd.local.Log.Debug("delegated load not delivered", "peer", owner.String(), "err", err)
+			rd.local.Log.Debug("failed to send loader result to the key's primary", "peer", owner.String(), "err", err)
 			return
 		default:
 			task.Sleep(ctx, peer.DialBackoff)

@@ -276,7 +276,7 @@ func (rd *Reader) EachShard(ctx context.Context, pending protocol.ShardSet, quer
 			return ctx.Err()
 		case rd.local.Clock.Elapsed()-start > rd.local.Timeouts.Failover:
 			if last == nil {
-				last = fmt.Errorf("%w: %d shards have no synced owner",
+				last = fmt.Errorf("%w: %d shards have no owner with a complete copy",
 					protocol.ErrUnavailable, pending.Len())
 			}
 			return last

@@ -251,7 +251,7 @@ func (s *Shards) fetchPage(
 	}
 	p, err = s.applyPage(body, source.Incarnation, requested, fetches)
 	if err == nil && p.done == 0 && p.after <= after {
-		err = fmt.Errorf("%w: page does not advance the transfer", peer.ErrMalformedPage)
+		err = fmt.Errorf("%w: shard transfer made no progress", peer.ErrMalformedPage)
 	}
 	return p, err
 }

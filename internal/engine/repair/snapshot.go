@@ -53,7 +53,7 @@ type restoreProgress struct {
 
 // errCannotRestore means that this node is not a synced owner of the shard, or
 // has not received the preceding parts.
-var errCannotRestore = fmt.Errorf("%w: no synced owner for the shard", protocol.ErrUnavailable)
+var errCannotRestore = fmt.Errorf("%w: no owner has a complete copy of the shard", protocol.ErrUnavailable)
 
 // ServeRestore handles OpRestore. It applies one part of a shard that a peer
 // has read from a snapshot.

@@ -224,7 +224,7 @@ func (o *operationLog) waitFor(id uint64) (*operation, <-chan struct{}) {
 func (o *operationLog) await(ctx context.Context, w *Write) (replicated bool) {
 	op, done := o.waitFor(w.OpID)
 	if op == nil {
-		w.Err = fmt.Errorf("%w: result of the write's earlier attempt is unknown", protocol.ErrUnavailable)
+		w.Err = fmt.Errorf("%w: cannot determine whether the write was already applied", protocol.ErrUnavailable)
 		return false
 	}
 	defer op.waiters.Add(-1)

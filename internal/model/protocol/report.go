@@ -46,7 +46,7 @@ func ReadReportRequest(body []byte) (ReportRequest, error) {
 func EncodeReport[T report.Node | report.Holder](v *T) ([]byte, error) {
 	text, err := json.Marshal(v)
 	if err == nil && len(text) >= MaxReport {
-		err = fmt.Errorf("%w: status report has %d bytes", ErrTooLarge, len(text))
+		err = fmt.Errorf("%w: status report of %d bytes exceeds the size limit", ErrTooLarge, len(text))
 	}
 	return append([]byte{reportVersion}, text...), err
 }

@@ -31,7 +31,7 @@ import (
 
 // errBadAdvertise means that dialing an advertised address did not reach the
 // node that advertises it.
-var errBadAdvertise = errors.New("does not reach the node that advertises it (Config.Advertise)")
+var errBadAdvertise = errors.New("is unreachable or belongs to another node (check Config.Advertise)")
 
 const maxConcurrentDialBacks = 16 // further dial-back requests wait
 

@@ -29,7 +29,7 @@ func (ms *Membership) CompareDigest(from mux.Identity, digest uint64) {
 		ctx, cancel := context.WithTimeout(ctx, ms.local.Timeouts.Convergence)
 		defer cancel()
 		if err := ms.join(ctx, m.Addr); err != nil {
-			ms.local.Log.Debug("membership sync after routing table mismatch failed",
+			ms.local.Log.Debug("failed to sync membership after routing table mismatch",
 				"peer", m.String(), "err", err)
 		}
 	})

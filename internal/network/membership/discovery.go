@@ -327,7 +327,7 @@ func (d *discovery) warnIfAlone(alone bool) {
 	case !alone && !warnedAt.IsZero():
 		d.ms.local.Log.Debug("connected to the cluster")
 	case alone && failures != "" && d.ms.cfg.Client:
-		d.ms.local.Warn("no member reachable; client is limited to its own loaders", "err", failures)
+		d.ms.local.Warn("no member reachable; client will load values locally", "err", failures)
 	case alone && failures != "":
 		d.ms.local.Warn("no member reachable; running as a single-node cluster", "err", failures)
 	}

@@ -180,7 +180,7 @@ func (ms *Membership) announceWhenReachable(ctx context.Context) {
 			break
 		}
 		if before == nil || !sameError(*before, err) {
-			ms.local.Log.Warn("not announced: node is unreachable at its advertised address", "err", err)
+			ms.local.Log.Warn("join delayed: node is unreachable at its advertised address", "err", err)
 		}
 		if now := time.Now(); !now.Before(warnAt) {
 			warnAt = now.Add(aloneWarnInterval)
@@ -191,7 +191,7 @@ func (ms *Membership) announceWhenReachable(ctx context.Context) {
 	}
 	if err := ms.announce(); err != nil {
 		ms.announceErr.Store(&err)
-		ms.local.Error("not announced: failed to start gossip", "err", err)
+		ms.local.Error("cannot join the cluster: failed to start gossip", "err", err)
 		return
 	}
 	ms.discovery.round(ctx)

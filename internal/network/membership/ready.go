@@ -121,7 +121,7 @@ func (ms *Membership) notReadyReason(v *cluster.View, members int, others []ring
 		return fmt.Sprintf("clock skew: this node's clock is ahead of the cluster's by %v",
 			ms.local.Skew.Offset().Round(time.Millisecond))
 	case !ms.cfg.Client && !ms.cfg.Standalone && !ms.IsAnnounced():
-		return "not announced: node is unreachable at its advertised address"
+		return "join delayed: node is unreachable at its advertised address"
 	case ms.ready() || ms.cfg.Client:
 		active := fmt.Sprintf("%d of %d members are active", v.Active(), max(members, 1))
 		if failures := ms.SeedFailures(); failures != "" {

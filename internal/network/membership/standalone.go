@@ -47,7 +47,7 @@ func (ms *Membership) CheckWritable() error {
 	if !ms.isIsolated() {
 		return nil
 	}
-	return fmt.Errorf("%w: write rejected: node has not joined the cluster and knows no members",
+	return fmt.Errorf("%w: write rejected: node has not joined the cluster or discovered any members",
 		protocol.ErrUnavailable)
 }
 

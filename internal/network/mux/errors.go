@@ -36,7 +36,7 @@ var (
 	errTooManyCalls    = errors.New("peercache: too many calls in flight")
 	errReplyCapacity   = errors.New("peercache: too many large replies in flight")
 	errDuplicateCallID = fmt.Errorf("%w: duplicate call ID", ErrProtocol)
-	errBadChunk        = fmt.Errorf("%w: chunk does not match the announced body size", ErrProtocol)
+	errBadChunk        = fmt.Errorf("%w: chunk does not match the declared body size", ErrProtocol)
 	errUnexpectedKind  = fmt.Errorf("%w: unexpected frame kind", ErrProtocol)
 )
 

@@ -35,11 +35,11 @@ func CheckHostPort(addr string) error {
 	for _, b := range []byte(host) {
 		// Whitespace and control characters would corrupt the HTTP Host header.
 		if b <= ' ' || b == 0x7f {
-			return fmt.Errorf("address %q: bad host", addr)
+			return fmt.Errorf("address %q: invalid host", addr)
 		}
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
-		return fmt.Errorf("address %s: bad port %q", addr, port)
+		return fmt.Errorf("address %s: invalid port %q", addr, port)
 	}
 	return nil
 }

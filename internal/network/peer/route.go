@@ -64,7 +64,7 @@ var ErrRefusedButAlive = errors.New("peercache: peer refuses connections but may
 
 // errRelayRefused means that a member also refuses the relay's connections and
 // has no connection open to the relay.
-var errRelayRefused = errors.New("peercache: peer also refuses connections from the relay")
+var errRelayRefused = errors.New("peercache: peer refused the relay's connection")
 
 // unreachedReply returns the reply that a relay sends when forwarding a request
 // failed with err.

@@ -220,7 +220,7 @@ func (c *Config) channelBinding(conn net.Conn) ([]byte, error) {
 	state := t.ConnectionState()
 	channel, err := state.ExportKeyingMaterial("EXPORTER-Channel-Binding", nil, 32)
 	if err != nil {
-		return nil, fmt.Errorf("Config.Secret cannot be bound to this TLS connection "+
+		return nil, fmt.Errorf("TLS channel binding for Config.Secret failed "+
 			"(TLS 1.3 is required; set MinVersion in Config.TLS): %w", err)
 	}
 	return channel, nil

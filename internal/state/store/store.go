@@ -207,7 +207,7 @@ func (s *Store) apply(
 		return bytestore.Put
 	})
 	if err != nil {
-		return false, fmt.Errorf("%w: key and value of %d bytes", protocol.ErrTooLarge, len(key)+len(e.Value))
+		return false, fmt.Errorf("%w: key and value total %d bytes", protocol.ErrTooLarge, len(key)+len(e.Value))
 	}
 	if verdict != bytestore.Put {
 		if e.Idle != 0 && from != FromRequest {
