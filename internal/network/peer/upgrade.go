@@ -221,7 +221,7 @@ func (c *Config) channelBinding(conn net.Conn) ([]byte, error) {
 	channel, err := state.ExportKeyingMaterial("EXPORTER-Channel-Binding", nil, 32)
 	if err != nil {
 		return nil, fmt.Errorf("TLS channel binding for Config.Secret failed "+
-			"(TLS 1.3 is required; set MinVersion in Config.TLS): %w", err)
+			"(use TLS 1.3; set MinVersion in Config.TLS): %w", err)
 	}
 	return channel, nil
 }
